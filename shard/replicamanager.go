@@ -55,6 +55,7 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 	if !known {
 		return nil
 	}
+
 	for _, r := range rm.node.replicas.all() {
 		if !slices.ContainsFunc(want, func(w replica.Assignment) bool { return w.Shard == r.ID() && w.Number == r.Member().Number }) {
 			err = errors.Join(err, rm.node.closeReplica(ctx, r, false))
@@ -63,10 +64,12 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	for _, r := range rm.node.stuckReplicas.all() {
 		err = errors.Join(err, rm.node.closeReplica(ctx, r, false))
 	}
 	err = errors.Join(err, rm.deleteUnassigned(want))
+
 	want, oldMap := rm.dropDeleted(want)
 	want, prepareErr := rm.prepare(want)
 	err = errors.Join(err, prepareErr)
@@ -82,6 +85,7 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 			return err // too many open files: the other replicas would fail, too
 		}
 	}
+
 	if err != nil {
 		return err
 	}
@@ -106,8 +110,8 @@ func (rm *replicaManager) dropDeleted(want []replica.Assignment) (left []replica
 	return left, err
 }
 
-// assigned returns the replicas that this node should have, beginning with that of the meta shard. known is false if
-// the node has joined a cluster and has not received its map yet.
+// assigned returns the replicas that this node should have, the meta shard's first. known is false if the node has joined
+// a cluster and has not received its map yet.
 func (rm *replicaManager) assigned() (want []replica.Assignment, known bool) {
 	id, m := rm.node.dir.identity.Load(), rm.node.Map()
 	if id.OutsideCluster {
@@ -116,10 +120,12 @@ func (rm *replicaManager) assigned() (want []replica.Assignment, known bool) {
 	if m.Epoch == 0 && id.needsMap() {
 		return nil, false
 	}
+
 	shards := []uint32{MetaShard}
 	for _, s := range m.Shards {
 		shards = append(shards, s.Id)
 	}
+
 	for _, shard := range shards {
 		w := replica.Assignment{Shard: shard}
 		found := false
@@ -133,6 +139,7 @@ func (rm *replicaManager) assigned() (want []replica.Assignment, known bool) {
 				}
 			}
 		}
+
 		if shard == MetaShard && found && id.Recovery != nil && id.Recovery.ReplicaNumber > w.Number {
 			w.Number, w.Recovery = id.Recovery.ReplicaNumber, replica.Recovery{Term: id.Recovery.Term, Revision: id.Recovery.Revision, KeepsData: true}
 		}
@@ -154,10 +161,12 @@ func (rm *replicaManager) deleteUnassigned(want []replica.Assignment) error {
 	if id.OutsideCluster || m.FeatureLevel == 0 {
 		return nil
 	}
+
 	entries, err := n.cfg.FS.ReadDir(n.cfg.Dir)
 	if err != nil {
 		return fmt.Errorf("list replicas: %w", err)
 	}
+
 	for _, e := range entries {
 		var shard uint32
 		_, err := fmt.Sscanf(e.Name(), "shard-%d", &shard)
@@ -169,6 +178,7 @@ func (rm *replicaManager) deleteUnassigned(want []replica.Assignment) error {
 		if runs || slices.ContainsFunc(want, func(w replica.Assignment) bool { return w.Shard == shard }) {
 			continue
 		}
+
 		if err := rm.deleteReplica(shard, id.ReplicaNumbers[shard]); err != nil {
 			return err
 		}
@@ -178,15 +188,15 @@ func (rm *replicaManager) deleteUnassigned(want []replica.Assignment) error {
 }
 
 // prepare creates the directories of the replicas that are not open yet, and then stores the numbers of all replicas.
-// In this order: a stored number without a directory means that the replica is lost, and a replica must not vote or
-// acknowledge anything before its number is stored. It returns the replicas that can be opened, and why the others
-// cannot.
+// Order matters: a stored number without a directory means that the replica is lost, and a replica must not vote or
+// acknowledge anything before its number is stored. It returns the replicas that can be opened, and why the others cannot.
 func (rm *replicaManager) prepare(want []replica.Assignment) (ready []replica.Assignment, err error) {
 	d := rm.node.dir
 	id := d.identity.Load()
 	if rm.node.Map().FeatureLevel == 0 && meta.CommonLevel(id.Founders) == 0 && len(id.ReplicaNumbers) == 0 && id.Recovery == nil {
 		return want, nil // replicas have no numbers yet, and node.json alone is enough to rebuild a node
 	}
+
 	numbers := make(map[uint32]uint64)
 	for _, w := range want {
 		if dirErr := rm.prepareDir(w); dirErr != nil {
@@ -195,21 +205,24 @@ func (rm *replicaManager) prepare(want []replica.Assignment) (ready []replica.As
 		}
 		ready = append(ready, w)
 		_, runs := rm.node.replicas.get(w.Shard)
-		if stored, ok := id.ReplicaNumbers[w.Shard]; !ok || (!runs && stored != w.Number) { // a running replica may be from before the feature level with numbers
+		// A running replica may predate the feature level that introduced numbers.
+		if stored, ok := id.ReplicaNumbers[w.Shard]; !ok || (!runs && stored != w.Number) {
 			numbers[w.Shard] = w.Number
 		}
 	}
 	if len(numbers) == 0 {
 		return ready, err
 	}
+
 	if saveErr := d.fs.SyncDir(d.path); saveErr != nil {
 		return nil, errors.Join(err, fmt.Errorf("create replica directories: %w", saveErr))
 	}
+
 	saveErr := d.changeIdentity(func(id *identity) {
-		all := make(map[uint32]uint64, len(id.ReplicaNumbers)+len(numbers))
-		maps.Copy(all, id.ReplicaNumbers)
-		maps.Copy(all, numbers)
-		id.ReplicaNumbers = all
+		merged := make(map[uint32]uint64, len(id.ReplicaNumbers)+len(numbers))
+		maps.Copy(merged, id.ReplicaNumbers)
+		maps.Copy(merged, numbers)
+		id.ReplicaNumbers = merged
 	})
 	if saveErr != nil {
 		return nil, errors.Join(err, saveErr)
@@ -223,12 +236,14 @@ func (rm *replicaManager) prepareDir(w replica.Assignment) error {
 	if _, runs := rm.node.replicas.get(w.Shard); runs {
 		return nil
 	}
+
 	d := rm.node.dir
 	_, err := d.fs.Stat(replica.Dir(d.path, w.Shard))
 	exists := err == nil
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("find the replica of shard %d: %w", w.Shard, err)
 	}
+
 	switch stored, ok := d.identity.Load().ReplicaNumbers[w.Shard]; {
 	case ok && stored == w.Number && !exists:
 		return fmt.Errorf("%w: %s is missing, along with votes and writes that this node acknowledged: restore it, or delete all of %s "+
@@ -236,6 +251,7 @@ func (rm *replicaManager) prepareDir(w replica.Assignment) error {
 	case ok && stored == w.Number:
 		return nil
 	}
+
 	keepsData := w.Recovery.Term > 0 && w.Recovery.KeepsData
 	if keepsData && !exists {
 		return fmt.Errorf("%w: %s is missing, but shard %d must be recovered from it: restore it, or see `kvctl recover`",
@@ -246,6 +262,7 @@ func (rm *replicaManager) prepareDir(w replica.Assignment) error {
 			return err
 		}
 	}
+
 	if err := d.fs.MkdirAll(replica.Dir(d.path, w.Shard), 0o755); err != nil {
 		return fmt.Errorf("create the directory of shard %d: %w", w.Shard, err)
 	}
@@ -269,9 +286,11 @@ func (rm *replicaManager) deleteReplica(shard uint32, number uint64) error {
 	if err != nil {
 		return err
 	}
+
 	if err := rm.node.logs.Remove(shard); err != nil {
 		return err
 	}
+
 	dir := replica.Dir(d.path, shard)
 	entries, err := d.fs.ReadDir(dir)
 	for _, e := range entries {

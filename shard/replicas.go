@@ -24,12 +24,12 @@ type replicas struct {
 
 // get returns the replica of a shard.
 func (s *replicas) get(shard uint32) (*Replica, bool) {
-	all := s.all()
-	i, ok := findReplica(all, shard)
+	sorted := s.all()
+	i, ok := findReplica(sorted, shard)
 	if !ok {
 		return nil, false
 	}
-	return all[i], true
+	return sorted[i], true
 }
 
 // all returns the replicas, sorted by shard id. The slice must not be modified.
@@ -40,21 +40,21 @@ func (s *replicas) all() []*Replica {
 	return nil
 }
 
-// add adds a replica, and replaces an earlier one of its shard. It returns false after close, because nobody would
-// close the replica.
+// add adds a replica, and replaces an earlier one of its shard. It returns false after close, because the replica would
+// never be closed.
 func (s *replicas) add(r *Replica) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		return false
 	}
-	s.change(func(all []*Replica) []*Replica {
-		i, ok := findReplica(all, r.ID())
+	s.change(func(sorted []*Replica) []*Replica {
+		i, ok := findReplica(sorted, r.ID())
 		if ok {
-			all[i] = r
-			return all
+			sorted[i] = r
+			return sorted
 		}
-		return slices.Insert(all, i, r)
+		return slices.Insert(sorted, i, r)
 	})
 	return true
 }
@@ -70,15 +70,15 @@ func (s *replicas) close() {
 func (s *replicas) remove(shard uint32) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.change(func(all []*Replica) []*Replica {
-		return slices.DeleteFunc(all, func(r *Replica) bool { return r.ID() == shard })
+	s.change(func(sorted []*Replica) []*Replica {
+		return slices.DeleteFunc(sorted, func(r *Replica) bool { return r.ID() == shard })
 	})
 }
 
 // change replaces the set by the result of edit, which gets a copy. The caller holds mu.
 func (s *replicas) change(edit func([]*Replica) []*Replica) {
-	all := edit(slices.Clone(s.all()))
-	s.set.Store(&all)
+	edited := edit(slices.Clone(s.all()))
+	s.set.Store(&edited)
 	s.changes.Notify()
 }
 
@@ -86,6 +86,6 @@ func (s *replicas) change(edit func([]*Replica) []*Replica) {
 func (s *replicas) changed() <-chan struct{} { return s.changes.Wait() }
 
 // findReplica returns the index of a shard's replica, or the index at which it would have to be inserted.
-func findReplica(all []*Replica, shard uint32) (int, bool) {
-	return slices.BinarySearchFunc(all, shard, func(r *Replica, shard uint32) int { return cmp.Compare(r.ID(), shard) })
+func findReplica(sorted []*Replica, shard uint32) (int, bool) {
+	return slices.BinarySearchFunc(sorted, shard, func(r *Replica, shard uint32) int { return cmp.Compare(r.ID(), shard) })
 }

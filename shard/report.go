@@ -50,13 +50,14 @@ func newReporter(n *Node) *reporter {
 	}
 }
 
-// reportSoon makes run send the next report at once.
+// reportSoon makes run send the next report immediately.
 func (r *reporter) reportSoon() { notify.Wake(r.wake) }
 
 // run sends reports until ctx ends, once no node is of the first release, which does not accept them.
 func (r *reporter) run(ctx context.Context) {
 	tick := time.NewTicker(meta.ReportInterval)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -64,10 +65,12 @@ func (r *reporter) run(ctx context.Context) {
 		case <-tick.C:
 		case <-r.wake:
 		}
+
 		released := func(n *kvdpb.Node) bool { return n.FeatureLevel < level.Replicas }
 		if m, _ := r.clusterMap.Get(); m.Epoch == 0 || (m.FeatureLevel < level.Replicas && slices.ContainsFunc(m.Nodes, released)) {
 			continue
 		}
+
 		known, err := r.report(ctx)
 		if err == nil && !known {
 			_, err = r.report(ctx) // there is a new leader, which needs a complete report
@@ -83,32 +86,35 @@ func (r *reporter) run(ctx context.Context) {
 func (r *reporter) report(ctx context.Context) (known bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
+
 	req := &peerpb.NodeReport{BaseStamp: r.stamp, DiskFullReason: r.diskProblem(), FreeBytes: r.freeForData(), UnreachablePeers: r.unreachablePeers()}
-	now := make(map[uint32]*replica.LastReport)
+	current := make(map[uint32]*replica.LastReport)
 	m, _ := r.clusterMap.Get()
-	for _, one := range r.replicas.all() {
-		reported, news, err := one.Report(r.lastReports[one.ID()], m, len(req.UnreachablePeers) > 0)
+	for _, rep := range r.replicas.all() {
+		reported, update, err := rep.Report(r.lastReports[rep.ID()], m, len(req.UnreachablePeers) > 0)
 		if err != nil {
 			return false, err
 		}
-		now[one.ID()] = reported
-		if news != nil {
-			req.Replicas = append(req.Replicas, news)
+		current[rep.ID()] = reported
+		if update != nil {
+			req.Replicas = append(req.Replicas, update)
 		}
 	}
 	for shard := range r.lastReports {
-		if _, ok := now[shard]; !ok {
+		if _, ok := current[shard]; !ok {
 			req.RemovedShards = append(req.RemovedShards, shard)
 		}
 	}
+
 	reply, err := r.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: req}})
 	if err != nil {
 		return false, err
 	}
+
 	if reply.Quotas != nil {
 		r.quotas.update(reply.Quotas.Quotas)
 	}
-	r.stamp, r.lastReports = reply.Stamp, now
+	r.stamp, r.lastReports = reply.Stamp, current
 	if r.stamp == 0 {
 		r.lastReports = nil
 	}

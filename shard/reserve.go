@@ -47,7 +47,7 @@ const (
 // Cleanup describes a cleanup write.
 type Cleanup struct {
 	Kind  CleanupKind
-	Bytes int  // of the keys and values that it puts
+	Bytes int  // size of the keys and values that it puts
 	Grows bool // it adds to the live keys and values
 }
 
@@ -55,13 +55,13 @@ type Cleanup struct {
 type reserveUse struct {
 	mu     sync.Mutex              // guards what follows
 	paidAt [cleanupKinds]time.Time // when the rate limit will have paid for all writes so far
-	shards map[uint32]*shardGrowth // of the shards that have had cleanup writes since they accept no new data
+	shards map[uint32]*shardGrowth // shards with cleanup writes since they stopped accepting new data
 }
 
 // shardGrowth tracks how much cleanup writes have added to a shard.
 type shardGrowth struct {
 	baseBytes     int64 // live bytes before the cleanup writes
-	admittedBytes int64 // of all cleanup writes
+	admittedBytes int64 // total size of all cleanup writes
 }
 
 // AdmitCleanup returns nil if a cleanup write may use the reserve, and ErrNoSpace otherwise. It is for shards that this node
@@ -69,8 +69,8 @@ type shardGrowth struct {
 func (n *Node) AdmitCleanup(r *Replica, c Cleanup) error {
 	d := n.disk
 	liveBytes := map[uint32]uint64{r.ID(): 0}
-	for _, one := range d.replicas.all() {
-		liveBytes[one.ID()] = one.Store().Stats().Bytes
+	for _, rep := range d.replicas.all() {
+		liveBytes[rep.ID()] = rep.Store().Stats().Bytes
 	}
 	return d.reserveUse.take(r.ID(), c, d.reserveLeft(), liveBytes)
 }
@@ -99,11 +99,14 @@ func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uin
 		// The write may grow the shard all the same, if another one changes its keys first.
 		maxGrowth *= 2
 	}
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if bytes*entryCopies > left || u.growth(shard, liveBytes) > maxGrowth {
 		return fmt.Errorf("%w: only deletes may use what is left of the reserve: delete keys, or add disk space", ErrNoSpace)
 	}
+
 	if c.Kind != CleanupShrink {
 		now, paidAt := time.Now(), u.paidAt[c.Kind]
 		if paidAt.Before(now) {
@@ -115,6 +118,7 @@ func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uin
 		windows := float64(bytes*cleanupRateDivisor) / float64(left)
 		u.paidAt[c.Kind] = paidAt.Add(time.Duration(windows * float64(cleanupWindow)))
 	}
+
 	u.shards[shard].admittedBytes += bytes
 	return nil
 }

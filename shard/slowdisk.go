@@ -77,6 +77,7 @@ func newSlowDisk(n *Node) *slowDisk {
 		queryLogEnd:  n.queryLogEnd,
 		logger:       n.logger,
 	}
+
 	n.cfg.Registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_disk_slow", Help: "1 while the node's log writes are slow, and until the disk has been fast again for long enough to lead.",
 	}, func() float64 {
@@ -85,6 +86,7 @@ func newSlowDisk(n *Node) *slowDisk {
 		}
 		return 1
 	}))
+
 	n.cfg.Registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
 		Name: "kvd_cpu_wait_seconds_total",
 		Help: "Lower bound of the time that the node was ready to run but waited for a CPU, measured by how late its timers are.",
@@ -96,10 +98,12 @@ func newSlowDisk(n *Node) *slowDisk {
 func (s *slowDisk) run(ctx context.Context) {
 	var transfers sync.WaitGroup
 	defer transfers.Wait()
+
 	tick := time.NewTicker(slowDiskInterval)
 	defer tick.Stop()
 	stallTick := time.NewTicker(longWriteInterval)
 	defer stallTick.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -117,6 +121,7 @@ func (s *slowDisk) run(ctx context.Context) {
 			continue
 		case <-tick.C:
 		}
+
 		for r, to := range s.chooseTransfers(time.Now()) {
 			if _, running := s.transferring.LoadOrStore(r.ID(), true); !running {
 				transfers.Go(func() { s.transfer(ctx, r, to) })
@@ -132,9 +137,10 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 		running = max(running, r.Log().WriteElapsed())
 		onDisk = max(onDisk, r.Log().DiskElapsed())
 	}
-	own := s.writeLatency.Summary(onDisk)
-	own.Longest = max(own.Longest, running)
-	peers := map[string]latency.Summary{s.node: own}
+	local := s.writeLatency.Summary(onDisk)
+	local.Longest = max(local.Longest, running)
+
+	peers := map[string]latency.Summary{s.node: local}
 	longestWrite := func(node string) time.Duration { return peers[node].Longest }
 	faster, leads := make(map[*Replica][]string), false
 	for _, r := range s.replicas.all() {
@@ -146,45 +152,53 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 		r.Group().AdjustElectionTimeout(longestWrite)
 		if r.Group().Leading() {
 			leads = true
-			if to := s.fasterLeaders(r, own, peers); len(to) > 0 {
+			if to := s.fasterLeaders(r, local, peers); len(to) > 0 {
 				faster[r] = to
 			}
 		}
 	}
-	slow := own.IsSlow()
+
+	slow := local.IsSlow()
 	if slow {
 		s.lastSlow = now
 	}
+
 	switch {
 	case s.probation == 0 && !slow:
 		s.setProblem("")
 		return nil
+
 	case s.probation == 0 && leads && len(faster) == 0:
 		s.setProblem(fmt.Sprintf("the disk is slow: %s. This node keeps its leaderships because there is no quorum of nodes with faster disks",
-			describeWrites(own)))
+			describeWrites(local)))
 		return nil
+
 	case s.probation == 0:
 		s.backoffs.Clear()
 		s.probation = probationMin
 		if !s.probationEnd.IsZero() && now.Sub(s.probationEnd) < probationMax {
 			s.probation = backoff.Policy{Min: probationMin, Max: probationMax}.Next(s.previousProbation)
 		}
-		s.logger.Warn("the disk is slow; moving leadership to other nodes", "writes", own.Writes, "slow", own.SlowWrites,
-			"slow_time", own.SlowTime, "longest", own.Longest, "until_fast_for", s.probation)
+		s.logger.Warn("the disk is slow; moving leadership to other nodes", "writes", local.Writes, "slow", local.SlowWrites,
+			"slow_time", local.SlowTime, "longest", local.Longest, "until_fast_for", s.probation)
+
 	case now.Sub(s.lastSlow) >= s.probation:
 		s.logger.Info("the disk is fast again; this node is eligible for leadership", "fast_for", s.probation)
-		s.probationEnd, s.previousProbation, s.probation = now, s.probation, 0
+		s.probationEnd = now
+		s.previousProbation = s.probation
+		s.probation = 0
 		s.declineLead.set(declineDiskSlow, false)
 		s.setProblem("")
 		return nil
 	}
+
 	s.declineLead.set(declineDiskSlow, true)
 	if !slow {
 		s.setProblem(fmt.Sprintf("the disk was slow until %v ago. This node avoids leadership until the disk has been fast for %v",
 			now.Sub(s.lastSlow).Round(time.Second), s.probation))
 		return nil
 	}
-	s.setProblem(fmt.Sprintf("the disk is slow: %s. This node avoids leadership until the disk has been fast for %v", describeWrites(own), s.probation))
+	s.setProblem(fmt.Sprintf("the disk is slow: %s. This node avoids leadership until the disk has been fast for %v", describeWrites(local), s.probation))
 	return faster
 }
 
@@ -195,9 +209,9 @@ func describeWrites(sum latency.Summary) string {
 }
 
 // fasterLeaders returns the nodes with much faster disks, fastest first, if they are a majority of all voters.
-func (s *slowDisk) fasterLeaders(r *Replica, own latency.Summary, peers map[string]latency.Summary) []string {
+func (s *slowDisk) fasterLeaders(r *Replica, local latency.Summary, peers map[string]latency.Summary) []string {
 	followers, _ := r.Group().FastFollowers()
-	faster := slices.DeleteFunc(followers, func(node string) bool { return !peers[node].MuchFaster(own) })
+	faster := slices.DeleteFunc(followers, func(node string) bool { return !peers[node].MuchFaster(local) })
 	if len(faster) <= len(r.Group().VoterNodes())/2 {
 		return nil
 	}
@@ -210,6 +224,7 @@ func (s *slowDisk) fasterLeaders(r *Replica, own latency.Summary, peers map[stri
 // followers would first have to miss the heartbeats, which costs half a second.
 func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	defer s.electing.Delete(r.ID())
+
 	successor, longest := "", uint64(0)
 	followers, _ := r.Group().FastFollowers()
 	for _, node := range followers {
@@ -220,15 +235,17 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	if successor == "" {
 		return
 	}
-	// The answers may have taken long. If the write has ended, the leader can stay. If the follower has a higher term, there
-	// is an election already, and a new leader would step down.
+
+	// The queries may have been slow. If the write has completed, the leader can stay. If the follower has a higher term,
+	// there is an election already, and a new leader would step down.
 	term, _, err := s.queryLogEnd(ctx, successor, r.ID())
-	if _, own := r.Leader(); err != nil || term > own || !r.Group().MustStepDown() {
+	if _, localTerm := r.Leader(); err != nil || term > localTerm || !r.Group().MustStepDown() {
 		return
 	}
+
 	err = r.Group().RequestCampaign(successor)
 	s.logger.Info("a log write is stalled; asked another node to start an election", "shard", r.ID(), "peer", successor, "error", err)
-	_ = notify.Pause(ctx, electionRequestInterval) // nobody may be elected: ask again, but not at once
+	_ = notify.Pause(ctx, electionRequestInterval) // the election may fail; back off before the next request
 }
 
 // transfer hands a shard to the first of some nodes that takes it. If none does, it backs off before it returns.

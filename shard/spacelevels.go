@@ -26,12 +26,12 @@ type spaceLevel int
 const (
 	spaceEnough spaceLevel = iota
 	// spaceLow: shards with a replica here accept no slots of other shards. Their new data waits for replicas that are far
-	// behind, because later their disks would not have the space for a snapshot beside the data file.
+	// behind, because later their disks could not hold both a snapshot and the data file.
 	spaceLow
-	// diskFull: the replicas here take no new data. A shard goes on without them if a majority of its replicas has space,
-	// and refuses new data otherwise.
+	// diskFull: the replicas here accept no new data. A shard continues without them if a majority of its replicas has space,
+	// and rejects new data otherwise.
 	diskFull
-	// reserveExhausted: leaders on this node refuse new data even if a majority has space, until another node leads.
+	// reserveExhausted: leaders on this node reject new data even if a majority has space, until another node leads.
 	reserveExhausted
 )
 
@@ -41,12 +41,11 @@ type reserveMultiple float64
 // bytes returns the amount in bytes.
 func (r reserveMultiple) bytes(reserve int64) int64 { return int64(float64(r) * float64(reserve)) }
 
-// Thresholds of free space, in the order in which a disk that fills up falls below them. The end of a name says what
-// is compared:
+// Thresholds of free space, in the order in which a filling disk crosses them. The suffix of a name says what is compared:
 //
-//   - No ending: what is free at the moment.
+//   - No suffix: what is currently free.
 //   - Later: what will be free after the next checkpoints, including free pages in the data files.
-//   - Worst: the least that may be free while they are written. They need additional space for a moment.
+//   - Worst: the least that may be free while they are written. They temporarily need additional space.
 const (
 	// Below lowThresholdLater or lowThresholdWorst, the level is spaceLow.
 	lowThresholdLater reserveMultiple = 2
@@ -91,14 +90,14 @@ const (
 // freeSpace has the figures that are compared with the thresholds, in bytes.
 type freeSpace struct{ now, later, worst int64 }
 
-// level returns the level of a disk with this reserve. was is its last level.
-func (f freeSpace) level(reserve int64, was spaceLevel) spaceLevel {
+// level returns the level of a disk with this reserve. prev is its previous level.
+func (f freeSpace) level(reserve int64, prev spaceLevel) spaceLevel {
 	switch {
 	case f.worst < exhaustedThresholdWorst.bytes(reserve):
 		return reserveExhausted
 	case f.worst < fullThresholdWorst.bytes(reserve), f.later < fullThresholdLater.bytes(reserve):
 		return diskFull
-	case was >= diskFull && (f.worst < refillThresholdWorst.bytes(reserve) || f.later < refillThresholdLater.bytes(reserve)):
+	case prev >= diskFull && (f.worst < refillThresholdWorst.bytes(reserve) || f.later < refillThresholdLater.bytes(reserve)):
 		return diskFull
 	case f.now < touchedThreshold.bytes(reserve), f.worst < lowThresholdWorst.bytes(reserve), f.later < lowThresholdLater.bytes(reserve):
 		return spaceLow

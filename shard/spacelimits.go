@@ -14,17 +14,17 @@ import (
 
 // spaceLimits has the restrictions that nearly full disks put on the shards.
 //
-// A shard accepts new data while a majority of its replicas has space and has caught up. Otherwise it refuses new data
-// as soon as the first of its disks is nearly full: the other disks would be full soon after, and the first one would
-// use up the reserve that deletes need. Before that point, new data waits for replicas that are far behind, because
-// later their disks would not have the space for a snapshot beside the data file.
+// A shard accepts new data while a majority of its replicas has space and has caught up. Otherwise it rejects new data as
+// soon as the first of its disks is nearly full: the other disks would be full soon after, and the first one would use up
+// the reserve that deletes need. Before that point, new data waits for replicas that are far behind, because later their
+// disks could not hold both a snapshot and the data file.
 //
 // Commands that free space, such as deletes, are always accepted. They use the reserve, as do cleanup writes
 // within the bounds of AdmitCleanup.
 type spaceLimits struct {
 	newDataErrs        map[uint32]error // why a shard accepts no new data
 	full               map[uint32]bool  // shards that accept no new data until keys are deleted or space is added
-	newSlotsErrs       map[uint32]error // why a shard accepts no slots of other shards, which it refuses earlier than new data
+	newSlotsErrs       map[uint32]error // why a shard accepts no slots of other shards, which it rejects earlier than new data
 	newDataErrAsLeader error            // why the shards that this node leads accept no new data; nil: they accept it
 	shortHistory       map[uint32]bool  // shards that keep only a short history, so that replicas on full disks can go on
 }
@@ -57,6 +57,7 @@ func (s *spaceLimits) blockedEverywhere(shard uint32) bool {
 func (d *disk) updateLimits() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	low := make(map[string]diskNotice)
 	for node, n := range d.notices {
 		if time.Since(n.reportedAt) > noticeTTL {
@@ -68,6 +69,7 @@ func (d *disk) updateLimits() {
 	if d.ownNotice.level > spaceEnough {
 		low[d.node] = d.ownNotice
 	}
+
 	var limits *spaceLimits
 	if len(low) > 0 || slices.ContainsFunc(d.replicas.all(), leadsFullFollowers) {
 		limits = &spaceLimits{
@@ -86,6 +88,7 @@ func (d *disk) updateLimits() {
 	} else {
 		clear(d.lagging)
 	}
+
 	d.reserveUse.forgetUnblocked(limits)
 	if d.limits.Swap(limits) != nil || limits != nil {
 		notify.Wake(d.reclaimSoon)
@@ -93,7 +96,7 @@ func (d *disk) updateLimits() {
 	if limits != nil {
 		for id := range limits.newDataErrs { // the order does not matter
 			if r, ok := d.replicas.get(id); ok {
-				r.WakeProposer() // it may be holding back puts, which are now refused
+				r.WakeProposer() // it may be holding back puts, which are now rejected
 			}
 		}
 	}
@@ -102,22 +105,25 @@ func (d *disk) updateLimits() {
 // limitShard adds the limits of a shard to limits. low has the nodes whose disks have little space. The caller holds mu.
 func (d *disk) limitShard(s *kvdpb.Shard, low map[string]diskNotice, limits *spaceLimits) {
 	lagging, awaited := d.laggingNodes(s.Id)
-	withSpace, fullReason, lowReason := 0, "", ""
+	withSpace := 0
+	var fullReason, lowReason string
 	for _, node := range s.Replicas {
-		switch n, is := low[node]; {
-		case is && n.level >= diskFull:
+		switch n, isLow := low[node]; {
+		case isLow && n.level >= diskFull:
 			fullReason = n.reason
-		case is:
+		case isLow:
 			lowReason = n.reason
 		case d.alive(node) && !lagging[node]:
 			withSpace++
 		}
 	}
-	r, here := d.replicas.get(s.Id)
-	limits.shortHistory[s.Id] = fullReason != "" || (here && leadsFullFollowers(r))
-	if why := cmp.Or(fullReason, lowReason); why != "" {
-		limits.newSlotsErrs[s.Id] = fmt.Errorf("slots are waiting for disk space: %s", why)
+
+	r, isLocal := d.replicas.get(s.Id)
+	limits.shortHistory[s.Id] = fullReason != "" || (isLocal && leadsFullFollowers(r))
+	if reason := cmp.Or(fullReason, lowReason); reason != "" {
+		limits.newSlotsErrs[s.Id] = fmt.Errorf("slots are waiting for disk space: %s", reason)
 	}
+
 	switch {
 	case withSpace > len(s.Replicas)/2:
 	case fullReason != "":
@@ -142,6 +148,7 @@ func (d *disk) laggingNodes(shard uint32) (nodes map[string]bool, awaited string
 	if l == nil || !l.Leads() {
 		return nil, ""
 	}
+
 	nodes = make(map[string]bool)
 	group, _ := r.Configuration(l.Leadership)
 	for _, m := range group.Members {
@@ -150,13 +157,14 @@ func (d *disk) laggingNodes(shard uint32) (nodes map[string]bool, awaited string
 			delete(d.lagging, key)
 			continue
 		}
+
 		nodes[m.ID.Node] = true
-		was, known := d.lagging[key]
-		if !known || m.BehindBytes < was.minBytes {
-			was = lagProgress{m.BehindBytes, time.Now()}
-			d.lagging[key] = was
+		progress, known := d.lagging[key]
+		if !known || m.BehindBytes < progress.minBytes {
+			progress = lagProgress{m.BehindBytes, time.Now()}
+			d.lagging[key] = progress
 		}
-		if m.UnreachableFor < replica.AliveWithin && m.BehindBytes <= maxAwaitedLag && time.Since(was.since) < maxLagWait {
+		if m.UnreachableFor < replica.AliveWithin && m.BehindBytes <= maxAwaitedLag && time.Since(progress.since) < maxLagWait {
 			awaited = m.ID.Node
 		}
 	}
@@ -175,7 +183,7 @@ func (d *disk) CheckSpace(shard uint32) error {
 	if err := limits.newDataErrs[shard]; err != nil || limits.newDataErrAsLeader == nil {
 		return err
 	}
-	if r, here := d.replicas.get(shard); here && r.IsLeader() {
+	if r, isLocal := d.replicas.get(shard); isLocal && r.IsLeader() {
 		return limits.newDataErrAsLeader // until the spaceReclaimer has handed the shard over
 	}
 	return nil
@@ -188,8 +196,8 @@ func (n *Node) ShardIsFull(shard uint32) bool {
 	return limits != nil && limits.full[shard]
 }
 
-// CheckSpaceForSlots returns nil if the shard may take over slots of other shards. All of its disks need space for
-// that, and more than for new data, so that a move never leads to refused writes.
+// CheckSpaceForSlots returns nil if the shard may take over slots of other shards. All of its disks need space for that,
+// and more than for new data, so that a move never leads to rejected writes.
 func (d *disk) CheckSpaceForSlots(shard uint32) error {
 	if limits := d.limits.Load(); limits != nil {
 		return limits.newSlotsErrs[shard]
@@ -197,16 +205,16 @@ func (d *disk) CheckSpaceForSlots(shard uint32) error {
 	return nil
 }
 
-// DiskWarning returns an error if full disks make a shard with a replica here refuse new data, or if this node's disk
-// is nearly full.
+// DiskWarning returns an error if full disks make a shard with a replica here reject new data, or if this node's disk is
+// nearly full.
 func (n *Node) DiskWarning() error {
 	for _, r := range n.replicas.all() {
 		if err := n.CheckSpace(r.ID()); err != nil {
 			return fmt.Errorf("writes are rejected: %w", err)
 		}
 	}
-	if why := n.disk.fullReason(); why != "" {
-		return fmt.Errorf("%w: %s: other nodes continue to serve", ErrNoSpace, why)
+	if reason := n.disk.fullReason(); reason != "" {
+		return fmt.Errorf("%w: %s: other nodes continue to serve", ErrNoSpace, reason)
 	}
 	return nil
 }

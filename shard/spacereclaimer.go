@@ -40,23 +40,25 @@ func (r *spaceReclaimer) reclaimOnce(ctx context.Context) {
 	limits := r.limits.Load()
 	var movable []*Replica // shards that other nodes have the space to lead
 	if r.fullReason() != "" {
-		movable = slices.DeleteFunc(slices.Clone(r.replicas.all()), func(one *Replica) bool { return limits.blockedEverywhere(one.ID()) })
+		movable = slices.DeleteFunc(slices.Clone(r.replicas.all()), func(rep *Replica) bool { return limits.blockedEverywhere(rep.ID()) })
 	}
+
 	r.declineLead.set(declineDiskFull, len(movable) > 0)
 	if len(movable) > 0 {
-		hurried, cancel := context.WithTimeout(ctx, handOverTimeout)
-		_ = eachConcurrently(movable, func(one *Replica) error { return r.handOver(hurried, one) })
+		transferCtx, cancel := context.WithTimeout(ctx, handOverTimeout)
+		_ = eachConcurrently(movable, func(rep *Replica) error { return r.handOver(transferCtx, rep) })
 		cancel()
 	}
+
 	touched := r.reserveTouched()
-	for _, one := range r.replicas.all() {
+	for _, rep := range r.replicas.all() {
 		if touched && !r.reserveWasTouched {
-			one.TrimLogSoon() // it may keep less now
+			rep.TrimLogSoon() // it may keep less now
 		}
-		shortHistory := limits != nil && limits.shortHistory[one.ID()]
-		one.Store().ShrinkEagerly(shortHistory)
-		if (shortHistory || touched) && one.IsLeader() {
-			r.dropHistory(ctx, one, shortHistory)
+		shortHistory := limits != nil && limits.shortHistory[rep.ID()]
+		rep.Store().ShrinkEagerly(shortHistory)
+		if (shortHistory || touched) && rep.IsLeader() {
+			r.dropHistory(ctx, rep, shortHistory)
 		}
 	}
 	r.reserveWasTouched = touched
@@ -64,32 +66,36 @@ func (r *spaceReclaimer) reclaimOnce(ctx context.Context) {
 
 // dropHistory compacts all but the last seconds of a shard that this node leads. Otherwise deleted keys would still
 // take up space. If a disk is full, it also ends the holds of backups: they matter less than a working cluster.
-func (r *spaceReclaimer) dropHistory(ctx context.Context, one *Replica, full bool) {
+func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full bool) {
 	ctx, cancel := context.WithTimeout(ctx, diskCheckIntervalMax)
 	defer cancel()
 	keepSince := r.clock.Now() - revision.FromDuration(fullDiskHistory)
+
 	// The store drops history in whole segments, and keeps the one with the shard's last revision. An idle shard needs a new
 	// revision as soon as the rest can be dropped. After clocks were set back, revisions rise only with writes, so it needs
 	// new ones until then, too.
-	last := one.Store().Revision()
-	idle := last == r.advancedTo[one.ID()]
+	last := rep.Store().Revision()
+	idle := last == r.advancedTo[rep.ID()]
 	if !idle {
-		r.lastWrite[one.ID()] = last
+		r.lastWrite[rep.ID()] = last
 	}
+
 	wall, issued := r.clock.Reading()
 	clockSetBack := revision.Time(issued).Sub(wall) > hlc.MaxAhead
 	needsNewRevision := clockSetBack
-	if store.HistoryDropped(r.lastWrite[one.ID()], keepSince) {
+	if store.HistoryDropped(r.lastWrite[rep.ID()], keepSince) {
 		needsNewRevision = !idle
 	}
+
 	if needsNewRevision {
-		if err := one.AdvanceRevision(ctx); err != nil {
+		if err := rep.AdvanceRevision(ctx); err != nil {
 			return // another node leads, or the next step tries again
 		}
-		r.advancedTo[one.ID()] = one.Store().Revision()
+		r.advancedTo[rep.ID()] = rep.Store().Revision()
 	}
+
 	if full {
-		one.DropHistoryHolds(ctx)
+		rep.DropHistoryHolds(ctx)
 	}
-	_, _ = one.Compact(ctx, keepSince)
+	_, _ = rep.Compact(ctx, keepSince)
 }

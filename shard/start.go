@@ -60,6 +60,7 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	if s.cfg.InitialUsers.ID != "" {
 		s.permissions.rules.Store(access.Pending)
 	}
+
 	s.writeLatency = new(latency.Window)
 	s.logs, err = raftlog.OpenFactory(raftlog.Config{
 		Dir:             s.cfg.Dir,
@@ -74,12 +75,14 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	if err != nil {
 		return fmt.Errorf("open logs: %w", err)
 	}
+
 	s.clusterRecords = meta.NewRecords(s.metaReplica)
 	s.metaFollower = &metaFollower{replicas: &s.replicas, clusterMap: s.clusterMap, permissions: &s.permissions, fail: s.fail}
 	err = s.metaFollower.loadStored(ctx, store.Config{Path: replica.StorePath(s.cfg.Dir, MetaShard), FS: s.cfg.FS, Logger: s.logger, Shard: MetaShard})
 	if err != nil {
 		return fmt.Errorf("load the cluster map: %w", err)
 	}
+
 	s.permissions.ObserveRevision(s.cfg.Node, s.dir.identityAtStart.PermissionsRevision)
 	s.enforcer = &enforcer{node: s.Node}
 	s.enforcer.endUnauthorized(ctx)
@@ -93,6 +96,7 @@ func (s *starter) listen(context.Context) error {
 	if err := s.openTransport(); err != nil {
 		return err
 	}
+
 	s.budget = store.NewMemoryBudget(store.BudgetConfig{MemtableBytes: n.diskLimits.memtableBytes, NodeBytes: n.diskLimits.uncheckpointedBytes})
 	n.disk = newDisk(n, s.budget)
 	n.controller = meta.New(n.clusterRecords, meta.Config{
@@ -107,10 +111,15 @@ func (s *starter) listen(context.Context) error {
 		WallClock:             n.cfg.WallClock,
 		Logger:                n.logger,
 	})
+
 	n.quotas = newQuotas(n)
 	n.peerClient = newPeerClient(n)
-	s.reporter, s.balance, s.failover, n.joiner = newReporter(n), newBalancer(n), newFailover(n), newJoiner(n)
+	s.reporter = newReporter(n)
+	s.balance = newBalancer(n)
+	s.failover = newFailover(n)
+	n.joiner = newJoiner(n)
 	n.slowDisk = newSlowDisk(n)
+
 	for method, serve := range map[uint8]transport.Handler{
 		methodEndorse:      s.failover.serveEndorse,
 		methodShard:        n.peerClient.serve,
@@ -152,6 +161,7 @@ func (s *starter) openReplicas(ctx context.Context) error {
 		Logger:                n.logger,
 		Metrics:               s.metrics,
 	}
+
 	n.manager = &replicaManager{node: n}
 	if err := n.manager.reconcile(ctx); err != nil && !errors.Is(err, errOldMap) {
 		return err
@@ -162,9 +172,10 @@ func (s *starter) openReplicas(ctx context.Context) error {
 // runBackgroundWork lets the node lead, and starts the background work that goes on until Close.
 func (s *starter) runBackgroundWork(context.Context) error {
 	n := s.Node
-	// In this order: other nodes only hand over leadership to a node that serves methodLogEnd, and clients could not
+	// Register this handler only now: peers transfer leadership only to a node that serves methodLogEnd, and clients could not
 	// reach this one while it opens its replicas.
 	n.transport.Handle(methodLogEnd, s.balance.serveLogEnd)
+
 	register := &registrar{
 		self:           n.ownMapEntry(),
 		replicas:       &n.replicas,
@@ -178,6 +189,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 		logger:         n.logger,
 	}
 	n.transport.Handle(methodRegister, register.serveRegister)
+
 	n.isolation = &isolationMonitor{
 		node:               n.cfg.Node,
 		inCluster:          func() bool { return !n.joiner.needsCluster() },
@@ -188,6 +200,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 		knowsMetaLeader:    n.joiner.knowsMetaLeader,
 		logger:             n.logger,
 	}
+
 	running, cancel := context.WithCancel(context.Background())
 	n.stop = cancel
 	for _, run := range []func(context.Context){
@@ -196,6 +209,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 	} {
 		n.background.Go(func() { run(running) })
 	}
+
 	n.collector = newCollector(n)
 	if err := n.cfg.Registry.Register(n.collector); err != nil {
 		return fmt.Errorf("register metrics: %w", err)
@@ -203,7 +217,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 	return nil
 }
 
-// openTransport starts to listen. Requests of peers are answered after transport.Serve.
+// openTransport starts to listen. Peer requests are not handled until transport.Serve.
 func (s *starter) openTransport() (err error) {
 	n := s.Node
 	n.transport, err = transport.Open(transport.Config{
@@ -235,35 +249,41 @@ func (s *starter) openTransport() (err error) {
 	return nil
 }
 
-// rejectionHandler returns the function that handles refused connections: those where a peer refuses this node, and those
-// where this node refuses a peer.
+// rejectionHandler returns the function that handles rejected connections, whether a peer rejects this node or this node
+// rejects a peer.
 func (n *Node) rejectionHandler() func(transport.Peer, *transport.RejectedError) {
-	refused := newRejectionMonitor(n)
+	rejections := newRejectionMonitor(n)
 	return func(peer transport.Peer, err *transport.RejectedError) {
 		id := n.dir.identity.Load()
 		switch {
 		case err.Reason == peerpb.Refusal_REFUSAL_TWIN:
-			refused.record(peer.Node, err)
+			rejections.record(peer.Node, err)
+
 		case id.OutsideCluster:
+
 		case err.Reason == peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER && err.By == n.cfg.Node && n.dir.justFoundedAlone():
 			select {
 			case n.joiner.otherClusterReason <- err.Message:
 			default:
 			}
+
 		case err.Reason == peerpb.Refusal_REFUSAL_REMOVED:
 			notify.Wake(n.joiner.recheckMap)
+
 		// The peer may have joined while this node was away, and may be the only node that is left with a newer map.
 		case err.Reason == peerpb.Refusal_REFUSAL_GENERATION, err.By == n.cfg.Node && unknownToPeer(err):
 			if peer.ClusterID != "" && peer.ClusterID == id.ClusterID && peer.Generation >= id.Generation {
 				n.addressBook.recordPeer(peer)
 				notify.Wake(n.joiner.recheckMap)
 			}
-		// At feature level 0, clusters do not remove nodes, so a refused node has lost its disk. It joins again, and
-		// until it has the map, the others still know its previous incarnation.
+
+		// At feature level 0, clusters do not remove nodes, so a rejected node has lost its disk. It rejoins, and until it has the
+		// map, the others still know its previous incarnation.
 		case unknownToPeer(err) && (n.Map().FeatureLevel > 0 || (n.Map().Epoch == 0 && id.needsMap())):
 			notify.Wake(n.joiner.recheckMap)
+
 		default:
-			refused.record(peer.Node, err)
+			rejections.record(peer.Node, err)
 		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// lostQuorumAfter is how long a majority must have been silent before it may be lost for good. A restart takes less.
+// lostQuorumAfter is how long a majority must be unreachable before it may be permanently lost. A restart takes less.
 const lostQuorumAfter = time.Minute
 
 // Leader is the leader of a shard as known to one node.
@@ -33,14 +33,15 @@ func (n *Node) Ready() error {
 	if err == nil {
 		return nil
 	}
-	if why := n.disk.spaceProblem(); why != "" { // first, because it may be why replicas here lag behind
-		err = fmt.Errorf("%w: %s; %w", ErrNoSpace, why, err)
+
+	if reason := n.disk.spaceProblem(); reason != "" { // first, because it may be why replicas here lag behind
+		err = fmt.Errorf("%w: %s; %w", ErrNoSpace, reason, err)
 	}
 	if problem := n.SlowDiskProblem(); problem != "" { // first, because Raft waits for the disk, which causes the rest
 		return fmt.Errorf("%s; %w", problem, err)
 	}
-	if where := n.isolation.problem.Load(); where != nil {
-		err = fmt.Errorf("%w; %s", err, *where)
+	if isolationProblem := n.isolation.problem.Load(); isolationProblem != nil {
+		err = fmt.Errorf("%w; %s", err, *isolationProblem)
 	}
 	for _, hint := range []string{n.lostQuorumHint(), n.wrongAddressHint()} {
 		if hint != "" {
@@ -51,12 +52,13 @@ func (n *Node) Ready() error {
 }
 
 func (n *Node) checkReady() error {
-	if waits := n.joiner.waitReason.Load(); waits != nil {
-		return errors.New("the node has not joined a cluster: " + *waits)
+	if reason := n.joiner.waitReason.Load(); reason != nil {
+		return errors.New("the node has not joined a cluster: " + *reason)
 	}
-	if wrong := n.manager.problem.Load(); wrong != nil {
-		return *wrong
+	if managerErr := n.manager.problem.Load(); managerErr != nil {
+		return *managerErr
 	}
+
 	m, self := n.Map(), n.ownMapEntry()
 	if m.Epoch == 0 {
 		return errors.New("cluster map is not known yet")
@@ -64,6 +66,7 @@ func (n *Node) checkReady() error {
 	if !proto.Equal(m.NodeByID(self.Id), self) {
 		return errors.New("cluster map does not have this node's addresses yet")
 	}
+
 	replicas := n.replicas.all()
 	if len(replicas) == 0 {
 		return ErrStopping // until it closes, each node has a replica of the meta shard
@@ -73,6 +76,7 @@ func (n *Node) checkReady() error {
 			return err
 		}
 	}
+
 	for _, r := range replicas {
 		err := r.CheckReady()
 		if err == nil {
@@ -83,6 +87,7 @@ func (n *Node) checkReady() error {
 		}
 		return err
 	}
+
 	n.wasReady.Store(true)
 	return nil
 }
@@ -91,13 +96,13 @@ func (n *Node) checkReady() error {
 func (n *Node) lostQuorumHint() string {
 	for _, r := range n.replicas.all() {
 		voters := r.Group().VoterNodes()
-		silent := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
+		unreachable := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
 			return node == n.cfg.Node || min(n.sinceHeard(node), time.Since(n.openedAt)) < lostQuorumAfter
 		})
 		isBarred := func(node string) bool { return n.transport.CertificateProblem(node) != nil }
-		if leader, _ := r.Leader(); leader == "" && len(silent) > 0 && 2*len(silent) >= len(voters) && !slices.ContainsFunc(silent, isBarred) {
-			slices.Sort(silent)
-			return fmt.Sprintf("if %s are permanently lost, see `kvctl recover`", strings.Join(silent, " and "))
+		if leader, _ := r.Leader(); leader == "" && len(unreachable) > 0 && 2*len(unreachable) >= len(voters) && !slices.ContainsFunc(unreachable, isBarred) {
+			slices.Sort(unreachable)
+			return fmt.Sprintf("if %s are permanently lost, see `kvctl recover`", strings.Join(unreachable, " and "))
 		}
 	}
 	return ""
@@ -131,22 +136,24 @@ func (n *Node) unfinishedReplica(m *Map) error {
 	for _, s := range m.Shards {
 		shards = append(shards, s.Id)
 	}
+
 	joined := n.dir.identity.Load().FirstReplica > 0
 	for _, shard := range shards {
 		r, _ := n.replicas.get(shard)
 		votes := 0
-		for _, one := range m.Members(shard) {
-			if !one.Leaving && !one.Learner {
+		for _, member := range m.Members(shard) {
+			if !member.Leaving && !member.Learner {
 				votes++
 			}
-			switch here := r != nil && r.Member().Number == one.Number; {
-			case one.Node != n.cfg.Node:
-			case one.Leaving && !here:
+			switch isLocal := r != nil && r.Member().Number == member.Number; {
+			case member.Node != n.cfg.Node:
+			case member.Leaving && !isLocal:
 				return fmt.Errorf("shard %d: this node lost its replica, which is being rebuilt", shard)
-			case !one.Leaving && (!here || (!one.Learner && !r.Votes())):
+			case !member.Leaving && (!isLocal || (!member.Learner && !r.Votes())):
 				return fmt.Errorf("shard %d: the local replica is new and not a voter yet", shard)
 			}
 		}
+
 		if joined && votes < planner.MinVoters(m.ClusterMap, shard) {
 			return fmt.Errorf("shard %d: a replica that this node may have held is missing", shard)
 		}
@@ -157,22 +164,22 @@ func (n *Node) unfinishedReplica(m *Map) error {
 // Status returns the state of the replicas on this node, sorted by shard id.
 func (n *Node) Status() []replica.Status {
 	replicas := n.replicas.all()
-	all := make([]replica.Status, 0, len(replicas))
+	statuses := make([]replica.Status, 0, len(replicas))
 	for _, r := range replicas {
-		all = append(all, r.Status())
+		statuses = append(statuses, r.Status())
 	}
-	return all
+	return statuses
 }
 
 // Leaders returns the leaders of the shards that have a replica here.
 func (n *Node) Leaders() []Leader {
 	replicas := n.replicas.all()
-	all := make([]Leader, 0, len(replicas))
+	leaders := make([]Leader, 0, len(replicas))
 	for _, r := range replicas {
 		node, term := r.Leader()
-		all = append(all, Leader{Shard: r.ID(), Node: node, Term: term})
+		leaders = append(leaders, Leader{Shard: r.ID(), Node: node, Term: term})
 	}
-	return all
+	return leaders
 }
 
 // AlivePeers returns the other nodes that were heard from within the last two seconds, sorted.
@@ -188,13 +195,13 @@ func (n *Node) AlivePeers() []string {
 }
 
 // UnreachablePeers returns the nodes of the cluster that this one has not heard from within the last two seconds.
-func (n *Node) UnreachablePeers() (silent []string) {
+func (n *Node) UnreachablePeers() (unreachable []string) {
 	for _, node := range n.Map().Nodes {
 		if !n.alive(node.Id) {
-			silent = append(silent, node.Id)
+			unreachable = append(unreachable, node.Id)
 		}
 	}
-	return silent
+	return unreachable
 }
 
 func (n *Node) alive(node string) bool { return n.sinceHeard(node) < replica.AliveWithin }
@@ -207,8 +214,8 @@ func (n *Node) sinceHeard(node string) time.Duration {
 	return time.Since(n.transport.LastHeard(node))
 }
 
-// unreachableSinceStart is sinceHeard, but not more than the time since this node was started. New leaders use it, because
-// before that nobody listened.
+// unreachableSinceStart is sinceHeard, capped at this node's uptime. New leaders use it, because the node could not hear
+// from its peers before it started.
 func (n *Node) unreachableSinceStart(node string) time.Duration {
 	return min(n.sinceHeard(node), time.Since(n.openedAt))
 }

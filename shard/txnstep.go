@@ -37,6 +37,6 @@ var TxnSteps = []TxnStep{
 // MemberStep returns the step that is passed to Config.OnTxnStep "before" or "after" a change of a shard's replicas.
 //
 // Deprecated: Use replica.MemberStep.
-func MemberStep(shard uint32, when string, do planner.Action) TxnStep {
-	return replica.MemberStep(shard, when, do)
+func MemberStep(shard uint32, phase string, action planner.Action) TxnStep {
+	return replica.MemberStep(shard, phase, action)
 }

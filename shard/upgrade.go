@@ -13,30 +13,31 @@ import (
 // node writes anything that needs a higher one.
 const FeatureLevel uint32 = level.Newest
 
-// FinishUpgrade raises the cluster to the newest feature level of this program. From then on no node can go back to an
-// earlier release. It fails with ErrRefused if a node does not support the level yet, even if that node is down. Only
-// the nodes in the list without are ignored, because they are lost.
+// FinishUpgrade raises the cluster to the newest feature level of this binary. From then on no node can go back to an
+// earlier release. It fails with ErrRejected if a node does not support the level yet, even if that node is unreachable.
+// Only the nodes in the list without are ignored, because they are lost.
 func (n *Node) FinishUpgrade(ctx context.Context, without ...string) error {
 	m := n.Map()
-	var refused error
+	var rejection error
 	if m.Epoch > 0 {
-		refused = meta.CheckUpgrade(m.ClusterMap, FeatureLevel, without, n.alive)
+		rejection = meta.CheckUpgrade(m.ClusterMap, FeatureLevel, without, n.alive)
 	}
-	if refused != nil {
+	if rejection != nil {
 		// This node's map may lack a version that a node has just reported. The leader has it, but a leader of the first
-		// release could not answer.
+		// release could not serve the request.
 		if m.NodeByID(n.peerClient.likelyLeader(MetaShard, 0)).GetFeatureLevel() < FeatureLevel {
-			return refused
+			return rejection
 		}
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, 2*shardCallTimeout)
 		defer cancel()
 	}
+
 	_, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{
 		Op: &peerpb.MetaRequest_FinishUpgrade{FinishUpgrade: FeatureLevel}, LostNodes: without,
 	})
-	if refused != nil && err != nil && !errors.Is(err, ErrRejected) {
-		return refused
+	if rejection != nil && err != nil && !errors.Is(err, ErrRejected) {
+		return rejection
 	}
 	return err
 }

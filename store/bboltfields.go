@@ -24,22 +24,27 @@ var errUnsupportedBbolt = errors.New("unsupported bbolt version (its memory map 
 
 // bboltFieldsOf returns the private fields of db, or errUnsupportedBbolt.
 func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {
-	all := reflect.ValueOf(db).Elem()
-	ops := all.FieldByName("ops")
+	dbValue := reflect.ValueOf(db).Elem()
+	ops := dbValue.FieldByName("ops")
 	if ops.Kind() != reflect.Struct {
 		return bboltFields{}, errUnsupportedBbolt
 	}
-	writeAt, dataref, data, datasz := ops.FieldByName("writeAt"), all.FieldByName("dataref"), all.FieldByName("data"), all.FieldByName("datasz")
+
+	writeAt := ops.FieldByName("writeAt")
+	dataref := dbValue.FieldByName("dataref")
+	data := dbValue.FieldByName("data")
+	datasz := dbValue.FieldByName("datasz")
 	if !hasType[func([]byte, int64) (int, error)](writeAt) || !hasType[[]byte](dataref) || data.Kind() != reflect.Pointer || !hasType[int](datasz) {
 		return bboltFields{}, errUnsupportedBbolt
 	}
+
 	f := bboltFields{
 		writeAt: (*func([]byte, int64) (int, error))(unsafe.Pointer(writeAt.UnsafeAddr())),
 		dataref: dataref.Bytes(),
 		data:    (*unsafe.Pointer)(unsafe.Pointer(data.UnsafeAddr())),
 		datasz:  (*int)(unsafe.Pointer(datasz.UnsafeAddr())),
 	}
-	if pool := all.FieldByName("pagePool"); hasType[sync.Pool](pool) {
+	if pool := dbValue.FieldByName("pagePool"); hasType[sync.Pool](pool) {
 		f.pagePool = (*sync.Pool)(unsafe.Pointer(pool.UnsafeAddr()))
 	}
 	return f, nil

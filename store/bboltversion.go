@@ -47,6 +47,7 @@ func bboltVersionOf(info *debug.BuildInfo, source string) string {
 			}
 		}
 	}
+
 	_, rest, ok := strings.Cut(source, bboltModule+"@")
 	if !ok {
 		return "unknown"

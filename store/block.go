@@ -23,7 +23,7 @@ const (
 // least two values on a leaf page. Two of this size, with bbolt's headers, fill two pages of 4 KiB.
 const maxBlockBytes = 4096 - 16 - 8
 
-// openBlock verifies the block v, whose key is k, and returns its entries. Formats above newest are refused.
+// openBlock verifies the block v, whose key is k, and returns its entries. Formats above newest are rejected.
 func openBlock(k, v []byte, newest byte) (entryReader, error) {
 	cut := len(v) - 4
 	switch {

@@ -13,8 +13,8 @@ import (
 
 // BudgetConfig limits the memory for writes that are applied but not checkpointed, in bytes.
 type BudgetConfig struct {
-	MemtableBytes int64 // of one store; 0: 64 MiB, or more for scattered writes (see MemoryBudget.memtableLimit)
-	NodeBytes     int64 // of all stores of a node together; 0: 256 MiB
+	MemtableBytes int64 // per store; 0 means 64 MiB, or more for scattered writes (see MemoryBudget.memtableLimit)
+	NodeBytes     int64 // total for all stores of a node; 0 means 256 MiB
 }
 
 // Defaults of BudgetConfig.
@@ -27,8 +27,8 @@ const (
 // checkpointed, and the memory for the pages of a checkpoint. It also allows one checkpoint at a time, one rewrite at a
 // time, and a limited number of concurrent reads from disk. It is safe for concurrent use.
 //
-// A checkpoint frees much memory at once. If new writes were admitted at full speed until the memory is full, they would
-// then stop for a whole checkpoint. So above pressureThreshold they are admitted more and more slowly: in the time of one
+// A checkpoint frees its memory in one step. If new writes were admitted at full speed until the memory is full, they
+// would then stall for a whole checkpoint. So above pressureThreshold they are increasingly throttled: in the time of one
 // checkpoint, they get two thirds of the memory that is left.
 type MemoryBudget struct {
 	config          BudgetConfig
@@ -154,7 +154,7 @@ const deleteReserveFraction = 8
 const minDeleteReserveBytes = 4 << 20
 
 // maxMemoryUse returns the memory use up to which writes are admitted. A store that waits for free disk space frees no
-// memory until somebody deletes keys. So the limit is higher then, to admit these deletes. The caller holds b.mu.
+// memory until a client deletes keys. So the limit is higher then, to admit these deletes. The caller holds b.mu.
 func (b *MemoryBudget) maxMemoryUse() int64 {
 	limit := b.limit.Load()
 	if slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() }) {

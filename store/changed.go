@@ -5,10 +5,10 @@ import (
 	"errors"
 )
 
-// AnyChanged reports whether any key that the function `in` accepts was written or deleted above a revision. Only keys in
-// slots that the shard owns count. It sees everything that was committed before the call, and perhaps some later
-// writes. Below State.CompactedRevision it returns a *CompactedError.
-func (s *Store) AnyChanged(ctx context.Context, above uint64, in func(key []byte) bool) (bool, error) {
+// AnyChanged reports whether any key that match accepts was written or deleted above a revision. Only keys in slots that
+// the shard owns count. It sees everything that was committed before the call, and perhaps some later writes. Below
+// State.CompactedRevision it returns a *CompactedError.
+func (s *Store) AnyChanged(ctx context.Context, above uint64, match func(key []byte) bool) (bool, error) {
 	for {
 		if err := s.checkUsable(); err != nil {
 			return false, err
@@ -20,15 +20,18 @@ func (s *Store) AnyChanged(ctx context.Context, above uint64, in func(key []byte
 		case state.Revision <= above:
 			return false, nil
 		}
+
 		v, filter := s.view.Load(), state.slotFilter(nil)
 		for w := range v.changedAfter(above, state.AppliedIndex) {
-			if in(w.entry.key) && filter.has(w.entry.key) {
+			if match(w.entry.key) && filter.has(w.entry.key) {
 				return true, nil
 			}
 		}
 		if above >= v.oldestMemtableBase().revision {
 			return false, nil
 		}
+
+		// The memtables do not reach back far enough, so search the file.
 		r, err := s.acquireReader(ctx, v.file)
 		if errors.Is(err, errFileReplaced) {
 			continue
@@ -36,9 +39,10 @@ func (s *Store) AnyChanged(ctx context.Context, above uint64, in func(key []byte
 		if err != nil {
 			return false, s.readError(ctx, "look for changes in", err)
 		}
+
 		var changed bool
 		err = catchFaults(func() (err error) {
-			changed, err = r.anyChanged(ctx, above, func(key []byte) bool { return in(key) && filter.has(key) })
+			changed, err = r.anyChanged(ctx, above, func(key []byte) bool { return match(key) && filter.has(key) })
 			return err
 		})
 		s.releaseReader(v.file, r)

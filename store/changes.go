@@ -14,7 +14,7 @@ import (
 
 // Change is a put or a deletion of one key. Its slices stay valid and must not be modified.
 type Change struct {
-	Version     // for a deletion only Key and ModRevision are set
+	Version     // a deletion sets only Key and ModRevision
 	Deleted     bool
 	PrevVersion Version // the version that was replaced, if ChangesOptions.Select requested it
 }
@@ -29,7 +29,7 @@ type ChangesOptions struct {
 	// Limit and MaxBytes limit the size of the page; 0: only the limits of the store apply, which are always in force. All
 	// changes of one revision are on the same page.
 	Limit    int
-	MaxBytes int       // of keys and values, including those of PrevVersion
+	MaxBytes int       // limits keys and values, including PrevVersion
 	Slots    *slot.Set // slots whose changes are returned; nil: those that the shard owns
 	// Buffer is memory that the page may reuse for its changes. Its content is overwritten.
 	Buffer []Change
@@ -61,35 +61,38 @@ const maxPrevBytes = maxPageBytes
 
 // addPrevs reads the replaced versions, and ends the page where they make it too large.
 func (s *Store) addPrevs(ctx context.Context, p *changePager) error {
-	all := p.page.Changes
-	page, prevs := 0, 0 // bytes of the page, and of the replaced versions at the current revision
-	for i := range all {
-		c := &all[i]
-		if i > 0 && c.ModRevision > all[i-1].ModRevision {
-			prevs = 0
-			if page >= p.maxBytes {
+	changes := p.page.Changes
+	pageSize, prevSize := 0, 0 // bytes of the page, and of the replaced versions at the current revision
+	for i := range changes {
+		c := &changes[i]
+		if i > 0 && c.ModRevision > changes[i-1].ModRevision {
+			prevSize = 0
+			if pageSize >= p.maxBytes {
 				p.truncate(i)
 				return nil
 			}
 		}
-		page += c.size()
+
+		pageSize += c.size()
 		if c.PrevVersion.ModRevision == 0 {
 			continue
 		}
+
 		var prev Version
-		if prevs < maxPrevBytes {
+		if prevSize < maxPrevBytes {
 			var err error
 			prev, err = s.replacedVersion(ctx, c)
 			if err != nil && !errors.Is(err, ErrCompacted) {
 				return err
 			}
-			prevs += len(prev.Value)
-			if prevs > maxPrevBytes {
+			prevSize += len(prev.Value)
+			if prevSize > maxPrevBytes {
 				prev = Version{}
 			}
 		}
+
 		c.PrevVersion = prev
-		page += len(prev.Value)
+		pageSize += len(prev.Value)
 		if i%ctxCheckInterval == 0 && ctx.Err() != nil {
 			return ctx.Err()
 		}
@@ -99,8 +102,8 @@ func (s *Store) addPrevs(ctx context.Context, p *changePager) error {
 
 // replacedVersion returns the version that c has replaced. Only its revision is known yet.
 func (s *Store) replacedVersion(ctx context.Context, c *Change) (Version, error) {
-	rec, err := s.findRecord(ctx, c.Key, c.ModRevision-1, func(r *fileReader, key []byte, at uint64) (record, error) {
-		if at < r.compactedRevision {
+	rec, err := s.findRecord(ctx, c.Key, c.ModRevision-1, func(r *fileReader, key []byte, rev uint64) (record, error) {
+		if rev < r.compactedRevision {
 			return record{}, &CompactedError{OldestRevision: r.compactedRevision}
 		}
 		return r.findVersion(key, c.PrevVersion.ModRevision, segmentOf(c.ModRevision))
@@ -126,6 +129,7 @@ func (s *Store) collectChanges(ctx context.Context, p *changePager) error {
 		case state.Revision <= p.options.AfterRevision:
 			return nil
 		}
+
 		v := s.view.Load()
 		memory := v
 		if p.options.AfterRevision < v.oldestMemtableBase().revision {
@@ -143,6 +147,7 @@ func (s *Store) collectChanges(ctx context.Context, p *changePager) error {
 				return s.readError(ctx, "read changes of", err)
 			}
 		}
+
 		if memory == nil {
 			continue // a checkpoint has moved the memtable into the file meanwhile
 		}
@@ -152,8 +157,8 @@ func (s *Store) collectChanges(ctx context.Context, p *changePager) error {
 	}
 }
 
-// changedAfter returns the versions in memory above a revision, in the order of writing. It leaves out those of entries
-// above index.
+// changedAfter returns the versions in memory above a revision, in write order. It omits versions written by entries above
+// index.
 func (v *view) changedAfter(above, index uint64) iter.Seq[*version] {
 	return v.eachMemtable(func(m *memtable) iter.Seq[*version] { return m.changedAfter(above, index) })
 }
@@ -164,15 +169,14 @@ func (v *view) appliedAfter(entry, index uint64) iter.Seq[*version] {
 	return v.eachMemtable(func(m *memtable) iter.Seq[*version] { return m.appliedAfter(entry, index) })
 }
 
-// eachMemtable calls the function `of` for each memtable, the older one first, and returns the versions from all
-// results.
-func (v *view) eachMemtable(of func(*memtable) iter.Seq[*version]) iter.Seq[*version] {
+// eachMemtable calls versionsOf for each memtable, the older one first, and concatenates the results.
+func (v *view) eachMemtable(versionsOf func(*memtable) iter.Seq[*version]) iter.Seq[*version] {
 	return func(yield func(*version) bool) {
 		for _, m := range []*memtable{v.frozen, v.active} {
 			if m == nil {
 				continue
 			}
-			for w := range of(m) {
+			for w := range versionsOf(m) {
 				if !yield(w) {
 					return
 				}
@@ -221,7 +225,12 @@ type changePager struct {
 
 // start begins the page again, for changes up to a revision.
 func (p *changePager) start(upTo uint64) {
-	p.limit, p.maxBytes, p.bytes, p.steps, p.lastRevision = maxPageKeys, maxPageBytes, 0, 0, 0
+	p.limit = maxPageKeys
+	p.maxBytes = maxPageBytes
+	p.bytes = 0
+	p.steps = 0
+	p.lastRevision = 0
+
 	if l := p.options.Limit; l > 0 {
 		p.limit = min(p.limit, l)
 	}
@@ -231,6 +240,7 @@ func (p *changePager) start(upTo uint64) {
 	if u := p.options.UpToRevision; u > 0 {
 		upTo = min(upTo, u)
 	}
+
 	p.page = Changes{Changes: p.page.Changes[:0], UpToRevision: max(upTo, p.options.AfterRevision)}
 }
 
@@ -277,6 +287,7 @@ func (p *changePager) addFromFile(ctx context.Context, r *fileReader) error {
 		if !want {
 			return true, nil
 		}
+
 		rec := record{modRevision: c.rev}
 		if c.kind == changePut {
 			var err error
@@ -292,6 +303,7 @@ func (p *changePager) addFromFile(ctx context.Context, r *fileReader) error {
 				return false, err
 			}
 		}
+
 		c.key = bytes.Clone(c.key)
 		p.add(c, rec, prev)
 		return true, nil
@@ -324,43 +336,47 @@ func (p *changePager) addFromMemory(v *view, index uint64) {
 
 // truncate ends the page before change n.
 func (p *changePager) truncate(n int) {
-	all := p.page.Changes
-	p.page.Changes, p.page.UpToRevision, p.page.More = all[:n], all[n-1].ModRevision, true
-	clear(all[n:]) // release their memory, because the caller may keep the slice as ChangesOptions.Buffer
+	changes := p.page.Changes
+	p.page.Changes = changes[:n]
+	p.page.UpToRevision = changes[n-1].ModRevision
+	p.page.More = true
+	clear(changes[n:]) // release their memory, because the caller may keep the slice as ChangesOptions.Buffer
 }
 
 // sortAndTruncate sorts the changes, and truncates the page if it is too long.
 func (p *changePager) sortAndTruncate() {
-	all := p.page.Changes
+	changes := p.page.Changes
 	order := func(a, b Change) int {
 		if a.ModRevision == b.ModRevision {
 			return bytes.Compare(a.Key, b.Key)
 		}
 		return cmp.Compare(a.ModRevision, b.ModRevision)
 	}
-	if !slices.IsSortedFunc(all, order) {
-		slices.SortFunc(all, order)
+	if !slices.IsSortedFunc(changes, order) {
+		slices.SortFunc(changes, order)
 	}
+
 	n, bytes := 0, 0
-	for ; n < len(all); n++ {
-		if (n >= p.limit || bytes >= p.maxBytes) && all[n].ModRevision > all[n-1].ModRevision {
+	for ; n < len(changes); n++ {
+		if (n >= p.limit || bytes >= p.maxBytes) && changes[n].ModRevision > changes[n-1].ModRevision {
 			p.truncate(n)
 			return
 		}
-		bytes += all[n].size()
+		bytes += changes[n].size()
 	}
 }
 
 func (c *Change) size() int { return len(c.Key) + len(c.Value) }
 
 // forEachChange calls yield for the changes in the file above a revision, in order, until yield returns false.
-func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func(change) (goOn bool, err error)) error {
+func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func(change) (more bool, err error)) error {
 	if above+1 < r.compactedRevision {
 		return &CompactedError{OldestRevision: r.compactedRevision}
 	}
 	if r.revision <= above {
 		return nil
 	}
+
 	chg := r.tx.Bucket(chgBucket)
 	names := bucketIterator{cursor: chg.Cursor(), verify: verifySegmentName, span: span{start: segmentName(segmentOf(above + 1))}}
 	for steps := 0; ; {
@@ -370,13 +386,14 @@ func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func
 		if names.currentKey == nil {
 			return nil
 		}
+
 		cursor := newChangeCursor(chg.Bucket(names.currentKey))
 		c, ok, err := cursor.seek(above+1, nil)
 		for ; ok && err == nil; steps++ {
 			if steps%ctxCheckInterval == 0 && ctx.Err() != nil {
 				return ctx.Err()
 			}
-			if goOn, err := yield(c); !goOn || err != nil {
+			if more, err := yield(c); !more || err != nil {
 				return err
 			}
 			c, ok, err = cursor.next()

@@ -17,7 +17,7 @@ type CheckResult struct {
 	Faults  []string // one line for each fault
 }
 
-// maxFaults limits the number of reported faults, because one damaged page can cause thousands.
+// maxFaults limits the number of reported faults, because one corrupt page can cause thousands.
 const maxFaults = 100
 
 // Check verifies the last checkpoint: the structure of the bbolt file, all checksums, the order of keys, that each replaced
@@ -30,6 +30,7 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 		return CheckResult{}, err
 	}
 	defer release()
+
 	f := s.view.Load().file
 	if !f.addUser() {
 		return CheckResult{}, ErrClosed
@@ -37,6 +38,7 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	defer f.removeUser()
 	f.openSnapshots.Add(1)
 	defer f.openSnapshots.Add(-1)
+
 	c := &checker{ctx: ctx, values: valueReader{file: f}, usage: s.newUsageCheck()}
 	found, err := s.leftoverFiles()
 	if err != nil {
@@ -49,12 +51,14 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 		}
 	}
 	s.mu.Unlock()
+
 	err = catchFaults(func() error {
 		tx, err := f.beginReadTx()
 		if err != nil {
 			return err
 		}
-		defer tx.Rollback() //nolint:errcheck // of a read transaction
+		defer tx.Rollback() //nolint:errcheck // read-only transaction
+
 		// Release the token only after the meta page was read, so that it is the one of tx.
 		pages, err := newPageWalker(f.handle)
 		release()
@@ -62,7 +66,7 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 			err = pages.checkStructure(ctx)
 		}
 		if err != nil {
-			return fmt.Errorf("structure: %w", err) // bbolt may crash when it reads damaged pages
+			return fmt.Errorf("structure: %w", err) // bbolt may crash when it reads corrupt pages
 		}
 		return c.check(tx)
 	})
@@ -98,7 +102,7 @@ func (s *Store) pauseCheckpoints(ctx context.Context) (release func(), err error
 
 // checker collects the faults of one file.
 type checker struct {
-	ctx    context.Context //nolint:containedctx // of the one call of Check
+	ctx    context.Context //nolint:containedctx // a checker lives for one call of Check
 	result CheckResult
 
 	state                   *appliedState
@@ -129,39 +133,45 @@ func (c *checker) check(tx *bbolt.Tx) error {
 	if err != nil {
 		return err
 	}
-	c.state, c.values.tx, c.externalValues = state, tx, make(map[uint32]int)
+
+	c.state = state
+	c.values.tx = tx
+	c.externalValues = make(map[uint32]int)
 	c.crossReferences.init(tx)
+
 	steps := []func(*bbolt.Tx) error{c.checkLiveKeys, c.checkHistory, c.checkChanges, c.checkLargeValues, c.checkRecords}
 	for _, step := range steps {
 		if err := step(tx); err != nil {
 			return err
 		}
 	}
+
 	if c.liveKeyCount != state.liveKeyCount || c.liveBytes != state.liveBytes {
 		c.addFault("counters: %d keys of %d bytes counted, %d of %d recorded", c.liveKeyCount, c.liveBytes, state.liveKeyCount, state.liveBytes)
 	}
 	for i, prefix := range c.usage.prefixes {
-		if is, want := c.usage.recorded[i], c.usage.counted[i]; !is.Incomplete && is.PrefixUsage != want.PrefixUsage {
-			c.addFault("usage of %q: %d keys of %d bytes counted, %d of %d recorded", prefix, want.Keys, want.Bytes, is.Keys, is.Bytes)
+		if got, want := c.usage.recorded[i], c.usage.counted[i]; !got.Incomplete && got.PrefixUsage != want.PrefixUsage {
+			c.addFault("usage of %q: %d keys of %d bytes counted, %d of %d recorded", prefix, want.Keys, want.Bytes, got.Keys, got.Bytes)
 		}
 	}
 	return nil
 }
 
 // checkRecordFields checks what must be true for all versions.
-func (c *checker) checkRecordFields(where string, key []byte, r record) {
+func (c *checker) checkRecordFields(bucket string, key []byte, r record) {
 	switch {
 	case r.modRevision == 0 || r.modRevision > c.state.Revision:
-		c.addFault("%s: key %q: revision %d, last applied is %d", where, key, r.modRevision, c.state.Revision)
+		c.addFault("%s: key %q: revision %d, last applied is %d", bucket, key, r.modRevision, c.state.Revision)
 	case r.tombstone() && (r.createRevision != 0 || r.lease != 0 || r.valueLength() != 0):
-		c.addFault("%s: key %q: tombstone at %d with content", where, key, r.modRevision)
+		c.addFault("%s: key %q: tombstone at %d with content", bucket, key, r.modRevision)
 	case !r.tombstone() && (r.createRevision == 0 || r.createRevision > r.modRevision || (r.versionNumber == 1) != (r.createRevision == r.modRevision)):
-		c.addFault("%s: key %q at %d: version %d, created at %d", where, key, r.modRevision, r.versionNumber, r.createRevision)
+		c.addFault("%s: key %q at %d: version %d, created at %d", bucket, key, r.modRevision, r.versionNumber, r.createRevision)
 	}
+
 	if r.externalLength > 0 {
 		c.externalValues[r.oldSegmentPlusOne]++
 		if _, err := c.values.copyRecord(key, r); err != nil {
-			c.addFault("%s: %v", where, err)
+			c.addFault("%s: %v", bucket, err)
 		}
 	}
 }
@@ -173,16 +183,19 @@ func (c *checker) checkLiveKeys(tx *bbolt.Tx) error {
 		if err := c.countRecord(); err != nil {
 			return err
 		}
+
 		c.liveKeyCount++
 		if last != nil && bytes.Compare(last, k) >= 0 {
 			c.addFault("cur: key %q after %q", k, last)
 		}
 		last = k
+
 		r, err := decodeRecord(k, v)
 		if err != nil {
 			c.addFault("cur: %v", err)
 			return nil
 		}
+
 		c.liveBytes += uint64(len(k) + r.valueLength())
 		c.usage.addKey(k, r.valueLength())
 		if r.tombstone() {

@@ -33,22 +33,23 @@ func (l *crossReferences) changesOf(segment uint64) *changeCursor {
 }
 
 // expectChange checks that `chg` has the change of key at rev, unless its segment may have been dropped.
-func (c *checker) expectChange(where string, key []byte, rev uint64, kind changeKind) {
+func (c *checker) expectChange(bucket string, key []byte, rev uint64, kind changeKind) {
 	if segmentBelow(segmentOf(rev), c.state.CompactedRevision) {
 		return
 	}
 	changes := c.crossReferences.changesOf(segmentOf(rev))
 	if changes == nil {
-		c.addFault("%s: key %q at %d: no segment of changes", where, key, rev)
+		c.addFault("%s: key %q at %d: no segment of changes", bucket, key, rev)
 		return
 	}
+
 	ch, ok, err := changes.seek(rev, key)
 	switch {
 	case err != nil: // checkChanges reports this fault
 	case !ok || ch.rev != rev || !bytes.Equal(ch.key, key):
-		c.addFault("%s: key %q at %d: no change is recorded", where, key, rev)
+		c.addFault("%s: key %q at %d: no change is recorded", bucket, key, rev)
 	case ch.kind != kind:
-		c.addFault("%s: key %q at %d: change is of kind %d, not %d", where, key, rev, ch.kind, kind)
+		c.addFault("%s: key %q at %d: change is of kind %d, not %d", bucket, key, rev, ch.kind, kind)
 	}
 }
 
@@ -81,7 +82,8 @@ func (c *checker) checkHistory(tx *bbolt.Tx) error {
 				return nil
 			}
 			if bytes.Equal(block.escaped, last.escaped) {
-				block.lastRevision, block.begun = last.oldestRevision, true // its versions must be older than those of the last block
+				// The block's versions must be older than the previous block's.
+				block.lastRevision, block.begun = last.oldestRevision, true
 			}
 			last = block
 			return c.checkVersions(id, &block)
@@ -91,15 +93,16 @@ func (c *checker) checkHistory(tx *bbolt.Tx) error {
 
 // checkVersions checks the versions in one block of `hist`.
 func (c *checker) checkVersions(id uint64, block *histBlock) error {
-	where := fmt.Sprintf("hist/%d", id)
+	bucket := fmt.Sprintf("hist/%d", id)
 	key, err := appendUnescaped(nil, block.escaped)
 	if err != nil {
 		return err
 	}
+
 	for {
 		r, ok, err := block.next()
 		if err != nil {
-			c.addFault("%s: %v", where, err)
+			c.addFault("%s: %v", bucket, err)
 		}
 		if !ok {
 			return nil
@@ -107,16 +110,17 @@ func (c *checker) checkVersions(id uint64, block *histBlock) error {
 		if err := c.countRecord(); err != nil {
 			return err
 		}
+
 		c.crossReferences.versionCounts[id]++
-		c.checkRecordFields(where, key, r)
+		c.checkRecordFields(bucket, key, r)
 		kind := changePut
 		if r.tombstone() {
 			kind = changeDelete
 			if segmentOf(r.modRevision) != id {
-				c.addFault("%s: key %q: tombstone at %d", where, key, r.modRevision)
+				c.addFault("%s: key %q: tombstone at %d", bucket, key, r.modRevision)
 			}
 		}
-		c.expectChange(where, key, r.modRevision, kind)
+		c.expectChange(bucket, key, r.modRevision, kind)
 	}
 }
 
@@ -126,17 +130,19 @@ func (c *checker) checkLargeValues(tx *bbolt.Tx) error {
 	if val == nil || old == nil {
 		return nil // an older format
 	}
-	count := func(b *bbolt.Bucket, where string, segment uint32) error {
+
+	count := func(b *bbolt.Bucket, bucket string, segment uint32) error {
 		found := 0
 		err := b.ForEachBucket(func([]byte) error {
 			found++
 			return c.countRecord()
 		})
 		if n := c.externalValues[segment]; n != found {
-			c.addFault("%s: %d values, records have %d", where, found, n)
+			c.addFault("%s: %d values, records have %d", bucket, found, n)
 		}
 		return err
 	}
+
 	if err := count(val, "val", 0); err != nil {
 		return err
 	}
@@ -162,6 +168,7 @@ func (c *checker) checkChanges(tx *bbolt.Tx) error {
 			}
 			superseded += c.checkChange(id, old, ch)
 		}
+
 		if n := c.crossReferences.versionCounts[id]; n != superseded {
 			c.addFault("hist/%d: %d versions, %d were superseded", id, n, superseded)
 		}

@@ -53,7 +53,7 @@ func (c *checkpointer) notifyDirty() {
 	}
 }
 
-// requestCheckpoint requests a checkpoint and returns at once.
+// requestCheckpoint requests a checkpoint without waiting for it.
 func (s *Store) requestCheckpoint() {
 	if s.checkpoint.requested.CompareAndSwap(false, true) {
 		notify.Wake(s.checkpoint.wake)
@@ -81,7 +81,7 @@ func (s *Store) Checkpoint(ctx context.Context) error {
 	return s.awaitCheckpoint(ctx, func() bool { return s.durableMeta.Load().Index >= index && !s.pathState.lost.Load() })
 }
 
-// CheckpointSoon requests a checkpoint and returns at once.
+// CheckpointSoon requests a checkpoint without waiting for it.
 func (s *Store) CheckpointSoon() { s.requestCheckpoint() }
 
 // awaitCheckpoint requests checkpoints until reached returns true after one of them.
@@ -90,6 +90,7 @@ func (s *Store) awaitCheckpoint(ctx context.Context, reached func() bool) error 
 		if err := s.checkUsable(); err != nil {
 			return err
 		}
+
 		done := s.checkpoint.attemptEnded.Wait()
 		if reached() {
 			return nil
@@ -97,6 +98,7 @@ func (s *Store) awaitCheckpoint(ctx context.Context, reached func() bool) error 
 		if s.waitsForSpace.Load() {
 			return ErrNoSpace
 		}
+
 		s.requestCheckpoint()
 		select {
 		case <-done:
@@ -114,7 +116,7 @@ func (s *Store) awaitCheckpoint(ctx context.Context, reached func() bool) error 
 func (s *Store) SetReplayEnd(index uint64) { s.replayEnd.Store(index) }
 
 // UpgradeFormat waits until the data file has at least the given format. From the call on, files that replace the data
-// file also get this format. Older versions of kvd refuse such a file, so all nodes of the cluster must support the
+// file also get this format. Older versions of kvd reject such a file, so all nodes of the cluster must support the
 // format. After an error, the store continues to try in the background, unless it has failed.
 func (s *Store) UpgradeFormat(ctx context.Context, format uint32) error {
 	s.wantedFormat.Store(max(format, s.wantedFormat.Load()))
@@ -139,36 +141,42 @@ func (s *Store) backgroundLoop() {
 	defer close(s.stopped)
 	idle := time.NewTimer(minIdleTime)
 	defer idle.Stop()
-	rested := time.NewTimer(0)
-	defer rested.Stop()
+	cooldown := time.NewTimer(0)
+	defer cooldown.Stop()
+
 	seen, lastCheckpoint := s.AppliedIndex(), startStopwatch()
 	for {
 		quiet, dropping := false, false
 		select {
 		case <-s.checkpoint.wake:
+
 		case <-s.rewriteToken():
 			s.shrink()
 			s.config.Budget.rewriteToken <- struct{}{}
-		case <-rested.C:
+
+		case <-cooldown.C:
 			s.checkpoint.smallCheckpointAllowed.Store(true)
 			if !s.checkpoint.moreToDrop {
 				continue
 			}
 			if s.config.Budget.hasCheckpointWork() { // other checkpoints are more urgent
-				rested.Reset(historyDropDelay)
+				cooldown.Reset(historyDropDelay)
 				continue
 			}
 			dropping = true
+
 		case <-idle.C:
 			quiet = s.AppliedIndex() == seen && !s.defersIdleCheckpoint(lastCheckpoint)
 			if s.rewrite.waitsForSpace {
 				s.considerRewrite()
 			}
+
 		case <-s.failed:
 			return
 		case <-s.stop:
 			return
 		}
+
 		wanted := s.checkpoint.requested.Swap(false)
 		if (s.needsCheckpoint() && (quiet || wanted)) || dropping {
 			s.checkpoint.smallCheckpointAllowed.Store(false)
@@ -181,10 +189,12 @@ func (s *Store) backgroundLoop() {
 				idle.Reset(spaceCheckInterval)
 				continue
 			}
+
 			lastCheckpoint = startStopwatch()
-			rested.Reset(pauseFactor * worked)
+			cooldown.Reset(pauseFactor * worked)
 			s.considerRewrite()
 		}
+
 		// The timer runs only while there is something to write, so that an idle store uses no processor time.
 		seen = s.AppliedIndex()
 		if s.stillNeedsCheckpoint() || s.rewrite.waitsForSpace {
@@ -229,6 +239,7 @@ func (s *Store) stillNeedsCheckpoint() bool {
 func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 	announce := func() {}
 	defer func() { announce() }() // runs after fileToken is returned, because the callbacks may need it
+
 	if !s.acquireToken(s.checkpoint.fileToken) {
 		return 0, false
 	}
@@ -238,6 +249,7 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 		return 0, false
 	}
 	defer func() { slot <- struct{}{} }()
+
 	// Check the space after taking the token, so that no other checkpoint can use up the space.
 	space, fits := s.checkSpace()
 	if !fits {
@@ -247,6 +259,7 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 	if f == nil {
 		return 0, s.checkUsable() == nil
 	}
+
 	timer, pacer := startStopwatch(), s.checkpointPacer()
 	before := f.file.pageUse()
 	meta, err := s.writeCheckpoint(f, pacer)
@@ -254,16 +267,19 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 		_ = s.fail(fmt.Errorf("checkpoint: %w", err)) // calls OnFailure
 		return 0, false
 	}
+
 	f.file.recordReplacedPages(before)
 	worked = timer.elapsed() - pacer.totalPause
 	if !dropping {
 		// Do this before publishCheckpoint wakes waiting writers, whose delay depends on it.
 		s.config.Budget.recordCheckpointTime(worked)
 	}
+
 	found := s.checkPath()
 	s.updateUsage()
 	s.publishCheckpoint(f, meta, found)
 	s.emptyReplacedMaps(f.file)
+
 	// Without this, the file would hold two generations of replaced pages. On a nearly full disk, the additional freelist
 	// may not fit, so checkSpace decides.
 	if f.file.turnoverBytes.Load() > 0 && !s.config.Budget.lowSpace.Load() {
@@ -271,6 +287,7 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 			return 0, false
 		}
 	}
+
 	elapsed := timer.elapsed()
 	s.config.Metrics.recordCheckpoint(s, elapsed, f.memtable.keyCount, f.file.pageUse().written-before.written)
 	s.log.Debug("checkpoint", "index", meta.Index, "keys", f.memtable.keyCount,
@@ -361,12 +378,14 @@ func (s *Store) freeze() *frozenState {
 	s.budgetUsage.logBytes.Store(0)
 	s.checkpoint.skippedTombstones.Store(0)
 	s.checkpoint.requested.Store(false) // this checkpoint satisfies all requests so far
+
 	state := s.publishedState.Load()
 	s.compactedByCheckpoint.Store(state.CompactedRevision)
 	f := &frozenState{memtable: v.active, state: state, dedupeBlobs: s.dedupe.TakeChangedBlobs(), file: v.file}
 	for kind := range s.records {
 		f.recordChanges[kind] = s.records[kind].takeChanges()
 	}
+
 	f.format = s.wantedFormat.Load()
 	// The leader may have called UpgradeFormat earlier than this node, and may already have written data that only a
 	// newer format can store.
@@ -384,12 +403,14 @@ func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta
 	s.config.onStep("checkpoint:frozen")
 	s.writeProgress.begin()
 	defer s.writeProgress.end()
+
 	err = f.file.catchWriteFaults(func() error {
 		f.file.db.NoFreelistSync = s.skipFreelist()
 		tx, err := f.file.beginTx(true)
 		if err != nil {
 			return err
 		}
+
 		f.file.writer.setPacer(pacer)
 		w, err := newCheckpointWriter(tx, f, pacer)
 		if err == nil {
@@ -399,6 +420,7 @@ func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta
 			_ = tx.Rollback()
 			return err
 		}
+
 		s.checkpoint.moreToDrop = w.moreToDrop
 		s.config.onStep("checkpoint:written")
 		err = f.file.writer.commit(tx)
@@ -412,8 +434,8 @@ func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta
 	return meta, err
 }
 
-// checkpointPacer returns a pacer whose pauses end when memory becomes scarce, another checkpoint is requested, or somebody
-// on this node waits for one.
+// checkpointPacer returns a pacer whose pauses end when memory becomes scarce, another checkpoint is requested, or a
+// caller on this node waits for one.
 func (s *Store) checkpointPacer() *pacer {
 	b := s.config.Budget
 	return s.newPacer(func() bool {

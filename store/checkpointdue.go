@@ -19,8 +19,10 @@ func (s *Store) checkpointDue(v *view) bool {
 	if s.AppliedIndex() < s.replayEnd.Load() {
 		return false
 	}
+
 	size, pages := v.active.bytes.Load(), s.estimateDirtyPageBytes(v.active)
 	limit := budget.memtableLimit(pages)
+
 	// A new memtable is too small to judge, so it is presumed to be like the one that is being written.
 	scattered := min(pages, limit) > DefaultMemtableBytes || (v.frozen != nil && v.frozen.bytes.Load() > DefaultMemtableBytes)
 	earlyAllowed := !scattered || v.active.age.elapsed() >= maxAmortizeTime
@@ -30,6 +32,7 @@ func (s *Store) checkpointDue(v *view) bool {
 	if earlyAllowed && size+pages >= smallCheckpointBytes && s.checkpoint.smallCheckpointAllowed.Load() {
 		return true
 	}
+
 	// Entries that change only records leave the memtable small, but the log still grows.
 	return max(size, s.budgetUsage.logBytes.Load()) >= limit
 }

@@ -61,6 +61,7 @@ func newCheckpointWriter(tx *bbolt.Tx, f *frozenState, p *pacer) (*checkpointWri
 		arena:             &w.arena,
 	}
 	w.chg = changeWriter{segmentWriter: segmentWriter{name: "chg", parent: tx.Bucket(chgBucket), fillPercent: chgFillPercent}, arena: &w.arena}
+
 	durable, err := readState(tx.Bucket(metaBucket))
 	if err != nil {
 		return nil, err
@@ -147,16 +148,18 @@ func (w *checkpointWriter) writeReplaced(e *keyEntry) error {
 			return err
 		}
 	}
+
 	for v.olderVersion != nil {
-		by := v.modRevision
+		replacedAt := v.modRevision
 		v = v.olderVersion
 		if v.tombstone() {
-			by = v.modRevision
+			replacedAt = v.modRevision
 		}
-		if err := w.hist.add(e.key, v.record, by); err != nil {
+		if err := w.hist.add(e.key, v.record, replacedAt); err != nil {
 			return err
 		}
 	}
+
 	// A tombstone without the revision that it replaced comes from Batch.Forget. It has the revision of the live version,
 	// which is dropped and leaves no history.
 	forgotten := v.tombstone() && v.prevRevision == 0
@@ -164,6 +167,7 @@ func (w *checkpointWriter) writeReplaced(e *keyEntry) error {
 	if forgotten {
 		prev = v.modRevision
 	}
+
 	old, err := w.replacedRecord(e.key, prev)
 	switch {
 	case err != nil:
@@ -236,22 +240,26 @@ const bytesPerHistoryDrop = 2 << 20
 // continues after a pause for the other stores of the node. But it always drops at least one segment, and twice as many
 // large values as this checkpoint has added to `old`, so that old data cannot pile up.
 func (w *checkpointWriter) dropOldSegments() error {
-	store, working, rested := w.pacer.store, startStopwatch(), w.pacer.totalPause
+	store := w.pacer.store
+	timer := startStopwatch()
+	pausedBefore := w.pacer.totalPause
 	timeLimit := store.config.maxHistoryDropTime * time.Duration(max(w.frozen.memtable.bytes.Load()/bytesPerHistoryDrop, 1))
 	kinds := []*segmentWriter{&w.hist.segmentWriter, &w.chg.segmentWriter}
 	if w.values.val != nil {
 		kinds = append(kinds, &w.values.old)
 	}
-	dropped, least := 0, 0
+
+	dropped, minDropped := 0, 0
 	for _, s := range kinds {
 		if s == &w.values.old {
-			dropped, least = 0, 2*w.values.movedToOld
+			dropped, minDropped = 0, 2*w.values.movedToOld
 		}
-		err := w.forEachOldSegment(s, func(parent *bbolt.Bucket, name []byte) (goOn bool, err error) {
-			if dropped > least && working.elapsed()-(w.pacer.totalPause-rested) > timeLimit {
+		err := w.forEachOldSegment(s, func(parent *bbolt.Bucket, name []byte) (more bool, err error) {
+			if dropped > minDropped && timer.elapsed()-(w.pacer.totalPause-pausedBefore) > timeLimit {
 				w.moreToDrop = true
 				return false, nil
 			}
+
 			if err := parent.DeleteBucket(name); err != nil {
 				return false, err
 			}
@@ -292,7 +300,7 @@ type segmentWriter struct {
 	name        string
 	parent      *bbolt.Bucket
 	fillPercent float64
-	currentID   uint64        // of current
+	currentID   uint64        // id of the current segment
 	current     *bbolt.Bucket // the segment that was used last; nil: none
 }
 

@@ -53,7 +53,7 @@ func (c change) keyLengthAndKind(keyBytes int) uint64 {
 	return uint64(keyBytes)<<changeKindBits | uint64(c.kind)
 }
 
-// prevDistance returns the difference between c's revision and that of the replaced version, or 0 if nothing was replaced.
+// prevDistance returns c's revision minus the replaced version's, or 0 if nothing was replaced.
 func (c change) prevDistance() uint64 {
 	if c.prevRevision == 0 {
 		return 0
@@ -115,19 +115,22 @@ func (b *changeBlock) next() (c change, ok bool, err error) {
 		}
 		return change{}, false, nil
 	}
-	above, head := b.uvarint(), b.uvarint()
+
+	delta, head := b.uvarint(), b.uvarint()
 	c.kind = changeKind(head & (1<<changeKindBits - 1))
 	c.key = b.bytes(head >> changeKindBits)
 	prev := b.uvarint()
+
 	if b.begun {
-		c.rev = b.last.rev + above
+		c.rev = b.last.rev + delta
 	} else {
-		b.failed = b.failed || above != 0 || len(c.key) != 0
+		b.failed = b.failed || delta != 0 || len(c.key) != 0
 		c.rev, c.key = b.first.rev, b.first.key
 	}
 	if prev != 0 {
 		c.prevRevision = c.rev - prev
 	}
+
 	switch {
 	case b.failed, len(c.key) == 0, c.kind > changeDelete, prev != 0 && prev >= c.rev:
 		return change{}, false, b.corruptError()
@@ -179,7 +182,7 @@ func (c *changeCursor) seek(rev uint64, key []byte) (change, bool, error) {
 }
 
 // next returns the next change. ok is false after the last one and after an error. After an error, the next call continues
-// after the damaged block.
+// after the corrupt block.
 func (c *changeCursor) next() (change, bool, error) {
 	for {
 		found, ok, err := c.block.next()

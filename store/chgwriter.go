@@ -9,8 +9,8 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// changeWriter merges the changes of a memtable into `chg`. Nearly all of them come after the existing changes. Those of a
-// prepared transaction may belong between older ones.
+// changeWriter merges the changes of a memtable into `chg`. Nearly all of them come after the existing changes. A prepared
+// transaction's changes may belong between older ones.
 type changeWriter struct {
 	segmentWriter
 	arena *arena
@@ -27,12 +27,14 @@ func (w *changeWriter) write(slabs [][]version, compactedRevision uint64) error 
 		}
 	}
 	slices.SortFunc(changes, (*version).compare)
+
 	for len(changes) > 0 {
 		segment := segmentOf(changes[0].modRevision)
 		n := 1
 		for n < len(changes) && segmentOf(changes[n].modRevision) == segment {
 			n++
 		}
+
 		bucket, err := w.openSegment(segment)
 		if err != nil {
 			return err
@@ -73,14 +75,16 @@ func (w *changeWriter) mergeIntoSegment(segment *bbolt.Bucket, changes []*versio
 		} else {
 			next, _ = cursor.Next()
 		}
+
 		n := len(changes)
 		if next != nil {
-			behind, err := splitChangeBlockKey(next)
+			nextFirst, err := splitChangeBlockKey(next)
 			if err != nil {
 				return err
 			}
-			n, _ = slices.BinarySearchFunc(changes, behind, func(v *version, c change) int { return v.change().compare(c) })
+			n, _ = slices.BinarySearchFunc(changes, nextFirst, func(v *version, c change) int { return v.change().compare(c) })
 		}
+
 		b := changeBlockBuilder{segment: segment, arena: w.arena, targetBytes: maxBlockBytes}
 		if next != nil {
 			b.targetBytes = evenBlockSize(len(v), changes[:n])
@@ -135,6 +139,7 @@ func (b *changeBlockBuilder) build(k, v []byte, more []*version) error {
 			if !ok {
 				break
 			}
+
 			for len(more) > 0 && more[0].change().compare(c) < 0 {
 				if err := b.add(more[0].change()); err != nil {
 					return err
@@ -146,6 +151,7 @@ func (b *changeBlockBuilder) build(k, v []byte, more []*version) error {
 			}
 		}
 	}
+
 	for _, v := range more {
 		if err := b.add(v.change()); err != nil {
 			return err
@@ -158,6 +164,7 @@ func (b *changeBlockBuilder) add(c change) error {
 	if b.last.key != nil && c.compare(b.last) <= 0 {
 		return fmt.Errorf("change of key %q at %d: %w: it follows %q at %d", c.key, c.rev, ErrCorrupt, b.last.key, b.last.rev)
 	}
+
 	if b.block != nil {
 		size := len(b.key) + len(b.block) + blockOverhead - 1
 		if size >= b.targetBytes || size+c.entrySize(b.last.rev) > maxBlockBytes {
@@ -166,6 +173,7 @@ func (b *changeBlockBuilder) add(c change) error {
 			}
 		}
 	}
+
 	if b.block == nil {
 		b.key = c.appendBlockKey(b.key[:0]) // bbolt copies keys
 		b.block = c.appendFirstEntry(append(b.arena.alloc(maxBlockBytes), blockFormat))

@@ -17,7 +17,7 @@ const (
 	// minIdleTime is how long a store must be idle before a checkpoint writes even a small memtable.
 	minIdleTime = time.Second
 
-	// lockTimeout limits the wait for bbolt's file lock. After a process was killed, its lock may remain for a moment.
+	// lockTimeout limits the wait for bbolt's file lock. After a process was killed, its lock may remain briefly.
 	lockTimeout = 500 * time.Millisecond
 
 	// defaultMmapBytes uses address space and no memory. But on some machines a process has only 512 GiB of address space,
@@ -33,13 +33,13 @@ const (
 	// defaultRewriteMinBytes is the size below which a rewrite is not worth its cost.
 	defaultRewriteMinBytes = 64 << 20
 
-	// With defaultRewriteFreePercent, a rewrite frees at least as many bytes as it writes.
+	// defaultRewriteFreePercent makes a rewrite free at least as many bytes as it writes.
 	defaultRewriteFreePercent = 50
 )
 
 // Config configures a store. Path is required.
 type Config struct {
-	// Path is the data file. Files that will replace it are built beside it.
+	// Path is the data file. Files that will replace it are built in the same directory.
 	Path string
 	// FS is the file layer; nil: vfs.OS.
 	FS vfs.FS
@@ -76,7 +76,7 @@ type Config struct {
 
 	// onStep is called at each named step of an operation that changes files, so that tests can simulate a crash there.
 	onStep func(name string)
-	// bboltVersion lets tests pretend another version of bbolt; "": that of the binary.
+	// bboltVersion lets tests simulate another version of bbolt. Empty means the linked version.
 	bboltVersion string
 }
 
@@ -105,6 +105,7 @@ func (c Config) withDefaults() Config {
 		c.Logger = slog.Default()
 	}
 	c.Logger = c.Logger.With("shard", c.Shard)
+
 	if c.MmapBytes == 0 {
 		c.MmapBytes = defaultMmapBytes
 	}
@@ -114,12 +115,14 @@ func (c Config) withDefaults() Config {
 	if c.RewriteFreePercent == 0 {
 		c.RewriteFreePercent = defaultRewriteFreePercent
 	}
+
 	if c.OnCheckpoint == nil {
 		c.OnCheckpoint = func(uint64) {}
 	}
 	if c.OnFailure == nil {
 		c.OnFailure = func(error) {}
 	}
+
 	if c.maxHistoryDropTime == 0 {
 		c.maxHistoryDropTime = defaultMaxHistoryDropTime
 	}

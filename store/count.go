@@ -41,10 +41,10 @@ type countedRange struct {
 // afterAllKeys is greater than all keys.
 var afterAllKeys = bytes.Repeat([]byte{0xFF}, MaxKeyBytes+1)
 
-// Count returns the number of keys in [start, end) at a revision, or now if at is 0. An empty end is the end of the key
+// Count returns the number of keys in [start, end) at a revision, or now if rev is 0. An empty end is the end of the key
 // space.
-func (s *Store) Count(ctx context.Context, start, end []byte, at uint64) (n uint64, err error) {
-	for page := (RangePage{More: true, Next: start, Revision: at}); page.More; n += uint64(page.Count) {
+func (s *Store) Count(ctx context.Context, start, end []byte, rev uint64) (n uint64, err error) {
+	for page := (RangePage{More: true, Next: start, Revision: rev}); page.More; n += uint64(page.Count) {
 		page, err = s.CountPage(ctx, RangeOptions{Start: page.Next, End: end, Revision: page.Revision, CountOnly: true})
 		if err != nil {
 			return 0, err
@@ -64,7 +64,7 @@ func (s *Store) CountPage(ctx context.Context, o RangeOptions) (RangePage, error
 }
 
 // countWithCache counts with the countCache. The page ends before the second range that is not cached. ok is false if the
-// cache cannot answer: the memtables lack some of the changes since the revision, or have so many that subtracting them
+// cache cannot be used: the memtables lack some of the changes since the revision, or have so many that subtracting them
 // from each page would cost too much.
 func (s *Store) countWithCache(ctx context.Context, o RangeOptions) (page RangePage, ok bool, err error) {
 	select {
@@ -76,6 +76,7 @@ func (s *Store) countWithCache(ctx context.Context, o RangeOptions) (page RangeP
 	if err := s.checkUsable(); err != nil {
 		return RangePage{}, false, err
 	}
+
 	state := s.publishedState.Load() // before the view, as in Get
 	v := s.view.Load()
 	if o.Revision == 0 {
@@ -84,6 +85,7 @@ func (s *Store) countWithCache(ctx context.Context, o RangeOptions) (page RangeP
 	if min(o.Revision, state.Revision) < max(state.CompactedRevision, v.oldestMemtableBase().revision) {
 		return RangePage{}, false, nil
 	}
+
 	start, end := o.Start, o.End
 	if len(end) == 0 {
 		end = afterAllKeys
@@ -92,7 +94,11 @@ func (s *Store) countWithCache(ctx context.Context, o RangeOptions) (page RangeP
 	if err != nil {
 		return RangePage{}, false, err
 	}
-	more, changes, filter := bytes.Compare(next, end) < 0, 0, state.slotFilter(nil)
+
+	// Undo the changes after the requested revision.
+	more := bytes.Compare(next, end) < 0
+	changes := 0
+	filter := state.slotFilter(nil)
 	for w := range v.changedAfter(o.Revision, state.AppliedIndex) {
 		changes++
 		if more && changes > s.config.keysPerCountedRange {
@@ -110,12 +116,14 @@ func (s *Store) countWithCache(ctx context.Context, o RangeOptions) (page RangeP
 func (s *Store) sumRanges(ctx context.Context, state *appliedState, v *view, start, end []byte) (next []byte, n int, err error) {
 	t, counted := &s.countCache, false
 	t.applyWrites(state, v)
+
 	next = start
 	for i := t.firstRangeEndingAfter(start); bytes.Compare(next, end) < 0; {
 		p := countedRange{start: end} // no cached range follows within [start, end)
 		if i < len(t.ranges) && bytes.Compare(t.ranges[i].start, end) < 0 {
 			p = t.ranges[i]
 		}
+
 		from, to := next, p.start // the range that is not cached
 		switch {
 		case bytes.Compare(next, p.start) < 0:
@@ -124,9 +132,12 @@ func (s *Store) sumRanges(ctx context.Context, state *appliedState, v *view, sta
 		case bytes.Compare(end, p.end) < 0:
 			to = end
 		default:
-			next, n, i = p.end, n+p.keys, i+1
+			next = p.end
+			n += p.keys
+			i++
 			continue
 		}
+
 		if counted {
 			break
 		}
@@ -150,10 +161,12 @@ func (s *Store) countMissingRange(ctx context.Context, state *appliedState, v *v
 	case err != nil:
 		return false, err
 	}
+
 	found := countedRange{bytes.Clone(start), p.page.Next, p.page.Count}
 	if !p.page.More {
 		found.end = bytes.Clone(end)
 	}
+
 	t := &s.countCache
 	if i < len(t.ranges) && bytes.Equal(t.ranges[i].start, start) {
 		t.ranges[i].start, t.ranges[i].keys = found.end, t.ranges[i].keys-found.keys

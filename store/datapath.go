@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// pathState says whether the path of the data file still leads to the open file. Somebody may remove, rename or replace the
-// file or its directory while the node runs. The open file then still has all data, but a restart would not find it. So the
-// log is kept, and the open file is copied to the path, as in a rewrite.
+// pathState says whether the path of the data file still leads to the open file. Another process may remove, rename or
+// replace the file or its directory while the node runs. The open file then still has all data, but a restart would not
+// find it. So the log is kept, and the open file is copied to the path, as in a rewrite.
 type pathState struct {
 	lost       atomic.Bool
 	restoreErr atomic.Pointer[error] // why the file could not be copied to its path
@@ -50,14 +50,16 @@ func (s *Store) checkPath() (found bool) {
 		return true
 	}
 	defer f.removeUser()
+
 	named, err := s.config.FS.Stat(s.config.Path)
 	if err == nil {
-		open, failed := f.handle.Stat()
-		found = failed != nil || os.SameFile(open, named)
+		open, statErr := f.handle.Stat()
+		found = statErr != nil || os.SameFile(open, named)
 	} else {
 		// Other errors come from the disk, and do not mean that the file is gone.
 		found = !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.ENOTDIR)
 	}
+
 	if s.pathState.lost.Swap(!found) != found {
 		return found
 	}
@@ -66,6 +68,7 @@ func (s *Store) checkPath() (found bool) {
 		s.log.Info("restored the data file", "file", s.config.Path)
 		return true
 	}
+
 	if err == nil {
 		err = errors.New("it was replaced by another file")
 	}

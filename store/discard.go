@@ -2,8 +2,8 @@ package store
 
 import "os"
 
-// discardStepBytes is how much a replaced file is truncated at a time. While a file system frees hundreds of MiB at once, it
-// blocks all syncs, and so the log: for 0.2 s with 650 MiB on ext4, and for 13 ms with 16 MiB.
+// discardStepBytes is how much a replaced file is truncated at a time. While a file system frees hundreds of MiB in one
+// step, it blocks all syncs, and so the log: for 0.2 s with 650 MiB on ext4, and for 13 ms with 16 MiB.
 const discardStepBytes = 4 << 20
 
 // unmapStepBytes is how much of such a file's memory map is emptied at a time. The kernel needs 50 ms for 700 MiB. Meanwhile,
@@ -13,7 +13,7 @@ const unmapStepBytes = 16 << 20
 // discardedFile is a file that is about to be replaced or removed.
 type discardedFile struct {
 	file   *file
-	handle *os.File // for truncating it; nil: the file system frees it all at once
+	handle *os.File // used to truncate the file; if nil, the file system frees it in one step
 }
 
 // prepareDiscard opens a file so that it can be truncated after it has lost its name. The caller has the fileToken.
@@ -38,20 +38,22 @@ func (o discardedFile) close() {
 	}
 }
 
-// discard retires a file that has lost its name. It returns at once. The space is freed in steps, after the last reader has
-// finished.
+// discard retires an unlinked file without blocking. The space is freed in steps, after the last reader has finished.
 func (s *Store) discard(o discardedFile) {
 	mapped := o.file.addUser() // keeps the file open until its memory map is empty
 	o.file.retire()
+
 	s.fileWork.Go(func() {
 		if mapped {
 			releaseMappedPages(o.file.maps.mappings, s.newPacer(func() bool { return false }))
 			o.file.removeUser()
 		}
+
 		if o.handle == nil {
 			return
 		}
 		defer o.close()
+
 		select {
 		case <-o.file.closed:
 		case <-s.stop: // the operating system frees the rest when the handle is closed
@@ -61,6 +63,7 @@ func (s *Store) discard(o discardedFile) {
 		if err != nil || o.file.isBroken() { // a broken file may stay mapped, and reading truncated pages would crash
 			return
 		}
+
 		p := s.newPacer(func() bool { return false })
 		for size := info.Size(); size > 0 && s.checkUsable() == nil; p.maybePause() {
 			size = max(0, size-discardStepBytes)
@@ -74,18 +77,18 @@ func (s *Store) discard(o discardedFile) {
 // releaseMappedPages removes a file's pages from its memory maps, in steps. The maps stay valid: a reader gets the
 // pages again from the page cache or the disk.
 func releaseMappedPages(maps [][]byte, p *pacer) {
-	for _, all := range maps {
-		for len(all) > 0 && p.store.checkUsable() == nil {
-			n := min(len(all), unmapStepBytes)
-			dropMappedPages(all[:n])
-			all = all[n:]
+	for _, mapping := range maps {
+		for len(mapping) > 0 && p.store.checkUsable() == nil {
+			n := min(len(mapping), unmapStepBytes)
+			dropMappedPages(mapping[:n])
+			mapping = mapping[n:]
 			p.maybePause()
 		}
 	}
 }
 
 // emptyReplacedMaps empties the memory maps that a larger one has replaced, because both would hold the same pages of the
-// file. It returns at once.
+// file. It does not block.
 func (s *Store) emptyReplacedMaps(f *file) {
 	if maps := f.maps.takeReplaced(); len(maps) > 0 && f.addUser() {
 		s.fileWork.Go(func() {

@@ -36,7 +36,7 @@
 // # Slots that move
 //
 // [Batch.CopyVersion] writes keys of slots that another shard is about to hand over. [Batch.Forget] removes keys of slots
-// that have left. Readers see only the slots that the shard owns, unless they ask for others (appliedState.slotFilter).
+// that have left. Readers see only the slots that the shard owns, unless they request others (appliedState.slotFilter).
 //
 // Copying a key costs as much as a put to a random key, or a third of that if the key has no retained history.
 //
@@ -74,7 +74,7 @@
 //  4. A reader never sees versions of a batch that was committed after the reader had loaded the state.
 //  5. The version that was live at revision T is in `cur`, or was replaced after T and is in the segment of T or a later one.
 //  6. The data file is replaced only by renaming a complete and synced file over it. The applied index never decreases.
-//  7. After the first disk error, or the first damaged record, every method returns ErrFailed.
+//  7. After the first disk error, or the first corrupt record, every method returns ErrFailed.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package store

@@ -8,7 +8,7 @@ import (
 var (
 	// ErrClosed is returned by every method after Close.
 	ErrClosed = errors.New("store is closed")
-	// ErrFailed wraps the first disk error or damaged record. All later calls return it, too. The replica must then be
+	// ErrFailed wraps the first disk error or corrupt record. All later calls return it, too. The replica must then be
 	// stopped.
 	ErrFailed = errors.New("store has failed")
 	// ErrInUse is returned by Open if the file is already open, in this process or another one.
@@ -19,7 +19,7 @@ var (
 	ErrNewerFormat = errors.New("data file has a newer format than this version can read")
 	// ErrOlderFormat is returned by Open for a file that was written before the first release.
 	ErrOlderFormat = errors.New("data file has an older format than this version can read")
-	// ErrCorrupt wraps all errors for a damaged file: wrong checksums, missing pages, or invalid content.
+	// ErrCorrupt wraps all errors for a corrupt file: wrong checksums, missing pages, or invalid content.
 	ErrCorrupt = errors.New("data file is corrupt")
 	// ErrCompacted matches every *CompactedError with errors.Is.
 	ErrCompacted = errors.New("revision is compacted")

@@ -53,7 +53,7 @@ type fileOptions struct {
 	fs        vfs.FS
 	mmapBytes int64
 	timeout   time.Duration
-	noSync    bool // for a file that is being built, and is synced at the end
+	noSync    bool // set while building a file that is synced at the end
 	fallback  bool // use only the public API of bbolt; see testedBboltVersions
 }
 
@@ -66,6 +66,7 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 			return nil, err
 		}
 	}
+
 	options := &bbolt.Options{
 		Timeout:         o.timeout,
 		FreelistType:    bbolt.FreelistMapType,
@@ -84,6 +85,7 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 			return h, err
 		},
 	}
+
 	err = catchFaults(func() error {
 		f.db, err = bbolt.Open(path, 0o600, options)
 		if err != nil {
@@ -94,6 +96,7 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 		if f.fallback {
 			return nil
 		}
+
 		fields, err := bboltFieldsOf(f.db)
 		if err != nil {
 			return err
@@ -111,10 +114,12 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 			f.retire()
 		}
 	}()
+
 	if create {
 		f.format.Store(oldestFormat)
 		return f, catchFaults(func() error { return errors.Join(f.db.Update(initFile), f.writer.readFileSize(f.db)) })
 	}
+
 	if err := checkDirectory(f.handle, bucketsReadAtOpen...); err != nil {
 		return f, err
 	}
@@ -291,6 +296,7 @@ func (f *file) acquireReader() (*fileReader, error) {
 		f.mu.Unlock()
 		return nil, errFileReplaced
 	}
+
 	f.userCount++
 	if n := len(f.idleReaders); n > 0 {
 		r := f.idleReaders[n-1]
@@ -299,6 +305,7 @@ func (f *file) acquireReader() (*fileReader, error) {
 		return r, nil
 	}
 	f.mu.Unlock()
+
 	r, err := newFileReader(f)
 	if err != nil {
 		f.removeUser()
@@ -342,14 +349,14 @@ type pageUse struct {
 // freeBytes returns how many bytes are on free pages, and how many of them the next checkpoint can use. It cannot use
 // pages that the last checkpoint has replaced, because there may still be readers, nor any that were replaced since the
 // oldest open snapshot began.
-func (f *file) freeBytes() (all, usable int64) {
+func (f *file) freeBytes() (total, usable int64) {
 	stats := f.db.Stats()
-	now := int64(stats.FreePageN) * f.pageSize
-	all = now + int64(stats.PendingPageN)*f.pageSize
+	freeNow := int64(stats.FreePageN) * f.pageSize
+	total = freeNow + int64(stats.PendingPageN)*f.pageSize
 	if f.openSnapshots.Load() > 0 {
-		return all, now
+		return total, freeNow
 	}
-	return all, max(all-f.lastReplacedBytes.Load(), 0)
+	return total, max(total-f.lastReplacedBytes.Load(), 0)
 }
 
 // pageUse returns the current use of pages. Only the goroutine that writes to the file may call it.
@@ -360,8 +367,8 @@ func (f *file) pageUse() pageUse {
 }
 
 // recordReplacedPages records the effect of a checkpoint, given the use of pages before it. Its turnover is the space that
-// it has both freed and allocated, which a similar checkpoint will need again. That of a small checkpoint is negligible,
-// and counts as 0.
+// it has both freed and allocated, which a similar checkpoint will need again. A small checkpoint's turnover is
+// negligible, and counts as 0.
 func (f *file) recordReplacedPages(before pageUse) {
 	after := f.pageUse()
 	written := after.written - before.written
@@ -374,7 +381,7 @@ func (f *file) recordReplacedPages(before pageUse) {
 	f.turnoverBytes.Store(turnover)
 }
 
-// catchFaults calls fn, and returns an error if bbolt panics because the file is damaged, or if a read of the memory
+// catchFaults calls fn, and returns an error if bbolt panics because the file is corrupt, or if a read of the memory
 // map fails.
 func catchFaults(fn func() error) (err error) {
 	defer recoverFault(&err, debug.SetPanicOnFault(true))

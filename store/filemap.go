@@ -14,7 +14,7 @@ import (
 //
 // bbolt itself unmaps a file before it maps more of it. For that it waits for the end of all transactions, and blocks new
 // ones, so one long snapshot would stop the node. With a fileMap, a larger map replaces the old one, which stays valid
-// until the file is closed. Both show the same pages, so nobody has to wait. A map uses address space but no memory.
+// until the file is closed. Both show the same pages, so no transaction waits. A map uses address space but no memory.
 type fileMap struct {
 	handle     *os.File
 	bboltData  *unsafe.Pointer // bboltFields.data, where bbolt reads pages
@@ -24,7 +24,9 @@ type fileMap struct {
 
 // attach takes over the memory map of a database.
 func (m *fileMap) attach(fields bboltFields, handle *os.File) {
-	m.handle, m.mappings, m.bboltData = handle, [][]byte{fields.dataref}, fields.data
+	m.handle = handle
+	m.mappings = [][]byte{fields.dataref}
+	m.bboltData = fields.data
 	*fields.datasz = math.MaxInt // so that bbolt never remaps the file
 }
 
@@ -51,7 +53,7 @@ func (m *fileMap) grow(size int64) error {
 //go:norace
 func (m *fileMap) setCurrent(larger []byte) { *m.bboltData = unsafe.Pointer(&larger[0]) }
 
-// current returns the first size bytes of the map in use. size is that of an open transaction, which the map covers.
+// current returns the first size bytes of the map in use. size comes from an open transaction, so the map covers it.
 func (m *fileMap) current(size int64) []byte { return unsafe.Slice((*byte)(*m.bboltData), size) }
 
 // takeReplaced returns the maps that were replaced since the last call.

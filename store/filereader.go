@@ -42,11 +42,14 @@ func newFileReader(f *file) (*fileReader, error) {
 			return err
 		}
 		r.tx = tx
+
 		state, err := readState(tx.Bucket(metaBucket))
 		if err != nil {
 			return err
 		}
-		r.appliedIndex, r.revision, r.compactedRevision = state.AppliedIndex, state.Revision, state.CompactedRevision
+		r.appliedIndex = state.AppliedIndex
+		r.revision = state.Revision
+		r.compactedRevision = state.CompactedRevision
 		r.curCursor = tx.Bucket(curBucket).Cursor()
 		return nil
 	})
@@ -172,7 +175,8 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 		c := hist.Cursor()
 		var older []histSegment
 		lowest := uint64(0) // lowest valid id of the next segment
-		// Do not use Seek, which may loop forever in a damaged file.
+
+		// Do not use Seek, which may loop forever in a corrupt file.
 		for name, _ := c.First(); name != nil; name, _ = c.Next() {
 			id, err := segmentID(name)
 			if err != nil {
@@ -182,12 +186,14 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 				return nil, fmt.Errorf("hist: %w: segment %d after %d", ErrCorrupt, id, lowest-1)
 			}
 			lowest = id + 1
+
 			if id < first {
 				continue
 			}
 			if id >= r.lowestOpenSegment {
 				break
 			}
+
 			b := hist.Bucket(name)
 			if b == nil {
 				return nil, fmt.Errorf("hist: %w: %d is not a segment", ErrCorrupt, id)
@@ -196,6 +202,7 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 		}
 		r.segments, r.lowestOpenSegment = append(older, r.segments...), first
 	}
+
 	i := 0
 	for i < len(r.segments) && r.segments[i].id < first {
 		i++

@@ -77,6 +77,7 @@ func raiseFormat(tx *bbolt.Tx, to uint32) error {
 	if err != nil {
 		return err
 	}
+
 	for _, name := range addedBuckets(to) {
 		if _, err := tx.CreateBucketIfNotExists(name); err != nil {
 			return err
@@ -87,6 +88,7 @@ func raiseFormat(tx *bbolt.Tx, to uint32) error {
 			return err
 		}
 	}
+
 	if err := putFormat(meta, to); err != nil {
 		return err
 	}
@@ -114,6 +116,7 @@ func checkFormat(tx *bbolt.Tx) (number uint32, err error) {
 	if meta == nil {
 		return 0, ErrNotDataFile
 	}
+
 	number = formatOf(meta)
 	switch {
 	case number == 0:
@@ -126,6 +129,7 @@ func checkFormat(tx *bbolt.Tx) (number uint32, err error) {
 	if _, err := verifyChecksum(formatKey, meta.Get(formatKey)); err != nil {
 		return 0, err
 	}
+
 	for _, name := range slices.Concat(oldestFormatBuckets, addedBuckets(number)) {
 		if tx.Bucket(name) == nil {
 			return 0, fmt.Errorf("%w: bucket %q is missing", ErrCorrupt, name)

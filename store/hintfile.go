@@ -78,23 +78,25 @@ type hintReader struct {
 
 func newHintReader(f *os.File) *hintReader { return &hintReader{file: f, in: bufio.NewReader(f)} }
 
-// next reads the next frame. It returns false at the end of the file, and at a frame that is incomplete or damaged.
+// next reads the next frame. It returns false at the end of the file, and at a frame that is incomplete or corrupt.
 func (r *hintReader) next() bool {
 	r.frame = slices.Grow(r.frame[:0], hintHeaderSize)[:hintHeaderSize]
 	if _, err := io.ReadFull(r.in, r.frame); err != nil {
 		return false
 	}
-	hints := int64(binary.LittleEndian.Uint32(r.frame[4:])) * hintSize
-	if hints > maxHintBytes {
+	size := int64(binary.LittleEndian.Uint32(r.frame[4:])) * hintSize
+	if size > maxHintBytes {
 		return false
 	}
-	r.frame = slices.Grow(r.frame, int(hints))[:hintHeaderSize+hints]
+
+	r.frame = slices.Grow(r.frame, int(size))[:hintHeaderSize+size]
 	if _, err := io.ReadFull(r.in, r.frame[hintHeaderSize:]); err != nil {
 		return false
 	}
 	if crc32.Checksum(r.frame[4:], castagnoli) != binary.LittleEndian.Uint32(r.frame) {
 		return false
 	}
+
 	r.id = entryID{
 		index:    binary.LittleEndian.Uint64(r.frame[8:]),
 		term:     binary.LittleEndian.Uint64(r.frame[16:]),
@@ -108,12 +110,12 @@ func (r *hintReader) next() bool {
 // if the recorded lookup was for another key.
 func (r *hintReader) find(lookup uint32, key []byte) (v versionMeta, found, sameKey bool) {
 	for len(r.hints) > 0 {
-		at, keySum, v := decodeHint(r.hints)
-		if at > lookup {
+		recorded, keySum, v := decodeHint(r.hints)
+		if recorded > lookup {
 			break
 		}
 		r.hints = r.hints[hintSize:]
-		if at == lookup {
+		if recorded == lookup {
 			return v, true, keySum == crc32.Checksum(key, castagnoli)
 		}
 	}

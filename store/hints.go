@@ -16,14 +16,14 @@ import (
 
 // Each write looks up the version that it replaces, mostly in the data file. After a crash, the replay of the log repeats
 // these lookups, when most of the file may no longer be in the page cache. So the store records the results of lookups as
-// hints, in files beside the data file. A replay reads the hint files sequentially instead.
+// hints, in files next to the data file. A replay reads the hint files sequentially instead.
 //
 // Hints only save time. They are never synced, and some are dropped while the disk is slow. Lookups without a hint read the
 // data file.
 //
 // The state machine is deterministic: if an entry is applied again after the same history, each of its lookups finds the
 // same version. So a hint is valid for the same lookup of the same key in the same entry only. At the first mismatch, the
-// store stops using the hints of earlier runs: they belong to another log, or to a program that looks up keys in another
+// store stops using the hints of earlier runs: they belong to another log, or to a binary that looks up keys in another
 // order.
 //
 // In addition, a checkpoint compares each version that it replaces with the data file (checkpointWriter.replacedRecord). If
@@ -33,7 +33,7 @@ const hintSuffix = ".hints-"
 // maxHintBytes limits the hints that wait to be written, and the hints of one entry.
 const maxHintBytes = 1 << 20
 
-// hints are the hints of a store: those of earlier runs, which a replay uses, and new ones.
+// hints reads the hints of earlier runs during a replay, and records new ones.
 type hints struct {
 	store         *Store
 	replayReaders []*hintReader // hint files of earlier runs that are not read to the end; used by batches only
@@ -60,20 +60,24 @@ func (h *hints) open(s *Store) error {
 	if err != nil {
 		return err
 	}
+
 	for _, path := range paths {
 		f, err := s.config.FS.OpenFile(path, os.O_RDONLY, 0)
 		if err != nil {
 			return err
 		}
+
 		r := newHintReader(f)
 		for r.next() { // find the last entry
 		}
 		h.files = append(h.files, hintFile{path, r.id.index})
+
 		if _, err := f.Seek(0, io.SeekStart); err != nil {
 			return errors.Join(err, f.Close())
 		}
 		h.replayReaders = append(h.replayReaders, newHintReader(f))
 	}
+
 	h.removeUpTo(s.AppliedIndex())
 	return nil
 }

@@ -51,6 +51,7 @@ func (b *histBlock) next() (r record, ok bool, err error) {
 		}
 		return record{}, false, nil
 	}
+
 	r.modRevision = b.oldestRevision + b.uvarint()
 	r.versionNumber = b.uvarint()
 	if r.versionNumber != 0 {
@@ -66,6 +67,7 @@ func (b *histBlock) next() (r record, ok bool, err error) {
 		}
 		r.value = b.bytes(b.uvarint())
 	}
+
 	if b.failed || r.modRevision < b.oldestRevision || r.createRevision > r.modRevision || (b.begun && r.modRevision >= b.lastRevision) {
 		return record{}, false, b.corruptError()
 	}
@@ -100,11 +102,12 @@ func (b *histBlock) name() string {
 // encodeHistBlock encodes versions as the block with key k. It appends to buf, which must be empty.
 func encodeHistBlock(buf, k []byte, versions []record) []byte {
 	oldest := versions[len(versions)-1].modRevision
-	apart := anyExternal(versions)
+	hasExternal := anyExternal(versions)
 	dst := append(buf, blockFormat)
-	if apart {
+	if hasExternal {
 		dst[0] = externalBlockFormat
 	}
+
 	for i := range versions {
 		r := &versions[i]
 		dst = binary.AppendUvarint(dst, r.modRevision-oldest)
@@ -114,7 +117,7 @@ func encodeHistBlock(buf, k []byte, versions []record) []byte {
 		}
 		dst = binary.AppendUvarint(dst, r.modRevision-r.createRevision)
 		dst = binary.AppendUvarint(dst, r.lease)
-		if apart {
+		if hasExternal {
 			dst = binary.AppendUvarint(dst, uint64(r.externalLength))
 		}
 		dst = binary.AppendUvarint(dst, uint64(len(r.value)))
@@ -148,23 +151,25 @@ type histWriter struct {
 	versions []record // versions of the current key, newest first
 }
 
-// add adds a version of key that revision `by` has replaced. The versions of a key must come newest first, and be followed
-// by flush.
+// add adds a version of key that was replaced at revision replacedAt. The versions of a key must come newest first, and be
+// followed by flush.
 //
 // A version that can no longer be read is left out if nothing in its segment can be read. Otherwise, it is written
 // without its value, so that deleted and compacted data takes little space.
-func (w *histWriter) add(key []byte, r record, by uint64) error {
-	segment := segmentOf(by)
+func (w *histWriter) add(key []byte, r record, replacedAt uint64) error {
+	segment := segmentOf(replacedAt)
 	if segmentBelow(segment, w.compactedRevision) {
 		return w.values.drop(key, &r)
 	}
+
 	if segment != w.segment {
 		if err := w.flush(key); err != nil {
 			return err
 		}
 		w.segment = segment
 	}
-	if by <= w.compactedRevision {
+
+	if replacedAt <= w.compactedRevision {
 		if err := w.values.drop(key, &r); err != nil {
 			return err
 		}
@@ -186,15 +191,17 @@ func (w *histWriter) flush(key []byte) error {
 	if err != nil {
 		return err
 	}
-	apart := anyExternal(w.versions)
+
+	hasExternal := anyExternal(w.versions)
 	for end := len(w.versions); end > 0; {
 		oldest := w.versions[end-1].modRevision
 		entrySize := func(i int) int {
-			if apart {
+			if hasExternal {
 				return histEntrySize(&w.versions[i], oldest) + uvarintSize(uint64(w.versions[i].externalLength))
 			}
 			return histEntrySize(&w.versions[i], oldest)
 		}
+
 		w.boltKey = appendHistKey(w.boltKey[:0], key, oldest) // bbolt copies keys
 		start, size := end-1, blockOverhead+entrySize(end-1)
 		for start > 0 {
@@ -204,12 +211,14 @@ func (w *histWriter) flush(key []byte) error {
 			}
 			start, size = start-1, size+more
 		}
+
 		block := encodeHistBlock(w.arena.alloc(size), w.boltKey, w.versions[start:end])
 		if err := bucket.Put(w.boltKey, block); err != nil {
 			return err
 		}
 		end = start
 	}
+
 	clear(w.versions)
 	w.versions = w.versions[:0]
 	return nil

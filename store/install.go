@@ -19,7 +19,7 @@ type Install struct {
 	verified   bool // Finish has succeeded, and the file was neither installed nor aborted
 }
 
-// NewInstall creates an empty file beside the data file, to which the snapshot is written.
+// NewInstall creates an empty file next to the data file, to which the snapshot is written.
 func (s *Store) NewInstall() (*Install, error) {
 	if err := s.checkUsable(); err != nil {
 		return nil, err
@@ -39,7 +39,7 @@ func (s *Store) NewInstall() (*Install, error) {
 // Write appends p. It returns ErrNoSpace if the disk is nearly full. After an error the install has failed, but not the
 // store.
 //
-// Write also waits for the disk from time to time. Otherwise Finish would sync a whole data file at once, and the log's
+// Write also waits for the disk periodically. Otherwise Finish would sync a whole data file in one step, and the log's
 // syncs would have to wait.
 func (i *Install) Write(p []byte) (int, error) {
 	if i.file == nil {
@@ -116,16 +116,18 @@ func (s *Store) verifySnapshotFile(ctx context.Context, path string) (meta Snaps
 	if err != nil {
 		return meta, err
 	}
+
 	err = catchFaults(func() error {
-		// At a restart this would take too long, but compared to the transfer it is fast.
+		// A full check would slow down a restart too much, but is fast compared to the transfer.
 		if err := checkPages(ctx, f.handle); err != nil {
 			return fmt.Errorf("structure: %w", err)
 		}
+
 		tx, err := f.beginReadTx()
 		if err != nil {
 			return err
 		}
-		defer tx.Rollback() //nolint:errcheck // of a read transaction
+		defer tx.Rollback() //nolint:errcheck // read-only transaction
 		state, err := readState(tx.Bucket(metaBucket))
 		if err != nil {
 			return err
@@ -133,6 +135,7 @@ func (s *Store) verifySnapshotFile(ctx context.Context, path string) (meta Snaps
 		meta = state.meta(tx.Size())
 		return nil
 	})
+
 	f.retire()
 	<-f.closed
 	return meta, errors.Join(err, f.closeErr)
@@ -155,15 +158,18 @@ func (s *Store) Install(i *Install, replaceState func(swap func() error) error) 
 		i.Abort()
 		return nil
 	}
+
 	defer s.expediteBackgroundWork()()
 	if !s.acquireToken(s.checkpoint.fileToken) {
 		return s.checkUsable()
 	}
 	defer func() { s.checkpoint.fileToken <- struct{}{} }()
+
 	f, err := openFile(i.path, s.fileOptions(), false)
 	if err != nil {
 		return fmt.Errorf("open install: %w", err)
 	}
+
 	i.verified = false
 	replaced := s.prepareDiscard(s.view.Load().file, s.config.Path)
 	if err := s.replaceDataFile(i.path); err != nil {
@@ -173,6 +179,7 @@ func (s *Store) Install(i *Install, replaceState func(swap func() error) error) 
 	}
 	i.removeFromList()
 	s.config.onStep("install:placed")
+
 	old := s.view.Load()
 	swap := func() error { return s.swapState(f) }
 	if replaceState == nil {
@@ -182,10 +189,12 @@ func (s *Store) Install(i *Install, replaceState func(swap func() error) error) 
 		replaced.close()
 		return s.fail(fmt.Errorf("install: %w", err))
 	}
+
 	s.checkPath()
 	s.discard(replaced)
 	s.release(old.active)
 	s.config.onStep("install:swapped")
+
 	s.appliedWaiters.wake(s.AppliedIndex())
 	s.checkpoint.attemptEnded.Notify()
 	if s.wantedFormat.Load() > f.format.Load() {

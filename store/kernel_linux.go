@@ -8,7 +8,7 @@ import (
 )
 
 // waitForDisk waits until the disk has received the data written to f, and returns its error if there was one. That does
-// not make the data durable. If the kernel or a sandbox does not support the call, waitForDisk returns at once.
+// not make the data durable. If the kernel or a sandbox does not support the call, waitForDisk returns immediately.
 func waitForDisk(f *os.File) error {
 	const writeAndWait = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
 	err := unix.SyncFileRange(int(f.Fd()), 0, 0, writeAndWait)
@@ -26,6 +26,6 @@ func dropMappedPages(part []byte) {
 }
 
 // readAhead makes the kernel read n bytes of f in the background.
-func readAhead(f *os.File, at, n int64) {
-	_ = unix.Fadvise(int(f.Fd()), at, n, unix.FADV_WILLNEED) // if that fails, the reader waits for the disk
+func readAhead(f *os.File, offset, n int64) {
+	_ = unix.Fadvise(int(f.Fd()), offset, n, unix.FADV_WILLNEED) // if that fails, the reader waits for the disk
 }

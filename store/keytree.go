@@ -8,7 +8,7 @@ import (
 // keyTree is a B-tree of entries in the order of their keys. Entries are never removed.
 //
 // Finding the place of a new key takes a dozen comparisons, and reading a key means two cache misses. So a node stores
-// eight bytes of each key, its head, beside the pointers to the entries.
+// eight bytes of each key, its head, alongside the pointers to the entries.
 //
 // The first bytes of keys are often the same, so the heads begin after them. A node skips the prefix that all its possible
 // keys share: the common prefix of the two keys between which it lies in its parents. (Graefe, "Modern B-Tree Techniques",
@@ -60,11 +60,11 @@ func (n *keyNode) search(key []byte) int {
 	h := keyHead(key, n.skippedBytes)
 	first, last := 0, n.len
 	for first < last {
-		at := int(uint(first+last) / 2)
-		if n.heads[at] < h || (n.heads[at] == h && bytes.Compare(n.entries[at].key[n.skippedBytes:], key[n.skippedBytes:]) < 0) {
-			first = at + 1
+		mid := int(uint(first+last) / 2)
+		if n.heads[mid] < h || (n.heads[mid] == h && bytes.Compare(n.entries[mid].key[n.skippedBytes:], key[n.skippedBytes:]) < 0) {
+			first = mid + 1
 		} else {
-			last = at
+			last = mid
 		}
 	}
 	return first
@@ -79,20 +79,21 @@ func (t *keyTree) insert(e *keyEntry) {
 		t.root = &keyNode{children: &[maxNodeEntries + 1]*keyNode{t.root}}
 		t.root.splitChild(0, fences{})
 	}
+
 	n, within := t.root, fences{}
-	at := n.search(e.key)
+	pos := n.search(e.key)
 	for n.children != nil {
-		if n.children[at].len == maxNodeEntries {
-			n.splitChild(at, within)
-			if bytes.Compare(n.entries[at].key, e.key) < 0 {
-				at++
+		if n.children[pos].len == maxNodeEntries {
+			n.splitChild(pos, within)
+			if bytes.Compare(n.entries[pos].key, e.key) < 0 {
+				pos++
 			}
 		}
-		within = n.childFences(at, within)
-		n = n.children[at]
-		at = n.search(e.key)
+		within = n.childFences(pos, within)
+		n = n.children[pos]
+		pos = n.search(e.key)
 	}
-	n.insertAt(at, e)
+	n.insertAt(pos, e)
 }
 
 // childFences returns the fences of a child. within are the fences of the node itself.
@@ -107,10 +108,10 @@ func (n *keyNode) childFences(child int, within fences) fences {
 }
 
 // insertAt inserts an entry at a position. The node must have space.
-func (n *keyNode) insertAt(at int, e *keyEntry) {
-	copy(n.heads[at+1:n.len+1], n.heads[at:n.len])
-	copy(n.entries[at+1:n.len+1], n.entries[at:n.len])
-	n.heads[at], n.entries[at] = keyHead(e.key, n.skippedBytes), e
+func (n *keyNode) insertAt(pos int, e *keyEntry) {
+	copy(n.heads[pos+1:n.len+1], n.heads[pos:n.len])
+	copy(n.entries[pos+1:n.len+1], n.entries[pos:n.len])
+	n.heads[pos], n.entries[pos] = keyHead(e.key, n.skippedBytes), e
 	n.len++
 }
 
@@ -158,16 +159,17 @@ func (t *keyTree) ascend(from []byte, fn func(*keyEntry) bool) {
 
 // ascend is keyTree.ascend for a node and its children. If seek is false, it begins at the first entry.
 func (n *keyNode) ascend(from []byte, seek bool, fn func(*keyEntry) bool) bool {
-	at := 0
+	pos := 0
 	if seek {
-		at = n.search(from)
+		pos = n.search(from)
 	}
-	for ; at <= n.len; at++ {
-		if n.children != nil && !n.children[at].ascend(from, seek, fn) {
+
+	for ; pos <= n.len; pos++ {
+		if n.children != nil && !n.children[pos].ascend(from, seek, fn) {
 			return false
 		}
 		seek = false // all following subtrees are after from
-		if at < n.len && !fn(n.entries[at]) {
+		if pos < n.len && !fn(n.entries[pos]) {
 			return false
 		}
 	}
@@ -183,22 +185,23 @@ func (t *keyTree) descend(from []byte, fn func(*keyEntry) bool) {
 }
 
 func (n *keyNode) descend(from []byte, seek bool, fn func(*keyEntry) bool) bool {
-	at := n.len
+	pos := n.len
 	if seek {
-		at = n.search(from)
-		if at < n.len && bytes.Equal(n.entries[at].key, from) {
-			if !fn(n.entries[at]) {
+		pos = n.search(from)
+		if pos < n.len && bytes.Equal(n.entries[pos].key, from) {
+			if !fn(n.entries[pos]) {
 				return false
 			}
 			seek = false // the rest is before from
 		}
 	}
-	for ; at >= 0; at-- {
-		if n.children != nil && !n.children[at].descend(from, seek, fn) {
+
+	for ; pos >= 0; pos-- {
+		if n.children != nil && !n.children[pos].descend(from, seek, fn) {
 			return false
 		}
 		seek = false
-		if at > 0 && !fn(n.entries[at-1]) {
+		if pos > 0 && !fn(n.entries[pos-1]) {
 			return false
 		}
 	}

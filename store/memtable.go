@@ -49,11 +49,11 @@ type keyEntry struct {
 	nextSameHash  *keyEntry // next entry with the same hash
 }
 
-// visibleVersion returns the newest version at or below revision at, for a reader whose state has the applied index. It
-// returns nil if this memtable has none.
-func (e *keyEntry) visibleVersion(at, index uint64) *version {
+// visibleVersion returns the newest version at or below rev, for a reader whose state has the applied index. It returns
+// nil if this memtable has none.
+func (e *keyEntry) visibleVersion(rev, index uint64) *version {
 	v := e.newestVersion.Load()
-	for v != nil && (v.entryIndex > index || v.modRevision > at) {
+	for v != nil && (v.entryIndex > index || v.modRevision > rev) {
 		v = v.olderVersion
 	}
 	return v
@@ -101,10 +101,10 @@ type memtable struct {
 	replacedInMemory replacedBytes // versions in the memtable that it replaces itself
 }
 
-func newMemtable(seed maphash.Seed, on State) *memtable {
+func newMemtable(seed maphash.Seed, state State) *memtable {
 	return &memtable{
 		seed:   seed,
-		base:   memtableBase{index: on.AppliedIndex, revision: on.Revision, closed: on.MaxClosedRevision},
+		base:   memtableBase{index: state.AppliedIndex, revision: state.Revision, closed: state.MaxClosedRevision},
 		age:    startStopwatch(),
 		byHash: make(map[uint64]*keyEntry),
 	}
@@ -139,10 +139,12 @@ func (m *memtable) write(e *keyEntry, hash uint64, key []byte, v version, compac
 	}
 	p := &m.versions[n/slabLength][n%slabLength]
 	*p = v
+
 	if v.modRevision < max(m.highestRevision, m.base.revision) && v.modRevision >= compactedRevision {
 		m.unordered.Store(true)
 	}
 	m.highestRevision = max(m.highestRevision, v.modRevision)
+
 	size := int64(versionOverhead + len(v.value))
 	m.lastWriteAddedKey = e == nil
 	if m.lastWriteAddedKey {
@@ -156,6 +158,7 @@ func (m *memtable) write(e *keyEntry, hash uint64, key []byte, v version, compac
 		p.olderVersion = e.newestVersion.Load()
 		e.newestVersion.Store(p)
 	}
+
 	m.versionCount.Store(int64(n + 1))
 	m.bytes.Add(size)
 }
@@ -181,23 +184,27 @@ func (m *memtable) insert(hash uint64, e *keyEntry) {
 
 // versionSlabs returns all versions. There must be no more writes.
 func (m *memtable) versionSlabs() [][]version {
-	all := slices.Clone(m.versions)
+	slabs := slices.Clone(m.versions)
 	if n := int(m.versionCount.Load()) % slabLength; n != 0 {
-		all[len(all)-1] = all[len(all)-1][:n]
+		slabs[len(slabs)-1] = slabs[len(slabs)-1][:n]
 	}
-	return all
+	return slabs
 }
 
-// changedAfter returns the versions above a revision, in the order of writing. It leaves out those of log entries above
+// changedAfter returns the versions above a revision, in write order. It omits versions written by log entries above
 // index.
 func (m *memtable) changedAfter(above, index uint64) iter.Seq[*version] {
 	m.mu.RLock()
-	versions, before, written := m.versions, m.highestRevisionBefore, int(m.versionCount.Load())
+	versions := m.versions
+	before := m.highestRevisionBefore
+	written := int(m.versionCount.Load())
 	m.mu.RUnlock()
+
 	first := len(versions) - 1
 	for first > 0 && before[first] > above {
 		first--
 	}
+
 	return func(yield func(*version) bool) {
 		for i := max(first, 0); i < len(versions); i++ {
 			slab := versions[i][:min(written-i*slabLength, slabLength)]

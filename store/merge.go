@@ -62,18 +62,18 @@ type layerCursor struct {
 
 // newMergeIterator merges the layers of v. Results from the file point into its memory map, so copy them before r is
 // released. Versions in memory that were written by log entries above index are ignored.
-func newMergeIterator(v *view, r *fileReader, sp span, at, index uint64) *mergeIterator {
+func newMergeIterator(v *view, r *fileReader, sp span, rev, index uint64) *mergeIterator {
 	m := &mergeIterator{span: sp, file: r}
-	m.add(newMemLayer(v.active, sp, at, index))
+	m.add(newMemLayer(v.active, sp, rev, index))
 	if v.frozen != nil {
-		m.add(newMemLayer(v.frozen, sp, at, index))
+		m.add(newMemLayer(v.frozen, sp, rev, index))
 	}
-	m.add(&curLayer{bucketIterator: bucketIterator{cursor: r.curCursor, span: sp, verify: verifyRecord}, atRevision: at})
-	if at < r.revision {
-		segments, err := r.segmentsFrom(segmentOf(at))
+	m.add(&curLayer{bucketIterator: bucketIterator{cursor: r.curCursor, span: sp, verify: verifyRecord}, atRevision: rev})
+	if rev < r.revision {
+		segments, err := r.segmentsFrom(segmentOf(rev))
 		m.err = err
 		for i := len(segments) - 1; i >= 0; i-- {
-			m.add(newHistLayer(segments[i], sp, at))
+			m.add(newHistLayer(segments[i], sp, rev))
 		}
 	}
 	return m
@@ -88,6 +88,8 @@ func (m *mergeIterator) next() bool {
 	if m.err != nil {
 		return false
 	}
+
+	// Find the next key across all layers.
 	best := -1
 	for i := range m.layers {
 		l := &m.layers[i]
@@ -104,6 +106,8 @@ func (m *mergeIterator) next() bool {
 	if best < 0 {
 		return false
 	}
+
+	// Consume the key in every layer. The newest layer with a visible version provides the result.
 	m.key = m.layers[best].currentKey
 	m.result = layerResult{}
 	for i := best; i < len(m.layers); i++ {
@@ -162,8 +166,8 @@ type memLayer struct {
 	begun             bool
 }
 
-func newMemLayer(m *memtable, sp span, at, index uint64) *memLayer {
-	return &memLayer{memtable: m, span: sp, atRevision: at, index: index}
+func newMemLayer(m *memtable, sp span, rev, index uint64) *memLayer {
+	return &memLayer{memtable: m, span: sp, atRevision: rev, index: index}
 }
 
 func (l *memLayer) next() (bool, error) {
@@ -171,6 +175,7 @@ func (l *memLayer) next() (bool, error) {
 	if l.begun && l.pos < len(l.page) {
 		return true, nil
 	}
+
 	from, after := l.span.start, false
 	if l.span.reverse {
 		from, after = l.span.end, true
@@ -186,6 +191,7 @@ func (l *memLayer) next() (bool, error) {
 	} else {
 		l.page = make([]*keyEntry, 0, memPageEntries)
 	}
+
 	l.begun, l.pos = true, 0
 	l.page = l.memtable.appendEntries(l.page[:0], from, after, l.span.reverse)
 	return len(l.page) > 0, nil
@@ -230,7 +236,7 @@ func (l *curLayer) find() (layerResult, error) {
 	return layerResult{found: true, live: true, record: l.current}, nil
 }
 
-// histLayer iterates over a segment of `hist`. Its cursor is already at the first block after those of the current key.
+// histLayer iterates over a segment of `hist`. Its cursor is already past the blocks of the current key.
 type histLayer struct {
 	bucketIterator // the cursor, and the block to which it points
 	segment        uint64
@@ -241,14 +247,14 @@ type histLayer struct {
 	bestBlockValue []byte // content of that block
 }
 
-func newHistLayer(s histSegment, sp span, at uint64) *histLayer {
+func newHistLayer(s histSegment, sp span, rev uint64) *histLayer {
 	if len(sp.start) > 0 {
 		sp.start = appendEscaped(nil, sp.start)
 	}
 	if len(sp.end) > 0 {
 		sp.end = appendEscaped(nil, sp.end)
 	}
-	return &histLayer{bucketIterator: bucketIterator{cursor: s.bucket.Cursor(), span: sp, verify: verifyHistBlock}, segment: s.id, atRevision: at}
+	return &histLayer{bucketIterator: bucketIterator{cursor: s.bucket.Cursor(), span: sp, verify: verifyHistBlock}, segment: s.id, atRevision: rev}
 }
 
 func (l *histLayer) next() (bool, error) {
@@ -260,6 +266,7 @@ func (l *histLayer) next() (bool, error) {
 	if l.currentKey == nil {
 		return false, nil
 	}
+
 	escaped, oldest, err := splitHistKey(l.currentKey)
 	if err != nil {
 		return false, err
@@ -270,6 +277,7 @@ func (l *histLayer) next() (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
 	// The blocks of a key come newest first when reading forward, and oldest first in reverse.
 	for {
 		if oldest <= l.atRevision && (l.bestBlockKey == nil || l.span.reverse) {

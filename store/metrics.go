@@ -38,6 +38,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}, []string{"shard"}),
 		stores: newCollector(),
 	}
+
 	reg.MustRegister(m.checkpointSeconds, m.checkpointKeys, m.checkpointBytes, m.failures, m.stores)
 	return m
 }

@@ -47,10 +47,12 @@ func (b *Batch) CopyVersion(v Version, deleted bool) error {
 	if err != nil {
 		return err
 	}
+
 	b.nextState.mayHaveUnownedKeys = true
 	if (existed && old.modRevision >= v.ModRevision) || (!existed && deleted) {
 		return nil
 	}
+
 	if !existed {
 		// Ignore the tombstone of a deleted key. Replicas that have written a checkpoint since no longer have it, and the
 		// result must be the same on all of them.
@@ -59,6 +61,7 @@ func (b *Batch) CopyVersion(v Version, deleted bool) error {
 	if err := b.checkWrite(v.ModRevision, v.Key, old, nil); err != nil {
 		return err
 	}
+
 	if deleted {
 		b.writeTombstone(v.ModRevision, v.Key, hash, old, e)
 		return nil
@@ -89,6 +92,7 @@ func (b *Batch) Forget(key []byte) error {
 			key, old.modRevision, b.nextState.CompactedRevision, ErrOutOfOrder))
 		return b.err
 	}
+
 	b.nextState.liveKeyCount--
 	b.nextState.liveBytes -= uint64(len(key) + old.valueBytes)
 	// A checkpoint writes neither this tombstone nor the versions before it, because their segments are already dropped.

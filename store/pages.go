@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// The format of bbolt's pages. bbolt trusts the content of pages and may crash on damaged ones. So kvd checks them itself,
-// before a file is mapped and before its tree is read. Integers are in the machine's byte order, as bbolt writes them.
+// The format of bbolt's pages. bbolt trusts the content of pages and may crash on corrupt ones. So kvd checks them itself,
+// before a file is mapped and before its tree is read. Integers are in native byte order, as bbolt writes them.
 const (
 	boltMagic              = 0xED0CDAED
 	boltMetaOffset         = 16
@@ -47,8 +47,8 @@ type boltMeta struct {
 
 // parseMeta decodes a meta page. ok is false if the page is invalid.
 func parseMeta(page []byte) (m boltMeta, ok bool) {
-	u32 := func(at int) uint32 { return binary.NativeEndian.Uint32(page[boltMetaOffset+at:]) }
-	u64 := func(at int) uint64 { return binary.NativeEndian.Uint64(page[boltMetaOffset+at:]) }
+	u32 := func(offset int) uint32 { return binary.NativeEndian.Uint32(page[boltMetaOffset+offset:]) }
+	u64 := func(offset int) uint64 { return binary.NativeEndian.Uint64(page[boltMetaOffset+offset:]) }
 	sum := fnv.New64a()
 	sum.Write(page[boltMetaOffset:boltMetaChecksumOffset])
 	if u32(0) != boltMagic || sum.Sum64() != u64(56) {
@@ -62,12 +62,13 @@ func parseMeta(page []byte) (m boltMeta, ok bool) {
 // created the file. If the first one does not provide that size, readMeta tries all sizes, as bbolt does.
 func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 	found, foreign := false, true
-	for at := int64(0); at <= boltMaxPageSize; at = max(2*at, boltMinPageSize) {
-		if found && at != newest.pageSize {
+	for offset := int64(0); offset <= boltMaxPageSize; offset = max(2*offset, boltMinPageSize) {
+		if found && offset != newest.pageSize {
 			continue
 		}
+
 		page := make([]byte, boltMetaSize)
-		if _, err := h.ReadAt(page, at); err != nil && !errors.Is(err, io.EOF) {
+		if _, err := h.ReadAt(page, offset); err != nil && !errors.Is(err, io.EOF) {
 			return newest, fmt.Errorf("read data file: %w", err)
 		}
 		if binary.NativeEndian.Uint32(page[boltMetaOffset:]) == boltMagic {
@@ -77,6 +78,7 @@ func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 			found, newest = true, m
 		}
 	}
+
 	switch {
 	case foreign:
 		return newest, ErrNotDataFile
@@ -86,9 +88,9 @@ func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 	return newest, nil
 }
 
-// checkBeforeOpen returns an error if the file at path is not a bbolt file, or if it is too damaged to let bbolt open it. A
-// file may be shorter than its newest valid meta page says. Or it may be damaged and have no free list: bbolt then follows
-// all references to find the free pages, in its own goroutine, where a fault would end the process.
+// checkBeforeOpen returns an error if the file at path is not a bbolt file, or if bbolt cannot safely open it. A file may
+// be shorter than its newest valid meta page says. Or it may be corrupt and have no free list: bbolt then follows all
+// references to find the free pages, in its own goroutine, where a fault would crash the process.
 func checkBeforeOpen(path string, files vfs.FS) error {
 	h, err := files.OpenFile(path, os.O_RDONLY, 0)
 	if err != nil {
@@ -98,6 +100,7 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 		return fmt.Errorf("open data file: %w", err)
 	}
 	defer h.Close()
+
 	info, err := h.Stat()
 	switch {
 	case err != nil:
@@ -107,6 +110,7 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 	case info.Size() == 0:
 		return fmt.Errorf("%w: it is empty", ErrCorrupt)
 	}
+
 	m, err := readMeta(h)
 	if err != nil {
 		return err
@@ -117,6 +121,7 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 	if m.freelistPage != boltNoFreelist {
 		return nil
 	}
+
 	// Read the file sequentially into the page cache, because the pages of a tree are scattered.
 	if _, err := io.Copy(io.Discard, h); err != nil {
 		return fmt.Errorf("read data file: %w", err)
@@ -165,13 +170,14 @@ func (w *pageWalker) checkStructure(ctx context.Context) error {
 	return err
 }
 
-// checkDirectory checks the pages that are read when a file is opened: those of bbolt's directory of buckets, and those of
-// the named buckets. bbolt would loop forever if they formed a cycle.
+// checkDirectory checks the pages that are read when a file is opened: bbolt's directory of buckets, and the named
+// buckets. bbolt would loop forever if they formed a cycle.
 func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 	w, err := newPageWalker(source)
 	if err != nil {
 		return err
 	}
+
 	pending := []uint64{w.meta.rootPage}
 	var roots []uint64
 	for len(pending) > 0 {
@@ -184,6 +190,7 @@ func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 		if err != nil {
 			return fmt.Errorf("page %d: %w", id, err)
 		}
+
 		pending = pending[:len(pending)-1]
 		if binary.NativeEndian.Uint16(page[8:]) == boltBranch {
 			pending = append(pending, children...)
@@ -191,6 +198,7 @@ func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 		}
 		roots = appendRoots(roots, page, buckets)
 	}
+
 	for _, root := range roots {
 		if err := w.checkTree(context.Background(), root); err != nil {
 			return err
@@ -203,12 +211,12 @@ func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 // checked already.
 func appendRoots(dst []uint64, page []byte, buckets [][]byte) []uint64 {
 	end := boltHeaderSize + int(binary.NativeEndian.Uint16(page[10:]))*boltElementSize
-	for at := boltHeaderSize; at < end; at += boltElementSize {
-		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[at+4*i:])) }
+	for offset := boltHeaderSize; offset < end; offset += boltElementSize {
+		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if u32(0)&boltBucketFlag == 0 {
 			continue
 		}
-		key := at + u32(1)
+		key := offset + u32(1)
 		value := key + u32(2)
 		root := binary.NativeEndian.Uint64(page[value:])
 		if root != 0 && slices.ContainsFunc(buckets, func(name []byte) bool { return bytes.Equal(name, page[key:value]) }) {
@@ -231,11 +239,13 @@ func (w *pageWalker) readPage(id uint64) (page []byte, err error) {
 	if id < 2 || id >= w.meta.pageCount {
 		return nil, fmt.Errorf("page %d: %w: there are %d", id, ErrCorrupt, w.meta.pageCount)
 	}
+
 	page = make([]byte, w.meta.pageSize)
-	at := int64(id) * w.meta.pageSize
-	if _, err := w.source.ReadAt(page, at); err != nil {
+	offset := int64(id) * w.meta.pageSize
+	if _, err := w.source.ReadAt(page, offset); err != nil {
 		return nil, fmt.Errorf("read page %d: %w", id, err)
 	}
+
 	overflow := uint64(binary.NativeEndian.Uint32(page[12:]))
 	if got := binary.NativeEndian.Uint64(page); got != id || id+overflow >= w.meta.pageCount {
 		return nil, fmt.Errorf("page %d: %w: page %d, with %d more", id, ErrCorrupt, got, overflow)
@@ -246,9 +256,10 @@ func (w *pageWalker) readPage(id uint64) (page []byte, err error) {
 		}
 		w.seen[i] = true
 	}
+
 	if overflow > 0 {
 		page = make([]byte, w.meta.pageSize*int64(1+overflow))
-		if _, err := w.source.ReadAt(page, at); err != nil {
+		if _, err := w.source.ReadAt(page, offset); err != nil {
 			return nil, fmt.Errorf("read page %d: %w", id, err)
 		}
 	}
@@ -275,9 +286,9 @@ func (w *pageWalker) checkTree(ctx context.Context, root uint64) error {
 	return nil
 }
 
-// checkKeyOrder checks that the keys at and below a page are in ascending order, in [least, most), and returns the last
+// checkKeyOrder checks that the keys at and below a page are in ascending order, in [lower, upper), and returns the last
 // one. It also checks the buckets inside. All references must have been checked by checkPages.
-func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, least, most []byte) (last []byte, err error) {
+func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, lower, upper []byte) (last []byte, err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -285,36 +296,39 @@ func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, least, most [
 	if err != nil {
 		return nil, err
 	}
+
 	branch := binary.NativeEndian.Uint16(page[8:]) == boltBranch
 	count := int(binary.NativeEndian.Uint16(page[10:]))
 	element := func(i int) (key []byte, child uint64) {
-		at := boltHeaderSize + i*boltElementSize
-		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[at+4*i:])) }
+		offset := boltHeaderSize + i*boltElementSize
+		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if branch {
-			return page[at+u32(0):][:u32(1)], binary.NativeEndian.Uint64(page[at+8:])
+			return page[offset+u32(0):][:u32(1)], binary.NativeEndian.Uint64(page[offset+8:])
 		}
 		if u32(0)&boltBucketFlag != 0 {
-			child = binary.NativeEndian.Uint64(page[at+u32(1)+u32(2):])
+			child = binary.NativeEndian.Uint64(page[offset+u32(1)+u32(2):])
 		}
-		return page[at+u32(1):][:u32(2)], child
+		return page[offset+u32(1):][:u32(2)], child
 	}
-	last = least
+
+	last = lower
 	for i := range count {
 		key, child := element(i)
 		order := bytes.Compare(last, key)
 		tooLow := order > 0 || (order == 0 && i > 0)
-		tooHigh := most != nil && bytes.Compare(key, most) >= 0
+		tooHigh := upper != nil && bytes.Compare(key, upper) >= 0
 		if tooLow || tooHigh {
 			return nil, fmt.Errorf("page %d: %w: its keys are out of order", id, ErrCorrupt)
 		}
+
 		last = key
 		switch {
 		case branch:
-			below := most
+			childUpper := upper
 			if i+1 < count {
-				below, _ = element(i + 1)
+				childUpper, _ = element(i + 1)
 			}
-			last, err = w.checkKeyOrder(ctx, child, key, below)
+			last, err = w.checkKeyOrder(ctx, child, key, childUpper)
 		case child != 0:
 			_, err = w.checkKeyOrder(ctx, child, nil, nil)
 		}
@@ -340,16 +354,18 @@ func appendChildren(dst []uint64, page []byte, buckets bool) ([]uint64, error) {
 	if end > len(page) {
 		return dst, fmt.Errorf("%w: %d elements in %d bytes", ErrCorrupt, count, len(page))
 	}
-	for at := boltHeaderSize; at < end; at += boltElementSize {
-		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[at+4*i:])) }
+
+	for offset := boltHeaderSize; offset < end; offset += boltElementSize {
+		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if flags == boltBranch {
-			if key := at + u32(0); key < end || key+u32(1) > len(page) {
+			if key := offset + u32(0); key < end || key+u32(1) > len(page) {
 				return dst, fmt.Errorf("%w: a key lies outside of the page", ErrCorrupt)
 			}
-			dst = append(dst, binary.NativeEndian.Uint64(page[at+8:]))
+			dst = append(dst, binary.NativeEndian.Uint64(page[offset+8:]))
 			continue
 		}
-		key := at + u32(1)
+
+		key := offset + u32(1)
 		value := key + u32(2)
 		if key < end || value+u32(3) > len(page) {
 			return dst, fmt.Errorf("%w: a key or value lies outside of the page", ErrCorrupt)
@@ -386,6 +402,7 @@ func (w *pageWalker) checkFreelist() error {
 	if err != nil {
 		return err
 	}
+
 	flags := binary.NativeEndian.Uint16(page[8:])
 	count := uint64(binary.NativeEndian.Uint16(page[10:]))
 	ids := page[boltHeaderSize:]
@@ -395,6 +412,7 @@ func (w *pageWalker) checkFreelist() error {
 	if flags != boltFreelist || count > uint64(len(ids)/8) {
 		return fmt.Errorf("free list: %w: type %#x, %d pages in %d bytes", ErrCorrupt, flags, count, len(ids))
 	}
+
 	for ; count > 0; count, ids = count-1, ids[8:] {
 		id := binary.NativeEndian.Uint64(ids)
 		if id < 2 || id >= w.meta.pageCount || w.seen[id] {

@@ -18,7 +18,7 @@ const (
 
 // pageWriter writes the pages of a transaction to the file, in place of bbolt.
 //
-// bbolt writes all pages at once and then syncs. All other syncs, such as the log's, wait until the disk has written
+// bbolt writes all pages in one burst and then syncs. All other syncs, such as the log's, wait until the disk has written
 // them: 25 ms for 2,000 pages. If at most syncStepBytes is pending at a time, they wait for 4 ms, and the commit takes
 // little longer.
 //
@@ -29,11 +29,11 @@ type pageWriter struct {
 	bboltWriteAt func(b []byte, offset int64) (int, error) // bbolt's original function
 	diskWaiter   diskWaiter
 	dataOffset   int64    // offset of the first page after the meta pages
-	pacer        *pacer   // for the transaction that is being committed; nil: no pauses
+	pacer        *pacer   // paces the current commit; nil means no pauses
 	maps         *fileMap // the memory maps, which must cover all pages before readers see them
 	fileSize     int64    // size of the file as of the last commit
 
-	lastTxID atomic.Int64 // of the last commit; the only field that readers may use
+	lastTxID atomic.Int64 // id of the last commit; the only field that readers may use
 
 	buffers *sync.Pool // bbolt's own pool; nil: this version of bbolt has none
 }
@@ -111,13 +111,13 @@ func (w *pageWriter) readFileSize(db *bbolt.DB) error {
 	})
 }
 
-// emptyPool removes all elements from a pool, except for those that are cached on other processors. Nobody else may use the
-// pool meanwhile.
-func emptyPool(pool *sync.Pool, each func(any)) {
+// emptyPool removes all elements from a pool, except for those that are cached on other processors. No other goroutine may
+// use the pool meanwhile.
+func emptyPool(pool *sync.Pool, visit func(any)) {
 	defer func(allocate func() any) { pool.New = allocate }(pool.New)
 	pool.New = nil
 	for b := pool.Get(); b != nil; b = pool.Get() {
-		each(b)
+		visit(b)
 	}
 }
 
@@ -131,6 +131,7 @@ func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
 			}
 		}
 	}
+
 	if w.pacer != nil {
 		w.pacer.store.writeProgress.end() // waiting for the disk does not count as being stuck
 	}
@@ -138,6 +139,7 @@ func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
 	if err != nil || offset < w.dataOffset {
 		return n, err
 	}
+
 	waited, err := w.diskWaiter.addWritten(n)
 	if waited && err == nil && w.pacer != nil {
 		w.pacer.maybePause()

@@ -87,8 +87,8 @@ func (s *Store) ReadAhead() {
 	s.fileWork.Go(func() {
 		defer f.removeUser()
 		left, part := &s.config.Budget.readAheadLeft, make([]byte, readAheadStepBytes)
-		for at := int64(0); left.Add(-readAheadStepBytes) >= 0 && s.checkUsable() == nil; at += readAheadStepBytes {
-			if _, err := f.handle.ReadAt(part, at); err != nil {
+		for offset := int64(0); left.Add(-readAheadStepBytes) >= 0 && s.checkUsable() == nil; offset += readAheadStepBytes {
+			if _, err := f.handle.ReadAt(part, offset); err != nil {
 				return // end of the file, or an error that lookups will return as well
 			}
 		}

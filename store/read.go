@@ -23,11 +23,11 @@ type Version struct {
 
 // Get returns the version of key at a revision. Revision 0 means the latest state, which includes everything that was
 // committed before the call. Below State.CompactedRevision, Get returns a *CompactedError.
-func (s *Store) Get(ctx context.Context, key []byte, at uint64) (Version, bool, error) {
-	if at == 0 {
-		at = latestRevision
+func (s *Store) Get(ctx context.Context, key []byte, rev uint64) (Version, bool, error) {
+	if rev == 0 {
+		rev = latestRevision
 	}
-	rec, err := s.findRecord(ctx, key, at, (*fileReader).findAtOrNone)
+	rec, err := s.findRecord(ctx, key, rev, (*fileReader).findAtOrNone)
 	if err != nil || rec.tombstone() {
 		return Version{}, false, err
 	}
@@ -36,32 +36,35 @@ func (s *Store) Get(ctx context.Context, key []byte, at uint64) (Version, bool, 
 
 // findRecord returns the version of key at a revision, which may be a tombstone, or an empty record if there is none. If no
 // memtable has a version, it calls inFile to read the file.
-func (s *Store) findRecord(ctx context.Context, key []byte, at uint64, inFile func(*fileReader, []byte, uint64) (record, error)) (record, error) {
+func (s *Store) findRecord(ctx context.Context, key []byte, rev uint64, inFile func(*fileReader, []byte, uint64) (record, error)) (record, error) {
 	hash := maphash.Bytes(s.seed, key)
 	for {
 		if s.failure.Load() != nil {
 			return record{}, s.Err()
 		}
+
 		// Load the state first, then the view, then read the file. So everything in the state is in the view's memtables or
 		// in the file.
 		state := s.publishedState.Load()
-		if at < state.CompactedRevision {
+		if rev < state.CompactedRevision {
 			return record{}, &CompactedError{OldestRevision: state.CompactedRevision}
 		}
 		view := s.view.Load()
 		if view.oldestMemtableBase().index > state.AppliedIndex {
-			// The view may be that of a snapshot whose state is about to be published. Until then, the caller would check the
-			// result against outdated slots.
+			// The view may belong to a snapshot whose state is about to be published. Until then, the caller would check the result
+			// against outdated slots.
 			if err := ctx.Err(); err != nil {
 				return record{}, err
 			}
 			runtime.Gosched()
 			continue
 		}
-		if v := view.find(key, hash, at, state.AppliedIndex); v != nil {
+
+		if v := view.find(key, hash, rev, state.AppliedIndex); v != nil {
 			return v.record, nil
 		}
-		rec, err := s.findInFile(ctx, view.file, key, at, inFile)
+
+		rec, err := s.findInFile(ctx, view.file, key, rev, inFile)
 		switch {
 		case errors.Is(err, errFileReplaced):
 			if err := s.checkUsable(); err != nil {
@@ -85,42 +88,44 @@ type KeyVersion struct {
 // latest revision. It stops after limit versions or maxBytes of values, and then returns true for more.
 //
 // Deletions below State.CompactedRevision are left out: after a move of slots, their revisions may not be the real ones.
-func (s *Store) History(ctx context.Context, key []byte, below uint64, limit, maxBytes int) (all []KeyVersion, more bool, err error) {
+func (s *Store) History(ctx context.Context, key []byte, below uint64, limit, maxBytes int) (versions []KeyVersion, more bool, err error) {
 	if below == 0 {
 		below = latestRevision
 	}
-	for bytes := 0; len(all) < limit && bytes < maxBytes; {
+
+	for bytes := 0; len(versions) < limit && bytes < maxBytes; {
 		rec, err := s.findRecord(ctx, key, below, (*fileReader).findAtOrTombstone)
-		if errors.Is(err, ErrCompacted) && len(all) > 0 {
-			return all, false, nil
+		if errors.Is(err, ErrCompacted) && len(versions) > 0 {
+			return versions, false, nil
 		}
 		if err != nil || rec.modRevision == 0 {
-			return all, false, err
+			return versions, false, err
 		}
 		if rec.tombstone() && rec.modRevision < s.publishedState.Load().CompactedRevision {
-			return all, false, nil
+			return versions, false, nil
 		}
+
 		v := KeyVersion{Version: Version{Key: key, ModRevision: rec.modRevision}, Deleted: true}
 		if !rec.tombstone() {
 			v = KeyVersion{Version: rec.version(key)}
 		}
-		all = append(all, v)
+		versions = append(versions, v)
 		bytes += len(rec.value)
 		below = rec.modRevision - 1
 	}
-	return all, true, nil
+	return versions, true, nil
 }
 
-// find returns the version of key in memory at revision at, for a reader whose state has the applied index.
-func (v *view) find(key []byte, hash uint64, at, index uint64) *version {
+// find returns the version of key in memory at rev, for a reader whose state has the applied index.
+func (v *view) find(key []byte, hash uint64, rev, index uint64) *version {
 	if e := v.active.findWithLock(hash, key); e != nil {
-		if found := e.visibleVersion(at, index); found != nil {
+		if found := e.visibleVersion(rev, index); found != nil {
 			return found
 		}
 	}
 	if v.frozen != nil {
 		if e := v.frozen.findWithLock(hash, key); e != nil {
-			return e.visibleVersion(at, index)
+			return e.visibleVersion(rev, index)
 		}
 	}
 	return nil
@@ -128,7 +133,7 @@ func (v *view) find(key []byte, hash uint64, at, index uint64) *version {
 
 // findInFile calls inFile with a reader of f, and copies the value.
 func (s *Store) findInFile(
-	ctx context.Context, f *file, key []byte, at uint64, inFile func(*fileReader, []byte, uint64) (record, error),
+	ctx context.Context, f *file, key []byte, rev uint64, inFile func(*fileReader, []byte, uint64) (record, error),
 ) (rec record, err error) {
 	r, err := s.acquireReader(ctx, f)
 	if err != nil {
@@ -136,7 +141,7 @@ func (s *Store) findInFile(
 	}
 	defer s.releaseReader(f, r)
 	defer recoverFault(&err, debug.SetPanicOnFault(true))
-	rec, err = inFile(r, key, at)
+	rec, err = inFile(r, key, rev)
 	if err != nil {
 		return record{}, err
 	}
@@ -150,8 +155,8 @@ type RangeOptions struct {
 	Start, End []byte
 	Revision   uint64
 	Limit      int
-	MaxBytes   int       // of keys and values
-	Reverse    bool      // from the greatest key down
+	MaxBytes   int       // limits the total size of keys and values
+	Reverse    bool      // descending key order
 	KeysOnly   bool      // without values
 	CountOnly  bool      // without Versions
 	Slots      *slot.Set // slots whose keys are returned; nil: those that the shard owns
@@ -183,15 +188,17 @@ func (s *Store) Range(ctx context.Context, o RangeOptions) (RangePage, error) {
 		if err := s.checkUsable(); err != nil {
 			return RangePage{}, err
 		}
+
 		state := s.publishedState.Load()
-		at := o.Revision
-		if at == 0 {
-			at = state.Revision
+		rev := o.Revision
+		if rev == 0 {
+			rev = state.Revision
 		}
-		if at < state.CompactedRevision {
+		if rev < state.CompactedRevision {
 			return RangePage{}, &CompactedError{OldestRevision: state.CompactedRevision}
 		}
-		p := newRangePager(o, state, at)
+
+		p := newRangePager(o, state, rev)
 		_, err := s.fillPage(ctx, &p, state, s.view.Load())
 		switch {
 		case errors.Is(err, errFileReplaced), o.Revision == 0 && errors.Is(err, ErrCompacted): // try again with the newest state
@@ -212,11 +219,13 @@ func (s *Store) fillPage(ctx context.Context, p *rangePager, state *appliedState
 	if err != nil {
 		return 0, s.readError(ctx, "scan", err)
 	}
+
 	// A checkpoint may have dropped history since the state was loaded.
 	if oldest := r.compactedRevision; p.page.Revision < oldest {
 		s.releaseReader(v.file, r)
 		return 0, &CompactedError{OldestRevision: oldest}
 	}
+
 	applied = r.appliedIndex
 	err = catchFaults(func() error {
 		sp := span{start: p.options.Start, end: p.options.End, reverse: p.options.Reverse}
@@ -237,13 +246,13 @@ type rangePager struct {
 	filter       slotFilter
 	page         RangePage
 	bytes        int
-	countedBytes uint64 // of all keys and values, even if they are only counted
+	countedBytes uint64 // size of all keys and values, even if they are only counted
 	lastKey      []byte // the last key that was looked at
 	freeChunk    []byte // see clone
 }
 
-func newRangePager(o RangeOptions, state *appliedState, at uint64) rangePager {
-	return rangePager{options: o, filter: state.slotFilter(o.Slots), page: RangePage{Revision: at}}
+func newRangePager(o RangeOptions, state *appliedState, rev uint64) rangePager {
+	return rangePager{options: o, filter: state.slotFilter(o.Slots), page: RangePage{Revision: rev}}
 }
 
 func (p *rangePager) fill(ctx context.Context, m *mergeIterator) error {
@@ -252,14 +261,16 @@ func (p *rangePager) fill(ctx context.Context, m *mergeIterator) error {
 		if steps%ctxCheckInterval == 0 && ctx.Err() != nil {
 			return ctx.Err()
 		}
+
 		full := p.page.Count >= limit || p.bytes >= maxBytes
 		live := m.result.live && p.filter.has(m.key)
-		// The page ends only before a live key, so that More is never set without reason.
+		// A full page ends only before a live key. So More promises another key, unless the page hit maxPageSteps.
 		if (full && live) || steps >= maxPageSteps {
 			p.page.More = true
 			p.page.Next = p.nextFrom(m.key)
 			return nil
 		}
+
 		if live {
 			if err := p.addKey(m); err != nil {
 				return err
@@ -300,6 +311,7 @@ func (p *rangePager) addKey(m *mergeIterator) (err error) {
 	if p.options.CountOnly {
 		return nil
 	}
+
 	p.growVersions()
 	switch {
 	case p.options.KeysOnly:
@@ -312,6 +324,7 @@ func (p *rangePager) addKey(m *mergeIterator) (err error) {
 			return err
 		}
 	}
+
 	key := p.clone(m.key)
 	p.bytes += len(key) + len(rec.value)
 	p.page.Versions = append(p.page.Versions, rec.version(key))
@@ -358,8 +371,8 @@ const (
 // maxFileReads returns how many reads from files may run at a time.
 func maxFileReads() int { return max(minFileReads, runtime.GOMAXPROCS(0)-reservedProcs) }
 
-// acquireReader waits for one of the readSlots, and then returns a reader of f. Nobody keeps a slot for long, unless the disk
-// is slow: pages are small (see maxPageSteps), and the owner of a slot must not wait for anything but the disk.
+// acquireReader waits for one of the readSlots, and then returns a reader of f. Slots are held only briefly, unless the
+// disk is slow: pages are small (see maxPageSteps), and the holder of a slot must not wait for anything but the disk.
 func (s *Store) acquireReader(ctx context.Context, f *file) (*fileReader, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -382,12 +395,12 @@ func (s *Store) acquireReader(ctx context.Context, f *file) (*fileReader, error)
 }
 
 // readError returns the error of a read from the file. The store fails because of it, unless the history was compacted or
-// ctx has ended. what is a verb for the log, such as "scan".
-func (s *Store) readError(ctx context.Context, what string, err error) error {
+// ctx is done. op is a verb for the log, such as "scan".
+func (s *Store) readError(ctx context.Context, op string, err error) error {
 	if errors.Is(err, ErrCompacted) || (ctx.Err() != nil && errors.Is(err, ctx.Err())) {
 		return err
 	}
-	return s.fail(fmt.Errorf("%s shard %d: %w", what, s.config.Shard, err))
+	return s.fail(fmt.Errorf("%s shard %d: %w", op, s.config.Shard, err))
 }
 
 // releaseReader undoes acquireReader.

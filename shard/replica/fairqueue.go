@@ -3,12 +3,12 @@ package replica
 // lightBytes is how much a user may write in a row and still go before heavier writers.
 const lightBytes = maxEntryBytes / 8
 
-// fairQueue orders the groups of commands that wait for a shard's proposer. Groups of one user keep their order. Users
-// who write little go first, up to half of an entry. The others take turns of one entry's size each. So a long queue of
-// one user delays nobody else.
+// fairQueue orders the groups of commands that wait for a shard's proposer. Groups of one user keep their order. Light
+// writers go first, up to half of an entry. The others are served round-robin, one entry's size at a time. So one user's
+// long queue does not delay other users.
 type fairQueue struct {
 	users map[string]*userQueue // all users in light and heavy; none has an empty queue
-	light []*userQueue          // in order of arrival
+	light []*userQueue          // ordered by arrival
 	heavy []*userQueue          // the first one has the current turn
 	count int                   // groups
 	bytes int
@@ -52,11 +52,11 @@ func (q *fairQueue) adjust(u *userQueue, size, count int) {
 	q.count += count
 }
 
-// takeBatch removes a batch of groups. Together they have at most full bytes, but the first group of a heavy user is
-// always included, whatever its size. Otherwise small groups could keep it out for ever.
-func (q *fairQueue) takeBatch(full int) (batch []*proposal) {
+// takeBatch removes a batch of groups. Their total size is at most maxBytes, but the first group of a heavy user is always
+// included, whatever its size. Otherwise small groups could starve it.
+func (q *fairQueue) takeBatch(maxBytes int) (batch []*proposal) {
 	size := 0
-	next := func(u *userQueue) {
+	takeFrom := func(u *userQueue) {
 		p := u.items[0]
 		u.items = u.items[1:]
 		u.takenBytes += p.size
@@ -66,29 +66,33 @@ func (q *fairQueue) takeBatch(full int) (batch []*proposal) {
 			delete(q.users, u.user)
 		}
 	}
-	for len(q.light) > 0 && (size < full/2 || (len(q.heavy) == 0 && size < full)) {
+
+	for len(q.light) > 0 && (size < maxBytes/2 || (len(q.heavy) == 0 && size < maxBytes)) {
 		u := q.light[0]
 		if u.takenBytes+u.items[0].size > lightBytes {
 			u.takenBytes = 0
 			q.light, q.heavy = q.light[1:], append(q.heavy, u)
 			continue
 		}
-		next(u)
+
+		takeFrom(u)
 		if len(u.items) == 0 {
 			q.light = q.light[1:]
 		}
 	}
-	for first := true; len(q.heavy) > 0 && (first || size+q.heavy[0].items[0].size <= full); first = false {
+
+	for first := true; len(q.heavy) > 0 && (first || size+q.heavy[0].items[0].size <= maxBytes); first = false {
 		u := q.heavy[0]
-		next(u)
+		takeFrom(u)
 		switch {
 		case len(u.items) == 0:
 			q.heavy = q.heavy[1:]
-		case u.takenBytes >= full:
+		case u.takenBytes >= maxBytes:
 			u.takenBytes = 0
 			q.heavy = append(q.heavy[1:], u)
 		}
 	}
+
 	return batch
 }
 

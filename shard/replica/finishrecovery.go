@@ -72,22 +72,26 @@ func (r *Replica) prepareToServe(ctx context.Context) error {
 	if err := r.lessor.DiscardCheckpoints(ctx); err != nil {
 		return err
 	}
+
 	if r.id != meta.ShardID {
 		if err := r.adoptSlots(ctx); err != nil {
 			return err
 		}
 	}
+
 	for id := range r.fsm.HistoryHolds() { // their owners may have seen writes that are lost
 		if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id}); err != nil {
 			return err
 		}
 	}
+
 	if r.store.Revision() <= r.cfg.Recovery.Revision { // compaction only goes up to a written revision, so write one
 		forget := &logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{}}}
 		if _, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{forget}}); err != nil {
 			return err
 		}
 	}
+
 	r.mayEndRecovery.Store(true)
 	_, err := r.Compact(ctx, r.cfg.Recovery.Revision)
 	return err

@@ -23,8 +23,8 @@ const (
 	// singleSlotTimeout is the limit for a single slot. It cannot be longer: requests for ranges of many slots wait as
 	// long, and etcd clients give up their leases after 3 s without a renewal.
 	singleSlotTimeout = 2500 * time.Millisecond
-	// handOverMaxEntryTime is how long a log entry may take when a hand-over begins. Nobody owns the slots until three
-	// entries are written, one after the other. Each may first have to wait for another entry that is being written.
+	// handOverMaxEntryTime is how long a log entry may take when a hand-over begins. The slots have no owner until three
+	// entries are written in sequence. Each may first have to wait for another entry that is being written.
 	handOverMaxEntryTime = unownedSlotsTimeout / 4
 	// While entries take longer, the slots wait for maxSlowLogWait. Then a hand-over is tried all the same, because the new
 	// shards may be what makes the log faster. If it fails, they wait again, and half as many are tried next. After
@@ -52,21 +52,23 @@ var errSlotTooSlow = fmt.Errorf("it has too many leases and locks to copy within
 var errSlowLog = fmt.Errorf("waiting for the shard's commit latency to drop below %v, because slots are unavailable during a transfer",
 	handOverMaxEntryTime)
 
-// takeOverSlots makes this shard the owner of the next batch of slots. Nobody owns them in the meantime. So after a failure
-// the next batch has half the size. After a success it grows by only a quarter, because twice the size would soon fail
-// again. A slot that fails even alone stays with the old owner.
+// takeOverSlots makes this shard the owner of the next batch of slots. They have no owner in the meantime, so a failure
+// halves the next batch. After a success it grows by only a quarter, because twice the size would soon fail again. A slot
+// that fails even alone stays with the old owner.
 func (v *mover) takeOverSlots(ctx context.Context) error {
 	if v.lastEntryTime <= handOverMaxEntryTime {
 		v.slowLogSince = time.Time{}
 	} else if v.slowLogSince.IsZero() {
 		v.slowLogSince = time.Now()
 	}
+
 	if v.waitsForLog() {
 		return errSlowLog
 	}
 	if time.Now().Before(v.retryAt) {
 		return v.handOverErr
 	}
+
 	slots, first := firstSlots(v.slotsNotFailed(), v.batchSize)
 	if stuck := v.stuckSlotsError(); stuck != nil {
 		slots, first = v.nextStuckSlot()
@@ -75,18 +77,20 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		}
 		v.report(v.waitingState(), stuck.Error()) // the state stays the same, because the plan shows since when
 	} else {
-		why := ""
+		reason := ""
 		if v.handOverErr != nil {
-			why = v.handOverErr.Error()
+			reason = v.handOverErr.Error()
 		}
-		v.report("takes over", why)
+		v.report("takes over", reason)
 	}
-	limit, slow := unownedSlotsTimeout, fmt.Errorf("their leases, locks and latest changes were not copied within %v", unownedSlotsTimeout)
+
+	limit, timeoutErr := unownedSlotsTimeout, fmt.Errorf("their leases, locks and latest changes were not copied within %v", unownedSlotsTimeout)
 	if slots.Len() == 1 {
-		limit, slow = singleSlotTimeout, errSlotTooSlow
+		limit, timeoutErr = singleSlotTimeout, errSlotTooSlow
 	}
 	ctx, cancel := context.WithTimeout(ctx, handOverWaitTimeout+limit)
 	defer cancel()
+
 	var releasedAt time.Time // when the old owner gave the slots up
 	out, err := v.replica.txns.Execute(ctx, &twophase.Txn{
 		Group: new(logpb.Group),
@@ -95,7 +99,7 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		Parts: map[uint32]*logpb.Txn{v.replica.id: {}, v.move.From: {}},
 		FinishCopy: func(ctx context.Context, above uint64) (*logpb.TakeSlots, error) {
 			releasedAt = time.Now()
-			ctx, cancel := context.WithTimeoutCause(ctx, limit, slow)
+			ctx, cancel := context.WithTimeoutCause(ctx, limit, timeoutErr)
 			defer cancel()
 			take, err := v.copyRest(ctx, above, slots)
 			if ctx.Err() != nil {
@@ -107,30 +111,38 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 	if err == nil && out.Code != fsm.OK {
 		err = fmt.Errorf("take over slots: %s", out.Code)
 	}
+
 	if !releasedAt.IsZero() {
 		v.replica.cfg.Metrics.moveWait.Observe(time.Since(releasedAt).Seconds())
 	}
+
 	switch {
 	case err == nil:
 		v.handOverErr, v.retryPause = nil, 0
 		v.batchSize += (v.batchSize + 3) / 4
 		delete(v.failedSlots, first)
+
 	case !releasedAt.IsZero() && !v.slowLogSince.IsZero(): // fewer slots may need fewer log entries
 		v.slowLogSince, v.batchSize = time.Now(), max(slots.Len()/2, 1)
 		return errSlowLog
+
 	case !releasedAt.IsZero() && slots.Len() == 1:
 		return v.recordFailedSlot(first, err)
+
 	case !releasedAt.IsZero():
 		v.handOverErr = fmt.Errorf("transfer a batch of %d slots: %w", slots.Len(), err)
 		v.retryPause = handOverBackoff.Next(v.retryPause)
 		v.batchSize, v.retryAt = slots.Len()/2, time.Now().Add(v.retryPause)
 		return v.handOverErr
+
 	case errors.Is(err, latch.ErrDied):
 		v.handOverErr = errors.New("blocked by transactions")
 		return v.handOverErr
+
 	default:
 		return err
 	}
+
 	v.replica.logger.Info("took ownership of slots", "slots", slots.Len(), "from", v.move.From)
 	v.replica.cfg.Host.ReportSoon()
 	return nil
@@ -143,7 +155,7 @@ func (v *mover) waitsForLog() bool {
 
 // failedSlot is a slot that could not be handed over even alone.
 type failedSlot struct {
-	why     error
+	err     error
 	pause   time.Duration
 	retryAt time.Time // when it is tried again
 }
@@ -162,9 +174,9 @@ func (v *mover) stuckSlotsError() error {
 	if len(v.failedSlots) == 0 || v.slotsNotFailed().Len() > 0 {
 		return nil
 	}
-	all := (*slot.Set)(v.copyState.Slots)
-	_, first := firstSlots(all, 1)
-	return fmt.Errorf("%d of the slots cannot move yet. Slot %d: %w", all.Len(), first, v.failedSlots[first].why)
+	remaining := (*slot.Set)(v.copyState.Slots)
+	_, first := firstSlots(remaining, 1)
+	return fmt.Errorf("%d of the slots cannot move yet. Slot %d: %w", remaining.Len(), first, v.failedSlots[first].err)
 }
 
 // waitingState returns the reported state of a move that cannot go on.
@@ -176,45 +188,48 @@ func (v *mover) waitingState() string {
 }
 
 // nextStuckSlot returns the failed slot whose pause ended first, or nil if none may be tried yet.
-func (v *mover) nextStuckSlot() (one *slot.Set, at uint16) {
+func (v *mover) nextStuckSlot() (slots *slot.Set, next uint16) {
 	for s := range (*slot.Set)(v.copyState.Slots).All() {
-		if one == nil || v.failedSlots[s].retryAt.Before(v.failedSlots[at].retryAt) {
-			one, at = slot.SetOf(s), s
+		if slots == nil || v.failedSlots[s].retryAt.Before(v.failedSlots[next].retryAt) {
+			slots, next = slot.SetOf(s), s
 		}
 	}
-	if time.Now().Before(v.failedSlots[at].retryAt) {
+	if time.Now().Before(v.failedSlots[next].retryAt) {
 		return nil, 0
 	}
-	return one, at
+	return slots, next
 }
 
 // recordFailedSlot records that a slot could not be handed over even alone. It returns the reason to report.
-func (v *mover) recordFailedSlot(at uint16, err error) error {
-	pause := failedSlotBackoff.Next(v.failedSlots[at].pause)
+func (v *mover) recordFailedSlot(slotID uint16, err error) error {
+	pause := failedSlotBackoff.Next(v.failedSlots[slotID].pause)
 	if v.failedSlots == nil {
 		v.failedSlots = make(map[uint16]failedSlot)
 	}
-	v.failedSlots[at] = failedSlot{why: err, pause: pause, retryAt: time.Now().Add(pause)}
-	v.handOverErr, v.retryPause, v.batchSize = fmt.Errorf("transfer slot %d: %w", at, err), 0, 1
+	v.failedSlots[slotID] = failedSlot{err: err, pause: pause, retryAt: time.Now().Add(pause)}
+
+	v.handOverErr = fmt.Errorf("transfer slot %d: %w", slotID, err)
+	v.retryPause = 0
+	v.batchSize = 1
 	v.retryAt = time.Now().Add(handOverBackoff.Min)
 	return cmp.Or(v.stuckSlotsError(), v.handOverErr)
 }
 
 // firstSlots returns the first n slots of a set (0: all), and the first of them.
-func firstSlots(all *slot.Set, n int) (some *slot.Set, first uint16) {
-	some = new(slot.Set)
-	took := 0
-	for s := range all.All() {
-		if took == 0 {
+func firstSlots(slots *slot.Set, n int) (batch *slot.Set, first uint16) {
+	batch = new(slot.Set)
+	count := 0
+	for s := range slots.All() {
+		if count == 0 {
 			first = s
 		}
-		some.Add(s)
-		took++
-		if took == n {
+		batch.Add(s)
+		count++
+		if count == n {
 			break
 		}
 	}
-	return some, first
+	return batch, first
 }
 
 // copyRest copies what is left once the old owner has given up some slots; above is the revision at which it did.
@@ -223,6 +238,7 @@ func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*l
 	if err != nil {
 		return nil, err
 	}
+
 	next := &peerpb.CopyRequest{Since: last.Since, Changes: true, After: last.After, Records: slots[:]}
 	for {
 		page, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), next)
@@ -232,6 +248,7 @@ func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*l
 		case page.HistoryCompacted:
 			return nil, errHistoryGone
 		}
+
 		op := &logpb.CopySlots{
 			Versions:          page.Versions,
 			UpTo:              page.UpTo,
@@ -244,6 +261,7 @@ func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*l
 		if err := v.proposePiece(ctx, op, &peerpb.CopyRequest{Since: next.Since, Changes: true, After: next.After}); err != nil {
 			return nil, err
 		}
+
 		if !page.More && page.UpTo >= above {
 			return &logpb.TakeSlots{Move: v.move.Id, Pieces: v.copyState.Pieces, Slots: slots[:]}, nil
 		}

@@ -35,24 +35,26 @@ func (t *holdTimers) renew(id uint64, ttl time.Duration) {
 }
 
 // tick reduces the remaining time of all holds by a tick, and returns those that have expired.
-func (t *holdTimers) tick(all map[uint64]*logpb.HistoryHold) (over []uint64) {
+func (t *holdTimers) tick(holds map[uint64]*logpb.HistoryHold) (expired []uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for id := range t.remaining {
-		if all[id] == nil {
+		if holds[id] == nil {
 			delete(t.remaining, id)
 		}
 	}
-	for id, hold := range all { // the order does not matter
+
+	for id, hold := range holds { // the order does not matter
 		if _, counted := t.remaining[id]; !counted {
 			t.remaining[id] = time.Duration(hold.TtlMs) * time.Millisecond
 		}
 		t.remaining[id] -= holdTick
 		if t.remaining[id] <= 0 {
-			over = append(over, id)
+			expired = append(expired, id)
 		}
 	}
-	return over
+	return expired
 }
 
 // HoldHistory keeps the shard's history from a revision on, and returns that revision. If since is 0, it is the present
@@ -63,31 +65,35 @@ func (r *Replica) HoldHistory(ctx context.Context, id, since uint64, ttl time.Du
 	if _, err := r.awaitLeadership(ctx); err != nil {
 		return 0, nil, err
 	}
+
 	ms := uint64(ttl.Milliseconds())
-	now := r.fsm.HistoryHolds()[id]
-	if now != nil && ms == now.TtlMs && (since == 0 || since == now.Since) {
-		// In this order: the TTL starts before the proof that no later leader has ended the hold.
+	hold := r.fsm.HistoryHolds()[id]
+	if hold != nil && ms == hold.TtlMs && (since == 0 || since == hold.Since) {
+		// Order matters: the TTL starts before the proof that no later leader has released the hold.
 		r.holdTimers.renew(id, ttl)
 		if err := r.Linearize(ctx); err != nil {
 			return 0, nil, err
 		}
+
 		// Another request may have moved or ended the hold meanwhile.
-		now = r.fsm.HistoryHolds()[id]
-		if now != nil && (since == 0 || since == now.Since) {
-			return now.Since, &fsm.Outcome{Code: fsm.OK}, nil
+		hold = r.fsm.HistoryHolds()[id]
+		if hold != nil && (since == 0 || since == hold.Since) {
+			return hold.Since, &fsm.Outcome{Code: fsm.OK}, nil
 		}
 	}
-	if renew && now == nil {
+
+	if renew && hold == nil {
 		return 0, &fsm.Outcome{Code: fsm.HistoryGone, PrevRevision: r.store.State().CompactedRevision}, r.Linearize(ctx)
 	}
 	if renew && since == 0 {
-		since = now.Since
+		since = hold.Since
 	}
 
 	out, err = r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Since: since, TtlMs: ms})
 	if err != nil || out.Code != fsm.OK {
 		return 0, out, err
 	}
+
 	r.holdTimers.renew(id, ttl)
 	if since == 0 {
 		since = out.Revision
@@ -99,11 +105,11 @@ func (r *Replica) proposeHold(ctx context.Context, op *logpb.HoldHistory) (*fsm.
 	return r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_HoldHistory{HoldHistory: op}}, 0)
 }
 
-// compactionLimit returns the revision below which no transaction, hold or recovery needs the history. The result is never
-// higher than the argument at.
-func (r *Replica) compactionLimit(at uint64) uint64 {
-	at, _ = r.CompleteRevision(at) // prepared transactions keep history
-	return r.fsm.OldestHeldRevision(min(at, r.recoveryCompactionLimit()))
+// compactionLimit returns the revision below which no transaction, hold or recovery needs the history. The result is at
+// most rev.
+func (r *Replica) compactionLimit(rev uint64) uint64 {
+	rev, _ = r.CompleteRevision(rev) // prepared transactions keep history
+	return r.fsm.OldestHeldRevision(min(rev, r.recoveryCompactionLimit()))
 }
 
 // expireHistoryHolds ends the holds that are not renewed or keep too much, while this replica leads in term.
@@ -112,30 +118,33 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 	timers.mu.Lock()
 	timers.remaining = make(map[uint64]time.Duration)
 	timers.mu.Unlock()
+
 	for ctx.Err() == nil {
-		all := r.fsm.HistoryHolds()
-		for _, id := range timers.tick(all) {
+		holds := r.fsm.HistoryHolds()
+		for _, id := range timers.tick(holds) {
 			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {
 				r.logger.Info("released a history hold because it was not renewed", "hold", id)
 			}
 		}
-		if id, bytes, tooLarge := r.oversizedHold(all); tooLarge {
+
+		if id, bytes, tooLarge := r.oversizedHold(holds); tooLarge {
 			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {
-				why := "a backup is retaining too much history: see --history-limit"
+				reason := "a backup is retaining too much history: see --history-limit"
 				if id == moveSourceHold || id == moveTargetHold {
-					why = "a slot move is retaining too much history"
+					reason = "a slot move is retaining too much history"
 				}
-				r.logger.Warn("released a history hold because "+why, "hold", id, "bytes", bytes)
+				r.logger.Warn("released a history hold because "+reason, "hold", id, "bytes", bytes)
 			}
 		}
+
 		var tick <-chan time.Time
-		if len(all) > 0 {
+		if len(holds) > 0 {
 			tick = time.After(holdTick)
 		}
 		select {
 		case <-tick:
 		case <-timers.wake:
-			if len(all) > 0 { // the new hold is counted from the next tick on
+			if len(holds) > 0 { // the new hold is counted from the next tick on
 				select {
 				case <-tick:
 				case <-ctx.Done():
@@ -147,27 +156,30 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 }
 
 // oversizedHold returns the oldest hold if it keeps more history than backups may, beyond what the shard keeps anyway.
-func (r *Replica) oversizedHold(all map[uint64]*logpb.HistoryHold) (id, bytes uint64, tooLarge bool) {
-	for one, hold := range all { // any order: the lowest id decides between equally old holds
-		if id == 0 || hold.Since < all[id].Since || (hold.Since == all[id].Since && one < id) {
-			id = one
+func (r *Replica) oversizedHold(holds map[uint64]*logpb.HistoryHold) (id, bytes uint64, tooLarge bool) {
+	for holdID, hold := range holds { // any order: the lowest id decides between equally old holds
+		if id == 0 || hold.Since < holds[id].Since || (hold.Since == holds[id].Since && holdID < id) {
+			id = holdID
 		}
 	}
 	if id == 0 {
 		return 0, 0, false
 	}
+
 	limit := uint64(r.cfg.Retention.HistoryBytes)
 	if limit == 0 {
 		limit = max(r.store.Stats().Bytes, minHistoryBytes)
 	}
-	since := all[id].Since
+
+	since := holds[id].Since
 	now := r.cfg.Clock.Now()
-	own := now - min(revision.FromDuration(r.cfg.Retention.History), now)
-	if since >= own {
+	retainedSince := now - min(revision.FromDuration(r.cfg.Retention.History), now)
+	if since >= retainedSince {
 		return 0, 0, false
 	}
-	held, anyway := r.fsm.HistoryBytes(since), r.fsm.HistoryBytes(own)
-	bytes = held - min(anyway, held)
+
+	held, retained := r.fsm.HistoryBytes(since), r.fsm.HistoryBytes(retainedSince)
+	bytes = held - min(retained, held)
 	return id, bytes, bytes > limit
 }
 

@@ -41,19 +41,19 @@ func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, 
 
 // HasConflict reports whether a transaction that was prepared at or below revision upTo (0: any) conflicts with
 // accesses.
-func (r *Replica) HasConflict(upTo uint64, all ...conflict.Access) bool {
-	return r.fsm.Intents().HasConflict(all, upTo)
+func (r *Replica) HasConflict(upTo uint64, accesses ...conflict.Access) bool {
+	return r.fsm.Intents().HasConflict(accesses, upTo)
 }
 
 // Unresolved returns the prepared transactions, and a channel that is closed when one of them is resolved and its
 // writes can be read.
-func (r *Replica) Unresolved() (all []fsm.IntentInfo, resolved <-chan struct{}) {
+func (r *Replica) Unresolved() (intents []fsm.IntentInfo, resolved <-chan struct{}) {
 	return r.fsm.Intents().Unresolved()
 }
 
-// CompleteRevision returns the revision up to which everything that was or will be written can be read. The result is never
-// higher than the argument at, which must be a closed or an applied revision. If a prepared transaction makes the
-// result lower, the channel more is closed when that may have changed.
-func (r *Replica) CompleteRevision(at uint64) (rev uint64, more <-chan struct{}) {
-	return r.fsm.Intents().CompleteRevision(at)
+// CompleteRevision returns the revision up to which everything that was or will be written can be read. The result is at
+// most upTo, which must be a closed or an applied revision. If a prepared transaction makes the result lower, the channel
+// more is closed when that may have changed.
+func (r *Replica) CompleteRevision(upTo uint64) (rev uint64, more <-chan struct{}) {
+	return r.fsm.Intents().CompleteRevision(upTo)
 }

@@ -18,7 +18,7 @@ type Leadership struct {
 	*consensus.Leadership
 	Nonce   uint64       // random; unlike the term, it does not repeat after a rollback
 	floor   uint64       // all revisions of this leadership are higher
-	Latches *latch.Table // of transactions over several shards, and of clients
+	Latches *latch.Table // held by cross-shard transactions and by clients
 }
 
 // Leadership returns the current leadership, or nil. Raft may have lost it already; see Leads.
@@ -28,8 +28,8 @@ func (r *Replica) Leadership() *Leadership { return r.leadership.Load() }
 // leads. So the leadership counts as over once that is possible.
 func (r *Replica) stillLeads(l *Leadership) bool { return l.Leads() && !r.group.MayBeDeposed() }
 
-// awaitLeadership waits until this replica leads and is ready to serve. It fails at once if Raft does not consider this
-// replica the leader.
+// awaitLeadership waits until this replica leads and is ready to serve. It fails immediately if Raft does not consider
+// this replica the leader.
 func (r *Replica) awaitLeadership(ctx context.Context) (*Leadership, error) {
 	for {
 		t, err := r.group.AwaitLeadership(ctx)
@@ -74,10 +74,12 @@ func (r *Replica) endLeadership() {
 func (r *Replica) initSlots(ctx context.Context, l *consensus.Leadership) error {
 	ctx, cancel := context.WithTimeout(ctx, r.cfg.Timing.Election)
 	defer cancel()
+
 	m, err := r.awaitSlots(ctx)
 	if err != nil {
 		return fmt.Errorf("wait for the cluster map: %w", err)
 	}
+
 	state := r.store.State()
 	base := max(max(state.Revision, state.MaxClosedRevision, m.LayoutRevision(r.id))+1, r.cfg.Clock.Next())
 	slots := m.SlotsOf(r.id)
@@ -91,6 +93,7 @@ func (r *Replica) initSlots(ctx context.Context, l *consensus.Leadership) error 
 	if err != nil {
 		return err
 	}
+
 	r.cfg.Clock.ObserveIssued(base)
 	result, err := l.Propose(data).Wait(ctx)
 	switch {

@@ -28,6 +28,7 @@ func (v *mover) beginFullCopy(ctx context.Context, slots slot.Set, leftovers []*
 			return err
 		}
 	}
+
 	for _, f := range leftovers {
 		if !op.Overwrite || !fsm.CanOverwrite(f, op.CompactedRevision) || mayHaveLostWrites(f, generation) {
 			slots.Subtract((*slot.Set)(f.Slots))
@@ -36,6 +37,7 @@ func (v *mover) beginFullCopy(ctx context.Context, slots slot.Set, leftovers []*
 	if slots.Len() == 0 {
 		return errLeftovers
 	}
+
 	op.Slots = slots[:]
 	return v.beginCopy(ctx, op, &peerpb.CopyRequest{Since: op.CompactedRevision})
 }
@@ -58,11 +60,13 @@ func (v *mover) confirmSource(ctx context.Context, slots *slot.Set) (since, gene
 	if reply.HistoryCompacted {
 		return 0, 0, errHistoryGone
 	}
-	// In this order: a recovery after this request drops the history at reply.Since, which cancels the copy.
+
+	// Order matters: a recovery after this request drops the history at reply.Since, which cancels the copy.
 	source, err := v.replica.queryHolding(ctx, v.move.From)
 	if err != nil {
 		return 0, 0, err
 	}
+
 	missing := *slots
 	missing.Subtract(&source.slots)
 	if source.recovering || missing.Len() > 0 {

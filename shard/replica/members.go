@@ -66,25 +66,30 @@ func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step plann
 	if r.cfg.Number > known.LastReplica {
 		return step, nil // the shard was recovered with this replica, and the map does not have that yet
 	}
+
 	group, _ := r.Configuration(l.Leadership)
 	step = planner.NextStep(group, known.Members(r.id), planner.MinVoters(known.ClusterMap, r.id))
 	if step.Action == planner.NoAction {
 		return step, nil // reconcileMembers calls again with a newer map
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
 	defer cancel()
-	// In this order: a replica's number is in the map before the replica is in a group. So a member that the newest map
-	// lacks has to be removed, and cannot be too new for the map.
+
+	// Read the configuration before the map: a replica's number is in the map before the replica is in a group. So a member
+	// that the newest map lacks has to be removed, and cannot be too new for the map.
 	_, index := r.Configuration(l.Leadership)
 	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: r.id}})
 	if err != nil {
 		return step, fmt.Errorf("read the newest cluster map: %w", err)
 	}
+
 	// The request may have taken long, and voters may have failed since.
-	group, now := r.Configuration(l.Leadership)
-	if now != index {
+	group, currentIndex := r.Configuration(l.Leadership)
+	if currentIndex != index {
 		return step, consensus.ErrMembersChanged
 	}
+
 	step = planner.NextStep(group, reply.Members, int(reply.Voters))
 	if step.Action == planner.Promote && !allHeardRecently(group) {
 		return planner.Step{Blocked: "a member was briefly unreachable"}, nil
@@ -92,6 +97,7 @@ func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step plann
 	if step.Action == planner.NoAction {
 		return step, nil
 	}
+
 	r.cfg.Host.OnStep(MemberStep(r.id, "before", step.Action))
 	switch step.Action {
 	case planner.AddLearner:
@@ -109,6 +115,7 @@ func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step plann
 	if err != nil {
 		return step, fmt.Errorf("%s %s: %w", step.Action, step.Member, err)
 	}
+
 	r.cfg.Host.OnStep(MemberStep(r.id, "after", step.Action))
 	r.logger.Info(membersChangedMessage, "change", step.Action, "replica", step.Member)
 	r.cfg.Host.ReportSoon()
@@ -116,8 +123,8 @@ func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step plann
 }
 
 // MemberStep names a change of a shard's replicas for Host.OnStep, "before" or "after" it.
-func MemberStep(shard uint32, when string, do planner.Action) TxnStep {
-	return TxnStep(fmt.Sprintf("%s: %s a replica of shard %d", when, do, shard))
+func MemberStep(shard uint32, phase string, action planner.Action) TxnStep {
+	return TxnStep(fmt.Sprintf("%s: %s a replica of shard %d", phase, action, shard))
 }
 
 // allHeardRecently reports whether all members that count as alive were heard within recentContact. With one more
@@ -134,19 +141,19 @@ func (r *Replica) Configuration(l *consensus.Leadership) (g planner.Group, index
 	conf := r.group.Configuration()
 	g.Shard, g.Leader = r.id, r.Member()
 	for _, m := range conf.Members {
-		one := planner.Member{ID: m.ID, Votes: m.Votes}
+		member := planner.Member{ID: m.ID, Votes: m.Votes}
 		if m.ID == g.Leader {
-			one.CaughtUp = true
+			member.CaughtUp = true
 		} else {
 			var acknowledged uint64
-			acknowledged, one.UnreachableFor = l.FollowerProgress(m.ID)
+			acknowledged, member.UnreachableFor = l.FollowerProgress(m.ID)
 			if missed := r.cfg.Host.UnreachableSinceStart(m.ID.Node); missed >= AliveWithin {
-				one.UnreachableFor = max(one.UnreachableFor, missed)
+				member.UnreachableFor = max(member.UnreachableFor, missed)
 			}
-			one.CaughtUp = acknowledged > 0 && r.IsCaughtUp(acknowledged)
-			one.BehindBytes = uint64(l.BytesBehind(m.ID))
+			member.CaughtUp = acknowledged > 0 && r.IsCaughtUp(acknowledged)
+			member.BehindBytes = uint64(l.BytesBehind(m.ID))
 		}
-		g.Members = append(g.Members, one)
+		g.Members = append(g.Members, member)
 	}
 	return g, conf.Index
 }
@@ -157,7 +164,8 @@ func (r *Replica) IsCaughtUp(index uint64) bool {
 	if index >= last {
 		return true
 	}
-	bytes, all := r.log.BytesAfter(index)
-	lacksLittle := index+caughtUpEntries >= last || (all && bytes <= caughtUpBytes)
-	return lacksLittle && r.log.EntryAge(index+1) < caughtUpWithin
+
+	bytes, complete := r.log.BytesAfter(index)
+	smallLag := index+caughtUpEntries >= last || (complete && bytes <= caughtUpBytes)
+	return smallLag && r.log.EntryAge(index+1) < caughtUpWithin
 }

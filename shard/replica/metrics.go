@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// Metrics are the instruments of a node's replicas, including those of the packages that only replicas use.
+// Metrics holds the metrics of a node's replicas, including those of the packages that only replicas use.
 type Metrics struct {
 	store *store.Metrics
 	fsm   *fsm.Metrics
@@ -43,7 +43,7 @@ type shardMetrics struct {
 	readFailures    prometheus.Counter
 }
 
-// NewMetrics creates the instruments, and registers them with reg.
+// NewMetrics creates the metrics and registers them with reg.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	counter := func(name, help string) *prometheus.CounterVec {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"shard"})
@@ -51,7 +51,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	histogram := func(name, help string, buckets []float64) *prometheus.HistogramVec {
 		return prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: name, Help: help, Buckets: buckets}, []string{"shard"})
 	}
-	seconds := prometheus.ExponentialBuckets(100e-6, 2, 16) // to 3 s
+	seconds := prometheus.ExponentialBuckets(100e-6, 2, 16) // 100 µs to 3 s
+
 	m := &Metrics{
 		store: store.NewMetrics(reg),
 		fsm:   fsm.NewMetrics(reg),
@@ -65,6 +66,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		readSeconds:     histogram("kvd_shard_read_round_seconds", "Time to confirm leadership for a round of linearizable reads.", seconds),
 		readFailures:    counter("kvd_shard_read_round_failures_total", "Rounds of linearizable reads that failed."),
 	}
+
 	m.waits = prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name: "kvd_txn_wait_seconds", Buckets: seconds,
 		Help: "Time that blocked reads and writes spent waiting, by reason: turn (queued behind a transaction or client latch on the " +
@@ -78,6 +80,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		Buckets: seconds,
 		Help:    "Time that slots were unavailable while moving to shards on this node.",
 	})
+
 	reg.MustRegister(m.moveBytes, m.moveWait, m.waits, m.leaderChanges,
 		m.voidEntries, m.entryCommands, m.entryBytes, m.proposalSeconds, m.readSeconds, m.readFailures)
 	return m

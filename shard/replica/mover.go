@@ -55,6 +55,7 @@ var errPaused = errors.New("changes are paused: see `kvctl plan resume`")
 // takeSlots moves the slots here that the cluster map assigns to this shard, while the replica leads.
 func (r *Replica) takeSlots(ctx context.Context, _ uint64) {
 	defer r.moving.Store(nil)
+
 	var v *mover
 	r.cfg.ClusterMap.Follow(ctx, backoff.Policy{Min: movePauseMin, Max: movePauseMax}, func(ctx context.Context, m *meta.Map) (err error) {
 		want := findMove(m.ClusterMap, r.id)
@@ -71,6 +72,7 @@ func (r *Replica) takeSlots(ctx context.Context, _ uint64) {
 				v.report(v.waitingState(), err.Error())
 			}
 		}
+
 		if err != nil && ctx.Err() == nil {
 			r.logger.Debug("slots cannot move here yet", "move", want.GetId(), "from", want.GetFrom(), "error", err)
 		}
@@ -93,11 +95,11 @@ type mover struct {
 	replica      *Replica
 	move         *kvdpb.Move
 	copyState    *logpb.ForeignSlots // record in the state of the slots that are being copied
-	copiedBytes  uint64              // bytes, by this leader
+	copiedBytes  uint64              // bytes copied by this leader
 	totalBytes   uint64              // estimate of the total
-	lastResponse time.Time           // time of the old owner's last answer
+	lastResponse time.Time           // time of the old owner's last response
 
-	batchSize     int                   // slots that are handed over at once; 0: all
+	batchSize     int                   // slots per hand-over; 0 means all
 	failedSlots   map[uint16]failedSlot // slots that could not be handed over even alone
 	handOverErr   error                 // why the last hand-over failed; nil: it did not
 	retryPause    time.Duration         // after the last failure
@@ -107,42 +109,44 @@ type mover struct {
 }
 
 // report sets the state of the move for the next report to the meta shard.
-func (v *mover) report(doing, why string) {
-	v.replica.moving.Store(&peerpb.MoveReport{Move: v.move.Id, Phase: doing, Reason: why, CopiedBytes: v.copiedBytes, TotalBytes: v.totalBytes})
+func (v *mover) report(phase, reason string) {
+	v.replica.moving.Store(&peerpb.MoveReport{Move: v.move.Id, Phase: phase, Reason: reason, CopiedBytes: v.copiedBytes, TotalBytes: v.totalBytes})
 }
 
 // run moves all slots. They may move in several parts: if the shard still has old data of some slots, only the changes
 // since then are copied for these.
 func (v *mover) run(ctx context.Context) error {
 	for {
-		left := *(*slot.Set)(v.move.Slots)
-		if own := v.replica.store.State().Slots; own != nil {
-			left.Subtract(own)
+		remaining := *(*slot.Set)(v.move.Slots)
+		if owned := v.replica.store.State().Slots; owned != nil {
+			remaining.Subtract(owned)
 		}
-		if left.Len() == 0 {
+		if remaining.Len() == 0 {
 			v.report("done", "")
 			v.replica.cfg.Host.ReportSoon()
 			return nil
 		}
-		if err := v.moveSlots(ctx, &left); err != nil {
+		if err := v.moveSlots(ctx, &remaining); err != nil {
 			return err
 		}
 	}
 }
 
 // moveSlots copies some of the slots that are left, and then takes them over.
-func (v *mover) moveSlots(ctx context.Context, left *slot.Set) error {
-	if err := v.openCopy(ctx, left); err != nil {
+func (v *mover) moveSlots(ctx context.Context, remaining *slot.Set) error {
+	if err := v.openCopy(ctx, remaining); err != nil {
 		return err
 	}
+
 	for {
 		m, _ := v.replica.cfg.ClusterMap.Get()
-		switch now := findMove(m.ClusterMap, v.replica.id); {
-		case now == nil || now.Id != v.move.Id || m.IsLeaving(v.replica.id):
+		switch move := findMove(m.ClusterMap, v.replica.id); {
+		case move == nil || move.Id != v.move.Id || m.IsLeaving(v.replica.id):
 			return errors.New("the move was canceled in the cluster map")
 		case m.Policy.GetPaused():
 			return v.keepHistory(ctx, errPaused)
 		}
+
 		if err := v.replica.cfg.Host.CheckSpaceForSlots(v.replica.id); err != nil {
 			return v.keepHistory(ctx, err)
 		}
@@ -150,6 +154,7 @@ func (v *mover) moveSlots(ctx context.Context, left *slot.Set) error {
 		if v.waitsForLog() && v.replica.log.LongestWrite() > handOverMaxEntryTime {
 			return v.keepHistory(ctx, errSlowLog)
 		}
+
 		if v.stuckSlotsError() == nil && !v.waitsForLog() {
 			v.report("copies", "")
 		}
@@ -161,8 +166,9 @@ func (v *mover) moveSlots(ctx context.Context, left *slot.Set) error {
 		case changes && !more:
 			return v.takeOverSlots(ctx)
 		case changes && v.lastEntryTime <= handOverMaxEntryTime:
-			continue // with pauses, the copy might never catch up with a busy shard
+			continue // a throttled copy might never catch up with a busy shard
 		}
+
 		select { // leave half of the time to other writes
 		case <-time.After(min(time.Since(began), max(v.lastEntryTime, movePauseMin))):
 		case <-ctx.Done():
@@ -171,24 +177,24 @@ func (v *mover) moveSlots(ctx context.Context, left *slot.Set) error {
 	}
 }
 
-// keepHistory makes the old owner keep its history while the copy has to wait. It returns why, which is the reason that
-// the copy waits.
-func (v *mover) keepHistory(ctx context.Context, why error) error {
+// keepHistory makes the old owner keep its history while the copy has to wait for the given reason, which it returns.
+func (v *mover) keepHistory(ctx context.Context, reason error) error {
 	if time.Since(v.lastResponse) < moveSourceHoldTTL/4 {
-		return why
+		return reason
 	}
+
 	req, err := v.nextRequest()
 	if err != nil {
 		return err
 	}
 	if req.Since > 0 {
-		// No change is above this revision, so the answer is empty. After an error the next round asks again.
+		// No change is above this revision, so the response is empty. After an error the next round retries.
 		reply, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), &peerpb.CopyRequest{Since: req.Since, Changes: true, After: math.MaxUint64})
 		if err == nil && reply.HistoryCompacted {
-			return errors.Join(why, v.restartCopy(ctx))
+			return errors.Join(reason, v.restartCopy(ctx))
 		}
 	}
-	return why
+	return reason
 }
 
 // restartCopy gives up the copy, because the old owner does not have the necessary history any more.
@@ -202,14 +208,15 @@ func (v *mover) restartCopy(ctx context.Context) error {
 }
 
 // openCopy sets copyState to the slots whose copy has started, and starts a copy if there is none.
-func (v *mover) openCopy(ctx context.Context, left *slot.Set) error {
-	all := v.replica.fsm.UnownedSlots()
-	if i := slices.IndexFunc(all, func(f *logpb.ForeignSlots) bool { return f.Move == v.move.Id }); i >= 0 {
-		v.copyState = all[i]
+func (v *mover) openCopy(ctx context.Context, remaining *slot.Set) error {
+	unowned := v.replica.fsm.UnownedSlots()
+	if i := slices.IndexFunc(unowned, func(f *logpb.ForeignSlots) bool { return f.Move == v.move.Id }); i >= 0 {
+		v.copyState = unowned[i]
 		return nil
 	}
+
 	var leftovers []*logpb.ForeignSlots
-	for _, f := range all {
+	for _, f := range unowned {
 		switch {
 		case f.Move > v.move.Id:
 			return errors.New("this node has a stale cluster map")
@@ -217,28 +224,31 @@ func (v *mover) openCopy(ctx context.Context, left *slot.Set) error {
 			if err := v.replica.cancelCopy(ctx, f); err != nil {
 				return err
 			}
-			return v.openCopy(ctx, left)
+			return v.openCopy(ctx, remaining)
 		}
-		here := *(*slot.Set)(f.Slots)
-		if !here.Intersects(left) {
+
+		stored := *(*slot.Set)(f.Slots)
+		if !stored.Intersects(remaining) {
 			continue
 		}
 		leftovers = append(leftovers, f)
 		if f.UpTo == 0 || f.PurgedBelow != nil {
 			continue
 		}
-		back := *left
-		back.Intersect(&here)
+
+		returning := *remaining
+		returning.Intersect(&stored)
 		first := &peerpb.CopyRequest{Changes: true, After: f.UpTo, Since: f.UpTo}
-		reply, err := v.requestPage(ctx, &back, first)
+		reply, err := v.requestPage(ctx, &returning, first)
 		if err != nil {
 			return err
 		}
 		if !reply.HistoryCompacted {
-			return v.beginCopy(ctx, &logpb.CopySlots{Slots: back[:], UpTo: f.UpTo}, first)
+			return v.beginCopy(ctx, &logpb.CopySlots{Slots: returning[:], UpTo: f.UpTo}, first)
 		}
 	}
-	return v.beginFullCopy(ctx, *left, leftovers)
+
+	return v.beginFullCopy(ctx, *remaining, leftovers)
 }
 
 // beginCopy records in the log that the copy of some slots has started.
@@ -253,15 +263,19 @@ func (v *mover) proposePiece(ctx context.Context, op *logpb.CopySlots, next *pee
 	if err != nil {
 		return err
 	}
-	op.Move, op.Piece, op.Cursor = v.move.Id, v.copyState.Pieces+1, cursor
+	op.Move = v.move.Id
+	op.Piece = v.copyState.Pieces + 1
+	op.Cursor = cursor
+
 	above := op.UpTo
-	for _, one := range op.Versions {
-		above = max(above, one.ModRevision)
-		size := len(one.Key) + len(one.Value)
+	for _, version := range op.Versions {
+		above = max(above, version.ModRevision)
+		size := len(version.Key) + len(version.Value)
 		v.copiedBytes += uint64(size)
 		v.replica.cfg.Metrics.moveBytes.Add(float64(size))
 	}
 	v.replica.cfg.Clock.ObserveIssued(above)
+
 	began := time.Now()
 	out, err := v.replica.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: op}}, above)
 	v.lastEntryTime = time.Since(began)
@@ -271,6 +285,7 @@ func (v *mover) proposePiece(ctx context.Context, op *logpb.CopySlots, next *pee
 	if out.Code != fsm.OK {
 		return fmt.Errorf("copy slots: piece %d: %s", op.Piece, out.Code)
 	}
+
 	v.replica.cfg.Host.OnStep(StepCopied)
 	for _, f := range v.replica.fsm.UnownedSlots() {
 		if f.Move == v.move.Id {
@@ -295,8 +310,10 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	if !v.replica.Recovered() {
 		return nil, errRecovering
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, CopyTimeout)
 	defer cancel()
+
 	req = &peerpb.CopyRequest{
 		Move:    v.move.Id,
 		Slots:   slots[:],
@@ -310,6 +327,7 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	if err != nil {
 		return nil, err
 	}
+
 	page := reply.GetCopy()
 	if page == nil {
 		return nil, twophase.ErrUnexpectedResponse
@@ -317,6 +335,7 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	if !page.HistoryCompacted && req.Since != 0 && page.Since != req.Since { // possible if the source runs 1.0.0 or earlier
 		return nil, fmt.Errorf("shard %d sent a page as of revision %d instead of %d", v.move.From, page.Since, req.Since)
 	}
+
 	v.lastResponse = time.Now()
 	m, _ := v.replica.cfg.ClusterMap.Get()
 	v.totalBytes = max(v.totalBytes, estimateSlotBytes(m.Owners, v.move.From, slots, page.Bytes))
@@ -335,12 +354,13 @@ func estimateSlotBytes(owners *[slot.Count]uint32, shard uint32, slots *slot.Set
 }
 
 // copyPage copies the next page: first of the keys, then of the changes since. It reports whether the page had changes,
-// and whether the old owner had more of them at that moment.
+// and whether the old owner had more of them when it responded.
 func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	req, err := v.nextRequest()
 	if err != nil {
 		return false, false, err
 	}
+
 	page, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), req)
 	if err != nil {
 		return false, false, err
@@ -348,6 +368,7 @@ func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	if page.HistoryCompacted {
 		return false, false, v.restartCopy(ctx)
 	}
+
 	// Backups that follow the old owner continue here, so keep the history from the same revision on. If this shard has
 	// dropped its own history, they have a gap.
 	since := page.Since
@@ -357,6 +378,7 @@ func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	if _, _, err := v.replica.HoldHistory(ctx, moveTargetHold, since, moveTargetHoldTTL, false); err != nil {
 		return false, false, err
 	}
+
 	if req.Changes {
 		next := &peerpb.CopyRequest{Since: page.Since, Changes: true, After: page.UpTo}
 		return true, page.More, v.proposePiece(ctx, &logpb.CopySlots{Versions: page.Versions, UpTo: page.UpTo}, next)
@@ -394,7 +416,7 @@ func (r *Replica) giveUpMoves(ctx context.Context, m *meta.Map, want *kvdpb.Move
 	return nil
 }
 
-// giveUpCopy makes the copied data of a move count as that of slots that have left, which is purged later.
+// giveUpCopy marks the copied data of a move as left over from departed slots, so that it is purged later.
 func (r *Replica) giveUpCopy(ctx context.Context, move uint64) error {
 	_, err := r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Move: move}}}, 0)
 	return err
@@ -403,13 +425,20 @@ func (r *Replica) giveUpCopy(ctx context.Context, move uint64) error {
 // purgeSlots deletes the data of slots that have left the shard, while the replica leads.
 func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 	defer r.exported.Store(nil)
-	history, confirmed, confirmedSince := revisionWindow{length: r.cfg.Retention.History}, new(slot.Set), time.Time{}
+
+	history := revisionWindow{length: r.cfg.Retention.History}
+	confirmed := new(slot.Set)
+	confirmedSince := time.Time{}
 	history.merge(time.Now(), r.fsm.RevisionAges())
+
 	for ctx.Err() == nil {
-		pause, now, last := purgeInterval, time.Now(), r.store.Revision()
+		pause := purgeInterval
+		now := time.Now()
+		last := r.store.Revision()
 		if now.Sub(confirmedSince) >= purgeInterval { // an owner may have lost its quorum
 			confirmed, confirmedSince = new(slot.Set), now
 		}
+
 		history.add(now, last)
 		keep := history.newestExpired(now)
 		switch m, _ := r.cfg.ClusterMap.Get(); {
@@ -418,12 +447,14 @@ func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 			// The store keeps the history around its last revision. So an idle shard needs a later one.
 			_ = r.AdvanceRevision(ctx)
 		case r.countPurgeable(max(r.store.State().CompactedRevision, r.compactionLimit(keep))) > 0 && r.mayPurge(ctx, confirmed):
-			r.proposer.compactSoon(keep) // with the same entry, because an idle shard has no other
+			// Compact in the same entry, because an idle shard writes no other.
+			r.proposer.compactSoon(keep)
 			out, err := r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Limit: purgeKeys}}}, 0)
 			if err == nil && out.More {
 				pause = movePauseMin
 			}
 		}
+
 		_ = notify.Pause(ctx, pause)
 	}
 }

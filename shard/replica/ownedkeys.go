@@ -15,7 +15,7 @@ type OwnedKeys struct {
 // CountOwnedKeys returns how many of the stored keys the shard owns. ok is false if the replica stores no keys of slots that
 // move, or its store has failed. After a change of slots, each call counts a bounded number of keys until all are counted.
 func (r *Replica) CountOwnedKeys(ctx context.Context) (keys OwnedKeys, ok bool) {
-	// In this order: slots that leave get their record before their intent is removed.
+	// Read the intents first: departing slots get their record before their intent is removed.
 	stored := r.fsm.Intents().SlotsGivenUp()
 	for _, f := range r.fsm.UnownedSlots() {
 		stored.Union((*slot.Set)(f.Slots))

@@ -19,12 +19,14 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 	for _, id := range r.group.Voters() {
 		out.Voters = append(out.Voters, &kvdpb.Member{Node: id.Node, Number: id.Number})
 	}
+
 	if index, term, err := r.log.LastRecoverableEntry(); err == nil { // otherwise the log cannot be read
 		out.LastIndex, out.LastTerm = index, term
-		if at := r.log.AppendedAt(index, term); at > 0 {
-			out.WrittenMs = uint64(time.Unix(0, at).UnixMilli())
+		if appendedAt := r.log.AppendedAt(index, term); appendedAt > 0 {
+			out.WrittenMs = uint64(time.Unix(0, appendedAt).UnixMilli())
 		}
 	}
+
 	complete, _ := r.group.LastLedAt()
 	if age, ok := r.staleness.age(); ok && time.Now().Add(-age).After(complete) {
 		complete = time.Now().Add(-age)
@@ -32,6 +34,7 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 	if !complete.IsZero() {
 		out.CompleteMs = uint64(complete.UnixMilli())
 	}
+
 	applied := r.store.Revision() // read first: transactions that end from now on have higher revisions
 	for _, t := range r.txns.Pending() {
 		if len(out.Txns) == meta.MaxOpenTxns {
@@ -46,13 +49,14 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 		}
 		out.Txns = append(out.Txns, open)
 	}
+
 	if plan != nil {
 		r.findPartialTxns(plan, applied, out)
 	}
 	return out
 }
 
-// partialTxnTimeout limits the search of a log. Clients give up on a node that does not answer within a second.
+// partialTxnTimeout limits the search of a log. Clients give up on a node that does not respond within a second.
 const partialTxnTimeout = 300 * time.Millisecond
 
 // partialTxns searches a log for transactions that a recovery from lost quorums leaves partially committed: this shard
@@ -86,20 +90,24 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 		lastRevision:    applied,
 		endedInLog:      make(map[fsm.TxnID]bool),
 	}
+
 	for _, lost := range plan.Shards {
 		if lost.Shard == meta.ShardID || lost.Executed == 0 {
 			continue // an empty one has lost everything, as the plan says; and nodes of earlier releases do not report Executed
 		}
-		s.recovering[lost.Shard], s.executedByAll = lost, min(s.executedByAll, lost.Executed)
+		s.recovering[lost.Shard] = lost
+		s.executedByAll = min(s.executedByAll, lost.Executed)
 		for _, t := range lost.Prepared {
 			s.executedByAll = min(s.executedByAll, t.Revision)
 		}
 	}
+
 	for _, t := range out.Txns {
 		if id, err := fsm.ParseTxnID(t.Id); err == nil && len(t.Participants) > 0 && len(plan.Shards) > 0 {
 			s.wanted[id] = t // only to find its keys
 		}
 	}
+
 	deadline := time.Now().Add(partialTxnTimeout)
 	for data := range r.log.CommandsBackwards() {
 		var e logpb.Entry
@@ -111,40 +119,48 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 		}
 		s.addEntry(&e)
 	}
+
 	out.Txns = append(s.openedInLog, slices.DeleteFunc(out.Txns, func(t *kvdpb.OpenTxn) bool {
 		id, err := fsm.ParseTxnID(t.Id)
 		return err == nil && s.endedInLog[id]
 	})...)
-	out.Executed, out.Torn, out.MoreTorn = s.lastRevision, s.found, s.moreFound
+	out.Executed = s.lastRevision
+	out.Torn = s.found
+	out.MoreTorn = s.moreFound
 }
 
 // addEntry examines a log entry. The entries have to be added from the last one to the first.
 func (s *partialTxns) addEntry(e *logpb.Entry) {
-	var all []*logpb.Command
+	var commands []*logpb.Command
 	for _, g := range e.Groups {
-		all = append(all, g.Commands...)
+		commands = append(commands, g.Commands...)
 	}
-	for i, c := range slices.Backward(all) {
+
+	for i, c := range slices.Backward(commands) {
 		revision := e.BaseRevision + uint64(i)
 		notApplied := revision > s.appliedRevision
 		s.lastRevision = max(s.lastRevision, revision)
+
 		switch op := c.Op.(type) {
 		case *logpb.Command_Forget: // all participants have executed their parts
 			for _, pb := range op.Forget.Ids {
 				id := fsm.TxnIDOf(pb)
 				s.wanted[id], s.endedInLog[id] = new(kvdpb.OpenTxn), notApplied
 			}
+
 		case *logpb.Command_Resolve:
 			id := fsm.TxnIDOf(op.Resolve.Id)
 			s.endedInLog[id] = s.endedInLog[id] || notApplied
 			if op.Resolve.Committed && s.lostPart(id.AnchorShard, id, op.Resolve.Revision) {
 				s.wanted[id] = new(kvdpb.OpenTxn)
 			}
+
 		case *logpb.Command_Prepare:
 			if id := fsm.TxnIDOf(op.Prepare.Id); notApplied && !s.endedInLog[id] {
 				s.addOpen(&kvdpb.OpenTxn{Id: id.String(), Anchor: id.AnchorShard, Revision: revision, Keys: twophase.FirstKeys(op.Prepare.Txn)})
 			}
 			s.addPart(op.Prepare.Id, op.Prepare.Txn, true)
+
 		case *logpb.Command_Txn:
 			d := op.Txn.Decide
 			if d == nil {
@@ -184,7 +200,9 @@ func (s *partialTxns) addPart(pb *logpb.TxnID, op *logpb.Txn, lost bool) {
 	case len(s.found) == meta.MaxOpenTxns:
 		s.moreFound++
 	default:
-		t.Id, t.Anchor, t.Keys = id.String(), id.AnchorShard, twophase.FirstKeys(op)
+		t.Id = id.String()
+		t.Anchor = id.AnchorShard
+		t.Keys = twophase.FirstKeys(op)
 		s.found = append(s.found, t)
 	}
 }

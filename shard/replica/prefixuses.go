@@ -15,10 +15,12 @@ func (r *Replica) CountUses(ctx context.Context, prefixes store.Prefixes) (count
 	if len(prefixes) == 0 && r.prefixUses.Load() == nil {
 		return false
 	}
+
 	found, err := r.store.Usage(ctx, prefixes)
 	if err != nil {
 		return false // the store is closed, or has failed and reports that itself
 	}
+
 	var uses []*peerpb.PrefixUsage
 	for i, use := range found {
 		if use.Incomplete {
@@ -27,6 +29,7 @@ func (r *Replica) CountUses(ctx context.Context, prefixes store.Prefixes) (count
 		}
 		uses = append(uses, &peerpb.PrefixUsage{Prefix: prefixes[i], Keys: use.Keys, Bytes: use.Bytes})
 	}
+
 	same := func(a, b *peerpb.PrefixUsage) bool {
 		return a.Keys == b.Keys && a.Bytes == b.Bytes && bytes.Equal(a.Prefix, b.Prefix)
 	}

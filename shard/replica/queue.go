@@ -16,8 +16,8 @@ import (
 
 // States of a proposal. Whoever moves it out of stateQueued owns the fields outcomes and err.
 const (
-	stateQueued    uint32 = iota // in the queue; nothing was done
-	stateTaken                   // in a log entry
+	stateQueued    uint32 = iota // still queued, so it has had no effect
+	stateTaken                   // included in a log entry
 	stateResponded               // outcomes or err are set
 	stateAbandoned               // the caller has stopped waiting
 )
@@ -52,26 +52,29 @@ func (p *proposal) respond(outcomes []fsm.Outcome, err error) {
 
 // wait returns the outcomes. If ctx ends first, it returns consensus.ErrOutcomeUnknown, unless the group is still in the
 // queue: then the group is dropped, and nothing was done.
-func (p *proposal) wait(ctx context.Context, dead <-chan struct{}) ([]fsm.Outcome, error) {
+func (p *proposal) wait(ctx context.Context, stopped <-chan struct{}) ([]fsm.Outcome, error) {
 	var cause error
 	select {
 	case <-p.done:
 		return p.outcomes, p.err
 	case <-ctx.Done():
 		cause = context.Cause(ctx)
-	case <-dead:
+	case <-stopped:
 		cause = ErrStopping
 	}
+
 	if p.state.CompareAndSwap(stateQueued, stateAbandoned) {
 		return nil, fmt.Errorf("propose: %w", cause)
 	}
+
 	if p.uncancellable {
 		select {
 		case <-p.done:
 			return p.outcomes, p.err
-		case <-dead:
+		case <-stopped:
 		}
 	}
+
 	if p.state.Swap(stateAbandoned) == stateResponded {
 		<-p.done
 		return p.outcomes, p.err
@@ -87,7 +90,7 @@ type queue struct {
 
 	mu     sync.Mutex // guards what follows
 	groups fairQueue
-	err    error // set by close: the answer to all groups
+	err    error // set by close; returned to all groups
 }
 
 func newQueue(maxCount, maxBytes, batchBytes int) *queue {
@@ -131,9 +134,9 @@ func (q *queue) accepts(p *proposal) bool {
 // hasFullBatch reports whether a full batch waits. The caller holds mu.
 func (q *queue) hasFullBatch() bool { return q.groups.bytes >= q.batchBytes }
 
-// takeBatch removes a batch of about batchBytes, or a single larger group. It drops groups whose callers have left, and
-// answers those that were authorized by older permissions with ErrPermissionsChanged. So the batch may be empty.
-func (q *queue) takeBatch(rights uint64) []*proposal {
+// takeBatch removes a batch of about batchBytes, or a single larger group. It drops abandoned groups, and fails those that
+// were authorized by older permissions with ErrPermissionsChanged. So the batch may be empty.
+func (q *queue) takeBatch(permissionsRev uint64) []*proposal {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	batch := q.groups.takeBatch(q.batchBytes)
@@ -141,7 +144,7 @@ func (q *queue) takeBatch(rights uint64) []*proposal {
 	for _, p := range batch {
 		switch {
 		case !p.state.CompareAndSwap(stateQueued, stateTaken):
-		case p.call.PermissionsRevision < rights:
+		case p.call.PermissionsRevision < permissionsRev:
 			p.respond(nil, ErrPermissionsChanged)
 		default:
 			kept = append(kept, p)
@@ -170,13 +173,13 @@ func (q *queue) putBack(batch []*proposal) {
 	notify.Wake(q.wake)
 }
 
-// rejectNewData answers all waiting groups that may write keys with err, because the disks have no space for them. Otherwise
+// rejectNewData fails all waiting groups that may write keys with err, because the disks have no space for them. Otherwise
 // groups that delete keys would wait behind them. Groups that may use the reserve remain.
 func (q *queue) rejectNewData(err error) {
 	q.respond(func(p *proposal) bool { return !p.call.mayUseReserve.Load() && AddsData(p.group) }, err)
 }
 
-// respondToAll answers all waiting groups with err.
+// respondToAll fails all waiting groups with err.
 func (q *queue) respondToAll(err error) {
 	q.respond(func(*proposal) bool { return true }, err)
 }
@@ -189,7 +192,7 @@ func (q *queue) respond(matches func(*proposal) bool, err error) {
 	respondToQueued(items, err)
 }
 
-// close answers all waiting and all later groups with err.
+// close fails all waiting and future groups with err.
 func (q *queue) close(err error) {
 	q.mu.Lock()
 	if q.err == nil {
@@ -199,22 +202,22 @@ func (q *queue) close(err error) {
 	q.respondToAll(err)
 }
 
-// waiting describes the groups in the queue: some is set if there are any, full if they fill a batch, and shared if they
-// belong to several users.
-func (q *queue) waiting() (some, full, shared bool) {
+// waiting describes the groups in the queue: nonEmpty is set if there are any, full if they fill a batch, and shared if
+// they belong to several users.
+func (q *queue) waiting() (nonEmpty, full, shared bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.groups.count > 0, q.hasFullBatch(), len(q.groups.users) > 1
 }
 
 // proposals returns all waiting groups, in no order.
-func (q *queue) proposals() (all []*proposal) {
+func (q *queue) proposals() (queued []*proposal) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, u := range q.groups.users {
-		all = append(all, u.items...)
+		queued = append(queued, u.items...)
 	}
-	return all
+	return queued
 }
 
 func (q *queue) depth() (count, bytes int) {

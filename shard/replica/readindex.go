@@ -52,12 +52,12 @@ func (ri *readIndex) joinNextRound() *readRound {
 }
 
 // close makes the next round and all later ones fail.
-func (ri *readIndex) close(why error) {
+func (ri *readIndex) close(cause error) {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
-	ri.closedErr = why
+	ri.closedErr = cause
 	if n := ri.next; n != nil {
-		n.err, ri.next = why, nil
+		n.err, ri.next = cause, nil
 		close(n.done)
 	}
 }
@@ -90,6 +90,7 @@ func (ri *readIndex) run(ctx context.Context) {
 			return
 		case <-ri.wake:
 		}
+
 		ri.mu.Lock()
 		n := ri.next
 		ri.next = nil
@@ -97,11 +98,13 @@ func (ri *readIndex) run(ctx context.Context) {
 		if n == nil {
 			continue
 		}
+
 		start := time.Now()
 		n.err = ri.prove(ctx)
 		if n.err != nil && ctx.Err() != nil {
 			n.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
 		}
+
 		if n.err == nil {
 			n.follower = ri.replica.group.ProvingFollower()
 			ri.setProved(start)
@@ -128,25 +131,26 @@ func (ri *readIndex) prove(ctx context.Context) error {
 // leader starts a new round in the background.
 func (ri *readIndex) sinceProof() (age time.Duration, ok bool) {
 	ri.mu.Lock()
-	at := ri.provedAt
+	provedAt := ri.provedAt
 	ri.mu.Unlock()
-	if ri.replica.group.Leading() && time.Since(at) > ri.replica.cfg.Timing.Heartbeat/10 {
+
+	if ri.replica.group.Leading() && time.Since(provedAt) > ri.replica.cfg.Timing.Heartbeat/10 {
 		ri.joinNextRound()
 		// Heartbeats prove leadership too, and a sole voter needs no proof. A leader applies each entry before it
 		// acknowledges it.
-		if led, _ := ri.replica.group.LastLedAt(); led.After(at) {
-			at = led
+		if led, _ := ri.replica.group.LastLedAt(); led.After(provedAt) {
+			provedAt = led
 		}
 	}
-	return time.Since(at), !at.IsZero()
+	return time.Since(provedAt), !provedAt.IsZero()
 }
 
-// setProved records that this replica led at a time, and that everything acknowledged until then is applied here.
-func (ri *readIndex) setProved(at time.Time) {
+// setProved records that this replica led at provedAt, and that everything acknowledged until then is applied here.
+func (ri *readIndex) setProved(provedAt time.Time) {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
-	if at.After(ri.provedAt) {
-		ri.provedAt = at
-		ri.replica.staleness.recordLeaderProof(at)
+	if provedAt.After(ri.provedAt) {
+		ri.provedAt = provedAt
+		ri.replica.staleness.recordLeaderProof(provedAt)
 	}
 }

@@ -23,7 +23,7 @@ import (
 )
 
 // A shard that was recovered after it had lost its quorum may have missed the latest moves of slots. So after a
-// recovery all shards exchange which slots they have. Each of them evaluates the answers by the same rules, and takes
+// recovery all shards exchange which slots they have. Each of them evaluates the responses by the same rules, and takes
 // the slots that are its own:
 //   - Slots without an owner go to the shard that has their newest data. That is usually the old owner, which keeps the
 //     keys until another shard has confirmed that it owns the slots; see mayPurge.
@@ -38,15 +38,15 @@ const (
 	maxHoldingRequests = 256
 )
 
-// errSlotsMoved means that slots may have moved while the shards were asked.
+// errSlotsMoved means that slots may have moved while the shards were queried.
 var errSlotsMoved = errors.New("slots are moving")
 
-// slotHolding is a shard's answer about its slots.
+// slotHolding is what a shard reports about its slots.
 type slotHolding struct {
 	shard          uint32
 	slots          slot.Set
 	layoutRevision uint64
-	generation     uint64 // of its cluster map
+	generation     uint64 // generation of the shard's cluster map
 	mayRegain      bool   // it may still get back slots that it has given up
 	recovering     bool   // it has lost its quorum, and does not serve clients yet
 	importing      bool   // it is closed for a restore, and has imported keys
@@ -64,11 +64,13 @@ func (r *Replica) ServeSlots(ctx context.Context) (*peerpb.SlotsReply, error) {
 	if err := r.Linearize(ctx); err != nil {
 		return nil, err
 	}
+
 	m, _ := r.cfg.ClusterMap.Get()
 	held, recovering := r.fsm.HeldSlots(), !r.Recovered()
 	if recovering && !r.cfg.Recovery.KeepsData && meta.NoRecoveryBetween(r.cfg.Recovery.Term, m.Epoch) {
 		held.Slots = slot.Set{} // it lost all its data in this recovery
 	}
+
 	reply := &peerpb.SlotsReply{
 		Slots:          held.Slots[:],
 		Layout:         held.LayoutRevision,
@@ -90,61 +92,73 @@ func (r *Replica) isVacant() bool {
 	return held.Slots.Len() == 0 && len(r.fsm.UnownedSlots()) == 0
 }
 
-// consistentHoldings returns the slots of all shards as of one moment. It asks twice, and each shard must give the same
-// answer in both rounds.
+// consistentHoldings returns a consistent snapshot of the slots of all shards. It queries them twice, and each shard must
+// give the same response in both rounds.
 func (r *Replica) consistentHoldings(ctx context.Context) ([]slotHolding, error) {
 	m, _ := r.cfg.ClusterMap.Get()
 	first, err := r.queryHoldings(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	all, err := r.queryHoldings(ctx, m)
+	second, err := r.queryHoldings(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	for i, h := range all {
+
+	for i, h := range second {
 		if h.layoutRevision != first[i].layoutRevision || h.slots != first[i].slots {
 			return nil, errSlotsMoved
 		}
 	}
-	return all, nil
+	return second, nil
 }
 
-// queryHoldings asks all shards concurrently. The error is that of the first shard that does not answer.
+// queryHoldings queries all shards concurrently. It returns the error of the first shard that fails.
 func (r *Replica) queryHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, error) {
-	all, errs := make([]slotHolding, len(m.Shards)), make([]error, len(m.Shards))
+	holdings, errs := make([]slotHolding, len(m.Shards)), make([]error, len(m.Shards))
 	var requests errgroup.Group
 	requests.SetLimit(maxHoldingRequests)
 	for i, s := range m.Shards {
 		requests.Go(func() error {
-			all[i], errs[i] = r.queryHolding(ctx, s.Id)
-			if errs[i] == nil && all[i].generation != m.Generation {
+			holdings[i], errs[i] = r.queryHolding(ctx, s.Id)
+			if errs[i] == nil && holdings[i].generation != m.Generation {
 				errs[i] = fmt.Errorf("shard %d uses a different cluster map", s.Id)
 			}
 			return errs[i]
 		})
 	}
+
 	if requests.Wait() != nil {
 		return nil, cmp.Or(errs...)
 	}
-	return all, nil
+	return holdings, nil
 }
 
 func (r *Replica) queryHolding(ctx context.Context, shard uint32) (h slotHolding, err error) {
 	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
 	defer cancel()
+
 	reply, err := r.cfg.Host.CallLeader(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Slots{Slots: true}})
 	if err != nil {
 		return h, err
 	}
-	has := reply.GetSlots()
-	slots, err := slot.ParseSet(has.GetSlots())
+
+	resp := reply.GetSlots()
+	slots, err := slot.ParseSet(resp.GetSlots())
 	if err != nil {
 		return h, fmt.Errorf("slots of shard %d: %w", shard, err)
 	}
-	h = slotHolding{shard: shard, slots: *slots, layoutRevision: has.Layout, generation: has.Generation, mayRegain: has.UnresolvedMove, recovering: has.Recovering}
-	h.importing = has.Importing
-	for _, l := range has.FormerSlots {
+
+	h = slotHolding{
+		shard:          shard,
+		slots:          *slots,
+		layoutRevision: resp.Layout,
+		generation:     resp.Generation,
+		mayRegain:      resp.UnresolvedMove,
+		recovering:     resp.Recovering,
+		importing:      resp.Importing,
+	}
+	for _, l := range resp.FormerSlots {
 		slots, err := slot.ParseSet(l.Slots)
 		if err != nil {
 			return h, fmt.Errorf("slots that have left shard %d: %w", shard, err)
@@ -174,17 +188,18 @@ func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
 
 // assignSlots returns the owner of each slot after a recovery; 0: none. If no shard has data of a slot, it goes to its
 // owner in the cluster map, unless that would open a shard of a partially restored cluster.
-func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
-	owners, restoring := new([slot.Count]uint32), isRestoring(all)
+func assignSlots(holdings []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
+	owners, restoring := new([slot.Count]uint32), isRestoring(holdings)
 	for s := range uint16(slot.Count) {
 		var owner *slotHolding
 		newest := uint64(0)
-		for i := range all {
-			h := &all[i]
+		for i := range holdings {
+			h := &holdings[i]
 			outranksOwner := owner != nil && owner.recovering && (!h.recovering || h.layoutRevision > owner.layoutRevision)
 			if h.slots.Has(s) && (owner == nil || outranksOwner) {
 				owner = h
 			}
+
 			if h.shard == mapped[s] && newest == 0 && (h.recovering || h.slots.Len() > 0 || !restoring) {
 				owners[s] = h.shard
 			}
@@ -194,6 +209,7 @@ func assignSlots(all []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uin
 				}
 			}
 		}
+
 		if owner != nil {
 			owners[s] = owner.shard
 		}
@@ -250,7 +266,8 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	if state.Slots == nil || (vacant && r.Recovered() && state.LayoutRevision > m.Generation) {
 		return nil // the shard gave up its slots after the recovery, for a move or a restore
 	}
-	all, err := r.consistentHoldings(ctx)
+
+	holdings, err := r.consistentHoldings(ctx)
 	if err != nil {
 		return err
 	}
@@ -258,12 +275,12 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		return err
 	}
 
-	if closed, err := r.stayClosedForRestore(ctx, m, all, vacant); closed || err != nil {
+	if closed, err := r.stayClosedForRestore(ctx, m, holdings, vacant); closed || err != nil {
 		return err
 	}
 
 	var ownHolding slotHolding
-	for _, h := range all {
+	for _, h := range holdings {
 		if h.shard == r.id {
 			ownHolding = h
 		}
@@ -274,26 +291,30 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	if ownHolding.slots.Len() == 0 && ownHolding.layoutRevision != state.LayoutRevision {
 		return errSlotsMoved // a restore may just have closed the shard
 	}
-	own, layout := new(slot.Set), max(ownHolding.layoutRevision, m.LayoutRevision(r.id))
-	for s, owner := range assignSlots(all, m.Owners) {
+
+	owned, layout := new(slot.Set), max(ownHolding.layoutRevision, m.LayoutRevision(r.id))
+	for s, owner := range assignSlots(holdings, m.Owners) {
 		if owner == r.id {
-			own.Add(uint16(s))
+			owned.Add(uint16(s))
 		}
 	}
-	if *r.store.State().Slots == *own && ownHolding.layoutRevision == layout {
+	if *r.store.State().Slots == *owned && ownHolding.layoutRevision == layout {
 		return nil
 	}
+
 	l, err := r.awaitLeadership(ctx)
 	if err != nil {
 		return err
 	}
+
 	r.cfg.Clock.ObserveIssued(max(layout, m.Generation)) // the step must get a higher revision
-	step := &logpb.SlotStep{Kind: logpb.SlotStep_KIND_ADOPT, Slots: own[:], Layout: layout}
+	step := &logpb.SlotStep{Kind: logpb.SlotStep_KIND_ADOPT, Slots: owned[:], Layout: layout}
 	if m.FeatureLevel >= level.AdoptEpoch {
 		step.Epoch = m.Epoch
 	}
 	adopt := &logpb.Command{Op: &logpb.Command_SlotStep{SlotStep: step}}
-	// The shard refuses the step while any transaction is prepared, so exclude new ones.
+
+	// The shard rejects the step while any transaction is prepared, so exclude new ones.
 	ctx, cancel := context.WithTimeout(ctx, handOverWaitTimeout)
 	defer cancel()
 	out, err := r.proposeWithLatch(ctx, l, &logpb.Group{Commands: []*logpb.Command{adopt}}, conflict.Everything(), 0)
@@ -303,7 +324,8 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	if out.Code != fsm.OK {
 		return fmt.Errorf("reclaim the shard's slots: %s", out.Code)
 	}
-	r.logger.Warn("a recovery changed the shard's slots", "slots", own.Len())
+
+	r.logger.Warn("a recovery changed the shard's slots", "slots", owned.Len())
 	r.cfg.Host.ReportSoon()
 	return nil
 }
@@ -341,31 +363,33 @@ func (r *Replica) regainOnce(ctx context.Context) error {
 	return r.adoptSlots(ctx)
 }
 
-// mayPurge reports whether other shards own all slots that have left, so that their keys can be deleted here. An owner
-// that has lost its quorum does not count, because it may not have them after its recovery. mayPurge does not ask about
-// slots in confirmed, to which it adds those that others own.
+// mayPurge reports whether other shards own all departed slots, so that their keys can be deleted here. An owner that has
+// lost its quorum does not count, because it may not have them after its recovery. mayPurge skips the slots in confirmed,
+// and adds those that other shards own to it.
 func (r *Replica) mayPurge(ctx context.Context, confirmed *slot.Set) bool {
 	confirmed.Subtract(r.store.State().Slots) // slots that have come back may leave again, to another shard
-	left := new(slot.Set)
+	departed := new(slot.Set)
 	for _, f := range r.fsm.UnownedSlots() {
 		if f.Move == 0 && f.PurgedBelow == nil {
-			left.Union((*slot.Set)(f.Slots))
+			departed.Union((*slot.Set)(f.Slots))
 		}
 	}
-	left.Subtract(confirmed)
-	if left.Len() == 0 {
+	departed.Subtract(confirmed)
+	if departed.Len() == 0 {
 		return true
 	}
-	all, err := r.consistentHoldings(ctx)
+
+	holdings, err := r.consistentHoldings(ctx)
 	if err != nil {
 		r.logger.Debug("keeping the data of moved slots", "error", err)
 		return false
 	}
-	for _, h := range all {
+
+	for _, h := range holdings {
 		if !h.recovering && h.shard != r.id {
-			left.Subtract(&h.slots)
+			departed.Subtract(&h.slots)
 			confirmed.Union(&h.slots)
 		}
 	}
-	return left.Len() == 0
+	return departed.Len() == 0
 }

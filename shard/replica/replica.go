@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// drainTimeout limits the wait for entries in flight when a replica closes. Raft answers them within a leader lease,
+// drainTimeout limits the wait for in-flight entries when a replica closes. Raft completes them within a leader lease,
 // unless the disk hangs.
 const drainTimeout = 5 * time.Second
 
@@ -86,6 +86,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		stopWaiting:  make(chan struct{}),
 		drained:      make(chan struct{}),
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -93,6 +94,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		}
 	}()
 	r.stop = cancel
+
 	r.txns = twophase.New(twophase.Config{
 		Shard:      r.id,
 		Replica:    view{r},
@@ -104,9 +106,11 @@ func Open(cfg Config) (_ *Replica, err error) {
 	})
 	r.lessor = leases.New(r.id, view{r}, r.logger)
 	r.holdTimers.wake = make(chan struct{}, 1)
+
 	if err := r.openFiles(ctx); err != nil {
 		return nil, err
 	}
+
 	r.staleness = &staleness{store: r.store, intents: r.fsm.Intents(), commitRoseAt: time.Now()}
 	r.proposer = newProposer(r)
 	r.readIndex = newReadIndex(r)
@@ -114,9 +118,11 @@ func Open(cfg Config) (_ *Replica, err error) {
 	if err != nil {
 		return nil, errors.Join(err, r.closeFiles())
 	}
+
 	for _, run := range []func(context.Context){r.group.Run, r.proposer.run, r.readIndex.run, r.upgradeStore} {
 		r.background.Go(func() { run(ctx) })
 	}
+
 	leading := []func(context.Context, uint64){r.txns.RunAsLeader, r.expireHistoryHolds, r.reconcileMembers, r.finishRecovery}
 	if r.id == meta.ShardID {
 		leading = append(leading, cfg.Controller.RunAsLeader)
@@ -126,13 +132,14 @@ func Open(cfg Config) (_ *Replica, err error) {
 	for _, lead := range leading {
 		r.background.Go(func() { r.group.WhileLeading(ctx, lead) })
 	}
+
 	r.background.Go(r.proposer.respondToEntries)
 	return r, nil
 }
 
 // groupConfig returns the configuration of the Raft group.
 func (r *Replica) groupConfig() consensus.Config {
-	keep := r.cfg.Retention
+	retention := r.cfg.Retention
 	return consensus.Config{
 		Shard:              r.id,
 		Node:               r.cfg.Node,
@@ -140,7 +147,7 @@ func (r *Replica) groupConfig() consensus.Config {
 		Founders:           r.cfg.Founders,
 		RecoveryTerm:       r.cfg.Recovery.Term,
 		Timing:             r.cfg.Timing,
-		Retention:          consensus.LogRetention{Bytes: keep.LogBytes, Entries: keep.LogEntries, MinEntries: keep.LogMinEntries},
+		Retention:          consensus.LogRetention{Bytes: retention.LogBytes, Entries: retention.LogEntries, MinEntries: retention.LogMinEntries},
 		MustTrimLog:        r.cfg.Host.MustTrimLog,
 		Transport:          r.cfg.Transport,
 		Log:                r.log,
@@ -179,9 +186,10 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 	if err := r.cfg.FS.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return fmt.Errorf("create directory for shard %d: %w", r.id, err)
 	}
-	room := r.cfg.Host.CheckpointSpace
+
+	freeSpace := r.cfg.Host.CheckpointSpace
 	if r.id == meta.ShardID {
-		room = nil // the cluster map has to be in the file even then
+		freeSpace = nil // the cluster map must be checkpointed even on a full disk
 	}
 	r.store, err = store.Open(store.Config{
 		Path:            path,
@@ -192,16 +200,18 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 		Shard:           r.id,
 		OnCheckpoint:    func(uint64) { notify.Wake(r.checkpointed) },
 		OnFailure:       r.onFailure,
-		FreeSpace:       room,
+		FreeSpace:       freeSpace,
 		RewriteMinBytes: r.cfg.MinFileBytesToRewrite,
 	})
 	if err != nil {
 		return fmt.Errorf("open store of shard %d: %w", r.id, err)
 	}
+
 	r.log, err = r.cfg.Logs.Open(r.id, r.onFailure)
 	if err != nil {
 		return errors.Join(fmt.Errorf("open log of shard %d: %w", r.id, err), r.store.Close())
 	}
+
 	meta := r.store.CheckpointMeta()
 	if first, err := r.log.FirstIndex(); err == nil && meta.Index == 0 && first > 1 {
 		return errors.Join(missingDataError(path, first), r.log.Close(), r.store.Close())
@@ -209,13 +219,15 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 	if err := r.log.ResetIfBehind(meta.Index, meta.Term); err != nil {
 		return errors.Join(fmt.Errorf("reconcile log of shard %d with its store: %w", r.id, err), r.log.Close(), r.store.Close())
 	}
-	if room, known := r.cfg.Host.CheckpointSpace(); known && room < 0 && meta.Index > 0 {
-		// Another program has filled the disk, or an earlier release of kvd. The node needs space to go on, and
-		// followers can get a snapshot.
+
+	if free, known := r.cfg.Host.CheckpointSpace(); known && free < 0 && meta.Index > 0 {
+		// Another process or an earlier release of kvd has filled the disk. The node needs space to continue, and followers can
+		// get a snapshot.
 		if err := r.log.DeleteRange(1, meta.Index); err != nil {
 			return errors.Join(fmt.Errorf("truncate log of shard %d: %w", r.id, err), r.log.Close(), r.store.Close())
 		}
 	}
+
 	if replay, _ := r.log.BytesAfter(r.store.HintedIndex()); replay*readAheadDivisor >= meta.Size {
 		r.store.ReadAhead()
 	}
@@ -224,6 +236,7 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 		return errors.Join(fmt.Errorf("read log of shard %d: %w", r.id, err), r.log.Close(), r.store.Close())
 	}
 	r.store.SetReplayEnd(last)
+
 	r.fsm = fsm.New(fsm.Config{
 		Shard:     r.id,
 		Store:     r.store,
@@ -254,10 +267,10 @@ func missingDataError(path string, first uint64) error {
 		path, first)
 }
 
-// TrimLogSoon makes the replica check at once whether it can cut its log.
+// TrimLogSoon makes the replica check immediately whether it can truncate its log.
 func (r *Replica) TrimLogSoon() { notify.Wake(r.checkpointed) }
 
-// WakeProposer makes the proposer check at once whether the shard accepts new data.
+// WakeProposer makes the proposer check immediately whether the shard accepts new data.
 func (r *Replica) WakeProposer() { notify.Wake(r.proposer.queue.wake) }
 
 // QueueDepth returns the groups of commands that wait to be proposed, and their size.
@@ -269,17 +282,17 @@ func (r *Replica) SinceCommit() time.Duration { return r.staleness.sinceCommit()
 // FollowerAge returns how old the data of a follower may be; ok is false if this replica has never caught up with a leader.
 func (r *Replica) FollowerAge() (age time.Duration, ok bool) { return r.staleness.age() }
 
-// rejectedSnapshotTTL is how long a refused snapshot counts as a problem. The leader offers it again earlier.
+// rejectedSnapshotTTL is how long a rejected snapshot counts as a problem. The leader retries within that time.
 const rejectedSnapshotTTL = time.Minute
 
 // snapshotRejection is a snapshot that did not fit on the disk.
 type snapshotRejection struct {
-	reason string
-	at     time.Time
+	reason     string
+	rejectedAt time.Time
 }
 
-// CheckSnapshotSpace returns ErrNoSpace if the disk cannot hold a snapshot beside the data file that it replaces. Otherwise
-// each attempt would fill the disk with a part of the snapshot.
+// CheckSnapshotSpace returns ErrNoSpace if the disk cannot hold both a snapshot and the data file that it replaces.
+// Otherwise each attempt would fill the disk with a partial snapshot.
 func (r *Replica) CheckSnapshotSpace(bytes int64) error {
 	if r.store.HasSpace(bytes) {
 		return nil
@@ -291,7 +304,7 @@ func (r *Replica) CheckSnapshotSpace(bytes int64) error {
 
 // RejectedSnapshot returns why the disk could not hold a snapshot of the shard a short time ago, or "".
 func (r *Replica) RejectedSnapshot() string {
-	if s := r.rejectedSnapshot.Load(); s != nil && time.Since(s.at) < rejectedSnapshotTTL {
+	if s := r.rejectedSnapshot.Load(); s != nil && time.Since(s.rejectedAt) < rejectedSnapshotTTL {
 		return s.reason
 	}
 	return ""
@@ -305,7 +318,7 @@ func (r *Replica) closeFiles() error {
 }
 
 // upgradeStore converts the data file to newer formats once the cluster's feature level allows them. From then on, an
-// older program refuses to start on the node's directory, which it would misread.
+// older binary rejects the node's directory, which it would misread.
 func (r *Replica) upgradeStore(ctx context.Context) {
 	for format := uint32(0); format < store.NewestFormat; {
 		m, err := r.cfg.ClusterMap.Await(ctx, func(m *meta.Map) bool { return dataFormat(m) > format })
@@ -319,7 +332,7 @@ func (r *Replica) upgradeStore(ctx context.Context) {
 	}
 }
 
-// dataFormat returns the newest format of data files that all nodes of the cluster can read; 0: that of new files.
+// dataFormat returns the newest data file format that all nodes can read. 0 means the format that new files start with.
 func dataFormat(m *meta.Map) uint32 {
 	switch {
 	case m.FeatureLevel >= level.DataFile5:
@@ -375,12 +388,12 @@ func (r *Replica) SlotsDigest(ctx context.Context, rev uint64, slots *slot.Set, 
 // prepared transaction that writes these keys may have been acknowledged already, so the data may be as old as its
 // preparation.
 func (r *Replica) Staleness(read ...conflict.Access) (age time.Duration, ok bool) {
-	// In this order: a transaction that was acknowledged before is now either prepared here, or can be read.
+	// Read the age first: a transaction that was acknowledged before is then either prepared here, or can be read.
 	age, ok = r.age()
-	if all := r.fsm.Intents().Conflicting(read, 0); ok && len(all) > 0 {
+	if intents := r.fsm.Intents().Conflicting(read, 0); ok && len(intents) > 0 {
 		var prepared time.Duration
 		forRange := slices.ContainsFunc(read, func(a conflict.Access) bool { return a.IsRange })
-		prepared, ok = r.staleness.maxPreparedAge(all[0].Revision, forRange)
+		prepared, ok = r.staleness.maxPreparedAge(intents[0].Revision, forRange)
 		age = max(age, prepared)
 	}
 	return age, ok
@@ -421,22 +434,22 @@ func (r *Replica) AwaitLeadership(ctx context.Context) (ended <-chan struct{}, e
 // NotLeader returns why this replica does not serve as the leader.
 func (r *Replica) NotLeader() error { return r.group.NotLeader() }
 
-// retire makes the replica stop serving. why is ErrStopping, or why the node has failed.
-func (r *Replica) retire(why error) {
-	r.group.Retire(why)
+// retire makes the replica stop serving. cause is ErrStopping, or the node's fatal error.
+func (r *Replica) retire(cause error) {
+	r.group.Retire(cause)
 	r.stop()
 }
 
-// Fail makes the replica stop serving, and stops its Raft. The replica stays a member of its group. why is ErrStopping, or
-// why the node has failed.
-func (r *Replica) Fail(why error) {
-	r.retire(why)
+// Fail makes the replica stop serving, and stops its Raft. The replica stays a member of its group. cause is ErrStopping,
+// or the node's fatal error.
+func (r *Replica) Fail(cause error) {
+	r.retire(cause)
 	if err := r.group.Close(); err != nil {
 		r.logger.Error("failed to stop raft", "error", err)
 	}
 }
 
-// Close stops the replica and waits for it. All waiting callers get an answer. After consensus.ErrStuck the files are
+// Close stops the replica and waits for it. All waiting callers get a response. After consensus.ErrStuck the files are
 // still open, and Close can be called again.
 func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 	r.retire(ErrStopping)
@@ -445,17 +458,19 @@ func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 			r.background.Wait()
 			close(r.drained)
 		}()
+
 		select {
-		case <-r.drained: // Raft is still running, so it answers the entries in flight
+		case <-r.drained: // Raft is still running, so it completes the in-flight entries
 		case <-time.After(drainTimeout):
 			r.logger.Warn("stopped with proposals still in flight")
 		}
 		close(r.stopWaiting)
 	})
+
 	err := r.group.Close()
 	if err == nil {
 		select {
-		case <-r.drained: // soon, because Raft answers nothing any more
+		case <-r.drained: // quick, because there are no Raft results left to wait for
 		case <-time.After(drainTimeout):
 			err = consensus.ErrStuck
 		}
@@ -463,6 +478,7 @@ func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 	if err != nil {
 		return fmt.Errorf("stop shard %d: %w", r.id, err)
 	}
+
 	if checkpoint {
 		err = r.store.Checkpoint(ctx)
 		if errors.Is(err, store.ErrNoSpace) {
@@ -473,5 +489,6 @@ func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 			err = fmt.Errorf("checkpoint shard %d: %w", r.id, err)
 		}
 	}
+
 	return errors.Join(err, r.closeFiles())
 }

@@ -31,10 +31,10 @@ type LastReport struct {
 	reusable       bool                   // all members have caught up
 }
 
-// Report returns the report of this replica to the leader of the meta shard, or nil if it is the same as the last one. last
-// is the first result of the previous call; nil: there was none. silent is set while this node does not hear from some
-// others.
-func (r *Replica) Report(last *LastReport, m *meta.Map, silent bool) (*LastReport, *peerpb.ReplicaReport, error) {
+// Report returns the report of this replica to the leader of the meta shard, or nil if it is the same as the last one.
+// last is the first result of the previous call, or nil if there was none. peersUnreachable is set while any peer of this
+// node is unreachable.
+func (r *Replica) Report(last *LastReport, m *meta.Map, peersUnreachable bool) (*LastReport, *peerpb.ReplicaReport, error) {
 	next := &LastReport{
 		replica:        r,
 		applied:        r.store.AppliedIndex(),
@@ -45,9 +45,10 @@ func (r *Replica) Report(last *LastReport, m *meta.Map, silent bool) (*LastRepor
 		reusable:       true,
 	}
 	next.load, next.busy = r.load.sample(next.leadership, r.store.OwnsSlot)
-	if last != nil && last.reusable && !silent && last.hasStateOf(next) {
+	if last != nil && last.reusable && !peersUnreachable && last.hasStateOf(next) {
 		return last, nil, nil
 	}
+
 	report := r.report(next.layoutRevision)
 	if report.Term > 0 {
 		report.Load, report.HotSlots = next.load, next.busy
@@ -55,12 +56,14 @@ func (r *Replica) Report(last *LastReport, m *meta.Map, silent bool) (*LastRepor
 			report.QuotaUsage = *next.uses
 		}
 	}
+
 	if m.IsLeaving(r.id) && report.Term > 0 {
 		report.Removable, next.reusable = r.Removable(), false // never settled: this may change with time, without any entry
 	}
 	for _, m := range report.Members {
 		next.reusable = next.reusable && m.CaughtUp && m.UnreachableMs == 0
 	}
+
 	encoded, err := proto.Marshal(report)
 	if err != nil {
 		return nil, nil, err
@@ -89,15 +92,18 @@ func (r *Replica) report(mapped uint64) *peerpb.ReplicaReport {
 	if l == nil || !l.Leads() || !r.Recovered() {
 		return report
 	}
+
 	report.Term = l.Term()
 	if moving := r.moving.Load(); moving != nil {
 		report.Moves = []*peerpb.MoveReport{moving}
 	}
+
 	state := r.store.State()
 	report.Layout = state.LayoutRevision
 	if state.LayoutRevision != mapped && state.Slots != nil {
 		report.Slots = state.Slots[:]
 	}
+
 	group, _ := r.Configuration(l.Leadership)
 	for _, m := range group.Members {
 		report.Members = append(report.Members, &peerpb.MemberReport{
@@ -112,30 +118,30 @@ func (r *Replica) report(mapped uint64) *peerpb.ReplicaReport {
 	return report
 }
 
-// unreachableMs rounds a time down to 0, 1, 2, 4, 8... seconds, so that a replica that stays silent is seldom reported. The
-// receiver adds the time since the report.
-func unreachableMs(silent time.Duration) uint64 {
-	seconds := uint64(silent / time.Second)
+// unreachableMs rounds a duration down to 0, 1, 2, 4, 8... seconds, so that a replica that stays unreachable is seldom
+// reported. The receiver adds the time since the report.
+func unreachableMs(elapsed time.Duration) uint64 {
+	seconds := uint64(elapsed / time.Second)
 	if seconds == 0 {
 		return 0
 	}
 	return 1000 << (bits.Len64(seconds) - 1)
 }
 
-// A removed shard leaves the cluster map once nobody needs an answer from it any more:
+// A removed shard leaves the cluster map once no client or shard needs a response from it:
 //   - It owns no slots, so it neither decides nor takes part in new transactions.
 //   - No transaction is unfinished. The other shards have executed what this one decided, and this one what they decided.
-//   - Retries of requests from the time when it had slots have expired. Until then, a client may still ask for the
+//   - Retries of requests from the time when it had slots have expired. Until then, a client may still query the
 //     outcome of a range deletion, or of another request without a single key, and only the shard that executed it has
 //     the outcome.
 //
-// Requests that are sent to the shard even later are answered by the sender's own node; see responseOfRemovedShard in
-// package shard.
+// The sender's own node responds to requests that are sent to the shard even later; see responseOfRemovedShard in package
+// shard.
 
 // Removable reports whether the shard can leave the map. It has to stay while a move brings slots, because they may
 // still arrive.
 func (r *Replica) Removable() bool {
-	// In this order: arriving slots are in the state before the record of their move is removed.
+	// Order matters: arriving slots are in the state before the record of their move is removed.
 	if slices.ContainsFunc(r.fsm.UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move != 0 }) {
 		return false
 	}

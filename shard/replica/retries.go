@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 )
 
-// retryAge is how old a write's first attempt must be before the outcomes of earlier attempts are looked up. Clients
-// wait longer than this before they retry, and most writes are answered earlier, so they need no look-up.
+// retryAge is how old a write's first attempt must be before the outcomes of earlier attempts are looked up. Clients wait
+// longer than this before they retry, and most writes complete earlier, so they need no lookup.
 const retryAge = timing.RetryLookup
 
 // recordedOutcomes returns the outcomes of the commands that earlier attempts have executed, by position. It waits for

@@ -33,11 +33,11 @@ func (m revisionTimes) isDue(asOf time.Time) bool {
 
 // add adds an entry, which must be due.
 func (m *revisionTimes) add(entry revisionTime) {
-	all := *m
-	if len(all) == maxRevisionTimes {
-		all = all.thin()
+	entries := *m
+	if len(entries) == maxRevisionTimes {
+		entries = entries.thin()
 	}
-	*m = append(all, entry)
+	*m = append(entries, entry)
 }
 
 // thin drops entries whose neighbours are close enough to each other.
@@ -45,9 +45,9 @@ func (m revisionTimes) thin() revisionTimes {
 	last := m[len(m)-1]
 	kept := m[:1]
 	for i := 1; i < len(m)-1; i++ {
-		one, next := m[i], m[i+1]
+		entry, next := m[i], m[i+1]
 		if next.asOf.Sub(kept[len(kept)-1].asOf) > last.asOf.Sub(next.asOf)/revisionTimeSpacing {
-			kept = append(kept, one)
+			kept = append(kept, entry)
 		}
 	}
 	return append(kept, last)
@@ -55,9 +55,9 @@ func (m revisionTimes) thin() revisionTimes {
 
 // lastBelow returns the last entry below a revision.
 func (m revisionTimes) lastBelow(revision uint64) (entry revisionTime, ok bool) {
-	for _, one := range slices.Backward(m) {
-		if one.revision < revision {
-			return one, true
+	for _, candidate := range slices.Backward(m) {
+		if candidate.revision < revision {
+			return candidate, true
 		}
 	}
 	return entry, false

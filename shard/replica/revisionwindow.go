@@ -22,19 +22,19 @@ type revisionWindow struct {
 }
 
 type revisionSample struct {
-	at       time.Time
+	takenAt  time.Time
 	revision uint64
 }
 
 // add records that revision is the newest one now.
 func (w *revisionWindow) add(now time.Time, revision uint64) {
 	n := len(w.samples)
-	if n > 0 && now.Sub(w.samples[n-1].at) < w.length/revisionWindowSteps {
+	if n > 0 && now.Sub(w.samples[n-1].takenAt) < w.length/revisionWindowSteps {
 		return
 	}
 	w.samples = append(w.samples, revisionSample{now, revision})
-	// Of the samples that are older than the window, only the newest is needed.
-	for len(w.samples) > 1 && now.Sub(w.samples[1].at) >= w.length {
+	// Keep only the newest sample that is older than the window.
+	for len(w.samples) > 1 && now.Sub(w.samples[1].takenAt) >= w.length {
 		w.samples = w.samples[1:]
 	}
 }
@@ -43,7 +43,7 @@ func (w *revisionWindow) add(now time.Time, revision uint64) {
 func (w *revisionWindow) newestExpired(now time.Time) uint64 {
 	var revision uint64
 	for _, s := range w.samples {
-		if now.Sub(s.at) < w.length {
+		if now.Sub(s.takenAt) < w.length {
 			break
 		}
 		revision = s.revision
@@ -53,26 +53,29 @@ func (w *revisionWindow) newestExpired(now time.Time) uint64 {
 
 // ages returns the samples for the log.
 func (w *revisionWindow) ages(now time.Time) []*logpb.RevisionAge {
-	all := make([]*logpb.RevisionAge, len(w.samples))
+	result := make([]*logpb.RevisionAge, len(w.samples))
 	for i, s := range w.samples {
-		all[i] = &logpb.RevisionAge{Revision: s.revision, AgeMs: uint64(now.Sub(s.at).Milliseconds())}
+		result[i] = &logpb.RevisionAge{Revision: s.revision, AgeMs: uint64(now.Sub(s.takenAt).Milliseconds())}
 	}
-	return all
+	return result
 }
 
 // merge adds samples from the log, whose ages were reached at or before asOf.
 func (w *revisionWindow) merge(asOf time.Time, logged *logpb.RevisionAges) {
-	all := w.samples
+	merged := w.samples
 	for _, s := range logged.GetSamples() {
 		age := time.Duration(min(s.AgeMs, maxRevisionAgeMs)) * time.Millisecond
-		all = append(all, revisionSample{asOf.Add(-age), s.Revision})
+		merged = append(merged, revisionSample{asOf.Add(-age), s.Revision})
 	}
-	slices.SortFunc(all, func(a, b revisionSample) int { return cmp.Or(a.at.Compare(b.at), cmp.Compare(b.revision, a.revision)) })
+	slices.SortFunc(merged, func(a, b revisionSample) int {
+		return cmp.Or(a.takenAt.Compare(b.takenAt), cmp.Compare(b.revision, a.revision))
+	})
+
 	w.samples = nil
-	for _, s := range all {
+	for _, s := range merged {
 		// A later sample without a higher revision adds nothing, and would hide the older one from newestExpired.
 		if n := len(w.samples); n == 0 || s.revision > w.samples[n-1].revision {
-			w.add(s.at, s.revision)
+			w.add(s.takenAt, s.revision)
 		}
 	}
 }

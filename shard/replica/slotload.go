@@ -67,13 +67,14 @@ func (r *Replica) CountGets(ops []*kvdpb.GetOp) {
 func (r *Replica) Load() float64 { return r.load.perSecond() }
 
 // countCommands counts proposed commands.
-func (l *slotLoad) countCommands(all []*logpb.Command) {
-	l.total.Add(uint64(len(all)))
+func (l *slotLoad) countCommands(commands []*logpb.Command) {
+	l.total.Add(uint64(len(commands)))
 	counters := l.slots.Load()
 	if counters == nil {
 		return
 	}
-	for _, c := range all {
+
+	for _, c := range commands {
 		switch op := c.Op.(type) {
 		case *logpb.Command_Put:
 			l.countKey(counters, op.Put.Key)
@@ -93,9 +94,9 @@ func (l *slotLoad) countCommands(all []*logpb.Command) {
 }
 
 func (l *slotLoad) countKey(slots *slotCounters, key []byte) {
-	at := slot.Of(key)
-	slots[at].Add(1)
-	if asked := uint32(at) + 1; l.wantedTag.Load() == asked && l.wantedTag.CompareAndSwap(asked, 0) {
+	slotID := slot.Of(key)
+	slots[slotID].Add(1)
+	if wanted := uint32(slotID) + 1; l.wantedTag.Load() == wanted && l.wantedTag.CompareAndSwap(wanted, 0) {
 		tag := slot.Tag(key)
 		tag = bytes.Clone(tag[:min(len(tag), maxTag)]) // the caller may reuse the key's memory
 		l.tag.Store(&tag)
@@ -107,22 +108,31 @@ func (l *slotLoad) countKey(slots *slotCounters, key []byte) {
 func (l *slotLoad) sample(leads *Leadership, owns func(uint16) bool) (load uint64, busy []*peerpb.SlotLoad) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	now, total := time.Now(), l.total.Load()
 	if leads != l.leadership {
-		l.leadership, l.began, l.sampledAt, l.previousTotal = leads, now, now, total
-		l.rate, l.reported, l.busySlots = 0, 0, nil
+		l.leadership = leads
+		l.began = now
+		l.sampledAt = now
+		l.previousTotal = total
+		l.rate = 0
+		l.reported = 0
+		l.busySlots = nil
 		l.slots.Store(nil)
 	}
-	past := now.Sub(l.sampledAt)
-	if leads == nil || past < meta.ReportInterval/2 {
+
+	elapsed := now.Sub(l.sampledAt)
+	if leads == nil || elapsed < meta.ReportInterval/2 {
 		return l.reported, l.busySlots
 	}
-	rate := float64(total-l.previousTotal) / past.Seconds()
-	l.rate += (rate - l.rate) * min(1, past.Seconds()/min(loadWindow, now.Sub(l.began)).Seconds())
+
+	rate := float64(total-l.previousTotal) / elapsed.Seconds()
+	l.rate += (rate - l.rate) * min(1, elapsed.Seconds()/min(loadWindow, now.Sub(l.began)).Seconds())
 	l.sampledAt, l.previousTotal = now, total
 	if now.Sub(l.began) < loadWindow {
 		return 0, nil
 	}
+
 	if math.Abs(l.rate-float64(l.reported)) > max(minBusyLoad/10, l.rate/10) || l.reported == 0 {
 		l.reported = 1 + uint64(l.rate)
 	}
@@ -155,36 +165,41 @@ func (l *slotLoad) findBusySlots(now time.Time, owns func(uint16) bool) {
 	case slots == nil:
 		return
 	}
+
 	if tag := l.tag.Swap(nil); tag != nil {
 		l.vote(*tag)
 	}
 	if len(l.busySlots) > 0 {
 		l.wantedTag.Store(l.busySlots[0].Slot + 1)
 	}
+
 	if now.Sub(l.halvedAt) < loadWindow {
 		return
 	}
+
 	l.halvedAt = now
-	sum, all := 0.0, []*peerpb.SlotLoad(nil)
-	for at := range slots {
-		n := slots[at].Load()
-		slots[at].Add(-(n - n/2)) // older load counts half
+	sum, busiest := 0.0, []*peerpb.SlotLoad(nil)
+	for slotID := range slots {
+		n := slots[slotID].Load()
+		slots[slotID].Add(-(n - n/2)) // older load counts half
 		sum += float64(n)
-		if n > 0 && at < slot.Count && owns(uint16(at)) {
-			all = append(all, &peerpb.SlotLoad{Slot: uint32(at), Load: uint64(n)})
+		if n > 0 && slotID < slot.Count && owns(uint16(slotID)) {
+			busiest = append(busiest, &peerpb.SlotLoad{Slot: uint32(slotID), Load: uint64(n)})
 		}
 	}
-	slices.SortStableFunc(all, func(a, b *peerpb.SlotLoad) int { return cmp.Compare(b.Load, a.Load) })
-	all = all[:min(len(all), maxBusySlots)]
-	for _, s := range all {
+
+	slices.SortStableFunc(busiest, func(a, b *peerpb.SlotLoad) int { return cmp.Compare(b.Load, a.Load) })
+	busiest = busiest[:min(len(busiest), maxBusySlots)]
+	for _, s := range busiest {
 		s.Load = uint64(float64(s.Load) / sum * float64(l.reported))
 	}
-	if len(all) == 0 || len(l.busySlots) == 0 || all[0].Slot != l.busySlots[0].Slot {
+
+	if len(busiest) == 0 || len(l.busySlots) == 0 || busiest[0].Slot != l.busySlots[0].Slot {
 		l.busiestTag, l.tagLead = nil, 0
 	} else if l.tagLead > 0 {
-		all[0].Tag = l.busiestTag
+		busiest[0].Tag = l.busiestTag
 	}
-	l.busySlots = all
+	l.busySlots = busiest
 }
 
 // vote counts a tag by the Boyer–Moore algorithm, which finds the tag with a majority, if there is one.

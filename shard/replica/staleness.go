@@ -78,7 +78,7 @@ func (s *staleness) recordTime(asOf time.Time) {
 	if !s.times.isDue(asOf) {
 		return
 	}
-	// In this order: the revision has to cover a transaction that is resolved in between.
+	// Order matters: the revision has to cover a transaction that is resolved in between.
 	oldest, _ := s.intents.CompleteRevision(math.MaxUint64)
 	s.times.add(revisionTime{asOf: asOf, revision: s.store.Revision(), oldestIntent: oldest})
 }

@@ -55,6 +55,7 @@ func (r *Replica) CheckReady() error {
 	if err := r.store.MissingFileErr(); err != nil {
 		return fmt.Errorf("shard %d: %w", r.id, err)
 	}
+
 	leader, _ := r.Leader()
 	switch leader {
 	case "":

@@ -67,7 +67,8 @@ func (p *proposer) resumeWindows(l *Leadership) {
 	}
 	p.windowsTerm = l.Term()
 	logged := p.replica.fsm.RevisionAges()
-	if !l.Leads() { // the ages may be those of a later leader, and were not reached when l began
+	// A later leader may have logged these ages, which were then not yet reached when l began.
+	if !l.Leads() {
 		return
 	}
 	p.dedupeWindow.merge(l.Began(), logged)

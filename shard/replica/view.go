@@ -26,7 +26,7 @@ func (r *Replica) Locks() *lock.Locks { return r.fsm.Locks() }
 // Lessor renews and ends the shard's leases, and attaches keys to leases.
 func (r *Replica) Lessor() *leases.Lessor { return r.lessor }
 
-// Txns runs the transactions over several shards that this shard takes part in, and coordinates those that it decides.
+// Txns runs the cross-shard transactions that this shard takes part in, and coordinates those that it decides.
 func (r *Replica) Txns() *twophase.Txns { return r.txns }
 
 // view implements the interfaces through which packages leases and twophase access a replica.
@@ -123,14 +123,16 @@ func (v view) ProposeToCompletion(ctx context.Context, g *logpb.Group, above uin
 	return v.replica.proposer.queueAndWait(ctx, p)
 }
 
-func (v view) HasConflict(all ...conflict.Access) bool { return v.replica.HasConflict(0, all...) }
+func (v view) HasConflict(accesses ...conflict.Access) bool {
+	return v.replica.HasConflict(0, accesses...)
+}
 
-func (v view) ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, all []conflict.Access) (*fsm.Outcome, error) {
+func (v view) ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
 	l := v.replica.Leadership()
 	if l == nil || l.Term() != term {
 		return nil, v.replica.NotLeader()
 	}
-	return v.replica.proposeWithLatch(ctx, l, g, all, 0)
+	return v.replica.proposeWithLatch(ctx, l, g, accesses, 0)
 }
 
 func (v view) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {

@@ -21,23 +21,26 @@ import (
 // not be modified any more, even after the return.
 func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, error) {
 	r.load.countCommands(g.Commands)
-	done, err := r.recordedOutcomes(ctx, g)
+	recorded, err := r.recordedOutcomes(ctx, g)
 	if err != nil {
 		return nil, err
 	}
+
 	l := r.Leadership()
 	if l == nil {
 		return r.proposer.propose(ctx, g) // which returns why this replica cannot propose
 	}
 	latched := l.Latches.HasClientLatches()
-	if !latched && len(done) == 0 {
+	if !latched && len(recorded) == 0 {
 		return r.proposer.propose(ctx, g)
 	}
+
+	// Propose only the commands that have no recorded outcome and no conflicting client latch.
 	outcomes := make([]fsm.Outcome, len(g.Commands))
-	free := &logpb.Group{ClientId: g.ClientId, Acked: g.Acked, FirstRev: g.FirstRev}
-	var at []int // positions of the free commands in g
+	unblocked := &logpb.Group{ClientId: g.ClientId, Acked: g.Acked, FirstRev: g.FirstRev}
+	var positions []int // index in g of each unblocked command
 	for i, c := range g.Commands {
-		if out, ok := done[i]; ok {
+		if out, ok := recorded[i]; ok {
 			outcomes[i] = out
 			continue
 		}
@@ -45,16 +48,17 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 			outcomes[i].Code = fsm.Blocked
 			continue
 		}
-		free.Commands, at = append(free.Commands, c), append(at, i)
+		unblocked.Commands, positions = append(unblocked.Commands, c), append(positions, i)
 	}
-	if len(at) == 0 {
+	if len(positions) == 0 {
 		return outcomes, nil
 	}
-	executed, err := r.proposer.propose(ctx, free)
+
+	executed, err := r.proposer.propose(ctx, unblocked)
 	if err != nil {
 		return nil, err
 	}
-	for k, i := range at {
+	for k, i := range positions {
 		outcomes[i] = executed[k]
 	}
 	return outcomes, nil
@@ -65,21 +69,23 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 // or with latch.ErrLocked if it has waited too long.
 func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, pass uint64) (*fsm.Outcome, error) {
 	r.load.countCommands(g.Commands)
-	all := fsm.AppendAccesses(nil, g.Commands[0])
-	done, err := r.recordedOutcomes(ctx, g)
+	accesses := fsm.AppendAccesses(nil, g.Commands[0])
+	recorded, err := r.recordedOutcomes(ctx, g)
 	if err != nil {
 		return nil, err
 	}
+
 	l, err := r.awaitLeadership(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if out, ok := done[0]; ok {
+	if out, ok := recorded[0]; ok {
 		return &out, nil
 	}
-	held := l.Latches.ConflictsWithClientLatch(pass, all...)
+
+	blocked := l.Latches.ConflictsWithClientLatch(pass, accesses...)
 	for {
-		if !held {
+		if !blocked {
 			outcomes, err := r.proposer.propose(ctx, g)
 			if err != nil {
 				return nil, err
@@ -88,29 +94,32 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, pass uint64
 				return &outcomes[0], nil
 			}
 		}
+
 		l, err = r.awaitLeadership(ctx)
 		if err != nil {
 			return nil, err
 		}
-		out, err := r.proposeWithLatch(ctx, l, g, all, pass)
+		out, err := r.proposeWithLatch(ctx, l, g, accesses, pass)
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
 		}
-		held = true
+		blocked = true
 	}
 }
 
 // proposeWithLatch acquires the latches for all accesses, waits for the prepared transactions that conflict with them,
 // and then proposes the command.
-func (r *Replica) proposeWithLatch(ctx context.Context, l *Leadership, g *logpb.Group, all []conflict.Access, pass uint64) (*fsm.Outcome, error) {
-	turn := l.Latches.NewWriteID()
-	if err := r.acquireLatch(ctx, l, latch.Request{ID: turn, Age: latch.YoungestAge, Accesses: all, AlwaysWaits: true, OwnClientLatch: pass}); err != nil {
+func (r *Replica) proposeWithLatch(ctx context.Context, l *Leadership, g *logpb.Group, accesses []conflict.Access, pass uint64) (*fsm.Outcome, error) {
+	latchID := l.Latches.NewWriteID()
+	if err := r.acquireLatch(ctx, l, latch.Request{ID: latchID, Age: latch.YoungestAge, Accesses: accesses, AlwaysWaits: true, OwnClientLatch: pass}); err != nil {
 		return nil, err
 	}
-	defer l.Latches.Release(turn)
-	if err := r.AwaitIntents(ctx, all, 0); err != nil {
+	defer l.Latches.Release(latchID)
+
+	if err := r.AwaitIntents(ctx, accesses, 0); err != nil {
 		return nil, err
 	}
+
 	outcomes, err := r.proposer.propose(ctx, g)
 	if err != nil {
 		return nil, err

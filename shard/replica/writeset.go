@@ -7,9 +7,9 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
-// writeSet is the set of keys that an entry in flight may write or prepare to write. It is a Bloom filter, so it may
-// contain other keys, too. With it, closing a revision for other keys does not wait for the entry: beside busy writers,
-// nine of ten such reads take microseconds instead of the time of a commit.
+// writeSet is the set of keys that an in-flight entry may write or prepare to write. It is a Bloom filter, so it may
+// contain other keys, too. With it, closing a revision for other keys does not wait for the entry: under heavy write load,
+// nine of ten such reads take microseconds instead of the commit latency.
 type writeSet struct {
 	anyKey  bool
 	hasKeys bool

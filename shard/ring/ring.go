@@ -34,10 +34,11 @@ func New(shards []Member) *Ring {
 	if len(points) == 0 {
 		return r
 	}
+
 	next := 0
 	for s := range r.owners {
-		at := slotPoint(uint16(s))
-		for next < len(points) && points[next].position < at {
+		pos := slotPoint(uint16(s))
+		for next < len(points) && points[next].position < pos {
 			next++
 		}
 		r.owners[s] = points[next%len(points)].shard // after the last point, the circle begins again

@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
-// After a peer has refused a request because its replica is not open, the next attempt waits for retryPause. The peer may
-// be opening its replicas. The pause doubles up to retryPauseMax, because a node may have thousands of them.
+// After a peer has rejected a request because its replica is not open, the retry waits for retryPause. The peer may be
+// opening its replicas. The backoff doubles up to retryPauseMax, because a node may have thousands of them.
 const (
 	retryPause    = 50 * time.Millisecond
 	retryPauseMax = 8 * retryPause
@@ -45,6 +45,7 @@ func (r *Replica) awaitPeer(to remote, k *link, pause time.Duration, needed func
 		}
 		connected, changed = k.watchConn()
 	}
+
 	for !connected && needed() { // checked after each attempt to connect
 		select {
 		case <-changed:

@@ -16,7 +16,7 @@ import (
 type appendHead struct {
 	receiver            uint64 // the receiver's address; see member.PackAddress
 	senderNumber        uint64 // the number of the sender's replica
-	permissionsRevision uint64 // see Rights.Revision
+	permissionsRevision uint64 // see Permissions.Revision
 	prevAppendedAt      int64  // when the entry before the first was appended, in Unix time in ns; 0: not known
 }
 
@@ -78,17 +78,20 @@ func (e *appendEncoder) MarshalToSizedBufferVT(dst []byte) (int, error) {
 	b = appendUint(b, 4, e.args.PrevLogEntry)
 	b = appendUint(b, 5, e.args.PrevLogTerm)
 	b = appendUint(b, 6, e.commit())
+
 	for _, l := range e.args.Entries {
 		b = protowire.AppendTag(b, 7, protowire.BytesType)
 		b = protowire.AppendVarint(b, uint64(sizeRecord(l)))
 		b = appendRecord(b, l)
 	}
+
 	b = appendUint(b, 8, e.senderNumber)
 	b = appendUint(b, 9, e.permissionsRevision)
 	if e.prevAppendedAt != 0 {
 		b = protowire.AppendTag(b, 15, protowire.Fixed64Type)
 		b = protowire.AppendFixed64(b, uint64(e.prevAppendedAt))
 	}
+
 	if len(b) != e.size {
 		return 0, fmt.Errorf("append is %d bytes, expected %d", len(b), e.size)
 	}
@@ -153,6 +156,7 @@ const maxAppendRecords = 1 << 16
 
 // decodeAppend reads a peerpb.AppendRequest. The entries share memory with body.
 func decodeAppend(body []byte, req *raft.AppendEntriesRequest) (head appendHead, err error) {
+	// The first pass reads the header fields and counts the entries, so that one allocation can hold them.
 	records := 0
 	err = eachField(body, func(num protowire.Number, v uint64, _ []byte) error {
 		switch num {
@@ -185,6 +189,7 @@ func decodeAppend(body []byte, req *raft.AppendEntriesRequest) (head appendHead,
 	if records > maxAppendRecords {
 		return head, fmt.Errorf("%w: %d entries, and the limit is %d", ErrFrameTooLarge, records, maxAppendRecords)
 	}
+
 	logs := make([]raft.Log, records)
 	req.Entries = make([]*raft.Log, 0, records)
 	err = eachField(body, func(num protowire.Number, _ uint64, data []byte) error {
@@ -276,6 +281,7 @@ func eachField(b []byte, f func(num protowire.Number, v uint64, data []byte) err
 			return protowire.ParseError(n)
 		}
 		b = b[n:]
+
 		var v uint64
 		var data []byte
 		switch typ {
@@ -294,6 +300,7 @@ func eachField(b []byte, f func(num protowire.Number, v uint64, data []byte) err
 			return protowire.ParseError(n)
 		}
 		b = b[n:]
+
 		if err := f(num, v, data); err != nil {
 			return err
 		}

@@ -8,39 +8,42 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// A node that is not in the cluster map can only ask the other nodes to let it in. Each such request has a connection of
-// its own, of classJoin, which serves nothing else. It does not make the node a peer.
+// A node that is not in the cluster map can only send join requests. Each has a dedicated connection of classJoin, which
+// does not make the node a peer.
 
-// HandleAsk registers the handler for requests of Ask. The handler gets the name that the other side claims to have.
+// HandleAsk registers the handler for requests sent with Query. The handler gets the name that the sender claims to have.
 func (t *Transport) HandleAsk(h Handler) { t.queryHandler.Store(&h) }
 
 // Query sends a request to a node, even if this node is not in the cluster. from is what the other node reported in the
-// handshake, also if it has refused the connection.
-func (t *Transport) Query(ctx context.Context, node string, req []byte) (answer []byte, from Peer, err error) {
+// handshake, even if it rejected the connection.
+func (t *Transport) Query(ctx context.Context, node string, req []byte) (resp []byte, from Peer, err error) {
 	nc, r, from, err := t.connect(ctx, node, classJoin)
 	if err != nil {
 		return nil, from, err
 	}
+
 	k := newLink(newPeer(t, node), classJoin)
 	c := newConn(t, nc, k.peer, classJoin, rejectRequest)
 	k.conn, k.started = c, true
+
 	ended := make(chan struct{})
 	if !t.goRun(func() {
 		defer close(ended)
-		_ = c.run(r) // an error shows at the call
+		_ = c.run(r) // the call reports any error
 	}) {
 		_ = nc.Close()
 		return nil, from, ErrClosed
 	}
 	stop := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
 	defer stop()
-	answer, err = k.call(ctx, 0, req)
+
+	resp, err = k.call(ctx, 0, req)
 	c.fail(errResponded)
 	<-ended
-	return answer, from, err
+	return resp, from, err
 }
 
-// errResponded closes a connection of Ask.
+// errResponded closes the connection of a completed Query.
 var errResponded = errors.New("the request is complete")
 
 // handleLeaderQuery handles a request on a connection of classJoin.

@@ -26,7 +26,7 @@ const (
 	// maxQueueBytes is how many bytes may wait to be written to one connection;
 	// further requests wait.
 	maxQueueBytes = 8 << 20
-	// maxWriteBytes is how much is gathered into one write.
+	// maxWriteBytes is how much is batched into one write.
 	maxWriteBytes = 1 << 20
 	// maxJoinBytes is the size up to which frames are copied into one buffer and written.
 	// Larger ones are written from several buffers, which costs sockets more (see
@@ -51,15 +51,14 @@ const (
 
 	dialTimeout      = 2 * time.Second
 	handshakeTimeout = 2 * time.Second
-	// backoffMin and backoffMax bound the pause after a failed dial. While it
-	// lasts, requests to the node fail at once.
+	// backoffMin and backoffMax bound the backoff after a failed dial. While it lasts, requests to the node fail immediately.
 	backoffMin = 20 * time.Millisecond
 	backoffMax = 500 * time.Millisecond
-	// backoffRemoved is the pause after a peer has refused this node because it was removed from the cluster.
+	// backoffRemoved is the backoff after a peer has rejected this node because it was removed from the cluster.
 	backoffRemoved = 3 * time.Second
 
-	// pingInterval is the longest silence on a connection; idleTimeout is when a
-	// silent connection counts as broken.
+	// pingInterval is the longest time between two frames on a connection. After idleTimeout without a frame, the connection
+	// is considered broken.
 	pingInterval = time.Second
 	idleTimeout  = 5 * time.Second
 	// writeTimeout is how long the queued frames may take to be written, besides their transferTime.
@@ -69,9 +68,9 @@ const (
 	// pieceBytes is how much of a frame has to arrive within idleTimeout. At minLinkRate it takes 4 s.
 	pieceBytes = 4 * minLinkRate
 
-	campaignTimeout = 2 * time.Second  // of a request to stand for election
-	appendTimeout   = 10 * time.Second // of an append, besides its transferTime
-	callTimeout     = 10 * time.Second // of a call whose context has no deadline
+	campaignTimeout = 2 * time.Second  // limits a request to start an election
+	appendTimeout   = 10 * time.Second // limits an append, in addition to its transferTime
+	callTimeout     = 10 * time.Second // limits a call whose context has no deadline
 )
 
 // connectBackoff is the delay after a failure to dial or to accept a connection.
@@ -86,8 +85,8 @@ func transferTime(bytes int) time.Duration {
 type Peer struct {
 	Node        string
 	ClusterID   string // empty while the node does not know it
-	Incarnation uint64 // of its data directory
-	Generation  uint64 // of its cluster map
+	Incarnation uint64 // identifies its data directory
+	Generation  uint64 // its cluster map's generation
 	Address     string // where it listens; empty if it did not report it
 	// processNonce is a random number, drawn at each start. It distinguishes two processes with copies of one data
 	// directory. 0: the node sends none.
@@ -101,7 +100,7 @@ type Peer struct {
 type Clock interface {
 	// Reading returns the wall clock and the highest revision known as issued.
 	Reading() (wall time.Time, issued uint64)
-	// ObservePeerClock is called with the time of a peer's wall clock. rtt is the time since this node asked for it.
+	// ObservePeerClock is called with the time of a peer's wall clock. rtt is the time since this node requested it.
 	ObservePeerClock(node string, wall time.Time, rtt time.Duration)
 	// ObserveIssued is called with a revision that some shard has issued.
 	ObserveIssued(rev uint64)
@@ -110,30 +109,30 @@ type Clock interface {
 // Permissions has the revision of the permissions that a node uses. Each message carries it, so that no node goes on with
 // revoked permissions.
 type Permissions interface {
-	// Revision returns the revision that this node uses; 0: nobody has changed any permissions.
+	// Revision returns the revision that this node uses, or 0 if permissions have never changed.
 	Revision() uint64
 	// ObserveRevision is called with the revision that a peer uses, before the rest of its message has any effect. It must
 	// not block.
 	ObserveRevision(node string, revision uint64)
 }
 
-// noPermissions is the default of Config.Rights.
+// noPermissions is the default of Config.Permissions.
 type noPermissions struct{}
 
 func (noPermissions) Revision() uint64               { return 0 }
 func (noPermissions) ObserveRevision(string, uint64) {}
 
-// Handler answers a Call. It must return when ctx is done.
+// Handler serves a Call. It must return when ctx is done.
 type Handler func(ctx context.Context, from string, req []byte) ([]byte, error)
 
 // Config is what a Transport needs. Fields without a default are required.
 type Config struct {
 	Node        string        // this node's name
-	Incarnation uint64        // of this node's data directory
+	Incarnation uint64        // identifies this node's data directory
 	Address     string        // where others reach this node
 	ClusterID   func() string // empty while unknown; default: always unknown
-	// Generation returns the generation of this node's cluster map. Nodes with different generations refuse each other,
-	// except for requests of Ask. After a change, call DropUnwantedPeers. Default: 0.
+	// Generation returns the generation of this node's cluster map. Nodes with different generations reject each other, except
+	// for Query requests. After a change, call DropUnwantedPeers. Default: 0.
 	Generation func() uint64
 	// OldestVersion returns the lowest version of the protocol that the cluster allows. Default: the first.
 	OldestVersion func() uint32
@@ -150,16 +149,16 @@ type Config struct {
 	// IsMember reports whether a node is a member of the cluster. Others are not dialed. After a change,
 	// call DropUnwantedPeers. Default: all are.
 	IsMember func(node string) bool
-	// Verify is called with the other side of each new connection, whichever side dialed. An error refuses the connection,
-	// for the given reason. Default: all nodes of the cluster are accepted.
+	// Verify is called with the other side of each new connection, whichever side dialed. An error rejects the connection, for
+	// the given reason. Default: all nodes of the cluster are accepted.
 	Verify func(peer Peer) (peerpb.Refusal, error)
 	// OnConnected is called with the other side of each new connection. It must not block.
 	OnConnected func(peer Peer)
-	// OnRejected is called when a peer refuses this node, or this node refuses a peer,
-	// whichever side dialed. It must not block.
+	// OnRejected is called when a peer rejects this node, or this node rejects a peer, whichever side dialed. It must not
+	// block.
 	OnRejected func(peer Peer, err *RejectedError)
 
-	// Timing has the timeouts of the node's Raft groups. Default: those of the default election timeout.
+	// Timing has the timeouts of the node's Raft groups. Default: derived from the default election timeout.
 	Timing timing.Raft
 
 	Clock       Clock        // default: none, and heartbeats carry no clock readings
@@ -195,6 +194,7 @@ func (c *Config) setDefaults() {
 	if c.OldestVersion == nil {
 		c.OldestVersion = func() uint32 { return firstVersion }
 	}
+
 	if c.AllowsPlaintext == nil {
 		c.AllowsPlaintext = func() bool { return false }
 	}
@@ -210,12 +210,14 @@ func (c *Config) setDefaults() {
 	if c.OnRejected == nil {
 		c.OnRejected = func(Peer, *RejectedError) {}
 	}
+
 	if c.Timing == (timing.Raft{}) {
 		c.Timing = timing.ForElectionTimeout(timing.DefaultElectionTimeout)
 	}
 	if c.Permissions == nil {
 		c.Permissions = noPermissions{}
 	}
+
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -261,9 +263,9 @@ type ReplicaConfig struct {
 	// It gets the candidate's own id, and the term and index of the last entry of its log. Default: the candidate's own
 	// id.
 	CandidateIDForVote func(id string, lastTerm, last uint64) string
-	// CheckLog refuses an append or a snapshot that contradicts entries that the replica knows as committed, before Raft
-	// gets it. It may remove committed entries from the append that the replica's log no longer has. prevAppendedAt is
-	// when the leader appended the entry before the first, in Unix time in ns; 0: not known. Default: all are accepted.
+	// CheckLog rejects an append or a snapshot that contradicts entries that the replica knows are committed, before Raft gets
+	// it. It may remove committed entries from the append that the replica's log no longer has. prevAppendedAt is when the
+	// leader appended the entry before the first, in Unix nanoseconds, or 0 if unknown. Default: all are accepted.
 	CheckLog func(a *raft.AppendEntriesRequest, prevAppendedAt int64) error
 	// CheckEntrySpace returns how many of the first entries of an append fit on the disk, and an error if not all do.
 	// Default: all fit.
@@ -274,9 +276,9 @@ type ReplicaConfig struct {
 	HasEntry func(index, term uint64) bool
 	// AppendedAt returns when an entry was appended, for prevAppendedAt of CheckLog. Default: 0.
 	AppendedAt func(index, term uint64) int64
-	// OnConfirmed is called when a follower has confirmed entries, before Raft gets the answer. at is what took most of the
-	// time: PartDisk, PartNetwork, or "" if the follower does not report that. Default: no-op.
-	OnConfirmed func(id string, entries []*raft.Log, at string)
+	// OnConfirmed is called when a follower has confirmed entries, before Raft gets the response. slowPart is what took most
+	// of the time: PartDisk, PartNetwork, or "" if the follower does not report that. Default: no-op.
+	OnConfirmed func(id string, entries []*raft.Log, slowPart string)
 	// AwaitMemory waits until there is memory for more entries, before an append with entries is passed to Raft. Default: it
 	// does not wait.
 	AwaitMemory func(ctx context.Context) error
@@ -303,6 +305,7 @@ func (c *ReplicaConfig) setDefaults() {
 	if c.Votes == nil {
 		c.Votes = func() bool { return true }
 	}
+
 	if c.CommitIndex == nil {
 		c.CommitIndex = func() (uint64, time.Duration) { return 0, 0 }
 	}
@@ -315,6 +318,7 @@ func (c *ReplicaConfig) setDefaults() {
 	if c.CandidateIDForVote == nil {
 		c.CandidateIDForVote = func(id string, _, _ uint64) string { return id }
 	}
+
 	if c.CheckLog == nil {
 		c.CheckLog = func(*raft.AppendEntriesRequest, int64) error { return nil }
 	}
@@ -324,6 +328,7 @@ func (c *ReplicaConfig) setDefaults() {
 	if c.CheckSnapshotSpace == nil {
 		c.CheckSnapshotSpace = func(int64) error { return nil }
 	}
+
 	if c.HasEntry == nil {
 		c.HasEntry = func(uint64, uint64) bool { return false }
 	}

@@ -9,38 +9,36 @@ import (
 	"time"
 )
 
-// A read round first asks only as many voters as it needs: those that answered the last round,
-// because they are the quickest. Each message wakes both nodes. With three nodes and 64 clients,
-// this saves a fifth of the CPU of a linearizable read, and a quarter of its median latency.
-// With one client there is no difference.
+// A read round first queries only as many voters as it needs: those that acknowledged the last round, because they are the
+// quickest. Each message wakes both nodes. With three nodes and 64 clients, this saves a fifth of the CPU of a
+// linearizable read, and a quarter of its median latency. With one client there is no difference.
 const (
-	// queryAllAfter is how long the round waits before it asks the other voters, too.
+	// queryAllAfter is how long the round waits before it queries the other voters, too.
 	queryAllAfter = 2 * time.Millisecond
-	// queryAllInterval is how often a round asks all voters at once, to find the quickest.
+	// queryAllInterval is how often a round queries all voters concurrently, to find the quickest.
 	queryAllInterval = time.Second
 )
 
-// readRound is one read round: it asks a quorum of voters whether this node still leads.
+// readRound confirms with a quorum of voters that this node still leads.
 type readRound struct {
 	term uint64
 	done chan error // capacity 1
 
 	mu             sync.Mutex // guards the fields below
 	missingAcks    int        // acknowledgements that are still missing
-	outstanding    int        // voters that have not answered
+	outstanding    int        // voters that have not responded
 	failures       []error
 	acknowledgedBy []string // voters
 	finished       bool
 }
 
-// Confirm proves that this node led in term at some time after the call. A leader needs this
-// proof before it answers a linearizable read. Without it, the others may have elected a new
-// leader, and accepted writes that this node does not have.
+// Confirm proves that this node led in term at some time after the call. A leader needs this proof before it serves a
+// linearizable read. Without it, the others may have elected a new leader, and accepted writes that this node does not
+// have.
 //
-// Confirm returns nil once a quorum of voters has acknowledged the term, in answer to messages
-// that were sent after the call. voters are ids, and this replica counts if it is one of
-// them. Answers to earlier messages do not count, and neither do those of nodes without a vote,
-// because a deposed leader gets them, too.
+// Confirm returns nil once a quorum of voters has acknowledged the term, in response to messages that were sent after the
+// call. voters are ids, and this replica counts if it is one of them. Responses to earlier messages do not count, and
+// neither do responses from non-voters, because a deposed leader gets them, too.
 //
 // The caller must lead in term when it calls, and must check that again afterwards. Errors:
 // *HigherTermError, ErrNoQuorum (with the reasons), ErrUnhealthy, ErrReplicaClosed, or ctx's.
@@ -66,6 +64,7 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	if !r.cfg.Healthy() {
 		return ErrUnhealthy
 	}
+
 	rd := &readRound{term: term, done: make(chan error, 1), missingAcks: len(voters)/2 + 1, outstanding: len(voters)}
 	if slices.Contains(voters, r.id) {
 		rd.missingAcks--
@@ -74,21 +73,24 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	if rd.missingAcks <= 0 {
 		return nil // the only voter
 	}
+
 	began := time.Now()
 	others := r.quickFirst(voters)
-	ask := func(some []string) {
-		for _, v := range some {
+	query := func(ids []string) {
+		for _, v := range ids {
 			to := r.remote(v)
 			to.peer.heartbeats.requestHeartbeat(r, to, term, false, 0, rd)
 		}
 	}
+
 	first := min(rd.missingAcks, len(others))
 	if last := r.lastAskedAll.Load(); last == nil || began.Sub(*last) >= queryAllInterval {
 		now := began
 		r.lastAskedAll.Store(&now)
 		first = len(others)
 	}
-	ask(others[:first])
+	query(others[:first])
+
 	late := time.NewTimer(queryAllAfter)
 	defer late.Stop()
 	for {
@@ -99,7 +101,7 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 			}
 			return err
 		case <-late.C:
-			ask(others[first:])
+			query(others[first:])
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-r.done:
@@ -130,6 +132,7 @@ func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
 	if r.finished {
 		return
 	}
+
 	r.outstanding--
 	switch {
 	case b.err != nil:
@@ -143,6 +146,7 @@ func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
 	default:
 		r.failures = append(r.failures, fmt.Errorf("replica %s rejected the request", id))
 	}
+
 	if r.missingAcks == 0 {
 		r.finish(nil)
 	} else if r.missingAcks > r.outstanding {

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// conn is one established connection. Only the side that has dialed sends requests, and both send answers and pings. One
+// conn is one established connection. Only the side that has dialed sends requests, and both send responses and pings. One
 // goroutine writes and one reads; run owns both.
 type conn struct {
 	transport    *Transport
@@ -25,8 +25,8 @@ type conn struct {
 	fromStranger bool            // accepted with classJoin, so the other end need not be a member
 	peerInfo     Peer            // what it reported in the handshake
 	class        connClass
-	// handle is called with each frame that is not an answer, by the goroutine that reads. It must not block. It may keep
-	// the bodies of appends, chunks and calls; see readLoop.
+	// handle is called by the reader goroutine with each frame that is not a response. It must not block. It may keep the
+	// bodies of appends, chunks and calls; see readLoop.
 	handle  func(c *conn, h header, body []byte)
 	metrics classMetrics
 
@@ -40,13 +40,13 @@ type conn struct {
 	err         error      // why ctx is canceled
 	queue       []*frame
 	queuedBytes int              // bytes reserved in the queue
-	pending     map[uint64]*call // requests that wait for their answer
+	pending     map[uint64]*call // requests that await a response
 	// incoming are the snapshots that arrive on the connection.
 	incoming map[uint64]*snapshotReceive
 
 	lastReceived atomic.Int64 // when the peer last sent something here, in ns since transport.began
 	lastID       atomic.Uint64
-	lastStamp    atomic.Uint64 // stamp in the peer's last answer to heartbeats; see Transport.asOf
+	lastStamp    atomic.Uint64 // stamp in the peer's last heartbeat response; see Transport.asOf
 	handlerSlots chan struct{} // semaphore: handler goroutines
 	// calls has a semaphore for each method, so that calls of one method do not block the others. Only the goroutine that
 	// reads uses the map.
@@ -54,15 +54,15 @@ type conn struct {
 	wg    sync.WaitGroup
 }
 
-// call is a request that waits for its answer. Calls are reused.
+// call is a request that awaits its response. Calls are reused.
 type call struct {
 	done  chan struct{} // capacity 1
 	timer *time.Timer
-	body  []byte // of the answer
+	body  []byte // response body
 	code  failureCode
 	err   error // the connection broke
-	// If onReply is set, it receives all answers, and done is not used. The goroutine that reads calls it until it returns
-	// true. If the connection breaks, it gets err.
+	// If onReply is set, it receives all responses, and done is not used. The reader goroutine calls it until it returns true.
+	// If the connection breaks, it gets err.
 	onReply func(k kind, body []byte, err error) (last bool)
 }
 
@@ -99,7 +99,7 @@ func (c *conn) run(r *bufio.Reader) error {
 	return c.err
 }
 
-// closeIfUnwanted closes the connection if it would be refused by now, because this node uses a cluster map of another
+// closeIfUnwanted closes the connection if it would now be rejected, because this node uses a cluster map of another
 // generation, or the cluster requires TLS.
 func (c *conn) closeIfUnwanted() {
 	switch {
@@ -110,8 +110,7 @@ func (c *conn) closeIfUnwanted() {
 	}
 }
 
-// fail closes the connection and fails the requests that wait for answers. Only the
-// first reason counts.
+// fail closes the connection and fails the pending requests. Only the first error is kept.
 func (c *conn) fail(err error) {
 	c.mu.Lock()
 	if c.err != nil {
@@ -122,15 +121,17 @@ func (c *conn) fail(err error) {
 	pending := c.pending
 	c.pending = nil
 	c.mu.Unlock()
+
 	c.cancel()
 	hangUp(c.netConn)
-	down := &PeerDownError{Node: c.peer.node, Err: err}
+
+	downErr := &PeerDownError{Node: c.peer.node, Err: err}
 	for _, cl := range pending {
 		if cl.onReply != nil {
-			cl.onReply(kindFailure, nil, down)
+			cl.onReply(kindFailure, nil, downErr)
 			continue
 		}
-		cl.err = down
+		cl.err = downErr
 		cl.done <- struct{}{}
 	}
 }
@@ -150,10 +151,11 @@ func (c *conn) reserveQueue(n int, stop <-chan struct{}, timer *time.Timer) erro
 			c.mu.Unlock()
 			return nil
 		}
-		room := c.queueDrained.Wait()
+		drained := c.queueDrained.Wait()
 		c.mu.Unlock()
+
 		select {
-		case <-room:
+		case <-drained:
 		case <-c.ctx.Done():
 		case <-stop:
 			return errStopped
@@ -204,7 +206,7 @@ func (c *conn) sendRequest(cl *call, f *frame) (id uint64, err error) {
 	return id, nil
 }
 
-// sendFrame queues a frame that expects no answer. The caller must not use f afterwards.
+// sendFrame queues a frame that expects no response. The caller must not use f afterwards.
 func (c *conn) sendFrame(id uint64, f *frame) error {
 	f.seal(id)
 	c.mu.Lock()
@@ -220,7 +222,7 @@ func (c *conn) sendFrame(id uint64, f *frame) error {
 	return nil
 }
 
-// dropRequest stops waiting for the answer to a request. It returns false if the answer is being delivered already.
+// dropRequest stops waiting for the response to a request. It returns false if the response is already being delivered.
 func (c *conn) dropRequest(id uint64) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -233,21 +235,23 @@ func (c *conn) dropRequest(id uint64) bool {
 func (c *conn) writeLoop() {
 	ping := time.NewTimer(pingInterval)
 	defer ping.Stop()
+
 	var batch []*frame
 	var bufs net.Buffers
 	var deadline time.Time
-	var last time.Time // of the last write
+	var lastWrite time.Time
 	for {
 		c.mu.Lock()
 		batch, c.queue = c.queue, batch[:0]
 		c.mu.Unlock()
+
 		if len(batch) == 0 {
 			select {
 			case <-c.wake:
 			case <-c.ctx.Done():
 				return
 			case <-ping.C:
-				if idle := time.Since(last); idle < pingInterval {
+				if idle := time.Since(lastWrite); idle < pingInterval {
 					ping.Reset(pingInterval - idle)
 					continue
 				}
@@ -256,15 +260,17 @@ func (c *conn) writeLoop() {
 			}
 			continue
 		}
-		last = time.Now()
+
+		lastWrite = time.Now()
 		size := 0
 		for _, f := range batch {
 			size += len(f.buf)
 		}
-		if limit := writeTimeout + transferTime(size); deadline.Sub(last) < limit {
-			deadline = last.Add(limit + time.Second)
-			_ = c.netConn.SetWriteDeadline(deadline) // an error shows at the write
+		if limit := writeTimeout + transferTime(size); deadline.Sub(lastWrite) < limit {
+			deadline = lastWrite.Add(limit + time.Second)
+			_ = c.netConn.SetWriteDeadline(deadline) // the write reports any error
 		}
+
 		var err error
 		bufs, err = c.write(batch, bufs)
 		clear(batch)
@@ -280,7 +286,7 @@ func (c *conn) writeLoop() {
 func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 	var err error
 	for len(batch) > 0 {
-		n, size, reserved := 0, 0, 0
+		var n, size, reserved int
 		bufs = bufs[:0]
 		for n < len(batch) && (n == 0 || size+len(batch[n].buf) <= maxWriteBytes) {
 			bufs = append(bufs, batch[n].buf)
@@ -288,6 +294,7 @@ func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 			reserved += batch[n].reserved
 			n++
 		}
+
 		if err == nil {
 			switch {
 			case c.raw != nil && size > maxJoinBytes:
@@ -308,6 +315,7 @@ func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 			c.metrics.sentFrames.Add(float64(n))
 			c.metrics.sentBytes.Add(float64(size))
 		}
+
 		for _, f := range batch[:n] {
 			f.free()
 		}
@@ -333,6 +341,7 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		c.peer.recordHeard(now)
 		return c.netConn.SetReadDeadline(now.Add(idleTimeout))
 	}
+
 	head := make([]byte, headerBytes)
 	var scratch []byte
 	for {
@@ -346,6 +355,7 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		if limit := maxBodyBytes(c.fromStranger, h.kind); h.bodySize > limit {
 			return fmt.Errorf("read: %w: %d bytes of kind %d, and the limit is %d", ErrFrameTooLarge, h.bodySize, h.kind, limit)
 		}
+
 		var body []byte
 		if h.kind == kindAppend || h.kind == kindChunk || h.kind == kindCall {
 			body = make([]byte, h.bodySize) // kept by the handler
@@ -358,6 +368,7 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		if err := h.readBody(r, body, renewDeadline); err != nil {
 			return fmt.Errorf("read: %w", err)
 		}
+
 		c.metrics.receivedFrames.Inc()
 		c.metrics.receivedBytes.Add(float64(headerBytes + h.bodySize))
 		switch h.kind {
@@ -370,7 +381,7 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 	}
 }
 
-// deliverResponse hands an answer to the call that waits for it, if it still does.
+// deliverResponse passes a response to its call, if that is still pending.
 func (c *conn) deliverResponse(h header, body []byte) {
 	c.mu.Lock()
 	cl, ok := c.pending[h.id]
@@ -381,12 +392,14 @@ func (c *conn) deliverResponse(h header, body []byte) {
 	if !ok {
 		return
 	}
+
 	if cl.onReply != nil {
 		if cl.onReply(h.kind, body, nil) {
 			c.dropRequest(h.id)
 		}
 		return
 	}
+
 	cl.body = append(cl.body[:0], body...)
 	cl.code = failureNone
 	if h.kind == kindFailure {

@@ -6,15 +6,15 @@
 // A [Transport] is a node's end, and has a [Replica] for each of the node's replicas. Raft
 // calls the Replica as its raft.Transport. An append, for instance, goes this way:
 //
-//   - On the leader, Raft stores new entries in [SendingLog], which sends them at once.
+//   - On the leader, Raft stores new entries in [SendingLog], which sends them immediately.
 //     Otherwise [Replica.AppendEntries] sends them: link.roundTrip finds the connection,
 //     conn.sendRequest queues the frame, and conn.writeLoop writes all that is queued.
 //   - On the follower, conn.readLoop reads the frame, Transport.handleRequest decodes it, and
-//     Replica.appendLoop passes it to Raft. The answer returns over the same connection to
+//     Replica.appendLoop passes it to Raft. The response returns over the same connection to
 //     conn.deliverResponse, which wakes the waiting call.
 //
 // A request names the number of the replica that it is for, and not only the shard. If a node has lost its replica and
-// got a new one, the new one must not answer for the old one (remote.go, and package member).
+// got a new one, the new one must not respond for the old one (remote.go, and package member).
 //
 // Four mechanisms are explained at a type or function:
 //
@@ -29,10 +29,11 @@
 //
 // # Connections
 //
-// Each node dials every other node once for each class of messages (connClass), and sends its requests there. So small
-// and urgent messages do not wait behind large ones. Requests are numbered, and answered in any order. A connection
-// begins with a handshake, in which both nodes send their names, and either may refuse the other (handshake.go). Between
-// nodes with certificates it uses TLS, and the name in the handshake must be the one in the certificate (overtls.go).
+// Each node dials every other node once for each class of messages (connClass), and sends its requests there. So small and
+// urgent messages do not wait behind large ones. Requests are numbered, and responses may arrive in any order. A
+// connection begins with a handshake, in which both nodes send their names, and either may reject the other
+// (handshake.go). Between nodes with certificates it uses TLS, and the name in the handshake must be the one in the
+// certificate (overtls.go).
 //
 // # Frames
 //

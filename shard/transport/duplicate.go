@@ -9,11 +9,11 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// After a machine was cloned, or a data directory copied, two processes may run as the same node. Each process draws a
-// random number when it starts (Peer.processNonce), and sends it in the handshake. If a node connects with another
-// number than before, it was either restarted or runs twice. Each running process sends something on each connection
-// every pingInterval. So the earlier process still runs if something arrives from it. Open connections prove nothing,
-// because those of a machine that has lost power look open, too.
+// After a host was cloned, or a data directory copied, two processes may run as the same node. Each process draws a random
+// number when it starts (Peer.processNonce), and sends it in the handshake. If a node connects with a different number
+// than before, it was either restarted or runs twice. Each running process sends a frame on each connection every
+// pingInterval. So the earlier process still runs if a frame arrives from it. Open connections prove nothing, because they
+// also look open after the remote host has lost power.
 const (
 	// A message proves that its sender runs if it arrives more than aliveAfter after the new connection. Earlier ones may have
 	// been in flight when the sender ended.
@@ -77,34 +77,37 @@ func (t *Transport) findDuplicate(newcomer Peer, l connClass) (addr string) {
 // findDuplicate returns the address of another running process of the same node if that has priority over the newcomer.
 // Otherwise it returns "", and closes the connections of all other processes of the node.
 //
-// If asks is set, the newcomer only asks to be let into the cluster (classJoin). Then any running process has priority,
-// and no connection is closed. If the newcomer already belongs to a cluster, processes with another data directory do
-// not count: it has to get an answer, which says that another node has replaced it.
-func (p *peer) findDuplicate(newcomer Peer, asks bool) (addr string) {
-	asked := time.Since(p.transport.began)
+// If joining is set, the newcomer only sends a join request (classJoin). Then any running process has priority, and no
+// connection is closed. If the newcomer already belongs to a cluster, processes with another data directory do not count:
+// it has to get a response, which says that another node has replaced it.
+func (p *peer) findDuplicate(newcomer Peer, joining bool) (addr string) {
+	start := time.Since(p.transport.began)
 	for {
 		rivals := p.otherProcesses(newcomer.processNonce)
-		if asks && newcomer.ClusterID != "" {
+		if joining && newcomer.ClusterID != "" {
 			rivals = slices.DeleteFunc(rivals, func(c *conn) bool { return c.peerInfo.Incarnation != newcomer.Incarnation })
 		}
+
 		running := false
 		for _, c := range rivals {
-			if time.Duration(c.lastReceived.Load()) < asked+aliveAfter {
+			if time.Duration(c.lastReceived.Load()) < start+aliveAfter {
 				continue
 			}
 			running = true
-			if asks || c.peerInfo.isOlderThan(&newcomer) {
+			if joining || c.peerInfo.isOlderThan(&newcomer) {
 				return cmp.Or(c.peerInfo.Address, c.netConn.RemoteAddr().String())
 			}
 		}
-		if len(rivals) == 0 || running || time.Since(p.transport.began) > asked+duplicateTimeout {
+
+		if len(rivals) == 0 || running || time.Since(p.transport.began) > start+duplicateTimeout {
 			for _, c := range rivals {
-				if !asks {
+				if !joining {
 					c.fail(errReplaced)
 				}
 			}
 			return ""
 		}
+
 		if notify.Pause(p.transport.ctx, duplicateCheck) != nil {
 			return ""
 		}

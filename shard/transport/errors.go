@@ -15,7 +15,7 @@ var (
 	ErrReplicaClosed = errors.New("group is closed")
 	// ErrUnknownReplica means that the peer has no replica of the shard with that number.
 	ErrUnknownReplica = errors.New("no such group on that node")
-	// ErrNoVote means that a replica without a vote was asked to stand for election.
+	// ErrNoVote means that a non-voter received a request to start an election.
 	ErrNoVote = errors.New("replica is not a voter")
 	// ErrReplicaExists means that a replica of the shard is registered already.
 	ErrReplicaExists = errors.New("group is already registered")
@@ -30,8 +30,7 @@ var (
 	ErrCorruptFrame = errors.New("corrupt frame")
 	// ErrBusy means that the peer is handling the maximum number of requests of this kind.
 	ErrBusy = errors.New("too many requests waiting")
-	// ErrTimeout means that the peer did not answer in time. It may have carried out the
-	// request, or may do so later.
+	// ErrTimeout means that the peer did not respond in time. It may have executed the request, or may do so later.
 	ErrTimeout = errors.New("request timed out")
 	// ErrNoQuorum means that a read round cannot reach a quorum of voters any
 	// more.
@@ -43,7 +42,7 @@ var (
 )
 
 // PeerDownError means that there is no connection to a node. Either the request was not
-// sent, or the connection broke before the answer came.
+// sent, or the connection broke before the response arrived.
 type PeerDownError struct {
 	Node string
 	Err  error // why the last attempt to connect failed, or the connection broke
@@ -66,8 +65,7 @@ func (e *HigherTermError) Error() string {
 	return fmt.Sprintf("replica %s is in the newer term %d", e.ID, e.Term)
 }
 
-// RejectedError means that one node refused another in the handshake. By is the node that
-// refused, which may be this one.
+// RejectedError means that one node rejected another in the handshake. By is the rejecting node, which may be this one.
 type RejectedError struct {
 	By      string
 	Reason  peerpb.Refusal
@@ -78,10 +76,10 @@ func (e *RejectedError) Error() string {
 	return fmt.Sprintf("connection rejected by node %q: %s", e.By, e.Message)
 }
 
-// isRemovedError reports whether a node refused another that was removed from its cluster.
+// isRemovedError reports whether a node rejected another that was removed from its cluster.
 func isRemovedError(err error) bool {
-	var refused *RejectedError
-	return errors.As(err, &refused) && refused.Reason == peerpb.Refusal_REFUSAL_REMOVED
+	var rejection *RejectedError
+	return errors.As(err, &rejection) && rejection.Reason == peerpb.Refusal_REFUSAL_REMOVED
 }
 
 // RemoteError is a failure that the peer reported and that has no error value of its own

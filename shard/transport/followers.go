@@ -21,7 +21,7 @@ type followers struct {
 	mu           sync.Mutex // guards what follows
 	progressByID map[string]followerProgress
 	heartbeats   int // heartbeats under way that stand for appends
-	// removed has the replicas that have left the group in term. Their late answers are ignored.
+	// removed has the replicas that have left the group in term. Their late responses are ignored.
 	removed map[string]bool
 	term    uint64
 }
@@ -29,7 +29,7 @@ type followers struct {
 // followerProgress is what a follower has acknowledged in the leader's term: the index up to which it certainly has the
 // leader's entries, and a commit index.
 type followerProgress struct {
-	conn           *conn // of the acknowledgement; over another one, another process may answer
+	conn           *conn // carried the acknowledgement; another connection may reach another process
 	term           uint64
 	last, lastTerm uint64
 	commit         uint64
@@ -44,8 +44,8 @@ func acknowledgedProgress(c *conn, a *raft.AppendEntriesRequest) followerProgres
 	return p
 }
 
-// recordProgress records what a follower has acknowledged. Without p.conn it does nothing, because the answer may be
-// that of an earlier process of the node.
+// recordProgress records what a follower has acknowledged. Without p.conn it does nothing, because the response may come
+// from an earlier process of the node.
 func (s *followers) recordProgress(id string, p followerProgress) {
 	if p.conn == nil {
 		return
@@ -96,15 +96,15 @@ type follower struct {
 }
 
 // withLogEnd returns the followers whose logs end at an index, in a term.
-func (s *followers) withLogEnd(term, index uint64) (all []follower) {
+func (s *followers) withLogEnd(term, index uint64) (matching []follower) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for id, p := range s.progressByID { // any order: all of them
+	for id, p := range s.progressByID { // the order does not matter
 		if p.term == term && p.last == index {
-			all = append(all, follower{id, p})
+			matching = append(matching, follower{id, p})
 		}
 	}
-	return all
+	return matching
 }
 
 // beginHeartbeat reports whether a follower has acknowledged all of an append's content, so that the caller can send a
@@ -130,7 +130,7 @@ func (s *followers) endHeartbeat() {
 
 // expediteHeartbeats ends the delay of heartbeats that replace appends, because the leader is about to store entries up
 // to an index. Raft neither sends a follower new entries nor counts its early acknowledgement until the previous append
-// is answered. Raft may request more empty appends during the write; sendHeartbeat does not delay those either.
+// completes. Raft may request more empty appends during the write; sendHeartbeat does not delay those either.
 func (r *Replica) expediteHeartbeats(index uint64) {
 	r.newestEntry.Store(index)
 	r.followers.mu.Lock()
@@ -146,8 +146,8 @@ func (r *Replica) expediteHeartbeats(index uint64) {
 	}
 }
 
-// BeginTransfer makes new heartbeats that replace appends leave at once, until end is called. A leader calls it before
-// it transfers its leadership, because Raft may first wait for an empty append, and refuses all writes meanwhile.
+// BeginTransfer disables the delay of new heartbeats that replace appends, until end is called. A leader calls it before
+// it transfers its leadership, because Raft may first wait for an empty append, and rejects all writes meanwhile.
 func (r *Replica) BeginTransfer() (end func()) {
 	r.transfers.Add(1)
 	return func() { r.transfers.Add(-1) }

@@ -13,7 +13,7 @@ import (
 //	length  uint32  bytes that follow it
 //	crc     uint32  CRC32C of all that follows it
 //	kind    uint8
-//	id      uint64  of the request; its answers carry the same
+//	id      uint64  request id, which its responses echo
 //	body    bytes
 //
 // All numbers are little-endian.
@@ -27,7 +27,7 @@ const (
 	minLength = headerBytes - lengthBytes
 )
 
-// preface opens every connection. A program that is no kvd node is refused after it.
+// preface opens every connection. A client that does not send it is not a kvd node, and is rejected.
 const preface = "kvd\x01"
 
 // kind is the type of a frame's body. The numbers are part of the wire format.
@@ -36,8 +36,8 @@ type kind uint8
 const (
 	kindHello      kind = 1  // peerpb.Hello, or its reply
 	kindPing       kind = 2  // empty; shows that the sender runs
-	kindReply      kind = 3  // the answer to the request of that id
-	kindFailure    kind = 4  // peerpb.Failure, in place of the answer
+	kindReply      kind = 3  // the response to the request with that id
+	kindFailure    kind = 4  // peerpb.Failure, in place of the response
 	kindAppend     kind = 5  // peerpb.AppendRequest
 	kindVote       kind = 6  // peerpb.VoteRequest
 	kindPreVote    kind = 7  // peerpb.VoteRequest

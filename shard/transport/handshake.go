@@ -21,22 +21,22 @@ import (
 // Config.OldestVersion to exclude old programs.
 const (
 	firstVersion  = 1
-	newestVersion = 2 // of feature level 1
+	newestVersion = 2 // introduced by feature level 1
 )
 
 // OldestVersion returns the lowest version that a cluster of the feature level allows.
 func OldestVersion(level uint32) uint32 { return min(firstVersion+level, newestVersion) }
 
 // offerHandshake does the handshake on a connection that this node has dialed. It returns the peer, or an error if either
-// side refuses the other.
+// side rejects the other.
 func (t *Transport) offerHandshake(nc net.Conn, r *bufio.Reader, to string, l connClass) (Peer, error) {
 	peer, err := t.exchangeHellos(nc, r, to, l)
 	if err != nil {
 		return peer, err
 	}
-	if refused := t.checkPeer(peer, l); refused != nil {
-		t.reportRejected(peer, l, refused)
-		return peer, refused
+	if rejection := t.checkPeer(peer, l); rejection != nil {
+		t.reportRejected(peer, l, rejection)
+		return peer, rejection
 	}
 	t.reportConnected(peer, l)
 	return peer, nc.SetDeadline(time.Time{})
@@ -56,11 +56,12 @@ func (t *Transport) reportRejected(peer Peer, l connClass, err *RejectedError) {
 	}
 }
 
-// exchangeHellos sends this node's hello, and returns the node that answers.
+// exchangeHellos sends this node's hello, and returns the node that responds.
 func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l connClass) (Peer, error) {
 	if err := nc.SetDeadline(time.Now().Add(handshakeTimeout)); err != nil {
 		return Peer{}, err
 	}
+
 	hello := &peerpb.Hello{
 		Version:     t.cfg.OldestVersion(),
 		MaxVersion:  newestVersion,
@@ -74,24 +75,29 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		UptimeMs:    t.uptime(),
 		Address:     t.cfg.Address,
 	}
-	_ = writeHello(nc, hello) // if it fails, the error of the read is better: the other side may have refused the certificate
+
+	// If the write fails, the read returns a better error: the peer may have rejected the certificate.
+	_ = writeHello(nc, hello)
 	if first, err := r.Peek(1); err != nil {
 		return Peer{}, fmt.Errorf("read handshake: %w", err)
 	} else if secure.CheckTLSRequired(first) != nil {
 		return Peer{}, wantsTLSError{}
 	}
+
 	var reply peerpb.HelloReply
 	if err := readHello(r, reply.UnmarshalVTUnsafe); errors.Is(err, ErrCorruptFrame) {
 		return Peer{}, fmt.Errorf("this is not the peer port of a kvd node: %w", err)
 	} else if err != nil {
 		return Peer{}, err
 	}
+
 	switch holder := secure.PeerOf(nc).Node; {
 	case holder != "" && holder != reply.Node:
 		return Peer{}, fmt.Errorf("a node with the certificate of %s claims to be %q", holder, reply.Node)
 	case holder == "" && reply.Tls && t.cfg.Certificates != nil:
 		return Peer{}, errTakesTLS
 	}
+
 	peer := Peer{
 		Node:          reply.Node,
 		ClusterID:     reply.ClusterId,
@@ -103,12 +109,12 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		began:         processStart(reply.UptimeMs),
 	}
 	if reply.Rejection != peerpb.Refusal_REFUSAL_NONE {
-		refused := &RejectedError{By: reply.Node, Reason: reply.Rejection, Message: reply.Message}
-		if old := t.checkVersion(peer); old != nil {
-			refused = old // its message tells the operator what to do
+		rejection := &RejectedError{By: reply.Node, Reason: reply.Rejection, Message: reply.Message}
+		if versionErr := t.checkVersion(peer); versionErr != nil {
+			rejection = versionErr // its message tells the operator what to do
 		}
-		t.reportRejected(peer, l, refused)
-		return peer, refused
+		t.reportRejected(peer, l, rejection)
+		return peer, rejection
 	}
 	if reply.Node != to {
 		return peer, t.rejection(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("reached node %q at the address of %q", reply.Node, to))
@@ -123,7 +129,7 @@ func processStart(uptimeMs uint64) time.Time {
 	return time.Now().Add(-time.Duration(min(uptimeMs, math.MaxInt32*1000)) * time.Millisecond)
 }
 
-// acceptHandshake does the handshake on a connection that another node has dialed. If it refuses the peer, it also sends
+// acceptHandshake does the handshake on a connection that another node has dialed. If it rejects the peer, it also sends
 // the reason.
 func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connClass, error) {
 	if err := nc.SetDeadline(time.Now().Add(handshakeTimeout)); err != nil {
@@ -133,6 +139,7 @@ func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 	if err := readHello(r, hello.UnmarshalVTUnsafe); err != nil {
 		return Peer{}, 0, err
 	}
+
 	peer := Peer{
 		Node:          hello.Node,
 		ClusterID:     hello.ClusterId,
@@ -144,7 +151,8 @@ func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 		processNonce:  hello.Process,
 		began:         processStart(hello.UptimeMs),
 	}
-	refused := t.checkHello(&hello, peer, secure.PeerOf(nc).Node)
+	rejection := t.checkHello(&hello, peer, secure.PeerOf(nc).Node)
+
 	reply := &peerpb.HelloReply{
 		Version:    max(t.cfg.OldestVersion(), min(peer.oldestVersion, newestVersion)),
 		MaxVersion: newestVersion,
@@ -155,24 +163,26 @@ func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 		UptimeMs:   t.uptime(),
 		Tls:        t.cfg.Certificates != nil,
 	}
-	if refused != nil {
-		reply.Rejection, reply.Message = refused.Reason, refused.Message
+	if rejection != nil {
+		reply.Rejection, reply.Message = rejection.Reason, rejection.Message
 	} else {
-		reply.Incarnation = t.cfg.Incarnation // not for refused peers, which could impersonate this node with it
+		// Rejected peers do not get the incarnation, because they could use it to impersonate this node.
+		reply.Incarnation = t.cfg.Incarnation
 	}
 	if err := writeHello(nc, reply); err != nil {
 		return peer, 0, err
 	}
-	if refused != nil {
-		t.reportRejected(peer, connClass(hello.ConnClass), refused)
-		return peer, 0, refused
+
+	if rejection != nil {
+		t.reportRejected(peer, connClass(hello.ConnClass), rejection)
+		return peer, 0, rejection
 	}
 	t.reportConnected(peer, connClass(hello.ConnClass))
 	return peer, connClass(hello.ConnClass), nc.SetDeadline(time.Time{})
 }
 
-// checkHello returns why to refuse a node that has connected, or nil. holder is the node in its certificate; empty: the
-// connection is in plaintext.
+// checkHello returns why to reject a node that has connected, or nil. holder is the node in its certificate, or empty on a
+// plaintext connection.
 func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *RejectedError {
 	switch {
 	case holder != "" && holder != hello.Node:
@@ -190,7 +200,7 @@ func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *R
 	return t.checkPeer(peer, connClass(hello.ConnClass))
 }
 
-// checkVersion refuses a peer that has no version of the protocol in common with this node.
+// checkVersion rejects a peer that has no protocol version in common with this node.
 func (t *Transport) checkVersion(peer Peer) *RejectedError {
 	old := peer.Node
 	switch {
@@ -206,16 +216,17 @@ func (t *Transport) checkVersion(peer Peer) *RejectedError {
 
 // checkPeer does the checks that both sides do. It returns nil if the peer is accepted.
 func (t *Transport) checkPeer(peer Peer, l connClass) *RejectedError {
-	if refused := t.checkVersion(peer); refused != nil {
-		return refused
+	if rejection := t.checkVersion(peer); rejection != nil {
+		return rejection
 	}
-	if own := t.cfg.ClusterID(); own != "" && peer.ClusterID != "" && own != peer.ClusterID {
+	if clusterID := t.cfg.ClusterID(); clusterID != "" && peer.ClusterID != "" && clusterID != peer.ClusterID {
 		return t.rejection(peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER,
-			fmt.Sprintf("node %q belongs to cluster %s, but this is cluster %s", peer.Node, peer.ClusterID, own))
+			fmt.Sprintf("node %q belongs to cluster %s, but this is cluster %s", peer.Node, peer.ClusterID, clusterID))
 	}
+
 	if l != classJoin {
-		if refused := t.checkGeneration(peer); refused != nil {
-			return refused
+		if rejection := t.checkGeneration(peer); rejection != nil {
+			return rejection
 		}
 		if reason, err := t.cfg.Verify(peer); err != nil {
 			if peer.newestVersion == firstVersion {
@@ -224,24 +235,25 @@ func (t *Transport) checkPeer(peer Peer, l connClass) *RejectedError {
 			return t.rejection(reason, err.Error())
 		}
 	}
-	if twin := t.findDuplicate(peer, l); twin != "" {
-		return t.rejection(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s is already running at %s", peer.Node, twin))
+
+	if duplicateAddr := t.findDuplicate(peer, l); duplicateAddr != "" {
+		return t.rejection(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s is already running at %s", peer.Node, duplicateAddr))
 	}
 	return nil
 }
 
-// checkGeneration refuses a peer whose cluster map has another generation. A new generation begins when the cluster is
+// checkGeneration rejects a peer whose cluster map has another generation. A new generation begins when the cluster is
 // recovered after the loss of a majority. Replicas of earlier generations must not take part any more.
 func (t *Transport) checkGeneration(peer Peer) *RejectedError {
-	old, own := peer.Node, t.cfg.Generation()
+	staleNode, generation := peer.Node, t.cfg.Generation()
 	switch {
-	case peer.Generation == own:
+	case peer.Generation == generation:
 		return nil
-	case peer.Generation > own:
-		old = t.cfg.Node
+	case peer.Generation > generation:
+		staleNode = t.cfg.Node
 	}
 	return t.rejection(peerpb.Refusal_REFUSAL_GENERATION,
-		fmt.Sprintf("the cluster was recovered, and node %s does not have the new cluster map yet", old))
+		fmt.Sprintf("the cluster was recovered, and node %s does not have the new cluster map yet", staleNode))
 }
 
 func (t *Transport) rejection(reason peerpb.Refusal, message string) *RejectedError {
@@ -275,6 +287,7 @@ func readHello(r *bufio.Reader, unmarshal func([]byte) error) error {
 	if string(head[:len(preface)]) != preface {
 		return fmt.Errorf("%w: not a kvd handshake", ErrCorruptFrame)
 	}
+
 	h, err := readHeader(r, head, maxHelloBytes)
 	if err != nil {
 		return fmt.Errorf("read hello: %w", err)
@@ -282,6 +295,7 @@ func readHello(r *bufio.Reader, unmarshal func([]byte) error) error {
 	if h.kind != kindHello {
 		return fmt.Errorf("%w: kind %d instead of a hello", ErrCorruptFrame, h.kind)
 	}
+
 	body := make([]byte, h.bodySize)
 	if err := h.readBody(r, body, nil); err != nil { // maxHelloBytes are less than a piece
 		return fmt.Errorf("read hello: %w", err)
@@ -308,6 +322,7 @@ func (t *Transport) accept() {
 			continue
 		}
 		pause = 0
+
 		nc = socket.Optimize(nc)
 		select {
 		case t.handshakes <- struct{}{}:
@@ -315,6 +330,7 @@ func (t *Transport) accept() {
 			_ = nc.Close()
 			continue
 		}
+
 		if !t.goRun(func() { t.serveInbound(nc) }) {
 			_ = nc.Close()
 			return
@@ -326,6 +342,7 @@ func (t *Transport) accept() {
 func (t *Transport) serveInbound(accepted net.Conn) {
 	stop := context.AfterFunc(t.ctx, func() { _ = accepted.Close() })
 	defer stop()
+
 	var r *bufio.Reader
 	var from Peer
 	var l connClass
@@ -343,21 +360,25 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 		}
 		return
 	}
+
 	if l == classTunnel {
 		t.serveTunnel(tunnelConn{nc, r})
 		return
 	}
+
 	p, handle := newPeer(t, from.Node), t.handleLeaderQuery
 	if l != classJoin {
 		p, handle = t.peer(from.Node), t.handleRequest
 		p.recordHeard(time.Now())
 		p.retryLinks()
 	}
+
 	c := newConn(t, nc, p, l, handle)
 	c.peerInfo = from
 	c.fromStranger = l == classJoin
 	closing := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
 	defer closing()
+
 	err = c.run(r)
 	if t.ctx.Err() == nil {
 		t.cfg.Logger.Debug("peer connection closed", "peer", from.Node, "lane", l.String(), "error", err)

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// heartbeatCall is one heartbeat of Raft that waits for its answer.
+// heartbeatCall is one Raft heartbeat that awaits its response.
 type heartbeatCall struct {
 	done chan heartbeatResult // capacity 1
 }
@@ -24,13 +24,15 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 		return ErrReplicaClosed
 	default:
 	}
+
 	h := &heartbeatCall{done: make(chan heartbeatResult, 1)}
 	to.peer.heartbeats.requestHeartbeat(r, to, args.Term, true, uint32(args.ProtocolVersion), h)
-	// In this order: either expediteHeartbeats finds the heartbeat pending, or this check sees the new entries.
-	// During a transfer of leadership, Raft refuses writes while it waits for this answer.
+	// Order matters: either expediteHeartbeats finds the heartbeat pending, or this check sees the new entries. During a
+	// leadership transfer, Raft rejects writes while it waits for this response.
 	if !isHeartbeat(args) && (args.PrevLogEntry < r.newestEntry.Load() || r.transfers.Load() > 0) {
 		to.peer.heartbeats.sendSoon()
 	}
+
 	select {
 	case result := <-h.done:
 		if result.err != nil {
@@ -45,22 +47,24 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 	}
 }
 
-// handleHeartbeats answers a message with heartbeats and read rounds. One answer has the results of all those that need not
-// wait for Raft's main goroutine (respondImmediately). The others are answered one by one (handleSlowHeartbeat).
+// handleHeartbeats serves a message with heartbeats and read rounds. One response has the results of all those that need
+// not wait for Raft's main goroutine (respondImmediately). The others get a response each (handleSlowHeartbeat).
 func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 	var msg peerpb.Heartbeats
 	if err := msg.UnmarshalVTUnsafe(body); err != nil {
 		return err
 	}
+
 	if t.cfg.Clock != nil && msg.WallNs != 0 {
 		t.cfg.Clock.ObserveIssued(msg.Issued)
 	}
 	t.cfg.Permissions.ObserveRevision(c.peer.node, msg.PermissionsRevision)
-	all := make([]peerpb.HeartbeatResult, len(msg.Beats))
+
+	backing := make([]peerpb.HeartbeatResult, len(msg.Beats))
 	results := make([]*peerpb.HeartbeatResult, 0, len(msg.Beats))
 	var slow []*peerpb.HeartbeatResult
 	for i, b := range msg.Beats {
-		result := &all[i]
+		result := &backing[i]
 		result.Position = uint32(i)
 		r := t.replica(b.Group)
 		if r == nil {
@@ -71,6 +75,7 @@ func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 		}
 		results = append(results, result)
 	}
+
 	if len(results) > 0 || len(slow) == 0 {
 		c.sendReply(id, t.heartbeatsReply(results...))
 	}
@@ -90,8 +95,7 @@ func (t *Transport) heartbeatsReply(results ...*peerpb.HeartbeatResult) *peerpb.
 	return reply
 }
 
-// stamp returns this node's time, which an answer to heartbeats carries. The leader returns it in its next message; see
-// asOf.
+// stamp returns this node's time, which a heartbeat response carries. The leader echoes it in its next message; see asOf.
 func (t *Transport) stamp() uint64 { return uint64(time.Since(t.began)) + 1 }
 
 // asOf returns a time on this node's clock: all commands that were committed before it are at or below the commit index in
@@ -107,53 +111,59 @@ func (t *Transport) asOf(msg *peerpb.Heartbeats, b *peerpb.Heartbeat) time.Time 
 	return t.began.Add(time.Duration(msg.Echo - 1)).Add(-time.Duration(b.ProvedAgoNs))
 }
 
-// respondImmediately answers a heartbeat in the goroutine that reads. It returns false if Raft's main goroutine has to handle the
-// heartbeat. Raft's own fast path runs concurrently with that goroutine. So it is used only if the heartbeat changes nothing
-// in Raft, and while the term cannot change; see terms.
+// respondImmediately handles a heartbeat in the reader goroutine. It returns false if Raft's main goroutine has to handle
+// the heartbeat. Raft's own fast path runs concurrently with that goroutine. So it is used only if the heartbeat changes
+// nothing in Raft, and while the term cannot change; see terms.
 func (r *Replica) respondImmediately(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) bool {
 	if !r.beginHandler() {
 		result.Failure = uint32(failureGroupClosed)
 		return true
 	}
 	defer r.activeHandlers.Done()
+
 	if b.Raft {
 		if !r.terms.keep() {
 			return false
 		}
 		defer r.terms.release()
 	}
+
 	term, follower := r.cfg.TermAndRole()
 	switch {
 	case b.Term < term:
-		result.Term = term // from a deposed leader; Raft would answer the same
+		result.Term = term // from a deposed leader; Raft would give the same response
 		return true
+
 	case b.Term > term || !follower:
 		return false
+
 	case b.Raft && b.Term != r.terms.stored.Load(): // Raft is changing its term
 		return false
+
 	case b.Raft:
 		cb := r.heartbeat.Load()
 		if cb == nil {
 			return false
 		}
-		answer := make(chan raft.RPCResponse, 1)
-		(*cb)(raft.RPC{Command: r.heartbeatRequest(from, b), RespChan: answer})
+		respCh := make(chan raft.RPCResponse, 1)
+		(*cb)(raft.RPC{Command: r.heartbeatRequest(from, b), RespChan: respCh})
 		select {
-		case a := <-answer:
-			r.finishHeartbeat(from, b, result, asOf, a.Response, a.Error)
-		default: // Raft is shut down and does not answer
+		case resp := <-respCh:
+			r.finishHeartbeat(from, b, result, asOf, resp.Response, resp.Error)
+		default: // Raft is shut down and does not respond
 			result.Failure = uint32(failureGroupClosed)
 		}
 		return true
+
 	default:
-		// For a read round, this replica only has to be in the leader's term still.
+		// A read round only requires that this replica is still in the leader's term.
 		result.Term, result.Success = term, true
 		r.cfg.OnHeartbeat(from.node, b.Term, b.Commit, asOf)
 		return true
 	}
 }
 
-// handleSlowHeartbeat passes a heartbeat to Raft's main goroutine, and answers it separately.
+// handleSlowHeartbeat passes a heartbeat to Raft's main goroutine, and responds to it separately.
 func (t *Transport) handleSlowHeartbeat(c *conn, id uint64, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) {
 	reply := func() { c.sendReply(id, t.heartbeatsReply(result)) }
 	r := t.replica(b.Group)
@@ -162,6 +172,7 @@ func (t *Transport) handleSlowHeartbeat(c *conn, id uint64, b *peerpb.Heartbeat,
 		reply()
 		return
 	}
+
 	select {
 	case r.slowHeartbeats <- struct{}{}:
 	default:
@@ -169,6 +180,7 @@ func (t *Transport) handleSlowHeartbeat(c *conn, id uint64, b *peerpb.Heartbeat,
 		reply()
 		return
 	}
+
 	c.wg.Go(func() {
 		defer func() { <-r.slowHeartbeats }()
 		resp, err := r.deliverOnce(raft.RPC{Command: r.heartbeatRequest(c.peer, b)}, t.cfg.Timing.HeartbeatResponse())
@@ -185,7 +197,7 @@ func (r *Replica) heartbeatRequest(from *peer, b *peerpb.Heartbeat) *raft.Append
 	return &raft.AppendEntriesRequest{RPCHeader: r.requestHeader(from, b.From, protocol), Term: b.Term}
 }
 
-// finishHeartbeat sets the result of a heartbeat from Raft's answer.
+// finishHeartbeat sets the result of a heartbeat from Raft's response.
 func (r *Replica) finishHeartbeat(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time, resp any, err error) {
 	a, ok := resp.(*raft.AppendEntriesResponse)
 	if err == nil && !ok {
@@ -195,7 +207,10 @@ func (r *Replica) finishHeartbeat(from *peer, b *peerpb.Heartbeat, result *peerp
 		result.Failure = uint32(failureOf(err))
 		return
 	}
-	result.Term, result.LastLog, result.Success = a.Term, a.LastLog, a.Success
+
+	result.Term = a.Term
+	result.LastLog = a.LastLog
+	result.Success = a.Success
 	if a.Success {
 		r.cfg.OnHeartbeat(from.node, b.Term, b.Commit, asOf)
 	}

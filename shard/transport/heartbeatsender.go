@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// roundDelay is how long a read round waits for the answer to the previous message. On a fast network the answer comes
+	// roundDelay is how long a read round waits for the response to the previous message. On a fast network the response comes
 	// earlier, and the rounds that arrive until then share a message. On a slow network they do not wait for it.
 	roundDelay = 2 * time.Millisecond
 	// maxHeartbeats is the maximum number of heartbeats in one message.
@@ -20,17 +20,17 @@ const (
 	maxSlowHeartbeats = 4
 )
 
-// heartbeatSender sends heartbeats and read rounds to one node. It coalesces those of all shards, so the number of messages
-// does not grow with the number of shards (ARCHITECTURE, gathering):
+// heartbeatSender sends heartbeats and read rounds to one node. It coalesces them across shards, so the number of messages
+// does not grow with the number of shards:
 //
 //  1. Raft's heartbeats (Replica.sendHeartbeat) and read rounds (Replica.Confirm) call requestHeartbeat.
 //  2. requestHeartbeat puts a heartbeat into pending. Raft's heartbeats wait there up to Timing.HeartbeatDelay, so that
-//     others can join them. A read round is urgent: it is sent at once, or after the answer to the message in flight.
+//     others can join them. A read round is urgent: it is sent immediately, or after the response to the in-flight message.
 //  3. flush makes one message of all pending heartbeats, with this node's clock, each leader's commit index, and the age of
 //     its proof of leadership.
-//  4. The follower answers in Transport.handleHeartbeats: most heartbeats at once, and later those that Raft's main goroutine
-//     has to handle.
-//  5. onReply records the answers as proofs of leadership, and notifies the waiters.
+//  4. The follower responds in Transport.handleHeartbeats: to most heartbeats immediately, and later to those that Raft's
+//     main goroutine has to handle.
+//  5. onReply records the responses as proofs of leadership, and notifies the waiters.
 //
 // Read rounds rely on one rule: a heartbeat is sent after the call of requestHeartbeat, never before.
 type heartbeatSender struct {
@@ -39,13 +39,13 @@ type heartbeatSender struct {
 
 	mu                  sync.Mutex // guards the fields below
 	pending             []*heartbeat
-	index               map[heartbeatKey]*heartbeat // of pending
+	index               map[heartbeatKey]*heartbeat // pending, by key
 	oldestPendingAt     time.Time                   // when the oldest of pending was added
 	urgent              bool                        // a read round is pending, or sendSoon was called
 	lastSent            time.Time
-	inFlight            []*heartbeatMessage // oldest first, without those that are answered completely
-	outstandingMessages int                 // number of messages in flight without any answer
-	lastRoundTrip       time.Duration       // from the last answered message to its first answer
+	inFlight            []*heartbeatMessage // oldest first; completed messages are removed
+	outstandingMessages int                 // number of in-flight messages without any response
+	lastRoundTrip       time.Duration       // latest time from sending a message to its first response
 }
 
 type heartbeatKey struct {
@@ -69,9 +69,9 @@ type heartbeatWaiter interface {
 	heartbeatDone(id string, r heartbeatResult)
 }
 
-// heartbeatResult is the answer to a heartbeat, or only err.
+// heartbeatResult is the response to a heartbeat, or only err.
 type heartbeatResult struct {
-	term    uint64 // of the peer's replica
+	term    uint64 // the remote replica's term
 	lastLog uint64
 	success bool
 	err     error
@@ -82,9 +82,9 @@ type heartbeatMessage struct {
 	conn                  *conn
 	id                    uint64
 	sent                  time.Time
-	heartbeats            []*heartbeat // nil: answered
-	outstandingHeartbeats int          // number of heartbeats without an answer
-	responded             bool         // a first answer has come
+	heartbeats            []*heartbeat // an element is nil once it has a result
+	outstandingHeartbeats int          // number of heartbeats without a result
+	responded             bool         // the first response has arrived
 	removed               bool         // no longer in inFlight
 }
 
@@ -98,8 +98,8 @@ func newHeartbeatSender(p *peer) *heartbeatSender {
 	return &heartbeatSender{peer: p, wake: make(chan struct{}, 1), index: make(map[heartbeatKey]*heartbeat)}
 }
 
-// requestHeartbeat requests a heartbeat. Those of Raft (raft is set) wait up to Timing.HeartbeatDelay; read rounds are sent at
-// once, unless a message to the node is in flight.
+// requestHeartbeat requests a heartbeat. Raft heartbeats (raft is set) wait up to Timing.HeartbeatDelay; read rounds are
+// sent immediately, unless a message to the node is in flight.
 func (p *heartbeatSender) requestHeartbeat(r *Replica, to remote, term uint64, raft bool, protocol uint32, w heartbeatWaiter) {
 	now := time.Now()
 	p.mu.Lock()
@@ -113,15 +113,18 @@ func (p *heartbeatSender) requestHeartbeat(r *Replica, to remote, term uint64, r
 		}
 		p.pending = append(p.pending, b)
 	}
+
 	b.waiters = append(b.waiters, w)
 	if raft {
 		b.fromRaft, b.protocol = true, protocol
 	}
+
 	// Wake run only if it would otherwise sleep too long.
 	wake := len(p.pending) == 1 && len(b.waiters) == 1
 	if !raft && !p.urgent {
 		p.urgent, wake = true, true
 	}
+
 	if p.due(now) {
 		p.flush(now) // unlocks
 		return
@@ -168,13 +171,14 @@ func (p *heartbeatSender) next() time.Time {
 // onConnected is called when there is a new connection.
 func (p *heartbeatSender) onConnected() { p.wakeRun() }
 
-// run sends messages when they are due, and fails those without an answer after
-// Timing.HeartbeatResponse, until the transport closes.
+// run sends messages when they are due, and fails those without a response after Timing.HeartbeatResponse, until the
+// transport closes.
 func (p *heartbeatSender) run() {
 	t := p.peer.transport
 	heartbeatTimeout := t.cfg.Timing.HeartbeatResponse()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
+
 	for {
 		select {
 		case <-t.ctx.Done():
@@ -186,6 +190,7 @@ func (p *heartbeatSender) run() {
 		case <-timer.C:
 		case <-p.wake:
 		}
+
 		now := time.Now()
 		p.mu.Lock()
 		var overdue []outcome
@@ -196,17 +201,20 @@ func (p *heartbeatSender) run() {
 			}
 			overdue = append(overdue, p.abandon(m, fmt.Errorf("heartbeat to node %s: %w", p.peer.node, ErrTimeout))...)
 		}
+
 		if p.due(now) {
 			p.flush(now) // unlocks
 			p.mu.Lock()
 		}
+
 		next := p.next()
 		if len(p.inFlight) > 0 {
-			if at := p.inFlight[0].sent.Add(heartbeatTimeout); at.Before(next) {
-				next = at
+			if deadline := p.inFlight[0].sent.Add(heartbeatTimeout); deadline.Before(next) {
+				next = deadline
 			}
 		}
 		p.mu.Unlock()
+
 		p.notifyWaiters(overdue)
 		timer.Reset(time.Until(next))
 	}
@@ -269,11 +277,13 @@ func (p *heartbeatSender) send(m *heartbeatMessage, beats []*heartbeat) error {
 	if err != nil {
 		return err
 	}
+
 	f, err := encode(kindHeartbeats, p.encode(beats, c.lastStamp.Load()))
 	if err != nil {
 		return err
 	}
 	cl := &call{onReply: func(k kind, body []byte, err error) bool { return p.onReply(m, k, body, err) }}
+
 	// Under mu, because onReply must not see m before m.id is set.
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -286,7 +296,7 @@ func (p *heartbeatSender) send(m *heartbeatMessage, beats []*heartbeat) error {
 	return err
 }
 
-// encode returns the message. In this order: the caller reads echo, the last stamp of the peer, and then encode reads the
+// encode returns the message. Order matters: the caller reads echo, the last stamp of the peer, and then encode reads the
 // commit indexes of the replicas, so that they are not older than the stamp. The caller must not hold mu, because the
 // replicas use locks of their own.
 func (p *heartbeatSender) encode(beats []*heartbeat, echo uint64) *peerpb.Heartbeats {
@@ -295,19 +305,24 @@ func (p *heartbeatSender) encode(beats []*heartbeat, echo uint64) *peerpb.Heartb
 		wall, issued := clock.Reading()
 		msg.WallNs, msg.Issued = wall.UnixNano(), issued
 	}
-	all := make([]peerpb.Heartbeat, len(beats))
+
+	backing := make([]peerpb.Heartbeat, len(beats))
 	msg.Beats = make([]*peerpb.Heartbeat, len(beats))
 	for i, b := range beats {
-		h := &all[i]
+		h := &backing[i]
 		commit, ago := b.replica.cfg.CommitIndex()
-		h.Group, h.From, h.Term, h.Raft, h.Protocol = b.to.address, b.replica.cfg.Number, b.term, b.fromRaft, b.protocol
+		h.Group = b.to.address
+		h.From = b.replica.cfg.Number
+		h.Term = b.term
+		h.Raft = b.fromRaft
+		h.Protocol = b.protocol
 		h.Commit, h.ProvedAgoNs = commit, uint64(max(ago, 0))
 		msg.Beats[i] = h
 	}
 	return msg
 }
 
-// onReply handles an answer to m, or the error if there will be none.
+// onReply handles a response to m, or the error if there will be none.
 func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err error) (last bool) {
 	now := time.Now()
 	var reply peerpb.HeartbeatsReply
@@ -320,14 +335,17 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 	default:
 		err = fmt.Errorf("%w: unexpected heartbeat response of kind %d", ErrCorruptFrame, k)
 	}
-	// In this order: by the time that this node has proved its leadership, it must know of the permissions that the
-	// others use.
+
+	// Do this first: by the time that this node has proved its leadership, it must know of the permissions that the others
+	// use.
 	p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision)
+
 	p.mu.Lock()
 	if m.removed {
 		p.mu.Unlock()
 		return true
 	}
+
 	first := !m.responded
 	var out []outcome
 	if err != nil {
@@ -337,11 +355,13 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 		out = p.recordResults(m, reply.Results, now)
 	}
 	last = m.removed
+
 	if p.urgent && p.due(now) {
 		p.flush(now) // unlocks
 	} else {
 		p.mu.Unlock()
 	}
+
 	if err == nil {
 		p.passClockOn(&reply, first, now.Sub(m.sent))
 	}
@@ -356,7 +376,7 @@ func (p *heartbeatSender) passClockOn(reply *peerpb.HeartbeatsReply, first bool,
 		return
 	}
 	clock.ObserveIssued(reply.Issued)
-	if first { // later answers have waited for Raft, which would look like a slow network
+	if first { // later responses have waited for Raft, which would look like a slow network
 		clock.ObservePeerClock(p.peer.node, time.Unix(0, reply.WallNs), rtt)
 	}
 }
@@ -368,11 +388,13 @@ func (p *heartbeatSender) recordResults(m *heartbeatMessage, results []*peerpb.H
 		p.outstandingMessages--
 		p.lastRoundTrip = now.Sub(m.sent)
 	}
+
 	out := make([]outcome, 0, len(results))
 	for _, r := range results {
 		if int(r.Position) >= len(m.heartbeats) || m.heartbeats[r.Position] == nil {
 			continue
 		}
+
 		res := heartbeatResult{term: r.Term, lastLog: r.LastLog, success: r.Success}
 		b := m.heartbeats[r.Position]
 		var proved time.Time
@@ -384,17 +406,19 @@ func (p *heartbeatSender) recordResults(m *heartbeatMessage, results []*peerpb.H
 		if r.Failure == 0 || !isUnavailable(res.err) {
 			b.replica.proofs.record(b.to.id, b.term, now, proved)
 		}
+
 		out = append(out, outcome{b, res})
 		m.heartbeats[r.Position] = nil
 		m.outstandingHeartbeats--
 	}
+
 	if m.outstandingHeartbeats == 0 {
 		p.remove(m)
 	}
 	return out
 }
 
-// abandon removes m from inFlight. Its heartbeats without an answer fail. The caller holds mu.
+// abandon removes m from inFlight, and fails its outstanding heartbeats. The caller holds mu.
 func (p *heartbeatSender) abandon(m *heartbeatMessage, err error) []outcome {
 	if m.removed {
 		return nil
@@ -414,7 +438,7 @@ func (p *heartbeatSender) abandon(m *heartbeatMessage, err error) []outcome {
 	return out
 }
 
-// roundTripTime returns how long a message and its answer currently take.
+// roundTripTime returns how long a message and its response currently take.
 func (p *heartbeatSender) roundTripTime(now time.Time) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -426,8 +450,8 @@ func (p *heartbeatSender) roundTripTime(now time.Time) time.Duration {
 	return p.lastRoundTrip
 }
 
-// measuredRoundTrip returns the round-trip time of the last message that was answered. Unlike roundTripTime, it does not grow
-// while the node is silent.
+// measuredRoundTrip returns the round-trip time of the last message that got a response. Unlike roundTripTime, it does not
+// grow while the node is unreachable.
 func (p *heartbeatSender) measuredRoundTrip() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

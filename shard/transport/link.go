@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// link keeps one outgoing connection to a peer open. After a failure it dials again, after a growing pause with jitter.
-// While the peer cannot be reached, requests fail at once, so that they do not accumulate.
+// link keeps one outgoing connection to a peer open. After a failure it redials, with exponential backoff and jitter.
+// While the peer is unreachable, requests fail immediately, so that they do not accumulate.
 type link struct {
 	peer  *peer
 	class connClass
@@ -35,8 +35,8 @@ func newLink(p *peer, l connClass) *link {
 	return &link{peer: p, class: l, retry: make(chan struct{}, 1)}
 }
 
-// awaitConn returns the connection. It waits while the first attempt to connect
-// is under way and fails at once when the last one failed.
+// awaitConn returns the connection. It waits while the first attempt to connect is under way, and fails immediately if the
+// last one failed.
 func (k *link) awaitConn(stop <-chan struct{}, timer *time.Timer) (*conn, error) {
 	for {
 		k.mu.Lock()
@@ -45,6 +45,7 @@ func (k *link) awaitConn(stop <-chan struct{}, timer *time.Timer) (*conn, error)
 			k.mu.Unlock()
 			return c, nil
 		}
+
 		if !k.started {
 			if !k.peer.transport.goRun(k.run) {
 				k.mu.Unlock()
@@ -52,10 +53,11 @@ func (k *link) awaitConn(stop <-chan struct{}, timer *time.Timer) (*conn, error)
 			}
 			k.started = true
 		}
-		down, changed := k.lastFailure, k.changed.Wait()
+		lastErr, changed := k.lastFailure, k.changed.Wait()
 		k.mu.Unlock()
-		if down != nil {
-			return nil, &PeerDownError{Node: k.peer.node, Err: down}
+
+		if lastErr != nil {
+			return nil, &PeerDownError{Node: k.peer.node, Err: lastErr}
 		}
 		select {
 		case <-changed:
@@ -121,12 +123,13 @@ func (k *link) lastError() error {
 // retryNow ends the pause between two attempts.
 func (k *link) retryNow() { notify.Wake(k.retry) }
 
-// run connects, and connects again, until the transport is closed.
+// run connects and reconnects until the transport is closed.
 func (k *link) run() {
 	t := k.peer.transport
 	log := t.cfg.Logger.With("peer", k.peer.node, "lane", k.class.String())
 	pause := backoffMin
 	wasDown := false
+
 	for t.ctx.Err() == nil && !k.peer.isRemoved() {
 		began := time.Now()
 		err := k.connectAndServe(func() {
@@ -138,6 +141,7 @@ func (k *link) run() {
 		if t.ctx.Err() != nil || k.peer.isRemoved() {
 			break
 		}
+
 		if time.Since(began) > backoffMax && !errors.As(err, new(*dialError)) {
 			pause = backoffMin // the connection was up for a while: try again soon
 		}
@@ -147,6 +151,7 @@ func (k *link) run() {
 			log.Warn("connection to node failed", "error", err)
 		}
 		wasDown = true
+
 		if isRemovedError(err) {
 			pause = backoffRemoved
 		}
@@ -159,6 +164,7 @@ func (k *link) run() {
 			pause = connectBackoff.Next(pause)
 		}
 	}
+
 	k.setConn(nil, ErrClosed)
 }
 
@@ -168,9 +174,8 @@ type dialError struct{ err error }
 func (e *dialError) Error() string { return e.err.Error() }
 func (e *dialError) Unwrap() error { return e.err }
 
-// connectAndServe makes the connection and serves it until it fails. It calls up once there is
-// one.
-func (k *link) connectAndServe(up func()) error {
+// connectAndServe dials the peer, calls onConnected, and serves the connection until it fails.
+func (k *link) connectAndServe(onConnected func()) error {
 	t := k.peer.transport
 	c, r, err := k.dial()
 	k.peer.recordDial(err)
@@ -179,17 +184,20 @@ func (k *link) connectAndServe(up func()) error {
 		k.setConn(nil, err)
 		return &dialError{err}
 	}
+
 	t.cfg.Metrics.connects.WithLabelValues(k.peer.node, "connected").Inc()
 	gauge := t.cfg.Metrics.connected.WithLabelValues(k.peer.node)
 	gauge.Inc()
 	defer gauge.Dec()
-	up()
+	onConnected()
+
 	stop := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
 	defer stop()
 	k.setConn(c, nil)
 	if k.class == classFast {
 		k.peer.heartbeats.onConnected()
 	}
+
 	err = c.run(r)
 	k.setConn(nil, nil)
 	return err
@@ -210,7 +218,7 @@ func (k *link) dial() (*conn, *bufio.Reader, error) {
 }
 
 // connect makes a connection to a node. After an error, from is what the node reported, if it
-// answered the handshake.
+// responded to the handshake.
 func (t *Transport) connect(ctx context.Context, node string, l connClass) (nc net.Conn, r *bufio.Reader, from Peer, err error) {
 	addr, ok := t.cfg.Resolve(node)
 	if !ok {
@@ -248,8 +256,8 @@ func rejectRequest(c *conn, h header, _ []byte) {
 	c.fail(fmt.Errorf("%w: request of kind %d from the accepting side", ErrCorruptFrame, h.kind))
 }
 
-// roundTrip sends m and waits for the answer, at most for timeout and until stop
-// is closed. On success the caller reads call.body and frees the call.
+// roundTrip sends m and waits for the response, at most for timeout and until stop is closed. On success the caller reads
+// call.body and frees the call.
 func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, kd kind, m encoder) (*call, error) {
 	t := k.peer.transport
 	cl := t.newCall(timeout)
@@ -258,6 +266,7 @@ func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, kd kind, m
 		t.freeCall(cl)
 		return nil, err
 	}
+
 	size := m.SizeVT() + headerBytes
 	if err := c.reserveQueue(size, stop, cl.timer); err != nil {
 		t.freeCall(cl)
@@ -270,11 +279,13 @@ func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, kd kind, m
 		return nil, err
 	}
 	f.reserved = size
+
 	id, err := c.sendRequest(cl, f)
 	if err != nil {
 		t.freeCall(cl)
 		return nil, err
 	}
+
 	select {
 	case <-cl.done:
 		return k.finish(cl)
@@ -284,7 +295,7 @@ func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, kd kind, m
 		err = fmt.Errorf("node %s: %w", k.peer.node, ErrTimeout)
 	}
 	if c.dropRequest(id) {
-		t.freeCall(cl) // no answer can reach it any more
+		t.freeCall(cl) // no response can reach it any more
 	}
 	return nil, err
 }
@@ -311,7 +322,7 @@ func decodeFailure(node string, body []byte) error {
 	return remoteFailure(node, failureCode(m.Code), m.Message)
 }
 
-// sendFailure answers a request with an error.
+// sendFailure responds to a request with an error.
 func (c *conn) sendFailure(id uint64, err error) {
 	f, ferr := encode(kindFailure, &peerpb.Failure{Code: uint32(failureOf(err)), Message: err.Error()})
 	if ferr != nil {
@@ -321,7 +332,7 @@ func (c *conn) sendFailure(id uint64, err error) {
 	_ = c.sendFrame(id, f) // fails only with the connection, which the peer notices itself
 }
 
-// sendReply answers a request.
+// sendReply responds to a request.
 func (c *conn) sendReply(id uint64, m encoder) {
 	f, err := encode(kindReply, m)
 	if err != nil {

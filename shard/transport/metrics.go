@@ -16,7 +16,7 @@ type Metrics struct {
 	beats          prometheus.Histogram   // heartbeats in one message
 	roundSeconds   prometheus.Histogram   // read rounds that succeeded
 	rounds         *prometheus.CounterVec // by outcome
-	rejections     *prometheus.CounterVec // handshakes refused here, by reason
+	rejections     *prometheus.CounterVec // handshakes rejected here, by reason
 }
 
 // NewMetrics makes the metrics and registers them with reg, unless that is nil.
@@ -24,6 +24,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
+
 	m := &Metrics{
 		sentFrames:     counter("kvd_peer_sent_messages_total", "Messages sent to other nodes.", "lane"),
 		sentBytes:      counter("kvd_peer_sent_bytes_total", "Bytes sent to other nodes.", "lane"),
@@ -45,6 +46,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		rounds:     counter("kvd_peer_read_rounds_total", "Read rounds by outcome.", "outcome"),
 		rejections: counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
 	}
+
 	if reg != nil {
 		reg.MustRegister(m.sentFrames, m.sentBytes, m.receivedFrames, m.receivedBytes, m.writes,
 			m.connects, m.connected, m.beats, m.roundSeconds, m.rounds, m.rejections)

@@ -103,7 +103,7 @@ func (t *Transport) switchTLS(addr string, overTLS bool, err error) bool {
 }
 
 // speaksNoTLS reports whether a TLS handshake has failed because the peer has no certificates. Such a peer closes the
-// connection. One that refuses this node sends the reason first.
+// connection. One that rejects this node sends the reason first.
 func speaksNoTLS(err error) bool {
 	for _, sign := range []error{secure.ErrPlaintext, io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE} {
 		if errors.Is(err, sign) {
@@ -123,7 +123,7 @@ func (t *Transport) acceptTLS(nc net.Conn) (net.Conn, error) {
 	return secure.Port{TLS: t.cfg.Certificates.ConfigFromNodes(), AllowsPlaintext: t.cfg.AllowsPlaintext}.Accept(ctx, nc)
 }
 
-// hangUp closes a connection at once. TLS would first send a message, and so wait for a peer that hangs.
+// hangUp closes a connection immediately. TLS would first send a message, and so wait for a peer that hangs.
 func hangUp(nc net.Conn) {
 	if c, ok := nc.(interface{ NetConn() net.Conn }); ok {
 		nc = c.NetConn()

@@ -26,8 +26,8 @@ type peer struct {
 
 	writeLatency latency.Window // time that it needs for appends and votes, without the network
 
-	lastHeard atomic.Int64 // in nanoseconds since transport.began; 0: never
-	rejected  atomic.Int64 // when its machine last refused a connection (same unit); 0: not since the last connection
+	lastHeard atomic.Int64 // nanoseconds since transport.began, or 0 if never
+	rejected  atomic.Int64 // time of the last "connection refused" (same unit), or 0 if none since the last connection
 }
 
 func newPeer(t *Transport, node string) *peer {
@@ -53,7 +53,7 @@ func (p *peer) link(l connClass) *link {
 func (t *Transport) DropUnwantedPeers() {
 	t.mu.Lock()
 	var gone, members []*peer
-	for node, p := range t.peers { // any order: all of them
+	for node, p := range t.peers { // the order does not matter
 		if t.cfg.IsMember(node) {
 			members = append(members, p)
 			continue
@@ -62,6 +62,7 @@ func (t *Transport) DropUnwantedPeers() {
 		gone = append(gone, p)
 	}
 	t.mu.Unlock()
+
 	for _, p := range gone {
 		p.remove()
 	}
@@ -74,7 +75,7 @@ func (t *Transport) DropUnwantedPeers() {
 
 // remove closes the connections to the peer, which has left the cluster. From now on, requests to it fail.
 func (p *peer) remove() {
-	close(p.removed) // in this order: conn.run checks it after addConn
+	close(p.removed) // first, because conn.run checks it after addConn
 	for _, c := range p.allConns() {
 		c.fail(errNotMember)
 	}
@@ -108,7 +109,7 @@ func (p *peer) recordHeard(now time.Time) {
 	p.lastHeard.Store(int64(now.Sub(p.transport.began)) + 1)
 }
 
-// recordDial records the result of an attempt to connect. If the machine refuses the connection, no process listens there.
+// recordDial records the result of an attempt to connect. "Connection refused" means that no process listens there.
 func (p *peer) recordDial(err error) {
 	switch {
 	case err == nil:

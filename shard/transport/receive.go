@@ -32,7 +32,8 @@ func (t *Transport) handleRequest(c *conn, h header, body []byte) {
 	default:
 		err = fmt.Errorf("%w: kind %d", ErrCorruptFrame, h.kind)
 	}
-	if err != nil { // the checksum is right, so this is a fault of the peer's program
+
+	if err != nil { // the checksum matched, so this is a bug in the peer
 		c.fail(fmt.Errorf("request of kind %d: %w", h.kind, err))
 	}
 }
@@ -53,6 +54,7 @@ func (t *Transport) handleAppend(c *conn, id uint64, body []byte) error {
 	if err != nil {
 		return err
 	}
+
 	t.cfg.Permissions.ObserveRevision(c.peer.node, head.permissionsRevision) // first: data must not arrive before its permissions
 	r := t.replica(head.receiver)
 	switch {
@@ -63,6 +65,7 @@ func (t *Transport) handleAppend(c *conn, id uint64, body []byte) error {
 		c.sendFailure(id, ErrDeposed)
 		return nil
 	}
+
 	req.RPCHeader = r.requestHeader(c.peer, head.senderNumber, req.ProtocolVersion)
 	select {
 	case r.appends <- inboundAppend{c, id, time.Now(), req, head.prevAppendedAt}:
@@ -81,7 +84,7 @@ func (r *Replica) appendLoop() {
 		case a := <-r.appends:
 			r.deliverAppend(w, a)
 		case <-r.done:
-			for { // refuse appends that arrived before the replica was closed
+			for { // reject appends that arrived before the replica was closed
 				select {
 				case a := <-r.appends:
 					a.conn.sendFailure(a.id, ErrReplicaClosed)
@@ -99,14 +102,16 @@ func (r *Replica) deliverAppend(w *raftWaiter, a inboundAppend) {
 		return
 	}
 	defer r.activeHandlers.Done()
+
 	if err := r.cfg.CheckLog(a.req, a.prevAppendedAt); err != nil {
 		a.conn.sendFailure(a.id, err)
 		return
 	}
-	fits, full := r.cfg.CheckEntrySpace(a.req)
-	if full != nil {
+	fits, spaceErr := r.cfg.CheckEntrySpace(a.req)
+	if spaceErr != nil {
 		keepFirst(a.req, fits)
 	}
+
 	deadline := time.Now().Add(appendTimeout)
 	if len(a.req.Entries) > 0 {
 		if err := r.awaitMemory(deadline); err != nil {
@@ -114,21 +119,23 @@ func (r *Replica) deliverAppend(w *raftWaiter, a inboundAppend) {
 			return
 		}
 	}
+
 	resp, err := r.deliver(w, raft.RPC{Command: a.req}, time.Until(deadline))
 	if err != nil {
 		a.conn.sendFailure(a.id, err)
 		return
 	}
-	answer, ok := resp.(*raft.AppendEntriesResponse)
+	appendResp, ok := resp.(*raft.AppendEntriesResponse)
 	if !ok {
 		a.conn.sendFailure(a.id, fmt.Errorf("unexpected raft response %T", resp))
 		return
 	}
-	if full != nil && answer.Success { // the leader would count all entries that it has sent
-		a.conn.sendFailure(a.id, full)
+
+	if spaceErr != nil && appendResp.Success { // the leader would count all entries that it has sent
+		a.conn.sendFailure(a.id, spaceErr)
 		return
 	}
-	a.conn.sendReply(a.id, &appendResponseEncoder{*answer, max(time.Since(a.receivedAt), time.Microsecond)})
+	a.conn.sendReply(a.id, &appendResponseEncoder{*appendResp, max(time.Since(a.receivedAt), time.Microsecond)})
 }
 
 // keepFirst shortens an append to its first n entries, which may be none. Raft still gets the commit index from it, and
@@ -155,7 +162,7 @@ func (r *Replica) awaitMemory(deadline time.Time) error {
 	return nil
 }
 
-// raftWaiter has a reusable channel and timer for a goroutine that waits for Raft's answers.
+// raftWaiter has a reusable channel and timer for a goroutine that waits for Raft's responses.
 type raftWaiter struct {
 	response chan raft.RPCResponse // capacity 1, so that Raft never blocks on it
 	timer    *time.Timer
@@ -165,8 +172,7 @@ func newRaftWaiter() *raftWaiter {
 	return &raftWaiter{response: make(chan raft.RPCResponse, 1), timer: time.NewTimer(time.Hour)}
 }
 
-// deliver passes a request to Raft's main goroutine and waits for the answer. The caller
-// has called beginHandler.
+// deliver passes a request to Raft's main goroutine and waits for the response. The caller has called beginHandler.
 func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (any, error) {
 	rpc.RespChan = w.response
 	w.timer.Reset(timeout)
@@ -177,13 +183,15 @@ func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (a
 	case <-w.timer.C:
 		return nil, fmt.Errorf("raft is not accepting requests: %w", ErrTimeout)
 	}
+
 	select {
 	case a := <-w.response:
 		return a.Response, a.Error
 	case <-r.done:
 	case <-w.timer.C:
 	}
-	w.response = make(chan raft.RPCResponse, 1) // the old one may still be answered
+
+	w.response = make(chan raft.RPCResponse, 1) // Raft may still send on the old channel
 	select {
 	case <-r.done:
 		return nil, ErrReplicaClosed
@@ -237,17 +245,19 @@ func (t *Transport) handleCall(c *conn, id uint64, body []byte) error {
 	return nil
 }
 
-// serveCall runs the handler of a call in a goroutine, and sends its answer.
+// serveCall runs the handler of a call in a goroutine, and sends its response.
 func (c *conn) serveCall(id uint64, m *peerpb.CallRequest, h *Handler) {
 	if h == nil {
 		c.sendFailure(id, ErrUnknownMethod)
 		return
 	}
+
 	slots := c.calls[m.Method]
 	if slots == nil {
 		slots = make(chan struct{}, maxCalls)
 		c.calls[m.Method] = slots
 	}
+
 	timeout := min(time.Duration(m.TimeoutMs)*time.Millisecond, maxCallTimeout)
 	c.goIn(slots, id, func() {
 		stack.Grow()

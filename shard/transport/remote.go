@@ -39,7 +39,7 @@ func (r *Replica) requestHeader(from *peer, number uint64, v raft.ProtocolVersio
 }
 
 // replica returns this node's replica with an address, or nil. An earlier replica of the shard had another address. The
-// current replica must not answer requests for the earlier one, because it does not know how that one has voted.
+// current replica must not serve requests for the earlier one, because it does not know how that one has voted.
 func (t *Transport) replica(address uint64) *Replica {
 	shard, number := member.UnpackAddress(address)
 	if r := (*t.replicas.Load())[shard]; r != nil && r.cfg.Number == number {

@@ -21,8 +21,8 @@ import (
 type Replica struct {
 	transport   *Transport
 	cfg         ReplicaConfig
-	id          string    // of Raft
-	appendClass connClass // of its appends
+	id          string    // Raft server id
+	appendClass connClass // connection class that carries its appends
 
 	consumer  chan raft.RPC
 	heartbeat atomic.Pointer[func(raft.RPC)] // raft's fast path
@@ -31,22 +31,22 @@ type Replica struct {
 
 	ctx    context.Context //nolint:containedctx // the replica's life; done when it is closed
 	cancel context.CancelFunc
-	done   <-chan struct{} // of ctx
+	done   <-chan struct{} // ctx.Done()
 
 	slowHeartbeats chan struct{}             // semaphore: heartbeats that wait for Raft's main loop
-	proofs         proofs                    // of its leadership
+	proofs         proofs                    // leadership proofs
 	quickVoters    atomic.Pointer[[]string]  // the voters that acknowledged the last read round
-	lastAskedAll   atomic.Pointer[time.Time] // when the last round began that asked all voters
+	lastAskedAll   atomic.Pointer[time.Time] // start of the last round that queried all voters
 	followers      followers                 // what they have acknowledged
 	earlyAppends   earlyAppends              // appends that were sent before Raft requested them
 	newestEntry    atomic.Uint64             // index of the last entry that it has begun to store as the leader
 	transfers      atomic.Int32              // leadership transfers in progress
 	pendingWrites  sync.Map                  // *pendingWrite, by id
 	snapshots      sync.Map                  // the last *snapshotSend to each follower, by id
-	fullDisks      sync.Map                  // when followers refused something with ErrNoSpace, by id
+	fullDisks      sync.Map                  // when each follower last returned ErrNoSpace, by id
 	ballots        ballots                   // its requests for votes
 	terms          terms                     // its term, while a heartbeat is handled
-	sender         atomic.Pointer[sender]    // of the last request
+	sender         atomic.Pointer[sender]    // sender of the last request
 
 	mu             sync.Mutex // guards closed and activeHandlers.Add
 	closed         bool
@@ -88,10 +88,9 @@ func (t *Transport) AddReplica(cfg ReplicaConfig) (*Replica, error) {
 	return r, nil
 }
 
-// Close removes the replica from the transport: it refuses requests of peers, and Raft's own requests fail. When it
-// returns, no handler runs any more. Shut down in this order:
-// Close, then the Raft object's Shutdown, then the stores' Close. Raft calls Close
-// again, which does nothing.
+// Close removes the replica from the transport: it rejects peer requests, and Raft's own requests fail. When it returns,
+// no handler runs any more. To shut down, call Close, then the Raft object's Shutdown, then the stores' Close. Raft calls
+// Close again, which does nothing.
 func (r *Replica) Close() error {
 	r.mu.Lock()
 	if r.closed {
@@ -157,7 +156,7 @@ func isHeartbeat(a *raft.AppendEntriesRequest) bool {
 
 // hasNewerTerm reports whether an append has entries of a newer term than the one in which its sender leads. When a leader
 // is deposed, Raft's replicating goroutines do one more round in the old term, and the log may already have entries of the
-// next leader. Both sides refuse such an append. A follower that accepted it would have entries of a term that it has not
+// next leader. Both sides reject such an append. A follower that accepted it would have entries of a term that it has not
 // stored, and could not start again after a crash.
 func hasNewerTerm(a *raft.AppendEntriesRequest) bool {
 	last := a.PrevLogTerm
@@ -169,11 +168,11 @@ func hasNewerTerm(a *raft.AppendEntriesRequest) bool {
 
 // AppendEntries implements raft.Transport. Raft calls it for three things:
 //
-//   - Heartbeats, which share a message with those of other shards (sendHeartbeat).
+//   - Heartbeats, which are coalesced across shards (sendHeartbeat).
 //   - Appends without entries, to repeat the commit index. If the follower has acknowledged
 //     that already, a heartbeat is sent instead; see followers.
 //   - Appends with entries. Usually SendingLog has sent them already, and AppendEntries only
-//     waits for the answer. It may shorten args.Entries; see newAppendEncoder.
+//     waits for the response. It may shorten args.Entries; see newAppendEncoder.
 //
 // While the other node is unavailable, AppendEntries waits as long as this one leads; see awaitFollower.
 func (r *Replica) AppendEntries(id raft.ServerID, _ raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
@@ -195,6 +194,7 @@ func (r *Replica) AppendEntries(id raft.ServerID, _ raft.ServerAddress, args *ra
 func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (*link, error) {
 	*resp = raft.AppendEntriesResponse{} // Raft reuses it
 	fast, bulk := to.peer.link(classFast), to.peer.link(r.appendClass)
+
 	// This is for all appends and not only for heartbeats, because each keeps the follower from electing another leader.
 	if !r.cfg.Healthy() {
 		return fast, ErrUnhealthy
@@ -202,55 +202,61 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 	if isHeartbeat(args) {
 		return fast, r.sendHeartbeat(to, args, resp)
 	}
+
 	// Raft reads a batch entry by entry. If the term has ended since, the next leader may have replaced the log in between,
 	// even with entries of older terms. A follower that stored such a mix would never notice the conflict.
 	if term, _ := r.cfg.TermAndRole(); term > args.Term || hasNewerTerm(args) {
 		return bulk, ErrDeposed
 	}
+
 	c, _ := bulk.currentConn() // nil: there is none yet
 	if r.followers.beginHeartbeat(to.id, c, args) {
 		defer r.followers.endHeartbeat()
 		return fast, r.sendHeartbeat(to, args, resp)
 	}
+
 	sent := args
-	a := r.earlyAppends.takeMatching(to.id, args)
+	early := r.earlyAppends.takeMatching(to.id, args)
 	if len(args.Entries) > 0 {
 		w := r.pendingWrite(to.id)
-		w.begin(a)
+		w.begin(early)
 		defer w.end()
 	}
-	var at string // what took most of the time
+
+	var slowPart string // what took most of the time
 	var err error
-	if a != nil { // SendingLog has sent them
-		at, err = r.awaitEarly(a, args, resp)
-		c, sent = a.conn, &a.args
+	if early != nil { // SendingLog has sent them
+		slowPart, err = r.awaitEarly(early, args, resp)
+		c, sent = early.conn, &early.args
 	} else {
-		at, err = r.sendAppend(to, args, resp)
+		slowPart, err = r.sendAppend(to, args, resp)
 	}
 	if err != nil {
 		return bulk, err
 	}
+
 	if !resp.Success && resp.Term == args.Term {
-		if had := r.followers.lostEntries(to.id, args.Term, resp.LastLog); had > 0 {
+		if acked := r.followers.lostEntries(to.id, args.Term, resp.LastLog); acked > 0 {
 			r.transport.cfg.Logger.Error(
 				"a node is missing entries that it had acknowledged: it is running on an old copy of its data directory, or its disk lost "+
 					"synced writes. Resending the entries; keep all other nodes up until it is ready, and see "+
 					"docs/operations/troubleshooting.md#disk-rollbacks",
-				"peer", to.id, "shard", r.cfg.ShardID, "acknowledged", had, "has", resp.LastLog)
+				"peer", to.id, "shard", r.cfg.ShardID, "acknowledged", acked, "has", resp.LastLog)
 		}
 	}
+
 	r.proofs.record(to.id, args.Term, time.Now(), time.Time{})
-	if now, _ := bulk.currentConn(); resp.Success && resp.Term == args.Term && now == c {
+	if current, _ := bulk.currentConn(); resp.Success && resp.Term == args.Term && current == c {
 		r.followers.recordProgress(to.id, acknowledgedProgress(c, sent))
 	}
-	if resp.Success { // in this order: Raft counts the follower only then
-		r.cfg.OnConfirmed(to.id, args.Entries, at)
+	if resp.Success { // before Raft counts the follower
+		r.cfg.OnConfirmed(to.id, args.Entries, slowPart)
 	}
 	return bulk, nil
 }
 
 // sendAppend sends entries, and shortens args.Entries to what it has sent. It returns what took most of the time.
-func (r *Replica) sendAppend(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (at string, err error) {
+func (r *Replica) sendAppend(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (slowPart string, err error) {
 	began := time.Now()
 	m := newAppendEncoder(to.address, r.cfg.Number, args)
 	m.permissionsRevision, m.prevAppendedAt = r.transport.cfg.Permissions.Revision(), r.cfg.AppendedAt(args.PrevLogEntry, args.PrevLogTerm)
@@ -259,19 +265,20 @@ func (r *Replica) sendAppend(to remote, args *raft.AppendEntriesRequest, resp *r
 		return "", err
 	}
 	defer r.transport.freeCall(cl)
-	there, err := decodeAppendResponse(cl.body, resp)
+
+	peerTime, err := decodeAppendResponse(cl.body, resp)
 	if err != nil {
 		return "", fmt.Errorf("decode response from node %s: %w", to.peer.node, err)
 	}
+
 	took := time.Since(began)
 	if len(args.Entries) > 0 {
-		to.peer.recordWrite(took, there)
+		to.peer.recordWrite(took, peerTime)
 	}
-	return slowerPart(took, there), nil
+	return slowerPart(took, peerTime), nil
 }
 
-// fullDiskTTL is how long a follower's disk counts as full after the last refusal. Raft's pauses between two attempts are
-// shorter.
+// fullDiskTTL is how long a follower's disk counts as full after the last rejection. Raft's retry backoff is shorter.
 const fullDiskTTL = 30 * time.Second
 
 // recordDiskFull records whether a follower had disk space for entries or a snapshot.
@@ -283,10 +290,10 @@ func (r *Replica) recordDiskFull(id string, err error) {
 	}
 }
 
-// HasFullDisk reports whether a follower has recently refused entries or a snapshot because its disk is full.
+// HasFullDisk reports whether a follower has recently rejected entries or a snapshot because its disk is full.
 func (r *Replica) HasFullDisk(id string) bool {
-	at, is := r.fullDisks.Load(id)
-	return is && time.Since(at.(time.Time)) < fullDiskTTL
+	rejectedAt, ok := r.fullDisks.Load(id)
+	return ok && time.Since(rejectedAt.(time.Time)) < fullDiskTTL
 }
 
 // TimeoutNow implements raft.Transport. Raft rejects writes until it returns, even after the transfer has timed out.
@@ -326,8 +333,9 @@ func (r *Replica) InstallSnapshot(
 	if args.LastLogTerm > args.Term {
 		return ErrDeposed
 	}
+
 	to := r.remote(string(id))
-	answer, err := r.sendSnapshot(to, args, data)
+	reply, err := r.sendSnapshot(to, args, data)
 	r.recordDiskFull(to.id, err)
 	if err != nil {
 		if c, ok := data.(io.Closer); ok && isUnavailable(err) {
@@ -336,8 +344,9 @@ func (r *Replica) InstallSnapshot(
 		}
 		return err
 	}
-	*resp = raft.InstallSnapshotResponse{Term: answer.Term, Success: answer.Success}
-	if answer.Success {
+
+	*resp = raft.InstallSnapshotResponse{Term: reply.Term, Success: reply.Success}
+	if reply.Success {
 		c, _ := to.peer.link(r.appendClass).currentConn()
 		r.followers.recordProgress(to.id, followerProgress{conn: c, term: args.Term, last: args.LastLogIndex, lastTerm: args.LastLogTerm})
 	}

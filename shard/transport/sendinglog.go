@@ -21,11 +21,11 @@ import (
 //  2. Once they are on disk, Raft counts itself, and calls Replica.AppendEntries to
 //     have them sent to each follower.
 //  3. If the entries were sent already (earlyAppends.takeMatching), AppendEntries only waits for the
-//     follower's answer to the early append (awaitEarly).
+//     follower's response to the early append (awaitEarly).
 //
 // This is safe because an early append is a normal append of the leader's term. If the leader fails before its own write is
 // done, the followers are in the same state as after a crash of a leader that had just sent the entries. If an early append
-// is not what Raft requests later, or its answer was lost, AppendEntries sends the entries again. Followers accept entries
+// is not what Raft requests later, or its response was lost, AppendEntries resends the entries. Followers accept entries
 // that they already have.
 type SendingLog struct {
 	raft.LogStore
@@ -65,9 +65,9 @@ type earlyAppend struct {
 	id   uint64
 	args raft.AppendEntriesRequest
 	sent time.Time
-	size int           // of the message, in bytes
+	size int           // message size in bytes
 	done chan struct{} // closed when the fields below are set
-	took time.Duration // until the answer came
+	took time.Duration // time until the response arrived
 	body []byte
 	err  error
 }
@@ -97,6 +97,7 @@ func (r *Replica) sendEarlyTo(f follower, entries []*raft.Log, commit uint64) {
 			LeaderCommitIndex: commit,
 		},
 	}
+
 	m := newAppendEncoder(member.PackAddress(r.cfg.ShardID, member.Parse(f.id).Number), r.cfg.Number, &a.args)
 	m.permissionsRevision = r.transport.cfg.Permissions.Revision()
 	size := m.SizeVT() + headerBytes
@@ -104,28 +105,33 @@ func (r *Replica) sendEarlyTo(f follower, entries []*raft.Log, commit uint64) {
 	if !f.conn.tryReserve(size) {
 		return
 	}
+
 	fr, err := encode(kindAppend, m)
 	if err != nil {
 		f.conn.releaseQueue(size)
 		return
 	}
 	fr.reserved = size
-	var once sync.Once // the connection may break while the answer is being delivered
+
+	var once sync.Once // the connection may break while the response is being delivered
 	cl := &call{onReply: func(k kind, body []byte, err error) (last bool) {
 		once.Do(func() {
 			if k == kindFailure && err == nil {
 				err = decodeFailure(f.conn.peer.node, body)
 			}
-			a.took, a.body, a.err = time.Since(a.sent), append([]byte(nil), body...), err
+			a.took = time.Since(a.sent)
+			a.body = append([]byte(nil), body...)
+			a.err = err
 			if err == nil {
 				// awaitEarly reports a response that cannot be decoded.
-				there, _ := decodeAppendResponse(body, new(raft.AppendEntriesResponse))
-				f.conn.peer.recordWrite(a.took, there)
+				peerTime, _ := decodeAppendResponse(body, new(raft.AppendEntriesResponse))
+				f.conn.peer.recordWrite(a.took, peerTime)
 			}
 			close(a.done)
 		})
 		return true
 	}}
+
 	r.earlyAppends.mu.Lock()
 	defer r.earlyAppends.mu.Unlock()
 	a.id, err = f.conn.sendRequest(cl, fr)
@@ -176,9 +182,9 @@ func (s *earlyAppends) takeMatching(id string, args *raft.AppendEntriesRequest) 
 	return a
 }
 
-// awaitEarly waits for the answer to an early append, and shortens args.Entries to the
+// awaitEarly waits for the response to an early append, and shortens args.Entries to the
 // entries that it carried. It returns what took most of the time.
-func (r *Replica) awaitEarly(a *earlyAppend, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (at string, err error) {
+func (r *Replica) awaitEarly(a *earlyAppend, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (slowPart string, err error) {
 	select {
 	case <-a.done:
 	default:
@@ -196,7 +202,8 @@ func (r *Replica) awaitEarly(a *earlyAppend, args *raft.AppendEntriesRequest, re
 	if a.err != nil {
 		return "", a.err
 	}
+
 	args.Entries = args.Entries[:len(a.args.Entries)]
-	there, err := decodeAppendResponse(a.body, resp)
-	return slowerPart(a.took, there), err
+	peerTime, err := decodeAppendResponse(a.body, resp)
+	return slowerPart(a.took, peerTime), err
 }

@@ -22,7 +22,7 @@ type snapshotReceive struct {
 	conn    *conn
 	id      uint64
 
-	lastIndex, lastTerm uint64 // of the snapshot's last entry
+	lastIndex, lastTerm uint64 // the snapshot's last entry
 
 	chunks chan []byte   // has the capacity of the window; closed after the last
 	abort  chan struct{} // closed when the sender gives up
@@ -41,12 +41,14 @@ func (t *Transport) handleSnapshot(c *conn, kd kind, id uint64, body []byte) err
 	if kd == kindSnapshot {
 		return t.beginSnapshot(c, id, body)
 	}
+
 	c.mu.Lock()
 	s := c.incoming[id]
 	c.mu.Unlock()
 	if s == nil || s.ended {
-		return nil // it has failed, and the answer is on its way to the sender
+		return nil // it has failed, and the response is on its way to the sender
 	}
+
 	switch kd {
 	case kindChunk:
 		select {
@@ -69,6 +71,7 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 	if err := m.UnmarshalVTUnsafe(bytes.Clone(body)); err != nil {
 		return err
 	}
+
 	t.cfg.Permissions.ObserveRevision(c.peer.node, m.PermissionsRevision)
 	r := t.replica(m.Group)
 	switch {
@@ -79,6 +82,7 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 		c.sendFailure(id, ErrDeposed)
 		return nil
 	}
+
 	s := &snapshotReceive{
 		replica:   r,
 		conn:      c,
@@ -89,12 +93,14 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 		abort:     make(chan struct{}),
 		drained:   make(chan struct{}),
 	}
+
 	c.mu.Lock()
 	if c.incoming == nil {
 		c.incoming = make(map[uint64]*snapshotReceive)
 	}
 	c.incoming[id] = s
 	c.mu.Unlock()
+
 	forget := func() {
 		c.mu.Lock()
 		delete(c.incoming, id)
@@ -121,20 +127,22 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 		return nil, ErrReplicaClosed
 	}
 	defer s.replica.activeHandlers.Done()
-	// Raft would refuse a deposed leader's snapshot only after reading it all.
+
+	// Raft would reject a deposed leader's snapshot only after reading it all.
 	term, _ := s.replica.cfg.TermAndRole()
 	if m.Term < term {
 		return &peerpb.SnapshotResponse{Term: term}, nil
 	}
+
 	header := s.replica.requestHeader(s.conn.peer, m.From, raft.ProtocolVersion(m.Protocol))
-	has := &raft.AppendEntriesRequest{
+	asAppend := &raft.AppendEntriesRequest{
 		RPCHeader:         header,
 		Term:              m.Term,
 		PrevLogEntry:      m.LastLogIndex,
 		PrevLogTerm:       m.LastLogTerm,
 		LeaderCommitIndex: m.LastLogIndex,
 	}
-	if err := s.replica.cfg.CheckLog(has, 0); err != nil {
+	if err := s.replica.cfg.CheckLog(asAppend, 0); err != nil {
 		return nil, err
 	}
 	if s.isRedundant() {
@@ -143,9 +151,10 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	if err := s.replica.cfg.CheckSnapshotSpace(m.Size); err != nil {
 		return nil, err
 	}
+
 	s.timer = time.NewTimer(snapshotStallTimeout)
 	defer s.timer.Stop()
-	answer := make(chan raft.RPCResponse, 1)
+	respCh := make(chan raft.RPCResponse, 1)
 	rpc := raft.RPC{
 		Command: &raft.InstallSnapshotRequest{
 			RPCHeader:          header,
@@ -159,8 +168,9 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 			Size:               m.Size,
 		},
 		Reader:   s,
-		RespChan: answer,
+		RespChan: respCh,
 	}
+
 	select {
 	case s.replica.consumer <- rpc:
 	case <-s.replica.done:
@@ -170,16 +180,17 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	case <-time.After(appendTimeout):
 		return nil, fmt.Errorf("raft is not accepting snapshots: %w", ErrTimeout)
 	}
-	a, err := s.awaitRaft(answer)
+
+	result, err := s.awaitRaft(respCh)
 	if err != nil {
 		return nil, err
 	}
-	if a.Error != nil {
-		return nil, a.Error
+	if result.Error != nil {
+		return nil, result.Error
 	}
-	r, ok := a.Response.(*raft.InstallSnapshotResponse)
+	r, ok := result.Response.(*raft.InstallSnapshotResponse)
 	if !ok {
-		return nil, fmt.Errorf("unexpected raft response %T", a.Response)
+		return nil, fmt.Errorf("unexpected raft response %T", result.Response)
 	}
 	return &peerpb.SnapshotResponse{Term: r.Term, Success: r.Success}, nil
 }
@@ -188,16 +199,17 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 // then: it would forget later membership changes in the log, or go back to entries that the log no longer has.
 func (s *snapshotReceive) isRedundant() bool { return s.replica.cfg.HasEntry(s.lastIndex, s.lastTerm) }
 
-// awaitRaft waits for Raft's answer. While data arrives, nextChunk enforces the timeout. After the last
+// awaitRaft waits for Raft's response. While data arrives, nextChunk enforces the timeout. After the last
 // chunk, awaitRaft does, and reports progress to the sender until Raft has installed the snapshot.
-func (s *snapshotReceive) awaitRaft(answer <-chan raft.RPCResponse) (raft.RPCResponse, error) {
+func (s *snapshotReceive) awaitRaft(respCh <-chan raft.RPCResponse) (raft.RPCResponse, error) {
 	var working <-chan time.Time
 	var deadline <-chan time.Time
 	drained := s.drained
+
 	for {
 		select {
-		case a := <-answer:
-			return a, nil
+		case result := <-respCh:
+			return result, nil
 		case <-s.replica.done:
 			return raft.RPCResponse{}, ErrReplicaClosed
 		case <-drained:

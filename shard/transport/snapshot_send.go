@@ -34,15 +34,15 @@ var errAborted = errors.New("the sender aborted the snapshot")
 // snapshotSend is a snapshot on its way to a peer.
 type snapshotSend struct {
 	node   string
-	term   uint64 // of the sender
-	index  uint64 // of its last entry
+	term   uint64 // the sender's term
+	index  uint64 // index of the snapshot's last entry
 	size   int64
 	change chan struct{} // capacity 1: progress, or the end
 
 	mu        sync.Mutex // guards the fields below
 	ended     bool       // sendSnapshot has returned
 	consumed  int64
-	responded bool // the final answer has come, or the transfer has failed
+	responded bool // the final response has arrived, or the transfer has failed
 	response  *peerpb.SnapshotResponse
 	err       error
 }
@@ -52,6 +52,7 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 	s := &snapshotSend{node: to.peer.node, term: args.Term, index: args.LastLogIndex, size: args.Size, change: make(chan struct{}, 1)}
 	r.snapshots.Store(to.id, s)
 	defer s.markEnded()
+
 	timer := time.NewTimer(snapshotStallTimeout)
 	defer timer.Stop()
 	c, err := to.peer.link(classSnapshot).awaitConn(r.done, timer)
@@ -61,6 +62,7 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 	if err != nil {
 		return nil, err
 	}
+
 	f, err := encode(kindSnapshot, &peerpb.SnapshotBegin{
 		Group:               to.address,
 		From:                r.cfg.Number,
@@ -72,7 +74,7 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 		Configuration:       args.Configuration,
 		ConfigurationIndex:  args.ConfigurationIndex,
 		Size:                args.Size,
-		PermissionsRevision: r.transport.cfg.Permissions.Revision(), // see Rights
+		PermissionsRevision: r.transport.cfg.Permissions.Revision(), // see Permissions
 	})
 	if err != nil {
 		return nil, err
@@ -81,11 +83,12 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 	if err != nil {
 		return nil, err
 	}
-	answer, err := s.stream(r, c, id, timer, data)
+
+	resp, err := s.stream(r, c, id, timer, data)
 	if err != nil && c.dropRequest(id) {
 		_ = c.sendFrame(id, newFrame(kindChunkAbort, 0)) // fails only with the connection
 	}
-	return answer, err
+	return resp, err
 }
 
 func (s *snapshotSend) markEnded() {
@@ -139,11 +142,12 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 			f.free()
 			return nil, fmt.Errorf("read snapshot: %w", err)
 		}
+
 		if n > 0 {
 			sent += int64(n)
 			// The window already bounds how many chunks are in the send queue, so they do not count
 			// against maxQueueBytes.
-			if answered, err := s.awaitConsumed(r, c, timer, sent-snapshotWindow); answered || err != nil {
+			if responded, err := s.awaitConsumed(r, c, timer, sent-snapshotWindow); responded || err != nil {
 				f.free()
 				return s.response, err
 			}
@@ -157,23 +161,27 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 			break
 		}
 	}
+
 	if err := c.sendFrame(id, newFrame(kindChunkEnd, 0)); err != nil {
 		return nil, err
 	}
-	_, err := s.awaitConsumed(r, c, timer, sent+1) // the receiver never consumes so much, so this waits for its answer
+	// The receiver never consumes this much, so this waits for its final response.
+	_, err := s.awaitConsumed(r, c, timer, sent+1)
 	return s.response, err
 }
 
-// awaitConsumed waits until the peer has consumed at least so many bytes, or has given its final answer.
+// awaitConsumed waits until the peer has consumed at least so many bytes, or has sent its final response.
 // Each report of progress renews the deadline.
-func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, consumed int64) (answered bool, err error) {
+func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, consumed int64) (responded bool, err error) {
 	for {
 		s.mu.Lock()
-		have, answered, err := s.consumed, s.responded, s.err
+		have := s.consumed
+		responded, err := s.responded, s.err
 		s.mu.Unlock()
-		if answered || have >= consumed {
-			return answered, err
+		if responded || have >= consumed {
+			return responded, err
 		}
+
 		select {
 		case <-s.change:
 			timer.Reset(snapshotStallTimeout)
@@ -191,13 +199,14 @@ func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, con
 	}
 }
 
-// onReply takes the peer's reports of progress and its final answer.
+// onReply handles the peer's progress reports and its final response.
 func (s *snapshotSend) onReply(k kind, body []byte, err error) (last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.responded {
 		return true
 	}
+
 	switch {
 	case err != nil:
 		s.responded, s.err = true, err
@@ -213,6 +222,7 @@ func (s *snapshotSend) onReply(k kind, body []byte, err error) (last bool) {
 		s.response = new(peerpb.SnapshotResponse)
 		s.responded, s.err = true, s.response.UnmarshalVTUnsafe(body)
 	}
+
 	notify.Wake(s.change)
 	return s.responded
 }

@@ -29,7 +29,7 @@ type Transport struct {
 	replicas atomic.Pointer[map[uint32]*Replica]
 	// handlers has the handler of each method; nil: there is none.
 	handlers     [256]atomic.Pointer[Handler]
-	queryHandler atomic.Pointer[Handler] // of Ask
+	queryHandler atomic.Pointer[Handler] // serves Query requests
 	calls        sync.Pool               // *call; not shared between transports, because calls have timers
 
 	mu     sync.Mutex // guards peers, closed, changes of replicas, and Add of wg
@@ -63,8 +63,7 @@ func Open(cfg Config) (*Transport, error) {
 	return t, nil
 }
 
-// Serve begins to accept connections of other nodes, and returns at once. Register the
-// methods that they may call first, by Handle.
+// Serve starts to accept peer connections in the background. First register the methods that peers may call with Handle.
 func (t *Transport) Serve() { t.goRun(t.accept) }
 
 // Handle registers the handler for a method's calls, and replaces the previous one. With nil, calls fail with
@@ -142,9 +141,9 @@ func (t *Transport) LastHeard(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.lastHeard.Load() })
 }
 
-// LastRejected returns when a node's machine last refused a connection because no process listens at the node's address. So a
-// dead process is detected at once. A node that has moved to another address looks the same. The time is zero if there was a
-// connection since.
+// LastRejected returns when dialing a node last failed with "connection refused", because no process listens at its
+// address. So a dead process is detected immediately. A node that has moved to another address looks the same. The time is
+// zero if there was a connection since.
 func (t *Transport) LastRejected(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.rejected.Load() })
 }
@@ -168,14 +167,14 @@ func (t *Transport) CertificateProblem(node string) error {
 }
 
 // peerTime returns one of a peer's times, or zero if there is none.
-func (t *Transport) peerTime(node string, what func(*peer) int64) time.Time {
+func (t *Transport) peerTime(node string, load func(*peer) int64) time.Time {
 	t.mu.Lock()
 	p, ok := t.peers[node]
 	t.mu.Unlock()
 	if !ok {
 		return time.Time{}
 	}
-	since := what(p)
+	since := load(p)
 	if since == 0 {
 		return time.Time{}
 	}
@@ -189,7 +188,7 @@ func (t *Transport) Connected(node string) bool {
 }
 
 // Call runs the handler of a method on another node, or on this one, and returns its
-// answer of at most MaxFrameBytes. After an error other than a *RemoteError the handler may
+// response of at most MaxFrameBytes. After an error other than a *RemoteError the handler may
 // or may not have run.
 func (t *Transport) Call(ctx context.Context, node string, method uint8, req []byte) ([]byte, error) {
 	if node == t.cfg.Node {
@@ -255,7 +254,7 @@ func (t *Transport) deregister(r *Replica) {
 	t.replicas.Store(&replicas)
 }
 
-// maxKeptBody is the largest answer whose buffer is kept with a reused call.
+// maxKeptBody is the largest response whose buffer is kept with a reused call.
 const maxKeptBody = 16 << 10
 
 func (t *Transport) newCall(timeout time.Duration) *call {
@@ -267,7 +266,7 @@ func (t *Transport) newCall(timeout time.Duration) *call {
 	return cl
 }
 
-// freeCall makes a call free for use again. No answer may still reach it.
+// freeCall returns a call to the pool. The caller ensures that no response can still reach it.
 func (t *Transport) freeCall(cl *call) {
 	cl.timer.Stop()
 	cl.err, cl.code = nil, failureNone

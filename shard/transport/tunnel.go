@@ -24,7 +24,7 @@ func (t *Transport) HandleTunnels(dial DialFunc) { t.dialTunnelTarget.Store(&dia
 // if the member runs an earlier release. The tunnel begins with from and a newline.
 func (t *Transport) DialTunnel(ctx context.Context, node, from string) (net.Conn, error) {
 	nc, r, _, err := t.connect(ctx, node, classTunnel)
-	if refused, ok := errors.AsType[*RejectedError](err); ok && refused.Reason == peerpb.Refusal_REFUSAL_LANE {
+	if rejection, ok := errors.AsType[*RejectedError](err); ok && rejection.Reason == peerpb.Refusal_REFUSAL_LANE {
 		return nil, errors.ErrUnsupported
 	}
 	if err != nil {

@@ -28,6 +28,7 @@ type ballot struct {
 func (s *ballots) begin(id string, m *peerpb.VoteRequest) (end func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.byVoter == nil {
 		s.byVoter = make(map[string]*ballot)
 	}
@@ -38,6 +39,7 @@ func (s *ballots) begin(id string, m *peerpb.VoteRequest) (end func()) {
 	}
 	b.requests++
 	b.latest = m
+
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -59,10 +61,10 @@ func (s *ballots) get(id string) ballot {
 }
 
 // setOutstanding must be called between begin and its end.
-func (s *ballots) setOutstanding(id string, unanswered bool) {
+func (s *ballots) setOutstanding(id string, outstanding bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.byVoter[id].outstanding = unanswered
+	s.byVoter[id].outstanding = outstanding
 }
 
 // AwaitsVote reports whether a voter has yet to respond to this replica's request for a vote or a pre-vote.
@@ -71,7 +73,7 @@ func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).outstand
 // RequestVote implements raft.Transport.
 func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
 	to := r.remote(string(id))
-	answer, err := r.requestVote(to, kindVote, &peerpb.VoteRequest{
+	vote, err := r.requestVote(to, kindVote, &peerpb.VoteRequest{
 		Group:              to.address,
 		From:               r.cfg.Number,
 		Protocol:           uint32(args.ProtocolVersion),
@@ -83,14 +85,14 @@ func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft
 	if err != nil {
 		return err
 	}
-	*resp = raft.RequestVoteResponse{Term: answer.Term, Granted: answer.Granted}
+	*resp = raft.RequestVoteResponse{Term: vote.Term, Granted: vote.Granted}
 	return nil
 }
 
 // RequestPreVote implements raft.WithPreVote.
 func (r *Replica) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
 	to := r.remote(string(id))
-	answer, err := r.requestVote(to, kindPreVote, &peerpb.VoteRequest{
+	vote, err := r.requestVote(to, kindPreVote, &peerpb.VoteRequest{
 		Group:        to.address,
 		From:         r.cfg.Number,
 		Protocol:     uint32(args.ProtocolVersion),
@@ -101,31 +103,33 @@ func (r *Replica) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, args *r
 	if err != nil {
 		return err
 	}
-	*resp = raft.RequestPreVoteResponse{Term: answer.Term, Granted: answer.Granted}
+	*resp = raft.RequestPreVoteResponse{Term: vote.Term, Granted: vote.Granted}
 	return nil
 }
 
-// requestVote requests a vote or a pre-vote. Raft asks each voter only once in a round, and on slow disks a round lasts up
-// to 30 s. So while the round lasts, requestVote retries a voter that is unavailable. It also retries a rejected
+// requestVote requests a vote or a pre-vote. Raft sends each voter only one request per round, and on slow disks a round
+// lasts up to 30 s. So while the round lasts, requestVote retries a voter that is unavailable. It also retries a rejected
 // pre-vote, because the voter may notice the loss of its leader later than this replica.
 func (r *Replica) requestVote(to remote, kd kind, m *peerpb.VoteRequest) (*peerpb.VoteResponse, error) {
 	defer r.ballots.begin(to.id, m)()
+
 	ownTerm := m.Term
 	if kd == kindPreVote {
 		ownTerm--
 	}
 	roundLasts := func() bool { return r.cfg.Campaigns(ownTerm) && r.ballots.get(to.id).latest == m }
+
 	for pause := retryPause; ; pause = retryBackoff.Next(pause) {
 		r.ballots.setOutstanding(to.id, true)
-		answer, err := r.tryVote(to.peer, kd, m)
+		vote, err := r.tryVote(to.peer, kd, m)
 		retry := isUnavailable(err)
 		if err == nil {
 			r.ballots.setOutstanding(to.id, false)
-			retry = kd == kindPreVote && !answer.Granted && answer.Term <= m.Term
+			retry = kd == kindPreVote && !vote.Granted && vote.Term <= m.Term
 			pause = retryPauseMax
 		}
 		if !retry || !roundLasts() || !r.awaitPeer(to, to.peer.link(classFast), pause, roundLasts) {
-			return answer, err
+			return vote, err
 		}
 	}
 }
@@ -143,11 +147,12 @@ func (r *Replica) tryVote(p *peer, kd kind, m *peerpb.VoteRequest) (*peerpb.Vote
 		return nil, err
 	}
 	defer r.transport.freeCall(cl)
-	answer := new(peerpb.VoteResponse)
-	if err := answer.UnmarshalVTUnsafe(cl.body); err != nil {
+
+	vote := new(peerpb.VoteResponse)
+	if err := vote.UnmarshalVTUnsafe(cl.body); err != nil {
 		return nil, fmt.Errorf("decode vote of node %s: %w", p.node, err)
 	}
-	return answer, nil
+	return vote, nil
 }
 
 // handleVote passes a request for a vote or a pre-vote to Raft.
@@ -161,6 +166,7 @@ func (t *Transport) handleVote(c *conn, kd kind, id uint64, body []byte) error {
 		c.sendFailure(id, ErrUnknownReplica)
 		return nil
 	}
+
 	command := r.voteCommand(c.peer, kd, &m)
 	c.goHandle(id, func() {
 		resp, err := r.deliverOnce(raft.RPC{Command: command}, t.cfg.Timing.VoteResponse())
@@ -168,6 +174,7 @@ func (t *Transport) handleVote(c *conn, kd kind, id uint64, body []byte) error {
 			c.sendFailure(id, err)
 			return
 		}
+
 		switch vote := resp.(type) {
 		case *raft.RequestVoteResponse:
 			c.sendReply(id, &peerpb.VoteResponse{Term: vote.Term, Granted: vote.Granted})

@@ -8,13 +8,14 @@ import (
 	"github.com/kvd-io/kvd/shard/latency"
 )
 
-// recordWrite records how long the peer took for a request that needs a write. whole includes the network, and there is the
-// peer's own part; 0: the response does not have it. Distance must not count, or a remote disk would never look fast.
-func (p *peer) recordWrite(whole, there time.Duration) {
-	if there == 0 {
-		there = max(whole-p.heartbeats.measuredRoundTrip(), 0)
+// recordWrite records how long the peer took for a request that needs a write. total includes the network. peerTime is the
+// peer's own part, or 0 if the response does not have it. Network latency must not count, or a distant disk would never
+// look fast.
+func (p *peer) recordWrite(total, peerTime time.Duration) {
+	if peerTime == 0 {
+		peerTime = max(total-p.heartbeats.measuredRoundTrip(), 0)
 	}
-	p.writeLatency.Record(there)
+	p.writeLatency.Record(peerTime)
 }
 
 // WriteLatency returns how long a node has recently needed for the appends and vote requests of this one, without the
@@ -29,8 +30,8 @@ func (t *Transport) WriteLatency(node string) latency.Summary {
 	return p.writeLatency.Summary(0)
 }
 
-// WritesQuickly reports whether a follower is reachable, has answered recent appends quickly, and has no append without an
-// answer for long.
+// WritesQuickly reports whether a follower is reachable, has responded to recent appends quickly, and has no overdue
+// append.
 func (r *Replica) WritesQuickly(id string) bool {
 	p := r.remote(id).peer
 	recent := p.writeLatency.Summary(0)
@@ -77,7 +78,7 @@ func (w *pendingWrite) elapsed() time.Duration {
 	return time.Since(*sent)
 }
 
-// overdue reports whether a follower has not answered an early append within limit.
+// overdue reports whether a follower has not responded to an early append within limit.
 func (s *earlyAppends) overdue(id string, limit time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -99,20 +100,20 @@ const (
 	PartNetwork = "network" // the transfer there and back
 )
 
-// slowerPart returns the part that has taken most of the time of an append. whole is the duration of the append. The
-// parameter there has the part of it in which the follower was working; 0: unknown.
-func slowerPart(whole, there time.Duration) string {
+// slowerPart returns the part that dominated the total latency of an append. peerTime is how long the follower was working
+// on it, or 0 if unknown.
+func slowerPart(total, peerTime time.Duration) string {
 	switch {
-	case there == 0:
+	case peerTime == 0:
 		return ""
-	case there >= whole/2:
+	case peerTime >= total/2:
 		return PartDisk
 	default:
 		return PartNetwork
 	}
 }
 
-// LastVoterToConfirm returns the replica whose answer has completed the last read round.
+// LastVoterToConfirm returns the replica whose response completed the last read round.
 func (r *Replica) LastVoterToConfirm() string {
 	if quick := r.quickVoters.Load(); quick != nil {
 		return (*quick)[len(*quick)-1]
@@ -120,17 +121,17 @@ func (r *Replica) LastVoterToConfirm() string {
 	return ""
 }
 
-// AwaitedPart returns the part that probably delays the answer to an append that was sent at a time. If heartbeats that were
-// sent later are answered already, it is not the network. It returns "" if it is too early to decide.
-func (r *Replica) AwaitedPart(id string, since time.Time) (at string) {
+// AwaitedPart returns the part that probably delays the response to an append that was sent at since. If later heartbeats
+// are already acknowledged, it is not the network. It returns "" if it is too early to decide.
+func (r *Replica) AwaitedPart(id string, since time.Time) (part string) {
 	r.proofs.mu.Lock()
-	passed := r.proofs.sent[id].After(since)
+	overtaken := r.proofs.sent[id].After(since)
 	r.proofs.mu.Unlock()
 	now := time.Now()
 	switch {
 	case r.remote(id).peer.heartbeats.roundTripTime(now) >= now.Sub(since)/2:
 		return PartNetwork
-	case passed:
+	case overtaken:
 		return PartDisk
 	default:
 		return ""

@@ -19,7 +19,7 @@ type attempts struct {
 	term    uint64     // term of all attempts here
 	lastSeq uint64     // last number
 	live    map[uint64]*list.Element
-	list    list.List // of live attempts (*attempt), by ascending number
+	list    list.List // live attempts (*attempt), by ascending number
 }
 
 // attempt is one attempt at a transaction.
@@ -88,14 +88,14 @@ func (a *attempts) isLive(id fsm.TxnID) bool {
 }
 
 // liveIn returns the live attempts of a term, oldest first.
-func (a *attempts) liveIn(term uint64) (all []*attempt) {
+func (a *attempts) liveIn(term uint64) (result []*attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.term != term {
 		return nil
 	}
 	for e := a.list.Front(); e != nil; e = e.Next() {
-		all = append(all, e.Value.(*attempt))
+		result = append(result, e.Value.(*attempt))
 	}
-	return all
+	return result
 }

@@ -37,7 +37,7 @@ type batchedTxn struct {
 	age           fsm.Age
 	id            fsm.TxnID
 	prepare       logpb.Prepare
-	compareFailed bool // on the participant
+	compareFailed bool // a compare failed on the participant
 	result        *Result
 }
 
@@ -61,22 +61,24 @@ func (t *Txns) RoundParticipant(parts map[uint32]*logpb.Txn) (participant uint32
 
 // ExecuteBatch is Execute for transactions with the same Group and RoundParticipant. They are prepared by one round and
 // decided by one group of commands. Those that conflict or are rejected continue individually.
-func (t *Txns) ExecuteBatch(ctx context.Context, participant uint32, all []*Txn) []Result {
+func (t *Txns) ExecuteBatch(ctx context.Context, participant uint32, txns []*Txn) []Result {
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
-		return slices.Repeat([]Result{{Err: err}}, len(all))
+		return slices.Repeat([]Result{{Err: err}}, len(txns))
 	}
+
 	b := &batch{Txns: t, participants: []uint32{participant}, term: term, latches: t.cfg.Replica.Latches(term)}
-	results := make([]Result, len(all))
-	begun := make([]*batchedTxn, 0, len(all))
-	for i := range all {
-		x := &batchedTxn{Txn: all[i], age: t.ageOf(all[i]), result: &results[i]}
+	results := make([]Result, len(txns))
+	begun := make([]*batchedTxn, 0, len(txns))
+	for i := range txns {
+		x := &batchedTxn{Txn: txns[i], age: t.ageOf(txns[i]), result: &results[i]}
 		if b.beginAttempt(ctx, x) {
 			begun = append(begun, x)
 		}
 	}
+
 	prepared, above := b.prepareAttempts(ctx, begun)
 	b.decideAttempts(ctx, prepared, above)
 	b.retries.Wait()
@@ -89,6 +91,7 @@ func (b *batch) beginAttempt(ctx context.Context, x *batchedTxn) bool {
 		b.setResult(x, new(out), nil)
 		return false
 	}
+
 	id, floor, ok := b.attempts.begin(b.term, x.Txn)
 	if !ok {
 		x.result.Err = b.cfg.Replica.NotLeader()
@@ -96,6 +99,7 @@ func (b *batch) beginAttempt(ctx context.Context, x *batchedTxn) bool {
 	}
 	x.id = id
 	b.cfg.OnStep(StepBegun)
+
 	err := b.latches.TryAcquire(latch.Request{
 		ID:             latch.ID{Txn: id},
 		Age:            x.age,
@@ -114,26 +118,29 @@ func (b *batch) beginAttempt(ctx context.Context, x *batchedTxn) bool {
 }
 
 // prepareAttempts returns the attempts that the participant has prepared and their highest revision. It ends the others.
-func (b *batch) prepareAttempts(ctx context.Context, all []*batchedTxn) (prepared []*batchedTxn, maxRevision uint64) {
-	if len(all) == 0 {
+func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepared []*batchedTxn, maxRevision uint64) {
+	if len(txns) == 0 {
 		return nil, 0
 	}
-	commands, clientLatches := make([]*logpb.Command, len(all)), make([]uint64, len(all))
-	for i, x := range all {
+
+	commands, clientLatches := make([]*logpb.Command, len(txns)), make([]uint64, len(txns))
+	for i, x := range txns {
 		commands[i] = &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &x.prepare}}
 		clientLatches[i] = x.ClientLatch
 	}
+
 	start := time.Now()
 	replies, err := b.resolver.prepare(ctx, b.participants[0], commands, clientLatches)
 	if err != nil {
-		for _, x := range all {
+		for _, x := range txns {
 			b.endAttempt(ctx, x, nil, err)
 			b.resolver.enqueue(b.participants, newResolution(x.prepare.Id, nil, 0))
 		}
 		return nil, 0
 	}
-	prepared = make([]*batchedTxn, 0, len(all))
-	for i, x := range all {
+
+	prepared = make([]*batchedTxn, 0, len(txns))
+	for i, x := range txns {
 		if err := roundError(replies[i]); err != nil {
 			// There is no intent to abort. If a delayed duplicate of the round creates one, the participant's sweep finds it.
 			b.endAttempt(ctx, x, nil, err)
@@ -159,29 +166,32 @@ func roundError(reply *peerpb.PrepareReply) error {
 }
 
 // decideAttempts decides prepared attempts at revisions higher than above, and passes the decisions to the resolver.
-func (b *batch) decideAttempts(ctx context.Context, all []*batchedTxn, above uint64) {
-	if len(all) == 0 {
+func (b *batch) decideAttempts(ctx context.Context, txns []*batchedTxn, above uint64) {
+	if len(txns) == 0 {
 		return
 	}
-	commands := make([]*logpb.Command, len(all))
-	for i, x := range all {
+
+	commands := make([]*logpb.Command, len(txns))
+	for i, x := range txns {
 		commands[i] = b.decideCommand(x.Txn, &logpb.Decide{Id: x.prepare.Id, CompareFailed: x.compareFailed, Participants: b.participants})
 	}
-	outcomes, proposeErr := b.proposeDecisions(ctx, all[0].Group, commands, above)
+
+	outcomes, proposeErr := b.proposeDecisions(ctx, txns[0].Group, commands, above)
 	if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
 		// The decisions may still commit, so the attempts stay live until the term is over (invariant 11).
-		for _, x := range all {
+		for _, x := range txns {
 			b.latches.Release(latch.ID{Txn: x.id})
 			b.metrics.countAttempt(nil, proposeErr)
 			x.result.Err = proposeErr
 		}
 		return
 	}
-	if proposeErr != nil && len(all) > 1 {
+	if proposeErr != nil && len(txns) > 1 {
 		proposeErr = errRetryAlone // a full disk rejects the whole group, including transactions that only delete
 	}
-	resolutions := make([]*resolution, len(all))
-	for i, x := range all {
+
+	resolutions := make([]*resolution, len(txns))
+	for i, x := range txns {
 		var out *fsm.Outcome
 		err := proposeErr
 		if err == nil {
@@ -190,6 +200,7 @@ func (b *batch) decideAttempts(ctx context.Context, all []*batchedTxn, above uin
 		resolutions[i] = newResolution(x.prepare.Id, out, x.ClientLatch)
 		b.endAttempt(ctx, x, out, err)
 	}
+
 	if slices.ContainsFunc(resolutions, func(res *resolution) bool { return res.pb.Committed }) {
 		b.cfg.OnStep(StepDecided)
 	}

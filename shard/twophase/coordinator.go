@@ -23,7 +23,7 @@ import (
 // txnBackoff is the delay between two attempts at a transaction.
 var txnBackoff = backoff.Policy{Min: time.Millisecond, Max: 50 * time.Millisecond}
 
-// Txn is a transaction over several shards.
+// Txn is a cross-shard transaction.
 type Txn struct {
 	// Group has the client's ids for the transaction, and no commands.
 	Group            *logpb.Group
@@ -83,8 +83,8 @@ func (t *Txns) ageOf(x *Txn) fsm.Age {
 }
 
 // Execute runs a transaction that this shard decides, and retries until it is decided or ctx ends. The outcome is the
-// same as that of a transaction on one shard. After consensus.ErrOutcomeUnknown the transaction may have been executed,
-// or may still be executed. After all other errors nothing was done.
+// same as for a single-shard transaction. After consensus.ErrOutcomeUnknown the transaction may have been executed, or may
+// still be executed. After all other errors nothing was done.
 func (t *Txns) Execute(ctx context.Context, x *Txn) (*fsm.Outcome, error) {
 	if x.Parts[t.cfg.Shard] == nil {
 		return nil, fmt.Errorf("the transaction has no part on its coordinating shard %d", t.cfg.Shard)
@@ -125,15 +125,18 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 	if err != nil {
 		return nil, err
 	}
+
 	// A retry gets its stored outcome even if participants are down. If the outcome is not applied here yet, the state
 	// machine finds it.
 	if out, ok := t.cfg.Replica.RecordedOutcome(x.Group.ClientId, x.Seq); ok {
 		return &out, nil
 	}
+
 	_, layout := t.cfg.Replica.Slots()
 	if err := t.cfg.Replica.EnsureAttachments(ctx, x.Parts[t.cfg.Shard]); err != nil {
 		return nil, err
 	}
+
 	id, floor, ok := t.attempts.begin(term, x)
 	if !ok {
 		return nil, t.cfg.Replica.NotLeader()
@@ -141,11 +144,13 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 	latches := t.cfg.Replica.Latches(term)
 	defer latches.Release(latch.ID{Txn: id})
 	t.cfg.OnStep(StepBegun)
+
 	start := time.Now()
 	p := t.prepareAll(ctx, latches, x, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
 	if p.err == nil {
 		t.metrics.observePhase(phasePrepare, start, 1)
 	}
+
 	var take *logpb.TakeSlots
 	if p.err == nil && x.FinishCopy != nil {
 		take, err = x.FinishCopy(ctx, p.maxRevision)
@@ -154,38 +159,41 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 			p.err = errors.New("copy remaining data: " + err.Error())
 		}
 	}
+
 	out, err := t.decide(ctx, x, id, p, take)
 	t.metrics.countAttempt(out, err)
 	if errors.Is(err, consensus.ErrOutcomeUnknown) {
 		// The leadership has ended. If there is a decision, the next leader has it.
 		return nil, err
 	}
+
 	t.attempts.end(id)
 	res := newResolution(id.PB(), out, x.ClientLatch)
 	if res.pb.Committed {
 		t.cfg.OnStep(StepDecided)
 	}
 	t.resolver.enqueue(x.others(t.cfg.Shard), res)
+
 	if err == nil {
-		_, now := t.cfg.Replica.Slots()
-		out.CorrectForLayout(layout, now)
+		_, currentLayout := t.cfg.Replica.Slots()
+		out.CorrectForLayout(layout, currentLayout)
 	}
 	return out, err
 }
 
-// prepareResults collects the answers of the participants.
+// prepareResults collects the participants' responses.
 type prepareResults struct {
 	mu            sync.Mutex     // guards what follows
 	maxRevision   uint64         // highest revision at which a part was prepared
 	compareFailed bool           // a compare does not hold
 	rejections    fsm.Rejections // branches that a prepared part cannot execute
-	counts        []uint64       // for each compare that counts keys: their number in the other parts
+	counts        []uint64       // number of keys in the other parts, for each compare that counts keys
 	code          fsm.Code       // result of the first part that could not be prepared
 	err           error          // error of that part
 }
 
-// prepareAll asks all participants concurrently to prepare their parts, and meanwhile acquires the latch for the
-// deciding shard's own part.
+// prepareAll sends prepare requests to all participants concurrently, and meanwhile acquires the latch for the deciding
+// shard's own part.
 //
 // Parts that only read or compare are prepared, too. Latches in memory would not protect them, because the next leader
 // of that shard does not have them. Then a client could write a key that was compared, and afterwards read the old
@@ -193,11 +201,12 @@ type prepareResults struct {
 // compare, the transaction comes before the write, and because of the old value, it comes after the read, which came
 // after the write.
 //
-// A participant that gives up slots is only asked once the latch is granted, because nobody can use the slots from then
-// on.
+// A participant that gives up slots only gets its request once the latch is granted, because the slots are unavailable
+// from then on.
 func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *logpb.Prepare) *prepareResults {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	res := &prepareResults{}
 	fail := func(code fsm.Code, err error) {
 		res.mu.Lock()
@@ -207,7 +216,8 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 			cancel() // the other parts are not needed any more
 		}
 	}
-	own := func() {
+
+	latchLocalPart := func() {
 		err := acquireLatch(ctx, latches, latch.Request{
 			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
 			Age:            fsm.AgeOf(p.Age),
@@ -224,7 +234,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 		}
 	}
 	if x.Slots != nil {
-		own()
+		latchLocalPart()
 		if res.err != nil {
 			return res
 		}
@@ -232,15 +242,16 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 
 	featureLevel := t.cfg.Replica.FeatureLevel()
 	t.metrics.countPrepares(viaIndividual, len(x.Parts)-1)
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for shard, part := range x.Parts {
 		if shard == t.cfg.Shard {
 			continue
 		}
-		all.Go(func() {
+		wg.Go(func() {
 			prepare := x.prepareFor(p, part, featureLevel)
 			req := &peerpb.ShardRequest{ClientLatch: x.ClientLatch, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
+
 			switch r := reply.GetPrepare(); {
 			case err != nil:
 				fail(0, err)
@@ -260,10 +271,11 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 			}
 		})
 	}
+
 	if x.Slots == nil {
-		own()
+		latchLocalPart()
 	}
-	all.Wait()
+	wg.Wait()
 	return res
 }
 
@@ -280,7 +292,7 @@ func (x *Txn) prepareFor(attempt *logpb.Prepare, part *logpb.Txn, featureLevel u
 	}
 }
 
-// add records the answer of a participant that has prepared its part.
+// add records the response of a participant that has prepared its part.
 func (p *prepareResults) add(r *peerpb.PrepareReply) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -304,10 +316,13 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 	case p.err != nil:
 		return nil, p.err
 	}
+
 	command := t.decideCommand(x, &logpb.Decide{Id: id.PB(), CompareFailed: p.compareFailed, Participants: x.others(t.cfg.Shard)})
 	op := command.GetTxn()
 	op.Take = take
 	op.Decide.Rejections = p.rejections.PB()
+
+	// Add the participants' key counts to the compares that span shards.
 	op.Compares = slices.Clone(op.Compares)
 	next := 0
 	for i, c := range op.Compares {
@@ -318,6 +333,7 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 			next++
 		}
 	}
+
 	outcomes, err := t.proposeDecisions(ctx, x.Group, []*logpb.Command{command}, p.maxRevision)
 	if err != nil {
 		return nil, err
@@ -327,16 +343,16 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 
 // decideCommand returns the command that decides an attempt and executes this shard's part.
 func (t *Txns) decideCommand(x *Txn, d *logpb.Decide) *logpb.Command {
-	own := x.Parts[t.cfg.Shard]
+	local := x.Parts[t.cfg.Shard]
 	return &logpb.Command{Seq: x.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
-		Compares:  own.Compares,
-		Then:      own.Then,
-		Otherwise: own.Otherwise,
-		Slot:      own.Slot,
-		Reads:     own.Reads,
-		ReadSlots: own.ReadSlots,
-		Fences:    own.Fences,
-		Layout:    own.Layout,
+		Compares:  local.Compares,
+		Then:      local.Then,
+		Otherwise: local.Otherwise,
+		Slot:      local.Slot,
+		Reads:     local.Reads,
+		ReadSlots: local.ReadSlots,
+		Fences:    local.Fences,
+		Layout:    local.Layout,
 		Decide:    d,
 	}}}
 }
@@ -358,10 +374,10 @@ func decisionResult(out *fsm.Outcome) (*fsm.Outcome, error) {
 	return out, nil
 }
 
-// rejectedOutcome returns the outcome of an attempt that a participant refuses for good. But an earlier attempt may have
-// been executed in the meantime, and then its outcome counts. The participant may refuse now what was valid then: for
+// rejectedOutcome returns the outcome of an attempt that a participant rejects permanently. But an earlier attempt may
+// have been executed in the meantime, and then its outcome counts. The participant may now reject what was valid then: for
 // example, because a lock is no longer held.
-func (t *Txns) rejectedOutcome(ctx context.Context, x *Txn, why fsm.Code) (*fsm.Outcome, error) {
+func (t *Txns) rejectedOutcome(ctx context.Context, x *Txn, code fsm.Code) (*fsm.Outcome, error) {
 	if err := t.cfg.Replica.Linearize(ctx); err != nil {
 		return nil, err
 	}
@@ -371,12 +387,12 @@ func (t *Txns) rejectedOutcome(ctx context.Context, x *Txn, why fsm.Code) (*fsm.
 	if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
 		return &out, nil
 	}
-	return &fsm.Outcome{Code: why}, nil
+	return &fsm.Outcome{Code: code}, nil
 }
 
 // inquire returns to a participant the state of attempts that this shard decides (ARCHITECTURE, invariant 11).
 //
-// Only the leader that started an attempt can decide it, and only in the same term. So there are three answers:
+// Only the leader that started an attempt can decide it, and only in the same term. So there are three cases:
 //
 //   - The attempt is live: the participant keeps waiting.
 //   - There is a decision: the participant executes it.
@@ -388,9 +404,10 @@ func (t *Txns) inquire(ctx context.Context, ids []*logpb.TxnID) (*peerpb.Inquire
 	if err != nil {
 		return nil, err
 	}
+
 	verdicts := make([]*peerpb.Verdict, len(ids))
-	// In this order: the floor, whether the attempt is live, and then its decision. Otherwise an attempt that is
-	// decided in between would seem to be neither. Floor 1 means that none has started.
+	// Read the floor first, then whether the attempt is live, and then its decision. Otherwise an attempt that is decided in
+	// between would seem to be neither. Floor 1 means that none has started.
 	floor := max(t.attempts.floor(term), 1)
 	for i, pb := range ids {
 		id, v := fsm.TxnIDOf(pb), &peerpb.Verdict{}
@@ -398,15 +415,19 @@ func (t *Txns) inquire(ctx context.Context, ids []*logpb.TxnID) (*peerpb.Inquire
 		if id.Term > term {
 			return nil, t.cfg.Replica.NotLeader() // there is or was a newer leader
 		}
+
 		live := id.Term == term && t.attempts.isLive(id)
 		d, ok := t.cfg.Replica.Intents().Decision(id)
 		switch {
 		case ok:
-			v.Committed, v.Otherwise, v.Revision = true, d.Otherwise, d.Revision
+			v.Committed = true
+			v.Otherwise = d.Otherwise
+			v.Revision = d.Revision
 		case live:
 			v.Running = true
 		}
 	}
+
 	if !t.cfg.Replica.Leads(term) {
 		return nil, t.cfg.Replica.NotLeader()
 	}

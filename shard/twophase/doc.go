@@ -1,5 +1,5 @@
-// Package twophase runs transactions over several shards by two-phase commit, in which each step is an entry in the log
-// of a shard, with two-phase locking. A transaction on one shard is a single entry, and does not need this package.
+// Package twophase runs cross-shard transactions by two-phase commit, in which each step is an entry in the log of a
+// shard, with two-phase locking. A transaction on one shard is a single entry, and does not need this package.
 //
 // The shard that decides a transaction is its anchor, and the leader of the anchor is the coordinator. The other shards
 // are participants. [Txns] implements all these roles for one shard.
@@ -8,18 +8,18 @@
 //
 //  1. Begin. [Txns.Execute] starts an attempt. Its id has the anchor and the term. While it is undecided, it is live:
 //     the coordinator keeps it in memory. A retry is a new attempt with the same age.
-//  2. Prepare. prepareAll asks all participants concurrently. Txns.prepare acquires the latch (package latch) and
+//  2. Prepare. prepareAll contacts all participants concurrently. Txns.prepare acquires the latch (package latch) and
 //     proposes an entry. The state machine evaluates the compares and locks the keys of both branches: this is an
 //     intent (fsm.Intents). The coordinator acquires its own latch.
 //  3. Decide. decide proposes one entry at the anchor, which also evaluates and executes the anchor's part. This is
-//     the commit point. The transaction's revision is that of the entry, and is higher than all revisions at which
+//     the commit point. The transaction gets the entry's revision, which is higher than all revisions at which
 //     parts were prepared. The client now gets its outcome.
 //  4. Resolve. The resolver sends the decision to the participants until all have confirmed it. There, Txns.resolve
 //     proposes an entry that executes the prepared branch at the transaction's revision, and unlocks the keys.
 //  5. Forget. One more entry at the anchor removes the decision.
 //
-// A participant that has waited for 0.2 s asks the anchor for the decision: its sweep sends a request, which
-// Txns.inquire answers on the anchor. So Resolve messages save time, but correctness does not depend on them.
+// A participant that has waited for 0.2 s queries the anchor for the decision: its sweep sends a request, which
+// Txns.inquire serves on the anchor. So Resolve messages save time, but correctness does not depend on them.
 //
 // # Rounds
 //
@@ -34,20 +34,20 @@
 //   - A decision is kept until every participant has executed it. So if a participant has an intent, and the anchor has
 //     neither a live attempt nor a decision, the transaction was aborted.
 //   - A participant prepares nothing for an attempt that is over. The anchor sends the lowest id that can still be
-//     live, the floor. The participant refuses all attempts below the floor, and remembers those above it that are
+//     live, the floor. The participant rejects all attempts below the floor, and remembers those above it that are
 //     over.
-//   - While a part is prepared, nobody writes the keys that it has read or compared, and nobody reads or writes the
+//   - While a part is prepared, no other request writes the keys that it has read or compared, or reads or writes the
 //     keys that it may write. A new leader has these parts from the log.
 //
 // # Failures
 //
 //   - The coordinator fails before the decision is in its log: the next leader of the anchor has a later term, and
-//     answers that the attempt was aborted. The client's retry is a new attempt.
+//     responds that the attempt was aborted. The client's retry is a new attempt.
 //   - The coordinator fails afterwards: the next leader has the decision, and sends it to the participants. The
 //     client's retry gets the stored outcome.
-//   - The leader of a participant fails: its next leader either has the intent and asks the anchor at once, or is asked
-//     to prepare again.
-//   - The anchor has no quorum: its participants wait with their keys locked, because nobody else can decide.
+//   - The leader of a participant fails: its next leader either has the intent and queries the anchor immediately, or
+//     receives the prepare again.
+//   - The anchor has no quorum: its participants wait with their keys locked, because no other shard can decide.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package twophase

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// Metrics are a node's instruments for transactions over several shards.
+// Metrics holds a node's cross-shard transaction metrics.
 type Metrics struct {
 	attempts *prometheus.CounterVec
 	phases   *prometheus.HistogramVec
@@ -20,7 +20,7 @@ type Metrics struct {
 	settled  *prometheus.CounterVec
 }
 
-// NewMetrics registers the instruments.
+// NewMetrics creates the metrics and registers them with reg.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		attempts: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -29,7 +29,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 				"died (blocked by an older transaction), again (retried for another reason), unknown, failed.",
 		}, []string{"shard", "outcome"}),
 		phases: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "kvd_txn_phase_seconds", Buckets: prometheus.ExponentialBuckets(100e-6, 2, 16), // to 3 s
+			Name:    "kvd_txn_phase_seconds",
+			Buckets: prometheus.ExponentialBuckets(100e-6, 2, 16), // 100 µs to 3 s
 			Help: "Two-phase commit latency by phase: prepare (all other participants), decide, resolve (from the decision until a " +
 				"participant has executed its part), forget (from the decision until its record is removed).",
 		}, []string{"shard", "phase"}),
@@ -42,6 +43,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Help: "Prepared intents whose decision never arrived and had to be requested from the coordinator, by outcome: executed or aborted.",
 		}, []string{"shard", "outcome"}),
 	}
+
 	reg.MustRegister(m.attempts, m.phases, m.prepares, m.settled)
 	return m
 }
@@ -113,7 +115,7 @@ func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
 	m.attempts.WithLabelValues(m.label, outcome).Inc()
 }
 
-// countInquired counts a part whose outcome this shard had to ask for.
+// countInquired counts a part whose outcome this shard had to request from the anchor.
 func (m *shardMetrics) countInquired(executed bool) {
 	outcome := "aborted"
 	if executed {

@@ -13,25 +13,25 @@ import (
 
 // Serve handles requests about transactions of other shards.
 func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	switch what := req.Op.(type) {
+	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_Prepare:
-		reply, err := t.prepare(ctx, what.Prepare, req.ClientLatch)
+		reply, err := t.prepare(ctx, op.Prepare, req.ClientLatch)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Prepare{Prepare: reply}}, err
 	case *peerpb.ShardRequest_Resolve:
-		err := t.resolve(ctx, what.Resolve.Resolves, what.Resolve.ClientLatches)
+		err := t.resolve(ctx, op.Resolve.Resolves, op.Resolve.ClientLatches)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, err
 	case *peerpb.ShardRequest_Round:
-		reply, err := t.serveRound(ctx, what.Round)
+		reply, err := t.serveRound(ctx, op.Round)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Round{Round: reply}}, err
 	case *peerpb.ShardRequest_Inquire:
-		reply, err := t.inquire(ctx, what.Inquire.Ids)
+		reply, err := t.inquire(ctx, op.Inquire.Ids)
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: reply}}, err
 	}
 	return nil, fmt.Errorf("shard %d: unknown kind of request", t.cfg.Shard)
 }
 
-// prepare prepares this shard's part of a transaction that another shard decides, once its latch is granted. A repeated
-// call gets the same answer. clientLatch is the number of the client's own latch, or 0.
+// prepare prepares this shard's part of a transaction that another shard decides, once its latch is granted. It is
+// idempotent. clientLatch is the number of the client's own latch, or 0.
 func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64) (*peerpb.PrepareReply, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
@@ -41,6 +41,7 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 	if err := t.cfg.Replica.EnsureAttachments(ctx, p.Txn); err != nil {
 		return nil, err
 	}
+
 	id, latches := latch.ID{Txn: fsm.TxnIDOf(p.Id)}, t.cfg.Replica.Latches(term)
 	moves := len(p.Slots) > 0
 	err = acquireLatch(ctx, latches, latch.Request{ID: id, Age: fsm.AgeOf(p.Age), Accesses: accessesOf(p.Txn, moves), OwnClientLatch: clientLatch}, moves)
@@ -54,6 +55,7 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 	case err != nil:
 		return nil, err
 	}
+
 	t.cfg.OnStep(StepPrepare)
 	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Prepare{Prepare: p}}}}, 0)
 	if err != nil {
@@ -61,40 +63,43 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 		return nil, err
 	}
 	t.cfg.OnStep(StepPrepared)
+
 	o := &outcomes[0]
-	_, now := t.cfg.Replica.Slots()
-	o.CorrectForLayout(layout, now)
+	_, currentLayout := t.cfg.Replica.Slots()
+	o.CorrectForLayout(layout, currentLayout)
 	if !tookEffect(o.Code) || moves {
-		latches.ReleaseShare(id) // nothing is left to protect: the part was refused, or the shard has given up the slots
+		latches.ReleaseShare(id) // nothing is left to protect: the part was rejected, or the shard has given up the slots
 	}
 	return &peerpb.PrepareReply{Code: uint32(o.Code), Revision: o.Revision, Counts: o.RangeCounts, Rejections: o.Rejections.PB()}, nil
 }
 
 // resolve executes or drops prepared parts, as their anchors have decided. It also releases client latches.
-func (t *Txns) resolve(ctx context.Context, all []*logpb.Resolve, clientLatches []uint64) error {
-	if len(all) == 0 {
+func (t *Txns) resolve(ctx context.Context, resolves []*logpb.Resolve, clientLatches []uint64) error {
+	if len(resolves) == 0 {
 		return nil
 	}
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return err
 	}
+
 	latches := t.cfg.Replica.Latches(term)
-	group, above := t.resolveGroup(all)
+	group, above := t.resolveGroup(resolves)
 	t.cfg.OnStep(StepResolve)
 	outcomes, err := t.cfg.Replica.Propose(ctx, group, above)
 	if err != nil {
 		return err
 	}
+
 	t.cfg.OnStep(StepResolved)
-	return t.releaseResolved(latches, all, outcomes, clientLatches)
+	return t.releaseResolved(latches, resolves, outcomes, clientLatches)
 }
 
 // resolveGroup returns the commands for resolves, and the revision above which they must be proposed. It advances the
 // clock to that revision.
-func (t *Txns) resolveGroup(all []*logpb.Resolve) (group *logpb.Group, above uint64) {
-	group = &logpb.Group{Commands: make([]*logpb.Command, len(all))}
-	for i, op := range all {
+func (t *Txns) resolveGroup(resolves []*logpb.Resolve) (group *logpb.Group, above uint64) {
+	group = &logpb.Group{Commands: make([]*logpb.Command, len(resolves))}
+	for i, op := range resolves {
 		group.Commands[i] = &logpb.Command{Op: &logpb.Command_Resolve{Resolve: op}}
 		above = max(above, op.Revision)
 	}
@@ -103,9 +108,9 @@ func (t *Txns) resolveGroup(all []*logpb.Resolve) (group *logpb.Group, above uin
 }
 
 // releaseResolved releases the latches of applied resolves, whose outcomes come first. It fails if any was rejected.
-func (t *Txns) releaseResolved(latches *latch.Table, all []*logpb.Resolve, outcomes []fsm.Outcome, clientLatches []uint64) (err error) {
-	for i := range all {
-		id := fsm.TxnIDOf(all[i].Id)
+func (t *Txns) releaseResolved(latches *latch.Table, resolves []*logpb.Resolve, outcomes []fsm.Outcome, clientLatches []uint64) (err error) {
+	for i := range resolves {
+		id := fsm.TxnIDOf(resolves[i].Id)
 		if code := outcomes[i].Code; code != fsm.OK {
 			err = errors.Join(err, fmt.Errorf("resolve transaction %s on shard %d: %s", id, t.cfg.Shard, code))
 			continue

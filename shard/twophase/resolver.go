@@ -18,7 +18,7 @@ const (
 	// resolvePause is the pause after a failed call.
 	resolvePause = 50 * time.Millisecond
 	// abortTimeout is how long an abort waits for the previous call to its participant, and maxAborts limits the waiting
-	// aborts of each. A participant that does not receive one asks the anchor itself.
+	// aborts of each. A participant that does not receive one queries the anchor itself.
 	abortTimeout = 2 * time.Second
 	maxAborts    = 1024
 	// forgetPause is how long fully executed decisions are collected, so that few entries are needed to remove them.
@@ -58,11 +58,15 @@ type resolution struct {
 func (v *resolver) run(ctx context.Context) {
 	v.mu.Lock()
 	v.ctx, v.forgetIdle = ctx, true
-	v.decisions, v.queues, v.executed = make(map[fsm.TxnID]*resolution), make(map[uint32][]*resolution), nil
+	v.decisions = make(map[fsm.TxnID]*resolution)
+	v.queues = make(map[uint32][]*resolution)
+	v.executed = nil
 	v.mu.Unlock()
+
 	for _, d := range v.cfg.Replica.Intents().Decisions() {
 		v.enqueue(d.Participants, &resolution{pb: &logpb.Resolve{Id: d.Id, Committed: true, Otherwise: d.Otherwise, Revision: d.Revision}})
 	}
+
 	<-ctx.Done()
 	v.mu.Lock()
 	v.ctx = nil
@@ -80,26 +84,29 @@ func newResolution(id *logpb.TxnID, out *fsm.Outcome, clientLatch uint64) *resol
 }
 
 // enqueue queues resolutions that have the same participants.
-func (v *resolver) enqueue(participants []uint32, all ...*resolution) {
+func (v *resolver) enqueue(participants []uint32, resolutions ...*resolution) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.ctx == nil {
 		return // the next leader begins with all decisions
 	}
+
 	now := time.Now()
-	for _, res := range all {
+	for _, res := range resolutions {
 		id := fsm.TxnIDOf(res.pb.Id)
 		if v.decisions[id] != nil {
 			continue
 		}
+
 		res.decidedAt = now
 		res.remaining = len(participants)
 		if res.pb.Committed {
 			v.decisions[id] = res
 		}
+
 		for _, shard := range participants {
 			if !res.pb.Committed && len(v.queues[shard]) >= maxAborts {
-				continue // it asks the anchor itself if it has to
+				continue // the participant queries the anchor if necessary
 			}
 			v.startDrain(shard)
 			v.queues[shard] = append(v.queues[shard], res)
@@ -134,6 +141,7 @@ func (v *resolver) drain(ctx context.Context, shard uint32) {
 		}
 		batch := v.takeBatch(shard)
 		v.mu.Unlock()
+
 		if len(batch)+len(calls) > 0 && !v.sendBatch(ctx, shard, batch, calls) {
 			v.requeue(ctx, shard, batch)
 			_ = notify.Pause(ctx, resolvePause)
@@ -173,6 +181,7 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 			req.ClientLatches = append(req.ClientLatches, res.clientLatch)
 		}
 	}
+
 	if len(batch) > 0 {
 		v.cfg.OnStep(StepSendDecision)
 	}
@@ -187,11 +196,13 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 		v.cfg.Logger.Debug("transaction participant is unreachable", "participant", shard, "transactions", len(batch), "error", err)
 		return false
 	}
+
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.ctx != ctx {
 		return true
 	}
+
 	phase, now := v.metrics.phase(phaseResolve), time.Now()
 	for _, res := range batch {
 		phase.Observe(now.Sub(res.decidedAt).Seconds())
@@ -200,6 +211,7 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 			v.executed = append(v.executed, res.pb.Id)
 		}
 	}
+
 	if len(v.executed) > 0 && v.forgetIdle {
 		v.forgetIdle = false
 		v.working.Go(func() { v.forgetDecisions(ctx) })
@@ -223,6 +235,7 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 		if notify.Pause(ctx, forgetPause) != nil {
 			return
 		}
+
 		v.mu.Lock()
 		if v.ctx != ctx {
 			v.mu.Unlock()
@@ -236,9 +249,11 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 			return
 		}
 		v.mu.Unlock()
+
 		group := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: ids}}}}}
 		v.cfg.OnStep(StepForget)
 		_, err := v.cfg.Replica.Propose(ctx, group, 0)
+
 		v.mu.Lock()
 		if v.ctx == ctx {
 			if err != nil {

@@ -30,9 +30,11 @@ func (v *resolver) prepare(ctx context.Context, shard uint32, commands []*logpb.
 	if err != nil {
 		return nil, fmt.Errorf("encode prepares: %w", err)
 	}
+
 	call := &prepareCall{group: group, clientLatches: clientLatches}
 	shared := v.addCall(shard, call)
 	defer v.removeCall(shard, call)
+
 	var replies []*peerpb.PrepareReply
 	if shared {
 		v.metrics.countPrepares(viaSharedRound, len(commands))
@@ -41,6 +43,7 @@ func (v *resolver) prepare(ctx context.Context, shard uint32, commands []*logpb.
 		v.metrics.countPrepares(viaRound, len(commands))
 		replies, err = v.callRound(ctx, shard, &peerpb.RoundRequest{Prepares: group, PrepareLatches: clientLatches})
 	}
+
 	if err == nil && len(replies) == 0 {
 		return nil, errRetryAlone
 	}

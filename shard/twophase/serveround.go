@@ -24,21 +24,25 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 	if err != nil {
 		return nil, err
 	}
+
 	latches := t.cfg.Replica.Latches(term)
 	resolves, clientLatches := req.Resolve.GetResolves(), req.Resolve.GetClientLatches()
 	replies, latched := tryLatches(latches, prepares, req.PrepareLatches)
 	if len(latched) == 0 {
 		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, resolves, clientLatches)
 	}
+
 	group, above := t.resolveGroup(resolves)
 	for _, i := range latched {
 		group.Commands = append(group.Commands, prepares[i])
 	}
+
 	if len(resolves) > 0 {
 		t.cfg.OnStep(StepResolve)
 	}
 	t.cfg.OnStep(StepPrepare)
 	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, group, above)
+
 	for k, i := range latched {
 		if err == nil {
 			out := &outcomes[len(resolves)+k]
@@ -48,6 +52,7 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 			latches.ReleaseShare(latch.ID{Txn: fsm.TxnIDOf(prepares[i].GetPrepare().Id)})
 		}
 	}
+
 	if err != nil {
 		if errors.Is(err, consensus.ErrOutcomeUnknown) || ctx.Err() != nil || !t.cfg.Replica.Leads(term) {
 			return nil, err
@@ -56,6 +61,7 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 		// the prepares, which the coordinator then sends individually.
 		return &peerpb.RoundReply{}, t.resolve(ctx, resolves, clientLatches)
 	}
+
 	if len(resolves) > 0 {
 		t.cfg.OnStep(StepResolved)
 	}

@@ -24,6 +24,7 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 		}
 		return p
 	}
+
 	for _, c := range t.Compares {
 		u := c.GetUnchanged()
 		if u == nil {
@@ -31,6 +32,7 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 			p.Compares = append(p.Compares, c)
 			continue
 		}
+
 		shards := m.ShardsInRange(c.Key, u.End)
 		if len(shards) > 1 {
 			c = partialCompare(c, 0)
@@ -40,10 +42,12 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 			p.Compares = append(p.Compares, c)
 		}
 	}
+
 	for _, f := range t.Fences {
 		p := part(m.Owner(f.Name))
 		p.Fences = append(p.Fences, f)
 	}
+
 	for _, r := range t.Reads {
 		shards := []uint32{m.Owner(r.Key)}
 		if r.Range != nil {
@@ -54,6 +58,7 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 			p.Reads = append(p.Reads, r)
 		}
 	}
+
 	splitWrites(m, t.Then, func(shard uint32, w *logpb.Write) {
 		p := part(shard)
 		p.Then = append(p.Then, w)

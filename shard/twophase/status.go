@@ -28,7 +28,7 @@ const (
 // statusKeys is the maximum number of keys in a Status.
 const statusKeys = 8
 
-// Status describes a transaction over several shards from the view of one of them.
+// Status describes a cross-shard transaction as one of its shards sees it.
 type Status struct {
 	ID       fsm.TxnID
 	State    State
@@ -38,99 +38,104 @@ type Status struct {
 	Keys     [][]byte      // first keys that it accesses here
 }
 
-// List returns the transactions over several shards in which this shard takes part. It fails with a
+// List returns the cross-shard transactions in which this shard takes part. It fails with a
 // *consensus.NotLeaderError, shard.ErrStopping, or the context's cause.
 func (t *Txns) List(ctx context.Context) ([]Status, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
 	}
-	var all []Status
-	for _, at := range t.attempts.liveIn(term) {
-		others := at.txn.others(t.cfg.Shard)
+
+	var statuses []Status
+	for _, a := range t.attempts.liveIn(term) {
+		others := a.txn.others(t.cfg.Shard)
 		slices.Sort(others)
-		all = append(all, Status{ID: at.id, State: Running, Others: others, Age: time.Since(at.since), Keys: FirstKeys(at.txn.Parts[t.cfg.Shard])})
+		statuses = append(statuses, Status{ID: a.id, State: Running, Others: others, Age: time.Since(a.since), Keys: FirstKeys(a.txn.Parts[t.cfg.Shard])})
 	}
-	return append(all, t.Pending()...), nil
+	return append(statuses, t.Pending()...), nil
 }
 
-// Pending returns the transactions over several shards that are prepared or decided here and have not ended, as far as
-// applied by this replica. The replica need not lead.
-func (t *Txns) Pending() (all []Status) {
+// Pending returns the cross-shard transactions that are prepared or decided here and have not ended, as far as applied by
+// this replica. The replica need not lead.
+func (t *Txns) Pending() (statuses []Status) {
 	for _, p := range t.cfg.Replica.Intents().All() {
-		all = append(all, Status{ID: p.ID, State: Prepared, Revision: p.Revision, Age: t.cfg.Clock.Since(p.Revision), Keys: firstKeys(p.Accesses)})
+		statuses = append(statuses, Status{ID: p.ID, State: Prepared, Revision: p.Revision, Age: t.cfg.Clock.Since(p.Revision), Keys: firstKeys(p.Accesses)})
 	}
 	for _, d := range t.cfg.Replica.Intents().Decisions() {
-		all = append(all, Status{ID: fsm.TxnIDOf(d.Id), State: Decided, Others: d.Participants, Revision: d.Revision, Age: t.cfg.Clock.Since(d.Revision)})
+		statuses = append(statuses, Status{ID: fsm.TxnIDOf(d.Id), State: Decided, Others: d.Participants, Revision: d.Revision, Age: t.cfg.Clock.Since(d.Revision)})
 	}
-	return all
+	return statuses
 }
 
 // FirstKeys returns the first keys that a part of a transaction accesses.
 func FirstKeys(op *logpb.Txn) [][]byte { return firstKeys(fsm.AccessesOf(op)) }
 
-func firstKeys(all []conflict.Access) [][]byte {
+func firstKeys(accesses []conflict.Access) [][]byte {
 	var keys [][]byte
-	for i := range all {
-		known := func(key []byte) bool { return bytes.Equal(key, all[i].Start) }
-		if len(keys) < statusKeys && all[i].Kind == conflict.Keys && !slices.ContainsFunc(keys, known) {
-			keys = append(keys, bytes.Clone(all[i].Start)) // the access may share memory with a large request
+	for i := range accesses {
+		known := func(key []byte) bool { return bytes.Equal(key, accesses[i].Start) }
+		if len(keys) < statusKeys && accesses[i].Kind == conflict.Keys && !slices.ContainsFunc(keys, known) {
+			keys = append(keys, bytes.Clone(accesses[i].Start)) // the access may share memory with a large request
 		}
 	}
 	return keys
 }
 
-// Verdict is the outcome of a transaction. If it is not running, committed or silent, it was not executed and never
-// will be.
+// Verdict is the outcome of a transaction. If none of Running, Committed and Unreachable is set, it was not executed and
+// never will be.
 type Verdict struct {
 	ID          fsm.TxnID
 	Running     bool
 	Committed   bool   // it was executed
-	Unreachable bool   // the deciding shard does not answer
+	Unreachable bool   // the deciding shard did not respond
 	Revision    uint64 // revision at which it was executed
 }
 
-// ResolveNow asks the deciding shards for the outcome of transactions that are prepared here (no ids: all of them), and
-// executes the answers. It fails with the same errors as List and Replica.Propose.
+// ResolveNow queries the deciding shards for the outcome of transactions that are prepared here (all of them if ids is
+// empty), and executes the verdicts. It fails with the same errors as List and Replica.Propose.
 func (t *Txns) ResolveNow(ctx context.Context, ids []fsm.TxnID) ([]Verdict, error) {
 	if _, err := t.cfg.Replica.AwaitLeadership(ctx); err != nil {
 		return nil, err
 	}
-	asked := make(map[uint32][]*logpb.TxnID)
+
+	byAnchor := make(map[uint32][]*logpb.TxnID)
 	for _, p := range t.cfg.Replica.Intents().All() {
 		if len(ids) == 0 || slices.Contains(ids, p.ID) {
-			asked[p.ID.AnchorShard] = append(asked[p.ID.AnchorShard], p.ID.PB())
+			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}
+
 	var (
-		asking sync.WaitGroup
-		mu     sync.Mutex // guards what follows
-		all    []Verdict
-		failed error // why verdicts could not be executed here
+		wg         sync.WaitGroup
+		mu         sync.Mutex // guards what follows
+		results    []Verdict
+		resolveErr error // why verdicts could not be executed here
 	)
-	for anchor, ids := range asked {
-		asking.Go(func() {
+	for anchor, ids := range byAnchor {
+		wg.Go(func() {
 			verdicts, err := t.queryAnchor(ctx, anchor, ids, resolveNowTimeout)
+
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil && verdicts != nil {
-				failed = err
+				resolveErr = err
 				return
 			}
 			for i, id := range ids {
 				if err != nil {
-					all = append(all, Verdict{ID: fsm.TxnIDOf(id), Unreachable: true})
+					results = append(results, Verdict{ID: fsm.TxnIDOf(id), Unreachable: true})
 				} else {
-					all = append(all, verdictOf(id, verdicts[i]))
+					results = append(results, verdictOf(id, verdicts[i]))
 				}
 			}
 		})
 	}
-	asking.Wait()
-	return all, failed
+
+	wg.Wait()
+	return results, resolveErr
 }
 
-// resolveNowTimeout limits how long ResolveNow waits for the answers of other shards. Its callers wait longer.
+// resolveNowTimeout limits how long ResolveNow waits for other shards to respond. Its callers wait longer.
 const resolveNowTimeout = 500 * time.Millisecond
 
 func verdictOf(id *logpb.TxnID, v *peerpb.Verdict) Verdict {

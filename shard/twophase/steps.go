@@ -4,7 +4,7 @@ package twophase
 // a shard.TxnStep.
 const (
 	// Steps of the coordinator:
-	StepBegun        = "begun"     // no participant was asked yet
+	StepBegun        = "begun"     // no prepare was sent yet
 	StepDecide       = "decide"    // all parts are prepared
 	StepDecided      = "decided"   // decided, which only this node knows
 	StepSendDecision = "tell"      // about to send the decision to a participant
@@ -12,10 +12,10 @@ const (
 	StepForgotten    = "forgotten" // the decision is removed
 
 	// Steps of the leader of a participant:
-	StepPrepare  = "prepare"  // asked to prepare
-	StepPrepared = "prepared" // prepared, and not answered yet
+	StepPrepare  = "prepare"  // received the prepare
+	StepPrepared = "prepared" // prepared, but has not responded yet
 	StepResolve  = "resolve"  // received the decision
-	StepResolved = "resolved" // executed its part, and not answered yet
+	StepResolved = "resolved" // executed its part, but has not responded yet
 )
 
 // Steps are all steps, in the order in which they happen.

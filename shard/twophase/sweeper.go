@@ -15,14 +15,14 @@ import (
 const (
 	// sweepInterval is how often a leader checks for overdue parts, while any are prepared.
 	sweepInterval = 100 * time.Millisecond
-	// overdueAfter is how long a shard's part of a transaction must have been prepared before the shard asks the anchor,
+	// overdueAfter is how long a shard's part of a transaction must have been prepared before the shard queries the anchor,
 	// the shard that decides the transaction, for the decision.
 	overdueAfter = 200 * time.Millisecond
-	// The floor of an anchor is the lowest id of its attempts that may still be live. Other shards refuse all attempts
-	// below it, and so need not remember which of them have ended. If an anchor sends no new floor for queryFloorAfter, it
-	// is asked for one.
+	// The floor of an anchor is the lowest id of its attempts that may still be live. Other shards reject all attempts below
+	// it, and so need not remember which of them have ended. If an anchor sends no new floor for queryFloorAfter, it is
+	// queried for one.
 	queryFloorAfter = time.Second
-	// inquireTimeout limits how long an anchor may take to answer.
+	// inquireTimeout limits how long an anchor may take to respond.
 	inquireTimeout = time.Second
 )
 
@@ -34,7 +34,7 @@ type sweepState struct {
 
 type finishedSince struct {
 	fsm.FinishedAttempts
-	at time.Time
+	updatedAt time.Time
 }
 
 func newSweepState() *sweepState {
@@ -42,54 +42,58 @@ func newSweepState() *sweepState {
 }
 
 // overdue returns the parts that have been prepared for at least overdueAfter, by anchor. The map also has each anchor
-// that must be asked for its floor, with an empty list if none of its parts is overdue.
-func (s *sweepState) overdue(all []fsm.IntentInfo, ended map[uint32]fsm.FinishedAttempts) map[uint32][]*logpb.TxnID {
+// that must be queried for its floor, with an empty list if none of its parts is overdue.
+func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.FinishedAttempts) map[uint32][]*logpb.TxnID {
 	now := time.Now()
-	long := make(map[uint32][]*logpb.TxnID)
-	there := make(map[fsm.TxnID]bool, len(all))
-	for _, p := range all {
-		there[p.ID] = true
+	byAnchor := make(map[uint32][]*logpb.TxnID)
+	prepared := make(map[fsm.TxnID]bool, len(intents))
+	for _, p := range intents {
+		prepared[p.ID] = true
 		since, ok := s.preparedSince[p.ID]
 		if !ok {
 			s.preparedSince[p.ID], since = now, now
 		}
 		if now.Sub(since) >= overdueAfter {
-			long[p.ID.AnchorShard] = append(long[p.ID.AnchorShard], p.ID.PB())
+			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
 		}
 	}
-	maps.DeleteFunc(s.preparedSince, func(id fsm.TxnID, _ time.Time) bool { return !there[id] })
+	maps.DeleteFunc(s.preparedSince, func(id fsm.TxnID, _ time.Time) bool { return !prepared[id] })
+
 	for anchor, e := range ended {
 		since := s.finishedByAnchor[anchor]
 		if since.FinishedAttempts != e {
 			since = finishedSince{e, now}
 		}
-		if now.Sub(since.at) >= queryFloorAfter {
-			since.at = now // ask again after queryFloorAfter
-			if _, ok := long[anchor]; !ok {
-				long[anchor] = nil
+		if now.Sub(since.updatedAt) >= queryFloorAfter {
+			since.updatedAt = now // retry after queryFloorAfter
+			if _, ok := byAnchor[anchor]; !ok {
+				byAnchor[anchor] = nil
 			}
 		}
 		s.finishedByAnchor[anchor] = since
 	}
-	return long
+	return byAnchor
 }
 
-// sweep asks anchors about overdue parts until ctx ends, because the leader that should have sent the decision may have
-// failed.
+// sweep queries anchors about overdue parts until ctx is done, because the leader that should have sent the decision may
+// have failed.
 func (t *Txns) sweep(ctx context.Context) {
 	state := newSweepState()
 	for _, p := range t.cfg.Replica.Intents().All() {
 		state.preparedSince[p.ID] = time.Time{} // an earlier leader has prepared it, so it is overdue
 	}
+
 	for {
 		if notify.Pause(ctx, sweepInterval) != nil {
 			return
 		}
-		all, ended := t.cfg.Replica.Intents().All(), t.cfg.Replica.Intents().FinishedByAnchor()
-		if len(all)+len(ended) > 0 {
-			t.queryAnchors(ctx, state.overdue(all, ended))
+
+		intents, ended := t.cfg.Replica.Intents().All(), t.cfg.Replica.Intents().FinishedByAnchor()
+		if len(intents)+len(ended) > 0 {
+			t.queryAnchors(ctx, state.overdue(intents, ended))
 			continue
 		}
+
 		select {
 		case <-t.partPrepared:
 			state = newSweepState()
@@ -99,7 +103,7 @@ func (t *Txns) sweep(ctx context.Context) {
 	}
 }
 
-// queryAnchors asks anchors about attempts that they have started.
+// queryAnchors queries anchors about attempts that they have started.
 func (t *Txns) queryAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID) {
 	var asking sync.WaitGroup
 	for anchor, ids := range begun {
@@ -112,37 +116,37 @@ func (t *Txns) queryAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID
 	asking.Wait()
 }
 
-// queryAnchor asks an anchor, and executes its verdicts. If it returns verdicts and an error, they could not be executed
-// here. The timeout limits only the request. The verdicts need a log entry, and on slow disks another attempt would
-// only add one more.
+// queryAnchor queries an anchor, and executes its verdicts. If it returns verdicts and an error, they could not be
+// executed here. The timeout limits only the request. The verdicts need a log entry, and on slow disks a retry would only
+// add one more.
 func (t *Txns) queryAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID, timeout time.Duration) ([]*peerpb.Verdict, error) {
-	asking, cancel := context.WithTimeout(ctx, timeout)
+	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	reply, err := t.cfg.Replica.Call(asking, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
+	reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
 	if err != nil {
 		return nil, err
 	}
-	answer := reply.GetInquire()
-	verdicts := answer.GetVerdicts()
+	resp := reply.GetInquire()
+	verdicts := resp.GetVerdicts()
 	if len(verdicts) != len(ids) {
 		return nil, ErrUnexpectedResponse
 	}
 
 	// An anchor that a recovery has dropped from the map cannot report that recovery.
-	generation := max(answer.GetGeneration(), t.cfg.Generation())
-	var all []*logpb.Resolve
+	generation := max(resp.GetGeneration(), t.cfg.Generation())
+	var resolves []*logpb.Resolve
 	for i, v := range verdicts {
 		if !v.Running {
 			t.metrics.countInquired(v.Committed)
-			all = append(all, &logpb.Resolve{Id: ids[i], Committed: v.Committed, Otherwise: v.Otherwise, Revision: v.Revision, Generation: generation})
+			resolves = append(resolves, &logpb.Resolve{Id: ids[i], Committed: v.Committed, Otherwise: v.Otherwise, Revision: v.Revision, Generation: generation})
 		}
 	}
 
-	known, remembered := t.cfg.Replica.Intents().FinishedByAnchor()[anchor]
-	if (remembered && (answer.Term > known.Term || answer.Floor > known.Floor)) || len(all) > 0 {
-		all = append(all, floorUpdate(anchor, answer.Term, answer.Floor))
+	last, ok := t.cfg.Replica.Intents().FinishedByAnchor()[anchor]
+	if (ok && (resp.Term > last.Term || resp.Floor > last.Floor)) || len(resolves) > 0 {
+		resolves = append(resolves, floorUpdate(anchor, resp.Term, resp.Floor))
 	}
-	return verdicts, t.resolve(ctx, all, nil)
+	return verdicts, t.resolve(ctx, resolves, nil)
 }
 
 // floorUpdate returns the command that raises an anchor's floor without resolving an intent. It is a Resolve, because

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// ErrUnexpectedResponse means that a leader's answer does not fit the request.
+// ErrUnexpectedResponse means that a leader's response does not match the request.
 var ErrUnexpectedResponse = errors.New("the response does not match the request")
 
 // Replica is the shard's replica as this package uses it. Methods with an error return a *consensus.NotLeaderError if
@@ -49,7 +49,7 @@ type Replica interface {
 	// ended, until the leadership ends.
 	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
 
-	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader answers.
+	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader responds.
 	Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
 	// TracePrepare records that the request of ctx waits for a participant until end is called. Call does this itself.
 	TracePrepare(ctx context.Context) (end func())
@@ -70,9 +70,9 @@ type Config struct {
 	OnStep func(step string)
 }
 
-// Txns handles one shard's transactions over several shards: it coordinates those that the shard decides, and prepares
-// and resolves its parts of the others. Its methods are safe for concurrent use, and need a replica that leads unless
-// they say otherwise.
+// Txns handles one shard's cross-shard transactions: it coordinates those that the shard decides, and prepares and
+// resolves its parts of the others. Its methods are safe for concurrent use, and need a replica that leads unless they say
+// otherwise.
 type Txns struct {
 	cfg          Config
 	metrics      *shardMetrics
@@ -94,8 +94,8 @@ func New(cfg Config) *Txns {
 	return t
 }
 
-// RunAsLeader sends decisions to participants, and asks anchors about overdue parts, until ctx ends. The replica must
-// lead in the same term for as long.
+// RunAsLeader sends decisions to participants, and queries anchors about overdue parts, until ctx is done. The replica
+// must lead in the same term for as long.
 func (t *Txns) RunAsLeader(ctx context.Context, _ uint64) {
 	var working sync.WaitGroup
 	working.Go(func() { t.resolver.run(ctx) })

@@ -105,6 +105,7 @@ func (c *client) appendBlob(b []byte, floor uint64) []byte {
 	if ackedRev < floor {
 		acked, ackedRev = 0, 0
 	}
+
 	count := 0
 	for i := range c.records.liveRecords() {
 		if c.records.liveRecords()[i].FirstRev >= floor {
@@ -114,11 +115,13 @@ func (c *client) appendBlob(b []byte, floor uint64) []byte {
 	if acked == 0 && count == 0 {
 		return nil
 	}
+
 	b = slices.Grow(b, typicalHeadBytes+count*typicalRecordBytes)
 	b = append(b, blobFormat)
 	b = binary.AppendUvarint(b, acked)
 	b = binary.AppendUvarint(b, ackedRev)
 	b = binary.AppendUvarint(b, uint64(count))
+
 	var prev Record
 	for _, r := range c.records.liveRecords() {
 		if r.FirstRev >= floor {
@@ -140,11 +143,12 @@ func appendRecord(b []byte, r, prev Record) []byte {
 	return append(b, r.Code)
 }
 
-// parseBlob decodes a blob. Damaged data gives an error and never a panic.
+// parseBlob decodes a blob. Corrupt data causes an error, never a panic.
 func parseBlob(data []byte) (*client, error) {
 	if len(data) == 0 || data[0] != blobFormat {
 		return nil, ErrInvalidBlob
 	}
+
 	d := decoder{data: data[1:]}
 	c := &client{oldestRevision: noRevision}
 	c.ackedSeq, c.ackedRev = d.uvarint(), d.uvarint()
@@ -155,39 +159,41 @@ func parseBlob(data []byte) (*client, error) {
 	if c.ackedSeq != 0 {
 		c.oldestRevision = c.ackedRev
 	}
+
 	c.records.buf = make([]Record, 0, count)
 	var r Record
 	for i := range count {
 		prev := r
 		r = d.record(prev)
-		if d.bad || (i > 0 && r.Seq <= prev.Seq) {
+		if d.failed || (i > 0 && r.Seq <= prev.Seq) {
 			return nil, ErrInvalidBlob
 		}
 		c.oldestRevision = min(c.oldestRevision, r.FirstRev)
 		c.records.buf = append(c.records.buf, r)
 	}
-	if d.bad || len(d.data) != 0 {
+
+	if d.failed || len(d.data) != 0 {
 		return nil, ErrInvalidBlob
 	}
 	return c, nil
 }
 
-// decoder reads varints. After the first invalid one it stays bad.
+// decoder reads varints. The first invalid one sets failed, which stays set.
 type decoder struct {
-	data []byte
-	bad  bool
+	data   []byte
+	failed bool
 }
 
 func (d *decoder) advance(n int) {
 	if n <= 0 {
-		d.bad = true
+		d.failed = true
 		return
 	}
 	d.data = d.data[n:]
 }
 
 func (d *decoder) uvarint() uint64 {
-	if d.bad {
+	if d.failed {
 		return 0
 	}
 	v, n := binary.Uvarint(d.data)
@@ -196,7 +202,7 @@ func (d *decoder) uvarint() uint64 {
 }
 
 func (d *decoder) varint() int64 {
-	if d.bad {
+	if d.failed {
 		return 0
 	}
 	v, n := binary.Varint(d.data)
@@ -208,7 +214,7 @@ func (d *decoder) varint() int64 {
 func (d *decoder) limitedUvarint(limit uint64) uint64 {
 	v := d.uvarint()
 	if v > limit {
-		d.bad = true
+		d.failed = true
 	}
 	return v
 }
@@ -222,8 +228,8 @@ func (d *decoder) record(prev Record) Record {
 		Count:            uint32(d.limitedUvarint(1<<32 - 1)),
 		Slot:             uint16(d.limitedUvarint(1<<16 - 1)),
 	}
-	if d.bad || len(d.data) == 0 {
-		d.bad = true
+	if d.failed || len(d.data) == 0 {
+		d.failed = true
 		return r
 	}
 	r.Code = d.data[0]

@@ -2,5 +2,5 @@ package dedupe
 
 import "errors"
 
-// ErrInvalidBlob means that a blob is damaged or has an unknown format.
+// ErrInvalidBlob means that a blob is corrupt or has an unknown format.
 var ErrInvalidBlob = errors.New("not a dedupe blob")

@@ -15,13 +15,13 @@ import (
 func (t *Table) Export(slots *slot.Set) []Blob {
 	var blobs []Blob
 	for _, c := range t.order {
-		some := &client{ackedSeq: c.ackedSeq, ackedRev: c.ackedRev}
+		subset := &client{ackedSeq: c.ackedSeq, ackedRev: c.ackedRev}
 		for _, r := range c.records.liveRecords() {
 			if slots.Has(r.Slot) {
-				some.records.buf = append(some.records.buf, r)
+				subset.records.buf = append(subset.records.buf, r)
 			}
 		}
-		if data := some.appendBlob(nil, t.floor); data != nil {
+		if data := subset.appendBlob(nil, t.floor); data != nil {
 			blobs = append(blobs, Blob{c.id, data})
 		}
 	}
@@ -35,20 +35,21 @@ func CheckBlob(data []byte) error {
 	return err
 }
 
-// Merge adds a blob that another shard has exported. Records that the table has stay as they are,
-// and of two acks the higher one counts. The caller raises the floor to that of the other shard,
-// which has forgotten all attempts below.
+// Merge adds a blob that another shard has exported. Existing records are kept, and the higher ack wins. The caller raises
+// the floor to the exporting shard's, because that shard has forgotten all attempts below it.
 func (t *Table) Merge(id uint64, data []byte) error {
 	from, err := parseBlob(data)
 	if err != nil {
 		return fmt.Errorf("merge dedupe records of client %d: %w", id, err)
 	}
+
 	c := t.findOrCreate(id)
 	for _, r := range from.records.liveRecords() {
-		if at, ok := c.records.find(r.Seq); !ok || c.records.liveRecords()[at].FirstRev < t.floor {
+		if i, ok := c.records.find(r.Seq); !ok || c.records.liveRecords()[i].FirstRev < t.floor {
 			t.Put(id, r)
 		}
 	}
+
 	acked, rev := from.ackedSeq, from.ackedRev
 	if c.ackedSeq != 0 {
 		if c.ackedRev >= t.floor {
@@ -58,6 +59,7 @@ func (t *Table) Merge(id uint64, data []byte) error {
 		t.recordCount--
 	}
 	t.markDirty(c)
+
 	// The ack must outlive all records that it drops now, also those that have just been added.
 	t.Ack(id, acked, rev)
 	if acked == 0 && c.empty() {

@@ -6,7 +6,7 @@ const (
 	// noRevision is above every revision.
 	noRevision = ^uint64(0)
 
-	// Records below the floor are ignored at once. But they are removed only when the floor enters
+	// Records below the floor are ignored immediately. But they are removed only when the floor enters
 	// another step of 2^floorStepBits (about a second of revisions), or after many puts. So a floor
 	// that moves slowly does not cost a walk through the table each time.
 	floorStepBits = 22
@@ -44,7 +44,7 @@ const (
 // client is what the table has of one client.
 type client struct {
 	id         uint64
-	orderIndex int // in Table.order
+	orderIndex int // position in Table.order
 	dirty      bool
 	// ackedSeq is the seq up to which the client will send nothing again. ackedRev is at least the
 	// first revision of every operation up to ackedSeq.
@@ -85,8 +85,8 @@ func (t *Table) Lookup(id, seq uint64) (Record, LookupResult) {
 	if c.ackedSeq != 0 && seq <= c.ackedSeq && c.ackedRev >= t.floor {
 		return Record{}, Acked
 	}
-	if at, ok := c.records.find(seq); ok {
-		if r := c.records.liveRecords()[at]; r.FirstRev >= t.floor {
+	if i, ok := c.records.find(seq); ok {
+		if r := c.records.liveRecords()[i]; r.FirstRev >= t.floor {
 			return r, Found
 		}
 	}
@@ -112,11 +112,12 @@ func (t *Table) Put(id uint64, r Record) {
 // dropped. The client said so in a message that it first sent at firstRev.
 //
 // The ack itself is kept until the floor has passed firstRev and the first revisions of all
-// dropped records. Until then it refuses late duplicates.
+// dropped records. Until then it rejects late duplicates.
 func (t *Table) Ack(id, acked, firstRev uint64) {
 	if acked == 0 {
 		return
 	}
+
 	c := t.find(id)
 	if c == nil {
 		if firstRev < t.floor {
@@ -127,6 +128,7 @@ func (t *Table) Ack(id, acked, firstRev uint64) {
 	if acked <= c.ackedSeq && c.ackedRev >= t.floor {
 		return
 	}
+
 	n, rev := c.records.removeUpTo(acked)
 	t.recordCount -= n
 	rev = max(rev, firstRev)
@@ -134,6 +136,7 @@ func (t *Table) Ack(id, acked, firstRev uint64) {
 		rev = max(rev, c.ackedRev)
 		t.recordCount--
 	}
+
 	// Drop the old ack even if it has a higher number: in that case, the floor has passed it.
 	c.ackedSeq, c.ackedRev = 0, 0
 	if rev >= t.floor {
@@ -141,6 +144,7 @@ func (t *Table) Ack(id, acked, firstRev uint64) {
 		c.oldestRevision = min(c.oldestRevision, rev)
 		t.recordCount++
 	}
+
 	t.markDirty(c)
 	if c.empty() {
 		t.drop(c)
@@ -205,6 +209,7 @@ func (t *Table) FloorForLimit(limit int) uint64 {
 	if t.recordCount <= limit {
 		return t.floor
 	}
+
 	revs := make([]uint64, 0, t.recordCount)
 	for _, c := range t.order {
 		if c.ackedSeq != 0 && c.ackedRev >= t.floor {
@@ -216,6 +221,7 @@ func (t *Table) FloorForLimit(limit int) uint64 {
 			}
 		}
 	}
+
 	if len(revs) <= limit {
 		return t.floor
 	}

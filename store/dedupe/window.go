@@ -17,7 +17,7 @@ func (w *window) liveRecords() []Record { return w.buf[w.head:] }
 
 // find returns the position of seq among the live records, or the position where it
 // belongs.
-func (w *window) find(seq uint64) (at int, ok bool) {
+func (w *window) find(seq uint64) (pos int, ok bool) {
 	live := w.liveRecords()
 	n := len(live)
 	if n == 0 || seq > live[n-1].Seq {
@@ -26,6 +26,7 @@ func (w *window) find(seq uint64) (at int, ok bool) {
 	if seq < live[0].Seq {
 		return 0, false
 	}
+
 	// Without gaps between the numbers, the record is exactly at guess. With gaps, it is further left.
 	guess := seq - live[0].Seq
 	if guess < uint64(n) {
@@ -34,22 +35,23 @@ func (w *window) find(seq uint64) (at int, ok bool) {
 		}
 		n = int(guess)
 	}
-	at = sort.Search(n, func(i int) bool { return live[i].Seq >= seq })
-	return at, at < len(live) && live[at].Seq == seq
+	pos = sort.Search(n, func(i int) bool { return live[i].Seq >= seq })
+	return pos, pos < len(live) && live[pos].Seq == seq
 }
 
 // put adds r, or replaces the record of the same seq. It reports whether it added one.
 func (w *window) put(r Record) bool {
-	at, ok := w.find(r.Seq)
+	pos, ok := w.find(r.Seq)
 	if ok {
-		w.liveRecords()[at] = r
+		w.liveRecords()[pos] = r
 		return false
 	}
+
 	w.makeSpace()
 	w.buf = append(w.buf, Record{})
 	live := w.liveRecords()
-	copy(live[at+1:], live[at:])
-	live[at] = r
+	copy(live[pos+1:], live[pos:])
+	live[pos] = r
 	return true
 }
 
