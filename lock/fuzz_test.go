@@ -21,6 +21,7 @@ func FuzzLockRecord(f *testing.F) {
 	f.Add("", []byte{})
 	f.Add("t\x00\x01", []byte{})
 	f.Add("d\xff\xffa", make([]byte, 16))
+
 	f.Fuzz(func(t *testing.T, name string, value []byte) {
 		records := memoryRecords{name: value}
 		l := NewLocks(records)
@@ -28,6 +29,7 @@ func FuzzLockRecord(f *testing.F) {
 			requireMalformedRecord(t, err)
 			return
 		}
+
 		for _, d := range l.Delays() {
 			l.EndDelay(d.Name, &logpb.LockEndDelay{Since: d.SinceRevision})
 		}
@@ -49,6 +51,7 @@ func FuzzLeaseRecord(f *testing.F) {
 		f.Add(name, value)
 	}
 	f.Add("n", []byte{})
+
 	f.Fuzz(func(t *testing.T, name string, value []byte) {
 		records := memoryRecords{name: value}
 		l := NewLeases(records, memoryRecords{})
@@ -56,6 +59,7 @@ func FuzzLeaseRecord(f *testing.F) {
 			requireMalformedRecord(t, err)
 			return
 		}
+
 		for _, info := range l.All() {
 			l.End(info.ID)
 			l.RemoveEnded(info.ID)
@@ -74,6 +78,7 @@ func FuzzAttachedRecord(f *testing.F) {
 	f.Add(attachmentID{7, 5}.recordKey(""), "key")
 	f.Add(attachmentID{7, 5}.recordKey(""), "")
 	f.Add("short", "key")
+
 	f.Fuzz(func(t *testing.T, attachment, key string) {
 		attached := memoryRecords{attachment: presentValue, attachment + key: presentValue}
 		l := NewLeases(memoryRecords{}, attached)
@@ -81,6 +86,7 @@ func FuzzAttachedRecord(f *testing.F) {
 			requireMalformedRecord(t, err)
 			return
 		}
+
 		id, s := binary.BigEndian.Uint64([]byte(attachment)), binary.BigEndian.Uint16([]byte(attachment[8:]))
 		keys, _ := l.KeysInSlot(id, s, noLimit)
 		for _, k := range keys {

@@ -27,7 +27,7 @@ func newLeases(t testing.TB) (l *Leases, records, attached memoryRecords) {
 // leaseModel is the simplest possible implementation of Leases.
 type leaseModel struct {
 	leases map[uint64]*LeaseInfo
-	keys   map[attachmentID]map[string]bool // of each attachment
+	keys   map[attachmentID]map[string]bool // the keys of each attachment
 }
 
 // requireEqual fails the test unless the leases are the same as in the model.
@@ -45,27 +45,30 @@ func (m *leaseModel) requireEqual(t *testing.T, l *Leases, slots []uint16) {
 		if owner, known := l.Owner(id); !known || owner != m.leases[id].Owner {
 			t.Fatalf("lease %d is owned by %d: %t, want %d", id, owner, known, m.leases[id].Owner)
 		}
+
 		var keys []string
 		for _, s := range slots {
-			in, has := m.keys[attachmentID{id, s}]
-			if l.HasAttachment(id, s) != has {
-				t.Fatalf("slot %d has an attachment of lease %d: %t, want %t", s, id, !has, has)
+			slotKeys, attached := m.keys[attachmentID{id, s}]
+			if l.HasAttachment(id, s) != attached {
+				t.Fatalf("slot %d has an attachment of lease %d: %t, want %t", s, id, !attached, attached)
 			}
-			keys = append(keys, slices.Sorted(maps.Keys(in))...)
+			keys = append(keys, slices.Sorted(maps.Keys(slotKeys))...)
 		}
 		got, more := l.Keys(id, noLimit)
 		if len(got) != len(keys) || more {
 			t.Fatalf("lease %d has %q, want %q", id, got, keys)
 		}
-		for i, key := range keys { // in the order of slots
+		for i, key := range keys { // ordered by slot
 			if string(got[i]) != key {
 				t.Fatalf("lease %d has %q, want %q", id, got, keys)
 			}
 		}
 	}
+
 	if got := l.All(); len(got)+len(infos) > 0 && !reflect.DeepEqual(got, infos) {
 		t.Fatalf("leases are\n%+v, want\n%+v", got, infos)
 	}
+
 	owned := make(map[uint64]int)
 	for _, info := range infos {
 		owned[info.Owner]++
@@ -87,23 +90,25 @@ func TestLeasesModel(t *testing.T) {
 	for range 30 {
 		l, records, attached := newLeases(t)
 		m := &leaseModel{leases: make(map[uint64]*LeaseInfo), keys: make(map[attachmentID]map[string]bool)}
-		given := make(map[uint64]bool)
+		granted := make(map[uint64]bool)
 		for revision := uint64(1); revision < 300; revision++ {
 			gone := make(map[uint64]<-chan struct{})
 			for id := range m.leases {
 				gone[id] = l.NotifyGone(id)
 			}
+
 			m.applyRandomChange(t, rng, l, slots, revision)
 			for id := range m.leases {
-				if gone[id] == nil && given[id] {
+				if gone[id] == nil && granted[id] {
 					t.Fatalf("lease %d was granted twice", id)
 				}
-				given[id] = true
+				granted[id] = true
 			}
+
 			l.Publish()
-			for id, told := range gone {
+			for id, notified := range gone {
 				select {
-				case <-told:
+				case <-notified:
 					if m.leases[id] != nil {
 						t.Fatalf("lease %d is said to be gone", id)
 					}
@@ -113,17 +118,18 @@ func TestLeasesModel(t *testing.T) {
 					}
 				}
 			}
+
 			m.requireEqual(t, l, slots)
-			again := NewLeases(records, attached)
-			if err := again.Load(); err != nil {
+			reloaded := NewLeases(records, attached)
+			if err := reloaded.Load(); err != nil {
 				t.Fatal(err)
 			}
-			m.requireEqual(t, again, slots)
-			if again.attachments.attachedBytes != l.attachments.attachedBytes {
-				t.Fatalf("attached keys have %d bytes, in the records %d", l.attachments.attachedBytes, again.attachments.attachedBytes)
+			m.requireEqual(t, reloaded, slots)
+			if reloaded.attachments.attachedBytes != l.attachments.attachedBytes {
+				t.Fatalf("attached keys have %d bytes, in the records %d", l.attachments.attachedBytes, reloaded.attachments.attachedBytes)
 			}
-			if again.lastNumber != l.lastNumber {
-				t.Fatalf("the last number is %d, in the records %d", l.lastNumber, again.lastNumber)
+			if reloaded.lastNumber != l.lastNumber {
+				t.Fatalf("the last number is %d, in the records %d", l.lastNumber, reloaded.lastNumber)
 			}
 		}
 	}
@@ -142,9 +148,10 @@ func (m *leaseModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Leases, 
 		m.leases[id] = &LeaseInfo{ID: id, TTLMs: revision, GrantRevision: revision, Owner: revision % 3}
 		return
 	}
+
 	id := ids[rng.IntN(len(ids))]
-	info, at := m.leases[id], attachmentID{id, s}
-	keys := m.keys[at]
+	info, attachment := m.leases[id], attachmentID{id, s}
+	keys := m.keys[attachment]
 	switch rng.IntN(8) {
 	case 0:
 		if l.End(id) == info.Ending {
@@ -154,6 +161,7 @@ func (m *leaseModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Leases, 
 		if len(info.Slots) == 0 {
 			delete(m.leases, id)
 		}
+
 	case 1:
 		if left := slices.ContainsFunc(slots, func(s uint16) bool { return m.keys[attachmentID{id, s}] != nil }); info.Ending && left {
 			return // Forget requires that no attachments are left
@@ -162,14 +170,17 @@ func (m *leaseModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Leases, 
 		if info.Ending {
 			delete(m.leases, id)
 		}
+
 	case 2:
 		l.DropAttachment(id, s)
 		if keys != nil && len(keys) == 0 {
-			delete(m.keys, at)
+			delete(m.keys, attachment)
 		}
+
 	case 3:
 		l.DetachKey(id, s, []byte(key))
 		delete(keys, key)
+
 	default:
 		if l.PrepareAttach(id, s, true) == info.Ending {
 			t.Fatalf("lease %d, which ends: %t, allows keys", id, info.Ending)
@@ -181,10 +192,10 @@ func (m *leaseModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Leases, 
 			info.Slots = append(info.Slots, uint32(s))
 		}
 		if keys == nil {
-			m.keys[at] = make(map[string]bool)
+			m.keys[attachment] = make(map[string]bool)
 		}
 		l.AttachKey(id, s, []byte(key))
-		m.keys[at][key] = true
+		m.keys[attachment][key] = true
 	}
 }
 
@@ -245,18 +256,20 @@ func TestAttachmentHasOwner(t *testing.T) {
 	if old := attached[attachmentID{nobodys, 3}.recordKey("")]; !bytes.Equal(old, []byte{1}) {
 		t.Errorf("the attachment without an owner is written as %x", old)
 	}
+
 	expect := func(lease, want uint64, wantKnown bool) {
 		t.Helper()
-		again := NewLeases(records, attached)
-		if err := again.Load(); err != nil {
+		reloaded := NewLeases(records, attached)
+		if err := reloaded.Load(); err != nil {
 			t.Fatal(err)
 		}
-		for _, l := range []*Leases{l, again} {
+		for _, l := range []*Leases{l, reloaded} {
 			if owner, known := l.Owner(lease); owner != want || known != wantKnown {
 				t.Errorf("lease %d is owned by %d: %t, want %d", lease, owner, known, want)
 			}
 		}
 	}
+
 	expect(mine, 42, true)
 	expect(nobodys, 0, true)
 	expect(strange, 0, false)

@@ -50,11 +50,11 @@ func snapshotOf(l *Locks) snapshot {
 // requireSameAfterLoad fails the test unless a Load of the records restores the same locks.
 func requireSameAfterLoad(t *testing.T, l *Locks, records memoryRecords) {
 	t.Helper()
-	again := NewLocks(records)
-	if err := again.Load(); err != nil {
+	reloaded := NewLocks(records)
+	if err := reloaded.Load(); err != nil {
 		t.Fatal(err)
 	}
-	if got, want := snapshotOf(again), snapshotOf(l); !reflect.DeepEqual(got, want) {
+	if got, want := snapshotOf(reloaded), snapshotOf(l); !reflect.DeepEqual(got, want) {
 		t.Fatalf("the records restore\n%+v, want\n%+v", got, want)
 	}
 }
@@ -75,39 +75,40 @@ func newQueueScript(t *testing.T) *queueScript {
 }
 
 // leaseOf returns the lease of an owner. Owners with the same first letter share a lease.
-func leaseOf(who string) uint64 { return uint64(who[0]) }
+func leaseOf(owner string) uint64 { return uint64(owner[0]) }
 
 // runLine executes a line, and returns its result.
 func (s *queueScript) runLine(line string) string {
 	s.revision++
 	words := strings.Fields(line)
-	who, rest := words[0], strings.Join(words[1:], " ")
+	subject, rest := words[0], strings.Join(words[1:], " ")
 	last := words[len(words)-1]
+
 	switch {
 	case rest == "expires", rest == "is revoked":
-		s.locks.EndLease(leaseOf(who), rest == "expires", s.revision)
+		s.locks.EndLease(leaseOf(subject), rest == "expires", s.revision)
 	case rest == "opens":
-		if !s.locks.EndDelay(who, &logpb.LockEndDelay{Since: s.locks.Delays()[0].SinceRevision}) {
+		if !s.locks.EndDelay(subject, &logpb.LockEndDelay{Since: s.locks.Delays()[0].SinceRevision}) {
 			return "not delayed"
 		}
 	case rest == "is delayed":
 		return fmt.Sprint(s.locks.Delays()[0].DurationMs)
 	case rest == "is freed":
-		s.locks.Release(who, &logpb.LockRelease{Force: true})
+		s.locks.Release(subject, &logpb.LockRelease{Force: true})
 	case strings.HasPrefix(rest, "is forced off"):
-		s.locks.Release(last, &logpb.LockRelease{Token: s.tokens[who+last], Force: true})
+		s.locks.Release(last, &logpb.LockRelease{Token: s.tokens[subject+last], Force: true})
 	case words[len(words)-2] == "gives":
-		if found, _ := s.locks.Release(last, &logpb.LockRelease{Token: s.tokens[who+last]}); !found {
+		if found, _ := s.locks.Release(last, &logpb.LockRelease{Token: s.tokens[subject+last]}); !found {
 			return "not held"
 		}
 	default:
-		return s.acquire(who, words[1:len(words)-1], last)
+		return s.acquire(subject, words[1:len(words)-1], last)
 	}
 	return s.newHolders()
 }
 
-func (s *queueScript) acquire(who string, words []string, name string) string {
-	op := &logpb.LockAcquire{Lease: leaseOf(who), Owner: []byte(who)}
+func (s *queueScript) acquire(owner string, words []string, name string) string {
+	op := &logpb.LockAcquire{Lease: leaseOf(owner), Owner: []byte(owner)}
 	for i, word := range words {
 		switch word {
 		case "shared":
@@ -128,17 +129,18 @@ func (s *queueScript) acquire(who string, words []string, name string) string {
 			}
 		}
 	}
+
 	token, verdict := s.locks.Acquire(name, op, s.revision)
 	switch verdict {
 	case Rejected:
 		return "refused"
 	case Waiting:
-		s.tokens[who+name] = token
+		s.tokens[owner+name] = token
 		return "waits"
 	}
-	s.tokens[who+name] = token
+	s.tokens[owner+name] = token
 	s.newHolders()
-	return who
+	return owner
 }
 
 // newHolders returns the owners who have got a lock since the last call.
@@ -167,6 +169,7 @@ func TestLocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer file.Close()
+
 	s := newQueueScript(t)
 	lines := bufio.NewScanner(file)
 	for n := 1; lines.Scan(); n++ {
@@ -178,9 +181,10 @@ func TestLocks(t *testing.T) {
 			s = newQueueScript(t)
 			continue
 		}
-		what, want, _ := strings.Cut(line, "=")
-		if got := s.runLine(what); got != strings.TrimSpace(want) {
-			t.Errorf("line %d: %s= %s", n, what, got)
+
+		command, want, _ := strings.Cut(line, "=")
+		if got := s.runLine(command); got != strings.TrimSpace(want) {
+			t.Errorf("line %d: %s= %s", n, command, got)
 		}
 		requireSameAfterLoad(t, s.locks, s.records)
 	}
@@ -199,11 +203,13 @@ func TestLocksAreBounded(t *testing.T) {
 	if most := uint64(MaxTicketBytes >> 20); n != most {
 		t.Errorf("there is room for %d values of 1 MiB, want %d", n-1, most-1)
 	}
+
 	l.EndLease(0, false, n)
 	l.EndLease(1, false, n)
 	if l.ticketBytes != 0 || l.Len() != 0 || len(l.ticketsByLease) != 0 || l.queuesByName.Len() != 0 {
 		t.Errorf("without tickets there are %d bytes, %d tickets, %d leases, %d locks", l.ticketBytes, l.Len(), len(l.ticketsByLease), l.queuesByName.Len())
 	}
+
 	for n := range uint64(MaxTickets) {
 		if _, v := l.Acquire(strconv.FormatUint(n, 10), &logpb.LockAcquire{}, n+1); v != Granted {
 			t.Fatalf("%d tickets: %d", n, v)

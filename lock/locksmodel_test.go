@@ -48,8 +48,8 @@ func (m *locksModel) grant() {
 }
 
 // removeTickets removes tickets, and grants their locks to the next ones.
-func (m *locksModel) removeTickets(which func(*modelTicket) bool) {
-	m.tickets = slices.DeleteFunc(m.tickets, which)
+func (m *locksModel) removeTickets(match func(*modelTicket) bool) {
+	m.tickets = slices.DeleteFunc(m.tickets, match)
 	m.grant()
 }
 
@@ -72,6 +72,7 @@ func (m *locksModel) requireEqual(t *testing.T, l *Locks, names []string) {
 				want.WaitingCount++
 			}
 		}
+
 		if got := l.Get(name, noLimit); !reflect.DeepEqual(got, want) {
 			t.Fatalf("lock is\n%+v, want\n%+v", got, want)
 		}
@@ -109,6 +110,7 @@ func watchTickets(l *Locks, m *locksModel) func(*testing.T) {
 		_, _, changed := l.WatchTicket(x.name, x.token)
 		waiters = append(waiters, waiter{x, x.held, changed})
 	}
+
 	return func(t *testing.T) {
 		t.Helper()
 		for _, w := range waiters {
@@ -129,13 +131,15 @@ func watchTickets(l *Locks, m *locksModel) func(*testing.T) {
 func (m *locksModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Locks, name string, revision uint64) {
 	t.Helper()
 	tickets := m.ticketsOf(name)
-	var one *modelTicket
+	var ticket *modelTicket
 	if len(tickets) > 0 {
-		one = tickets[rng.IntN(len(tickets))]
+		ticket = tickets[rng.IntN(len(tickets))]
 	}
+
 	switch n := rng.IntN(10); {
 	case n < 5:
 		m.acquire(t, rng, l, name, revision)
+
 	case n == 5:
 		lease, expired := uint64(rng.IntN(4)), rng.IntN(2) == 0
 		for _, x := range m.tickets {
@@ -145,6 +149,7 @@ func (m *locksModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Locks, n
 		}
 		l.EndLease(lease, expired, revision)
 		m.removeTickets(func(x *modelTicket) bool { return x.op.Lease == lease })
+
 	case n == 6:
 		since := uint64(1) // no delay began at this revision
 		for _, d := range l.Delays() {
@@ -157,19 +162,22 @@ func (m *locksModel) applyRandomChange(t *testing.T, rng *rand.Rand, l *Locks, n
 		}
 		m.delayed[name] = m.delayed[name] && since == 1
 		m.grant()
-	case one == nil:
+
+	case ticket == nil:
 		if found, n := l.Release(name, &logpb.LockRelease{Token: revision, Force: n == 7}); found || n > 0 {
 			t.Fatalf("released %d that are not there", n)
 		}
+
 	case n == 7:
-		l.Update(name, &logpb.LockUpdate{Token: one.token, Value: []byte{byte(revision)}})
-		one.op.Value = []byte{byte(revision)}
+		l.Update(name, &logpb.LockUpdate{Token: ticket.token, Value: []byte{byte(revision)}})
+		ticket.op.Value = []byte{byte(revision)}
+
 	default:
 		force := rng.IntN(3) == 0
-		l.Release(name, &logpb.LockRelease{Token: one.token, Force: force})
-		one.count--
-		if one.count == 0 || force {
-			m.removeTickets(func(x *modelTicket) bool { return x == one })
+		l.Release(name, &logpb.LockRelease{Token: ticket.token, Force: force})
+		ticket.count--
+		if ticket.count == 0 || force {
+			m.removeTickets(func(x *modelTicket) bool { return x == ticket })
 		}
 	}
 }
@@ -187,6 +195,7 @@ func (m *locksModel) acquire(t *testing.T, rng *rand.Rand, l *Locks, name string
 	if op.Shared {
 		op.Limit = uint32(rng.IntN(4))
 	}
+
 	token, verdict := l.Acquire(name, op, revision)
 	for _, x := range m.ticketsOf(name) {
 		if op.Reentrant && x.op.Lease == op.Lease && (op.Shared || !x.op.Shared) && (x.held || !op.NoWait) {
@@ -197,6 +206,7 @@ func (m *locksModel) acquire(t *testing.T, rng *rand.Rand, l *Locks, name string
 			return
 		}
 	}
+
 	x := &modelTicket{name: name, token: revision, op: op, count: 1}
 	m.tickets = append(m.tickets, x)
 	m.grant()

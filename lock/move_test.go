@@ -51,18 +51,20 @@ func TestLocksMove(t *testing.T) {
 			if rng.IntN(10) > 0 {
 				continue
 			}
+
 			moved := randomSubset(rng, slot.Of([]byte("a")), slot.Of([]byte("ab")), slot.Of([]byte("b")))
 			gone := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !moved.Has(slot.Of([]byte(name))) })
 			stay := slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(gone, name) })
 			l.Publish()
-			told := make(map[*modelTicket]<-chan struct{})
+			notified := make(map[*modelTicket]<-chan struct{})
 			for _, x := range m.tickets {
-				_, _, told[x] = l.WatchTicket(x.name, x.token)
+				_, _, notified[x] = l.WatchTicket(x.name, x.token)
 			}
+
 			importAll(t, other, l.Export(moved))
 			l.DropSlots(moved)
 			l.Publish()
-			for x, changed := range told {
+			for x, changed := range notified {
 				select {
 				case <-changed:
 					if !slices.Contains(gone, x.name) {
@@ -74,6 +76,7 @@ func TestLocksMove(t *testing.T) {
 					}
 				}
 			}
+
 			m.requireEqual(t, l, stay)
 			m.requireEqual(t, other, gone)
 			if n := len(m.tickets); l.Len()+other.Len() != n {
@@ -81,6 +84,7 @@ func TestLocksMove(t *testing.T) {
 			}
 			requireSameAfterLoad(t, l, records)
 			requireSameAfterLoad(t, other, otherRecords)
+
 			importAll(t, l, other.Export(moved))
 			other.DropSlots(moved)
 			if len(otherRecords) > 0 || other.ticketBytes > 0 || len(other.ticketsByLease) > 0 {
@@ -126,29 +130,32 @@ func TestLeasesMove(t *testing.T) {
 			if rng.IntN(10) > 0 {
 				continue
 			}
+
 			moved := randomSubset(rng, slots...)
-			told := make(map[uint64]<-chan struct{})
+			notified := make(map[uint64]<-chan struct{})
 			for id := range m.leases {
-				told[id] = l.NotifyGone(id)
+				notified[id] = l.NotifyGone(id)
 			}
+
 			importAll(t, other, l.Export(moved))
 			l.DropSlots(moved)
 			l.Publish()
+
 			for id := range m.leases {
-				_, here := l.Get(id)
-				if _, there := other.Get(id); here == there || there != moved.Has(slot.OfLease(id)) {
-					t.Fatalf("lease %d of slot %d is here: %t, and there: %t", id, slot.OfLease(id), here, there)
+				_, inSource := l.Get(id)
+				if _, inTarget := other.Get(id); inSource == inTarget || inTarget != moved.Has(slot.OfLease(id)) {
+					t.Fatalf("lease %d of slot %d is here: %t, and there: %t", id, slot.OfLease(id), inSource, inTarget)
 				}
 				select {
-				case <-told[id]:
+				case <-notified[id]:
 				default:
-					if !here {
+					if !inSource {
 						t.Fatalf("lease %d has moved, and who waits for its end is not told", id)
 					}
 				}
 				for _, s := range slots {
-					_, has := m.keys[attachmentID{id, s}]
-					if l.HasAttachment(id, s) != (has && !moved.Has(s)) || other.HasAttachment(id, s) != (has && moved.Has(s)) {
+					_, attached := m.keys[attachmentID{id, s}]
+					if l.HasAttachment(id, s) != (attached && !moved.Has(s)) || other.HasAttachment(id, s) != (attached && moved.Has(s)) {
 						t.Fatalf("slot %d has an attachment of lease %d here: %t, there: %t", s, id, l.HasAttachment(id, s), other.HasAttachment(id, s))
 					}
 				}
@@ -156,18 +163,20 @@ func TestLeasesMove(t *testing.T) {
 			if other.lastNumber != l.lastNumber {
 				t.Fatalf("the new shard goes on behind number %d, the old one had %d", other.lastNumber, l.lastNumber)
 			}
+
 			importAll(t, l, other.Export(moved))
 			other.DropSlots(moved)
 			delete(otherRecords, numberRecordKey)
 			if len(otherRecords)+len(otherAttached) > 0 || other.attachments.attachedBytes > 0 {
 				t.Fatalf("records %q and %q are left behind, and %d bytes", otherRecords, otherAttached, other.attachments.attachedBytes)
 			}
+
 			m.requireEqual(t, l, slots)
-			again := NewLeases(records, attached)
-			if err := again.Load(); err != nil {
+			reloaded := NewLeases(records, attached)
+			if err := reloaded.Load(); err != nil {
 				t.Fatal(err)
 			}
-			m.requireEqual(t, again, slots)
+			m.requireEqual(t, reloaded, slots)
 		}
 	}
 }

@@ -73,8 +73,8 @@ func (l *logText) contains(text string) bool {
 	return bytes.Contains(l.text.Bytes(), []byte(text))
 }
 
-// TestFirstAndLastAdministrator makes the first administrator of a new cluster, turns on rights, loses the only token, and
-// gets back in through the socket. No token appears in the node's log or data.
+// TestFirstAndLastAdministrator creates a new cluster's first administrator, enables authentication, loses the only token,
+// and regains access through the socket. No token appears in the node's log or data.
 func TestFirstAndLastAdministrator(t *testing.T) {
 	dir, log := t.TempDir(), new(logText)
 	cfg := singleNodeConfig(dir)
@@ -91,79 +91,84 @@ func TestFirstAndLastAdministrator(t *testing.T) {
 	if err != nil || me.Credential != "socket" || me.Node != "n1" || len(me.Grants) != 1 {
 		t.Errorf("by the socket: %v, error %v", me, err)
 	}
-	// The first caller without a login cannot take over the cluster.
+
+	// The first unauthenticated caller cannot take over the cluster.
 	root := addUserRequest(&kvdpb.UserChange{Name: "root", AddRoles: []string{"admin"}, Token: new(kvdpb.Token)})
 	_, err = port.ChangeAccess(testContext(t), root)
 	wantReason(t, err, kvdpb.Reason_REASON_DENIED)
-	made, err := socket.ChangeAccess(testContext(t), root)
-	if err != nil || len(made.Nodes) != 1 || made.Token == "" || !strings.Contains(made.Token, made.TokenId) {
-		t.Fatalf("%v, error %v", made, err)
+	created, err := socket.ChangeAccess(testContext(t), root)
+	if err != nil || len(created.Nodes) != 1 || created.Token == "" || !strings.Contains(created.Token, created.TokenId) {
+		t.Fatalf("%v, error %v", created, err)
 	}
 
-	on := setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON)
-	_, err = socket.ChangeAccess(testContext(t), on)
+	enableAuth := setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON)
+	_, err = socket.ChangeAccess(testContext(t), enableAuth)
 	if e := wantReason(t, err, kvdpb.Reason_REASON_REFUSED); !strings.Contains(e.GetMessage(), "to prevent a lockout") {
 		t.Errorf("error %v", err)
 	}
-	if _, err := port.ChangeAccess(contextWithToken(t, made.Token), on); err != nil {
+	if _, err := port.ChangeAccess(contextWithToken(t, created.Token), enableAuth); err != nil {
 		t.Fatal(err)
 	}
 	_, err = port.GetAccess(testContext(t), new(kvdpb.GetAccessRequest))
 	wantReason(t, err, kvdpb.Reason_REASON_UNAUTHENTICATED)
-	known, err := port.WhoAmI(contextWithToken(t, made.Token), new(kvdpb.WhoAmIRequest))
+	known, err := port.WhoAmI(contextWithToken(t, created.Token), new(kvdpb.WhoAmIRequest))
 	if err != nil || known.User != "root" || known.Node != "n1" {
 		t.Fatalf("with a token: %v, error %v", known, err)
 	}
-	// Callers without a login get no information about the cluster, and their headers are ignored.
+
+	// Unauthenticated callers get no information about the cluster, and their headers are ignored.
 	for _, h := range []*kvdpb.Header{nil, {Cluster: 1}, {Revision: 2 * known.Header.Revision}} {
 		stranger, err := port.WhoAmI(testContext(t), &kvdpb.WhoAmIRequest{Header: h})
 		if err != nil || stranger.User != "anonymous" || stranger.Header != nil || stranger.Node != "" {
 			t.Errorf("without a login, with %v: %v, error %v", h, stranger, err)
 		}
 	}
-	all, err := port.GetAccess(contextWithToken(t, made.Token), new(kvdpb.GetAccessRequest))
-	if err != nil || len(all.Tokens) != 1 || all.Tokens[0].Id != made.TokenId || len(all.Tokens[0].Hash) != 0 {
-		t.Errorf("%v, error %v", all, err)
+
+	access, err := port.GetAccess(contextWithToken(t, created.Token), new(kvdpb.GetAccessRequest))
+	if err != nil || len(access.Tokens) != 1 || access.Tokens[0].Id != created.TokenId || len(access.Tokens[0].Hash) != 0 {
+		t.Errorf("%v, error %v", access, err)
 	}
-	callers, err := port.GetCallers(contextWithToken(t, made.Token), new(kvdpb.GetCallersRequest))
+	callers, err := port.GetCallers(contextWithToken(t, created.Token), new(kvdpb.GetCallersRequest))
 	if err != nil || len(callers.Callers) != 1 || callers.Callers[0].User != "anonymous" || callers.Callers[0].Refused == 0 || callers.Callers[0].Example == "" {
 		t.Errorf("%v, error %v", callers, err)
 	}
 
-	// Only the answer that creates a token may contain it.
-	_, err = port.ChangeAccess(contextWithToken(t, made.Token), addUserRequest(&kvdpb.UserChange{Name: made.Token}))
+	// Only the response that creates a token may contain it.
+	_, err = port.ChangeAccess(contextWithToken(t, created.Token), addUserRequest(&kvdpb.UserChange{Name: created.Token}))
 	wantReason(t, err, kvdpb.Reason_REASON_INVALID)
-	if _, err := socket.ChangeAccess(testContext(t), revokeTokenRequest(made.Token)); err != nil {
+	if _, err := socket.ChangeAccess(testContext(t), revokeTokenRequest(created.Token)); err != nil {
 		t.Fatal(err)
 	}
-	_, err = port.GetAccess(contextWithToken(t, made.Token), new(kvdpb.GetAccessRequest))
+	_, err = port.GetAccess(contextWithToken(t, created.Token), new(kvdpb.GetAccessRequest))
 	wantReason(t, err, kvdpb.Reason_REASON_UNAUTHENTICATED)
-	again, err := socket.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{
+
+	reissued, err := socket.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{
 		What: &kvdpb.AccessChange_AddToken{AddToken: &kvdpb.Token{User: "root"}},
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := port.GetAccess(contextWithToken(t, again.Token), new(kvdpb.GetAccessRequest)); err != nil {
+	if _, err := port.GetAccess(contextWithToken(t, reissued.Token), new(kvdpb.GetAccessRequest)); err != nil {
 		t.Error(err)
 	}
+
 	closeNode(t, n)
-	for _, token := range []string{made.Token, again.Token} {
+	for _, token := range []string{created.Token, reissued.Token} {
 		secret := token[14:]
 		if log.contains(secret) {
 			t.Error("a token is in the node's log")
 		}
-		if where := findFileWith(t, dir, secret); where != "" {
-			t.Errorf("a token is in %s", where)
+		if path := findFileWith(t, dir, secret); path != "" {
+			t.Errorf("a token is in %s", path)
 		}
 	}
-	if findFileWith(t, dir, again.TokenId) == "" {
+	if findFileWith(t, dir, reissued.TokenId) == "" {
 		t.Error("the search finds nothing that is there")
 	}
 }
 
 // findFileWith returns a file below a directory that contains a text.
-func findFileWith(t *testing.T, dir, text string) (where string) {
+func findFileWith(t *testing.T, dir, text string) (found string) {
 	t.Helper()
 	err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
 		if err != nil || !entry.Type().IsRegular() {
@@ -171,17 +176,17 @@ func findFileWith(t *testing.T, dir, text string) (where string) {
 		}
 		data, err := os.ReadFile(path)
 		if bytes.Contains(data, []byte(text)) {
-			where = path
+			found = path
 		}
 		return err
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return where
+	return found
 }
 
-// TestChangeWithoutMajority: without a majority, users cannot be changed, and the node reports that at once.
+// TestChangeWithoutMajority: without a majority, users cannot be changed, and the node reports that immediately.
 func TestChangeWithoutMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := sim.Start(t, sim.Config{})
@@ -192,6 +197,7 @@ func TestChangeWithoutMajority(t *testing.T) {
 		if err != nil || len(changed.Nodes) != 3 {
 			t.Fatalf("%v, error %v", changed, err)
 		}
+
 		c.StopNode("n1")
 		c.StopNode("n2")
 		eventually(t, func() error {
@@ -225,6 +231,7 @@ func TestAdminSocketPath(t *testing.T) {
 	if err := os.WriteFile(path("file"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	long := strings.Repeat("x", 100)
 	for _, c := range []struct{ dataDir, socket, want string }{
 		{"a", path("stale"), ""},
@@ -243,6 +250,7 @@ func TestAdminSocketPath(t *testing.T) {
 			}
 			continue
 		}
+
 		if c.want != "" {
 			t.Errorf("%s: it starts", c.socket)
 		}
@@ -251,6 +259,7 @@ func TestAdminSocketPath(t *testing.T) {
 			t.Errorf("%s is left behind: %v", c.socket, err)
 		}
 	}
+
 	if conn, err := net.DialTimeout("unix", path("living"), time.Second); err != nil {
 		t.Errorf("the other process's socket is gone: %v", err)
 	} else {
@@ -258,24 +267,26 @@ func TestAdminSocketPath(t *testing.T) {
 	}
 }
 
-// TestDisabledUserKeepsLocks: when a user is disabled, the answer says for how long it keeps which locks.
+// TestDisabledUserKeepsLocks: when a user is disabled, the response says which locks it keeps, and for how long.
 func TestDisabledUserKeepsLocks(t *testing.T) {
 	cfg := singleNodeConfig(t.TempDir())
 	cfg.AdminSocket = filepath.Join(cfg.DataDir, "admin.sock")
 	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	socket := accessClient(t, "unix:"+cfg.AdminSocket)
-	made, err := socket.ChangeAccess(testContext(t), addUserRequest(&kvdpb.UserChange{Name: "cart", Token: new(kvdpb.Token)}))
+
+	created, err := socket.ChangeAccess(testContext(t), addUserRequest(&kvdpb.UserChange{Name: "cart", Token: new(kvdpb.Token)}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = kvdpb.NewLockClient(dial(t, n.ClientAddr())).Write(contextWithToken(t, made.Token), &kvdpb.LockRequest{
+	_, err = kvdpb.NewLockClient(dial(t, n.ClientAddr())).Write(contextWithToken(t, created.Token), &kvdpb.LockRequest{
 		Attempt: &kvdpb.Attempt{ClientId: 7, Seq: 1, FirstRev: 1},
 		Op:      &kvdpb.LockOp{Name: []byte("shop/open"), Op: &kvdpb.LockOp_Acquire{Acquire: &kvdpb.LockAcquire{TtlMs: 60_000}}},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	disabled := true
 	changed, err := socket.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{
 		What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "cart", Disabled: &disabled}},

@@ -19,12 +19,14 @@ func TestFinishUpgrade(t *testing.T) {
 	c := startCluster(t, 3)
 	_, err := c.clusterClient("n1").FinishUpgrade(testContext(t), &kvdpb.FinishUpgradeRequest{Without: []string{"n9"}})
 	wantReason(t, err, kvdpb.Reason_REASON_REFUSED)
+
 	for name := range c.nodes {
 		resp, err := c.clusterClient(name).FinishUpgrade(testContext(t), &kvdpb.FinishUpgradeRequest{})
 		if err != nil || resp.FeatureLevel != shard.FeatureLevel {
 			t.Fatalf("by %s: level %d, %v", name, resp.GetFeatureLevel(), err)
 		}
 	}
+
 	for name := range c.nodes {
 		eventually(t, func() error {
 			resp, err := c.clusterClient(name).GetMap(testContext(t), &kvdpb.GetMapRequest{})
@@ -36,7 +38,7 @@ func TestFinishUpgrade(t *testing.T) {
 	}
 }
 
-// TestDrainNodeAndSetPolicy: the state of the cluster contains the operators' requests, and impossible requests are refused.
+// TestDrainNodeAndSetPolicy: the cluster state reflects the operators' requests, and impossible requests are rejected.
 func TestDrainNodeAndSetPolicy(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3)
@@ -52,6 +54,7 @@ func TestDrainNodeAndSetPolicy(t *testing.T) {
 		}
 		return resp.State
 	}
+
 	_, err := admin.SetWish(testContext(t), &kvdpb.SetWishRequest{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_LEAVING})
 	wantReason(t, err, kvdpb.Reason_REASON_REFUSED)
 	_, err = admin.SetWish(testContext(t), &kvdpb.SetWishRequest{State: kvdpb.Wish_STATE_LEAVING})
@@ -60,7 +63,7 @@ func TestDrainNodeAndSetPolicy(t *testing.T) {
 		_, err := admin.SetWish(testContext(t), &kvdpb.SetWishRequest{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_DRAINED})
 		return err
 	})
-	eventually(t, func() error { // a node that has been silent for a moment has another state
+	eventually(t, func() error { // a briefly unreachable node has a different state
 		if n := state().Nodes; len(n) != 3 || n[0].State != "drained" || n[1].State == "drained" {
 			return fmt.Errorf("after n1 was drained the nodes are %v", n)
 		}
@@ -77,6 +80,7 @@ func TestDrainNodeAndSetPolicy(t *testing.T) {
 			t.Errorf("set 1 replica, dry run %v: %v, %v, then %v", dryRun, resp, err, state().Policy)
 		}
 	}
+
 	pause := func(paused bool) *kvdpb.Policy {
 		t.Helper()
 		resp, err := admin.SetPolicy(testContext(t), &kvdpb.SetPolicyRequest{Change: &kvdpb.PolicyChange{Paused: &paused, HealAfterMs: new(uint64(10_000))}})
@@ -85,8 +89,8 @@ func TestDrainNodeAndSetPolicy(t *testing.T) {
 		}
 		return resp.Policy
 	}
-	if first, again := pause(true), pause(true); first.PausedSinceMs == 0 || !proto.Equal(first, again) || first.Replicas != 1 || first.HealAfterMs != 10_000 {
-		t.Errorf("after a pause the policy is %v, and after another %v", first, again)
+	if first, second := pause(true), pause(true); first.PausedSinceMs == 0 || !proto.Equal(first, second) || first.Replicas != 1 || first.HealAfterMs != 10_000 {
+		t.Errorf("after a pause the policy is %v, and after another %v", first, second)
 	}
 	if p := pause(false); p.Paused || p.PausedSinceMs != 0 {
 		t.Errorf("after the pause the policy is %v", p)
@@ -101,12 +105,13 @@ func TestNodesOfOtherCluster(t *testing.T) {
 	for nodes, advice := range map[int]string{1: "start this node with an empty data directory", 3: "fix the flag to list nodes of this node's cluster"} {
 		c := startCluster(t, nodes)
 		c.stop("n1")
-		own := c.peers["n1"]
-		c.peers = map[string]string{"n1": own, "n8": loopback.Free(t, 1)[0]}
+		peerAddr := c.peers["n1"]
+		c.peers = map[string]string{"n1": peerAddr, "n8": loopback.Free(t, 1)[0]}
 		n := c.start("n1")
 		c.waitReady()
+
 		var body string
-		eventually(t, func() (err error) { // with several nodes, a shard may have no leader for a moment
+		eventually(t, func() (err error) { // with several nodes, a shard may briefly have no leader
 			var code int
 			code, body = fetchPage(t, "http://"+n.HTTPAddr()+"/readyz")
 			if code != http.StatusOK {

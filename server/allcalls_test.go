@@ -29,7 +29,7 @@ type need int
 
 const (
 	needNothing        need = iota
-	needLogin               // of any user
+	needLogin               // any authenticated user
 	needRead                // the keys of the sample, which begin with shop/
 	needWrite               // these keys
 	needReadWrite           // read and write these keys
@@ -42,24 +42,26 @@ const (
 	needOperate             // operate the cluster
 	needCompareData         // compare all data, as operators and backups do
 	needBackup              // back up the cluster
-	needAdmin               // change users and rights
+	needAdmin               // change users and permissions
 )
 
 // testCaller is a caller in the tests, with everything that it may do.
 type testCaller struct {
 	name      string
-	grants    []*kvdpb.Grant // of its role; nil: it has no role
+	grants    []*kvdpb.Grant // the grants of the caller's role; nil: no role
 	permitted []need
 	metadata  func(w *testNode) []string // nil: its own token
 }
 
-func shopGrants(kinds ...kvdpb.Grant_Kind) (all []*kvdpb.Grant) { return grantsOn("shop/", kinds...) }
+func shopGrants(kinds ...kvdpb.Grant_Kind) (grants []*kvdpb.Grant) {
+	return grantsOn("shop/", kinds...)
+}
 
-func grantsOn(prefix string, kinds ...kvdpb.Grant_Kind) (all []*kvdpb.Grant) {
+func grantsOn(prefix string, kinds ...kvdpb.Grant_Kind) (grants []*kvdpb.Grant) {
 	for _, kind := range kinds {
-		all = append(all, &kvdpb.Grant{Kind: kind, Prefix: []byte(prefix)})
+		grants = append(grants, &kvdpb.Grant{Kind: kind, Prefix: []byte(prefix)})
 	}
-	return all
+	return grants
 }
 
 const (
@@ -102,14 +104,14 @@ var testCallers = []testCaller{
 	}},
 }
 
-// testNode is a node with rights on, and users with different permissions.
+// testNode is a node with authentication enabled, and users with different permissions.
 type testNode struct {
 	t      *testing.T
 	node   *server.Node
 	conn   *grpc.ClientConn
 	tokens map[string]string
-	shard  uint32 // of the key shop/a
-	lease  uint64 // of cart
+	shard  uint32 // the shard that owns shop/a
+	lease  uint64 // a lease owned by cart
 }
 
 func (w *testNode) loginMetadata(name string) []string {
@@ -134,6 +136,7 @@ func startTestNodeAt(t *testing.T, clock func() time.Time) *testNode {
 	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	w := &testNode{t: t, node: n, conn: dial(t, n.ClientAddr()), tokens: make(map[string]string)}
+
 	socket := accessClient(t, "unix:"+cfg.AdminSocket)
 	change := func(req *kvdpb.ChangeAccessRequest) *kvdpb.ChangeAccessResponse {
 		t.Helper()
@@ -143,6 +146,7 @@ func startTestNodeAt(t *testing.T, clock func() time.Time) *testNode {
 		}
 		return resp
 	}
+
 	for _, g := range testCallers {
 		if g.metadata != nil {
 			continue
@@ -157,6 +161,7 @@ func startTestNodeAt(t *testing.T, clock func() time.Time) *testNode {
 		}
 		w.tokens[g.name] = change(addUserRequest(user)).Token
 	}
+
 	if _, err := kvdpb.NewAccessClient(w.conn).ChangeAccess(w.loginContext("root"), setAuthModeRequest(kvdpb.AccessState_RIGHTS_ON)); err != nil {
 		t.Fatal(err)
 	}
@@ -178,7 +183,7 @@ func (w *testNode) grantLease() uint64 {
 	return resp.Lease
 }
 
-// callMethod makes a call of any method, and returns its error, or the first error in its answer.
+// callMethod calls any method, and returns its error, or the first error in its response.
 func (w *testNode) callMethod(ctx context.Context, method protoreflect.MethodDescriptor, req proto.Message) *kvdpb.Error {
 	w.t.Helper()
 	kind, err := protoregistry.GlobalTypes.FindMessageByName(method.Output().FullName())
@@ -186,6 +191,7 @@ func (w *testNode) callMethod(ctx context.Context, method protoreflect.MethodDes
 		w.t.Fatal(err)
 	}
 	resp, name := kind.New().Interface(), fmt.Sprintf("/%s/%s", method.Parent().FullName(), method.Name())
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if method.IsStreamingClient() || method.IsStreamingServer() {
@@ -203,6 +209,7 @@ func (w *testNode) callMethod(ctx context.Context, method protoreflect.MethodDes
 	} else {
 		err = w.conn.Invoke(ctx, name, req, resp)
 	}
+
 	if err == nil {
 		return findError(resp.ProtoReflect())
 	}
@@ -217,6 +224,7 @@ func findError(m protoreflect.Message) (found *kvdpb.Error) {
 	if e, ok := m.Interface().(*kvdpb.Error); ok {
 		return e
 	}
+
 	look := func(v protoreflect.Value) bool {
 		found = findError(v.Message())
 		return found == nil
@@ -249,6 +257,7 @@ func TestPermissionsOfAllCalls(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		methods := found.(protoreflect.ServiceDescriptor).Methods()
 		for i := range methods.Len() {
 			full := fmt.Sprintf("/%s/%s", name, methods.Get(i).Name())
@@ -263,6 +272,7 @@ func TestPermissionsOfAllCalls(t *testing.T) {
 			delete(left, full)
 		}
 	}
+
 	for full := range left {
 		t.Errorf("%s has samples, and no node serves it", full)
 	}
@@ -274,6 +284,7 @@ func (w *testNode) checkPermission(method protoreflect.MethodDescriptor, name st
 	if g.metadata != nil {
 		pairs = g.metadata(w)
 	}
+
 	e := w.callMethod(metadata.AppendToOutgoingContext(testContext(w.t), pairs...), method, s.request(w))
 	if slices.Contains(g.permitted, s.needs) || (s.needs == needNothing && strings.HasPrefix(name, "/grpc.health.")) {
 		if e != nil && e.Reason != s.fails {
@@ -281,6 +292,7 @@ func (w *testNode) checkPermission(method protoreflect.MethodDescriptor, name st
 		}
 		return
 	}
+
 	want := kvdpb.Reason_REASON_DENIED
 	switch {
 	case g.metadata != nil:
@@ -313,6 +325,7 @@ func TestPermissionsOfAllPages(t *testing.T) {
 		if !known {
 			t.Errorf("%s: nobody has said what it takes: give it an entry in pages", pattern)
 		}
+
 		method, path, _ := strings.Cut(pattern, " ")
 		for _, g := range testCallers {
 			status := w.pageStatus(method, path+"?seconds=1", g)
@@ -344,6 +357,7 @@ func (w *testNode) pageStatus(method, path string, g testCaller) int {
 			req.Header.Set(pair[0], pair[1])
 		}
 	}
+
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		w.t.Fatal(err)

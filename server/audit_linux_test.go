@@ -8,10 +8,13 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestFullAuditDisk: a node that cannot write its audit log still serves, and warns administrators who change rights.
+// TestFullAuditDisk: a node that cannot write its audit log stays available, and warns administrators who change
+// permissions.
 func TestFullAuditDisk(t *testing.T) {
 	cfg := singleNodeConfig(t.TempDir())
-	cfg.AdminSocket, cfg.AuditLog, cfg.AuditLevel = filepath.Join(cfg.DataDir, "admin.sock"), "/dev/full", "all"
+	cfg.AdminSocket = filepath.Join(cfg.DataDir, "admin.sock")
+	cfg.AuditLog = "/dev/full"
+	cfg.AuditLevel = "all"
 	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	kv := kvdpb.NewKVClient(dial(t, n.ClientAddr()))

@@ -70,6 +70,7 @@ func TestAuditLog(t *testing.T) {
 	c, file, stop := startAuditedNode(t, "all", &nodeLog)
 	ctx := metadata.AppendToOutgoingContext(testContext(t), "authorization", "Bearer "+token)
 	kv := c.kvClient("n1")
+
 	put, err := kv.Put(ctx, putReq("app/x", value))
 	if err != nil {
 		t.Fatal(err)
@@ -80,6 +81,7 @@ func TestAuditLog(t *testing.T) {
 	if _, err := kv.Put(ctx, &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte("app/x"), Value: []byte(value), IfRevision: new(uint64)}}); err == nil {
 		t.Fatal("the key was created twice")
 	}
+
 	stream, err := kv.Batch(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -93,12 +95,14 @@ func TestAuditLog(t *testing.T) {
 	if resp.Error != nil || resp.Writes[4].Error != nil {
 		t.Fatal(resp)
 	}
+
 	header := &kvdpb.Header{Shard: 1}
 	b.call(&kvdpb.BatchRequest{Reads: []*kvdpb.ShardRead{
 		{Header: header, Start: []byte("s/"), End: []byte("s0")},
 		{Header: header, Start: []byte("t/"), End: []byte("t0"), Slots: []byte("too short")},
 		{Header: header, Keys: [][]byte{{}}, CheckOnly: true},
 	}})
+
 	watch, err := kv.Watch(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -112,6 +116,7 @@ func TestAuditLog(t *testing.T) {
 	if _, err := watch.Recv(); err != nil {
 		t.Fatal(err)
 	}
+
 	found, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: &kvdpb.Header{Shard: 1}, Start: []byte("r/"), End: []byte("r0")})
 	for err == nil {
 		_, err = found.Recv()
@@ -119,6 +124,7 @@ func TestAuditLog(t *testing.T) {
 	if !errors.Is(err, io.EOF) {
 		t.Fatal(err)
 	}
+
 	if _, err := c.clusterClient("n1").SetPolicy(ctx, &kvdpb.SetPolicyRequest{DryRun: true, Change: &kvdpb.PolicyChange{Replicas: new(uint32(1))}}); err == nil {
 		t.Log("the policy can be changed")
 	}
@@ -126,6 +132,7 @@ func TestAuditLog(t *testing.T) {
 	for _, page := range []string{"/metrics", "/debug/log", "/debug/settings", "/debug/pprof/goroutine?debug=2"} {
 		_, pages[page] = fetchPage(t, "http://"+c.nodes["n1"].HTTPAddr()+page)
 	}
+
 	lines := stop()
 	for _, want := range []auditLine{
 		{Call: "Put", Result: "ok", Keys: []string{"app/x"}, N: 1, Rev: put.Revision},
@@ -150,7 +157,10 @@ func TestAuditLog(t *testing.T) {
 			if l.Node != "n1" || l.From == "" {
 				t.Errorf("a line without a node or address: %+v", l)
 			}
-			l.Node, l.User, l.Cred, l.From = "", "", "", ""
+			l.Node = ""
+			l.User = ""
+			l.Cred = ""
+			l.From = ""
 			if want.Result == "" {
 				l.Result = ""
 			}
@@ -162,6 +172,7 @@ func TestAuditLog(t *testing.T) {
 			t.Errorf("there are %d lines %+v in\n%+v", found, want, lines)
 		}
 	}
+
 	data, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
@@ -187,6 +198,7 @@ func TestAuditLevels(t *testing.T) {
 		if err := errors.Join(putErr, getErr, compactErr); err != nil {
 			t.Fatal(err)
 		}
+
 		var calls []string
 		for _, l := range stop() {
 			calls = append(calls, l.Call)
@@ -195,21 +207,23 @@ func TestAuditLevels(t *testing.T) {
 			t.Errorf("level %q has %v, want %v", level, calls, want)
 		}
 	}
+
 	cfg := newCluster(t, 1).config("n1")
-	for _, bad := range [][2]string{{t.TempDir(), ""}, {filepath.Join(t.TempDir(), "audit.log"), "some"}} {
-		cfg.AuditLog, cfg.AuditLevel = bad[0], bad[1]
+	for _, invalid := range [][2]string{{t.TempDir(), ""}, {filepath.Join(t.TempDir(), "audit.log"), "some"}} {
+		cfg.AuditLog, cfg.AuditLevel = invalid[0], invalid[1]
 		if n, err := server.Open(t.Context(), cfg); !errors.As(err, new(*server.ConfigError)) {
-			t.Errorf("%q: %v, %v", bad, n, err)
+			t.Errorf("%q: %v, %v", invalid, n, err)
 		}
 	}
 }
 
-// TestRepeatedCallsAuditedOnce: a client that follows the cluster's changes renews its hold on history and polls the
-// rights all the time. Only the first of these calls have lines.
+// TestRepeatedCallsAuditedOnce: a client that follows the cluster's changes keeps renewing its history hold and polling
+// the permissions. Only the first of these requests are logged.
 func TestRepeatedCallsAuditedOnce(t *testing.T) {
 	c, _, stop := startAuditedNode(t, "", io.Discard)
 	conn := dial(t, c.nodes["n1"].ClientAddr())
-	backup, rights := kvdpb.NewBackupClient(conn), kvdpb.NewAccessClient(conn)
+	backup, access := kvdpb.NewBackupClient(conn), kvdpb.NewAccessClient(conn)
+
 	for range 3 {
 		for shard := range uint32(2) {
 			_, err := backup.HoldHistory(testContext(t), &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1 + shard}, Id: 7, TtlMs: 60_000})
@@ -217,13 +231,14 @@ func TestRepeatedCallsAuditedOnce(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if _, err := rights.GetAccessRecords(testContext(t), new(kvdpb.GetAccessRecordsRequest)); err != nil {
+		if _, err := access.GetAccessRecords(testContext(t), new(kvdpb.GetAccessRecordsRequest)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if _, err := backup.HoldHistory(testContext(t), &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1}, Id: 8, TtlMs: 60_000}); err != nil {
 		t.Fatal(err)
 	}
+
 	var calls []string
 	for _, l := range stop() {
 		calls = append(calls, l.Call)
@@ -255,25 +270,28 @@ func TestAuditedPrefix(t *testing.T) {
 	cfg.AdminSocket, cfg.AuditLog = filepath.Join(dir, "admin.sock"), filepath.Join(dir, "audit.log")
 	n := openNode(t, cfg)
 	eventually(t, n.Ready)
+
 	admin := accessClient(t, "unix:"+cfg.AdminSocket)
 	if _, err := admin.ChangeAccess(testContext(t), &kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{
 		Name: "payroll", Grant: []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_AUDIT, Prefix: []byte("pay/")}},
 	}}}}); err != nil {
 		t.Fatal(err)
 	}
-	made, err := admin.ChangeAccess(testContext(t), addUserRequest(&kvdpb.UserChange{Name: "alice", AddRoles: []string{"payroll"}, Token: &kvdpb.Token{}}))
+	created, err := admin.ChangeAccess(testContext(t), addUserRequest(&kvdpb.UserChange{Name: "alice", AddRoles: []string{"payroll"}, Token: &kvdpb.Token{}}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	kv, alice := kvdpb.NewKVClient(dial(t, n.ClientAddr())), contextWithToken(t, made.Token)
+
+	kv, alice := kvdpb.NewKVClient(dial(t, n.ClientAddr())), contextWithToken(t, created.Token)
 	for _, key := range []string{"pay/bob", "other"} {
 		if _, err := kv.Put(alice, putReq(key, "v")); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := kv.Get(testContext(t), getReq(key)); err != nil { // somebody else
+		if _, err := kv.Get(testContext(t), getReq(key)); err != nil { // a different caller
 			t.Fatal(err)
 		}
 	}
+
 	stream, err := kv.Batch(alice)
 	if err != nil {
 		t.Fatal(err)
@@ -281,6 +299,7 @@ func TestAuditedPrefix(t *testing.T) {
 	b := &batchClient{t, stream}
 	b.call(&kvdpb.BatchRequest{Gets: getOps("pay/bob")})
 	b.call(&kvdpb.BatchRequest{Gets: getOps("other")})
+
 	if err := n.Close(t.Context()); err != nil {
 		t.Fatal(err)
 	}

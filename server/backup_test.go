@@ -15,6 +15,7 @@ func TestCloseShardInUse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	backup := kvdpb.NewBackupClient(dial(t, c.nodes["n1"].ClientAddr()))
 	for shard := range uint32(2) {
 		for _, above := range []uint64{1<<62 - 1, 1<<64 - 10} {
@@ -23,6 +24,7 @@ func TestCloseShardInUse(t *testing.T) {
 			}
 		}
 	}
+
 	second, err := kv.Put(testContext(t), &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte("a"), Value: []byte("2")}})
 	const hour = 3600 * 1000 << 12
 	if err != nil || second.Revision > first.Revision+hour {

@@ -40,7 +40,7 @@ func openBatch(t *testing.T, kv kvdpb.KVClient) *batchClient {
 	return &batchClient{t, stream}
 }
 
-// call sends a message, and returns its answer.
+// call sends a message, and returns its response.
 func (b *batchClient) call(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
 	b.t.Helper()
 	if err := b.stream.Send(req); err != nil {
@@ -79,7 +79,7 @@ func TestBatch(t *testing.T) {
 		t.Errorf("gets answered %v", g)
 	}
 
-	// Messages that are refused as a whole.
+	// Messages that are rejected as a whole.
 	if resp := b.call(&kvdpb.BatchRequest{Id: 2}); resp.Error.GetReason() != kvdpb.Reason_REASON_INVALID {
 		t.Errorf("an empty message answered %v", resp)
 	}
@@ -88,6 +88,7 @@ func TestBatch(t *testing.T) {
 		resp.Error.Limit != server.MaxBatchOps {
 		t.Errorf("a message with too many operations answered %v", resp.Error)
 	}
+
 	large := &kvdpb.BatchRequest{Id: 4}
 	for i := range 5 {
 		large.Writes = append(large.Writes, putOp(fmt.Sprintf("{t}large%d", i), string(bytes.Repeat([]byte("v"), server.MaxValueBytes))))
@@ -103,7 +104,7 @@ func TestBatch(t *testing.T) {
 		t.Errorf("a message to no shard answered %v", resp.Error)
 	}
 
-	// A message that needs several log entries, and an answer that is too large.
+	// A message that needs several log entries, and a response that is too large.
 	large.Writes, large.Id = large.Writes[:3], 6
 	large.ClientId, large.FirstRev = 5, resp.Header.Revision
 	for i, op := range large.Writes {
@@ -117,22 +118,23 @@ func TestBatch(t *testing.T) {
 			}
 		}
 	}
+
 	larges := make([]string, 0, 9)
 	for i := range 9 {
 		larges = append(larges, fmt.Sprintf("{t}large%d", i%3))
 	}
-	answered := 0
+	returned := 0
 	for i, g := range b.call(&kvdpb.BatchRequest{Id: 7, Gets: getOps(larges...)}).Gets {
 		switch {
 		case g.Error.GetReason() == kvdpb.Reason_REASON_OVERLOADED:
 		case len(g.Kv.GetValue()) == server.MaxValueBytes:
-			answered++
+			returned++
 		default:
 			t.Errorf("large get %d answered %v", i, g.Error)
 		}
 	}
-	if answered < 3 || answered == 9 {
-		t.Errorf("%d large values in one answer", answered)
+	if returned < 3 || returned == 9 {
+		t.Errorf("%d large values in one answer", returned)
 	}
 
 	// The client ends the stream.
@@ -141,11 +143,12 @@ func TestBatch(t *testing.T) {
 	}
 }
 
-// TestBatchPipeline sends far more messages than the server's window has room for, before it reads an answer. Each message
-// is answered.
+// TestBatchPipeline sends far more messages than the server's window holds before it reads a response. Every message gets
+// a response.
 func TestBatchPipeline(t *testing.T) {
 	c := startCluster(t, 1)
 	b := openBatch(t, c.kvClient("n1"))
+
 	const messages = 1000
 	sent := make(chan error, 1)
 	go func() {
@@ -157,6 +160,7 @@ func TestBatchPipeline(t *testing.T) {
 		}
 		sent <- b.stream.CloseSend()
 	}()
+
 	seen := map[uint64]bool{}
 	for range messages {
 		resp, err := b.stream.Recv()
@@ -168,6 +172,7 @@ func TestBatchPipeline(t *testing.T) {
 		}
 		seen[resp.Id] = true
 	}
+
 	if err := <-sent; err != nil {
 		t.Fatal(err)
 	}

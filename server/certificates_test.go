@@ -24,7 +24,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
-// writeCertificates writes the certificate of a node or user into a new folder.
+// writeCertificates writes the certificate of a node or user to a new directory.
 func writeCertificates(t *testing.T, f secure.Files, err error) string {
 	t.Helper()
 	if err != nil {
@@ -89,12 +89,14 @@ func TestTLSPorts(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer source.Close()
+
 	if err := callClientPort(t, n.ClientAddr(), grpctls.ClientCredentials(source.ConfigToServer)); err != nil {
 		t.Errorf("with TLS: %v", err)
 	}
 	if err := callClientPort(t, n.ClientAddr(), insecure.NewCredentials()); err != nil {
 		t.Errorf("plaintext: %v", err)
 	}
+
 	trust := source.ConfigToServer("127.0.0.1")
 	trust.NextProtos = nil // HTTP/1.1
 	browser := &http.Client{Transport: &http.Transport{TLSClientConfig: trust}}
@@ -146,6 +148,7 @@ func TestBadCertificates(t *testing.T) {
 	if err := os.WriteFile(short, []byte("secret\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range []struct {
 		dir, key string
 		want     []string
@@ -161,13 +164,16 @@ func TestBadCertificates(t *testing.T) {
 		{other, short, []string{"--cluster-key-file", "use one or the other"}, nil},
 	} {
 		cfg := newCluster(t, 1).config("n1")
-		cfg.TLSDir, cfg.ClusterKeyFile, cfg.CertificateHosts = c.dir, c.key, c.hosts
+		cfg.TLSDir = c.dir
+		cfg.ClusterKeyFile = c.key
+		cfg.CertificateHosts = c.hosts
 		n, err := server.Open(t.Context(), cfg)
 		if err == nil {
 			t.Errorf("%q, %q: the node starts", c.dir, c.key)
 			_ = n.Close(t.Context())
 			continue
 		}
+
 		if !errors.As(err, new(*server.ConfigError)) {
 			t.Errorf("%q, %q: %T", c.dir, c.key, err)
 		}
@@ -216,6 +222,7 @@ func TestUnprotectedNodeWarns(t *testing.T) {
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			n := openNode(t, cfg)
 			eventually(t, n.Ready)
+
 			conn, err := grpc.NewClient(n.ClientAddr(), grpc.WithTransportCredentials(insecure.NewCredentials()))
 			if err != nil {
 				t.Fatal(err)
@@ -228,10 +235,11 @@ func TestUnprotectedNodeWarns(t *testing.T) {
 			if err := n.Close(testContext(t)); err != nil {
 				t.Error(err)
 			}
-			said := strings.Join(st.GetWarnings(), "\n")
+
+			warnings := strings.Join(st.GetWarnings(), "\n")
 			for _, part := range c.want {
-				if !strings.Contains(said, part) || !strings.Contains(log.String(), part) {
-					t.Errorf("%s is missing in the status, %q, or the log, %q", part, said, log.String())
+				if !strings.Contains(warnings, part) || !strings.Contains(log.String(), part) {
+					t.Errorf("%s is missing in the status, %q, or the log, %q", part, warnings, log.String())
 				}
 			}
 			if c.want == nil && strings.Contains(log.String(), "--insecure") {
@@ -252,10 +260,11 @@ func TestUnusableNewCertificatesWarn(t *testing.T) {
 		}
 		return files
 	}
+
 	now := time.Now()
-	good := sign(now)
+	valid := sign(now)
 	cfg := plaintextClusterConfig(t)
-	cfg.TLSDir = writeCertificates(t, good, nil)
+	cfg.TLSDir = writeCertificates(t, valid, nil)
 	n := openNode(t, cfg)
 	eventually(t, n.Ready)
 	ready, metrics := fetchNodePage(t, n, "/readyz"), fetchNodePage(t, n, "/metrics")
@@ -263,6 +272,7 @@ func TestUnusableNewCertificatesWarn(t *testing.T) {
 		!strings.Contains(metrics, "\nkvd_certificate_expires_seconds 3.1") { // a year
 		t.Errorf("/readyz is %q, metrics:\n%s", ready, metrics)
 	}
+
 	if err := os.WriteFile(filepath.Join(cfg.TLSDir, secure.KeyFile), sign(now).Key, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -274,7 +284,8 @@ func TestUnusableNewCertificatesWarn(t *testing.T) {
 		!strings.Contains(metrics, "\nkvd_certificate_warning 1\n") {
 		t.Errorf("with a foreign key: /readyz is %q, metrics:\n%s", ready, metrics)
 	}
-	if err := os.WriteFile(filepath.Join(cfg.TLSDir, secure.KeyFile), good.Key, 0o600); err != nil {
+
+	if err := os.WriteFile(filepath.Join(cfg.TLSDir, secure.KeyFile), valid.Key, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := n.Reload(); err != nil {

@@ -23,8 +23,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
-// testTiming lets a single node elect itself at once. With several nodes, a leader would lose its shard whenever the machine
-// is busy for a moment.
+// testTiming lets a single node elect itself immediately. With several nodes, a leader would lose its shard whenever the
+// host is briefly busy.
 var testTiming = shard.Timing{
 	Silence:     25 * time.Millisecond,
 	Heartbeat:   300 * time.Millisecond,
@@ -68,6 +68,7 @@ func newCluster(t *testing.T, n int) *cluster {
 		nodes:     map[string]*server.Node{},
 		heldPorts: map[string]net.Listener{},
 	}
+
 	host := loopback.Host(t) // nodes that start again listen at their old peer ports
 	for i := range n {
 		// The nodes need each other's peer ports, so open these now.
@@ -174,11 +175,11 @@ func (c *cluster) kvClient(name string) kvdpb.KVClient {
 
 // kvClients returns a client of each node.
 func (c *cluster) kvClients() map[string]kvdpb.KVClient {
-	all := map[string]kvdpb.KVClient{}
+	clients := map[string]kvdpb.KVClient{}
 	for name := range c.nodes {
-		all[name] = c.kvClient(name)
+		clients[name] = c.kvClient(name)
 	}
-	return all
+	return clients
 }
 
 func (c *cluster) clusterClient(name string) kvdpb.ClusterClient {
@@ -215,14 +216,14 @@ func wantReason(t *testing.T, err error, want kvdpb.Reason) *kvdpb.Error {
 	if e.Reason != want || e.Message == "" {
 		t.Fatalf("got %v (%s), want %v", e.Reason, e.Message, want)
 	}
-	if e.Course != want.Course() { // for clients that do not know the reason
+	if e.Course != want.Course() { // clients that do not know the reason rely on this
 		t.Errorf("%v comes with the course %v, want %v", want, e.Course, want.Course())
 	}
 	return e
 }
 
-// wantNotLeader checks that a node refused a call because it does not lead. It returns an error if the node led the
-// shard until a moment ago, and does not know the new leader yet.
+// wantNotLeader checks that a node rejected a request because it is not the leader. It returns an error if the node has
+// just lost leadership, and does not know the new leader yet.
 func wantNotLeader(t *testing.T, err error) (*kvdpb.Error, error) {
 	t.Helper()
 	if errorDetail(err).GetReason() == kvdpb.Reason_REASON_UNAVAILABLE {

@@ -10,7 +10,7 @@ import (
 
 // TestShardConfig: every setting of package shard is either copied from the node's config, or named here.
 func TestShardConfig(t *testing.T) {
-	own := map[string]string{
+	notCopied := map[string]string{
 		"Listener":            "opened by the server",
 		"HandleQueryLeader":   "a method of the node",
 		"EndUnauthorized":     "ends the streams of the server",
@@ -19,13 +19,14 @@ func TestShardConfig(t *testing.T) {
 		"InitialUsers":        "read from a file by the server",
 		"foundAsFirstRelease": "for tests",
 	}
+
 	cfg := Config{FS: vfs.OS}
 	setZeroFields(reflect.ValueOf(&cfg).Elem())
 	cfg.MaxMemory = 1 << 30
 	shared := reflect.ValueOf(cfg.shardConfig())
 	for i := range shared.NumField() {
 		name := shared.Type().Field(i).Name
-		if _, ok := own[name]; !ok && shared.Field(i).IsZero() {
+		if _, ok := notCopied[name]; !ok && shared.Field(i).IsZero() {
 			t.Errorf("shardConfig leaves out %s", name)
 		}
 	}

@@ -15,6 +15,7 @@ func TestDigest(t *testing.T) {
 	for i := range 30 {
 		c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("v%d", i))
 	}
+
 	keys := uint64(0)
 	for shard := range uint32(3) { // 0 is the meta shard
 		rev := c.shardRevision(shard)
@@ -24,6 +25,7 @@ func TestDigest(t *testing.T) {
 		} else if first.Keys != 1 {
 			t.Errorf("the meta shard has %d keys, want the map alone", first.Keys)
 		}
+
 		for _, name := range []string{"n2", "n3"} {
 			got := c.digest(name, shard, rev)
 			if got.Keys != first.Keys || got.DataHash != first.DataHash {
@@ -39,7 +41,7 @@ func TestDigest(t *testing.T) {
 	}
 }
 
-// shardRevision asks all nodes. The leader answers, and the others name it.
+// shardRevision queries all nodes. The leader responds with the revision, and the others redirect to it.
 func (c *cluster) shardRevision(shard uint32) (rev uint64) {
 	c.t.Helper()
 	eventually(c.t, func() error {

@@ -22,7 +22,7 @@ func Pages() (patterns []string) {
 	return patterns
 }
 
-// AskByOldLayout asks the leader of a shard for the result of a transaction, by a layout that the shard does not have.
+// AskByOldLayout queries a shard's leader for the result of a transaction, using a layout that the shard does not have.
 func AskByOldLayout(ctx context.Context, n *Node, id uint32) error {
 	count := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{CountOnly: true}}}
 	_, err := n.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{
@@ -33,8 +33,8 @@ func AskByOldLayout(ctx context.Context, n *Node, id uint32) error {
 	return err
 }
 
-// PrepareStuck prepares a put in a shard, for a transaction whose anchor does not exist, so that nobody resolves it. resolve
-// executes the put just above the revision at which it was prepared.
+// PrepareStuck prepares a put in a shard, for a transaction whose anchor does not exist, so that no shard resolves it.
+// resolve executes the put just above the revision at which it was prepared.
 func PrepareStuck(ctx context.Context, n *Node, id uint32, key string) (resolve func() error, err error) {
 	r, _ := n.shardNode.Replica(id)
 	txn := &logpb.TxnID{Slot: 1, Shard: 1 << 20, Term: 1, Seq: 1 << 40}
@@ -48,6 +48,7 @@ func PrepareStuck(ctx context.Context, n *Node, id uint32, key string) (resolve 
 	if err != nil {
 		return nil, err
 	}
+
 	return func() error {
 		_, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Resolve{Resolve: &logpb.Resolve{
 			Id:        txn,

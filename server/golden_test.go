@@ -22,7 +22,7 @@ var goldenWrites = []struct{ key, value string }{
 	{"a", "1"}, {"b", "1"}, {"a", "2"}, {"{tag}c", strings.Repeat("long ", 300)}, {"empty", ""}, {"a", "3"},
 }
 
-// withGoldenAttempt sets the attempt of a request to that of the last golden write.
+// withGoldenAttempt gives a request the same attempt as the last golden write.
 func withGoldenAttempt(put *kvdpb.PutRequest) *kvdpb.PutRequest {
 	put.Attempt = &kvdpb.Attempt{ClientId: 77, Seq: 5, FirstRev: 1}
 	return put
@@ -39,6 +39,7 @@ func TestGoldenDirectory(t *testing.T) {
 	c.start(name)
 	c.waitReady()
 	kv := c.kvClient(name)
+
 	versions, revisions := map[string]uint64{}, []uint64{}
 	last := map[string]string{}
 	for _, w := range goldenWrites {
@@ -55,6 +56,7 @@ func TestGoldenDirectory(t *testing.T) {
 	if resp, err := kv.Get(testContext(t), getReq("deleted")); err != nil || resp.Kv != nil {
 		t.Errorf("the deleted key is %v, %v", resp, err)
 	}
+
 	final := goldenWrites[len(goldenWrites)-1]
 	resp, err := kv.Get(testContext(t), getReq(final.key))
 	if err != nil {
@@ -76,9 +78,10 @@ func TestGoldenDirectory(t *testing.T) {
 	if uint64(len(revisions)) != versions[final.key] {
 		t.Errorf("%q has the history %v, want %d versions", final.key, revisions, versions[final.key])
 	}
-	again, err := kv.Put(testContext(t), withGoldenAttempt(putReq(final.key, final.value)))
-	if err != nil || again.Revision != revisions[0] {
-		t.Errorf("the last write, sent again, is at %v, %v, want what it was, %d", again, err, revisions[0])
+
+	retried, err := kv.Put(testContext(t), withGoldenAttempt(putReq(final.key, final.value)))
+	if err != nil || retried.Revision != revisions[0] {
+		t.Errorf("the last write, sent again, is at %v, %v, want what it was, %d", retried, err, revisions[0])
 	}
 	if _, err := kv.Put(testContext(t), putReq("new", "1")); err != nil {
 		t.Error(err)
@@ -96,10 +99,12 @@ func makeGoldenArchive(t *testing.T, name string) []byte {
 			t.Fatal(err)
 		}
 	}
+
 	put(putReq("deleted", "1"))
 	if _, err := kv.Delete(testContext(t), &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: []byte("deleted")}}); err != nil {
 		t.Fatal(err)
 	}
+
 	half := len(goldenWrites) / 2
 	for i, w := range goldenWrites {
 		if i == half { // the restart checkpoints the writes so far
@@ -126,6 +131,7 @@ func packDirectory(t *testing.T, dir string) []byte {
 		if err != nil || d.IsDir() {
 			return err
 		}
+
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return err
@@ -133,6 +139,7 @@ func packDirectory(t *testing.T, dir string) []byte {
 		if strings.HasSuffix(path, ".db") {
 			data = data[:requiredBoltSize(t, data)]
 		}
+
 		rel, err := filepath.Rel(dir, path)
 		if err != nil {
 			return err
@@ -178,6 +185,7 @@ func unpackDirectory(t *testing.T, data []byte, dir string) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		path := filepath.Join(dir, filepath.FromSlash(h.Name))
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 			t.Fatal(err)

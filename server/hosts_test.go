@@ -40,6 +40,7 @@ func TestCertificateHosts(t *testing.T) {
 	if !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}
+
 	c.AdvertisePeer = "n1.kvd.default.svc:7401"
 	for _, host := range []string{
 		"n1.kvd", "n1.kvd.default", "n1.kvd.default.svc", "n1.kvd.default.svc.cluster.local",
@@ -49,12 +50,13 @@ func TestCertificateHosts(t *testing.T) {
 			t.Errorf("%q lacks %s", c.certificateHosts(), host)
 		}
 	}
+
 	addrs, err := net.InterfaceAddrs()
 	if err != nil || len(addrs) == 0 {
 		t.Skip("no interfaces")
 	}
 	c.ListenClient = "0.0.0.0:7400"
-	if own := addrs[0].(*net.IPNet).IP.String(); !slices.Contains(c.certificateHosts(), own) {
-		t.Errorf("%q lacks the machine's address %s", c.certificateHosts(), own)
+	if hostIP := addrs[0].(*net.IPNet).IP.String(); !slices.Contains(c.certificateHosts(), hostIP) {
+		t.Errorf("%q lacks the machine's address %s", c.certificateHosts(), hostIP)
 	}
 }

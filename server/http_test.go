@@ -12,6 +12,7 @@ func TestLoopbackPagesNeedLocalHostName(t *testing.T) {
 	cfg := newCluster(t, 1).config("n1")
 	cfg.AdvertiseHTTP = "n1.example:7402"
 	n := openNode(t, cfg)
+
 	for host, want := range map[string]int{
 		"localhost": http.StatusOK, "LocalHost.": http.StatusOK, "kvd.localhost": http.StatusOK, "N1.Example": http.StatusOK,
 		"localhost:7402": http.StatusOK, "127.0.0.1": http.StatusOK, "[::1]:7402": http.StatusOK, n.HTTPAddr(): http.StatusOK,
@@ -27,6 +28,7 @@ func TestLoopbackPagesNeedLocalHostName(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		body, err := io.ReadAll(resp.Body)
 		resp.Body.Close()
 		if err != nil || resp.StatusCode != want {

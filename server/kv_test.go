@@ -108,6 +108,7 @@ func TestExactlyOnce(t *testing.T) {
 	if known == 0 {
 		t.Fatal("the map came without a revision to begin with")
 	}
+
 	put := putReq("k", "1")
 	put.Op.Prev = true
 	put.Attempt = &kvdpb.Attempt{ClientId: 77, Seq: 1, FirstRev: known}
@@ -119,9 +120,10 @@ func TestExactlyOnce(t *testing.T) {
 	if _, err := kv.Put(ctx, other); err != nil {
 		t.Fatal(err)
 	}
-	again, err := kv.Put(ctx, put)
-	if err != nil || again.Revision != first.Revision {
-		t.Fatalf("the second attempt answered %v, %v; the first had revision %d", again, err, first.Revision)
+
+	retried, err := kv.Put(ctx, put)
+	if err != nil || retried.Revision != first.Revision {
+		t.Fatalf("the second attempt answered %v, %v; the first had revision %d", retried, err, first.Revision)
 	}
 	if got, err := kv.Get(ctx, getReq("k")); err != nil || string(got.Kv.GetValue()) != "2" {
 		t.Fatalf("the second attempt was executed: %v, %v", got, err)
@@ -139,6 +141,7 @@ func TestExactlyOnce(t *testing.T) {
 			t.Fatalf("settle of a write that never came answered %v, %v", void, err)
 		}
 	}
+
 	put.Attempt.Seq = 2
 	_, err = kv.Put(ctx, put)
 	wantReason(t, err, kvdpb.Reason_REASON_ATTEMPT_VOID)
@@ -150,7 +153,7 @@ func TestExactlyOnce(t *testing.T) {
 	wantReason(t, err, kvdpb.Reason_REASON_INVALID)
 }
 
-// TestBadInput: invalid requests are refused, and leave nothing behind.
+// TestBadInput: invalid requests are rejected, and leave nothing behind.
 func TestBadInput(t *testing.T) {
 	c := startCluster(t, 1)
 	kv := c.kvClient("n1")
@@ -174,12 +177,14 @@ func TestBadInput(t *testing.T) {
 	leased.Op.Lease = 5
 	_, err = kv.Put(ctx, leased)
 	wantReason(t, err, kvdpb.Reason_REASON_LEASE_NOT_FOUND)
+
 	_, err = kv.Get(ctx, getReq(""))
 	wantReason(t, err, kvdpb.Reason_REASON_KEY_EMPTY)
 	_, err = kv.Get(ctx, getReq(longKey))
 	wantReason(t, err, kvdpb.Reason_REASON_KEY_TOO_LARGE)
 	_, err = kv.Delete(ctx, &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{}})
 	wantReason(t, err, kvdpb.Reason_REASON_KEY_EMPTY)
+
 	_, err = kv.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{})
 	wantReason(t, err, kvdpb.Reason_REASON_INVALID) // no shard
 	_, err = kv.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{Header: &kvdpb.Header{Shard: 1}, Limit: 1001})
@@ -191,14 +196,14 @@ func TestBadInput(t *testing.T) {
 	_, err = kv.Put(ctx, unknown)
 	wantReason(t, err, kvdpb.Reason_REASON_UNKNOWN_SHARD)
 
-	// A shard that does not own the key's slot refuses both writes and reads.
+	// A shard that does not own the key's slot rejects both writes and reads.
 	ok, err := kv.Put(ctx, putReq("k", "v"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	wrong := &kvdpb.Header{Shard: 3 - ok.Header.Shard} // there are two
+	otherShard := &kvdpb.Header{Shard: 3 - ok.Header.Shard} // there are two
 	put, get := putReq("k", "w"), getReq("k")
-	put.Header, get.Header = wrong, wrong
+	put.Header, get.Header = otherShard, otherShard
 	_, err = kv.Put(ctx, put)
 	if e := wantReason(t, err, kvdpb.Reason_REASON_WRONG_SHARD); e.Epoch == 0 {
 		t.Error("the epoch is missing")
@@ -237,6 +242,7 @@ func scanShard(t *testing.T, kv kvdpb.KVClient, req *kvdpb.RangeRequest) ([]*kvd
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var (
 		kvs  []*kvdpb.KeyValue
 		last *kvdpb.RangeResponse
@@ -272,22 +278,24 @@ func TestRange(t *testing.T) {
 			t.Fatal(resp.Error)
 		}
 	}
-	one, err := kv.Get(testContext(t), getReq("{t}00000"))
+
+	first, err := kv.Get(testContext(t), getReq("{t}00000"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	h := one.Header
+	h := first.Header
 	h0 := &kvdpb.Header{Shard: h.Shard}
 
-	all, last := scanShard(t, kv, &kvdpb.RangeRequest{Header: h0})
-	if len(all) != keys || last.More {
-		t.Fatalf("%d keys, more %v", len(all), last.More)
+	kvs, last := scanShard(t, kv, &kvdpb.RangeRequest{Header: h0})
+	if len(kvs) != keys || last.More {
+		t.Fatalf("%d keys, more %v", len(kvs), last.More)
 	}
-	for i, got := range all {
+	for i, got := range kvs {
 		if want := fmt.Sprintf("{t}%05d", i); string(got.Key) != want || len(got.Value) != len(value) {
 			t.Fatalf("key %d is %q with %d bytes", i, got.Key, len(got.Value))
 		}
 	}
+
 	back, _ := scanShard(t, kv, &kvdpb.RangeRequest{Header: h0, Reverse: true, Start: []byte("{t}00100"), End: []byte("{t}02900")})
 	if len(back) != 2800 || string(back[0].Key) != "{t}02899" || string(back[2799].Key) != "{t}00100" {
 		t.Fatalf("%d keys backwards", len(back))
@@ -296,6 +304,7 @@ func TestRange(t *testing.T) {
 	if len(names) != 2500 || !last.More || names[0].Value != nil || names[0].ModRevision == 0 {
 		t.Fatalf("%d names, more %v, first %v", len(names), last.More, names[0])
 	}
+
 	_, last = scanShard(t, kv, &kvdpb.RangeRequest{Header: h0, CountOnly: true, Reverse: true})
 	if last.Count != keys || last.More {
 		t.Fatalf("count %d backwards, more %v", last.Count, last.More)

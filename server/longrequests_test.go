@@ -12,10 +12,10 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// changePermissions makes a change of rights as root. It returns once the node applies it.
-func (w *testNode) changePermissions(changeRights *kvdpb.AccessChange) *kvdpb.ChangeAccessResponse {
+// changePermissions changes permissions as root. It returns once the node has applied the change.
+func (w *testNode) changePermissions(change *kvdpb.AccessChange) *kvdpb.ChangeAccessResponse {
 	w.t.Helper()
-	resp, err := kvdpb.NewAccessClient(w.conn).ChangeAccess(w.loginContext("root"), &kvdpb.ChangeAccessRequest{Change: changeRights})
+	resp, err := kvdpb.NewAccessClient(w.conn).ChangeAccess(w.loginContext("root"), &kvdpb.ChangeAccessRequest{Change: change})
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -55,6 +55,7 @@ func TestRevokedWatch(t *testing.T) {
 	w := startTestNode(t)
 	w.changePermissions(&kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: "cart", Grant: grantsOn("bar/", readGrant)}}})
 	s := w.openWatches(w.loginContext("cart"), [2]string{"shop/", "shop0"}, [2]string{"bar/", "bar0"})
+
 	w.revokeFromCart(readGrant)
 	root := kvdpb.NewKVClient(w.conn)
 	if _, err := root.Txn(w.loginContext("root"), &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{
@@ -63,6 +64,7 @@ func TestRevokedWatch(t *testing.T) {
 	}}); err != nil {
 		t.Fatal(err)
 	}
+
 	for received, ended := false, false; !received || !ended; {
 		resp, err := s.Recv()
 		if err != nil {
@@ -91,10 +93,11 @@ func TestRevokedLock(t *testing.T) {
 	if _, err := locks.Write(w.loginContext("root"), &kvdpb.LockRequest{Op: hold}); err != nil {
 		t.Fatal(err)
 	}
-	mine, err := locks.Write(w.loginContext("cart"), &kvdpb.LockRequest{Op: hold})
-	if err != nil || mine.Result.Granted {
-		t.Fatalf("%v, %v", mine, err)
+	queued, err := locks.Write(w.loginContext("cart"), &kvdpb.LockRequest{Op: hold})
+	if err != nil || queued.Result.Granted {
+		t.Fatalf("%v, %v", queued, err)
 	}
+
 	states, err := locks.Observe(w.loginContext("cart"), &kvdpb.LockObserveRequest{Name: sampleKey})
 	if err == nil {
 		_, err = states.Recv()
@@ -104,9 +107,10 @@ func TestRevokedLock(t *testing.T) {
 	}
 	waited := make(chan error, 1)
 	go func() {
-		_, err := locks.Await(w.loginContext("cart"), &kvdpb.LockAwaitRequest{Name: sampleKey, Token: mine.Result.Token})
+		_, err := locks.Await(w.loginContext("cart"), &kvdpb.LockAwaitRequest{Name: sampleKey, Token: queued.Result.Token})
 		waited <- err
 	}()
+
 	w.revokeFromCart(lockGrant)
 	_, err = states.Recv()
 	wantReason(t, err, kvdpb.Reason_REASON_DENIED)
@@ -121,16 +125,18 @@ func TestStreamsEndWithToken(t *testing.T) {
 		User: "cart", EndsMs: uint64(time.Now().Add(time.Hour).UnixMilli()),
 	}}})
 	first := w.tokens["cart"]
-	for what, end := range map[string]func(){
+
+	for cause, end := range map[string]func(){
 		"its end": func() { ahead.Store(int64(time.Hour)) },
 		"revocation": func() {
 			w.changePermissions(&kvdpb.AccessChange{What: &kvdpb.AccessChange_RevokeToken{RevokeToken: first[4:14]}})
 		},
 	} {
 		w.tokens["cart"] = first
-		if what == "its end" {
+		if cause == "its end" {
 			w.tokens["cart"] = added.Token
 		}
+
 		watch := w.openWatches(w.loginContext("cart"), [2]string{"shop/", "shop0"})
 		batch, err := kvdpb.NewKVClient(w.conn).Batch(w.loginContext("cart"))
 		if err == nil {
@@ -142,14 +148,15 @@ func TestStreamsEndWithToken(t *testing.T) {
 		if resp, err := batch.Recv(); err != nil || resp.Gets[0].Error != nil {
 			t.Fatalf("%v, %v", resp, err)
 		}
+
 		end()
 		_, err = watch.Recv()
 		if status.Code(err) != codes.Unauthenticated {
-			t.Errorf("after %s of the token, the watch says %v", what, err)
+			t.Errorf("after %s of the token, the watch says %v", cause, err)
 		}
 		_, err = batch.Recv()
 		if status.Code(err) != codes.Unauthenticated {
-			t.Errorf("after %s of the token, the stream of messages says %v", what, err)
+			t.Errorf("after %s of the token, the stream of messages says %v", cause, err)
 		}
 	}
 }

@@ -24,11 +24,13 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 	if got := budget.Limit() >> 20; got != 160 {
 		t.Errorf("got a budget of %d MiB, want 160", got)
 	}
+
 	kv, value := kvdpb.NewKVClient(conn), strings.Repeat("v", server.MaxValueBytes)
 	put, err := kv.Put(testContext(t), putReq("large", value))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	full := budget.Consumer("test", memory.Responses).For("")
 	for name, read := range readsOfPut(kv, "large", value, put) {
 		full.ForceResize(budget.Limit())
@@ -43,6 +45,7 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 			}
 			sizes <- proto.Size(resp)
 		}()
+
 		eventually(t, func() error {
 			for _, u := range budget.Usage() {
 				if u.Waiting > 0 || len(sizes) > 0 {
@@ -51,6 +54,7 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 			}
 			return fmt.Errorf("%s neither waits nor returns", name)
 		})
+
 		if _, err := kv.Put(ctx, putReq("small", "v")); err != nil {
 			t.Errorf("small put during %s: %v", name, err)
 		}
@@ -60,6 +64,7 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 		if len(sizes) > 0 {
 			t.Errorf("%s did not wait for memory", name)
 		}
+
 		full.Release()
 		if got := <-sizes; got < len(value) {
 			t.Errorf("%s: got %d bytes, want at least %d", name, got, len(value))
@@ -74,6 +79,7 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 			return nil
 		})
 	}
+
 	conn.Close()
 	eventually(t, func() error {
 		if budget.Used() != 0 {
@@ -85,8 +91,11 @@ func TestLargeResponsesWaitForMemory(t *testing.T) {
 
 // readsOfPut returns the requests whose response contains the value of a put, by name.
 func readsOfPut(kv kvdpb.KVClient, name, value string, put *kvdpb.PutResponse) map[string]func(context.Context) (proto.Message, error) {
-	key, end, header := []byte(name), []byte(name+"0"), &kvdpb.Header{Shard: put.Header.Shard}
+	key := []byte(name)
+	end := []byte(name + "0")
+	header := &kvdpb.Header{Shard: put.Header.Shard}
 	replace := &kvdpb.PutOp{Key: key, Value: []byte(value), Prev: true}
+
 	return map[string]func(context.Context) (proto.Message, error){
 		"get": func(ctx context.Context) (proto.Message, error) { return kv.Get(ctx, getReq(name)) },
 		"put": func(ctx context.Context) (proto.Message, error) { return kv.Put(ctx, &kvdpb.PutRequest{Op: replace}) },

@@ -10,8 +10,9 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// TestResultsOfMovedSlots: slots have moved, but a node still has the old cluster map when it asks a shard for the results
-// of a transaction. It learns at once that the shard has other slots now, and does not ask until the client's deadline.
+// TestResultsOfMovedSlots: slots have moved, but a node still has the old cluster map when it queries a shard for the
+// results of a transaction. It learns immediately that the shard's slots have changed, instead of retrying until the
+// client's deadline.
 func TestResultsOfMovedSlots(t *testing.T) {
 	c := startCluster(t, 3)
 	for name, n := range c.nodes { // one of them leads the shard

@@ -35,8 +35,8 @@ func TestOutdatedPeerAddress(t *testing.T) {
 					if !tc.leads {
 						return nil, errors.New("nobody is there")
 					}
-					here, there := net.Pipe()
-					return here, there.Close()
+					local, remote := net.Pipe()
+					return local, remote.Close()
 				},
 			}
 			if tc.exists {
@@ -44,6 +44,7 @@ func TestOutdatedPeerAddress(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			listens, err := net.ResolveTCPAddr("tcp", tc.listens)
 			if err != nil {
 				t.Fatal(err)

@@ -31,6 +31,7 @@ func TestThreeNodes(t *testing.T) {
 	for i := range 20 {
 		c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("v%d", i))
 	}
+
 	m, err := c.clusterClient("n2").GetMap(testContext(t), &kvdpb.GetMapRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -41,6 +42,7 @@ func TestThreeNodes(t *testing.T) {
 	if m.Map.Nodes[0].Incarnation != 0 || len(m.Map.Removed) > 0 {
 		t.Errorf("the map for clients has data that only nodes need: %v", m.Map)
 	}
+
 	known, err := c.clusterClient("n2").GetMap(testContext(t), &kvdpb.GetMapRequest{Header: &kvdpb.Header{Epoch: m.Map.Epoch}, OnlyChanges: true})
 	if err != nil || len(known.SlotOwners) != 0 || known.Map.Epoch != m.Map.Epoch {
 		t.Fatalf("a client that has the map gets %d slots, epoch %d, %v", len(known.GetSlotOwners()), known.GetMap().GetEpoch(), err)
@@ -53,6 +55,7 @@ func TestThreeNodes(t *testing.T) {
 	for i := range 20 {
 		c.putAnywhere(fmt.Sprintf("k%d", i), fmt.Sprintf("w%d", i))
 	}
+
 	c.start("n1")
 	c.waitReady()
 	eventually(t, func() error {
@@ -106,6 +109,7 @@ func (c *cluster) putAnywhere(key, value string) {
 		if conns[next] == nil {
 			conns[next] = c.kvClient(next)
 		}
+
 		ctx, cancel := context.WithTimeout(c.t.Context(), time.Second)
 		defer cancel()
 		_, err := conns[next].Put(ctx, putReq(key, value))
@@ -121,6 +125,7 @@ func TestNotLeader(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3)
 	kvs := c.kvClients()
+
 	eventually(t, func() error {
 		hints := 0
 		for _, kv := range kvs {
@@ -140,6 +145,7 @@ func TestNotLeader(t *testing.T) {
 			}
 			hints++
 		}
+
 		if hints != 2 {
 			return fmt.Errorf("%d hints of 2: %w", hints, errNotYet)
 		}
@@ -147,14 +153,15 @@ func TestNotLeader(t *testing.T) {
 	})
 }
 
-// TestHandOver: a node that hands over its leaderships continues as a follower.
+// TestHandOver: a node that transfers leadership continues as a follower.
 func TestHandOver(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 3)
 	c.putAnywhere("k", "v")
 	kvs := c.kvClients()
-	// On a busy machine, a transfer may take longer than Raft allows, or the preferred leader may have taken over again
-	// before the second Get.
+
+	// On a busy host, a transfer may take longer than Raft allows, or the preferred leader may have taken over again before
+	// the second Get.
 	eventually(t, func() error {
 		for name, kv := range kvs {
 			if _, err := kv.Get(testContext(t), getReq("k")); err != nil {
@@ -181,6 +188,7 @@ func TestRestartWithNewAddresses(t *testing.T) {
 	if _, err := c.kvClient("n1").Put(testContext(t), putReq("k", "v")); err != nil {
 		t.Fatal(err)
 	}
+
 	c.stop("n1")
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -190,6 +198,7 @@ func TestRestartWithNewAddresses(t *testing.T) {
 	c.heldPorts[c.peers["n1"]] = ln
 	c.start("n1")
 	c.waitReady()
+
 	got, err := c.kvClient("n1").Get(testContext(t), getReq("k"))
 	if err != nil || string(got.Kv.GetValue()) != "v" {
 		t.Fatalf("got %v, %v", got, err)
@@ -212,6 +221,7 @@ func TestStatusAndDisk(t *testing.T) {
 	if _, err := c.kvClient("n1").Put(testContext(t), putReq("k", "v")); err != nil {
 		t.Fatal(err)
 	}
+
 	st, err := c.clusterClient("n1").NodeStatus(testContext(t), &kvdpb.NodeStatusRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -219,6 +229,7 @@ func TestStatusAndDisk(t *testing.T) {
 	if st.Node != "n1" || st.Version != "test" || st.NotReady != "" || len(st.Replicas) < 2 {
 		t.Fatalf("status %v", st)
 	}
+
 	var keys uint64
 	for _, r := range st.Replicas {
 		if r.Role != "leader" || r.Leader != "n1" || r.Term == 0 || r.Applied == 0 {
@@ -231,6 +242,7 @@ func TestStatusAndDisk(t *testing.T) {
 	if keys != 1 {
 		t.Errorf("%d keys", keys)
 	}
+
 	stream, err := c.clusterClient("n1").CheckDisk(testContext(t), &kvdpb.CheckDiskRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -244,6 +256,7 @@ func TestStatusAndDisk(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if len(resp.Faults) > 0 {
 			t.Errorf("faults: %v", resp)
 		}
@@ -287,12 +300,14 @@ func TestHTTPPages(t *testing.T) {
 	if _, err := kvdpb.NewLeaseClient(dial(t, c.nodes["n1"].ClientAddr())).Grant(testContext(t), &kvdpb.LeaseGrantRequest{TtlMs: 1000}); err != nil {
 		t.Fatal(err)
 	}
+
 	base := "http://" + c.nodes["n1"].HTTPAddr()
 	for _, p := range []string{"/livez", "/readyz"} {
 		if code, body := fetchPage(t, base+p); code != http.StatusOK || body != "ok\n" {
 			t.Errorf("%s answered %d %q", p, code, body)
 		}
 	}
+
 	_, body := fetchPage(t, base+"/metrics")
 	for _, want := range []string{
 		`kvd_request_duration_seconds_count{code="OK",method="Put"} 1`,
@@ -303,6 +318,7 @@ func TestHTTPPages(t *testing.T) {
 			t.Errorf("/metrics has no %s", want)
 		}
 	}
+
 	_, body = fetchPage(t, base+"/version")
 	var version map[string]string
 	if err := json.Unmarshal([]byte(body), &version); err != nil || version["version"] != "test" || version["node"] != "n1" {
@@ -311,6 +327,7 @@ func TestHTTPPages(t *testing.T) {
 	if code, _ := fetchPage(t, base+"/debug/pprof/goroutine?debug=1"); code != http.StatusOK {
 		t.Errorf("/debug/pprof/goroutine answered %d", code)
 	}
+
 	health := grpc_health_v1.NewHealthClient(dial(t, c.nodes["n1"].ClientAddr()))
 	eventually(t, func() error {
 		resp, err := health.Check(testContext(t), &grpc_health_v1.HealthCheckRequest{Service: "kvd.v1.KV"})
@@ -374,6 +391,7 @@ func TestRejectedStarts(t *testing.T) {
 	defer busy.Close()
 	dir := t.TempDir()
 	running := openNode(t, singleNodeConfig(filepath.Join(dir, "running")))
+
 	foreign := filepath.Join(dir, "foreign")
 	if err := os.MkdirAll(foreign, 0o755); err != nil {
 		t.Fatal(err)
@@ -381,28 +399,28 @@ func TestRejectedStarts(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(foreign, "thesis.txt"), []byte("dear"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	damaged := filepath.Join(dir, "damaged")
-	closeNode(t, openNodeWithoutCleanup(t, singleNodeConfig(damaged)))
-	if err := os.WriteFile(filepath.Join(damaged, "node.json"), []byte(`{"format`), 0o600); err != nil {
+	corrupt := filepath.Join(dir, "damaged")
+	closeNode(t, openNodeWithoutCleanup(t, singleNodeConfig(corrupt)))
+	if err := os.WriteFile(filepath.Join(corrupt, "node.json"), []byte(`{"format`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	made := filepath.Join(dir, "made")
-	closeNode(t, openNodeWithoutCleanup(t, singleNodeConfig(made)))
+	initialized := filepath.Join(dir, "made")
+	closeNode(t, openNodeWithoutCleanup(t, singleNodeConfig(initialized)))
 
 	for _, c := range []struct {
-		what   string
-		change func(*server.Config)
-		is     error
-		want   []string
+		name    string
+		change  func(*server.Config)
+		wantErr error
+		want    []string
 	}{
 		{"client port in use", func(c *server.Config) { c.ListenClient = busy.Addr().String() }, nil, []string{"in use", "--listen-client", busy.Addr().String()}},
 		{"peer port in use", func(c *server.Config) { c.ListenPeer = busy.Addr().String() }, nil, []string{"in use", "--listen-peer"}},
 		{"HTTP port in use", func(c *server.Config) { c.ListenHTTP = busy.Addr().String() }, nil, []string{"in use", "--listen-http"}},
 		{"directory in use", func(c *server.Config) { c.DataDir = filepath.Join(dir, "running") }, shard.ErrDirInUse, nil},
 		{"foreign directory", func(c *server.Config) { c.DataDir = foreign }, shard.ErrForeignDir, []string{"thesis.txt"}},
-		{"damaged directory", func(c *server.Config) { c.DataDir = damaged }, shard.ErrCorruptDir, []string{"node.json"}},
-		{"directory of another node", func(c *server.Config) { c.DataDir, c.Name = made, "n9" }, shard.ErrForeignDir, []string{"n9"}},
-		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = made, 5 }, nil, []string{"--shards", "4"}},
+		{"damaged directory", func(c *server.Config) { c.DataDir = corrupt }, shard.ErrCorruptDir, []string{"node.json"}},
+		{"directory of another node", func(c *server.Config) { c.DataDir, c.Name = initialized, "n9" }, shard.ErrForeignDir, []string{"n9"}},
+		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = initialized, 5 }, nil, []string{"--shards", "4"}},
 		{"directory is a file", func(c *server.Config) { c.DataDir = filepath.Join(foreign, "thesis.txt") }, nil, []string{"thesis.txt"}},
 	} {
 		cfg := singleNodeConfig(filepath.Join(dir, "fresh"))
@@ -410,22 +428,24 @@ func TestRejectedStarts(t *testing.T) {
 		n, err := server.Open(t.Context(), cfg)
 		if err == nil {
 			closeNode(t, n)
-			t.Errorf("%s: it started", c.what)
+			t.Errorf("%s: it started", c.name)
 			continue
 		}
-		if c.is != nil && !errors.Is(err, c.is) {
-			t.Errorf("%s: %v is not %v", c.what, err, c.is)
+
+		if c.wantErr != nil && !errors.Is(err, c.wantErr) {
+			t.Errorf("%s: %v is not %v", c.name, err, c.wantErr)
 		}
 		for _, part := range c.want {
 			if !strings.Contains(err.Error(), part) {
-				t.Errorf("%s: %q does not say %q", c.what, err, part)
+				t.Errorf("%s: %q does not say %q", c.name, err, part)
 			}
 		}
 	}
+
 	if err := running.Ready(); err != nil && !errors.Is(err, errNotYet) {
 		eventually(t, running.Ready)
 	}
-	closeNode(t, openNodeWithoutCleanup(t, singleNodeConfig(made)))
+	closeNode(t, openNodeWithoutCleanup(t, singleNodeConfig(initialized)))
 	if data, err := os.ReadFile(filepath.Join(foreign, "thesis.txt")); err != nil || string(data) != "dear" {
 		t.Errorf("the foreign file was touched: %q, %v", data, err)
 	}
@@ -454,7 +474,7 @@ func closeNode(t *testing.T, n *server.Node) {
 func TestCloseKeepsAcknowledgedWrites(t *testing.T) {
 	c := startCluster(t, 1)
 	b := openBatch(t, c.kvClient("n1"))
-	acked, some := make(chan int, 1), make(chan struct{})
+	acked, underLoad := make(chan int, 1), make(chan struct{})
 	go func() {
 		n := 0
 		for {
@@ -469,11 +489,12 @@ func TestCloseKeepsAcknowledgedWrites(t *testing.T) {
 			if resp.Error == nil && resp.Writes[0].Error == nil {
 				n++
 				if n == 10 {
-					close(some)
+					close(underLoad)
 				}
 			}
 		}
 	}()
+
 	go func() {
 		for i := 1; ; i++ {
 			if b.stream.Send(&kvdpb.BatchRequest{Id: uint64(i), Writes: []*kvdpb.WriteOp{putOp(fmt.Sprintf("{t}%d", i), "v")}}) != nil {
@@ -482,10 +503,11 @@ func TestCloseKeepsAcknowledgedWrites(t *testing.T) {
 		}
 	}()
 	select {
-	case <-some:
+	case <-underLoad:
 	case <-time.After(testTimeout):
 		t.Fatal("nothing is acknowledged")
 	}
+
 	c.stop("n1")
 	n := <-acked
 	c.start("n1")

@@ -6,7 +6,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestRequestsForOtherClusterAreRejected: a node refuses requests for another cluster, and does not advance its clock to
+// TestRequestsForOtherClusterAreRejected: a node rejects requests for another cluster, and does not advance its clock to
 // their revisions.
 func TestRequestsForOtherClusterAreRejected(t *testing.T) {
 	c := startCluster(t, 1)
@@ -15,6 +15,7 @@ func TestRequestsForOtherClusterAreRejected(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ahead := m.Header.Revision + 60_000<<12 // a minute
 	foreign := &kvdpb.Header{Shard: 1, Revision: ahead, Cluster: kvdpb.ClusterHash("another")}
 	put := putReq("k", "v")
@@ -49,6 +50,7 @@ func TestRequestsForOtherClusterAreRejected(t *testing.T) {
 			t.Errorf("%s: %v", name, e)
 		}
 	}
+
 	if got, err := kv.Get(ctx, getReq("k")); err != nil || got.Kv != nil || got.Header.Revision >= ahead {
 		t.Errorf("the node has %v, %v, and knows revision %d; the other cluster's was %d", got.GetKv(), err, got.GetHeader().GetRevision(), ahead)
 	}

@@ -27,58 +27,65 @@ func (w *testNode) createUser(name string, grants ...*kvdpb.Grant) {
 func TestCreateRight(t *testing.T) {
 	w := startTestNode(t)
 	w.createUser("producer", grantsOn("", kvdpb.Grant_KIND_CREATE)...)
-	kv, as := kvdpb.NewKVClient(w.conn), w.loginContext("producer")
+	kv, producer := kvdpb.NewKVClient(w.conn), w.loginContext("producer")
 	put := func(key string) *kvdpb.TxnOp {
 		return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte(key), Value: []byte("mine")}}}
 	}
+
 	for _, key := range []string{"shop/new", "shop/new2"} {
-		if _, err := kv.Put(as, putReq(key, "mine")); err != nil {
+		if _, err := kv.Put(producer, putReq(key, "mine")); err != nil {
 			t.Errorf("put of a new key: %v", err)
 		}
 	}
-	if resp, err := kv.Txn(as, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{put("shop/new3"), put("shop/new4")}}); err != nil || !resp.Succeeded {
+	if resp, err := kv.Txn(producer, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{put("shop/new3"), put("shop/new4")}}); err != nil || !resp.Succeeded {
 		t.Errorf("transaction with new keys: %v, %v", resp, err)
 	}
-	if resp, err := kv.Txn(as, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{put("shop/new5"), put("shop/a")}}); err != nil || resp.Succeeded {
+	if resp, err := kv.Txn(producer, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{put("shop/new5"), put("shop/a")}}); err != nil || resp.Succeeded {
 		t.Errorf("transaction with a key that exists: %v, %v", resp, err)
 	}
+
 	conditional := putReq("shop/a", "mine")
 	conditional.Op.IfRevision = proto.Uint64(5)
 	previous := putReq("shop/new6", "mine")
 	previous.Op.Prev = true
-	_, err := kv.Put(as, putReq("shop/a", "mine"))
+	_, err := kv.Put(producer, putReq("shop/a", "mine"))
 	if e := errorDetail(err); e.GetReason() != kvdpb.Reason_REASON_CONDITION_FAILED || e.Revision != 1 {
 		t.Errorf("put of a key that exists: %v", e)
 	}
-	for what, call := range map[string]func() error{
-		"put with a revision":         func() error { _, err := kv.Put(as, conditional); return err },
-		"put with the previous value": func() error { _, err := kv.Put(as, previous); return err },
+
+	for name, call := range map[string]func() error{
+		"put with a revision":         func() error { _, err := kv.Put(producer, conditional); return err },
+		"put with the previous value": func() error { _, err := kv.Put(producer, previous); return err },
 		"put in the other branch": func() error {
-			_, err := kv.Txn(as, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{put("shop/new7")}, Otherwise: []*kvdpb.TxnOp{put("shop/a")}})
+			_, err := kv.Txn(producer, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{put("shop/new7")}, Otherwise: []*kvdpb.TxnOp{put("shop/a")}})
 			return err
 		},
-		"delete in a transaction": func() error { _, err := kv.Txn(as, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{opDelete}}); return err },
+		"delete in a transaction": func() error {
+			_, err := kv.Txn(producer, &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{opDelete}})
+			return err
+		},
 		"delete": func() error {
-			_, err := kv.Delete(as, &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: sampleKey}})
+			_, err := kv.Delete(producer, &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: sampleKey}})
 			return err
 		},
 		"delete of a range": func() error {
-			_, err := kv.DeleteRange(as, &kvdpb.DeleteRangeRequest{Header: &kvdpb.Header{Shard: w.shard}, Start: sampleKey, End: sampleKeysEnd})
+			_, err := kv.DeleteRange(producer, &kvdpb.DeleteRangeRequest{Header: &kvdpb.Header{Shard: w.shard}, Start: sampleKey, End: sampleKeysEnd})
 			return err
 		},
-		"get": func() error { _, err := kv.Get(as, &kvdpb.GetRequest{Op: sampleGet}); return err },
+		"get": func() error { _, err := kv.Get(producer, &kvdpb.GetRequest{Op: sampleGet}); return err },
 	} {
 		if e := errorDetail(call()); e.GetReason() != kvdpb.Reason_REASON_DENIED {
-			t.Errorf("%s: %v", what, e)
+			t.Errorf("%s: %v", name, e)
 		}
 	}
+
 	if resp, err := kv.Get(w.loginContext("cart"), &kvdpb.GetRequest{Op: sampleGet}); err != nil || string(resp.Kv.GetValue()) != "1" {
 		t.Errorf("shop/a is %v, %v", resp, err)
 	}
 }
 
 // TestLockOfAnotherUser: a user who may use a lock can neither release it for another user nor change its value, although
-// everybody who may use the lock sees its token. Operators can.
+// every user of the lock can see its token. Operators can.
 func TestLockOfAnotherUser(t *testing.T) {
 	w := startTestNode(t)
 	locks := kvdpb.NewLockClient(w.conn)
@@ -101,12 +108,14 @@ func TestLockOfAnotherUser(t *testing.T) {
 	update := func(token uint64) *kvdpb.LockOp {
 		return &kvdpb.LockOp{Op: &kvdpb.LockOp_Update{Update: &kvdpb.LockUpdate{Token: token, Value: []byte("mine")}}}
 	}
+
 	token := take()
-	for what, op := range map[string]*kvdpb.LockOp{"release": release(token), "update": update(token)} {
+	for name, op := range map[string]*kvdpb.LockOp{"release": release(token), "update": update(token)} {
 		if _, e := write("locker", op); e.GetReason() != kvdpb.Reason_REASON_DENIED {
-			t.Errorf("%s by another user: %v", what, e)
+			t.Errorf("%s by another user: %v", name, e)
 		}
 	}
+
 	if _, e := write("cart", update(token)); e != nil {
 		t.Errorf("update by the holder: %v", e)
 	}
@@ -126,6 +135,7 @@ func TestHiddenRevision(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, knows := range map[string]bool{"writer": false, "editor": true} {
 		req := putReq("shop/a", "2")
 		req.Op.IfRevision = proto.Uint64(5)
@@ -136,6 +146,7 @@ func TestHiddenRevision(t *testing.T) {
 		if err != nil {
 			t.Errorf("settle: %v", err)
 		}
+
 		for _, e := range append(errs, settled.GetResult().GetError()) {
 			if e.GetReason() != kvdpb.Reason_REASON_CONDITION_FAILED || e.Revision == 0 || (e.Revision != 1) != knows {
 				t.Errorf("%s gets: %v", name, e)

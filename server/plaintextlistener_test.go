@@ -18,11 +18,12 @@ func TestPlainConnectionsAreClosed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var takes atomic.Bool
-	takes.Store(true)
-	l := &plaintextListener{Listener: inner, acceptsPlaintext: takes.Load}
+	var allowed atomic.Bool
+	allowed.Store(true)
+	l := &plaintextListener{Listener: inner, acceptsPlaintext: allowed.Load}
 	defer l.Close()
-	meet := func() (client, accepted net.Conn) {
+
+	connect := func() (client, accepted net.Conn) {
 		t.Helper()
 		client, err := network.Host("client").Dial(t.Context(), "n1:7400")
 		if err != nil {
@@ -34,17 +35,19 @@ func TestPlainConnectionsAreClosed(t *testing.T) {
 		}
 		return client, accepted
 	}
-	old, _ := meet()
+
+	old, _ := connect()
 	for range 10 * minPruneConns {
-		_, gone := meet()
+		_, gone := connect()
 		gone.Close()
 	}
 	if n := len(l.conns); n > 2*minPruneConns {
 		t.Errorf("%d connections are kept, and one is open", n)
 	}
-	takes.Store(false)
+
+	allowed.Store(false)
 	l.closeAll()
-	late, _ := meet()
+	late, _ := connect()
 	for name, conn := range map[string]net.Conn{"old": old, "late": late} {
 		if _, err := conn.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 			t.Errorf("the %s connection: %v, want that it has ended", name, err)

@@ -14,13 +14,14 @@ func setQuotaRequest(prefix string, keys uint64) *kvdpb.ChangeAccessRequest {
 	}}}
 }
 
-// TestFullQuota: a full prefix refuses puts, but accepts everything that empties it. Other prefixes are not affected.
+// TestFullQuota: a full prefix rejects puts, but accepts everything that frees space. Other prefixes are not affected.
 func TestFullQuota(t *testing.T) {
 	t.Parallel()
 	n := openNode(t, singleNodeConfig(t.TempDir()))
 	eventually(t, n.Ready)
 	conn := dial(t, n.ClientAddr())
 	kv, cluster := kvdpb.NewKVClient(conn), kvdpb.NewAccessClient(conn)
+
 	for i := range 3 {
 		if _, err := kv.Put(testContext(t), putReq(fmt.Sprintf("shop/%d", i), "1")); err != nil {
 			t.Fatal(err)
@@ -29,6 +30,7 @@ func TestFullQuota(t *testing.T) {
 	if _, err := cluster.ChangeAccess(testContext(t), setQuotaRequest("shop/", 3)); err != nil {
 		t.Fatal(err)
 	}
+
 	becomes := func(full bool) {
 		t.Helper()
 		eventually(t, func() error {
@@ -39,6 +41,7 @@ func TestFullQuota(t *testing.T) {
 			return err
 		})
 	}
+
 	becomes(true)
 	_, err := kv.Put(testContext(t), putReq("shop/new", "1"))
 	e := wantReason(t, err, kvdpb.Reason_REASON_QUOTA)
@@ -46,6 +49,7 @@ func TestFullQuota(t *testing.T) {
 		"or raise it with `kvctl quota set --keys=6 shop/`"; e.GetMessage() != want {
 		t.Errorf("message %q, want %q", e.GetMessage(), want)
 	}
+
 	put := func(key, value string, lease uint64) *kvdpb.TxnOp {
 		return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte(key), Value: []byte(value), Lease: lease}}}
 	}
@@ -64,8 +68,9 @@ func TestFullQuota(t *testing.T) {
 			wantReason(t, err, kvdpb.Reason_REASON_QUOTA)
 		}
 	}
+
 	for _, c := range []struct {
-		what string
+		name string
 		ops  []*kvdpb.TxnOp
 	}{
 		{"a key is moved", []*kvdpb.TxnOp{put("shop/0", "1", 0), put("shop/taken", "1", 0), del("shop/1")}},
@@ -76,12 +81,13 @@ func TestFullQuota(t *testing.T) {
 		}},
 	} {
 		if _, err := kv.Txn(testContext(t), &kvdpb.TxnRequest{Then: c.ops}); err != nil {
-			t.Errorf("%s: %v", c.what, err)
+			t.Errorf("%s: %v", c.name, err)
 		}
 	}
 	if _, err := kv.Put(testContext(t), putReq("shop/2", "1")); err != nil {
 		t.Errorf("a key is replaced: %v", err)
 	}
+
 	// Before a client takes messages from a queue, it puts a marker that has the name of its lease and ends with it.
 	lease, err := kvdpb.NewLeaseClient(conn).Grant(testContext(t), &kvdpb.LeaseGrantRequest{Slot: uint32(slot.Of([]byte("shop/mark"))), TtlMs: 60_000})
 	if err != nil {
@@ -103,15 +109,18 @@ func TestFullQuota(t *testing.T) {
 	if _, err := kv.Delete(testContext(t), &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: []byte(marker)}}); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := kv.Put(testContext(t), putReq("shop", "1")); err != nil {
 		t.Errorf("beside the prefix: %v", err)
 	}
+
 	if _, err := cluster.ChangeAccess(testContext(t), setQuotaRequest("shop/", 6)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := kv.Put(testContext(t), putReq("shop/new", "1")); err != nil {
 		t.Errorf("as soon as the quota is raised: %v", err)
 	}
+
 	if _, err := cluster.ChangeAccess(testContext(t), setQuotaRequest("shop/", 4)); err != nil {
 		t.Fatal(err)
 	}

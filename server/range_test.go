@@ -22,6 +22,7 @@ func TestSlowRangeClients(t *testing.T) {
 		}
 		h = &kvdpb.Header{Shard: put.Header.Shard}
 	}
+
 	const window = 64 << 10 // what the node sends to a client that takes nothing
 	slow, ctx := kvdpb.NewKVClient(dial(t, c.nodes["n1"].ClientAddr(), grpc.WithInitialWindowSize(window))), t.Context()
 	begin := func(lists int) {
@@ -35,6 +36,7 @@ func TestSlowRangeClients(t *testing.T) {
 			}
 		}
 	}
+
 	begin(64)
 	if kvs, _ := scanShard(t, kv, &kvdpb.RangeRequest{Header: h}); len(kvs) != 10 {
 		t.Errorf("a range has %d keys", len(kvs))

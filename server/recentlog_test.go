@@ -12,9 +12,9 @@ import (
 
 // recentLogPage returns the page with the node's recent log.
 func recentLogPage(r *recentLog) string {
-	answer := httptest.NewRecorder()
-	r.lines.ServeHTTP(answer, nil)
-	return answer.Body.String()
+	resp := httptest.NewRecorder()
+	r.lines.ServeHTTP(resp, nil)
+	return resp.Body.String()
 }
 
 // TestRecentLogHidesKeys: the recent log, which goes into reports of bugs, has no keys. The node's own log has them.

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// TestLargePreviousValues: a message replaces more data than fits into its answer. The client repeats the writes without a
-// result, and gets the results without a second execution.
+// TestLargePreviousValues: a message replaces more data than fits into its response. The client retries the writes that
+// have no result, and gets the results without a second execution.
 func TestLargePreviousValues(t *testing.T) {
 	c := startCluster(t, 1)
 	kv := c.kvClient("n1")
@@ -24,7 +24,8 @@ func TestLargePreviousValues(t *testing.T) {
 		}
 		h = resp.Header
 	}
-	left := make(map[uint64]*kvdpb.WriteOp) // by seq
+
+	pending := make(map[uint64]*kvdpb.WriteOp) // by seq
 	for i := range writes {
 		del := &kvdpb.DeleteOp{Key: fmt.Appendf(nil, "{t}%02d", i), Prev: true}
 		op := &kvdpb.WriteOp{Seq: uint64(i + 1), Op: &kvdpb.WriteOp_Delete{Delete: del}}
@@ -35,17 +36,19 @@ func TestLargePreviousValues(t *testing.T) {
 			}
 			op.Op = &kvdpb.WriteOp_Txn{Txn: txn}
 		}
-		left[op.Seq] = op
+		pending[op.Seq] = op
 	}
+
 	b := openBatch(t, kv)
 	rounds := 0
-	for ; len(left) > 0; rounds++ {
+	for ; len(pending) > 0; rounds++ {
 		req := &kvdpb.BatchRequest{Id: uint64(rounds + 1), Header: &kvdpb.Header{Shard: h.Shard}, ClientId: 5, FirstRev: h.Revision}
-		for _, op := range left {
+		for _, op := range pending {
 			req.Writes = append(req.Writes, op)
 		}
 		resp := b.call(req)
-		answered := 0
+
+		completed := 0
 		for i, w := range resp.Writes {
 			prev := w.Prev
 			if w.Txn != nil {
@@ -56,14 +59,15 @@ func TestLargePreviousValues(t *testing.T) {
 			case w.Error != nil || len(prev.GetValue()) != len(value):
 				t.Fatalf("write %d answered %v with %d bytes", req.Writes[i].Seq, w.Error, len(prev.GetValue()))
 			default:
-				answered++
-				delete(left, req.Writes[i].Seq)
+				completed++
+				delete(pending, req.Writes[i].Seq)
 			}
 		}
-		if answered == 0 {
+		if completed == 0 {
 			t.Fatalf("none of %d writes has got its answer: %v, %v", len(req.Writes), resp.Error, resp.Writes)
 		}
 	}
+
 	if rounds < 2 {
 		t.Error("all values had room in one answer")
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// sample is a request with the permission that it needs. Callers with that permission get an answer, or the error in
-// the field `fails`.
+// sample is a request with the permission that it needs. Callers with that permission get a response, or the error in the
+// field `fails`.
 type sample struct {
 	name    string // distinguishes samples of one method
 	needs   need

@@ -17,7 +17,7 @@ import (
 )
 
 // TestTLSWithoutUsers: a cluster without users can require TLS. Only callers with a certificate of the cluster can undo
-// that. A change without content is refused.
+// that. An empty change is rejected.
 func TestTLSWithoutUsers(t *testing.T) {
 	a := newAuthority(t)
 	files, err := a.IssueNode("n1", []string{"127.0.0.1"}, time.Now())
@@ -57,8 +57,8 @@ func TestTLSWithoutUsers(t *testing.T) {
 	}
 }
 
-// TestPlaintextAPICallersAreListed: callers of the HTTP API without TLS are in the list of those who would be cut off
-// if the cluster required TLS.
+// TestPlaintextAPICallersAreListed: plaintext callers of the HTTP API are listed among the clients that requiring TLS
+// would lock out.
 func TestPlaintextAPICallersAreListed(t *testing.T) {
 	a := newAuthority(t)
 	files, err := a.IssueNode("n1", []string{"127.0.0.1"}, time.Now())
@@ -66,6 +66,7 @@ func TestPlaintextAPICallersAreListed(t *testing.T) {
 	cfg.TLSDir = writeCertificates(t, files, err)
 	cfg.Web = func(*server.Node) http.Handler { return http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}) }
 	n := openNode(t, cfg)
+
 	req, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+n.HTTPAddr()+"/v1/keys/a", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -76,17 +77,18 @@ func TestPlaintextAPICallersAreListed(t *testing.T) {
 		t.Fatal(err)
 	}
 	resp.Body.Close()
+
 	source, err := secure.Open(secure.Config{Read: secure.DirReader(writeCertificates(t, secure.Files{CA: files.CA}, nil))})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer source.Close()
-	all, err := accessClientOverTLS(t, n.ClientAddr(), grpctls.ClientCredentials(source.ConfigToServer)).GetCallers(testContext(t), new(kvdpb.GetCallersRequest))
+	list, err := accessClientOverTLS(t, n.ClientAddr(), grpctls.ClientCredentials(source.ConfigToServer)).GetCallers(testContext(t), new(kvdpb.GetCallersRequest))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !slices.ContainsFunc(all.Callers, func(c *kvdpb.Caller) bool { return c.Plaintext && c.Version == "script" }) {
-		t.Errorf("%s is answered without TLS, and the callers are %v", resp.Status, all.Callers)
+	if !slices.ContainsFunc(list.Callers, func(c *kvdpb.Caller) bool { return c.Plaintext && c.Version == "script" }) {
+		t.Errorf("%s is answered without TLS, and the callers are %v", resp.Status, list.Callers)
 	}
 }
 

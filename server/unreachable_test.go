@@ -29,6 +29,7 @@ func TestPeerPortOnLoopbackWarns(t *testing.T) {
 			}
 			cfg.Dial = func(context.Context, string) (net.Conn, error) { return nil, errors.New("there is no such machine") }
 			n := openNode(t, cfg)
+
 			const says = "which other hosts cannot reach"
 			for end := time.Now().Add(testTimeout); c.warns && !strings.Contains(n.Ready().Error(), says); time.Sleep(time.Millisecond) {
 				if time.Now().After(end) {

@@ -48,19 +48,19 @@ func (w *watchClient) createWatch(c *kvdpb.WatchCreate) {
 	w.send(&kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Create{Create: c}})
 }
 
-// receiveUntil returns the first message for which `is` returns true. `what` describes that message in errors.
-func (w *watchClient) receiveUntil(what string, is func(*kvdpb.WatchResponse) bool) *kvdpb.WatchResponse {
+// receiveUntil returns the first message that satisfies match. description names that message in errors.
+func (w *watchClient) receiveUntil(description string, match func(*kvdpb.WatchResponse) bool) *kvdpb.WatchResponse {
 	w.t.Helper()
 	for {
 		resp, err := w.stream.Recv()
 		if err != nil {
-			w.t.Fatalf("waiting for %s: %v", what, err)
+			w.t.Fatalf("waiting for %s: %v", description, err)
 		}
-		if is(resp) {
+		if match(resp) {
 			return resp
 		}
 		if len(resp.Ended) > 0 || len(resp.Events) > 0 {
-			w.t.Fatalf("waiting for %s: %v", what, resp)
+			w.t.Fatalf("waiting for %s: %v", description, resp)
 		}
 	}
 }
@@ -130,12 +130,14 @@ func TestWatch(t *testing.T) {
 		t.Fatalf("caught up with %v", caught)
 	}
 	w.awaitJoined(3)
+
 	second := put("{w}a", "2")
 	e := w.receiveEvents()
 	slices.Sort(e[0].Watches)
 	if len(e) != 1 || !slices.Equal(e[0].Watches, []uint64{1, 2, 3}) || e[0].Kv.ModRevision != second.Revision || string(e[0].Prev.GetValue()) != "1" {
 		t.Fatalf("a put: %v", e)
 	}
+
 	if _, err := kv.Delete(testContext(t), &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: []byte("{w}a")}}); err != nil {
 		t.Fatal(err)
 	}
@@ -161,20 +163,21 @@ func TestWatch(t *testing.T) {
 	}
 
 	// A mistake in one watch ends only that watch.
-	for id, bad := range map[uint64]*kvdpb.WatchCreate{
+	for id, invalid := range map[uint64]*kvdpb.WatchCreate{
 		10: {NoPuts: true, NoDeletes: true},
 		11: {After: 1 << 52},
 		12: {Start: make([]byte, 5000)},
 		2:  {},
 	} {
-		bad.Watch = id
-		w.createWatch(bad)
+		invalid.Watch = id
+		w.createWatch(invalid)
 		want := map[uint64]kvdpb.Reason{11: kvdpb.Reason_REASON_REVISION_AHEAD, 12: kvdpb.Reason_REASON_KEY_TOO_LARGE}[id]
 		if want == 0 {
 			want = kvdpb.Reason_REASON_INVALID
 		}
 		w.awaitEnded(id, want)
 	}
+
 	w.send(&kvdpb.WatchRequest{Header: &kvdpb.Header{Shard: 99}, Request: &kvdpb.WatchRequest_Create{Create: span(20, "a", "")}})
 	w.awaitEnded(20, kvdpb.Reason_REASON_UNKNOWN_SHARD)
 	put("{w}b", "4")
@@ -182,6 +185,7 @@ func TestWatch(t *testing.T) {
 	if len(e) != 1 || !slices.Equal(e[0].Watches, []uint64{3}) {
 		t.Errorf("in the end: %v", e)
 	}
+
 	if err := w.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
@@ -190,8 +194,8 @@ func TestWatch(t *testing.T) {
 	}
 }
 
-// TestWatchProgressAheadOfClock: a client may ask for progress up to a revision that the node has not seen yet. The answer
-// comes once the node has seen that revision. If the request were dropped, the watch would stop.
+// TestWatchProgressAheadOfClock: a client may request progress up to a revision that the node has not seen yet. The
+// response comes once the node has seen that revision. If the request were dropped, the watch would stall.
 func TestWatchProgressAheadOfClock(t *testing.T) {
 	_, w := startClusterWithWatch(t)
 	ahead := revision.FromTime(time.Now().Add(hlc.MaxAhead + 300*time.Millisecond))
@@ -215,6 +219,7 @@ func TestWatchEventsAreSplitIntoMessages(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	w := openWatchClient(t, kv, last.Header.Shard)
 	for i := range uint64(all) {
 		w.createWatch(&kvdpb.WatchCreate{Watch: 1 + i, Start: []byte("{w}"), End: []byte("{w~"), After: last.Revision})
@@ -226,12 +231,14 @@ func TestWatchEventsAreSplitIntoMessages(t *testing.T) {
 	for joined := 0; joined < all+keys/2; {
 		joined += len(w.receiveUntil("the watches to join", func(r *kvdpb.WatchResponse) bool { return len(r.Joined) > 0 }).Joined)
 	}
+
 	resp, err := kv.DeleteRange(testContext(t), &kvdpb.DeleteRangeRequest{Header: &kvdpb.Header{Shard: w.shard}, Start: []byte("{w}"), End: []byte("{w~")})
 	if err != nil {
 		t.Fatal(err)
 	}
-	messages, told := 0, 0
-	for told < all*keys+keys/2 {
+
+	messages, delivered := 0, 0
+	for delivered < all*keys+keys/2 {
 		r := w.receiveUntil("events", func(r *kvdpb.WatchResponse) bool { return len(r.Events) > 0 })
 		messages++
 		ids := 0
@@ -239,15 +246,16 @@ func TestWatchEventsAreSplitIntoMessages(t *testing.T) {
 			if len(e.Watches) > 0 {
 				ids = len(e.Watches)
 			}
-			told += ids
+			delivered += ids
 			if ids == 0 {
 				t.Fatal("an event is for nobody")
 			}
 		}
-		if rest := told < all*keys+keys/2; rest != (r.Complete < resp.Revision) {
-			t.Fatalf("after %d events complete up to %d, the deletion is at %d", told, r.Complete, resp.Revision)
+		if rest := delivered < all*keys+keys/2; rest != (r.Complete < resp.Revision) {
+			t.Fatalf("after %d events complete up to %d, the deletion is at %d", delivered, r.Complete, resp.Revision)
 		}
 	}
+
 	if messages < 2 {
 		t.Errorf("all in %d message", messages)
 	}
@@ -266,6 +274,7 @@ func TestWatchesOfOtherKeysGoOn(t *testing.T) {
 		}
 		return resp.Header
 	}
+
 	shard := put("{w}far/1", "0").Shard
 	begin := func(start, end string) *watchClient {
 		w := openWatchClient(t, kv, shard)
@@ -275,12 +284,14 @@ func TestWatchesOfOtherKeysGoOn(t *testing.T) {
 	near, far := begin("{w}near/", "{w}near0"), begin("{w}far/", "{w}far0")
 	near.awaitJoined(1)
 	far.awaitJoined(1)
+
 	resolve, err := server.PrepareStuck(testContext(t), c.nodes["n1"], shard, "{w}near/1")
 	if err != nil {
 		t.Fatal(err)
 	}
 	time.Sleep(2 * time.Millisecond) // revisions are times, and the transaction needs one of its own before the next put
 	put("{w}near/2", "")
+
 	check := func(w *watchClient, value string) {
 		t.Helper()
 		if got := w.receiveEvents(); len(got) != 1 || string(got[0].Kv.Value) != value {
@@ -294,13 +305,15 @@ func TestWatchesOfOtherKeysGoOn(t *testing.T) {
 	put("{w}far/1", "2")
 	check(far, "2")
 	check(later, "2")
+
 	late := begin("{w}near/", "{w}near0") // has to wait, but another new watch of the same client does not
 	late.createWatch(&kvdpb.WatchCreate{Watch: 2, Start: []byte("{w}far/"), End: []byte("{w}far0")})
 	late.awaitJoined(2)
-	for _, w := range []*watchClient{far, near} { // near comes last, because its answer has to wait
+	for _, w := range []*watchClient{far, near} { // near comes last, because its response has to wait
 		w.send(&kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Advance{Advance: &kvdpb.WatchAdvance{Id: 1}}})
 	}
 	far.receiveUntil("the present", func(r *kvdpb.WatchResponse) bool { return r.Advanced == 1 })
+
 	if err := resolve(); err != nil {
 		t.Fatal(err)
 	}
@@ -317,7 +330,7 @@ func TestWatchesOfOtherKeysGoOn(t *testing.T) {
 }
 
 // TestOneWriteReportsAllShards: after a write to one shard, a client that watches all shards is told that the others are
-// complete up to that revision. It need not ask each of them after each write.
+// complete up to that revision. It need not query each of them after each write.
 func TestOneWriteReportsAllShards(t *testing.T) {
 	// Use virtual time, which stands still while a disk syncs. In real time, a slow sync could take longer than the node
 	// waits for a shard to close the revision.
@@ -326,6 +339,7 @@ func TestOneWriteReportsAllShards(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(testTimeout, "n1")
 		kv := c.KV("n1")
+
 		w := openWatchClient(t, kv, 0)
 		shards := []uint32{1, 2}
 		for _, id := range shards {
@@ -333,6 +347,7 @@ func TestOneWriteReportsAllShards(t *testing.T) {
 			w.createWatch(&kvdpb.WatchCreate{Watch: uint64(id)})
 			w.awaitJoined(uint64(id))
 		}
+
 		for range 3 {
 			put, err := kv.Put(testContext(t), putReq("k", "v"))
 			if err != nil {
@@ -363,16 +378,19 @@ func TestOnlyLeaderServesWatches(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	shard, kvs := m.SlotOwners[slot.Of([]byte("k"))], c.kvClients()
-	var w *watchClient // of the leader
+	var w *watchClient // a watch on the leader
 	var leader string
 	eventually(t, func() error {
 		leaders := 0
 		for name, kv := range kvs {
-			asked := openWatchClient(t, kv, shard)
-			if asked.isServed(&kvdpb.WatchCreate{Watch: 1}) {
-				leaders, leader, w = leaders+1, name, asked
-			} else if asked.isServed(&kvdpb.WatchCreate{Watch: 7, After: 1}) {
+			candidate := openWatchClient(t, kv, shard)
+			if candidate.isServed(&kvdpb.WatchCreate{Watch: 1}) {
+				leaders++
+				leader = name
+				w = candidate
+			} else if candidate.isServed(&kvdpb.WatchCreate{Watch: 7, After: 1}) {
 				return fmt.Errorf("%s leads by now: %w", name, errNotYet)
 			}
 		}
@@ -381,17 +399,18 @@ func TestOnlyLeaderServesWatches(t *testing.T) {
 		}
 		return nil
 	})
+
 	served := true
 	for id := uint64(1); served; id++ { // again, if the preferred leader has taken the shard back meanwhile
-		// On a busy machine the transfer may time out, which is not what this tests.
+		// On a busy host the transfer may time out, which is not what this tests.
 		eventually(t, func() error { return c.nodes[leader].HandOver(testContext(t)) })
 		w.awaitEnded(id, kvdpb.Reason_REASON_NOT_LEADER)
 		served = w.isServed(&kvdpb.WatchCreate{Watch: id + 1})
 	}
 }
 
-// isServed reports whether the node serves a watch, which it does if it leads the shard. A node that led the shard
-// until a moment ago may not know the new leader yet. Then isServed asks again.
+// isServed reports whether the node serves a watch, which it does if it leads the shard. A node that has just lost
+// leadership may not know the new leader yet, in which case isServed retries.
 func (w *watchClient) isServed(c *kvdpb.WatchCreate) bool {
 	w.t.Helper()
 	for {

@@ -38,13 +38,14 @@ func TestEndingWatchIsIncomplete(t *testing.T) {
 				messages <- resp
 				return nil
 			})
+
 			ctx, cancel := context.WithCancel(testContext(t))
 			defer cancel()
-			await := func(is func(*kvdpb.WatchResponse) bool) *kvdpb.WatchResponse {
+			await := func(match func(*kvdpb.WatchResponse) bool) *kvdpb.WatchResponse {
 				for {
 					select {
 					case resp := <-messages:
-						if is(resp) {
+						if match(resp) {
 							return resp
 						}
 					case <-ctx.Done():
@@ -52,6 +53,7 @@ func TestEndingWatchIsIncomplete(t *testing.T) {
 					}
 				}
 			}
+
 			first := &losableShard{shardOf(other.shard), make(chan struct{})}
 			second := shardOf(3 - other.shard)
 			for id, s := range []watch.Shard{first, second} {

@@ -7,14 +7,14 @@ import (
 	"testing"
 )
 
-// TestAPIWhileOpening: while a node opens its data, the HTTP API answers with errors in its usual form.
+// TestAPIWhileOpening: while a node opens its data, the HTTP API responds with errors in its usual format.
 func TestAPIWhileOpening(t *testing.T) {
 	w := httptest.NewRecorder()
 	new(Node).guardAPI(nil).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/v1/keys/a", nil))
-	var answer struct {
+	var resp struct {
 		Error struct{ Reason, Message string }
 	}
-	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil || answer.Error.Reason != "unavailable" || answer.Error.Message == "" {
+	if err := json.Unmarshal(w.Body.Bytes(), &resp); err != nil || resp.Error.Reason != "unavailable" || resp.Error.Message == "" {
 		t.Errorf("%q: %v", w.Body, err)
 	}
 	if w.Code != http.StatusServiceUnavailable || w.Header().Get("Retry-After") == "" {

@@ -24,10 +24,12 @@ func TestPartialReadIsProgress(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer server.Close()
+
 	transfer := &Transfer{conn: &Conn{Conn: server}}
 	if !transfer.isStalled(2 * stallTimeout) {
 		t.Fatal("a transfer on an idle socket is not stalled")
 	}
+
 	go server.Write(make([]byte, 64*mib))
 	for range 500 {
 		if _, err := io.CopyN(io.Discard, client, 64<<10); err != nil {

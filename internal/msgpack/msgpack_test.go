@@ -30,7 +30,8 @@ func samples(t testing.TB) [][]byte {
 		}
 		return list, m
 	}
-	var all [][]byte
+
+	var encoded [][]byte
 	for _, v := range []any{
 		nil, true, 1, -1, 200, -100, 40_000, -30_000, 1 << 20, -1 << 20, 1 << 40, -1 << 40, uint64(1) << 63, float32(1), 1.5,
 		"", "short", string(long(40)), string(long(300)), string(long(70_000)), long(5), long(300), long(70_000), time.Unix(1, 2),
@@ -39,13 +40,13 @@ func samples(t testing.TB) [][]byte {
 			List []any
 		}{"n", []any{1, "a", nil, map[string]int{"x": 1}}},
 	} {
-		all = append(all, encode(t, v))
+		encoded = append(encoded, encode(t, v))
 	}
 	for _, n := range []int{0, 3, 20, 70_000} {
 		list, m := many(n)
-		all = append(all, encode(t, list), encode(t, m))
+		encoded = append(encoded, encode(t, list), encode(t, m))
 	}
-	return append(all, []byte{0xd4, 1, 2}, []byte{0xd8, 1, 17: 0}, []byte{0xc7, 3, 1, 1, 2, 3}, []byte{0xc8, 0, 1, 1, 2})
+	return append(encoded, []byte{0xd4, 1, 2}, []byte{0xd8, 1, 17: 0}, []byte{0xc7, 3, 1, 1, 2, 3}, []byte{0xc8, 0, 1, 1, 2})
 }
 
 func TestCheck(t *testing.T) {
@@ -53,9 +54,9 @@ func TestCheck(t *testing.T) {
 		if err := Check(data); err != nil {
 			t.Errorf("%.20x, of %d bytes: %v", data, len(data), err)
 		}
-		for _, bad := range [][]byte{data[:len(data)-1], append(bytes.Clone(data), 0)} {
-			if err := Check(bad); !errors.Is(err, ErrFormat) {
-				t.Errorf("%.20x, of %d bytes, not %d, is taken", bad, len(bad), len(data))
+		for _, malformed := range [][]byte{data[:len(data)-1], append(bytes.Clone(data), 0)} {
+			if err := Check(malformed); !errors.Is(err, ErrFormat) {
+				t.Errorf("%.20x, of %d bytes, not %d, is taken", malformed, len(malformed), len(data))
 			}
 		}
 	}
@@ -72,10 +73,12 @@ func FuzzCheck(f *testing.F) {
 			f.Add(data)
 		}
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if Check(data) != nil {
 			return
 		}
+
 		var typed struct {
 			Name string
 			Time time.Time

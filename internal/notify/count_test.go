@@ -14,6 +14,7 @@ func TestActiveCountWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var c notify.ActiveCount
 		c.Wait(t.Context()) // nothing is under way
+
 		first, second := c.Begin(), c.Begin()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -22,6 +23,7 @@ func TestActiveCountWait(t *testing.T) {
 		if took := time.Since(began); took != time.Second {
 			t.Fatalf("waited for %v, with two under way", took)
 		}
+
 		time.AfterFunc(time.Second, first)
 		time.AfterFunc(2*time.Second, second)
 		began = time.Now()

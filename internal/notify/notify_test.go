@@ -12,7 +12,8 @@ import (
 func TestSignalWakesAllWhoWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var s notify.Signal
-		s.Notify() // nobody waits
+		s.Notify() // no waiters yet
+
 		var woken atomic.Int32
 		for range 3 {
 			changed := s.Wait()
@@ -25,11 +26,13 @@ func TestSignalWakesAllWhoWait(t *testing.T) {
 		if n := woken.Load(); n != 0 {
 			t.Fatalf("%d goroutines woke up before Notify", n)
 		}
+
 		s.Notify()
 		synctest.Wait()
 		if n := woken.Load(); n != 3 {
 			t.Fatalf("Notify woke %d goroutines, want 3", n)
 		}
+
 		select {
 		case <-s.Wait():
 			t.Fatal("a channel from after Notify is closed already")
@@ -45,6 +48,7 @@ func TestSignalMissesNoChange(t *testing.T) {
 	var s notify.Signal
 	var state atomic.Int64
 	var waiters sync.WaitGroup
+
 	for range 4 {
 		waiters.Go(func() {
 			for {
@@ -56,6 +60,7 @@ func TestSignalMissesNoChange(t *testing.T) {
 			}
 		})
 	}
+
 	for range last {
 		state.Add(1)
 		s.Notify()

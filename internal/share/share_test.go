@@ -60,13 +60,13 @@ func TestAwait(t *testing.T) {
 func TestAwaitInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := NewPool(12)
-		had := fill(p, "user")
+		held := fill(p, "user")
 		var order []int
-		gone, leave := context.WithCancel(t.Context())
+		canceledCtx, cancel := context.WithCancel(t.Context())
 		for i := range 3 {
 			ctx := t.Context()
 			if i == 1 {
-				ctx = gone
+				ctx = canceledCtx
 			}
 			go func() {
 				if p.WaitAndTake(ctx, "user", 1) == nil {
@@ -75,12 +75,14 @@ func TestAwaitInOrder(t *testing.T) {
 			}()
 			synctest.Wait()
 		}
+
 		p.Take("other", 1)
 		if p.WaitAndTake(t.Context(), "other", 1) != nil {
 			t.Error("another user waits, too")
 		}
 		p.Return("other", 2)
-		leave()
+
+		cancel()
 		for range 2 {
 			synctest.Wait()
 			p.Return("user", 1)
@@ -89,7 +91,8 @@ func TestAwaitInOrder(t *testing.T) {
 		if !slices.Equal(order, []int{0, 2}) {
 			t.Errorf("places went to %v, want 0 and 2", order)
 		}
-		p.Return("user", had)
+
+		p.Return("user", held)
 		if p.used != 0 || len(p.byUser) != 0 || len(p.waiters) != 0 {
 			t.Errorf("%d are used, by %v, and %v wait when all have returned theirs", p.used, p.byUser, p.waiters)
 		}

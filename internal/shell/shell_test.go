@@ -24,6 +24,7 @@ func TestPastedCommandsRunNothingElse(t *testing.T) {
 	if err != nil {
 		t.Skip(err) // Windows
 	}
+
 	dir := t.TempDir()
 	paste := func(line string) string {
 		cmd := exec.Command(sh, "-c", `show() { for word; do printf '%s|' "$word"; done; }`+"\n"+line)
@@ -34,6 +35,7 @@ func TestPastedCommandsRunNothingElse(t *testing.T) {
 		}
 		return string(out)
 	}
+
 	for _, name := range hostileNames {
 		command := shell.Command("show role", "x", name)
 		want := "role|x|" + name + "|"
@@ -43,6 +45,7 @@ func TestPastedCommandsRunNothingElse(t *testing.T) {
 		case strings.HasPrefix(name, "-"):
 			want = "role|--|x|" + name + "|"
 		}
+
 		if got := paste(command); got != want {
 			t.Errorf("%s: the shell sees %q, want %q", command, got, want)
 		}

@@ -27,6 +27,7 @@ func TestIdleConnectionsHoldNoBuffer(t *testing.T) {
 	s := grpc.NewServer(grpc.ReadBufferSize(bufferBytes))
 	defer s.Stop()
 	go func() { _ = s.Serve(Listener{inner}) }()
+
 	before := heapBytes()
 	for range conns {
 		c, err := grpc.NewClient("passthrough:///"+inner.Addr().String(), grpc.WithReadBufferSize(bufferBytes),
@@ -42,6 +43,7 @@ func TestIdleConnectionsHoldNoBuffer(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
+
 		c.Connect()
 		for state := c.GetState(); state != connectivity.Ready; state = c.GetState() {
 			if !c.WaitForStateChange(t.Context(), state) {
@@ -49,6 +51,7 @@ func TestIdleConnectionsHoldNoBuffer(t *testing.T) {
 			}
 		}
 	}
+
 	if held := heapBytes() - before; held > conns*bufferBytes/4 {
 		t.Errorf("%d idle connections hold %d KiB each", conns, held/conns>>10)
 	}
@@ -78,6 +81,7 @@ func TestReadOnReady(t *testing.T) {
 	if !ok {
 		t.Fatalf("%T cannot do it", b)
 	}
+
 	pool := new(countedPool)
 	if _, err := a.Write([]byte("hello")); err != nil {
 		t.Fatal(err)
@@ -87,12 +91,14 @@ func TestReadOnReady(t *testing.T) {
 		t.Fatalf("read %d bytes, %d buffers are out: %v", n, pool.takenCount, err)
 	}
 	pool.Put(buf)
+
 	if err := b.SetReadDeadline(time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := r.ReadOnReady(64, pool); !errors.Is(err, os.ErrDeadlineExceeded) || pool.takenCount != 0 {
 		t.Errorf("beyond the deadline: %v, %d buffers are out", err, pool.takenCount)
 	}
+
 	if err := b.SetReadDeadline(time.Time{}); err != nil {
 		t.Fatal(err)
 	}

@@ -32,13 +32,14 @@ func tcpPair(t *testing.T) (a, b net.Conn) {
 	return dialed, accepted
 }
 
-// TestStream: data larger than all buffers arrives whole, both ways at once.
+// TestStream: data larger than all buffers arrives intact, in both directions concurrently.
 func TestStream(t *testing.T) {
 	a, b := tcpPair(t)
 	data := bytes.Repeat([]byte("0123456789abcdef"), 1<<20)
-	var all sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for _, way := range []struct{ from, to net.Conn }{{a, b}, {b, a}} {
-		all.Go(func() {
+		wg.Go(func() {
 			if n, err := way.from.Write(data); n != len(data) || err != nil {
 				t.Errorf("wrote %d of %d bytes: %v", n, len(data), err)
 			}
@@ -46,28 +47,29 @@ func TestStream(t *testing.T) {
 				t.Error(err)
 			}
 		})
-		all.Go(func() {
+		wg.Go(func() {
 			got, err := io.ReadAll(way.to)
 			if err != nil || !bytes.Equal(got, data) {
 				t.Errorf("read %d bytes of %d: %v", len(got), len(data), err)
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // TestWritersTakeTurns: concurrent writes are not mixed.
 func TestWritersTakeTurns(t *testing.T) {
 	a, b := tcpPair(t)
 	const writers, size = 8, 1 << 20
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range writers {
-		all.Go(func() {
+		wg.Go(func() {
 			if _, err := a.Write(bytes.Repeat([]byte{byte(i)}, size)); err != nil {
 				t.Error(err)
 			}
 		})
 	}
+
 	buf := make([]byte, size)
 	for range writers {
 		if _, err := io.ReadFull(b, buf); err != nil {
@@ -77,7 +79,7 @@ func TestWritersTakeTurns(t *testing.T) {
 			t.Fatalf("%d bytes of %d are of the writer of the first", n, size)
 		}
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // TestSameErrorsAsPackageNet: deadlines, closed and broken connections give the same errors as in package net.
@@ -89,6 +91,7 @@ func TestSameErrorsAsPackageNet(t *testing.T) {
 	if _, err := a.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("read beyond the deadline: %v", err)
 	}
+
 	var err error
 	for err == nil {
 		_, err = a.Write(make([]byte, 1<<20))
@@ -96,6 +99,7 @@ func TestSameErrorsAsPackageNet(t *testing.T) {
 	if !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("write beyond the deadline: %v", err)
 	}
+
 	read := make(chan error)
 	go func() {
 		_, err := io.Copy(io.Discard, b)
@@ -111,7 +115,8 @@ func TestSameErrorsAsPackageNet(t *testing.T) {
 	if _, err := a.Write([]byte{1}); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("write after Close: %v", err)
 	}
-	for err = nil; err == nil; { // the other end answers the first write with a reset
+
+	for err = nil; err == nil; { // the peer responds to the first write with a reset
 		_, err = b.Write([]byte{1})
 	}
 	var op *net.OpError

@@ -27,6 +27,7 @@ func TestOrderForEachElectionTimeout(t *testing.T) {
 		// hashicorp/raft waits for one to two times each interval.
 		heartbeatGap := 2*r.Heartbeat/10 + r.HeartbeatDelay()
 		idleAppendGap := 2*r.Commit + r.HeartbeatDelay()
+
 		checkRules(t, []rule{
 			{MinRaftTimeout, min(r.Commit, r.LeaderLease), "Raft accepts the configuration"},
 			{heartbeatGap, r.LeaderLease * 3 / 5, "an idle leader keeps its lease, with two fifths of it left for the network"},

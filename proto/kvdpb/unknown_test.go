@@ -25,6 +25,7 @@ func TestHasUnknown(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got := root.ProtoReflect().New().Interface().(message)
 			if err := (wire.Codec{}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(data)}, got); err != nil {
 				t.Fatal(err)
@@ -33,6 +34,7 @@ func TestHasUnknown(t *testing.T) {
 				t.Errorf("%s%s has a field of a later release, which is not found", root.ProtoReflect().Descriptor().Name(), path)
 			}
 		})
+
 		if root.HasUnknown() || HasUnknown(root.ProtoReflect()) {
 			t.Errorf("%T has nothing unknown", root)
 		}

@@ -7,20 +7,20 @@ import (
 
 func TestGolden(t *testing.T) {
 	for _, c := range []struct {
-		at  string
-		rev uint64
+		timestamp string
+		rev       uint64
 	}{
 		{"2020-01-01T00:00:00Z", 0},
 		{"2020-01-01T00:00:00.001Z", 1 << 12},
 		{"2026-08-17T12:34:56.789Z", 209133296789 << 12},
 		{"1999-12-31T23:59:59Z", 0},
 	} {
-		at, err := time.Parse(time.RFC3339Nano, c.at)
+		parsed, err := time.Parse(time.RFC3339Nano, c.timestamp)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := FromTime(at); got != c.rev {
-			t.Errorf("FromTime(%s) = %d, want %d", c.at, got, c.rev)
+		if got := FromTime(parsed); got != c.rev {
+			t.Errorf("FromTime(%s) = %d, want %d", c.timestamp, got, c.rev)
 		}
 	}
 }
@@ -28,10 +28,10 @@ func TestGolden(t *testing.T) {
 func TestRoundTrip(t *testing.T) {
 	start := time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
 	for days := range 365 * 68 {
-		at := start.AddDate(0, 0, days).Add(time.Duration(days) * 1234567 * time.Microsecond)
-		rev := FromTime(at)
-		if got, want := Time(rev), at.Truncate(time.Millisecond); !got.Equal(want) {
-			t.Fatalf("Time(FromTime(%v)) = %v", at, got)
+		timestamp := start.AddDate(0, 0, days).Add(time.Duration(days) * 1234567 * time.Microsecond)
+		rev := FromTime(timestamp)
+		if got, want := Time(rev), timestamp.Truncate(time.Millisecond); !got.Equal(want) {
+			t.Fatalf("Time(FromTime(%v)) = %v", timestamp, got)
 		}
 		// Any counter stays within its millisecond.
 		if got := Time(rev + 1<<CounterBits - 1); !got.Equal(Time(rev)) {

@@ -36,6 +36,7 @@ func issueChain(t *testing.T, expiries [3]time.Time) secure.Files {
 		case 2:
 			cert.URIs = []*url.URL{{Scheme: "kvd", Opaque: "node/n1"}}
 		}
+
 		der, err := x509.CreateCertificate(rand.Reader, cert, parent, key.Public(), signer)
 		if err != nil {
 			t.Fatal(err)
@@ -43,6 +44,7 @@ func issueChain(t *testing.T, expiries [3]time.Time) secure.Files {
 		encoded[i] = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 		parent, signer = cert, key
 	}
+
 	der, err := x509.MarshalPKCS8PrivateKey(signer)
 	if err != nil {
 		t.Fatal(err)

@@ -46,11 +46,11 @@ func newCertificate(common string, hosts []string, uris ...string) (*x509.Certif
 // TestNames: a certificate belongs to one node or user, or has names that a user's record can list.
 func TestNames(t *testing.T) {
 	for _, c := range []struct {
-		common string
-		hosts  []string
-		uris   []string
-		want   secure.Identity
-		wrong  string // what the error says; empty: none
+		common  string
+		hosts   []string
+		uris    []string
+		want    secure.Identity
+		wantErr string // what the error says; empty: none
 	}{
 		{uris: []string{"kvd:node/n1"}, want: secure.Identity{Node: "n1"}},
 		{uris: []string{"kvd:user/alice"}, want: secure.Identity{User: "alice"}},
@@ -64,27 +64,28 @@ func TestNames(t *testing.T) {
 		},
 		{common: "kvd:user/root", want: secure.Identity{Names: []string{"cn:kvd:user/root"}}},
 		{common: "a\nb", hosts: []string{""}, uris: []string{"spiffe://x/%61", "spiffe://u@x/a", "spiffe://x:1/a", "spiffe:a"}},
-		{uris: []string{"kvd:node/n1", "kvd:node/n2"}, wrong: "node n1 and node n2"},
-		{uris: []string{"kvd:node/n1", "kvd:user/alice"}, wrong: "expected one name"},
-		{uris: []string{"kvd:node/"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:node/a/b"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:node/a%2Fb"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:node/%6E1"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:node/n1?x"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:node/n1#x"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd://node/n1"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:node/a%0Ab"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:admin/alice"}, wrong: "expected kvd:node/NAME"},
-		{uris: []string{"kvd:user/" + strings.Repeat("a", secure.MaxNameBytes+1)}, wrong: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/n1", "kvd:node/n2"}, wantErr: "node n1 and node n2"},
+		{uris: []string{"kvd:node/n1", "kvd:user/alice"}, wantErr: "expected one name"},
+		{uris: []string{"kvd:node/"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/a/b"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/a%2Fb"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/%6E1"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/n1?x"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/n1#x"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd://node/n1"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:node/a%0Ab"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:admin/alice"}, wantErr: "expected kvd:node/NAME"},
+		{uris: []string{"kvd:user/" + strings.Repeat("a", secure.MaxNameBytes+1)}, wantErr: "expected kvd:node/NAME"},
 	} {
 		cert, err := newCertificate(c.common, c.hosts, c.uris...)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got, err := secure.IdentityOf(cert)
-		if c.wrong != "" {
-			if err == nil || !strings.Contains(err.Error(), c.wrong) {
-				t.Errorf("%q: %v, %v, want an error with %q", c.uris, got, err, c.wrong)
+		if c.wantErr != "" {
+			if err == nil || !strings.Contains(err.Error(), c.wantErr) {
+				t.Errorf("%q: %v, %v, want an error with %q", c.uris, got, err, c.wantErr)
 			}
 			continue
 		}
@@ -100,28 +101,30 @@ func FuzzNames(f *testing.F) {
 	f.Add("", "", "kvd:node/n1", "kvd:user/alice")
 	f.Add("root", "db1.example.com", "spiffe://x/a", "kvd:user/%C3%B6")
 	f.Add("\x00", "a b", "KVD:node/n1", "kvd:node/%zz")
+
 	f.Fuzz(func(t *testing.T, common, host, a, b string) {
 		cert, err := newCertificate(common, []string{host}, a, b)
 		if err != nil {
 			return
 		}
-		who, err := secure.IdentityOf(cert)
+		identity, err := secure.IdentityOf(cert)
 		if err != nil {
-			if !reflect.DeepEqual(who, secure.Identity{}) {
-				t.Fatalf("%+v beside the error %v", who, err)
+			if !reflect.DeepEqual(identity, secure.Identity{}) {
+				t.Fatalf("%+v beside the error %v", identity, err)
 			}
 			return
 		}
-		if who.Node != "" || who.User != "" {
-			uri, err := who.URI()
+
+		if identity.Node != "" || identity.User != "" {
+			uri, err := identity.URI()
 			if err != nil || (uri.String() != cert.URIs[0].String() && uri.String() != cert.URIs[1].String()) {
-				t.Fatalf("%q, %q are of %v, whose name is %v: %v", a, b, who, uri, err)
+				t.Fatalf("%q, %q are of %v, whose name is %v: %v", a, b, identity, uri, err)
 			}
-			if (who.Node != "") == (who.User != "") || who.Names != nil {
-				t.Fatalf("%q, %q are of %+v", a, b, who)
+			if (identity.Node != "") == (identity.User != "") || identity.Names != nil {
+				t.Fatalf("%q, %q are of %+v", a, b, identity)
 			}
 		}
-		for _, name := range who.Names {
+		for _, name := range identity.Names {
 			kind, rest, _ := strings.Cut(name, ":")
 			if !strings.Contains("spiffe dns cn", kind) || rest == "" || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }) {
 				t.Fatalf("%q is a name", name)

@@ -17,10 +17,11 @@ func TestPastedCertificates(t *testing.T) {
 	indented := bytes.ReplaceAll(next, []byte("\n"), []byte("\n    "))
 	block, _ := pem.Decode(next)
 	file := filepath.Join(t.TempDir(), "ca.crt")
+
 	for _, c := range []struct {
 		name string
 		data []byte
-		want string // in the error; empty: there is none
+		want string // expected error substring; empty: no error
 	}{
 		{"as it is", concat(old, next), ""},
 		{"with text between them", concat([]byte("old:\n"), old, []byte("\nnew: made today\n"), next), ""},
@@ -37,10 +38,11 @@ func TestPastedCertificates(t *testing.T) {
 		if err := os.WriteFile(file, c.data, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		data, err := secure.ReadPEM(file)
 		if err == nil {
-			certs, wrong := secure.ParseCertificates(data)
-			err = wrong
+			certs, parseErr := secure.ParseCertificates(data)
+			err = parseErr
 			if err == nil && len(certs) != 2 {
 				t.Errorf("%s: %d certificates", c.name, len(certs))
 			}
@@ -49,6 +51,7 @@ func TestPastedCertificates(t *testing.T) {
 			t.Errorf("%s: %v, want %q", c.name, err, c.want)
 		}
 	}
+
 	commented := append([]byte("# "), bytes.ReplaceAll(old, []byte("\n"), []byte("\n# "))...)
 	if err := os.WriteFile(file, concat(commented, []byte("\n"), next), 0o600); err != nil {
 		t.Fatal(err)
@@ -67,6 +70,7 @@ func TestUnsupportedFilesOfOtherTools(t *testing.T) {
 	a := newAuthority(t, caStart)
 	files := requireFiles(t)(a.IssueNode("n1", nil, caStart))
 	key, _ := pem.Decode(files.Key)
+
 	for _, c := range []struct {
 		name        string
 		certificate []byte

@@ -41,7 +41,7 @@ func TestBothOnOnePort(t *testing.T) {
 		return conn
 	}
 
-	silent := dial() // must not delay the others
+	idle := dial() // must not delay the others
 	plain := dial()
 	sendText(t, plain, "kvd")
 	accepted := acceptConn(t, l)
@@ -64,12 +64,12 @@ func TestBothOnOnePort(t *testing.T) {
 	}
 
 	plaintext.Store(false)
-	sendText(t, silent, "GET / HTTP/1.1\r\n\r\n")
-	answer, err := io.ReadAll(silent)
-	if err != nil || !strings.Contains(string(answer), "This port requires TLS") {
-		t.Errorf("plaintext is answered with %q: %v", answer, err)
+	sendText(t, idle, "GET / HTTP/1.1\r\n\r\n")
+	response, err := io.ReadAll(idle)
+	if err != nil || !strings.Contains(string(response), "This port requires TLS") {
+		t.Errorf("plaintext is answered with %q: %v", response, err)
 	}
-	requireError(t, secure.CheckTLSRequired(answer), secure.ErrPlaintext, "requires TLS", "specify the cluster's CA")
+	requireError(t, secure.CheckTLSRequired(response), secure.ErrPlaintext, "requires TLS", "specify the cluster's CA")
 }
 
 // TestHTTPVersionsOnOnePort: a port for HTTP/2 and HTTP/1.1 distinguishes them, with and without TLS. Programs such as
@@ -86,6 +86,7 @@ func TestHTTPVersionsOnOnePort(t *testing.T) {
 		port := secure.Port{TLS: cfg, AllowsPlaintext: func() bool { return true }, DetectHTTP1: true}
 		l := secure.Listen(socket.Listener{Listener: inner}, port, slog.New(slog.DiscardHandler))
 		defer l.Close()
+
 		dial := func(protocols ...string) net.Conn {
 			conn, err := net.Dial("tcp", l.Addr().String())
 			if err == nil && cfg != nil {
@@ -99,6 +100,7 @@ func TestHTTPVersionsOnOnePort(t *testing.T) {
 			t.Cleanup(func() { conn.Close() })
 			return conn
 		}
+
 		for _, protocols := range [][]string{{secure.ProtoHTTP1}, {secure.ProtoHTTP2, secure.ProtoHTTP1}, nil} {
 			for _, request := range []string{"GET /health HTTP/1.1", "POST /v3/kv/range HTTP/1.1", "PUT / HTTP/1.1"} {
 				sendText(t, dial(protocols...), request)
@@ -108,6 +110,7 @@ func TestHTTPVersionsOnOnePort(t *testing.T) {
 				}
 			}
 		}
+
 		conn := dial(secure.ProtoHTTP2)
 		sendText(t, conn, "P")
 		sendText(t, conn, "RI * HTTP/2.0\r\n")
@@ -148,17 +151,17 @@ func receiveText(t *testing.T, conn net.Conn, n int) string {
 func TestClientWithTLSOnPlaintextPort(t *testing.T) {
 	a, now := newAuthority(t, caStart), newClock(caStart)
 	alice := sourceOpener(t, "", now)(a.IssueUser("alice", caStart))
-	here, there := net.Pipe()
+	clientConn, serverConn := net.Pipe()
 	go func() {
-		_, _ = there.Read(make([]byte, 4<<10))
-		_, _ = there.Write([]byte("\x00\x00\x12\x04\x00 settings of HTTP/2"))
-		there.Close()
+		_, _ = serverConn.Read(make([]byte, 4<<10))
+		_, _ = serverConn.Write([]byte("\x00\x00\x12\x04\x00 settings of HTTP/2"))
+		serverConn.Close()
 	}()
-	_, err := secure.HandshakeAsClient(t.Context(), here, alice.ConfigToServer("n1"))
+	_, err := secure.HandshakeAsClient(t.Context(), clientConn, alice.ConfigToServer("n1"))
 	requireError(t, err, secure.ErrPlaintext, "does not use TLS")
 }
 
-// TestManyClientsAtOnce: after a restart, all clients that connect at once are accepted, although the number of
+// TestManyClientsAtOnce: after a restart, all clients that connect concurrently are accepted, although the number of
 // concurrent handshakes is limited.
 func TestManyClientsAtOnce(t *testing.T) {
 	a, now := newAuthority(t, caStart), newClock(caStart)
@@ -179,6 +182,7 @@ func TestManyClientsAtOnce(t *testing.T) {
 				}
 			}
 		}()
+
 		const crowd = 256 + 10 // the last ones wait to be accepted
 		done := make(chan error, crowd)
 		for range crowd {
@@ -193,6 +197,7 @@ func TestManyClientsAtOnce(t *testing.T) {
 				done <- err
 			}()
 		}
+
 		for range crowd {
 			if err := <-done; err != nil {
 				t.Error(err)
@@ -202,7 +207,7 @@ func TestManyClientsAtOnce(t *testing.T) {
 }
 
 // TestIdleConnections: connections without data are closed after a while. While there are too many of them, further ones
-// are refused within a second.
+// are rejected within a second.
 func TestIdleConnections(t *testing.T) {
 	a, now := newAuthority(t, caStart), newClock(caStart)
 	f := requireFiles(t)(a.IssueNode("n1", nil, caStart))
@@ -214,6 +219,7 @@ func TestIdleConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 		l := secure.Listen(inner, secure.Port{TLS: n1.ConfigFromClients()}, slog.New(slog.DiscardHandler))
+
 		began := time.Now()
 		const most = 256
 		closed := make(chan time.Duration, most+1)
@@ -231,6 +237,7 @@ func TestIdleConnections(t *testing.T) {
 				closed <- time.Since(began)
 			}()
 		}
+
 		if first := <-closed; first > time.Second {
 			t.Errorf("a connection too many is closed after %v", first)
 		}
@@ -239,6 +246,7 @@ func TestIdleConnections(t *testing.T) {
 				t.Fatalf("a silent connection is closed after %v", after)
 			}
 		}
+
 		if err := l.Close(); err != nil {
 			t.Error(err)
 		}
@@ -262,7 +270,8 @@ func TestRejectionsAreLoggedOnce(t *testing.T) {
 		}
 		var log bytes.Buffer
 		l := secure.Listen(inner, secure.Port{TLS: n1.ConfigFromClients()}, slog.New(slog.NewTextHandler(&log, nil)))
-		comes := func(client string, times int) (lines int) {
+
+		connect := func(client string, times int) (lines int) {
 			t.Helper()
 			for range times {
 				conn, err := network.Host(client).Dial(t.Context(), "n1:7400")
@@ -276,14 +285,15 @@ func TestRejectionsAreLoggedOnce(t *testing.T) {
 			synctest.Wait()
 			return strings.Count(log.String(), "rejected connection")
 		}
-		if lines := comes("a", 50); lines != 1 {
+
+		if lines := connect("a", 50); lines != 1 {
 			t.Errorf("50 connections of one client have %d lines in the log:\n%s", lines, log.String())
 		}
-		if lines := comes("b", 1); lines != 2 {
+		if lines := connect("b", 1); lines != 2 {
 			t.Errorf("with another client there are %d lines", lines)
 		}
 		time.Sleep(11 * time.Second)
-		if lines := comes("a", 5); lines != 3 {
+		if lines := connect("a", 5); lines != 3 {
 			t.Errorf("after 11 seconds there are %d lines", lines)
 		}
 		if err := l.Close(); err != nil {
@@ -294,7 +304,9 @@ func TestRejectionsAreLoggedOnce(t *testing.T) {
 
 // TestReloadInterval: new certificates in the directory are loaded within 10 seconds.
 func TestReloadInterval(t *testing.T) {
-	a, now, dir := newAuthority(t, caStart), newClock(caStart), t.TempDir()
+	a := newAuthority(t, caStart)
+	now := newClock(caStart)
+	dir := t.TempDir()
 	writeFiles(t, dir, requireFiles(t)(a.IssueNode("n1", nil, caStart)))
 	synctest.Test(t, func(t *testing.T) {
 		n1 := openSource(t, secure.Config{Read: secure.DirReader(dir), Node: "n1", WallClock: now.now})
@@ -327,6 +339,7 @@ func FuzzFirstBytes(f *testing.F) {
 	} {
 		f.Add([]byte(text))
 	}
+
 	s := fuzzServerConfig(f)
 	f.Fuzz(func(t *testing.T, data []byte) {
 		for _, plaintext := range []bool{true, false} {
@@ -338,6 +351,7 @@ func FuzzFirstBytes(f *testing.F) {
 			if err != nil {
 				continue
 			}
+
 			if got, err := io.ReadAll(conn); err != nil || !bytes.Equal(got, data) {
 				t.Fatalf("%q arrives as %q: %v", data, got, err)
 			}

@@ -21,16 +21,16 @@ import (
 var caStart = time.Date(2030, 6, 1, 12, 0, 0, 0, time.UTC)
 
 // clock is the wall clock of one machine.
-type clock struct{ at atomic.Int64 }
+type clock struct{ unixSeconds atomic.Int64 }
 
 func newClock(t time.Time) *clock { c := new(clock); c.set(t); return c }
 
-func (c *clock) now() time.Time  { return time.Unix(c.at.Load(), 0) }
-func (c *clock) set(t time.Time) { c.at.Store(t.Unix()) }
+func (c *clock) now() time.Time  { return time.Unix(c.unixSeconds.Load(), 0) }
+func (c *clock) set(t time.Time) { c.unixSeconds.Store(t.Unix()) }
 
-func newAuthority(t *testing.T, at time.Time) *ca.Authority {
+func newAuthority(t *testing.T, now time.Time) *ca.Authority {
 	t.Helper()
-	a, err := ca.New(at)
+	a, err := ca.New(now)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,6 +75,7 @@ func connectOnce(t *testing.T, from, to *tls.Config) connectResult {
 	defer l.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
+
 	var m connectResult
 	done := make(chan struct{})
 	go func() {
@@ -90,6 +91,7 @@ func connectOnce(t *testing.T, from, to *tls.Config) connectResult {
 		defer conn.Close()
 		m.clientIdentity, m.acceptorErr = secure.PeerOf(conn), exchangeByte(conn)
 	}()
+
 	conn, err := net.Dial("tcp", l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -161,16 +163,19 @@ func TestPeersOfEachRole(t *testing.T) {
 	connectOnce(t, alice.ConfigToServer("db1.example.com"), host.ConfigFromClients("h2")).requireSuccess(t)
 }
 
-// TestRejections: each wrong combination of certificates is refused, with an error that names the cause and the next step.
+// TestRejections: each invalid combination of certificates is rejected, with an error that names the cause and the next
+// step.
 func TestRejections(t *testing.T) {
-	a, other, now := newAuthority(t, caStart), newAuthority(t, caStart), newClock(caStart)
+	a := newAuthority(t, caStart)
+	other := newAuthority(t, caStart)
+	now := newClock(caStart)
 	n1 := sourceOpener(t, "n1", now)(a.IssueNode("n1", nil, caStart))
 	n2 := sourceOpener(t, "n2", now)(a.IssueNode("n2", nil, caStart))
 	alice := sourceOpener(t, "", now)(a.IssueUser("alice", caStart))
 	host := sourceOpener(t, "", now)(a.IssueServer([]string{"db1.example.com"}, caStart))
-	nobody := sourceOpener(t, "", now)(secure.Files{CA: a.TrustedPEM()}, nil)
+	anonymous := sourceOpener(t, "", now)(secure.Files{CA: a.TrustedPEM()}, nil)
 	foreign := sourceOpener(t, "n2", now)(other.IssueNode("n2", nil, caStart))
-	// spy trusts this cluster, but has a certificate of another CA, so only the other end refuses it.
+	// spy trusts this cluster, but has a certificate from another CA, so only its peer rejects it.
 	spy := newSourceTrustingBoth(t, other, a, now)
 
 	for _, c := range []struct {
@@ -205,7 +210,8 @@ func TestRejections(t *testing.T) {
 			requireError(t, m.dialerErr, secure.ErrRejected, "check its log", "kvctl cert show")
 		})
 	}
-	if m := connectOnce(t, configPosingAsNode(nobody), n1.ConfigFromNodes()); m.acceptorErr == nil || m.dialerErr == nil {
+
+	if m := connectOnce(t, configPosingAsNode(anonymous), n1.ConfigFromNodes()); m.acceptorErr == nil || m.dialerErr == nil {
 		t.Errorf("nobody is let in to the peer port: %v, %v", m.acceptorErr, m.dialerErr)
 	}
 	m := connectOnce(t, alice.ConfigToServer("n1"), n1.ConfigFromNodes())
@@ -223,9 +229,9 @@ func configPosingAsNode(s *secure.Source) *tls.Config {
 }
 
 // newSourceTrustingBoth returns a Source for n2 with a certificate of one CA, which trusts both.
-func newSourceTrustingBoth(t *testing.T, of, too *ca.Authority, now *clock) *secure.Source {
-	f, err := of.IssueNode("n2", nil, caStart)
-	f.CA = append(f.CA, too.TrustedPEM()...)
+func newSourceTrustingBoth(t *testing.T, issuer, alsoTrusted *ca.Authority, now *clock) *secure.Source {
+	f, err := issuer.IssueNode("n2", nil, caStart)
+	f.CA = append(f.CA, alsoTrusted.TrustedPEM()...)
 	return sourceOpener(t, "n2", now)(f, err)
 }
 
@@ -252,13 +258,15 @@ func TestOldTLS(t *testing.T) {
 // TestClockOutsideCertificateValidity: a clock that is behind does not matter. If it is after the end of a certificate,
 // the connection fails with an error that contains both times.
 func TestClockOutsideCertificateValidity(t *testing.T) {
-	a, right, wrong := newAuthority(t, caStart), newClock(caStart), newClock(caStart)
-	n1 := sourceOpener(t, "n1", wrong)(a.IssueNode("n1", nil, caStart))
-	n2 := sourceOpener(t, "n2", right)(a.IssueNode("n2", nil, caStart))
-	alice := sourceOpener(t, "", right)(a.IssueUser("alice", caStart))
-	guest := sourceOpener(t, "", wrong)(secure.Files{CA: a.TrustedPEM()}, nil)
+	a := newAuthority(t, caStart)
+	accurate := newClock(caStart)
+	skewed := newClock(caStart)
+	n1 := sourceOpener(t, "n1", skewed)(a.IssueNode("n1", nil, caStart))
+	n2 := sourceOpener(t, "n2", accurate)(a.IssueNode("n2", nil, caStart))
+	alice := sourceOpener(t, "", accurate)(a.IssueUser("alice", caStart))
+	guest := sourceOpener(t, "", skewed)(secure.Files{CA: a.TrustedPEM()}, nil)
 
-	wrong.set(time.Unix(0, 0))
+	skewed.set(time.Unix(0, 0))
 	connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).requireSuccess(t)
 	connectOnce(t, n2.ConfigToNode("n1"), n1.ConfigFromNodes()).requireSuccess(t)
 	connectOnce(t, guest.ConfigToServer("n2"), n2.ConfigFromClients("h2")).requireSuccess(t)
@@ -266,11 +274,12 @@ func TestClockOutsideCertificateValidity(t *testing.T) {
 	if err := n1.Warning(); err != nil {
 		t.Error(err)
 	}
-	wrong.set(caStart.Add(2 * ca.LeafLifetime))
+
+	skewed.set(caStart.Add(2 * ca.LeafLifetime))
 	requireError(t, connectOnce(t, guest.ConfigToServer("n2"), n2.ConfigFromClients("h2")).dialerErr,
 		secure.ErrExpired, "node n2", "expired on 2031-06-01", "fix the clock", "kvctl cert renew")
 	requireError(t, connectOnce(t, n2.ConfigToNode("n1"), n1.ConfigFromNodes()).acceptorErr, secure.ErrExpired, "node n2")
-	wrong.set(caStart)
+	skewed.set(caStart)
 	connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).requireSuccess(t)
 }
 
@@ -322,6 +331,7 @@ func TestHalfWrittenFolder(t *testing.T) {
 	old, next := requireFiles(t)(a.IssueNode("n1", nil, caStart)), requireFiles(t)(a.IssueNode("n1", nil, caStart.Add(time.Hour)))
 	foreign := requireFiles(t)(newAuthority(t, caStart).IssueNode("n1", nil, caStart))
 	n2 := sourceOpener(t, "n2", now)(a.IssueNode("n2", nil, caStart))
+
 	for _, c := range []struct {
 		name  string
 		spoil func(dir string)
@@ -350,6 +360,7 @@ func TestHalfWrittenFolder(t *testing.T) {
 			dir := t.TempDir()
 			writeFiles(t, dir, old)
 			n1 := openSource(t, secure.Config{Read: secure.DirReader(dir), Node: "n1", WallClock: now.now})
+
 			c.spoil(dir)
 			if err := n1.Reload(); err == nil || !strings.Contains(err.Error(), c.text) || !strings.Contains(err.Error(), dir) {
 				t.Errorf("reload: %v, want %q and the folder", err, c.text)
@@ -358,6 +369,7 @@ func TestHalfWrittenFolder(t *testing.T) {
 				t.Errorf("warning: %v", err)
 			}
 			connectOnce(t, n1.ConfigToNode("n2"), n2.ConfigFromNodes()).requireSuccess(t)
+
 			writeFiles(t, dir, next)
 			if err := errors.Join(n1.Reload(), n1.Warning()); err != nil {
 				t.Errorf("once it is whole: %v", err)
@@ -367,6 +379,7 @@ func TestHalfWrittenFolder(t *testing.T) {
 			}
 		})
 	}
+
 	dir := t.TempDir()
 	writeFiles(t, dir, old, secure.CAFile, secure.CertificateFile)
 	if _, err := secure.Open(secure.Config{Read: secure.DirReader(dir), Node: "n1", WallClock: now.now}); err == nil {
@@ -377,8 +390,10 @@ func TestHalfWrittenFolder(t *testing.T) {
 // TestChangeOfCA: during the three steps of replacing the CA, all nodes can connect to each other, in whatever order they
 // reload their certificates.
 func TestChangeOfCA(t *testing.T) {
-	now, before, after := newClock(caStart), newAuthority(t, caStart), newAuthority(t, caStart)
-	both := append(append([]byte{}, before.TrustedPEM()...), after.TrustedPEM()...)
+	now := newClock(caStart)
+	before := newAuthority(t, caStart)
+	after := newAuthority(t, caStart)
+	bothCAs := append(append([]byte{}, before.TrustedPEM()...), after.TrustedPEM()...)
 	names := []string{"n1", "n2"}
 	dirs := []string{t.TempDir(), t.TempDir()}
 	nodes := make([]*secure.Source, 2)
@@ -386,10 +401,11 @@ func TestChangeOfCA(t *testing.T) {
 		writeFiles(t, dirs[i], requireFiles(t)(before.IssueNode(name, nil, caStart)))
 		nodes[i] = openSource(t, secure.Config{Read: secure.DirReader(dirs[i]), Node: name, WallClock: now.now})
 	}
+
 	for _, step := range []struct {
 		trusted []byte
 		signs   *ca.Authority
-	}{{both, before}, {both, after}, {after.TrustedPEM(), after}} {
+	}{{bothCAs, before}, {bothCAs, after}, {after.TrustedPEM(), after}} {
 		for i, name := range names {
 			f := requireFiles(t)(step.signs.IssueNode(name, nil, caStart))
 			f.CA = step.trusted
@@ -401,6 +417,7 @@ func TestChangeOfCA(t *testing.T) {
 			connectOnce(t, nodes[1].ConfigToNode("n1"), nodes[0].ConfigFromNodes()).requireSuccess(t)
 		}
 	}
+
 	left := sourceOpener(t, "n3", now)(before.IssueNode("n3", nil, caStart))
 	requireError(t, connectOnce(t, nodes[0].ConfigToNode("n3"), left.ConfigFromNodes()).dialerErr, secure.ErrUnknownCA)
 }
@@ -408,14 +425,17 @@ func TestChangeOfCA(t *testing.T) {
 // TestStolenCertificate: when a CA is no longer trusted, existing connections with its certificates end, at either end.
 // Connections with the new CA remain open.
 func TestStolenCertificate(t *testing.T) {
-	now, before, after := newClock(caStart), newAuthority(t, caStart), newAuthority(t, caStart)
-	both := append(append([]byte{}, before.TrustedPEM()...), after.TrustedPEM()...)
+	now := newClock(caStart)
+	before := newAuthority(t, caStart)
+	after := newAuthority(t, caStart)
+	bothCAs := append(append([]byte{}, before.TrustedPEM()...), after.TrustedPEM()...)
 	dir := t.TempDir()
 	writeFiles(t, dir, requireFiles(t)(before.IssueNode("n1", nil, caStart)))
 	n1 := openSource(t, secure.Config{Read: secure.DirReader(dir), Node: "n1", WallClock: now.now})
+
 	as := func(a *ca.Authority) *secure.Source {
 		f := requireFiles(t)(a.IssueNode("n2", nil, caStart))
-		f.CA = both
+		f.CA = bothCAs
 		return sourceOpener(t, "n2", now)(f, nil)
 	}
 	old, renewed := as(before), as(after)
@@ -429,15 +449,16 @@ func TestStolenCertificate(t *testing.T) {
 		}
 	}
 
-	trust(both, before)
+	trust(bothCAs, before)
 	came, cameAgain := newConnPair(t, old.ConfigToNode("n1"), n1.ConfigFromNodes()), newConnPair(t, renewed.ConfigToNode("n1"), n1.ConfigFromNodes())
 	dialed := newConnPair(t, n1.ConfigToNode("n2"), old.ConfigFromNodes())
-	trust(both, after)
+	trust(bothCAs, after)
 	for _, p := range []connPair{came, cameAgain, dialed} {
 		if err := p.sendByte(); err != nil {
 			t.Errorf("while both CAs are trusted: %v", err)
 		}
 	}
+
 	trust(after.TrustedPEM(), after)
 	for _, p := range []connPair{came, {dialed.acceptor, dialed.dialer}} {
 		if err := p.sendByte(); err == nil || !strings.Contains(err.Error(), "no longer trusted") {

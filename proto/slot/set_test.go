@@ -21,6 +21,7 @@ func TestSetAgainstMap(t *testing.T) {
 			delete(model, s)
 		}
 	}
+
 	if set.Len() != len(model) {
 		t.Fatalf("Len = %d, want %d", set.Len(), len(model))
 	}
@@ -29,11 +30,12 @@ func TestSetAgainstMap(t *testing.T) {
 			t.Fatalf("Has(%d) = %v", s, set.Has(s))
 		}
 	}
-	all := slices.Collect(set.All())
-	if len(all) != len(model) || !slices.IsSorted(all) {
-		t.Fatalf("All yields %d slots, sorted %v", len(all), slices.IsSorted(all))
+
+	slots := slices.Collect(set.All())
+	if len(slots) != len(model) || !slices.IsSorted(slots) {
+		t.Fatalf("All yields %d slots, sorted %v", len(slots), slices.IsSorted(slots))
 	}
-	if *SetOf(all...) != set {
+	if *SetOf(slots...) != set {
 		t.Fatal("SetOf(All) differs")
 	}
 	parsed, err := ParseSet(set[:])
@@ -61,6 +63,7 @@ func TestSetEdges(t *testing.T) {
 	if _, err := ParseSet(make([]byte, SetBytes-1)); err == nil {
 		t.Error("a short set is accepted")
 	}
+
 	a, b := SetOf(1, 2, 3), SetOf(3, 4)
 	if !a.Intersects(b) || a.Intersects(SetOf(5)) {
 		t.Error("Intersects is wrong")

@@ -145,23 +145,29 @@ func TestOfRange(t *testing.T) {
 		}
 		return b
 	}
-	one := 0
+
+	checked := 0
 	for range 200_000 {
-		start, end, key := draw(), draw(), draw()
+		start := draw()
+		end := draw()
+		key := draw()
 		if rng.IntN(2) == 0 { // else few have anything in common
-			start, end, key = append([]byte("{a}"), start...), append([]byte("{a}"), end...), append([]byte("{a}"), key...)
+			start = append([]byte("{a}"), start...)
+			end = append([]byte("{a}"), end...)
+			key = append([]byte("{a}"), key...)
 		}
 		in := bytes.Compare(start, key) <= 0 && bytes.Compare(key, end) < 0
 		if s, ok := OfRange(start, end); ok && in {
-			one++
+			checked++
 			if Of(key) != s {
 				t.Fatalf("OfRange(%q, %q) = %d, but Of(%q) = %d", start, end, s, key, Of(key))
 			}
 		}
 	}
-	if one < 100 {
-		t.Errorf("only %d keys in ranges of one slot", one)
+	if checked < 100 {
+		t.Errorf("only %d keys in ranges of one slot", checked)
 	}
+
 	for _, c := range [][2]string{{"{t}", "{t~"}, {"{t}a", "{t}b"}, {"{t}", "{t}"}, {"b", "a"}} {
 		if s, ok := OfRange([]byte(c[0]), []byte(c[1])); !ok || s != Of([]byte(c[0])) {
 			t.Errorf("OfRange(%q, %q) = %d, %v", c[0], c[1], s, ok)
@@ -208,7 +214,7 @@ func randomBytes(rng *rand.Rand, n int) []byte {
 	return b
 }
 
-// TestCountByShard: every slot is counted for its shard, even if the ids are huge, as in a damaged cluster map.
+// TestCountByShard: every slot is counted for its shard, even if the IDs are huge, as in a corrupt cluster map.
 func TestCountByShard(t *testing.T) {
 	rng := seeded.Rand(t)
 	ids := []uint32{0, 1, 2, 1023, 1024, 1 << 31, 1<<32 - 1}

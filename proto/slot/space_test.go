@@ -23,6 +23,7 @@ func TestRequiresOneShard(t *testing.T) {
 			t.Errorf("%q belongs to a space: %t", key, InEtcdKeyspace([]byte(key)))
 		}
 	}
+
 	for ends, from := range map[[2]string]uint32{
 		{"", ""}: 0, {"a", "b"}: 0, {"{etcd/", "{etcd0"}: level.Spaces, {"{etcd/a}", ""}: level.Spaces,
 		{"a", "{etcd/b"}: level.Spaces, {"a", "{etcd/"}: 0, {"a", "{etcd0"}: 0, {"{f", ""}: 0,

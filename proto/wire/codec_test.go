@@ -32,6 +32,7 @@ func TestAgreesWithStandardCodec(t *testing.T) {
 			mt.Descriptor().ParentFile().Package().Parent().Parent() != "kvd" {
 			return true
 		}
+
 		messages++
 		for range 20 {
 			m := mt.New()
@@ -43,6 +44,7 @@ func TestAgreesWithStandardCodec(t *testing.T) {
 		}
 		return true
 	})
+
 	if messages < 20 {
 		t.Fatalf("only %d messages found", messages)
 	}
@@ -105,6 +107,7 @@ func TestKeepsNoReference(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got := mt.New().Interface()
 			if err := (Codec{}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(data)}, got); err != nil {
 				t.Fatal(err)
@@ -125,6 +128,7 @@ func setRandomFields(rng *rand.Rand, m protoreflect.Message, depth int) {
 		if rng.IntN(4) == 0 || (fd.Message() != nil && depth == 0) {
 			continue
 		}
+
 		switch {
 		case fd.IsMap():
 			entries := m.Mutable(fd).Map()
@@ -138,6 +142,7 @@ func setRandomFields(rng *rand.Rand, m protoreflect.Message, depth int) {
 					entries.Set(key, randomScalar(rng, fd.MapValue()))
 				}
 			}
+
 		case fd.IsList():
 			list := m.Mutable(fd).List()
 			for range rng.IntN(4) {
@@ -147,8 +152,10 @@ func setRandomFields(rng *rand.Rand, m protoreflect.Message, depth int) {
 					list.Append(randomScalar(rng, fd))
 				}
 			}
+
 		case fd.Message() != nil:
 			setRandomFields(rng, m.Mutable(fd).Message(), depth-1)
+
 		default:
 			m.Set(fd, randomScalar(rng, fd))
 		}

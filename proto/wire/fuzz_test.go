@@ -44,8 +44,9 @@ func FuzzCodec(f *testing.F) {
 		}
 		f.Add(uint16(i), data[:min(len(data), 500)])
 	}
-	f.Fuzz(func(t *testing.T, which uint16, data []byte) {
-		mt := types[int(which)%len(types)]
+
+	f.Fuzz(func(t *testing.T, typeIndex uint16, data []byte) {
+		mt := types[int(typeIndex)%len(types)]
 		name := mt.Descriptor().FullName()
 		decoded := mt.New().Interface()
 		buffers := mem.BufferSlice{mem.SliceBuffer(data)}
@@ -57,20 +58,22 @@ func FuzzCodec(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		encoded, err := Codec{}.Marshal(decoded)
 		if err != nil {
 			t.Fatal(err)
 		}
-		again := mt.New().Interface()
-		if err := (Codec{}).Unmarshal(encoded, again); err != nil || !proto.Equal(again, decoded) {
-			t.Fatalf("%s does not survive encoding: %v, %v, %v", name, decoded, again, err)
+		redecoded := mt.New().Interface()
+		if err := (Codec{}).Unmarshal(encoded, redecoded); err != nil || !proto.Equal(redecoded, decoded) {
+			t.Fatalf("%s does not survive encoding: %v, %v, %v", name, decoded, redecoded, err)
 		}
-		standard, by := mt.New().Interface(), mt.New().Interface()
+
+		standard, viaCodec := mt.New().Interface(), mt.New().Interface()
 		if ignoreUnknownFields.Unmarshal(data, standard) != nil {
-			return // the standard decoder also refuses invalid UTF-8
+			return // the standard decoder also rejects invalid UTF-8
 		}
-		if err := ignoreUnknownFields.Unmarshal(encoded.Materialize(), by); err != nil || !proto.Equal(by, standard) {
-			t.Fatalf("%s decodes as\n%v, by the standard decoder as\n%v: %v", name, by, standard, err)
+		if err := ignoreUnknownFields.Unmarshal(encoded.Materialize(), viaCodec); err != nil || !proto.Equal(viaCodec, standard) {
+			t.Fatalf("%s decodes as\n%v, by the standard decoder as\n%v: %v", name, viaCodec, standard, err)
 		}
 	})
 }

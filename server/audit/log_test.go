@@ -76,11 +76,11 @@ func droppedLines(t *testing.T, l *Log) float64 {
 // failingMetric returns the metric that is 1 while the log cannot be written.
 func failingMetric(t *testing.T, metrics *prometheus.Registry) float64 {
 	t.Helper()
-	all, err := metrics.Gather()
+	families, err := metrics.Gather()
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, m := range all {
+	for _, m := range families {
 		if m.GetName() == "kvd_audit_failing" {
 			return m.Metric[0].Gauge.GetValue()
 		}
@@ -90,13 +90,13 @@ func failingMetric(t *testing.T, metrics *prometheus.Registry) float64 {
 }
 
 // TestFullDisk: while the disk is full, only callers of AddAndWait wait. Dropped lines are counted, and the file has a line
-// about them at their place. No line is cut off or written twice.
+// about them in their place. No line is truncated or written twice.
 func TestFullDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const room = 100_000
 		disk := &fullDisk{room: room}
-		var said bytes.Buffer
-		l, err := openWithFile(Config{Node: "n1", Now: time.Now, Logger: slog.New(slog.NewTextHandler(&said, nil)), Metrics: prometheus.NewRegistry()},
+		var logged bytes.Buffer
+		l, err := openWithFile(Config{Node: "n1", Now: time.Now, Logger: slog.New(slog.NewTextHandler(&logged, nil)), Metrics: prometheus.NewRegistry()},
 			disk.logFile())
 		if err != nil {
 			t.Fatal(err)
@@ -104,6 +104,7 @@ func TestFullDisk(t *testing.T) {
 		if err := l.AddAndWait(t.Context(), &Entry{Call: "first"}); err != nil {
 			t.Fatal(err)
 		}
+
 		long, added := strings.Repeat("x", maxKeyBytes), 0
 		for ; droppedLines(t, l) < 10; added++ {
 			l.Add(&Entry{Call: fmt.Sprint(added), Keys: []string{long}})
@@ -115,6 +116,7 @@ func TestFullDisk(t *testing.T) {
 		if len(disk.data) < room-1000 || disk.data[len(disk.data)-1] != '\n' {
 			t.Errorf("the full disk has %d bytes, and ends with %q", len(disk.data), disk.data[len(disk.data)-5:])
 		}
+
 		disk.grow(2 * maxBufferBytes)
 		time.Sleep(retryInterval)
 		synctest.Wait()
@@ -122,6 +124,7 @@ func TestFullDisk(t *testing.T) {
 			t.Error(err)
 		}
 		l.Close()
+
 		calls, missing := map[string]bool{}, 0
 		for _, text := range bytes.Split(bytes.TrimSpace(disk.data), []byte("\n")) {
 			var got jsonLine
@@ -133,12 +136,13 @@ func TestFullDisk(t *testing.T) {
 				calls[got.Call] = true
 			}
 		}
+
 		if !calls["first"] || !calls["last"] || missing != 11 || len(calls)+missing != added+3 {
 			t.Errorf("of %d lines, %d are in the file and %d are missing", added+3, len(calls), missing)
 		}
 		for _, want := range []string{"cannot be written", "no space left", "lines=11"} {
-			if !strings.Contains(said.String(), want) {
-				t.Errorf("the node's log does not say %q:\n%s", want, said.String())
+			if !strings.Contains(logged.String(), want) {
+				t.Errorf("the node's log does not say %q:\n%s", want, logged.String())
 			}
 		}
 	})
@@ -175,12 +179,14 @@ func TestLogWithoutDisk(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := l.AddAndWait(t.Context(), &Entry{Call: "first"}); !errors.Is(err, os.ErrNotExist) || !errors.Is(l.Err(), os.ErrNotExist) {
 			t.Errorf("without a disk: %v, %v", err, l.Err())
 		}
 		if got := failingMetric(t, metrics); got != 1 {
 			t.Errorf("without a disk, the metric is %v", got)
 		}
+
 		if err := os.Mkdir(filepath.Dir(path), 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -191,6 +197,7 @@ func TestLogWithoutDisk(t *testing.T) {
 		if got := failingMetric(t, metrics); got != 0 {
 			t.Errorf("with a disk, the metric is %v", got)
 		}
+
 		l.Close()
 		data, err := os.ReadFile(path)
 		if err != nil || !strings.Contains(string(data), "first") || !strings.Contains(string(data), "second") || droppedLines(t, l) != 0 {
@@ -208,6 +215,7 @@ func TestRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	add := func(call string) {
 		t.Helper()
 		if err := l.AddAndWait(t.Context(), &Entry{Call: call}); err != nil {
@@ -220,6 +228,7 @@ func TestRotation(t *testing.T) {
 			t.Errorf("%s has %q, %v, want %s", path, data, err, call)
 		}
 	}
+
 	const last = 15
 	for i := range last + 1 {
 		add(fmt.Sprint(i))
@@ -229,10 +238,11 @@ func TestRotation(t *testing.T) {
 		expect(fmt.Sprintf("%s.%d", path, i), fmt.Sprint(last-i))
 		expect(fmt.Sprintf("%s.changes.%d", path, i), fmt.Sprint(last-i))
 	}
-	all, err := os.ReadDir(filepath.Dir(path))
-	if err != nil || len(all) != 2*(1+maxFiles) {
-		t.Errorf("there are %d files: %v", len(all), err)
+	files, err := os.ReadDir(filepath.Dir(path))
+	if err != nil || len(files) != 2*(1+maxFiles) {
+		t.Errorf("there are %d files: %v", len(files), err)
 	}
+
 	if err := os.Rename(path, path+".old"); err != nil {
 		t.Fatal(err)
 	}
@@ -245,6 +255,7 @@ func TestRotation(t *testing.T) {
 	if err := l.Reopen(); err != nil {
 		t.Fatal(err)
 	}
+
 	add("new")
 	expect(path+".changes", "new")
 	expect(path, "new")
@@ -255,7 +266,7 @@ func TestRotation(t *testing.T) {
 	l.Close()
 }
 
-// TestPermissionChangesFile: changes of rights are also in a file of their own, which other lines cannot fill.
+// TestPermissionChangesFile: permission changes also go to a separate file, which other lines cannot fill.
 func TestPermissionChangesFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "audit.log")
 	l, err := openWithFile(Config{Path: path, Now: time.Now, Logger: slog.New(slog.DiscardHandler), Metrics: prometheus.NewRegistry()},
@@ -266,12 +277,13 @@ func TestPermissionChangesFile(t *testing.T) {
 	if err := l.AddAndWait(t.Context(), &Entry{Call: "ChangeAccess", Description: "add user mallory"}); err != nil {
 		t.Fatal(err)
 	}
+
 	left := func() bool {
-		all, err := filepath.Glob(path + "*")
+		files, err := filepath.Glob(path + "*")
 		if err != nil {
 			t.Fatal(err)
 		}
-		return slices.ContainsFunc(all, func(name string) bool {
+		return slices.ContainsFunc(files, func(name string) bool {
 			data, _ := os.ReadFile(name) // one may just have been renamed
 			return !strings.HasPrefix(name, path+".changes") && strings.Contains(string(data), "mallory")
 		})
@@ -279,6 +291,7 @@ func TestPermissionChangesFile(t *testing.T) {
 	for left() {
 		l.Add(&Entry{Call: strings.Repeat("A", 1<<20), Result: "denied"})
 	}
+
 	l.Close()
 	if data, err := os.ReadFile(path + ".changes"); err != nil || !strings.Contains(string(data), "mallory") {
 		t.Errorf("the file of changes has %q, %v", data, err)
@@ -343,11 +356,13 @@ func TestLineFormat(t *testing.T) {
 		Revision:   892740489347072,
 		Duration:   812 * time.Microsecond,
 	}
+
 	const want = `{"t":"2026-12-20T07:30:00.123Z","node":"n1","user":"alice","cred":"token:7Hq2","from":"10.0.0.7:51000",` +
 		`"call":"Batch","op":"put","keys":["app/x"],"n":1,"result":"ok","rev":892740489347072,"us":812}` + "\n"
 	if got := e.encode("n1"); string(got) != want {
 		t.Errorf("the line is\n%swant\n%s", got, want)
 	}
+
 	e.Keys, e.Ranges = []string{"<a>", "\xff", strings.Repeat("é", 200) + "b"}, [][2]string{{"a", "b"}, {"p\xff", ""}}
 	for range maxKeysPerLine {
 		e.Keys = append(e.Keys, "more")
@@ -363,6 +378,7 @@ func TestLineFormat(t *testing.T) {
 	case len(got.Ranges) != 1, got.RangesBase64[0] != [2]string{"cP8=", ""}:
 		t.Errorf("ranges are %q, %q", got.Ranges, got.RangesBase64)
 	}
+
 	e.AllKeys = true
 	if err := json.Unmarshal(e.encode("n1"), &got); err != nil || len(got.Keys) != 2+maxKeysPerLine {
 		t.Errorf("all keys are %q, %v", got.Keys, err)

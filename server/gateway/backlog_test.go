@@ -14,6 +14,7 @@ func TestBacklogBoundsFirstBatches(t *testing.T) {
 	if quota := m.Budget.Limit() / backlogDivisor / mib; accepted < quota || accepted > quota+2 {
 		t.Errorf("a stalled stream holds %d MiB, want about %d", accepted, quota)
 	}
+
 	reader := m.NewBacklog("host").newWatch()
 	for range 2 {
 		if !reader.resize(mib) {

@@ -49,8 +49,8 @@ func wantClients(t *testing.T, p *ClientPool, stage string, want int) {
 	}
 }
 
-// TestClientsAreBounded: calls with the same login share a client. Clients are closed when they are idle, refused, or
-// too many.
+// TestClientsAreBounded: requests with the same credentials share a client. Clients are closed when they are idle,
+// rejected, or too numerous.
 func TestClientsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newOfflinePool(t, nil)
@@ -114,8 +114,8 @@ func TestMalformedTokens(t *testing.T) {
 	wantClients(t, p, "malformed", 0)
 }
 
-// TestManyAddresses: callers from very many addresses share clients instead of being refused. One with its own token keeps
-// its address.
+// TestManyAddresses: callers from very many addresses share clients instead of being rejected. A caller with its own token
+// keeps its address.
 func TestManyAddresses(t *testing.T) {
 	p := newOfflinePool(t, nil)
 	for i := range 2 * maxClients {
@@ -123,9 +123,9 @@ func TestManyAddresses(t *testing.T) {
 	}
 	wantClients(t, p, "one token", maxSeparateHosts+1)
 
-	own := Login{Token: "b", Host: "last"}
-	acquire(t, p, own)
-	if p.clients[own] == nil {
+	soleHost := Login{Token: "b", Host: "last"}
+	acquire(t, p, soleHost)
+	if p.clients[soleHost] == nil {
 		t.Error("the only host with a token has lost its address")
 	}
 }

@@ -17,8 +17,8 @@ type deadlineRecorder struct {
 	deadlines int
 }
 
-func (s *deadlineRecorder) SetWriteDeadline(by time.Time) error {
-	if !by.IsZero() {
+func (s *deadlineRecorder) SetWriteDeadline(deadline time.Time) error {
+	if !deadline.IsZero() {
 		s.deadlines++
 	}
 	return nil
@@ -45,6 +45,7 @@ func TestReadBody(t *testing.T) {
 			m, want := newTestMemory(), strings.Repeat("v", size)
 			req := httptest.NewRequest(http.MethodPut, "/", strings.NewReader(want))
 			req.ContentLength = int64(announced)
+
 			got, err := m.NewExchange(httptest.NewRecorder(), req, nil).ReadBody(t.Context(), limit, time.Minute)
 			switch {
 			case size > limit:

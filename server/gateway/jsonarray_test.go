@@ -21,18 +21,21 @@ func TestJSONArray(t *testing.T) {
 		if large {
 			elements = append([]element{{Key: strings.Repeat("<", chunkBytes)}}, elements...)
 		}
+
 		var got, want strings.Builder
 		array := NewJSONArray(&got, indent, escapeHTML)
 		for _, e := range elements {
 			array.Add(e)
 		}
 		array.End("\n")
-		whole := json.NewEncoder(&want)
-		whole.SetIndent("", indent)
-		whole.SetEscapeHTML(escapeHTML)
-		whole.Encode(elements)
+
+		encoder := json.NewEncoder(&want)
+		encoder.SetIndent("", indent)
+		encoder.SetEscapeHTML(escapeHTML)
+		encoder.Encode(elements)
 		return got.String() == want.String()
 	}
+
 	if !matches([]element{}, true, true, false) {
 		t.Error("the empty array differs")
 	}

@@ -6,23 +6,23 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// nodeWithoutAuth is a node of a cluster whose rights are off.
+// nodeWithoutAuth is a node in a cluster with authentication disabled.
 type nodeWithoutAuth struct{ Node }
 
 func (nodeWithoutAuth) IsMember() bool                   { return true }
 func (nodeWithoutAuth) Rights() kvdpb.AccessState_Rights { return kvdpb.AccessState_RIGHTS_OFF }
 
-// TestHostsWithoutLogins: while rights are off, each host has a client of its own, which the callers on that host
-// share. So no host can use all the capacity of the nodes.
+// TestHostsWithoutLogins: while authentication is disabled, each host has its own client, shared by the callers on that
+// host. So no host can use up the capacity of the nodes.
 func TestHostsWithoutLogins(t *testing.T) {
-	of := func(addr string) Login {
+	loginAt := func(addr string) Login {
 		l, err := ResolveLogin(t.Context(), nodeWithoutAuth{}, Credentials{Token: "any", Addr: addr})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return l
 	}
-	if of("192.0.2.1:1") != of("192.0.2.1:2") || of("192.0.2.1:1") == of("192.0.2.2:1") {
-		t.Errorf("logins are %+v and %+v on one host, and %+v on another", of("192.0.2.1:1"), of("192.0.2.1:2"), of("192.0.2.2:1"))
+	if loginAt("192.0.2.1:1") != loginAt("192.0.2.1:2") || loginAt("192.0.2.1:1") == loginAt("192.0.2.2:1") {
+		t.Errorf("logins are %+v and %+v on one host, and %+v on another", loginAt("192.0.2.1:1"), loginAt("192.0.2.1:2"), loginAt("192.0.2.2:1"))
 	}
 }

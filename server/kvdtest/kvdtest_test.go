@@ -19,6 +19,7 @@ func TestStart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		m, err := cluster.Client().Admin().ClusterMap(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -33,6 +34,7 @@ func TestStart(t *testing.T) {
 	if !passed {
 		return
 	}
+
 	if _, err := os.Stat(cluster.dir); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("data directory after the test: got %v, want ErrNotExist", err)
 	}

@@ -37,11 +37,11 @@ func valuesOf(t *testing.T, r *kvdpb.GetSamplesResponse, figure string, le float
 func TestRecordsLastHour(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		reg := prometheus.NewRegistry()
-		refused := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "kvd_connections_refused_total"}, []string{"port"})
+		rejected := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "kvd_connections_refused_total"}, []string{"port"})
 		waits := prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: "kvd_txn_wait_seconds", Buckets: doublingBounds(100e-6, 16)}, []string{"shard"})
-		var stands atomic.Int64 // how long the process is stopped while it gathers metrics
-		queue := prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_shard_queue_bytes"}, func() float64 { time.Sleep(time.Duration(stands.Load())); return 7 })
-		reg.MustRegister(refused, waits, queue)
+		var stall atomic.Int64 // how long the process stalls while it collects metrics
+		queue := prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "kvd_shard_queue_bytes"}, func() float64 { time.Sleep(time.Duration(stall.Load())); return 7 })
+		reg.MustRegister(rejected, waits, queue)
 
 		r := New(reg, func() []string { return nil })
 		stop, done := make(chan struct{}), make(chan struct{})
@@ -49,13 +49,14 @@ func TestRecordsLastHour(t *testing.T) {
 		defer func() { close(stop); <-done }()
 		time.Sleep(Interval / 2)
 		for range 2 * MaxSamples {
-			refused.WithLabelValues("client").Add(2)
-			refused.WithLabelValues("http").Inc()
+			rejected.WithLabelValues("client").Add(2)
+			rejected.WithLabelValues("http").Inc()
 			waits.WithLabelValues("1").Observe(0.01)
 			waits.WithLabelValues("2").Observe(2)
 			time.Sleep(Interval)
 		}
 		synctest.Wait()
+
 		got := r.Read(nil)
 		three := slices.Repeat([]float32{3}, MaxSamples)
 		if v := valuesOf(t, got, "kvd_connections_refused_total", 0); !slices.Equal(v, three) {
@@ -70,9 +71,9 @@ func TestRecordsLastHour(t *testing.T) {
 			t.Errorf("a gauge has %v", v)
 		}
 
-		stands.Store(int64(3 * Interval))
+		stall.Store(int64(3 * Interval))
 		time.Sleep(Interval + silenceCheckInterval)
-		stands.Store(0)
+		stall.Store(0)
 		time.Sleep(4 * Interval)
 		synctest.Wait()
 		v := valuesOf(t, r.Read([]string{"kvd_shard_queue_bytes"}), "kvd_shard_queue_bytes", 0)
@@ -91,20 +92,22 @@ func TestRecordsLastHour(t *testing.T) {
 // TestSilences: a recorder has the times in which other nodes were unreachable, but not for nodes that were never reachable.
 func TestSilences(t *testing.T) {
 	var s silences
-	at := time.Now()
-	note := func(silent ...string) {
-		s.update(silent, at)
-		at = at.Add(time.Minute)
+	now := time.Now()
+	note := func(unreachable ...string) {
+		s.update(unreachable, now)
+		now = now.Add(time.Minute)
 	}
+
 	note("n2", "n3") // the node has just been started
 	note("n3")
 	note("n2", "n3")
 	note("n3")
 	note("n2", "n3")
-	got := s.read(at)
+	got := s.read(now)
 	if len(got) != 2 || got[0].Node != "n2" || got[0].BeganMs != 180_000 || got[0].EndedMs != 120_000 || got[1].BeganMs != 60_000 || got[1].EndedMs != 0 {
 		t.Errorf("the silences are %v", got)
 	}
+
 	for range 10 * maxSilences {
 		note("n2")
 		note()
@@ -112,7 +115,8 @@ func TestSilences(t *testing.T) {
 	if len(s.ended) > maxSilences {
 		t.Errorf("%d silences are kept", len(s.ended))
 	}
-	at = at.Add(MaxSamples * Interval)
+
+	now = now.Add(MaxSamples * Interval)
 	note()
 	if len(s.ended) != 0 {
 		t.Errorf("after an hour there are still %v", s.ended)

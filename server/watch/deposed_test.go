@@ -20,8 +20,8 @@ func (deposedShard) Linearize(context.Context) error { return errors.New("not th
 // their new owner sends the same events.
 func TestDeposedLeaderReplaysNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		shard, all := deposedShard{newPreparedShard(t)}, NewDispatchers(NewMetrics(prometheus.NewRegistry()))
-		t.Cleanup(all.Wait)
+		shard, dispatchers := deposedShard{newPreparedShard(t)}, NewDispatchers(NewMetrics(prometheus.NewRegistry()))
+		t.Cleanup(dispatchers.Wait)
 		close(shard.resolved)
 		batch := shard.store.Begin(2, 1)
 		if _, _, err := batch.Put(preparedAt+1, []byte("moved"), nil, 0); err != nil {
@@ -30,7 +30,7 @@ func TestDeposedLeaderReplaysNothing(t *testing.T) {
 		batch.Commit(preparedAt + 1)
 
 		responses := make(chan *kvdpb.WatchResponse, 10)
-		stream := all.NewStream(func(_ context.Context, resp *kvdpb.WatchResponse) error {
+		stream := dispatchers.NewStream(func(_ context.Context, resp *kvdpb.WatchResponse) error {
 			responses <- resp
 			return nil
 		}, newAccount(1<<30))

@@ -6,12 +6,12 @@ import (
 )
 
 // TestOthersClosedWhileSending: the tracker closes a revision on the other shards while a feed is still sending its changes
-// up to there. The client is told of these shards at once, not at the next write.
+// up to there. The client learns about these shards immediately, not at the next write.
 func TestOthersClosedWhileSending(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		all := NewDispatchers(nil)
-		all.closedRevisions.requestedRevision, all.closedRevisions.closedRevision = 7, 7
-		s := &sender{feed: &feed{stream: all.NewStream(nil, Account{})}, unsyncedWatches: newWatchIndex(), otherShardsReportRevision: 7}
+		dispatchers := NewDispatchers(nil)
+		dispatchers.closedRevisions.requestedRevision, dispatchers.closedRevisions.closedRevision = 7, 7
+		s := &sender{feed: &feed{stream: dispatchers.NewStream(nil, Account{})}, unsyncedWatches: newWatchIndex(), otherShardsReportRevision: 7}
 		s.waitForWork(t.Context(), nil) // if it waited for ever, synctest would report a deadlock
 	})
 }

@@ -22,8 +22,9 @@ func TestWatchIndex(t *testing.T) {
 		}
 		return k
 	}
-	x, all := newWatchIndex(), make(map[uint64]*watch)
-	var told watcherGroup
+
+	x, watches := newWatchIndex(), make(map[uint64]*watch)
+	var group watcherGroup
 	for id := uint64(1); id < 3000; id++ {
 		w := &watch{id: id, start: key(4), wantsPuts: rng.IntN(4) > 0, withPrev: rng.IntN(100) == 0, afterRevision: uint64(max(rng.IntN(40)-30, 0))}
 		w.wantsDeletes = !w.wantsPuts || rng.IntN(4) > 0
@@ -35,28 +36,30 @@ func TestWatchIndex(t *testing.T) {
 		case 2:
 			w.end = key(4)
 		}
+
 		x.add(w)
-		all[id] = w
-		if victims := slices.Collect(maps.Values(all)); rng.IntN(3) > 0 {
+		watches[id] = w
+		if victims := slices.Collect(maps.Values(watches)); rng.IntN(3) > 0 {
 			w := victims[rng.IntN(len(victims))]
 			x.remove(w)
 			x.remove(w)
-			delete(all, w.id)
+			delete(watches, w.id)
 		}
-		told.reset()
+
+		group.reset()
 		for rev := range uint64(10) {
-			checkWatcherGroup(t, x, &told, all, &store.Change{
+			checkWatcherGroup(t, x, &group, watches, &store.Change{
 				Version: store.Version{Key: key(2 + rng.IntN(4)), ModRevision: rev + 1}, Deleted: rng.IntN(3) == 0,
 			})
 		}
 	}
 }
 
-func checkWatcherGroup(t *testing.T, x *watchIndex, told *watcherGroup, all map[uint64]*watch, c *store.Change) {
+func checkWatcherGroup(t *testing.T, x *watchIndex, group *watcherGroup, watches map[uint64]*watch, c *store.Change) {
 	t.Helper()
 	var want []uint64
-	wanted, prevWanted, prev := false, false, false
-	for id, w := range all {
+	var wanted, prevWanted, prev bool
+	for id, w := range watches {
 		in := bytes.Compare(c.Key, w.start) >= 0 && (len(w.end) == 0 || bytes.Compare(c.Key, w.end) < 0)
 		if !in || !w.wants(c.Deleted) {
 			continue
@@ -67,10 +70,11 @@ func checkWatcherGroup(t *testing.T, x *watchIndex, told *watcherGroup, all map[
 			prev = prev || w.withPrev
 		}
 	}
-	told.setForChange(x, c)
+
+	group.setForChange(x, c)
 	slices.Sort(want)
-	if got := slices.Sorted(slices.Values(told.watchIDs)); !slices.Equal(got, want) || told.withPrev != prev {
-		t.Fatalf("%x at %d, deleted: %v: watches %v, with the previous: %v; want %v, %v", c.Key, c.ModRevision, c.Deleted, got, told.withPrev, want, prev)
+	if got := slices.Sorted(slices.Values(group.watchIDs)); !slices.Equal(got, want) || group.withPrev != prev {
+		t.Fatalf("%x at %d, deleted: %v: watches %v, with the previous: %v; want %v, %v", c.Key, c.ModRevision, c.Deleted, got, group.withPrev, want, prev)
 	}
 	if got, gotPrev := x.wants(c.Key, c.Deleted); got != wanted || gotPrev != prevWanted {
 		t.Fatalf("%x, deleted: %v: wanted: %v, with the previous: %v; want %v, %v", c.Key, c.Deleted, got, gotPrev, wanted, prevWanted)

@@ -48,15 +48,15 @@ func (*preparedShard) CheckLayout(*kvdpb.Header, *kvdpb.WatchCreate) error      
 func (*preparedShard) Header() *kvdpb.ResponseHeader                            { return nil }
 func (*preparedShard) APIError(error) *kvdpb.Error                              { return new(kvdpb.Error) }
 
-func (*preparedShard) CloseRevision(_ context.Context, at uint64, _ []conflict.Access) (uint64, error) {
-	return max(at, preparedAt), nil
+func (*preparedShard) CloseRevision(_ context.Context, revision uint64, _ []conflict.Access) (uint64, error) {
+	return max(revision, preparedAt), nil
 }
 
-func (s *preparedShard) CompleteRevision(at uint64) (uint64, <-chan struct{}) {
+func (s *preparedShard) CompleteRevision(revision uint64) (uint64, <-chan struct{}) {
 	if intents, resolved := s.Unresolved(); len(intents) > 0 {
-		return min(at, preparedAt), resolved
+		return min(revision, preparedAt), resolved
 	}
-	return at, nil
+	return revision, nil
 }
 
 func (s *preparedShard) Unresolved() ([]fsm.IntentInfo, <-chan struct{}) {
@@ -76,12 +76,12 @@ func newAccount(bytes int) Account {
 // TestRejectedWatchLeavesNoDispatcher: a watch that is rejected for lack of memory starts nothing that the node would wait
 // for at a compaction or at shutdown.
 func TestRejectedWatchLeavesNoDispatcher(t *testing.T) {
-	all := NewDispatchers(nil)
-	err := all.NewStream(nil, newAccount(1)).CreateWatch(t.Context(), newPreparedShard(t), nil, new(kvdpb.WatchCreate))
+	dispatchers := NewDispatchers(nil)
+	err := dispatchers.NewStream(nil, newAccount(1)).CreateWatch(t.Context(), newPreparedShard(t), nil, new(kvdpb.WatchCreate))
 	if !errors.Is(err, memory.ErrOverloaded) {
 		t.Fatalf("got %v, want ErrOverloaded", err)
 	}
-	if got := len(all.list()); got != 0 {
+	if got := len(dispatchers.list()); got != 0 {
 		t.Errorf("got %d dispatchers, want 0", got)
 	}
 }
@@ -90,11 +90,11 @@ func TestRejectedWatchLeavesNoDispatcher(t *testing.T) {
 // may already have acknowledged at a revision above this node's clock. Watches of other keys do not wait for it.
 func TestPresentProgressCoversPreparedWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		shard, all := newPreparedShard(t), NewDispatchers(NewMetrics(prometheus.NewRegistry()))
-		t.Cleanup(all.Wait)
+		shard, dispatchers := newPreparedShard(t), NewDispatchers(NewMetrics(prometheus.NewRegistry()))
+		t.Cleanup(dispatchers.Wait)
 		requestPresent := func(key string) <-chan uint64 {
 			complete := make(chan uint64, 10)
-			stream := all.NewStream(func(_ context.Context, resp *kvdpb.WatchResponse) error {
+			stream := dispatchers.NewStream(func(_ context.Context, resp *kvdpb.WatchResponse) error {
 				if resp.Advanced != 0 {
 					complete <- resp.Complete
 				}

@@ -57,22 +57,25 @@ func TestClusterKey(t *testing.T) {
 	if !bytes.Equal(a.TrustedPEM(), deriveAuthority(t, secretA).TrustedPEM()) {
 		t.Error("two nodes have different CAs")
 	}
+
 	b := deriveAuthority(t, secretB)
 	if trusts(t, a, b) || trusts(t, b, a) {
 		t.Error("clusters with different keys trust each other")
 	}
-	both := deriveAuthority(t, secretB+"\n"+secretA+"\n") // signs with b
-	if !trusts(t, both, a) || !trusts(t, both, b) || trusts(t, a, both) || !trusts(t, b, both) {
+
+	twoKeys := deriveAuthority(t, secretB+"\n"+secretA+"\n") // signs with b
+	if !trusts(t, twoKeys, a) || !trusts(t, twoKeys, b) || trusts(t, a, twoKeys) || !trusts(t, b, twoKeys) {
 		t.Error("of two keys, the first signs, and both are trusted")
 	}
-	for key, wrong := range map[string]string{
+
+	for key, wantErr := range map[string]string{
 		"":                               "no cluster key",
 		"secret":                         "at least 32",
 		secretA + "\nsecret":             "cluster key 2",
 		strings.Repeat(secretA+"\n", 17): "at most 16",
 	} {
-		if _, err := ca.DeriveFromKey([]byte(key)); err == nil || !strings.Contains(err.Error(), wrong) || strings.Contains(err.Error(), "secret") {
-			t.Errorf("%.20q: %v, want %q, and no secret", key, err, wrong)
+		if _, err := ca.DeriveFromKey([]byte(key)); err == nil || !strings.Contains(err.Error(), wantErr) || strings.Contains(err.Error(), "secret") {
+			t.Errorf("%.20q: %v, want %q, and no secret", key, err, wantErr)
 		}
 	}
 }
@@ -91,9 +94,9 @@ func keyFile(t *testing.T, key string) (string, func(string)) {
 }
 
 // openClusterKeySource returns a Source with the certificates that a node derives from a cluster key.
-func openClusterKeySource(t *testing.T, file, node string, at time.Time) *secure.Source {
+func openClusterKeySource(t *testing.T, file, node string, now time.Time) *secure.Source {
 	t.Helper()
-	s, err := secure.Open(secure.Config{Node: node, WallClock: func() time.Time { return at }, Read: ca.ClusterKeyIssuer(file, node, []string{"10.0.0.1"})})
+	s, err := secure.Open(secure.Config{Node: node, WallClock: func() time.Time { return now }, Read: ca.ClusterKeyIssuer(file, node, []string{"10.0.0.1"})})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -101,22 +104,23 @@ func openClusterKeySource(t *testing.T, file, node string, at time.Time) *secure
 	return s
 }
 
-// TestClusterKeyChanges: a node accepts new keys in the documented steps. If the other nodes would refuse it with the new
-// key, it keeps the old one, and the error names the likely cause.
+// TestClusterKeyChanges: a node accepts new keys in the documented steps. If its peers would reject it with the new key,
+// it keeps the old one, and the error names the likely cause.
 func TestClusterKeyChanges(t *testing.T) {
 	file, write := keyFile(t, secretA)
 	s := openClusterKeySource(t, file, "n1", caStart)
-	for _, refused := range []struct{ key, why string }{
+	for _, invalid := range []struct{ key, wantErr string }{
 		{"short", "5 characters"},
 		{secretB + "\n", "first make all nodes trust"},
 		{secretA + secretB + "\n", "cluster key 1 is as long as several"},
 		{"\ufeff" + secretA + "\n" + secretB + "\n", "byte-order mark"},
 	} {
-		write(refused.key)
-		if err := s.Reload(); err == nil || !strings.Contains(err.Error(), refused.why) || !strings.Contains(err.Error(), file) || s.Warning() == nil {
-			t.Errorf("%.20q: %v, want %q and the file; warning %v", refused.key, err, refused.why, s.Warning())
+		write(invalid.key)
+		if err := s.Reload(); err == nil || !strings.Contains(err.Error(), invalid.wantErr) || !strings.Contains(err.Error(), file) || s.Warning() == nil {
+			t.Errorf("%.20q: %v, want %q and the file; warning %v", invalid.key, err, invalid.wantErr, s.Warning())
 		}
 	}
+
 	for _, step := range []string{secretA + "\n" + secretB, secretB + "\r\n" + secretA + "\r\n", secretB} {
 		write(step)
 		if err := errors.Join(s.Reload(), s.Warning()); err != nil {
@@ -136,6 +140,7 @@ func TestClusterKeysOfEarlierReleases(t *testing.T) {
 		return string(data)
 	}
 	as := func(key string) string { return string(deriveAuthority(t, key).TrustedPEM()) }
+
 	for _, c := range []struct{ name, file, as string }{
 		{"line ends of Windows", secretB + "\r\n" + secretA + "\r\n", secretB + " " + secretA},
 		{"UTF-16", utf16(secretB + "\r\n" + secretA + "\r\n"), secretB + " " + secretA},
@@ -144,6 +149,7 @@ func TestClusterKeysOfEarlierReleases(t *testing.T) {
 			t.Errorf("%s: other secrets, or a doubt: %q", c.name, got.Hint)
 		}
 	}
+
 	for name, key := range map[string]string{
 		"byte-order mark": "\ufeff" + secretA, "UTF-16 without a line end": utf16(secretA),
 		"twice as long": secretA + secretB, "no text": strings.Repeat("\xf0\x00\x01\xff", 8),
@@ -168,36 +174,39 @@ func TestClusterKeysOfEarlierReleases(t *testing.T) {
 func TestClusterKeyIgnoresClocks(t *testing.T) {
 	file, _ := keyFile(t, secretA)
 	const days = 24 * time.Hour
-	right := openClusterKeySource(t, file, "n1", caStart)
+	accurate := openClusterKeySource(t, file, "n1", caStart)
 	dated, err := deriveAuthority(t, secretA).IssueNode("n2", nil, caStart)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, off := range []time.Duration{-3 * time.Hour, 3 * time.Hour, -33 * days, 33 * days, -60 * 365 * days, 60 * 365 * days} {
-		wrong := openClusterKeySource(t, file, "n2", caStart.Add(off))
-		if err := errors.Join(wrong.Warning(), wrong.Reload()); err != nil {
+		skewed := openClusterKeySource(t, file, "n2", caStart.Add(off))
+		if err := errors.Join(skewed.Warning(), skewed.Reload()); err != nil {
 			t.Errorf("%v: %v", off, err)
 		}
+
 		chain := func(s *secure.Source) tls.ConnectionState {
-			own, err := s.ConfigFromNodes().GetCertificate(nil)
+			cert, err := s.ConfigFromNodes().GetCertificate(nil)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return tls.ConnectionState{PeerCertificates: []*x509.Certificate{own.Leaf}}
+			return tls.ConnectionState{PeerCertificates: []*x509.Certificate{cert.Leaf}}
 		}
 		released, err := secure.ParseCertificates(dated.Certificate)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(right.ConfigToNode("n2").VerifyConnection(chain(wrong)), wrong.ConfigToNode("n1").VerifyConnection(chain(right)),
-			wrong.ConfigToServer("db1").VerifyConnection(chain(right)),
-			wrong.ConfigToNode("n2").VerifyConnection(tls.ConnectionState{PeerCertificates: released})); err != nil {
+		if err := errors.Join(accurate.ConfigToNode("n2").VerifyConnection(chain(skewed)), skewed.ConfigToNode("n1").VerifyConnection(chain(accurate)),
+			skewed.ConfigToServer("db1").VerifyConnection(chain(accurate)),
+			skewed.ConfigToNode("n2").VerifyConnection(tls.ConnectionState{PeerCertificates: released})); err != nil {
 			t.Errorf("%v: %v", off, err)
 		}
+
 		// Nodes of earlier releases and other clients check the validity.
 		roots := x509.NewCertPool()
 		roots.AppendCertsFromPEM(deriveAuthority(t, secretA).TrustedPEM())
-		if _, err := chain(wrong).PeerCertificates[0].Verify(x509.VerifyOptions{DNSName: "10.0.0.1", Roots: roots, CurrentTime: caStart}); err != nil {
+		if _, err := chain(skewed).PeerCertificates[0].Verify(x509.VerifyOptions{DNSName: "10.0.0.1", Roots: roots, CurrentTime: caStart}); err != nil {
 			t.Errorf("%v: other clients: %v", off, err)
 		}
 	}
@@ -217,6 +226,7 @@ func TestClientsThatCheckHostNames(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(f.CA)
 	for host, want := range map[string]bool{"10.0.0.1": true, "db1.example.com": true, "::1": true, "10.0.0.2": false, "n1": false} {
@@ -224,6 +234,7 @@ func TestClientsThatCheckHostNames(t *testing.T) {
 			t.Errorf("%s: %v", host, err)
 		}
 	}
+
 	for _, host := range []string{"", "db1:7400", "a b", "https://db1"} {
 		if _, err := a.IssueNode("n1", []string{host}, caStart); err == nil || !strings.Contains(err.Error(), "invalid host") {
 			t.Errorf("host %q: %v", host, err)
@@ -250,6 +261,7 @@ func TestUserIsNoServer(t *testing.T) {
 		}
 		return pair.Leaf
 	}
+
 	user, node := leaf(a.IssueUser("alice", caStart)), leaf(a.IssueNode("n1", nil, caStart))
 	for _, c := range []struct {
 		name   string
@@ -277,6 +289,7 @@ func TestUserIsNoServer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	released := *user
 	released.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
 	der, err := x509.CreateCertificate(nil, &released, a.SigningCertificate(), user.PublicKey, key)
@@ -287,6 +300,7 @@ func TestUserIsNoServer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	file, _ := keyFile(t, secretA)
 	for _, cert := range []*x509.Certificate{old, user} {
 		if err := openClusterKeySource(t, file, "n1", caStart).ConfigFromClients().
@@ -298,19 +312,20 @@ func TestUserIsNoServer(t *testing.T) {
 
 // TestRenew: a renewed certificate has the same names as the old one, and is not valid longer than the CA.
 func TestRenew(t *testing.T) {
-	made, err := ca.New(caStart)
+	created, err := ca.New(caStart)
 	if err != nil {
 		t.Fatal(err)
 	}
-	key, err := made.Key()
+	key, err := created.Key()
 	if err != nil {
 		t.Fatal(err)
 	}
 	other := deriveAuthority(t, secretA)
-	a, err := ca.Load(append(other.TrustedPEM(), made.TrustedPEM()...), key) // the one of the key is used to sign
+	a, err := ca.Load(append(other.TrustedPEM(), created.TrustedPEM()...), key) // the one of the key is used to sign
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	leaf := func(f secure.Files, err error) *x509.Certificate {
 		t.Helper()
 		if err != nil {
@@ -322,19 +337,21 @@ func TestRenew(t *testing.T) {
 		}
 		return certs[0]
 	}
+
 	old := leaf(a.IssueNode("n1", []string{"10.0.0.1", "db1"}, caStart))
 	late := caStart.Add(ca.Lifetime - 24*time.Hour)
 	renewed := leaf(a.Renew(old, late))
-	who, err := secure.IdentityOf(renewed)
-	if err != nil || who.Node != "n1" || renewed.VerifyHostname("10.0.0.1") != nil || renewed.VerifyHostname("db1") != nil {
-		t.Errorf("renewed for %v, %v, %v: %v", who, renewed.IPAddresses, renewed.DNSNames, err)
+	identity, err := secure.IdentityOf(renewed)
+	if err != nil || identity.Node != "n1" || renewed.VerifyHostname("10.0.0.1") != nil || renewed.VerifyHostname("db1") != nil {
+		t.Errorf("renewed for %v, %v, %v: %v", identity, renewed.IPAddresses, renewed.DNSNames, err)
 	}
-	if !renewed.NotAfter.Equal(made.SigningCertificate().NotAfter) {
-		t.Errorf("it ends %v, and the CA %v", renewed.NotAfter, made.SigningCertificate().NotAfter)
+	if !renewed.NotAfter.Equal(created.SigningCertificate().NotAfter) {
+		t.Errorf("it ends %v, and the CA %v", renewed.NotAfter, created.SigningCertificate().NotAfter)
 	}
-	for _, at := range []time.Time{time.Unix(0, 0), caStart.Add(ca.Lifetime + time.Hour)} {
-		if _, err := a.Renew(old, at); err == nil || !strings.Contains(err.Error(), "fix the clock") {
-			t.Errorf("the CA signs at %v: %v", at, err)
+
+	for _, now := range []time.Time{time.Unix(0, 0), caStart.Add(ca.Lifetime + time.Hour)} {
+		if _, err := a.Renew(old, now); err == nil || !strings.Contains(err.Error(), "fix the clock") {
+			t.Errorf("the CA signs at %v: %v", now, err)
 		}
 	}
 	if _, err := ca.Load(other.TrustedPEM(), key); err == nil {
@@ -343,7 +360,7 @@ func TestRenew(t *testing.T) {
 }
 
 // TestStartOfValidity: the validity of a user's certificate begins exactly when it was issued, so that older ones can be
-// rejected. That of a server begins earlier, for clients whose clocks are behind.
+// rejected. A server's begins earlier, for clients whose clocks are behind.
 func TestStartOfValidity(t *testing.T) {
 	a := deriveAuthority(t, secretA)
 	user, err := a.IssueUser("cart", caStart)

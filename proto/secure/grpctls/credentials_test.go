@@ -35,8 +35,8 @@ func source(t *testing.T, node string, f secure.Files, err error) *secure.Source
 	return s
 }
 
-// TestCallsWithAndWithoutTLS: a gRPC port accepts clients with and without TLS, identifies them, and refuses others
-// with a reason.
+// TestCallsWithAndWithoutTLS: a gRPC port accepts clients with and without TLS, identifies them, and rejects others with a
+// reason.
 func TestCallsWithAndWithoutTLS(t *testing.T) {
 	a, err := ca.New(time.Now())
 	if err != nil {
@@ -46,6 +46,7 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f, err := a.IssueNode("n1", nil, time.Now())
 	n1 := source(t, "n1", f, err)
 	f, err = a.IssueUser("alice", time.Now())
@@ -54,7 +55,7 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 	eve := source(t, "", f, err)
 	f.CA = a.TrustedPEM()
 	f.Certificate, f.Key = nil, nil
-	nobody := source(t, "", f, err)
+	anonymous := source(t, "", f, err)
 
 	serve := func(plaintext bool) (addr string, callers chan string) {
 		callers = make(chan string, 8)
@@ -62,6 +63,7 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		port := secure.Port{TLS: n1.ConfigFromClients(secure.ProtoHTTP2), AllowsPlaintext: func() bool { return plaintext }}
 		s := grpc.NewServer(grpc.Creds(grpctls.ServerCredentials(port)), grpc.UnaryInterceptor(
 			func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -78,6 +80,7 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 		t.Cleanup(s.Stop)
 		return l.Addr().String(), callers
 	}
+
 	call := func(addr string, creds credentials.TransportCredentials) error {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
@@ -94,22 +97,22 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 		return err
 	}
 
-	both, callers := serve(true)
-	only, _ := serve(false)
+	mixedAddr, callers := serve(true)
+	tlsOnlyAddr, _ := serve(false)
 	for _, c := range []struct {
 		name      string
 		configure func(string) *tls.Config
 		want      string // identity seen by the port that accepts both
 		rejected  string // error of the port that accepts only TLS
 	}{
-		{"plaintext", nil, "insecure an unnamed client", only + ": the node requires TLS"},
-		{"no certificate", nobody.ConfigToServer, "tls an unnamed client", ""},
+		{"plaintext", nil, "insecure an unnamed client", tlsOnlyAddr + ": the node requires TLS"},
+		{"no certificate", anonymous.ConfigToServer, "tls an unnamed client", ""},
 		{"a user", alice.ConfigToServer, "tls user alice", ""},
 		{"another CA", eve.ConfigToServer, "", "certificate of node n1 was signed by"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			creds := grpctls.ClientCredentials(c.configure)
-			if err := call(both, creds); (err == nil) != (c.want != "") {
+			if err := call(mixedAddr, creds); (err == nil) != (c.want != "") {
 				t.Fatal(err)
 			}
 			if c.want != "" {
@@ -117,7 +120,8 @@ func TestCallsWithAndWithoutTLS(t *testing.T) {
 					t.Errorf("the node sees %q, want %q", got, c.want)
 				}
 			}
-			err := call(only, creds)
+
+			err := call(tlsOnlyAddr, creds)
 			if (c.rejected == "" && err != nil) || (c.rejected != "" && (status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), c.rejected))) {
 				t.Errorf("the port without plaintext: %v, want %q", err, c.rejected)
 			}

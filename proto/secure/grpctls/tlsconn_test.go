@@ -45,6 +45,7 @@ func TestIdleConnectionsHoldNoBuffer(t *testing.T) {
 	grpc_health_v1.RegisterHealthServer(s, health.NewServer())
 	defer s.Stop()
 	go func() { _ = s.Serve(socket.Listener{Listener: inner}) }()
+
 	before := heapBytes()
 	for range conns {
 		c, err := grpc.NewClient("passthrough:///"+inner.Addr().String(), grpc.WithReadBufferSize(bufferBytes),
@@ -57,6 +58,7 @@ func TestIdleConnectionsHoldNoBuffer(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
+
 		c.Connect()
 		for state := c.GetState(); state != connectivity.Ready; state = c.GetState() {
 			if !c.WaitForStateChange(t.Context(), state) {
@@ -67,6 +69,7 @@ func TestIdleConnectionsHoldNoBuffer(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	held := heapBytes() - before
 	t.Logf("%d idle connections hold %d KiB each", conns, held/conns>>10)
 	if held > conns*bufferBytes/4 {
@@ -91,6 +94,7 @@ func TestReadOnReady(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer inner.Close()
+
 	accepted := make(chan net.Conn, 1)
 	go func() {
 		conn, err := inner.Accept()
@@ -102,6 +106,7 @@ func TestReadOnReady(t *testing.T) {
 			accepted <- made
 		}
 	}()
+
 	conn, err := net.Dial("tcp", inner.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -113,6 +118,7 @@ func TestReadOnReady(t *testing.T) {
 	defer near.Close()
 	far := <-accepted
 	defer far.Close()
+
 	var sent []byte
 	sizes := []int{1, 511, 512, 513, 1024, 16 << 10, 16<<10 + 1, 16<<10 + 512, 100_000, 3}
 	for i, size := range sizes {
@@ -125,6 +131,7 @@ func TestReadOnReady(t *testing.T) {
 			rest = rest[size:]
 		}
 	}()
+
 	reader := near.(interface {
 		ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, error)
 	})

@@ -16,7 +16,7 @@ import (
 )
 
 // checkSim simulates services for a checkRunner in virtual time. The TCP target of a check is the time after which its
-// service answers, such as "8s:1".
+// service responds, such as "8s:1".
 type checkSim struct {
 	runner *checkRunner
 	mu     sync.Mutex // guards checks
@@ -61,20 +61,20 @@ func newCheckSim(ctx context.Context) *checkSim {
 	return w
 }
 
-// addChecks registers n checks with an interval, whose services take a time to answer.
-func (w *checkSim) addChecks(t *testing.T, kind string, n int, interval, takes time.Duration) {
+// addChecks registers n checks with an interval, whose services respond after latency.
+func (w *checkSim) addChecks(t *testing.T, kind string, n int, interval, latency time.Duration) {
 	t.Helper()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i := range n {
-		d := checkDefinition{CheckID: fmt.Sprintf("%s %d", kind, i), TCP: takes.String() + ":1", Interval: duration(interval)}
+		d := checkDefinition{CheckID: fmt.Sprintf("%s %d", kind, i), TCP: latency.String() + ":1", Interval: duration(interval)}
 		r, err := d.toRecord()
 		if err != nil {
 			t.Fatal(err)
 		}
 		r.Machine = d.CheckID
-		at := recordPath{service: d.CheckID, machine: "m", id: d.CheckID, checkID: d.CheckID}
-		w.checks[d.CheckID] = &simCheck{directoryCheck: &directoryCheck{recordPath: at, checkRecord: *r, recordRevision: client.RevisionAt(time.Now())}}
+		path := recordPath{service: d.CheckID, machine: "m", id: d.CheckID, checkID: d.CheckID}
+		w.checks[d.CheckID] = &simCheck{directoryCheck: &directoryCheck{recordPath: path, checkRecord: *r, recordRevision: client.RevisionAt(time.Now())}}
 	}
 }
 
@@ -98,17 +98,17 @@ func (w *checkSim) Call(ctx context.Context, machine string, target *probe.Targe
 func (w *checkSim) advance(d time.Duration) {
 	for range d / tickInterval {
 		time.Sleep(tickInterval)
-		var all []*directoryCheck
+		var checks []*directoryCheck
 		w.mu.Lock()
 		for _, c := range w.checks {
 			if c.aliveLease != 0 && time.Now().After(c.healthyUntil) {
 				c.expiries++
 				c.setState(c.Status, 0)
 			}
-			all = append(all, c.directoryCheck)
+			checks = append(checks, c.directoryCheck)
 		}
 		w.mu.Unlock()
-		w.runner.schedule(time.Now(), all, nil)
+		w.runner.schedule(time.Now(), checks, nil)
 		synctest.Wait()
 	}
 }
@@ -134,19 +134,21 @@ func TestChecksOncePerInterval(t *testing.T) {
 		w.advance(11 * time.Second) // until the calls are spread
 		begin := time.Now()
 		w.advance(20 * time.Second)
+
 		seconds := make(map[time.Duration]int)
 		for id, c := range w.checks {
 			n := 0
-			for _, at := range c.calls {
-				if !at.Before(begin) {
+			for _, calledAt := range c.calls {
+				if !calledAt.Before(begin) {
 					n++
-					seconds[at.Sub(begin)/time.Second]++
+					seconds[calledAt.Sub(begin)/time.Second]++
 				}
 			}
 			if n < 1 || n > 3 || c.expiries > 0 || c.currentStatus() != probe.Passing {
 				t.Fatalf("%s was made %d times in 2 intervals, and has lapsed %d times", id, n, c.expiries)
 			}
 		}
+
 		for second, n := range seconds {
 			if n > maxNodeChecks/5 {
 				t.Errorf("%d of %d checks were made in second %d of their interval of 10 s", n, maxNodeChecks, second)
@@ -164,10 +166,11 @@ func TestHangingServices(t *testing.T) {
 		w.advance(30 * time.Second)
 		begin := time.Now()
 		w.advance(30 * time.Second)
+
 		for id, c := range w.checks {
 			late := 0
-			for i, at := range c.calls {
-				if at.After(begin) && at.Sub(c.calls[i-1]) > c.Every+tickInterval {
+			for i, calledAt := range c.calls {
+				if calledAt.After(begin) && calledAt.Sub(c.calls[i-1]) > c.Every+tickInterval {
 					late++
 				}
 			}

@@ -26,6 +26,7 @@ func TestHealthReadsOneSnapshot(t *testing.T) {
 		} {
 			interleave(func(int) (read, deregister, check func()) {
 				c.leader.put("catalog/register", `{"Node":"ext","Address":"192.0.2.1","Service":{"Service":"db"},"Check":{"Name":"down"}}`)
+
 				healthy := false
 				read = func() { healthy = isHealthy() }
 				deregister = func() { c.leader.put("catalog/deregister", `{"Node":"ext"}`) }
@@ -54,6 +55,7 @@ func TestNodeIndexCoversResponse(t *testing.T) {
 				if strings.Contains(w.Body.String(), "down") {
 					return
 				}
+
 				start := time.Now()
 				c.follower.succeed(http.MethodGet, "health/node/"+machine+"?wait=2s&index="+w.Header().Get("X-Consul-Index"), "")
 				if got := time.Since(start); got > time.Second {

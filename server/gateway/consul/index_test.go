@@ -21,6 +21,7 @@ func TestRoundedIndex(t *testing.T) {
 		if rnd.IntN(2) == 0 {
 			text = strings.Replace(text, "+", " ", 1) // as a server reads it if the program has not encoded it
 		}
+
 		c := new(call)
 		if err := c.parseIndex(text); err != nil {
 			t.Fatalf("%d as %s: %v", current, text, err)
@@ -29,6 +30,7 @@ func TestRoundedIndex(t *testing.T) {
 		if c.waitIndex != current || c.maxIndexRounding != 0 {
 			t.Fatalf("%d as %s is taken for %d, give or take %d", current, text, c.waitIndex, c.maxIndexRounding)
 		}
+
 		_ = c.parseIndex(text)
 		later := current + 1<<revision.CounterBits // a millisecond
 		c.replaceUnknownIndex(later, later)
@@ -48,7 +50,7 @@ func TestIndexAheadOfCluster(t *testing.T) {
 			t.Errorf("%v ahead: the caller waits from %d on, and it is %d", ahead, c.waitIndex, now)
 		}
 	}
-	c := &call{waitIndex: now - 5} // from another shard
+	c := &call{waitIndex: now - 5} // an index from another shard
 	c.replaceUnknownIndex(now-100, now-7)
 	if c.waitIndex != now-5 {
 		t.Errorf("an index of the past became %d", c.waitIndex)

@@ -35,15 +35,17 @@ func (g *simGateway) createHolders(n int, body string) (ids []string) {
 func (g *simGateway) wantLockDelays(holders []string, longest time.Duration) {
 	const poll = 500 * time.Millisecond
 	rival := g.createSession("{}")
-	var all sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for _, id := range holders {
-		all.Go(func() {
+		wg.Go(func() {
 			for start := time.Now(); g.shows("session/info/"+id, id); time.Sleep(poll) {
 				if time.Since(start) > time.Hour {
 					g.t.Errorf("session %s still exists after an hour, want it invalidated", id)
 					return
 				}
 			}
+
 			lost := time.Now()
 			for g.put("kv/"+id+"?acquire="+rival, "") != "true" && time.Since(lost) < 2*longest {
 				time.Sleep(poll)
@@ -53,7 +55,7 @@ func (g *simGateway) wantLockDelays(holders []string, longest time.Duration) {
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // TestLockDelayAfterInterruptedDestroy: the lock delay starts when the session ends, at whichever step its destruction is

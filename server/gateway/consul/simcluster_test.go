@@ -138,8 +138,8 @@ func (g *simGateway) shows(path, text string) bool {
 	return strings.Contains(g.succeed(http.MethodGet, path, ""), text)
 }
 
-// interleave runs two requests concurrently 40 times, shifting the start of the second from 8 ms before that of the
-// first to 12 ms after it. prepare returns the requests of a round, and the check of their results.
+// interleave runs two requests concurrently 40 times, starting the second between 8 ms before and 12 ms after the first.
+// prepare returns the requests of a round, and the check of their results.
 func interleave(prepare func(round int) (first, second, check func())) {
 	for round := range 40 {
 		first, second, check := prepare(round)

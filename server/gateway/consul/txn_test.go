@@ -19,6 +19,7 @@ func TestCreateHasOneWinner(t *testing.T) {
 		execute := func(g *simGateway, ops ...string) int {
 			return g.request(t.Context(), http.MethodPut, "txn", "["+strings.Join(ops, ",")+"]").Code
 		}
+
 		for _, format := range []string{
 			`{"Service":{"Verb":"cas","Node":"ext","Service":{"Service":"s%d","Port":%d}}}`,
 			`{"Check":{"Verb":"cas","Check":{"Node":"ext","CheckID":"c%d","Notes":"%d"}}}`,

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// TestNestedJSON: transactions can be nested as deeply in JSON as with gRPC. Deeper ones are refused, and need no more
+// TestNestedJSON: transactions can be nested as deeply in JSON as with gRPC. Deeper ones are rejected, and need no more
 // stack.
 func TestNestedJSON(t *testing.T) {
 	for levels, want := range map[int]bool{maxTxnOps: true, maxTxnOps + 2: false, 100_000: false} {

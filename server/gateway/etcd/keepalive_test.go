@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// renewingStream is a client's stream that asks for one renewal after the other.
+// renewingStream is a client stream that requests one renewal after another.
 type renewingStream struct {
 	etcdpb.Lease_LeaseKeepAliveServer
 	ctx         context.Context
@@ -32,16 +32,17 @@ func (r *renewingStream) Recv() (*etcdpb.LeaseKeepAliveRequest, error) {
 // TestConcurrentRenewals: a lease is renewed while renewals of the client's other leases are still in progress.
 func TestConcurrentRenewals(t *testing.T) {
 	s := &Server{keyspace: Keyspace{Name: DefaultKeyspace, tag: "{etcd/default/1}"}}
-	silent := func(ctx context.Context, _ string) (net.Conn, error) {
+	hangingDial := func(ctx context.Context, _ string) (net.Conn, error) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	s.clients = gateway.NewClientPool(nil, client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: silent}, nil)
+	s.clients = gateway.NewClientPool(nil, client.Config{Endpoints: []string{"127.0.0.1:1"}, Dial: hangingDial}, nil)
 	defer s.clients.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	v := &callState{server: s}
 	defer v.release()
+
 	stream := &renewingStream{ctx: context.WithValue(ctx, callStateKey{}, v), requestSent: make(chan struct{})}
 	ended := make(chan error, 1)
 	go func() { ended <- (&leaseServer{Server: s}).LeaseKeepAlive(stream) }()
@@ -52,6 +53,7 @@ func TestConcurrentRenewals(t *testing.T) {
 			t.Fatalf("the stream ends after %d renewals have begun: %v", i, err)
 		}
 	}
+
 	cancel()
 	if err := <-ended; err == nil {
 		t.Error("the client has left, and the stream ends as if all were renewed")

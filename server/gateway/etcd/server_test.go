@@ -26,10 +26,11 @@ func TestErrorsAfterWhichStreamsReopen(t *testing.T) {
 	s := &Server{streamsCtx: t.Context(), memory: gateway.NewMemory(nil, "etcd")}
 	s.identity.Store(&identity{})
 	wants := metadata.NewIncomingContext(t.Context(), metadata.Pairs("hasleader", "true"))
+
 	for _, c := range []struct {
-		end   error
-		ctx   context.Context
-		again bool
+		end     error
+		ctx     context.Context
+		reopens bool
 	}{
 		{errNoLeader, t.Context(), true},
 		{errNoLeader, wants, false},
@@ -40,7 +41,7 @@ func TestErrorsAfterWhichStreamsReopen(t *testing.T) {
 		{errWatchCanceled, t.Context(), false},
 	} {
 		err := s.interceptStream(nil, clientStream{ctx: c.ctx}, &grpc.StreamServerInfo{IsClientStream: true}, func(any, grpc.ServerStream) error { return c.end })
-		if again := status.Code(err) == codes.Unavailable && status.Convert(err).Message() != "etcdserver: no leader"; again != c.again {
+		if reopens := status.Code(err) == codes.Unavailable && status.Convert(err).Message() != "etcdserver: no leader"; reopens != c.reopens {
 			t.Errorf("%v, and the client wants a leader: %t: the stream ends with %v", c.end, requiresLeader(c.ctx), err)
 		}
 	}

@@ -13,13 +13,15 @@ func TestKeyspaceKeys(t *testing.T) {
 	if s.tag != "{etcd/default/1}" {
 		t.Errorf("the default space has the tag %s: data is stored behind {etcd/default/1}", s.tag)
 	}
+
 	from, to := s.storedInterval([]byte{0}, []byte{0})
-	if at, ok := slot.OfRange([]byte(from), []byte(to)); !ok || at != slot.Of([]byte(s.storedKey([]byte("{other}/key")))) {
-		t.Errorf("the space has slot %d, one slot: %t", at, ok)
+	if rangeSlot, ok := slot.OfRange([]byte(from), []byte(to)); !ok || rangeSlot != slot.Of([]byte(s.storedKey([]byte("{other}/key")))) {
+		t.Errorf("the space has slot %d, one slot: %t", rangeSlot, ok)
 	}
 	if key := s.clientKey(s.storedKey([]byte("/registry/pods"))); string(key) != "/registry/pods" {
 		t.Errorf("the key comes back as %q", key)
 	}
+
 	for _, key := range []string{"", "floor", "}afloor", "{etcd/a}alease/"} {
 		if stored := s.storedKey([]byte(key)); kvdpb.IsKeyspaceRecord([]byte(stored)) {
 			t.Errorf("the client's key %s is taken for a record of the space", stored)

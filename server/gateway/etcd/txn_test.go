@@ -26,6 +26,7 @@ func TestLockTxnIsNotInterpreted(t *testing.T) {
 	if f == nil {
 		t.Fatal("the transaction is interpreted")
 	}
+
 	resp, err := f.toResponse(client.TxnResult{
 		Succeeded: true,
 		Revision:  9,

@@ -13,9 +13,9 @@ func TestTemporaryErrors(t *testing.T) {
 		nil: false, client.ErrUnavailable: true, client.ErrOverloaded: true,
 		client.ErrClosed: false, client.ErrDenied: false, client.ErrCompacted: false,
 	} {
-		for _, told := range []error{err, toEtcdError(err)} {
-			if isTemporary(told) != want {
-				t.Errorf("passes(%v) is %t", told, !want)
+		for _, variant := range []error{err, toEtcdError(err)} {
+			if isTemporary(variant) != want {
+				t.Errorf("passes(%v) is %t", variant, !want)
 			}
 		}
 	}

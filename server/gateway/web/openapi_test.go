@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 )
 
-// These types have the fields of OpenAPI 3.1 that openapi.yaml uses, and the test refuses all others. A description
+// These types have the fields of OpenAPI 3.1 that openapi.yaml uses, and the test rejects all others. A description
 // with a comma and without quotes would give its parameter such a field.
 type (
 	document struct {
@@ -91,9 +91,9 @@ func describedAPI(t *testing.T) *document {
 // operations returns the operations of a path, by method.
 func (d *document) operations(path string) map[string]*operation {
 	p := d.Paths[path]
-	all := map[string]*operation{http.MethodGet: p.Get, http.MethodPut: p.Put, http.MethodPost: p.Post, http.MethodDelete: p.Delete}
-	maps.DeleteFunc(all, func(_ string, o *operation) bool { return o == nil })
-	return all
+	byMethod := map[string]*operation{http.MethodGet: p.Get, http.MethodPut: p.Put, http.MethodPost: p.Post, http.MethodDelete: p.Delete}
+	maps.DeleteFunc(byMethod, func(_ string, o *operation) bool { return o == nil })
+	return byMethod
 }
 
 // resolve returns the parameter to which a reference points.
@@ -109,77 +109,82 @@ func TestOpenAPIIsValid(t *testing.T) {
 	d, ids := describedAPI(t), map[string]string{}
 	for path := range d.Paths {
 		for method, o := range d.operations(path) {
-			at := method + " " + path
+			location := method + " " + path
 			if other := ids[o.ID]; o.ID == "" || other != "" { // generators name functions by it
-				t.Errorf("%s has the operationId %q, as has %q", at, o.ID, other)
+				t.Errorf("%s has the operationId %q, as has %q", location, o.ID, other)
 			}
-			ids[o.ID] = at
+			ids[o.ID] = location
+
 			for _, p := range slices.Concat(d.Paths[path].Parameters, o.Parameters) {
 				p = d.resolve(p)
 				if p.Name == "" || (p.In != "query" && p.In != "path" && p.In != "header") || (p.In == "path" && !p.Required) || p.Schema == nil {
-					t.Errorf("%s has an incomplete parameter: %+v", at, p)
+					t.Errorf("%s has an incomplete parameter: %+v", location, p)
 					continue
 				}
-				d.checkSchema(t, at+" ?"+p.Name, *p.Schema)
+				d.checkSchema(t, location+" ?"+p.Name, *p.Schema)
 			}
+
 			if len(o.Responses) == 0 {
-				t.Errorf("%s has no responses", at)
+				t.Errorf("%s has no responses", location)
 			}
 			for status, r := range o.Responses {
 				if name, ok := strings.CutPrefix(r.Ref, "#/components/responses/"); ok {
 					r = d.Components.Responses[name]
 				}
 				if r.Description == "" {
-					t.Errorf("%s: the response %s has no description", at, status)
+					t.Errorf("%s: the response %s has no description", location, status)
 				}
-				d.checkContent(t, at, r.Content)
+				d.checkContent(t, location, r.Content)
 			}
 			if o.RequestBody != nil {
-				d.checkContent(t, at, o.RequestBody.Content)
+				d.checkContent(t, location, o.RequestBody.Content)
 			}
 		}
 	}
+
 	for name, s := range d.Components.Schemas {
 		d.checkSchema(t, name, s)
 	}
 }
 
 // checkContent checks that generators can derive a type for a body.
-func (d *document) checkContent(t *testing.T, at string, content map[string]media) {
+func (d *document) checkContent(t *testing.T, location string, content map[string]media) {
 	t.Helper()
 	for mediaType, m := range content {
 		if m.Schema == nil || strings.Contains(mediaType, "*") {
-			t.Errorf("%s: got %s with schema %v, want a specific type and a schema", at, mediaType, m.Schema)
+			t.Errorf("%s: got %s with schema %v, want a specific type and a schema", location, mediaType, m.Schema)
 			continue
 		}
-		d.checkSchema(t, at, *m.Schema)
+		d.checkSchema(t, location, *m.Schema)
 	}
 }
 
 // checkSchema checks a schema for generators. They use 32 bits for integers without a format, and revisions are longer.
-func (d *document) checkSchema(t *testing.T, at string, s schema) {
+func (d *document) checkSchema(t *testing.T, location string, s schema) {
 	t.Helper()
 	if name, ok := strings.CutPrefix(s.Ref, "#/components/schemas/"); s.Ref != "" {
 		if _, exists := d.Components.Schemas[name]; !ok || !exists {
-			t.Errorf("%s: there is no %s", at, s.Ref)
+			t.Errorf("%s: there is no %s", location, s.Ref)
 		}
 		return
 	}
+
 	types, _ := s.Type.([]any) // such as [integer, "null"]
 	if (s.Type == "integer" || slices.Contains(types, any("integer"))) && s.Format != "int64" {
-		t.Errorf("%s is an integer of the format %q, want int64", at, s.Format)
+		t.Errorf("%s is an integer of the format %q, want int64", location, s.Format)
 	}
 	if s.Type == nil && len(s.AnyOf)+len(s.AllOf) == 0 {
-		t.Errorf("%s has no type", at)
+		t.Errorf("%s has no type", location)
 	}
+
 	for name, field := range s.Properties {
-		d.checkSchema(t, at+"."+name, field)
+		d.checkSchema(t, location+"."+name, field)
 	}
 	for _, part := range slices.Concat(s.AnyOf, s.AllOf) {
-		d.checkSchema(t, at, part)
+		d.checkSchema(t, location, part)
 	}
 	if s.Items != nil {
-		d.checkSchema(t, at+"[]", *s.Items)
+		d.checkSchema(t, location+"[]", *s.Items)
 	}
 }
 
@@ -194,7 +199,7 @@ func describeRoute(r *route) string {
 // TestOpenAPIDescribesAllRoutes: openapi.yaml describes each route with its parameters, and nothing else.
 func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 	d := describedAPI(t)
-	has := map[string][]string{} // parameters, by route
+	paramsByRoute := map[string][]string{}
 	for path := range d.Paths {
 		for method, o := range d.operations(path) {
 			r, _, err := findRoute(method, strings.TrimPrefix(path, "/"), false)
@@ -202,14 +207,15 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 				t.Errorf("%s %s is described, and there is none: %v", method, path, err)
 				continue
 			}
+
 			name := describeRoute(r)
-			has[name] = append(has[name], "")
+			paramsByRoute[name] = append(paramsByRoute[name], "")
 			declared := map[string]bool{}
 			for _, p := range slices.Concat(d.Paths[path].Parameters, o.Parameters) {
 				p = d.resolve(p)
 				declared[p.Name] = true
 				if p.In == "query" && p.Name != "timeout" {
-					has[name] = append(has[name], p.Name)
+					paramsByRoute[name] = append(paramsByRoute[name], p.Name)
 				}
 			}
 			if !declared["timeout"] || declared[idempotencyHeader] == (method == http.MethodGet) {
@@ -217,21 +223,23 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 			}
 		}
 	}
+
 	for _, r := range routes {
 		name := describeRoute(&r)
 		params := slices.DeleteFunc(slices.Clone(r.params), func(p string) bool { return r.hasName && p == "key" })
-		told := map[string]bool{}
-		for _, p := range has[name] {
-			told[p] = true
+		documented := map[string]bool{}
+		for _, p := range paramsByRoute[name] {
+			documented[p] = true
 		}
-		if len(told) == 0 {
+		if len(documented) == 0 {
 			t.Errorf("%s is not described", name)
 		}
-		delete(told, "")
-		if got := slices.Sorted(maps.Keys(told)); !slices.Equal(got, slices.Sorted(slices.Values(params))) {
+		delete(documented, "")
+		if got := slices.Sorted(maps.Keys(documented)); !slices.Equal(got, slices.Sorted(slices.Values(params))) {
 			t.Errorf("%s takes %v, and is described with %v", name, params, got)
 		}
 	}
+
 	if r, _, err := findRoute(http.MethodGet, "nothing", false); err == nil {
 		t.Errorf("%v answers for a path that there is not", r)
 	}

@@ -14,10 +14,10 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// unreachableNode is a node whose client ports do not answer.
+// unreachableNode is a node whose client ports do not respond.
 type unreachableNode struct {
 	gateway.Node
-	dials atomic.Int64 // in progress
+	dials atomic.Int64 // the number of dials in progress
 }
 
 func (*unreachableNode) IsMember() bool                   { return true }
@@ -40,6 +40,7 @@ func TestInventedTokens(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer s.Close()
+
 		req := httptest.NewRequest(http.MethodGet, "/v1/leases/none", nil)
 		req.Header.Set("Authorization", "Bearer invented")
 		w := httptest.NewRecorder()
@@ -47,6 +48,7 @@ func TestInventedTokens(t *testing.T) {
 		if w.Code != http.StatusBadRequest {
 			t.Errorf("status %d: %s", w.Code, w.Body)
 		}
+
 		synctest.Wait()
 		if node.dials.Load() != 0 {
 			t.Error("a client is kept, and connects to the cluster")
@@ -54,8 +56,8 @@ func TestInventedTokens(t *testing.T) {
 	})
 }
 
-// TestCallsAreSharedBetweenHosts: a host that makes very many calls is refused before the limit is reached, so that other
-// hosts are still served.
+// TestCallsAreSharedBetweenHosts: a host that sends very many requests is rejected before the limit is reached, so that
+// other hosts are still served.
 func TestCallsAreSharedBetweenHosts(t *testing.T) {
 	s, err := Open(Config{Client: client.Config{Endpoints: []string{"127.0.0.1:1"}}})
 	if err != nil {

@@ -31,6 +31,7 @@ func TestExistsChecksACL(t *testing.T) {
 	secret.acl = []aclEntry{{permAdmin, "world", "anyone"}}
 	c.mustExecute(secret)
 	c.mustExecute(newCreateWrite("/open", "", 0))
+
 	if code, _ := c.call(opExists, encodePath("/open", false)); code != 0 {
 		t.Errorf("with the permission: got code %d, want 0", code)
 	}
@@ -41,6 +42,7 @@ func TestExistsChecksACL(t *testing.T) {
 	if got := g.servers[0].Stats().Watches; got != 0 {
 		t.Errorf("got %d watches, want 0", got)
 	}
+
 	var log []byte
 	for deadline := time.Now().Add(testTimeout); !strings.Contains(string(log), "n/secret"); time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(deadline) {

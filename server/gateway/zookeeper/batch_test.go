@@ -18,6 +18,7 @@ func TestWaitingClientsShareCommits(t *testing.T) {
 		for i := range clients {
 			clients[i] = g.dial("n1", nil)
 		}
+
 		run := func(clients []*testClient) time.Duration {
 			began := time.Now()
 			var running sync.WaitGroup
@@ -32,6 +33,7 @@ func TestWaitingClientsShareCommits(t *testing.T) {
 			running.Wait()
 			return time.Since(began)
 		}
+
 		alone := run(clients[:1])
 		if got, want := run(clients), alone*5/4; got > want {
 			t.Errorf("%d clients took %v, want at most %v", len(clients), got, want)

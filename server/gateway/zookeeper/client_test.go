@@ -27,7 +27,7 @@ func TestMain(m *testing.M) { os.Exit(inmemory.Run(m)) }
 // testTimeout is how long a call may take on a busy machine.
 const testTimeout = time.Minute
 
-// gateways are two gateways for the same tree, beside one node. The first has the node's own port.
+// gateways are two gateways for the same tree, running alongside one node. The first uses the node's own port.
 type gateways struct {
 	t       *testing.T
 	node    *server.Node
@@ -62,12 +62,13 @@ func startGateways(t *testing.T, certificates string, change func(*Config)) *gat
 		}
 	})
 	poll.Eventually(t, testTimeout, time.Millisecond, g.node.Ready)
-	own, _ := g.node.ZooKeeperPort()
-	other, err := net.Listen("tcp", anyPort)
+
+	nodePort, _ := g.node.ZooKeeperPort()
+	extraPort, err := net.Listen("tcp", anyPort)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i, port := range []net.Listener{own, other} {
+	for i, port := range []net.Listener{nodePort, extraPort} {
 		cfg := Config{Node: g.node, Client: client.Config{Endpoints: g.node.ClientAddrs()}}
 		if change != nil {
 			change(&cfg)
@@ -76,6 +77,7 @@ func startGateways(t *testing.T, certificates string, change func(*Config)) *gat
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		g.servers[i], g.addrs[i] = s, port.Addr().String()
 		served := make(chan error, 1)
 		go func() { served <- s.Serve(port) }()
@@ -110,8 +112,8 @@ func (g *gateways) sendCommand(command string) string {
 	defer nc.Close()
 	_ = nc.SetDeadline(time.Now().Add(testTimeout))
 	_, _ = nc.Write([]byte(command)) // the next read fails if this does
-	answer, _ := io.ReadAll(nc)      // callers check the text
-	return string(answer)
+	response, _ := io.ReadAll(nc)    // callers check the text
+	return string(response)
 }
 
 // testClient is a client of ZooKeeper that shows in which order it has received replies and events.
@@ -126,7 +128,7 @@ type testClient struct {
 	received  []string // "reply XID" or "event TYPE PATH"
 }
 
-// dial begins a session at one of the gateways, or continues that of an earlier client.
+// dial starts a session at one of the gateways, or resumes an earlier client's session.
 func (g *gateways) dial(gateway int, earlier *testClient) *testClient {
 	g.t.Helper()
 	nc, err := net.Dial("tcp", g.addrs[gateway])
@@ -151,8 +153,12 @@ func startSession(t *testing.T, nc net.Conn, earlier *testClient) *testClient {
 	_ = nc.SetDeadline(time.Now().Add(testTimeout))
 	c := &testClient{t: t, conn: nc}
 	if earlier != nil {
-		c.sessionID, c.password, c.zxid, c.timeout = earlier.sessionID, earlier.password, earlier.zxid, earlier.timeout
+		c.sessionID = earlier.sessionID
+		c.password = earlier.password
+		c.zxid = earlier.zxid
+		c.timeout = earlier.timeout
 	}
+
 	c.write(func(e *encoder) {
 		e.int32(0)
 		e.int64(c.zxid)
@@ -161,12 +167,15 @@ func startSession(t *testing.T, nc net.Conn, earlier *testClient) *testClient {
 		e.buffer(c.password)
 		e.bool(false)
 	})
+
 	d, err := c.read()
 	if err != nil {
 		t.Fatal(err)
 	}
 	d.int32()
-	c.timeout, c.sessionID, c.password = d.int32(), d.int64(), d.buffer()
+	c.timeout = d.int32()
+	c.sessionID = d.int64()
+	c.password = d.buffer()
 	return c
 }
 
@@ -210,7 +219,9 @@ func (c *testClient) receive() (xid, code int32, body decoder) {
 		if err != nil {
 			return 0, codeConnClosed, d
 		}
-		xid, zxid, code := d.int32(), d.int64(), d.int32()
+		xid := d.int32()
+		zxid := d.int64()
+		code := d.int32()
 		if xid != -1 {
 			if zxid < c.zxid {
 				c.t.Errorf("the zxid has gone from %x to %x", c.zxid, zxid)
@@ -219,7 +230,10 @@ func (c *testClient) receive() (xid, code int32, body decoder) {
 			c.received = append(c.received, fmt.Sprint("reply ", xid))
 			return xid, code, d
 		}
-		event, _, path := d.int32(), d.int32(), d.string()
+
+		event := d.int32()
+		d.int32() // connection state
+		path := d.string()
 		c.received = append(c.received, fmt.Sprint("event ", event, " ", path))
 	}
 }
@@ -261,17 +275,21 @@ func encodeWrite(w *writeRequest) func(e *encoder) {
 			if w.op == opCreateTTL {
 				e.int64(w.ttl)
 			}
+
 		case opDelete, opCheck:
 			e.string(w.path)
 			e.int32(w.version)
+
 		case opSetData:
 			e.string(w.path)
 			e.buffer(w.data)
 			e.int32(w.version)
+
 		case opSetACL:
 			e.string(w.path)
 			e.acl(w.acl)
 			e.int32(w.version)
+
 		case opMulti:
 			for _, part := range w.parts {
 				e.multiHeader(part.op, false, -1)
@@ -339,12 +357,12 @@ func (c *testClient) awaitEvents(events ...string) {
 }
 
 // takeEvents returns the events that the client has received, and forgets them.
-func (c *testClient) takeEvents() (all []string) {
+func (c *testClient) takeEvents() (events []string) {
 	for _, r := range c.received {
 		if event, ok := strings.CutPrefix(r, "event "); ok {
-			all = append(all, event)
+			events = append(events, event)
 		}
 	}
 	c.received = nil
-	return all
+	return events
 }

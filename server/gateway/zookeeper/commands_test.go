@@ -14,11 +14,11 @@ import (
 
 // sendCommand sends a four-letter word to a node, and returns the response.
 func (g *simGateways) sendCommand(name, command string) string {
-	ours, theirs := net.Pipe()
-	defer ours.Close()
-	g.ports[name].conns <- theirs
-	_, _ = io.WriteString(ours, command) // the response is empty if this fails
-	response, _ := io.ReadAll(ours)
+	clientConn, serverConn := net.Pipe()
+	defer clientConn.Close()
+	g.ports[name].conns <- serverConn
+	_, _ = io.WriteString(clientConn, command) // the response is empty if this fails
+	response, _ := io.ReadAll(clientConn)
 	return string(response)
 }
 

@@ -25,8 +25,11 @@ func (c *testClient) counters(path string) string {
 	if code != 0 {
 		c.t.Fatalf("exists %s: code %d", path, code)
 	}
+
 	d.bytes(4 * 8) // zxids and times
-	version, cversion, aclVersion := d.int32(), d.int32(), d.int32()
+	version := d.int32()
+	cversion := d.int32()
+	aclVersion := d.int32()
 	d.bytes(8 + 4) // owner and data length
 	return fmt.Sprintf("%d,%d,%d", uint32(version), uint32(aclVersion), uint32(cversion+d.int32())/2)
 }
@@ -40,6 +43,7 @@ func TestSetCounters(t *testing.T) {
 	if code, _ := reader.call(opGetData, encodePath("/ids", true)); code != 0 {
 		t.Fatalf("getData: code %d", code)
 	}
+
 	for _, step := range []struct{ set, want string }{
 		{"7,0,5", "7,0,5"},
 		{"3000000000,9,1200000000", "3000000000,9,1200000000"},
@@ -50,6 +54,7 @@ func TestSetCounters(t *testing.T) {
 			t.Errorf("after setting %s: counters %s, want %s", step.set, got, step.want)
 		}
 	}
+
 	if events := reader.takeEvents(); len(events) > 0 {
 		t.Errorf("events %q, want none", events)
 	}

@@ -81,6 +81,7 @@ func (g *forwardingCluster) contend(midway func()) (lost int64) {
 	for _, name := range slices.Repeat(g.followers, clientsPerNode) {
 		clients = append(clients, g.dial(name, nil))
 	}
+
 	for id, c := range clients {
 		running.Go(func() {
 			for i := 0; i < writes; i += 2 {
@@ -95,6 +96,7 @@ func (g *forwardingCluster) contend(midway func()) (lost int64) {
 				if took := time.Since(began); took > 5*time.Second {
 					g.t.Errorf("a write took %v", took)
 				}
+
 				if code == codeConnClosed {
 					losses.Add(1)
 					c = g.dial(g.followers[id%2], c)
@@ -109,6 +111,7 @@ func (g *forwardingCluster) contend(midway func()) (lost int64) {
 		})
 	}
 	running.Wait()
+
 	c := g.dial(g.followers[0], nil)
 	_, d := c.call(opGetChildren, encodePath("/queue", false))
 	count, next := d.int32(), map[int]int{}
@@ -134,8 +137,11 @@ func TestForwarding(t *testing.T) {
 		if lost := g.contend(nil); lost > 0 || g.accepted() == 0 {
 			t.Fatalf("%d connections were lost, and %d requests forwarded", lost, g.accepted())
 		}
+
 		name := slices.MaxFunc(g.followers, func(a, b string) int { return int(g.nodes[a].accepted.Load() - g.nodes[b].accepted.Load()) })
-		owner, other, before := g.dial(name, nil), g.dial(name, nil), g.accepted()
+		owner := g.dial(name, nil)
+		other := g.dial(name, nil)
+		before := g.accepted()
 		owner.login("owner", "secret")
 		private := newCreateWrite("/private", "", modeEphemeral)
 		private.acl = []aclEntry{{31, "auth", ""}}
@@ -147,6 +153,7 @@ func TestForwarding(t *testing.T) {
 		if code, _ := owner.call(opCloseSession, nil); code != 0 || other.get("/private") != fmt.Sprint(codeNoNode) {
 			t.Errorf("close returned %d, and left %q", code, other.get("/private"))
 		}
+
 		other.mustExecute(newSetWrite("/queue", string(make([]byte, maxForwardBytes))))
 		time.Sleep(forwardPeriod)
 		g.dial(name, nil).mustExecute(newSetWrite("/queue", ""))
@@ -173,6 +180,7 @@ func TestForwardingUnavailable(t *testing.T) {
 				if test.leader != nil {
 					g.start(g.leader, *test.leader)
 				}
+
 				if lost := g.contend(nil); lost > 0 || g.accepted() > 0 {
 					t.Errorf("%d connections were lost, and %d requests forwarded", lost, g.accepted())
 				}
@@ -256,6 +264,7 @@ func TestForwardingFailover(t *testing.T) {
 				g := startForwarding(t, nil)
 				defer g.close()
 				g.start(g.leader, Config{})
+
 				lost := g.contend(func() { test.fault(g) })
 				if g.accepted() == 0 || (test.graceful && lost > 0) {
 					t.Errorf("%d connections were lost, and %d requests forwarded", lost, g.accepted())

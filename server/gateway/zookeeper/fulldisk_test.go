@@ -25,6 +25,7 @@ func TestFullDisks(t *testing.T) {
 					}
 					time.Sleep(2 * time.Second)
 				}
+
 				old := g.dial("n1", nil)
 				for _, path := range []string{"/junk", "/junk/a", "/junk/b", "/junk/c", "/junk/raced", "/shrinks"} {
 					old.mustExecute(newCreateWrite(path, "some data", 0))
@@ -40,6 +41,7 @@ func TestFullDisks(t *testing.T) {
 				if took := time.Since(began); took > time.Second {
 					t.Errorf("the requests took %v, want at most 1s", took)
 				}
+
 				for range 15 {
 					operator.call(opPing, nil)
 					time.Sleep(time.Second)
@@ -47,6 +49,7 @@ func TestFullDisks(t *testing.T) {
 				if got := operator.get("/expires"); got != fmt.Sprint(codeNoNode) {
 					t.Errorf("the znode of an expired session: got %q, want code %d", got, codeNoNode)
 				}
+
 				setFree(diskSize / 2)
 				operator.mustExecute(newCreateWrite("/new", "", 0))
 			})

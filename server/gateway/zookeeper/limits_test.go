@@ -27,6 +27,7 @@ func TestClientLimits(t *testing.T) {
 	g := startGateways(t, "", func(cfg *Config) { cfg.Memory = 20_000 })
 	other := g.dial(1, nil)
 	other.mustExecute(newCreateWrite("/a", "", 0))
+
 	g.limitWatches(100)
 	c := g.dial(0, nil)
 	closed := false
@@ -46,10 +47,12 @@ func TestClientLimits(t *testing.T) {
 			t.Fatal("the watches of a closed connection still count")
 		}
 	}
+
 	c.write(func(e *encoder) { *e = make([]byte, maxFrameBytes+1) })
 	if _, code, _ := c.receive(); code != codeConnClosed {
 		t.Errorf("a request that is too long: %d", code)
 	}
+
 	code := int32(0)
 	for i := 0; code == 0 && i < 100; i++ {
 		code, _ = other.execute(newCreateWrite(fmt.Sprint("/", i), strings.Repeat("x", 1000), 0))
@@ -62,6 +65,7 @@ func TestClientLimits(t *testing.T) {
 		t.Errorf("a longer ACL in a full tree: %d", code)
 	}
 	other.mustExecute(newDeleteWrite("/0"))
+
 	many := make([]aclEntry, 0, maxACLEntries+1)
 	for i := range cap(many) {
 		many = append(many, aclEntry{31, "digest", fmt.Sprint("user:", i)})
@@ -69,12 +73,14 @@ func TestClientLimits(t *testing.T) {
 	if code, _ := other.execute(&writeRequest{op: opSetACL, path: "/a", acl: many, version: -1}); code != codeInvalidACL {
 		t.Errorf("an ACL with %d entries: %d", len(many), code)
 	}
+
 	for i := range maxIdentities {
 		code = other.login(fmt.Sprint("user", i), "")
 	}
 	if code != codeAuthFailed {
 		t.Errorf("a connection with %d logins: %d", maxIdentities, code)
 	}
+
 	// Counting the znodes of a tree many times would keep it locked.
 	c = g.dial(1, nil)
 	if code, _ := c.call(opMultiRead, encodeMultiRead(opCountDescendants, "/", "/")); code != codeConnClosed {
@@ -110,9 +116,9 @@ func TestTooManySessions(t *testing.T) {
 		tree.getOrAddSession(id)
 	}
 	tree.mu.Unlock()
-	refused := newConn(g.servers[0], c.conn)
-	refused.tree, refused.negotiatedTimeout = tree, DefaultMinSessionTimeout
-	if _, err := refused.createSession(t.Context()); !errors.Is(err, errSessionLimit) {
+	rejected := newConn(g.servers[0], c.conn)
+	rejected.tree, rejected.negotiatedTimeout = tree, DefaultMinSessionTimeout
+	if _, err := rejected.createSession(t.Context()); !errors.Is(err, errSessionLimit) {
 		t.Errorf("a new session: %v", err)
 	}
 	c = g.dial(0, c)
@@ -129,11 +135,12 @@ func TestPendingWrites(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer s.Close()
-		ours, theirs := net.Pipe()
-		defer theirs.Close()
-		c := newConn(s, ours)
+		serverConn, clientConn := net.Pipe()
+		defer clientConn.Close()
+		c := newConn(s, serverConn)
 		c.tree = newTree(s)
 		c.tree.ctx = t.Context()
+
 		var frame encoder
 		frame.int32(1)
 		frame.int32(opMulti)
@@ -142,25 +149,27 @@ func TestPendingWrites(t *testing.T) {
 		if !c.enqueue(k, frame) || s.memory.requests.Used() < 100*callOverheadBytes {
 			t.Errorf("a multi with 100 parts counts as %d bytes", s.memory.requests.Used())
 		}
+
 		c.close()
-		answered := false
+		responded := false
 		go func() {
 			c.respondToCall(k)
-			answered = true
+			responded = true
 		}()
 		synctest.Wait()
-		if answered {
+		if responded {
 			t.Error("a write no longer counts, but is still in the queue")
 		}
+
 		close(k.write.done)
 		synctest.Wait()
-		if !answered {
+		if !responded {
 			t.Error("the connection goes on after its last write")
 		}
 	})
 }
 
-// TestUnreadCommand: a client that does not read the answer to a command cannot keep its connection.
+// TestUnreadCommand: a client that does not read the response to a command cannot keep its connection.
 func TestUnreadCommand(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, err := Open(Config{Node: nodeOfOlderCluster{fakeNode{}}, Client: client.Config{Endpoints: []string{"127.0.0.1:1"}}})
@@ -168,10 +177,10 @@ func TestUnreadCommand(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer s.Close()
-		ours, theirs := net.Pipe()
-		defer theirs.Close()
+		serverConn, clientConn := net.Pipe()
+		defer clientConn.Close()
 		began := time.Now()
-		newConn(s, ours).respondToCommand("ruok")
+		newConn(s, serverConn).respondToCommand("ruok")
 		if took := time.Since(began); took != callTimeout {
 			t.Errorf("the gateway has waited for %s", took)
 		}
@@ -183,6 +192,7 @@ func TestWatchesOnLongPaths(t *testing.T) {
 	g := startGateways(t, "", nil)
 	g.limitWatches(100)
 	c := g.dial(0, nil)
+
 	tooLong := "/" + strings.Repeat("x", client.MaxKeySize)
 	if code, _ := c.call(opExists, encodePath(tooLong, false)); code != codeNoNode {
 		t.Errorf("exists without a watch: code %d, want %d", code, codeNoNode)
@@ -197,6 +207,7 @@ func TestWatchesOnLongPaths(t *testing.T) {
 	if got := g.servers[0].Stats().Watches; got != 0 {
 		t.Errorf("%d watches on a path that cannot exist, want 0", got)
 	}
+
 	accepted := 0
 	for ; accepted < 100; accepted++ {
 		if code, _ := c.call(opExists, encodePath(fmt.Sprint(tooLong[:4000], accepted), true)); code != codeNoNode {

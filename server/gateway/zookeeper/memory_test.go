@@ -90,6 +90,7 @@ func TestRepliesWaitForMemory(t *testing.T) {
 		s := g.restart("n1", Config{Budget: budget})
 		other, data := g.dial("n1", nil), strings.Repeat("x", 512<<10)
 		other.mustExecute(newCreateWrite("/big", data, 0))
+
 		var clients []*testClient
 		for range 20 {
 			c := g.dial("n1", nil)
@@ -102,6 +103,7 @@ func TestRepliesWaitForMemory(t *testing.T) {
 			t.Errorf("replies are charged %d bytes, want %d to %d", got, len(data), budget.Limit()/2)
 		}
 		other.pipeline(slices.Repeat(append(asRequests(newSetWrite("/", "")), testRequest{opGetData, encodePath("/", true)}), 50))
+
 		var reading sync.WaitGroup
 		for _, c := range clients {
 			reading.Go(func() {
@@ -113,6 +115,7 @@ func TestRepliesWaitForMemory(t *testing.T) {
 			})
 		}
 		reading.Wait()
+
 		s.Close()
 		if budget.Used() != 0 {
 			t.Errorf("still charged after Close: %+v", budget.Usage())

@@ -37,7 +37,8 @@ func TestOrderFormat(t *testing.T) {
 	}
 }
 
-// FuzzOrder: an order record restores the order that it was made from. No other record loses an event or reorders those of a path.
+// FuzzOrder: an order record restores the order that it was made from. No other record loses an event or reorders a path's
+// events.
 func FuzzOrder(f *testing.F) {
 	for _, record := range []string{"", "\x03", "\x03\x02\x02\x02", "\x03\x00\x09", "\x03\xff", "\x02\x01"} {
 		f.Add("bcab", []byte(record))
@@ -48,6 +49,7 @@ func FuzzOrder(f *testing.F) {
 		}
 		return grouped
 	}
+
 	f.Fuzz(func(t *testing.T, paths string, record []byte) {
 		events := dataEvents(paths + "a")
 		grouped := byPath(events)
@@ -80,11 +82,13 @@ func TestOrderWithoutSpace(t *testing.T) {
 				for _, path := range []string{"/a", "/b", "/c", "/d"} {
 					c.mustExecute(newCreateWrite(path, "123", 0))
 				}
+
 				fill(g)
 				time.Sleep(15 * time.Second)
 				if code, _ := c.execute(newCreateWrite("/new", "", 0)); code != codeQuotaExceeded {
 					t.Fatalf("create: got code %d, want %d", code, codeQuotaExceeded)
 				}
+
 				c.watchSubtree("/")
 				began := time.Now()
 				c.pipeline(asRequests(newSetWrite("/d", "12"), newSetWrite("/a", "12"), newSetWrite("/b", "12"), newSetWrite("/a", "1")))

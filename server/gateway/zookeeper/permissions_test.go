@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// administrator changes users and rights on the node's socket.
+// administrator changes users and permissions through the node's socket.
 type administrator struct {
 	*client.Client
 	t *testing.T
@@ -42,8 +42,8 @@ func (c *testClient) login(user, password string) (code int32) {
 	return code
 }
 
-// TestPermissions: while rights are on, clients need a login, and nobody reads, writes or receives an event without the right.
-// Sessions from before continue.
+// TestPermissions: while authentication is enabled, clients need credentials, and no client reads, writes or receives an
+// event without permission. Existing sessions continue.
 func TestPermissions(t *testing.T) {
 	dir := t.TempDir()
 	authority, err := ca.New(time.Now())
@@ -57,6 +57,7 @@ func TestPermissions(t *testing.T) {
 	if err := cluster.WriteCertificates(dir, files); err != nil {
 		t.Fatal(err)
 	}
+
 	g := startGateways(t, dir, nil)
 	socket, err := client.New(client.Config{Endpoints: []string{"unix:" + g.dir + "/admin.sock"}})
 	if err != nil {
@@ -69,8 +70,8 @@ func TestPermissions(t *testing.T) {
 	earlier.mustExecute(newCreateWrite("/earlier", "", 0))
 
 	const tree = "{zookeeper/default}"
-	rights := []client.Permission{{Kind: "read", Prefix: tree + "n/app"}, {Kind: "write", Prefix: tree + "n/app"}}
-	admin.changeRole(client.RoleChange{Name: "app", Grant: append(rights, client.Permission{Kind: "read", Prefix: tree + "s"})})
+	permissions := []client.Permission{{Kind: "read", Prefix: tree + "n/app"}, {Kind: "write", Prefix: tree + "n/app"}}
+	admin.changeRole(client.RoleChange{Name: "app", Grant: append(permissions, client.Permission{Kind: "read", Prefix: tree + "s"})})
 	appToken, rootToken := admin.newToken("app", true, "app"), admin.newToken("root", true, "admin")
 	byRoot, err := client.New(client.Config{Endpoints: g.node.ClientAddrs(), Token: rootToken, TLSDir: dir + "/ca.crt"})
 	if err != nil {
@@ -85,6 +86,7 @@ func TestPermissions(t *testing.T) {
 	if got := earlier.get("/earlier"); got != noAuth {
 		t.Errorf("without a login: %q", got)
 	}
+
 	// A large request is denied without being decoded, so it does not matter that it is malformed.
 	large := strings.Repeat("x", 2*maxUnauthenticatedBytes)
 	if code, _ := earlier.call(opMulti, func(e *encoder) { e.multiHeader(opMulti, false, 0); e.string(large) }); code != codeNoAuth {
@@ -110,10 +112,11 @@ func TestPermissions(t *testing.T) {
 		t.Fatalf("login: %d", code)
 	}
 	checkOrderNeedsNoGrant(app, "/app")
-	own := newCreateWrite("/app/own", "1", 0)
-	own.acl = []aclEntry{{31, "auth", ""}}
-	app.mustExecute(own)
+	ownerOnly := newCreateWrite("/app/own", "1", 0)
+	ownerOnly.acl = []aclEntry{{31, "auth", ""}}
+	app.mustExecute(ownerOnly)
 	app.mustExecute(newCreateWrite("/app/ephemeral", "", modeEphemeral))
+
 	for _, w := range []*writeRequest{newCreateWrite("/b", "", 0), newCreateWrite("/private/a", "", 0), newSetWrite("/private", ""), newDeleteWrite("/private")} {
 		if code, _ := app.execute(w); code != codeNoAuth {
 			t.Errorf("operation %d on %s without the right: %d", w.op, w.path, code)
@@ -124,9 +127,9 @@ func TestPermissions(t *testing.T) {
 	}
 	code, d := app.call(opMultiRead, encodeMultiRead(opGetData, "/private", "/app/own"))
 	_, end := d.multiHeader()
-	refused := d.int32()
-	if op, _ := d.multiHeader(); code != 0 || end || refused != codeNoAuth || op != opGetData || string(d.buffer()) != "1" {
-		t.Errorf("read a znode without the right and one with it: %d, %d, operation %d", code, refused, op)
+	deniedCode := d.int32()
+	if op, _ := d.multiHeader(); code != 0 || end || deniedCode != codeNoAuth || op != opGetData || string(d.buffer()) != "1" {
+		t.Errorf("read a znode without the right and one with it: %d, %d, operation %d", code, deniedCode, op)
 	}
 
 	// The cluster adds a condition to the writes of those who may only create keys. Other clients go on.
@@ -151,12 +154,13 @@ func TestPermissions(t *testing.T) {
 	}
 
 	// ACLs are for the user, whatever token it has.
-	again := g.dial(1, nil)
-	again.login("app", admin.newToken("app", false))
-	if got := again.get("/app/own"); got != "1" {
+	withNewToken := g.dial(1, nil)
+	withNewToken.login("app", admin.newToken("app", false))
+	if got := withNewToken.get("/app/own"); got != "1" {
 		t.Errorf("with a new token: %q", got)
 	}
-	// A client certificate is a login of the same user.
+
+	// A client certificate authenticates the same user.
 	issued, err := authority.IssueUser("app", time.Now())
 	if err != nil {
 		t.Fatal(err)
@@ -171,10 +175,10 @@ func TestPermissions(t *testing.T) {
 	}
 	g.checkRejectedRenewsNothing(authority, roots, certified)
 
-	// Who loses the right receives no more events, also for watches from before.
+	// A user who loses the permission receives no more events, even for existing watches.
 	app.call(opExists, encodePath("/app/new", true))
 	app.call(opExists, encodePath("/app/still", true))
-	admin.changeRole(client.RoleChange{Name: "app", Revoke: rights[:1], Grant: []client.Permission{{Kind: "read", Prefix: tree + "n/app/still"}}})
+	admin.changeRole(client.RoleChange{Name: "app", Revoke: permissions[:1], Grant: []client.Permission{{Kind: "read", Prefix: tree + "n/app/still"}}})
 	root.mustExecute(newCreateWrite("/app/new", "", 0))
 	root.mustExecute(newCreateWrite("/app/still", "", 0))
 	app.awaitEvents("1 /app/still")
@@ -185,6 +189,7 @@ func TestPermissions(t *testing.T) {
 	if got := decodeList(&d, d.string); len(got) != 0 {
 		t.Errorf("ephemeral znodes after the right was removed: %q", got)
 	}
+
 	if got := g.sendCommand("mntr"); !strings.Contains(got, "zk_znode_count\t0\n") || !strings.Contains(got, "zk_watch_count\t0\n") {
 		t.Errorf("mntr without the right: %q", got)
 	}

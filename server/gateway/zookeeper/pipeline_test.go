@@ -99,6 +99,7 @@ func TestPipelineEqualsSequence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startSimGateways(t, sim.Config{Shards: 1, Latency: time.Millisecond})
 		defer g.close()
+
 		run := func(root string, depth int) (log []string) {
 			c, watcher := g.dial("n1", nil), g.dial("n2", &testClient{timeout: 40_000})
 			c.mustExecute(newCreateWrite(root, "", 0))
@@ -115,12 +116,14 @@ func TestPipelineEqualsSequence(t *testing.T) {
 			}
 			return append(log, "end")
 		}
+
 		want, got := run("/sequence", 1), run("/pipeline", 60)
 		for i := range want {
 			if got[i] != want[i] {
 				t.Fatalf("result %d: got %s, want %s", i, got[i], want[i])
 			}
 		}
+
 		synctest.Wait()
 		if got, want := g.servers["n1"].loadedTree().describe(), g.servers["n2"].loadedTree().describe(); got != want {
 			t.Errorf("the writer's tree is\n%swant\n%s", got, want)
@@ -141,6 +144,7 @@ func TestReadsShareCommits(t *testing.T) {
 			requests = append(requests, testRequest{opSetData, encodeWrite(newSetWrite("/a", fmt.Sprint(i)))},
 				testRequest{opGetData, encodePath("/a", true)}, testRequest{opMultiRead, encodeMultiRead(opGetChildren, "/")}, testRequest{opPing, nil})
 		}
+
 		commits, seenZxid := map[int64]bool{}, int64(0)
 		for i, replies := range slices.Collect(slices.Chunk(c.pipeline(requests), 4)) {
 			set, get := replies[0], replies[1]
@@ -157,19 +161,21 @@ func TestReadsShareCommits(t *testing.T) {
 				t.Fatalf("read %d follows %d events, want %d", i, get.events, i)
 			}
 		}
+
 		if len(commits) > 2 {
 			t.Errorf("got %d commits, want at most 2", len(commits))
 		}
 	})
 }
 
-// TestPipelinesOfSeveralNodes: while sessions on all nodes pipeline writes and reads of one znode, each read returns a version
-// between those of the writes around it, and each write is executed once.
+// TestPipelinesOfSeveralNodes: while sessions on all nodes pipeline writes and reads of one znode, each read returns a
+// version between the surrounding writes' versions, and each write is executed once.
 func TestPipelinesOfSeveralNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startSimGateways(t, sim.Config{Shards: 1, Latency: time.Millisecond})
 		defer g.close()
 		g.dial("n1", nil).mustExecute(newCreateWrite("/a", "", 0))
+
 		const rounds, pairs = 10, 5
 		requests := slices.Repeat(append(asRequests(newSetWrite("/a", "")), testRequest{opExists, encodePath("/a", false)}), pairs)
 		var running sync.WaitGroup
@@ -189,6 +195,7 @@ func TestPipelinesOfSeveralNodes(t *testing.T) {
 			})
 		}
 		running.Wait()
+
 		if got, want := int(slices.Max(last[:])), len(last)*rounds*pairs; got != want {
 			t.Errorf("the last version is %d, want %d", got, want)
 		}
@@ -209,6 +216,7 @@ func TestStatFollowsReads(t *testing.T) {
 				creator.mustExecute(newCreateWrite("/a/", "", modeSequential))
 			}
 		})
+
 		requests := slices.Repeat(append(asRequests(newSetWrite("/a", "")), testRequest{opExists, encodePath("/a", false)}), 3)
 		last := int32(0)
 		for range 30 {

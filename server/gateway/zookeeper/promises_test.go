@@ -20,6 +20,7 @@ func TestCallsInOrder(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c := g.dial(0, nil)
 	c.mustExecute(newCreateWrite("/other", "", 0))
+
 	for i := range 20 {
 		path := fmt.Sprint("/a", i)
 		c.takeEvents()
@@ -28,6 +29,7 @@ func TestCallsInOrder(t *testing.T) {
 		c.send(opCreate2, encodeWrite(newCreateWrite(path, "1", 0)))
 		get := c.send(opGetData, encodePath(path, false))
 		set := c.send(opSetData, encodeWrite(newSetWrite(path, "2")))
+
 		for {
 			xid, code, body := c.receive()
 			if xid == exists && code != codeNoNode {
@@ -40,11 +42,13 @@ func TestCallsInOrder(t *testing.T) {
 				break
 			}
 		}
+
 		event, reply := slices.Index(c.received, "event 1 "+path), slices.Index(c.received, fmt.Sprint("reply ", get))
 		if event < 0 || event > reply {
 			t.Fatalf("received %q: the event is missing, or comes after the read of the znode", c.received)
 		}
 	}
+
 	secret := newCreateWrite("/secret", "", 0)
 	secret.acl = []aclEntry{{31, "digest", "user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY="}} // user:password
 	c.mustExecute(secret)
@@ -84,18 +88,19 @@ func TestSequenceNumbers(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c := g.dial(0, nil)
 	c.mustExecute(newCreateWrite("/queue", "", 0))
+
 	const clients, each = 4, 25
 	var mu sync.Mutex
 	var paths []string
 	czxids := map[string]int64{}
 	var running sync.WaitGroup
 	for i := range clients {
-		by := g.dial(i%2, nil)
+		writer := g.dial(i%2, nil)
 		running.Go(func() {
 			for range each {
-				code, d := by.call(opCreate2, encodeWrite(newCreateWrite("/queue/", "", modeSequential)))
+				code, d := writer.call(opCreate2, encodeWrite(newCreateWrite("/queue/", "", modeSequential)))
 				path, czxid := d.string(), d.int64()
-				deleted, _ := by.call(opDelete, encodeWrite(newDeleteWrite(path)))
+				deleted, _ := writer.call(opDelete, encodeWrite(newDeleteWrite(path)))
 				mu.Lock()
 				if code != 0 || deleted != 0 {
 					t.Errorf("create %d, delete %d", code, deleted)
@@ -106,6 +111,7 @@ func TestSequenceNumbers(t *testing.T) {
 		})
 	}
 	running.Wait()
+
 	slices.Sort(paths)
 	for i, path := range paths {
 		if want := fmt.Sprintf("/queue/%010d", i); path != want || (i > 0 && czxids[path] <= czxids[paths[i-1]]) {
@@ -135,6 +141,7 @@ func TestEndOfSessionDeletesEphemerals(t *testing.T) {
 	if code, _ := c.execute(newCreateWrite("/", "", 0)); code != codeNodeExists {
 		t.Errorf("create the root: %d", code)
 	}
+
 	const ephemerals = maxBatchWrites + 100 // more than one batch deletes
 	for range ephemerals {
 		c.send(opCreate2, encodeWrite(newCreateWrite("/kept/", "", modeEphemeralSequential)))
@@ -147,10 +154,12 @@ func TestEndOfSessionDeletesEphemerals(t *testing.T) {
 	if code, _ := c.execute(newCreateWrite("/kept/0000000000/a", "", 0)); code != codeNoChildrenForEphemerals {
 		t.Errorf("create below an ephemeral znode: %d", code)
 	}
+
 	last := fmt.Sprintf("/kept/%010d", ephemerals-1)
 	other.call(opSync, func(e *encoder) { e.string("/") })
 	other.call(opExists, encodePath(last, true))
-	// The lease expires as if the client had been silent for too long.
+
+	// The lease expires as if the client had stopped sending heartbeats.
 	if err := g.newKvdClient().Revoke(t.Context(), g.servers[0].leaseSlot|uint64(c.sessionID)); err != nil {
 		t.Fatal(err)
 	}
@@ -165,13 +174,14 @@ func TestEndOfSessionDeletesEphemerals(t *testing.T) {
 			t.Fatalf("%d ephemeral znodes are left", left)
 		}
 	}
+
 	if got := other.get("/container"); got != "" {
 		t.Errorf("the container: %s", got)
 	}
 	if code, _ := c.execute(newCreateWrite("/late", "", 0)); code != codeConnClosed {
 		t.Errorf("a write after the end of the session: %d", code)
 	}
-	if again := g.dial(0, c); again.timeout != 0 {
+	if resumed := g.dial(0, c); resumed.timeout != 0 {
 		t.Error("the client has got its expired session back")
 	}
 
@@ -187,7 +197,7 @@ func TestEndOfSessionDeletesEphemerals(t *testing.T) {
 }
 
 // TestRestoredSession: 'kvctl backup restore --with-leased' restores the keys of sessions without their leases. These
-// sessions have ended, too, and nobody keeps their locks.
+// sessions count as expired, and do not keep their locks.
 func TestRestoredSession(t *testing.T) {
 	g := startGateways(t, "", nil)
 	kv := g.newKvdClient()
@@ -206,8 +216,8 @@ func TestRestoredSession(t *testing.T) {
 	}
 }
 
-// TestRestoredExclusiveKey: a backup may contain the exclusive right of a node to write. Once it is restored without its
-// lease, nobody has this right. So all clients can write. TestExclusiveKeyIsHonored covers a key with a lease.
+// TestRestoredExclusiveKey: a backup may contain a node's exclusive write reservation. Once it is restored without its
+// lease, no node holds it, so all clients can write. TestExclusiveKeyIsHonored covers a key with a lease.
 func TestRestoredExclusiveKey(t *testing.T) {
 	g := startGateways(t, "", nil)
 	kv := g.newKvdClient()
@@ -227,6 +237,7 @@ func TestSessionMoves(t *testing.T) {
 	other := g.dial(0, nil)
 	other.mustExecute(newCreateWrite("/a", "", 0))
 	other.mustExecute(newCreateWrite("/b", "", 0))
+
 	for i := range 10 {
 		old := g.dial(0, nil)
 		old.mustExecute(newSetWrite("/a", fmt.Sprint(i)))
@@ -240,10 +251,11 @@ func TestSessionMoves(t *testing.T) {
 		if code, _ := old.execute(newSetWrite("/a", "late")); code != codeConnClosed {
 			t.Errorf("a write of the old connection: %d", code)
 		}
+
 		other.mustExecute(newSetWrite("/b", ""))
 		thief := *old
 		thief.password = make([]byte, passwordBytes)
-		if again := g.dial(1, &thief); again.timeout != 0 {
+		if resumed := g.dial(1, &thief); resumed.timeout != 0 {
 			t.Error("the session moves with a wrong password")
 		}
 	}
@@ -254,6 +266,7 @@ func TestSessionMoves(t *testing.T) {
 	other.mustExecute(newCreateWrite("/new", "", 0))
 	other.mustExecute(newCreateWrite("/b/child", "", 0))
 	other.mustExecute(newDeleteWrite("/b/child"))
+
 	c = g.dial(1, c)
 	c.call(opSetWatches, func(e *encoder) {
 		e.int64(c.zxid)
@@ -277,6 +290,7 @@ func TestEventForEachChange(t *testing.T) {
 	if code, _ := c.call(opAddWatch, func(e *encoder) { e.string("/"); e.int32(recursive) }); code != 0 {
 		t.Fatal(code)
 	}
+
 	writes := []*writeRequest{
 		newCreateWrite("/a", "", 0), newSetWrite("/a", "1"), newSetWrite("/a", "2"), newDeleteWrite("/a"),
 		newCreateWrite("/a", "", modeEphemeral),
@@ -291,6 +305,7 @@ func TestEventForEachChange(t *testing.T) {
 	if got := c.takeEvents(); !slices.Equal(got, []string{"1 /a", "3 /a", "3 /a", "2 /a", "1 /a"}) {
 		t.Errorf("create, two writes, delete and create: %q", got)
 	}
+
 	// The znode gets another owner, so the end of the first session does not delete it.
 	other := g.dial(1, nil)
 	other.call(opSync, func(e *encoder) { e.string("/") })
@@ -300,7 +315,8 @@ func TestEventForEachChange(t *testing.T) {
 	if got := other.get("/a"); got != "new" {
 		t.Errorf("after the end of its old owner's session: %s", got)
 	}
-	// Nobody receives events for znodes that it may not read.
+
+	// No client receives events for znodes that it may not read.
 	hidden := newCreateWrite("/hidden", "", 0)
 	hidden.acl = []aclEntry{{31, "digest", "user:hash"}}
 	watcher := g.dial(1, nil)
@@ -311,6 +327,7 @@ func TestEventForEachChange(t *testing.T) {
 	if got := watcher.takeEvents(); len(got) != 1 {
 		t.Errorf("without the permission to read /hidden: %q", got)
 	}
+
 	// A multi does all or nothing.
 	code, d := other.call(opMulti, encodeWrite(&writeRequest{
 		op:    opMulti,
@@ -323,10 +340,13 @@ func TestEventForEachChange(t *testing.T) {
 	if code != 0 || !slices.Equal(codes, []int32{-1, 0, -1, codeNoNode, -1, codeRuntimeInconsistency}) || other.get("/b") != fmt.Sprint(codeNoNode) {
 		t.Errorf("a multi with a mistake: %d %v", code, codes)
 	}
+
 	// In a multi, the result of each creation has the type of create2. ZooKeeper has no other for containers and TTLs,
 	// and Java's client would close the connection.
 	container, withTTL := newCreateWrite("/container", "", modeContainer), newCreateWrite("/container/ttl", "", modeTTL)
-	container.op, withTTL.op, withTTL.ttl = opCreateContainer, opCreateTTL, 3_600_000
+	container.op = opCreateContainer
+	withTTL.op = opCreateTTL
+	withTTL.ttl = 3_600_000
 	parts := []*writeRequest{container, withTTL}
 	_, d = other.call(opMulti, encodeWrite(&writeRequest{op: opMulti, parts: parts}))
 	for _, part := range parts {
@@ -347,11 +367,12 @@ func TestLoadWithoutChanges(t *testing.T) {
 	}
 }
 
-// TestRejectedWriteFailsAlone: writes of other clients succeed although they share a batch with one that kvd refuses.
+// TestRejectedWriteFailsAlone: writes of other clients succeed although they share a batch with one that kvd rejects.
 func TestRejectedWriteFailsAlone(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c, other := g.dial(0, nil), g.dial(0, nil)
 	c.mustExecute(newCreateWrite("/a", "", 0))
+
 	for range 10 {
 		c.send(opSetData, encodeWrite(newSetWrite("/a", strings.Repeat("x", 1<<20))))
 		for range 10 {
@@ -366,6 +387,7 @@ func TestRejectedWriteFailsAlone(t *testing.T) {
 			}
 		}
 	}
+
 	long := "/" + strings.Repeat("x", 4073)
 	c.mustExecute(newCreateWrite(long, "", 0))
 	c.mustExecute(newDeleteWrite(long))
@@ -377,17 +399,19 @@ func TestRejectedWriteFailsAlone(t *testing.T) {
 	}
 }
 
-// TestKeysWrittenWithoutProtocol: keys that somebody has written without ZooKeeper's protocol disturb nobody.
+// TestKeysWrittenWithoutProtocol: keys that were written outside the ZooKeeper protocol disturb no client.
 func TestKeysWrittenWithoutProtocol(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c := g.dial(0, nil)
 	c.mustExecute(newCreateWrite("/a", "", 0))
+
 	kv, prefix := g.newKvdClient(), g.servers[0].prefix
 	for _, key := range []string{"", "n", "nx", "n//", "n/a/../b", "n\x00c", "n/a\x00c", "n/text", "n/no/parent", "s", "sx", "x", "amirror"} {
 		if _, err := kv.Put(t.Context(), prefix+key, []byte("text")); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	c.call(opSync, func(e *encoder) { e.string("/") })
 	if got := c.get("/text"); got != "text" {
 		t.Errorf("a value that is no record: %s", got)
@@ -397,6 +421,7 @@ func TestKeysWrittenWithoutProtocol(t *testing.T) {
 	if code, _ := c.execute(newSetWrite("x", "")); code != codeBadArguments {
 		t.Errorf("a write of an invalid path: %d", code)
 	}
+
 	if _, err := kv.DeletePrefix(t.Context(), prefix); err != nil {
 		t.Fatal(err)
 	}
@@ -413,6 +438,7 @@ func TestMirroredRecord(t *testing.T) {
 	c.mustExecute(newCreateWrite("/a", "", 0))
 	c.mustExecute(newCreateWrite("/a/first", "", 0))
 	c.call(opGetData, encodePath("/a", true))
+
 	kv, key := g.newKvdClient(), g.servers[0].prefix+nodeKey("/a")
 	record, err := kv.Get(t.Context(), key)
 	if err != nil {
@@ -425,11 +451,12 @@ func TestMirroredRecord(t *testing.T) {
 	if _, err := kv.Put(t.Context(), key, encodeNode(n)); err != nil {
 		t.Fatal(err)
 	}
+
 	c.awaitEvents("3 /a")
 	c.mustExecute(newCreateWrite("/a/second", "", 0))
 }
 
-// TestCloseRespondsToCalls: a node that stops answers the calls that it has read. The session continues elsewhere.
+// TestCloseRespondsToCalls: a stopping node responds to the requests that it has read. The session continues elsewhere.
 func TestCloseRespondsToCalls(t *testing.T) {
 	g := startGateways(t, "", nil)
 	c := g.dial(0, nil)
@@ -441,13 +468,13 @@ func TestCloseRespondsToCalls(t *testing.T) {
 	}
 	_, code, _ := c.receive()
 	g.servers[0].Close()
-	answered := 0
+	responded := 0
 	for ; code == 0; _, code, _ = c.receive() {
-		answered++
+		responded++
 	}
 	c = g.dial(1, c)
-	if got := c.get("/a"); got != fmt.Sprint(answered-1) || c.get("/mine") != "" {
-		t.Errorf("%d calls were answered, and the last one that was executed has set %s", answered, got)
+	if got := c.get("/a"); got != fmt.Sprint(responded-1) || c.get("/mine") != "" {
+		t.Errorf("%d calls were answered, and the last one that was executed has set %s", responded, got)
 	}
 }
 
@@ -458,8 +485,8 @@ func (nodeOfOlderCluster) Map() *kvdpb.ClusterMap {
 	return &kvdpb.ClusterMap{FeatureLevel: level.ZooKeeper - 1}
 }
 
-// TestFourLetterCommands: monitoring gets the answers of ZooKeeper's commands, and before the upgrade is finished,
-// clients are refused.
+// TestFourLetterCommands: monitoring tools get responses to ZooKeeper's commands, and clients are rejected until the
+// upgrade is finalized.
 func TestFourLetterCommands(t *testing.T) {
 	g := startGateways(t, "", nil)
 	g.dial(1, nil)
@@ -472,7 +499,8 @@ func TestFourLetterCommands(t *testing.T) {
 			t.Errorf("%s: %q, want %q", command, got, want)
 		}
 	}
-	first, kv := g.dial(0, nil), g.newKvdClient() // at the node's own port, whose connections the node counts
+
+	first, kv := g.dial(0, nil), g.newKvdClient() // the node counts only connections to its own port
 	for want := 1; want >= 0; want-- {
 		for deadline := time.Now().Add(testTimeout); ; time.Sleep(time.Millisecond) {
 			st, err := kv.Admin().Status(t.Context())
@@ -485,6 +513,7 @@ func TestFourLetterCommands(t *testing.T) {
 		}
 		_ = first.conn.Close()
 	}
+
 	s, err := Open(Config{Node: nodeOfOlderCluster{g.node}, Client: client.Config{Endpoints: g.node.ClientAddrs()}})
 	if err != nil {
 		t.Fatal(err)
@@ -495,8 +524,8 @@ func TestFourLetterCommands(t *testing.T) {
 	}
 }
 
-// TestUnknownOutcomeIsNotRejected: if the answer to a batch was lost and the next attempt was refused, the first attempt may
-// be executed. So the batch does not count as refused, and is not executed again.
+// TestUnknownOutcomeIsNotRejected: if the response to a batch was lost and the retry was rejected, the first attempt may
+// have been executed. So the batch does not count as rejected, and is not executed again.
 func TestUnknownOutcomeIsNotRejected(t *testing.T) {
 	for _, cause := range []error{client.ErrDenied, client.ErrUnauthenticated, client.ErrInvalid, client.ErrTooManyKeys, client.ErrQuota} {
 		if rejectionCode(cause) == 0 {

@@ -16,9 +16,9 @@ import (
 
 // tryResume makes one attempt to resume a session, and reports whether the node has responded.
 func (g *simGateways) tryResume(name string, earlier *testClient, password []byte) bool {
-	ours, theirs := net.Pipe()
-	g.ports[name].conns <- theirs
-	return tryResumeOn(ours, earlier, password)
+	clientConn, serverConn := net.Pipe()
+	g.ports[name].conns <- serverConn
+	return tryResumeOn(clientConn, earlier, password)
 }
 
 // tryResumeOn is tryResume on a connection, which it closes.
@@ -97,10 +97,12 @@ func (g *gateways) checkRejectedRenewsNothing(authority *ca.Authority, roots *x5
 	if err != nil {
 		g.t.Fatal(err)
 	}
+
 	s := g.servers[0]
 	defer s.setTree(s.loadedTree())
 	s.setTree(nil)
 	responded := tryResumeOn(nc, earlier, earlier.password)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if responded || len(s.heldSessions) > 0 {

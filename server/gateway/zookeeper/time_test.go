@@ -36,7 +36,7 @@ func (p *pipeListener) Accept() (net.Conn, error) {
 func (p *pipeListener) Addr() net.Addr { return &net.TCPAddr{} }
 func (p *pipeListener) Close() error   { p.once.Do(func() { close(p.closed) }); return nil }
 
-// simGateways are gateways in virtual time, one beside each node.
+// simGateways are gateways in virtual time, one per node.
 type simGateways struct {
 	t       *testing.T
 	cluster *sim.Cluster
@@ -81,10 +81,10 @@ func (g *simGateways) close() {
 
 func (g *simGateways) dial(name string, earlier *testClient) *testClient {
 	g.t.Helper()
-	ours, theirs := net.Pipe()
-	g.ports[name].conns <- theirs
-	c := startSession(g.t, ours, earlier)
-	_ = ours.SetDeadline(time.Time{})
+	clientConn, serverConn := net.Pipe()
+	g.ports[name].conns <- serverConn
+	c := startSession(g.t, clientConn, earlier)
+	_ = clientConn.SetDeadline(time.Time{})
 	return c
 }
 
@@ -103,8 +103,8 @@ func TestConnectOnSlowDisks(t *testing.T) {
 		setDelay(1700 * time.Millisecond)
 		defer setDelay(0)
 		c := g.dial("n1", nil)
-		if again := g.dial("n2", c); c.sessionID == 0 || again.sessionID != c.sessionID {
-			t.Errorf("session %x continued as %x", c.sessionID, again.sessionID)
+		if resumed := g.dial("n2", c); c.sessionID == 0 || resumed.sessionID != c.sessionID {
+			t.Errorf("session %x continued as %x", c.sessionID, resumed.sessionID)
 		}
 	})
 }
@@ -119,6 +119,7 @@ func TestMoveSlotOfTree(t *testing.T) {
 		watcher.mustExecute(newCreateWrite("/queue", "", 0))
 		const recursive = 1
 		watcher.call(opAddWatch, func(e *encoder) { e.string("/queue"); e.int32(recursive) })
+
 		var stopped atomic.Bool
 		var running sync.WaitGroup
 		running.Go(func() {
@@ -127,22 +128,24 @@ func TestMoveSlotOfTree(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 		})
+
 		for _, name := range g.cluster.Names() {
-			by := g.dial(name, nil)
-			by.mustExecute(newCreateWrite("/"+name, "", modeEphemeral))
+			writer := g.dial(name, nil)
+			writer.mustExecute(newCreateWrite("/"+name, "", modeEphemeral))
 			running.Go(func() {
 				for !stopped.Load() {
-					if code, _ := by.execute(newCreateWrite("/queue/", "", modeSequential)); code != 0 {
+					if code, _ := writer.execute(newCreateWrite("/queue/", "", modeSequential)); code != 0 {
 						t.Errorf("%s: create: %d", name, code)
 						return
 					}
 					time.Sleep(50 * time.Millisecond)
 				}
-				if got := by.get("/" + name); got != "" {
+				if got := writer.get("/" + name); got != "" {
 					t.Errorf("%s: the session's znode: %s", name, got)
 				}
 			})
 		}
+
 		admin := g.cluster.Connect("admin", client.Config{})
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
@@ -159,6 +162,7 @@ func TestMoveSlotOfTree(t *testing.T) {
 		}
 		stopped.Store(true)
 		running.Wait()
+
 		watcher.call(opSync, func(e *encoder) { e.string("/") })
 		_, d := watcher.call(opGetChildren, encodePath("/queue", false))
 		names := decodeList(&d, d.string)
@@ -188,12 +192,14 @@ func TestNodeWithSlowNetworkCanWrite(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		others := g.cluster.NamesExcept(st.Shards[0].Leader)
 		farNode := others[0]
 		for _, name := range g.cluster.NamesExcept(farNode) {
 			g.cluster.Net.SetLatency(farNode, name, far)
 			g.cluster.Net.SetLatency(name, farNode, far)
 		}
+
 		c := g.dial(farNode, nil)
 		c.mustExecute(newCreateWrite("/queue", "", 0))
 		began := time.Now()
@@ -208,6 +214,7 @@ func TestNodeWithSlowNetworkCanWrite(t *testing.T) {
 				}
 			})
 		}
+
 		const writes = 10
 		for range writes {
 			c.mustExecute(newCreateWrite("/queue/", "", modeSequential))
@@ -227,10 +234,11 @@ func TestExpiryInVirtualTime(t *testing.T) {
 		defer g.close()
 		c, dial := g.cluster, g.dial
 
-		// A session expires when its client is silent, and not while it only reads.
-		silent, reader := dial("n1", nil), dial("n2", nil)
-		silent.mustExecute(newCreateWrite("/silent", "", modeEphemeral))
+		// A session expires when its client sends nothing, but not while the client only reads.
+		idle, reader := dial("n1", nil), dial("n2", nil)
+		idle.mustExecute(newCreateWrite("/silent", "", modeEphemeral))
 		reader.mustExecute(newCreateWrite("/reader", "", modeEphemeral))
+
 		// Containers are deleted when they have become empty, and znodes with a TTL after that time.
 		for i, w := range []*writeRequest{
 			newCreateWrite("/emptied", "", modeContainer), newCreateWrite("/unused", "", modeContainer),
@@ -246,6 +254,7 @@ func TestExpiryInVirtualTime(t *testing.T) {
 		}
 		reader.mustExecute(newCreateWrite("/emptied/a", "", 0))
 		reader.mustExecute(newDeleteWrite("/emptied/a"))
+
 		for range 30 {
 			time.Sleep(2 * time.Second)
 			reader.get("/reader")
@@ -257,7 +266,7 @@ func TestExpiryInVirtualTime(t *testing.T) {
 			}
 		}
 
-		// A node that is cut off sends its clients away before their sessions expire.
+		// A partitioned node disconnects its clients before their sessions expire.
 		c.Net.Partition([]string{"n2"}, []string{"n1", "n3"})
 		cut := time.Now()
 		for code := int32(0); code == 0 && time.Since(cut) < time.Minute; code, _ = reader.call(opPing, nil) {
@@ -272,7 +281,7 @@ func TestExpiryInVirtualTime(t *testing.T) {
 		}
 		c.Net.Heal()
 
-		// A client that does not read the replies loses its connection, although it is not silent.
+		// A client that does not read the replies loses its connection, although it keeps sending pings.
 		deaf, began := dial("n1", nil), time.Now()
 		for err := error(nil); err == nil && time.Since(began) < 2*gateway.ChunkTimeout; time.Sleep(time.Second) {
 			_, err = deaf.conn.Write([]byte{0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 0, opPing})

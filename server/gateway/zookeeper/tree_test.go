@@ -66,12 +66,14 @@ func TestImportKeepsContainers(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		container := &znode{acl: openACL, owner: containerOwner, childrenCreated: 1}
 		put(nodeKey("/locks"), encodeNode(container))
 		put(childrenKey("/locks"), encodeChildren(container))
 		time.Sleep(2 * expiryInterval)
 		put(nodeKey("/locks/a"), encodeNode(&znode{acl: openACL}))
 		time.Sleep(time.Second)
+
 		code, d := g.dial("n1", nil).call(opGetChildren, encodePath("/locks", false))
 		if got := decodeList(&d, d.string); !slices.Equal(got, []string{"a"}) {
 			t.Errorf("got code %d and the children %q, want a", code, got)

@@ -18,6 +18,7 @@ func TestNodesTakeTurns(t *testing.T) {
 		g := startSimGateways(t, sim.Config{Shards: 1, Latency: 200 * time.Microsecond})
 		defer g.close()
 		g.dial("n1", nil).mustExecute(newCreateWrite("/queue", "", 0))
+
 		const each = 50
 		var running sync.WaitGroup
 		for _, name := range slices.Repeat(g.cluster.Names(), 2) {
@@ -29,6 +30,7 @@ func TestNodesTakeTurns(t *testing.T) {
 			})
 		}
 		running.Wait()
+
 		conflicts := uint64(0)
 		for _, s := range g.servers {
 			conflicts += s.Stats().Conflicts
@@ -65,12 +67,15 @@ func TestAbandonedTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startSimGateways(t, sim.Config{Nodes: 1, Shards: 1, Latency: time.Millisecond})
 		defer g.close()
-		c, kv, prefix := g.dial("n1", nil), g.cluster.Connect("dead", client.Config{}), g.servers["n1"].prefix
+		c := g.dial("n1", nil)
+		kv := g.cluster.Connect("dead", client.Config{})
+		prefix := g.servers["n1"].prefix
 		for _, keys := range [][]string{nil, {prefix + turnKey, "other"}} {
 			if _, err := kv.Latch(t.Context(), 0, keys...); !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("latch %q: got %v, want ErrInvalid", keys, err)
 			}
 		}
+
 		if _, err := kv.Latch(t.Context(), 0, prefix+turnKey, prefix+childrenKey("/")); err != nil {
 			t.Fatal(err)
 		}
@@ -87,7 +92,10 @@ func TestExclusiveKeyIsHonored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startSimGateways(t, sim.Config{Nodes: 1, Shards: 1, Latency: time.Millisecond})
 		defer g.close()
-		c, kv, prefix := g.dial("n1", nil), g.cluster.Connect("old", client.Config{}), g.servers["n1"].prefix
+		c := g.dial("n1", nil)
+		kv := g.cluster.Connect("old", client.Config{})
+		prefix := g.servers["n1"].prefix
+
 		const ttl = 3 * time.Second
 		began := time.Now()
 		lease, err := kv.Grant(t.Context(), ttl, client.ForLock(prefix))

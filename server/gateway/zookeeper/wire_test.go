@@ -35,12 +35,14 @@ func TestRecordFormat(t *testing.T) {
 	const node = "0000000000000001000000000000140000000000000000030000000000000004000000050000000600000000000000070000000100" +
 		"00001f00000005776f726c6400000006616e796f6e650164617461"
 	const children = "000000080000000000000009"
+
 	if got := hex.EncodeToString(encodeNode(n)); got != node {
 		t.Errorf("a znode is written as\n%s, want\n%s", got, node)
 	}
 	if got := hex.EncodeToString(encodeChildren(n)); got != children {
 		t.Errorf("children are written as %s, want %s", got, children)
 	}
+
 	value, _ := hex.DecodeString(node)
 	got := decodeNode(client.KeyValue{Value: value, ModRevision: 2})
 	value, _ = hex.DecodeString(children)
@@ -65,6 +67,7 @@ func TestSizeInMemory(t *testing.T) {
 		runtime.ReadMemStats(&m)
 		return int64(m.HeapAlloc)
 	}
+
 	before := heap()
 	tree := newTree(&Server{prefix: "{zookeeper/default}"})
 	for i := range 50_000 {
@@ -75,6 +78,7 @@ func TestSizeInMemory(t *testing.T) {
 		}
 		tree.apply(client.Update{Events: []*client.Event{e}, Revision: e.KV.ModRevision})
 	}
+
 	if took := heap() - before; tree.memoryBytes < took || tree.memoryBytes > took*4 {
 		t.Errorf("the tree takes %d bytes, and counts as %d", took, tree.memoryBytes)
 	} else {
@@ -87,9 +91,13 @@ func randomWrite(r *rand.Rand, depth int) *writeRequest {
 	text := func() string { return "/abc"[:r.IntN(5)] }
 	ops := []int32{opCreate, opCreate2, opCreateContainer, opCreateTTL, opDelete, opCheck, opSetData, opSetACL, opMulti}
 	w := &writeRequest{op: ops[r.IntN(len(ops)-depth)]}
+
 	switch w.op {
 	case opCreate, opCreate2, opCreateContainer, opCreateTTL:
-		w.path, w.data, w.acl, w.mode = text(), []byte(text()), []aclEntry{{r.Int32N(32), text(), text()}}, r.Int32N(7)
+		w.path = text()
+		w.data = []byte(text())
+		w.acl = []aclEntry{{r.Int32N(32), text(), text()}}
+		w.mode = r.Int32N(7)
 		if w.op == opCreateTTL {
 			w.ttl = r.Int64()
 		}
@@ -107,7 +115,7 @@ func randomWrite(r *rand.Rand, depth int) *writeRequest {
 	return w
 }
 
-// TestDecodeWrite: the gateway reads each write as its client has sent it, and nothing of a call that is cut off.
+// TestDecodeWrite: the gateway decodes each write as its client sent it, and rejects a truncated request.
 func TestDecodeWrite(t *testing.T) {
 	r := seeded.Rand(t)
 	c := new(conn)
@@ -115,6 +123,7 @@ func TestDecodeWrite(t *testing.T) {
 		sent := randomWrite(r, 0)
 		var e encoder
 		encodeWrite(sent)(&e)
+
 		d := decoder{unread: e}
 		got := c.decodeWrite(sent.op, &d)
 		for _, w := range append(got.parts, got) {
@@ -123,6 +132,7 @@ func TestDecodeWrite(t *testing.T) {
 		if d.failed || len(d.unread) > 0 || !reflect.DeepEqual(got, sent) {
 			t.Fatalf("read %+v, want %+v", got, sent)
 		}
+
 		d = decoder{unread: e[:r.IntN(len(e))]}
 		c.decodeWrite(sent.op, &d)
 		if !d.failed {
@@ -131,7 +141,7 @@ func TestDecodeWrite(t *testing.T) {
 	}
 }
 
-// fakeNode is a node without rights.
+// fakeNode is a node with authentication disabled.
 type fakeNode struct{ Node }
 
 func (fakeNode) HandleZooKeeper(func(context.Context, []byte) ([]byte, error)) {}
@@ -156,6 +166,7 @@ func FuzzCalls(f *testing.F) {
 		body(&e)
 		f.Add([]byte(e))
 	}
+
 	r := rand.New(rand.NewPCG(1, 2))
 	for range 50 {
 		w := randomWrite(r, 0)
@@ -167,21 +178,25 @@ func FuzzCalls(f *testing.F) {
 	} {
 		seed(op, encodePath("/a", true))
 	}
+
 	s, err := Open(Config{Node: fakeNode{}, Client: client.Config{Endpoints: []string{"127.0.0.1:1"}}})
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Cleanup(s.Close)
 	f.Fuzz(func(t *testing.T, frame []byte) {
-		ours, theirs := net.Pipe()
-		defer theirs.Close()
-		c := newConn(s, ours)
+		serverConn, clientConn := net.Pipe()
+		defer clientConn.Close()
+		c := newConn(s, serverConn)
 		defer c.close()
-		c.tree, c.sessionID, c.sessionRevision = newTree(s), 1, 1
+		c.tree = newTree(s)
+		c.sessionID = 1
+		c.sessionRevision = 1
 		c.tree.getOrAddSession(1).revision = 1
 		c.mayRead = fakeNode{}.KeyReader("", "", grpctls.Info{})
 		c.tree.nodes["/a"] = &znode{acl: openACL, revision: 1}
 		c.tree.addToParent("/a")
+
 		k := &call{body: decoder{unread: frame}}
 		k.xid, k.op = k.body.int32(), k.body.int32()
 		k.write = c.decodeWrite(k.op, &k.body)

@@ -25,15 +25,15 @@ type testRules struct {
 	auth  *Authenticator
 	rules *access.Rules
 	now   time.Time
-	token string // of cart, valid for an hour
+	token string // cart's token, valid for an hour
 }
 
-func newTestRules(rights kvdpb.AccessState_Rights) *testRules {
+func newTestRules(mode kvdpb.AccessState_Rights) *testRules {
 	g := &testRules{now: time.Unix(2e9, 0)}
 	text, id, hash := access.NewToken()
 	g.token = text
 	g.rules = access.NewRules(access.Records{
-		Revision: 1, State: &kvdpb.AccessState{Rights: rights},
+		Revision: 1, State: &kvdpb.AccessState{Rights: mode},
 		Roles:  []*kvdpb.Role{{Name: "shop", Grants: []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_WRITE, Prefix: []byte("shop/")}}}},
 		Users:  []*kvdpb.User{{Name: "alice", Id: 1, Roles: []string{"admin"}}, {Name: "cart", Id: 2, Roles: []string{"shop"}}},
 		Tokens: []*kvdpb.Token{{Id: id, User: "cart", UserId: 2, Hash: hash, EndsMs: uint64(g.now.Add(time.Hour).UnixMilli())}},
@@ -47,8 +47,8 @@ func (g *testRules) CurrentRules(context.Context) (*access.Rules, error) { retur
 func (g *testRules) CachedRules() *access.Rules { return g.rules }
 
 // callContext returns the context of a call with a certificate and metadata.
-func callContext(who secure.Identity, pairs ...string) context.Context {
-	info := grpctls.Info{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, Peer: who, IssuedAt: time.Unix(1e9, 0)}
+func callContext(identity secure.Identity, pairs ...string) context.Context {
+	info := grpctls.Info{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, Peer: identity, IssuedAt: time.Unix(1e9, 0)}
 	ctx := peer.NewContext(context.Background(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 5}, AuthInfo: info})
 	return metadata.NewIncomingContext(ctx, metadata.Pairs(pairs...))
 }
@@ -58,6 +58,7 @@ func TestIdentify(t *testing.T) {
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	alice, n1 := secure.Identity{User: "alice"}, secure.Identity{Node: "n1"}
 	stranger, _, _ := access.NewToken()
+
 	for _, c := range []struct {
 		name       string
 		ctx        context.Context
@@ -81,19 +82,20 @@ func TestIdentify(t *testing.T) {
 		{"a token for another", callContext(secure.Identity{}, "authorization", "Bearer "+g.token, "kvd-for", "alice"), "", ""},
 		{"nobody for a user", callContext(secure.Identity{}, "kvd-for", "alice"), "", ""},
 	} {
-		who := g.auth.Caller(c.ctx)
-		if who.Name() != c.user || who.Credential() != c.cred {
-			t.Errorf("%s: it is %q by %q, not %q by %q", c.name, who.Name(), who.Credential(), c.user, c.cred)
+		caller := g.auth.Caller(c.ctx)
+		if caller.Name() != c.user || caller.Credential() != c.cred {
+			t.Errorf("%s: it is %q by %q, not %q by %q", c.name, caller.Name(), caller.Credential(), c.user, c.cred)
 		}
+
 		failed := c.user == ""
-		if err := apierr.Find(who.RequireLogin().Err()); failed != (who.loginErr != nil) || (err != nil) != (failed || c.user == "anonymous") {
+		if err := apierr.Find(caller.RequireLogin().Err()); failed != (caller.loginErr != nil) || (err != nil) != (failed || c.user == "anonymous") {
 			t.Errorf("%s: its login gives %v", c.name, err)
 		} else if err != nil && err.Proto.Reason != kvdpb.Reason_REASON_UNAUTHENTICATED {
 			t.Errorf("%s: refused for %v", c.name, err.Proto.Reason)
 		}
 		if failed &&
-			(who.MayAccessKey(writeGrant, []byte("shop/1")) || who.RequireOperate().granted ||
-				who.RequireReadRange(nil, nil).granted || who.RequireLoginUnlessObserving().granted) {
+			(caller.MayAccessKey(writeGrant, []byte("shop/1")) || caller.RequireOperate().granted ||
+				caller.RequireReadRange(nil, nil).granted || caller.RequireLoginUnlessObserving().granted) {
 			t.Errorf("%s: it may do something", c.name)
 		}
 	}
@@ -103,22 +105,22 @@ func TestIdentify(t *testing.T) {
 func TestOnlyNodesForwardAddresses(t *testing.T) {
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	for _, c := range []struct {
-		who  secure.Identity
-		want string
+		identity secure.Identity
+		want     string
 	}{{secure.Identity{Node: "n1"}, "10.0.0.7"}, {secure.Identity{User: "alice"}, "127.0.0.1:5"}, {secure.Identity{}, "127.0.0.1:5"}} {
-		if l := g.auth.Login(callContext(c.who, "kvd-from", "10.0.0.7")); l.addr != c.want {
-			t.Errorf("a call of %v comes from %s, want %s", c.who, l.addr, c.want)
+		if l := g.auth.Login(callContext(c.identity, "kvd-from", "10.0.0.7")); l.addr != c.want {
+			t.Errorf("a call of %v comes from %s, want %s", c.identity, l.addr, c.want)
 		}
 	}
 }
 
-// TestExpiredTokenLosesPermissions: once its token has expired or was revoked, the caller of a stream has no rights any more.
+// TestExpiredTokenLosesPermissions: the caller of a stream loses its permissions once its token expires or is revoked.
 func TestExpiredTokenLosesPermissions(t *testing.T) {
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	ctx := callContext(secure.Identity{}, "authorization", "Bearer "+g.token)
 	l := g.auth.Login(ctx)
 	first := l.callerByRules(g.rules)
-	if again := l.callerByRules(g.rules); again != first || !first.MayAccessKey(writeGrant, []byte("shop/1")) {
+	if second := l.callerByRules(g.rules); second != first || !first.MayAccessKey(writeGrant, []byte("shop/1")) {
 		t.Fatal("the same rules give another answer")
 	}
 	g.now = g.now.Add(time.Hour)
@@ -136,7 +138,8 @@ func TestExpiredTokenLosesPermissions(t *testing.T) {
 func TestDenialTexts(t *testing.T) {
 	g := newTestRules(kvdpb.AccessState_RIGHTS_ON)
 	c := g.auth.Caller(callContext(secure.Identity{}, "authorization", "Bearer "+g.token))
-	nobody := g.auth.Caller(context.Background())
+	anonymous := g.auth.Caller(context.Background())
+
 	for _, d := range []struct {
 		demand Permission
 		want   string
@@ -171,7 +174,7 @@ func TestDenialTexts(t *testing.T) {
 		{c.RequireReadRange([]byte("{consul/}"), []byte("{consul/~")), `The nodes store a secret there: do not grant this permission to anyone`},
 		{c.RequireRead([]byte(kvdpb.ConsulSecretKey)), `The nodes store a secret there: do not grant this permission to anyone`},
 		{c.RequireOperate(), `cart may not perform this operation: it requires the operate role. An administrator can run: kvctl user grant cart operate`},
-		{nobody.RequireRead([]byte("a")), `anonymous may not read "a": this cluster requires authentication: use --token-file, KVCTL_TOKEN or a context`},
+		{anonymous.RequireRead([]byte("a")), `anonymous may not read "a": this cluster requires authentication: use --token-file, KVCTL_TOKEN or a context`},
 	} {
 		if err := d.demand.Err(); err == nil || !strings.HasSuffix(err.Error(), d.want) {
 			t.Errorf("got  %v\nwant %s", err, d.want)
@@ -186,21 +189,23 @@ func TestAuthorizationAllocatesNothing(t *testing.T) {
 	for i := range keys {
 		keys[i] = fmt.Appendf(nil, "shop/%d", i)
 	}
-	for _, rights := range []kvdpb.AccessState_Rights{kvdpb.AccessState_RIGHTS_OFF, kvdpb.AccessState_RIGHTS_ON} {
-		g := newTestRules(rights)
+
+	for _, mode := range []kvdpb.AccessState_Rights{kvdpb.AccessState_RIGHTS_OFF, kvdpb.AccessState_RIGHTS_ON} {
+		g := newTestRules(mode)
 		ctx := callContext(secure.Identity{}, "authorization", "Bearer "+g.token)
 		ctx = context.WithValue(ctx, loginKey{}, g.auth.Login(ctx)) // as in the context of a stream
-		refused := 0
+
+		denied := 0
 		n := testing.AllocsPerRun(100, func() {
 			c := g.auth.Caller(ctx)
 			for _, key := range keys {
 				if !c.MayAccessKey(writeGrant, key) {
-					refused++
+					denied++
 				}
 			}
 		})
-		if n != 0 || refused != 0 {
-			t.Errorf("%v: a message of 1,000 puts has %v allocations, and %d refusals", rights, n, refused)
+		if n != 0 || denied != 0 {
+			t.Errorf("%v: a message of 1,000 puts has %v allocations, and %d refusals", mode, n, denied)
 		}
 	}
 }

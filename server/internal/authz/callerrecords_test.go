@@ -16,26 +16,29 @@ func TestCallerRecordsExpire(t *testing.T) {
 	now := time.Unix(2e9, 0)
 	d := &Authenticator{now: func() time.Time { return now }, callerRecords: new(callerRecords)}
 	cart := &Caller{login: &Login{auth: d, addr: "10.0.0.7:51000", clientVersion: strings.Repeat("v", 100), overTLS: true}}
-	why := apierr.Errorf(kvdpb.Reason_REASON_DENIED, "cart may not write it")
-	wants := func(when string, refused ...uint64) {
+	denial := apierr.Errorf(kvdpb.Reason_REASON_DENIED, "cart may not write it")
+	wants := func(stage string, wantDenials ...uint64) {
 		t.Helper()
 		list := d.callerRecords.list(now)
-		if len(list) != len(refused) {
-			t.Fatalf("%s: %v", when, list)
+		if len(list) != len(wantDenials) {
+			t.Fatalf("%s: %v", stage, list)
 		}
-		for i, one := range list {
-			if one.Refused != refused[i] || one.Address != "10.0.0.7" || len(one.Version) > maxVersionBytes || (one.Example != "") != (refused[i] > 0) {
-				t.Errorf("%s: %v, want %d refusals", when, one, refused[i])
+		for i, caller := range list {
+			if caller.Refused != wantDenials[i] || caller.Address != "10.0.0.7" || len(caller.Version) > maxVersionBytes ||
+				(caller.Example != "") != (wantDenials[i] > 0) {
+				t.Errorf("%s: %v, want %d refusals", stage, caller, wantDenials[i])
 			}
 		}
 	}
+
 	for range 6 {
-		d.callerRecords.addDenial(cart, why)
+		d.callerRecords.addDenial(cart, denial)
 		now = now.Add(10 * time.Minute)
 	}
 	wants("after an hour", 5) // the first one is too old
 	now = now.Add(25 * time.Minute)
 	wants("later", 3)
+
 	plain := (&Login{addr: "10.0.0.7:1"}).callerID("eve")
 	d.callerRecords.addPlaintext(plain, now, 1)
 	now = now.Add(2 * time.Hour)
@@ -48,18 +51,18 @@ func TestCallerRecordsExpire(t *testing.T) {
 // TestCallerRecordsAreBounded: the number of records is bounded, and the oldest ones are dropped first.
 func TestCallerRecordsAreBounded(t *testing.T) {
 	now := time.Unix(2e9, 0)
-	all := new(callerRecords)
+	records := new(callerRecords)
 	for i := range 3 * maxCallerRecords {
 		now = now.Add(time.Millisecond)
-		all.addPlaintext(callerID{user: fmt.Sprint(i)}, now, 0)
+		records.addPlaintext(callerID{user: fmt.Sprint(i)}, now, 0)
 	}
-	list := all.list(now)
-	if len(list) != maxCallerRecords || len(all.byID) != maxCallerRecords {
+	list := records.list(now)
+	if len(list) != maxCallerRecords || len(records.byID) != maxCallerRecords {
 		t.Fatalf("%d callers, want %d", len(list), maxCallerRecords)
 	}
-	for _, one := range list {
-		if one.LastMs <= uint64(now.UnixMilli()-maxCallerRecords) {
-			t.Fatalf("%v is remembered", one)
+	for _, caller := range list {
+		if caller.LastMs <= uint64(now.UnixMilli()-maxCallerRecords) {
+			t.Fatalf("%v is remembered", caller)
 		}
 	}
 }
@@ -68,13 +71,13 @@ func TestCallerRecordsAreBounded(t *testing.T) {
 // of users.
 func TestEvictionSparesOtherUsers(t *testing.T) {
 	now := time.Unix(2e9, 0)
-	all := new(callerRecords)
-	all.addPlaintext(callerID{user: "carol"}, now, 0)
+	records := new(callerRecords)
+	records.addPlaintext(callerID{user: "carol"}, now, 0)
 	for i := range 3 * maxCallerRecords {
 		now = now.Add(time.Millisecond)
-		all.addPlaintext(callerID{user: "anonymous", version: fmt.Sprint(i)}, now, 0)
+		records.addPlaintext(callerID{user: "anonymous", version: fmt.Sprint(i)}, now, 0)
 	}
-	if list := all.list(now); len(list) != maxCallerRecords || list[len(list)-1].User != "carol" {
+	if list := records.list(now); len(list) != maxCallerRecords || list[len(list)-1].User != "carol" {
 		t.Errorf("of %d callers, the last is %v", len(list), list[len(list)-1])
 	}
 }

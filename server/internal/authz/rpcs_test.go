@@ -28,6 +28,7 @@ func TestRPCsAreListed(t *testing.T) {
 		}
 		return true
 	})
+
 	if methods != len(rpcs) {
 		t.Errorf("rpcs has %d methods, there are %d", len(rpcs), methods)
 	}

@@ -55,8 +55,9 @@ func TestConnectionsLeaveFiles(t *testing.T) {
 	if limit := OpenFilesLimit(); bound < 1 || bound >= limit {
 		t.Errorf("the bound is %d of %d open files", bound, limit)
 	}
+
 	l.maxFiles.Store(0)
-	refused := []net.Conn{dial(t, l, ""), dial(t, l, "")}
+	excess := []net.Conn{dial(t, l, ""), dial(t, l, "")}
 	accepted := make(chan net.Conn)
 	go func() {
 		conn, err := l.Accept()
@@ -65,11 +66,12 @@ func TestConnectionsLeaveFiles(t *testing.T) {
 		}
 		accepted <- conn
 	}()
-	for _, conn := range refused {
+	for _, conn := range excess {
 		if !isClosedWithin(t, conn, 10*time.Second) {
 			t.Error("a connection beyond the bound is not closed")
 		}
 	}
+
 	l.maxFiles.Store(bound)
 	dial(t, l, "")
 	(<-accepted).Close()
@@ -89,20 +91,23 @@ func TestCloseUnusedConnections(t *testing.T) {
 		}
 		ours = append(ours, conn)
 	}
-	silentOne := dial(t, l, "")
+
+	unused := dial(t, l, "")
 	accept()
 	speaking := dial(t, l, "hello")
 	accept()
 	if _, err := io.ReadFull(ours[1], make([]byte, len("hello"))); err != nil {
 		t.Fatal(err)
 	}
+
 	l.CloseUnusedConns()
-	if !isClosedWithin(t, silentOne, 10*time.Second) {
+	if !isClosedWithin(t, unused, 10*time.Second) {
 		t.Error("the silent connection is open")
 	}
 	if isClosedWithin(t, speaking, 10*time.Millisecond) {
 		t.Error("the other connection is closed")
 	}
+
 	late := dial(t, l, "")
 	go func() { _, _ = l.Accept() }()
 	if !isClosedWithin(t, late, 10*time.Second) {
@@ -110,8 +115,8 @@ func TestCloseUnusedConnections(t *testing.T) {
 	}
 }
 
-// TestConnectionsPerHost: a host that opens more and more connections is refused before files run short. Other hosts are
-// still accepted, and so is this one once it has closed some.
+// TestConnectionsPerHost: a host that keeps opening connections is rejected before file descriptors run out. Other hosts
+// are still accepted, and so is this one once it has closed some.
 func TestConnectionsPerHost(t *testing.T) {
 	l, logged := newTestListener(t)
 	go func() {
@@ -128,8 +133,9 @@ func TestConnectionsPerHost(t *testing.T) {
 			}()
 		}
 	}()
-	// from connects from an address. It reports whether the connection was accepted.
-	from := func(host string) (net.Conn, bool) {
+
+	// dialFrom connects from an address, and reports whether the connection was accepted.
+	dialFrom := func(host string) (net.Conn, bool) {
 		conn, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(host)}}).Dial("tcp", l.Addr().String())
 		if err != nil {
 			t.Fatal(err)
@@ -138,12 +144,13 @@ func TestConnectionsPerHost(t *testing.T) {
 		_, err = conn.Read(make([]byte, 1))
 		return conn, err == nil
 	}
+
 	const greedy, other = "127.0.0.2", "127.0.0.3"
-	first, _ := from(greedy)
+	first, _ := dialFrom(greedy)
 	l.maxFiles.Store(descriptor(first.(*net.TCPConn)) + 100)
 	open := []net.Conn{first}
 	for {
-		conn, in := from(greedy)
+		conn, in := dialFrom(greedy)
 		if !in {
 			break
 		}
@@ -152,6 +159,7 @@ func TestConnectionsPerHost(t *testing.T) {
 	if len(open) < 30 || len(open) > 50 { // both ends take a file
 		t.Errorf("one host has %d connections, with 100 files for both ends", len(open))
 	}
+
 	left := func() int {
 		l.hostConnCounter.mu.Lock()
 		defer l.hostConnCounter.mu.Unlock()
@@ -160,12 +168,13 @@ func TestConnectionsPerHost(t *testing.T) {
 	if n := left(); n != len(open) {
 		t.Errorf("%d connections count, and %d are open", n, len(open))
 	}
-	if _, in := from(other); !in {
+	if _, in := dialFrom(other); !in {
 		t.Error("another host is refused beside it")
 	}
 	if !strings.Contains(logged.String(), "host="+greedy) {
 		t.Errorf("the log does not name the host:\n%s", logged)
 	}
+
 	for _, conn := range open {
 		conn.Close()
 	}
@@ -174,7 +183,7 @@ func TestConnectionsPerHost(t *testing.T) {
 			t.Fatalf("%d closed connections still count", left())
 		}
 	}
-	if _, in := from(greedy); !in {
+	if _, in := dialFrom(greedy); !in {
 		t.Error("the host is refused after it has closed its connections")
 	}
 }

@@ -16,6 +16,7 @@ func TestAllShardPrefixesAreBounded(t *testing.T) {
 	for i := range 1000 {
 		add(fmt.Sprintf("tenant%d/users/%d/", i, i))
 	}
+
 	loads, total := l.report(nil, mayRead, now), uint64(0)
 	for _, load := range loads {
 		total += load.totalByOp["range"]
@@ -26,6 +27,7 @@ func TestAllShardPrefixesAreBounded(t *testing.T) {
 	if total != 1000 {
 		t.Errorf("%d requests, want 1000", total)
 	}
+
 	now = now.Add(2 * allShardPrefixTTL)
 	add("/registry/pods/default/")
 	if loads := l.report(nil, mayRead, now); loads[prefixName{"/registry/pods/", true}] == nil {

@@ -25,12 +25,13 @@ func filledMessage(m protoreflect.Message, pick int) protoreflect.Message {
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
 		f := fields.Get(i)
-		if one := f.ContainingOneof(); one != nil && !one.IsSynthetic() && one.Fields().Get(pick%one.Fields().Len()) != f {
+		if oneof := f.ContainingOneof(); oneof != nil && !oneof.IsSynthetic() && oneof.Fields().Get(pick%oneof.Fields().Len()) != f {
 			continue
 		}
 		if f.IsMap() {
 			continue
 		}
+
 		if f.IsList() {
 			list := m.Mutable(f).List()
 			if f.Message() != nil {
@@ -46,6 +47,7 @@ func filledMessage(m protoreflect.Message, pick int) protoreflect.Message {
 		}
 		m.Set(f, sample(f))
 	}
+
 	if op, ok := m.Interface().(*kvdpb.WriteOp); ok && op.GetTxn() != nil {
 		txn := new(kvdpb.TxnRequest)
 		filledMessage(txn.ProtoReflect(), pick)
@@ -66,6 +68,7 @@ func sample(f protoreflect.FieldDescriptor) protoreflect.Value {
 	if secretFields[f.Name()] {
 		text, number = secretText, secretNumber
 	}
+
 	switch f.Kind() {
 	case protoreflect.BytesKind:
 		return protoreflect.ValueOfBytes([]byte(text))
@@ -98,6 +101,7 @@ func TestAuditLinesHaveNoSecrets(t *testing.T) {
 			t.Errorf("%s does not name its keys: %s", name, text)
 		}
 	}
+
 	for method := range authz.Methods() {
 		service, name, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/")
 		d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service))
@@ -109,6 +113,7 @@ func TestAuditLinesHaveNoSecrets(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for pick := range picks {
 			var req any = filledMessage(kind.New(), pick).Interface()
 			hasKeys := false

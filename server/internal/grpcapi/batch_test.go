@@ -78,7 +78,7 @@ func openTestService(t *testing.T) *service {
 	return s
 }
 
-// TestUnauthenticatedStreamExecutesNothing: clients report a definite error for the unanswered writes of a stream that ends
+// TestUnauthenticatedStreamExecutesNothing: clients report a definite error for the in-flight writes of a stream that ends
 // as unauthenticated. So none is executed, even if the credentials are valid again.
 func TestUnauthenticatedStreamExecutesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

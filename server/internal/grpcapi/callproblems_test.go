@@ -13,10 +13,11 @@ import (
 func TestRecentCallProblems(t *testing.T) {
 	var b callProblems
 	start := time.Unix(1_000_000, 0)
-	at := func(second int) time.Time { return start.Add(time.Duration(second) * time.Second) }
-	b.addCalls(1, at(0), 2, 10*time.Millisecond)
-	b.addCalls(1, at(4), 1, 3*time.Second)
-	b.addCalls(2, at(4), 0, 2*time.Second)
+	atSecond := func(second int) time.Time { return start.Add(time.Duration(second) * time.Second) }
+	b.addCalls(1, atSecond(0), 2, 10*time.Millisecond)
+	b.addCalls(1, atSecond(4), 1, 3*time.Second)
+	b.addCalls(2, atSecond(4), 0, 2*time.Second)
+
 	for _, test := range []struct {
 		shard   uint32
 		second  int
@@ -26,11 +27,12 @@ func TestRecentCallProblems(t *testing.T) {
 		{1, 4, 3, 3 * time.Second}, {1, 9, 3, 3 * time.Second}, {1, 10, 1, 3 * time.Second}, {1, 14, 0, 0},
 		{2, 4, 0, 2 * time.Second}, {3, 4, 0, 0},
 	} {
-		if failed, slowest := b.recentProblems(test.shard, at(test.second)); failed != test.failed || slowest != test.slowest {
+		if failed, slowest := b.recentProblems(test.shard, atSecond(test.second)); failed != test.failed || slowest != test.slowest {
 			t.Errorf("after %d s shard %d had %d calls that failed, the slowest took %v: %+v", test.second, test.shard, failed, slowest, test)
 		}
 	}
-	b.addCalls(1, at(20), 1, 0)
+
+	b.addCalls(1, atSecond(20), 1, 0)
 	if b.shards[1][0].failedCalls != 1 {
 		t.Error("calls of an earlier round count once more")
 	}
@@ -42,6 +44,7 @@ func TestSamplesIgnoreRetries(t *testing.T) {
 	req := &kvdpb.BatchRequest{Header: &kvdpb.Header{Shard: 1}, Writes: []*kvdpb.WriteOp{{Op: &kvdpb.WriteOp_Put{Put: &kvdpb.PutOp{Key: []byte("a")}}}, {}}}
 	unknown := &kvdpb.Error{Reason: kvdpb.Reason_REASON_OUTCOME_UNKNOWN}
 	now := time.Now()
+
 	for _, resp := range []*kvdpb.BatchResponse{
 		{Error: unknown},
 		{Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER}},
@@ -52,6 +55,7 @@ func TestSamplesIgnoreRetries(t *testing.T) {
 		s.traffic.addCall(w)
 		s.endCall(w, now, countCalls(context.Background(), resp, w.callCount), func(int) int { return 0 })
 	}
+
 	calls := uint64(0)
 	for _, sample := range s.traffic.report(now, nil).Samples {
 		calls += sample.Calls

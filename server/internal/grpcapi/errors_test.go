@@ -25,6 +25,7 @@ func TestReasonsHaveCodes(t *testing.T) {
 	for _, row := range apierr.Table {
 		rows[row.Reason]++
 	}
+
 	for number, name := range kvdpb.Reason_name {
 		reason := kvdpb.Reason(number)
 		if reason == kvdpb.Reason_REASON_UNSPECIFIED {
@@ -33,6 +34,7 @@ func TestReasonsHaveCodes(t *testing.T) {
 		if rows[reason] != 1 {
 			t.Errorf("%s stands in the table %d times", name, rows[reason])
 		}
+
 		err := apierr.StatusOf(&kvdpb.Error{Reason: reason, Message: "text", Leader: "n1", Revision: 7})
 		st := status.Convert(err)
 		if st.Code() == codes.OK || st.Message() != "text" || st.Code() != apierr.CodeOfReason(reason) {
@@ -45,6 +47,7 @@ func TestReasonsHaveCodes(t *testing.T) {
 			t.Errorf("%s came out as %v", name, st.Details()[0])
 		}
 	}
+
 	if len(rows) != len(kvdpb.Reason_name)-1 {
 		t.Errorf("%d rows for %d reasons", len(rows), len(kvdpb.Reason_name)-1)
 	}
@@ -91,6 +94,7 @@ func TestErrorsHaveReasons(t *testing.T) {
 		if pb.Reason != c.want {
 			t.Errorf("%v became %v, not %v", c.err, pb.Reason, c.want)
 		}
+
 		switch pb.Reason {
 		case kvdpb.Reason_REASON_NOT_LEADER:
 			if pb.Leader != "n2" {
@@ -139,18 +143,19 @@ func TestCancelledCallsAreNoFailures(t *testing.T) {
 			t.Errorf("%v has code %v, want %v", err, got, want)
 		}
 	}
-	gone, cancel := context.WithCancel(t.Context())
+
+	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
-	late, cancel := context.WithTimeout(t.Context(), 0)
+	expired, cancel := context.WithTimeout(t.Context(), 0)
 	defer cancel()
 	for _, c := range []struct {
 		ctx        context.Context
 		code, want codes.Code
 	}{
-		{gone, codes.Unknown, codes.Canceled},
-		{gone, codes.DeadlineExceeded, codes.Canceled},
-		{gone, codes.OK, codes.OK},
-		{late, codes.DeadlineExceeded, codes.DeadlineExceeded},
+		{canceled, codes.Unknown, codes.Canceled},
+		{canceled, codes.DeadlineExceeded, codes.Canceled},
+		{canceled, codes.OK, codes.OK},
+		{expired, codes.DeadlineExceeded, codes.DeadlineExceeded},
 		{t.Context(), codes.Unavailable, codes.Unavailable},
 	} {
 		if got := countedCode(c.ctx, c.code); got != c.want {
@@ -181,6 +186,7 @@ func TestPreviousVersionTooLate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	key := []byte("k")
 	for revision := uint64(1); revision <= 2; revision++ {
 		b := st.Begin(revision, 1)
@@ -192,6 +198,7 @@ func TestPreviousVersionTooLate(t *testing.T) {
 	if err := st.Checkpoint(t.Context()); err != nil { // otherwise the version is in memory, and reading it takes no time
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := previousVersion(ctx, st, key, &fsm.Outcome{Revision: 2, PrevRevision: 1}); apierr.Convert(err).Reason != kvdpb.Reason_REASON_OUTCOME_UNKNOWN {
@@ -205,7 +212,7 @@ func TestPreviousVersionTooLate(t *testing.T) {
 // TestStreamErrorsKeepTheirReason: the error that ended a stream reaches the client unchanged.
 func TestStreamErrorsKeepTheirReason(t *testing.T) {
 	err := fmt.Errorf("send: %w", apierr.StatusOf(apierr.ErrStreamClosing.Proto))
-	if own := apierr.Find(err); own == nil || own.Proto.Reason != kvdpb.Reason_REASON_STOPPING {
-		t.Errorf("%v is told as %v", err, own)
+	if apiErr := apierr.Find(err); apiErr == nil || apiErr.Proto.Reason != kvdpb.Reason_REASON_STOPPING {
+		t.Errorf("%v is told as %v", err, apiErr)
 	}
 }

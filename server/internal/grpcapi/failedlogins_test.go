@@ -12,7 +12,7 @@ func TestFailedLoginLimiter(t *testing.T) {
 	var s failedLoginLimiter
 	now := time.Now()
 	lines := 0
-	for i := range 3000 { // for three seconds
+	for i := range 3000 { // three seconds of failures
 		if _, ok := s.allow(fmt.Sprint("10.0.0.1:", 1000+i), now.Add(time.Duration(i)*time.Millisecond)); ok {
 			lines++
 		}
@@ -20,12 +20,14 @@ func TestFailedLoginLimiter(t *testing.T) {
 	if lines != 3 {
 		t.Errorf("%d lines in three seconds", lines)
 	}
+
 	if more, ok := s.allow("10.0.0.1:5", now.Add(4*time.Second)); !ok || more != " (and 999 earlier failures from the same source)" {
 		t.Errorf("%q, %v", more, ok)
 	}
 	if _, ok := s.allow("10.0.0.2:5", now.Add(4*time.Second)); !ok {
 		t.Error("another address has no line")
 	}
+
 	for i := range 5 * maxFailedLoginAddrs {
 		s.allow(fmt.Sprintf("10.1.%d.%d:1", i/250, i%250), now.Add(5*time.Second))
 	}

@@ -26,11 +26,12 @@ func TestOwnersWhileSlotsMove(t *testing.T) {
 		m.Owners[s] = uint32(1 + s%3)
 	}
 	m.Owners[1] = 1
+
 	for _, c := range []struct {
-		why  string
-		own  uint32
-		has  []uint16
-		want [4]uint32 // shards of slots 0 to 3
+		name       string
+		ownShard   uint32
+		ownedSlots []uint16
+		want       [4]uint32 // shards of slots 0 to 3
 	}{
 		{"before, at the old shard", 1, []uint16{0, 1, 3}, [4]uint32{1, 1, 3, 1}},
 		{"given up", 1, []uint16{0, 3}, [4]uint32{1, 2, 3, 1}},
@@ -38,9 +39,9 @@ func TestOwnersWhileSlotsMove(t *testing.T) {
 		{"taken", 2, []uint16{1, 4}, [4]uint32{1, 2, 3, 1}},
 		{"elsewhere", 3, []uint16{2}, [4]uint32{1, 1, 3, 1}},
 	} {
-		o := slotOwners{m, c.own, func(at uint16) bool { return slices.Contains(c.has, at) }}
+		o := slotOwners{m, c.ownShard, func(s uint16) bool { return slices.Contains(c.ownedSlots, s) }}
 		if got := [4]uint32{o.ownerOfSlot(0), o.ownerOfSlot(1), o.ownerOfSlot(2), o.ownerOfSlot(3)}; got != c.want {
-			t.Errorf("%s: shards %v, want %v", c.why, got, c.want)
+			t.Errorf("%s: shards %v, want %v", c.name, got, c.want)
 		}
 	}
 }
@@ -54,15 +55,15 @@ func TestLayoutsInEntries(t *testing.T) {
 		o := slotOwners{Map: &shard.Map{ClusterMap: &kvdpb.ClusterMap{FeatureLevel: known}}, ownShard: 1}
 		x := &txn{command: new(logpb.Txn), rangeCount: 2, partByShard: map[uint32]*logpb.Txn{1: proto.CloneOf(deletes), 2: proto.CloneOf(deletes), 3: puts}}
 		o.setLayouts(x, 7)
-		own, other := x.partByShard[1].Layout, x.partByShard[2].Layout
+		local, other := x.partByShard[1].Layout, x.partByShard[2].Layout
 		if known == 0 {
-			if own != nil || other != nil {
+			if local != nil || other != nil {
 				t.Error("nodes of the first release do not know the layout")
 			}
 			continue
 		}
-		if own == nil || *own != 7 || x.command.Layout != own || other == nil || *other != 0 || x.partByShard[3].Layout != nil {
-			t.Errorf("layouts %v, %v and %v; want 7, 0 and none", own, other, x.partByShard[3].Layout)
+		if local == nil || *local != 7 || x.command.Layout != local || other == nil || *other != 0 || x.partByShard[3].Layout != nil {
+			t.Errorf("layouts %v, %v and %v; want 7, 0 and none", local, other, x.partByShard[3].Layout)
 		}
 	}
 }
@@ -78,20 +79,22 @@ func TestOwnersAtOneInstant(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	own := func(index, layout uint64, slots ...uint16) {
+
+	setSlots := func(index, layout uint64, slots ...uint16) {
 		b := st.Begin(index, 1)
 		b.SetSlots(*slot.SetOf(slots...), layout)
 		b.Commit(layout)
 	}
-	own(1, 1, 1, 2)
+	setSlots(1, 1, 1, 2)
 	m := &shard.Map{
 		ClusterMap: &kvdpb.ClusterMap{Moves: []*kvdpb.Move{{Id: 1, From: 1, To: 2, Slots: slot.SetOf(1)[:]}}},
 		Owners:     new([slot.Count]uint32),
 	}
 	m.Owners[1] = 1
+
 	before := newSlotOwners(m, 1, st)
 	first := before.ownerOfSlot(1)
-	own(2, 2, 2)
+	setSlots(2, 2, 2)
 	if second, now := before.ownerOfSlot(1), newSlotOwners(m, 1, st).ownerOfSlot(1); first != 1 || second != first || now != 2 {
 		t.Errorf("shards %d and %d, and %d afterwards; want 1, 1 and 2", first, second, now)
 	}

@@ -41,9 +41,9 @@ func TestLongReadsGiveWay(t *testing.T) {
 		const readers = 4
 		l, data := newLongReads(), &slowPages{t: t}
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for range readers {
-			all.Go(func() {
+			wg.Go(func() {
 				for pages := l.throttle(data); ctx.Err() == nil; {
 					if _, err := pages.Range(ctx, store.RangeOptions{MaxBytes: maxRangePageBytes}); err != nil && ctx.Err() == nil {
 						t.Error(err)
@@ -51,6 +51,7 @@ func TestLongReadsGiveWay(t *testing.T) {
 				}
 			})
 		}
+
 		share := func(perMillisecond int) time.Duration { // how much of a second long reads use
 			before := data.pages.Load()
 			for range 1000 {
@@ -59,14 +60,16 @@ func TestLongReadsGiveWay(t *testing.T) {
 			}
 			return time.Duration(data.pages.Load()-before) * pageTime
 		}
+
 		if read := share(0); read < time.Second*95/100 {
 			t.Errorf("without small operations, long reads run for %v of a second", read)
 		}
 		if read := share(4); read > time.Second/maxPauseRatio || read < time.Second/maxPauseRatio/2 {
 			t.Errorf("with small operations, long reads run for %v of a second", read)
 		}
+
 		cancel()
-		all.Wait()
+		wg.Wait()
 	})
 }
 

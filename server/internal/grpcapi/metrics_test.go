@@ -36,6 +36,7 @@ func TestSamplesOfCalls(t *testing.T) {
 		stop, done := make(chan struct{}), make(chan struct{})
 		go func() { hour.Run(stop); close(done) }()
 		defer func() { close(stop); <-done }()
+
 		time.Sleep(samples.Interval / 2)
 		busy := &kvdpb.BatchResponse{Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_OVERLOADED}}
 		m.observeBatch(t.Context(), &kvdpb.BatchRequest{Gets: make([]*kvdpb.GetOp, 3), Writes: make([]*kvdpb.WriteOp, 2)}, busy, time.Millisecond)
@@ -43,6 +44,7 @@ func TestSamplesOfCalls(t *testing.T) {
 		m.observe(t.Context(), kvdpb.KV_Txn_FullMethodName, apierr.ErrStreamClosing, time.Millisecond)
 		m.observe(t.Context(), kvdpb.Cluster_CheckDisk_FullMethodName, nil, time.Hour) // no client waits for it
 		time.Sleep(samples.Interval)
+
 		got := map[string]float32{}
 		for _, s := range hour.Read([]string{"reads", "writes", "seconds", "refused", "failed"}).Samples {
 			got[s.Figure] += s.Values[len(s.Values)-1]

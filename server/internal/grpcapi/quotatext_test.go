@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// TestQuotaLevel: quotas are refused while the cluster's feature level is too low, and the error names the command that
+// TestQuotaLevel: quotas are rejected while the cluster's feature level is too low, and the error names the command that
 // raises it.
 func TestQuotaLevel(t *testing.T) {
 	state := &kvdpb.AccessState{Quotas: []*kvdpb.Quota{{Prefix: []byte("a")}}}

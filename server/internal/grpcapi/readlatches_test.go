@@ -28,8 +28,8 @@ func timeToAdmit(t *testing.T, slices *timeSlices, shard uint32) time.Duration {
 	return time.Since(began)
 }
 
-// TestLongLatchesShareTimeSlice: reads that ask for a whole slice join the one that has begun, and end with it. A read that
-// comes too late waits for the next slice, and so does a transaction.
+// TestLongLatchesShareTimeSlice: reads that request a whole slice join the one that has begun, and end with it. A read
+// that comes too late waits for the next slice, and so does a transaction.
 func TestLongLatchesShareTimeSlice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var slices timeSlices
@@ -43,6 +43,7 @@ func TestLongLatchesShareTimeSlice(t *testing.T) {
 			}
 			time.AfterFunc(time.Until(end), func() { slices.release(l) })
 		}
+
 		checkLatch(false, 0, readTimeSlice)
 		time.Sleep(readTimeSlice - minSliceTimeToJoin)
 		checkLatch(false, readTimeSlice-minSliceTimeToJoin, readTimeSlice)
@@ -125,6 +126,7 @@ func TestReadLatchesAreBounded(t *testing.T) {
 		request := func(ctx context.Context, user uint64) error {
 			return slices.admit(ctx, &readLatch{user: user, duration: time.Millisecond, readOnly: true})
 		}
+
 		for range maxReadOnlyUserLatches {
 			if err := request(t.Context(), 1); err != nil {
 				t.Fatal(err)
@@ -136,6 +138,7 @@ func TestReadLatchesAreBounded(t *testing.T) {
 		if err := request(t.Context(), 2); err != nil {
 			t.Errorf("a latch of another user: %v", err)
 		}
+
 		time.Sleep(readTimeSlice)
 		canceled, cancel := context.WithCancel(t.Context())
 		cancel()
@@ -148,8 +151,8 @@ func TestReadLatchesAreBounded(t *testing.T) {
 	})
 }
 
-// TestWaitingTxnJoinsNextSlice: a transaction that has waited for a slice joins it, even if a read wakes up a moment earlier.
-// In virtual time both would wake up at the same instant, so the test passes the times itself.
+// TestWaitingTxnJoinsNextSlice: a transaction that has waited for a slice joins it, even if a read wakes up just before
+// it. In virtual time both would wake up at the same instant, so the test passes the times itself.
 func TestWaitingTxnJoinsNextSlice(t *testing.T) {
 	var s timeSlice
 	start := time.Now()

@@ -14,8 +14,8 @@ import (
 // route it. So clients find the record after the slot has moved.
 func TestOutcomeSlotOfRanges(t *testing.T) {
 	m := &shard.Map{ClusterMap: new(kvdpb.ClusterMap), Owners: new([slot.Count]uint32)}
-	homeOn := func(own uint32, req *kvdpb.TxnRequest) (uint32, bool) {
-		return outcomeSlotOfRanges(slotOwners{m, own, func(at uint16) bool { return m.Owners[at] == own }}, req)
+	homeOn := func(ownShard uint32, req *kvdpb.TxnRequest) (uint32, bool) {
+		return outcomeSlotOfRanges(slotOwners{m, ownShard, func(s uint16) bool { return m.Owners[s] == ownShard }}, req)
 	}
 	for s := range m.Owners {
 		m.Owners[s] = uint32(1 + s%4)
@@ -23,20 +23,22 @@ func TestOutcomeSlotOfRanges(t *testing.T) {
 	deletes := func(start, end string) *kvdpb.TxnOp {
 		return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: &kvdpb.DeleteRangeOp{Start: []byte(start), End: []byte(end)}}}
 	}
+
 	job := slot.Of([]byte("{job3}"))
-	one := &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{deletes("a", "b"), deletes("{job3}/", "{job3}0")}}
-	if got, ok := homeOn(m.Owners[job], one); !ok || got != uint32(job) {
+	singleSlot := &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{deletes("a", "b"), deletes("{job3}/", "{job3}0")}}
+	if got, ok := homeOn(m.Owners[job], singleSlot); !ok || got != uint32(job) {
 		t.Errorf("one of the ranges is in slot %d alone, and it is remembered in %d", job, got)
 	}
-	all := &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{deletes("", "")}}
-	if got, ok := homeOn(m.Owners[0], all); !ok || got != 0 {
+
+	allSlots := &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{deletes("", "")}}
+	if got, ok := homeOn(m.Owners[0], allSlots); !ok || got != 0 {
 		t.Errorf("no range has one slot, and it is remembered in %d, want 0", got)
 	}
-	if got, ok := homeOn(3, all); !ok || m.Owners[got] != 3 { // as clients of the first release send it
+	if got, ok := homeOn(3, allSlots); !ok || m.Owners[got] != 3 { // as clients of the first release send it
 		t.Errorf("shard 3 decides, and it is remembered in slot %d, which shard %d has", got, m.Owners[got])
 	}
-	all.Header = &kvdpb.Header{Cluster: 1}
-	if got, ok := homeOn(3, all); ok {
+	allSlots.Header = &kvdpb.Header{Cluster: 1}
+	if got, ok := homeOn(3, allSlots); ok {
 		t.Errorf("slot 0 has moved, and shard 3 remembers in slot %d what its next owner may have executed", got)
 	}
 }
@@ -51,6 +53,7 @@ func TestRetryOfRangesAfterMoves(t *testing.T) {
 		}
 		return &shard.Map{ClusterMap: new(kvdpb.ClusterMap), Owners: ring.New(members).Owners()}
 	}
+
 	for _, c := range [][2]int{{1, 2}, {2, 3}, {3, 4}, {4, 5}, {4, 6}, {4, 8}, {8, 12}} {
 		before, after := mapOf(c[0]), mapOf(c[1])
 		for i := range 20_000 {
@@ -58,8 +61,9 @@ func TestRetryOfRangesAfterMoves(t *testing.T) {
 			req := &kvdpb.TxnRequest{Then: []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_DeleteRange{
 				DeleteRange: &kvdpb.DeleteRangeOp{Start: []byte(prefix), End: []byte(prefix[:len(prefix)-1] + "0")},
 			}}}}
+
 			sent := slot.OfRanges(req.Ranges()) // clients route it by this slot: see TestRangeTxnHomeSlot
-			record, _ := outcomeSlotOfRanges(slotOwners{before, before.Owners[sent], func(at uint16) bool { return before.Owners[at] == before.Owners[sent] }}, req)
+			record, _ := outcomeSlotOfRanges(slotOwners{before, before.Owners[sent], func(s uint16) bool { return before.Owners[s] == before.Owners[sent] }}, req)
 			if after.Owners[record] != after.Owners[sent] {
 				t.Fatalf("%d to %d shards: %s is remembered in slot %d, on shard %d, and tried again on shard %d",
 					c[0], c[1], prefix, record, after.Owners[record], after.Owners[sent])

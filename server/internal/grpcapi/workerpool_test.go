@@ -15,14 +15,15 @@ func TestWorkerPool(t *testing.T) {
 		var started atomic.Int32
 		stop, release := make(chan struct{}), make(chan struct{})
 		p := newWorkerPool(&workers, stop)
-		expect := func(when string, wantStarted, wantIdle int32) {
+
+		expect := func(stage string, wantStarted, wantIdle int32) {
 			t.Helper()
 			synctest.Wait()
 			if got := started.Load(); got != wantStarted {
-				t.Errorf("%s: got %d started tasks, want %d", when, got, wantStarted)
+				t.Errorf("%s: got %d started tasks, want %d", stage, got, wantStarted)
 			}
 			if got := p.idle.Load(); got != wantIdle {
-				t.Errorf("%s: got %d idle workers, want %d", when, got, wantIdle)
+				t.Errorf("%s: got %d idle workers, want %d", stage, got, wantIdle)
 			}
 		}
 		startBlocked := func(until chan struct{}) {
@@ -31,6 +32,7 @@ func TestWorkerPool(t *testing.T) {
 				<-until
 			})
 		}
+
 		for range burst {
 			startBlocked(release)
 		}
@@ -39,6 +41,7 @@ func TestWorkerPool(t *testing.T) {
 		expect("after the burst", burst, maxIdleWorkers)
 		startBlocked(stop)
 		expect("with one more task", burst+1, maxIdleWorkers-1)
+
 		close(stop)
 		startBlocked(stop)
 		workers.Wait()

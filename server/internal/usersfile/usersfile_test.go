@@ -82,6 +82,7 @@ func TestRandomGrants(t *testing.T) {
 			for _, k := range rng.Perm(len(kinds)) {
 				lines = append(lines, fmt.Sprintf("  %s: [%d, null]", kinds[k].DisplayName(), keys[k]))
 			}
+
 			var err error
 			initials[i], err = read(t, strings.Join(lines, "\n"))
 			if err != nil {

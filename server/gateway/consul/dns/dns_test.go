@@ -80,11 +80,11 @@ var exampleCatalog = catalog{
 	machines: map[string]string{"n1": "10.0.0.1", "a.b": "2001:db8::2", "named": "web.service.consul", "elsewhere": "host.example"},
 }
 
-func manyInstances(n int) (all []Instance) {
+func manyInstances(n int) (instances []Instance) {
 	for i := range n {
-		all = append(all, instanceAt(fmt.Sprintf("10.0.%d.%d", i/256, i%256), 80, 1))
+		instances = append(instances, instanceAt(fmt.Sprintf("10.0.%d.%d", i/256, i%256), 80, 1))
 	}
-	return all
+	return instances
 }
 
 // query is a DNS query of a client.
@@ -95,10 +95,10 @@ type query struct {
 	tcp        bool
 }
 
-// queryServer returns the answer to a query.
+// queryServer returns the response to a query.
 func queryServer(t *testing.T, c Catalog, q query) (m dnsmessage.Message, size int) {
 	t.Helper()
-	asked := dnsmessage.Message{
+	req := dnsmessage.Message{
 		Header:    dnsmessage.Header{ID: 7},
 		Questions: []dnsmessage.Question{{Name: dnsmessage.MustNewName(q.name), Type: q.recordType, Class: dnsmessage.ClassINET}},
 	}
@@ -107,12 +107,13 @@ func queryServer(t *testing.T, c Catalog, q query) (m dnsmessage.Message, size i
 		if err := h.SetEDNS0(q.ednsSize, 0, false); err != nil {
 			t.Fatal(err)
 		}
-		asked.Additionals = []dnsmessage.Resource{{Header: h, Body: &dnsmessage.OPTResource{}}}
+		req.Additionals = []dnsmessage.Resource{{Header: h, Body: &dnsmessage.OPTResource{}}}
 	}
-	data, err := asked.Pack()
+	data, err := req.Pack()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	size = 0
 	if q.tcp {
 		size = maxMessageBytes
@@ -121,15 +122,14 @@ func queryServer(t *testing.T, c Catalog, q query) (m dnsmessage.Message, size i
 	if err := m.Unpack(out); err != nil {
 		t.Fatalf("%+v: %v", q, err)
 	}
-	if m.ID != 7 || !m.Response || len(m.Questions) != 1 || m.Questions[0] != asked.Questions[0] {
+	if m.ID != 7 || !m.Response || len(m.Questions) != 1 || m.Questions[0] != req.Questions[0] {
 		t.Errorf("%+v: the answer begins with %+v %v", q, m.Header, m.Questions)
 	}
 	return m, len(out)
 }
 
-// recordTexts returns records as text. It adds the owner's name to those whose owner is not the name that the client
-// has asked for.
-func recordTexts(asked string, records []dnsmessage.Resource) (all []string) {
+// recordTexts formats records as text. It includes a record's owner name if that differs from the queried name.
+func recordTexts(queried string, records []dnsmessage.Resource) (texts []string) {
 	for _, r := range records {
 		text := ""
 		switch b := r.Body.(type) {
@@ -150,13 +150,14 @@ func recordTexts(asked string, records []dnsmessage.Resource) (all []string) {
 		case *dnsmessage.OPTResource:
 			continue
 		}
-		if owner := r.Header.Name.String(); !strings.EqualFold(owner, asked) {
+
+		if owner := r.Header.Name.String(); !strings.EqualFold(owner, queried) {
 			text = owner + "=" + text
 		}
-		all = append(all, text)
+		texts = append(texts, text)
 	}
-	slices.Sort(all)
-	return all
+	slices.Sort(texts)
+	return texts
 }
 
 func TestAnswersByName(t *testing.T) {
@@ -241,7 +242,7 @@ func TestAnswersByName(t *testing.T) {
 		{"consul.", soa, 0, "SOA"},
 		{"consul.", any, 0, "0a000001.addr.dc1.consul. SOA"},
 		{"consul.", a, 0, ""},
-		// Resolvers ask for these on their way to a name below.
+		// Resolvers query these on their way to a subdomain.
 		{"service.consul.", a, 0, ""},
 		{"_tcp.service.consul.", a, 0, ""},
 		{"_tcp.consul.", a, 0, ""},
@@ -309,8 +310,9 @@ func TestResponseSizes(t *testing.T) {
 		if len(m.Answers) != c.answers || additional != c.additional || m.Truncated != c.truncated {
 			t.Errorf("%+v: %d answers and %d additional records in %d bytes, truncated is %t", c, len(m.Answers), additional, size, m.Truncated)
 		}
+
 		// HAProxy uses the servers in the last answer. If it has other ones each time, connections break all the time.
-		if again, _ := queryServer(t, exampleCatalog, c.query); c.recordType == srv && !slices.Equal(recordTexts("", m.Answers), recordTexts("", again.Answers)) {
+		if second, _ := queryServer(t, exampleCatalog, c.query); c.recordType == srv && !slices.Equal(recordTexts("", m.Answers), recordTexts("", second.Answers)) {
 			t.Errorf("%+v: two answers differ", c)
 		}
 	}
@@ -334,7 +336,7 @@ func startServer(t *testing.T, network string, ip net.IP) (udp *net.UDPConn, tcp
 	return udp, tcp
 }
 
-// TestQueriesByUDPAndTCP asks by UDP and TCP, as programs do.
+// TestQueriesByUDPAndTCP queries over UDP and TCP, as applications do.
 func TestQueriesByUDPAndTCP(t *testing.T) {
 	udp, tcp := startServer(t, "udp", net.IPv4(127, 0, 0, 1))
 	for _, network := range []string{"udp", "tcp"} {

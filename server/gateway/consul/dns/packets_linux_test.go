@@ -13,17 +13,19 @@ import (
 func TestReplyAddress(t *testing.T) {
 	for _, network := range []string{"udp", "udp4"} {
 		udp, _ := startServer(t, network, nil)
-		asked := []string{"127.0.0.1", "127.0.0.2", "127.9.9.9"}
+		hosts := []string{"127.0.0.1", "127.0.0.2", "127.9.9.9"}
 		if l, err := net.ListenUDP("udp6", &net.UDPAddr{IP: net.IPv6loopback}); err == nil && network == "udp" {
 			l.Close()
-			asked = append(asked, "::1")
+			hosts = append(hosts, "::1")
 		}
-		for _, host := range asked {
+
+		for _, host := range hosts {
 			conn, err := net.DialUDP("udp", nil, &net.UDPAddr{IP: net.ParseIP(host), Port: udp.LocalAddr().(*net.UDPAddr).Port})
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer conn.Close()
+
 			q := dnsmessage.Message{
 				Questions: []dnsmessage.Question{{Name: dnsmessage.MustNewName("web.service.consul."), Type: dnsmessage.TypeA, Class: dnsmessage.ClassINET}},
 			}
@@ -34,6 +36,7 @@ func TestReplyAddress(t *testing.T) {
 			if _, err := conn.Write(message); err != nil {
 				t.Fatal(err)
 			}
+
 			_ = conn.SetReadDeadline(time.Now().Add(10 * time.Second))
 			if n, err := conn.Read(make([]byte, maxPlainResponseBytes)); err != nil || n == 0 {
 				t.Errorf("%s, asked at %s: %v", network, host, err)

@@ -54,14 +54,16 @@ func TestRandomCatalogs(t *testing.T) {
 		if rnd.IntN(4) == 0 {
 			q.name = fmt.Sprintf("m%d.node.consul.", rnd.IntN(5))
 		}
+
 		m, size := queryServer(t, c, q)
-		most := max(q.ednsSize, 512)
+		maxSize := max(q.ednsSize, 512)
 		if q.tcp {
-			most = maxMessageBytes
+			maxSize = maxMessageBytes
 		}
-		if size > most {
+		if size > maxSize {
 			t.Fatalf("%+v: the answer has %d bytes", q, size)
 		}
+
 		seen, reached := map[string]bool{}, map[string]bool{q.name: true}
 		for i, r := range append(m.Answers, m.Additionals...) {
 			if text := r.Header.Name.String() + r.Body.GoString(); seen[text] {
@@ -79,13 +81,14 @@ func TestRandomCatalogs(t *testing.T) {
 				reached[alias.CNAME.String()] = true
 			}
 		}
+
 		const largest = 300 // records are smaller
-		if len(reached) > 1 || size > most-largest {
-			continue // it depends on chance which of several names an answer goes on with
+		if len(reached) > 1 || size > maxSize-largest {
+			continue // which of several aliases a response follows is random
 		}
 		q.tcp = true
-		if all, _ := queryServer(t, c, q); len(all.Answers) != len(m.Answers) || m.Truncated {
-			t.Fatalf("%+v: %d of %d answers in %d bytes, truncated is %t", q, len(m.Answers), len(all.Answers), size, m.Truncated)
+		if full, _ := queryServer(t, c, q); len(full.Answers) != len(m.Answers) || m.Truncated {
+			t.Fatalf("%+v: %d of %d answers in %d bytes, truncated is %t", q, len(m.Answers), len(full.Answers), size, m.Truncated)
 		}
 	}
 }
@@ -104,6 +107,7 @@ func FuzzRespond(f *testing.F) {
 		f.Add(data)
 	}
 	f.Add([]byte{})
+
 	s := New("dc1", exampleCatalog)
 	f.Fuzz(func(t *testing.T, message []byte) {
 		out := s.respond(t.Context(), message, 0)

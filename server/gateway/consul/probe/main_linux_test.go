@@ -21,12 +21,15 @@ func TestMain(m *testing.M) {
 	if os.Getenv(insideNamespaceEnv) == "" {
 		tests := exec.Command("/proc/self/exe", os.Args[1:]...)
 		tests.Env = append(os.Environ(), insideNamespaceEnv+"=1")
-		tests.Stdin, tests.Stdout, tests.Stderr = os.Stdin, os.Stdout, os.Stderr
+		tests.Stdin = os.Stdin
+		tests.Stdout = os.Stdout
+		tests.Stderr = os.Stderr
 		tests.SysProcAttr = &syscall.SysProcAttr{
 			Cloneflags:  syscall.CLONE_NEWUSER | syscall.CLONE_NEWNET,
 			UidMappings: []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}},
 			GidMappings: []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}},
 		}
+
 		err := tests.Run()
 		if err == nil || errors.As(err, new(*exec.ExitError)) {
 			os.Exit(tests.ProcessState.ExitCode())
@@ -34,6 +37,7 @@ func TestMain(m *testing.M) {
 		fmt.Println("there is no network namespace for the tests:", err)
 		os.Exit(m.Run())
 	}
+
 	machine, otherMachine = "10.0.0.7", "10.0.0.8"
 	for i, addr := range []string{"127.0.0.1", machine, otherMachine, cloudCredentials} {
 		if err := addAddress(i, netip.MustParseAddr(addr)); err != nil {
@@ -50,6 +54,7 @@ func addAddress(number int, addr netip.Addr) error {
 		return err
 	}
 	defer unix.Close(s)
+
 	name := "lo"
 	if number > 0 {
 		name = fmt.Sprintf("lo:%d", number)
@@ -64,6 +69,7 @@ func addAddress(number int, addr netip.Addr) error {
 	if err := unix.IoctlIfreq(s, unix.SIOCSIFADDR, r); err != nil {
 		return fmt.Errorf("%s for %s: %w", addr, name, err)
 	}
+
 	r.SetUint16(unix.IFF_UP)
 	return unix.IoctlIfreq(s, unix.SIOCSIFFLAGS, r)
 }

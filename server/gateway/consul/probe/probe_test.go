@@ -38,12 +38,12 @@ func listen(t *testing.T, host string) net.Listener {
 }
 
 // httpService serves HTTP on an address and counts the calls.
-func httpService(t *testing.T, host string, answer http.HandlerFunc) (port string, calls *atomic.Int32) {
+func httpService(t *testing.T, host string, handler http.HandlerFunc) (port string, calls *atomic.Int32) {
 	t.Helper()
 	calls = new(atomic.Int32)
 	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		calls.Add(1)
-		answer(w, r)
+		handler(w, r)
 	}))
 	s.Listener = listen(t, host)
 	s.Start()
@@ -61,13 +61,14 @@ func respond(status int, text string) http.HandlerFunc {
 
 // resolverFor returns a resolver for the given names. Each query for a name returns the next of its addresses; the last
 // one is repeated.
-func resolverFor(t *testing.T, all map[string][]string) *net.Resolver {
+func resolverFor(t *testing.T, addrsByName map[string][]string) *net.Resolver {
 	t.Helper()
 	port, err := new(net.ListenConfig).ListenPacket(t.Context(), "udp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { port.Close() })
+
 	go func() {
 		data := make([]byte, 1500)
 		for {
@@ -79,22 +80,24 @@ func resolverFor(t *testing.T, all map[string][]string) *net.Resolver {
 			if m.Unpack(data[:n]) != nil || len(m.Questions) != 1 {
 				continue
 			}
+
 			m.Response = true
 			m.Additionals = nil
 			q := m.Questions[0]
-			if name := strings.TrimSuffix(q.Name.String(), "."); q.Type == dnsmessage.TypeA && len(all[name]) > 0 {
+			if name := strings.TrimSuffix(q.Name.String(), "."); q.Type == dnsmessage.TypeA && len(addrsByName[name]) > 0 {
 				m.Answers = []dnsmessage.Resource{{
 					Header: dnsmessage.ResourceHeader{Name: q.Name, Type: q.Type, Class: q.Class},
-					Body:   &dnsmessage.AResource{A: netip.MustParseAddr(all[name][0]).As4()},
+					Body:   &dnsmessage.AResource{A: netip.MustParseAddr(addrsByName[name][0]).As4()},
 				}}
-				if len(all[name]) > 1 {
-					all[name] = all[name][1:]
+				if len(addrsByName[name]) > 1 {
+					addrsByName[name] = addrsByName[name][1:]
 				}
 			}
 			out, _ := m.Pack()
 			_, _ = port.WriteTo(out, from)
 		}
 	}()
+
 	return &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "udp", port.LocalAddr().String())
 	}}
@@ -108,6 +111,7 @@ func TestHTTP(t *testing.T) {
 			t.Errorf("status %d: %s, %s", status, got, output)
 		}
 	}
+
 	port, _ := httpService(t, machine, func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		fmt.Fprint(w, r.Method, r.Host, r.Header.Get("X-A"), string(body), strings.Repeat("x", 2*MaxOutput))
@@ -125,9 +129,9 @@ func TestHTTP(t *testing.T) {
 
 // TestOnlyOwnMachine tries to make a check call another machine than the one that has registered it.
 func TestOnlyOwnMachine(t *testing.T) {
-	strange, reached := httpService(t, otherMachine, respond(200, "secret"))
-	own, _ := httpService(t, machine, func(w http.ResponseWriter, r *http.Request) {
-		http.Redirect(w, r, "http://"+net.JoinHostPort(otherMachine, strange)+"/", http.StatusFound)
+	otherPort, reached := httpService(t, otherMachine, respond(200, "secret"))
+	ownPort, _ := httpService(t, machine, func(w http.ResponseWriter, r *http.Request) {
+		http.Redirect(w, r, "http://"+net.JoinHostPort(otherMachine, otherPort)+"/", http.StatusFound)
 	})
 	resolver := resolverFor(t, map[string][]string{
 		"other.test":  {otherMachine},
@@ -136,8 +140,9 @@ func TestOnlyOwnMachine(t *testing.T) {
 	})
 	c := &Caller{Resolver: resolver}
 	try := func(host string) (Status, string) {
-		return c.Call(t.Context(), machine, &Target{HTTP: "http://" + host + ":" + strange, Timeout: 2 * time.Second})
+		return c.Call(t.Context(), machine, &Target{HTTP: "http://" + host + ":" + otherPort, Timeout: 2 * time.Second})
 	}
+
 	b := netip.MustParseAddr(otherMachine).As4()
 	number := binary.BigEndian.Uint32(b[:])
 	if _, output := try(otherMachine); !strings.Contains(output, otherMachine+": health checks may only connect") || !strings.Contains(output, "--consul-checks") {
@@ -156,12 +161,13 @@ func TestOnlyOwnMachine(t *testing.T) {
 			t.Errorf("%s was called: %s", host, output)
 		}
 	}
-	if status, _ := c.Call(t.Context(), machine, &Target{HTTP: "http://own.test:" + own}); status != Critical {
+
+	if status, _ := c.Call(t.Context(), machine, &Target{HTTP: "http://own.test:" + ownPort}); status != Critical {
 		t.Error("a redirect is no healthy service")
 	}
 	try("second.test") // the first answer is the machine's address, and the second is not
 	try("second.test")
-	for _, target := range []Target{{TCP: otherMachine + ":" + strange}, {GRPC: otherMachine + ":" + strange}, {GRPC: "other.test:" + strange + "/x"}} {
+	for _, target := range []Target{{TCP: otherMachine + ":" + otherPort}, {GRPC: otherMachine + ":" + otherPort}, {GRPC: "other.test:" + otherPort + "/x"}} {
 		if status, output := c.Call(t.Context(), machine, &target); status != Critical {
 			t.Errorf("%+v: %s", target, output)
 		}
@@ -169,6 +175,7 @@ func TestOnlyOwnMachine(t *testing.T) {
 	if n := reached.Load(); n != 0 {
 		t.Fatalf("the other machine was called %d times", n)
 	}
+
 	c.Networks = []netip.Prefix{netip.MustParsePrefix(otherMachine + "/32")}
 	if status, output := try("other.test"); status != Passing {
 		t.Errorf("the operator allows it: %s", output)
@@ -183,10 +190,10 @@ func TestCloudCredentialsAreRejected(t *testing.T) {
 		Networks: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")},
 		Resolver: resolverFor(t, map[string][]string{"cloud.test": {cloudCredentials}}),
 	}
-	for _, of := range []string{machine, cloudCredentials} {
+	for _, registrant := range []string{machine, cloudCredentials} {
 		for _, host := range []string{cloudCredentials, "[::ffff:" + cloudCredentials + "]", "cloud.test", "localhost"} {
-			if status, output := c.Call(t.Context(), of, &Target{HTTP: "http://" + host + ":" + port, Timeout: time.Second}); status != Critical {
-				t.Errorf("%s was called for %s: %s", host, of, output)
+			if status, output := c.Call(t.Context(), registrant, &Target{HTTP: "http://" + host + ":" + port, Timeout: time.Second}); status != Critical {
+				t.Errorf("%s was called for %s: %s", host, registrant, output)
 			}
 		}
 	}
@@ -195,11 +202,11 @@ func TestCloudCredentialsAreRejected(t *testing.T) {
 	}
 }
 
-// TestAllowedAddresses checks the rule for addresses without calling them. Some are refused even if all networks are
+// TestAllowedAddresses checks the address rules without connecting. Some addresses are rejected even if all networks are
 // allowed.
 func TestAllowedAddresses(t *testing.T) {
 	everything := []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")}
-	own := []netip.Addr{netip.MustParseAddr("10.0.0.7")}
+	ownAddrs := []netip.Addr{netip.MustParseAddr("10.0.0.7")}
 	for addr, want := range map[string]struct{ alone, everywhere bool }{
 		"10.0.0.7":               {true, true},
 		"::ffff:10.0.0.7":        {true, true},
@@ -216,14 +223,14 @@ func TestAllowedAddresses(t *testing.T) {
 		"fe80::1%eth0":           {},
 		"224.0.0.1":              {},
 	} {
-		at := netip.MustParseAddr(addr)
-		if got := (&dialer{Caller: &Caller{}}).allows(at, own); got != want.alone {
+		target := netip.MustParseAddr(addr)
+		if got := (&dialer{Caller: &Caller{}}).allows(target, ownAddrs); got != want.alone {
 			t.Errorf("%s: got %t", addr, got)
 		}
-		if got := (&dialer{Caller: &Caller{Networks: everything}}).allows(at, own); got != want.everywhere {
+		if got := (&dialer{Caller: &Caller{Networks: everything}}).allows(target, ownAddrs); got != want.everywhere {
 			t.Errorf("%s, with everything allowed: got %t", addr, got)
 		}
-		if never := !want.everywhere; never && (&dialer{Caller: &Caller{}}).allows(at, []netip.Addr{canonicalAddr(at)}) {
+		if never := !want.everywhere; never && (&dialer{Caller: &Caller{}}).allows(target, []netip.Addr{canonicalAddr(target)}) {
 			t.Errorf("%s may be called for a machine of that address", addr)
 		}
 	}
@@ -236,8 +243,8 @@ func TestProxyEnvironmentIsIgnored(t *testing.T) {
 	for _, name := range []string{"HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"} {
 		t.Setenv(name, proxy)
 	}
-	own, _ := httpService(t, machine, respond(200, ""))
-	for _, target := range []Target{{HTTP: "http://localhost:" + own}, {GRPC: "localhost:" + own}} {
+	ownPort, _ := httpService(t, machine, respond(200, ""))
+	for _, target := range []Target{{HTTP: "http://localhost:" + ownPort}, {GRPC: "localhost:" + ownPort}} {
 		new(Caller).Call(t.Context(), machine, &target)
 	}
 	if calls.Load() != 0 {
@@ -248,9 +255,9 @@ func TestProxyEnvironmentIsIgnored(t *testing.T) {
 func TestTCP(t *testing.T) {
 	l := listen(t, machine)
 	_, port, _ := net.SplitHostPort(l.Addr().String())
-	for _, own := range []string{"localhost:", ":", "0.0.0.0:", "[::]:", machine + ":"} {
-		if status, output := new(Caller).Call(t.Context(), machine, &Target{TCP: own + port}); status != Passing {
-			t.Errorf("%s: %s", own, output)
+	for _, host := range []string{"localhost:", ":", "0.0.0.0:", "[::]:", machine + ":"} {
+		if status, output := new(Caller).Call(t.Context(), machine, &Target{TCP: host + port}); status != Passing {
+			t.Errorf("%s: %s", host, output)
 		}
 	}
 	l.Close()
@@ -275,7 +282,7 @@ func TestGRPC(t *testing.T) {
 }
 
 func TestCheck(t *testing.T) {
-	for _, bad := range []Target{
+	for _, invalid := range []Target{
 		{HTTP: "localhost:80"},
 		{HTTP: "file:///etc/passwd"},
 		{HTTP: "http://a b"},
@@ -283,12 +290,12 @@ func TestCheck(t *testing.T) {
 		{TCP: "a"},
 		{GRPC: "a/b"},
 	} {
-		if bad.Validate() == nil {
-			t.Errorf("%+v is accepted", bad)
+		if invalid.Validate() == nil {
+			t.Errorf("%+v is accepted", invalid)
 		}
 	}
-	for _, good := range []Target{{HTTP: "https://a:1/b?c"}, {TCP: "a:1"}, {GRPC: "a:1/b"}} {
-		if err := good.Validate(); err != nil {
+	for _, valid := range []Target{{HTTP: "https://a:1/b?c"}, {TCP: "a:1"}, {GRPC: "a:1/b"}} {
+		if err := valid.Validate(); err != nil {
 			t.Error(err)
 		}
 	}

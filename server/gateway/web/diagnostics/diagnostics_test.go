@@ -58,6 +58,7 @@ func TestFindings(t *testing.T) {
 	if found := FindProblems(healthyCluster()); len(found) != 0 {
 		t.Errorf("a healthy cluster has %+v", found)
 	}
+
 	reasons := map[string]string{
 		"KvdAllNodesDown":   "a node that answers is not down",
 		"KvdNodeNotWatched": "it is about Prometheus",
@@ -101,6 +102,7 @@ func TestFindings(t *testing.T) {
 		"KvdAuditLogFails":      {withFigure("kvd_audit_failing", 1), "n2"},
 		"KvdAuditLinesLost":     {withFigure("kvd_audit_dropped_total", 1), "n2: 60 records"},
 	}
+
 	for _, a := range docs.Alerts() {
 		c, tried := cases[a.Name]
 		if tried == (reasons[a.Name] != "") {
@@ -109,6 +111,7 @@ func TestFindings(t *testing.T) {
 		if !tried {
 			continue
 		}
+
 		cluster := healthyCluster()
 		c.change(cluster)
 		found := FindProblems(cluster)
@@ -201,11 +204,13 @@ func TestSummaryOfLastHour(t *testing.T) {
 			},
 		}
 	}
+
 	h := SummarizeHour([]client.NodeMetrics{
 		node("n1", time.Second, []float32{10, nan, nan, 40}, 97, 0),
 		node("n2", 17*time.Second, []float32{nan, 60}, 0, 3), // it has no newer sample
 		{Node: "n3", Err: errors.New("does not answer")},
 	})
+
 	got, err := json.Marshal(h.Figures.Reads)
 	if err != nil || string(got) != "[1,null,6,4]" {
 		t.Errorf("reads are %s, %v", got, err)
@@ -218,22 +223,28 @@ func TestSummaryOfLastHour(t *testing.T) {
 	}
 }
 
-// TestSilences: a node was unreachable if most others reported it. A node that was cut off reports all others.
+// TestSilences: a node was unreachable if most others reported it. A partitioned node reports all others.
 func TestSilences(t *testing.T) {
 	names := []string{"n1", "n2", "n3"}
-	var all []client.NodeMetrics
+	var nodes []client.NodeMetrics
 	for _, name := range names {
-		all = append(all, constantSamples(name, map[string]float32{"reads": 1}))
+		nodes = append(nodes, constantSamples(name, map[string]float32{"reads": 1}))
 	}
-	all[0].Silences = []client.Outage{{Node: "n3", Began: 10 * time.Minute, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
-	all[1].Silences = []client.Outage{{Node: "n3", Began: 10*time.Minute - time.Second, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
-	all[2].Silences = []client.Outage{
+	nodes[0].Silences = []client.Outage{{Node: "n3", Began: 10 * time.Minute, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
+	nodes[1].Silences = []client.Outage{{Node: "n3", Began: 10*time.Minute - time.Second, Ended: 5 * time.Minute}, {Node: "n3", Began: time.Minute}}
+	nodes[2].Silences = []client.Outage{
 		{Node: "n1", Began: 10 * time.Minute, Ended: 5 * time.Minute},
 		{Node: "n2", Began: 10 * time.Minute, Ended: 5 * time.Minute},
 	}
-	// it has just started
-	all = append(all, client.NodeMetrics{Node: "n4", Every: sampleInterval, Age: time.Second, Figures: []client.TimeSeries{{Name: "reads", Values: []float32{1}}}})
-	got := SummarizeHour(all).Silences
+	// n4 has just started.
+	nodes = append(nodes, client.NodeMetrics{
+		Node:    "n4",
+		Every:   sampleInterval,
+		Age:     time.Second,
+		Figures: []client.TimeSeries{{Name: "reads", Values: []float32{1}}},
+	})
+
+	got := SummarizeHour(nodes).Silences
 	if len(got) != 2 || got[0].Node != "n3" || got[0].BeganAgoMS != 600_000 || *got[0].EndedAgoMS != 300_000 || got[1].EndedAgoMS != nil {
 		t.Errorf("the silences are %+v", got)
 	}
