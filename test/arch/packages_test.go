@@ -53,20 +53,23 @@ func TestPackageTable(t *testing.T) {
 		if f.isTest || isUnder(f.dir, "test") {
 			continue
 		}
+
 		row := table.rowOf(f.dir)
 		if row < 0 {
 			t.Errorf("%s: the table of packages does not have %s", f.path, f.dir)
 			continue
 		}
 		used[row] = true
+
 		for _, spec := range f.ast.Imports {
 			path, _ := strconv.Unquote(spec.Path.Value)
-			dir, own := strings.CutPrefix(path, modulePrefix)
-			if own && !isUnder(dir, "test") && table.rowOf(dir) < row {
+			dir, inModule := strings.CutPrefix(path, modulePrefix)
+			if inModule && !isUnder(dir, "test") && table.rowOf(dir) < row {
 				t.Errorf("%s imports %s, which is before %s in the table of packages", f.path, dir, table[row])
 			}
 		}
 	}
+
 	for i, dir := range table {
 		if !used[i] {
 			t.Errorf("the table of packages has %s, which does not exist", dir)

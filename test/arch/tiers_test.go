@@ -12,7 +12,7 @@ import (
 // smokeTest is a test in test/smoke.txt.
 type smokeTest struct{ promise, dir, name string }
 
-func readSmokeTests(t *testing.T) (all []smokeTest) {
+func readSmokeTests(t *testing.T) (tests []smokeTest) {
 	t.Helper()
 	var promise string
 	for line := range strings.Lines(readFile(t, "test/smoke.txt")) {
@@ -23,11 +23,11 @@ func readSmokeTests(t *testing.T) (all []smokeTest) {
 			promise = strings.Trim(line, "[]\n")
 		default:
 			for _, name := range fields[1:] {
-				all = append(all, smokeTest{promise, fields[0], name})
+				tests = append(tests, smokeTest{promise, fields[0], name})
 			}
 		}
 	}
-	return all
+	return tests
 }
 
 // readFile returns a file whose path is relative to the module.
@@ -62,6 +62,7 @@ func TestTiersLeaveNoGap(t *testing.T) {
 		t.Fatal("the Makefile has no HEAVY_PACKAGES")
 	}
 	packages := strings.Fields(list[1])
+
 	declaredIn := map[string][]string{}
 	for _, f := range sources(t) {
 		if !f.isTest || !slices.Contains(packages, "./"+f.dir) {
@@ -73,10 +74,12 @@ func TestTiersLeaveNoGap(t *testing.T) {
 			}
 		}
 	}
+
 	listedIn := map[string][]string{}
 	for _, s := range readSmokeTests(t) {
 		listedIn[s.name] = append(listedIn[s.name], s.dir)
 	}
+
 	for name, listed := range listedIn {
 		slices.Sort(listed)
 		if declared := slices.Sorted(slices.Values(declaredIn[name])); !slices.Equal(listed, declared) {

@@ -27,6 +27,7 @@ func TestVersionsAgree(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		matches := regexp.MustCompile(pattern).FindAllStringSubmatch(string(text), -1)
 		if len(matches) == 0 {
 			t.Errorf("%s has no version that matches %s", file, pattern)

@@ -68,8 +68,8 @@ func findRetiredPhrases(text string) (found []string) {
 	text = strings.ToLower(releasedNamePattern.ReplaceAllString(text, " "))
 	words := " " + strings.Join(wordPattern.FindAllString(text, -1), " ") + " "
 	for phrase, replacement := range retiredPhrases {
-		if at := strings.Index(words, " "+phrase+" "); at >= 0 {
-			found = append(found, fmt.Sprintf("replace %q with %s: ...%.80s...", phrase, replacement, words[max(0, at-30):]))
+		if offset := strings.Index(words, " "+phrase+" "); offset >= 0 {
+			found = append(found, fmt.Sprintf("replace %q with %s: ...%.80s...", phrase, replacement, words[max(0, offset-30):]))
 		}
 	}
 	return found
@@ -79,8 +79,8 @@ func findRetiredPhrases(text string) (found []string) {
 func TestNoRetiredPhrases(t *testing.T) {
 	h := readRepository(t)
 	for _, p := range append(h.productTexts(t), h.pages...) {
-		for _, wrong := range findRetiredPhrases(p.text) {
-			t.Errorf("%s: %s", p.path, wrong)
+		for _, problem := range findRetiredPhrases(p.text) {
+			t.Errorf("%s: %s", p.path, problem)
 		}
 	}
 }

@@ -12,6 +12,7 @@ func TestChart(t *testing.T) {
 	if _, err := results.chart(); err == nil {
 		t.Error("got a chart without results, want an error")
 	}
+
 	for _, r := range scaleRows {
 		results.add(r.name, scaleCluster{kvdName, 11}, scaleRound{OpsPerSecond: 4000})
 		results.add(r.name, scaleCluster{kvdName, 3}, scaleRound{OpsPerSecond: 2000})
@@ -21,6 +22,7 @@ func TestChart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := xml.Unmarshal([]byte(svg), new(struct{})); err != nil {
 		t.Error(err)
 	}

@@ -74,6 +74,7 @@ func TestComparisonTables(t *testing.T) {
 	for i := range got[kvdName] {
 		got[kvdName][i].DeferredCPU = 20
 	}
+
 	out := printed(t, newComparison(row{name: "txn", label: "txn", wantedRatio: 3}, got))
 	for _, want := range []string{
 		"| txn | 900/s | 800–1,000 | 2,000/s | 1,800–4,000 | 2.22 | 2.00–4.00 |",

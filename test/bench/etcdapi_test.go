@@ -34,17 +34,18 @@ Latency distribution:
 Error distribution:
   [2]	etcdserver: too many requests
 `
-	all := toolReports(text)
-	if len(all) != 2 {
-		t.Fatalf("%d reports: %+v", len(all), all)
+
+	reports := toolReports(text)
+	if len(reports) != 2 {
+		t.Fatalf("%d reports: %+v", len(reports), reports)
 	}
-	if r := all[0]; r.Ops != 60 || r.Errors != 0 || r.Latency.P50 != 2000 || r.Latency.P99 != 100_000 {
+	if r := reports[0]; r.Ops != 60 || r.Errors != 0 || r.Latency.P50 != 2000 || r.Latency.P99 != 100_000 {
 		t.Errorf("reads: %+v", r)
 	}
-	if r := all[1]; r.Ops != 38 || r.Errors != 2 || len(r.ErrorSamples) != 1 || r.ErrorSamples[0] != "etcdserver: too many requests" {
+	if r := reports[1]; r.Ops != 38 || r.Errors != 2 || len(r.ErrorSamples) != 1 || r.ErrorSamples[0] != "etcdserver: too many requests" {
 		t.Errorf("writes: %+v", r)
 	}
-	if r := addReports(all[1], all[0]); r.Ops != 98 || r.OpsPerSecond != 196 || r.Errors != 2 || r.Latency.P50 != 3000 || r.Latency.P99 != 100_000 {
+	if r := addReports(reports[1], reports[0]); r.Ops != 98 || r.OpsPerSecond != 196 || r.Errors != 2 || r.Latency.P50 != 3000 || r.Latency.P99 != 100_000 {
 		t.Errorf("combined: %+v", r)
 	}
 }

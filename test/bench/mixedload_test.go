@@ -10,20 +10,22 @@ import (
 // count.
 func TestCallResult(t *testing.T) {
 	fault := time.Now()
-	at := func(ms int) time.Time { return fault.Add(time.Duration(ms) * time.Millisecond) }
-	made := []madeCall{
-		{at(-100), 10 * time.Millisecond, nil},
-		{at(100), 20 * time.Millisecond, nil},
-		{at(200), time.Millisecond, context.DeadlineExceeded},
-		{at(300), 2600 * time.Millisecond, nil},
+	afterFault := func(ms int) time.Time { return fault.Add(time.Duration(ms) * time.Millisecond) }
+	calls := []madeCall{
+		{afterFault(-100), 10 * time.Millisecond, nil},
+		{afterFault(100), 20 * time.Millisecond, nil},
+		{afterFault(200), time.Millisecond, context.DeadlineExceeded},
+		{afterFault(300), 2600 * time.Millisecond, nil},
 	}
-	got, err := newCallResult("put", made, fault, at(1000))
+
+	got, err := newCallResult("put", calls, fault, afterFault(1000))
 	if err != nil || got.err != context.DeadlineExceeded { //nolint:errorlint // the very error
 		t.Errorf("errors %v and %v, want the one of the failed call", err, got.err)
 	}
 	if want := "2,600 ms, 1/3, 2.8 s"; got.String() != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
+
 	runs := [][]callResult{{got}, {{median: 100, total: 2, longestGap: 1}}, {{median: 200, total: 2, longestGap: 4}}}
 	if got, ok := medianResult(runs, 0); !ok || got.String() != "200 ms, 1/7, 2.8 s" {
 		t.Errorf("medians %v, %v, want 200 ms, 1/7, 2.8 s", got, ok)

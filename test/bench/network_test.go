@@ -25,6 +25,7 @@ func newPair(t *testing.T) *pair {
 		t.Fatal(err)
 	}
 	defer ln.Close()
+
 	a := &node{name: "a"}
 	a.pid.Store(int64(os.Getpid()))
 	var addrs []string
@@ -36,12 +37,14 @@ func newPair(t *testing.T) *pair {
 		t.Fatal(err)
 	}
 	t.Cleanup(n.close)
+
 	p := &pair{t: t, network: n}
 	p.a, err = net.Dial("tcp", addrs[0])
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { p.a.Close() })
+
 	if err := ln.(*net.TCPListener).SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
 		t.Fatal(err)
 	}
@@ -80,10 +83,11 @@ func TestRestoreDetectsUselessCut(t *testing.T) {
 	if err := p.network.cut(0, inbound); err == nil {
 		t.Error("cut succeeded, although the network had carried nothing")
 	}
+
 	for _, c := range []struct {
-		label    string
-		cut, ack bool
-		good     bool
+		label     string
+		cut, ack  bool
+		effective bool
 	}{
 		{"effective cut", true, true, true},
 		{"nothing sent", false, true, false},
@@ -94,13 +98,15 @@ func TestRestoreDetectsUselessCut(t *testing.T) {
 		if err := p.network.cut(0, inbound); err != nil {
 			t.Fatalf("%s: %v", c.label, err)
 		}
+
 		if c.cut {
 			p.send(p.a, p.b, true)
 		}
 		if c.ack {
 			p.send(p.b, p.a, false)
 		}
-		if err := p.network.restore(); (err == nil) != c.good {
+
+		if err := p.network.restore(); (err == nil) != c.effective {
 			t.Errorf("%s: %v", c.label, err)
 		}
 		if c.cut {

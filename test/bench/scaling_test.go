@@ -35,10 +35,12 @@ func TestScaleTable(t *testing.T) {
 		results.add("put", large, scaleRound{OpsPerSecond: 2 * rate, BusiestPercent: 94.9})
 	}
 	results.add("get", small, scaleRound{OpsPerSecond: 10, BusiestPercent: 100, Errors: 2, FirstError: "overloaded"})
+
 	var out strings.Builder
 	if err := results.printTable(&out, []scaleCluster{small, large}, scaleRows); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, want := range []string{
 		"| 1,000 (900–1,200) | 2,000 (1,800–2,400) * |   2.00 |",
 		`get, kvd, 3 nodes: 2 requests failed, the first with "overloaded"`,

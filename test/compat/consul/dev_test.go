@@ -13,8 +13,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestDev runs a simple program for Consul against kvd dev: it registers a service, and lists the services of its
-// machine.
+// TestDev runs a simple Consul application against kvd dev: it registers a service, and lists its host's services.
 func TestDev(t *testing.T) {
 	port := cluster.FreeBase(t)
 	dev := exec.CommandContext(t.Context(), cluster.Build(t), "dev", "--data-dir", t.TempDir(), "--port",
@@ -27,6 +26,7 @@ func TestDev(t *testing.T) {
 		_ = dev.Process.Kill()
 		_ = dev.Wait() // the error only says that the process was killed
 	}()
+
 	addr := fmt.Sprintf("127.0.0.1:%d", port+3)
 	t.Setenv("CONSUL_HTTP_ADDR", addr) // otherwise the client uses port 8500
 	for deadline := time.Now().Add(testTimeout); ; time.Sleep(10 * time.Millisecond) {
@@ -56,6 +56,7 @@ func TestDev(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	services, err := client.Agent().Services()
 	if err != nil {
 		t.Fatal(err)

@@ -21,6 +21,7 @@ func TestLocksWhileLeadersDie(t *testing.T) {
 	for i := range nodes {
 		nodes[i] = dial(t, cluster.Node(i).ConsulAddr)
 	}
+
 	var terms atomic.Int64
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
@@ -32,6 +33,7 @@ func TestLocksWhileLeadersDie(t *testing.T) {
 		}
 		clients.Go(func() { takeTurns(ctx, nodes, &api.KVPair{Key: "leader", Session: session}, &terms) })
 	}
+
 	for i := range nodes {
 		want := terms.Load() + 20
 		poll.Eventually(t, testTimeout, time.Millisecond, poll.True("20 more terms", func() bool { return terms.Load() >= want }))
@@ -44,10 +46,11 @@ func TestLocksWhileLeadersDie(t *testing.T) {
 
 	var held string
 	changes := 0
-	now, err := cluster.Client().Put(t.Context(), "{consul/dc1}end", nil)
+	last, err := cluster.Client().Put(t.Context(), "{consul/dc1}end", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for u, err := range cluster.Client().Watch(t.Context(), client.Key("{consul/dc1}kleader\x00h"), client.FromRevision(1)) {
 		if err != nil {
 			t.Fatal(err)
@@ -59,36 +62,37 @@ func TestLocksWhileLeadersDie(t *testing.T) {
 			}
 			held = string(e.KV.Value) // empty: no holder
 		}
-		if u.Revision >= now.Revision {
+		if u.Revision >= last.Revision {
 			break
 		}
 	}
+
 	t.Logf("the lock was held %d times; its holder changed %d times", terms.Load(), changes)
 	if int64(changes) < terms.Load() {
 		t.Errorf("the history has only %d changes for %d holders", changes, terms.Load())
 	}
 }
 
-// takeTurns acquires and releases a lock until ctx ends. If a node does not answer, it continues at the next one.
+// takeTurns acquires and releases a lock until ctx is done. If a node does not respond, it fails over to the next one.
 func takeTurns(ctx context.Context, nodes []*api.Client, lock *api.KVPair, terms *atomic.Int64) {
 	options := new(api.QueryOptions).WithContext(ctx)
 	write := new(api.WriteOptions).WithContext(ctx)
-	for at := 0; ctx.Err() == nil; {
-		kv := nodes[at%len(nodes)].KV()
+	for node := 0; ctx.Err() == nil; {
+		kv := nodes[node%len(nodes)].KV()
 		held, _, err := kv.Acquire(lock, write)
 		if err == nil && held {
 			terms.Add(1)
 			_, _, err = kv.Release(lock, write) // if this fails, the client acquires its own lock again
 		} else if err == nil {
-			var now *api.KVPair
+			var current *api.KVPair
 			var meta *api.QueryMeta
-			now, meta, err = kv.Get(lock.Key, options)
-			if err == nil && now != nil && now.Session != "" {
+			current, meta, err = kv.Get(lock.Key, options)
+			if err == nil && current != nil && current.Session != "" {
 				_, _, err = kv.Get(lock.Key, (&api.QueryOptions{WaitIndex: meta.LastIndex, WaitTime: time.Second}).WithContext(ctx))
 			}
 		}
 		if err != nil {
-			at++
+			node++
 		}
 	}
 }

@@ -94,7 +94,8 @@ func TestPrometheus(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	all := startDiscovery(t, addr, "")
+
+	unfiltered := startDiscovery(t, addr, "")
 	tagged := startDiscovery(t, addr, "services: [web]\ntags: [v1, blue]\nallow_stale: false")
 	filtered := startDiscovery(t, addr, `filter: '"v1" in ServiceTags'`+"\nhealth_filter: 'Service.Meta.team == shop'")
 	onMachines := startDiscovery(t, addr, "node_meta: {rack: r7}\ndatacenter: dc1\ntag_separator: ;")
@@ -115,10 +116,11 @@ func TestPrometheus(t *testing.T) {
 		Meta:    map[string]string{"team": "shop"},
 		Check:   &api.AgentServiceCheck{TTL: "5m", Status: "passing"},
 	}
+
 	register(first)
 	register(api.AgentServiceRegistration{ID: "web-2", Name: "web", Port: 81, Tags: []string{"v2"}})
 	second := map[string]string{"service_id": "web-2", "service_address": "", "tags": ",v2,"}
-	all.await(t, map[string]map[string]string{self: consulService, "10.0.0.7:80": web, without: second})
+	unfiltered.await(t, map[string]map[string]string{self: consulService, "10.0.0.7:80": web, without: second})
 	tagged.await(t, map[string]map[string]string{"10.0.0.7:80": web})
 	filtered.await(t, map[string]map[string]string{"10.0.0.7:80": web})
 
@@ -126,14 +128,14 @@ func TestPrometheus(t *testing.T) {
 		t.Fatal(err)
 	}
 	web["health"] = "critical"
-	all.await(t, map[string]map[string]string{self: consulService, "10.0.0.7:80": web, without: second})
+	unfiltered.await(t, map[string]map[string]string{self: consulService, "10.0.0.7:80": web, without: second})
 	tagged.await(t, map[string]map[string]string{"10.0.0.7:80": web})
 
 	first.Port, first.Tags = 8080, []string{"v1"}
 	register(first)
 	web["service_port"], web["tags"] = "8080", ",v1,"
 	delete(web, "health")
-	all.await(t, map[string]map[string]string{self: consulService, "10.0.0.7:8080": web, without: second})
+	unfiltered.await(t, map[string]map[string]string{self: consulService, "10.0.0.7:8080": web, without: second})
 	tagged.await(t, map[string]map[string]string{})
 
 	_, err := consul.Catalog().Register(&api.CatalogRegistration{
@@ -152,7 +154,7 @@ func TestPrometheus(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	all.await(t, map[string]map[string]string{self: consulService, "10.0.0.9:5432": {"service": "db"}})
+	unfiltered.await(t, map[string]map[string]string{self: consulService, "10.0.0.9:5432": {"service": "db"}})
 	filtered.await(t, map[string]map[string]string{})
 }
 
@@ -167,18 +169,20 @@ func TestPrometheusToken(t *testing.T) {
 	if err := dial(t, c.Node(0).ConsulAddr).Agent().ServiceRegister(&api.AgentServiceRegistration{Name: "web", Port: 80}); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := socket.Admin().UpdateRole(t.Context(),
 		client.RoleChange{Name: "monitoring", Grant: []client.Permission{{Kind: "read", Prefix: "{consul/dc1}s"}}}); err != nil {
 		t.Fatal(err)
 	}
 	var tokens []string
 	for _, user := range [][2]string{{"root", "admin"}, {"prometheus", "monitoring"}} {
-		made, err := socket.Admin().UpdateUser(t.Context(), client.UserChange{Name: user[0], Create: true, AddRoles: user[1:], Token: new(client.NewToken)})
+		created, err := socket.Admin().UpdateUser(t.Context(), client.UserChange{Name: user[0], Create: true, AddRoles: user[1:], Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		tokens = append(tokens, made.Token)
+		tokens = append(tokens, created.Token)
 	}
+
 	root, err := client.New(client.Config{Endpoints: c.Endpoints(), Token: tokens[0]})
 	if err != nil {
 		t.Fatal(err)
@@ -187,6 +191,7 @@ func TestPrometheusToken(t *testing.T) {
 	if _, err := root.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
+
 	host, _, _ := net.SplitHostPort(c.Node(0).ConsulAddr)
 	want := map[string]map[string]string{host + ":80": {"service": "web"}}
 	startDiscovery(t, c.Node(0).ConsulAddr, "services: [web]\ntoken: "+tokens[1]).await(t, want)

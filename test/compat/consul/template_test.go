@@ -26,12 +26,14 @@ func TestTemplate(t *testing.T) {
 		}},
 	})
 	cfg.Finalize()
+
 	runner, err := manager.NewRunner(cfg, false)
 	if err != nil {
 		t.Fatal(err)
 	}
 	go runner.Start()
 	defer runner.Stop()
+
 	await := func(want string) {
 		t.Helper()
 		for deadline := time.Now().Add(testTimeout); ; time.Sleep(10 * time.Millisecond) {
@@ -58,10 +60,12 @@ func TestTemplate(t *testing.T) {
 		t.Fatal(err)
 	}
 	await("web=10.0.0.7:80 web is passing consul[] web[v1] red")
+
 	if _, err := consul.KV().Put(&api.KVPair{Key: "app/color", Value: []byte("blue")}, nil); err != nil {
 		t.Fatal(err)
 	}
 	await("web=10.0.0.7:80 web is passing consul[] web[v1] blue color")
+
 	if err := consul.Agent().UpdateTTL("service:web", "", api.HealthCritical); err != nil {
 		t.Fatal(err)
 	}

@@ -20,19 +20,20 @@ import (
 // These calls are recorded in testdata. reference_test.go makes others, and compares kvd with a running etcd.
 const recordedSeed, recordedCallCount = 1, 500
 
-// randomCaller makes random calls with etcd's client, and writes down the answers. The calls depend only on the seed and on
-// earlier answers. All names in the answers are the same for every cluster.
+// randomCaller sends random requests with the etcd client, and records the responses. The requests depend only on the seed
+// and on earlier responses. All names in the responses are the same for every cluster.
 type randomCaller struct {
-	client       *clientv3.Client
-	random       *rand.Rand
-	writes       []int64 // revisions of all writes so far
-	leases       []clientv3.LeaseID
-	compacted    int // index in writes up to which the keyspace is compacted
-	lines        []string
-	staleHeaders int // answers whose header has a lower revision than an earlier write. etcd has them after empty transactions
+	client    *clientv3.Client
+	random    *rand.Rand
+	writes    []int64 // revisions of all writes so far
+	leases    []clientv3.LeaseID
+	compacted int // index in writes up to which the keyspace is compacted
+	lines     []string
+	// staleHeaders counts responses with a lower revision than an earlier write. etcd sends them after empty transactions.
+	staleHeaders int
 }
 
-// TestCalls: kvd gives the same answers to random calls as etcd did.
+// TestCalls: kvd responds to random requests as etcd did.
 func TestCalls(t *testing.T) {
 	t.Parallel()
 	p := makeRandomCalls(t, dial(t, start(t).EtcdEndpoints()...), recordedSeed, recordedCallCount)
@@ -70,26 +71,29 @@ func makeRandomCalls(t testing.TB, c *clientv3.Client, seed uint64, n int) *rand
 		t.Fatal(err)
 	}
 	p.writes = append(p.writes, first.Header.Revision)
-	all := c.Watch(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(first.Header.Revision), clientv3.WithPrevKV())
+
+	watch := c.Watch(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(first.Header.Revision), clientv3.WithPrevKV())
 	// Only a watch that has received its first event is safe from the compactions below.
-	if resp := <-all; resp.Err() != nil {
+	if resp := <-watch; resp.Err() != nil {
 		t.Fatal(resp.Err())
 	}
+
 	for range n {
 		p.lines = append(p.lines, p.makeCall(ctx))
 	}
+
 	last, err := c.Put(ctx, "a", "last")
 	if err != nil {
 		t.Fatal(err)
 	}
 	p.writes = append(p.writes, last.Header.Revision)
-	p.lines = append(p.lines, "watched all calls"+p.events(ctx, all, first.Header.Revision, last.Header.Revision))
+	p.lines = append(p.lines, "watched all calls"+p.events(ctx, watch, first.Header.Revision, last.Header.Revision))
 	replaceRevisions(p.lines)
 	return p
 }
 
 // pick returns one of several values.
-func pick[T any](p *randomCaller, of ...T) T { return of[p.random.IntN(len(of))] }
+func pick[T any](p *randomCaller, choices ...T) T { return choices[p.random.IntN(len(choices))] }
 
 func (p *randomCaller) chance(percent int) bool { return p.random.IntN(100) < percent }
 
@@ -133,18 +137,20 @@ func (p *randomCaller) randomGet() (clientv3.Op, string) {
 			opts = append(opts, opt)
 		}
 	}
+
 	limit := 1 + p.random.IntN(4)
 	add(40, fmt.Sprintf("limit %d", limit), clientv3.WithLimit(int64(limit)))
-	by := pick(p, clientv3.SortByKey, clientv3.SortByCreateRevision, clientv3.SortByModRevision, clientv3.SortByValue, clientv3.SortByVersion)
+	target := pick(p, clientv3.SortByKey, clientv3.SortByCreateRevision, clientv3.SortByModRevision, clientv3.SortByValue, clientv3.SortByVersion)
 	order := pick(p, clientv3.SortNone, clientv3.SortAscend, clientv3.SortDescend)
 	if order == clientv3.SortNone { // with another target, etcd applies the limit before it sorts
-		by = clientv3.SortByKey
+		target = clientv3.SortByKey
 	}
-	add(40, fmt.Sprintf("sort %d %d", by, order), clientv3.WithSort(by, order))
+	add(40, fmt.Sprintf("sort %d %d", target, order), clientv3.WithSort(target, order))
 	add(10, "keys", clientv3.WithKeysOnly())
 	add(10, "count", clientv3.WithCountOnly())
-	at, name := p.randomRevision()
-	add(20, "at "+name, clientv3.WithRev(at))
+
+	rev, name := p.randomRevision()
+	add(20, "at "+name, clientv3.WithRev(rev))
 	for _, bound := range []struct {
 		name string
 		opt  func(int64) clientv3.OpOption
@@ -152,11 +158,11 @@ func (p *randomCaller) randomGet() (clientv3.Op, string) {
 		{"min mod", clientv3.WithMinModRev}, {"max mod", clientv3.WithMaxModRev},
 		{"min create", clientv3.WithMinCreateRev}, {"max create", clientv3.WithMaxCreateRev},
 	} {
-		at, name := p.randomRevision()
+		rev, name := p.randomRevision()
 		if name == "the future" { // would exclude what the same transaction has put: its revision is not known yet
-			at, name = p.writes[0], formatRevision(p.writes[0])
+			rev, name = p.writes[0], formatRevision(p.writes[0])
 		}
-		add(5, bound.name+" "+name, bound.opt(at))
+		add(5, bound.name+" "+name, bound.opt(rev))
 	}
 	return clientv3.OpGet(key, opts...), text
 }
@@ -166,10 +172,13 @@ func (p *randomCaller) randomPut() (clientv3.Op, string) {
 	text := "put " + key
 	var opts []clientv3.OpOption
 	if p.chance(10) {
-		text, value, opts = text+" same value", "", append(opts, clientv3.WithIgnoreValue())
+		text = text + " same value"
+		value = ""
+		opts = append(opts, clientv3.WithIgnoreValue())
 	} else {
 		text += "=" + value
 	}
+
 	switch {
 	case p.chance(10):
 		text, opts = text+" same lease", append(opts, clientv3.WithIgnoreLease())
@@ -195,7 +204,7 @@ func (p *randomCaller) randomCompare() (clientv3.Cmp, string) {
 	key, sign := pick(p, keys...), pick(p, "=", "!=", "<", ">")
 	var cmp clientv3.Cmp
 	var text string
-	at, name := p.randomRevision()
+	rev, name := p.randomRevision()
 	switch p.random.IntN(5) {
 	case 0:
 		value := strconv.Itoa(p.random.IntN(100))
@@ -204,12 +213,13 @@ func (p *randomCaller) randomCompare() (clientv3.Cmp, string) {
 		version := p.random.IntN(4)
 		cmp, text = clientv3.Compare(clientv3.Version(key), sign, version), fmt.Sprintf("version %s %d", sign, version)
 	case 2:
-		cmp, text = clientv3.Compare(clientv3.ModRevision(key), sign, at), "mod "+sign+" "+name
+		cmp, text = clientv3.Compare(clientv3.ModRevision(key), sign, rev), "mod "+sign+" "+name
 	case 3:
-		cmp, text = clientv3.Compare(clientv3.CreateRevision(key), sign, at), "create "+sign+" "+name
+		cmp, text = clientv3.Compare(clientv3.CreateRevision(key), sign, rev), "create "+sign+" "+name
 	default:
 		cmp, text = clientv3.Compare(clientv3.LeaseValue(key), sign, 0), "lease "+sign+" 0"
 	}
+
 	if p.chance(15) {
 		return cmp.WithPrefix(), "prefix " + key + " " + text
 	}
@@ -223,11 +233,12 @@ func (p *randomCaller) randomTxn(depth int) (clientv3.Op, string) {
 		cmp, text := p.randomCompare()
 		cmps, texts[0] = append(cmps, cmp), append(texts[0], text)
 	}
+
 	var branches [2][]clientv3.Op
 	for i := range branches {
 		for range p.random.IntN(4) {
 			op, text := p.randomOp(depth)
-			// etcd accepts transactions that put keys and delete them by a range without an end. kvd refuses them.
+			// etcd accepts transactions that put keys and delete them by a range without an end. kvd rejects them.
 			if strings.HasPrefix(text, "delete from") || strings.HasPrefix(text, "delete all") {
 				op, text = p.randomGet()
 			}
@@ -239,6 +250,7 @@ func (p *randomCaller) randomTxn(depth int) (clientv3.Op, string) {
 			branches[i], texts[i+1] = append(branches[i], op), append(texts[i+1], text)
 		}
 	}
+
 	join := func(s []string) string { return strings.Join(s, "; ") }
 	return clientv3.OpTxn(cmps, branches[0], branches[1]), fmt.Sprintf("txn if [%s] then [%s] else [%s]", join(texts[0]), join(texts[1]), join(texts[2]))
 }
@@ -257,7 +269,7 @@ func (p *randomCaller) randomOp(depth int) (clientv3.Op, string) {
 	}
 }
 
-// makeCall makes one call, and returns it with its answer.
+// makeCall sends one request, and returns it with its response.
 func (p *randomCaller) makeCall(ctx context.Context) string {
 	switch n := p.random.IntN(100); {
 	case n < 2:
@@ -267,11 +279,13 @@ func (p *randomCaller) makeCall(ctx context.Context) string {
 	case n < 11:
 		return p.callWatch(ctx)
 	}
+
 	const depth = 2
 	op, text := p.randomOp(depth)
 	if p.chance(25) && !op.IsTxn() {
 		op, text = p.randomTxn(depth)
 	}
+
 	resp, err := p.client.Do(ctx, op)
 	switch {
 	case err != nil && (strings.Contains(text, "same value lease") || (op.IsTxn() && !errors.Is(err, rpctypes.ErrDuplicateKey))):
@@ -281,25 +295,30 @@ func (p *randomCaller) makeCall(ctx context.Context) string {
 	case err != nil:
 		return text + ": " + err.Error()
 	}
-	var answer string
+
+	var result string
 	var wrote bool
 	var header int64
 	switch {
 	case resp.Get() != nil:
-		answer, header = getResponse(resp.Get()), resp.Get().Header.Revision
+		result, header = getResponse(resp.Get()), resp.Get().Header.Revision
 	case resp.Put() != nil:
-		answer, header, wrote = formatVersion(resp.Put().PrevKv), resp.Put().Header.Revision, true
+		result = formatVersion(resp.Put().PrevKv)
+		header = resp.Put().Header.Revision
+		wrote = true
 	case resp.Del() != nil:
-		answer, header, wrote = deleteResponse(resp.Del()), resp.Del().Header.Revision, resp.Del().Deleted > 0
+		result = deleteResponse(resp.Del())
+		header = resp.Del().Header.Revision
+		wrote = resp.Del().Deleted > 0
 	default:
-		answer, wrote = txnResponse(resp.Txn())
+		result, wrote = txnResponse(resp.Txn())
 		header = resp.Txn().Header.Revision
 	}
-	return text + ": " + answer + p.checkRevision(header, wrote)
+	return text + ": " + result + p.checkRevision(header, wrote)
 }
 
-// checkRevision checks the revision in the header of an answer. A write must have a new revision, which is added to the
-// answer. The revision of other calls must not be lower than that of the last write.
+// checkRevision checks the revision in a response header. A write must have a new revision, which is added to the recorded
+// response. Other requests must not have a lower revision than the last write.
 func (p *randomCaller) checkRevision(revision int64, wrote bool) string {
 	switch last := p.writes[len(p.writes)-1]; {
 	case wrote && revision > last:
@@ -314,12 +333,12 @@ func (p *randomCaller) checkRevision(revision int64, wrote bool) string {
 }
 
 func (p *randomCaller) compact(ctx context.Context) string {
-	at, name := p.randomRevision()
-	resp, err := p.client.Compact(ctx, at)
+	rev, name := p.randomRevision()
+	resp, err := p.client.Compact(ctx, rev)
 	if err != nil {
 		return "compact " + name + ": " + err.Error()
 	}
-	p.compacted = slices.Index(p.writes, at)
+	p.compacted = slices.Index(p.writes, rev)
 	return "compact " + name + ": done" + p.checkRevision(resp.Header.Revision, false)
 }
 
@@ -333,6 +352,7 @@ func (p *randomCaller) callLease(ctx context.Context) string {
 		p.leases = append(p.leases, resp.ID)
 		return fmt.Sprintf("grant: lease %d for %d s", len(p.leases)-1, resp.TTL)
 	}
+
 	i := p.random.IntN(len(p.leases))
 	id := p.leases[i]
 	switch p.random.IntN(3) {
@@ -359,6 +379,7 @@ func (p *randomCaller) callLease(ctx context.Context) string {
 func (p *randomCaller) callWatch(ctx context.Context) string {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	key, text, opts := p.randomSpan()
 	last := p.writes[len(p.writes)-1]
 	since := last + 1
@@ -370,6 +391,7 @@ func (p *randomCaller) callWatch(ctx context.Context) string {
 	} else {
 		text += " from now on" // etcd does not confirm watches that start in the future
 	}
+
 	if p.chance(50) {
 		text, opts = text+" prev", append(opts, clientv3.WithPrevKV())
 	}
@@ -386,26 +408,27 @@ func (p *randomCaller) callWatch(ctx context.Context) string {
 // older ones that it has not applied yet. events sorts the events of one transaction by key, and keeps only
 // the last one of each key: etcd returns an event for each operation, in their order, and kvd one for each key.
 func (p *randomCaller) events(ctx context.Context, watch clientv3.WatchChan, since, upTo int64) string {
-	var all []*clientv3.Event
+	var events []*clientv3.Event
 	eventText := func(end string) string {
 		var text strings.Builder
-		for i, e := range all {
-			if i > 0 && e.Kv.ModRevision < all[i-1].Kv.ModRevision {
+		for i, e := range events {
+			if i > 0 && e.Kv.ModRevision < events[i-1].Kv.ModRevision {
 				text.WriteString(" OUT OF ORDER")
 			}
 		}
-		slices.SortStableFunc(all, func(a, b *clientv3.Event) int {
+		slices.SortStableFunc(events, func(a, b *clientv3.Event) int {
 			return cmp.Or(cmp.Compare(a.Kv.ModRevision, b.Kv.ModRevision), bytes.Compare(a.Kv.Key, b.Kv.Key))
 		})
-		for i, e := range all {
-			if i+1 < len(all) && e.Kv.ModRevision == all[i+1].Kv.ModRevision && bytes.Equal(e.Kv.Key, all[i+1].Kv.Key) {
+		for i, e := range events {
+			if i+1 < len(events) && e.Kv.ModRevision == events[i+1].Kv.ModRevision && bytes.Equal(e.Kv.Key, events[i+1].Kv.Key) {
 				continue
 			}
 			fmt.Fprintf(&text, "; %v %s before %s", e.Type, formatVersion(e.Kv), formatVersion(e.PrevKv))
 		}
 		return text.String() + end
 	}
-	const interval = 100 * time.Millisecond // etcd does not answer while a watch is behind
+
+	const interval = 100 * time.Millisecond // etcd does not respond while a watch is behind
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
 	for {
@@ -414,7 +437,7 @@ func (p *randomCaller) events(ctx context.Context, watch clientv3.WatchChan, sin
 			if !open || resp.Err() != nil {
 				return eventText(fmt.Sprintf(": %v", resp.Err()))
 			}
-			all = append(all, slices.DeleteFunc(resp.Events, func(e *clientv3.Event) bool { return e.Kv.ModRevision < since })...)
+			events = append(events, slices.DeleteFunc(resp.Events, func(e *clientv3.Event) bool { return e.Kv.ModRevision < since })...)
 			if resp.IsProgressNotify() && resp.Header.Revision >= upTo {
 				return eventText("")
 			}

@@ -38,6 +38,7 @@ func etcdctlOutput(t *testing.T, endpoints []string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var wanted []string // commands and headings
 	script := bytes.NewBufferString(shell)
 	const end = "--- end of command ---"
@@ -52,6 +53,7 @@ func etcdctlOutput(t *testing.T, endpoints []string) string {
 			wanted = append(wanted, line)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 2*testTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-c", script.String())
@@ -63,7 +65,8 @@ func etcdctlOutput(t *testing.T, endpoints []string) string {
 	if err != nil {
 		t.Fatalf("%v\n%s", err, output)
 	}
-	answers := strings.Split(string(output), end+"\n")
+
+	outputs := strings.Split(string(output), end+"\n")
 	var text []string
 	for _, line := range wanted {
 		if strings.HasPrefix(line, "# ") {
@@ -71,8 +74,8 @@ func etcdctlOutput(t *testing.T, endpoints []string) string {
 			continue
 		}
 		text = append(text, line)
-		text = append(text, normalize(answers[0])...)
-		answers = answers[1:]
+		text = append(text, normalize(outputs[0])...)
+		outputs = outputs[1:]
 	}
 	return strings.TrimSpace(strings.Join(replaceRevisions(text), "\n"))
 }

@@ -29,6 +29,7 @@ func TestKilledNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var stop atomic.Bool
 	var work sync.WaitGroup
 	const writers = 4
@@ -56,6 +57,7 @@ func TestKilledNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	seen := map[string]int64{}
 	previous := begin.Header.Revision
 	for resp := range watcher.Watch(ctx, "faults/", clientv3.WithPrefix(), clientv3.WithRev(previous+1)) {
@@ -73,6 +75,7 @@ func TestKilledNodes(t *testing.T) {
 			break
 		}
 	}
+
 	for w, writes := range acknowledged {
 		if len(writes) == 0 {
 			t.Errorf("writer %d has written nothing", w)
@@ -96,6 +99,7 @@ func writeAndRead(ctx context.Context, t *testing.T, client *clientv3.Client, ke
 			t.Errorf("put: %v", err)
 			return
 		}
+
 		get, err := client.Get(ctx, key)
 		if err != nil {
 			t.Errorf("get: %v", err)
@@ -133,7 +137,7 @@ func runElection(ctx context.Context, t *testing.T, endpoints []string, stop *at
 	return func() int { candidates.Wait(); return int(terms.Load()) }
 }
 
-// leadOnce campaigns, leads for a moment and resigns.
+// leadOnce campaigns, leads briefly and resigns.
 func leadOnce(ctx context.Context, t *testing.T, client *clientv3.Client, name string, leading *atomic.Int32) error {
 	const ttl = 60 // longer than the test, so that no lease expires
 	s, err := concurrency.NewSession(client, concurrency.WithTTL(ttl))

@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// requests has HTTP requests as programs send them: method, path and body. {key} stands for "key" in base64, and [name]
-// for the last number with this name in an earlier answer.
+// requests has HTTP requests as applications send them: method, path and body. {key} stands for "key" in base64, and
+// [name] for the last number with this name in an earlier response.
 var requests = []string{
 	`GET /version`,
 	`GET /health`,
@@ -92,13 +92,14 @@ var (
 	nodePattern    = regexp.MustCompile(`127\.[\d.]+:\d+|\bn\d\b`)
 )
 
-// jsonResponses sends the requests to a port, and returns them with their answers, without everything that differs between
-// clusters.
+// jsonResponses sends the requests to a port, and returns them with their responses, omitting everything that differs
+// between clusters.
 func jsonResponses(t *testing.T, addr string) string {
 	t.Helper()
 	if _, err := dial(t, addr).Get(testContext(t), "a"); err != nil { // until the port serves
 		t.Fatal(err)
 	}
+
 	values := make(map[string]string)
 	var lines []string
 	for _, request := range requests {
@@ -108,19 +109,21 @@ func jsonResponses(t *testing.T, addr string) string {
 			return `"` + base64.StdEncoding.EncodeToString([]byte(s[1:len(s)-1])) + `"`
 		})
 		body = earlierNumberPattern.ReplaceAllStringFunc(body, func(s string) string { return values[s[1:len(s)-1]] })
-		answer := send(t, method, "http://"+addr+path, body)
-		for _, m := range numberField.FindAllStringSubmatch(answer, -1) {
+
+		resp := send(t, method, "http://"+addr+path, body)
+		for _, m := range numberField.FindAllStringSubmatch(resp, -1) {
 			values[m[1]] = m[2]
 		}
-		answer = clusterValuePattern.ReplaceAllString(headerPattern.ReplaceAllString(answer, `"header":{}`), `"$1":"N"`)
-		answer = revisionPattern.ReplaceAllString(answer, `"$1":"<$2>"`)
-		answer = lockKeyPattern.ReplaceAllString(answer, `"$1":"$2..."`)
-		lines = append(lines, request, "  "+nodePattern.ReplaceAllString(answer, "NODE"))
+
+		resp = clusterValuePattern.ReplaceAllString(headerPattern.ReplaceAllString(resp, `"header":{}`), `"$1":"N"`)
+		resp = revisionPattern.ReplaceAllString(resp, `"$1":"<$2>"`)
+		resp = lockKeyPattern.ReplaceAllString(resp, `"$1":"$2..."`)
+		lines = append(lines, request, "  "+nodePattern.ReplaceAllString(resp, "NODE"))
 	}
 	return strings.Join(replaceRevisions(lines), "\n")
 }
 
-// send returns the status, the content type and the body of an answer. For a watch, which does not end, it returns the
+// send returns the status, the content type and the body of a response. For a watch, which does not end, it returns the
 // first two lines.
 func send(t *testing.T, method, url, body string) string {
 	t.Helper()
@@ -135,7 +138,8 @@ func send(t *testing.T, method, url, body string) string {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	answer := fmt.Sprintf("%d %s", resp.StatusCode, resp.Header.Get("Content-Type"))
+
+	text := fmt.Sprintf("%d %s", resp.StatusCode, resp.Header.Get("Content-Type"))
 	var got []byte
 	if strings.HasSuffix(url, "/v3/watch") {
 		lines := bufio.NewReader(resp.Body)
@@ -155,18 +159,19 @@ func send(t *testing.T, method, url, body string) string {
 			t.Fatal(err)
 		}
 	}
+
 	for line := range bytes.Lines(got) {
 		var plain bytes.Buffer // protojson adds random spaces
 		if json.Compact(&plain, line) != nil {
 			plain.Reset()
 			plain.Write(bytes.TrimSpace(line))
 		}
-		answer += " " + plain.String()
+		text += " " + plain.String()
 	}
-	return strings.ReplaceAll(answer, "\u00a0", " ") // some builds of protobuf have these spaces in errors
+	return strings.ReplaceAll(text, "\u00a0", " ") // some builds of protobuf have these spaces in errors
 }
 
-// TestJSON: kvd answers HTTP requests as etcd did.
+// TestJSON: kvd responds to HTTP requests as etcd did.
 func TestJSON(t *testing.T) {
 	compareRecorded(t, "json.txt", jsonResponses(t, start(t).EtcdEndpoints()[0]))
 }
@@ -177,19 +182,21 @@ func TestJSONNames(t *testing.T) {
 	compared := 0
 	messages := etcdpb.File_etcdpb_etcd_proto.Messages()
 	for i := range messages.Len() {
-		ours := messages.Get(i)
-		theirs, err := protoregistry.GlobalFiles.FindDescriptorByName("etcdserverpb." + protoreflect.FullName(ours.Name()))
+		kvdMsg := messages.Get(i)
+		etcdMsg, err := protoregistry.GlobalFiles.FindDescriptorByName("etcdserverpb." + protoreflect.FullName(kvdMsg.Name()))
 		if err != nil {
-			theirs, err = protoregistry.GlobalFiles.FindDescriptorByName("mvccpb." + protoreflect.FullName(ours.Name()))
+			etcdMsg, err = protoregistry.GlobalFiles.FindDescriptorByName("mvccpb." + protoreflect.FullName(kvdMsg.Name()))
 		}
 		if err != nil {
 			continue // messages of locks and elections, which TestJSON covers
 		}
+
 		compared++
-		if want, got := describeFields(theirs.(protoreflect.MessageDescriptor)), describeFields(ours); want != got {
-			t.Errorf("%s has\n%s, want\n%s", ours.Name(), got, want)
+		if want, got := describeFields(etcdMsg.(protoreflect.MessageDescriptor)), describeFields(kvdMsg); want != got {
+			t.Errorf("%s has\n%s, want\n%s", kvdMsg.Name(), got, want)
 		}
 	}
+
 	if compared < 50 {
 		t.Errorf("only %d messages were compared", compared)
 	}

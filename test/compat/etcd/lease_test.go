@@ -6,7 +6,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestLeasesWithoutOtherShards: leases can be listed while shards other than that of the keyspace are down.
+// TestLeasesWithoutOtherShards: leases can be listed while shards other than the keyspace's are unavailable.
 func TestLeasesWithoutOtherShards(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Etcd: true, Shards: 3, Args: []string{"--replicas", "1"}})
@@ -14,6 +14,7 @@ func TestLeasesWithoutOtherShards(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	keyspaceNode, otherNode := -1, -1 // indexes of nodes
 	for _, sh := range m.Shards {
 		switch {
@@ -26,13 +27,15 @@ func TestLeasesWithoutOtherShards(t *testing.T) {
 	if keyspaceNode == otherNode {
 		t.Fatalf("both shards are on one node: %v", m.Shards)
 	}
+
 	client := dial(t, c.Node(keyspaceNode).EtcdAddr)
 	lease, err := client.Grant(testContext(t), 600)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c.Kill(otherNode)
-	if all, err := client.Leases(testContext(t)); err != nil || len(all.Leases) != 1 || all.Leases[0].ID != lease.ID {
-		t.Errorf("the leases are %v, %v; want %x", all, err, lease.ID)
+	if resp, err := client.Leases(testContext(t)); err != nil || len(resp.Leases) != 1 || resp.Leases[0].ID != lease.ID {
+		t.Errorf("the leases are %v, %v; want %x", resp, err, lease.ID)
 	}
 }

@@ -20,12 +20,15 @@ func TestMakeMirror(t *testing.T) {
 // checkMakeMirror runs 'etcdctl make-mirror' from one cluster to another, and waits until both have the same keys.
 func checkMakeMirror(t *testing.T, from, to []string) {
 	t.Helper()
-	ctx, source, target := testContext(t), dial(t, from...), dial(t, to...)
+	ctx := testContext(t)
+	source := dial(t, from...)
+	target := dial(t, to...)
 	put := func(i int) {
 		if _, err := source.Put(ctx, fmt.Sprintf("mirrored/%04d", i), strings.Repeat("x", i)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	const before, during = 1100, 100 // make-mirror reads the first keys in more than one page
 	writes := make([]clientv3.Op, 0, 100)
 	for i := range before {
@@ -37,6 +40,7 @@ func checkMakeMirror(t *testing.T, from, to []string) {
 			writes = writes[:0]
 		}
 	}
+
 	cmd := exec.CommandContext(ctx, filepath.Join(buildEtcdctl(t), "etcdctl"), "--endpoints", strings.Join(from, ","),
 		"make-mirror", "--prefix", "mirrored/", to[0])
 	var output strings.Builder
@@ -48,11 +52,12 @@ func checkMakeMirror(t *testing.T, from, to []string) {
 		if err := cmd.Process.Kill(); err != nil {
 			t.Error(err)
 		}
-		_ = cmd.Wait()
-		if t.Failed() { // the error only says that the process was killed
+		_ = cmd.Wait() // the error only says that the process was killed
+		if t.Failed() {
 			t.Logf("make-mirror said:\n%s", output.String())
 		}
 	}()
+
 	for i := range during {
 		put(i)
 	}
@@ -60,6 +65,7 @@ func checkMakeMirror(t *testing.T, from, to []string) {
 		t.Fatal(err)
 	}
 	put(before)
+
 	want := mirroredKeys(t, source)
 	for got := ""; got != want; {
 		got = mirroredKeys(t, target)

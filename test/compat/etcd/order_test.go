@@ -8,7 +8,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// TestRevisionsInOrder: a write that starts after the answer to another one has a higher revision, no matter which keys
+// TestRevisionsInOrder: a write that starts after another one has completed has a higher revision, no matter which keys
 // and nodes they use. A read of a missing key returns the current revision of the keyspace. Kubernetes' caches depend
 // on both.
 func TestRevisionsInOrder(t *testing.T) {
@@ -18,6 +18,7 @@ func TestRevisionsInOrder(t *testing.T) {
 	for _, addr := range c.EtcdEndpoints() {
 		nodes = append(nodes, dial(t, addr))
 	}
+
 	last := int64(0)
 	for i := range 300 {
 		put, err := nodes[i%len(nodes)].Put(ctx, fmt.Sprintf("order/%d", i%8), "x")
@@ -28,6 +29,7 @@ func TestRevisionsInOrder(t *testing.T) {
 			t.Fatalf("write %d has revision %d, but the one before has %d", i, put.Header.Revision, last)
 		}
 		last = put.Header.Revision
+
 		get, err := nodes[(i+1)%len(nodes)].Get(ctx, "missing")
 		if err != nil {
 			t.Fatal(err)
@@ -48,6 +50,7 @@ func TestRevisionsInOrder(t *testing.T) {
 					t.Error(err)
 					return
 				}
+
 				mu.Lock()
 				if seen[put.Header.Revision] {
 					t.Errorf("two writes have revision %d", put.Header.Revision)

@@ -19,15 +19,15 @@ import (
 func newSessions(t testing.TB, endpoints []string, n int) []*concurrency.Session {
 	t.Helper()
 	const ttl = 60
-	var all []*concurrency.Session
+	var sessions []*concurrency.Session
 	for i := range n {
 		s, err := concurrency.NewSession(dial(t, endpoints[i%len(endpoints)]), concurrency.WithTTL(ttl))
 		if err != nil {
 			t.Fatal(err)
 		}
-		all = append(all, s)
+		sessions = append(sessions, s)
 	}
-	return all
+	return sessions
 }
 
 // TestElection: if two candidates campaign at the same time, one is elected. Each waits for the candidates with lower
@@ -36,6 +36,7 @@ func TestElection(t *testing.T) {
 	t.Parallel()
 	c, ctx := start(t), testContext(t)
 	candidates := newSessions(t, c.EtcdEndpoints(), 6)
+
 	for i := range 100 {
 		name := fmt.Sprintf("election/%d", i)
 		var leaders atomic.Int32
@@ -53,18 +54,20 @@ func TestElection(t *testing.T) {
 				}
 			})
 		}
+
 		first := <-elected
 		// Wait until both candidates have written their keys. The second one then sees that it is not elected.
-		for both := false; !both; {
+		for bothWritten := false; !bothWritten; {
 			resp, err := candidates[0].Client().Get(ctx, name+"/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 			if err != nil {
 				t.Fatal(err)
 			}
-			both = resp.Count == 2
+			bothWritten = resp.Count == 2
 		}
 		if n := leaders.Load(); n != 1 {
 			t.Fatalf("election %d has %d leaders", i, n)
 		}
+
 		if i%2 == 0 { // the second candidate is elected next
 			if err := first.Resign(ctx); err != nil {
 				t.Fatal(err)
@@ -80,6 +83,7 @@ func TestElection(t *testing.T) {
 func TestMutex(t *testing.T) {
 	t.Parallel()
 	c, ctx := start(t), testContext(t)
+
 	const holders, rounds = 4, 10
 	var work sync.WaitGroup
 	for _, s := range newSessions(t, c.EtcdEndpoints(), holders) {
@@ -90,6 +94,7 @@ func TestMutex(t *testing.T) {
 					t.Errorf("lock: %v", err)
 					return
 				}
+
 				resp, err := s.Client().Get(ctx, "counter")
 				n := 0
 				if err == nil && len(resp.Kvs) > 0 {
@@ -107,6 +112,7 @@ func TestMutex(t *testing.T) {
 		})
 	}
 	work.Wait()
+
 	resp, err := dial(t, c.EtcdEndpoints()...).Get(ctx, "counter")
 	if err != nil || len(resp.Kvs) != 1 || string(resp.Kvs[0].Value) != strconv.Itoa(holders*rounds) {
 		t.Errorf("the counter is %v, %v, want %d", resp, err, holders*rounds)
@@ -124,6 +130,7 @@ func TestSTM(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	var work sync.WaitGroup
 	for m := range movers {
 		work.Go(func() {
@@ -147,6 +154,7 @@ func TestSTM(t *testing.T) {
 		})
 	}
 	work.Wait()
+
 	resp, err := client.Get(ctx, "account/", clientv3.WithPrefix())
 	if err != nil {
 		t.Fatal(err)
@@ -169,7 +177,7 @@ func TestLeaseEnds(t *testing.T) {
 	t.Parallel()
 	c, ctx := start(t), testContext(t)
 	client := dial(t, c.EtcdEndpoints()...)
-	const ttl = 10 // clientv3 gives up a lease if it gets no answer for that long
+	const ttl = 10 // clientv3 gives up a lease if it gets no response for that long
 	for _, key := range []string{"lease/kept", "lease/left"} {
 		lease, err := client.Grant(ctx, ttl)
 		if err != nil {
@@ -184,6 +192,7 @@ func TestLeaseEnds(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for resp := range client.Watch(ctx, "lease/left", clientv3.WithFilterPut()) {
 		if len(resp.Events) > 0 {
 			break

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// compareRecorded compares answers with those of etcd in a file of testdata, line by line.
+// compareRecorded compares responses with etcd's, which are recorded in a file in testdata, line by line.
 func compareRecorded(t *testing.T, name, got string) {
 	t.Helper()
 	want, err := os.ReadFile(filepath.Join("testdata", name))
@@ -17,7 +17,7 @@ func compareRecorded(t *testing.T, name, got string) {
 	compareLines(t, strings.TrimSpace(string(want)), strings.TrimSpace(got))
 }
 
-// compareLines reports the first lines that differ. want has the answers of etcd.
+// compareLines reports the first lines that differ. want has etcd's responses.
 func compareLines(t *testing.T, want, got string) {
 	t.Helper()
 	const maxLines = 10
@@ -25,17 +25,18 @@ func compareLines(t *testing.T, want, got string) {
 	if len(wants) != len(gots) {
 		t.Errorf("%d lines, want %d", len(gots), len(wants))
 	}
-	wrong := 0
+
+	mismatches := 0
 	for i := range min(len(wants), len(gots)) {
 		if wants[i] == gots[i] {
 			continue
 		}
-		wrong++
-		if wrong <= maxLines {
+		mismatches++
+		if mismatches <= maxLines {
 			t.Errorf("line %d:\ngot  %s\nwant %s", i+1, gots[i], wants[i])
 		}
 	}
-	if wrong > maxLines {
-		t.Errorf("%d lines differ", wrong)
+	if mismatches > maxLines {
+		t.Errorf("%d lines differ", mismatches)
 	}
 }

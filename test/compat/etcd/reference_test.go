@@ -25,8 +25,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// These tests also run a real etcd. The environment variable ETCD has the path of its program. With RECORD=yes, they
-// write the files in testdata. Otherwise they check that etcd still gives the same answers.
+// These tests also run a real etcd. The environment variable ETCD has the path of its binary. With RECORD=yes, they write
+// the files in testdata. Otherwise they check that etcd still gives the same responses.
 
 // startEtcd starts three nodes of etcd, and returns their addresses for clients.
 func startEtcd(t *testing.T) []string {
@@ -37,15 +37,19 @@ func startEtcd(t *testing.T) []string {
 	for i := range nodes {
 		initial = append(initial, fmt.Sprintf("n%d=http://%s", i+1, addrs[nodes+i]))
 	}
+
 	dir := t.TempDir()
 	for i := range nodes {
-		name, client, peer := fmt.Sprintf("n%d", i+1), "http://"+addrs[i], "http://"+addrs[nodes+i]
+		name := fmt.Sprintf("n%d", i+1)
+		client := "http://" + addrs[i]
+		peer := "http://" + addrs[nodes+i]
 		cmd := exec.CommandContext(context.WithoutCancel(t.Context()), os.Getenv("ETCD"), "--name", name,
 			"--data-dir", filepath.Join(dir, name), "--log-level", "error", "--initial-cluster", strings.Join(initial, ","),
 			"--listen-client-urls", client, "--advertise-client-urls", client,
 			"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer)
 		cmd.Stderr = os.Stderr
 		cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // ends the node if the test process is killed
+
 		if err := cmd.Start(); err != nil {
 			t.Fatalf("start etcd (ETCD must have the path of its program): %v", err)
 		}
@@ -74,14 +78,14 @@ func freeAddrs(t *testing.T, n int) []string {
 	return addrs
 }
 
-// recordOrCompare writes a file in testdata, or compares the answers with it.
-func recordOrCompare(t *testing.T, name, answers string) {
+// recordOrCompare writes a file in testdata, or compares the responses with it.
+func recordOrCompare(t *testing.T, name, responses string) {
 	t.Helper()
 	if os.Getenv("RECORD") == "" {
-		compareRecorded(t, name, answers)
+		compareRecorded(t, name, responses)
 		return
 	}
-	if err := os.WriteFile(filepath.Join("testdata", name), []byte(answers+"\n"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join("testdata", name), []byte(responses+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -90,7 +94,7 @@ func TestReferenceCalls(t *testing.T) {
 	recordOrCompare(t, "calls.txt", strings.Join(makeRandomCalls(t, dial(t, startEtcd(t)...), recordedSeed, recordedCallCount).lines, "\n"))
 }
 
-// TestLiveEtcdCalls: kvd and etcd give the same answers to new random calls.
+// TestLiveEtcdCalls: kvd and etcd give the same responses to new random requests.
 func TestLiveEtcdCalls(t *testing.T) {
 	const rounds, calls = 20, 500
 	for range rounds {
@@ -122,14 +126,14 @@ func awaitStorageVersion(t *testing.T, addr string) {
 		t.Fatal(err)
 	}
 	for {
-		answer := send(t, http.MethodGet, "http://"+addr+"/version", "")
-		if !strings.Contains(answer, `"storage":"unknown"`) {
+		resp := send(t, http.MethodGet, "http://"+addr+"/version", "")
+		if !strings.Contains(resp, `"storage":"unknown"`) {
 			return
 		}
 		select {
 		case <-time.After(100 * time.Millisecond):
 		case <-ctx.Done():
-			t.Fatalf("etcd still answers %s", answer)
+			t.Fatalf("etcd still answers %s", resp)
 		}
 	}
 }
@@ -159,6 +163,7 @@ func TestLiveEtcdSnapshots(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	file := filepath.Join(t.TempDir(), "snapshot.db")
 	run(t, filepath.Join(buildEtcdctl(t), "etcdctl"), "--endpoints", addrs[0], "snapshot", "save", file)
 	if os.Getenv("RECORD") != "" {
@@ -170,6 +175,7 @@ func TestLiveEtcdSnapshots(t *testing.T) {
 	c := start(t)
 	run(t, filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl"), "--endpoints", strings.Join(c.Endpoints(), ","),
 		"import", file, "--into", "{etcd/default/1}k", "--with-leased")
+
 	want, err := etcd.Get(ctx, "", clientv3.WithPrefix())
 	if err != nil {
 		t.Fatal(err)
@@ -178,6 +184,7 @@ func TestLiveEtcdSnapshots(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	keysAndValues := func(kvs []*mvccpb.KeyValue) (text string) {
 		for _, kv := range kvs {
 			text += fmt.Sprintf("%q=%q ", kv.Key, kv.Value)

@@ -20,19 +20,20 @@ var markedRevisionPattern = regexp.MustCompile(`<\d+>`)
 // replaceRevisions replaces each revision by its rank among all revisions in the lines, because only their order is the
 // same in all clusters.
 func replaceRevisions(lines []string) []string {
-	var all []int
+	var revisions []int
 	for _, line := range lines {
 		for _, r := range markedRevisionPattern.FindAllString(line, -1) {
 			n, _ := strconv.Atoi(r[1 : len(r)-1]) // the pattern only matches digits
-			all = append(all, n)
+			revisions = append(revisions, n)
 		}
 	}
-	slices.Sort(all)
-	all = slices.Compact(all)
+	slices.Sort(revisions)
+	revisions = slices.Compact(revisions)
+
 	for i := range lines {
 		lines[i] = markedRevisionPattern.ReplaceAllStringFunc(lines[i], func(r string) string {
 			n, _ := strconv.Atoi(r[1 : len(r)-1])
-			rank, _ := slices.BinarySearch(all, n)
+			rank, _ := slices.BinarySearch(revisions, n)
 			return "r" + strconv.Itoa(rank)
 		})
 	}
@@ -70,7 +71,7 @@ func deleteResponse(r *clientv3.DeleteResponse) string {
 	return fmt.Sprintf("%d deleted %s", r.Deleted, formatVersions(r.PrevKvs))
 }
 
-// txnResponse formats the answer to a transaction, and reports whether the transaction has changed a key.
+// txnResponse formats the response to a transaction, and reports whether the transaction has changed a key.
 func txnResponse(r *clientv3.TxnResponse) (text string, wrote bool) {
 	var texts []string
 	for _, op := range r.Responses {

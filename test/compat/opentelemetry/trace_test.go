@@ -28,8 +28,8 @@ func TestSpans(t *testing.T) {
 		if !trace.SpanContextFromContext(ctx).IsSampled() {
 			return
 		}
-		ctx, whole := tracer.Start(ctx, "kvd."+t.Op, trace.WithTimestamp(t.Began))
-		whole.SetAttributes(attribute.Int("shard", int(t.Shard)), attribute.Int64("entry", int64(t.Entry)))
+		ctx, parent := tracer.Start(ctx, "kvd."+t.Op, trace.WithTimestamp(t.Began))
+		parent.SetAttributes(attribute.Int("shard", int(t.Shard)), attribute.Int64("entry", int64(t.Entry)))
 		for _, p := range t.Parts {
 			_, part := tracer.Start(ctx, p.Name, trace.WithTimestamp(t.Began.Add(p.After)))
 			if p.Follower != "" {
@@ -37,7 +37,7 @@ func TestSpans(t *testing.T) {
 			}
 			part.End(trace.WithTimestamp(t.Began.Add(p.After + p.Took)))
 		}
-		whole.End(trace.WithTimestamp(t.Began.Add(t.Took)))
+		parent.End(trace.WithTimestamp(t.Began.Add(t.Took)))
 	}
 
 	c, err := client.New(cfg)
@@ -47,17 +47,20 @@ func TestSpans(t *testing.T) {
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	if _, err := c.Put(ctx, "k", nil); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(spans.GetSpans()); n != 0 {
 		t.Fatalf("a call outside any trace has %d spans", n)
 	}
+
 	ctx, request := tracer.Start(ctx, "request")
 	if _, err := c.Put(ctx, "k", nil); err != nil {
 		t.Fatal(err)
 	}
 	request.End()
+
 	spansByName := map[string]tracetest.SpanStub{}
 	for _, s := range spans.GetSpans() {
 		spansByName[s.Name] = s

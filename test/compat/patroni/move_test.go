@@ -54,12 +54,14 @@ func TestMoveFromEtcd(t *testing.T) {
 	leader.awaitState("the leader", state.isLeader)
 	other.start()
 	other.awaitState("the standby", func(s state) bool { return s.SyncStandby })
+
 	w := &writer{t: t, database: leaderURL(leader, other)}
 	if _, err := w.psql(t.Context(), "create table orders (n int)"); err != nil {
 		t.Fatal(err)
 	}
 	stop := w.start()
 	before := leader.state()
+
 	run := func(env, script string) {
 		t.Helper()
 		cmd := exec.CommandContext(t.Context(), "bash", "-euo", "pipefail", "-c", script)
@@ -70,6 +72,7 @@ func TestMoveFromEtcd(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	patronictl := "patronictl -c " + leader.file("patroni.yml")
 	for _, to := range []struct {
 		env       string
@@ -86,11 +89,13 @@ func TestMoveFromEtcd(t *testing.T) {
 		other.awaitState("the standby", func(s state) bool { return s.State == "running" })
 		run("", patronictl+" resume --wait && "+patronictl+" list")
 		other.awaitState("the standby", func(s state) bool { return s.SyncStandby })
+
 		time.Sleep(ttl) // so that a lease that only exists in the old store has expired
 		if now := leader.state(); now != before {
 			t.Errorf("after the move, the state of the leader is %+v, before it was %+v", now, before)
 		}
 	}
+
 	if acked := stop(); w.failed.Load() > 0 {
 		t.Errorf("%d writes failed, and %d were acknowledged", w.failed.Load(), len(acked))
 	}

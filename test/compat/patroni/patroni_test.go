@@ -84,13 +84,13 @@ func TestFailover(t *testing.T) {
 	}
 }
 
-// TestFailoverWithConsul: Patroni can also use the API of Consul. Each server is connected to a single node, as to a Consul
-// agent on the same machine.
+// TestFailoverWithConsul: Patroni can also use the Consul API. Each server is connected to a single node, as to a Consul
+// agent on the same host.
 func TestFailoverWithConsul(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Consul: true})
-	at := func(i int) settings { return settings{"consul": settings{"host": c.Node(i).ConsulAddr}} }
-	failOver(t, newServer(t, "pg1", at(0)), newServer(t, "pg2", at(1)))
+	settingsFor := func(i int) settings { return settings{"consul": settings{"host": c.Node(i).ConsulAddr}} }
+	failOver(t, newServer(t, "pg1", settingsFor(0)), newServer(t, "pg2", settingsFor(1)))
 }
 
 // failOver starts two servers, and kills the leader under load. It checks that the standby takes over in time, with all
@@ -115,18 +115,20 @@ func failOver(t *testing.T, leader, other *server) *writer {
 	if elapsed := time.Since(killed); elapsed > ttl+2*loopWait {
 		t.Errorf("the standby took over after %v, want at most the TTL of %v and two rounds of Patroni", elapsed, ttl)
 	}
+
 	time.Sleep(loopWait)
 	acked := stop()
 	stored, err := w.psql(t.Context(), "select n from orders")
 	if err != nil {
 		t.Fatal(err)
 	}
-	has := make(map[string]bool)
+
+	isStored := make(map[string]bool)
 	for n := range strings.FieldsSeq(stored) {
-		has[n] = true
+		isStored[n] = true
 	}
 	for _, n := range acked {
-		if !has[fmt.Sprint(n)] {
+		if !isStored[fmt.Sprint(n)] {
 			t.Errorf("order %d was acknowledged, and is lost", n)
 		}
 	}

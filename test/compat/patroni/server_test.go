@@ -66,8 +66,9 @@ func (s *server) configure(store settings) {
 	if err != nil || len(programs) == 0 {
 		s.t.Fatalf("PostgreSQL is not installed: %v", err)
 	}
+
 	type set = settings
-	all := set{
+	merged := set{
 		"scope": "shop", "name": s.name,
 		"restapi": set{"listen": s.statusAddr, "connect_address": s.statusAddr},
 		"bootstrap": set{
@@ -84,8 +85,9 @@ func (s *server) configure(store settings) {
 			"pg_hba":         []string{"local all all trust", "host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"},
 		},
 	}
-	maps.Copy(all, store)
-	config, err := json.Marshal(all) // JSON is valid YAML
+	maps.Copy(merged, store)
+
+	config, err := json.Marshal(merged) // JSON is valid YAML
 	if err == nil {
 		err = os.WriteFile(s.file("patroni.yml"), config, 0o644)
 	}
@@ -97,7 +99,7 @@ func (s *server) configure(store settings) {
 func (s *server) file(name string) string { return filepath.Join(s.dir, name) }
 func (s *server) dataDir() string         { return s.file("data") }
 
-// postgresUser returns the user for PostgreSQL, which refuses to run as root, or nil for the user that runs the test.
+// postgresUser returns the user for PostgreSQL, which cannot run as root, or nil for the user that runs the test.
 func postgresUser(t *testing.T) *syscall.Credential {
 	t.Helper()
 	if os.Geteuid() != 0 {
@@ -120,13 +122,17 @@ func (s *server) start() {
 		s.t.Fatal(err)
 	}
 	defer log.Close()
+
 	s.patroni = exec.Command("patroni", s.file("patroni.yml"))
-	s.patroni.Dir, s.patroni.Stdout, s.patroni.Stderr = s.dir, log, log
+	s.patroni.Dir = s.dir
+	s.patroni.Stdout = log
+	s.patroni.Stderr = log
 	s.patroni.Env = []string{"PATH=/usr/bin:/bin", "HOME=" + s.dir, "LANG=C.UTF-8"}
 	s.patroni.SysProcAttr = &syscall.SysProcAttr{Credential: postgresUser(s.t), Pdeathsig: syscall.SIGKILL}
 	if err := s.patroni.Start(); err != nil {
 		s.t.Fatal(err)
 	}
+
 	s.t.Cleanup(func() {
 		s.kill()
 		if s.t.Failed() {
@@ -147,7 +153,7 @@ func (s *server) restart(endpoints []string) {
 	s.start()
 }
 
-// kill ends Patroni and PostgreSQL at once, as if their machine had failed.
+// kill kills Patroni and PostgreSQL together, as if their host had failed.
 func (s *server) kill() {
 	if s.patroni == nil {
 		return
@@ -176,7 +182,7 @@ func (s state) isLeader() bool {
 	return s.State == "running" && (s.Role == "master" || s.Role == "primary")
 }
 
-// state returns the current state, or the zero value if Patroni does not answer.
+// state returns the current state, or the zero value if Patroni does not respond.
 func (s *server) state() (now state) {
 	httpClient := http.Client{Timeout: loopWait}
 	resp, err := httpClient.Get("http://" + s.statusAddr + "/patroni")
@@ -213,9 +219,9 @@ func freeAddr(t *testing.T) string {
 }
 
 // leaderURL returns an address for psql, which leads to the current leader of the servers.
-func leaderURL(all ...*server) string {
+func leaderURL(servers ...*server) string {
 	var addrs []string
-	for _, s := range all {
+	for _, s := range servers {
 		addrs = append(addrs, s.postgresAddr)
 	}
 	return fmt.Sprintf("postgresql://postgres@%s/postgres?target_session_attrs=read-write&connect_timeout=2", strings.Join(addrs, ","))

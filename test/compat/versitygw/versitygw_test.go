@@ -42,6 +42,7 @@ func start(t *testing.T) (*server, archive.Store) {
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %v\n%s", build, err, out)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -50,12 +51,14 @@ func start(t *testing.T) (*server, archive.Store) {
 	if err := errors.Join(l.Close(), os.MkdirAll(filepath.Join(dir, "objects", "backups"), 0o700), os.Mkdir(filepath.Join(dir, "properties"), 0o700)); err != nil {
 		t.Fatal(err)
 	}
+
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL": "http://" + s.addr, "AWS_ENDPOINT_URL_S3": "", "AWS_ACCESS_KEY_ID": "identity",
 		"AWS_SECRET_ACCESS_KEY": "a-long-secret", "AWS_REGION": "us-east-1",
 	} {
 		t.Setenv(name, value)
 	}
+
 	s.startProcess()
 	t.Cleanup(s.kill)
 	store, err := s3.Open("s3://backups/kvd")
@@ -104,6 +107,7 @@ func TestBackup(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*waitLimit)
 	defer cancel()
 	source := startCluster(t)
+
 	write := func(name string) (revision uint64) {
 		t.Helper()
 		for i := range 300 {
@@ -116,6 +120,7 @@ func TestBackup(t *testing.T) {
 		return revision
 	}
 	write("before")
+
 	complete := make(chan uint64, 1000)
 	followCtx, stop := context.WithCancel(ctx)
 	followErr := make(chan error, 1)
@@ -126,6 +131,7 @@ func TestBackup(t *testing.T) {
 			Report:     func(text string) { t.Log(text) },
 		})
 	}()
+
 	await := func(revision uint64) {
 		t.Helper()
 		for {
@@ -139,6 +145,7 @@ func TestBackup(t *testing.T) {
 			}
 		}
 	}
+
 	await(write("following"))
 	s.kill()
 	last := write("outage")
@@ -156,6 +163,7 @@ func TestBackup(t *testing.T) {
 	if err := errors.Join(stored.VerifyBase(ctx, m, nil), stored.VerifySegments(ctx, m.Cluster)); err != nil {
 		t.Error(err)
 	}
+
 	first, changes, err := stored.PlanRestore(ctx, m.Cluster, last)
 	if err != nil || len(changes) == 0 {
 		t.Fatalf("%d changes, %v", len(changes), err)
@@ -164,9 +172,10 @@ func TestBackup(t *testing.T) {
 	if _, err := stored.Restore(ctx, restored, first, archive.RestoreOptions{Revision: last, Segments: changes}); err != nil {
 		t.Fatal(err)
 	}
-	if was, is := keys(ctx, t, source), keys(ctx, t, restored); !slices.Equal(was, is) || len(is) != 900 {
-		t.Errorf("the restored cluster has %d keys, the source has %d", len(is), len(was))
+	if want, got := keys(ctx, t, source), keys(ctx, t, restored); !slices.Equal(want, got) || len(got) != 900 {
+		t.Errorf("the restored cluster has %d keys, the source has %d", len(got), len(want))
 	}
+
 	if err := stored.Prune(ctx, m.Cluster, time.Nanosecond); err != nil {
 		t.Fatal(err)
 	}
@@ -182,13 +191,13 @@ func startCluster(t *testing.T) *client.Client {
 }
 
 // keys returns all keys, each with its revision and the length of its value.
-func keys(ctx context.Context, t *testing.T, cl *client.Client) (all []string) {
+func keys(ctx context.Context, t *testing.T, cl *client.Client) (entries []string) {
 	t.Helper()
 	for kv, err := range cl.Range(ctx) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		all = append(all, fmt.Sprint(kv.Key, " ", kv.ModRevision, " ", len(kv.Value)))
+		entries = append(entries, fmt.Sprint(kv.Key, " ", kv.ModRevision, " ", len(kv.Value)))
 	}
-	return all
+	return entries
 }

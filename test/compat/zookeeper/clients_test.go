@@ -58,6 +58,7 @@ func TestKazoo(t *testing.T) {
 	}
 	server := httptest.NewServer(control)
 	defer server.Close()
+
 	skip := skippedTests{
 		"sasl":      "kvd has no logins with SASL",
 		"reconfig":  "nodes are managed with kvctl",

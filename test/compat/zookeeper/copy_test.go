@@ -23,12 +23,15 @@ const (
 // except for ephemeral znodes.
 func TestCopyTree(t *testing.T) {
 	kvd := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true})
-	old, node, other := startZooKeeper(t), kvd.Node(0).ZooKeeperAddr, startZooKeeper(t)
+	old := startZooKeeper(t)
+	node := kvd.Node(0).ZooKeeperAddr
+	other := startZooKeeper(t)
 	want := createTree(t, old)
 	logins := filepath.Join(t.TempDir(), "logins")
 	if err := os.WriteFile(logins, []byte(appLogin+"\n"+adminLogin+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, addrs := range [][2]string{{old, node}, {node, other}} {
 		kvctl := command(t, filepath.Join(filepath.Dir(cluster.Build(t)), "kvctl"),
 			"zookeeper", "copy", addrs[0], addrs[1], "--from-logins", logins, "--to-logins", logins)
@@ -37,13 +40,15 @@ func TestCopyTree(t *testing.T) {
 		if err := kvctl.Run(); err != nil {
 			t.Fatal(err)
 		}
+
 		remark := "; skipped 1 ephemeral znode"
 		if addrs[1] == other { // with --to-logins, kvctl sets each ACL once; only /readonly had that happen in the source, too
 			remark = fmt.Sprintf("\nnot preserved: ACL versions of %d znodes", len(want)-1)
 		}
-		if said := fmt.Sprintf("copied %d znodes%s\n", len(want), remark); out.String() != said {
-			t.Errorf("kvctl printed %q, want %q", &out, said)
+		if wantOutput := fmt.Sprintf("copied %d znodes%s\n", len(want), remark); out.String() != wantOutput {
+			t.Errorf("kvctl printed %q, want %q", &out, wantOutput)
 		}
+
 		got := describeTree(t, addrs[1])
 		for _, path := range slices.Sorted(maps.Keys(want)) {
 			if got[path] != want[path] {
@@ -60,14 +65,15 @@ func TestCopyTree(t *testing.T) {
 // run with a higher limit completes it.
 func TestCopyBeyondMaxReplay(t *testing.T) {
 	node, target := cluster.Start(t, cluster.Options{Nodes: 1, ZooKeeper: true}).Node(0).ZooKeeperAddr, startZooKeeper(t)
-	all := zk.WorldACL(zk.PermAll)
+	openACL := zk.WorldACL(zk.PermAll)
 	steps := []any{
 		&zk.SetDataRequest{Path: "/ids", Data: []byte("data"), Version: -1},
-		&zk.CreateRequest{Path: "/ids/child", Acl: all}, &zk.DeleteRequest{Path: "/ids/child", Version: -1},
+		&zk.CreateRequest{Path: "/ids/child", Acl: openACL}, &zk.DeleteRequest{Path: "/ids/child", Version: -1},
 	}
-	if _, err := connectAsAll(t, node).Multi(append([]any{&zk.CreateRequest{Path: "/ids", Acl: all}}, slices.Repeat(steps, 20)...)...); err != nil {
+	if _, err := connectAsAll(t, node).Multi(append([]any{&zk.CreateRequest{Path: "/ids", Acl: openACL}}, slices.Repeat(steps, 20)...)...); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, run := range []struct {
 		maxReplay, output string
 		status            int
@@ -86,6 +92,7 @@ func TestCopyBeyondMaxReplay(t *testing.T) {
 			t.Errorf("--max-replay %s: kvctl printed %q, want %q", run.maxReplay, &out, run.output)
 		}
 	}
+
 	if got, want := describeTree(t, target), describeTree(t, node); !maps.Equal(got, want) {
 		t.Errorf("the copy is %q, want %q", got, want)
 	}
@@ -95,28 +102,30 @@ func TestCopyBeyondMaxReplay(t *testing.T) {
 func createTree(t *testing.T, addr string) map[string]string {
 	t.Helper()
 	c := connectAsAll(t, addr)
-	all := zk.WorldACL(zk.PermAll)
+	openACL := zk.WorldACL(zk.PermAll)
 	create := func(path string, data []byte, flags int32, acl []zk.ACL) {
 		t.Helper()
 		if _, err := c.Create(path, data, flags, acl); err != nil {
 			t.Fatalf("create %s: %v", path, err)
 		}
 	}
-	create("/app", []byte("one\x00\xff"), zk.FlagPersistent, all)
+
+	create("/app", []byte("one\x00\xff"), zk.FlagPersistent, openACL)
 	create("/app/secret", []byte("two"), zk.FlagPersistent,
 		append(zk.DigestACL(zk.PermRead, "app", "secret"), zk.DigestACL(zk.PermAll, "admin", "secret words")...))
-	create("/app/secret/child", nil, zk.FlagPersistent, all)
-	create("/app/large", make([]byte, 1_000_000), zk.FlagPersistent, all)
+	create("/app/secret/child", nil, zk.FlagPersistent, openACL)
+	create("/app/large", make([]byte, 1_000_000), zk.FlagPersistent, openACL)
 	for range 3 {
 		if _, err := c.Set("/app/large", make([]byte, 1_000_000), -1); err != nil {
 			t.Fatal(err)
 		}
 	}
-	create("/app/session", nil, zk.FlagEphemeral, all)
+	create("/app/session", nil, zk.FlagEphemeral, openACL)
+
 	queue := "/queue" + strings.Repeat("-", 1000) // with a long path, kvctl needs several requests for each counter
-	create(queue, nil, zk.FlagPersistent, all)
+	create(queue, nil, zk.FlagPersistent, openACL)
 	for range 300 {
-		create(queue+"/job", nil, zk.FlagSequence, all)
+		create(queue+"/job", nil, zk.FlagSequence, openACL)
 	}
 	if _, err := c.Multi(slices.Repeat([]any{&zk.SetDataRequest{Path: queue, Data: []byte("three"), Version: -1}}, 600)...); err != nil {
 		t.Fatal(err)
@@ -126,11 +135,13 @@ func createTree(t *testing.T, addr string) map[string]string {
 			t.Fatal(err)
 		}
 	}
-	create("/readonly", nil, zk.FlagPersistent, all)
+
+	create("/readonly", nil, zk.FlagPersistent, openACL)
 	create("/readonly/child", nil, zk.FlagPersistent, zk.WorldACL(zk.PermRead|zk.PermAdmin))
 	if _, err := c.SetACL("/readonly", zk.WorldACL(zk.PermRead|zk.PermAdmin), -1); err != nil {
 		t.Fatal(err)
 	}
+
 	want := describeTree(t, addr)
 	delete(want, "/app/session")
 	return want
@@ -168,6 +179,7 @@ func describeTree(t *testing.T, addr string) map[string]string {
 		if err != nil {
 			t.Fatalf("list %s: %v", path, err)
 		}
+
 		found[path] = fmt.Sprintf("%d bytes %.20q, ACL %v, version %d, next number %d", len(data), data, acl, stat.Version, (stat.Cversion+stat.NumChildren)/2)
 		for _, name := range children {
 			if child := strings.TrimSuffix(path, "/") + "/" + name; child != "/zookeeper" {
@@ -175,6 +187,7 @@ func describeTree(t *testing.T, addr string) map[string]string {
 			}
 		}
 	}
+
 	visit("/")
 	return found
 }

@@ -41,13 +41,14 @@ func compareRandomCalls(t *testing.T, sides []*testedSystem, calls int) {
 		random[k] = rand.New(rand.NewPCG(seed, 0))
 		for i := range s.sessions {
 			s.connect(t, i)
-			s.sessions[i].takeEvents() // from the end of the previous run
+			s.sessions[i].takeEvents() // discard events left over from the previous run
 		}
 		deleteTree(s.sessions[0].client, serverPath)
 		if _, err := s.sessions[0].client.Create(root, nil, 0, zk.WorldACL(zk.PermAll)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	events, differences := 0, 0
 	for n := range calls {
 		var seen [2]string
@@ -64,6 +65,7 @@ func compareRandomCalls(t *testing.T, sides []*testedSystem, calls int) {
 				seen[k] += fmt.Sprintf("\n    events of session %d: %v", i, received)
 			}
 		}
+
 		if seen[0] == seen[1] {
 			continue
 		}
@@ -73,6 +75,7 @@ func compareRandomCalls(t *testing.T, sides []*testedSystem, calls int) {
 			break
 		}
 	}
+
 	t.Logf("%d calls to each, %d events from both", calls, events)
 	for _, s := range sides {
 		for i := range s.sessions {
@@ -104,15 +107,15 @@ type session struct {
 
 // connect replaces a session by a new one.
 func (s *testedSystem) connect(t *testing.T, i int) {
-	own := &s.sessions[i]
-	own.client = connect(t, []string{s.addr}, zk.WithEventCallback(own.receive),
+	sess := &s.sessions[i]
+	sess.client = connect(t, []string{s.addr}, zk.WithEventCallback(sess.receive),
 		zk.WithDialer(func(network, addr string, timeout time.Duration) (net.Conn, error) {
 			var err error
-			own.socket, err = net.DialTimeout(network, addr, timeout)
-			return own.socket, err
+			sess.socket, err = net.DialTimeout(network, addr, timeout)
+			return sess.socket, err
 		}))
 	if i == loginSession {
-		if err := own.client.AddAuth("digest", []byte("user:password")); err != nil {
+		if err := sess.client.AddAuth("digest", []byte("user:password")); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -215,6 +218,7 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 	if path == serverPath {
 		mode = 0 // sequence numbers would depend on earlier runs
 	}
+
 	switch r.IntN(22) {
 	case 0, 1, 2, 3:
 		created, err := c.Create(path, data, mode, acl)
@@ -227,13 +231,15 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 	case 7:
 		value, stat, err := c.Get(path)
 		return fmt.Sprintf("get %s: %s, %s, %v", path, value, formatStat(stat), err)
+
 	case 8:
-		// ZooKeeper checks the permission for exists only since 3.8.4, so take the result of getData as its answer.
+		// ZooKeeper checks the permission for exists only since 3.8.4, so take the result of getData as its response.
 		if _, _, err := c.Get(path); errors.Is(err, zk.ErrNoAuth) && s.name == "ZooKeeper" {
 			return fmt.Sprintf("exists %s: %s, %v", path, formatStat(nil), err)
 		}
 		_, stat, _, err := c.ExistsW(path)
 		return fmt.Sprintf("exists %s: %s, %v", path, formatStat(stat), err)
+
 	case 9:
 		value, stat, _, err := c.GetW(path)
 		return fmt.Sprintf("get and watch %s: %s, %s, %v", path, value, formatStat(stat), err)
@@ -241,6 +247,7 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 		children, stat, _, err := c.ChildrenW(path)
 		slices.Sort(children)
 		return fmt.Sprintf("children %s: %s, %s, %v", path, children, formatStat(stat), err)
+
 	case 12, 13:
 		return randomMulti(c, root, r, data, version, mode)
 	case 14:
@@ -249,6 +256,7 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 	case 15:
 		stat, err := c.SetACL(path, acl, version)
 		return fmt.Sprintf("set ACL %s, version %d, %v: %s, %v", path, version, acl, formatStat(stat), err)
+
 	case 16:
 		ttl := time.Duration(r.IntN(3)) * time.Hour // none expires during the test, and 0 is invalid
 		mode := []int32{zk.FlagTTL, zk.FlagPersistentSequentialWithTTL}[r.IntN(2)]
@@ -257,16 +265,19 @@ func (s *testedSystem) makeRandomCall(t *testing.T, root string, r *rand.Rand) s
 		}
 		created, err := c.CreateTTL(path, data, mode, zk.WorldACL(zk.PermAll), ttl)
 		return fmt.Sprintf("create %s, mode %d, TTL %v: %s, %v", path, mode, ttl, created, err)
+
 	case 17:
 		// The servers delete a container some time after its last child. This one has none.
 		created, err := c.CreateContainer(root+childlessPath, data, zk.FlagContainer, acl)
 		return fmt.Sprintf("create container: %s, %v", created, err)
+
 	case 18:
 		i := r.IntN(4)
 		path, recursive := root+paths[i], i < 2 // one kind for each path: ZooKeeper forgets the first of two
 		return fmt.Sprintf("add watch %s, recursive %t: %v", path, recursive, s.sessions[watchSession].addWatch(path, recursive))
 	case 19, 20:
 		return s.sessions[r.IntN(watchSession)].pipeline(root, r)
+
 	default:
 		if r.IntN(6) > 0 {
 			return "no call"
@@ -310,6 +321,7 @@ func randomMulti(c *zk.Conn, root string, r *rand.Rand, data []byte, version, mo
 			ops = append(ops, &zk.CheckVersionRequest{Path: path, Version: version})
 		}
 	}
+
 	results, err := c.Multi(ops...)
 	text := fmt.Sprintf("multi of %d: %v", len(ops), err)
 	for i, res := range results {

@@ -22,7 +22,7 @@ const (
 
 // TestLockUnderFaults: 16 clients compete for a lock by ZooKeeper's recipe, while nodes are killed and paused, and
 // while their disks are slow. The lock never has two holders, and goes to the clients in the order in which they have
-// asked for it.
+// requested it.
 //
 // Half of the clients know only one node. It is paused while one of them holds the lock, so the others get the lock only when
 // the session of this client has expired. The other half move to another node with their sessions.
@@ -33,6 +33,7 @@ func TestLockUnderFaults(t *testing.T) {
 	if _, err := connect(t, c.ZooKeeperEndpoints()).Create(lockPath, nil, zk.FlagPersistent, zk.WorldACL(zk.PermAll)); err != nil {
 		t.Fatal(err)
 	}
+
 	h := &holdings{stop: make(chan struct{})}
 	nodes := c.ZooKeeperEndpoints()
 	held := make([]chan struct{}, len(nodes)) // by node: see compete
@@ -50,23 +51,27 @@ func TestLockUnderFaults(t *testing.T) {
 		client := connect(t, nodes)
 		running.Go(func() { h.compete(client, nil) })
 	}
+
 	for i := range nodes {
 		c.Kill(i)
 		h.await(t, holdingsPerFault)
 		c.StartNode(i)
 		c.WaitHealthy(waitTimeout)
 		h.await(t, holdingsPerFault)
+
 		<-held[i]
 		c.Pause(i)
 		held[i] <- struct{}{}
 		h.await(t, holdingsPerFault)
 		c.Resume(i)
 		h.await(t, holdingsPerFault)
+
 		end := c.SlowDisk(i, syncDelay, 1)
 		time.Sleep(slowTime)
 		h.await(t, holdingsPerFault)
 		t.Logf("%d syncs of %s were slow", end(), c.Node(i).Name)
 	}
+
 	close(h.stop)
 	running.Wait()
 	h.check(t)
@@ -82,15 +87,15 @@ type holding struct {
 type holdings struct {
 	stop chan struct{} // closed when clients have to stop
 
-	mu   sync.Mutex // guards the fields below
-	all  []holding
-	lost int // times when a client could not confirm that it still held the lock
+	mu        sync.Mutex // guards the fields below
+	confirmed []holding
+	lost      int // times when a client could not confirm that it still held the lock
 }
 
 func (h *holdings) count() int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return len(h.all)
+	return len(h.confirmed)
 }
 
 // await waits until the lock was held n more times.
@@ -106,10 +111,10 @@ func (h *holdings) await(t *testing.T, n int) {
 
 func (h *holdings) check(t *testing.T) {
 	t.Helper()
-	slices.SortFunc(h.all, func(a, b holding) int { return a.start.Compare(b.start) })
+	slices.SortFunc(h.confirmed, func(a, b holding) int { return a.start.Compare(b.start) })
 	longestPause := time.Duration(0)
-	for i := 1; i < len(h.all); i++ {
-		previous, next := h.all[i-1], h.all[i]
+	for i := 1; i < len(h.confirmed); i++ {
+		previous, next := h.confirmed[i-1], h.confirmed[i]
 		if next.start.Before(previous.end) {
 			t.Errorf("client %d got the lock %v before client %d released it", next.sequence, previous.end.Sub(next.start), previous.sequence)
 		}
@@ -118,7 +123,7 @@ func (h *holdings) check(t *testing.T) {
 		}
 		longestPause = max(longestPause, next.start.Sub(previous.end))
 	}
-	t.Logf("the lock was held %d times, and lost %d times; the longest pause between two holders was %v", len(h.all), h.lost, longestPause)
+	t.Logf("the lock was held %d times, and lost %d times; the longest pause between two holders was %v", len(h.confirmed), h.lost, longestPause)
 }
 
 // compete takes and releases the lock until h.stop is closed. If the test receives from held, the client has the lock, and
@@ -132,28 +137,31 @@ func (h *holdings) compete(c *zk.Conn, held chan struct{}) {
 			return
 		default:
 		}
+
 		path, err := c.CreateProtectedEphemeralSequential(lockPath+"/n-", nil, zk.WorldACL(zk.PermAll))
 		if err != nil {
 			time.Sleep(retryInterval)
 			continue
 		}
 		if isFirst := h.awaitFirst(c, path, retryInterval); isFirst {
-			own := holding{sequence: sequenceOf(path), start: time.Now()}
+			hold := holding{sequence: sequenceOf(path), start: time.Now()}
 			select {
 			case held <- struct{}{}:
 				<-held
 			case <-time.After(holdTime):
 			}
-			own.end = time.Now()
+			hold.end = time.Now()
+
 			exists, _, err := c.Exists(path)
 			h.mu.Lock()
-			if err == nil && exists { // so the client has held the lock until own.end
-				h.all = append(h.all, own)
+			if err == nil && exists { // so the client has held the lock until hold.end
+				h.confirmed = append(h.confirmed, hold)
 			} else {
 				h.lost++
 			}
 			h.mu.Unlock()
 		}
+
 		for errors.Is(c.Delete(path, -1), zk.ErrConnectionClosed) {
 			time.Sleep(retryInterval)
 		}
@@ -163,25 +171,27 @@ func (h *holdings) compete(c *zk.Conn, held chan struct{}) {
 // awaitFirst waits until a znode is the first one below the lock. It returns false if the znode is gone, because its session
 // has ended.
 func (h *holdings) awaitFirst(c *zk.Conn, path string, retryInterval time.Duration) bool {
-	own := sequenceOf(path)
+	sequence := sequenceOf(path)
 	for {
 		children, _, err := c.Children(lockPath)
 		if err != nil {
 			time.Sleep(retryInterval)
 			continue
 		}
+
 		previous, exists := "", false
 		for _, name := range children {
 			switch n := sequenceOf(name); {
-			case n == own:
+			case n == sequence:
 				exists = true
-			case n < own && (previous == "" || n > sequenceOf(previous)):
+			case n < sequence && (previous == "" || n > sequenceOf(previous)):
 				previous = name
 			}
 		}
 		if !exists || previous == "" {
 			return exists
 		}
+
 		// If an event were missing, all clients behind this one would wait, and the test would fail.
 		if found, _, deleted, err := c.ExistsW(lockPath + "/" + previous); err == nil && found {
 			<-deleted

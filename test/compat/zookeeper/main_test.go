@@ -63,13 +63,15 @@ func startZooKeeper(t *testing.T) string {
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	server := command(t, "java", "-Xmx512m", "-Dzookeeper.extendedTypesEnabled=true", // allows TTLs
 		"-cp", javaLibraries+"zookeeper.jar:"+javaLibraries+"slf4j-nop.jar", "org.apache.zookeeper.server.ZooKeeperServerMain", config)
 	if err := server.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = server.Wait() }) // the end of the test's context has killed it
-	// While ZooKeeper starts, it may accept a connection and never answer. A client would wait for over a minute then.
+
+	// While ZooKeeper starts, it may accept a connection and never respond. A client would wait for over a minute then.
 	for deadline := time.Now().Add(waitTimeout); !zooKeeperServes(addr); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("ZooKeeper at %s has not started", addr)
@@ -78,8 +80,8 @@ func startZooKeeper(t *testing.T) string {
 	return addr
 }
 
-// zooKeeperServes reports whether a ZooKeeper server says within a second that it serves clients. zk.FLWSrvr asks
-// the same, but cannot parse the answer of this server.
+// zooKeeperServes reports whether a ZooKeeper server says within a second that it serves clients. zk.FLWSrvr sends the
+// same query, but cannot parse this server's response.
 func zooKeeperServes(addr string) bool {
 	conn, err := net.DialTimeout("tcp", addr, time.Second)
 	if err != nil {
@@ -87,9 +89,9 @@ func zooKeeperServes(addr string) bool {
 	}
 	defer conn.Close()
 	_ = conn.SetDeadline(time.Now().Add(time.Second))
-	_, _ = io.WriteString(conn, "srvr") // after an error there is no answer
-	answer, _ := io.ReadAll(conn)
-	return strings.Contains(string(answer), "Mode: standalone")
+	_, _ = io.WriteString(conn, "srvr") // after an error there is no response
+	resp, _ := io.ReadAll(conn)
+	return strings.Contains(string(resp), "Mode: standalone")
 }
 
 // connect returns a client with a new session at one of the servers.
@@ -103,6 +105,7 @@ func connect(t testing.TB, servers []string, options ...func(*zk.Conn)) *zk.Conn
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
 	for {

@@ -25,8 +25,10 @@ func TestLoadingAndCharts(t *testing.T) {
 		}
 		return apiResponse(c, path)
 	})
+
 	page := startBrowser(t).openTab(node.URL + "/ui/")
 	page.awaitTrue(`document.querySelector("main")?.innerText === "Loading…"`)
+
 	close(statusReady)
 	page.awaitText("The cluster is healthy.")
 	text := strings.Join(strings.Fields(page.text()), " ")

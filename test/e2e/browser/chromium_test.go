@@ -50,11 +50,12 @@ func startBrowser(t *testing.T, arguments ...string) *chromium {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	args := append(arguments,
 		"--headless", "--remote-debugging-pipe", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
 		"--disable-component-update", "--disable-sync", "--hide-scrollbars", "--user-data-dir="+t.TempDir(),
 	)
-	if os.Geteuid() == 0 { // Chromium refuses to run as root with a sandbox
+	if os.Geteuid() == 0 { // Chromium cannot run as root with a sandbox
 		args = append(args, "--no-sandbox")
 	}
 	cmd := exec.Command("chromium", args...)
@@ -64,6 +65,7 @@ func startBrowser(t *testing.T, arguments ...string) *chromium {
 	}
 	browserIn.Close()
 	browserOut.Close()
+
 	c := &chromium{t: t, commandPipe: in, pending: map[int]chan response{}}
 	var reading sync.WaitGroup
 	reading.Go(func() { c.read(out) })
@@ -118,6 +120,7 @@ func (c *chromium) call(session, method string, params, result any) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	select {
 	case resp := <-received:
 		if resp.Error != nil {
@@ -254,7 +257,7 @@ func (p *tab) emulateScreen(width int, dark bool) {
 	p.call(p.session, "Emulation.setDeviceMetricsOverride", map[string]any{"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": width < 700}, nil)
 }
 
-// screenshot saves a picture of the whole page in the folder $PICTURES, if that is set.
+// screenshot saves a picture of the whole page in the directory $PICTURES, if that is set.
 func (p *tab) screenshot(name string) {
 	p.t.Helper()
 	folder := os.Getenv("PICTURES")

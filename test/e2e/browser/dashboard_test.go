@@ -23,8 +23,8 @@ import (
 // graphTime is how long the cluster runs under load before pictures, so that the graphs have data.
 const graphTime = 4 * time.Minute
 
-// TestNodeDies: the overview explains the consequences when one node and then the majority fail, and reports when all
-// is well again. "make pictures" takes the README's picture here.
+// TestNodeDies: the overview explains the consequences when one node and then the majority fail, and reports when the
+// cluster is healthy again. "make pictures" takes the README's picture here.
 func TestNodeDies(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Shards: 6, Dir: inmemory.TempDir(t)}) // a slow disk would cause warnings
@@ -34,6 +34,7 @@ func TestNodeDies(t *testing.T) {
 	if os.Getenv("PICTURES") != "" {
 		time.Sleep(graphTime)
 	}
+
 	c.Kill(2)
 	page.awaitText("they cannot tolerate another failure.")
 	page.awaitText("KvdNoSpare")
@@ -42,10 +43,12 @@ func TestNodeDies(t *testing.T) {
 		time.Sleep(graphTime / 8)
 	}
 	page.screenshot("dashboard")
+
 	c.Kill(1)
 	page.awaitText("The cluster is unavailable.")
 	page.awaitText("KvdNoLeader")
 	page.screenshot("no majority")
+
 	c.StartNode(1)
 	c.StartNode(2)
 	page.awaitText("The cluster is healthy.")
@@ -84,15 +87,16 @@ func TestScriptsInData(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	browser := startBrowser(t)
-	for _, at := range []string{"#/keys/", "#/keys/a", "#/waits"} {
-		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/" + at)
+	for _, route := range []string{"#/keys/", "#/keys/a", "#/waits"} {
+		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/" + route)
 		page.awaitText("<img src=x")
 		if title := page.eval("document.title"); title == "evil" || page.eval("document.querySelectorAll('img').length") != 1.0 {
-			t.Errorf("%s has the title %v and\n%s", at, title, page.text())
+			t.Errorf("%s has the title %v and\n%s", route, title, page.text())
 		}
 		if stopped := page.eval("stopped.join()"); stopped != "" {
-			t.Errorf("%s violates its Content-Security-Policy: %v", at, stopped)
+			t.Errorf("%s violates its Content-Security-Policy: %v", route, stopped)
 		}
 	}
 }
@@ -121,6 +125,7 @@ Promise.allSettled(tries).then(() => document.body.append("tried " + tries.lengt
 	if _, err := c.Client().Put(t.Context(), "secret", []byte("42")); err != nil {
 		t.Fatal(err)
 	}
+
 	page := startBrowser(t).openTab(other.URL)
 	page.awaitText("tried 4")
 	if page.eval("document.title") == "42" {
@@ -129,6 +134,7 @@ Promise.allSettled(tries).then(() => document.body.append("tried " + tries.lengt
 	if _, err := c.Client().Get(t.Context(), "evil"); err == nil {
 		t.Error("a page of another site has written a key")
 	}
+
 	resp, err := http.Post(node+"/v1/txn", "text/plain", strings.NewReader(txn))
 	if err != nil {
 		t.Fatal(err)

@@ -37,10 +37,10 @@ func healthyCluster() *diagnostics.Cluster {
 func setNodesDown(c *diagnostics.Cluster, ids ...string) {
 	c.Health.Healthy = false
 	for _, id := range ids {
-		at := int(id[1] - '1')
-		c.Health.Status.Nodes[at].Alive = false
+		index := int(id[1] - '1')
+		c.Health.Status.Nodes[index].Alive = false
 		for _, s := range c.Health.Status.Shards {
-			s.Replicas[at].Role = ""
+			s.Replicas[index].Role = ""
 		}
 	}
 	if len(ids) > 1 {
@@ -73,16 +73,17 @@ func apiResponse(c *diagnostics.Cluster, path string) any {
 	return nil
 }
 
-// TestHeadline: the headline of the overview names the worst problem, or says that all is well.
+// TestHeadline: the headline of the overview names the worst problem, or says that the cluster is healthy.
 func TestHeadline(t *testing.T) {
 	t.Parallel()
 	browser := startBrowser(t)
-	setFigure := func(name string, upTo float64, v float32) func(*diagnostics.Cluster) {
+	setMetric := func(name string, upTo float64, v float32) func(*diagnostics.Cluster) {
 		return func(c *diagnostics.Cluster) {
 			c.Nodes[0].Figures = []client.TimeSeries{{Name: name, UpTo: upTo, Values: []float32{v}}}
 		}
 	}
 	shard2 := func(c *diagnostics.Cluster) *client.ShardStatus { return &c.Health.Status.Shards[1] }
+
 	for _, test := range []struct {
 		name   string
 		change func(*diagnostics.Cluster)
@@ -93,8 +94,8 @@ func TestHeadline(t *testing.T) {
 		{"calls are slow", func(c *diagnostics.Cluster) {
 			shard2(c).SlowestCall = 4 * time.Second
 		}, []string{"Requests to shard 2 are taking up to 4 s.", "led by n1", "Max latency"}},
-		{"calls have failed", setFigure("failed", 0, 5), []string{"Requests are failing at a rate of 0.5/s."}},
-		{"calls were slow", setFigure("seconds", 6.5536, 5), []string{"Latency is high: p99 is 6.5 s."}},
+		{"calls have failed", setMetric("failed", 0, 5), []string{"Requests are failing at a rate of 0.5/s."}},
+		{"calls were slow", setMetric("seconds", 6.5536, 5), []string{"Latency is high: p99 is 6.5 s."}},
 		{"a disk is slow", func(c *diagnostics.Cluster) {
 			n := &c.Health.Status.Nodes[1]
 			n.Slow = "the disk is slow: 3 of the last 64 log writes took 713ms on average. Other nodes lead until it has been fast for 30s"
@@ -118,8 +119,9 @@ func TestHeadline(t *testing.T) {
 		for _, text := range test.texts {
 			page.awaitText(text)
 		}
+
 		text := page.text()
-		if well := strings.HasPrefix(test.texts[0], "The cluster is healthy."); strings.Contains(text, "The cluster is healthy.") != well ||
+		if healthy := strings.HasPrefix(test.texts[0], "The cluster is healthy."); strings.Contains(text, "The cluster is healthy.") != healthy ||
 			(strings.Contains(text, "No replica or slot moves") && len(page.eval("[...document.querySelectorAll('.lost')].join()").(string)) > 0) {
 			t.Errorf("%s: the page contradicts itself:\n%s", test.name, text)
 		}
@@ -140,15 +142,17 @@ func TestConsistentPage(t *testing.T) {
 		}
 		return apiResponse(after, path)
 	})
+
 	page := startBrowser(t).openTab(server.URL + "/ui/")
 	page.awaitText("KvdNodeDown")
 	page.eval(`{ window.wrong = []; new MutationObserver(() => { const text = document.body.innerText
 		if (text.includes("KvdNodeDown") !== text.includes("Node n2 is unreachable")) wrong.push(text) })` +
 		`.observe(document, { childList: true, subtree: true, characterData: true }) }`)
+
 	back.Store(true)
 	page.awaitText("The cluster is healthy.")
-	if wrong := page.eval("wrong.join()"); wrong != "" {
-		t.Errorf("the page contradicted itself:\n%v", wrong)
+	if contradictions := page.eval("wrong.join()"); contradictions != "" {
+		t.Errorf("the page contradicted itself:\n%v", contradictions)
 	}
 }
 
@@ -166,14 +170,17 @@ func TestOutdatedPage(t *testing.T) {
 	})
 	page := startBrowser(t).openTab(node.URL + "/ui/")
 	page.awaitText("The cluster is healthy.")
+
 	const markedAsOld = `document.querySelector("main.old") != null && ` +
 		`document.querySelector(".alarm").getBoundingClientRect().bottom <= document.querySelector("main").getBoundingClientRect().top + 1`
 	hangs.Store(true)
 	page.awaitText("This node is responding slowly. Showing data from")
 	page.awaitTrue(markedAsOld)
+
 	hangs.Store(false)
 	close(resume)
 	page.awaitTrue("!document.querySelector('main.old') && document.querySelector('.alarm').hidden")
+
 	node.CloseClientConnections()
 	node.Close()
 	page.awaitText("This node is unreachable. Showing data from")

@@ -34,12 +34,14 @@ func fakeNode(t *testing.T, respond func(path string) any) *httptest.Server {
 		t.Fatal(err)
 	}
 	t.Cleanup(pages.Close)
+
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		path, api := strings.CutPrefix(r.URL.Path, "/v1/")
 		if !api {
 			pages.ServeHTTP(w, r)
 			return
 		}
+
 		w.Header().Set("Content-Type", "application/json")
 		v := respond(path)
 		if v == nil {
@@ -58,6 +60,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 	node := func(i int) string { return fmt.Sprintf("kvd-%d", i%nodes) }
 	h := client.Health{Healthy: down == 0, Serving: true}
 	h.Status.ClusterID = "5f3a9c1e7b2d4086"
+
 	var members client.Members
 	samples := make([]client.NodeMetrics, nodes)
 	for i := range nodes {
@@ -65,11 +68,14 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 		h.Status.Nodes = append(h.Status.Nodes, client.NodeStatus{ID: node(i), Alive: alive, Version: "v2", ClientAddr: node(i) + ".kvd.svc:7400"})
 		m := client.Member{ID: node(i), State: "in", Zone: fmt.Sprint("zone-", i%3), Replicas: 30, Wanted: 30, Leads: 10, Bytes: 1 << 30}
 		if !alive {
-			m.State, m.Heard, m.Note = view.StateUnreachable, time.Minute, "its replicas will be replaced in 9 minutes"
+			m.State = view.StateUnreachable
+			m.Heard = time.Minute
+			m.Note = "its replicas will be replaced in 9 minutes"
 		}
 		members.Nodes = append(members.Nodes, m)
 		samples[i] = busyNodeSamples(node(i))
 	}
+
 	for i := range shards {
 		s := client.ShardStatus{ID: uint32(i + 1), Slots: 16384 / shards, Keys: uint64(manyKeys / shards), BytesInUse: uint64(1000+i) << 20}
 		alive := 0
@@ -87,12 +93,13 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 		}
 		h.Status.Shards = append(h.Status.Shards, s)
 	}
+
 	names := make([]client.Entry, 200)
 	for i := range names {
 		names[i] = client.Entry{Name: fmt.Sprintf("user-%07d/", i), Folder: true}
 	}
 	directory := view.Folder{Entries: view.NewEntries(names), More: true, NextToken: "more"}
-	answers := map[string]any{
+	responses := map[string]any{
 		"cluster": view.NewClusterHealth(h), "plan": view.NewMembers(members), "samples": diagnostics.SummarizeHour(samples),
 		"findings": map[string]any{
 			"cluster":  view.NewClusterHealth(h),
@@ -101,7 +108,7 @@ func fakeLargeCluster(t *testing.T, nodes, shards, down int) *httptest.Server {
 		"archives": view.Archives{Archives: []view.Archive{}}, "whoami": map[string]string{"mode": "off"},
 		"keys": directory, "usage": directory, "top": view.NewTop(nil),
 	}
-	return fakeNode(t, func(path string) any { return answers[path] })
+	return fakeNode(t, func(path string) any { return responses[path] })
 }
 
 // TestLargeCluster: with 100 nodes, 1,000 shards and ten million keys, the pages have few rows, and show problems first.
@@ -143,6 +150,7 @@ func busyNodeSamples(node string) client.NodeMetrics {
 			{Name: "seconds", UpTo: 0.004, Values: steady(1000)}, {Name: "seconds", UpTo: 3.2, Values: spike},
 		},
 	}
+
 	for name, v := range map[string]float32{
 		"reads": 30_000, "writes": 9000, "refused": 0, "failed": 0, "process_cpu_seconds_total": 4, "process_resident_memory_bytes": 900 << 20,
 		"kvd_store_file_bytes": 30 << 30, "kvd_disk_free_bytes": 70 << 30, "kvd_log_append_seconds_sum": 2, "kvd_log_append_seconds_count": 1000,

@@ -21,11 +21,12 @@ func TestLogin(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer admin.Close()
-	made, err := admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: &client.NewToken{}})
+	created, err := admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: &client.NewToken{}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	root, err := client.New(client.Config{Endpoints: c.Endpoints(), Token: made.Token, TLSDir: c.TLSDir})
+
+	root, err := client.New(client.Config{Endpoints: c.Endpoints(), Token: created.Token, TLSDir: c.TLSDir})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -33,6 +34,7 @@ func TestLogin(t *testing.T) {
 	if _, err := root.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
+
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
 	browser := startBrowser(t, "--ignore-certificate-errors") // the browser does not trust the CA of the test
 	enter := func(p *tab, token string) {
@@ -46,7 +48,7 @@ func TestLogin(t *testing.T) {
 	first.screenshot("login")
 	enter(first, "kvd_invented")
 	first.awaitTrue("document.querySelector('dialog[open]')?.innerText.includes('token')")
-	enter(first, made.Token)
+	enter(first, created.Token)
 	first.awaitText("The cluster is healthy.")
 
 	second := browser.openTab(ui + "#/keys/")
@@ -55,7 +57,7 @@ func TestLogin(t *testing.T) {
 		`f.querySelector("input").value = "a"; f.querySelector("textarea").value = "written before" }`)
 	second.eval(`sessionStorage.setItem("kvd-login", JSON.stringify({...JSON.parse(sessionStorage.getItem("kvd-login")), since: Date.now() - 13 * 3600_000}))`)
 	second.eval(`document.querySelector(".new-key form").requestSubmit()`)
-	enter(second, made.Token)
+	enter(second, created.Token)
 	second.awaitText("written before")
 
 	second.eval(`[...document.querySelectorAll("button")].find(b => b.innerText === "Log out").click()`)

@@ -22,13 +22,13 @@ func TestPagesFit(t *testing.T) {
 	writeSampleData(t, c.Client())
 	long := strings.Repeat("long-name", 60)
 	browser := startBrowser(t)
-	for _, at := range []string{
+	for _, route := range []string{
 		"overview", "nodes", "shards", "keys", "keys/" + long, "keys/shop%2Fcurrency", "keys/" + strings.Repeat("deep%2F", 40),
 		"waits", "backups", "access",
 	} {
-		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/" + at)
+		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/" + route)
 		page.awaitTrue("document.querySelector('main .card h2') != null && !document.querySelector('.loading')")
-		name, _, _ := strings.Cut(strings.NewReplacer("%2F", "_", "/", "_").Replace(at), "-name")
+		name, _, _ := strings.Cut(strings.NewReplacer("%2F", "_", "/", "_").Replace(route), "-name")
 		page.checkFit(fmt.Sprintf("%.20s", name))
 		page.close()
 	}
@@ -76,6 +76,7 @@ func TestKeyboard(t *testing.T) {
 	t.Parallel()
 	page := startBrowser(t).openTab(fakeLargeCluster(t, manyNodes, manyShards, 1).URL + "/ui/")
 	page.awaitText("KvdNodeDown")
+
 	seen := map[any]bool{}
 	for range 40 {
 		page.press("Tab")
@@ -90,6 +91,7 @@ func TestKeyboard(t *testing.T) {
 			t.Errorf("%s cannot be reached with Tab: %v", want, seen)
 		}
 	}
+
 	page.press("?")
 	page.awaitTrue("document.querySelector('dialog[open]')?.innerText.includes('Move the chart cursor')")
 	page.press("Escape")
@@ -148,6 +150,7 @@ func TestLineEndings(t *testing.T) {
 		if _, err := c.Client().Put(t.Context(), test.name, []byte(test.before)); err != nil {
 			t.Fatal(err)
 		}
+
 		page := browser.openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/" + test.name)
 		page.awaitText("History")
 		if test.after == "" {
@@ -156,6 +159,7 @@ func TestLineEndings(t *testing.T) {
 			}
 			continue
 		}
+
 		page.eval(`{ const text = document.querySelector("main textarea"); text.value += "c=3\n"; text.form.requestSubmit() }`)
 		page.awaitText("version 2")
 		if kv, err := c.Client().Get(t.Context(), test.name); err != nil || string(kv.Value) != test.after {
@@ -197,6 +201,7 @@ func writeSampleData(t *testing.T, c *client.Client) {
 	put("limit", "250")
 	long := strings.Repeat("long-name", 60)
 	put(long, strings.Repeat("a very long value ", 200))
+
 	s, err := concurrency.NewSession(c)
 	if err != nil {
 		t.Fatal(err)
@@ -213,6 +218,7 @@ func writeSampleData(t *testing.T, c *client.Client) {
 			t.Fatal(err)
 		}
 	}
+
 	if err := c.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: "s3://backups/kvd", Revision: lastRevision(t, c), Follows: true}); err != nil {
 		t.Fatal(err)
 	}

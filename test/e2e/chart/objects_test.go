@@ -28,11 +28,13 @@ func testObjects(parent *namespace) {
 		n.deploy("--set=replicas=1")
 		n.checkObject("statefulset/kvd", "--listen-zookeeper")
 	})
+
 	run("platform", func(n *namespace) {
 		// The backup and restore pods stay pending, because the ConfigMap s3-ca is missing.
 		n.deploy("--values=test/e2e/deploy/testdata/platform.yaml", "--set=serviceMonitor.enabled=false,prometheusRule.enabled=false")
 		n.checkObject("statefulset/store", "csi.cert-manager.io")
 	})
+
 	run("pinned", func(n *namespace) {
 		// An image that the old chart installed cannot run the hooks, whatever its tag.
 		n.run("helm", "install", "kvd", n.extract(oldCommit, chartDir), "--set=image.repository=kvd,image.tag=custom", allWorkloads)

@@ -28,7 +28,7 @@ const (
 	volumeSyncInterval = 20 * time.Second
 )
 
-// pod does the kubelet's work for one pod. It has a network namespace, a new IP, and a root like that of the image.
+// pod does the kubelet's work for one pod. It has a network namespace, a new IP, and a root like the image's.
 // Liveness probes and resource limits are not enforced.
 type pod struct {
 	podObject
@@ -220,6 +220,7 @@ func (p *pod) runContainer(c container) error {
 	}
 	p.starts.Add(1)
 	p.running.Store(true)
+
 	exited := make(chan error, 1)
 	go func() {
 		err := cmd.Wait()
@@ -241,6 +242,7 @@ func (p *pod) runContainer(c container) error {
 			if ready := p.probe(c); ready != p.ready.Load() {
 				p.setStatus("Running", ready)
 			}
+
 		case <-p.ctx.Done():
 			time.AfterFunc(time.Duration(p.Spec.TerminationGracePeriodSeconds)*time.Second, kill)
 			// The kubelet does not expand variables in a hook.

@@ -185,12 +185,14 @@ func startRenderedNodes(t *testing.T, manifest, secretDir string) (hosts []strin
 	}
 	dns := strings.NewReplacer(names...)
 	peers := dns.Replace(field(objects, "ConfigMap/db-peers.data.KVD_INITIAL_CLUSTER").(string))
+
 	for i, host := range hosts {
 		pod := strings.NewReplacer("$(POD)", fmt.Sprintf("db-%d", i), "$(NAMESPACE)", "prod", "=:", "="+host+":", "/etc/kvd", secretDir)
 		cmd := exec.CommandContext(t.Context(), cluster.Build(t))
 		for _, arg := range field(objects, podSpec+"containers.args").([]any) {
 			cmd.Args = append(cmd.Args, dns.Replace(pod.Replace(arg.(string))))
 		}
+
 		var log strings.Builder
 		cmd.Env = []string{"KVD_DATA_DIR=" + t.TempDir(), "KVD_INITIAL_CLUSTER=" + peers}
 		cmd.Stderr = &log

@@ -28,6 +28,7 @@ func newComposeCluster(t *testing.T) *composeCluster {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var file struct {
 		Services map[string]struct {
 			Healthcheck struct{ Test []string }
@@ -40,6 +41,7 @@ func newComposeCluster(t *testing.T) *composeCluster {
 	if len(test) < 2 || test[0] != "CMD" {
 		t.Fatalf("the health check is %q, want a CMD, because the image has no shell", test)
 	}
+
 	c := &composeCluster{environment: podmanEnvironment(t), healthCheck: test[1:]}
 	c.env = append(c.env, "KVD_IMAGE="+image)
 	return c
@@ -121,6 +123,7 @@ func (c *composeCluster) checkConfined(t *testing.T, service string) {
 			t.Errorf("the node's process lacks %q:\n%s", want, status)
 		}
 	}
+
 	mounts, err := os.ReadFile(proc + "/mounts")
 	if err != nil {
 		t.Fatal(err)

@@ -59,8 +59,8 @@ func buildDist(t *testing.T, dir string) string {
 func TestDebianPackage(t *testing.T) {
 	dist := t.TempDir()
 	sums := buildDist(t, dist)
-	if again := buildDist(t, dist); again != sums {
-		t.Errorf("two builds differ:\n%s%s", sums, again)
+	if rebuilt := buildDist(t, dist); rebuilt != sums {
+		t.Errorf("two builds differ:\n%s%s", sums, rebuilt)
 	}
 
 	m, rootDir := newMachine(t)
@@ -71,6 +71,7 @@ func TestDebianPackage(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(rootDir, "kvd.deb"), text, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	m.exec(t, "dpkg", "--install", "/kvd.deb")
 	for _, file := range []string{
 		"doc/kvd/README.md", "doc/kvd/docs/operations/upgrades.md", "man/man1/kvd-start.1.gz", "man/man1/kvctl.1.gz",
@@ -87,6 +88,7 @@ func TestDebianPackage(t *testing.T) {
 	if out != "" {
 		t.Errorf("systemd-analyze reports about the units:\n%s", out)
 	}
+
 	m.exec(t, "systemctl", "enable", "--now", "kvd")
 	m.kvctl(t, "put", "greeting", "hello")
 	m.checkConfined(t)
@@ -100,6 +102,7 @@ func TestDebianPackage(t *testing.T) {
 		t.Errorf("after an upgrade, the greeting is %q", got)
 	}
 	m.enableTLS(t)
+
 	m.exec(t, "dpkg", "--purge", "kvd")
 	if left := m.exec(t, "ls", "/var/lib/kvd"); !strings.Contains(left, "node.json") {
 		t.Errorf("after the purge, the data directory has only %q", left)

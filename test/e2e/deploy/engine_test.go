@@ -46,7 +46,9 @@ func buildImage(t *testing.T) {
 	buildOnce.Do(func() {
 		p := podmanEnvironment(t)
 		goEnv := strings.Fields(p.run(t, "go", "env", "GOROOT", "GOMODCACHE", "GOCACHE"))
-		goRoot, modules, cache := goEnv[0], goEnv[1], goEnv[2]
+		goRoot := goEnv[0]
+		modules := goEnv[1]
+		cache := goEnv[2]
 		p.run(t, "go", "mod", "download")
 
 		base := filepath.Join(t.TempDir(), "Containerfile")

@@ -39,7 +39,7 @@ listen leader
 
 // haproxy is a running HAProxy with the configuration in deploy/haproxy.
 type haproxy struct {
-	url         string // of Consul's API
+	url         string // base URL of the Consul API
 	statsSocket string
 }
 
@@ -52,6 +52,7 @@ func startHAProxy(t *testing.T, c *cluster.Cluster, ssl string) haproxy {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ports := loopback.Free(t, 3)
 	edits := []string{"127.0.0.1:8500", ports[0], "shutdown-sessions\n", "shutdown-sessions " + ssl + "\n"}
 	servers := "  default-server check " + ssl + "\n"
@@ -60,6 +61,7 @@ func startHAProxy(t *testing.T, c *cluster.Cluster, ssl string) haproxy {
 		edits = append(edits, fmt.Sprintf("10.0.0.%d:8500", i+1), addr)
 		servers += fmt.Sprintf("  server n%d %s\n", i+1, addr)
 	}
+
 	h := haproxy{url: "http://" + ports[0] + "/v1", statsSocket: filepath.Join(dir, "stats.sock")}
 	files := map[string]string{
 		"1.cfg": strings.NewReplacer(edits...).Replace(string(shipped)),
@@ -70,6 +72,7 @@ func startHAProxy(t *testing.T, c *cluster.Cluster, ssl string) haproxy {
 			t.Fatal(err)
 		}
 	}
+
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
 	cmd := exec.CommandContext(ctx, "haproxy", "-db", "-f", filepath.Join(dir, "1.cfg"), "-f", filepath.Join(dir, "2.cfg"))
 	var output bytes.Buffer
@@ -94,8 +97,8 @@ func (h haproxy) awaitNodes(t *testing.T, serving [3]bool) {
 	for began := time.Now(); time.Since(began) < readyTimeout; time.Sleep(100 * time.Millisecond) {
 		last = h.states(t)
 		agree := strings.Count(last, " ") == 3*len(serving)
-		for i, up := range serving {
-			agree = agree && strings.Count(last, fmt.Sprintf(" n%d:UP:L7OK", i+1)) == map[bool]int{true: 3}[up]
+		for i, isServing := range serving {
+			agree = agree && strings.Count(last, fmt.Sprintf(" n%d:UP:L7OK", i+1)) == map[bool]int{true: 3}[isServing]
 		}
 		if agree {
 			return
@@ -105,7 +108,7 @@ func (h haproxy) awaitNodes(t *testing.T, serving [3]bool) {
 }
 
 // states returns the state of each node in each proxy, with the result of its last health check.
-func (h haproxy) states(t *testing.T) (all string) {
+func (h haproxy) states(t *testing.T) (summary string) {
 	conn, err := new(net.Dialer).DialContext(t.Context(), "unix", h.statsSocket)
 	if err != nil {
 		return err.Error() // HAProxy is still starting
@@ -120,19 +123,20 @@ func (h haproxy) states(t *testing.T) (all string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	column := map[string]int{}
 	for i, name := range rows[0] {
 		column[name] = i
 	}
 	for _, row := range rows[1:] {
 		if name := row[column["svname"]]; strings.HasPrefix(name, "n") {
-			all += " " + name + ":" + row[column["status"]] + ":" + row[column["check_status"]]
+			summary += " " + name + ":" + row[column["status"]] + ":" + row[column["check_status"]]
 		}
 	}
-	return all
+	return summary
 }
 
-// call makes a call to Consul's API through HAProxy, and decodes the response into out.
+// call sends a request to the Consul API through HAProxy, and decodes the response into out.
 func (h haproxy) call(t *testing.T, method, path, body string, out any) error {
 	ctx, cancel := context.WithTimeout(t.Context(), readyTimeout)
 	defer cancel()
@@ -140,6 +144,7 @@ func (h haproxy) call(t *testing.T, method, path, body string, out any) error {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return err
@@ -155,11 +160,12 @@ func (h haproxy) call(t *testing.T, method, path, body string, out any) error {
 	return err
 }
 
-// TestHAProxy: clients of Consul are served by another node when theirs dies or hangs.
+// TestHAProxy: Consul clients are served by another node when theirs dies or hangs.
 func TestHAProxy(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Consul: true})
 	h := startHAProxy(t, c, "")
 	h.awaitNodes(t, [3]bool{true, true, true})
+
 	for _, fault := range []struct {
 		name       string
 		begin, end func(i int)
@@ -172,6 +178,7 @@ func TestHAProxy(t *testing.T) {
 			t.Fatal(err)
 		}
 		i := c.Index(self.Config.NodeName) // the node behind the client's connection
+
 		began := time.Now()
 		fault.begin(i)
 		var done bool
@@ -181,6 +188,7 @@ func TestHAProxy(t *testing.T) {
 			}
 		}
 		t.Logf("%s %s, and a put succeeds after %v", self.Config.NodeName, fault.name, time.Since(began))
+
 		serving := [3]bool{true, true, true}
 		serving[i] = false
 		h.awaitNodes(t, serving)

@@ -25,6 +25,7 @@ func TestBackupInContainer(t *testing.T) {
 	p.run(t, "podman", kvctl("backup", "drill", "/var/lib/kvd/backup")...)
 	p.run(t, "podman", kvctl("cert", "show", "/etc/ssl/certs/ca-certificates.crt")...)
 
-	hourAgo := time.Now().UTC().Add(8 * time.Hour).Format("2006-01-02 15:04") // in Tokyo's time; read as UTC, it would be in the future
+	// This is an hour ago in Tokyo. Read as UTC, it would be in the future.
+	hourAgo := time.Now().UTC().Add(8 * time.Hour).Format("2006-01-02 15:04")
 	p.run(t, "podman", kvctl("backup", "restore", "--from-history", hourAgo, "--prefix", "greeting", "--dry-run")...)
 }

@@ -45,6 +45,7 @@ func newPods(t *testing.T) *pods {
 		t.Fatal(err)
 	}
 	defer file.Close()
+
 	for decoder := yaml.NewDecoder(file); p.args == nil; {
 		var object struct {
 			Kind string
@@ -66,6 +67,7 @@ func newPods(t *testing.T) *pods {
 			p.args, p.containerEnv = object.Spec.Template.Spec.Containers[0].Args, object.Spec.Template.Spec.Containers[0].Env
 		}
 	}
+
 	p.remove(t)
 	p.run(t, "podman", "network", "create", "--internal", podNetwork)
 	t.Cleanup(func() { p.remove(t) })
@@ -102,6 +104,7 @@ func (p *pods) start(t *testing.T, numbers ...int) {
 		for _, env := range serviceEnv {
 			args = append(args, "--env", env)
 		}
+
 		args = append(args, image)
 		for _, arg := range p.args {
 			args = append(args, strings.NewReplacer("$(POD)", name, "$(NAMESPACE)", "default").Replace(arg))

@@ -18,6 +18,7 @@ func (x *faultTarget) Begin(e schedule.Event) (end func() error, err error) {
 	if err := x.restartEnded(); err != nil {
 		return nil, err
 	}
+
 	switch e.Fault {
 	case schedule.Partition, schedule.FlappingPartition, schedule.OneWayPartition, schedule.PartialPartition:
 		return x.cutLinks(e), nil
@@ -47,12 +48,14 @@ func (x *faultTarget) beginProcess(e schedule.Event) (end func() error, err erro
 	if e.Node == schedule.AllNodes {
 		victims = x.joinedNodes()
 	}
+
 	switch e.Fault {
 	case schedule.Crash, schedule.LongCrash, schedule.CrashAll:
 		x.stopNodes(victims, x.cluster.Kill)
 		return func() error { x.startNodes(victims...); return nil }, nil
 	case schedule.PowerCut, schedule.PowerCutAll:
 		return x.cutPower(victims)
+
 	case schedule.Restart, schedule.RestartAll:
 		for _, i := range victims {
 			if err := x.cluster.AwaitCommands(x.t.Context(), i); err != nil && !x.nodeStates[i].diskFailed {
@@ -61,10 +64,12 @@ func (x *faultTarget) beginProcess(e schedule.Event) (end func() error, err erro
 		}
 		x.stopNodes(victims, x.cluster.Terminate)
 		return func() error { return x.awaitExitAndStart(victims) }, nil
+
 	case schedule.Join:
 		x.nodeStates[e.Node].absent = false
 		x.startNodes(e.Node)
 		return nil, nil
+
 	case schedule.Wipe:
 		return x.beginWipe(e.Node)
 	case schedule.Leave:
@@ -75,6 +80,7 @@ func (x *faultTarget) beginProcess(e schedule.Event) (end func() error, err erro
 		return nil, x.operator.RemoveShard()
 	case schedule.Die:
 		return nil, x.killForever(e.Node)
+
 	case schedule.SlowDisk:
 		fast := x.cluster.SlowDisk(e.Node, e.Amount, e.OneIn)
 		return func() error {
@@ -83,14 +89,17 @@ func (x *faultTarget) beginProcess(e schedule.Event) (end func() error, err erro
 			}
 			return nil
 		}, nil
+
 	case schedule.Pause, schedule.SlowCPU:
 		x.cluster.Pause(e.Node)
 		return func() error { x.cluster.Resume(e.Node); return nil }, nil
+
 	case schedule.HandOver:
 		if err := x.cluster.HandOverLeadership(x.t.Context(), e.Node); err != nil {
 			x.t.Logf("%v: %v", e, err) // there may be no node that can take over
 		}
 		return nil, nil
+
 	default:
 		return nil, fmt.Errorf("a cluster of processes has no %s", e.Fault)
 	}
@@ -120,6 +129,7 @@ func (x *faultTarget) cutLinks(e schedule.Event) (end func() error) {
 			others = append(others, x.cluster.Node(i).Name)
 		}
 	}
+
 	var cut [][2]string
 	for _, other := range others {
 		incoming := e.Fault != schedule.OneWayPartition || e.Inward[x.hostIndex(other)]
@@ -131,6 +141,7 @@ func (x *faultTarget) cutLinks(e schedule.Event) (end func() error) {
 			cut = append(cut, [2]string{victim, other})
 		}
 	}
+
 	for _, c := range cut {
 		x.links.Block(c[0], c[1])
 	}
@@ -150,11 +161,11 @@ func (x *faultTarget) hostIndex(host string) int {
 	return x.cluster.Index(host)
 }
 
-func (x *faultTarget) delayLinks(node int, by time.Duration) {
+func (x *faultTarget) delayLinks(node int, delay time.Duration) {
 	victim := x.cluster.Node(node).Name
 	for _, other := range x.linkedHosts(node, true) {
-		x.links.Delay(victim, other, by)
-		x.links.Delay(other, victim, by)
+		x.links.Delay(victim, other, delay)
+		x.links.Delay(other, victim, delay)
 	}
 }
 
@@ -167,8 +178,8 @@ func (x *faultTarget) delayLostData(node, oneIn int, later time.Duration) {
 	}
 }
 
-func (x *faultTarget) skewClock(node int, by time.Duration) error {
-	x.nodeStates[node].clockSkew += by
+func (x *faultTarget) skewClock(node int, skew time.Duration) error {
+	x.nodeStates[node].clockSkew += skew
 	return x.cluster.SkewClock(node, x.nodeStates[node].clockSkew)
 }
 
@@ -257,6 +268,7 @@ func (x *faultTarget) replaceDisk(node int) error {
 		x.t.Logf("%s has not noticed that its disk is broken", x.cluster.Node(node).Name)
 		x.cluster.Kill(node)
 	}
+
 	x.startNodes(node)
 	if ended && !isDiskFailure(err) {
 		return fmt.Errorf("%s ended after its disk broke, but with %w", x.cluster.Node(node).Name, err)

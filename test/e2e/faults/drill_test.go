@@ -25,6 +25,7 @@ func (x *faultTarget) checkRecovery(t *testing.T, target schedule.Target, next f
 	if err != nil {
 		return err
 	}
+
 	for range drillAttempts {
 		drill := next()
 		recovery, err := drill.Run(t.Context(), target, write)
@@ -37,6 +38,7 @@ func (x *faultTarget) checkRecovery(t *testing.T, target schedule.Target, next f
 		}
 		x.awaitRecovery(t)
 	}
+
 	t.Errorf("writes resumed too late in %d drills, want at most %v", drillAttempts, maxDrillRecovery)
 	return nil
 }

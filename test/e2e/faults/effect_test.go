@@ -83,6 +83,7 @@ func (x *faultTarget) leaderOfKey(t *testing.T, cl *client.Client, key string) (
 		if err != nil {
 			return err
 		}
+
 		for _, s := range st.Shards {
 			if s.ID == m.Owners[slot.Of([]byte(key))] {
 				leader = x.cluster.Index(s.Leader)
@@ -140,8 +141,8 @@ func TestNetworkFaults(t *testing.T) {
 	}
 }
 
-// TestDiskFaults: a node ends if its disk fails or is full, and works again after the fault. (test/e2e/process tests disks
-// that stop answering.)
+// TestDiskFaults: a node exits if its disk fails or is full, and works again after the fault. (test/e2e/process tests
+// disks that hang.)
 func TestDiskFaults(t *testing.T) {
 	t.Parallel()
 	x, cl := startTarget(t)
@@ -149,6 +150,7 @@ func TestDiskFaults(t *testing.T) {
 	if x.disks != nil {
 		kinds = append(kinds, schedule.FullDisk)
 	}
+
 	for _, fault := range kinds {
 		put(t, cl, "key", 1)
 		victim := x.leaderOfKey(t, cl, "key")
@@ -162,6 +164,7 @@ func TestDiskFaults(t *testing.T) {
 			}
 			return nil
 		})
+
 		end() // end also checks how the node has ended
 		x.awaitRecovery(t)
 		if x.nodeStates[victim].diskFailed {
@@ -188,6 +191,7 @@ func TestSlowFaults(t *testing.T) {
 			}
 			ends = append(ends, end)
 		}
+
 		ended := make(chan struct{})
 		begun := time.Now()
 		time.AfterFunc(delay, func() {
@@ -199,6 +203,7 @@ func TestSlowFaults(t *testing.T) {
 				}
 			}
 		})
+
 		put(t, cl, "key", 1)
 		if elapsed := time.Since(begun); elapsed < delay {
 			t.Errorf("%s: a put took only %v", e.Fault, elapsed)
@@ -211,11 +216,11 @@ func TestSlowFaults(t *testing.T) {
 func TestClockFaults(t *testing.T) {
 	t.Parallel()
 	x, _ := startTarget(t)
-	for _, by := range []time.Duration{time.Hour, -time.Hour} {
-		end := x.beginFault(t, schedule.Event{Fault: schedule.ClockJump, Node: 0, Amount: by})
+	for _, skew := range []time.Duration{time.Hour, -time.Hour} {
+		end := x.beginFault(t, schedule.Event{Fault: schedule.ClockJump, Node: 0, Amount: skew})
 		awaitSuccess(t, func(ctx context.Context) error {
 			off, err := x.metric(ctx, 0, "kvd_clock_offset_seconds")
-			if err == nil && (time.Duration(off*float64(time.Second))-by).Abs() > time.Minute {
+			if err == nil && (time.Duration(off*float64(time.Second))-skew).Abs() > time.Minute {
 				err = fmt.Errorf("the reported offset is %v s", off)
 			}
 			return err
@@ -261,7 +266,7 @@ func TestSnapshot(t *testing.T) {
 }
 
 // TestPausedLeader: a leader is paused for longer than the TTL of a lease, and still leads afterwards, because there is
-// no other node. It must not end the lease at once, because it could not receive renewals during the pause.
+// no other node. It must not expire the lease immediately, because it could not receive renewals during the pause.
 func TestPausedLeader(t *testing.T) {
 	t.Parallel()
 	const ttl = 10 * time.Second // long enough that the lease does not end before the pause, even on a busy machine
@@ -276,17 +281,19 @@ func TestPausedLeader(t *testing.T) {
 	if _, err := cl.Put(ctx, "k", nil, client.WithLease(lease)); err != nil {
 		t.Fatal(err)
 	}
+
 	c.Pause(0)
 	time.Sleep(ttl + 2*time.Second)
 	c.Resume(0)
-	time.Sleep(250 * time.Millisecond) // messages from the time of the pause may need a moment to arrive
+	time.Sleep(250 * time.Millisecond) // let messages sent during the pause arrive
 	if _, err := cl.KeepAlive(ctx, lease); err != nil {
 		t.Errorf("renew after the pause of the leader: %v", err)
 	}
 	if _, err := cl.Get(ctx, "k"); err != nil {
 		t.Error(err)
 	}
-	awaitSuccess(t, func(ctx context.Context) error { // nobody renews the lease any more
+
+	awaitSuccess(t, func(ctx context.Context) error { // the client no longer renews the lease
 		_, err := cl.Get(ctx, "k")
 		if errors.Is(err, client.ErrNotFound) {
 			return nil

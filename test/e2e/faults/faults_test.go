@@ -33,7 +33,7 @@ const (
 	registerClients  = 8               // clients of registers
 	listClients      = 2               // clients of lists and counters
 	watchClients     = 3
-	etcdClients      = 2                // beside one that watches
+	etcdClients      = 2                // plus one that watches
 	burstTime        = 10 * time.Second // how long all clients work after the faults, or longer, until each was served
 	maxRecoveryTime  = 2 * time.Minute  // time for the cluster to recover after the faults
 	checkLimit       = time.Minute      // time to check one tag
@@ -68,7 +68,7 @@ func TestReleases(t *testing.T) {
 	}
 }
 
-// parallelIfShort runs the test beside others unless DURATION is set. In short rounds, nodes and clients mostly wait.
+// parallelIfShort runs the test in parallel unless DURATION is set. In short rounds, nodes and clients mostly wait.
 func parallelIfShort(t *testing.T) {
 	t.Helper()
 	if os.Getenv(durationEnv) == "" {
@@ -87,6 +87,7 @@ func playRounds(t *testing.T, name, release string) {
 			t.Fatalf("DURATION: %v", err)
 		}
 	}
+
 	seed := seeded.Seed(t)
 	rounds, began := results.NewSummary(name, "rounds"), time.Now()
 	for i := 1; rounds.FailedRuns() < maxFailedRounds; i++ {
@@ -113,13 +114,14 @@ type round struct {
 	schedule    schedule.Schedule
 	recorder    history.Recorder
 	watches     workload.Watches
-	keyspace    workload.Keyspace // of etcd's clients; not used with released versions, which run startAPIs instead
+	keyspace    workload.Keyspace // etcd workload; not used with released versions, which run startAPIs instead
 	faultCounts map[schedule.Fault]int
 }
 
 func (r *round) run(t *testing.T) {
 	// The test process runs without a time limit.
 	defer time.AfterFunc(r.duration+maxRoundDelay, func() { panic("the round takes too long: " + r.repeatCommand()) }).Stop()
+
 	s := targetOptions{nodes: 4, joiners: 1}
 	if r.release != "" {
 		s = targetOptions{nodes: 3, releasedProgram: cluster.BuildRelease(t, r.release), releasedLevel: levelOf(r.release)}
@@ -128,6 +130,7 @@ func (r *round) run(t *testing.T) {
 	if r.release != "" {
 		config.MeanNodeGap, config.LongCrashDuration = meanNodeGap, meanNodeGap
 	}
+
 	x := newTarget(t, rand.New(rand.NewPCG(r.seed, 2)), s, func(x *faultTarget) { r.keepFiles(t, x) })
 	config.Faults = x.supportedFaults()
 	if s.joiners > 0 {
@@ -138,6 +141,7 @@ func (r *round) run(t *testing.T) {
 	}
 	r.schedule = schedule.Random(rand.New(rand.NewPCG(r.seed, 1)), config)
 	defer results.KeepCommand(t, r.filesToKeep())()
+
 	began := time.Now()
 	if err := x.awaitAllReady(maxRecoveryTime); err != nil {
 		t.Fatal(err)
@@ -148,6 +152,7 @@ func (r *round) run(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if err := r.runAndCheck(t, x); err != nil {
 		t.Error(err)
 	} else {
@@ -160,6 +165,7 @@ func (r *round) run(t *testing.T) {
 			x.cluster.Stop(i)
 		}
 	}
+
 	began = time.Now()
 	ops, txns := r.recorder.Ops(), r.recorder.Txns()
 	if err := errors.Join(check.Registers(ops, checkLimit, r.release != ""), cycles.Check(txns), r.watches.Check(), r.keyspace.Check()); err != nil {
@@ -182,30 +188,35 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	}
 	lists := workload.Lists{Recorder: &r.recorder, ListsPerEpoch: 4, EpochLength: 10 * time.Second, Pause: 200 * time.Millisecond, CallTimeout: 3 * time.Second}
 	counters := workload.Counters{Recorder: &r.recorder, Counters: 3, Pause: 200 * time.Millisecond, CallTimeout: 3 * time.Second}
+
 	ctx, cancel := context.WithCancel(t.Context())
-	var all sync.WaitGroup
-	defer all.Wait()
+	var workers sync.WaitGroup
+	defer workers.Wait()
 	defer cancel()
 	recipes, err := r.startRecipes(x, &work, &lists)
 	if err != nil {
 		return err
 	}
+
 	for i := range registerClients {
 		cl := x.connect(client.Config{Unary: i%2 == 0})
 		rng := rand.New(rand.NewPCG(r.seed, uint64(3+i)))
-		all.Go(func() { work.Run(ctx, cl, i, rng) })
+		workers.Go(func() { work.Run(ctx, cl, i, rng) })
 	}
 	for i := range listClients {
 		cl := x.connect(client.Config{Unary: i%2 == 0})
 		rng, others := rand.New(rand.NewPCG(r.seed, uint64(100+i))), rand.New(rand.NewPCG(r.seed, uint64(200+i)))
-		all.Go(func() { lists.Run(ctx, cl, i, rng) })
-		all.Go(func() { counters.Run(ctx, cl, i, others) })
+		workers.Go(func() { lists.Run(ctx, cl, i, rng) })
+		workers.Go(func() { counters.Run(ctx, cl, i, others) })
 	}
+
 	watching, unwatch := context.WithCancel(t.Context())
 	var watchers sync.WaitGroup
 	defer watchers.Wait()
 	defer unwatch()
-	r.watches.Recorder, r.watches.RevisionTies, r.watches.ProgressInterval = &r.recorder, r.release != "", time.Second
+	r.watches.Recorder = &r.recorder
+	r.watches.RevisionTies = r.release != ""
+	r.watches.ProgressInterval = time.Second
 	for i := range watchClients {
 		cl := x.connect(client.Config{})
 		rng := rand.New(rand.NewPCG(r.seed, uint64(300+i)))
@@ -215,11 +226,14 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 			}
 		})
 	}
+
 	if r.release == "" {
-		r.keyspace.Recorder, r.keyspace.Bursts, r.keyspace.CallTimeout = &r.recorder, &work, 3*time.Second
+		r.keyspace.Recorder = &r.recorder
+		r.keyspace.Bursts = &work
+		r.keyspace.CallTimeout = 3 * time.Second
 		for i := range etcdClients {
 			nodes, rng := x.connectEtcd(), rand.New(rand.NewPCG(r.seed, uint64(900+i)))
-			all.Go(func() { r.keyspace.Run(ctx, nodes, i, rng) })
+			workers.Go(func() { r.keyspace.Run(ctx, nodes, i, rng) })
 		}
 		nodes, rng := x.connectEtcd(), rand.New(rand.NewPCG(r.seed, 1000))
 		watchers.Go(func() {
@@ -228,10 +242,12 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 			}
 		})
 	}
+
 	finishAPIs := func() error { return nil }
 	if r.release != "" {
 		finishAPIs = x.startAPIs(x.releasedLevel)
 	}
+
 	if r.drill != nil {
 		err := x.checkRecovery(t, work.BurstOnFaults(x), func() schedule.Drill { return *r.drill })
 		if err != nil && !errors.Is(err, schedule.ErrNoEffect) {
@@ -242,6 +258,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	if err != nil {
 		return err
 	}
+
 	faultsEnded := time.Now()
 	if err := x.awaitAllReady(maxRecoveryTime); err != nil {
 		return err
@@ -250,6 +267,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	if r.release != "" {
 		t.Logf("nodes were upgraded %d times, and downgraded %d times", x.upgrades, x.downgrades)
 	}
+
 	quietSince := r.recorder.Elapsed()
 	if err := recipes.notifyFaultsEnded(); err != nil {
 		return err
@@ -258,12 +276,14 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	if err := finishAPIs(); err != nil {
 		return err
 	}
+
 	work.RunBursts(burstTime)
 	for end := r.recorder.Elapsed() + maxRecoveryTime; r.recorder.CheckCalls(quietSince) != nil && r.recorder.Elapsed() < end; {
 		work.RunBursts(time.Second) // some clients still wait for a lock
 	}
 	cancel()
-	all.Wait()
+	workers.Wait()
+
 	// End the recipes first, because no key may change once the watches have ended: the recipes' checks write keys, and
 	// their leases expire.
 	err = errors.Join(recipes.stopAndCheck(), r.recorder.CheckCalls(quietSince))
@@ -274,6 +294,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 			return errors.Join(err, finishErr)
 		}
 	}
+
 	reader := x.connect(client.Config{})
 	mark, markErr := reader.Put(reading, "mark", nil)
 	if markErr != nil {
@@ -282,6 +303,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	r.watches.Finish(mark.Revision)
 	defer time.AfterFunc(maxRecoveryTime, unwatch).Stop()
 	watchers.Wait()
+
 	reading, done = context.WithTimeout(t.Context(), maxRecoveryTime)
 	defer done()
 	return errors.Join(err, r.watches.CheckFinalKeys(reading, reader), work.ReadAll(reading, reader, registerClients),

@@ -19,7 +19,7 @@ import (
 
 // recipeClients do the work of workload.Recipes, and take backups.
 type recipeClients interface {
-	notifyFaultsEnded() error // from now on, each client must be served
+	notifyFaultsEnded() error // after this call, each client must be served
 	stopAndCheck() error      // stops the work and checks the results
 }
 
@@ -31,7 +31,7 @@ func (r *round) startRecipes(x *faultTarget, work *workload.Registers, lists *wo
 	}
 	g := &localClients{x: x, work: workload.Recipes{Recorder: &r.recorder, Seed: r.seed, Connect: x.connect}}
 	g.work.Start(x.t.Context())
-	x.t.Cleanup(g.work.Stop) // for a run that ends before stopAndCheck
+	x.t.Cleanup(g.work.Stop) // needed if the run ends before stopAndCheck
 	if r.release == "" {
 		g.startBackups(r, work, lists)
 	}
@@ -109,7 +109,8 @@ func startReleasedClients(x *faultTarget) (*releasedClients, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start released clients: %w", err)
 	}
-	x.t.Cleanup(func() { _ = g.cmd.Wait() }) // for a run that ends before stopAndCheck. The context has killed the process then
+	// Reap the process if the run ends before stopAndCheck. The context has killed it then.
+	x.t.Cleanup(func() { _ = g.cmd.Wait() })
 	return g, nil
 }
 

@@ -80,7 +80,7 @@ type nodeState struct {
 	stopped bool // a fault has stopped the node, or may stop it
 	// the disk has failed since the last start, so the node may end by itself
 	diskFailed bool
-	diskFrozen bool // the disk does not answer
+	diskFrozen bool // the disk does not respond
 	noPower    bool // the disk has no power
 	clockSkew  time.Duration
 	// gatewayAddrs includes the ports that the node does not open yet.
@@ -103,6 +103,7 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 			keep(x)
 		}
 	})
+
 	x.cluster = cluster.New(t, cluster.Options{
 		Nodes:     s.nodes,
 		Joiners:   s.joiners,
@@ -115,6 +116,7 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 		ZooKeeper: s.releasedProgram != "",
 	})
 	t.Cleanup(x.repairDisks)
+
 	for i := range x.nodeStates {
 		if x.disks != nil {
 			x.cluster.Node(i).DataDir = filepath.Join(x.disks[i].Dir(), "data")
@@ -127,6 +129,7 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 		x.cluster.Node(i).Program = s.releasedProgram
 		x.nodeStates[i].absent = i >= s.nodes-s.joiners
 	}
+
 	for _, i := range x.joinedNodes() {
 		x.cluster.StartNode(i)
 	}
@@ -135,13 +138,13 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 }
 
 // joinedNodes returns all nodes that have been started, except for dead ones.
-func (x *faultTarget) joinedNodes() (all []int) {
+func (x *faultTarget) joinedNodes() (nodes []int) {
 	for i, m := range x.nodeStates {
 		if !m.absent {
-			all = append(all, i)
+			nodes = append(nodes, i)
 		}
 	}
-	return all
+	return nodes
 }
 
 // openDisks creates a file system for each node, or logs why this is not possible.
@@ -156,6 +159,7 @@ func (x *faultTarget) openDisks() {
 			}
 		})
 	}
+
 	for i := range x.nodeStates {
 		d, err := disk.New(dir, fmt.Sprintf("n%d", i+1), diskBytes)
 		if errors.Is(err, disk.ErrUnsupported) {
@@ -185,6 +189,7 @@ func (x *faultTarget) openProxies(i int) {
 		}
 		return addr
 	}
+
 	for j := range x.nodeStates {
 		if peer := x.cluster.Node(j); j != i {
 			peer.DialAddrs[n.PeerAddr] = open(peer.Name, n.PeerAddr)
@@ -217,6 +222,7 @@ func (x *faultTarget) connect(cfg client.Config) *client.Client {
 		}
 		return new(net.Dialer).DialContext(ctx, "tcp", proxy)
 	}
+
 	cl, err := client.New(cfg)
 	if err != nil {
 		x.t.Fatal(err)
@@ -307,6 +313,7 @@ func (x *faultTarget) awaitAllReady(timeout time.Duration) error {
 		if err := x.restartEnded(); err != nil {
 			return err
 		}
+
 		var errs []error
 		for _, i := range x.joinedNodes() {
 			errs = append(errs, x.cluster.CheckReady(ctx, i))
@@ -318,6 +325,7 @@ func (x *faultTarget) awaitAllReady(timeout time.Duration) error {
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-time.After(50 * time.Millisecond):
 		case <-ctx.Done():
@@ -326,7 +334,7 @@ func (x *faultTarget) awaitAllReady(timeout time.Duration) error {
 	}
 }
 
-// repairDisks ends the disk faults of a run that was interrupted. A process can only end if its disk answers, and the
+// repairDisks ends the disk faults of a run that was interrupted. A process can only exit if its disk responds, and the
 // data can only be copied if the disk has power.
 func (x *faultTarget) repairDisks() {
 	for i, m := range x.nodeStates {

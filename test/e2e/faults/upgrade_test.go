@@ -34,7 +34,7 @@ func gatewayAddrs(n *cluster.Node) map[apis.API]string {
 	return map[apis.API]string{apis.HTTP: n.HTTPAddr, apis.Etcd: n.EtcdAddr, apis.Consul: n.ConsulAddr, apis.ZooKeeper: n.ZooKeeperAddr}
 }
 
-// enableGateways sets the ports that a node opens from its next start on to those of a feature level.
+// enableGateways makes a node open the ports that a feature level supports, from its next start on.
 func (x *faultTarget) enableGateways(node, featureLevel int) {
 	n := x.cluster.Node(node)
 	for api, addr := range map[apis.API]*string{apis.Etcd: &n.EtcdAddr, apis.Consul: &n.ConsulAddr, apis.ZooKeeper: &n.ZooKeeperAddr} {
@@ -56,6 +56,7 @@ func (x *faultTarget) startAPIs(featureLevel int) (finish func() error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		},
 	}
+
 	var running []*apis.Workload
 	for _, kind := range apis.Kinds {
 		// Over loopback, each node takes a Consul agent's client for one on its own host.
@@ -105,6 +106,7 @@ func (x *faultTarget) upgrade(t *testing.T) {
 			t.Fatal("slot 0 has moved, which released nodes can get wrong: choose another shardCount")
 		}
 	}
+
 	for i := range x.nodeStates {
 		x.switchProgram(t, i, "")
 	}

@@ -137,9 +137,11 @@ func etcdWatcherBehind(ctx context.Context, n *node) error {
 			return err
 		}
 	}
+
 	if err := fillEtcd(keys)(ctx, n); err != nil {
 		return err
 	}
+
 	notified := make(map[int64]bool)
 	for range keys {
 		resp, err := stream.Recv()
@@ -180,6 +182,7 @@ func etcdWatches(ctx context.Context, n *node) error {
 		}
 		return nil
 	})
+
 	n.t.Logf("%d watches were accepted", accepted.Load())
 	if want := 10 * n.limitMiB; err == nil && accepted.Load() < want {
 		return fmt.Errorf("%d watches were accepted, want at least %d", accepted.Load(), want)

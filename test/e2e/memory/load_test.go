@@ -69,9 +69,9 @@ func retry(ctx context.Context, request func() error) error {
 }
 
 // wantCount returns err, or an error if a response is incomplete.
-func wantCount(what string, got, want int, err error) error {
+func wantCount(noun string, got, want int, err error) error {
 	if err == nil && got != want {
-		return fmt.Errorf("got %d %s, want %d", got, what, want)
+		return fmt.Errorf("got %d %s, want %d", got, noun, want)
 	}
 	return err
 }
@@ -84,6 +84,7 @@ func idleConnections(open step) step {
 		want := min(1000, 3*n.limitMiB)
 		ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 		defer cancel()
+
 		var opened atomic.Int64
 		err := inParallel(attempts, 64, func(int) error {
 			err := open(ctx, n)
@@ -92,6 +93,7 @@ func idleConnections(open step) step {
 			}
 			return err
 		})
+
 		n.t.Logf("%d connections are open", opened.Load())
 		if opened.Load() < want {
 			return fmt.Errorf("%d connections are open, want at least %d: %w", opened.Load(), want, err)

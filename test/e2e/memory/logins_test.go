@@ -35,6 +35,7 @@ func TestMemoryOfLogins(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it takes 30,000 requests")
 	}
+
 	c := cluster.Start(t, cluster.Options{
 		Nodes:  1,
 		Shards: shards,
@@ -47,6 +48,7 @@ func TestMemoryOfLogins(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*loadTimeout)
 	defer cancel()
 	defer n.sampleMemory(cancel)()
+
 	check := func(step string, err error) {
 		t.Helper()
 		if err != nil {
@@ -82,6 +84,7 @@ func TestMemoryOfLogins(t *testing.T) {
 		}
 		return err
 	}
+
 	check("use tokens", inParallel(tokenCount, 8, func(i int) error {
 		return errors.Join(
 			send(http.MethodGet, n.ConsulAddr+"/v1/kv/a", "", tokens[i], http.StatusNotFound),

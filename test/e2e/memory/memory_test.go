@@ -71,12 +71,14 @@ func (c loadCase) run(t *testing.T, limitMiB int64) {
 			t.Errorf("the peak RSS is %d MiB, want less than %d MiB", peak, limitMiB)
 		}
 	}()
+
 	if c.fill != nil {
 		if err := c.fill(ctx, n); err != nil {
 			t.Fatalf("fill: %v", err)
 		}
 		n.restart()
 	}
+
 	var probes sync.WaitGroup
 	defer probes.Wait()
 	defer cancel()
@@ -87,6 +89,7 @@ func (c loadCase) run(t *testing.T, limitMiB int64) {
 		}
 		probes.Go(func() { runProbe(ctx, t, host, request) })
 	}
+
 	if err := c.load(ctx, n); err != nil {
 		t.Errorf("load: %v", err)
 	}

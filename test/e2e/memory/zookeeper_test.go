@@ -217,6 +217,7 @@ func zkWatches(ctx context.Context, n *node) error {
 				z.send(opExists, fmt.Sprintf("/services/orders/requests/%020d", i), true)
 			}
 		})
+
 		accepted := 0
 		for accepted < watches && errors.Is(z.receive(), errNoNode) {
 			accepted++

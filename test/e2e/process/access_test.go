@@ -16,7 +16,8 @@ func (k *kvctl) withToken(token string) *kvctl {
 	return &kvctl{binary: k.binary, env: append(k.env[:len(k.env):len(k.env)], "KVCTL_TOKEN="+token)}
 }
 
-// wantDenied checks that a call was refused for lack of rights, and that its one line on stderr contains some texts.
+// wantDenied checks that a request was denied for lack of permissions, and that its one line on stderr contains some
+// texts.
 func (a kvctlResult) wantDenied(t *testing.T, texts ...string) {
 	t.Helper()
 	if a.status != statusFailed || a.stdout != "" || strings.Count(a.stderr, "\n") != 1 {
@@ -29,8 +30,8 @@ func (a kvctlResult) wantDenied(t *testing.T, texts ...string) {
 	}
 }
 
-// TestEnableAuth: an administrator creates the first users of a new cluster through a node's socket, turns rights on, and
-// gets access again after the last administrator's token was lost.
+// TestEnableAuth: an administrator creates the first users of a new cluster through a node's socket, enables
+// authentication, and regains access after the last administrator's token was lost.
 func TestEnableAuth(t *testing.T) {
 	t.Parallel()
 	auditLog := filepath.Join(t.TempDir(), "audit.log") // all nodes can share it, because each line is one write
@@ -55,19 +56,19 @@ func TestEnableAuth(t *testing.T) {
 	pod := &kvctl{binary: anonymous.binary, env: append(anonymous.env[:len(anonymous.env):len(anonymous.env)], "KVCTL_TOKEN_FILE="+tokenFile)}
 	pod.runOK(t, "put", "pod/1", "v")
 
-	// In observe mode all calls succeed, and the nodes report which calls they would refuse.
+	// In observe mode all requests succeed, and the nodes report which ones they would deny.
 	root.runOK(t, "auth", "observe")
 	cart.runOK(t, "put", "stock/7", "v")
 	anonymous.runOK(t, "put", "shop/1", "v")
-	refused := map[string]bool{}
-	for _, one := range jsonList(t, root.runJSON(t, "auth", "status")["refused"]) {
-		refused[jsonString(t, one.(map[string]any)["user"])] = true
+	denied := map[string]bool{}
+	for _, entry := range jsonList(t, root.runJSON(t, "auth", "status")["refused"]) {
+		denied[jsonString(t, entry.(map[string]any)["user"])] = true
 	}
-	if !refused["cart"] || !refused["anonymous"] || refused["root"] {
-		t.Errorf("auth status reports refusals for %v, want cart and anonymous", refused)
+	if !denied["cart"] || !denied["anonymous"] || denied["root"] {
+		t.Errorf("auth status reports refusals for %v, want cart and anonymous", denied)
 	}
 
-	// Rights can only be turned on with a token, so that no administrator locks himself out.
+	// Authentication can only be enabled with a token, so that administrators cannot lock themselves out.
 	admin.run(t, "auth", "on").wantStatus(t, statusConditionFailed, "token")
 	if a := root.run(t, "auth", "on"); a.status != statusOK || !strings.Contains(a.stderr, "cart") {
 		t.Errorf("auth on: %d, %s%s", a.status, a.stdout, a.stderr)
@@ -86,7 +87,7 @@ func TestEnableAuth(t *testing.T) {
 
 	t.Run("QueuesAndLocks", func(t *testing.T) { testQueueAndLockPermissions(t, root, anonymous, cart) })
 
-	// Disabling a user takes effect at once, even for running watches.
+	// Disabling a user takes effect immediately, even for running watches.
 	watch := cart.start(t, "watch", "--prefix", "shop/", "--initial")
 	watch.readLine(t)
 	if out := root.runOK(t, "user", "disable", "cart"); !strings.Contains(out, "applied on n1, n2 and n3") {
@@ -99,11 +100,11 @@ func TestEnableAuth(t *testing.T) {
 	root.runOK(t, "user", "enable", "cart")
 	wantEqual(t, "value", cart.runOK(t, "get", "shop/1"), "w")
 
-	// If the last administrator has lost his token, he gets a new one through the socket.
+	// If the last administrator's token is lost, a new one can be created through the socket.
 	root.runOK(t, "token", "revoke", jsonString(t, created["token"]))
 	root.run(t, "user", "list").wantDenied(t, "revoked")
-	again := anonymous.withToken(strings.TrimSuffix(admin.runOK(t, "token", "add", "root"), "\n"))
-	if out := again.runOK(t, "user", "list", "-o", "table"); !strings.Contains(out, "cart") {
+	newRoot := anonymous.withToken(strings.TrimSuffix(admin.runOK(t, "token", "add", "root"), "\n"))
+	if out := newRoot.runOK(t, "user", "list", "-o", "table"); !strings.Contains(out, "cart") {
 		t.Errorf("user list prints %q", out)
 	}
 
@@ -117,7 +118,7 @@ func TestEnableAuth(t *testing.T) {
 	for i := range 3 { // any of them may serve the next call
 		eventually(t, func() bool { return strings.Contains(c.Log(i), "reload complete") })
 	}
-	again.runOK(t, "auth", "off")
+	newRoot.runOK(t, "auth", "off")
 	anonymous.runOK(t, "put", "stock/7", "x")
 
 	checkAuditLog(t, auditLog+".old", token, jsonString(t, created["token"]))
@@ -127,11 +128,11 @@ func TestEnableAuth(t *testing.T) {
 	})
 }
 
-// testQueueAndLockPermissions: the rights for queues and locks allow exactly the operations that their names say.
+// testQueueAndLockPermissions: queue and lock permissions allow exactly the operations that their names say.
 func testQueueAndLockPermissions(t *testing.T, root, anonymous, cart *kvctl) {
-	addUser := func(name string, rights ...string) *kvctl {
+	addUser := func(name string, permissions ...string) *kvctl {
 		t.Helper()
-		root.runOK(t, append([]string{"role", "grant", name}, rights...)...)
+		root.runOK(t, append([]string{"role", "grant", name}, permissions...)...)
 		return anonymous.withToken(strings.TrimSuffix(root.runOK(t, "user", "add", name, "--role", name, "--token"), "\n"))
 	}
 	producer, worker := addUser("orderer", "queue-push", "orders"), addUser("worker", "queue", "orders")
@@ -160,6 +161,7 @@ func checkAuditLog(t *testing.T, file string, secrets ...string) {
 			t.Errorf("the audit log contains the token %s", secret)
 		}
 	}
+
 	type event struct {
 		User, Cred, Call, What, Result string
 		Keys                           []string
@@ -179,6 +181,7 @@ func checkAuditLog(t *testing.T, file string, secrets ...string) {
 			found["a refused call with its key"] = true
 		}
 	}
+
 	for _, want := range []string{"the first user, created through the socket", "rights turned on by root", "a refused call with its key"} {
 		if !found[want] {
 			t.Errorf("the audit log lacks %s:\n%s", want, data)

@@ -86,6 +86,7 @@ func TestBadSettings(t *testing.T) {
 		}
 		return path
 	}
+
 	for _, test := range []struct {
 		name  string
 		args  []string
@@ -131,6 +132,7 @@ func TestBadSettings(t *testing.T) {
 			}
 		})
 	}
+
 	for _, args := range [][]string{{}, {"frobnicate"}, {"dev", "--nodes", "2"}, {"dev", "--port", "0"}, {"dev", "x"}, {"version", "x"}, {"help", "frobnicate"}} {
 		cmd := exec.CommandContext(t.Context(), cluster.Build(t), args...)
 		cmd.Dir = t.TempDir()
@@ -154,7 +156,7 @@ func TestPortInUse(t *testing.T) {
 	}
 }
 
-// TestDirectoryInUse: a node refuses a data directory that is in use, or that belongs to a node with other settings.
+// TestDirectoryInUse: a node rejects a data directory that is in use, or that belongs to a node with other settings.
 func TestDirectoryInUse(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
@@ -173,7 +175,8 @@ func TestDirectoryInUse(t *testing.T) {
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 }
 
-// TestDirWithOtherFiles: a node refuses a data directory with other files, and does not change them. It also refuses a file
+// TestDirWithOtherFiles: a node rejects a data directory with other files, and does not change them. It also rejects a
+// file
 // instead of a directory.
 func TestDirWithOtherFiles(t *testing.T) {
 	t.Parallel()
@@ -194,7 +197,8 @@ func TestDirWithOtherFiles(t *testing.T) {
 	wantExit(t, c.Command(0, "--data-dir", thesis), kvdStatusFailed, thesis, "not a directory")
 }
 
-// TestDirectoryOfOtherCluster: a node with the data directory of another cluster is refused by the other nodes, and ends.
+// TestDirectoryOfOtherCluster: a node with the data directory of another cluster is rejected by the other nodes, and
+// exits.
 // The cluster continues to work.
 func TestDirectoryOfOtherCluster(t *testing.T) {
 	t.Parallel()
@@ -225,12 +229,14 @@ func TestSignals(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
+
 		k := newKvctl(t, c.Endpoints()...)
 		if value != "" {
 			wantEqual(t, "value after the restart", k.runOK(t, "get", "k"), value)
 		}
 		value = sig.String()
 		k.runOK(t, "put", "k", value)
+
 		if err := cmd.Process.Signal(sig); err != nil {
 			t.Fatal(err)
 		}
@@ -249,12 +255,14 @@ func TestChangeAllAddresses(t *testing.T) {
 	for i := range 3 {
 		c.Stop(i)
 	}
+
 	c = cluster.Start(t, cluster.Options{Shards: 1, Dir: dir})
 	k := newKvctl(t, c.Node(1).ClientAddr)
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
 	k.runOK(t, "put", "k", "w")
-	// A node is ready when the cluster map has its own addresses. The node that answers here may receive the addresses of
-	// the others a moment later.
+
+	// A node is ready when the cluster map has its own addresses. The node that responds here may receive the others'
+	// addresses slightly later.
 	deadline := time.Now().Add(exitTimeout)
 	for i := 0; i < 3; {
 		n, _ := jsonList(t, k.runJSON(t, "status")["nodes"])[i].(map[string]any)
@@ -266,16 +274,16 @@ func TestChangeAllAddresses(t *testing.T) {
 	}
 }
 
-// corruption is a way to damage a file of a stopped node.
+// corruption is a way to corrupt a stopped node's file.
 type corruption struct {
 	name  string
 	file  string // relative to the data directory
 	apply func(t *testing.T, path string)
-	texts []string // in the error message of the node
+	texts []string // expected in the node's error message
 }
 
-// TestCorruptFiles: a node with a damaged file names the file and does not start. If the damage is only visible when the
-// node reads that part of the file, it may start, but never returns damaged data.
+// TestCorruptFiles: a node with a corrupt file names the file and does not start. If the corruption is only visible when
+// the node reads that part of the file, it may start, but never returns corrupt data.
 func TestCorruptFiles(t *testing.T) {
 	t.Parallel()
 	data := []corruption{
@@ -294,13 +302,14 @@ func TestCorruptFiles(t *testing.T) {
 	t.Run("node", func(t *testing.T) { testCorruptFiles(t, "node", "log/0000000000000001.log", nil) })
 }
 
-func testCorruptFiles(t *testing.T, kind, log string, all []corruption) {
+func testCorruptFiles(t *testing.T, kind, log string, corruptions []corruption) {
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1, Args: []string{"--log-store", kind}})
 	values := writeValues(t, c)
 	c.Stop(0)
 	intact := c.Node(0).DataDir + "-intact"
 	copyDir(t, c.Node(0).DataDir, intact)
-	for _, d := range append(all,
+
+	for _, d := range append(corruptions,
 		corruption{"HalfLog", log, truncateTo(1, 50), []string{log}},
 		corruption{"AlmostNoLog", log, truncateTo(1, 1000000), []string{log}},
 		corruption{"GarbageLog", log, replaceWithGarbage, []string{log}},
@@ -311,11 +320,13 @@ func testCorruptFiles(t *testing.T, kind, log string, all []corruption) {
 			wantExit(t, c.Command(0), kvdStatusFailed, d.texts...)
 		})
 	}
+
 	t.Run("FlippedBytes", func(t *testing.T) {
 		copyDir(t, intact, c.Node(0).DataDir)
 		flipBytes(t, filepath.Join(c.Node(0).DataDir, "shard-1", "data.db"))
 		checkNoWrongValues(t, c, values)
 	})
+
 	copyDir(t, intact, c.Node(0).DataDir)
 	c.StartNode(0)
 	c.WaitHealthy(startTimeout)
@@ -328,13 +339,14 @@ func testCorruptFiles(t *testing.T, kind, log string, all []corruption) {
 	}
 }
 
-// TestLogStore: a node uses the log store with which its data directory was created, and refuses another --log-store.
+// TestLogStore: a node uses the log store with which its data directory was created, and rejects another --log-store.
 // migrate-log converts the logs.
 func TestLogStore(t *testing.T) {
 	t.Parallel()
 	c := cluster.New(t, cluster.Options{Nodes: 1, Shards: 2})
 	dir := c.Node(0).DataDir
 	wantExit(t, c.Command(0, "--log-store", "paper"), kvdStatusUsage, "--log-store", "paper", "boltdb", "node")
+
 	first := c.Command(0, "--log-store", "node")
 	if err := first.Start(); err != nil {
 		t.Fatal(err)
@@ -346,14 +358,17 @@ func TestLogStore(t *testing.T) {
 	}
 	_ = first.Wait() // it was killed
 	wantExit(t, c.Command(0, "--log-store", "boltdb"), kvdStatusUsage, "--log-store", dir, `"node"`, `"boltdb"`, "omit")
+
 	c.StartNode(0) // without --log-store
 	c.WaitHealthy(startTimeout)
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
-	// To the other log store and back. The last migration has nothing to do.
+
+	// Migrate to the other log store and back. The last migration has nothing to do.
 	wantExit(t, migrateLog(t, dir, "boltdb"), kvdStatusFailed, "in use", dir)
 	c.Stop(0)
 	wantExit(t, migrateLog(t, dir, ""), kvdStatusUsage, "--to")
 	wantExit(t, migrateLog(t, filepath.Dir(dir), "boltdb"), kvdStatusFailed, "not a kvd data directory")
+
 	for _, kind := range []string{"boltdb", "node", "node"} {
 		if out, err := migrateLog(t, dir, kind).CombinedOutput(); err != nil || !strings.Contains(string(out), kind) {
 			t.Fatalf("migrate to %s: %s, %v", kind, out, err)
@@ -363,6 +378,7 @@ func TestLogStore(t *testing.T) {
 		if (boltErr == nil) != (kind == "boltdb") || (nodeErr == nil) != (kind == "node") {
 			t.Errorf("after the migration to %s: log.db: %v, log: %v", kind, boltErr, nodeErr)
 		}
+
 		c.StartNode(0)
 		c.WaitHealthy(startTimeout)
 		wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
@@ -425,25 +441,27 @@ func flipBytes(t *testing.T, path string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	flipped := 0
 	for i := 0; ; flipped++ {
-		at := bytes.Index(data[i:], []byte("k077/k077/"))
-		if at < 0 {
+		offset := bytes.Index(data[i:], []byte("k077/k077/"))
+		if offset < 0 {
 			break
 		}
-		data[i+at] ^= 0x20
-		i += at + 5
+		data[i+offset] ^= 0x20
+		i += offset + 5
 	}
 	if flipped == 0 {
 		t.Fatal("the file does not contain the value of k077")
 	}
+
 	if err := os.WriteFile(path, data, 0o600); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// checkNoWrongValues starts node 0, in which the value of k077 is damaged. The node has to end with an error that reports
-// the damage, and must never return a wrong value.
+// checkNoWrongValues starts node 0, in which the value of k077 is corrupt. The node has to exit with an error that reports
+// the corruption, and must never return a wrong value.
 func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]string) {
 	t.Helper()
 	cmd := c.Command(0)
@@ -456,6 +474,7 @@ func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]stri
 	defer cancel()
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait(); cancel() }()
+
 	cl, err := client.New(client.Config{Endpoints: c.Endpoints()})
 	if err != nil {
 		t.Fatal(err)
@@ -466,6 +485,7 @@ func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]stri
 		t.Errorf("the damaged value was served, %.20q", kv.Value)
 	}
 	t.Logf("get of the damaged value returns %v", err)
+
 	for kv, err := range cl.Range(ctx) {
 		if err != nil {
 			t.Logf("range over the damaged value returns %v", err)
@@ -475,6 +495,7 @@ func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]stri
 			t.Errorf("range served a wrong value of %s: %.20q", kv.Key, kv.Value)
 		}
 	}
+
 	select {
 	case <-ended:
 	case <-time.After(exitTimeout):

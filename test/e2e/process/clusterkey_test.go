@@ -17,22 +17,24 @@ func TestChangeClusterKey(t *testing.T) {
 	// concat is cat FROM... > TO.
 	concat := func(to string, from ...string) {
 		t.Helper()
-		var all []byte
+		var combined []byte
 		for _, name := range from {
 			data, err := os.ReadFile(path(name))
 			if err != nil {
 				t.Fatal(err)
 			}
-			all = append(all, data...)
+			combined = append(combined, data...)
 		}
-		if err := os.WriteFile(path(to), all, 0o600); err != nil {
+		if err := os.WriteFile(path(to), combined, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	local := newKvctl(t)
 	local.runOK(t, "cert", "create-key", path("cluster.key"))
 	local.runOK(t, "cert", "create-client", "alice", "--cluster-key-file", path("cluster.key"), "--certs", dir)
 	concat("clients.crt", "cluster.crt")
+
 	c := cluster.New(t, cluster.Options{})
 	start := func(i int, key string) {
 		t.Helper()
@@ -44,6 +46,7 @@ func TestChangeClusterKey(t *testing.T) {
 		start(i, "cluster.key")
 	}
 	c.WaitHealthy(startTimeout)
+
 	k := newKvctl(t, c.Endpoints()...)
 	checkClients := func(step string) {
 		t.Helper()

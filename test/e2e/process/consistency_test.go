@@ -49,6 +49,7 @@ func TestCheckConsistency(t *testing.T) {
 	c.StartNode(altered)
 	c.WaitHealthy(30 * time.Second)
 	k.runOK(t, "check", "disk") // each record is valid by itself, so this check finds nothing
+
 	a = k.run(t, "check", "consistency", "-o", "json")
 	a.wantStatus(t, statusFailed, "replicas differ", "docs/operations/troubleshooting.md")
 	found := decodeObject(t, a.stdout)
@@ -67,6 +68,7 @@ func TestCheckConsistency(t *testing.T) {
 			wantEqual(t, fmt.Sprintf("verdict of shard %v on %v", s["shard"], r["node"]), r["verdict"], want)
 		}
 	}
+
 	a = k.run(t, "check", "consistency")
 	a.wantStatus(t, statusFailed, "replicas differ")
 	if want := fmt.Sprintf("shard %d on n3 is different: its data differs", shard); !strings.Contains(a.stdout, want) {
@@ -78,9 +80,10 @@ func TestCheckConsistency(t *testing.T) {
 func wantVerdicts(t *testing.T, found map[string]any, shards int, want map[string]string) {
 	t.Helper()
 	wantFields(t, found, "consistent:bool", "shards:list")
-	all := jsonList(t, found["shards"])
-	wantEqual(t, "number of shards, the meta shard included", len(all), shards+1)
-	for _, s := range all {
+	results := jsonList(t, found["shards"])
+	wantEqual(t, "number of shards, the meta shard included", len(results), shards+1)
+
+	for _, s := range results {
 		s := wantFields(t, s, "shard:number", "revision:number", "verdict:string", "replicas:list", "copies:list")
 		replicas := jsonList(t, s["replicas"])
 		wantEqual(t, "number of replicas", len(replicas), len(want))
@@ -126,13 +129,14 @@ func startLoad(t *testing.T, cl *client.Client) (stop func() int) {
 			}
 		})
 	}
-	return func() (all int) {
+
+	return func() (total int) {
 		cancel()
 		wg.Wait()
 		for _, n := range counts {
-			all += n
+			total += n
 		}
-		return all
+		return total
 	}
 }
 
@@ -146,6 +150,7 @@ func alterValue(t *testing.T, dir string, shards int, key string) int {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		found := false // whether the shard has the key
 		err = db.Update(func(tx *bbolt.Tx) error {
 			live := tx.Bucket([]byte("cur"))
@@ -154,6 +159,7 @@ func alterValue(t *testing.T, dir string, shards int, key string) int {
 				return nil
 			}
 			found = true
+
 			// The format of store/record.go: header, CRC32C of key, header and value, value.
 			const header, value = 1 + 4*8, 1 + 4*8 + 4
 			record[value] ^= 1

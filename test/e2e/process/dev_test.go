@@ -39,6 +39,7 @@ func startDev(t *testing.T, dir string, args ...string) *devProcess {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = cmd.Process.Kill() }) // fails if it has ended
+
 	r := &devProcess{cmd: cmd}
 	ready := make(chan bool, 1)
 	go func() {
@@ -52,6 +53,7 @@ func startDev(t *testing.T, dir string, args ...string) *devProcess {
 		}
 		ready <- false
 	}()
+
 	select {
 	case ok := <-ready:
 		if !ok {
@@ -126,10 +128,12 @@ func TestDev(t *testing.T) {
 				"--zookeeper-port", fmt.Sprint(base + 5), "--nodes", fmt.Sprint(nodes), "--allowed-hosts",
 				"db.example.com,kvd.example.com",
 			}
+
 			began := time.Now()
 			r := startDev(t, dir, args...)
 			r.runPrintedExample(t, dir, "put")
 			t.Logf("first put %v after the start", time.Since(began))
+
 			count := 0
 			for _, line := range r.lines {
 				if strings.HasPrefix(line, "node n") && strings.Contains(line, fmt.Sprintf(" etcd 127.0.0.1:%d ", base+3+count*10)) {
@@ -145,6 +149,7 @@ func TestDev(t *testing.T) {
 			if got := r.runPrintedExample(t, dir, "get"); got != "world" {
 				t.Errorf("got %q", got)
 			}
+
 			for port, path := range map[int]string{2: "/livez", 3: "/version", 4: "/v1/agent/self"} {
 				for host, want := range map[string]int{"kvd.example.com": http.StatusOK, "evil.example.com": http.StatusMisdirectedRequest} {
 					url := fmt.Sprintf("http://127.0.0.1:%d%s", base+port, path)
@@ -181,6 +186,7 @@ func TestClusterScript(t *testing.T) {
 	for _, name := range []string{"kvd", "kvctl"} {
 		copyFile(t, filepath.Join(filepath.Dir(cluster.Build(t)), name), filepath.Join(root, "bin", name))
 	}
+
 	base := cluster.FreeBase(t)
 	script := func(want int, args ...string) string {
 		t.Helper()
@@ -195,11 +201,12 @@ func TestClusterScript(t *testing.T) {
 		}
 		return string(out)
 	}
-	wantText := func(what, got string, want ...string) {
+
+	wantText := func(label, got string, want ...string) {
 		t.Helper()
 		for _, w := range want {
 			if !strings.Contains(got, w) {
-				t.Errorf("%s: %q is missing in\n%s", what, w, got)
+				t.Errorf("%s: %q is missing in\n%s", label, w, got)
 			}
 		}
 	}
@@ -209,18 +216,20 @@ func TestClusterScript(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused := script(statusFailed, "start")
+	output := script(statusFailed, "start")
 	other.Close()
-	wantText("start with a port in use", refused, fmt.Sprint("port ", base+11, " is in use"))
-	if strings.Contains(refused, "started") {
-		t.Errorf("the script started nodes although a port is in use:\n%s", refused)
+	wantText("start with a port in use", output, fmt.Sprint("port ", base+11, " is in use"))
+	if strings.Contains(output, "started") {
+		t.Errorf("the script started nodes although a port is in use:\n%s", output)
 	}
+
 	blocked := filepath.Join(root, "data", "n3")
 	copyFile(t, "dev_test.go", blocked)
 	wantText("start of a node that cannot run", script(statusFailed, "start"), "n3 exited", "not a directory")
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
+
 	wantText("start", script(statusOK, "start"), "n3 started", "the cluster is healthy")
 	wantText("start again", script(statusOK, "start"), "n1 is already running")
 	wantText("status", script(statusOK, "status"), "n1 is running (pid ", "n3 is running (pid ")

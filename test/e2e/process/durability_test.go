@@ -100,7 +100,7 @@ func TestKillNodesUnderLoad(t *testing.T) {
 	checkDisk(t, cl)
 }
 
-// TestKillWholeCluster: no acknowledged write is lost when all nodes are killed at once, twice.
+// TestKillWholeCluster: no acknowledged write is lost when all nodes are killed simultaneously, twice.
 func TestKillWholeCluster(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{})
@@ -153,6 +153,7 @@ func TestOneNodeKeepsItsData(t *testing.T) {
 		if _, err := cl.Put(t.Context(), fmt.Sprintf("k%d", i), []byte("v")); err != nil {
 			t.Fatal(err)
 		}
+
 		if i == 1 {
 			c.Stop(0)
 		} else {
@@ -160,6 +161,7 @@ func TestOneNodeKeepsItsData(t *testing.T) {
 		}
 		c.StartNode(0)
 		c.WaitHealthy(20 * time.Second)
+
 		for k := range i + 1 {
 			if _, err := cl.Get(t.Context(), fmt.Sprintf("k%d", k)); err != nil {
 				t.Fatalf("after restart %d: get k%d: %v", i, k, err)
@@ -179,6 +181,7 @@ func TestNoQuorum(t *testing.T) {
 		t.Fatal(err)
 	}
 	awaitReplicasCaughtUp(t, cl)
+
 	c.Kill(1)
 	c.Kill(2)
 	impatient, err := client.New(client.Config{Endpoints: c.Endpoints(), Timeout: 3 * time.Second}) // without a quorum, calls take this long
@@ -186,6 +189,7 @@ func TestNoQuorum(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer impatient.Close()
+
 	if _, err := impatient.Put(t.Context(), "k", []byte("w")); !errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrOutcomeUnknown) {
 		t.Errorf("put without a quorum: %v", err)
 	}
@@ -196,6 +200,7 @@ func TestNoQuorum(t *testing.T) {
 	if err != nil || string(kv.Value) != "v" {
 		t.Errorf("stale get without a quorum: %q, %v", kv.Value, err)
 	}
+
 	c.StartNode(1)
 	c.StartNode(2)
 	c.WaitHealthy(30 * time.Second)
@@ -214,17 +219,18 @@ func awaitReplicasCaughtUp(t *testing.T, cl *client.Client) {
 		if err != nil {
 			return false
 		}
-		all := true
+		allApplied := true
 		for _, sh := range st.Shards {
 			if applied[sh.ID] == 0 && sh.Leader != "" {
 				applied[sh.ID] = sh.Applied
 			}
 			for _, r := range sh.Replicas {
-				all = all && applied[sh.ID] > 0 && r.Applied >= applied[sh.ID]
+				allApplied = allApplied && applied[sh.ID] > 0 && r.Applied >= applied[sh.ID]
 			}
 		}
-		return all
+		return allApplied
 	}
+
 	for end := time.Now().Add(startTimeout); !caughtUp(); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatal("the replicas did not catch up")

@@ -43,6 +43,7 @@ func runExamples(t *testing.T, c *cluster.Cluster, file string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	program := strings.Replace(string(source), "package "+parsed.Name.Name, "package main", 1)
 	program += fmt.Sprintf("\nfunc endpoints() []string { return %#v }\nfunc main() {\n", c.Endpoints())
 	for _, decl := range parsed.Decls {
@@ -54,6 +55,7 @@ func runExamples(t *testing.T, c *cluster.Cluster, file string) string {
 	if err := os.WriteFile(main, []byte(program+"}\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "go", "run", main)

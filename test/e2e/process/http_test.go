@@ -121,8 +121,8 @@ func fetchPage(t *testing.T, addr, path string) (int, string) {
 	return resp.StatusCode, string(body)
 }
 
-// fetchPageWhenReady is like fetchPage, but repeats the request as long as the node is not ready: on a busy machine, a
-// shard can be without a leader for a moment.
+// fetchPageWhenReady is like fetchPage, but retries as long as the node is not ready: on a busy host, a shard can briefly
+// be without a leader.
 func fetchPageWhenReady(t *testing.T, addr, path string) (status int, body string) {
 	t.Helper()
 	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
@@ -134,11 +134,11 @@ func fetchPageWhenReady(t *testing.T, addr, path string) (status int, body strin
 }
 
 func testMetrics(t *testing.T, c *cluster.Cluster, cl *client.Client) {
-	all := make([]client.Op, 64) // on all shards
-	for i := range all {
-		all[i] = client.OpPut(strconv.Itoa(i), nil)
+	puts := make([]client.Op, 64) // enough to reach all shards
+	for i := range puts {
+		puts[i] = client.OpPut(strconv.Itoa(i), nil)
 	}
-	if _, err := cl.Txn(t.Context(), client.Txn{Then: all}); err != nil {
+	if _, err := cl.Txn(t.Context(), client.Txn{Then: puts}); err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"/backups", kvdpb.MirrorNotePrefix + "west"} {
@@ -146,6 +146,7 @@ func testMetrics(t *testing.T, c *cluster.Cluster, cl *client.Client) {
 			t.Fatal(err)
 		}
 	}
+
 	var types, samples map[string]string
 	eventually(t, func() bool { // appears after all nodes have reported to the leader of the meta shard
 		types, samples = scrapeMetrics(t, c)
@@ -156,6 +157,7 @@ func testMetrics(t *testing.T, c *cluster.Cluster, cl *client.Client) {
 			t.Errorf("/metrics has no %s, which the alerts or the dashboard in deploy use", name)
 		}
 	}
+
 	for _, f := range requiredMetrics {
 		if types[f.name] != f.kind {
 			t.Errorf("/metrics has %s as a %q, want a %s", f.name, types[f.name], f.kind)
@@ -177,6 +179,7 @@ func scrapeMetrics(t *testing.T, c *cluster.Cluster) (types, samples map[string]
 		if status != http.StatusOK {
 			t.Fatalf("/metrics: status %d", status)
 		}
+
 		lines := bufio.NewScanner(strings.NewReader(body))
 		for lines.Scan() {
 			fields := strings.Fields(lines.Text())
@@ -263,6 +266,7 @@ func testGRPC(t *testing.T, addr string) {
 			return health.Status == grpc_health_v1.HealthCheckResponse_SERVING
 		})
 	}
+
 	stream, err := grpc_reflection_v1.NewServerReflectionClient(conn).ServerReflectionInfo(ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -277,6 +281,7 @@ func testGRPC(t *testing.T, addr string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var names []string
 	for _, s := range response.GetListServicesResponse().GetService() {
 		names = append(names, s.Name)
@@ -306,6 +311,7 @@ func testNoQuorum(t *testing.T, c *cluster.Cluster) {
 	if status, body := fetchPage(t, addr, "/livez"); status != http.StatusOK {
 		t.Errorf("/livez without a quorum: %d %q: a restart would not help", status, body)
 	}
+
 	k := newKvctl(t, c.Endpoints()...)
 	var calls []*kvctlProcess
 	for _, args := range [][]string{{"put", "k", "w"}, {"get", "k"}, {"del", "k"}, {"range"}} {
@@ -316,6 +322,7 @@ func testNoQuorum(t *testing.T, c *cluster.Cluster) {
 	for _, call := range calls {
 		call.awaitEnd(t).wantStatus(t, statusFailed)
 	}
+
 	a := k.run(t, "check", "health", "--timeout", "10s")
 	a.wantStatus(t, statusFailed)
 	if !strings.Contains(a.stdout, "n2") || !strings.Contains(a.stdout, "n3") {
@@ -327,6 +334,7 @@ func testNoQuorum(t *testing.T, c *cluster.Cluster) {
 	}
 	wantEqual(t, "stale value", k.runOK(t, "get", "k", "--stale"), "v")
 	patient.awaitEnd(t).wantStatus(t, statusFailed, "the cluster is reachable, but", "quorum")
+
 	c.Kill(0)
 	k.run(t, "put", "k", "w", "--timeout", "5s").wantStatus(t, statusFailed, "is kvd running")
 }

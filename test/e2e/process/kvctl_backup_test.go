@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestBackupAndRestore: a backup can be restored into an empty cluster of another size, with the same revisions, rights and
-// keyspaces.
+// TestBackupAndRestore: a backup can be restored into an empty cluster of another size, with the same revisions,
+// permissions and keyspaces.
 func TestBackupAndRestore(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -35,14 +35,15 @@ func TestBackupAndRestore(t *testing.T) {
 	k.runOK(t, "policy", "set", "--heal-after", "37m")
 	k.runOK(t, "etcd", "create", "events", "--shard", "3")
 	// keyspaces returns the names of the keyspaces, each with the prefix of its keys.
-	keyspaces := func(k *kvctl) (all string) {
+	keyspaces := func(k *kvctl) (summary string) {
 		t.Helper()
-		for _, one := range k.runJSON(t, "etcd", "list")["keyspaces"].([]any) {
-			space := one.(map[string]any)
-			all += fmt.Sprint(space["name"], "=", space["prefix"], " ")
+		for _, entry := range k.runJSON(t, "etcd", "list")["keyspaces"].([]any) {
+			space := entry.(map[string]any)
+			summary += fmt.Sprint(space["name"], "=", space["prefix"], " ")
 		}
-		return all
+		return summary
 	}
+
 	created := wantFields(t, k.runJSON(t, "backup", "create", dir), "cluster:string", "revision:number",
 		"time:string", "keys:number", "leased:number", "bytes:number", "stored:number", "restorable_to:string")
 	wantEqual(t, "keys", created["keys"], "27")
@@ -62,6 +63,7 @@ func TestBackupAndRestore(t *testing.T) {
 	if jsonString(t, restored.runJSON(t, "get", "service")["lease"]) == "" {
 		t.Error("the restored key has no lease, want its TTL")
 	}
+
 	restored.runOK(t, "del", "service")
 	k.runOK(t, "del", "later")
 	k.runOK(t, "del", "service")
@@ -73,7 +75,8 @@ func TestBackupAndRestore(t *testing.T) {
 		t.Errorf("the restored cluster has revision %d after a put, and the old one had %d", revision, oldRevision)
 	}
 	restored.runOK(t, "check", "consistency")
-	restored.runOK(t, "etcd", "create", "events", "--shard", "1") // the API servers of Kubernetes need it at once
+
+	restored.runOK(t, "etcd", "create", "events", "--shard", "1") // Kubernetes API servers need it immediately
 	if before, after := keyspaces(k), keyspaces(restored); after == before {
 		t.Fatalf("both clusters have the keyspaces %q before they are restored", after)
 	}
@@ -116,6 +119,7 @@ func TestBackupFollow(t *testing.T) {
 	old := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2})
 	k := newKvctl(t, old.Endpoints()...)
 	k.runOK(t, "put", "a", "1")
+
 	// putAndAwait writes a key, and waits until the archive has this change.
 	putAndAwait := func(key string) {
 		t.Helper()
@@ -136,6 +140,7 @@ func TestBackupFollow(t *testing.T) {
 			return !out.Backups[0].To.Before(client.TimeOf(written).Truncate(time.Millisecond)) // the precision of the list
 		})
 	}
+
 	for i := range 2 {
 		follow := k.start(t, "backup", "follow", dir, "--every", "1s")
 		putAndAwait(fmt.Sprint("seen", i))
@@ -145,9 +150,11 @@ func TestBackupFollow(t *testing.T) {
 		_ = follow.cmd.Wait()
 		k.runOK(t, "put", fmt.Sprint("between", i), "y")
 	}
+
 	// Without a running follow, the nodes report the rising age of the backup.
 	k.runUntilOK(t, "check", "health", "--max-backup-age", "1h")
-	hasOneProblem := func(maxAge string) func() bool { // on a busy machine, a slow node can be another problem for a moment
+	// On a busy host, a slow node can briefly be a second problem.
+	hasOneProblem := func(maxAge string) func() bool {
 		return func() bool {
 			return strings.Contains(k.run(t, "check", "health", "--max-backup-age", maxAge, "-o", "json").stderr, " 1 problem")
 		}

@@ -76,6 +76,7 @@ func TestKilledFollow(t *testing.T) {
 	old := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 3})
 	k := newKvctl(t, old.Endpoints()...)
 	follow := func() *kvctlProcess { return k.start(t, "backup", "follow", dir, "--every", "100ms") }
+
 	const kills, step = 10, 60 * time.Millisecond
 	for i := range kills {
 		f := follow()
@@ -89,6 +90,7 @@ func TestKilledFollow(t *testing.T) {
 		}
 		f.awaitEnd(t)
 	}
+
 	between, want := timeBetweenWrites(), k.runOK(t, "range", "-o", "table")
 	k.runOK(t, "put", "later", "x")
 	f := follow()
@@ -100,7 +102,7 @@ func TestKilledFollow(t *testing.T) {
 	wantEqual(t, "restored keys", restored.runOK(t, "range", "-o", "table"), want)
 }
 
-// TestCorruptBackup: if a file of an archive is damaged, the commands that need it name this file.
+// TestCorruptBackup: if a file of an archive is corrupt, the commands that need it name this file.
 func TestCorruptBackup(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -112,6 +114,7 @@ func TestCorruptBackup(t *testing.T) {
 	if err != nil || len(files) != 3 {
 		t.Fatalf("%q, %v", files, err)
 	}
+
 	fresh := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 2})
 	restored := newKvctl(t, fresh.Endpoints()...)
 	for _, file := range files {
@@ -122,6 +125,7 @@ func TestCorruptBackup(t *testing.T) {
 		if err := os.WriteFile(file, intact[:len(intact)/2], 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		k.run(t, "backup", "verify", dir).wantStatus(t, statusFailed, filepath.Base(file))
 		restore := []string{"backup", "restore", dir}
 		if filepath.Base(file) == "access.json" {
@@ -132,6 +136,7 @@ func TestCorruptBackup(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	restored.runOK(t, "backup", "restore", dir)
 	wantEqual(t, "restored key", restored.runOK(t, "get", "a"), "1")
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestDebugZip: the archive for bug reports has the diagnostics of each node, names nodes that do not answer, and contains
-// no data of users.
+// TestDebugZip: the archive for bug reports has the diagnostics of each node, names unreachable nodes, and contains no
+// user data.
 func TestDebugZip(t *testing.T) {
 	t.Parallel()
 	const secret = "hushhush"
@@ -39,12 +39,14 @@ func TestDebugZip(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	files := unzip(t, data)
 	for name, content := range files {
 		if strings.Contains(content, secret) || strings.Contains(content, fmt.Sprintf("%x", secret)) {
 			t.Errorf("%s contains data of users", name)
 		}
 	}
+
 	for name, want := range map[string]string{
 		"README.txt":              "node " + c.Node(2).Name + ": ",
 		"cluster/status.json":     `"shards":[`,
@@ -59,9 +61,10 @@ func TestDebugZip(t *testing.T) {
 			t.Errorf("%s does not contain %q: %.300q", name, want, files[name])
 		}
 	}
-	if all := files["nodes/n1/log.txt"] + files["nodes/n2/log.txt"]; !strings.Contains(all, "lock=...") {
-		t.Errorf("no log has the forced release of a lock:\n%s", all)
+	if logs := files["nodes/n1/log.txt"] + files["nodes/n2/log.txt"]; !strings.Contains(logs, "lock=...") {
+		t.Errorf("no log has the forced release of a lock:\n%s", logs)
 	}
+
 	if piped := unzip(t, []byte(k.runOK(t, "debug", "zip", "-"))); len(piped) != len(files) {
 		t.Errorf("the archive on stdout has %d files, want %d", len(piped), len(files))
 	}
@@ -74,6 +77,7 @@ func unzip(t *testing.T, data []byte) map[string]string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	files := map[string]string{}
 	for _, f := range z.File {
 		r, err := f.Open()

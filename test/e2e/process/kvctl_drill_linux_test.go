@@ -106,6 +106,7 @@ func TestKilledDrill(t *testing.T) {
 	if info, err := os.Stat(filepath.Dir(socket)); err != nil || info.Mode().Perm() != 0o700 {
 		t.Errorf("the directory of the socket %q: %v, %v", socket, info, err)
 	}
+
 	drill.signal(t, os.Kill)
 	wantEqual(t, "status of the drill", drill.awaitEnd(t).status, statusKilled)
 	if left, err := os.ReadDir(tmp); err != nil || len(left) > 0 {
@@ -123,20 +124,20 @@ func TestKilledDrill(t *testing.T) {
 }
 
 // childrenOf returns the ids of the child processes of a process.
-func childrenOf(t *testing.T, pid int) (all []string) {
+func childrenOf(t *testing.T, pid int) (pids []string) {
 	t.Helper()
 	files, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, file := range files {
-		some, err := os.ReadFile(file)
+		data, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		all = append(all, strings.Fields(string(some))...)
+		pids = append(pids, strings.Fields(string(data))...)
 	}
-	return all
+	return pids
 }
 
 // TestRestoreDuringCompact: while a restore waits for a slow archive, the cluster compacts its history. The restore still
@@ -153,12 +154,14 @@ func TestRestoreDuringCompact(t *testing.T) {
 	}
 	k.runWithStdin(t, strings.NewReader(lines.String()), "import", "-").wantStatus(t, statusOK)
 	k.runOK(t, "backup", "create", dir)
+
 	part := newSlowFile(t, filepath.Join(dir, "*", "base", "*", "00000.zst"))
 	restore := k.start(t, "backup", "restore", dir, "--prefix", "big/", "--dry-run", "-o", "json")
 	send := part.awaitReader(t)
 	k.runOK(t, "put", "big/58", "changed")
 	k.runOK(t, "compact")
 	send()
+
 	a := restore.awaitEnd(t)
 	a.wantStatus(t, statusOK)
 	wantEqual(t, "unchanged keys", decodeObject(t, a.stdout)["same"], keys)

@@ -12,11 +12,13 @@ import (
 	"github.com/kvd-io/kvd/test/integration/etcdapi"
 )
 
-// TestCreateKeyspace: after "kvctl etcd create", nodes with a port for the keyspace serve it at once, on the requested shard.
+// TestCreateKeyspace: after "kvctl etcd create", nodes with a port for the keyspace serve it immediately, on the requested
+// shard.
 func TestCreateKeyspace(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, Args: []string{"--listen-etcd", "127.0.0.1:0,127.0.0.1:0=events"}})
 	k := newKvctl(t, c.Node(0).ClientAddr)
+
 	k.run(t, "etcd", "create", "events", "--shard", "7").wantStatus(t, statusConditionFailed, "there is no shard 7")
 	if out := k.runOK(t, "etcd", "create", "events", "--shard", "2"); !strings.Contains(out, "on shard 2") || strings.Contains(out, "no node") {
 		t.Errorf("create prints %q", out)
@@ -25,6 +27,7 @@ func TestCreateKeyspace(t *testing.T) {
 	if out := k.runOK(t, "etcd", "create", "logs"); !strings.Contains(out, "--listen-etcd HOST:PORT=logs") {
 		t.Errorf("create without a node that serves it prints %q", out)
 	}
+
 	spaces := jsonList(t, wantFields(t, k.runJSON(t, "etcd", "list"), "keyspaces:list")["keyspaces"])
 	if len(spaces) != 3 {
 		t.Fatalf("the keyspaces are %v", spaces)
@@ -46,7 +49,7 @@ func TestCreateKeyspace(t *testing.T) {
 	}
 }
 
-// TestEtcdMembers: all nodes return the same members and the same hash of the data to etcd's clients.
+// TestEtcdMembers: all nodes return the same members and the same hash of the data to etcd clients.
 func TestEtcdMembers(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Args: []string{"--listen-etcd", "127.0.0.1:0"}})
@@ -57,6 +60,7 @@ func TestEtcdMembers(t *testing.T) {
 		endpoints = jsonList(t, wantFields(t, spaces[0], "name:string", "shard:number", "prefix:string", "endpoints:list")["endpoints"])
 		return len(endpoints) == 3
 	})
+
 	conns := map[uint64]*etcdapi.Conn{}
 	var members string
 	for _, addr := range endpoints {
@@ -76,6 +80,7 @@ func TestEtcdMembers(t *testing.T) {
 		members = fmt.Sprint(resp.Members)
 		conns[resp.Header.MemberId] = conn
 	}
+
 	put, err := slices.Collect(maps.Values(conns))[0].KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("k"), Value: []byte("v")})
 	if err != nil {
 		t.Fatal(err)
@@ -87,6 +92,7 @@ func TestEtcdMembers(t *testing.T) {
 			t.Fatal(err)
 		}
 		hashes[hash.Hash] = true
+
 		var state *etcdpb.StatusResponse
 		eventually(t, func() bool { // there may be an election
 			state, err = conn.Maintenance.Status(t.Context(), &etcdpb.StatusRequest{})
@@ -98,6 +104,7 @@ func TestEtcdMembers(t *testing.T) {
 		if conns[state.Leader] == nil {
 			t.Errorf("according to member %x, the leader is %x, which is no member", id, state.Leader)
 		}
+
 		_, err = conn.Maintenance.MoveLeader(t.Context(), &etcdpb.MoveLeaderRequest{TargetID: id})
 		if err == nil || (!strings.Contains(err.Error(), "etcdserver: not leader") && !strings.Contains(err.Error(), "etcdserver: bad leader transferee")) {
 			t.Errorf("MoveLeader to a member that leads already, or on a follower, returns %v", err)

@@ -19,6 +19,7 @@ func TestImportFromConsul(t *testing.T) {
 		return k.runWithStdin(t, strings.NewReader(exported), append([]string{"import", "-"}, args...)...)
 	}
 	runImport("--into", "{consul/dc1}k").wantStatus(t, statusOK, "")
+
 	callConsul := func(method, path string, response any) {
 		t.Helper()
 		req, err := http.NewRequestWithContext(t.Context(), method, "http://"+c.Node(0).ConsulAddr+"/v1/"+path, nil)
@@ -34,6 +35,7 @@ func TestImportFromConsul(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	// A second import replaces the flags, and does not release the lock of a key.
 	var session struct{ ID string }
 	var done bool
@@ -44,6 +46,7 @@ func TestImportFromConsul(t *testing.T) {
 	}
 	callConsul(http.MethodPut, "kv/app/b?flags=7", &done)
 	runImport("--into", "{consul/dc1}k").wantStatus(t, statusOK, "")
+
 	var got []struct {
 		Key, Value, Session string
 		Flags, LockIndex    uint64
@@ -55,6 +58,7 @@ func TestImportFromConsul(t *testing.T) {
 	if got[0].Session != session.ID || got[0].LockIndex != 1 {
 		t.Errorf("after the import, %+v is no longer locked by %s", got[0], session.ID)
 	}
+
 	if got := runImport("--into", "{consul/dc1}k", "--create-only"); !strings.Contains(got.stdout, "kept 2 existing keys") {
 		t.Errorf("with --create-only: %+v", got)
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// regions has two clusters with rights turned on, east and west. Its kvctl has a context for the administrator of each.
+// regions has two clusters with authentication enabled, east and west. Its kvctl has a context for each administrator.
 type regions struct {
 	*kvctl
 	dir        string // has a file with the administrator's token for each cluster
@@ -27,6 +27,7 @@ func startRegions(t *testing.T) *regions {
 	dir := t.TempDir()
 	m := &regions{kvctl: newKvctl(t), dir: dir, clusters: map[string]*cluster.Cluster{}, appClients: map[string]*client.Client{}}
 	m.env = []string{"KVCTL_CONFIG=" + filepath.Join(dir, "contexts.yaml")}
+
 	for _, name := range []string{"east", "west"} {
 		c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 3})
 		m.clusters[name] = c
@@ -36,6 +37,7 @@ func startRegions(t *testing.T) *regions {
 		}
 		m.runOK(t, "context", "add", name, "--endpoints", strings.Join(c.Endpoints(), ","), "--token-file", filepath.Join(dir, name))
 		m.runOK(t, "--context", name, "auth", "on")
+
 		m.runOK(t, "--context", name, "role", "grant", "app", "read,write", "shop/")
 		token = m.runOK(t, "--context", name, "user", "add", "app", "--role", "app", "--token")
 		app, err := client.New(client.Config{Endpoints: c.Endpoints(), Token: strings.TrimSpace(token), Timeout: startTimeout})
@@ -48,7 +50,7 @@ func startRegions(t *testing.T) *regions {
 	return m
 }
 
-// startWrites starts eight writers, which put keys until the cluster refuses writes, or stop is closed. wait then returns
+// startWrites starts eight writers, which put keys until the cluster denies writes, or stop is closed. wait then returns
 // the revision of each acknowledged key.
 func (m *regions) startWrites(t *testing.T, to string, stop <-chan struct{}) (wait func() map[string]uint64) {
 	var mu sync.Mutex // guards acknowledged
@@ -62,6 +64,7 @@ func (m *regions) startWrites(t *testing.T, to string, stop <-chan struct{}) (wa
 					return
 				default:
 				}
+
 				key := fmt.Sprintf("shop/%s/%d/%d", to, i, n)
 				res, err := m.appClients[to].Put(t.Context(), key, []byte("v"))
 				if errors.Is(err, client.ErrDenied) {
@@ -127,7 +130,7 @@ func TestMirror(t *testing.T) {
 	waitForWrites := m.startWrites(t, "east", nil)
 	time.Sleep(500 * time.Millisecond)
 	m.runOK(t, "context", "add", "night", "--endpoints", strings.Join(m.clusters["west"].Endpoints(), ","), "--token-file", filepath.Join(m.dir, "west"))
-	// Each cluster has tokens of its own, so the mirror has left those of west alone.
+	// Each cluster has its own tokens, so the mirror has left west's alone.
 	promoted := m.run(t, "--context", "night", "mirror", "promote")
 	wantEqual(t, "promote", promoted.stdout, "night now accepts writes; it has caught up with the source\n")
 	if promoted.status != statusOK || !strings.Contains(promoted.stderr, "not carried over: users, roles or tokens") {
@@ -135,6 +138,7 @@ func TestMirror(t *testing.T) {
 	}
 	// East monitors the mirror by the name that the service has for it.
 	m.run(t, "--context", "east", "mirror", "forget", "west").wantStatus(t, statusNotFound, "currently monitored: none")
+
 	acknowledged, copied := waitForWrites(), m.shopKeys(t, "west")
 	for key := range acknowledged {
 		if !copied[key] {
@@ -158,6 +162,7 @@ func TestMirror(t *testing.T) {
 	time.Sleep(100 * time.Millisecond)
 	close(stop)
 	acknowledged = waitForWrites()
+
 	m.clusters["west"].Kill(0)
 	m.run(t, "--context", "east", "mirror", "promote", "--timeout", "1s").wantStatus(t, statusFailed, "is permanently lost, pass --source-lost")
 	lost := m.runJSON(t, "--context", "east", "mirror", "promote", "--source-lost")
@@ -165,15 +170,16 @@ func TestMirror(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	copied = m.shopKeys(t, "east")
 	missing := 0
 	for key, revision := range acknowledged {
-		at := client.TimeOf(revision)
+		writtenAt := client.TimeOf(revision)
 		switch {
-		case at.Before(upTo) && !copied[key]:
-			t.Errorf("%s of %v is missing, although promote reports all changes up to %v", key, at, upTo)
-		case at.After(upTo) && copied[key]:
-			t.Errorf("%s of %v exists, although promote reports no changes after %v", key, at, upTo)
+		case writtenAt.Before(upTo) && !copied[key]:
+			t.Errorf("%s of %v is missing, although promote reports all changes up to %v", key, writtenAt, upTo)
+		case writtenAt.After(upTo) && copied[key]:
+			t.Errorf("%s of %v exists, although promote reports no changes after %v", key, writtenAt, upTo)
 		case !copied[key]:
 			missing++
 		}

@@ -23,7 +23,7 @@ func TestIgnoreProxy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k := newKvctl(t, "0.0.0.0:"+port) // for 127.0.0.1, Go never uses a proxy
+	k := newKvctl(t, "0.0.0.0:"+port) // Go never uses a proxy for 127.0.0.1
 	k.env = append(k.env, "HTTPS_PROXY=http://127.0.0.1:1", "NO_PROXY=")
 	wantEqual(t, "check ready", k.runOK(t, "check", "ready"), "ready\n")
 }

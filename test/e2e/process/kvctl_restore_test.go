@@ -68,7 +68,7 @@ func TestRestoreBeforeGap(t *testing.T) {
 	restored.run(t, "backup", "restore", dir).wantStatus(t, statusOK, "cannot restore past")
 }
 
-// TestRestoreFromOlderBackup: the newest backup is damaged. The previous one, together with the changes since, still has
+// TestRestoreFromOlderBackup: the newest backup is corrupt. The previous one, together with the changes since, still has
 // all keys.
 func TestRestoreFromOlderBackup(t *testing.T) {
 	t.Parallel()
@@ -78,6 +78,7 @@ func TestRestoreFromOlderBackup(t *testing.T) {
 		k.runOK(t, "put", key, "1")
 		k.runOK(t, "backup", "create", dir)
 	}
+
 	last := client.TimeOf(jsonNumber(t, k.runJSON(t, "put", "c", "1")["revision"]))
 	follow := k.start(t, "backup", "follow", dir, "--every", "100ms")
 	var older map[string]any
@@ -88,10 +89,12 @@ func TestRestoreFromOlderBackup(t *testing.T) {
 	})
 	follow.signal(t, os.Interrupt)
 	follow.awaitEnd(t)
+
 	files, err := filepath.Glob(filepath.Join(dir, "*", "base", "*", "00000.zst"))
 	if err != nil || len(files) != 2 || os.Truncate(files[1], 5) != nil {
 		t.Fatalf("%q, %v", files, err)
 	}
+
 	restored := newKvctl(t, cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1}).Endpoints()...)
 	restored.run(t, "backup", "restore", dir).wantStatus(t, statusFailed, "00000.zst", "--revision", "--as-of")
 	restored.runOK(t, "backup", "restore", dir, "--revision", fmt.Sprint(older["revision"]), "--as-of", fmt.Sprint(older["restorable_to"]))

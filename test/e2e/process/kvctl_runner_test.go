@@ -42,7 +42,7 @@ const okTimeout = kvctlTimeout - 20*time.Second
 type kvctl struct {
 	binary string
 	env    []string
-	dir    string // working directory; empty: that of the test
+	dir    string // working directory; defaults to the test's
 }
 
 // kvctlResult is the result of a kvctl process that has ended.
@@ -76,7 +76,10 @@ func (k *kvctl) runWithStdin(t testing.TB, stdin io.Reader, args ...string) kvct
 	cmd := exec.CommandContext(ctx, k.binary, args...)
 	cmd.Env = append(os.Environ(), k.env...)
 	var stdout, stderr bytes.Buffer
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = stdin, &stdout, &stderr
+	cmd.Stdin = stdin
+	cmd.Stdout = &stdout
+	cmd.Stderr = &stderr
+
 	var exit *exec.ExitError
 	if err := cmd.Run(); err != nil && !errors.As(err, &exit) {
 		t.Fatalf("kvctl %q: %v", args, err)
@@ -144,7 +147,7 @@ func (r *kvctlProcess) awaitEnd(t testing.TB) kvctlResult {
 	return kvctlResult{r.cmd.Args[1:], r.cmd.ProcessState.ExitCode(), string(rest), r.stderr.String()}
 }
 
-// adminKvctl returns a kvctl for the admin socket of the first node. There it has all rights, without a login.
+// adminKvctl returns a kvctl for the admin socket of the first node. There it has all permissions, without credentials.
 func adminKvctl(t testing.TB, c *cluster.Cluster) *kvctl {
 	t.Helper()
 	return newKvctl(t, adminSocket(c))
@@ -155,8 +158,8 @@ func adminSocket(c *cluster.Cluster) string {
 	return "unix:" + filepath.Join(c.Node(0).DataDir, "admin.sock")
 }
 
-// runUntilOK runs kvctl until it succeeds, and returns its stdout. On a busy machine, a shard can be without a leader for a
-// moment, or a node may not answer in time.
+// runUntilOK runs kvctl until it succeeds, and returns its stdout. On a busy host, a shard can briefly be without a
+// leader, or a node may not respond in time.
 func (k *kvctl) runUntilOK(t testing.TB, args ...string) string {
 	t.Helper()
 	for deadline := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
@@ -197,6 +200,7 @@ func (a kvctlResult) wantStatus(t testing.TB, status int, texts ...string) {
 	if status == statusOK {
 		return
 	}
+
 	lines := slices.DeleteFunc(strings.Split(strings.TrimSuffix(a.stderr, "\n"), "\n"), func(line string) bool {
 		// A command group lists its commands.
 		return status == statusUsage && (strings.HasPrefix(line, "  ") || strings.HasSuffix(line, "Commands:") || line == "")
@@ -291,10 +295,10 @@ func jsonString(t testing.TB, v any) string {
 }
 
 // wantEqual compares the texts of two values, so that a number in JSON equals an int.
-func wantEqual(t testing.TB, what string, got any, want any) {
+func wantEqual(t testing.TB, label string, got any, want any) {
 	t.Helper()
 	if fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("%s is %v, want %v", what, got, want)
+		t.Errorf("%s is %v, want %v", label, got, want)
 	}
 }
 

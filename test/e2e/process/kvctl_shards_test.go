@@ -23,24 +23,25 @@ func TestAddAndRemoveShards(t *testing.T) {
 		fmt.Fprintf(&lines, "key%d,%d\n", i, i)
 	}
 	k.runWithStdin(t, strings.NewReader(lines.String()), "import", "-").wantStatus(t, statusOK)
+
 	// shards returns the id and the state of each shard, and the number of their slots.
-	shards := func() (all string, slots int64) {
+	shards := func() (summary string, slots int64) {
 		t.Helper()
-		for _, one := range k.runJSON(t, "shard", "list")["shards"].([]any) {
-			s := one.(map[string]any)
+		for _, entry := range k.runJSON(t, "shard", "list")["shards"].([]any) {
+			s := entry.(map[string]any)
 			wantEqual(t, "wanted slots", s["wanted"], s["slots"])
 			n, err := s["slots"].(json.Number).Int64()
 			if err != nil {
 				t.Fatal(err)
 			}
-			all, slots = all+fmt.Sprint(s["id"], ":", s["state"], " "), slots+n
+			summary, slots = summary+fmt.Sprint(s["id"], ":", s["state"], " "), slots+n
 		}
-		return all, slots
+		return summary, slots
 	}
 	check := func(want string) {
 		t.Helper()
-		if all, slots := shards(); all != want || slots != slot.Count {
-			t.Errorf("the shards are %s, with %d slots, want %s", all, slots, want)
+		if got, slots := shards(); got != want || slots != slot.Count {
+			t.Errorf("the shards are %s, with %d slots, want %s", got, slots, want)
 		}
 		wantEqual(t, "keys", strings.TrimSpace(k.runOK(t, "range", "--count-only")), "500")
 	}

@@ -29,6 +29,7 @@ func testStatus(t *testing.T, k *kvctl, c *cluster.Cluster) {
 		status = wantFields(t, k.runJSON(t, "status"), "epoch:number", "feature_level:number", "cluster_id:string", "revision:number", "nodes:list", "shards:list")
 		return isComplete(t, status)
 	})
+
 	nodes := jsonList(t, status["nodes"])
 	if len(nodes) != 3 {
 		t.Fatalf("status has %d nodes, want 3", len(nodes))
@@ -41,6 +42,7 @@ func testStatus(t *testing.T, k *kvctl, c *cluster.Cluster) {
 		wantEqual(t, "peer_addr", n["peer_addr"], c.Node(i).PeerAddr)
 		wantEqual(t, "alive", n["alive"], true)
 	}
+
 	slots := 0
 	for _, s := range jsonList(t, status["shards"]) {
 		s := wantFields(t, s, "id:number", "leader:string", "term:number", "applied:number", "revision:number", "keys:number",
@@ -55,6 +57,7 @@ func testStatus(t *testing.T, k *kvctl, c *cluster.Cluster) {
 		}
 	}
 	wantEqual(t, "slots of all shards", slots, 16384)
+
 	out := k.runOK(t, "status")
 	for i := range 3 {
 		if !strings.Contains(out, c.Node(i).ClientAddr) {

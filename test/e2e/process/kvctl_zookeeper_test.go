@@ -20,6 +20,7 @@ func TestCopyZnodesAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(trees.Close)
+
 	create := func(path string) {
 		t.Helper()
 		if _, err := trees.Create(path, nil, zk.FlagPersistent, zk.WorldACL(zk.PermAll)); err != nil {
@@ -32,6 +33,7 @@ func TestCopyZnodesAgain(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for _, path := range []string{"/old", "/new", "/old/readonly", "/old/readonly/child", "/old/final", "/old/writable"} {
 		create(path)
 	}
@@ -49,6 +51,7 @@ func TestCopyZnodesAgain(t *testing.T) {
 		}
 	}
 	setACL("/old/readonly", zk.PermRead|zk.PermAdmin)
+
 	wantEqual(t, "second copy", k.runOK(t, "zookeeper", "copy", addr+"/old", addr+"/new"), "copied 6 znodes\n")
 	for path, permissions := range map[string]int32{"/new/readonly": zk.PermRead | zk.PermAdmin, "/new/writable": zk.PermRead | zk.PermWrite} {
 		data, _, err := trees.Get(path)
@@ -75,6 +78,7 @@ func TestCopyZnodeCounters(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(trees.Close)
+
 	for _, path := range []string{"/old", "/old/ids", "/old/ids/child", "/old/wrapped", "/old/final"} {
 		if _, err := trees.Create(path, []byte(path), zk.FlagPersistent, zk.WorldACL(zk.PermAll)); err != nil {
 			t.Fatal(err)
@@ -89,6 +93,7 @@ func TestCopyZnodeCounters(t *testing.T) {
 	setCounters("/old/ids", "2000000000,0,1200000000", zk.PermAll)
 	setCounters("/old/wrapped", "3000000000,5,2147483647", zk.PermRead|zk.PermAdmin)
 	setCounters("/old/final", "7,0,9", zk.PermRead)
+
 	counters := func(path string) string {
 		t.Helper()
 		_, stat, err := trees.Exists(path)
@@ -97,6 +102,7 @@ func TestCopyZnodeCounters(t *testing.T) {
 		}
 		return fmt.Sprintf("version %d, cversion %d, aversion %d", stat.Version, stat.Cversion, stat.Aversion)
 	}
+
 	k := newKvctl(t, c.Endpoints()...)
 	args := []string{"zookeeper", "copy", addr + "/old", addr + "/new", "--max-replay", "0"}
 	for range 2 {
@@ -105,6 +111,7 @@ func TestCopyZnodeCounters(t *testing.T) {
 			wantEqual(t, "counters of /new"+path, counters("/new"+path), counters("/old"+path))
 		}
 	}
+
 	next, err := trees.Create("/new/ids/id-", nil, zk.FlagSequence, zk.WorldACL(zk.PermAll))
 	if err != nil {
 		t.Fatal(err)

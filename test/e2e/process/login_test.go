@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestContexts: users and programs access a cluster with TLS and rights through contexts. Errors name the setting that is
-// wrong.
+// TestContexts: users and applications access a cluster with TLS and authentication through contexts. Errors name the
+// setting that is wrong.
 func TestContexts(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, TLS: true})
@@ -30,7 +30,9 @@ func TestContexts(t *testing.T) {
 	}
 	k := newKvctl(t)
 	k.env = []string{"KVCTL_CONFIG=" + filepath.Join(dir, "config.yaml")}
-	socket, endpoint, trusted := "unix:"+filepath.Join(c.Node(0).DataDir, "admin.sock"), c.Node(0).ClientAddr, filepath.Join(c.TLSDir, "ca.crt")
+	socket := "unix:" + filepath.Join(c.Node(0).DataDir, "admin.sock")
+	endpoint := c.Node(0).ClientAddr
+	trusted := filepath.Join(c.TLSDir, "ca.crt")
 
 	// The first administrator creates users and tokens through the socket.
 	k.runOK(t, "--endpoints", socket, "role", "grant", "shop", "read,write", "shop/")
@@ -54,7 +56,7 @@ func TestContexts(t *testing.T) {
 		t.Errorf("debug zip by an administrator reports: %s", out)
 	}
 
-	// Permanent errors are reported at once. Otherwise these calls would exceed the time limit of the test.
+	// Permanent errors are reported immediately. Otherwise these requests would exceed the test's time limit.
 	other, err := ca.New(time.Now())
 	if err != nil {
 		t.Fatal(err)
@@ -87,6 +89,7 @@ func testTokenRotation(t *testing.T, k *kvctl, config, tokenFile string) {
 		t.Fatal(err)
 	}
 	defer cl.Close()
+
 	put := func() {
 		t.Helper()
 		if _, err := cl.Put(t.Context(), "shop/8", nil); err != nil {
@@ -94,6 +97,7 @@ func testTokenRotation(t *testing.T, k *kvctl, config, tokenFile string) {
 		}
 	}
 	put()
+
 	old, err := secure.ReadToken(tokenFile)
 	if err != nil {
 		t.Fatal(err)

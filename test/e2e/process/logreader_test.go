@@ -30,6 +30,7 @@ func TestLogWithoutReader(t *testing.T) {
 			if err := prepare(reader, writer); err != nil {
 				t.Fatal(err)
 			}
+
 			c := cluster.New(t, cluster.Options{Nodes: 1, Shards: 1})
 			cmd := c.Command(0)
 			cmd.Stderr = writer
@@ -37,11 +38,13 @@ func TestLogWithoutReader(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer time.AfterFunc(2*startTimeout, func() { _ = cmd.Process.Kill() }).Stop()
+
 			ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 			defer cancel()
 			if _, err := c.Client().Put(ctx, "k", []byte("v")); err != nil {
 				t.Errorf("put: %v", err)
 			}
+
 			if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
 				t.Error(err)
 			}

@@ -63,8 +63,8 @@ func TestGrowFromOneNode(t *testing.T) {
 	c.StartNode(0, initialClusterFlag(c, 0)...)
 	c.WaitHealthy(startTimeout)
 	k.runOK(t, "put", "k", "v")
-	c.StartNode(1, initialClusterFlag(c, 0)...)       // without the new node
-	c.StartNode(2, initialClusterFlag(c, 0, 1, 2)...) // with the new node
+	c.StartNode(1, initialClusterFlag(c, 0)...)       // the flag omits the new node
+	c.StartNode(2, initialClusterFlag(c, 0, 1, 2)...) // the flag lists the new node
 	c.WaitHealthy(moveTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3")
 	for _, s := range jsonList(t, k.runJSON(t, "status")["shards"]) {
@@ -88,7 +88,7 @@ func TestReplaceNode(t *testing.T) {
 	c.WaitHealthy(startTimeout)
 	k.runOK(t, "put", "k", "v")
 
-	// The cluster refuses the removal, because 3 replicas need 3 nodes, and changes nothing.
+	// The cluster rejects the removal, because 3 replicas need 3 nodes, and changes nothing.
 	k.run(t, "node", "remove", "n2", "--wait").wantStatus(t, statusConditionFailed, "3 replicas need 3 nodes")
 	k.run(t, "node", "remove", "n22").wantStatus(t, statusConditionFailed, "did you mean n2?")
 	k.awaitNodes(t, "n1", "n2", "n3")
@@ -125,18 +125,19 @@ func TestReplaceDeadNode(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Nodes: 4})
 	k := newKvctl(t, c.Endpoints()...)
 	k.runOK(t, "put", "k", "v")
-	k.runOK(t, "policy", "set", "--heal-after", "10s") // the leader answers when all nodes have reported
+	k.runOK(t, "policy", "set", "--heal-after", "10s") // the leader responds when all nodes have reported
 	k.run(t, "policy", "set", "--heal-after", "1s").wantStatus(t, statusConditionFailed, "heal delay to at least 10s")
 	k.awaitNodes(t, "n1", "n2", "n3", "n4")
 	k.runOK(t, "plan", "pause")
 	policy := wantFields(t, k.runJSON(t, "policy"), "replicas:number", "heal_after_ms:number", "steps:number", "paused:bool", "paused_ms:number",
 		"join:string", "auto_shards:bool")
 	wantEqual(t, "paused", policy["paused"], true)
-	hasReplicas := func() (has bool) {
+
+	hasReplicas := func() (found bool) {
 		for _, s := range jsonList(t, k.runJSON(t, "ring")["shards"]) {
-			has = has || slices.Contains(jsonList(t, s.(map[string]any)["replicas"]), any("n2"))
+			found = found || slices.Contains(jsonList(t, s.(map[string]any)["replicas"]), any("n2"))
 		}
-		return has
+		return found
 	}
 	await := func(condition func() bool) {
 		t.Helper()
@@ -146,14 +147,17 @@ func TestReplaceDeadNode(t *testing.T) {
 			}
 		}
 	}
+
 	c.Kill(1)
 	await(func() bool { return strings.Contains(k.runOK(t, "plan"), "  n2 -> n") })
 	if !hasReplicas() {
 		t.Error("the replicas of n2 have moved although the plan is paused")
 	}
+
 	k.runOK(t, "plan", "resume")
 	await(func() bool { return !hasReplicas() })
 	wantEqual(t, "value", k.runOK(t, "get", "k"), "v")
+
 	c.StartNode(1)
 	c.WaitHealthy(moveTimeout)
 	k.awaitNodes(t, "n1", "n2", "n3", "n4")
@@ -192,7 +196,7 @@ func TestWipedNode(t *testing.T) {
 }
 
 // TestUpgradeFinish: nodes of the first release are upgraded one by one. New features work only after "kvctl upgrade
-// finish". From then on, the cluster refuses nodes of the first release.
+// finish". From then on, the cluster rejects nodes of the first release.
 func TestUpgradeFinish(t *testing.T) {
 	t.Parallel()
 	released, newest := cluster.BuildFirstRelease(t), fmt.Sprint(level.Newest)
@@ -205,13 +209,15 @@ func TestUpgradeFinish(t *testing.T) {
 	c.WaitHealthy(startTimeout)
 	k.runOK(t, "put", "k", "v")
 	k.run(t, "upgrade", "finish").wantStatus(t, statusConditionFailed, "upgrade them first")
+
 	for i := range 3 {
 		c.Stop(i)
 		c.Node(i).Program = ""
 		c.StartNode(i)
 		c.WaitHealthy(startTimeout)
+
 		var status map[string]any
-		eventually(t, func() bool { // any node may answer, also one that receives the new map a moment later
+		eventually(t, func() bool { // the responding node may not have the new map yet
 			status = wantFields(t, k.runJSON(t, "upgrade", "status"), "level:number", "next:number", "nodes:list")
 			return fmt.Sprint(jsonList(t, status["nodes"])[i].(map[string]any)["level"]) == newest
 		})
@@ -225,25 +231,29 @@ func TestUpgradeFinish(t *testing.T) {
 			k.run(t, "upgrade", "finish", "--without", "n3").wantStatus(t, statusConditionFailed, "n3 is still running")
 		}
 	}
+
 	k.run(t, "node", "drain", "n2", "--wait").wantStatus(t, statusConditionFailed, "kvctl upgrade finish")
 	if out := k.runOK(t, "upgrade", "status"); !strings.Contains(out, "downgrading is no longer possible") {
 		t.Errorf("upgrade status does not warn that downgrading is no longer possible:\n%s", out)
 	}
 	awaitUnfinalized(t, c, k, true)
+
 	k.runOK(t, "upgrade", "finish")
 	awaitUnfinalized(t, c, k, false)
 	for deadline := time.Now().Add(startTimeout); fmt.Sprint(k.runJSON(t, "upgrade", "status")["level"]) != newest; time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(deadline) { // any node may answer, also one that receives the new map a moment later
+		if time.Now().After(deadline) { // the responding node may not have the new map yet
 			t.Fatal("the cluster still uses level 0 after the upgrade was finished")
 		}
 	}
 	k.runOK(t, "node", "drain", "n2", "--wait")
 	k.runOK(t, "node", "keep", "n2")
+
 	c.Stop(2)
 	c.Node(2).Program = released
 	c.StartNode(2)
 	awaitNotReady(t, c, 2)
 	k.run(t, "check", "health").wantStatus(t, statusFailed)
+
 	c.Kill(2)
 	c.Node(2).Program = ""
 	c.StartNode(2)

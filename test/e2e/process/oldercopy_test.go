@@ -22,6 +22,7 @@ func TestRestoredDataDir(t *testing.T) {
 		c.StartNode(0)
 		c.WaitHealthy(startTimeout)
 	}
+
 	const keys = 2000
 	forEachKey := func(do func(key string) error) {
 		t.Helper()

@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// TestManyConnections: more clients connect than the node may have open files. It refuses some of them. It still serves
+// TestManyConnections: more clients connect than the node may have open files. It rejects some of them. It still serves
 // the others and the operators, even when the log needs a new file.
 func TestManyConnections(t *testing.T) {
 	t.Parallel()
@@ -29,12 +29,14 @@ func TestManyConnections(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = node.Process.Kill() }() // fails if it has ended
+
 	writer := c.Client()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*startTimeout)
 	defer cancel()
 	if _, err := writer.Put(ctx, "k", nil); err != nil {
 		t.Fatal(err)
 	}
+
 	const clients, enough = 300, 30
 	getCtx, stopGets := context.WithTimeout(ctx, startTimeout)
 	defer stopGets()
@@ -52,6 +54,7 @@ func TestManyConnections(t *testing.T) {
 	if n := served.Load(); n < enough {
 		t.Errorf("with a limit of 150 files, the node has served %d of %d clients", n, clients)
 	}
+
 	value := make([]byte, 1<<20)
 	for range 80 { // a segment has 64 MiB
 		if _, err := writer.Put(ctx, "k", value); err != nil {
@@ -61,6 +64,7 @@ func TestManyConnections(t *testing.T) {
 	if status, body := fetchPage(t, c.Node(0).HTTPAddr, "/readyz"); status != http.StatusOK {
 		t.Errorf("/readyz: %d, %s", status, body)
 	}
+
 	if err := node.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Error(err)
 	}

@@ -28,7 +28,7 @@ type scrapeConfig struct {
 }
 
 // TestPrometheus: with the files that docs/operations/security.md describes, the example configuration in deploy can scrape a cluster
-// with TLS and rights.
+// with TLS and authentication.
 func TestPrometheus(t *testing.T) {
 	t.Parallel()
 	c := cluster.Start(t, cluster.Options{Nodes: 1, TLS: true})
@@ -52,11 +52,13 @@ func TestPrometheus(t *testing.T) {
 	if err := yaml.Unmarshal(data, &example); err != nil || len(example.Configs) != 1 {
 		t.Fatalf("%v, error %v", example, err)
 	}
+
 	scrape := example.Configs[0]
 	pool := x509.NewCertPool()
 	pool.AppendCertsFromPEM([]byte(files[scrape.TLS.CA]))
 	scraper := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
 	defer scraper.CloseIdleConnections()
+
 	for token, want := range map[string]int{strings.TrimSpace(files[scrape.Authorization.Token]): http.StatusOK, "": http.StatusUnauthorized} {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, scrape.Scheme+"://"+c.Node(0).HTTPAddr+"/metrics", nil)
 		if err != nil {

@@ -23,6 +23,7 @@ func TestReadmeExample(t *testing.T) {
 	if example == nil {
 		t.Fatal("the README has no shell example")
 	}
+
 	dir, port := t.TempDir(), fmt.Sprint(cluster.FreeBase(t))
 	if err := os.Symlink(filepath.Dir(cluster.Build(t)), filepath.Join(dir, "bin")); err != nil {
 		t.Fatal(err)
@@ -41,10 +42,12 @@ func TestReadmeExample(t *testing.T) {
 		}
 		return string(out)
 	}
+
 	want := regexp.MustCompile(`(?s)^\d+\n[^\n]*fenced off[^\n]*\nsucceeded.*\n30\n?$`)
 	if got := shell(string(example[1])); !want.MatchString(got) {
 		t.Errorf("the example printed\n%s\nwant a match for %s", got, want)
 	}
+
 	traces := shell("bin/kvctl get alice --trace && bin/kvctl get bob --trace")
 	if shards := regexp.MustCompile(`on shard \d+`).FindAllString(traces, -1); len(shards) != 2 || shards[0] == shards[1] {
 		t.Errorf("the keys are not on two different shards:\n%s", traces)

@@ -11,8 +11,8 @@ import (
 )
 
 // TestRecover: two of three nodes are lost permanently. After "kvctl recover", the survivor serves alone, and running
-// clients continue, even those of the first release. The survivor is killed before and after the recovery, to test its
-// replay of the log. The recovered cluster refuses a lost node with its old disk, and accepts it with an empty one.
+// clients continue, even clients from the first release. The survivor is killed before and after the recovery, to test its
+// replay of the log. The recovered cluster rejects a lost node with its old disk, and accepts it with an empty one.
 func TestRecover(t *testing.T) {
 	t.Parallel()
 	released := filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl")
@@ -22,6 +22,7 @@ func TestRecover(t *testing.T) {
 	if out := k.runOK(t, "recover"); !strings.HasPrefix(out, "nothing to recover") {
 		t.Errorf("for a healthy cluster, recover prints:\n%s", out)
 	}
+
 	loadArgs := []string{"bench", "mixed", "--load", "--keys", "100", "--clients", "8", "--rate", "100", "--duration", "5s", "--timeout", "2m", "-o", "json"}
 	clients := []*kvctlProcess{k.start(t, loadArgs...), (&kvctl{binary: released, env: k.env}).start(t, loadArgs...)}
 	time.Sleep(2 * time.Second)

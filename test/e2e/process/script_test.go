@@ -23,8 +23,8 @@ import (
 // runScripts runs the scripts in testdata/script, which call kvctl as users do. The documentation of package testscript
 // describes their syntax, and scriptCommands the commands that are added here.
 //
-// All scripts run at once and share the cluster c, so each uses keys with a prefix of its own. A script that needs an empty
-// cluster starts one.
+// All scripts run concurrently and share the cluster c, so each uses keys with its own prefix. A script that needs an
+// empty cluster starts one.
 func runScripts(t *testing.T, c *cluster.Cluster) {
 	t.Helper()
 	testscript.Run(t, testscript.Params{
@@ -40,7 +40,7 @@ func runScripts(t *testing.T, c *cluster.Cluster) {
 	})
 }
 
-// scriptCommands has the commands of scripts in addition to those of testscript.
+// scriptCommands extends testscript's built-in commands.
 var scriptCommands = map[string]func(ts *testscript.TestScript, neg bool, args []string){
 	// kvctl ARGS... runs kvctl, which has to succeed.
 	"kvctl": func(ts *testscript.TestScript, neg bool, args []string) {
@@ -177,6 +177,7 @@ func matchJSON(got, want any) error {
 				return fmt.Errorf(".%s%w", name, err)
 			}
 		}
+
 	case []any:
 		list, ok := got.([]any)
 		if !ok || len(list) != len(want) {
@@ -187,6 +188,7 @@ func matchJSON(got, want any) error {
 				return fmt.Errorf("[%d]%w", i, err)
 			}
 		}
+
 	default:
 		_, isText := want.(string)
 		kind := jsonType(got)

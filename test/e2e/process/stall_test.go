@@ -39,12 +39,14 @@ func TestStallingDisk(t *testing.T) {
 			}
 		})
 	}
+
 	c := cluster.New(t, cluster.Options{Shards: 1})
 	for i, d := range disks {
 		c.Node(i).DataDir = filepath.Join(d.Dir(), "data")
 		c.StartNode(i)
 	}
 	c.WaitHealthy(startTimeout)
+
 	cl := c.Client()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*startTimeout)
 	defer cancel()
@@ -58,6 +60,7 @@ func TestStallingDisk(t *testing.T) {
 		return res
 	}
 	first := put("before")
+
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	defer cancel()
@@ -75,6 +78,7 @@ func TestStallingDisk(t *testing.T) {
 			}
 		}
 	})
+
 	wantWatched := func(want string) {
 		t.Helper()
 		select {
@@ -101,6 +105,7 @@ func TestStallingDisk(t *testing.T) {
 	// While the disk is frozen, the process cannot end, and the disk cannot be unmounted.
 	defer thaw()
 	defer time.AfterFunc(3*startTimeout, thaw).Stop()
+
 	began := time.Now()
 	put("while it stalls")
 	t.Logf("a write took %v after the leader's disk stalled", time.Since(began))
@@ -110,6 +115,7 @@ func TestStallingDisk(t *testing.T) {
 	if delay > maxWatchDelay {
 		t.Errorf("a watch received the write only %v after the leader's disk stalled", delay)
 	}
+
 	if kv, err := cl.Get(ctx, key); err != nil || string(kv.Value) != "while it stalls" {
 		t.Errorf("get: %+v, %v", kv, err)
 	}
@@ -134,6 +140,7 @@ func shardAndLeaderOf(ctx context.Context, t *testing.T, cl *client.Client, key 
 		t.Fatal(err)
 	}
 	shard = m.Owners[slot.Of([]byte(key))]
+
 	eventually(t, func() bool { // there may be an election
 		st, err := cl.Admin().Status(ctx)
 		if err != nil {

@@ -45,6 +45,7 @@ func TestStopWithOpenStreams(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer conn.Close()
+
 			if err := openStream(conn); err != nil {
 				t.Fatal(err)
 			}

@@ -53,11 +53,14 @@ func (k *kvctl) runOnTerminal(t *testing.T, args ...string) string {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, k.binary, args...)
 	cmd.Env = append(os.Environ(), k.env...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = terminal, terminal, terminal
+	cmd.Stdin = terminal
+	cmd.Stdout = terminal
+	cmd.Stderr = terminal
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	terminal.Close() // otherwise reading would not end with the program
+
 	var shown strings.Builder
 	buf := make([]byte, 4096)
 	for {
@@ -67,6 +70,7 @@ func (k *kvctl) runOnTerminal(t *testing.T, args ...string) string {
 			break
 		}
 	}
+
 	if err := cmd.Wait(); err != nil {
 		t.Fatalf("kvctl %q on a terminal: %v\n%s", args, err, shown.String())
 	}
@@ -80,10 +84,12 @@ func testTerminal(t *testing.T, k *kvctl) {
 	if got := k.runOnTerminal(t, "get", "tty/k"); got != "v\r\n" {
 		t.Errorf("get on a terminal shows %q, want the value and a newline", got)
 	}
+
 	k.runOK(t, "put", "tty/a\u202eb\u009b", "v")
 	if got, want := k.runOnTerminal(t, "ls", "tty/"), `tty/a\u202eb\u009b`; !strings.Contains(got, want) {
 		t.Errorf("ls on a terminal shows %q, want %q", got, want)
 	}
+
 	// The warning about a token file that others can read has its name, and goes to stderr.
 	file := filepath.Join(t.TempDir(), "a\u202e.token")
 	if err := errors.Join(os.WriteFile(file, []byte("kvd_x"), 0o600), os.Chmod(file, 0o644)); err != nil {
@@ -92,6 +98,7 @@ func testTerminal(t *testing.T, k *kvctl) {
 	if got := k.runOnTerminal(t, "get", "tty/k", "--token-file", file); !strings.Contains(got, `a\u202e.token is readable`) {
 		t.Errorf("a warning on a terminal shows %q, want U+202E escaped", got)
 	}
+
 	testColor(t, k)
 	testInterruptCommand(t, k)
 	testLoseLock(t, k)
@@ -121,12 +128,15 @@ func (k *kvctl) runWithLock(t *testing.T, name, script string, steps ...terminal
 	defer cancel()
 	cmd := exec.CommandContext(ctx, k.binary, "lock", name, "--", "sh", "-c", script)
 	cmd.Env = append(os.Environ(), k.env...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = terminal, terminal, terminal
+	cmd.Stdin = terminal
+	cmd.Stdout = terminal
+	cmd.Stderr = terminal
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	terminal.Close()
+
 	shown := bufio.NewReader(user)
 	for _, step := range steps {
 		for line := ""; !strings.Contains(line, step.awaitedOutput); {
@@ -138,6 +148,7 @@ func (k *kvctl) runWithLock(t *testing.T, name, script string, steps ...terminal
 		}
 		step.respond(user)
 	}
+
 	_, _ = io.Copy(io.Discard, shown) // EIO at the end
 	_ = cmd.Wait()                    // the caller checks the status
 	return cmd.ProcessState.ExitCode()
@@ -177,7 +188,7 @@ func testLoseLock(t *testing.T, k *kvctl) {
 }
 
 // TestTerminalCloses: a node reads its certificates again at SIGHUP. But if its terminal was closed, which also sends
-// SIGHUP, it stops, because nobody could stop it with Ctrl-C any more.
+// SIGHUP, it stops, because the user could no longer stop it with Ctrl-C.
 func TestTerminalCloses(t *testing.T) {
 	t.Parallel()
 	c := newOneNode(t)
@@ -188,7 +199,9 @@ func TestTerminalCloses(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer log.Close()
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = terminal, log, log
+	cmd.Stdin = terminal
+	cmd.Stdout = log
+	cmd.Stderr = log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true, Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -197,10 +210,12 @@ func TestTerminalCloses(t *testing.T) {
 	go func() { ended <- cmd.Wait() }()
 	terminal.Close()
 	eventually(t, func() bool { return c.CheckReady(t.Context(), 0) == nil })
+
 	if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, func() bool { return strings.Contains(c.Log(0), "reload complete") })
+
 	user.Close()
 	select {
 	case err := <-ended:

@@ -148,6 +148,7 @@ func testStopUnderLoad(t *testing.T, c *cluster.Cluster, cl *client.Client) {
 			}
 		}
 	}()
+
 	c.Stop(1)
 	c.StartNode(1)
 	c.WaitHealthy(30 * time.Second)
@@ -165,6 +166,7 @@ func TestClusterKey(t *testing.T) {
 	local := newKvctl(t)
 	local.runOK(t, "cert", "create-key", key)
 	local.runOK(t, "cert", "create-client", "alice", "--cluster-key-file", key, "--certs", dir)
+
 	c := cluster.Start(t, cluster.Options{Args: []string{"--cluster-key-file", key}})
 	c.TLSDir = filepath.Join(dir, "alice")
 	k := newTLSKvctl(t, c)
@@ -176,6 +178,7 @@ func TestClusterKey(t *testing.T) {
 	if strings.Contains(out, "warning") {
 		t.Errorf("check health prints %q", out)
 	}
+
 	if err := os.Chmod(key, 0o604); err != nil {
 		t.Fatal(err)
 	}

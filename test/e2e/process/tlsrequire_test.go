@@ -12,7 +12,8 @@ import (
 	"github.com/kvd-io/kvd/test/integration/etcdapi"
 )
 
-// TestRequireTLS: "tls require" is refused while there are clients without TLS, unless it has --force. "tls allow" reverts
+// TestRequireTLS: "tls require" is rejected while there are clients without TLS, unless it has --force. "tls allow"
+// reverts
 // it.
 func TestRequireTLS(t *testing.T) {
 	t.Parallel()
@@ -26,15 +27,18 @@ func TestRequireTLS(t *testing.T) {
 		}
 		return jsonString(t, v["tls"]), len(jsonList(t, v["plaintext"]))
 	}
+
 	if tls, plaintext := status(); tls != "require" || plaintext != 0 {
 		t.Errorf("in a new cluster with certificates, TLS is %s, and %d clients are without", tls, plaintext)
 	}
 	plain.run(t, "get", "k").wantDenied(t, "requires TLS")
+
 	secure.runOK(t, "tls", "allow")
 	plain.runOK(t, "put", "k", "v")
 	if tls, plaintext := status(); tls != "allow" || plaintext == 0 {
 		t.Errorf("after a put without TLS, TLS is %s, and %d clients are without", tls, plaintext)
 	}
+
 	secure.run(t, "tls", "require").wantStatus(t, statusConditionFailed, "127.", "--force")
 	secure.runOK(t, "tls", "require", "--force")
 	plain.run(t, "get", "k").wantDenied(t, "requires TLS")

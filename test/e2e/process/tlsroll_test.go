@@ -20,7 +20,9 @@ func TestSwitchToTLS(t *testing.T) {
 	plain, secured := newKvctl(t, c.Endpoints()...), newTLSKvctl(t, c)
 	released := &kvctl{binary: filepath.Join(filepath.Dir(program), "kvctl"), env: plain.env}
 	for i := range 3 {
-		certificates[i], c.Node(i).TLSDir, c.Node(i).Program = c.Node(i).TLSDir, "", program
+		certificates[i] = c.Node(i).TLSDir
+		c.Node(i).TLSDir = ""
+		c.Node(i).Program = program
 		c.StartNode(i)
 	}
 	c.WaitHealthy(startTimeout)
@@ -65,6 +67,7 @@ func startWrites(t *testing.T, cfg client.Config) (stop func()) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() {
@@ -76,6 +79,7 @@ func startWrites(t *testing.T, cfg client.Config) (stop func()) {
 			}
 		}
 	}()
+
 	return func() {
 		t.Helper()
 		cancel()

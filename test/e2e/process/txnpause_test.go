@@ -21,7 +21,7 @@ func requireProc(t *testing.T) {
 	}
 }
 
-// TestPausedInTxn pauses a leader at each step of a transaction over two shards, and resumes it when other nodes have taken
+// TestPausedInTxn pauses a leader at each step of a cross-shard transaction, and resumes it when other nodes have taken
 // over. In virtual time, a whole process cannot pause. TestTxnMatrix in test/integration/sim tests the other failures.
 func TestPausedInTxn(t *testing.T) {
 	t.Parallel()
@@ -33,10 +33,12 @@ func TestPausedInTxn(t *testing.T) {
 			if twophase.IsCoordinatorStep(step) {
 				victim = 0
 			}
+
 			// Each step has its own cluster, because a node that loses a shard repeatedly does not get it back for minutes.
 			c := cluster.Start(t, cluster.Options{Faults: &cluster.Faults{}})
 			cl := c.Client()
 			pauseInTxn(t, c, cl, victim, step)
+
 			ctx, cancel := context.WithTimeout(t.Context(), 2*startTimeout)
 			defer cancel()
 			if err := check.Replicas(ctx, cl); err != nil {
@@ -70,10 +72,12 @@ func pauseInTxn(t *testing.T, c *cluster.Cluster, cl *client.Client, victim int,
 		}
 		x = startTxn(ctx, t, c, cl, keys, victim, step)
 	}
+
 	<-x.done
 	if err := check.AwaitNoTxns(ctx, cl); err != nil { // other nodes have resolved it
 		t.Errorf("%s: %v", step, err)
 	}
+
 	c.Resume(victim)
 	for range 2 { // the second check is after the resumed node has continued
 		if _, err := check.TxnEffect(ctx, cl, x.keys, "0", "1", x.res, x.err); err != nil {
@@ -119,6 +123,7 @@ func (x *pausedTxn) awaitPause(ctx context.Context, t *testing.T, c *cluster.Clu
 		case paused:
 			return true
 		}
+
 		select {
 		case <-time.After(time.Millisecond):
 		case <-done:
@@ -146,22 +151,25 @@ func TestTxnInDoubt(t *testing.T) {
 	}
 	keyOf := check.KeyPerShard(m, "key") // by shard
 	keys := []string{keyOf[1], keyOf[2]}
+
 	c.Kill(2) // each shard has two replicas left: on n1 and n2, and on n2 and n4
 	x := startTxn(ctx, t, c, cl, keys, 0, twophase.StepDecide)
 	for !x.awaitPause(ctx, t, c, 0) { // n2 still led shard 1
 		x = startTxn(ctx, t, c, cl, keys, 0, twophase.StepDecide)
 	}
+
 	resolving := k.start(t, "txn", "resolve", "-o", "json") // waits as long for shard 1 as the list
 	listed := k.run(t, "txn", "list", "-o", "json")
 	listed.wantStatus(t, statusFailed, "shard 1")
-	all := jsonList(t, decodeObject(t, listed.stdout)["txns"])
-	if len(all) != 1 {
-		t.Fatalf("txn list shows %v", all)
+	txns := jsonList(t, decodeObject(t, listed.stdout)["txns"])
+	if len(txns) != 1 {
+		t.Fatalf("txn list shows %v", txns)
 	}
-	txn := wantFields(t, all[0], "id:string", "shard:number", "state:string", "anchor:number", "others:list", "revision:number", "since_ms:number", "keys:list")
+	txn := wantFields(t, txns[0], "id:string", "shard:number", "state:string", "anchor:number", "others:list", "revision:number", "since_ms:number", "keys:list")
 	wantEqual(t, "state", txn["state"], any("prepared"))
 	wantEqual(t, "anchor", txn["anchor"], any(1))
 	wantEqual(t, "key", jsonList(t, txn["keys"])[0], any(keys[1]))
+
 	// Only the leader reports the age of a transaction. A follower may not have applied the end of the transaction yet.
 	ages := 0
 	for _, node := range []int{1, 3} {
@@ -172,15 +180,17 @@ func TestTxnInDoubt(t *testing.T) {
 		ages += strings.Count(metrics, "\nkvd_txn_in_doubt_seconds{shard=\"2\"} ")
 	}
 	wantEqual(t, "replicas that report the age", ages, 1)
-	asked := resolving.awaitEnd(t)
-	asked.wantStatus(t, statusFailed, "shard 1")
-	all = jsonList(t, decodeObject(t, asked.stdout)["txns"])
-	if len(all) != 1 {
-		t.Fatalf("txn resolve shows %v", all)
+
+	result := resolving.awaitEnd(t)
+	result.wantStatus(t, statusFailed, "shard 1")
+	txns = jsonList(t, decodeObject(t, result.stdout)["txns"])
+	if len(txns) != 1 {
+		t.Fatalf("txn resolve shows %v", txns)
 	}
-	resolved := wantFields(t, all[0], "id:string", "shard:number", "outcome:string", "revision:number")
+	resolved := wantFields(t, txns[0], "id:string", "shard:number", "outcome:string", "revision:number")
 	wantEqual(t, "id", resolved["id"], txn["id"])
 	wantEqual(t, "outcome", resolved["outcome"], any("silent"))
+
 	c.Resume(0)
 	<-x.done
 	if err := check.AwaitNoTxns(ctx, cl); err != nil {

@@ -55,8 +55,8 @@ func startOnSmallDisks(t *testing.T, nodes int) (*cluster.Cluster, []string) {
 // halfMebibyte is a value of 512 KiB, so that few puts fill a small disk.
 var halfMebibyte = bytes.Repeat([]byte("0123456789abcdef"), 32<<10)
 
-// fillDisks puts keys until the cluster refuses them because of full disks, and returns how many it has accepted. Any other
-// error fails the test, unless `ended` reports that the node has ended.
+// fillDisks puts keys until the cluster rejects them because of full disks, and returns how many it has accepted. Any
+// other error fails the test, unless `ended` reports that the node has exited.
 func fillDisks(t *testing.T, cl *client.Client, ended func() bool) int {
 	t.Helper()
 	for i := 0; ; i++ {
@@ -79,9 +79,8 @@ func fillDisks(t *testing.T, cl *client.Client, ended func() bool) int {
 // putTimeout is how long a put waits for free disk space. Checkpoints can free some within seconds.
 const putTimeout = 10 * time.Second
 
-// putSettled puts a key. If the cluster still refuses the put after putTimeout, putSettled returns the error. If the outcome
-// is unknown, because an attempt was in flight, it asks the cluster whether the attempt was executed. If not, it puts the
-// key again.
+// putSettled puts a key. If the cluster still rejects the put after putTimeout, putSettled returns the error. If the
+// outcome is unknown, because an attempt was in flight, it checks whether the attempt was executed. If not, it retries.
 func putSettled(t *testing.T, cl *client.Client, key string) error {
 	t.Helper()
 	for end := time.Now().Add(startTimeout); ; {
@@ -123,7 +122,7 @@ func awaitReadyWithin(t *testing.T, c *cluster.Cluster, i int, limit time.Durati
 	}
 }
 
-// TestFullDisk: a cluster with full disks refuses puts, and serves everything else. After keys were deleted, it accepts
+// TestFullDisk: a cluster with full disks rejects puts, and serves everything else. After keys were deleted, it accepts
 // puts again. This works repeatedly, without an operator.
 //
 // This test and the next one take longest, so they have to start first. Package testing starts parallel tests in the reverse
@@ -152,11 +151,13 @@ func testFullDisk(t *testing.T, nodes int) {
 		for i := range nodes {
 			awaitReadyWithin(t, c, i, time.Minute) // a full disk only prevents puts
 		}
+
 		if _, err := cl.DeletePrefix(t.Context(), "k"); err != nil {
 			t.Fatalf("delete on full disks: %v", err)
 		}
 		mustPutWithin(t, cl, time.Minute)
 	}
+
 	for i := range nodes {
 		awaitReadyWithin(t, c, i, time.Minute)
 		if ended, err := c.Exited(i); ended {
@@ -166,13 +167,15 @@ func testFullDisk(t *testing.T, nodes int) {
 	checkDisk(t, cl)
 }
 
-// TestDiskFilledByOthers: if other files fill its disk, a node refuses puts, or ends. When there is space again, it has all
+// TestDiskFilledByOthers: if other files fill its disk, a node rejects puts, or exits. When there is space again, it has
+// all
 // acknowledged writes, and accepts new ones.
 func TestDiskFilledByOthers(t *testing.T) {
 	t.Parallel()
 	c, disks := startOnSmallDisks(t, 1)
 	cl := c.Client()
 	mustPutWithin(t, cl, startTimeout)
+
 	ballast, err := os.Create(filepath.Join(disks[0], "ballast"))
 	if err != nil {
 		t.Fatal(err)
@@ -181,6 +184,7 @@ func TestDiskFilledByOthers(t *testing.T) {
 	if _, err := io.Copy(ballast, zeroReader{}); err == nil {
 		t.Fatal("the disk is not full")
 	}
+
 	ended := func() bool {
 		if c.Running(0) {
 			_, _ = c.Exited(0) // updates Running
@@ -188,12 +192,14 @@ func TestDiskFilledByOthers(t *testing.T) {
 		return !c.Running(0)
 	}
 	acked := fillDisks(t, cl, ended)
+
 	if err := errors.Join(ballast.Truncate(0), ballast.Close()); err != nil {
 		t.Fatal(err)
 	}
 	if ended() {
 		c.StartNode(0, "--data-dir", filepath.Join(disks[0], "data"))
 	}
+
 	mustPutWithin(t, cl, startTimeout)
 	for i := range acked {
 		if kv, err := cl.Get(t.Context(), fmt.Sprintf("k%04d", i)); err != nil || !bytes.Equal(kv.Value, halfMebibyte) {

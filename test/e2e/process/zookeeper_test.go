@@ -28,11 +28,13 @@ func dialZooKeeper(t *testing.T, c *cluster.Cluster) *zk.Conn {
 			return tls.DialWithDialer(&net.Dialer{Timeout: max(timeout, time.Minute)}, network, addr, &tls.Config{RootCAs: roots})
 		}
 	}
+
 	conn, events, err := zk.Connect([]string{c.Node(0).ZooKeeperAddr}, time.Minute, zk.WithLogInfo(false), zk.WithDialer(dial))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(conn.Close)
+
 	for timeout := time.After(time.Minute); conn.State() != zk.StateHasSession; {
 		select {
 		case <-events:
@@ -69,6 +71,7 @@ func TestZooKeeperSubtreeGrant(t *testing.T) {
 	if err := conn.AddAuth("digest", []byte("alice:"+token)); err != nil {
 		t.Fatal(err)
 	}
+
 	wantRead := func(path string, want error) {
 		t.Helper()
 		if _, _, err := conn.Get(path); !errors.Is(err, want) {
@@ -82,6 +85,7 @@ func TestZooKeeperSubtreeGrant(t *testing.T) {
 	if _, err := conn.Set("/app-billing", nil, -1); !errors.Is(err, zk.ErrNoAuth) {
 		t.Errorf("set /app-billing: got %v, want %v", err, zk.ErrNoAuth)
 	}
+
 	for _, line := range []string{`"alice".*"getData".*n/app/a/b".*"ok"`, `"alice".*"getData".*n/app-billing".*"denied"`} {
 		var log []byte
 		for deadline, want := time.Now().Add(time.Minute), regexp.MustCompile(line); !want.Match(log); time.Sleep(20 * time.Millisecond) {

@@ -10,7 +10,9 @@ import (
 
 // withTimes returns the operation on key "k" with its times of call and return.
 func withTimes(call, end time.Duration, op history.Op) history.Op {
-	op.Key, op.CalledAt, op.ReturnedAt = "k", call, end
+	op.Key = "k"
+	op.CalledAt = call
+	op.ReturnedAt = end
 	return op
 }
 
@@ -28,7 +30,7 @@ func conditionalPut(expect uint64, value string, revision uint64) history.Op {
 	return op
 }
 
-func withOutcome(op history.Op, how history.Outcome) history.Op { op.Outcome = how; return op }
+func withOutcome(op history.Op, outcome history.Outcome) history.Op { op.Outcome = outcome; return op }
 
 // TestRegisters checks histories of one key that are linearizable, and others that are not.
 func TestRegisters(t *testing.T) {
@@ -36,10 +38,11 @@ func TestRegisters(t *testing.T) {
 	remove := func(found bool, revision uint64) history.Op {
 		return history.Op{Kind: history.Delete, Found: found, Revision: revision}
 	}
+
 	cases := []struct {
-		name string
-		bad  bool
-		ops  []history.Op
+		name    string
+		wantErr bool
+		ops     []history.Op
 	}{
 		{"read what was written", false, []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 3, get("a", 5))}},
 		{"stale read", true, []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 3, put("b", 6)), withTimes(4, 5, get("a", 5))}},
@@ -73,9 +76,10 @@ func TestRegisters(t *testing.T) {
 		}},
 		{"unknown executed before its call", true, []history.Op{withTimes(0, 1, get("a", 5)), withTimes(2, 3, withOutcome(put("a", 0), history.Unknown))}},
 	}
+
 	for _, c := range cases {
 		err := Registers(c.ops, time.Minute, false)
-		if (err != nil) != c.bad {
+		if (err != nil) != c.wantErr {
 			t.Errorf("%s: %v", c.name, err)
 		}
 		if err != nil && !strings.Contains(err.Error(), "not linearizable") {
@@ -92,38 +96,44 @@ func rangeOp(pairs ...history.Pair) history.Op { return history.Op{Kind: history
 // does not.
 func TestRanges(t *testing.T) {
 	const a, b = "{t}a", "{t}b"
-	over := func(call, end time.Duration, op history.Op) history.Op {
+	onTag := func(call, end time.Duration, op history.Op) history.Op {
 		return withKey("{t}", withTimes(call, end, op))
 	}
-	on := func(key string, call, end time.Duration, op history.Op) history.Op {
+	onKey := func(key string, call, end time.Duration, op history.Op) history.Op {
 		return withKey(key, withTimes(call, end, op))
 	}
-	a5, a7, b6 := history.Pair{Key: a, Value: "a", Revision: 5}, history.Pair{Key: a, Value: "c", Revision: 7}, history.Pair{Key: b, Value: "b", Revision: 6}
+	a5 := history.Pair{Key: a, Value: "a", Revision: 5}
+	a7 := history.Pair{Key: a, Value: "c", Revision: 7}
+	b6 := history.Pair{Key: b, Value: "b", Revision: 6}
+
 	cases := []struct {
-		name string
-		bad  bool
-		ops  []history.Op
+		name    string
+		wantErr bool
+		ops     []history.Op
 	}{
-		{"all that was written", false, []history.Op{on(a, 0, 1, put("a", 5)), on(b, 2, 3, put("b", 6)), over(4, 5, rangeOp(a5, b6))}},
-		{"a write is missing", true, []history.Op{on(a, 0, 1, put("a", 5)), on(b, 2, 3, put("b", 6)), over(4, 5, rangeOp(b6))}},
-		{"nothing is there", true, []history.Op{on(a, 0, 1, put("a", 5)), over(4, 5, rangeOp())}},
-		{"what nobody wrote", true, []history.Op{over(4, 5, rangeOp(a5))}},
+		{"all that was written", false, []history.Op{onKey(a, 0, 1, put("a", 5)), onKey(b, 2, 3, put("b", 6)), onTag(4, 5, rangeOp(a5, b6))}},
+		{"a write is missing", true, []history.Op{onKey(a, 0, 1, put("a", 5)), onKey(b, 2, 3, put("b", 6)), onTag(4, 5, rangeOp(b6))}},
+		{"nothing is there", true, []history.Op{onKey(a, 0, 1, put("a", 5)), onTag(4, 5, rangeOp())}},
+		{"what nobody wrote", true, []history.Op{onTag(4, 5, rangeOp(a5))}},
 		{"a later write without an earlier one", true, []history.Op{
-			on(a, 0, 9, put("a", 5)), on(b, 2, 3, put("b", 6)), on(a, 4, 5, get("a", 5)), over(6, 7, rangeOp(b6)),
+			onKey(a, 0, 9, put("a", 5)), onKey(b, 2, 3, put("b", 6)), onKey(a, 4, 5, get("a", 5)), onTag(6, 7, rangeOp(b6)),
 		}},
-		{"between two writes", false, []history.Op{on(a, 0, 9, put("a", 5)), on(b, 0, 9, put("b", 6)), over(3, 4, rangeOp(a5)), over(5, 6, rangeOp(a5, b6))}},
-		{"two orders of two writes", true, []history.Op{on(a, 0, 9, put("a", 5)), on(b, 0, 9, put("b", 6)), over(3, 4, rangeOp(a5)), over(3, 4, rangeOp(b6))}},
-		{"revisions of a tag against its order", true, []history.Op{on(b, 0, 1, put("b", 6)), on(a, 2, 3, put("a", 5))}},
+		{"between two writes", false, []history.Op{onKey(a, 0, 9, put("a", 5)), onKey(b, 0, 9, put("b", 6)), onTag(3, 4, rangeOp(a5)), onTag(5, 6, rangeOp(a5, b6))}},
+		{"two orders of two writes", true, []history.Op{
+			onKey(a, 0, 9, put("a", 5)), onKey(b, 0, 9, put("b", 6)), onTag(3, 4, rangeOp(a5)), onTag(3, 4, rangeOp(b6)),
+		}},
+		{"revisions of a tag against its order", true, []history.Op{onKey(b, 0, 1, put("b", 6)), onKey(a, 2, 3, put("a", 5))}},
 		{"a revision that is learned too late", true, []history.Op{
-			on(a, 0, 1, put("a", 5)), on(b, 2, 3, withOutcome(put("b", 0), history.Unknown)),
-			over(4, 5, rangeOp(a5, history.Pair{Key: b, Value: "b", Revision: 3})),
+			onKey(a, 0, 1, put("a", 5)), onKey(b, 2, 3, withOutcome(put("b", 0), history.Unknown)),
+			onTag(4, 5, rangeOp(a5, history.Pair{Key: b, Value: "b", Revision: 3})),
 		}},
 		{"a revision that is learned from a range", true, []history.Op{
-			on(a, 0, 1, withOutcome(put("c", 0), history.Unknown)), over(2, 3, rangeOp(a7)), on(a, 4, 5, get("c", 8)),
+			onKey(a, 0, 1, withOutcome(put("c", 0), history.Unknown)), onTag(2, 3, rangeOp(a7)), onKey(a, 4, 5, get("c", 8)),
 		}},
 	}
+
 	for _, c := range cases {
-		if err := Registers(c.ops, time.Minute, false); (err != nil) != c.bad {
+		if err := Registers(c.ops, time.Minute, false); (err != nil) != c.wantErr {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}
@@ -132,9 +142,9 @@ func TestRanges(t *testing.T) {
 // TestOverlappingStaleGets: the checker reaches a verdict on many stale gets from one partitioned replica, and still finds
 // the one that understates its staleness.
 func TestOverlappingStaleGets(t *testing.T) {
-	staleGet := func(since, at time.Duration) history.Op {
-		op := withTimes(at, at+1, get("b", 6))
-		op.Stale, op.Staleness = true, at-since
+	staleGet := func(since, calledAt time.Duration) history.Op {
+		op := withTimes(calledAt, calledAt+1, get("b", 6))
+		op.Stale, op.Staleness = true, calledAt-since
 		return op
 	}
 	ops := []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 9, put("b", 6)), withTimes(4, 5, get("a", 5)), withTimes(10, 11, put("c", 7))}

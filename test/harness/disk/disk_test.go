@@ -44,9 +44,9 @@ func (d *Disk) create(t *testing.T, name string) *os.File {
 }
 
 // write fills the first pages of a file with one byte value.
-func write(t *testing.T, f *os.File, pages int, with byte) {
+func write(t *testing.T, f *os.File, pages int, fill byte) {
 	t.Helper()
-	if _, err := f.WriteAt(bytes.Repeat([]byte{with}, pages*pageBytes), 0); err != nil {
+	if _, err := f.WriteAt(bytes.Repeat([]byte{fill}, pages*pageBytes), 0); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -68,6 +68,7 @@ func TestPowerCut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const pages = 1024
 	write(t, synced, pages, 'a')
 	write(t, changed, pages, 'a')
@@ -92,6 +93,7 @@ func TestPowerCut(t *testing.T) {
 	if n := bytes.Count(mapped, []byte{'b'}); n != len(mapped) {
 		t.Errorf("only %d bytes of the mapped file can be read", n)
 	}
+
 	if err := unix.Munmap(mapped); err != nil {
 		t.Fatal(err)
 	}
@@ -155,6 +157,7 @@ func TestFreeze(t *testing.T) {
 	if err := d.Freeze(); err != nil {
 		t.Fatal(err)
 	}
+
 	done := make(chan error, 1)
 	go func() {
 		_, err := f.WriteAt([]byte("x"), 0)
@@ -166,6 +169,7 @@ func TestFreeze(t *testing.T) {
 		done <- nil
 	case <-time.After(100 * time.Millisecond):
 	}
+
 	if err := d.Thaw(); err != nil {
 		t.Fatal(err)
 	}
@@ -182,7 +186,7 @@ func TestCloseWhenFrozen(t *testing.T) {
 	}
 }
 
-// TestPauseForks checks that closing a file releases its lock at once if PauseForks keeps child processes from
+// TestPauseForks checks that closing a file releases its lock immediately if PauseForks keeps child processes from
 // starting.
 func TestPauseForks(t *testing.T) {
 	const times = 300
@@ -195,6 +199,7 @@ func TestPauseForks(t *testing.T) {
 		if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 			t.Fatalf("lock a new file: %v", err)
 		}
+
 		child := make(chan error)
 		started := make(chan struct{})
 		go func() {
@@ -203,9 +208,11 @@ func TestPauseForks(t *testing.T) {
 			child <- errors.Join(start(cmd), cmd.Wait())
 		}()
 		<-started
+
 		release := PauseForks()
 		err = f.Close()
 		release()
+
 		f, openErr := os.OpenFile(path, os.O_RDWR, 0o600)
 		if err := errors.Join(err, openErr); err != nil {
 			t.Fatal(err)

@@ -11,6 +11,7 @@ func TestDiskSize(t *testing.T) {
 	const total, size = 1 << 30, 1 << 20
 	f, dir := New(), filepath.Join(t.TempDir(), "data")
 	f.SetDiskSize(dir, total)
+
 	expectFiles := func(after string, files int64) {
 		t.Helper()
 		free, _, err := f.Space("")
@@ -37,28 +38,32 @@ func TestDiskSize(t *testing.T) {
 		check(err)
 		return file
 	}
+
 	expectFiles("nothing", 0)
 	check(f.MkdirAll(filepath.Join(dir, "below"), 0o700))
 	a, b := create("a"), create("below/b")
 	defer a.Close()
 	defer b.Close()
 	expectFiles("two creations", 0)
+
 	write(a)
 	write(b)
 	expectFiles("two writes", 2)
 	write(a)
 	expectFiles("a third write", 3)
+
 	check(f.Rename(b.Name(), a.Name())) // deletes the old a, which is still open
 	expectFiles("a rename", 3)
 	check(a.Close())
 	expectFiles("closing a deleted file", 1)
-	again, err := f.OpenFile(a.Name(), os.O_RDWR, 0)
+
+	reopened, err := f.OpenFile(a.Name(), os.O_RDWR, 0)
 	check(err)
-	defer again.Close()
+	defer reopened.Close()
 	check(f.Remove(a.Name()))
 	expectFiles("removing a file that is open twice", 1)
 	check(b.Close())
 	expectFiles("closing it once", 1)
-	check(again.Close())
+	check(reopened.Close())
 	expectFiles("closing it twice", 0)
 }

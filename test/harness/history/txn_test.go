@@ -26,7 +26,7 @@ const (
 	latency     = 5 * time.Millisecond // so that calls take time and overlap
 )
 
-// TestHistoryUnderFaults records transactions while nodes are cut off, crash and come back. There must be transactions
+// TestHistoryUnderFaults records transactions while nodes are partitioned, crash and come back. There must be transactions
 // with each outcome, and together they must be strictly serializable.
 func TestHistoryUnderFaults(t *testing.T) {
 	seed := seeded.Seed(t)
@@ -36,15 +36,17 @@ func TestHistoryUnderFaults(t *testing.T) {
 		defer c.Close()
 		names := c.Names()
 		c.WaitReady(20*time.Second, names...)
+
 		rec := history.NewRecorder()
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		var element atomic.Int64
 		for i := range clientCount {
 			cl := c.Connect(fmt.Sprintf("app%d", i), client.Config{})
 			rng := rand.New(rand.NewPCG(seed, uint64(i)))
-			all.Go(func() { runClient(ctx, rec, cl, i, rng, &element) })
+			wg.Go(func() { runClient(ctx, rec, cl, i, rng, &element) })
 		}
+
 		for _, victim := range names {
 			time.Sleep(2 * time.Second)
 			c.Net.Partition([]string{victim}, c.NamesExcept(victim))
@@ -56,11 +58,13 @@ func TestHistoryUnderFaults(t *testing.T) {
 			c.StartNode(victim)
 			c.WaitReady(30*time.Second, victim)
 		}
+
 		cancel()
-		all.Wait()
+		wg.Wait()
 		readAll(t, rec, c)
 		txns = rec.Txns()
 	})
+
 	count := make(map[history.Outcome]int)
 	for _, x := range txns {
 		count[x.Outcome]++

@@ -63,6 +63,7 @@ func TestBlockOneWayHoldsBytes(t *testing.T) {
 		a, b := connect(t, n)
 		defer a.Close()
 		defer b.Close()
+
 		n.Block("a", "b")
 		write(t, a, "held")
 		write(t, b, "passes")
@@ -71,6 +72,7 @@ func TestBlockOneWayHoldsBytes(t *testing.T) {
 		if _, err := b.Read(make([]byte, 1)); !isTimeout(err) {
 			t.Fatalf("read over a blocked link: %v", err)
 		}
+
 		_ = b.SetReadDeadline(time.Time{})
 		go func() {
 			time.Sleep(time.Minute)
@@ -89,6 +91,7 @@ func TestBlockHoldsCloseAndDial(t *testing.T) {
 		n := memnet.New()
 		a, b := connect(t, n)
 		defer b.Close()
+
 		n.Partition([]string{"a"}, []string{"b", "c"})
 		a.Close()
 		write(t, b, "a has closed")
@@ -101,6 +104,7 @@ func TestBlockHoldsCloseAndDial(t *testing.T) {
 		if _, err := n.Host("a").Dial(ctx, "b:1"); !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("dial over a partition: %v", err)
 		}
+
 		n.Heal()
 		_ = b.SetReadDeadline(time.Time{})
 		if _, err := b.Read(make([]byte, 1)); err != io.EOF { //nolint:errorlint // net.Conn gives it unwrapped
@@ -123,6 +127,7 @@ func TestCloseArrivesForBoth(t *testing.T) {
 		n.SetDefaultLatency(30 * time.Millisecond)
 		a, b := connect(t, n)
 		defer a.Close()
+
 		write(t, b, "last")
 		b.Close()
 		closed := time.Now()
@@ -136,6 +141,7 @@ func TestCloseArrivesForBoth(t *testing.T) {
 				t.Errorf("the close was read after %v", d)
 			}
 		})
+
 		for range 3 {
 			write(t, a, "lost")
 			time.Sleep(9 * time.Millisecond)
@@ -198,6 +204,7 @@ func TestFullBufferBlocksWriter(t *testing.T) {
 		for i := range data {
 			data[i] = byte(i * 7)
 		}
+
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			if _, err := a.Write(data); err != nil {
@@ -206,6 +213,7 @@ func TestFullBufferBlocksWriter(t *testing.T) {
 			a.Close()
 		})
 		synctest.Wait()
+
 		got, err := io.ReadAll(b)
 		if err != nil || !bytes.Equal(got, data) {
 			t.Fatalf("read %d bytes: %v", len(got), err)
@@ -229,18 +237,21 @@ func TestGRPCInVirtualTime(t *testing.T) {
 		healthpb.RegisterHealthServer(srv, health.NewServer())
 		var wg sync.WaitGroup
 		wg.Go(func() { _ = srv.Serve(l) })
+
 		cc, err := grpc.NewClient("passthrough:///server:80",
 			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(n.Host("client").Dial))
 		if err != nil {
 			t.Fatal(err)
 		}
 		client := healthpb.NewHealthClient(cc)
+
 		for range 60 {
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 			if _, err := client.Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true)); err != nil {
 				t.Fatal(err)
 			}
 			cancel()
+
 			n.Partition([]string{"client"}, []string{"server"})
 			ctx, cancel = context.WithTimeout(t.Context(), 30*time.Second)
 			if _, err := client.Check(ctx, &healthpb.HealthCheckRequest{}); err == nil {
@@ -251,6 +262,7 @@ func TestGRPCInVirtualTime(t *testing.T) {
 			time.Sleep(30 * time.Second)
 			n.Heal()
 		}
+
 		cc.Close()
 		srv.Stop()
 		wg.Wait()

@@ -77,10 +77,10 @@ func (n *network) connect(from, to string) (near, far net.Conn) {
 	return near, far
 }
 
-// awaitCondition waits until a condition is true. The error message describes the condition with the text `what`.
-func (n *network) awaitCondition(what string, condition func() bool) {
+// awaitCondition waits until a condition is true. desc describes the condition in the error message.
+func (n *network) awaitCondition(desc string, condition func() bool) {
 	n.t.Helper()
-	poll.Eventually(n.t, waitTimeout, time.Millisecond, poll.True(what, condition))
+	poll.Eventually(n.t, waitTimeout, time.Millisecond, poll.True(desc, condition))
 }
 
 // sawClose reports whether the link to a host has noticed that a connection was closed by the host that made it.
@@ -266,7 +266,7 @@ func TestRefusedConnection(t *testing.T) {
 	n.listeners["b"].Close()
 	a, err := net.Dial("tcp", n.dialAddrs["a"])
 	if err != nil {
-		return // refused at once
+		return // the connection was refused immediately
 	}
 	defer a.Close()
 	a.SetReadDeadline(time.Now().Add(waitTimeout))
@@ -314,7 +314,7 @@ func TestOpenShared(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if unknown, err := net.Dial("tcp", addr); err == nil { // otherwise it was reset at once
+	if unknown, err := net.Dial("tcp", addr); err == nil { // otherwise it was reset immediately
 		defer unknown.Close()
 		unknown.SetReadDeadline(time.Now().Add(waitTimeout))
 		if _, err := unknown.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
@@ -336,6 +336,7 @@ func TestOpenShared(t *testing.T) {
 		}
 		ends[from] = [2]net.Conn{near, far}
 	}
+
 	n.links.Block("a", "b")
 	for from, end := range ends {
 		send(t, end[0], "from "+from)
@@ -344,6 +345,7 @@ func TestOpenShared(t *testing.T) {
 	}
 	receive(t, ends["c"][1], "from c")
 	receiveNothing(t, ends["a"][1])
+
 	n.links.Reset("b", "a")
 	ends["a"][0].SetReadDeadline(time.Now().Add(waitTimeout))
 	if _, err := ends["a"][0].Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {

@@ -25,6 +25,7 @@ func TestCheck(t *testing.T) {
 	p.Section("New")
 	p.Item(0, "a")
 	p.Item(1, "b")
+
 	for i, step := range []struct {
 		mode, want string
 		fails      bool

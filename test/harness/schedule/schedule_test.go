@@ -36,6 +36,7 @@ func TestRandomSchedule(t *testing.T) {
 	if !reflect.DeepEqual(s, draw(config)) {
 		t.Error("the same seed gave another schedule")
 	}
+
 	kinds := make(map[Fault]int)
 	busy := make(map[string]time.Duration) // end of its last fault
 	dead := -1
@@ -44,12 +45,13 @@ func TestRandomSchedule(t *testing.T) {
 		if e.Start < 0 || e.Duration < 0 || e.end() > config.Duration || (i > 0 && e.Start < s[i-1].Start) {
 			t.Errorf("%v", e)
 		}
-		for _, what := range affectedParts(e, config.Nodes) {
-			if e.Start < busy[what] {
-				t.Errorf("%v: %s is busy until %v", e, what, busy[what])
+		for _, part := range affectedParts(e, config.Nodes) {
+			if e.Start < busy[part] {
+				t.Errorf("%v: %s is busy until %v", e, part, busy[part])
 			}
-			busy[what] = e.end()
+			busy[part] = e.end()
 		}
+
 		if e.Node != AllNodes && strings.HasPrefix(affectedParts(e, 4)[0], "node") {
 			if (e.Node == 3 && kinds[Join] == 0) || (e.Node == dead && e.Fault != Die) {
 				t.Errorf("%v: it has not joined, or is dead", e)
@@ -62,6 +64,7 @@ func TestRandomSchedule(t *testing.T) {
 	if len(kinds) != len(allFaults) {
 		t.Errorf("within %v there were only these kinds of faults: %v", config.Duration, kinds)
 	}
+
 	config.Faults, config.Joiners = []Fault{Crash, SlowNetwork}, 0
 	for _, e := range draw(config) {
 		if !slices.Contains(config.Faults, e.Fault) {
@@ -80,22 +83,22 @@ func affectedParts(e Event, nodes int) []string {
 	case e.Node != AllNodes:
 		return []string{"node " + string(rune('0'+e.Node))}
 	}
-	var all []string
+	var parts []string
 	for i := range nodes {
-		all = append(all, "node "+string(rune('0'+i)))
+		parts = append(parts, "node "+string(rune('0'+i)))
 	}
-	return all
+	return parts
 }
 
-// recorder is a target that records when events begin and end, and refuses one kind of fault.
+// recorder is a target that records when events begin and end, and rejects one kind of fault.
 type recorder struct {
 	start  time.Time
 	log    []string
 	reject Fault
 }
 
-func (r *recorder) record(what string, e Event) {
-	r.log = append(r.log, what+" "+string(e.Fault)+" "+time.Since(r.start).String())
+func (r *recorder) record(action string, e Event) {
+	r.log = append(r.log, action+" "+string(e.Fault)+" "+time.Since(r.start).String())
 }
 
 var errRejected = errors.New("refused")
@@ -117,6 +120,7 @@ func TestPlaySchedule(t *testing.T) {
 		{Fault: ResetConns, Start: 2 * time.Second},
 		{Fault: StalledDisk, Start: 5 * time.Second, Duration: time.Second},
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		r := &recorder{start: time.Now(), reject: StalledDisk}
 		count, err := Play(t.Context(), s, r)
@@ -126,6 +130,7 @@ func TestPlaySchedule(t *testing.T) {
 		if !slices.Equal(r.log, want) || !errors.Is(err, errRejected) || count[SlowNetwork] != 1 || len(count) != 4 {
 			t.Errorf("played %q, %v, %v", r.log, count, err)
 		}
+
 		r = &recorder{start: time.Now()}
 		ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 		defer cancel()
@@ -144,6 +149,7 @@ func TestDrill(t *testing.T) {
 			time.Sleep(3 * time.Second)
 			return nil
 		}
+
 		recovery, err := Drill{RestartedNode: 1, Fault: Crash}.Run(t.Context(), r, write)
 		if err != nil {
 			t.Fatal(err)

@@ -22,10 +22,11 @@ func TestCheckState(t *testing.T) {
 		return client.KeyValue{Key: key, Value: []byte(value), ModRevision: rev}
 	}
 	a, b := kv("{t}a", "1", 5), kv("{t}b", "2", 6)
+
 	for _, c := range []struct {
-		name  string
-		bad   bool
-		state []client.KeyValue
+		name    string
+		wantErr bool
+		state   []client.KeyValue
 	}{
 		{"all keys", false, []client.KeyValue{a, b}},
 		{"with a write of unknown outcome", false, []client.KeyValue{a, b, kv("{t}u", "9", 8)}},
@@ -42,7 +43,7 @@ func TestCheckState(t *testing.T) {
 		for _, kv := range c.state {
 			s.initialKeys[kv.Key] = kv
 		}
-		if err := s.checkState(written, unknown); (err != nil) != c.bad {
+		if err := s.checkState(written, unknown); (err != nil) != c.wantErr {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}

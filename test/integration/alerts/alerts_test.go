@@ -221,6 +221,7 @@ func TestThresholds(t *testing.T) {
 	} {
 		healthy.Series = append(healthy.Series, inputSeries{name + `{instance="n1:7402",job="kvd"}`, value})
 	}
+
 	var groups []testGroup
 	for _, threshold := range thresholds {
 		g := testGroup{Name: threshold.alert, Interval: scrapeInterval.String(), Exprs: []exprTest{newAlertTest(length, threshold.alert)}}
@@ -240,6 +241,7 @@ func TestThresholds(t *testing.T) {
 		}
 		groups = append(groups, g)
 	}
+
 	runRuleTests(t, groups...)
 }
 

@@ -37,6 +37,7 @@ func TestDashboard(t *testing.T) {
 	if err := json.Unmarshal(text, &d); err != nil {
 		t.Fatal(err)
 	}
+
 	ids, panelAt := make(map[int]bool), make(map[[2]int]string)
 	var tests []exprTest
 	const length = 8 * time.Minute
@@ -46,13 +47,14 @@ func TestDashboard(t *testing.T) {
 		}
 		ids[p.ID] = true
 		for i := range p.GridPos.W * p.GridPos.H {
-			at := [2]int{p.GridPos.X + i%p.GridPos.W, p.GridPos.Y + i/p.GridPos.W}
-			if panelAt[at] != "" || at[0] >= 24 {
-				t.Errorf("panel %q overlaps %q or the edge", p.Title, panelAt[at])
+			cell := [2]int{p.GridPos.X + i%p.GridPos.W, p.GridPos.Y + i/p.GridPos.W}
+			if panelAt[cell] != "" || cell[0] >= 24 {
+				t.Errorf("panel %q overlaps %q or the edge", p.Title, panelAt[cell])
 				break
 			}
-			panelAt[at] = p.Title
+			panelAt[cell] = p.Title
 		}
+
 		for _, target := range p.Targets {
 			expr := strings.NewReplacer("$cluster", ".*", "$__rate_interval", "2m").Replace(target.Expr)
 			tests = append(tests, exprTest{
@@ -65,6 +67,7 @@ func TestDashboard(t *testing.T) {
 	if len(tests) < 20 {
 		t.Fatalf("%d queries found", len(tests))
 	}
+
 	findPromtool(t)
 	var scraped testGroup
 	synctest.Test(t, func(t *testing.T) {
@@ -75,7 +78,7 @@ func TestDashboard(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		p.beforeScrape = func() {
 			var puts []client.Op
-			for i := range 10 { // on all shards
+			for i := range 10 { // enough keys to reach all shards
 				puts = append(puts, client.OpPut(fmt.Sprint(i), nil))
 			}
 			if _, err := cl.Txn(t.Context(), client.Txn{Then: puts}); err != nil {
@@ -83,13 +86,15 @@ func TestDashboard(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
-			_, _ = c.KV("n1").Get(ctx, &kvdpb.GetRequest{Op: &kvdpb.GetOp{Key: []byte("0")}}) // fails while n1 is cut off
+			_, _ = c.KV("n1").Get(ctx, &kvdpb.GetRequest{Op: &kvdpb.GetOp{Key: []byte("0")}}) // fails while n1 is partitioned
 		}
+
 		p.scrapeFor(time.Minute)
 		c.Net.Partition([]string{"n1"}, []string{"n2", "n3"})
 		p.scrapeFor(length)
 		scraped = p.newTestGroup("dashboard", dashboardFile)
 	})
+
 	scraped.Exprs = tests
 	runRuleTests(t, scraped)
 }

@@ -34,6 +34,7 @@ func TestLinksToDocs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	names := alertNames(t)
 	for _, name := range names {
 		if !strings.Contains(string(page), "\n### "+name+"\n") {
@@ -45,6 +46,7 @@ func TestLinksToDocs(t *testing.T) {
 			t.Errorf("the rule %s does not link to its heading in ALERTS", name)
 		}
 	}
+
 	for _, m := range regexp.MustCompile(`(?m)^### (Kvd\w+)$`).FindAllStringSubmatch(string(page), -1) {
 		if !slices.Contains(names, m[1]) {
 			t.Errorf("ALERTS explains %s, which does not exist", m[1])

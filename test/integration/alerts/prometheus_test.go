@@ -91,19 +91,20 @@ func (p *prometheus) scrapeFor(d time.Duration) {
 			p.targets = append(p.targets, name)
 		}
 	}
+
 	for end := time.Now().Add(d); time.Now().Before(end); {
 		time.Sleep(scrapeInterval)
 		p.beforeScrape()
 		for _, node := range p.targets {
 			labels := fmt.Sprintf(`instance="%s:%s",job="kvd"`, node, sim.HTTPPort)
-			up := "1"
+			upValue := "1"
 			if err := p.scrape(node, labels); err != nil {
-				up = "0"
+				upValue = "0"
 				if p.c.Node(node) != nil {
 					p.t.Errorf("scrape %s: %v", node, err)
 				}
 			}
-			p.add("up{"+labels+"}", up)
+			p.add("up{"+labels+"}", upValue)
 		}
 		p.scrapes++
 	}
@@ -126,17 +127,18 @@ func (p *prometheus) scrape(node, labels string) error {
 	if err != nil || resp.StatusCode != http.StatusOK {
 		return errors.Join(err, errors.New(resp.Status))
 	}
+
 	for line := range strings.Lines(string(body)) {
 		if strings.HasPrefix(line, "#") {
 			continue
 		}
 		line = strings.TrimSpace(line)
 		end := strings.LastIndexByte(line, ' ')
-		name, own, labelled := strings.Cut(line[:end], "{")
+		name, seriesLabels, labelled := strings.Cut(line[:end], "{")
 		if !labelled {
-			own = "}"
+			seriesLabels = "}"
 		}
-		p.add(name+"{"+labels+","+own, line[end+1:])
+		p.add(name+"{"+labels+","+seriesLabels, line[end+1:])
 	}
 	return nil
 }

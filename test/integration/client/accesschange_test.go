@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestCreateTokenOnce: a change of users that returns a new token is not repeated if a node may have executed it,
+// TestCreateTokenOnce: a change of users that returns a new token is not retried if a node may have executed it,
 // because a second execution would create another token. The client tries another node only if the first one did
 // nothing, and waits for slow nodes.
 func TestCreateTokenOnce(t *testing.T) {
@@ -24,18 +24,19 @@ func TestCreateTokenOnce(t *testing.T) {
 		return &kvdpb.ChangeAccessResponse{Token: "kvd_new", Late: []*kvdpb.LateNode{{Node: "n3", Shards: []uint32{2}}}}, nil
 	}
 	slowly := func(ctx context.Context, change *kvdpb.AccessChange) (*kvdpb.ChangeAccessResponse, error) {
-		time.Sleep(20 * time.Second) // a node waits until all others use the new rights
+		time.Sleep(20 * time.Second) // a node waits until all others use the new permissions
 		return succeeds(ctx, change)
 	}
-	losesAnswer := func(context.Context, *kvdpb.AccessChange) (*kvdpb.ChangeAccessResponse, error) {
+	losesResponse := func(context.Context, *kvdpb.AccessChange) (*kvdpb.ChangeAccessResponse, error) {
 		executed++
 		return nil, rpcError(codes.Unavailable, &kvdpb.Error{Reason: kvdpb.Reason_REASON_OUTCOME_UNKNOWN, Message: "no majority"})
 	}
-	refuses := func(code codes.Code, reason kvdpb.Reason, text string) changeHandler {
+	rejects := func(code codes.Code, reason kvdpb.Reason, text string) changeHandler {
 		return func(context.Context, *kvdpb.AccessChange) (*kvdpb.ChangeAccessResponse, error) {
 			return nil, rpcError(code, &kvdpb.Error{Reason: reason, Course: reason.Course(), Message: text})
 		}
 	}
+
 	for name, c := range map[string]struct {
 		nodes    []changeHandler
 		want     error
@@ -43,13 +44,13 @@ func TestCreateTokenOnce(t *testing.T) {
 		message  string
 	}{
 		"another node has an earlier release": {[]changeHandler{nil, succeeds}, nil, 1, ""},
-		"a node without a leader":             {[]changeHandler{refuses(codes.Unavailable, kvdpb.Reason_REASON_UNAVAILABLE, "no leader"), succeeds}, nil, 1, ""},
+		"a node without a leader":             {[]changeHandler{rejects(codes.Unavailable, kvdpb.Reason_REASON_UNAVAILABLE, "no leader"), succeeds}, nil, 1, ""},
 		"a slow node":                         {[]changeHandler{slowly}, nil, 1, ""},
-		"a lost answer":                       {[]changeHandler{losesAnswer, losesAnswer}, client.ErrOutcomeUnknown, 1, "no majority"},
+		"a lost answer":                       {[]changeHandler{losesResponse, losesResponse}, client.ErrOutcomeUnknown, 1, "no majority"},
 		"all nodes have earlier releases":     {[]changeHandler{nil, nil}, client.ErrRefused, 0, "upgrade them first"},
-		"refused": {[]changeHandler{refuses(codes.FailedPrecondition, kvdpb.Reason_REASON_REFUSED, "there is one")},
+		"refused": {[]changeHandler{rejects(codes.FailedPrecondition, kvdpb.Reason_REASON_REFUSED, "there is one")},
 			client.ErrRefused, 0, "there is one"},
-		"missing right": {[]changeHandler{refuses(codes.PermissionDenied, kvdpb.Reason_REASON_DENIED, "requires the role admin")}, client.ErrDenied, 0, "admin"},
+		"missing right": {[]changeHandler{rejects(codes.PermissionDenied, kvdpb.Reason_REASON_DENIED, "requires the role admin")}, client.ErrDenied, 0, "admin"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			executed = 0
@@ -60,6 +61,7 @@ func TestCreateTokenOnce(t *testing.T) {
 				}
 				cl, done := f.connect(client.Config{}, names...)
 				defer done()
+
 				got, err := cl.Admin().UpdateUser(timeoutContext(t, time.Minute), client.UserChange{Name: "cart", Create: true, Token: &client.NewToken{}})
 				if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.message)) || executed != c.executed {
 					t.Fatalf("executed %d times, %v, want %d, %v", executed, err, c.executed, c.want)
@@ -72,7 +74,7 @@ func TestCreateTokenOnce(t *testing.T) {
 	}
 }
 
-// TestRepeatAccessChange: a node disables a user, but its answer is lost. The client repeats the change at another node
+// TestRepeatAccessChange: a node disables a user, but its response is lost. The client retries the change at another node
 // with the same id, so that the cluster recognizes it.
 func TestRepeatAccessChange(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
@@ -89,6 +91,7 @@ func TestRepeatAccessChange(t *testing.T) {
 		}
 		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
+
 		got, err := cl.Admin().UpdateUser(timeoutContext(t, time.Minute), client.UserChange{Name: "alice", Disabled: new(true)})
 		if err != nil || len(got.Nodes) != 1 || len(ids) != 2 || ids[0] == 0 || ids[0] != ids[1] {
 			t.Errorf("%+v, %v; ids %v", got, err, ids)

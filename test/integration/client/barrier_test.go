@@ -40,19 +40,21 @@ func TestBarrierAllOrNone(t *testing.T) {
 		defer doneA()
 		b, doneB := newSession(t, c, "b")
 		defer doneB()
+
 		entered, timedOut := 0, 0
 		for timeout := range 60 {
 			name := fmt.Sprint("b", timeout)
 			var errs [2]error
-			var both sync.WaitGroup
-			both.Go(func() {
+			var wg sync.WaitGroup
+			wg.Go(func() {
 				errs[0] = a.DoubleBarrier(name, 2).Enter(timeoutContext(t, time.Duration(timeout)*time.Millisecond))
 			})
-			both.Go(func() {
+			wg.Go(func() {
 				time.Sleep(20 * time.Millisecond)
 				errs[1] = b.DoubleBarrier(name, 2).Enter(timeoutContext(t, 3*time.Second))
 			})
-			both.Wait()
+			wg.Wait()
+
 			switch {
 			case errs[0] == nil && errs[1] == nil:
 				entered++
@@ -62,6 +64,7 @@ func TestBarrierAllOrNone(t *testing.T) {
 				t.Errorf("with a timeout of %d ms: %v, %v", timeout, errs[0], errs[1])
 			}
 		}
+
 		if entered == 0 || timedOut == 0 {
 			t.Errorf("both entered %d times, and neither %d times; want some of each", entered, timedOut)
 		}
@@ -84,7 +87,7 @@ func TestBarrierNamePrefix(t *testing.T) {
 }
 
 // TestLeaveByNewBarrier: a session can leave a barrier through another DoubleBarrier value than it entered by. Leaving
-// a second time fails at once.
+// a second time fails immediately.
 func TestLeaveByNewBarrier(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
@@ -101,7 +104,7 @@ func TestLeaveByNewBarrier(t *testing.T) {
 	})
 }
 
-// TestBarrierTimeoutWhileCutOff: a session times out while it is cut off, so it cannot remove itself from the barrier.
+// TestBarrierTimeoutWhileCutOff: a session times out while it is partitioned, so it cannot remove itself from the barrier.
 // The error says that it may still be counted. Once the network is back, it is removed.
 func TestBarrierTimeoutWhileCutOff(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// BenchmarkCalls measures what a put and a get cost the client and gRPC, for one caller and for many. The node answers
-// at once and stores nothing.
+// BenchmarkCalls measures what a put and a get cost the client and gRPC, for one caller and for many. The node responds
+// immediately and stores nothing.
 func BenchmarkCalls(b *testing.B) {
 	f := &fakeNetwork{t: b, net: memnet.New()}
 	n := &fakeNode{clusterMap: newClusterMap("c", 1, 4, "n1"), onBatch: func(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
@@ -26,6 +26,7 @@ func BenchmarkCalls(b *testing.B) {
 	defer f.startNode("n1", n)()
 	cl, done := f.connect(client.Config{}, "n1")
 	defer done()
+
 	value := make([]byte, 100)
 	for _, callers := range []int{1, 256} {
 		for name, call := range map[string]func(key string) error{

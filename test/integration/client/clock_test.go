@@ -15,20 +15,21 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestClientOfABadClock: a node is cut off while its clock is an hour ahead, and a client gets the cluster map from it.
-// Then the node dies. The client must not have received a revision from the wrong clock: the other nodes would refuse
-// its calls for an hour, because the revision is ahead of the cluster.
+// TestClientOfABadClock: a node is partitioned while its clock is an hour ahead, and a client gets the cluster map from
+// it. Then the node dies. The client must not have received a revision from the wrong clock: the other nodes would reject
+// its requests for an hour, because the revision is ahead of the cluster.
 func TestClientOfABadClock(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		names := c.Names()
-		bad, rest := names[0], names[1:]
-		c.Net.Partition([]string{bad}, rest)
+		skewed, rest := names[0], names[1:]
+		c.Net.Partition([]string{skewed}, rest)
 		time.Sleep(2 * hlc.PeerReadingTTL)
-		cl, done := connect(t, c, client.Config{}, bad)
+		cl, done := connect(t, c, client.Config{}, skewed)
 		defer done()
+
 		// After this time, the node ignores the clocks of the others. Then its own clock jumps.
 		for _, ahead := range []time.Duration{0, time.Hour} {
-			c.JumpClock(bad, ahead)
+			c.JumpClock(skewed, ahead)
 			if _, err := cl.Admin().Status(timeoutContext(t, 20*time.Second)); err != nil {
 				t.Fatal(err)
 			}
@@ -36,10 +37,11 @@ func TestClientOfABadClock(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		c.JumpClock(bad, -time.Hour)
-		c.Crash(bad) // before it can send its revisions to the others
+
+		c.JumpClock(skewed, -time.Hour)
+		c.Crash(skewed) // before it can send its revisions to the others
 		c.Net.Heal()
-		c.StartNode(bad)
+		c.StartNode(skewed)
 		for i := range 8 { // these keys are on all shards
 			if _, err := cl.Put(timeoutContext(t, 20*time.Second), string(rune('a'+i)), nil); err != nil {
 				t.Fatal(err)
@@ -62,6 +64,7 @@ func TestClocksApart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const off = 33 * 24 * time.Hour
 	runInCluster(t, sim.Config{ClusterKeyFile: key, ClockAhead: map[string]time.Duration{"n2": -off, "n3": off}}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{TLSDir: crt}, c.Names()...)
@@ -74,6 +77,7 @@ func TestClocksApart(t *testing.T) {
 				}
 			}
 		}
+
 		put()
 		c.Crash("n1")
 		put()
@@ -92,6 +96,7 @@ func TestClientRevisionsRise(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		last := uint64(0)
 		for i := range 300 {
 			if i == 100 {
@@ -111,7 +116,7 @@ func TestClientRevisionsRise(t *testing.T) {
 	})
 }
 
-// TestRevisionAfterRejection: a create is refused because another client has written the key. The refused client's next
+// TestRevisionAfterRejection: a create is rejected because another client has written the key. The rejected client's next
 // write has a higher revision than that key, even on another shard.
 func TestRevisionAfterRejection(t *testing.T) {
 	for _, unary := range []bool{true, false} {
@@ -124,15 +129,17 @@ func TestRevisionAfterRejection(t *testing.T) {
 			for _, name := range c.Names() {
 				c.JumpClock(name, -time.Hour) // so that revisions do not rise with the time
 			}
+
 			for i := range 100 {
 				taken, err := other.Put(ctx, fmt.Sprintf("key%d", i%8), nil)
 				if err != nil {
 					t.Fatal(err)
 				}
-				var refused *client.ConditionError
-				if _, err := cl.Put(ctx, fmt.Sprintf("key%d", i%8), nil, client.CreateOnly()); !errors.As(err, &refused) || refused.Revision != taken.Revision {
+				var rejection *client.ConditionError
+				if _, err := cl.Put(ctx, fmt.Sprintf("key%d", i%8), nil, client.CreateOnly()); !errors.As(err, &rejection) || rejection.Revision != taken.Revision {
 					t.Fatalf("got %v, want a refusal with revision %d", err, taken.Revision)
 				}
+
 				put, err := cl.Put(ctx, fmt.Sprintf("key%d", (i+1+i%3)%8), nil)
 				if err != nil {
 					t.Fatal(err)

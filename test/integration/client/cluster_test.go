@@ -38,6 +38,7 @@ func connect(t *testing.T, c *sim.Cluster, cfg client.Config, endpoints ...strin
 	if cfg.Dial == nil {
 		cfg.Dial = c.Net.Host(clientHost).Dial
 	}
+
 	cl, err := client.New(cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -61,6 +61,7 @@ func TestReplacedCluster(t *testing.T) {
 			}
 		})
 		synctest.Wait()
+
 		end()
 		waiting.Go(func() {
 			if _, err := cl.Put(ctx, "not sent", nil); !errors.Is(err, client.ErrClusterReplaced) || errors.Is(err, client.ErrOutcomeUnknown) {
@@ -74,9 +75,10 @@ func TestReplacedCluster(t *testing.T) {
 			}
 		})
 		time.Sleep(time.Second)
-		now := &fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1")}
-		now.onBatch = acknowledgeWrites(2*oldRevision, &after)
-		defer f.startNode("n1", now)()
+
+		replacement := &fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1")}
+		replacement.onBatch = acknowledgeWrites(2*oldRevision, &after)
+		defer f.startNode("n1", replacement)()
 		waiting.Wait()
 
 		if replaced != 1 {
@@ -88,8 +90,9 @@ func TestReplacedCluster(t *testing.T) {
 		if len(after) != 1 || after[0] != "second" {
 			t.Errorf("the new cluster was sent %q, want the second alone", after)
 		}
-		// Revisions of the old cluster count as compacted. So a program that wants to continue from such a revision
-		// starts anew.
+
+		// Revisions of the old cluster count as compacted. So an application that wants to continue from such a revision starts
+		// over.
 		_, getErr := cl.Get(ctx, "k", client.AtRevision(first.Revision))
 		for name, err := range map[string]error{
 			"get":   getErr,
@@ -116,11 +119,13 @@ func TestReplacedDuringWatch(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer s.Close(t.Context())
+
 		watched := make(chan error, 1)
 		go func() { watched <- firstError(cl.Watch(timeoutContext(t, time.Minute), client.FromRevision(5))) }()
 		time.Sleep(time.Second)
 		end()
 		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("new", 1, 2, "n1")})()
+
 		if err := <-watched; !errors.Is(err, client.ErrClusterReplaced) || !errors.Is(err, client.ErrCompacted) {
 			t.Errorf("the watch ended with %v", err)
 		}
@@ -134,60 +139,64 @@ func TestReplacedDuringWatch(t *testing.T) {
 // that cluster, even while its own cluster is down.
 func TestOneEndpointOfOtherCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		var own, others []string
+		var ownKeys, otherKeys []string
 		start := func(name, cluster string, keys *[]string, nodes ...string) func() {
 			n := &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, nodes...)}
 			n.onBatch = acknowledgeWrites(1<<40, keys)
 			return f.startNode(name, n)
 		}
-		end := start("n1", "own", &own, "n1")
+		end := start("n1", "own", &ownKeys, "n1")
 		cl, done := f.connect(client.Config{}, "n1", "elsewhere")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "first", nil); err != nil {
 			t.Fatal(err)
 		}
-		defer start("elsewhere", "other", &others, "elsewhere")()
+
+		defer start("elsewhere", "other", &otherKeys, "elsewhere")()
 		end()
 		if _, err := cl.Put(timeoutContext(t, 20*time.Second), "second", nil); !errors.Is(err, client.ErrUnavailable) {
 			t.Errorf("while its cluster is down: %v", err)
 		}
-		defer start("n1", "own", &own, "n1")()
+
+		defer start("n1", "own", &ownKeys, "n1")()
 		if _, err := cl.Put(timeoutContext(t, 20*time.Second), "third", nil); err != nil {
 			t.Errorf("when its cluster is back: %v", err)
 		}
-		if len(own) != 2 || len(others) != 0 {
-			t.Errorf("its own cluster was sent %q, the other one %q", own, others)
+		if len(ownKeys) != 2 || len(otherKeys) != 0 {
+			t.Errorf("its own cluster was sent %q, the other one %q", ownKeys, otherKeys)
 		}
 	})
 }
 
 // TestNodeJoinedOtherCluster: a node in the client's cluster map now belongs to another cluster. The client uses the
-// remaining nodes, and does not keep asking for the map.
+// remaining nodes, and does not keep fetching the map.
 func TestNodeJoinedOtherCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		var own, others []string
-		n := &fakeNode{clusterMap: newClusterMap("own", 1, 2, "n1", "n2"), onBatch: acknowledgeWrites(1<<40, &own)}
+		var ownKeys, otherKeys []string
+		n := &fakeNode{clusterMap: newClusterMap("own", 1, 2, "n1", "n2"), onBatch: acknowledgeWrites(1<<40, &ownKeys)}
 		n.clusterMap.Leaders = append(n.clusterMap.Leaders, shardLeader(1, "n2"), shardLeader(2, "n2")) // the map of n1 is outdated
 		defer f.startNode("n1", n)()
-		defer f.startNode("n2", &fakeNode{clusterMap: newClusterMap("other", 1, 2, "n2"), onBatch: acknowledgeWrites(1<<40, &others)})()
+		defer f.startNode("n2", &fakeNode{clusterMap: newClusterMap("other", 1, 2, "n2"), onBatch: acknowledgeWrites(1<<40, &otherKeys)})()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		for i := range 10 {
 			if _, err := cl.Put(timeoutContext(t, time.Minute), strconv.Itoa(i), nil); err != nil {
 				t.Error(err)
 			}
 			time.Sleep(10 * time.Second)
 		}
+
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		if asked := len(n.metadataByMethod[kvdpb.Cluster_GetMap_FullMethodName]); len(own) != 10 || len(others) != 0 || asked > 200 {
-			t.Errorf("its own cluster was sent %q, the other one %q; the map was asked for %d times", own, others, asked)
+		if fetches := len(n.metadataByMethod[kvdpb.Cluster_GetMap_FullMethodName]); len(ownKeys) != 10 || len(otherKeys) != 0 || fetches > 200 {
+			t.Errorf("its own cluster was sent %q, the other one %q; the map was asked for %d times", ownKeys, otherKeys, fetches)
 		}
 	})
 }
 
 // TestNodeBecomesOtherCluster turns the only node of a cluster into one of another cluster while its connections stay
-// open. The node then refuses writes that were meant for the first cluster, and the client gets the map of the second
+// open. The node then rejects writes that were meant for the first cluster, and the client gets the map of the second
 // one.
 func TestNodeBecomesOtherCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
@@ -209,6 +218,7 @@ func TestNodeBecomesOtherCluster(t *testing.T) {
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "one", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		n.withLock(func() { n.clusterMap = newClusterMap("second", 1, 2, "n1") })
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "two", nil); !errors.Is(err, client.ErrClusterReplaced) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("a write that began in the first cluster: %v", err)
@@ -216,6 +226,7 @@ func TestNodeBecomesOtherCluster(t *testing.T) {
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "three", nil); err != nil {
 			t.Errorf("a write to the second one: %v", err)
 		}
+
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if len(first) != 1 || len(second) != 1 || second[0] != "three" {
@@ -228,54 +239,58 @@ func TestNodeBecomesOtherCluster(t *testing.T) {
 // finds its own cluster again through its endpoint.
 func TestClusterMovedAway(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		var own, others []string
-		endpoint := &fakeNode{clusterMap: newClusterMap("own", 1, 2, "old"), onBatch: acknowledgeWrites(1<<40, &own)}
+		var ownKeys, otherKeys []string
+		endpoint := &fakeNode{clusterMap: newClusterMap("own", 1, 2, "old"), onBatch: acknowledgeWrites(1<<40, &ownKeys)}
 		defer f.startNode("endpoint", endpoint)()
-		end := f.startNode("old", &fakeNode{clusterMap: newClusterMap("own", 1, 2, "old"), onBatch: acknowledgeWrites(1<<40, &own)})
+		end := f.startNode("old", &fakeNode{clusterMap: newClusterMap("own", 1, 2, "old"), onBatch: acknowledgeWrites(1<<40, &ownKeys)})
 		cl, done := f.connect(client.Config{}, "endpoint")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "first", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		end()
-		defer f.startNode("new", &fakeNode{clusterMap: newClusterMap("own", 2, 2, "new"), onBatch: acknowledgeWrites(1<<40, &own)})()
+		defer f.startNode("new", &fakeNode{clusterMap: newClusterMap("own", 2, 2, "new"), onBatch: acknowledgeWrites(1<<40, &ownKeys)})()
 		endpoint.withLock(func() { endpoint.clusterMap = newClusterMap("own", 2, 2, "new") })
-		defer f.startNode("old", &fakeNode{clusterMap: newClusterMap("other", 1, 2, "old"), onBatch: acknowledgeWrites(1<<40, &others)})()
+		defer f.startNode("old", &fakeNode{clusterMap: newClusterMap("other", 1, 2, "old"), onBatch: acknowledgeWrites(1<<40, &otherKeys)})()
+
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "second", nil); err != nil {
 			t.Errorf("after the move: %v", err)
 		}
-		if len(own) != 2 || len(others) != 0 {
-			t.Errorf("its own cluster was sent %q, the other one %q", own, others)
+		if len(ownKeys) != 2 || len(otherKeys) != 0 {
+			t.Errorf("its own cluster was sent %q, the other one %q", ownKeys, otherKeys)
 		}
 	})
 }
 
 // TestOwnClusterBrieflyDown: the client's only endpoint has become a node of another cluster. While the nodes in the
-// client's map are down for a moment, it waits for them, and writes nothing to the other cluster.
+// client's map are briefly unreachable, it waits for them, and writes nothing to the other cluster.
 func TestOwnClusterBrieflyDown(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		var own, others []string
+		var ownKeys, otherKeys []string
 		start := func(name, cluster string, keys *[]string, nodes ...string) func() {
 			return f.startNode(name, &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, nodes...), onBatch: acknowledgeWrites(1<<40, keys)})
 		}
-		end := start("endpoint", "own", &own, "n1")
-		stop := start("n1", "own", &own, "n1")
+		end := start("endpoint", "own", &ownKeys, "n1")
+		stop := start("n1", "own", &ownKeys, "n1")
 		cl, done := f.connect(client.Config{}, "endpoint")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "first", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		end()
-		defer start("endpoint", "other", &others, "endpoint")()
+		defer start("endpoint", "other", &otherKeys, "endpoint")()
 		stop()
 		back := make(chan func(), 1)
-		time.AfterFunc(3*time.Second, func() { back <- start("n1", "own", &own, "n1") })
+		time.AfterFunc(3*time.Second, func() { back <- start("n1", "own", &ownKeys, "n1") })
+
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "second", nil); err != nil {
 			t.Errorf("when its cluster is back: %v", err)
 		}
 		defer (<-back)()
-		if len(own) != 2 || len(others) != 0 {
-			t.Errorf("its own cluster was sent %q, the other one %q", own, others)
+		if len(ownKeys) != 2 || len(otherKeys) != 0 {
+			t.Errorf("its own cluster was sent %q, the other one %q", ownKeys, otherKeys)
 		}
 	})
 }
@@ -284,25 +299,27 @@ func TestOwnClusterBrieflyDown(t *testing.T) {
 // after its own cluster has been down for a while.
 func TestReplacedAtNewAddresses(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
-		var old, now []string
+		var oldKeys, newKeys []string
 		start := func(name, cluster string, keys *[]string, nodes ...string) func() {
 			return f.startNode(name, &fakeNode{clusterMap: newClusterMap(cluster, 1, 2, nodes...), onBatch: acknowledgeWrites(1<<40, keys)})
 		}
-		end, stop := start("endpoint", "old", &old, "n1"), start("n1", "old", &old, "n1")
+		end, stop := start("endpoint", "old", &oldKeys, "n1"), start("n1", "old", &oldKeys, "n1")
 		cl, done := f.connect(client.Config{}, "endpoint")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "first", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		end()
 		stop()
-		defer start("endpoint", "new", &now, "n2")()
-		defer start("n2", "new", &now, "n2")()
+		defer start("endpoint", "new", &newKeys, "n2")()
+		defer start("n2", "new", &newKeys, "n2")()
+
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "second", nil); !errors.Is(err, client.ErrClusterReplaced) {
 			t.Errorf("a write that began before the switch: %v", err)
 		}
-		if _, err := cl.Put(timeoutContext(t, time.Minute), "third", nil); err != nil || len(now) != 1 {
-			t.Errorf("a write after the switch: %v; the new cluster was sent %q", err, now)
+		if _, err := cl.Put(timeoutContext(t, time.Minute), "third", nil); err != nil || len(newKeys) != 1 {
+			t.Errorf("a write after the switch: %v; the new cluster was sent %q", err, newKeys)
 		}
 	})
 }

@@ -14,31 +14,34 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestIncrement: a missing key counts as 0. A value that is not a number is refused and not changed.
+// TestIncrement: a missing key counts as 0. A value that is not a number is rejected and not changed.
 func TestIncrement(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
+
 		for _, step := range []struct{ delta, want int64 }{{5, 5}, {-7, -2}, {0, -2}, {math.MaxInt64, math.MaxInt64 - 2}} {
 			if sum, err := cl.Increment(t.Context(), "n", step.delta); sum != step.want || err != nil {
 				t.Errorf("%+d: %d, %v, want %d", step.delta, sum, err, step.want)
 			}
 		}
-		for _, refused := range []struct {
+
+		for _, invalid := range []struct {
 			value string
 			delta int64
 		}{{"many", 1}, {"", 1}, {"1.5", 1}, {"99999999999999999999", 1}, {"9223372036854775807", 1}, {"-9223372036854775807", -2}} {
-			put, err := cl.Put(t.Context(), "text", []byte(refused.value))
+			put, err := cl.Put(t.Context(), "text", []byte(invalid.value))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if sum, err := cl.Increment(t.Context(), "text", refused.delta); !errors.Is(err, client.ErrNotNumber) {
-				t.Errorf("%q%+d: %d, %v", refused.value, refused.delta, sum, err)
+			if sum, err := cl.Increment(t.Context(), "text", invalid.delta); !errors.Is(err, client.ErrNotNumber) {
+				t.Errorf("%q%+d: %d, %v", invalid.value, invalid.delta, sum, err)
 			}
 			if kv, err := cl.Get(t.Context(), "text"); kv.ModRevision != put.Revision || err != nil {
-				t.Errorf("%q was changed: %+v, %v", refused.value, kv, err)
+				t.Errorf("%q was changed: %+v, %v", invalid.value, kv, err)
 			}
 		}
+
 		if _, err := cl.Put(t.Context(), "shell", []byte("41\r\n")); err != nil {
 			t.Fatal(err)
 		}
@@ -48,7 +51,7 @@ func TestIncrement(t *testing.T) {
 	})
 }
 
-// TestConcurrentIncrements: clients increment a counter at the same time, while requests and answers are lost or
+// TestConcurrentIncrements: clients increment a counter concurrently, while requests and responses are lost or
 // duplicated. Each increment is executed once, and no two return the same number.
 func TestConcurrentIncrements(t *testing.T) {
 	seed := seeded.Seed(t)
@@ -58,17 +61,18 @@ func TestConcurrentIncrements(t *testing.T) {
 		p := startProxies(t, c, seed)
 		defer p.close()
 		p.setFaults(faultCounts{loseRequest: 20, loseReply: 50, duplicate: 100})
+
 		began := time.Now()
 		var (
 			mu   sync.Mutex // guards seen
 			seen = map[int64]bool{}
-			all  sync.WaitGroup
+			wg   sync.WaitGroup
 		)
 		for i := range clients {
 			cl, done := p.connect(t, "app"+strconv.Itoa(i), client.Config{AttemptTimeout: 500 * time.Millisecond})
 			defer done()
 			for range goroutines {
-				all.Go(func() {
+				wg.Go(func() {
 					for range increments {
 						sum, err := cl.Increment(timeoutContext(t, time.Hour), "hits", 1)
 						mu.Lock()
@@ -81,7 +85,8 @@ func TestConcurrentIncrements(t *testing.T) {
 				})
 			}
 		}
-		all.Wait()
+		wg.Wait()
+
 		const total = clients * goroutines * increments
 		if !seen[total] || len(seen) != total {
 			t.Errorf("%d different numbers, and %d is among them: %t", len(seen), total, seen[total])
@@ -90,7 +95,7 @@ func TestConcurrentIncrements(t *testing.T) {
 	})
 }
 
-// TestSettleIncrement: if the answer to an increment is lost, Settle returns the sum.
+// TestSettleIncrement: if the response to an increment is lost, Settle returns the sum.
 func TestSettleIncrement(t *testing.T) {
 	seed := seeded.Seed(t)
 	runInCluster(t, sim.Config{Shards: 1}, func(t *testing.T, c *sim.Cluster) {
@@ -98,8 +103,10 @@ func TestSettleIncrement(t *testing.T) {
 		defer p.close()
 		cl, done := p.connect(t, "app", client.Config{})
 		defer done()
+
 		for range 200 {
-			p.setFaults(faultCounts{loseReply: 500}) // repeat until the answer to the write is lost, and not that to the read
+			// Repeat until the write's response is lost, rather than the read's.
+			p.setFaults(faultCounts{loseReply: 500})
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			_, err := cl.Increment(ctx, "hits", 1)
 			cancel()
@@ -108,6 +115,7 @@ func TestSettleIncrement(t *testing.T) {
 			if !errors.As(err, &lost) {
 				continue
 			}
+
 			s := mustSettle(t, lost)
 			kv, err := cl.Get(t.Context(), "hits")
 			if err != nil || !s.Executed || s.Sum == 0 || string(kv.Value) != strconv.FormatInt(s.Sum, 10) {
@@ -132,6 +140,7 @@ func TestIncrementWithLease(t *testing.T) {
 		if _, err := cl.Put(t.Context(), "window", []byte("0"), client.WithLease(lease)); err != nil {
 			t.Fatal(err)
 		}
+
 		began := time.Now()
 		for last := int64(0); ; time.Sleep(10 * time.Millisecond) {
 			sum, err := cl.Increment(t.Context(), "window", 1)

@@ -11,7 +11,7 @@ import (
 )
 
 // TestCountAfterBrokenStream: the connection breaks after a shard has sent its count, but before the end of the stream.
-// The client asks again, and counts each key once.
+// The client retries, and counts each key once.
 func TestCountAfterBrokenStream(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		const keysPerShard, shards = 100, 2
@@ -33,6 +33,7 @@ func TestCountAfterBrokenStream(t *testing.T) {
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		res, err := cl.Count(timeoutContext(t, time.Minute), client.AtRevision(7))
 		if err != nil || res.Count != shards*keysPerShard {
 			t.Errorf("counted %d keys of %d: %v", res.Count, shards*keysPerShard, err)

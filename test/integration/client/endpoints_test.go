@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestUnresponsiveEndpoint: an endpoint that accepts connections and never answers does not delay GetMap, because the client
-// also asks the others.
+// TestUnresponsiveEndpoint: an endpoint that accepts connections and never responds does not delay GetMap, because the
+// client also queries the others.
 func TestUnresponsiveEndpoint(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		l, err := f.net.Host("silent").Listen("tcp", clientAddr("silent"))
@@ -32,7 +32,7 @@ func TestUnresponsiveEndpoint(t *testing.T) {
 	})
 }
 
-// TestNoNodeAtEndpoint: if another kind of server answers at the endpoint, calls fail at once with an error that says
+// TestNoNodeAtEndpoint: if another kind of server responds at the endpoint, calls fail immediately with an error that says
 // so.
 func TestNoNodeAtEndpoint(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
@@ -50,6 +50,7 @@ func TestNoNodeAtEndpoint(t *testing.T) {
 		}()
 		cl, done := f.connect(client.Config{}, "web")
 		defer done()
+
 		began := time.Now()
 		_, putErr := cl.Put(timeoutContext(t, time.Minute), "k", nil)
 		_, mapErr := cl.Admin().ClusterMap(timeoutContext(t, time.Minute))
@@ -70,7 +71,7 @@ func TestConnectTimeout(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		cl, done := f.connect(client.Config{ConnectTimeout: 3 * time.Second}, "n1", "n2")
 		defer done()
-		expectTimeouts := func(when string) {
+		expectTimeouts := func(phase string) {
 			t.Helper()
 			for name, do := range map[string]func() error{
 				"put":   func() error { _, err := cl.Put(timeoutContext(t, time.Hour), "k", nil); return err },
@@ -81,19 +82,21 @@ func TestConnectTimeout(t *testing.T) {
 				err := do()
 				var node *client.UnreachableError
 				if !errors.Is(err, client.ErrUnavailable) || !errors.As(err, &node) {
-					t.Errorf("%s, %s: %v", when, name, err)
+					t.Errorf("%s, %s: %v", phase, name, err)
 				}
 				if elapsed := time.Since(began); elapsed < 3*time.Second || elapsed > 5*time.Second {
-					t.Errorf("%s, %s ended after %v", when, name, elapsed)
+					t.Errorf("%s, %s ended after %v", phase, name, elapsed)
 				}
 			}
 		}
+
 		expectTimeouts("before the node started")
 		var written []string
 		stop := f.startNode("n1", &fakeNode{clusterMap: newClusterMap("c", 1, 2, "n1"), onBatch: acknowledgeWrites(5, &written)})
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "k", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		stop()
 		expectTimeouts("after the node stopped")
 	})
@@ -108,13 +111,15 @@ func TestAdvertisedAddressUnreachable(t *testing.T) {
 		defer f.startNode("n1", &fakeNode{clusterMap: layout})()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		_, err := cl.Put(timeoutContext(t, 3*time.Second), "k", nil)
 		var node *client.UnreachableError
 		if !errors.As(err, &node) || node.Node != "inside" || node.Addr != clientAddr("inside") {
 			t.Errorf("put: %v", err)
 		}
 		h, err := cl.Admin().Health(timeoutContext(t, 10*time.Second))
-		if said := strings.Join(h.Problems, "\n"); err != nil || h.Serving || strings.Contains(said, "no leader") || !strings.Contains(said, "its leader inside") {
+		problems := strings.Join(h.Problems, "\n")
+		if err != nil || h.Serving || strings.Contains(problems, "no leader") || !strings.Contains(problems, "its leader inside") {
 			t.Errorf("health: %+v, %v", h, err)
 		}
 	})

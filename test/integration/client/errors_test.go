@@ -19,7 +19,7 @@ func firstError[T any](seq func(func(T, error) bool)) (err error) {
 	return err
 }
 
-// TestCallsAfterClose: every call of a closed client fails at once with ErrClosed, even if the client has connections
+// TestCallsAfterClose: every call of a closed client fails immediately with ErrClosed, even if the client has connections
 // from before.
 func TestCallsAfterClose(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
@@ -30,6 +30,7 @@ func TestCallsAfterClose(t *testing.T) {
 		if _, err := cl.Put(ctx, "k", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		done()
 		for name, do := range map[string]func() error{
 			"put":           func() error { _, err := cl.Put(ctx, "k", nil); return err },
@@ -64,7 +65,7 @@ func TestCallsAfterClose(t *testing.T) {
 	})
 }
 
-// TestSettleRejectedWrite: a write was refused because somebody else had written the key, and the answer was lost.
+// TestSettleRejectedWrite: a write was rejected because another client had written the key, and the response was lost.
 // Settle returns the same error as the write would have.
 func TestSettleRejectedWrite(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -96,6 +97,7 @@ func TestSettleRejectedWrite(t *testing.T) {
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				s := mustSettle(t, expectUnknownOutcome(t, func(ctx context.Context) error { return c.write(ctx, cl) }))
 				if !s.Executed || s.Succeeded || !errors.Is(s.Err, c.want) {
 					t.Errorf("settled as %+v", s)
@@ -105,7 +107,7 @@ func TestSettleRejectedWrite(t *testing.T) {
 	}
 }
 
-// TestTxAfterReturn: after the function of a transaction has returned, its Tx refuses all operations.
+// TestTxAfterReturn: after the function of a transaction has returned, its Tx rejects all operations.
 func TestTxAfterReturn(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("c", 1, 2, "n1")})()
@@ -124,8 +126,8 @@ func TestTxAfterReturn(t *testing.T) {
 	})
 }
 
-// TestRejectedAfterLostResponse: the answer to the first attempt at a write is lost, and the second attempt is refused.
-// Some refusals also show what became of the first attempt. With all others, the outcome is unknown.
+// TestRejectedAfterLostResponse: the response to the first attempt at a write is lost, and the second attempt is rejected.
+// Some rejections also show what became of the first attempt. With all others, the outcome is unknown.
 func TestRejectedAfterLostResponse(t *testing.T) {
 	for reason, c := range map[kvdpb.Reason]struct {
 		want    error
@@ -152,6 +154,7 @@ func TestRejectedAfterLostResponse(t *testing.T) {
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				_, err := cl.Put(timeoutContext(t, 10*time.Second), "k", nil, client.WithPrev())
 				if !errors.Is(err, c.want) || errors.Is(err, client.ErrOutcomeUnknown) != c.unknown {
 					t.Errorf("%v; want %v, unknown %v", err, c.want, c.unknown)
@@ -161,13 +164,13 @@ func TestRejectedAfterLostResponse(t *testing.T) {
 	}
 }
 
-// TestUnknownReason: a node of a later release refuses a write for a reason that the client does not know. The client
+// TestUnknownReason: a node of a later release rejects a write for a reason that the client does not know. The client
 // then does what the node recommends in the field course.
 func TestUnknownReason(t *testing.T) {
 	for name, c := range map[string]struct {
 		course   kvdpb.Course
 		attempts int
-		want     error // the write's error after one refusal; nil: a retry succeeds
+		want     error // the write's error after one rejection; nil: a retry succeeds
 		unknown  bool
 	}{
 		"retry":           {kvdpb.Course_COURSE_RETRY, 2, nil, false},
@@ -190,6 +193,7 @@ func TestUnknownReason(t *testing.T) {
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				began := time.Now()
 				_, err := cl.Put(timeoutContext(t, 10*time.Second), "k", nil)
 				if !errors.Is(err, c.want) || errors.Is(err, client.ErrOutcomeUnknown) != c.unknown || attempts != c.attempts {
@@ -211,10 +215,12 @@ func TestClientVersion(t *testing.T) {
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		if _, err := cl.Put(timeoutContext(t, 10*time.Second), "k", nil); err != nil {
 			t.Fatal(err)
 		}
 		_ = firstError(cl.Watch(timeoutContext(t, time.Second), client.FromRevision(5)))
+
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		for _, method := range []string{kvdpb.Cluster_GetMap_FullMethodName, kvdpb.KV_Batch_FullMethodName, kvdpb.KV_Watch_FullMethodName} {

@@ -69,6 +69,7 @@ func testExactlyOnce(t *testing.T, c *sim.Cluster, seed uint64, unary bool) {
 		rng := rand.New(rand.NewPCG(seed, uint64(200+i)))
 		workers.Go(func() { results.overwrite(ctx, cl, rng, fmt.Sprintf("own%d", i)) })
 	}
+
 	injectRandomFaults(t, c, rand.New(rand.NewPCG(seed, 2)), faultDuration)
 	stop()
 	workers.Wait()
@@ -88,6 +89,7 @@ func testExactlyOnce(t *testing.T, c *sim.Cluster, seed uint64, unary bool) {
 			results.logUnexpected(t, cl, kv)
 		}
 	}
+
 	if n := results.expired.Load(); n > 0 {
 		t.Errorf("%d writes expired within %s", n, faultDuration)
 	}
@@ -173,6 +175,7 @@ func (o *outcomes) overwrite(ctx context.Context, cl *client.Client, rng *rand.R
 			continue
 		}
 		n++
+
 		// An older write that arrives late must not take effect.
 		kv, err := cl.Get(ctx, key)
 		if err == nil && (string(kv.Value) != string(value) || int64(kv.Version) != n) {
@@ -183,11 +186,12 @@ func (o *outcomes) overwrite(ctx context.Context, cl *client.Client, rng *rand.R
 }
 
 // runWrite runs one write with a random deadline, and reports whether it was executed. If the outcome is unknown, runWrite
-// asks the cluster for it (see settle). number identifies a write to a counter, and is 0 for others.
+// queries the cluster for it (see settle). number identifies a write to a counter, and is 0 for others.
 func (o *outcomes) runWrite(rng *rand.Rand, number int64, write func(context.Context) error) bool {
 	ctx, cancel := context.WithTimeout(o.t.Context(), time.Duration(rng.Int64N(int64(4*time.Second))))
 	err := write(ctx)
 	cancel()
+
 	verdict := "executed"
 	var unknown *client.OutcomeUnknownError
 	switch {
@@ -205,6 +209,7 @@ func (o *outcomes) runWrite(rng *rand.Rand, number int64, write func(context.Con
 		}
 		verdict = err.Error()
 	}
+
 	o.verdicts.Store(number, verdict)
 	return verdict == "executed"
 }
@@ -214,6 +219,7 @@ func (o *outcomes) settle(unknown *client.OutcomeUnknownError) (verdict string) 
 		ctx, cancel := context.WithTimeout(o.t.Context(), time.Minute)
 		settled, err := unknown.Settle(ctx)
 		cancel()
+
 		switch {
 		case err == nil:
 			o.settled.Add(1)
@@ -248,15 +254,18 @@ func injectRandomFaults(t *testing.T, c *sim.Cluster, rng *rand.Rand, duration t
 			c.Net.Partition([]string{victim}, allExcept(names, victim))
 			pause()
 			c.Net.Heal()
-		case 1: // its answers do not arrive, and then its connections break
+
+		case 1: // its responses do not arrive, and then its connections break
 			c.Net.Block(victim, proxyOf(victim))
 			pause()
 			c.Net.ResetConns(victim, proxyOf(victim))
 			c.Net.Heal()
-		case 2: // requests are delayed, and arrive all at once
+
+		case 2: // requests are delayed, and arrive in a burst
 			c.Net.Block(proxyOf(victim), victim)
 			pause()
 			c.Net.Heal()
+
 		case 3: // connections break
 			for _, peer := range allExcept(names, victim) {
 				c.Net.ResetConns(victim, peer)
@@ -264,15 +273,18 @@ func injectRandomFaults(t *testing.T, c *sim.Cluster, rng *rand.Rand, duration t
 			for i := range clientCount {
 				c.Net.ResetConns(fmt.Sprintf("app%d", i), proxyOf(victim))
 			}
+
 		case 4: // the node is stopped gracefully
 			c.StopNode(victim)
 			pause()
 			c.StartNode(victim)
+
 		case 5: // the node disappears without closing its connections, and starts again
 			c.Net.Crash(victim)
 			c.StopNode(victim)
 			pause()
 			c.StartNode(victim)
+
 		case 6: // its wall clock jumps by up to two hours in either direction
 			if jumped != "" {
 				c.JumpClock(jumped, -skew)
@@ -282,6 +294,7 @@ func injectRandomFaults(t *testing.T, c *sim.Cluster, rng *rand.Rand, duration t
 		}
 		pause()
 	}
+
 	c.Net.Heal()
 	c.WaitReady(time.Minute, names...)
 }

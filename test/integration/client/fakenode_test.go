@@ -25,8 +25,8 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// fakeNode is a node whose answers a test chooses, such as those of later releases and of other clusters. A handler
-// that returns nil leaves the call without an answer.
+// fakeNode is a node whose responses a test chooses, for example to imitate later releases and other clusters. A handler
+// that returns nil leaves the request without a response.
 type fakeNode struct {
 	kvdpb.UnimplementedKVServer
 	kvdpb.UnimplementedClusterServer
@@ -81,6 +81,7 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	if n.creds == nil {
 		n.creds = insecure.NewCredentials()
 	}
+
 	s := grpc.NewServer(grpc.ForceServerCodecV2(wire.Codec{}), grpc.WaitForHandlers(true), grpc.Creds(n.creds),
 		grpc.UnaryInterceptor(func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 			if err := n.recordCall(ctx, info.FullMethod); err != nil {
@@ -94,6 +95,7 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 			}
 			return next(srv, ss)
 		}))
+
 	kvdpb.RegisterKVServer(s, n)
 	kvdpb.RegisterClusterServer(s, n)
 	kvdpb.RegisterAccessServer(s, n)
@@ -106,6 +108,7 @@ func (f *fakeNetwork) startNode(name string, n *fakeNode) (end func()) {
 	if n.leases != nil {
 		kvdpb.RegisterLeaseServer(s, n.leases)
 	}
+
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = s.Serve(l) })
 	return func() {
@@ -192,6 +195,7 @@ func (n *fakeNode) Batch(stream kvdpb.KV_BatchServer) error {
 		if err != nil {
 			return err // the client has left
 		}
+
 		n.mu.Lock()
 		if n.authenticate != nil {
 			if err := n.authenticate(stream.Context()); err != nil { // the login may have become invalid since the stream began
@@ -204,6 +208,7 @@ func (n *fakeNode) Batch(stream kvdpb.KV_BatchServer) error {
 		if resp == nil {
 			continue
 		}
+
 		resp.Id = cmp.Or(resp.Id, req.Id)
 		if err := stream.Send(resp); err != nil {
 			return err
@@ -217,14 +222,16 @@ func (n *fakeNode) Watch(stream kvdpb.KV_WatchServer) error {
 		if err != nil {
 			return err // the client has left
 		}
+
 		n.mu.Lock()
 		if n.onWatch == nil {
 			n.mu.Unlock()
 			return status.Error(codes.Unimplemented, "no watches")
 		}
-		all := n.onWatch(req)
+		responses := n.onWatch(req)
 		n.mu.Unlock()
-		for _, resp := range all {
+
+		for _, resp := range responses {
 			resp.Header = &kvdpb.ResponseHeader{Shard: req.Header.Shard}
 			if err := stream.Send(resp); err != nil {
 				return err

@@ -34,12 +34,13 @@ func readHistory(t *testing.T, c *client.Client, seen []report.ClientReport) *hi
 			if v.Deleted {
 				op = model.EtcdOperation{Type: model.DeleteOperation, Delete: model.DeleteOptions{Key: key}}
 			}
-			at := int64(v.ModRevision)
-			h.writes[at] = append(h.writes[at], op)
+			rev := int64(v.ModRevision)
+			h.writes[rev] = append(h.writes[rev], op)
 		}
 	}
-	for at := range h.writes {
-		h.revisions = append(h.revisions, at)
+
+	for rev := range h.writes {
+		h.revisions = append(h.revisions, rev)
 	}
 	slices.Sort(h.revisions)
 	return h
@@ -55,15 +56,15 @@ func keysOf(seen []report.ClientReport) []string {
 }
 
 // requests returns the writes in the form of etcd's log.
-func (h *history) requests() (all []model.EtcdRequest) {
-	for _, at := range h.revisions {
-		ops := h.writes[at]
+func (h *history) requests() (requests []model.EtcdRequest) {
+	for _, rev := range h.revisions {
+		ops := h.writes[rev]
 		slices.SortFunc(ops, func(a, b model.EtcdOperation) int {
 			return cmp.Compare(a.Put.Key+a.Delete.Key, b.Put.Key+b.Delete.Key)
 		})
-		all = append(all, model.EtcdRequest{Type: model.Txn, Txn: &model.TxnRequest{OperationsOnSuccess: ops}})
+		requests = append(requests, model.EtcdRequest{Type: model.Txn, Txn: &model.TxnRequest{OperationsOnSuccess: ops}})
 	}
-	return all
+	return requests
 }
 
 // rank returns the revision that etcd would have: 1 before the first write, and one more with each write. 0 means none.
@@ -89,6 +90,7 @@ func (h *history) rankReport(r *report.ClientReport) {
 				c.ExpectedRevision = h.rank(c.ExpectedRevision)
 			}
 		}
+
 		response.Revision = h.rank(response.Revision)
 		if response.Range != nil {
 			h.rankVersions(response.Range.KVs)
@@ -98,11 +100,13 @@ func (h *history) rankReport(r *report.ClientReport) {
 				h.rankVersions(result.KVs)
 			}
 		}
-		if request.Type == model.LeaseRevoke && response.Error == "" { // the answer has a higher revision than the deletion of the keys
+		// The response has a higher revision than the deletion of the keys.
+		if request.Type == model.LeaseRevoke && response.Error == "" {
 			response = model.MaybeEtcdResponse{Persisted: true}
 		}
 		op.Output = response
 	}
+
 	for i := range r.Watch {
 		w := &r.Watch[i]
 		if w.Request.Revision > 0 { // the first write at or after this revision

@@ -30,7 +30,7 @@ const (
 	calmTime  = 2 * time.Second
 )
 
-// TestLinearizable: while leaders are killed and paused, etcd's clients only get answers that a single etcd could have
+// TestLinearizable: while leaders are killed and paused, etcd clients only get responses that a single etcd could have
 // given.
 func TestLinearizable(t *testing.T) {
 	traffic.RequestTimeout = 2 * time.Second // the default is too short for a busy machine
@@ -43,6 +43,7 @@ func TestLinearizable(t *testing.T) {
 			set := client.NewSet(identity.NewIDProvider(), time.Now())
 			defer set.Close()
 			runTraffic(t, nodes, set, c.traffic, log)
+
 			seen := set.Reports()
 			stored := readHistory(t, nodes.Client(), seen)
 			calls, events := 0, 0
@@ -51,6 +52,7 @@ func TestLinearizable(t *testing.T) {
 				calls += len(seen[i].KeyValue)
 				events += seen[i].WatchEventCount()
 			}
+
 			t.Logf("validating %d calls, %d events of watches, and %d revisions", calls, events, len(stored.revisions))
 			result := validate.ValidateAndReturnVisualize(log, validate.Config{ExpectRevisionUnique: c.traffic.ExpectUniqueRevision()},
 				seen, stored.requests(), validationTimeout)
@@ -74,8 +76,11 @@ func runTraffic(t *testing.T, nodes *cluster.Cluster, set *client.ClientSet, wor
 	if _, err := first.Get(ctx, "key"); err != nil { // the validators need a first read of the empty keyspace
 		t.Fatal(err)
 	}
+
 	var working sync.WaitGroup
-	finish, keys, storage := make(chan struct{}), traffic.NewKeyStore(10, "key"), traffic.NewKubernetesStorage()
+	finish := make(chan struct{})
+	keys := traffic.NewKeyStore(10, "key")
+	storage := traffic.NewKubernetesStorage()
 	limiter := rate.NewLimiter(rate.Limit(traffic.KeyValueVeryLow.MaximalQPS), traffic.KeyValueVeryLow.BurstableQPS)
 	err = traffic.SimulateKeyValueTraffic(ctx, &working, &traffic.KeyValueVeryLow, ports, set, work, traffic.RunTrafficLoopParam{
 		QPSLimiter:                         limiter,
@@ -89,6 +94,7 @@ func runTraffic(t *testing.T, nodes *cluster.Cluster, set *client.ClientSet, wor
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	err = traffic.SimulateWatchTraffic(ctx, &working, &traffic.WatchDefault, ports, set, work, traffic.RunWatchLoopParam{
 		Config:     traffic.WatchDefault,
 		QPSLimiter: limiter,
@@ -100,6 +106,7 @@ func runTraffic(t *testing.T, nodes *cluster.Cluster, set *client.ClientSet, wor
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 2 {
 		time.Sleep(calmTime)
 		leader := leaderOf(t, ports)
@@ -115,6 +122,7 @@ func runTraffic(t *testing.T, nodes *cluster.Cluster, set *client.ClientSet, wor
 		nodes.Resume(leader)
 		nodes.WaitHealthy(healthTimeout)
 	}
+
 	close(finish)
 	working.Wait()
 	if _, err := first.Put(ctx, "tombstone", "true"); err != nil { // the validators need a successful last call

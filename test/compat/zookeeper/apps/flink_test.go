@@ -48,9 +48,9 @@ type flink struct {
 	*application
 	addrs     []string
 	classPath string
-	settings  []string // in addition to testdata/config.yaml
+	settings  []string // supplements testdata/config.yaml
 
-	completed   []completedCheckpoint // in the order in which they were reported
+	completed   []completedCheckpoint // ordered by report time
 	lastRestore time.Time
 	restores    int
 }
@@ -67,6 +67,7 @@ func newFlink(t *testing.T, zookeeper []string) *flink {
 	if len(jars) == 0 {
 		t.Fatalf("no Flink in %s: %v", installDir, err)
 	}
+
 	classes, dir := t.TempDir(), t.TempDir()
 	f := &flink{
 		application: newApplication(t),
@@ -78,6 +79,7 @@ func newFlink(t *testing.T, zookeeper []string) *flink {
 			"-Dhigh-availability.storageDir=file://" + dir + "/ha", "-Dexecution.checkpointing.dir=file://" + dir + "/checkpoints",
 		},
 	}
+
 	javac := exec.CommandContext(t.Context(), filepath.Join(installDir, "bin/javac"),
 		"--release", "17", "-proc:none", "-cp", jars[0], "-d", classes, "testdata/CountingJob.java")
 	if out, err := javac.CombinedOutput(); err != nil {
@@ -148,6 +150,7 @@ func (f *flink) awaitCheckpoint() {
 		if latest.Completed == nil || time.UnixMilli(latest.Completed.Triggered).Before(since) {
 			return errors.New("no new checkpoint is complete")
 		}
+
 		if n := len(f.completed); n > 0 && latest.Completed.ID <= f.completed[n-1].id {
 			f.t.Errorf("checkpoint %d follows checkpoint %d", latest.Completed.ID, f.completed[n-1].id)
 		}
@@ -157,15 +160,15 @@ func (f *flink) awaitCheckpoint() {
 }
 
 // checkRestore fails the test if the job was restored from an older checkpoint than one that had been reported by then.
-func (f *flink) checkRestore(id int64, at time.Time) {
+func (f *flink) checkRestore(id int64, restoredAt time.Time) {
 	f.t.Helper()
-	if !at.After(f.lastRestore) {
+	if !restoredAt.After(f.lastRestore) {
 		return
 	}
-	f.lastRestore = at
+	f.lastRestore = restoredAt
 	f.restores++
 	for _, c := range f.completed {
-		if c.reported.Before(at) && c.id > id {
+		if c.reported.Before(restoredAt) && c.id > id {
 			f.t.Errorf("checkpoint %d is lost: the job was restored from checkpoint %d", c.id, id)
 		}
 	}

@@ -60,6 +60,7 @@ func killEachNode(t *testing.T, c *cluster.Cluster, awaitWrites, healthy func())
 	if len(sessions) < 2 {
 		t.Fatalf("got the sessions %q, want one for each process of the application", sessions)
 	}
+
 	for i := range c.ZooKeeperEndpoints() {
 		c.Kill(i)
 		killed := time.Now()
@@ -67,6 +68,7 @@ func killEachNode(t *testing.T, c *cluster.Cluster, awaitWrites, healthy func())
 		t.Logf("writes succeed %v after the kill of %s", time.Since(killed).Round(100*time.Millisecond), c.Node(i).Name)
 		time.Sleep(time.Until(killed.Add(nodeDowntime)))
 		awaitWrites()
+
 		c.StartNode(i)
 		c.WaitHealthy(waitTimeout)
 		healthy()
@@ -129,6 +131,7 @@ func (a *application) start(name string, env []string, program string, args ...s
 		a.t.Fatal(err)
 	}
 	defer log.Close()
+
 	p.cmd = exec.CommandContext(a.t.Context(), program, args...)
 	p.cmd.Env = append(os.Environ(), env...)
 	p.cmd.Stdout, p.cmd.Stderr = log, log
@@ -140,6 +143,7 @@ func (a *application) start(name string, env []string, program string, args ...s
 		_ = p.cmd.Wait() // await reports the exit status
 		close(p.exited)
 	}()
+
 	a.running[name] = p
 	a.t.Cleanup(func() {
 		<-p.exited // the end of the test's context has killed it
@@ -170,18 +174,18 @@ func (a *application) kill(name string) {
 }
 
 // await polls until check returns nil.
-func (a *application) await(what string, check func() error) {
+func (a *application) await(desc string, check func() error) {
 	a.t.Helper()
 	poll.Eventually(a.t, waitTimeout, pollInterval, func() error {
 		for _, p := range a.running {
 			select {
 			case <-p.exited:
-				a.t.Fatalf("waiting for %s: %s has exited: %v", what, p.name, p.cmd.ProcessState)
+				a.t.Fatalf("waiting for %s: %s has exited: %v", desc, p.name, p.cmd.ProcessState)
 			default:
 			}
 		}
 		if err := check(); err != nil {
-			return fmt.Errorf("waiting for %s: %w", what, err)
+			return fmt.Errorf("waiting for %s: %w", desc, err)
 		}
 		return nil
 	})
@@ -213,6 +217,7 @@ func request(ctx context.Context, url, body string, result any) error {
 		return err
 	}
 	req.Header.Set("Content-Type", "application/json")
+
 	res, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return err

@@ -121,6 +121,7 @@ func (s *solrCloud) awaitHealthy() {
 		if err != nil {
 			return err
 		}
+
 		active := 0
 		for _, replica := range status.Collections[collection].Shards["shard1"].Replicas {
 			if replica.State == "active" {
@@ -132,6 +133,7 @@ func (s *solrCloud) awaitHealthy() {
 		}
 		return nil
 	})
+
 	for _, addr := range s.addrs {
 		s.awaitGreen(addr)
 	}
@@ -157,7 +159,7 @@ func (s *solrCloud) awaitGreen(addr string) {
 	})
 }
 
-// findOverseer returns the address of the node with the Overseer, and that of the other one.
+// findOverseer returns the addresses of the node with the Overseer and of the other node.
 func (s *solrCloud) findOverseer() (overseer, other string) {
 	s.t.Helper()
 	var res struct{ Leader string }
@@ -198,7 +200,7 @@ type writer struct {
 
 	mu           sync.Mutex // guards the fields below
 	acknowledged []string
-	lastStart    time.Time // of an acknowledged write
+	lastStart    time.Time // latest start time of an acknowledged write
 	failed       int
 	lastError    error
 }
@@ -243,11 +245,11 @@ func (w *writer) succeededSince(since time.Time) error {
 }
 
 // checkStored fails the test if an acknowledged write is missing. The writer has been stopped.
-func (w *writer) checkStored(t *testing.T, what string, stored []string) {
+func (w *writer) checkStored(t *testing.T, kind string, stored []string) {
 	t.Helper()
-	t.Logf("%s: %d acknowledged, %d failed, %d stored", what, len(w.acknowledged), w.failed, len(stored))
+	t.Logf("%s: %d acknowledged, %d failed, %d stored", kind, len(w.acknowledged), w.failed, len(stored))
 	lost := slices.DeleteFunc(slices.Clone(w.acknowledged), func(id string) bool { return slices.Contains(stored, id) })
 	if len(lost) > 0 {
-		t.Errorf("acknowledged %s are lost: %q", what, lost)
+		t.Errorf("acknowledged %s are lost: %q", kind, lost)
 	}
 }

@@ -169,6 +169,7 @@ func TestAnomalies(t *testing.T) {
 			txnAtRevision(7, appendOp("x", 1)), txnAtRevision(7, readOp("x")), doneTxn(0, 9, readOp("x", 1)),
 		}},
 	}
+
 	for _, c := range cases {
 		err := Check(separateClients(c.txns))
 		var anomaly *AnomalyError
@@ -225,6 +226,7 @@ func TestSerializableExamples(t *testing.T) {
 			doneTxn(0, 9, readOp("x"), readOp("y")), doneTxn(0, 9, readOp("x", 1), readOp("y", 1))},
 		"a transaction without any steps": {doneTxn(0, 1), unknownTxn(0), failedTxn(0, 1)},
 	}
+
 	for about, txns := range cases {
 		if err := Check(separateClients(txns)); err != nil {
 			t.Errorf("%s: %v", about, err)

@@ -31,21 +31,23 @@ func TestLateAnomaly(t *testing.T) {
 			{ClientID: 2, ReturnedAt: 3, Ops: []history.MicroOp{readOp("x", 1)}},
 			{ClientID: 99, Outcome: history.Unknown, Ops: []history.MicroOp{appendOp("x", 1)}},
 		}
+
 		lists := make(map[string][]int)
-		at := time.Duration(10)
+		now := time.Duration(10)
 		for i := range n {
 			key := fmt.Sprintf("k%d/%d", i/2%5, i/1000)
-			x := history.Txn{ClientID: 100 + i%16, CalledAt: at, ReturnedAt: at + 5, Ops: []history.MicroOp{readOp(key, slices.Clone(lists[key])...)}}
+			x := history.Txn{ClientID: 100 + i%16, CalledAt: now, ReturnedAt: now + 5, Ops: []history.MicroOp{readOp(key, slices.Clone(lists[key])...)}}
 			if i%2 == 0 {
 				x.Ops = append(x.Ops, appendOp(key, i))
 				lists[key] = append(lists[key], i)
 			}
 			txns = append(txns, x)
-			at += 10
+			now += 10
 		}
+
 		txns = append(txns,
-			history.Txn{CalledAt: at, ReturnedAt: at + 1, Ops: []history.MicroOp{readOp("x")}},
-			history.Txn{CalledAt: at + 5, ReturnedAt: at + 6, Ops: []history.MicroOp{readOp("x", 1)}})
+			history.Txn{CalledAt: now, ReturnedAt: now + 1, Ops: []history.MicroOp{readOp("x")}},
+			history.Txn{CalledAt: now + 5, ReturnedAt: now + 6, Ops: []history.MicroOp{readOp("x", 1)}})
 		wantAnomaly(t, txns)
 	}
 }

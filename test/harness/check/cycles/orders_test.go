@@ -17,6 +17,7 @@ func TestAgainstAllOrders(t *testing.T) {
 	const histories = 30_000
 	legal := 0
 	caught := make(map[string]int)
+
 	for range histories {
 		txns := smallHistory(rng)
 		want := isExplainable(txns, make([]bool, len(txns)), map[string][]int{})
@@ -27,6 +28,7 @@ func TestAgainstAllOrders(t *testing.T) {
 			}
 			t.Fatalf("an order explains it: %v; got %v", want, err)
 		}
+
 		if err == nil {
 			legal++
 			continue
@@ -37,6 +39,7 @@ func TestAgainstAllOrders(t *testing.T) {
 		}
 		caught[anomaly.Name]++
 	}
+
 	t.Logf("%d are legal; others: %v", legal, caught)
 	if legal < histories/20 || legal > histories*19/20 {
 		t.Errorf("only one kind of history: %d of %d are legal", legal, histories)
@@ -56,6 +59,7 @@ func smallHistory(rng *rand.Rand) []history.Txn {
 	txns := make([]history.Txn, n)
 	lists := map[string][]int{}
 	next := 0 // element
+
 	for i := range txns {
 		x := &txns[i]
 		x.ClientID = i
@@ -63,36 +67,40 @@ func smallHistory(rng *rand.Rand) []history.Txn {
 		x.CalledAt = max(0, now-time.Duration(rng.IntN(25)))
 		x.ReturnedAt = now + time.Duration(rng.IntN(25))
 		x.Outcome = []history.Outcome{history.Done, history.Done, history.Done, history.Done, history.Unknown, history.Failed}[rng.IntN(6)]
-		own := map[string][]int{}
+
+		appended := map[string][]int{}
 		behind := map[string]int{} // how many elements at the end of a list a weak store hides
 		void := x.Outcome == history.Failed || (x.Outcome == history.Unknown && rng.IntN(2) == 0)
 		if weak && rng.IntN(10) == 0 {
 			void = !void
 		}
+
 		for range 1 + rng.IntN(3) {
 			key := []string{"x", "y"}[rng.IntN(2)]
 			if rng.IntN(2) == 0 {
 				next++
-				own[key] = append(own[key], next)
+				appended[key] = append(appended[key], next)
 				x.Ops = append(x.Ops, appendOp(key, next))
 				continue
 			}
 			if _, ok := behind[key]; !ok && weak && rng.IntN(2) == 0 {
 				behind[key] = rng.IntN(len(lists[key]) + 1)
 			}
-			list := slices.Concat(lists[key][:len(lists[key])-behind[key]], own[key])
+			list := slices.Concat(lists[key][:len(lists[key])-behind[key]], appended[key])
 			x.Ops = append(x.Ops, readOp(key, corruptList(rng, weak, list)...))
 		}
 		if void {
 			continue
 		}
-		for key, values := range own {
+
+		for key, values := range appended {
 			lists[key] = append(lists[key], values...)
 			if weak && rng.IntN(20) == 0 {
 				rng.Shuffle(len(lists[key]), func(a, b int) { lists[key][a], lists[key][b] = lists[key][b], lists[key][a] })
 			}
 		}
 	}
+
 	rng.Shuffle(n, func(a, b int) { txns[a], txns[b] = txns[b], txns[a] })
 	return txns
 }

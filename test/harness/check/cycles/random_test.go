@@ -33,16 +33,17 @@ func TestMutatedHistories(t *testing.T) {
 		caught := make(map[string]int)
 		for range rounds {
 			txns := generateHistory(rng, size, 0)
-			what, ok := mutate(rng, txns)
+			mutated, ok := mutate(rng, txns)
 			if !ok {
 				continue
 			}
 			var anomaly *AnomalyError
 			if err := Check(txns); !errors.As(err, &anomaly) {
-				t.Fatalf("%s of %v is accepted: %v", name, txns[what.txn], err)
+				t.Fatalf("%s of %v is accepted: %v", name, txns[mutated.txn], err)
 			}
 			caught[anomaly.Name]++
 		}
+
 		if len(caught) == 0 {
 			t.Errorf("%s: nothing was found to be spoilt", name)
 		}
@@ -127,12 +128,14 @@ func mutateRead(rng *rand.Rand, txns []history.Txn, change func(r opIndex, key s
 		if txns[i].Outcome != history.Done {
 			continue
 		}
+
 		step := rng.IntN(len(ops))
 		key, list := ops[step].Key, ops[step].List
 		appends := slices.ContainsFunc(ops, func(m history.MicroOp) bool { return m.Kind == history.Append && m.Key == key })
 		if len(list) == 0 || appends {
 			continue
 		}
+
 		changed := change(opIndex{i, step}, key, list)
 		if changed == nil {
 			continue
@@ -156,7 +159,7 @@ func appenderOf(txns []history.Txn, key string, value int) int {
 	})
 }
 
-// removeElement removes an element from all reads, except those of the transaction that appended it.
+// removeElement removes an element from all reads, except in the transaction that appended it.
 func removeElement(txns []history.Txn, key string, value, writer int) {
 	for i, x := range txns {
 		for j, m := range x.Ops {
@@ -184,12 +187,13 @@ func readElsewhere(txns []history.Txn, r opIndex, key string, n int) bool {
 // few transactions. It does the same with a store that often returns stale data.
 func TestStaleReadsInLargeHistory(t *testing.T) {
 	rng := seeded.Rand(t)
-	one := generateHistory(rng, 100_000, 0)
-	if _, ok := mutations["stale read"](rng, one); !ok {
+	oneStale := generateHistory(rng, 100_000, 0)
+	if _, ok := mutations["stale read"](rng, oneStale); !ok {
 		t.Fatal("there is no read that can be made stale")
 	}
+
 	for name, txns := range map[string][]history.Txn{
-		"one stale read": one, "weak": generateHistory(rng, 100_000, 0.1),
+		"one stale read": oneStale, "weak": generateHistory(rng, 100_000, 0.1),
 	} {
 		start := time.Now()
 		err := Check(txns)
@@ -199,7 +203,7 @@ func TestStaleReadsInLargeHistory(t *testing.T) {
 			t.Fatalf("%s: %v", name, err)
 		}
 		// The first cycle may be long, but then a short one must follow.
-		if at := strings.LastIndex(anomaly.Explanation, " = ["); strings.Count(anomaly.Explanation[at:], "\n") > 6 {
+		if offset := strings.LastIndex(anomaly.Explanation, " = ["); strings.Count(anomaly.Explanation[offset:], "\n") > 6 {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

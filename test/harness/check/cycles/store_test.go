@@ -56,11 +56,13 @@ func generateHistory(rng *rand.Rand, n int, weak float64) []history.Txn {
 			p.hasNoEffect = rng.IntN(2) == 0
 		}
 	}
+
 	slices.SortFunc(plan, func(a, b plannedTxn) int { return cmp.Compare(a.executedAt, b.executedAt) })
 	s := &store{rng: rng, shortReadShare: weak, lists: make(map[string][]int)}
 	for i := range plan {
 		s.execute(&plan[i])
 	}
+
 	slices.SortFunc(plan, func(a, b plannedTxn) int { return cmp.Compare(a.end, b.end) })
 	txns := make([]history.Txn, n, n+len(s.lists))
 	end := time.Duration(0)
@@ -80,15 +82,16 @@ func randomDuration(rng *rand.Rand, most time.Duration) time.Duration {
 }
 
 func (s *store) execute(p *plannedTxn) {
-	own := make(map[string][]int)    // what a transaction without effect sees after its own appends
-	touched := make(map[string]bool) // a weak store would contradict itself if a transaction used a key twice
+	private := make(map[string][]int) // what a transaction without effect sees after its own appends
+	touched := make(map[string]bool)  // a weak store would contradict itself if a transaction used a key twice
 	for range 1 + s.rng.IntN(maxOpsPerTxn) {
 		key := s.key()
 		if touched[key] {
 			continue
 		}
 		touched[key] = s.shortReadShare > 0
-		list, ok := own[key]
+
+		list, ok := private[key]
 		if !ok {
 			list = s.lists[key]
 		}
@@ -99,11 +102,12 @@ func (s *store) execute(p *plannedTxn) {
 			p.txn.Ops = append(p.txn.Ops, readOp(key, slices.Clone(list)...))
 			continue
 		}
+
 		s.lastElement++
 		p.txn.Ops = append(p.txn.Ops, appendOp(key, s.lastElement))
 		list = append(slices.Clip(list), s.lastElement)
 		if p.hasNoEffect {
-			own[key] = list
+			private[key] = list
 		} else {
 			s.lists[key] = list
 		}
