@@ -25,18 +25,20 @@ func TestBugsMatchSource(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	all, err := plantBugs(root, bugs)
+
+	changed, err := plantBugs(root, bugs)
 	if err != nil {
 		t.Fatal(err)
 	}
 	text := ""
-	for path, lines := range all {
+	for path, lines := range changed {
 		source := strings.Join(lines, "\n")
 		if _, err := parser.ParseFile(token.NewFileSet(), path, source, 0); err != nil {
 			t.Errorf("%s with its bugs: %v", path, err)
 		}
 		text += source
 	}
+
 	names := map[string]bool{}
 	for _, b := range bugs {
 		if names[b.name] {
@@ -59,6 +61,7 @@ func TestBugsCompile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cmd := exec.CommandContext(t.Context(), "go", "list", "-deps",
 		"-export", "-json=ImportPath,Export,Dir,GoFiles,Module", "./test/plantedbugs/planted", "./cmd/...")
 	cmd.Dir = root
@@ -66,6 +69,7 @@ func TestBugsCompile(t *testing.T) {
 	if err != nil {
 		t.Fatalf("list packages: %v", err)
 	}
+
 	c := checker{files: token.NewFileSet(), checkedPackages: map[string]*types.Package{}, exportFiles: map[string]string{}}
 	c.exportImporter = importer.ForCompiler(c.files, "gc", func(path string) (io.ReadCloser, error) { return os.Open(c.exportFiles[path]) })
 	for list := json.NewDecoder(bytes.NewReader(listed)); list.More(); { // packages come after their imports
@@ -151,8 +155,8 @@ if planted.Bug("b") { return true }
 return false
 }
 `
-	if is := strings.Join(got[path], "\n"); is != want {
-		t.Errorf("got\n%s\nwant\n%s", is, want)
+	if text := strings.Join(got[path], "\n"); text != want {
+		t.Errorf("got\n%s\nwant\n%s", text, want)
 	}
 	if _, err := plantBugs(root, []bug{{name: "b", edits: []edit{{"", "- if n > 2 {"}}}}); err == nil {
 		t.Error("an edit of a line that is not there is no error")

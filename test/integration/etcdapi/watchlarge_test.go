@@ -21,13 +21,15 @@ func TestWatchFragments(t *testing.T) {
 	for i := range keys {
 		n.put(t, fmt.Sprintf("big/%d", i), string(bytes.Repeat([]byte{'0' + byte(i)}, size)))
 	}
-	whole := &etcdpb.WatchCreateRequest{Key: []byte("big/"), RangeEnd: []byte("big0"), PrevKv: true}
-	fragments := &etcdpb.WatchCreateRequest{Key: whole.Key, RangeEnd: whole.RangeEnd, PrevKv: true, Fragment: true}
-	w.create(whole)
+
+	unfragmented := &etcdpb.WatchCreateRequest{Key: []byte("big/"), RangeEnd: []byte("big0"), PrevKv: true}
+	fragments := &etcdpb.WatchCreateRequest{Key: unfragmented.Key, RangeEnd: unfragmented.RangeEnd, PrevKv: true, Fragment: true}
+	w.create(unfragmented)
 	w.create(fragments)
-	if _, err := n.KV.DeleteRange(t.Context(), &etcdpb.DeleteRangeRequest{Key: whole.Key, RangeEnd: whole.RangeEnd}); err != nil {
+	if _, err := n.KV.DeleteRange(t.Context(), &etcdpb.DeleteRangeRequest{Key: unfragmented.Key, RangeEnd: unfragmented.RangeEnd}); err != nil {
 		t.Fatal(err)
 	}
+
 	for got := [2]int{}; got != [2]int{keys, keys}; {
 		resp := w.next()
 		last := got[resp.WatchId]+len(resp.Events) == keys
@@ -61,11 +63,13 @@ func TestSlowWatch(t *testing.T) {
 	if resp, err := stream.Recv(); err != nil || !resp.Created {
 		t.Fatalf("the watch is answered with %v, %v", resp, err)
 	}
+
 	value := bytes.Repeat([]byte{'v'}, size)
 	for i := range writes {
 		value[0] = byte(i)
 		n.put(t, "k", string(value))
 	}
+
 	for got := 0; got < writes; {
 		resp, err := stream.Recv()
 		if err != nil || len(resp.Events) == 0 {

@@ -8,17 +8,19 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// TestWatchPermissions: a watch ends when its user loses the right to read its keys, and new ones are refused.
+// TestWatchPermissions: a watch is canceled when its user loses read permission, and new watches are denied.
 func TestWatchPermissions(t *testing.T) {
 	const want = "rpc error: code = PermissionDenied desc = etcdserver: permission denied" // as etcd has it
 	g := startSecureNode(t)
 	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
+
 	w := openWatches(t.Context(), t, g.dial(t, "alice"))
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("k")}); resp.Canceled {
 		t.Fatalf("a watch with the right to read was answered with %v", resp)
 	}
+
 	_, err := g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Permission{{Kind: "read", Prefix: "{etcd/default"}}})
 	if err != nil {
 		t.Fatal(err)
@@ -31,8 +33,8 @@ func TestWatchPermissions(t *testing.T) {
 	}
 }
 
-// TestPermissionsOnPrefix: a user with rights on a prefix can read, write, watch and lease these keys. Other keys are
-// refused.
+// TestPermissionsOnPrefix: a user with permissions on a prefix can read, write, watch and lease its keys. Access to other
+// keys is denied.
 func TestPermissionsOnPrefix(t *testing.T) {
 	g := startSecureNode(t)
 	_, err := g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{
@@ -46,6 +48,7 @@ func TestPermissionsOnPrefix(t *testing.T) {
 	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
+
 	c := g.dial(t, "alice")
 	first := c.put(t, "app/a", "1")
 	c.put(t, "app/a", "2")
@@ -53,6 +56,7 @@ func TestPermissionsOnPrefix(t *testing.T) {
 	if err != nil || len(old.Kvs) != 1 || string(old.Kvs[0].Value) != "1" {
 		t.Errorf("a read at revision %d returned %v, %v", first, old, err)
 	}
+
 	w := openWatches(t.Context(), t, c)
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("app/a"), StartRevision: first}); resp.Canceled {
 		t.Fatalf("a watch from revision %d is answered with %v", first, resp)
@@ -67,6 +71,7 @@ func TestPermissionsOnPrefix(t *testing.T) {
 	if resp := w.next(); len(resp.Events) > 0 || resp.Canceled {
 		t.Errorf("the progress is %v", resp)
 	}
+
 	lease, err := c.Lease.LeaseGrant(t.Context(), &etcdpb.LeaseGrantRequest{TTL: 60})
 	if err != nil {
 		t.Fatal(err)
@@ -74,8 +79,8 @@ func TestPermissionsOnPrefix(t *testing.T) {
 	if _, err := c.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("app/leased"), Lease: lease.ID}); err != nil {
 		t.Error(err)
 	}
-	if all, err := c.Lease.LeaseLeases(t.Context(), &etcdpb.LeaseLeasesRequest{}); err != nil || len(all.Leases) != 1 {
-		t.Errorf("the leases are %v, %v", all, err)
+	if resp, err := c.Lease.LeaseLeases(t.Context(), &etcdpb.LeaseLeasesRequest{}); err != nil || len(resp.Leases) != 1 {
+		t.Errorf("the leases are %v, %v", resp, err)
 	}
 	if _, err := c.Lease.LeaseRevoke(t.Context(), &etcdpb.LeaseRevokeRequest{ID: lease.ID}); err != nil {
 		t.Error(err)

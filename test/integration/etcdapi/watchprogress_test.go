@@ -20,7 +20,7 @@ import (
 
 var progressRequest = &etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_ProgressRequest{ProgressRequest: &etcdpb.WatchProgressRequest{}}}
 
-// TestWatchProgress: a client can ask for progress, which covers all watches of the stream.
+// TestWatchProgress: a client can request a progress notification, which covers all watches of the stream.
 func TestWatchProgress(t *testing.T) {
 	n := Start(t, Options{})
 	w := openWatches(t.Context(), t, n.Conn)
@@ -75,6 +75,7 @@ func TestReadAfterProgress(t *testing.T) {
 	n := Start(t, Options{})
 	w := openWatches(t.Context(), t, n.Conn)
 	w.create(&etcdpb.WatchCreateRequest{Key: []byte("a")})
+
 	cl := n.Client(t)
 	from, err := cl.Put(t.Context(), "elsewhere", nil)
 	if err != nil {
@@ -82,6 +83,7 @@ func TestReadAfterProgress(t *testing.T) {
 	}
 	next, stop := iter.Pull2(cl.Watch(t.Context(), client.Prefix("elsewhere"), client.FromRevision(from.Revision)))
 	defer stop()
+
 	for i := range 20 {
 		if _, err, _ := next(); err != nil { // an update of all shards, which now have the same closed revision
 			t.Fatal(err)
@@ -95,6 +97,7 @@ func TestReadAfterProgress(t *testing.T) {
 		if read.Header.Revision < progress {
 			t.Errorf("a read has revision %d after progress at %d", read.Header.Revision, progress)
 		}
+
 		if _, err := cl.Put(t.Context(), fmt.Sprintf("elsewhere/%d", i), nil); err != nil {
 			t.Fatal(err)
 		}
@@ -102,8 +105,8 @@ func TestReadAfterProgress(t *testing.T) {
 }
 
 // TestResumeIdleWatch: a watch without events can be resumed after a failure, even if the history since its start was
-// compacted. Clients such as clientv3 resume after the last revision that they have received, which may be that of
-// progress.
+// compacted. Clients such as clientv3 resume after the last revision that they have received, which may come from a
+// progress notification.
 func TestResumeIdleWatch(t *testing.T) { synctest.Test(t, testResumeIdleWatch) }
 
 func testResumeIdleWatch(t *testing.T) {
@@ -126,12 +129,14 @@ func testResumeIdleWatch(t *testing.T) {
 		}
 		next = resp.Header.Revision + 1
 	}
+
 	if _, err := n.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: last}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Connect("admin", client.Config{}).Admin().Compact(t.Context(), client.Compaction{Before: uint64(last)}); err != nil {
 		t.Fatal(err)
 	}
+
 	fail()
 	n.put(t, "k", "v")
 	w = openWatches(t.Context(), t, n.Conn)
@@ -154,6 +159,7 @@ func TestProgressSkipsNothing(t *testing.T) {
 	for i := range next {
 		w.create(&etcdpb.WatchCreateRequest{Key: fmt.Appendf(nil, "%d/", i), RangeEnd: fmt.Appendf(nil, "%d0", i), StartRevision: first})
 	}
+
 	keys := make([]string, writes)
 	for i := range keys {
 		keys[i] = fmt.Sprintf("%d/%d", rng.IntN(watches), i)
@@ -174,6 +180,7 @@ func TestProgressSkipsNothing(t *testing.T) {
 			}
 		}
 	})
+
 	got := make(map[string]bool)
 	for len(got) < writes {
 		resp := w.next()
@@ -187,6 +194,7 @@ func TestProgressSkipsNothing(t *testing.T) {
 		if len(resp.Events) > 0 {
 			continue
 		}
+
 		for i := range next {
 			if resp.WatchId != -1 && resp.WatchId != int64(i) {
 				continue

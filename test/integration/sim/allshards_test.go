@@ -45,6 +45,7 @@ func TestRangeLatencyIgnoresShardCount(t *testing.T) {
 			for i := range 10 {
 				put(t, cl, fmt.Sprint("services/", i), "x")
 			}
+
 			var latencies []time.Duration
 			for range 11 {
 				time.Sleep(50 * time.Millisecond)
@@ -63,6 +64,7 @@ func TestRangeLatencyIgnoresShardCount(t *testing.T) {
 		})
 		return median
 	}
+
 	shards := unlessShort(256, 32)
 	few, many := medianLatency(6), medianLatency(shards)
 	t.Logf("p50 over 6 shards: %v; over %d shards: %v", few, shards, many)
@@ -94,6 +96,7 @@ func TestReadLatchIgnoresShardCount(t *testing.T) {
 				}
 			})
 		}
+
 		for range 5 {
 			time.Sleep(20 * roundTrip) // longer than the pause after a time slice
 			if _, err := listKeys(ctx, reader, "hot/"); err != nil {
@@ -102,6 +105,7 @@ func TestReadLatchIgnoresShardCount(t *testing.T) {
 		}
 		stop()
 		writers.Wait()
+
 		got := slices.Max(longest)
 		t.Logf("slowest put over %d shards: %v", shards, got)
 		if got <= 3*roundTrip {
@@ -119,18 +123,19 @@ func TestLatchesOfManyShardsDoNotDeadlock(t *testing.T) {
 	withShards(t, 6, 2*time.Millisecond, func(t *testing.T, c *Cluster) {
 		const keys = 12
 		end := time.Now().Add(unlessShort(10*time.Second, 2*time.Second))
-		var all sync.WaitGroup
-		defer all.Wait()
-		repeat := func(what string, request func(cl *client.Client, n int) error) {
+		var clients sync.WaitGroup
+		defer clients.Wait()
+		repeat := func(kind string, request func(cl *client.Client, n int) error) {
 			for i := range 3 {
-				cl := c.Connect(fmt.Sprint(what, i), client.Config{})
-				all.Go(func() {
+				cl := c.Connect(fmt.Sprint(kind, i), client.Config{})
+				clients.Go(func() {
 					for n := 5 * i; time.Now().Before(end); n++ {
-						checkInTime(t.Context(), t, what, 1500*time.Millisecond, func() error { return request(cl, n) })
+						checkInTime(t.Context(), t, kind, 1500*time.Millisecond, func() error { return request(cl, n) })
 					}
 				})
 			}
 		}
+
 		key := func(n int) string { return fmt.Sprint("hot/", n%keys) }
 		repeat("put", func(cl *client.Client, n int) error { _, err := cl.Put(t.Context(), key(n), nil); return err })
 		repeat("range", func(cl *client.Client, _ int) error { _, err := listKeys(t.Context(), cl, "hot/"); return err })

@@ -43,6 +43,7 @@ func TestFollowWhileBaseIsWritten(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
+
 		f := &archiveFollower{t: t, cl: cl, store: archive.New(store), baseEvery: time.Minute}
 		f.start()
 		defer func() { f.stop() }()
@@ -61,12 +62,13 @@ func TestFollowWhileBaseIsWritten(t *testing.T) {
 		}
 		hasUser := func() bool {
 			time.Sleep(time.Minute)
-			rights, _, err := f.store.UsersAndRolesAt(t.Context(), m.ClusterID, 0)
+			users, _, err := f.store.UsersAndRolesAt(t.Context(), m.ClusterID, 0)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return strings.Contains(string(rights), "leaver")
+			return strings.Contains(string(users), "leaver")
 		}
+
 		if !hasUser() {
 			t.Error("the new user is not in the archive")
 		}
@@ -79,8 +81,8 @@ func TestFollowWhileBaseIsWritten(t *testing.T) {
 	})
 }
 
-// TestDeletedUserStaysDeleted deletes a user after a base was made, while nobody follows the changes. The next
-// follower begins with changes from before the base. Afterwards, the archive must not have the user.
+// TestDeletedUserStaysDeleted deletes a user after a base was made, while no follower is running. The next follower begins
+// with changes from before the base. Afterwards, the archive must not have the user.
 func TestDeletedUserStaysDeleted(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
@@ -88,14 +90,16 @@ func TestDeletedUserStaysDeleted(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
+
 		f := startArchiveFollower(t, cl, store)
 		defer func() { f.stop() }()
 		f.awaitStored(put(t, cl, "a", "1"))
 		f.stop()
-		for i := range 12 { // more than the follower reads at once
+		for i := range 12 { // more than the follower reads in one batch
 			put(t, cl, fmt.Sprint("b", i), string(make([]byte, 900<<10)))
 			time.Sleep(time.Second)
 		}
+
 		if _, err := cl.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "leaver", Create: true}); err != nil {
 			t.Fatal(err)
 		}
@@ -103,11 +107,12 @@ func TestDeletedUserStaysDeleted(t *testing.T) {
 		if _, err := cl.Admin().DeleteUser(timeoutContext(t, recoverTimeout), "leaver"); err != nil {
 			t.Fatal(err)
 		}
+
 		f.start()
 		f.awaitStored(put(t, cl, "c", "1"))
 		time.Sleep(time.Minute)
-		if rights, _, err := store.UsersAndRolesAt(t.Context(), m.Cluster, 0); err != nil || strings.Contains(string(rights), "leaver") {
-			t.Errorf("the newest rights in the archive are %s, %v", rights, err)
+		if users, _, err := store.UsersAndRolesAt(t.Context(), m.Cluster, 0); err != nil || strings.Contains(string(users), "leaver") {
+			t.Errorf("the newest rights in the archive are %s, %v", users, err)
 		}
 	})
 }
@@ -134,23 +139,26 @@ func TestBackupResumes(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
 		put(t, cl, "before", "1")
-		var at uint64
+
+		var revision uint64
 		work := func(minutes int) {
 			for range minutes {
 				time.Sleep(time.Minute)
-				at = put(t, cl, "between", "1")
+				revision = put(t, cl, "between", "1")
 			}
 		}
+
 		ctx, stop := context.WithCancel(t.Context())
 		m, err := store.Create(ctx, interruptedSource{archive.NewClusterSource(cl), func() { work(30); stop() }}, archive.CreateOptions{})
 		if !errors.Is(err, context.Canceled) {
 			t.Fatalf("the interrupted backup ended with %+v, %v", m, err)
 		}
+
 		work(3)
 		m = backUp(t, cl, store)
-		if m.Revision >= at {
+		if m.Revision >= revision {
 			t.Error("the backup has started again, instead of resuming")
 		}
-		checkArchiveAtRevision(t, cl, store, m.Cluster, at)
+		checkArchiveAtRevision(t, cl, store, m.Cluster, revision)
 	})
 }

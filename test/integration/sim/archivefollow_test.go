@@ -42,7 +42,7 @@ func (f *archiveFollower) start() {
 	ctx, cancel := context.WithCancel(f.t.Context())
 	var work sync.WaitGroup
 	work.Go(func() {
-		_ = f.store.Follow(ctx, f.cl, archive.FollowOptions{ // its error is always that of ctx
+		_ = f.store.Follow(ctx, f.cl, archive.FollowOptions{ // always returns ctx's error
 			Location:     "/archive",
 			StoreEvery:   2 * time.Second,
 			BaseEvery:    f.baseEvery,
@@ -77,18 +77,18 @@ func (f *archiveFollower) takeReports() []string {
 }
 
 // awaitStored waits until the archive has all changes up to a revision.
-func (f *archiveFollower) awaitStored(at uint64) {
+func (f *archiveFollower) awaitStored(revision uint64) {
 	f.t.Helper()
 	for range 600 {
 		f.mu.Lock()
-		done := f.storedUpTo >= at
+		done := f.storedUpTo >= revision
 		f.mu.Unlock()
 		if done {
 			return
 		}
 		time.Sleep(time.Second)
 	}
-	f.t.Fatalf("the archive does not have all changes up to %d; the follower reported %q", at, f.takeReports())
+	f.t.Fatalf("the archive does not have all changes up to %d; the follower reported %q", revision, f.takeReports())
 }
 
 // TestFollowOutage checks that a long outage of the cluster is reported once when it begins, and once when it is
@@ -104,6 +104,7 @@ func TestFollowOutage(t *testing.T) {
 		defer func() { f.stop() }()
 		f.awaitStored(put(t, cl, "a", "1"))
 		f.takeReports()
+
 		for _, name := range c.Names() {
 			c.StopNode(name)
 			time.Sleep(unlessShort(10*time.Minute, 2*time.Minute))
@@ -112,6 +113,7 @@ func TestFollowOutage(t *testing.T) {
 			}
 			c.StartNode(name)
 		}
+
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(time.Minute)
 		if reports := f.takeReports(); len(reports) != 1 || !strings.Contains(reports[0], "recovered") {
@@ -133,17 +135,20 @@ func TestFollowDuringRecovery(t *testing.T) {
 			delete(c.peers, name)
 		}
 		time.Sleep(quietTime)
+
 		operator := c.Connect("recoverer", client.Config{})
 		plan, err := operator.Admin().PlanRecovery(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f := startArchiveFollower(t, c.Connect("backup", client.Config{}), store)
 		defer func() { f.stop() }()
 		time.Sleep(time.Second) // until the follower waits for the quorum
 		if err := operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
 			t.Fatal(err)
 		}
+
 		f.awaitStored(put(t, operator, "a", "1"))
 		last := put(t, operator, "a", "2")
 		f.awaitStored(last)
@@ -172,8 +177,9 @@ func TestFollowRolledBackCluster(t *testing.T) {
 				f := startArchiveFollower(t, c.Connect("follower", client.Config{}), store)
 				defer func() { f.stop() }()
 				f.awaitStored(put(t, cl, "kept", "1"))
+
 				c.forEachStoppedNode(func(name string) error { return os.CopyFS(filepath.Join(snapshots, name), os.DirFS(c.dataDir(name))) })
-				for i := range 30 { // short-lived keys, like those of leases and locks
+				for i := range 30 { // short-lived keys, as leases and locks create
 					put(t, cl, fmt.Sprint("brief", i), "")
 				}
 				put(t, cl, "lost", "1")
@@ -186,6 +192,7 @@ func TestFollowRolledBackCluster(t *testing.T) {
 				}
 				f.awaitStored(old + 1)
 				time.Sleep(unlessShort(5*time.Minute, 2*time.Minute)) // no changes meanwhile
+
 				if !running {
 					f.stop()
 				}
@@ -196,6 +203,7 @@ func TestFollowRolledBackCluster(t *testing.T) {
 					}
 					return os.CopyFS(c.dataDir(name), os.DirFS(filepath.Join(snapshots, name)))
 				})
+
 				var now uint64
 				after := "kept"
 				for i := range 20 { // written before the follower stores any of them
@@ -206,31 +214,33 @@ func TestFollowRolledBackCluster(t *testing.T) {
 				if !running {
 					f.start()
 				}
+
 				f.awaitStored(now)
 				now = put(t, cl, "next", "1")
 				f.awaitStored(now)
 				if reports := f.takeReports(); !slices.ContainsFunc(reports, func(text string) bool { return strings.Contains(text, "rolled back") }) {
 					t.Errorf("the follower reported %q", reports)
 				}
+
 				m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 				if err != nil {
 					t.Fatal(err)
 				}
-				for at, want := range map[uint64]string{old: "kept lost other", now: after + " next"} {
-					base, changes, err := store.PlanRestore(t.Context(), m.ClusterID, at)
+				for revision, want := range map[uint64]string{old: "kept lost other", now: after + " next"} {
+					base, changes, err := store.PlanRestore(t.Context(), m.ClusterID, revision)
 					if err != nil {
-						t.Errorf("at %d: %v", at, err)
+						t.Errorf("at %d: %v", revision, err)
 						continue
 					}
 					var keys []string
-					for l, err := range store.KeysAt(t.Context(), base, changes, at) {
+					for l, err := range store.KeysAt(t.Context(), base, changes, revision) {
 						if err != nil {
 							t.Fatal(err)
 						}
 						keys = append(keys, l.Key)
 					}
 					if got := strings.Join(keys, " "); got != want {
-						t.Errorf("at %d the archive has %q, want %q", at, got, want)
+						t.Errorf("at %d the archive has %q, want %q", revision, got, want)
 					}
 				}
 			})
@@ -249,6 +259,7 @@ func TestFollowBulkLoad(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		f := startArchiveFollower(t, c.Connect("follower", client.Config{}), store)
 		defer func() { f.stop() }()
+
 		last := put(t, cl, "base", "")
 		f.awaitStored(last)
 		for i := range 20 {
@@ -261,6 +272,7 @@ func TestFollowBulkLoad(t *testing.T) {
 		}
 		f.awaitStored(res.Revision)
 		f.stop()
+
 		var loads sync.WaitGroup
 		for i := range client.MaxGetMany + 1 {
 			loads.Go(func() {
@@ -271,6 +283,7 @@ func TestFollowBulkLoad(t *testing.T) {
 		}
 		loads.Wait()
 		last = put(t, cl, "last", "")
+
 		f.start()
 		f.awaitStored(last)
 	})

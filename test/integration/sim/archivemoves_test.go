@@ -29,9 +29,9 @@ func halfOfSlots(t *testing.T, cl *client.Client, rng *rand.Rand, shard uint32) 
 		t.Fatal(err)
 	}
 	set := new(slot.Set)
-	for at, owner := range m.Owners {
+	for slotID, owner := range m.Owners {
 		if owner == shard && rng.IntN(2) == 0 {
-			set.Add(uint16(at))
+			set.Add(uint16(slotID))
 		}
 	}
 	return set
@@ -45,9 +45,9 @@ type movingSource struct {
 }
 
 // Keys implements archive.Source.
-func (s *movingSource) Keys(ctx context.Context, start string, at uint64) iter.Seq2[*line.KeyVersion, error] {
+func (s *movingSource) Keys(ctx context.Context, start string, revision uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for l, err := range s.Source.Keys(ctx, start, at) {
+		for l, err := range s.Source.Keys(ctx, start, revision) {
 			s.keysBeforeMove--
 			if s.keysBeforeMove == 0 {
 				s.move()
@@ -98,12 +98,13 @@ func TestArchiveWhileSlotsMove(t *testing.T) {
 		var following sync.WaitGroup
 		follower := c.Connect("follower", client.Config{})
 		following.Go(func() {
-			_ = store.Follow(ctx, follower, archive.FollowOptions{ // its error is always that of ctx
+			_ = store.Follow(ctx, follower, archive.FollowOptions{ // always returns ctx's error
 				Location: "/archive", StoreEvery: 2 * time.Second,
 				Stored: func(to uint64) { mu.Lock(); storedUpTo = to; mu.Unlock() },
 				Report: func(text string) { mu.Lock(); reports = append(reports, text); mu.Unlock() },
 			})
 		})
+
 		revisions := []uint64{base.Revision}
 		for i := range 5 {
 			writeVariedKeys(t, cl, rng, 50)
@@ -120,6 +121,7 @@ func TestArchiveWhileSlotsMove(t *testing.T) {
 			}
 			newBase()
 		}
+
 		poll.Eventually(t, 10*time.Minute, time.Second, poll.True("the archive to catch up", func() bool {
 			mu.Lock()
 			defer mu.Unlock()
@@ -128,40 +130,42 @@ func TestArchiveWhileSlotsMove(t *testing.T) {
 		stop()
 		following.Wait()
 		t.Logf("the follower reported %q", reports)
+
 		if err := store.VerifySegments(t.Context(), base.Cluster); err != nil {
 			t.Error(err)
 		}
-		for _, at := range revisions {
-			checkArchiveAtRevision(t, cl, store, base.Cluster, at)
+		for _, revision := range revisions {
+			checkArchiveAtRevision(t, cl, store, base.Cluster, revision)
 		}
 	})
 }
 
 // checkArchiveAtRevision checks that an archive and its cluster have the same keys at a revision.
-func checkArchiveAtRevision(t *testing.T, cl *client.Client, store *archive.Archive, cluster string, at uint64) {
+func checkArchiveAtRevision(t *testing.T, cl *client.Client, store *archive.Archive, cluster string, revision uint64) {
 	t.Helper()
-	m, changes, err := store.PlanRestore(t.Context(), cluster, at)
+	m, changes, err := store.PlanRestore(t.Context(), cluster, revision)
 	if err != nil {
 		t.Fatal(err)
 	}
-	next, stop := iter.Pull2(cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(at)))
+
+	next, stop := iter.Pull2(cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(revision)))
 	defer stop()
-	for l, err := range store.KeysAt(t.Context(), m, changes, at) {
+	for l, err := range store.KeysAt(t.Context(), m, changes, revision) {
 		if err != nil {
 			t.Fatal(err)
 		}
 		kv, err, _ := next()
 		want := client.KeyValue{Key: l.Key, Value: l.Value, CreateRevision: l.CreateRevision, ModRevision: l.ModRevision, Version: l.Version, Lease: l.Lease}
 		if fmt.Sprint(kv) != fmt.Sprint(want) {
-			t.Fatalf("at %d the archive has\n%+v, and the cluster\n%+v, %v", at, want, kv, err)
+			t.Fatalf("at %d the archive has\n%+v, and the cluster\n%+v, %v", revision, want, kv, err)
 		}
 	}
 	if kv, err, more := next(); more {
-		t.Errorf("at %d only the cluster has %+v, %v", at, kv, err)
+		t.Errorf("at %d only the cluster has %+v, %v", revision, kv, err)
 	}
 }
 
-// TestArchiveWhileShardsComeAndGo adds shards while a base is read, and removes one while nobody follows the changes.
+// TestArchiveWhileShardsComeAndGo adds shards while a base is read, and removes one while no follower is running.
 // The cluster keeps history only as long as the archive needs it. In the end, the archive must have the correct keys
 // at each revision.
 func TestArchiveWhileShardsComeAndGo(t *testing.T) {
@@ -171,6 +175,7 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
+
 		states, now := map[uint64]map[string]string{}, map[string]string{}
 		write := func(value string) (last uint64) {
 			for i := range 60 {
@@ -192,6 +197,7 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 			}
 			time.Sleep(unlessShort(10*time.Minute, 2*time.Minute)) // longer than history is kept
 		}
+
 		write("first")
 		archivist := c.Connect("archivist", client.Config{})
 		hold, err := archivist.Admin().HoldHistory(timeoutContext(t, recoverTimeout)) // keeps the history until the follower starts
@@ -210,6 +216,7 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f := startArchiveFollower(t, c.Connect("follower", client.Config{}), store)
 		defer func() { f.stop() }()
 		f.awaitStored(write("third"))
@@ -221,20 +228,21 @@ func TestArchiveWhileShardsComeAndGo(t *testing.T) {
 		for _, text := range f.takeReports() {
 			t.Errorf("the follower reported %q", text)
 		}
-		for at, want := range states {
-			m, changes, err := store.PlanRestore(t.Context(), base.Cluster, max(at, base.Revision))
+
+		for revision, want := range states {
+			m, changes, err := store.PlanRestore(t.Context(), base.Cluster, max(revision, base.Revision))
 			if err != nil {
 				t.Fatal(err)
 			}
 			got := map[string]string{}
-			for l, err := range store.KeysAt(t.Context(), m, changes, max(at, base.Revision)) {
+			for l, err := range store.KeysAt(t.Context(), m, changes, max(revision, base.Revision)) {
 				if err != nil {
 					t.Fatal(err)
 				}
 				got[l.Key] = string(l.Value)
 			}
 			if !maps.Equal(got, want) {
-				t.Errorf("at %d the archive has %d keys, which differ from the %d in the cluster", at, len(got), len(want))
+				t.Errorf("at %d the archive has %d keys, which differ from the %d in the cluster", revision, len(got), len(want))
 			}
 		}
 	})

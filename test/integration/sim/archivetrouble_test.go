@@ -52,6 +52,7 @@ func TestFollowLostFiles(t *testing.T) {
 		f := &archiveFollower{t: t, cl: cl, store: archive.New(archive.FolderStore(dir)), flushTimeout: time.Minute}
 		f.start()
 		defer f.stop()
+
 		f.expectRestorable("first", f.awaitStored)
 		for _, pattern := range []string{"*", "*/base/*/manifest.json", "*/base/*/*.zst", "*/changes"} {
 			f.expectRestorable("before "+pattern, f.awaitStored)
@@ -158,6 +159,7 @@ func TestRestoreDropsCursors(t *testing.T) {
 			do(t, c.Connect("app", client.Config{}))
 		})
 	}
+
 	withNewCluster(func(t *testing.T, cl *client.Client) {
 		for _, key := range []string{"kvd/mirror", "{consul/dc1}amirror", "{etcd/default}amirror", "{zookeeper/default}amirror", "{user}amirror"} {
 			put(t, cl, key, "{}")
@@ -166,6 +168,7 @@ func TestRestoreDropsCursors(t *testing.T) {
 		base, err = store.Create(t.Context(), archive.NewClusterSource(cl), archive.CreateOptions{})
 		noError(t, err)
 	})
+
 	withNewCluster(func(t *testing.T, cl *client.Client) {
 		for range 2 { // the second restore finds that it is done
 			result, err := store.Restore(t.Context(), cl, base, archive.RestoreOptions{})

@@ -108,6 +108,7 @@ func testTaggedRangeDuringHandover(t *testing.T, fault string) {
 			}
 		})
 	}
+
 	time.Sleep(5 * time.Second)
 	repair()
 	writers.Wait()

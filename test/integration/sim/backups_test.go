@@ -28,6 +28,7 @@ func TestBackups(t *testing.T) {
 		c := Start(t, Config{Shards: 4, Latency: 500 * time.Microsecond, MemtableBytes: memtableBytes})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		recorder.Start()
 		const timeout = 10 * time.Second
 		registers := workload.Registers{
@@ -51,20 +52,24 @@ func TestBackups(t *testing.T) {
 			Pause:       time.Second,
 			CallTimeout: timeout,
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		var all sync.WaitGroup
+		var clients sync.WaitGroup
 		for i := range 2 {
 			cl := c.Connect(fmt.Sprint("app", i), client.Config{Unary: i%2 == 0})
 			for kind, run := range []func(context.Context, *client.Client, int, *rand.Rand){registers.Run, lists.Run, bank.Run, rooms.Run} {
 				rng := rand.New(rand.NewPCG(seed, uint64(10*kind+i)))
-				all.Go(func() { run(ctx, cl, i, rng) })
+				clients.Go(func() { run(ctx, cl, i, rng) })
 			}
 		}
-		archivist, follower, operator := c.Connect("archivist", client.Config{}), c.Connect("follower", client.Config{}), c.Connect("compacter", client.Config{})
-		all.Go(func() { backups.Run(ctx, archivist, rand.New(rand.NewPCG(seed, 100))) })
-		all.Go(func() { backups.Follow(ctx, follower, rand.New(rand.NewPCG(seed, 101))) })
-		all.Go(func() {
+
+		archivist := c.Connect("archivist", client.Config{})
+		follower := c.Connect("follower", client.Config{})
+		operator := c.Connect("compacter", client.Config{})
+		clients.Go(func() { backups.Run(ctx, archivist, rand.New(rand.NewPCG(seed, 100))) })
+		clients.Go(func() { backups.Follow(ctx, follower, rand.New(rand.NewPCG(seed, 101))) })
+		clients.Go(func() {
 			for ctx.Err() == nil {
 				time.Sleep(time.Second)
 				if _, err := operator.Admin().Compact(ctx, client.Compaction{}); err != nil && ctx.Err() == nil {
@@ -72,18 +77,20 @@ func TestBackups(t *testing.T) {
 				}
 			}
 		})
+
 		rng := rand.New(rand.NewPCG(seed, 99))
 		for i := range unlessShort(32, 16) {
-			name, by := c.Names()[rng.IntN(3)], time.Duration(rng.Int64N(int64(4*time.Second)))-2*time.Second
-			c.JumpClock(name, by)
+			name, offset := c.Names()[rng.IntN(3)], time.Duration(rng.Int64N(int64(4*time.Second)))-2*time.Second
+			c.JumpClock(name, offset)
 			time.Sleep(250 * time.Millisecond)
-			c.JumpClock(name, -by)
+			c.JumpClock(name, -offset)
 			if i%8 == 7 {
 				_, _ = c.handOverShards(name) // perhaps no other node can take over
 			}
 		}
 		cancel()
-		all.Wait()
+		clients.Wait()
+
 		reader := c.Connect("reader", client.Config{})
 		err := errors.Join(backups.Check(timeoutContext(t, recoverTimeout), reader), bank.Check(timeoutContext(t, recoverTimeout), reader),
 			rooms.Check(timeoutContext(t, recoverTimeout), reader), recorder.CheckCalls(0))
@@ -92,6 +99,7 @@ func TestBackups(t *testing.T) {
 		}
 		t.Log(&backups)
 	})
+
 	if err := errors.Join(check.Registers(recorder.Ops(), checkTimeout, false), cycles.Check(recorder.Txns())); err != nil {
 		t.Error(err)
 	}

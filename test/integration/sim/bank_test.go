@@ -54,29 +54,32 @@ func runWithClockJumps(t *testing.T, begin func(*history.Recorder) contendedWork
 		c := Start(t, Config{Shards: 4, Dir: dir, Latency: 500 * time.Microsecond, MemtableBytes: memtableBytes})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		var recorder history.Recorder
 		recorder.Start()
 		work := begin(&recorder)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		var all sync.WaitGroup
+		var clients sync.WaitGroup
 		for i := range 8 {
 			cl := c.Connect(fmt.Sprint("app", i), client.Config{Unary: i%2 == 0})
 			rng := rand.New(rand.NewPCG(seed, uint64(i)))
-			all.Go(func() { work.Run(ctx, cl, i, rng) })
+			clients.Go(func() { work.Run(ctx, cl, i, rng) })
 			if bank, ok := work.(*workload.Bank); ok && i < 2 {
-				all.Go(func() { bank.Watch(ctx, cl) })
+				clients.Go(func() { bank.Watch(ctx, cl) })
 			}
 		}
+
 		rng := rand.New(rand.NewPCG(seed, 99))
 		for range unlessShort(40, 10) {
-			name, by := c.Names()[rng.IntN(3)], time.Duration(rng.Int64N(int64(4*time.Second)))-2*time.Second
-			c.JumpClock(name, by)
+			name, offset := c.Names()[rng.IntN(3)], time.Duration(rng.Int64N(int64(4*time.Second)))-2*time.Second
+			c.JumpClock(name, offset)
 			time.Sleep(250 * time.Millisecond)
-			c.JumpClock(name, -by)
+			c.JumpClock(name, -offset)
 		}
 		cancel()
-		all.Wait()
+		clients.Wait()
+
 		reader := c.Connect("reader", client.Config{})
 		if err := work.Check(timeoutContext(t, recoverTimeout), reader); err != nil {
 			t.Error(err)

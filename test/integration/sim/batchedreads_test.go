@@ -238,7 +238,9 @@ func TestLimitedRevisionCoversRange(t *testing.T) {
 // during its round, and only the later one is below its revision.
 func TestValidatedReadOrder(t *testing.T) {
 	withSettledCluster(t, Config{Shards: 3}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-		keys, ahead, behind := check.KeyPerShard(m, "k/"), c.leaderOfShard(1), c.leaderOfShard(2)
+		keys := check.KeyPerShard(m, "k/")
+		ahead := c.leaderOfShard(1)
+		behind := c.leaderOfShard(2)
 		reader, second := c.Connect("reader", client.Config{}), c.Connect("second", client.Config{})
 		put(t, second, tagOnShard(m, 2), "")
 		wantKeys(t, reader, nil, "k/")
@@ -292,6 +294,7 @@ func TestReadOnlyTransactProgress(t *testing.T) {
 					for i := range tc.ranges {
 						noError(t, readPrefixIn(tx, fmt.Sprint(tc.prefix, "cold/", i, "/")))
 					}
+
 					hot := tc.prefix + "hot/"
 					if tc.ranges == 1 {
 						hot += fmt.Sprint(runs)

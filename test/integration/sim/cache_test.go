@@ -25,25 +25,27 @@ func TestCache(t *testing.T) {
 		c.WaitReady(20*time.Second, c.Names()...)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		own := c.Connect("own", client.Config{})
-		cache, err := own.NewCache(ctx, "c/")
+		owner := c.Connect("own", client.Config{})
+		cache, err := owner.NewCache(ctx, "c/")
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer cache.Close()
+
 		const keys = 20
 		key := func(i int) string { return fmt.Sprintf("c/%d", i) }
 		type write struct {
 			revision uint64
-			at       time.Time
+			ackedAt  time.Time
 		}
 		var mu sync.Mutex // guards written
 		var written [keys][]write
-		var all sync.WaitGroup
+
+		var workers sync.WaitGroup
 		working, stop := context.WithCancel(ctx)
 		for i := range 3 {
 			cl, rng := c.Connect(fmt.Sprintf("writer%d", i), client.Config{}), rand.New(rand.NewPCG(seed, uint64(10+i)))
-			all.Go(func() {
+			workers.Go(func() {
 				for working.Err() == nil {
 					k := rng.IntN(keys)
 					if res, err := cl.Put(working, key(k), nil); err == nil {
@@ -55,8 +57,9 @@ func TestCache(t *testing.T) {
 				}
 			})
 		}
+
 		worst := time.Duration(0)
-		all.Go(func() {
+		workers.Go(func() {
 			rng := rand.New(rand.NewPCG(seed, 2))
 			for working.Err() == nil {
 				k := rng.IntN(keys)
@@ -65,9 +68,9 @@ func TestCache(t *testing.T) {
 				kv, _ := cache.Get(key(k))
 				mu.Lock()
 				for _, w := range written[k] {
-					if w.at.Before(old) && w.revision > kv.ModRevision {
+					if w.ackedAt.Before(old) && w.revision > kv.ModRevision {
 						t.Errorf("%s has revision %d in the cache, which is at most %v old, but %d was acknowledged %v ago",
-							key(k), kv.ModRevision, stale, w.revision, time.Since(w.at))
+							key(k), kv.ModRevision, stale, w.revision, time.Since(w.ackedAt))
 					}
 				}
 				mu.Unlock()
@@ -75,9 +78,10 @@ func TestCache(t *testing.T) {
 				time.Sleep(time.Duration(rng.IntN(100)) * time.Millisecond)
 			}
 		})
-		all.Go(func() {
+
+		workers.Go(func() {
 			for working.Err() == nil {
-				res, err := own.Put(working, "c/own", nil)
+				res, err := owner.Put(working, "c/own", nil)
 				if err == nil {
 					err = cache.Sync(working)
 				}
@@ -87,6 +91,7 @@ func TestCache(t *testing.T) {
 				time.Sleep(500 * time.Millisecond)
 			}
 		})
+
 		for range unlessShort(15, 4) {
 			injectRandomFault(c, rng)
 		}
@@ -95,13 +100,14 @@ func TestCache(t *testing.T) {
 		if stale := cache.Staleness(); stale > 1500*time.Millisecond {
 			t.Errorf("the cache may be %v old although there are no faults", stale)
 		}
+
 		stop()
-		all.Wait()
+		workers.Wait()
 		if err := cache.Sync(ctx); err != nil {
 			t.Fatal(err)
 		}
 		n := 0
-		for kv, err := range own.Range(ctx, client.Prefix("c/")) {
+		for kv, err := range owner.Range(ctx, client.Prefix("c/")) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -110,6 +116,7 @@ func TestCache(t *testing.T) {
 			}
 			n++
 		}
+
 		last := ""
 		for kv := range cache.Range("") {
 			if kv.Key <= last {
@@ -122,7 +129,8 @@ func TestCache(t *testing.T) {
 			t.Errorf("%d keys in the cache, %d more than in the cluster", cache.Len(), -n)
 		}
 		t.Logf("the highest staleness was %v", worst)
-		_ = own.Close()
+
+		_ = owner.Close()
 		if err := cache.Sync(ctx); !errors.Is(err, client.ErrClosed) {
 			cache.Close()
 			if !errors.Is(cache.Sync(ctx), client.ErrClosed) {
@@ -146,6 +154,7 @@ func TestCacheWithBusyShard(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer cache.Close()
+
 		var writers sync.WaitGroup
 		for i := range 8 {
 			w := c.Connect(fmt.Sprint("writer", i), client.Config{})
@@ -156,6 +165,7 @@ func TestCacheWithBusyShard(t *testing.T) {
 				}
 			})
 		}
+
 		for range unlessShort(5, 2) {
 			time.Sleep(2 * time.Second)
 			if old := cache.Staleness(); old > maxStaleness {
@@ -167,15 +177,16 @@ func TestCacheWithBusyShard(t *testing.T) {
 	})
 }
 
-// TestCacheWithoutReadRight checks that NewCache fails at once if the user may not read the keys. If the user loses
-// the right later, Sync returns an error, and the cache retries only rarely. It continues when the user gets the
-// right back.
+// TestCacheWithoutReadRight checks that NewCache fails immediately if the user may not read the keys. If the user loses
+// the permission later, Sync returns an error, and the cache retries only rarely. It resumes when the permission is
+// granted again.
 func TestCacheWithoutReadRight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 2, Latency: time.Millisecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1")
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
+
 		read := []client.Permission{{Kind: "read", Prefix: "shop/"}}
 		change := func(role client.RoleChange) {
 			t.Helper()
@@ -190,6 +201,7 @@ func TestCacheWithoutReadRight(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		app := c.Connect("app", client.Config{Token: made.Token})
 		began := time.Now()
 		if _, err := app.NewCache(t.Context(), "others/"); !errors.Is(err, client.ErrDenied) || time.Since(began) > time.Second {
@@ -200,17 +212,19 @@ func TestCacheWithoutReadRight(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer cache.Close()
+
 		change(client.RoleChange{Revoke: read})
 		time.Sleep(time.Minute)
 		callers, err := admin.Admin().NoncompliantClients(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, one := range callers.All {
-			if one.User == "app" && one.Refused > 60 {
-				t.Errorf("%d refused calls in a minute", one.Refused)
+		for _, caller := range callers.All {
+			if caller.User == "app" && caller.Refused > 60 {
+				t.Errorf("%d refused calls in a minute", caller.Refused)
 			}
 		}
+
 		put, err := admin.Put(timeoutContext(t, recoverTimeout), "shop/a", []byte("1"))
 		if err != nil {
 			t.Fatal(err)
@@ -221,6 +235,7 @@ func TestCacheWithoutReadRight(t *testing.T) {
 		if err := cache.Sync(timeoutContext(t, recoverTimeout)); !errors.Is(err, client.ErrDenied) {
 			t.Errorf("Sync without the right: %v", err)
 		}
+
 		change(client.RoleChange{Grant: read})
 		time.Sleep(10 * time.Second)
 		if kv, found := cache.Get("shop/a"); !found || kv.ModRevision != put.Revision {

@@ -99,8 +99,8 @@ func unlessShort[T any](full, short T) T {
 	return full
 }
 
-// TestElectWritePartitionRecover cuts off one node after the other, and then all from each other. No write may be
-// lost, a node that is cut off must not answer, and without a majority nothing may be acknowledged.
+// TestElectWritePartitionRecover partitions one node after the other, and then all from each other. No write may be lost,
+// a partitioned node must not serve requests, and without a majority nothing may be acknowledged.
 func TestElectWritePartitionRecover(t *testing.T) {
 	began := time.Now()
 	synctest.Test(t, func(t *testing.T) {
@@ -138,7 +138,7 @@ func TestElectWritePartitionRecover(t *testing.T) {
 			c.Net.Partition([]string{cut}, rest)
 			write(rest, round+1)
 			check(rest)
-			// The node that is cut off must neither write nor read, although its clients reach it.
+			// The partitioned node must neither write nor read, although its clients reach it.
 			if err := c.Put(timeoutContext(t, 5*time.Second), []string{cut}, "lost", "x"); err == nil {
 				t.Fatalf("%s, cut off, acknowledged a write", cut)
 			}
@@ -150,7 +150,7 @@ func TestElectWritePartitionRecover(t *testing.T) {
 			check(names)
 		}
 
-		// Cut off all nodes from each other, so that no majority is left.
+		// Partition all nodes from each other, so that no majority is left.
 		c.Net.Partition(names[:1], names[1:])
 		c.Net.Partition(names[1:2], names[2:])
 		if err := c.Put(timeoutContext(t, time.Minute), names, "nowhere", "x"); err == nil {

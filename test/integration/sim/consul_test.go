@@ -54,43 +54,42 @@ func (n consulNode) call(method, path, body string) string {
 	return w.Body.String()
 }
 
-// awaitText repeats a read until the answer contains a text. If `has` is false, it waits until the answer no longer
-// contains the text.
-func (n consulNode) awaitText(path, text string, has bool) {
+// awaitText polls until the response contains text or, if present is false, until it no longer does.
+func (n consulNode) awaitText(path, text string, present bool) {
 	n.t.Helper()
 	got := ""
 	for range 60 {
 		got = n.call(http.MethodGet, path, "")
-		if strings.Contains(got, text) == has {
+		if strings.Contains(got, text) == present {
 			return
 		}
 		time.Sleep(time.Second)
 	}
-	n.t.Fatalf("%s: %s; want %q there: %t", path, got, text, has)
+	n.t.Fatalf("%s: %s; want %q there: %t", path, got, text, present)
 }
 
 // TestConsulNodeDies checks that the services on a machine are healthy only while its node runs, as with an agent of
 // Consul. When the node is removed from the cluster, its services are removed, too.
 func TestConsulNodeDies(t *testing.T) {
-	for _, rights := range []bool{false, true} {
-		t.Run(fmt.Sprintf("rights=%t", rights), func(t *testing.T) {
-			// With access control on, nodes need certificates to write on their own behalf.
+	for _, authEnabled := range []bool{false, true} {
+		t.Run(fmt.Sprintf("rights=%t", authEnabled), func(t *testing.T) {
+			// If authentication is enabled, nodes need certificates to write on their own behalf.
 			secret := filepath.Join(t.TempDir(), "cluster.key")
 			if err := os.WriteFile(secret, []byte(strings.Repeat("7", 64)), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			synctest.Test(t, func(t *testing.T) { testConsulNodeDies(t, secret, rights) })
+			synctest.Test(t, func(t *testing.T) { testConsulNodeDies(t, secret, authEnabled) })
 		})
 	}
 }
 
-func testConsulNodeDies(t *testing.T, secret string, rights bool) {
+func testConsulNodeDies(t *testing.T, secret string, authEnabled bool) {
 	c := Start(t, Config{Nodes: 4, Joiners: 1, ClusterKeyFile: secret, Consul: true})
 	defer c.Close()
 	c.StartNode("n4")
 	c.WaitReady(recoverTimeout, c.Names()...)
 	admin, token := c.Connect("app", client.Config{}), ""
-	if rights {
+	if authEnabled {
 		admin = c.EnableAccessControl(timeoutContext(t, recoverTimeout))
 		made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
 			client.UserChange{Name: "web", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
@@ -99,6 +98,7 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 		}
 		token = made.Token
 	}
+
 	nodes := make(map[string]consulNode)
 	for _, name := range c.Names() {
 		nodes[name] = serveConsul(t, c, name, token)
@@ -106,6 +106,7 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 	for _, n := range nodes { // including the node without a replica of the shard that stores the services
 		n.awaitText("status/leader", ":8300", true)
 	}
+
 	nodes["n4"].call(http.MethodPut, "agent/service/register", `{"Name":"web"}`)
 	nodes["n4"].call(http.MethodPut, "agent/service/register", `{"Name":"db","Check":{"TTL":"1h","Status":"passing"}}`)
 	nodes["n1"].call(http.MethodPut, "agent/service/register", `{"Name":"stays"}`)
@@ -132,7 +133,7 @@ func testConsulNodeDies(t *testing.T, secret string, rights bool) {
 	}
 }
 
-// TestConsulNodeCutOff checks that a node which is cut off returns no leader, because load balancers then avoid it.
+// TestConsulNodeCutOff checks that a partitioned node returns no leader, because load balancers then avoid it.
 // One of the four nodes has no replica of the shard that stores the services, and must notice, too.
 func TestConsulNodeCutOff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -168,15 +169,18 @@ func TestConsulLockDelayAfterRestart(t *testing.T) {
 		acquire := func(session string) bool {
 			return strings.Contains(n.call(http.MethodPut, "kv/lock?acquire="+session, ""), "true")
 		}
+
 		holder, next := createSession(`{"TTL":"25s","LockDelay":"15s"}`), createSession("")
 		if !acquire(holder) {
 			t.Fatal("the first session did not get the free lock")
 		}
+
 		time.Sleep(40 * time.Second)
 		c.StopNode("n1")
 		c.StartNode("n1")
 		c.WaitReady(recoverTimeout, "n1")
 		n = serveConsul(t, c, "n1", "")
+
 		n.awaitText("session/info/"+holder, holder, false)
 		time.Sleep(delay - 2*poll)
 		if acquire(next) {

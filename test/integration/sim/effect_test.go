@@ -16,9 +16,9 @@ import (
 func TestSlowFaults(t *testing.T) {
 	const amount, during = 300 * time.Millisecond, 10 * time.Second
 	for _, test := range []struct {
-		fault schedule.Event
-		least time.Duration // minimum time of the slowest put
-		all   bool          // all puts take at least this time
+		fault    schedule.Event
+		least    time.Duration // minimum time of the slowest put
+		everyPut bool          // all puts take at least this time
 	}{
 		{schedule.Event{Fault: schedule.SlowDisk, Duration: during, Amount: amount, OneIn: 1}, amount, true},
 		{schedule.Event{Fault: schedule.SlowDisk, Duration: during, Amount: amount, OneIn: 3}, amount, false},
@@ -41,14 +41,16 @@ func TestSlowFaults(t *testing.T) {
 					return time.Since(began)
 				}
 				put() // connects the client
+
 				var s schedule.Schedule
-				for at := time.Second; at <= during; at += max(test.fault.Duration, time.Second) {
+				for start := time.Second; start <= during; start += max(test.fault.Duration, time.Second) {
 					for i := range c.Names() {
 						e := test.fault
-						e.Start, e.Node = at, i
+						e.Start, e.Node = start, i
 						s = append(s, e)
 					}
 				}
+
 				done := make(chan struct{})
 				longest, shortest := time.Duration(0), during
 				go func() {
@@ -63,9 +65,11 @@ func TestSlowFaults(t *testing.T) {
 					t.Error(err)
 				}
 				<-done
-				if longest < test.least || test.all != (shortest >= test.least) {
-					t.Errorf("puts took %v to %v, want at least %v for %s", shortest, longest, test.least, map[bool]string{true: "all", false: "some"}[test.all])
+
+				if longest < test.least || test.everyPut != (shortest >= test.least) {
+					t.Errorf("puts took %v to %v, want at least %v for %s", shortest, longest, test.least, map[bool]string{true: "all", false: "some"}[test.everyPut])
 				}
+
 				time.Sleep(amount) // the last delayed packets arrive
 				if took := put(); took > amount/2 {
 					t.Errorf("after the fault, a put takes %v", took)

@@ -43,12 +43,14 @@ func (s *slowDiskCluster) outageDuring(fault func(), afterwards time.Duration) (
 			})
 		}
 	})
+
 	time.Sleep(500 * time.Millisecond)
 	fault()
 	time.Sleep(afterwards)
 	end := time.Now()
 	cancel()
 	puts.Wait()
+
 	longest = max(longest, end.Sub(last))
 	s.t.Logf("longest outage: %v", longest)
 	return longest
@@ -97,6 +99,7 @@ func TestBlipBesideSlowFollower(t *testing.T) {
 						slow := s.NamesExcept(leader)[follower]
 						defer s.Disk(slow).SetSyncDelay(0)
 						s.slowDown(slow, syncDelay)
+
 						// An election and a put take about ten round trips.
 						limit := 4*time.Second + 20*latency
 						if got := s.outageDuring(func() { fault(s.Cluster, leader) }, 10*time.Second); got > limit {
@@ -117,7 +120,8 @@ func TestLeaderLostBesideSlowFollower(t *testing.T) {
 		"crash":     func(c *Cluster, leader string) { c.Crash(leader) },
 		"hung disk": func(c *Cluster, leader string) { c.Disk(leader).SetSyncDelay(time.Minute) },
 	} {
-		for _, shards := range []int{1, 3} { // with one shard, the fast follower sends no appends to the slow one
+		// With a single shard, the fast follower sends no appends to the slow one.
+		for _, shards := range []int{1, 3} {
 			for follower := range 2 {
 				t.Run(fmt.Sprintf("%s/%d shards/follower %d", name, shards, follower), func(t *testing.T) {
 					synctest.Test(t, func(t *testing.T) {
@@ -126,11 +130,13 @@ func TestLeaderLostBesideSlowFollower(t *testing.T) {
 						leader := s.Node("n1").Leader("k")
 						slow := s.NamesExcept(leader)[follower]
 						s.slowDown(slow, syncDelay)
+
 						// Two rounds of an election, the first entries of the new leader, and the put.
 						limit := 12 * syncDelay
 						if name == "hung disk" {
 							limit += timing.HungWrite
 						}
+
 						fault(s.Cluster, leader)
 						began := time.Now()
 						_, err := s.app.Put(timeoutContext(t, time.Minute), "k", nil)
@@ -139,6 +145,7 @@ func TestLeaderLostBesideSlowFollower(t *testing.T) {
 						if err != nil || took > limit {
 							t.Errorf("the put returned %v after %v, want success within %v", err, took, limit)
 						}
+
 						s.Disk(slow).SetSyncDelay(0)
 						s.Disk(leader).SetSyncDelay(0)
 						if name == "hung disk" {
@@ -161,6 +168,7 @@ func TestFailedTransferAfterHiccup(t *testing.T) {
 				defer s.Close()
 				leader := s.leader()
 				target := s.NamesExcept(leader)[0]
+
 				got := s.outageDuring(func() {
 					s.Disk(target).SetSyncDelay(hiccup)
 					time.Sleep(150 * time.Millisecond)
@@ -172,6 +180,7 @@ func TestFailedTransferAfterHiccup(t *testing.T) {
 						t.Error("the transfer to a partitioned node succeeded")
 					}
 				}, 3*time.Second)
+
 				if limit := shard.DefaultTiming.Election + 400*time.Millisecond; got > limit {
 					t.Errorf("no put succeeded for %v, want at most %v", got, limit)
 				}
@@ -194,6 +203,7 @@ func TestFailedTransferToCurrentFollower(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Millisecond)
+
 		s.Net.Partition([]string{target}, s.NamesExcept(target))
 		defer s.Net.Heal()
 		began := time.Now()
@@ -203,6 +213,7 @@ func TestFailedTransferToCurrentFollower(t *testing.T) {
 		if _, err := s.app.Put(t.Context(), "k", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		if got, limit := time.Since(began), shard.DefaultTiming.Election+400*time.Millisecond; got > limit {
 			t.Errorf("no put succeeded for %v, want at most %v", got, limit)
 		}
@@ -248,6 +259,7 @@ func TestSlowDiskOverDistance(t *testing.T) {
 					if _, changes := s.putContinuously(3 * time.Second); changes != 0 {
 						t.Errorf("with fast disks, the leadership moved %d times, want 0", changes)
 					}
+
 					defer s.Disk(first).SetSyncDelay(0)
 					got := s.outageDuring(func() { s.Disk(first).SetSyncDelay(delay) }, 8*time.Second)
 					if limit := 2*time.Second + 10*roundTrip; got > limit {
@@ -276,6 +288,7 @@ func TestShortElectionTimeout(t *testing.T) {
 				if before == 0 {
 					t.Fatal("got term 0, want an elected leader")
 				}
+
 				idle := unlessShort(time.Minute, 200*timeout)
 				time.Sleep(idle)
 				if elections := c.Node("n1").Replica("k").GetTerm() - before; elections > 0 {

@@ -38,6 +38,7 @@ func testRequestAgain(t *testing.T, request func(ctx context.Context, n *etcdcli
 	c.WaitReady(30*time.Second, c.Names()...)
 	c.Net.SetDefaultLatency(5 * time.Millisecond)
 	nodes := c.ConnectEtcd("etcd")
+
 	lease, err := nodes[0].Lease.LeaseGrant(timeoutContext(t, time.Minute), &etcdpb.LeaseGrantRequest{TTL: 600})
 	if err != nil {
 		t.Fatal(err)
@@ -45,6 +46,7 @@ func testRequestAgain(t *testing.T, request func(ctx context.Context, n *etcdcli
 	if err := request(timeoutContext(t, time.Minute), nodes[0], lease.ID); err != nil {
 		t.Fatal(err)
 	}
+
 	created := func() int64 {
 		t.Helper()
 		resp, err := nodes[0].KV.Range(timeoutContext(t, time.Minute), &etcdpb.RangeRequest{Key: fmt.Appendf(nil, "door/%x", lease.ID)})
@@ -56,6 +58,7 @@ func testRequestAgain(t *testing.T, request func(ctx context.Context, n *etcdcli
 		}
 		return resp.Kvs[0].CreateRevision
 	}
+
 	before := created()
 	for _, n := range nodes {
 		var err error
@@ -72,8 +75,8 @@ func testRequestAgain(t *testing.T, request func(ctx context.Context, n *etcdcli
 	}
 }
 
-// TestEtcdLockAtAnotherNode: a client waits for a lock of etcd's API, gives up, and gets the lock through another node.
-// The first node is cut off from the cluster meanwhile. When it is back, the client keeps the lock.
+// TestEtcdLockAtAnotherNode: a client waits for an etcd lock, gives up, and acquires the lock through another node. The
+// first node is partitioned meanwhile. When it is back, the client keeps the lock.
 func TestEtcdLockAtAnotherNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Etcd: true, Shards: 1})
@@ -88,6 +91,7 @@ func TestEtcdLockAtAnotherNode(t *testing.T) {
 		lock := func(node string, lease int64, limit time.Duration) (*etcdpb.LockResponse, error) {
 			return nodes[node].Lock.Lock(timeoutContext(t, limit), &etcdpb.LockRequest{Name: []byte("door"), Lease: lease})
 		}
+
 		var leases [2]int64
 		for i := range leases {
 			lease, err := nodes[leader].Lease.LeaseGrant(timeoutContext(t, time.Minute), &etcdpb.LeaseGrantRequest{TTL: 600})
@@ -100,10 +104,12 @@ func TestEtcdLockAtAnotherNode(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		time.AfterFunc(time.Second, func() { c.Net.Partition([]string{cut}, c.NamesExcept(cut)) })
 		if _, err := lock(cut, leases[1], 2*time.Second); err == nil {
 			t.Fatal("two clients have the lock")
 		}
+
 		time.AfterFunc(time.Second, func() {
 			if _, err := nodes[leader].Lock.Unlock(timeoutContext(t, time.Minute), &etcdpb.UnlockRequest{Key: other.Key}); err != nil {
 				t.Error(err)
@@ -113,6 +119,7 @@ func TestEtcdLockAtAnotherNode(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.Net.Heal()
 		time.Sleep(10 * time.Second) // until the node has ended the first call
 		resp, err := nodes[leader].KV.Range(timeoutContext(t, time.Minute), &etcdpb.RangeRequest{Key: held.Key})
@@ -122,7 +129,7 @@ func TestEtcdLockAtAnotherNode(t *testing.T) {
 	})
 }
 
-// TestEtcdLockAfterLostResponse: the answer to the write of a candidate is lost, and the caller gives up. No candidate is
+// TestEtcdLockAfterLostResponse: the response to a candidate's write is lost, and the caller gives up. No candidate is
 // left that others would wait for.
 func TestEtcdLockAfterLostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -136,6 +143,7 @@ func TestEtcdLockAfterLostResponse(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		count := func() int64 {
 			t.Helper()
 			resp, err := n.KV.Range(timeoutContext(t, time.Minute), &etcdpb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
@@ -145,10 +153,12 @@ func TestEtcdLockAfterLostResponse(t *testing.T) {
 			return resp.Count
 		}
 		count() // connects the node to the leader
+
 		c.Net.Block(leader, deaf)
 		if _, err := n.Lock.Lock(timeoutContext(t, time.Second), &etcdpb.LockRequest{Name: []byte("door"), Lease: lease.ID}); err == nil {
 			t.Fatal("the answer was not lost")
 		}
+
 		c.Net.Heal()
 		time.Sleep(10 * time.Second) // until the node has ended the call
 		if left := count(); left != 0 {
@@ -157,8 +167,8 @@ func TestEtcdLockAfterLostResponse(t *testing.T) {
 	})
 }
 
-// TestEtcdLockGivenUpTwice: a client waits for a lock of etcd's API, requests it again before the first call ends, and
-// gives up both calls. The answer to the second write arrives, or is lost. No candidate is left that others would wait for.
+// TestEtcdLockGivenUpTwice: a client waits for an etcd lock, requests it again before the first request returns, and
+// cancels both. The response to the second write arrives, or is lost. No candidate is left that others would wait for.
 func TestEtcdLockGivenUpTwice(t *testing.T) {
 	for _, lost := range []bool{false, true} {
 		t.Run(fmt.Sprintf("lost=%v", lost), func(t *testing.T) {
@@ -179,6 +189,7 @@ func testLockGivenUpTwice(t *testing.T, lost bool) {
 		_, err := n.Lock.Lock(timeoutContext(t, limit), &etcdpb.LockRequest{Name: []byte("door"), Lease: lease})
 		return err
 	}
+
 	var leases [2]int64
 	for i := range leases {
 		lease, err := second.Lease.LeaseGrant(timeoutContext(t, time.Minute), &etcdpb.LeaseGrantRequest{TTL: 600})
@@ -190,6 +201,7 @@ func testLockGivenUpTwice(t *testing.T, lost bool) {
 	if err := lock(second, leases[0], time.Minute); err != nil {
 		t.Fatal(err)
 	}
+
 	ended := make(chan error)
 	go func() { ended <- lock(first, leases[1], 2*time.Second) }()
 	time.Sleep(time.Second)
@@ -202,6 +214,7 @@ func testLockGivenUpTwice(t *testing.T, lost bool) {
 	if err := <-ended; err == nil {
 		t.Error("two clients have the lock")
 	}
+
 	c.Net.Heal()
 	time.Sleep(10 * time.Second) // until the nodes have ended the calls
 	resp, err := first.KV.Range(timeoutContext(t, time.Minute), &etcdpb.RangeRequest{Key: []byte("door/"), RangeEnd: []byte("door0")})

@@ -15,6 +15,7 @@ func TestEtcdStatusWithoutReplica(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(10 * time.Second)
+
 		replicas := 0
 		for i, n := range c.ConnectEtcd("etcd") {
 			s, err := n.Maintenance.Status(timeoutContext(t, time.Minute), &etcdpb.StatusRequest{})

@@ -22,6 +22,7 @@ func TestEtcdWatchManyLeasedKeys(t *testing.T) {
 		if _, err := n.Lease.LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{ID: 7, TTL: 600}); err != nil {
 			t.Fatal(err)
 		}
+
 		stream, err := n.Watch.Watch(ctx)
 		if err != nil {
 			t.Fatal(err)
@@ -33,6 +34,7 @@ func TestEtcdWatchManyLeasedKeys(t *testing.T) {
 		if _, err := stream.Recv(); err != nil {
 			t.Fatal(err)
 		}
+
 		var txn etcdpb.TxnRequest
 		for i := range keys {
 			txn.Success = append(txn.Success, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{
@@ -42,6 +44,7 @@ func TestEtcdWatchManyLeasedKeys(t *testing.T) {
 		if _, err := n.KV.Txn(ctx, &txn); err != nil {
 			t.Fatal(err)
 		}
+
 		committed := time.Now()
 		for got := 0; got < keys; {
 			resp, err := stream.Recv()

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Backoff does not delay a failover: the mean gap between a client's puts stays within 20% of that of the 1.1.0 client.
+// Backoff does not delay a failover: the mean gap between a client's puts stays within 20% of the 1.1.0 client's.
 func TestFailoverTime(t *testing.T) {
 	const rounds = 5
 	for _, fault := range []struct {
@@ -30,6 +30,7 @@ func TestFailoverTime(t *testing.T) {
 			for range rounds {
 				synctest.Test(t, func(t *testing.T) { mean += meanFailoverTime(t, fault.inject) / rounds })
 			}
+
 			t.Logf("mean: %v", mean)
 			if mean > fault.released*12/10 {
 				t.Errorf("a failover took %v, want at most 20%% more than %v", mean, fault.released)
@@ -50,6 +51,7 @@ func meanFailoverTime(t *testing.T, inject func(c *Cluster, leader string)) time
 		clients[i] = c.Connect(fmt.Sprint("app", i), client.Config{})
 		time.Sleep(13 * time.Millisecond) // spreads the clients' ticks
 	}
+
 	putAll := func(ctx context.Context) time.Duration {
 		var total atomic.Int64
 		var running sync.WaitGroup

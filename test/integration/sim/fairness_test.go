@@ -45,12 +45,13 @@ func withBusyClients(
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
+
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
-		defer func() { cancel(); all.Wait() }()
+		var clients sync.WaitGroup
+		defer func() { cancel(); clients.Wait() }()
 		for i := range 12 {
 			cl := c.Connect(fmt.Sprint("app", i), client.Config{})
-			all.Go(func() {
+			clients.Go(func() {
 				for n := 0; ctx.Err() == nil; n++ {
 					if err := work(ctx, cl, i, n); err != nil && ctx.Err() == nil {
 						t.Error(err)
@@ -59,7 +60,8 @@ func withBusyClients(
 				}
 			})
 		}
-		test(ctx, t, c, &all)
+
+		test(ctx, t, c, &clients)
 	})
 }
 
@@ -87,13 +89,14 @@ func TestLongTxnAmongShort(t *testing.T) {
 	var short atomic.Int64
 	work := func(ctx context.Context, cl *client.Client, i, n int) error {
 		n += i
-		some := []string{keys[n%len(keys)], keys[(n+3)%len(keys)]}
-		err := incrementAll(ctx, cl, 0, some[:1+n%2]...)
+		pair := []string{keys[n%len(keys)], keys[(n+3)%len(keys)]}
+		err := incrementAll(ctx, cl, 0, pair[:1+n%2]...)
 		if err == nil {
 			short.Add(1)
 		}
 		return err
 	}
+
 	withBusyClients(t, work, func(ctx context.Context, t *testing.T, c *Cluster, group *sync.WaitGroup) {
 		other := c.Connect("other", client.Config{})
 		group.Go(func() {
@@ -107,6 +110,7 @@ func TestLongTxnAmongShort(t *testing.T) {
 				}
 			}
 		})
+
 		rounds := unlessShort(10, 3)
 		long := c.Connect("long", client.Config{})
 		slowest := slowestCallTime(t, rounds, func(ctx context.Context) error { return incrementAll(ctx, long, 5*time.Millisecond, keys...) })
@@ -124,14 +128,15 @@ func TestHotKey(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
+
 		const clients, each = 64, 10
 		began := time.Now()
 		var mu sync.Mutex // guards slowest
 		var slowest time.Duration
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range clients {
 			cl := c.Connect(fmt.Sprint("app", i), client.Config{})
-			all.Go(func() {
+			wg.Go(func() {
 				for range each {
 					start := time.Now()
 					if err := incrementAll(timeoutContext(t, time.Minute), cl, 0, "hot"); err != nil {
@@ -144,8 +149,9 @@ func TestHotKey(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+		wg.Wait()
 		took := time.Since(began)
+
 		kv, err := c.Connect("reader", client.Config{}).Get(timeoutContext(t, recoverTimeout), "hot")
 		if err != nil || string(kv.Value) != strconv.Itoa(clients*each) {
 			t.Errorf("%q, %v", kv.Value, err)

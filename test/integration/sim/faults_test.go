@@ -40,12 +40,12 @@ var shortRetention = shard.Retention{
 const (
 	defaultRuns    = 6
 	defaultRunTime = 3 * time.Minute
-	shortRunTime   = 30 * time.Second // with -short
+	shortRunTime   = 30 * time.Second // used under -short
 	recoverTimeout = time.Minute      // until all nodes are ready after the faults
 	moveTimeout    = 2 * time.Minute  // until all replicas are where they should be
-	quietTime      = 10 * time.Second // from then until every client is served
+	quietTime      = 10 * time.Second // after that, until every client is served
 	busyTime       = 2 * time.Second  // first part of quietTime, without pauses between requests
-	stuckLimit     = 2 * time.Minute  // of real time; a virtual second must take less, even on a busy machine
+	stuckLimit     = 2 * time.Minute  // real time; a virtual second must take less, even on a busy host
 	// fullReachTime is the real time from which on the test must reach all feature pairs and rare paths.
 	fullReachTime = time.Hour
 	// checkTimeout limits the check of one tag, in real time. A linearizable history takes a thousandth of it, but
@@ -60,7 +60,7 @@ const (
 //
 //   - DURATION is the real time of all runs, and ends the test at the first failure. After a quarter of it, most runs
 //     aim at the feature pairs and rare paths that are still missing.
-//   - VIRTUAL is the virtual time of all runs, and LIFE that of each.
+//   - VIRTUAL is the total virtual time, and LIFE is the virtual time per run.
 //   - SEED selects a single run.
 //   - FEATURES lists the exact features of each run. WITH adds some, and WITHOUT removes some.
 func TestFaults(t *testing.T) {
@@ -97,6 +97,7 @@ func TestFaults(t *testing.T) {
 		}
 		return time.Duration(run-1)*life < virtual
 	}
+
 	dealt := dealFeatures(defaultRuns)
 	var started atomic.Int64
 	var workers sync.WaitGroup

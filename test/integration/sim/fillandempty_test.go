@@ -27,6 +27,7 @@ func TestDisksFillAndEmpty(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
 		cl := c.Connect("client", client.Config{})
+
 		var kept []string // keys that were acknowledged and not deleted
 		for round := range 3 {
 			prefix := fmt.Sprint(round, "/")
@@ -47,6 +48,7 @@ func TestDisksFillAndEmpty(t *testing.T) {
 					}
 				})
 			}
+
 			time.Sleep(time.Duration(random.IntN(3000)) * time.Millisecond)
 			if random.IntN(2) == 0 {
 				name := fmt.Sprint("n", 1+random.IntN(3))
@@ -61,12 +63,14 @@ func TestDisksFillAndEmpty(t *testing.T) {
 			writers.Wait()
 			kept = wrote
 		}
+
 		gone := kept[:max(len(kept)-5, 0)] // the remaining keys must fit twice, for a snapshot
 		for _, key := range gone {
 			if _, err := cl.Delete(t.Context(), key); err != nil {
 				t.Fatalf("delete: %v", err)
 			}
 		}
+
 		time.Sleep(time.Minute) // Raft waits before it retries
 		c.WaitReady(time.Minute, c.Names()...)
 		for _, key := range kept[len(gone):] {

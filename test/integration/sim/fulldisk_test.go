@@ -14,9 +14,9 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// TestDisksFillUp checks that a cluster takes all writes while most disks have free space, and that nodes with a full
-// disk lead no shard. When most disks are full, it must refuse puts with the reason, but execute everything that
-// frees space. It must take puts again when there is free space.
+// TestDisksFillUp checks that a cluster accepts all writes while most disks have free space, and that nodes with a full
+// disk lead no shard. When most disks are full, it must reject puts with the reason, but execute everything that frees
+// space. It must accept puts again when there is free space.
 func TestDisksFillUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 3, Shards: 2})
@@ -24,19 +24,21 @@ func TestDisksFillUp(t *testing.T) {
 		c.WaitReady(20*time.Second, c.Names()...)
 		cl := c.Connect("client", client.Config{})
 		ctx := t.Context()
+
 		const size = 10 << 30
 		setFree := func(names []string, bytes int64) {
 			for _, name := range names {
 				c.disks[name].SetSpace(bytes, size)
 			}
 		}
-		check := func(what string, err error) {
+		check := func(step string, err error) {
 			t.Helper()
 			if err != nil {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: %v", step, err)
 			}
 		}
 		put := func(key string) error { return putWithTimeout(cl, key, []byte("v"), 5*time.Second) }
+
 		check("put", put("a"))
 		check("put", put("b"))
 		lease, err := cl.Grant(ctx, time.Hour)
@@ -84,6 +86,7 @@ func TestFullDisksOfSomeShards(t *testing.T) {
 		c := Start(t, Config{Nodes: 4, Shards: 4})
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
+
 		shards := c.Node("n1").Map().Shards
 		// With two of its three replicas on full disks, the first shard takes no data. Each other shard may have one
 		// replica there.
@@ -92,6 +95,7 @@ func TestFullDisksOfSomeShards(t *testing.T) {
 			c.disks[name].SetSpace(10<<20, 10<<30)
 		}
 		time.Sleep(10 * time.Second)
+
 		others := 0
 		for _, s := range shards {
 			withSpace := slices.DeleteFunc(slices.Clone(s.Replicas), func(name string) bool { return slices.Contains(full, name) })
@@ -120,6 +124,7 @@ func TestDisksNearlyFullTogether(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
 		cl := c.Connect("client", client.Config{})
+
 		const size, reserve = 10 << 30, 640 << 20
 		for _, name := range c.Names() {
 			c.disks[name].SetSpace(reserve*3/2, size)
@@ -128,6 +133,7 @@ func TestDisksNearlyFullTogether(t *testing.T) {
 		if err := putWithTimeout(cl, "a", nil, 5*time.Second); err != nil {
 			t.Errorf("put before a disk is nearly full: %v", err)
 		}
+
 		c.disks["n1"].SetSpace(reserve/2, size)
 		time.Sleep(5 * time.Second)
 		if err := putWithTimeout(cl, "b", nil, 5*time.Second); !errors.Is(err, client.ErrOverloaded) || !strings.Contains(err.Error(), "node n1 has") {
@@ -136,6 +142,7 @@ func TestDisksNearlyFullTogether(t *testing.T) {
 		if _, err := cl.Delete(t.Context(), "a"); err != nil {
 			t.Errorf("delete: %v", err)
 		}
+
 		for _, name := range []string{"n2", "n3"} {
 			c.disks[name].SetSpace(5*reserve, size)
 		}
@@ -146,7 +153,7 @@ func TestDisksNearlyFullTogether(t *testing.T) {
 	})
 }
 
-// TestPutsWaitForLaggingReplica checks that puts are refused while a replica is far behind and disks have little free
+// TestPutsWaitForLaggingReplica checks that puts are rejected while a replica is far behind and disks have little free
 // space.
 func TestPutsWaitForLaggingReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -161,6 +168,7 @@ func TestPutsWaitForLaggingReplica(t *testing.T) {
 			c.disks[name].SetSpace(reserve*3/2, size)
 		}
 		time.Sleep(5 * time.Second)
+
 		leader := c.leaderOfShard(1)
 		follower := c.NamesExcept(leader)[0]
 		value := make([]byte, 256<<10)
@@ -170,11 +178,13 @@ func TestPutsWaitForLaggingReplica(t *testing.T) {
 				t.Fatalf("put %d: %v", i, err)
 			}
 		}
+
 		time.Sleep(600 * time.Millisecond) // nodes check their disks
 		err := putWithTimeout(cl, "late", value, 500*time.Millisecond)
 		if !errors.Is(err, client.ErrOverloaded) || !strings.Contains(err.Error(), follower+" has caught up") {
 			t.Errorf("put while a replica is behind: %v", err)
 		}
+
 		c.Net.SetLatency(leader, follower, 0)
 		if err := putWithTimeout(cl, "late", value, 10*time.Second); err != nil {
 			t.Errorf("put once it has caught up: %v", err)

@@ -43,19 +43,19 @@ func onFullDisks(t *testing.T, cfg Config, test func(t *testing.T, c *Cluster, f
 	}
 }
 
-func checkRejectedAsFull(t *testing.T, what string, err error) {
+func checkRejectedAsFull(t *testing.T, step string, err error) {
 	t.Helper()
 	if !errors.Is(err, client.ErrOverloaded) || !strings.Contains(err.Error(), "disk is nearly full") {
-		t.Errorf("%s: got %v, want an error for a full disk", what, err)
+		t.Errorf("%s: got %v, want an error for a full disk", step, err)
 	}
 }
 
 // stepChecker returns a function that ends the test if a step has failed.
-func stepChecker(t *testing.T) func(what string, err error) {
-	return func(what string, err error) {
+func stepChecker(t *testing.T) func(step string, err error) {
+	return func(step string, err error) {
 		t.Helper()
 		if err != nil {
-			t.Fatalf("%s: %v", what, err)
+			t.Fatalf("%s: %v", step, err)
 		}
 	}
 }
@@ -63,7 +63,9 @@ func stepChecker(t *testing.T) func(what string, err error) {
 // TestFullDisksNativeKeys: writes that make the data smaller succeed, and all others are rejected.
 func TestFullDisksNativeKeys(t *testing.T) {
 	onFullDisks(t, Config{Shards: 2}, func(t *testing.T, c *Cluster, fill func()) {
-		ctx, check, cl := t.Context(), stepChecker(t), c.Connect("app", client.Config{})
+		ctx := t.Context()
+		check := stepChecker(t)
+		cl := c.Connect("app", client.Config{})
 		for _, key := range []string{"{a}fenced", "{a}shrinks", "{a}replaced", "{a}moved", "{a}logs/1", "{a}logs/2"} {
 			put(t, cl, key, "some value")
 		}
@@ -82,7 +84,7 @@ func TestFullDisksNativeKeys(t *testing.T) {
 			t.Errorf("a put whose condition fails: got %v, want %v", err, client.ErrConditionFailed)
 		}
 
-		for what, ops := range map[string][]client.Op{
+		for name, ops := range map[string][]client.Op{
 			"a value of the same size":          {client.OpPut("{a}replaced", []byte("same size!"))},
 			"a new key with a lease":            {client.OpPut("{a}new", nil, client.WithLease(lock.Lease))},
 			"a move":                            {client.OpDelete("{a}moved"), client.OpPut("{a}MOVED", []byte("some value"))},
@@ -91,7 +93,7 @@ func TestFullDisksNativeKeys(t *testing.T) {
 			"a long value in a session's place": {client.OpPut("{zookeeper/default}s1", make([]byte, 100), client.WithLease(lock.Lease))},
 		} {
 			_, err := cl.Txn(timeoutContext(t, time.Second), client.Txn{Then: ops})
-			checkRejectedAsFull(t, what, err)
+			checkRejectedAsFull(t, name, err)
 		}
 	})
 }
@@ -99,7 +101,9 @@ func TestFullDisksNativeKeys(t *testing.T) {
 // TestFullDisksNativeCoordination: clients unlock, resign, leave barriers and close their sessions.
 func TestFullDisksNativeCoordination(t *testing.T) {
 	onFullDisks(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, fill func()) {
-		ctx, check, cl := t.Context(), stepChecker(t), c.Connect("app", client.Config{})
+		ctx := t.Context()
+		check := stepChecker(t)
+		cl := c.Connect("app", client.Config{})
 		s, err := concurrency.NewSession(cl)
 		check("session", err)
 		defer s.Close(ctx)
@@ -239,7 +243,9 @@ func TestFullDisksHTTP(t *testing.T) {
 // TestFullDisksEtcd: etcd clients delete, unlock, resign, revoke leases and compact.
 func TestFullDisksEtcd(t *testing.T) {
 	onFullDisks(t, Config{Shards: 1, Etcd: true}, func(t *testing.T, c *Cluster, fill func()) {
-		ctx, check, n := t.Context(), stepChecker(t), c.ConnectEtcd("etcd")[0]
+		ctx := t.Context()
+		check := stepChecker(t)
+		n := c.ConnectEtcd("etcd")[0]
 		lease, err := n.Lease.LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{TTL: 600})
 		check("grant", err)
 		chosen, err := n.Lease.LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{ID: 7, TTL: 600})
@@ -263,6 +269,7 @@ func TestFullDisksEtcd(t *testing.T) {
 		check("a transaction that deletes", err)
 		_, err = n.KV.Compact(ctx, &etcdpb.CompactionRequest{Revision: second.Header.Revision})
 		check("the second compaction", err)
+
 		_, err = n.Lock.Unlock(ctx, &etcdpb.UnlockRequest{Key: lock.Key})
 		check("unlock", err)
 		_, err = n.Election.Resign(ctx, &etcdpb.ResignRequest{Leader: campaign.Leader})
@@ -271,6 +278,7 @@ func TestFullDisksEtcd(t *testing.T) {
 			_, err = n.Lease.LeaseRevoke(ctx, &etcdpb.LeaseRevokeRequest{ID: id})
 			check("revoke", err)
 		}
+
 		left, err := n.KV.Range(ctx, &etcdpb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		check("range", err)
 		if len(left.Kvs) != 0 {
@@ -289,6 +297,7 @@ func TestFullDisksConsul(t *testing.T) {
 				t.Errorf("%s %s: got %s, want true", method, path, got)
 			}
 		}
+
 		var session struct{ ID string }
 		stepChecker(t)("session", json.Unmarshal([]byte(n.call(http.MethodPut, "session/create", `{"TTL":"1h"}`)), &session))
 		large := strings.Repeat("v", 100<<10)
@@ -330,7 +339,9 @@ func TestCleanupWritesLeaveReserve(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 1, DiskSizes: map[string]int64{"n1": 4 * reserve}})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1")
-		ctx, check, cl := t.Context(), stepChecker(t), c.Connect("app", client.Config{})
+		ctx := t.Context()
+		check := stepChecker(t)
+		cl := c.Connect("app", client.Config{})
 		var err error
 		for i := 0; err == nil; i++ {
 			_, err = cl.Put(timeoutContext(t, 15*time.Second), fmt.Sprint("junk/", i), make([]byte, 256<<10))
@@ -372,6 +383,7 @@ func TestCleanupWritesOnSmallerFollowers(t *testing.T) {
 			}
 		}
 		time.Sleep(2 * time.Second)
+
 		var err error
 		written := 0
 		for err == nil && written <= reserve/8 {
@@ -410,11 +422,13 @@ func TestFullDisksLeaseCheckpoints(t *testing.T) {
 			c.WaitReady(recoverTimeout, "n1")
 			return leaseTimeLeft(t, cl, lease)
 		}
+
 		fill()
 		time.Sleep(idle)
 		if left := leftAfterRestart(c.StopNode); left > ttl-idle/2 {
 			t.Fatalf("%v are left after the checkpoint, want about %v", left, ttl-idle)
 		}
+
 		_, err := cl.KeepAlive(timeoutContext(t, time.Second), lease)
 		stepChecker(t)("renew", err)
 		if left := leftAfterRestart(c.Crash); left < ttl-idle/2 {

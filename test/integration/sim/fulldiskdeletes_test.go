@@ -29,6 +29,7 @@ func deleteTenthOfFullDisk(t *testing.T, value []byte) {
 	defer c.Close()
 	c.WaitReady(20*time.Second, "n1")
 	cl := c.Connect("client", client.Config{})
+
 	keys, batch := 0, min(1000, 256<<10/len(value))
 	fill := func(upTo int) {
 		t.Helper()
@@ -49,6 +50,7 @@ func deleteTenthOfFullDisk(t *testing.T, value []byte) {
 			keys += len(puts)
 		}
 	}
+
 	checkKeys := func(want int) {
 		t.Helper()
 		n := 0
@@ -62,15 +64,18 @@ func deleteTenthOfFullDisk(t *testing.T, value []byte) {
 			t.Errorf("there are %d keys, want %d", n, want)
 		}
 	}
+
 	fill(disk) // more keys than fit
 	full := keys
 	checkKeys(full)
+
 	gone, err := cl.DeletePrefix(t.Context(), "3/")
 	if err != nil {
 		t.Fatalf("delete on a full disk: %v", err)
 	}
 	deleted := int(gone.Deleted)
 	checkKeys(full - deleted)
+
 	time.Sleep(time.Minute)
 	fill(full + deleted/4)
 	t.Logf("%d keys fill the disk, and %d more fit after %d were deleted; the lowest free space was %d MiB", full, keys-full, deleted, c.Disk("n1").MinFree()>>20)
@@ -92,6 +97,7 @@ func TestSingleDeletesOnFullDisk(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(20*time.Second, "n1")
 		cl := c.Connect("client", client.Config{})
+
 		name := func(i int) string { return fmt.Sprintf("%016x", uint64(i)*0x9E3779B97F4A7C15) } // random order
 		value := bytes.Repeat([]byte("v"), 100)
 		keys := 0
@@ -110,6 +116,7 @@ func TestSingleDeletesOnFullDisk(t *testing.T) {
 			keys += len(puts)
 			time.Sleep(10 * time.Millisecond)
 		}
+
 		start := time.Now()
 		var callers sync.WaitGroup
 		for n := range 8 {
@@ -123,11 +130,13 @@ func TestSingleDeletesOnFullDisk(t *testing.T) {
 			})
 		}
 		callers.Wait()
+
 		minFree := c.Disk("n1").MinFree()
 		t.Logf("%d of %d keys were deleted within %v; the lowest free space was %d KiB", keys/4, keys, time.Since(start), minFree>>10)
 		if minFree < 1<<20 {
 			t.Error("there was less than 1 MiB of free space")
 		}
+
 		c.Crash("n1")
 		c.StartNode("n1")
 		c.WaitReady(20*time.Second, "n1")

@@ -115,7 +115,7 @@ func TestGatewaysShareConnections(t *testing.T) {
 		}
 		checkPermissions()
 
-		// Besides n1's gateways, only those of the node that runs the Consul checks are connected.
+		// Only the gateways of n1, and of the node that runs the Consul checks, are connected.
 		const connBytes = 24 << 10
 		total := 0.0
 		for _, name := range c.Names() {

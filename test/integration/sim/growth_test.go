@@ -29,30 +29,32 @@ func TestClusterGrowsByItself(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		key := func(n int) string { return fmt.Sprint("key/", n%keys) }
 		ctx, stop := context.WithCancel(t.Context())
-		var all sync.WaitGroup
-		defer all.Wait()
+		var clients sync.WaitGroup
+		defer clients.Wait()
 		defer stop()
+
 		var mu sync.Mutex
 		longest := map[string]time.Duration{}
-		record := func(what string, d time.Duration) {
+		record := func(kind string, d time.Duration) {
 			mu.Lock()
 			defer mu.Unlock()
-			longest[what] = max(longest[what], d)
+			longest[kind] = max(longest[kind], d)
 		}
-		repeat := func(what string, interval time.Duration, request func(ctx context.Context, n int) error) {
-			all.Go(func() {
+		repeat := func(kind string, interval time.Duration, request func(ctx context.Context, n int) error) {
+			clients.Go(func() {
 				for n := 0; ctx.Err() == nil; n++ {
 					began := time.Now()
 					if err := request(timeoutContext(t, recoverTimeout), n); err != nil {
-						t.Errorf("%s: %v", what, err)
+						t.Errorf("%s: %v", kind, err)
 						return
 					}
-					record(what, time.Since(began))
+					record(kind, time.Since(began))
 					time.Sleep(interval)
 				}
 			})
 		}
-		all.Go(func() {
+
+		clients.Go(func() {
 			last := time.Now()
 			for update, err := range cl.Watch(ctx, client.Prefix("key/")) {
 				if err != nil && ctx.Err() == nil {
@@ -72,6 +74,7 @@ func TestClusterGrowsByItself(t *testing.T) {
 			_, err := cl.Count(ctx, client.Prefix("key/"))
 			return err
 		})
+
 		time.Sleep(2 * time.Second)
 		for i := 4; i <= nodes; i++ {
 			c.StartNode(fmt.Sprint("n", i))
@@ -86,7 +89,8 @@ func TestClusterGrowsByItself(t *testing.T) {
 			time.Sleep(2 * time.Second)
 		}
 		stop()
-		all.Wait()
+		clients.Wait()
+
 		m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
@@ -100,9 +104,9 @@ func TestClusterGrowsByItself(t *testing.T) {
 		if imbalance > maxImbalance {
 			t.Errorf("the nodes lead %v slots, want at most %v times the mean", load, maxImbalance)
 		}
-		for _, what := range []string{"put", "range", "watch"} {
-			if d := longest[what]; d == 0 || d > maxPause {
-				t.Errorf("the longest pause of a %s was %v, want at most %v", what, d, maxPause)
+		for _, kind := range []string{"put", "range", "watch"} {
+			if d := longest[kind]; d == 0 || d > maxPause {
+				t.Errorf("the longest pause of a %s was %v, want at most %v", kind, d, maxPause)
 			}
 		}
 	})
@@ -132,9 +136,10 @@ func TestAutoShardsPolicy(t *testing.T) {
 		if m.Policy.AutoShards || m.ShardAdvice == "" {
 			t.Errorf("the policy is %+v, and the advice %q; want AutoShards off, and advice", m.Policy, m.ShardAdvice)
 		}
-		for _, on := range []bool{true, false} {
-			if p, _, err := cl.Admin().SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{AutoShards: &on}, false); err != nil || p.AutoShards != on {
-				t.Errorf("the policy is %+v, %v; want AutoShards %t", p, err, on)
+		for _, enabled := range []bool{true, false} {
+			p, _, err := cl.Admin().SetPolicy(timeoutContext(t, recoverTimeout), client.PolicyChange{AutoShards: &enabled}, false)
+			if err != nil || p.AutoShards != enabled {
+				t.Errorf("the policy is %+v, %v; want AutoShards %t", p, err, enabled)
 			}
 		}
 	})
@@ -149,6 +154,7 @@ func TestBootstrapRespectsZones(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
+
 		m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)

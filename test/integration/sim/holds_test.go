@@ -16,15 +16,15 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestReadersCannotBlockWriters lets a user with only read access hold all keys as often and as long as possible. (A
-// hold delays the writes to some keys for a moment, so that a read which has lost to writes succeeds.) Writers must
-// still succeed in time. So must the reads of another user, which need holds, too, because the keys are written all the
-// time.
+// TestReadersCannotBlockWriters lets a read-only user hold all keys as often and as long as possible. (A hold briefly
+// delays writes to some keys, so that a read that has lost to writes succeeds.) Writers must still succeed in time. So
+// must another user's reads, which need holds, too, because the keys are written continuously.
 func TestReadersCannotBlockWriters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 2, Latency: time.Millisecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1")
+
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
 		tokens := make(map[string]string)
 		for name, kinds := range map[string][]string{"mallory": {"read"}, "reader": {"read"}, "writer": {"write"}} {
@@ -42,16 +42,17 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 			}
 			tokens[name] = made.Token
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
-		var all sync.WaitGroup
-		keys := make([]string, 8) // on both shards
+		var wg sync.WaitGroup
+		keys := make([]string, 8) // spread over both shards
 		var writes, holds, reads atomic.Int64
 		var slowest [8]time.Duration
 		for i := range keys {
 			keys[i] = fmt.Sprintf("shop/%d", i)
 			writer := c.Connect(fmt.Sprint("writer", i), client.Config{Token: tokens["writer"]})
-			all.Go(func() {
+			wg.Go(func() {
 				for ctx.Err() == nil {
 					began := time.Now()
 					if _, err := writer.Put(timeoutContext(t, recoverTimeout), keys[i], nil); err != nil {
@@ -62,8 +63,9 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 				}
 			})
 		}
+
 		for i := range 10 {
-			all.Go(func() {
+			wg.Go(func() {
 				as := metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+tokens["mallory"])
 				for ctx.Err() == nil {
 					if _, err := c.KV("n1").Hold(as, &kvdpb.HoldRequest{
@@ -78,9 +80,10 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 				}
 			})
 		}
+
 		reader := c.Connect("reader", client.Config{Token: tokens["reader"]})
 		for range 3 {
-			all.Go(func() {
+			wg.Go(func() {
 				for ctx.Err() == nil {
 					if _, err := reader.GetMany(timeoutContext(t, recoverTimeout), keys); err != nil {
 						t.Error(err)
@@ -89,7 +92,8 @@ func TestReadersCannotBlockWriters(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+
+		wg.Wait()
 		t.Logf("%d writes, the slowest took %v; %d holds, %d reads", writes.Load(), slowest, holds.Load(), reads.Load())
 		for i, took := range slowest {
 			if took > time.Second {
@@ -120,6 +124,7 @@ func TestHoldDelaysOnlyItsKey(t *testing.T) {
 		}); err != nil {
 			t.Fatal(err)
 		}
+
 		var puts sync.WaitGroup
 		for range 300 {
 			puts.Go(func() {
@@ -129,6 +134,7 @@ func TestHoldDelaysOnlyItsKey(t *testing.T) {
 			})
 		}
 		time.Sleep(1200 * time.Millisecond)
+
 		began := time.Now()
 		if _, err := app.Put(timeoutContext(t, recoverTimeout), "free", nil); err != nil {
 			t.Error(err)

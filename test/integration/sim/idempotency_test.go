@@ -287,8 +287,8 @@ func TestIdempotentLockWait(t *testing.T) {
 
 		first := req.want(t, c, "n2", http.StatusOK)
 		req.line = "POST locks/l?ttl=30s" // a run whose wait is over must not withdraw the grant
-		if again := req.want(t, c, "n3", http.StatusOK); again != first {
-			t.Errorf("got %v, want %v", again, first)
+		if retried := req.want(t, c, "n3", http.StatusOK); retried != first {
+			t.Errorf("got %v, want %v", retried, first)
 		}
 		keyedRequest{line: "PUT keys/a?fence=l=" + first.field("token")}.want(t, c, "n1", http.StatusOK)
 	})

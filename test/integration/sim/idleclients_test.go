@@ -84,6 +84,7 @@ func (k *connCounter) connect(c *Cluster, nodes ...string) *client.Client {
 	for _, node := range nodes {
 		cfg.Endpoints = append(cfg.Endpoints, net.JoinHostPort(node, ClientPort))
 	}
+
 	cl, err := client.New(cfg)
 	if err != nil {
 		c.t.Fatal(err)
@@ -117,26 +118,29 @@ func testIdleClientsSpread(t *testing.T, count int, endpoints []string) {
 	c := Start(t, Config{Nodes: 12, Shards: unlessShort(12, 4)})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
+
 	conns := newConnCounter()
 	var clients []*client.Client
 	for range count {
 		clients = append(clients, conns.connect(c, endpoints...))
 		synctest.Wait() // one after another, or they overflow the backlog of the listener
 	}
-	checkSpread := func(when string) {
+
+	checkSpread := func(phase string) {
 		t.Helper()
 		byNode, total := conns.byNode(), 0
-		t.Logf("%s: connections of %d clients: %v", when, count, byNode)
+		t.Logf("%s: connections of %d clients: %v", phase, count, byNode)
 		for node, open := range byNode {
 			total += open
 			if open > count/4 {
-				t.Errorf("%s: %s has %d connections, want at most %d", when, node, open, count/4)
+				t.Errorf("%s: %s has %d connections, want at most %d", phase, node, open, count/4)
 			}
 		}
 		if total < count {
-			t.Errorf("%s: got %d connections, want one for each of the %d clients", when, total, count)
+			t.Errorf("%s: got %d connections, want one for each of the %d clients", phase, total, count)
 		}
 	}
+
 	time.Sleep(16 * time.Second) // each client has polled a node
 	checkSpread("before any request")
 
@@ -170,6 +174,7 @@ func TestConnectionsFollowUse(t *testing.T) {
 		for name, k := range conns {
 			clients[name] = k.connect(c, "n1")
 		}
+
 		session, err := concurrency.NewSession(clients["holder"])
 		if err != nil {
 			t.Fatal(err)
@@ -177,6 +182,7 @@ func TestConnectionsFollowUse(t *testing.T) {
 		if _, err := session.Mutex("lock").Lock(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		var events atomic.Int64
 		var running sync.WaitGroup
 		running.Go(func() {
@@ -194,6 +200,7 @@ func TestConnectionsFollowUse(t *testing.T) {
 				}
 			}
 		})
+
 		time.Sleep(20 * time.Second)
 		dials := map[string]int64{}
 		for name, k := range conns {
@@ -208,11 +215,13 @@ func TestConnectionsFollowUse(t *testing.T) {
 				t.Errorf("active %s: got %d new connections, want none", name, got)
 			}
 		}
+
 		put(t, writer, "key", "value")
 		time.Sleep(time.Second)
 		if got := events.Load(); got != 1 {
 			t.Errorf("got %d events, want 1", got)
 		}
+
 		cancel()
 		running.Wait()
 		if err := session.Close(t.Context()); err != nil {
@@ -245,6 +254,7 @@ func TestIdleClientsLeavePartitionedNode(t *testing.T) {
 				c := Start(t, Config{Nodes: 4, Shards: 1})
 				defer c.Close()
 				c.WaitReady(recoverTimeout, c.Names()...)
+
 				conns := newConnCounter()
 				for conns.byNode()[node] == 0 {
 					if len(c.clients) > 200 {
@@ -255,6 +265,7 @@ func TestIdleClientsLeavePartitionedNode(t *testing.T) {
 					}
 					time.Sleep(16 * time.Second)
 				}
+
 				c.Net.Partition([]string{node}, c.NamesExcept(node))
 				// A client that leaves another node may try this one for one poll, so there is no fixed time at which it
 				// has no connections. The limit is too short for clients to move merely because time has passed.
@@ -292,6 +303,7 @@ func TestGetMapOmitsKnownParts(t *testing.T) {
 			}
 			return resp
 		}
+
 		first := getMap(&kvdpb.GetMapRequest{}, 1, slot.Count)
 		old := &kvdpb.Header{Epoch: first.Map.Epoch}
 		conns := newConnCounter()

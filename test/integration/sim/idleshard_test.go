@@ -34,6 +34,7 @@ func TestCompactFreesSpaceOnIdleShard(t *testing.T) {
 		for i := range 70 { // files below 64 MiB are not rewritten
 			put(t, cl, fmt.Sprint("blob/", i), value)
 		}
+
 		time.Sleep(5 * time.Second)
 		if _, err := cl.DeletePrefix(timeoutContext(t, recoverTimeout), "blob/"); err != nil {
 			t.Fatal(err)
@@ -42,6 +43,7 @@ func TestCompactFreesSpaceOnIdleShard(t *testing.T) {
 		if _, err := cl.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(30 * time.Second)
 		file, err := os.Stat(replica.StorePath(c.dataDir("n1"), 1))
 		if err != nil {

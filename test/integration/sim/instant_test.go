@@ -23,14 +23,15 @@ func TestMultiShardReadsAreConsistent(t *testing.T) {
 		c := Start(t, Config{Shards: 3, Latency: time.Millisecond})
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
-		time.Sleep(10 * time.Second)                                            // leaderships move to the preferred nodes
-		keys := []string{"chain/0", "chain/1", "chain/2", "chain/3", "chain/4"} // on three shards
+		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
+
+		keys := []string{"chain/0", "chain/1", "chain/2", "chain/3", "chain/4"} // spread over three shards
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
-		defer func() { cancel(); all.Wait() }()
+		var readers sync.WaitGroup
+		defer func() { cancel(); readers.Wait() }()
 		for i := range 2 {
 			reader := c.Connect(fmt.Sprintf("reader%d", i), client.Config{Unary: i == 1})
-			all.Go(func() {
+			readers.Go(func() {
 				for ; ctx.Err() == nil; time.Sleep(3 * time.Millisecond) {
 					rounds, err := readChain(ctx, reader, keys, i == 0)
 					if err != nil && ctx.Err() == nil {
@@ -45,6 +46,7 @@ func TestMultiShardReadsAreConsistent(t *testing.T) {
 				}
 			})
 		}
+
 		writers := make([]*client.Client, len(keys))
 		for i := range writers {
 			writers[i] = c.Connect(fmt.Sprintf("writer%d", i), client.Config{})
@@ -85,6 +87,7 @@ func readChain(ctx context.Context, cl *client.Client, keys []string, many bool)
 			values[kv.Key] = string(kv.Value)
 		}
 	}
+
 	rounds := make([]int, len(keys))
 	for i, key := range keys {
 		if values[key] != "" {
@@ -158,6 +161,7 @@ func TestWritesBesideTooSlowRead(t *testing.T) {
 				}
 			})
 		}
+
 		if _, err := reader.Count(ctx, client.Prefix("hot/")); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("the count returned %v, want a deadline error", err)
 		}
@@ -203,26 +207,28 @@ func TestWritersBesideDistantTransact(t *testing.T) {
 // after the other.
 func testWritersBesideReads(t *testing.T, writer *client.Client, loops int, stagger time.Duration, read func(context.Context) error) {
 	ctx, cancel := context.WithCancel(t.Context())
-	var all sync.WaitGroup
-	defer func() { cancel(); all.Wait() }()
+	var wg sync.WaitGroup
+	defer func() { cancel(); wg.Wait() }()
 	var puts, reads atomic.Int64
-	repeat := func(what string, count *atomic.Int64, pause time.Duration, call func() error) {
+	repeat := func(kind string, count *atomic.Int64, pause time.Duration, call func() error) {
 		for ; ctx.Err() == nil; time.Sleep(pause) {
 			if err := call(); err != nil && ctx.Err() == nil {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: %v", kind, err)
 			}
 			count.Add(1)
 		}
 	}
+
 	for i := range 8 {
-		all.Go(func() {
+		wg.Go(func() {
 			repeat("put", &puts, 20*time.Millisecond, func() error { _, err := writer.Put(ctx, fmt.Sprint("hot/", i), nil); return err })
 		})
 	}
 	time.Sleep(time.Second)
 	before := puts.Load()
+
 	for i := range loops {
-		all.Go(func() {
+		wg.Go(func() {
 			time.Sleep(time.Duration(i) * stagger)
 			repeat("read", &reads, 0, func() error { return read(ctx) })
 		})
@@ -232,6 +238,7 @@ func testWritersBesideReads(t *testing.T, writer *client.Client, loops int, stag
 	reads.Store(0)
 	const seconds = 10
 	time.Sleep(seconds * time.Second)
+
 	after := puts.Load() / seconds
 	t.Logf("%d puts/s alone, %d alongside %d reads in %d s", before, after, reads.Load(), seconds)
 	if after < before/2 {
@@ -259,6 +266,7 @@ func TestTimedOutReadEndsHolds(t *testing.T) {
 					}
 				})
 			}
+
 			if _, err := reader.Count(ctx, client.Prefix("hot/")); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 				t.Error(err)
 			}
@@ -299,6 +307,7 @@ func TestHoldCoversQueuedWrites(t *testing.T) {
 		time.Sleep(10 * time.Second) // the leadership moves to the preferred node
 		leader, header := c.KV(c.leaderOfShard(1)), &kvdpb.Header{Shard: 1}
 		defer keepWriting(t, c, time.Second)()
+
 		for id := uint64(1); id <= 20; id++ {
 			// Each hold meets the writers at another step, but never begins at the instant at which a write arrives, which
 			// a latch need not cover. Hence the microsecond, and a sleep that outlasts the pause after the previous time slice.
@@ -313,6 +322,7 @@ func TestHoldCoversQueuedWrites(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.Sleep(10 * latency) // writes in flight end
 			confirm, err := leader.Confirm(t.Context(), &kvdpb.ConfirmRequest{Header: header, Hold: id, Revision: hold.Present})
 			if err != nil {
@@ -366,13 +376,13 @@ func readHotKeys(t *testing.T, cl *client.Client, rounds int, maxTime time.Durat
 }
 
 // checkInTime checks that a call succeeds within maxTime. It may fail once ctx has ended.
-func checkInTime(ctx context.Context, t *testing.T, what string, maxTime time.Duration, call func() error) {
+func checkInTime(ctx context.Context, t *testing.T, label string, maxTime time.Duration, call func() error) {
 	t.Helper()
 	began := time.Now()
 	if err := call(); err != nil && ctx.Err() == nil {
-		t.Errorf("%s: %v", what, err)
+		t.Errorf("%s: %v", label, err)
 	}
 	if took := time.Since(began); took > maxTime {
-		t.Errorf("%s took %v", what, took)
+		t.Errorf("%s took %v", label, took)
 	}
 }

@@ -19,12 +19,13 @@ import (
 
 // TestQueuedWritesAreReauthorized disables a user whose writes are waiting in the node, one for each call that can
 // write keys. After the command has returned, none of them may be executed. Waiting writes of other users must still be
-// executed. All calls are answered soon after the writes have stopped waiting.
+// executed. All requests get a response soon after the writes have stopped waiting.
 func TestQueuedWritesAreReauthorized(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 2})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, "n1")
+
 		admin := c.EnableAccessControl(timeoutContext(t, recoverTimeout))
 		if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: "shop", Grant: []client.Permission{
 			{Kind: "read", Prefix: "shop/"}, {Kind: "write", Prefix: "shop/"},
@@ -43,6 +44,7 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 		as := func(name string) context.Context {
 			return metadata.AppendToOutgoingContext(timeoutContext(t, recoverTimeout), "authorization", "Bearer "+tokens[name])
 		}
+
 		kv, keys := c.KV("n1"), make(map[string]string)
 		key := func(i int) string { return fmt.Sprintf("shop/{%d}", i) }
 		for i := range 16 {
@@ -51,6 +53,7 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 			}
 			keys[key(i)] = "before"
 		}
+
 		const held = 2 * time.Second
 		began := time.Now()
 		for shard := range uint32(2) { // a hold makes all writes wait
@@ -64,6 +67,7 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		put := func(i int) *kvdpb.PutOp { return &kvdpb.PutOp{Key: []byte(key(i)), Value: []byte("late")} }
 		txn := func(keys ...int) *kvdpb.TxnRequest {
 			req := new(kvdpb.TxnRequest)
@@ -112,9 +116,10 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 				return err
 			},
 		}
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for name, write := range ways {
-			all.Go(func() {
+			wg.Go(func() {
 				if err := write(as("mallory")); err == nil {
 					t.Errorf("%s: the write was executed", name)
 				} else {
@@ -122,17 +127,19 @@ func TestQueuedWritesAreReauthorized(t *testing.T) {
 				}
 			})
 		}
-		all.Go(func() {
+		wg.Go(func() {
 			if _, err := clients["alice"].Put(timeoutContext(t, recoverTimeout), key(14), []byte("late")); err != nil {
 				t.Errorf("put as alice, who is not disabled: %v", err)
 			}
 			keys[key(14)] = "late"
 		})
+
 		time.Sleep(500 * time.Millisecond)
 		if _, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "mallory", Disabled: new(true)}); err != nil {
 			t.Fatal(err)
 		}
-		all.Wait()
+		wg.Wait()
+
 		if took := time.Since(began); took > held+time.Second {
 			t.Errorf("the calls took %v, where the writes waited for %v", took, held)
 		}
@@ -157,6 +164,7 @@ func TestQueuedOperationsAreReauthorized(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		poll.Eventually(t, 10*time.Minute, time.Second, poll.True("the preferred leaders", func() bool {
 			return c.leaderOfShard(1) == "n1" && c.leaderOfShard(0) == "n1"
 		}))
@@ -171,20 +179,22 @@ func TestQueuedOperationsAreReauthorized(t *testing.T) {
 		for m.Owners[slot.Of([]byte(fmt.Sprint(key)))] != 1 {
 			key++
 		}
-		var all sync.WaitGroup
-		all.Go(func() { put(t, admin, fmt.Sprint(key), "") })
+
+		var wg sync.WaitGroup
+		wg.Go(func() { put(t, admin, fmt.Sprint(key), "") })
 		time.Sleep(100 * time.Millisecond)
-		all.Go(func() {
+		wg.Go(func() {
 			as := metadata.AppendToOutgoingContext(timeoutContext(t, recoverTimeout), "authorization", "Bearer "+made.Token)
 			_, err := kvdpb.NewBackupClient(c.Conn("n1")).HoldHistory(as, &kvdpb.HoldHistoryRequest{Header: &kvdpb.Header{Shard: 1}, Id: 1, TtlMs: 60_000})
 			if err == nil {
 				t.Error("the hold of a disabled user was created")
 			}
 		})
+
 		time.Sleep(100 * time.Millisecond)
 		if _, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout), client.UserChange{Name: "mallory", Disabled: new(true)}); err != nil {
 			t.Fatal(err)
 		}
-		all.Wait()
+		wg.Wait()
 	})
 }

@@ -77,9 +77,9 @@ func TestUseLeaseDuringGrant(t *testing.T) {
 			},
 			"renew": func(lease uint64) (any, error) { return other.KeepAlive(ctx, lease) },
 		} {
-			own, err := other.Grant(ctx, time.Minute, client.ForLock(local))
+			ownLease, err := other.Grant(ctx, time.Minute, client.ForLock(local))
 			noError(t, err)
-			_, err = use(own)
+			_, err = use(ownLease)
 			noError(t, err)
 
 			_, err = duringGrant(t, admin, local, func(lease uint64) error {

@@ -23,7 +23,7 @@ import (
 // TestDelayedFirstAttempt sends a fenced transaction over two shards twice. The first attempt pauses before its first
 // request to a shard. The second one executes the transaction, and the lock is released. When the first attempt
 // continues, the lock is no longer held. It must still return the result of the transaction, and not that it was
-// refused.
+// rejected.
 func TestDelayedFirstAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var armed atomic.Bool
@@ -39,6 +39,7 @@ func TestDelayedFirstAttempt(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		keys := keysByLeader(t, cl, 2) // the shard of keys[0] decides the transaction; keys[1] also names the lock
 		ctx := timeoutContext(t, recoverTimeout)
+
 		lease, err := cl.Grant(ctx, time.Hour, client.ForLock(keys[1]))
 		if err != nil {
 			t.Fatal(err)
@@ -52,6 +53,7 @@ func TestDelayedFirstAttempt(t *testing.T) {
 			Fences:  []*kvdpb.Fence{{Name: []byte(keys[1]), Token: held.Token}},
 			Then:    []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte(keys[0])}}}},
 		}
+
 		leader := awaitLeader(t, c, keys[0], c.Names()...)
 		type response struct {
 			*kvdpb.TxnResponse
@@ -64,6 +66,7 @@ func TestDelayedFirstAttempt(t *testing.T) {
 			late <- response{resp, err}
 		}()
 		<-begun
+
 		done, err := c.KV(leader).Txn(ctx, request)
 		if err != nil {
 			t.Fatal(err)
@@ -71,16 +74,17 @@ func TestDelayedFirstAttempt(t *testing.T) {
 		if err := cl.ReleaseLock(ctx, keys[1], held.Token); err != nil {
 			t.Fatal(err)
 		}
+
 		close(proceed)
-		if again := <-late; again.error != nil || again.Revision != done.Revision {
-			t.Errorf("the transaction was executed at %d, but the other attempt returned %v, %v", done.Revision, again.TxnResponse, again.error)
+		if delayed := <-late; delayed.error != nil || delayed.Revision != done.Revision {
+			t.Errorf("the transaction was executed at %d, but the other attempt returned %v, %v", done.Revision, delayed.TxnResponse, delayed.error)
 		}
 	})
 }
 
-// TestLeasesDuringUndecidedTxn delays the decision of a transaction for some seconds. Two leases must not end
-// meanwhile: that of the lock which the transaction needs, and that of a key which it writes. Other leases must end
-// in time, with their keys.
+// TestLeasesDuringUndecidedTxn delays the decision of a transaction for some seconds. Two leases must not expire
+// meanwhile: the lease of the transaction's lock, and the lease of a key that it writes. Other leases must expire on time,
+// with their keys.
 func TestLeasesDuringUndecidedTxn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var armed atomic.Bool
@@ -96,7 +100,8 @@ func TestLeasesDuringUndecidedTxn(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		keys := keysByLeader(t, cl, 2)
 		ctx := timeoutContext(t, recoverTimeout)
-		here, there := "{"+keys[0]+"}", "{"+keys[1]+"}" // the first shard decides the transaction
+
+		local, remote := "{"+keys[0]+"}", "{"+keys[1]+"}" // the first shard decides the transaction
 		grant := func(key string, ttl time.Duration) uint64 {
 			lease, err := cl.Grant(ctx, ttl, client.ForLock(key))
 			if err != nil {
@@ -104,34 +109,38 @@ func TestLeasesDuringUndecidedTxn(t *testing.T) {
 			}
 			return lease
 		}
-		holder, attached, others := grant(there, 2*time.Second), grant(here, 2*time.Second), []uint64{grant(there, 3*time.Second), grant(here, 3*time.Second)}
-		held, err := cl.AcquireLock(ctx, there, client.LockRequest{Lease: holder})
+		holder := grant(remote, 2*time.Second)
+		attached := grant(local, 2*time.Second)
+		others := []uint64{grant(remote, 3*time.Second), grant(local, 3*time.Second)}
+		held, err := cl.AcquireLock(ctx, remote, client.LockRequest{Lease: holder})
 		if err != nil {
 			t.Fatal(err)
 		}
 		for i, lease := range append(others, attached) {
-			if _, err := cl.Put(ctx, fmt.Sprint(there, "leased", i), nil, client.WithLease(lease)); err != nil {
+			if _, err := cl.Put(ctx, fmt.Sprint(remote, "leased", i), nil, client.WithLease(lease)); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		armed.Store(true)
 		ended := make(chan error)
 		go func() { // the result is received below
-			_, err := cl.Txn(ctx, client.Txn{Fences: []client.Fence{{Lock: there, Token: held.Token}}, Then: []client.Op{
-				client.OpPut(here, nil), client.OpPut(there+"late", nil, client.WithLease(attached)),
+			_, err := cl.Txn(ctx, client.Txn{Fences: []client.Fence{{Lock: remote, Token: held.Token}}, Then: []client.Op{
+				client.OpPut(local, nil), client.OpPut(remote+"late", nil, client.WithLease(attached)),
 			}})
 			ended <- err
 		}()
 		<-prepared
+
 		checkLeases := func(after time.Duration, leases ...uint64) {
 			t.Helper()
 			time.Sleep(after)
-			all, err := cl.Leases(ctx)
+			infos, err := cl.Leases(ctx)
 			if err != nil {
 				t.Fatal(err)
 			}
 			var ids []uint64
-			for _, info := range all {
+			for _, info := range infos {
 				ids = append(ids, info.ID)
 			}
 			slices.Sort(leases)
@@ -140,12 +149,13 @@ func TestLeasesDuringUndecidedTxn(t *testing.T) {
 			}
 		}
 		checkLeases(5*time.Second, holder, attached)
+
 		close(proceed)
 		if err := <-ended; err != nil && !errors.Is(err, client.ErrFenced) && !errors.Is(err, client.ErrLeaseNotFound) {
 			t.Error(err)
 		}
 		checkLeases(2 * time.Second)
-		for kv, err := range cl.Range(ctx, client.Prefix(there)) {
+		for kv, err := range cl.Range(ctx, client.Prefix(remote)) {
 			t.Errorf("%q is left, %v", kv.Key, err)
 		}
 	})
@@ -160,6 +170,7 @@ func TestConcurrentRevokes(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
 		ctx := timeoutContext(t, recoverTimeout)
+
 		lease, err := cl.Grant(ctx, time.Hour)
 		if err != nil {
 			t.Fatal(err)
@@ -173,9 +184,10 @@ func TestConcurrentRevokes(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		var all sync.WaitGroup
+
+		var revokers sync.WaitGroup
 		for range 2 {
-			all.Go(func() {
+			revokers.Go(func() {
 				if err := cl.Revoke(ctx, lease); err != nil && !errors.Is(err, client.ErrLeaseNotFound) {
 					t.Error(err)
 				}
@@ -184,35 +196,38 @@ func TestConcurrentRevokes(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+		revokers.Wait()
 	})
 }
 
-// TestKeepAliveAtExpiry renews leases at the last moment, or a little too late. If KeepAlive succeeds, the lease must
-// live for its whole TTL again, even if it was about to end. If KeepAlive fails, the lease must have ended.
+// TestKeepAliveAtExpiry renews leases just before or just after their deadline. If KeepAlive succeeds, the lease must live
+// for its whole TTL again, even if it was about to expire. If KeepAlive fails, the lease must have expired.
 func TestKeepAliveAtExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Shards: 1, Latency: 20 * time.Millisecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
+
 		const ttl = 2 * time.Second
 		writing, stop := context.WithCancel(t.Context())
-		var all, writers sync.WaitGroup
+		var renewers, writers sync.WaitGroup
 		writers.Go(func() { // so that ending a lease takes longer than confirming the leadership
 			for writing.Err() == nil {
 				_, _ = cl.Put(writing, "other", nil)
 			}
 		})
+
 		var renewed, ended atomic.Int64
 		for i := range 100 {
-			all.Go(func() {
+			renewers.Go(func() {
 				ctx := timeoutContext(t, recoverTimeout)
 				lease, err := cl.Grant(ctx, ttl)
 				if err != nil {
 					t.Error(err)
 					return
 				}
+
 				// A call may wait 150 ms for the one before it.
 				time.Sleep(ttl - 200*time.Millisecond + time.Duration(i)*3*time.Millisecond)
 				sent := time.Now()
@@ -229,7 +244,8 @@ func TestKeepAliveAtExpiry(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+
+		renewers.Wait()
 		stop()
 		writers.Wait()
 		if renewed.Load() == 0 || ended.Load() == 0 {
@@ -238,9 +254,9 @@ func TestKeepAliveAtExpiry(t *testing.T) {
 	})
 }
 
-// TestAttachDuringRevoke attaches a key to a lease while the lease is revoked. The lease's owner slot has recorded
-// the slot of the key, but its answer is delayed. Under the next leader, the lease ends and deletes its keys in that
-// slot, where there are none yet. When the answer arrives, the key must not be attached any more.
+// TestAttachDuringRevoke attaches a key to a lease while the lease is revoked. The lease's owner slot has recorded the
+// slot of the key, but its response is delayed. Under the next leader, the lease is revoked and deletes its keys in that
+// slot, where there are none yet. When the response arrives, the key must no longer be attached.
 func TestAttachDuringRevoke(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Latency: time.Millisecond})
@@ -253,6 +269,7 @@ func TestAttachDuringRevoke(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.Net.Block("n1", "n2")
 		began := time.Now()
 		attached := make(chan error)
@@ -261,15 +278,17 @@ func TestAttachDuringRevoke(t *testing.T) {
 			attached <- err
 		}()
 		time.Sleep(20 * time.Millisecond)
+
 		if _, err := c.handOverShards("n1"); err != nil {
 			t.Fatal(err)
 		}
 		if err := cl.Revoke(ctx, lease); err != nil {
 			t.Fatal(err)
 		}
-		if took := time.Since(began); took > 900*time.Millisecond { // until then, the put waits for the answer
+		if took := time.Since(began); took > 900*time.Millisecond { // until then, the put waits for the response
 			t.Fatalf("the lease ended after %v", took)
 		}
+
 		c.Net.Unblock("n1", "n2")
 		if err := <-attached; !errors.Is(err, client.ErrLeaseNotFound) {
 			t.Errorf("attach a key to a lease that has ended: %v", err)
@@ -291,6 +310,7 @@ func TestExpirySurvivesCrash(t *testing.T) {
 		cl := c.Connect("app", client.Config{})
 		keys := keysByLeader(t, cl, 3) // node i leads shard i, and shard 1 has the lease
 		ctx := timeoutContext(t, recoverTimeout)
+
 		lease, err := cl.Grant(ctx, 2*time.Second, client.ForLock(keys[0]))
 		if err != nil {
 			t.Fatal(err)
@@ -302,6 +322,7 @@ func TestExpirySurvivesCrash(t *testing.T) {
 				}
 			}
 		}
+
 		checkLeft := func(want ...uint64) {
 			t.Helper()
 			for i, key := range keys {
@@ -311,19 +332,22 @@ func TestExpirySurvivesCrash(t *testing.T) {
 				}
 			}
 		}
+
 		c.Net.Partition([]string{"n1"}, []string{"n3"})
 		time.Sleep(3 * time.Second)
 		checkLeft(0, 0, 3)
 		if info, err := cl.LeaseState(ctx, lease); err != nil || !info.Ending {
 			t.Errorf("lease is %+v, %v", info, err)
 		}
+
 		c.Crash("n1")
 		c.Net.Heal()
 		time.Sleep(3 * time.Second)
 		checkLeft(0, 0, 0)
-		if all, err := cl.Leases(ctx); err != nil || len(all) > 0 {
-			t.Errorf("there are leases %+v, %v", all, err)
+		if leases, err := cl.Leases(ctx); err != nil || len(leases) > 0 {
+			t.Errorf("there are leases %+v, %v", leases, err)
 		}
+
 		c.StartNode("n1")
 		c.WaitReady(recoverTimeout, c.Names()...)
 		if err := check.Replicas(ctx, cl); err != nil {
@@ -349,6 +373,7 @@ func TestInterruptedRevoke(t *testing.T) {
 		if _, err := cl.Put(ctx, keys[2], nil, client.WithLease(lease)); err != nil {
 			t.Fatal(err)
 		}
+
 		c.Net.Partition([]string{"n1"}, []string{"n3"})
 		owner := kvdpb.NewLeaseClient(c.Conn("n1"))
 		ended := make(chan error)
@@ -360,6 +385,7 @@ func TestInterruptedRevoke(t *testing.T) {
 		if _, err := c.handOverShards("n1"); err != nil {
 			t.Fatal(err)
 		}
+
 		details := status.Convert(<-ended).Details()
 		if len(details) == 0 || details[0].(*kvdpb.Error).Reason != kvdpb.Reason_REASON_OUTCOME_UNKNOWN {
 			t.Errorf("the interrupted call returned %v", details)
@@ -370,8 +396,8 @@ func TestInterruptedRevoke(t *testing.T) {
 	})
 }
 
-// TestLateAcquireResponse delays the answer to a client that waits for a lock, until the client's lease has ended. The
-// token in the answer must then no longer be valid for waiting.
+// TestLateAcquireResponse delays the response to a client that waits for a lock, until the client's lease has expired. The
+// token in the response must then no longer be valid for waiting.
 func TestLateAcquireResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{})
@@ -380,6 +406,7 @@ func TestLateAcquireResponse(t *testing.T) {
 		const name, ttl = "lock", 2 * time.Second
 		holder, late := c.Connect("holder", client.Config{}), c.Connect("late", client.Config{})
 		ctx := timeoutContext(t, recoverTimeout)
+
 		held, err := holder.AcquireLock(ctx, name, client.LockRequest{TTL: time.Hour})
 		if err != nil {
 			t.Fatal(err)
@@ -388,6 +415,7 @@ func TestLateAcquireResponse(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		leader := awaitLeader(t, c, name, c.Names()...)
 		time.AfterFunc(ttl+time.Second, func() { c.Net.Unblock(leader, "late") })
 		c.Net.Block(leader, "late")

@@ -30,6 +30,7 @@ func runOnNearlyFullDisks(t *testing.T, free int64, f func(t *testing.T, c lowSp
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
 		c.cl = c.Connect("client", client.Config{})
+
 		for i := range lowSpaceKeys {
 			if err := c.put(i, 128<<10); err != nil {
 				t.Fatal(err)
@@ -40,12 +41,14 @@ func runOnNearlyFullDisks(t *testing.T, free int64, f func(t *testing.T, c lowSp
 				t.Fatal(err)
 			}
 		}
+
 		time.Sleep(2 * time.Minute) // history expires, and checkpoints free its pages
 		for range 6 {               // let the nodes shorten their logs
 			c.setFreeSpace(free)
 			time.Sleep(10 * time.Second)
 			_ = c.put(1000, 1)
 		}
+
 		f(t, c)
 	})
 }
@@ -66,12 +69,12 @@ func (c lowSpaceCluster) setFreeSpace(bytes int64) {
 	}
 }
 
-// TestDeletesOnNearlyFullDisks makes many puts at once until they are refused, on disks with less free space than new
+// TestDeletesOnNearlyFullDisks sends many concurrent puts until they are rejected, on disks with less free space than new
 // log files can take. Deletes must work then, and so must puts after the deletes.
 func TestDeletesOnNearlyFullDisks(t *testing.T) {
 	type disks struct{ left, value int }
-	all := []disks{{14 << 20, 128 << 10}, {24 << 20, 1 << 20}, {24 << 20, 128 << 10}, {14 << 20, 1 << 20}}
-	for _, d := range all[:unlessShort(len(all), 2)] {
+	cases := []disks{{14 << 20, 128 << 10}, {24 << 20, 1 << 20}, {24 << 20, 128 << 10}, {14 << 20, 1 << 20}}
+	for _, d := range cases[:unlessShort(len(cases), 2)] {
 		t.Run(fmt.Sprintf("%d MiB left, values of %d KiB", d.left>>20, d.value>>10), func(t *testing.T) {
 			runOnNearlyFullDisks(t, int64(d.left), func(t *testing.T, c lowSpaceCluster) {
 				var writers sync.WaitGroup
@@ -92,11 +95,13 @@ func TestDeletesOnNearlyFullDisks(t *testing.T) {
 					})
 				}
 				writers.Wait()
+
 				for _, prefix := range []string{"1", "0"} {
 					if err := deletePrefixWithTimeout(c.cl, prefix, 10*time.Second); err != nil {
 						t.Errorf("delete keys with %s after %d puts: %v", prefix, puts.Load(), err)
 					}
 				}
+
 				time.Sleep(time.Minute)
 				if err := c.put(0, d.value); err != nil {
 					t.Errorf("put after the deletes: %v", err)
@@ -128,7 +133,7 @@ func TestLeaderCrashOnNearlyFullDisks(t *testing.T) {
 	})
 }
 
-// TestDeletesBehindLargeWrites makes large transactions at once that do not fit on the disks. The transactions that
+// TestDeletesBehindLargeWrites sends concurrent large transactions that do not fit on the disks. The transactions that
 // leaders have already accepted must not block the shards: deletes must still work.
 func TestDeletesBehindLargeWrites(t *testing.T) {
 	cases := []struct {
@@ -149,6 +154,7 @@ func TestDeletesBehindLargeWrites(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
+
 				s.setFreeSpace(c.left << 20)
 				time.Sleep(5 * time.Second)
 				var writers sync.WaitGroup
@@ -164,6 +170,7 @@ func TestDeletesBehindLargeWrites(t *testing.T) {
 					})
 				}
 				writers.Wait()
+
 				for i := range 20 {
 					if _, err := s.cl.Delete(timeoutContext(t, 10*time.Second), fmt.Sprintf("%04d", i)); err != nil {
 						t.Errorf("delete %d: %v", i, err)

@@ -60,22 +60,24 @@ func TestMemberMatrix(t *testing.T) {
 	for _, c := range []memberChange{changeJoin, changeReplaceDisk, changeRemove} {
 		for _, do := range []planner.Action{planner.AddLearner, planner.Promote, planner.Remove, planner.TransferLeadership} {
 			for _, id := range []uint32{shard.MetaShard, 1} {
-				for _, when := range []string{"before", "after"} {
+				for _, phase := range []string{"before", "after"} {
 					for _, victim := range []string{roleShardLeader, roleMovedNode, rolePlanLeader} {
-						cells = append(cells, memberCase{c, replica.MemberStep(id, when, do), victim, faultCrash},
-							memberCase{c, replica.MemberStep(id, when, do), victim, faultCutOff})
+						cells = append(cells, memberCase{c, replica.MemberStep(id, phase, do), victim, faultCrash},
+							memberCase{c, replica.MemberStep(id, phase, do), victim, faultCutOff})
 					}
 				}
 			}
 		}
 	}
+
 	rng := rand.New(rand.NewPCG(seeded.Seed(t), 1))
 	rng.Shuffle(len(cells), func(i, k int) { cells[i], cells[k] = cells[k], cells[i] })
 	cells = cells[:unlessShort(maxMemberCases, maxMemberCases/4)]
-	var all sync.WaitGroup
+
+	var workers sync.WaitGroup
 	var next, reached atomic.Int64
 	for range 2 {
-		all.Go(func() {
+		workers.Go(func() {
 			for i := next.Add(1) - 1; int(i) < len(cells); i = next.Add(1) - 1 {
 				t.Run(cells[i].String(), func(t *testing.T) {
 					dir := t.TempDir()
@@ -88,7 +90,7 @@ func TestMemberMatrix(t *testing.T) {
 			}
 		})
 	}
-	all.Wait()
+	workers.Wait()
 	t.Logf("%d of %d steps were reached", reached.Load(), len(cells))
 }
 
@@ -114,11 +116,13 @@ func (x memberCase) run(t *testing.T, dir string) bool {
 	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, "n1", "n2", "n3")
+
 	cl := c.Connect("app", client.Config{})
 	keys := keysByLeader(t, cl, 2)
 	for _, key := range keys {
 		put(t, cl, key, "0")
 	}
+
 	nodes := c.Names()
 	switch x.change {
 	case changeReplaceDisk:
@@ -135,12 +139,13 @@ func (x memberCase) run(t *testing.T, dir string) bool {
 			victims[rolePlanLeader] = name
 		}
 	}
+
 	armed.Store(true)
 	x.startChange(t, c, cl)
 	victim := ""
 	select {
 	case victim = <-reached:
-		if x.change != changeReplaceDisk { // with changeReplaceDisk, two of three nodes are away
+		if x.change != changeReplaceDisk { // otherwise two of three nodes are unavailable
 			for _, key := range keys {
 				if _, err := cl.Put(timeoutContext(t, maxFailoverTime), key, []byte("1")); err != nil {
 					t.Errorf("without %s: %v", victim, err)
@@ -151,6 +156,7 @@ func (x memberCase) run(t *testing.T, dir string) bool {
 		x.fault.repair(c, victim)
 	case <-time.After(nodeDownTime):
 	}
+
 	if err := c.awaitMembers(timeoutContext(t, moveTimeout), cl, nodes); err != nil {
 		t.Fatal(err)
 	}

@@ -24,20 +24,21 @@ func TestMembersComeAndGo(t *testing.T) {
 		c.WaitReady(recoverTimeout, "n1", "n2", "n3")
 		cl := c.Connect("app", client.Config{})
 		put(t, cl, "key", "value")
-		checkMembers := func(what string, nodes ...string) {
+
+		checkMembers := func(step string, nodes ...string) {
 			t.Helper()
 			start := time.Now()
 			if err := c.awaitMembers(timeoutContext(t, moveTimeout), cl, nodes); err != nil {
-				t.Fatalf("%s: %v", what, err)
+				t.Fatalf("%s: %v", step, err)
 			}
 			c.WaitReady(recoverTimeout, nodes...)
 			if kv, err := cl.Get(timeoutContext(t, recoverTimeout), "key"); err != nil || string(kv.Value) != "value" {
-				t.Fatalf("%s: the key is %v, %v", what, kv, err)
+				t.Fatalf("%s: the key is %v, %v", step, kv, err)
 			}
 			if err := check.Replicas(timeoutContext(t, recoverTimeout), cl); err != nil {
-				t.Fatalf("%s: %v", what, err)
+				t.Fatalf("%s: %v", step, err)
 			}
-			t.Logf("%s: %v", what, time.Since(start))
+			t.Logf("%s: %v", step, time.Since(start))
 		}
 		remove := func() {
 			t.Helper()
@@ -45,13 +46,16 @@ func TestMembersComeAndGo(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		c.StartNode("n4")
 		checkMembers("n4 has joined", c.Names()...)
+
 		if err := c.crashAndWipe("n4"); err != nil {
 			t.Fatal(err)
 		}
 		c.StartNode("n4")
 		checkMembers("n4 has its replicas back", c.Names()...)
+
 		remove()
 		checkMembers("n4 has left", c.NamesExcept("n4")...)
 		c.StopNode("n4")
@@ -60,12 +64,15 @@ func TestMembersComeAndGo(t *testing.T) {
 		if err := c.nodes["n4"].Ready(); err == nil || !strings.Contains(err.Error(), "removed") {
 			t.Fatalf("n4 was removed, but after its restart it reports: %v", err)
 		}
+
 		if _, err := cl.Admin().SetNodeState(timeoutContext(t, recoverTimeout), client.NodeActive, false, "n4"); err != nil {
 			t.Fatal(err)
 		}
 		checkMembers("n4 was taken back", c.Names()...)
+
 		remove()
 		checkMembers("n4 has left again", c.NamesExcept("n4")...)
+
 		if err := c.crashAndWipe("n4"); err != nil {
 			t.Fatal(err)
 		}
@@ -84,6 +91,7 @@ func TestJoinWithoutFounders(t *testing.T) {
 		if err := c.ensureOperator().SetHealAfter(timeoutContext(t, recoverTimeout)); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range []string{"n4", "n5", "n6"} {
 			c.StartNode(name)
 		}
@@ -91,6 +99,7 @@ func TestJoinWithoutFounders(t *testing.T) {
 		if err := c.awaitMembers(timeoutContext(t, moveTimeout), cl, c.Names()); err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.killForever("n1"); err != nil {
 			t.Fatal(err)
 		}
@@ -103,6 +112,7 @@ func TestJoinWithoutFounders(t *testing.T) {
 		if err := c.awaitMembers(timeoutContext(t, moveTimeout), cl, []string{"n4", "n5", "n6"}); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range []string{"n2", "n3"} {
 			if err := c.crashAndWipe(name); err != nil {
 				t.Fatal(err)
@@ -127,6 +137,7 @@ func TestDeadNode(t *testing.T) {
 		if err := c.ensureOperator().SetHealAfter(timeoutContext(t, recoverTimeout)); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range []string{"n2", "n5"} {
 			if err := c.killForever(name); err != nil {
 				t.Fatal(err)
@@ -137,6 +148,7 @@ func TestDeadNode(t *testing.T) {
 			}
 			t.Logf("%s was replaced after %v", name, time.Since(died))
 		}
+
 		err := errors.Join(c.ensureOperator().RemoveDead(timeoutContext(t, recoverTimeout)),
 			c.awaitMembers(timeoutContext(t, moveTimeout), c.clients["operator"], c.Names()))
 		if err != nil {
@@ -159,6 +171,7 @@ func TestPartitionedPlanner(t *testing.T) {
 		}
 		cl := c.Connect("app", client.Config{})
 		time.Sleep(quietTime) // leaderships move to the preferred nodes
+
 		// A replacement can begin and end between two checks, so compare the result instead of looking for open moves.
 		placement := func() map[uint32][]string {
 			m, err := cl.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
@@ -171,23 +184,27 @@ func TestPartitionedPlanner(t *testing.T) {
 			}
 			return nodes
 		}
+
 		before := placement()
 		planner := slices.Index(c.Names(), c.leaderOfShard(0))
 		// A replacement that was undone leaves the placement as it was, but has used a replica number.
 		lastReplica := func() uint64 { return c.Node(c.Names()[planner]).Map().LastReplica }
 		lastBefore := lastReplica()
+
 		for i := 1; i < 5; i++ {
 			c.Net.Heal()
 			time.Sleep(quietTime)
-			name, one, other := c.Names()[planner], c.Names()[(planner+i)%5], c.Names()[(planner+i%4+1)%5]
-			c.Net.Partition([]string{name}, []string{one, other})
+			name := c.Names()[planner]
+			first := c.Names()[(planner+i)%5]
+			second := c.Names()[(planner+i%4+1)%5]
+			c.Net.Partition([]string{name}, []string{first, second})
 			for range 3 * operator.HealAfter / time.Second {
 				time.Sleep(time.Second)
 				if now := placement(); !maps.EqualFunc(now, before, slices.Equal) {
-					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced: %v, before %v", name, one, other, now, before)
+					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced: %v, before %v", name, first, second, now, before)
 				}
 				if added := lastReplica() - lastBefore; added > 0 {
-					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced for a moment: %d were added", name, one, other, added)
+					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced for a moment: %d were added", name, first, second, added)
 				}
 			}
 		}

@@ -22,6 +22,7 @@ func TestBurstsExceedMemoryBudget(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 4, MaxMemory: 64 << 20, Latency: time.Millisecond})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		ctx, value := timeoutContext(t, time.Minute), make([]byte, 512<<10)
 		writer := c.Connect("writer", client.Config{})
 		var running sync.WaitGroup
@@ -33,6 +34,7 @@ func TestBurstsExceedMemoryBudget(t *testing.T) {
 			})
 		}
 		running.Wait()
+
 		for i := range readers {
 			reader := c.Connect(fmt.Sprint("reader", i), client.Config{})
 			running.Go(func() {
@@ -49,6 +51,7 @@ func TestBurstsExceedMemoryBudget(t *testing.T) {
 			})
 		}
 		running.Wait()
+
 		if got := c.Node("n1").Memory().Disconnected(); got != 0 {
 			t.Errorf("%d reading clients were disconnected, want 0", got)
 		}
@@ -63,6 +66,7 @@ func TestWaitingWriteIsOverloaded(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		writer, value := c.Connect("writer", client.Config{}), bytes.Repeat([]byte("0123456"), 40_000)
+
 		release := pressure.Exhaust(t, c.Node("n1").Memory(), memory.Requests)
 		var running sync.WaitGroup
 		for i := range 8 {
@@ -74,6 +78,7 @@ func TestWaitingWriteIsOverloaded(t *testing.T) {
 			})
 		}
 		running.Wait()
+
 		time.AfterFunc(time.Second, release)
 		ctx := timeoutContext(t, time.Minute)
 		if _, err := writer.Put(ctx, "k", value); err != nil {

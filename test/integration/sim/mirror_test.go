@@ -59,19 +59,19 @@ func (m *runningMirror) reportsAndError() (string, error) {
 }
 
 // awaitCopied waits until the target has all changes up to a revision.
-func (m *runningMirror) awaitCopied(at uint64) mirror.Status {
+func (m *runningMirror) awaitCopied(revision uint64) mirror.Status {
 	m.t.Helper()
 	var last error
 	for range 600 {
 		st, err := mirror.ReadStatus(timeoutContext(m.t, recoverTimeout), m.target)
-		if err == nil && st.Consistent && st.Revision >= at {
+		if err == nil && st.Consistent && st.Revision >= revision {
 			return st
 		}
 		last = err
 		time.Sleep(time.Second)
 	}
 	reports, err := m.reportsAndError()
-	m.t.Fatalf("the target does not have all changes up to %d: %v; the mirror reported %q and ended with %v", at, last, reports, err)
+	m.t.Fatalf("the target does not have all changes up to %d: %v; the mirror reported %q and ended with %v", revision, last, reports, err)
 	panic("unreachable")
 }
 
@@ -115,6 +115,7 @@ func TestMirror(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
+
 		for i := range 100 {
 			put(t, from, fmt.Sprint("a", i), "old")
 		}
@@ -129,6 +130,7 @@ func TestMirror(t *testing.T) {
 		put(t, to, "a3", "old")
 		put(t, to, "old", "gone soon")
 		last := put(t, from, "kvd/mine", "1")
+
 		m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{})
 		defer func() { m.stop() }()
 		m.awaitCopied(last)
@@ -154,12 +156,14 @@ func TestMirror(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		m.awaitCopied(res.Revision)
 		compareKeys(t, from, to)
 		time.Sleep(10 * time.Second)
 		if st := m.awaitCopied(0); st.Behind > 3*time.Second {
 			t.Errorf("an idle mirror is %v behind", st.Behind)
 		}
+
 		time.Sleep(2 * time.Minute) // the lease ends, and its key with it
 		m.awaitCopied(put(t, from, "last", "1"))
 		compareKeys(t, from, to)

@@ -26,23 +26,25 @@ func TestMirrorBank(t *testing.T) {
 		east, west := startTwoClusters(t, 3)
 		defer west.Close()
 		defer east.Close()
+
 		var recorder history.Recorder
 		recorder.Start()
 		bank := workload.Bank{Recorder: &recorder, Accounts: 8, Pause: 50 * time.Millisecond, CallTimeout: 10 * time.Second}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range 3 {
 			app, rng := east.Connect(fmt.Sprint("app", i), client.Config{}), rand.New(rand.NewPCG(seed, uint64(i)))
-			all.Go(func() { bank.Run(ctx, app, i, rng) })
+			wg.Go(func() { bank.Run(ctx, app, i, rng) })
 		}
+
 		for i := range 2 {
 			from, to := east.Connect(fmt.Sprint("mirror", i), client.Config{}), west.Connect(fmt.Sprint("mirror", i), client.Config{})
 			rng := rand.New(rand.NewPCG(seed, uint64(10+i)))
-			all.Go(func() {
+			wg.Go(func() {
 				for ctx.Err() == nil {
 					life, end := context.WithTimeout(ctx, time.Duration(rng.Int64N(int64(time.Minute))))
-					// Its error is always that of life.
+					// Follow always returns its context's error.
 					_ = mirror.Follow(life, from, to, mirror.Options{SourceName: "east", TargetName: "west"})
 					end()
 					time.Sleep(time.Duration(rng.Int64N(int64(10 * time.Second))))
@@ -52,15 +54,17 @@ func TestMirrorBank(t *testing.T) {
 		for _, name := range west.Names() { // one mirror is always a little behind the other
 			west.Net.SetLatency("mirror1", name, 20*time.Millisecond)
 		}
-		whole, reader := 0, west.Connect("reader", client.Config{})
-		all.Go(func() {
+
+		consistentReads, reader := 0, west.Connect("reader", client.Config{})
+		wg.Go(func() {
 			for ctx.Err() == nil {
 				if ok, err := bank.ReadMirror(ctx, reader); ok && err == nil {
-					whole++
+					consistentReads++
 				}
 				time.Sleep(unlessShort(5*time.Millisecond, 25*time.Millisecond))
 			}
 		})
+
 		rng := rand.New(rand.NewPCG(seed, 99))
 		for range unlessShort(5, 3) {
 			c := []*Cluster{east, west}[rng.IntN(2)]
@@ -85,7 +89,8 @@ func TestMirrorBank(t *testing.T) {
 			time.Sleep(time.Duration(rng.Int64N(int64(5 * time.Second))))
 		}
 		cancel()
-		all.Wait()
+		wg.Wait()
+
 		from := east.Connect("last", client.Config{})
 		m := startMirror(t, from, west.Connect("last", client.Config{}), mirror.Options{})
 		m.awaitCopied(put(t, from, "last", "1"))
@@ -94,10 +99,10 @@ func TestMirrorBank(t *testing.T) {
 		if err := bank.Check(timeoutContext(t, recoverTimeout), reader); err != nil {
 			t.Error(err)
 		}
-		if whole < 20 {
-			t.Errorf("the target was complete for only %d reads", whole)
+		if consistentReads < 20 {
+			t.Errorf("the target was complete for only %d reads", consistentReads)
 		}
-		t.Logf("%v; the target was complete for %d reads", &bank, whole)
+		t.Logf("%v; the target was complete for %d reads", &bank, consistentReads)
 	})
 }
 
@@ -113,6 +118,7 @@ func TestMirrorLargeTxn(t *testing.T) {
 		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
 		m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{})
 		defer func() { m.stop() }()
+
 		ctx, cancel := context.WithCancel(t.Context())
 		var reading sync.WaitGroup
 		defer reading.Wait()
@@ -138,6 +144,7 @@ func TestMirrorLargeTxn(t *testing.T) {
 				}
 			}
 		})
+
 		for i := range 4 {
 			txn := client.Txn{}
 			for n := range client.MaxTxnOps {
@@ -152,6 +159,7 @@ func TestMirrorLargeTxn(t *testing.T) {
 			m.start()
 			m.awaitCopied(res.Revision)
 		}
+
 		if seen[true] == 0 || seen[false] == 0 {
 			t.Errorf("reads must find the target complete and incomplete, but found: %v", seen)
 		}

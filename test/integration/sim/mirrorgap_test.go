@@ -19,8 +19,8 @@ import (
 // TestMirrorCopiesAgain breaks the stream of changes: the source compacts its history or is set back to a snapshot, or keys
 // with leases expire in the target. Afterwards, the target must have all keys of the source again.
 func TestMirrorCopiesAgain(t *testing.T) {
-	for _, how := range []string{"compacted", "set back", "without the mirror", "without its lease"} {
-		t.Run(how, func(t *testing.T) {
+	for _, gap := range []string{"compacted", "set back", "without the mirror", "without its lease"} {
+		t.Run(gap, func(t *testing.T) {
 			snapshots := t.TempDir()
 			synctest.Test(t, func(t *testing.T) {
 				east, west := startTwoClusters(t, 1)
@@ -33,8 +33,9 @@ func TestMirrorCopiesAgain(t *testing.T) {
 				m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{HistoryHold: time.Second})
 				defer func() { m.stop() }()
 				m.awaitCopied(put(t, from, "a", "1"))
+
 				want := ""
-				switch how {
+				switch gap {
 				case "compacted":
 					m.stop()
 					time.Sleep(time.Minute)
@@ -47,6 +48,7 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					}
 					m.start()
 					want = "no longer has the changes"
+
 				case "set back":
 					east.forEachStoppedNode(func(name string) error {
 						return os.CopyFS(filepath.Join(snapshots, name), os.DirFS(east.dataDir(name)))
@@ -74,6 +76,7 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					}
 					m.options.AllowReplace = true
 					m.start()
+
 				default:
 					lease, err := from.Grant(timeoutContext(t, recoverTimeout), time.Hour)
 					if err != nil {
@@ -85,7 +88,7 @@ func TestMirrorCopiesAgain(t *testing.T) {
 					}
 					m.awaitCopied(res.Revision)
 					compareKeys(t, from, to)
-					if how == "without its lease" { // as after a long pause of the mirror's process
+					if gap == "without its lease" { // as after a long pause of the mirror's process
 						st := m.awaitCopied(0)
 						id, err := strconv.ParseUint(st.Lease, 16, 64)
 						if err != nil {
@@ -94,11 +97,12 @@ func TestMirrorCopiesAgain(t *testing.T) {
 						if err := to.Revoke(timeoutContext(t, recoverTimeout), id); err != nil {
 							t.Fatal(err)
 						}
-						m.awaitCopied(0) // the keys must come back even if nobody writes them again
+						m.awaitCopied(0) // the keys must come back even if no client rewrites them
 						compareKeys(t, from, to)
 						want = "lease in the target has expired"
 						break
 					}
+
 					m.stop()
 					time.Sleep(2 * time.Minute)
 					if st, err := mirror.ReadStatus(timeoutContext(t, recoverTimeout), to); err != nil || st.Consistent {
@@ -113,6 +117,7 @@ func TestMirrorCopiesAgain(t *testing.T) {
 						t.Errorf("the mirror reported %q, want no second full sync", reports)
 					}
 				}
+
 				m.awaitCopied(put(t, from, "now", "1"))
 				compareKeys(t, from, to)
 				if reports, _ := m.reportsAndError(); !strings.Contains(reports, want) {
@@ -138,6 +143,7 @@ func TestMirrorWrongCluster(t *testing.T) {
 				put(t, from, fmt.Sprint("precious", i), "other")
 			}
 		}
+
 		before := allKeys(t, to)
 		m := startMirror(t, from, to, mirror.Options{})
 		time.Sleep(time.Minute)
@@ -148,9 +154,11 @@ func TestMirrorWrongCluster(t *testing.T) {
 		if after := allKeys(t, to); !maps.Equal(after, before) {
 			t.Errorf("the target had %v, and has %v", before, after)
 		}
+
 		if err := mirror.Follow(t.Context(), from, from, mirror.Options{}); !errors.Is(err, mirror.ErrSameCluster) {
 			t.Errorf("a cluster follows itself: %v", err)
 		}
+
 		m.options.AllowReplace = true
 		m.start()
 		m.awaitCopied(put(t, from, "two", "1"))

@@ -14,10 +14,10 @@ import (
 	"github.com/kvd-io/kvd/client/mirror"
 )
 
-// newUser creates a user with these rights, and returns a client of that user.
-func newUser(t *testing.T, c *Cluster, admin *client.Client, name string, rights ...client.Permission) *client.Client {
+// newUser creates a user with the given permissions, and returns a client for that user.
+func newUser(t *testing.T, c *Cluster, admin *client.Client, name string, permissions ...client.Permission) *client.Client {
 	t.Helper()
-	if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: name, Grant: rights}); err != nil {
+	if _, err := admin.Admin().UpdateRole(timeoutContext(t, recoverTimeout), client.RoleChange{Name: name, Grant: permissions}); err != nil {
 		t.Fatal(err)
 	}
 	made, err := admin.Admin().UpdateUser(timeoutContext(t, recoverTimeout),
@@ -41,6 +41,7 @@ func TestPromote(t *testing.T) {
 			admins[i] = c.EnableAccessControl(timeoutContext(t, recoverTimeout))
 			apps[i] = newUser(t, c, admins[i], "app", write, client.Permission{Kind: "read"})
 		}
+
 		put(t, apps[0], "first", "1")
 		m := startMirror(t, admins[0], admins[1], mirror.Options{})
 		m.awaitCopied(put(t, apps[0], "second", "1"))
@@ -67,6 +68,7 @@ func TestPromote(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(time.Second)
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), admins[1], mirror.PromoteOptions{Source: admins[0]}); err != nil {
 			t.Fatal(err)
@@ -76,6 +78,7 @@ func TestPromote(t *testing.T) {
 		if n := len(allKeys(t, apps[1])); n != acknowledged+2 || acknowledged < 100 {
 			t.Errorf("the target has %d keys, and %d were acknowledged", n, acknowledged+2)
 		}
+
 		put(t, apps[1], "new", "1")
 		time.Sleep(time.Minute)
 		if _, err := m.reportsAndError(); !errors.Is(err, mirror.ErrPromoted) {
@@ -106,13 +109,15 @@ func TestPromoteWithoutLastChange(t *testing.T) {
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{Source: from}); !errors.Is(err, mirror.ErrNotFollowing) {
 			t.Errorf("promote a cluster that follows nobody: %v", err)
 		}
+
 		m := startMirror(t, from, to, mirror.Options{})
 		m.awaitCopied(put(t, app, "a", "1"))
 		m.stop()
-		at := put(t, app, "missing", "1")
+		revision := put(t, app, "missing", "1")
 		if _, err := mirror.Promote(timeoutContext(t, 10*time.Minute), to, mirror.PromoteOptions{Source: from}); !errors.Is(err, mirror.ErrStalled) {
 			t.Errorf("promote without a mirror: %v", err)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		if _, err := mirror.Promote(ctx, to, mirror.PromoteOptions{Source: from}); !errors.Is(err, mirror.ErrStalled) {
 			t.Errorf("promote without a mirror, for a second: %v", err)
@@ -122,8 +127,8 @@ func TestPromoteWithoutLastChange(t *testing.T) {
 
 		// Without PromoteOptions.Source, as if the source were lost, the promotion must succeed.
 		c, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{})
-		if err != nil || c.Revision >= at {
-			t.Fatalf("the target has all up to %d, without what came at %d: %v", c.Revision, at, err)
+		if err != nil || c.Revision >= revision {
+			t.Fatalf("the target has all up to %d, without what came at %d: %v", c.Revision, revision, err)
 		}
 		if keys := allKeys(t, to); len(keys) != 1 || keys["a"] != "1" {
 			t.Errorf("the target has %v", keys)
@@ -145,6 +150,7 @@ func TestPromoteTwice(t *testing.T) {
 		m.awaitCopied(put(t, app, "a", "1"))
 		m.stop()
 		put(t, app, "missing", "1")
+
 		var waits sync.WaitGroup
 		waits.Go(func() {
 			if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{Source: from}); err == nil {
@@ -156,6 +162,7 @@ func TestPromoteTwice(t *testing.T) {
 			t.Fatal(err)
 		}
 		waits.Wait()
+
 		if _, err := app.Put(timeoutContext(t, recoverTimeout), "b", nil); !errors.Is(err, client.ErrDenied) {
 			t.Errorf("both clusters take writes: %v", err)
 		}
@@ -191,19 +198,21 @@ func TestPromoteTwiceWithSource(t *testing.T) {
 		m.awaitCopied(put(t, app, "a", "1"))
 		m.stop()
 		put(t, app, "last", "1")
+
 		promote := func() error {
 			_, err := mirror.Promote(timeoutContext(t, 5*time.Minute), to, mirror.PromoteOptions{Source: from})
 			return err
 		}
 		var first, second error
-		var both sync.WaitGroup
-		both.Go(func() { first = promote() })
+		var promotions sync.WaitGroup
+		promotions.Go(func() { first = promote() })
 		time.Sleep(15 * time.Second)
-		both.Go(func() { second = promote() })
+		promotions.Go(func() { second = promote() })
 		time.Sleep(20 * time.Second) // the first one has given up
 		m = startMirror(t, from, to, mirror.Options{})
-		both.Wait()
+		promotions.Wait()
 		defer m.stop()
+
 		if !errors.Is(first, mirror.ErrStalled) || second == nil {
 			t.Errorf("the promotions ended with %v and %v", first, second)
 		}
@@ -225,12 +234,14 @@ func TestPromoteAfterReplace(t *testing.T) {
 		m := startMirror(t, from, to, mirror.Options{AllowReplace: true})
 		m.awaitCopied(put(t, from, "a", "1"))
 		m.stop()
+
 		if err := mirror.Follow(timeoutContext(t, time.Minute), to, from, mirror.Options{}); !errors.Is(err, mirror.ErrCycle) {
 			t.Errorf("each follows the other one: %v", err)
 		}
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{}); err != nil {
 			t.Fatal(err)
 		}
+
 		var lose sync.Once
 		// Stop the source when the copy begins.
 		m.options.Report = func(string) { lose.Do(func() { east.StopNode(east.Names()[0]) }) }
@@ -242,6 +253,7 @@ func TestPromoteAfterReplace(t *testing.T) {
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{AllowInconsistent: true}); err != nil {
 			t.Fatal(err)
 		}
+
 		put(t, to, "precious", "1")
 		east.StartNode(east.Names()[0])
 		time.Sleep(2 * time.Minute)
@@ -250,7 +262,8 @@ func TestPromoteAfterReplace(t *testing.T) {
 			t.Errorf("the mirror ended with %v, and the target has %v", err, allKeys(t, to))
 		}
 
-		put(t, to, "a", "2") // in the other direction, a mirror works even if most keys have changed
+		// A mirror in the other direction works even if most keys have changed.
+		put(t, to, "a", "2")
 		back := startMirror(t, to, from, mirror.Options{})
 		back.awaitCopied(put(t, to, "b", "1"))
 		compareKeys(t, to, from)
@@ -268,6 +281,7 @@ func TestPromoteLeases(t *testing.T) {
 		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
 		m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{})
 		defer func() { m.stop() }()
+
 		lease, err := from.Grant(timeoutContext(t, recoverTimeout), time.Hour)
 		if err != nil {
 			t.Fatal(err)
@@ -277,16 +291,18 @@ func TestPromoteLeases(t *testing.T) {
 			t.Fatal(err)
 		}
 		m.awaitCopied(res.Revision)
+
 		east.StopNode(east.Names()[0])
 		time.Sleep(5 * time.Minute)
-		if _, there := allKeys(t, to)["service"]; !there {
+		if _, exists := allKeys(t, to)["service"]; !exists {
 			t.Error("the key ended before the promotion")
 		}
+
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(2 * time.Minute)
-		if _, there := allKeys(t, to)["service"]; there {
+		if _, exists := allKeys(t, to)["service"]; exists {
 			t.Error("the key of a lost process has not expired")
 		}
 	})

@@ -19,6 +19,7 @@ func TestMirrorSpaceTags(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
+
 		var spaces [2]client.Keyspace
 		for i, c := range []*client.Client{from, to} {
 			var err error
@@ -30,6 +31,7 @@ func TestMirrorSpaceTags(t *testing.T) {
 		if spaces[0].Tag == spaces[1].Tag {
 			t.Fatalf("both clusters use the tag %s", spaces[0].Tag)
 		}
+
 		last := put(t, from, spaces[0].Tag+"kpod", "1")
 		m := startMirror(t, from, to, mirror.Options{HistoryHold: time.Second})
 		defer func() { m.stop() }()
@@ -38,12 +40,14 @@ func TestMirrorSpaceTags(t *testing.T) {
 		if want := (mirror.Differences{Same: 1}); err != nil || d != want {
 			t.Errorf("after the copy, the differences are %+v, %v", d, err)
 		}
+
 		m.stop()
 		time.Sleep(time.Minute) // until the source no longer keeps its history for the mirror
 		put(t, from, spaces[0].Tag+"kpod", "2")
 		if _, err := from.Admin().Compact(timeoutContext(t, recoverTimeout), client.Compaction{}); err != nil {
 			t.Fatal(err)
 		}
+
 		m.start()
 		m.awaitCopied(put(t, from, spaces[0].Tag+"kpod", "3"))
 		if kv, err := to.Get(timeoutContext(t, recoverTimeout), spaces[1].Tag+"kpod"); err != nil || string(kv.Value) != "3" {
@@ -68,6 +72,7 @@ func TestMirrorNewTags(t *testing.T) {
 		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
 		m := startMirror(t, east.Connect("mirror", client.Config{}), west.Connect("mirror", client.Config{}), mirror.Options{})
 		defer func() { m.stop() }()
+
 		const each = 20
 		last := uint64(0)
 		for i := range each {
@@ -78,6 +83,7 @@ func TestMirrorNewTags(t *testing.T) {
 			}
 			last = put(t, from, space.Tag+"kpod", "1")
 		}
+
 		m.awaitCopied(last)
 		d, err := mirror.Compare(timeoutContext(t, recoverTimeout), from, to)
 		if want := (mirror.Differences{Same: 2 * each}); err != nil || d != want {

@@ -51,13 +51,15 @@ func TestMoveMatrix(t *testing.T) {
 			}
 		}
 	}
+
 	rng := rand.New(rand.NewPCG(seeded.Seed(t), 1))
 	rng.Shuffle(len(cells), func(i, k int) { cells[i], cells[k] = cells[k], cells[i] })
 	cells = cells[:unlessShort(maxMoveCases, maxMoveCases/4)]
-	var all sync.WaitGroup
+
+	var workers sync.WaitGroup
 	var next, reached atomic.Int64
 	for range 2 {
-		all.Go(func() {
+		workers.Go(func() {
 			for i := next.Add(1) - 1; int(i) < len(cells); i = next.Add(1) - 1 {
 				t.Run(cells[i].String(), func(t *testing.T) {
 					dir := t.TempDir()
@@ -70,7 +72,8 @@ func TestMoveMatrix(t *testing.T) {
 			}
 		})
 	}
-	all.Wait()
+	workers.Wait()
+
 	t.Logf("%d of %d steps were reached", reached.Load(), len(cells))
 	if int(reached.Load()) < len(cells)/2 {
 		t.Error("most steps were not reached")
@@ -106,6 +109,7 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
 	cl := c.Connect("app", client.Config{})
+
 	ctx, stop := context.WithCancel(t.Context())
 	const keys = 100
 	var counts [keys]int
@@ -119,6 +123,7 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 			counts[n%keys]++
 		}
 	})
+
 	time.Sleep(quietTime)
 	armed.Store(true)
 	if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 2}, false); err != nil {
@@ -131,6 +136,7 @@ func (x moveCase) run(t *testing.T, dir string) bool {
 		x.fault.repair(c, victim)
 	case <-time.After(nodeDownTime):
 	}
+
 	if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2, 3, 4); err != nil {
 		t.Error(err)
 	}

@@ -29,27 +29,29 @@ func TestMoveHardlyDelaysWrites(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
+
 		ctx, stop := context.WithCancel(t.Context())
-		type wait struct{ at, took time.Duration }
+		type wait struct{ start, took time.Duration }
 		began := time.Now()
 		var mu sync.Mutex
 		var waits []wait
-		var all sync.WaitGroup
+		var writers sync.WaitGroup
 		for i := range 32 {
-			all.Go(func() {
+			writers.Go(func() {
 				for n := 0; ctx.Err() == nil; n++ {
-					at := time.Now()
+					start := time.Now()
 					if _, err := cl.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("key", i, "/", n%100), []byte("v")); err != nil {
 						t.Error(err)
 						return
 					}
 					mu.Lock()
-					waits = append(waits, wait{at.Sub(began), time.Since(at)})
+					waits = append(waits, wait{start.Sub(began), time.Since(start)})
 					mu.Unlock()
 					time.Sleep(10 * time.Millisecond)
 				}
 			})
 		}
+
 		time.Sleep(5 * time.Second)
 		from := time.Since(began)
 		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 4}, false); err != nil {
@@ -60,20 +62,22 @@ func TestMoveHardlyDelaysWrites(t *testing.T) {
 		}
 		to := time.Since(began)
 		stop()
-		all.Wait()
+		writers.Wait()
+
 		for _, part := range []struct {
-			what     string
+			name     string
 			from, to time.Duration
 		}{{"before", time.Second, from}, {"meanwhile", from, to}} {
-			var some []time.Duration
+			var latencies []time.Duration
 			for _, w := range waits {
-				if w.at >= part.from && w.at < part.to {
-					some = append(some, w.took)
+				if w.start >= part.from && w.start < part.to {
+					latencies = append(latencies, w.took)
 				}
 			}
-			slices.Sort(some)
-			longest := some[len(some)-1]
-			t.Logf("%s: %d puts in %v, p50 %v, p99 %v, longest %v", part.what, len(some), part.to-part.from, some[len(some)/2], some[len(some)*99/100], longest)
+			slices.Sort(latencies)
+			longest := latencies[len(latencies)-1]
+			t.Logf("%s: %d puts in %v, p50 %v, p99 %v, longest %v",
+				part.name, len(latencies), part.to-part.from, latencies[len(latencies)/2], latencies[len(latencies)*99/100], longest)
 			if longest > maxHandOverTime {
 				t.Errorf("a put waited for %v", longest)
 			}
@@ -100,12 +104,14 @@ func TestMovePause(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
+
 		const keys, size = 400, 10 << 10
 		for i := range keys {
 			if _, err := cl.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("key", i), make([]byte, size)); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 			t.Fatal(err)
 		}
@@ -121,12 +127,13 @@ func TestMovePause(t *testing.T) {
 		if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2); err != nil {
 			t.Error(err)
 		}
+
 		bytes := 0.0
 		for _, name := range c.Names() {
 			bytes += c.Metric(name, "kvd_move_bytes_total", "")
 		}
-		if most := 0.6 * keys * size; bytes > most {
-			t.Errorf("%.0f bytes were copied, want %.0f at most", bytes, most)
+		if limit := 0.6 * keys * size; bytes > limit {
+			t.Errorf("%.0f bytes were copied, want %.0f at most", bytes, limit)
 		}
 	})
 }
@@ -154,6 +161,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl, ctx := c.Connect("app", client.Config{}), timeoutContext(t, 5*time.Minute)
+
 		want := make(map[string]int) // lengths of the values
 		put := func(key string, size int) {
 			want[key] = size
@@ -164,6 +172,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 		for i := range keys {
 			put(fmt.Sprint("key", i), 10<<10)
 		}
+
 		if _, _, err := cl.Admin().Reshard(ctx, client.ShardChange{Remove: []uint32{2}}, false); err != nil {
 			t.Fatal(err)
 		}
@@ -173,6 +182,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 			t.Fatalf("%d pieces were copied within %v; want 4", pieces.Load(), recoverTimeout)
 		}
 		wantOwnedKeys(t, cl, keys)
+
 		for i := 0; i < keys; i += 4 {
 			delete(want, fmt.Sprint("key", i))
 			if _, err := cl.Delete(ctx, fmt.Sprint("key", i)); err != nil {
@@ -180,6 +190,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 			}
 			put(fmt.Sprint("key", i+1), 3)
 		}
+
 		c.Occupy("n4", diskSize-8<<20)
 		time.Sleep(fullFor)
 		c.Occupy("n4", 0)
@@ -190,6 +201,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 		if err := check.AwaitShards(timeoutContext(t, 30*time.Second), cl, 1); err != nil {
 			t.Fatal(err)
 		}
+
 		put("last", 1)
 		for update, err := range cl.Watch(ctx, client.FromRevision(before.Revision+1)) {
 			if err != nil {
@@ -203,6 +215,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 			}
 			break
 		}
+
 		read, backedUp := make(map[string]int), make(map[string]int)
 		for kv, err := range cl.Range(ctx) {
 			if err != nil {
@@ -222,6 +235,7 @@ func TestCanceledCopyRestarts(t *testing.T) {
 				t.Errorf("the %s has %v, want %v", name, got, want)
 			}
 		}
+
 		wantOwnedKeys(t, cl, uint64(len(want)))
 		if err := check.Replicas(ctx, cl); err != nil {
 			t.Error(err)

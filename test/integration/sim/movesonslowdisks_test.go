@@ -26,9 +26,11 @@ func TestMoveOnSlowDisks(t *testing.T) {
 						c.Disk(name).SetSyncDelay(d)
 					}
 				}
+
 				setDelay(delay)
 				cl := c.Connect("app", client.Config{})
 				before := longestIncrement(t, cl)
+
 				if _, _, err := cl.Admin().Reshard(timeoutContext(t, time.Minute), client.ShardChange{Add: 1}, false); err != nil {
 					t.Fatal(err)
 				}
@@ -43,6 +45,7 @@ func TestMoveOnSlowDisks(t *testing.T) {
 				if during := longestIncrement(t, cl); during > before+delay/10 {
 					t.Errorf("an increment took %v while the slots waited, and at most %v before", during, before)
 				}
+
 				setDelay(0)
 				if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2); err != nil {
 					t.Error(err)
@@ -57,9 +60,9 @@ func longestIncrement(t *testing.T, cl *client.Client) time.Duration {
 	t.Helper()
 	longest := make([]time.Duration, 20) // by counter
 	began := time.Now()
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range longest {
-		all.Go(func() {
+		wg.Go(func() {
 			for time.Since(began) < 2*time.Minute {
 				called := time.Now()
 				if _, err := cl.Increment(timeoutContext(t, time.Minute), fmt.Sprint("count/", i), 1); err != nil {
@@ -70,6 +73,6 @@ func longestIncrement(t *testing.T, cl *client.Client) time.Duration {
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	return slices.Max(longest)
 }

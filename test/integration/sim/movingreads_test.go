@@ -32,19 +32,21 @@ func readDuringMoves(t *testing.T, writer, reader *client.Client, maxTime time.D
 		keys[i] = fmt.Sprintf("ring/%02d", i)
 		first = put(t, writer, keys[i], strconv.Itoa(i)) + 1
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	var written, watched atomic.Int64 // the numbers of the latest writes
 	written.Store(int64(len(keys) - 1))
 	watched.Store(written.Load())
-	repeat := func(what string, request func() error) {
-		all.Go(func() {
+	repeat := func(label string, request func() error) {
+		wg.Go(func() {
 			for ; ctx.Err() == nil && !t.Failed(); time.Sleep(maxTime / 20) {
-				checkInTime(ctx, t, what, maxTime, request)
+				checkInTime(ctx, t, label, maxTime, request)
 			}
 		})
 	}
-	all.Go(func() {
+
+	wg.Go(func() {
 		for n := len(keys); ctx.Err() == nil; n++ {
 			checkInTime(ctx, t, "a put", maxTime, func() error {
 				_, err := writer.Put(ctx, keys[n%len(keys)], []byte(strconv.Itoa(n)))
@@ -54,6 +56,7 @@ func readDuringMoves(t *testing.T, writer, reader *client.Client, maxTime time.D
 			time.Sleep(20 * time.Millisecond)
 		}
 	})
+
 	repeat("a range", func() error {
 		acknowledged := written.Load()
 		var numbers []int64
@@ -85,13 +88,14 @@ func readDuringMoves(t *testing.T, writer, reader *client.Client, maxTime time.D
 		return err
 	})
 	repeat("GetMany", func() error { _, err := reader.GetMany(ctx, keys); return err })
+
 	repeat("the watch", func() error {
 		for want := written.Load(); watched.Load() < want && ctx.Err() == nil; {
 			time.Sleep(maxTime / 20)
 		}
 		return nil
 	})
-	all.Go(func() {
+	wg.Go(func() {
 		for u, err := range reader.Watch(ctx, client.Prefix("ring/"), client.FromRevision(first)) {
 			if err != nil && ctx.Err() == nil {
 				t.Errorf("watch: %v", err)
@@ -104,7 +108,8 @@ func readDuringMoves(t *testing.T, writer, reader *client.Client, maxTime time.D
 			}
 		}
 	})
-	return func() { cancel(); all.Wait() }
+
+	return func() { cancel(); wg.Wait() }
 }
 
 // TestReadsWhileMapIsBehind: slots are handed over, but the meta leader does not learn of it, so no cluster map shows their
@@ -127,6 +132,7 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(10 * time.Second) // leaderships move to the preferred nodes
+
 		meta, removed := c.leaderOfShard(0), 1
 		metaLeader.Store(meta)
 		for c.leaderOfShard(removed) == meta {
@@ -138,6 +144,7 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 		for i := range staticKeys {
 			put(t, writer, fmt.Sprint("static/", i), "x")
 		}
+
 		defer readDuringMoves(t, writer, c.Connect("reader", client.Config{}), time.Second)()
 		if _, _, err := writer.Admin().Reshard(t.Context(), client.ShardChange{Remove: []uint32{uint32(removed)}}, false); err != nil {
 			t.Fatal(err)
@@ -147,12 +154,14 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 		case <-time.After(20 * time.Second):
 			t.Error("no slots moved to a shard that another node than the meta leader leads")
 		}
+
 		c.Net.Partition([]string{meta}, []string{source})
 		close(resume)
 		time.Sleep(4 * time.Second)
 		if err := rangeByMap(t, c, meta, source, uint32(removed)); status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("a range by the newest map returned %v, want a rejection because the map is behind", err)
 		}
+
 		// The meta leader's replica of the removed shard lags, and still has the keys that have moved.
 		stale := c.Connect("stale", client.Config{ReadFrom: client.RandomReplica})
 		for range 30 {
@@ -160,6 +169,7 @@ func TestReadsWhileMapIsBehind(t *testing.T) {
 				t.Errorf("a stale count returned %d, %v, want %d", got.Count, err, staticKeys)
 			}
 		}
+
 		c.Net.Heal()
 		time.Sleep(2 * time.Second)
 	})
@@ -192,6 +202,7 @@ func TestReadsWhileLayoutsKeepChanging(t *testing.T) {
 			c.Net.SetLatency("reader", name, latency)
 			c.Net.SetLatency(name, "reader", latency)
 		}
+
 		defer readDuringMoves(t, writer, reader, 5*time.Second)()
 		added := unlessShort(20, 6)
 		for range added {
@@ -203,6 +214,7 @@ func TestReadsWhileLayoutsKeepChanging(t *testing.T) {
 		if err := check.AwaitNoMoves(timeoutContext(t, moveTimeout), writer); err != nil {
 			t.Fatal(err)
 		}
+
 		if testing.Short() {
 			return
 		}
@@ -232,6 +244,7 @@ func TestStaleRangeFollowsSlotsOfIdleShard(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		const idle, busy = 1, 2
 		keys := make(map[uint32][]string) // by shard
 		for i := 0; len(keys[idle]) < 40; i++ {
@@ -239,6 +252,7 @@ func TestStaleRangeFollowsSlotsOfIdleShard(t *testing.T) {
 			owner := resp.SlotOwners[slot.Of([]byte(key))]
 			keys[owner] = append(keys[owner], key)
 		}
+
 		for _, key := range keys[idle] {
 			put(t, cl, key, "x")
 		}

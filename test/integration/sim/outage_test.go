@@ -24,11 +24,13 @@ func TestStopHardlyInterruptsWrites(t *testing.T) {
 		c.WaitReady(20*time.Second, names...)
 		const rest = 10 * time.Second // leaderships move to the preferred nodes
 		time.Sleep(rest)
+
 		const writers = 12
 		clients := make([]*client.Client, writers)
 		for i := range clients {
 			clients[i] = c.Connect(fmt.Sprintf("client%d", i), client.Config{})
 		}
+
 		for _, name := range names {
 			ctx, stop := context.WithCancel(t.Context())
 			var running sync.WaitGroup
@@ -41,12 +43,14 @@ func TestStopHardlyInterruptsWrites(t *testing.T) {
 			time.Sleep(time.Second)
 			stop()
 			running.Wait()
+
 			t.Logf("%s stopped: %v", name, gaps)
 			for i, gap := range gaps {
 				if gap >= maxStopOutage {
 					t.Errorf("while %s stopped, key%d could not be written for %s", name, i, gap)
 				}
 			}
+
 			c.StartNode(name)
 			c.WaitReady(30*time.Second, names...)
 			time.Sleep(rest)

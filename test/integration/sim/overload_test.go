@@ -61,7 +61,9 @@ func (c *modelConn) Write(b []byte) (int, error) {
 	}
 	c.messages.Add(int64(messages))
 
-	data, previous, done := slices.Clone(b), c.delivered, make(chan struct{})
+	data := slices.Clone(b)
+	previous := c.delivered
+	done := make(chan struct{})
 	c.delivered = done
 	time.AfterFunc(c.cpu.schedule(time.Duration(messages)*modelMessageCost), func() {
 		if previous != nil {

@@ -74,7 +74,7 @@ func TestStalePagesShowWholeTransactions(t *testing.T) {
 		}})
 		noError(t, err)
 
-		// This raises the shard's revision above that of the unresolved transaction.
+		// This raises the shard's revision above the unresolved transaction's.
 		put(t, cl, tag+"unrelated", "")
 		time.Sleep(time.Second)
 
@@ -159,9 +159,9 @@ func TestPastRangeOnLaggingFollower(t *testing.T) {
 		source := c.leaderOfShard(removed)
 
 		const keys = 60
-		var at uint64
+		var revision uint64
 		for i := range keys {
-			at = put(t, cl, fmt.Sprint("static/", i), "")
+			revision = put(t, cl, fmt.Sprint("static/", i), "")
 		}
 		// A follower serves only revisions that its shard has passed.
 		for i := range keys {
@@ -184,19 +184,20 @@ func TestPastRangeOnLaggingFollower(t *testing.T) {
 			c.Net.Partition([]string{host}, c.NamesExcept(meta)) // the third node would relay to the source
 			reader := c.Connect(host, client.Config{})
 			readers.Go(func() {
-				got, err := listKeys(timeoutContext(t, time.Minute), reader, "static/", client.AtRevision(at))
+				got, err := listKeys(timeoutContext(t, time.Minute), reader, "static/", client.AtRevision(revision))
 				if len(got) != keys {
 					t.Errorf("got %d keys and error %v, want %d keys", len(got), err, keys)
 				}
 			})
 			// A count is not batched, so it can fall back to a follower.
 			readers.Go(func() {
-				got, err := reader.Count(timeoutContext(t, time.Minute), client.Prefix("static/"), client.AtRevision(at))
+				got, err := reader.Count(timeoutContext(t, time.Minute), client.Prefix("static/"), client.AtRevision(revision))
 				if got.Count != keys {
 					t.Errorf("got the count %d and error %v, want %d", got.Count, err, keys)
 				}
 			})
 		}
+
 		time.Sleep(10 * time.Second)
 		c.Net.Heal()
 		readers.Wait()

@@ -28,8 +28,11 @@ func testReadAmongIntentsFollowsLeader(t *testing.T, read prefixReader) {
 		}
 	}
 	withSettledCluster(t, Config{Shards: 3, OnTxnStep: delayDecision}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-		leader, tag, own := c.leaderOfShard(2), tagOnShard(m, 2), tagOnShard(m, 1)
+		leader := c.leaderOfShard(2)
+		tag := tagOnShard(m, 2)
+		coordinatorTag := tagOnShard(m, 1)
 		put(t, cl, tag, "")
+
 		var stop atomic.Bool
 		var background sync.WaitGroup
 		defer background.Wait()
@@ -38,7 +41,7 @@ func testReadAmongIntentsFollowsLeader(t *testing.T, read prefixReader) {
 			writer := c.Connect(fmt.Sprint("writer", id), client.Config{})
 			background.Go(func() {
 				for i := 0; !stop.Load(); i++ {
-					putBoth(t, writer, fmt.Sprint(own, id), fmt.Sprint(tag, id, i))
+					putBoth(t, writer, fmt.Sprint(coordinatorTag, id), fmt.Sprint(tag, id, i))
 				}
 			})
 			time.Sleep(decisionDelay / writerCount)

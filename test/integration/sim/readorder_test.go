@@ -53,7 +53,9 @@ func testSingleShardReadOrder(t *testing.T, read prefixReader) {
 		}
 	}
 	withSettledCluster(t, Config{Shards: 3, OnTxnStep: runHook}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-		coordinator, participant, tag := c.leaderOfShard(1), c.leaderOfShard(2), tagOnShard(m, 2)
+		coordinator := c.leaderOfShard(1)
+		participant := c.leaderOfShard(2)
+		tag := tagOnShard(m, 2)
 		other := c.Connect("other", client.Config{})
 		put(t, other, tag+"old", "")
 		c.JumpClock(coordinator, time.Second)
@@ -93,6 +95,7 @@ func TestSingleShardReadAmongIntents(t *testing.T) {
 			time.Sleep(20 * time.Millisecond)
 		}
 	}
+
 	withSettledCluster(t, Config{Shards: 3, OnTxnStep: delayDecision}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
 		tag := tagOnShard(m, 2)
 		var stop atomic.Bool
@@ -100,10 +103,10 @@ func TestSingleShardReadAmongIntents(t *testing.T) {
 		defer writers.Wait()
 		defer stop.Store(true)
 		for _, id := range []uint32{1, 3} {
-			writer, own := c.Connect(fmt.Sprint("writer", id), client.Config{}), tagOnShard(m, id)
+			writer, writerTag := c.Connect(fmt.Sprint("writer", id), client.Config{}), tagOnShard(m, id)
 			writers.Go(func() {
 				for i := 0; !stop.Load(); i++ {
-					putBoth(t, writer, own, fmt.Sprint(tag, id, i))
+					putBoth(t, writer, writerTag, fmt.Sprint(tag, id, i))
 					time.Sleep(time.Duration(id) * time.Millisecond)
 				}
 			})

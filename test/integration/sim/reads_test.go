@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// awaitLeader waits until one of the nodes answers a linearizable read, and returns it.
+// awaitLeader waits until one of the nodes serves a linearizable read, and returns it.
 func awaitLeader(t *testing.T, c *Cluster, key string, names ...string) string {
 	t.Helper()
 	for range 1000 {
@@ -33,8 +33,9 @@ func readFromNode(ctx context.Context, c *Cluster, name, key string) (string, er
 	return string(resp.GetKv().GetValue()), err
 }
 
-// TestDeposedLeader makes a leader hand over, and cuts it off before it receives the result. Its successor is elected at
-// once and writes, but the old leader still believes for a while that it leads. It must not return the old value.
+// TestDeposedLeader starts a leadership transfer, and partitions the leader before it learns the result. Its successor is
+// elected immediately and writes, but the old leader still believes for a while that it leads. It must not return the old
+// value.
 func TestDeposedLeader(t *testing.T) {
 	const key = "key"
 	for range 5 {
@@ -49,7 +50,8 @@ func TestDeposedLeader(t *testing.T) {
 			}
 			old := awaitLeader(t, c, key, names...)
 			rest := c.NamesExcept(old)
-			// Only delay messages at first, because the leader needs answers to choose its successor.
+
+			// Only delay messages at first, because the leader needs responses to choose its successor.
 			for _, name := range rest {
 				c.Net.SetLatency(name, old, 50*time.Millisecond)
 			}
@@ -60,6 +62,7 @@ func TestDeposedLeader(t *testing.T) {
 				_ = c.Node(old).HandOver(handOver) // it cannot receive the result
 			}()
 			defer func() { cancel(); <-done }()
+
 			awaitLeader(t, c, key, rest...)
 			for _, name := range rest {
 				c.Net.Block(name, old)
@@ -70,6 +73,7 @@ func TestDeposedLeader(t *testing.T) {
 			if c.Metric(old, "kvd_shard_leader", "1") != 1 {
 				t.Fatal("the old leader has stepped down before the write, so its reads would prove nothing")
 			}
+
 			for range 20 {
 				if value, err := readFromNode(ctx, c, old, key); err == nil && value != "new" {
 					t.Errorf("the deposed leader returns %q", value)
@@ -96,6 +100,7 @@ func TestReadAfterFailover(t *testing.T) {
 			if err := c.Put(timeoutContext(t, time.Minute), []string{old}, key, want); err != nil {
 				t.Fatal(err)
 			}
+
 			c.Crash(old)
 			for _, deadline := 0, time.Now().Add(10*time.Second); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
 				for _, name := range names {

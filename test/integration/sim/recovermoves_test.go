@@ -20,9 +20,9 @@ import (
 // keys.
 func TestRecoverWhileSlotsMove(t *testing.T) {
 	const mapUpdated = "map updated" // the cluster map has the new owner of the slots
-	for _, at := range []string{string(replica.StepCopied), twophase.StepPrepared, twophase.StepDecided, twophase.StepResolved, mapUpdated} {
-		t.Run(at, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { recoverWhileSlotsMove(t, at, at == mapUpdated) })
+	for _, step := range []string{string(replica.StepCopied), twophase.StepPrepared, twophase.StepDecided, twophase.StepResolved, mapUpdated} {
+		t.Run(step, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { recoverWhileSlotsMove(t, step, step == mapUpdated) })
 		})
 	}
 }
@@ -30,7 +30,9 @@ func TestRecoverWhileSlotsMove(t *testing.T) {
 func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	const keys, newShard, replicaCount = 300, 3, 3 // newShard is the id of the new shard
 	var armed atomic.Bool
-	copied, reached, cutOff := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{})
+	copied := make(chan struct{}, 1)
+	reached := make(chan struct{}, 1)
+	cutOff := make(chan struct{})
 	c := Start(t, Config{
 		Nodes:     5,
 		Latency:   time.Millisecond,
@@ -45,7 +47,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 				default:
 				}
 			}
-			if now == replica.StepCopied { // wait until one replica is cut off
+			if now == replica.StepCopied { // wait until one replica is partitioned
 				notify(copied)
 				<-cutOff
 			}
@@ -56,6 +58,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
+
 	cl := c.Connect("app", client.Config{})
 	for i := range keys {
 		if _, err := cl.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("key", i), fmt.Append(nil, i)); err != nil {
@@ -63,6 +66,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 		}
 	}
 	time.Sleep(quietTime) // let all replicas apply the writes
+
 	armed.Store(true)
 	if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 		t.Fatal(err)
@@ -71,6 +75,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	m := awaitMap(t, cl, func(m *client.Map) bool {
 		return len(m.Shards) == newShard && len(m.Shards[newShard-1].Replicas) == replicaCount
 	})
+
 	replicas := m.Shards[newShard-1].Replicas
 	cut := replicas[slices.IndexFunc(replicas, func(name string) bool { return c.Metric(name, "kvd_shard_leader", fmt.Sprint(newShard)) == 0 })]
 	c.Net.Partition([]string{cut}, c.NamesExcept(cut))
@@ -80,6 +85,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	} else {
 		<-reached
 	}
+
 	var lost []string
 	for _, name := range replicas {
 		if name != cut {
@@ -102,6 +108,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	if err := operator.Admin().Recover(timeoutContext(t, recoverTimeout), plan); err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range keys {
 		if kv, err := operator.Get(timeoutContext(t, recoverTimeout), fmt.Sprint("key", i)); err != nil || string(kv.Value) != fmt.Sprint(i) {
 			t.Fatalf("after a recovery with the plan %+v, key%d is %q, %v", plan, i, kv.Value, err)
@@ -110,6 +117,7 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 	if n, err := operator.Count(timeoutContext(t, recoverTimeout), client.Prefix("key")); err != nil || n.Count != keys {
 		t.Errorf("%+v keys are left, %v", n, err)
 	}
+
 	for i := range keys {
 		if _, err := cl.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("key", i), nil); err != nil {
 			t.Fatalf("after the recovery: %v", err)
@@ -124,14 +132,14 @@ func recoverWhileSlotsMove(t *testing.T, step string, mapUpdated bool) {
 }
 
 // awaitMap waits until the cluster map satisfies a condition.
-func awaitMap(t *testing.T, cl *client.Client, good func(*client.Map) bool) *client.Map {
+func awaitMap(t *testing.T, cl *client.Client, condition func(*client.Map) bool) *client.Map {
 	t.Helper()
 	for ctx := timeoutContext(t, recoverTimeout); ; time.Sleep(time.Millisecond) {
 		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if good(m) {
+		if condition(m) {
 			return m
 		}
 	}

@@ -173,6 +173,7 @@ func TestRelayFailover(t *testing.T) {
 			time.Sleep(10 * time.Second)
 			putEverywhere(t, cl, 2*time.Second)
 		}
+
 		settle()
 		for _, name := range c.Names() {
 			for _, stop := range []func(string){c.Crash, c.StopNode} {

@@ -27,7 +27,8 @@ func writeVariedKeys(t *testing.T, cl *client.Client, rng *rand.Rand, keys int) 
 	if err != nil {
 		t.Fatal(err)
 	}
-	var all sync.WaitGroup
+
+	var writers sync.WaitGroup
 	for i := range keys {
 		key := fmt.Sprintf("key%04d", i)
 		if i%5 == 0 {
@@ -41,7 +42,8 @@ func writeVariedKeys(t *testing.T, cl *client.Client, rng *rand.Rand, keys int) 
 		if i%20 == 7 {
 			opts = append(opts, client.WithLease(lease))
 		}
-		all.Go(func() {
+
+		writers.Go(func() {
 			for n := range 1 + i%3 {
 				if _, err := cl.Put(ctx, key, value[n*len(value)/3:], opts...); err != nil {
 					t.Error(err)
@@ -54,7 +56,7 @@ func writeVariedKeys(t *testing.T, cl *client.Client, rng *rand.Rand, keys int) 
 			}
 		})
 	}
-	all.Wait()
+	writers.Wait()
 	return lease
 }
 
@@ -78,6 +80,7 @@ func TestRestoreRoundTrip(t *testing.T) {
 		defer old.Close()
 		old.WaitReady(recoverTimeout, old.Names()...)
 		cl := old.Connect("app", client.Config{})
+
 		lease := writeVariedKeys(t, cl, rng, 400)
 		leased := backUp(t, cl, store)
 		if err := cl.Revoke(timeoutContext(t, recoverTimeout), lease); err != nil {
@@ -87,6 +90,7 @@ func TestRestoreRoundTrip(t *testing.T) {
 		if leased.LeasedKeys == 0 || first.LeasedKeys != 0 || leased.KeyCount != first.KeyCount+leased.LeasedKeys {
 			t.Errorf("%d of %d keys had a lease, and later %d of %d", leased.LeasedKeys, leased.KeyCount, first.LeasedKeys, first.KeyCount)
 		}
+
 		m, last := leased, (*archive.Manifest)(nil)
 		for _, shape := range []Config{{Nodes: 1, Shards: 7}, {Nodes: 3, Shards: 4}} {
 			c := Start(t, shape)
@@ -106,8 +110,8 @@ func TestRestoreRoundTrip(t *testing.T) {
 	})
 }
 
-// TestRestoreIntoUsedCluster checks that a restore into a cluster with other data is refused. Afterwards, all shards
-// must still work and have their history, even those that were empty, and the cluster's clock must not have advanced.
+// TestRestoreIntoUsedCluster checks that a restore into a cluster with other data is rejected. Afterwards, all shards must
+// still work and have their history, even those that were empty, and the cluster's clock must not have advanced.
 func TestRestoreIntoUsedCluster(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
@@ -121,10 +125,12 @@ func TestRestoreIntoUsedCluster(t *testing.T) {
 		if done, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{}); err != nil || done.KeyCount != 1 {
 			t.Errorf("restore into the unchanged cluster: %+v, %v", done, err)
 		}
+
 		before := put(t, cl, "lonely", "since")
 		if _, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{}); !errors.Is(err, client.ErrRefused) {
 			t.Errorf("restored into a cluster with data: %v", err)
 		}
+
 		if elapsed := client.TimeOf(put(t, cl, "lonely", "after")).Sub(m.Time); elapsed > 10*time.Second {
 			t.Errorf("refused restores have advanced the cluster's clock by %v", elapsed)
 		}
@@ -141,7 +147,7 @@ func TestRestoreIntoUsedCluster(t *testing.T) {
 	})
 }
 
-// TestRestoreRejectedByLease checks that a restore into a cluster without keys is refused if there is a lease.
+// TestRestoreRejectedByLease checks that a restore into a cluster without keys is rejected if there is a lease.
 // Afterwards, all shards must still work and have their history, and the cluster's clock must not have advanced.
 func TestRestoreRejectedByLease(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
@@ -158,9 +164,11 @@ func TestRestoreRejectedByLease(t *testing.T) {
 		if _, err := cl.Grant(timeoutContext(t, recoverTimeout), time.Hour); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{}); !errors.Is(err, client.ErrRefused) {
 			t.Errorf("restored into a cluster with a lease: %v", err)
 		}
+
 		if kv, err := cl.Get(timeoutContext(t, recoverTimeout), "lonely", client.AtRevision(m.Revision)); err != nil {
 			t.Errorf("a refused restore has deleted history: %v, %v", kv, err)
 		}
@@ -175,7 +183,7 @@ func TestRestoreRejectedByLease(t *testing.T) {
 	})
 }
 
-// TestRestoreRejectedDuringMoves checks that a restore into a cluster with a lease is refused while slots move to new
+// TestRestoreRejectedDuringMoves checks that a restore into a cluster with a lease is rejected while slots move to new
 // shards. Afterwards, all shards must still have their history.
 func TestRestoreRejectedDuringMoves(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
@@ -192,12 +200,14 @@ func TestRestoreRejectedDuringMoves(t *testing.T) {
 		if _, err := cl.Grant(timeoutContext(t, recoverTimeout), time.Hour); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 3}, false); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := store.Restore(timeoutContext(t, recoverTimeout), cl, m, archive.RestoreOptions{}); !errors.Is(err, client.ErrRefused) {
 			t.Errorf("restored into a cluster with a lease: %v", err)
 		}
+
 		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(m.Revision)) {
 			if err != nil {
 				t.Fatalf("a refused restore has deleted history: %v", err)
@@ -221,14 +231,16 @@ func TestRestoreUnderFaults(t *testing.T) {
 		writeVariedKeys(t, cl, rng, 300)
 		m = backUp(t, cl, store)
 	})
+
 	r := restoreRun{store: store, manifest: m}
 	synctest.Test(t, r.run)
-	whole := r.elapsed
-	t.Logf("without faults, the restore takes %v", whole)
+	total := r.elapsed
+	t.Logf("without faults, the restore takes %v", total)
+
 	steps := unlessShort(10, 4)
 	for i := range steps {
 		// Most interruptions are near the end, where the shards are opened in short steps.
-		r.killAfter = whole - whole*time.Duration(i*i)/time.Duration(steps*steps) - time.Duration(rng.Int64N(int64(2*restoreLatency)))
+		r.killAfter = total - total*time.Duration(i*i)/time.Duration(steps*steps) - time.Duration(rng.Int64N(int64(2*restoreLatency)))
 		r.victim = fmt.Sprintf("n%d", 1+rng.IntN(3))
 		t.Run(fmt.Sprintf("killed after %v with %s", r.killAfter, r.victim), func(t *testing.T) { synctest.Test(t, r.run) })
 	}
@@ -272,6 +284,7 @@ func (r *restoreRun) run(t *testing.T) {
 		c.Crash(r.victim)
 		t.Logf("the first attempt ends with %v", err)
 	}
+
 	began := time.Now()
 	cl := c.Connect("second", client.Config{})
 	done, err := r.store.Restore(timeoutContext(t, recoverTimeout), cl, r.manifest, archive.RestoreOptions{})
@@ -283,10 +296,12 @@ func (r *restoreRun) run(t *testing.T) {
 		c.StartNode(r.victim)
 		c.WaitReady(recoverTimeout, c.Names()...)
 	}
+
 	if want := r.manifest.KeyCount - r.manifest.LeasedKeys; done.KeyCount != want {
 		t.Errorf("restored %d keys, want %d", done.KeyCount, want)
 	}
 	r.compareWithBackup(t, cl)
+
 	select {
 	case <-watched:
 	case <-time.After(recoverTimeout):
@@ -303,7 +318,8 @@ func (r *restoreRun) run(t *testing.T) {
 		}
 		break
 	}
-	for i := range 10 { // on all shards
+
+	for i := range 10 { // covers all shards
 		res, err := app.Put(timeoutContext(t, recoverTimeout), fmt.Sprint("later", i), nil)
 		if err != nil || res.Revision <= r.manifest.Revision+60_000<<12 {
 			t.Errorf("a write gets revision %d, %v; the old cluster was at %d", res.Revision, err, r.manifest.Revision)
@@ -351,6 +367,7 @@ func (r *restoreRun) compareWithBackup(t *testing.T, cl *client.Client) {
 		}
 		got = append(got, kv)
 	}
+
 	i := 0
 	for l, err := range r.store.Keys(t.Context(), r.manifest, "", "") {
 		if err != nil {
@@ -370,7 +387,7 @@ func (r *restoreRun) compareWithBackup(t *testing.T, cl *client.Client) {
 	}
 }
 
-// TestRestoreAfterNewShard checks that an empty cluster can be restored into at once after it got a new shard.
+// TestRestoreAfterNewShard checks that a restore into an empty cluster works immediately after a shard was added.
 func TestRestoreAfterNewShard(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	synctest.Test(t, func(t *testing.T) {
@@ -400,8 +417,8 @@ func TestRestoreAfterNewShard(t *testing.T) {
 	})
 }
 
-// TestOpenDuringRemoval opens all shards, as after a refused restore, while one is being removed. That shard must not take
-// back slots that it has handed over.
+// TestOpenDuringRemoval opens all shards, as after a rejected restore, while one is being removed. That shard must not
+// take back slots that it has handed over.
 func TestOpenDuringRemoval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Shards: 3, Latency: 20 * time.Millisecond})
@@ -411,10 +428,11 @@ func TestOpenDuringRemoval(t *testing.T) {
 		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{3}}, false); err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, stop := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range 20 {
-			all.Go(func() {
+			wg.Go(func() {
 				for n := int64(1); ctx.Err() == nil; n++ {
 					if got, err := cl.Increment(timeoutContext(t, recoverTimeout), fmt.Sprint(i), 1); err != nil || got != n {
 						t.Errorf("counter %d is %d, %v, want %d", i, got, err, n)
@@ -422,17 +440,18 @@ func TestOpenDuringRemoval(t *testing.T) {
 					}
 				}
 			})
-			all.Go(func() {
+			wg.Go(func() {
 				for ctx.Err() == nil {
 					_ = cl.Admin().FinishRestore(ctx) // fails if the shard is gone
 					time.Sleep(time.Millisecond)
 				}
 			})
 		}
+
 		if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2); err != nil {
 			t.Error(err)
 		}
 		stop()
-		all.Wait()
+		wg.Wait()
 	})
 }

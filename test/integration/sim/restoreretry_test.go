@@ -68,7 +68,7 @@ func TestRestoreWhileArchiveGrows(t *testing.T) {
 }
 
 // TestRestoreOfChosenRevision interrupts a restore to a revision that the user has chosen. If the user repeats the
-// restore without a revision, it must not restore another one: it must be refused, and the error must name the time
+// restore without a revision, it must not restore another one: it must be rejected, and the error must name the time
 // that was chosen before.
 func TestRestoreOfChosenRevision(t *testing.T) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
@@ -95,14 +95,15 @@ func TestRestoreOfChosenRevision(t *testing.T) {
 		fresh.WaitReady(recoverTimeout, fresh.Names()...)
 		restorer := fresh.Connect("restorer", client.Config{})
 		last, o := latestRestorePoint(t, store, cl)
-		choose := func(at uint64) (*archive.Manifest, archive.RestoreOptions) {
+		choose := func(revision uint64) (*archive.Manifest, archive.RestoreOptions) {
 			t.Helper()
-			m, segments, err := store.PlanRestore(t.Context(), last.Cluster, at)
+			m, segments, err := store.PlanRestore(t.Context(), last.Cluster, revision)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return m, archive.RestoreOptions{Revision: at, Segments: segments}
+			return m, archive.RestoreOptions{Revision: revision, Segments: segments}
 		}
+
 		ctx, interrupt := context.WithCancel(timeoutContext(t, recoverTimeout))
 		m, chosen := choose(wanted)
 		chosen.Progress = func(n uint64) {
@@ -113,11 +114,13 @@ func TestRestoreOfChosenRevision(t *testing.T) {
 		if _, err := store.Restore(ctx, restorer, m, chosen); !errors.Is(err, context.Canceled) {
 			t.Fatalf("the first attempt: %v", err)
 		}
+
 		chosenTime := client.TimeOf(wanted)
 		_, err := store.Restore(timeoutContext(t, recoverTimeout), restorer, last, o)
 		if !errors.Is(err, client.ErrRefused) || !strings.Contains(err.Error(), chosenTime.UTC().Format("15:04:05.000")) {
 			t.Errorf("without the chosen time: %v", err)
 		}
+
 		m, chosen = choose(client.RevisionAt(chosenTime)) // users give the time in milliseconds
 		if done, err := store.Restore(timeoutContext(t, recoverTimeout), restorer, m, chosen); err != nil || done.KeyCount != keys || done.Revision != wanted {
 			t.Errorf("with the chosen time: %+v, %v", done, err)
@@ -136,11 +139,11 @@ func latestRestorePoint(t *testing.T, store *archive.Archive, cl *client.Client)
 	if err != nil || len(bases) == 0 {
 		t.Fatalf("%d bases, %v", len(bases), err)
 	}
-	all, err := store.Segments(t.Context(), c.ClusterID)
+	stored, err := store.Segments(t.Context(), c.ClusterID)
 	if err != nil {
 		t.Fatal(err)
 	}
 	m := bases[len(bases)-1]
-	segments, to := archive.ContiguousSegments(all, m.Revision)
+	segments, to := archive.ContiguousSegments(stored, m.Revision)
 	return m, archive.RestoreOptions{Revision: to, Segments: segments, RevisionIsDefault: true}
 }

@@ -52,7 +52,7 @@ func (u *revokedUser) makeCalls(ctx context.Context, cl *client.Client, order *a
 	}
 }
 
-// disable disables the user. It retries if a node that it calls is cut off.
+// disable disables the user. It retries if the node that it contacts is partitioned.
 func (u *revokedUser) disable(t *testing.T, admin *client.Client) client.AccessChanged {
 	t.Helper()
 	ctx := timeoutContext(t, recoverTimeout)
@@ -82,10 +82,11 @@ func TestRevocation(t *testing.T) {
 		}}); err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		var order atomic.Uint64
-		var all sync.WaitGroup
+		var clients sync.WaitGroup
 		users := make([]*revokedUser, 8)
 		for i := range users {
 			u := &revokedUser{name: fmt.Sprint("guest-", i)}
@@ -97,8 +98,9 @@ func TestRevocation(t *testing.T) {
 			users[i] = u
 			cl := c.Connect(u.name, client.Config{Token: made.Token, Unary: i%2 == 0})
 			work := rand.New(rand.NewPCG(seed, uint64(2+i)))
-			all.Go(func() { u.makeCalls(ctx, cl, &order, work) })
+			clients.Go(func() { u.makeCalls(ctx, cl, &order, work) })
 		}
+
 		lateShards := make([][]uint32, len(users))
 		disabledAt := make([]uint64, len(users)) // position of the command's return among all events
 		for i, u := range users {
@@ -112,18 +114,21 @@ func TestRevocation(t *testing.T) {
 			if rng.IntN(2) == 0 {
 				time.Sleep(time.Duration(rng.IntN(4000)) * time.Millisecond)
 			}
+
 			change := u.disable(t, admin)
 			disabledAt[i] = order.Add(1)
 			for _, l := range change.Late {
 				lateShards[i] = append(lateShards[i], l.Shards...)
 			}
+
 			time.Sleep(time.Duration(rng.IntN(3000)) * time.Millisecond)
 			c.Net.Heal()
 			c.Net.SetDefaultLatency(time.Millisecond)
 			time.Sleep(time.Duration(rng.IntN(1000)) * time.Millisecond)
 		}
 		cancel()
-		all.Wait()
+		clients.Wait()
+
 		owners, err := admin.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
@@ -148,13 +153,14 @@ func TestRevocation(t *testing.T) {
 	})
 }
 
-// TestDisabledUserOnOtherNodes: the node that disables a user has replicas of some shards only. The answer names the
+// TestDisabledUserOnOtherNodes: the node that disables a user has replicas of some shards only. The response names the
 // others, because the user may keep locks there.
 func TestDisabledUserOnOtherNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 5, Shards: 5})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		socket := kvdpb.NewAccessClient(c.connToAddr(net.JoinHostPort("n1", AdminPort)))
 		var notes []string
 		for _, change := range []*kvdpb.UserChange{{Name: "cart", Create: true}, {Name: "cart", Disabled: new(true)}} {
@@ -165,6 +171,7 @@ func TestDisabledUserOnOtherNodes(t *testing.T) {
 			}
 			notes = changed.Notes
 		}
+
 		const want = "leases and locks on shards 2, 3," // n1 has replicas of shards 1, 4 and 5
 		if len(notes) != 1 || !strings.Contains(notes[0], want) {
 			t.Errorf("got the notes %q, want %q", notes, want)

@@ -123,6 +123,7 @@ func TestRollbackEndsWatches(t *testing.T) {
 			t.check(other.Put(timeoutContext(t.T, recoverTimeout), fmt.Sprint("other/", i), nil))
 		}
 		t.cluster.Net.Heal()
+
 		select {
 		case err = <-ended:
 		case <-time.After(recoverTimeout):
@@ -133,6 +134,7 @@ func TestRollbackEndsWatches(t *testing.T) {
 		if err := session.Err(); !errors.Is(err, client.ErrClusterReplaced) {
 			t.Errorf("the session ended with %v, want ErrClusterReplaced", err)
 		}
+
 		t.wantCached(cache, "config/limit", "old")
 		t.put("config/limit", "new")
 		t.wantCached(cache, "config/limit", "new")
@@ -187,6 +189,7 @@ func TestNoFalseRollback(t *testing.T) {
 				t.restartAll(restart)
 			},
 		}
+
 		for i, step := range steps {
 			value := fmt.Sprint(i)
 			for k := range 8 {
@@ -196,6 +199,7 @@ func TestNoFalseRollback(t *testing.T) {
 			step()
 			time.Sleep(3 * time.Second)
 		}
+
 		t.put("config/0", "last")
 		t.wantCached(cache, "config/0", "last")
 		if got := t.replaced.Load(); got != 0 {

@@ -20,12 +20,13 @@ func TestRoundLatency(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
 		tags := keysByLeader(t, cl, 2)
+
 		meanLatency := func(clients int, withRange bool) time.Duration {
 			time.Sleep(time.Second)
 			start := time.Now()
-			var all sync.WaitGroup
+			var wg sync.WaitGroup
 			for i := range clients {
-				all.Go(func() {
+				wg.Go(func() {
 					time.Sleep(time.Duration(i) * 3 * latency / time.Duration(clients))
 					for k := range txns {
 						a, b := fmt.Sprintf("{%s}%d-%d", tags[0], i, k), fmt.Sprintf("{%s}%d-%d", tags[1], i, k)
@@ -39,9 +40,10 @@ func TestRoundLatency(t *testing.T) {
 					}
 				})
 			}
-			all.Wait()
+			wg.Wait()
 			return time.Since(start) / txns
 		}
+
 		meanLatency(1, false) // opens the connections
 		for _, clients := range []int{1, 4, 16} {
 			individual, rounds := meanLatency(clients, true), meanLatency(clients, false)

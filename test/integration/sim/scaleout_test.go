@@ -56,6 +56,7 @@ func TestOperationCostsAtScale(t *testing.T) {
 	if t.Failed() {
 		return
 	}
+
 	var table strings.Builder
 	for i, op := range countedOperations {
 		growth, shards := 1.0, 1.0
@@ -142,6 +143,7 @@ func (c *countedCluster) measure(t *testing.T, op countedOperation) (cost cluste
 	if op.allShards {
 		repeats = 10
 	}
+
 	var samples [len(costMetrics)][]float64
 	for range runs {
 		before := c.totalCost(t)
@@ -156,6 +158,7 @@ func (c *countedCluster) measure(t *testing.T, op countedOperation) (cost cluste
 			samples[k] = append(samples[k], (total-before[k])/float64(repeats))
 		}
 	}
+
 	for k := range cost {
 		slices.Sort(samples[k])
 		cost[k] = samples[k][runs/2]

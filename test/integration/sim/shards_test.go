@@ -25,13 +25,14 @@ func TestShardsComeAndGo(t *testing.T) {
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
 		checkWatch := watchCounts(t, cl)
+
 		ctx, stop := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var clients sync.WaitGroup
 		var calls atomic.Int64
 		const writers, keys = 8, 40
 		var counts [writers][keys]int
 		for i := range writers {
-			all.Go(func() {
+			clients.Go(func() {
 				for n := 0; ctx.Err() == nil; n++ {
 					key := fmt.Sprintf("count/%d/%d", i, n%keys)
 					if got, err := cl.Increment(timeoutContext(t, recoverTimeout), key, 1); err != nil || got != int64(counts[i][n%keys]+1) {
@@ -43,7 +44,7 @@ func TestShardsComeAndGo(t *testing.T) {
 				}
 			})
 		}
-		all.Go(func() {
+		clients.Go(func() {
 			for ctx.Err() == nil {
 				if n, err := cl.Count(timeoutContext(t, recoverTimeout), client.Prefix("count/")); err != nil || n.Count > writers*keys {
 					t.Errorf("count the keys: %d, %v", n.Count, err)
@@ -52,21 +53,23 @@ func TestShardsComeAndGo(t *testing.T) {
 				calls.Add(1)
 			}
 		})
+
 		time.Sleep(5 * time.Second)
-		change := func(what string, change client.ShardChange, want ...uint32) {
+		change := func(step string, change client.ShardChange, want ...uint32) {
 			began, before := time.Now(), calls.Load()
 			if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), change, false); err != nil {
 				t.Fatal(err)
 			}
 			if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, want...); err != nil {
-				t.Fatalf("%s: %v", what, err)
+				t.Fatalf("%s: %v", step, err)
 			}
-			t.Logf("%s: %v, with %d calls meanwhile", what, time.Since(began), calls.Load()-before)
+			t.Logf("%s: %v, with %d calls meanwhile", step, time.Since(began), calls.Load()-before)
 		}
 		change("two shards are added", client.ShardChange{Add: 2}, 1, 2, 3, 4)
 		change("one of the first is removed", client.ShardChange{Remove: []uint32{1}}, 2, 3, 4)
 		stop()
-		all.Wait()
+		clients.Wait()
+
 		for i := range writers {
 			for k := range keys {
 				key := fmt.Sprintf("count/%d/%d", i, k)
@@ -92,8 +95,8 @@ func watchCounts(t *testing.T, cl *client.Client) func(counts ...[40]int) {
 
 	var mu sync.Mutex
 	seen := map[string]int{}
-	var all sync.WaitGroup
-	all.Go(func() {
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
 		for update, err := range cl.Watch(ctx, client.Prefix("count/"), client.FromRevision(start.Revision+1)) {
 			if err != nil {
 				if ctx.Err() == nil {
@@ -112,6 +115,7 @@ func watchCounts(t *testing.T, cl *client.Client) func(counts ...[40]int) {
 			mu.Unlock()
 		}
 	})
+
 	return func(counts ...[40]int) {
 		time.Sleep(10 * time.Second)
 		mu.Lock()
@@ -124,11 +128,11 @@ func watchCounts(t *testing.T, cl *client.Client) func(counts ...[40]int) {
 		}
 		mu.Unlock()
 		stop()
-		all.Wait()
+		watcher.Wait()
 	}
 }
 
-// TestAddShardAfterIdleTime checks that a new shard gets its share of the keys even if nobody has written for longer
+// TestAddShardAfterIdleTime checks that a new shard gets its share of the keys even if no client has written for longer
 // than the history is kept.
 func TestAddShardAfterIdleTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -144,6 +148,7 @@ func TestAddShardAfterIdleTime(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		time.Sleep(time.Minute)
 		if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
 			t.Fatal(err)
@@ -151,6 +156,7 @@ func TestAddShardAfterIdleTime(t *testing.T) {
 		if err := check.AwaitShards(timeoutContext(t, moveTimeout), cl, 1, 2, 3); err != nil {
 			t.Fatal(err)
 		}
+
 		if n, err := cl.Count(timeoutContext(t, recoverTimeout)); err != nil || n.Count != keys {
 			t.Errorf("%d keys, %v", n.Count, err)
 		}

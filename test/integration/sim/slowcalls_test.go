@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestSlowCalls slows down a disk, followers or links. The answer to a put, the node's log, the client's trace, and
+// TestSlowCalls slows down a disk, followers or links. The response to a put, the node's log, the client's trace, and
 // the list of calls in progress must all name the cause. If it is a follower, they must also say whether its disk or
 // its network is slow.
 func TestSlowCalls(t *testing.T) {
@@ -25,6 +25,7 @@ func TestSlowCalls(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		time.Sleep(10 * time.Second)
+
 		put := func() (leader string, took *kvdpb.Took) {
 			for _, name := range c.Names() {
 				resp, err := c.KV(name).Put(timeoutContext(t, 10*time.Second), &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte("k")}})
@@ -39,6 +40,7 @@ func TestSlowCalls(t *testing.T) {
 		if took.Node > uint64(slow.Microseconds())/10 || took.Commands != 1 || took.Entry == 0 {
 			t.Errorf("a put without delays took %v", took)
 		}
+
 		var trace client.Trace
 		app := c.Connect("app", client.Config{Trace: func(_ context.Context, t client.Trace) { trace = t }})
 		checkTrace := func(slowest, follower string) {
@@ -60,6 +62,7 @@ func TestSlowCalls(t *testing.T) {
 				t.Errorf("want a put with most of its time in %q, not %+v, %v", slowest, trace, err)
 			}
 		}
+
 		if _, err := app.Get(timeoutContext(t, 10*time.Second), "k"); err != nil { // connects the client
 			t.Fatal(err)
 		}
@@ -78,8 +81,9 @@ func TestSlowCalls(t *testing.T) {
 				c.Net.SetLatency(leader, name, d)
 			}
 		}
+
 		for _, test := range []struct {
-			what, slowest, follower string
+			name, slowest, follower string
 			part                    func(*kvdpb.Took) uint64
 			listAfter               time.Duration // when to request the list of calls in progress
 			begin, end              func()
@@ -97,20 +101,21 @@ func TestSlowCalls(t *testing.T) {
 				top := view.NewTop(nodes)
 				if len(top.UnderWay) != 1 || top.UnderWay[0].Op != "put" || top.UnderWay[0].Key != "k" ||
 					top.UnderWay[0].Step != test.slowest || top.UnderWay[0].Node != leader || top.UnderWay[0].FollowerStep != test.follower {
-					t.Errorf("with slow %s, the calls in progress are %+v, %v", test.what, top.UnderWay, err)
+					t.Errorf("with slow %s, the calls in progress are %+v, %v", test.name, top.UnderWay, err)
 				}
 			})
 			_, took := put()
 			checkTrace(test.slowest, test.follower)
 			test.end()
+
 			if part := test.part(took); part < uint64(slow.Microseconds())*9/10 || took.Node < part || took.Node > part+20_000 ||
 				(test.follower != "" && (took.FollowerAt != test.follower || !slices.Contains(others, took.Follower))) {
-				t.Errorf("with slow %s a put took %v", test.what, took)
+				t.Errorf("with slow %s a put took %v", test.name, took)
 			}
 			lines := c.slowLines(leader)[before:]
 			if len(lines) != 1 || !strings.Contains(lines[0], " op=put ") || !strings.Contains(lines[0], " most="+test.slowest+" ") ||
 				(test.follower != "" && !strings.Contains(lines[0], " follower="+took.Follower+" follower_at="+test.follower+" ")) {
-				t.Errorf("with slow %s the log has %q", test.what, lines)
+				t.Errorf("with slow %s the log has %q", test.name, lines)
 			}
 		}
 	})
@@ -142,6 +147,7 @@ func TestStatusNamesSlowShard(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		app := c.Connect("app", client.Config{})
+
 		slow := func() (ids []uint32, written uint32) {
 			st, err := app.Admin().Status(timeoutContext(t, 10*time.Second))
 			if err != nil {
@@ -157,12 +163,14 @@ func TestStatusNamesSlowShard(t *testing.T) {
 			}
 			return ids, written
 		}
+
 		if _, err := app.Put(timeoutContext(t, 10*time.Second), "k", nil); err != nil {
 			t.Fatal(err)
 		}
 		if ids, _ := slow(); len(ids) != 0 {
 			t.Errorf("shards %v are slow with fast disks", ids)
 		}
+
 		for _, name := range c.Names() {
 			c.Disk(name).SetSyncDelay(3 * time.Second)
 		}
@@ -175,6 +183,7 @@ func TestStatusNamesSlowShard(t *testing.T) {
 		if ids, written := slow(); len(ids) != 1 || ids[0] != written {
 			t.Errorf("shards %v are slow, but the write is on shard %d", ids, written)
 		}
+
 		for _, name := range c.Names() {
 			c.Disk(name).SetSyncDelay(0)
 		}

@@ -50,6 +50,7 @@ func TestSlowCluster(t *testing.T) {
 					t.Fatal(err)
 				}
 				time.Sleep(time.Second) // let all replicas apply the write
+
 				slow(c, "app", "unary")
 				for range 2 { // the first time, clients may have to connect
 					var running sync.WaitGroup
@@ -64,6 +65,7 @@ func TestSlowCluster(t *testing.T) {
 					}
 					running.Wait()
 				}
+
 				for _, name := range c.Names() {
 					c.Disk(name).SetSyncDelay(0)
 				}

@@ -45,6 +45,7 @@ func TestSlowDisk(t *testing.T) {
 					for _, name := range slow {
 						s.Disk(name).SetSyncDelay(delay)
 					}
+
 					gap, changes := s.putContinuously(30 * time.Second)
 					if want := map[bool]int{true: 1}[test.moves]; changes != want {
 						t.Errorf("the leadership moved %d times, not %d", changes, want)
@@ -52,6 +53,7 @@ func TestSlowDisk(t *testing.T) {
 					if gap > test.gap {
 						t.Errorf("no put succeeded for %v", gap)
 					}
+
 					for _, name := range slow {
 						s.Disk(name).SetSyncDelay(0)
 					}
@@ -75,12 +77,14 @@ func TestReadDuringLongWrite(t *testing.T) {
 		if _, err := s.app.Put(ctx, "unchanged", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range s.Names() {
 			s.Disk(name).SetSyncDelay(3 * time.Second)
 		}
 		var writer sync.WaitGroup
 		defer writer.Wait()
 		writer.Go(func() { s.putContinuously(20 * time.Second) })
+
 		for range 100 {
 			time.Sleep(200 * time.Millisecond)
 			began := time.Now()
@@ -148,6 +152,7 @@ func TestElectionOnSlowDisks(t *testing.T) {
 						s.Disk(name).SetSyncDelay(delay)
 					}
 					s.putContinuously(10 * time.Second) // let the nodes measure their disks
+
 					old, began := s.leaderOf(shard), time.Now()
 					s.Crash(old)
 					for s.leaderOf(shard) == old && time.Since(began) < time.Minute {
@@ -179,6 +184,7 @@ func TestRevokeOnSlowDisks(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range c.Names() {
 			c.Disk(name).SetSyncDelay(3 * time.Second)
 		}
@@ -208,6 +214,7 @@ func TestRestoreKeyspaceOnSlowDisks(t *testing.T) {
 		if err != nil || len(backup.Spaces) != 1 || backup.Spaces[0].Tag != made.Tag {
 			t.Fatalf("the backup has %v, not %s: %v", backup, made.Tag, err)
 		}
+
 		const tag = "{etcd/events/backup}"
 		backup.Spaces[0].Tag = tag
 		for _, name := range s.Names() {
@@ -217,6 +224,7 @@ func TestRestoreKeyspaceOnSlowDisks(t *testing.T) {
 			&kvdpb.ChangeAccessRequest{Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: backup}}}); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(10 * time.Second) // all nodes get the new cluster map
 		m, err := s.app.Admin().ClusterMap(ctx)
 		if err != nil || !slices.ContainsFunc(m.Spaces, func(k client.Keyspace) bool { return k.Tag == tag }) {
@@ -233,6 +241,7 @@ func TestWatchOnSlowDisks(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		app := c.Connect("app", client.Config{})
+
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 		defer cancel()
 		var writing sync.WaitGroup
@@ -243,6 +252,7 @@ func TestWatchOnSlowDisks(t *testing.T) {
 				}
 			})
 		}
+
 		last, longest := time.Now(), time.Duration(0)
 		for _, err := range app.Watch(ctx, client.Progress(time.Second)) {
 			if ctx.Err() != nil {
@@ -260,6 +270,7 @@ func TestWatchOnSlowDisks(t *testing.T) {
 		if longest > 30*time.Second {
 			t.Errorf("there was no update for %v", longest)
 		}
+
 		writing.Wait()
 		for _, name := range c.Names() {
 			c.Disk(name).SetSyncDelay(0)
@@ -320,7 +331,9 @@ func (s *slowDiskCluster) awaitLeader(name string) time.Duration {
 func (s *slowDiskCluster) putContinuously(d time.Duration) (gap time.Duration, changes int) {
 	var puts sync.WaitGroup
 	var mu sync.Mutex // guards gap and last
-	last, leader, began := time.Now(), s.leader(), time.Now()
+	last := time.Now()
+	leader := s.leader()
+	began := time.Now()
 	puts.Go(func() {
 		for ; time.Since(began) < d; time.Sleep(45 * time.Millisecond) {
 			if now := s.leader(); now != leader {
@@ -329,6 +342,7 @@ func (s *slowDiskCluster) putContinuously(d time.Duration) (gap time.Duration, c
 			}
 		}
 	})
+
 	for ; time.Since(began) < d; time.Sleep(45 * time.Millisecond) {
 		puts.Go(func() {
 			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
@@ -368,6 +382,7 @@ func TestRepeatedOutages(t *testing.T) {
 				s := newSlowDiskCluster(t)
 				defer s.Close()
 				preferred := s.leader()
+
 				returns, led := 0, true
 				for range 15 {
 					outage(s, preferred)

@@ -16,16 +16,17 @@ import (
 // TestSlowLeader slows down the disk of a shard's leader, or all disks. No put may miss its deadline.
 func TestSlowLeader(t *testing.T) {
 	for _, fsync := range []time.Duration{500 * time.Millisecond, 1100 * time.Millisecond} {
-		for _, all := range []bool{false, true} {
-			t.Run(fmt.Sprintf("fsync=%v,all=%v", fsync, all), func(t *testing.T) {
+		for _, allSlow := range []bool{false, true} {
+			t.Run(fmt.Sprintf("fsync=%v,all=%v", fsync, allSlow), func(t *testing.T) {
 				withOneShardCluster(t, func(t *testing.T, c *Cluster, app *client.Client, leader string) {
 					slow := []string{leader}
-					if all {
+					if allSlow {
 						slow = c.Names()
 					}
 					for _, name := range slow {
 						c.Disk(name).SetSyncDelay(fsync)
 					}
+
 					var puts sync.WaitGroup
 					for i := range 22 * 25 {
 						puts.Go(func() {
@@ -68,12 +69,14 @@ func TestSlowLeaderFails(t *testing.T) {
 						}
 					}
 				})
+
 				time.Sleep(fsync / 2)
 				lose(c, leader)
 				putting.Wait()
 				if took := time.Since(began); took > 5*time.Second {
 					t.Errorf("two puts took %v", took)
 				}
+
 				c.Net.Heal()
 				if c.Node(leader) != nil {
 					c.Disk(leader).SetSyncDelay(0)
@@ -99,6 +102,7 @@ func TestReadsBesideSlowTxns(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.Disk("n1").SetSyncDelay(3 * time.Second)
 		var running sync.WaitGroup
 		for i := range 1000 {
@@ -113,6 +117,7 @@ func TestReadsBesideSlowTxns(t *testing.T) {
 			if i%100 != 99 {
 				continue
 			}
+
 			running.Go(func() {
 				if _, err := app.Get(timeoutContext(t, time.Minute), "k", client.AtRevision(later.Revision)); err != nil {
 					t.Error(err)
@@ -134,7 +139,7 @@ func TestHungLeader(t *testing.T) {
 	for name, others := range map[string]time.Duration{"only its disk is slow": 0, "all disks are slow": 1100 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			withOneShardCluster(t, func(t *testing.T, c *Cluster, app *client.Client, leader string) {
-				const maxDelay = time.Minute // on slow disks, several elections may fail
+				const maxDelay = time.Minute // several elections may fail on slow disks
 				for _, name := range c.Names() {
 					c.Disk(name).SetSyncDelay(others)
 				}
@@ -143,6 +148,7 @@ func TestHungLeader(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
+
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 				defer cancel()
 				var watching sync.WaitGroup
@@ -159,6 +165,7 @@ func TestHungLeader(t *testing.T) {
 					}
 				})
 				time.Sleep(5 * time.Second)
+
 				c.Disk(leader).SetSyncDelay(2 * time.Minute)
 				began := time.Now()
 				if _, err := app.Put(ctx, "after", nil); err != nil {
@@ -171,6 +178,7 @@ func TestHungLeader(t *testing.T) {
 				if watchedAt.Sub(began) > maxDelay {
 					t.Errorf("the watch got the put after %v", watchedAt.Sub(began))
 				}
+
 				for _, name := range c.Names() {
 					c.Disk(name).SetSyncDelay(0)
 				}
@@ -180,9 +188,8 @@ func TestHungLeader(t *testing.T) {
 	}
 }
 
-// TestMessageCheck sends a put to a leader with a slow disk, and asks the leader which messages have arrived. The node
-// must report a message that was never sent as lost. When the client no longer waits for the put, the node must stop
-// working on it.
+// TestMessageCheck sends a put to a leader with a slow disk, and queries which messages have arrived. The node must report
+// a message that was never sent as lost. When the client no longer waits for the put, the node must stop working on it.
 func TestMessageCheck(t *testing.T) {
 	withOneShardCluster(t, func(t *testing.T, c *Cluster, _ *client.Client, leader string) {
 		const fsync = 900 * time.Millisecond
@@ -191,11 +198,12 @@ func TestMessageCheck(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		began := time.Now()
 		put := &kvdpb.BatchRequest{Id: 1, TimeoutMs: 60_000, Writes: []*kvdpb.WriteOp{{Op: &kvdpb.WriteOp_Put{Put: &kvdpb.PutOp{Key: []byte("k")}}}}}
 		for _, test := range []struct {
 			req      *kvdpb.BatchRequest
-			response uint64 // id of the answer
+			response uint64 // ID of the expected response
 			lost     []uint64
 		}{
 			{&kvdpb.BatchRequest{Id: 2, Check: true, Awaited: []uint64{1, 7}}, 2, []uint64{7}},
@@ -212,6 +220,7 @@ func TestMessageCheck(t *testing.T) {
 				}
 			}
 			put = nil
+
 			resp, err := stream.Recv()
 			if err != nil {
 				t.Fatal(err)
@@ -220,6 +229,7 @@ func TestMessageCheck(t *testing.T) {
 				t.Errorf("%v was answered with %v", test.req, resp)
 			}
 		}
+
 		if took := time.Since(began); took > fsync/2 {
 			t.Errorf("the node stopped its work after %v", took)
 		}

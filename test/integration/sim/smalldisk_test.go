@@ -26,6 +26,7 @@ func TestOneSmallDisk(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(20*time.Second, c.Names()...)
 		cl := c.Connect("client", client.Config{})
+
 		value := make([]byte, 64<<10)
 		fill := func(from int) {
 			t.Helper()
@@ -37,21 +38,23 @@ func TestOneSmallDisk(t *testing.T) {
 			}
 		}
 		fill(0)
-		checkLags := func(when string) {
+		checkLags := func(phase string) {
 			t.Helper()
 			time.Sleep(15 * time.Second) // Raft waits before it retries
 			if err := c.Node("n3").Ready(); err == nil || !strings.HasPrefix(err.Error(), "disk is nearly full: ") {
-				t.Errorf("%s, n3 reports: %v", when, err)
+				t.Errorf("%s, n3 reports: %v", phase, err)
 			}
 			if minFree := c.Disk("n3").MinFree(); minFree < 1<<20 {
-				t.Errorf("%s, there were only %d bytes left of the disk of n3", when, minFree)
+				t.Errorf("%s, there were only %d bytes left of the disk of n3", phase, minFree)
 			}
 		}
+
 		checkLags("with a full disk")
 		c.StopNode("n3")
 		c.StartNode("n3")
 		fill(200)
 		checkLags("after a restart")
+
 		if _, err := cl.DeletePrefix(t.Context(), "k"); err != nil {
 			t.Fatal(err)
 		}
@@ -77,6 +80,7 @@ func TestFullDiskCatchesUpFromLog(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		for i := 0; c.Metric("n3", "kvd_disk_nearly_full", "") == 0; i++ {
 			put(fmt.Sprint("k", i), 8<<10)
 			if i > 10000 {
@@ -87,6 +91,7 @@ func TestFullDiskCatchesUpFromLog(t *testing.T) {
 		for range 3 {
 			put("small", 1)
 		}
+
 		if _, err := cl.DeletePrefix(t.Context(), "k"); err != nil {
 			t.Fatal(err)
 		}

@@ -26,6 +26,7 @@ func TestSnapshotUnderLoad(t *testing.T) {
 		defer c.Close()
 		names := c.Names()
 		c.WaitReady(20*time.Second, names...)
+
 		work := workload.Registers{
 			Recorder:      &recorder,
 			TagsPerEpoch:  2,
@@ -35,10 +36,10 @@ func TestSnapshotUnderLoad(t *testing.T) {
 			CallTimeout:   3 * time.Second,
 		}
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var clients sync.WaitGroup
 		for i := range 2 {
 			cl := c.Connect("app"+names[i], client.Config{})
-			all.Go(func() { work.Run(ctx, cl, i, rand.New(rand.NewPCG(seed, uint64(i)))) })
+			clients.Go(func() { work.Run(ctx, cl, i, rand.New(rand.NewPCG(seed, uint64(i)))) })
 		}
 
 		gone := names[2]
@@ -49,14 +50,16 @@ func TestSnapshotUnderLoad(t *testing.T) {
 		if n := c.Metric(gone, "kvd_peer_received_messages_total", "snapshot"); n == 0 {
 			t.Error("no snapshot was received: the log reached back far enough")
 		}
+
 		// Now each write needs the node that was away.
 		c.Crash(names[0])
 		time.Sleep(10 * time.Second)
 		cancel()
-		all.Wait()
+		clients.Wait()
 		if err := c.Put(timeoutContext(t, 20*time.Second), names[1:], "key", "value"); err != nil {
 			t.Error(err)
 		}
+
 		c.StartNode(names[0])
 		c.WaitReady(30*time.Second, names...)
 		reader := c.Connect("reader", client.Config{})
@@ -67,6 +70,7 @@ func TestSnapshotUnderLoad(t *testing.T) {
 			t.Error(err)
 		}
 	})
+
 	ops := recorder.Ops()
 	if len(ops) < 300 {
 		t.Errorf("%d operations are too few for this test", len(ops))

@@ -97,6 +97,7 @@ func TestSwitchoverKeepsState(t *testing.T) {
 		defer west.Close()
 		defer east.Close()
 		east.JumpClock("n1", time.Hour)
+
 		from := east.EnableAccessControl(ctx)
 		app := newUser(t, east, from, "app", client.Permission{Kind: "write"}, client.Permission{Kind: "read"})
 		reader := newUser(t, east, from, "reader", client.Permission{Kind: "backup"})
@@ -144,6 +145,7 @@ func TestSwitchoverKeepsState(t *testing.T) {
 		if _, err := west.Connect("old", client.Config{Token: revoked.Token}).Put(ctx, "x", nil); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("a put with the revoked token returned %v, want ErrUnauthenticated", err)
 		}
+
 		if _, err := from.Put(ctx, "x", nil); !errors.Is(err, client.ErrDenied) {
 			t.Errorf("an administrator's put into the demoted source returned %v, want ErrDenied", err)
 		}
@@ -290,10 +292,10 @@ func TestRestoreKeepsTTLs(t *testing.T) {
 
 		base, options.Segments, err = store.PlanRestore(t.Context(), base.Cluster, options.Revision)
 		noError(t, err)
-		for _, again := range []bool{false, true} {
+		for _, repeated := range []bool{false, true} {
 			done, err := store.Restore(t.Context(), to, base, options)
 			noError(t, err)
-			if want := (archive.RestoreResult{KeyCount: 5, SkippedLeased: 3, Revision: options.Revision, Unchanged: again}); done != want {
+			if want := (archive.RestoreResult{KeyCount: 5, SkippedLeased: 3, Revision: options.Revision, Unchanged: repeated}); done != want {
 				t.Errorf("restored %+v, want %+v", done, want)
 			}
 		}

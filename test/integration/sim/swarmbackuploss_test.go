@@ -30,8 +30,10 @@ var _ = registerFeatures(feature{
 // of its files have disappeared while it ran.
 func startBackupLoss(s *swarm) {
 	dir := filepath.Join(s.config.Dir, backupLoss)
-	writer, service, rng := s.connect("backup-writer"), s.connect("backup-service"), s.random(backupLoss)
-	s.abandonsHolds = true // of interrupted base backups
+	writer := s.connect("backup-writer")
+	service := s.connect("backup-service")
+	rng := s.random(backupLoss)
+	s.abandonsHolds = true // interrupted base backups leave their holds behind
 	s.clients.run(func(ctx context.Context) {
 		for notify.Pause(ctx, max(5*time.Second, s.faultTime/maxBackups)) == nil {
 			if written, err := followAndLoseFiles(ctx, s, dir, writer, service, rng); err == nil {

@@ -15,7 +15,7 @@ import (
 // feature is a workload, a setting or a kind of fault that a seed of TestFaults may draw.
 type feature struct {
 	name     string
-	percent  int      // of the densest seeds that draw it; for a workload, its weight among the workloads
+	percent  int      // share of the densest seeds that draw it; for a workload, its weight among the workloads
 	needs    []string // features that it turns on too
 	excludes []string // features that cannot be in the same run
 	// constant is set if the feature is in effect for the whole run. Other features are active when a request is

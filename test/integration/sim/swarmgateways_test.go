@@ -31,7 +31,7 @@ var _ = registerFeatures(
 )
 
 // gatewayUser uses the HTTP API of random nodes, whether or not they are members. It must always have its own permissions,
-// and never those of the users that share the node's connections.
+// and never inherit any from other users that share the node's connections.
 type gatewayUser struct {
 	swarm  *swarm
 	number int

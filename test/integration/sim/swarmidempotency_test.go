@@ -108,6 +108,7 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 			if resp.status == 0 || resp.status == http.StatusServiceUnavailable || resp.status == http.StatusGatewayTimeout {
 				continue
 			}
+
 			err = nil
 			switch {
 			case time.Now().After(expiry), strings.Contains(resp.body, "request_expired"):

@@ -151,8 +151,8 @@ func (s *swarm) checkNoHolds() {
 	}))
 }
 
-// checkNoReservations checks the memory of requests and responses. That of connections and streams is checked when
-// they are closed: see closeAndCheckBudgets.
+// checkNoReservations checks request and response memory. Connections and streams are checked when they are closed: see
+// closeAndCheckBudgets.
 func (s *swarm) checkNoReservations() (err error) {
 	for _, n := range s.nodes.list() {
 		for _, usage := range n.Memory().Usage() {

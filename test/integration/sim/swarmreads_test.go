@@ -121,6 +121,7 @@ func (c *chain) read(ctx context.Context, cl *client.Client, rng *rand.Rand) (ma
 			versions[key] = kv.Version
 		}
 		return versions, err
+
 	case 1:
 		_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 			clear(versions)

@@ -111,7 +111,8 @@ func (s *swarm) disturb(host string, work func(context.Context, *client.Admin, *
 func (s *swarm) moveSlots(ctx context.Context, admin *client.Admin, rng *rand.Rand) {
 	maxPause := oneOf(rng, 3*time.Second, 6*time.Second, 12*time.Second)
 	fewShards := rng.IntN(4) > 0
-	sleepFor(ctx, 3*time.Second) // for some history, and its compaction, which moves then hold back
+	// Let some history accumulate and be compacted first, because moves hold back compaction.
+	sleepFor(ctx, 3*time.Second)
 	for sleepFor(ctx, durationBelow(rng, maxPause)) {
 		if fewShards && check.AwaitNoMoves(ctx, s.admin) != nil {
 			continue

@@ -219,7 +219,7 @@ func startSwitchover(s *swarm) {
 
 		wantNewIdentities(s.t, m.target, identities)
 		want, got := s.observe(ctx, cl, prefix), s.observe(ctx, m.target, prefix)
-		if s.has("auth") { // for the next disaster
+		if s.has("auth") { // prepare for the next disaster
 			_, err = cl.Admin().SetReadOnly(ctx, false)
 		}
 		return errors.Join(err, want.compareKeys(got, false), want.compareAccess(got))

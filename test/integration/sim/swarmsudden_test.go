@@ -79,7 +79,9 @@ func (s *swarm) strikeNodes(ctx context.Context, rng *rand.Rand) {
 	s.wakeClients(ctx, rng)
 	defer s.activeSince("sudden-faults", time.Now())
 
-	victim, others, duration := nodes[:1], nodes[1:], longOutage
+	victim := nodes[:1]
+	others := nodes[1:]
+	duration := longOutage
 	switch disk := s.cluster.Disk(nodes[0]); {
 	case kind == stall && disk != nil:
 		const stallTime = 3 * time.Second

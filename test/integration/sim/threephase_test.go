@@ -36,10 +36,10 @@ func (p participantState) stateAfterTimeout() participantState {
 }
 
 // TestThreePhaseCommit shows why kvd does not use three-phase commit. With it, participants do not wait for a dead
-// coordinator. But if the coordinator is only cut off after it has informed one of two participants, they decide
+// coordinator. But if the coordinator is only partitioned after it has informed one of two participants, they decide
 // differently. In the same situation, kvd neither waits long nor decides differently.
 func TestThreePhaseCommit(t *testing.T) {
-	// The coordinator dies or is cut off. The participants cannot distinguish these two cases.
+	// The coordinator crashes or is partitioned. The participants cannot distinguish these two cases.
 	first, second := statePrecommitted, stateVoted
 	first, second = first.stateAfterTimeout(), second.stateAfterTimeout()
 	if first == stateVoted || second == stateVoted {
@@ -72,11 +72,13 @@ func TestThreePhaseCommit(t *testing.T) {
 		})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		reader := c.Connect("reader", client.Config{})
 		keys := keysByLeader(t, reader, 3)
 		for _, key := range keys { // connects the client and the shards
 			put(t, reader, key, "0")
 		}
+
 		cut.Store(true)
 		res, err := c.Connect("app", client.Config{}).Txn(timeoutContext(t, recoverTimeout), client.Txn{Then: []client.Op{
 			client.OpPut(keys[0], []byte("1")), client.OpPut(keys[1], []byte("1")), client.OpPut(keys[2], []byte("1")),
@@ -84,6 +86,7 @@ func TestThreePhaseCommit(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		began := time.Now()
 		got, err := reader.GetMany(timeoutContext(t, recoverTimeout), keys)
 		if err != nil {
@@ -98,6 +101,7 @@ func TestThreePhaseCommit(t *testing.T) {
 		if !firstResolved.Load() || took > txnSettleLimit {
 			t.Errorf("the coordinator was cut off: %v; all keys could be read after %v", firstResolved.Load(), took)
 		}
+
 		c.Net.Heal()
 		awaitNoTxns(t, reader, time.Now())
 	})

@@ -58,6 +58,7 @@ func TestTimersSurviveRestarts(t *testing.T) {
 				keep.History = length
 				c, cl := startOneShard(t, Config{Nodes: tc.nodes, Retention: keep})
 				defer c.Close()
+
 				began := time.Now()
 				lease, first := grantLease(t, cl, length), put(t, cl, "key", "first")
 				var expiredAfter, compactedAfter time.Duration
@@ -71,6 +72,7 @@ func TestTimersSurviveRestarts(t *testing.T) {
 						}
 						restartAt = time.Since(began) + period
 					}
+
 					put(t, cl, "key", "later")
 					ctx := timeoutContext(t, recoverTimeout)
 					if _, err := cl.LeaseState(ctx, lease); expiredAfter == 0 && errors.Is(err, client.ErrLeaseNotFound) {
@@ -80,6 +82,7 @@ func TestTimersSurviveRestarts(t *testing.T) {
 						compactedAfter = time.Since(began)
 					}
 				}
+
 				if expiredAfter < length {
 					t.Errorf("the lease expired after %v (0: never), want %v to %v", expiredAfter, length, length+tc.late)
 				}
@@ -107,12 +110,14 @@ func TestIdleTimeSurvivesRestart(t *testing.T) {
 			c.StartNode("n1")
 			c.WaitReady(recoverTimeout, "n1")
 		}
+
 		restart()
 		lease := grantLease(t, cl, time.Hour)
 		restart()
 		if left := leaseTimeLeft(t, cl, lease); left > time.Hour-19*time.Second {
 			t.Errorf("20 s after its grant, a lease of an hour has %v left", left)
 		}
+
 		put(t, cl, "key", "third")
 		if _, err := cl.Get(timeoutContext(t, recoverTimeout), "key", client.AtRevision(first)); !errors.Is(err, client.ErrCompacted) {
 			t.Errorf("read of a version that was replaced 40 s ago: got %v, want ErrCompacted", err)
@@ -132,6 +137,7 @@ func TestRenewalOnFullDisk(t *testing.T) {
 		if err := putWithTimeout(cl, "key", nil, time.Second); !errors.Is(err, client.ErrOverloaded) {
 			t.Fatalf("put on a full disk: got %v, want ErrOverloaded", err)
 		}
+
 		if _, err := cl.KeepAlive(timeoutContext(t, time.Second), lease); err != nil {
 			t.Fatal(err)
 		}
@@ -151,6 +157,7 @@ func TestRecoveryDiscardsLeaseCheckpoints(t *testing.T) {
 		defer c.Close()
 		lease := grantLease(t, cl, 2*time.Minute)
 		time.Sleep(30 * time.Second)
+
 		survivor := c.NamesExcept(c.leaderOfShard(1))[0]
 		lost := c.NamesExcept(survivor)
 		c.Net.Partition([]string{survivor}, lost)
@@ -163,6 +170,7 @@ func TestRecoveryDiscardsLeaseCheckpoints(t *testing.T) {
 		}
 		c.Net.Heal()
 		time.Sleep(quietTime)
+
 		operator := c.Connect("operator", client.Config{})
 		plan, err := operator.Admin().PlanRecovery(timeoutContext(t, recoverTimeout))
 		if err != nil {

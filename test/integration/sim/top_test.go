@@ -22,7 +22,8 @@ func scrapeMetrics(t *testing.T, c *Cluster, token string) string {
 		return c.Net.Host("prometheus").Dial(ctx, addr)
 	}
 	web := &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
-	var all strings.Builder
+
+	var metrics strings.Builder
 	for _, name := range c.Names() {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+net.JoinHostPort(name, HTTPPort)+"/metrics", nil)
 		if err != nil {
@@ -33,13 +34,13 @@ func scrapeMetrics(t *testing.T, c *Cluster, token string) string {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, err = io.Copy(&all, resp.Body)
+		_, err = io.Copy(&metrics, resp.Body)
 		_ = resp.Body.Close()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	return all.String()
+	return metrics.String()
 }
 
 // TestAllShardLoadByPrefix: top and the metrics count each untagged range and watch once, and no tagged one. They name only the
@@ -57,6 +58,7 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, prefix := range []string{"public/", "public/", "secret/", "public/{web}/"} {
 			if _, err := listKeys(ctx, admin, prefix, client.AtRevision(put(t, admin, "k", ""))); err != nil {
 				t.Fatal(err)
@@ -70,6 +72,7 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 			})
 		}
 		time.Sleep(time.Second)
+
 		nodes, err := c.Connect("ops", client.Config{Token: user.Token}).Admin().Top(ctx)
 		if err != nil {
 			t.Fatal(err)
@@ -78,6 +81,7 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 		if got := view.NewTop(nodes).AllShards; !slices.Equal(got, want) {
 			t.Errorf("top shows %+v, want %+v", got, want)
 		}
+
 		metrics := scrapeMetrics(t, c, user.Token)
 		for _, line := range []string{
 			`kvd_all_shard_requests_total{op="range",prefix="public/*"} 2`, `kvd_all_shard_requests_total{op="range",prefix="(others)"} 1`,

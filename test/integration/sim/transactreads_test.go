@@ -43,6 +43,7 @@ func TestTransactSeesUnresolvedWrite(t *testing.T) {
 				if err != nil {
 					return err
 				}
+
 				got, err = tx.Get(b + "balance")
 				return err
 			})

@@ -17,13 +17,13 @@ import (
 )
 
 // TestTwoWorlds makes the same calls of a user on two clusters, called worlds, which differ only in data that the
-// user may not read. All answers must be the same. Any difference would reveal something about that data.
+// user may not read. All responses must be the same. Any difference would reveal something about that data.
 //
 // In one world, the administrator changes only what the user may know: the keys below app/, which the user can read,
 // write and lock, and the existence of keys below drop/, which the user can only write. In the other world, the
 // administrator also creates and deletes other keys, locks and leases, and writes other values below drop/.
 func TestTwoWorlds(t *testing.T) {
-	seed, answers := seeded.Seed(t), ""
+	seed, responses := seeded.Seed(t), ""
 	for i := range uint64(3) {
 		var quiet, busy []string
 		synctest.Test(t, func(t *testing.T) { quiet = runWorld(t, seed+i, false) })
@@ -36,10 +36,11 @@ func TestTwoWorlds(t *testing.T) {
 		if len(quiet) != len(busy) {
 			t.Fatalf("the watches returned different numbers of events: there are %d answers and events, and %d", len(quiet), len(busy))
 		}
-		answers += strings.Join(quiet, "\n")
+		responses += strings.Join(quiet, "\n")
 	}
+
 	for _, want := range []string{"kv:{key:", "REASON_DENIED", "REASON_LEASE_NOT_FOUND", "succeeded:true", "events:", "prev:", "granted:true", "changed:true"} {
-		if !strings.Contains(answers, want) {
+		if !strings.Contains(responses, want) {
 			t.Errorf("no answer has %s, so the calls do not test enough", want)
 		}
 	}
@@ -51,7 +52,7 @@ const (
 	hiddenSlots   = 3 // slots with leases of the administrator
 )
 
-// runWorld makes all changes and calls in one world, and returns the answers and events that the user got.
+// runWorld makes all changes and requests in one world, and returns the responses and events that the user got.
 func runWorld(t *testing.T, seed uint64, busy bool) []string {
 	c := Start(t, Config{Nodes: 1})
 	defer c.Close()
@@ -62,7 +63,8 @@ func runWorld(t *testing.T, seed uint64, busy bool) []string {
 	if busy {
 		w.secretValue = "1"
 	}
-	var answers []string
+
+	var responses []string
 	for i := range worldSteps {
 		if busy {
 			for range hidden.IntN(3) {
@@ -73,9 +75,9 @@ func runWorld(t *testing.T, seed uint64, busy bool) []string {
 			w.changeVisible(visible)
 			continue
 		}
-		answers = append(answers, fmt.Sprintf("%d: %s", i, w.randomCall(visible)))
+		responses = append(responses, fmt.Sprintf("%d: %s", i, w.randomCall(visible)))
 	}
-	return append(answers, w.watchEvents()...)
+	return append(responses, w.watchEvents()...)
 }
 
 // world is a cluster with access control. The administrator is root, and the user is mallory.
@@ -92,7 +94,7 @@ type world struct {
 	oldestRevision, newestRevision uint64            // oldest and newest revision of a write that mallory may know
 	names                          map[uint64]string // names of leases and lock tokens, see describeNumber
 	leases                         []uint64          // granted to mallory
-	lockTokens                     []uint64          // of locks that mallory has acquired
+	lockTokens                     []uint64          // tokens of the locks that mallory has acquired
 	seq                            uint64            // number of mallory's last attempt to write
 	watchStream                    kvdpb.KV_WatchClient
 	endWatch                       context.CancelFunc
@@ -109,6 +111,7 @@ func newWorld(t *testing.T, c *Cluster) *world {
 		names:       make(map[uint64]string),
 		shardOfTag:  make(map[string]uint32),
 	}
+
 	socket := kvdpb.NewAccessClient(c.connToAddr(net.JoinHostPort("n1", AdminPort)))
 	change := func(a kvdpb.AccessClient, ctx context.Context, change *kvdpb.AccessChange) string {
 		t.Helper()
@@ -118,6 +121,7 @@ func newWorld(t *testing.T, c *Cluster) *world {
 		}
 		return resp.Token
 	}
+
 	var grants []*kvdpb.Grant
 	for _, kind := range []kvdpb.Grant_Kind{kvdpb.Grant_KIND_READ, kvdpb.Grant_KIND_WRITE, kvdpb.Grant_KIND_LOCK} {
 		grants = append(grants, &kvdpb.Grant{Kind: kind, Prefix: []byte("app/")})
@@ -135,6 +139,7 @@ func newWorld(t *testing.T, c *Cluster) *world {
 	w.rootToken, w.userToken = user("root", "admin"), user("mallory", "app")
 	change(kvdpb.NewAccessClient(c.Conn("n1")), w.contextWithToken(w.rootToken),
 		&kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_RIGHTS_ON}})
+
 	for tag := 0; len(w.tags) < 2; tag++ {
 		name := fmt.Sprintf("{%d}", tag)
 		resp := w.putAsRoot("app/"+name+"0", "first")
@@ -143,6 +148,7 @@ func newWorld(t *testing.T, c *Cluster) *world {
 			w.oldestRevision, w.newestRevision = resp.Revision, resp.Revision
 		}
 	}
+
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer "+w.userToken))
 	w.endWatch = cancel
 	var err error
@@ -174,6 +180,7 @@ func (w *world) changeHidden(r *rand.Rand) {
 	if r.IntN(5) == 0 {
 		key = []byte(randomElement(r, "app", "app0", "drop0")) // next to the ranges that mallory may use
 	}
+
 	var err error
 	switch r.IntN(5) {
 	case 0, 1:
@@ -226,6 +233,7 @@ func (w *world) watchEvents() (events []string) {
 			w.t.Fatal(err)
 		}
 	}
+
 	for advanced := map[uint32]bool{}; len(advanced) < 2; { // a shard may confirm that several times
 		resp, err := w.watchStream.Recv()
 		if err != nil {
@@ -239,8 +247,9 @@ func (w *world) watchEvents() (events []string) {
 			events = append(events, fmt.Sprintf("events: %d %s", resp.Header.Shard, w.describe(e)))
 		}
 	}
+
 	slices.Sort(events) // the order between shards is random
 	return events
 }
 
-func randomElement[T any](r *rand.Rand, all ...T) T { return all[r.IntN(len(all))] }
+func randomElement[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }

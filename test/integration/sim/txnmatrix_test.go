@@ -36,8 +36,8 @@ const (
 	faultSlow            nodeFault = "is slow"
 	nodeDownTime                   = 8 * time.Second
 	maxMatrixTime                  = time.Minute
-	// slowNodeDelay is longer than other nodes wait before they ask for the decision, and longer than clients wait
-	// before they check the node.
+	// slowNodeDelay is longer than other nodes wait before they query the decision, and longer than clients wait before they
+	// check the node.
 	slowNodeDelay = 1500 * time.Millisecond
 )
 
@@ -59,11 +59,11 @@ const (
 )
 
 func (c txnCase) String() string {
-	where := "on this node"
+	location := "on this node"
 	if c.onOtherNode {
-		where = "on the other node"
+		location = "on the other node"
 	}
-	return fmt.Sprintf("%s/%s %s/%s", c.step, c.fault, where, c.via)
+	return fmt.Sprintf("%s/%s %s/%s", c.step, c.fault, location, c.via)
 }
 
 // TestTxnMatrix crashes, cuts off or slows down a node, or makes the client disappear, at every step of a transaction
@@ -74,27 +74,28 @@ func TestTxnMatrix(t *testing.T) {
 	for i, step := range twophase.Steps {
 		faults := []txnCase{{step: step, fault: faultClientLeaves}, {step: step, fault: faultSlow}}
 		for k, fault := range []nodeFault{faultCrash, faultCutOff, faultReceivesNothing, faultSendsNothing} {
-			both := []txnCase{{step: step, fault: fault}, {step: step, onOtherNode: true, fault: fault}}
-			one := (i + k) % 2
-			faults = append(faults, unlessShort(both, both[one:one+1])...)
+			variants := []txnCase{{step: step, fault: fault}, {step: step, onOtherNode: true, fault: fault}}
+			chosen := (i + k) % 2
+			faults = append(faults, unlessShort(variants, variants[chosen:chosen+1])...)
 		}
 		for k, x := range faults {
-			one := (i + k) % len(prepareMessages)
-			for _, via := range unlessShort(prepareMessages, prepareMessages[one:one+1]) {
+			chosen := (i + k) % len(prepareMessages)
+			for _, via := range unlessShort(prepareMessages, prepareMessages[chosen:chosen+1]) {
 				x.via = via
 				cells = append(cells, x)
 			}
 		}
 	}
+
 	var (
-		all     sync.WaitGroup
+		workers sync.WaitGroup
 		next    atomic.Int64
 		mu      sync.Mutex // guards what follows
 		results = map[string]int{}
 		slowest time.Duration
 	)
 	for range 2 {
-		all.Go(func() {
+		workers.Go(func() {
 			for i := next.Add(1) - 1; int(i) < len(cells); i = next.Add(1) - 1 {
 				t.Run(cells[i].String(), func(t *testing.T) {
 					dir := t.TempDir()
@@ -109,7 +110,8 @@ func TestTxnMatrix(t *testing.T) {
 			}
 		})
 	}
-	all.Wait()
+	workers.Wait()
+
 	t.Logf("%d cases; results of the clients: %v; all were resolved within %v", len(cells), results, slowest)
 	if !t.Failed() && len(results) < 2 {
 		t.Errorf("all cases had the same result: %v", results)
@@ -138,6 +140,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	})
 	defer c.Close()
 	c.WaitReady(recoverTimeout, c.Names()...)
+
 	reader := c.Connect("reader", client.Config{})
 	writers := x.connectWriters(t, c, reader)
 	repeat := x.via == viaSharedRound
@@ -146,6 +149,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	} else {
 		armed.Store(true)
 	}
+
 	var writing sync.WaitGroup
 	for _, w := range writers {
 		writing.Go(func() {
@@ -156,6 +160,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 		})
 	}
 	writing.Wait()
+
 	var start time.Time
 	select {
 	case start = <-reached:
@@ -170,6 +175,7 @@ func (x txnCase) run(t *testing.T, dir string) (end string, took time.Duration) 
 	if c.Metric("n1", "kvd_txn_prepares_total", x.via) == 0 {
 		t.Errorf("no prepare was sent via %s", x.via)
 	}
+
 	x.fault.repair(c, victim)
 	c.AwaitRecovery(recoverTimeout)
 	for _, w := range writers {
@@ -291,8 +297,8 @@ func awaitNoTxns(t *testing.T, cl *client.Client, start time.Time) time.Duration
 // cleanupTime is how long after the last transaction its records are deleted.
 const cleanupTime = 3 * time.Second
 
-// checkNoTxnRecords stops the nodes and checks their data files. Of transactions over several shards, only one record
-// for each other shard may be left. It has the lowest transaction number that this shard may still use as anchor.
+// checkNoTxnRecords stops the nodes and checks their data files. Cross-shard transactions may leave only one record for
+// each other shard. It has the lowest transaction number that this shard may still use as anchor.
 func checkNoTxnRecords(t *testing.T, c *Cluster, dir string, shards int) {
 	t.Helper()
 	time.Sleep(cleanupTime)
@@ -309,6 +315,7 @@ func checkNoTxnRecordsIn(t *testing.T, dir string, shards int) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, kind := range []store.RecordKind{store.Intents, store.Decisions} {
 			anchors := 0
 			if err := st.Records(kind).Each(func(key string, value []byte) error {
@@ -324,6 +331,7 @@ func checkNoTxnRecordsIn(t *testing.T, dir string, shards int) {
 				t.Error(err)
 			}
 		}
+
 		if err := st.Close(); err != nil {
 			t.Error(err)
 		}

@@ -29,24 +29,26 @@ func TestOnlyExecutedBranchCounts(t *testing.T) {
 			noError(t, err)
 		}
 
-		for rejection, bad := range map[error]client.Op{
+		for rejection, rejectedOp := range map[error]client.Op{
 			client.ErrLeaseNotFound: client.OpPut(prefix, nil, client.WithLease(lease)),
 			client.ErrTooManyKeys:   client.OpDeleteRange(client.Prefix(prefix)),
 		} {
 			for i := range 8 {
-				anchor, holds, badThen := uint32(1+i&1), i&2 != 0, i&4 != 0
+				anchor := uint32(1 + i&1)
+				holds := i&2 != 0
+				rejectedInThen := i&4 != 0
 				key := fmt.Sprint(tagOnShard(m, anchor), rejection, i)
 				mark := client.OpPut(key, nil)
-				txn := client.Txn{If: []client.Compare{client.IfExists(key)}, Then: []client.Op{mark}, Else: []client.Op{mark, bad}}
+				txn := client.Txn{If: []client.Compare{client.IfExists(key)}, Then: []client.Op{mark}, Else: []client.Op{mark, rejectedOp}}
 				if holds {
 					txn.If[0] = client.IfMissing(key)
 				}
-				if badThen {
+				if rejectedInThen {
 					txn.Then, txn.Else = txn.Else, txn.Then
 				}
 
 				var wantTxn, wantGet error
-				if holds == badThen {
+				if holds == rejectedInThen {
 					wantTxn, wantGet = rejection, client.ErrNotFound
 				}
 				if _, err := cl.Txn(t.Context(), txn); !errors.Is(err, wantTxn) {

@@ -31,16 +31,18 @@ func TestTxnsOfLostShard(t *testing.T) {
 		}})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		reader := c.Connect("reader", client.Config{})
 		m, err := reader.Admin().ClusterMap(timeoutContext(t, recoverTimeout))
 		if err != nil {
 			t.Fatal(err)
 		}
-		own := check.KeyPerShard(m, "key")
-		keys := []string{own[1], own[2]} // shard 1 is the anchor
+		keyByShard := check.KeyPerShard(m, "key")
+		keys := []string{keyByShard[1], keyByShard[2]} // shard 1 is the anchor
 		if len(slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.Shards[0].Replicas, m.Shards[1].Replicas))))) != 4 {
 			t.Fatalf("the shards are on the same nodes: %v", m.Shards)
 		}
+
 		lost := majorityToLose(m.Shards[0].Replicas, m.Shards[1].Replicas)
 		lose.Store(&lost)
 		txnCtx, endTxn := context.WithTimeout(t.Context(), 10*time.Second)
@@ -50,21 +52,24 @@ func TestTxnsOfLostShard(t *testing.T) {
 		}}); err == nil {
 			t.Error("a shard without a quorum has decided the transaction")
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		all, err := reader.Admin().PendingTxns(ctx)
-		if len(all) != 1 || all[0].State != client.TxnPrepared || all[0].Shard != 2 || !slices.Equal(all[0].Keys, keys[1:]) {
-			t.Errorf("the transactions in progress are %+v", all)
+		pending, err := reader.Admin().PendingTxns(ctx)
+		if len(pending) != 1 || pending[0].State != client.TxnPrepared || pending[0].Shard != 2 || !slices.Equal(pending[0].Keys, keys[1:]) {
+			t.Errorf("the transactions in progress are %+v", pending)
 		}
 		if err == nil || !strings.Contains(err.Error(), "shard 1: ") || strings.Contains(err.Error(), "shard 2: ") {
 			t.Errorf("the error of the list is %v", err)
 		}
+
 		ctx, cancel = context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		resolved, err := reader.Admin().ResolveTxns(ctx)
-		if len(resolved) != 1 || resolved[0].ID != all[0].ID || !resolved[0].Silent || err == nil || strings.Contains(err.Error(), "shard 2: ") {
+		if len(resolved) != 1 || resolved[0].ID != pending[0].ID || !resolved[0].Silent || err == nil || strings.Contains(err.Error(), "shard 2: ") {
 			t.Errorf("resolved: %+v, %v", resolved, err)
 		}
+
 		c.Net.Heal()
 		awaitNoTxns(t, reader, time.Now())
 	})
@@ -100,15 +105,17 @@ func TestStalenessOfTxns(t *testing.T) {
 		}})
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
+
 		cl := c.Connect("app", client.Config{})
 		ctx := timeoutContext(t, recoverTimeout)
 		m, err := cl.Admin().ClusterMap(ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
-		own := check.KeyPerShard(m, "key")
-		keys, others := []string{own[1], own[2]}, check.KeyPerShard(m, "other")
+		keyByShard := check.KeyPerShard(m, "key")
+		keys, others := []string{keyByShard[1], keyByShard[2]}, check.KeyPerShard(m, "other")
 		time.Sleep(time.Second) // let all replicas catch up
+
 		slow.Store(true)
 		old := 0
 		for i := range 5 {
@@ -125,6 +132,7 @@ func TestStalenessOfTxns(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
+
 				called := time.Now()
 				res, err := cl.GetMany(ctx, keys, client.Stale())
 				if err != nil {
@@ -142,6 +150,7 @@ func TestStalenessOfTxns(t *testing.T) {
 				time.Sleep(7 * time.Millisecond)
 			}
 		}
+
 		if old == 0 {
 			t.Error("no read came before the shards had executed the transaction")
 		}

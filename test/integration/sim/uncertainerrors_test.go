@@ -20,6 +20,7 @@ func TestTransactKeepsUncertainError(t *testing.T) {
 					<-ctx.Done()
 					return want
 				}
+
 				_, err := tx.Get("key")
 				noError(t, err)
 				put(t, cl, "key", "new")

@@ -46,12 +46,13 @@ func (v *virtualClock) exitIfStuck(limit, longest time.Duration, command string)
 				return
 			case <-time.After(limit):
 			}
+
 			now := v.seconds.Load()
 			if now == last || now > uint64(longest/time.Second) {
-				all := goroutineStacks()
-				_, _ = os.Stderr.Write(all)
+				stacks := goroutineStacks()
+				_, _ = os.Stderr.Write(stacks)
 				fmt.Fprintf(os.Stderr, "\nthe virtual clock of a run was at %d s, and %v later at %d s; virtual time waits for:\n\n%s\nto repeat: %s\n",
-					last, limit, now, runningInBubble(all), command)
+					last, limit, now, runningInBubble(stacks), command)
 				os.Exit(2)
 			}
 			last = now
@@ -73,9 +74,9 @@ func goroutineStacks() []byte {
 }
 
 // runningInBubble returns the stacks of goroutines that prevent virtual time from passing.
-func runningInBubble(all []byte) []byte {
+func runningInBubble(stacks []byte) []byte {
 	var out [][]byte
-	for g := range bytes.SplitSeq(all, []byte("\n\n")) {
+	for g := range bytes.SplitSeq(stacks, []byte("\n\n")) {
 		head, _, _ := bytes.Cut(g, []byte("\n"))
 		if bytes.Contains(head, []byte("synctest bubble")) && !bytes.Contains(head, []byte("(durable)")) {
 			out = append(out, g)
@@ -93,15 +94,16 @@ func TestRunningInBubble(t *testing.T) {
 	found.Go(func() { // outside the bubble, where time passes
 		defer mu.Unlock()
 		for began := time.Now(); time.Since(began) < 10*time.Second; {
-			all := goroutineStacks()
-			got := runningInBubble(all)
-			if bytes.Contains(got, []byte("waitsForMutex")) && bytes.Contains(all, []byte("waitsForChannel")) &&
+			stacks := goroutineStacks()
+			got := runningInBubble(stacks)
+			if bytes.Contains(got, []byte("waitsForMutex")) && bytes.Contains(stacks, []byte("waitsForChannel")) &&
 				!bytes.Contains(got, []byte("waitsForChannel")) {
 				return
 			}
 		}
 		t.Errorf("of\n%s\nawake are\n%s", goroutineStacks(), runningInBubble(goroutineStacks()))
 	})
+
 	synctest.Test(t, func(t *testing.T) {
 		asleep := make(chan struct{})
 		go waitsForChannel(asleep)

@@ -40,16 +40,18 @@ func TestManyInitialWatches(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer cl.Close()
+
 		const keys, watches = 6, 1000
 		for i := range keys {
 			if _, err := cl.Put(t.Context(), fmt.Sprint("k/", i), make([]byte, 1000)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		var all sync.WaitGroup
+
+		var watchers sync.WaitGroup
 		var loaded atomic.Int64
 		for range watches {
-			all.Go(func() {
+			watchers.Go(func() {
 				for u, err := range cl.Watch(timeoutContext(t, 10*time.Second), client.Prefix("k/"), client.Initial()) {
 					if err == nil && len(u.Events) == keys {
 						loaded.Add(1)
@@ -58,7 +60,7 @@ func TestManyInitialWatches(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+		watchers.Wait()
 		if got := loaded.Load(); got != watches {
 			t.Errorf("%d watches got their initial keys, want %d", got, watches)
 		}

@@ -34,6 +34,7 @@ func TestIdleWatchOutlivesCompaction(t *testing.T) {
 				defer cancel()
 				cl := cluster.Connect("client", client.Config{})
 				put(t, cl, "idle", "0")
+
 				received := make(chan error, 1)
 				go func() {
 					for u, err := range cl.Watch(ctx, client.Key("idle")) {
@@ -45,6 +46,7 @@ func TestIdleWatchOutlivesCompaction(t *testing.T) {
 					}
 				}()
 				time.Sleep(time.Second)
+
 				for i := range 100 {
 					put(t, cl, "busy", fmt.Sprint(i))
 					time.Sleep(100 * time.Millisecond)
@@ -54,6 +56,7 @@ func TestIdleWatchOutlivesCompaction(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
+
 				cluster.Crash("n1")
 				cluster.StartNode("n1")
 				put(t, cl, "idle", "1")
@@ -73,6 +76,7 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 		defer c.Close()
 		c.WaitReady(recoverTimeout, c.Names()...)
 		cl := c.Connect("app", client.Config{})
+
 		addShard := func(want ...uint32) {
 			t.Helper()
 			if _, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 1}, false); err != nil {
@@ -88,6 +92,7 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 			t.Fatal(err)
 		}
 		quiet, busy := check.KeyPerShard(m, "quiet/")[2], check.KeyPerShard(m, "busy/")[1]
+
 		received := make(chan string)
 		watcher := c.Connect("watcher", client.Config{})
 		go func() {
@@ -104,6 +109,7 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 				}
 			}
 		}()
+
 		write := func(value string) {
 			t.Helper()
 			put(t, cl, quiet, value)
@@ -111,6 +117,7 @@ func TestQuietWatchOutlivesMove(t *testing.T) {
 				t.Fatalf("the watch returned %q, want %q", got, value)
 			}
 		}
+
 		time.Sleep(time.Second)
 		write("before")
 		for range 180 { // 15 minutes

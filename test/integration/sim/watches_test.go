@@ -54,6 +54,7 @@ func TestWatchDelay(t *testing.T) {
 				})
 			}
 			time.Sleep(time.Second)
+
 			cl := c.Connect(fmt.Sprint("writer", off), client.Config{})
 			var revisions []uint64
 			for n := range 100 {
@@ -63,13 +64,14 @@ func TestWatchDelay(t *testing.T) {
 			time.Sleep(time.Second)
 			cancel()
 			watchers.Wait()
+
 			worst := time.Duration(0)
 			for _, rev := range revisions {
-				one, all := received[0][rev], received[1][rev]
-				if one.IsZero() || all.IsZero() {
-					t.Fatalf("the watch of one shard returned %d at %v, and that of all shards at %v", rev, one, all)
+				singleShard, allShards := received[0][rev], received[1][rev]
+				if singleShard.IsZero() || allShards.IsZero() {
+					t.Fatalf("the watch of one shard returned %d at %v, and that of all shards at %v", rev, singleShard, allShards)
 				}
-				worst = max(worst, all.Sub(one))
+				worst = max(worst, allShards.Sub(singleShard))
 			}
 			t.Logf("with a clock that is %v off, a watch of three shards is up to %v later than that of one", off, worst)
 			if worst > maxDelay {
@@ -99,6 +101,7 @@ func TestProgressWithSkewedClocks(t *testing.T) {
 				}
 			}
 			cancel()
+
 			if updates != 5 {
 				t.Errorf("with the clock of %s ahead, there were %d updates in 5.5 s, want 5", name, updates)
 			}
@@ -115,6 +118,7 @@ func TestWatchInitial(t *testing.T) {
 		for i := range 2500 {
 			put(t, cl, fmt.Sprintf("i/%04d", i), "0")
 		}
+
 		writing, stop := context.WithCancel(ctx)
 		defer stop()
 		var writer sync.WaitGroup
@@ -129,6 +133,7 @@ func TestWatchInitial(t *testing.T) {
 			}
 		})
 		time.Sleep(50 * time.Millisecond)
+
 		var got map[string]client.KeyValue
 		var began, last uint64
 		last = 1 << 62
@@ -149,6 +154,7 @@ func TestWatchInitial(t *testing.T) {
 					delete(got, e.KV.Key)
 				}
 			}
+
 			if u.Initial && began == 0 {
 				began = u.Revision
 				if began != 0 {
@@ -163,6 +169,7 @@ func TestWatchInitial(t *testing.T) {
 				break
 			}
 		}
+
 		want := map[string]client.KeyValue{}
 		for kv, err := range cl.Range(ctx, client.Prefix("i/")) {
 			if err != nil {
@@ -191,9 +198,10 @@ func TestSlowWatch(t *testing.T) {
 				revisions = append(revisions, put(t, cl, fmt.Sprintf("s/%d", i%50), "value"))
 			}
 		}
+
 		var received []uint64
 		after := began
-		watch := func(each func(n int)) (err error) {
+		watch := func(onUpdate func(n int)) (err error) {
 			for u, err := range cl.Watch(ctx, client.Prefix("s/"), client.Buffer(buffer), client.FromRevision(after+1)) {
 				if err != nil {
 					return err
@@ -202,13 +210,14 @@ func TestSlowWatch(t *testing.T) {
 					received = append(received, e.KV.ModRevision)
 				}
 				after = u.Revision
-				each(len(received))
+				onUpdate(len(received))
 				if len(received) == len(revisions) {
 					return nil
 				}
 			}
 			return nil
 		}
+
 		revisions = append(revisions, put(t, cl, "s/first", ""))
 		err := watch(func(n int) {
 			if n == 1 {
@@ -219,6 +228,7 @@ func TestSlowWatch(t *testing.T) {
 		if !errors.Is(err, client.ErrSlowWatch) || !errors.As(err, &slow) || slow.Revision < after || len(received) >= len(revisions) {
 			t.Fatalf("after %d of %d: %v", len(received), len(revisions), err)
 		}
+
 		after = slow.Revision
 		if err := watch(func(int) { time.Sleep(time.Second) }); err != nil {
 			t.Fatalf("after %d of %d: %v", len(received), len(revisions), err)
@@ -237,6 +247,7 @@ func TestWatchOfManyShards(t *testing.T) {
 		c := Start(t, Config{Shards: shards, Latency: time.Millisecond})
 		defer c.Close()
 		c.WaitReady(time.Minute, c.Names()...)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		received := make(chan string, 4*shards)
 		var watcher sync.WaitGroup
@@ -254,6 +265,7 @@ func TestWatchOfManyShards(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		put(t, w, "first", "")
 		<-received
+
 		names := c.Names()
 		c.Crash(names[0])
 		c.Crash(names[1])
@@ -262,6 +274,7 @@ func TestWatchOfManyShards(t *testing.T) {
 		for i := range 3 * shards {
 			put(t, w, fmt.Sprint(i), "")
 		}
+
 		acknowledged := time.Now()
 		for range 3 * shards {
 			<-received
@@ -288,7 +301,8 @@ func TestWatchLargePrevs(t *testing.T) {
 		if _, err := cl.DeleteRange(ctx, "{p}/", "{p}0"); err != nil {
 			t.Fatal(err)
 		}
-		deleted, with := 0, 0
+
+		deleted, withPrev := 0, 0
 		for u, err := range cl.Watch(ctx, client.Prefix("{p}/"), client.DeletesOnly(), client.WithPrev(), client.FromRevision(began+1)) {
 			if err != nil {
 				t.Fatalf("after %d: %v", deleted, err)
@@ -296,15 +310,15 @@ func TestWatchLargePrevs(t *testing.T) {
 			for _, e := range u.Events {
 				deleted++
 				if e.Prev != nil {
-					with++
+					withPrev++
 				}
 			}
 			if deleted == keys {
 				break
 			}
 		}
-		if with != 4 {
-			t.Errorf("%d of %d events have their old value, want 4", with, keys)
+		if withPrev != 4 {
+			t.Errorf("%d of %d events have their old value, want 4", withPrev, keys)
 		}
 	})
 }
@@ -320,12 +334,14 @@ func TestWatchCompacted(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		watch := func(from uint64) (client.Update, error) {
 			for u, err := range cl.Watch(ctx, client.Prefix("c/"), client.FromRevision(from)) {
 				return u, err
 			}
 			return client.Update{}, errors.New("the watch ended without an error")
 		}
+
 		var compacted *client.CompactedError
 		if _, err := watch(first); !errors.As(err, &compacted) || compacted.Oldest != oldest {
 			t.Errorf("from before: %v; want the oldest to be %d", err, oldest)
@@ -340,7 +356,7 @@ func TestWatchCompacted(t *testing.T) {
 	})
 }
 
-// TestWatchEnds checks that a watch ends with its context and with its client, and that invalid options are refused.
+// TestWatchEnds checks that a watch ends with its context and with its client, and that invalid options are rejected.
 func TestWatchEnds(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *Cluster, cl *client.Client) {
 		first := func(ctx context.Context, cl *client.Client, opts ...client.WatchOption) error {
@@ -349,11 +365,13 @@ func TestWatchEnds(t *testing.T) {
 			}
 			return nil
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if err := first(ctx, cl, client.Key("none")); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("at the deadline: %v", err)
 		}
+
 		other := c.Connect("other", client.Config{})
 		time.AfterFunc(time.Second, func() { _ = other.Close() })
 		if err := first(t.Context(), other, client.Prefix("")); !errors.Is(err, client.ErrClosed) {
@@ -370,6 +388,7 @@ func TestWatchEnds(t *testing.T) {
 		if _, err := other.NewCache(ctx, ""); !errors.Is(err, client.ErrClosed) {
 			t.Errorf("cache of a closed client: %v", err)
 		}
+
 		for _, opts := range [][]client.WatchOption{
 			{client.Key("")},
 			{client.Key("a"), client.Prefix("a")},
@@ -399,6 +418,7 @@ func TestManyWatches(t *testing.T) {
 		for i := range clients {
 			clients[i] = c.Connect(fmt.Sprint("client", i), client.Config{})
 		}
+
 		var ready, done sync.WaitGroup
 		watch := func(i int, key string) {
 			ready.Add(1)
@@ -422,6 +442,7 @@ func TestManyWatches(t *testing.T) {
 				}
 			})
 		}
+
 		for i := range keys {
 			watch(i, fmt.Sprintf("m/%d", i))
 		}
@@ -429,6 +450,7 @@ func TestManyWatches(t *testing.T) {
 			watch(i, "m/same")
 		}
 		ready.Wait()
+
 		put(t, clients[0], "m/same", "m/same")
 		for i := range keys {
 			key := fmt.Sprintf("m/%d", i)

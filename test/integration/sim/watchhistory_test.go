@@ -65,6 +65,7 @@ func (f *resumingWatcher) run(ctx context.Context, end *atomic.Uint64) error {
 				}
 				f.events = append(f.events, newEventRecord(e))
 			}
+
 			if u.Revision < f.completeUpTo {
 				return fmt.Errorf("the watch goes back from %d to %d", f.completeUpTo, u.Revision)
 			}
@@ -78,24 +79,24 @@ func (f *resumingWatcher) run(ctx context.Context, end *atomic.Uint64) error {
 }
 
 // committedEvents returns all events of the keys after a revision, in order, from the history of the keys.
-func committedEvents(ctx context.Context, cl *client.Client, keys []string, after uint64) (all []eventRecord, err error) {
+func committedEvents(ctx context.Context, cl *client.Client, keys []string, after uint64) (events []eventRecord, err error) {
 	for _, key := range keys {
-		first := len(all)
+		first := len(events)
 		for v, err := range cl.History(ctx, key) {
 			if err != nil {
 				return nil, err
 			}
-			if len(all) > first {
-				all[len(all)-1].prev = string(v.Value)
+			if len(events) > first {
+				events[len(events)-1].prev = string(v.Value)
 			}
 			if v.ModRevision <= after {
 				break
 			}
-			all = append(all, eventRecord{revision: v.ModRevision, key: key, value: string(v.Value), deleted: v.Deleted})
+			events = append(events, eventRecord{revision: v.ModRevision, key: key, value: string(v.Value), deleted: v.Deleted})
 		}
 	}
-	slices.SortFunc(all, eventRecord.compare)
-	return all, nil
+	slices.SortFunc(events, eventRecord.compare)
+	return events, nil
 }
 
 // TestWatchEqualsHistory checks that watches return exactly the committed changes, in order, while nodes and links
@@ -110,6 +111,7 @@ func TestWatchEqualsHistory(t *testing.T) {
 		c.WaitReady(20*time.Second, c.Names()...)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
+
 		var keys []string
 		for i := range 40 {
 			keys = append(keys, fmt.Sprintf("w/%d/%d", i%4, i))
@@ -123,6 +125,7 @@ func TestWatchEqualsHistory(t *testing.T) {
 			return kv.Revision
 		}
 		began := currentRevision()
+
 		writing, stop := context.WithCancel(ctx)
 		var writers, followers sync.WaitGroup
 		for i := range 4 {
@@ -139,6 +142,7 @@ func TestWatchEqualsHistory(t *testing.T) {
 				}
 			})
 		}
+
 		filters := []struct {
 			opts []client.WatchOption
 			want func(eventRecord) bool
@@ -152,12 +156,13 @@ func TestWatchEqualsHistory(t *testing.T) {
 			}, false},
 			{[]client.WatchOption{client.Prefix("w/"), client.PutsOnly(), client.Buffer(2000)}, func(s eventRecord) bool { return !s.deleted }, false},
 		}
+
 		var end atomic.Uint64
-		all := make([]*resumingWatcher, 2*len(filters))
+		watches := make([]*resumingWatcher, 2*len(filters))
 		watcher := c.Connect("watcher", client.Config{})
-		for i := range all {
+		for i := range watches {
 			f := &resumingWatcher{cl: watcher, opts: filters[i/2].opts, completeUpTo: began, rng: rand.New(rand.NewPCG(seed, uint64(100+i)))}
-			all[i] = f
+			watches[i] = f
 			followers.Go(func() {
 				time.Sleep(time.Duration(i) * 5 * time.Second) // so that some watches begin with past changes
 				for {
@@ -172,6 +177,7 @@ func TestWatchEqualsHistory(t *testing.T) {
 				}
 			})
 		}
+
 		for start := time.Now(); time.Since(start) < duration; {
 			injectRandomFault(c, rng)
 		}
@@ -180,12 +186,13 @@ func TestWatchEqualsHistory(t *testing.T) {
 		writers.Wait()
 		end.Store(currentRevision())
 		followers.Wait()
+
 		want, err := committedEvents(ctx, reader, keys, began)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Logf("%d changes", len(want))
-		for i, f := range all {
+		for i, f := range watches {
 			var expected []eventRecord
 			for _, s := range want {
 				if filters[i/2].want(s) {
@@ -224,6 +231,7 @@ func injectRandomFault(c *Cluster, rng *rand.Rand) {
 	name := names[rng.IntN(len(names))]
 	other := names[(slices.Index(names, name)+1)%len(names)]
 	duration := time.Duration(1+rng.IntN(3000)) * time.Millisecond
+
 	switch rng.IntN(5) {
 	case 0:
 		c.Crash(name)
@@ -243,5 +251,6 @@ func injectRandomFault(c *Cluster, rng *rand.Rand) {
 		time.Sleep(duration)
 		c.JumpClock(name, -d)
 	}
+
 	time.Sleep(time.Duration(rng.IntN(5000)) * time.Millisecond)
 }

@@ -42,22 +42,25 @@ func TestWatchFromPresent(t *testing.T) {
 				}
 			})
 		}
+
 		keysAt := func(revision uint64) map[string]uint64 {
-			all := map[string]uint64{}
+			modRevisions := map[string]uint64{}
 			for kv, err := range cl.Range(ctx, client.Prefix("p/"), client.AtRevision(revision)) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				all[kv.Key] = kv.ModRevision
+				modRevisions[kv.Key] = kv.ModRevision
 			}
-			return all
+			return modRevisions
 		}
+
 		// One shard is far away, so its part of the watch begins later.
 		watcher := c.Connect("watcher", client.Config{})
 		c.Net.SetLatency("watcher", "n1", 10*time.Millisecond)
 		// With a slow link, a transaction is acknowledged some time before the other shards have executed it.
 		c.Net.SetLatency("n2", "n3", 5*time.Millisecond)
 		c.Net.SetLatency("n3", "n2", 5*time.Millisecond)
+
 		for range unlessShort(60, 15) {
 			time.Sleep(time.Duration(seed%7+1) * time.Millisecond)
 			called := time.Now()
@@ -78,6 +81,7 @@ func TestWatchFromPresent(t *testing.T) {
 						state[e.KV.Key] = e.KV.ModRevision
 					}
 				}
+
 				if state == nil {
 					first, state = u.Revision, keysAt(u.Revision)
 				}
@@ -86,6 +90,7 @@ func TestWatchFromPresent(t *testing.T) {
 					break
 				}
 			}
+
 			if want := keysAt(last); !maps.Equal(state, want) {
 				t.Errorf("the keys at %d with the later updates give %v, but there are %v at %d", first, state, want, last)
 			}

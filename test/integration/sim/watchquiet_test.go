@@ -32,6 +32,7 @@ func TestWatchersShareProgress(t *testing.T) {
 				}
 			})
 		}
+
 		wantEvent := func(want string, within time.Duration) {
 			t.Helper()
 			select {

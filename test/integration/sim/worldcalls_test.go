@@ -27,11 +27,11 @@ type callGenerator struct {
 	world    *world
 	ctx      context.Context
 	tag      string
-	prefixes []string // of its keys
+	prefixes []string // key prefixes to draw from
 	header   *kvdpb.Header
 }
 
-// randomCall makes a random call as mallory, and returns the request and the answer as text.
+// randomCall makes a random request as mallory, and returns the request and the response as text.
 func (w *world) randomCall(r *rand.Rand) string {
 	tag := randomElement(r, w.tags...)
 	// In half of the calls, mallory uses only keys with full access.
@@ -43,7 +43,7 @@ func (w *world) randomCall(r *rand.Rand) string {
 		callGenerator.callLease, callGenerator.callLock, callGenerator.callLock, callGenerator.operatorLists)(d)
 }
 
-// callAndDescribe makes a unary call, and returns the request and the answer as text.
+// callAndDescribe makes a unary request, and returns the request and the response as text.
 func callAndDescribe[Q, A proto.Message](d callGenerator, call func(context.Context, Q, ...grpc.CallOption) (A, error), req Q) string {
 	asked := d.world.describe(req)
 	resp, err := call(d.ctx, req)
@@ -101,12 +101,14 @@ func (d callGenerator) callBatch() string {
 		default:
 			op.Op = &kvdpb.WriteOp_Lock{Lock: d.randomLockOp()}
 		}
+
 		// The operations of a message have no order, so each must have its own key.
 		if key := string(op.GetPut().GetKey()) + string(op.GetDelete().GetKey()); !used[key] {
 			req.Writes = append(req.Writes, op)
 			used[key] = key != ""
 		}
 	}
+
 	for range d.IntN(4) {
 		req.Gets = append(req.Gets, &kvdpb.GetOp{Key: d.randomKey(), Instant: d.IntN(3) == 0})
 	}
@@ -155,10 +157,13 @@ func (d callGenerator) callTxn() string {
 			c.Target = &kvdpb.Compare_Version{Version: d.Uint64N(3)}
 		default:
 			start, end := d.randomRange()
-			c.Key, c.Relation, c.Target = start, 0, &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: end, Since: d.world.newestRevision}}
+			c.Key = start
+			c.Relation = 0
+			c.Target = &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: end, Since: d.world.newestRevision}}
 		}
 		req.Compares = append(req.Compares, c)
 	}
+
 	req.Then, req.Otherwise = d.randomTxnOps(), d.randomTxnOps()
 	if d.IntN(8) == 0 {
 		req.Fences = []*kvdpb.Fence{{Name: d.randomKey(), Token: d.randomLockToken()}}
@@ -191,16 +196,17 @@ func (d callGenerator) callRange() string {
 	start, end := d.randomRange()
 	return callAndDescribe(d, func(ctx context.Context, req *kvdpb.RangeRequest, _ ...grpc.CallOption) (*kvdpb.RangeResponse, error) {
 		s, err := d.world.kvClient.Range(ctx, req)
-		all := new(kvdpb.RangeResponse)
+		merged := new(kvdpb.RangeResponse)
 		for err == nil {
 			var page *kvdpb.RangeResponse
 			page, err = s.Recv()
 			if err == nil {
-				proto.Merge(all, page)
+				proto.Merge(merged, page)
 			}
 		}
+
 		if errors.Is(err, io.EOF) {
-			return all, nil
+			return merged, nil
 		}
 		return nil, err
 	}, &kvdpb.RangeRequest{
@@ -245,8 +251,7 @@ func (d callGenerator) callDeleteRange() string {
 	return callAndDescribe(d, d.world.kvClient.DeleteRange, &kvdpb.DeleteRangeRequest{Header: d.header, Start: start, End: end, Limit: d.Uint32N(3)})
 }
 
-// callSettle makes an attempt to write, and then asks for its outcome. The second request may name another key of the same
-// slot.
+// callSettle attempts a write, and then queries its outcome. The second request may name another key of the same slot.
 func (d callGenerator) callSettle() string {
 	d.world.seq++
 	attempt := &kvdpb.Attempt{ClientId: 5, Seq: d.world.seq, FirstRev: d.world.newestRevision}
@@ -281,6 +286,7 @@ func (d callGenerator) callLease() string {
 			}
 			return resp, err
 		}, req)
+
 	case 1:
 		return callAndDescribe(d, d.world.leaseClient.Revoke, &kvdpb.LeaseRevokeRequest{Lease: id})
 	case 2:
@@ -339,8 +345,8 @@ func (d callGenerator) operatorLists() string {
 	return callAndDescribe(d, d.world.kvClient.ListTxns, &kvdpb.ListTxnsRequest{Header: d.header})
 }
 
-// varyingFields are fields of answers that may differ between the worlds. They depend only on clocks, and on numbers
-// that all users of a shard share.
+// varyingFields are response fields that may differ between the worlds. They depend only on clocks, and on numbers that
+// all users of a shard share.
 var varyingFields = map[protoreflect.Name]bool{"header": true, "present": true, "since": true, "left_ms": true}
 
 // largeNumber matches a revision, or an id made from one, in an error message.
@@ -367,6 +373,7 @@ func (w *world) describeValue(b *strings.Builder, v protoreflect.Value, f protor
 			}
 		}
 		b.WriteString("}")
+
 	case protoreflect.List:
 		b.WriteString("[")
 		for i := range x.Len() {
@@ -374,6 +381,7 @@ func (w *world) describeValue(b *strings.Builder, v protoreflect.Value, f protor
 			b.WriteString(" ")
 		}
 		b.WriteString("]")
+
 	case uint64:
 		w.describeNumber(b, x, f.Name())
 	case protoreflect.EnumNumber:

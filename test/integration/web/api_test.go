@@ -21,6 +21,7 @@ func TestKeys(t *testing.T) {
 		if key == "/" {
 			path = "/v1/keys/%2F"
 		}
+
 		call(t, http.MethodPut, addr, path, value).wantStatus(t, http.StatusOK)
 		if got := call(t, http.MethodGet, addr, path, "").wantStatus(t, http.StatusOK); got.body != value {
 			t.Errorf("%q has %q, want %q", key, got.body, value)
@@ -28,6 +29,7 @@ func TestKeys(t *testing.T) {
 		if got := call(t, http.MethodGet, addr, "/v1/keys?key="+url.QueryEscape(key), "").wantStatus(t, http.StatusOK); got.body != value {
 			t.Errorf("%q as a parameter has %q, want %q", key, got.body, value)
 		}
+
 		var deleted view.DeleteResponse
 		call(t, http.MethodDelete, addr, path, "").wantStatus(t, http.StatusOK).decodeInto(t, &deleted)
 		if deleted.Deleted != 1 {
@@ -45,14 +47,16 @@ func TestConditionalWrites(t *testing.T) {
 	etag := first.Header.Get("ETag")
 	call(t, http.MethodGet, addr, "/v1/keys/a", "", "If-None-Match", etag).wantStatus(t, http.StatusNotModified)
 	second := call(t, http.MethodPut, addr, "/v1/keys/a", "2", "If-Match", etag).wantStatus(t, http.StatusOK)
-	refused := struct {
+
+	rejection := struct {
 		Error struct{ Reason, Message string }
 	}{}
-	call(t, http.MethodDelete, addr, "/v1/keys/a", "", "If-Match", etag).wantStatus(t, http.StatusPreconditionFailed).decodeInto(t, &refused)
-	if refused.Error.Reason != "condition_failed" || refused.Error.Message == "" {
-		t.Errorf("refused with %+v", refused)
+	call(t, http.MethodDelete, addr, "/v1/keys/a", "", "If-Match", etag).wantStatus(t, http.StatusPreconditionFailed).decodeInto(t, &rejection)
+	if rejection.Error.Reason != "condition_failed" || rejection.Error.Message == "" {
+		t.Errorf("refused with %+v", rejection)
 	}
 	call(t, http.MethodDelete, addr, "/v1/keys/a", "", "If-Match", second.Header.Get("ETag")).wantStatus(t, http.StatusOK)
+
 	call(t, http.MethodPut, addr, "/v1/keys/a", "3", "If-Match", "*").wantStatus(t, http.StatusPreconditionFailed) // the key does not exist
 	call(t, http.MethodDelete, addr, "/v1/keys/a", "", "If-Match", "*").wantStatus(t, http.StatusPreconditionFailed)
 	call(t, http.MethodPut, addr, "/v1/keys/a", "3").wantStatus(t, http.StatusOK)
@@ -61,7 +65,7 @@ func TestConditionalWrites(t *testing.T) {
 		t.Errorf("the key has %q with the ETag %s, want that of the write, %s", got.body, got.Header.Get("ETag"), third)
 	}
 
-	// nginx marks the ETags of answers that it has compressed as weak.
+	// nginx marks the ETags of responses that it has compressed as weak.
 	call(t, http.MethodGet, addr, "/v1/keys/a", "", "If-None-Match", "W/"+third).wantStatus(t, http.StatusNotModified)
 	call(t, http.MethodGet, addr, "/v1/keys/a", "", "If-None-Match", `"1", W/`+third).wantStatus(t, http.StatusNotModified)
 	call(t, http.MethodGet, addr, "/v1/keys/a", "", "If-None-Match", "W/"+etag).wantStatus(t, http.StatusOK)
@@ -76,6 +80,7 @@ func TestReadManyKeys(t *testing.T) {
 	for _, key := range []string{"a", "users/1", "users/2", "users/3", "z"} {
 		call(t, http.MethodPut, addr, "/v1/keys/"+key, key).wantStatus(t, http.StatusOK)
 	}
+
 	var page view.Page
 	call(t, http.MethodGet, addr, "/v1/keys?prefix=users/&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 	if len(page.KVs) != 2 || *page.KVs[1].Key != "users/2" || *page.KVs[1].Text != "users/2" || page.NextToken == "" {
@@ -86,10 +91,12 @@ func TestReadManyKeys(t *testing.T) {
 	if len(next.KVs) != 1 || *next.KVs[0].Key != "users/3" || next.NextToken != "" {
 		t.Errorf("the second page is %+v", next)
 	}
+
 	call(t, http.MethodGet, addr, "/v1/keys?count_only", "").wantStatus(t, http.StatusOK).decodeInto(t, &page)
 	if page.Count != 5 {
 		t.Errorf("there are %d keys", page.Count)
 	}
+
 	var folder view.Folder
 	call(t, http.MethodGet, addr, "/v1/keys?folders&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &folder)
 	if len(folder.Entries) != 2 || *folder.Entries[1].Key != "users/" || !folder.Entries[1].Folder || !folder.More {
@@ -100,12 +107,14 @@ func TestReadManyKeys(t *testing.T) {
 	if len(rest.Entries) != 1 || *rest.Entries[0].Key != "z" || rest.More {
 		t.Errorf("the names after %s are %+v", *folder.Entries[1].Key, rest)
 	}
+
 	var matches, nextMatches view.Matches
 	call(t, http.MethodGet, addr, "/v1/keys?contains=rs/&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &matches)
 	call(t, http.MethodGet, addr, "/v1/keys?contains=rs/&token="+matches.NextToken, "").wantStatus(t, http.StatusOK).decodeInto(t, &nextMatches)
 	if len(nextMatches.Entries) != 1 || *nextMatches.Entries[0].Key != "users/3" || nextMatches.Searched != 2 || nextMatches.NextToken != "" {
 		t.Errorf("the keys with rs/ are %+v, then %+v", matches, nextMatches)
 	}
+
 	call(t, http.MethodDelete, addr, "/v1/keys", "").wantStatus(t, http.StatusBadRequest)
 	call(t, http.MethodDelete, addr, "/v1/keys?prefix=users/", "").wantStatus(t, http.StatusOK)
 	var versions view.History
@@ -123,6 +132,7 @@ func TestWatch(t *testing.T) {
 	if e := reader.next(t); e["event"] != "put" || !strings.Contains(e["data"], `"initial":true`) {
 		t.Errorf("the first event is %v", e)
 	}
+
 	txn := `{"then":[{"put":{"key":"w/1","value":"1"}},{"put":{"key":"w/2","value":"2"}}]}`
 	call(t, http.MethodPost, addr, "/v1/txn", txn).wantStatus(t, http.StatusOK)
 	if e := reader.next(t); e["id"] != "" {
@@ -132,6 +142,7 @@ func TestWatch(t *testing.T) {
 	if err := reader.close(); err != nil {
 		t.Fatal(err)
 	}
+
 	call(t, http.MethodDelete, addr, "/v1/keys/w/1", "").wantStatus(t, http.StatusOK)
 	if e := watch(t, addr, "prefix=w/", "Last-Event-ID", last).next(t); e["event"] != "delete" || !strings.Contains(e["data"], `"w/1"`) {
 		t.Errorf("after reconnecting, the first event is %v", e)
@@ -187,7 +198,7 @@ func TestQueues(t *testing.T) {
 	}
 }
 
-// TestInvalidRequests: invalid requests are refused with an error that names the mistake, and change nothing.
+// TestInvalidRequests: invalid requests are rejected with an error that names the mistake, and change nothing.
 func TestInvalidRequests(t *testing.T) {
 	addr := startNode(t, nil)
 	for _, c := range []struct {
@@ -215,6 +226,7 @@ func TestInvalidRequests(t *testing.T) {
 			t.Errorf("%s %.40s: %q does not say %q", c.method, c.path, a.body, c.says)
 		}
 	}
+
 	call(t, http.MethodGet, addr, "/v1/keys/a", "").wantStatus(t, http.StatusNotFound)
 	if allowed := call(t, http.MethodPatch, addr, "/v1/history/a", "").wantStatus(t, http.StatusMethodNotAllowed).Header.Get("Allow"); allowed != "GET, HEAD" {
 		t.Errorf("the history of a key allows %q", allowed)

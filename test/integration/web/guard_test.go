@@ -17,6 +17,7 @@ func formatUint(n uint64) string { return strconv.FormatUint(n, 10) }
 func TestForeignPages(t *testing.T) {
 	addr := startNode(t, nil)
 	call(t, http.MethodPut, addr, "/v1/keys/a", "secret").wantStatus(t, http.StatusOK)
+
 	for _, site := range []string{"cross-site", "same-site"} {
 		call(t, http.MethodGet, addr, "/v1/keys/a", "", "Sec-Fetch-Site", site).wantStatus(t, http.StatusForbidden)
 		call(t, http.MethodPut, addr, "/v1/keys/a", "evil", "Sec-Fetch-Site", site).wantStatus(t, http.StatusForbidden)
@@ -25,14 +26,16 @@ func TestForeignPages(t *testing.T) {
 	}
 	call(t, http.MethodPost, addr, "/v1/txn", `{"then":[{"put":{"key":"a","value":"evil"}}]}`, "Origin", "http://evil.example").wantStatus(t, http.StatusForbidden)
 	call(t, http.MethodGet, addr, "/v1/keys/a", "", "Host", "evil.example").wantStatus(t, http.StatusMisdirectedRequest)
-	own := call(t, http.MethodGet, addr, "/v1/keys/a", "", "Sec-Fetch-Site", "same-origin").wantStatus(t, http.StatusOK)
-	if own.body != "secret" {
-		t.Errorf("the key has %q", own.body)
+
+	sameOrigin := call(t, http.MethodGet, addr, "/v1/keys/a", "", "Sec-Fetch-Site", "same-origin").wantStatus(t, http.StatusOK)
+	if sameOrigin.body != "secret" {
+		t.Errorf("the key has %q", sameOrigin.body)
 	}
-	if p := own.Header.Get("Content-Security-Policy"); !strings.HasPrefix(p, "sandbox") || own.Header.Get("X-Content-Type-Options") != "nosniff" {
-		t.Errorf("a value that is an HTML page could run scripts: %v", own.Header)
+	if p := sameOrigin.Header.Get("Content-Security-Policy"); !strings.HasPrefix(p, "sandbox") || sameOrigin.Header.Get("X-Content-Type-Options") != "nosniff" {
+		t.Errorf("a value that is an HTML page could run scripts: %v", sameOrigin.Header)
 	}
-	// links from other sites may lead to the dashboard
+
+	// Links from other sites may lead to the dashboard.
 	ui := call(t, http.MethodGet, addr, "/ui/", "", "Sec-Fetch-Site", "cross-site").wantStatus(t, http.StatusOK)
 	if p := ui.Header.Get("Content-Security-Policy"); !strings.Contains(p, "default-src 'none'") || !strings.Contains(p, "frame-ancestors 'none'") {
 		t.Errorf("the page has the policy %q", p)
@@ -64,6 +67,7 @@ func TestUpgradeOpensNothing(t *testing.T) {
 				return publicListener{l}, nil
 			}
 		})
+
 		want := http.StatusForbidden
 		if allowed {
 			want = http.StatusOK

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/testnode"
 )
 
-// secureNode pretends that access control is on, and that all certificates belong to ann until they are refused.
+// secureNode pretends that authentication is enabled, and that all certificates belong to ann until they are rejected.
 type secureNode struct {
 	*embed.Node
 	certificatesRejected atomic.Bool
@@ -56,7 +56,7 @@ func startSecureNode(t *testing.T) (*secureNode, string) {
 	return node, node.HTTPAddr()
 }
 
-// TestRejectedCertificate: a watch ends once the certificate of its caller is refused.
+// TestRejectedCertificate: a watch ends once its caller's certificate is rejected.
 func TestRejectedCertificate(t *testing.T) {
 	node, addr := startSecureNode(t)
 	changes := watch(t, addr, "key=a&initial")
@@ -64,11 +64,13 @@ func TestRejectedCertificate(t *testing.T) {
 	if e := changes.next(t); e["event"] != "put" {
 		t.Fatalf("the first event is %v", e)
 	}
+
 	c, err := client.New(client.Config{Endpoints: node.ClientAddrs()})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	node.certificatesRejected.Store(true)
 	call(t, http.MethodGet, addr, "/v1/keys/a", "").wantStatus(t, http.StatusForbidden)
 	if _, err := c.Put(t.Context(), "a", []byte("secret")); err != nil {

@@ -51,6 +51,7 @@ func call(t *testing.T, method, addr, path, body string, headers ...string) resp
 			req.Host = headers[i+1]
 		}
 	}
+
 	resp, err := http.DefaultTransport.RoundTrip(req) // does not follow redirects
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +64,7 @@ func call(t *testing.T, method, addr, path, body string, headers ...string) resp
 	return response{resp, string(data)}
 }
 
-// wantStatus fails the test unless the answer has the given status.
+// wantStatus fails the test unless the response has the given status.
 func (a response) wantStatus(t *testing.T, status int) response {
 	t.Helper()
 	if a.StatusCode != status {
@@ -72,7 +73,7 @@ func (a response) wantStatus(t *testing.T, status int) response {
 	return a
 }
 
-// decodeInto decodes the answer.
+// decodeInto decodes the response body.
 func (a response) decodeInto(t *testing.T, v any) {
 	t.Helper()
 	dec := json.NewDecoder(strings.NewReader(a.body))
@@ -96,6 +97,7 @@ func watch(t *testing.T, addr, query string, headers ...string) *eventReader {
 	for i := 0; i < len(headers); i += 2 {
 		req.Header.Set(headers[i], headers[i+1])
 	}
+
 	resp, err := http.DefaultTransport.RoundTrip(req)
 	if err != nil {
 		t.Fatal(err)
@@ -104,6 +106,7 @@ func watch(t *testing.T, addr, query string, headers ...string) *eventReader {
 	if resp.StatusCode != http.StatusOK || resp.Header.Get("Content-Type") != "text/event-stream" {
 		t.Fatalf("watch: %s %v", resp.Status, resp.Header)
 	}
+
 	e := &eventReader{bufio.NewScanner(resp.Body), resp.Body.Close}
 	e.Split(func(data []byte, _ bool) (int, []byte, error) {
 		if i := bytes.Index(data, []byte("\n\n")); i >= 0 {

@@ -34,6 +34,7 @@ func TestWatchWaitsForMemory(t *testing.T) {
 	addr, budget := startNodeWithBudget(t)
 	events := watch(t, addr, "key=k&initial")
 	events.Buffer(nil, 1<<20)
+
 	release := pressure.Exhaust(t, budget, memory.GatewayResponses)
 	var revisions []string
 	for range 3 {
@@ -41,12 +42,14 @@ func TestWatchWaitsForMemory(t *testing.T) {
 		revisions = append(revisions, strings.Trim(put.Header.Get("ETag"), `"`))
 	}
 	pressure.AwaitWaiter(t, budget)
+
 	release()
 	for _, want := range revisions {
 		if got := events.next(t)["id"]; got != want {
 			t.Fatalf("got event %s, want %s", got, want)
 		}
 	}
+
 	events.close()
 	pressure.AwaitReleased(t, budget, "http_requests", "http_responses", "http_watches", "http_caches")
 }

@@ -30,19 +30,20 @@ func (d *openAPI) resolve(v any) map[string]any {
 }
 
 // checkValue returns the differences between a value and its schema. A field that the schema lacks is a difference, too.
-func (d *openAPI) checkValue(schema, v any, at string) []string {
+func (d *openAPI) checkValue(schema, v any, path string) []string {
 	s := d.resolve(schema)
-	if any, ok := s["anyOf"].([]any); ok {
-		var all []string
-		for _, one := range any {
-			wrong := d.checkValue(one, v, at)
-			if len(wrong) == 0 {
+	if alternatives, ok := s["anyOf"].([]any); ok {
+		var combined []string
+		for _, alternative := range alternatives {
+			diffs := d.checkValue(alternative, v, path)
+			if len(diffs) == 0 {
 				return nil
 			}
-			all = append(all, wrong...)
+			combined = append(combined, diffs...)
 		}
-		return all
+		return combined
 	}
+
 	kind := "null"
 	switch x := v.(type) {
 	case string:
@@ -57,55 +58,59 @@ func (d *openAPI) checkValue(schema, v any, at string) []string {
 	case []any:
 		kind = "array"
 	case map[string]any:
-		return d.checkObject(s, x, at)
+		return d.checkObject(s, x, path)
 	}
+
 	allowed, _ := s["type"].([]any)
-	if one, ok := s["type"].(string); ok {
-		allowed = []any{one}
+	if typeName, ok := s["type"].(string); ok {
+		allowed = []any{typeName}
 	}
 	if !slices.Contains(allowed, any(kind)) && (kind != "integer" || !slices.Contains(allowed, any("number"))) {
-		return []string{fmt.Sprintf("%s is %v, want %v", at, v, allowed)}
+		return []string{fmt.Sprintf("%s is %v, want %v", path, v, allowed)}
 	}
 	if enum, ok := s["enum"].([]any); ok && !slices.Contains(enum, v) {
-		return []string{fmt.Sprintf("%s is %v, want one of %v", at, v, enum)}
+		return []string{fmt.Sprintf("%s is %v, want one of %v", path, v, enum)}
 	}
-	var wrong []string
-	if all, ok := v.([]any); ok {
-		for i, x := range all {
-			wrong = append(wrong, d.checkValue(s["items"], x, fmt.Sprintf("%s[%d]", at, i))...)
+
+	var itemDiffs []string
+	if items, ok := v.([]any); ok {
+		for i, x := range items {
+			itemDiffs = append(itemDiffs, d.checkValue(s["items"], x, fmt.Sprintf("%s[%d]", path, i))...)
 		}
 	}
-	return wrong
+	return itemDiffs
 }
 
-func (d *openAPI) checkObject(s, v map[string]any, at string) (wrong []string) {
+func (d *openAPI) checkObject(s, v map[string]any, path string) (diffs []string) {
 	parts, ok := s["allOf"].([]any)
 	if !ok {
 		parts = []any{s}
 	}
+
 	fields := map[string]any{}
 	for _, part := range parts {
 		p := d.resolve(part)
-		of, _ := p["properties"].(map[string]any)
-		maps.Copy(fields, of)
+		properties, _ := p["properties"].(map[string]any)
+		maps.Copy(fields, properties)
 		required, _ := p["required"].([]any)
 		for _, name := range required {
 			if _, ok := v[name.(string)]; !ok {
-				wrong = append(wrong, fmt.Sprintf("%s lacks %v", at, name))
+				diffs = append(diffs, fmt.Sprintf("%s lacks %v", path, name))
 			}
 		}
 	}
+
 	for name, x := range v {
 		if fields[name] == nil {
-			wrong = append(wrong, fmt.Sprintf("%s.%s is not described", at, name))
+			diffs = append(diffs, fmt.Sprintf("%s.%s is not described", path, name))
 			continue
 		}
-		wrong = append(wrong, d.checkValue(fields[name], x, at+"."+name)...)
+		diffs = append(diffs, d.checkValue(fields[name], x, path+"."+name)...)
 	}
-	return wrong
+	return diffs
 }
 
-// caller makes the example calls. Later calls use some values from earlier answers: the ID of a lease or message, and
+// caller sends the example requests. Later requests use values from earlier responses: the ID of a lease or message, and
 // the token of a lock.
 type caller struct {
 	*openAPI
@@ -122,10 +127,11 @@ func (c *caller) callExample(method, path string, more ...string) {
 	if !ok {
 		c.t.Fatalf("%s %s is not described", method, path)
 	}
+
 	query := url.Values{}
 	common, _ := c.Paths[path]["parameters"].([]any)
-	own, _ := operation["parameters"].([]any)
-	for _, p := range slices.Concat(common, own) {
+	specific, _ := operation["parameters"].([]any)
+	for _, p := range slices.Concat(common, specific) {
 		p := c.resolve(p)
 		name, _ := p["name"].(string)
 		value := c.values[name]
@@ -147,6 +153,7 @@ func (c *caller) callExample(method, path string, more ...string) {
 			query.Set(name, value)
 		}
 	}
+
 	var body string
 	request, _ := operation["requestBody"].(map[string]any)
 	for _, media := range c.resolve(request["content"]) {
@@ -159,6 +166,7 @@ func (c *caller) callExample(method, path string, more ...string) {
 			body = string(data)
 		}
 	}
+
 	if path == "/watch" {
 		event := watch(c.t, c.addr, query.Encode()).next(c.t)
 		c.checkResponse(method, path, operation, response{
@@ -169,7 +177,7 @@ func (c *caller) callExample(method, path string, more ...string) {
 	c.checkResponse(method, path, operation, call(c.t, method, c.addr, "/v1"+path+"?"+query.Encode(), body, "Accept", "application/json"))
 }
 
-// checkResponse compares an answer with the description.
+// checkResponse compares a response with the description.
 func (c *caller) checkResponse(method, path string, operation map[string]any, got response) {
 	c.t.Helper()
 	responses := c.resolve(operation["responses"])
@@ -178,6 +186,7 @@ func (c *caller) checkResponse(method, path string, operation map[string]any, go
 		c.t.Errorf("%s %s: status %d is not described: %s", method, path, got.StatusCode, got.body)
 		return
 	}
+
 	media, _ := response["content"].(map[string]any)
 	kind, _, _ := strings.Cut(got.Header.Get("Content-Type"), ";")
 	if media[kind] == nil && (kind != "" || len(media) > 0) {
@@ -187,20 +196,22 @@ func (c *caller) checkResponse(method, path string, operation map[string]any, go
 	if kind == "" {
 		return
 	}
+
 	var v map[string]any
 	if err := json.Unmarshal([]byte(got.body), &v); err != nil {
 		c.t.Errorf("%s %s: %v: %s", method, path, err, got.body)
 		return
 	}
-	for _, wrong := range c.checkValue(c.resolve(media[kind])["schema"], v, "the answer") {
-		c.t.Errorf("%s %s: %s", method, path, wrong)
+	for _, diff := range c.checkValue(c.resolve(media[kind])["schema"], v, "the answer") {
+		c.t.Errorf("%s %s: %s", method, path, diff)
 	}
+
 	if messages, _ := v["messages"].([]any); len(messages) > 0 {
 		v = c.resolve(messages[0])
 	}
-	for name, as := range map[string][]string{"lease": {"lease", "id"}, "token": {"token"}, "id": {"id"}} {
+	for name, params := range map[string][]string{"lease": {"lease", "id"}, "token": {"token"}, "id": {"id"}} {
 		if value := v[name]; value != nil && value != "" {
-			for _, param := range as {
+			for _, param := range params {
 				if number, ok := value.(float64); ok {
 					value = int64(number)
 				}
@@ -210,13 +221,13 @@ func (c *caller) checkResponse(method, path string, operation map[string]any, go
 	}
 }
 
-// TestExamples makes each example call in openapi.yaml, and checks that the answer has the described fields, and no
-// others.
+// TestExamples sends each example request in openapi.yaml, and checks that the response has exactly the described fields.
 func TestExamples(t *testing.T) {
 	c := caller{openAPI: new(openAPI), t: t, addr: startNode(t, nil), values: map[string]string{}}
 	if err := yaml.Unmarshal([]byte(call(t, http.MethodGet, c.addr, "/v1/openapi.yaml", "").wantStatus(t, http.StatusOK).body), c.openAPI); err != nil {
 		t.Fatal(err)
 	}
+
 	tried := map[string]bool{}
 	for _, line := range strings.Split(strings.TrimSpace(`
 PUT /keys/{key}
@@ -279,6 +290,7 @@ GET /whoami`), "\n") {
 		c.callExample(f[0], f[1], f[2:]...)
 		tried[f[0]+" "+f[1]] = true
 	}
+
 	for path, methods := range c.Paths {
 		for method := range methods {
 			if name := strings.ToUpper(method) + " " + path; method != "parameters" && !tried[name] {
@@ -286,14 +298,15 @@ GET /whoami`), "\n") {
 			}
 		}
 	}
-	for _, refused := range []struct{ method, path string }{
+
+	for _, invalid := range []struct{ method, path string }{
 		{"GET", "/keys/none"}, {"GET", "/keys?limit=many"}, {"POST", "/nothing"}, {"PATCH", "/keys/a"}, {"DELETE", "/locks/none?token=7"}, {"GET", "/leases/none"},
 	} {
-		got := call(t, refused.method, c.addr, "/v1"+refused.path, "")
+		got := call(t, invalid.method, c.addr, "/v1"+invalid.path, "")
 		var v any
 		got.decodeInto(t, &v)
-		if wrong := c.checkValue(c.Parts["schemas"]["Error"], v, "the error"); got.StatusCode < 400 || len(wrong) > 0 {
-			t.Errorf("%s %s: %s: %v", refused.method, refused.path, got.Status, wrong)
+		if diffs := c.checkValue(c.Parts["schemas"]["Error"], v, "the error"); got.StatusCode < 400 || len(diffs) > 0 {
+			t.Errorf("%s %s: %s: %v", invalid.method, invalid.path, got.Status, diffs)
 		}
 	}
 }

@@ -20,6 +20,7 @@ func TestSamples(t *testing.T) {
 	if n := hour.Nodes; len(n) != 1 || n[0].DiskShare <= 0 || n[0].MemoryBytes <= 0 || n[0].Problem != "" {
 		t.Errorf("the samples are %+v", hour)
 	}
+
 	c, err := client.New(client.Config{Endpoints: node.ClientAddrs()})
 	if err != nil {
 		t.Fatal(err)
@@ -29,6 +30,7 @@ func TestSamples(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	metrics := call(t, http.MethodGet, addr, "/metrics", "").wantStatus(t, http.StatusOK).body
 	for _, f := range samples[0].Figures {
 		switch f.Name {

@@ -14,7 +14,7 @@ import (
 )
 
 // TestStopEndsWaits: when a node stops, a call that waits for a lock ends, and its ticket is removed from the queue.
-// Otherwise the lock would be granted to a ticket whose token nobody has.
+// Otherwise the lock would be granted to a ticket whose token no client has.
 func TestStopEndsWaits(t *testing.T) {
 	node := testnode.Open(t, testnode.Config(t))
 	addr := node.HTTPAddr()
@@ -32,14 +32,17 @@ func TestStopEndsWaits(t *testing.T) {
 		}
 		return len(l.Queue)
 	}
+
 	pending := make(chan response, 1)
 	go func() { pending <- call(t, http.MethodPost, addr, "/v1/locks/nightly?ttl=1m&wait=1m", "") }()
 	poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a second ticket", func() bool { return inQueue() >= 2 }))
+
 	node.CloseGateways()
 	(<-pending).wantStatus(t, http.StatusServiceUnavailable)
 	if late := call(t, http.MethodGet, addr, "/v1/keys/a", "").wantStatus(t, http.StatusServiceUnavailable); !strings.Contains(late.body, `"stopping"`) {
 		t.Errorf("a call to a stopped node returned %s", late.body)
 	}
+
 	// Browsers only reconnect after a stream that has begun with status 200.
 	if later := call(t, http.MethodGet, addr, "/v1/watch", "", "Accept", "text/event-stream").wantStatus(t, http.StatusOK); later.body != "retry: 1000\n\n" {
 		t.Errorf("the watch of a browser returned %q", later.body)
@@ -68,6 +71,7 @@ func TestDisconnectEndsWait(t *testing.T) {
 			}
 		}
 	}
+
 	ctx, disconnect := context.WithCancel(t.Context())
 	defer disconnect()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+addr+"/v1/locks/nightly?ttl=1m&wait=1m", strings.NewReader("{}"))
@@ -81,6 +85,7 @@ func TestDisconnectEndsWait(t *testing.T) {
 			resp.Body.Close()
 		}
 	}()
+
 	awaitQueue(2)
 	disconnect()
 	<-ended

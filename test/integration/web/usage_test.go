@@ -19,6 +19,7 @@ func TestUsage(t *testing.T) {
 	for key, value := range values {
 		call(t, http.MethodPut, addr, "/v1/keys?key="+url.QueryEscape(key), value).wantStatus(t, http.StatusOK)
 	}
+
 	type usage struct {
 		Keys, Bytes int
 		Accuracy    string
@@ -37,6 +38,7 @@ func TestUsage(t *testing.T) {
 		{"queue/", true, usage{1, 12, "exact"}},
 		{"z/", false, usage{1, 4, "exact"}},
 	}
+
 	for query, want := range map[string][]entry{
 		"limit=100":    root,
 		"limit=2":      root,
@@ -58,5 +60,6 @@ func TestUsage(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", query, got, want)
 		}
 	}
+
 	call(t, http.MethodGet, addr, "/v1/usage?token=!", "").wantStatus(t, http.StatusBadRequest)
 }
