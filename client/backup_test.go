@@ -9,7 +9,9 @@ func TestHoldAsReplacesOwnHold(t *testing.T) {
 		HoldAs(owner)(h)
 		return h.id
 	}
-	if first, again, other := id("a"), id("a"), id("b"); first == 0 || first != again || first == other {
-		t.Errorf("ids %d, %d and %d", first, again, other)
+	first, same := id("a"), id("a")
+	other := id("b")
+	if first == 0 || first != same || first == other {
+		t.Errorf("ids %d, %d and %d", first, same, other)
 	}
 }

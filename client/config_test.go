@@ -15,7 +15,7 @@ func TestConfigValidate(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		cfg  Config
-		want string // in the error; empty: there is none
+		want string // substring of the error; empty if the configuration is valid
 	}{
 		{"good", Config{Endpoints: []string{"127.0.0.1:7400", "[::1]:7400"}}, ""},
 		{"none", Config{}, "no endpoints"},

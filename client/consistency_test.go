@@ -26,25 +26,27 @@ import (
 // their verdicts.
 func TestSetVerdicts(t *testing.T) {
 	const same, different, behind, unreachable = VerdictSame, VerdictDifferent, VerdictBehind, VerdictUnreachable
-	of := func(data, index, state uint64) ReplicaConsistency {
+	type replicas = []ReplicaConsistency
+	replica := func(data, index, state uint64) ReplicaConsistency {
 		return ReplicaConsistency{Verdict: same, Keys: 1, DataHash: data, Applied: index, StateHash: state}
 	}
-	not := func(v Verdict) ReplicaConsistency { return ReplicaConsistency{Verdict: v, Err: errors.New("why")} }
+	skipped := func(v Verdict) ReplicaConsistency { return ReplicaConsistency{Verdict: v, Err: errors.New("why")} }
+
 	for name, test := range map[string]struct {
 		replicas []ReplicaConsistency
-		want     []Verdict // of the replicas, and then of the shard
+		want     []Verdict // one verdict per replica, followed by the shard's
 	}{
-		"all the same":                     {[]ReplicaConsistency{of(1, 1, 1), of(1, 1, 1), of(1, 1, 1)}, []Verdict{same, same, same, same}},
-		"alone":                            {[]ReplicaConsistency{of(1, 1, 1)}, []Verdict{same, same}},
-		"state of other entries":           {[]ReplicaConsistency{of(1, 1, 1), of(1, 2, 2), of(1, 3, 3)}, []Verdict{same, same, same, same}},
-		"one differs":                      {[]ReplicaConsistency{of(1, 1, 1), of(2, 1, 1), of(1, 1, 1)}, []Verdict{same, different, same, different}},
-		"two of two":                       {[]ReplicaConsistency{of(1, 1, 1), of(2, 1, 1), not(behind)}, []Verdict{different, different, behind, different}},
-		"three ways":                       {[]ReplicaConsistency{of(1, 1, 1), of(2, 1, 1), of(3, 1, 1)}, []Verdict{different, different, different, different}},
-		"state differs":                    {[]ReplicaConsistency{of(1, 9, 1), of(1, 9, 1), of(1, 9, 2)}, []Verdict{same, same, different, different}},
-		"state differs, one is elsewhere":  {[]ReplicaConsistency{of(1, 9, 1), of(1, 9, 2), of(1, 8, 3)}, []Verdict{different, different, same, different}},
-		"one is behind":                    {[]ReplicaConsistency{of(1, 1, 1), of(1, 1, 1), not(behind)}, []Verdict{same, same, behind, behind}},
-		"unreachable is worse than behind": {[]ReplicaConsistency{of(1, 1, 1), not(unreachable), not(behind)}, []Verdict{same, unreachable, behind, unreachable}},
-		"compacted":                        {[]ReplicaConsistency{of(1, 1, 1), not(VerdictCompacted)}, []Verdict{same, VerdictCompacted, VerdictCompacted}},
+		"all the same":                     {replicas{replica(1, 1, 1), replica(1, 1, 1), replica(1, 1, 1)}, []Verdict{same, same, same, same}},
+		"alone":                            {replicas{replica(1, 1, 1)}, []Verdict{same, same}},
+		"state of other entries":           {replicas{replica(1, 1, 1), replica(1, 2, 2), replica(1, 3, 3)}, []Verdict{same, same, same, same}},
+		"one differs":                      {replicas{replica(1, 1, 1), replica(2, 1, 1), replica(1, 1, 1)}, []Verdict{same, different, same, different}},
+		"two of two":                       {replicas{replica(1, 1, 1), replica(2, 1, 1), skipped(behind)}, []Verdict{different, different, behind, different}},
+		"three ways":                       {replicas{replica(1, 1, 1), replica(2, 1, 1), replica(3, 1, 1)}, []Verdict{different, different, different, different}},
+		"state differs":                    {replicas{replica(1, 9, 1), replica(1, 9, 1), replica(1, 9, 2)}, []Verdict{same, same, different, different}},
+		"state differs, one is elsewhere":  {replicas{replica(1, 9, 1), replica(1, 9, 2), replica(1, 8, 3)}, []Verdict{different, different, same, different}},
+		"one is behind":                    {replicas{replica(1, 1, 1), replica(1, 1, 1), skipped(behind)}, []Verdict{same, same, behind, behind}},
+		"unreachable is worse than behind": {replicas{replica(1, 1, 1), skipped(unreachable), skipped(behind)}, []Verdict{same, unreachable, behind, unreachable}},
+		"compacted":                        {replicas{replica(1, 1, 1), skipped(VerdictCompacted)}, []Verdict{same, VerdictCompacted, VerdictCompacted}},
 	} {
 		s := ShardConsistency{Replicas: test.replicas}
 		s.setVerdicts()
@@ -91,7 +93,7 @@ func newStatusError(code codes.Code, e *kvdpb.Error) error {
 }
 
 // newFakeNodes starts the fake nodes n1, n2 and n3, and returns a client for them. n2 is the leader, and returns a higher
-// revision each time. The machines of nodes without a digest do not answer. Call it in a synctest bubble.
+// revision each time. Nodes without a digest are unreachable. Call it in a synctest bubble.
 func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.Context, revision uint64) (*kvdpb.DigestResponse, error)) *Client {
 	t.Helper()
 	network := memnet.New()
@@ -103,6 +105,7 @@ func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.
 	for id := range shards {
 		m.Shards = append(m.Shards, &kvdpb.Shard{Id: uint32(id + 1), Replicas: m.MetaReplicas})
 	}
+
 	var serving sync.WaitGroup
 	t.Cleanup(serving.Wait) // after the servers have stopped
 	revision := uint64(100)
@@ -119,6 +122,7 @@ func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.
 				return revision, nil
 			},
 		}
+
 		l, err := network.Host(n.Id).Listen("tcp", n.ClientAddr)
 		if err != nil {
 			t.Fatal(err)
@@ -129,6 +133,7 @@ func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.
 		serving.Go(func() { _ = srv.Serve(l) })
 		t.Cleanup(srv.Stop)
 	}
+
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		if digests[strings.TrimSuffix(addr, ":1")] == nil {
 			<-ctx.Done()
@@ -150,29 +155,30 @@ func newFakeNodes(t *testing.T, shards int, digests map[string]func(ctx context.
 
 func TestCheckConsistency(t *testing.T) {
 	type digest = func(context.Context, uint64) (*kvdpb.DigestResponse, error)
-	answer := func(r *kvdpb.DigestResponse) digest {
+	respond := func(r *kvdpb.DigestResponse) digest {
 		return func(context.Context, uint64) (*kvdpb.DigestResponse, error) { return r, nil }
 	}
-	good := answer(&kvdpb.DigestResponse{Keys: 3, DataHash: 7, Applied: 9, StateHash: 8})
+	healthy := respond(&kvdpb.DigestResponse{Keys: 3, DataHash: 7, Applied: 9, StateHash: 8})
 	compacted := newStatusError(codes.OutOfRange, &kvdpb.Error{Reason: kvdpb.Reason_REASON_COMPACTED, Revision: 500})
+
 	for name, test := range map[string]struct {
 		n3       digest
 		want     Verdict
 		revision uint64
-		took     time.Duration // at least, in virtual time
+		took     time.Duration // minimum duration, in virtual time
 	}{
-		"same": {n3: good, want: VerdictSame, revision: 101},
+		"same": {n3: healthy, want: VerdictSame, revision: 101},
 		"different": {
-			n3:   answer(&kvdpb.DigestResponse{Keys: 3, DataHash: 6, Applied: 9, StateHash: 8}),
+			n3:   respond(&kvdpb.DigestResponse{Keys: 3, DataHash: 6, Applied: 9, StateHash: 8}),
 			want: VerdictDifferent, revision: 101,
 		},
-		"behind": {n3: answer(&kvdpb.DigestResponse{Behind: true, AppliedRevision: 50}), want: VerdictBehind, revision: 101},
+		"behind": {n3: respond(&kvdpb.DigestResponse{Behind: true, AppliedRevision: 50}), want: VerdictBehind, revision: 101},
 		"compacted once": {
 			n3: func(ctx context.Context, revision uint64) (*kvdpb.DigestResponse, error) {
 				if revision == 101 {
 					return nil, compacted
 				}
-				return good(ctx, revision)
+				return healthy(ctx, revision)
 			}, want: VerdictSame, revision: 102,
 		},
 		"compacted for ever": {
@@ -182,7 +188,7 @@ func TestCheckConsistency(t *testing.T) {
 		"slow": {
 			n3: func(ctx context.Context, revision uint64) (*kvdpb.DigestResponse, error) {
 				time.Sleep(10 * time.Minute)
-				return good(ctx, revision)
+				return healthy(ctx, revision)
 			},
 			want:     VerdictSame,
 			revision: 101,
@@ -196,13 +202,14 @@ func TestCheckConsistency(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newFakeNodes(t, 0, map[string]func(context.Context, uint64) (*kvdpb.DigestResponse, error){"n1": good, "n2": good, "n3": test.n3})
+				c := newFakeNodes(t, 0, map[string]func(context.Context, uint64) (*kvdpb.DigestResponse, error){"n1": healthy, "n2": healthy, "n3": test.n3})
 				began := time.Now()
-				all, err := c.Admin().CheckConsistency(t.Context())
-				if err != nil || len(all) != 1 {
-					t.Fatal(all, err)
+				results, err := c.Admin().CheckConsistency(t.Context())
+				if err != nil || len(results) != 1 {
+					t.Fatal(results, err)
 				}
-				s := all[0]
+
+				s := results[0]
 				if s.Verdict != test.want || s.Revision != test.revision || time.Since(began) < test.took {
 					t.Errorf("after %v: %+v, want %s at revision %d", time.Since(began), s, test.want, test.revision)
 				}
@@ -217,19 +224,20 @@ func TestCheckConsistency(t *testing.T) {
 	}
 }
 
-// TestCheckConsistencyWaitsOnce: the check waits for a dead machine once, and not again for each shard.
+// TestCheckConsistencyWaitsOnce: the check waits for a dead host once, and not again for each shard.
 func TestCheckConsistencyWaitsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		good := func(context.Context, uint64) (*kvdpb.DigestResponse, error) {
+		healthy := func(context.Context, uint64) (*kvdpb.DigestResponse, error) {
 			return &kvdpb.DigestResponse{Keys: 3, DataHash: 7}, nil
 		}
-		c := newFakeNodes(t, 100, map[string]func(context.Context, uint64) (*kvdpb.DigestResponse, error){"n2": good, "n3": good})
+		c := newFakeNodes(t, 100, map[string]func(context.Context, uint64) (*kvdpb.DigestResponse, error){"n2": healthy, "n3": healthy})
+
 		began := time.Now()
-		all, err := c.Admin().CheckConsistency(t.Context())
-		if err != nil || len(all) != 101 || time.Since(began) > 10*time.Second {
-			t.Errorf("%d shards after %v, %v", len(all), time.Since(began), err)
+		results, err := c.Admin().CheckConsistency(t.Context())
+		if err != nil || len(results) != 101 || time.Since(began) > 10*time.Second {
+			t.Errorf("%d shards after %v, %v", len(results), time.Since(began), err)
 		}
-		for _, s := range all {
+		for _, s := range results {
 			if s.Replicas[0].Verdict != VerdictUnreachable || s.Replicas[0].Err == nil || s.Replicas[1].Verdict != VerdictSame || s.Replicas[2].Verdict != VerdictSame {
 				t.Fatalf("shard %d: %+v", s.Shard, s)
 			}

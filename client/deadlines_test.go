@@ -22,6 +22,7 @@ func TestDeadlinesWithoutReachableNodes(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
+
 		ops := map[string]func(context.Context) error{
 			"put":    func(ctx context.Context) error { _, err := c.Put(ctx, "k", nil); return err },
 			"get":    func(ctx context.Context) error { _, err := c.Get(ctx, "k"); return err },
@@ -37,6 +38,7 @@ func TestDeadlinesWithoutReachableNodes(t *testing.T) {
 				return nil
 			},
 		}
+
 		check := func(name string, ctx context.Context, want time.Duration) {
 			t.Helper()
 			start := time.Now()
@@ -48,6 +50,7 @@ func TestDeadlinesWithoutReachableNodes(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
+
 		for name := range ops {
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			check(name, ctx, 3*time.Second)
@@ -58,6 +61,7 @@ func TestDeadlinesWithoutReachableNodes(t *testing.T) {
 		if n := dials.Load(); n < 10 || n > 1000 {
 			t.Errorf("%d dials", n)
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		if err := ops["put"](ctx); !errors.Is(err, context.Canceled) {
@@ -73,12 +77,14 @@ func TestOperationsAfterClose(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		running := make(chan error, 1)
 		go func() {
 			_, err := c.Put(context.Background(), "k", nil)
 			running <- err
 		}()
 		synctest.Wait()
+
 		for range 2 {
 			if err := c.Close(); err != nil {
 				t.Error(err)
@@ -87,6 +93,7 @@ func TestOperationsAfterClose(t *testing.T) {
 		if err := <-running; !errors.Is(err, ErrClosed) {
 			t.Errorf("put while it was closed: %v", err)
 		}
+
 		if _, err := c.Get(t.Context(), "k"); !errors.Is(err, ErrClosed) {
 			t.Errorf("get: %v", err)
 		}
@@ -116,16 +123,19 @@ func TestDeadlineInQueue(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer func() { _ = c.Close() }()
+
 		if err := c.cluster.BeginOperation(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		defer c.cluster.EndOperation()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
+
 		start := time.Now()
 		if _, err := c.Get(t.Context(), "k"); !errors.Is(err, ErrOverloaded) || time.Since(start) != time.Second {
 			t.Errorf("without a deadline: %v after %s", err, time.Since(start))
 		}
+
 		start = time.Now()
 		if _, err := c.Get(ctx, "k"); !errors.Is(err, ErrOverloaded) || time.Since(start) != time.Minute-time.Second {
 			t.Errorf("with a deadline: %v after %s", err, time.Since(start))

@@ -21,7 +21,8 @@ func TestForEachShardFailure(t *testing.T) {
 		for i := range shards {
 			shards[i] = &cluster.Shard{ID: uint32(i)}
 		}
-		refused := errors.New("refused")
+
+		errRejected := errors.New("refused")
 		pieces := make([]int, len(shards))
 		err := forEachShard(shards, func(sh *cluster.Shard, stopped func() bool) error {
 			for !stopped() {
@@ -29,21 +30,22 @@ func TestForEachShardFailure(t *testing.T) {
 				pieces[sh.ID]++
 				switch sh.ID {
 				case 0:
-					return refused
+					return errRejected
 				case 2, 4:
 					return &OutcomeUnknownError{Cause: fmt.Errorf("piece %d", sh.ID)}
 				}
 			}
 			return nil
 		})
+
 		var joined interface{ Unwrap() []error }
-		if !errors.As(err, &joined) || len(joined.Unwrap()) != 2 || errors.Is(err, refused) {
+		if !errors.As(err, &joined) || len(joined.Unwrap()) != 2 || errors.Is(err, errRejected) {
 			t.Fatalf("got %v, want the two unknown outcomes", err)
 		}
-		for i, one := range joined.Unwrap() {
+		for i, shardErr := range joined.Unwrap() {
 			var unknown *OutcomeUnknownError
-			if !errors.As(one, &unknown) || unknown.Cause.Error() != fmt.Sprint("piece ", 2+2*i) {
-				t.Errorf("outcome %d: %v", i, one)
+			if !errors.As(shardErr, &unknown) || unknown.Cause.Error() != fmt.Sprint("piece ", 2+2*i) {
+				t.Errorf("outcome %d: %v", i, shardErr)
 			}
 		}
 		for i, n := range pieces {
@@ -51,7 +53,8 @@ func TestForEachShardFailure(t *testing.T) {
 				t.Errorf("shard %d: %d pieces", i, n)
 			}
 		}
-		if err := forEachShard(shards[:1], func(*cluster.Shard, func() bool) error { return refused }); !errors.Is(err, refused) {
+
+		if err := forEachShard(shards[:1], func(*cluster.Shard, func() bool) error { return errRejected }); !errors.Is(err, errRejected) {
 			t.Errorf("a failure alone: %v", err)
 		}
 		if err := forEachShard(shards, func(*cluster.Shard, func() bool) error { return nil }); err != nil {
@@ -60,7 +63,7 @@ func TestForEachShardFailure(t *testing.T) {
 	})
 }
 
-// TestDeleteRangeBounds: DeleteRange refuses bounds that must be a mistake.
+// TestDeleteRangeBounds: DeleteRange rejects bounds that must be a mistake.
 func TestDeleteRangeBounds(t *testing.T) {
 	c, err := New(Config{
 		Endpoints: []string{"n1:1"}, AttemptTimeout: minAttemptTimeout,
@@ -72,6 +75,7 @@ func TestDeleteRangeBounds(t *testing.T) {
 	defer func() { _ = c.Close() }()
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
+
 	if _, err := c.DeleteRange(ctx, "", ""); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
 		t.Errorf("empty bounds: %v", err)
 	}
@@ -81,6 +85,7 @@ func TestDeleteRangeBounds(t *testing.T) {
 	if res, err := c.DeleteRange(ctx, "a", "a"); err != nil || res.Deleted != 0 {
 		t.Errorf("no key between: %+v, %v", res, err)
 	}
+
 	if _, err := c.DeleteKeys(ctx); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "DeleteAll") {
 		t.Errorf("no selection: %v", err)
 	}

@@ -83,6 +83,7 @@ func ExampleClient_Put_compareAndSet() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	ctx := context.Background()
 	for {
 		kv, err := c.Get(ctx, "downloads")
@@ -90,6 +91,7 @@ func ExampleClient_Put_compareAndSet() {
 			log.Fatal(err)
 		}
 		n, _ := strconv.Atoi(string(kv.Value))
+
 		// The revision of a key that does not exist is 0: then it is created.
 		_, err = c.Put(ctx, "downloads", []byte(strconv.Itoa(n+1)), client.IfRevision(kv.ModRevision))
 		if errors.Is(err, client.ErrConditionFailed) {
@@ -104,13 +106,14 @@ func ExampleClient_Put_compareAndSet() {
 	// Output: downloads: 1
 }
 
-// Find out the outcome of a write if its answer did not arrive in time.
+// Find out the outcome of a write if its response did not arrive in time.
 func ExampleOutcomeUnknownError_Settle() {
 	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	_, err = c.Put(ctx, "order/17", []byte("paid"), client.CreateOnly())
@@ -164,6 +167,7 @@ func ExampleClient_RangePage() {
 	}
 	defer c.Close()
 	mustPut(c, map[string]string{"item/1": "pen", "item/2": "ink", "item/3": "paper"})
+
 	token := ""
 	for {
 		page, err := c.RangePage(context.Background(), client.Prefix("item/"), client.Limit(2), client.PageToken(token))
@@ -197,7 +201,7 @@ func ExampleClient_DeletePrefix() {
 	// Output: 2 keys deleted
 }
 
-// Read from any replica, without asking the leader.
+// Read from any replica, without contacting the leader.
 func ExampleStale() {
 	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
@@ -236,6 +240,7 @@ func ExampleClient_Watch() {
 	}
 	defer c.Close()
 	mustPut(c, map[string]string{"{config}/log": "info"})
+
 	config := make(map[string]string)
 	for update, err := range c.Watch(context.Background(), client.Prefix("{config}/"), client.Initial()) {
 		if err != nil {
@@ -248,6 +253,7 @@ func ExampleClient_Watch() {
 				config[e.KV.Key] = string(e.KV.Value)
 			}
 		}
+
 		if update.Revision == 0 {
 			continue // more initial keys follow
 		}
@@ -269,10 +275,12 @@ func ExampleClient_Txn() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	ctx := context.Background()
 	// The common {tag} puts them into one shard.
 	const from, to = "account/{bank}/alice", "account/{bank}/bob"
 	mustPut(c, map[string]string{from: "100", to: "0"})
+
 	accounts, err := c.GetMany(ctx, []string{from, to})
 	if err != nil {
 		log.Fatal(err)
@@ -281,6 +289,7 @@ func ExampleClient_Txn() {
 		n, _ := strconv.Atoi(string(accounts.KVs[key].Value))
 		return n
 	}
+
 	res, err := c.Txn(ctx, client.Txn{
 		If: []client.Compare{
 			client.IfModRevision(from, client.Equal, accounts.KVs[from].ModRevision),
@@ -305,9 +314,11 @@ func ExampleClient_Transact() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	const from, to = "account/{bank}/alice", "account/{bank}/bob"
 	mustPut(c, map[string]string{from: "100", to: "0"})
 	errInsufficientFunds := errors.New("insufficient funds")
+
 	_, err = c.Transact(context.Background(), func(tx *client.Tx) error {
 		balance := func(key string) (int, error) {
 			kv, err := tx.Get(key)
@@ -317,6 +328,7 @@ func ExampleClient_Transact() {
 			n, _ := strconv.Atoi(string(kv.Value))
 			return n, err
 		}
+
 		a, err := balance(from)
 		if err != nil {
 			return err
@@ -325,6 +337,7 @@ func ExampleClient_Transact() {
 		if err != nil {
 			return err
 		}
+
 		if a < 10 {
 			return errInsufficientFunds // nothing is written
 		}
@@ -333,6 +346,7 @@ func ExampleClient_Transact() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	bob, err := c.Get(context.Background(), to)
 	if err != nil {
 		log.Fatal(err)
@@ -348,6 +362,7 @@ func ExampleClient_Grant() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	ctx := context.Background()
 	lease, err := c.Grant(ctx, 10*time.Second)
 	if err != nil {
@@ -356,10 +371,12 @@ func ExampleClient_Grant() {
 	if _, err := c.Put(ctx, "services/{web}/1", []byte("10.0.0.1:80"), client.WithLease(lease)); err != nil {
 		log.Fatal(err)
 	}
+
 	// Renew the lease several times within its TTL, for as long as the service runs.
 	if _, err := c.KeepAlive(ctx, lease); err != nil {
 		log.Fatal(err)
 	}
+
 	// The end of the lease deletes the key.
 	if err := c.Revoke(ctx, lease); err != nil {
 		log.Fatal(err)
@@ -376,11 +393,13 @@ func ExampleWithFence() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	session, err := concurrency.NewSession(c)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer session.Close(context.Background())
+
 	err = session.Mutex("report").Do(context.Background(), func(ctx context.Context, token uint64) error {
 		_, err := c.Put(ctx, "report/today", []byte("done"), client.WithFence("report", token))
 		return err
@@ -399,14 +418,17 @@ func ExampleTx_Fence() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	session, err := concurrency.NewSession(c)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer session.Close(context.Background())
+
 	if _, err := c.Put(context.Background(), "pending/1", []byte("resize")); err != nil {
 		log.Fatal(err)
 	}
+
 	err = session.Election("scheduler").Lead(context.Background(), nil, func(ctx context.Context, token uint64) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error {
 			job, err := tx.Get("pending/1")
@@ -418,6 +440,7 @@ func ExampleTx_Fence() {
 		if err != nil {
 			return err
 		}
+
 		started, err := c.IncrementFenced(ctx, "started", 1, client.Fence{Lock: "scheduler", Token: token})
 		if err != nil {
 			return err

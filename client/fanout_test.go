@@ -23,7 +23,8 @@ func BenchmarkFanOut(b *testing.B) {
 		s.progressByShard[uint32(i)] = &shardProgress{shard: uint32(i), waitingSubs: make(map[*subscription]bool), watchCount: watches}
 		streams = append(streams, s)
 	}
-	var all, returned sync.WaitGroup
+
+	var wg, returned sync.WaitGroup
 	for i := range uint64(watches) {
 		w := &watcher{client: c, ctx: ctx, opts: &watchOptions{fromRevision: 1}, maxPendingBytes: DefaultWatchBuffer, wake: make(chan struct{}, 1)}
 		w.startTimers()
@@ -33,8 +34,9 @@ func BenchmarkFanOut(b *testing.B) {
 			s.subs[i] = p.sub
 			w.parts = append(w.parts, p)
 		}
+
 		returned.Add(1)
-		all.Go(func() {
+		wg.Go(func() {
 			for due := (b.N - shards + 1) * events; ; {
 				u, err := w.next()
 				if err != nil {
@@ -46,6 +48,7 @@ func BenchmarkFanOut(b *testing.B) {
 					}
 					return
 				}
+
 				before := due
 				due -= len(u.Events)
 				if due <= 0 && before > 0 {
@@ -54,11 +57,13 @@ func BenchmarkFanOut(b *testing.B) {
 			}
 		})
 	}
+
 	ids := make([]uint64, watches)
 	for i := range ids {
 		ids[i] = uint64(i)
 	}
 	rev := uint64(1)
+
 	b.ResetTimer()
 	for i := range b.N {
 		resp := &kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{Shard: uint32(i % shards)}}
@@ -77,7 +82,8 @@ func BenchmarkFanOut(b *testing.B) {
 	if b.N >= shards {
 		returned.Wait()
 	}
+
 	b.StopTimer()
 	cancel()
-	all.Wait()
+	wg.Wait()
 }

@@ -16,12 +16,14 @@ func TestUndeliveredPage(t *testing.T) {
 		cancel()
 		f := &fetch{opts: &rangeOptions{reverse: reverse}, start: []byte("a"), end: []byte("z"), remaining: 5, pages: make(chan fetchedPage)}
 		page := &kvdpb.RangeResponse{Revision: 7, Kvs: []*kvdpb.KeyValue{{Key: []byte("k")}}}
+
 		if err := f.deliver(ctx, page); !errors.Is(err, context.Canceled) {
 			t.Fatalf("accept: %v", err)
 		}
 		if string(f.start) != "a" || string(f.end) != "z" || f.remaining != 5 {
 			t.Errorf("reverse %v: the next attempt asks for [%s, %s), %d keys", reverse, f.start, f.end, f.remaining)
 		}
+
 		f.pages = make(chan fetchedPage, 1)
 		if err := f.deliver(t.Context(), page); err != nil {
 			t.Fatal(err)

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/bounded"
 )
 
-// FuzzParseToken: callers may change a page token before they send it back. parsePageToken either refuses it, or returns a
+// FuzzParseToken: callers may change a page token before they send it back. parsePageToken either rejects it, or returns a
 // token that stays the same when it is encoded and parsed again. Each input is parsed as it is, and also with a valid
 // version, fingerprint and checksum, which a fuzzer would hardly ever find.
 func FuzzParseToken(f *testing.F) {
@@ -19,10 +19,12 @@ func FuzzParseToken(f *testing.F) {
 	f.Add([]byte("\x03key\x01\x07"))
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff, 0x0f})
 	f.Add([]byte{})
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		sealed := binary.BigEndian.AppendUint32([]byte{pageTokenVersion}, sum)
 		sealed = append(sealed, data...)
 		sealed = binary.BigEndian.AppendUint32(sealed, crc32.Checksum(sealed, castagnoli))
+
 		for _, text := range []string{string(data), base64.RawURLEncoding.EncodeToString(sealed)} {
 			var tok pageToken
 			var err error
@@ -30,8 +32,8 @@ func FuzzParseToken(f *testing.F) {
 			if err != nil {
 				continue
 			}
-			if again, err := parsePageToken(tok.encode(sum), sum); err != nil || !reflect.DeepEqual(again, tok) {
-				t.Fatalf("token %q is %+v, encoded again %+v, %v", text, tok, again, err)
+			if reparsed, err := parsePageToken(tok.encode(sum), sum); err != nil || !reflect.DeepEqual(reparsed, tok) {
+				t.Fatalf("token %q is %+v, encoded again %+v, %v", text, tok, reparsed, err)
 			}
 			if _, err := parsePageToken(tok.encode(sum), sum+1); err == nil {
 				t.Fatal("the token of another range is taken")

@@ -22,6 +22,7 @@ func newScanWithPages(rng *rand.Rand, keys []string, reverse bool, more bool) *s
 		i := rng.IntN(len(dealt))
 		dealt[i] = append(dealt[i], &kvdpb.KeyValue{Key: []byte(key)})
 	}
+
 	for i, kvs := range dealt {
 		if reverse {
 			slices.Reverse(kvs)
@@ -33,6 +34,7 @@ func newScanWithPages(rng *rand.Rand, keys []string, reverse bool, more bool) *s
 			kvs = kvs[n:]
 		}
 		pages = append(pages, fetchedPage{more: more && i == 0, revision: uint64(10 + i)})
+
 		src := &shardSource{group: slotGroup{shard: &cluster.Shard{ID: uint32(i + 1)}}, fetch: &fetch{pages: make(chan fetchedPage, len(pages))}}
 		for _, p := range pages {
 			src.fetch.pages <- p
@@ -56,6 +58,7 @@ func TestScanMergesShards(t *testing.T) {
 		if reverse {
 			slices.Reverse(want)
 		}
+
 		beyond := rng.IntN(2) == 1
 		s := newScanWithPages(rng, keys, reverse, beyond)
 		limit := rng.IntN(len(keys) + 1)
@@ -67,12 +70,14 @@ func TestScanMergesShards(t *testing.T) {
 			}
 			got = append(got, string(kv.Key))
 		}
+
 		if !slices.Equal(got, want[:limit]) {
 			t.Fatalf("reverse %v, limit %d: %q, want %q", reverse, limit, got, want[:limit])
 		}
 		if more, err := s.hasMoreKeys(); err != nil || more != (limit < len(keys) || beyond) {
 			t.Fatalf("more is %v after %d of %d, %v", more, limit, len(keys), err)
 		}
+
 		for limit < len(keys) { // the scan can continue after more
 			limit++
 			if kv, err := s.next(); err != nil || string(kv.GetKey()) != want[limit-1] {
@@ -106,6 +111,7 @@ func TestPageTokens(t *testing.T) {
 		for range rng.IntN(10) {
 			tok.revisions[rng.Uint32()] = rng.Uint64()
 		}
+
 		sum := rng.Uint32()
 		text := tok.encode(sum)
 		got, err := parsePageToken(text, sum)
@@ -117,12 +123,13 @@ func TestPageTokens(t *testing.T) {
 				t.Fatalf("revision of %d is %d, want %d", id, got.revisions[id], rev)
 			}
 		}
+
 		if _, err := parsePageToken(text, sum+1); !errors.Is(err, ErrInvalid) {
 			t.Fatalf("token of another range: %v", err)
 		}
-		damaged := []byte(text)
-		damaged[rng.IntN(len(damaged)-1)] ^= 1 // some bits of the last character have no meaning
-		if _, err := parsePageToken(string(damaged), sum); !errors.Is(err, ErrInvalid) {
+		corrupt := []byte(text)
+		corrupt[rng.IntN(len(corrupt)-1)] ^= 1 // some bits of the last character have no meaning
+		if _, err := parsePageToken(string(corrupt), sum); !errors.Is(err, ErrInvalid) {
 			t.Fatalf("damaged token: %v", err)
 		}
 		if _, err := parsePageToken(text[:rng.IntN(len(text))], sum); !errors.Is(err, ErrInvalid) {
@@ -132,7 +139,7 @@ func TestPageTokens(t *testing.T) {
 }
 
 func TestFingerprint(t *testing.T) {
-	of := func(opts ...RangeOption) uint32 {
+	fingerprint := func(opts ...RangeOption) uint32 {
 		o := applyRangeOptions(opts)
 		return o.fingerprint()
 	}
@@ -140,13 +147,13 @@ func TestFingerprint(t *testing.T) {
 	for i, opts := range [][]RangeOption{
 		{}, {Prefix("a")}, {From("a")}, {To("a")}, {Reverse()}, {KeysOnly()}, {Stale()}, {From("a"), To("b")}, {From("ab")},
 	} {
-		sum := of(opts...)
+		sum := fingerprint(opts...)
 		if j, ok := seen[sum]; ok {
 			t.Errorf("options %d and %d are the same", i, j)
 		}
 		seen[sum] = i
 	}
-	if of(Prefix("a")) != of(Prefix("a"), Limit(5), AtRevision(1)) {
+	if fingerprint(Prefix("a")) != fingerprint(Prefix("a"), Limit(5), AtRevision(1)) {
 		t.Error("the fingerprint depends on the limit or the revision")
 	}
 }
@@ -173,6 +180,7 @@ func TestSpans(t *testing.T) {
 			t.Errorf("%q to %q, empty %v; want %q to %q, %v", s.start, s.end, s.empty(), c.start, c.end, c.empty)
 		}
 	}
+
 	o := applyRangeOptions([]RangeOption{Prefix("{user1}/")})
 	if s := o.span(); !s.oneSlot {
 		t.Error("a prefix with a tag is not in one slot")
@@ -181,6 +189,7 @@ func TestSpans(t *testing.T) {
 	if s := o.span(); s.oneSlot {
 		t.Error("a prefix with half a tag is in one slot")
 	}
+
 	for _, c := range []struct {
 		from, to string
 		want     bool

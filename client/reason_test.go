@@ -77,7 +77,7 @@ func TestReasonsOfWrites(t *testing.T) {
 		kvdpb.Reason_REASON_STOPPING:         cluster.MaybeExecuted,
 		kvdpb.Reason_REASON_DISK_FAILED:      cluster.MaybeExecuted,
 		kvdpb.Reason_REASON_INTERNAL:         cluster.MaybeExecutedFinal,
-		kvdpb.Reason(9999):                   cluster.MaybeExecutedFinal, // of a newer node
+		kvdpb.Reason(9999):                   cluster.MaybeExecutedFinal, // a reason that only a newer node knows
 		kvdpb.Reason_REASON_UNAVAILABLE:      cluster.RetryLater,
 		kvdpb.Reason_REASON_OVERLOADED:       cluster.RetryLater,
 		kvdpb.Reason_REASON_DEADLINE:         cluster.RetryLater,
@@ -99,20 +99,24 @@ func TestErrorsHaveRevisions(t *testing.T) {
 	if !errors.As(err, &cond) || cond.Revision != 7 || !errors.Is(err, ErrConditionFailed) {
 		t.Errorf("condition: %v", err)
 	}
+
 	_, err = classifyNodeError(&kvdpb.Error{Reason: kvdpb.Reason_REASON_COMPACTED, Revision: 8})
 	var compacted *CompactedError
 	if !errors.As(err, &compacted) || compacted.Oldest != 8 || !errors.Is(err, ErrCompacted) {
 		t.Errorf("compacted: %v", err)
 	}
+
 	_, err = classifyNodeError(&kvdpb.Error{Reason: kvdpb.Reason_REASON_LEASE_NOT_FOUND, Message: "lease not found"})
 	if err.Error() != ErrLeaseNotFound.Error() {
 		t.Errorf("a node that knows no more than the reason: %v", err)
 	}
+
 	for _, special := range []error{ErrKeyEmpty, ErrKeyTooLarge, ErrValueTooLarge, ErrMessageTooLarge} {
 		if !errors.Is(special, ErrInvalid) {
 			t.Errorf("%v is not %v", special, ErrInvalid)
 		}
 	}
+
 	outer := &Error{Op: "put", Key: "k", Err: &OutcomeUnknownError{Cause: cluster.ErrNoResponse}}
 	if !errors.Is(outer, ErrOutcomeUnknown) || !errors.Is(outer, cluster.ErrNoResponse) {
 		t.Errorf("unknown: %v", outer)

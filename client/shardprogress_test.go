@@ -35,16 +35,16 @@ func (s *watchStream) endWatch(p *watchPart) {
 	s.handleResponse(&kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{}, Ended: []uint64{p.sub.id}, Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER}})
 }
 
-// respondWithProgress answers the open request of the shard. The watch must then return an update with that progress.
-func (s *watchStream) respondWithProgress(t *testing.T, w *watcher, asked time.Time) {
+// respondWithProgress responds to the shard's open request. The watch must then return an update with that progress.
+func (s *watchStream) respondWithProgress(t *testing.T, w *watcher, requestedAt time.Time) {
 	t.Helper()
 	s.handleResponse(&kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{}, Complete: 600, Advanced: s.progressByShard[0].openRequest.GetId()})
-	if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 600 || u.AsOf.Before(asked) {
+	if u, send, err := w.nextUpdate(); !send || err != nil || u.Revision != 600 || u.AsOf.Before(requestedAt) {
 		t.Errorf("%+v, %v, %v; want progress up to 600", u, send, err)
 	}
 }
 
-// TestResponseAfterNewWatch: a watch gets the answer to its progress request even if another watch of the shard starts
+// TestResponseAfterNewWatch: a watch gets the response to its progress request even if another watch of the shard starts
 // before it.
 func TestResponseAfterNewWatch(t *testing.T) {
 	s, w := newTestStream(t)
@@ -54,7 +54,7 @@ func TestResponseAfterNewWatch(t *testing.T) {
 	s.respondWithProgress(t, w, asked)
 }
 
-// TestRequestAfterFailover: if the watch at the node ends before a progress request is answered, the next one repeats
+// TestRequestAfterFailover: if the watch at the node ends while a progress request is outstanding, the next one retries
 // the request as soon as it has joined.
 func TestRequestAfterFailover(t *testing.T) {
 	s, w := newTestStream(t)
@@ -79,7 +79,7 @@ func TestProgressStartsAnew(t *testing.T) {
 }
 
 // TestCombinedRequestIsRepeated: if the last watch of the shard to which a request for all shards was sent ends, the
-// other shards are asked again.
+// other shards are queried again.
 func TestCombinedRequestIsRepeated(t *testing.T) {
 	s, w := newTestStream(t)
 	s.combinesProgress = true

@@ -41,6 +41,7 @@ func newTestWatcher(t *testing.T, shards, buffer int, complete uint64) *watcher 
 		maxPendingBytes: buffer,
 		wake:            make(chan struct{}, 1),
 	}
+
 	for i := range shards {
 		p := &watchPart{watcher: w, slotGroup: slotGroup{shard: &cluster.Shard{ID: uint32(i)}}, state: partJoined}
 		p.sub = &subscription{
@@ -84,7 +85,11 @@ func TestSlowWatchFromNowCanContinue(t *testing.T) {
 func TestWatchFromNowWaitsForAllShards(t *testing.T) {
 	w := newTestWatcher(t, 2, 1000, 500)
 	early, late := w.parts[0], w.parts[1]
-	w.opts.fromRevision, w.startRevision, early.begun, late.state = 0, 500, true, partCatchingUp
+	w.opts.fromRevision = 0
+	w.startRevision = 500
+	early.begun = true
+	late.state = partCatchingUp
+
 	late.sub.push(newEventSegments(700, 1), 710)
 	early.sub.push(newEventSegments(600, 1), 600)
 	if u, send, err := w.nextUpdate(); send || err != nil {
@@ -96,7 +101,7 @@ func TestWatchFromNowWaitsForAllShards(t *testing.T) {
 	}
 }
 
-// TestManyEventsAtOnceAreNotTooSlow: a consumer that has taken all events is not too slow, however many arrive at once.
+// TestManyEventsAtOnceAreNotTooSlow: a consumer that has taken all events is not too slow, however many arrive together.
 func TestManyEventsAtOnceAreNotTooSlow(t *testing.T) {
 	w := newTestWatcher(t, 1, 1000, 500)
 	w.parts[0].sub.push(newEventSegments(600, 5000), 600)
@@ -126,12 +131,13 @@ func TestProgressWakes(t *testing.T) {
 	}
 }
 
-// TestResponseAfterEvents: the consumer gets the answer to a progress request even if events arrive before it.
+// TestResponseAfterEvents: the consumer gets the response to a progress request even if events arrive before it.
 func TestResponseAfterEvents(t *testing.T) {
 	w := newTestWatcher(t, 1, 1000, 500)
 	sub := w.parts[0].sub
 	s := sub.stream
 	s.subs, s.progressByShard = map[uint64]*subscription{0: sub}, map[uint32]*shardProgress{0: sub.progress}
+
 	take := func() Update {
 		t.Helper()
 		select {
@@ -145,21 +151,24 @@ func TestResponseAfterEvents(t *testing.T) {
 		}
 		return u
 	}
+
 	if _, send, err := w.nextUpdate(); send || err != nil {
 		t.Fatal(send, err)
 	}
 	w.startTimers()
-	asked := time.Now()
-	w.queryProgress(asked)
+	requestedAt := time.Now()
+	w.queryProgress(requestedAt)
+
 	s.handleResponse(&kvdpb.WatchResponse{
 		Header: &kvdpb.ResponseHeader{}, Complete: 600,
 		Events: []*kvdpb.WatchEvent{{Watches: []uint64{0}, Kv: &kvdpb.KeyValue{Key: []byte("k"), ModRevision: 600}}},
 	})
-	if u := take(); len(u.Events) != 1 || !u.AsOf.Before(asked) {
+	if u := take(); len(u.Events) != 1 || !u.AsOf.Before(requestedAt) {
 		t.Errorf("%+v, want an event with an old AsOf", u)
 	}
+
 	s.handleResponse(&kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{}, Complete: 600, Advanced: 1})
-	if u := take(); u.AsOf.Before(asked) {
+	if u := take(); u.AsOf.Before(requestedAt) {
 		t.Errorf("%+v after the answer", u)
 	}
 	if len(sub.progress.waitingSubs) != 0 {
@@ -188,13 +197,14 @@ func TestProgressAlreadyReached(t *testing.T) {
 	}
 }
 
-// TestSegment: a part of a segment never divides a revision, and its size is that of its events.
+// TestSegment: a slice of a segment never splits a revision, and its size is the sum of its events' sizes.
 func TestSegment(t *testing.T) {
 	var events []*Event
 	for i, rev := range []uint64{1, 2, 2, 2, 3, 5} {
 		events = append(events, &Event{KV: KeyValue{Key: strings.Repeat("k", i), ModRevision: rev}})
 	}
 	s := newSegment(events)
+
 	for _, c := range []struct {
 		from int
 		upTo uint64
@@ -205,6 +215,7 @@ func TestSegment(t *testing.T) {
 		if n != c.want {
 			t.Errorf("from %d up to %d: %d, want %d", c.from, c.upTo, n, c.want)
 		}
+
 		bytes := 0
 		for _, e := range rest.events[:n] {
 			bytes += e.size()
@@ -220,9 +231,10 @@ func TestSegment(t *testing.T) {
 func TestWatchesMerge(t *testing.T) {
 	const shards, revisions = 3, 5000
 	rng := seeded.Rand(t)
-	all, some := newTestWatcher(t, shards, 1<<30, 0), newTestWatcher(t, shards, 1<<30, 0)
-	some.client = all.client
+	full, filtered := newTestWatcher(t, shards, 1<<30, 0), newTestWatcher(t, shards, 1<<30, 0)
+	filtered.client = full.client
 	var want, got [2][]*Event
+
 	take := func(i int, w *watcher) {
 		for {
 			u, send, err := w.nextUpdate()
@@ -238,8 +250,9 @@ func TestWatchesMerge(t *testing.T) {
 			got[i] = append(got[i], u.Events...)
 		}
 	}
+
 	for rev := uint64(1); rev <= revisions; {
-		var pushed [shards][2][]*Event // for each watch
+		var pushed [shards][2][]*Event // indexed by shard and watch
 		for range 1 + rng.IntN(400) {
 			for sh := range pushed {
 				for range rng.IntN(3) {
@@ -252,8 +265,9 @@ func TestWatchesMerge(t *testing.T) {
 			}
 			rev++
 		}
+
 		for _, sh := range rng.Perm(shards) {
-			for i, w := range []*watcher{all, some} {
+			for i, w := range []*watcher{full, filtered} {
 				var segments []eventSegment
 				if events := pushed[sh][i]; len(events) > 0 {
 					segments = append(segments, newSegment(events))
@@ -265,7 +279,8 @@ func TestWatchesMerge(t *testing.T) {
 			}
 		}
 	}
-	for i, w := range []*watcher{all, some} {
+
+	for i, w := range []*watcher{full, filtered} {
 		take(i, w)
 		if !slices.Equal(got[i], want[i]) {
 			t.Errorf("watch %d returned %d events, want %d, or in another order", i, len(got[i]), len(want[i]))
@@ -281,16 +296,19 @@ func TestPartialRevision(t *testing.T) {
 	half := func(key string) []eventSegment {
 		return []eventSegment{newSegment([]*Event{{KV: KeyValue{Key: key, ModRevision: 600}}})}
 	}
+
 	sub.push(append(newEventSegments(550, 10), half("a")...), 599)
 	u, send, err := w.nextUpdate()
 	if !send || err != nil || len(u.Events) != 1 || u.Revision != 599 {
 		t.Fatalf("%+v, %v, %v; want one event, up to 599", u, send, err)
 	}
+
 	sub.push(half("b"), 599)
 	sub.markEnded(cluster.LocalOutcome(cluster.ErrConnBroken, nil, false))
 	if p := w.parts[0]; len(p.pending) != 0 || w.pendingBytes != 0 || p.receivedUpTo != 599 {
 		t.Fatalf("after the end %d segments of %d bytes wait, complete up to %d", len(p.pending), w.pendingBytes, p.receivedUpTo)
 	}
+
 	w.mu.Lock() // the client's catchUps may use the watcher
 	w.parts[0].sub, w.parts[0].state = sub, partJoined
 	w.mu.Unlock()
@@ -329,6 +347,7 @@ func TestBufferQuota(t *testing.T) {
 		charged = bytes
 		return true
 	}
+
 	part := w.parts[0]
 	for _, rev := range []uint64{600, 700, 800} {
 		part.sub.push(newEventSegments(rev, 800), rev)
@@ -336,6 +355,7 @@ func TestBufferQuota(t *testing.T) {
 	if part.state != partPaused {
 		t.Errorf("the part has state %d, want paused", part.state)
 	}
+
 	if u, _, err := w.nextUpdate(); len(u.Events) != 2 {
 		t.Errorf("got %d events and error %v, want the 2 events within the quota", len(u.Events), err)
 	}

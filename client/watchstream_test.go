@@ -28,6 +28,7 @@ func TestWatchStreamIsNotReplaced(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithCancelCause(t.Context())
 		defer cancel(nil)
 		s := &watchStream{client: c, node: table.Nodes["n1"], wake: make(chan struct{}, 1)}

@@ -7,11 +7,11 @@ import (
 
 // TestAlerts: a reader of the dashboard gets whole paragraphs, without marks of the manual's format but for code.
 func TestAlerts(t *testing.T) {
-	all := Alerts()
-	if len(all) < 20 || !all[0].Critical || all[len(all)-1].Critical {
-		t.Fatalf("there are %d alerts: %+v", len(all), all)
+	alerts := Alerts()
+	if len(alerts) < 20 || !alerts[0].Critical || alerts[len(alerts)-1].Critical {
+		t.Fatalf("there are %d alerts: %+v", len(alerts), alerts)
 	}
-	for _, a := range all {
+	for _, a := range alerts {
 		if len(a.Text) == 0 || !strings.HasPrefix(a.Name, "Kvd") {
 			t.Errorf("%s has the text %q", a.Name, a.Text)
 		}
@@ -21,7 +21,7 @@ func TestAlerts(t *testing.T) {
 			}
 		}
 	}
-	if first := all[0]; first.Name != "KvdNoSpare" || len(first.Text) != 3 || len(first.Commands) != 1 || first.Commands[0] != "kvctl node list" {
+	if first := alerts[0]; first.Name != "KvdNoSpare" || len(first.Text) != 3 || len(first.Commands) != 1 || first.Commands[0] != "kvctl node list" {
 		t.Errorf("the first alert is %+v", first)
 	}
 }

@@ -37,6 +37,7 @@ func TestReferenceGRPC(t *testing.T) {
 			types = append(types, string(file.Enums().Get(i).Name()))
 		}
 	}
+
 	page.Section("Messages and enums")
 	slices.Sort(types)
 	for _, name := range types {
@@ -45,6 +46,7 @@ func TestReferenceGRPC(t *testing.T) {
 		page.Text(comment)
 		page.Code("protobuf", code)
 	}
+
 	page.Check(t, "reference/grpc.md")
 }
 
@@ -89,16 +91,16 @@ func sectionLink(name string) string { return "[" + name + "](#" + strings.ToLow
 // findDeclaration returns the code that matches pattern, which starts with a newline, and the comment directly above it.
 func findDeclaration(t *testing.T, source, pattern string) (comment, code string) {
 	t.Helper()
-	at := regexp.MustCompile(pattern).FindStringIndex(source)
-	if at == nil {
+	loc := regexp.MustCompile(pattern).FindStringIndex(source)
+	if loc == nil {
 		t.Fatalf("no declaration matches %s: run 'make proto'", pattern)
 	}
-	for _, line := range slices.Backward(strings.Split(source[:at[0]], "\n")) {
+	for _, line := range slices.Backward(strings.Split(source[:loc[0]], "\n")) {
 		text, ok := strings.CutPrefix(strings.TrimSpace(line), "//")
 		if !ok {
 			break
 		}
 		comment = text + "\n" + comment
 	}
-	return comment, source[at[0]:at[1]]
+	return comment, source[loc[0]:loc[1]]
 }

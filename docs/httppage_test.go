@@ -88,12 +88,14 @@ func TestReferenceHTTP(t *testing.T) {
 	if err := yaml.Unmarshal(text, &api); err != nil {
 		t.Fatal(err)
 	}
+
 	var page refpage.Page
 	page.Section("Overview")
 	page.Text(api.Info.Description)
 	page.Section("Errors")
 	page.Text(sentence(api.Components.Responses.Error.Description))
 	page.Text("Response body: " + api.Components.Responses.Error.types() + ".")
+
 	page.Section("Endpoints")
 	for _, route := range api.Paths {
 		for _, method := range []string{"get", "head", "put", "post", "patch", "delete", "options"} {
@@ -104,6 +106,7 @@ func TestReferenceHTTP(t *testing.T) {
 			}
 		}
 	}
+
 	page.Section("Schemas")
 	for _, s := range api.Components.Schemas {
 		page.Subsection(s.key)
@@ -122,6 +125,7 @@ func (api *openAPI) addOperation(page *refpage.Page, op operation) {
 		if p.Name == "timeout" || p.Name == "Idempotency-Key" { // the overview covers them
 			continue
 		}
+
 		details := p.In + ", " + p.Schema.typeName()
 		if p.Required {
 			details += ", required"
@@ -134,6 +138,7 @@ func (api *openAPI) addOperation(page *refpage.Page, op operation) {
 		}
 		page.Item(0, definition("`"+p.Name+"`", details, description))
 	}
+
 	if op.RequestBody != nil {
 		op.RequestBody.add(page, "Request body")
 	}
@@ -183,6 +188,7 @@ func (s schema) typeName() string {
 	case s.Type == nil && len(s.AnyOf) == 0:
 		return "any"
 	}
+
 	var names []string
 	for _, variant := range s.AnyOf {
 		names = append(names, variant.typeName())
@@ -215,6 +221,7 @@ func (s schema) addFields(page *refpage.Page, depth int) {
 			variant.addFields(page, depth+1)
 		}
 	}
+
 	for _, field := range s.Properties {
 		details := field.value.typeName()
 		if !slices.Contains(s.Required, field.key) {

@@ -21,6 +21,7 @@ func TestPutAndDelete(t *testing.T) {
 	if first[1].Revision != first[0].Revision+1 || first[0].PrevRevision != 0 {
 		t.Errorf("outcomes are %+v", first)
 	}
+
 	second := m.applyGroup(group(0, put("a", "3")))[0]
 	if second.PrevRevision != first[0].Revision {
 		t.Errorf("Prev = %d, want %d", second.PrevRevision, first[0].Revision)
@@ -29,11 +30,13 @@ func TestPutAndDelete(t *testing.T) {
 	if v, _ := m.get("a"); v.Version != 2 || v.CreateRevision != first[0].Revision || v.ModRevision != second.Revision {
 		t.Errorf("version is %+v", v)
 	}
+
 	gone := m.applyGroup(group(0, del("a")))[0]
 	if gone.Code != OK || gone.DeletedCount != 1 || gone.PrevRevision != second.Revision {
 		t.Errorf("outcome is %+v", gone)
 	}
 	m.wantValue("a", "")
+
 	nothing := m.applyGroup(group(0, del("a")))[0]
 	if nothing.Code != OK || nothing.DeletedCount != 0 || nothing.PrevRevision != 0 {
 		t.Errorf("deleting nothing: %+v", nothing)
@@ -41,6 +44,7 @@ func TestPutAndDelete(t *testing.T) {
 	if m.store.Revision() != nothing.Revision {
 		t.Errorf("last revision is %d, want %d", m.store.Revision(), nothing.Revision)
 	}
+
 	// The deleted version can be read just below the revision of the deletion.
 	if v, ok, err := m.store.Get(t.Context(), []byte("a"), gone.Revision-1); string(v.Value) != "3" || !ok || err != nil {
 		t.Errorf("a just before its deletion: %q, %v, %v", v.Value, ok, err)
@@ -69,15 +73,17 @@ func TestConditions(t *testing.T) {
 	m := newMachine(t)
 	created := m.applyGroup(group(0, putIf("a", "1", 0)))[0]
 	wantCode(t, created, OK)
-	again := m.applyGroup(group(0, putIf("a", "2", 0)))[0]
-	if again.Code != ConditionFailed || again.PrevRevision != created.Revision || again.Revision != 0 {
-		t.Errorf("create of what is there: %+v", again)
+	duplicate := m.applyGroup(group(0, putIf("a", "2", 0)))[0]
+	if duplicate.Code != ConditionFailed || duplicate.PrevRevision != created.Revision || duplicate.Revision != 0 {
+		t.Errorf("create of what is there: %+v", duplicate)
 	}
+
 	wantCode(t, m.applyGroup(group(0, putIf("a", "2", created.Revision)))[0], OK)
 	stale := m.applyGroup(group(0, delIf("a", created.Revision)))[0]
 	if stale.Code != ConditionFailed || stale.PrevRevision <= created.Revision {
 		t.Errorf("delete at a stale revision: %+v", stale)
 	}
+
 	absent := m.applyGroup(group(0, delIf("none", 5)))[0]
 	if absent.Code != ConditionFailed || absent.PrevRevision != 0 {
 		t.Errorf("delete of an absent key at a revision: %+v", absent)
@@ -93,6 +99,7 @@ func TestDeleteRange(t *testing.T) {
 		m.applyGroup(group(0, put(numberedKey(i), "v")))
 	}
 	m.applyGroup(group(0, put("zzz", "v")))
+
 	first := m.applyGroup(group(0, delRange("key-", "key.", 1_000_000)))[0]
 	if first.DeletedCount != MaxDeleteRangeKeys || !first.More || string(first.NextKey) != numberedKey(MaxDeleteRangeKeys-1)+"\x00" {
 		t.Errorf("first piece: %+v", first)
@@ -101,6 +108,7 @@ func TestDeleteRange(t *testing.T) {
 	if second.DeletedCount != 500 || second.More {
 		t.Errorf("second piece: %+v", second)
 	}
+
 	if o := m.applyGroup(group(0, delRange("", "", 0)))[0]; o.DeletedCount != 1 || o.More {
 		t.Errorf("the rest: %+v", o)
 	}
@@ -111,17 +119,17 @@ func TestDeleteRange(t *testing.T) {
 
 func TestOwnershipIsJudgedWhenTheEntryApplies(t *testing.T) {
 	m := newMachineWithoutSlots(t)
-	mine, other := "{a}mine", "{b}other"
-	if o := m.applyGroup(group(0, put(mine, "1")))[0]; o.Code != WrongShard {
+	owned, other := "{a}mine", "{b}other"
+	if o := m.applyGroup(group(0, put(owned, "1")))[0]; o.Code != WrongShard {
 		t.Errorf("a shard without slots takes a put: %+v", o)
 	}
 	// An entry can give the shard its slots and write to them.
-	set := slot.SetOf(slot.Of([]byte(mine)))
-	o := m.apply(m.entry(group(0, put(mine, "1"), initSlotsCommand(set), put(mine, "2"), put(other, "3"), del(other)))).GroupOutcomes[0]
+	set := slot.SetOf(slot.Of([]byte(owned)))
+	o := m.apply(m.entry(group(0, put(owned, "1"), initSlotsCommand(set), put(owned, "2"), put(other, "3"), del(other)))).GroupOutcomes[0]
 	for i, want := range []Code{WrongShard, OK, OK, WrongShard, WrongShard} {
 		wantCode(t, o[i], want)
 	}
-	m.wantValue(mine, "2")
+	m.wantValue(owned, "2")
 	m.wantValue(other, "")
 }
 
@@ -130,6 +138,7 @@ func TestDeleteRangeLeavesOtherSlotsAlone(t *testing.T) {
 	for i := range 100 {
 		m.applyGroup(group(0, put(numberedKey(i), "v")))
 	}
+
 	owned := new(slot.Set)
 	for i := 0; i < 100; i += 2 {
 		owned.Add(slot.Of([]byte(numberedKey(i))))
@@ -141,6 +150,7 @@ func TestDeleteRangeLeavesOtherSlotsAlone(t *testing.T) {
 		}
 	}
 	m.fsm.slots = owned // as after a move of slots
+
 	total := uint32(0)
 	start := ""
 	for pieces := 0; ; pieces++ {
@@ -154,6 +164,7 @@ func TestDeleteRangeLeavesOtherSlotsAlone(t *testing.T) {
 			t.Fatal("no progress")
 		}
 	}
+
 	if int(total) != 100-left {
 		t.Errorf("deleted %d keys, want %d", total, 100-left)
 	}
@@ -183,8 +194,11 @@ func TestEntryOfAnotherTermIsVoid(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(group(0, put("a", "1")))
 	before := m.digest()
+
 	e := m.entry(attemptGroup(7, 1, 1000, put("a", "2")), group(0, put("b", "1")))
-	e.MaxClosedRevision, e.DedupeFloor, e.CompactedRevision = 1<<50, 1<<50, 1<<50
+	e.MaxClosedRevision = 1 << 50
+	e.DedupeFloor = 1 << 50
+	e.CompactedRevision = 1 << 50
 	for _, term := range []uint64{m.term - 1, m.term + 1} {
 		e.Term = term
 		result := m.apply(e)
@@ -198,8 +212,11 @@ func TestEntryOfAnotherTermIsVoid(t *testing.T) {
 	if m.digest() != before {
 		t.Error("a void entry has changed the state")
 	}
+
 	// If the entry is proposed again, it is executed, because void attempts leave no records.
-	e.Term, e.DedupeFloor, e.BaseRevision = m.term, 0, m.nextRevision
+	e.Term = m.term
+	e.DedupeFloor = 0
+	e.BaseRevision = m.nextRevision
 	if o := m.apply(e).GroupOutcomes[0][0]; o.Code != OK || o.Repeated {
 		t.Errorf("proposed again: %+v", o)
 	}
@@ -218,12 +235,14 @@ func TestEntryAtOrBelowTheLastRevisionIsVoid(t *testing.T) {
 			t.Errorf("base %d after %d: %+v", base, last, result)
 		}
 	}
+
 	// The base of an entry without commands must be above the last revision, too, but the entry uses no revision.
 	e := m.entry()
 	e.BaseRevision, e.MaxClosedRevision = last, last+5
 	if result := m.apply(e); result.Void != VoidOldBase {
 		t.Errorf("empty entry at the last revision: %+v", result)
 	}
+
 	e.BaseRevision = last + 1
 	if result := m.apply(e); result.Void != NotVoid || m.store.Revision() != last || m.store.State().MaxClosedRevision != last+5 {
 		t.Errorf("empty entry: %+v, state %+v", result, m.store.State())
@@ -234,11 +253,17 @@ func TestEntryAtOrBelowTheLastRevisionIsVoid(t *testing.T) {
 func TestWatermarksOnlyRise(t *testing.T) {
 	m := newMachine(t)
 	e := m.entry()
-	e.MaxClosedRevision, e.DedupeFloor, e.CompactedRevision = 30, 20, 10
+	e.MaxClosedRevision = 30
+	e.DedupeFloor = 20
+	e.CompactedRevision = 10
 	m.apply(e)
+
 	e = m.entry()
-	e.MaxClosedRevision, e.DedupeFloor, e.CompactedRevision = 29, 19, 9
+	e.MaxClosedRevision = 29
+	e.DedupeFloor = 19
+	e.CompactedRevision = 9
 	m.apply(e)
+
 	if s := m.store.State(); s.MaxClosedRevision != 30 || s.DedupeFloor != 20 || s.CompactedRevision != 10 {
 		t.Errorf("state is %+v", s)
 	}
@@ -265,6 +290,7 @@ func TestInvalidCommandsAreOutcomes(t *testing.T) {
 			t.Errorf("%s: %+v", name, o)
 		}
 	}
+
 	wantCode(t, m.applyGroup(attemptGroup(5, 0, 1000, put("a", "v")))[0], Invalid) // attempts count from 1
 }
 
@@ -282,16 +308,18 @@ func TestWhatIsNotUnderstoodStopsTheReplica(t *testing.T) {
 		return addEntryHeader(append(head, body...))
 	}
 	inCommand := func(body []byte) []byte { return inEntry(message(9, message(4, body))) }
-	good := encode(t, &logpb.Entry{Term: 1, BaseRevision: 1 << 30, Groups: []*logpb.Group{group(0, put("a", "1"))}})
-	damaged := append([]byte{}, good...)
-	damaged[len(damaged)-1] ^= 1
+
+	valid := encode(t, &logpb.Entry{Term: 1, BaseRevision: 1 << 30, Groups: []*logpb.Group{group(0, put("a", "1"))}})
+	corrupt := append([]byte{}, valid...)
+	corrupt[len(corrupt)-1] ^= 1
+
 	for name, c := range map[string]struct {
 		data []byte
 		want error
 	}{
 		"nothing":                  {nil, ErrFormat},
-		"damaged":                  {damaged, ErrChecksum},
-		"another format":           {append([]byte{9}, good[1:]...), ErrFormat},
+		"damaged":                  {corrupt, ErrChecksum},
+		"another format":           {append([]byte{9}, valid[1:]...), ErrFormat},
 		"no message":               {addEntryHeader([]byte{0xff}), ErrFormat},
 		"unknown operation":        {inCommand(message(18, nil)), ErrNewerVersion},
 		"unknown field of copy":    {inCommand(message(15, unknownField(99))), ErrNewerVersion},
@@ -313,18 +341,20 @@ func TestWhatIsNotUnderstoodStopsTheReplica(t *testing.T) {
 			m := newMachine(t)
 			m.applyGroup(group(0, put("a", "0")))
 			before := m.index
-			bad := m.nextLog(c.data)
-			after := m.nextLog(good)
-			answers := m.fsm.ApplyBatch([]*raft.Log{bad, after})
-			if err := answers[0].(*Result).Err; !errors.Is(err, c.want) {
+
+			invalid := m.nextLog(c.data)
+			after := m.nextLog(valid)
+			results := m.fsm.ApplyBatch([]*raft.Log{invalid, after})
+			if err := results[0].(*Result).Err; !errors.Is(err, c.want) {
 				t.Errorf("answer is %v, want %v", err, c.want)
 			}
-			if err := answers[1].(*Result).Err; !errors.Is(err, ErrStopped) {
+			if err := results[1].(*Result).Err; !errors.Is(err, ErrStopped) {
 				t.Errorf("answer to the next entry is %v", err)
 			}
 			if len(m.failures) != 1 || !errors.Is(m.failures[0], c.want) {
 				t.Errorf("failures are %v", m.failures)
 			}
+
 			if m.store.AppliedIndex() != before {
 				t.Errorf("applied index is %d, want %d", m.store.AppliedIndex(), before)
 			}
@@ -358,9 +388,9 @@ func TestEntriesAtOrBelowTheAppliedIndexAreSkipped(t *testing.T) {
 	m.fsm.ApplyBatch(logs[5:7])
 	m.reopen()
 	m.wantValue("n", "4")
-	for i, answer := range m.fsm.ApplyBatch(logs) {
-		if skipped := errors.Is(answer.(*Result).Err, ErrAlreadyApplied); skipped != (i < 5) {
-			t.Errorf("entry %d: %v", i, answer.(*Result).Err)
+	for i, result := range m.fsm.ApplyBatch(logs) {
+		if skipped := errors.Is(result.(*Result).Err, ErrAlreadyApplied); skipped != (i < 5) {
+			t.Errorf("entry %d: %v", i, result.(*Result).Err)
 		}
 	}
 	m.wantValue("n", "9")
@@ -375,6 +405,7 @@ func TestConfigurationReachesTheStore(t *testing.T) {
 	if result := m.applyLog(log); result.Err != nil {
 		t.Fatal(result.Err)
 	}
+
 	m.checkpoint()
 	m.reopen()
 	list, err := NewSnapshotStore(ctx, m.store, nil).List()

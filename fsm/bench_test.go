@@ -39,13 +39,14 @@ func BenchmarkApply(b *testing.B) {
 	for n := range cap(logs) {
 		logs = append(logs, m.nextLog(encode(b, benchEntry(rng, uint64(n)))))
 	}
+
 	b.ReportAllocs()
 	started := processorTime(b)
 	b.ResetTimer()
 	for len(logs) > 0 {
 		n := min(len(logs), 64)
-		for _, answer := range m.fsm.ApplyBatch(logs[:n]) {
-			if err := answer.(*Result).Err; err != nil {
+		for _, result := range m.fsm.ApplyBatch(logs[:n]) {
+			if err := result.(*Result).Err; err != nil {
 				b.Fatal(err)
 			}
 		}

@@ -48,9 +48,11 @@ func TestAdoptedSlotsLoseCheckpoints(t *testing.T) {
 		c.GetSlotStep().Layout = m.fsm.layoutRevision
 		wantCode(t, m.applyCommand(c), OK)
 	}
+
 	moving, others := slot.SetOf(slot.OfLease(lease)), slot.FullSet()
 	others.Subtract(moving)
 	adopt(others)
+
 	// Purge the slot, so that it can be copied here.
 	m.nextRevision += 1 << 30
 	e := m.entry(group(0, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{}}}))
@@ -58,6 +60,7 @@ func TestAdoptedSlotsLoseCheckpoints(t *testing.T) {
 	m.apply(e)
 	copySlot := &logpb.CopySlots{Move: 1, Piece: 1, Slots: moving[:], Records: records}
 	wantCode(t, m.applyCommand(&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: copySlot}}), OK)
+
 	adopt(slot.FullSet())
 	if info, ok := m.fsm.Leases().Get(lease); !ok || info.ElapsedMs != 0 || info.Aging {
 		t.Errorf("got %+v, %t, want a lease without a checkpoint", info, ok)

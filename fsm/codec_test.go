@@ -69,13 +69,14 @@ func TestEncodingNeverChanges(t *testing.T) {
 func TestDecodeRejectsCorruption(t *testing.T) {
 	data := encode(t, sampleEntry())
 	for i := range data {
-		bad := bytes.Clone(data)
-		bad[i] ^= 0x10
+		corrupt := bytes.Clone(data)
+		corrupt[i] ^= 0x10
 		var e logpb.Entry
-		if err := Decode(bad, &e); err == nil {
+		if err := Decode(corrupt, &e); err == nil {
 			t.Fatalf("an entry with byte %d changed is decoded", i)
 		}
 	}
+
 	for n := range data {
 		var e logpb.Entry
 		err := Decode(data[:n], &e)
@@ -97,19 +98,21 @@ func FuzzDecode(f *testing.F) {
 	f.Add(encode(f, &logpb.Entry{}))
 	f.Add([]byte{})
 	f.Add([]byte{entryFormat, 0, 0, 0, 0})
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var e logpb.Entry
 		if Decode(data, &e) == nil {
 			checkEntry(&e)
 		}
+
 		// A fuzzer would not find a valid checksum, so try the data again with the correct one.
 		var sealed logpb.Entry
 		if Decode(addEntryHeader(data), &sealed) != nil {
 			return
 		}
 		checkEntry(&sealed)
-		var again logpb.Entry
-		if err := Decode(encode(t, &sealed), &again); err != nil || !proto.Equal(&again, &sealed) {
+		var decoded logpb.Entry
+		if err := Decode(encode(t, &sealed), &decoded); err != nil || !proto.Equal(&decoded, &sealed) {
 			t.Fatalf("an entry does not survive encoding: %v", err)
 		}
 	})

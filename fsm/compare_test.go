@@ -45,6 +45,7 @@ func TestReplicaDigestAcrossEntries(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	far := newReplica(t, 0)
 	far.applyLogs(t, logs)
 	b, err := far.fsm.ReplicaDigest(ctx, rev, far.store)
@@ -57,10 +58,11 @@ func TestReplicaDigestAcrossEntries(t *testing.T) {
 	if a.Index != logs[399].Index || b.Index != logs[599].Index || a.StateHash == b.StateHash {
 		t.Errorf("state is %x at index %d and %x at index %d", a.StateHash, a.Index, b.StateHash, b.Index)
 	}
+
 	near.applyLogs(t, logs[400:])
-	again, err := near.fsm.ReplicaDigest(ctx, rev, near.store)
-	if err != nil || again != b {
-		t.Errorf("at the same entry the digests are %+v and %+v, %v", again, b, err)
+	caughtUp, err := near.fsm.ReplicaDigest(ctx, rev, near.store)
+	if err != nil || caughtUp != b {
+		t.Errorf("at the same entry the digests are %+v and %+v, %v", caughtUp, b, err)
 	}
 }
 
@@ -74,6 +76,7 @@ func TestReplicaDigestCoversState(t *testing.T) {
 	plain := base()
 	rev := plain.store.Revision()
 	want := plain.replicaDigest(rev)
+
 	for name, change := range map[string]func(m *machine, e *logpb.Entry){
 		"bound":        func(m *machine, e *logpb.Entry) { e.MaxClosedRevision = m.nextRevision + 1 },
 		"dedupe floor": func(_ *machine, e *logpb.Entry) { e.DedupeFloor = 7 },
@@ -90,6 +93,7 @@ func TestReplicaDigestCoversState(t *testing.T) {
 			t.Errorf("%s: digests are %+v and %+v, want another state alone", name, got, against)
 		}
 	}
+
 	for name, c := range map[string]*logpb.Command{"value": put("a", "3"), "key": put("c", "1"), "deleted": del("a"), "rewritten": put("a", "1")} {
 		m := base()
 		m.applyGroup(group(0, c))

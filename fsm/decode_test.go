@@ -41,13 +41,13 @@ func TestDecoder(t *testing.T) {
 		requireSameDecoding(t, &d, log.Data) // configurations are no entries
 	}
 	for _, n := range []int{slabChunkLength, slabChunkLength + 1, maxDecoderCommands, maxDecoderCommands + 1} {
-		apart, together := &logpb.Entry{}, &logpb.Group{ClientId: 1}
+		manyGroups, oneGroup := &logpb.Entry{}, &logpb.Group{ClientId: 1}
 		for range n {
-			apart.Groups = append(apart.Groups, group(0, put("k", "v")))
-			together.Commands = append(together.Commands, put("k", "v"))
+			manyGroups.Groups = append(manyGroups.Groups, group(0, put("k", "v")))
+			oneGroup.Commands = append(oneGroup.Commands, put("k", "v"))
 		}
-		requireSameDecoding(t, &d, encode(t, apart))
-		requireSameDecoding(t, &d, encode(t, &logpb.Entry{Groups: []*logpb.Group{together, group(0, del("k"))}}))
+		requireSameDecoding(t, &d, encode(t, manyGroups))
+		requireSameDecoding(t, &d, encode(t, &logpb.Entry{Groups: []*logpb.Group{oneGroup, group(0, del("k"))}}))
 		if len(d.groups.chunks) > maxDecoderCommands/slabChunkLength+1 || len(d.commands.chunks) > maxDecoderCommands/slabChunkLength+1 {
 			t.Errorf("the decoder keeps %d and %d chunks", len(d.groups.chunks), len(d.commands.chunks))
 		}
@@ -65,6 +65,7 @@ func TestDecoderOddEntries(t *testing.T) {
 	}
 	join := func(parts ...[]byte) []byte { return bytes.Join(parts, nil) }
 	putBody := join(field(1, []byte("key")), field(2, []byte("value")))
+
 	for name, body := range map[string][]byte{
 		"field of an entry":   join(number(1, 7), field(9, nil), number(100, 1)),
 		"field of a group":    field(9, join(number(2, 3), number(5, 1))),

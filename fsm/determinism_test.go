@@ -26,6 +26,7 @@ func TestDeterminism(t *testing.T) {
 	if testing.Short() {
 		rounds = 3
 	}
+
 	seed := seeded.Seed(t)
 	for round := range uint64(rounds) {
 		// Each round has its own generator: real time decides to which checkpoint a crashed replica returns, and so how many
@@ -37,6 +38,7 @@ func TestDeterminism(t *testing.T) {
 			reference.applyLogs(t, logs[i:i+1])
 		}
 		want := reference.digest(t)
+
 		replicas := []*replica{reference}
 		for range 3 {
 			r := newReplica(t, 64<<10+rng.Int64N(1<<20))
@@ -48,6 +50,7 @@ func TestDeterminism(t *testing.T) {
 			r.compareHistory(t, rng, reference)
 			replicas = append(replicas, r)
 		}
+
 		for _, r := range replicas {
 			r.checkAttachedKeys(t)
 			r.checkFile(t)
@@ -88,8 +91,8 @@ func (r *replica) open(t *testing.T) {
 
 func (r *replica) applyLogs(t *testing.T, logs []*raft.Log) {
 	t.Helper()
-	for i, answer := range r.fsm.ApplyBatch(logs) {
-		result := *answer.(*Result)
+	for i, resp := range r.fsm.ApplyBatch(logs) {
+		result := *resp.(*Result)
 		if result.Err != nil {
 			t.Fatalf("entry %d: %v", logs[i].Index, result.Err)
 		}
@@ -106,10 +109,11 @@ func (r *replica) appliedCount(logs []*raft.Log) int {
 // applyWithCrashes applies all logs, with crashes, checkpoints and snapshots in between.
 func (r *replica) applyWithCrashes(t *testing.T, rng *rand.Rand, logs []*raft.Log, others []*replica) {
 	for {
-		at := r.appliedCount(logs)
-		if at == len(logs) {
+		applied := r.appliedCount(logs)
+		if applied == len(logs) {
 			return
 		}
+
 		switch rng.IntN(30) {
 		case 0:
 			if err := r.store.Checkpoint(ctx); err != nil {
@@ -125,17 +129,17 @@ func (r *replica) applyWithCrashes(t *testing.T, rng *rand.Rand, logs []*raft.Lo
 				r.installFrom(t, others[rng.IntN(len(others))], logs, rng)
 			}
 		case 3: // a snapshot of its own
-			if at > 0 {
-				takeSnapshot(t, r, snapshotAt(logs, at, rng), logs[at-1].Term)
+			if applied > 0 {
+				takeSnapshot(t, r, snapshotAt(logs, applied, rng), logs[applied-1].Term)
 			}
 		default:
-			r.applyLogs(t, logs[at:min(len(logs), at+1+rng.IntN(40))])
+			r.applyLogs(t, logs[applied:min(len(logs), applied+1+rng.IntN(40))])
 		}
 	}
 }
 
-// snapshotAt returns an index at which Raft could take a snapshot after n logs: that of the last one, or of a later record
-// that Raft does not pass to the state machine.
+// snapshotAt returns an index at which Raft could take a snapshot after n logs: the last log's index, or the index of a
+// later record that Raft does not pass to the state machine.
 func snapshotAt(logs []*raft.Log, n int, rng *rand.Rand) uint64 {
 	index := logs[n-1].Index
 	if n < len(logs) && rng.IntN(2) == 0 {
@@ -146,20 +150,20 @@ func snapshotAt(logs []*raft.Log, n int, rng *rand.Rand) uint64 {
 
 // installFrom installs a snapshot from a copy of other, which has applied a random part of the log.
 func (r *replica) installFrom(t *testing.T, other *replica, logs []*raft.Log, rng *rand.Rand) {
-	at := max(1, min(len(logs), r.appliedCount(logs)+rng.IntN(60)))
+	count := max(1, min(len(logs), r.appliedCount(logs)+rng.IntN(60)))
 	source := newReplica(t, other.memtableBytes)
-	source.applyLogs(t, logs[:at])
-	takeSnapshot(t, source, snapshotAt(logs, at, rng), logs[at-1].Term)
+	source.applyLogs(t, logs[:count])
+	takeSnapshot(t, source, snapshotAt(logs, count, rng), logs[count-1].Term)
 	transferSnapshot(t, source, r)
-	if got := r.store.AppliedIndex(); got < logs[at-1].Index {
-		t.Fatalf("applied index is %d after the install of %d", got, logs[at-1].Index)
+	if got := r.store.AppliedIndex(); got < logs[count-1].Index {
+		t.Fatalf("applied index is %d after the install of %d", got, logs[count-1].Index)
 	}
 	if err := source.store.Close(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// takeSnapshot writes a checkpoint. Those of earlier releases may have an index above that of the last applied entry.
+// takeSnapshot writes a checkpoint. In earlier releases, a checkpoint's index may exceed the last applied index.
 func takeSnapshot(t *testing.T, r *replica, index, term uint64) {
 	t.Helper()
 	if r.store.AppliedIndex() < index {
@@ -171,7 +175,7 @@ func takeSnapshot(t *testing.T, r *replica, index, term uint64) {
 }
 
 // transferSnapshot sends the newest snapshot from one replica to another one, and restores it there. The other replica
-// has to refuse a snapshot that its state already includes.
+// must reject a snapshot that its state already includes.
 func transferSnapshot(t *testing.T, from, to *replica) {
 	t.Helper()
 	list, err := from.snapshots.List()
@@ -182,6 +186,7 @@ func transferSnapshot(t *testing.T, from, to *replica) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sink, err := to.snapshots.Create(meta.Version, meta.Index, meta.Term, meta.Configuration, meta.ConfigurationIndex, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -193,6 +198,7 @@ func transferSnapshot(t *testing.T, from, to *replica) {
 	if err := sink.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	_, source, err := to.snapshots.Open(sink.ID())
 	if err != nil {
 		t.Fatal(err)
@@ -229,13 +235,13 @@ func (r *replica) compareHistory(t *testing.T, rng *rand.Rand, reference *replic
 	t.Helper()
 	s := reference.store.State()
 	for range 5 {
-		at := s.CompactedRevision + rng.Uint64N(s.Revision-s.CompactedRevision+1)
-		wantKeys, want, err := DataHash(ctx, reference.store, at, nil)
+		rev := s.CompactedRevision + rng.Uint64N(s.Revision-s.CompactedRevision+1)
+		wantKeys, want, err := DataHash(ctx, reference.store, rev, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if keys, got, err := DataHash(ctx, r.store, at, nil); got != want || keys != wantKeys || err != nil {
-			t.Fatalf("at revision %d: %d keys of hash %x, want %d of %x, %v", at, keys, got, wantKeys, want, err)
+		if keys, got, err := DataHash(ctx, r.store, rev, nil); got != want || keys != wantKeys || err != nil {
+			t.Fatalf("at revision %d: %d keys of hash %x, want %d of %x, %v", rev, keys, got, wantKeys, want, err)
 		}
 	}
 }
@@ -282,6 +288,7 @@ func (g *generator) logs(n int) []*raft.Log {
 		if g.rng.IntN(12) == 0 {
 			g.index++ // a no-op or a barrier, which never reaches the state machine
 		}
+
 		log := &raft.Log{Index: g.index, Term: g.term, Type: raft.LogCommand}
 		switch {
 		case i == 2:
@@ -293,6 +300,7 @@ func (g *generator) logs(n int) []*raft.Log {
 		default:
 			log.Data, _ = Encode(g.entry())
 		}
+
 		if g.rng.IntN(30) == 0 {
 			g.term++
 		}
@@ -321,11 +329,13 @@ func (g *generator) entry() *logpb.Entry {
 	if g.rng.IntN(20) == 0 {
 		e.BaseRevision -= g.rng.Uint64N(3 * revisionsPerSecond)
 	}
+
 	for range g.rng.IntN(6) {
 		group := g.group()
 		e.Groups = append(e.Groups, group)
 		g.entryRevision += uint64(len(group.Commands))
 	}
+
 	if g.rng.IntN(5) == 0 {
 		e.MaxClosedRevision = g.entryRevision + revisionsPerSecond
 	}
@@ -342,6 +352,7 @@ func (g *generator) group() *logpb.Group {
 	if len(g.recentGroups) > 0 && g.rng.IntN(4) == 0 {
 		return g.recentGroups[g.rng.IntN(len(g.recentGroups))] // a duplicate, early or late
 	}
+
 	c := g.rng.IntN(len(g.seqs))
 	m := &logpb.Group{ClientId: uint64(c), FirstRev: g.entryRevision - g.rng.Uint64N(40*revisionsPerSecond)}
 	if g.rng.IntN(2) == 0 {
@@ -355,6 +366,7 @@ func (g *generator) group() *logpb.Group {
 		command.Seq = g.seqs[c]
 		m.Commands = append(m.Commands, command)
 	}
+
 	g.recentGroups = append(g.recentGroups, m)
 	if len(g.recentGroups) > 40 {
 		g.recentGroups = g.recentGroups[1:]
@@ -379,6 +391,7 @@ func (g *generator) txn() *logpb.Command {
 		}
 		return writes
 	}
+
 	home := uint32(slot.Of([]byte(g.key())))
 	txn := &logpb.Txn{Then: branch(), Otherwise: branch(), Slot: &home, Fences: g.fences()}
 	for range g.rng.IntN(3) {
@@ -438,7 +451,9 @@ func (g *generator) resolve() *logpb.Command {
 	id := g.txnID()
 	op := &logpb.Resolve{Id: id, Floor: g.raiseFloor(id.Shard)}
 	if g.rng.IntN(4) != 0 {
-		op.Committed, op.Otherwise, op.Revision = true, g.rng.IntN(3) == 0, g.entryRevision-1
+		op.Committed = true
+		op.Otherwise = g.rng.IntN(3) == 0
+		op.Revision = g.entryRevision - 1
 	}
 	return &logpb.Command{Op: &logpb.Command_Resolve{Resolve: op}}
 }
@@ -463,6 +478,7 @@ func (g *generator) command() *logpb.Command {
 	if g.rng.IntN(2) == 0 {
 		rev = g.entryRevision - g.rng.Uint64N(revisionsPerSecond)
 	}
+
 	switch g.rng.IntN(26) {
 	case 0:
 		return del(key)

@@ -43,18 +43,20 @@ func TestRetryGetsTheFirstResponse(t *testing.T) {
 		if first.Repeated {
 			t.Errorf("command %d: the first attempt is a repeat", seq)
 		}
+
 		data := m.digest().DataHash
-		again := m.applyGroup(attemptGroup(7, uint64(seq+1), 1000, c()))[0]
+		retry := m.applyGroup(attemptGroup(7, uint64(seq+1), 1000, c()))[0]
 		want := first
 		want.Repeated, want.NextKey = true, nil
-		if again.NextKey != nil || again.Code != want.Code || again.Revision != want.Revision || again.PrevRevision != want.PrevRevision ||
-			again.DeletedCount != want.DeletedCount || again.More != want.More || !again.Repeated {
-			t.Errorf("command %d: repeated %+v, want %+v", seq, again, want)
+		if retry.NextKey != nil || retry.Code != want.Code || retry.Revision != want.Revision || retry.PrevRevision != want.PrevRevision ||
+			retry.DeletedCount != want.DeletedCount || retry.More != want.More || !retry.Repeated {
+			t.Errorf("command %d: repeated %+v, want %+v", seq, retry, want)
 		}
 		if m.digest().DataHash != data {
 			t.Errorf("command %d was executed twice", seq)
 		}
 	}
+
 	m.wantValue("k", "again")
 	m.wantValue("x3", "")
 }
@@ -64,8 +66,8 @@ func TestRetryAfterRestartGetsTheFirstResponse(t *testing.T) {
 	first := m.applyGroup(attemptGroup(7, 1, 1000, put("k", "v")))[0]
 	m.checkpoint()
 	m.reopen()
-	if again := m.applyGroup(attemptGroup(7, 1, 1000, put("k", "v")))[0]; !again.Repeated || again.Revision != first.Revision {
-		t.Errorf("after a restart: %+v, want %+v", again, first)
+	if retry := m.applyGroup(attemptGroup(7, 1, 1000, put("k", "v")))[0]; !retry.Repeated || retry.Revision != first.Revision {
+		t.Errorf("after a restart: %+v, want %+v", retry, first)
 	}
 }
 
@@ -89,7 +91,7 @@ func TestClientZeroIsNotDeduplicated(t *testing.T) {
 }
 
 // A duplicate arrives after the client has acknowledged the outcome. The record was dropped, so the duplicate must be
-// refused because of the acknowledgement.
+// rejected because of the acknowledgement.
 func TestLateDuplicateOfAnAcknowledgedWrite(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(attemptGroup(7, 1, 1000, put("k", "first")))
@@ -129,7 +131,7 @@ func TestAckOutlivesTheWritesThatItCovers(t *testing.T) {
 }
 
 // Neither a slow client nor a jumping clock can cause a write to be applied twice: below the dedupe floor, where records
-// may be missing, every attempt is refused.
+// may be missing, every attempt is rejected.
 func TestBelowTheFloorAttemptsAreExpired(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(attemptGroup(7, 1, 10*revisionsPerSecond, put("executed", "1")))
@@ -250,14 +252,15 @@ func TestCounterUnderDuplicates(t *testing.T) {
 		g      *logpb.Group
 	}
 	var network []message
-	var seq, acked, at [clients]uint64 // at: the counter's revision that the client knows
+	var seq, acked, knownRev [clients]uint64 // knownRev is the counter's revision that the client last saw
 	waiting := make([]*logpb.Group, clients)
 	count := 0
+
 	for step := 0; count < rounds && step < 100_000; step++ {
 		for c := range clients {
 			if waiting[c] == nil {
 				seq[c]++
-				waiting[c] = withAck(acked[c], attemptGroup(uint64(c+1), seq[c], m.store.Revision(), putIf("n", "x", at[c])))
+				waiting[c] = withAck(acked[c], attemptGroup(uint64(c+1), seq[c], m.store.Revision(), putIf("n", "x", knownRev[c])))
 			}
 			for range rng.IntN(3) { // 0: the message is lost; 2: it is duplicated
 				network = append(network, message{c, waiting[c]})
@@ -266,6 +269,7 @@ func TestCounterUnderDuplicates(t *testing.T) {
 		if len(network) == 0 {
 			continue
 		}
+
 		i := rng.IntN(len(network))
 		msg := network[i]
 		if rng.IntN(3) > 0 || len(network) > 50 { // otherwise the message arrives once more
@@ -274,21 +278,23 @@ func TestCounterUnderDuplicates(t *testing.T) {
 		}
 		o := m.applyGroup(msg.g)[0]
 		c := msg.client
-		if msg.g != waiting[c] || rng.IntN(4) == 0 { // a late duplicate, or the answer is lost
+		if msg.g != waiting[c] || rng.IntN(4) == 0 { // a late duplicate, or the response is lost
 			continue
 		}
+
 		waiting[c], acked[c] = nil, seq[c]
 		switch o.Code {
 		case OK:
 			count++
-			at[c] = o.Revision
+			knownRev[c] = o.Revision
 		case ConditionFailed:
-			at[c] = o.PrevRevision
+			knownRev[c] = o.PrevRevision
 		default:
 			t.Fatalf("outcome is %+v", o)
 		}
 	}
-	// Increments that were executed but whose answer never came count too.
+
+	// Increments that were executed but whose response never arrived count too.
 	for c := range clients {
 		if waiting[c] != nil {
 			if o := m.applyGroup(group(0, settleCommand(uint64(c+1), seq[c], waiting[c].FirstRev, "n")))[0]; o.Code == OK {
@@ -296,6 +302,7 @@ func TestCounterUnderDuplicates(t *testing.T) {
 			}
 		}
 	}
+
 	if v, _ := m.get("n"); v.Version != uint64(count) {
 		t.Errorf("the counter was incremented %d times, acknowledged %d times", v.Version, count)
 	}

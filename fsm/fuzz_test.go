@@ -36,6 +36,7 @@ func FuzzDeterminism(f *testing.F) {
 		}
 		f.Add(entries, life)
 	}
+
 	f.Fuzz(func(t *testing.T, entries, life []byte) {
 		n := 3 + min(len(entries)/fuzzLogBytes, fuzzMaxLog)
 		logs := newGenerator(seeded.RandFromBytes(entries)).logs(n)
@@ -43,6 +44,7 @@ func FuzzDeterminism(f *testing.F) {
 		for i := range logs {
 			reference.applyLogs(t, logs[i:i+1])
 		}
+
 		rng := seeded.RandFromBytes(life)
 		r := newReplica(t, 16<<10+rng.Int64N(1<<18))
 		r.applyWithCrashes(t, rng, logs, []*replica{reference})
@@ -69,9 +71,9 @@ func FuzzConfiguration(f *testing.F) {
 		if err != nil || len(data) == 0 {
 			return
 		}
-		again, err := decodeConfiguration(raft.EncodeConfiguration(c))
-		if err != nil || len(again.Servers) != len(c.Servers) || (len(c.Servers) > 0 && !reflect.DeepEqual(again, c)) {
-			t.Fatalf("%x decodes as %+v, which when encoded does as %+v, %v", data, c, again, err)
+		decoded, err := decodeConfiguration(raft.EncodeConfiguration(c))
+		if err != nil || len(decoded.Servers) != len(c.Servers) || (len(c.Servers) > 0 && !reflect.DeepEqual(decoded, c)) {
+			t.Fatalf("%x decodes as %+v, which when encoded does as %+v, %v", data, c, decoded, err)
 		}
 	})
 }
@@ -84,6 +86,7 @@ func FuzzSnapshotID(f *testing.F) {
 	f.Add(snapshotID(1, 1))
 	f.Add("checkpoint-2-1")
 	f.Add("received-1-checkpoint-1-1")
+
 	f.Fuzz(func(t *testing.T, id string) {
 		meta, source, err := snapshots.Open(id)
 		if errors.Is(err, ErrNoSnapshot) {
@@ -123,12 +126,14 @@ func FuzzApplyBatch(f *testing.F) {
 	} {
 		f.Add(encode(f, e)[entryHeaderBytes:])
 	}
+
 	rng := rand.New(rand.NewPCG(1, 2))
 	for _, log := range newGenerator(rng).logs(20) {
 		if log.Type == raft.LogCommand {
 			f.Add(log.Data[entryHeaderBytes:])
 		}
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		a, b := newMachine(t), newMachine(t)
 		logs := []*raft.Log{a.nextLog(encode(t, a.entry(group(0, put("a", "0"), put("b", "1")))))}
@@ -143,10 +148,12 @@ func FuzzApplyBatch(f *testing.F) {
 			data = data[min(len(data), len(record)+1):]
 			logs = append(logs, a.nextLog(addEntryHeader(record)), a.nextLog(record))
 		}
+
 		a.fsm.ApplyBatch(logs)
 		for i := range logs {
 			b.fsm.ApplyBatch(logs[i : i+1])
 		}
+
 		if len(a.failures) != len(b.failures) || a.store.AppliedIndex() != b.store.AppliedIndex() {
 			t.Fatalf("one stops at %d with %v, the other at %d with %v",
 				a.store.AppliedIndex(), a.failures, b.store.AppliedIndex(), b.failures)
@@ -157,6 +164,7 @@ func FuzzApplyBatch(f *testing.F) {
 				t.Fatalf("states differ:\n%+v\n%+v", got, want)
 			}
 		}
+
 		a.store.Close()
 		b.store.Close()
 		a.store, b.store = nil, nil

@@ -35,6 +35,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		entries[name] = &logpb.Entry{Groups: []*logpb.Group{
 			{ClientId: 42, Acked: 3, FirstRev: 1 << 39, Commands: []*logpb.Command{{Seq: 12, Op: command.Op}}}}}
 	}
+
 	leased := put("key", "value")
 	leased.GetPut().Lease = 99
 	number, home := uint64(3), uint32(77)
@@ -54,6 +55,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		Otherwise: []*logpb.Write{{Op: &logpb.Write_Delete{Delete: del("key").GetDelete()}}},
 		Slot:      &home, ReadSlots: []uint32{5, 900},
 	}}})}}
+
 	id := &logpb.TxnID{Slot: 9, Shard: 3, Term: 7, Seq: 42}
 	part := &logpb.Txn{
 		Compares: []*logpb.Compare{{Key: []byte("f"), Target: &logpb.Compare_Unchanged{Unchanged: &logpb.Unchanged{
@@ -67,20 +69,25 @@ func goldenEntries() map[string]*logpb.Entry {
 		Reads: []*logpb.Read{{Key: []byte("r")}, {Range: &logpb.Range{Start: []byte("s"), End: []byte("t")}}},
 	}
 	decide := &logpb.Txn{Then: part.Then, Slot: &home, Decide: &logpb.Decide{Id: id, Participants: []uint32{1, 4}, CompareFailed: true}}
+
 	entries["restore"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		slotStepCommand(logpb.SlotStep_KIND_CLOSE, new(slot.Set)), slotStepCommand(logpb.SlotStep_KIND_OPEN, slot.SetOf(1, 2, 3)),
 		importCommand(store.Version{Key: []byte("key"), Value: []byte("value"), CreateRevision: 7, ModRevision: 8, Version: 9}),
 		holdHistoryCommand(5, 6, 7000), &logpb.Command{Op: &logpb.Command_HoldHistory{HoldHistory: &logpb.HoldHistory{Id: 5, Term: 3}}})}}
+
 	adopt := slotStepCommand(logpb.SlotStep_KIND_ADOPT, slot.SetOf(1, 2, 3))
 	adopt.GetSlotStep().Layout = 1 << 38
 	entries["slots-adopt"] = &logpb.Entry{Groups: []*logpb.Group{group(0, adopt)}}
+
 	rejected := &logpb.Decide{Id: id, Rejections: &logpb.BranchRejections{Then: uint32(LeaseNotFound), Otherwise: uint32(TooManyKeys)}}
 	entries["per-branch"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, PerBranch: true}}},
 		&logpb.Command{Op: &logpb.Command_Txn{Txn: &logpb.Txn{Decide: rejected}}},
 	)}}
+
 	closing := &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, CloseAttachments: true}
 	entries["close-attachments"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: closing}})}}
+
 	copied := put("key", "value")
 	copied.GetPut().Version = 7
 	grantCopy := &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{TtlMs: 1000, Copy: true}}}
@@ -92,6 +99,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		LeaseIdsFromRevisions: true,
 		Groups:                []*logpb.Group{group(0, copied, &logpb.Command{Op: &logpb.Command_Lease{Lease: grantCopy}})},
 	}
+
 	entries["txn-decide"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 2, Op: &logpb.Command_Txn{Txn: decide}})}}
 	entries["txn-parts"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{
@@ -103,6 +111,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		&logpb.Command{Op: &logpb.Command_Resolve{Resolve: &logpb.Resolve{Id: id, Floor: 41, Committed: true, Otherwise: true, Revision: 99}}},
 		&logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: []*logpb.TxnID{id}}}},
 	)}}
+
 	entries["leases"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{Slot: 9, TtlMs: 5000}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: &logpb.LeaseEnd{Leases: []uint64{9<<50 | 1, 9<<50 | 2}, Term: 7}}}),
@@ -111,6 +120,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: &logpb.LeaseDrop{Slots: []*logpb.LeaseSlot{{Lease: 9<<50 | 1, Slot: 70}}, Limit: 100}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: &logpb.LeaseForget{Leases: []uint64{9<<50 | 1}}}}),
 	)}}
+
 	entries["locks"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{
 			Lease:     9<<50 | 1,
@@ -126,6 +136,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: 1 << 39, Value: []byte("other")}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: 1 << 38}}}),
 	)}}
+
 	counter := increment("key", -5)
 	counter.GetPut().Ttl = &logpb.KeyTTL{TtlMs: 5000, Owner: 3, OwnerLimit: new(uint32(9))}
 	entries["increment-ttl"] = &logpb.Entry{Groups: []*logpb.Group{group(42, counter)}}
@@ -134,8 +145,10 @@ func goldenEntries() map[string]*logpb.Entry {
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: 9<<50 | 1, Slot: 70, Term: 7, Owner: 3}}}),
 		lockCommand("name", &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 5000, LeaseOwner: 3}}}),
 	)}}
+
 	fenced := &logpb.Txn{Fences: []*logpb.Fence{{Name: []byte("name"), Token: 1 << 39}}, Then: part.Then, Slot: &home}
 	entries["txn-fenced"] = &logpb.Entry{Groups: []*logpb.Group{group(42, &logpb.Command{Seq: 3, Op: &logpb.Command_Txn{Txn: fenced}})}}
+
 	layout := uint64(1 << 38)
 	ranged := delRange("a", "b", 9)
 	ranged.GetDeleteRange().Layout = &layout
@@ -162,6 +175,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		&logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Limit: 100, Move: 4}}},
 		leaseCommand(LeaseExpire{Leases: []uint64{9<<50 | 1}, Term: 7, LayoutRevision: layout}.Op()), late, ranged,
 	)}}
+
 	entries["lease-checkpoints"] = &logpb.Entry{Groups: []*logpb.Group{group(0,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Checkpoint{Checkpoint: &logpb.LeaseCheckpoint{
 			Term:    7,
@@ -172,6 +186,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_DiscardCheckpoints{DiscardCheckpoints: &logpb.LeaseDiscardCheckpoints{}}}),
 	)}}
+
 	entries["slots-overwrite"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_CopySlots{
 		CopySlots: &logpb.CopySlots{Move: 4, Piece: 1, Slots: slot.SetOf(1, 2, 3)[:], CompactedRevision: 1 << 35, Overwrite: true},
 	}})}}
@@ -182,6 +197,7 @@ func goldenEntries() map[string]*logpb.Entry {
 		{Revision: 1 << 38, AgeMs: 600_000}, {Revision: 1 << 39},
 	}}}
 	entries["put-leased"] = &logpb.Entry{Groups: []*logpb.Group{group(0, leased, del("x")), group(1)}}
+
 	for _, e := range entries {
 		e.Term, e.BaseRevision = 7, 1<<40
 	}
@@ -214,13 +230,14 @@ func TestGoldenEntries(t *testing.T) {
 // A snapshot and a log in the formats of all releases: the snapshot can be installed, and its content is equal to the
 // result of applying the log, and to a dump from the time of the release.
 func TestGoldenSnapshot(t *testing.T) {
-	const logFormat, format = 1, 3 // of the entries, and of the store's data files
+	const logFormat, format = 1, 3 // format versions of the entries and of the store's data files
 	data := golden.File(t, fmt.Sprintf("log-%d.gz", logFormat), func() []byte {
 		return packLogs(newGenerator(rand.New(rand.NewPCG(1, 1))).logs(80))
 	})
 	logs := unpackLogs(t, data)
 	applied := newReplica(t, 0)
 	applied.applyLogs(t, logs)
+
 	stream := golden.File(t, fmt.Sprintf("snapshot-%d.gz", format), func() []byte {
 		takeSnapshot(t, applied, applied.store.AppliedIndex(), logs[len(logs)-1].Term)
 		_, source, err := applied.store.OpenSnapshot()
@@ -234,6 +251,7 @@ func TestGoldenSnapshot(t *testing.T) {
 		}
 		return data
 	})
+
 	installed := newReplica(t, 0)
 	last := logs[len(logs)-1]
 	sink, err := installed.snapshots.Create(raft.SnapshotVersionMax, last.Index, last.Term, raft.Configuration{}, 0, nil)
@@ -246,6 +264,7 @@ func TestGoldenSnapshot(t *testing.T) {
 	if err := sink.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	_, source, err := installed.snapshots.Open(sink.ID())
 	if err != nil {
 		t.Fatal(err)
@@ -254,6 +273,7 @@ func TestGoldenSnapshot(t *testing.T) {
 	if err := installed.fsm.Restore(source); err != nil {
 		t.Fatal(err)
 	}
+
 	if got, want := installed.digest(t), applied.digest(t); got != want {
 		t.Errorf("the snapshot holds\n%+v, the log leads to\n%+v", got, want)
 	}
@@ -301,11 +321,12 @@ func dumpStore(t *testing.T, st *store.Store) string {
 	s := st.State()
 	fmt.Fprintf(&out, "applied index %d, term %d\nrevision %d, bound %d, dedupe floor %d, keep since %d\nconfiguration of index %d, %d slots\n",
 		s.AppliedIndex, s.AppliedTerm, s.Revision, s.MaxClosedRevision, s.DedupeFloor, s.CompactedRevision, s.ConfigurationIndex, s.Slots.Len())
+
 	const parts, first = 3, 1 << 40 // the generator's revisions begin there
 	for i := range uint64(parts) {
-		at := s.Revision - i*(s.Revision-first)/parts
-		fmt.Fprintf(&out, "at revision %d\n", at)
-		page, err := st.Range(context.Background(), store.RangeOptions{Revision: at})
+		rev := s.Revision - i*(s.Revision-first)/parts
+		fmt.Fprintf(&out, "at revision %d\n", rev)
+		page, err := st.Range(context.Background(), store.RangeOptions{Revision: rev})
 		if err != nil || page.More {
 			t.Fatal(page.More, err)
 		}

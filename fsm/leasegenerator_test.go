@@ -25,7 +25,7 @@ func (g *generator) leaseID() uint64 {
 
 // lease returns a random command on leases, from a leader or a client.
 func (g *generator) lease() *logpb.Command {
-	id, at := g.leaseID(), uint32(slot.Of([]byte(g.key())))
+	id, slotID := g.leaseID(), uint32(slot.Of([]byte(g.key())))
 	switch g.rng.IntN(8) {
 	case 0:
 		g.tokens = append(g.tokens, g.commandRevision) // a delay may begin there
@@ -34,18 +34,23 @@ func (g *generator) lease() *logpb.Command {
 			end.Leases, end.Term = append(end.Leases, g.leaseID()), g.term-g.rng.Uint64N(2)
 		}
 		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: end}})
+
 	case 1:
-		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: &logpb.LeaseRegisterSlot{Lease: id, Slot: at}}})
+		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: &logpb.LeaseRegisterSlot{Lease: id, Slot: slotID}}})
+
 	case 2:
-		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: id, Slot: at, Term: g.term, Owner: id % 3}}})
+		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: id, Slot: slotID, Term: g.term, Owner: id % 3}}})
+
 	case 3, 4:
 		drop := &logpb.LeaseDrop{Limit: uint32(g.rng.IntN(3))}
 		for range 1 + g.rng.IntN(100) {
 			drop.Slots = append(drop.Slots, &logpb.LeaseSlot{Lease: id, Slot: uint32(slot.Of([]byte(g.key())))})
 		}
 		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: drop}})
+
 	case 5:
 		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: &logpb.LeaseForget{Leases: []uint64{id}}}})
+
 	default:
 		g.leaseCount++
 		return leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{
@@ -86,9 +91,11 @@ func (g *generator) lock() *logpb.Command {
 			Value:     []byte("old"),
 			DelayMs:   uint64(g.rng.IntN(2)),
 		}
-		if g.rng.IntN(4) == 0 { // with a lease of its own
+		if g.rng.IntN(4) == 0 { // the lock gets its own lease
 			g.leaseCount++
-			acquire.Lease, acquire.TtlMs, acquire.LeaseOwner = 0, 1000, g.leaseCount%3
+			acquire.Lease = 0
+			acquire.TtlMs = 1000
+			acquire.LeaseOwner = g.leaseCount % 3
 		}
 		op.Op = &logpb.LockOp_Acquire{Acquire: acquire}
 	}
@@ -118,6 +125,7 @@ func (r *replica) checkAttachedKeys(t *testing.T) {
 	if err != nil || page.More {
 		t.Fatal(page.More, err)
 	}
+
 	leased := make(map[string]uint64)
 	left := new(slot.Set) // slots that have left, whose keys remain for some time
 	for _, f := range r.fsm.UnownedSlots() {
@@ -128,6 +136,7 @@ func (r *replica) checkAttachedKeys(t *testing.T) {
 			leased[string(v.Key)] = v.Lease
 		}
 	}
+
 	const attachment = 8 + 2 // length of a lease and a slot, after which the name has a key
 	err = r.store.Records(store.AttachedKeys).Each(func(name string, _ []byte) error {
 		if len(name) == attachment {

@@ -73,12 +73,14 @@ func TestLeaseEndDeletesKeys(t *testing.T) {
 	wantCode(t, m.applyCommand(txn(nil, writesOf(leasedPut("z", lease), put("kept", "1")), nil)), OK)
 	m.applyCommand(put("{x}2", "without")) // detaches the key
 	m.applyCommand(del("z"))
+
 	m.checkpoint()
 	m.reopen()
 	if keys, _ := m.fsm.Leases().Keys(lease, 10); len(keys) != 3 {
 		t.Fatalf("%q are attached, want three", keys)
 	}
-	wantCode(t, m.applyCommand(endLeasesCommand(m.term+1, lease)), AttemptEnded) // another leader measures the time anew
+
+	wantCode(t, m.applyCommand(endLeasesCommand(m.term+1, lease)), AttemptEnded) // another leader restarts the TTL
 	wantCode(t, m.applyCommand(endLeasesCommand(m.term, lease)), OK)
 	wantCode(t, m.applyCommand(endLeasesCommand(0, lease)), LeaseNotFound)
 	for _, c := range []*logpb.Command{
@@ -87,6 +89,7 @@ func TestLeaseEndDeletesKeys(t *testing.T) {
 	} {
 		wantCode(t, m.applyCommand(c), LeaseNotFound)
 	}
+
 	if out := m.applyCommand(dropLeaseCommand(1, lease, keys...)); out.DeletedCount != 1 || !out.More {
 		t.Errorf("dropped %+v, want one of more", out)
 	}
@@ -97,12 +100,13 @@ func TestLeaseEndDeletesKeys(t *testing.T) {
 		m.wantValue(key, "")
 	}
 	m.wantValue("{x}2", "without")
+
 	m.applyCommand(forgetLeaseCommand(lease))
 	if m.fsm.Leases().Len() != 0 || m.fsm.Leases().HasAttachment(lease, slot.Of([]byte("y"))) {
 		t.Error("something is left of the lease")
 	}
-	if again := m.applyCommand(grantLeaseCommand("home")).Lease; again <= lease {
-		t.Errorf("lease %d after %d", again, lease)
+	if next := m.applyCommand(grantLeaseCommand("home")).Lease; next <= lease {
+		t.Errorf("lease %d after %d", next, lease)
 	}
 }
 
@@ -110,19 +114,22 @@ func TestLeaseEndDeletesKeys(t *testing.T) {
 // attachment. The attachment can be created only in the term in which the other shard has recorded the slot.
 func TestAttachKeyToLeaseOfOtherShard(t *testing.T) {
 	m := newMachineWithoutSlots(t)
-	here := slot.FullSet()
-	here.Remove(slot.Of([]byte("home")))
-	m.apply(m.entry(group(0, initSlotsCommand(here))))
+	owned := slot.FullSet()
+	owned.Remove(slot.Of([]byte("home")))
+	m.apply(m.entry(group(0, initSlotsCommand(owned))))
 	lease := uint64(slotOf("home"))<<ownerSlotShift | 1
+
 	wantCode(t, m.applyCommand(grantLeaseCommand("home")), WrongShard)
 	wantCode(t, m.applyCommand(endLeasesCommand(0, lease)), WrongShard)
 	wantCode(t, m.applyCommand(leasedPut("k", lease)), LeaseNotFound)
 	wantCode(t, m.applyCommand(addAttachmentCommand(lease, "k", m.term-1)), LeaseNotFound)
 	wantCode(t, m.applyCommand(leasedPut("k", lease)), LeaseNotFound)
 	wantCode(t, m.applyCommand(addAttachmentCommand(lease, "home", m.term)), WrongShard)
+
 	wantCode(t, m.applyCommand(addAttachmentCommand(lease, "k", m.term)), OK)
 	wantCode(t, m.applyCommand(leasedPut("k", lease)), OK)
 	wantCode(t, m.applyCommand(leasedPut("elsewhere", lease)), LeaseNotFound)
+
 	// A prepared transaction can still attach its keys, so the attachment remains until then.
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(leasedPut("{k}2", lease)), nil))), OK)
 	if out := m.applyCommand(dropLeaseCommand(0, lease, "k")); out.DeletedCount != 0 || !out.More {
@@ -130,6 +137,7 @@ func TestAttachKeyToLeaseOfOtherShard(t *testing.T) {
 	}
 	wantCode(t, m.commit(newTxnID(1, 1)), OK)
 	m.wantValue("{k}2", "leased")
+
 	// Once the keys of a lease are being deleted, no more can be attached. Otherwise the deletion might never end.
 	if out := m.applyCommand(dropLeaseCommand(1, lease, "k")); out.DeletedCount != 1 || !out.More {
 		t.Errorf("dropped %+v, want one of both", out)
@@ -138,6 +146,7 @@ func TestAttachKeyToLeaseOfOtherShard(t *testing.T) {
 	m.reopen()
 	wantCode(t, m.applyCommand(leasedPut("k", lease)), LeaseNotFound)
 	wantCode(t, m.applyCommand(txn(nil, writesOf(leasedPut("{k}3", lease)), nil)), LeaseNotFound)
+
 	if out := m.applyCommand(dropLeaseCommand(0, lease, "k")); out.DeletedCount != 1 || out.More {
 		t.Errorf("dropped %+v, want the other", out)
 	}
@@ -148,11 +157,13 @@ func TestAttachKeyToLeaseOfOtherShard(t *testing.T) {
 // any way, but other leases can end.
 func TestFence(t *testing.T) {
 	m := newMachine(t)
-	lease, other, bystander := m.applyCommand(grantLeaseCommand("l")).Lease,
-		m.applyCommand(grantLeaseCommand("l")).Lease, m.applyCommand(grantLeaseCommand("x")).Lease
+	lease := m.applyCommand(grantLeaseCommand("l")).Lease
+	other := m.applyCommand(grantLeaseCommand("l")).Lease
+	bystander := m.applyCommand(grantLeaseCommand("x")).Lease
 	held, waits := m.applyCommand(acquireLockCommand("l", lease)), m.applyCommand(acquireLockCommand("l", other))
 	wantCode(t, held, OK)
 	wantCode(t, waits, TicketWaiting)
+
 	write := func(token uint64) *logpb.Command {
 		return withFence("l", token, txn(nil, writesOf(put("k", "1")), nil))
 	}
@@ -161,6 +172,7 @@ func TestFence(t *testing.T) {
 	wantCode(t, m.applyCommand(write(held.Token-1)), Fenced)
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 1), 0, write(waits.Token))), LockNotHeld)
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 2), 0, write(held.Token-1))), Fenced)
+
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 3), 0, write(held.Token))), OK)
 	for _, c := range []*logpb.Command{
 		releaseLockCommand("l", held.Token, false), releaseLockCommand("l", 0, true), endLeasesCommand(0, lease),
@@ -171,6 +183,7 @@ func TestFence(t *testing.T) {
 	if m.fsm.Leases().IsLive(bystander) || !m.fsm.Leases().IsLive(lease) {
 		t.Error("the end of one lease has kept another alive, or the other way round")
 	}
+
 	wantCode(t, m.commit(newTxnID(1, 3)), OK)
 	wantCode(t, m.applyCommand(endLeasesCommand(m.term, lease)), OK)
 	for _, c := range []*logpb.Command{write(held.Token), prepareCommand(newTxnID(1, 4), 0, write(held.Token)), withFence("l", waits.Token, write(held.Token))} {
@@ -196,11 +209,12 @@ func TestTokensRise(t *testing.T) {
 	if !slices.IsSorted(tokens) || len(slices.Compact(tokens)) != 5 {
 		t.Errorf("tokens are %d", tokens)
 	}
+
 	for range 2 {
 		first := m.applyGroup(attemptGroup(7, m.nextRevision, m.nextRevision, acquireLockCommand("l", lease)))[0]
-		again := m.applyGroup(attemptGroup(7, m.nextRevision-1, m.nextRevision, acquireLockCommand("l", lease)))[0]
-		if !again.Repeated || again.Token != first.Token || again.Code != first.Code {
-			t.Errorf("at first %+v, then %+v", first, again)
+		retry := m.applyGroup(attemptGroup(7, m.nextRevision-1, m.nextRevision, acquireLockCommand("l", lease)))[0]
+		if !retry.Repeated || retry.Token != first.Token || retry.Code != first.Code {
+			t.Errorf("at first %+v, then %+v", first, retry)
 		}
 	}
 	if n := m.fsm.Locks().Len(); n != 2 {
@@ -227,9 +241,9 @@ func TestPrepareBlockedByEarlierAttempt(t *testing.T) {
 func TestRevokeSeveral(t *testing.T) {
 	m := newMachine(t)
 	first, second := m.applyCommand(grantLeaseCommand("l")).Lease, m.applyCommand(grantLeaseCommand("l")).Lease
-	both := &logpb.LeaseEnd{Leases: []uint64{first, second}}
-	wantCode(t, m.applyCommand(leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: both}})), OK)
-	for _, lease := range both.Leases {
+	end := &logpb.LeaseEnd{Leases: []uint64{first, second}}
+	wantCode(t, m.applyCommand(leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: end}})), OK)
+	for _, lease := range end.Leases {
 		if m.fsm.Leases().IsLive(lease) {
 			t.Errorf("lease %d lives", lease)
 		}

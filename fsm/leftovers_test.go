@@ -21,6 +21,7 @@ func TestCopyOverLeftovers(t *testing.T) {
 		}
 		v.cancel()
 	}
+
 	cases := map[string]func(v *mover){
 		"canceled while copying keys": cancelEarly,
 		"canceled during the hand-over": func(v *mover) {
@@ -63,6 +64,7 @@ func TestCopyOverLeftovers(t *testing.T) {
 			}
 		},
 	}
+
 	for name, leave := range cases {
 		for _, inFile := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s/in file: %t", name, inFile), func(t *testing.T) { testCopyOverLeftovers(t, leave, inFile) })
@@ -79,12 +81,14 @@ func testCopyOverLeftovers(t *testing.T, leave func(*mover), inFile bool) {
 	for i, key := range keys {
 		first.applyCommand(put(key, strings.Repeat("1", 1+i%2*5000)))
 	}
+
 	homes := keysInSlots(sixth, 2)
 	ended, lives := first.applyCommand(grantLeaseCommand(homes[0])).Lease, first.applyCommand(grantLeaseCommand(homes[1])).Lease
 	for i, lease := range []uint64{ended, lives} {
 		wantCode(t, first.applyCommand(leasedPut("a{"+homes[i]+"}", lease)), OK)
 		wantCode(t, first.applyCommand(acquireLockCommand(homes[i], lease)), OK)
 	}
+
 	compactAll(first)
 	leave(v)
 	from, to := v.from, v.to
@@ -106,7 +110,10 @@ func testCopyOverLeftovers(t *testing.T, leave func(*mover), inFile bool) {
 	for _, key := range keys[:10] {
 		from.applyCommand(put(key, "3"))
 	}
-	want, wantKeys, wantLocks := readSlots(from, v.slots, keys), attachedKeys(from, lives), from.fsm.Locks().Export(v.slots)
+
+	want := readSlots(from, v.slots, keys)
+	wantKeys := attachedKeys(from, lives)
+	wantLocks := from.fsm.Locks().Export(v.slots)
 	v.moveID, v.overwrite = 20, true
 	v.moveSlots(5)
 
@@ -126,6 +133,7 @@ func testCopyOverLeftovers(t *testing.T, leave func(*mover), inFile bool) {
 		checkStores(t, to)
 		to.reopen()
 	}
+
 	// The leftovers in slots that have not moved are purged, and nothing else.
 	compactAll(to)
 	for to.applyCommand(&logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{}}}).More {
@@ -144,21 +152,23 @@ func attachedKeys(m *machine, lease uint64) string {
 
 // readSlots describes all that clients can read in some slots: the keys at the oldest and the newest revision, as a backup
 // reads them, the changes that a watch gets, and the histories of some keys.
-func readSlots(m *machine, slots *slot.Set, keys []string) (all []string) {
+func readSlots(m *machine, slots *slot.Set, keys []string) (lines []string) {
 	m.t.Helper()
-	add := func(what string, v store.Version, deleted bool) {
-		all = append(all, fmt.Sprintf("%s %s %.3s %d %d %d %d %t", what, v.Key, v.Value, v.CreateRevision, v.ModRevision, v.Version, v.Lease, deleted))
+	add := func(label string, v store.Version, deleted bool) {
+		lines = append(lines, fmt.Sprintf("%s %s %.3s %d %d %d %d %t", label, v.Key, v.Value, v.CreateRevision, v.ModRevision, v.Version, v.Lease, deleted))
 	}
+
 	oldest := m.store.State().CompactedRevision
-	for _, at := range []uint64{oldest, 0} {
-		page, err := m.store.Range(ctx, store.RangeOptions{Revision: at, Slots: slots})
+	for _, rev := range []uint64{oldest, 0} {
+		page, err := m.store.Range(ctx, store.RangeOptions{Revision: rev, Slots: slots})
 		if err != nil {
 			m.t.Fatal(err)
 		}
 		for _, v := range page.Versions {
-			add(fmt.Sprint("at ", at), v, false)
+			add(fmt.Sprint("at ", rev), v, false)
 		}
 	}
+
 	everything := func([]byte, bool) (want, prev bool) { return true, false }
 	page, err := m.store.Changes(ctx, store.ChangesOptions{AfterRevision: oldest - 1, Slots: slots, Select: everything})
 	if err != nil {
@@ -167,6 +177,7 @@ func readSlots(m *machine, slots *slot.Set, keys []string) (all []string) {
 	for _, c := range page.Changes {
 		add("change", c.Version, c.Deleted)
 	}
+
 	for _, key := range keys {
 		if !slots.Has(slot.Of([]byte(key))) {
 			continue
@@ -179,7 +190,7 @@ func readSlots(m *machine, slots *slot.Set, keys []string) (all []string) {
 			add("history", v.Version, v.Deleted)
 		}
 	}
-	return all
+	return lines
 }
 
 // TestOverwriteRejected: a copy does not overwrite another copy, or leftovers that are newer than its keys.

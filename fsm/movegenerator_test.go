@@ -39,29 +39,33 @@ func (g *generator) move() *logpb.Command {
 			Txn:              &logpb.Txn{},
 			Slots:            g.someSlots()[:],
 		}}}
+
 	case 2, 3:
 		take := &logpb.TakeSlots{Move: g.moveID, Pieces: g.lastPiece}
 		if g.movedSlots != nil && g.rng.IntN(2) == 0 { // usually only some of the copied slots
-			some := g.someSlots()
-			some.Intersect(g.movedSlots)
-			take.Slots = some[:]
+			subset := g.someSlots()
+			subset.Intersect(g.movedSlots)
+			take.Slots = subset[:]
 		} else {
 			g.moveID, g.lastPiece = g.moveID+1, 0
 		}
 		id := &logpb.TxnID{Shard: 1, Term: g.term, Seq: g.rng.Uint64()}
 		return &logpb.Command{Op: &logpb.Command_Txn{Txn: &logpb.Txn{Decide: &logpb.Decide{Id: id, Participants: []uint32{2}}, Take: take}}}
+
 	case 4:
 		return &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Limit: g.rng.Uint32N(100)}}}
 	case 5:
 		return &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Move: g.moveID}}}
 	}
-	if g.moveID == 0 || (g.lastPiece > 0 && g.rng.IntN(6) == 0) { // begin another move: the current one may have been refused
+
+	if g.moveID == 0 || (g.lastPiece > 0 && g.rng.IntN(6) == 0) { // begin another move: the current one may have been rejected
 		g.moveID, g.lastPiece = g.moveID+1, 0
 	}
 	if g.lastPiece == 0 {
 		g.movedSlots = g.someSlots()
 		g.movedSlots.Subtract(&g.owned)
 	}
+
 	g.lastPiece++
 	op := &logpb.CopySlots{
 		Move:              g.moveID,
@@ -77,11 +81,13 @@ func (g *generator) move() *logpb.Command {
 	if op.Overwrite {
 		op.CompactedRevision = op.UpTo - 300 // below the versions of this piece
 	}
+
 	table := dedupe.New()
 	table.Put(g.rng.Uint64N(8), dedupe.Record{Seq: g.rng.Uint64N(100), FirstRev: g.commandRevision - g.rng.Uint64N(60*revisionsPerSecond), Code: uint8(OK)})
 	for _, b := range table.Export(slot.FullSet()) {
 		op.Records = append(op.Records, clientRecord(b))
 	}
+
 	for i := range g.rng.IntN(300) {
 		key := []byte(numberedKey(i))
 		if rev := op.UpTo - uint64(300-i); g.movedSlots.Has(slot.Of(key)) {

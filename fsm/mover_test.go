@@ -40,13 +40,13 @@ func (v *mover) sendPiece(op *logpb.CopySlots) Outcome {
 }
 
 // moveRecords returns the new owner's records of the move.
-func (v *mover) moveRecords() (all []*logpb.ForeignSlots) {
+func (v *mover) moveRecords() (records []*logpb.ForeignSlots) {
 	for _, f := range v.to.fsm.UnownedSlots() {
 		if f.Move == v.moveID {
-			all = append(all, f)
+			records = append(records, f)
 		}
 	}
-	return all
+	return records
 }
 
 // copyPiece copies the next piece: first the keys at the oldest revision, then the changes. It returns false when there was
@@ -54,24 +54,30 @@ func (v *mover) moveRecords() (all []*logpb.ForeignSlots) {
 func (v *mover) copyPiece() bool {
 	v.to.t.Helper()
 	keep := max(v.from.store.State().CompactedRevision, 1)
-	parts, whole, upTo := v.moveRecords(), true, uint64(1<<63)
+	parts := v.moveRecords()
+	keysCopied := true
+	upTo := uint64(1 << 63)
 	if len(parts) == 0 {
 		wantCode(v.to.t, v.sendPiece(&logpb.CopySlots{CompactedRevision: keep, Overwrite: v.overwrite}), OK)
 		return true
 	}
+
 	for _, f := range parts {
-		whole, upTo = whole && f.UpTo != 0, min(upTo, f.UpTo)
+		keysCopied, upTo = keysCopied && f.UpTo != 0, min(upTo, f.UpTo)
 	}
-	if !whole {
-		op, at, start := &logpb.CopySlots{CompactedRevision: keep}, keep, []byte(nil)
+	if !keysCopied {
+		op := &logpb.CopySlots{CompactedRevision: keep}
+		rev := keep
+		start := []byte(nil)
 		if c := parts[0].Cursor; len(c) > 0 {
-			at, start = binary.BigEndian.Uint64(c), c[8:]
+			rev, start = binary.BigEndian.Uint64(c), c[8:]
 		}
-		page, err := v.from.store.Range(ctx, store.RangeOptions{Revision: at, Start: start, Limit: v.pieceLimit, Slots: v.slots})
+		page, err := v.from.store.Range(ctx, store.RangeOptions{Revision: rev, Start: start, Limit: v.pieceLimit, Slots: v.slots})
 		if err != nil {
 			v.to.t.Fatal(err)
 		}
-		keys := KeyPage{Start: start, Next: page.Next, Since: at}
+
+		keys := KeyPage{Start: start, Next: page.Next, Since: rev}
 		for i := range page.Versions {
 			keys.Versions = append(keys.Versions, toProtoVersion(&page.Versions[i], false))
 		}
@@ -82,13 +88,15 @@ func (v *mover) copyPiece() bool {
 		if v.pieceLimit > 0 && len(keys.Versions) > 2*v.pieceLimit {
 			v.to.t.Errorf("a piece has %d versions, want at most %d", len(keys.Versions), 2*v.pieceLimit)
 		}
-		op.Versions, op.UpTo = keys.Versions, at
+
+		op.Versions, op.UpTo = keys.Versions, rev
 		if len(keys.Next) > 0 {
-			op.UpTo, op.Cursor = 0, append(binary.BigEndian.AppendUint64(nil, at), keys.Next...)
+			op.UpTo, op.Cursor = 0, append(binary.BigEndian.AppendUint64(nil, rev), keys.Next...)
 		}
 		wantCode(v.to.t, v.sendPiece(op), OK)
 		return true
 	}
+
 	frontier, _ := v.from.fsm.Intents().CompleteRevision(v.from.store.Revision())
 	page, err := v.from.store.Changes(ctx, store.ChangesOptions{
 		AfterRevision: upTo,
@@ -103,6 +111,7 @@ func (v *mover) copyPiece() bool {
 	if len(page.Changes) == 0 && page.UpToRevision <= upTo {
 		return false
 	}
+
 	op := &logpb.CopySlots{UpTo: page.UpToRevision, CompactedRevision: keep}
 	for i := range page.Changes {
 		op.Versions = append(op.Versions, toProtoVersion(&page.Changes[i].Version, page.Changes[i].Deleted))
@@ -189,19 +198,22 @@ func TestOldOwnerAdoptsMovedSlots(t *testing.T) {
 	for _, key := range keys {
 		from.applyCommand(put(key, "1"))
 	}
+
 	v.copyPiece()
 	v.copyPiece()
-	half := to.fsm.HeldSlots() // the state of a replica that is cut off from here on
+	half := to.fsm.HeldSlots() // the state of a replica that is partitioned from here on
 	v.moveSlots(1)
 	held := from.fsm.HeldSlots()
 	if held.Slots != *otherSlots(v.slots) || len(held.FormerSlots) != 1 || (len(half.FormerSlots) > 0 && half.FormerSlots[0].UpTo >= held.FormerSlots[0].UpTo) {
 		t.Fatalf("the old owner has %+v, a replica that lags %+v", held, half)
 	}
+
 	adopt := slotStepCommand(logpb.SlotStep_KIND_ADOPT, slot.FullSet())
 	wantCode(t, from.applyCommand(adopt), Invalid) // decided by an earlier layout
 	adopt.GetSlotStep().Layout = held.LayoutRevision
 	out := from.applyCommand(adopt)
 	wantCode(t, out, OK)
+
 	for _, key := range keys {
 		from.wantValue(key, "1")
 		wantCode(t, from.applyCommand(put(key, "2")), OK)

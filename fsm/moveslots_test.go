@@ -42,7 +42,7 @@ func otherSlots(slots *slot.Set) *slot.Set {
 }
 
 // After a move, the new owner has all data in the slots: keys with their revisions and history, leases, locks and dedupe
-// records. The old owner refuses commands for these slots, and keeps everything else.
+// records. The old owner rejects commands for these slots, and keeps everything else.
 func TestMoveSlots(t *testing.T) {
 	from, to, v := newMove(t)
 	gone, stays := keysInSlots(v.slots, 20), keysInSlots(otherSlots(v.slots), 5)
@@ -52,6 +52,7 @@ func TestMoveSlots(t *testing.T) {
 	compactAll(from)
 	v.copyPiece()
 	v.copyPiece()
+
 	from.applyCommand(put(gone[0], "2"))
 	from.applyCommand(del(gone[1]))
 	from.applyCommand(del(gone[2]))
@@ -61,6 +62,7 @@ func TestMoveSlots(t *testing.T) {
 	wantCode(t, from.applyCommand(leasedPut(gone[5], lease)), OK)
 	wantCode(t, from.applyCommand(leasedPut("{"+stays[0]+"}", lease)), OK)
 	token := from.applyCommand(acquireLockCommand(gone[4], lease)).Token
+
 	want := make(map[string][]store.KeyVersion)
 	for _, key := range gone {
 		want[key], _, _ = from.store.History(t.Context(), []byte(key), 0, 9, 1<<20)
@@ -84,6 +86,7 @@ func TestMoveSlots(t *testing.T) {
 		wantCode(t, to.applyCommand(put(key, "3")), WrongShard)
 		from.wantValue(key, "1")
 	}
+
 	if o := to.applyGroup(attemptGroup(5, 1, from.nextRevision, put(gone[3], "once")))[0]; !o.Repeated {
 		t.Errorf("a retry at the new owner is executed: %+v", o)
 	}
@@ -96,10 +99,12 @@ func TestMoveSlots(t *testing.T) {
 	if next := to.applyCommand(grantLeaseCommand(gone[4])).Lease; next == lease {
 		t.Errorf("the new owner gives number %d of a lease again", next)
 	}
+
 	a, b := from.store.State(), to.store.State()
 	if *a.Slots != *otherSlots(v.slots) || *b.Slots != *v.slots || a.LayoutRevision == 0 || b.LayoutRevision <= a.LayoutRevision {
 		t.Errorf("%d slots with layout %d, and %d with %d", a.Slots.Len(), a.LayoutRevision, b.Slots.Len(), b.LayoutRevision)
 	}
+
 	for _, m := range []*machine{from, to} {
 		before, foreign := m.digest(), len(m.fsm.UnownedSlots())
 		m.checkpoint()
@@ -114,42 +119,48 @@ func TestMoveSlots(t *testing.T) {
 // copied.
 func TestMoveInParts(t *testing.T) {
 	from, to, v := newMove(t)
-	all, first, second := v.slots, new(slot.Set), new(slot.Set)
-	for s := range all.All() {
+	moving := v.slots
+	first := new(slot.Set)
+	second := new(slot.Set)
+	for s := range moving.All() {
 		if s < slot.Count/2 {
 			first.Add(s)
 		} else {
 			second.Add(s)
 		}
 	}
+
 	comes, waits := keysInSlots(first, 1)[0], keysInSlots(second, 1)[0]
 	leases := make(map[string]uint64)
 	for _, key := range []string{comes, waits} {
 		leases[key] = from.applyCommand(grantLeaseCommand(key)).Lease
 		wantCode(t, from.applyCommand(leasedPut(key, leases[key])), OK)
 	}
+
 	v.copyPieces()
 	v.slots = first
 	id := newTxnID(1, 1)
 	wantCode(t, v.giveUpSlots(id), OK)
 	wantCode(t, from.applyCommand(put(waits, "2")), OK)
-	v.slots = all
+	v.slots = moving
 	v.copyPieces()
 	v.slots = first
 	v.copyRest()
+
 	o := v.takeSlots(id)
 	wantCode(t, o, OK)
 	from.nextRevision = max(from.nextRevision, o.Revision+1)
 	wantCode(t, from.applyCommand(commitCommand(id, o.Revision)), OK)
-	if own := to.store.State().Slots; *own != *first || !to.fsm.Leases().IsLive(leases[comes]) || to.fsm.Leases().IsLive(leases[waits]) {
-		t.Errorf("%d slots have come, want %d with their leases", own.Len(), first.Len())
+	if owned := to.store.State().Slots; *owned != *first || !to.fsm.Leases().IsLive(leases[comes]) || to.fsm.Leases().IsLive(leases[waits]) {
+		t.Errorf("%d slots have come, want %d with their leases", owned.Len(), first.Len())
 	}
 	wantCode(t, to.applyCommand(put(waits, "3")), WrongShard)
 	wantCode(t, from.applyCommand(put(waits, "3")), OK)
+
 	v.slots = second
 	v.moveSlots(2)
-	if own := to.store.State().Slots; *own != *all || !to.fsm.Leases().IsLive(leases[waits]) || len(to.fsm.UnownedSlots()) > 0 {
-		t.Errorf("%d slots have come, want %d: %v", own.Len(), all.Len(), to.fsm.UnownedSlots())
+	if owned := to.store.State().Slots; *owned != *moving || !to.fsm.Leases().IsLive(leases[waits]) || len(to.fsm.UnownedSlots()) > 0 {
+		t.Errorf("%d slots have come, want %d: %v", owned.Len(), moving.Len(), to.fsm.UnownedSlots())
 	}
 	to.wantValue(waits, "3")
 }
@@ -160,6 +171,7 @@ func TestMoveAborted(t *testing.T) {
 	key := keysInSlots(v.slots, 1)[0]
 	lease := from.applyCommand(grantLeaseCommand(key)).Lease
 	from.applyCommand(leasedPut(key, lease))
+
 	v.copyPieces()
 	wantCode(t, v.giveUpSlots(newTxnID(1, 1)), OK)
 	given := from.store.LayoutRevision()
@@ -168,6 +180,7 @@ func TestMoveAborted(t *testing.T) {
 	}
 	wantCode(t, from.applyCommand(put(key, "2")), WrongShard)
 	wantCode(t, from.applyCommand(settleCommand(4, 1, from.nextRevision, key)), WrongShard)
+
 	from.checkpoint()
 	from.reopen()
 	wantCode(t, from.applyCommand(abortCommand(newTxnID(1, 1), 0)), OK)
@@ -176,6 +189,7 @@ func TestMoveAborted(t *testing.T) {
 		t.Errorf("layout %d follows %d", from.store.LayoutRevision(), given)
 	}
 	wantCode(t, v.giveUpSlots(newTxnID(1, 1)), AttemptEnded) // late
+
 	v.moveSlots(2)
 	if from.fsm.HasSlots(v.slots) || !from.fsm.HasSlots(otherSlots(v.slots)) || !to.fsm.HasSlots(v.slots) {
 		t.Error("slots that have moved are copied from their old owner")
@@ -213,12 +227,14 @@ func TestTakeSlotsRejected(t *testing.T) {
 	wantCode(t, v.takeSlots(id), AttemptEnded)
 	v.copyPiece()
 	wantCode(t, v.takeSlots(id), AttemptEnded) // the shard does not have all keys yet
+
 	v.copyPieces()
 	wantCode(t, v.giveUpSlots(id), OK)
 	v.copyRest()
 	wantCode(t, to.applyCommand(prepareCommand(newTxnID(1, 2), 0, txn(compareList(ifUnchanged("a", "b", 1)), nil, nil))), OK)
 	wantCode(t, v.takeSlots(id), Blocked)
 	wantCode(t, to.applyCommand(abortCommand(newTxnID(1, 2), 0)), OK)
+
 	stale := &logpb.Txn{Decide: &logpb.Decide{Id: id}, Take: &logpb.TakeSlots{Move: v.moveID, Pieces: 1}}
 	wantCode(t, to.applyCommand(&logpb.Command{Op: &logpb.Command_Txn{Txn: stale}}), AttemptEnded)
 	stale.Take.Pieces, stale.Decide.CompareFailed = v.moveRecords()[0].Pieces, true
@@ -226,6 +242,7 @@ func TestTakeSlotsRejected(t *testing.T) {
 	if to.store.State().Slots.Len() != 0 {
 		t.Error("slots were taken")
 	}
+
 	wantCode(t, v.takeSlots(id), OK)
 	wantCode(t, v.takeSlots(id), AttemptEnded)
 }
@@ -237,18 +254,24 @@ func TestCommandsForOtherLayoutRejected(t *testing.T) {
 	old := from.store.LayoutRevision()
 	v.moveSlots(1)
 	now := from.store.LayoutRevision()
-	by := func(layout *uint64) []*logpb.Command {
-		d, x, p := delRange("a", "b", 0), txn(compareList(ifUnchanged("x", "y", 0)), nil, nil), txn(compareList(ifUnchanged("x", "y", 0)), nil, nil)
-		d.GetDeleteRange().Layout, x.GetTxn().Layout, p.GetTxn().Layout = layout, layout, layout
+
+	commandsFor := func(layout *uint64) []*logpb.Command {
+		d := delRange("a", "b", 0)
+		x := txn(compareList(ifUnchanged("x", "y", 0)), nil, nil)
+		p := txn(compareList(ifUnchanged("x", "y", 0)), nil, nil)
+		d.GetDeleteRange().Layout = layout
+		x.GetTxn().Layout = layout
+		p.GetTxn().Layout = layout
 		return []*logpb.Command{d, x, prepareCommand(newTxnID(1, 5), 0, p)}
 	}
-	for i, c := range by(&old) {
+
+	for i, c := range commandsFor(&old) {
 		if o := from.applyCommand(c); o.Code != WrongShard {
 			t.Errorf("command %d of another layout: %+v", i, o)
 		}
 	}
 	for _, layout := range []*uint64{&now, nil} {
-		for i, c := range by(layout) {
+		for i, c := range commandsFor(layout) {
 			if o := from.applyCommand(c); o.Code != OK {
 				t.Errorf("command %d: %+v", i, o)
 			}
@@ -285,8 +308,8 @@ func TestSlotsComeBack(t *testing.T) {
 	from.wantValue(keys[0], "2")
 	from.wantValue(keys[1], "")
 	from.wantValue(keys[2], "2")
-	if all, _, err := from.store.History(t.Context(), []byte(keys[0]), 0, 9, 1<<20); err != nil || len(all) != 3 {
-		t.Errorf("%s has versions %+v: %v", keys[0], all, err)
+	if versions, _, err := from.store.History(t.Context(), []byte(keys[0]), 0, 9, 1<<20); err != nil || len(versions) != 3 {
+		t.Errorf("%s has versions %+v: %v", keys[0], versions, err)
 	}
 	wantCode(t, from.applyCommand(put(keys[3], "2")), WrongShard)
 	wantCode(t, to.applyCommand(put(keys[3], "2")), OK)
@@ -295,7 +318,7 @@ func TestSlotsComeBack(t *testing.T) {
 	checkStores(t, from, to)
 }
 
-// Keys in slots that have left are deleted when no readable history needs them. Then the slots can be copied anew. A move
+// Keys in slots that have left are deleted when no readable history needs them. Then the slots can be copied again. A move
 // of slots that are partly purged must wait until all their keys are deleted.
 func TestPurge(t *testing.T) {
 	from, to, v := newMove(t)
@@ -305,12 +328,14 @@ func TestPurge(t *testing.T) {
 		from.applyCommand(put(stays[i], "1"))
 	}
 	v.moveSlots(1)
+
 	purge := func() Outcome {
 		return from.applyCommand(&logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Limit: 30}}})
 	}
 	if o := purge(); o.DeletedCount != 0 || o.More || from.store.Stats().Keys != 100 {
 		t.Fatalf("keys that history still has are deleted: %+v", o)
 	}
+
 	compactAll(from)
 	if o := purge(); o.DeletedCount == 0 || !o.More {
 		t.Fatalf("nothing is deleted: %+v", o)
@@ -322,6 +347,7 @@ func TestPurge(t *testing.T) {
 	if n := from.store.Stats().Keys; n != 50 || len(from.fsm.UnownedSlots()) != 0 {
 		t.Errorf("%d keys and %v are left", n, from.fsm.UnownedSlots())
 	}
+
 	back.moveSlots(2)
 	for i := range keys {
 		from.wantValue(keys[i], "1")
@@ -341,11 +367,13 @@ func TestCopySlotsAfterAbort(t *testing.T) {
 	compactAll(from)
 	v.copyPiece()
 	v.copyPiece()
+
 	o := to.applyCommand(&logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Move: v.moveID}}})
-	if all := to.fsm.UnownedSlots(); o.Code != OK || len(all) != 1 || all[0].Move != 0 {
-		t.Fatalf("%+v, %v", o, all)
+	if unowned := to.fsm.UnownedSlots(); o.Code != OK || len(unowned) != 1 || unowned[0].Move != 0 {
+		t.Fatalf("%+v, %v", o, unowned)
 	}
 	wantCode(t, v.sendPiece(&logpb.CopySlots{}), Blocked)
+
 	compactAll(to)
 	wantCode(t, to.applyCommand(&logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{}}}), OK)
 	v.moveSlots(1)
@@ -358,16 +386,17 @@ func TestCopySlotsAfterAbort(t *testing.T) {
 func TestCopyRejected(t *testing.T) {
 	from, to, v := newMove(t)
 	in, out := keysInSlots(v.slots, 1)[0], keysInSlots(otherSlots(v.slots), 1)[0]
-	one := func(key string, mod uint64) []*logpb.Version {
+	versionOf := func(key string, mod uint64) []*logpb.Version {
 		return []*logpb.Version{{Key: []byte(key), CreateRevision: mod, ModRevision: mod, Version: 1}}
 	}
+
 	wantCode(t, (&mover{from: to, to: from, moveID: 9, slots: v.slots}).sendPiece(&logpb.CopySlots{}), WrongShard)
 	wantCode(t, (&mover{from: from, to: to, slots: v.slots}).sendPiece(&logpb.CopySlots{}), Invalid)
 	for name, op := range map[string]*logpb.CopySlots{
-		"another slot":   {Versions: one(out, 5)},
-		"the future":     {Versions: one(in, 1<<60)},
-		"no key":         {Versions: one("", 5)},
-		"no revision":    {Versions: one(in, 0)},
+		"another slot":   {Versions: versionOf(out, 5)},
+		"the future":     {Versions: versionOf(in, 1<<60)},
+		"no key":         {Versions: versionOf("", 5)},
+		"no revision":    {Versions: versionOf(in, 0)},
 		"a broken lease": {Records: []*logpb.SlotRecord{{Kind: logpb.SlotRecord_KIND_LEASE, Key: []byte("l")}}},
 		"no client":      {Records: []*logpb.SlotRecord{{Kind: logpb.SlotRecord_KIND_CLIENT, Key: []byte("1")}}},
 	} {
@@ -375,14 +404,16 @@ func TestCopyRejected(t *testing.T) {
 			t.Errorf("%s: %+v", name, o)
 		}
 	}
+
 	wantCode(t, v.sendPiece(&logpb.CopySlots{}), OK)
-	wantCode(t, v.sendPiece(&logpb.CopySlots{UpTo: 9, Versions: one(in, 5)}), OK)
+	wantCode(t, v.sendPiece(&logpb.CopySlots{UpTo: 9, Versions: versionOf(in, 5)}), OK)
 	wantCode(t, v.sendPiece(&logpb.CopySlots{UpTo: 9, Versions: []*logpb.Version{{Key: []byte(in), ModRevision: 7, Deleted: true}}}), OK)
 	if _, found := to.get(in); !found {
 		t.Error("what the shard has up to a revision is written once more")
 	}
-	again := &logpb.CopySlots{Move: v.moveID, Piece: 1, Slots: v.slots[:]}
-	wantCode(t, to.applyCommand(&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: again}}), AttemptEnded)
+
+	duplicate := &logpb.CopySlots{Move: v.moveID, Piece: 1, Slots: v.slots[:]}
+	wantCode(t, to.applyCommand(&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: duplicate}}), AttemptEnded)
 	wantCode(t, (&mover{from: from, to: to, moveID: 8, slots: slot.SetOf(2)}).sendPiece(&logpb.CopySlots{}), Blocked)
 	if _, _, _, err := from.fsm.ExportSlots(v.slots); err == nil {
 		t.Error("records of slots that can still change are exported")
@@ -413,10 +444,10 @@ func TestLateAttachment(t *testing.T) {
 // Keys in slots that the shard does not own do not count for the limit of keys in a transaction.
 func TestRangeBesideUnownedKeys(t *testing.T) {
 	from, to, v := newMove(t)
-	for at := range 13 {
+	for batch := range 13 {
 		g := group(0)
 		for i := range 1000 {
-			g.Commands = append(g.Commands, put(numberedKey(1000*at+i), ""))
+			g.Commands = append(g.Commands, put(numberedKey(1000*batch+i), ""))
 		}
 		from.applyGroup(g)
 	}
@@ -455,9 +486,9 @@ func compactAll(m *machine) {
 	m.apply(e)
 }
 
-func checkStores(t *testing.T, all ...*machine) {
+func checkStores(t *testing.T, machines ...*machine) {
 	t.Helper()
-	for _, m := range all {
+	for _, m := range machines {
 		m.checkpoint()
 		result, err := m.store.Check(ctx)
 		if err != nil || len(result.Faults) > 0 {

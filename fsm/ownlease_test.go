@@ -31,7 +31,10 @@ func TestLockWithOwnLease(t *testing.T) {
 			}
 		}
 	}
-	first, second, third := acquire(false), acquire(false), acquire(false)
+
+	first := acquire(false)
+	second := acquire(false)
+	third := acquire(false)
 	if first.Code != OK || second.Code != TicketWaiting || third.Code != TicketWaiting {
 		t.Fatalf("%+v, %+v, %+v", first, second, third)
 	}
@@ -39,12 +42,14 @@ func TestLockWithOwnLease(t *testing.T) {
 		t.Errorf("tried: %+v", out)
 	}
 	leases(first.Lease, second.Lease, third.Lease)
+
 	m.checkpoint()
 	m.reopen()
 	if out := release(first.Revision, false); out.Code != OK {
 		t.Errorf("released: %+v", out)
 	}
 	leases(second.Lease, third.Lease)
+
 	if out := release(second.Revision, true); out.Code != OK || out.DeletedCount != 1 {
 		t.Errorf("released by force: %+v", out)
 	}
@@ -52,15 +57,17 @@ func TestLockWithOwnLease(t *testing.T) {
 	if held, _ := m.fsm.Locks().TicketStatus("l", third.Revision); !held {
 		t.Error("the last one in the queue has not got the lock")
 	}
+
 	if out := release(third.Revision, false); out.Code != OK {
 		t.Errorf("released: %+v", out)
 	}
 	leases(second.Lease)
+
 	// If a lock was acquired twice with its own lease, the lease ends with the last release.
 	fourth := acquire(false)
-	again := do(&logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{Lease: fourth.Lease, Reentrant: true}}})
-	if again.Code != OK || again.Token != fourth.Revision {
-		t.Errorf("had %+v, and again %+v", fourth, again)
+	reentered := do(&logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{Lease: fourth.Lease, Reentrant: true}}})
+	if reentered.Code != OK || reentered.Token != fourth.Revision {
+		t.Errorf("had %+v, and again %+v", fourth, reentered)
 	}
 	for i, left := range [][]uint64{{second.Lease, fourth.Lease}, {second.Lease}} {
 		if out := release(fourth.Revision, false); out.Code != OK {

@@ -11,7 +11,7 @@ import (
 // clients send writes, retry them, acknowledge and settle them, while the network delivers late duplicates. They do not
 // know which shard owns a slot. Settling a write returns its outcome, or makes sure that it is never executed.
 type clients struct {
-	all      []*client
+	members  []*client
 	messages []message // messages that are being delivered
 }
 
@@ -34,8 +34,8 @@ func (c *client) acked() uint64 {
 type clientWrite struct {
 	client             *client
 	seq, firstRevision uint64
-	key                string // of a put
-	shard              int    // of a deletion
+	key                string // set for a put
+	shard              int    // set for a deletion
 	command            *logpb.Command
 	executions         int // number of times that it was executed
 	reportedVoid       bool
@@ -51,29 +51,33 @@ type message struct {
 
 func newClients(w *world) (c clients) {
 	for i := range uint64(2) {
-		c.all = append(c.all, &client{id: uint64(w.round)*2 + i + 1, knownRevision: w.currentRevision})
+		c.members = append(c.members, &client{id: uint64(w.round)*2 + i + 1, knownRevision: w.currentRevision})
 	}
 	return c
 }
 
 func (c *clients) step(w *world) {
-	one := c.all[w.rng.IntN(len(c.all))]
+	cl := c.members[w.rng.IntN(len(c.members))]
 	switch n := w.rng.IntN(10); {
-	case n < 3 && len(one.openWrites) < 2:
-		one.seq++
-		x := &clientWrite{client: one, seq: one.seq, firstRevision: one.knownRevision, key: w.keys[w.rng.IntN(len(w.keys))]}
-		x.command = put(x.key, fmt.Sprintf("%d-%d", one.id, one.seq))
+	case n < 3 && len(cl.openWrites) < 2:
+		cl.seq++
+		x := &clientWrite{client: cl, seq: cl.seq, firstRevision: cl.knownRevision, key: w.keys[w.rng.IntN(len(w.keys))]}
+		x.command = put(x.key, fmt.Sprintf("%d-%d", cl.id, cl.seq))
 		if w.rng.IntN(6) == 0 {
 			start, end := w.keyRange()
-			x.key, x.shard, x.command = "", w.randomShard(), delRange(start, end, 0)
+			x.key = ""
+			x.shard = w.randomShard()
+			x.command = delRange(start, end, 0)
 			layout := w.clusterMap.layoutRevisions[x.shard]
 			x.command.GetDeleteRange().Layout = &layout
 		}
-		one.openWrites = append(one.openWrites, x)
-		c.messages = append(c.messages, message{write: x, acked: one.acked()})
-	case n < 5 && len(one.openWrites) > 0:
-		x := one.openWrites[w.rng.IntN(len(one.openWrites))]
-		c.messages = append(c.messages, message{write: x, acked: one.acked(), settle: w.rng.IntN(3) == 0})
+		cl.openWrites = append(cl.openWrites, x)
+		c.messages = append(c.messages, message{write: x, acked: cl.acked()})
+
+	case n < 5 && len(cl.openWrites) > 0:
+		x := cl.openWrites[w.rng.IntN(len(cl.openWrites))]
+		c.messages = append(c.messages, message{write: x, acked: cl.acked(), settle: w.rng.IntN(3) == 0})
+
 	case len(c.messages) > 0:
 		i := w.rng.IntN(len(c.messages))
 		m := c.messages[i]
@@ -90,26 +94,29 @@ func (c *clients) deliver(w *world, m message, shard int) {
 	if x.key == "" {
 		shard = x.shard
 	}
+
 	var o Outcome
 	if m.settle {
-		at := x.key
+		key := x.key
 		for s := 0; x.key == ""; s++ { // a deletion has no key: settle it with any key that its shard owns
-			at = numberedKey(s)
-			if w.shards[shard].store.OwnsSlot(slot.Of([]byte(at))) || s == 100 {
+			key = numberedKey(s)
+			if w.shards[shard].store.OwnsSlot(slot.Of([]byte(key))) || s == 100 {
 				break
 			}
 		}
-		o = w.advanceShard(shard).applyCommand(settleCommand(x.client.id, x.seq, x.firstRevision, at))
+		o = w.advanceShard(shard).applyCommand(settleCommand(x.client.id, x.seq, x.firstRevision, key))
 	} else {
 		g := attemptGroup(x.client.id, x.seq, x.firstRevision, x.command)
 		g.Acked = m.acked
 		o = w.advanceShard(shard).applyGroup(g)[0]
 		c.recordOutcome(w, x, shard, o)
 	}
-	at := slices.Index(x.client.openWrites, x)
-	if at < 0 || w.rng.IntN(5) == 0 {
+
+	i := slices.Index(x.client.openWrites, x)
+	if i < 0 || w.rng.IntN(5) == 0 {
 		return // the response is late or lost
 	}
+
 	x.client.knownRevision = max(x.client.knownRevision, o.Revision)
 	switch {
 	case o.Code == OK && x.executions != 1:
@@ -122,7 +129,7 @@ func (c *clients) deliver(w *world, m message, shard int) {
 	case o.Code == WrongShard, o.Code == Blocked:
 		return // the client will retry it
 	}
-	x.client.openWrites = slices.Delete(x.client.openWrites, at, at+1)
+	x.client.openWrites = slices.Delete(x.client.openWrites, i, i+1)
 }
 
 // recordOutcome records the outcome of a write in a shard.

@@ -36,41 +36,46 @@ func newLeases(*world) leases { return leases{queues: make(map[string][]uint64)}
 
 func (l *leases) step(w *world) {
 	key := w.keys[w.rng.IntN(len(w.keys))]
-	at := w.owner(key)
+	shard := w.owner(key)
 	switch n := w.rng.IntN(30); {
-	case at < 0: // the slot is being handed over
+	case shard < 0: // the slot is being handed over
 	case n < 2:
-		if o := w.advanceShard(at).applyCommand(grantLeaseCommand(key)); o.Code == OK {
+		if o := w.advanceShard(shard).applyCommand(grantLeaseCommand(key)); o.Code == OK {
 			if slices.ContainsFunc(l.granted, func(g *grantedLease) bool { return g.id == o.Lease }) {
 				w.t.Errorf("lease %d is granted twice", o.Lease)
 			}
 			l.granted = append(l.granted, &grantedLease{id: o.Lease, ownerKey: key, detachedSlots: make(map[uint32]bool)})
 		}
+
 	case n < 8 && len(l.granted) > 0:
-		a := &pendingPut{lease: l.granted[w.rng.IntN(len(l.granted))], key: key, shard: at, layout: w.shards[at].store.LayoutRevision()}
-		if w.owner(a.lease.ownerKey) == at {
+		a := &pendingPut{lease: l.granted[w.rng.IntN(len(l.granted))], key: key, shard: shard, layout: w.shards[shard].store.LayoutRevision()}
+		if w.owner(a.lease.ownerKey) == shard {
 			a.stage = 2 // if the lease belongs to the same shard, the put creates the attachment
 		}
 		l.pendingPuts = append(l.pendingPuts, a)
+
 	case n < 23 && len(l.pendingPuts) > 0:
 		i := w.rng.IntN(len(l.pendingPuts))
 		if a := l.pendingPuts[i]; l.stepPut(w, a) {
 			l.pendingPuts = slices.DeleteFunc(l.pendingPuts, func(other *pendingPut) bool { return other == a })
 		}
+
 	case n < 25 && len(l.granted) > 0:
 		l.expire(w, l.granted[w.rng.IntN(len(l.granted))])
+
 	case n < 28:
-		o := w.advanceShard(at).applyCommand(lockCommand(key, &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 5000}}}))
+		o := w.advanceShard(shard).applyCommand(lockCommand(key, &logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 5000}}}))
 		if o.Code == OK || o.Code == TicketWaiting {
 			l.queues[key] = append(l.queues[key], o.Token)
 		}
+
 	case len(l.queues[key]) > 0:
 		l.release(w, key)
 	}
 }
 
 // stepPut does the next step of a put with a lease. It returns true after the last one.
-func (l *leases) stepPut(w *world, a *pendingPut) (over bool) {
+func (l *leases) stepPut(w *world, a *pendingPut) (done bool) {
 	m := w.advanceShard(a.shard)
 	switch a.stage {
 	case 0:
@@ -80,11 +85,13 @@ func (l *leases) stepPut(w *world, a *pendingPut) (over bool) {
 		case LeaseNotFound:
 			a.stage = 2
 		}
+
 	case 1:
 		c := addAttachmentCommand(a.lease.id, a.key, m.term)
 		c.GetLease().GetAttach().Layout = a.layout
 		a.stage = 2
 		return m.applyCommand(c).Code != OK
+
 	default:
 		o := m.applyCommand(leasedPut(a.key, a.lease.id))
 		switch {
@@ -104,6 +111,7 @@ func (l *leases) expire(w *world, g *grantedLease) {
 	if home < 0 || g.removed {
 		return
 	}
+
 	leases := w.shards[home].fsm.Leases()
 	if !g.ended {
 		if !leases.IsLive(g.id) {
@@ -111,17 +119,19 @@ func (l *leases) expire(w *world, g *grantedLease) {
 		}
 		g.ended = w.advanceShard(home).applyCommand(endLeasesCommand(0, g.id)).Code == OK
 	}
+
 	info, left := leases.Get(g.id)
 	for _, s := range info.Slots {
 		if g.detachedSlots[s] {
 			continue
 		}
 		key := w.keys[slices.IndexFunc(w.keys, func(key string) bool { return slotOf(key) == s })]
-		if at := w.owner(key); at >= 0 {
-			g.detachedSlots[s] = l.drop(w, g, key, at)
+		if shard := w.owner(key); shard >= 0 {
+			g.detachedSlots[s] = l.drop(w, g, key, shard)
 		}
 		return
 	}
+
 	if left {
 		w.advanceShard(home).applyCommand(forgetLeaseCommand(g.id))
 	}
@@ -129,11 +139,11 @@ func (l *leases) expire(w *world, g *grantedLease) {
 }
 
 // drop deletes the keys of an ended lease in one slot. It returns true when none are left.
-func (l *leases) drop(w *world, g *grantedLease, key string, at int) bool {
+func (l *leases) drop(w *world, g *grantedLease, key string, shard int) bool {
 	l.pendingPuts = slices.DeleteFunc(l.pendingPuts, func(a *pendingPut) bool {
-		return a.lease == g && a.key == key && a.shard == at && a.stage < 2
+		return a.lease == g && a.key == key && a.shard == shard && a.stage < 2
 	})
-	m, s := w.advanceShard(at), slot.Of([]byte(key))
+	m, s := w.advanceShard(shard), slot.Of([]byte(key))
 	o := m.applyCommand(dropLeaseCommand(0, g.id, key))
 	if o.DeletedCount > 0 {
 		w.recordWrite(key, keyChange{rev: o.Revision, deleted: true})
@@ -170,11 +180,13 @@ func (l *leases) end(w *world) {
 			l.release(w, name)
 		}
 	}
+
 	for _, g := range l.granted {
 		for !g.removed && !w.t.Failed() {
 			l.expire(w, g)
 		}
 	}
+
 	for key, events := range w.eventsByKey {
 		if last := events[len(events)-1]; last.lease != 0 {
 			w.t.Errorf("round %d: %s outlives lease %d", w.round, key, last.lease)

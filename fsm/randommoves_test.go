@@ -21,12 +21,14 @@ func TestRandomMoves(t *testing.T) {
 	if testing.Short() {
 		rounds = 10
 	}
+
 	w := &world{
 		t:               t,
 		rng:             seeded.Rand(t),
 		shards:          [2]*machine{newMachineWithSlots(t, slot.FullSet()), newMachineWithSlots(t, new(slot.Set))},
 		currentRevision: 1 << 30,
 	}
+
 	for w.round = range rounds {
 		w.beginRound()
 		for range 50 + w.rng.IntN(150) {
@@ -43,7 +45,7 @@ func TestRandomMoves(t *testing.T) {
 // keyChange is a change of a key that a shard has executed.
 type keyChange struct {
 	rev     uint64
-	value   string // of a put
+	value   string // set for a put
 	deleted bool
 	lease   uint64
 }
@@ -129,13 +131,13 @@ func (w *world) owner(key string) int {
 
 // updateMap gets the newest cluster map. The map changes only while all slots have an owner.
 func (w *world) updateMap() {
-	v, all := clusterMap{}, new(slot.Set)
+	v, owned := clusterMap{}, new(slot.Set)
 	for i, m := range w.shards {
 		s := m.store.State()
 		v.slots[i], v.layoutRevisions[i] = *s.Slots, s.LayoutRevision
-		all.Union(s.Slots)
+		owned.Union(s.Slots)
 	}
-	if all.Len() == slot.Count {
+	if owned.Len() == slot.Count {
 		w.clusterMap = v
 	}
 }
@@ -151,13 +153,13 @@ func (w *world) recordWrite(key string, e keyChange) {
 
 // liveKeys returns the revisions of all existing keys.
 func (w *world) liveKeys() map[string]uint64 {
-	all := make(map[string]uint64)
+	revisions := make(map[string]uint64)
 	for key, events := range w.eventsByKey {
 		if last := events[len(events)-1]; !last.deleted {
-			all[key] = last.rev
+			revisions[key] = last.rev
 		}
 	}
-	return all
+	return revisions
 }
 
 // endRound completes all running operations, and compares both shards with the expected state.
@@ -188,6 +190,7 @@ func (w *world) compareHistory(key string) {
 	if err != nil {
 		w.t.Fatal(err)
 	}
+
 	want, keep := slices.Clone(w.eventsByKey[key]), m.store.State().CompactedRevision
 	slices.Reverse(want)
 	if len(want) > 0 && want[0].deleted && want[0].rev < keep && len(have) > 0 && have[0].Deleted {
@@ -222,6 +225,7 @@ func (w *world) compareChanges(i int) {
 			}
 		}
 	}
+
 	var have []string
 	for more := true; more; {
 		page, err := m.store.Changes(ctx, store.ChangesOptions{AfterRevision: after, Select: func(key []byte, _ bool) (bool, bool) {
@@ -235,6 +239,7 @@ func (w *world) compareChanges(i int) {
 		}
 		after, more = page.UpToRevision, page.More
 	}
+
 	slices.Sort(want)
 	slices.Sort(have)
 	if !slices.Equal(have, want) {
@@ -258,6 +263,7 @@ func (w *world) stepMove() {
 		w.beginMove()
 		return
 	}
+
 	w.advanceShard(0)
 	w.advanceShard(1)
 	switch {
@@ -266,25 +272,34 @@ func (w *world) stepMove() {
 		wantCode(w.t, h.from.applyCommand(commitCommand(h.id, h.takenRevision)), OK)
 		wantCode(w.t, h.from.applyCommand(holdHistoryCommand(9, 0, 0)), OK)
 		w.handover = nil
+
 	case h.aborted:
 		wantCode(w.t, h.from.applyCommand(abortCommand(h.id, 0)), OK)
-		h.aborted, h.allCopied, h.id = false, false, nil
+		h.aborted = false
+		h.allCopied = false
+		h.id = nil
+
 	case h.id == nil && w.rng.IntN(12) == 0:
 		h.cancel()
 		wantCode(w.t, h.from.applyCommand(holdHistoryCommand(9, 0, 0)), OK)
 		w.handover = nil
+
 	case h.id == nil && w.rng.IntN(3) > 0:
 		h.copyPiece()
+
 	case h.id == nil:
 		w.txnCount++
 		if id := newTxnID(h.to.term, w.txnCount); h.giveUpSlots(id).Code == OK {
 			h.id = id
 		}
+
 	case w.rng.IntN(5) == 0: // the new owner's leader dies
 		h.aborted = true
+
 	case !h.allCopied:
 		h.copyRest()
 		h.allCopied = true
+
 	default:
 		switch o := h.takeSlots(h.id); o.Code {
 		case OK:
@@ -309,6 +324,7 @@ func (w *world) beginMove() {
 			slots.Add(slot.Of([]byte(key)))
 		}
 	}
+
 	since := max(source.store.State().CompactedRevision, 1)
 	overwrite := w.rng.IntN(2) == 0
 	for _, f := range target.fsm.UnownedSlots() {
@@ -323,6 +339,7 @@ func (w *world) beginMove() {
 			slots.Subtract(left)
 		}
 	}
+
 	if slots.Len() == 0 {
 		if w.rng.IntN(4) == 0 {
 			compactAll(target)
@@ -331,6 +348,7 @@ func (w *world) beginMove() {
 		}
 		return
 	}
+
 	w.moveCount++
 	wantCode(w.t, source.applyCommand(holdHistoryCommand(9, since, 1000)), OK)
 	w.handover = &handover{mover: mover{from: source, to: target, moveID: w.moveCount, slots: slots, pieceLimit: 2, overwrite: overwrite}}
@@ -358,6 +376,7 @@ func (w *world) stepDeleteAllTxn() {
 		c.GetTxn().Layout = &x.layout[i]
 		return c
 	}
+
 	switch {
 	case x == nil:
 		w.txnCount++
@@ -365,14 +384,17 @@ func (w *world) stepDeleteAllTxn() {
 		if o := w.advanceShard(x.participant).applyCommand(prepareCommand(x.id, 0, part(x.participant))); o.Code == OK {
 			x.preparedRevision, w.deleteAllTxn = o.Revision, x
 		}
+
 	case x.decidedRevision != 0:
 		m := w.advanceShard(x.participant)
 		m.nextRevision = max(m.nextRevision, x.decidedRevision+1)
 		wantCode(w.t, m.applyCommand(commitCommand(x.id, x.decidedRevision)), OK)
 		w.deleteAllTxn = nil
+
 	case x.rejected:
 		wantCode(w.t, w.advanceShard(x.participant).applyCommand(abortCommand(x.id, 0)), OK)
 		w.deleteAllTxn = nil
+
 	default:
 		m := w.advanceShard(1 - x.participant)
 		m.nextRevision = max(m.nextRevision, x.preparedRevision+1)
@@ -399,6 +421,7 @@ func (w *world) stepDeleteByShard() {
 	if w.deleteByShard == nil || w.deleteByShard.shard == len(w.shards) {
 		w.deleteByShard = &deleteByShard{clusterMap: w.clusterMap, keysAtStart: w.liveKeys()}
 	}
+
 	x := w.deleteByShard
 	start, end := w.keyRange()
 	c := delRange(start, end, 0)
@@ -409,6 +432,7 @@ func (w *world) stepDeleteByShard() {
 		w.deleteByShard = nil // the client starts again, with a newer cluster map
 		return
 	}
+
 	x.shard++
 	if x.shard < len(w.shards) {
 		return
@@ -420,7 +444,7 @@ func (w *world) stepDeleteByShard() {
 	}
 }
 
-// recordDeletion records which keys a shard has deleted when it was asked to delete all keys of the round.
+// recordDeletion records which keys a shard has deleted in response to a request to delete all keys of the round.
 func (w *world) recordDeletion(i int, o Outcome) {
 	if o.Code != OK || o.Repeated {
 		return

@@ -12,9 +12,9 @@ func slotStepCommand(kind logpb.SlotStep_Kind, set *slot.Set) *logpb.Command {
 	return &logpb.Command{Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: kind, Slots: set[:]}}}
 }
 
-func importCommand(all ...store.Version) *logpb.Command {
+func importCommand(versions ...store.Version) *logpb.Command {
 	op := new(logpb.Import)
-	for _, v := range all {
+	for _, v := range versions {
 		op.Versions = append(op.Versions, &logpb.Version{
 			Key:            v.Key,
 			Value:          v.Value,
@@ -40,6 +40,7 @@ func TestRestore(t *testing.T) {
 	m := newMachine(t)
 	none := new(slot.Set)
 	wantCode(t, m.applyGroup(group(0, importCommand(version("a", "1", 5, 6, 2))))[0], WrongShard) // not closed
+
 	for range 2 {
 		wantCode(t, m.applyGroup(group(0, slotStepCommand(logpb.SlotStep_KIND_CLOSE, none)))[0], OK)
 	}
@@ -47,6 +48,7 @@ func TestRestore(t *testing.T) {
 	if m.store.LayoutRevision() == 0 {
 		t.Error("a closed shard has the layout of clients")
 	}
+
 	for range 2 {
 		wantCode(t, m.applyGroup(group(0, importCommand(version("a", "1", 5, 6, 2), version("b", "2", 7, 7, 1))))[0], OK)
 		m.checkpoint()
@@ -72,6 +74,7 @@ func TestRestore(t *testing.T) {
 		m.checkpoint()
 		m.reopen()
 	}
+
 	wantCode(t, m.applyGroup(group(0, putIf("a", "next", 6)))[0], OK)
 	if a, _ := m.get("a"); a.Version != 3 || a.CreateRevision != 5 {
 		t.Errorf("a went on as %+v", a)
@@ -92,11 +95,13 @@ func TestRestoreOverDeletions(t *testing.T) {
 		if checkpoints {
 			m.checkpoint()
 		}
+
 		wantCode(t, m.applyGroup(group(0, slotStepCommand(logpb.SlotStep_KIND_CLOSE, new(slot.Set))))[0], OK)
 		for range 2 {
 			wantCode(t, m.applyGroup(group(0, importCommand(version("a", "1", 5, 6, 2))))[0], OK)
 		}
 		wantCode(t, m.applyGroup(group(0, slotStepCommand(logpb.SlotStep_KIND_OPEN, slot.FullSet())))[0], OK)
+
 		for range 2 {
 			m.wantValue("a", "1")
 			if keys := m.store.Stats().Keys; keys != 1 {
@@ -110,6 +115,7 @@ func TestRestoreOverDeletions(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	for _, d := range digests {
 		if d != digests[0] {
 			t.Errorf("the digests differ: %+v", digests)
@@ -131,6 +137,7 @@ func TestHistoryIsHeld(t *testing.T) {
 			t.Errorf("history is kept from %d on, want %d", keep, min(want, e.BaseRevision))
 		}
 	}
+
 	held := m.applyGroup(group(0, holdHistoryCommand(7, 0, 1000)))[0]
 	wantCode(t, held, OK)
 	drop(held.Revision)
@@ -152,6 +159,7 @@ func TestHistoryIsHeld(t *testing.T) {
 	drop(later + 3)
 	m.applyGroup(group(0, holdHistoryCommand(9, 0, 0)))
 	drop(1 << 60)
+
 	for id := range uint64(MaxHistoryHolds) {
 		wantCode(t, m.applyGroup(group(0, holdHistoryCommand(100+id, 0, 1000)))[0], OK)
 	}

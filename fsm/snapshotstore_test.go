@@ -16,7 +16,7 @@ import (
 // removed, and that does not count as a failure. After the next start, the replica can receive it again.
 func TestCheckOfSnapshotEndsWithReplica(t *testing.T) {
 	source, r := newReplica(t, 1<<20), newReplica(t, 1<<20)
-	m := newMachine(t) // for its entries
+	m := newMachine(t) // only used to build entries
 	source.applyLogs(t, []*raft.Log{m.nextLog(encode(t, m.entry(group(0, put("a", "1")))))})
 	takeSnapshot(t, source, m.index, m.term)
 
@@ -34,6 +34,7 @@ func TestCheckOfSnapshotEndsWithReplica(t *testing.T) {
 	if _, err := io.Copy(sink, stream); err != nil {
 		t.Fatal(err)
 	}
+
 	cancel()
 	if err := sink.Close(); !errors.Is(err, context.Canceled) {
 		t.Errorf("close: %v", err)
@@ -59,9 +60,10 @@ func TestCheckOfSnapshotEndsWithReplica(t *testing.T) {
 // the disk of the log is slow.
 func TestReadWhileLogIsCut(t *testing.T) {
 	source, r := newReplica(t, 1<<20), newReplica(t, 1<<20)
-	m := newMachine(t) // for its entries
+	m := newMachine(t) // only used to build entries
 	source.applyLogs(t, []*raft.Log{m.nextLog(encode(t, m.entry(group(0, put("a", "1")))))})
 	takeSnapshot(t, source, m.index, m.term)
+
 	cut := false
 	r.fsm.cfg.OnRestore = func(uint64, uint64) error {
 		cut = true
@@ -74,6 +76,7 @@ func TestReadWhileLogIsCut(t *testing.T) {
 		}
 		return nil
 	}
+
 	transferSnapshot(t, source, r)
 	if !cut {
 		t.Error("the log was not cut")

@@ -41,7 +41,7 @@ func (m *machine) applyCommand(c *logpb.Command) Outcome {
 	return m.applyGroup(group(0, c))[0]
 }
 
-// commit resolves a prepared transaction as committed, at a revision just below that of the entry.
+// commit resolves a prepared transaction as committed, just below the entry's revision.
 func (m *machine) commit(id *logpb.TxnID) Outcome {
 	m.t.Helper()
 	m.nextRevision++
@@ -66,14 +66,15 @@ func (m *machine) countTxnRecords() (intents, decisions int) {
 }
 
 // TestPrepareAndResolve: prepared keys cannot be written, and reads return their old versions. Then they are written at the
-// revision of the transaction, which is lower than those of other writes since.
+// transaction's revision, which is lower than the revisions of intervening writes.
 func TestPrepareAndResolve(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(group(0, put("a", "1"), put("b", "1"), put("c", "1"), put("x/1", "1"), put("x/2", "1")))
 	part := txn(compareList(ifVersion("c", "=", 1)), writesOf(put("a", "2"), del("b"), delRange("x/", "x0", 0)), writesOf(put("a", "otherwise")))
 	prepared := m.applyCommand(prepareCommand(newTxnID(1, 1), 0, part))
 	wantCode(t, prepared, OK)
-	for what, c := range map[string]*logpb.Command{
+
+	for name, c := range map[string]*logpb.Command{
 		"put": put("a", "mine"), "conditional put": putIf("a", "mine", 0), "delete": del("b"),
 		"put of what is compared": put("c", "mine"), "put into a range": put("x/9", "mine"),
 		"delete of a range": delRange("a", "b", 0), "transaction that writes": txn(nil, writesOf(put("z", ""), put("a", "mine")), nil),
@@ -85,9 +86,10 @@ func TestPrepareAndResolve(t *testing.T) {
 		"one that decides":    decideCommand(&logpb.TxnID{Shard: 1, Term: 1, Seq: 1}, txn(nil, writesOf(put("a", "mine")), nil), 2),
 	} {
 		if out := m.applyCommand(c); out.Code != Blocked || out.Revision != 0 {
-			t.Errorf("%s: %+v", what, out)
+			t.Errorf("%s: %+v", name, out)
 		}
 	}
+
 	// Transactions that only read the same key do not conflict.
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 3), 0, txn(compareList(ifVersion("c", "=", 1)), writesOf(put("d", "1")), nil))), OK)
 	wantCode(t, m.applyCommand(abortCommand(newTxnID(1, 3), 0)), OK)
@@ -96,21 +98,23 @@ func TestPrepareAndResolve(t *testing.T) {
 	if frontier != prepared.Revision || more == nil {
 		t.Errorf("all is there up to %d, prepared at %d", frontier, prepared.Revision)
 	}
-	at := m.nextRevision
+
+	commitRev := m.nextRevision
 	m.nextRevision += 10
 	m.applyGroup(group(0, put("other", "newer")))
-	wantCode(t, m.applyCommand(commitCommand(newTxnID(1, 1), at)), OK)
+	wantCode(t, m.applyCommand(commitCommand(newTxnID(1, 1), commitRev)), OK)
 	select {
 	case <-more:
 	default:
 		t.Error("who waits is not told")
 	}
+
 	m.wantValue("a", "2")
 	m.wantValue("b", "")
 	m.wantValue("x/1", "")
 	m.wantValue("c", "1")
-	if v, _ := m.get("a"); v.ModRevision != at || v.Version != 2 {
-		t.Errorf("written at %d as version %d, not at %d as 2", v.ModRevision, v.Version, at)
+	if v, _ := m.get("a"); v.ModRevision != commitRev || v.Version != 2 {
+		t.Errorf("written at %d as version %d, not at %d as 2", v.ModRevision, v.Version, commitRev)
 	}
 	if frontier, _ := m.fsm.Intents().CompleteRevision(m.store.Revision()); frontier != m.store.Revision() {
 		t.Errorf("nothing is prepared, and all is there up to %d of %d", frontier, m.store.Revision())
@@ -133,13 +137,14 @@ func TestPrepareAgain(t *testing.T) {
 	if first.Code != ElseExecuted || len(first.RangeCounts) != 1 || first.RangeCounts[0] != 2 {
 		t.Fatalf("prepared with %+v", first)
 	}
+
 	m.applyGroup(group(0, put("unrelated", "")))
 	m.checkpoint()
 	m.applyGroup(group(0, put("unrelated", "")))
 	m.reopen()
-	again := m.applyCommand(prepareCommand(newTxnID(1, 1), 0, part))
-	if again.Code != first.Code || again.Revision != first.Revision || len(again.RangeCounts) != 1 || again.RangeCounts[0] != 2 || !again.Repeated {
-		t.Errorf("prepared again with %+v, the first time %+v", again, first)
+	retry := m.applyCommand(prepareCommand(newTxnID(1, 1), 0, part))
+	if retry.Code != first.Code || retry.Revision != first.Revision || len(retry.RangeCounts) != 1 || retry.RangeCounts[0] != 2 || !retry.Repeated {
+		t.Errorf("prepared again with %+v, the first time %+v", retry, first)
 	}
 }
 
@@ -156,15 +161,18 @@ func TestLatePrepare(t *testing.T) {
 			m.checkpoint()
 			m.reopen()
 		}
+
 		for _, late := range []*logpb.TxnID{newTxnID(3, 7), newTxnID(3, 8), newTxnID(2, 99)} {
 			wantCode(t, m.applyCommand(prepareCommand(late, 0, part())), AttemptEnded)
 		}
+
 		// All attempts below the floor are finished, so they need not be recorded one by one.
 		wantCode(t, m.applyCommand(prepareCommand(newTxnID(3, 20), 15, part())), OK)
 		wantCode(t, m.applyCommand(abortCommand(newTxnID(3, 20), 0)), OK)
 		for seq := range uint64(15) {
 			wantCode(t, m.applyCommand(prepareCommand(newTxnID(3, seq), 0, part())), AttemptEnded)
 		}
+
 		// A newer term of the anchor ends all attempts of older terms.
 		wantCode(t, m.applyCommand(prepareCommand(newTxnID(4, 21), 21, part())), OK)
 		wantCode(t, m.applyCommand(abortCommand(newTxnID(4, 21), 0)), OK)
@@ -176,15 +184,15 @@ func TestLatePrepare(t *testing.T) {
 }
 
 // TestFinishedAttemptsAreBounded: the number of finished attempts that are remembered for an anchor is limited. Older
-// attempts are refused.
+// attempts are rejected.
 func TestFinishedAttemptsAreBounded(t *testing.T) {
 	m := newMachine(t)
 	for seq := uint64(10); seq < maxFinishedAttempts+20; seq += 100 {
-		var all []*logpb.Command
+		var aborts []*logpb.Command
 		for i := range uint64(100) {
-			all = append(all, abortCommand(newTxnID(1, seq+i), 0))
+			aborts = append(aborts, abortCommand(newTxnID(1, seq+i), 0))
 		}
-		m.applyGroup(group(0, all...))
+		m.applyGroup(group(0, aborts...))
 	}
 	a := m.fsm.intents.anchors[9]
 	if len(a.finished) > maxFinishedAttempts || a.floor < maxFinishedAttempts/2 {
@@ -205,17 +213,19 @@ func TestDecideTxn(t *testing.T) {
 	if !ok || d.Revision != out.Revision || d.Otherwise || len(d.Participants) != 2 {
 		t.Fatalf("decided %v, %v", d, ok)
 	}
-	// An attempt from another term is refused. If the client repeats its request in a new attempt, it gets the first
+
+	// An attempt from another term is rejected. If the client retries its request in a new attempt, it gets the first
 	// outcome.
 	old := &logpb.TxnID{Slot: 5, Shard: 1, Term: 3, Seq: 2}
 	wantCode(t, m.applyCommand(decideCommand(old, txn(nil, writesOf(put("a", "old")), nil), 2)), AttemptEnded)
-	again := m.applyGroup(attemptGroup(42, 1, m.nextRevision, decideCommand(id(3), txn(nil, writesOf(put("a", "again")), nil), 2, 3)))[0]
-	if !again.Repeated || again.Revision != out.Revision {
-		t.Errorf("the retry has %+v, the first had %+v", again, out)
+	retry := m.applyGroup(attemptGroup(42, 1, m.nextRevision, decideCommand(id(3), txn(nil, writesOf(put("a", "again")), nil), 2, 3)))[0]
+	if !retry.Repeated || retry.Revision != out.Revision {
+		t.Errorf("the retry has %+v, the first had %+v", retry, out)
 	}
 	if _, ok := m.fsm.Intents().Decision(TxnIDOf(id(3))); ok {
 		t.Error("the attempt of a retry is taken for executed")
 	}
+
 	// A compare in another shard is false.
 	failed := decideCommand(id(4), txn(nil, writesOf(put("a", "no")), writesOf(put("b", "otherwise"))), 2)
 	failed.GetTxn().Decide.CompareFailed = true
@@ -223,6 +233,7 @@ func TestDecideTxn(t *testing.T) {
 	if d, _ := m.fsm.Intents().Decision(TxnIDOf(id(4))); !d.GetOtherwise() {
 		t.Errorf("decided %v", d)
 	}
+
 	// Counts include the keys of all parts.
 	for elsewhere, code := range map[uint64]Code{1: OK, 2: ElseExecuted} {
 		two := uint64(2)
@@ -232,6 +243,7 @@ func TestDecideTxn(t *testing.T) {
 	}
 	m.wantValue("a", "1")
 	m.wantValue("b", "otherwise")
+
 	m.checkpoint()
 	m.reopen()
 	if got := m.fsm.Intents().Decisions(); len(got) != 4 || got[0].Revision != out.Revision {
@@ -243,7 +255,7 @@ func TestDecideTxn(t *testing.T) {
 	}
 }
 
-// TestResolveOutOfOrder: a commit at a revision that would violate the order of versions is refused.
+// TestResolveOutOfOrder: a commit at a revision that would violate the order of versions is rejected.
 func TestResolveOutOfOrder(t *testing.T) {
 	m := newMachine(t)
 	out := m.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(put("a", "1")), nil)))
@@ -261,6 +273,7 @@ func TestPreparedTxnKeepsHistory(t *testing.T) {
 	m.nextRevision = 10 * revisionsPerSecond
 	m.applyGroup(group(0, put("a", "1")))
 	prepared := m.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(put("a", "2")), nil)))
+
 	m.nextRevision = 1000 * revisionsPerSecond
 	e := m.entry(group(0, put("b", "1")))
 	e.CompactedRevision = 900 * revisionsPerSecond
@@ -268,10 +281,12 @@ func TestPreparedTxnKeepsHistory(t *testing.T) {
 	if keep := m.store.State().CompactedRevision; keep > prepared.Revision {
 		t.Fatalf("history is kept since %d, prepared at %d", keep, prepared.Revision)
 	}
+
 	wantCode(t, m.applyCommand(commitCommand(newTxnID(1, 1), prepared.Revision+1)), OK)
 	if v, ok, err := m.store.Get(t.Context(), []byte("a"), prepared.Revision); string(v.Value) != "1" || !ok || err != nil {
 		t.Errorf("before: %q, %v, %v", v.Value, ok, err)
 	}
+
 	e = m.entry(group(0, put("b", "2")))
 	e.CompactedRevision = 900 * revisionsPerSecond
 	m.apply(e)
@@ -316,11 +331,13 @@ func TestAwaitIntents(t *testing.T) {
 	if err := x.AwaitConflicting(ctx, []conflict.Access{conflict.Key([]byte("b"), true)}, 0); err != nil {
 		t.Errorf("what is not in the way is waited for: %v", err)
 	}
+
 	short, cancel := context.WithTimeout(ctx, time.Millisecond)
 	defer cancel()
 	if err := x.AwaitConflicting(short, read, 0); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("waited for nothing: %v", err)
 	}
+
 	read1 := make(chan string)
 	go func() {
 		if err := x.AwaitConflicting(ctx, read, prepared.Revision); err != nil {
@@ -343,33 +360,36 @@ func TestAwaitOutlivesAnInstall(t *testing.T) {
 	m := newMachine(t)
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(put("a", "2")), nil))), OK)
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 2), 0, txn(nil, writesOf(put("b", "2")), nil))), OK)
+
 	x := m.fsm.Intents()
-	both := x.All()
-	m.store.Records(store.Intents).Delete(both[1].ID.recordKey(intentKeyPrefix)) // as in the snapshot
+	intents := x.All()
+	m.store.Records(store.Intents).Delete(intents[1].ID.recordKey(intentKeyPrefix)) // as in the snapshot
 	x.blockReaders()
 	m.fsm.load() // as install does
 	x.unblockReaders()
+
 	select {
-	case <-both[0].Done:
+	case <-intents[0].Done:
 		t.Error("what is still prepared is told to be over")
-	case <-both[1].Done:
+	case <-intents[1].Done:
 	}
-	if left := x.All(); len(left) != 1 || left[0].ID != both[0].ID || left[0].Done != both[0].Done {
+	if left := x.All(); len(left) != 1 || left[0].ID != intents[0].ID || left[0].Done != intents[0].Done {
 		t.Errorf("%d are left", len(left))
 	}
+
 	wantCode(t, m.commit(newTxnID(1, 1)), OK)
-	<-both[0].Done
+	<-intents[0].Done
 }
 
 // TestPreparedWithoutKeys: a part without keys conflicts with nothing, but it is prepared and can be found. Otherwise
-// nobody would resolve it, and watches would stop forever.
+// it would never be resolved, and watches would stall forever.
 func TestPreparedWithoutKeys(t *testing.T) {
 	m := newMachine(t)
 	wantCode(t, m.applyCommand(prepareCommand(newTxnID(1, 1), 0, txn(nil, writesOf(delRange("x", "x", 0)), nil))), OK)
-	if all := m.fsm.Intents().All(); len(all) != 1 {
-		t.Errorf("%d are found", len(all))
+	if intents := m.fsm.Intents().All(); len(intents) != 1 {
+		t.Errorf("%d are found", len(intents))
 	}
-	if at, _ := m.fsm.Intents().CompleteRevision(m.store.Revision() + 5); at != m.store.Revision() {
-		t.Errorf("all is there up to %d", at)
+	if rev, _ := m.fsm.Intents().CompleteRevision(m.store.Revision() + 5); rev != m.store.Revision() {
+		t.Errorf("all is there up to %d", rev)
 	}
 }

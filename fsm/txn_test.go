@@ -55,7 +55,7 @@ func ifUnchanged(start, end string, since uint64, count ...uint64) *logpb.Compar
 }
 
 // writesOf converts commands to the writes of a branch.
-func writesOf(commands ...*logpb.Command) (all []*logpb.Write) {
+func writesOf(commands ...*logpb.Command) (writes []*logpb.Write) {
 	for _, c := range commands {
 		w := new(logpb.Write)
 		switch op := c.Op.(type) {
@@ -66,9 +66,9 @@ func writesOf(commands ...*logpb.Command) (all []*logpb.Write) {
 		case *logpb.Command_DeleteRange:
 			w.Op = &logpb.Write_DeleteRange{DeleteRange: op.DeleteRange}
 		}
-		all = append(all, w)
+		writes = append(writes, w)
 	}
-	return all
+	return writes
 }
 
 func txn(compares []*logpb.Compare, then, otherwise []*logpb.Write) *logpb.Command {
@@ -86,6 +86,7 @@ func TestCompares(t *testing.T) {
 	leased := put("leased", "")
 	leased.GetPut().Lease = lease
 	m.applyGroup(group(0, leased))
+
 	ifCreated := func(key, relates string, rev uint64) *logpb.Compare {
 		c := compareOf(key, parseRelation(relates))
 		c.Target = &logpb.Compare_CreateRevision{CreateRevision: rev}
@@ -98,8 +99,9 @@ func TestCompares(t *testing.T) {
 	}
 	v, _ := m.get("a")
 	created := v.CreateRevision
+
 	for _, c := range []struct {
-		what     string
+		name     string
 		compares []*logpb.Compare
 		want     bool
 	}{
@@ -139,14 +141,14 @@ func TestCompares(t *testing.T) {
 		{"all of it", compareList(ifUnchanged("", "", m.nextRevision, 3)), true},
 		{"end is not in it", compareList(ifUnchanged("", "a", 0, 0)), true},
 	} {
-		o := m.applyGroup(group(0, txn(c.compares, writesOf(put("then", c.what)), writesOf(put("else", c.what)))))[0]
+		o := m.applyGroup(group(0, txn(c.compares, writesOf(put("then", c.name)), writesOf(put("else", c.name)))))[0]
 		code, key := OK, "then"
 		if !c.want {
 			code, key = ElseExecuted, "else"
 		}
 		wantCode(t, o, code)
-		if v, _ := m.get(key); string(v.Value) != c.what || v.ModRevision != o.Revision {
-			t.Errorf("%s: %s is %q at %d, outcome %+v", c.what, key, v.Value, v.ModRevision, o)
+		if v, _ := m.get(key); string(v.Value) != c.name || v.ModRevision != o.Revision {
+			t.Errorf("%s: %s is %q at %d, outcome %+v", c.name, key, v.Value, v.ModRevision, o)
 		}
 		m.applyGroup(group(0, del("then"), del("else")))
 	}
@@ -157,8 +159,8 @@ func TestTxnWritesAtOneRevision(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(group(0, put("a", "1"), put("b", "1"), put("p/1", ""), put("p/2", ""), put("q", "")))
 	command := txn(compareList(ifVersion("a", "=", 1)), writesOf(put("a", "2"), del("b"), put("c", "2"), delRange("p/", "p0", 0)), nil)
-	did := m.applyGroup(attemptGroup(9, 1, m.nextRevision, command))[0]
-	wantCode(t, did, OK)
+	first := m.applyGroup(attemptGroup(9, 1, m.nextRevision, command))[0]
+	wantCode(t, first, OK)
 	m.wantValue("a", "2")
 	m.wantValue("b", "")
 	for _, key := range []string{"p/1", "p/2"} {
@@ -167,26 +169,29 @@ func TestTxnWritesAtOneRevision(t *testing.T) {
 		}
 	}
 	for _, key := range []string{"a", "c"} {
-		if v, _ := m.get(key); v.ModRevision != did.Revision {
-			t.Errorf("%s is at %d, not %d", key, v.ModRevision, did.Revision)
+		if v, _ := m.get(key); v.ModRevision != first.Revision {
+			t.Errorf("%s is at %d, not %d", key, v.ModRevision, first.Revision)
 		}
 	}
+
 	// Just below the revision of the transaction, the old value can be read.
-	if v, ok, err := m.store.Get(t.Context(), []byte("b"), did.Revision-1); string(v.Value) != "1" || !ok || err != nil {
+	if v, ok, err := m.store.Get(t.Context(), []byte("b"), first.Revision-1); string(v.Value) != "1" || !ok || err != nil {
 		t.Errorf("b before: %q, %v, %v", v.Value, ok, err)
 	}
+
 	m.checkpoint()
 	m.reopen()
 	m.applyGroup(group(0, put("a", "3")))
-	again := m.applyGroup(attemptGroup(9, 1, m.nextRevision-1, command))[0]
-	if !again.Repeated || again.Revision != did.Revision || again.Code != OK {
-		t.Errorf("again: %+v, at first %+v", again, did)
+	retry := m.applyGroup(attemptGroup(9, 1, m.nextRevision-1, command))[0]
+	if !retry.Repeated || retry.Revision != first.Revision || retry.Code != OK {
+		t.Errorf("again: %+v, at first %+v", retry, first)
 	}
 	m.wantValue("a", "3")
+
 	other := m.applyGroup(attemptGroup(9, 2, m.nextRevision, command))[0]
 	wantCode(t, other, ElseExecuted)
-	if again := m.applyGroup(attemptGroup(9, 2, m.nextRevision-1, command))[0]; !again.Repeated || again.Code != ElseExecuted || again.Revision != other.Revision {
-		t.Errorf("again: %+v, at first %+v", again, other)
+	if retry := m.applyGroup(attemptGroup(9, 2, m.nextRevision-1, command))[0]; !retry.Repeated || retry.Code != ElseExecuted || retry.Revision != other.Revision {
+		t.Errorf("again: %+v, at first %+v", retry, other)
 	}
 	settled := m.applyGroup(group(0, settleCommand(9, 2, m.nextRevision-1, "a")))[0]
 	if settled.Code != ElseExecuted || settled.Revision != other.Revision {
@@ -198,7 +203,7 @@ func TestTxnWritesAtOneRevision(t *testing.T) {
 func TestInvalidTxnRejected(t *testing.T) {
 	m := newMachine(t)
 	m.applyGroup(group(0, put("a", "1"), put("b", "1")))
-	for what, branch := range map[string][]*logpb.Write{
+	for name, branch := range map[string][]*logpb.Write{
 		"a key put twice":             writesOf(put("a", "2"), put("b", "2"), put("a", "3")),
 		"a key put and deleted":       writesOf(put("a", "2"), del("a")),
 		"a key put in a range":        writesOf(delRange("a", "b", 0), put("a", "2")),
@@ -210,12 +215,13 @@ func TestInvalidTxnRejected(t *testing.T) {
 	} {
 		for _, command := range []*logpb.Command{txn(nil, branch, nil), txn(nil, nil, branch)} {
 			if o := m.applyGroup(group(0, command))[0]; o.Code != Invalid || o.Revision != 0 {
-				t.Errorf("%s: %+v", what, o)
+				t.Errorf("%s: %+v", name, o)
 			}
 		}
 	}
 	m.wantValue("a", "1")
 	m.wantValue("b", "1")
+
 	wantCode(t, m.applyGroup(group(0, txn(nil, writesOf(put("x", "2"), delRange("x", "x", 0), delRange("y", "x", 0)), nil)))[0], OK)
 	wantCode(t, m.applyGroup(group(0, txn(nil, writesOf(delRange("a", "b", 0), put("b", "2"), del("b\x00"), delRange("b\x00\x00", "", 0)), nil)))[0], OK)
 	m.wantValue("a", "")
@@ -230,22 +236,25 @@ func TestTxnOfManyKeys(t *testing.T) {
 		puts = append(puts, put(numberedKey(i), ""))
 	}
 	m.applyGroup(group(0, puts...))
-	both := txn(compareList(ifUnchanged("", numberedKey(1), m.nextRevision)), writesOf(put("a", "1"), delRange("key", "kez", 0)), nil)
-	refused := m.applyGroup(attemptGroup(9, 1, m.nextRevision, both))[0]
-	wantCode(t, refused, TooManyKeys)
+
+	command := txn(compareList(ifUnchanged("", numberedKey(1), m.nextRevision)), writesOf(put("a", "1"), delRange("key", "kez", 0)), nil)
+	rejected := m.applyGroup(attemptGroup(9, 1, m.nextRevision, command))[0]
+	wantCode(t, rejected, TooManyKeys)
 	m.wantValue("a", "")
 	if _, ok := m.get(numberedKey(7)); !ok {
 		t.Error("a key is gone")
 	}
+
 	m.applyGroup(group(0, del(numberedKey(0))))
-	wantCode(t, m.applyGroup(attemptGroup(9, 1, m.nextRevision-1, both))[0], OK) // TooManyKeys was not recorded
+	wantCode(t, m.applyGroup(attemptGroup(9, 1, m.nextRevision-1, command))[0], OK) // TooManyKeys was not recorded
 	if m.store.Stats().Keys != 1 {
 		t.Errorf("%d keys are left", m.store.Stats().Keys)
 	}
+
 	m.applyGroup(group(0, puts...))
 	m.applyGroup(group(0, put("one more", "")))
 	wantCode(t, m.applyGroup(group(0, txn(compareList(ifUnchanged("", "", m.nextRevision)), nil, nil)))[0], TooManyKeys)
-	// the first compare is false
+	// The first compare is false.
 	wantCode(t, m.applyGroup(group(0, txn(compareList(ifVersion("a", "=", 9), ifUnchanged("", "", m.nextRevision)), nil, nil)))[0], ElseExecuted)
 }
 
@@ -253,33 +262,35 @@ func TestTxnOfManyKeys(t *testing.T) {
 // the owned keys matter.
 func TestTxnNeedsOwnedSlots(t *testing.T) {
 	m := newMachineWithoutSlots(t)
-	mine, theirs := "mine", "theirs"
-	m.applyGroup(group(0, initSlotsCommand(slot.SetOf(slot.Of([]byte(mine)), slot.Of([]byte("also mine"))))))
+	owned, foreign := "mine", "theirs"
+	m.applyGroup(group(0, initSlotsCommand(slot.SetOf(slot.Of([]byte(owned)), slot.Of([]byte("also mine"))))))
 	in := func(c *logpb.Command, home string, read ...string) *logpb.Command {
-		at := uint32(slot.Of([]byte(home)))
-		c.GetTxn().Slot = &at
+		slotID := uint32(slot.Of([]byte(home)))
+		c.GetTxn().Slot = &slotID
 		for _, key := range read {
 			c.GetTxn().Reads = append(c.GetTxn().Reads, &logpb.Read{Key: []byte(key)})
 		}
 		return c
 	}
-	for what, command := range map[string]*logpb.Command{
-		"home":     in(txn(nil, nil, nil), theirs),
-		"read":     in(txn(nil, writesOf(put(mine, "x")), nil), mine, theirs),
-		"compared": in(txn(compareList(ifVersion(theirs, "=", 0)), writesOf(put(mine, "x")), nil), mine),
-		"then":     in(txn(nil, writesOf(put(mine, "x"), put(theirs, "x")), nil), mine),
-		"else":     in(txn(nil, writesOf(put(mine, "x")), writesOf(del(theirs))), mine),
+
+	for name, command := range map[string]*logpb.Command{
+		"home":     in(txn(nil, nil, nil), foreign),
+		"read":     in(txn(nil, writesOf(put(owned, "x")), nil), owned, foreign),
+		"compared": in(txn(compareList(ifVersion(foreign, "=", 0)), writesOf(put(owned, "x")), nil), owned),
+		"then":     in(txn(nil, writesOf(put(owned, "x"), put(foreign, "x")), nil), owned),
+		"else":     in(txn(nil, writesOf(put(owned, "x")), writesOf(del(foreign))), owned),
 	} {
 		if o := m.applyGroup(attemptGroup(3, 1, m.nextRevision, command))[0]; o.Code != WrongShard {
-			t.Errorf("%s: %+v", what, o)
+			t.Errorf("%s: %+v", name, o)
 		}
 	}
-	m.wantValue(mine, "")
+	m.wantValue(owned, "")
+
 	wantCode(t,
-		m.applyGroup(attemptGroup(3, 1, m.nextRevision, in(txn(compareList(ifUnchanged("", "", 0, 0)), writesOf(put(mine, "x")), nil), mine, "also mine")))[0], OK)
-	m.wantValue(mine, "x")
+		m.applyGroup(attemptGroup(3, 1, m.nextRevision, in(txn(compareList(ifUnchanged("", "", 0, 0)), writesOf(put(owned, "x")), nil), owned, "also mine")))[0], OK)
+	m.wantValue(owned, "x")
 	wantCode(t, m.applyGroup(group(0, txn(nil, writesOf(delRange("", "", 0)), nil)))[0], OK) // belongs to no slot
-	m.wantValue(mine, "")
+	m.wantValue(owned, "")
 }
 
 // TestTxnModel compares random transactions with the same operations on a map.
@@ -300,10 +311,12 @@ func TestTxnModel(t *testing.T) {
 		}
 		return in
 	}
+
 	for n := range 2000 {
 		if rng.IntN(50) == 0 {
 			m.checkpoint()
 		}
+
 		var compares []*logpb.Compare
 		want := true
 		for range rng.IntN(3) {
@@ -320,32 +333,37 @@ func TestTxnModel(t *testing.T) {
 				_, ok := model[k]
 				want = want && ok
 			default:
-				start, end, since := key(), key(), model[key()].mod
+				start := key()
+				end := key()
+				since := model[key()].mod
 				in := ranged(start, end)
 				count := uint64(max(0, len(in)-rng.IntN(2)))
 				compares = append(compares, ifUnchanged(start, end, since, count))
 				want = want && int(count) == len(in) && !slices.ContainsFunc(in, func(k string) bool { return model[k].mod > since })
 			}
 		}
-		branch := func() (all []*logpb.Command) {
+
+		branch := func() (commands []*logpb.Command) {
 			for range rng.IntN(4) {
 				switch rng.IntN(4) {
 				case 0:
-					all = append(all, del(key()))
+					commands = append(commands, del(key()))
 				case 1:
-					all = append(all, delRange(key(), key(), 0))
+					commands = append(commands, delRange(key(), key(), 0))
 				default:
-					all = append(all, put(key(), fmt.Sprint(n)))
+					commands = append(commands, put(key(), fmt.Sprint(n)))
 				}
 			}
-			return all
+			return commands
 		}
+
 		then, otherwise := branch(), branch()
 		o := m.applyGroup(group(0, txn(compares, writesOf(then...), writesOf(otherwise...))))[0]
 		if CheckWrites(writesOf(then...)) != nil || CheckWrites(writesOf(otherwise...)) != nil {
 			wantCode(t, o, Invalid)
 			continue
 		}
+
 		code, chosen := OK, then
 		if !want {
 			code, chosen = ElseExecuted, otherwise
@@ -363,10 +381,11 @@ func TestTxnModel(t *testing.T) {
 				}
 			}
 		}
+
 		for i := range 12 {
 			k := fmt.Sprintf("k%02d", i)
 			v, ok := m.get(k)
-			if have, is := model[k]; is != ok || (ok && (string(v.Value) != have.value || v.ModRevision != have.mod)) {
+			if have, exists := model[k]; exists != ok || (ok && (string(v.Value) != have.value || v.ModRevision != have.mod)) {
 				t.Fatalf("after %d transactions %s is %q at %d, %v; want %v of %v", n+1, k, v.Value, v.ModRevision, ok, have, slices.Sorted(maps.Keys(model)))
 			}
 		}
@@ -376,7 +395,7 @@ func TestTxnModel(t *testing.T) {
 // TestTxnOfANewerVersion: a transaction that this version does not fully understand is not executed at all.
 func TestTxnOfANewerVersion(t *testing.T) {
 	strange := protowire.AppendVarint(protowire.AppendTag(nil, 99, protowire.VarintType), 1)
-	for what, c := range map[string]struct {
+	for name, c := range map[string]struct {
 		change func(*logpb.Txn)
 		want   error
 	}{
@@ -392,7 +411,7 @@ func TestTxnOfANewerVersion(t *testing.T) {
 		command := txn(compareList(ifVersion("a", "=", 0), ifUnchanged("a", "", 1)), writesOf(del("a")), writesOf(put("a", "")))
 		c.change(command.GetTxn())
 		if _, err := checkEntry(&logpb.Entry{Groups: []*logpb.Group{group(0, command)}}); !errors.Is(err, c.want) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }

@@ -18,18 +18,20 @@ func TestUsersAndRolesAt(t *testing.T) {
 	minute := revision.FromDuration(time.Minute)
 	f.currentRevision -= 60 * minute
 	first := f.currentRevision
-	want := func(at uint64, text string, since uint64) {
+	want := func(rev uint64, text string, since uint64) {
 		t.Helper()
-		if data, got, err := a.UsersAndRolesAt(t.Context(), "c1", at); err != nil || string(data) != text || got != since {
-			t.Errorf("%d minutes later: %q since %d, %v; want %q since %d", (at-first)/minute, data, got, err, text, since)
+		if data, got, err := a.UsersAndRolesAt(t.Context(), "c1", rev); err != nil || string(data) != text || got != since {
+			t.Errorf("%d minutes later: %q since %d, %v; want %q since %d", (rev-first)/minute, data, got, err, text, since)
 		}
 	}
+
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	if err := a.putRecord(t.Context(), "c1", accessDir, first+2*minute, []byte("changed")); err != nil {
 		t.Fatal(err)
 	}
+
 	want(first, "{}", first)
 	want(revision.FromTime(revision.Time(first)), "{}", first) // users give times in milliseconds, which are slightly before the revision
 	want(first+minute, "{}", first)
@@ -38,6 +40,7 @@ func TestUsersAndRolesAt(t *testing.T) {
 	if _, _, err := a.UsersAndRolesAt(t.Context(), "c1", first-minute); !errors.Is(err, ErrGap) {
 		t.Errorf("before the first base: %v", err)
 	}
+
 	f.currentRevision = first + 5*minute
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 		t.Fatal(err)
@@ -52,6 +55,7 @@ func TestUsersAndRolesAt(t *testing.T) {
 	if _, _, err := a.UsersAndRolesAt(t.Context(), "c1", first+3*minute); !errors.As(err, new(*CorruptError)) {
 		t.Errorf("a damaged object: %v", err)
 	}
+
 	if err := a.Prune(t.Context(), "c1", 0); err != nil {
 		t.Fatal(err)
 	}

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// TestGlobalName: folders of the same name on two machines are two archives.
+// TestGlobalName: the same directory path on two hosts identifies two archives.
 func TestGlobalName(t *testing.T) {
 	host, err := os.Hostname()
 	if err != nil {

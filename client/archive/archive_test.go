@@ -56,12 +56,13 @@ func (f *fakeCluster) HistoryIDAndOwners(context.Context) (string, []uint32, err
 
 var errConnection = errors.New("the connection is lost")
 
-func (f *fakeCluster) Keys(_ context.Context, start string, at uint64) iter.Seq2[*line.KeyVersion, error] {
+func (f *fakeCluster) Keys(_ context.Context, start string, rev uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		if at < f.compactedRevision {
+		if rev < f.compactedRevision {
 			yield(nil, client.ErrCompacted)
 			return
 		}
+
 		yielded := 0
 		for _, l := range f.keys {
 			if l.Key < start {
@@ -112,7 +113,7 @@ func (f *fakeCluster) Hashes(context.Context, uint64, []uint32) ([]Shard, error)
 	return h.shardHashes(), nil
 }
 
-// newTestArchive returns an archive with small objects, and its folder.
+// newTestArchive returns an archive with small objects, and its directory.
 func newTestArchive(t *testing.T) (*Archive, string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -138,6 +139,7 @@ func TestCreateResumes(t *testing.T) {
 	f := newFakeCluster(5000)
 	began := f.currentRevision
 	f.failAfter = 700
+
 	for tries := 1; ; tries++ {
 		m, err := a.Create(t.Context(), f, CreateOptions{Program: "test"})
 		f.currentRevision += 1 << 20
@@ -152,14 +154,15 @@ func TestCreateResumes(t *testing.T) {
 		}
 		break
 	}
-	all, err := a.BaseBackups(t.Context(), "c1")
-	if err != nil || len(all) != 1 {
-		t.Fatalf("%d bases, %v", len(all), err)
+
+	bases, err := a.BaseBackups(t.Context(), "c1")
+	if err != nil || len(bases) != 1 {
+		t.Fatalf("%d bases, %v", len(bases), err)
 	}
-	if err := a.VerifyBase(t.Context(), all[0], nil); err != nil {
+	if err := a.VerifyBase(t.Context(), bases[0], nil); err != nil {
 		t.Error(err)
 	}
-	if got := readBaseKeys(t, a, all[0], "k000990", "k001010"); len(got) != 20 || !slices.IsSorted(got) || got[0] != "k000990" {
+	if got := readBaseKeys(t, a, bases[0], "k000990", "k001010"); len(got) != 20 || !slices.IsSorted(got) || got[0] != "k000990" {
 		t.Errorf("a part of the keys: %v", got)
 	}
 
@@ -175,7 +178,7 @@ func TestCreateResumes(t *testing.T) {
 	}
 }
 
-// TestHistoryLostDuringCreate: nobody can finish a base whose revision the cluster has compacted, so its objects are deleted.
+// TestHistoryLostDuringCreate: a base whose revision was compacted can never be finished, so its objects are deleted.
 func TestHistoryLostDuringCreate(t *testing.T) {
 	a, dir := newTestArchive(t)
 	f := newFakeCluster(5000)
@@ -201,8 +204,8 @@ func TestHistoryLostBesideOtherProcess(t *testing.T) {
 	if _, err := a.Create(t.Context(), &completedBaseSource{f, a}, CreateOptions{}); !errors.Is(err, client.ErrCompacted) {
 		t.Fatal(err)
 	}
-	if all, err := a.BaseBackups(t.Context(), "c1"); err != nil || len(all) != 1 {
-		t.Errorf("of the other process's base, %v are left, %v", all, err)
+	if bases, err := a.BaseBackups(t.Context(), "c1"); err != nil || len(bases) != 1 {
+		t.Errorf("of the other process's base, %v are left, %v", bases, err)
 	}
 }
 
@@ -225,11 +228,11 @@ type deletedBaseSource struct {
 	archive *Archive
 }
 
-func (s *deletedBaseSource) Hashes(ctx context.Context, at uint64, owners []uint32) ([]Shard, error) {
-	if err := s.archive.deleteBase(ctx, "c1", at); err != nil {
+func (s *deletedBaseSource) Hashes(ctx context.Context, rev uint64, owners []uint32) ([]Shard, error) {
+	if err := s.archive.deleteBase(ctx, "c1", rev); err != nil {
 		return nil, err
 	}
-	return s.fakeCluster.Hashes(ctx, at, owners)
+	return s.fakeCluster.Hashes(ctx, rev, owners)
 }
 
 // TestCreateStoresChangesSince: a call that resumes an older base also stores what was written between the two calls.
@@ -240,6 +243,7 @@ func TestCreateStoresChangesSince(t *testing.T) {
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); !errors.Is(err, errConnection) {
 		t.Fatal(err)
 	}
+
 	f.events = append(f.events, &client.Event{KV: client.KeyValue{
 		Key:            "new",
 		Value:          []byte("1"),
@@ -252,6 +256,7 @@ func TestCreateStoresChangesSince(t *testing.T) {
 	if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 		t.Fatal(err)
 	}
+
 	m, changes, err := a.PlanRestore(t.Context(), "c1", f.currentRevision)
 	if err != nil {
 		t.Fatal(err)
@@ -278,8 +283,8 @@ func TestCreateCompares(t *testing.T) {
 		if _, err := a.Create(t.Context(), f, CreateOptions{}); err == nil || !strings.Contains(err.Error(), "shard 2 has") {
 			t.Errorf("create: %v", err)
 		}
-		if all, err := a.BaseBackups(t.Context(), "c1"); err != nil || len(all) != 0 {
-			t.Errorf("%d bases, %v", len(all), err)
+		if bases, err := a.BaseBackups(t.Context(), "c1"); err != nil || len(bases) != 0 {
+			t.Errorf("%d bases, %v", len(bases), err)
 		}
 	})
 }
@@ -294,22 +299,25 @@ func TestVerifyNamesTheFile(t *testing.T) {
 	if err != nil || len(files) < 4 {
 		t.Fatalf("%v, %v", files, err)
 	}
+
 	verify := func() error {
-		all, err := a.BaseBackups(t.Context(), "c1")
-		for _, m := range all {
+		bases, err := a.BaseBackups(t.Context(), "c1")
+		for _, m := range bases {
 			err = errors.Join(err, a.VerifyBase(t.Context(), m, nil))
 		}
 		return err
 	}
+
 	for _, file := range files {
-		whole, err := os.ReadFile(file)
+		intact, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		changed := bytes.Clone(whole)
+
+		changed := bytes.Clone(intact)
 		changed[len(changed)/3] ^= 0x10
-		for what, data := range map[string][]byte{"changed": changed, "cut off": whole[:len(whole)/2], "empty": {}, "gone": nil} {
-			if filepath.Base(file) == manifestObject && what == "gone" {
+		for fault, data := range map[string][]byte{"changed": changed, "cut off": intact[:len(intact)/2], "empty": {}, "gone": nil} {
+			if filepath.Base(file) == manifestObject && fault == "gone" {
 				continue // the base counts as incomplete then
 			}
 			if data == nil {
@@ -320,11 +328,13 @@ func TestVerifyNamesTheFile(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if err := verify(); err == nil || !strings.Contains(err.Error(), filepath.Base(file)) {
-				t.Errorf("%s is %s: %v", filepath.Base(file), what, err)
+				t.Errorf("%s is %s: %v", filepath.Base(file), fault, err)
 			}
 		}
-		if err := os.WriteFile(file, whole, 0o600); err != nil || verify() != nil {
+
+		if err := os.WriteFile(file, intact, 0o600); err != nil || verify() != nil {
 			t.Fatalf("%v, %v", err, verify())
 		}
 	}
@@ -338,17 +348,22 @@ func TestEncryptedArchiveWithoutKey(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	sealed, plain, f := New(store), New(FolderStore(dir)), newFakeCluster(100)
+
+	sealed := New(store)
+	plain := New(FolderStore(dir))
+	f := newFakeCluster(100)
 	f.currentRevision -= revision.FromDuration(time.Hour)
 	create := func(a *Archive) error {
 		f.currentRevision += 1 << 20
 		_, err := a.Create(t.Context(), f, CreateOptions{})
 		return err
 	}
+
 	f.failAfter = 50
 	if err := create(sealed); !errors.Is(err, errConnection) {
 		t.Fatal(err)
 	}
+
 	f.failAfter = 0
 	for range 2 {
 		if err := create(sealed); err != nil {
@@ -361,6 +376,7 @@ func TestEncryptedArchiveWithoutKey(t *testing.T) {
 			t.Errorf("pruning without the key: %v", err)
 		}
 	}
+
 	other, _ := newTestArchive(t)
 	if err := create(other); err != nil {
 		t.Fatal(err)
@@ -370,11 +386,12 @@ func TestEncryptedArchiveWithoutKey(t *testing.T) {
 	if err != nil || plain.store.Put(t.Context(), name, data) != nil {
 		t.Fatal(err)
 	}
+
 	if err := errors.Join(create(sealed), sealed.Prune(t.Context(), "c1", 1)); err != nil {
 		t.Errorf("beside a plain backup: %v", err)
 	}
-	if all, err := sealed.BaseBackups(t.Context(), "c1"); err != nil || len(all) != 1 {
-		t.Errorf("%d bases are left, %v", len(all), err)
+	if bases, err := sealed.BaseBackups(t.Context(), "c1"); err != nil || len(bases) != 1 {
+		t.Errorf("%d bases are left, %v", len(bases), err)
 	}
 }
 
@@ -409,12 +426,14 @@ func TestEncrypted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := a.VerifyBase(t.Context(), m, nil); err != nil {
 		t.Error(err)
 	}
 	if _, err := New(FolderStore(dir)).BaseBackups(t.Context(), "c1"); !errors.Is(err, errEncrypted) {
 		t.Errorf("without the key: %v", err)
 	}
+
 	other, err := NewEncryptedStore(FolderStore(dir), bytes.Repeat([]byte("x"), MinKeyBytes))
 	if err != nil {
 		t.Fatal(err)
@@ -422,6 +441,7 @@ func TestEncrypted(t *testing.T) {
 	if _, err := New(other).BaseBackups(t.Context(), "c1"); err == nil || !strings.Contains(err.Error(), "wrong key") {
 		t.Errorf("with another key: %v", err)
 	}
+
 	part := filepath.Join(dir, basePath("c1", m.Revision, keysObject(0)))
 	data, err := os.ReadFile(part)
 	if err != nil {
@@ -430,12 +450,13 @@ func TestEncrypted(t *testing.T) {
 	if bytes.Contains(data, []byte("k000001")) {
 		t.Error("a key can be read")
 	}
+
 	if _, err := NewEncryptedStore(FolderStore(dir), []byte("short")); err == nil {
 		t.Error("a short key is accepted")
 	}
 }
 
-// TestClustersIgnoresOtherFolders: an archive's folder has a folder for each cluster. Clusters skips all others, even
+// TestClustersIgnoresOtherFolders: an archive has a directory for each cluster. Clusters skips all other directories, even
 // lost+found, which it may not read.
 func TestClustersIgnoresOtherFolders(t *testing.T) {
 	dir := t.TempDir()
@@ -445,7 +466,7 @@ func TestClustersIgnoresOtherFolders(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if all, err := New(FolderStore(dir)).Clusters(t.Context()); err != nil || !slices.Equal(all, []string{id, id + "-2"}) {
-		t.Errorf("%q, %v", all, err)
+	if ids, err := New(FolderStore(dir)).Clusters(t.Context()); err != nil || !slices.Equal(ids, []string{id, id + "-2"}) {
+		t.Errorf("%q, %v", ids, err)
 	}
 }

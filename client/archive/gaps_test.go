@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// TestCorruptRecords: VerifyRecords names each damaged record, and Gaps still returns a gap whose record is damaged.
+// TestCorruptRecords: VerifyRecords names each corrupt record, and Gaps still returns a gap whose record is corrupt.
 func TestCorruptRecords(t *testing.T) {
 	a, dir := newTestArchive(t)
 	f := newFakeCluster(10)
@@ -25,10 +25,12 @@ func TestCorruptRecords(t *testing.T) {
 		bases = append(bases, m)
 		f.currentRevision += 5 * second
 	}
-	at := bases[0].Revision + second
-	if err := errors.Join(a.putRecord(t.Context(), "c1", accessDir, at, []byte("{}")), a.recordGap(t.Context(), "c1", at, "the bucket was away")); err != nil {
+
+	rev := bases[0].Revision + second
+	if err := errors.Join(a.putRecord(t.Context(), "c1", accessDir, rev, []byte("{}")), a.recordGap(t.Context(), "c1", rev, "the bucket was away")); err != nil {
 		t.Fatal(err)
 	}
+
 	cause := func() string {
 		t.Helper()
 		gaps, err := a.Gaps(t.Context(), "c1", bases, nil)
@@ -40,8 +42,9 @@ func TestCorruptRecords(t *testing.T) {
 	if err := a.VerifyRecords(t.Context(), "c1"); err != nil || cause() != "the bucket was away" {
 		t.Fatalf("%v; the cause is %q", err, cause())
 	}
-	for _, folder := range []string{accessDir, gapDir} {
-		files, err := filepath.Glob(filepath.Join(dir, "c1", folder, "*"))
+
+	for _, subdir := range []string{accessDir, gapDir} {
+		files, err := filepath.Glob(filepath.Join(dir, "c1", subdir, "*"))
 		if err != nil || len(files) != 1 || os.WriteFile(files[0], []byte("{"), 0o600) != nil {
 			t.Fatalf("%q, %v", files, err)
 		}
@@ -54,8 +57,8 @@ func TestCorruptRecords(t *testing.T) {
 	}
 }
 
-// TestGaps: Gaps returns each gap with its cause. If a user wants to restore a moment within a gap, the error names the
-// closest times that can be restored.
+// TestGaps: Gaps returns each gap with its cause. For a restore point within a gap, the error names the closest times that
+// can be restored.
 func TestGaps(t *testing.T) {
 	a, _ := newTestArchive(t)
 	f := newFakeCluster(10)
@@ -70,17 +73,19 @@ func TestGaps(t *testing.T) {
 		}
 		return m
 	}
+
 	bases := []*Manifest{base(0), base(10), base(30), base(50)}
 	a.storeSegment(t, start, start+15*minute, nil) // beyond the second base
 	a.storeSegment(t, start+30*minute, start+40*minute, nil)
 	if err := a.recordGap(t.Context(), "c1", start+15*minute, "the bucket was away"); err != nil {
 		t.Fatal(err)
 	}
-	all, err := a.Segments(t.Context(), "c1")
+
+	segments, err := a.Segments(t.Context(), "c1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	gaps, err := a.Gaps(t.Context(), "c1", bases, all)
+	gaps, err := a.Gaps(t.Context(), "c1", bases, segments)
 	want := []Gap{{start + 15*minute, start + 30*minute, "the bucket was away"}, {start + 40*minute, start + 50*minute, causeFollowNotRunning}}
 	if err != nil || len(gaps) != 2 || gaps[0] != want[0] || gaps[1] != want[1] {
 		t.Errorf("%v, %v, want %v", gaps, err, want)

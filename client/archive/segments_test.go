@@ -46,40 +46,43 @@ func TestAnyMoment(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	now := map[string]string{}
+
+	state := map[string]string{}
 	for _, l := range f.keys {
-		now[l.Key] = string(l.Value)
+		state[l.Key] = string(l.Value)
 	}
-	states := map[uint64]map[string]string{base.Revision: maps.Clone(now)}
-	var all []*line.KeyVersion
-	at := base.Revision
+	states := map[uint64]map[string]string{base.Revision: maps.Clone(state)}
+	var history []*line.KeyVersion
+	rev := base.Revision
 	for i := range 2000 {
-		at += 1 + rng.Uint64N(1000)
+		rev += 1 + rng.Uint64N(1000)
 		key := fmt.Sprintf("k%06d", rng.IntN(400))
-		l := &line.KeyVersion{Key: key, ModRevision: at, CreateRevision: at, Version: 1, Value: fmt.Append(nil, i)}
-		if _, there := now[key]; there && rng.IntN(3) == 0 {
-			l = &line.KeyVersion{Key: key, ModRevision: at, Deleted: true}
-			delete(now, key)
+		l := &line.KeyVersion{Key: key, ModRevision: rev, CreateRevision: rev, Version: 1, Value: fmt.Append(nil, i)}
+		if _, exists := state[key]; exists && rng.IntN(3) == 0 {
+			l = &line.KeyVersion{Key: key, ModRevision: rev, Deleted: true}
+			delete(state, key)
 		} else {
-			now[key] = string(l.Value)
+			state[key] = string(l.Value)
 		}
-		all = append(all, l)
-		states[at] = maps.Clone(now)
+		history = append(history, l)
+		states[rev] = maps.Clone(state)
 	}
+
 	for range 2 { // two processes, whose segments end at different revisions
-		for from, left := base.Revision, all; len(left) > 0; {
+		for from, left := base.Revision, history; len(left) > 0; {
 			n := min(1+rng.IntN(200), len(left))
 			a.storeSegment(t, from, left[n-1].ModRevision, left[:n])
 			from, left = left[n-1].ModRevision, left[n:]
 		}
 	}
-	for _, at := range []uint64{base.Revision, all[0].ModRevision, all[700].ModRevision, all[1234].ModRevision, all[1999].ModRevision} {
-		m, changes, err := a.PlanRestore(t.Context(), "c1", at)
+
+	for _, target := range []uint64{base.Revision, history[0].ModRevision, history[700].ModRevision, history[1234].ModRevision, history[1999].ModRevision} {
+		m, changes, err := a.PlanRestore(t.Context(), "c1", target)
 		if err != nil {
 			t.Fatal(err)
 		}
 		got, last := map[string]string{}, ""
-		for l, err := range a.KeysAt(t.Context(), m, changes, at) {
+		for l, err := range a.KeysAt(t.Context(), m, changes, target) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -88,11 +91,12 @@ func TestAnyMoment(t *testing.T) {
 			}
 			got[l.Key], last = string(l.Value), l.Key
 		}
-		if !maps.Equal(got, states[at]) {
-			t.Errorf("at %d: %d keys, want %d", at, len(got), len(states[at]))
+		if !maps.Equal(got, states[target]) {
+			t.Errorf("at %d: %d keys, want %d", target, len(got), len(states[target]))
 		}
 	}
-	if _, _, err := a.PlanRestore(t.Context(), "c1", at+1); !errors.Is(err, ErrGap) || !strings.Contains(err.Error(), formatTime(at)) {
+
+	if _, _, err := a.PlanRestore(t.Context(), "c1", rev+1); !errors.Is(err, ErrGap) || !strings.Contains(err.Error(), formatTime(rev)) {
 		t.Errorf("after the end: %v", err)
 	}
 	if _, _, err := a.PlanRestore(t.Context(), "c1", base.Revision-1); !errors.Is(err, ErrGap) {
@@ -104,7 +108,7 @@ func TestAnyMoment(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	hole := all[1000].ModRevision
+	hole := history[1000].ModRevision
 	for _, c := range changes {
 		if c.From < hole && hole <= c.To {
 			if err := a.store.Delete(t.Context(), path.Join("c1", segmentDir, c.Name)); err != nil {
@@ -112,10 +116,10 @@ func TestAnyMoment(t *testing.T) {
 			}
 		}
 	}
-	if _, _, err := a.PlanRestore(t.Context(), "c1", all[1999].ModRevision); !errors.Is(err, ErrGap) {
+	if _, _, err := a.PlanRestore(t.Context(), "c1", history[1999].ModRevision); !errors.Is(err, ErrGap) {
 		t.Errorf("over a gap: %v", err)
 	}
-	if _, _, err := a.PlanRestore(t.Context(), "c1", all[500].ModRevision); err != nil {
+	if _, _, err := a.PlanRestore(t.Context(), "c1", history[500].ModRevision); err != nil {
 		t.Errorf("before the gap: %v", err)
 	}
 }
@@ -135,9 +139,11 @@ func TestRestoreBeforeBaseInSameMillisecond(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if m, _, err := a.PlanRestore(t.Context(), "c1", first.Revision+5); err != nil || m.Revision != next.Revision {
 		t.Errorf("without changes: %+v, %v", m, err)
 	}
+
 	a.storeSegment(t, first.Revision, next.Revision, nil)
 	if m, changes, err := a.PlanRestore(t.Context(), "c1", first.Revision+5); err != nil || m.Revision != first.Revision || len(changes) != 1 {
 		t.Errorf("with changes: %+v, %d, %v", m, len(changes), err)
@@ -170,31 +176,33 @@ func TestResumeRevision(t *testing.T) {
 	}
 }
 
-// TestPrune: after pruning, each moment that should be kept can still be restored.
+// TestPrune: after pruning, every point in the retention window can still be restored.
 func TestPrune(t *testing.T) {
 	a, _ := newTestArchive(t)
 	f := newFakeCluster(10)
-	var at []uint64
+	var revs []uint64
 	for days := range 6 {
 		f.currentRevision = revision.FromTime(time.Now().Add(-time.Duration(5-days)*24*time.Hour - time.Hour))
 		if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		at = append(at, f.currentRevision)
+		revs = append(revs, f.currentRevision)
 		if days > 0 {
-			a.storeSegment(t, at[days-1], at[days], nil)
+			a.storeSegment(t, revs[days-1], revs[days], nil)
 		}
 	}
+
 	if err := a.Prune(t.Context(), "c1", 48*time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	left, err := a.baseRevisions(t.Context(), "c1")
-	if err != nil || !slices.Equal(left, at[3:]) {
-		t.Errorf("left are %v of %v, %v", left, at, err)
+	if err != nil || !slices.Equal(left, revs[3:]) {
+		t.Errorf("left are %v of %v, %v", left, revs, err)
 	}
 	if _, _, err := a.PlanRestore(t.Context(), "c1", revision.FromTime(time.Now().Add(-47*time.Hour))); err != nil {
 		t.Errorf("a moment that is to be kept: %v", err)
 	}
+
 	if err := a.Prune(t.Context(), "c1", time.Nanosecond); err != nil {
 		t.Fatal(err)
 	}
@@ -203,27 +211,29 @@ func TestPrune(t *testing.T) {
 	}
 }
 
-// TestPruneTempFiles: pruning deletes temporary files that killed processes have left in any folder, but no young ones,
-// which may still be written.
+// TestPruneTempFiles: pruning deletes temporary files that killed processes have left in any directory, except for recent
+// ones, which may still be in use.
 func TestPruneTempFiles(t *testing.T) {
 	a, dir := newTestArchive(t)
 	m, err := a.Create(t.Context(), newFakeCluster(10), CreateOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	killed := basePath("c1", m.Revision-1, "")
-	for _, folder := range []string{killed, basePath("c1", m.Revision, ""), "c1/" + segmentDir, "c1/" + accessDir} {
-		folder = filepath.Join(dir, folder)
-		if err := os.MkdirAll(folder, 0o700); err != nil {
+	for _, subdir := range []string{killed, basePath("c1", m.Revision, ""), "c1/" + segmentDir, "c1/" + accessDir} {
+		subdir = filepath.Join(dir, subdir)
+		if err := os.MkdirAll(subdir, 0o700); err != nil {
 			t.Fatal(err)
 		}
 		for name, age := range map[string]time.Duration{"young": time.Second, "old": 2 * staleTempFileAge} {
-			file, at := filepath.Join(folder, fsync.TempPrefix+name), time.Now().Add(-age)
-			if err := errors.Join(os.WriteFile(file, nil, 0o600), os.Chtimes(file, at, at)); err != nil {
+			file, mtime := filepath.Join(subdir, fsync.TempPrefix+name), time.Now().Add(-age)
+			if err := errors.Join(os.WriteFile(file, nil, 0o600), os.Chtimes(file, mtime, mtime)); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
+
 	if err := a.Prune(t.Context(), "c1", time.Hour); err != nil {
 		t.Fatal(err)
 	}
@@ -247,12 +257,14 @@ func TestNoPlainTextLeft(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := m.Revision + 9
 	a.storeSegment(t, m.Revision, end, []*line.KeyVersion{{Key: "k000003", Value: []byte("new"), ModRevision: end, CreateRevision: 7, Version: 3}})
 	changes, err := a.Segments(t.Context(), "c1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	dir := t.TempDir()
 	t.Setenv("TMPDIR", dir)
 	read := 0
@@ -280,15 +292,17 @@ func TestKeysWithPrefixAtReadsFewObjects(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := m.Revision + 9
 	a.storeSegment(t, m.Revision, end, []*line.KeyVersion{
 		{Key: "k000001", ModRevision: end, Deleted: true}, {Key: "k002900x", ModRevision: end, CreateRevision: end, Version: 1},
 		{Key: "z", ModRevision: end, CreateRevision: end, Version: 1},
 	})
-	all, err := a.Segments(t.Context(), "c1")
+	segments, err := a.Segments(t.Context(), "c1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, f := range m.Files {
 		if string(f.LastKey) < "k0029" {
 			if err := os.Remove(filepath.Join(dir, basePath("c1", m.Revision, f.Name))); err != nil {
@@ -296,7 +310,8 @@ func TestKeysWithPrefixAtReadsFewObjects(t *testing.T) {
 			}
 		}
 	}
-	for want, changes := range map[int][]Segment{100: nil, 101: all} {
+
+	for want, changes := range map[int][]Segment{100: nil, 101: segments} {
 		n := 0
 		for l, err := range a.KeysWithPrefixAt(t.Context(), m, changes, end, "k0029") {
 			if err != nil || !strings.HasPrefix(l.Key, "k0029") {
@@ -310,58 +325,62 @@ func TestKeysWithPrefixAtReadsFewObjects(t *testing.T) {
 	}
 }
 
-// TestMachineClockYearsAhead: if the clock of this machine is years ahead, Prune still keeps what it should, and Follow
+// TestMachineClockYearsAhead: if the clock of this host is years ahead, Prune still keeps what it should, and Follow
 // does not create bases too early.
 func TestMachineClockYearsAhead(t *testing.T) {
 	a, _ := newTestArchive(t)
 	f := newFakeCluster(10)
-	var at []uint64
+	var revs []uint64
 	for days := range 5 {
 		f.currentRevision = revision.FromTime(time.Now().AddDate(-3, 0, days))
 		if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		at = append(at, f.currentRevision)
+		revs = append(revs, f.currentRevision)
 	}
+
 	if err := a.Prune(t.Context(), "c1", 36*time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	if left, err := a.baseRevisions(t.Context(), "c1"); err != nil || !slices.Equal(left, at[2:]) {
-		t.Errorf("left are %v of %v, %v", left, at, err)
+	if left, err := a.baseRevisions(t.Context(), "c1"); err != nil || !slices.Equal(left, revs[2:]) {
+		t.Errorf("left are %v of %v, %v", left, revs, err)
 	}
-	follow := &archiveSink{storedUpTo: at[4], base: &Manifest{Time: revision.Time(at[3])}, opts: FollowOptions{BaseEvery: 36 * time.Hour}}
+
+	follow := &archiveSink{storedUpTo: revs[4], base: &Manifest{Time: revision.Time(revs[3])}, opts: FollowOptions{BaseEvery: 36 * time.Hour}}
 	if follow.baseIsDue() {
 		t.Error("a new base is due after one day")
 	}
-	follow.base.Time = revision.Time(at[2])
+	follow.base.Time = revision.Time(revs[2])
 	if !follow.baseIsDue() {
 		t.Error("no new base is due after two days")
 	}
 }
 
-// TestPruneUnreadableOldest: Prune cannot read the oldest base at the moment. It must keep the segments that a restore from
-// this base needs.
+// TestPruneUnreadableOldest: if the oldest base is temporarily unreadable, Prune keeps the segments that a restore from it
+// needs.
 func TestPruneUnreadableOldest(t *testing.T) {
 	a, dir := newTestArchive(t)
 	f := newFakeCluster(10)
-	var at []uint64
+	var revs []uint64
 	for _, age := range []time.Duration{72 * time.Hour, 24 * time.Hour} {
 		f.currentRevision = revision.FromTime(time.Now().Add(-age))
-		at = append(at, f.currentRevision)
+		revs = append(revs, f.currentRevision)
 		if _, err := a.Create(t.Context(), f, CreateOptions{}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	a.storeSegment(t, at[0], at[1], nil)
-	manifest := filepath.Join(dir, basePath("c1", at[0], manifestObject))
-	whole, err := os.ReadFile(manifest)
-	if err != nil || os.WriteFile(manifest, whole[:10], 0o600) != nil {
+	a.storeSegment(t, revs[0], revs[1], nil)
+
+	manifest := filepath.Join(dir, basePath("c1", revs[0], manifestObject))
+	intact, err := os.ReadFile(manifest)
+	if err != nil || os.WriteFile(manifest, intact[:10], 0o600) != nil {
 		t.Fatal(err)
 	}
 	if err := a.Prune(t.Context(), "c1", 48*time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(manifest, whole, 0o600); err != nil {
+
+	if err := os.WriteFile(manifest, intact, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := a.PlanRestore(t.Context(), "c1", revision.FromTime(time.Now().Add(-47*time.Hour))); err != nil {

@@ -75,6 +75,7 @@ func TestStoreUnavailable(t *testing.T) {
 		a := &Archive{&flakyStore{Store: FolderStore(dir), failure: unavailable, failuresPerRequest: 3}, 10 << 10}
 		source := &lossyCluster{newFakeCluster(2000), make(chan struct{})}
 		source.currentRevision = 1 << 20
+
 		m, err := a.Create(t.Context(), source, o)
 		if err != nil {
 			t.Fatal(err)
@@ -82,6 +83,7 @@ func TestStoreUnavailable(t *testing.T) {
 		if len(reports) < len(m.Files) || !strings.Contains(reports[0], "503 Slow Down") {
 			t.Errorf("%d files, and the reports %q", len(m.Files), reports)
 		}
+
 		if err := New(&flakyStore{Store: FolderStore(dir), failure: unavailable, failuresPerRequest: 3}).VerifyBase(t.Context(), m, nil); err != nil {
 			t.Errorf("read from the same store: %v", err)
 		}
@@ -99,6 +101,7 @@ func TestStoreUnavailable(t *testing.T) {
 		if _, err := a.Create(t.Context(), source, o); !errors.Is(err, ErrStoreUnavailable) {
 			t.Errorf("without history: %v", err)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		source.historyLost = nil

@@ -29,7 +29,7 @@ func createWithAge(t *testing.T, a *Archive, id string, age time.Duration) error
 	return err
 }
 
-// TestSuccessorNeedsKey: a restored cluster writes no plaintext beside the encrypted backups of its predecessor.
+// TestSuccessorNeedsKey: a restored cluster writes no plaintext alongside the encrypted backups of its predecessor.
 func TestSuccessorNeedsKey(t *testing.T) {
 	plain, dir := newTestArchive(t)
 	store, err := NewEncryptedStore(FolderStore(dir), bytes.Repeat([]byte("k"), MinKeyBytes))
@@ -54,6 +54,7 @@ func TestPruneAfterRecoveries(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for deleted, keep := range []time.Duration{150 * time.Minute, 90 * time.Minute, 30 * time.Minute} {
 		if err := a.Prune(t.Context(), id+"-10", keep); err != nil {
 			t.Fatal(err)

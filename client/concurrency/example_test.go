@@ -9,18 +9,20 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// Do something on one machine at a time.
+// Do something on one host at a time.
 func ExampleSession_Mutex() {
 	c, err := client.New(client.Config{Endpoints: endpoints()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	session, err := concurrency.NewSession(c)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer session.Close(context.Background())
+
 	held, err := session.Mutex("backup").Lock(context.Background())
 	if err != nil {
 		log.Fatal(err)
@@ -62,15 +64,18 @@ func ExampleSession_Queue() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	session, err := concurrency.NewSession(c)
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer session.Close(context.Background())
+
 	queue := session.Queue("mails")
 	if err := queue.Push(context.Background(), []byte("welcome")); err != nil {
 		log.Fatal(err)
 	}
+
 	m, err := queue.Pop(context.Background())
 	if err != nil {
 		log.Fatal(err)

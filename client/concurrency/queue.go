@@ -347,8 +347,8 @@ func placeFromID(id string) string {
 }
 
 // Waiting returns the waiting messages in order, at most the given number. It returns the same errors as client.Range.
-func (q *Queue) Waiting(ctx context.Context, most int) ([]Message, error) {
-	return q.list(ctx, waitingPart, most)
+func (q *Queue) Waiting(ctx context.Context, limit int) ([]Message, error) {
+	return q.list(ctx, waitingPart, limit)
 }
 
 // WaitingMessages returns all waiting messages in order. It returns the same errors as client.Range.

@@ -18,9 +18,10 @@ func TestSuspended(t *testing.T) {
 	old := suspended
 	defer func() { suspended = old }()
 	suspended = func() time.Duration { return time.Duration(slept.Load()) }
+
 	synctest.Test(t, func(t *testing.T) {
-		nobody := func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") }
-		c, err := client.New(client.Config{Endpoints: []string{"a:1"}, Dial: nobody})
+		failDial := func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") }
+		c, err := client.New(client.Config{Endpoints: []string{"a:1"}, Dial: failDial})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -29,6 +30,7 @@ func TestSuspended(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := s.keepRenewed(t.Context(), 1, s.now(), nil); err != nil {
 			t.Fatal(err)
 		}
@@ -36,12 +38,14 @@ func TestSuspended(t *testing.T) {
 		if s.Err() != nil {
 			t.Fatal(s.Err())
 		}
+
 		slept.Store(int64(time.Minute))
 		time.Sleep(clockCheckInterval)
 		synctest.Wait()
 		if !errors.Is(s.Err(), ErrSessionLost) {
 			t.Errorf("after a suspension of one minute, the error of the session is %v", s.Err())
 		}
+
 		if !s.isPast(s.now()) || s.isPast(s.now().Add(time.Second)) {
 			t.Error("isPast is wrong")
 		}
@@ -50,6 +54,7 @@ func TestSuspended(t *testing.T) {
 		if !s.isPast(end) {
 			t.Error("isPast does not notice that the machine was just suspended")
 		}
+
 		if err := s.Close(t.Context()); err != nil {
 			t.Error(err)
 		}

@@ -140,12 +140,14 @@ func TestEdit(t *testing.T) {
 	if got := ReadableByOthers(link, Context{TokenFile: path}); !slices.Equal(got, []string{link, path}) {
 		t.Errorf("others can read %v", got)
 	}
+
 	added := Context{Endpoints: []string{"[::1]:7400", "unix:/run/kvd.sock"}, CA: "/ca.crt"}
 	for _, err := range []error{f.Set("1: #true", added), f.Remove("prod"), f.SetCurrent("test"), f.Save()} {
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	f, err = Load(link, fakeGetenv())
 	if err != nil {
 		t.Fatal(err)
@@ -155,6 +157,7 @@ func TestEdit(t *testing.T) {
 	if got := f.Names(); !slices.Equal(got, []string{"test", "1: #true"}) {
 		t.Errorf("it has %q", got)
 	}
+
 	data, err := os.ReadFile(path)
 	if err != nil || !strings.Contains(string(data), "# my clusters") ||
 		!strings.Contains(string(data), "# of today") || !strings.Contains(string(data), "# on my desk") {
@@ -163,6 +166,7 @@ func TestEdit(t *testing.T) {
 	if info, err := os.Lstat(link); err != nil || info.Mode()&os.ModeSymlink == 0 || len(ReadableByOthers(link, Context{})) > 0 {
 		t.Errorf("the link is %v: %v", info.Mode(), err)
 	}
+
 	if err := f.Set("a\nb", added); err == nil {
 		t.Error("a name of two lines is accepted")
 	}
@@ -175,6 +179,7 @@ func TestWindowsEditors(t *testing.T) {
 	for _, u := range utf16.Encode([]rune(crlf)) {
 		wide = append(wide, byte(u), byte(u>>8))
 	}
+
 	for name, text := range map[string]string{"BOM": "\ufeff" + sampleConfig, "CRLF": crlf, "UTF-16": string(wide)} {
 		path := filepath.Join(t.TempDir(), "config.yaml")
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -187,6 +192,7 @@ func TestWindowsEditors(t *testing.T) {
 		}
 		checkContext(t, f, "test", testContext)
 	}
+
 	path := filepath.Join(t.TempDir(), "config.yaml")
 	if err := os.WriteFile(path, []byte("current: M\xfcnchen"), 0o600); err != nil {
 		t.Fatal(err)
@@ -201,6 +207,7 @@ func FuzzParse(f *testing.F) {
 	f.Add(sampleConfig)
 	f.Add("contexts: &a {b: {endpoints: c}}\ncurrent: *a")
 	f.Add("contexts: {a: &a {endpoints: [x]}, b: *a}")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		data, err := textfile.ToUTF8([]byte(text))
 		if err != nil {
@@ -210,11 +217,13 @@ func FuzzParse(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		names := slices.DeleteFunc(file.Names(), func(name string) bool { return name == "new" })
 		before := make(map[string]Context)
 		for _, name := range names {
 			before[name], _ = file.Context(name)
 		}
+
 		if err := file.Set("new", testContext); err != nil {
 			t.Fatalf("%q cannot be changed: %v", text, err)
 		}

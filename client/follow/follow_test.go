@@ -33,7 +33,9 @@ func (s *compactedSink) HistoryLost(context.Context, string) { s.historyLost++ }
 func TestHistoryDroppedDuringCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
-		sink, began, reports := &compactedSink{stop: stop}, time.Now(), 0
+		sink := &compactedSink{stop: stop}
+		began := time.Now()
+		reports := 0
 		_ = Run(ctx, nil, sink, Options{ // returns only when ctx ends
 			Reportf: func(string, ...any) { reports++ }, IsFatal: func(error) bool { return false },
 		})

@@ -22,6 +22,7 @@ func TestDurations(t *testing.T) {
 			if f.Value.Type() != "duration" {
 				return
 			}
+
 			checked++
 			for text, want := range map[string]time.Duration{"90": 90 * time.Second, "7d": 7 * 24 * time.Hour, "1d12h": 36 * time.Hour, "1m30s": 90 * time.Second} {
 				if err := f.Value.Set(text); err != nil {
@@ -36,10 +37,12 @@ func TestDurations(t *testing.T) {
 				}
 			}
 		})
+
 		for _, c := range cmd.Commands() {
 			check(c)
 		}
 	}
+
 	check(program.Root())
 	if checked < 15 {
 		t.Errorf("found %d flags alone", checked)
@@ -56,10 +59,12 @@ func TestEmptyFlags(t *testing.T) {
 		status = program.Run(t.Context(), args, nil, io.Discard, &errs, []string{"HOME=" + home})
 		return status, errs.String()
 	}
+
 	endpoint := "--endpoints=" + loopback.Free(t, 1)[0]
 	if status, stderr := run("context", "add", "prod", endpoint); status != cli.ExitOK || stderr != "" {
 		t.Fatalf("context add: status %d, %s", status, stderr)
 	}
+
 	for _, c := range []struct {
 		args   string
 		status int

@@ -15,14 +15,14 @@ import (
 // jsonResponse is the JSON output of a command.
 type jsonResponse struct {
 	command  string
-	list     string // name of the field that has a list of answer; empty: the command prints one answer
+	list     string // field that holds a list of responses; empty if the command prints a single one
 	response any
 }
 
 // jsonResponses are the commands on the page, by heading.
 var jsonResponses = []struct {
-	heading string
-	all     []jsonResponse
+	heading  string
+	commands []jsonResponse
 }{
 	{"Keys", []jsonResponse{
 		{"get", "", view.KeyValue{}},
@@ -89,6 +89,7 @@ func fieldLines(object reflect.Type, path string) []string {
 	if object == reflect.TypeFor[view.KeyValue]() && path != "" {
 		return []string{prefix + "same as 'kvctl get'"}
 	}
+
 	names, inner := fieldNames(object, path)
 	const width = 116
 	var lines []string
@@ -116,6 +117,7 @@ func fieldNames(object reflect.Type, path string) (names, inner []string) {
 			}
 			continue
 		}
+
 		t, suffix := f.Type, ""
 		if t.Kind() == reflect.Slice {
 			t, suffix = t.Elem(), "[]"
@@ -126,6 +128,7 @@ func fieldNames(object reflect.Type, path string) (names, inner []string) {
 		if t.Kind() == reflect.Struct {
 			inner = append(inner, fieldLines(t, path+name+suffix)...)
 		}
+
 		if strings.HasPrefix(options, "omit") {
 			suffix += "?"
 		}
@@ -140,7 +143,7 @@ func TestReferenceJSON(t *testing.T) {
 	var page refpage.Page
 	for _, section := range jsonResponses {
 		var outputs []string
-		for _, a := range section.all {
+		for _, a := range section.commands {
 			cmd, rest, err := root.Find(strings.Fields(a.command))
 			if err != nil || (len(rest) > 0 && !slices.Contains(cmd.ValidArgs, rest[0])) { // check has its checks as arguments
 				t.Errorf("there is no command kvctl %s: %v", a.command, err)

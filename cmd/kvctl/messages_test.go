@@ -15,7 +15,7 @@ import (
 // TestMessagesForMistakes: frequent mistakes have short messages that say what to do.
 func TestMessagesForMistakes(t *testing.T) {
 	t.Parallel()
-	nobody := loopback.Free(t, 1)[0]
+	closedAddr := loopback.Free(t, 1)[0]
 	for args, want := range map[string]string{
 		"get":                   "kvctl: usage: kvctl get KEY - ",
 		"queue ack jobs":        "kvctl: usage: kvctl queue ack NAME ID - ",
@@ -29,10 +29,10 @@ func TestMessagesForMistakes(t *testing.T) {
 		"export keys":           "use a .jsonl or .csv extension",
 		"quota delete shop/":    "did you mean 'kvctl quota remove'?",
 		"user remove alice":     "did you mean 'kvctl user delete'?",
-		"get a --timeout 300ms --endpoints " + nobody:                "kvctl: cannot reach " + nobody + ": connection refused - ",
-		"bench put --timeout 300ms --endpoints " + nobody:            "kvctl: cannot reach " + nobody + ": connection refused - is kvd running?",
-		"zookeeper copy " + nobody + " " + nobody:                    "kvctl: connect to " + nobody + ": zk: could not connect to a server",
-		"get a --timeout 300ms --endpoints " + nobody + "," + nobody: "kvctl: cannot reach any endpoint, including " + nobody + ": connection refused - ",
+		"get a --timeout 300ms --endpoints " + closedAddr:                    "kvctl: cannot reach " + closedAddr + ": connection refused - ",
+		"bench put --timeout 300ms --endpoints " + closedAddr:                "kvctl: cannot reach " + closedAddr + ": connection refused - is kvd running?",
+		"zookeeper copy " + closedAddr + " " + closedAddr:                    "kvctl: connect to " + closedAddr + ": zk: could not connect to a server",
+		"get a --timeout 300ms --endpoints " + closedAddr + "," + closedAddr: "kvctl: cannot reach any endpoint, including " + closedAddr + ": connection refused - ",
 	} {
 		if status, _, errs := kvctl(t, strings.Fields(args)...); status == cli.ExitOK || !strings.Contains(errs, want) {
 			t.Errorf("kvctl %s: status %d, %q, want %q", args, status, errs, want)
@@ -40,7 +40,7 @@ func TestMessagesForMistakes(t *testing.T) {
 	}
 }
 
-// TestNoNodeResponds: if no node answers, kvctl says so within seconds, even if the command may take minutes.
+// TestNoNodeResponds: if no node responds, kvctl says so within seconds, even if the command may take minutes.
 func TestNoNodeResponds(t *testing.T) {
 	t.Parallel()
 	const limit = 15 * time.Second
@@ -75,7 +75,7 @@ func TestNotReady(t *testing.T) {
 // TestInterrupted: after Ctrl-C, the error does not list the attempts until then.
 func TestInterrupted(t *testing.T) {
 	t.Parallel()
-	nobody := loopback.Free(t, 1)[0]
+	closedAddr := loopback.Free(t, 1)[0]
 	const ended = " - the command did not complete"
 	for args, want := range map[string]string{
 		"get a":           `get "a": interrupted` + ended,
@@ -88,8 +88,9 @@ func TestInterrupted(t *testing.T) {
 	} {
 		ctx, interrupt := context.WithCancel(t.Context())
 		time.AfterFunc(100*time.Millisecond, interrupt)
+
 		var out, errs bytes.Buffer
-		program.Run(ctx, append(strings.Fields(args), "--endpoints", nobody), nil, &out, &errs, nil)
+		program.Run(ctx, append(strings.Fields(args), "--endpoints", closedAddr), nil, &out, &errs, nil)
 		if out.Len() > 0 || errs.String() != "kvctl: "+want+"\n" {
 			t.Errorf("kvctl %s: %q, %q, want %q", args, &out, &errs, want)
 		}

@@ -58,6 +58,7 @@ func TestDidYouMean(t *testing.T) {
 			t.Errorf("kvctl %s: status %d, stdout %q, stderr %q; want a question for %q", typed, status, stdout, stderr, meant)
 		}
 	}
+
 	if _, _, stderr := kvctl(t, "frobnicate"); strings.Contains(stderr, "did you mean") {
 		t.Errorf("a word that is like no other: %s", stderr)
 	}
@@ -92,9 +93,11 @@ func TestOtherTools(t *testing.T) {
 			}
 			continue
 		}
+
 		if cmd, rest, _ := root.Find(strings.Fields(w.Theirs)); cmd != root && len(rest) == 0 {
 			t.Errorf("%s is a command of ours", w.Theirs)
 		}
+
 		words := strings.Fields(w.Ours)
 		if words[0] == "kvd" {
 			continue

@@ -217,6 +217,7 @@ func TestWrongTransaction(t *testing.T) {
 		if txn.yaml != "" {
 			args = append(args, "-f", "-")
 		}
+
 		var stdout, stderr bytes.Buffer
 		status := program.Run(t.Context(), args, strings.NewReader(txn.yaml+txn.lines), &stdout, &stderr, env)
 		if status != cli.ExitUsage || stdout.Len() > 0 || !strings.Contains(stderr.String(), want) {
@@ -225,7 +226,7 @@ func TestWrongTransaction(t *testing.T) {
 	}
 }
 
-// TestHelp: the three ways to ask for help print it.
+// TestHelp: all three ways to request help print it.
 func TestHelp(t *testing.T) {
 	for _, args := range []string{"--help", "put --help", "help put"} {
 		if status, stdout, stderr := kvctl(t, strings.Fields(args)...); status != cli.ExitOK || stderr != "" || !strings.Contains(stdout, "Usage:") {

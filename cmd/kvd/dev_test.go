@@ -58,6 +58,7 @@ func TestStartOnDataOfDev(t *testing.T) {
 func TestDevServesOthers(t *testing.T) {
 	logs := newLogWriter(io.Discard)
 	defer logs.Close()
+
 	for _, api := range []string{"etcd", "Consul", "ZooKeeper"} {
 		taken, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -74,14 +75,16 @@ func TestDevServesOthers(t *testing.T) {
 			zookeeper: gatewayPort{api: "zookeeper"},
 			logFormat: logFormatText, logLevel: "error",
 		}
-		own, serves := &d.etcd, func(c server.Config) string { return c.ListenEtcd }
+
+		gateway, listenAddr := &d.etcd, func(c server.Config) string { return c.ListenEtcd }
 		switch api {
 		case "Consul":
-			own, serves = &d.consul, func(c server.Config) string { return c.ListenConsul }
+			gateway, listenAddr = &d.consul, func(c server.Config) string { return c.ListenConsul }
 		case "ZooKeeper":
-			own, serves = &d.zookeeper, func(c server.Config) string { return c.ListenZooKeeper }
+			gateway, listenAddr = &d.zookeeper, func(c server.Config) string { return c.ListenZooKeeper }
 		}
-		own.port = port
+		gateway.port = port
+
 		for _, c := range []struct {
 			free, explicit bool
 			want, says     string
@@ -93,15 +96,16 @@ func TestDevServesOthers(t *testing.T) {
 			if c.free {
 				taken.Close()
 			}
-			own.setByUser = c.explicit
+			gateway.setByUser = c.explicit
 			configs, err := d.newConfigs(logs)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			var greeting strings.Builder
 			d.printGreeting(&greeting, configs, level.Newest)
-			if serves(configs[0]) != c.want || !strings.Contains(greeting.String(), c.says) {
-				t.Errorf("%s, free: %t, asked for: %t: it serves %q and says\n%s", api, c.free, c.explicit, serves(configs[0]), &greeting)
+			if listenAddr(configs[0]) != c.want || !strings.Contains(greeting.String(), c.says) {
+				t.Errorf("%s, free: %t, asked for: %t: it serves %q and says\n%s", api, c.free, c.explicit, listenAddr(configs[0]), &greeting)
 			}
 		}
 	}

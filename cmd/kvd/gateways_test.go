@@ -18,6 +18,7 @@ func TestEtcdPortInUse(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer taken.Close()
+
 	dir := t.TempDir()
 	const anyPort = "127.0.0.1:0"
 	err = serve(t.Context(), []server.Config{{
@@ -28,6 +29,7 @@ func TestEtcdPortInUse(t *testing.T) {
 		ListenEtcd:   taken.Addr().String(),
 		Logger:       slog.New(slog.DiscardHandler),
 	}}, nil)
+
 	var port *server.PortError
 	if !errors.As(err, &port) || port.Field != "listen-etcd" {
 		t.Errorf("it ends with %v, want an error about --listen-etcd", err)

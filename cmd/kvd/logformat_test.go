@@ -29,6 +29,7 @@ func TestJSONLog(t *testing.T) {
 		{"level": "ERROR", "msg": "exiting", "error": "port in use"},
 		{"level": "WARN", "msg": "dropped log lines because stderr was blocked or closed", "lines": 7.0},
 	}
+
 	var got []map[string]any
 	for line := range bytes.Lines(out.Bytes()) {
 		var record map[string]any

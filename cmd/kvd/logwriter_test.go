@@ -11,7 +11,8 @@ import (
 	"time"
 )
 
-// TestLogDoesNotWait: logging never blocks while nobody reads the log. The dropped lines leave a single gap, at which the
+// TestLogDoesNotWait: logging never blocks while the log is not being read. The dropped lines leave a single gap, where
+// the
 // log says how many are missing.
 func TestLogDoesNotWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

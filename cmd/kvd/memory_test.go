@@ -19,7 +19,7 @@ func TestFitMemory(t *testing.T) {
 		memory, set  int64
 		nodes        int
 		budget, heap int64
-		told         bool
+		warns        bool
 	}{
 		{"large machine", 64 << 30, 0, 1, memory.MaxWriteBytes, 3328 * mib, false},
 		{"machine", 7 << 30, 0, 1, 512 * mib, 1792 * mib, false},
@@ -36,9 +36,10 @@ func TestFitMemory(t *testing.T) {
 		for i := range configs {
 			configs[i] = server.Config{UncheckpointedBytes: c.set, Logger: slog.New(slog.NewTextHandler(&logged, nil))}
 		}
+
 		heap := setMemoryBudgets(configs, c.memory)
 		budget := cmp.Or(configs[0].UncheckpointedBytes, configs[0].UncheckpointedDefault)
-		if heap != c.heap || budget != c.budget || (logged.Len() > 0) != c.told {
+		if heap != c.heap || budget != c.budget || (logged.Len() > 0) != c.warns {
 			t.Errorf("%s: heap of %d, budget of %d MiB, want %d and %d; the log says %q",
 				c.name, heap/mib, budget/mib, c.heap/mib, c.budget/mib, &logged)
 		}

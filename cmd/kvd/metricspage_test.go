@@ -72,6 +72,7 @@ func nodeMetrics(t *testing.T) map[string]metricDoc {
 	t.Setenv("GOMAXPROCS", "1") // Keeps serve from changing the setting for later tests.
 	logs := newLogWriter(io.Discard)
 	defer logs.Close()
+
 	const anyPort = "127.0.0.1:0"
 	newConfig := func() server.Config {
 		return server.Config{
@@ -83,13 +84,17 @@ func nodeMetrics(t *testing.T) map[string]metricDoc {
 			Registry:     logs.registry(),
 		}
 	}
+
 	full := newConfig()
-	full.ListenEtcd, full.ListenConsul, full.ListenZooKeeper = anyPort, anyPort, anyPort
+	full.ListenEtcd = anyPort
+	full.ListenConsul = anyPort
+	full.ListenZooKeeper = anyPort
 	full.AuditLog = filepath.Join(t.TempDir(), "audit.log")
 	full.ClusterKeyFile = filepath.Join(t.TempDir(), "cluster.key")
 	if err := os.WriteFile(full.ClusterKeyFile, []byte(strings.Repeat("0123456789abcdef", 4)), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	metrics := map[string]metricDoc{}
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
@@ -117,6 +122,7 @@ func addRegistered(t *testing.T, metrics map[string]metricDoc, reg *prometheus.R
 			defer close(descs)
 			collector.Describe(descs)
 		}()
+
 		for desc := range descs {
 			var name, help string
 			if _, err := fmt.Sscanf(desc.String(), "Desc{fqName: %q, help: %q", &name, &help); err != nil {
@@ -153,6 +159,7 @@ func addScraped(t *testing.T, metrics map[string]metricDoc, baseURL string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, family := range families {
 		m := metricDoc{kind: strings.ToLower(family.GetType().String()), help: family.GetHelp()}
 		for _, label := range family.GetMetric()[0].GetLabel() {

@@ -25,28 +25,32 @@ func TestProcessors(t *testing.T) {
 			occupy:      sleep,
 		}
 		go p.run(t.Context()) // which ends with the quota, and the test waits for it
+
 		var got []int64
-		look := func(after time.Duration) {
+		sample := func(after time.Duration) {
 			time.Sleep(after)
 			got = append(got, procs.Load())
 		}
-		look(quietPeriod - time.Second)
-		look(2 * time.Second) // no request since the start, nor a read from the disk
+
+		sample(quietPeriod - time.Second)
+		sample(2 * time.Second) // no request since the start, nor a read from the disk
 		faults.Add(minPageFaults - 1)
-		look(time.Second)
+		sample(time.Second)
 		requests.Add(1)
-		look(2 * usageInterval)
+		sample(2 * usageInterval)
+
 		for range 100 {
 			faults.Add(minPageFaults)
 			time.Sleep(usageInterval)
 		}
 		requests.Add(1)
-		look(quietPeriod - time.Second)
+		sample(quietPeriod - time.Second)
 		requests.Add(1)
-		look(2 * time.Second)
-		look(quietPeriod)
-		cpu.Add(int64(minBusyCPUTime)) // for an old request
-		look(2 * usageInterval)
+		sample(2 * time.Second)
+		sample(quietPeriod)
+		cpu.Add(int64(minBusyCPUTime)) // work for an earlier request
+		sample(2 * usageInterval)
+
 		if want := []int64{diskProcs, 2, 2, 3, diskProcs, 3, 2, 3}; !slices.Equal(got, want) {
 			t.Errorf("there were %d processors, want %d", got, want)
 		}

@@ -92,11 +92,12 @@ func TestPrecedence(t *testing.T) {
 			t.Errorf("setting %s has no sample here", s.name)
 			continue
 		}
+
 		flag := func(v string) []string { return []string{"--" + s.name + "=" + v} }
 		env := func(v string) []string { return []string{envName(s.name) + "=" + v} }
 		file := func(v string) string { return s.name + ": '" + v + "'\n" }
 		for _, c := range []struct {
-			what      string
+			name      string
 			args, env []string
 			file      string
 			want      any
@@ -112,11 +113,11 @@ func TestPrecedence(t *testing.T) {
 		} {
 			o, err := resolveOptions(t, c.args, c.env, c.file)
 			if err != nil {
-				t.Errorf("%s, %s: %v", s.name, c.what, err)
+				t.Errorf("%s, %s: %v", s.name, c.name, err)
 				continue
 			}
 			if got := sample.get(o); got != c.want {
-				t.Errorf("%s, %s: got %v, want %v", s.name, c.what, got, c.want)
+				t.Errorf("%s, %s: got %v, want %v", s.name, c.name, got, c.want)
 			}
 		}
 	}
@@ -157,7 +158,7 @@ func TestEmptyDocuments(t *testing.T) {
 func TestSettingErrors(t *testing.T) {
 	three := "n1=a:7401,n2=b:7401,n3=c:7401"
 	for _, c := range []struct {
-		what string
+		name string
 		args []string
 		env  []string
 		file string
@@ -229,12 +230,12 @@ func TestSettingErrors(t *testing.T) {
 	} {
 		_, err := resolveOptions(t, c.args, c.env, c.file)
 		if err == nil {
-			t.Errorf("%s: accepted", c.what)
+			t.Errorf("%s: accepted", c.name)
 			continue
 		}
 		for _, part := range c.want {
 			if !strings.Contains(err.Error(), part) {
-				t.Errorf("%s: %q does not say %q", c.what, err, part)
+				t.Errorf("%s: %q does not say %q", c.name, err, part)
 			}
 		}
 	}
@@ -265,14 +266,17 @@ func TestOtherVariables(t *testing.T) {
 	if err != nil {
 		t.Error(err)
 	}
+
 	if o, err := resolveOptions(t, nil, []string{"KVD_TLS_DIR=", "KVD_HOME="}, ""); err != nil || !slices.Equal(o.emptyEnv, []string{"KVD_TLS_DIR"}) {
 		t.Errorf("%v, without a value %q", err, o.emptyEnv)
 	}
+
 	for _, name := range []string{"KVD_LISTEN_PORT", "KVD_CLUSTER_SIZE", "KVD_NAMES"} {
 		if _, err := resolveOptions(t, nil, []string{name + "=1"}, ""); err == nil || !strings.Contains(err.Error(), name) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	for _, name := range []string{"KVD_BIN", "KVD_VERSION", "KVD_HOME", "KVD_SERVICE_NAME", "KVD_CLIENT_PORT"} {
 		if o, err := resolveOptions(t, nil, []string{name + "=1"}, ""); err != nil || !slices.Equal(o.ignoredEnv, []string{name}) {
 			t.Errorf("%s: %v, ignored %q", name, err, o.ignoredEnv)

@@ -11,6 +11,7 @@ func TestStartHelp(t *testing.T) {
 	t.Setenv("COLUMNS", "80")
 	logs := newLogWriter(io.Discard)
 	defer logs.Close()
+
 	var help strings.Builder
 	root := newRoot(logs)
 	root.SetOut(&help)
@@ -18,6 +19,7 @@ func TestStartHelp(t *testing.T) {
 	if err := root.Execute(); err != nil {
 		t.Fatal(err)
 	}
+
 	words := strings.Join(strings.Fields(help.String()), " ")
 	for first, title := range settingGroups {
 		if want := title + " Flags: --" + first + " "; !strings.Contains(words, want) {

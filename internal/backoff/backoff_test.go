@@ -46,6 +46,7 @@ func TestJitter(t *testing.T) {
 			got := c.jitter(c.d)
 			low, high = min(low, got), max(high, got)
 		}
+
 		if low != c.low || high != c.high {
 			t.Errorf("%s(%d) returned %d to %d, want %d to %d", c.name, c.d, low, high, c.low, c.high)
 		}

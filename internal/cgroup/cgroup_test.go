@@ -43,6 +43,7 @@ func TestContainerLimits(t *testing.T) {
 		for name, text := range c.files {
 			files[name] = &fstest.MapFile{Data: []byte(text)}
 		}
+
 		s := hostFS{files}
 		if memory, quota := s.memoryLimit(), s.hasCPUQuota(); memory != c.memory || quota != c.quota {
 			t.Errorf("%s: memory %d and a quota: %t, want %d and %t", c.name, memory, quota, c.memory, c.quota)

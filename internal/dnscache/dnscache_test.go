@@ -19,6 +19,7 @@ func TestDial(t *testing.T) {
 			listening string
 			maxFailed int
 		}
+
 		var current atomic.Pointer[phase]
 		var lookups atomic.Int32
 		d := New(func(ctx context.Context, _ string) ([]string, error) {

@@ -14,29 +14,30 @@ import (
 	"github.com/kvd-io/kvd/internal/drain"
 )
 
-// TestEarlyResponseReachesClient: a client that sends the whole request before it reads gets the answer to it.
+// TestEarlyResponseReachesClient: a client that sends the whole request before it reads still gets the response.
 func TestEarlyResponseReachesClient(t *testing.T) {
-	const most = 1 << 20
+	const maxBytes = 1 << 20
 	s := httptest.NewServer(drain.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/early" {
 			http.Error(w, "no", http.StatusForbidden)
 			return
 		}
-		data, err := io.ReadAll(io.LimitReader(r.Body, most+1))
-		if err != nil || len(data) > most {
+		data, err := io.ReadAll(io.LimitReader(r.Body, maxBytes+1))
+		if err != nil || len(data) > maxBytes {
 			http.Error(w, "too large", http.StatusRequestEntityTooLarge)
 			return
 		}
 		fmt.Fprint(w, len(data))
 	})))
 	defer s.Close()
+
 	for _, c := range []struct {
 		path  string
 		bytes int
 		want  string
 	}{
 		{"/", 10, "10"}, {"/early", 10, "no\n"}, {"/early", 32 << 20, "no\n"},
-		{"/", 32 << 20, "too large\n"}, {"/", most + 10, "too large\n"}, {"/", most, fmt.Sprint(most)},
+		{"/", 32 << 20, "too large\n"}, {"/", maxBytes + 10, "too large\n"}, {"/", maxBytes, fmt.Sprint(maxBytes)},
 	} {
 		for _, chunked := range []bool{false, true} {
 			conn, err := new(net.Dialer).DialContext(t.Context(), "tcp", s.Listener.Addr().String())
@@ -44,7 +45,10 @@ func TestEarlyResponseReachesClient(t *testing.T) {
 				t.Fatal(err)
 			}
 			_ = conn.SetDeadline(time.Now().Add(time.Minute))
-			head, body, end := fmt.Sprintf("Content-Length: %d\r\n\r\n", c.bytes), strings.NewReader(strings.Repeat("x", c.bytes)), ""
+
+			head := fmt.Sprintf("Content-Length: %d\r\n\r\n", c.bytes)
+			body := strings.NewReader(strings.Repeat("x", c.bytes))
+			end := ""
 			if chunked {
 				head, end = fmt.Sprintf("Transfer-Encoding: chunked\r\n\r\n%x\r\n", c.bytes), "\r\n0\r\n\r\n"
 			}
@@ -52,6 +56,7 @@ func TestEarlyResponseReachesClient(t *testing.T) {
 				body, strings.NewReader(end))); err != nil {
 				t.Fatalf("%s with %d bytes: the connection has ended while they were sent: %v", c.path, c.bytes, err)
 			}
+
 			resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 			if err != nil {
 				t.Fatalf("%s with %d bytes: %v", c.path, c.bytes, err)

@@ -19,10 +19,11 @@ func TestSyncIfSupported(t *testing.T) {
 	if err := SyncIfSupported(dir); err != nil {
 		t.Error(err)
 	}
-	for answer, passed := range map[syscall.Errno]bool{syscall.EINVAL: true, syscall.ENOTSUP: true, syscall.EIO: false, syscall.ENOSPC: false} {
-		err := &fs.PathError{Op: "sync", Path: "/share", Err: answer}
-		if got := ignoreUnsupported(err); (got == nil) != passed || (!passed && !errors.Is(got, answer)) {
-			t.Errorf("%v: %v", answer, got)
+
+	for errno, ignored := range map[syscall.Errno]bool{syscall.EINVAL: true, syscall.ENOTSUP: true, syscall.EIO: false, syscall.ENOSPC: false} {
+		err := &fs.PathError{Op: "sync", Path: "/share", Err: errno}
+		if got := ignoreUnsupported(err); (got == nil) != ignored || (!ignored && !errors.Is(got, errno)) {
+			t.Errorf("%v: %v", errno, got)
 		}
 	}
 }

@@ -24,6 +24,7 @@ func TestReplaceFiles(t *testing.T) {
 			}
 		}
 	}
+
 	files := []File{{"old", []byte("after"), 0o644}, {"created", []byte("new"), 0o600}}
 	if err := ReplaceFiles(filepath.Join(dir, "missing"), files...); err == nil {
 		t.Error("files were written to a folder that does not exist")
@@ -32,6 +33,7 @@ func TestReplaceFiles(t *testing.T) {
 		t.Error("a folder was replaced by a file")
 	}
 	check(map[string]string{"old": "before"})
+
 	if err := ReplaceFiles(dir, files...); err != nil {
 		t.Fatal(err)
 	}

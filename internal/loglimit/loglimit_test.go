@@ -11,24 +11,24 @@ func TestLimiter(t *testing.T) {
 	var l Limiter
 	start := time.Now()
 	for _, c := range []struct {
-		at         time.Duration
+		elapsed    time.Duration
 		reset      bool
 		suppressed int
 		ok         bool
 	}{
-		{at: 0, ok: true},
-		{at: 1},
-		{at: 9},
-		{at: 10, suppressed: 2, ok: true},
-		{at: 19},
-		{at: 19, reset: true, suppressed: 1, ok: true},
-		{at: 100, ok: true},
+		{elapsed: 0, ok: true},
+		{elapsed: 1},
+		{elapsed: 9},
+		{elapsed: 10, suppressed: 2, ok: true},
+		{elapsed: 19},
+		{elapsed: 19, reset: true, suppressed: 1, ok: true},
+		{elapsed: 100, ok: true},
 	} {
 		if c.reset {
 			l.Reset()
 		}
-		if suppressed, ok := l.Allow(start.Add(c.at), 10); suppressed != c.suppressed || ok != c.ok {
-			t.Errorf("Allow at %d = %d, %v, want %d, %v", c.at, suppressed, ok, c.suppressed, c.ok)
+		if suppressed, ok := l.Allow(start.Add(c.elapsed), 10); suppressed != c.suppressed || ok != c.ok {
+			t.Errorf("Allow at %d = %d, %v, want %d, %v", c.elapsed, suppressed, ok, c.suppressed, c.ok)
 		}
 	}
 }

@@ -85,6 +85,7 @@ func TestResizeErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := NewBudget(testLimit).Consumer("responses", Responses)
 		fill(c, "user", mib)
+
 		for _, want := range []struct {
 			size  int
 			err   error
@@ -100,6 +101,7 @@ func TestResizeErrors(t *testing.T) {
 			}
 			cancel()
 		}
+
 		if got, want := c.Budget().Usage()[1], (Usage{Name: "responses", Bytes: 24 * mib, Rejected: 2}); got != want {
 			t.Errorf("got %+v, want %+v", got, want)
 		}
@@ -112,6 +114,7 @@ func TestNestedRequestsFinish(t *testing.T) {
 		b := NewBudget(testLimit)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
+
 		var requests sync.WaitGroup
 		for i := range 300 {
 			requests.Go(func() {
@@ -130,6 +133,7 @@ func TestNestedRequestsFinish(t *testing.T) {
 			})
 		}
 		requests.Wait()
+
 		if got := b.Used(); got != 0 {
 			t.Errorf("got %d bytes in use at the end, want 0", got)
 		}
@@ -152,6 +156,7 @@ func TestLargestMessageIsNotStarved(t *testing.T) {
 			})
 		}
 		synctest.Wait()
+
 		r := c.For("large")
 		if err := r.Resize(ctx, c.Max()); err != nil {
 			t.Error(err)
@@ -177,10 +182,12 @@ func TestStalledClientIsDisconnected(t *testing.T) {
 			conn, unread := ConnOf(admitted.LocalAddr()), c.For("stalled")
 			unread.ForceResize(c.Max())
 			conn.Adopt(&unread)
+
 			time.Sleep(test.idle)
-			for at := time.Second; at <= test.reading; at += time.Second {
-				time.AfterFunc(at, conn.Progress)
+			for delay := time.Second; delay <= test.reading; delay += time.Second {
+				time.AfterFunc(delay, conn.Progress)
 			}
+
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			r, start := c.For("other"), time.Now()
@@ -209,6 +216,7 @@ func TestShortageDisconnectsFewClients(t *testing.T) {
 			unread.ForceResize(size * mib)
 			ConnOf(admitted.LocalAddr()).Adopt(&unread)
 		}
+
 		r := c.For("host")
 		if err := r.Resize(t.Context(), 2*mib); err != nil {
 			t.Fatal(err)

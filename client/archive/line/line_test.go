@@ -27,6 +27,7 @@ func TestRoundTrip(t *testing.T) {
 		if rng.IntN(9) == 0 {
 			l.Deleted, l.Value = true, nil
 		}
+
 		data := line.Encode(l)
 		if strings.Count(string(data), "\n") != 1 {
 			t.Fatalf("not one line: %q", data)
@@ -74,6 +75,7 @@ func TestDecode(t *testing.T) {
 		} else {
 			got = l.Key + "=" + string(l.Value)
 		}
+
 		if !strings.Contains(got, want) {
 			t.Errorf("%s: %q, want %q", data, got, want)
 		}

@@ -27,25 +27,30 @@ func (f *faultyHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		f.Handler.ServeHTTP(w, r)
 		return
 	}
+
 	switch n / 4 % 5 {
 	case 0:
 		w.WriteHeader(http.StatusInternalServerError)
+
 	case 1:
 		w.WriteHeader(http.StatusServiceUnavailable)
 		_, _ = io.WriteString(w, "<Error><Code>SlowDown</Code><Message>Reduce your request rate.</Message></Error>")
-	case 2: // a slow answer
+
+	case 2: // slow response
 		time.Sleep(50 * time.Millisecond)
 		f.Handler.ServeHTTP(w, r)
-	case 3: // the answer is cut off
-		whole := httptest.NewRecorder()
-		f.Handler.ServeHTTP(whole, r)
-		for name, values := range whole.Header() {
+
+	case 3: // truncated response
+		recorder := httptest.NewRecorder()
+		f.Handler.ServeHTTP(recorder, r)
+		for name, values := range recorder.Header() {
 			w.Header()[name] = values
 		}
-		w.WriteHeader(whole.Code)
-		_, _ = w.Write(whole.Body.Bytes()[:whole.Body.Len()/2])
+		w.WriteHeader(recorder.Code)
+		_, _ = w.Write(recorder.Body.Bytes()[:recorder.Body.Len()/2])
 		panic(http.ErrAbortHandler)
-	case 4: // the request is cut off
+
+	case 4: // truncated request
 		_, _ = io.CopyN(io.Discard, r.Body, r.ContentLength/2)
 		panic(http.ErrAbortHandler)
 	}

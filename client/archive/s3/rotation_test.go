@@ -23,6 +23,7 @@ func TestRotatedCredentials(t *testing.T) {
 			store.ServeHTTP(w, r)
 		})
 	})
+
 	valid, file := os.Getenv("AWS_ACCESS_KEY_ID"), filepath.Join(t.TempDir(), "credentials")
 	profile := "[default]\naws_secret_access_key=" + os.Getenv("AWS_SECRET_ACCESS_KEY") + "\naws_access_key_id="
 	t.Setenv("AWS_ACCESS_KEY_ID", "")
@@ -31,6 +32,7 @@ func TestRotatedCredentials(t *testing.T) {
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
 	// If the file were ignored, the fallback must not query the host's metadata service.
 	t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", os.Getenv("AWS_ENDPOINT_URL"))
+
 	store, err := s3.Open("s3://backups/kvd")
 	if err != nil {
 		t.Fatal(err)

@@ -28,12 +28,12 @@ const secret = "a-long-secret"
 // checksum, as buckets with Object Lock do.
 func requireSignature(path string, store http.Handler) http.Handler {
 	return http.StripPrefix(path, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		whole := r.Clone(r.Context())
-		whole.URL.Path = path + r.URL.Path
-		if code := signature.V4SignVerifyWithSecret(whole, secret); code != signature.ErrNone {
-			refusal := signature.GetAPIError(code)
-			w.WriteHeader(refusal.HTTPStatusCode)
-			_, _ = w.Write(signature.EncodeAPIErrorToResponse(refusal))
+		original := r.Clone(r.Context())
+		original.URL.Path = path + r.URL.Path
+		if code := signature.V4SignVerifyWithSecret(original, secret); code != signature.ErrNone {
+			apiErr := signature.GetAPIError(code)
+			w.WriteHeader(apiErr.HTTPStatusCode)
+			_, _ = w.Write(signature.EncodeAPIErrorToResponse(apiErr))
 			return
 		}
 		if r.Method == http.MethodPut && r.Header.Get("Content-MD5") == "" {
@@ -80,14 +80,14 @@ func useStore(t *testing.T, url string) {
 
 func TestStore(t *testing.T) {
 	startStore(t)
-	for _, place := range []string{"s3://backups", "s3://backups/kvd/prod/"} {
-		s, err := s3.Open(place)
+	for _, location := range []string{"s3://backups", "s3://backups/kvd/prod/"} {
+		s, err := s3.Open(location)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if place == "s3://backups" {
-			if all, err := s.List(t.Context(), ""); err != nil || len(all) != 0 {
-				t.Errorf("%v, %v", all, err)
+		if location == "s3://backups" {
+			if objects, err := s.List(t.Context(), ""); err != nil || len(objects) != 0 {
+				t.Errorf("%v, %v", objects, err)
 			}
 			continue
 		}
@@ -121,14 +121,17 @@ func TestStoreWithPrivateCA(t *testing.T) {
 		}
 		return s.Put(t.Context(), "a", []byte("x"))
 	}
+
 	if err := put(); err == nil || errors.Is(err, archive.ErrStoreUnavailable) || !strings.Contains(err.Error(), "AWS_CA_BUNDLE") {
 		t.Errorf("without the CA: %v", err)
 	}
+
 	bundle := filepath.Join(t.TempDir(), "ca.crt")
 	t.Setenv("AWS_CA_BUNDLE", bundle)
 	if err := put(); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("without the file: %v", err)
 	}
+
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})
 	if err := os.WriteFile(bundle, ca, 0o600); err != nil {
 		t.Fatal(err)
@@ -141,7 +144,7 @@ func TestStoreWithPrivateCA(t *testing.T) {
 // TestBadLocations: errors say what to do, and do not repeat the URL, which may contain secrets.
 func TestBadLocations(t *testing.T) {
 	startStore(t)
-	for place, want := range map[string]string{
+	for location, want := range map[string]string{
 		"s3://id:hushhush@backups/x": "AWS_ACCESS_KEY_ID",
 		"s3://backups?key=hushhush":  "expected s3://BUCKET/PREFIX",
 		"s3:///x":                    "expected s3://BUCKET/PREFIX",
@@ -149,18 +152,20 @@ func TestBadLocations(t *testing.T) {
 		"s3://back~ups/x":            "use 3 to 63",
 		"s3://127.0.0.1:9000/b":      "AWS_ENDPOINT_URL",
 	} {
-		if _, err := s3.Open(place); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hushhush") {
-			t.Errorf("%s: %v", place, err)
+		if _, err := s3.Open(location); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hushhush") {
+			t.Errorf("%s: %v", location, err)
 		}
 	}
-	for _, bad := range []string{"ftp://127.0.0.1", "127.0.0.1:9000", "http:/127.0.0.1"} {
-		t.Run(bad, func(t *testing.T) {
-			t.Setenv("AWS_ENDPOINT_URL", bad)
+
+	for _, endpoint := range []string{"ftp://127.0.0.1", "127.0.0.1:9000", "http:/127.0.0.1"} {
+		t.Run(endpoint, func(t *testing.T) {
+			t.Setenv("AWS_ENDPOINT_URL", endpoint)
 			if _, err := s3.Open("s3://backups"); err == nil || !strings.Contains(err.Error(), "AWS_ENDPOINT_URL") {
 				t.Errorf("%v", err)
 			}
 		})
 	}
+
 	s, err := s3.Open("s3://nosuch/x")
 	if err != nil {
 		t.Fatal(err)
@@ -168,6 +173,7 @@ func TestBadLocations(t *testing.T) {
 	if _, err := archive.New(s).Clusters(t.Context()); err == nil || !strings.Contains(err.Error(), "bucket nosuch does not exist") {
 		t.Errorf("a missing bucket: %v", err)
 	}
+
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "another-secret")
 	s, err = s3.Open("s3://backups")
 	if err != nil {

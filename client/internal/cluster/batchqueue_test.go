@@ -2,13 +2,14 @@ package cluster
 
 import "testing"
 
-// TestQueueBatchesCalls: while a message is unanswered, only full ones follow it, up to maxInFlightBatches.
+// TestQueueBatchesCalls: while a message is in flight, only full ones follow it, up to maxInFlightBatches.
 func TestQueueBatchesCalls(t *testing.T) {
 	push := func(q *batchQueue, n, weight int) {
 		for range n {
 			q.push(&call{approxBytes: weight})
 		}
 	}
+
 	cases := []struct {
 		name            string
 		inFlight        int
@@ -23,6 +24,7 @@ func TestQueueBatchesCalls(t *testing.T) {
 		{"full by size", 1, 2, maxMessageBytes / 2, true},
 		{"full, window used up", maxInFlightBatches, maxMessageOps, 100, false},
 	}
+
 	for _, c := range cases {
 		q := &batchQueue{inFlight: c.inFlight}
 		push(q, c.waiting, c.weight)

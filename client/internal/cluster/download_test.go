@@ -24,7 +24,7 @@ type mapNodes struct {
 
 	stateMu      sync.Mutex // guards the fields below
 	epoch        uint64
-	firstOwner   uint32 // of slot 0; it also serves as the hash of all owners
+	firstOwner   uint32 // owner of slot 0; it also serves as the hash of all owners
 	released     bool   // the nodes ignore only_leaders and owners_hash
 	maps, owners int    // number of responses with a map, and with slot owners
 }
@@ -44,6 +44,7 @@ func withMapNodes(t *testing.T, test func(*mapNodes, *Cluster)) {
 			go func() { _ = s.Serve(l) }()
 			t.Cleanup(s.Stop)
 		}
+
 		t.net.SetDefaultLatency(time.Millisecond)
 		t.resolveTo(0, "10.0.0.1")
 		c := t.connect(nil)
@@ -85,7 +86,10 @@ func (m *mapNodes) publish(firstOwner uint32, released bool) (epoch uint64) {
 	m.stateMu.Lock()
 	defer m.stateMu.Unlock()
 	m.epoch++
-	m.firstOwner, m.released, m.maps, m.owners = firstOwner, released, 0, 0
+	m.firstOwner = firstOwner
+	m.released = released
+	m.maps = 0
+	m.owners = 0
 	return m.epoch
 }
 
@@ -129,6 +133,7 @@ func TestMapIsDownloadedOnce(t *testing.T) {
 					epoch := m.publish(step.firstOwner, false)
 					announce(c, epoch)
 					time.Sleep(time.Second)
+
 					m.checkTable(c, epoch, step.firstOwner)
 					maps, owners := m.counts()
 					if maps != 1 {

@@ -77,7 +77,7 @@ func (t *nameTest) serve(ip string, resp *kvdpb.GetMapResponse, opts ...grpc.Ser
 	return s.Stop
 }
 
-// listen opens a port that accepts connections, and never answers.
+// listen opens a port that accepts connections, and never responds.
 func (t *nameTest) listen(ip string) net.Listener {
 	l, err := t.net.Host(ip).Listen("tcp", ip+":7400")
 	if err != nil {
@@ -183,8 +183,10 @@ func TestTLSVerifiesName(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			t.serve("10.0.0.1", badnet.ClusterMap(1, "10.0.0.1:7400"), grpc.Creds(credentials.NewServerTLSFromCert(&cert)))
 			t.resolveTo(0, "10.0.0.1")
+
 			roots := x509.NewCertPool()
 			roots.AddCert(authority.SigningCertificate())
 			_, err = t.connect(&tls.Config{RootCAs: roots}).WaitForTable(t.Context(), time.Second)

@@ -20,12 +20,13 @@ func connectedNodes(c *Cluster) (count int) {
 	return count
 }
 
-// TestOpenStreamKeepsConnection: a connection stays open while it has a stream, even a silent one. It closes after the
+// TestOpenStreamKeepsConnection: a connection stays open while it has a stream, even an idle one. It closes after the
 // stream was canceled, even if the caller never reads the end of the stream.
 func TestOpenStreamKeepsConnection(t *testing.T) {
 	withMapNodes(t, func(m *mapNodes, c *Cluster) {
 		ctx, cancel := context.WithCancel(m.Context())
 		defer cancel()
+
 		nodes := c.table.Load().Nodes
 		ended := make(chan error, len(nodes))
 		for _, n := range nodes {
@@ -44,11 +45,13 @@ func TestOpenStreamKeepsConnection(t *testing.T) {
 				ended <- err
 			}()
 		}
+
 		select {
 		case err := <-ended:
 			m.Fatalf("the stream ended: %v", err)
 		case <-time.After(2 * idleTimeout):
 		}
+
 		cancel()
 		time.Sleep(idleTimeout + 2*IdleCheckInterval)
 		if got := connectedNodes(c); got != 1 {

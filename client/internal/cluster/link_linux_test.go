@@ -25,6 +25,7 @@ func TestDisableRawSyscalls(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer listener.Close()
+
 	for _, disable := range []bool{false, true} {
 		var writes atomic.Int64
 		c := unstartedCluster(&sharedState{cfg: Config{DisableRawSyscalls: disable, Dial: func(ctx context.Context, addr string) (net.Conn, error) {
@@ -34,6 +35,7 @@ func TestDisableRawSyscalls(t *testing.T) {
 			}
 			return writeCountingConn{conn.(*net.TCPConn), &writes}, nil
 		}}})
+
 		l := &link{node: c.newNode("", listener.Addr().String())}
 		conn, err := l.dial(t.Context(), "")
 		if err != nil {
@@ -43,6 +45,7 @@ func TestDisableRawSyscalls(t *testing.T) {
 			t.Error(err)
 		}
 		_ = conn.Close()
+
 		if usedWrite := writes.Load() > 0; usedWrite != disable {
 			t.Errorf("DisableRawSyscalls %v: Write was called: got %v, want %v", disable, usedWrite, disable)
 		}

@@ -20,11 +20,12 @@ func TestWaitsTakeTurnsInOutage(t *testing.T) {
 			t.Fatal(err)
 		}
 		sh := c.table.Load().shards[1]
+
 		var attempts atomic.Int64
 		var available atomic.Bool
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for range 200 {
-			all.Go(func() {
+			wg.Go(func() {
 				r := c.NewRetryUntil(t.Context(), time.Now().Add(time.Hour))
 				r.NoConnectTimeout = true
 				for !available.Load() {
@@ -36,15 +37,17 @@ func TestWaitsTakeTurnsInOutage(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(2 * time.Second)
 		attempts.Store(0)
 		time.Sleep(10 * time.Second)
 		if got := attempts.Load(); got > 80 {
 			t.Errorf("%d attempts in 10 s, want at most 80", got)
 		}
+
 		available.Store(true)
 		began := time.Now()
-		all.Wait()
+		wg.Wait()
 		if got := time.Since(began); got > 3*maxPause {
 			t.Errorf("the last wait continued after %v, want at most %v", got, 3*maxPause)
 		}

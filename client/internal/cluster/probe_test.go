@@ -5,13 +5,16 @@ import (
 	"time"
 )
 
-// An overdue batched read makes the client ask for the leader of each of its shards, with as few probes as possible.
+// An overdue batched read makes the client look up the leader of each of its shards, with as few probes as possible.
 func TestProbeCoversAllShardsOfRead(t *testing.T) {
 	c := &Cluster{sharedState: new(sharedState)}
 	c.cfg.AttemptTimeout = time.Second
 	c.started = time.Now().Add(-time.Minute)
 	newNode := func() *Node { return &Node{cluster: c, closed: true} } // records polls, but sends nothing
-	leader, first, second, redundant := newNode(), newNode(), newNode(), newNode()
+	leader := newNode()
+	first := newNode()
+	second := newNode()
+	redundant := newNode()
 
 	read := &call{attemptTiming: attemptTiming{deadline: time.Now().Add(time.Hour)}}
 	for _, replicas := range [][]*Replica{{{Node: first}}, {{Node: second}}, {{Node: redundant}, {Node: first}}} {

@@ -43,6 +43,7 @@ func TestOldNodesAreClosedFirst(t *testing.T) {
 				}
 			}})
 		)
+
 		cfg := newTestConfig("seed:1", badnet.UnreachableDialer(&dials))
 		cfg.Logger = logged
 		c := newCluster(t, cfg)
@@ -51,12 +52,14 @@ func TestOldNodesAreClosedFirst(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
+
 		old = c.table.Load().Nodes["n1"]
 		other := badnet.ClusterMap(1, "seed:1")
 		other.Map.ClusterId = "other"
 		c.mu.Lock()
 		c.foreignMaps["seed:1"] = other
 		c.mu.Unlock()
+
 		c.switchCluster(false)
 		if !gotMap {
 			t.Error("the client does not use the new map")

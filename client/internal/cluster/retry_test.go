@@ -26,10 +26,10 @@ func TestRetryPausesGrow(t *testing.T) {
 
 func TestAttemptTimeoutGrows(t *testing.T) {
 	r := &Retry{cluster: unstartedCluster(&sharedState{cfg: Config{AttemptTimeout: time.Second}})}
-	for silent, want := range []time.Duration{time.Second, 2 * time.Second, 4 * time.Second, 4 * time.Second} {
-		r.attemptsWithoutResponse = silent
+	for timeouts, want := range []time.Duration{time.Second, 2 * time.Second, 4 * time.Second, 4 * time.Second} {
+		r.attemptsWithoutResponse = timeouts
 		if got := r.attemptTimeout(); got != want {
-			t.Errorf("after %d silent attempts: %s", silent, got)
+			t.Errorf("after %d silent attempts: %s", timeouts, got)
 		}
 	}
 }
@@ -55,7 +55,7 @@ func TestExpiredWrites(t *testing.T) {
 }
 
 // TestAskInTurnBesideSocket: if the endpoints also have an administrator's socket, an RPC that goes to client addresses is
-// still repeated until a node answers it.
+// still retried until a node responds.
 func TestAskInTurnBesideSocket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := unstartedCluster(&sharedState{
@@ -64,6 +64,7 @@ func TestAskInTurnBesideSocket(t *testing.T) {
 			refreshRequested: make(chan struct{}, 1),
 			adminSockets:     []*Node{{adminSocket: "admin.sock"}},
 		})
+
 		nodes, attempts := []*Node{{cluster: c}}, 0
 		err := c.NewRetry(t.Context()).queryInTurn(func() []*Node { return nodes }, ReadOnly, func(*Node) error {
 			attempts++
@@ -101,10 +102,12 @@ func TestNodeErrorFromStatus(t *testing.T) {
 	if e, _ := NodeErrorFromStatus(st.Err()); e == nil || e.Leader != "n2" || e.Message != "message of the status" {
 		t.Errorf("detail: %v", e)
 	}
+
 	// A code without details is an error of gRPC or of the network.
 	if e, cause := NodeErrorFromStatus(status.Error(codes.FailedPrecondition, "x")); e != nil || cause == nil {
 		t.Errorf("no detail: %v, %v", e, cause)
 	}
+
 	if o := c.RPCOutcome(status.Error(codes.Unavailable, "broken")); o.Decision != MaybeExecuted || !errors.Is(o.Err, ErrConnBroken) {
 		t.Errorf("broken: %+v", o)
 	}

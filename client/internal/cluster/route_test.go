@@ -22,30 +22,34 @@ func TestApplyMap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newOfflineCluster(t)
 		defer c.Close()
-		for _, bad := range []*kvdpb.GetMapResponse{{}, {Map: &kvdpb.ClusterMap{}}, {Map: &kvdpb.ClusterMap{Epoch: 1}, SlotOwners: make([]uint32, 5)}} {
-			if err := c.applyMap("a:1", bad); !errors.Is(err, ErrUnavailable) {
+		for _, invalid := range []*kvdpb.GetMapResponse{{}, {Map: &kvdpb.ClusterMap{}}, {Map: &kvdpb.ClusterMap{Epoch: 1}, SlotOwners: make([]uint32, 5)}} {
+			if err := c.applyMap("a:1", invalid); !errors.Is(err, ErrUnavailable) {
 				t.Errorf("a node without a map: %v", err)
 			}
 		}
-		must := func(resp *kvdpb.GetMapResponse) *RoutingTable {
+
+		mustApply := func(resp *kvdpb.GetMapResponse) *RoutingTable {
 			t.Helper()
 			if err := c.applyMap("a:1", resp); err != nil {
 				t.Fatal(err)
 			}
 			return c.table.Load()
 		}
-		first := must(badnet.ClusterMap(5, "a:1", "b:1", ""))
+
+		first := mustApply(badnet.ClusterMap(5, "a:1", "b:1", ""))
 		if len(first.Nodes) != 2 || len(first.ShardsWithSlots) != 2 || first.ShardBySlot[0].ID != 1 || first.ShardBySlot[1].ID != 2 {
 			t.Fatalf("table %+v", first)
 		}
-		if must(badnet.ClusterMap(4, "x:1")) != first || must(badnet.ClusterMap(5, "x:1")) != first {
+		if mustApply(badnet.ClusterMap(4, "x:1")) != first || mustApply(badnet.ClusterMap(5, "x:1")) != first {
 			t.Error("a map that is not newer replaced the table")
 		}
+
 		leaders := &kvdpb.GetMapResponse{Map: &kvdpb.ClusterMap{ClusterId: "c", Epoch: 5}, Leaders: []*kvdpb.ShardLeader{{Shard: 1, Node: "n2", Term: 7}}}
-		if must(leaders) != first || first.shards[1].leader.Load().Node != first.Nodes["n2"] {
+		if mustApply(leaders) != first || first.shards[1].leader.Load().Node != first.Nodes["n2"] {
 			t.Error("a response without the map did not update the leaders")
 		}
-		second := must(badnet.ClusterMap(6, "a:1", "b:2", "c:1"))
+
+		second := mustApply(badnet.ClusterMap(6, "a:1", "b:2", "c:1"))
 		if second.Nodes["n1"] != first.Nodes["n1"] || second.Nodes["n2"] == first.Nodes["n2"] || second.Nodes["n3"] == nil {
 			t.Error("a node was not kept, or was kept though its address has changed")
 		}
@@ -55,6 +59,7 @@ func TestApplyMap(t *testing.T) {
 		if !first.Nodes["n2"].closed {
 			t.Error("the node at the old address is not closed")
 		}
+
 		foreign := badnet.ClusterMap(7, "a:1")
 		foreign.Map.ClusterId = "other"
 		if err := c.applyMap("a:1", foreign); !errors.Is(err, ErrOtherCluster) {
@@ -75,15 +80,17 @@ func TestReportedLeaderIsUsed(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		report(1, 3, "n2")
 		tbl := c.table.Load()
 		sh, nodes := tbl.shards[1], tbl.Nodes
-		expect := func(when string, want *Node) {
+		expect := func(stage string, want *Node) {
 			t.Helper()
 			if st := sh.PickReplica(); st == nil || st.Node != want {
-				t.Errorf("%s: picked %v, want %v", when, st.Node, want)
+				t.Errorf("%s: picked %v, want %v", stage, st.Node, want)
 			}
 		}
+
 		expect("after the first report", nodes["n2"])
 		report(1, 2, "n1")
 		expect("after a report with an older term", nodes["n2"])
@@ -93,15 +100,16 @@ func TestReportedLeaderIsUsed(t *testing.T) {
 		expect("after a hint", nodes["n1"])
 
 		sh.forgetLeader(sh.PickReplica())
-		asked := map[*Node]bool{}
+		picked := map[*Node]bool{}
 		for range 3 { // the replicas take turns
 			st := sh.PickReplica()
-			asked[st.Node] = true
+			picked[st.Node] = true
 			sh.forgetLeader(st)
 		}
-		if len(asked) != 3 {
-			t.Errorf("without a leader %d of 3 replicas were asked", len(asked))
+		if len(picked) != 3 {
+			t.Errorf("without a leader %d of 3 replicas were asked", len(picked))
 		}
+
 		report(1, 4, "n3")
 		expect("after another report with the same term", nodes["n3"])
 		nodes["n3"].avoid()
@@ -110,6 +118,7 @@ func TestReportedLeaderIsUsed(t *testing.T) {
 		}
 		(&link{node: nodes["n3"]}).markReceived()
 		expect("after the node has sent something", nodes["n3"])
+
 		for _, n := range nodes {
 			n.avoid()
 		}

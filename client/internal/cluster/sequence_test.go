@@ -11,7 +11,7 @@ import (
 func TestSeqSpaceAcked(t *testing.T) {
 	rng := seeded.Rand(t)
 	s := newSeqSpace()
-	var outstanding []uint64 // in order
+	var outstanding []uint64 // sorted
 	for range 200_000 {
 		if rng.IntN(100) < 55 && !s.full() {
 			outstanding = append(outstanding, s.issue())
@@ -24,6 +24,7 @@ func TestSeqSpaceAcked(t *testing.T) {
 			s.finish(outstanding[i]) // finishing a number twice changes nothing
 			outstanding = append(outstanding[:i], outstanding[i+1:]...)
 		}
+
 		want := s.next - 1
 		if len(outstanding) > 0 {
 			want = outstanding[0] - 1
@@ -35,6 +36,7 @@ func TestSeqSpaceAcked(t *testing.T) {
 			t.Fatalf("full %v with %d numbers", s.full(), s.next-want-1)
 		}
 	}
+
 	s.finish(s.next + 5) // was never issued
 	if s.next <= s.ackedUpTo() {
 		t.Fatal("acked what was not issued")

@@ -20,10 +20,12 @@ func TestStreamIsNotReplaced(t *testing.T) {
 		defer n.close()
 		s := n.senderFor(c)
 		n.Go(s.sendLoop) // close ends it
+
 		if _, err := s.openStream(); err != nil {
 			t.Error(err)
 		}
 		synctest.Wait()
+
 		if s.stream != nil {
 			t.Error("the stream has not ended")
 		}

@@ -23,12 +23,14 @@ func TestTraceOfAttempts(t *testing.T) {
 			time.Sleep(9 * time.Millisecond)
 			tr.addAttempt(left, h)
 		}
+
 		attempt(nil)
 		attempt(new(kvdpb.ResponseHeader))
 		attempt(&kvdpb.ResponseHeader{Shard: 3, Took: &kvdpb.Took{Node: 8000, Log: 1000, Followers: 5000, Entry: 7, Follower: "n2", FollowerAt: "disk"}})
 		time.Sleep(time.Millisecond)
 		tr.addAbandoned(false)
 		tr.finish(errors.New("gone"))
+
 		var parts []string
 		var sum time.Duration
 		for _, p := range trace.Parts {

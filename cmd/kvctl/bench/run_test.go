@@ -104,6 +104,7 @@ func TestClosedLoopMeasuresServiceTime(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if res.Ops != 4000 || res.OpsPerSecond != 400 || m.maxActiveCalls.Load() != 4 {
 			t.Errorf("ops %d, %g/s, at once %d: want 4000, 400/s, 4", res.Ops, res.OpsPerSecond, m.maxActiveCalls.Load())
 		}
@@ -151,6 +152,7 @@ func TestOpenLoopCountsFromIntendedStart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		// About 100 operations waited, half of them more than half a second.
 		if res.Latency.P90 < 500_000 || res.Latency.P50 > 2000 {
 			t.Errorf("latency %+v: the standstill is hidden", res.Latency)
@@ -222,6 +224,7 @@ func TestValidate(t *testing.T) {
 			t.Errorf("%+v passed", cfg)
 		}
 	}
+
 	if err := (Config{Operation: Put, ValueSize: NoValue, KeySize: 7, Prefix: "key/", Keys: 1000}).Validate(); err != nil {
 		t.Error(err)
 	}
@@ -263,12 +266,14 @@ func TestZipfShape(t *testing.T) {
 			}
 		}
 	}
+
 	z := newZipfRanks(n)
 	rng := rand.New(rand.NewPCG(1, 2))
 	counts := make([]int, n)
 	for range draws {
 		counts[z.rank(rng.Float64())]++
 	}
+
 	// The hottest key has 1/zeta of the draws; a hundredth of the keys has
 	// about half of them.
 	want := draws / z.zeta
@@ -327,6 +332,7 @@ func TestTxnKeys(t *testing.T) {
 			}
 		}
 	}
+
 	cfg := Config{Operation: Txn, Keys: 100, TxnKeys: 6, TxnShards: 6, ShardOf: shardOf}.withDefaults()
 	w := &worker{benchRun: &benchRun{cfg: cfg, keys: newKeySet("k", 16, 100), chooser: newChooser(Uniform, 100)}, rng: rand.New(rand.NewPCG(1, 1))}
 	if _, err := w.txnKeys(1); err == nil {

@@ -46,11 +46,13 @@ func (s *lockSession) Lock(ctx context.Context, name string, held func()) error 
 	}
 	lock := s.locks[name]
 	s.mu.Unlock()
+
 	select {
 	case lock <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	time.Sleep(s.delay)
 	held()
 	time.Sleep(s.delay)
@@ -82,6 +84,7 @@ func TestLocks(t *testing.T) {
 			if err != nil || res.Errors != 0 || l.open.Load() != 0 {
 				t.Fatalf("%+v, %v, %d sessions left open", res, err, l.open.Load())
 			}
+
 			if len(l.locks) != c.names || res.Ops < c.ops || res.Ops > c.ops+4 {
 				t.Errorf("%s: %d operations on %d locks, want %d on %d", c.operation, res.Ops, len(l.locks), c.ops, c.names)
 			}

@@ -68,6 +68,7 @@ func startEcho(t *testing.T) *echoServer {
 		User:            func(context.Context) string { return "user" },
 		Status:          func(err error) error { return status.Error(codes.ResourceExhausted, err.Error()) },
 	}}
+
 	server := grpc.NewServer(s.ServerOptions()...)
 	s.Registrar(server).RegisterService(&grpc.ServiceDesc{ServiceName: "test.Echo", Methods: []grpc.MethodDesc{{
 		MethodName: "Echo",
@@ -86,6 +87,7 @@ func startEcho(t *testing.T) *echoServer {
 	}}}, nil)
 	go server.Serve(s)
 	t.Cleanup(server.Stop)
+
 	var err error
 	s.client, err = grpc.NewClient("passthrough:echo", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(minWindowBytes),
@@ -119,9 +121,12 @@ func FuzzEcho(f *testing.F) {
 	for _, size := range []uint32{0, 1, memory.FreeBytes, chunkBytes, 2*chunkBytes - 4, 2 * chunkBytes, mib} {
 		f.Add(size)
 	}
+
 	f.Fuzz(func(t *testing.T, size uint32) {
 		synctest.Test(t, func(t *testing.T) {
-			s, want, got := startEcho(t), make([]byte, size%(mib+1)), new(wrapperspb.BytesValue)
+			s := startEcho(t)
+			want := make([]byte, size%(mib+1))
+			got := new(wrapperspb.BytesValue)
 			rand.NewChaCha8([32]byte{}).Read(want)
 			if err := s.client.Invoke(t.Context(), echoMethod, wrapperspb.Bytes(want), got); err != nil {
 				t.Fatal(err)
@@ -129,6 +134,7 @@ func FuzzEcho(f *testing.F) {
 			if !bytes.Equal(got.Value, want) {
 				t.Errorf("got %d bytes that differ from the %d sent", len(got.Value), len(want))
 			}
+
 			synctest.Wait()
 			if used := s.Requests.Used() + s.Responses.Used(); used != 0 {
 				t.Errorf("got %d bytes charged, want 0", used)
@@ -148,6 +154,7 @@ func TestWaitingRequestStaysAtClient(t *testing.T) {
 		if got := s.receivedBytes.Load(); got > 2*minWindowBytes {
 			t.Errorf("the server received %d bytes without memory for them, want about %d", got, minWindowBytes)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		if err := s.send(ctx, t, memory.SmallBytes/2).RecvMsg(resp); err != nil {
@@ -156,6 +163,7 @@ func TestWaitingRequestStaysAtClient(t *testing.T) {
 		if err := s.send(ctx, t, mib).RecvMsg(resp); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("at the deadline: got %v, want ResourceExhausted", err)
 		}
+
 		full.Release()
 		if err := waiting.RecvMsg(resp); err != nil {
 			t.Errorf("after the wait: %v", err)
@@ -175,11 +183,13 @@ func TestUnreadResponseIsCharged(t *testing.T) {
 		if got := s.Responses.Used() / mib; got != 6 {
 			t.Errorf("unread responses are charged %d MiB, want 6", got)
 		}
+
 		cancel()
 		synctest.Wait()
 		if got := s.Responses.Used() / mib; got != 3 {
 			t.Errorf("after canceling half: got %d MiB, want 3", got)
 		}
+
 		ctx, cancel = context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		other := s.Responses.For("other")
@@ -222,10 +232,12 @@ func TestUnreadFreeMessagesAreCharged(t *testing.T) {
 			synctest.Wait()
 			return rpc
 		}
+
 		flood()
 		if got := s.Responses.Used(); got < clientQueueBytes {
 			t.Errorf("an unread stream is charged %d bytes, want at least %d", got, clientQueueBytes)
 		}
+
 		for range 100 {
 			flood()
 		}
@@ -234,6 +246,7 @@ func TestUnreadFreeMessagesAreCharged(t *testing.T) {
 		if got := s.Responses.Used() - before; got > 2*groupBytes {
 			t.Errorf("without memory, a stream queued %d bytes, want at most %d", got, 2*groupBytes)
 		}
+
 		for range 1000 {
 			if err := reader.RecvMsg(new(wrapperspb.BytesValue)); err != nil {
 				t.Fatal(err)
@@ -242,6 +255,7 @@ func TestUnreadFreeMessagesAreCharged(t *testing.T) {
 		if got := time.Since(began); got != 0 {
 			t.Errorf("the reader waited for %v, want no delay", got)
 		}
+
 		time.Sleep(5 * time.Second)
 		if got := s.Responses.Budget().Used(); got != 0 {
 			t.Errorf("got %d bytes in use after the stall, want 0", got)
@@ -257,6 +271,7 @@ func TestUnaryBurstIsBounded(t *testing.T) {
 		full := s.Streams.For("other")
 		s.send(t.Context(), t, 1)
 		full.ForceResize(limit)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		want := limit/freeUnaryDivisor/unaryBytes + guaranteedUnary
 		for range want + 10 {
@@ -270,6 +285,7 @@ func TestUnaryBurstIsBounded(t *testing.T) {
 		if got := int(s.runningUnary.Load()); got != want {
 			t.Errorf("got %d running RPCs, want %d", got, want)
 		}
+
 		cancel()
 		synctest.Wait()
 		if err := s.send(t.Context(), t, 1).RecvMsg(new(wrapperspb.BytesValue)); err != nil {

@@ -29,7 +29,7 @@ func TestNoBackup(t *testing.T) {
 	}
 }
 
-// TestRestoreIntoPrefix: with --into, keys keep their names below their old folder.
+// TestRestoreIntoPrefix: with --into, keys keep their names relative to their old directory.
 func TestRestoreIntoPrefix(t *testing.T) {
 	for _, c := range []struct{ prefix, into, key, want string }{
 		{"users/", "", "users/1", "users/1"},
@@ -71,11 +71,11 @@ func (f *forgetfulNode) HoldHistory(context.Context, *kvdpb.HoldHistoryRequest) 
 }
 
 func (f *forgetfulNode) Range(*kvdpb.RangeRequest, grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
-	why, reason := "all that there is to read here", kvdpb.Reason_REASON_REFUSED
+	msg, reason := "all that there is to read here", kvdpb.Reason_REASON_REFUSED
 	if !f.historyHeld.Load() {
-		why, reason = "the history was compacted", kvdpb.Reason_REASON_COMPACTED
+		msg, reason = "the history was compacted", kvdpb.Reason_REASON_COMPACTED
 	}
-	st, err := status.New(codes.FailedPrecondition, why).WithDetails(&kvdpb.Error{Reason: reason, Course: kvdpb.Course_COURSE_FINAL, Message: why})
+	st, err := status.New(codes.FailedPrecondition, msg).WithDetails(&kvdpb.Error{Reason: reason, Course: kvdpb.Course_COURSE_FINAL, Message: msg})
 	if err != nil {
 		return err
 	}

@@ -30,11 +30,12 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 	if got := internalkeys.Counter(required.Value); got != 8 {
 		t.Fatalf("got counter %d after item 7, want 8", got)
 	}
+
 	tests := []struct {
 		name              string
 		flags             prefixFlags
-		oldKey, oldValue  string // in the backup
-		key, before, want string // in the cluster; an empty value is a missing key
+		oldKey, oldValue  string // the backup's contents
+		key, before, want string // the cluster's contents; an empty value is a missing key
 	}{
 		{"lower counter", prefixFlags{prefix: queue}, queue + "\x00c", counter(1), queue + "\x00c", counter(2), counter(2)},
 		{"higher counter", prefixFlags{prefix: queue, onlyMissing: true}, queue + "\x00c", counter(3), queue + "\x00c", counter(2), counter(3)},
@@ -51,6 +52,7 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 		{"cursor", prefixFlags{prefix: "{consul/"}, "{consul/dc1}amirror", "v", "{consul/dc1}amirror", "", ""},
 		{"compaction", prefixFlags{prefix: "{etcd/"}, "{etcd/a}" + kvdpb.SpaceCompactedKey, "1", "{etcd/a}" + kvdpb.SpaceCompactedKey, "2", "2"},
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		cluster := sim.Start(t, sim.Config{Nodes: 1, Shards: 1})
 		defer cluster.Close()
@@ -60,6 +62,7 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, test := range tests {
 			opts := []client.PutOption{client.WithLease(lease)}
 			if test.key == meta {
@@ -70,6 +73,7 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			backup := func(yield func(*line.KeyVersion, error) bool) {
 				yield(&line.KeyVersion{Key: test.oldKey, Value: []byte(test.oldValue)}, nil)
 			}
@@ -78,6 +82,7 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 			if err := restorePrefix(ctx, app, c, &test.flags, 1, "", backup); err != nil {
 				t.Fatalf("%s: %v", test.name, err)
 			}
+
 			got, err := c.Get(ctx, test.key)
 			if err != nil && !errors.Is(err, client.ErrNotFound) {
 				t.Fatal(err)

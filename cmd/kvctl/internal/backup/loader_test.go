@@ -28,6 +28,7 @@ func TestImportAcceptsLongValues(t *testing.T) {
 		if err := l.checkSize(entry); !errors.Is(err, c.want) {
 			t.Errorf("%s with %d bytes, leased %t: %v, want %v", c.key, c.size, c.leased, err, c.want)
 		}
+
 		l.flags.withLeased = true
 		if c.leased && !errors.Is(l.checkSize(entry), client.ErrValueTooLarge) {
 			t.Errorf("%s with %d bytes is refused only when it is written", c.key, c.size)

@@ -85,6 +85,7 @@ func TestImportSurvivesOutage(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.Crash("n2")
 		c.Crash("n3")
 		var stderr strings.Builder
@@ -92,6 +93,7 @@ func TestImportSurvivesOutage(t *testing.T) {
 		imported := make(chan error)
 		go func() { imported <- importFile(t.Context(), a, cl, "-", file, new(importFlags)) }()
 		time.Sleep(5 * time.Minute)
+
 		c.StartNode("n2")
 		if err := <-imported; err != nil {
 			t.Errorf("import after an outage: %v", err)

@@ -6,14 +6,15 @@ import (
 	"time"
 )
 
-// TestParsePastTime: times are parsed in the time zone of this machine, and ambiguous ones are rejected.
+// TestParsePastTime: times are parsed in the time zone of this host, and ambiguous ones are rejected.
 func TestParsePastTime(t *testing.T) {
-	own := time.Local //nolint:gosmopolitan // the user's own zone
-	defer func() { time.Local = own }()
+	savedZone := time.Local //nolint:gosmopolitan // the user's own zone
+	defer func() { time.Local = savedZone }()
+
 	now := time.Date(2026, 12, 20, 15, 0, 0, 0, time.UTC)
 	for _, c := range []struct {
 		zone, text string
-		want       string // in UTC, or a part of the error
+		want       string // the time in UTC, or a substring of the error
 	}{
 		{"Europe/Berlin", "5m", "2026-12-20T14:55:00Z"},
 		{"Europe/Berlin", "2d", "2026-12-18T15:00:00Z"},
@@ -39,9 +40,10 @@ func TestParsePastTime(t *testing.T) {
 			zone = time.UTC // as package time has it at its start
 		}
 		time.Local = zone //nolint:gosmopolitan // see above
-		at, err := parsePastTime(c.text, now)
-		if (err != nil && !strings.Contains(err.Error(), c.want)) || (err == nil && at.UTC().Format(time.RFC3339Nano) != c.want) {
-			t.Errorf("TZ=%s, %s: %v, %v, want %s", c.zone, c.text, at.UTC(), err, c.want)
+
+		got, err := parsePastTime(c.text, now)
+		if (err != nil && !strings.Contains(err.Error(), c.want)) || (err == nil && got.UTC().Format(time.RFC3339Nano) != c.want) {
+			t.Errorf("TZ=%s, %s: %v, %v, want %s", c.zone, c.text, got.UTC(), err, c.want)
 		}
 	}
 }

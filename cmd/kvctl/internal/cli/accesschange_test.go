@@ -12,24 +12,25 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestChangesNameStaleNodes: the result of a change lists the nodes that still apply the old rights, in text and JSON. A new
-// token is the only output on stdout.
+// TestChangesNameStaleNodes: the result of a change lists the nodes that still apply the old permissions, in text and
+// JSON. A new token is the only output on stdout.
 func TestChangesNameStaleNodes(t *testing.T) {
-	made := client.AccessChanged{
+	changed := client.AccessChanged{
 		Nodes: []string{"n1", "n2"}, Notes: []string{"2 locks end in 10 s"},
 		Late: []client.LaggingNode{{Node: "n3", Why: "it does not answer"}, {Node: "n4", Why: "it does not answer", Shards: []uint32{3, 5}}},
 	}
-	printed := func(output string, made client.AccessChanged) (stdout, stderr string) {
+	printed := func(output string, changed client.AccessChanged) (stdout, stderr string) {
 		t.Helper()
 		var out, failure bytes.Buffer
 		a := &App{Stdout: bufio.NewWriter(&out), Stderr: &failure, Output: output}
-		if err := a.printChanged(AccessChange{User: "cart"}, "cart is disabled", made); err != nil {
+		if err := a.printChanged(AccessChange{User: "cart"}, "cart is disabled", changed); err != nil {
 			t.Fatal(err)
 		}
 		a.Stdout.Flush()
 		return out.String(), failure.String()
 	}
-	stdout, stderr := printed(OutputText, made)
+
+	stdout, stderr := printed(OutputText, changed)
 	if stdout != "cart is disabled: applied on n1 and n2\n" {
 		t.Errorf("stdout is %q", stdout)
 	}
@@ -42,16 +43,18 @@ func TestChangesNameStaleNodes(t *testing.T) {
 			t.Errorf("stderr %q does not say %q", stderr, want)
 		}
 	}
+
 	const asJSON = `{"user":"cart","late":[{"node":"n3","why":"it does not answer","shards":[]},` +
 		`{"node":"n4","why":"it does not answer","shards":[3,5]}],"notes":["2 locks end in 10 s"]}` + "\n"
-	if stdout, stderr := printed(OutputJSON, made); stdout != asJSON || stderr != "" {
+	if stdout, stderr := printed(OutputJSON, changed); stdout != asJSON || stderr != "" {
 		t.Errorf("JSON is %q, and stderr %q", stdout, stderr)
 	}
-	made = client.AccessChanged{Token: "kvd_x", Nodes: []string{"n1"}}
-	if stdout, stderr := printed(OutputText, made); stdout != "kvd_x\n" || stderr != "" {
+
+	changed = client.AccessChanged{Token: "kvd_x", Nodes: []string{"n1"}}
+	if stdout, stderr := printed(OutputText, changed); stdout != "kvd_x\n" || stderr != "" {
 		t.Errorf("a new token: %q, and stderr %q", stdout, stderr)
 	}
-	if stdout, _ := printed(OutputJSON, made); stdout != `{"user":"cart","token":"kvd_x"}`+"\n" {
+	if stdout, _ := printed(OutputJSON, changed); stdout != `{"user":"cart","token":"kvd_x"}`+"\n" {
 		t.Errorf("a new token as JSON: %q", stdout)
 	}
 }
@@ -67,13 +70,14 @@ func TestTokenInReadableFile(t *testing.T) {
 		if err := file.Chmod(mode); err != nil {
 			t.Fatal(err)
 		}
-		var said bytes.Buffer
-		a := &App{Stdout: bufio.NewWriter(file), RawStdout: file, Stderr: &said, Output: OutputText}
+
+		var stderr bytes.Buffer
+		a := &App{Stdout: bufio.NewWriter(file), RawStdout: file, Stderr: &stderr, Output: OutputText}
 		if err := a.printChanged(AccessChange{}, "", client.AccessChanged{Token: "kvd_x"}); err != nil {
 			t.Fatal(err)
 		}
-		if got := strings.Contains(said.String(), "readable by other users"); got != warns {
-			t.Errorf("mode %v: stderr %q", mode, said.String())
+		if got := strings.Contains(stderr.String(), "readable by other users"); got != warns {
+			t.Errorf("mode %v: stderr %q", mode, stderr.String())
 		}
 	}
 }

@@ -17,6 +17,7 @@ func TestColor(t *testing.T) {
 	colored := strings.NewReplacer(
 		"active", "\x1b[32mactive\x1b[0m", "unreachable", "\x1b[31munreachable\x1b[0m", "warning", "\x1b[33mwarning\x1b[0m",
 	).Replace(plain)
+
 	for name, c := range map[string]struct {
 		terminal bool
 		env      map[string]string
@@ -38,6 +39,7 @@ func TestColor(t *testing.T) {
 		if err := errors.Join(err, a.Stdout.Flush()); err != nil {
 			t.Fatal(err)
 		}
+
 		if got := out.String(); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}

@@ -29,9 +29,10 @@ func TestAdviceForErrors(t *testing.T) {
 			t.Errorf("%v: advice is %q", c.err, got)
 		}
 	}
+
 	full := &fs.PathError{Op: "write", Path: "f", Err: syscall.ENOSPC}
-	for command, goesOn := range map[string]bool{"kvctl backup create": true, "kvctl export": false} {
-		if got := program.Advice(command, full); !strings.Contains(got, "free up disk space") || strings.Contains(got, "backup") != goesOn {
+	for command, resumable := range map[string]bool{"kvctl backup create": true, "kvctl export": false} {
+		if got := program.Advice(command, full); !strings.Contains(got, "free up disk space") || strings.Contains(got, "backup") != resumable {
 			t.Errorf("%s on a full disk: advice is %q", command, got)
 		}
 	}

@@ -25,11 +25,13 @@ type testHome struct {
 func newHome(t *testing.T) *testHome {
 	t.Helper()
 	h := &testHome{t: t, dir: t.TempDir()}
-	made, err := ca.New(time.Now())
+	authority, err := ca.New(time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
-	h.ca, h.token, h.otherToken = h.save("ca.crt", made.TrustedPEM()), h.save("token", []byte("kvd_a")), h.save("other", []byte("kvd_b"))
+	h.ca = h.save("ca.crt", authority.TrustedPEM())
+	h.token = h.save("token", []byte("kvd_a"))
+	h.otherToken = h.save("other", []byte("kvd_b"))
 	return h
 }
 
@@ -84,9 +86,10 @@ func TestTargetPrecedence(t *testing.T) {
 	h := newHome(t)
 	h.mustRun("context", "add", "prod", "--endpoints", "p1,p2:7500", "--ca", h.ca, "--token-file", h.token)
 	h.mustRun("context", "add", "dev", "--endpoints", "d1")
+
 	for _, c := range []struct {
 		env, args string
-		want      string // endpoints, CA or folder, token, token file
+		want      string // endpoints, CA or TLS directory, token, token file
 	}{
 		{"", "", "p1:7400,p2:7500 CA  TOKEN"},
 		{"", "--endpoints p3", "p3:7400 CA  TOKEN"},
@@ -108,13 +111,14 @@ func TestTargetPrecedence(t *testing.T) {
 		{"", "--context= --endpoints=", "127.0.0.1:7400   "},
 		{"KVCTL_ENDPOINTS=e1", "--endpoints=", "e1:7400 CA  TOKEN"},
 	} {
-		place := strings.NewReplacer("CA", h.ca, "TOKEN", h.token, "OTHER", h.otherToken)
-		cfg, err := h.clientConfig(strings.Fields(strings.ReplaceAll(c.env, "OTHER", h.otherToken)), strings.Fields(place.Replace(c.args))...)
+		expand := strings.NewReplacer("CA", h.ca, "TOKEN", h.token, "OTHER", h.otherToken)
+		cfg, err := h.clientConfig(strings.Fields(strings.ReplaceAll(c.env, "OTHER", h.otherToken)), strings.Fields(expand.Replace(c.args))...)
 		got := strings.Join([]string{strings.Join(cfg.Endpoints, ","), cfg.TLSDir, cfg.Token, cfg.TokenFile}, " ")
-		if want := place.Replace(c.want); err != nil || got != want {
+		if want := expand.Replace(c.want); err != nil || got != want {
 			t.Errorf("%s kvctl %s: %q, %v, want %q", c.env, c.args, got, err, want)
 		}
 	}
+
 	for _, c := range [][2]string{{"", "--ca a --tls-dir b"}, {"KVCTL_CA=a KVCTL_TLS_DIR=b", ""}, {"", "--context nosuch"}, {"KVCTL_CONTEXT=nosuch", ""},
 		{`KVCTL_ENDPOINTS="e1"`, ""}, {"KVCTL_TOKEN='kvd_e'", ""}, {`KVCTL_CONFIG="other.yaml"`, ""}} {
 		if cfg, err := h.clientConfig(strings.Fields(c[0]), strings.Fields(c[1])...); err == nil {
@@ -153,6 +157,7 @@ func TestContexts(t *testing.T) {
 		t.Error(got)
 	}
 	h.mustRun("context", "add", "dev", "--endpoints", "d1", "--token-file", h.token)
+
 	for _, c := range []struct {
 		args   string
 		status int
@@ -172,6 +177,7 @@ func TestContexts(t *testing.T) {
 			t.Errorf("kvctl %s: status %d, %s, want %d and %q", c.args, status, stderr, c.status, c.want)
 		}
 	}
+
 	h.mustRun("context", "use", "dev")
 	got := h.mustRun("context", "show", "-o", "json")
 	if got != `{"contexts":[{"name":"dev","current":true,"endpoints":["d1:7400"],"token_file":"`+h.token+`"}]}`+"\n" {
@@ -180,6 +186,7 @@ func TestContexts(t *testing.T) {
 	if _, _, stderr := h.run([]string{"KVCTL_ENDPOINTS=e1"}, "context", "use", "prod"); !strings.Contains(stderr, "KVCTL_ENDPOINTS is set") {
 		t.Error(stderr)
 	}
+
 	h.mustRun("context", "remove", "prod")
 	if got := h.mustRun("context", "list"); strings.Contains(got, "prod") || strings.Contains(got, "*") || !strings.Contains(got, "dev") {
 		t.Error(got)
@@ -196,6 +203,7 @@ func TestUnreadableContexts(t *testing.T) {
 	if err := os.MkdirAll(filepath.Join(h.dir, ".config/kvctl/config.yaml"), 0o700); err != nil { // root can read all files
 		t.Fatal(err)
 	}
+
 	if cfg, err := h.clientConfig(nil, "--endpoints", "p1"); err != nil || cfg.Endpoints[0] != "p1:7400" {
 		t.Errorf("%+v, %v", cfg, err)
 	}
@@ -204,6 +212,7 @@ func TestUnreadableContexts(t *testing.T) {
 			t.Errorf("%s: status %d, %s", args, status, stderr)
 		}
 	}
+
 	f := targetFlags{contextsReadErr: errors.New("permission denied")}
 	if err := f.explainLogin(client.ErrUnauthenticated); !errors.Is(err, client.ErrUnauthenticated) || !strings.Contains(err.Error(), "permission denied") {
 		t.Error(err)

@@ -17,18 +17,20 @@ func TestTerminalShowsControlCharacters(t *testing.T) {
 		{"\u05e9\u05dc\u05d5\u05dd", "\u05e9\u05dc\u05d5\u05dd"},
 		{"a\rb\x00\x7f", `a\rb\x00\x7f`},
 	} {
-		var whole, parts bytes.Buffer
-		if n, err := (&escapingWriter{w: &whole}).Write([]byte(c.stored)); n != len(c.stored) || err != nil {
+		var oneWrite, bytewise bytes.Buffer
+		if n, err := (&escapingWriter{w: &oneWrite}).Write([]byte(c.stored)); n != len(c.stored) || err != nil {
 			t.Errorf("%q: wrote %d, %v", c.stored, n, err)
 		}
-		w := &escapingWriter{w: &parts}
+
+		w := &escapingWriter{w: &bytewise}
 		for i := range len(c.stored) {
 			if _, err := w.Write([]byte(c.stored[i : i+1])); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if whole.String() != c.shown || parts.String() != c.shown {
-			t.Errorf("%q is shown as %q, and byte by byte as %q; want %q", c.stored, whole.String(), parts.String(), c.shown)
+
+		if oneWrite.String() != c.shown || bytewise.String() != c.shown {
+			t.Errorf("%q is shown as %q, and byte by byte as %q; want %q", c.stored, oneWrite.String(), bytewise.String(), c.shown)
 		}
 	}
 }

@@ -16,20 +16,21 @@ import (
 // immediately.
 func TestHealthWait(t *testing.T) {
 	t.Parallel()
-	var said strings.Builder
-	a := &cli.App{Stderr: &said}
-	answers := []client.Health{{Problems: []string{"node n3 is unreachable"}}, {Problems: []string{"node n3 is unreachable"}}, {Healthy: true}}
-	asked := 0
+	var stderr strings.Builder
+	a := &cli.App{Stderr: &stderr}
+	responses := []client.Health{{Problems: []string{"node n3 is unreachable"}}, {Problems: []string{"node n3 is unreachable"}}, {Healthy: true}}
+	polls := 0
 	h, err := awaitHealth(t.Context(), a, time.Minute, func(context.Context) (client.Health, error) {
-		asked++
-		if asked == 1 {
+		polls++
+		if polls == 1 {
 			return client.Health{}, client.ErrUnavailable
 		}
-		return answers[asked-2], nil
+		return responses[polls-2], nil
 	})
-	if err != nil || !h.Healthy || asked != 4 || strings.Count(said.String(), "waiting: node n3 is unreachable\n") != 1 {
-		t.Errorf("%+v, %v after %d questions; it said %q", h, err, asked, said.String())
+	if err != nil || !h.Healthy || polls != 4 || strings.Count(stderr.String(), "waiting: node n3 is unreachable\n") != 1 {
+		t.Errorf("%+v, %v after %d questions; it said %q", h, err, polls, stderr.String())
 	}
+
 	if _, err := awaitHealth(t.Context(), a, time.Minute, func(context.Context) (client.Health, error) {
 		return client.Health{}, client.ErrDenied
 	}); !errors.Is(err, client.ErrDenied) {
@@ -43,6 +44,7 @@ func TestHealthWait(t *testing.T) {
 			t.Errorf("%q: status %d, stdout %q, stderr %q", limit, status, out, errs)
 		}
 	}
+
 	if status, _, errs := f.kvctl(t.Context(), "check", "health", "--wait", "60s"); status != cli.ExitUsage || !strings.Contains(errs, "use --wait=60s") {
 		t.Errorf("status %d, stderr %q", status, errs)
 	}

@@ -61,6 +61,7 @@ func TestPrepareChangesMembers(t *testing.T) {
 				return len(f.requestedStates) > 0 && slices.Contains(strings.FieldsFunc(f.requestedStates[0], isListSeparator), n.Node)
 			})
 		}
+
 		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
 		if err != nil {
 			t.Fatal(err)

@@ -29,24 +29,25 @@ type fakeCluster struct {
 	addr             string
 	nodeStatus       *kvdpb.NodeStatusResponse // what nodes say of themselves; nil: nothing
 	members          []*kvdpb.Member           // replicas of the shard
-	unresponsive     bool                      // it takes changes of shards, and does not answer
-	dies             bool                      // when it takes a change of shards
+	unresponsive     bool                      // SetShards never responds
+	dies             bool                      // SetShards stops the server
 	stop             func()
 	registerServices func(*grpc.Server) // registers other services; nil: there are none
 
 	leaders  []*kvdpb.ShardLeader
 	survivor survivor
 
-	mu                sync.Mutex // guards what follows; answers are copies of it
-	levels            []uint32   // of the cluster, then of n1, n2, ...
+	mu sync.Mutex // guards the fields below; responses contain copies
+	// the cluster's feature level, followed by the levels of n1, n2, ...
+	levels            []uint32
 	state             *kvdpb.ClusterState
 	requestedStates   []string
 	policies          []*kvdpb.SetPolicyRequest
 	shards            []*kvdpb.Shard // nil: shard 1 alone
-	owners            []uint32       // shards that have the slots by turns; nil: shard 1
+	owners            []uint32       // slots are assigned to these shards round-robin; nil: shard 1
 	setShardsRequests []*kvdpb.SetShardsRequest
-	rejectionReason   string          // why wishes are refused; empty: they are not
-	rejectsOnce       bool            // it refuses once
+	rejectionReason   string          // if set, changes are rejected with this reason
+	rejectsOnce       bool            // only the first change is rejected
 	onPollFunc        func(polls int) // called with mu held before each response with the state
 	polls             int             // number of requests for the state
 }
@@ -72,6 +73,7 @@ func (f *fakeCluster) GetMap(context.Context, *kvdpb.GetMapRequest) (*kvdpb.GetM
 			m.Shards, owners = proto.CloneOf(&kvdpb.ClusterMap{Shards: f.shards}).Shards, f.owners
 		}
 	})
+
 	for i, level := range f.levels {
 		if i == 0 {
 			m.FeatureLevel = level
@@ -82,6 +84,7 @@ func (f *fakeCluster) GetMap(context.Context, *kvdpb.GetMapRequest) (*kvdpb.GetM
 	if len(m.Nodes) == 0 {
 		m.Nodes = []*kvdpb.Node{{Id: "n1", ClientAddr: f.addr}}
 	}
+
 	resp := &kvdpb.GetMapResponse{
 		Header:     &kvdpb.ResponseHeader{Revision: 1, Epoch: 1},
 		Map:        m,
@@ -122,10 +125,10 @@ func (f *fakeCluster) SetWish(_ context.Context, req *kvdpb.SetWishRequest) (*kv
 	return proto.CloneOf(&kvdpb.SetWishResponse{Work: f.state.Open}), nil
 }
 
-// rejection returns the error with which a node refuses a request.
-func rejection(why string) error {
-	e := &kvdpb.Error{Reason: kvdpb.Reason_REASON_REFUSED, Course: kvdpb.Course_COURSE_FINAL, Message: why}
-	st, _ := status.New(codes.FailedPrecondition, why).WithDetails(e)
+// rejection returns the error with which a node rejects a request.
+func rejection(msg string) error {
+	e := &kvdpb.Error{Reason: kvdpb.Reason_REASON_REFUSED, Course: kvdpb.Course_COURSE_FINAL, Message: msg}
+	st, _ := status.New(codes.FailedPrecondition, msg).WithDetails(e)
 	return st.Err()
 }
 
@@ -190,11 +193,13 @@ n4    joining      -     2 of 4    0        0 B      now
 	if status, out, _ := f.kvctl(t.Context(), "node", "list"); status != cli.ExitOK || out != table {
 		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s", status, out, table)
 	}
+
 	const first = `{"nodes":[{"id":"n1","state":"in","zone":"a","replicas":5,"leads":2,"bytes":1181116006,"heard_ms":30,"wanted":5,"note":"",` +
 		`"data_replicas":4,"data_wanted":4,"data_leads":1},`
 	if status, out, _ := f.kvctl(t.Context(), "node", "list", "-o", "json"); status != cli.ExitOK || !strings.HasPrefix(out, first) {
 		t.Errorf("status %d, want 0, and it prints\n%s, want\n%s...", status, out, first)
 	}
+
 	const released = `{"id":"n3","state":"silent",`
 	if _, out, _ := f.kvctl(t.Context(), "node", "list", "-o", "json"); !strings.Contains(out, released) {
 		t.Errorf("it prints\n%s, want %s in it", out, released)
@@ -232,6 +237,7 @@ func TestPlanNamesUnreachableNodes(t *testing.T) {
 	if _, out, _ := f.kvctl(t.Context(), "plan", "-o", "json"); out != `{"open":[],"silent":[{"id":"n3","note":"replaced in 6m, on n4"}]}`+"\n" {
 		t.Errorf("in JSON it prints %q", out)
 	}
+
 	ctx, interrupt := context.WithCancel(t.Context())
 	f.onPoll(func(polls int) {
 		switch polls {
@@ -270,6 +276,7 @@ func TestRemoveWaits(t *testing.T) {
 			f.state.Nodes, f.state.Open = slices.Delete(f.state.Nodes, 1, 2), nil
 		}
 	})
+
 	status, out, errs := f.kvctl(t.Context(), "node", "remove", "n2", "--wait")
 	if status != cli.ExitOK || !strings.Contains(out, "n2: removed from the cluster") {
 		t.Errorf("status %d, stdout %q, stderr %q", status, out, errs)
@@ -374,6 +381,7 @@ func TestUpgradeStatus(t *testing.T) {
 	if len(levelFeatures) != level.Newest+1 || slices.Contains(levelFeatures[1:], "") {
 		t.Errorf("levelFeatures describes not all levels from 1 to %d, or too many", level.Newest)
 	}
+
 	for _, c := range []struct {
 		levels []uint32
 		says   string
@@ -392,6 +400,7 @@ func TestUpgradeStatus(t *testing.T) {
 		if status, out, errs := f.kvctl(t.Context(), "upgrade", "status"); status != cli.ExitOK || !strings.Contains(out, c.says) {
 			t.Errorf("%v: status %d, stdout %q, stderr %q", c.levels, status, out, errs)
 		}
+
 		// A node of the previous release does not implement the request.
 		if status, _, errs := f.kvctl(t.Context(), "upgrade", "finish"); status != cli.ExitConditionFailed || !strings.Contains(errs, "upgrade them first") {
 			t.Errorf("finish: status %d, stderr %q", status, errs)

@@ -45,7 +45,7 @@ func TestSetPolicy(t *testing.T) {
 		"policy set --heal-after 1us":       {HealAfterMs: new(uint64(1))}, // too short, but not the default
 		"policy set --heal-after never":     {HealAfterMs: new(uint64(math.MaxUint64))},
 		"policy set --heal-after 0":         {HealAfterMs: new(uint64)},
-		"policy set --replicas 5000000000":  {Replicas: new(uint32(math.MaxInt32))}, // refused, and not 705032704
+		"policy set --replicas 5000000000":  {Replicas: new(uint32(math.MaxInt32))}, // clamped and rejected, not wrapped to 705032704
 		"policy set --replicas 5 --dry-run": {Replicas: new(uint32(5))},
 		"policy set --auto-shards off":      {AutoShards: new(false)},
 		"policy set --join ask":             {AskToJoin: new(true)},
@@ -61,13 +61,14 @@ func TestSetPolicy(t *testing.T) {
 			t.Errorf("%s: status %d, stdout %q, stderr %q, the cluster heard %v", args, status, out, errs, got)
 		}
 	}
-	for args, says := range map[string]string{
+
+	for args, want := range map[string]string{
 		"policy set": "nothing to set", "policy set --heal-after soon": "must be a duration such as 10m, or never",
 		"policy set --auto-shards yes": "must be on or off",
 		"policy set --heal-after -5m":  "must be a duration", "policy set --steps -1": "must not be negative",
 		"policy set --join me": "must be open or ask", "policy sit": "unknown command",
 	} {
-		if status, _, errs := f.kvctl(t.Context(), strings.Fields(args)...); status != cli.ExitUsage || !strings.Contains(errs, says) {
+		if status, _, errs := f.kvctl(t.Context(), strings.Fields(args)...); status != cli.ExitUsage || !strings.Contains(errs, want) {
 			t.Errorf("%s: status %d, stderr %q", args, status, errs)
 		}
 	}

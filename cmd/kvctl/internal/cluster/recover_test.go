@@ -28,7 +28,7 @@ func utf16(t *testing.T, text string) string {
 // TestReadPlan: a plan can be read in all encodings that editors write, and errors name the mistake.
 func TestReadPlan(t *testing.T) {
 	const plan = "{\r\n \"cluster_id\": \"c\",\r\n \"shards\": [{\"id\": 1, \"node\": \"n1\"}]\r\n}\r\n"
-	for _, c := range []struct{ name, text, wrong string }{
+	for _, c := range []struct{ name, text, wantErr string }{
 		{"sound", plan, ""},
 		{"with a byte-order mark", "\ufeff" + plan, ""},
 		{"UTF-16", utf16(t, plan), ""},
@@ -46,12 +46,13 @@ func TestReadPlan(t *testing.T) {
 			if err := os.WriteFile(file, []byte(c.text), 0o600); err != nil {
 				t.Fatal(err)
 			}
+
 			got, err := readPlan(new(cli.App), file)
 			switch {
-			case c.wrong == "" && (err != nil || got.ClusterID != "c" || len(got.Shards) != 1 || got.Shards[0].Node != "n1"):
+			case c.wantErr == "" && (err != nil || got.ClusterID != "c" || len(got.Shards) != 1 || got.Shards[0].Node != "n1"):
 				t.Errorf("got %+v, %v", got, err)
-			case c.wrong != "" && (program.ExitStatus(err) != cli.ExitUsage || !strings.Contains(err.Error(), c.wrong)):
-				t.Errorf("got %+v, %v; want %q", got, err, c.wrong)
+			case c.wantErr != "" && (program.ExitStatus(err) != cli.ExitUsage || !strings.Contains(err.Error(), c.wantErr)):
+				t.Errorf("got %+v, %v; want %q", got, err, c.wantErr)
 			}
 		})
 	}

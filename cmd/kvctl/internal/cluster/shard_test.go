@@ -22,14 +22,16 @@ func (f *fakeCluster) SetShards(ctx context.Context, req *kvdpb.SetShardsRequest
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if why := f.rejectionReason; why != "" {
+	if reason := f.rejectionReason; reason != "" {
 		if f.rejectsOnce {
 			f.rejectionReason = ""
 		}
-		return nil, rejection(why)
+		return nil, rejection(reason)
 	}
+
 	f.setShardsRequests = append(f.setShardsRequests, req)
 	resp := &kvdpb.SetShardsResponse{Work: f.state.Open}
 	for i := range req.Add {
@@ -66,6 +68,7 @@ func TestShardAdd(t *testing.T) {
 			f.owners = []uint32{1, 2, 5, 6}
 		}
 	})
+
 	status, out, errs := f.kvctl(t.Context(), "shard", "add", "--count", "2", "--wait")
 	if status != cli.ExitOK || out != "shards 5 6: added and rebalanced\n" || f.polls != 4 {
 		t.Errorf("status %d after %d polls, stdout %q, stderr %q", status, f.polls, out, errs)
@@ -150,9 +153,9 @@ func TestRemovedShardStillGetsSlots(t *testing.T) {
 func TestMergedMoveIsNotDone(t *testing.T) {
 	var out strings.Builder
 	p := cli.NewProgress(&out)
-	one := client.Move{Shard: 1, ToShard: 5, Slots: 10, Doing: "waits", Why: "other slots move first"}
-	two := client.Move{Shard: 2, ToShard: 5, Slots: 20, Doing: "waits", Why: "other slots move first"}
-	for _, open := range [][]client.Move{{one}, {one, two}, {one, two}, {two}, nil} {
+	first := client.Move{Shard: 1, ToShard: 5, Slots: 10, Doing: "waits", Why: "other slots move first"}
+	second := client.Move{Shard: 2, ToShard: 5, Slots: 20, Doing: "waits", Why: "other slots move first"}
+	for _, open := range [][]client.Move{{first}, {first, second}, {first, second}, {second}, nil} {
 		p.Show(moveLines(open))
 	}
 	const want = `10 slots  shard 1 -> shard 5  waiting: other slots move first
@@ -189,6 +192,7 @@ func TestShardChanges(t *testing.T) {
 		if got.Request == 0 {
 			t.Errorf("%s: the request has no number, and would be done twice if it is sent again", args)
 		}
+
 		got.Header, got.Request = nil, 0
 		if status != cli.ExitOK || !proto.Equal(got, c.want) || !strings.Contains(out, c.says) {
 			t.Errorf("%s: status %d, stdout %q, stderr %q, the cluster heard %v", args, status, out, errs, got)
@@ -314,6 +318,7 @@ func TestShardList(t *testing.T) {
 5      joining  0 -> 1730     0.00%   0     0 B   -
 6      joining  0 -> 1000     0.00%   0     0 B   -
 `
+
 	status, out, errs := f.kvctl(t.Context(), "shard", "list", "--timeout", "1s")
 	lines := strings.Split(out, "\n")
 	for i := range lines {
@@ -322,13 +327,14 @@ func TestShardList(t *testing.T) {
 	if status != cli.ExitOK || !slices.Equal(lines, strings.Split(table, "\n")) {
 		t.Errorf("status %d, stderr %q, it prints\n%s, want\n%s", status, errs, out, table)
 	}
+
 	const first = `{"shards":[{"id":1,"state":"in","slots":8192,"wanted":6827,"share":0.5,"keys":0,"bytes":0,"leader":"","replicas":[],"copies":[]},`
 	if _, out, _ := f.kvctl(t.Context(), "shard", "list", "-o", "json", "--timeout", "1s"); !strings.HasPrefix(out, first) {
 		t.Errorf("it prints\n%s, want\n%s...", out, first)
 	}
 }
 
-// TestPlanOfSlots: plan lists moves of slots next to those of replicas, with the time that all slots will take.
+// TestPlanOfSlots: plan lists slot moves alongside replica moves, with the time that all slots will take.
 func TestPlanOfSlots(t *testing.T) {
 	f := startGrowingCluster(t)
 	const lines = `1365 slots  shard 1 -> shard 5  copying 100.0 MiB of 200.0 MiB, 10.0 MiB/s, 10s left

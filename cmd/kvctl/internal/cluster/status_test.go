@@ -42,6 +42,7 @@ func TestCallWarnings(t *testing.T) {
 			},
 		},
 	})
+
 	const failed = "warning: shard 1, now led by n1: 7 requests failed in the last 10 seconds"
 	const slow = "warning: shard 1, now led by n1: the slowest request in the last 10 seconds took 3.1s"
 	for _, test := range []struct {

@@ -90,6 +90,7 @@ func TestFinishWithOldNode(t *testing.T) {
 				mixed.nodes = append(mixed.nodes, self)
 			}
 			mixed.mu.Unlock()
+
 			for _, node := range mixed.nodes {
 				if strings.HasSuffix(c.flags, node.Id) {
 					continue
@@ -100,6 +101,7 @@ func TestFinishWithOldNode(t *testing.T) {
 					t.Errorf("through %s: status %d, %q, want %d and %q", node.Id, status, out+errs, c.status, c.says)
 				}
 			}
+
 			mixed.mu.Lock()
 			defer mixed.mu.Unlock()
 			if mixed.level != c.wantLevel {

@@ -9,12 +9,12 @@ import (
 
 // A file with logins means the same whichever editor has saved it.
 func TestReadLogins(t *testing.T) {
-	both := []string{"a:1", "b:2"}
+	logins := []string{"a:1", "b:2"}
 	for text, want := range map[string][]string{
-		"a:1\nb:2\n":                    both,
-		"a:1\r\n\r\nb:2":                both,
-		"a:1\rb:2\r":                    both,
-		"\ufeffa:1\r\nb:2\r\n":          both,
+		"a:1\nb:2\n":                    logins,
+		"a:1\r\n\r\nb:2":                logins,
+		"a:1\rb:2\r":                    logins,
+		"\ufeffa:1\r\nb:2\r\n":          logins,
 		"\xff\xfea\x00:\x001\x00\r\x00": {"a:1"},
 		" \r\n":                         nil,
 	} {
@@ -22,6 +22,7 @@ func TestReadLogins(t *testing.T) {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		got, err := readLogins(file)
 		if (err != nil) != (want == nil) {
 			t.Errorf("%q: error %v, want logins %q", text, err, want)

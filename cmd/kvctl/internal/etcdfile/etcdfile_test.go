@@ -50,6 +50,7 @@ func makeSnapshot(t testing.TB, changes []keyChange) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	err = db.Update(func(tx *bbolt.Tx) error {
 		for _, name := range []string{"auth", "key", "meta"} {
 			if _, err := tx.CreateBucket([]byte(name)); err != nil {
@@ -66,6 +67,7 @@ func makeSnapshot(t testing.TB, changes []keyChange) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var file bytes.Buffer
 	err = db.View(func(tx *bbolt.Tx) error {
 		_, err := tx.WriteTo(&file)
@@ -86,12 +88,12 @@ var exampleChanges = []keyChange{
 
 // readKeys returns the keys of a file with this content.
 func readKeys(data []byte) (string, error) {
-	var all []string
+	var keys []string
 	err := etcdfile.Read(bytes.NewReader(data), int64(len(data)), func(k etcdfile.Key) bool {
-		all = append(all, fmt.Sprintf("%s=%s,%v", k.Name, k.Value, k.Leased))
+		keys = append(keys, fmt.Sprintf("%s=%s,%v", k.Name, k.Value, k.Leased))
 		return true
 	})
-	return strings.Join(all, " "), err
+	return strings.Join(keys, " "), err
 }
 
 // TestSnapshot: only the newest version of each existing key is read.
@@ -131,29 +133,31 @@ func TestRecordedSnapshot(t *testing.T) {
 	}
 }
 
-// TestAnySnapshot: snapshots with any number and length of keys can be read. Truncated and damaged files are errors, with or
+// TestAnySnapshot: snapshots with any number and length of keys can be read. Truncated and corrupt files are errors, with
+// or
 // without a hash.
 func TestAnySnapshot(t *testing.T) {
 	rng := seeded.Rand(t)
 	var changes []keyChange
-	now := map[string]string{}
+	state := map[string]string{}
 	for range 500 {
 		c := keyChange{key: fmt.Sprint("key", rng.IntN(300)), deleted: rng.IntN(4) == 0}
-		delete(now, c.key)
+		delete(state, c.key)
 		if !c.deleted {
 			c.value = strings.Repeat("v", []int{0, rng.IntN(99), rng.IntN(99), 9999}[rng.IntN(40)/13])
-			now[c.key] = c.value
+			state[c.key] = c.value
 		}
 		changes = append(changes, c)
 	}
-	whole := makeSnapshot(t, changes)
-	bare := whole[:len(whole)-sha256.Size]
+	snapshot := makeSnapshot(t, changes)
+	bare := snapshot[:len(snapshot)-sha256.Size]
+
 	var want []string
-	for key, value := range now {
+	for key, value := range state {
 		want = append(want, key+"="+value+",false")
 	}
 	slices.Sort(want)
-	for name, data := range map[string][]byte{"whole": whole, "without hash": bare} {
+	for name, data := range map[string][]byte{"whole": snapshot, "without hash": bare} {
 		got, err := readKeys(data)
 		keys := strings.Fields(got)
 		slices.Sort(keys)
@@ -161,23 +165,24 @@ func TestAnySnapshot(t *testing.T) {
 			t.Errorf("%s: %d keys, %v, want %d", name, len(keys), err, len(want))
 		}
 	}
+
 	for range 300 {
 		cut := rng.IntN(len(bare))
-		if got, err := readKeys(whole[:cut]); err == nil || got != "" {
-			t.Errorf("cut at byte %d of %d: %.40q, %v", cut, len(whole), got, err)
+		if got, err := readKeys(snapshot[:cut]); err == nil || got != "" {
+			t.Errorf("cut at byte %d of %d: %.40q, %v", cut, len(snapshot), got, err)
 		}
-		damaged := bytes.Clone(bare)
+		corrupt := bytes.Clone(bare)
 		for range 1 + rng.IntN(9) {
-			damaged[rng.IntN(len(damaged))] = byte(rng.Uint32())
+			corrupt[rng.IntN(len(corrupt))] = byte(rng.Uint32())
 		}
-		_, _ = readKeys(damaged) // it returns
+		_, _ = readKeys(corrupt) // must not panic or hang
 	}
 }
 
 // TestImpossibleSizes: valid meta data with impossible page sizes are an error.
 func TestImpossibleSizes(t *testing.T) {
-	whole := makeSnapshot(t, exampleChanges)
-	data := whole[:len(whole)-sha256.Size]
+	snapshot := makeSnapshot(t, exampleChanges)
+	data := snapshot[:len(snapshot)-sha256.Size]
 	for _, page := range []int{0, os.Getpagesize()} {
 		meta := data[page+16:][:64]
 		binary.LittleEndian.PutUint32(meta[8:], 0)
@@ -192,9 +197,9 @@ func TestImpossibleSizes(t *testing.T) {
 
 // FuzzRead: Read returns for any file.
 func FuzzRead(f *testing.F) {
-	whole := makeSnapshot(f, exampleChanges)
-	f.Add(whole)
-	f.Add(whole[:len(whole)-sha256.Size])
-	f.Add(whole[:len(whole)/2])
+	snapshot := makeSnapshot(f, exampleChanges)
+	f.Add(snapshot)
+	f.Add(snapshot[:len(snapshot)-sha256.Size])
+	f.Add(snapshot[:len(snapshot)/2])
 	f.Fuzz(func(t *testing.T, data []byte) { _, _ = readKeys(data) })
 }

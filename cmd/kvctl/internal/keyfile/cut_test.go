@@ -29,10 +29,11 @@ func TestTruncatedFiles(t *testing.T) {
 		}
 		keys = append(keys, line.KeyVersion{Key: fmt.Sprintf("é/%d", i), Value: []byte(value), CreateRevision: 1 << 50, ModRevision: 1 << 50, Version: 1})
 	}
+
 	for _, format := range []struct {
 		name  string
 		data  []byte
-		lines bool // a file that was cut off after a complete line counts as complete
+		lines bool // a file that was truncated after a complete line counts as complete
 	}{
 		{"x.jsonl", encodeFile(t, "x.jsonl", keys), true},
 		{"x.csv", encodeFile(t, "x.csv", keys), true},
@@ -46,24 +47,25 @@ func TestTruncatedFiles(t *testing.T) {
 		{"jq .kvs", marshal(t, convertKeys(keys, etcdKey)), false},
 		{"jq .kvs[]", bytes.Join(marshalLines(t, convertKeys(keys, etcdKey)), []byte("\n")), true},
 	} {
-		whole, err := readAll(format.data)
-		if err != nil || len(whole) != len(keys) {
-			t.Fatalf("%s has %d keys, %v", format.name, len(whole), err)
+		complete, err := readAll(format.data)
+		if err != nil || len(complete) != len(keys) {
+			t.Fatalf("%s has %d keys, %v", format.name, len(complete), err)
 		}
 		for i, k := range keys {
-			if format.name != "plain.csv" && whole[i] != k.Key+"="+string(k.Value) {
-				t.Errorf("%s: %q, want %q=%q", format.name, whole[i], k.Key, k.Value)
+			if format.name != "plain.csv" && complete[i] != k.Key+"="+string(k.Value) {
+				t.Errorf("%s: %q, want %q=%q", format.name, complete[i], k.Key, k.Value)
 			}
 		}
+
 		for range 100 {
-			at := rng.IntN(len(format.data))
-			got, err := readAll(format.data[:at])
+			offset := rng.IntN(len(format.data))
+			got, err := readAll(format.data[:offset])
 			if err == nil && !format.lines {
-				t.Errorf("%s, cut at byte %d of %d: no error", format.name, at, len(format.data))
+				t.Errorf("%s, cut at byte %d of %d: no error", format.name, offset, len(format.data))
 			}
 			for i, k := range got {
-				if k != whole[i] {
-					t.Errorf("%s, cut at byte %d of %d: %q, in the whole file %q", format.name, at, len(format.data), k, whole[i])
+				if k != complete[i] {
+					t.Errorf("%s, cut at byte %d of %d: %q, in the whole file %q", format.name, offset, len(format.data), k, complete[i])
 				}
 			}
 		}
@@ -71,23 +73,23 @@ func TestTruncatedFiles(t *testing.T) {
 }
 
 // readAll returns the keys of a file, and an error or a note.
-func readAll(data []byte) (all []string, err error) {
+func readAll(data []byte) (entries []string, err error) {
 	f, err := keyfile.Open("-", bytes.NewReader(data), keyfile.Options{})
 	if err != nil {
 		return nil, err
 	}
 	for e, err := range f.Entries() {
 		if err != nil {
-			return all, err
+			return entries, err
 		}
-		all = append(all, e.Key+"="+string(e.Value))
+		entries = append(entries, e.Key+"="+string(e.Value))
 	}
 	// The random values may end with a space, which is no sign of truncation.
 	notes := slices.DeleteFunc(f.Notes(), func(note string) bool { return strings.Contains(note, "trailing spaces") })
 	if len(notes) > 0 {
-		return all[:len(all)-1], fmt.Errorf("%s", notes)
+		return entries[:len(entries)-1], fmt.Errorf("%s", notes)
 	}
-	return all, nil
+	return entries, nil
 }
 
 func encodeFile(t *testing.T, name string, keys []line.KeyVersion) []byte {
@@ -132,19 +134,19 @@ func etcdKey(l line.KeyVersion) any {
 	}{base64.StdEncoding.EncodeToString([]byte(l.Key)), 2, l.Value}
 }
 
-func convertKeys(keys []line.KeyVersion, to func(line.KeyVersion) any) (all []any) {
+func convertKeys(keys []line.KeyVersion, to func(line.KeyVersion) any) (converted []any) {
 	for _, k := range keys {
-		all = append(all, to(k))
+		converted = append(converted, to(k))
 	}
-	return all
+	return converted
 }
 
-func marshalLines(t *testing.T, objects []any) (all [][]byte) {
+func marshalLines(t *testing.T, objects []any) (lines [][]byte) {
 	t.Helper()
 	for _, o := range objects {
-		all = append(all, marshal(t, o))
+		lines = append(lines, marshal(t, o))
 	}
-	return all
+	return lines
 }
 
 func marshal(t *testing.T, v any) []byte {

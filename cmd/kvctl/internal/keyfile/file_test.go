@@ -29,6 +29,7 @@ func readKeys(t *testing.T, data string, o keyfile.Options) string {
 	if err != nil {
 		return err.Error()
 	}
+
 	var got []string
 	for e, err := range f.Entries() {
 		if err != nil {
@@ -64,6 +65,7 @@ func TestPaddedCSV(t *testing.T) {
 			t.Errorf("%q: got %q, want it to begin with %q", data, got, want)
 		}
 	}
+
 	for data, want := range map[string]string{
 		"key, value\na,1 2\n":            "2:a=1 2",
 		"key,value\na,\"1\n\"\n":         "2:a=1\n",
@@ -110,6 +112,7 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	packed := func(data string) string {
 		var b bytes.Buffer
 		z := gzip.NewWriter(&b)
@@ -118,6 +121,7 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 		}
 		return b.String()
 	}
+
 	for _, test := range []struct {
 		name, data string
 		options    keyfile.Options
@@ -209,6 +213,7 @@ func TestKeysOfEtcdAsJSON(t *testing.T) {
 		novalue = "FILE: no key has a value: export again without etcdctl's --keys-only, or pass --format etcd if the values really are empty"
 	)
 	kvs := "[" + one + "," + two + "," + none + "]"
+
 	for _, test := range []struct{ name, data, format, want string }{
 		{"etcdctl get -w json", "{" + header + `,"kvs":` + kvs + `,"count":3}`, "", keys},
 		{"jq -S", `{"count":3,` + header + `,"kvs":` + kvs + "}", "", keys},
@@ -252,6 +257,7 @@ func TestWriterAndReader(t *testing.T) {
 		}
 		return s.String()
 	}
+
 	for _, name := range []string{"x.csv", "x.jsonl", "x.csv.gz", "X.JSONL.ZST"} {
 		path := filepath.Join(t.TempDir(), name)
 		file, err := os.Create(path)
@@ -262,6 +268,7 @@ func TestWriterAndReader(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var want []line.KeyVersion
 		for i := range 2000 {
 			l := line.KeyVersion{Key: text() + fmt.Sprint(i), Value: []byte(text())}
@@ -273,6 +280,7 @@ func TestWriterAndReader(t *testing.T) {
 		if err := w.Close(); err != nil || file.Close() != nil {
 			t.Fatal(err)
 		}
+
 		f, err := keyfile.Open(path, nil, keyfile.Options{})
 		if err != nil {
 			t.Fatal(err)
@@ -303,11 +311,13 @@ func FuzzEntries(f *testing.F) {
 	} {
 		f.Add([]byte(seed))
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		file, err := keyfile.Open("-", bytes.NewReader(data), keyfile.Options{})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var lines []int
 		for e, err := range file.Entries() {
 			lines = append(lines, e.Line)

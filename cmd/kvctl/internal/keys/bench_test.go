@@ -32,6 +32,7 @@ func TestBenchFlags(t *testing.T) {
 			t.Errorf("%s: status %d, %s", c.args, status, stderr.String())
 		}
 	}
+
 	// The defaults shown in the help are valid values.
 	var stdout, stderr bytes.Buffer
 	args := slices.Concat(bench, []string{"put", "--total", "0", "--rate", "0"})

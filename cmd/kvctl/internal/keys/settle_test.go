@@ -21,7 +21,7 @@ import (
 // unresponsiveNode is a node that accepts writes without a response, and later reports their outcome on request.
 type unresponsiveNode struct {
 	kvdpb.UnimplementedKVServer
-	settled *kvdpb.SettleResponse // nil: it does not answer that either
+	settled *kvdpb.SettleResponse // if nil, Settle does not respond either
 	wrote   atomic.Bool
 }
 
@@ -54,6 +54,7 @@ func TestSettleAfterTimeout(t *testing.T) {
 	void := &kvdpb.SettleResponse{Header: header, Void: true}
 	exists := &kvdpb.SettleResponse{Header: header, Result: &kvdpb.WriteResult{Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_CONDITION_FAILED, Revision: 5}}}
 	otherwise := &kvdpb.SettleResponse{Header: header, Result: &kvdpb.WriteResult{Revision: 7}, Otherwise: true}
+
 	for _, c := range []struct {
 		args, stdin string
 		settled     *kvdpb.SettleResponse
@@ -75,13 +76,14 @@ func TestSettleAfterTimeout(t *testing.T) {
 			t.Parallel()
 			node := &unresponsiveNode{settled: c.settled}
 			addr := clitest.StartNode(t, func(s *grpc.Server) { kvdpb.RegisterKVServer(s, node) })
+
 			for timeout := 200 * time.Millisecond; ; timeout *= 2 {
 				args := append(strings.Fields(c.args), "--timeout", timeout.String(), "--endpoints", addr)
 				var out, errs strings.Builder
 				status := program.Run(t.Context(), args, strings.NewReader(c.stdin), &out, &errs, nil)
 				switch {
 				case status == c.status && out.String() == c.stdout && strings.Contains(errs.String(), c.says):
-				case !node.wrote.Load() && timeout < time.Minute: // on a busy machine, the write is not sent in time
+				case !node.wrote.Load() && timeout < time.Minute: // a busy host may not send the write in time
 					continue
 				default:
 					t.Errorf("settled as %v: status %d, stdout %q, stderr %q", c.settled, status, &out, &errs)
@@ -109,6 +111,7 @@ func TestErrorsAsJSON(t *testing.T) {
 			return []*cobra.Command{{Use: "get", RunE: func(*cobra.Command, []string) error { return c.err }}}
 		}}
 		cli.Program{Groups: []cli.Group{failing}}.Run(t.Context(), []string{"get", "-o", "json"}, nil, io.Discard, &stderr, nil)
+
 		var got struct {
 			Error struct {
 				Reason, Message, Advice string
@@ -122,6 +125,7 @@ func TestErrorsAsJSON(t *testing.T) {
 			t.Errorf("%v: %+v", c.err, e)
 		}
 	}
+
 	for _, args := range []string{"get a -o json --frobnicate", "get a --frobnicate -o json", "get a --timeout soon --output=json"} {
 		if status, _, stderr := clitest.Run(t, program, strings.Fields(args)...); status != cli.ExitUsage ||
 			!strings.HasPrefix(stderr, `{"error":{"reason":"invalid",`) {

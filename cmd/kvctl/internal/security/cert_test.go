@@ -38,14 +38,16 @@ func TestCert(t *testing.T) {
 	if out := mustRunCert(t, "create-node", "n1", "10.0.0.1", "db1"); !strings.HasPrefix(out, "n1: wrote certs/n1, valid until ") {
 		t.Errorf("it prints %q", out)
 	}
-	var made writtenCertJSON
-	if err := json.Unmarshal([]byte(mustRunCert(t, "create-client", "alice", "-o", "json")), &made); err != nil {
+
+	var written writtenCertJSON
+	if err := json.Unmarshal([]byte(mustRunCert(t, "create-client", "alice", "-o", "json")), &written); err != nil {
 		t.Fatal(err)
 	}
-	if expires, err := time.Parse(time.RFC3339, made.Expires); err != nil || made.Name != "alice" || made.Dir != "certs/alice" ||
+	if expires, err := time.Parse(time.RFC3339, written.Expires); err != nil || written.Name != "alice" || written.Dir != "certs/alice" ||
 		time.Until(expires).Round(24*time.Hour) != ca.LeafLifetime {
-		t.Errorf("JSON is %+v: %v", made, err)
+		t.Errorf("JSON is %+v: %v", written, err)
 	}
+
 	for path, mode := range map[string]os.FileMode{
 		"certs/ca.crt": 0o644, "certs/ca.key": 0o600, "certs/n1/ca.crt": 0o644, "certs/n1/tls.crt": 0o644, "certs/n1/tls.key": 0o600, "certs/alice/tls.key": 0o600,
 	} {
@@ -53,6 +55,7 @@ func TestCert(t *testing.T) {
 			t.Errorf("%s: %v, %v, want mode %v", path, info, err, mode)
 		}
 	}
+
 	for dir, node := range map[string]string{"certs/n1": "n1", "certs/alice": ""} {
 		s, err := secure.Open(secure.Config{Read: secure.DirReader(dir), Node: node})
 		if err != nil {
@@ -108,15 +111,15 @@ func TestCertKeepsKeys(t *testing.T) {
 // workingDirFiles returns all files of the working directory.
 func workingDirFiles(t *testing.T) string {
 	t.Helper()
-	var all strings.Builder
+	var contents strings.Builder
 	for _, pattern := range []string{"*/*", "*/*/*"} {
 		paths, _ := filepath.Glob(pattern)
 		for _, path := range paths {
-			data, _ := os.ReadFile(path) // folders have none
-			all.WriteString(path + "\n" + string(data))
+			data, _ := os.ReadFile(path) // fails for directories
+			contents.WriteString(path + "\n" + string(data))
 		}
 	}
-	return all.String()
+	return contents.String()
 }
 
 // TestCertShow: show prints the owners of certificates, and whether they can be used.
@@ -129,6 +132,7 @@ func TestCertShow(t *testing.T) {
 		!strings.HasPrefix(lines[2], "certs/n1/tls.crt  node n1 ") || !strings.HasSuffix(lines[2], "  db1 10.0.0.1") {
 		t.Errorf("show prints\n%s", strings.Join(lines, "\n"))
 	}
+
 	var shown struct{ Certificates []certJSON }
 	if err := json.Unmarshal([]byte(mustRunCert(t, "show", "certs", "certs/n1/ca.crt", "-o", "json")), &shown); err != nil {
 		t.Fatal(err)
@@ -146,6 +150,7 @@ func TestCertShow(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	write := func(name string, data []byte) {
 		if err := os.WriteFile(filepath.Join("certs/n1", name), data, 0o600); err != nil {
 			t.Fatal(err)
@@ -156,6 +161,7 @@ func TestCertShow(t *testing.T) {
 	if status != cli.ExitFailed || !strings.Contains(out, "node n1") || !strings.Contains(errs, "do not match") {
 		t.Errorf("another certificate's key: status %d, %q, %q", status, out, errs)
 	}
+
 	write(secure.CertificateFile, f.Certificate)
 	write(secure.CAFile, f.CA)
 	if status, out, errs := runCert(t, "show", "certs/n1"); status != cli.ExitFailed ||
@@ -170,6 +176,7 @@ func TestCertOfKey(t *testing.T) {
 	if out := mustRunCert(t, "create-key", "cluster.key"); !strings.Contains(out, "wrote cluster.key") {
 		t.Errorf("it prints %q", out)
 	}
+
 	mustRunCert(t, "create-key", "keys/other.key")
 	key, err := os.ReadFile("cluster.key")
 	if err != nil {
@@ -181,6 +188,7 @@ func TestCertOfKey(t *testing.T) {
 	if info, err := os.Stat("cluster.key"); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("the key has mode %v, %v", info.Mode(), err)
 	}
+
 	if status, _, errs := runCert(t, "create-key", "cluster.key"); status != cli.ExitConditionFailed || !strings.Contains(errs, "--replace") {
 		t.Errorf("a second time: status %d, %s", status, errs)
 	}
@@ -190,11 +198,13 @@ func TestCertOfKey(t *testing.T) {
 	if kept, err := os.ReadFile("cluster.key"); err != nil || !bytes.Equal(kept, key) {
 		t.Errorf("a repeated step changed the key from %q to %q, %v", key, kept, err)
 	}
+
 	if crt, err := os.ReadFile("cluster.crt"); err != nil {
 		t.Error(err)
 	} else if a, err := ca.DeriveFromKey(key); err != nil || !bytes.Equal(crt, a.TrustedPEM()) {
 		t.Errorf("beside the key is another CA's certificate: %v", err)
 	}
+
 	for _, args := range [][]string{
 		{"create-client", "alice", "--cluster-key-file", "cluster.key"},
 		{"renew", "certs/alice", "--cluster-key-file", "cluster.key"},
@@ -209,6 +219,7 @@ func TestCertOfKey(t *testing.T) {
 			t.Errorf("%q: the node and alice have different CAs: %v, %v", args, err, alice.Check(time.Now()))
 		}
 	}
+
 	if status, _, errs := runCert(t, "create-client", "bob", "--cluster-key-file", "none.key"); status != cli.ExitFailed || !strings.Contains(errs, "none.key") {
 		t.Errorf("without the key: status %d, %s", status, errs)
 	}

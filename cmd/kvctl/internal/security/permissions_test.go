@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// TestParsePermissions: rights are parsed as described in the help, and formatted in the same way.
+// TestParsePermissions: permissions are parsed as described in the help, and formatted in the same way.
 func TestParsePermissions(t *testing.T) {
 	for words, want := range map[string]string{
 		"read,write shop/ lock shop/": "read shop/, write shop/, lock shop/",
@@ -21,14 +21,16 @@ func TestParsePermissions(t *testing.T) {
 		"queue-push {a}b":             "read queue/{a}b/t/, create queue/{a}b/r/",
 		"read read":                   "read read",
 	} {
-		rights, err := parsePermissions(strings.Fields(words))
-		if got := strings.Join(view.FormatPermissions(rights), ", "); got != want || (err != nil) != (want == "") {
+		permissions, err := parsePermissions(strings.Fields(words))
+		if got := strings.Join(view.FormatPermissions(permissions), ", "); got != want || (err != nil) != (want == "") {
 			t.Errorf("%s: %q, %v, want %q", words, got, err, want)
 		}
 	}
-	if rights, err := parsePermissions([]string{"write", ""}); err != nil || rights[0].String() != `write ""` {
-		t.Errorf("everything: %v, %v", rights, err)
+
+	if permissions, err := parsePermissions([]string{"write", ""}); err != nil || permissions[0].String() != `write ""` {
+		t.Errorf("everything: %v, %v", permissions, err)
 	}
+
 	for words, want := range map[string]string{
 		"read":           "read requires a prefix",
 		"raed shop/":     "did you mean 'read'?",
@@ -55,14 +57,15 @@ func TestExpandSubtrees(t *testing.T) {
 			t.Errorf("%s: got %v, %v, want %v", key, got, err, want)
 		}
 	}
+
 	for _, words := range []string{
 		"read /app", "read " + tag + "s", "read " + tag + "n", "read " + tag + "n/app/", "read " + tag + "n//app", "read =" + tag + "n/app", "view", "queue a",
 	} {
-		rights, err := parsePermissions(strings.Fields(words))
+		permissions, err := parsePermissions(strings.Fields(words))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := expandSubtrees(rights); program.ExitStatus(err) != cli.ExitUsage {
+		if _, err := expandSubtrees(permissions); program.ExitStatus(err) != cli.ExitUsage {
 			t.Errorf("%s: got %v, want a usage error", words, err)
 		}
 	}

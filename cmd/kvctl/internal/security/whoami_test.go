@@ -18,11 +18,13 @@ func TestExposedToken(t *testing.T) {
 		}
 		return path
 	}
+
 	root, app := file("root.token", "kvd_root"), file("app.token", "kvd_app")
 	config := file("config.yaml", "current: c\ncontexts:\n  c:\n    endpoints: 127.0.0.1:1\n    token-file: "+root+"\n")
 	if err := os.Chmod(config, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range []struct {
 		args      []string
 		want, not string
