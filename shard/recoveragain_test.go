@@ -11,21 +11,21 @@ import (
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
-func (c *cluster) inspect(nodes ...string) (all []*kvdpb.Inspection) {
+func (c *cluster) inspect(nodes ...string) (inspections []*kvdpb.Inspection) {
 	for _, name := range nodes {
-		all = append(all, c.nodes[name].Inspect(nil))
+		inspections = append(inspections, c.nodes[name].Inspect(nil))
 	}
-	return all
+	return inspections
 }
 
 // startAndLose starts a cluster, writes "kept" to shard 1, and loses nodes for good.
-func (c *cluster) startAndLose(good ...string) {
+func (c *cluster) startAndLose(lost ...string) {
 	c.t.Helper()
 	c.start()
 	c.awaitReady()
 	c.put(1, c.keyInShard(1, 0), []byte("kept"))
 	time.Sleep(time.Second)
-	for _, name := range good {
+	for _, name := range lost {
 		c.crash(name)
 	}
 	time.Sleep(10 * time.Second)
@@ -52,25 +52,27 @@ func TestRecoveryOfLateSurvivor(t *testing.T) {
 	})
 }
 
-// TestRecoveryByTwoPlans: the second plan is based on answers from before the first recovery, and is refused.
+// TestRecoveryByTwoPlans: the second plan is based on inspections from before the first recovery, and is rejected.
 func TestRecoveryByTwoPlans(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.startAndLose("n2", "n3")
 		before := c.inspect("n1")
-		one, err := PlanRecovery(before, time.Now())
+		firstPlan, err := PlanRecovery(before, time.Now())
 		time.Sleep(time.Second)
-		two, err2 := PlanRecovery(c.inspect("n1"), time.Now())
+		secondPlan, err2 := PlanRecovery(c.inspect("n1"), time.Now())
 		if err := errors.Join(err, err2); err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		if err := c.nodes["n1"].Recover(ctx, one, before); err != nil {
+		if err := c.nodes["n1"].Recover(ctx, firstPlan, before); err != nil {
 			t.Fatal(err)
 		}
-		if err := c.nodes["n1"].Recover(ctx, two, before); !errors.Is(err, ErrRejected) {
+		if err := c.nodes["n1"].Recover(ctx, secondPlan, before); !errors.Is(err, ErrRejected) {
 			t.Errorf("a second plan: %v", err)
 		}
+
 		time.Sleep(10 * time.Second)
 		if got := c.get(1, c.keyInShard(1, 0)); got != "kept" || !c.leader(MetaShard).IsLeader() {
 			t.Errorf("n1 reads %q", got)
@@ -78,7 +80,7 @@ func TestRecoveryByTwoPlans(t *testing.T) {
 	})
 }
 
-// TestRecoveryLosesItsNode: the surviving node of the meta shard fails at once. The other survivor still has its data,
+// TestRecoveryLosesItsNode: the surviving node of the meta shard fails immediately. The other survivor still has its data,
 // but there is no plan without the cluster map. When the first one is back, the recovery continues.
 func TestRecoveryLosesItsNode(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -87,6 +89,7 @@ func TestRecoveryLosesItsNode(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		first := plan.Shards[0].Node
 		other := map[string]string{"n1": "n2", "n2": "n1"}[first]
 		done := make(chan struct{})
@@ -100,6 +103,7 @@ func TestRecoveryLosesItsNode(t *testing.T) {
 		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("a new generation", func() bool { return c.nodes[other].Map().Generation != 0 }))
 		c.crash(first)
 		<-done
+
 		time.Sleep(20 * time.Second)
 		for _, shard := range []uint32{1, 2} {
 			if r, ok := c.nodes[other].Replica(shard); !ok || r.Inspect(nil).LastIndex == 0 {
@@ -109,6 +113,7 @@ func TestRecoveryLosesItsNode(t *testing.T) {
 		if plan, err := PlanRecovery(c.inspect(other), time.Now()); !errors.Is(err, ErrRejected) {
 			t.Errorf("without the cluster map, the plan is %v, %v", plan, err)
 		}
+
 		c.start(first)
 		if got := c.get(1, c.keyInShard(1, 0)); got != "kept" {
 			t.Errorf("at last %q is read", got)

@@ -16,7 +16,7 @@ import (
 // plan.
 func TestRecoveryIsKilled(t *testing.T) {
 	steps := 0
-	for whole := false; !whole; steps++ {
+	for completed := false; !completed; steps++ {
 		inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 			files := &failingFS{FS: faultfs.New()}
 			files.stepsLeft.Store(math.MaxInt64)
@@ -27,6 +27,7 @@ func TestRecoveryIsKilled(t *testing.T) {
 					cfg.FS = files
 				}
 			}
+
 			c.start()
 			c.awaitReady()
 			key := c.keyInShard(1, 0)
@@ -35,6 +36,7 @@ func TestRecoveryIsKilled(t *testing.T) {
 			c.crash("n2")
 			c.crash("n3")
 			time.Sleep(5 * time.Second)
+
 			inspect := func() []*kvdpb.Inspection { return []*kvdpb.Inspection{c.nodes["n1"].Inspect(nil)} }
 			plan, err := PlanRecovery(inspect(), time.Now())
 			if err != nil {
@@ -49,9 +51,10 @@ func TestRecoveryIsKilled(t *testing.T) {
 			files.stepsLeft.Store(int64(steps))
 			err = attempt()
 			time.Sleep(10 * time.Second) // the data shards follow the map
-			whole = err == nil && c.nodes["n1"].Err() == nil
+			completed = err == nil && c.nodes["n1"].Err() == nil
 			files.Break(errors.New("killed"))
 			c.crash("n1")
+
 			files = &failingFS{FS: faultfs.New()}
 			files.stepsLeft.Store(math.MaxInt64)
 			c.start("n1")

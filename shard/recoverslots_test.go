@@ -34,50 +34,55 @@ func TestRecoveryKeepsSlotsThatCame(t *testing.T) {
 				}
 			}
 		}
+
 		c.start()
 		c.awaitReady()
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(time.Minute, func() error {
-			if own := c.leader(3).Store().State().Slots; own == nil || own.Len() == 0 {
+			if slots := c.leader(3).Store().State().Slots; slots == nil || slots.Len() == 0 {
 				return errors.New("shard 3 has no slots")
 			}
 			return nil
 		})
+
 		var lease uint64
 		for s := range c.leader(3).Store().State().Slots.All() {
 			lease = c.grantLease(c.leader(3), s, 10*time.Second)
 			break
 		}
 		time.Sleep(time.Second) // all its replicas have the slots and the lease
+
 		old := uint32(1)
 		if !c.leader(old).FSM().HeldSlots().UnresolvedMove {
 			old = 2
 		}
 		m := c.nodes["n1"].Map()
-		has := m.Replicas(3)
+		replicas := m.Replicas(3)
 		// The old owner keeps its majority.
-		kept := slices.IndexFunc(has, func(kept string) bool {
-			return len(slices.DeleteFunc(slices.Clone(m.Replicas(old)), func(n string) bool { return n != kept && slices.Contains(has, n) })) > 1
+		kept := slices.IndexFunc(replicas, func(kept string) bool {
+			return len(slices.DeleteFunc(slices.Clone(m.Replicas(old)), func(n string) bool { return n != kept && slices.Contains(replicas, n) })) > 1
 		})
 		if kept < 0 {
-			t.Fatalf("shard 3 is on %v, and shard %d on %v", has, old, m.Replicas(old))
+			t.Fatalf("shard 3 is on %v, and shard %d on %v", replicas, old, m.Replicas(old))
 		}
-		lost := slices.Delete(slices.Clone(has), kept, kept+1)
-		var left []string
+
+		lost := slices.Delete(slices.Clone(replicas), kept, kept+1)
+		var survivors []string
 		for _, name := range c.names {
 			if !slices.Contains(lost, name) {
-				left = append(left, name)
+				survivors = append(survivors, name)
 			}
 		}
-		net.Partition(lost, left)
+		net.Partition(lost, survivors)
 		for _, name := range lost {
 			c.crash(name)
 		}
 		time.Sleep(10 * time.Second)
+
 		time.AfterFunc(20*time.Second, func() { known.Store(true) })
-		c.recoverWith(left...)
+		c.recoverWith(survivors...)
 		c.waitUntil(time.Minute, func() error {
 			if n := c.countUnownedSlots(); n != 0 {
 				return fmt.Errorf("%d slots have no owner", n)
@@ -143,13 +148,17 @@ func TestTransactionDuringRecovery(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.startWithNewShard()
 		left := c.loseNewShard()
-		r, kept, moved := c.leader(2), c.keyInShard(2, 0), c.keyInShard(3, 0)
+		r := c.leader(2)
+		kept := c.keyInShard(2, 0)
+		moved := c.keyInShard(3, 0)
+
 		executed := make(chan error, 1)
 		go func() { executed <- c.putOnTwoShards(r, 3, 0) }()
 		net.SetDefaultLatency(100 * time.Millisecond) // the shards need some time to find out who owns the slots
 		c.recoverWith(left...)
 		net.SetDefaultLatency(100 * time.Microsecond)
 		err := <-executed
+
 		c.waitUntil(time.Minute, c.checkSettled)
 		a, b := c.get(2, kept), c.get(c.nodes[left[0]].Map().ShardOfKey(moved), moved)
 		if a != b || (err == nil && a == "") {
@@ -165,14 +174,15 @@ func TestLeaseDuringRecovery(t *testing.T) {
 		c.startWithNewShard()
 		lease := c.grantLease(c.leader(3), slot.Of(c.keyInShard(3, 0)), time.Minute)
 		left := c.loseNewShard()
-		answered := make(chan error, 1)
+
+		result := make(chan error, 1)
 		go func() {
 			_, err := c.nodes[left[0]].peerClient.callLeader(t.Context(), 3, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
-			answered <- err
+			result <- err
 		}()
 		net.SetDefaultLatency(100 * time.Millisecond) // the shards need some time to find out who owns the slots
 		c.recoverWith(left...)
-		if err := <-answered; !errors.Is(err, slot.ErrWrongShard) {
+		if err := <-result; !errors.Is(err, slot.ErrWrongShard) {
 			t.Errorf("the shard answers %v", err)
 		}
 	})
@@ -187,23 +197,25 @@ func TestSlotsReturnDuringTransactions(t *testing.T) {
 		lock := c.keyInShard(1, 0)
 		fenced := &logpb.Txn{Fences: []*logpb.Fence{{Name: lock, Token: c.acquireLock(c.leader(1), lock)}}}
 		net.SetDefaultLatency(5 * time.Millisecond)
+
 		var stopped atomic.Bool
 		var clients sync.WaitGroup
 		defer clients.Wait()
 		defer stopped.Store(true)
-		one, two := c.leader(1), c.leader(2)
+		leader1, leader2 := c.leader(1), c.leader(2)
 		for i := range 20 {
 			clients.Go(func() {
 				time.Sleep(time.Duration(i) * time.Millisecond)
 				for !stopped.Load() {
 					if i%2 == 0 {
-						_ = c.putWithPart(two, i, 1, fenced)
+						_ = c.putWithPart(leader2, i, 1, fenced)
 					} else {
-						_ = c.putOnTwoShards(one, 2, i)
+						_ = c.putOnTwoShards(leader1, 2, i)
 					}
 				}
 			})
 		}
+
 		c.recoverWith(left...)
 		c.waitUntil(10*time.Second, func() error {
 			if n := c.countUnownedSlots(); n != 0 {
@@ -222,6 +234,7 @@ func TestLeaseIDsAfterRecovery(t *testing.T) {
 		home := slot.Of(c.keyInShard(3, 0))
 		lost := c.grantLease(c.leader(3), home, time.Minute)
 		c.recoverWith(c.loseNewShard()...)
+
 		var owner *Replica
 		c.waitUntil(10*time.Second, func() error {
 			for shard := uint32(1); shard <= 2; shard++ {
@@ -232,6 +245,7 @@ func TestLeaseIDsAfterRecovery(t *testing.T) {
 			}
 			return errors.New("the slot has not come back")
 		})
+
 		if id := c.grantLease(owner, home, time.Minute); id == lost {
 			t.Errorf("the lost lease %d was granted again", id)
 		}

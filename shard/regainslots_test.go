@@ -40,8 +40,8 @@ func TestStaleMapRegainsNothing(t *testing.T) {
 		}
 		time.Sleep(10 * time.Second)
 
-		if one, two := c.leader(1).Store().State().Slots, c.leader(2).Store().State().Slots; one.Intersects(two) {
-			t.Errorf("got shards with %d and %d of %d slots, want one owner per slot", one.Len(), two.Len(), slot.Count)
+		if slots1, slots2 := c.leader(1).Store().State().Slots, c.leader(2).Store().State().Slots; slots1.Intersects(slots2) {
+			t.Errorf("got shards with %d and %d of %d slots, want one owner per slot", slots1.Len(), slots2.Len(), slot.Count)
 		}
 	})
 }
@@ -63,6 +63,7 @@ func testPurgedSlotsReturn(t *testing.T, allSlots bool) {
 		c.start()
 		c.awaitReady()
 		time.Sleep(10 * time.Second)
+
 		source, key := c.leader(2), c.keyInShard(2, 0)
 		handover := &logpb.Prepare{Txn: new(logpb.Txn), Slots: slot.SetOf(slot.Of(key))[:]}
 		if allSlots {
@@ -73,6 +74,7 @@ func testPurgedSlotsReturn(t *testing.T, allSlots bool) {
 		resolve.Id = handover.Id
 		time.Sleep(10 * time.Millisecond)
 		c.mustExecute(2, &logpb.Command{Op: &logpb.Command_Resolve{Resolve: resolve}})
+
 		c.waitUntil(5*time.Minute, func() error {
 			time.Sleep(10 * time.Second) // each check costs real time
 			c.mustExecute(2, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Limit: 10}}})

@@ -10,7 +10,7 @@ import (
 )
 
 // TestStandInMayLeadAgain: a node that leads a shard in place of the preferred leader, and hands it back each time, may lead
-// it again at once.
+// it again immediately.
 func TestStandInMayLeadAgain(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
@@ -23,6 +23,7 @@ func TestStandInMayLeadAgain(t *testing.T) {
 			}
 			return nil
 		}
+
 		for range 2 {
 			c.waitUntil(time.Minute, back)
 			time.Sleep(minLeadershipDuration)
@@ -31,6 +32,7 @@ func TestStandInMayLeadAgain(t *testing.T) {
 			}
 			time.Sleep(2 * balanceInterval)
 		}
+
 		c.waitUntil(time.Minute, back)
 		time.Sleep(2 * balanceInterval)
 		if _, err := preferred.transport.Call(t.Context(), standIn, methodLogEnd, binary.BigEndian.AppendUint32(nil, 1)); err != nil {

@@ -21,6 +21,7 @@ func TestHalfDeletedReplica(t *testing.T) {
 		n := c.nodes["n1"]
 		r, _ := n.Replica(1)
 		old, next := replica.Assignment{Shard: 1, Number: r.Member().Number}, replica.Assignment{Shard: 1, Number: r.Member().Number + 5}
+
 		if err := n.closeReplica(t.Context(), r, false); err != nil {
 			t.Fatal(err)
 		}
@@ -30,9 +31,11 @@ func TestHalfDeletedReplica(t *testing.T) {
 		if err := os.Mkdir(replica.Dir(n.cfg.Dir, 1), 0o755); err != nil { // as if the deletion had been interrupted
 			t.Fatal(err)
 		}
+
 		if _, err := n.manager.dropDeleted([]replica.Assignment{old}); err == nil {
 			t.Errorf("replica %d comes back, without its votes", old.Number)
 		}
+
 		left, err := n.manager.dropDeleted([]replica.Assignment{next})
 		if err == nil {
 			_, err = n.manager.prepare(left)
@@ -49,7 +52,7 @@ func TestHalfDeletedReplica(t *testing.T) {
 // TestOneReplicaCorrupt: after a restart, one replica of a node has lost its directory or its data. The others open,
 // and this one follows once an operator has restored it.
 func TestOneReplicaCorrupt(t *testing.T) {
-	for lost, says := range map[string]string{"": "shard-1 is missing", "data.db": "open store of shard 1"} {
+	for lost, wantErr := range map[string]string{"": "shard-1 is missing", "data.db": "open store of shard 1"} {
 		inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 			c.start()
 			c.awaitReady()
@@ -60,6 +63,7 @@ func TestOneReplicaCorrupt(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			path := filepath.Join(replica.Dir(n.cfg.Dir, 1), lost)
 			aside := filepath.Join(t.TempDir(), "aside")
 			if err := os.Rename(path, aside); err != nil {
@@ -76,9 +80,10 @@ func TestOneReplicaCorrupt(t *testing.T) {
 			if _, ok := n.Replica(2); !ok || len(n.Replicas()) != 2 {
 				t.Errorf("%d replicas are open, that of shard 2: %v", len(n.Replicas()), ok)
 			}
-			if err := n.Ready(); err == nil || !strings.Contains(err.Error(), says) {
+			if err := n.Ready(); err == nil || !strings.Contains(err.Error(), wantErr) {
 				t.Errorf("the node does not say which replica is damaged: %v", err)
 			}
+
 			if err := os.Rename(aside, path); err != nil {
 				t.Fatal(err)
 			}

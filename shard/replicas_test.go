@@ -29,15 +29,17 @@ func TestReplicaSet(t *testing.T) {
 	default:
 		t.Error("nobody is told of a change")
 	}
+
 	before := s.all()
 	s.remove(2)
 	s.remove(4)
-	ids := func(all []*Replica) (ids []uint32) {
-		for _, r := range all {
+	ids := func(list []*Replica) (ids []uint32) {
+		for _, r := range list {
 			ids = append(ids, r.ID())
 		}
 		return ids
 	}
+
 	if got := fmt.Sprint(ids(before), ids(s.all())); got != "[1 2 3] [1 3]" {
 		t.Errorf("before and after the removal: %s", got)
 	}
@@ -57,36 +59,39 @@ func TestReplicasComeAndGo(t *testing.T) {
 		c.awaitReady()
 		const shard = 1
 		key := c.keyInShard(shard, 0)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for _, name := range c.names {
 			n, next := c.nodes[name], c.otherNodes(name)[0]
-			again := func(do func()) {
-				all.Go(func() {
+			repeat := func(do func()) {
+				wg.Go(func() {
 					for ctx.Err() == nil {
 						do()
 						time.Sleep(20 * time.Millisecond)
 					}
 				})
 			}
-			again(func() {
+
+			repeat(func() {
 				req := &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{}}}
 				if _, err := n.peerClient.callLeader(ctx, shard, req); err != nil && ctx.Err() == nil {
 					t.Errorf("call the leader from %s: %v", name, err)
 				}
 			})
-			again(func() {
-				// A node without a replica refuses.
+			repeat(func() {
+				// A node without a replica rejects these requests.
 				_, _ = n.transport.Call(ctx, next, methodLogEnd, binary.BigEndian.AppendUint32(nil, shard))
 				_, _ = n.transport.Call(ctx, next, methodEndorse, consensus.Candidacy{Shard: shard}.Append(nil))
 			})
-			again(func() {
+			repeat(func() {
 				n.Status()
 				n.Leaders()
 				_ = n.Ready()
 			})
 		}
+
 		preferred := c.nodes["n1"].Map().Replicas(shard)[0]
 		for i, name := range c.names {
 			n, value := c.nodes[name], strconv.Itoa(i)
@@ -96,6 +101,7 @@ func TestReplicasComeAndGo(t *testing.T) {
 				}
 				return nil
 			})
+
 			c.put(shard, key, []byte(value))
 			r, _ := n.Replica(shard)
 			if err := n.closeReplica(ctx, r, true); err != nil {
@@ -107,6 +113,7 @@ func TestReplicasComeAndGo(t *testing.T) {
 			if got := c.get(shard, key); got != value {
 				t.Errorf("without %s: read %q, want %q", name, got, value)
 			}
+
 			if err := n.openReplica(replica.Assignment{Shard: shard, Founders: c.names}); err != nil {
 				c.waitUntil(time.Minute, func() error { // the node may be opening it by itself, after a change of the map
 					if _, ok := n.Replica(shard); !ok {
@@ -121,8 +128,9 @@ func TestReplicasComeAndGo(t *testing.T) {
 				t.Errorf("%s has %q after its return, %v", name, v.Value, err)
 			}
 		}
+
 		cancel()
-		all.Wait()
+		wg.Wait()
 	})
 }
 
@@ -140,6 +148,7 @@ func TestReplicaTooLate(t *testing.T) {
 			}
 			return n.openReplica(replica.Assignment{Shard: shard, Founders: c.names})
 		}
+
 		n.fail(errors.New("a disk is broken"))
 		time.Sleep(time.Second) // watchFailure has ended
 		if err := reopen(); err != nil {
@@ -148,6 +157,7 @@ func TestReplicaTooLate(t *testing.T) {
 		if r, _ := n.Replica(shard); r.Group().Status().Role != consensus.RoleStopped {
 			t.Errorf("a replica of a failed node is a %s", r.Group().Status().Role)
 		}
+
 		n.replicas.close()
 		if err := reopen(); !errors.Is(err, ErrStopping) {
 			t.Errorf("opened on a node that closes: %v", err)

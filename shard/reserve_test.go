@@ -13,6 +13,7 @@ func TestCleanupRateIsBounded(t *testing.T) {
 		const size, perWindow = 1000, minReserve / cleanupRateDivisor
 		var use reserveUse
 		take := func(kind CleanupKind) error { return use.take(1, Cleanup{Kind: kind, Bytes: size}, minReserve, nil) }
+
 		for window := range 3 {
 			written := 0
 			for written <= 2*perWindow && take(CleanupRewrite) == nil {
@@ -21,6 +22,7 @@ func TestCleanupRateIsBounded(t *testing.T) {
 			if written < perWindow*9/10 || written > perWindow*11/10 {
 				t.Errorf("window %d: %d bytes were admitted, want about %d", window, written, perWindow)
 			}
+
 			for _, kind := range []CleanupKind{CleanupShrink, CleanupRecord, CleanupOtherBranch} {
 				if err := take(kind); err != nil {
 					t.Errorf("window %d: a write of kind %d: %v", window, kind, err)
@@ -37,12 +39,13 @@ func TestCleanupGrowthIsBounded(t *testing.T) {
 	const base, allowed = 1 << 30, minReserve / cleanupGrowthDivisor
 	var use reserveUse
 	record, shrink := Cleanup{Kind: CleanupRecord, Bytes: 100, Grows: true}, Cleanup{Kind: CleanupShrink, Bytes: 100}
-	check := func(what string, shard uint32, c Cleanup, grown1, grown2 uint64, want error) {
+	check := func(name string, shard uint32, c Cleanup, grown1, grown2 uint64, want error) {
 		t.Helper()
 		if err := use.take(shard, c, minReserve, map[uint32]uint64{1: base + grown1, 2: base + grown2}); !errors.Is(err, want) {
-			t.Errorf("%s: got %v, want %v", what, err, want)
+			t.Errorf("%s: got %v, want %v", name, err, want)
 		}
 	}
+
 	check("a write that races may turn into growth", 1, Cleanup{Kind: CleanupShrink, Bytes: 2 * allowed}, 0, 0, nil)
 	check("the first record", 1, record, 0, 0, nil)
 	check("a record at the limit", 2, record, allowed, 0, nil)
@@ -50,6 +53,7 @@ func TestCleanupGrowthIsBounded(t *testing.T) {
 	check("a write that shrinks", 2, shrink, allowed, 1, nil)
 	check("a write that shrinks, after races have doubled the growth", 2, shrink, 2*allowed, 1, ErrNoSpace)
 	check("a record after others have expired", 2, record, 0, 1, nil)
+
 	use.forgetUnblocked(&spaceLimits{newDataErrs: map[uint32]error{1: ErrNoSpace}})
 	check("a record while the grown shard is still full", 2, record, allowed+1, 0, ErrNoSpace)
 	use.forgetUnblocked(nil)

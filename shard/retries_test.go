@@ -25,6 +25,7 @@ func TestRepeatedWrites(t *testing.T) {
 		before := c.put(1, key, []byte("old"))
 		put := &logpb.Put{Key: key, Value: []byte("new")}
 		seq := uint64(0)
+
 		for _, test := range []struct {
 			name string
 			do   *logpb.Command
@@ -47,31 +48,34 @@ func TestRepeatedWrites(t *testing.T) {
 				disk.SetSyncDelay(time.Second)
 				defer disk.SetSyncDelay(0)
 				entries := r.Group().Status().LastIndex
+
 				type response struct {
 					fsm.Outcome
 					err error
 				}
-				answers := make(chan response, 3)
+				responses := make(chan response, 3)
 				attempt := func() {
 					outcomes, err := r.Propose(context.Background(), group())
-					answers <- response{append(outcomes, fsm.Outcome{})[0], err}
+					responses <- response{append(outcomes, fsm.Outcome{})[0], err}
 				}
+
 				before = fsm.Outcome{Revision: c.nodes["n1"].Clock().Now()}
 				go attempt()
 				time.Sleep(700 * time.Millisecond)
 				go attempt()
-				all := []response{<-answers, <-answers}
+				got := []response{<-responses, <-responses}
 				attempt()
-				all = append(all, <-answers)
+				got = append(got, <-responses)
+
 				executed := 0
-				for i := range all {
-					if !all[i].Repeated {
+				for i := range got {
+					if !got[i].Repeated {
 						executed++
 					}
-					all[i].Repeated = false
+					got[i].Repeated = false
 				}
-				if executed != 1 || all[0].err != nil || !reflect.DeepEqual(all[0], all[1]) || !reflect.DeepEqual(all[0], all[2]) {
-					t.Errorf("%s: executed %d times; the attempts return\n%+v", test.name, executed, all)
+				if executed != 1 || got[0].err != nil || !reflect.DeepEqual(got[0], got[1]) || !reflect.DeepEqual(got[0], got[2]) {
+					t.Errorf("%s: executed %d times; the attempts return\n%+v", test.name, executed, got)
 				}
 				if added := r.Group().Status().LastIndex - entries; added != 1 {
 					t.Errorf("%s: the log got %d entries", test.name, added)

@@ -28,6 +28,7 @@ func testNodeReturns(t *testing.T, c *cluster, away time.Duration) {
 		}
 		return nil
 	}
+
 	c.waitUntil(time.Minute, leads)
 	c.close(node)
 	time.Sleep(away)
@@ -50,6 +51,7 @@ func testNodeReturns(t *testing.T, c *cluster, away time.Duration) {
 		}
 		time.Sleep(time.Millisecond)
 	}
+
 	if ready > 2*time.Second {
 		t.Errorf("it was ready after %s", ready)
 	}

@@ -18,15 +18,18 @@ func TestRoundDuringRecovery(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.startWithNewShard()
 		left := c.loseNewShard()
-		r, kept, moved := c.leader(2), c.keyInShard(2, 0), c.keyInShard(3, 0)
-		at := c.nodes[left[0]].Map().AnySlotOf(2)
+		r := c.leader(2)
+		kept := c.keyInShard(2, 0)
+		moved := c.keyInShard(3, 0)
+		slotID := c.nodes[left[0]].Map().AnySlotOf(2)
 		txn := &twophase.Txn{
 			Group: &logpb.Group{},
-			Slot:  uint16(at),
+			Slot:  uint16(slotID),
 			Parts: map[uint32]*logpb.Txn{
-				2: {Then: newPutWrites(kept), Slot: &at}, 3: {Then: newPutWrites(moved)},
+				2: {Then: newPutWrites(kept), Slot: &slotID}, 3: {Then: newPutWrites(moved)},
 			},
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		done := make(chan twophase.Result, 1)
@@ -35,6 +38,7 @@ func TestRoundDuringRecovery(t *testing.T) {
 		c.recoverWith(left...)
 		net.SetDefaultLatency(100 * time.Microsecond)
 		res := <-done
+
 		c.waitUntil(time.Minute, c.checkSettled)
 		a, b := c.get(2, kept), c.get(c.nodes[left[0]].Map().ShardOfKey(moved), moved)
 		if a != b || (res.Err == nil && res.Outcome.Code == fsm.OK && a == "") {
@@ -66,6 +70,7 @@ func TestShardRequestKeepsUser(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		for _, n := range c.nodes {
 			if _, err := n.QueryLeader(replica.WithCall(t.Context(), &replica.Call{User: "alice"}), 1, &peerpb.TxnResultsRequest{}); err != nil {
 				t.Error(err)

@@ -27,12 +27,14 @@ func TestAddShards(t *testing.T) {
 		c.awaitReady()
 		key := c.keyInShard(1, 0)
 		c.put(1, key, []byte("v"))
+
 		added, work, err := c.nodes["n2"].SetShards(t.Context(), &peerpb.ShardChange{Add: 2})
 		if err != nil || !slices.Equal(added, []uint32{3, 4}) || len(work) == 0 {
 			t.Fatalf("added %v, open %v, %v", added, work, err)
 		}
 		c.waitUntil(time.Minute, func() error { return c.checkComplete(3, 4) })
 		c.waitUntil(time.Minute, c.checkSettled)
+
 		m, _ := c.nodes[c.leader(MetaShard).Member().Node].clusterMap.Get()
 		for id := range uint32(4) {
 			state := c.leader(id + 1).Store().State()
@@ -54,7 +56,7 @@ func (c *cluster) checkComplete(shards ...uint32) error {
 			if !ok || !r.Votes() || len(r.Group().VoterNodes()) != len(c.names) || r.CheckReady() != nil {
 				return fmt.Errorf("%s has no whole replica of shard %d", n.cfg.Node, id)
 			}
-			if one := n.Map().Members(id); slices.ContainsFunc(one, func(m *kvdpb.Member) bool { return m.Alone > 0 }) {
+			if members := n.Map().Members(id); slices.ContainsFunc(members, func(m *kvdpb.Member) bool { return m.Alone > 0 }) {
 				return fmt.Errorf("by the map of %s shard %d is still being founded", n.cfg.Node, id)
 			}
 		}
@@ -62,8 +64,8 @@ func (c *cluster) checkComplete(shards ...uint32) error {
 	return nil
 }
 
-// TestRemoveShard: a shard without slots leaves the map and the disks of all nodes. Late requests to it are still
-// answered.
+// TestRemoveShard: a shard without slots leaves the map and the disks of all nodes. Late requests to it still get a
+// response.
 func TestRemoveShard(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
@@ -75,6 +77,7 @@ func TestRemoveShard(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		set(&peerpb.ShardChange{Add: 1})
 		set(&peerpb.ShardChange{Remove: []uint32{3}}) // before slots can move
 		c.waitUntil(time.Minute, func() error {
@@ -86,10 +89,11 @@ func TestRemoveShard(t *testing.T) {
 			}
 			return nil
 		})
+
 		id := &logpb.TxnID{Shard: 3, Term: 2, Seq: 1}
 		reply, err := n.peerClient.callLeader(t.Context(), 3,
 			&peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: []*logpb.TxnID{id}}}})
-		if all := reply.GetInquire().GetVerdicts(); err != nil || len(all) != 1 || all[0].Running || all[0].Committed {
+		if verdicts := reply.GetInquire().GetVerdicts(); err != nil || len(verdicts) != 1 || verdicts[0].Running || verdicts[0].Committed {
 			t.Errorf("a transaction that shard 3 has not decided: %v, %v", reply, err)
 		}
 		if _, err := n.peerClient.callLeader(t.Context(), 3,
@@ -108,6 +112,7 @@ func TestFounderDies(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		time.Sleep(5 * time.Second)
+
 		meta := c.leader(MetaShard)
 		m, _ := c.nodes[meta.Member().Node].clusterMap.Get()
 		facts, _ := c.nodes[meta.Member().Node].controller.Facts(m.ClusterMap)
@@ -119,22 +124,24 @@ func TestFounderDies(t *testing.T) {
 		if founder == meta.Member().Node {
 			t.Fatalf("%s founds the shard, and leads the meta shard", founder)
 		}
+
 		net.Partition([]string{founder}, c.otherNodes(founder))
 		added, _, err := c.nodes[meta.Member().Node].SetShards(t.Context(), &peerpb.ShardChange{Add: 1})
 		if err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(3*time.Minute, func() error {
-			if on := c.nodes[meta.Member().Node].Map().Replicas(added[0]); len(on) < 3 || on[0] == founder {
-				return fmt.Errorf("shard %d is on %v", added[0], on)
+			if nodes := c.nodes[meta.Member().Node].Map().Replicas(added[0]); len(nodes) < 3 || nodes[0] == founder {
+				return fmt.Errorf("shard %d is on %v", added[0], nodes)
 			}
 			return nil
 		})
+
 		net.Heal()
 		c.waitUntil(time.Minute, func() error {
-			for _, one := range c.nodes[meta.Member().Node].Map().Members(added[0]) {
-				if r, ok := c.nodes[one.Node].Replica(added[0]); !ok || r.Member().Number != one.Number || !r.Votes() || len(r.Group().VoterNodes()) != 3 {
-					return fmt.Errorf("%s has another replica of shard %d than %v", one.Node, added[0], one)
+			for _, member := range c.nodes[meta.Member().Node].Map().Members(added[0]) {
+				if r, ok := c.nodes[member.Node].Replica(added[0]); !ok || r.Member().Number != member.Number || !r.Votes() || len(r.Group().VoterNodes()) != 3 {
+					return fmt.Errorf("%s has another replica of shard %d than %v", member.Node, added[0], member)
 				}
 			}
 			return nil
@@ -152,6 +159,7 @@ func TestRemovedShardStays(t *testing.T) {
 			inner(cfg)
 			cfg.Retention = Retention{LogBytes: 64 << 10, LogEntries: 64, LogMinEntries: 16, Dedupe: window, DedupeRecords: 1000, History: time.Minute}
 		}
+
 		c.start()
 		c.awaitReady()
 		n := c.nodes["n1"]
@@ -161,6 +169,7 @@ func TestRemovedShardStays(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		set(&peerpb.ShardChange{Add: 1})
 		c.waitUntil(2*time.Minute, c.checkSettled)
 		key := c.keyInShard(3, 0)
@@ -172,6 +181,7 @@ func TestRemovedShardStays(t *testing.T) {
 			}
 			return nil
 		})
+
 		began := time.Now()
 		for time.Since(began) < window-5*time.Second {
 			if n.Map().IsRemoved(3) {
@@ -182,6 +192,7 @@ func TestRemovedShardStays(t *testing.T) {
 		if state, err := n.ClusterState(t.Context()); err != nil || len(state.Open) != 1 || !strings.Contains(state.Open[0].Why, "can no longer retry old requests") {
 			t.Errorf("open are %v, %v", state.GetOpen(), err)
 		}
+
 		c.waitUntil(time.Minute, func() error {
 			if !n.Map().IsRemoved(3) {
 				return errors.New("shard 3 is still there")
@@ -209,6 +220,7 @@ func TestRemoveWhileCopying(t *testing.T) {
 				}
 			}
 		}
+
 		c.start()
 		c.awaitReady()
 		n := c.nodes["n1"]
@@ -224,16 +236,18 @@ func TestRemoveWhileCopying(t *testing.T) {
 		if c.leader(3).Removable() {
 			t.Error("shard 3 could go while slots come")
 		}
+
 		if _, _, err := n.SetShards(t.Context(), &peerpb.ShardChange{Remove: []uint32{3}}); err != nil {
 			t.Fatal(err)
 		}
 		c.waitUntil(time.Minute, func() error {
 			left := slices.ContainsFunc(c.leader(3).FSM().UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move != 0 })
-			if all := n.Map().Moves; len(all) > 0 || left {
-				return fmt.Errorf("moves %v are left, and a copy: %t", all, left)
+			if moves := n.Map().Moves; len(moves) > 0 || left {
+				return fmt.Errorf("moves %v are left, and a copy: %t", moves, left)
 			}
 			return nil
 		})
+
 		for id := range uint32(2) {
 			if layout := c.leader(id + 1).Store().LayoutRevision(); layout != 0 {
 				t.Errorf("shard %d has given up slots in layout %d", id+1, layout)

@@ -79,8 +79,9 @@ func TestPartitionAndRecovery(t *testing.T) {
 		c.put(1, key, []byte("before"))
 
 		old := c.leader(1)
-		cut := old.Member().Node
-		net.Partition([]string{cut}, c.otherNodes(cut))
+		isolated := old.Member().Node
+		net.Partition([]string{isolated}, c.otherNodes(isolated))
+
 		// A write on the side without a quorum is not acknowledged.
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
@@ -96,7 +97,7 @@ func TestPartitionAndRecovery(t *testing.T) {
 		began := time.Now()
 		var leader *Replica
 		c.waitUntil(10*time.Second, func() error {
-			for _, name := range c.otherNodes(cut) {
+			for _, name := range c.otherNodes(isolated) {
 				if r, _ := c.nodes[name].Replica(1); r.IsLeader() {
 					leader = r
 					return nil
@@ -105,10 +106,12 @@ func TestPartitionAndRecovery(t *testing.T) {
 			return errors.New("the majority has no leader")
 		})
 		t.Logf("new leader after %v", time.Since(began))
+
 		outcomes, err := leader.Propose(ctx, newPutGroup(key, []byte("after")))
 		if err != nil || outcomes[0].Code != fsm.OK {
 			t.Fatalf("write of the majority: %v %v", outcomes, err)
 		}
+
 		net.Heal()
 		c.waitUntil(30*time.Second, func() error {
 			v, _, err := old.Store().Get(t.Context(), key, 0)
@@ -123,26 +126,27 @@ func TestPartitionAndRecovery(t *testing.T) {
 	})
 }
 
-// TestNonVotersProveNothing: nodes without a vote answer their leader, but these answers do not prove leadership for a
-// read.
+// TestNonVotersProveNothing: non-voters respond to their leader, but their responses do not prove leadership for a read.
 func TestNonVotersProveNothing(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
 		leader := c.leader(1)
 		others := c.otherNodes(leader.Member().Node)
-		deaf, voters := others[:2:2], others[2:]
-		for _, node := range deaf {
+		nonVoters, voters := others[:2:2], others[2:]
+		for _, node := range nonVoters {
 			if err := raftOf(leader.Group()).DemoteVoter(raft.ServerID(node), 0, 0).Error(); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		if err := leader.Linearize(ctx); err != nil {
 			t.Fatal(err)
 		}
-		net.Partition(append(deaf, leader.Member().Node), voters)
+
+		net.Partition(append(nonVoters, leader.Member().Node), voters)
 		if err := leader.Linearize(ctx); err == nil {
 			t.Error("nodes without a vote proved that one leads")
 		}
@@ -156,6 +160,7 @@ func TestReadsAreLinearizable(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
+
 		ctx, cancel := context.WithCancel(t.Context())
 		finish := c.startRisingWrites(ctx, 1)
 		for range 30 {
@@ -168,6 +173,7 @@ func TestReadsAreLinearizable(t *testing.T) {
 				net.Heal()
 			}
 		}
+
 		net.Heal()
 		time.Sleep(3 * time.Second)
 		cancel()
@@ -185,8 +191,9 @@ func TestReadsAreLinearizable(t *testing.T) {
 func (c *cluster) startRisingWrites(ctx context.Context, shard uint32) (finish func() (acked, reads int)) {
 	key := c.keyInShard(shard, 0)
 	var mu sync.Mutex
-	acked, next, reads := 0, 0, 0
-	var all sync.WaitGroup
+	var acked, next, reads int
+	var wg sync.WaitGroup
+
 	// The pauses cost no real time, but limit the work, because the disks are real.
 	attempt := func(pause time.Duration, f func(ctx context.Context, r *Replica)) {
 		for ctx.Err() == nil {
@@ -200,7 +207,8 @@ func (c *cluster) startRisingWrites(ctx context.Context, shard uint32) (finish f
 			time.Sleep(pause)
 		}
 	}
-	all.Go(func() {
+
+	wg.Go(func() {
 		attempt(20*time.Millisecond, func(ctx context.Context, r *Replica) {
 			next++
 			if _, err := r.Propose(ctx, newPutGroup(key, strconv.AppendInt(nil, int64(next), 10))); err == nil {
@@ -210,8 +218,9 @@ func (c *cluster) startRisingWrites(ctx context.Context, shard uint32) (finish f
 			}
 		})
 	})
+
 	for range 2 {
-		all.Go(func() {
+		wg.Go(func() {
 			attempt(7*time.Millisecond, func(ctx context.Context, r *Replica) {
 				mu.Lock()
 				least := acked
@@ -219,6 +228,7 @@ func (c *cluster) startRisingWrites(ctx context.Context, shard uint32) (finish f
 				if r.Linearize(ctx) != nil {
 					return
 				}
+
 				v, _, err := r.Store().Get(c.t.Context(), key, 0)
 				if err != nil {
 					c.t.Error(err)
@@ -234,21 +244,23 @@ func (c *cluster) startRisingWrites(ctx context.Context, shard uint32) (finish f
 			})
 		})
 	}
-	return func() (int, int) { all.Wait(); return acked, reads }
+
+	return func() (int, int) { wg.Wait(); return acked, reads }
 }
 
-// TestEntriesGather: while an entry is in flight, small groups wait for the next one, but full entries do not. All are
-// answered when the first entry is committed.
+// TestEntriesGather: while an entry is in flight, small groups wait for the next one, but full entries do not. All
+// complete once the first entry is committed.
 func TestEntriesGather(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()
 		r := c.leader(1)
 		entries := unexportedField[atomic.Int32](r, "proposer", "inFlight")
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
+
 		propose := func(n, size int) {
 			for i := range n {
-				all.Go(func() {
+				wg.Go(func() {
 					ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 					defer cancel()
 					if _, err := r.Propose(ctx, newPutGroup(c.keyInShard(1, i), make([]byte, size))); err != nil {
@@ -258,12 +270,13 @@ func TestEntriesGather(t *testing.T) {
 				time.Sleep(100 * time.Microsecond)
 			}
 		}
-		want := func(when string, inFlight int32, waiting int) {
+		want := func(phase string, inFlight int32, waiting int) {
 			t.Helper()
 			if n, _ := r.QueueDepth(); entries.Load() != inFlight || n != waiting {
-				t.Errorf("%s: %d entries in flight and %d groups waiting, want %d and %d", when, entries.Load(), n, inFlight, waiting)
+				t.Errorf("%s: %d entries in flight and %d groups waiting, want %d and %d", phase, entries.Load(), n, inFlight, waiting)
 			}
 		}
+
 		net.Partition([]string{r.Member().Node}, c.otherNodes(r.Member().Node))
 		propose(11, 1)
 		want("small groups", 1, 10)
@@ -272,8 +285,9 @@ func TestEntriesGather(t *testing.T) {
 		if n := entries.Load(); n != maxInFlight {
 			t.Errorf("full entries: %d in flight, want %d", n, maxInFlight)
 		}
+
 		net.Heal() // before the leader steps down
-		all.Wait()
+		wg.Wait()
 		time.Sleep(time.Millisecond)
 		want("after all", 0, 0)
 	})
@@ -284,11 +298,12 @@ func TestDepartedLeaderResponds(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		r := c.leader(1)
+
 		net.Partition([]string{r.Member().Node}, c.otherNodes(r.Member().Node))
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		began := time.Now()
 		for i := range 100 {
-			all.Go(func() {
+			wg.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
 				_, err := r.Propose(ctx, newPutGroup(c.keyInShard(1, i%10), []byte("v")))
@@ -298,7 +313,8 @@ func TestDepartedLeaderResponds(t *testing.T) {
 			})
 			time.Sleep(time.Millisecond)
 		}
-		all.Wait()
+		wg.Wait()
+
 		// Raft steps down after the lease, so no caller has to wait until its own deadline.
 		if took := time.Since(began); took > 3*time.Second {
 			t.Errorf("callers waited %v", took)
@@ -334,6 +350,7 @@ func TestExactlyOnce(t *testing.T) {
 		key := c.keyInShard(1, 0)
 		const client = 7
 		firstRev := c.leader(1).Store().Revision()
+
 		done := make(chan struct{})
 		trouble := rand.New(rand.NewPCG(random.Uint64(), 3))
 		go func() {
@@ -346,7 +363,8 @@ func TestExactlyOnce(t *testing.T) {
 				time.Sleep(time.Duration(trouble.IntN(1000)) * time.Millisecond)
 			}
 		}()
-		// Each write is sent to every possible leader until one answers, and must be executed only once.
+
+		// Each write is sent to every possible leader until one responds, and must be executed only once.
 		var prev uint64
 		writes := uint64(0)
 		for running := true; running; {
@@ -355,15 +373,19 @@ func TestExactlyOnce(t *testing.T) {
 				running = false
 			default:
 			}
+
 			writes++
 			group := func() *logpb.Group {
 				g := newPutGroup(key, strconv.AppendUint(nil, writes, 10))
-				g.ClientId, g.FirstRev, g.Acked = client, firstRev, writes-1
+				g.ClientId = client
+				g.FirstRev = firstRev
+				g.Acked = writes - 1
 				g.Commands[0].Seq = writes
 				g.Commands[0].GetPut().IfRevision = &prev
 				return g
 			}
-			for answered := false; !answered; {
+
+			for acked := false; !acked; {
 				r, _ := c.nodes[c.names[random.IntN(3)]].Replica(1)
 				ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 				outcomes, err := r.Propose(ctx, group())
@@ -375,10 +397,11 @@ func TestExactlyOnce(t *testing.T) {
 				if outcomes[0].Code != fsm.OK {
 					t.Fatalf("write %d: %+v, want the condition on revision %d to hold once", writes, outcomes[0], prev)
 				}
-				prev, answered = outcomes[0].Revision, true
+				prev, acked = outcomes[0].Revision, true
 			}
 			time.Sleep(20 * time.Millisecond)
 		}
+
 		r := c.leader(1)
 		if err := r.Linearize(t.Context()); err != nil {
 			t.Fatal(err)

@@ -9,7 +9,8 @@ func TestSpaceLevels(t *testing.T) {
 	eighths := func(now, later, worst int64) freeSpace {
 		return freeSpace{now: now * reserve / 8, later: later * reserve / 8, worst: worst * reserve / 8}
 	}
-	was := spaceEnough
+
+	current := spaceEnough
 	for i, step := range []struct {
 		free freeSpace
 		want spaceLevel
@@ -29,23 +30,23 @@ func TestSpaceLevels(t *testing.T) {
 		{eighths(9, 10, 4), diskFull},
 		{eighths(24, 16, 12), spaceEnough},
 	} {
-		was = step.free.level(reserve, was)
-		if was != step.want {
-			t.Fatalf("step %d: the level is %d, want %d", i, was, step.want)
+		current = step.free.level(reserve, current)
+		if current != step.want {
+			t.Fatalf("step %d: the level is %d, want %d", i, current, step.want)
 		}
 	}
 }
 
 // TestThresholdsFall: the thresholds of each figure are in the order in which a disk that fills up falls below them.
 func TestThresholdsFall(t *testing.T) {
-	for figure, all := range map[string][]reserveMultiple{
+	for figure, thresholds := range map[string][]reserveMultiple{
 		"now":   {touchedThreshold, trimLogsThreshold, freePagesThreshold, checkpointThreshold, raftThreshold},
 		"later": {lowThresholdLater, refillThresholdLater, fullThresholdLater},
 		"worst": {lowThresholdWorst, refillThresholdWorst, fullThresholdWorst, exhaustedThresholdWorst, blockedThresholdWorst},
 	} {
-		for i := range all[1:] {
-			if all[i] <= all[i+1] {
-				t.Errorf("%s: threshold %d is %v, and the next one %v", figure, i, all[i], all[i+1])
+		for i := range thresholds[1:] {
+			if thresholds[i] <= thresholds[i+1] {
+				t.Errorf("%s: threshold %d is %v, and the next one %v", figure, i, thresholds[i], thresholds[i+1])
 			}
 		}
 	}

@@ -15,12 +15,12 @@ import (
 // ackTimes records when writes were acknowledged.
 type ackTimes struct {
 	mu   sync.Mutex // guards acks
-	acks []ack      // in order
+	acks []ack      // oldest first
 }
 
 type ack struct {
 	revision uint64
-	at       time.Time
+	ackedAt  time.Time
 }
 
 func (a *ackTimes) record(revision uint64) {
@@ -38,6 +38,7 @@ func (a *ackTimes) watch(ctx context.Context, r *Replica) error {
 		if !ok {
 			continue
 		}
+
 		revision := r.Store().Revision()
 		a.mu.Lock()
 		i := slices.IndexFunc(a.acks, func(w ack) bool { return w.revision > revision })
@@ -46,8 +47,9 @@ func (a *ackTimes) watch(ctx context.Context, r *Replica) error {
 			missing = a.acks[i]
 		}
 		a.mu.Unlock()
-		if i >= 0 && !missing.at.After(now.Add(-age)) {
-			return fmt.Errorf("it says that it is %v old, and lacks a write of %v ago", age, now.Sub(missing.at))
+
+		if i >= 0 && !missing.ackedAt.After(now.Add(-age)) {
+			return fmt.Errorf("it says that it is %v old, and lacks a write of %v ago", age, now.Sub(missing.ackedAt))
 		}
 		if age > 5*time.Second {
 			return errors.New("it does not come level again")
@@ -65,6 +67,7 @@ func TestStalenessOfHeldMessages(t *testing.T) {
 		leader := c.leader(1)
 		cut := c.otherNodes(leader.Member().Node)[0]
 		follower, _ := c.nodes[cut].Replica(1)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		watched := make(chan error, 1)
 		var times ackTimes
@@ -75,6 +78,7 @@ func TestStalenessOfHeldMessages(t *testing.T) {
 				time.Sleep(pause)
 			}
 		}
+
 		write(10, 10*time.Millisecond)
 		// Heartbeats from before a write arrive long after it.
 		for _, latency := range []time.Duration{800 * time.Millisecond, 300 * time.Millisecond, 100 * time.Microsecond} {
@@ -82,12 +86,14 @@ func TestStalenessOfHeldMessages(t *testing.T) {
 			write(5, 2*time.Second)
 			write(10, 100*time.Millisecond)
 		}
+
 		for _, d := range [][2]string{{leader.Member().Node, cut}, {cut, leader.Member().Node}} {
 			net.Block(d[0], d[1])
 			write(10, 100*time.Millisecond)
 			net.Unblock(d[0], d[1])
 			write(2, time.Second)
 		}
+
 		cancel()
 		if err := <-watched; err != nil {
 			t.Error(err)

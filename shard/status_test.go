@@ -14,6 +14,7 @@ func TestOldAddressIsNamed(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
+
 		c.close("n2")
 		inner, old := c.configure, c.initialCluster["n2"]
 		c.configure = func(cfg *Config) { inner(cfg); cfg.AdvertisePeer = old }
@@ -25,6 +26,7 @@ func TestOldAddressIsNamed(t *testing.T) {
 			}
 			return nil
 		})
+
 		c.close("n2")
 		c.configure = inner
 		c.start("n2")

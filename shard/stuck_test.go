@@ -42,16 +42,19 @@ func TestReplicaLeftRunning(t *testing.T) {
 		c.start("n4")
 		n4 := c.nodes["n4"]
 		c.waitUntil(time.Minute, n4.Ready) // otherwise a later map would delete the replica
+
 		r := c.openReplica("n4", 57)
 		c.changeMember((*consensus.Leadership).AddLearner, "n4", 57)
 		time.Sleep(time.Second) // it is sent a snapshot
 		if err := n4.closeReplica(t.Context(), r, false); !errors.Is(err, consensus.ErrStuck) {
 			t.Fatalf("closed while the disk hangs: %v", err)
 		}
+
 		c.close("n4")
 		if err := r.Log().StoreLog(&raft.Log{Index: 1, Term: 1}); err != nil {
 			t.Errorf("the log under a Raft that runs: %v", err)
 		}
+
 		close(disk.released)
 		time.Sleep(time.Minute)
 		if err := errors.Join(unexportedField[fsm.SnapshotStore](r, "snapshots").Close(), r.Log().Close(), r.Store().Close(), n4.logs.Close()); err != nil {
@@ -70,6 +73,7 @@ func TestDiskHangsDuringRemoval(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		time.Sleep(10 * time.Second) // the cluster map is at rest then
+
 		name := slices.DeleteFunc(slices.Clone(c.names), func(name string) bool { _, ok := c.nodes[name].Replica(1); return ok })[0]
 		n, r := c.nodes[name], c.openReplica(name, 57)
 		disks[name].SetSyncDelay(time.Minute)
@@ -79,6 +83,7 @@ func TestDiskHangsDuringRemoval(t *testing.T) {
 		if err := n.Ready(); !errors.Is(err, consensus.ErrStuck) {
 			t.Errorf("while the disk hangs: %v", err)
 		}
+
 		disks[name].SetSyncDelay(0)
 		c.waitUntil(5*time.Minute, n.Ready)
 	})

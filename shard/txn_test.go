@@ -22,12 +22,12 @@ func newPutWrites(key []byte) []*logpb.Write {
 // newTwoShardTxn returns a transaction that puts a key on shard 1, which decides, and one on shard 2.
 func (c *cluster) newTwoShardTxn() *twophase.Txn {
 	m, _ := c.nodes[c.leader(1).Member().Node].clusterMap.Get()
-	at := m.AnySlotOf(1)
+	slotID := m.AnySlotOf(1)
 	return &twophase.Txn{
 		Group: &logpb.Group{},
-		Slot:  uint16(at),
+		Slot:  uint16(slotID),
 		Parts: map[uint32]*logpb.Txn{
-			1: {Then: newPutWrites(c.keyInShard(1, 0)), Slot: &at}, 2: {Then: newPutWrites(c.keyInShard(2, 0))},
+			1: {Then: newPutWrites(c.keyInShard(1, 0)), Slot: &slotID}, 2: {Then: newPutWrites(c.keyInShard(2, 0))},
 		},
 	}
 }
@@ -53,18 +53,20 @@ func TestTxnOnTwoShards(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
+
 		out, err := c.leader(1).Txns().Execute(t.Context(), c.newTwoShardTxn())
 		if err != nil || out.Code != fsm.OK {
 			t.Fatal(out, err)
 		}
+
 		time.Sleep(time.Second)
 		for shard := uint32(1); shard <= 2; shard++ {
 			r := c.leader(shard)
 			if v, ok, err := r.Store().Get(t.Context(), c.keyInShard(shard, 0), 0); err != nil || !ok || v.ModRevision != out.Revision {
 				t.Errorf("shard %d has %v at %d, not at %d; %v", shard, ok, v.ModRevision, out.Revision, err)
 			}
-			if all, err := r.Txns().List(t.Context()); err != nil || len(all) != 0 {
-				t.Errorf("there are still %v, %v", all, err)
+			if remaining, err := r.Txns().List(t.Context()); err != nil || len(remaining) != 0 {
+				t.Errorf("there are still %v, %v", remaining, err)
 			}
 			if n, _ := r.Leadership().Latches.Len(); n != 0 {
 				t.Errorf("%d latches are left", n)
@@ -82,17 +84,19 @@ func TestUnknownIsNotAborted(t *testing.T) {
 		r := c.leader(1)
 		var id fsm.TxnID
 		c.nodes[r.Member().Node].cfg.OnTxnStep = func(s TxnStep) {
-			if s == twophase.StepDecide { // from now on the others receive entries, but their acknowledgements are lost
-				if all, err := r.Txns().List(t.Context()); err != nil || len(all) != 1 {
-					t.Errorf("%v are running, %v", all, err)
+			// From now on the other nodes receive entries, but their acknowledgements are lost.
+			if s == twophase.StepDecide {
+				if running, err := r.Txns().List(t.Context()); err != nil || len(running) != 1 {
+					t.Errorf("%v are running, %v", running, err)
 				} else {
-					id = all[0].ID
+					id = running[0].ID
 				}
 				for _, other := range c.otherNodes(r.Member().Node) {
 					net.Block(other, r.Member().Node)
 				}
 			}
 		}
+
 		if _, err := r.Txns().Execute(t.Context(), c.newTwoShardTxn()); !errors.Is(err, ErrOutcomeUnknown) {
 			t.Fatal(err)
 		}
@@ -100,6 +104,7 @@ func TestUnknownIsNotAborted(t *testing.T) {
 		if reply, err := r.Txns().Serve(t.Context(), inquire); err == nil && !reply.GetInquire().Verdicts[0].Running {
 			t.Errorf("it is told to be %v", reply.GetInquire().Verdicts[0])
 		}
+
 		var d *logpb.Decision
 		c.waitUntil(20*time.Second, func() error {
 			for _, name := range c.otherNodes(r.Member().Node) {
@@ -123,16 +128,18 @@ func TestLateResolve(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		time.Sleep(10 * time.Second)  // leaderships move to the preferred nodes
-		r := c.prepareOnShard1(77, 1) // there is no such shard, so this shard cannot ask it for the decision
+		r := c.prepareOnShard1(77, 1) // there is no such shard, so this shard cannot query it for the decision
 		for _, disk := range disks {
 			disk.SetSyncDelay(1500 * time.Millisecond)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		resolve := &peerpb.ResolveRequest{Resolves: []*logpb.Resolve{{Id: r.FSM().Intents().All()[0].ID.PB()}}}
 		if _, err := r.Txns().Serve(ctx, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: resolve}}); err == nil {
 			t.Error("the request was in time: the test shows nothing")
 		}
+
 		time.Sleep(10 * time.Second)
 		latches, _ := r.Leadership().Latches.Len()
 		if n := len(r.FSM().Intents().All()); n != 0 || latches != 0 {
@@ -141,7 +148,7 @@ func TestLateResolve(t *testing.T) {
 	})
 }
 
-// TestVerdictOnSlowDisks: a log entry takes longer than an anchor may take to answer. The part of an attempt that the
+// TestVerdictOnSlowDisks: a log entry takes longer than an anchor may take to respond. The part of an attempt that the
 // anchor has given up is still dropped at the first try, both by the sweep and by ResolveNow.
 func TestVerdictOnSlowDisks(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -157,6 +164,7 @@ func TestVerdictOnSlowDisks(t *testing.T) {
 				resolves.Add(1)
 			}
 		}
+
 		c.prepareOnShard1(2, term)
 		for _, disk := range disks {
 			disk.SetSyncDelay(3 * time.Second)
@@ -165,6 +173,7 @@ func TestVerdictOnSlowDisks(t *testing.T) {
 		if err != nil || len(verdicts) != 1 || verdicts[0].Running || verdicts[0].Committed || verdicts[0].Unreachable {
 			t.Errorf("ResolveNow returns %+v, %v", verdicts, err)
 		}
+
 		time.Sleep(10 * time.Second)
 		if n := len(r.FSM().Intents().All()); n != 0 || resolves.Load() != 2 {
 			t.Errorf("%d parts are left after %d attempts to drop one: want one by ResolveNow, and one by the sweep", n, resolves.Load())
@@ -188,6 +197,7 @@ func TestPrepareOnSlowDisks(t *testing.T) {
 			}
 			return nil
 		})
+
 		var requests atomic.Int32
 		c.nodes[other].cfg.OnTxnStep = func(s TxnStep) {
 			if s == twophase.StepPrepare {
@@ -197,6 +207,7 @@ func TestPrepareOnSlowDisks(t *testing.T) {
 		for _, disk := range disks {
 			disk.SetSyncDelay(3 * time.Second)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 		defer cancel()
 		if out, err := c.leader(1).Txns().Execute(ctx, c.newTwoShardTxn()); err != nil || out.Code != fsm.OK {
@@ -208,7 +219,7 @@ func TestPrepareOnSlowDisks(t *testing.T) {
 	})
 }
 
-// TestCompactWhilePrepared: history that a prepared part needs is not dropped. Compact returns at once, and does not
+// TestCompactWhilePrepared: history that a prepared part needs is not dropped. Compact returns immediately, and does not
 // propose one entry after another.
 func TestCompactWhilePrepared(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -220,6 +231,7 @@ func TestCompactWhilePrepared(t *testing.T) {
 		for range 5 {
 			c.put(1, c.keyInShard(1, 1), []byte("more"))
 		}
+
 		before := r.Group().Status().LastIndex
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -233,8 +245,8 @@ func TestCompactWhilePrepared(t *testing.T) {
 	})
 }
 
-// TestComparedElsewhere: a transaction compares a key on a shard where it writes nothing. Nobody writes that key before
-// the decision, even if the shard gets another leader meanwhile. See Txns.prepareAll in package twophase for the
+// TestComparedElsewhere: a transaction compares a key on a shard where it writes nothing. No client can write that key
+// before the decision, even if the shard gets another leader meanwhile. See Txns.prepareAll in package twophase for the
 // reason.
 func TestComparedElsewhere(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -246,6 +258,7 @@ func TestComparedElsewhere(t *testing.T) {
 		txn.Parts[2] = &logpb.Txn{Compares: []*logpb.Compare{{
 			Key: read, Target: &logpb.Compare_ModRevision{ModRevision: before.Revision},
 		}}}
+
 		var wrote *fsm.Outcome
 		written := make(chan error, 1)
 		r := c.leader(1)
@@ -267,6 +280,7 @@ func TestComparedElsewhere(t *testing.T) {
 				t.Error("it is written before the decision")
 			}
 		}
+
 		out, err := r.Txns().Execute(t.Context(), txn)
 		if err := errors.Join(err, <-written); err != nil {
 			t.Fatal(err)

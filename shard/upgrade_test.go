@@ -40,6 +40,7 @@ func TestFinishUpgrade(t *testing.T) {
 		if owner := c.nodes["n1"].LeaseOwner(7); owner != 0 {
 			t.Errorf("user %d owns a lease, and released nodes stop at that", owner)
 		}
+
 		c.close("n3")
 		c.editMap(func(m *kvdpb.ClusterMap) {
 			n := meta.NodeByID(m, "n3")
@@ -49,6 +50,7 @@ func TestFinishUpgrade(t *testing.T) {
 		if !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n3 v0.1") || strings.Contains(err.Error(), "n2") {
 			t.Errorf("finished while n3 has the old release: %v", err)
 		}
+
 		c.start("n3")
 		c.awaitReady()
 		c.waitUntil(time.Minute, func() error {
@@ -57,6 +59,7 @@ func TestFinishUpgrade(t *testing.T) {
 			}
 			return nil
 		})
+
 		for _, name := range c.names {
 			if err := c.nodes[name].FinishUpgrade(t.Context()); err != nil {
 				t.Errorf("finish at %s: %v", name, err)
@@ -87,6 +90,7 @@ func TestFinishWithoutLostNode(t *testing.T) {
 		c.close("n3")
 		c.editMap(func(m *kvdpb.ClusterMap) { meta.NodeByID(m, "n3").FeatureLevel = 0 })
 		time.Sleep(replica.AliveWithin)
+
 		n1 := c.nodes["n1"]
 		if err := n1.FinishUpgrade(t.Context()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "--without n3`") {
 			t.Errorf("finish does not say what to do about a lost node: %v", err)
@@ -94,6 +98,7 @@ func TestFinishWithoutLostNode(t *testing.T) {
 		if err := n1.FinishUpgrade(t.Context(), "n3"); err != nil {
 			t.Fatal(err)
 		}
+
 		if err := os.RemoveAll(filepath.Join(c.dir, "n3")); err != nil {
 			t.Fatal(err)
 		}
@@ -109,12 +114,13 @@ func TestFinishByOldView(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		others := slices.DeleteFunc(slices.Clone(c.names), func(name string) bool { return name == c.leader(MetaShard).Member().Node })
-		late, by := others[0], c.nodes[others[1]]
-		c.waitUntil(time.Minute, func() error { return meta.CheckUpgrade(by.Map().ClusterMap, FeatureLevel, nil, by.alive) })
-		old := proto.CloneOf(by.Map().ClusterMap)
+		late, node := others[0], c.nodes[others[1]]
+		c.waitUntil(time.Minute, func() error { return meta.CheckUpgrade(node.Map().ClusterMap, FeatureLevel, nil, node.alive) })
+
+		old := proto.CloneOf(node.Map().ClusterMap)
 		meta.NodeByID(old, late).FeatureLevel = 0
-		by.clusterMap.Set(meta.NewMap(old))
-		if err := by.FinishUpgrade(t.Context()); err != nil {
+		node.clusterMap.Set(meta.NewMap(old))
+		if err := node.FinishUpgrade(t.Context()); err != nil {
 			t.Error(err)
 		}
 	})
@@ -129,6 +135,7 @@ func TestRemovedBeforeItHeardOfLevel(t *testing.T) {
 		c.useFeatureLevel0()
 		c.start()
 		c.awaitReady()
+
 		c.close("n4")
 		n1 := c.nodes["n1"]
 		c.waitUntil(time.Minute, func() error { return n1.FinishUpgrade(t.Context()) }) // once n1 has received n4's feature level
@@ -137,6 +144,7 @@ func TestRemovedBeforeItHeardOfLevel(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		wish(kvdpb.Wish_STATE_LEAVING)
 		c.waitUntil(time.Minute, func() error {
 			if n1.Map().NodeByID("n4") != nil {
@@ -144,6 +152,7 @@ func TestRemovedBeforeItHeardOfLevel(t *testing.T) {
 			}
 			return nil
 		})
+
 		c.start("n4")
 		n4 := c.nodes["n4"]
 		c.waitUntil(time.Minute, func() error {
@@ -152,6 +161,7 @@ func TestRemovedBeforeItHeardOfLevel(t *testing.T) {
 			}
 			return nil
 		})
+
 		wish(kvdpb.Wish_STATE_UNSPECIFIED)
 		c.waitUntil(time.Minute, c.checkSettled)
 	})
@@ -168,11 +178,13 @@ func TestTooOldProgramStops(t *testing.T) {
 			n := meta.NodeByID(m, "n2")
 			n.FeatureLevel, n.Version = FeatureLevel+1, "v9.9"
 		})
+
 		n := c.nodes["n1"]
 		<-n.Failed()
 		if err := n.Err(); !errors.Is(err, ErrTooOld) || errors.Is(err, ErrFailed) {
 			t.Errorf("it ended with %v", err)
 		}
+
 		c.close()
 		c.listeners["n1"] = c.net.listen("n1")
 		_, err := Open(t.Context(), c.config("n1"))

@@ -26,6 +26,7 @@ func TestBboltVersionOf(t *testing.T) {
 		return &debug.BuildInfo{Deps: []*debug.Module{{Path: "other", Version: "v3.0.0"}, {Path: bboltModule, Version: version, Replace: replace}}}
 	}
 	const source = "/mod/go.etcd.io/bbolt@v1.5.0/db.go"
+
 	for _, c := range []struct {
 		info         *debug.BuildInfo
 		source, want string
@@ -83,6 +84,7 @@ func TestFallbackRemaps(t *testing.T) {
 			}
 		}
 	})
+
 	for round := 1; round <= rounds; round++ {
 		_, snapshot, err := s.OpenSnapshot()
 		if err != nil {
@@ -102,10 +104,12 @@ func TestFallbackRemaps(t *testing.T) {
 			t.Fatalf("round %d: checkpoint: %v", round, err)
 		}
 	}
+
 	stop()
 	readers.Wait()
 	mustCheckpoint(t, s)
 	mustBeIntact(t, s)
+
 	meta, snapshot, err := s.OpenSnapshot()
 	if err != nil {
 		t.Fatal(err)
@@ -117,6 +121,7 @@ func TestFallbackRemaps(t *testing.T) {
 	if least := 8 * fallbackMmapFactor * cfg.MmapBytes; meta.Size < least {
 		t.Errorf("the file has %d bytes, want at least %d so that it was remapped", meta.Size, least)
 	}
+
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -32,6 +32,7 @@ func BenchmarkApplyPut(b *testing.B) {
 				keys[i] = numberedKey(i)
 			}
 			value := numberedValue(1, size)
+
 			b.SetBytes(int64(len(keys[0]) + size))
 			b.ReportAllocs()
 			b.ResetTimer()
@@ -55,20 +56,21 @@ func BenchmarkApplyPut(b *testing.B) {
 
 // BenchmarkGet reads random keys that are in memory, or only in the file.
 func BenchmarkGet(b *testing.B) {
-	for _, where := range []string{"memtable", "file"} {
-		b.Run(where, func(b *testing.B) {
+	for _, location := range []string{"memtable", "file"} {
+		b.Run(location, func(b *testing.B) {
 			cfg := benchConfig(b)
 			cfg.Budget = NewMemoryBudget(BudgetConfig{MemtableBytes: 1 << 30, NodeBytes: 2 << 30})
 			s := mustOpen(b, cfg)
 			defer s.Close()
 			writeNumberedKeys(b, s, 0, benchKeyCount, 100, func() {})
-			if where == "file" {
+			if location == "file" {
 				mustCheckpoint(b, s)
 			} else {
 				// An open batch prevents idle checkpoints.
 				batch := s.Begin(s.AppliedIndex()+1, 1)
 				defer batch.Commit(0)
 			}
+
 			keys := make([][]byte, benchKeyCount)
 			for i := range keys {
 				keys[i] = numberedKey(i)
@@ -100,6 +102,7 @@ func BenchmarkGetLarge(b *testing.B) {
 			}
 			writeNumberedKeys(b, s, 0, keys, 8<<10, func() {})
 			mustCheckpoint(b, s)
+
 			b.ReportAllocs()
 			b.ResetTimer()
 			b.SetParallelism(32)
@@ -124,6 +127,7 @@ func BenchmarkRange(b *testing.B) {
 	past := s.Revision()
 	writeNumberedKeys(b, s, 0, benchKeyCount, 100, func() {})
 	mustCheckpoint(b, s)
+
 	for name, o := range map[string]RangeOptions{
 		"live":    {CountOnly: true},
 		"reverse": {CountOnly: true, Reverse: true},
@@ -152,6 +156,7 @@ func BenchmarkCheckpoint(b *testing.B) {
 			defer s.Close()
 			writeNumberedKeys(b, s, 0, ratio*keys, valueBytes, func() {})
 			mustCheckpoint(b, s)
+
 			rng := rand.New(rand.NewPCG(1, 1))
 			b.SetBytes(keys * int64(len(numberedKey(0))+valueBytes))
 			b.ResetTimer()
@@ -201,6 +206,7 @@ func BenchmarkCheckpointVersions(b *testing.B) {
 			defer s.Close()
 			writeNumberedKeys(b, s, 0, c.keys, valueBytes, func() {})
 			mustCheckpoint(b, s)
+
 			before := s.Stats().FileBytesInUse
 			var used time.Duration
 			for range b.N {
@@ -214,6 +220,7 @@ func BenchmarkCheckpointVersions(b *testing.B) {
 				mustCheckpoint(b, s)
 				used += processorTime(b) - started
 			}
+
 			n := float64(b.N * c.versions * c.keys)
 			b.ReportMetric(float64(used.Nanoseconds())/n, "cpu-ns/version")
 			b.ReportMetric(float64(s.Stats().FileBytesInUse-before)/n, "file-bytes/version")

@@ -21,27 +21,30 @@ func TestWriteDelay(t *testing.T) {
 			b.addUsed(entry)
 			return time.Since(start)
 		}
+
 		for b.UsedBytes() <= b.pressureThreshold() {
 			if waited := admitted(); waited != 0 {
 				t.Fatalf("waited for %v with %d bytes in use", waited, b.UsedBytes())
 			}
 		}
+
 		crossed, longest := time.Now(), time.Duration(0)
 		for _, left := range []float64{0.9, 0.5, 0.1} {
 			for b.UsedBytes() < node-int64(left*(node-float64(b.pressureThreshold()))) {
 				longest = max(longest, admitted())
 				time.Sleep(time.Millisecond)              // time to apply the entry
-				b.recordCheckpointTime(checkpoint / 1000) // of a shard with little to write
+				b.recordCheckpointTime(checkpoint / 1000) // a shard with little to write
 				b.recordCheckpointTime(checkpoint)
 			}
 			due := time.Duration(float64(checkpoint) * -math.Log(left))
 			if took := time.Since(crossed); took < due-checkpoint/10 || took > due+checkpoint/10 {
 				t.Errorf("%v is left after %v, want %v", left, took, due)
 			}
-			if most := time.Duration(2 / left * entry * float64(checkpoint) / (node - float64(b.pressureThreshold()))); longest > most {
-				t.Errorf("with %v left a wait took %v, want at most %v", left, longest, most)
+			if limit := time.Duration(2 / left * entry * float64(checkpoint) / (node - float64(b.pressureThreshold()))); longest > limit {
+				t.Errorf("with %v left a wait took %v, want at most %v", left, longest, limit)
 			}
 		}
+
 		b.addUsed(-node / 4)
 		for b.UsedBytes() <= b.pressureThreshold() {
 			if waited := admitted(); waited != 0 {
@@ -55,7 +58,7 @@ func TestWriteDelay(t *testing.T) {
 // limit. Callers can stop waiting.
 func TestBudgetLimit(t *testing.T) {
 	const node = 1 << 20
-	for name, take := range map[string]func(b *MemoryBudget, s *Store) (give func()){
+	for name, take := range map[string]func(b *MemoryBudget, s *Store) (release func()){
 		"bytes": func(b *MemoryBudget, s *Store) func() {
 			b.addUsed(node + 1)
 			return func() { b.addUsed(-node) }
@@ -71,16 +74,18 @@ func TestBudgetLimit(t *testing.T) {
 				cfg.Budget = NewMemoryBudget(BudgetConfig{NodeBytes: node})
 				s := mustOpen(t, cfg)
 				defer s.Close()
-				give := take(cfg.Budget, s)
+
+				release := take(cfg.Budget, s)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 				defer cancel()
 				if err := cfg.Budget.WaitForMemory(ctx); err == nil {
 					t.Error("admitted beyond the limit")
 				}
+
 				done := make(chan error, 1)
 				go func() { done <- cfg.Budget.WaitForMemory(t.Context()) }()
 				synctest.Wait()
-				give()
+				release()
 				start := time.Now()
 				if err := <-done; err != nil || time.Since(start) != 0 {
 					t.Errorf("admitted %v after there was room: %v", time.Since(start), err)

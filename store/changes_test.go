@@ -17,13 +17,14 @@ func TestChangesPageSizeWithPrevVersions(t *testing.T) {
 	const keys, size = 100, 64 << 10
 	s := mustOpen(t, testConfig(t.TempDir()))
 	t.Cleanup(func() { s.Close() })
+
 	rev := uint64(1000)
 	value := make([]byte, size)
-	write := func(each func(b *Batch, key []byte) error) {
+	write := func(apply func(b *Batch, key []byte) error) {
 		t.Helper()
 		b := s.Begin(s.AppliedIndex()+1, 1)
 		for i := range keys {
-			if err := each(b, fmt.Appendf(nil, "%04d", i)); err != nil {
+			if err := apply(b, fmt.Appendf(nil, "%04d", i)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -34,6 +35,7 @@ func TestChangesPageSizeWithPrevVersions(t *testing.T) {
 		_, _, err := b.Put(rev, key, value, 0)
 		return err
 	}
+
 	write(put)
 	written := rev
 	write(func(b *Batch, key []byte) error {
@@ -41,15 +43,16 @@ func TestChangesPageSizeWithPrevVersions(t *testing.T) {
 		_, _, err := b.Delete(rev, key)
 		return err
 	})
-	each := rev
+	deleted := rev
 	write(put)
-	again := rev
+	rewritten := rev
 	rev++
 	write(func(b *Batch, key []byte) error {
 		_, _, err := b.Delete(rev, key)
 		return err
 	})
-	o := ChangesOptions{AfterRevision: written, UpToRevision: each, MaxBytes: 4 * size, Select: func([]byte, bool) (bool, bool) { return true, true }}
+
+	o := ChangesOptions{AfterRevision: written, UpToRevision: deleted, MaxBytes: 4 * size, Select: func([]byte, bool) (bool, bool) { return true, true }}
 	next := func() Changes {
 		t.Helper()
 		page, err := s.Changes(t.Context(), o)
@@ -59,6 +62,7 @@ func TestChangesPageSizeWithPrevVersions(t *testing.T) {
 		o.AfterRevision = page.UpToRevision
 		return page
 	}
+
 	seen := 0
 	for page := (Changes{More: true}); page.More; {
 		page = next()
@@ -76,19 +80,19 @@ func TestChangesPageSizeWithPrevVersions(t *testing.T) {
 		t.Fatalf("%d changes, want %d", seen, keys)
 	}
 
-	o.AfterRevision, o.UpToRevision = again, 0
+	o.AfterRevision, o.UpToRevision = rewritten, 0
 	page := next()
-	with := 0
+	withPrev := 0
 	for i, c := range page.Changes {
 		if len(c.PrevVersion.Value) == size {
-			with++
-			if with != i+1 {
-				t.Fatalf("change %d has a PrevVersion, and %d before it have none", i, i+1-with)
+			withPrev++
+			if withPrev != i+1 {
+				t.Fatalf("change %d has a PrevVersion, and %d before it have none", i, i+1-withPrev)
 			}
 		}
 	}
-	if len(page.Changes) != keys || with != maxPrevBytes/size || page.More {
-		t.Errorf("%d changes of one revision, %d with PrevVersion, more: %v; want %d and %d", len(page.Changes), with, page.More, keys, maxPrevBytes/size)
+	if len(page.Changes) != keys || withPrev != maxPrevBytes/size || page.More {
+		t.Errorf("%d changes of one revision, %d with PrevVersion, more: %v; want %d and %d", len(page.Changes), withPrev, page.More, keys, maxPrevBytes/size)
 	}
 }
 
@@ -99,7 +103,7 @@ func TestChangesOfAnImport(t *testing.T) {
 	s := mustOpen(t, testConfig(t.TempDir()))
 	defer s.Close()
 	var written []uint64
-	write := func(index, own uint64, revs ...uint64) {
+	write := func(index, entryRevision uint64, revs ...uint64) {
 		t.Helper()
 		b := s.Begin(index, 1)
 		for _, rev := range revs {
@@ -107,11 +111,12 @@ func TestChangesOfAnImport(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		b.Commit(own)
+		b.Commit(entryRevision)
 		written = append(written, revs...)
 		slices.Sort(written)
 	}
-	watch := func(when string) {
+
+	watch := func(phase string) {
 		t.Helper()
 		for position := uint64(80); position < 220; position += 5 {
 			page, err := s.Changes(t.Context(), ChangesOptions{AfterRevision: position, Select: func([]byte, bool) (bool, bool) { return true, false }})
@@ -120,10 +125,11 @@ func TestChangesOfAnImport(t *testing.T) {
 			}
 			want := slices.DeleteFunc(slices.Clone(written), func(rev uint64) bool { return rev <= position })
 			if !slices.EqualFunc(page.Changes, want, func(c Change, rev uint64) bool { return c.ModRevision == rev }) {
-				t.Errorf("%s a watch at %d gets %+v, want %v", when, position, page.Changes, want)
+				t.Errorf("%s a watch at %d gets %+v, want %v", phase, position, page.Changes, want)
 			}
 		}
 	}
+
 	write(1, 100, 90, 100)
 	mustCheckpoint(t, s)
 	write(2, 200, 95, 120, 150)
@@ -132,6 +138,7 @@ func TestChangesOfAnImport(t *testing.T) {
 	watch("after its checkpoint")
 	write(3, 210, 210)
 	watch("after another write")
+
 	// If an entry copies versions above its own revision, the replica stops before a watch can miss anything.
 	write(4, 220, 230)
 	if err := s.Err(); !errors.Is(err, ErrOutOfOrder) {
@@ -156,6 +163,7 @@ func TestLateChangesInPages(t *testing.T) {
 		}
 	}
 	b.Commit(keys + 1)
+
 	o := ChangesOptions{Limit: limit, Slots: slot.FullSet(), Select: func([]byte, bool) (bool, bool) { return true, false }}
 	for want := uint64(1); want <= keys; {
 		page, err := s.Changes(t.Context(), o)
@@ -172,8 +180,8 @@ func TestLateChangesInPages(t *testing.T) {
 	}
 }
 
-// TestChangesReadNearHistory: a watch that catches up reads only the history near its changes. So it does not find a damaged
-// block in a later segment.
+// TestChangesReadNearHistory: a watch that catches up reads only the history near its changes, so it does not hit a
+// corrupt block in a later segment.
 func TestChangesReadNearHistory(t *testing.T) {
 	const count = 9
 	s := mustOpen(t, testConfig(t.TempDir()))
@@ -188,6 +196,7 @@ func TestChangesReadNearHistory(t *testing.T) {
 		b.Commit(revision(i))
 	}
 	mustCheckpoint(t, s)
+
 	err := s.view.Load().file.db.Update(func(tx *bbolt.Tx) error {
 		return tx.Bucket(histBucket).Bucket(segmentName(count)).Put(appendHistKey(nil, key, 0), []byte("damaged")) // every search for the key finds it
 	})
@@ -195,6 +204,7 @@ func TestChangesReadNearHistory(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.view.Load().file.expireReaders()
+
 	page, err := s.Changes(t.Context(), ChangesOptions{UpToRevision: revision(count - 2), Select: func([]byte, bool) (bool, bool) { return true, true }})
 	if err != nil || len(page.Changes) != count-2 {
 		t.Fatalf("%d changes: %v", len(page.Changes), err)

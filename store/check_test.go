@@ -27,6 +27,7 @@ func TestWritesDuringCheck(t *testing.T) {
 	s := mustOpen(t, cfg)
 	defer s.Close()
 	w.checkUsage(t, s, seeded.Rand(t)) // so that the check counts the usage again
+
 	var steps atomic.Int32
 	ctx := stepContext{t.Context(), func() {
 		if steps.Add(1)%20 != 0 {
@@ -39,6 +40,7 @@ func TestWritesDuringCheck(t *testing.T) {
 			t.Fatalf("checkpoint during a check: %v", err)
 		}
 	}}
+
 	if r, err := s.Check(ctx); err != nil || len(r.Faults) > 0 {
 		t.Errorf("Check found %v, %v", r.Faults, err)
 	}

@@ -28,6 +28,7 @@ func TestMemtableLimit(t *testing.T) {
 			b.addStore(new(Store))
 		}
 		b.removeStore(b.stores[0])
+
 		if got := b.memtableLimit(c.pages<<20) >> 20; got != c.want {
 			t.Errorf("%s: limit is %d MiB, want %d", name, got, c.want)
 		}
@@ -63,6 +64,7 @@ func TestCheckpointDue(t *testing.T) {
 			if c.replaying {
 				s.SetReplayEnd(1)
 			}
+
 			v := &view{active: newMemtable(s.seed, State{}), frozen: new(memtable), file: &file{pageSize: 4 << 10}}
 			v.active.bytes.Store(c.size << 20)
 			v.active.keyCount = int(c.pages << 20 / v.file.pageSize)
@@ -72,6 +74,7 @@ func TestCheckpointDue(t *testing.T) {
 			s.durableMeta.Store(&SnapshotMeta{Size: 1 << 30})
 			s.budgetUsage.dirtyPageBytes.Store(c.pages << 20)
 			s.checkpoint.smallCheckpointAllowed.Store(c.rested)
+
 			time.Sleep(c.age)
 			if got := s.checkpointDue(v); got != c.want {
 				t.Errorf("%s: due is %v, want %v", name, got, c.want)
@@ -87,9 +90,12 @@ func TestReplacedPagesAreReused(t *testing.T) {
 	for _, version := range []string{"", "untested"} {
 		synctest.Test(t, func(t *testing.T) {
 			cfg := testConfig(t.TempDir())
-			cfg.bboltVersion, cfg.RewriteMinBytes, cfg.RewriteFreePercent = version, 1, 40
+			cfg.bboltVersion = version
+			cfg.RewriteMinBytes = 1
+			cfg.RewriteFreePercent = 40
 			s := mustOpen(t, cfg)
 			defer s.Close()
+
 			overwrite := func(keys int) {
 				b, rev := s.Begin(s.AppliedIndex()+1, 1), s.Revision()
 				for n := range keys {
@@ -104,6 +110,7 @@ func TestReplacedPagesAreReused(t *testing.T) {
 				mustCheckpoint(t, s)
 				synctest.Wait()
 			}
+
 			overwrite(keys)
 			f, loaded := s.view.Load().file, s.CheckpointMeta().Size
 			for range 2 {
@@ -116,6 +123,7 @@ func TestReplacedPagesAreReused(t *testing.T) {
 				t.Fatalf("bbolt %q: the busy file was rewritten", version)
 			}
 			mustBeIntact(t, s)
+
 			overwrite(1)
 			if s.view.Load().file == f {
 				t.Errorf("bbolt %q: the file was not rewritten after a small checkpoint", version)

@@ -26,6 +26,7 @@ func TestChangeBlockEncoding(t *testing.T) {
 	if len(blocks) != 1 {
 		t.Fatalf("%d blocks", len(blocks))
 	}
+
 	const key, value = "0001122334455667" + "61",
 		"01" + "000000" + "00056267" + "990110" + "6b657900" + "8080808001" + "8a260a41"
 	if got := hex.EncodeToString([]byte(blocks[0][0])); got != key {
@@ -34,6 +35,7 @@ func TestChangeBlockEncoding(t *testing.T) {
 	if got := hex.EncodeToString([]byte(blocks[0][1])); got != value {
 		t.Errorf("block %s, want %s", got, value)
 	}
+
 	b, err := openChangeBlock([]byte(blocks[0][0]), []byte(blocks[0][1]))
 	for _, want := range changes {
 		c, ok, err := b.next()
@@ -127,21 +129,22 @@ func TestMergeChanges(t *testing.T) {
 	for _, late := range []int{0, 1, 50, 100} { // percentage of changes that belong between older ones
 		t.Run(fmt.Sprintf("late=%d", late), func(t *testing.T) {
 			f := newChangeFile(t)
-			var all []change
+			var written []change
 			top := uint64(1 << segmentBits)
 			for range 60 {
 				batch := randomChanges(rng, &top, late)
-				slices.SortFunc(all, change.compare)
+				slices.SortFunc(written, change.compare)
 				batch = slices.DeleteFunc(batch, func(c change) bool {
-					_, found := slices.BinarySearchFunc(all, c, change.compare)
+					_, found := slices.BinarySearchFunc(written, c, change.compare)
 					return found
 				})
 				f.write(t, batch)
-				all = append(all, batch...)
+				written = append(written, batch...)
 			}
-			slices.SortFunc(all, change.compare)
-			f.compareChanges(t, rng, all)
-			f.checkBlockSizes(t, all)
+
+			slices.SortFunc(written, change.compare)
+			f.compareChanges(t, rng, written)
+			f.checkBlockSizes(t, written)
 		})
 	}
 }
@@ -152,6 +155,7 @@ func randomChanges(rng *rand.Rand, top *uint64, late int) (batch []change) {
 	if rng.IntN(4) == 0 {
 		n = rng.IntN(2000)
 	}
+
 	for range n {
 		c := change{key: randomKey(rng, 2000), kind: changeKind(rng.IntN(2))}
 		if rng.IntN(200) == 0 {
@@ -169,6 +173,7 @@ func randomChanges(rng *rand.Rand, top *uint64, late int) (batch []change) {
 		}
 		batch = append(batch, c)
 	}
+
 	slices.SortFunc(batch, change.compare)
 	batch = slices.CompactFunc(batch, func(a, b change) bool { return a.compare(b) == 0 })
 	rng.Shuffle(len(batch), func(i, j int) { batch[i], batch[j] = batch[j], batch[i] })
@@ -176,27 +181,28 @@ func randomChanges(rng *rand.Rand, top *uint64, late int) (batch []change) {
 }
 
 // compareChanges reads all changes, and also reads from some random changes on.
-func (f changeFile) compareChanges(t *testing.T, rng *rand.Rand, all []change) {
+func (f changeFile) compareChanges(t *testing.T, rng *rand.Rand, written []change) {
 	t.Helper()
 	f.forEachSegment(t, func(id uint64, cursor *changeCursor) {
-		of := slices.Clone(all)
-		of = slices.DeleteFunc(of, func(c change) bool { return segmentOf(c.rev) != id })
-		from := []change{{}, {rev: of[len(of)-1].rev + 1}}
+		inSegment := slices.Clone(written)
+		inSegment = slices.DeleteFunc(inSegment, func(c change) bool { return segmentOf(c.rev) != id })
+		from := []change{{}, {rev: inSegment[len(inSegment)-1].rev + 1}}
 		for range 50 {
-			c := of[rng.IntN(len(of))]
+			c := inSegment[rng.IntN(len(inSegment))]
 			from = append(from, c, change{rev: c.rev + uint64(rng.IntN(3)) - 1, key: randomKey(rng, 2000)})
 		}
+
 		for i, start := range from {
-			n, _ := slices.BinarySearchFunc(of, start, change.compare)
+			n, _ := slices.BinarySearchFunc(inSegment, start, change.compare)
 			c, ok, err := cursor.seek(start.rev, start.key)
-			for n < len(of) && (i == 0 || rng.IntN(500) > 0) { // the first time, read to the end
-				if !ok || err != nil || !sameChange(c, of[n]) {
-					t.Fatalf("segment %d from %d %x: read %+v, %v, %v; want %+v", id, start.rev, start.key, c, ok, err, of[n])
+			for n < len(inSegment) && (i == 0 || rng.IntN(500) > 0) { // the first time, read to the end
+				if !ok || err != nil || !sameChange(c, inSegment[n]) {
+					t.Fatalf("segment %d from %d %x: read %+v, %v, %v; want %+v", id, start.rev, start.key, c, ok, err, inSegment[n])
 				}
 				n++
 				c, ok, err = cursor.next()
 			}
-			if n == len(of) && (ok || err != nil) {
+			if n == len(inSegment) && (ok || err != nil) {
 				t.Fatalf("segment %d from %d %x: read %+v, %v behind the last", id, start.rev, start.key, c, err)
 			}
 		}
@@ -204,9 +210,9 @@ func (f changeFile) compareChanges(t *testing.T, rng *rand.Rand, all []change) {
 }
 
 // checkBlockSizes checks that no block is too large, and that there are not more blocks than needed.
-func (f changeFile) checkBlockSizes(t *testing.T, all []change) {
+func (f changeFile) checkBlockSizes(t *testing.T, written []change) {
 	t.Helper()
-	blocks, size, segments := 0, 0, 0
+	var blocks, size, segments int
 	err := f.db.View(func(tx *bbolt.Tx) error {
 		return tx.Bucket(chgBucket).ForEachBucket(func(name []byte) error {
 			segments++
@@ -223,9 +229,10 @@ func (f changeFile) checkBlockSizes(t *testing.T, all []change) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	// Split blocks are at least half full. If there is a large key between two blocks, this is true for both together.
-	if most := 3*size/maxBlockBytes + 2*segments; blocks > most {
-		t.Errorf("%d changes of %d bytes are in %d blocks, want %d at most", len(all), size, blocks, most)
+	if limit := 3*size/maxBlockBytes + 2*segments; blocks > limit {
+		t.Errorf("%d changes of %d bytes are in %d blocks, want %d at most", len(written), size, blocks, limit)
 	}
 }
 
@@ -258,6 +265,7 @@ func TestChangeBlockSizeLimit(t *testing.T) {
 			rest -= size
 			changes = append(changes, change{rev: uint64(i + 1), key: append([]byte{byte('a' + i)}, bytes.Repeat([]byte("k"), size)...)})
 		}
+
 		blocks := writeChanges(t, changes)
 		size := len(blocks[0][0]) + len(blocks[0][1])
 		if (extra <= 0 && (len(blocks) != 1 || size != maxBlockBytes+extra)) || (extra > 0 && len(blocks) != 2) {

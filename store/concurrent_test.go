@@ -24,6 +24,7 @@ func TestReadersBesideWriter(t *testing.T) {
 	cfg.RewriteMinBytes, cfg.RewriteFreePercent = 64<<10, 10
 	s := mustOpen(t, cfg)
 	defer s.Close()
+
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	var readers sync.WaitGroup
@@ -35,6 +36,7 @@ func TestReadersBesideWriter(t *testing.T) {
 			}
 		})
 	}
+
 	for n := uint64(1); n <= entries && ctx.Err() == nil; n++ {
 		writeAllKeys(t, s, n)
 	}
@@ -61,8 +63,8 @@ func writeAllKeys(t *testing.T, s *Store, n uint64) {
 }
 
 // readAllKeys reads all keys at a revision, and returns the number that all of them must have.
-func readAllKeys(ctx context.Context, s *Store, at uint64) (n uint64, err error) {
-	p, err := s.Range(ctx, RangeOptions{Revision: at})
+func readAllKeys(ctx context.Context, s *Store, rev uint64) (n uint64, err error) {
+	p, err := s.Range(ctx, RangeOptions{Revision: rev})
 	if err != nil {
 		return 0, err
 	}
@@ -81,6 +83,7 @@ func readLatest(ctx context.Context, s *Store) error {
 	if err := s.WaitApplied(ctx, 1); err != nil {
 		return err
 	}
+
 	last := uint64(0)
 	for ctx.Err() == nil {
 		applied := s.AppliedIndex()
@@ -92,6 +95,7 @@ func readLatest(ctx context.Context, s *Store) error {
 		if err != nil || !ok {
 			return fmt.Errorf("get: %v, %w", ok, err)
 		}
+
 		if got := v.ModRevision >> 24; n < max(last, applied) || got < n {
 			return fmt.Errorf("read %d and then %d, after %d with %d applied", n, got, last, applied)
 		}
@@ -145,12 +149,12 @@ func callAnyChanged(ctx context.Context, s *Store) error {
 
 // followChanges reads all changes in order. If it is too slow, and the history is compacted, it starts again.
 func followChanges(ctx context.Context, s *Store) error {
-	all := func([]byte, bool) (bool, bool) { return true, true }
+	selectAll := func([]byte, bool) (bool, bool) { return true, true }
 	for after := uint64(0); ctx.Err() == nil; {
 		if err := s.WaitApplied(ctx, after>>24+1); err != nil {
 			return err
 		}
-		page, err := s.Changes(ctx, ChangesOptions{AfterRevision: after, Select: all, Limit: 60})
+		page, err := s.Changes(ctx, ChangesOptions{AfterRevision: after, Select: selectAll, Limit: 60})
 		if errors.Is(err, ErrCompacted) {
 			after = s.Revision()
 			continue
@@ -158,6 +162,7 @@ func followChanges(ctx context.Context, s *Store) error {
 		if err != nil {
 			return err
 		}
+
 		if len(page.Changes) == 0 || len(page.Changes)%keysWrittenTogether != 0 {
 			return fmt.Errorf("%d changes above %d, up to %d", len(page.Changes), after, page.UpToRevision)
 		}

@@ -50,15 +50,15 @@ func checkpointedFile(t *testing.T, s *Store) []byte {
 	return data
 }
 
-// TestFlippedBytes damages a file at random positions. The store must report the damage or return correct results. It must
-// never crash or return wrong results.
+// TestFlippedBytes corrupts a file at random positions. The store must report the corruption or return correct results. It
+// must never crash or return wrong results.
 func TestFlippedBytes(t *testing.T) {
 	for _, listless := range []bool{false, true} {
 		t.Run(fmt.Sprint("listless ", listless), func(t *testing.T) { testFlippedBytes(t, listless) })
 	}
 }
 
-// testFlippedBytes damages a file, with or without a list of free pages.
+// testFlippedBytes corrupts a file, with or without a freelist.
 func testFlippedBytes(t *testing.T, listless bool) {
 	seed := seeded.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 7))
@@ -66,30 +66,32 @@ func testFlippedBytes(t *testing.T, listless bool) {
 	if listless {
 		dropFreelist(t, cfg.Path)
 	}
-	good, err := os.ReadFile(cfg.Path)
+	intact, err := os.ReadFile(cfg.Path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	good = good[:usedBytes(t, cfg.Path)] // bbolt makes files much longer
-	told := 0
+	intact = intact[:usedBytes(t, cfg.Path)] // bbolt makes files much longer
+
+	reported := 0
 	for range 150 {
-		bad := bytes.Clone(good)
-		at := rng.IntN(len(bad))
+		corrupt := bytes.Clone(intact)
+		offset := rng.IntN(len(corrupt))
 		for i := range 1 + rng.IntN(4) {
-			bad[(at+i)%len(bad)] ^= byte(1 + rng.IntN(255))
+			corrupt[(offset+i)%len(corrupt)] ^= byte(1 + rng.IntN(255))
 		}
 		cfg.Path = filepath.Join(t.TempDir(), "data.db")
-		if err := os.WriteFile(cfg.Path, bad, 0o600); err != nil {
+		if err := os.WriteFile(cfg.Path, corrupt, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if reportsCorruption(t, cfg, w, at) {
-			told++
+		if reportsCorruption(t, cfg, w, offset) {
+			reported++
 		}
 	}
-	if told == 0 {
+
+	if reported == 0 {
 		t.Error("no damage was ever found")
 	}
-	t.Logf("%d of 150 were told of, the rest were in free pages or in what is still right", told)
+	t.Logf("%d of 150 were told of, the rest were in free pages or in what is still right", reported)
 }
 
 // dropFreelist removes the list of free pages from a data file, as a checkpoint does on a nearly full disk.
@@ -104,9 +106,9 @@ func dropFreelist(t *testing.T, path string) {
 	}
 }
 
-// reportsCorruption reads everything in a damaged store, and returns whether the store reported the damage. If a meta page is
-// damaged, the store returns to the checkpoint before. Then there is nothing to compare with.
-func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, at int) bool {
+// reportsCorruption reads everything in a corrupt store, and returns whether the store reported the corruption. If a meta
+// page is corrupt, the store falls back to the previous checkpoint, and there is nothing to compare with.
+func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, offset int) bool {
 	t.Helper()
 	s, err := Open(cfg)
 	if err != nil {
@@ -114,13 +116,14 @@ func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, at int) bool {
 	}
 	defer s.Close()
 	if s.AppliedIndex() != w.model.index {
-		if at >= 2*os.Getpagesize() {
-			t.Errorf("damage at %d took the store to entry %d", at, s.AppliedIndex())
+		if offset >= 2*os.Getpagesize() {
+			t.Errorf("damage at %d took the store to entry %d", offset, s.AppliedIndex())
 		}
 		return true
 	}
+
 	r, err := s.Check(context.Background())
-	told := err != nil || len(r.Faults) > 0
+	reported := err != nil || len(r.Faults) > 0
 	for key := range w.model.keys {
 		want, exists := w.model.versionAt(key, latestRevision)
 		got, ok, err := s.Get(t.Context(), []byte(key), 0)
@@ -128,17 +131,17 @@ func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, at int) bool {
 			return true
 		}
 		if ok != exists || (ok && !sameVersion(got, want)) {
-			// If the damage has removed the key from its page, Get cannot find the record. Only Check, which reads everything,
+			// If the corruption has removed the key from its page, Get cannot find the record. Only Check, which reads everything,
 			// reports this.
-			if !told {
-				t.Errorf("damage at %d: Get(%x) = %+v, %v, and Check finds nothing", at, key, got, ok)
+			if !reported {
+				t.Errorf("damage at %d: Get(%x) = %+v, %v, and Check finds nothing", offset, key, got, ok)
 			}
 			if ok {
-				t.Errorf("damage at %d: Get(%x) = %+v, want %+v", at, key, got, want)
+				t.Errorf("damage at %d: Get(%x) = %+v, want %+v", offset, key, got, want)
 			}
 		}
 	}
-	return told
+	return reported
 }
 
 // TestFlippedRecord flips each bit of one live record. Reads must fail, and Check must report the record.
@@ -151,20 +154,23 @@ func TestFlippedRecord(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.Commit(7)
-	good := checkpointedFile(t, s)
-	good = good[:usedBytes(t, cfg.Path)]
+
+	intact := checkpointedFile(t, s)
+	intact = intact[:usedBytes(t, cfg.Path)]
 	encoded := record{modRevision: 7, createRevision: 7, versionNumber: 1, value: value}.encode(nil, key)
-	at := bytes.LastIndex(good, encoded)
-	if at < 0 {
+	offset := bytes.LastIndex(intact, encoded)
+	if offset < 0 {
 		t.Fatal("the record is not in the file")
 	}
+
 	for bit := range 8 * len(encoded) {
-		bad := bytes.Clone(good)
-		bad[at+bit/8] ^= 1 << (bit % 8)
+		corrupt := bytes.Clone(intact)
+		corrupt[offset+bit/8] ^= 1 << (bit % 8)
 		cfg.Path = filepath.Join(t.TempDir(), "data.db")
-		if err := os.WriteFile(cfg.Path, bad, 0o600); err != nil {
+		if err := os.WriteFile(cfg.Path, corrupt, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		s := mustOpen(t, cfg)
 		if r, err := s.Check(context.Background()); err != nil || len(r.Faults) == 0 {
 			t.Errorf("bit %d: Check found %v, %v", bit, r.Faults, err)
@@ -176,8 +182,8 @@ func TestFlippedRecord(t *testing.T) {
 	}
 }
 
-// TestCorruptStateKeys damages the keys of the records that are read when a store opens. A record that cannot be found must
-// not count as one that was never written.
+// TestCorruptStateKeys corrupts the keys of the records that are read when a store opens. A record that cannot be found
+// must not count as one that was never written.
 func TestCorruptStateKeys(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	s := mustOpen(t, cfg)
@@ -193,12 +199,12 @@ func TestCorruptStateKeys(t *testing.T) {
 	testCorruptKeys(t, cfg, checkpointedFile(t, s), formatKey, stateKey)
 }
 
-func testCorruptKeys(t *testing.T, cfg Config, good []byte, names ...[]byte) {
+func testCorruptKeys(t *testing.T, cfg Config, intact []byte, names ...[]byte) {
 	t.Helper()
 	for _, name := range names {
 		for _, renamed := range []bool{false, true} {
 			cfg.Path = filepath.Join(t.TempDir(), "data.db")
-			if err := os.WriteFile(cfg.Path, good, 0o600); err != nil {
+			if err := os.WriteFile(cfg.Path, intact, 0o600); err != nil {
 				t.Fatal(err)
 			}
 			mustUpdate(t, cfg.Path, func(tx *bbolt.Tx) error {
@@ -214,6 +220,7 @@ func testCorruptKeys(t *testing.T, cfg Config, good []byte, names ...[]byte) {
 				}
 				return meta.Put(other, value)
 			})
+
 			s, err := Open(cfg)
 			if err == nil {
 				s.Close()
@@ -227,7 +234,7 @@ func testCorruptKeys(t *testing.T, cfg Config, good []byte, names ...[]byte) {
 }
 
 // TestMissingStateRecord: a file that an early version has created and not written to is valid and empty. If it has any
-// content, it is damaged.
+// content, it is corrupt.
 func TestMissingStateRecord(t *testing.T) {
 	for _, written := range []bool{false, true} {
 		cfg := testConfig(t.TempDir())
@@ -243,11 +250,12 @@ func TestMissingStateRecord(t *testing.T) {
 			}
 			return tx.Bucket(metaBucket).Delete(stateKey)
 		})
+
 		s, err := Open(cfg)
 		if err == nil {
 			s.Close()
 		}
-		if refused := errors.Is(err, ErrCorrupt); refused != written || (!written && err != nil) {
+		if rejected := errors.Is(err, ErrCorrupt); rejected != written || (!written && err != nil) {
 			t.Errorf("written %v: %v", written, err)
 		}
 	}
@@ -270,19 +278,21 @@ func mustUpdate(t *testing.T, path string, change func(*bbolt.Tx) error) {
 func TestTruncatedFile(t *testing.T) {
 	seed := seeded.Seed(t)
 	cfg, _ := createFilled(t, seed)
-	good, err := os.ReadFile(cfg.Path)
+	intact, err := os.ReadFile(cfg.Path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := usedBytes(t, cfg.Path)
 	rng := rand.New(rand.NewPCG(seed, 8))
 	sizes := []int64{0, 1, 16, 4095, 4096, 8192, 16384, end - 4096, end - 1}
 	for range 20 {
 		sizes = append(sizes, rng.Int64N(end))
 	}
+
 	for _, size := range sizes {
 		cfg.Path = filepath.Join(t.TempDir(), "data.db")
-		if err := os.WriteFile(cfg.Path, good[:size], 0o600); err != nil {
+		if err := os.WriteFile(cfg.Path, intact[:size], 0o600); err != nil {
 			t.Fatal(err)
 		}
 		s, err := Open(cfg)
@@ -321,6 +331,7 @@ func TestTruncatedWhileOpen(t *testing.T) {
 	if err := os.Truncate(cfg.Path, 2*4096); err != nil {
 		t.Fatal(err)
 	}
+
 	for key := range w.model.keys {
 		if _, _, err := s.Get(t.Context(), []byte(key), 0); !errors.Is(err, ErrFailed) {
 			t.Fatalf("Get of what is gone: %v", err)
@@ -347,6 +358,7 @@ func TestOpenRejectsInvalidFiles(t *testing.T) {
 	content := func(data string) func(path string) error {
 		return func(path string) error { return os.WriteFile(path, []byte(data), 0o600) }
 	}
+
 	cases := map[string]struct {
 		make func(path string) error
 		want error
@@ -374,6 +386,7 @@ func TestOpenRejectsInvalidFiles(t *testing.T) {
 			return errors.Join(initFile(tx), tx.DeleteBucket([]byte("lease")))
 		}), ErrCorrupt},
 	}
+
 	for name, c := range cases {
 		t.Run(name, func(t *testing.T) {
 			cfg := testConfig(t.TempDir())
@@ -387,6 +400,7 @@ func TestOpenRejectsInvalidFiles(t *testing.T) {
 			if !errors.Is(err, c.want) {
 				t.Errorf("Open: %v, want %v", err, c.want)
 			}
+
 			// The first call must have released the lock, so the second one returns the same error.
 			s, err = Open(cfg)
 			if err == nil {

@@ -23,23 +23,25 @@ func TestFlippedBlock(t *testing.T) {
 	for range 4 {
 		h.put(t, s, 5)
 	}
-	good := checkpointedFile(t, s)
-	good = good[:usedBytes(t, cfg.Path)]
-	for _, where := range []string{"hist", "chg"} {
-		k, v := firstBlock(t, cfg.Path, where)
+	intact := checkpointedFile(t, s)
+	intact = intact[:usedBytes(t, cfg.Path)]
+
+	for _, bucket := range []string{"hist", "chg"} {
+		k, v := firstBlock(t, cfg.Path, bucket)
 		inPage := append(bytes.Clone(k), v...) // bbolt stores them side by side
-		at := bytes.LastIndex(good, inPage)
-		if at < 0 {
-			t.Fatalf("the block of %s is not in the file", where)
+		offset := bytes.LastIndex(intact, inPage)
+		if offset < 0 {
+			t.Fatalf("the block of %s is not in the file", bucket)
 		}
+
 		for bit := range 8 * len(inPage) {
-			bad := bytes.Clone(good)
-			bad[at+bit/8] ^= 1 << (bit % 8)
+			corrupt := bytes.Clone(intact)
+			corrupt[offset+bit/8] ^= 1 << (bit % 8)
 			cfg.Path = filepath.Join(t.TempDir(), "data.db")
-			if err := os.WriteFile(cfg.Path, bad, 0o600); err != nil {
+			if err := os.WriteFile(cfg.Path, corrupt, 0o600); err != nil {
 				t.Fatal(err)
 			}
-			checkFlippedBlock(t, cfg, where, bit, bit/8 < len(k))
+			checkFlippedBlock(t, cfg, bucket, bit, bit/8 < len(k))
 		}
 	}
 }
@@ -65,28 +67,29 @@ func firstBlock(t *testing.T, path, bucket string) (k, v []byte) {
 	return k, v
 }
 
-func checkFlippedBlock(t *testing.T, cfg Config, where string, bit int, inKey bool) {
+func checkFlippedBlock(t *testing.T, cfg Config, bucket string, bit int, inKey bool) {
 	t.Helper()
 	s := mustOpen(t, cfg)
 	defer s.Close()
 	r, err := s.Check(context.Background())
 	faults := strings.Join(r.Faults, "\n")
-	named := strings.Contains(faults, where+"/0: ") && (inKey || strings.Contains(faults, `key "name"`))
+	named := strings.Contains(faults, bucket+"/0: ") && (inKey || strings.Contains(faults, `key "name"`))
 	if err != nil || !named {
-		t.Errorf("bit %d of the block of %s: Check found %q, %v", bit, where, faults, err)
+		t.Errorf("bit %d of the block of %s: Check found %q, %v", bit, bucket, faults, err)
 	}
-	if where == "chg" {
+
+	if bucket == "chg" {
 		return
 	}
-	for _, at := range []uint64{1, 2, 3} {
-		_, ok, err := s.Get(t.Context(), []byte("name"), at)
+	for _, rev := range []uint64{1, 2, 3} {
+		_, ok, err := s.Get(t.Context(), []byte("name"), rev)
 		if !errors.Is(err, ErrFailed) || !errors.Is(err, ErrCorrupt) {
-			t.Errorf("bit %d of the block of %s: Get at %d: %v, %v", bit, where, at, ok, err)
+			t.Errorf("bit %d of the block of %s: Get at %d: %v, %v", bit, bucket, rev, ok, err)
 		}
 	}
 }
 
-// Blocks with a correct checksum but invalid content are refused.
+// Blocks with a correct checksum but invalid content are rejected.
 func TestBadBlocks(t *testing.T) {
 	histKey := appendHistKey(nil, []byte("key"), 7)
 	for name, data := range map[string]string{
@@ -109,6 +112,7 @@ func TestBadBlocks(t *testing.T) {
 			t.Errorf("history, %s: %v", name, err)
 		}
 	}
+
 	first := change{rev: 7, key: []byte("key")}.appendBlockKey(nil)
 	for name, data := range map[string]string{
 		"empty":             "\x01",
@@ -142,6 +146,7 @@ func TestOverlappingBlocks(t *testing.T) {
 		h.put(t, s, 5)
 	}
 	mustCheckpoint(t, s)
+
 	err := s.view.Load().file.db.Update(func(tx *bbolt.Tx) error {
 		b := tx.Bucket(histBucket).Bucket(segmentName(0))
 		k := appendHistKey(nil, h.key, 2)
@@ -157,6 +162,7 @@ func TestOverlappingBlocks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r, err := s.Check(context.Background())
 	faults := strings.Join(r.Faults, "\n")
 	if err != nil || !strings.Contains(faults, "hist/0: history of key") || !strings.Contains(faults, "chg/0: changes from key") {

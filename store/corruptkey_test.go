@@ -70,6 +70,7 @@ func TestCorruptKey(t *testing.T) {
 			return page.Count == 1, err
 		}
 	}
+
 	lookups := map[string]lookup{
 		"get":               get(0),
 		"old get":           get(count),

@@ -25,27 +25,29 @@ func TestCountBesideWriter(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	key := func(n int) []byte { return fmt.Appendf(nil, "key-%04d", n) }
+
 	var readers sync.WaitGroup
 	for reader := range uint64(3) {
 		rng := rand.New(rand.NewPCG(seed, reader))
 		readers.Go(func() {
 			defer cancel()
 			for ctx.Err() == nil {
-				at := s.Revision()
-				if at == 0 { // which would mean now, for each of the two calls
+				rev := s.Revision()
+				if rev == 0 { // which would mean now, for each of the two calls
 					runtime.Gosched()
 					continue
 				}
 				start, end := key(rng.IntN(keys)), key(rng.IntN(keys))
-				n, err := s.Count(context.Background(), start, end, at)
-				page, rangeErr := s.Range(context.Background(), RangeOptions{Start: start, End: end, Revision: at, CountOnly: true})
+				n, err := s.Count(context.Background(), start, end, rev)
+				page, rangeErr := s.Range(context.Background(), RangeOptions{Start: start, End: end, Revision: rev, CountOnly: true})
 				if err != nil || rangeErr != nil || n != uint64(page.Count) {
-					t.Errorf("from %s to %s at %d: %d, %v; a range has %d, %v", start, end, at, n, err, page.Count, rangeErr)
+					t.Errorf("from %s to %s at %d: %d, %v; a range has %d, %v", start, end, rev, n, err, page.Count, rangeErr)
 					return
 				}
 			}
 		})
 	}
+
 	rng := rand.New(rand.NewPCG(seed, 100))
 	for n := uint64(1); n <= entries && ctx.Err() == nil; n++ {
 		b := s.Begin(n, 1)
@@ -62,6 +64,7 @@ func TestCountBesideWriter(t *testing.T) {
 		}
 		b.Commit(n<<24 + 4)
 	}
+
 	cancel()
 	readers.Wait()
 }
@@ -141,13 +144,14 @@ func BenchmarkCount(b *testing.B) {
 		}
 		batch.Commit(entry << 24)
 	}
+
 	put(25_000, 1)
 	mustCheckpoint(b, s)
-	each := func(ctx context.Context, start, end []byte, at uint64) (uint64, error) {
-		page, err := s.Range(ctx, RangeOptions{Start: start, End: end, Revision: at, CountOnly: true})
+	countByRange := func(ctx context.Context, start, end []byte, rev uint64) (uint64, error) {
+		page, err := s.Range(ctx, RangeOptions{Start: start, End: end, Revision: rev, CountOnly: true})
 		return uint64(page.Count), err
 	}
-	for name, count := range map[string]func(context.Context, []byte, []byte, uint64) (uint64, error){"tally": s.Count, "each key": each} {
+	for name, count := range map[string]func(context.Context, []byte, []byte, uint64) (uint64, error){"tally": s.Count, "each key": countByRange} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				put(25_000, 100)

@@ -22,7 +22,7 @@ import (
 )
 
 // The crash tests run this test binary again as a child, which is killed with
-// SIGKILL: at a named step, or at any moment. Child and parent derive the same
+// SIGKILL: at a named step, or at a random time. Child and parent derive the same
 // entries from the seed, so the parent knows what the state at any applied
 // index must be.
 const (
@@ -86,6 +86,7 @@ func crashChild(dir string) error {
 			return err
 		}
 	}
+
 	for round := 0; ; round++ {
 		a.applyUpTo(t, a.writer.model.index+200)
 		if err := a.checkpoint("a"); err != nil {
@@ -105,8 +106,8 @@ func crashChild(dir string) error {
 }
 
 // killAtStep returns a step function that kills this process at a step.
-func killAtStep(where string) func(string) {
-	name, times, found := parseStep(where)
+func killAtStep(spec string) func(string) {
+	name, times, found := parseStep(spec)
 	if !found {
 		return nil
 	}
@@ -122,13 +123,13 @@ func killAtStep(where string) func(string) {
 	}
 }
 
-func parseStep(where string) (name string, times int, ok bool) {
-	i := strings.LastIndexByte(where, ':')
+func parseStep(spec string) (name string, times int, ok bool) {
+	i := strings.LastIndexByte(spec, ':')
 	if i < 0 {
 		return "", 0, false
 	}
-	times, err := strconv.Atoi(where[i+1:])
-	return where[:i], times, err == nil
+	times, err := strconv.Atoi(spec[i+1:])
+	return spec[:i], times, err == nil
 }
 
 // crashStore is a store with the writer of its content.
@@ -180,6 +181,7 @@ func (c *crashStore) installFrom(source *crashStore) error {
 		return err
 	}
 	defer stream.Close()
+
 	i, err := c.NewInstall()
 	if err != nil {
 		return err
@@ -194,6 +196,7 @@ func (c *crashStore) installFrom(source *crashStore) error {
 	if err := c.Install(i, nil); err != nil {
 		return err
 	}
+
 	if c.AppliedIndex() < i.Meta().Index {
 		return errors.New("not where the snapshot is")
 	}
@@ -227,11 +230,13 @@ func runUntilKilled(t *testing.T, dir string, seed uint64, step string, kill tim
 		timer := time.AfterFunc(kill, func() { _ = cmd.Process.Kill() })
 		defer timer.Stop()
 	}
+
 	err := cmd.Wait()
 	var exit *exec.ExitError
 	if ctx.Err() != nil || !errors.As(err, &exit) || exit.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
 		t.Fatalf("child did not die at %q: %v (%v)\n%s", step, err, ctx.Err(), stderr.String())
 	}
+
 	acks = make(map[string]uint64)
 	for lines := bufio.NewScanner(&stdout); lines.Scan(); {
 		var name string
@@ -257,6 +262,7 @@ func checkAfterCrash(t *testing.T, dir string, seed uint64, acks map[string]uint
 		s.writer.checkState(t, s.Store)
 		s.writer.checkReads(t, s.Store, rand.New(rand.NewPCG(seed, 4)), 30)
 		mustBeIntact(t, s.Store)
+
 		// Apply the entries that a log would replay.
 		s.applyUpTo(t, s.AppliedIndex()+50)
 		s.writer.checkState(t, s.Store)

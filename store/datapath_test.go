@@ -34,6 +34,7 @@ func TestDataFileIsLost(t *testing.T) {
 				s := mustOpen(t, cfg)
 				writeNumberedKeys(t, s, 0, keysPerEntry, 100, func() {})
 				mustCheckpoint(t, s)
+
 				if err := lose(cfg.Path); err != nil {
 					t.Fatal(err)
 				}
@@ -49,6 +50,7 @@ func TestDataFileIsLost(t *testing.T) {
 				if err := s.Close(); err != nil {
 					t.Fatal(err)
 				}
+
 				s = mustOpen(t, cfg)
 				defer s.Close()
 				if got := s.Stats().Keys; got != uint64(keys) {
@@ -77,6 +79,7 @@ func TestDataFileCannotBeSaved(t *testing.T) {
 		defer s.Close()
 		writeNumberedKeys(t, s, 0, keysPerEntry, 100, func() {})
 		mustCheckpoint(t, s)
+
 		if err := os.Rename(node, node+".old"); err != nil {
 			t.Fatal(err)
 		}
@@ -95,6 +98,7 @@ func TestDataFileCannotBeSaved(t *testing.T) {
 		if _, found, err := s.Get(t.Context(), numberedKey(5*keysPerEntry), 0); err != nil || !found {
 			t.Errorf("a read: %v, %v", found, err)
 		}
+
 		if err := os.Rename(node+".old", node); err != nil {
 			t.Fatal(err)
 		}

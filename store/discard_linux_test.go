@@ -23,6 +23,7 @@ func TestReplacedFileLeavesMemory(t *testing.T) {
 	if got := mappedBytes(t, cfg.Path); got < size/4 || size < unmapStepBytes {
 		t.Fatalf("of a file of %d bytes %d are mapped after a read of all", size, got)
 	}
+
 	r, err := old.acquireReader()
 	if err != nil {
 		t.Fatal(err)
@@ -39,6 +40,7 @@ func TestReplacedFileLeavesMemory(t *testing.T) {
 			t.Fatalf("%d bytes are still mapped", left)
 		}
 	}
+
 	for n := range 64 * keysPerEntry {
 		if _, found, err := r.findLive(numberedKey(n)); err != nil || !found {
 			t.Fatalf("key %d: %v, %v", n, found, err)
@@ -55,6 +57,7 @@ func mappedBytes(t *testing.T, path string) int64 {
 		t.Fatal(err)
 	}
 	defer smaps.Close()
+
 	found := false
 	for lines := bufio.NewScanner(smaps); lines.Scan(); {
 		fields := strings.Fields(lines.Text())

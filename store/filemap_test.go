@@ -41,6 +41,7 @@ func TestFileOutgrowsItsMap(t *testing.T) {
 	if noted := s.CheckpointMeta().Size; noted != meta.Size {
 		t.Errorf("the checkpoint has %d bytes, its stream %d", noted, meta.Size)
 	}
+
 	reading, stop := context.WithCancel(ctx)
 	var readers sync.WaitGroup
 	for range 4 {
@@ -53,6 +54,7 @@ func TestFileOutgrowsItsMap(t *testing.T) {
 			}
 		})
 	}
+
 	for round := 1; round <= rounds; round++ {
 		writeNumberedKeys(t, s, round*keys, keys, 2<<10, func() {})
 		writeNumberedKeys(t, neighbour, round*keys, 10, 10, func() {})
@@ -64,6 +66,7 @@ func TestFileOutgrowsItsMap(t *testing.T) {
 	}
 	stop()
 	readers.Wait()
+
 	if size, _ := f.sizeAndFreeBytes(); len(f.maps.mappings) < 4 || size < 16*cfg.MmapBytes {
 		t.Errorf("%d bytes in %d maps: too few to say anything", size, len(f.maps.mappings))
 	}

@@ -121,6 +121,7 @@ func TestUnknownContentIsKept(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	later := []byte{200, 1, 3, 'n', 'e', 'w'} // tag 200, 3 bytes
 	key, value := []byte("\xf0kind of tomorrow"), []byte("value")
 	mustUpdate(t, cfg.Path, func(tx *bbolt.Tx) error {
@@ -134,9 +135,10 @@ func TestUnknownContentIsKept(t *testing.T) {
 		}
 		return tx.Bucket(System.bucket()).Put(key, appendChecksum(key, append([]byte{}, value...)))
 	})
+
 	s = mustOpen(t, cfg)
 	defer s.Close()
-	there := func(where string, s *Store) {
+	checkKept := func(phase string, s *Store) {
 		t.Helper()
 		found := 0
 		err := s.Records(System).Each(func(k string, v []byte) error {
@@ -146,33 +148,37 @@ func TestUnknownContentIsKept(t *testing.T) {
 			return nil
 		})
 		if err != nil || found != 1 {
-			t.Errorf("%s: %d records of the later version, %v", where, found, err)
+			t.Errorf("%s: %d records of the later version, %v", phase, found, err)
 		}
+
 		r, err := s.view.Load().file.acquireReader()
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer s.view.Load().file.releaseReader(r)
 		if state, err := readState(r.tx.Bucket(metaBucket)); err != nil || string(state.unknownFields) != string(later) {
-			t.Errorf("%s: the later version's fields are %x, %v", where, state.unknownFields, err)
+			t.Errorf("%s: the later version's fields are %x, %v", phase, state.unknownFields, err)
 		}
 		mustBeIntact(t, s)
 	}
-	there("opened", s)
+
+	checkKept("opened", s)
 	w := newRandomWriter(1, 100)
 	for range 50 {
 		w.applyEntry(t, s)
 	}
 	mustCheckpoint(t, s)
-	there("after a checkpoint", s)
+	checkKept("after a checkpoint", s)
+
 	if _, err := s.rewriteFile(); err != nil {
 		t.Fatal(err)
 	}
-	there("rewritten", s)
+	checkKept("rewritten", s)
+
 	other := mustOpen(t, testConfig(t.TempDir()))
 	defer other.Close()
 	mustInstall(t, other, s)
-	there("sent to another replica", other)
+	checkKept("sent to another replica", other)
 }
 
 // TestSystemRecordsBeforeUpgrade: another node may know the cluster's new feature level first, and write a record that
@@ -231,6 +237,7 @@ func TestStateRecord(t *testing.T) {
 			s.unknownFields = binary.AppendUvarint(binary.AppendUvarint(s.unknownFields, tag), uint64(len(value)))
 			s.unknownFields = append(s.unknownFields, value...)
 		}
+
 		record := s.appendState(nil)
 		if got, err := parseState(record); err != nil || !reflect.DeepEqual(got, s) {
 			t.Fatalf("%+v is read as %+v, %v", s, got, err)

@@ -63,12 +63,14 @@ func TestFullDisk(t *testing.T) {
 	var failures []error
 	cfg.OnFailure = func(err error) { failures = append(failures, err) }
 	s := mustOpen(t, cfg)
+
 	w := newRandomWriter(seed, 500)
 	for range 300 {
 		w.applyEntry(t, s)
 	}
 	mustCheckpoint(t, s)
 	durable := w.snapshot()
+
 	<-s.checkpoint.fileToken // no other checkpoint comes before the disk is full
 	for range 300 {
 		w.applyEntry(t, s)
@@ -78,6 +80,7 @@ func TestFullDisk(t *testing.T) {
 	if err := s.Checkpoint(context.Background()); !errors.Is(err, ErrFailed) {
 		t.Fatalf("checkpoint on a full disk: %v", err)
 	}
+
 	if _, _, err := s.Get(t.Context(), []byte("a"), 0); !errors.Is(err, ErrFailed) {
 		t.Errorf("Get from a failed store: %v", err)
 	}
@@ -92,6 +95,7 @@ func TestFullDisk(t *testing.T) {
 	if used := s.config.Budget.UsedBytes(); used != 0 {
 		t.Errorf("a failed store holds %d bytes of the budget", used)
 	}
+
 	s.Close()
 	if len(failures) != 1 || !errors.Is(failures[0], ErrFailed) {
 		t.Errorf("OnFailure: %v", failures)
@@ -123,6 +127,7 @@ func TestFullDiskInstall(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	disk.files = disk.files[len(disk.files)-1:] // only the file of the install
 	disk.fillDisk(t)
 	if _, err := i.Write(make([]byte, 1<<16)); !errors.Is(err, syscall.ENOSPC) {
@@ -131,6 +136,7 @@ func TestFullDiskInstall(t *testing.T) {
 	if err := i.Finish(context.Background()); err == nil {
 		t.Error("finished")
 	}
+
 	if err := s.Err(); err != nil {
 		t.Error(err)
 	}

@@ -27,6 +27,7 @@ func FuzzHistBlock(f *testing.F) {
 		{modRevision: 6, createRevision: 6, versionNumber: 1},
 		{modRevision: 5, createRevision: 5, versionNumber: 1, value: []byte("v"), externalLength: 4096},
 	}))
+
 	read := func(k, v []byte) (versions []record) {
 		b, err := openHistBlock(0, k, v)
 		for ok := err == nil; ok; {
@@ -41,15 +42,16 @@ func FuzzHistBlock(f *testing.F) {
 		}
 		return versions
 	}
+
 	f.Fuzz(func(t *testing.T, k, data []byte) {
 		fuzzBlock(k, data, func(v []byte) {
 			versions := read(k, v)
 			if versions == nil {
 				return
 			}
-			again := encodeHistBlock(nil, k, versions)
-			if got := read(k, again); !reflect.DeepEqual(got, versions) || len(again) > len(v) {
-				t.Fatalf("%x decodes as %+v; encoded as %x, that decodes as %+v", v, versions, again, got)
+			reencoded := encodeHistBlock(nil, k, versions)
+			if got := read(k, reencoded); !reflect.DeepEqual(got, versions) || len(reencoded) > len(v) {
+				t.Fatalf("%x decodes as %+v; encoded as %x, that decodes as %+v", v, versions, reencoded, got)
 			}
 		})
 	})
@@ -68,6 +70,7 @@ func FuzzChangeBlock(f *testing.F) {
 	block := encode([]change{first, {rev: 7, key: []byte("kez")}, {rev: 1 << 40, key: []byte("a"), prevRevision: 7}})
 	f.Add(first.appendBlockKey(nil), appendChecksum(first.appendBlockKey(nil), bytes.Clone(block)))
 	f.Add(first.appendBlockKey(nil), block[1:])
+
 	read := func(k, v []byte) (changes []change) {
 		b, err := openChangeBlock(k, v)
 		for ok := err == nil; ok; {
@@ -82,15 +85,16 @@ func FuzzChangeBlock(f *testing.F) {
 		}
 		return changes
 	}
+
 	f.Fuzz(func(t *testing.T, k, data []byte) {
 		fuzzBlock(k, data, func(v []byte) {
 			changes := read(k, v)
 			if changes == nil {
 				return
 			}
-			again := appendChecksum(k, encode(changes))
-			if got := read(k, again); !reflect.DeepEqual(got, changes) || len(again) > len(v) {
-				t.Fatalf("%x decodes as %+v; encoded as %x, that decodes as %+v", v, changes, again, got)
+			reencoded := appendChecksum(k, encode(changes))
+			if got := read(k, reencoded); !reflect.DeepEqual(got, changes) || len(reencoded) > len(v) {
+				t.Fatalf("%x decodes as %+v; encoded as %x, that decodes as %+v", v, changes, reencoded, got)
 			}
 		})
 	})

@@ -32,10 +32,12 @@ func TestGoldenDataFiles(t *testing.T) {
 		if err := os.WriteFile(cfg.Path, data, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		s := mustOpen(t, cfg)
 		defer s.Close()
 		golden.CompareText(t, name+".txt", dumpStore(t, s))
 		mustBeIntact(t, s)
+
 		// New versions can be written to the file, without a change of the old ones.
 		b := s.Begin(100, 9)
 		if _, _, err := b.Put(5*revisionsPerSegment, []byte("a"), []byte("new"), 0); err != nil {
@@ -59,6 +61,7 @@ func makeGoldenFile(t *testing.T) []byte {
 	if err := s.UpgradeFormat(t.Context(), NewestFormat); err != nil {
 		t.Fatal(err)
 	}
+
 	index := uint64(0)
 	entry := func(rev uint64, write func(b *Batch, rev uint64) error) {
 		index++
@@ -68,6 +71,7 @@ func makeGoldenFile(t *testing.T) []byte {
 		}
 		b.Commit(rev)
 	}
+
 	put := func(key, value string, lease uint64) func(*Batch, uint64) error {
 		return func(b *Batch, rev uint64) error {
 			_, _, err := b.Put(rev, []byte(key), []byte(value), lease)
@@ -80,6 +84,7 @@ func makeGoldenFile(t *testing.T) []byte {
 			return err
 		}
 	}
+
 	entry(revisionsPerSegment+1, func(b *Batch, rev uint64) error {
 		b.SetSlots(*slot.SetOf(0, 1, 5, 4711, slot.Count-1), 0)
 		return put("a", "compacted", 0)(b, rev)
@@ -91,6 +96,7 @@ func makeGoldenFile(t *testing.T) []byte {
 	entry(2*revisionsPerSegment+3, put("gone", "soon", 0))
 	entry(2*revisionsPerSegment+4, put("empty", "", 0))
 	mustCheckpoint(t, s)
+
 	entry(3*revisionsPerSegment+1, del("gone"))
 	entry(3*revisionsPerSegment+2, put("a", "two", 0))
 	entry(3*revisionsPerSegment+3, put("gone", "back", 0))
@@ -110,6 +116,7 @@ func makeGoldenFile(t *testing.T) []byte {
 	})
 	entry(4*revisionsPerSegment+6, put("large", strings.Repeat("fedcba9876543210", 512), 0))
 	entry(4*revisionsPerSegment+7, del("empty"))
+
 	mustCheckpoint(t, s)
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
@@ -133,9 +140,10 @@ func dumpStore(t *testing.T, s *Store) string {
 		fmt.Fprintf(&out, " %d", n)
 	}
 	fmt.Fprintln(&out)
-	for _, at := range goldenRevisions {
-		fmt.Fprintf(&out, "at revision %d\n", at)
-		page, err := s.Range(context.Background(), RangeOptions{Revision: at, Slots: slot.FullSet()})
+
+	for _, rev := range goldenRevisions {
+		fmt.Fprintf(&out, "at revision %d\n", rev)
+		page, err := s.Range(context.Background(), RangeOptions{Revision: rev, Slots: slot.FullSet()})
 		if err != nil || page.More {
 			t.Fatal(page.More, err)
 		}
@@ -148,6 +156,7 @@ func dumpStore(t *testing.T, s *Store) string {
 	if _, err := s.Range(context.Background(), RangeOptions{Revision: goldenRevisions[0] - 1}); errors.As(err, &compacted) {
 		fmt.Fprintf(&out, "compacted below revision %d\n", compacted.OldestRevision)
 	}
+
 	for seq := uint64(9); seq < 14; seq++ {
 		r, verdict := s.Dedupe().Lookup(9, seq)
 		fmt.Fprintf(&out, "client 9, operation %d: verdict %d, first revision %d, revision %d, previous %d, count %d, slot %d, code %d\n",

@@ -23,6 +23,7 @@ func applyRandomEntries(t *testing.T, s *Store, upTo uint64, variant uint32) (fo
 		r := rand.New(rand.NewPCG(1, index))
 		b := s.Begin(index, 1)
 		b.SetLogEntry(0, variant)
+
 		rev := index * 1000
 		for range 40 {
 			rev++
@@ -133,8 +134,8 @@ func TestNoCheckpointDuringReplay(t *testing.T) {
 	})
 }
 
-// TestHintsOfAnotherLog: somebody restores an older data file and leaves the hint files in place. Then different entries
-// arrive with the same indexes.
+// TestHintsOfAnotherLog: an operator restores an older data file and leaves the hint files in place. Then different
+// entries arrive with the same indexes.
 func TestHintsOfAnotherLog(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	s := mustOpen(t, cfg)
@@ -145,12 +146,14 @@ func TestHintsOfAnotherLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s = mustOpen(t, cfg)
 	applyRandomEntries(t, s, 75, 1)
 	mustCheckpoint(t, s) // so the next hints do not fit the older data file
 	<-s.checkpoint.fileToken
 	applyRandomEntries(t, s, 100, 1)
 	s.Close()
+
 	if err := os.WriteFile(cfg.Path, older, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -183,6 +186,7 @@ func TestHintsInAnotherOrder(t *testing.T) {
 	putInOneEntry(t, s, "a", "b")
 	putInOneEntry(t, s, "b")
 	mustCheckpoint(t, s)
+
 	look := func(s *Store, keys ...string) (found []Version) {
 		b := s.Begin(s.AppliedIndex()+1, 1)
 		b.SetLogEntry(0, 1)
@@ -196,9 +200,11 @@ func TestHintsInAnotherOrder(t *testing.T) {
 		b.Commit(0)
 		return found
 	}
+
 	<-s.checkpoint.fileToken
 	want := look(s, "a", "b", "c")
 	s.Close()
+
 	s = openForReplay(t, cfg)
 	defer s.Close()
 	if len(s.hints.replayReaders) == 0 {
@@ -221,12 +227,14 @@ func TestWrongHint(t *testing.T) {
 			putInOneEntry(t, s, "there")
 			mustCheckpoint(t, s)
 			s.Close()
+
 			id := entryID{index: 2, term: 1, checksum: 1}
 			v := versionMeta{modRevision: hint.mod, createRevision: hint.mod, versionNumber: min(hint.mod, 1)}
 			frame := appendHintFrame(nil, id, appendHint(nil, 1, []byte(hint.key), v))
 			if err := os.WriteFile(cfg.Path+hintSuffix+"1", frame, 0o600); err != nil {
 				t.Fatal(err)
 			}
+
 			put := func(s *Store) uint64 {
 				b := s.Begin(id.index, id.term)
 				b.SetLogEntry(0, id.checksum)
@@ -237,6 +245,7 @@ func TestWrongHint(t *testing.T) {
 				b.Commit(3 << 20)
 				return prev.ModRevision
 			}
+
 			s = mustOpen(t, cfg)
 			if got := put(s); got != hint.mod {
 				t.Fatalf("the hint was not used: the put replaces revision %d", got)
@@ -263,6 +272,7 @@ func TestWrongHint(t *testing.T) {
 func TestHintsOnStalledDisk(t *testing.T) {
 	s := mustOpen(t, testConfig(t.TempDir()))
 	s.hints.diskMu.Lock()
+
 	const entries, lookups = 100, 1000
 	for index := uint64(1); index <= entries; index++ {
 		b := s.Begin(index, 1)
@@ -274,6 +284,7 @@ func TestHintsOnStalledDisk(t *testing.T) {
 		}
 		b.Commit(0)
 	}
+
 	s.hints.mu.Lock()
 	if n := len(s.hints.pendingFrames); n < maxHintBytes/2 || n > maxHintBytes+hintHeaderSize {
 		t.Errorf("%d bytes of hints wait for the disk, of %d", n, entries*lookups*hintSize)
@@ -293,19 +304,21 @@ func FuzzHints(f *testing.F) {
 	f.Add(frame)
 	f.Add(append(bytes.Clone(frame), frame[:20]...))
 	f.Add(make([]byte, 2*hintHeaderSize))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		data = bytes.Clone(data)
 		if len(data) >= hintHeaderSize { // a fuzzer would not find a valid checksum
 			end := min(hintHeaderSize+int64(binary.LittleEndian.Uint32(data[4:]))*hintSize, int64(len(data)))
 			binary.LittleEndian.PutUint32(data, crc32.Checksum(data[4:end], castagnoli))
 		}
+
 		r := hintReader{in: bufio.NewReader(bytes.NewReader(data))}
 		for r.next() {
-			again := appendHintFrame(nil, r.id, r.hints)
-			if !bytes.HasPrefix(data, again) {
-				t.Fatalf("%x is read as %x", data, again)
+			reencoded := appendHintFrame(nil, r.id, r.hints)
+			if !bytes.HasPrefix(data, reencoded) {
+				t.Fatalf("%x is read as %x", data, reencoded)
 			}
-			data = data[len(again):]
+			data = data[len(reencoded):]
 			for lookup := range uint32(4) {
 				r.find(lookup, []byte("a"))
 			}

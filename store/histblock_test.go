@@ -23,6 +23,7 @@ func TestHistBlockEncoding(t *testing.T) {
 	}
 	k := appendHistKey(nil, key, versions[2].modRevision)
 	block := encodeHistBlock(nil, k, versions)
+
 	const wantKey, want = "6b00ff0001" + "fffeeddccbbaa9ff",
 		"01" + "800200" + "67ac0267090576616c7565" + "0001000000" + "1f6fb51b"
 	if got := hex.EncodeToString(k); got != wantKey {
@@ -31,6 +32,7 @@ func TestHistBlockEncoding(t *testing.T) {
 	if got := hex.EncodeToString(block); got != want {
 		t.Errorf("block %s, want %s", got, want)
 	}
+
 	size := blockOverhead
 	for i := range versions {
 		size += histEntrySize(&versions[i], versions[2].modRevision)
@@ -38,6 +40,7 @@ func TestHistBlockEncoding(t *testing.T) {
 	if size != len(block) {
 		t.Errorf("%d bytes, not %d", len(block), size)
 	}
+
 	b, err := openHistBlock(0, k, block)
 	for _, want := range versions {
 		r, ok, err := b.next()
@@ -100,20 +103,21 @@ func (h *keyHistory) put(t *testing.T, s *Store, size int) {
 // compareWithModel reads the key at every revision, alone and in a range in both directions.
 func (h *keyHistory) compareWithModel(t *testing.T, s *Store) {
 	t.Helper()
-	for at := uint64(1); at <= s.Revision(); at++ {
-		want, exists := h.model.versionAt(string(h.key), at)
-		got, ok, err := s.Get(t.Context(), h.key, at)
+	for rev := uint64(1); rev <= s.Revision(); rev++ {
+		want, exists := h.model.versionAt(string(h.key), rev)
+		got, ok, err := s.Get(t.Context(), h.key, rev)
 		if err != nil || ok != exists || (ok && !sameVersion(got, want)) {
-			t.Fatalf("Get at %d = %d bytes of %d, %v, %v; want %d", at, len(got.Value), got.ModRevision, ok, err, want.ModRevision)
+			t.Fatalf("Get at %d = %d bytes of %d, %v, %v; want %d", rev, len(got.Value), got.ModRevision, ok, err, want.ModRevision)
 		}
+
 		for _, reverse := range []bool{false, true} {
-			p, err := s.Range(context.Background(), RangeOptions{Revision: at, Reverse: reverse})
-			if err != nil || p.Count != len(h.model.liveVersions(nil, nil, at, false)) {
-				t.Fatalf("Range at %d has %d keys, %v", at, p.Count, err)
+			p, err := s.Range(context.Background(), RangeOptions{Revision: rev, Reverse: reverse})
+			if err != nil || p.Count != len(h.model.liveVersions(nil, nil, rev, false)) {
+				t.Fatalf("Range at %d has %d keys, %v", rev, p.Count, err)
 			}
 			for _, v := range p.Versions {
-				if want, _ := h.model.versionAt(string(v.Key), at); !sameVersion(v, want) {
-					t.Fatalf("Range at %d: %+v, want %+v", at, v, want)
+				if want, _ := h.model.versionAt(string(v.Key), rev); !sameVersion(v, want) {
+					t.Fatalf("Range at %d: %+v, want %+v", rev, v, want)
 				}
 			}
 		}
@@ -134,6 +138,7 @@ func TestLongHistory(t *testing.T) {
 			other.put(t, s, 10)
 		}
 	}
+
 	for range 3000 {
 		size := rng.IntN(40)
 		switch rng.IntN(40) {
@@ -149,10 +154,12 @@ func TestLongHistory(t *testing.T) {
 			mustCheckpoint(t, s)
 		}
 	}
+
 	h.compareWithModel(t, s) // partly from memory
 	mustCheckpoint(t, s)
 	h.compareWithModel(t, s)
 	mustBeIntact(t, s)
+
 	sizes, large := histBlockSizes(t, s, h.key), 0
 	for _, size := range sizes {
 		if size > maxBlockBytes {
@@ -170,15 +177,17 @@ func TestHistBlockSizeLimit(t *testing.T) {
 		s := mustOpen(t, testConfig(t.TempDir()))
 		defer s.Close()
 		h := &keyHistory{key: []byte("key"), model: newModel()}
+
 		// Each version takes six bytes in addition to its value: two for the length of the value, and one for each of four
 		// other numbers.
 		const n = 4
-		room := maxBlockBytes - blockOverhead - len(appendHistKey(nil, h.key, 1)) - 6*n + extra
+		space := maxBlockBytes - blockOverhead - len(appendHistKey(nil, h.key, 1)) - 6*n + extra
 		for i := range n {
-			h.put(t, s, room/n+(room%n)*(i/(n-1)))
+			h.put(t, s, space/n+(space%n)*(i/(n-1)))
 		}
 		h.put(t, s, 1) // replaces the last version, so that it moves to the history
 		mustCheckpoint(t, s)
+
 		sizes := histBlockSizes(t, s, h.key)
 		if (extra <= 0 && (len(sizes) != 1 || sizes[0] != maxBlockBytes+extra)) || (extra > 0 && len(sizes) != 2) {
 			t.Errorf("%d bytes above the bound: blocks of %d bytes", extra, sizes)
@@ -194,6 +203,7 @@ func TestTransactionAtEarlierRevision(t *testing.T) {
 	defer s.Close()
 	writeNumberedKeys(t, s, 0, 10*keysPerEntry, 20, func() {})
 	mustCheckpoint(t, s)
+
 	late := s.Revision() / 2
 	b := s.Begin(s.AppliedIndex()+1, 1)
 	for i := range 300 {
@@ -204,6 +214,7 @@ func TestTransactionAtEarlierRevision(t *testing.T) {
 	}
 	b.Commit(late)
 	mustCheckpoint(t, s)
+
 	mustBeIntact(t, s)
 	p, err := s.Range(context.Background(), RangeOptions{Start: []byte("txn"), End: []byte("txo"), Revision: late, CountOnly: true})
 	if err != nil || p.Count != 300 {

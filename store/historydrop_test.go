@@ -28,10 +28,12 @@ func TestOldHistoryIsDropped(t *testing.T) {
 			b.Commit(rev)
 			synctest.Wait() // no time passes: the store is not idle
 		}
+
 		for i := range uint64(segments) {
 			write(i+1, 1)
 		}
 		mustCheckpoint(t, s)
+
 		for keep := uint64(1); keep < segments; keep++ {
 			write(segments, keep)
 			inFile := s.CheckpointMeta()
@@ -63,6 +65,7 @@ func TestOldHistoryIsDroppedInSteps(t *testing.T) {
 		}
 		s := mustOpen(t, cfg)
 		defer s.Close()
+
 		write := func(s *Store, segment, compactedRevision uint64) {
 			t.Helper()
 			b := s.Begin(s.AppliedIndex()+1, 1)
@@ -73,6 +76,7 @@ func TestOldHistoryIsDroppedInSteps(t *testing.T) {
 			b.SetCompactedRevision(compactedRevision << segmentBits)
 			b.Commit(rev)
 		}
+
 		for i := range uint64(segments) {
 			write(s, i+1, 1)
 		}

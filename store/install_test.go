@@ -49,6 +49,7 @@ func TestInstallEndsWithContext(t *testing.T) {
 	if ctx.checks != pages+1 {
 		t.Errorf("the context was looked at %d times, and ended after %d", ctx.checks, pages)
 	}
+
 	if err := s.Install(i, nil); !errors.Is(err, ErrAborted) {
 		t.Errorf("install of what was not checked: %v", err)
 	}
@@ -84,21 +85,23 @@ func TestInstallIsWrittenInSteps(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer i.Abort()
-	refusal, waits := errors.New("refused"), 0
+
+	diskErr, waits := errors.New("refused"), 0
 	i.diskWaiter.wait = func() error {
 		waits++
 		if waits == 3 {
-			return refusal
+			return diskErr
 		}
 		return nil
 	}
+
 	for written := 0; err == nil && written < 10*syncStepBytes; written += syncStepBytes / 8 {
 		_, err = i.Write(make([]byte, syncStepBytes/8))
 		if want := (written + syncStepBytes/8) / syncStepBytes; waits != want {
 			t.Fatalf("after %d bytes it has waited %d times, want %d", written+syncStepBytes/8, waits, want)
 		}
 	}
-	if !errors.Is(err, refusal) {
+	if !errors.Is(err, diskErr) {
 		t.Errorf("the disk has refused a step: %v", err)
 	}
 }

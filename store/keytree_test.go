@@ -28,21 +28,23 @@ func TestKeyTree(t *testing.T) {
 			keys = append(keys, key)
 		}
 		slices.SortFunc(keys, bytes.Compare)
+
 		for range 200 {
 			from := next()
-			at, found := slices.BinarySearchFunc(keys, from, bytes.Compare)
-			expectKeys(t, keys[at:], func(fn func(*keyEntry) bool) { tree.ascend(from, fn) })
+			pos, found := slices.BinarySearchFunc(keys, from, bytes.Compare)
+			expectKeys(t, keys[pos:], func(fn func(*keyEntry) bool) { tree.ascend(from, fn) })
 			if found {
-				at++
+				pos++
 			}
-			before := slices.Clone(keys[:at])
+			before := slices.Clone(keys[:pos])
 			slices.Reverse(before)
 			expectKeys(t, before, func(fn func(*keyEntry) bool) { tree.descend(from, fn) })
 		}
-		all := 0
-		tree.ascend(nil, func(e *keyEntry) bool { all++; return bytes.Equal(e.key, keys[all-1]) })
-		tree.descend(nil, func(e *keyEntry) bool { all--; return bytes.Equal(e.key, keys[all]) })
-		if all != 0 {
+
+		visited := 0
+		tree.ascend(nil, func(e *keyEntry) bool { visited++; return bytes.Equal(e.key, keys[visited-1]) })
+		tree.descend(nil, func(e *keyEntry) bool { visited--; return bytes.Equal(e.key, keys[visited]) })
+		if visited != 0 {
 			t.Fatalf("%d keys: all of them are not the same in both directions", len(keys))
 		}
 	}
@@ -54,6 +56,7 @@ func newKeyGenerator(rng *rand.Rand) func() []byte {
 	front := bytes.Repeat([]byte{'x'}, rng.IntN(20))
 	rising := rng.IntN(3) == 0
 	last := uint64(0)
+
 	return func() []byte {
 		if rising {
 			last += rng.Uint64N(3)
@@ -63,6 +66,7 @@ func newKeyGenerator(rng *rand.Rand) func() []byte {
 			}
 			return key
 		}
+
 		key := slices.Clone(front[:len(front)-rng.IntN(len(front)+1)/4])
 		for range 1 + rng.IntN(16) {
 			key = append(key, letters[rng.IntN(len(letters))])

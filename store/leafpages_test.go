@@ -39,6 +39,7 @@ func TestLeafPrefetcherFindsPages(t *testing.T) {
 				if !bytes.Equal(stored, key) {
 					t.Fatalf("found key %q, want %q", stored, key)
 				}
+
 				want := uint64(uintptr(unsafe.Pointer(&stored[0]))-uintptr(unsafe.Pointer(&p.data[0]))) / p.pageSize
 				p.add(key)
 				p.add(append(key, 0))

@@ -48,6 +48,7 @@ func TestCorruptMetaPageWhileOpen(t *testing.T) {
 			return s.reclaimPages()
 		},
 	}
+
 	for name, operation := range operations {
 		for _, reopened := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, reopened %v", name, reopened), func(t *testing.T) {

@@ -127,6 +127,7 @@ func (w *randomWriter) applyEntry(t testing.TB, s *Store) {
 		b = s.Begin(index, index/100+1)
 		b.SetLogEntry(0, sum)
 	}
+
 	rev := m.revision + 1 + rng.Uint64N(1<<24)
 	last := uint64(0)
 	for range rng.IntN(6) {
@@ -137,6 +138,7 @@ func (w *randomWriter) applyEntry(t testing.TB, s *Store) {
 	if last != 0 {
 		m.revision = last
 	}
+
 	if rng.IntN(4) == 0 {
 		w.applyLateWrites(t, b)
 	}
@@ -149,6 +151,7 @@ func (w *randomWriter) applyEntry(t testing.TB, s *Store) {
 	if w.firstMoveIndex > 0 && index >= w.firstMoveIndex {
 		w.stepMove(t, b)
 	}
+
 	m.index = index
 	if b != nil {
 		if w.firstMoveIndex == 0 && index%10 == 0 {
@@ -172,11 +175,11 @@ func (w *randomWriter) applyOperation(t testing.TB, b *Batch, rev uint64) {
 		want := m.liveVersions(key, end, latestRevision, false)
 		n := min(limit, len(want))
 		if b != nil {
-			all, more, err := b.Versions(key, end, limit)
-			if err != nil || len(all) != n || more != (len(want) > limit) {
-				t.Fatalf("Versions(%x, %x, %d) = %v, %v, %v; want %v", key, end, limit, all, more, err, want)
+			versions, more, err := b.Versions(key, end, limit)
+			if err != nil || len(versions) != n || more != (len(want) > limit) {
+				t.Fatalf("Versions(%x, %x, %d) = %v, %v, %v; want %v", key, end, limit, versions, more, err, want)
 			}
-			for i, got := range all {
+			for i, got := range versions {
 				without := want[i]
 				without.Value = nil
 				if !sameVersion(got, without) {
@@ -184,13 +187,16 @@ func (w *randomWriter) applyOperation(t testing.TB, b *Batch, rev uint64) {
 				}
 			}
 		}
+
 		for _, v := range want[:n] {
 			if m.isVisible(v.Key, nil) {
 				w.delete(t, b, rev, v.Key) // all at one revision
 			}
 		}
+
 	case 1, 2:
 		w.delete(t, b, rev, key)
+
 	default:
 		value := make([]byte, randomValueSize(rng))
 		for i := range value {
@@ -203,6 +209,7 @@ func (w *randomWriter) applyOperation(t testing.TB, b *Batch, rev uint64) {
 			checkPrev(t, "put", got, ok, err, prev, existed)
 		}
 	}
+
 	if b != nil && rng.IntN(4) == 0 {
 		got, ok, err := b.GetMeta(key)
 		want, exists := m.versionAt(string(key), latestRevision)
@@ -236,6 +243,7 @@ func (w *randomWriter) applyLateWrites(t testing.TB, b *Batch) {
 	if above >= m.revision {
 		return
 	}
+
 	rev := above + 1 + rng.Uint64N(m.revision-above)
 	written := make(map[string]bool)
 	for _, key := range keys {
@@ -263,7 +271,9 @@ func (w *randomWriter) delete(t testing.TB, b *Batch, rev uint64, key []byte) {
 
 func checkPrev(t testing.TB, op string, got Version, ok bool, err error, want Version, existed bool) {
 	t.Helper()
-	want.Value, want.Key, got.Key = nil, nil, nil
+	want.Value = nil
+	want.Key = nil
+	got.Key = nil
 	if !existed {
 		want = Version{}
 	}
@@ -330,6 +340,7 @@ func testModel(t *testing.T, keys int, cfg Config) {
 	}
 	s := mustOpen(t, cfg)
 	defer func() { s.Close() }()
+
 	// Checkpoints wait until the test allows one. Otherwise, the state after a crash would depend on real time, and not
 	// only on the seed.
 	turn := takeFileToken(s)
@@ -340,10 +351,12 @@ func testModel(t *testing.T, keys int, cfg Config) {
 		}
 		s.checkpoint.fileToken <- struct{}{}
 	}
-	checkReads := func(n int) { // with a generator of its own, because the number of draws depends on the store's pages
+	// Use a separate generator, because the number of draws depends on the store's pages.
+	checkReads := func(n int) {
 		t.Helper()
 		w.checkReads(t, s, rand.New(rand.NewPCG(rng.Uint64(), 4)), n)
 	}
+
 	states := map[uint64]*randomWriter{0: w.snapshot()} // by applied index, since the last checkpoint
 	for range 2000 {
 		w.applyEntry(t, s)
@@ -351,8 +364,9 @@ func testModel(t *testing.T, keys int, cfg Config) {
 		maps.DeleteFunc(states, func(index uint64, _ *randomWriter) bool { return index < durable })
 		states[w.model.index] = w.snapshot()
 		if rng.IntN(500) == 0 {
-			s.wantedFormat.Store(NewestFormat) // for the next checkpoint
+			s.wantedFormat.Store(NewestFormat) // takes effect at the next checkpoint
 		}
+
 		switch rng.IntN(150) {
 		case 0:
 			giveBack()
@@ -360,6 +374,7 @@ func testModel(t *testing.T, keys int, cfg Config) {
 			mustBeIntact(t, s)
 			turn = takeFileToken(s)
 			<-turn // a checkpoint that drops history may be running
+
 		case 1:
 			<-turn
 			// Close writes nothing: the store is back at its last checkpoint.
@@ -372,9 +387,11 @@ func testModel(t *testing.T, keys int, cfg Config) {
 			maps.DeleteFunc(states, func(index uint64, _ *randomWriter) bool { return index > w.model.index })
 			w.rng = rand.New(rand.NewPCG(rng.Uint64(), 1))
 			w.checkState(t, s)
+
 		case 2, 3, 4, 5:
 			checkReads(20)
-		case 6, 7: // entries and reads go on beside a checkpoint
+
+		case 6, 7: // entries and reads continue during a checkpoint
 			<-turn
 			if !s.needsCheckpoint() {
 				break // a checkpoint that drops history has written everything before
@@ -390,6 +407,7 @@ func testModel(t *testing.T, keys int, cfg Config) {
 			checkReads(5)
 		}
 	}
+
 	giveBack()
 	w.checkState(t, s)
 	checkReads(100)

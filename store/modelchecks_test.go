@@ -17,24 +17,26 @@ func (w *randomWriter) checkReads(t testing.TB, s *Store, rng *rand.Rand, n int)
 	t.Helper()
 	m := w.model
 	for range n {
-		at := uint64(0)
+		rev := uint64(0)
 		if rng.IntN(2) == 0 && m.revision > m.compactedRevision {
-			at = m.compactedRevision + rng.Uint64N(m.revision-m.compactedRevision+1)
+			rev = m.compactedRevision + rng.Uint64N(m.revision-m.compactedRevision+1)
 		}
-		if at == 0 && m.compactedRevision > m.revision {
+		if rev == 0 && m.compactedRevision > m.revision {
 			continue
 		}
+
 		key := randomKey(rng, w.keyCount)
-		want, exists := m.versionAt(string(key), firstNonZero(at, m.revision))
-		got, ok, err := s.Get(t.Context(), key, at)
+		want, exists := m.versionAt(string(key), firstNonZero(rev, m.revision))
+		got, ok, err := s.Get(t.Context(), key, rev)
 		if err != nil || ok != exists || (ok && !sameVersion(got, want)) {
-			t.Fatalf("Get(%x, %d) = %+v, %v, %v; want %+v, %v", key, at, got, ok, err, want, exists)
+			t.Fatalf("Get(%x, %d) = %+v, %v, %v; want %+v, %v", key, rev, got, ok, err, want, exists)
 		}
-		w.checkRange(t, s, rng, at)
-		w.checkChanged(t, s, rng, firstNonZero(at, m.revision))
-		w.checkChanges(t, s, rng, firstNonZero(at, m.revision))
-		w.checkHistory(t, s, key, at)
+		w.checkRange(t, s, rng, rev)
+		w.checkChanged(t, s, rng, firstNonZero(rev, m.revision))
+		w.checkChanges(t, s, rng, firstNonZero(rev, m.revision))
+		w.checkHistory(t, s, key, rev)
 	}
+
 	w.checkUsage(t, s, rng)
 	if m.compactedRevision > 1 {
 		if _, _, err := s.Get(t.Context(), []byte("a"), m.compactedRevision-1); !isCompacted(err, m.compactedRevision) {
@@ -68,15 +70,16 @@ func isCompacted(err error, oldest uint64) bool {
 func (w *randomWriter) checkHistory(t testing.TB, s *Store, key []byte, from uint64) {
 	t.Helper()
 	var want []modelVersion
-	all, below := w.model.keys[string(key)], firstNonZero(from, latestRevision)
-	for i := len(all) - 1; i >= 0 && below >= w.model.compactedRevision; i-- {
-		if all[i].ModRevision <= below {
-			want = append(want, all[i])
-			below = all[i].ModRevision - 1
+	versions, below := w.model.keys[string(key)], firstNonZero(from, latestRevision)
+	for i := len(versions) - 1; i >= 0 && below >= w.model.compactedRevision; i-- {
+		if versions[i].ModRevision <= below {
+			want = append(want, versions[i])
+			below = versions[i].ModRevision - 1
 		}
 	}
+
 	gone := func(v modelVersion) bool { return v.deleted && v.ModRevision < w.model.compactedRevision }
-	got, more, err := s.History(t.Context(), key, from, len(all)+2, 1<<30)
+	got, more, err := s.History(t.Context(), key, from, len(versions)+2, 1<<30)
 	if n := len(got); n == len(want)-1 && gone(want[n]) {
 		want = want[:n]
 	}
@@ -91,9 +94,10 @@ func (w *randomWriter) checkHistory(t testing.TB, s *Store, key []byte, from uin
 	if err != nil || more || !same {
 		t.Fatalf("History(%x, %d) = %+v, %v, %v; want %+v", key, from, got, more, err, want)
 	}
+
 	few, more, err := s.History(t.Context(), key, from, 1, 1<<30)
 	if err == nil && len(few) < len(got) && unread(got[0]) { // a checkpoint may have dropped the tombstone since
-		got, _, err = s.History(t.Context(), key, from, len(all)+2, 1<<30)
+		got, _, err = s.History(t.Context(), key, from, len(versions)+2, 1<<30)
 	}
 	if err != nil || len(few) != min(1, len(got)) || more != (len(few) == 1) {
 		t.Fatalf("History(%x, %d) of one: %+v, %v, %v", key, from, few, more, err)
@@ -101,20 +105,21 @@ func (w *randomWriter) checkHistory(t testing.TB, s *Store, key []byte, from uin
 }
 
 // checkChanged calls AnyChanged for one key and for a range.
-func (w *randomWriter) checkChanged(t testing.TB, s *Store, rng *rand.Rand, at uint64) {
+func (w *randomWriter) checkChanged(t testing.TB, s *Store, rng *rand.Rand, rev uint64) {
 	t.Helper()
 	start, end := randomKey(rng, w.keyCount), randomKey(rng, w.keyCount)
 	if rng.IntN(3) == 0 {
 		end = append(bytes.Clone(start), 0)
 	}
 	in := func(key []byte) bool { return bytes.Compare(key, start) >= 0 && bytes.Compare(key, end) < 0 }
+
 	want := false
 	for key, versions := range w.model.keys {
 		want = want ||
-			(in([]byte(key)) && w.model.isVisible([]byte(key), nil) && slices.ContainsFunc(versions, func(v modelVersion) bool { return v.ModRevision > at }))
+			(in([]byte(key)) && w.model.isVisible([]byte(key), nil) && slices.ContainsFunc(versions, func(v modelVersion) bool { return v.ModRevision > rev }))
 	}
-	if got, err := s.AnyChanged(context.Background(), at, in); err != nil || got != want {
-		t.Fatalf("AnyChanged in [%x, %x) above %d: %v, %v; want %v", start, end, at, got, err, want)
+	if got, err := s.AnyChanged(context.Background(), rev, in); err != nil || got != want {
+		t.Fatalf("AnyChanged in [%x, %x) above %d: %v, %v; want %v", start, end, rev, got, err, want)
 	}
 }
 
@@ -123,7 +128,9 @@ func (w *randomWriter) checkChanges(t testing.TB, s *Store, rng *rand.Rand, afte
 	t.Helper()
 	m := w.model
 	start, end := randomKey(rng, w.keyCount), randomKey(rng, w.keyCount)
-	deletions, prev, slots := rng.IntN(3) > 0, rng.IntN(2) == 0, randomSlots(rng)
+	deletions := rng.IntN(3) > 0
+	prev := rng.IntN(2) == 0
+	slots := randomSlots(rng)
 	upTo := m.revision
 	if rng.IntN(3) == 0 {
 		upTo = max(after, 1) + rng.Uint64N(m.revision+1)
@@ -131,6 +138,7 @@ func (w *randomWriter) checkChanges(t testing.TB, s *Store, rng *rand.Rand, afte
 	wanted := func(key []byte, deleted bool) bool {
 		return bytes.Compare(key, start) >= 0 && bytes.Compare(key, end) < 0 && (deletions || !deleted)
 	}
+
 	var want []Change
 	for key, versions := range m.keys {
 		for i, v := range versions {
@@ -151,6 +159,7 @@ func (w *randomWriter) checkChanges(t testing.TB, s *Store, rng *rand.Rand, afte
 		}
 		return want[i].ModRevision < want[j].ModRevision
 	})
+
 	o := ChangesOptions{
 		AfterRevision: after,
 		UpToRevision:  upTo,
@@ -168,6 +177,7 @@ func (w *randomWriter) checkChanges(t testing.TB, s *Store, rng *rand.Rand, afte
 		if page.More && (page.UpToRevision <= o.AfterRevision || len(page.Changes) == 0) {
 			t.Fatalf("Changes above %d: %d up to %d, and more", o.AfterRevision, len(page.Changes), page.UpToRevision)
 		}
+
 		for _, got := range page.Changes {
 			if len(want) == 0 {
 				t.Fatalf("Changes above %d: %+v, and none is left", o.AfterRevision, got)
@@ -184,12 +194,13 @@ func (w *randomWriter) checkChanges(t testing.TB, s *Store, rng *rand.Rand, afte
 			t.Fatalf("Changes above %d up to %d: without %+v", o.AfterRevision, page.UpToRevision, want[0])
 		}
 	}
+
 	if end := max(after, min(upTo, m.revision)); o.AfterRevision != end || len(want) > 0 {
 		t.Fatalf("Changes above %d ended at %d, want %d, without %d", after, o.AfterRevision, end, len(want))
 	}
 }
 
-// randomSlots returns the slots for a read, in most cases nil for those of the shard.
+// randomSlots returns the slots for a read. In most cases that is nil, which selects the shard's own slots.
 func randomSlots(rng *rand.Rand) *slot.Set {
 	return []*slot.Set{nil, nil, movingSlots, slot.FullSet()}[rng.IntN(4)]
 }
@@ -197,22 +208,24 @@ func randomSlots(rng *rand.Rand) *slot.Set {
 // checkUsage compares the usage of some prefixes, which are mostly the same as before.
 func (w *randomWriter) checkUsage(t testing.TB, s *Store, rng *rand.Rand) {
 	t.Helper()
-	of := Prefixes{{0}, {'a'}, {'a', 'a'}, {'a', 'a', 0xFF}, {'b'}, {0xFF}}
+	prefixes := Prefixes{{0}, {'a'}, {'a', 'a'}, {'a', 'a', 0xFF}, {'b'}, {0xFF}}
 	if rng.IntN(4) == 0 {
-		of = slices.Delete(of, 1, 3)
+		prefixes = slices.Delete(prefixes, 1, 3)
 	}
+
 	var got []PrefixUsage
 	for counting := true; counting; {
 		var err error
-		got, err = s.Usage(context.Background(), of)
+		got, err = s.Usage(context.Background(), prefixes)
 		if err != nil {
 			t.Fatal(err)
 		}
 		counting = slices.ContainsFunc(got, func(u PrefixUsage) bool { return u.Incomplete })
 	}
-	want := make([]PrefixUsage, len(of))
+
+	want := make([]PrefixUsage, len(prefixes))
 	for _, v := range w.model.liveVersions(nil, nil, latestRevision, false) {
-		for i, prefix := range of {
+		for i, prefix := range prefixes {
 			if bytes.HasPrefix(v.Key, prefix) && w.model.isVisible(v.Key, nil) {
 				want[i].Keys++
 				want[i].Bytes += uint64(len(v.Key) + len(v.Value))
@@ -220,14 +233,14 @@ func (w *randomWriter) checkUsage(t testing.TB, s *Store, rng *rand.Rand) {
 		}
 	}
 	if !slices.Equal(got, want) {
-		t.Fatalf("Usage(%q) = %+v, want %+v", of, got, want)
+		t.Fatalf("Usage(%q) = %+v, want %+v", prefixes, got, want)
 	}
 }
 
-func (w *randomWriter) checkRange(t testing.TB, s *Store, rng *rand.Rand, at uint64) {
+func (w *randomWriter) checkRange(t testing.TB, s *Store, rng *rand.Rand, rev uint64) {
 	t.Helper()
 	o := RangeOptions{
-		Revision:  at,
+		Revision:  rev,
 		Limit:     rng.IntN(8),
 		Reverse:   rng.IntN(2) == 0,
 		KeysOnly:  rng.IntN(4) == 0,
@@ -243,12 +256,14 @@ func (w *randomWriter) checkRange(t testing.TB, s *Store, rng *rand.Rand, at uin
 	if rng.IntN(4) == 0 {
 		o.MaxBytes = 1 + rng.IntN(500)
 	}
-	want := slices.DeleteFunc(w.model.liveVersions(o.Start, o.End, firstNonZero(at, w.model.revision), o.Reverse), func(v Version) bool {
+
+	want := slices.DeleteFunc(w.model.liveVersions(o.Start, o.End, firstNonZero(rev, w.model.revision), o.Reverse), func(v Version) bool {
 		return !w.model.isVisible(v.Key, o.Slots)
 	})
 	var got []Version
 	count := 0
 	first := o
+
 	for {
 		p, err := s.Range(context.Background(), o)
 		if err != nil {
@@ -269,12 +284,13 @@ func (w *randomWriter) checkRange(t testing.TB, s *Store, rng *rand.Rand, at uin
 			o.Start = p.Next
 		}
 	}
+
 	if count != len(want) || (!o.CountOnly && len(got) != len(want)) {
 		t.Fatalf("Range(%+v): %d keys, want %d", first, count, len(want))
 	}
 	if o.Slots == nil {
-		if n, err := s.Count(context.Background(), first.Start, first.End, at); err != nil || n != uint64(len(want)) {
-			t.Fatalf("Count(%x, %x, %d) = %d, %v; want %d", first.Start, first.End, at, n, err, len(want))
+		if n, err := s.Count(context.Background(), first.Start, first.End, rev); err != nil || n != uint64(len(want)) {
+			t.Fatalf("Count(%x, %x, %d) = %d, %v; want %d", first.Start, first.End, rev, n, err, len(want))
 		}
 	}
 	for i, v := range got {

@@ -28,7 +28,7 @@ func isMovingKey(key []byte) bool { return movingSlots.Has(slot.Of(key)) }
 type otherShard struct {
 	model          *model
 	newestRevision uint64 // no version in these slots of the store is newer
-	copiedRevision uint64 // the store's copy is complete up to this revision; 0: the copy begins anew
+	copiedRevision uint64 // the store's copy is complete up to this revision; 0: the copy restarts
 	purged         bool   // the store has no data in these slots
 
 	returning      bool
@@ -79,6 +79,7 @@ func (w *randomWriter) stepMove(t testing.TB, b *Batch) {
 		}
 		return
 	}
+
 	for range rng.IntN(4) {
 		e.write(rng, w.keyCount, m.revision)
 	}
@@ -88,6 +89,7 @@ func (w *randomWriter) stepMove(t testing.TB, b *Batch) {
 			b.SetCompactedRevision(m.compactedRevision)
 		}
 	}
+
 	switch passed := HistoryDropped(e.newestRevision, m.compactedRevision); {
 	case e.returning:
 		w.copyVersions(t, b)
@@ -98,7 +100,9 @@ func (w *randomWriter) stepMove(t testing.TB, b *Batch) {
 	case e.copiedRevision == 0 && !e.purged && passed:
 		w.forgetMovedKeys(t, b)
 	case e.purged && rng.IntN(5) == 0:
-		e.returning, e.purged, e.oldestRevision = true, false, m.revision-min(m.revision-1, rng.Uint64N(1<<30))
+		e.returning = true
+		e.purged = false
+		e.oldestRevision = m.revision - min(m.revision-1, rng.Uint64N(1<<30))
 		for _, v := range e.model.liveVersions(nil, nil, e.oldestRevision, false) {
 			e.queue = append(e.queue, modelVersion{Version: v})
 		}
@@ -125,6 +129,7 @@ func (e *otherShard) write(rng *rand.Rand, keys int, upTo uint64) {
 	if above >= upTo {
 		return
 	}
+
 	rev := above + 1 + rng.Uint64N(upTo-above)
 	if rng.IntN(3) == 0 {
 		if _, existed := e.model.delete(rev, key); !existed {
@@ -133,6 +138,7 @@ func (e *otherShard) write(rng *rand.Rand, keys int, upTo uint64) {
 	} else {
 		e.model.put(rev, key, bytes.Repeat([]byte{byte(rev)}, randomValueSize(rng)), rng.Uint64N(3))
 	}
+
 	if e.returning {
 		versions := e.model.keys[string(key)]
 		v := versions[len(versions)-1]
@@ -142,19 +148,19 @@ func (e *otherShard) write(rng *rand.Rand, keys int, upTo uint64) {
 }
 
 // changes returns the changes above a revision, in the order of revisions.
-func (m *model) changes(above uint64) (all []modelVersion) {
+func (m *model) changes(above uint64) (changed []modelVersion) {
 	for key, versions := range m.keys {
 		for _, v := range versions {
 			if v.ModRevision > above {
 				v.Key = []byte(key)
-				all = append(all, v)
+				changed = append(changed, v)
 			}
 		}
 	}
-	slices.SortFunc(all, func(a, b modelVersion) int {
+	slices.SortFunc(changed, func(a, b modelVersion) int {
 		return cmp.Or(cmp.Compare(a.ModRevision, b.ModRevision), bytes.Compare(a.Key, b.Key))
 	})
-	return all
+	return changed
 }
 
 // copyVersions copies some versions. When the store has all of them, it becomes the owner of the slots. Sometimes the
@@ -163,6 +169,7 @@ func (w *randomWriter) copyVersions(t testing.TB, b *Batch) {
 	t.Helper()
 	m, rng := w.model, w.rng
 	e := m.otherShard
+
 	for range min(rng.IntN(300), len(e.queue)) {
 		v := e.queue[0]
 		e.queue = e.queue[1:]
@@ -181,8 +188,9 @@ func (w *randomWriter) copyVersions(t testing.TB, b *Batch) {
 			}
 		}
 	}
-	switch level := len(e.queue) == 0; {
-	case level && rng.IntN(3) == 0:
+
+	switch caughtUp := len(e.queue) == 0; {
+	case caughtUp && rng.IntN(3) == 0:
 		m.otherShard = nil
 		w.setSlots(b, *slot.FullSet())
 		m.compactedRevision = max(m.compactedRevision, e.oldestRevision)
@@ -190,8 +198,11 @@ func (w *randomWriter) copyVersions(t testing.TB, b *Batch) {
 			b.SetCompactedRevision(m.compactedRevision)
 		}
 	case rng.IntN(50) == 0:
-		e.returning, e.newestRevision, e.copiedRevision, e.queue = false, m.revision, 0, nil
-		if level {
+		e.returning = false
+		e.newestRevision = m.revision
+		e.copiedRevision = 0
+		e.queue = nil
+		if caughtUp {
 			e.copiedRevision = m.revision
 		}
 	}

@@ -14,7 +14,7 @@ const revisionsPerSecond = 1 << 22
 
 func revisionAt(n uint64) uint64 { return (3600 + n) * revisionsPerSecond }
 
-// storeDuringMove is a store that owns the slot of the key "{mine}", and is about to get that of "{theirs}".
+// storeDuringMove is a store that owns the slot of the key "{mine}", and is about to get the slot of "{theirs}".
 type storeDuringMove struct {
 	t   *testing.T
 	cfg Config
@@ -34,13 +34,13 @@ func newStoreDuringMove(t *testing.T) *storeDuringMove {
 }
 
 // apply applies an entry at the given second.
-func (m *storeDuringMove) apply(at uint64, fn func(b *Batch) error) {
+func (m *storeDuringMove) apply(second uint64, fn func(b *Batch) error) {
 	m.t.Helper()
 	b := m.Begin(m.AppliedIndex()+1, 1)
 	if err := fn(b); err != nil {
 		m.t.Fatal(err)
 	}
-	b.Commit(revisionAt(at))
+	b.Commit(revisionAt(second))
 	if err := m.Err(); err != nil {
 		m.t.Fatal(err)
 	}
@@ -75,6 +75,7 @@ func (m *storeDuringMove) wantVisible(slots *slot.Set, wantKeys, wantChanges str
 	if err := errors.Join(err, countErr, changesErr); err != nil {
 		m.t.Fatal(err)
 	}
+
 	var keys, changed []string
 	for _, v := range page.Versions {
 		keys = append(keys, fmt.Sprintf("%s=%s", v.Key, v.Value))
@@ -86,6 +87,7 @@ func (m *storeDuringMove) wantVisible(slots *slot.Set, wantKeys, wantChanges str
 		}
 		changed = append(changed, string(c.Key)+mark)
 	}
+
 	if got := fmt.Sprint(keys); got != wantKeys || count.Count != len(keys) {
 		m.t.Errorf("keys %s, and a count of %d; want %s", got, count.Count, wantKeys)
 	}
@@ -98,11 +100,12 @@ func (m *storeDuringMove) wantVisible(slots *slot.Set, wantKeys, wantChanges str
 // the keys have their revisions, their lease and their history. When the slot leaves, readers no longer see its keys.
 func TestUnownedKeysAreHidden(t *testing.T) {
 	m := newStoreDuringMove(t)
-	mine, theirs := slot.SetOf(slot.Of([]byte("{mine}"))), slot.SetOf(slot.Of([]byte("{theirs}")))
+	owned, incoming := slot.SetOf(slot.Of([]byte("{mine}"))), slot.SetOf(slot.Of([]byte("{theirs}")))
 	key := []byte("{theirs}")
 	first := Version{Key: key, Value: []byte("1"), CreateRevision: revisionAt(2), ModRevision: revisionAt(2), Version: 1, Lease: 7}
 	second := Version{Key: key, Value: []byte("2"), CreateRevision: revisionAt(2), ModRevision: revisionAt(3), Version: 2, Lease: 8}
 	gone := Version{Key: []byte("{theirs}gone"), ModRevision: revisionAt(4)}
+
 	m.apply(10, func(b *Batch) error {
 		return errors.Join(b.CopyVersion(first, false), b.CopyVersion(second, false),
 			b.CopyVersion(gone, true), // deletes a key that does not exist
@@ -110,24 +113,26 @@ func TestUnownedKeysAreHidden(t *testing.T) {
 	})
 	m.runInMemoryAndFile(func() {
 		m.wantVisible(nil, "[{mine}=m]", "[{mine}=m]")
-		m.wantVisible(theirs, "[{theirs}=2]", "[{theirs}=1 {theirs}=2]")
+		m.wantVisible(incoming, "[{theirs}=2]", "[{theirs}=1 {theirs}=2]")
 		m.wantVisible(slot.FullSet(), "[{mine}=m {theirs}=2]", "[{mine}=m {theirs}=1 {theirs}=2]")
 		if changed, err := m.AnyChanged(t.Context(), revisionAt(1), func([]byte) bool { return true }); changed || err != nil {
 			t.Errorf("a change above that of {mine}: %v, %v", changed, err)
 		}
 	})
-	both := *mine
-	both.Union(theirs)
-	m.apply(11, func(b *Batch) error { b.SetSlots(both, revisionAt(11)); return nil })
+
+	union := *owned
+	union.Union(incoming)
+	m.apply(11, func(b *Batch) error { b.SetSlots(union, revisionAt(11)); return nil })
 	m.runInMemoryAndFile(func() {
 		m.wantVisible(nil, "[{mine}=m {theirs}=2]", "[{mine}=m {theirs}=1 {theirs}=2]")
-		for at, want := range map[uint64]Version{revisionAt(2): first, 0: second} {
-			if got, ok, err := m.Get(t.Context(), key, at); err != nil || !ok || !sameVersion(got, want) {
-				t.Errorf("at %d: %+v, %v, %v; want %+v", at, got, ok, err, want)
+		for rev, want := range map[uint64]Version{revisionAt(2): first, 0: second} {
+			if got, ok, err := m.Get(t.Context(), key, rev); err != nil || !ok || !sameVersion(got, want) {
+				t.Errorf("at %d: %+v, %v, %v; want %+v", rev, got, ok, err, want)
 			}
 		}
 	})
-	m.apply(12, func(b *Batch) error { b.SetSlots(*theirs, revisionAt(12)); return nil })
+
+	m.apply(12, func(b *Batch) error { b.SetSlots(*incoming, revisionAt(12)); return nil })
 	m.runInMemoryAndFile(func() { m.wantVisible(nil, "[{theirs}=2]", "[{theirs}=1 {theirs}=2]") })
 }
 
@@ -135,31 +140,33 @@ func TestUnownedKeysAreHidden(t *testing.T) {
 // store once had.
 func TestForget(t *testing.T) {
 	m := newStoreDuringMove(t)
-	theirs := slot.SetOf(slot.Of([]byte("{theirs}")))
-	version := func(at, n uint64) Version {
-		return Version{Key: []byte("{theirs}"), Value: fmt.Append(nil, n), CreateRevision: revisionAt(2), ModRevision: revisionAt(at), Version: n}
+	incoming := slot.SetOf(slot.Of([]byte("{theirs}")))
+	version := func(second, n uint64) Version {
+		return Version{Key: []byte("{theirs}"), Value: fmt.Append(nil, n), CreateRevision: revisionAt(2), ModRevision: revisionAt(second), Version: n}
 	}
-	copies := func(b *Batch, all ...Version) (err error) {
-		for _, v := range all {
+	copies := func(b *Batch, versions ...Version) (err error) {
+		for _, v := range versions {
 			err = errors.Join(err, b.CopyVersion(v, false))
 		}
 		return err
 	}
+
 	for round, saved := range []bool{false, true} {
-		at := uint64(100 * (round + 1))
-		m.apply(at, func(b *Batch) error { return copies(b, version(2, 1), version(3, 2)) })
+		second := uint64(100 * (round + 1))
+		m.apply(second, func(b *Batch) error { return copies(b, version(2, 1), version(3, 2)) })
 		if saved {
 			mustCheckpoint(t, m.Store)
 		}
-		if at := m.State().CompactedRevision; HistoryDropped(revisionAt(3), at) != (round > 0) {
-			t.Fatalf("revision %d has passed with history since %d: %v", revisionAt(3), at, round == 0)
+		if compacted := m.State().CompactedRevision; HistoryDropped(revisionAt(3), compacted) != (round > 0) {
+			t.Fatalf("revision %d has passed with history since %d: %v", revisionAt(3), compacted, round == 0)
 		}
-		m.apply(at+1, func(b *Batch) error {
+
+		m.apply(second+1, func(b *Batch) error {
 			b.SetCompactedRevision(revisionAt(40))
 			return errors.Join(b.Forget([]byte("{theirs}")), b.Forget([]byte("{theirs}never")))
 		})
 		m.runInMemoryAndFile(func() {
-			m.wantVisible(theirs, "[]", "[]")
+			m.wantVisible(incoming, "[]", "[]")
 			if v, ok, err := m.Get(t.Context(), []byte("{theirs}"), 0); ok || err != nil {
 				t.Errorf("a forgotten key: %+v, %v", v, err)
 			}
@@ -168,9 +175,10 @@ func TestForget(t *testing.T) {
 			}
 		})
 	}
+
 	m.apply(300, func(b *Batch) error { return copies(b, version(2, 1), version(3, 2), version(50, 3)) })
 	m.runInMemoryAndFile(func() {
-		m.wantVisible(theirs, "[{theirs}=3]", "[{theirs}=3]")
+		m.wantVisible(incoming, "[{theirs}=3]", "[{theirs}=3]")
 		history, more, err := m.History(t.Context(), []byte("{theirs}"), 0, 10, 1000)
 		if len(history) != 2 || more || err != nil || !slices.Equal(history[1].Value, []byte("2")) {
 			t.Errorf("history %+v, %v, %v", history, more, err)
@@ -181,7 +189,7 @@ func TestForget(t *testing.T) {
 // TestCheckAfterForget: a check counts keys for quotas correctly if their slot has come back since the last checkpoint.
 func TestCheckAfterForget(t *testing.T) {
 	m := newStoreDuringMove(t)
-	all := []string{"{theirs}", "{theirs}deleted"}
+	movedKeys := []string{"{theirs}", "{theirs}deleted"}
 	copies := func(b *Batch, keys []string) (err error) {
 		for _, key := range keys {
 			v := Version{Key: []byte(key), Value: []byte("v"), CreateRevision: revisionAt(2), ModRevision: revisionAt(2), Version: 1}
@@ -189,19 +197,21 @@ func TestCheckAfterForget(t *testing.T) {
 		}
 		return err
 	}
-	m.apply(10, func(b *Batch) error { return copies(b, all) })
+
+	m.apply(10, func(b *Batch) error { return copies(b, movedKeys) })
 	mustCheckpoint(t, m.Store)
 	m.apply(50, func(b *Batch) error {
 		b.SetCompactedRevision(revisionAt(40))
-		return errors.Join(b.Forget([]byte(all[0])), b.Forget([]byte(all[1])))
+		return errors.Join(b.Forget([]byte(movedKeys[0])), b.Forget([]byte(movedKeys[1])))
 	})
 	m.apply(51, func(b *Batch) error {
 		b.SetSlots(*slot.FullSet(), revisionAt(51))
-		return copies(b, all[:1])
+		return copies(b, movedKeys[:1])
 	})
-	of := Prefixes{[]byte("{theirs}")}
+
+	prefixes := Prefixes{[]byte("{theirs}")}
 	for range 2 { // the first call counts the keys
-		if got, err := m.Usage(t.Context(), of); err != nil || got[0] != (PrefixUsage{Keys: 1, Bytes: uint64(len("{theirs}v"))}) {
+		if got, err := m.Usage(t.Context(), prefixes); err != nil || got[0] != (PrefixUsage{Keys: 1, Bytes: uint64(len("{theirs}v"))}) {
 			t.Fatalf("usage %+v, %v", got, err)
 		}
 	}

@@ -25,12 +25,13 @@ func TestPacer(t *testing.T) {
 			p.maybePause()
 			return time.Since(before)
 		}
+
 		for _, c := range []struct {
 			worked, want time.Duration
 			urgent       bool
 		}{
 			{worked: maxWorkTime / 2},
-			{worked: maxWorkTime / 2, want: pauseFactor * maxWorkTime}, // with the case before, maxWorkTime is reached
+			{worked: maxWorkTime / 2, want: pauseFactor * maxWorkTime}, // together with the previous case, this reaches maxWorkTime
 			{worked: 3 * maxWorkTime, want: pauseFactor * 3 * maxWorkTime},
 			{worked: 3 * maxWorkTime, urgent: true},
 		} {
@@ -39,6 +40,7 @@ func TestPacer(t *testing.T) {
 				t.Errorf("after %v of work, urgent %v: rested %v, want %v", c.worked, c.urgent, got, c.want)
 			}
 		}
+
 		urgent.Store(false)
 		time.AfterFunc(time.Second+time.Millisecond, func() { urgent.Store(true) })
 		if got := rested(time.Second); got > urgencyCheckInterval {
@@ -69,7 +71,7 @@ func (w *slowStep) onStep(step string) {
 	time.Sleep(workTime)
 }
 
-// TestCheckpointsPause: a checkpoint pauses, unless somebody waits for it or for another checkpoint on the node, or
+// TestCheckpointsPause: a checkpoint pauses, unless a caller waits for it or for another checkpoint on the node, or
 // memory becomes scarce. If it is requested again before it begins, it still pauses, and no second checkpoint follows.
 // Its pauses do not count as work.
 func TestCheckpointsPause(t *testing.T) {
@@ -110,6 +112,7 @@ func TestCheckpointsPause(t *testing.T) {
 				defer s.Close()
 				writeNumberedKeys(t, s, 0, 10*keysPerEntry, 1<<10, func() {})
 				synctest.Wait()
+
 				w.armed = true
 				if c.meanwhile != nil {
 					w.onBegin = func() { c.meanwhile(s) }
@@ -121,6 +124,7 @@ func TestCheckpointsPause(t *testing.T) {
 				if took := time.Since(before); took < c.want-urgencyCheckInterval || took > c.want+urgencyCheckInterval {
 					t.Errorf("took %v, want %v", took, c.want)
 				}
+
 				time.Sleep(workTime * pauseFactor / 2)
 				if s.checkpoint.smallCheckpointAllowed.Load() {
 					t.Error("it has rested for long enough, after half the time")
@@ -161,12 +165,14 @@ func TestRewritesPause(t *testing.T) {
 				cfg.RewriteMinBytes, cfg.RewriteFreePercent = 1, 1
 				s = mustOpen(t, cfg)
 				defer s.Close()
+
 				<-cfg.Budget.rewriteToken
 				for range 3 {
 					writeNumberedKeys(t, s, 0, 4*keysPerEntry, 8<<10, func() {})
 					mustCheckpoint(t, s)
 				}
 				synctest.Wait()
+
 				old := s.view.Load().file
 				w.armed, w.onBegin = true, func() { c.meanwhile(s) }
 				before := time.Now()
@@ -205,13 +211,14 @@ func TestCheckpointGoesFirst(t *testing.T) {
 				if armed || s.AppliedIndex() < 12 {
 					return
 				}
-				// Simulate a memtable that is full again when the checkpoint is done: request the next one at once.
+				// Simulate a memtable that is full again when the checkpoint is done: request the next one immediately.
 				armed = true
 				b := s.Begin(s.AppliedIndex()+1, 1)
 				b.Commit(0)
 				s.requestCheckpoint()
 				cfg.Budget.rewriteToken <- struct{}{}
 			}
+
 			s = mustOpen(t, cfg)
 			defer s.Close()
 			<-cfg.Budget.rewriteToken
@@ -219,6 +226,7 @@ func TestCheckpointGoesFirst(t *testing.T) {
 				writeNumberedKeys(t, s, 0, 4*keysPerEntry, 1<<10, func() {})
 				mustCheckpoint(t, s)
 			}
+
 			synctest.Wait()
 			if want := []string{"checkpoint:frozen", "rewrite:created"}; !slices.Equal(order, want) {
 				t.Errorf("%v, want %v", order, want)
@@ -243,6 +251,7 @@ func TestOneRewriteAtATime(t *testing.T) {
 			mustCheckpoint(t, s)
 		}
 		synctest.Wait()
+
 		before := s.view.Load().file
 		old, err := os.Open(cfg.Path)
 		if err != nil {
@@ -253,11 +262,13 @@ func TestOneRewriteAtATime(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		cfg.Budget.rewriteToken <- struct{}{}
 		synctest.Wait()
 		if s.view.Load().file == before {
 			t.Fatal("the file was not rewritten when it could be")
 		}
+
 		size := func() int64 {
 			info, err := old.Stat()
 			if err != nil {
@@ -268,6 +279,7 @@ func TestOneRewriteAtATime(t *testing.T) {
 		if size() == 0 {
 			t.Error("the old file was freed under a reader")
 		}
+
 		before.releaseReader(reader)
 		synctest.Wait()
 		if n := size(); n != 0 {
@@ -286,8 +298,9 @@ func TestInstallEndsRewrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		source := mustOpen(t, testConfig(from))
 		defer source.Close()
-		writeNumberedKeys(t, source, 0, 40*keysPerEntry, 8, func() {}) // to a higher index than the entries of s
+		writeNumberedKeys(t, source, 0, 40*keysPerEntry, 8, func() {}) // reaches a higher index than s
 		mustCheckpoint(t, source)
+
 		w := &slowStep{stepName: "rewrite:created"}
 		swapped := false
 		cfg := testConfig(to)
@@ -299,6 +312,7 @@ func TestInstallEndsRewrite(t *testing.T) {
 		}
 		s := mustOpen(t, cfg)
 		defer s.Close()
+
 		<-cfg.Budget.rewriteToken
 		for range 3 {
 			writeNumberedKeys(t, s, 0, 10*keysPerEntry, 8<<10, func() {}) // more than fits into one transaction of a rewrite
@@ -308,6 +322,7 @@ func TestInstallEndsRewrite(t *testing.T) {
 		if err := i.Finish(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		w.armed = true
 		cfg.Budget.rewriteToken <- struct{}{}
 		synctest.Wait()

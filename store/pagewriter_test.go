@@ -64,19 +64,20 @@ func TestPausesBetweenBuffers(t *testing.T) {
 // TestWriteErrorOfDisk: if a write error appears while the pageWriter waits for the disk, the checkpoint and the store
 // fail. The kernel reports the error only once, so bbolt's sync would succeed.
 func TestWriteErrorOfDisk(t *testing.T) {
-	refusal := errors.New("refused")
+	diskErr := errors.New("refused")
 	s := mustOpen(t, testConfig(t.TempDir()))
 	defer s.Close()
 	waits := 0
 	s.view.Load().file.writer.diskWaiter.wait = func() error {
 		waits++
 		if waits == 2 {
-			return refusal
+			return diskErr
 		}
 		return nil
 	}
+
 	writeNumberedKeys(t, s, 0, 10*keysPerEntry, 1<<10, func() {})
-	if err := s.Checkpoint(t.Context()); !errors.Is(err, refusal) || !errors.Is(err, ErrFailed) {
+	if err := s.Checkpoint(t.Context()); !errors.Is(err, diskErr) || !errors.Is(err, ErrFailed) {
 		t.Errorf("a checkpoint that the disk has refused pages of: %v", err)
 	}
 	if waits != 2 {

@@ -34,7 +34,7 @@ func newDisk(t *testing.T) *disk.Disk {
 	return d
 }
 
-// TestPowerCutWhileUpgraded: if the power fails at any moment while a data file is converted to the newest format, the file
+// TestPowerCutWhileUpgraded: if the power fails at any point while a data file is converted to the newest format, the file
 // has all its content afterwards, in the old or in the new format.
 func TestPowerCutWhileUpgraded(t *testing.T) {
 	seed := seeded.Seed(t)
@@ -55,23 +55,26 @@ func TestPowerCutWhileUpgraded(t *testing.T) {
 				}
 			}
 		}
+
 		s := mustOpen(t, cfg)
 		w := newRandomWriter(seed, 500)
 		for range 300 {
 			w.applyEntry(t, s)
 		}
 		mustCheckpoint(t, s)
+
 		armed = true
-		told := s.UpgradeFormat(t.Context(), NewestFormat)
+		upgradeErr := s.UpgradeFormat(t.Context(), NewestFormat)
 		s.Close()
 		if armed {
 			t.Fatalf("%s never came", cut)
 		}
+
 		if err := d.Restore(); err != nil {
 			t.Fatal(err)
 		}
 		s = mustOpen(t, cfg)
-		if format := s.Stats().Format; told == nil && format != NewestFormat {
+		if format := s.Stats().Format; upgradeErr == nil && format != NewestFormat {
 			t.Errorf("cut at %s: the file has format %d, and Upgrade has returned", cut, format)
 		}
 		w.checkState(t, s)
@@ -97,6 +100,7 @@ func TestOpenedIsDurable(t *testing.T) {
 		}
 		return data
 	}
+
 	writeNumberedKeys(t, s, 0, keysPerEntry, 100, func() {})
 	mustCheckpoint(t, s)
 	before := metas()
@@ -104,6 +108,7 @@ func TestOpenedIsDurable(t *testing.T) {
 	mustCheckpoint(t, s)
 	after := metas()
 	s.Close()
+
 	rewrite := func(metas []byte, sync bool) {
 		f, err := os.OpenFile(cfg.Path, os.O_RDWR, 0)
 		if err == nil {
@@ -126,6 +131,7 @@ func TestOpenedIsDurable(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.Close()
+
 	if err := d.Restore(); err != nil {
 		t.Fatal(err)
 	}

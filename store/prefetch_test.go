@@ -25,11 +25,11 @@ func putInOneEntry(t *testing.T, s *Store, keys ...string) {
 	b.Commit(rev)
 }
 
-func numberedNames(prefix string, n int) (all []string) {
+func numberedNames(prefix string, n int) (names []string) {
 	for i := range n {
-		all = append(all, fmt.Sprintf("%s%05d", prefix, i))
+		names = append(names, fmt.Sprintf("%s%05d", prefix, i))
 	}
-	return all
+	return names
 }
 
 // TestPrefetch: prefetching while others read has no visible effect, and releases all readers and read slots.
@@ -46,6 +46,7 @@ func TestPrefetch(t *testing.T) {
 			keys = append(keys, []byte(key))
 		}
 	}
+
 	budget := s.config.Budget
 	for _, taken := range []int{0, cap(budget.readSlots)} { // a batch needs no read slot
 		for range taken {
@@ -57,6 +58,7 @@ func TestPrefetch(t *testing.T) {
 		if b.lookupStats.fileLookups != 0 {
 			t.Error("the file was not taken for cold")
 		}
+
 		for i, key := range keys {
 			order, ok, err := b.CompareValue(key, key)
 			if err != nil || ok != (i < 2*n) || (ok && order != 0) {
@@ -74,6 +76,7 @@ func TestPrefetch(t *testing.T) {
 			<-budget.readSlots
 		}
 	}
+
 	if b := s.Begin(s.AppliedIndex()+1, 1); b.lookupStats.fileLookups != 4*n { // since the second Prefetch
 		t.Errorf("%d lookups of the file were counted, not %d", b.lookupStats.fileLookups, 4*n)
 	} else {
@@ -86,7 +89,7 @@ func TestPrefetch(t *testing.T) {
 	}
 }
 
-// TestPrefetchOfNothing: prefetching works without keys, and with a damaged file.
+// TestPrefetchOfNothing: prefetching works without keys, and with a corrupt file.
 func TestPrefetchOfNothing(t *testing.T) {
 	var p lookupStats
 	if p.shouldPrefetch() {
@@ -113,9 +116,10 @@ func TestReadSlots(t *testing.T) {
 		mustCheckpoint(t, s)
 		putInOneEntry(t, s, "memory")
 		after := s.CheckpointMeta().Revision - 1
-		turns := s.config.Budget.readSlots
-		for range cap(turns) {
-			turns <- struct{}{}
+
+		slots := s.config.Budget.readSlots
+		for range cap(slots) {
+			slots <- struct{}{}
 		}
 		if _, ok, err := s.Get(t.Context(), []byte("memory"), 0); !ok || err != nil {
 			t.Errorf("memory: %v, %v", ok, err)
@@ -125,6 +129,7 @@ func TestReadSlots(t *testing.T) {
 			t.Errorf("batch: %v, %v", ok, err)
 		}
 		b.Commit(0)
+
 		reads := map[string]func(ctx context.Context) error{
 			"get":     func(ctx context.Context) error { _, _, err := s.Get(ctx, []byte("file"), 0); return err },
 			"range":   func(ctx context.Context) error { _, err := s.Range(ctx, RangeOptions{}); return err },
@@ -139,30 +144,33 @@ func TestReadSlots(t *testing.T) {
 				return err
 			},
 		}
-		for what, read := range reads {
+
+		for name, read := range reads {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 			began := time.Now()
 			if err := read(ctx); !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != 100*time.Millisecond {
-				t.Errorf("%s with a deadline of 100ms ended after %v: %v", what, time.Since(began), err)
+				t.Errorf("%s with a deadline of 100ms ended after %v: %v", name, time.Since(began), err)
 			}
 			cancel()
+
 			done := make(chan error, 1)
 			go func() { done <- read(t.Context()) }()
 			synctest.Wait()
 			select {
 			case err := <-done:
-				t.Errorf("%s did not wait: %v", what, err)
+				t.Errorf("%s did not wait: %v", name, err)
 				continue
 			default:
 			}
-			<-turns
+			<-slots
 			if err := <-done; err != nil {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: %v", name, err)
 			}
-			turns <- struct{}{} // does not block, because the read has released its slot
+			slots <- struct{}{} // does not block, because the read has released its slot
 		}
-		for range cap(turns) {
-			<-turns
+
+		for range cap(slots) {
+			<-slots
 		}
 	})
 }

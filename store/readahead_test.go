@@ -8,7 +8,7 @@ func TestReadAhead(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		nodeBytes int64
-		whole     bool
+		wantAll   bool
 	}{{"much memory", 64 << 20, true}, {"little memory", 1 << 20, false}} {
 		t.Run(c.name, func(t *testing.T) {
 			cfg := testConfig(t.TempDir())
@@ -18,10 +18,11 @@ func TestReadAhead(t *testing.T) {
 			writeNumberedKeys(t, s, 0, 20*keysPerEntry, 8<<10, func() {})
 			mustCheckpoint(t, s)
 			size, _ := s.view.Load().file.sizeAndFreeBytes()
+
 			s.ReadAhead()
 			s.fileWork.Wait()
 			read := readAheadFactor*c.nodeBytes - cfg.Budget.readAheadLeft.Load()
-			if (c.whole && read < size) || (!c.whole && (read >= size || read < readAheadFactor*c.nodeBytes)) {
+			if (c.wantAll && read < size) || (!c.wantAll && (read >= size || read < readAheadFactor*c.nodeBytes)) {
 				t.Errorf("%d bytes of %d were read", read, size)
 			}
 		})

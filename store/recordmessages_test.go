@@ -19,20 +19,21 @@ func TestPutMessageEqualsPut(t *testing.T) {
 	var lazy, eager Records
 	lazy.reset()
 	eager.reset()
-	contents := func(r *Records) (all string) {
+	contents := func(r *Records) (text string) {
 		r.Each(func(key string, value []byte) error {
-			all += fmt.Sprintf("%s=%s ", key, value)
+			text += fmt.Sprintf("%s=%s ", key, value)
 			return nil
 		})
-		return fmt.Sprint(all, r.Hash())
+		return fmt.Sprint(text, r.Hash())
 	}
 	changes := func(r *Records) map[string]string {
-		all := make(map[string]string)
+		changed := make(map[string]string)
 		for _, c := range r.takeChanges() {
-			all[c.key] = string(c.value)
+			changed[c.key] = string(c.value)
 		}
-		return all
+		return changed
 	}
+
 	for step := range 2000 {
 		key, value := fmt.Sprint(rng.IntN(3)), fmt.Sprint(step)
 		switch rng.IntN(4) {
@@ -50,6 +51,7 @@ func TestPutMessageEqualsPut(t *testing.T) {
 				t.Fatalf("step %d: the checkpoint has %v, want %v", step, got, want)
 			}
 		}
+
 		if got, want := contents(&lazy), contents(&eager); got != want {
 			t.Fatalf("step %d: got %s, want %s", step, got, want)
 		}

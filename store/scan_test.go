@@ -37,6 +37,7 @@ func addCycle(t *testing.T, path string, names ...[]byte) {
 	if err := errors.Join(err, db.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	data, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -46,6 +47,7 @@ func addCycle(t *testing.T, path string, names ...[]byte) {
 	if binary.NativeEndian.Uint16(page[8:]) != boltBranch || links < 3 {
 		t.Fatalf("page %d is not one with links in the middle", root)
 	}
+
 	link := boltHeaderSize + links/2*boltElementSize + 8
 	binary.NativeEndian.PutUint64(page[link:], root)
 	if err := os.WriteFile(path, data, 0o600); err != nil {
@@ -66,15 +68,17 @@ func newStoreWithCycle(t *testing.T, fill func(s *Store), names ...[]byte) func(
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	addCycle(t, cfg.Path, names...)
-	bent, err := os.ReadFile(cfg.Path)
+	corrupt, err := os.ReadFile(cfg.Path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return func(t *testing.T) *Store {
 		t.Helper()
 		cfg.Path = filepath.Join(t.TempDir(), "data.db")
-		if err := os.WriteFile(cfg.Path, bent, 0o600); err != nil {
+		if err := os.WriteFile(cfg.Path, corrupt, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		s := mustOpen(t, cfg)
@@ -129,6 +133,7 @@ func TestScanOfPageCycle(t *testing.T) {
 			wantOutOfOrder(t, s, scanAll(t, s, RangeOptions{Reverse: reverse, Limit: limit}, keys), "shard 7", "cur: ")
 		}
 	}
+
 	t.Run("page", func(t *testing.T) {
 		// A range read that begins exactly where the cycle does has no earlier key to compare with.
 		sorted := make([][]byte, keys)
@@ -144,19 +149,23 @@ func TestScanOfPageCycle(t *testing.T) {
 			}
 			o.Start = page.Next
 		}
+
 		s = open(t)
 		_, err := s.Range(t.Context(), RangeOptions{Start: append(sorted[seen], 0), Limit: 1})
 		wantOutOfOrder(t, s, err, "shard 7", "cur: ")
 	})
+
 	t.Run("count", func(t *testing.T) {
 		s := open(t)
 		wantOutOfOrder(t, s, scanAll(t, s, RangeOptions{CountOnly: true}, keys), "shard 7", "cur: ")
 	})
+
 	t.Run("batch", func(t *testing.T) {
 		s := open(t)
 		_, _, err := s.Begin(s.AppliedIndex()+1, 1).Versions(nil, nil, 2*keys)
 		wantOutOfOrder(t, s, err, "shard 7", "cur: ")
 	})
+
 	t.Run("rewrite", func(t *testing.T) {
 		s := open(t)
 		_, err := s.rewriteFile()
@@ -165,6 +174,7 @@ func TestScanOfPageCycle(t *testing.T) {
 			t.Errorf("left behind: %v, %v", left, err)
 		}
 	})
+
 	t.Run("check", func(t *testing.T) {
 		r, err := open(t).Check(t.Context())
 		if err != nil || len(r.Faults) == 0 {
@@ -195,6 +205,7 @@ func TestScanOfPageCycleInHistory(t *testing.T) {
 				s := open(t)
 				wantOutOfOrder(t, s, scanAll(t, s, RangeOptions{Revision: 1, Reverse: reverse}, keys), "shard 7", "hist/0: ")
 			}
+
 			s := open(t)
 			_, err := s.rewriteFile()
 			wantOutOfOrder(t, s, err, "rewrite shard 7: hist/0: ")
@@ -220,14 +231,18 @@ func TestScanOfPageCycleInSegmentList(t *testing.T) {
 			write(s, i<<segmentBits+1, 1)
 		}
 	}, histBucket)
+
 	s := open(t)
 	_, _, err := s.Get(t.Context(), key, 1)
 	wantOutOfOrder(t, s, err, "shard 7", "hist: ", "segment ")
+
 	s = open(t)
 	_, _, err = s.Get(t.Context(), key, segments/2<<segmentBits)
 	wantOutOfOrder(t, s, err, "shard 7", "hist: ", "segment ")
+
 	s = open(t)
 	wantOutOfOrder(t, s, scanAll(t, s, RangeOptions{Revision: 1}, 1), "shard 7", "hist: ", "segment ")
+
 	s = open(t)
 	write(s, segments<<segmentBits, segments<<segmentBits)
 	wantOutOfOrder(t, s, s.Checkpoint(context.Background()), "hist: ")

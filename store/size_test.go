@@ -36,8 +36,9 @@ func numberedValue(n, size int) []byte {
 	return value
 }
 
-// writeNumberedKeys writes keys from the first-th on, as fast as the budget allows, and calls each after every entry.
-func writeNumberedKeys(t testing.TB, s *Store, first, keys, valueBytes int, each func()) {
+// writeNumberedKeys writes keys from the first-th on, as fast as the budget allows, and calls afterEntry after every
+// entry.
+func writeNumberedKeys(t testing.TB, s *Store, first, keys, valueBytes int, afterEntry func()) {
 	t.Helper()
 	for n := first; n < first+keys; n += keysPerEntry {
 		awaitAdmission(s.config.Budget)
@@ -50,7 +51,7 @@ func writeNumberedKeys(t testing.TB, s *Store, first, keys, valueBytes int, each
 			}
 		}
 		b.Commit(rev)
-		each()
+		afterEntry()
 	}
 }
 
@@ -79,10 +80,11 @@ func TestScatteredKeysCountAsPages(t *testing.T) {
 	defer s.Close()
 	writeNumberedKeys(t, s, 0, 4*keysPerEntry, 8<<10, func() {}) // so that the file has enough pages
 	mustCheckpoint(t, s)
+
 	<-cfg.Budget.checkpointToken
-	most := int(nodeBytes / s.view.Load().file.pageSize)
+	maxKeys := int(nodeBytes / s.view.Load().file.pageSize)
 	for written := 0; !cfg.Budget.exceeded(); written += keysPerEntry {
-		if written > most {
+		if written > maxKeys {
 			t.Fatalf("%d keys are in the memtable, and more are let in", written)
 		}
 		writeNumberedKeys(t, s, 4*keysPerEntry+written, keysPerEntry, 1, func() {})
@@ -90,6 +92,7 @@ func TestScatteredKeysCountAsPages(t *testing.T) {
 	if used := cfg.Budget.UsedBytes(); used > nodeBytes {
 		t.Fatalf("%d bytes in memory: the test is not of the pages", used)
 	}
+
 	waited := make(chan error, 1)
 	go func() { waited <- cfg.Budget.WaitForMemory(t.Context()) }()
 	cfg.Budget.checkpointToken <- struct{}{} // a checkpoint was requested, and can begin now
@@ -141,6 +144,7 @@ func TestRewriteStopsForCheckpoint(t *testing.T) {
 					}
 				}
 			}
+
 			s = mustOpen(t, cfg)
 			defer s.Close()
 			<-cfg.Budget.rewriteToken
@@ -149,6 +153,7 @@ func TestRewriteStopsForCheckpoint(t *testing.T) {
 				mustCheckpoint(t, s)
 			}
 			synctest.Wait()
+
 			before := s.view.Load().file
 			cfg.Budget.rewriteToken <- struct{}{}
 			synctest.Wait()
@@ -158,6 +163,7 @@ func TestRewriteStopsForCheckpoint(t *testing.T) {
 			if gaveWay := s.view.Load().file == before; gaveWay != (c.wanted && c.pressed) {
 				t.Errorf("%+v: the rewrite gave way: %v", c, gaveWay)
 			}
+
 			// The store tries the rewrite again after later checkpoints. If another checkpoint stops it once more, the next
 			// attempt comes later.
 			for rounds := 0; s.view.Load().file == before && rounds < 10; rounds++ {
@@ -192,6 +198,7 @@ func TestStoppedRewritesAreLogged(t *testing.T) {
 		}
 		s = mustOpen(t, cfg)
 		defer s.Close()
+
 		for rounds := 0; attempts < 4 && rounds < 50; rounds++ {
 			if log.Len() > 0 {
 				t.Fatalf("after %d attempts: %s", attempts, &log)
@@ -217,6 +224,7 @@ func TestLeftoverOfARewrite(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	b := s.Begin(s.AppliedIndex()+1, 1)
 	rev := s.Revision()
 	for n := range 2 * keysPerEntry {
@@ -227,6 +235,7 @@ func TestLeftoverOfARewrite(t *testing.T) {
 	}
 	b.Commit(rev)
 	mustCheckpoint(t, s)
+
 	if err := os.WriteFile(cfg.Path+rewriteSuffix, leftover, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -244,21 +253,24 @@ func TestDataLargerThanMemoryBudget(t *testing.T) {
 	cfg := testConfig(t.TempDir())
 	cfg.Budget = NewMemoryBudget(BudgetConfig{MemtableBytes: memtableBytes, NodeBytes: nodeBytes})
 	s := mustOpen(t, cfg)
-	most := int64(0)
-	writeNumberedKeys(t, s, 0, keys, valueBytes, func() { most = max(most, cfg.Budget.UsedBytes()) })
+
+	peak := int64(0)
+	writeNumberedKeys(t, s, 0, keys, valueBytes, func() { peak = max(peak, cfg.Budget.UsedBytes()) })
 	// An entry that was admitted just below the limit may exceed it.
-	if entry := int64(keysPerEntry * (valueBytes + 1000)); most > nodeBytes+entry {
-		t.Errorf("%d bytes were in memory, the bound is %d", most, nodeBytes)
+	if entry := int64(keysPerEntry * (valueBytes + 1000)); peak > nodeBytes+entry {
+		t.Errorf("%d bytes were in memory, the bound is %d", peak, nodeBytes)
 	}
 	if size := s.Stats().Bytes; size < 5*nodeBytes {
 		t.Fatalf("%d bytes do not test a bound of %d", size, nodeBytes)
 	}
+
 	mustCheckpoint(t, s)
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
 	s = mustOpen(t, cfg)
 	defer s.Close()
+
 	rng := rand.New(rand.NewPCG(seed, 1))
 	for range 2000 {
 		n := rng.IntN(keys)
@@ -267,13 +279,17 @@ func TestDataLargerThanMemoryBudget(t *testing.T) {
 			t.Fatalf("Get(%s) = %+v, %v, %v", numberedKey(n), v, ok, err)
 		}
 	}
+
 	count := 0
 	for o, more := (RangeOptions{CountOnly: true}), true; more; {
 		p, err := s.Range(context.Background(), o)
 		if err != nil {
 			t.Fatal(err)
 		}
-		count, more, o.Start, o.Revision = count+p.Count, p.More, p.Next, p.Revision
+		count = count + p.Count
+		more = p.More
+		o.Start = p.Next
+		o.Revision = p.Revision
 	}
 	if count != keys {
 		t.Errorf("Range counted %d keys, want %d", count, keys)
@@ -281,7 +297,7 @@ func TestDataLargerThanMemoryBudget(t *testing.T) {
 	mustBeIntact(t, s)
 }
 
-// TestOpenReadsNoData opens a file in which all pages with keys, history and changes are damaged. Open must not read them,
+// TestOpenReadsNoData opens a file in which all pages with keys, history and changes are corrupt. Open must not read them,
 // because there may be very many.
 func TestOpenReadsNoData(t *testing.T) {
 	const keys, valueBytes = 10_000, 200
@@ -296,16 +312,17 @@ func TestOpenReadsNoData(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	data := dataPages(t, cfg.Path)
 	f, err := os.OpenFile(cfg.Path, os.O_RDWR, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	page := os.Getpagesize()
-	spoilt := 0
+	corruptBytes := 0
 	for id, isData := range data {
 		if isData {
-			spoilt += page
+			corruptBytes += page
 			if _, err := f.WriteAt(bytes.Repeat([]byte{0xFF}, page), int64(id*page)); err != nil {
 				t.Fatal(err)
 			}
@@ -314,8 +331,8 @@ func TestOpenReadsNoData(t *testing.T) {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if spoilt < 2*keys*valueBytes {
-		t.Fatalf("only %d bytes have been spoilt", spoilt)
+	if corruptBytes < 2*keys*valueBytes {
+		t.Fatalf("only %d bytes have been spoilt", corruptBytes)
 	}
 
 	s = mustOpen(t, cfg)
@@ -348,6 +365,7 @@ func dataPages(t *testing.T, path string) []bool {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w := &pageWalker{source: f, meta: m, seen: make([]bool, m.pageCount)}
 	err = db.View(func(tx *bbolt.Tx) error {
 		for _, name := range [][]byte{curBucket, histBucket, chgBucket} {

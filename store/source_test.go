@@ -12,6 +12,7 @@ func TestMemtableCountsWholeLogEntry(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	const size = 1 << 20
 	buffer := make([]byte, size)
 	put := func(index uint64, commands int) int64 {
@@ -27,6 +28,7 @@ func TestMemtableCountsWholeLogEntry(t *testing.T) {
 		b.Commit(index*10 + 9)
 		return s.Stats().MemtableBytes - before
 	}
+
 	if n := put(1, 0); n != 0 {
 		t.Errorf("%d bytes charged for an entry that left nothing", n)
 	}
@@ -48,16 +50,18 @@ func TestLogGrowthRequestsCheckpoint(t *testing.T) {
 		config.Budget = NewMemoryBudget(BudgetConfig{MemtableBytes: entries * size})
 		s := mustOpen(t, config)
 		defer s.Close()
+
 		for index := uint64(1); index <= entries; index++ {
 			synctest.Wait() // no time passes: the store is not idle
-			if at := s.CheckpointMeta().Index; at != 0 {
-				t.Fatalf("a checkpoint of entry %d", at)
+			if checkpointed := s.CheckpointMeta().Index; checkpointed != 0 {
+				t.Fatalf("a checkpoint of entry %d", checkpointed)
 			}
 			b := s.Begin(index, 1)
 			b.SetLogEntry(size, 1)
 			s.Records(Locks).Put("lock", []byte{byte(index)})
 			b.Commit(index)
 		}
+
 		synctest.Wait()
 		if s.CheckpointMeta().Index != entries {
 			t.Errorf("no checkpoint after %d entries", entries)

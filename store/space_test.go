@@ -65,17 +65,20 @@ func TestRewriteDueWithoutSpace(t *testing.T) {
 		}
 		s := mustOpen(t, cfg)
 		defer s.Close()
+
 		<-cfg.Budget.rewriteToken
 		for range 3 { // overwrite the keys, so that the file has free pages and a rewrite is due
 			writeNumberedKeys(t, s, 0, 4*keysPerEntry, 8<<10, func() {})
 			mustCheckpoint(t, s)
 		}
 		synctest.Wait()
+
 		full, checks = true, 0
 		writeNumberedKeys(t, s, 4*keysPerEntry, 20*keysPerEntry, 8<<10, func() {})
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
 			t.Fatalf("a checkpoint without space: %v", err)
 		}
+
 		cfg.Budget.rewriteToken <- struct{}{}
 		time.Sleep(seconds * time.Second)
 		synctest.Wait()
@@ -89,13 +92,13 @@ func TestRewriteDueWithoutSpace(t *testing.T) {
 // history was compacted, and then needs no additional space.
 func TestDeletedAndCompactedNeedsNoSpace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, room := openWithFreeSpace(t)
+		s, freeSpace := openWithFreeSpace(t)
 		writeNumberedKeys(t, s, 0, keysPerEntry, 100<<10, func() {})
 		if err := s.Checkpoint(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		before := s.Stats()
-		room.Store(1 << 20)
+		freeSpace.Store(1 << 20)
 
 		rev := s.Revision() + 1
 		b := s.Begin(s.AppliedIndex()+1, 1)
@@ -108,6 +111,7 @@ func TestDeletedAndCompactedNeedsNoSpace(t *testing.T) {
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
 			t.Fatalf("a checkpoint that copies all to the history: %v", err)
 		}
+
 		b = s.Begin(s.AppliedIndex()+1, 1)
 		b.SetCompactedRevision(rev)
 		b.Commit(0)
@@ -115,6 +119,7 @@ func TestDeletedAndCompactedNeedsNoSpace(t *testing.T) {
 		if err := s.Checkpoint(t.Context()); err != nil {
 			t.Fatalf("after compaction: %v", err)
 		}
+
 		after := s.Stats()
 		if freed := before.FileBytesInUse - after.FileBytesInUse; after.FileBytes > before.FileBytes || freed < keysPerEntry*100<<10 {
 			t.Errorf("%d bytes of the file are free, which had %d bytes and has %d", freed, before.FileBytes, after.FileBytes)
@@ -123,8 +128,8 @@ func TestDeletedAndCompactedNeedsNoSpace(t *testing.T) {
 		if err != nil || len(result.Faults) > 0 {
 			t.Errorf("check: %v, %v", result.Faults, err)
 		}
-		all, _, err := s.History(t.Context(), numberedKey(1), 0, 10, 1<<20)
-		if got := fmt.Sprint(len(all), all[0].Deleted); err != nil || got != "1 true" {
+		versions, _, err := s.History(t.Context(), numberedKey(1), 0, 10, 1<<20)
+		if got := fmt.Sprint(len(versions), versions[0].Deleted); err != nil || got != "1 true" {
 			t.Errorf("history of a deleted key: %v, %v", got, err)
 		}
 	})
@@ -205,13 +210,14 @@ func TestDeletedInMemoryNeedsNoSpace(t *testing.T) {
 // It must wait for space, because otherwise it would fill the disk.
 func TestDeletedWhileCheckpointBegins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, room := openWithFreeSpace(t)
+		s, freeSpace := openWithFreeSpace(t)
 		writeNumberedKeys(t, s, 0, keysPerEntry, 100<<10, func() {})
 		if err := s.Checkpoint(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		room.Store(1 << 20)
+		freeSpace.Store(1 << 20)
 		writeNumberedKeys(t, s, keysPerEntry, keysPerEntry, 1, func() {})
+
 		before, rev := s.Stats(), s.Revision()+1
 		b := s.Begin(s.AppliedIndex()+1, 1)
 		s.CheckpointSoon()
@@ -223,6 +229,7 @@ func TestDeletedWhileCheckpointBegins(t *testing.T) {
 		}
 		b.Commit(rev)
 		synctest.Wait()
+
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
 			t.Errorf("a checkpoint that copies all to the history: %v", err)
 		}
@@ -237,9 +244,9 @@ func TestDeletedWhileCheckpointBegins(t *testing.T) {
 func TestDeletionsOnFullDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const node = 8 << 20
-		var room atomic.Int64
+		var freeSpace atomic.Int64
 		cfg := testConfig(t.TempDir())
-		cfg.FreeSpace = func() (int64, bool) { return room.Load(), true }
+		cfg.FreeSpace = func() (int64, bool) { return freeSpace.Load(), true }
 		cfg.Budget = NewMemoryBudget(BudgetConfig{NodeBytes: node})
 		s := mustOpen(t, cfg)
 		defer s.Close()
@@ -248,6 +255,7 @@ func TestDeletionsOnFullDisk(t *testing.T) {
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
 			t.Fatalf("a checkpoint without room: %v", err)
 		}
+
 		admitted := func() error {
 			if after, _ := cfg.Budget.WriteDelay(); after > 0 {
 				return errors.New("a leader has to wait")
@@ -256,6 +264,7 @@ func TestDeletionsOnFullDisk(t *testing.T) {
 			defer cancel()
 			return cfg.Budget.WaitForMemory(ctx)
 		}
+
 		if err := admitted(); err != nil {
 			t.Fatalf("with %d bytes in memory: %v", cfg.Budget.UsedBytes(), err)
 		}

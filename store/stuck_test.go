@@ -37,6 +37,7 @@ func TestCheckProgress(t *testing.T) {
 						return nil
 					}
 				}
+
 				writeNumberedKeys(t, s, 0, 10*keysPerEntry, 1<<10, func() {})
 				if c.batch {
 					b := s.Begin(s.AppliedIndex()+1, 1)
@@ -44,6 +45,7 @@ func TestCheckProgress(t *testing.T) {
 				}
 				s.requestCheckpoint()
 				synctest.Wait()
+
 				began, noticed := time.Now(), time.Duration(0)
 				for time.Since(began) < hang-time.Second {
 					time.Sleep(time.Second)
@@ -54,6 +56,7 @@ func TestCheckProgress(t *testing.T) {
 				if (noticed != 0) != c.noticed || (c.noticed && (noticed < stuckTimeout || noticed > stuckTimeout+time.Minute)) {
 					t.Errorf("noticed after %v", noticed)
 				}
+
 				time.Sleep(time.Minute)
 				if err := s.CheckProgress(); err != nil {
 					t.Errorf("after it has gone on: %v", err)

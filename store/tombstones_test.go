@@ -31,19 +31,22 @@ func TestScansOverTombstonesCauseCheckpoint(t *testing.T) {
 			}
 			b.Commit(rev)
 		}
-		scan := func(prefix string, at uint64, times int) (checkpointed bool) {
+
+		scan := func(prefix string, rev uint64, times int) (checkpointed bool) {
 			for range times {
-				if _, err := s.Range(t.Context(), RangeOptions{Start: []byte(prefix + "/"), End: []byte(prefix + "0"), Revision: at, Limit: 1}); err != nil {
+				if _, err := s.Range(t.Context(), RangeOptions{Start: []byte(prefix + "/"), End: []byte(prefix + "0"), Revision: rev, Limit: 1}); err != nil {
 					t.Fatal(err)
 				}
 			}
 			synctest.Wait()
 			return s.view.Load().active.base.index == s.AppliedIndex()
 		}
+
 		write("few", minSlowScanTombstones-1, false)
 		write("few", minSlowScanTombstones-1, true)
 		write("many", many, false)
 		write("many", many, true)
+
 		const enough = checkpointBaseSteps * 5 / 4
 		if scan("few", 0, enough/minSlowScanTombstones) {
 			t.Fatal("scans over few tombstones caused a checkpoint")

@@ -21,7 +21,8 @@ func TestUsageBesideWriter(t *testing.T) {
 	cfg.Budget = NewMemoryBudget(BudgetConfig{MemtableBytes: 128 << 10})
 	s := mustOpen(t, cfg)
 	defer s.Close()
-	of := Prefixes{[]byte("a"), []byte("b"), []byte("b/1")}
+	prefixes := Prefixes{[]byte("a"), []byte("b"), []byte("b/1")}
+
 	for n := uint64(1); n <= entries; n++ {
 		b := s.Begin(n, 1)
 		for i := range uint64(5) {
@@ -36,8 +37,9 @@ func TestUsageBesideWriter(t *testing.T) {
 			}
 		}
 		b.Commit(n<<24 + 4)
+
 		if rng.IntN(10) == 0 {
-			if _, err := s.Usage(context.Background(), of); err != nil {
+			if _, err := s.Usage(context.Background(), prefixes); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -59,22 +61,24 @@ func TestPrefixesMatching(t *testing.T) {
 		}
 		return w
 	}
+
 	for range 2000 {
-		var all Prefixes
+		var prefixes Prefixes
 		for range rng.IntN(20) {
-			all = append(all, word(1))
+			prefixes = append(prefixes, word(1))
 		}
-		slices.SortFunc(all, bytes.Compare)
-		all = slices.CompactFunc(all, bytes.Equal)
+		slices.SortFunc(prefixes, bytes.Compare)
+		prefixes = slices.CompactFunc(prefixes, bytes.Equal)
+
 		key := word(0)
 		var want []int
-		for i, prefix := range all {
+		for i, prefix := range prefixes {
 			if bytes.HasPrefix(key, prefix) {
 				want = append([]int{i}, want...)
 			}
 		}
-		if got := slices.Collect(all.Matching(key)); !slices.Equal(got, want) {
-			t.Fatalf("%q has %v of %q, want %v", key, got, all, want)
+		if got := slices.Collect(prefixes.Matching(key)); !slices.Equal(got, want) {
+			t.Fatalf("%q has %v of %q, want %v", key, got, prefixes, want)
 		}
 	}
 }
@@ -85,7 +89,7 @@ func TestUsageOverCheckpoint(t *testing.T) {
 	t.Parallel()
 	s := mustOpen(t, testConfig(t.TempDir()))
 	defer s.Close()
-	of := Prefixes{[]byte("a")}
+	prefixes := Prefixes{[]byte("a")}
 	for n := uint64(1); n <= 5; n++ {
 		b := s.Begin(n, 1)
 		if _, _, err := b.Put(n, fmt.Appendf(nil, "a%d", n), nil, 0); err != nil {
@@ -95,10 +99,11 @@ func TestUsageOverCheckpoint(t *testing.T) {
 		if n > 1 {
 			mustCheckpoint(t, s)
 		}
-		if got, err := s.Usage(context.Background(), of); err != nil || got[0] != (PrefixUsage{Keys: n, Bytes: 2 * n}) {
+		if got, err := s.Usage(context.Background(), prefixes); err != nil || got[0] != (PrefixUsage{Keys: n, Bytes: 2 * n}) {
 			t.Fatalf("after %d keys: %+v, %v", n, got, err)
 		}
 	}
+
 	b := s.Begin(6, 1)
 	if _, _, err := b.Put(6, []byte("a6"), nil, 0); err != nil {
 		t.Fatal(err)

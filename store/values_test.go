@@ -17,7 +17,7 @@ import (
 // TestScatteredLargeValues: a put of a large value to any key writes little more than that value, and a checkpoint does not
 // read or write other values.
 func TestScatteredLargeValues(t *testing.T) {
-	const keys, size, again = 4000, 8 << 10, 50
+	const keys, size, overwrites = 4000, 8 << 10, 50
 	s := mustOpen(t, testConfig(t.TempDir()))
 	defer s.Close()
 	mustUpgrade(t, s)
@@ -27,27 +27,30 @@ func TestScatteredLargeValues(t *testing.T) {
 		stats := s.view.Load().file.db.Stats().TxStats
 		return stats.GetPageAlloc()
 	}
+
 	before := written()
 	index, rev := s.AppliedIndex()+1, s.Revision()
 	b := s.Begin(index, 1)
-	for n := range again {
+	for n := range overwrites {
 		rev++
-		if _, _, err := b.Put(rev, numberedKey(n*keys/again), numberedValue(keys+n, size), 0); err != nil {
+		if _, _, err := b.Put(rev, numberedKey(n*keys/overwrites), numberedValue(keys+n, size), 0); err != nil {
 			t.Fatal(err)
 		}
 	}
 	b.Commit(rev)
 	mustCheckpoint(t, s)
+
 	// A put writes its value, a page of `cur` and one of `val` with other keys.
-	if each := (written() - before) / again; each > size+3*4096 {
-		t.Errorf("a put of %d bytes wrote %d", size, each)
+	if bytesPerPut := (written() - before) / overwrites; bytesPerPut > size+3*4096 {
+		t.Errorf("a put of %d bytes wrote %d", size, bytesPerPut)
 	}
+
 	mustBeIntact(t, s)
-	for n := range again {
-		key := numberedKey(n * keys / again)
-		for at, want := range map[uint64][]byte{0: numberedValue(keys+n, size), rev - again: numberedValue(n*keys/again, size)} {
-			if v, ok, err := s.Get(t.Context(), key, at); err != nil || !ok || !bytes.Equal(v.Value, want) {
-				t.Fatalf("key %d at %d: %d bytes, %v, %v", n, at, len(v.Value), ok, err)
+	for n := range overwrites {
+		key := numberedKey(n * keys / overwrites)
+		for readRev, want := range map[uint64][]byte{0: numberedValue(keys+n, size), rev - overwrites: numberedValue(n*keys/overwrites, size)} {
+			if v, ok, err := s.Get(t.Context(), key, readRev); err != nil || !ok || !bytes.Equal(v.Value, want) {
+				t.Fatalf("key %d at %d: %d bytes, %v, %v", n, readRev, len(v.Value), ok, err)
 			}
 		}
 	}
@@ -84,6 +87,7 @@ func TestLargeValuesInLargerPages(t *testing.T) {
 		mustUpgrade(t, s)
 		writeNumberedKeys(t, s, 0, keysPerEntry, size, func() {})
 		mustCheckpoint(t, s)
+
 		if _, err := s.rewriteFile(); err != nil {
 			t.Fatal(err)
 		}
@@ -111,6 +115,7 @@ func TestReleasedLargeValues(t *testing.T) {
 			}
 		})
 	}
+
 	old := 0
 	err := s.view.Load().file.db.View(func(tx *bbolt.Tx) error {
 		segments := tx.Bucket(oldBucket)
@@ -166,21 +171,23 @@ func TestFlippedValue(t *testing.T) {
 		}
 		b.Commit(uint64(7 + i))
 	}
-	good := checkpointedFile(t, s)
-	good = good[:usedBytes(t, cfg.Path)]
+	intact := checkpointedFile(t, s)
+	intact = intact[:usedBytes(t, cfg.Path)]
+
 	for rev, letter := range map[uint64]string{7: "a", 8: "b"} {
-		value := bytes.LastIndex(good, []byte(strings.Repeat(letter, 5000)))
+		value := bytes.LastIndex(intact, []byte(strings.Repeat(letter, 5000)))
 		if value < 0 {
 			t.Fatal("the value is not in the file")
 		}
-		for _, at := range []int{value, value + 2500, value + 4999, value - 1, value - 4} {
-			t.Run(fmt.Sprint(letter, " ", at-value), func(t *testing.T) {
-				bad := bytes.Clone(good)
-				bad[at] ^= 4
+		for _, offset := range []int{value, value + 2500, value + 4999, value - 1, value - 4} {
+			t.Run(fmt.Sprint(letter, " ", offset-value), func(t *testing.T) {
+				corrupt := bytes.Clone(intact)
+				corrupt[offset] ^= 4
 				cfg.Path = filepath.Join(t.TempDir(), "data.db")
-				if err := os.WriteFile(cfg.Path, bad, 0o600); err != nil {
+				if err := os.WriteFile(cfg.Path, corrupt, 0o600); err != nil {
 					t.Fatal(err)
 				}
+
 				s := mustOpen(t, cfg)
 				defer s.Close()
 				if r, err := s.Check(context.Background()); err != nil || len(r.Faults) == 0 {
@@ -201,20 +208,22 @@ func TestCheckFindsMissingValuesAndRecords(t *testing.T) {
 	s := mustOpen(t, cfg)
 	mustUpgrade(t, s)
 	writeNumberedKeys(t, s, 0, keysPerEntry, 5000, func() {})
-	good := checkpointedFile(t, s)
-	for want, damage := range map[string]func(val *bbolt.Bucket, name []byte) error{
+	intact := checkpointedFile(t, s)
+
+	for want, corrupt := range map[string]func(val *bbolt.Bucket, name []byte) error{
 		"it is missing":                func(val *bbolt.Bucket, name []byte) error { return val.DeleteBucket(name) },
 		"101 values, records have 100": func(val *bbolt.Bucket, _ []byte) error { _, err := val.CreateBucket([]byte("another")); return err },
 	} {
 		cfg.Path = filepath.Join(t.TempDir(), "data.db")
-		if err := os.WriteFile(cfg.Path, good, 0o600); err != nil {
+		if err := os.WriteFile(cfg.Path, intact, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		mustUpdate(t, cfg.Path, func(tx *bbolt.Tx) error {
 			val := tx.Bucket(valBucket)
 			name, _ := val.Cursor().First()
-			return damage(val, bytes.Clone(name))
+			return corrupt(val, bytes.Clone(name))
 		})
+
 		s := mustOpen(t, cfg)
 		if r, err := s.Check(t.Context()); err != nil || !strings.Contains(fmt.Sprint(r.Faults), want) {
 			t.Errorf("Check found %v, %v; want %q", r.Faults, err, want)

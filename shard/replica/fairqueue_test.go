@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// TestFairQueue applies random operations to a queue. No group is lost or answered twice, groups of one user keep their
-// order, and only users with more than their share are refused.
+// TestFairQueue applies random operations to a queue. No group is lost or completed twice, groups of one user keep their
+// order, and only users with more than their share are rejected.
 func TestFairQueue(t *testing.T) {
 	const maxCount, maxBytes, full = 200, 4 * maxEntryBytes, maxEntryBytes
 	rng := seeded.Rand(t)
@@ -19,14 +19,15 @@ func TestFairQueue(t *testing.T) {
 		users := 1 + rng.IntN(6)
 		waits := make(map[string][]*proposal) // groups that have to wait, by user
 		count, bytes := 0, 0
+
 		push := func(user string, size int) {
 			p := newProposal(new(logpb.Group))
 			p.call, p.size = &Call{User: user}, size
-			own := size
+			userBytes := size
 			for _, w := range waits[user] {
-				own += w.size
+				userBytes += w.size
 			}
-			fair := (own <= 3*(maxBytes-bytes-size) && len(waits[user])+1 <= 3*(maxCount-count-1)) || count == 0
+			fair := (userBytes <= 3*(maxBytes-bytes-size) && len(waits[user])+1 <= 3*(maxCount-count-1)) || count == 0
 			if err := q.push(p); (err == nil) != fair {
 				t.Fatalf("push of %d bytes by %s, with %d of %d bytes and %d of %d groups: %v", size, user, bytes, maxBytes, count, maxCount, err)
 			} else if err == nil {
@@ -34,6 +35,7 @@ func TestFairQueue(t *testing.T) {
 				count, bytes = count+1, bytes+size
 			}
 		}
+
 		take := func() {
 			batch := q.takeBatch(0)
 			if len(batch) == 0 && count > 0 {
@@ -44,13 +46,14 @@ func TestFairQueue(t *testing.T) {
 				return
 			}
 			for _, p := range batch {
-				if own := waits[p.call.User]; len(own) == 0 || own[0] != p {
+				if queued := waits[p.call.User]; len(queued) == 0 || queued[0] != p {
 					t.Fatalf("a group of %s is taken before its turn, or twice", p.call.User)
 				}
 				waits[p.call.User] = waits[p.call.User][1:]
 				count, bytes = count-1, bytes-p.size
 			}
 		}
+
 		for range 300 {
 			if rng.IntN(4) == 0 {
 				take()
@@ -62,6 +65,7 @@ func TestFairQueue(t *testing.T) {
 			}
 			push(fmt.Sprint("user", rng.IntN(users)), size)
 		}
+
 		for count > 0 {
 			take()
 		}
@@ -71,8 +75,8 @@ func TestFairQueue(t *testing.T) {
 	}
 }
 
-// TestAllUsersGetResponses: on full disks the puts of all users are refused, and a queue answers all groups when it is
-// closed.
+// TestAllUsersGetResponses: on full disks the puts of all users are rejected, and a queue responds to all groups when it
+// is closed.
 func TestAllUsersGetResponses(t *testing.T) {
 	q := newQueue(1000, 16*maxEntryBytes, maxEntryBytes)
 	erase := &logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: []byte("k")}}}
@@ -91,26 +95,29 @@ func TestAllUsersGetResponses(t *testing.T) {
 			}
 		}
 	}
-	answered := func(all []*proposal, with error) {
+
+	checkFailed := func(proposals []*proposal, want error) {
 		t.Helper()
-		for _, p := range all {
+		for _, p := range proposals {
 			select {
 			case <-p.done:
-				if !errors.Is(p.err, with) {
-					t.Errorf("a group of %s: %v, want %v", p.call.User, p.err, with)
+				if !errors.Is(p.err, want) {
+					t.Errorf("a group of %s: %v, want %v", p.call.User, p.err, want)
 				}
 			default:
 				t.Errorf("a group of %s has no answer", p.call.User)
 			}
 		}
 	}
+
 	q.rejectNewData(ErrNoSpace)
-	answered(puts, ErrNoSpace)
+	checkFailed(puts, ErrNoSpace)
 	if n, _ := q.depth(); n != len(erasures) {
 		t.Errorf("%d groups wait, want %d that delete keys", n, len(erasures))
 	}
+
 	q.respondToAll(ErrStopping)
-	answered(erasures, ErrStopping)
+	checkFailed(erasures, ErrStopping)
 	if n, size := q.depth(); n != 0 || size != 0 {
 		t.Errorf("%d groups of %d bytes are left", n, size)
 	}
@@ -120,7 +127,8 @@ func TestAllUsersGetResponses(t *testing.T) {
 func TestFairQueueIsShared(t *testing.T) {
 	const size = 1000
 	q := newQueue(1<<20, 16*maxEntryBytes, maxEntryBytes)
-	had := make(map[string]int)
+	bytesByUser := make(map[string]int)
+
 	for round := range 100 {
 		for _, user := range []string{"first", "second"}[:1+min(1, round/10)] {
 			for {
@@ -133,11 +141,12 @@ func TestFairQueueIsShared(t *testing.T) {
 		}
 		for _, p := range q.takeBatch(0) {
 			if round >= 50 {
-				had[p.call.User] += p.size
+				bytesByUser[p.call.User] += p.size
 			}
 		}
 	}
-	if less := min(had["first"], had["second"]); 5*less < 2*(had["first"]+had["second"]) {
-		t.Errorf("two users who write all they can got %v bytes", had)
+
+	if less := min(bytesByUser["first"], bytesByUser["second"]); 5*less < 2*(bytesByUser["first"]+bytesByUser["second"]) {
+		t.Errorf("two users who write all they can got %v bytes", bytesByUser)
 	}
 }

@@ -33,10 +33,14 @@ func TestRecordsAfter(t *testing.T) {
 		return &logpb.SlotRecord{Kind: logpb.SlotRecord_KIND_CLIENT, Key: []byte(key)}
 	}
 	lock := &logpb.SlotRecord{Kind: logpb.SlotRecord_KIND_LOCK, Key: []byte("z")}
-	a, b, c, d := client("a"), client("b"), client("c"), client("d")
+	a := client("a")
+	b := client("b")
+	c := client("c")
+	d := client("d")
+
 	for _, tc := range []struct {
-		last      *logpb.SlotRecord
-		all, want []*logpb.SlotRecord
+		last          *logpb.SlotRecord
+		records, want []*logpb.SlotRecord
 	}{
 		{nil, []*logpb.SlotRecord{lock, a, b}, []*logpb.SlotRecord{lock, a, b}},
 		{lock, []*logpb.SlotRecord{lock, a, b}, []*logpb.SlotRecord{a, b}},
@@ -48,8 +52,8 @@ func TestRecordsAfter(t *testing.T) {
 		if tc.last != nil {
 			last = recordName(tc.last)
 		}
-		if have := recordsAfter(tc.all, last); !slices.Equal(have, tc.want) {
-			t.Errorf("behind %v: %v, want %v", tc.last, have, tc.want)
+		if got := recordsAfter(tc.records, last); !slices.Equal(got, tc.want) {
+			t.Errorf("behind %v: %v, want %v", tc.last, got, tc.want)
 		}
 	}
 }

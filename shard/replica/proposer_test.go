@@ -20,6 +20,7 @@ func TestWatermarksAreSentUntilApplied(t *testing.T) {
 	r := &Replica{store: st, fsm: fsm.New(fsm.Config{Store: st, Logger: slog.New(slog.DiscardHandler)})}
 	r.cfg.Retention = Retention{Dedupe: time.Minute, History: time.Minute}
 	p := newProposer(r)
+
 	now := time.Now()
 	p.setWatermarks(new(logpb.Entry), now, 7, 0)
 	for range 2 { // the first is lost
@@ -29,11 +30,13 @@ func TestWatermarksAreSentUntilApplied(t *testing.T) {
 			t.Fatalf("entry carries floors %d and %d, want 7", e.DedupeFloor, e.CompactedRevision)
 		}
 	}
+
 	var empty logpb.Entry
 	p.setWatermarks(&empty, now.Add(time.Minute), 5, 0)
 	if empty.CompactedRevision != 5 {
 		t.Errorf("history is kept since %d in a shard that was written up to 5", empty.CompactedRevision)
 	}
+
 	b := st.Begin(1, 1)
 	b.SetDedupeFloor(7)
 	b.SetCompactedRevision(7)

@@ -28,24 +28,27 @@ func TestQueueWakesWhenItMatters(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for i, want := range []bool{true, false, true, false} {
 		push()
 		if takeWakeup(q) != want {
 			t.Errorf("push %d: woken %v, want %v", i, !want, want)
 		}
 	}
-	if some, full, _ := q.waiting(); !some || !full {
-		t.Errorf("waiting: %v, full: %v, want both", some, full)
+	if nonEmpty, full, _ := q.waiting(); !nonEmpty || !full {
+		t.Errorf("waiting: %v, full: %v, want both", nonEmpty, full)
 	}
+
 	if n := len(q.takeBatch(0)); n != 3 {
 		t.Errorf("a batch of %d groups, want 3", n)
 	}
-	if some, full, _ := q.waiting(); !some || full {
-		t.Errorf("waiting: %v, full: %v, want a group and no batch", some, full)
+	if nonEmpty, full, _ := q.waiting(); !nonEmpty || full {
+		t.Errorf("waiting: %v, full: %v, want a group and no batch", nonEmpty, full)
 	}
 	if n := len(q.takeBatch(0)); n != 1 {
 		t.Errorf("a batch of %d groups, want the last one", n)
 	}
+
 	push()
 	if !takeWakeup(q) {
 		t.Error("the first group after the queue was empty woke nobody")

@@ -22,7 +22,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// testHost is a node with unlimited disk space that nobody can reach.
+// testHost is an unreachable node with unlimited disk space.
 type testHost struct{ t *testing.T }
 
 func (testHost) CallLeader(context.Context, uint32, *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
@@ -56,24 +56,28 @@ func newPutWrites(key []byte) []*logpb.Write {
 // openOnlyReplica opens the only replica of shard 1, and waits until it leads.
 func openOnlyReplica(t *testing.T) *Replica {
 	t.Helper()
-	machine, dir, logger := memnet.New().Host("n1"), t.TempDir(), slog.New(slog.DiscardHandler)
-	listener, err := machine.Listen("tcp", ":1")
+	host := memnet.New().Host("n1")
+	dir := t.TempDir()
+	logger := slog.New(slog.DiscardHandler)
+	listener, err := host.Listen("tcp", ":1")
 	if err != nil {
 		t.Fatal(err)
 	}
 	conns, err := transport.Open(transport.Config{
 		Node:     "n1",
 		Listener: listener,
-		Dial:     machine.Dial,
+		Dial:     host.Dial,
 		Resolve:  func(string) (string, bool) { return "", false },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	logs, err := raftlog.OpenFactory(raftlog.Config{Dir: dir})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := meta.BootstrapPlan{Members: []string{"n1"}, Shards: 1, Replicas: 1}.ClusterMap(nil)
 	m.Epoch = 1
 	r, err := Open(Config{
@@ -108,6 +112,7 @@ func openOnlyReplica(t *testing.T) *Replica {
 			t.Error(err)
 		}
 	})
+
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	for {
@@ -129,6 +134,7 @@ func TestEntryOfAnEarlierTerm(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l := r.Leadership()
 	late := newProposal(newPutGroup(key, []byte("late")))
 	late.state.Store(stateTaken)
@@ -137,6 +143,7 @@ func TestEntryOfAnEarlierTerm(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	proposed := l.Propose(data)
 	r.proposer.mu.Lock()
 	r.proposer.inFlightWrites = append(r.proposer.inFlightWrites, new(writeSet))

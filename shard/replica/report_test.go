@@ -6,11 +6,11 @@ import (
 )
 
 func TestReportedSilence(t *testing.T) {
-	for silent, want := range map[time.Duration]uint64{
+	for unreachableFor, want := range map[time.Duration]uint64{
 		0: 0, 900 * time.Millisecond: 0, time.Second: 1000, 3 * time.Second: 2000, 4 * time.Second: 4000, 90 * time.Second: 64000,
 	} {
-		if got := unreachableMs(silent); got != want {
-			t.Errorf("silent for %s is reported as %d ms, want %d", silent, got, want)
+		if got := unreachableMs(unreachableFor); got != want {
+			t.Errorf("silent for %s is reported as %d ms, want %d", unreachableFor, got, want)
 		}
 	}
 }

@@ -13,6 +13,7 @@ func TestWindowAcrossLeaders(t *testing.T) {
 	const length, step = 640, 640 / revisionWindowSteps
 	windows := []*revisionWindow{{length: length * time.Second}, {length: length * time.Second}}
 	start, leader := time.Now(), 0
+
 	for second := uint64(1); second < 10*length; second++ {
 		now := start.Add(time.Duration(second) * time.Second)
 		if second%97 == 0 {
@@ -23,11 +24,13 @@ func TestWindowAcrossLeaders(t *testing.T) {
 			}
 			windows[leader].merge(now, logged)
 		}
+
 		w := windows[leader]
 		w.add(now, second)
 		if len(w.samples) > revisionWindowSteps+2 {
 			t.Fatalf("got %d samples after %d s, want at most %d", len(w.samples), second, revisionWindowSteps+2)
 		}
+
 		expired := w.newestExpired(now)
 		if expired != 0 && second-expired < length {
 			t.Fatalf("a revision expired after %d s, want at least %d s", second-expired, length)

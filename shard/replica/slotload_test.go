@@ -33,11 +33,13 @@ func TestSlotLoad(t *testing.T) {
 				r.load.sample(leads, ownsEvery)
 			}
 		}
+
 		r.load.sample(leads, ownsEvery)
 		run(30)
 		if load, _ := r.load.sample(leads, ownsEvery); load != 0 || r.load.perSecond() != 0 {
 			t.Errorf("a new leader tells a load of %d, and %.0f in its metrics", load, r.load.perSecond())
 		}
+
 		run(200)
 		load, busy := r.load.sample(leads, ownsEvery)
 		if load < 5400 || load > 6600 {
@@ -50,6 +52,7 @@ func TestSlotLoad(t *testing.T) {
 			string(busy[0].Tag) != "user:7" || busy[0].Load < 3600 || busy[0].Load > 4400 {
 			t.Errorf("busy are %v", busy)
 		}
+
 		load, busy = r.load.sample(new(Leadership), ownsEvery)
 		if load != 0 || busy != nil {
 			t.Errorf("the next leader tells %d, %v", load, busy)

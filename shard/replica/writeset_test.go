@@ -15,26 +15,29 @@ func TestWriteSet(t *testing.T) {
 	}
 	txn := &logpb.Txn{Then: newPutWrites([]byte("then")), Otherwise: newPutWrites([]byte("else"))}
 	part := &logpb.Txn{Then: []*logpb.Write{{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: []byte("prepared")}}}}}
-	var some writeSet
-	some.addCommand(put("a"))
-	some.addCommand(&logpb.Command{Op: &logpb.Command_Txn{Txn: txn}})
-	some.addCommand(&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Txn: part}}})
-	some.addCommand(&logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: []byte("deleted")}}})
-	some.addCommand(&logpb.Command{Op: &logpb.Command_Forget{}})
+
+	var writes writeSet
+	writes.addCommand(put("a"))
+	writes.addCommand(&logpb.Command{Op: &logpb.Command_Txn{Txn: txn}})
+	writes.addCommand(&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Txn: part}}})
+	writes.addCommand(&logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: []byte("deleted")}}})
+	writes.addCommand(&logpb.Command{Op: &logpb.Command_Forget{}})
 	for _, read := range [][]conflict.Access{nil, key("a"), key("then"), key("else"), key("prepared"), key("deleted"), {conflict.Range([]byte("x"), nil, false)}} {
-		if !some.mayWrite(read) {
+		if !writes.mayWrite(read) {
 			t.Errorf("nobody waits who reads %v", read)
 		}
 	}
-	met := 0
+
+	falsePositives := 0
 	for i := range 1000 {
-		if some.mayWrite(key(string(rune('0' + i)))) {
-			met++
+		if writes.mayWrite(key(string(rune('0' + i)))) {
+			falsePositives++
 		}
 	}
-	if met > 20 {
-		t.Errorf("%d of 1,000 other keys are waited for", met)
+	if falsePositives > 20 {
+		t.Errorf("%d of 1,000 other keys are waited for", falsePositives)
 	}
+
 	var other writeSet
 	other.addCommand(&logpb.Command{Op: &logpb.Command_Forget{}})
 	if other.mayWrite([]conflict.Access{conflict.Range(nil, nil, false)}) {
@@ -44,6 +47,7 @@ func TestWriteSet(t *testing.T) {
 	if !other.mayWrite(key("a")) {
 		t.Error("nobody waits for the deletion of a range")
 	}
+
 	var slots writeSet
 	slots.addCommand(&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Txn: &logpb.Txn{}, Slots: []byte{1}}}})
 	if !slots.mayWrite(key("a")) {

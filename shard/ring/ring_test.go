@@ -178,6 +178,7 @@ func TestPlacementNeverChanges(t *testing.T) {
 			t.Errorf("%d members beginning with %v: digest %s, want %s", len(g.members), g.members[0], got, g.digest)
 		}
 	}
+
 	spelled := map[uint16][]uint32{ // slot -> owner with 2, 3, 4, 8, 16, 64 shards
 		0:     {1, 3, 3, 6, 6, 44},
 		1:     {1, 3, 3, 6, 6, 38},

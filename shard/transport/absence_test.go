@@ -31,6 +31,7 @@ func TestReturningFollower(t *testing.T) {
 					t.Error("the leader is a peer of its own")
 				}
 				ld.transport.mu.Unlock()
+
 				c.isolate(m, cut)
 				time.Sleep(away)
 				for i := range 1000 {
@@ -41,6 +42,7 @@ func TestReturningFollower(t *testing.T) {
 				if away > idleTimeout && follows() {
 					t.Error("a node that is away is said to follow")
 				}
+
 				m.Heal()
 				back := time.Now()
 				eventually(t, "catching up", func() bool { return c.nodes[cut].groups[1].fsm.len() == 1000 && follows() })
@@ -62,6 +64,7 @@ func TestReplicaOpensLate(t *testing.T) {
 		if err := c.apply(ld, 1, []byte("meanwhile")); err != nil {
 			t.Fatal(err)
 		}
+
 		c.start(late.name, 0)
 		late = c.nodes[late.name]
 		time.Sleep(time.Minute)
@@ -69,9 +72,10 @@ func TestReplicaOpensLate(t *testing.T) {
 		if err := late.transport.cfg.Metrics.class(appendClass(1)).receivedFrames.Write(&received); err != nil {
 			t.Fatal(err)
 		}
-		if asked, most := received.Counter.GetValue(), 2*float64(time.Minute/retryPauseMax); asked > most {
-			t.Errorf("it was asked %v times in a minute, want %v at most", asked, most)
+		if requests, limit := received.Counter.GetValue(), 2*float64(time.Minute/retryPauseMax); requests > limit {
+			t.Errorf("it was asked %v times in a minute, want %v at most", requests, limit)
 		}
+
 		late.groups[1] = c.replica(late, 1)
 		opened := time.Now()
 		eventually(t, "catching up", func() bool { return late.groups[1].fsm.len() == 1 })
@@ -91,6 +95,7 @@ func TestWaitForFollowerEnds(t *testing.T) {
 		cut := c.others(ld.name)[0]
 		c.isolate(m, cut)
 		time.Sleep(time.Minute)
+
 		wait := func() chan error {
 			done := make(chan error, 1)
 			go func() {
@@ -103,12 +108,14 @@ func TestWaitForFollowerEnds(t *testing.T) {
 			}
 			return done
 		}
+
 		waiting := wait()
 		r.removedFollower.Store(cut)
 		time.Sleep(dialTimeout + handshakeTimeout + 2*backoffMax)
 		if len(waiting) == 0 {
 			t.Error("waits on, though the follower has left the group")
 		}
+
 		r.removedFollower.Store("")
 		waiting = wait()
 		c.isolate(m, ld.name) // steps down
@@ -121,6 +128,7 @@ func TestWaitForFollowerEnds(t *testing.T) {
 		default:
 			t.Error("waits on, though the leadership is over")
 		}
+
 		m.Heal()
 		ld = c.leader(1)
 		r, term = ld.groups[1], ld.groups[1].raft.Load().CurrentTerm()

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestStrangerMayOnlyAsk: a node that is not in the cluster gets an answer to a request of Ask,
-// and nothing else. LastHeard ignores its messages.
+// TestStrangerMayOnlyAsk: a node that is not in the cluster gets a response to Query, and nothing else. LastHeard ignores
+// its messages.
 func TestStrangerMayOnlyAsk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "new", "member")
@@ -34,15 +34,15 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 		stranger := c.open("new", nil, func(cfg *Config) { cfg.ClusterID = nil })
 		defer stranger.Close()
 
-		answer, from, err := stranger.Query(t.Context(), "member", []byte("in?"))
-		if err != nil || string(answer) != "new asks in?" || from.ClusterID != "ours" || from.Incarnation != 7 {
-			t.Errorf("answer %q of %+v, %v", answer, from, err)
+		resp, from, err := stranger.Query(t.Context(), "member", []byte("in?"))
+		if err != nil || string(resp) != "new asks in?" || from.ClusterID != "ours" || from.Incarnation != 7 {
+			t.Errorf("answer %q of %+v, %v", resp, from, err)
 		}
 		if _, _, err := stranger.Query(t.Context(), "member", make([]byte, 1<<20)); err == nil {
 			t.Error("a stranger's request of 1 MiB was read")
 		}
-		var refused *RejectedError
-		if err := callOnce(t, stranger, "member"); !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_UNKNOWN {
+		var rejection *RejectedError
+		if err := callOnce(t, stranger, "member"); !errors.As(err, &rejection) || rejection.Reason != peerpb.Refusal_REFUSAL_UNKNOWN {
 			t.Errorf("a call of a stranger: %v", err)
 		}
 		if !member.LastHeard("new").IsZero() {
@@ -51,7 +51,7 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 	})
 }
 
-// TestAskTellsWhoRejects: a node that refuses a request of Ask still reports the cluster that it belongs to.
+// TestAskTellsWhoRejects: a node that rejects a Query still reports the cluster that it belongs to.
 func TestAskTellsWhoRejects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
@@ -59,15 +59,16 @@ func TestAskTellsWhoRejects(t *testing.T) {
 		defer b.Close()
 		a := c.open("a", nil, func(cfg *Config) { cfg.ClusterID = func() string { return "ours" } })
 		defer a.Close()
+
 		_, from, err := a.Query(t.Context(), "b", nil)
-		var refused *RejectedError
-		if !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER || from.ClusterID != "theirs" {
+		var rejection *RejectedError
+		if !errors.As(err, &rejection) || rejection.Reason != peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER || from.ClusterID != "theirs" {
 			t.Errorf("%+v, %v", from, err)
 		}
 	})
 }
 
-// TestAskEndsInTime: Ask returns when its context ends.
+// TestAskEndsInTime: Query returns when its context is done.
 func TestAskEndsInTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")

@@ -59,7 +59,7 @@ type cluster struct {
 	configureRaft func(*raft.Config)
 
 	removedNode atomic.Value           // a node that has left the cluster
-	permissions map[string]Permissions // of nodes that have any
+	permissions map[string]Permissions // by node name; optional
 
 	mu    sync.Mutex
 	addrs map[string]string
@@ -244,6 +244,7 @@ func (c *cluster) open(name string, clock Clock, change func(*Config)) *Transpor
 	c.mu.Lock()
 	c.addrs[name] = addr
 	c.mu.Unlock()
+
 	cfg := Config{
 		Node:        name,
 		Incarnation: 1,
@@ -264,6 +265,7 @@ func (c *cluster) open(name string, clock Clock, change func(*Config)) *Transpor
 	if change != nil {
 		change(&cfg)
 	}
+
 	t, err := Open(cfg)
 	if err != nil {
 		c.t.Fatal(err)
@@ -322,6 +324,7 @@ func (c *cluster) replica(nd *node, id uint32) *replica {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	cfg := raft.DefaultConfig()
 	cfg.LocalID = raft.ServerID(nd.name)
 	cfg.Logger = hclog.NewNullLogger()
@@ -331,6 +334,7 @@ func (c *cluster) replica(nd *node, id uint32) *replica {
 	if c.configureRaft != nil {
 		c.configureRaft(cfg)
 	}
+
 	var servers []raft.Server
 	for _, n := range c.names {
 		servers = append(servers, raft.Server{ID: raft.ServerID(n), Address: raft.ServerAddress(n)})
@@ -338,6 +342,7 @@ func (c *cluster) replica(nd *node, id uint32) *replica {
 	if err := raft.BootstrapCluster(cfg, r.logs, r.logs, r.snaps, r.peers, raft.Configuration{Servers: servers}); err != nil {
 		c.t.Fatal(err)
 	}
+
 	log := SendingLog{slowStore{r.logs, r}, r.peers, &r.raft}
 	rf, err := raft.NewRaft(cfg, r.fsm, log, TermStore{r.logs, r.peers}, r.snaps, r.peers)
 	if err != nil {
@@ -387,14 +392,15 @@ func (c *cluster) leader(group uint32, except ...string) *node {
 		}
 		time.Sleep(5 * time.Millisecond)
 	}
+
 	c.t.Fatalf("group %d has no leader", group)
 	return nil
 }
 
 // eventually waits for a condition.
-func eventually(t testing.TB, what string, f func() bool) {
+func eventually(t testing.TB, description string, f func() bool) {
 	t.Helper()
-	poll.Eventually(t, 20*time.Second, 2*time.Millisecond, poll.True(what, f))
+	poll.Eventually(t, 20*time.Second, 2*time.Millisecond, poll.True(description, f))
 }
 
 func (c *cluster) apply(nd *node, group uint32, data []byte) error {
@@ -451,6 +457,7 @@ func gatherTraffic(t testing.TB, tr *Transport) trafficCounts {
 		}
 		return total
 	}
+
 	c.frames, c.bytes = sum(m.sentFrames), sum(m.sentBytes)
 	var d dto.Metric
 	if err := m.beats.Write(&d); err != nil {

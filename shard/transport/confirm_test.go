@@ -15,8 +15,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// stub is a replica without a Raft object. The test sets its term and role, and it answers
-// requests to Raft.
+// stub is a replica without a Raft object. The test sets its term and role, and it responds to Raft requests.
 type stub struct {
 	peers          *Replica
 	term           atomic.Uint64
@@ -43,6 +42,7 @@ func newStubs(t *testing.T, c *cluster, names ...string) map[string]*stub {
 			s.fastHeartbeats.Add(1)
 			s.respond(rpc)
 		})
+
 		ctx, cancel := context.WithCancel(context.Background())
 		var wg sync.WaitGroup
 		wg.Go(func() {
@@ -56,6 +56,7 @@ func newStubs(t *testing.T, c *cluster, names ...string) map[string]*stub {
 				}
 			}
 		})
+
 		t.Cleanup(func() {
 			if err := tr.Close(); err != nil {
 				t.Error(err)
@@ -68,7 +69,7 @@ func newStubs(t *testing.T, c *cluster, names ...string) map[string]*stub {
 	return stubs
 }
 
-// respond answers an append as Raft would.
+// respond responds to an append as Raft would.
 func (s *stub) respond(rpc raft.RPC) {
 	a, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if !ok {
@@ -101,9 +102,8 @@ func withStubs(t *testing.T, f func(t *testing.T, m memoryNetwork, s map[string]
 	})
 }
 
-// TestConfirmIgnoresEarlierMessages: an answer to a heartbeat from before the read proves
-// nothing about the time after it, even if the answer arrives later. Raft's VerifyLeader would
-// count it.
+// TestConfirmIgnoresEarlierMessages: a response to a heartbeat from before the read proves nothing about the time after
+// it, even if the response arrives later. Raft's VerifyLeader would count it.
 func TestConfirmIgnoresEarlierMessages(t *testing.T) {
 	withStubs(t, func(t *testing.T, m memoryNetwork, s map[string]*stub) {
 		ld := s["n1"].peers
@@ -119,7 +119,8 @@ func TestConfirmIgnoresEarlierMessages(t *testing.T) {
 				}
 			})
 		}
-		time.Sleep(heartbeatDelay + 20*time.Millisecond) // the heartbeats have been seen; their answers are on the way
+
+		time.Sleep(heartbeatDelay + 20*time.Millisecond) // the heartbeats have arrived; their responses are in flight
 		m.Block("n1", "n2")
 		m.Block("n1", "n3")
 		ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
@@ -153,6 +154,7 @@ func TestConfirmIgnoresNonVoters(t *testing.T) {
 				}
 			}
 		})
+
 		if err := ld.Confirm(t.Context(), 5, []string{"n1", "n2", "n3"}); !errors.Is(err, ErrNoQuorum) {
 			t.Fatalf("confirmed without the voters: %v", err)
 		}
@@ -164,8 +166,8 @@ func TestConfirmIgnoresNonVoters(t *testing.T) {
 	}, "n1", "n2", "n3", "n4")
 }
 
-// TestConfirmByTheQuickest: a read round asks the quickest voter first. When another one becomes
-// the quickest, later rounds find it.
+// TestConfirmByTheQuickest: a read round queries the fastest voter first. When another one becomes the fastest, later
+// rounds find it.
 func TestConfirmByTheQuickest(t *testing.T) {
 	withStubs(t, func(t *testing.T, m memoryNetwork, s map[string]*stub) {
 		for _, quick := range []string{"n2", "n3", "n2"} {
@@ -177,6 +179,7 @@ func TestConfirmByTheQuickest(t *testing.T) {
 				m.SetLatency("n1", n, took)
 				m.SetLatency(n, "n1", took)
 			}
+
 			time.Sleep(queryAllInterval)
 			var took time.Duration
 			for range 2 {
@@ -196,24 +199,27 @@ func TestConfirmByTheQuickest(t *testing.T) {
 func TestConfirmQuorum(t *testing.T) {
 	withStubs(t, func(t *testing.T, m memoryNetwork, s map[string]*stub) {
 		ld := s["n1"].peers
-		all := []string{"n1", "n2", "n3"}
-		if err := ld.Confirm(t.Context(), 5, all); err != nil {
+		voters := []string{"n1", "n2", "n3"}
+		if err := ld.Confirm(t.Context(), 5, voters); err != nil {
 			t.Fatal(err)
 		}
-		// A silent voter only delays the round, even if it is asked first.
+
+		// An unreachable voter only delays the round, even if it is queried first.
 		m.Partition([]string{"n1"}, (*ld.quickVoters.Load())[:1])
 		start := time.Now()
-		if err := ld.Confirm(t.Context(), 5, all); err != nil || time.Since(start) <= queryAllAfter {
+		if err := ld.Confirm(t.Context(), 5, voters); err != nil || time.Since(start) <= queryAllAfter {
 			t.Fatalf("with one of two others: %v after %s", err, time.Since(start))
 		}
-		// The next round first asks the voter that has answered.
+
+		// The next round first queries the voter that responded.
 		start = time.Now()
-		if err := ld.Confirm(t.Context(), 5, all); err != nil || time.Since(start) > queryAllAfter {
+		if err := ld.Confirm(t.Context(), 5, voters); err != nil || time.Since(start) > queryAllAfter {
 			t.Fatalf("again: %v after %s", err, time.Since(start))
 		}
+
 		m.Heal()
 		m.Partition([]string{"n1"}, []string{"n2"})
-		// A leader without a vote needs the answers of both voters.
+		// A leader without a vote needs responses from both voters.
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 		if err := ld.Confirm(ctx, 5, []string{"n2", "n3"}); !errors.Is(err, context.DeadlineExceeded) {
@@ -223,31 +229,34 @@ func TestConfirmQuorum(t *testing.T) {
 			t.Fatalf("the only voter: %v", err)
 		}
 		m.Heal()
-		// A voter in a higher term deposes the leader. A node without the replica counts as a refusal.
+
+		// A voter in a higher term deposes the leader. A node without the replica counts as a rejection.
 		s["n3"].term.Store(6)
 		var higher *HigherTermError
 		m.Partition([]string{"n1"}, []string{"n2"})
-		if err := ld.Confirm(t.Context(), 5, all); !errors.As(err, &higher) || higher.Term != 6 || higher.ID != "n3" {
+		if err := ld.Confirm(t.Context(), 5, voters); !errors.As(err, &higher) || higher.Term != 6 || higher.ID != "n3" {
 			t.Fatalf("with a voter in term 6: %v", err)
 		}
 		m.Heal()
+
 		if err := s["n3"].peers.Close(); err != nil {
 			t.Fatal(err)
 		}
 		m.Partition([]string{"n1"}, []string{"n2"})
-		if err := ld.Confirm(t.Context(), 5, all); !errors.Is(err, ErrNoQuorum) || !errors.Is(err, ErrUnknownReplica) {
+		if err := ld.Confirm(t.Context(), 5, voters); !errors.Is(err, ErrNoQuorum) || !errors.Is(err, ErrUnknownReplica) {
 			t.Fatalf("with a closed group: %v", err)
 		}
+
 		if err := ld.Close(); err != nil {
 			t.Fatal(err)
 		}
-		if err := ld.Confirm(t.Context(), 5, all); !errors.Is(err, ErrReplicaClosed) {
+		if err := ld.Confirm(t.Context(), 5, voters); !errors.Is(err, ErrReplicaClosed) {
 			t.Fatalf("after Close: %v", err)
 		}
 	}, "n1", "n2", "n3")
 }
 
-// TestHeartbeatPaths: only a follower in the same term answers a heartbeat on Raft's fast path.
+// TestHeartbeatPaths: only a follower in the same term handles a heartbeat on Raft's fast path.
 // A heartbeat that would change the term goes through Raft's main goroutine.
 func TestHeartbeatPaths(t *testing.T) {
 	withStubs(t, func(t *testing.T, m memoryNetwork, s map[string]*stub) {
@@ -260,20 +269,23 @@ func TestHeartbeatPaths(t *testing.T) {
 			}
 			return resp
 		}
-		expect := func(what string, resp raft.AppendEntriesResponse, success bool, term uint64, fast, slow int64) {
+
+		expect := func(name string, resp raft.AppendEntriesResponse, success bool, term uint64, fast, slow int64) {
 			t.Helper()
 			if resp.Success != success || resp.Term != term || n2.fastHeartbeats.Load() != fast || n2.slowRequests.Load() != slow {
-				t.Fatalf("%s: %+v, fast %d, slow %d", what, resp, n2.fastHeartbeats.Load(), n2.slowRequests.Load())
+				t.Fatalf("%s: %+v, fast %d, slow %d", name, resp, n2.fastHeartbeats.Load(), n2.slowRequests.Load())
 			}
 		}
 		if err := (TermStore{raft.NewInmemStore(), n2.peers}).SetUint64([]byte(keyCurrentTerm), 5); err != nil {
 			t.Fatal(err)
 		}
+
 		expect("same term", beat(5), true, 5, 1, 0)
 		expect("lower term", beat(4), false, 5, 1, 0)
 		expect("higher term", beat(7), true, 7, 1, 1)
 		n2.follower.Store(false)
 		expect("candidate", beat(7), true, 7, 1, 2)
+
 		// A read round, too, makes a replica in a lower term follow the leader.
 		if err := s["n1"].peers.Confirm(t.Context(), 8, []string{"n1", "n2"}); err != nil {
 			t.Fatal(err)
@@ -317,6 +329,7 @@ func TestRoundsShareMessages(t *testing.T) {
 		for _, nd := range c.nodes {
 			before[nd.name] = gatherTraffic(t, nd.transport)
 		}
+
 		var wg sync.WaitGroup
 		rounds := 0
 		for id := range uint32(16) {
@@ -332,6 +345,7 @@ func TestRoundsShareMessages(t *testing.T) {
 			}
 		}
 		wg.Wait()
+
 		frames := 0.0
 		for _, nd := range c.nodes {
 			frames += gatherTraffic(t, nd.transport).frames - before[nd.name].frames
@@ -356,6 +370,7 @@ func TestElectReplicateConfirm(t *testing.T) {
 				r := nd.groups[id]
 				eventually(t, "replication", func() bool { return r.fsm.len() == 100 })
 			}
+
 			r := ld.groups[id]
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			if err := r.peers.Confirm(ctx, r.raft.Load().CurrentTerm(), c.names); err != nil {

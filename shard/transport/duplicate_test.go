@@ -27,15 +27,19 @@ func startTwins(t *testing.T, between func(m memoryNetwork, first *Transport)) (
 			}
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			c.addrs["a"], cfg.Listener, cfg.Dial = addr, l, m.Dial(host)
+			c.addrs["a"] = addr
+			cfg.Listener = l
+			cfg.Dial = m.Dial(host)
 		})
 		t.Cleanup(func() { tr.Close() })
 		return tr
 	}
+
 	first = open("machine1")
 	if err := callOnce(t, first, "b"); !errors.Is(err, ErrUnknownMethod) {
 		t.Fatal(err)
 	}
+
 	time.Sleep(time.Minute)
 	between(m, first)
 	second := open("machine2")
@@ -44,13 +48,12 @@ func startTwins(t *testing.T, between func(m memoryNetwork, first *Transport)) (
 	return first, time.Since(began), err
 }
 
-// TestTwinIsRejected: of two processes of a node, the first one stays and the second one is
-// refused.
+// TestTwinIsRejected: of two processes of a node, the first one stays and the second one is rejected.
 func TestTwinIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		first, _, err := startTwins(t, func(memoryNetwork, *Transport) {})
-		var refused *RejectedError
-		if !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_TWIN {
+		var rejection *RejectedError
+		if !errors.As(err, &rejection) || rejection.Reason != peerpb.Refusal_REFUSAL_TWIN {
 			t.Errorf("the second process is told: %v", err)
 		}
 		if err := callOnce(t, first, "b"); !errors.Is(err, ErrUnknownMethod) {
@@ -59,7 +62,7 @@ func TestTwinIsRejected(t *testing.T) {
 	})
 }
 
-// TestNodeReturnsAtOnce: a node that was restarted is accepted at once, although the connections
+// TestNodeReturnsAtOnce: a restarted node is accepted immediately, although the connections
 // of its old process may look open.
 func TestNodeReturnsAtOnce(t *testing.T) {
 	for _, tc := range []struct {
@@ -80,8 +83,8 @@ func TestNodeReturnsAtOnce(t *testing.T) {
 	}
 }
 
-// TestAskReplacesNoProcess lets the earlier of two processes of a node send a request by Ask, after the later one has
-// replaced it. The connections of the later one stay open.
+// TestAskReplacesNoProcess lets the earlier of two processes of a node send a Query after the later one has replaced it.
+// The connections of the later one stay open.
 func TestAskReplacesNoProcess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := memoryNetwork{memnet.New()}
@@ -99,6 +102,7 @@ func TestAskReplacesNoProcess(t *testing.T) {
 				cfg.Listener, cfg.Dial = l, m.Dial("machine")
 			})
 		}
+
 		earlier := open()
 		defer earlier.Close()
 		time.Sleep(time.Minute)
@@ -107,9 +111,10 @@ func TestAskReplacesNoProcess(t *testing.T) {
 		if err := callOnce(t, later, "b"); !errors.Is(err, ErrUnknownMethod) {
 			t.Fatal(err)
 		}
+
 		_, _, err := earlier.Query(t.Context(), "b", nil)
-		var refused *RejectedError
-		if !errors.As(err, &refused) || refused.Reason != peerpb.Refusal_REFUSAL_TWIN {
+		var rejection *RejectedError
+		if !errors.As(err, &rejection) || rejection.Reason != peerpb.Refusal_REFUSAL_TWIN {
 			t.Errorf("the earlier process is told: %v", err)
 		}
 		if conns := b.peer("a").otherProcesses(0); len(conns) == 0 {

@@ -16,8 +16,8 @@ func TestProgressWithoutConnection(t *testing.T) {
 	a := &raft.AppendEntriesRequest{Term: 2, PrevLogEntry: 5, PrevLogTerm: 2}
 	s.recordProgress("n2", acknowledgedProgress(nil, a))
 	s.recordProgress("n3", acknowledgedProgress(new(conn), a))
-	if all := s.withLogEnd(2, 5); len(all) != 1 || all[0].id != "n3" {
-		t.Errorf("followers to send to early: %+v", all)
+	if got := s.withLogEnd(2, 5); len(got) != 1 || got[0].id != "n3" {
+		t.Errorf("followers to send to early: %+v", got)
 	}
 }
 
@@ -36,6 +36,7 @@ func TestIdleGroups(t *testing.T) {
 			return n
 		}
 		appends := func() float64 { return sent(appendClass(1)) + sent(appendClass(2)) }
+
 		put := func() {
 			for id := uint32(1); id <= 4; id++ {
 				if err := c.apply(c.leader(id), id, []byte("x")); err != nil {
@@ -55,20 +56,22 @@ func TestIdleGroups(t *testing.T) {
 				return true
 			})
 		}
+
 		put()
 		applied(1)
 		time.Sleep(time.Second)
-		was, beats := appends(), sent(classFast)
+		appendsBefore, beats := appends(), sent(classFast)
 		time.Sleep(time.Minute)
 		// Only pings have to be sent: one a second in each direction.
-		if n := (appends() - was) / 60; n > 30 {
+		if n := (appends() - appendsBefore) / 60; n > 30 {
 			t.Errorf("idle groups send %.0f messages a second for their logs", n)
 		}
 		// Four leaders send more than five heartbeats a second to each of two followers, and each
-		// gets an answer.
+		// gets a response.
 		if n := (sent(classFast) - beats) / 60; n < 60 || n > 300 {
 			t.Errorf("idle groups send %.0f heartbeat messages a second", n)
 		}
+
 		for id := uint32(1); id <= 4; id++ {
 			ld := c.leader(id)
 			for _, o := range c.others(ld.name) {

@@ -31,13 +31,14 @@ func FuzzFrame(f *testing.F) {
 		if len(data) == 0 || len(data) > fuzzFrameLimit-headerBytes {
 			return
 		}
-		good := sealedFrame(kind(data[0]), data[1:], nil)
-		if n := readFrames(t, good); n != 1 {
+
+		valid := sealedFrame(kind(data[0]), data[1:], nil)
+		if n := readFrames(t, valid); n != 1 {
 			t.Fatalf("%d frames are read from the bytes of one", n)
 		}
-		bad := bytes.Clone(good)
-		bad[int(flip/8)%len(bad)] ^= 1 << (flip % 8)
-		if n := readFrames(t, bad); n != 0 {
+		corrupt := bytes.Clone(valid)
+		corrupt[int(flip/8)%len(corrupt)] ^= 1 << (flip % 8)
+		if n := readFrames(t, corrupt); n != 0 {
 			t.Fatalf("a frame with bit %d changed is read", flip)
 		}
 	})
@@ -60,15 +61,16 @@ func readFrames(t *testing.T, data []byte) (frames int) {
 		if h.readBody(r, body, func() error { return nil }) != nil {
 			return frames
 		}
-		again, err := encode(h.kind, encodedBody(body))
+
+		reencoded, err := encode(h.kind, encodedBody(body))
 		if err != nil {
 			t.Fatal(err)
 		}
-		again.seal(h.id)
-		if !bytes.HasPrefix(rest, again.buf) {
-			t.Fatalf("the frame %x is written as %x", rest, again.buf)
+		reencoded.seal(h.id)
+		if !bytes.HasPrefix(rest, reencoded.buf) {
+			t.Fatalf("the frame %x is written as %x", rest, reencoded.buf)
 		}
-		again.free()
+		reencoded.free()
 		frames++
 	}
 }
@@ -89,6 +91,7 @@ func FuzzHello(f *testing.F) {
 	f.Add(w.Bytes())
 	f.Add(w.Bytes()[len(preface)+headerBytes:])
 	f.Add([]byte(preface + "\xff\xff\xff\xff"))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		for _, stream := range [][]byte{data, append([]byte(preface), sealedFrame(kindHello, data, nil)...)} {
 			var hello peerpb.Hello
@@ -100,12 +103,13 @@ func FuzzHello(f *testing.F) {
 					}
 				})
 			}
-			var again bytes.Buffer
-			if err := writeHello(&again, &hello); err != nil {
+
+			var reencoded bytes.Buffer
+			if err := writeHello(&reencoded, &hello); err != nil {
 				continue
 			}
 			var got peerpb.Hello
-			if again.Len() <= len(preface)+maxHelloBytes && readHello(bufio.NewReader(&again), got.UnmarshalVTUnsafe) != nil {
+			if reencoded.Len() <= len(preface)+maxHelloBytes && readHello(bufio.NewReader(&reencoded), got.UnmarshalVTUnsafe) != nil {
 				t.Fatal("a greeting that was read cannot be written and read again")
 			}
 		}
@@ -138,6 +142,7 @@ func FuzzAppend(f *testing.F) {
 		f.Add(data)
 	}
 	f.Add([]byte{7<<3 | 2, 0, 7<<3 | 2, 0, 1<<3 | 2, 1, 1})
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var req raft.AppendEntriesRequest
 		var head appendHead
@@ -150,13 +155,14 @@ func FuzzAppend(f *testing.F) {
 		if proto.Unmarshal(body, &m) == nil {
 			compareAppend(t, head, &req, &m)
 		}
+
 		e := &appendEncoder{appendHead: head, args: &req}
-		again := make([]byte, e.SizeVT())
-		if n, err := e.MarshalToSizedBufferVT(again); err != nil || n != len(again) {
-			t.Fatalf("an append of %d bytes is written as %d: %v", len(again), n, err)
+		reencoded := make([]byte, e.SizeVT())
+		if n, err := e.MarshalToSizedBufferVT(reencoded); err != nil || n != len(reencoded) {
+			t.Fatalf("an append of %d bytes is written as %d: %v", len(reencoded), n, err)
 		}
 		var m2 peerpb.AppendRequest
-		if err := proto.Unmarshal(again, &m2); err != nil {
+		if err := proto.Unmarshal(reencoded, &m2); err != nil {
 			t.Fatal(err)
 		}
 		req.LeaderCommitIndex = e.commit()
@@ -192,6 +198,7 @@ func FuzzRequest(f *testing.F) {
 	f.Add(uint8(kindAppend), []byte{8, 1}, uint8(kindHeartbeats), []byte{26, 2, 8, 1})
 	f.Add(uint8(kindVote), []byte{8, 1}, uint8(kindTimeoutNow), []byte{8, 1})
 	f.Add(uint8(kindReply), []byte{}, uint8(kindCall), []byte{8, 0xff, 0xff, 3})
+
 	f.Fuzz(func(t *testing.T, kind1 uint8, body1 []byte, kind2 uint8, body2 []byte) {
 		if len(body1)+len(body2) > fuzzFrameLimit {
 			return
@@ -203,6 +210,7 @@ func FuzzRequest(f *testing.F) {
 			nc := dialWithHandshake(t, m, c.addrs["b"])
 			defer nc.Close()
 			go func() { _, _ = io.Copy(io.Discard, nc) }()
+
 			for _, frame := range [][]byte{sealedFrame(kind(kind1), body1, nil), sealedFrame(kind(kind2), body2, nil)} {
 				if _, err := nc.Write(frame); err != nil {
 					break

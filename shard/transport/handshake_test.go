@@ -36,12 +36,13 @@ func TestHandshakeRejections(t *testing.T) {
 			return peerpb.Refusal_REFUSAL_NONE, nil
 		}
 	}
+
 	for _, tc := range []struct {
 		name           string
 		dialer, target func(*Config)
 		want           peerpb.Refusal
-		by             string
-		says           string
+		rejectedBy     string
+		wantErr        string
 	}{
 		{"foreign cluster", foreign, nil, peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER, "b", "cluster other"},
 		{"incarnation refused by the target", nil, verify, peerpb.Refusal_REFUSAL_REPLACED, "b", "data directory was replaced"},
@@ -60,6 +61,7 @@ func TestHandshakeRejections(t *testing.T) {
 				a := c.open("a", nil, tc.dialer)
 				defer a.Close()
 				c.addrs["b"] = target
+
 				err := callOnce(t, a, "b")
 				if tc.want == peerpb.Refusal_REFUSAL_NONE {
 					if err != nil && !errors.Is(err, ErrUnknownMethod) {
@@ -67,8 +69,8 @@ func TestHandshakeRejections(t *testing.T) {
 					}
 					return
 				}
-				var refused *RejectedError
-				if !errors.As(err, &refused) || refused.Reason != tc.want || refused.By != tc.by || !strings.Contains(err.Error(), tc.says) {
+				var rejection *RejectedError
+				if !errors.As(err, &rejection) || rejection.Reason != tc.want || rejection.By != tc.rejectedBy || !strings.Contains(err.Error(), tc.wantErr) {
 					t.Fatalf("got %v", err)
 				}
 			})
@@ -79,7 +81,7 @@ func TestHandshakeRejections(t *testing.T) {
 // TestReleasedPeerIsTooOld: a node whose program knows only the first version of the protocol is a
 // peer until the cluster no longer allows that. Then both sides say what to do.
 func TestReleasedPeerIsTooOld(t *testing.T) {
-	for oldest, says := range map[uint32]string{1: "", 2: "node old runs a release that is too old"} {
+	for oldest, wantErr := range map[uint32]string{1: "", 2: "node old runs a release that is too old"} {
 		synctest.Test(t, func(t *testing.T) {
 			m := memoryNetwork{memnet.New()}
 			c := stubCluster(t, m, "new", "old")
@@ -104,10 +106,10 @@ func TestReleasedPeerIsTooOld(t *testing.T) {
 			if err := readHello(bufio.NewReader(nc), reply.UnmarshalVTUnsafe); err != nil {
 				t.Fatal(err)
 			}
-			if reply.Version != oldest || says == "" != (reply.Rejection == peerpb.Refusal_REFUSAL_NONE) || !strings.Contains(reply.Message, says) {
+			if reply.Version != oldest || wantErr == "" != (reply.Rejection == peerpb.Refusal_REFUSAL_NONE) || !strings.Contains(reply.Message, wantErr) {
 				t.Errorf("to a released node: %v", &reply)
 			}
-			if says == "" != (reply.Incarnation != 0) {
+			if wantErr == "" != (reply.Incarnation != 0) {
 				t.Errorf("the incarnation is for nodes that are accepted, and for no others: %v", &reply)
 			}
 
@@ -127,43 +129,46 @@ func TestReleasedPeerIsTooOld(t *testing.T) {
 					nc.Close()
 				}
 			}()
-			var refused *RejectedError
-			if err := callOnce(t, tr, "old"); errors.As(err, &refused) != (says != "") || !strings.Contains(err.Error(), says) {
+
+			var rejection *RejectedError
+			if err := callOnce(t, tr, "old"); errors.As(err, &rejection) != (wantErr != "") || !strings.Contains(err.Error(), wantErr) {
 				t.Errorf("from a released node: %v", err)
 			}
 		})
 	}
 }
 
-// TestGenerations: nodes whose cluster maps have different generations refuse each other, also after
-// they were connected. Each can still ask the other for its map.
+// TestGenerations: nodes whose cluster maps have different generations reject each other, even if they were connected.
+// Each can still request the other's map.
 func TestGenerations(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
-		var newer atomic.Uint64 // of b
-		refused := make(chan Peer, 100)
-		b := c.open("b", nil, func(cfg *Config) { cfg.Generation = newer.Load })
+		var generationOfB atomic.Uint64
+		rejectedBy := make(chan Peer, 100)
+		b := c.open("b", nil, func(cfg *Config) { cfg.Generation = generationOfB.Load })
 		defer b.Close()
 		b.HandleAsk(func(context.Context, string, []byte) ([]byte, error) { return []byte("map"), nil })
-		a := c.open("a", nil, func(cfg *Config) { cfg.OnRejected = func(p Peer, _ *RejectedError) { refused <- p } })
+		a := c.open("a", nil, func(cfg *Config) { cfg.OnRejected = func(p Peer, _ *RejectedError) { rejectedBy <- p } })
 		defer a.Close()
 		if err := callOnce(t, a, "b"); !errors.Is(err, ErrUnknownMethod) {
 			t.Fatalf("of one generation: %v", err)
 		}
-		newer.Store(5)
+
+		generationOfB.Store(5)
 		b.DropUnwantedPeers()
 		time.Sleep(time.Second)
 		if err := callOnce(t, a, "b"); !errors.As(err, new(*RejectedError)) {
 			t.Errorf("from an older generation: %v", err)
 		}
-		if p := <-refused; p.Node != "b" || p.Generation != 5 {
+		if p := <-rejectedBy; p.Node != "b" || p.Generation != 5 {
 			t.Errorf("refused by %+v", p)
 		}
 		if err := callOnce(t, b, "a"); !errors.As(err, new(*RejectedError)) {
 			t.Errorf("from a newer generation: %v", err)
 		}
-		if answer, _, err := a.Query(t.Context(), "b", nil); string(answer) != "map" {
-			t.Errorf("asked for the map: %q, %v", answer, err)
+
+		if resp, _, err := a.Query(t.Context(), "b", nil); string(resp) != "map" {
+			t.Errorf("asked for the map: %q, %v", resp, err)
 		}
 	})
 }
@@ -195,6 +200,7 @@ func TestHostileBytes(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer nc.Close()
+
 				if _, err := nc.Write(tc.bytes); err != nil {
 					t.Fatal(err)
 				}
@@ -233,8 +239,8 @@ func dialWithHandshake(t *testing.T, m memoryNetwork, addr string) net.Conn {
 	if err := writeHello(nc, hello); err != nil {
 		t.Fatal(err)
 	}
-	answer := make([]byte, 256)
-	if _, err := nc.Read(answer); err != nil {
+	reply := make([]byte, 256)
+	if _, err := nc.Read(reply); err != nil {
 		t.Fatal(err)
 	}
 	return nc
@@ -275,6 +281,7 @@ func TestBrokenPeer(t *testing.T) {
 				defer b.Close()
 				nc := dialWithHandshake(t, m, c.addrs["b"])
 				defer nc.Close()
+
 				if _, err := nc.Write(tc.bytes); err != nil {
 					t.Fatal(err)
 				}
@@ -284,8 +291,7 @@ func TestBrokenPeer(t *testing.T) {
 	}
 }
 
-// TestSlowLoris: a peer that sends bytes very slowly is cut off, before the handshake and after
-// it.
+// TestSlowLoris: a peer that sends bytes very slowly is disconnected, both before and after the handshake.
 func TestSlowLoris(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := memoryNetwork{memnet.New()}
@@ -296,6 +302,7 @@ func TestSlowLoris(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		frame := sealedFrame(kindAppend, make([]byte, 10_000), nil)
 		for _, tc := range []struct {
 			nc     net.Conn

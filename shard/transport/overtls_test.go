@@ -63,81 +63,84 @@ func (c certs) open(node string, clock time.Duration) func(secure.Files, error) 
 func TestOnlyNodesOverTLS(t *testing.T) {
 	const year = 366 * 24 * time.Hour
 	for _, tc := range []struct {
-		name       string
-		a, b       func(ours, theirs certs) *secure.Source
-		greeting   string // the name under which b answers; default: b
-		says, told string // part of a's error, and of b's log; empty: a can call b
+		name             string
+		a, b             func(ours, foreign certs) *secure.Source
+		greeting         string // the name that b sends in its handshake; default: b
+		wantErr, wantLog string // part of a's error, and of b's log; empty: a can call b
 	}{
 		{name: "both are nodes"},
 		{name: "a client", a: func(ours, _ certs) *secure.Source { return ours.open("", 0)(ours.IssueUser("a", time.Now())) },
-			says: "the remote end rejected", told: "user a is not a node"},
+			wantErr: "the remote end rejected", wantLog: "user a is not a node"},
 		{name: "no certificate", a: func(ours, _ certs) *secure.Source {
 			return ours.open("", 0)(secure.Files{CA: ours.TrustedPEM()}, nil)
-		}, says: "the remote end rejected", told: "provide a certificate"},
+		}, wantErr: "the remote end rejected", wantLog: "provide a certificate"},
 		{
-			name: "plaintext",
-			a:    func(certs, certs) *secure.Source { return nil },
-			says: "the peer requires TLS, but this node has no certificates",
-			told: "received plaintext",
+			name:    "plaintext",
+			a:       func(certs, certs) *secure.Source { return nil },
+			wantErr: "the peer requires TLS, but this node has no certificates",
+			wantLog: "received plaintext",
 		},
-		{name: "another CA", a: func(_, theirs certs) *secure.Source { return theirs.node("a", 0) },
-			says: "use the ca.crt of this cluster", told: "rejected the handshake"},
+		{name: "another CA", a: func(_, foreign certs) *secure.Source { return foreign.node("a", 0) },
+			wantErr: "use the ca.crt of this cluster", wantLog: "rejected the handshake"},
 		{name: "certificate of another node", a: func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
-			says: `the certificate was issued to node c, but the handshake is from "a"`, told: "the certificate was issued to node c"},
+			wantErr: `the certificate was issued to node c, but the handshake is from "a"`, wantLog: "the certificate was issued to node c"},
 		{
-			name: "another node answers",
-			b:    func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
-			says: "reached node c instead of node b",
-			told: "rejected the handshake",
+			name:    "another node answers",
+			b:       func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
+			wantErr: "reached node c instead of node b",
+			wantLog: "rejected the handshake",
 		},
-		{name: "an answer under another name", greeting: "c", says: `a node with the certificate of b claims to be "c"`, told: `this is node "c", not "b"`},
-		{name: "an answer in plaintext", b: func(certs, certs) *secure.Source { return nil }, says: "check that it has TLS certificates"},
+		{name: "an answer under another name", greeting: "c", wantErr: `a node with the certificate of b claims to be "c"`, wantLog: `this is node "c", not "b"`},
+		{name: "an answer in plaintext", b: func(certs, certs) *secure.Source { return nil }, wantErr: "check that it has TLS certificates"},
 		{
-			name: "expired",
-			a:    func(ours, _ certs) *secure.Source { return ours.node("a", year) },
-			b:    func(ours, _ certs) *secure.Source { return ours.node("b", year) },
-			says: "renew it with 'kvctl cert renew DIR'",
-			told: "rejected the handshake",
+			name:    "expired",
+			a:       func(ours, _ certs) *secure.Source { return ours.node("a", year) },
+			b:       func(ours, _ certs) *secure.Source { return ours.node("b", year) },
+			wantErr: "renew it with 'kvctl cert renew DIR'",
+			wantLog: "rejected the handshake",
 		},
 		{name: "a clock that is behind", a: func(ours, _ certs) *secure.Source { return ours.node("a", -year) }},
 		{name: "the other's clock is ahead", b: func(ours, _ certs) *secure.Source { return ours.node("b", year) },
-			says: "the remote end rejected", told: "expired on"},
+			wantErr: "the remote end rejected", wantLog: "expired on"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				ours, theirs := newCerts(t), newCerts(t)
-				source := func(make func(ours, theirs certs) *secure.Source, name string) *secure.Source {
+				ours, foreign := newCerts(t), newCerts(t)
+				source := func(make func(ours, foreign certs) *secure.Source, name string) *secure.Source {
 					if make == nil {
 						return ours.node(name, 0)
 					}
-					return make(ours, theirs)
+					return make(ours, foreign)
 				}
+
 				c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
-				var told sync.Map
+				var logged sync.Map
 				b := c.open("b", nil, func(cfg *Config) {
 					cfg.Certificates = source(tc.b, "b")
 					if tc.greeting != "" {
 						cfg.Node = tc.greeting
 					}
-					cfg.WarnRarely = func(msg string, args ...any) { told.Store(fmt.Sprint(msg, args), true) }
+					cfg.WarnRarely = func(msg string, args ...any) { logged.Store(fmt.Sprint(msg, args), true) }
 				})
 				defer b.Close()
 				b.Handle(1, func(context.Context, string, []byte) ([]byte, error) { return nil, nil })
 				a := c.open("a", nil, func(cfg *Config) { cfg.Certificates = source(tc.a, "a") })
 				defer a.Close()
+
 				err := callOnce(t, a, "b")
-				if (tc.says == "" && err != nil) || (tc.says != "" && (err == nil || !strings.Contains(err.Error(), tc.says))) {
-					t.Errorf("a says %v, want %q", err, tc.says)
+				if (tc.wantErr == "" && err != nil) || (tc.wantErr != "" && (err == nil || !strings.Contains(err.Error(), tc.wantErr))) {
+					t.Errorf("a says %v, want %q", err, tc.wantErr)
 				}
+
 				synctest.Wait()
-				heard := tc.told == ""
-				told.Range(func(line, _ any) bool {
-					heard = heard || strings.Contains(line.(string), tc.told)
+				found := tc.wantLog == ""
+				logged.Range(func(line, _ any) bool {
+					found = found || strings.Contains(line.(string), tc.wantLog)
 					t.Log("b:", line)
 					return true
 				})
-				if !heard {
-					t.Errorf("b does not say %q", tc.told)
+				if !found {
+					t.Errorf("b does not say %q", tc.wantLog)
 				}
 			})
 		})
@@ -183,18 +186,19 @@ func TestLargeFramesOverTLS(t *testing.T) {
 		b := c.open("b", nil, func(cfg *Config) { cfg.Certificates = ours.node("b", 0) })
 		defer b.Close()
 		b.Handle(1, func(_ context.Context, _ string, req []byte) ([]byte, error) { return req, nil })
-		var made connCounts
-		a := c.open("a", nil, func(cfg *Config) { cfg.Certificates, cfg.Dial = ours.node("a", 0), made.dial(cfg.Dial) })
+		var counts connCounts
+		a := c.open("a", nil, func(cfg *Config) { cfg.Certificates, cfg.Dial = ours.node("a", 0), counts.dial(cfg.Dial) })
 		defer a.Close()
+
 		for _, size := range []int{1, maxJoinBytes, 100_000, 4 << 20, 1} {
 			body := make([]byte, size)
 			rand.NewChaCha8([32]byte{}).Read(body)
-			made.writes.Store(0)
-			answer, err := a.Call(t.Context(), "b", 1, body)
-			if err != nil || !bytes.Equal(answer, body) {
-				t.Errorf("%d bytes come back as %d: %v", size, len(answer), err)
+			counts.writes.Store(0)
+			resp, err := a.Call(t.Context(), "b", 1, body)
+			if err != nil || !bytes.Equal(resp, body) {
+				t.Errorf("%d bytes come back as %d: %v", size, len(resp), err)
 			}
-			if writes := made.writes.Load(); writes > int64(10+size/100_000) {
+			if writes := counts.writes.Load(); writes > int64(10+size/100_000) {
 				t.Errorf("%d bytes take %d writes", size, writes)
 			}
 		}
@@ -208,11 +212,14 @@ func TestNodesWithoutTLS(t *testing.T) {
 		ours, m := newCerts(t), memoryNetwork{memnet.New()}
 		c := stubCluster(t, m, "a", "b")
 		var allowed atomic.Bool
-		var made connCounts
+		var counts connCounts
 		a := c.open("a", nil, func(cfg *Config) {
-			cfg.Certificates, cfg.AllowsPlaintext, cfg.Dial = ours.node("a", 0), allowed.Load, made.dial(cfg.Dial)
+			cfg.Certificates = ours.node("a", 0)
+			cfg.AllowsPlaintext = allowed.Load
+			cfg.Dial = counts.dial(cfg.Dial)
 		})
 		defer a.Close()
+
 		start := func(s *secure.Source) *Transport {
 			b := c.open("b", nil, func(cfg *Config) {
 				cfg.Certificates, cfg.AllowsPlaintext = s, allowed.Load
@@ -229,16 +236,18 @@ func TestNodesWithoutTLS(t *testing.T) {
 			b.Handle(1, func(context.Context, string, []byte) ([]byte, error) { return nil, nil })
 			return b
 		}
+
 		b := start(nil)
 		if err := callOnce(t, a, "b"); err == nil || !strings.Contains(err.Error(), "check that it has TLS certificates") {
 			t.Errorf("where plaintext is not allowed: %v", err)
 		}
+
 		allowed.Store(true)
 		time.Sleep(time.Second)
 		for _, step := range []struct {
 			name       string
 			after      time.Duration
-			source     *secure.Source // of b from now on
+			source     *secure.Source // b's certificates from now on
 			tls, plain int64          // connections that a makes
 		}{
 			{"restarted", time.Second, nil, 0, 1},
@@ -249,11 +258,12 @@ func TestNodesWithoutTLS(t *testing.T) {
 		} {
 			time.Sleep(step.after)
 			b.Close()
-			made.tls.Store(0)
-			made.plain.Store(0)
+			counts.tls.Store(0)
+			counts.plain.Store(0)
 			b = start(step.source)
+
 			eventually(t, step.name+": a reaches b", func() bool { return callOnce(t, a, "b") == nil })
-			if tls, plain := made.tls.Load(), made.plain.Load(); tls != step.tls || plain != step.plain {
+			if tls, plain := counts.tls.Load(), counts.plain.Load(); tls != step.tls || plain != step.plain {
 				t.Errorf("%s: %d connections with TLS and %d without, want %d and %d", step.name, tls, plain, step.tls, step.plain)
 			}
 			if err := callOnce(t, b, "a"); !errors.Is(err, ErrUnknownMethod) {

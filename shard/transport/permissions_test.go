@@ -46,11 +46,12 @@ func TestPermissionsBeforeProof(t *testing.T) {
 		s := newStubs(t, c, "n1", "n2")
 		leader := s["n1"].peers
 		eventually(t, "connection", func() bool { return leader.Confirm(t.Context(), 5, []string{"n1", "n2"}) == nil })
+
 		n2.revision.Store(7)
-		told := make(chan error, 1)
+		result := make(chan error, 1)
 		to := leader.remote("n2")
-		to.peer.heartbeats.requestHeartbeat(leader, to, 5, false, 0, permissionsChecker{n1, told})
-		if err := <-told; err != nil {
+		to.peer.heartbeats.requestHeartbeat(leader, to, 5, false, 0, permissionsChecker{n1, result})
+		if err := <-result; err != nil {
 			t.Error(err)
 		}
 

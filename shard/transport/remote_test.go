@@ -28,6 +28,7 @@ func TestRequestsReachNumberedReplica(t *testing.T) {
 			return g
 		}
 		a, b := open("a", 1<<32-1), open("b", 57)
+
 		var from string // the sender of the last request
 		take := func(rpc raft.RPC) {
 			request := rpc.Command.(raft.WithRPCHeader)
@@ -56,6 +57,7 @@ func TestRequestsReachNumberedReplica(t *testing.T) {
 				}
 			}
 		}()
+
 		header := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
 		entries := []*raft.Log{{Index: 8, Term: 5, Data: []byte("x")}}
 		requests := map[string]func(id raft.ServerID) error{
@@ -83,18 +85,20 @@ func TestRequestsReachNumberedReplica(t *testing.T) {
 				return a.Confirm(t.Context(), 5, []string{a.id, string(id)})
 			},
 		}
+
 		eventually(t, "a connection", func() bool { return requests["heartbeat"]("b/57") == nil })
-		for what, request := range requests {
+		for name, request := range requests {
 			from = ""
 			if err := request("b/57"); err != nil || from != "a/4294967295" {
-				t.Errorf("%s: %v, from %q", what, err, from)
+				t.Errorf("%s: %v, from %q", name, err, from)
 			}
 			for _, other := range []raft.ServerID{"b", "b/58"} {
 				if err := request(other); !errors.Is(err, ErrUnknownReplica) {
-					t.Errorf("%s for %s: %v", what, other, err)
+					t.Errorf("%s for %s: %v", name, other, err)
 				}
 			}
 		}
+
 		eventually(t, "an acknowledgement", func() bool {
 			last, ok := a.Acknowledged("b/57", 5)
 			return (ok && last == 8) || requests["append"]("b/57") != nil
@@ -105,10 +109,12 @@ func TestRequestsReachNumberedReplica(t *testing.T) {
 		if a.LastLedAt(5, []string{a.id, "b/57"}).IsZero() || !a.LastLedAt(5, []string{a.id, "b"}).IsZero() {
 			t.Error("a vote is proved by another replica of its node")
 		}
+
 		err := a.RequestVote("a", "", &raft.RequestVoteRequest{RPCHeader: header, Term: 6}, new(raft.RequestVoteResponse))
 		if !errors.As(err, new(*PeerDownError)) {
 			t.Errorf("an earlier replica of this node is asked for its vote: %v", err)
 		}
+
 		if n := testing.AllocsPerRun(100, func() {
 			a.remote("b/57")
 			b.requestHeader(b.transport.peer("a"), a.cfg.Number, raft.ProtocolVersionMax)
@@ -134,6 +140,7 @@ func TestDropStrangers(t *testing.T) {
 			}
 			return n
 		}
+
 		c.isolate(m, gone.name)
 		time.Sleep(10 * time.Second)
 		ld.groups[1].removedFollower.Store(gone.name)
@@ -143,11 +150,13 @@ func TestDropStrangers(t *testing.T) {
 		c.removedNode.Store(gone.name)
 		ld.transport.DropUnwantedPeers()
 		time.Sleep(time.Minute)
+
 		before := dials()
 		time.Sleep(time.Minute)
 		if n := dials() - before; n > 0 {
 			t.Errorf("a node that has left was dialed %.0f times in a minute", n)
 		}
+
 		m.Heal()
 		if _, err := ld.transport.Call(t.Context(), gone.name, 9, nil); !errors.As(err, new(*PeerDownError)) {
 			t.Errorf("a node that has left is called: %v", err)
@@ -177,6 +186,7 @@ func TestOldSnapshot(t *testing.T) {
 			return r
 		}
 		a, b := open("a"), open("b")
+
 		install := func(last uint64) error {
 			var resp raft.InstallSnapshotResponse
 			err := a.InstallSnapshot("b", "", &raft.InstallSnapshotRequest{
@@ -191,6 +201,7 @@ func TestOldSnapshot(t *testing.T) {
 			}
 			return err
 		}
+
 		eventually(t, "a confirmation", func() bool { return install(7) == nil })
 		go func() {
 			rpc := <-b.Consumer()

@@ -25,6 +25,7 @@ func TestDisksAtTheSameTime(t *testing.T) {
 			}
 			return time.Since(began)
 		}
+
 		put() // then the leader knows where its followers' logs end
 		for _, nd := range c.nodes {
 			nd.groups[1].appendNs.Store(int64(disk))
@@ -38,7 +39,7 @@ func TestDisksAtTheSameTime(t *testing.T) {
 }
 
 // TestEntryOfIdleLeader: an entry does not wait for a delayed heartbeat that replaces an append, whether the heartbeat
-// was requested before the leader's write or during it. One follower is cut off, so that the other one decides.
+// was requested before the leader's write or during it. One follower is partitioned, so that the other one decides.
 func TestEntryOfIdleLeader(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		ld := c.leader(1)
@@ -60,13 +61,14 @@ func TestEntryOfIdleLeader(t *testing.T) {
 	})
 }
 
-// TestEarlyOverBrokenLinks: entries that were sent early and got no answer are sent again. None
+// TestEarlyOverBrokenLinks: entries that were sent early and got no response are sent again. None
 // is applied twice, left out, or in another order.
 func TestEarlyOverBrokenLinks(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		for _, nd := range c.nodes {
 			nd.groups[1].appendNs.Store(int64(3 * time.Millisecond))
 		}
+
 		ld := c.leader(1)
 		for i := range 300 {
 			if i%10 == 5 { // after some time, so at any point of an append
@@ -76,6 +78,7 @@ func TestEarlyOverBrokenLinks(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		want := ld.groups[1].fsm
 		for _, nd := range c.nodes {
 			got := nd.groups[1].fsm
@@ -101,11 +104,13 @@ func TestOldestEntryIsLeftAlone(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		before := r.firstEntryReads.Load()
 		time.Sleep(time.Minute)
 		if reads := r.firstEntryReads.Load() - before; reads > 0 {
 			t.Errorf("it was read %d times in a minute", reads)
 		}
+
 		if err := r.raft.Load().Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}

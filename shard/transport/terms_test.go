@@ -42,8 +42,11 @@ func TestLateHeartbeat(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := raft.DefaultConfig()
-	cfg.LocalID, cfg.Logger, cfg.ElectionTimeout = "a", hclog.NewNullLogger(), time.Minute
+	cfg.LocalID = "a"
+	cfg.Logger = hclog.NewNullLogger()
+	cfg.ElectionTimeout = time.Minute
 	cfg.HeartbeatTimeout, cfg.LeaderLeaseTimeout = 50*time.Millisecond, 50*time.Millisecond
 	disk, snaps := raft.NewInmemStore(), raft.NewInmemSnapshotStore()
 	servers := []raft.Server{{ID: "a", Address: "a"}, {ID: "b", Address: "b"}, {ID: "c", Address: "c"}}
@@ -56,13 +59,14 @@ func TestLateHeartbeat(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { g.Close(); rf.Shutdown().Error() }()
+
 	header := func(node string) raft.RPCHeader { return g.requestHeader(tr.peer(node), 0, raft.ProtocolVersionMax) }
 	deliver := func(command any) any {
-		answer, err := g.deliverOnce(raft.RPC{Command: command}, 10*time.Second)
+		resp, err := g.deliverOnce(raft.RPC{Command: command}, 10*time.Second)
 		if err != nil {
 			t.Error(err)
 		}
-		return answer
+		return resp
 	}
 
 	// c leads in term 5. When its next heartbeat comes, a gives up waiting for it, and b
@@ -90,6 +94,7 @@ func TestLateHeartbeat(t *testing.T) {
 			return !free
 		})
 	}
+
 	for taken := false; !taken; { // again if a has given up before the heartbeat comes
 		store.term.Store(0)
 		deliver(&raft.AppendEntriesRequest{RPCHeader: header("c"), Term: 5})
@@ -102,6 +107,7 @@ func TestLateHeartbeat(t *testing.T) {
 	if term, err := disk.GetUint64([]byte(keyCurrentTerm)); term != 6 || err != nil {
 		t.Errorf("a has voted for b in term 6, and has term %d on its disk (%v)", term, err)
 	}
+
 	late := &raft.AppendEntriesRequest{
 		RPCHeader:    header("c"),
 		Term:         5,

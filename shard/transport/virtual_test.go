@@ -28,22 +28,24 @@ func inVirtualTime(t *testing.T, nodes, groups int, f func(t *testing.T, m memor
 	})
 }
 
-// TestPreVote: a node that was cut off and comes back does not raise the term.
+// TestPreVote: a node that rejoins after a partition does not raise the term.
 func TestPreVote(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		ld := c.leader(1)
 		term := ld.groups[1].raft.Load().CurrentTerm()
-		cut := c.others(ld.name)[0]
-		c.isolate(m, cut)
+		isolated := c.others(ld.name)[0]
+
+		c.isolate(m, isolated)
 		time.Sleep(time.Minute)
-		if got := c.nodes[cut].groups[1].raft.Load().CurrentTerm(); got != term {
+		if got := c.nodes[isolated].groups[1].raft.Load().CurrentTerm(); got != term {
 			t.Fatalf("the node that is cut off went from term %d to %d", term, got)
 		}
 		if err := c.apply(ld, 1, []byte("meanwhile")); err != nil {
 			t.Fatal(err)
 		}
+
 		m.Heal()
-		eventually(t, "catching up", func() bool { return c.nodes[cut].groups[1].fsm.len() == 1 })
+		eventually(t, "catching up", func() bool { return c.nodes[isolated].groups[1].fsm.len() == 1 })
 		time.Sleep(10 * time.Second)
 		if got := ld.groups[1].raft.Load(); got.CurrentTerm() != term || got.State() != raft.Leader {
 			t.Fatalf("the leader of term %d is %v in term %d", term, got.State(), got.CurrentTerm())
@@ -65,6 +67,7 @@ func TestOneWayPartitions(t *testing.T) {
 						m.Block(old.name, o)
 					}
 				}
+
 				ld := c.leader(1, old.name)
 				if err := c.apply(ld, 1, []byte("by the new leader")); err != nil {
 					t.Fatal(err)
@@ -72,6 +75,7 @@ func TestOneWayPartitions(t *testing.T) {
 				eventually(t, "the old leader stepping down", func() bool {
 					return old.groups[1].raft.Load().State() != raft.Leader
 				})
+
 				m.Heal()
 				for _, nd := range c.nodes {
 					eventually(t, "healing", func() bool { return nd.groups[1].fsm.len() == 1 })
@@ -103,6 +107,7 @@ func TestManyPartitions(t *testing.T) {
 			case 3:
 				m.SetLatency(a, b, time.Duration(rng.IntN(100))*time.Millisecond)
 			}
+
 			for range 20 {
 				for id := uint32(1); id <= 2; id++ {
 					for _, nd := range c.nodes {
@@ -115,10 +120,12 @@ func TestManyPartitions(t *testing.T) {
 				}
 				time.Sleep(time.Duration(rng.IntN(1000)) * time.Millisecond)
 			}
+
 			m.Heal()
 			m.SetDefaultLatency(time.Millisecond)
 			time.Sleep(time.Duration(rng.IntN(5000)) * time.Millisecond)
 		}
+
 		for id := uint32(1); id <= 2; id++ {
 			c.leader(id)
 			if acked[id] == 0 {
@@ -133,8 +140,7 @@ func TestManyPartitions(t *testing.T) {
 	})
 }
 
-// TestPeerDownFailsFast: requests to a dead node fail at once, and succeed again soon after it
-// has returned.
+// TestPeerDownFailsFast: requests to a dead node fail immediately, and succeed again soon after it has returned.
 func TestPeerDownFailsFast(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, m memoryNetwork, c *cluster) {
 		ld := c.leader(1)
@@ -143,6 +149,7 @@ func TestPeerDownFailsFast(t *testing.T) {
 		c.nodes[gone].stop(t)
 		delete(c.nodes, gone)
 		time.Sleep(2 * time.Second)
+
 		began := time.Now()
 		_, err := ld.transport.Call(t.Context(), gone, 1, nil)
 		var down *PeerDownError
@@ -152,6 +159,7 @@ func TestPeerDownFailsFast(t *testing.T) {
 		if d := time.Since(began); d > 10*time.Millisecond {
 			t.Fatalf("it took %v to fail", d)
 		}
+
 		back := c.open(gone, nil, nil)
 		defer back.Close()
 		back.Handle(1, func(context.Context, string, []byte) ([]byte, error) { return []byte("here"), nil })
@@ -174,16 +182,17 @@ func TestHandleCalls(t *testing.T) {
 		a, b := c.open("a", nil, nil), c.open("b", nil, nil)
 		defer a.Close()
 		defer b.Close()
-		says := func(what string) Handler {
+		replyWith := func(text string) Handler {
 			return func(_ context.Context, from string, _ []byte) ([]byte, error) {
-				return []byte(what + " to " + from), nil
+				return []byte(text + " to " + from), nil
 			}
 		}
+
 		for _, from := range []*Transport{a, b} {
 			for _, step := range []struct {
 				handler Handler
 				want    string
-			}{{nil, ""}, {says("one"), "one to "}, {says("two"), "two to "}, {nil, ""}} {
+			}{{nil, ""}, {replyWith("one"), "one to "}, {replyWith("two"), "two to "}, {nil, ""}} {
 				b.Handle(7, step.handler)
 				got, err := from.Call(t.Context(), "b", 7, nil)
 				if step.handler == nil {
@@ -211,15 +220,17 @@ func TestDeposedLeadersRecords(t *testing.T) {
 			"records":         {RPCHeader: header, Term: term, Entries: []*raft.Log{{Index: 100, Term: term}, {Index: 101, Term: term + 1}}},
 			"a record before": {RPCHeader: header, Term: term, PrevLogEntry: 100, PrevLogTerm: term + 1},
 		}
-		for what, req := range appends {
+
+		for name, req := range appends {
 			if err := g.AppendEntries(raft.ServerID(other), "", req, new(raft.AppendEntriesResponse)); !errors.Is(err, ErrDeposed) {
-				t.Errorf("%s: sent: %v", what, err)
+				t.Errorf("%s: sent: %v", name, err)
 			}
 			_, err := g.roundTrip(g.transport.peer(other).link(g.appendClass), appendTimeout, kindAppend, newAppendEncoder(1, 0, req))
 			if err == nil || !strings.Contains(err.Error(), ErrDeposed.Error()) {
-				t.Errorf("%s: taken: %v", what, err)
+				t.Errorf("%s: taken: %v", name, err)
 			}
 		}
+
 		snapshot := &raft.InstallSnapshotRequest{RPCHeader: header, Term: term, LastLogIndex: 100, LastLogTerm: term + 1}
 		if err := g.InstallSnapshot(raft.ServerID(other), "", snapshot, nil, nil); !errors.Is(err, ErrDeposed) {
 			t.Errorf("snapshot: sent: %v", err)
@@ -231,8 +242,7 @@ func TestDeposedLeadersRecords(t *testing.T) {
 	})
 }
 
-// TestSnapshotWithoutRoom: a node without space for a snapshot refuses it before it receives any
-// of it.
+// TestSnapshotWithoutRoom: a node without space for a snapshot rejects it before it receives any of it.
 func TestSnapshotWithoutRoom(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, _ memoryNetwork, c *cluster) {
 		ld := c.leader(1)
@@ -254,7 +264,7 @@ func TestSnapshotWithoutRoom(t *testing.T) {
 }
 
 // TestRoomForSomeEntries: a follower takes the first entries of an append, and what is committed of them, if its disk
-// has no room for the others. Its leader sends these again.
+// has no space for the others. Its leader sends these again.
 func TestRoomForSomeEntries(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, _ memoryNetwork, c *cluster) {
 		ld := c.leader(1)
@@ -266,6 +276,7 @@ func TestRoomForSomeEntries(t *testing.T) {
 			}
 			return len(a.Entries), nil
 		}
+
 		to.checkEntrySpace.Store(&full)
 		for _, data := range []string{"small", "large", "small"} {
 			if err := from.raft.Load().Apply([]byte(data), time.Second).Error(); err != nil {
@@ -277,6 +288,7 @@ func TestRoomForSomeEntries(t *testing.T) {
 		if applied := to.raft.Load().AppliedIndex(); applied != last-2 || !from.peers.HasFullDisk(other.name) {
 			t.Errorf("the follower has applied %d of %d, and its leader knows why: %v", applied, last, from.peers.HasFullDisk(other.name))
 		}
+
 		to.checkEntrySpace.Store(nil)
 		time.Sleep(20 * time.Second) // Raft pauses before it tries again
 		if applied := to.raft.Load().AppliedIndex(); applied != last || from.peers.HasFullDisk(other.name) {
@@ -292,12 +304,14 @@ func TestUnreachablePeer(t *testing.T) {
 		ld := c.leader(1)
 		r := ld.groups[1]
 		c.isolate(m, ld.name)
+
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 		term := r.raft.Load().CurrentTerm()
 		if err := r.peers.Confirm(ctx, term, c.names); !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("confirm with a deadline: %v", err)
 		}
+
 		began := time.Now()
 		if err := r.peers.Confirm(t.Context(), term, c.names); !errors.Is(err, ErrNoQuorum) {
 			t.Fatalf("confirm over a partition: %v", err)
@@ -305,6 +319,7 @@ func TestUnreachablePeer(t *testing.T) {
 		if d := time.Since(began); d > heartbeatTimeout+roundDelay {
 			t.Fatalf("it took %v to give up", d)
 		}
+
 		time.Sleep(idleTimeout + dialTimeout + time.Second)
 		_, err := ld.transport.peer(c.others(ld.name)[0]).link(classFast).currentConn()
 		if err == nil {
@@ -328,13 +343,14 @@ func TestIdleCost(t *testing.T) {
 			}
 			return frames, beats
 		}
+
 		f0, b0 := count()
 		const seconds = 10
 		time.Sleep(seconds * time.Second)
 		f1, b1 := count()
 		frames, beats := (f1-f0)/seconds, (b1-b0)/seconds
 		t.Logf("64 idle groups on 3 nodes: %.0f messages/s for %.0f heartbeats/s (and raft's commit notices)", frames, beats)
-		// Raft alone would send about 64 * 2 * 6.7 heartbeats, each answered.
+		// Raft alone would send about 64 * 2 * 6.7 heartbeats, each with a response.
 		if beats < 400 {
 			t.Errorf("only %.0f heartbeats/s", beats)
 		}
@@ -351,9 +367,10 @@ func TestSnapshotInstall(t *testing.T) {
 			cfg.TrailingLogs = 1
 			cfg.SnapshotThreshold = 1 << 40
 		})
+
 		ld := c.leader(1)
-		cut := c.others(ld.name)[0]
-		c.isolate(m, cut)
+		isolated := c.others(ld.name)[0]
+		c.isolate(m, isolated)
 		for i := range 100 {
 			if err := c.apply(ld, 1, bytes.Repeat([]byte{byte(i)}, 128<<10)); err != nil {
 				t.Fatal(err)
@@ -362,14 +379,16 @@ func TestSnapshotInstall(t *testing.T) {
 		if err := ld.groups[1].raft.Load().Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Minute)
 		m.Heal()
-		m.SetLatency(ld.name, cut, 50*time.Millisecond)
-		r := c.nodes[cut].groups[1]
+		m.SetLatency(ld.name, isolated, 50*time.Millisecond)
+		r := c.nodes[isolated].groups[1]
 		eventually(t, "install", func() bool { return r.fsm.len() == 100 })
 		if got := r.raft.Load().Stats()["last_snapshot_index"]; got == "0" {
 			t.Fatal("no snapshot was installed")
 		}
+
 		if err := c.apply(ld, 1, []byte("after")); err != nil {
 			t.Fatal(err)
 		}
@@ -390,6 +409,7 @@ func TestSlowPeer(t *testing.T) {
 		m.SetLatency(ld.name, slow, 100*time.Millisecond)
 		m.SetLatency(slow, ld.name, 100*time.Millisecond)
 		time.Sleep(time.Second)
+
 		began := time.Now()
 		for i := range 500 {
 			if err := c.apply(ld, 1, fmt.Appendf(nil, "%d", i)); err != nil {
@@ -399,6 +419,7 @@ func TestSlowPeer(t *testing.T) {
 		if d := time.Since(began); d > 3*time.Second {
 			t.Fatalf("500 entries took %v", d)
 		}
+
 		r := ld.groups[1]
 		began = time.Now()
 		for range 100 {
@@ -463,6 +484,7 @@ func TestClocksAreExchanged(t *testing.T) {
 				}
 			}
 		}
+
 		c.nodes["n2"].clock.ObserveIssued(4711)
 		time.Sleep(5 * time.Second)
 		for _, nd := range c.nodes {
@@ -477,6 +499,7 @@ func TestClocksAreExchanged(t *testing.T) {
 				}
 			}
 			nd.clock.mu.Unlock()
+
 			for _, o := range c.others(nd.name) {
 				if ago := time.Since(nd.transport.LastHeard(o)); ago > time.Second+idleTimeout/8 {
 					t.Errorf("%s heard %s %v ago", nd.name, o, ago)

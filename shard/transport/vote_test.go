@@ -73,6 +73,7 @@ func TestVoterOpensLate(t *testing.T) {
 		var resp raft.RequestVoteResponse
 		done := v.requestVote(&resp)
 		time.Sleep(wait)
+
 		var received dto.Metric
 		if err := v.voter.cfg.Metrics.class(classFast).receivedFrames.Write(&received); err != nil {
 			t.Fatal(err)
@@ -81,6 +82,7 @@ func TestVoterOpensLate(t *testing.T) {
 		if got, limit := received.Counter.GetValue(), 3*float64(wait/retryPauseMax); got > limit {
 			t.Errorf("got %v frames in %v, want at most %v", got, wait, limit)
 		}
+
 		v.openVoter(func(rpc raft.RPC) { rpc.Respond(&raft.RequestVoteResponse{Term: 5, Granted: true}, nil) })
 		opened := time.Now()
 		if err := <-done; err != nil || !resp.Granted {
@@ -103,6 +105,7 @@ func TestVoteRetriesEnd(t *testing.T) {
 		if len(first) != 1 || len(second) != 0 {
 			t.Fatalf("got %d results of the first round and %d of the second, want 1 and 0", len(first), len(second))
 		}
+
 		v.ended.Store(true)
 		time.Sleep(time.Second)
 		if len(second) == 0 {

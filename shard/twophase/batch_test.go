@@ -57,10 +57,10 @@ func (s *shards) txnOn(i int) *Txn {
 	return x
 }
 
-func (s *shards) executeBatch(t *testing.T, all ...*Txn) []Result {
+func (s *shards) executeBatch(t *testing.T, txns ...*Txn) []Result {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	return s.coordinators[1].ExecuteBatch(ctx, 2, all)
+	return s.coordinators[1].ExecuteBatch(ctx, 2, txns)
 }
 
 // shareRounds makes all later batches use shared rounds, as if another batch were in flight.
@@ -137,6 +137,7 @@ func TestRoundParticipant(t *testing.T) {
 				t.Errorf("%s: got participant %d, want %d", c.name, got, c.want)
 			}
 		}
+
 		rounds := s.recordRounds()
 		out, err := s.coordinators[1].Execute(t.Context(), s.txn())
 		expectCode(t, Result{out, err}, fsm.OK)
@@ -164,6 +165,7 @@ func TestSharedRound(t *testing.T) {
 			time.Sleep(time.Microsecond)
 		}
 		clients.Wait()
+
 		s.expectValues(t, "x", "x", "x", "", "", "x")
 		var got [][2]int
 		for _, r := range rounds() {
@@ -212,6 +214,7 @@ func TestConflictLeavesBatch(t *testing.T) {
 				latches.Release(younger)
 				latches.Release(client)
 			})
+
 			impatient := s.txnOn(2)
 			impatient.Impatient = true
 			results := s.executeBatch(t, s.txnOn(0), s.txnOn(1), impatient)
@@ -247,19 +250,21 @@ func TestBatchSurvivesLeaderChange(t *testing.T) {
 		t.Run(step, func(t *testing.T) {
 			withShards(t, func(t *testing.T, s *shards) {
 				var changed atomic.Bool
-				s.onStep = func(shard uint32, at string) {
-					if at == step && changed.CompareAndSwap(false, true) {
+				s.onStep = func(shard uint32, current string) {
+					if current == step && changed.CompareAndSwap(false, true) {
 						go s.Shard(shard).Elect()
 						time.Sleep(300 * time.Millisecond)
 					}
 				}
+
 				s.shareRounds()
-				all := []*Txn{s.txnOn(0), s.txnOn(1)}
-				s.executeBatch(t, all...)
+				txns := []*Txn{s.txnOn(0), s.txnOn(1)}
+				s.executeBatch(t, txns...)
 				time.Sleep(time.Second)
-				for _, res := range s.executeBatch(t, all...) {
+				for _, res := range s.executeBatch(t, txns...) {
 					expectCode(t, res, fsm.OK)
 				}
+
 				s.expectValues(t, "x", "x")
 				if !changed.Load() {
 					t.Error("the step was not reached")

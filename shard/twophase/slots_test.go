@@ -36,7 +36,7 @@ func TestSlotsComeBack(t *testing.T) {
 			t.Errorf("slots that were not copied have moved: %v", out)
 		}
 		time.Sleep(time.Second)
-		if own, _ := s.Shard(2).Slots(); !own.Intersects(txn.Slots) {
+		if owned, _ := s.Shard(2).Slots(); !owned.Intersects(txn.Slots) {
 			t.Error("nobody owns the slot")
 		}
 	})
@@ -50,10 +50,11 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 			t.Fatal(err)
 		}
 		latches := s.Shard(2).Latches(term)
+
 		ctx, stop := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range uint64(4) {
-			all.Go(func() {
+			wg.Go(func() {
 				for n := 1 + i; ctx.Err() == nil; n += 4 {
 					q := latch.Request{
 						ID:          latch.ID{ClientLatch: n},
@@ -68,18 +69,20 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(time.Second)
 		moving, cancel := context.WithTimeout(ctx, 10*time.Second)
 		defer cancel()
 		if _, err := s.coordinators[1].Execute(moving, s.handOver(func() error { return nil })); err != nil {
 			t.Error(err)
 		}
+
 		stop()
-		all.Wait()
+		wg.Wait()
 	})
 }
 
-// TestSlotsStayMeanwhile: the old owner is not asked to give up its slots while the new one could not take them over.
+// TestSlotsStayMeanwhile: the old owner is not told to give up its slots while the new one could not take them over.
 func TestSlotsStayMeanwhile(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.onStep = func(_ uint32, step string) {

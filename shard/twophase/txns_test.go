@@ -41,9 +41,12 @@ func withShards(t *testing.T, test func(t *testing.T, s *shards)) {
 				OnStep:     func(step string) { s.onStep(shard.ID, step) },
 				Generation: func() uint64 { return 0 },
 			})
-			shard.Run, shard.Serve, c.OnPrepared = txns.RunAsLeader, txns.Serve, txns.OnPrepared
+			shard.Run = txns.RunAsLeader
+			shard.Serve = txns.Serve
+			c.OnPrepared = txns.OnPrepared
 			s.coordinators[shard.ID] = txns
 		})
+
 		for id := range s.coordinators {
 			s.Shard(id).Elect()
 			defer s.Shard(id).Depose()
@@ -58,9 +61,9 @@ func (s *shards) txn() *Txn {
 	for id := range s.coordinators {
 		parts[id] = &logpb.Txn{Then: []*logpb.Write{{Op: &logpb.Write_Put{Put: &logpb.Put{Key: s.KeyOnShard(id, 0), Value: []byte("x")}}}}}
 	}
-	at := uint32(slot.Of(s.KeyOnShard(1, 0)))
-	parts[1].Slot = &at
-	return &Txn{Group: &logpb.Group{ClientId: 1, FirstRev: s.Shard(1).Clock().Now()}, Seq: 1, Slot: uint16(at), Parts: parts}
+	slotID := uint32(slot.Of(s.KeyOnShard(1, 0)))
+	parts[1].Slot = &slotID
+	return &Txn{Group: &logpb.Group{ClientId: 1, FirstRev: s.Shard(1).Clock().Now()}, Seq: 1, Slot: uint16(slotID), Parts: parts}
 }
 
 // expectDone fails unless the transaction was executed on both shards or on none, and nothing is left of it.
@@ -71,25 +74,26 @@ func (s *shards) expectDone(t *testing.T, executed bool) {
 		if got := shard.Get(t, s.KeyOnShard(id, 0)) != ""; got != executed {
 			t.Errorf("shard %d has executed its part: %v, want %v", id, got, executed)
 		}
-		if all, err := s.coordinators[id].List(t.Context()); err != nil || len(all) != 0 {
-			t.Errorf("shard %d still has %v; %v", id, all, err)
+		if remaining, err := s.coordinators[id].List(t.Context()); err != nil || len(remaining) != 0 {
+			t.Errorf("shard %d still has %v; %v", id, remaining, err)
 		}
 	}
 }
 
-// TestDeathAtEachStep: at each step of a transaction another leader takes over, while the old one goes on for a moment.
+// TestDeathAtEachStep: at each step of a transaction another leader takes over, while the old one briefly keeps running.
 // The transaction is still executed on both shards.
 func TestDeathAtEachStep(t *testing.T) {
 	for _, step := range Steps {
 		t.Run(step, func(t *testing.T) {
 			withShards(t, func(t *testing.T, s *shards) {
 				var dead atomic.Bool
-				s.onStep = func(shard uint32, at string) {
-					if at == step && dead.CompareAndSwap(false, true) {
-						go s.Shard(shard).Elect() // in a goroutine, because Elect waits for others that may be blocked here
+				s.onStep = func(shard uint32, current string) {
+					if current == step && dead.CompareAndSwap(false, true) {
+						go s.Shard(shard).Elect() // Elect waits for goroutines that may be blocked here
 						time.Sleep(300 * time.Millisecond)
 					}
 				}
+
 				txn := s.txn()
 				out, err := s.coordinators[1].Execute(t.Context(), txn)
 				for ; err != nil && t.Context().Err() == nil; out, err = s.coordinators[1].Execute(t.Context(), txn) {
@@ -98,6 +102,7 @@ func TestDeathAtEachStep(t *testing.T) {
 				if err != nil || out.Code != fsm.OK {
 					t.Fatal(out, err)
 				}
+
 				time.Sleep(3 * time.Second)
 				if !dead.Load() {
 					t.Error("the transaction never was at this step")
@@ -108,8 +113,8 @@ func TestDeathAtEachStep(t *testing.T) {
 	}
 }
 
-// TestSlowCoordinator: the coordinator pauses before its decision for longer than participants wait before they ask.
-// They get the answer that the attempt is live, and execute their parts in the end.
+// TestSlowCoordinator: the coordinator pauses before its decision for longer than participants wait before they inquire.
+// They learn that the attempt is live, and eventually execute their parts.
 func TestSlowCoordinator(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.onStep = func(_ uint32, step string) {
@@ -142,9 +147,11 @@ func TestSlowParticipant(t *testing.T) {
 				return nil, ctx.Err()
 			}
 		}
+
 		if out, err := s.coordinators[1].Execute(t.Context(), s.txn()); err != nil || out.Code != fsm.OK {
 			t.Fatal(out, err)
 		}
+
 		time.Sleep(10 * time.Second)
 		s.expectDone(t, true)
 		if n := decisions.Load(); n != 1 {
@@ -153,8 +160,8 @@ func TestSlowParticipant(t *testing.T) {
 	})
 }
 
-// TestFullParticipant: a participant has reached its limit of prepared transactions. The client gets this answer, and not
-// at its deadline that another transaction is in the way.
+// TestFullParticipant: a participant has reached its limit of prepared transactions. The client gets this error, rather
+// than a conflict error at its deadline.
 func TestFullParticipant(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.Shard(2).Serve = func(context.Context, *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
@@ -168,8 +175,8 @@ func TestFullParticipant(t *testing.T) {
 	})
 }
 
-// TestUnknownIsNotAborted: an attempt whose decision may still be committed stays live, so participants do not get the
-// answer that it was aborted.
+// TestUnknownIsNotAborted: an attempt whose decision may still be committed stays live, so participants are not told that
+// it was aborted.
 func TestUnknownIsNotAborted(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		s.onStep = func(_ uint32, step string) {
@@ -177,16 +184,18 @@ func TestUnknownIsNotAborted(t *testing.T) {
 				s.Shard(1).LoseOutcome()
 			}
 		}
+
 		if _, err := s.coordinators[1].Execute(t.Context(), s.txn()); !errors.Is(err, consensus.ErrOutcomeUnknown) {
 			t.Fatal(err)
 		}
-		if all, err := s.coordinators[1].List(t.Context()); err != nil || len(all) != 1 || all[0].State != Running {
-			t.Errorf("the shard that decides has %v; %v", all, err)
+		if txns, err := s.coordinators[1].List(t.Context()); err != nil || len(txns) != 1 || txns[0].State != Running {
+			t.Errorf("the shard that decides has %v; %v", txns, err)
 		}
 		time.Sleep(time.Second)
-		if all := s.Shard(2).Intents().All(); len(all) != 1 {
-			t.Errorf("the participant has %v", all)
+		if intents := s.Shard(2).Intents().All(); len(intents) != 1 {
+			t.Errorf("the participant has %v", intents)
 		}
+
 		s.Shard(1).Elect() // the entry was lost: the new leader knows that it was not decided
 		time.Sleep(time.Second)
 		s.expectDone(t, false)
@@ -206,11 +215,13 @@ func TestLeaseMovesMeanwhile(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			s.onStep = func(at uint32, is string) {
-				if at == shard && is == step {
+
+			s.onStep = func(currentShard uint32, currentStep string) {
+				if currentShard == shard && currentStep == step {
 					s.StartMove(t, shard, 3-shard, home)
 				}
 			}
+
 			txn := s.txn()
 			txn.Parts[shard].Then[0].GetPut().Lease = granted[0].Lease
 			if out, err := s.coordinators[1].Execute(t.Context(), txn); err != nil || out.Code != fsm.WrongShard {

@@ -39,7 +39,7 @@ func TestMergeServesRetries(t *testing.T) {
 }
 
 // TestMergeKeepsAcks: a client has acknowledged an operation to one of the shards, and a late attempt of this operation
-// arrives at the new owner of the slot. The new owner refuses the attempt until the floor has passed it.
+// arrives at the new owner of the slot. The new owner rejects the attempt until the floor has passed it.
 func TestMergeKeepsAcks(t *testing.T) {
 	for _, c := range []struct {
 		name     string
@@ -56,11 +56,13 @@ func TestMergeKeepsAcks(t *testing.T) {
 		from, to := New(), New()
 		c.from(from)
 		c.to(to)
+
 		mergeSlots(t, to, from, slot.FullSet())
 		to.RaiseFloor(300 * revisionsPerStep)
 		if _, v := to.Lookup(1, 5); v != Acked {
 			t.Errorf("acknowledged to the %s: a late attempt is %v", c.name, v)
 		}
+
 		to.RaiseFloor(301 * revisionsPerStep)
 		if to.Len() != 0 || len(to.clients) != 0 {
 			t.Errorf("acknowledged to the %s: %d are left for ever", c.name, to.Len())
@@ -76,7 +78,9 @@ func TestMergeAfterReload(t *testing.T) {
 		from, to := New(), New()
 		for _, table := range []*Table{from, to} {
 			for range 30 {
-				client, seq, rev := 1+rng.Uint64N(4), 1+rng.Uint64N(12), 1+rng.Uint64N(100)
+				client := 1 + rng.Uint64N(4)
+				seq := 1 + rng.Uint64N(12)
+				rev := 1 + rng.Uint64N(100)
 				if rng.IntN(5) == 0 {
 					table.Ack(client, seq, rev)
 				} else if _, v := table.Lookup(client, seq); v == Absent {
@@ -85,34 +89,38 @@ func TestMergeAfterReload(t *testing.T) {
 			}
 			table.RaiseFloor(rng.Uint64N(60)) // by less than a step, so nothing is swept
 		}
+
 		disk := map[uint64][]byte{}
 		writeBlobs(disk, to.TakeChangedBlobs())
-		again := loadBlobs(t, disk, to.floor)
-		again.sweep()
+		reloaded := loadBlobs(t, disk, to.floor)
+		reloaded.sweep()
 		moved := slot.SetOf(0)
 		mergeSlots(t, to, from, moved)
-		mergeSlots(t, again, from, moved)
-		if to.Hash() != again.Hash() {
+		mergeSlots(t, reloaded, from, moved)
+		if to.Hash() != reloaded.Hash() {
 			t.Fatal("the table that was read from disk differs")
 		}
+
 		from.RaiseFloor(to.floor)
 		for client := range uint64(5) {
 			for seq := range uint64(13) {
 				r, v := from.Lookup(client, seq)
-				got, is := to.Lookup(client, seq)
-				if (v == Acked && is != Acked) || (v == Found && r.Slot == 0 && is == Absent) {
-					t.Fatalf("client %d, %d: %v of %+v became %v of %+v", client, seq, v, r, is, got)
+				got, gotVerdict := to.Lookup(client, seq)
+				if (v == Acked && gotVerdict != Acked) || (v == Found && r.Slot == 0 && gotVerdict == Absent) {
+					t.Fatalf("client %d, %d: %v of %+v became %v of %+v", client, seq, v, r, gotVerdict, got)
 				}
 			}
 		}
+
 		mergeSlots(t, to, from, moved)
-		if to.Hash() != again.Hash() {
+		if to.Hash() != reloaded.Hash() {
 			t.Fatal("what comes twice changes something")
 		}
-		writeBlobs(disk, again.TakeChangedBlobs())
-		if loadBlobs(t, disk, again.floor).Hash() != again.Hash() {
+		writeBlobs(disk, reloaded.TakeChangedBlobs())
+		if loadBlobs(t, disk, reloaded.floor).Hash() != reloaded.Hash() {
 			t.Fatal("what was merged is not on disk")
 		}
+
 		for range 2 {
 			to.RaiseFloor(1000 * revisionsPerStep)
 		}

@@ -63,7 +63,7 @@ func TestAckCoversWhatItDropped(t *testing.T) {
 	table.RaiseFloor(105 * revisionsPerStep)
 	wantLookup(t, table, 1, 5, Acked) // its first revision is above the floor
 	table.RaiseFloor(110*revisionsPerStep + 1)
-	wantLookup(t, table, 1, 5, Absent) // now it is below: the caller refuses the attempt as expired
+	wantLookup(t, table, 1, 5, Absent) // now it is below: the caller rejects the attempt as expired
 }
 
 func TestFloorDropsByFirstRevision(t *testing.T) {
@@ -71,6 +71,7 @@ func TestFloorDropsByFirstRevision(t *testing.T) {
 	put(table, 1, 1, 10*revisionsPerStep)
 	put(table, 1, 2, 30*revisionsPerStep)
 	put(table, 1, 3, 20*revisionsPerStep)
+
 	table.RaiseFloor(20 * revisionsPerStep)
 	wantLookup(t, table, 1, 1, Absent)
 	wantLookup(t, table, 1, 2, Found)
@@ -78,18 +79,20 @@ func TestFloorDropsByFirstRevision(t *testing.T) {
 	if table.Len() != 2 {
 		t.Errorf("Len = %d, want 2", table.Len())
 	}
+
 	table.RaiseFloor(15 * revisionsPerStep) // never down
 	if table.floor != 20*revisionsPerStep {
 		t.Errorf("Floor = %d steps", table.floor/revisionsPerStep)
 	}
+
 	table.RaiseFloor(31 * revisionsPerStep)
 	if table.Len() != 0 || len(table.clients) != 0 || len(table.order) != 0 {
 		t.Errorf("%d records, %d clients are left", table.Len(), len(table.clients))
 	}
 }
 
-// Records below the floor are ignored at once, even if the floor has moved by less than a step and
-// has not removed them.
+// Records below the floor are ignored immediately, even if the floor has moved by less than a step and has not removed
+// them.
 func TestFloorCountsAtOnce(t *testing.T) {
 	table := New()
 	table.RaiseFloor(10 * revisionsPerStep)
@@ -132,14 +135,16 @@ func TestSaveAndLoad(t *testing.T) {
 	put(table, 3, 1, 5*revisionsPerStep)
 	put(table, 1, 1, 6*revisionsPerStep)
 	table.Ack(2, 9, 7*revisionsPerStep)
+
 	blobs := table.TakeChangedBlobs()
 	if len(blobs) != 3 || blobs[0].Client != 1 || blobs[1].Client != 2 || blobs[2].Client != 3 {
 		t.Fatalf("Freeze returns %v", blobs)
 	}
 	writeBlobs(disk, blobs)
-	if again := table.TakeChangedBlobs(); len(again) != 0 {
-		t.Errorf("Freeze returns %d blobs again", len(again))
+	if repeated := table.TakeChangedBlobs(); len(repeated) != 0 {
+		t.Errorf("Freeze returns %d blobs again", len(repeated))
 	}
+
 	table.RaiseFloor(6 * revisionsPerStep) // removes client 3
 	writeBlobs(disk, table.TakeChangedBlobs())
 	if _, ok := disk[3]; ok {
@@ -175,6 +180,7 @@ func FuzzLoad(f *testing.F) {
 	f.Add(table.TakeChangedBlobs()[0].Data)
 	f.Add([]byte{blobFormat, 0, 0, 0})
 	f.Add([]byte{})
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		table := New()
 		if table.Load(1, data) != nil {
@@ -186,11 +192,11 @@ func FuzzLoad(f *testing.F) {
 			if b.Data == nil {
 				continue
 			}
-			again := New()
-			if err := again.Load(b.Client, b.Data); err != nil {
+			reloaded := New()
+			if err := reloaded.Load(b.Client, b.Data); err != nil {
 				t.Fatalf("what Freeze made does not load: %v", err)
 			}
-			if again.Hash() != before {
+			if reloaded.Hash() != before {
 				t.Fatal("what Freeze made loads as something else")
 			}
 		}
@@ -258,6 +264,7 @@ func runModel(t *testing.T, rng *rand.Rand) {
 	var next, acked [5]uint64
 	now := uint64(1_000_000 * revisionsPerStep)
 	spread := uint64(1) << (10 + rng.IntN(16)) // from a small part of a step to many steps
+
 	for range 2000 {
 		now += rng.Uint64N(spread)
 		c := rng.Uint64N(5)
@@ -267,15 +274,18 @@ func runModel(t *testing.T, rng *rand.Rand) {
 			acked[c] += rng.Uint64N(next[c] - acked[c] + 1)
 			table.Ack(c, acked[c], rev)
 			m.ack(c, acked[c], rev)
+
 		case 3:
 			floor := now - rng.Uint64N(30*spread)
 			table.RaiseFloor(floor)
 			m.raise(floor)
+
 		case 4:
 			writeBlobs(disk, table.TakeChangedBlobs())
 			if rng.IntN(2) == 0 {
 				table = loadBlobs(t, disk, m.floor)
 			}
+
 		default:
 			seq := acked[c] + 1 + rng.Uint64N(next[c]-acked[c]+2)
 			if rng.IntN(50) == 0 {
@@ -298,6 +308,7 @@ func runModel(t *testing.T, rng *rand.Rand) {
 			table.Put(c, r)
 			m.records[[2]uint64{c, seq}] = r
 		}
+
 		seq := rng.Uint64N(next[c] + 3)
 		got, gotVerdict := table.Lookup(c, seq)
 		wantRecord, wantVerdict := m.lookup(c, seq)
@@ -308,6 +319,7 @@ func runModel(t *testing.T, rng *rand.Rand) {
 			t.Fatalf("Len = %d, but %d records and %d acks count", table.Len(), len(m.records), len(m.acks))
 		}
 	}
+
 	writeBlobs(disk, table.TakeChangedBlobs())
 	if loaded := loadBlobs(t, disk, m.floor); loaded.Hash() != table.Hash() {
 		t.Fatal("the loaded table differs")
@@ -331,6 +343,7 @@ func TestSteadyStateAllocatesNothing(t *testing.T) {
 		}
 		table.Ack(1, seq-32, 100)
 	}
+
 	for range 100 {
 		round()
 	}

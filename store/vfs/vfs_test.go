@@ -34,6 +34,7 @@ func TestOutOfDescriptors(t *testing.T) {
 			f.Close()
 		}
 	}()
+
 	low := limit
 	low.Cur = 64
 	if err := unix.Setrlimit(unix.RLIMIT_NOFILE, &low); err != nil {
@@ -44,6 +45,7 @@ func TestOutOfDescriptors(t *testing.T) {
 			t.Error(err)
 		}
 	}()
+
 	for {
 		f, err := os.Open(dir)
 		if err != nil {

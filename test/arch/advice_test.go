@@ -17,14 +17,14 @@ var (
 )
 
 // TestAdvisedCommandsAreQuoted: users paste the commands that messages recommend. Names in such a command must be
-// quoted by package shell, because somebody else may have chosen them.
+// quoted by package shell, because another user may have chosen them.
 func TestAdvisedCommandsAreQuoted(t *testing.T) {
 	for _, f := range sources(t) {
 		if f.isTest || isUnder(f.dir, "test") || ast.IsGenerated(f.ast) {
 			continue
 		}
-		for _, at := range unquotedAdvice(f.ast) {
-			t.Errorf("%s: a name is inserted into a command: use shell.Command", fset.Position(at))
+		for _, pos := range unquotedAdvice(f.ast) {
+			t.Errorf("%s: a name is inserted into a command: use shell.Command", fset.Position(pos))
 		}
 	}
 }
@@ -46,12 +46,14 @@ var good = []string{
 	"run kvctl upgrade finish --without=" + shell.Word(name) + "'",
 	"kvctl node" + " list",
 }`
+
 	parsed, err := parser.ParseFile(fset, "advice.go", source, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for i, at := range unquotedAdvice(parsed) {
-		if line := fset.Position(at).Line; line != i+3 || line > 7 {
+
+	for i, pos := range unquotedAdvice(parsed) {
+		if line := fset.Position(pos).Line; line != i+3 || line > 7 {
 			t.Errorf("found line %d as number %d", line, i+1)
 		}
 	}

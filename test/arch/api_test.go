@@ -22,24 +22,25 @@ var releasedPackages = []string{"client", "client/concurrency", "server", "serve
 // deprecated. The same applies to metrics, and to the pages, parameters and fields of the HTTP API, and to
 // the types of other packages that the released ones expose.
 func TestReleasedAPI(t *testing.T) {
-	all := sources(t)
-	current := exportedNames(all)
-	maps.Copy(current, metricsAndPages(all))
+	files := sources(t)
+	current := exportedNames(files)
+	maps.Copy(current, metricsAndPages(files))
 	maps.Copy(current, describedAPI(t, "../../server/gateway/web/openapi.yaml"))
-	renamed := findTypeAliases(all)
+	renamed := findTypeAliases(files)
 	var names []string
 	for name, typ := range current {
 		names = append(names, strings.TrimSuffix(name+": "+typ, ": "))
 	}
-	for _, line := range golden.ReleasedNames(t, "api.txt", cluster.Releases, withoutExperimental(all, names)) {
+
+	for _, line := range golden.ReleasedNames(t, "api.txt", cluster.Releases, withoutExperimental(files, names)) {
 		name, typ, _ := strings.Cut(line, ": ")
 		if target, isAlias := renamed[name]; isAlias && target == typ {
 			continue // released as this alias; its target has a line of its own
 		}
-		if is, ok := current[renamed.resolve(name, name)]; !ok {
+		if got, ok := current[renamed.resolve(name, name)]; !ok {
 			t.Errorf("%s was removed, which breaks users' programs", name)
-		} else if renamed.resolve(name, is) != renamed.resolve(name, typ) {
-			t.Errorf("%s was released as %q, but is %q", name, typ, is)
+		} else if renamed.resolve(name, got) != renamed.resolve(name, typ) {
+			t.Errorf("%s was released as %q, but is %q", name, typ, got)
 		}
 	}
 
@@ -75,6 +76,7 @@ func withoutExperimental(files []file, lines []string) []string {
 				marked.Decls = append(marked.Decls, decl)
 			}
 		}
+
 		f.ast = marked
 		for name := range exportedNames([]file{f}) {
 			lines = slices.DeleteFunc(lines, func(line string) bool {
@@ -99,7 +101,7 @@ func TestWithoutExperimental(t *testing.T) {
 type typeAliases map[string]string
 
 func findTypeAliases(files []file) typeAliases {
-	all := typeAliases{}
+	aliases := typeAliases{}
 	for _, f := range files {
 		if f.isTest || !slices.Contains(releasedPackages, f.dir) {
 			continue
@@ -110,11 +112,11 @@ func findTypeAliases(files []file) typeAliases {
 				continue
 			}
 			if target, ok := spec.Type.(*ast.Ident); ok && target.IsExported() {
-				all[f.dir+"."+spec.Name.Name] = target.Name
+				aliases[f.dir+"."+spec.Name.Name] = target.Name
 			}
 		}
 	}
-	return all
+	return aliases
 }
 
 // typeReference matches an identifier and its package, if it has one.
@@ -158,6 +160,7 @@ const C Kind = 1`
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := map[string]string{
 		"client.T": "struct", "client.T.A": "int", "client.T.E": "E", "client.I": "interface", "client.I.M": "func(int, int)",
 		"client.T.Do": "*func(string, string, ...I) (int, error)", "client.C": "Kind",
@@ -176,11 +179,12 @@ const C Kind = 1`
 // exportedNames returns the exported names of the released packages with their types. The type of a struct is "struct", and
 // that of an interface is "interface". The type of a method with a pointer receiver starts with a star.
 func exportedNames(files []file) map[string]string {
-	all := map[string]string{}
+	exported := map[string]string{}
 	for _, f := range files {
 		if f.isTest || !slices.Contains(releasedPackages, f.dir) {
 			continue
 		}
+
 		for _, decl := range f.ast.Decls {
 			switch decl := decl.(type) {
 			case *ast.FuncDecl:
@@ -196,41 +200,43 @@ func exportedNames(files []file) map[string]string {
 					name = f.dir + "." + types.ExprString(recv) + "." + decl.Name.Name
 				}
 				if decl.Name.IsExported() {
-					all[name] = star + typeString(decl.Type)
+					exported[name] = star + typeString(decl.Type)
 				}
+
 			case *ast.GenDecl:
 				for _, spec := range decl.Specs {
 					switch spec := spec.(type) {
 					case *ast.ValueSpec:
 						for _, n := range spec.Names {
 							if n.IsExported() {
-								all[f.dir+"."+n.Name] = typeString(spec.Type)
+								exported[f.dir+"."+n.Name] = typeString(spec.Type)
 							}
 						}
 					case *ast.TypeSpec:
 						if spec.Name.IsExported() {
-							addExportedType(all, f.dir+"."+spec.Name.Name, spec)
+							addExportedType(exported, f.dir+"."+spec.Name.Name, spec)
 						}
 					}
 				}
 			}
 		}
 	}
-	return all
+	return exported
 }
 
 // addExportedType adds a type with its exported fields and methods.
-func addExportedType(all map[string]string, name string, spec *ast.TypeSpec) {
+func addExportedType(exported map[string]string, name string, spec *ast.TypeSpec) {
 	var members *ast.FieldList
 	switch typ := spec.Type.(type) {
 	case *ast.StructType:
-		all[name], members = "struct", typ.Fields
+		exported[name], members = "struct", typ.Fields
 	case *ast.InterfaceType:
-		all[name], members = "interface", typ.Methods
+		exported[name], members = "interface", typ.Methods
 	default:
-		all[name] = typeString(typ)
+		exported[name] = typeString(typ)
 		return
 	}
+
 	for _, m := range members.List {
 		names := m.Names
 		if len(names) == 0 { // embedded
@@ -239,7 +245,7 @@ func addExportedType(all map[string]string, name string, spec *ast.TypeSpec) {
 		}
 		for _, n := range names {
 			if n.IsExported() {
-				all[name+"."+n.Name] = typeString(m.Type)
+				exported[name+"."+n.Name] = typeString(m.Type)
 			}
 		}
 	}
@@ -254,17 +260,19 @@ func typeString(typ ast.Expr) string {
 		}
 		return types.ExprString(typ)
 	}
-	list := func(fields *ast.FieldList) (all []string) {
+
+	list := func(fields *ast.FieldList) (texts []string) {
 		if fields == nil {
 			return nil
 		}
 		for _, field := range fields.List {
 			for range max(1, len(field.Names)) {
-				all = append(all, typeString(field.Type))
+				texts = append(texts, typeString(field.Type))
 			}
 		}
-		return all
+		return texts
 	}
+
 	text := "func(" + strings.Join(list(f.Params), ", ") + ")"
 	switch results := list(f.Results); len(results) {
 	case 0:

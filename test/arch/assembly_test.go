@@ -48,6 +48,7 @@ func TestFindForbiddenOpens(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if got := len(findForbiddenOpens(test.dir, parsed)); got != test.want {
 			t.Errorf("%s in %s: got %d violations, want %d", test.use, test.dir, got, test.want)
 		}

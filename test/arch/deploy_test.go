@@ -19,16 +19,17 @@ var (
 // the key, for example, the other one would store the backup in plaintext.
 func TestBackupSettings(t *testing.T) {
 	const dir = "../../deploy/"
-	read := func(names ...string) (all string) {
+	read := func(names ...string) (contents string) {
 		for _, name := range names {
 			text, err := os.ReadFile(dir + name)
 			if err != nil {
 				t.Fatal(err)
 			}
-			all += string(text)
+			contents += string(text)
 		}
-		return all
+		return contents
 	}
+
 	settings := settingLine.FindAllStringSubmatch(read("systemd/backup.env"), -1)
 	for name, text := range map[string]string{
 		"systemd":    read("systemd/kvd-backup.service", "systemd/kvd-backup-check.service"),

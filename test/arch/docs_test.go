@@ -95,6 +95,7 @@ func TestDocRules(t *testing.T) {
 			t.Errorf("%s: %q: complaints %q, want one of %q", c.path, c.line, got, c.want)
 		}
 	}
+
 	stale := &repository{pages: []page{
 		{"README.md", figuresHeading + "\n| put | 6 times |\n| get | 7 times |\n"},
 		{"docs/internals/benchmarks.md", "| put | 5 | 6 times |\n| get | 8 times |\n"},
@@ -102,6 +103,7 @@ func TestDocRules(t *testing.T) {
 	if got := stale.checkFigures(); len(got) != 1 || !strings.Contains(got[0], "7 times") {
 		t.Errorf("headline figures: complaints %q, want one of 7 times", got)
 	}
+
 	open := &repository{pages: []page{{"README.md", "```\numask 077\ncat a > my.key\n```\nLater:\n```\ncat a > all.crt\nmake --token > token\n```\n"}}}
 	if got := open.checkUmask(); len(got) != 1 || !strings.Contains(got[0], "make --token") {
 		t.Errorf("files with secrets: complaints %q, want one of a token", got)
@@ -118,7 +120,7 @@ type repository struct {
 
 // findMistakes returns everything that is wrong with a page.
 func (h *repository) findMistakes(p page) []string {
-	var all []string
+	var mistakes []string
 	code := false
 	for i, line := range strings.Split(p.text, "\n") {
 		fence := strings.HasPrefix(strings.TrimSpace(line), "```")
@@ -127,12 +129,12 @@ func (h *repository) findMistakes(p page) []string {
 			if (code || fence) && !r.appliesToCode {
 				continue
 			}
-			for _, wrong := range r.check(h, p, line) {
-				all = append(all, fmt.Sprintf("%s:%d: %s (%s)", p.path, i+1, wrong, r.reason))
+			for _, mistake := range r.check(h, p, line) {
+				mistakes = append(mistakes, fmt.Sprintf("%s:%d: %s (%s)", p.path, i+1, mistake, r.reason))
 			}
 		}
 	}
-	return all
+	return mistakes
 }
 
 func checkLength(_ *repository, _ page, line string) []string {
@@ -154,16 +156,16 @@ var newSecretFile = regexp.MustCompile(`--token >|> ?\S+\.key\b`)
 
 // checkUmask checks that code blocks set the umask before they write keys or tokens to files. Otherwise, other users of the
 // machine can read them.
-func (h *repository) checkUmask() (wrong []string) {
+func (h *repository) checkUmask() (mistakes []string) {
 	for _, p := range h.pages {
 		for i, block := range strings.Split(p.text, "```") {
-			if at := newSecretFile.FindStringIndex(block); i%2 == 1 && at != nil && !strings.Contains(block[:at[0]], "umask 077") {
-				line := block[strings.LastIndexByte(block[:at[0]], '\n')+1 : at[1]]
-				wrong = append(wrong, fmt.Sprintf("%s: other users can read the new file: %s", p.path, line))
+			if match := newSecretFile.FindStringIndex(block); i%2 == 1 && match != nil && !strings.Contains(block[:match[0]], "umask 077") {
+				line := block[strings.LastIndexByte(block[:match[0]], '\n')+1 : match[1]]
+				mistakes = append(mistakes, fmt.Sprintf("%s: other users can read the new file: %s", p.path, line))
 			}
 		}
 	}
-	return wrong
+	return mistakes
 }
 
 var datePattern = regexp.MustCompile(
@@ -194,7 +196,7 @@ func checkHashes(_ *repository, p page, line string) []string {
 
 var linkPattern = regexp.MustCompile(`\]\(([^)]+)\)`)
 
-func checkLinks(h *repository, p page, line string) (wrong []string) {
+func checkLinks(h *repository, p page, line string) (mistakes []string) {
 	for _, m := range linkPattern.FindAllStringSubmatch(line, -1) {
 		if strings.Contains(m[1], "://") {
 			continue
@@ -205,12 +207,12 @@ func checkLinks(h *repository, p page, line string) (wrong []string) {
 			file = path.Join(path.Dir(p.path), target)
 		}
 		if !h.files[file] {
-			wrong = append(wrong, "a link to "+file+", which does not exist")
+			mistakes = append(mistakes, "a link to "+file+", which does not exist")
 		} else if anchor != "" && !h.hasAnchor(file, anchor) {
-			wrong = append(wrong, "a link to "+file+"#"+anchor+", a heading that does not exist")
+			mistakes = append(mistakes, "a link to "+file+"#"+anchor+", a heading that does not exist")
 		}
 	}
-	return wrong
+	return mistakes
 }
 
 var headingPattern = regexp.MustCompile(`(?m)^#+ (.*)$`)
@@ -262,7 +264,7 @@ var externalNames = map[string]bool{
 
 // checkNames checks the names in backticks: tests, files, identifiers, flags and metrics. Other texts, and single words
 // in lower case, are not checked.
-func checkNames(h *repository, _ page, line string) (wrong []string) {
+func checkNames(h *repository, _ page, line string) (mistakes []string) {
 	for _, m := range codeSpanPattern.FindAllStringSubmatch(line, -1) {
 		s := m[1]
 		top, _, _ := strings.Cut(s, "/")
@@ -285,11 +287,12 @@ func checkNames(h *repository, _ page, line string) (wrong []string) {
 			ok = h.declaredNames[name] || h.files[name] || externalNames[name] ||
 				(small && !strings.Contains(name, ".")) || (fileName.MatchString(name) && h.literals[name])
 		}
+
 		if !ok {
-			wrong = append(wrong, "`"+name+"` does not exist")
+			mistakes = append(mistakes, "`"+name+"` does not exist")
 		}
 	}
-	return wrong
+	return mistakes
 }
 
 // troubleshooting is the page with tables that start with messages of kvd.
@@ -297,17 +300,17 @@ const troubleshooting = "docs/operations/troubleshooting.md"
 
 // checkMessages checks that kvd prints the messages in the first column of the tables in troubleshooting. It skips
 // texts without a space, because they may be names.
-func checkMessages(h *repository, p page, line string) (wrong []string) {
+func checkMessages(h *repository, p page, line string) (mistakes []string) {
 	row := tableCells(line)
 	if p.path != troubleshooting || len(row) == 0 {
 		return nil
 	}
 	for _, m := range codeSpanPattern.FindAllStringSubmatch(row[0], -1) {
 		if text := m[1]; strings.Contains(text, " ") && !h.hasMessage(text) {
-			wrong = append(wrong, "kvd does not print `"+text+"`")
+			mistakes = append(mistakes, "kvd does not print `"+text+"`")
 		}
 	}
-	return wrong
+	return mistakes
 }
 
 // hasMessage reports whether a string literal of the product contains a text.
@@ -337,7 +340,7 @@ func (h *repository) hasFile(name string) bool {
 const figuresHeading = "## Performance"
 
 // checkFigures checks that the README's figures are in docs/internals/benchmarks.md, in a row with the same first cell.
-func (h *repository) checkFigures() (wrong []string) {
+func (h *repository) checkFigures() (mistakes []string) {
 	rows := make(map[string][]string)
 	var section string
 	for _, p := range h.pages {
@@ -353,6 +356,7 @@ func (h *repository) checkFigures() (wrong []string) {
 			section, _, _ = strings.Cut(section, "\n## ")
 		}
 	}
+
 	n := 0
 	for _, line := range strings.Split(section, "\n") {
 		c := tableCells(line)
@@ -362,14 +366,14 @@ func (h *repository) checkFigures() (wrong []string) {
 		n++
 		for _, figure := range c[1:] {
 			if !slices.Contains(rows[c[0]], figure) {
-				wrong = append(wrong, fmt.Sprintf("README.md: %q of %q is not in that row of docs/internals/benchmarks.md", figure, c[0]))
+				mistakes = append(mistakes, fmt.Sprintf("README.md: %q of %q is not in that row of docs/internals/benchmarks.md", figure, c[0]))
 			}
 		}
 	}
 	if n == 0 {
-		wrong = append(wrong, "README.md has no figures under "+figuresHeading)
+		mistakes = append(mistakes, "README.md has no figures under "+figuresHeading)
 	}
-	return wrong
+	return mistakes
 }
 
 // tableCells returns the cells of a table row, or nil for other lines.
@@ -377,11 +381,11 @@ func tableCells(line string) []string {
 	if !strings.HasPrefix(line, "|") {
 		return nil
 	}
-	all := strings.Split(strings.Trim(line, "|"), "|")
-	for i := range all {
-		all[i] = strings.TrimSpace(all[i])
+	cells := strings.Split(strings.Trim(line, "|"), "|")
+	for i := range cells {
+		cells[i] = strings.TrimSpace(cells[i])
 	}
-	return all
+	return cells
 }
 
 // buildDirs has the directories that builds and runs create. Their files may disappear at any time.
@@ -445,6 +449,7 @@ func (h *repository) indexFile(f file) {
 		}
 		h.declaredNames[name] = true
 	}
+
 	ast.Inspect(f.ast, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.FuncDecl:

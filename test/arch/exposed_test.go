@@ -39,24 +39,26 @@ func loadReleasedPackages(t *testing.T) modulePackages {
 	if err != nil {
 		t.Fatalf("go list: %v", err)
 	}
+
 	exportFiles := map[string]string{}
 	for line := range strings.Lines(string(out)) {
 		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
 		exportFiles[path] = file
 	}
+
 	imports := importer.ForCompiler(fset, "gc", func(path string) (io.ReadCloser, error) { return os.Open(exportFiles[path]) })
-	all := modulePackages{}
+	packages := modulePackages{}
 	for path := range exportFiles {
 		dir, ok := strings.CutPrefix(path, modulePrefix)
 		if !ok {
 			continue
 		}
-		all[dir], err = imports.Import(path)
+		packages[dir], err = imports.Import(path)
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	return all
+	return packages
 }
 
 // exposedNames follows the types in the exported declarations of the released packages. It returns each type of this
@@ -76,19 +78,20 @@ func (m modulePackages) exposedNames() map[string]string {
 			formatType(object.Type(), visit)
 		}
 	}
-	all := map[string]string{}
+
+	exposed := map[string]string{}
 	for name := range reached {
 		if m.publicName(name) != nameOf(name) {
 			continue
 		}
-		maps.Copy(all, describeType(name, m.publicName))
+		maps.Copy(exposed, describeType(name, m.publicName))
 		for _, object := range exportedObjects(name.Pkg()) {
 			if _, ok := object.(*types.Const); ok && isImportable(name) && types.Identical(object.Type(), name.Type()) {
-				all[nameOf(object)] = nameOf(name)
+				exposed[nameOf(object)] = nameOf(name)
 			}
 		}
 	}
-	return all
+	return exposed
 }
 
 // incompatibility returns how a name that exposedNames has returned for a release differs today, or "". A type may move
@@ -152,13 +155,13 @@ func isImportable(name *types.TypeName) bool {
 	return name.Exported() && !slices.Contains(strings.Split(dirOf(name.Pkg()), "/"), "internal")
 }
 
-func exportedObjects(pkg *types.Package) (all []types.Object) {
+func exportedObjects(pkg *types.Package) (objects []types.Object) {
 	for _, name := range pkg.Scope().Names() {
 		if object := pkg.Scope().Lookup(name); object.Exported() {
-			all = append(all, object)
+			objects = append(objects, object)
 		}
 	}
-	return all
+	return objects
 }
 
 func dirOf(pkg *types.Package) string {
@@ -175,13 +178,13 @@ func nameOf[T types.Object](object T) string {
 // describeType returns a type and its exported members, including promoted ones, in the form of exportedNames.
 func describeType(name *types.TypeName, qualify func(*types.TypeName) string) map[string]string {
 	typ, prefix := name.Type(), nameOf(name)
-	all := map[string]string{}
-	var addFields func(of types.Type)
-	addFields = func(of types.Type) {
-		if pointer, ok := of.(*types.Pointer); ok {
-			of = pointer.Elem()
+	members := map[string]string{}
+	var addFields func(owner types.Type)
+	addFields = func(owner types.Type) {
+		if pointer, ok := owner.(*types.Pointer); ok {
+			owner = pointer.Elem()
 		}
-		fields, ok := of.Underlying().(*types.Struct)
+		fields, ok := owner.Underlying().(*types.Struct)
 		if !ok {
 			return
 		}
@@ -190,44 +193,47 @@ func describeType(name *types.TypeName, qualify func(*types.TypeName) string) ma
 				continue
 			}
 			if field.Exported() {
-				all[prefix+"."+field.Name()] = formatType(field.Type(), qualify)
+				members[prefix+"."+field.Name()] = formatType(field.Type(), qualify)
 			}
 			if field.Embedded() {
 				addFields(field.Type())
 			}
 		}
 	}
+
 	switch underlying := typ.Underlying().(type) {
 	case *types.Struct:
-		all[prefix] = "struct"
+		members[prefix] = "struct"
 		addFields(typ)
 	case *types.Interface:
-		all[prefix] = "interface"
+		members[prefix] = "interface"
 	default:
-		all[prefix] = formatType(underlying, qualify)
+		members[prefix] = formatType(underlying, qualify)
 	}
+
 	addMethods := func(receiver types.Type, star string) {
 		for method := range types.NewMethodSet(receiver).Methods() {
 			if m := method.Obj(); m.Exported() && !vtMethod.MatchString(m.Name()) {
-				all[prefix+"."+m.Name()] = star + formatType(m.Type(), qualify)
+				members[prefix+"."+m.Name()] = star + formatType(m.Type(), qualify)
 			}
 		}
 	}
 	addMethods(types.NewPointer(typ), "*")
 	addMethods(typ, "")
-	return all
+	return members
 }
 
 // formatType returns a type as text, without the names of parameters. It calls qualify for each named type in it.
 func formatType(typ types.Type, qualify func(*types.TypeName) string) string {
-	list := func(n int, at func(int) types.Type) string {
-		var all []string
+	list := func(n int, typeAt func(int) types.Type) string {
+		var texts []string
 		for i := range n {
-			all = append(all, formatType(at(i), qualify))
+			texts = append(texts, formatType(typeAt(i), qualify))
 		}
-		return strings.Join(all, ", ")
+		return strings.Join(texts, ", ")
 	}
 	tuple := func(t *types.Tuple) string { return list(t.Len(), func(i int) types.Type { return t.At(i).Type() }) }
+
 	switch typ := typ.(type) {
 	case *types.Alias:
 		return qualify(typ.Obj())
@@ -262,6 +268,7 @@ type Step string
 func (Step) Last() bool
 const StepFirst Step = "first"
 type Unreachable struct { Field int }`
+
 	load := func(shard string) modulePackages {
 		return typeCheck(t, [][2]string{
 			{"shard/moved", "type Step string; func (Step) Last() bool"},
@@ -270,6 +277,7 @@ type Unreachable struct { Field int }`
 			{"server", `import "` + modulePrefix + `shard"; func Open() map[string]shard.Config`},
 		})
 	}
+
 	names := load(released).exposedNames()
 	for _, c := range []struct{ old, changed, want string }{
 		{"Election int", "Election int; Added int", ""},
@@ -299,20 +307,20 @@ type Unreachable struct { Field int }`
 // typeCheck returns the packages for pairs of a directory and its declarations. Each may import earlier ones.
 func typeCheck(t *testing.T, sources [][2]string) modulePackages {
 	t.Helper()
-	all := modulePackages{}
+	packages := modulePackages{}
 	for _, source := range sources {
 		dir := source[0]
 		f, err := parser.ParseFile(fset, dir, "package "+path.Base(dir)+";"+source[1], parser.SkipObjectResolution)
 		if err != nil {
 			t.Fatal(err)
 		}
-		config := types.Config{Importer: all, IgnoreFuncBodies: true}
-		all[dir], err = config.Check(modulePrefix+dir, fset, []*ast.File{f}, nil)
+		config := types.Config{Importer: packages, IgnoreFuncBodies: true}
+		packages[dir], err = config.Check(modulePrefix+dir, fset, []*ast.File{f}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	return all
+	return packages
 }
 
 // Import implements types.Importer.

@@ -99,6 +99,7 @@ func TestPermissionsCannotBeForged(t *testing.T) {
 			}
 		}
 	}
+
 	if found != len(sealed) {
 		t.Errorf("found %d of the types %v, want all", found, sealed)
 	}

@@ -48,7 +48,7 @@ func f() {
 }
 
 // badLogKeys returns the literal keys in a file's logging calls that break the conventions.
-func badLogKeys(f *ast.File) (bad []string) {
+func badLogKeys(f *ast.File) (keys []string) {
 	for n := range ast.Preorder(f) {
 		call, ok := n.(*ast.CallExpr)
 		if !ok {
@@ -62,17 +62,18 @@ func badLogKeys(f *ast.File) (bad []string) {
 		if !ok {
 			continue
 		}
+
 		for i := first; i+1 < len(call.Args); i += 2 {
 			key := textOf(call.Args[i])
 			if key == "" || key == "error" {
 				continue
 			}
 			if !snakeCase.MatchString(key) || slices.Contains(forbiddenLogKeys, key) || isIdentNamed(call.Args[i+1], "err") {
-				bad = append(bad, key)
+				keys = append(keys, key)
 			}
 		}
 	}
-	return bad
+	return keys
 }
 
 func isIdentNamed(e ast.Expr, name string) bool {

@@ -92,6 +92,7 @@ func (h *repository) productTexts(t *testing.T) (texts []page) {
 			texts = append(texts, page{f.path, text})
 		}
 	}
+
 	for name := range h.files {
 		if !isUnderAny(name, "deploy", "scripts", "Makefile", "server/gateway/web/ui", "server/gateway/web/openapi.yaml") {
 			continue
@@ -130,18 +131,20 @@ func stringsOf(f *ast.File) (texts []string) {
 // manualLinkPattern matches docs/PAGE.md, docs/PAGE.md#anchor, and 'Heading' in docs/PAGE.md.
 var manualLinkPattern = regexp.MustCompile(`(?:['"]([A-Z][^'"\n]*)['"]\s+in\s+)?(docs/[\w/-]+\.md)(#[\w-]+)?`)
 
-func (h *repository) brokenManualLinks(text string) (wrong []string) {
+func (h *repository) brokenManualLinks(text string) (mistakes []string) {
 	if !strings.Contains(text, "docs/") {
 		return nil
 	}
 	for _, m := range manualLinkPattern.FindAllStringSubmatch(text, -1) {
-		heading, file, anchor := m[1], m[2], m[3]
+		heading := m[1]
+		file := m[2]
+		anchor := m[3]
 		if heading != "" {
 			anchor = "#" + anchorOf(heading)
 		}
-		wrong = append(wrong, checkLinks(h, page{}, "]("+file+anchor+")")...)
+		mistakes = append(mistakes, checkLinks(h, page{}, "]("+file+anchor+")")...)
 	}
-	return wrong
+	return mistakes
 }
 
 // TestLinksToManual: help texts, errors, alerts, the dashboard and comments refer to pages and sections that exist.
@@ -156,9 +159,10 @@ func TestLinksToManual(t *testing.T) {
 			texts = append(texts, page{f.path, comment.Text()})
 		}
 	}
+
 	for _, p := range texts {
-		for _, wrong := range h.brokenManualLinks(p.text) {
-			t.Errorf("%s: %s", p.path, wrong)
+		for _, mistake := range h.brokenManualLinks(p.text) {
+			t.Errorf("%s: %s", p.path, mistake)
 		}
 	}
 }

@@ -57,6 +57,7 @@ func mapRanges(dir string, files []*ast.File) []token.Position {
 	info := types.Info{Types: map[ast.Expr]types.TypeAndValue{}}
 	cfg := types.Config{Importer: noImports{}, Error: func(error) {}}
 	_, _ = cfg.Check(dir, fset, files, &info) // imported types stay unknown
+
 	var found []token.Position
 	for _, f := range files {
 		excused := map[int]bool{}
@@ -68,6 +69,7 @@ func mapRanges(dir string, files []*ast.File) []token.Position {
 				}
 			}
 		}
+
 		ast.Inspect(f, func(n ast.Node) bool {
 			r, ok := n.(*ast.RangeStmt)
 			if !ok {

@@ -18,25 +18,26 @@ var (
 
 // metricsAndPages returns the names of all metrics, and the patterns of the nodes' HTTP pages for operators.
 func metricsAndPages(files []file) map[string]string {
-	all := map[string]string{}
+	names := map[string]string{}
 	for _, f := range files {
 		// Samples and the client read the nodes' metrics, and define none.
 		if f.isTest || isUnder(f.dir, "test") || isUnder(f.dir, "client") || isUnder(f.dir, "server/samples") {
 			continue
 		}
+
 		ast.Inspect(f.ast, func(n ast.Node) bool {
 			if lit, ok := n.(*ast.BasicLit); ok {
 				switch text := textOf(lit); {
 				case metricName.MatchString(text):
-					all[text] = "metric"
+					names[text] = "metric"
 				case f.dir == "server" && httpPage.MatchString(text):
-					all[text] = "page"
+					names[text] = "page"
 				}
 			}
 			return true
 		})
 	}
-	return all
+	return names
 }
 
 // describedAPI returns the calls, parameters and JSON fields in the description of the HTTP API.
@@ -53,12 +54,13 @@ func describedAPI(t *testing.T, file string) map[string]string {
 	if err := yaml.Unmarshal(text, &api); err != nil {
 		t.Fatal(err)
 	}
-	all := map[string]string{}
+
+	names := map[string]string{}
 	for route, methods := range api.Paths {
 		for method, operation := range methods {
 			call := strings.ToUpper(method) + " /v1" + route
 			if method != "parameters" {
-				all[call] = "call"
+				names[call] = "call"
 			}
 			operation, _ := operation.(map[string]any)
 			parameters, _ := operation["parameters"].([]any)
@@ -68,32 +70,33 @@ func describedAPI(t *testing.T, file string) map[string]string {
 				if ref, isRef := p["$ref"].(string); !ok && isRef {
 					name = path.Base(ref) // a shared parameter has the same name as its definition
 				}
-				all[call+" ?"+name] = "parameter"
+				names[call+" ?"+name] = "parameter"
 			}
 		}
 	}
+
 	for name, schema := range api.Components.Schemas {
-		addFields(all, name, schema)
+		addFields(names, name, schema)
 	}
-	return all
+	return names
 }
 
 // addFields adds the fields of a schema, and of the schemas within it.
-func addFields(all map[string]string, at string, schema any) {
+func addFields(names map[string]string, prefix string, schema any) {
 	switch schema := schema.(type) {
 	case []any:
 		for _, part := range schema {
-			addFields(all, at, part)
+			addFields(names, prefix, part)
 		}
 	case map[string]any:
 		for key, part := range schema {
 			if key != "properties" {
-				addFields(all, at, part)
+				addFields(names, prefix, part)
 				continue
 			}
 			for name, field := range part.(map[string]any) {
-				all[at+"."+name] = "field"
-				addFields(all, at+"."+name, field)
+				names[prefix+"."+name] = "field"
+				addFields(names, prefix+"."+name, field)
 			}
 		}
 	}
