@@ -20,6 +20,7 @@ func TestJoinNeedsApproval(t *testing.T) {
 		if _, err := n1.SetPolicy(t.Context(), func(p *kvdpb.Policy) { p.AskToJoin = true }, false); err != nil {
 			t.Fatal(err)
 		}
+
 		c.addNode("n4")
 		c.start("n4")
 		n4 := c.nodes["n4"]
@@ -29,6 +30,7 @@ func TestJoinNeedsApproval(t *testing.T) {
 			}
 			return nil
 		})
+
 		if _, err := n1.SetDesiredState(t.Context(), []string{"n4"}, kvdpb.Wish_STATE_UNSPECIFIED, false); err != nil {
 			t.Fatal(err)
 		}

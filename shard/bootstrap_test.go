@@ -16,24 +16,25 @@ func founder(node string, incarnation uint64) meta.Founder {
 	return meta.Founder{Node: node, Incarnation: incarnation, FeatureLevel: FeatureLevel}
 }
 
-// TestDecideBootstrap checks what a new node does for each kind of answer.
+// TestDecideBootstrap checks what a new node does for each kind of response.
 func TestDecideBootstrap(t *testing.T) {
 	layout := meta.BootstrapPlan{Members: []string{"n1", "n2", "n3"}, Shards: 4, Replicas: 3}
 	fresh := func(node string, incarnation uint64) nodeResponse {
 		return nodeResponse{Founder: founder(node, incarnation), outsideCluster: true, plan: layout}
 	}
-	silent := func(node string) nodeResponse {
+	unreachable := func(node string) nodeResponse {
 		return nodeResponse{Founder: meta.Founder{Node: node}, unreachableReason: node + " (refused)"}
 	}
 	member := func(node, cluster string) nodeResponse {
 		return nodeResponse{Founder: founder(node, 9), clusterID: cluster}
 	}
-	founding := func(node string, with ...meta.Founder) nodeResponse {
-		return nodeResponse{Founder: founder(node, 9), founders: with, plan: layout}
+	founding := func(node string, founders ...meta.Founder) nodeResponse {
+		return nodeResponse{Founder: founder(node, 9), founders: founders, plan: layout}
 	}
 	released := func(node string) nodeResponse {
 		return nodeResponse{Founder: meta.Founder{Node: node, Incarnation: 9}, isFirstRelease: true}
 	}
+
 	other := fresh("n3", 3)
 	other.plan.Shards = 8
 	joiner := fresh("n4", 4)
@@ -42,42 +43,43 @@ func TestDecideBootstrap(t *testing.T) {
 	changed := fresh("n1", 1)
 	changed.plan.Replicas = 1
 	note := []meta.Founder{founder("n1", 1), founder("n2", 2), founder("n3", 3)}
+
 	for _, tc := range []struct {
 		name    string
 		self    nodeResponse
 		others  []nodeResponse
 		do      bootstrapAction
 		cluster string // cluster to join
-		why     string // why it waits
+		reason  string // why it waits
 	}{
 		{"all are new", fresh("n1", 1), []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionProposeFounding, "", ""},
 		{"another begins", fresh("n2", 2), []nodeResponse{fresh("n1", 1), fresh("n3", 3)}, actionWait, "", "n1 is about to"},
-		{"one is silent", fresh("n1", 1), []nodeResponse{fresh("n2", 2), silent("n3")}, actionWait, "", "n3 (refused)"},
+		{"one is silent", fresh("n1", 1), []nodeResponse{fresh("n2", 2), unreachable("n3")}, actionWait, "", "n3 (refused)"},
 		{"another process has the name", fresh("n1", 1),
-			[]nodeResponse{silent("n2"), {nameTakenReason: "node n1 is already running at a:1"}}, actionWait, "", "a different --name"},
-		{"a cluster exists", fresh("n1", 1), []nodeResponse{silent("n2"), member("n3", "ours")}, actionJoinCluster, "ours", ""},
+			[]nodeResponse{unreachable("n2"), {nameTakenReason: "node n1 is already running at a:1"}}, actionWait, "", "a different --name"},
+		{"a cluster exists", fresh("n1", 1), []nodeResponse{unreachable("n2"), member("n3", "ours")}, actionJoinCluster, "ours", ""},
 		{"two clusters exist", fresh("n1", 1), []nodeResponse{member("n2", "a"), member("n3", "b")}, actionWait, "", "different clusters"},
-		{"one has begun", fresh("n1", 1), []nodeResponse{silent("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
-		{"one has begun, and the flags have changed", changed, []nodeResponse{silent("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
+		{"one has begun", fresh("n1", 1), []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
+		{"one has begun, and the flags have changed", changed, []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
 		{"one has begun without this disk", fresh("n1", 7), []nodeResponse{fresh("n2", 2), founding("n3", note...)}, actionWait, "", "different data directory"},
 		{"one was started for another layout", fresh("n1", 1), []nodeResponse{fresh("n2", 2), other}, actionWait, "", "8 shards"},
 		{"the first is of the first release", fresh("n2", 2), []nodeResponse{released("n1"), fresh("n3", 3)}, actionProposeFounding, "", ""},
 		{"only the others may found", joiner, []nodeResponse{fresh("n1", 1), fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "could join"},
-		{"removed, and nobody answers", removed, []nodeResponse{silent("n2"), silent("n3")}, actionWait, "", "n2 (refused)"},
+		{"removed, and nobody answers", removed, []nodeResponse{unreachable("n2"), unreachable("n3")}, actionWait, "", "n2 (refused)"},
 		{"removed, and the others are new", removed, []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "its cluster"},
 	} {
 		got := decideBootstrap(tc.self, tc.others)
 		if got.action == actionFoundCluster && !got.plan.Equal(layout) {
 			t.Errorf("%s: it founds by %s", tc.name, got.plan)
 		}
-		if got.action != tc.do || got.clusterID != tc.cluster || (got.reason != "") != (tc.do == actionWait) || !strings.Contains(got.reason, tc.why) {
+		if got.action != tc.do || got.clusterID != tc.cluster || (got.reason != "") != (tc.do == actionWait) || !strings.Contains(got.reason, tc.reason) {
 			t.Errorf("%s: %+v", tc.name, got)
 		}
 	}
 }
 
-// TestFoundingTakesTwoRounds: one round is not enough, because its answers are from different moments. In between a node may
-// have founded a cluster, and another may have lost its disk.
+// TestFoundingTakesTwoRounds: one round is not enough, because its responses are from different points in time. In
+// between, a node may have bootstrapped a cluster, and another may have lost its disk.
 func TestFoundingTakesTwoRounds(t *testing.T) {
 	layout := meta.BootstrapPlan{Members: []string{"n1", "n2"}, Shards: 4, Replicas: 2}
 	n1 := nodeResponse{Founder: founder("n1", 1), outsideCluster: true, plan: layout}
@@ -94,8 +96,8 @@ func TestFoundingTakesTwoRounds(t *testing.T) {
 	}
 }
 
-// firstStart is a model of nodes that found a cluster while they start, stop and lose their disks.
-// Requests take time, so the answers of a round are from different moments.
+// firstStart is a model of nodes that bootstrap a cluster while they start, stop and lose their disks. Requests take time,
+// so the responses of a round are from different points in time.
 type firstStart struct {
 	random          *rand.Rand
 	nodes           []*modelNode
@@ -106,15 +108,15 @@ type firstStart struct {
 
 type modelNode struct {
 	name           string
-	up             bool
+	running        bool
 	incarnation    uint64
 	storedFounders []meta.Founder
 	cluster        int // the cluster whose map it has; 0: none
 	outside        bool
-	askProbability float64 // how often it asks
+	askProbability float64 // how often it queries another node
 
 	search    bootstrapSearch
-	responses []nodeResponse // answers of the current round
+	responses []nodeResponse // collected in the current round
 }
 
 func newFirstStart(random *rand.Rand, nodes int) *firstStart {
@@ -137,8 +139,8 @@ func (m *firstStart) wipe(n *modelNode) {
 
 func (m *firstStart) responseOf(n *modelNode) nodeResponse {
 	var layout meta.BootstrapPlan
-	for _, one := range m.nodes {
-		layout.Members = append(layout.Members, one.name)
+	for _, node := range m.nodes {
+		layout.Members = append(layout.Members, node.name)
 	}
 	a := nodeResponse{Founder: founder(n.name, n.incarnation), founders: n.storedFounders, outsideCluster: n.outside, plan: layout}
 	if n.cluster > 0 {
@@ -147,18 +149,19 @@ func (m *firstStart) responseOf(n *modelNode) nodeResponse {
 	return a
 }
 
-// askNextNode makes a node without a cluster ask the next node. After the last one, it acts on the answers of the round.
+// askNextNode makes a node without a cluster query the next node. After the last one, it acts on the round's responses.
 func (m *firstStart) askNextNode(n *modelNode) {
 	others := slices.DeleteFunc(slices.Clone(m.nodes), func(o *modelNode) bool { return o == n })
 	o := others[len(n.responses)]
 	a := nodeResponse{Founder: meta.Founder{Node: o.name}, unreachableReason: o.name}
-	if o.up {
+	if o.running {
 		a = m.responseOf(o)
 	}
 	n.responses = append(n.responses, a)
 	if len(n.responses) < len(others) {
 		return
 	}
+
 	next := n.search.decideAfterRound(m.responseOf(n), n.responses)
 	n.responses = nil
 	switch next.action {
@@ -177,8 +180,8 @@ func (m *firstStart) askNextNode(n *modelNode) {
 
 // countWithMap returns the number of running nodes that have the map of a cluster.
 func (m *firstStart) countWithMap(cluster int) (n int) {
-	for _, one := range m.nodes {
-		if one.up && one.cluster == cluster {
+	for _, node := range m.nodes {
+		if node.running && node.cluster == cluster {
 			n++
 		}
 	}
@@ -193,10 +196,11 @@ func (m *firstStart) allInCluster() bool { return m.countWithMap(0) == 0 }
 func (m *firstStart) elect() error {
 	var founders []*modelNode
 	for _, n := range m.nodes {
-		if n.up && !n.outside && n.cluster == 0 {
+		if n.running && !n.outside && n.cluster == 0 {
 			founders = append(founders, n)
 		}
 	}
+
 	quorum := len(m.nodes)/2 + 1
 	for cluster := range m.clusters {
 		if have := m.countWithMap(cluster + 1); have > 0 && have+len(founders) >= quorum {
@@ -209,12 +213,14 @@ func (m *firstStart) elect() error {
 	if len(founders) < quorum {
 		return nil
 	}
+
 	m.clusters++
 	m.random.Shuffle(len(founders), func(i, j int) { founders[i], founders[j] = founders[j], founders[i] })
 	for _, n := range founders[:quorum] {
 		n.cluster = m.clusters
 		m.logEvent("%s has the map of cluster %d", n.name, m.clusters)
 	}
+
 	for _, n := range m.nodes {
 		if n.cluster > 0 && n.cluster < m.clusters {
 			return fmt.Errorf("cluster %d was founded beside the data of cluster %d", m.clusters, n.cluster)
@@ -228,23 +234,23 @@ func (m *firstStart) changeRandomNode(faults bool) error {
 	n := m.nodes[m.random.IntN(len(m.nodes))]
 	switch c := m.random.Float64(); {
 	case faults && c < .15:
-		n.up = !n.up
-		if n.up {
+		n.running = !n.running
+		if n.running {
 			n.search, n.responses = bootstrapSearch{}, nil
 		}
-		m.logEvent("%s up: %t", n.name, n.up)
+		m.logEvent("%s up: %t", n.name, n.running)
 	case faults && c < .18:
 		m.wipe(n)
 		m.logEvent("%s is empty, incarnation %d", n.name, n.incarnation)
 	case c < .21:
 		return m.elect()
-	case n.up && n.outside && m.random.Float64() < n.askProbability:
+	case n.running && n.outside && m.random.Float64() < n.askProbability:
 		m.askNextNode(n)
 	}
 	return nil
 }
 
-// TestFirstStart: whatever happens to the nodes of a new cluster, they never create a second cluster beside the data of
+// TestFirstStart: whatever happens to the nodes of a new cluster, they never create a second cluster alongside the data of
 // the first. Once all nodes have been up for long, they are in one cluster, unless a majority has lost its disks.
 func TestFirstStart(t *testing.T) {
 	random := rand.New(rand.NewPCG(seeded.Seed(t), 1))
@@ -256,20 +262,23 @@ func TestFirstStart(t *testing.T) {
 				t.Fatalf("%v:\n%s", err, strings.Join(m.eventLog, "\n"))
 			}
 		}
+
 		for _, n := range m.nodes {
-			n.up = true
+			n.running = true
 		}
 		for step := 0; step < 2000*len(m.nodes) && !m.allInCluster(); step++ {
 			if err := m.changeRandomNode(false); err != nil {
 				t.Fatalf("%v:\n%s", err, strings.Join(m.eventLog, "\n"))
 			}
 		}
+
 		if m.clusters > 0 {
 			founded++
 		}
 		if m.allInCluster() {
 			continue
 		}
+
 		outside := 0
 		for _, n := range m.nodes {
 			if n.outside {

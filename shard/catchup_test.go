@@ -19,7 +19,9 @@ func duringHeavyWrites(t *testing.T, bound int64, f func(c *cluster, net *memnet
 	installed := new(atomic.Int64)
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.configure = func(cfg *Config) {
-			cfg.WallClock, cfg.Replicas, cfg.MemtableBytes = virtualWallClock, 3, 256<<10
+			cfg.WallClock = virtualWallClock
+			cfg.Replicas = 3
+			cfg.MemtableBytes = 256 << 10
 			cfg.Retention = Retention{
 				LogBytes:      64 << 10,
 				LogEntries:    64,
@@ -34,6 +36,7 @@ func duringHeavyWrites(t *testing.T, bound int64, f func(c *cluster, net *memnet
 		c.useFeatureLevel0() // otherwise the cluster map would undo the changes of the test
 		c.start()
 		c.awaitReady()
+
 		value := make([]byte, 32<<10)
 		keys := 500 // 16 MiB of current data, and 16 MiB of history
 		if testing.Short() {
@@ -42,6 +45,7 @@ func duringHeavyWrites(t *testing.T, bound int64, f func(c *cluster, net *memnet
 		for i := range 2 * keys {
 			c.put(1, c.keyInShard(1, i%keys), value)
 		}
+
 		net.SetLatency("n1", "n4", 20*time.Millisecond)
 		net.SetLatency("n4", "n1", 20*time.Millisecond)
 		var leader *Replica
@@ -52,6 +56,7 @@ func duringHeavyWrites(t *testing.T, bound int64, f func(c *cluster, net *memnet
 			}
 			return nil
 		})
+
 		ctx, cancel := context.WithCancel(t.Context())
 		var writing sync.WaitGroup
 		writing.Go(func() {
@@ -80,8 +85,8 @@ func logBytes(t *testing.T, r *Replica) int64 {
 // checkAlmostCaughtUp returns nil once a replica has all but the last entries.
 func (c *cluster) checkAlmostCaughtUp(r *Replica) func() error {
 	return func() error {
-		if at, of := r.Store().AppliedIndex(), c.leader(1).Store().AppliedIndex(); at+20 < of {
-			return fmt.Errorf("%s is at %d of %d", r.Member().Node, at, of)
+		if applied, leaderApplied := r.Store().AppliedIndex(), c.leader(1).Store().AppliedIndex(); applied+20 < leaderApplied {
+			return fmt.Errorf("%s is at %d of %d", r.Member().Node, applied, leaderApplied)
 		}
 		return nil
 	}
@@ -102,10 +107,11 @@ func TestLearnerUnderLoad(t *testing.T) {
 		if n := installed.Load(); n > 2 {
 			t.Errorf("%d snapshots", n)
 		}
+
 		stop()
 		time.Sleep(12 * time.Second)
-		if has := logBytes(t, c.leader(1)); has > maxUnneededLogBytes {
-			t.Errorf("the log still has %d KiB", has>>10)
+		if size := logBytes(t, c.leader(1)); size > maxUnneededLogBytes {
+			t.Errorf("the log still has %d KiB", size>>10)
 		}
 	})
 }
@@ -116,17 +122,19 @@ func TestNoLogKeptForLostFollower(t *testing.T) {
 		n4 := c.openReplica("n4", 57)
 		c.changeMember((*consensus.Leadership).AddLearner, "n4", 57)
 		time.Sleep(time.Second)
-		if has := logBytes(t, c.leader(1)); has < maxUnneededLogBytes {
-			t.Errorf("the log has %d KiB while the follower gets a snapshot", has>>10)
+		if size := logBytes(t, c.leader(1)); size < maxUnneededLogBytes {
+			t.Errorf("the log has %d KiB while the follower gets a snapshot", size>>10)
 		}
+
 		net.Partition([]string{"n4"}, c.otherNodes("n4"))
 		if testing.Short() {
 			stop() // the log is already long enough to show whether it is cut
 		}
 		time.Sleep(12 * time.Second)
-		if has := logBytes(t, c.leader(1)); has > maxUnneededLogBytes {
-			t.Errorf("the log has %d KiB for a follower that is gone", has>>10)
+		if size := logBytes(t, c.leader(1)); size > maxUnneededLogBytes {
+			t.Errorf("the log has %d KiB for a follower that is gone", size>>10)
 		}
+
 		stop()
 		net.Heal()
 		c.waitUntil(time.Minute, c.checkAlmostCaughtUp(n4))

@@ -29,27 +29,28 @@ func TestClosedRevisionOutlivesTheLeader(t *testing.T) {
 		key := c.keyInShard(1, 0)
 		c.put(1, key, []byte("before"))
 		old := c.leader(1)
-		at, err := old.CloseRevision(t.Context(), c.nodes[old.Member().Node].Clock().Now()+revision.FromDuration(3*time.Second), nil)
+		closedRev, err := old.CloseRevision(t.Context(), c.nodes[old.Member().Node].Clock().Now()+revision.FromDuration(3*time.Second), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		// The next leader only has it from the log.
 		c.crashMachine(net, old.Member().Node)
 		c.awaitNewLeader(1, old.Member().Node)
-		if rev := c.put(1, key, []byte("next leader")).Revision; rev <= at {
-			t.Errorf("written by the next leader at %d, pinned at %d", rev, at)
+		if rev := c.put(1, key, []byte("next leader")).Revision; rev <= closedRev {
+			t.Errorf("written by the next leader at %d, pinned at %d", rev, closedRev)
 		}
-		if v, ok, err := c.leader(1).Store().Get(t.Context(), key, at); err != nil || !ok || string(v.Value) != "before" {
-			t.Errorf("at %d: %q, %v, %v", at, v.Value, ok, err)
+		if v, ok, err := c.leader(1).Store().Get(t.Context(), key, closedRev); err != nil || !ok || string(v.Value) != "before" {
+			t.Errorf("at %d: %q, %v, %v", closedRev, v.Value, ok, err)
 		}
 
 		r := c.leader(1)
-		at, err = r.CloseRevision(t.Context(), c.nodes[r.Member().Node].Clock().Now()+revision.FromDuration(3*time.Second), nil)
+		closedRev, err = r.CloseRevision(t.Context(), c.nodes[r.Member().Node].Clock().Now()+revision.FromDuration(3*time.Second), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if rev := c.put(1, key, []byte("same leader")).Revision; rev <= at {
-			t.Errorf("written at %d, pinned at %d", rev, at)
+		if rev := c.put(1, key, []byte("same leader")).Revision; rev <= closedRev {
+			t.Errorf("written at %d, pinned at %d", rev, closedRev)
 		}
 	})
 }
@@ -60,9 +61,10 @@ func TestIdleShardWritesNothing(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
+
 		r := c.leader(1)
 		before := r.Group().Status().LastIndex
-		for range 100 { // in a second
+		for range 100 { // takes one second
 			if _, err := r.CloseRevision(t.Context(), 0, nil); err != nil {
 				t.Fatal(err)
 			}
@@ -71,6 +73,7 @@ func TestIdleShardWritesNothing(t *testing.T) {
 		if n := r.Group().Status().LastIndex - before; n > 3 {
 			t.Errorf("%d entries for the pins of a second", n)
 		}
+
 		before = r.Group().Status().LastIndex
 		time.Sleep(time.Minute)
 		if n := r.Group().Status().LastIndex - before; n != 0 {
@@ -87,16 +90,18 @@ func TestClosedRevisionReadsRepeat(t *testing.T) {
 		disks := c.useTestDisks()
 		c.start()
 		c.awaitReady()
+
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		var mu sync.Mutex
 		type pinned struct {
-			at  uint64
+			rev uint64
 			key string // empty: all keys
 		}
 		read := make(map[pinned]string)
+
 		for i := range 3 {
-			all.Go(func() { // writers
+			wg.Go(func() { // writers
 				for n := 0; ctx.Err() == nil; n++ {
 					for _, name := range c.names {
 						r, _ := c.nodes[name].Replica(1)
@@ -108,28 +113,31 @@ func TestClosedRevisionReadsRepeat(t *testing.T) {
 				}
 			})
 		}
+
 		for _, name := range c.names {
-			all.Go(func() { // a reader at each node
+			wg.Go(func() { // a reader at each node
 				r, _ := c.nodes[name].Replica(1)
 				for n := 0; ctx.Err() == nil; n++ {
 					var key []byte
-					var what []conflict.Access
+					var accesses []conflict.Access
 					if n%2 == 1 { // it only waits for entries that may write its key
 						key = c.keyInShard(1, n/2%3)
-						what = []conflict.Access{conflict.Key(key, false)}
+						accesses = []conflict.Access{conflict.Key(key, false)}
 					}
+
 					ctx, cancel := context.WithTimeout(ctx, time.Second)
-					at, err := r.CloseRevision(ctx, 0, what)
+					closedRev, err := r.CloseRevision(ctx, 0, accesses)
 					cancel()
 					if err == nil {
 						mu.Lock()
-						read[pinned{at, string(key)}] = versionsAt(t, r, at, key)
+						read[pinned{closedRev, string(key)}] = versionsAt(t, r, closedRev, key)
 						mu.Unlock()
 					}
 					time.Sleep(20 * time.Millisecond)
 				}
 			})
 		}
+
 		for _, fault := range append(random.Perm(4), random.Perm(4)...) {
 			time.Sleep(time.Duration(random.IntN(2000)) * time.Millisecond)
 			victim := c.names[random.IntN(len(c.names))]
@@ -152,17 +160,19 @@ func TestClosedRevisionReadsRepeat(t *testing.T) {
 			net.Heal()
 			disks[victim].SetSyncDelay(0)
 		}
+
 		cancel()
-		all.Wait()
+		wg.Wait()
 		c.put(1, c.keyInShard(1, 0), []byte("end"))
 		var r *Replica
 		c.waitUntil(20*time.Second, func() error { // the leadership may still move, because a disk was slow
 			r = c.leader(1)
 			return r.Linearize(t.Context())
 		})
+
 		for p, want := range read {
-			if got := versionsAt(t, r, p.at, []byte(p.key)); got != want {
-				t.Errorf("at %d: %q, and then %q", p.at, want, got)
+			if got := versionsAt(t, r, p.rev, []byte(p.key)); got != want {
+				t.Errorf("at %d: %q, and then %q", p.rev, want, got)
 			}
 		}
 		t.Logf("%d pins", len(read))
@@ -170,20 +180,20 @@ func TestClosedRevisionReadsRepeat(t *testing.T) {
 }
 
 // versionsAt returns what a replica has of a key at a revision; nil: of all keys.
-func versionsAt(t *testing.T, r *Replica, at uint64, key []byte) string {
+func versionsAt(t *testing.T, r *Replica, rev uint64, key []byte) string {
 	t.Helper()
-	page, err := r.Store().Range(context.Background(), store.RangeOptions{Revision: at})
+	page, err := r.Store().Range(context.Background(), store.RangeOptions{Revision: rev})
 	if err != nil {
 		t.Error(err)
 		return ""
 	}
-	var all strings.Builder
+	var out strings.Builder
 	for _, v := range page.Versions {
 		if len(key) == 0 || bytes.Equal(v.Key, key) {
-			fmt.Fprintf(&all, "%s=%s@%d ", v.Key, v.Value, v.ModRevision)
+			fmt.Fprintf(&out, "%s=%s@%d ", v.Key, v.Value, v.ModRevision)
 		}
 	}
-	return all.String()
+	return out.String()
 }
 
 // TestWritesWaitForClientLatches: writes to keys that a reader has latched wait, but not for ever, and in the order of their
@@ -192,23 +202,28 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()
+
 		const most = 50 * time.Millisecond
-		r, key, other := c.leader(1), c.keyInShard(1, 0), c.keyInShard(1, 1)
+		r := c.leader(1)
+		key := c.keyInShard(1, 0)
+		other := c.keyInShard(1, 1)
 		began := time.Now()
 		var mu sync.Mutex // guards the map took
 		took := make(map[string]time.Duration)
-		var all sync.WaitGroup
-		later := func(after time.Duration, what string, f func() error) {
-			all.Go(func() {
+		var wg sync.WaitGroup
+
+		later := func(after time.Duration, name string, f func() error) {
+			wg.Go(func() {
 				time.Sleep(after)
 				if err := f(); err != nil {
 					t.Error(err)
 				}
 				mu.Lock()
 				defer mu.Unlock()
-				took[what] = time.Since(began)
+				took[name] = time.Since(began)
 			})
 		}
+
 		write := func(key []byte) func() error {
 			return func() error {
 				g := newPutGroup(key, nil)
@@ -219,6 +234,7 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 				return err
 			}
 		}
+
 		latchKey := func(number uint64, patient bool) func() error {
 			return func() error {
 				_, err := r.LatchKeys(t.Context(), replica.ClientLatch{
@@ -231,6 +247,7 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 				return err
 			}
 		}
+
 		later(0, "first", latchKey(1, false))
 		later(10*time.Millisecond, "second", latchKey(2, false)) // readers do not exclude each other
 		later(20*time.Millisecond, "other key", write(other))
@@ -238,18 +255,19 @@ func TestWritesWaitForClientLatches(t *testing.T) {
 		later(40*time.Millisecond, "third", latchKey(3, true)) // behind the write
 		time.AfterFunc(45*time.Millisecond, func() { r.ReleaseLatch(2) })
 		later(52*time.Millisecond, "last write", write(key))
-		all.Wait()
+		wg.Wait()
+
 		const soon = 8 * time.Millisecond
-		for what, want := range map[string]time.Duration{
+		for name, want := range map[string]time.Duration{
 			"first": 0, "second": 10 * time.Millisecond, "other key": 20 * time.Millisecond,
 			"write": most, "third": most, "last write": 2 * most,
 		} {
-			if took[what] < want || took[what] > want+soon {
-				t.Errorf("%s: after %v, want %v", what, took[what], want)
+			if took[name] < want || took[name] > want+soon {
+				t.Errorf("%s: after %v, want %v", name, took[name], want)
 			}
 		}
-		if all, waiting := r.Leadership().Latches.Len(); all != 0 || waiting != 0 {
-			t.Errorf("%d latches are left, %d of which wait", all, waiting)
+		if total, waiting := r.Leadership().Latches.Len(); total != 0 || waiting != 0 {
+			t.Errorf("%d latches are left, %d of which wait", total, waiting)
 		}
 	})
 }
@@ -263,12 +281,14 @@ func TestClosedRevisionsOfAnIdleShard(t *testing.T) {
 		key := c.keyInShard(1, 0)
 		written := c.put(1, key, []byte("v")).Revision
 		r := c.leader(1)
+
 		for range 24 {
 			time.Sleep(30 * time.Second)
 			if _, err := r.CloseRevision(t.Context(), 0, nil); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if state := r.Store().State(); state.CompactedRevision > written || state.DedupeFloor > written {
 			t.Errorf("written at %d; history since %d, writes known since %d", written, state.CompactedRevision, state.DedupeFloor)
 		}
@@ -289,17 +309,19 @@ func TestClosedRevisionOfADeposedLeader(t *testing.T) {
 			written := c.put(1, c.keyInShard(1, 0), nil).Revision
 			old := c.leader(1)
 			node := old.Member().Node
+
 			disks[node].SetSyncDelay(syncDelay)
 			net.Partition([]string{node}, c.otherNodes(node))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
+
 			began := time.Now()
-			var all sync.WaitGroup
+			var wg sync.WaitGroup
 			for name, wait := range map[string]func() (uint64, error){
 				"CloseRevision": func() (uint64, error) { return old.CloseRevision(ctx, 0, nil) },
 				"Compact":       func() (uint64, error) { return old.Compact(ctx, written) },
 			} {
-				all.Go(func() {
+				wg.Go(func() {
 					_, err := wait()
 					var notLeader *NotLeaderError
 					if took := time.Since(began); !errors.As(err, &notLeader) || took > 2*time.Second {
@@ -307,7 +329,7 @@ func TestClosedRevisionOfADeposedLeader(t *testing.T) {
 					}
 				})
 			}
-			all.Wait()
+			wg.Wait()
 		})
 	}
 }

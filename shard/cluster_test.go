@@ -94,6 +94,7 @@ func (c *cluster) config(name string) Config {
 		FS:              vfs.OS,
 		Logger:          testLogger(),
 	}
+
 	c.configure(&cfg)
 	if cfg.Retention == (Retention{}) {
 		cfg.Retention = DefaultRetention
@@ -161,6 +162,7 @@ func (c *cluster) start(names ...string) {
 	if len(names) == 0 {
 		names = c.names
 	}
+
 	for _, name := range names {
 		if c.nodes[name] != nil {
 			continue
@@ -172,6 +174,7 @@ func (c *cluster) start(names ...string) {
 		if err != nil {
 			c.t.Fatalf("open %s: %v", name, err)
 		}
+
 		delete(c.listeners, name)
 		c.mu.Lock()
 		c.nodes[name] = n
@@ -264,11 +267,12 @@ func (c *cluster) leader(shard uint32) *Replica {
 // keyInShard returns the i-th key that belongs to the shard.
 func (c *cluster) keyInShard(shard uint32, i int) []byte {
 	var m *Map
-	if all := c.runningNodes(); len(all) > 0 {
-		m = all[0].Map()
+	if nodes := c.runningNodes(); len(nodes) > 0 {
+		m = nodes[0].Map()
 	} else {
 		m = meta.NewMap(meta.BootstrapPlan{Members: c.names, Shards: 2, Replicas: len(c.names)}.ClusterMap(nil))
 	}
+
 	for n := 0; ; n++ {
 		key := fmt.Appendf(nil, "key-%d", n)
 		if m.ShardOfKey(key) != shard {
@@ -307,6 +311,7 @@ func (c *cluster) get(shard uint32, key []byte) string {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
+
 	for {
 		r := c.leader(shard)
 		err := r.Linearize(ctx)
@@ -354,8 +359,8 @@ const (
 
 // unexportedField returns an unexported field of a replica or its group, or a field of that field. Tests of whole
 // clusters use it to break Raft in ways that no other part of kvd could, and to look inside.
-func unexportedField[T any](of any, fields ...string) *T {
-	v := reflect.ValueOf(of)
+func unexportedField[T any](owner any, fields ...string) *T {
+	v := reflect.ValueOf(owner)
 	for _, field := range fields {
 		v = v.Elem().FieldByName(field)
 		if v.Kind() != reflect.Pointer {

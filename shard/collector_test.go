@@ -16,7 +16,7 @@ import (
 // gatherMetrics returns the named metrics of all running nodes together, by name and labels. No metric comes from two nodes.
 func (c *cluster) gatherMetrics(names ...string) map[string]float64 {
 	c.t.Helper()
-	all := make(map[string]float64)
+	values := make(map[string]float64)
 	for _, n := range c.runningNodes() {
 		reg := prometheus.NewRegistry()
 		reg.MustRegister(n.collector)
@@ -24,6 +24,7 @@ func (c *cluster) gatherMetrics(names ...string) map[string]float64 {
 		if err != nil {
 			c.t.Fatal(err)
 		}
+
 		for _, f := range families {
 			if !slices.Contains(names, f.GetName()) {
 				continue
@@ -33,14 +34,14 @@ func (c *cluster) gatherMetrics(names ...string) map[string]float64 {
 				for _, l := range m.GetLabel() {
 					key += " " + l.GetValue()
 				}
-				if _, twice := all[key]; twice {
+				if _, twice := values[key]; twice {
 					c.t.Errorf("two nodes report %s", key)
 				}
-				all[key] = m.GetGauge().GetValue()
+				values[key] = m.GetGauge().GetValue()
 			}
 		}
 	}
-	return all
+	return values
 }
 
 // TestClusterHealthMetrics checks the metrics of a healthy cluster, and of one that has lost a node. With one replica
@@ -59,22 +60,25 @@ func TestClusterHealthMetrics(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, nodes *cluster, _ *memnet.Network) {
 				configure := nodes.configure
 				nodes.configure = func(cfg *Config) { configure(cfg); cfg.Replicas = c.replicas }
+
 				health := func() string {
-					all := nodes.gatherMetrics("kvd_shard_spare", "kvd_nodes", "kvd_plan_open", "kvd_plan_oldest_seconds")
+					values := nodes.gatherMetrics("kvd_shard_spare", "kvd_nodes", "kvd_plan_open", "kvd_plan_oldest_seconds")
 					var lines []string
-					for _, key := range slices.Sorted(maps.Keys(all)) {
-						if name := strings.TrimPrefix(key, "kvd_"); all[key] >= 1 || strings.HasPrefix(name, "shard") {
-							lines = append(lines, fmt.Sprintf("%s: %.0f", name, all[key]))
+					for _, key := range slices.Sorted(maps.Keys(values)) {
+						if name := strings.TrimPrefix(key, "kvd_"); values[key] >= 1 || strings.HasPrefix(name, "shard") {
+							lines = append(lines, fmt.Sprintf("%s: %.0f", name, values[key]))
 						}
 					}
 					return strings.Join(lines, ", ")
 				}
+
 				nodes.start()
 				nodes.awaitReady()
 				time.Sleep(10 * time.Second)
 				if got := health(); got != c.well {
 					t.Errorf("all run: %s, want %s", got, c.well)
 				}
+
 				nodes.crash("n1")
 				time.Sleep(20 * time.Second)
 				if got := health(); got != c.lost {
@@ -92,11 +96,13 @@ func TestBytesBehindMetric(t *testing.T) {
 		c.awaitReady()
 		leader := c.leader(1).Member().Node
 		lost := map[string]string{"n1": "n2", "n2": "n3", "n3": "n1"}[leader]
+
 		c.close(lost)
 		c.put(1, c.keyInShard(1, 0), make([]byte, 1<<20))
 		time.Sleep(time.Second)
-		all := c.gatherMetrics("kvd_member_behind_bytes")
-		for key, bytes := range all {
+
+		values := c.gatherMetrics("kvd_member_behind_bytes")
+		for key, bytes := range values {
 			want := 0
 			if key == "kvd_member_behind_bytes 1 "+lost {
 				want = 1 << 20
@@ -105,8 +111,8 @@ func TestBytesBehindMetric(t *testing.T) {
 				t.Errorf("%s is %.0f, want about %d", key, bytes, want)
 			}
 		}
-		if len(all) != 6 {
-			t.Errorf("%v, want two followers of each of three shards", all)
+		if len(values) != 6 {
+			t.Errorf("%v, want two followers of each of three shards", values)
 		}
 	})
 }

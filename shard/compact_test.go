@@ -23,6 +23,7 @@ func TestCompact(t *testing.T) {
 		second := c.put(1, key, []byte("2")).Revision
 		third := c.put(1, key, []byte("3")).Revision
 		r := c.leader(1)
+
 		for _, step := range []struct{ below, want uint64 }{{second, second}, {first, second}, {1 << 60, third}, {third, third}} {
 			before := r.Group().Status().LastIndex
 			oldest, err := r.Compact(t.Context(), step.below)
@@ -32,15 +33,16 @@ func TestCompact(t *testing.T) {
 			if n := r.Group().Status().LastIndex - before; n > 1 {
 				t.Errorf("%d entries", n)
 			}
+
 			time.Sleep(time.Second) // until the followers have applied it
 			for _, name := range c.names {
 				r, _ := c.nodes[name].Replica(1)
 				if _, _, err := r.Store().Get(t.Context(), key, step.want-1); !errors.Is(err, store.ErrCompacted) {
 					t.Errorf("%s, below %d: %v", name, step.want, err)
 				}
-				for _, at := range []uint64{0, third} {
-					if v, ok, err := r.Store().Get(t.Context(), key, at); err != nil || !ok || string(v.Value) != "3" {
-						t.Errorf("%s, at %d: %q, %v, %v", name, at, v.Value, ok, err)
+				for _, rev := range []uint64{0, third} {
+					if v, ok, err := r.Store().Get(t.Context(), key, rev); err != nil || !ok || string(v.Value) != "3" {
+						t.Errorf("%s, at %d: %q, %v, %v", name, rev, v.Value, ok, err)
 					}
 				}
 			}
@@ -49,9 +51,9 @@ func TestCompact(t *testing.T) {
 }
 
 // useClocksAhead makes the wall clocks of all nodes run ahead until setBack is called.
-func (c *cluster) useClocksAhead(by time.Duration) (setBack func()) {
+func (c *cluster) useClocksAhead(offset time.Duration) (setBack func()) {
 	var ahead atomic.Int64
-	ahead.Store(int64(by))
+	ahead.Store(int64(offset))
 	c.configure = func(cfg *Config) {
 		cfg.WallClock = func() time.Time { return virtualWallClock().Add(time.Duration(ahead.Load())) }
 	}
@@ -67,12 +69,14 @@ func TestHistoryAfterClocksWereAhead(t *testing.T) {
 		c.awaitReady()
 		key := c.keyInShard(1, 0)
 		first := c.put(1, key, []byte("v")).Revision
+
 		setBack()
 		last := first
 		for range 60 {
 			time.Sleep(time.Second)
 			last = c.put(1, key, []byte("v")).Revision
 		}
+
 		if since, err := c.leader(1).Compact(t.Context(), last); err != nil || !store.HistoryDropped(first, since) {
 			t.Errorf("history is kept since revision %d, and a put a minute ago has revision %d: %v", since, first, err)
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestNoRemovalByOldMap: the leader of a shard is cut off from the leader of the meta shard, and does not receive the
+// TestNoRemovalByOldMap: the leader of a shard is partitioned from the leader of the meta shard, and does not receive the
 // new map, in which n3 stays. It must not remove n3 by its old map.
 func TestNoRemovalByOldMap(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {
@@ -26,6 +26,7 @@ func TestNoRemovalByOldMap(t *testing.T) {
 			}
 			return nil
 		})
+
 		group := c.leader(1).Group()
 		votes := func(node string) (in, votes bool) {
 			members := group.Configuration().Members
@@ -44,6 +45,7 @@ func TestNoRemovalByOldMap(t *testing.T) {
 				m.Wishes = []*kvdpb.Wish{{Node: out, State: kvdpb.Wish_STATE_LEAVING}}
 			})
 		}
+
 		net.Partition([]string{"n4"}, []string{"n1"})
 		replace("n3", "n4")
 		c.waitUntil(10*time.Second, func() error {
@@ -52,6 +54,7 @@ func TestNoRemovalByOldMap(t *testing.T) {
 			}
 			return nil
 		})
+
 		net.Partition([]string{"n5"}, []string{"n1"})
 		replace("n4", "n3")
 		net.Unblock("n1", "n4")
@@ -62,6 +65,7 @@ func TestNoRemovalByOldMap(t *testing.T) {
 				t.Fatal("n3 was removed by an old map")
 			}
 		}
+
 		net.Heal()
 		c.waitUntil(time.Minute, func() error {
 			if in, _ := votes("n4"); in {

@@ -11,7 +11,7 @@ import (
 )
 
 // TestDataFormat: the previous release can read the data files for as long as the cluster may go back to it. Once the
-// map has the new feature level, all files are converted, even those of a node that was down, and without any write.
+// map has the new feature level, all files are converted without any write, even on a node that was down.
 func TestDataFormat(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.useFeatureLevel0()
@@ -19,6 +19,7 @@ func TestDataFormat(t *testing.T) {
 		c.awaitReady()
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
 		time.Sleep(time.Minute)
+
 		formats := func(want uint32) error {
 			for name, n := range c.nodes {
 				for _, r := range n.replicas.all() {
@@ -32,6 +33,7 @@ func TestDataFormat(t *testing.T) {
 		if err := formats(3); err != nil {
 			t.Error(err)
 		}
+
 		for i, to := range []uint32{level.DataFile4, level.DataFile5} {
 			format := uint32(4 + i)
 			leader := c.leader(MetaShard)
@@ -43,6 +45,7 @@ func TestDataFormat(t *testing.T) {
 			}); err != nil {
 				t.Fatal(err)
 			}
+
 			c.waitUntil(time.Second, func() error { return formats(format) })
 			c.start(away)
 			c.waitUntil(5*time.Second, func() error { return formats(format) })

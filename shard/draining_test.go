@@ -18,15 +18,16 @@ func TestDrainBesideSlowDisk(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		replicas := c.nodes["n1"].Map().Replicas(1)
-		led := func(by string) func() error {
+		ledBy := func(node string) func() error {
 			return func() error {
-				if leader := c.leader(1).Member().Node; leader != by {
-					return fmt.Errorf("%s leads, not %s", leader, by)
+				if leader := c.leader(1).Member().Node; leader != node {
+					return fmt.Errorf("%s leads, not %s", leader, node)
 				}
 				return nil
 			}
 		}
-		c.waitUntil(time.Minute, led(replicas[0]))
+		c.waitUntil(time.Minute, ledBy(replicas[0]))
+
 		disks[replicas[1]].SetSyncDelay(500 * time.Millisecond)
 		defer disks[replicas[1]].SetSyncDelay(0)
 		c.waitUntil(time.Minute, func() error {
@@ -36,21 +37,23 @@ func TestDrainBesideSlowDisk(t *testing.T) {
 			}
 			return nil
 		})
+
 		if _, err := c.nodes[replicas[2]].SetDesiredState(t.Context(), replicas[:1], kvdpb.Wish_STATE_DRAINED, false); err != nil {
 			t.Fatal(err)
 		}
-		c.waitUntil(20*time.Second, led(replicas[2]))
+		c.waitUntil(20*time.Second, ledBy(replicas[2]))
 	})
 }
 
 // TestDrainAfterFailedHandOvers drains a node that has tried for minutes to give its shard back to the preferred leader,
-// whose disk is slow. The third node takes over at once.
+// whose disk is slow. The third node takes over immediately.
 func TestDrainAfterFailedHandOvers(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		disks := c.useTestDisks()
 		c.start()
 		c.awaitReady()
 		replicas := c.nodes["n1"].Map().Replicas(1)
+
 		disks[replicas[0]].SetSyncDelay(500 * time.Millisecond)
 		defer disks[replicas[0]].SetSyncDelay(0)
 		leader := ""
@@ -62,6 +65,7 @@ func TestDrainAfterFailedHandOvers(t *testing.T) {
 		if leader == replicas[0] {
 			t.Fatalf("%s leads with a slow disk", leader)
 		}
+
 		if _, err := c.nodes[leader].SetDesiredState(t.Context(), []string{leader}, kvdpb.Wish_STATE_DRAINED, false); err != nil {
 			t.Fatal(err)
 		}
@@ -75,12 +79,13 @@ func TestDrainAfterFailedHandOvers(t *testing.T) {
 }
 
 // TestCloseBesideSlowDisk closes a leader while one of its followers has a slow disk and declines leadership. Another
-// follower takes over, so writes go on at once.
+// follower takes over, so writes continue immediately.
 func TestCloseBesideSlowDisk(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		disks := c.useTestDisks()
 		c.start()
 		c.awaitReady()
+
 		leader, slow := c.nodes["n1"].Map().Replicas(1)[0], "n5"
 		disks[slow].SetSyncDelay(500 * time.Millisecond)
 		defer disks[slow].SetSyncDelay(0)
@@ -94,6 +99,7 @@ func TestCloseBesideSlowDisk(t *testing.T) {
 		if _, _, err := c.nodes[leader].queryLogEnd(t.Context(), slow, 1); err == nil || !strings.Contains(err.Error(), "the disk is slow") {
 			t.Errorf("%s declines leadership with %v", slow, err)
 		}
+
 		time.Sleep(15 * time.Second) // all logs are equally long then, and the leader has heard from n5 last
 		began := time.Now()
 		c.close(leader)

@@ -24,6 +24,7 @@ func TestRandomReplicaMoves(t *testing.T) {
 		c.configure = func(cfg *Config) { inner(cfg); cfg.Replicas, cfg.Shards = 3, 1 }
 		c.start()
 		c.awaitReady()
+
 		ctx, cancel := context.WithCancel(t.Context())
 		finish := c.startRisingWrites(ctx, 1)
 		changes := 0
@@ -33,8 +34,8 @@ func TestRandomReplicaMoves(t *testing.T) {
 			case 0, 1:
 				changes += c.moveReplica(r)
 			case 2:
-				one := c.names[r.IntN(len(c.names))]
-				net.Partition([]string{one}, c.otherNodes(one))
+				victim := c.names[r.IntN(len(c.names))]
+				net.Partition([]string{victim}, c.otherNodes(victim))
 			case 3, 4:
 				if from, to := c.names[r.IntN(len(c.names))], c.names[r.IntN(len(c.names))]; from != to {
 					net.Block(from, to)
@@ -43,6 +44,7 @@ func TestRandomReplicaMoves(t *testing.T) {
 				net.Heal()
 			}
 		}
+
 		net.Heal()
 		c.waitUntil(2*time.Minute, func() error {
 			state, err := c.nodes["n1"].ClusterState(t.Context())
@@ -51,6 +53,7 @@ func TestRandomReplicaMoves(t *testing.T) {
 			}
 			return err
 		})
+
 		last := c.get(1, c.keyInShard(1, 0))
 		cancel()
 		acknowledged, reads := finish()
@@ -71,6 +74,7 @@ func (c *cluster) moveReplica(r *rand.Rand) (moved int) {
 		if !meta.IsLeader() {
 			continue
 		}
+
 		_ = n.clusterRecords.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 			moved = 0
 			members := m.Shards[0].Members
@@ -79,6 +83,7 @@ func (c *cluster) moveReplica(r *rand.Rand) (moved int) {
 					members = append(members, &kvdpb.Member{Node: node})
 				}
 			}
+
 			free := slices.DeleteFunc(slices.Clone(c.names), func(node string) bool {
 				return slices.ContainsFunc(members, func(m *kvdpb.Member) bool { return m.Node == node })
 			})
@@ -86,6 +91,7 @@ func (c *cluster) moveReplica(r *rand.Rand) (moved int) {
 			if len(free) == 0 || out.Leaving {
 				return nil
 			}
+
 			m.LastReplica++
 			out.Leaving = true
 			m.Shards[0].Members = append(members, &kvdpb.Member{Node: free[r.IntN(len(free))], Number: m.LastReplica})

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestStandstillInChange: a node makes a change, and then receives nothing for a moment, as if its own process had been
+// TestStandstillInChange: a node makes a change, and then briefly receives nothing, as if its own process had been
 // paused. It does not report healthy nodes as late.
 func TestStandstillInChange(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {

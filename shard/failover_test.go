@@ -88,7 +88,7 @@ func TestFailoverToReluctantNode(t *testing.T) {
 	})
 }
 
-// TestCutOffFollowerCausesNoElection: a follower that is cut off from the leader does not cause an election, neither
+// TestCutOffFollowerCausesNoElection: a follower that is partitioned from the leader does not cause an election, neither
 // alone nor with a connection to a follower that still has the leader.
 func TestCutOffFollowerCausesNoElection(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
@@ -117,6 +117,7 @@ func TestShortLogEndorses(t *testing.T) {
 			time.Sleep(minLeadershipDuration + 2*balanceInterval)
 			old := c.leader(1).Member().Node
 			short, long := c.otherNodes(old)[0], c.otherNodes(old)[1]
+
 			net.Partition([]string{short}, c.otherNodes(short))
 			c.put(1, c.keyInShard(1, i), []byte("only two have it"))
 			net.Partition([]string{old}, c.otherNodes(old))
@@ -124,6 +125,7 @@ func TestShortLogEndorses(t *testing.T) {
 				net.Unblock(name, short)
 				net.Unblock(name, long)
 			}
+
 			took := c.awaitNewLeader(1, old)
 			if now := c.leader(1).Member().Node; took > DefaultTiming.Silence+electionTime || now == short {
 				t.Errorf("led by %s after %v; %s has the short log", now, took, short)
@@ -138,6 +140,7 @@ func TestOneEndorsementAtATime(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, _ *cluster, _ *memnet.Network) {
 		const endorseTimeout = 200 * time.Millisecond
 		s := failover{endorsed: map[uint32]endorsement{}}
+
 		for _, step := range []struct {
 			shard uint32
 			to    string
@@ -166,14 +169,15 @@ func FuzzCandidacies(f *testing.F) {
 	f.Add(consensus.Candidacy{Shard: 1, Term: 2, LastTerm: 3, LastIndex: 4}.Append(nil))
 	f.Add([]byte{1})
 	f.Add([]byte{})
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		s := failover{declineLead: new(declineReasons), replicas: new(replicas), logger: slog.New(slog.DiscardHandler), endorsed: map[uint32]endorsement{}}
-		answer, err := s.serveEndorse(t.Context(), "n1", data)
-		if (err != nil) != (len(data)%consensus.CandidacyBytes != 0) || (err == nil && len(answer) != len(data)/consensus.CandidacyBytes) {
-			t.Fatalf("%d bytes: %d answers, %v", len(data), len(answer), err)
+		resp, err := s.serveEndorse(t.Context(), "n1", data)
+		if (err != nil) != (len(data)%consensus.CandidacyBytes != 0) || (err == nil && len(resp) != len(data)/consensus.CandidacyBytes) {
+			t.Fatalf("%d bytes: %d answers, %v", len(data), len(resp), err)
 		}
-		for i, yes := range answer {
-			if yes != 0 {
+		for i, endorsed := range resp {
+			if endorsed != 0 {
 				t.Errorf("claim %d is agreed to", i)
 			}
 			encoded := data[i*consensus.CandidacyBytes : (i+1)*consensus.CandidacyBytes]

@@ -17,6 +17,7 @@ func TestSmallBesideLarge(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		r := c.leader(1)
+
 		large := replica.WithCall(t.Context(), &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: "large"})
 		const groups = 40
 		revisions := make(chan uint64, groups)
@@ -34,11 +35,13 @@ func TestSmallBesideLarge(t *testing.T) {
 		if n, _ := r.QueueDepth(); n < groups/2 {
 			t.Fatalf("%d groups wait, which is no test", n)
 		}
+
 		outcomes, err := r.Propose(replica.WithCall(t.Context(), &replica.Call{PermissionsRevision: replica.InternalPermissionsRevision, User: "small"}),
 			newPutGroup(c.keyInShard(1, groups), []byte("v")))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		before := 0 // entries before the small group: each group of the large user fills one
 		for range groups {
 			if <-revisions < outcomes[0].Revision {

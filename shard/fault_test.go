@@ -28,6 +28,7 @@ func TestLeadersSpread(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		m := c.nodes["n1"].Map()
 		led := map[string]int{}
 		c.waitUntil(time.Minute, func() error {
@@ -76,6 +77,7 @@ func TestHandOverOnRequest(t *testing.T) {
 		c.awaitReady()
 		c.put(1, c.keyInShard(1, 0), []byte("v1"))
 		old := c.leader(1).Member().Node
+
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
 		began := time.Now()
@@ -87,6 +89,7 @@ func TestHandOverOnRequest(t *testing.T) {
 				t.Errorf("shard %d is still led by %s", r.ID(), old)
 			}
 		}
+
 		c.put(1, c.keyInShard(1, 0), []byte("v2"))
 		if took := time.Since(began); took >= DefaultTiming.Silence {
 			t.Errorf("no writes for %v: leadership was not handed over", took)
@@ -118,8 +121,8 @@ func TestNoReadBeforeTheTerm(t *testing.T) {
 	})
 }
 
-// TestStuckRaftIsReplaced reproduces issue 696 of hashicorp/raft: after a transfer that it has forgotten, Raft refuses
-// entries for ever. It is replaced while writes are in flight, and each write is answered.
+// TestStuckRaftIsReplaced reproduces issue 696 of hashicorp/raft: after a transfer that it has forgotten, Raft rejects
+// entries forever. It is replaced while writes are in flight, and each write gets a response.
 func TestStuckRaftIsReplaced(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
@@ -127,9 +130,10 @@ func TestStuckRaftIsReplaced(t *testing.T) {
 		key := c.keyInShard(1, 0)
 		c.put(1, key, []byte("before"))
 		r := c.leader(1)
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for range 50 {
-			all.Go(func() {
+			wg.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
 				_, err := r.Propose(ctx, newPutGroup(key, []byte("during")))
@@ -138,15 +142,17 @@ func TestStuckRaftIsReplaced(t *testing.T) {
 				}
 			})
 		}
+
 		before := raftOf(r.Group())
 		notify.Wake(*unexportedField[chan struct{}](r.Group(), "raftStuck"))
-		all.Wait()
+		wg.Wait()
 		c.waitUntil(5*time.Second, func() error {
 			if raftOf(r.Group()) == before {
 				return errors.New("raft was not replaced")
 			}
 			return nil
 		})
+
 		c.put(1, key, []byte("after"))
 		if v := c.get(1, key); v != "after" {
 			t.Errorf("got %q", v)
@@ -184,6 +190,7 @@ func TestDiskFails(t *testing.T) {
 		r := c.leader(1)
 		broken := r.Member().Node
 		n := c.nodes[broken]
+
 		disks[broken].Break(errors.New("broken"))
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
@@ -197,6 +204,7 @@ func TestDiskFails(t *testing.T) {
 			}
 			return nil
 		})
+
 		if !errors.Is(n.Err(), ErrFailed) || n.Ready() == nil {
 			t.Errorf("state of the node: %v, ready: %v", n.Err(), n.Ready())
 		}
@@ -209,6 +217,7 @@ func TestDiskFails(t *testing.T) {
 			}
 			return nil
 		})
+
 		delete(c.nodes, broken)
 		_ = n.Close(context.Background())
 		c.put(1, key, []byte("after"))
@@ -239,6 +248,7 @@ func testLostLog(t *testing.T, kind raftlog.Kind, path string) {
 			}
 			return nil
 		})
+
 		c.close("n3")
 		path := filepath.Join(c.dir, "n3", path)
 		if _, err := os.Stat(path); err != nil {
@@ -247,6 +257,7 @@ func testLostLog(t *testing.T, kind raftlog.Kind, path string) {
 		if err := os.RemoveAll(path); err != nil {
 			t.Fatal(err)
 		}
+
 		c.listeners["n3"] = c.net.listen("n3")
 		n, err := Open(t.Context(), c.config("n3"))
 		delete(c.listeners, "n3")
@@ -270,6 +281,7 @@ func TestWipedDisk(t *testing.T) {
 		key := c.keyInShard(1, 0)
 		c.put(1, key, []byte("v1"))
 		time.Sleep(5 * time.Second) // all have registered
+
 		c.close("n3")
 		if err := os.RemoveAll(filepath.Join(c.dir, "n3")); err != nil {
 			t.Fatal(err)
@@ -279,6 +291,7 @@ func TestWipedDisk(t *testing.T) {
 		if c.nodes["n3"].Ready() == nil {
 			t.Error("the node with an empty disk is ready")
 		}
+
 		c.put(1, key, []byte("v2"))
 		c.close("n2")
 		time.Sleep(5 * time.Second)
@@ -293,6 +306,7 @@ func TestWipedDisk(t *testing.T) {
 			}
 			cancel()
 		}
+
 		c.close("n3")
 		c.start("n2")
 		if v := c.get(1, key); v != "v2" {
@@ -308,9 +322,10 @@ func TestFollowersMemoryIsBounded(t *testing.T) {
 	c.configure = func(cfg *Config) { cfg.MemtableBytes, cfg.UncheckpointedBytes = budget/4, budget }
 	c.start()
 	c.awaitReady()
-	var all sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for w := range writers {
-		all.Go(func() {
+		wg.Go(func() {
 			ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 			defer cancel()
 			for i := 0; i < writes; {
@@ -331,9 +346,10 @@ func TestFollowersMemoryIsBounded(t *testing.T) {
 			}
 		})
 	}
+
 	done := make(chan struct{})
-	go func() { all.Wait(); close(done) }()
-	var most int64
+	go func() { wg.Wait(); close(done) }()
+	var peak int64
 	for running := true; running; {
 		select {
 		case <-done:
@@ -342,13 +358,14 @@ func TestFollowersMemoryIsBounded(t *testing.T) {
 		}
 		for _, n := range c.nodes {
 			f, _ := n.Replica(1)
-			most = max(most, unexportedField[replica.Config](f, "cfg").Budget.UsedBytes())
+			peak = max(peak, unexportedField[replica.Config](f, "cfg").Budget.UsedBytes())
 		}
 	}
-	t.Logf("at most %d KiB of %d", most>>10, writers*writes*value>>10)
+
+	t.Logf("at most %d KiB of %d", peak>>10, writers*writes*value>>10)
 	// Entries that were admitted before the budget was full may still arrive.
-	if most > budget+maxInFlight*maxEntryBytes+budget {
-		t.Errorf("%d bytes in memory, the budget is %d", most, budget)
+	if peak > budget+maxInFlight*maxEntryBytes+budget {
+		t.Errorf("%d bytes in memory, the budget is %d", peak, budget)
 	}
 }
 
@@ -359,6 +376,7 @@ func TestHandOverRightAfterElection(t *testing.T) {
 		c.awaitReady()
 		c.crash("n1")
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
+
 		deadline := time.Now().Add(10 * time.Second)
 		for handOvers := 0; handOvers < 6; time.Sleep(10 * time.Microsecond) {
 			if time.Now().After(deadline) {

@@ -49,7 +49,7 @@ func (b *failingFS) SyncDir(dir string) error {
 // TestFirstStartIsKilled: a first start is killed after each of its steps, and the next start completes it.
 func TestFirstStartIsKilled(t *testing.T) {
 	steps := 0
-	for whole := false; !whole; steps++ {
+	for completed := false; !completed; steps++ {
 		inVirtualTimeOn(t, []string{"n1"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
 			files := &failingFS{FS: faultfs.New()}
 			files.stepsLeft.Store(int64(steps))
@@ -59,10 +59,11 @@ func TestFirstStartIsKilled(t *testing.T) {
 			delete(c.listeners, "n1")
 			if err == nil {
 				time.Sleep(10 * time.Second)
-				whole = n.Ready() == nil
+				completed = n.Ready() == nil
 				files.Break(errors.New("killed"))
 				_ = n.Close(context.Background())
 			}
+
 			c.start()
 			c.awaitReady()
 		})
@@ -87,6 +88,7 @@ func TestHalfBootstrapped(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				for shard := range uint32(2) {
 					log, err := logs.Open(shard, func(err error) { t.Error(err) })
 					if err != nil {
@@ -99,6 +101,7 @@ func TestHalfBootstrapped(t *testing.T) {
 				if err := errors.Join(logs.Close(), d.close()); err != nil {
 					t.Fatal(err)
 				}
+
 				c.start()
 				c.awaitReady()
 			})

@@ -25,13 +25,17 @@ func TestGenerations(t *testing.T) {
 		c.awaitReady()
 		net.Partition([]string{"n4", "n5"}, []string{"n1", "n2", "n3"})
 		time.Sleep(5 * time.Second) // the others have a leader then
+
 		lost := c.nodes["n5"].dir.identityAtStart.Incarnation
 		without := func(members []*kvdpb.Member, replicas []string) ([]*kvdpb.Member, []string) {
 			members = slices.DeleteFunc(slices.Clone(meta.MembersOrReplicas(members, replicas)), func(m *kvdpb.Member) bool { return m.Node == "n5" })
 			return members, slices.DeleteFunc(slices.Clone(replicas), func(node string) bool { return node == "n5" })
 		}
 		c.editMap(func(m *kvdpb.ClusterMap) {
-			m.Generation, m.Epoch, m.LastReplica, m.Removed = 7, m.Epoch+1<<32, m.LastReplica+1<<20, append(m.Removed, lost)
+			m.Generation = 7
+			m.Epoch += 1 << 32
+			m.LastReplica += 1 << 20
+			m.Removed = append(m.Removed, lost)
 			planner.RecordRemovedID(m, "n5")
 			m.Nodes = slices.DeleteFunc(m.Nodes, func(n *kvdpb.Node) bool { return n.Id == "n5" })
 			m.MetaMembers, m.MetaReplicas = without(m.MetaMembers, m.MetaReplicas)
@@ -51,7 +55,8 @@ func TestGenerations(t *testing.T) {
 			}
 			return n4.Ready()
 		})
-		says := func(n *Node) func() error {
+
+		reportsLost := func(n *Node) func() error {
 			return func() error {
 				err := n.Ready()
 				if len(n.Replicas()) > 0 || err == nil || !strings.Contains(err.Error(), "recovered without it") || !strings.Contains(err.Error(), "kvctl node keep n5") {
@@ -60,14 +65,16 @@ func TestGenerations(t *testing.T) {
 				return nil
 			}
 		}
-		c.waitUntil(10*time.Second, says(n5))
+		c.waitUntil(10*time.Second, reportsLost(n5))
+
 		c.close("n4", "n5")
 		c.start("n4", "n5")
 		n4, n5 = c.nodes["n4"], c.nodes["n5"]
 		if got := n4.dir.identityAtStart.Generation; got != 7 {
 			t.Errorf("n4 could help nodes of generation %d", got)
 		}
-		c.waitUntil(10*time.Second, says(n5))
+		c.waitUntil(10*time.Second, reportsLost(n5))
+
 		if _, err := n4.SetDesiredState(t.Context(), []string{"n5"}, kvdpb.Wish_STATE_UNSPECIFIED, false); err != nil {
 			t.Fatal(err)
 		}
@@ -76,7 +83,7 @@ func TestGenerations(t *testing.T) {
 }
 
 // TestTwoRecoveries: two recoveries started from the same map, and the earlier one has the higher epoch. A node with
-// the map of the earlier one takes over that of the later one. A node with the map of the later one never goes back,
+// the map of the earlier one adopts the map of the later one. A node with the map of the later one never goes back,
 // even if it starts without that map.
 func TestTwoRecoveries(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {

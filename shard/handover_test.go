@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestHandOverInParts: the slots have too many leases and locks to be handed over all at once. They move in parts, few
+// TestHandOverInParts: the slots have too many leases and locks to be transferred in one step. They move in parts, few
 // of which are still too large, and the plan says why it takes so long.
 func TestHandOverInParts(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -34,21 +34,23 @@ func TestHandOverInParts(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
-		told := false
+		reported := false
 		c.waitUntil(10*time.Minute, func() error {
 			time.Sleep(time.Second) // each check costs real time
 			if state, err := c.nodes["n1"].ClusterState(t.Context()); err == nil {
 				for _, w := range state.Open {
-					told = told || strings.Contains(w.Why, "were not copied within 2s")
+					reported = reported || strings.Contains(w.Why, "were not copied within 2s")
 				}
 			}
 			return c.checkSettled()
 		})
-		if n := c.leader(3).Store().State().Slots.Len(); n < slot.Count/5 || !told {
-			t.Errorf("shard 3 has %d slots; the reason was told: %t", n, told)
+
+		if n := c.leader(3).Store().State().Slots.Len(); n < slot.Count/5 || !reported {
+			t.Errorf("shard 3 has %d slots; the reason was told: %t", n, reported)
 		}
 		if n := tooLarge.Load(); n > 20 {
 			t.Errorf("%d hand-overs were too large", n)
@@ -60,25 +62,26 @@ func TestHandOverInParts(t *testing.T) {
 // again, so few more are needed.
 func TestHandOverGrowsAgain(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		var came atomic.Int64
+		var transfers atomic.Int64
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
-			cfg.Logger = countingLogger(cfg.Logger, "took ownership of slots", &came)
+			cfg.Logger = countingLogger(cfg.Logger, "took ownership of slots", &transfers)
 			cfg.OnTxnStep = func(step TxnStep) {
-				if step == replica.StepCopied && came.Load() == 0 && c.countUnownedSlots() > 300 {
+				if step == replica.StepCopied && transfers.Load() == 0 && c.countUnownedSlots() > 300 {
 					time.Sleep(2 * slotsTimeout)
 				}
 			}
 		}
 		c.start()
 		c.awaitReady()
+
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
 		c.waitUntil(time.Minute, c.checkSettled)
-		if n := came.Load(); n > 10 {
+		if n := transfers.Load(); n > 10 {
 			t.Errorf("%d hand-overs were needed", n)
 		}
 	})
@@ -99,6 +102,7 @@ func TestBusyShardGivesSlots(t *testing.T) {
 		for _, disk := range disks {
 			disk.SetSyncDelay(30 * time.Millisecond)
 		}
+
 		busy := c.leader(1)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -109,6 +113,7 @@ func TestBusyShardGivesSlots(t *testing.T) {
 				time.Sleep(15 * time.Millisecond)
 			}
 		})
+
 		c.addShard()
 		c.waitUntil(15*time.Second, c.checkSettled)
 		cancel()
@@ -126,6 +131,7 @@ func TestHandOverOnSlowDisks(t *testing.T) {
 		for _, disk := range disks {
 			disk.SetSyncDelay(2500 * time.Millisecond)
 		}
+
 		c.addShard()
 		time.Sleep(13 * time.Minute)
 		c.waitUntil(time.Minute, func() error { // each attempt takes up to 20 s, and the plan does not say this meanwhile
@@ -136,6 +142,7 @@ func TestHandOverOnSlowDisks(t *testing.T) {
 			}
 			return err
 		})
+
 		for _, disk := range disks {
 			disk.SetSyncDelay(0)
 		}
@@ -143,7 +150,7 @@ func TestHandOverOnSlowDisks(t *testing.T) {
 	})
 }
 
-// TestHandOverInPartsOnSlowDisks: log entries always take a little too long for all slots at once. The slots move in
+// TestHandOverInPartsOnSlowDisks: log entries always take a little too long to move all slots together. The slots move in
 // parts.
 func TestHandOverInPartsOnSlowDisks(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -163,10 +170,11 @@ func TestHandOverInPartsOnSlowDisks(t *testing.T) {
 		for _, disk := range disks {
 			disk.SetSyncDelay(550 * time.Millisecond)
 		}
+
 		c.addShard()
 		c.waitUntil(time.Hour, func() error {
 			time.Sleep(10 * time.Second) // each check costs real time
-			if own := c.leader(3).Store().State().Slots; own == nil || own.Len() == 0 {
+			if owned := c.leader(3).Store().State().Slots; owned == nil || owned.Len() == 0 {
 				return errors.New("no slots have moved")
 			}
 			return nil
@@ -180,6 +188,7 @@ func TestHandOverInPartsOnSlowDisks(t *testing.T) {
 func (c *cluster) makeFirstSlotSlow() (slow, tries *atomic.Int64) {
 	slow, tries = new(atomic.Int64), new(atomic.Int64)
 	slow.Store(-1)
+
 	inner := c.configure
 	c.configure = func(cfg *Config) {
 		inner(cfg)
@@ -192,7 +201,7 @@ func (c *cluster) makeFirstSlotSlow() (slow, tries *atomic.Int64) {
 				slow.CompareAndSwap(-1, int64(s))
 				break
 			}
-			if at := slow.Load(); at >= 0 && left.Has(uint16(at)) {
+			if slowSlot := slow.Load(); slowSlot >= 0 && left.Has(uint16(slowSlot)) {
 				if left.Len() == 1 {
 					tries.Add(1)
 				}
@@ -233,6 +242,7 @@ func TestSlowSlot(t *testing.T) {
 		slow, tries := c.makeFirstSlotSlow()
 		c.start()
 		c.awaitReady()
+
 		c.addShard()
 		c.waitUntil(time.Hour, func() error { return c.checkSlotStays(slow.Load()) })
 		time.Sleep(10 * time.Minute)
@@ -242,6 +252,7 @@ func TestSlowSlot(t *testing.T) {
 		if n := tries.Load(); n < 2 || n > 5 {
 			t.Errorf("the slot was tried %d times", n)
 		}
+
 		slow.Store(-2)
 		c.waitUntil(time.Hour, func() error {
 			time.Sleep(5 * time.Second)
@@ -262,6 +273,7 @@ func TestSlowSlotLetsOthersPass(t *testing.T) {
 		c.awaitReady()
 		c.addShard()
 		c.waitUntil(time.Hour, func() error { return c.checkSlotStays(slow.Load()) })
+
 		c.addShard()
 		c.waitUntil(10*time.Minute, func() error {
 			if n := c.leader(4).Store().State().Slots.Len(); n < slot.Count/6 {
@@ -270,6 +282,7 @@ func TestSlowSlotLetsOthersPass(t *testing.T) {
 			}
 			return c.checkSlotStays(slow.Load())
 		})
+
 		before := tries.Load()
 		time.Sleep(3 * time.Minute)
 		if n := tries.Load() - before; n > 2 {
@@ -285,8 +298,8 @@ func (c *cluster) unownedSlots() *slot.Set {
 	left := slot.FullSet()
 	for _, node := range c.runningNodes() {
 		for _, r := range node.replicas.all() {
-			if own := r.Store().State().Slots; r.ID() != MetaShard && own != nil && r.IsLeader() {
-				left.Subtract(own)
+			if owned := r.Store().State().Slots; r.ID() != MetaShard && owned != nil && r.IsLeader() {
+				left.Subtract(owned)
 			}
 		}
 	}

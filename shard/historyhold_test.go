@@ -17,6 +17,7 @@ func TestHistoryHold(t *testing.T) {
 		c.awaitReady()
 		key := c.keyInShard(1, 0)
 		c.put(1, key, []byte("1"))
+
 		hold := func() uint64 {
 			t.Helper()
 			held, out, err := c.leader(1).HoldHistory(t.Context(), 7, 0, ttl, false)
@@ -35,23 +36,26 @@ func TestHistoryHold(t *testing.T) {
 			}
 			return oldest
 		}
+
 		for range 4 {
 			if oldest := compact(); oldest != since {
 				t.Fatalf("history is kept from %d on, held from %d on", oldest, since)
 			}
 			leader := c.leader(1)
 			before := leader.Group().Status().LastIndex
-			if again := hold(); again != since {
-				t.Errorf("held from %d on, and then from %d", since, again)
+			if renewed := hold(); renewed != since {
+				t.Errorf("held from %d on, and then from %d", since, renewed)
 			}
 			if n := leader.Group().Status().LastIndex - before; n > 0 {
 				t.Errorf("a renewal wrote %d entries", n)
 			}
+
 			if err := c.nodes[leader.Member().Node].HandOverLeadership(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(ttl - 2*time.Second) // each new leader gives the hold its whole TTL
 		}
+
 		hold()
 		time.Sleep(ttl + 3*time.Second)
 		if oldest := compact(); oldest <= since {
@@ -74,6 +78,7 @@ func TestOldestHistoryHoldEnds(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		key := c.keyInShard(1, 0)
 		for id := range uint64(2) {
 			if _, out, err := c.leader(1).HoldHistory(t.Context(), id+1, 0, time.Hour, false); err != nil || out.Code != fsm.OK {

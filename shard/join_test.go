@@ -42,6 +42,7 @@ func TestClusterGrows(t *testing.T) {
 		c.awaitReady()
 		ctx, cancel := context.WithCancel(t.Context())
 		written := c.writeAndReadBack(ctx, 1)
+
 		for _, name := range []string{"n2", "n3"} {
 			c.addNode(name)
 			c.start(name)
@@ -58,6 +59,7 @@ func TestClusterGrows(t *testing.T) {
 			return c.checkSettled()
 		})
 		t.Logf("after %v", time.Since(began))
+
 		cancel()
 		last := written()
 		c.close("n1")
@@ -74,6 +76,7 @@ func TestWipedNodeReturns(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
+
 		c.close("n2")
 		if err := os.RemoveAll(filepath.Join(c.dir, "n2")); err != nil {
 			t.Fatal(err)
@@ -82,6 +85,7 @@ func TestWipedNodeReturns(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), "rejoin under the same name") {
 			t.Errorf("n1 logs of the empty n2: %v", err)
 		}
+
 		c.start("n2")
 		n := c.nodes["n2"]
 		began := time.Now()
@@ -92,6 +96,7 @@ func TestWipedNodeReturns(t *testing.T) {
 				t.Fatalf("ready without a vote in shard %d: %v", shard, n.Map().ClusterMap)
 			}
 		}
+
 		r, _ := n.Replica(1)
 		if v, _, err := r.Store().Get(t.Context(), c.keyInShard(1, 0), 0); string(v.Value) != "v" {
 			t.Errorf("it has %q, %v", v.Value, err)
@@ -111,6 +116,7 @@ func TestRemovedNode(t *testing.T) {
 			if away {
 				c.close("n4")
 			}
+
 			if _, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n4"}, kvdpb.Wish_STATE_LEAVING, false); err != nil {
 				t.Fatal(err)
 			}
@@ -120,6 +126,7 @@ func TestRemovedNode(t *testing.T) {
 				}
 				return nil
 			})
+
 			for range 2 {
 				c.start("n4")
 				n4 := c.nodes["n4"]
@@ -131,6 +138,7 @@ func TestRemovedNode(t *testing.T) {
 				})
 				c.close("n4")
 			}
+
 			if _, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n4"}, kvdpb.Wish_STATE_UNSPECIFIED, false); err != nil {
 				t.Fatal(err)
 			}
@@ -152,12 +160,14 @@ func TestReplacedNode(t *testing.T) {
 		}
 		c.start("n2")
 		c.waitUntil(time.Minute, c.checkSettled)
+
 		old.Listener, old.Dial = c.net.listen("old"), c.net.dialer("old")
 		n, err := Open(t.Context(), old)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer n.Close(t.Context())
+
 		says := func(want string) func() error {
 			return func() error {
 				if err := n.Ready(); err == nil || !strings.Contains(err.Error(), want) {
@@ -167,6 +177,7 @@ func TestReplacedNode(t *testing.T) {
 			}
 		}
 		c.waitUntil(time.Minute, says("it was removed: start it with a different --name and an empty data directory, because another node is named n2 now"))
+
 		if _, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n2"}, kvdpb.Wish_STATE_LEAVING, false); err != nil {
 			t.Fatal(err)
 		}
@@ -196,8 +207,8 @@ func TestNodeJoins(t *testing.T) {
 	})
 }
 
-// TestForeignDirectory: a copy that somebody has left beside a replica's directory does not prevent a start, and is not
-// deleted.
+// TestForeignDirectory: a copy that an operator has left next to a replica's directory does not prevent a start, and is
+// not deleted.
 func TestForeignDirectory(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
@@ -215,7 +226,7 @@ func TestForeignDirectory(t *testing.T) {
 	})
 }
 
-// TestRejectionReason: if a node of the first release does not answer, this does not mean that it has accepted the
+// TestRejectionReason: if a node of the first release does not respond, this does not mean that it has accepted the
 // caller.
 func TestRejectionReason(t *testing.T) {
 	for _, tc := range []struct {
@@ -227,8 +238,8 @@ func TestRejectionReason(t *testing.T) {
 		{&transport.PeerDownError{Node: "n2", Err: errors.New("refused")}, false},
 		{context.DeadlineExceeded, false},
 	} {
-		if why := rejectionReason("n2", tc.err); (why == "") != tc.in {
-			t.Errorf("after %v: %q", tc.err, why)
+		if reason := rejectionReason("n2", tc.err); (reason == "") != tc.in {
+			t.Errorf("after %v: %q", tc.err, reason)
 		}
 	}
 }

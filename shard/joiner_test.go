@@ -52,9 +52,10 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 		}
 		c.waitUntil(time.Minute, c.checkSettled)
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
+
 		c.close("n1")
 		c.emptyDataDir("n1")
-		l, err := net.Host("n1").Listen("mem", c.initialCluster["n1"]) // at the address that the others have
+		l, err := net.Host("n1").Listen("mem", c.initialCluster["n1"]) // reuse the address that the others know
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -67,6 +68,7 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 			}
 			return nil
 		})
+
 		c.close("n1")
 		c.listeners["n1"] = c.net.listen("n1")
 		if _, err := Open(t.Context(), c.config("n1")); !errors.Is(err, ErrForeignDir) {
@@ -76,6 +78,7 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 		if got := c.get(1, c.keyInShard(1, 0)); got != "v" { // n2 and n3 serve
 			t.Errorf("a key is %q", got)
 		}
+
 		c.emptyDataDir("n1")
 		c.initialCluster = map[string]string{"n2": c.nodes["n2"].cfg.AdvertisePeer}
 		c.start("n1")
@@ -83,8 +86,8 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	})
 }
 
-// TestRejectedJustAfterJoining: a node that has lost its disk has joined again, and has no map yet. It survives the refusals
-// of peers that have not received the new map. In a cluster of the first release, which it cannot join, the refusals
+// TestRejectedJustAfterJoining: a node that has lost its disk has joined again, and has no map yet. It survives rejections
+// by peers that have not received the new map. In a cluster of the first release, which it cannot join, the rejections
 // make the node fail.
 func TestRejectedJustAfterJoining(t *testing.T) {
 	for joined, fails := range map[uint64]bool{0: true, 5: false} {
@@ -95,9 +98,9 @@ func TestRejectedJustAfterJoining(t *testing.T) {
 		}
 		n.dir.identity.Store(&identity{FirstReplica: joined})
 		n.clusterMap = newMapView(n.dir, nil, meta.NewMap(new(kvdpb.ClusterMap)), n.logger)
-		refused := n.rejectionHandler()
+		onRejected := n.rejectionHandler()
 		for _, peer := range []string{"n1", "n2"} {
-			refused(transport.Peer{Node: peer}, &transport.RejectedError{By: peer, Reason: peerpb.Refusal_REFUSAL_REPLACED})
+			onRejected(transport.Peer{Node: peer}, &transport.RejectedError{By: peer, Reason: peerpb.Refusal_REFUSAL_REPLACED})
 		}
 		if err := n.Err(); (err != nil) != fails {
 			t.Errorf("with its first replica %d, the node ends with %v", joined, err)
@@ -132,10 +135,11 @@ func TestLateFounder(t *testing.T) {
 		configure := c.configure
 		c.configure = func(cfg *Config) {
 			configure(cfg)
-			if cfg.Node == "n3" { // it answers, and cannot ask what the others have done
+			if cfg.Node == "n3" { // it responds, but cannot query the others
 				cfg.Dial = func(context.Context, string) (net.Conn, error) { return nil, errors.New("cut off") }
 			}
 		}
+
 		c.start()
 		c.waitUntil(time.Minute, func() error {
 			if len(c.nodes["n1"].dir.identity.Load().Founders) == 0 {
@@ -143,9 +147,11 @@ func TestLateFounder(t *testing.T) {
 			}
 			return nil
 		})
+
 		c.close("n3")
 		c.waitUntil(time.Minute, func() error { return errors.Join(c.nodes["n1"].checkInMap(), c.nodes["n2"].checkInMap()) })
 		c.put(1, c.keyInShard(1, 0), []byte("v"))
+
 		c.configure = func(cfg *Config) { configure(cfg); cfg.Shards, cfg.Replicas = 5, 1 }
 		c.start("n3")
 		c.waitUntil(time.Minute, c.checkSettled)
@@ -167,6 +173,7 @@ func TestUpgradedNodeIsNotMadeAnew(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
+
 		c.close("n2")
 		c.emptyDataDir("n2", identityFile)
 		c.listeners["n2"] = c.net.listen("n2")
@@ -174,6 +181,7 @@ func TestUpgradedNodeIsNotMadeAnew(t *testing.T) {
 			t.Errorf("it starts: %v", err)
 		}
 		delete(c.listeners, "n2")
+
 		c.emptyDataDir("n2")
 		c.start("n2")
 		c.waitUntil(time.Minute, c.checkSettled)
@@ -195,6 +203,7 @@ func TestTakenName(t *testing.T) {
 			}
 			return n
 		}
+
 		n := other()
 		defer n.Close(t.Context())
 		waits := func() error {
@@ -204,6 +213,7 @@ func TestTakenName(t *testing.T) {
 			return n.Err()
 		}
 		c.waitUntil(10*time.Second, waits)
+
 		c.close("n2")
 		time.Sleep(time.Minute)
 		c.start("n2")
@@ -211,6 +221,7 @@ func TestTakenName(t *testing.T) {
 		if err := waits(); err != nil {
 			t.Error(err)
 		}
+
 		c.close("n2")
 		if err := n.Close(t.Context()); err != nil {
 			t.Error(err)
@@ -244,23 +255,27 @@ func TestWrongFlags(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 				c.start()
 				c.awaitReady()
-				var told atomic.Int64
+
+				var logged atomic.Int64
 				cfg := c.config("n4")
-				cfg.Node, cfg.Listener, cfg.InitialCluster = tc.as, c.net.listen("n4"), tc.initial(c)
-				cfg.Logger = countingLogger(cfg.Logger, "the node has not joined a cluster", &told)
+				cfg.Node = tc.as
+				cfg.Listener = c.net.listen("n4")
+				cfg.InitialCluster = tc.initial(c)
+				cfg.Logger = countingLogger(cfg.Logger, "the node has not joined a cluster", &logged)
 				n, err := Open(t.Context(), cfg)
 				if err != nil {
 					t.Fatal(err)
 				}
 				defer n.Close(t.Context())
+
 				time.Sleep(time.Minute)
 				for _, want := range tc.says {
 					if err := n.Ready(); err == nil || !strings.Contains(err.Error(), want) {
 						t.Errorf("it does not say %q: %v", want, err)
 					}
 				}
-				if told.Load() != 1 {
-					t.Errorf("the log says it %d times", told.Load())
+				if logged.Load() != 1 {
+					t.Errorf("the log says it %d times", logged.Load())
 				}
 				c.awaitReady()
 			})
@@ -268,7 +283,7 @@ func TestWrongFlags(t *testing.T) {
 	}
 }
 
-// clientPort returns an address on which an HTTP/2 server answers, and not a peer.
+// clientPort returns an address on which an HTTP/2 server listens instead of a peer.
 func (c *cluster) clientPort(node string) string {
 	l := c.net.listen(node)
 	go func() {

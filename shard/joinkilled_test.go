@@ -16,7 +16,7 @@ import (
 func TestJoinIsKilled(t *testing.T) {
 	r := seeded.Rand(t)
 	steps := r.IntN(6)
-	for whole := false; !whole; steps += 1 + r.IntN(9) {
+	for completed := false; !completed; steps += 1 + r.IntN(9) {
 		inVirtualTimeOn(t, []string{"n1", "n2"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
 			c.start()
 			c.awaitReady()
@@ -32,10 +32,11 @@ func TestJoinIsKilled(t *testing.T) {
 			delete(c.listeners, "n3")
 			if err == nil {
 				time.Sleep(10 * time.Second)
-				whole = n.Ready() == nil
+				completed = n.Ready() == nil
 				files.Break(errors.New("killed"))
 				_ = n.Close(context.Background())
 			}
+
 			c.start("n3")
 			c.waitUntil(time.Minute, c.checkSettled)
 			c.put(1, key, []byte("new"))

@@ -11,23 +11,26 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestLargeValues: the log, the state machine and the store support values of 2 MiB, although nodes refuse them for
+// TestLargeValues: the log, the state machine and the store support values of 2 MiB, although nodes reject them for
 // now. The values survive replication, a replay of the log, and a snapshot.
 func TestLargeValues(t *testing.T) {
 	const size, count = 2 << 20, 5
-	for _, away := range []string{"replay", "snapshot"} {
-		t.Run(away, func(t *testing.T) {
+	for _, catchUp := range []string{"replay", "snapshot"} {
+		t.Run(catchUp, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 				configure := c.configure
 				c.configure = func(cfg *Config) {
 					configure(cfg)
-					if away == "snapshot" {
+					if catchUp == "snapshot" {
 						cfg.Retention = DefaultRetention
-						cfg.Retention.LogBytes, cfg.Retention.LogMinEntries, cfg.Retention.CatchUpBytes = 1, 1, 0
+						cfg.Retention.LogBytes = 1
+						cfg.Retention.LogMinEntries = 1
+						cfg.Retention.CatchUpBytes = 0
 					}
 				}
 				c.start()
 				c.awaitReady()
+
 				late := c.otherNodes(c.leader(1).Member().Node)[0]
 				c.close(late)
 				value := func(i int) []byte { return bytes.Repeat([]byte{byte(i + 1)}, size) }
@@ -37,6 +40,7 @@ func TestLargeValues(t *testing.T) {
 					}
 				}
 				time.Sleep(10 * time.Second) // checkpoints, after which the log may be cut
+
 				c.start(late)
 				c.waitUntil(time.Minute, func() error {
 					for name, n := range c.nodes {
@@ -53,9 +57,10 @@ func TestLargeValues(t *testing.T) {
 					}
 					return nil
 				})
+
 				r, _ := c.nodes[late].Replica(1)
 				first, err := r.Log().FirstIndex()
-				if err != nil || (first != 1) != (away == "snapshot") {
+				if err != nil || (first != 1) != (catchUp == "snapshot") {
 					t.Errorf("the log of the node that was away begins at %d, %v", first, err)
 				}
 			})

@@ -36,11 +36,13 @@ func TestLeftoversOfAbandonedMove(t *testing.T) {
 				}
 			}
 		}
+
 		c.start()
 		c.awaitReady()
 		for i := range 10 {
 			c.put(2, c.keyInShard(2, i), make([]byte, 100<<10))
 		}
+
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Remove: []uint32{2}}); err != nil {
 			t.Fatal(err)
 		}
@@ -50,6 +52,7 @@ func TestLeftoversOfAbandonedMove(t *testing.T) {
 			}
 			return nil
 		})
+
 		c.waitUntil(history+2*time.Minute, func() error {
 			time.Sleep(time.Second) // each check costs real time
 			if n := c.leader(1).Store().Stats().Keys; n > 0 {
@@ -82,6 +85,7 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 				}
 			}
 		}
+
 		c.start()
 		c.awaitReady()
 		old := c.leader(1)
@@ -90,6 +94,7 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 			leases = append(leases, c.grantLease(old, s, ttl))
 		}
 		time.Sleep(ttl * 3 / 4)
+
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
@@ -99,6 +104,7 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 			}
 			return nil
 		})
+
 		i := slices.IndexFunc(leases, func(id uint64) bool { return !old.Store().OwnsSlot(slot.OfLease(id)) })
 		if i < 0 {
 			t.Fatal("no lease has moved")
@@ -106,6 +112,7 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 		if info, _ := old.Leases().Get(leases[i]); info.ElapsedMs < uint64(ttl.Milliseconds()/2) {
 			t.Fatalf("got %+v, want a checkpoint in the second half of the TTL", info)
 		}
+
 		lost := c.leader(2).Member().Node
 		c.crash(lost)
 		time.Sleep(10 * time.Second)
@@ -116,6 +123,7 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 			}
 			return nil
 		})
+
 		time.Sleep(ttl * 2 / 3)
 		if !c.leader(1).Leases().IsLive(leases[i]) && !c.leader(2).Leases().IsLive(leases[i]) {
 			t.Error("the lease has expired by its checkpoint from before the move")

@@ -22,13 +22,14 @@ import (
 
 // writeAndReadBack writes numbers to a shard until the context ends, and reads each back. No write may fail.
 func (c *cluster) writeAndReadBack(ctx context.Context, shard uint32) (wait func() int) {
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	written := 0
 	var keys [10][]byte // found here: the test may add nodes meanwhile
 	for i := range keys {
 		keys[i] = c.keyInShard(shard, i)
 	}
-	all.Go(func() {
+
+	wg.Go(func() {
 		for ctx.Err() == nil {
 			written++
 			key, value := keys[written%len(keys)], strconv.Itoa(written)
@@ -43,7 +44,7 @@ func (c *cluster) writeAndReadBack(ctx context.Context, shard uint32) (wait func
 			time.Sleep(10 * time.Millisecond)
 		}
 	})
-	return func() int { all.Wait(); return written }
+	return func() int { wg.Wait(); return written }
 }
 
 // withFourNodesDuringWrites runs f on four nodes with three replicas of each shard, during writes.
@@ -82,9 +83,9 @@ func (c *cluster) checkRemoved(name string) error {
 // the meta shard fails, and returns a little later.
 func TestRemoveNode(t *testing.T) {
 	for _, victim := range []uint32{MetaShard, 1} {
-		for at := int64(0); ; at++ {
+		for step := int64(0); ; step++ {
 			var count atomic.Int64
-			t.Run(fmt.Sprintf("leader of shard %d after step %d", victim, at), func(t *testing.T) {
+			t.Run(fmt.Sprintf("leader of shard %d after step %d", victim, step), func(t *testing.T) {
 				withFourNodesDuringWrites(t, func(cfg *Config) {
 					cfg.Logger = countingLogger(testLogger(), "shard membership changed", &count)
 				}, func(t *testing.T, c *cluster) {
@@ -93,8 +94,9 @@ func TestRemoveNode(t *testing.T) {
 					}
 					began := time.Now()
 					poll.Eventually(t, 10*time.Minute, time.Millisecond, poll.True("the step or the removal", func() bool {
-						return count.Load() >= at || (c.nodes["n4"].Map().NodeByID("n1") == nil && c.checkRemoved("n1") == nil)
+						return count.Load() >= step || (c.nodes["n4"].Map().NodeByID("n1") == nil && c.checkRemoved("n1") == nil)
 					}))
+
 					name := c.leader(victim).Member().Node
 					c.crash(name)
 					time.Sleep(2 * time.Second)
@@ -103,14 +105,14 @@ func TestRemoveNode(t *testing.T) {
 					t.Logf("n1 has gone after %s and %d steps", time.Since(began), count.Load())
 				})
 			})
-			if at > count.Load() || t.Failed() {
+			if step > count.Load() || t.Failed() {
 				break
 			}
 		}
 	}
 }
 
-// TestTwoAdministrators: of two requests that contradict each other, one is refused.
+// TestTwoAdministrators: of two requests that contradict each other, one is rejected.
 func TestTwoAdministrators(t *testing.T) {
 	withFourNodesDuringWrites(t, func(*Config) {}, func(t *testing.T, c *cluster) {
 		errs := make(chan error)
@@ -120,10 +122,11 @@ func TestTwoAdministrators(t *testing.T) {
 				errs <- err
 			}()
 		}
-		one, other := <-errs, <-errs
-		if (one == nil) == (other == nil) || !errors.Is(errors.Join(one, other), ErrRejected) {
-			t.Errorf("both nodes of four with three copies: %v, %v", one, other)
+		first, second := <-errs, <-errs
+		if (first == nil) == (second == nil) || !errors.Is(errors.Join(first, second), ErrRejected) {
+			t.Errorf("both nodes of four with three copies: %v, %v", first, second)
 		}
+
 		for _, edit := range []func(p *kvdpb.Policy){func(p *kvdpb.Policy) { p.Steps = 7 }, func(p *kvdpb.Policy) { p.Replicas = 3 }} {
 			go func() {
 				_, err := c.nodes["n3"].SetPolicy(t.Context(), edit, false)
@@ -143,7 +146,7 @@ func TestTwoAdministrators(t *testing.T) {
 func TestDrain(t *testing.T) {
 	withFourNodesDuringWrites(t, func(cfg *Config) { cfg.Shards = 8 }, func(t *testing.T, c *cluster) {
 		node := c.nodes["n2"].Map().Replicas(1)[0]
-		wish := func(state kvdpb.Wish_State) {
+		setState := func(state kvdpb.Wish_State) {
 			t.Helper()
 			if _, err := c.nodes["n3"].SetDesiredState(t.Context(), []string{node}, state, false); err != nil {
 				t.Fatal(err)
@@ -155,13 +158,15 @@ func TestDrain(t *testing.T) {
 			}
 			return leads
 		}
+
 		c.waitUntil(time.Minute, func() error {
 			if !leads() {
 				return errors.New(node + " does not lead yet")
 			}
 			return nil
 		})
-		wish(kvdpb.Wish_STATE_DRAINED)
+
+		setState(kvdpb.Wish_STATE_DRAINED)
 		c.waitUntil(10*time.Second, func() error {
 			if leads() {
 				return errors.New(node + " still leads")
@@ -174,7 +179,8 @@ func TestDrain(t *testing.T) {
 				t.Fatalf("the drained node %s has taken a leadership", node)
 			}
 		}
-		wish(kvdpb.Wish_STATE_UNSPECIFIED)
+
+		setState(kvdpb.Wish_STATE_UNSPECIFIED)
 		c.waitUntil(time.Minute, func() error {
 			if !leads() {
 				return errors.New(node + " gets no leadership back")
@@ -192,6 +198,7 @@ func TestNoVoteByOutdatedState(t *testing.T) {
 		c.configure = func(cfg *Config) { inner(cfg); cfg.Replicas, cfg.Shards = 3, 4 } // so n5 leads the meta shard
 		c.start()
 		c.awaitReady()
+
 		leads := func(shard uint32, node string) func() error {
 			return func() error {
 				if r := c.leader(shard); r.Member().Node != node {
@@ -202,6 +209,7 @@ func TestNoVoteByOutdatedState(t *testing.T) {
 		}
 		c.waitUntil(time.Minute, leads(MetaShard, "n5"))
 		c.waitUntil(time.Minute, leads(1, "n1"))
+
 		var added member.ID
 		c.editMap(func(m *kvdpb.ClusterMap) {
 			m.LastReplica++
@@ -210,27 +218,29 @@ func TestNoVoteByOutdatedState(t *testing.T) {
 			m.Shards[0].Members = []*kvdpb.Member{{Node: "n1"}, {Node: "n2"}, {Node: "n3", Leaving: true}, {Node: "n4", Number: added.Number}}
 		})
 		group := c.leader(1).Group()
-		here := func() (here, votes bool) {
+		membership := func() (inGroup, votes bool) {
 			i := slices.IndexFunc(group.Configuration().Members, func(m consensus.Member) bool { return m.ID == added })
 			return i >= 0, i >= 0 && group.Configuration().Members[i].Votes
 		}
 		c.waitUntil(10*time.Second, func() error {
-			if ok, _ := here(); !ok {
+			if ok, _ := membership(); !ok {
 				return errors.New("n4 is not in the group yet")
 			}
 			return nil
 		})
+
 		net.Block("n1", "n5") // before n4 has got the data
 		time.Sleep(time.Second)
-		if _, votes := here(); votes {
+		if _, votes := membership(); votes {
 			t.Fatal("n4 votes already")
 		}
+
 		c.crash("n4")
 		time.Sleep(2500 * time.Millisecond)
 		net.Heal()
 		for range 20 {
 			time.Sleep(100 * time.Millisecond)
-			if _, votes := here(); votes {
+			if _, votes := membership(); votes {
 				t.Fatal("a dead replica has got a vote")
 			}
 		}
@@ -277,8 +287,8 @@ func TestVoterWithHangingDisk(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		var hangs, waits atomic.Bool
 		disk := make(chan struct{})
-		goOn := sync.OnceFunc(func() { close(disk) })
-		defer goOn()
+		resume := sync.OnceFunc(func() { close(disk) })
+		defer resume()
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
@@ -292,10 +302,12 @@ func TestVoterWithHangingDisk(t *testing.T) {
 				}}
 			}
 		}
+
 		c.start()
 		c.awaitReady()
 		time.Sleep(10 * time.Second) // the leaders are where they should be
-		level := func(want bool) error {
+
+		checkCaughtUp := func(want bool) error {
 			r := c.leader(1)
 			group, _ := r.Configuration(r.Leadership().Leadership)
 			for _, m := range group.Members {
@@ -305,9 +317,10 @@ func TestVoterWithHangingDisk(t *testing.T) {
 			}
 			return nil
 		}
-		if err := level(true); err != nil {
+		if err := checkCaughtUp(true); err != nil {
 			t.Error(err)
 		}
+
 		hangs.Store(true)
 		poll.Eventually(t, 10*time.Minute, 10*time.Millisecond, poll.True("the next log file", func() bool {
 			if waits.Load() {
@@ -316,9 +329,9 @@ func TestVoterWithHangingDisk(t *testing.T) {
 			c.put(1, c.keyInShard(1, 0), make([]byte, 4<<10))
 			return false
 		}))
-		c.waitUntil(10*time.Second, func() error { return level(false) })
-		goOn()
-		c.waitUntil(10*time.Second, func() error { return level(true) })
+		c.waitUntil(10*time.Second, func() error { return checkCaughtUp(false) })
+		resume()
+		c.waitUntil(10*time.Second, func() error { return checkCaughtUp(true) })
 	})
 }
 
@@ -336,6 +349,7 @@ func TestPreferredLeaderFarAway(t *testing.T) {
 			return nil
 		}
 		c.waitUntil(time.Minute, leads)
+
 		for _, node := range c.otherNodes(preferred) {
 			net.SetLatency(node, preferred, 20*time.Millisecond)
 			net.SetLatency(preferred, node, 20*time.Millisecond)

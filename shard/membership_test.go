@@ -23,12 +23,15 @@ import (
 func withManualMembership(t *testing.T, f func(t *testing.T, c *cluster, net *memnet.Network)) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.configure = func(cfg *Config) {
-			cfg.WallClock, cfg.Replicas, cfg.MemtableBytes = virtualWallClock, 3, 256<<10
+			cfg.WallClock = virtualWallClock
+			cfg.Replicas = 3
+			cfg.MemtableBytes = 256 << 10
 			cfg.Retention = Retention{LogBytes: 64 << 10, LogEntries: 64, LogMinEntries: 16, Dedupe: time.Minute, DedupeRecords: 1000, History: time.Minute}
 		}
 		c.useFeatureLevel0() // otherwise the cluster map would undo the changes of the test
 		c.start()
 		c.awaitReady()
+
 		// The next map would make each node delete the replicas of the test.
 		c.waitUntil(time.Minute, func() error {
 			for _, n := range c.nodes {
@@ -40,6 +43,7 @@ func withManualMembership(t *testing.T, f func(t *testing.T, c *cluster, net *me
 			}
 			return nil
 		})
+
 		value := make([]byte, 8<<10)
 		for i := range 200 {
 			c.put(1, c.keyInShard(1, 1+i%20), value)
@@ -81,8 +85,8 @@ func (c *cluster) changeMember(change func(*consensus.Leadership, context.Contex
 func (c *cluster) awaitCaughtUp(r *Replica) {
 	c.t.Helper()
 	c.waitUntil(time.Minute, func() error {
-		if at, of := r.Store().AppliedIndex(), c.leader(1).Store().AppliedIndex(); at < of {
-			return fmt.Errorf("%s is at %d of %d", r.Member().Node, at, of)
+		if applied, leaderApplied := r.Store().AppliedIndex(), c.leader(1).Store().AppliedIndex(); applied < leaderApplied {
+			return fmt.Errorf("%s is at %d of %d", r.Member().Node, applied, leaderApplied)
 		}
 		return nil
 	})
@@ -104,14 +108,16 @@ func TestReplaceAllReplicas(t *testing.T) {
 		if n4.Store().State().Slots == nil {
 			t.Error("the learner does not know its slots")
 		}
-		if last, silent := c.leader(1).Leadership().FollowerProgress(id); last == 0 || silent > time.Second {
-			t.Errorf("the learner is known to have %d entries, and silent for %v", last, silent)
+		if last, unreachableFor := c.leader(1).Leadership().FollowerProgress(id); last == 0 || unreachableFor > time.Second {
+			t.Errorf("the learner is known to have %d entries, and silent for %v", last, unreachableFor)
 		}
+
 		c.changeMember((*consensus.Leadership).Promote, "n4", 57)
 		c.changeMember((*consensus.Leadership).Remove, "n3", 0)
 		net.Partition([]string{"n2"}, c.otherNodes("n2"))
 		c.put(1, key, []byte("by n1 and n4"))
 		net.Heal()
+
 		c.changeMember((*consensus.Leadership).Remove, "n1", 0)
 		c.waitUntil(time.Minute, func() error {
 			if leader := c.leader(1).Member().Node; leader != "n2" && leader != "n4" {
@@ -126,7 +132,7 @@ func TestReplaceAllReplicas(t *testing.T) {
 	})
 }
 
-// TestForgottenVotes: a node loses its replica, and gets an empty one. Another voter was cut off in the meantime, and
+// TestForgottenVotes: a node loses its replica, and gets an empty one. Another voter was partitioned in the meantime, and
 // lacks acknowledged writes. The empty replica must not help to elect it.
 func TestForgottenVotes(t *testing.T) {
 	withManualMembership(t, func(t *testing.T, c *cluster, net *memnet.Network) {
@@ -142,7 +148,7 @@ func TestForgottenVotes(t *testing.T) {
 		c.put(1, key, []byte("new"))
 
 		c.deleteReplica("n3")
-		c.openReplica("n3", 58) // nobody has added it yet
+		c.openReplica("n3", 58) // not a member yet
 		net.Heal()
 		net.Partition([]string{"n1", "n4"}, []string{"n2", "n3"})
 		n2, _ := c.nodes["n2"].Replica(1)
@@ -190,6 +196,7 @@ func TestElectionAcrossChanges(t *testing.T) {
 		c.changeMember((*consensus.Leadership).Promote, "n4", 57)
 		c.changeMember((*consensus.Leadership).Remove, "n1", 0)
 		c.put(1, key, []byte("by n2 and n4"))
+
 		c.deleteReplica("n1")
 		c.waitUntil(time.Minute, func() error {
 			if r := c.leader(1); r.Member().Node != "n2" {
@@ -197,7 +204,8 @@ func TestElectionAcrossChanges(t *testing.T) {
 			}
 			return nil
 		})
-		net.Partition([]string{"n2"}, c.otherNodes("n2")) // in this order: n3 hears nothing of n2
+
+		net.Partition([]string{"n2"}, c.otherNodes("n2")) // partition first, so that n3 never hears from n2
 		for _, node := range []string{"n1", "n4"} {
 			net.Unblock("n3", node)
 			net.Unblock(node, "n3")
@@ -259,6 +267,7 @@ func TestChangesByOldViews(t *testing.T) {
 		if err := l.Remove(t.Context(), member.ID{Node: "n3"}, after); !errors.As(err, new(*NotLeaderError)) {
 			t.Errorf("a change of a deposed leader: %v", err)
 		}
+
 		c.put(1, c.keyInShard(1, 0), []byte("by n2 and n3"))
 		net.Heal()
 		c.waitUntil(time.Minute, func() error {
@@ -285,6 +294,7 @@ func TestLeaderRemovesItself(t *testing.T) {
 		for l.Leads() {
 			<-l.Done()
 		}
+
 		if _, err := leader.Propose(t.Context(), newPutGroup(c.keyInShard(1, 0), []byte("x"))); !errors.As(err, new(*NotLeaderError)) {
 			t.Errorf("write to a removed leader: %v", err)
 		}
@@ -294,6 +304,7 @@ func TestLeaderRemovesItself(t *testing.T) {
 		if next := c.leader(1); next == leader || time.Since(began) > time.Second {
 			t.Errorf("%s leads after %v", next.Member().Node, time.Since(began))
 		}
+
 		term := c.leader(1).Leadership().Term()
 		time.Sleep(time.Minute)
 		if leads := c.leader(1); leads.Leadership().Term() != term {

@@ -21,6 +21,7 @@ func TestMissingDataFile(t *testing.T) {
 	c.start()
 	r := c.leader(1)
 	key := c.keyInShard(1, 0)
+
 	write := func(value string) {
 		for i := range 20 {
 			c.put(1, key, fmt.Append(nil, value, i))
@@ -35,6 +36,7 @@ func TestMissingDataFile(t *testing.T) {
 			return nil
 		})
 	}
+
 	write("before")
 	path := replica.StorePath(c.config("n1").Dir, 1)
 	if err := os.Remove(path); err != nil {
@@ -46,6 +48,7 @@ func TestMissingDataFile(t *testing.T) {
 	if got := c.get(1, key); got != "after19" {
 		t.Errorf("%q after a restart", got)
 	}
+
 	c.close()
 	if err := os.Remove(path); err != nil {
 		t.Fatal(err)

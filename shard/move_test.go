@@ -20,11 +20,11 @@ func TestAllNodesMove(t *testing.T) {
 		time.Sleep(5 * time.Second) // all have registered
 		c.close()
 
-		told := false
+		knowsAddresses := false
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
-			if !told {
+			if !knowsAddresses {
 				cfg.InitialCluster, cfg.Replicas = nil, 1
 			}
 		}
@@ -36,8 +36,9 @@ func TestAllNodesMove(t *testing.T) {
 				t.Errorf("%s is lost and says %v", name, err)
 			}
 		}
+
 		c.close()
-		told = true
+		knowsAddresses = true
 		c.changeAddresses(c.names...)
 		c.start()
 		c.awaitReady()

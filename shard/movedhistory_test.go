@@ -45,9 +45,10 @@ func TestMovedDeletionAtCompactedRevision(t *testing.T) {
 		if _, err := c.leader(2).Compact(t.Context(), deleted); err != nil {
 			t.Fatal(err)
 		}
+
 		changesFrom := func(shard uint32, rev uint64) (int, error) {
-			all := func([]byte, bool) (want, prev bool) { return true, false }
-			page, err := c.leader(shard).Store().Changes(t.Context(), store.ChangesOptions{AfterRevision: rev - 1, Select: all})
+			selectAll := func([]byte, bool) (want, prev bool) { return true, false }
+			page, err := c.leader(shard).Store().Changes(t.Context(), store.ChangesOptions{AfterRevision: rev - 1, Select: selectAll})
 			return len(page.Changes), err
 		}
 		if n, err := changesFrom(2, deleted); n != 2 {

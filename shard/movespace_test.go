@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestMoveStopsBeforePuts: a disk runs low on space while slots are copied. The copy stops before writes are refused,
+// TestMoveStopsBeforePuts: a disk runs low on space while slots are copied. The copy stops before writes are rejected,
 // and the copied data is deleted. Once there is space, all slots move.
 func TestMoveStopsBeforePuts(t *testing.T) {
 	const total = int64(10 << 30)
@@ -29,6 +29,7 @@ func TestMoveStopsBeforePuts(t *testing.T) {
 			files[name] = faultfs.New()
 		}
 		space(total / 2)
+
 		var scarce atomic.Bool
 		inner := c.configure
 		c.configure = func(cfg *Config) {
@@ -46,6 +47,7 @@ func TestMoveStopsBeforePuts(t *testing.T) {
 		for i := range 20 {
 			c.put(1, c.keyInShard(1, i), make([]byte, 1000))
 		}
+
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}
@@ -55,15 +57,16 @@ func TestMoveStopsBeforePuts(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			told := false
+			reported := false
 			for _, w := range state.Open {
-				told = told || (w.ToShard == 3 && strings.Contains(w.Why, "has no space"))
+				reported = reported || (w.ToShard == 3 && strings.Contains(w.Why, "has no space"))
 			}
-			if left := c.leader(3).FSM().UnownedSlots(); !scarce.Load() || !told || len(left) > 0 {
+			if left := c.leader(3).FSM().UnownedSlots(); !scarce.Load() || !reported || len(left) > 0 {
 				return fmt.Errorf("open is %v, and of the copy there is %v", state.Open, left)
 			}
 			return nil
 		})
+
 		if n := c.leader(3).Store().State().Slots.Len(); n > 0 {
 			t.Errorf("%d slots have come to disks without room", n)
 		}
@@ -72,6 +75,7 @@ func TestMoveStopsBeforePuts(t *testing.T) {
 				t.Errorf("clients are refused: %v", err)
 			}
 		}
+
 		space(total / 2)
 		c.waitUntil(10*time.Minute, c.checkSettled)
 		if n := c.leader(3).Store().State().Slots.Len(); n == 0 {
@@ -90,14 +94,15 @@ func TestMoveTakenBackKeepsHistory(t *testing.T) {
 			files[name] = faultfs.New()
 			files[name].SetSpace(total/2, total)
 		}
-		var came atomic.Int64
+
+		var transfers atomic.Int64
 		var scarce atomic.Bool
 		inner := c.configure
 		c.configure = func(cfg *Config) {
 			inner(cfg)
-			cfg.FS, cfg.Logger = files[cfg.Node], countingLogger(cfg.Logger, "took ownership of slots", &came)
+			cfg.FS, cfg.Logger = files[cfg.Node], countingLogger(cfg.Logger, "took ownership of slots", &transfers)
 			cfg.OnTxnStep = func(step TxnStep) {
-				if step == replica.StepCopied && came.Load() > 0 && scarce.CompareAndSwap(false, true) {
+				if step == replica.StepCopied && transfers.Load() > 0 && scarce.CompareAndSwap(false, true) {
 					for _, f := range files {
 						f.SetSpace(reserveOf(total)*7/4, total)
 					}
@@ -107,6 +112,7 @@ func TestMoveTakenBackKeepsHistory(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		if _, _, err := c.nodes["n1"].SetShards(t.Context(), &peerpb.ShardChange{Add: 1}); err != nil {
 			t.Fatal(err)
 		}

@@ -58,13 +58,15 @@ func TestNodeKnowsItsPeersFromTheStart(t *testing.T) {
 		}
 		return nil
 	})
-	hurried, cancel := context.WithCancel(t.Context())
+
+	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
 	for _, name := range c.names {
 		n := c.nodes[name]
 		delete(c.nodes, name)
-		_ = n.Close(hurried) // without the checkpoints
+		_ = n.Close(canceled) // without the checkpoints
 	}
+
 	c.start("n1")
 	_, err := c.nodes["n1"].verifyPeer(transport.Peer{Node: "n2", Incarnation: 2})
 	if !errors.Is(err, ErrForeignDir) {
@@ -82,6 +84,7 @@ func TestClosingReplicaChecksNoSnapshot(t *testing.T) {
 	if err := r.Store().Checkpoint(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	meta, stream, err := r.Store().OpenSnapshot()
 	if err != nil {
 		t.Fatal(err)
@@ -94,6 +97,7 @@ func TestClosingReplicaChecksNoSnapshot(t *testing.T) {
 	if _, err := io.Copy(sink, stream); err != nil {
 		t.Fatal(err)
 	}
+
 	r.Fail(ErrStopping)
 	if err := sink.Close(); !errors.Is(err, context.Canceled) {
 		t.Errorf("a snapshot that arrived at a closing replica: %v", err)
@@ -110,11 +114,11 @@ func TestReadsWhileTheReplicaEnds(t *testing.T) {
 		net.Partition([]string{r.Member().Node}, c.otherNodes(r.Member().Node))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		answer := make(chan error, 1)
-		go func() { answer <- r.Linearize(ctx) }()
+		readErr := make(chan error, 1)
+		go func() { readErr <- r.Linearize(ctx) }()
 		time.Sleep(time.Millisecond) // its round has begun
 		r.Fail(ErrStopping)
-		if err := <-answer; !errors.Is(err, ErrStopping) {
+		if err := <-readErr; !errors.Is(err, ErrStopping) {
 			t.Errorf("a read is told %v", err)
 		}
 	})

@@ -23,17 +23,19 @@ func TestNodeStates(t *testing.T) {
 				c.start()
 				c.awaitReady()
 				time.Sleep(10 * time.Second)
+
 				states := func() string {
 					state, err := c.nodes["n1"].ClusterState(t.Context())
 					if err != nil {
 						t.Fatal(err)
 					}
-					var all []string
+					var lines []string
 					for _, n := range state.Nodes {
-						all = append(all, fmt.Sprintf("%s %s %d/%d", n.Node, n.State, n.Replicas, n.Wanted))
+						lines = append(lines, fmt.Sprintf("%s %s %d/%d", n.Node, n.State, n.Replicas, n.Wanted))
 					}
-					return strings.Join(all, ", ")
+					return strings.Join(lines, ", ")
 				}
+
 				if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 in 3/3" {
 					t.Errorf("all run: %s", got)
 				}
@@ -45,6 +47,7 @@ func TestNodeStates(t *testing.T) {
 						t.Errorf("after n3 was drained: %s", got)
 					}
 				}
+
 				c.close("n3")
 				time.Sleep(10 * time.Second)
 				if got := states(); got != "n1 in 3/3, n2 in 3/3, n3 silent 3/3" {
@@ -64,6 +67,7 @@ func TestFullDisk(t *testing.T) {
 		if err := r.CheckSnapshotSpace(1 << 60); !errors.Is(err, ErrNoSpace) {
 			t.Fatalf("room for an exbibyte: %v", err)
 		}
+
 		note := func() (note string) {
 			state, err := c.nodes["n1"].ClusterState(t.Context())
 			if err != nil {
@@ -76,6 +80,7 @@ func TestFullDisk(t *testing.T) {
 			}
 			return note
 		}
+
 		time.Sleep(2 * time.Second)
 		if got := note(); !strings.Contains(got, "the disk on node n2 has no space for") {
 			t.Errorf("its state says %q", got)
@@ -87,7 +92,7 @@ func TestFullDisk(t *testing.T) {
 	})
 }
 
-// TestQueuedPutsAreRejected: puts that are queued when the disks become nearly full are refused. Otherwise commands that
+// TestQueuedPutsAreRejected: puts that are queued when the disks become nearly full are rejected. Otherwise commands that
 // delete keys would wait behind them.
 func TestQueuedPutsAreRejected(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -97,10 +102,11 @@ func TestQueuedPutsAreRejected(t *testing.T) {
 		r := c.leader(1)
 		put := &logpb.Command{Op: &logpb.Command_Put{Put: &logpb.Put{Key: c.keyInShard(1, 1), Value: []byte("v")}}}
 		erase := &logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: c.keyInShard(1, 1)}}}
-		propose := func(what *logpb.Command) error {
-			_, err := r.Propose(t.Context(), &logpb.Group{Commands: []*logpb.Command{what}})
+		propose := func(command *logpb.Command) error {
+			_, err := r.Propose(t.Context(), &logpb.Group{Commands: []*logpb.Command{command}})
 			return err
 		}
+
 		if err := propose(put); err != nil {
 			t.Fatal(err)
 		}

@@ -34,11 +34,13 @@ func (c *cluster) returnToOldCopy(between func(), end func(name string)) {
 	c.start()
 	c.awaitReady()
 	time.Sleep(minLeadershipDuration + 2*balanceInterval) // leaders are where they are preferred
+
 	c.close("n3")
 	between()
 	for i := range 20 {
 		c.put(1, c.keyInShard(1, i), []byte("acknowledged"))
 	}
+
 	c.close("n1")
 	end("n2")
 	n1 := filepath.Join(c.dir, "n1")
@@ -62,17 +64,18 @@ func (c *cluster) changeAddresses(names ...string) {
 // TestOldCopyOfADisk: a node that has acknowledged writes does not let a leader without them remove these writes. It
 // says so, stops and keeps its data, and the others go on.
 func TestOldCopyOfADisk(t *testing.T) {
-	for _, how := range []string{"killed", "stopped"} {
-		t.Run(how, func(t *testing.T) {
+	for _, shutdown := range []string{"killed", "stopped"} {
+		t.Run(shutdown, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 				c.returnToOldCopy(func() {}, func(name string) {
-					if how == "killed" {
+					if shutdown == "killed" {
 						c.crashMachine(net, name)
 					} else {
 						c.close(name)
 					}
 				})
 				c.put(1, c.keyInShard(1, 0), []byte("after"))
+
 				for range 2 { // a supervisor starts it again
 					c.start("n2")
 					n2 := c.nodes["n2"]
@@ -91,6 +94,7 @@ func TestOldCopyOfADisk(t *testing.T) {
 					}
 					c.crashMachine(net, "n2")
 				}
+
 				c.put(1, c.keyInShard(1, 1), []byte("after"))
 				if v := c.get(1, c.keyInShard(1, 0)); v != "after" {
 					t.Errorf("got %q", v)
@@ -108,6 +112,7 @@ func TestOldCopyIsNoticed(t *testing.T) {
 		c.configure = func(cfg *Config) { cfg.Logger = slog.New(slog.NewTextHandler(&logs, nil)) }
 		c.start()
 		c.awaitReady()
+
 		m, _ := c.nodes["n1"].clusterMap.Get()
 		replicas := m.Replicas(1)
 		old := replicas[len(replicas)-1] // the last replica leads only if no other can
@@ -116,6 +121,7 @@ func TestOldCopyIsNoticed(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		time.Sleep(10 * time.Second) // leaders are where they are preferred
+
 		for i := range 20 {
 			c.put(1, c.keyInShard(1, i), []byte("acknowledged"))
 		}
@@ -125,6 +131,7 @@ func TestOldCopyIsNoticed(t *testing.T) {
 		if strings.Contains(logs.String(), noticed) {
 			t.Errorf("too early:\n%s", logs.String())
 		}
+
 		dir := filepath.Join(c.dir, old)
 		if err := errors.Join(os.RemoveAll(dir), os.Rename(filepath.Join(c.dir, "copy"), dir)); err != nil {
 			t.Fatal(err)
@@ -143,19 +150,19 @@ func TestOldCopyIsNoticed(t *testing.T) {
 // syncBuffer is a buffer for several writers.
 type syncBuffer struct {
 	mu  sync.Mutex
-	all strings.Builder
+	buf strings.Builder
 }
 
 func (b *syncBuffer) Write(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.all.Write(p)
+	return b.buf.Write(p)
 }
 
 func (b *syncBuffer) String() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.all.String()
+	return b.buf.String()
 }
 
 // TestOldCopyInTheSameTerm: nodes that have forgotten writes start the same term again, so their new entries have the
@@ -175,6 +182,7 @@ func TestOldCopyInTheSameTerm(t *testing.T) {
 		if _, now := c.leader(1).Leader(); now != term {
 			t.Fatalf("term %d, not %d again: the test tests nothing", now, term)
 		}
+
 		c.start("n2")
 		c.waitUntil(10*time.Second, func() error {
 			for _, n := range c.nodes {
@@ -206,6 +214,7 @@ func TestNodeIsMadeAnew(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.useFeatureLevel0()
 		c.returnToOldCopy(func() {}, func(name string) { c.close(name) })
+
 		dir := filepath.Join(c.dir, "n2")
 		files, err := os.ReadDir(dir)
 		if err != nil {
@@ -219,6 +228,7 @@ func TestNodeIsMadeAnew(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.start("n2")
 		c.awaitReady()
 		r, _ := c.nodes["n2"].Replica(1)
@@ -258,6 +268,7 @@ func TestDuplicateNodeStops(t *testing.T) {
 			}
 			return nil
 		})
+
 		if err := second.Err(); !errors.Is(err, ErrTwin) || !strings.Contains(err.Error(), first.cfg.AdvertisePeer) {
 			t.Errorf("the second process ended: %v", err)
 		}

@@ -36,6 +36,7 @@ func TestReturnAmongNewcomers(t *testing.T) {
 		c.crash("n3")
 		c.crash("n4")
 		c.start("n5")
+
 		c.waitUntil(time.Minute, func() error {
 			for shard := range uint32(3) {
 				led := false
@@ -64,6 +65,7 @@ func TestStopWithNewerMap(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.waitUntil(time.Minute, c.checkSettled)
+
 			n3 := c.nodes["n3"]
 			old, _ := n3.Replica(1)
 			net.Partition([]string{"n3"}, c.otherNodes("n3"))
@@ -79,6 +81,7 @@ func TestStopWithNewerMap(t *testing.T) {
 				}
 				return nil
 			})
+
 			m, _ := newest.Get()
 			if err := n3.clusterMap.publish(m.ClusterMap); err != nil {
 				t.Fatal(err)
@@ -89,6 +92,7 @@ func TestStopWithNewerMap(t *testing.T) {
 				}
 				return nil
 			})
+
 			c.close("n3")
 			c.start("n3")
 			net.Heal()

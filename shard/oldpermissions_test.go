@@ -15,8 +15,8 @@ import (
 
 // returnedChanges are the permission changes that have returned.
 type returnedChanges struct {
-	mu  sync.Mutex
-	all []returnedChange
+	mu      sync.Mutex
+	changes []returnedChange
 }
 
 // returnedChange is a change with the shards and the node that it reported as late.
@@ -28,7 +28,7 @@ type returnedChange struct {
 func (c *returnedChanges) list() []returnedChange {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.Clip(c.all)
+	return slices.Clip(c.changes)
 }
 
 // TestNoRequestByOldPermissions: permissions change while links fail. A request that begins after a change has returned is
@@ -43,35 +43,39 @@ func TestNoRequestByOldPermissions(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		var made returnedChanges
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		served, byOld := make([]int, 5), make([]int, 5)
 		for shard := range uint32(5) {
-			all.Go(func() { served[shard], byOld[shard] = c.sendRequestsToAll(ctx, shard+1, &made) })
+			wg.Go(func() { served[shard], byOld[shard] = c.sendRequestsToAll(ctx, shard+1, &made) })
 		}
+
 		for range 15 {
 			away := []string{c.names[random.IntN(5)], c.names[random.IntN(5)]}
 			near := slices.DeleteFunc(slices.Clone(c.names), func(node string) bool { return slices.Contains(away, node) })
-			by := near[random.IntN(len(near))]
+			via := near[random.IntN(len(near))]
 			switch random.IntN(4) {
 			case 0:
-				net.Block(away[0], near[0]) // in this direction only
+				net.Block(away[0], near[0]) // blocks one direction only
 			case 1:
-				net.Partition(away[:1], []string{by}) // it leads on, with the others
+				net.Partition(away[:1], []string{via}) // it leads on, with the others
 			default:
 				net.Partition(away, near)
 			}
-			if random.IntN(2) == 0 { // else the leaders that are cut off still lead
+			if random.IntN(2) == 0 { // otherwise the partitioned leaders still lead
 				time.Sleep(time.Duration(random.IntN(5000)) * time.Millisecond)
 			}
-			c.tryAddUser(c.nodes[by], &made)
+
+			c.tryAddUser(c.nodes[via], &made)
 			time.Sleep(time.Duration(random.IntN(1000)) * time.Millisecond)
 			net.Heal()
 			time.Sleep(time.Duration(random.IntN(1500)) * time.Millisecond)
 		}
+
 		cancel()
-		all.Wait()
+		wg.Wait()
 		t.Logf("%d changes; calls by shard %v, of which by older rights %v", len(made.list()), served, byOld)
 		if len(made.list()) == 0 || slices.Min(served) == 0 {
 			t.Error("there is a shard that was not used, or no change at all")
@@ -94,13 +98,14 @@ func (c *cluster) tryAddUser(n *Node, made *returnedChanges) {
 		c.t.Error(err)
 		return
 	}
+
 	named := make(map[string][]uint32)
 	for _, l := range late {
 		named[l.Node] = l.Shards
 	}
 	made.mu.Lock()
 	defer made.mu.Unlock()
-	made.all = append(made.all, returnedChange{reply.Revision, named})
+	made.changes = append(made.changes, returnedChange{reply.Revision, named})
 }
 
 // sendRequestsToAll sends requests for a shard to all nodes until ctx ends, and authorizes them as a server does. It
@@ -121,6 +126,7 @@ func (c *cluster) sendRequestsToAll(ctx context.Context, shard uint32, made *ret
 					continue
 				}
 				served++
+
 				old := false
 				for _, change := range known {
 					if b.Revision() >= change.revision {
@@ -150,6 +156,7 @@ func (c *cluster) sendRequest(ctx context.Context, n *Node, r *Replica, key []by
 	if err != nil {
 		return nil
 	}
+
 	if write {
 		if _, err := r.Propose(ctx, newPutGroup(key, []byte("v"))); err != nil {
 			return nil
@@ -159,7 +166,7 @@ func (c *cluster) sendRequest(ctx context.Context, n *Node, r *Replica, key []by
 	if r.Linearize(ctx) != nil {
 		return nil
 	}
-	if again, err := n.Access(ctx); err != nil || again != b {
+	if current, err := n.Access(ctx); err != nil || current != b {
 		return nil // it is authorized again
 	}
 	return b

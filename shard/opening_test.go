@@ -37,6 +37,7 @@ func TestNoLeadershipWhileOpening(t *testing.T) {
 		c.close(preferred)
 		c.leader(1)
 		time.Sleep(2 * minLeadershipDuration)
+
 		c.configure = func(cfg *Config) {
 			cfg.WallClock = virtualWallClock
 			cfg.FS = delayedFS{cfg.FS, "shard-2", sync.OnceFunc(func() {
@@ -51,6 +52,7 @@ func TestNoLeadershipWhileOpening(t *testing.T) {
 				}
 			})}
 		}
+
 		c.start(preferred)
 		c.awaitReady()
 		poll.Eventually(t, 10*time.Minute, balanceInterval, poll.True("the preferred leader", func() bool { return c.leader(1).Member().Node == preferred }))

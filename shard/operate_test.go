@@ -19,11 +19,13 @@ func TestPausedPlan(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		pause(true)
 		if _, err := c.nodes["n3"].SetDesiredState(t.Context(), []string{"n1"}, kvdpb.Wish_STATE_LEAVING, false); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)
+
 		state, err := c.nodes["n4"].ClusterState(t.Context())
 		if err != nil || len(state.Open) == 0 || state.Policy.PausedSinceMs == 0 {
 			t.Fatalf("%v, %v", state, err)
@@ -36,6 +38,7 @@ func TestPausedPlan(t *testing.T) {
 				t.Errorf("open is %v", w)
 			}
 		}
+
 		pause(false)
 		c.waitUntil(2*time.Minute, func() error { return c.checkRemoved("n1") })
 	})
@@ -48,6 +51,7 @@ func TestUnreachableNode(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.crash("n1")
+
 		note := func(state, want string) error {
 			s, err := c.nodes["n2"].ClusterState(t.Context())
 			if err == nil && (s.Nodes[0].State != state || !strings.HasPrefix(s.Nodes[0].Note, want)) {
@@ -55,6 +59,7 @@ func TestUnreachableNode(t *testing.T) {
 			}
 			return err
 		}
+
 		c.waitUntil(time.Minute, func() error { return note("silent", "will be replaced in 2") })
 		c.waitUntil(2*time.Minute, func() error {
 			if err := note("silent", ""); err != nil {

@@ -67,10 +67,10 @@ func (w *nodeCertificates) newCA() *ca.Authority {
 }
 
 // sign gives nodes new certificates, and the CAs that they trust.
-func (w *nodeCertificates) sign(by *ca.Authority, trusted []byte, nodes ...string) {
+func (w *nodeCertificates) sign(issuer *ca.Authority, trusted []byte, nodes ...string) {
 	w.cluster.t.Helper()
 	for _, node := range nodes {
-		f, err := by.IssueNode(node, nil, w.now())
+		f, err := issuer.IssueNode(node, nil, w.now())
 		if err != nil {
 			w.cluster.t.Fatal(err)
 		}
@@ -143,8 +143,8 @@ type connRecorder struct{ overTLS sync.Map }
 
 type recordedConn struct {
 	net.Conn
-	all  *connRecorder
-	once sync.Once
+	recorder *connRecorder
+	once     sync.Once
 }
 
 func (w *connRecorder) dial(inner func(context.Context, string) (net.Conn, error)) func(context.Context, string) (net.Conn, error) {
@@ -153,17 +153,17 @@ func (w *connRecorder) dial(inner func(context.Context, string) (net.Conn, error
 		if err != nil {
 			return nil, err
 		}
-		return &recordedConn{Conn: conn, all: w}, nil
+		return &recordedConn{Conn: conn, recorder: w}, nil
 	}
 }
 
 func (c *recordedConn) Write(b []byte) (int, error) {
-	c.once.Do(func() { c.all.overTLS.Store(c, b[0] == 0x16) })
+	c.once.Do(func() { c.recorder.overTLS.Store(c, b[0] == 0x16) })
 	return c.Conn.Write(b)
 }
 
 func (c *recordedConn) Close() error {
-	c.all.overTLS.Delete(c)
+	c.recorder.overTLS.Delete(c)
 	return c.Conn.Close()
 }
 
@@ -196,6 +196,7 @@ func TestTLS(t *testing.T) {
 		w := withCertificates(c)
 		c.start()
 		c.awaitReady()
+
 		c.close("n3")
 		value := bytes.Repeat([]byte("v"), 100<<10)
 		for i := range 100 {
@@ -205,6 +206,7 @@ func TestTLS(t *testing.T) {
 		c.addNode("n4")
 		c.start("n4")
 		c.waitUntil(time.Minute, c.checkSettled)
+
 		if installed.Load() == 0 {
 			t.Error("there was no snapshot")
 		}
@@ -242,6 +244,7 @@ func TestTLS(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.Sleep(20 * time.Second)
 			if err := n5.Ready(); err == nil || !strings.Contains(err.Error(), tc.says) {
 				t.Errorf("with %s: %v, want %q", tc.name, err, tc.says)
@@ -265,6 +268,7 @@ func TestRotation(t *testing.T) {
 		c.configure = func(cfg *Config) { configure(cfg); sources[cfg.Node] = cfg.Certificates }
 		c.start()
 		c.awaitReady()
+
 		leader := c.leader(1)
 		ctx, cancel := context.WithCancel(t.Context())
 		var writing sync.WaitGroup
@@ -278,13 +282,14 @@ func TestRotation(t *testing.T) {
 				time.Sleep(5 * time.Millisecond)
 			}
 		})
+
 		for round := range 4 {
 			before, after := w.ca, w.newCA()
-			both := append(bytes.Clone(before.TrustedPEM()), after.TrustedPEM()...)
+			bothCAs := append(bytes.Clone(before.TrustedPEM()), after.TrustedPEM()...)
 			for _, step := range []struct {
 				signs   *ca.Authority
 				trusted []byte
-			}{{before, both}, {after, both}, {after, after.TrustedPEM()}} {
+			}{{before, bothCAs}, {after, bothCAs}, {after, after.TrustedPEM()}} {
 				for i, node := range c.names {
 					w.sign(step.signs, step.trusted, node)
 					if err := sources[node].Reload(); err != nil {
@@ -299,6 +304,7 @@ func TestRotation(t *testing.T) {
 			}
 			w.ca = after
 		}
+
 		cancel()
 		writing.Wait()
 		c.waitUntil(time.Second, c.checkSettled)
@@ -334,11 +340,13 @@ func TestAllCertificatesExpired(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		c.put(1, c.keyInShard(1, 0), []byte("old"))
+
 		c.close()
 		w.clockOffset = 366 * 24 * time.Hour
 		c.keepAddresses(network, c.names...)
 		c.start()
 		time.Sleep(time.Minute)
+
 		for name, n := range c.nodes {
 			err := n.Ready()
 			for _, want := range []string{"expired on", "the local time is", "kvctl cert renew"} {
@@ -349,10 +357,11 @@ func TestAllCertificatesExpired(t *testing.T) {
 			if strings.Contains(fmt.Sprint(err), "kvctl recover") {
 				t.Errorf("%s wants to be recovered: %v", name, err)
 			}
-			if told := lines.count("node="+name, "connection to node failed", "expired on"); told == 0 || told > 12 {
-				t.Errorf("the log of %s says it %d times", name, told)
+			if logged := lines.count("node="+name, "connection to node failed", "expired on"); logged == 0 || logged > 12 {
+				t.Errorf("the log of %s says it %d times", name, logged)
 			}
 		}
+
 		for _, node := range c.names {
 			w.sign(w.ca, w.ca.TrustedPEM(), node)
 			if err := sources[node].Reload(); err != nil {
@@ -379,6 +388,7 @@ func TestSwitchToTLS(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		ctx, end := context.WithCancel(t.Context())
 		var writing sync.WaitGroup
 		writing.Go(func() {
@@ -387,6 +397,7 @@ func TestSwitchToTLS(t *testing.T) {
 				time.Sleep(20 * time.Millisecond)
 			}
 		})
+
 		roll := func(node string, without bool) {
 			t.Helper()
 			c.close(node)
@@ -394,18 +405,20 @@ func TestSwitchToTLS(t *testing.T) {
 			c.start(node)
 			c.waitUntil(time.Minute, c.checkSettled)
 			time.Sleep(2 * time.Second)
+
 			tls, plain := made.count()
 			t.Logf("%s: %d connections with TLS, %d without", node, tls, plain)
-			with := 0
+			withTLS := 0
 			for _, n := range c.nodes {
 				if n.cfg.Certificates != nil {
-					with++
+					withTLS++
 				}
 			}
-			if (with < 2 && tls > 0) || (with == 3 && plain > 0) || (with == 2 && (tls == 0 || plain == 0)) {
-				t.Errorf("%d nodes with certificates have %d connections with TLS and %d without", with, tls, plain)
+			if (withTLS < 2 && tls > 0) || (withTLS == 3 && plain > 0) || (withTLS == 2 && (tls == 0 || plain == 0)) {
+				t.Errorf("%d nodes with certificates have %d connections with TLS and %d without", withTLS, tls, plain)
 			}
 		}
+
 		for _, node := range c.names {
 			roll(node, false)
 		}
@@ -416,6 +429,7 @@ func TestSwitchToTLS(t *testing.T) {
 				t.Errorf("%s takes plaintext", name)
 			}
 		}
+
 		c.putPermissions(&kvdpb.AccessState{Tls: kvdpb.AccessState_TLS_ALLOW})
 		time.Sleep(time.Second)
 		for _, node := range c.names {
@@ -436,6 +450,7 @@ func TestJoinWhileSwitching(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		c.addNode("n4")
 		c.start("n4")
 		n4 := c.nodes["n4"]
@@ -445,6 +460,7 @@ func TestJoinWhileSwitching(t *testing.T) {
 			}
 			return nil
 		})
+
 		leader := c.leader(MetaShard).Member().Node
 		secured := c.otherNodes(leader)[0]
 		c.close(secured)

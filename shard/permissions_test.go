@@ -52,8 +52,8 @@ func (n *Node) checkPermissionsRevision(revision uint64) error {
 	return err
 }
 
-// TestPermissionsReachAll: a change reaches every node, and none forgets it after a restart, even if it is cut off from all
-// others.
+// TestPermissionsReachAll: a change reaches every node, and none forgets it after a restart, even if it is partitioned
+// from all others.
 func TestPermissionsReachAll(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
@@ -63,6 +63,7 @@ func TestPermissionsReachAll(t *testing.T) {
 				t.Error(err)
 			}
 		}
+
 		changed := c.nodes["n1"].AccessChanged()
 		revision := c.putPermissions(&kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON, LastUser: 1}, &kvdpb.User{Name: "ann", Id: 1})
 		<-changed
@@ -79,6 +80,7 @@ func TestPermissionsReachAll(t *testing.T) {
 			}
 			return nil
 		})
+
 		for _, name := range c.names {
 			c.crash(name)
 			net.Partition([]string{name}, c.otherNodes(name))
@@ -96,14 +98,14 @@ func TestPermissionsReachAll(t *testing.T) {
 	})
 }
 
-// changeAccess makes a change through a node, and waits until all nodes have answered whether they use it.
-func (c *cluster) changeAccess(by *Node, change *kvdpb.AccessChange) (nodes []string, late []*kvdpb.LateNode) {
+// changeAccess makes a change through a node, and waits until all nodes have reported whether they use it.
+func (c *cluster) changeAccess(via *Node, change *kvdpb.AccessChange) (nodes []string, late []*kvdpb.LateNode) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), time.Minute)
 	defer cancel()
-	reply, err := by.ChangeAccess(ctx, "a test", change)
+	reply, err := via.ChangeAccess(ctx, "a test", change)
 	if err == nil {
-		nodes, late, err = by.AwaitAccess(ctx, reply.Revision)
+		nodes, late, err = via.AwaitAccess(ctx, reply.Revision)
 	}
 	if err != nil {
 		c.t.Fatal(err)
@@ -165,19 +167,21 @@ func TestChangeNeedsUpgrade(t *testing.T) {
 			return nil
 		})
 		c.changeAccess(n1, newUser("ann"))
+
 		demands := []*kvdpb.AccessChange{
 			{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_RIGHTS_OBSERVE}},
 			{What: &kvdpb.AccessChange_Tls{Tls: kvdpb.AccessState_TLS_REQUIRE}},
 		}
-		refused := func(change *kvdpb.AccessChange, why string) {
+		expectRejected := func(change *kvdpb.AccessChange, reason string) {
 			t.Helper()
-			if _, err := n1.ChangeAccess(t.Context(), "a test", change); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), why) {
-				t.Errorf("%v is not refused because of %q, but: %v", change, why, err)
+			if _, err := n1.ChangeAccess(t.Context(), "a test", change); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), reason) {
+				t.Errorf("%v is not refused because of %q, but: %v", change, reason, err)
 			}
 		}
 		for _, change := range demands {
-			refused(change, "`kvctl upgrade finish`")
+			expectRejected(change, "`kvctl upgrade finish`")
 		}
+
 		c.editMap(func(m *kvdpb.ClusterMap) { meta.NodeByID(m, "n3").FeatureLevel = 0 })
 		c.waitUntil(time.Second, func() error {
 			if n1.Map().NodeByID("n3").FeatureLevel > 0 {
@@ -185,10 +189,11 @@ func TestChangeNeedsUpgrade(t *testing.T) {
 			}
 			return nil
 		})
-		refused(newUser("bob"), "n3")
+		expectRejected(newUser("bob"), "n3")
+
 		c.waitUntil(time.Minute, func() error { return n1.FinishUpgrade(t.Context()) }) // once n3 has reported its level again
 		c.changeAccess(n1, demands[0])
-		refused(demands[1], "n1, n2, n3")
+		expectRejected(demands[1], "n1, n2, n3")
 	})
 }
 
@@ -200,21 +205,23 @@ func TestLeaderDiesInChange(t *testing.T) {
 		c.awaitReady()
 		for i := range 15 {
 			leader := c.leader(MetaShard).Member().Node
-			by := c.nodes[c.otherNodes(leader)[0]]
+			via := c.nodes[c.otherNodes(leader)[0]]
 			died := make(chan struct{})
 			time.AfterFunc(time.Duration(i)*100*time.Microsecond, func() {
 				defer close(died)
 				c.crash(leader)
 			})
+
 			change := newUser(fmt.Sprintf("user-%d", i))
 			change.Id = uint64(i + 1)
-			nodes, _ := c.changeAccess(by, change)
+			nodes, _ := c.changeAccess(via, change)
 			<-died
 			for _, n := range c.runningNodes() {
 				if err := n.checkKnowsUser(change.GetUser().Name); err != nil || !slices.Contains(nodes, n.cfg.Node) {
 					t.Errorf("the leader died after %d00 µs, and %s does not know the change, which returned with %v: %v", i, n.cfg.Node, nodes, err)
 				}
 			}
+
 			c.start(leader)
 			c.awaitReady()
 		}
@@ -233,6 +240,7 @@ func TestNewcomerHasPermissions(t *testing.T) {
 		for m, changed := c.nodes["n4"].clusterMap.Get(); m.Epoch == 0; m, changed = c.nodes["n4"].clusterMap.Get() {
 			<-changed
 		}
+
 		net.Partition([]string{"n4"}, c.otherNodes("n4")) // before it has anything but the map
 		for range 2 {
 			if b, err := c.nodes["n4"].Access(t.Context()); !errors.Is(err, ErrOldAccess) {
@@ -241,6 +249,7 @@ func TestNewcomerHasPermissions(t *testing.T) {
 			c.crash("n4")
 			c.start("n4")
 		}
+
 		net.Heal()
 		c.waitUntil(time.Minute, func() error { return c.nodes["n4"].checkKnowsUser("ann") })
 	})
@@ -258,6 +267,7 @@ func TestRecoveryKeepsPermissions(t *testing.T) {
 		if len(nodes) != 2 || len(late) != 1 || late[0].Node != "n1" || len(late[0].Shards) > 0 {
 			t.Errorf("%v go by a change, and not %v", nodes, late)
 		}
+
 		n1 := c.nodes["n1"]
 		n1.permissions.ObserveRevision("n2", c.nodes["n2"].permissions.Revision())
 		c.crash("n2")
@@ -268,6 +278,7 @@ func TestRecoveryKeepsPermissions(t *testing.T) {
 		if _, err := n1.KnownAccess().UserByName("ann"); err != nil {
 			t.Error(err)
 		}
+
 		time.Sleep(10 * time.Second)
 		c.recoverWith("n1")
 		c.waitUntil(time.Minute, func() error { return n1.checkKnowsUser("ann") })
@@ -278,7 +289,7 @@ func TestRecoveryKeepsPermissions(t *testing.T) {
 	})
 }
 
-// TestCutOffIsNamed: two of five nodes are cut off when permissions change. The change reports them as late, with the
+// TestCutOffIsNamed: two of five nodes are partitioned when permissions change. The change reports them as late, with the
 // shards that have most of their replicas on these two. Once connected again, they get the change.
 func TestCutOffIsNamed(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {
@@ -286,6 +297,7 @@ func TestCutOffIsNamed(t *testing.T) {
 		c.configure = func(cfg *Config) { inner(cfg); cfg.Shards, cfg.Replicas = 5, 3 }
 		c.start()
 		c.awaitReady()
+
 		away := []string{"n1", "n2"}
 		net.Partition(away, []string{"n3", "n4", "n5"})
 		nodes, late := c.changeAccess(c.nodes["n3"], newUser("ann"))
@@ -304,6 +316,7 @@ func TestCutOffIsNamed(t *testing.T) {
 				t.Errorf("of shards %v it is said: %v", want, l)
 			}
 		}
+
 		net.Heal()
 		c.waitUntil(time.Minute, func() error {
 			return errors.Join(c.nodes["n1"].checkKnowsUser("ann"), c.nodes["n2"].checkKnowsUser("ann"))
@@ -323,25 +336,28 @@ func TestCutOffIsNamed(t *testing.T) {
 // TestShardsWithoutChange counts the network partitions in which permissions can change, although a shard goes on
 // serving that cannot receive the change. Each combination of nodes has a shard.
 func TestShardsWithoutChange(t *testing.T) {
-	for _, tc := range []struct{ nodes, meta, want, of int }{{3, 3, 0, 3}, {5, 5, 10, 15}, {7, 5, 56, 63}} {
+	for _, tc := range []struct{ nodes, meta, want, total int }{{3, 3, 0, 3}, {5, 5, 10, 15}, {7, 5, 56, 63}} {
 		m := new(kvdpb.ClusterMap)
 		for set := range 1 << tc.nodes {
 			if bits.OnesCount(uint(set)) == 3 {
 				m.Shards = append(m.Shards, &kvdpb.Shard{Id: uint32(len(m.Shards) + 1), Replicas: nodesIn(set)})
 			}
 		}
-		all, view, some, cases := 1<<tc.nodes-1, meta.NewMap(m), 0, 0
-		for away := 1; away < all; away++ {
+
+		allNodes := 1<<tc.nodes - 1
+		view := meta.NewMap(m)
+		serving, cases := 0, 0
+		for away := 1; away < allNodes; away++ {
 			if 2*bits.OnesCount(uint(away&(1<<tc.meta-1))) > tc.meta {
 				continue // the others cannot change anything
 			}
 			cases++
-			if slices.ContainsFunc(nodesIn(away), func(node string) bool { return len(servableShards(view, node, nodesIn(all&^away))) > 0 }) {
-				some++
+			if slices.ContainsFunc(nodesIn(away), func(node string) bool { return len(servableShards(view, node, nodesIn(allNodes&^away))) > 0 }) {
+				serving++
 			}
 		}
-		if some != tc.want || cases != tc.of {
-			t.Errorf("%d nodes: a shard goes on in %d of %d partitions, want %d of %d", tc.nodes, some, cases, tc.want, tc.of)
+		if serving != tc.want || cases != tc.total {
+			t.Errorf("%d nodes: a shard goes on in %d of %d partitions, want %d of %d", tc.nodes, serving, cases, tc.want, tc.total)
 		}
 	}
 }

@@ -26,6 +26,7 @@ func TestIdleShardPurges(t *testing.T) {
 		}
 		c.start()
 		c.awaitReady()
+
 		for i := range 10 {
 			group := new(logpb.Group)
 			for k := range 1000 {
@@ -35,11 +36,13 @@ func TestIdleShardPurges(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		for range 2 {
 			c.addShard()
 			c.waitUntil(time.Minute, c.checkSettled)
 			time.Sleep(time.Minute)
 		}
+
 		r := c.leader(1)
 		entries, requests := r.Group().Status().LastIndex, sumCounter(t, metrics, "kvd_peer_read_rounds_total")
 		c.waitUntil(12*time.Minute, func() error {
@@ -58,11 +61,11 @@ func TestIdleShardPurges(t *testing.T) {
 
 // sumCounter returns the sum of a counter over all labels.
 func sumCounter(t *testing.T, reg *prometheus.Registry, name string) (sum float64) {
-	all, err := reg.Gather()
+	families, err := reg.Gather()
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, f := range all {
+	for _, f := range families {
 		if f.GetName() == name {
 			for _, m := range f.Metric {
 				sum += m.GetCounter().GetValue()

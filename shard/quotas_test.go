@@ -19,6 +19,7 @@ func TestQuotas(t *testing.T) {
 		c.awaitReady()
 		c.putPermissions(&kvdpb.AccessState{Quotas: []*kvdpb.Quota{{Prefix: []byte("a/"), Keys: 20}}})
 		m := c.nodes["n1"].Map()
+
 		write := func(from, to int, cmd func(key []byte) *logpb.Command) {
 			t.Helper()
 			for i := from; i < to; i++ {
@@ -31,13 +32,14 @@ func TestQuotas(t *testing.T) {
 		put := func(key []byte) *logpb.Command {
 			return &logpb.Command{Op: &logpb.Command_Put{Put: &logpb.Put{Key: key, Value: []byte("1")}}}
 		}
-		hear := func(keys uint64, full bool) {
+
+		awaitUsage := func(keys uint64, full bool) {
 			t.Helper()
 			c.waitUntil(5*time.Second, func() error {
 				for _, n := range c.runningNodes() {
 					uses := n.Quotas()
-					is := n.FullQuota(func(use *kvdpb.QuotaUse) bool { return bytes.HasPrefix([]byte("a/new"), use.Quota.Prefix) }) != nil
-					if len(uses) != 1 || uses[0].Counting || uses[0].Keys != keys || is != full {
+					isFull := n.FullQuota(func(use *kvdpb.QuotaUse) bool { return bytes.HasPrefix([]byte("a/new"), use.Quota.Prefix) }) != nil
+					if len(uses) != 1 || uses[0].Counting || uses[0].Keys != keys || isFull != full {
 						return fmt.Errorf("%s has %v", n.cfg.Node, uses)
 					}
 				}
@@ -47,20 +49,23 @@ func TestQuotas(t *testing.T) {
 				t.Errorf("%.0f quotas are full by the metrics, and %t is right", n, full)
 			}
 		}
+
 		write(0, 19, put)
-		hear(19, false)
+		awaitUsage(19, false)
 		write(19, 20, put)
-		hear(20, true)
+		awaitUsage(20, true)
+
 		for _, n := range c.runningNodes() {
 			if err := n.HandOverLeadership(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(5 * time.Second)
-			hear(20, true)
+			awaitUsage(20, true)
 		}
+
 		write(10, 12, func(key []byte) *logpb.Command {
 			return &logpb.Command{Op: &logpb.Command_Delete{Delete: &logpb.Delete{Key: key}}}
 		})
-		hear(18, false)
+		awaitUsage(18, false)
 	})
 }

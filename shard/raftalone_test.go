@@ -29,9 +29,10 @@ func benchmarkRaft(b *testing.B, groups int) {
 	queues := make([]chan chan struct{}, groups)
 	var proposers, clients sync.WaitGroup
 	replicas := make([][]*raft.Raft, groups)
-	for i := range replicas { // all of them, before anybody waits for a leader
+	for i := range replicas { // start all groups before waiting for a leader
 		replicas[i] = startGroup(b)
 	}
+
 	for i, group := range replicas {
 		leader := leaderOf(group)
 		queues[i] = make(chan chan struct{}, aloneClients)
@@ -51,6 +52,7 @@ func benchmarkRaft(b *testing.B, groups int) {
 			}
 		})
 	}
+
 	var left atomic.Int64
 	left.Store(int64(b.N))
 	b.ResetTimer()
@@ -66,6 +68,7 @@ func benchmarkRaft(b *testing.B, groups int) {
 	}
 	clients.Wait()
 	b.StopTimer()
+
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "puts/s")
 	b.ReportMetric(float64(b.N)/float64(entries.Load()), "puts/entry")
 	b.ReportMetric(float64((cpuTime(b)-began).Microseconds())/float64(entries.Load()), "us-cpu/entry")
@@ -84,7 +87,7 @@ func cpuTime(b *testing.B) time.Duration {
 }
 
 // startGroup starts three replicas of a group, which run until the benchmark ends.
-func startGroup(b *testing.B) (all []*raft.Raft) {
+func startGroup(b *testing.B) (replicas []*raft.Raft) {
 	var transports []*raft.InmemTransport
 	var servers []raft.Server
 	for i := range 3 {
@@ -92,34 +95,39 @@ func startGroup(b *testing.B) (all []*raft.Raft) {
 		transports = append(transports, t)
 		servers = append(servers, raft.Server{ID: raft.ServerID(addr), Address: addr})
 	}
+
 	for i, t := range transports {
 		for _, other := range transports {
 			t.Connect(other.LocalAddr(), other)
 		}
 		cfg := raft.DefaultConfig()
-		cfg.LocalID, cfg.LogOutput, cfg.MaxAppendEntries, cfg.SnapshotThreshold = servers[i].ID, io.Discard, 64, 1<<40
+		cfg.LocalID = servers[i].ID
+		cfg.LogOutput = io.Discard
+		cfg.MaxAppendEntries = 64
+		cfg.SnapshotThreshold = 1 << 40
 		store := raft.NewInmemStore()
 		if err := raft.BootstrapCluster(cfg, store, store, raft.NewInmemSnapshotStore(), t, raft.Configuration{Servers: servers}); err != nil {
 			b.Fatal(err)
 		}
+
 		r, err := raft.NewRaft(cfg, noopFSM{}, store, store, raft.NewInmemSnapshotStore(), t)
 		if err != nil {
 			b.Fatal(err)
 		}
-		all = append(all, r)
+		replicas = append(replicas, r)
 		b.Cleanup(func() {
 			if err := r.Shutdown().Error(); err != nil {
 				b.Error(err)
 			}
 		})
 	}
-	return all
+	return replicas
 }
 
 // leaderOf waits until one of the replicas leads, and returns it.
-func leaderOf(all []*raft.Raft) *raft.Raft {
+func leaderOf(replicas []*raft.Raft) *raft.Raft {
 	for {
-		for _, r := range all {
+		for _, r := range replicas {
 			if r.State() == raft.Leader && r.Barrier(time.Second).Error() == nil {
 				return r
 			}

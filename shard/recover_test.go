@@ -33,6 +33,7 @@ func TestInspectSurvivor(t *testing.T) {
 		if p, err := PlanRecovery(inspect(), time.Now()); !errors.Is(err, ErrRejected) {
 			t.Errorf("only one node of a cluster in good health is asked, and the plan is %v: %v", p, err)
 		}
+
 		lost := time.Now()
 		net.Partition([]string{"n1"}, c.otherNodes("n1"))
 		time.Sleep(10 * time.Second)
@@ -50,7 +51,7 @@ func TestInspectSurvivor(t *testing.T) {
 }
 
 // TestRecovery: two of three nodes are lost for good, and the third goes on with its data. Then the two return after
-// all, form a majority of the old cluster, and are refused.
+// all, form a majority of the old cluster, and are rejected.
 func TestRecovery(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
@@ -76,8 +77,8 @@ func TestRecovery(t *testing.T) {
 		c.start("n2", "n3")
 		time.Sleep(time.Minute)
 		for _, name := range []string{"n2", "n3"} {
-			if all := c.nodes[name].Replicas(); len(all) > 0 {
-				t.Errorf("%s was given up, and still has %d replicas", name, len(all))
+			if replicas := c.nodes[name].Replicas(); len(replicas) > 0 {
+				t.Errorf("%s was given up, and still has %d replicas", name, len(replicas))
 			}
 			if err := c.nodes[name].Ready(); err == nil || !strings.Contains(err.Error(), "recovered without it") {
 				t.Errorf("%s says %v", name, err)
@@ -94,12 +95,12 @@ func (c *cluster) planRecovery(nodes ...string) *kvdpb.RecoveryPlan {
 	c.t.Helper()
 	plan := new(kvdpb.RecoveryPlan)
 	for range 2 {
-		var all []*kvdpb.Inspection
+		var inspections []*kvdpb.Inspection
 		for _, name := range nodes {
-			all = append(all, c.nodes[name].Inspect(plan))
+			inspections = append(inspections, c.nodes[name].Inspect(plan))
 		}
 		var err error
-		plan, err = PlanRecovery(all, time.Now())
+		plan, err = PlanRecovery(inspections, time.Now())
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -164,28 +165,32 @@ func (c *cluster) recoverPair(a, b string) {
 	}
 	w.stop()
 	time.Sleep(10 * time.Second)
+
 	plan := c.recoverWith(a, b)
 	lost := make(map[uint32]*kvdpb.LostShard)
 	for _, s := range plan.Shards {
 		lost[s.Shard] = s
 	}
+
 	kept := 0
-	for _, one := range w.acknowledged {
-		s := lost[one.shard]
-		if s != nil && (s.Empty || one.at.UnixMilli() > int64(s.CompleteMs)) {
+	for _, write := range w.acknowledged {
+		s := lost[write.shard]
+		if s != nil && (s.Empty || write.sentAt.UnixMilli() > int64(s.CompleteMs)) {
 			continue
 		}
 		kept++
-		if got := c.get(one.shard, one.key); got != string(one.key) {
-			t.Errorf("%s of shard %d was acknowledged at %v, and is %q. The plan was %v", one.key, one.shard, one.at, got, s)
+		if got := c.get(write.shard, write.key); got != string(write.key) {
+			t.Errorf("%s of shard %d was acknowledged at %v, and is %q. The plan was %v", write.key, write.shard, write.sentAt, got, s)
 		}
 	}
 	if kept == 0 {
 		t.Error("no write had to be there")
 	}
+
 	for shard := range uint32(5) {
 		c.put(shard+1, c.keyInShard(shard+1, 0), []byte("on"))
 	}
+
 	for _, name := range c.names {
 		if c.nodes[name] == nil {
 			if err := os.RemoveAll(filepath.Join(c.dir, name)); err != nil {
@@ -221,9 +226,9 @@ type writer struct {
 }
 
 type acknowledgedWrite struct {
-	shard uint32
-	key   []byte // also the value
-	at    time.Time
+	shard  uint32
+	key    []byte // also the value
+	sentAt time.Time
 }
 
 func (c *cluster) startWriter() *writer {
@@ -234,6 +239,7 @@ func (c *cluster) startWriter() *writer {
 		cancel()
 		running.Wait()
 	}
+
 	m := c.runningNodes()[0].Map()
 	running.Go(func() {
 		for i := 0; ctx.Err() == nil; i++ {
@@ -268,10 +274,12 @@ func TestRecoveryEndsTransactions(t *testing.T) {
 		c.crash("n2")
 		c.crash("n3")
 		time.Sleep(5 * time.Second)
+
 		plan := c.recoverWith("n1")
 		if len(plan.Torn) != 1 || !slices.EqualFunc(plan.Torn[0].Keys, [][]byte{c.keyInShard(1, 0)}, bytes.Equal) {
 			t.Errorf("the plan names the transactions %v", plan.Torn)
 		}
+
 		c.put(1, c.keyInShard(1, 0), []byte("free"))
 		r := c.leader(1)
 		if n := len(r.FSM().Intents().All()); n > 0 {
@@ -296,12 +304,12 @@ func (c *cluster) putWithPart(r *Replica, i int, other uint32, part *logpb.Txn) 
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
 	m, _ := c.nodes[r.Member().Node].clusterMap.Get()
-	anchor, at := r.ID(), m.AnySlotOf(r.ID())
+	anchor, anchorSlot := r.ID(), m.AnySlotOf(r.ID())
 	out, err := r.Txns().Execute(ctx, &twophase.Txn{
 		Group: &logpb.Group{},
-		Slot:  uint16(at),
+		Slot:  uint16(anchorSlot),
 		Parts: map[uint32]*logpb.Txn{
-			anchor: {Then: newPutWrites(c.keyInShard(anchor, i)), Slot: &at}, other: part,
+			anchor: {Then: newPutWrites(c.keyInShard(anchor, i)), Slot: &anchorSlot}, other: part,
 		},
 	})
 	if err == nil && out.Code != fsm.OK {
@@ -311,7 +319,7 @@ func (c *cluster) putWithPart(r *Replica, i int, other uint32, part *logpb.Txn) 
 }
 
 // TestRecoveryNamesTornTransactions: some transactions over two shards ended long ago. Then one shard loses the
-// majority that had them, and goes on with a replica that was cut off before. The other shard keeps everything. The
+// majority that had them, and continues with a replica that was partitioned before. The other shard keeps everything. The
 // plan names these transactions with a key each, whichever shard has decided them, and none that both shards still
 // have.
 func TestRecoveryNamesTornTransactions(t *testing.T) {
@@ -328,6 +336,7 @@ func TestRecoveryNamesTornTransactions(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		execute(0)
 		time.Sleep(time.Second)
 		net.Partition([]string{"n1"}, c.otherNodes("n1"))
@@ -338,6 +347,7 @@ func TestRecoveryNamesTornTransactions(t *testing.T) {
 		c.crash("n3")
 		net.Heal()
 		time.Sleep(10 * time.Second)
+
 		var keys []string
 		plan := c.planRecovery("n1", "n4", "n5")
 		for _, txn := range plan.Torn {
@@ -346,6 +356,7 @@ func TestRecoveryNamesTornTransactions(t *testing.T) {
 		if want := []string{string(c.keyInShard(3, 2)), string(c.keyInShard(3, 3))}; !slices.Equal(keys, want) {
 			t.Errorf("the plan names transactions with the keys %q, want %q", keys, want)
 		}
+
 		for _, lost := range plan.Shards {
 			lost.Executed, lost.Prepared = 0, nil // as reported by a node of an earlier release
 		}
@@ -366,6 +377,7 @@ func TestRecoveryNamesAllTornTransactions(t *testing.T) {
 		c.start()
 		c.awaitReady()
 		net.SetDefaultLatency(5 * time.Millisecond)
+
 		const writers, each = 20, 5
 		leaders := []*Replica{c.leader(1), c.leader(2)}
 		net.Block(leaders[1].Member().Node, "n3") // so that both shards are led elsewhere
@@ -378,11 +390,13 @@ func TestRecoveryNamesAllTornTransactions(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(200 * time.Millisecond)
 		c.crash("n1")
 		c.crash("n2")
 		writing.Wait()
 		time.Sleep(10 * time.Second)
+
 		plan := c.recoverWith("n3")
 		named := make(map[string]bool)
 		for _, txn := range plan.Torn {
@@ -390,20 +404,21 @@ func TestRecoveryNamesAllTornTransactions(t *testing.T) {
 				named[string(key)] = true
 			}
 		}
-		torn, whole := 0, 0
+
+		torn, intact := 0, 0
 		for i := range writers * each {
-			one, other := c.get(1, c.keyInShard(1, i)), c.get(2, c.keyInShard(2, i))
+			first, second := c.get(1, c.keyInShard(1, i)), c.get(2, c.keyInShard(2, i))
 			switch {
-			case one == other && one != "":
-				whole++
-			case one != other:
+			case first == second && first != "":
+				intact++
+			case first != second:
 				torn++
 				if !named[string(c.keyInShard(1, i))] && !named[string(c.keyInShard(2, i))] {
 					t.Errorf("transaction %d is there in part, and is not named", i)
 				}
 			}
 		}
-		t.Logf("%d whole, %d torn, %d named", whole, torn, len(plan.Torn))
+		t.Logf("%d whole, %d torn, %d named", intact, torn, len(plan.Torn))
 		if torn == 0 {
 			t.Error("the test shows nothing")
 		}
@@ -417,6 +432,7 @@ func TestLostQuorumHint(t *testing.T) {
 		c.awaitReady()
 		c.crash("n2")
 		c.crash("n3")
+
 		for _, restarted := range []bool{false, true} {
 			if restarted {
 				c.crash("n1")

@@ -47,7 +47,7 @@ func (s *recordStore) change(c *kvdpb.AccessChange) (string, error) {
 	s.t.Helper()
 	before := s.load()
 	writes, notes, err := access.PrepareChange(before, c, now)
-	if again := s.load(); !equal(before, again) {
+	if reloaded := s.load(); !equal(before, reloaded) {
 		s.t.Fatalf("%v modifies the records that it is given", c)
 	}
 	if err != nil {
@@ -56,6 +56,7 @@ func (s *recordStore) change(c *kvdpb.AccessChange) (string, error) {
 	if len(writes) > 0 && writes[0].Key != access.StateKey {
 		s.t.Fatalf("%v writes %s before the state", c, writes[0].Key)
 	}
+
 	for _, w := range writes {
 		s.records[w.Key] = w.Value
 		if w.Value == nil {
@@ -67,10 +68,10 @@ func (s *recordStore) change(c *kvdpb.AccessChange) (string, error) {
 }
 
 func equal(a, b access.Records) bool {
-	whole := func(r access.Records) proto.Message {
+	toMessage := func(r access.Records) proto.Message {
 		return &kvdpb.GetAccessResponse{State: r.State, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens}
 	}
-	return a.Revision == b.Revision && proto.Equal(whole(a), whole(b))
+	return a.Revision == b.Revision && proto.Equal(toMessage(a), toMessage(b))
 }
 
 func (s *recordStore) mustChange(c *kvdpb.AccessChange) string {
@@ -117,8 +118,8 @@ func deleteUser(name string) *kvdpb.AccessChange {
 	return &kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteUser{DeleteUser: name}}
 }
 
-func addToken(of, id string, hash []byte) *kvdpb.AccessChange {
-	return &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: &kvdpb.Token{User: of, Id: id, Hash: hash}}}
+func addToken(userName, id string, hash []byte) *kvdpb.AccessChange {
+	return &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: &kvdpb.Token{User: userName, Id: id, Hash: hash}}}
 }
 
 func revokeToken(id string) *kvdpb.AccessChange {
@@ -144,6 +145,7 @@ func TestRoles(t *testing.T) {
 		t.Errorf("the note on Consul's sessions is %q", notes)
 	}
 	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "consul"}})
+
 	if notes := s.mustChange(grantToRole("app", grant(kindRead, "app"))); !strings.Contains(notes, "read app also applies to apps/") {
 		t.Errorf("notes %q", notes)
 	}
@@ -153,6 +155,7 @@ func TestRoles(t *testing.T) {
 	if notes := s.mustChange(grantToRole("web", grant(kindRead, "app/*"))); !strings.Contains(notes, "omit the * to include all keys that begin with app/") {
 		t.Errorf("notes %q for a pattern", notes)
 	}
+
 	s.expectRejected(grantToRole("view,admin", grant(kindRead, "a/")), "contains a comma")
 	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_DeleteRole{DeleteRole: "web"}})
 	if notes := s.mustChange(grantToRole("all", grant(kindRead, ""))); !strings.Contains(notes, "applies to all keys") {
@@ -161,6 +164,7 @@ func TestRoles(t *testing.T) {
 	if got := s.load().Roles[1].Grants; len(got) != 3 {
 		t.Fatalf("grants %v", got)
 	}
+
 	s.mustChange(addUser("cart", "app"))
 	s.expectRejected(deleteRole("app"), "revoke it from cart first")
 	s.expectRejected(revoke("app", grant(kindRead, "x")), "has no grant read x: it has read app, write app/, write app-")
@@ -171,6 +175,7 @@ func TestRoles(t *testing.T) {
 	s.expectRejected(grantToRole("x", grant(0, "x")), "does not support")
 	s.expectRejected(grantToRole("x", &kvdpb.Grant{Kind: kindRead, Exact: true}), "needs the key")
 	s.expectRejected(grantToRole("x", grant(kindRead, strings.Repeat("x", 5000))), "keys are limited to")
+
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RemoveRoles: []string{"app"}}))
 	s.mustChange(deleteRole("app"))
 	s.expectRejected(deleteRole("app"), "there is no role")
@@ -190,13 +195,14 @@ func TestRevokeCreate(t *testing.T) {
 
 func TestLastAdministrator(t *testing.T) {
 	s := newRecordStore(t)
-	on, off := setAuthMode(kvdpb.AccessState_RIGHTS_ON), setAuthMode(kvdpb.AccessState_RIGHTS_OFF)
-	s.expectRejected(on, "there is no administrator")
+	authOn, authOff := setAuthMode(kvdpb.AccessState_RIGHTS_ON), setAuthMode(kvdpb.AccessState_RIGHTS_OFF)
+	s.expectRejected(authOn, "there is no administrator")
 	s.mustChange(setAuthMode(kvdpb.AccessState_RIGHTS_OBSERVE))
 	s.mustChange(addUser("anonymous", "admin"))
-	s.expectRejected(on, "there is no administrator") // anonymous cannot log in
+	s.expectRejected(authOn, "there is no administrator") // anonymous cannot log in
 	s.mustChange(addUser("root", "admin"))
-	s.mustChange(on)
+	s.mustChange(authOn)
+
 	last := "root is the last administrator"
 	s.expectRejected(disable("root", true), last)
 	s.expectRejected(deleteUser("root"), last)
@@ -206,9 +212,9 @@ func TestLastAdministrator(t *testing.T) {
 	s.mustChange(addUser("eve", "boss"))
 	s.mustChange(disable("root", true))
 	s.expectRejected(revoke("boss", grant(kvdpb.Grant_KIND_ADMIN, "")), "eve is the last")
-	s.mustChange(off)
+	s.mustChange(authOff)
 	s.mustChange(deleteUser("eve"))
-	s.expectRejected(on, "there is no administrator")
+	s.expectRejected(authOn, "there is no administrator")
 }
 
 // TestReadOnly: in a read-only cluster, only administrators may write and lock.
@@ -218,24 +224,26 @@ func TestReadOnly(t *testing.T) {
 		return &kvdpb.AccessChange{What: &kvdpb.AccessChange_ReadOnly{ReadOnly: yes}}
 	}
 	create, lock := kvdpb.Grant_KIND_CREATE, kvdpb.Grant_KIND_LOCK
+
 	s.expectRejected(readOnly(true), "requires authentication")
 	s.mustChange(grantToRole("shop", grant(kindRead, ""), grant(kindWrite, "shop/"), grant(create, "new/"), grant(lock, "")))
 	s.mustChange(addUser("shop", "shop", "operate"))
 	s.mustChange(addUser("root", "admin"))
 	s.mustChange(setAuthMode(kvdpb.AccessState_RIGHTS_ON))
+
 	for _, yes := range []bool{true, false, true} {
 		s.mustChange(readOnly(yes))
-		for name, change := range map[string]bool{"shop": !yes, "root": true} {
+		for name, wantAllowed := range map[string]bool{"shop": !yes, "root": true} {
 			u, err := s.rules().UserByName(name)
 			if err != nil {
 				t.Fatal(err)
 			}
 			for kind, key := range map[kvdpb.Grant_Kind]string{kindWrite: "shop/1", create: "new/1", lock: "any"} {
 				if kind == create && name == "root" {
-					continue // the right to write includes it
+					continue // write permission includes it
 				}
-				if may := u.MayAccess(kind, []byte(key)); may != change {
-					t.Errorf("read-only %t: %s may %v: %t", yes, name, kind, may)
+				if allowed := u.MayAccess(kind, []byte(key)); allowed != wantAllowed {
+					t.Errorf("read-only %t: %s may %v: %t", yes, name, kind, allowed)
 				}
 			}
 			if !u.MayAccess(kindRead, []byte("shop/1")) || !u.MayUseLeases() {
@@ -243,6 +251,7 @@ func TestReadOnly(t *testing.T) {
 			}
 		}
 	}
+
 	s.expectRejected(setAuthMode(kvdpb.AccessState_RIGHTS_OFF), "read-only")
 }
 
@@ -297,8 +306,9 @@ func TestRepeatedChange(t *testing.T) {
 func TestCorruptRecords(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(addUser("cart", "view"))
-	good := s.records
-	for name, damage := range map[string]func(map[string][]byte){
+	valid := s.records
+
+	for name, corrupt := range map[string]func(map[string][]byte){
 		"sec/state":     func(r map[string][]byte) { delete(r, access.StateKey) },
 		"sec/user/cart": func(r map[string][]byte) { r["sec/user/cart"] = []byte{1, 2, 3} },
 		"sec/user/eve":  func(r map[string][]byte) { r["sec/user/eve"] = r["sec/user/cart"] },
@@ -306,18 +316,19 @@ func TestCorruptRecords(t *testing.T) {
 		"sec/other/x":   func(r map[string][]byte) { r["sec/other/x"] = nil },
 		"invalid":       func(r map[string][]byte) { r[access.StateKey] = nil },
 	} {
-		bad := maps.Clone(good)
-		damage(bad)
-		if _, err := load(1, bad); err == nil || !strings.Contains(err.Error(), name) {
+		corrupted := maps.Clone(valid)
+		corrupt(corrupted)
+		if _, err := load(1, corrupted); err == nil || !strings.Contains(err.Error(), name) {
 			t.Errorf("damaged %s: error %v", name, err)
 		}
 	}
+
 	if r, err := load(9, nil); err != nil || r.Revision != 0 {
 		t.Errorf("no records: %v, error %v", r, err)
 	}
 }
 
-// TestCertificates: a certificate belongs to one user at most, and a user's old certificates can be refused.
+// TestCertificates: a certificate belongs to one user at most, and a user's old certificates can be rejected.
 func TestCertificates(t *testing.T) {
 	s := newRecordStore(t)
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", Create: true, AddCertificates: []string{"cn:cart", "dns:cart.example.com"}}))
@@ -325,10 +336,11 @@ func TestCertificates(t *testing.T) {
 	s.expectRejected(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cn:cart"}}), "is assigned to user cart")
 	s.expectRejected(userChange(&kvdpb.UserChange{Name: "eve", AddCertificates: []string{"cart"}}), "expected cn:NAME")
 	s.mustChange(userChange(&kvdpb.UserChange{Name: "cart", RefuseOldCertificates: true}))
+
 	for _, c := range []struct {
-		who    secure.Identity
-		issued time.Time
-		want   string // name of the user, or part of the error
+		identity secure.Identity
+		issued   time.Time
+		want     string // name of the user, or part of the error
 	}{
 		{secure.Identity{User: "eve"}, now.Add(-time.Hour), "eve"},
 		{secure.Identity{User: "cart"}, now, "issued to cart before"},
@@ -339,14 +351,14 @@ func TestCertificates(t *testing.T) {
 		{secure.Identity{Node: "cart"}, now, "no user for the certificate"},
 		{secure.Identity{}, now, "no user for the certificate"},
 	} {
-		u, err := s.rules().UserByCertificate(c.who, c.issued)
+		u, err := s.rules().UserByCertificate(c.identity, c.issued)
 		if (err == nil && u.Name != c.want) || (err != nil && !strings.Contains(err.Error(), c.want)) {
-			t.Errorf("%v: user %v, error %v, want %q", c.who, u, err, c.want)
+			t.Errorf("%v: user %v, error %v, want %q", c.identity, u, err, c.want)
 		}
 	}
 }
 
-// TestLimits: a change that exceeds a limit is refused.
+// TestLimits: a change that exceeds a limit is rejected.
 func TestLimits(t *testing.T) {
 	r := access.Records{Revision: 1, State: &kvdpb.AccessState{LastUser: 1}, Users: []*kvdpb.User{{Name: "cart", Id: 1}}}
 	for i := range access.MaxTokens {
@@ -393,9 +405,10 @@ func TestExpiredTokensAreDeleted(t *testing.T) {
 	}
 	first := token(now.Add(time.Hour))
 	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "ci", Create: true, Token: first}}})
+
 	for later, want := range map[time.Duration]int{20 * 24 * time.Hour: 2, 40 * 24 * time.Hour: 3} { // state, new token, and after 30 days the deleted one
-		then := now.Add(later)
-		writes, _, err := access.PrepareChange(s.load(), &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: token(then.Add(time.Hour))}}, then)
+		clock := now.Add(later)
+		writes, _, err := access.PrepareChange(s.load(), &kvdpb.AccessChange{What: &kvdpb.AccessChange_AddToken{AddToken: token(clock.Add(time.Hour))}}, clock)
 		if err != nil || len(writes) != want || (want == 3 && (writes[1].Key != "sec/token/"+first.Id || writes[1].Value != nil)) {
 			t.Errorf("after %v: %v, error %v, want %d writes", later, writes, err, want)
 		}
@@ -414,6 +427,7 @@ func TestNoAdministratorToken(t *testing.T) {
 		ids[name] = id
 	}
 	s.mustChange(setAuthMode(kvdpb.AccessState_RIGHTS_ON))
+
 	if notes := s.mustChange(revokeToken(ids["ci"])); notes != "" {
 		t.Errorf("notes %q, and root has a token", notes)
 	}
@@ -421,6 +435,7 @@ func TestNoAdministratorToken(t *testing.T) {
 	if !strings.Contains(notes, "no administrator has a valid token") || !strings.Contains(notes, "kvctl token add root") {
 		t.Errorf("notes %q", notes)
 	}
+
 	if notes := s.mustChange(addUser("eve")); notes != "" {
 		t.Errorf("notes %q for a later change", notes)
 	}

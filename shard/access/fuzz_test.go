@@ -24,15 +24,17 @@ func FuzzToken(f *testing.F) {
 	for _, seed := range []string{"", "kvd_", text, text[1:], text + "x", strings.ToLower(text), text[:20] + "x" + text[21:]} {
 		f.Add(seed, byte(0))
 	}
-	f.Fuzz(func(t *testing.T, in string, at byte) {
+
+	f.Fuzz(func(t *testing.T, in string, position byte) {
 		if found, ok := access.FindTokenID([]byte(in + text + in)); !ok || found != id {
 			t.Fatalf("the token between %q is not found", in)
 		}
 		if redacted := access.RedactTokens(text[:14] + text + "."); redacted != text[:14]+id+"." {
 			t.Fatalf("redacted to %q", redacted)
 		}
+
 		flipped := []byte(text)
-		flipped[int(at)%len(text)] ^= 1 + at/128
+		flipped[int(position)%len(text)] ^= 1 + position/128
 		for _, login := range []string{in, string(flipped)} {
 			u, _, err := b.UserByToken(login, now)
 			switch {
@@ -47,7 +49,7 @@ func FuzzToken(f *testing.F) {
 	})
 }
 
-// FuzzRecords: a node either refuses damaged records when it loads them, or it can use and change them.
+// FuzzRecords: a node either rejects corrupt records when it loads them, or it can use and change them.
 func FuzzRecords(f *testing.F) {
 	encode := func(m proto.Message) []byte {
 		data, err := proto.Marshal(m)
@@ -56,12 +58,14 @@ func FuzzRecords(f *testing.F) {
 		}
 		return data
 	}
+
 	state := encode(&kvdpb.AccessState{LastUser: 1, Rights: kvdpb.AccessState_RIGHTS_ON})
 	role := encode(&kvdpb.Role{Name: "shop", Grants: []*kvdpb.Grant{grant(kindRead, "shop/"), {Kind: 99}, {Kind: -1}}})
 	cart := encode(&kvdpb.User{Name: "cart", Id: 1, Roles: []string{"shop", "none", "admin"}, Certificates: []string{"cn:cart"}})
 	f.Add("shop", role, "cart", cart, state)
 	f.Add("shop", role, "eve", cart, state)
 	f.Add("", []byte{}, "", []byte{}, []byte{})
+
 	f.Fuzz(func(t *testing.T, roleName string, role []byte, userName string, user, state []byte) {
 		r, err := load(1, map[string][]byte{"sec/role/" + roleName: role, "sec/user/" + userName: user, access.StateKey: state})
 		if err != nil {
@@ -70,6 +74,7 @@ func FuzzRecords(f *testing.F) {
 		if r.Users[0].Name != userName {
 			t.Fatalf("%q is under the key of %q", r.Users[0].Name, userName)
 		}
+
 		u, err := access.NewRules(r).UserByName(userName)
 		if err == nil {
 			for kind := range kvdpb.Grant_KIND_BACKUP + 9 {
@@ -79,6 +84,7 @@ func FuzzRecords(f *testing.F) {
 				}
 			}
 		}
+
 		writes, _, err := access.PrepareChange(r, deleteUser(userName), now)
 		if err == nil && !slices.ContainsFunc(writes, func(w access.RecordWrite) bool { return w.Key == "sec/user/"+userName && w.Value == nil }) {
 			t.Fatalf("%q is not deleted: %v", userName, writes)

@@ -62,7 +62,7 @@ func randomKey(r *rand.Rand, maxLen int) []byte {
 func TestCompiledPermissions(t *testing.T) {
 	r := seeded.Rand(t)
 	kinds := []kvdpb.Grant_Kind{kvdpb.Grant_KIND_READ, kvdpb.Grant_KIND_READ, kvdpb.Grant_KIND_WRITE, kvdpb.Grant_KIND_LOCK, kvdpb.Grant_KIND_AUDIT}
-	allowed, refused := 0, 0
+	allowed, denied := 0, 0
 	for range 50_000 {
 		var grants []*kvdpb.Grant
 		for range r.IntN(8) {
@@ -72,31 +72,37 @@ func TestCompiledPermissions(t *testing.T) {
 			}
 			grants = append(grants, g)
 		}
+
 		u := User{permissions: compilePermissions(slices.Clone(grants), false)}
 		for _, kind := range kinds[1:] {
-			key, start, end := randomKey(r, 4), randomKey(r, 3), randomKey(r, 3)
+			key := randomKey(r, 4)
+			start := randomKey(r, 3)
+			end := randomKey(r, 3)
 			if want := allows(grants, kind, key); u.MayAccess(kind, key) != want {
 				t.Fatalf("%v: may %s %q: want %v", grantTexts(grants), kind.DisplayName(), key, want)
 			}
 			if len(end) > 0 && bytes.Compare(start, end) >= 0 {
 				continue // an empty range
 			}
+
 			want := allowsRange(grants, kind, start, end)
 			if u.MayAccessRange(kind, start, end) != want {
 				t.Fatalf("%v: may %s all from %q to %q: want %v", grantTexts(grants), kind.DisplayName(), start, end, want)
 			}
-			if some := auditsAny(grants, start, end); u.IsAnyAudited(start, end) != some || u.IsAudited(key) != allows(grants, kvdpb.Grant_KIND_AUDIT, key) {
-				t.Fatalf("%v: audit some from %q to %q: want %v", grantTexts(grants), start, end, some)
+			wantAudited := auditsAny(grants, start, end)
+			if u.IsAnyAudited(start, end) != wantAudited || u.IsAudited(key) != allows(grants, kvdpb.Grant_KIND_AUDIT, key) {
+				t.Fatalf("%v: audit some from %q to %q: want %v", grantTexts(grants), start, end, wantAudited)
 			}
 			if want {
 				allowed++
 			} else {
-				refused++
+				denied++
 			}
 		}
 	}
-	if allowed < 10_000 || refused < 10_000 {
-		t.Errorf("%d ranges were allowed, and %d refused: too few to compare", allowed, refused)
+
+	if allowed < 10_000 || denied < 10_000 {
+		t.Errorf("%d ranges were allowed, and %d refused: too few to compare", allowed, denied)
 	}
 }
 
@@ -114,28 +120,28 @@ func userWithGrants(n int) (User, [][]byte) {
 
 func TestChecksDoNotAllocate(t *testing.T) {
 	u, keys := userWithGrants(100)
-	i, refused := 0, 0
+	i, denied := 0, 0
 	if n := testing.AllocsPerRun(1000, func() {
 		key := keys[i%len(keys)]
 		i++
 		if !u.MayAccess(kvdpb.Grant_KIND_READ, key) || !u.MayAccessRange(kvdpb.Grant_KIND_READ, key, key) {
-			refused++
+			denied++
 		}
-	}); n != 0 || refused != 0 {
-		t.Errorf("%v allocations, %d refusals", n, refused)
+	}); n != 0 || denied != 0 {
+		t.Errorf("%v allocations, %d refusals", n, denied)
 	}
 }
 
 func BenchmarkMay(b *testing.B) {
 	for _, n := range []int{1, 10, 1000} {
 		u, keys := userWithGrants(n)
-		for name, may := range map[string]func([]byte) bool{
+		for name, mayRead := range map[string]func([]byte) bool{
 			"compiled": func(key []byte) bool { return u.MayAccess(kvdpb.Grant_KIND_READ, key) },
 			"plain":    func(key []byte) bool { return allows(u.Grants(), kvdpb.Grant_KIND_READ, key) },
 		} {
 			b.Run(fmt.Sprintf("%d/%s", n, name), func(b *testing.B) {
 				for i := 0; b.Loop(); i++ {
-					if !may(keys[i&1023]) {
+					if !mayRead(keys[i&1023]) {
 						b.Fatal("refused")
 					}
 				}
@@ -151,6 +157,7 @@ func TestDescribeGrants(t *testing.T) {
 	}
 	grants = append(grants, &kvdpb.Grant{Kind: kvdpb.Grant_KIND_READ, Prefix: []byte("y"), Exact: true})
 	u := User{permissions: compilePermissions(grants, false)}
+
 	for _, c := range []struct {
 		kind             kvdpb.Grant_Kind
 		start, end, want string
@@ -164,6 +171,7 @@ func TestDescribeGrants(t *testing.T) {
 			t.Errorf("%s from %q to %q: %q, want %q", c.kind.DisplayName(), c.start, c.end, got, c.want)
 		}
 	}
+
 	admin := User{permissions: compilePermissions([]*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}, false)}
 	if got := admin.DescribeGrants(kvdpb.Grant_KIND_WRITE, nil, nil); got != "write on everything" {
 		t.Error(got)

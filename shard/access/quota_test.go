@@ -31,18 +31,20 @@ func TestQuotas(t *testing.T) {
 	s := newRecordStore(t)
 	want := func(want string) {
 		t.Helper()
-		var has []string
+		var quotas []string
 		for _, q := range s.rules().Quotas() {
-			has = append(has, fmt.Sprintf("%s %d %d", q.Prefix, q.Keys, q.Bytes))
+			quotas = append(quotas, fmt.Sprintf("%s %d %d", q.Prefix, q.Keys, q.Bytes))
 		}
-		if got := strings.Join(has, ", "); got != want {
+		if got := strings.Join(quotas, ", "); got != want {
 			t.Errorf("quotas %q, want %q", got, want)
 		}
 	}
+
 	s.expectRejected(quota("", 1, 1), "specify a prefix")
 	s.expectRejected(quota("shop/", 0, 0), "specify --keys or --bytes")
 	s.expectRejected(quota(strings.Repeat("x", 5000), 1, 1), "keys are limited to 4096")
 	s.expectRejected(removeQuota("shop/"), "there is no quota for shop/")
+
 	s.mustChange(quota("shop/", 5, -1))
 	if notes := s.mustChange(quota("app", 1, -1)); !strings.Contains(notes, "the quota on app also applies to apps/") {
 		t.Errorf("notes %q", notes)
@@ -50,14 +52,17 @@ func TestQuotas(t *testing.T) {
 	s.mustChange(quota("shop/", -1, 7))
 	s.mustChange(quota("shop/eu/", 3, 3))
 	want("app 1 0, shop/ 5 7, shop/eu/ 3 3")
+
 	s.mustChange(quota("shop/", 0, -1))
 	s.expectRejected(quota("shop/", -1, 0), "`kvctl quota remove shop/`")
 	s.mustChange(removeQuota("app"))
 	want("shop/ 0 7, shop/eu/ 3 3")
+
 	backup := s.load().Backup()
 	s = newRecordStore(t)
 	s.mustChange(&kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: backup}})
 	want("shop/ 0 7, shop/eu/ 3 3")
+
 	for i := len(s.rules().Quotas()); i < access.MaxQuotas; i++ {
 		s.mustChange(quota(fmt.Sprintf("%d/", i), 1, -1))
 	}
@@ -65,7 +70,7 @@ func TestQuotas(t *testing.T) {
 	s.mustChange(quota("shop/", 1, 1))
 }
 
-// TestCorruptQuotas: FindQuota relies on the order of quotas, so records without it are refused.
+// TestCorruptQuotas: FindQuota relies on the order of quotas, so unsorted records are rejected.
 func TestCorruptQuotas(t *testing.T) {
 	for _, prefixes := range [][]string{{""}, {"b", "a"}, {"a", "a"}} {
 		state := new(kvdpb.AccessState)

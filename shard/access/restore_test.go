@@ -12,9 +12,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestRestore: restored records can be loaded, and a damaged backup is refused.
+// TestRestore: restored records can be loaded, and a corrupt backup is rejected.
 func TestRestore(t *testing.T) {
-	whole := &kvdpb.AccessRecords{
+	backup := &kvdpb.AccessRecords{
 		State:  &kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON, LastUser: 7},
 		Roles:  []*kvdpb.Role{{Name: "shop", Grants: []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_READ, Prefix: []byte("shop/")}}}},
 		Users:  []*kvdpb.User{{Name: "root", Id: 7, Roles: []string{"admin"}}, {Name: "cart", Id: 5, Roles: []string{"shop"}}},
@@ -24,7 +24,8 @@ func TestRestore(t *testing.T) {
 		writes, _, err := PrepareChange(Records{}, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: from}}, time.Now())
 		return writes, err
 	}
-	writes, err := restore(whole)
+
+	writes, err := restore(backup)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,10 +37,12 @@ func TestRestore(t *testing.T) {
 	if err != nil || len(records.Users) != 2 || len(records.Roles) != 1 || len(records.Tokens) != 1 || records.State.LastUser != 7 {
 		t.Errorf("loaded again: %+v, %v", records, err)
 	}
-	if _, _, err := PrepareChange(records, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: whole}}, time.Now()); err == nil {
+
+	if _, _, err := PrepareChange(records, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Restore{Restore: backup}}, time.Now()); err == nil {
 		t.Error("a cluster with users takes others")
 	}
-	for what, damage := range map[string]func(r *kvdpb.AccessRecords){
+
+	for name, corrupt := range map[string]func(r *kvdpb.AccessRecords){
 		"a user without an id":   func(r *kvdpb.AccessRecords) { r.Users[1].Id = 0 },
 		"two users with one id":  func(r *kvdpb.AccessRecords) { r.Users[1].Id = 7 },
 		"a user without a name":  func(r *kvdpb.AccessRecords) { r.Users[1].Name = "" },
@@ -47,10 +50,10 @@ func TestRestore(t *testing.T) {
 		"a token without a hash": func(r *kvdpb.AccessRecords) { r.Tokens[0].Hash = nil },
 		"a role without a name":  func(r *kvdpb.AccessRecords) { r.Roles[0].Name = "" },
 	} {
-		broken := proto.CloneOf(whole)
-		damage(broken)
+		broken := proto.CloneOf(backup)
+		corrupt(broken)
 		if _, err := restore(broken); err == nil || !strings.Contains(err.Error(), "corrupt") {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }

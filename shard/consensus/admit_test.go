@@ -45,6 +45,7 @@ func TestAdmitBoundsWhatIsNotApplied(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	admitted := func(commit uint64) bool {
 		t.Helper()
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
@@ -55,12 +56,14 @@ func TestAdmitBoundsWhatIsNotApplied(t *testing.T) {
 		}
 		return err == nil
 	}
+
 	if !admitted(mostBehind) {
 		t.Error("waits for what fits")
 	}
 	if admitted(count) {
 		t.Error("all is committed, nothing applied, and more is let in")
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	waiting := make(chan error, 1)

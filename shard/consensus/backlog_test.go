@@ -7,15 +7,18 @@ import "testing"
 func TestBacklogIsShared(t *testing.T) {
 	limit := int64(100)
 	b := NewBacklog(func() int64 { return limit })
-	one, two, three := new(Group), new(Group), new(Group)
+	g1 := new(Group)
+	g2 := new(Group)
+	g3 := new(Group)
+
 	for i, step := range []struct {
 		group *Group
 		bytes int64
 		want  bool
 	}{
-		{one, 60, true}, {two, 40, true}, {three, 1, false},
-		{one, 61, false}, // and so it keeps nothing
-		{three, 60, true}, {two, 0, true}, {one, 40, true}, {two, 1, false},
+		{g1, 60, true}, {g2, 40, true}, {g3, 1, false},
+		{g1, 61, false}, // and so it keeps nothing
+		{g3, 60, true}, {g2, 0, true}, {g1, 40, true}, {g2, 1, false},
 	} {
 		if got := b.reserve(step.group, step.bytes); got != step.want {
 			t.Errorf("step %d: %v, want %v", i, got, step.want)
@@ -24,8 +27,9 @@ func TestBacklogIsShared(t *testing.T) {
 			t.Errorf("step %d: it keeps something: %v, want %v", i, got, want)
 		}
 	}
+
 	limit = 0 // the disk is nearly full
-	if b.reserve(one, 1) {
+	if b.reserve(g1, 1) {
 		t.Error("something is kept without room")
 	}
 }

@@ -58,7 +58,7 @@ func TestNoEntriesBeforeRaftRuns(t *testing.T) {
 	}
 }
 
-// TestProofsWhileLeadershipIsHandedOver: during a transfer, Raft refuses the entry by which a leader could prove its
+// TestProofsWhileLeadershipIsHandedOver: during a transfer, Raft rejects the entry by which a leader could prove its
 // leadership. Its reads then fail with a NotLeaderError, so that the clients look for the next leader.
 func TestProofsWhileLeadershipIsHandedOver(t *testing.T) {
 	g, elsewhere := new(Group), errors.New("look elsewhere")

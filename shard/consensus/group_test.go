@@ -28,6 +28,7 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 			t.Fatal(err)
 		}
 	}
+
 	dir, logger := t.TempDir(), slog.New(slog.DiscardHandler)
 	host := memnet.New().Host("n1")
 	listener, err := host.Listen("mem", ":0")
@@ -40,6 +41,7 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 	})
 	must(err)
 	t.Cleanup(func() { _ = tr.Close() })
+
 	logs, err := raftlog.OpenFactory(raftlog.Config{Dir: dir})
 	must(err)
 	t.Cleanup(func() { _ = logs.Close() })
@@ -51,6 +53,7 @@ func openGroup(t *testing.T, begin func(context.Context, *Leadership, time.Time)
 	t.Cleanup(func() { _ = st.Close() })
 	snapshots := fsm.NewSnapshotStore(t.Context(), st, logger)
 	t.Cleanup(func() { _ = snapshots.Close() })
+
 	g, err := Open(Config{
 		Shard:    1,
 		Node:     "n1",
@@ -89,13 +92,14 @@ func TestLifeOfAGroup(t *testing.T) {
 	g := openGroup(t, func(_ context.Context, term *Leadership, _ time.Time) error {
 		begun++
 		if begun == 1 {
-			return errors.New("not ready yet") // the group asks again
+			return errors.New("not ready yet") // the group retries
 		}
 		if !term.Leads() {
 			t.Error("a term begins that is over")
 		}
 		return nil
 	}, func() { ended++ })
+
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { g.Run(ctx) })
@@ -105,6 +109,7 @@ func TestLifeOfAGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	entry := &logpb.Entry{
 		Term:         term.Term(),
 		BaseRevision: 1,
@@ -116,6 +121,7 @@ func TestLifeOfAGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	result, err := term.Propose(data).Wait(ctx)
 	if err != nil || result.Void != fsm.NotVoid || result.GroupOutcomes[0][0].Code != fsm.OK {
 		t.Errorf("propose: %+v, %v", result, err)
@@ -123,6 +129,7 @@ func TestLifeOfAGroup(t *testing.T) {
 	if err := term.Prove(ctx); err != nil {
 		t.Errorf("prove: %v", err)
 	}
+
 	done, closing := term.Done(), errors.New("closing")
 	g.Retire(closing)
 	cancel()
@@ -131,6 +138,7 @@ func TestLifeOfAGroup(t *testing.T) {
 	}
 	running.Wait()
 	<-done
+
 	if _, err := g.AwaitLeadership(t.Context()); !errors.Is(err, closing) {
 		t.Errorf("after the end: %v", err)
 	}

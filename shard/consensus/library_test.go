@@ -118,10 +118,12 @@ func TestLibrarySurvivesGoexit(t *testing.T) {
 				log, files := openRaftLog(t)
 				counter := &exitCounter{Log: log}
 				b := startBareRaft(t, counter)
+
 				run(t, b, log, files)
 				if counter.exits.Load() == 0 {
 					t.Error("no goroutine of Raft was ended, want at least one")
 				}
+
 				// kvd reports the state of a failed replica until it closes it. These calls must not block.
 				if got := voters(b.raft); len(got) != 3 {
 					t.Errorf("got voters %v, want three", got)
@@ -179,6 +181,7 @@ func TestLibraryStoresVoteInOrder(t *testing.T) {
 		if b.accepts(vote) {
 			t.Error("got a vote for an unknown member, want a rejection")
 		}
+
 		store.takeWrites()
 		vote.ID = []byte("b") // see candidateIDForVote
 		if !b.accepts(vote) {
@@ -187,6 +190,7 @@ func TestLibraryStoresVoteInOrder(t *testing.T) {
 		if got, want := store.takeWrites(), []string{"CurrentTerm=2", "LastVoteTerm=2", "LastVoteCand=new"}; !slices.Equal(got, want) {
 			t.Errorf("got writes %q, want %q", got, want)
 		}
+
 		vote.Addr = []byte("b")
 		if b.accepts(vote) {
 			t.Error("got a second vote in one term")
@@ -201,6 +205,7 @@ func TestLibraryHeartbeatFastPath(t *testing.T) {
 		log, files := openRaftLog(t)
 		b := startBareRaft(t, log)
 		failLog(t, log, files) // from now on, a read or a new term ends the goroutine
+
 		response := make(chan raft.RPCResponse, 1)
 		returned := make(chan int, 1)
 		go func() {
@@ -208,6 +213,7 @@ func TestLibraryHeartbeatFastPath(t *testing.T) {
 			returned <- len(response)
 		}()
 		synctest.Wait()
+
 		if len(returned) == 0 {
 			t.Fatal("the fast path did not return")
 		}
@@ -253,12 +259,14 @@ func TestLibraryResendsShortenedAppend(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		b.takeSent()
 		b.mu.Lock()
 		b.maxEntries = 1
 		b.mu.Unlock()
 		b.setDown()
 		time.Sleep(libraryTimeout)
+
 		var got []uint64
 		for _, entries := range b.takeSent() {
 			got = append(got, entries.([]*raft.Log)[0].Index)
@@ -280,10 +288,12 @@ func TestLibraryComparesEntriesByTerm(t *testing.T) {
 			t.Fatal(err)
 		}
 		b := startBareRaft(t, store)
+
 		request := &raft.AppendEntriesRequest{RPCHeader: headerFrom("b"), Term: 3, PrevLogEntry: 2, PrevLogTerm: 1}
 		if b.accepts(request) {
 			t.Error("an append after an entry of another term was accepted")
 		}
+
 		store.takeWrites()
 		request.PrevLogTerm, request.Entries = 2, []*raft.Log{{Index: 3, Term: 3}}
 		if !b.accepts(request) {
@@ -292,7 +302,10 @@ func TestLibraryComparesEntriesByTerm(t *testing.T) {
 		if got, want := store.takeWrites(), []string{"delete 3-4"}; !slices.Equal(got, want) {
 			t.Errorf("got writes %q, want %q", got, want)
 		}
-		request.PrevLogEntry, request.PrevLogTerm, request.Entries = 0, 0, []*raft.Log{{Index: 4, Term: 3}}
+
+		request.PrevLogEntry = 0
+		request.PrevLogTerm = 0
+		request.Entries = []*raft.Log{{Index: 4, Term: 3}}
 		if !b.accepts(request) {
 			t.Error("an append without a previous entry was rejected")
 		}
@@ -321,7 +334,7 @@ func TestLibraryCampaignsOnTimeoutNow(t *testing.T) {
 	}
 }
 
-// TestLibraryElectionRounds: Raft asks each voter once in a round, so the transport retries. A round lasts for the
+// TestLibraryElectionRounds: Raft sends each voter one request per round, so the transport retries. A round lasts for the
 // timeout that it began with, unless a shorter one is loaded. A pre-vote is for the term after the current one.
 func TestLibraryElectionRounds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -334,6 +347,7 @@ func TestLibraryElectionRounds(t *testing.T) {
 		if sent := b.takeSent(); len(sent) != 1 {
 			t.Fatalf("got %d requests in an extended round, want 1", len(sent))
 		}
+
 		b.setTimeouts(libraryTimeout)
 		time.Sleep(2 * libraryTimeout)
 		sent := b.takeSent()
@@ -356,6 +370,7 @@ func TestLibraryVotesDespiteLeader(t *testing.T) {
 		if !b.accepts(&raft.AppendEntriesRequest{RPCHeader: headerFrom("b"), Term: 1}) {
 			t.Fatal("the leader's heartbeat was rejected")
 		}
+
 		store.takeWrites()
 		asLeader := headerFrom("c")
 		asLeader.Addr = []byte("b")
@@ -365,6 +380,7 @@ func TestLibraryVotesDespiteLeader(t *testing.T) {
 				t.Errorf("%+v: got granted %v, want %v", request, got, want)
 			}
 		}
+
 		check(false, &raft.RequestPreVoteRequest{RPCHeader: headerFrom("c"), Term: 2, LastLogIndex: 1, LastLogTerm: 1})
 		check(false, &raft.RequestPreVoteRequest{RPCHeader: asLeader, Term: 2})
 		check(true, &raft.RequestPreVoteRequest{RPCHeader: asLeader, Term: 2, LastLogIndex: 1, LastLogTerm: 1})
@@ -372,6 +388,7 @@ func TestLibraryVotesDespiteLeader(t *testing.T) {
 		if got := store.takeWrites(); len(got) > 0 {
 			t.Errorf("got writes %q, want none", got)
 		}
+
 		check(true, &raft.RequestVoteRequest{RPCHeader: headerFrom("c"), Term: 2, LastLogIndex: 1, LastLogTerm: 1, LeadershipTransfer: true})
 		check(false, &raft.RequestVoteRequest{RPCHeader: headerFrom("c"), Term: 3, LeadershipTransfer: true})
 	})
@@ -383,6 +400,7 @@ func TestLibraryTransferTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := startBareRaft(t, bootstrappedStore(t, threeVoters()))
 		b.lead()
+
 		began := time.Now()
 		transfer := b.raft.LeadershipTransferToServer("b", "b")
 		synctest.Wait()
@@ -395,6 +413,7 @@ func TestLibraryTransferTimeout(t *testing.T) {
 		if took := time.Since(began); took != libraryTimeout {
 			t.Errorf("the transfer took %v, want %v", took, libraryTimeout)
 		}
+
 		synctest.Wait()
 		if err := b.raft.Apply(nil, 0).Error(); err != nil {
 			t.Errorf("got %v after the transfer, want success", err)

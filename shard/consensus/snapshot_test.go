@@ -26,7 +26,7 @@ type scriptedLeader struct {
 	t        *testing.T
 	peers    *transport.Replica
 	follower *Group
-	disk     *faultfs.FS // of the follower's log
+	disk     *faultfs.FS // holds the follower's log
 }
 
 func newScriptedLeader(t *testing.T) *scriptedLeader {
@@ -80,6 +80,7 @@ func (l *scriptedLeader) startFollower(tr *transport.Transport) {
 	t.Cleanup(func() { _ = logs.Close() })
 	log, err := logs.Open(1, fail)
 	l.must(err)
+
 	st := l.openStore()
 	onRestore := func(index, term uint64) error {
 		log.SetSnapshot(index, term)
@@ -107,6 +108,7 @@ func (l *scriptedLeader) startFollower(tr *transport.Transport) {
 		LogLimiter:         NewLogLimiter(logger),
 	})
 	l.must(err)
+
 	go l.follower.Run(t.Context())
 	t.Cleanup(func() { l.must(l.follower.Close()) })
 }

@@ -35,11 +35,13 @@ func TestTrimNeedsNoCheckpoint(t *testing.T) {
 		}
 		synctest.Wait()
 		checkpoint := g.cfg.Store.CheckpointMeta().Index
+
 		appendEntries(t, g)
 		if err := g.trimOnce(); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
+
 		if first, _ := g.cfg.Log.FirstIndex(); first != checkpoint {
 			t.Errorf("the log begins at %d, want %d", first, checkpoint)
 		}
@@ -57,6 +59,7 @@ func TestTrimAfterRaftRestart(t *testing.T) {
 		appendEntries(t, g)
 		g.raftStuck <- struct{}{}
 		synctest.Wait()
+
 		if err := g.cfg.Store.Checkpoint(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -64,10 +67,12 @@ func TestTrimAfterRaftRestart(t *testing.T) {
 		if applied := g.engine.Load().raft.AppliedIndex(); applied >= checkpoint {
 			t.Fatalf("raft has applied entry %d, want it to be behind the checkpoint at %d", applied, checkpoint)
 		}
+
 		if err := g.trimOnce(); err != nil {
 			t.Fatal(err)
 		}
-		time.Sleep(500 * time.Millisecond) // for the election and the replay
+		time.Sleep(500 * time.Millisecond) // wait for the election and the replay
+
 		appendEntries(t, g)
 		if err := g.trimOnce(); err != nil {
 			t.Fatal(err)

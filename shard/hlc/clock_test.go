@@ -104,15 +104,17 @@ func TestOneBadClock(t *testing.T) {
 		"races":         func(d time.Duration) time.Duration { return d },
 		"stands still":  func(d time.Duration) time.Duration { return -d },
 	}
-	for name, bad := range faults {
+
+	for name, badClock := range faults {
 		for _, size := range []int{2, 3, 4, 5} {
 			t.Run(fmt.Sprintf("%s/%d nodes", name, size), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					all := []fault{bad}
+					clocks := []fault{badClock}
 					for i := 1; i < size; i++ {
-						all = append(all, aheadBy(time.Duration(i)*50*time.Millisecond))
+						clocks = append(clocks, aheadBy(time.Duration(i)*50*time.Millisecond))
 					}
-					nodes := newNodes(trueTime(), all...)
+					nodes := newNodes(trueTime(), clocks...)
+
 					for range 300 {
 						exchange(nodes)
 						time.Sleep(99 * time.Millisecond)
@@ -139,16 +141,17 @@ func TestOneBadClock(t *testing.T) {
 func TestNothingIssuedBeforePeersAreHeard(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := newNodes(trueTime(), aheadBy(time.Hour), accurate, accurate)
-		bad := nodes[0]
-		if rev := bad.Now(); rev != 0 {
+		skewed := nodes[0]
+		if rev := skewed.Now(); rev != 0 {
 			t.Errorf("now is %v before any peer is heard, want nothing", revision.Time(rev))
 		}
-		bad.ObserveIssued(77)
-		if rev := bad.Now(); rev != 77 {
+		skewed.ObserveIssued(77)
+		if rev := skewed.Now(); rev != 77 {
 			t.Errorf("now is %d, want the revision that is known", rev)
 		}
+
 		exchange(nodes)
-		if a := aheadOfTrueTime(bad.Now()); a > time.Second || a < -time.Second {
+		if a := aheadOfTrueTime(skewed.Now()); a > time.Second || a < -time.Second {
 			t.Errorf("now is %v ahead", a)
 		}
 	})
@@ -178,6 +181,7 @@ func TestReadingsAgeOut(t *testing.T) {
 		if got := n.Offset(); got > -time.Minute {
 			t.Errorf("offset is %v, want half an hour behind the middle of two right and two wrong peers", got)
 		}
+
 		rest := []node{nodes[0], nodes[3], nodes[4]}
 		for range 110 {
 			time.Sleep(PeerReadingTTL / 100)
@@ -186,6 +190,7 @@ func TestReadingsAgeOut(t *testing.T) {
 		if a := aheadOfTrueTime(n.Now()); a < time.Hour-time.Second {
 			t.Errorf("now is %v ahead: the silent peers still count", a)
 		}
+
 		time.Sleep(PeerReadingTTL)
 		if got := n.Offset(); got != 0 {
 			t.Errorf("offset is %v with no peer heard", got)
@@ -206,6 +211,7 @@ func TestBadClockIsNotTrustedWithoutPeers(t *testing.T) {
 			return 100 * time.Millisecond
 		}, accurate, accurate)
 		n := nodes[0]
+
 		exchange(nodes)
 		for trueTime().Sub(start) < repaired {
 			if a := aheadOfTrueTime(n.Now()); a > time.Second || a < -time.Second {
@@ -213,6 +219,7 @@ func TestBadClockIsNotTrustedWithoutPeers(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
+
 		time.Sleep(PeerReadingTTL)
 		if a := aheadOfTrueTime(n.Now()); a < 99*time.Millisecond || a > 101*time.Millisecond {
 			t.Errorf("now is %v ahead, want what the repaired clock says", a)
@@ -245,13 +252,14 @@ func TestIssuedIsAlwaysAccepted(t *testing.T) {
 		nodes := newNodes(trueTime(), accurate, accurate, accurate)
 		exchange(nodes)
 		far := revision.FromTime(trueTime().Add(1000 * time.Hour))
-		var refused *AheadError
-		if err := nodes[0].Observe(far); !errors.As(err, &refused) || refused.Revision != far {
+		var aheadErr *AheadError
+		if err := nodes[0].Observe(far); !errors.As(err, &aheadErr) || aheadErr.Revision != far {
 			t.Fatalf("observe 1000 hours ahead: %v, want an *AheadError", err)
 		}
 		if nodes[0].highestKnown.Load() != 0 {
 			t.Error("a refused revision is known")
 		}
+
 		nodes[0].ObserveIssued(far)
 		exchange(nodes)
 		for _, n := range nodes {
@@ -323,6 +331,7 @@ func TestCausality(t *testing.T) {
 			}
 		}
 		nodes := newNodes(trueTime(), faults...)
+
 		for range 2000 {
 			i, j := rng.IntN(len(nodes)), rng.IntN(len(nodes))
 			from, to := nodes[i], nodes[j]
@@ -331,6 +340,7 @@ func TestCausality(t *testing.T) {
 			if rev <= heard || rev < from.Now() {
 				t.Fatalf("%s has heard of %d and issues %d", from.name, heard, rev)
 			}
+
 			from.ObserveIssued(rev)
 			wall, issued := from.Reading()
 			if i != j {
@@ -357,6 +367,7 @@ func TestIgnoredClockIsLogged(t *testing.T) {
 			Logger:  slog.New(slog.NewTextHandler(&log, nil)),
 			Metrics: metrics,
 		})
+
 		for range 100 {
 			n.ObservePeerClock("n2", trueTime(), 0)
 			n.ObservePeerClock("n3", trueTime(), 0)
@@ -369,6 +380,7 @@ func TestIgnoredClockIsLogged(t *testing.T) {
 		if !strings.Contains(log.String(), "level=WARN") || !strings.Contains(log.String(), "off=1h0m0s") {
 			t.Errorf("no warning of an hour in:\n%s", log.String())
 		}
+
 		n.ObservePeerClock("n2", trueTime().Add(time.Minute), 0)
 		n.ObservePeerClock("n3", trueTime().Add(time.Minute), 0)
 		if got := gaugeValue(t, metrics.offset); got != -60 {
@@ -427,13 +439,13 @@ func TestHighestApplied(t *testing.T) {
 		far := revision.FromTime(trueTime().Add(time.Hour))
 		n.ObserveApplied(7)
 		n.ObserveIssued(far)
-		if told, known := n.HighestApplied(), n.highestKnown.Load(); told != 7 || known != far {
-			t.Errorf("told %d of %d known, want 7 of %d", told, known, far)
+		if applied, known := n.HighestApplied(), n.highestKnown.Load(); applied != 7 || known != far {
+			t.Errorf("told %d of %d known, want 7 of %d", applied, known, far)
 		}
 		n.ObserveApplied(far)
 		n.ObserveApplied(8)
-		if told := n.HighestApplied(); told != far {
-			t.Errorf("told %d, want %d", told, far)
+		if applied := n.HighestApplied(); applied != far {
+			t.Errorf("told %d, want %d", applied, far)
 		}
 	})
 }
@@ -450,6 +462,7 @@ func TestRunningAhead(t *testing.T) {
 		start := trueTime().Add(time.Hour)
 		n.ObserveApplied(revision.FromTime(start))
 		time.Sleep(MaxAhead)
+
 		began := trueTime()
 		accepted := time.Duration(0)
 		for range 100 {
@@ -460,12 +473,14 @@ func TestRunningAhead(t *testing.T) {
 			}
 			time.Sleep(10 * time.Millisecond)
 		}
-		for range 5000 { // however often it is asked
+
+		for range 5000 { // however many requests arrive
 			if n.Observe(n.highestKnown.Load()+revision.FromDuration(time.Millisecond)) == nil {
 				accepted += time.Millisecond
 			}
 			time.Sleep(200 * time.Microsecond)
 		}
+
 		took := trueTime().Sub(began)
 		if accepted < MaxAhead+took*9/10 || accepted > MaxAhead+took {
 			t.Errorf("in %v revisions were moved on by %v, want that and %v", took, accepted, MaxAhead)

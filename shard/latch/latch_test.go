@@ -45,28 +45,29 @@ func numberFromName(name string) uint64 {
 
 // parseAccess parses "read:a", "write:a..c" and the like.
 func parseAccess(word string) conflict.Access {
-	mode, what, _ := strings.Cut(word, ":")
-	if start, end, ok := strings.Cut(what, ".."); ok {
+	mode, keys, _ := strings.Cut(word, ":")
+	if start, end, ok := strings.Cut(keys, ".."); ok {
 		return conflict.Range([]byte(start), []byte(end), mode == "write")
 	}
-	return conflict.Key([]byte(what), mode == "write")
+	return conflict.Key([]byte(keys), mode == "write")
 }
 
 // runLine plays a line, and returns its result.
 func (s *story) runLine(line string) string {
 	words := strings.Fields(line)
-	who := words[0]
+	name := words[0]
 	if words[1] == "gives" {
-		s.table.Release(s.ids[who])
-		delete(s.ids, who)
-		delete(s.waits, who)
+		s.table.Release(s.ids[name])
+		delete(s.ids, name)
+		delete(s.waits, name)
 		return s.newlyGranted()
 	}
-	q := Request{ID: ID{Txn: fsm.TxnID{Seq: numberFromName(who)}}, Age: YoungestAge}
+
+	q := Request{ID: ID{Txn: fsm.TxnID{Seq: numberFromName(name)}}, Age: YoungestAge}
 	for i := 1; i < len(words); i++ {
 		switch words[i] {
 		case "client":
-			q.ID = ID{ClientLatch: numberFromName(who)}
+			q.ID = ID{ClientLatch: numberFromName(name)}
 		case "patient":
 			q.AlwaysWaits = true
 		case "passes":
@@ -86,33 +87,34 @@ func (s *story) runLine(line string) string {
 			i = len(words)
 		}
 	}
+
 	l, err := s.table.addOrShare(q)
 	if errors.Is(err, ErrDied) {
 		return "dies"
 	}
-	s.ids[who] = q.ID
+	s.ids[name] = q.ID
 	select {
 	case <-l.granted:
 		return "granted"
 	default:
-		s.waits[who] = true
+		s.waits[name] = true
 		return "waits"
 	}
 }
 
 // newlyGranted returns the names whose latches have been granted since the last call.
 func (s *story) newlyGranted() string {
-	var all []string
-	for who := range s.waits {
+	var names []string
+	for name := range s.waits {
 		select {
-		case <-s.table.latches[s.ids[who]].granted:
-			all = append(all, who)
-			delete(s.waits, who)
+		case <-s.table.latches[s.ids[name]].granted:
+			names = append(names, name)
+			delete(s.waits, name)
 		default:
 		}
 	}
-	slices.Sort(all)
-	return strings.Join(all, " ")
+	slices.Sort(names)
+	return strings.Join(names, " ")
 }
 
 // TestLatchStories plays the stories.
@@ -122,6 +124,7 @@ func TestLatchStories(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer file.Close()
+
 	s := newStory(t)
 	lines := bufio.NewScanner(file)
 	for n := 1; lines.Scan(); n++ {
@@ -133,9 +136,9 @@ func TestLatchStories(t *testing.T) {
 			s = newStory(t)
 			continue
 		}
-		what, want, _ := strings.Cut(line, "=")
-		if got := s.runLine(what); got != strings.TrimSpace(want) {
-			t.Errorf("line %d: %s= %s", n, what, got)
+		input, want, _ := strings.Cut(line, "=")
+		if got := s.runLine(input); got != strings.TrimSpace(want) {
+			t.Errorf("line %d: %s= %s", n, input, got)
 		}
 	}
 }
@@ -146,9 +149,10 @@ func TestLatchStories(t *testing.T) {
 func TestRandomRequestsFinish(t *testing.T) {
 	seed := seeded.Seed(t)
 	tables := []*Table{newTable(), newTable(), newTable()}
-	var all sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for i := range 16 {
-		all.Go(func() {
+		wg.Go(func() {
 			rng := rand.New(rand.NewPCG(seed, uint64(i)))
 			for n := range 50 {
 				if err := runRandomRequest(tables, rng, uint64(n*16+i+1)); err != nil {
@@ -157,10 +161,11 @@ func TestRandomRequestsFinish(t *testing.T) {
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
+
 	for _, table := range tables {
-		if all, waiting := table.Len(); all != 0 || waiting != 0 || table.HasClientLatches() {
-			t.Errorf("%d latches are left, %d wait", all, waiting)
+		if total, waiting := table.Len(); total != 0 || waiting != 0 || table.HasClientLatches() {
+			t.Errorf("%d latches are left, %d wait", total, waiting)
 		}
 	}
 }
@@ -177,35 +182,40 @@ func runRandomRequest(tables []*Table, rng *rand.Rand, age uint64) error {
 		}
 		return q
 	}
+
 	if rng.IntN(3) == 0 { // a write
 		table := tables[rng.IntN(len(tables))]
 		q := want()
-		q.ID, q.Age, q.AlwaysWaits = table.NewWriteID(), YoungestAge, true
+		q.ID = table.NewWriteID()
+		q.Age = YoungestAge
+		q.AlwaysWaits = true
 		defer table.Release(q.ID)
 		return table.Acquire(ctx, q)
 	}
-	own := ID{}
+
+	clientLatch := ID{}
 	wants := make([]Request, len(tables))
 	for i := range tables {
 		wants[i] = want()
 	}
 	if rng.IntN(3) == 0 { // a transaction with a client latch on all its keys
-		own.ClientLatch = age
+		clientLatch.ClientLatch = age
 		for i, table := range tables {
 			q := wants[i]
-			q.ID, q.AlwaysWaits = own, true
-			defer table.Release(own)
+			q.ID, q.AlwaysWaits = clientLatch, true
+			defer table.Release(clientLatch)
 			if err := table.Acquire(ctx, q); err != nil {
 				return err
 			}
 		}
 	}
+
 	for attempt := uint64(1); ; attempt++ {
 		id := ID{Txn: fsm.TxnID{Seq: age, Term: attempt}}
 		var err error
 		for _, i := range rng.Perm(len(tables)) {
 			q := wants[i]
-			q.ID, q.OwnClientLatch = id, own.ClientLatch
+			q.ID, q.OwnClientLatch = id, clientLatch.ClientLatch
 			defer tables[i].Release(id)
 			err = tables[i].Acquire(ctx, q)
 			if err != nil {
@@ -215,10 +225,11 @@ func runRandomRequest(tables []*Table, rng *rand.Rand, age uint64) error {
 		for _, table := range tables {
 			table.Release(id)
 		}
+
 		if !errors.Is(err, ErrDied) {
 			return err
 		}
-		if own.ClientLatch != 0 {
+		if clientLatch.ClientLatch != 0 {
 			return fmt.Errorf("with a client latch: %w", err)
 		}
 		time.Sleep(time.Duration(rng.IntN(200)) * time.Microsecond)
@@ -230,6 +241,7 @@ func TestLatchesEnd(t *testing.T) {
 	table := newTable()
 	key := []conflict.Access{conflict.Key([]byte("a"), true)}
 	table.Grant(Request{ID: ID{Txn: fsm.TxnID{Seq: 1}}, Accesses: key})
+
 	ctx, cancel := context.WithCancelCause(t.Context())
 	gone := errors.New("gone")
 	ended := make(chan error, 2)
@@ -238,6 +250,7 @@ func TestLatchesEnd(t *testing.T) {
 	if err := <-ended; !errors.Is(err, gone) {
 		t.Error(err)
 	}
+
 	for range 2 { // the second joins the first
 		go func() {
 			ended <- table.Acquire(t.Context(), Request{ID: ID{ClientLatch: 7}, Accesses: key, AlwaysWaits: true})
@@ -247,6 +260,7 @@ func TestLatchesEnd(t *testing.T) {
 		_, waiting := table.Len()
 		return waiting == 1
 	}))
+
 	table.Close()
 	for range 2 {
 		if err := <-ended; !errors.Is(err, ErrClosed) {
@@ -258,7 +272,7 @@ func TestLatchesEnd(t *testing.T) {
 	}
 }
 
-// TestLatchesAreBounded: a table refuses more than maxLatches.
+// TestLatchesAreBounded: a table rejects more than maxLatches.
 func TestLatchesAreBounded(t *testing.T) {
 	table := newTable()
 	for i := range maxLatches {

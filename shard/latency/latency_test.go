@@ -9,12 +9,13 @@ import (
 // TestIsSlow shows which disks count as slow.
 func TestIsSlow(t *testing.T) {
 	type write struct{ pause, took time.Duration }
-	repeat := func(n int, writes ...write) (all []write) {
+	repeat := func(n int, writes ...write) (repeated []write) {
 		for range n {
-			all = append(all, writes...)
+			repeated = append(repeated, writes...)
 		}
-		return all
+		return repeated
 	}
+
 	const ms = time.Millisecond
 	for name, test := range map[string]struct {
 		writes []write

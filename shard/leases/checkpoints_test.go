@@ -111,6 +111,7 @@ func TestTTLSurvivesLeaderChanges(t *testing.T) {
 					time.Sleep(period)
 					c.change(s)
 				}
+
 				s.wantLeft(1, lease, ttl-changes*period, changes*c.late)
 				time.Sleep(s.lessors[1].TimeLeft(lease) + 2*tickInterval)
 				if s.countLive(lease) != 0 {
@@ -163,6 +164,7 @@ func TestRenewalClearsCheckpoint(t *testing.T) {
 				r := s.observe()
 				lease := s.grant(ttl)
 				prepare(s, r)
+
 				s.mustRenew(lease)
 				for range 2 { // also after the commands in flight have ended
 					if info, _ := s.Shard(1).Leases().Get(lease); info.ElapsedMs != 0 {
@@ -170,9 +172,10 @@ func TestRenewalClearsCheckpoint(t *testing.T) {
 					}
 					time.Sleep(3 * time.Second)
 				}
+
 				s.elect()
 				s.wantLeft(1, lease, ttl, 0)
-				time.Sleep(time.Second) // for the delayed start of the timers
+				time.Sleep(time.Second) // wait for the delayed start of the timers
 			})
 		})
 	}
@@ -193,6 +196,7 @@ func TestOutdatedCheckpointHasNoEffect(t *testing.T) {
 				lease := s.grant(time.Minute)
 				_, layout := s.Shard(1).Slots()
 				late := &logpb.LeaseCheckpoint{Term: 1, Layout: layout, ClockMs: 50_000, Set: []*logpb.LeaseElapsed{{Lease: lease, ElapsedMs: 50_000}}}
+
 				between(s, lease)
 				if _, err := s.Shard(1).Propose(t.Context(), leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Checkpoint{Checkpoint: late}}), 0); err != nil {
 					t.Fatal(err)
@@ -214,6 +218,7 @@ func TestCheckpointMovesWithSlot(t *testing.T) {
 		s.Shard(2).Elect()
 		s.elect()
 		lease := s.grant(ttl)
+
 		time.Sleep(40 * time.Second)
 		s.StartMove(t, 1, 2, slot.OfLease(lease)).Finish()
 		s.wantLeft(2, lease, 80*time.Second, late)
@@ -221,6 +226,7 @@ func TestCheckpointMovesWithSlot(t *testing.T) {
 		s.Shard(2).Elect()
 		synctest.Wait()
 		s.wantLeft(2, lease, 30*time.Second, 2*late)
+
 		s.StartMove(t, 2, 1, slot.OfLease(lease)).Finish()
 		s.mustRenew(lease)
 		s.elect()
@@ -239,11 +245,13 @@ func TestLeasesWithoutLogWrites(t *testing.T) {
 			s.transfer()
 			s.mustRenew(short)
 		}
+
 		session := s.grant(time.Minute)
 		for range 10 {
 			s.mustRenew(session)
 			time.Sleep(20 * time.Second)
 		}
+
 		r.level.Store(level.LeaseCheckpoints - 1)
 		s.grant(2 * time.Minute)
 		time.Sleep(time.Minute)
@@ -266,16 +274,19 @@ func TestManyLongLeases(t *testing.T) {
 				Grant: &logpb.LeaseGrant{Slot: uint32(slot.OfLease(first)), TtlMs: uint64(time.Hour.Milliseconds())},
 			}}).Commands[0])
 		}
+
 		time.Sleep(slowCheckpointInterval + checkpointTick + time.Second)
 		if n := r.commands.Swap(0); n != 3 {
 			t.Errorf("got %d commands for %d leases, want 3", n, leases)
 		}
+
 		r.bytes.Store(0)
 		s.transfer()
 		time.Sleep(10*slowCheckpointInterval + time.Second)
 		if n, size := r.commands.Load(), r.bytes.Load(); n != 11 || size > 11*32 {
 			t.Errorf("got %d commands with %d bytes in ten intervals and a transfer, want 11 small ones", n, size)
 		}
+
 		time.Sleep(time.Hour)
 		r.commands.Store(0)
 		time.Sleep(time.Hour)
@@ -316,7 +327,9 @@ func TestNoLeaseExpiresEarly(t *testing.T) {
 			r, end := s.observe(), time.Now().Add(10*time.Minute)
 			var clients sync.WaitGroup
 			for i := range uint64(20) {
-				rng, renewed, lease := rand.New(rand.NewPCG(seed, i)), time.Now(), s.grant(ttl)
+				rng := rand.New(rand.NewPCG(seed, i))
+				renewed := time.Now()
+				lease := s.grant(ttl)
 				clients.Go(func() {
 					for time.Now().Before(end) {
 						time.Sleep(time.Duration(rng.Int64N(int64(ttl * 9 / 10))))
@@ -335,6 +348,7 @@ func TestNoLeaseExpiresEarly(t *testing.T) {
 					}
 				})
 			}
+
 			for rng := rand.New(rand.NewPCG(seed, 99)); time.Now().Before(end); {
 				time.Sleep(time.Duration(rng.Int64N(int64(20 * time.Second))))
 				r.delay.Store(rng.Int64N(int64(3 * time.Second)))
@@ -346,6 +360,7 @@ func TestNoLeaseExpiresEarly(t *testing.T) {
 					s.elect()
 				}
 			}
+
 			r.loseOutcomes.Store(false)
 			clients.Wait()
 		})

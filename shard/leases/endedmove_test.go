@@ -22,7 +22,7 @@ func TestLeaseNotFoundIsFinalAfterMove(t *testing.T) {
 		s.put(1, key, lease)
 		s.mustExecute(1, leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()).Commands[0])
 
-		wantRejected := func(when string) {
+		wantRejected := func(phase string) {
 			if err := s.lessors[1].EnsureAttachment(t.Context(), lease, slot.Of(key)); err != nil {
 				t.Fatal(err)
 			}
@@ -32,7 +32,7 @@ func TestLeaseNotFoundIsFinalAfterMove(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := outcomes[0].Code; got != fsm.LeaseNotFound {
-				t.Errorf("%s the move: got %v, want LeaseNotFound", when, got)
+				t.Errorf("%s the move: got %v, want LeaseNotFound", phase, got)
 			}
 		}
 

@@ -29,7 +29,10 @@ func withShards(t *testing.T, test func(t *testing.T, s *shards)) {
 		s.Cluster = noraft.New(t, 2, func(shard *noraft.Shard, c *fsm.Config) {
 			k := New(shard.ID, shard, slog.New(slog.DiscardHandler))
 			shard.Run, shard.Serve = k.RunAsLeader, k.Serve
-			c.OnLeaseGranted, c.OnLeaseEnd, c.OnLockDelay, c.OnLayoutChange = k.OnGrant, k.OnEnd, k.OnLockDelay, k.OnSlotsMoved
+			c.OnLeaseGranted = k.OnGrant
+			c.OnLeaseEnd = k.OnEnd
+			c.OnLockDelay = k.OnLockDelay
+			c.OnLayoutChange = k.OnSlotsMoved
 			s.lessors[shard.ID] = k
 		})
 		for id := range s.lessors {
@@ -68,23 +71,26 @@ func TestAttachedKeyGoesWithItsLease(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.mustExecute(2, &logpb.Command{Op: &logpb.Command_Put{Put: &logpb.Put{Key: key, Value: []byte("x"), Lease: lease}}})
-		there := func(want bool) {
+		expectKey := func(want bool) {
 			t.Helper()
 			if got := s.Shard(2).Get(t, key) != ""; got != want {
 				t.Errorf("the key is there: %v, want %v", got, want)
 			}
 		}
+
 		time.Sleep(1500 * time.Millisecond)
 		if left, err := s.lessors[1].KeepAlive(t.Context(), []uint64{lease}); err != nil || left[0] != 2*time.Second {
 			t.Fatal(left, err)
 		}
 		time.Sleep(1500 * time.Millisecond)
-		there(true)
+		expectKey(true)
+
 		s.Shard(1).Elect()
 		time.Sleep(1800 * time.Millisecond)
-		there(true)
+		expectKey(true)
+
 		time.Sleep(time.Second)
-		there(false)
+		expectKey(false)
 		if n := s.Shard(1).Leases().Len(); n != 0 {
 			t.Errorf("%d leases are left", n)
 		}
@@ -110,6 +116,7 @@ func TestAttachmentAfterTheEnd(t *testing.T) {
 			}
 			return reply, err
 		}
+
 		if err := s.lessors[2].EnsureAttachment(t.Context(), lease, slot.Of(key)); err != nil || !ended.Load() {
 			t.Fatal(err, ended.Load())
 		}
@@ -128,11 +135,13 @@ func TestAttachManyKeys(t *testing.T) {
 		for i := range keys {
 			txn.Then = append(txn.Then, &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: s.KeyOnShard(2, i), Lease: lease}}})
 		}
+
 		serve := s.Shard(1).Serve
 		s.Shard(1).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 			time.Sleep(entry)
 			return serve(ctx, req)
 		}
+
 		began := time.Now()
 		if err := s.lessors[2].EnsureAttachments(t.Context(), txn); err != nil {
 			t.Fatal(err)
@@ -156,6 +165,7 @@ func TestRevokeOnSlowShard(t *testing.T) {
 		if err := s.lessors[2].EnsureAttachment(t.Context(), lease, slot.Of(key)); err != nil {
 			t.Fatal(err)
 		}
+
 		serve := s.Shard(2).Serve
 		var requests atomic.Int32
 		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
@@ -167,6 +177,7 @@ func TestRevokeOnSlowShard(t *testing.T) {
 				return nil, ctx.Err()
 			}
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		if _, err := s.lessors[1].Revoke(ctx, leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease); err != nil {
@@ -188,11 +199,13 @@ func TestRevokeAfterOutage(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		serve, back := s.Shard(2).Serve, time.Now().Add(time.Minute)
 		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 			time.Sleep(time.Until(back))
 			return serve(ctx, req)
 		}
+
 		for _, lease := range []uint64{first, second} {
 			if _, err := s.lessors[1].Revoke(t.Context(), leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease); err != nil {
 				t.Fatal(err)
@@ -231,7 +244,7 @@ func TestExpiryAfterStall(t *testing.T) {
 	})
 }
 
-// TestOwnerOnAnotherShard: a shard finds the owner of a lease of another shard. It asks that shard, unless it has an
+// TestOwnerOnAnotherShard: a shard finds the owner of a lease of another shard. It queries that shard, unless it has an
 // attachment itself.
 func TestOwnerOnAnotherShard(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
@@ -247,13 +260,15 @@ func TestOwnerOnAnotherShard(t *testing.T) {
 				}
 			}
 		}
+
 		expect(lease, 42, true)
 		expect(s.grant(time.Minute), 0, true)
 		expect(lease+7, 0, false)
+
 		if err := s.lessors[2].EnsureAttachment(t.Context(), lease, slot.Of(key)); err != nil {
 			t.Fatal(err)
 		}
-		s.Shard(1).Depose() // nobody answers there
+		s.Shard(1).Depose() // shard 1 can no longer respond
 		defer s.Shard(1).Elect()
 		if owner, known, err := s.lessors[2].Owner(t.Context(), lease); owner != 42 || !known || err != nil {
 			t.Errorf("with an attachment, the owner is %d: %t, %v", owner, known, err)

@@ -15,7 +15,7 @@ import (
 
 // renew renews a lease, as a client would. A lease is managed by the shard that has the lease's owner slot. While the
 // slot is moving and no shard owns it, renew does nothing.
-func (s *shards) renew(lease uint64) (ttl time.Duration, here bool) {
+func (s *shards) renew(lease uint64) (ttl time.Duration, hasOwner bool) {
 	s.t.Helper()
 	for shard, k := range s.lessors {
 		kept, err := k.KeepAlive(s.t.Context(), []uint64{lease})
@@ -51,15 +51,19 @@ func (s *shards) put(shard uint32, key []byte, lease uint64) {
 // deleted on both shards.
 func TestLeaseMoves(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		lease, stays, moves := s.grant(2*time.Second), s.KeyOnShard(1, 1), s.KeyOnShard(1, 2)
+		lease := s.grant(2 * time.Second)
+		stays := s.KeyOnShard(1, 1)
+		moves := s.KeyOnShard(1, 2)
 		s.put(1, stays, lease)
 		s.put(1, moves, lease)
+
 		time.Sleep(1500 * time.Millisecond)
 		s.StartMove(t, 1, 2, slot.OfLease(lease), slot.Of(moves)).Finish()
 		time.Sleep(1800 * time.Millisecond)
 		if ttl, _ := s.renew(lease); ttl != 2*time.Second {
 			t.Fatalf("1.8 s after it has moved, the lease has a TTL of %v", ttl)
 		}
+
 		time.Sleep(1800 * time.Millisecond)
 		if s.countLive(lease) != 1 || s.Shard(1).Get(t, stays) == "" || s.Shard(2).Get(t, moves) == "" {
 			t.Fatal("the lease has ended early")
@@ -72,21 +76,23 @@ func TestLeaseMoves(t *testing.T) {
 }
 
 // TestLeaseWhileNobodyHasIt: a shard has given up the owner slot of a lease, and the new owner is down for an hour.
-// Nobody can renew the lease, and it does not end. When the first shard gets the slot back, the lease has its full TTL.
+// No client can renew the lease, and it does not end. When the first shard gets the slot back, the lease has its full TTL.
 func TestLeaseWhileNobodyHasIt(t *testing.T) {
 	for _, another := range []bool{false, true} {
 		withShards(t, func(t *testing.T, s *shards) {
 			lease := s.grant(2 * time.Second)
 			time.Sleep(1900 * time.Millisecond)
+
 			h := s.StartMove(t, 1, 2, slot.OfLease(lease))
 			time.Sleep(time.Hour)
-			if _, here := s.renew(lease); here {
+			if _, hasOwner := s.renew(lease); hasOwner {
 				t.Error("somebody owns the slot")
 			}
 			if another {
 				s.Shard(1).Elect() // the next leader must not let the lease expire either
 				time.Sleep(time.Hour)
 			}
+
 			h.Abort()
 			time.Sleep(1900 * time.Millisecond)
 			if s.countLive(lease) == 0 {
@@ -122,6 +128,7 @@ func TestEndReachesMovedKeys(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		key, lease := s.KeyOnShard(2, 0), s.grant(time.Minute)
 		s.put(2, key, lease)
+
 		h := s.StartMove(t, 2, 1, slot.Of(key))
 		ended := make(chan error, 1)
 		go func() {
@@ -135,6 +142,7 @@ func TestEndReachesMovedKeys(t *testing.T) {
 			}
 			step()
 		}
+
 		h.PublishMap()
 		if err := <-ended; err != nil || s.Shard(1).Get(t, key) != "" {
 			t.Errorf("the lease is revoked (%v), and its key is %q", err, s.Shard(1).Get(t, key))
@@ -146,12 +154,15 @@ func TestEndReachesMovedKeys(t *testing.T) {
 // deletes the key of the other slot, and must report that only this one is done.
 func TestEndReachesOneOfTwo(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		stays, moved, lease := s.KeyOnShard(2, 0), s.KeyOnShard(2, 1), s.grant(time.Minute)
+		stays := s.KeyOnShard(2, 0)
+		moved := s.KeyOnShard(2, 1)
+		lease := s.grant(time.Minute)
 		h := s.StartMove(t, 2, 1, slot.Of(moved))
 		h.Commit()
 		h.DropFromOld()
 		s.put(1, moved, lease)
 		s.put(2, stays, lease)
+
 		time.AfterFunc(5*time.Second, h.PublishMap)
 		if _, err := s.lessors[1].Revoke(t.Context(), leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease); err != nil {
 			t.Fatal(err)
@@ -166,23 +177,27 @@ func TestEndReachesOneOfTwo(t *testing.T) {
 // caller gets ErrWrongShard, and the new shard completes the revocation.
 func TestRevokeWhileMoving(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		var up atomic.Bool
+		var available atomic.Bool
 		serve := s.Shard(2).Serve
 		s.Shard(2).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-			if !up.Load() {
+			if !available.Load() {
 				return nil, errors.New("down")
 			}
 			return serve(ctx, req)
 		}
+
 		key, lease := s.KeyOnShard(2, 0), s.grant(time.Minute)
 		s.put(2, key, lease)
 		revoke := leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op())
-		revoke.ClientId, revoke.FirstRev, revoke.Commands[0].Seq = 7, s.Shard(1).Clock().Now(), 1
+		revoke.ClientId = 7
+		revoke.FirstRev = s.Shard(1).Clock().Now()
+		revoke.Commands[0].Seq = 1
 		ended := make(chan error, 1)
 		go func() {
 			_, err := s.lessors[1].Revoke(t.Context(), revoke, lease)
 			ended <- err
 		}()
+
 		time.Sleep(time.Second)
 		s.StartMove(t, 1, 2, slot.OfLease(lease)).Finish()
 		if err := <-ended; !errors.Is(err, slot.ErrWrongShard) {
@@ -191,7 +206,8 @@ func TestRevokeWhileMoving(t *testing.T) {
 		if s.Shard(2).Get(t, key) == "" {
 			t.Error("the key is gone early")
 		}
-		up.Store(true)
+
+		available.Store(true)
 		if out, err := s.lessors[2].Revoke(t.Context(), revoke, lease); err != nil || out.Code != fsm.OK || s.Shard(2).Get(t, key) != "" {
 			t.Errorf("the new owner says %v, %v, and the key is %q", out, err, s.Shard(2).Get(t, key))
 		}
@@ -204,15 +220,16 @@ func TestAttachToMovedLease(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		lease := s.grant(time.Minute)
 		h := s.StartMove(t, 1, 2, slot.OfLease(lease))
-		at := slot.Of(s.KeyOnShard(1, 1))
-		if err := s.lessors[1].EnsureAttachment(t.Context(), lease, at); !errors.Is(err, slot.ErrWrongShard) {
+		keySlot := slot.Of(s.KeyOnShard(1, 1))
+		if err := s.lessors[1].EnsureAttachment(t.Context(), lease, keySlot); !errors.Is(err, slot.ErrWrongShard) {
 			t.Errorf("after the owner slot has left, the old shard returns %v", err)
 		}
+
 		h.Commit()
 		h.DropFromOld()
 		for shard, k := range s.lessors {
-			at := slot.Of(s.KeyOnShard(shard, 1))
-			if err := k.EnsureAttachment(t.Context(), lease, at); (shard == 1 && !errors.Is(err, slot.ErrWrongShard)) || (shard == 2 && err != nil) {
+			keySlot := slot.Of(s.KeyOnShard(shard, 1))
+			if err := k.EnsureAttachment(t.Context(), lease, keySlot); (shard == 1 && !errors.Is(err, slot.ErrWrongShard)) || (shard == 2 && err != nil) {
 				t.Errorf("before shard %d knows where the lease is: %v", shard, err)
 			}
 		}
@@ -226,23 +243,24 @@ func TestAttachToMovedLease(t *testing.T) {
 // and the slot returns. Then the attachment must not be created.
 func TestAttachmentOfMovedSlot(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
-		lease, at := s.grant(time.Minute), slot.Of(s.KeyOnShard(2, 0))
+		lease, keySlot := s.grant(time.Minute), slot.Of(s.KeyOnShard(2, 0))
 		serve := s.Shard(1).Serve
 		s.Shard(1).Serve = func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 			reply, err := serve(ctx, req)
 			if req.GetLeaseRegisterSlot() != nil {
-				s.StartMove(t, 2, 1, at).Finish()
+				s.StartMove(t, 2, 1, keySlot).Finish()
 				if _, err := s.lessors[1].Revoke(t.Context(), leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease); err != nil {
 					t.Error(err)
 				}
-				s.StartMove(t, 1, 2, at).Finish()
+				s.StartMove(t, 1, 2, keySlot).Finish()
 			}
 			return reply, err
 		}
-		if err := s.lessors[2].EnsureAttachment(t.Context(), lease, at); !errors.Is(err, slot.ErrWrongShard) || s.countLive(lease) > 0 {
+
+		if err := s.lessors[2].EnsureAttachment(t.Context(), lease, keySlot); !errors.Is(err, slot.ErrWrongShard) || s.countLive(lease) > 0 {
 			t.Errorf("attached: %v, and the lease lives in %d shards", err, s.countLive(lease))
 		}
-		if s.Shard(2).Leases().HasAttachment(lease, at) {
+		if s.Shard(2).Leases().HasAttachment(lease, keySlot) {
 			t.Error("there is an attachment to a lease that has ended")
 		}
 	})
@@ -250,7 +268,7 @@ func TestAttachmentOfMovedSlot(t *testing.T) {
 
 // TestLockMoves: a lock moves to another shard while one client holds it and another one waits. The waiting client is
 // woken in the old shard, and gets the lock in the new one when it is next. The lock also moves during its delay: the
-// time after the end of the holder's lease in which nobody gets the lock.
+// time after the end of the holder's lease in which no client gets the lock.
 func TestLockMoves(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
 		name := s.KeyOnShard(1, 0)
@@ -265,6 +283,7 @@ func TestLockMoves(t *testing.T) {
 			}
 			return outcomes[0].Token
 		}
+
 		acquire(1, first)
 		token := acquire(1, second)
 		_, _, changed := s.Shard(1).Locks().WatchTicket(string(name), token)
@@ -273,6 +292,7 @@ func TestLockMoves(t *testing.T) {
 		if held, waits := s.Shard(1).Locks().TicketStatus(string(name), token); held || waits {
 			t.Error("the old shard still has the ticket")
 		}
+
 		expect := func(shard uint32, want bool) {
 			t.Helper()
 			if held, waits := s.Shard(shard).Locks().TicketStatus(string(name), token); held != want || waits == want {
@@ -284,11 +304,13 @@ func TestLockMoves(t *testing.T) {
 		if !s.Shard(2).Locks().Get(string(name), 1).Delayed {
 			t.Fatal("the lock is not delayed")
 		}
+
 		h := s.StartMove(t, 2, 1, slot.Of(name))
-		time.Sleep(time.Minute) // nobody owns it
+		time.Sleep(time.Minute) // no shard owns the slot
 		h.Abort()
 		time.Sleep(4900 * time.Millisecond)
 		expect(2, false)
+
 		s.StartMove(t, 2, 1, slot.Of(name)).Finish()
 		time.Sleep(4900 * time.Millisecond)
 		expect(1, false)

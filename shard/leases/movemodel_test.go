@@ -32,16 +32,16 @@ type history struct {
 const modelTTL = 2 * time.Second
 
 // owner returns the shard that owns a slot, or 0 during a move.
-func (h *history) owner(at uint16) uint32 {
+func (h *history) owner(s uint16) uint32 {
 	for shard := range h.lessors {
-		if owned, _ := h.Shard(shard).Slots(); owned.Has(at) {
+		if owned, _ := h.Shard(shard).Slots(); owned.Has(s) {
 			return shard
 		}
 	}
 	return 0
 }
 
-// addClient adds a client, which asks for a lock and attaches a key to its lease.
+// addClient adds a client, which requests a lock and attaches a key to its lease.
 func (h *history) addClient() {
 	name := h.names[h.rng.IntN(len(h.names))]
 	home := slot.Of(name)
@@ -49,6 +49,7 @@ func (h *history) addClient() {
 	if shard == 0 {
 		return
 	}
+
 	c := &holder{name: string(name), leaseEnds: time.Now().Add(modelTTL)}
 	c.lease = h.mustExecute(shard, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{
 		Grant: &logpb.LeaseGrant{Slot: uint32(home), TtlMs: uint64(modelTTL / time.Millisecond)},
@@ -61,11 +62,12 @@ func (h *history) addClient() {
 	}
 	c.token = outcomes[0].Token
 	h.holders = append(h.holders, c)
+
 	key := h.keys[h.rng.IntN(len(h.keys))]
-	if at := h.owner(slot.Of(key)); at != 0 && h.lessors[at].EnsureAttachment(h.t.Context(), c.lease, slot.Of(key)) == nil {
-		_, _ = h.Shard(at).Propose(h.t.Context(), &logpb.Group{Commands: []*logpb.Command{
+	if keyShard := h.owner(slot.Of(key)); keyShard != 0 && h.lessors[keyShard].EnsureAttachment(h.t.Context(), c.lease, slot.Of(key)) == nil {
+		_, _ = h.Shard(keyShard).Propose(h.t.Context(), &logpb.Group{Commands: []*logpb.Command{
 			{Op: &logpb.Command_Put{Put: &logpb.Put{Key: key, Value: []byte("x"), Lease: c.lease}}},
-		}}, 0) // refused while the lease's owner slot moves
+		}}, 0) // rejected while the lease's owner slot moves
 	}
 }
 
@@ -76,9 +78,9 @@ func (h *history) continueMove() {
 		h.moveSteps = h.moveSteps[1:]
 		return
 	}
-	at := slot.Of(append(h.names, h.keys...)[h.rng.IntN(len(h.names)+len(h.keys))])
-	from := h.owner(at)
-	move := h.StartMove(h.t, from, 3-from, at)
+	movedSlot := slot.Of(append(h.names, h.keys...)[h.rng.IntN(len(h.names)+len(h.keys))])
+	from := h.owner(movedSlot)
+	move := h.StartMove(h.t, from, 3-from, movedSlot)
 	h.moveSteps = []func(){move.Commit, move.DropFromOld, move.PublishMap}
 	h.abort = move.Abort
 	if h.rng.IntN(3) == 0 {
@@ -105,6 +107,7 @@ func (h *history) expectConsistent() {
 		if h.countLive(c.lease) == 0 {
 			h.t.Fatalf("lease %x has ended %v early", c.lease, time.Until(c.leaseEnds))
 		}
+
 		shard := h.owner(slot.OfLease(c.lease))
 		if shard == 0 {
 			continue
@@ -133,6 +136,7 @@ func TestRandomSlotMoves(t *testing.T) {
 				h.names = append(h.names, s.KeyOnShard(uint32(1+i%2), i))
 				h.keys = append(h.keys, s.KeyOnShard(uint32(1+i%2), 10+i))
 			}
+
 			for range 200 {
 				switch n := rng.IntN(20); {
 				case n < 3:
@@ -142,17 +146,18 @@ func TestRandomSlotMoves(t *testing.T) {
 				case n == 7:
 					h.electLeader()
 				case len(h.holders) > 0 && n < 16:
-					c, asked := h.holders[rng.IntN(len(h.holders))], time.Now()
-					if ttl, here := s.renew(c.lease); here && ttl > 0 {
-						c.leaseEnds = asked.Add(ttl)
-					} else if here && asked.Before(c.leaseEnds) {
-						t.Fatalf("lease %x is refused %v early", c.lease, c.leaseEnds.Sub(asked))
+					c, sent := h.holders[rng.IntN(len(h.holders))], time.Now()
+					if ttl, hasOwner := s.renew(c.lease); hasOwner && ttl > 0 {
+						c.leaseEnds = sent.Add(ttl)
+					} else if hasOwner && sent.Before(c.leaseEnds) {
+						t.Fatalf("lease %x is refused %v early", c.lease, c.leaseEnds.Sub(sent))
 					}
 				default:
 					time.Sleep(time.Duration(rng.IntN(700)) * time.Millisecond)
 				}
 				h.expectConsistent()
 			}
+
 			for len(h.moveSteps) > 0 {
 				h.continueMove()
 			}

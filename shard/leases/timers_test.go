@@ -44,6 +44,7 @@ func TestLeaseClock(t *testing.T) {
 		if ended := run(1500 * time.Millisecond); len(ended) > 0 {
 			t.Fatalf("leases %d ended early", ended)
 		}
+
 		time.Sleep(time.Hour) // the process is paused
 		if left := k.timeLeft(1); left < 380*time.Millisecond-maxTickDelay {
 			t.Fatalf("after a pause lease 1 has %v left", left)
@@ -51,6 +52,7 @@ func TestLeaseClock(t *testing.T) {
 		if ended := run(300 * time.Millisecond); len(ended) > 0 {
 			t.Fatalf("a pause has ended leases %d", ended)
 		}
+
 		k.renew([]uint64{1})
 		if ended := run(300 * time.Millisecond); len(ended) != 1 || ended[0] != 2 {
 			t.Fatalf("ended %d, want lease 2", ended)
@@ -62,6 +64,7 @@ func TestLeaseClock(t *testing.T) {
 		if k.hasTimers() {
 			t.Error("the clock is wanted while the ends of all leases are proposed")
 		}
+
 		k.retryExpired([]uint64{1, 2}) // the proposals have failed
 		select {
 		case <-k.wake:
@@ -71,6 +74,7 @@ func TestLeaseClock(t *testing.T) {
 		if ended := run(tickInterval); len(ended) != 2 {
 			t.Fatalf("ended %d, want both again", ended)
 		}
+
 		k.onEnd(1)
 		k.onEnd(2)
 		k.retryExpired([]uint64{1, 2})
@@ -94,6 +98,7 @@ func TestSecondLockDelay(t *testing.T) {
 		if !slices.Equal(k.elapsedDelays(), []lock.Delay{first}) {
 			t.Fatalf("over are %+v", k.elapsedDelays())
 		}
+
 		k.onDelay(second)
 		k.removeDelays([]lock.Delay{first})
 		run(1900 * time.Millisecond)
@@ -104,6 +109,7 @@ func TestSecondLockDelay(t *testing.T) {
 		if !slices.Equal(k.elapsedDelays(), []lock.Delay{second}) {
 			t.Fatalf("then over are %+v", k.elapsedDelays())
 		}
+
 		k.removeDelays([]lock.Delay{second})
 		if k.hasTimers() {
 			t.Error("the clock is wanted without anything to count")

@@ -20,16 +20,17 @@ func (r observedReplica) Store() *store.Store {
 	return r.fakeReplica.Store()
 }
 
-// TestConcurrentArchiveNotes: a drill's note does not undo that of a backup, before whichever of its reads that is written.
+// TestConcurrentArchiveNotes: a drill's note does not undo a backup's note, whichever of the drill's reads the backup
+// precedes.
 func TestConcurrentArchiveNotes(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		note := func(n *kvdpb.ArchiveNote) *peerpb.MetaRequest {
 			return &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Archive{Archive: &kvdpb.NoteArchiveRequest{Note: n}}}
 		}
-		for at := range 3 {
-			name, reads := fmt.Sprint("archive", at), 0
+		for racingRead := range 3 {
+			name, reads := fmt.Sprint("archive", racingRead), 0
 			replica := observedReplica{c.meta, func() {
-				if reads == at {
+				if reads == racingRead {
 					c.mustAsk(note(&kvdpb.ArchiveNote{Archive: name, Revision: 7}))
 				}
 				reads++
@@ -40,8 +41,8 @@ func TestConcurrentArchiveNotes(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got := reply.Archives[at].Revision; got != 7 {
-				t.Errorf("backup before read %d: got revision %d, want 7", at, got)
+			if got := reply.Archives[racingRead].Revision; got != 7 {
+				t.Errorf("backup before read %d: got revision %d, want 7", racingRead, got)
 			}
 		}
 	})

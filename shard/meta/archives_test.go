@@ -12,15 +12,16 @@ import (
 // TestArchiveNotes: the revision and times in a note never go back, until the archive is forgotten.
 func TestArchiveNotes(t *testing.T) {
 	t.Parallel()
-	var all []*kvdpb.ArchiveNote
+	var notes []*kvdpb.ArchiveNote
 	edit := func(forget bool, n *kvdpb.ArchiveNote) (written bool, err error) {
 		t.Helper()
-		write, next, err := editArchives(all, &kvdpb.NoteArchiveRequest{Note: n, Forget: forget})
+		write, next, err := editArchives(notes, &kvdpb.NoteArchiveRequest{Note: n, Forget: forget})
 		if err == nil {
-			all = next
+			notes = next
 		}
 		return write != nil, err
 	}
+
 	for _, name := range []string{"/b", "/a", "/c"} {
 		if written, err := edit(false, &kvdpb.ArchiveNote{Archive: name, Revision: 7, Follows: true}); !written || err != nil {
 			t.Fatal(written, err)
@@ -32,19 +33,22 @@ func TestArchiveNotes(t *testing.T) {
 	if written, err := edit(false, &kvdpb.ArchiveNote{Archive: "/b"}); written || err != nil {
 		t.Errorf("a note without news: written %t, %v", written, err)
 	}
+
 	for _, forget := range []bool{true, false} { // the second time, there is no note any more
 		if written, err := edit(true, &kvdpb.ArchiveNote{Archive: "/a"}); written != forget || err != nil {
 			t.Errorf("forget: written %t, %v", written, err)
 		}
 	}
-	if len(all) != 2 || all[0].Archive != "/b" || all[0].Revision != 7 || !all[0].Follows || all[0].DrilledMs != 3 || all[1].Archive != "/c" {
-		t.Errorf("%v", all)
+	if len(notes) != 2 || notes[0].Archive != "/b" || notes[0].Revision != 7 || !notes[0].Follows || notes[0].DrilledMs != 3 || notes[1].Archive != "/c" {
+		t.Errorf("%v", notes)
 	}
+
 	for _, name := range []string{"", "\xff", strings.Repeat("x", maxArchiveName+1)} {
 		if _, err := edit(false, &kvdpb.ArchiveNote{Archive: name}); !errors.Is(err, ErrRejected) {
 			t.Errorf("the archive %.10q: %v", name, err)
 		}
 	}
+
 	for i := range maxArchives + 1 {
 		_, err := edit(false, &kvdpb.ArchiveNote{Archive: fmt.Sprintf("/many/%d", i)})
 		if full := i+2 >= maxArchives; full != errors.Is(err, ErrRejected) {

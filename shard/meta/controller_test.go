@@ -57,12 +57,12 @@ func (c *fakeCluster) quotasNow() []*kvdpb.Quota {
 	return records.State.GetQuotas()
 }
 
-// ask sends a request of node n2.
+// ask sends a request as node n2.
 func (c *fakeCluster) ask(req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
 	return c.Serve(c.t.Context(), "n2", req)
 }
 
-// mustAsk is like ask, and fails the test if the request is refused.
+// mustAsk is like ask, and fails the test if the request is rejected.
 func (c *fakeCluster) mustAsk(req *peerpb.MetaRequest) *peerpb.MetaReply {
 	c.t.Helper()
 	reply, err := c.ask(req)
@@ -80,6 +80,7 @@ func (c *fakeCluster) applyMap() {
 	for _, n := range m.Nodes {
 		reports[n.Id] = new(peerpb.NodeReport)
 	}
+
 	for id := range uint32(len(m.Shards) + 1) {
 		g := c.groups[id]
 		if g == nil {
@@ -91,19 +92,21 @@ func (c *fakeCluster) applyMap() {
 		}
 		for applyStep(g, planner.NextStep(*g, m.Members(id), planner.MinVoters(m.ClusterMap, id))) {
 		}
-		for _, one := range g.Members {
-			report := &peerpb.ReplicaReport{Shard: id, Number: one.ID.Number}
-			if one.ID == g.Leader {
+
+		for _, peer := range g.Members {
+			report := &peerpb.ReplicaReport{Shard: id, Number: peer.ID.Number}
+			if peer.ID == g.Leader {
 				report.Term = 1
 				for _, m := range g.Members {
 					report.Members = append(report.Members, &peerpb.MemberReport{Node: m.ID.Node, Number: m.ID.Number, Voter: m.Votes, CaughtUp: true})
 				}
 			}
-			if node := reports[one.ID.Node]; node != nil {
+			if node := reports[peer.ID.Node]; node != nil {
 				node.Replicas = append(node.Replicas, report)
 			}
 		}
 	}
+
 	for node, report := range reports { // any order: reports are independent
 		if _, err := c.Serve(c.t.Context(), node, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: report}}); err != nil {
 			c.t.Fatal(err)
@@ -132,13 +135,14 @@ func withFakeCluster(t *testing.T, nodes int, test func(t *testing.T, c *fakeClu
 		})
 		c.meta.Elect()
 		defer c.meta.Depose()
-		by := BootstrapPlan{Shards: 2, Replicas: 3}
+
+		plan := BootstrapPlan{Shards: 2, Replicas: 3}
 		var founders []Founder
 		for i := range nodes {
-			by.Members = append(by.Members, fmt.Sprint("n", i+1))
-			founders = append(founders, Founder{Node: by.Members[i], Incarnation: uint64(i + 1), FeatureLevel: level.Newest})
+			plan.Members = append(plan.Members, fmt.Sprint("n", i+1))
+			founders = append(founders, Founder{Node: plan.Members[i], Incarnation: uint64(i + 1), FeatureLevel: level.Newest})
 		}
-		if err := c.records.CreateMap(t.Context(), by, founders, nil, false, false, access.Initial{}); err != nil {
+		if err := c.records.CreateMap(t.Context(), plan, founders, nil, false, false, access.Initial{}); err != nil {
 			t.Fatal(err)
 		}
 		c.applyMap()
@@ -148,14 +152,14 @@ func withFakeCluster(t *testing.T, nodes int, test func(t *testing.T, c *fakeClu
 
 // applyStep applies a step to a shard's group. It returns false if there is nothing to do.
 func applyStep(g *planner.Group, step planner.Step) bool {
-	at := slices.IndexFunc(g.Members, func(m planner.Member) bool { return m.ID == step.Member })
+	i := slices.IndexFunc(g.Members, func(m planner.Member) bool { return m.ID == step.Member })
 	switch step.Action {
 	case planner.AddLearner:
 		g.Members = append(g.Members, planner.Member{ID: step.Member, CaughtUp: true})
 	case planner.Promote, planner.Demote:
-		g.Members[at].Votes = step.Action == planner.Promote
+		g.Members[i].Votes = step.Action == planner.Promote
 	case planner.Remove:
-		g.Members = slices.Delete(g.Members, at, at+1)
+		g.Members = slices.Delete(g.Members, i, i+1)
 	case planner.TransferLeadership:
 		g.Leader = step.Member
 	default:
@@ -164,7 +168,7 @@ func applyStep(g *planner.Group, step planner.Step) bool {
 	return true
 }
 
-// TestRunCluster changes the policy, the nodes and the rights of a cluster by requests.
+// TestRunCluster changes the policy, the nodes and the permissions of a cluster through requests.
 func TestRunCluster(t *testing.T) {
 	withFakeCluster(t, 4, func(t *testing.T, c *fakeCluster) {
 		replicas := func(n uint32) *peerpb.MetaRequest {
@@ -174,6 +178,7 @@ func TestRunCluster(t *testing.T) {
 		if reply, err := c.ask(replicas(5)); err != nil || !strings.Contains(reply.Rejection, "the cluster has 4") {
 			t.Errorf("five replicas on four nodes: %v, %v", reply, err)
 		}
+
 		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: &kvdpb.Node{Id: "n5", PeerAddr: "e:1", Incarnation: 5, FeatureLevel: level.Newest}}})
 		c.mustAsk(replicas(4))
 		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{NodeChange: &peerpb.NodeChange{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_LEAVING}}})
@@ -192,8 +197,8 @@ func TestRunCluster(t *testing.T) {
 		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
 			Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "ann", Create: true}}},
 		}}})
-		if rights, err := ReadAccess(t.Context(), c.meta.Store()); err != nil || len(rights.Users) != 1 || rights.Users[0].Name != "ann" {
-			t.Errorf("the users are %v, %v", rights.Users, err)
+		if records, err := ReadAccess(t.Context(), c.meta.Store()); err != nil || len(records.Users) != 1 || records.Users[0].Name != "ann" {
+			t.Errorf("the users are %v, %v", records.Users, err)
 		}
 	})
 }
@@ -202,14 +207,14 @@ func TestRunCluster(t *testing.T) {
 // out, even before any node has reported.
 func TestShardsAddedOnceByNewLeader(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
-		wish := &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardChange{Add: 1, Request: 7}}}
-		first := c.mustAsk(wish)
+		req := &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardChange{Add: 1, Request: 7}}}
+		first := c.mustAsk(req)
 		c.meta.Elect()
 		ctx, cancel := context.WithTimeout(t.Context(), maxReportWait/10)
 		defer cancel()
-		again, err := c.Serve(ctx, "n2", wish)
-		if err != nil || !slices.Equal(again.Shards, first.Shards) || len(again.Shards) != 1 || len(again.State.Open) == 0 {
-			t.Errorf("it was sent again, and adds %v instead of %v, %v", again, first, err)
+		retried, err := c.Serve(ctx, "n2", req)
+		if err != nil || !slices.Equal(retried.Shards, first.Shards) || len(retried.Shards) != 1 || len(retried.State.Open) == 0 {
+			t.Errorf("it was sent again, and adds %v instead of %v, %v", retried, first, err)
 		}
 	})
 }
@@ -220,17 +225,18 @@ func TestLateKeys(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		for _, late := range []bool{true, false} {
 			name := fmt.Sprintf("late-%t", late)
-			made := c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name}}}).Space
-			looks := 0
+			created := c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name}}}).Space
+			checks := 0
 			c.cfg.IsKeyspaceEmpty = func(context.Context, string) (bool, error) {
-				looks++
-				return looks == 1 || !late, nil
+				checks++
+				return checks == 1 || !late, nil
 			}
+
 			reply, tag := new(peerpb.AccessReply), "{etcd/"+name+"/backup}"
 			if err := c.restoreKeyspaces(t.Context(), []*kvdpb.Space{{Name: name, Tag: tag}}, reply); err != nil {
 				t.Fatal(err)
 			}
-			says := strings.Contains(strings.Join(reply.Notes, " "), fmt.Sprintf("--prefix '%sk' --into '%sk'", made.Tag, tag))
+			says := strings.Contains(strings.Join(reply.Notes, " "), fmt.Sprintf("--prefix '%sk' --into '%sk'", created.Tag, tag))
 			if says != late {
 				t.Errorf("a late key: %t, and the notes are %q", late, reply.Notes)
 			}

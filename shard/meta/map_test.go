@@ -16,17 +16,18 @@ func TestMapMembers(t *testing.T) {
 			{Id: 2, Replicas: []string{"n1"}, Members: []*kvdpb.Member{{Node: "n1"}, {Node: "n2", Number: 7, Learner: true}}},
 		},
 	})
-	if all := m.Members(ShardID); len(all) != 2 || all[0].Node != "n2" || all[0].Number != 0 {
-		t.Errorf("the meta shard of an old map: %v", all)
+
+	if members := m.Members(ShardID); len(members) != 2 || members[0].Node != "n2" || members[0].Number != 0 {
+		t.Errorf("the meta shard of an old map: %v", members)
 	}
-	if all := m.Members(1); len(all) != 1 || all[0].Node != "n1" {
-		t.Errorf("a shard of an old map: %v", all)
+	if members := m.Members(1); len(members) != 1 || members[0].Node != "n1" {
+		t.Errorf("a shard of an old map: %v", members)
 	}
-	if all := m.Members(2); len(all) != 2 || all[1].Number != 7 {
-		t.Errorf("a shard with members: %v", all)
+	if members := m.Members(2); len(members) != 2 || members[1].Number != 7 {
+		t.Errorf("a shard with members: %v", members)
 	}
-	if all := m.Members(3); all != nil {
-		t.Errorf("no such shard: %v", all)
+	if members := m.Members(3); members != nil {
+		t.Errorf("no such shard: %v", members)
 	}
 }
 
@@ -52,14 +53,14 @@ func TestShardsOfRange(t *testing.T) {
 	m := NewMap(BootstrapPlan{Members: []string{"n1"}, Shards: 4, Replicas: 1}.ClusterMap(nil))
 	for _, c := range []struct {
 		start, end string
-		one        string // a key of the only shard; empty if there are several
+		key        string // a key of the only shard; empty if there are several
 	}{
 		{"", "", ""}, {"a", "b", ""}, {"{t}", "{t~", "{t}x"}, {"{t}a", "{t}b", "{t}"}, {"{t}a", "", ""}, {"b", "b", "b"}, {"c", "b", "c"},
 	} {
 		got := m.ShardsOfRange([]byte(c.start), []byte(c.end))
 		want := m.slotOwners
-		if c.one != "" {
-			want = []uint32{m.ShardOfKey([]byte(c.one))}
+		if c.key != "" {
+			want = []uint32{m.ShardOfKey([]byte(c.key))}
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("from %q to %q: %v, want %v", c.start, c.end, got, want)

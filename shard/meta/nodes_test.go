@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestAddNodeAtTakenAddress: the refusal says how to replace the node that has the address.
+// TestAddNodeAtTakenAddress: the rejection says how to replace the node that has the address.
 func TestAddNodeAtTakenAddress(t *testing.T) {
 	m := &kvdpb.ClusterMap{FeatureLevel: 1, Nodes: []*kvdpb.Node{{Id: "n3", PeerAddr: "a:1", Incarnation: 3}}}
 	err := AddNode(m, &kvdpb.Node{Id: "n4", PeerAddr: "a:1", Incarnation: 4, FeatureLevel: 1}, nil)

@@ -18,6 +18,7 @@ func TestQuotaSums(t *testing.T) {
 			}}})
 		}
 		set(100)
+
 		report := func(shard uint32, uses ...*peerpb.PrefixUsage) *kvdpb.QuotaUse {
 			t.Helper()
 			time.Sleep(ReportInterval)
@@ -32,11 +33,12 @@ func TestQuotaSums(t *testing.T) {
 		keys := func(n uint64) *peerpb.PrefixUsage {
 			return &peerpb.PrefixUsage{Prefix: []byte("a/"), Keys: n, Bytes: 2 * n}
 		}
+
 		if use := report(1, keys(50)); !use.Counting || use.Full || use.Keys != 50 {
 			t.Errorf("before shard 2 has counted: %v", use)
 		}
 		for _, step := range []struct {
-			keys uint64 // in shard 2
+			keys uint64 // number of keys in shard 2
 			full bool
 		}{{49, false}, {50, true}, {45, true}, {44, false}, {49, false}, {60, true}} {
 			if use := report(2, keys(step.keys)); use.Full != step.full || use.Counting || use.Keys != 50+step.keys || use.Bytes != 2*use.Keys {
@@ -46,6 +48,7 @@ func TestQuotaSums(t *testing.T) {
 		if use := report(2); !use.Full || use.Counting {
 			t.Errorf("while a new leader counts: %v", use)
 		}
+
 		set(111)
 		if use := report(2); use.Full {
 			t.Errorf("after it was raised: %v", use)

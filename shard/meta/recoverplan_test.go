@@ -14,12 +14,15 @@ import (
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
-// inspectionsOf returns the answers of some nodes of a cluster of five. Each data shard has three replicas: shard i is on
-// node i and the next two.
+// inspectionsOf returns the responses of some nodes of a cluster of five. Each data shard has three replicas: shard i is
+// on node i and the next two.
 func inspectionsOf(alive ...string) []*kvdpb.Inspection {
 	m := BootstrapPlan{Members: []string{"n1", "n2", "n3", "n4", "n5"}, Shards: 5, Replicas: 3}.ClusterMap(nil)
-	m.Epoch, m.ClusterId, m.FeatureLevel = 7, "c", 1
-	var all []*kvdpb.Inspection
+	m.Epoch = 7
+	m.ClusterId = "c"
+	m.FeatureLevel = 1
+
+	var resps []*kvdpb.Inspection
 	for i, node := range alive {
 		NodeByID(m, node).Incarnation = uint64(i + 1)
 		in := &kvdpb.Inspection{Node: node, Incarnation: uint64(i + 1), Map: m, FeatureLevel: 1, Revision: uint64(100 + i)}
@@ -30,14 +33,14 @@ func inspectionsOf(alive ...string) []*kvdpb.Inspection {
 				in.Replicas = append(in.Replicas, r)
 			}
 		}
-		all = append(all, in)
+		resps = append(resps, in)
 	}
-	return all
+	return resps
 }
 
-// remainsOf returns a node's answer about a shard.
-func remainsOf(all []*kvdpb.Inspection, node string, shard uint32) *kvdpb.Remains {
-	for _, in := range all {
+// remainsOf returns what a node reports about a shard.
+func remainsOf(resps []*kvdpb.Inspection, node string, shard uint32) *kvdpb.Remains {
+	for _, in := range resps {
 		for _, r := range in.Replicas {
 			if in.Node == node && r.Shard == shard {
 				return r
@@ -47,9 +50,9 @@ func remainsOf(all []*kvdpb.Inspection, node string, shard uint32) *kvdpb.Remain
 	return nil
 }
 
-func mustPlanRecovery(t *testing.T, all []*kvdpb.Inspection) *kvdpb.RecoveryPlan {
+func mustPlanRecovery(t *testing.T, resps []*kvdpb.Inspection) *kvdpb.RecoveryPlan {
 	t.Helper()
-	p, err := PlanRecovery(all, time.UnixMilli(1000))
+	p, err := PlanRecovery(resps, time.UnixMilli(1000))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,11 +72,12 @@ func TestRecoveryPlanOfEachPair(t *testing.T) {
 					got[len(got)-1] += ", empty"
 				}
 			}
+
 			want := []string{"0 on " + a}
 			begun := 0
 			for shard := range 5 {
-				on := []string{nodes[shard], nodes[(shard+1)%5], nodes[(shard+2)%5]}
-				switch hasA, hasB := slices.Contains(on, a), slices.Contains(on, b); {
+				replicas := []string{nodes[shard], nodes[(shard+1)%5], nodes[(shard+2)%5]}
+				switch hasA, hasB := slices.Contains(replicas, a), slices.Contains(replicas, b); {
 				case hasA && hasB:
 				case hasA:
 					want = append(want, fmt.Sprintf("%d on %s", shard+1, a))
@@ -84,6 +88,7 @@ func TestRecoveryPlanOfEachPair(t *testing.T) {
 					begun++
 				}
 			}
+
 			if !slices.Equal(got, want) {
 				t.Errorf("with %s and %s: %q, want %q", a, b, got, want)
 			}
@@ -100,10 +105,10 @@ func TestRecoveryPlanNeedsNoneWithMajorities(t *testing.T) {
 
 // TestRecoveryPlanTakesTheNewestLog: as in an election, the log with the highest term wins, even over a longer one.
 func TestRecoveryPlanTakesTheNewestLog(t *testing.T) {
-	all := inspectionsOf("n1", "n2")
-	remainsOf(all, "n1", ShardID).LastIndex = 99
-	remainsOf(all, "n2", ShardID).LastTerm = 4
-	s := mustPlanRecovery(t, all).Shards[0]
+	resps := inspectionsOf("n1", "n2")
+	remainsOf(resps, "n1", ShardID).LastIndex = 99
+	remainsOf(resps, "n2", ShardID).LastTerm = 4
+	s := mustPlanRecovery(t, resps).Shards[0]
 	if s.Node != "n2" || s.LastIndex != 10 || !slices.Equal(s.Behind, []string{"n1"}) || !slices.Equal(s.Lost, []string{"n3", "n4", "n5"}) {
 		t.Errorf("the plan goes on with %v", s)
 	}
@@ -123,23 +128,25 @@ func TestRecoveryPlanGoesOnAboveAll(t *testing.T) {
 // TestRecoveryPlanOfTornTransactions: a transaction is torn if the recovered anchor has lost the decision, or a
 // recovered participant has lost its part.
 func TestRecoveryPlanOfTornTransactions(t *testing.T) {
-	all := inspectionsOf("n1", "n2") // shard 1 has a majority; 2, 4 and 5 have one replica left, 3 has none
+	resps := inspectionsOf("n1", "n2") // shard 1 has a majority; 2, 4 and 5 have one replica left, 3 has none
 	prepared := func(id string, anchor uint32) *kvdpb.OpenTxn { return &kvdpb.OpenTxn{Id: id, Anchor: anchor} }
 	decided := func(id string, anchor, participant uint32) *kvdpb.OpenTxn {
 		return &kvdpb.OpenTxn{Id: id, Anchor: anchor, Participants: []uint32{participant}}
 	}
-	remainsOf(all, "n1", 1).Txns = []*kvdpb.OpenTxn{
+
+	remainsOf(resps, "n1", 1).Txns = []*kvdpb.OpenTxn{
 		prepared("of a lost anchor", 3), prepared("of an anchor that knows", 2), decided("known to both", 1, 4), decided("torn", 1, 2),
 	}
-	remainsOf(all, "n2", 2).Txns = []*kvdpb.OpenTxn{decided("of an anchor that knows", 2, 1), prepared("of an anchor that lives", 1)}
-	remainsOf(all, "n1", 4).Txns = []*kvdpb.OpenTxn{prepared("known to both", 1)}
+	remainsOf(resps, "n2", 2).Txns = []*kvdpb.OpenTxn{decided("of an anchor that knows", 2, 1), prepared("of an anchor that lives", 1)}
+	remainsOf(resps, "n1", 4).Txns = []*kvdpb.OpenTxn{prepared("known to both", 1)}
 	executed := decided("executed on both", 1, 2) // the recovered shard 2 has executed its part
-	executed.Revision, remainsOf(all, "n2", 2).Executed = 40, 50
-	remainsOf(all, "n1", 1).Txns = append(remainsOf(all, "n1", 1).Txns, executed)
-	remainsOf(all, "n1", 1).Torn = []*kvdpb.OpenTxn{{Id: "over", Anchor: 1, Keys: [][]byte{[]byte("a")}}}
-	remainsOf(all, "n2", 1).Torn = []*kvdpb.OpenTxn{{Id: "over", Anchor: 1, Keys: [][]byte{[]byte("a"), []byte("b")}}}
-	remainsOf(all, "n2", 1).MoreTorn = 7
-	plan := mustPlanRecovery(t, all)
+	executed.Revision, remainsOf(resps, "n2", 2).Executed = 40, 50
+	remainsOf(resps, "n1", 1).Txns = append(remainsOf(resps, "n1", 1).Txns, executed)
+	remainsOf(resps, "n1", 1).Torn = []*kvdpb.OpenTxn{{Id: "over", Anchor: 1, Keys: [][]byte{[]byte("a")}}}
+	remainsOf(resps, "n2", 1).Torn = []*kvdpb.OpenTxn{{Id: "over", Anchor: 1, Keys: [][]byte{[]byte("a"), []byte("b")}}}
+	remainsOf(resps, "n2", 1).MoreTorn = 7
+
+	plan := mustPlanRecovery(t, resps)
 	var torn []string
 	for _, txn := range plan.Torn {
 		torn = append(torn, fmt.Sprintf("%s %s", txn.Id, bytes.Join(txn.Keys, []byte(" "))))
@@ -149,49 +156,58 @@ func TestRecoveryPlanOfTornTransactions(t *testing.T) {
 	}
 }
 
-// TestNoRecoveryPlan: there is no plan if a node is only unreachable for the operator, or if the answers contradict
+// TestNoRecoveryPlan: there is no plan if a node is only unreachable for the operator, or if the responses contradict
 // each other. The error says what would help.
 func TestNoRecoveryPlan(t *testing.T) {
 	for name, c := range map[string]struct {
-		spoil func(all []*kvdpb.Inspection)
+		spoil func(resps []*kvdpb.Inspection)
 		want  string
 	}{
-		"a node is heard": {func(all []*kvdpb.Inspection) {
-			all[0].Hears = []string{"n2", "n4"}
+		"a node is heard": {func(resps []*kvdpb.Inspection) {
+			resps[0].Hears = []string{"n2", "n4"}
 		}, "node n4 is not lost: node n1 has just received messages from it"},
-		"another cluster":    {func(all []*kvdpb.Inspection) { all[1].Map = &kvdpb.ClusterMap{ClusterId: "d"} }, "different clusters"},
-		"an earlier release": {func(all []*kvdpb.Inspection) { all[1].FeatureLevel = 0 }, "node n2 runs an earlier release"},
-		"no map":             {func(all []*kvdpb.Inspection) { all[0].Map, all[1].Map = nil, nil }, "no reachable node has a cluster map"},
+		"another cluster":    {func(resps []*kvdpb.Inspection) { resps[1].Map = &kvdpb.ClusterMap{ClusterId: "d"} }, "different clusters"},
+		"an earlier release": {func(resps []*kvdpb.Inspection) { resps[1].FeatureLevel = 0 }, "node n2 runs an earlier release"},
+		"no map":             {func(resps []*kvdpb.Inspection) { resps[0].Map, resps[1].Map = nil, nil }, "no reachable node has a cluster map"},
 	} {
-		all := inspectionsOf("n1", "n2")
-		c.spoil(all)
-		if _, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), c.want) {
+		resps := inspectionsOf("n1", "n2")
+		c.spoil(resps)
+		if _, err := PlanRecovery(resps, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-// TestRecoveryPlanFits: a plan is refused after a relevant change of the cluster, but not after it was started or
+// TestRecoveryPlanFits: a plan is rejected after a relevant change of the cluster, but not after it was started or
 // carried out itself.
 func TestRecoveryPlanFits(t *testing.T) {
 	for name, c := range map[string]struct {
-		change func(all []*kvdpb.Inspection) []*kvdpb.Inspection
+		change func(resps []*kvdpb.Inspection) []*kvdpb.Inspection
 		want   string // part of the error; empty if the plan is valid
 	}{
-		"nothing":              {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { return all }, ""},
+		"nothing":              {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection { return resps }, ""},
 		"a lost node has come": {func([]*kvdpb.Inspection) []*kvdpb.Inspection { return inspectionsOf("n1", "n2", "n5") }, "node n5 has come back"},
-		"a lost node is heard": {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { all[1].Hears = []string{"n3"}; return all }, "node n3 is not lost"},
-		"a survivor has more":  {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { remainsOf(all, "n2", 2).LastIndex++; return all }, "the log of shard 2 on node"},
-		"one more is gone":     {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { return all[:1] }, "shard 0 has lost its replica on node n2"},
-		"another recovery":     {func(all []*kvdpb.Inspection) []*kvdpb.Inspection { all[0].Map.Generation = 9; return all }, "recovered with a different plan"},
-		"the meta shard is begun": {func(all []*kvdpb.Inspection) []*kvdpb.Inspection {
-			remainsOf(all, "n1", 0).Number, remainsOf(all, "n1", 0).Leads = 9, true
-			return all
+		"a lost node is heard": {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection {
+			resps[1].Hears = []string{"n3"}
+			return resps
+		}, "node n3 is not lost"},
+		"a survivor has more": {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection {
+			remainsOf(resps, "n2", 2).LastIndex++
+			return resps
+		}, "the log of shard 2 on node"},
+		"one more is gone": {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection { return resps[:1] }, "shard 0 has lost its replica on node n2"},
+		"another recovery": {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection {
+			resps[0].Map.Generation = 9
+			return resps
+		}, "recovered with a different plan"},
+		"the meta shard is begun": {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection {
+			remainsOf(resps, "n1", 0).Number, remainsOf(resps, "n1", 0).Leads = 9, true
+			return resps
 		}, ""},
-		"it is carried out": {func(all []*kvdpb.Inspection) []*kvdpb.Inspection {
-			all[0].Map.Generation, all[0].Map.Nodes = mustPlanRecovery(t, all).Revision, all[0].Map.Nodes[:2]
-			remainsOf(all, "n1", 4).LastIndex = 99
-			return all
+		"it is carried out": {func(resps []*kvdpb.Inspection) []*kvdpb.Inspection {
+			resps[0].Map.Generation, resps[0].Map.Nodes = mustPlanRecovery(t, resps).Revision, resps[0].Map.Nodes[:2]
+			remainsOf(resps, "n1", 4).LastIndex = 99
+			return resps
 		}, ""},
 	} {
 		plan := mustPlanRecovery(t, inspectionsOf("n1", "n2"))
@@ -202,47 +218,47 @@ func TestRecoveryPlanFits(t *testing.T) {
 	}
 }
 
-// TestRecoveryPlanKnowsNewerReplicas: the only surviving replica of shard 1 is on n1, which was cut off when n4
+// TestRecoveryPlanKnowsNewerReplicas: the only surviving replica of shard 1 is on n1, which was partitioned when n4
 // replaced it. n4 has all data. So there is no plan while n4 runs. Otherwise, the plan lists n4 among the lost nodes.
 func TestRecoveryPlanKnowsNewerReplicas(t *testing.T) {
-	all := inspectionsOf("n1", "n5")
-	m := all[0].Map
+	resps := inspectionsOf("n1", "n5")
+	m := resps[0].Map
 	m.Shards[0].Members = []*kvdpb.Member{{Node: "n2"}, {Node: "n3"}, {Node: "n4", Number: 7}}
-	if s := mustPlanRecovery(t, all).Shards[1]; s.Shard != 1 || s.Node != "n1" || !slices.Equal(s.Lost, []string{"n2", "n3", "n4"}) {
+	if s := mustPlanRecovery(t, resps).Shards[1]; s.Shard != 1 || s.Node != "n1" || !slices.Equal(s.Lost, []string{"n2", "n3", "n4"}) {
 		t.Errorf("the plan is %v", s)
 	}
-	all[1].Hears = []string{"n4"}
-	if p, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n4 is not lost") {
+	resps[1].Hears = []string{"n4"}
+	if p, err := PlanRecovery(resps, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n4 is not lost") {
 		t.Errorf("n4 runs, and the plan is %v, %v", p, err)
 	}
 }
 
-// TestRecoveryPlanWithoutEarlierReleases: a silent node of the first release is given up even if no lost shard was on
-// it.
+// TestRecoveryPlanWithoutEarlierReleases: an unreachable node of the first release is given up even if no lost shard was
+// on it.
 func TestRecoveryPlanWithoutEarlierReleases(t *testing.T) {
-	all := inspectionsOf("n1", "n2", "n3")
-	m := all[0].Map
+	resps := inspectionsOf("n1", "n2", "n3")
+	m := resps[0].Map
 	for _, n := range m.Nodes {
 		n.FeatureLevel = 1
 	}
 	NodeByID(m, "n5").FeatureLevel = 0
-	m.Shards = m.Shards[3:4] // on n4, n5 and n1
-	if lost := namesOf(mustPlanRecovery(t, all).Lost); !slices.Equal(lost, []string{"n4", "n5"}) {
+	m.Shards = m.Shards[3:4] // the shard on n4, n5 and n1
+	if lost := namesOf(mustPlanRecovery(t, resps).Lost); !slices.Equal(lost, []string{"n4", "n5"}) {
 		t.Errorf("given up: %v", lost)
 	}
 	m.Shards[0].Replicas = []string{"n4", "n1"}
-	remainsOf(all, "n1", 4).Voters = []*kvdpb.Member{{Node: "n4"}, {Node: "n1"}}
-	if lost := namesOf(mustPlanRecovery(t, all).Lost); !slices.Equal(lost, []string{"n4", "n5"}) {
+	remainsOf(resps, "n1", 4).Voters = []*kvdpb.Member{{Node: "n4"}, {Node: "n1"}}
+	if lost := namesOf(mustPlanRecovery(t, resps).Lost); !slices.Equal(lost, []string{"n4", "n5"}) {
 		t.Errorf("n5 has nothing of the shard, and given up are %v", lost)
 	}
 }
 
-// TestNoRecoveryPlanBesideClosedReplicas: there is no plan while a node answers but has not opened its replica, which
+// TestNoRecoveryPlanBesideClosedReplicas: there is no plan while a node responds but has not opened its replica, which
 // may have all data.
 func TestNoRecoveryPlanBesideClosedReplicas(t *testing.T) {
-	all := inspectionsOf("n1", "n2")
-	all[0].Replicas = slices.DeleteFunc(all[0].Replicas, func(r *kvdpb.Remains) bool { return r.Shard == 5 })
-	if p, err := PlanRecovery(all, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "n1 has not opened its replica of shard 5") {
+	resps := inspectionsOf("n1", "n2")
+	resps[0].Replicas = slices.DeleteFunc(resps[0].Replicas, func(r *kvdpb.Remains) bool { return r.Shard == 5 })
+	if p, err := PlanRecovery(resps, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "n1 has not opened its replica of shard 5") {
 		t.Errorf("the plan is %v, %v", p, err)
 	}
 }
@@ -250,25 +266,26 @@ func TestNoRecoveryPlanBesideClosedReplicas(t *testing.T) {
 // TestSecondRecoveryLeavesTheFirst: a second recovery does not change a shard that is still completing the first one.
 // Other surviving replicas of a lost shard stay until the shard has a leader.
 func TestSecondRecoveryLeavesTheFirst(t *testing.T) {
-	all := inspectionsOf("n1", "n2")
-	plan, m := mustPlanRecovery(t, all), all[0].Map
+	resps := inspectionsOf("n1", "n2")
+	plan, m := mustPlanRecovery(t, resps), resps[0].Map
 	m.Shards[0].Members = []*kvdpb.Member{{Node: "n1", Number: 9, Alone: 1 << 32}}
 	m.Shards[1].Members = []*kvdpb.Member{{Node: "n1"}, {Node: "n2"}, {Node: "n3"}}
 	if err := applyRecoveryPlan(m, plan, 77); err != nil {
 		t.Fatal(err)
 	}
-	if one := m.Shards[0].Members; len(one) != 1 || one[0].Alone != 1<<32 {
-		t.Errorf("shard 1, which is not in the plan, has %v", one)
+	if members := m.Shards[0].Members; len(members) != 1 || members[0].Alone != 1<<32 {
+		t.Errorf("shard 1, which is not in the plan, has %v", members)
 	}
-	if two := m.Shards[1].Members; len(two) != 2 || two[0].Node != "n1" || !two[0].Leaving || two[1].Node != "n2" || two[1].Alone != plan.Epoch {
-		t.Errorf("shard 2 has %v", two)
+	members := m.Shards[1].Members
+	if len(members) != 2 || members[0].Node != "n1" || !members[0].Leaving || members[1].Node != "n2" || members[1].Alone != plan.Epoch {
+		t.Errorf("shard 2 has %v", members)
 	}
 }
 
 // TestRecoveryGivesNoNumberTwice: a later map that is lost may have used further numbers for moves and replicas.
 func TestRecoveryGivesNoNumberTwice(t *testing.T) {
-	all := inspectionsOf("n1", "n2")
-	plan, m := mustPlanRecovery(t, all), all[0].Map
+	resps := inspectionsOf("n1", "n2")
+	plan, m := mustPlanRecovery(t, resps), resps[0].Map
 	m.LastMove, m.LastReplica = 3, 90
 	if err := applyRecoveryPlan(m, plan, 77); err != nil {
 		t.Fatal(err)
@@ -280,9 +297,9 @@ func TestRecoveryGivesNoNumberTwice(t *testing.T) {
 
 // TestRemoveAfterRecovery: removing a node that a recovery has given up is not an error.
 func TestRemoveAfterRecovery(t *testing.T) {
-	all := inspectionsOf("n1", "n2")
-	m := all[0].Map
-	if err := applyRecoveryPlan(m, mustPlanRecovery(t, all), 77); err != nil {
+	resps := inspectionsOf("n1", "n2")
+	m := resps[0].Map
+	if err := applyRecoveryPlan(m, mustPlanRecovery(t, resps), 77); err != nil {
 		t.Fatal(err)
 	}
 	facts := planner.Facts{Map: m, Now: time.Now()}
@@ -294,20 +311,20 @@ func TestRemoveAfterRecovery(t *testing.T) {
 	}
 }
 
-// TestRecoveryPlanNamesAllLostNodes: somebody has edited the plan, so that it lacks a node on which shards have lost
+// TestRecoveryPlanNamesAllLostNodes: an operator has edited the plan, so that it lacks a node on which shards have lost
 // replicas.
 func TestRecoveryPlanNamesAllLostNodes(t *testing.T) {
-	all := inspectionsOf("n1", "n2")
-	plan := mustPlanRecovery(t, all)
+	resps := inspectionsOf("n1", "n2")
+	plan := mustPlanRecovery(t, resps)
 	n5 := plan.Lost[2]
 	plan.Lost = plan.Lost[:2]
-	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "on node n5, which the plan does not list as lost") {
+	if err := CheckRecoveryPlan(plan, resps); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "on node n5, which the plan does not list as lost") {
 		t.Errorf("without n5: %v", err)
 	}
 	plan.Lost = append(plan.Lost, n5)
-	all[0].Map.Generation = plan.Revision // the plan without n5 was carried out
-	all[0].Map.Nodes = slices.DeleteFunc(all[0].Map.Nodes, func(n *kvdpb.Node) bool { return n.Id == "n3" || n.Id == "n4" })
-	if err := CheckRecoveryPlan(plan, all); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n5 is still a member") {
+	resps[0].Map.Generation = plan.Revision // the plan without n5 was carried out
+	resps[0].Map.Nodes = slices.DeleteFunc(resps[0].Map.Nodes, func(n *kvdpb.Node) bool { return n.Id == "n3" || n.Id == "n4" })
+	if err := CheckRecoveryPlan(plan, resps); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "node n5 is still a member") {
 		t.Errorf("carried out without n5: %v", err)
 	}
 }
@@ -315,12 +332,12 @@ func TestRecoveryPlanNamesAllLostNodes(t *testing.T) {
 // TestRecoveryPlanAfterLostDisk: n3 has lost its disk, and has come back empty. Before it gets a new replica of shard
 // 1, n2 is lost for good. The shard can continue with n1, without stopping n3.
 func TestRecoveryPlanAfterLostDisk(t *testing.T) {
-	all := inspectionsOf("n1", "n3", "n4", "n5")
-	m := all[0].Map
+	resps := inspectionsOf("n1", "n3", "n4", "n5")
+	m := resps[0].Map
 	m.MetaMembers = append(MembersOfShard(m, ShardID), &kvdpb.Member{Node: "n3", Number: 9, Learner: true})
 	m.Shards[0].Members = []*kvdpb.Member{{Node: "n1"}, {Node: "n2"}, {Node: "n3", Leaving: true}}
-	all[1].Replicas = slices.DeleteFunc(all[1].Replicas, func(r *kvdpb.Remains) bool { return r.Shard == 1 })
-	p := mustPlanRecovery(t, all)
+	resps[1].Replicas = slices.DeleteFunc(resps[1].Replicas, func(r *kvdpb.Remains) bool { return r.Shard == 1 })
+	p := mustPlanRecovery(t, resps)
 	i := slices.IndexFunc(p.Shards, func(s *kvdpb.LostShard) bool { return s.Shard == 1 })
 	if i < 0 || p.Shards[i].Node != "n1" || !slices.Equal(p.Shards[i].Lost, []string{"n2"}) {
 		t.Errorf("the plan is %v", p)

@@ -18,6 +18,7 @@ func TestReportStamps(t *testing.T) {
 	if s.accept("n1", full()) != 0 {
 		t.Error("a report is taken by a node that does not lead")
 	}
+
 	s.startTerm(3)
 	stamp := s.accept("n1", full())
 	if stamp == 0 {
@@ -32,6 +33,7 @@ func TestReportStamps(t *testing.T) {
 	if n := len(s.nodes["n1"].replicas); n != 1 {
 		t.Errorf("n1 has %d replicas, want 1", n)
 	}
+
 	s.startTerm(3)
 	if len(s.nodes) != 1 {
 		t.Error("reports are forgotten within a term")
@@ -51,16 +53,17 @@ func TestSilenceEndsWithItsReporter(t *testing.T) {
 		stamp := s.accept("n1", &peerpb.NodeReport{Replicas: []*peerpb.ReplicaReport{
 			{Shard: 1, Term: 5, Members: []*peerpb.MemberReport{{Node: "n2", UnreachableMs: 4000}}},
 		}})
-		silent := func(want time.Duration) {
+		expectUnreachableFor := func(want time.Duration) {
 			t.Helper()
 			if got := s.facts(&kvdpb.ClusterMap{Nodes: []*kvdpb.Node{{Id: "n1"}}}).Groups[1].Members[0].UnreachableFor; got != want {
 				t.Errorf("n2 is silent for %s, want %s", got, want)
 			}
 		}
+
 		time.Sleep(3 * time.Second)
 		s.accept("n1", &peerpb.NodeReport{BaseStamp: stamp}) // nothing has changed
-		silent(7 * time.Second)
+		expectUnreachableFor(7 * time.Second)
 		time.Sleep(5 * time.Second)
-		silent(7 * time.Second)
+		expectUnreachableFor(7 * time.Second)
 	})
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// TestAllRequestsHaveHandlers: every kind of request has a handler, and unknown kinds are refused.
+// TestAllRequestsHaveHandlers: every kind of request has a handler, and unknown kinds are rejected.
 func TestAllRequestsHaveHandlers(t *testing.T) {
 	if kinds := new(peerpb.MetaRequest).ProtoReflect().Descriptor().Oneofs().ByName("what").Fields().Len(); len(handlers) != kinds {
 		t.Errorf("%d of %d kinds of requests have an answer", len(handlers), kinds)

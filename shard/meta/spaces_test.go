@@ -21,31 +21,33 @@ func TestAddSpace(t *testing.T) {
 		name  string
 		shard uint32
 	}{{kvdpb.DefaultSpace, 0}, {"a", 1}, {"b", 2}, {"c", 3}, {"d", 0}, {"e", 1}} {
-		made, err := addKeyspace(m, c.name, c.shard)
+		created, err := addKeyspace(m, c.name, c.shard)
 		if err != nil {
 			t.Fatal(err)
 		}
-		at := slot.Of([]byte(made.Tag))
-		if other := slots[at]; other != "" || at >= slot.Count/2 || (c.shard != 0 && owners[at] != c.shard) {
-			t.Errorf("%s has slot %d on shard %d, want one of its own on shard %d; %q has it, too", c.name, at, owners[at], c.shard, other)
+		tagSlot := slot.Of([]byte(created.Tag))
+		if other := slots[tagSlot]; other != "" || tagSlot >= slot.Count/2 || (c.shard != 0 && owners[tagSlot] != c.shard) {
+			t.Errorf("%s has slot %d on shard %d, want one of its own on shard %d; %q has it, too", c.name, tagSlot, owners[tagSlot], c.shard, other)
 		}
-		slots[at] = c.name
-		again, err := addKeyspace(m, c.name, c.shard)
-		if err != nil || again.Tag != made.Tag {
-			t.Errorf("%s again: %v, %v", c.name, again, err)
+		slots[tagSlot] = c.name
+
+		retried, err := addKeyspace(m, c.name, c.shard)
+		if err != nil || retried.Tag != created.Tag {
+			t.Errorf("%s again: %v, %v", c.name, retried, err)
 		}
 	}
 	if len(m.Spaces) != 5 {
 		t.Errorf("the map has %d keyspaces beside the default one, want 5", len(m.Spaces))
 	}
+
 	old := &kvdpb.ClusterMap{Shards: m.Shards}
 	for _, c := range []struct {
 		m     *kvdpb.ClusterMap
 		name  string
 		shard uint32
 	}{{m, "a", 2}, {m, "f", 4}, {m, "", 0}, {m, "x}y", 0}, {m, "x/y", 0}, {old, "f", 0}} {
-		if made, err := addKeyspace(c.m, c.name, c.shard); !errors.Is(err, ErrRejected) {
-			t.Errorf("%q on shard %d: %v, %v, want a refusal", c.name, c.shard, made, err)
+		if created, err := addKeyspace(c.m, c.name, c.shard); !errors.Is(err, ErrRejected) {
+			t.Errorf("%q on shard %d: %v, %v, want a refusal", c.name, c.shard, created, err)
 		}
 	}
 }
@@ -60,11 +62,13 @@ func TestMergeSpaces(t *testing.T) {
 			twin = tag
 		}
 	}
+
 	m := &kvdpb.ClusterMap{
 		Nodes:  []*kvdpb.Node{{Id: "n1", EtcdAddr: "a:1,a:2=empty"}, {Id: "n2", EtcdAddr: "b:1,b:2=used"}},
 		Spaces: []*kvdpb.Space{space("empty", "{etcd/empty}"), space("used", "{etcd/used}"), space("same", "{etcd/same}"), space("twin", twin)},
 	}
 	backup := []*kvdpb.Space{space("empty", "{etcd/empty/2}"), space("used", "{etcd/used/2}"), space("same", "{etcd/same}"), space("logs", "{etcd/logs}")}
+
 	notes := mergeKeyspaces(m, backup, map[string]bool{"{etcd/empty}": true})
 	var got []string
 	for _, s := range m.Spaces {
@@ -73,11 +77,12 @@ func TestMergeSpaces(t *testing.T) {
 	if want := []string{"empty={etcd/empty/2}", "used={etcd/used}", "same={etcd/same}", "twin=" + twin, "logs={etcd/logs}"}; !slices.Equal(got, want) {
 		t.Errorf("the map has %v, want %v", got, want)
 	}
-	says := []string{"restart n1,", "--prefix '{etcd/used/2}k' --into '{etcd/used}k'", "logs and twin share a slot"}
-	if len(notes) != len(says) {
+
+	wantNotes := []string{"restart n1,", "--prefix '{etcd/used/2}k' --into '{etcd/used}k'", "logs and twin share a slot"}
+	if len(notes) != len(wantNotes) {
 		t.Fatalf("notes: %q", notes)
 	}
-	for i, part := range says {
+	for i, part := range wantNotes {
 		if !strings.Contains(notes[i], part) {
 			t.Errorf("note %q lacks %q", notes[i], part)
 		}

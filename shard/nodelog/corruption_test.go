@@ -56,13 +56,13 @@ func mustReadFile(t *testing.T, path string) []byte {
 
 // TestCorruption: Open reports every byte on disk that was changed or lost, with the file and, if
 // there is one, the offset. The only exception is the mark at the end of a closed log: if that
-// is damaged, it looks like an interrupted write.
+// is corrupt, it looks like an interrupted write.
 func TestCorruption(t *testing.T) {
 	dir, files := newFilledLog(t)
 	last := files[len(files)-1]
-	damaged := func(path string, data []byte, says string) {
+	expectCorrupt := func(path string, data []byte, wantText string) {
 		t.Helper()
-		was := mustReadFile(t, path)
+		original := mustReadFile(t, path)
 		if err := os.WriteFile(path, data, filePerm); err != nil {
 			t.Fatal(err)
 		}
@@ -70,13 +70,14 @@ func TestCorruption(t *testing.T) {
 		if err == nil {
 			_ = l.Close()
 			t.Errorf("%s: nothing is said of damage", path)
-		} else if !errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), says) {
+		} else if !errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), wantText) {
 			t.Errorf("%s: %v", path, err)
 		}
-		if err := os.WriteFile(path, was, filePerm); err != nil {
+		if err := os.WriteFile(path, original, filePerm); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for _, path := range files {
 		data := mustReadFile(t, path)
 		frames := frameOffsets(t, data)
@@ -84,29 +85,31 @@ func TestCorruption(t *testing.T) {
 		if path == last {
 			end = frames[len(frames)-2] // where the last frame begins
 		}
-		for at := range end {
-			if (at >= 44 && at < fileHeaderSize) || isPadding(data, at) {
+
+		for offset := range end {
+			if (offset >= 44 && offset < fileHeaderSize) || isPadding(data, offset) {
 				continue // zeros that mean nothing
 			}
-			other := append([]byte{}, data...)
-			other[at] ^= 0x10
-			damaged(path, other, "offset")
+			flipped := append([]byte{}, data...)
+			flipped[offset] ^= 0x10
+			expectCorrupt(path, flipped, "offset")
 		}
-		damaged(path, data[:len(data)-1], "")
-		damaged(path, data[:end], "")
+		expectCorrupt(path, data[:len(data)-1], "")
+		expectCorrupt(path, data[:end], "")
 		if path != last {
-			damaged(path, nil, "")
+			expectCorrupt(path, nil, "")
 		}
 	}
-	for i, says := range []string{"entry 1 is missing", files[1]} {
-		was := mustReadFile(t, files[i])
+
+	for i, wantText := range []string{"entry 1 is missing", files[1]} {
+		original := mustReadFile(t, files[i])
 		if err := os.Remove(files[i]); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := Open(Config{Dir: dir}); !errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), says) {
+		if _, err := Open(Config{Dir: dir}); !errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), wantText) {
 			t.Errorf("segment %d is missing: %v", i, err)
 		}
-		if err := os.WriteFile(files[i], was, filePerm); err != nil {
+		if err := os.WriteFile(files[i], original, filePerm); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -116,48 +119,50 @@ func TestCorruption(t *testing.T) {
 // frameOffsets returns where the frames of a segment begin, and where the last one ends.
 func frameOffsets(t *testing.T, data []byte) []int {
 	t.Helper()
-	at := []int{fileHeaderSize}
+	offsets := []int{fileHeaderSize}
 	_, _, salt, err := readSegmentHeader(data, binary.LittleEndian.Uint64(data[8:]))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for {
-		last := at[len(at)-1]
+		last := offsets[len(offsets)-1]
 		_, size, ok := readFrame(data[last:], salt)
 		if !ok {
-			return at
+			return offsets
 		}
-		at = append(at, last+int(size))
+		offsets = append(offsets, last+int(size))
 	}
 }
 
 // isPadding reports whether a byte of a segment is padding behind a payload, or an unused part of
 // a header.
 func isPadding(data []byte, offset int) bool {
-	for at := fileHeaderSize; at < len(data); {
-		n := int(data[at]) | int(data[at+1])<<8 | int(data[at+2])<<16
+	for frameStart := fileHeaderSize; frameStart < len(data); {
+		n := int(data[frameStart]) | int(data[frameStart+1])<<8 | int(data[frameStart+2])<<16
 		size := int(frameSize(n))
-		if offset < at+size {
-			return offset >= at+frameHeaderSize+n
+		if offset < frameStart+size {
+			return offset >= frameStart+frameHeaderSize+n
 		}
-		at += size
+		frameStart += size
 	}
 	return false
 }
 
-// TestTornTail: a write that a crash interrupted is cut off, and the log goes on from there.
+// TestTornTail: a write that a crash interrupted is truncated, and the log continues from there.
 func TestTornTail(t *testing.T) {
 	dir, files := newFilledLog(t)
 	last := files[len(files)-1]
 	data := mustReadFile(t, last)
 	frames := frameOffsets(t, data)
 	end := frames[len(frames)-1]
+
 	for cut := 1; cut < frameHeaderSize; cut++ {
 		torn := append([]byte{}, data...)
 		copy(torn[end:], data[fileHeaderSize:fileHeaderSize+cut])
 		if err := os.WriteFile(last, torn, filePerm); err != nil {
 			t.Fatal(err)
 		}
+
 		l := openLog(t, Config{Dir: dir})
 		g := l.Shard(1)
 		if n, _ := g.LastIndex(); n != 40 {
@@ -169,6 +174,7 @@ func TestTornTail(t *testing.T) {
 		if err := l.Close(); err != nil {
 			t.Error(err)
 		}
+
 		l = openLog(t, Config{Dir: dir})
 		if n, _ := l.Shard(1).LastIndex(); n != 41 {
 			t.Errorf("cut after %d bytes, and written to: the last entry is %d", cut, n)
@@ -179,7 +185,7 @@ func TestTornTail(t *testing.T) {
 	}
 }
 
-// TestTornBatch: when the first part of a write is lost, its later frames are cut off, too. They
+// TestTornBatch: when the first part of a write is lost, its later frames are truncated, too. They
 // do not reappear once the first part has been written again.
 func TestTornBatch(t *testing.T) {
 	dir, files := newFilledLog(t)
@@ -191,11 +197,13 @@ func TestTornBatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	lost := appendFrame(nil, salt, end, 1, kindEntries, appendEntries(nil, []*raft.Log{entry(41, "lost")}))
 	copy(data[end+int64(len(lost)):], appendFrame(nil, salt, end, 1, kindEntries, appendEntries(nil, []*raft.Log{entry(42, "left")})))
 	if err := os.WriteFile(last, data, filePerm); err != nil {
 		t.Fatal(err)
 	}
+
 	l := openLog(t, Config{Dir: dir})
 	if err := l.Shard(1).StoreLog(entry(41, "more")); err != nil { // as long as what was lost
 		t.Fatal(err)
@@ -220,6 +228,7 @@ func TestReusedFile(t *testing.T) {
 			rolled++
 		}
 	}
+
 	l := openLog(t, cfg)
 	g := l.Shard(1)
 	for i := uint64(1); i <= 500; i++ {
@@ -229,6 +238,7 @@ func TestReusedFile(t *testing.T) {
 		if i%100 > 0 {
 			continue
 		}
+
 		if err := l.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -240,6 +250,7 @@ func TestReusedFile(t *testing.T) {
 			t.Errorf("after %d entries: there are %d to %d", i, first, last)
 		}
 	}
+
 	if rolled < 10 || made > 5 {
 		t.Errorf("%d segments were made of %d files", rolled, made)
 	}
@@ -252,23 +263,25 @@ func TestReusedFile(t *testing.T) {
 func TestFailedWrite(t *testing.T) {
 	files := faultfs.New()
 	l := openLog(t, Config{Dir: filepath.Join(t.TempDir(), "log"), FS: files})
-	one, two := l.Shard(1), l.Shard(2)
-	if err := one.StoreLog(entry(1, "a")); err != nil {
+	shard1, shard2 := l.Shard(1), l.Shard(2)
+	if err := shard1.StoreLog(entry(1, "a")); err != nil {
 		t.Fatal(err)
 	}
+
 	files.Break(errors.New("the disk is gone"))
-	for _, err := range []error{one.StoreLog(entry(2, "b")), two.Set([]byte("k"), []byte("v")), one.DeleteRange(1, 1)} {
+	for _, err := range []error{shard1.StoreLog(entry(2, "b")), shard2.Set([]byte("k"), []byte("v")), shard1.DeleteRange(1, 1)} {
 		if !errors.Is(err, ErrFailed) {
 			t.Errorf("after the disk has failed: %v", err)
 		}
 	}
-	if n, _ := one.LastIndex(); n != 1 {
+	if n, _ := shard1.LastIndex(); n != 1 {
 		t.Errorf("the last entry is %d", n)
 	}
+
 	if err := l.Close(); err != nil {
 		t.Logf("closed with %v", err)
 	}
-	if err := one.StoreLog(entry(2, "b")); err == nil {
+	if err := shard1.StoreLog(entry(2, "b")); err == nil {
 		t.Error("a closed log takes entries")
 	}
 }
@@ -286,6 +299,7 @@ func TestFailedSync(t *testing.T) {
 		}
 	}
 	l := openLog(t, cfg)
+
 	armed = true
 	for i := range uint64(3) {
 		if err := l.Shard(1).StoreLog(entry(i+1, "x")); !errors.Is(err, ErrFailed) {
@@ -335,6 +349,7 @@ func TestFailedCleaner(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	l.mu.Lock() // what is dropped here has to be cleaned up
 	l.shards[1].dropPrefix(90)
 	l.mu.Unlock()
@@ -343,13 +358,15 @@ func TestFailedCleaner(t *testing.T) {
 	if err := <-failed; !errors.Is(err, ErrFailed) {
 		t.Error(err)
 	}
-	_ = l.Close() // of files that are gone
+	_ = l.Close() // fails, because the disk is gone
 }
 
 // TestSharedSync: requests that come during a sync share the next one.
 func TestSharedSync(t *testing.T) {
 	const groups = 16
-	syncs, first, goOn := 0, make(chan struct{}), make(chan struct{})
+	syncs := 0
+	first := make(chan struct{})
+	resume := make(chan struct{})
 	cfg := Config{Dir: filepath.Join(t.TempDir(), "log")}
 	armed := false
 	cfg.beforeStep = func(step string) {
@@ -359,19 +376,21 @@ func TestSharedSync(t *testing.T) {
 		syncs++
 		if syncs == 1 {
 			close(first)
-			<-goOn
+			<-resume
 		}
 	}
+
 	l := openLog(t, cfg)
 	armed = true
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	store := func(group uint32) {
-		all.Go(func() {
+		wg.Go(func() {
 			if err := l.Shard(group).StoreLog(entry(1, "x")); err != nil {
 				t.Error(err)
 			}
 		})
 	}
+
 	store(0)
 	<-first
 	for i := uint32(1); i < groups; i++ {
@@ -382,8 +401,9 @@ func TestSharedSync(t *testing.T) {
 		defer l.queueMu.Unlock()
 		return len(l.queue) >= groups-1
 	}))
-	close(goOn)
-	all.Wait()
+
+	close(resume)
+	wg.Wait()
 	if syncs != 2 {
 		t.Errorf("%d groups took %d syncs", groups, syncs)
 	}
@@ -414,6 +434,7 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 	if err := idle.Set([]byte("term"), []byte("7")); err != nil {
 		t.Fatal(err)
 	}
+
 	next := uint64(1)
 	write := func(upTo uint64) (segments int, bytes int64) {
 		t.Helper()
@@ -430,6 +451,7 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 		if err := l.clean(); err != nil { // in case the cleaner has not done it yet
 			t.Fatal(err)
 		}
+
 		var files []string
 		poll.Eventually(t, time.Minute, time.Millisecond, poll.True("the cleaner", func() bool {
 			files, _ = filepath.Glob(filepath.Join(cfg.Dir, "*.log"))
@@ -444,9 +466,11 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 		}
 		return len(files), bytes
 	}
+
 	if n, _ := write(2000); n > maxUncleanedSegments {
 		t.Errorf("%d segments are left", n)
 	}
+
 	disk.free.Store(10 << 10)
 	write(2100) // uses up the spare file
 	if _, n := write(2200); n > cfg.SegmentBytes {
@@ -456,6 +480,7 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	read := &countingFS{FS: vfs.OS}
 	cfg.FS = read
 	l = openLog(t, cfg)
@@ -472,6 +497,7 @@ func TestIdleShardKeepsNoSegments(t *testing.T) {
 	if v, err := idle.Get([]byte("term")); err != nil || string(v) != "7" {
 		t.Errorf("%q, %v", v, err)
 	}
+
 	if err := idle.Remove(); err != nil {
 		t.Error(err)
 	}

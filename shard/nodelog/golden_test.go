@@ -39,29 +39,35 @@ func makeGolden(t *testing.T) []byte {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "log")
 	l := openLog(t, Config{Dir: dir, SegmentBytes: 4 << 10, withoutCleaner: true})
-	at := time.Date(2026, 12, 1, 12, 30, 0, 123456789, time.UTC)
-	var all []*raft.Log
+
+	appendedAt := time.Date(2026, 12, 1, 12, 30, 0, 123456789, time.UTC)
+	var entries []*raft.Log
 	for i, kind := range []raft.LogType{raft.LogConfiguration, raft.LogNoop, raft.LogCommand, raft.LogBarrier, raft.LogCommand} {
-		all = append(all, &raft.Log{
+		entries = append(entries, &raft.Log{
 			Index:      uint64(5 + i),
 			Term:       uint64(3 + i/2),
 			Type:       kind,
 			Data:       fmt.Appendf(nil, "data\x00%d", i),
-			AppendedAt: at.Add(time.Duration(i)),
+			AppendedAt: appendedAt.Add(time.Duration(i)),
 		})
 	}
-	all[1].AppendedAt, all[2].Extensions, all[3].Data = time.Time{}, []byte("more"), nil
-	one, two, gone := l.Shard(1), l.Shard(1<<32-1), l.Shard(3)
+	entries[1].AppendedAt = time.Time{}
+	entries[2].Extensions = []byte("more")
+	entries[3].Data = nil
+
+	first := l.Shard(1)
+	second := l.Shard(1<<32 - 1)
+	removed := l.Shard(3)
 	err := errors.Join(
-		one.StoreLogs(all),
-		one.StoreLog(entry(10, "goes")),
-		one.Set([]byte("vote"), []byte("n2\x00")), one.SetUint64([]byte("term"), 1<<63),
-		two.StoreLogs(all[:2]),
-		gone.StoreLogs(all),
-		one.DeleteRange(9, 10),
-		one.DeleteRange(5, 5),
-		gone.Remove(),
-		l.rewriteRuns(two.id, l.shards[two.id].runs, 5),
+		first.StoreLogs(entries),
+		first.StoreLog(entry(10, "goes")),
+		first.Set([]byte("vote"), []byte("n2\x00")), first.SetUint64([]byte("term"), 1<<63),
+		second.StoreLogs(entries[:2]),
+		removed.StoreLogs(entries),
+		first.DeleteRange(9, 10),
+		first.DeleteRange(5, 5),
+		removed.Remove(),
+		l.rewriteRuns(second.id, l.shards[second.id].runs, 5),
 		l.Close(),
 	)
 	if err != nil {
@@ -81,6 +87,7 @@ func dump(t *testing.T, l *Log) string {
 		for _, key := range slices.Sorted(maps.Keys(l.shards[id].stableState)) {
 			fmt.Fprintf(&out, "%q: %q\n", key, l.shards[id].stableState[key])
 		}
+
 		for i := first; i <= last; i++ {
 			var e raft.Log
 			if err := g.GetLog(i, &e); err != nil {

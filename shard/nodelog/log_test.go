@@ -51,6 +51,7 @@ func (m *model) compare(g *ShardLog) error {
 	if have, _ := g.LastIndex(); have != last {
 		return fmt.Errorf("group %d: the last entry is %d, not %d", g.id, have, last)
 	}
+
 	for _, want := range m.entries {
 		var have raft.Log
 		if err := g.GetLog(want.Index, &have); err != nil {
@@ -61,6 +62,7 @@ func (m *model) compare(g *ShardLog) error {
 			return fmt.Errorf("group %d: entry %d is %v, not %v", g.id, want.Index, have, want)
 		}
 	}
+
 	for _, index := range []uint64{first - 1, last + 1} {
 		if err := g.GetLog(index, new(raft.Log)); !errors.Is(err, raft.ErrLogNotFound) {
 			return fmt.Errorf("group %d: reading entry %d of %d to %d: %w", g.id, index, first, last, err)
@@ -80,7 +82,7 @@ func (m *model) randomChange(rng *rand.Rand) (func(*model), func(*ShardLog) erro
 	first, last := m.extent()
 	switch n := rng.IntN(20); {
 	case n < 12 || first == 0:
-		var all []*raft.Log
+		var entries []*raft.Log
 		next := last + 1
 		if first == 0 {
 			next = 1 + rng.Uint64N(100)
@@ -93,22 +95,27 @@ func (m *model) randomChange(rng *rand.Rand) (func(*model), func(*ShardLog) erro
 			if rng.IntN(2) == 0 {
 				e.AppendedAt, e.Extensions = time.Unix(rng.Int64N(1<<30), 1), []byte("x")
 			}
-			all = append(all, e)
+			entries = append(entries, e)
 		}
+
 		return func(m *model) {
-			for _, e := range all {
+			for _, e := range entries {
 				m.entries = append(m.entries, *e)
 			}
-		}, func(g *ShardLog) error { return g.StoreLogs(all) }
+		}, func(g *ShardLog) error { return g.StoreLogs(entries) }
+
 	case n < 15:
 		key, value := fmt.Sprint("key", rng.IntN(3)), fmt.Sprint(rng.Uint32())
 		return func(m *model) { m.state[key] = value }, func(g *ShardLog) error { return g.Set([]byte(key), []byte(value)) }
+
 	case n < 18: // a prefix, more often than not little of it
 		to := first + rng.Uint64N(min(last-first+1, 1+rng.Uint64N(40)))
 		return func(m *model) { m.entries = m.entries[to-first+1:] }, func(g *ShardLog) error { return g.DeleteRange(first, to) }
+
 	case n < 19:
 		from := last - rng.Uint64N(min(last-first+1, 5))
 		return func(m *model) { m.entries = m.entries[:from-first] }, func(g *ShardLog) error { return g.DeleteRange(from, last) }
+
 	default:
 		return func(m *model) { m.entries = nil }, func(g *ShardLog) error { return g.DeleteRange(1, last) }
 	}
@@ -125,11 +132,11 @@ func openLog(t *testing.T, cfg Config) *Log {
 }
 
 func newModels(n int) []*model {
-	all := make([]*model, n)
-	for i := range all {
-		all[i] = &model{state: make(map[string]string)}
+	models := make([]*model, n)
+	for i := range models {
+		models[i] = &model{state: make(map[string]string)}
 	}
-	return all
+	return models
 }
 
 // TestRandomChanges: shards that share a log keep their entries and state, also after the log is opened
@@ -146,10 +153,11 @@ func TestRandomChanges(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for i, m := range models {
 			rng := rand.New(rand.NewPCG(seed, uint64(100*round+i)))
-			all.Go(func() {
+			wg.Go(func() {
 				g := l.Shard(uint32(i))
 				busy := 100
 				if i == 0 {
@@ -171,7 +179,8 @@ func TestRandomChanges(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+		wg.Wait()
+
 		if err := l.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -185,7 +194,7 @@ func TestRandomChanges(t *testing.T) {
 type crashes struct {
 	t             *testing.T
 	rng           *rand.Rand
-	base          string // of the copies
+	base          string // parent directory of the copies
 	cfg           Config
 	n             int
 	crashesByStep map[string]int // how many, by step
@@ -217,6 +226,7 @@ func (c *crashes) crashAt(crashAt, dir string, safe map[string][]byte) {
 	c.crashesByStep[crashAt]++
 	c.n++
 	crash := fmt.Sprintf("crash %d, %s", c.n, crashAt)
+
 	copied := filepath.Join(c.base, fmt.Sprint("crash", c.n))
 	copyDir(c.t, dir, copied)
 	corruptTail(c.t, c.rng, copied, safe)
@@ -226,6 +236,7 @@ func (c *crashes) crashAt(crashAt, dir string, safe map[string][]byte) {
 			c.t.Fatal(err)
 		}
 	}
+
 	c.open(crash, copied, maps.Clone(safe), strings.HasPrefix(crashAt, whileOpening))
 	if err := os.RemoveAll(copied); err != nil {
 		c.t.Error(err)
@@ -234,17 +245,18 @@ func (c *crashes) crashAt(crashAt, dir string, safe map[string][]byte) {
 
 // open opens the copy that a crash has left, and crashes again while it recovers. What Open has
 // read must be on disk then, because the next crash may take away the rest.
-func (c *crashes) open(crash, dir string, safe map[string][]byte, again bool) {
+func (c *crashes) open(crash, dir string, safe map[string][]byte, nested bool) {
 	cfg := c.cfg
 	cfg.Dir, cfg.withoutCleaner = dir, true
 	cfg.beforeStep = func(step string) {
 		if step == "synced" {
 			recordSynced(c.t, dir, safe)
 		}
-		if !again {
+		if !nested {
 			c.crashAt(whileOpening+step, dir, safe)
 		}
 	}
+
 	l, err := Open(cfg)
 	if err != nil {
 		c.t.Fatalf("%s: %v", crash, err)
@@ -252,8 +264,8 @@ func (c *crashes) open(crash, dir string, safe map[string][]byte, again bool) {
 	expectSynced(c.t, dir, safe)
 	for i := range c.before {
 		g := l.Shard(uint32(i))
-		if before, then := c.before[i].compare(g), c.after[i].compare(g); before != nil && then != nil {
-			c.t.Errorf("%s: %v; or: %v", crash, before, then)
+		if beforeErr, afterErr := c.before[i].compare(g), c.after[i].compare(g); beforeErr != nil && afterErr != nil {
+			c.t.Errorf("%s: %v; or: %v", crash, beforeErr, afterErr)
 		}
 	}
 	if err := l.Close(); err != nil {
@@ -275,6 +287,7 @@ func TestCrash(t *testing.T) {
 	cfg := Config{Dir: filepath.Join(base, "log"), SegmentBytes: 4 << 10}
 	models := newModels(groups)
 	c := &crashes{t: t, rng: rng, base: base, cfg: cfg, crashesByStep: make(map[string]int), before: models, after: models}
+
 	synced := make(map[string][]byte) // what of each file is on the disk
 	cfg.withoutCleaner = true
 	cfg.beforeStep = func(step string) {
@@ -283,6 +296,7 @@ func TestCrash(t *testing.T) {
 		}
 		c.crashAt(step, cfg.Dir, synced)
 	}
+
 	l := openLog(t, cfg)
 	for n := 0; n < 3000 || (n < 30_000 && len(c.stepsWithFewCrashes()) > 0); n++ {
 		i := rng.IntN(groups)
@@ -294,6 +308,7 @@ func TestCrash(t *testing.T) {
 		next[i] = models[i].clone()
 		note(next[i])
 		c.after = next
+
 		if err := do(l.Shard(uint32(i))); err != nil {
 			t.Fatal(err)
 		}
@@ -305,6 +320,7 @@ func TestCrash(t *testing.T) {
 			return
 		}
 	}
+
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -322,28 +338,28 @@ func copyDir(t *testing.T, from, to string) {
 }
 
 // recordSynced records the present content of each file as synced.
-func recordSynced(t *testing.T, dir string, on map[string][]byte) {
+func recordSynced(t *testing.T, dir string, synced map[string][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, path := range files {
-		on[filepath.Base(path)] = mustReadFile(t, path)
+		synced[filepath.Base(path)] = mustReadFile(t, path)
 	}
 }
 
 // expectSynced fails the test if a file has data that is not on disk.
-func expectSynced(t *testing.T, dir string, on map[string][]byte) {
+func expectSynced(t *testing.T, dir string, synced map[string][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*.log"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, path := range files {
-		safe := on[filepath.Base(path)]
+		safe := synced[filepath.Base(path)]
 		if safe == nil {
-			safe = on[draftName] // it was synced before it got its name
+			safe = synced[draftName] // it was synced before it got its name
 		}
 		if !bytes.Equal(mustReadFile(t, path), safe) {
 			t.Errorf("%s is read before it is on the disk", path)
@@ -351,28 +367,30 @@ func expectSynced(t *testing.T, dir string, on map[string][]byte) {
 	}
 }
 
-// corruptTail damages data that was not synced, as a power cut may.
-func corruptTail(t *testing.T, rng *rand.Rand, dir string, on map[string][]byte) {
+// corruptTail corrupts data that was not synced, as a power cut may.
+func corruptTail(t *testing.T, rng *rand.Rand, dir string, synced map[string][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, path := range files {
-		data, safe := mustReadFile(t, path), on[filepath.Base(path)]
+		data, safe := mustReadFile(t, path), synced[filepath.Base(path)]
 		if len(safe) != len(data) {
 			continue // it is being made, or has just got its name
 		}
-		var other []int // places of what is not on the disk
+
+		var unsynced []int // offsets of the bytes that are not on the disk
 		for i := range data {
 			if data[i] != safe[i] {
-				other = append(other, i)
+				unsynced = append(unsynced, i)
 			}
 		}
-		if len(other) == 0 {
+		if len(unsynced) == 0 {
 			continue
 		}
-		from, to := other[rng.IntN(len(other))], other[rng.IntN(len(other))]+1
+
+		from, to := unsynced[rng.IntN(len(unsynced))], unsynced[rng.IntN(len(unsynced))]+1
 		switch rng.IntN(4) {
 		case 0: // the end was not written
 			copy(data[from:], safe[from:])
@@ -398,6 +416,7 @@ func TestSlowSyncsAreShared(t *testing.T) {
 		l := openLog(t, Config{Dir: filepath.Join(t.TempDir(), "log"), FS: disk})
 		defer l.Close()
 		disk.SetSyncDelay(delay)
+
 		began := time.Now()
 		var shards sync.WaitGroup
 		for id := range uint32(2) {

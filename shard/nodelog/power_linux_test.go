@@ -26,11 +26,13 @@ func TestPowerCut(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer d.Close()
+
 	cfg := Config{Dir: filepath.Join(d.Dir(), "log"), SegmentBytes: 64 << 10}
 	l := openLog(t, cfg)
 	if err := l.Shard(1).StoreLog(entry(1, "accepted")); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := d.PowerCut(rand.New(nothingWritten{})); err != nil {
 		t.Fatal(err)
 	}
@@ -38,6 +40,7 @@ func TestPowerCut(t *testing.T) {
 	if err := d.Restore(); err != nil {
 		t.Fatal(err)
 	}
+
 	l = openLog(t, cfg)
 	var e raft.Log
 	if err := l.Shard(1).GetLog(1, &e); err != nil || string(e.Data) != "accepted" {

@@ -41,6 +41,7 @@ func TestLargeEntriesAreReadOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	read := 0
 	known := map[*byte]bool{}
 	for from := uint64(1); from+window <= entries; from += carried {
@@ -58,6 +59,7 @@ func TestLargeEntriesAreReadOnce(t *testing.T) {
 	if read > entries {
 		t.Errorf("%d entries were read %d times", entries, read)
 	}
+
 	g.dropDecodedRuns()
 	if kept := l.decodedBytes.Load(); kept != 0 {
 		t.Errorf("%d bytes count when nothing is kept", kept)

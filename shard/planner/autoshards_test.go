@@ -38,6 +38,7 @@ func TestShardsFollowNodes(t *testing.T) {
 		if n := len(s.clusterMap.GetShards()); n != nodes {
 			t.Fatalf("%d shards, want %d", n, nodes)
 		}
+
 		s.run(12 * time.Hour)
 		leaders := map[string]bool{}
 		for _, sh := range s.clusterMap.Shards {
@@ -46,6 +47,7 @@ func TestShardsFollowNodes(t *testing.T) {
 		if len(leaders) != nodes {
 			t.Errorf("%d nodes lead data, want %d", len(leaders), nodes)
 		}
+
 		if err := s.setNodeState("n1", kvdpb.Wish_STATE_LEAVING); err != nil {
 			t.Fatal(err)
 		}
@@ -65,12 +67,14 @@ func TestShardsWait(t *testing.T) {
 	if next, _ := Plan(f); next != nil {
 		t.Error("shards were added although a node has just joined")
 	}
+
 	for _, policy := range []*kvdpb.Policy{{AutoShards: true, Paused: true}, nil} {
 		s.clusterMap.Policy = policy
 		if s.planWithStableNodes() != nil {
 			t.Errorf("shards were added with the policy %v", policy)
 		}
 	}
+
 	const want = "`kvctl shard add --count 2`, or `kvctl policy set --auto-shards on`"
 	if got := ShardAdvice(s.facts()); !strings.Contains(got, want) {
 		t.Errorf("the advice is %q, want it to contain %q", got, want)

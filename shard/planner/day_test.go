@@ -60,48 +60,56 @@ func (d *day) hasDownVoter() bool {
 }
 
 // randomEvent causes a random event. Nodes stop only while all shards are complete, because three replicas do not
-// survive two failures at once.
+// survive two concurrent failures.
 func (d *day) randomEvent() {
 	node := d.clusterMap.Nodes[d.rng.IntN(len(d.clusterMap.Nodes))].Id
 	_, isDown := d.downFor[node]
 	next, open := Plan(d.facts())
-	whole := next == nil && len(open) == 0 && !isDown && !d.hasDownVoter()
-	switch what := d.rng.IntN(9); {
-	case what == 0:
+	healthy := next == nil && len(open) == 0 && !isDown && !d.hasDownVoter()
+
+	switch event := d.rng.IntN(9); {
+	case event == 0:
 		d.join(nodeName(d.next))
 		d.clusterMap.Nodes[len(d.clusterMap.Nodes)-1].Zone = string(rune('a' + d.rng.IntN(4)))
 		d.neededReplicas += d.replicasPerNode()
 		d.next++
-	case what == 1:
+
+	case event == 1:
 		d.neededReplicas += d.replicasOn(node)
 		if err := d.setNodeState(node, kvdpb.Wish_STATE_LEAVING); err != nil {
 			d.t.Error(err)
 		}
-	case what == 2:
+
+	case event == 2:
 		for _, w := range slices.Clone(d.clusterMap.Wishes) {
 			if err := d.setNodeState(w.Node, kvdpb.Wish_STATE_UNSPECIFIED); err != nil {
 				d.t.Error(err)
 			}
 		}
-	case what == 3 && len(d.downFor) > 0:
+
+	case event == 3 && len(d.downFor) > 0:
 		d.neededReplicas += d.replicasPerNode()
 		delete(d.downFor, slices.Sorted(maps.Keys(d.downFor))[0])
-	case what == 4 && whole:
+
+	case event == 4 && healthy:
 		zone := d.clusterMap.Nodes[slices.IndexFunc(d.clusterMap.Nodes, func(n *kvdpb.Node) bool { return n.Id == node })].Zone
 		d.neededReplicas += d.replicasOn(node)
 		d.join(node)
 		d.clusterMap.Nodes[len(d.clusterMap.Nodes)-1].Zone = zone
-	case what == 5 && whole:
+
+	case event == 5 && healthy:
 		d.downFor[node] = 0
 		d.run(time.Duration(d.rng.IntN(500)) * time.Second)
 		delete(d.downFor, node)
-	case what == 6 && whole:
+
+	case event == 6 && healthy:
 		d.clusterMap.Policy = &kvdpb.Policy{Paused: true}
 		d.neededReplicas += d.replicasOn(node)
 		d.downFor[node] = 0
 		d.run(time.Hour)
 		d.clusterMap.Policy = nil
-	case whole:
+
+	case healthy:
 		d.neededReplicas += d.replicasOn(node)
 		d.downFor[node] = 0
 	}

@@ -18,6 +18,7 @@ func TestEachSetOfDeadNodes(t *testing.T) {
 					s.setZones(zones...)
 					s.run(2 * time.Hour)
 					s.expectSettled()
+
 					s.mayLoseMajority = true
 					for i := range nodes {
 						if dead.has(i) {
@@ -27,6 +28,7 @@ func TestEachSetOfDeadNodes(t *testing.T) {
 					if s.ensureLeader(s.groups[metaShard]) {
 						s.expectHealed(nodes-dead.len(), copies)
 					}
+
 					clear(s.downFor)
 					s.run(6 * time.Hour)
 					s.expectSettled()
@@ -51,6 +53,7 @@ func (s *simulation) expectHealed(living, copies int) {
 	if 2*living <= len(s.clusterMap.Nodes) && s.newReplicas > given {
 		s.t.Errorf("%d replicas were given while half of the nodes are silent", s.newReplicas-given)
 	}
+
 	for _, id := range s.ids() {
 		g := s.groups[id]
 		if !s.ensureLeader(g) {
@@ -65,16 +68,17 @@ func (s *simulation) expectHealed(living, copies int) {
 				}
 			}
 		}
+
 		want := min(living, copies)
 		if id == metaShard {
 			want = min(living, maxMetaVoters)
 		}
 		spare, reachable := able-majority(voters), want-majority(max(want|1, MinVoters(s.clusterMap, id)))
-		told := false
+		reported := false
 		for _, w := range open {
-			told = told || (w.Shard == id && w.Why != "")
+			reported = reported || (w.Shard == id && w.Why != "")
 		}
-		if (spare < reachable && 2*living > len(s.clusterMap.Nodes)) || (id != metaShard && able < copies && !told) {
+		if (spare < reachable && 2*living > len(s.clusterMap.Nodes)) || (id != metaShard && able < copies && !reported) {
 			s.t.Errorf("shard %d has %d able voters of %d, open are %v", id, able, voters, open)
 		}
 	}

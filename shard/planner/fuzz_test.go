@@ -27,6 +27,7 @@ func FuzzPlan(f *testing.F) {
 		}
 		f.Add(data)
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		o := generator{data}
 		facts := Facts{Map: o.clusterMap(), Groups: map[uint32]Group{}, Nodes: map[string]Node{}}
@@ -44,6 +45,7 @@ func FuzzPlan(f *testing.F) {
 		}
 		for range DescribeNodes(facts, AllOpenWork(facts)) {
 		}
+
 		next, _, err := SetShards(facts, ShardChange{Add: o.intBelow(4) - 1, Remove: []uint32{uint32(o.intBelow(6))}})
 		if (next == nil) != (err != nil) {
 			t.Errorf("a wish ends with %v, %v", next, err)
@@ -52,6 +54,7 @@ func FuzzPlan(f *testing.F) {
 			expectNewNumbers(t, facts.Map, next)
 			facts.Map = next
 		}
+
 		name, state := o.node(), kvdpb.Wish_State(o.intBelow(3))
 		if err := CheckReplaceable(facts, name); err != nil && err.Error() == "" {
 			t.Error("no reason")
@@ -64,6 +67,7 @@ func FuzzPlan(f *testing.F) {
 			expectNewNumbers(t, facts.Map, next)
 			facts.Map = next
 		}
+
 		for range 200 {
 			next, open := Plan(facts)
 			for _, w := range open {
@@ -91,6 +95,7 @@ func expectNewNumbers(t *testing.T, before, next *kvdpb.ClusterMap) {
 	if next.LastReplica < before.LastReplica {
 		t.Fatalf("the last number falls from %d to %d", before.LastReplica, next.LastReplica)
 	}
+
 	had, last := map[string]bool{}, before.LastReplica
 	for id, members := range membersOf(before) {
 		for _, m := range members {
@@ -98,6 +103,7 @@ func expectNewNumbers(t *testing.T, before, next *kvdpb.ClusterMap) {
 			last = max(last, m.Number)
 		}
 	}
+
 	given := map[uint64]bool{}
 	for id, members := range membersOf(next) {
 		for _, m := range members {
@@ -115,13 +121,13 @@ func expectNewNumbers(t *testing.T, before, next *kvdpb.ClusterMap) {
 func expectOnePerNode(t *testing.T, m *kvdpb.ClusterMap) {
 	t.Helper()
 	for id, members := range membersOf(m) {
-		on := map[string]member.ID{}
+		byNode := map[string]member.ID{}
 		for _, m := range members {
-			if other, ok := on[m.Node]; ok && !m.Leaving && other != idOf(m) {
+			if other, ok := byNode[m.Node]; ok && !m.Leaving && other != idOf(m) {
 				t.Fatalf("shard %d keeps %s and %s", id, other, idOf(m))
 			}
 			if !m.Leaving {
-				on[m.Node] = idOf(m)
+				byNode[m.Node] = idOf(m)
 			}
 		}
 	}
@@ -129,19 +135,19 @@ func expectOnePerNode(t *testing.T, m *kvdpb.ClusterMap) {
 
 // membersOf returns the members by shard. If two shards have the same id, the first one counts.
 func membersOf(m *kvdpb.ClusterMap) map[uint32][]*kvdpb.Member {
-	all := map[uint32][]*kvdpb.Member{}
+	byShard := map[uint32][]*kvdpb.Member{}
 	for _, s := range append([]*kvdpb.Shard{{Replicas: m.MetaReplicas, Members: m.MetaMembers}}, m.Shards...) {
-		if _, twice := all[s.Id]; twice {
+		if _, twice := byShard[s.Id]; twice {
 			continue
 		}
-		all[s.Id] = s.Members
+		byShard[s.Id] = s.Members
 		if len(s.Members) == 0 {
 			for _, node := range s.Replicas {
-				all[s.Id] = append(all[s.Id], &kvdpb.Member{Node: node})
+				byShard[s.Id] = append(byShard[s.Id], &kvdpb.Member{Node: node})
 			}
 		}
 	}
-	return all
+	return byShard
 }
 
 // generator generates maps and reports from fuzzed bytes.
@@ -160,22 +166,22 @@ func (o *generator) node() string {
 	return []string{"n1", "n2", "n3", "n4", "n5", "n6", ""}[o.intBelow(7)]
 }
 
-func (o *generator) nodes() (all []string) {
+func (o *generator) nodes() (names []string) {
 	for range o.intBelow(6) {
-		all = append(all, o.node())
+		names = append(names, o.node())
 	}
-	return all
+	return names
 }
 
 func (o *generator) silence() time.Duration {
 	return []time.Duration{0, 10 * time.Second, time.Hour}[o.intBelow(3)]
 }
 
-func (o *generator) members() (all []*kvdpb.Member) {
+func (o *generator) members() (members []*kvdpb.Member) {
 	for range o.intBelow(6) {
-		all = append(all, &kvdpb.Member{Node: o.node(), Number: uint64(o.intBelow(12)), Learner: o.intBelow(4) == 1, Leaving: o.intBelow(4) == 1})
+		members = append(members, &kvdpb.Member{Node: o.node(), Number: uint64(o.intBelow(12)), Learner: o.intBelow(4) == 1, Leaving: o.intBelow(4) == 1})
 	}
-	return all
+	return members
 }
 
 func (o *generator) clusterMap() *kvdpb.ClusterMap {
@@ -189,10 +195,11 @@ func (o *generator) clusterMap() *kvdpb.ClusterMap {
 	for range o.intBelow(5) {
 		m.Shards = append(m.Shards, &kvdpb.Shard{Id: uint32(o.intBelow(5)), Replicas: o.nodes(), Members: o.members()})
 	}
+
 	if o.intBelow(2) == 1 {
 		first, step := o.intBelow(5), o.intBelow(5)
-		for at := range slot.Count {
-			m.Owners = append(m.Owners, uint32((first+at*step)%5))
+		for i := range slot.Count {
+			m.Owners = append(m.Owners, uint32((first+i*step)%5))
 		}
 		m.LastShard = uint32(o.intBelow(6))
 		for range o.intBelow(5) {
@@ -203,6 +210,7 @@ func (o *generator) clusterMap() *kvdpb.ClusterMap {
 			s.Layout, s.Leaving = uint64(o.intBelow(4)), o.intBelow(3) == 1
 		}
 	}
+
 	if o.intBelow(2) == 1 {
 		m.Policy = &kvdpb.Policy{Replicas: uint32(o.intBelow(8)), Steps: uint32(o.intBelow(4)), Paused: o.intBelow(4) == 1}
 	}
@@ -214,9 +222,11 @@ func (o *generator) slots() []byte {
 	if o.intBelow(4) == 1 {
 		return nil
 	}
-	set, first, step := new(slot.Set), o.intBelow(256), 1+o.intBelow(256)
-	for at := first; at < slot.Count; at += step {
-		set.Add(uint16(at))
+	set := new(slot.Set)
+	first := o.intBelow(256)
+	step := 1 + o.intBelow(256)
+	for i := first; i < slot.Count; i += step {
+		set.Add(uint16(i))
 	}
 	return set[:]
 }

@@ -21,13 +21,13 @@ func (s replicaSet) has(r int) bool { return s>>r&1 == 1 }
 func letter(r int) string           { return string(rune('a' + r)) }
 
 // each returns the replicas of the set.
-func (s replicaSet) each() (all []int) {
+func (s replicaSet) each() (replicas []int) {
 	for r := range maxGroupSize {
 		if s.has(r) {
-			all = append(all, r)
+			replicas = append(replicas, r)
 		}
 	}
-	return all
+	return replicas
 }
 
 // spareVoters returns how many more voters may fail before the group stops.
@@ -40,6 +40,7 @@ func spareVoters(voters, dead replicaSet) int { return (voters &^ dead).len() - 
 func TestAllGroups(t *testing.T) {
 	const all = replicaSet(1<<maxGroupSize - 1)
 	walks, arrived := 0, 0
+
 	for voters := replicaSet(1); voters <= all; voters++ {
 		for wanted := replicaSet(1); wanted <= all; wanted++ {
 			for dead := replicaSet(0); dead <= all; dead++ {
@@ -54,6 +55,7 @@ func TestAllGroups(t *testing.T) {
 					if err != nil {
 						t.Fatalf("voters %05b, wanted %05b, dead %05b, leader %d: %v", voters, wanted, dead, leader, err)
 					}
+
 					walks++
 					if end == wanted {
 						arrived++
@@ -78,6 +80,7 @@ func followSteps(voters, wanted, dead replicaSet, leader int) (replicaSet, error
 			}
 			return voters, nil
 		}
+
 		r := int(step.Member.Node[0] - 'a')
 		before := voters
 		switch step.Action {
@@ -104,6 +107,7 @@ func followSteps(voters, wanted, dead replicaSet, leader int) (replicaSet, error
 				return voters, fmt.Errorf("the leader removed itself")
 			}
 		}
+
 		if wanted&^voters != 0 && spareVoters(voters, dead) < spareVoters(before, dead) {
 			return voters, fmt.Errorf("%05b has fewer spare voters than %05b", voters, before)
 		}
@@ -122,16 +126,17 @@ func reachable(voters, wanted, dead replicaSet) bool {
 	for len(next) > 0 {
 		from := next[0]
 		next = next[1:]
+
 		for r := range maxGroupSize {
 			to := from ^ 1<<r
-			careful := spareVoters(to, dead) >= 0
+			safe := spareVoters(to, dead) >= 0
 			if to.has(r) {
-				careful = careful && wanted.has(r) && !dead.has(r) && (from.len() == 1 || spareVoters(to, dead|1<<r) >= 0)
+				safe = safe && wanted.has(r) && !dead.has(r) && (from.len() == 1 || spareVoters(to, dead|1<<r) >= 0)
 			} else {
-				careful = careful && !wanted.has(r) && (wanted&^from == 0 || spareVoters(to, dead) >= spareVoters(from, dead)) &&
+				safe = safe && !wanted.has(r) && (wanted&^from == 0 || spareVoters(to, dead) >= spareVoters(from, dead)) &&
 					(to.len() >= wanted.len() || (dead.has(r) && wanted&^from&^dead != 0))
 			}
-			if careful && !seen[to] {
+			if safe && !seen[to] {
 				seen[to], next = true, append(next, to)
 			}
 		}
@@ -151,9 +156,9 @@ func groupOf(voters, learners, dead replicaSet, leader int) Group {
 	return g
 }
 
-func wantedOf(wanted replicaSet) (all []*kvdpb.Member) {
+func wantedOf(wanted replicaSet) (members []*kvdpb.Member) {
 	for _, r := range wanted.each() {
-		all = append(all, &kvdpb.Member{Node: letter(r)})
+		members = append(members, &kvdpb.Member{Node: letter(r)})
 	}
-	return all
+	return members
 }

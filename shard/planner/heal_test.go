@@ -50,10 +50,12 @@ func TestNodeReturnsDuringReplacement(t *testing.T) {
 	for s.newReplicas == 0 {
 		s.run(tick)
 	}
+
 	started := s.newReplicas
 	delete(s.downFor, "n2")
 	s.run(time.Hour)
 	s.expectSettled()
+
 	if s.replicasOn("n2") != 6 || s.newReplicas > started {
 		t.Errorf("n2 has %d replicas, and %d were given", s.replicasOn("n2"), s.newReplicas)
 	}
@@ -72,6 +74,7 @@ func TestCutOffLeaderReplacesNothing(t *testing.T) {
 	for _, n2 := range []Node{{UnreachableFor: time.Hour, SeenByPeers: true}, {UnreachableFor: 5 * time.Second}} {
 		s := newSimulation(t, 5, 10, 3)
 		s.run(time.Minute)
+
 		f := s.facts()
 		f.Nodes["n2"] = n2
 		for _, id := range []uint32{metaShard, 1} {
@@ -81,6 +84,7 @@ func TestCutOffLeaderReplacesNothing(t *testing.T) {
 				}
 			}
 		}
+
 		for next := f.Map; next != nil; next, _ = Plan(f) {
 			f.Map = next
 		}
@@ -151,7 +155,8 @@ func TestDrainedAndDead(t *testing.T) {
 	s.expectSettled()
 }
 
-// TestNodeNotes: the notes say what happens to the replicas of a silent node, and how long a node will still receive some.
+// TestNodeNotes: the notes say what happens to the replicas of an unreachable node, and how long a node will still receive
+// some.
 func TestNodeNotes(t *testing.T) {
 	s := newSimulation(t, 4, 2, 3)
 	expect := func(node, want string) {
@@ -165,6 +170,7 @@ func TestNodeNotes(t *testing.T) {
 			t.Errorf("at %s the note of %s is %q, want %q", s.now.Sub(time.Unix(0, 0)), node, got, want)
 		}
 	}
+
 	s.downFor["n1"] = 0
 	expect("n1", "")
 	s.run(4 * time.Minute)
@@ -173,6 +179,7 @@ func TestNodeNotes(t *testing.T) {
 	expect("n1", "not replaced: disabled by policy")
 	s.clusterMap.Policy = &kvdpb.Policy{Paused: true}
 	expect("n1", "not replaced: the plan is paused: run `kvctl plan resume`")
+
 	s.clusterMap.Policy = nil
 	for s.newReplicas == 0 {
 		s.run(tick)
@@ -182,21 +189,24 @@ func TestNodeNotes(t *testing.T) {
 	expect("n4", "4s left")
 	s.run(time.Hour)
 	expect("n1", "replaced: start it, or run `kvctl node remove n1`")
+
 	s.downFor["n2"] = 0
 	s.run(time.Minute)
 	expect("n2", "not replaced: n1 is unreachable. Start it, or add a node")
+
 	s = newSimulation(t, 4, 1, 3)
 	s.mayLoseMajority = true
 	s.downFor["n2"], s.downFor["n4"] = 0, 0
 	s.run(time.Minute)
 	expect("n2", "not replaced: "+outageReason)
+
 	s = newSimulation(t, 3, 2, 3)
 	s.downFor["n2"] = 0
 	s.run(time.Minute)
 	expect("n2", "not replaced: no spare node is available. Add a node to the cluster")
 }
 
-// TestHalfUnreachable: nothing is replaced while half of the nodes are silent.
+// TestHalfUnreachable: nothing is replaced while half of the nodes are unreachable.
 func TestHalfUnreachable(t *testing.T) {
 	s := newSimulation(t, 7, 1, 3) // its shard is on n1, n2 and n3
 	s.run(time.Minute)

@@ -21,7 +21,7 @@ const (
 	numbersNotReused   = "a replica that is made anew has another number"
 )
 
-// leaderRace is a shard whose leader can change at any moment, while the previous leader continues where it was. Nodes stop
+// leaderRace is a shard whose leader can change at any time, while the previous leader continues where it was. Nodes stop
 // and lose their disks, reports are late, and operators revoke decisions.
 type leaderRace struct {
 	*simulation
@@ -47,16 +47,18 @@ type leaderChange struct {
 	group           Group
 	want            []*kvdpb.Member
 	voters          int
-	index, failures int // values of leaderRace at the first moment
+	index, failures int // values of leaderRace when the group was read
 	step            Step
 }
 
 func (w *leaderRace) group() *Group { return w.groups[1] }
 
-// advance advances a leader by one moment.
+// advance runs the next phase of a leader's change.
 func (w *leaderRace) advance(l *leaderChange) {
 	readGroup := func() {
-		l.group, l.index, l.failures = w.groupSeenByLeader(), w.configurationIndex, w.failures
+		l.group = w.groupSeenByLeader()
+		l.index = w.configurationIndex
+		l.failures = w.failures
 		l.group.Leader = l.id
 	}
 	readMap := func() {
@@ -69,6 +71,7 @@ func (w *leaderRace) advance(l *leaderChange) {
 	if w.omittedRule == configurationFirst {
 		readGroup, readMap = readMap, readGroup
 	}
+
 	l.moment++
 	switch l.moment {
 	case 1:
@@ -117,13 +120,14 @@ func (w *leaderRace) applyStep(step Step) {
 	default:
 		return
 	}
+
 	w.configurationIndex++
 	w.commitWrite()
 }
 
-func (w *leaderRace) recordFailure(why string) {
+func (w *leaderRace) recordFailure(reason string) {
 	if w.violation == "" {
-		w.violation = why
+		w.violation = reason
 	}
 }
 
@@ -136,45 +140,45 @@ func (w *leaderRace) elect(id member.ID) {
 	w.group().Leader = id
 }
 
-// voters returns the voters of a group that answer, in any order, and the number of all voters.
-func (w *leaderRace) voters(g *Group) (able []member.ID, all int) {
+// voters returns the reachable voters of a group, in any order, and the total number of voters.
+func (w *leaderRace) voters(g *Group) (able []member.ID, total int) {
 	for _, m := range g.Members {
 		if m.Votes {
-			all++
+			total++
 			if w.responds(m.ID) {
 				able = append(able, m.ID)
 			}
 		}
 	}
 	w.rng.Shuffle(len(able), func(i, j int) { able[i], able[j] = able[j], able[i] })
-	return able, all
+	return able, total
 }
 
 // commitWrite commits an entry on some majority. It records a failure if another majority does not have the entry at all.
 func (w *leaderRace) commitWrite() {
-	able, all := w.voters(w.group())
-	if len(able) < majority(all) {
+	able, total := w.voters(w.group())
+	if len(able) < majority(total) {
 		w.recordFailure("there is no majority")
 		return
 	}
 	w.writes++
-	for _, id := range able[:majority(all)] {
+	for _, id := range able[:majority(total)] {
 		w.lastWrite[id] = w.writes
 	}
 	w.checkMajorities()
 }
 
 func (w *leaderRace) checkMajorities() {
-	forgetful, all := 0, 0
+	forgetful, total := 0, 0
 	for _, m := range w.group().Members {
 		if m.Votes {
-			all++
+			total++
 			if w.lastWrite[m.ID] < w.writes && m.ID.Number >= w.firstReplica[m.ID.Node] {
 				forgetful++
 			}
 		}
 	}
-	if forgetful >= majority(all) {
+	if forgetful >= majority(total) {
 		w.recordFailure("two majorities do not meet")
 	}
 }
@@ -184,9 +188,10 @@ func (w *leaderRace) randomEvent() {
 	node := nodeName(w.rng.IntN(len(w.firstReplica)) + 1)
 	able, _ := w.voters(w.group())
 	survives := len(w.downFor) == 0 && w.canLose(w.group(), node) && w.canLose(w.groups[metaShard], node) && !w.failedRecently()
+
 	switch w.rng.IntN(32) {
 	case 0:
-		_ = w.setNodeState(node, kvdpb.Wish_STATE_LEAVING) // may be refused
+		_ = w.setNodeState(node, kvdpb.Wish_STATE_LEAVING) // may be rejected
 	case 1:
 		for _, wish := range slices.Clone(w.clusterMap.Wishes) {
 			_ = w.setNodeState(wish.Node, kvdpb.Wish_STATE_UNSPECIFIED)
@@ -227,7 +232,7 @@ func (w *leaderRace) randomEvent() {
 // canLose reports whether a group can lose a node. While a replica replaces another one on the same node, this node has
 // two of four votes until the next step.
 func (w *leaderRace) canLose(g *Group, node string) bool {
-	able, all := w.voters(g)
+	able, total := w.voters(g)
 	votes, learns := 0, 0
 	for _, m := range g.Members {
 		switch {
@@ -241,11 +246,11 @@ func (w *leaderRace) canLose(g *Group, node string) bool {
 	if votes == 0 {
 		learns = 0
 	}
-	return len(able)-max(votes, 1) >= majority(all+learns)
+	return len(able)-max(votes, 1) >= majority(total+learns)
 }
 
 // failedRecently reports whether a node has failed or returned since a leader began its current change. That takes only
-// milliseconds, so another failure would count as two at once.
+// milliseconds, so another failure would count as two concurrent ones.
 func (w *leaderRace) failedRecently() bool {
 	return slices.ContainsFunc(w.leaders[:], func(l *leaderChange) bool {
 		return l.moment > 0 && (l.failures != w.failures ||
@@ -344,6 +349,7 @@ func runRace(t *testing.T, r *rand.Rand, without string) string {
 			return w.violation
 		}
 	}
+
 	clear(w.downFor)
 	for range 100 {
 		w.copyToLearners()
@@ -366,17 +372,18 @@ func TestTwoLeaders(t *testing.T) {
 	const schedules, most = 1500, 10000
 	r := seeded.Rand(t)
 	for n := range schedules {
-		if bad := runRace(t, r, ""); bad != "" {
-			t.Fatalf("schedule %d: %s", n, bad)
+		if violation := runRace(t, r, ""); violation != "" {
+			t.Fatalf("schedule %d: %s", n, violation)
 		}
 	}
+
 	for _, rule := range []string{configurationFirst, newestMap, absentIsForgotten, numbersNotReused} {
-		bad, n := "", 0
-		for ; bad == "" && n < most; n++ {
-			bad = runRace(t, r, rule)
+		violation, n := "", 0
+		for ; violation == "" && n < most; n++ {
+			violation = runRace(t, r, rule)
 		}
-		t.Logf("unless %s: %s (schedule %d)", rule, bad, n)
-		if bad == "" {
+		t.Logf("unless %s: %s (schedule %d)", rule, violation, n)
+		if violation == "" {
 			t.Error("no schedule needs this rule")
 		}
 	}
@@ -396,20 +403,23 @@ func TestOutdatedLeaderDecision(t *testing.T) {
 			}
 			w.recordMap()
 		}
+
 		first, second := w.leaders[0], w.leaders[1]
 		wants("n3")
 		for range 3 {
 			w.advance(first) // it is about to remove n3
 		}
+
 		w.elect(second.id)
 		wants("n4")
 		for range 4 {
 			w.advance(second) // it removes n4
 		}
+
 		w.elect(first.id)
 		w.advance(first)
-		if _, all := w.voters(w.group()); all != left {
-			t.Errorf("without %q %d voters are left", without, all)
+		if _, total := w.voters(w.group()); total != left {
+			t.Errorf("without %q %d voters are left", without, total)
 		}
 	}
 }

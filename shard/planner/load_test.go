@@ -32,10 +32,11 @@ type leader struct {
 }
 
 func newLoadDay(t testing.TB, nodes, shards int) *loadDay {
-	r := rand.New(rand.NewPCG(2, 0)) // with many hot shards
+	r := rand.New(rand.NewPCG(2, 0)) // this seed yields many hot shards
 	if os.Getenv("SEED") != "" {
 		r = seeded.Rand(t)
 	}
+
 	d := &loadDay{simulation: newSimulation(t, nodes, shards, 3), rng: r, pastLeaders: map[uint32][]leader{}}
 	d.now = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC) // revisions have times
 	d.sizes, d.loads = map[uint32]uint64{}, map[uint32]uint64{}
@@ -44,11 +45,12 @@ func newLoadDay(t testing.TB, nodes, shards int) *loadDay {
 		usual[id], peak[id] = 2000*math.Exp(r.NormFloat64()), 0.5+r.NormFloat64()/8
 		d.sizes[uint32(id)] = uint64(shardSize * math.Exp(r.NormFloat64()))
 	}
+
 	d.clusterMap.Owners = slices.Clone(SlotOwners(d.clusterMap)[:]) // slots may move
 	newSlotMover(d.simulation, r)
 	for _, id := range SlotOwners(d.clusterMap) {
-		has := d.slots.owned[id]
-		d.usual, d.peak = append(d.usual, usual[id]/float64(has.slots.Len())), append(d.peak, peak[id])
+		owned := d.slots.owned[id]
+		d.usual, d.peak = append(d.usual, usual[id]/float64(owned.slots.Len())), append(d.peak, peak[id])
 	}
 	return d
 }
@@ -56,10 +58,10 @@ func newLoadDay(t testing.TB, nodes, shards int) *loadDay {
 // runQuarterHour sets the load of all slots for the present time of day, with random changes of up to 10 %.
 func (d *loadDay) runQuarterHour(hour float64) {
 	clear(d.loads)
-	for id, has := range d.slots.owned { // any order: shards are independent
+	for id, owned := range d.slots.owned { // any order: shards are independent
 		load := 0.0
-		for at := range has.slots.All() {
-			load += d.usual[at] * (1 + 0.7*math.Cos(2*math.Pi*(hour/24-d.peak[at])))
+		for s := range owned.slots.All() {
+			load += d.usual[s] * (1 + 0.7*math.Cos(2*math.Pi*(hour/24-d.peak[s])))
 		}
 		d.loads[id] = 1 + uint64(load)
 	}
@@ -67,6 +69,7 @@ func (d *loadDay) runQuarterHour(hour float64) {
 		d.loads[id] = max(1, uint64(float64(d.loads[id])*(0.9+0.2*d.rng.Float64())))
 		d.sizes[id] += uint64(d.rng.IntN(8 << 20))
 	}
+
 	d.slots.revision = revision.FromTime(d.now)
 	d.run(15 * time.Minute) // if this were longer, slots would move because of an outdated load
 	d.recordLeaders()
@@ -118,6 +121,7 @@ func TestLoadDay(t *testing.T) {
 	if testing.Short() {
 		nodes, shards = 20, 200
 	}
+
 	d := newLoadDay(t, nodes, shards)
 	d.setZones("a", "b", "c", "d")
 	for quarter := range 24 * 4 {
@@ -127,6 +131,7 @@ func TestLoadDay(t *testing.T) {
 	for range 6 {
 		d.runQuarterHour(24)
 	}
+
 	load, stored := d.excess()
 	t.Logf("the busiest node has %.0f %% too much load, the fullest %.0f %% data; %d leaderships moved, %d of them back, %d replicas and %d slots",
 		100*load, 100*stored, moved, d.movedBack, d.newReplicas, d.slots.moved)
@@ -168,9 +173,9 @@ func TestLargeShards(t *testing.T) {
 	s := newSimulation(t, 6, 12, 1)
 	s.sizes = map[uint32]uint64{1: 4 * shardSize, 7: 4 * shardSize}
 	s.run(time.Hour)
-	one, other := s.members(1)[0].Node, s.members(7)[0].Node
-	if one == other || s.newReplicas > 3 {
-		t.Errorf("the large shards are on %s and %s, after %d copies", one, other, s.newReplicas)
+	first, second := s.members(1)[0].Node, s.members(7)[0].Node
+	if first == second || s.newReplicas > 3 {
+		t.Errorf("the large shards are on %s and %s, after %d copies", first, second, s.newReplicas)
 	}
 }
 
@@ -188,13 +193,13 @@ func newHotCluster(t testing.TB, busy ...SlotLoad) (*simulation, Facts) {
 }
 
 // slotsIn1 returns slots that the ring gives to shard 1.
-func slotsIn1(s *simulation, n int) (all []uint16) {
-	for at, id := range SlotOwners(s.clusterMap) {
-		if id == 1 && len(all) < n {
-			all = append(all, uint16(at))
+func slotsIn1(s *simulation, n int) (slots []uint16) {
+	for i, id := range SlotOwners(s.clusterMap) {
+		if id == 1 && len(slots) < n {
+			slots = append(slots, uint16(i))
 		}
 	}
-	return all
+	return slots
 }
 
 // TestHotShard: slots of a hot shard move to the shard with the least load. They have about half of the difference in
@@ -206,6 +211,7 @@ func TestHotShard(t *testing.T) {
 	if next == nil {
 		t.Fatal("nothing is done")
 	}
+
 	to := map[uint32]uint32{}
 	for _, o := range next.Overrides {
 		to[o.Slot] = o.Shard
@@ -213,6 +219,7 @@ func TestHotShard(t *testing.T) {
 	if to[uint32(in[0])] != 4 || to[uint32(in[2])] != 4 || to[uint32(in[1])] != 0 {
 		t.Errorf("the busy slots go to %d, %d and %d", to[uint32(in[0])], to[uint32(in[1])], to[uint32(in[2])])
 	}
+
 	f.Map = next
 	for range 10 {
 		next, _ = Plan(f)
@@ -235,10 +242,12 @@ func TestHotAfterUpgrade(t *testing.T) {
 	if next != nil || len(open) != 1 || open[0].Shard != 1 || !strings.Contains(open[0].Why, "`kvctl rebalance`") {
 		t.Errorf("open is %v; changed: %t", open, next != nil)
 	}
+
 	HideKeys(open)
 	if !strings.Contains(open[0].Why, "`kvctl rebalance`") {
 		t.Errorf("without keys: %v", open)
 	}
+
 	s.loads = map[uint32]uint64{metaShard: 1, 1: 1, 2: 1, 3: 1, 4: 1}
 	s.clusterMap, _, _ = SetShards(s.facts(), ShardChange{Rebalance: true})
 	if s.clusterMap == nil {
@@ -282,6 +291,7 @@ func TestRebalance(t *testing.T) {
 	if next, _ := Plan(s.facts()); next != nil {
 		t.Fatalf("slots move by themselves: %d", len(next.Overrides))
 	}
+
 	next, _, err := SetShards(s.facts(), ShardChange{Rebalance: true})
 	if err != nil {
 		t.Fatal(err)
@@ -293,6 +303,7 @@ func TestRebalance(t *testing.T) {
 	if to[1] != 0 || to[2] != 0 || to[3] < 500 || to[4] < 500 {
 		t.Errorf("slots go to %v", to)
 	}
+
 	f := s.facts()
 	f.Now = revision.Time(1 << 52)
 	for _, m := range f.Map.Shards {
@@ -301,11 +312,13 @@ func TestRebalance(t *testing.T) {
 	if _, _, err := SetShards(f, ShardChange{Rebalance: true}); err == nil || !strings.Contains(err.Error(), "known in 9m0s") {
 		t.Errorf("slots have just moved: %v", err)
 	}
+
 	s.loads = map[uint32]uint64{metaShard: 1, 1: 1, 2: 1, 3: 1, 4: 1}
 	next, _, err = SetShards(s.facts(), ShardChange{Rebalance: true})
 	if err != nil || len(next.Overrides) > 0 {
 		t.Errorf("%d slots move without a load (%v)", len(next.GetOverrides()), err)
 	}
+
 	s.loads = nil
 	_, _, err = SetShards(s.facts(), ShardChange{Rebalance: true})
 	if err == nil || !strings.Contains(err.Error(), "not known yet") {
@@ -347,12 +360,14 @@ func TestNoPlaceForNewShard(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s.clusterMap, s.diskFull = next, map[string]string{}
 	for _, n := range s.clusterMap.Nodes {
 		if n.Id != s.members(added[0])[0].Node {
 			s.diskFull[n.Id] = diskFullReason(n.Id)
 		}
 	}
+
 	s.run(time.Hour)
 	_, open := Plan(s.facts())
 	if !slices.ContainsFunc(open, func(w *kvdpb.OpenWork) bool {

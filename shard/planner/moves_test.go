@@ -34,9 +34,9 @@ type slotMover struct {
 
 func newSlotMover(s *simulation, r *rand.Rand) *slotMover {
 	h := &slotMover{sim: s, rng: r, owned: map[uint32]ownedSlots{}, reported: map[uint32]ownedSlots{}}
-	for at, id := range SlotOwners(s.clusterMap) {
+	for i, id := range SlotOwners(s.clusterMap) {
 		l := h.owned[id]
-		l.slots.Add(uint16(at))
+		l.slots.Add(uint16(i))
 		h.owned[id] = l
 	}
 	maps.Copy(h.reported, h.owned)
@@ -68,13 +68,14 @@ func (h *slotMover) report(g Group) Group {
 }
 
 // advanceMoves advances some moves of the map: the old owner gives up the slots, and then the new owner takes them, or
-// the old one gets them back. Some shards report at once, others later. It returns false if there is nothing to do.
+// the old one gets them back. Some shards report immediately, others later. It returns false if there is nothing to do.
 func (h *slotMover) advanceMoves() bool {
-	among := func(all []*kvdpb.Move) func(*kvdpb.Move) bool {
+	among := func(moves []*kvdpb.Move) func(*kvdpb.Move) bool {
 		return func(m *kvdpb.Move) bool {
-			return slices.ContainsFunc(all, func(other *kvdpb.Move) bool { return other.Id == m.Id })
+			return slices.ContainsFunc(moves, func(other *kvdpb.Move) bool { return other.Id == m.Id })
 		}
 	}
+
 	for _, m := range append(slices.Clone(h.sim.clusterMap.Moves), slices.DeleteFunc(slices.Clone(h.inTransit), among(h.sim.clusterMap.Moves))...) {
 		from, rest := h.owned[m.From], *slotsOfMove(m)
 		rest.Subtract(&from.slots)
@@ -97,6 +98,7 @@ func (h *slotMover) advanceMoves() bool {
 			h.changeSlots(m.To, func(*slot.Set) {}) // the new owner cancels the move, which counts as a change of its slots
 		}
 	}
+
 	busy := len(h.sim.clusterMap.Moves)+len(h.inTransit) > 0
 	for _, sh := range h.sim.clusterMap.Shards {
 		busy = busy || sh.Leaving || h.reported[sh.Id] != h.owned[sh.Id]
@@ -111,21 +113,23 @@ func (h *slotMover) advanceMoves() bool {
 func (h *slotMover) expectConsistentMap(m *kvdpb.ClusterMap) {
 	h.sim.t.Helper()
 	owners := SlotOwners(m)
-	var by = map[uint32]*slot.Set{}
+	var slotsByShard = map[uint32]*slot.Set{}
 	for _, s := range m.Shards {
-		by[s.Id] = new(slot.Set)
+		slotsByShard[s.Id] = new(slot.Set)
 	}
-	for at, id := range owners {
-		if by[id] == nil {
-			h.sim.t.Fatalf("slot %d is on shard %d, which is not there", at, id)
+	for i, id := range owners {
+		if slotsByShard[id] == nil {
+			h.sim.t.Fatalf("slot %d is on shard %d, which is not there", i, id)
 		}
-		by[id].Add(uint16(at))
+		slotsByShard[id].Add(uint16(i))
 	}
+
 	for _, s := range m.Shards {
-		if is := h.owned[s.Id]; s.Layout == is.layout && *by[s.Id] != is.slots {
-			h.sim.t.Fatalf("shard %d has %d slots in layout %d, by the map %d", s.Id, is.slots.Len(), is.layout, by[s.Id].Len())
+		if owned := h.owned[s.Id]; s.Layout == owned.layout && *slotsByShard[s.Id] != owned.slots {
+			h.sim.t.Fatalf("shard %d has %d slots in layout %d, by the map %d", s.Id, owned.slots.Len(), owned.layout, slotsByShard[s.Id].Len())
 		}
 	}
+
 	busy := map[uint32]bool{}
 	for _, move := range m.Moves {
 		if busy[move.From] || busy[move.To] || move.From == move.To {
@@ -136,6 +140,7 @@ func (h *slotMover) expectConsistentMap(m *kvdpb.ClusterMap) {
 	if m.LastMove > h.sim.clusterMap.LastMove {
 		h.expectMovesWithinLimit(m)
 	}
+
 	h.mostMoves = max(h.mostMoves, len(m.Moves))
 	for _, move := range m.Moves[min(len(h.sim.clusterMap.Moves), len(m.Moves)):] {
 		if spare, _ := SpareVoters(h.sim.clusterMap, *h.sim.groups[move.To]); spare == 0 && len(h.sim.clusterMap.Nodes) > 2 {
@@ -191,6 +196,7 @@ func TestRandomMoves(t *testing.T) {
 			case 1:
 				w.Remove = []uint32{s.clusterMap.Shards[r.IntN(len(s.clusterMap.Shards))].Id}
 			}
+
 			next, added, err := SetShards(s.facts(), w)
 			left := slices.ContainsFunc(s.clusterMap.Shards, func(sh *kvdpb.Shard) bool { return !sh.Leaving && !slices.Contains(w.Remove, sh.Id) })
 			if (err == nil) != left {
@@ -206,6 +212,7 @@ func TestRandomMoves(t *testing.T) {
 			}
 			s.run(time.Duration(r.IntN(20)) * tick)
 		}
+
 		clear(s.downFor)
 		s.run(24 * time.Hour)
 		s.expectSettled()
@@ -213,8 +220,8 @@ func TestRandomMoves(t *testing.T) {
 			t.Errorf("%d moves and %d overrides are left", len(s.clusterMap.Moves), len(s.clusterMap.Overrides))
 		}
 		for _, sh := range s.clusterMap.Shards {
-			has := h.owned[sh.Id]
-			if n := has.slots.Len(); sh.Leaving || !isNearMean(n, len(s.clusterMap.Shards)) {
+			owned := h.owned[sh.Id]
+			if n := owned.slots.Len(); sh.Leaving || !isNearMean(n, len(s.clusterMap.Shards)) {
 				t.Errorf("of %d shards, shard %d has %d slots, leaving: %v", len(s.clusterMap.Shards), sh.Id, n, sh.Leaving)
 			}
 		}
@@ -228,23 +235,25 @@ func TestMoveYields(t *testing.T) {
 		s := newSimulation(t, 3, 3, 3)
 		s.clusterMap.Owners = SlotOwners(s.clusterMap)[:]
 		slots := new(slot.Set)
-		for at, owner := range s.clusterMap.Owners {
+		for i, owner := range s.clusterMap.Owners {
 			if owner != 1 || len(s.clusterMap.Overrides) > more {
 				continue
 			}
 			to := uint32(3)
 			if slots.Len() == 0 {
-				slots.Add(uint16(at))
+				slots.Add(uint16(i))
 				to = 2
 			}
-			s.clusterMap.Overrides = append(s.clusterMap.Overrides, &kvdpb.SlotOverride{Slot: uint32(at), Shard: to})
+			s.clusterMap.Overrides = append(s.clusterMap.Overrides, &kvdpb.SlotOverride{Slot: uint32(i), Shard: to})
 		}
+
 		s.clusterMap.LastMove, s.clusterMap.Shards[1].Layout = 1, 1
 		s.clusterMap.Moves = []*kvdpb.Move{{Id: 1, From: 1, To: 2, Slots: slots[:]}}
 		f := s.facts()
 		group := f.Groups[2]
 		group.Moves = []Move{{ID: 1, Doing: HandoverBlocked}}
 		f.Groups[2] = group
+
 		if next, _ := Plan(f); next != nil {
 			f.Map = next
 		}
@@ -261,6 +270,7 @@ func TestAddMovesNoMoreThanItHasTo(t *testing.T) {
 	s.run(time.Hour)
 	before := *SlotOwners(s.clusterMap)
 	s.transfers = 0
+
 	next, added, err := SetShards(s.facts(), ShardChange{Add: 2})
 	if err != nil {
 		t.Fatal(err)
@@ -269,14 +279,15 @@ func TestAddMovesNoMoreThanItHasTo(t *testing.T) {
 	if work := AllOpenWork(s.facts()); !slices.ContainsFunc(work, func(w *kvdpb.OpenWork) bool { return w.ToShard == added[1] && w.Slots > 0 && w.Of > 0 }) {
 		t.Errorf("nothing says that slots will move to shard %d: %v", added[1], work)
 	}
+
 	s.run(12 * time.Hour)
 	s.expectSettled()
 	moved := 0
-	for at, id := range SlotOwners(s.clusterMap) {
-		if id != before[at] {
+	for i, id := range SlotOwners(s.clusterMap) {
+		if id != before[i] {
 			moved++
 			if !slices.Contains(added, id) {
-				t.Fatalf("slot %d has moved from shard %d to %d", at, before[at], id)
+				t.Fatalf("slot %d has moved from shard %d to %d", i, before[i], id)
 			}
 		}
 	}
@@ -288,7 +299,7 @@ func TestAddMovesNoMoreThanItHasTo(t *testing.T) {
 	}
 }
 
-// TestRejectedShardChanges: impossible changes are refused with a reason, and repeated ones are not an error.
+// TestRejectedShardChanges: impossible changes are rejected with a reason, and repeated ones are not an error.
 func TestRejectedShardChanges(t *testing.T) {
 	s := newSimulation(t, 3, 2, 3)
 	newSlotMover(s, seeded.Rand(t))
@@ -302,6 +313,7 @@ func TestRejectedShardChanges(t *testing.T) {
 			t.Errorf("%+v: %v, want %q", w, err, want)
 		}
 	}
+
 	for range 2 {
 		next, _, err := SetShards(s.facts(), ShardChange{Remove: []uint32{1}})
 		if err != nil {
@@ -313,6 +325,7 @@ func TestRejectedShardChanges(t *testing.T) {
 	if len(s.clusterMap.Shards) != 1 {
 		t.Errorf("left are %v", s.clusterMap.Shards)
 	}
+
 	next, added, err := SetShards(s.facts(), ShardChange{Add: 1})
 	if err != nil || !slices.Equal(added, []uint32{3}) || next.LastShard != 3 {
 		t.Errorf("an id is given again: %v, %v", added, err)
@@ -345,7 +358,7 @@ func TestRemoveWhileAdding(t *testing.T) {
 	s := newSimulation(t, 3, 3, 3)
 	h := newSlotMover(s, seeded.Rand(t))
 	h.stuck = true
-	wish := func(w ShardChange) {
+	change := func(w ShardChange) {
 		t.Helper()
 		next, _, err := SetShards(s.facts(), w)
 		if err != nil {
@@ -353,11 +366,12 @@ func TestRemoveWhileAdding(t *testing.T) {
 		}
 		s.clusterMap = next
 	}
-	wish(ShardChange{Add: 1})
+
+	change(ShardChange{Add: 1})
 	for len(s.clusterMap.Moves) == 0 {
 		s.run(tick)
 	}
-	wish(ShardChange{Remove: []uint32{4}})
+	change(ShardChange{Remove: []uint32{4}})
 	s.run(12 * time.Hour)
 	s.expectSettled()
 	if len(s.clusterMap.Shards) != 3 || h.moved > 0 {
@@ -378,6 +392,7 @@ func TestRemoveTargetOfMove(t *testing.T) {
 		}
 		s.clusterMap = next
 	}
+
 	remove(1)
 	for len(s.clusterMap.Moves) == 0 {
 		s.run(tick)
@@ -396,14 +411,15 @@ func TestRemoveTargetOfMove(t *testing.T) {
 func TestUndoAddAfterLoad(t *testing.T) {
 	s := newSimulation(t, 3, 4, 3)
 	s.clusterMap.Owners = slices.Clone(SlotOwners(s.clusterMap)[:])
-	for at, id := range s.clusterMap.Owners {
-		if id == 3 && at%2 == 0 {
-			s.clusterMap.Owners[at] = 2
+	for i, id := range s.clusterMap.Owners {
+		if id == 3 && i%2 == 0 {
+			s.clusterMap.Owners[i] = 2
 		}
 	}
 	s.loads = map[uint32]uint64{1: 9000, 2: 14_000, 3: 14_000, 4: 9000}
 	before := slices.Clone(s.clusterMap.Owners)
 	newSlotMover(s, seeded.Rand(t)).stuck = true
+
 	for _, w := range []ShardChange{{Add: 1}, {Remove: []uint32{5}}} {
 		next, _, err := SetShards(s.facts(), w)
 		if err != nil {
@@ -428,6 +444,7 @@ func TestNoRoomForSlots(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.clusterMap = next
+
 	s.run(time.Hour)
 	_, open := Plan(s.facts())
 	if h.moved > 0 || !slices.ContainsFunc(open, func(w *kvdpb.OpenWork) bool {
@@ -435,6 +452,7 @@ func TestNoRoomForSlots(t *testing.T) {
 	}) {
 		t.Errorf("%d slots have moved, and open is %v", h.moved, open)
 	}
+
 	s.freeBytes["n2"] = shardSize
 	s.run(12 * time.Hour)
 	s.expectSettled()
@@ -461,17 +479,19 @@ func TestMovesShareRoom(t *testing.T) {
 		}
 		return sizes
 	}
+
 	two := begun(shardSize)
 	if len(two) != 2 {
 		t.Fatalf("%d moves begin with room for all", len(two))
 	}
+
 	room := two[0] + two[1]/2
-	some, total := begun(room), uint64(0)
-	for _, size := range some {
+	begunSizes, total := begun(room), uint64(0)
+	for _, size := range begunSizes {
 		total += size
 	}
-	if len(some) == 0 || total > room { // a smaller second move may fit
-		t.Errorf("moves of %v bytes begin with room for %d", some, room)
+	if len(begunSizes) == 0 || total > room { // a smaller second move may fit
+		t.Errorf("moves of %v bytes begin with room for %d", begunSizes, room)
 	}
 	if none := begun(two[0] / 2); len(none) > 0 && none[0] > two[0]/2 {
 		t.Errorf("a move of %d bytes begins with room for %d", none[0], two[0]/2)
@@ -492,6 +512,7 @@ func TestMoveWithoutRoomGoes(t *testing.T) {
 	if len(s.clusterMap.Moves) != 1 {
 		t.Fatalf("%d moves", len(s.clusterMap.Moves))
 	}
+
 	s.freeBytes = map[string]uint64{"n2": NoFreeBytes}
 	s.sizes = map[uint32]uint64{1: 1, 2: 1, 3: 1} // bytes: even tiny slots do not move to a full disk
 	g := s.groups[added[0]]
@@ -500,6 +521,7 @@ func TestMoveWithoutRoomGoes(t *testing.T) {
 	if len(s.clusterMap.Moves) != 1 {
 		t.Error("a move that goes on was taken back")
 	}
+
 	g.Moves = []Move{{ID: s.clusterMap.Moves[0].Id, Doing: waiting, Why: "a disk has no room"}}
 	s.run(time.Minute)
 	_, open := Plan(s.facts())
@@ -514,11 +536,11 @@ func TestOldReports(t *testing.T) {
 	h := newSlotMover(s, seeded.Rand(t))
 	s.clusterMap.Owners = slices.Clone(SlotOwners(s.clusterMap)[:])
 	s.clusterMap.Shards[0].Layout, s.clusterMap.Shards[1].Layout = 10, 5
-	old, at := h.owned[2], uint16(slices.Index(s.clusterMap.Owners, 1))
-	old.slots.Add(at)
+	old, contested := h.owned[2], uint16(slices.Index(s.clusterMap.Owners, 1))
+	old.slots.Add(contested)
 	old.layout = 7
 	h.reported[1], h.reported[2] = ownedSlots{10, h.owned[1].slots}, old
-	if next, _ := Plan(s.facts()); next != nil && next.Owners[at] != 1 {
-		t.Errorf("an old report of shard 2 gives it slot %d, which shard 1 has", at)
+	if next, _ := Plan(s.facts()); next != nil && next.Owners[contested] != 1 {
+		t.Errorf("an old report of shard 2 gives it slot %d, which shard 1 has", contested)
 	}
 }

@@ -24,6 +24,7 @@ func TestRemoveAgain(t *testing.T) {
 			t.Fatalf("the map has %d nodes and the wishes %v, and %v were removed", len(s.clusterMap.Nodes), s.clusterMap.Wishes, s.clusterMap.RemovedIds)
 		}
 	}
+
 	remove("n2")
 	remove("n2")
 	for _, state := range []kvdpb.Wish_State{kvdpb.Wish_STATE_LEAVING, kvdpb.Wish_STATE_UNSPECIFIED} {
@@ -31,10 +32,12 @@ func TestRemoveAgain(t *testing.T) {
 			t.Errorf("of a node that never was somebody wants %v: %v", state, err)
 		}
 	}
+
 	if err := s.setNodeState("n2", kvdpb.Wish_STATE_UNSPECIFIED); err != nil || len(s.clusterMap.Wishes) != 1 {
 		t.Fatalf("it may not come back: %v, %v", s.clusterMap.Wishes, err)
 	}
 	remove("n2")
+
 	s.join("n2")
 	s.run(20 * time.Minute)
 	s.expectSettled()
@@ -44,7 +47,7 @@ func TestRemoveAgain(t *testing.T) {
 	remove("n2")
 }
 
-// TestRemoveSeveral: if several nodes are removed at once, a refusal counts the nodes that would remain, and its advice
+// TestRemoveSeveral: if several nodes are removed together, a rejection counts the nodes that would remain, and its advice
 // works.
 func TestRemoveSeveral(t *testing.T) {
 	s := newSimulation(t, 3, 4, 3)
@@ -62,7 +65,7 @@ func TestRemoveSeveral(t *testing.T) {
 }
 
 // TestRemoveWithoutSuccessor: no node can take over the replicas of a dead one. It can be removed after the policy is
-// changed as the refusal advises, and no living replica is lost by that.
+// changed as the rejection advises, and no living replica is lost by that.
 func TestRemoveWithoutSuccessor(t *testing.T) {
 	s := newSimulation(t, 3, 4, 3)
 	s.downFor["n3"] = time.Hour
@@ -85,18 +88,19 @@ func TestRemoveWithoutSuccessor(t *testing.T) {
 // TestDrainOnlyVoter: a node cannot be drained if no other node could lead one of its shards, because draining would
 // never end.
 func TestDrainOnlyVoter(t *testing.T) {
-	drain := func(s *simulation, node, refusal string) {
+	drain := func(s *simulation, node, rejection string) {
 		t.Helper()
 		err := s.setNodeState(node, kvdpb.Wish_STATE_DRAINED)
-		if refusal != "" {
-			if err == nil || err.Error() != refusal {
-				t.Errorf("got %v, want %s", err, refusal)
+		if rejection != "" {
+			if err == nil || err.Error() != rejection {
+				t.Errorf("got %v, want %s", err, rejection)
 			}
 			return
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		s.run(time.Hour)
 		for id, g := range s.groups {
 			if g.Leader.Node == node {
@@ -104,6 +108,7 @@ func TestDrainOnlyVoter(t *testing.T) {
 			}
 		}
 	}
+
 	grown := newSimulation(t, 1, 2, 1)
 	grown.join("n2")
 	grown.run(time.Hour)

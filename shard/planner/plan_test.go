@@ -27,7 +27,7 @@ func TestGrowFromOne(t *testing.T) {
 }
 
 // TestOpenWork checks the open work while a second node receives its replicas, one after the other. They stay learners, and
-// each counts as silent at first.
+// each counts as unreachable at first.
 func TestOpenWork(t *testing.T) {
 	s := newSimulation(t, 1, 2, 1)
 	s.join("n2")
@@ -42,6 +42,7 @@ func TestOpenWork(t *testing.T) {
 			t.Errorf("at %s this is open: %q, want %q", s.now.Sub(time.Unix(0, 0)), got, want)
 		}
 	}
+
 	const later = "waits queued behind other replica changes"
 	s.step()
 	expect("1 n2 changes", "2  "+later)
@@ -59,6 +60,7 @@ func TestFullDisk(t *testing.T) {
 	s.diskFull = map[string]string{"n2": "node n2 has 40 of 60 MiB left"}
 	s.join("n2")
 	s.run(10 * time.Minute)
+
 	_, open := Plan(s.facts())
 	if len(open) != 2 {
 		t.Fatalf("open are %v", open)
@@ -69,6 +71,7 @@ func TestFullDisk(t *testing.T) {
 			t.Errorf("open is %v", w)
 		}
 	}
+
 	s.diskFull = nil
 	s.run(10 * time.Minute)
 	_, open = Plan(s.facts())
@@ -88,6 +91,7 @@ func TestRemoveNode(t *testing.T) {
 	if len(s.clusterMap.Nodes) != 4 || !slices.Equal(s.clusterMap.Removed, []uint64{2}) {
 		t.Errorf("the map has %d nodes, and %v were removed", len(s.clusterMap.Nodes), s.clusterMap.Removed)
 	}
+
 	s.downFor["n5"] = time.Hour
 	if err := s.setNodeState("n5", kvdpb.Wish_STATE_LEAVING); err != nil {
 		t.Fatal(err)
@@ -97,6 +101,7 @@ func TestRemoveNode(t *testing.T) {
 	if len(s.clusterMap.Nodes) != 3 {
 		t.Errorf("the map has %d nodes", len(s.clusterMap.Nodes))
 	}
+
 	err := s.setNodeState("n1", kvdpb.Wish_STATE_LEAVING)
 	if err == nil ||
 		err.Error() !=
@@ -152,6 +157,7 @@ func TestPausedPlanner(t *testing.T) {
 	const steps = 2
 	s.clusterMap.Policy = &kvdpb.Policy{Steps: steps}
 	s.step()
+
 	s.clusterMap.Policy = &kvdpb.Policy{Paused: true}
 	s.downFor["n3"] = 0
 	s.join("n6")
@@ -164,6 +170,7 @@ func TestPausedPlanner(t *testing.T) {
 			t.Errorf("%s is to lead shard %d", sh.Replicas[0], sh.Id)
 		}
 	}
+
 	open := AllOpenWork(s.facts())
 	for _, w := range open {
 		if w.Doing != waiting || w.Why != pausedReason {
@@ -173,26 +180,27 @@ func TestPausedPlanner(t *testing.T) {
 	if len(open) == 0 {
 		t.Error("the plan has nothing to do")
 	}
+
 	s.clusterMap.Policy = nil
 	s.run(2 * time.Hour)
 	s.expectSettled()
 }
 
-// TestNobodyLeads: the open work suggests a recovery only for shards whose majority is silent. The other shards soon
+// TestNobodyLeads: the open work suggests a recovery only for shards whose majority is unreachable. The other shards soon
 // elect a leader.
 func TestNobodyLeads(t *testing.T) {
 	s := newSimulation(t, 3, 1, 3)
 	delete(s.groups, 1)
-	why := func() string {
+	reason := func() string {
 		open := AllOpenWork(s.facts())
 		i := slices.IndexFunc(open, func(w *kvdpb.OpenWork) bool { return w.Shard == 1 })
 		return open[i].Why
 	}
-	if got, want := why(), "none of its replicas on n1, n2 and n3 has reported as leader yet"; got != want {
+	if got, want := reason(), "none of its replicas on n1, n2 and n3 has reported as leader yet"; got != want {
 		t.Errorf("all nodes report: %q, want %q", got, want)
 	}
 	s.downFor["n1"], s.downFor["n3"] = time.Minute, time.Minute
-	if got, want := why(), "n1 and n3 are unreachable. If they are permanently lost, see `kvctl recover`"; got != want {
+	if got, want := reason(), "n1 and n3 are unreachable. If they are permanently lost, see `kvctl recover`"; got != want {
 		t.Errorf("one node reports: %q, want %q", got, want)
 	}
 }

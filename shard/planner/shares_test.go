@@ -36,6 +36,7 @@ func (s *simulation) expectLinearChange(w ShardChange) {
 	wasEqual := !slices.ContainsFunc(s.clusterMap.Shards, func(sh *kvdpb.Shard) bool {
 		return math.Abs(float64(before[sh.Id])-slot.Count/float64(len(s.clusterMap.Shards))) >= 1
 	})
+
 	next, added, err := SetShards(s.facts(), w)
 	if err != nil {
 		s.t.Fatal(err)
@@ -50,6 +51,7 @@ func (s *simulation) expectLinearChange(w ShardChange) {
 			s.t.Errorf("slots move from shard %d to %d, neither of which is added or removed", pair[0], pair[1])
 		}
 	}
+
 	next.Shards = slices.DeleteFunc(next.Shards, func(sh *kvdpb.Shard) bool { return sh.Leaving })
 	counts, total := slot.CountByShard(owners), 0
 	for _, sh := range next.Shards {
@@ -61,6 +63,7 @@ func (s *simulation) expectLinearChange(w ShardChange) {
 	if total != slot.Count {
 		s.t.Fatalf("the remaining shards have %d slots, want %d", total, slot.Count)
 	}
+
 	next.Owners, next.Overrides = owners, nil
 	s.clusterMap = next
 	s.groups = map[uint32]*Group{metaShard: s.groups[metaShard]}

@@ -59,11 +59,12 @@ func newSimulation(t testing.TB, nodes, shards, replicas int) *simulation {
 	for i := range nodes {
 		s.clusterMap.Nodes = append(s.clusterMap.Nodes, &kvdpb.Node{Id: nodeName(i + 1), Incarnation: uint64(i + 1)})
 	}
-	place := func(first, n int) (on []string) {
+
+	place := func(first, n int) (names []string) {
 		for i := range n {
-			on = append(on, nodeName((first+i)%nodes+1))
+			names = append(names, nodeName((first+i)%nodes+1))
 		}
-		return on
+		return names
 	}
 	for i := range shards {
 		s.clusterMap.Shards = append(s.clusterMap.Shards, &kvdpb.Shard{Id: uint32(i + 1), Replicas: place(i, replicas)})
@@ -72,6 +73,7 @@ func newSimulation(t testing.TB, nodes, shards, replicas int) *simulation {
 	if replicas != min(3, nodes) {
 		s.clusterMap.Policy = &kvdpb.Policy{Replicas: uint32(replicas)}
 	}
+
 	for _, id := range s.ids() {
 		g := &Group{Shard: id}
 		for _, node := range s.replicas(id) {
@@ -157,13 +159,14 @@ func (s *simulation) facts() Facts {
 			f.Groups[id] = group
 		}
 	}
+
 	sizes := map[uint32]uint64{}
 	for _, sh := range s.clusterMap.Shards {
 		sizes[sh.Id] = cmp.Or(s.sizes[sh.Id], shardSize)
 	}
 	for _, n := range s.clusterMap.Nodes {
-		silent, down := s.downFor[n.Id]
-		f.Nodes[n.Id] = Node{UnreachableFor: silent, SeenByPeers: !down, Replicas: sizes, DiskFull: s.diskFull[n.Id], FreeBytes: s.freeBytes[n.Id]}
+		downFor, down := s.downFor[n.Id]
+		f.Nodes[n.Id] = Node{UnreachableFor: downFor, SeenByPeers: !down, Replicas: sizes, DiskFull: s.diskFull[n.Id], FreeBytes: s.freeBytes[n.Id]}
 		if s.capacity != nil {
 			f.Nodes[n.Id] = s.withDiskUsage(n.Id, f.Nodes[n.Id])
 		}
@@ -171,21 +174,21 @@ func (s *simulation) facts() Facts {
 	return f
 }
 
-// responds reports whether a replica answers: its node is up, and has not lost the replica with a disk.
+// responds reports whether a replica is reachable: its node is up, and has not lost the replica with a disk.
 func (s *simulation) responds(id member.ID) bool {
 	_, down := s.downFor[id.Node]
 	return !down && id.Number >= s.firstReplica[id.Node]
 }
 
-// updateFollowers updates the leader's view of its followers. A new replica counts as silent until it has received
+// updateFollowers updates the leader's view of its followers. A new replica counts as unreachable until it has received
 // data, like one that was lost with its disk.
 func (s *simulation) updateFollowers(g *Group) *Group {
 	for i := range g.Members {
 		m := &g.Members[i]
 		m.CaughtUp = m.BehindBytes == 0
-		switch silent, down := s.downFor[m.ID.Node]; {
+		switch downFor, down := s.downFor[m.ID.Node]; {
 		case down:
-			m.UnreachableFor = max(silent, unreachableReplicaAfter)
+			m.UnreachableFor = max(downFor, unreachableReplicaAfter)
 		case !s.responds(m.ID) || m.BehindBytes == shardSize:
 			m.UnreachableFor = time.Hour
 		default:
@@ -209,6 +212,7 @@ func (s *simulation) ensureLeader(g *Group) bool {
 	if len(able) < majority(voters) {
 		return false
 	}
+
 	if !slices.Contains(able, g.Leader) {
 		g.Leader = able[0]
 	}
@@ -225,11 +229,11 @@ func (s *simulation) group(id uint32) *Group {
 	if g := s.groups[id]; g != nil {
 		return g
 	}
-	one := idOf(s.members(id)[0])
-	if !s.responds(one) {
+	first := idOf(s.members(id)[0])
+	if !s.responds(first) {
 		return nil
 	}
-	s.groups[id] = &Group{Shard: id, Leader: one, Members: []Member{{ID: one, Votes: true, CaughtUp: true}}}
+	s.groups[id] = &Group{Shard: id, Leader: first, Members: []Member{{ID: first, Votes: true, CaughtUp: true}}}
 	return s.groups[id]
 }
 
@@ -241,6 +245,7 @@ func (s *simulation) applyNextStep(g *Group) bool {
 		}
 		s.t.Fatalf("at %s: shard %d has no majority: %+v", s.now.Sub(time.Unix(0, 0)), g.Shard, *s.updateFollowers(g))
 	}
+
 	step := NextStep(*s.updateFollowers(g), s.members(g.Shard), MinVoters(s.clusterMap, g.Shard))
 	i := slices.IndexFunc(g.Members, func(m Member) bool { return m.ID == step.Member })
 	switch step.Action {
@@ -296,6 +301,7 @@ func (s *simulation) expectValidChange(next *kvdpb.ClusterMap) {
 	if err := checkMap(next); err != nil {
 		s.t.Fatal(err)
 	}
+
 	before := s.incompleteReplicas()
 	s.expectNoReturn(next)
 	if s.slots != nil {
@@ -311,6 +317,7 @@ func (s *simulation) expectValidChange(next *kvdpb.ClusterMap) {
 			s.resized = s.now
 		}
 	}
+
 	s.clusterMap = next
 	if after := s.incompleteReplicas(); after > before {
 		s.newReplicas += after - before
@@ -337,6 +344,7 @@ func (s *simulation) expectCopiesWithinLimit() {
 			sender, receiver = g.Leader.Node, m.Node
 		}
 	})
+
 	if sends[sender] > maxSendsPerNode {
 		s.t.Errorf("%s sends %d replicas, want at most %d", sender, sends[sender], maxSendsPerNode)
 	}
@@ -406,6 +414,7 @@ func (s *simulation) step() bool {
 	if s.slots != nil {
 		busy = s.slots.advanceMoves() || busy
 	}
+
 	for _, id := range s.ids() {
 		g := s.group(id)
 		if g == nil {
@@ -418,6 +427,7 @@ func (s *simulation) step() bool {
 				busy = true
 			}
 		}
+
 		for range 10 {
 			before, _ := SpareVoters(s.clusterMap, *s.updateFollowers(g))
 			if !s.applyNextStep(g) {
@@ -429,6 +439,7 @@ func (s *simulation) step() bool {
 			busy = true
 		}
 	}
+
 	s.plan()
 	return busy || s.mapChanges > edits
 }
@@ -451,6 +462,7 @@ func (s *simulation) expectSettled() {
 	if next != nil || len(open) > 0 {
 		s.t.Fatalf("still open: %v", open)
 	}
+
 	copies, leads := map[string]map[string]int{}, map[string]int{}
 	for _, n := range s.clusterMap.Nodes {
 		if _, down := s.downFor[n.Id]; !down {
@@ -463,17 +475,18 @@ func (s *simulation) expectSettled() {
 	for _, id := range s.ids() {
 		leads[s.replicas(id)[0]]++
 	}
-	even := func(what string, counts map[string]int) {
-		all := slices.Sorted(maps.Values(counts))
-		if most := all[len(all)-1]; most > all[0]+1 && hasMuchMore(float64(most), float64(all[0])) {
-			s.t.Errorf("the nodes have %v %s", counts, what)
+
+	expectEven := func(kind string, counts map[string]int) {
+		sorted := slices.Sorted(maps.Values(counts))
+		if most := sorted[len(sorted)-1]; most > sorted[0]+1 && hasMuchMore(float64(most), float64(sorted[0])) {
+			s.t.Errorf("the nodes have %v %s", counts, kind)
 		}
 	}
 	for _, zone := range slices.Sorted(maps.Keys(copies)) {
-		even("replicas", copies[zone])
+		expectEven("replicas", copies[zone])
 	}
 	if len(copies) == 1 {
-		even("leaders", leads)
+		expectEven("leaders", leads)
 	}
 }
 
@@ -482,8 +495,11 @@ func checkMap(m *kvdpb.ClusterMap) error {
 	for _, n := range m.Nodes {
 		nodes[n.Id] = true
 	}
+
 	check := func(id uint32, replicas []string, members []*kvdpb.Member) error {
-		seen, staying, voters := map[member.ID]bool{}, map[string]bool{}, 0
+		seen := map[member.ID]bool{}
+		staying := map[string]bool{}
+		voters := 0
 		for _, mem := range members {
 			switch {
 			case seen[idOf(mem)]:
@@ -503,6 +519,7 @@ func checkMap(m *kvdpb.ClusterMap) error {
 				}
 			}
 		}
+
 		if len(members) > 0 && voters == 0 {
 			return fmt.Errorf("nobody is to vote in shard %d: %v", id, members)
 		}
@@ -513,6 +530,7 @@ func checkMap(m *kvdpb.ClusterMap) error {
 		}
 		return nil
 	}
+
 	if err := check(metaShard, m.MetaReplicas, m.MetaMembers); err != nil {
 		return err
 	}

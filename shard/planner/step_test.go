@@ -163,6 +163,7 @@ func (w *groupTest) expectStep(do Action, name string) {
 	if got, want := w.next(), (Step{Action: do, Member: member.Parse(name)}); got != want {
 		w.t.Fatalf("the next step is %+v, want %+v", got, want)
 	}
+
 	without := func(names []string) (rest []string) {
 		for _, n := range names {
 			if n != name {
@@ -171,6 +172,7 @@ func (w *groupTest) expectStep(do Action, name string) {
 		}
 		return rest
 	}
+
 	switch do {
 	case AddLearner:
 		w.learners = append(w.learners, name)
@@ -189,9 +191,9 @@ func (w *groupTest) expectStep(do Action, name string) {
 	}
 }
 
-func (w *groupTest) expectBlocked(why string) {
+func (w *groupTest) expectBlocked(reason string) {
 	w.t.Helper()
-	if got, want := w.next(), (Step{Blocked: why}); got != want {
+	if got, want := w.next(), (Step{Blocked: reason}); got != want {
 		w.t.Fatalf("the next step is %+v, want %+v", got, want)
 	}
 }

@@ -14,10 +14,12 @@ func TestLargeClusterHealsFaster(t *testing.T) {
 		for i := 0; i < nodes; i += 4 { // no shard is on two of them
 			s.downFor[nodeName(i+1)] = defaultReplaceAfter + tick
 		}
+
 		began := s.now
 		for s.step() && s.now.Sub(began) < time.Hour {
 			s.now = s.now.Add(tick)
 		}
+
 		s.expectSettled()
 		for node := range s.downFor {
 			if n := s.replicasOn(node); n > 0 {
@@ -27,6 +29,7 @@ func TestLargeClusterHealsFaster(t *testing.T) {
 		t.Logf("%d nodes: %d replicas in %v, up to %d concurrently", nodes, s.newReplicas, s.now.Sub(began), s.mostCopies)
 		return s.now.Sub(began)
 	}
+
 	if small, large := heal(8), heal(48); large > 2*small {
 		t.Errorf("48 nodes healed in %v, want at most twice the %v of 8 nodes", large, small)
 	}

@@ -32,18 +32,19 @@ func TestAssignVotes(t *testing.T) {
 	} {
 		m := &kvdpb.ClusterMap{Policy: &kvdpb.Policy{Replicas: tc.policy}}
 		c, s := &cluster{facts: Facts{Map: m}, byName: map[string]*node{}}, &shard{id: tc.shard}
-		for i, is := range strings.Fields(tc.replicas) {
+		for i, state := range strings.Fields(tc.replicas) {
 			m.Nodes = append(m.Nodes, &kvdpb.Node{Id: nodeName(i + 1)})
-			c.byName[nodeName(i+1)] = &node{name: nodeName(i + 1), offline: is == "away" || is == "dead"}
+			c.byName[nodeName(i+1)] = &node{name: nodeName(i + 1), offline: state == "away" || state == "dead"}
 			s.members = append(s.members, replica{
 				ID:       member.ID{Node: nodeName(i + 1)},
-				learner:  is == "new",
-				offline:  is == "away" || is == "dead",
-				dead:     is == "dead",
+				learner:  state == "new",
+				offline:  state == "away" || state == "dead",
+				dead:     state == "dead",
 				inGroup:  true,
-				reported: Member{Votes: is != "new", CaughtUp: true},
+				reported: Member{Votes: state != "new", CaughtUp: true},
 			})
 		}
+
 		c.assignVotes(s)
 		var votes []string
 		for _, r := range s.members {
@@ -62,7 +63,7 @@ func TestSpareVoters(t *testing.T) {
 	const able, silent, late, learner = 'a', 's', 'l', 'n'
 	for _, c := range []struct {
 		members  string // the first one leads
-		replicas uint32 // of the policy
+		replicas uint32 // replica count in the policy
 		nodes    int
 		want     int
 		ok       bool
@@ -86,12 +87,13 @@ func TestSpareVoters(t *testing.T) {
 		}
 		g := Group{Shard: 1}
 		for i, kind := range c.members {
-			one := Member{ID: member.ID{Node: string(rune('a' + i))}, Votes: kind != learner, CaughtUp: kind != late}
+			peer := Member{ID: member.ID{Node: string(rune('a' + i))}, Votes: kind != learner, CaughtUp: kind != late}
 			if kind == silent {
-				one.UnreachableFor = time.Minute
+				peer.UnreachableFor = time.Minute
 			}
-			g.Members = append(g.Members, one)
+			g.Members = append(g.Members, peer)
 		}
+
 		if n, ok := SpareVoters(m, g); n != c.want || ok != c.ok {
 			t.Errorf("%s, %d replicas wanted, %d nodes: %d, %t, want %d, %t", c.members, c.replicas, c.nodes, n, ok, c.want, c.ok)
 		}

@@ -69,11 +69,13 @@ func TestZoneDies(t *testing.T) {
 	if n := s.replicasOn("n1"); n != 5 {
 		t.Errorf("n1 has %d replicas", n)
 	}
+
 	s.downFor["n1"] = 0
 	s.run(3 * time.Hour)
 	if n := s.replicasOn("n1"); n != 0 {
 		t.Errorf("n1 still has %d replicas", n)
 	}
+
 	delete(s.downFor, "n1")
 	s.run(3 * time.Hour)
 	for _, sh := range s.clusterMap.Shards {

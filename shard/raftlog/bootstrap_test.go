@@ -26,6 +26,7 @@ func testBecomeOnlyMember(t *testing.T, kind Kind) {
 			if err := l.BecomeOnlyMember("n1/9", 1<<32); err != nil {
 				t.Fatal(err)
 			}
+
 			var entry raft.Log
 			index, term, err := l.LastEntry()
 			if err == nil {
@@ -37,6 +38,7 @@ func testBecomeOnlyMember(t *testing.T, kind Kind) {
 			if servers := raft.DecodeConfiguration(entry.Data).Servers; len(servers) != 1 || servers[0].ID != "n1/9" || servers[0].Suffrage != raft.Voter {
 				t.Errorf("%s: the group is %v", name, servers)
 			}
+
 			closeLog()
 			l, closeLog = open(t, kind, dir, nil, nil)
 		}

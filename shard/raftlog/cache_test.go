@@ -10,12 +10,14 @@ func TestCachesShareTheirTotal(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer f.Close()
+
 	for shard := range uint32(4) {
 		l, err := f.Open(shard, func(err error) { t.Error(err) })
 		if err != nil {
 			t.Fatal(err)
 		}
 		mustStore(t, l, entries(1, 1, 50))
+
 		var cached int64
 		for _, l := range f.open {
 			cached += l.cache.bytes

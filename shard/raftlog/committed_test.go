@@ -11,10 +11,11 @@ import (
 // TestConflictWithCommittedEntries: after a log was opened again, it still has the exact times of its entries,
 // and the index up to which they are committed.
 func TestConflictWithCommittedEntries(t *testing.T) {
-	at := time.Unix(1_700_000_000, 123_456_789)
+	base := time.Unix(1_700_000_000, 123_456_789)
 	entry := func(index, term uint64, later time.Duration) *raft.Log {
-		return &raft.Log{Index: index, Term: term, Data: []byte("x"), AppendedAt: at.Add(later)}
+		return &raft.Log{Index: index, Term: term, Data: []byte("x"), AppendedAt: base.Add(later)}
 	}
+
 	for _, kind := range Kinds {
 		t.Run(string(kind), func(t *testing.T) {
 			cfg := Config{Dir: t.TempDir(), Kind: kind}
@@ -29,6 +30,7 @@ func TestConflictWithCommittedEntries(t *testing.T) {
 				}
 				return f, l
 			}
+
 			f, l := open()
 			if err := errors.Join(l.SetUint64([]byte(keyCurrentTerm), 2), l.StoreLogs([]*raft.Log{entry(1, 2, 0), entry(2, 2, 1), entry(3, 2, 2)})); err != nil {
 				t.Fatal(err)
@@ -37,24 +39,25 @@ func TestConflictWithCommittedEntries(t *testing.T) {
 			if err := f.Close(); err != nil {
 				t.Fatal(err)
 			}
+
 			for _, tc := range []struct {
-				what     string
+				name     string
 				term     uint64
 				entries  []*raft.Log
 				prevAt   int64
 				replaced bool
 			}{
-				{"the same", 3, []*raft.Log{entry(2, 2, 1), entry(3, 2, 2), entry(4, 3, 3)}, at.UnixNano(), false},
+				{"the same", 3, []*raft.Log{entry(2, 2, 1), entry(3, 2, 2), entry(4, 3, 3)}, base.UnixNano(), false},
 				{"another one that is not committed", 3, []*raft.Log{entry(2, 2, 1), entry(3, 3, 3)}, 0, false},
 				{"another one in place of a committed one", 3, []*raft.Log{entry(2, 3, 3)}, 0, true},
 				{"another one of the same term", 2, []*raft.Log{entry(2, 2, 1), entry(3, 2, 3)}, 0, true},
-				{"another one before the first", 2, nil, at.UnixNano() + 1, true},
+				{"another one before the first", 2, nil, base.UnixNano() + 1, true},
 				{"what a deposed leader has", 1, []*raft.Log{entry(2, 1, 3)}, 0, false},
 			} {
 				f, l := open()
 				err := l.CheckConflict(&raft.AppendEntriesRequest{Term: tc.term, PrevLogEntry: 1, PrevLogTerm: 2, Entries: tc.entries}, tc.prevAt, 0)
 				if errors.Is(err, ErrReplaced) != tc.replaced || err == nil == tc.replaced {
-					t.Errorf("%s: %v", tc.what, err)
+					t.Errorf("%s: %v", tc.name, err)
 				}
 				if err := f.Close(); err != nil {
 					t.Fatal(err)
@@ -75,6 +78,7 @@ func TestConflictWithSnapshot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l.SetSnapshot(5, 2)
 	if err := l.CheckConflict(&raft.AppendEntriesRequest{
 		Term:    3,
@@ -100,13 +104,14 @@ func TestAppendedAt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := l.StoreLogs([]*raft.Log{{Index: 1, Term: 2, AppendedAt: time.Unix(0, 7)}}); err != nil {
 		t.Fatal(err)
 	}
-	if at := l.AppendedAt(1, 2); at != 7 {
-		t.Errorf("appended at %d, want 7", at)
+	if got := l.AppendedAt(1, 2); got != 7 {
+		t.Errorf("appended at %d, want 7", got)
 	}
-	if at := l.AppendedAt(1, 1); at != 0 {
-		t.Errorf("the entry of another term is said to be appended at %d", at)
+	if got := l.AppendedAt(1, 1); got != 0 {
+		t.Errorf("the entry of another term is said to be appended at %d", got)
 	}
 }

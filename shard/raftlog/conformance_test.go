@@ -60,6 +60,7 @@ func TestConformance(t *testing.T) {
 				}
 				return open(t, dir)
 			}
+
 			disk := reopen()
 			for step := range 600 {
 				applyRandomChange(t, rng, disk, want)
@@ -86,7 +87,7 @@ func applyRandomChange(t *testing.T, rng *rand.Rand, disk, want backend) {
 	t.Helper()
 	first, _ := want.FirstIndex()
 	last, _ := want.LastIndex()
-	both := func(do func(backend) error) {
+	applyToBoth := func(do func(backend) error) {
 		t.Helper()
 		if err := do(want); err != nil {
 			t.Fatal(err)
@@ -95,24 +96,25 @@ func applyRandomChange(t *testing.T, rng *rand.Rand, disk, want backend) {
 			t.Fatal(err)
 		}
 	}
+
 	switch n := rng.IntN(10); {
 	case n < 5 || first == 0:
 		term, from := rng.Uint64N(5), last+1
 		if first == 0 {
 			from = 1 + rng.Uint64N(50)
 		}
-		all := entries(term, from, from+rng.Uint64N(4))
-		both(func(b backend) error { return b.StoreLogs(all) })
+		batch := entries(term, from, from+rng.Uint64N(4))
+		applyToBoth(func(b backend) error { return b.StoreLogs(batch) })
 	case n == 5:
-		both(func(b backend) error { return b.Set([]byte("key"), []byte{byte(n), byte(last)}) })
+		applyToBoth(func(b backend) error { return b.Set([]byte("key"), []byte{byte(n), byte(last)}) })
 	case n == 6:
-		both(func(b backend) error { return b.SetUint64([]byte("number"), last) })
+		applyToBoth(func(b backend) error { return b.SetUint64([]byte("number"), last) })
 	case n == 7:
 		from := last - rng.Uint64N(last-first+1)
-		both(func(b backend) error { return b.DeleteRange(from, last) })
+		applyToBoth(func(b backend) error { return b.DeleteRange(from, last) })
 	default:
 		to := first + rng.Uint64N(min(last-first+1, 6))
-		both(func(b backend) error { return b.DeleteRange(first, to) })
+		applyToBoth(func(b backend) error { return b.DeleteRange(first, to) })
 	}
 }
 
@@ -129,6 +131,7 @@ func expectEqual(t *testing.T, disk, want backend) {
 	if err != nil || err2 != nil || haveFirst != first || haveLast != last {
 		t.Errorf("entries %d to %d (%v, %v), not %d to %d", haveFirst, haveLast, err, err2, first, last)
 	}
+
 	for index := max(first, 1) - 1; index <= last+1; index++ {
 		var a, b raft.Log
 		err, wantErr := disk.GetLog(index, &a), want.GetLog(index, &b)
@@ -137,6 +140,7 @@ func expectEqual(t *testing.T, disk, want backend) {
 			t.Errorf("entry %d: %v, %v, not %v, %v", index, a, err, b, wantErr)
 		}
 	}
+
 	for _, key := range []string{"key", "none"} {
 		have, err := disk.Get([]byte(key))
 		value, wantErr := want.Get([]byte(key))

@@ -25,6 +25,7 @@ func corruptLog(t *testing.T, logs, conf map[string][]byte) (*Log, error) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	path := filepath.Join(dir, "shard-1", "log.db")
 	if err := os.MkdirAll(filepath.Dir(path), dirPerm); err != nil {
 		t.Fatal(err)
@@ -33,6 +34,7 @@ func corruptLog(t *testing.T, logs, conf map[string][]byte) (*Log, error) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	err = db.Update(func(tx *bbolt.Tx) error {
 		for _, part := range []struct {
 			bucket []byte
@@ -53,6 +55,7 @@ func corruptLog(t *testing.T, logs, conf map[string][]byte) (*Log, error) {
 	if err := errors.Join(err, db.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := f.Open(1, func(error) {})
 	t.Cleanup(func() { _ = f.Close() })
 	return l, err
@@ -65,6 +68,7 @@ func FuzzEntry(f *testing.F) {
 	f.Add([]byte("\xc4\xff"))
 	f.Add([]byte("\x81\xa4Data\xc6\xff\xff\xff\xff"))
 	f.Add([]byte("\xdd\xff\xff\xff\xff"))
+
 	f.Fuzz(func(t *testing.T, value []byte) {
 		l, err := corruptLog(t, map[string][]byte{"\x00\x00\x00\x00\x00\x00\x00\x01": value}, nil)
 		if err != nil {
@@ -73,6 +77,7 @@ func FuzzEntry(f *testing.F) {
 			}
 			return
 		}
+
 		var e raft.Log
 		bounded.CheckAllocation(t, 4<<20+10*len(value), func() { err = l.readEntry(1, &e) })
 		if err != nil {
@@ -87,40 +92,43 @@ func FuzzEntry(f *testing.F) {
 		if e.Type == placeholder {
 			return
 		}
+
 		e.Index = 2
 		if err := l.disk.StoreLogs([]*raft.Log{&e}); err != nil {
 			t.Fatal(err)
 		}
-		var again raft.Log
-		if err := l.disk.GetLog(2, &again); err != nil || !sameEntry(&again, &e) {
-			t.Fatalf("%+v is stored and read as %+v, %v", e, again, err)
+		var reread raft.Log
+		if err := l.disk.GetLog(2, &reread); err != nil || !sameEntry(&reread, &e) {
+			t.Fatalf("%+v is stored and read as %+v, %v", e, reread, err)
 		}
 	})
 }
 
 func sameEntry(a, b *raft.Log) bool {
-	at := a.AppendedAt.Equal(b.AppendedAt)
+	sameTime := a.AppendedAt.Equal(b.AppendedAt)
 	x, y := *a, *b
 	x.AppendedAt, y.AppendedAt = time.Time{}, time.Time{}
-	return at && string(x.Data) == string(y.Data) && string(x.Extensions) == string(y.Extensions) &&
+	return sameTime && string(x.Data) == string(y.Data) && string(x.Extensions) == string(y.Extensions) &&
 		x.Index == y.Index && x.Term == y.Term && x.Type == y.Type
 }
 
 // FuzzStable: if any bytes stand in place of the term and the vote, Raft reads exactly these
-// bytes, or the file is reported as damaged.
+// bytes, or the file is reported as corrupt.
 func FuzzStable(f *testing.F) {
 	f.Add([]byte{0, 0, 0, 0, 0, 0, 0, 7}, []byte("\x00\x00\x00\x00\x00\x00\x00\x07n1"))
 	f.Add([]byte{7}, []byte{})
 	f.Add([]byte{}, []byte{1, 2, 3})
+
 	f.Fuzz(func(t *testing.T, term, vote []byte) {
 		l, err := corruptLog(t, nil, map[string][]byte{keyCurrentTerm: term, keyVote: vote})
-		whole := len(term) == 8 && len(vote) >= 8
-		if whole != (err == nil) || (err != nil && !errors.Is(err, ErrCorrupt)) {
+		valid := len(term) == 8 && len(vote) >= 8
+		if valid != (err == nil) || (err != nil && !errors.Is(err, ErrCorrupt)) {
 			t.Fatalf("a term of %d and a vote of %d bytes: %v", len(term), len(vote), err)
 		}
 		if err != nil {
 			return
 		}
+
 		haveTerm, err1 := l.GetUint64([]byte(keyCurrentTerm))
 		voteTerm, err2 := l.GetUint64([]byte(keyLastVoteTerm))
 		candidate, err3 := l.Get([]byte(keyLastVoteCand))
@@ -136,6 +144,7 @@ func FuzzKind(f *testing.F) {
 	f.Add([]byte("kvd log 1 boltdb\n"))
 	f.Add([]byte("kvd log 1 boltdb\n\n"))
 	f.Add([]byte("kvd log 2 x\n"))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		dir := t.TempDir()
 		if err := os.WriteFile(filepath.Join(dir, kindFile), data, filePerm); err != nil {
@@ -145,11 +154,12 @@ func FuzzKind(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		if err := writeKind(vfs.OS, dir, kind); err != nil {
 			t.Fatal(err)
 		}
-		if again, err := KindOf(vfs.OS, dir); err != nil || !reflect.DeepEqual(again, kind) {
-			t.Fatalf("%q names kind %q, which when written is %q, %v", data, kind, again, err)
+		if reread, err := KindOf(vfs.OS, dir); err != nil || !reflect.DeepEqual(reread, kind) {
+			t.Fatalf("%q names kind %q, which when written is %q, %v", data, kind, reread, err)
 		}
 	})
 }

@@ -31,9 +31,11 @@ func TestGoldenLogs(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(dir, kindFile), fmt.Appendf(nil, "kvd log 1 %s\n", kind), filePerm); err != nil {
 			t.Fatal(err)
 		}
+
 		l, closeLog := open(t, Bolt, dir, nil, nil)
 		defer closeLog()
 		golden.CompareText(t, name+".txt", dump(t, l))
+
 		// The log can also be appended to.
 		_, last := l.indexRange()
 		mustStore(t, l, entries(7, last+1, last+3))
@@ -45,19 +47,22 @@ func makeGolden(t *testing.T) []byte {
 	t.Helper()
 	dir := t.TempDir()
 	l, closeLog := open(t, Bolt, dir, nil, nil)
-	at := time.Date(2026, 11, 25, 12, 30, 0, 123456789, time.UTC)
-	var all []*raft.Log
+	appendedAt := time.Date(2026, 11, 25, 12, 30, 0, 123456789, time.UTC)
+	var batch []*raft.Log
 	for i, kind := range []raft.LogType{raft.LogConfiguration, raft.LogNoop, raft.LogCommand, raft.LogBarrier, raft.LogCommand} {
-		all = append(all, &raft.Log{
+		batch = append(batch, &raft.Log{
 			Index:      uint64(5 + i),
 			Term:       uint64(3 + i/2),
 			Type:       kind,
 			Data:       fmt.Appendf(nil, "data\x00%d", i),
-			AppendedAt: at.Add(time.Duration(i)),
+			AppendedAt: appendedAt.Add(time.Duration(i)),
 		})
 	}
-	all[2].Extensions, all[3].Data, all[4].Data = []byte("more"), nil, []byte(strings.Repeat("long ", 500))
-	mustStore(t, l, all)
+	batch[2].Extensions = []byte("more")
+	batch[3].Data = nil
+	batch[4].Data = []byte(strings.Repeat("long ", 500))
+	mustStore(t, l, batch)
+
 	err := errors.Join(
 		l.DeleteRange(5, 5),
 		l.SetUint64([]byte(keyCurrentTerm), 6),
@@ -68,6 +73,7 @@ func makeGolden(t *testing.T) []byte {
 		t.Fatal(err)
 	}
 	closeLog()
+
 	path := filepath.Join(dir, "shard-1", "log.db")
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -98,6 +104,7 @@ func dump(t *testing.T, l *Log) string {
 	if err := errors.Join(err1, err2, err3); err != nil {
 		t.Fatal(err)
 	}
+
 	first, last := l.indexRange()
 	fmt.Fprintf(&out, "term %d, voted for %q in term %d\nentries %d to %d\n", term, candidate, voted, first, last)
 	for i := first; i <= last; i++ {

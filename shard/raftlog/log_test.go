@@ -39,16 +39,16 @@ func open(t *testing.T, kind Kind, dir string, files vfs.FS, onFailure func(erro
 }
 
 func entries(term, first, last uint64) []*raft.Log {
-	var all []*raft.Log
+	var batch []*raft.Log
 	for i := first; i <= last; i++ {
-		all = append(all, &raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: []byte{byte(i)}})
+		batch = append(batch, &raft.Log{Index: i, Term: term, Type: raft.LogCommand, Data: []byte{byte(i)}})
 	}
-	return all
+	return batch
 }
 
-func mustStore(t *testing.T, l *Log, all []*raft.Log) {
+func mustStore(t *testing.T, l *Log, batch []*raft.Log) {
 	t.Helper()
-	if err := l.StoreLogs(all); err != nil {
+	if err := l.StoreLogs(batch); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -84,17 +84,19 @@ func testVoteIsOneWrite(t *testing.T, kind Kind) {
 			t.Fatal(err)
 		}
 	}
-	check := func(when string) {
+	check := func(phase string) {
 		t.Helper()
 		term, err := l.GetUint64([]byte(keyLastVoteTerm))
 		candidate, err2 := l.Get([]byte(keyLastVoteCand))
 		if err != nil || err2 != nil || term != 4 || string(candidate) != "n2" {
-			t.Errorf("%s: voted for %q in term %d (%v, %v), want n2 in term 4", when, candidate, term, err, err2)
+			t.Errorf("%s: voted for %q in term %d (%v, %v), want n2 in term 4", phase, candidate, term, err, err2)
 		}
 	}
+
 	vote(4, "n2")
 	vote(5, "")
 	check("before the candidate is stored")
+
 	closeLog()
 	l, closeLog = open(t, kind, dir, nil, nil)
 	defer closeLog()
@@ -111,6 +113,7 @@ func testSnapshotOverAConflict(t *testing.T, kind Kind) {
 	defer closeLog()
 	mustStore(t, l, entries(2, 1, 20))
 	l.SetSnapshot(15, 3)
+
 	var e raft.Log
 	if err := l.GetLog(15, &e); err != nil || e.Term != 3 {
 		t.Fatalf("entry of the snapshot: term %d, %v; want 3", e.Term, err)
@@ -118,6 +121,7 @@ func testSnapshotOverAConflict(t *testing.T, kind Kind) {
 	if err := l.GetLog(14, &e); !errors.Is(err, raft.ErrLogNotFound) {
 		t.Fatalf("entry below the snapshot: %v", err)
 	}
+
 	// Raft then replaces the later entries, as with any conflict.
 	if err := l.DeleteRange(16, 20); err != nil {
 		t.Fatal(err)
@@ -131,8 +135,8 @@ func testSnapshotOverAConflict(t *testing.T, kind Kind) {
 	}
 }
 
-// TestAppendBelowTheLog: a leader may send entries that a checkpoint has removed from the log, because an answer was lost or
-// an append was refused in part. Without them, the append begins at the snapshot, which Raft can compare.
+// TestAppendBelowTheLog: a leader may send entries that a checkpoint has removed from the log, because a response was lost
+// or an append was partly rejected. Without them, the append begins at the snapshot, which Raft can compare.
 func TestAppendBelowTheLog(t *testing.T) { eachKind(t, testAppendBelowTheLog) }
 
 func testAppendBelowTheLog(t *testing.T, kind Kind) {
@@ -146,6 +150,7 @@ func testAppendBelowTheLog(t *testing.T, kind Kind) {
 				t.Fatal(err)
 			}
 		}
+
 		for prev := range uint64(19) {
 			for last := prev; last <= 18; last++ {
 				a := &raft.AppendEntriesRequest{PrevLogEntry: prev, Entries: entries(2, prev+1, last), LeaderCommitIndex: last}
@@ -155,20 +160,22 @@ func testAppendBelowTheLog(t *testing.T, kind Kind) {
 				if err := l.SkipTrimmed(a); err != nil {
 					t.Error(err)
 				}
-				var own raft.Log
-				if a.PrevLogEntry > 0 && (l.GetLog(a.PrevLogEntry, &own) != nil || own.Term != a.PrevLogTerm) {
+
+				var stored raft.Log
+				if a.PrevLogEntry > 0 && (l.GetLog(a.PrevLogEntry, &stored) != nil || stored.Term != a.PrevLogTerm) {
 					t.Errorf("log cut up to %d: entries after %d up to %d: Raft cannot compare entry %d", trimmed, prev, last, a.PrevLogEntry)
 				}
 				if n := len(a.Entries); last > max(prev, 15) && (n == 0 || a.Entries[n-1].Index != last || a.Entries[0].Index != a.PrevLogEntry+1) {
 					t.Errorf("log cut up to %d: entries after %d up to %d: %d are left, after %d", trimmed, prev, last, n, a.PrevLogEntry)
 				}
+
 				// A leader on an old copy of its data directory writes new entries there.
 				b := &raft.AppendEntriesRequest{PrevLogEntry: prev, Entries: entries(3, prev+1, last), LeaderCommitIndex: prev}
 				if err := l.SkipTrimmed(b); err == nil && len(b.Entries) == 0 && b.PrevLogEntry == 0 && last > prev {
 					t.Errorf("log cut up to %d: uncommitted entries after %d up to %d are confirmed", trimmed, prev, last)
 				}
 				for _, e := range a.Entries {
-					if e.Index <= 15 && l.GetLog(e.Index, &own) != nil {
+					if e.Index <= 15 && l.GetLog(e.Index, &stored) != nil {
 						t.Errorf("log cut up to %d: entries after %d up to %d: Raft cannot compare entry %d", trimmed, prev, last, e.Index)
 					}
 				}
@@ -189,6 +196,7 @@ func testLastEntry(t *testing.T, kind Kind) {
 			t.Errorf("tip at %d of term %d, %v; want %d of %d", index, term, err, wantIndex, wantTerm)
 		}
 	}
+
 	want(0, 0)
 	mustStore(t, l, entries(2, 1, 10))
 	want(10, 2)
@@ -214,6 +222,7 @@ func testLogBehindTheStore(t *testing.T, kind Kind) {
 	}
 	mustStore(t, l, entries(2, 1, 20))
 	closeLog()
+
 	for _, tc := range []struct {
 		name        string
 		index, term uint64
@@ -235,6 +244,7 @@ func testLogBehindTheStore(t *testing.T, kind Kind) {
 		}
 		closeLog()
 	}
+
 	for _, path := range []string{filepath.Join(dir, "shard-1", "log.db"), filepath.Join(dir, "log")} {
 		if err := os.RemoveAll(path); err != nil {
 			t.Fatal(err)
@@ -258,6 +268,7 @@ func testFailedDiskEndsRaftsGoroutine(t *testing.T, kind Kind) {
 		t.Fatal(err)
 	}
 	mustStore(t, l, entries(1, 1, 3))
+
 	files.Break(errors.New("broken"))
 	if err := l.StoreLogs(entries(1, 4, 4)); err == nil {
 		t.Fatal("entry stored on a broken disk")
@@ -268,6 +279,7 @@ func testFailedDiskEndsRaftsGoroutine(t *testing.T, kind Kind) {
 	if failures.Load() != 1 || l.Err() == nil || !l.Stalled() {
 		t.Fatalf("%d failures told, error %v, stalled %t", failures.Load(), l.Err(), l.Stalled())
 	}
+
 	if !endsGoroutine(func() { _ = l.GetLog(1, new(raft.Log)) }) {
 		t.Error("GetLog returned: raft may panic")
 	}
@@ -310,6 +322,7 @@ func testStalled(t *testing.T, deleting bool) {
 			}()
 			synctest.Wait()
 		}
+
 		done := make(chan error, 1)
 		go func() { done <- l.StoreLogs(entries(1, 11, 11)) }()
 		time.Sleep(stallAfter / 2)
@@ -320,6 +333,7 @@ func testStalled(t *testing.T, deleting bool) {
 		if !l.Stalled() {
 			t.Error("a write that hangs was not noticed")
 		}
+
 		close(gate)
 		if err := <-done; err != nil || l.Stalled() {
 			t.Errorf("after the write: %v, stalled %t", err, l.Stalled())
@@ -351,14 +365,15 @@ func TestDeleteRangeAndLastCommand(t *testing.T) { eachKind(t, testDeleteRangeAn
 func testDeleteRangeAndLastCommand(t *testing.T, kind Kind) {
 	l, closeLog := open(t, kind, t.TempDir(), nil, nil)
 	defer closeLog()
-	all := entries(1, 1, 3*maxDeletedEntries)
-	all[2*maxDeletedEntries+9].Type = raft.LogNoop // index 2010
-	for i := 0; i < len(all); i += 500 {
-		mustStore(t, l, all[i:i+500])
+	batch := entries(1, 1, 3*maxDeletedEntries)
+	batch[2*maxDeletedEntries+9].Type = raft.LogNoop // index 2010
+	for i := 0; i < len(batch); i += 500 {
+		mustStore(t, l, batch[i:i+500])
 	}
 	if index, err := l.LastCommandIndex(2*maxDeletedEntries + 10); err != nil || index != 2*maxDeletedEntries+9 {
 		t.Errorf("last command is %d, %v", index, err)
 	}
+
 	if err := l.DeleteRange(1, 2*maxDeletedEntries+9); err != nil {
 		t.Fatal(err)
 	}
@@ -368,12 +383,14 @@ func testDeleteRangeAndLastCommand(t *testing.T, kind Kind) {
 	if first, last := l.indexRange(); first != 2*maxDeletedEntries+10 || last != 3*maxDeletedEntries {
 		t.Errorf("log holds %d to %d", first, last)
 	}
+
 	if err := l.DeleteRange(2*maxDeletedEntries+11, 3*maxDeletedEntries); err != nil {
 		t.Fatal(err)
 	}
 	if first, last := l.indexRange(); first != 2*maxDeletedEntries+10 || last != first {
 		t.Errorf("log holds %d to %d", first, last)
 	}
+
 	if err := l.StoreLogs(entries(1, 5000, 5000)); err != nil {
 		t.Errorf("after a gap, which a snapshot covers: %v", err)
 	}
@@ -393,8 +410,9 @@ func TestDeleteBothEnds(t *testing.T) {
 				t.Fatal(err)
 			}
 			mustStore(t, l, entries(1, 1, 60))
-			var both sync.WaitGroup
-			both.Go(func() {
+
+			var wg sync.WaitGroup
+			wg.Go(func() {
 				if err := l.DeleteRange(1, 50); err != nil {
 					t.Error(err)
 				}
@@ -403,7 +421,8 @@ func TestDeleteBothEnds(t *testing.T) {
 				t.Fatal(err)
 			}
 			mustStore(t, l, entries(2, 51, 51))
-			both.Wait()
+			wg.Wait()
+
 			closeLog()
 			l, closeLog = open(t, kind, dir, nil, nil)
 			if first, last := l.indexRange(); first != 51 || last != 51 {

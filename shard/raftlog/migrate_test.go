@@ -58,12 +58,13 @@ func TestMigrate(t *testing.T) {
 	const shards = 3
 	const segmentBytes = 1 << 20 // small, because the logs are copied for each interruption
 	eachKind(t, func(t *testing.T, from Kind) {
-		whole := func(dir string, kind Kind) {
+		expectIntact := func(dir string, kind Kind) {
 			t.Helper()
 			f, err := OpenFactory(Config{Dir: dir, Kind: kind, SegmentBytes: segmentBytes})
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for shard := range uint32(shards) {
 				l, err := f.Open(shard, nil)
 				if err != nil {
@@ -79,6 +80,7 @@ func TestMigrate(t *testing.T) {
 						t.Errorf("shard %d, entry %d: %v, %v", shard, i, e, err)
 					}
 				}
+
 				term, err := l.GetUint64([]byte(keyCurrentTerm))
 				vote, err2 := l.Get([]byte(keyLastVoteCand))
 				if err != nil || err2 != nil || term != 7 || string(vote) != "n2" {
@@ -89,8 +91,9 @@ func TestMigrate(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		sound := t.TempDir()
-		f, err := OpenFactory(Config{Dir: sound, Kind: from, SegmentBytes: segmentBytes})
+
+		original := t.TempDir()
+		f, err := OpenFactory(Config{Dir: original, Kind: from, SegmentBytes: segmentBytes})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -108,12 +111,14 @@ func TestMigrate(t *testing.T) {
 		if err := f.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		to := otherKind(from)
 		for stop := 0; ; stop++ {
 			dir := filepath.Join(t.TempDir(), fmt.Sprint(stop))
-			if err := os.CopyFS(dir, os.DirFS(sound)); err != nil {
+			if err := os.CopyFS(dir, os.DirFS(original)); err != nil {
 				t.Fatal(err)
 			}
+
 			files := &stoppingFS{FS: vfs.OS, changesLeft: stop}
 			_, err := Migrate(Config{Dir: dir, FS: files, SegmentBytes: segmentBytes}, to)
 			if err != nil && !errors.Is(err, errStopped) {
@@ -123,12 +128,13 @@ func TestMigrate(t *testing.T) {
 			if kindErr != nil {
 				t.Fatal(kindErr)
 			}
-			whole(dir, kind)
-			again, againErr := Migrate(Config{Dir: dir, SegmentBytes: segmentBytes}, to)
-			if againErr != nil || (len(again) != shards && kind == from) {
-				t.Fatalf("stopped after %d changes, and again: %v, %v", stop, again, againErr)
+			expectIntact(dir, kind)
+
+			retried, retryErr := Migrate(Config{Dir: dir, SegmentBytes: segmentBytes}, to)
+			if retryErr != nil || (len(retried) != shards && kind == from) {
+				t.Fatalf("stopped after %d changes, and again: %v, %v", stop, retried, retryErr)
 			}
-			whole(dir, to)
+			expectIntact(dir, to)
 			for _, path := range map[Kind][]string{Bolt: {"log"}, Node: {"shard-1/log.db"}}[to] {
 				if _, err := os.Stat(filepath.Join(dir, path)); err == nil {
 					t.Errorf("%s is left", path)

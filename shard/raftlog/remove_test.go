@@ -23,6 +23,7 @@ func testRemove(t *testing.T, kind Kind) {
 		}
 		return f
 	}
+
 	check := func(f *Factory, shard uint32, want uint64) *Log {
 		t.Helper()
 		l, err := f.Open(shard, func(err error) { t.Error(err) })
@@ -37,6 +38,7 @@ func testRemove(t *testing.T, kind Kind) {
 		}
 		return l
 	}
+
 	fill := func(l *Log) {
 		t.Helper()
 		mustStore(t, l, entries(7, 1, 7))
@@ -46,6 +48,7 @@ func testRemove(t *testing.T, kind Kind) {
 			t.Fatal(err)
 		}
 	}
+
 	f := factory(vfs.OS)
 	if err := f.Remove(3); err != nil {
 		t.Errorf("nothing to remove: %v", err)
@@ -56,6 +59,7 @@ func testRemove(t *testing.T, kind Kind) {
 	if err := f.Remove(1); !errors.Is(err, ErrInUse) {
 		t.Errorf("an open log is removed: %v", err)
 	}
+
 	for stop := 0; ; stop++ {
 		if err := f.Close(); err != nil {
 			t.Fatal(err)
@@ -70,6 +74,7 @@ func testRemove(t *testing.T, kind Kind) {
 		if err := f.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		f = factory(vfs.OS)
 		if interrupted != nil {
 			if err := f.Remove(1); err != nil {
@@ -85,6 +90,7 @@ func testRemove(t *testing.T, kind Kind) {
 		}
 		fill(l)
 	}
+
 	check(f, 2, 7)
 	if err := f.Close(); err != nil {
 		t.Fatal(err)

@@ -115,8 +115,7 @@ func (s *Server) leave(ctx context.Context, c *client.Client, name []byte, key s
 }
 
 // leaveUnknown handles the error of the request that creates a candidate. If the response was lost, the candidate may
-// exist,
-// and others would wait for it although its caller has given up.
+// exist, and others would wait for it although its caller has given up.
 func (s *Server) leaveUnknown(ctx context.Context, c *client.Client, name []byte, key string, err error) {
 	unknown, ok := errors.AsType[*client.OutcomeUnknownError](err)
 	if !ok {
