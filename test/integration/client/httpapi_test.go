@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// httpAPI is the HTTP API of a cluster. Its connections to the nodes lose answers.
+// httpAPI is the HTTP API of a cluster. Its connections to the nodes drop responses.
 type httpAPI struct {
 	*web.Server
 	proxies *proxies
@@ -33,7 +33,7 @@ func (n proxiedNode) DialClient(ctx context.Context, addr string, asNode bool) (
 	return n.Node.DialClient(ctx, proxyPrefix+addr, asNode)
 }
 
-// runWithHTTPAPI runs a test with the HTTP API of a cluster, and a client that loses no answers.
+// runWithHTTPAPI runs a test with the HTTP API of a cluster, and a client that loses no responses.
 func runWithHTTPAPI(t *testing.T, seed uint64, test func(t *testing.T, api httpAPI, cl *client.Client)) {
 	t.Helper()
 	runInCluster(t, sim.Config{Shards: 1}, func(t *testing.T, c *sim.Cluster) {
@@ -51,10 +51,10 @@ func runWithHTTPAPI(t *testing.T, seed uint64, test func(t *testing.T, api httpA
 	})
 }
 
-// lossyCallTimeout is the timeout of calls whose answers are lost.
+// lossyCallTimeout is the timeout of requests whose responses are lost.
 const lossyCallTimeout = 400 * time.Millisecond
 
-// call makes a call. Of a thousand answers of the nodes, `lost` are lost until shortly before lossyCallTimeout.
+// call sends a request. Until shortly before lossyCallTimeout, `lost` per thousand responses of the nodes are dropped.
 func (a httpAPI) call(t *testing.T, lost int, method, path, body string, headers ...string) *httptest.ResponseRecorder {
 	t.Helper()
 	a.proxies.setFaults(faultCounts{loseReply: lost})
@@ -72,20 +72,21 @@ func (a httpAPI) call(t *testing.T, lost int, method, path, body string, headers
 	return w
 }
 
-// TestHTTPIncrementSettled: if the answer to an increment is lost, the HTTP API still answers with the sum. So callers know
-// how often they have incremented.
+// TestHTTPIncrementSettled: if the response to an increment is lost, the HTTP API still responds with the sum. So callers
+// know how often they have incremented.
 func TestHTTPIncrementSettled(t *testing.T) {
 	runWithHTTPAPI(t, seeded.Seed(t), func(t *testing.T, api httpAPI, cl *client.Client) {
 		sum, settled := int64(0), 0
 		for range 40 {
 			began := time.Now()
-			w := api.call(t, 500, http.MethodPost, "/v1/keys/hits?add=1", "") // loses the answer to the read or to the write
+			w := api.call(t, 500, http.MethodPost, "/v1/keys/hits?add=1", "") // drops the response to the read or to the write
 			if strings.Contains(w.Body.String(), "outcome_unknown") {
 				t.Fatalf("status %d: %s", w.Code, w.Body)
 			}
 			if w.Code != http.StatusOK {
 				continue
 			}
+
 			if time.Since(began) >= lossyCallTimeout {
 				settled++
 			}
@@ -95,6 +96,7 @@ func TestHTTPIncrementSettled(t *testing.T) {
 				t.Errorf("increment %d answers %s, %v", sum, w.Body, err)
 			}
 		}
+
 		kv, err := cl.Get(t.Context(), "hits")
 		if err != nil || string(kv.Value) != strconv.FormatInt(sum, 10) {
 			t.Errorf("the key is %q after %d increments, %v", kv.Value, sum, err)
@@ -113,11 +115,13 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, holder := range []string{"ttl=1m", fmt.Sprintf("lease=%v", view.LeaseID(lease))} {
 			path := "/v1/locks/door?" + holder
 			if w := api.call(t, 1000, http.MethodPost, path, ""); w.Code != http.StatusServiceUnavailable {
 				t.Errorf("%s: the answer was lost, and the caller gets %d: %s", holder, w.Code, w.Body)
 			}
+
 			w := api.call(t, 0, http.MethodPost, path, "")
 			if w.Code != http.StatusOK {
 				t.Fatalf("%s: the second call gets %d: %s", holder, w.Code, w.Body)
@@ -126,6 +130,7 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 			if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil {
 				t.Fatal(err)
 			}
+
 			if w := api.call(t, 1000, http.MethodPost, path, ""); w.Code != http.StatusConflict {
 				t.Errorf("%s: the lock is held, and the caller gets %d: %s", holder, w.Code, w.Body)
 			}
@@ -136,7 +141,8 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 	})
 }
 
-// TestHTTPWriteIfExistsAfterLostResponse: If-Match: * fails with 412 only if the key does not exist, even if answers are lost.
+// TestHTTPWriteIfExistsAfterLostResponse: If-Match: * fails with 412 only if the key does not exist, even if responses are
+// lost.
 func TestHTTPWriteIfExistsAfterLostResponse(t *testing.T) {
 	runWithHTTPAPI(t, 1, func(t *testing.T, api httpAPI, cl *client.Client) {
 		if _, err := cl.Put(t.Context(), "there", []byte("1")); err != nil {
@@ -155,8 +161,8 @@ func TestHTTPWriteIfExistsAfterLostResponse(t *testing.T) {
 	})
 }
 
-// TestHTTPWriteIfExistsWithoutRead: If-Match: * needs the revision of the key, which callers without the right to read it do
-// not get. So the write is denied at once.
+// TestHTTPWriteIfExistsWithoutRead: If-Match: * needs the revision of the key, which callers without read permission do
+// not get. So the write is denied immediately.
 func TestHTTPWriteIfExistsWithoutRead(t *testing.T) {
 	runInCluster(t, sim.Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *sim.Cluster) {
 		admin := c.EnableAccessControl(t.Context())
@@ -166,21 +172,23 @@ func TestHTTPWriteIfExistsWithoutRead(t *testing.T) {
 		if _, err := admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "writer", Grant: []client.Permission{{Kind: "write"}}}); err != nil {
 			t.Fatal(err)
 		}
-		made, err := admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "ann", Create: true, AddRoles: []string{"writer"}, Token: new(client.NewToken)})
+		user, err := admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "ann", Create: true, AddRoles: []string{"writer"}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		n := c.Embedded(c.Names()[0]).(*embed.Node)
 		s, err := n.OpenWeb(n)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer s.Close()
+
 		for _, method := range []string{http.MethodPut, http.MethodDelete} {
 			for key, want := range map[string]int{"there": http.StatusForbidden, "missing": http.StatusPreconditionFailed} {
 				req := httptest.NewRequestWithContext(t.Context(), method, "/v1/keys/"+key+"?timeout=1s", strings.NewReader("2"))
 				req.Header.Set("If-Match", "*")
-				req.Header.Set("Authorization", "Bearer "+made.Token)
+				req.Header.Set("Authorization", "Bearer "+user.Token)
 				w := httptest.NewRecorder()
 				s.ServeHTTP(w, req)
 				if w.Code != want {

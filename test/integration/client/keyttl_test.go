@@ -218,13 +218,16 @@ func TestIncrementsShareEntries(t *testing.T) {
 // TestIncrementAdmission: increments and TTLs are subject to validation, permissions and quotas.
 func TestIncrementAdmission(t *testing.T) {
 	runInCluster(t, sim.Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *sim.Cluster) {
-		ctx, key, delta := t.Context(), []byte("key"), new(int64(1))
+		ctx := t.Context()
+		key := []byte("key")
+		delta := new(int64(1))
 		for _, op := range []*kvdpb.PutOp{{TtlMs: 999}, {TtlMs: 1000, Lease: 1}, {Add: delta, Value: key}, {Add: delta, Lease: 1}, {Add: delta, Prev: true}} {
 			op.Key = key
 			if _, err := c.KV("n1").Put(ctx, &kvdpb.PutRequest{Op: op}); status.Code(err) != codes.InvalidArgument {
 				t.Errorf("%v: got %v, want InvalidArgument", op, err)
 			}
 		}
+
 		add := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: key, Add: delta}}}
 		put := &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: []byte("other")}}}
 		for _, req := range []*kvdpb.TxnRequest{{Then: []*kvdpb.TxnOp{put, add}}, {Otherwise: []*kvdpb.TxnOp{add}}} {

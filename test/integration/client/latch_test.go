@@ -14,15 +14,16 @@ import (
 )
 
 // TestLatchReleasedOnEveryAskedNode: a node may have granted a latch although its response was lost. So a client that gives up
-// releases the latch on all nodes that it has asked.
+// releases the latch on all nodes that it has contacted.
 func TestLatchReleasedOnEveryAskedNode(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		type latchOnNode struct {
 			node string
 			id   uint64
 		}
-		var mu sync.Mutex // guards held and asked
-		held, asked := make(map[latchOnNode]bool), make(map[string]bool)
+
+		var mu sync.Mutex // guards held and contacted
+		held, contacted := make(map[latchOnNode]bool), make(map[string]bool)
 		nodes := []string{"n1", "n2", "n3"}
 		for _, name := range nodes {
 			defer f.startNode(name, &fakeNode{
@@ -37,11 +38,12 @@ func TestLatchReleasedOnEveryAskedNode(t *testing.T) {
 						delete(held, latchOnNode{name, req.Hold})
 						return new(kvdpb.HoldResponse), nil
 					}
-					held[latchOnNode{name, req.Hold}], asked[name] = true, true
+					held[latchOnNode{name, req.Hold}], contacted[name] = true, true
 					return nil, status.Error(codes.Unavailable, "the response was lost")
 				},
 			})()
 		}
+
 		cl, done := f.connect(client.Config{Unary: true}, nodes...)
 		defer done()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -49,10 +51,11 @@ func TestLatchReleasedOnEveryAskedNode(t *testing.T) {
 		if _, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpPut("k", nil)}}); err == nil {
 			t.Error("the transaction succeeded, want an error")
 		}
+
 		mu.Lock()
 		defer mu.Unlock()
-		if len(asked) < 2 {
-			t.Fatalf("the client asked %v for the latch, want several nodes", asked)
+		if len(contacted) < 2 {
+			t.Fatalf("the client asked %v for the latch, want several nodes", contacted)
 		}
 		for left := range held {
 			t.Errorf("latch %x was not released on %s", left.id, left.node)

@@ -73,6 +73,7 @@ func testLeaseExpiry(t *testing.T, cl *client.Client) {
 			t.Fatalf("kept alive for %v, %v", ttl, err)
 		}
 	}
+
 	before := appliedEntries(t, cl)
 	for range 100 {
 		if _, err := cl.KeepAlive(t.Context(), lease); err != nil {
@@ -82,6 +83,7 @@ func testLeaseExpiry(t *testing.T, cl *client.Client) {
 	if n := appliedEntries(t, cl) - before; n > 10 {
 		t.Errorf("renewing a lease 100 times took %d log entries", n)
 	}
+
 	if got := keysWithPrefix(t, cl, "lives/"); !slices.Equal(got, keys) {
 		t.Fatalf("the keys are %q, want %q", got, keys)
 	}
@@ -89,6 +91,7 @@ func testLeaseExpiry(t *testing.T, cl *client.Client) {
 	if err != nil || !slices.Equal(info.Keys, keys) || info.Left > 10*time.Second || info.Left < 9*time.Second {
 		t.Fatalf("lease is %+v, %v", info, err)
 	}
+
 	// A key leaves its lease if it is put without the lease, or deleted.
 	if _, err := cl.Put(t.Context(), keys[0], nil); err != nil {
 		t.Fatal(err)
@@ -99,6 +102,7 @@ func testLeaseExpiry(t *testing.T, cl *client.Client) {
 	if info, err := cl.LeaseState(t.Context(), lease); err != nil || !slices.Equal(info.Keys, keys[2:]) {
 		t.Fatalf("lease has %q, %v", info.Keys, err)
 	}
+
 	time.Sleep(9 * time.Second)
 	if got := keysWithPrefix(t, cl, "lives/"); len(got) != 11 {
 		t.Fatalf("before the lease expired, the keys are %q", got)
@@ -107,6 +111,7 @@ func testLeaseExpiry(t *testing.T, cl *client.Client) {
 	if got := keysWithPrefix(t, cl, "lives/"); !slices.Equal(got, keys[:1]) {
 		t.Fatalf("after the lease expired, the keys are %q", got)
 	}
+
 	if _, err := cl.KeepAlive(t.Context(), lease); !errors.Is(err, client.ErrLeaseNotFound) {
 		t.Fatalf("kept alive after its end: %v", err)
 	}
@@ -136,9 +141,11 @@ func testLeaseRevoke(t *testing.T, cl *client.Client) {
 	if err != nil || !res.Succeeded {
 		t.Fatalf("transaction: %+v, %v", res, err)
 	}
-	if all, err := cl.Leases(t.Context()); err != nil || len(all) != 2 {
-		t.Fatalf("leases are %+v, %v", all, err)
+
+	if leases, err := cl.Leases(t.Context()); err != nil || len(leases) != 2 {
+		t.Fatalf("leases are %+v, %v", leases, err)
 	}
+
 	if err := cl.Revoke(t.Context(), lease); err != nil {
 		t.Fatal(err)
 	}
@@ -148,6 +155,7 @@ func testLeaseRevoke(t *testing.T, cl *client.Client) {
 	if err := cl.Revoke(t.Context(), lease); !errors.Is(err, client.ErrLeaseNotFound) {
 		t.Fatalf("revoked twice: %v", err)
 	}
+
 	if _, err := cl.Txn(t.Context(), client.Txn{Then: []client.Op{
 		client.OpPut("aborted/1", nil), client.OpPut("aborted/2", nil, client.WithLease(lease)), client.OpPut("aborted/3", nil, client.WithLease(lease)),
 	}}); !errors.Is(err, client.ErrLeaseNotFound) {
@@ -188,6 +196,7 @@ func TestLeaseOverLeaders(t *testing.T) {
 		defer done()
 		lease := grantLease(t, cl, 10*time.Second, client.ForLock("owner"))
 		keys := putLeasedKeys(t, cl, lease, "k", 10)
+
 		for range 3 {
 			time.Sleep(8 * time.Second)
 			name := leaderOf(t, cl, "owner")
@@ -196,6 +205,7 @@ func TestLeaseOverLeaders(t *testing.T) {
 			c.StartNode(name)
 			c.WaitReady(30*time.Second, c.Names()...)
 		}
+
 		time.Sleep(5 * time.Second)
 		if got := keysWithPrefix(t, cl, "k"); !slices.Equal(got, keys) {
 			t.Fatalf("the new leader did not renew the lease: the keys are %q", got)
@@ -204,8 +214,8 @@ func TestLeaseOverLeaders(t *testing.T) {
 		if got := keysWithPrefix(t, cl, "k"); len(got) != 0 {
 			t.Fatalf("after the end of the lease, the keys are %q", got)
 		}
-		if all, err := cl.Leases(t.Context()); err != nil || len(all) != 0 {
-			t.Fatalf("leases are %+v, %v", all, err)
+		if leases, err := cl.Leases(t.Context()); err != nil || len(leases) != 0 {
+			t.Fatalf("leases are %+v, %v", leases, err)
 		}
 	})
 }
@@ -216,10 +226,12 @@ func TestAttachDuringExpiry(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{}, c.Names()...)
 		defer done()
+
 		for round := range 6 {
 			ttl := time.Second
 			lease := grantLease(t, cl, ttl)
 			ctx, cancel := context.WithTimeout(t.Context(), 40*time.Second)
+
 			var attaching sync.WaitGroup
 			for w := range 8 {
 				attaching.Go(func() {
@@ -235,6 +247,7 @@ func TestAttachDuringExpiry(t *testing.T) {
 					}
 				})
 			}
+
 			switch round % 3 {
 			case 1:
 				time.Sleep(ttl - 200*time.Millisecond + time.Duration(round)*60*time.Millisecond)
@@ -248,6 +261,7 @@ func TestAttachDuringExpiry(t *testing.T) {
 					t.Error(err)
 				}
 			}
+
 			attaching.Wait()
 			cancel()
 			c.WaitReady(30*time.Second, c.Names()...)
@@ -260,6 +274,7 @@ func TestAttachDuringExpiry(t *testing.T) {
 					t.Fatalf("round %d: the lease still exists: %v", round, err)
 				}
 			}
+
 			if left := keysWithPrefix(t, cl, "race/"); len(left) > 0 {
 				t.Fatalf("round %d: keys have outlived their lease: %q", round, left)
 			}
@@ -278,9 +293,11 @@ func TestAttachBlocksNoOthers(t *testing.T) {
 		if _, err := cl.Put(t.Context(), keys[3], nil); err != nil {
 			t.Fatal(err)
 		}
+
 		c.Crash("n1") // shard 1 is on n1, n2 and n3, and shard 3 on n3, n4 and n5
 		c.Crash("n2")
 		time.Sleep(5 * time.Second)
+
 		var attaching sync.WaitGroup
 		defer attaching.Wait()
 		attaching.Go(func() {
@@ -288,6 +305,7 @@ func TestAttachBlocksNoOthers(t *testing.T) {
 				t.Error(err)
 			}
 		})
+
 		for range 50 {
 			began := time.Now()
 			if _, err := cl.Put(t.Context(), "{"+keys[3]+"}other", nil); err != nil || time.Since(began) > 50*time.Millisecond {
@@ -295,6 +313,7 @@ func TestAttachBlocksNoOthers(t *testing.T) {
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		c.StartNode("n1")
 		c.StartNode("n2")
 	})
@@ -334,11 +353,13 @@ func TestLocksWithoutQuorum(t *testing.T) {
 	runInCluster(t, sim.Config{Nodes: 5, Shards: 5}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{}, c.Names()...)
 		defer done()
+
 		names := keyPerShard(t, cl)
 		short, long := client.LockRequest{TTL: 20 * time.Second}, client.LockRequest{TTL: time.Hour}
 		held, next := requestLock(t, cl, names[1], short), requestLock(t, cl, names[1], long)
 		other := "{" + names[1] + "}other"
 		otherHeld := requestLock(t, cl, other, long)
+
 		c.Crash("n1") // shard 1 is on n1, n2 and n3, and shard 3 on n3, n4 and n5
 		c.Crash("n2")
 		time.Sleep(time.Minute)
@@ -349,6 +370,7 @@ func TestLocksWithoutQuorum(t *testing.T) {
 			t.Error("a lock was released")
 		}
 		releaseLock(t, cl, names[3], requestLock(t, cl, names[3], short).Token)
+
 		c.StartNode("n1")
 		c.StartNode("n2")
 		c.WaitReady(30*time.Second, c.Names()...)

@@ -84,6 +84,7 @@ func testLockOrder(t *testing.T, cl *client.Client) {
 	if _, err := cl.AcquireLock(t.Context(), name, client.LockRequest{Lease: lease, Owner: "x", Try: true}); !errors.Is(err, client.ErrLockHeld) {
 		t.Fatalf("try of a lock that is held: %v", err)
 	}
+
 	tokens := []uint64{first.Token}
 	var waiting sync.WaitGroup
 	var mu sync.Mutex // guards order
@@ -106,12 +107,14 @@ func testLockOrder(t *testing.T, cl *client.Client) {
 		})
 	}
 	expectQueue(t, cl, name, []string{"a"}, []string{"b", "c", "d"})
+
 	if err := cl.UpdateLock(t.Context(), name, tokens[2], []byte("vc")); err != nil {
 		t.Fatal(err)
 	}
 	if state, err := cl.LockState(t.Context(), name); err != nil || string(state.Queue[0].Value) != "va" || string(state.Queue[2].Value) != "vc" {
 		t.Fatalf("lock is %+v, %v", state, err)
 	}
+
 	releaseLock(t, cl, name, tokens[2]) // c leaves the queue
 	releaseLock(t, cl, name, tokens[0])
 	time.Sleep(time.Second)
@@ -121,25 +124,27 @@ func testLockOrder(t *testing.T, cl *client.Client) {
 	if !slices.Equal(order, []string{"b", "d"}) {
 		t.Fatalf("granted in the order of %q", order)
 	}
+
 	if err := cl.ReleaseLock(t.Context(), name, tokens[0]); !errors.Is(err, client.ErrNotHeld) {
 		t.Fatalf("released twice: %v", err)
 	}
-	if all, err := cl.Locks(t.Context()); err != nil || len(all) != 1 || all[0].Name != name || len(all[0].Queue) != 1 {
-		t.Fatalf("locks are %+v, %v", all, err)
+	if locks, err := cl.Locks(t.Context()); err != nil || len(locks) != 1 || locks[0].Name != name || len(locks[0].Queue) != 1 {
+		t.Fatalf("locks are %+v, %v", locks, err)
 	}
+
 	if n, err := cl.ForceReleaseLock(t.Context(), name, 0); err != nil || n != 1 {
 		t.Fatalf("released by force: %d, %v", n, err)
 	}
-	if all, err := cl.Locks(t.Context()); err != nil || len(all) != 0 {
-		t.Fatalf("locks are %+v, %v", all, err)
+	if locks, err := cl.Locks(t.Context()); err != nil || len(locks) != 0 {
+		t.Fatalf("locks are %+v, %v", locks, err)
 	}
 	if _, err := cl.ForceReleaseLock(t.Context(), name, 0); !errors.Is(err, client.ErrNotHeld) {
 		t.Fatalf("released a free lock by force: %v", err)
 	}
 }
 
-// testSharedLock checks that readers share a lock, that a writer has it alone, that nobody overtakes others in the
-// queue, and that the number of holders stays within a limit.
+// testSharedLock checks that readers share a lock, that a writer holds it exclusively, that no request overtakes others in
+// the queue, and that the number of holders stays within a limit.
 func testSharedLock(t *testing.T, cl *client.Client) {
 	const name = "shared"
 	lease := grantLease(t, cl, time.Hour, client.ForLock(name))
@@ -151,6 +156,7 @@ func testSharedLock(t *testing.T, cl *client.Client) {
 	}{{"r1", true, 0}, {"r2", true, 0}, {"w", false, 0}, {"r3", true, 0}, {"s1", true, 2}, {"s2", true, 2}} {
 		tokens[r.owner] = requestLock(t, cl, name, client.LockRequest{Lease: lease, Owner: r.owner, Shared: r.shared, Limit: r.limit}).Token
 	}
+
 	expectQueue(t, cl, name, []string{"r1", "r2"}, []string{"w", "r3", "s1", "s2"})
 	releaseLock(t, cl, name, tokens["r2"])
 	expectQueue(t, cl, name, []string{"r1"}, []string{"w", "r3", "s1", "s2"})
@@ -160,6 +166,7 @@ func testSharedLock(t *testing.T, cl *client.Client) {
 	expectQueue(t, cl, name, []string{"r3"}, []string{"s1", "s2"}) // a request with a limit shares the lock only with requests that have the same limit
 	releaseLock(t, cl, name, tokens["r3"])
 	expectQueue(t, cl, name, []string{"s1", "s2"}, nil)
+
 	if err := cl.Revoke(t.Context(), lease); err != nil {
 		t.Fatal(err)
 	}
@@ -186,13 +193,14 @@ func testReentrantLock(t *testing.T, cl *client.Client) {
 	releaseLock(t, cl, name, other.Token)
 }
 
-// testLockExpiry checks that a lock is released when its lease expires, after the delay that its holder has asked for.
+// testLockExpiry checks that a lock is released when its lease expires, after the delay that its holder has requested.
 func testLockExpiry(t *testing.T, cl *client.Client) {
 	const name = "expires"
 	short := grantLease(t, cl, 2*time.Second, client.ForLock(name))
 	long := grantLease(t, cl, time.Hour, client.ForLock(name))
 	requestLock(t, cl, name, client.LockRequest{Lease: short, Owner: "a", Delay: 5 * time.Second})
 	next := requestLock(t, cl, name, client.LockRequest{Lease: long, Owner: "b"})
+
 	began := time.Now()
 	if err := cl.AwaitLock(t.Context(), name, next.Token); err != nil {
 		t.Fatal(err)
@@ -201,6 +209,7 @@ func testLockExpiry(t *testing.T, cl *client.Client) {
 	if elapsed := time.Since(began); elapsed < 6500*time.Millisecond || elapsed > 15*time.Second {
 		t.Fatalf("granted after %v", elapsed)
 	}
+
 	releaseLock(t, cl, name, next.Token)
 	if err := cl.Revoke(t.Context(), long); err != nil {
 		t.Fatal(err)
@@ -215,15 +224,17 @@ func testLockErrors(t *testing.T, cl *client.Client) {
 	if _, err := cl.AcquireLock(t.Context(), "here", client.LockRequest{Lease: lease}); !errors.Is(err, client.ErrLeaseNotFound) {
 		t.Errorf("acquired with a lease of another slot: %v", err)
 	}
-	for what, req := range map[string]client.LockRequest{
+
+	for name, req := range map[string]client.LockRequest{
 		"no lease": {}, "a long owner": {Lease: lease, Owner: string(make([]byte, client.MaxLockOwnerSize+1))},
 		"a long delay": {Lease: lease, Delay: 2 * time.Hour}, "a limit alone": {Lease: lease, Limit: 2},
 		"a long value": {Lease: lease, Value: make([]byte, client.MaxLockValueSize+1)},
 	} {
 		if _, err := cl.AcquireLock(t.Context(), "elsewhere", req); !errors.Is(err, client.ErrInvalid) {
-			t.Errorf("acquired with %s: %v", what, err)
+			t.Errorf("acquired with %s: %v", name, err)
 		}
 	}
+
 	if _, err := cl.AcquireLock(t.Context(), "", client.LockRequest{Lease: lease}); !errors.Is(err, client.ErrKeyEmpty) {
 		t.Errorf("acquired a lock without a name: %v", err)
 	}
@@ -241,6 +252,7 @@ func TestFence(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
+
 		const name = "{f}lock"
 		lease := grantLease(t, cl, time.Hour, client.ForLock(name))
 		held := requestLock(t, cl, name, client.LockRequest{Lease: lease, Owner: "a"}).Token
@@ -250,12 +262,13 @@ func TestFence(t *testing.T) {
 			_, err := cl.Put(t.Context(), key, []byte(fmt.Sprint(token)), append(opts, client.WithFence(name, token))...)
 			return err
 		}
+
 		for _, key := range keys {
 			if err := write(key, held, client.CreateOnly()); err != nil {
 				t.Fatalf("%s: %v", key, err)
 			}
-			var refused *client.ConditionError
-			if err := write(key, held, client.CreateOnly()); !errors.As(err, &refused) || refused.Revision == 0 {
+			var condErr *client.ConditionError
+			if err := write(key, held, client.CreateOnly()); !errors.As(err, &condErr) || condErr.Revision == 0 {
 				t.Fatalf("%s: created twice: %v", key, err)
 			}
 			if err := write(key, next); !errors.Is(err, client.ErrNotHeld) {
@@ -264,6 +277,7 @@ func TestFence(t *testing.T) {
 			if err := write(key, held-1); !errors.Is(err, client.ErrFenced) {
 				t.Fatalf("%s: with a token that never existed: %v", key, err)
 			}
+
 			res, err := cl.Delete(t.Context(), key, client.WithFence(name, held), client.WithPrev())
 			if err != nil || res.Deleted != 1 || string(res.Prev.Value) != fmt.Sprint(held) {
 				t.Fatalf("%s: deleted %+v, %v", key, res, err)
@@ -272,6 +286,7 @@ func TestFence(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		releaseLock(t, cl, name, held)
 		for _, key := range keys {
 			if err := write(key, held); !errors.Is(err, client.ErrFenced) {
@@ -292,12 +307,13 @@ func TestFence(t *testing.T) {
 }
 
 // TestFencedWritersInOrder: a lock changes hands by release, by expiry and by crashes of leaders. Each holder writes to
-// six keys with its token as a fence until its writes are refused, which is after it has lost the lock. No write of an
+// six keys with its token as a fence until its writes are rejected, which is after it has lost the lock. No write of an
 // earlier holder may come after one of a later holder.
 func TestFencedWritersInOrder(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{}, c.Names()...)
 		defer done()
+
 		const name = "baton"
 		keys := []string{"w0", "w1", "w2", "w3", "w4", "w5"}
 		watched, stop := context.WithCancel(t.Context())
@@ -323,6 +339,7 @@ func TestFencedWritersInOrder(t *testing.T) {
 				}
 			})
 		}
+
 		var writing sync.WaitGroup
 		for round := range 6 {
 			lease := grantLease(t, cl, 2*time.Second, client.ForLock(name))
@@ -342,6 +359,7 @@ func TestFencedWritersInOrder(t *testing.T) {
 				t.Fatal(err)
 			}
 			close(granted)
+
 			var begun sync.WaitGroup // done when each key was written once
 			for _, key := range keys {
 				begun.Add(1)
@@ -366,6 +384,7 @@ func TestFencedWritersInOrder(t *testing.T) {
 					}
 				})
 			}
+
 			begun.Wait()
 			time.Sleep(200 * time.Millisecond)
 			switch round % 3 {
@@ -379,6 +398,7 @@ func TestFencedWritersInOrder(t *testing.T) {
 				c.StartNode(victim)
 			}
 		}
+
 		writing.Wait()
 		stop()
 		watching.Wait()
@@ -397,6 +417,7 @@ func TestIdleWaiters(t *testing.T) {
 		if _, err := s.Mutex("m").Lock(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		var waiting sync.WaitGroup
 		for i := range 500 {
 			waiting.Go(func() {
@@ -406,12 +427,14 @@ func TestIdleWaiters(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(20 * time.Second)
 		before := received.Load()
 		time.Sleep(time.Minute)
 		if n := received.Load() - before; n > 200<<10 {
 			t.Errorf("received %d bytes in a minute", n)
 		}
+
 		if err := s.Close(t.Context()); err != nil {
 			t.Error(err)
 		}

@@ -64,8 +64,8 @@ func writeTemp(t *testing.T, name string, data []byte) string {
 // caFile returns the path of a file with the certificate of a CA.
 func caFile(t *testing.T, a *ca.Authority) string { return writeTemp(t, "ca.crt", a.TrustedPEM()) }
 
-// TestTLS: a client uses TLS with a folder, with the file of the CA, or with a configuration of its own. If
-// certificates are the reason why it cannot reach a node, calls fail at once with an error that says so.
+// TestTLS: a client uses TLS with a directory, with the CA file, or with a custom configuration. If certificates are the
+// reason why it cannot reach a node, requests fail immediately with an error that says so.
 func TestTLS(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		a, other := newCA(t), newCA(t)
@@ -78,6 +78,7 @@ func TestTLS(t *testing.T) {
 		serve("expired", serverCredentials(t, a, time.Now().AddDate(-2, 0, 0), false))
 		serve("early", serverCredentials(t, a, time.Now().AddDate(0, 0, 2), false))
 		serve("plain", nil)
+
 		pool := x509.NewCertPool()
 		pool.AddCert(a.SigningCertificate())
 		for _, c := range []struct {
@@ -101,6 +102,7 @@ func TestTLS(t *testing.T) {
 			_, err := cl.Put(timeoutContext(t, time.Minute), "k", nil)
 			elapsed := time.Since(began)
 			done()
+
 			if (err != nil) != (len(c.want) > 0) || (err != nil && !errors.Is(err, client.ErrUnavailable)) || elapsed > 100*time.Millisecond {
 				t.Errorf("%s, after %v: %v", c.name, elapsed, err)
 				continue
@@ -124,7 +126,7 @@ func tokenAuthenticator(token *string) func(context.Context) error {
 	}
 }
 
-// TestCallsWithWrongToken: calls without a token, or with a wrong one, fail at once.
+// TestCallsWithWrongToken: requests without a token, or with a wrong one, fail immediately.
 func TestCallsWithWrongToken(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		a, token := newCA(t), "kvd_good"
@@ -135,6 +137,7 @@ func TestCallsWithWrongToken(t *testing.T) {
 			clusterMap:   newClusterMap("c", 1, 2, "n1"),
 			onBatch:      acknowledgeWrites(5, &written),
 		})()
+
 		for _, c := range []struct {
 			name string
 			cfg  client.Config
@@ -175,6 +178,7 @@ func TestNoTokenWithoutTLS(t *testing.T) {
 			onBatch:      acknowledgeWrites(5, &written),
 		}
 		defer f.startNode("n1", n)()
+
 		for _, dir := range []string{"", caFile(t, a)} {
 			var want error
 			if dir == "" {
@@ -192,6 +196,7 @@ func TestNoTokenWithoutTLS(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			began := time.Now()
 			if _, err := cl.Put(timeoutContext(t, time.Minute), "k", nil); !errors.Is(err, want) || time.Since(began) > 100*time.Millisecond {
 				t.Errorf("with the TLS folder %q: %v after %v", dir, err, time.Since(began))
@@ -204,8 +209,8 @@ func TestNoTokenWithoutTLS(t *testing.T) {
 	})
 }
 
-// TestTokenFileChanges: a client notices a new token in its file: soon by itself, and at once when the old token is
-// refused. It opens its streams again with the new token, and a watch misses no change.
+// TestTokenFileChanges: a client notices a new token in its file: soon by itself, and immediately when the old token is
+// rejected. It reopens its streams with the new token, and a watch misses no change.
 func TestTokenFileChanges(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		token := "kvd_one"
@@ -228,6 +233,7 @@ func TestTokenFileChanges(t *testing.T) {
 			}
 		}
 		defer f.startNode("n1", n)()
+
 		cl, done := f.connect(client.Config{TokenFile: file}, "n1")
 		defer done()
 		put := func(want error) {
@@ -237,6 +243,7 @@ func TestTokenFileChanges(t *testing.T) {
 			}
 		}
 		put(nil)
+
 		ctx, stop := context.WithCancel(timeoutContext(t, time.Hour))
 		defer stop()
 		seen := make(chan uint64, 10)
@@ -254,6 +261,7 @@ func TestTokenFileChanges(t *testing.T) {
 		if rev := <-seen; rev != 2 {
 			t.Errorf("the first event of the watch has revision %d, want 2", rev)
 		}
+
 		writeToken := func(to string) {
 			if err := os.WriteFile(file, []byte(to), 0o600); err != nil {
 				t.Fatal(err)
@@ -266,30 +274,33 @@ func TestTokenFileChanges(t *testing.T) {
 				t.Errorf("the client has opened %d watch streams, want one for each token", len(streams))
 			}
 		})
+
 		token = "kvd_two"
 		put(nil)
 		token = "kvd_three"
 		put(client.ErrUnauthenticated)
 		writeToken("kvd_three")
 		put(nil)
+
 		stop()
 		for range seen {
 		}
 	})
 }
 
-// TestOldCertificateRevoked: once nodes refuse the certificate of a running client, it logs in with the new one in its
-// folder.
+// TestOldCertificateRevoked: once nodes reject the certificate of a running client, it authenticates with the new one in
+// its directory.
 func TestOldCertificateRevoked(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		a, dir := newCA(t), t.TempDir()
-		var refusedBefore time.Time
+		var revokedBefore time.Time
 		authenticate := func(ctx context.Context) error {
-			if p, _ := peer.FromContext(ctx); !p.AuthInfo.(grpctls.Info).IssuedAt.Before(refusedBefore) {
+			if p, _ := peer.FromContext(ctx); !p.AuthInfo.(grpctls.Info).IssuedAt.Before(revokedBefore) {
 				return nil
 			}
 			return rpcError(codes.Unauthenticated, &kvdpb.Error{Reason: kvdpb.Reason_REASON_UNAUTHENTICATED, Message: "old certificate"})
 		}
+
 		var written []string
 		n := &fakeNode{
 			creds:        serverCredentials(t, a, time.Now(), false),
@@ -298,6 +309,7 @@ func TestOldCertificateRevoked(t *testing.T) {
 			onBatch:      acknowledgeWrites(5, &written),
 		}
 		defer f.startNode("n1", n)()
+
 		renew := func() {
 			time.Sleep(time.Minute)
 			files, err := a.IssueUser("alice", time.Now())
@@ -306,19 +318,22 @@ func TestOldCertificateRevoked(t *testing.T) {
 			}
 		}
 		renew()
+
 		cl, done := f.connect(client.Config{TLSDir: dir}, "n1")
 		defer done()
-		put := func(when string, want error) {
+		put := func(phase string, want error) {
 			t.Helper()
 			if _, err := cl.Put(timeoutContext(t, time.Minute), "k", nil); !errors.Is(err, want) {
-				t.Errorf("a put %s: %v", when, err)
+				t.Errorf("a put %s: %v", phase, err)
 			}
 		}
+
 		put("with the first certificate", nil)
 		renew()
-		n.withLock(func() { refusedBefore = time.Now() })
+		n.withLock(func() { revokedBefore = time.Now() })
 		put("after the first certificate was replaced and revoked", nil)
-		n.withLock(func() { refusedBefore = time.Now().Add(time.Second) })
+
+		n.withLock(func() { revokedBefore = time.Now().Add(time.Second) })
 		put("with a revoked certificate", client.ErrUnauthenticated)
 		renew()
 		put("after the second certificate was revoked and replaced", nil)
@@ -336,14 +351,17 @@ func TestTokenFileOptional(t *testing.T) {
 			clusterMap:   newClusterMap("c", 1, 1, "n1"),
 			onBatch:      acknowledgeWrites(5, &written),
 		})()
+
 		if _, err := client.New(client.Config{Endpoints: []string{"n1:7400"}, TokenFile: file}); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("without the file: %v", err)
 		}
+
 		cl, done := f.connect(client.Config{TokenFile: file, TokenFileOptional: true}, "n1")
 		defer done()
 		if _, err := cl.Put(timeoutContext(t, time.Minute), "k", nil); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("a put without a token: %v", err)
 		}
+
 		if err := os.WriteFile(file, []byte(token), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -355,7 +373,7 @@ func TestTokenFileOptional(t *testing.T) {
 }
 
 // TestOnlyAdminSocket: if the only endpoint is the socket for administrators, which serves no keys, calls fail with an
-// error that asks for HOST:PORT.
+// error that suggests HOST:PORT.
 func TestOnlyAdminSocket(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, _ *fakeNetwork) {
 		cl, err := client.New(client.Config{Endpoints: []string{"unix:" + filepath.Join(t.TempDir(), "admin.sock")}})

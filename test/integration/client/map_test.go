@@ -10,12 +10,13 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestNewestMap: whichever node a client asks, LatestClusterMap returns a map with a keyspace that was just created. Without a
-// majority, LatestClusterMap fails, and ClusterMap still works.
+// TestNewestMap: whichever node a client queries, LatestClusterMap returns a map with a keyspace that was just created.
+// Without a majority, LatestClusterMap fails, and ClusterMap still works.
 func TestNewestMap(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		creator, done := connect(t, c, client.Config{})
 		defer done()
+
 		for _, node := range c.Names() {
 			name := "for-" + node
 			if _, err := creator.Admin().CreateKeyspace(timeoutContext(t, 20*time.Second), name, 0); err != nil {
@@ -28,6 +29,7 @@ func TestNewestMap(t *testing.T) {
 				t.Errorf("after %s was created, %s returns %+v, %v", name, node, m.Spaces, err)
 			}
 		}
+
 		time.Sleep(time.Second) // until the remaining node has the last map, too
 		for _, node := range c.Names()[1:] {
 			c.Crash(node)
@@ -50,10 +52,12 @@ func TestStatusOfLostShard(t *testing.T) {
 		if _, err := cl.Put(t.Context(), keyPerShard(t, cl)[1], nil); err != nil {
 			t.Fatal(err)
 		}
-		for _, node := range []string{"n1", "n2", "n3"} { // those of shard 1
+
+		for _, node := range []string{"n1", "n2", "n3"} { // all replicas of shard 1
 			c.Crash(node)
 		}
 		time.Sleep(5 * time.Second)
+
 		st, err := cl.Admin().Status(timeoutContext(t, 20*time.Second))
 		if err != nil {
 			t.Fatal(err)

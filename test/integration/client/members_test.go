@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestWishForTriesAllNodes: SetNodeState succeeds if any node can execute it, while other nodes are of the first release, do
-// not answer, or have no leader.
+// TestWishForTriesAllNodes: SetNodeState succeeds if any node can execute it, while other nodes run the first release, are
+// unreachable, or have no leader.
 func TestWishForTriesAllNodes(t *testing.T) {
 	type wishHandler = func(context.Context, *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error)
 	succeeds := func(_ context.Context, req *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error) {
@@ -27,11 +27,12 @@ func TestWishForTriesAllNodes(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	refuses := func(code codes.Code, reason kvdpb.Reason, message string) wishHandler {
+	rejects := func(code codes.Code, reason kvdpb.Reason, message string) wishHandler {
 		return func(context.Context, *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error) {
 			return nil, rpcError(code, &kvdpb.Error{Reason: reason, Course: reason.Course(), Message: message})
 		}
 	}
+
 	for name, c := range map[string]struct {
 		nodes   []wishHandler
 		want    error
@@ -39,10 +40,10 @@ func TestWishForTriesAllNodes(t *testing.T) {
 	}{
 		"two nodes of an earlier release": {[]wishHandler{nil, nil, succeeds}, nil, ""},
 		"two nodes that do not answer":    {[]wishHandler{unreachable, unreachable, succeeds}, nil, ""},
-		"two nodes without a leader": {[]wishHandler{refuses(codes.Unavailable, kvdpb.Reason_REASON_UNAVAILABLE, "no leader"),
-			refuses(codes.Unavailable, kvdpb.Reason_REASON_STOPPING, "stopping"), succeeds}, nil, ""},
+		"two nodes without a leader": {[]wishHandler{rejects(codes.Unavailable, kvdpb.Reason_REASON_UNAVAILABLE, "no leader"),
+			rejects(codes.Unavailable, kvdpb.Reason_REASON_STOPPING, "stopping"), succeeds}, nil, ""},
 		"all nodes of an earlier release": {[]wishHandler{nil, nil, nil}, client.ErrRefused, "upgrade them first"},
-		"refused": {[]wishHandler{refuses(codes.FailedPrecondition, kvdpb.Reason_REASON_REFUSED, "n2 cannot go")},
+		"refused": {[]wishHandler{rejects(codes.FailedPrecondition, kvdpb.Reason_REASON_REFUSED, "n2 cannot go")},
 			client.ErrRefused, "n2 cannot go"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -53,6 +54,7 @@ func TestWishForTriesAllNodes(t *testing.T) {
 				}
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				began := time.Now()
 				work, err := cl.Admin().SetNodeState(timeoutContext(t, 10*time.Second), client.NodeDecommissioned, true, "n2")
 				if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.message)) {

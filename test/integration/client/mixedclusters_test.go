@@ -18,7 +18,8 @@ func TestEndpointsOfTwoClusters(t *testing.T) {
 		stop := f.startNode("n2", &fakeNode{clusterMap: newClusterMap("west", 1, 2, "n2"), mapDelay: 50 * time.Millisecond})
 		cl, done := f.connect(client.Config{}, "n1", "n2")
 		defer done()
-		expectErrors := func(when string) {
+
+		expectErrors := func(phase string) {
 			t.Helper()
 			ctx := timeoutContext(t, time.Second)
 			_, putErr := cl.Put(ctx, "k", nil)
@@ -26,15 +27,16 @@ func TestEndpointsOfTwoClusters(t *testing.T) {
 			_, healthErr := cl.Admin().Health(ctx)
 			for _, err := range []error{putErr, mapErr, healthErr, firstError(cl.Watch(ctx))} {
 				if !errors.Is(err, client.ErrMixedClusters) {
-					t.Fatalf("%s: got %v, want ErrMixedClusters", when, err)
+					t.Fatalf("%s: got %v, want ErrMixedClusters", phase, err)
 				}
 				for _, want := range []string{clientAddr("n1"), "east", clientAddr("n2"), "west"} {
 					if !strings.Contains(err.Error(), want) {
-						t.Errorf("%s: %q does not name %s", when, err, want)
+						t.Errorf("%s: %q does not name %s", phase, err, want)
 					}
 				}
 			}
 		}
+
 		expectErrors("at the start")
 		stop()
 		time.Sleep(10 * time.Second)
@@ -48,7 +50,7 @@ func TestEndpointsOfTwoClusters(t *testing.T) {
 	})
 }
 
-// TestStatusChecksSlowEndpoint: Status and Health also find another cluster that answers too late to stop a new client.
+// TestStatusChecksSlowEndpoint: Status and Health also find another cluster that responds too late to stop a new client.
 func TestStatusChecksSlowEndpoint(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("east", 1, 2, "n1")})()

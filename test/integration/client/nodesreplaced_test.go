@@ -22,6 +22,7 @@ func TestAllNodesReplaced(t *testing.T) {
 		c := sim.Start(t, sim.Config{Nodes: 6, Joiners: 3})
 		defer c.Close()
 		c.WaitReady(30*time.Second, "n1", "n2", "n3")
+
 		cl, done := connect(t, c, client.Config{}, "n1", "n2", "n3")
 		defer done()
 		idle, done := connect(t, c, client.Config{}, "n1", "n2", "n3")
@@ -30,12 +31,14 @@ func TestAllNodesReplaced(t *testing.T) {
 		if _, err := idle.Put(ctx, "idle", []byte("x")); err != nil {
 			t.Fatal(err)
 		}
+
 		session, err := concurrency.NewSession(cl)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer session.Close(ctx)
 		mutex := session.Mutex("lock")
+
 		working, stop := context.WithCancel(ctx)
 		var work sync.WaitGroup
 		for name, call := range map[string]func(i int) error{
@@ -70,6 +73,7 @@ func TestAllNodesReplaced(t *testing.T) {
 				t.Logf("the longest %s took %v", name, longest)
 			})
 		}
+
 		events := 0
 		work.Go(func() {
 			for u, err := range cl.Watch(working, client.Prefix("key")) {
@@ -86,6 +90,7 @@ func TestAllNodesReplaced(t *testing.T) {
 			if err := check.AwaitMembers(timeoutContext(t, 5*time.Minute), cl, append([]string{"n1", "n2", "n3"}[i:], joined[:i+1]...)); err != nil {
 				t.Fatal(err)
 			}
+
 			removed := fmt.Sprintf("n%d", i+1)
 			if _, err := cl.Admin().SetNodeState(ctx, client.NodeDecommissioned, false, removed); err != nil {
 				t.Fatal(err)
@@ -96,6 +101,7 @@ func TestAllNodesReplaced(t *testing.T) {
 			time.Sleep(20 * time.Second)
 			c.StopNode(removed)
 		}
+
 		stop()
 		work.Wait()
 		if _, err := idle.Get(ctx, "idle"); err != nil {

@@ -13,7 +13,7 @@ import (
 // behind, or that a recovery has given up.
 func TestOlderMap(t *testing.T) {
 	for name, test := range map[string]struct {
-		change    func(*kvdpb.GetMapResponse) // of the map that n1 returns afterwards
+		change    func(*kvdpb.GetMapResponse) // edits the map that n1 returns afterwards
 		otherDown bool                        // otherwise n2 keeps the client's map
 		want      int64
 	}{
@@ -35,17 +35,20 @@ func TestOlderMap(t *testing.T) {
 				defer f.startNode("n1", n1)()
 				stop := f.startNode("n2", &fakeNode{clusterMap: newMap()})
 				defer stop()
+
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
 				var replaced atomic.Int64
 				cl.OnReplaced(func() { replaced.Add(1) })
 				time.Sleep(time.Second)
+
 				if test.otherDown {
 					stop()
 				}
 				changed := newMap()
 				test.change(changed)
 				n1.withLock(func() { n1.clusterMap = changed })
+
 				time.Sleep(5 * time.Minute)
 				if got := replaced.Load(); got != test.want {
 					t.Errorf("OnReplaced was called %d times, want %d", got, test.want)

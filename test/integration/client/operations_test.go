@@ -55,10 +55,11 @@ func testOneKey(t *testing.T, cl *client.Client, key string) {
 		t.Fatalf("create: %+v, %v", first, err)
 	}
 	_, err = cl.Put(ctx, key, []byte("x"), client.CreateOnly())
-	var refused *client.ConditionError
-	if !errors.Is(err, client.ErrConditionFailed) || !errors.As(err, &refused) || refused.Revision != first.Revision {
+	var condErr *client.ConditionError
+	if !errors.Is(err, client.ErrConditionFailed) || !errors.As(err, &condErr) || condErr.Revision != first.Revision {
 		t.Fatalf("create an existing key: %v", err)
 	}
+
 	second, err := cl.Put(ctx, key, []byte{0, 0xff}, client.IfRevision(first.Revision), client.WithPrev())
 	if err != nil || second.Revision <= first.Revision {
 		t.Fatalf("put on condition: %+v, %v", second, err)
@@ -70,6 +71,7 @@ func testOneKey(t *testing.T, cl *client.Client, key string) {
 	if !errors.Is(err, client.ErrConditionFailed) {
 		t.Fatalf("put on an old condition: %v", err)
 	}
+
 	kv, err := cl.Get(ctx, key)
 	if err != nil || kv.Key != key || !bytes.Equal(kv.Value, []byte{0, 0xff}) || kv.Version != 2 ||
 		kv.CreateRevision != first.Revision || kv.ModRevision != second.Revision {
@@ -81,7 +83,8 @@ func testOneKey(t *testing.T, cl *client.Client, key string) {
 	if _, err := cl.Get(ctx, key, client.AtRevision(second.Revision+1<<50)); !errors.Is(err, client.ErrRevisionAhead) {
 		t.Fatalf("get of the future: %v", err)
 	}
-	if _, err := cl.Delete(ctx, key, client.IfRevision(first.Revision)); !errors.As(err, &refused) || refused.Revision != second.Revision {
+
+	if _, err := cl.Delete(ctx, key, client.IfRevision(first.Revision)); !errors.As(err, &condErr) || condErr.Revision != second.Revision {
 		t.Fatalf("delete on an old condition: %v", err)
 	}
 	gone, err := cl.Delete(ctx, key, client.IfRevision(second.Revision), client.WithPrev())
@@ -92,7 +95,8 @@ func testOneKey(t *testing.T, cl *client.Client, key string) {
 	if err != nil || gone.Deleted != 0 || gone.Prev != nil {
 		t.Fatalf("delete of nothing: %+v, %v", gone, err)
 	}
-	if _, err := cl.Put(ctx, key, nil, client.IfRevision(second.Revision)); !errors.As(err, &refused) || refused.Revision != 0 {
+
+	if _, err := cl.Put(ctx, key, nil, client.IfRevision(second.Revision)); !errors.As(err, &condErr) || condErr.Revision != 0 {
 		t.Fatalf("put of a deleted key on condition: %v", err)
 	}
 	if res, err := cl.GetWithInfo(ctx, key); err != nil || res.Found || res.Staleness != 0 || res.Revision < gone.Revision {
@@ -107,6 +111,7 @@ func TestOneEndpoint(t *testing.T) {
 		cl, done := connect(t, c, client.Config{}, "n2")
 		defer done()
 		time.Sleep(time.Second) // n2 receives the addresses of the others
+
 		st, err := cl.Admin().Status(timeoutContext(t, 20*time.Second))
 		if err != nil || len(st.Nodes) != 3 || len(st.Shards) != 3 {
 			t.Fatalf("status: %+v, %v", st, err)
@@ -116,6 +121,7 @@ func TestOneEndpoint(t *testing.T) {
 				t.Errorf("node %s is not alive: %v", n.ID, n.Err)
 			}
 		}
+
 		c.StopNode("n2")
 		for i := range 20 {
 			testOneKey(t, cl, fmt.Sprintf("without%d", i))
@@ -124,12 +130,14 @@ func TestOneEndpoint(t *testing.T) {
 		if err != nil || h.Healthy || !h.Serving {
 			t.Fatalf("health without a node: %+v, %v", h, err)
 		}
+
 		c.StartNode("n2")
 		c.WaitReady(30*time.Second, c.Names()...)
 		h, err = cl.Admin().Health(timeoutContext(t, 20*time.Second))
 		if err != nil || !h.Healthy {
 			t.Fatalf("health: %+v, %v", h, err)
 		}
+
 		checks, err := cl.Admin().CheckDisk(timeoutContext(t, time.Minute))
 		if err != nil || len(checks) != 3 {
 			t.Fatalf("check disk: %+v, %v", checks, err)
@@ -164,12 +172,13 @@ func TestCheckDistantNode(t *testing.T) {
 	})
 }
 
-// TestCallsBeyondLimits: calls that exceed a limit fail at once, each with its own error.
+// TestCallsBeyondLimits: requests that exceed a limit fail immediately, each with its own error.
 func TestCallsBeyondLimits(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		long := strings.Repeat("k", client.MaxKeySize+1)
 		put := func(key string, size int) error {
 			_, err := cl.Put(ctx, key, make([]byte, size))
@@ -192,12 +201,14 @@ func TestCallsBeyondLimits(t *testing.T) {
 				t.Errorf("%v, want %v", c.err, c.want)
 			}
 		}
+
 		if _, err := cl.DeletePrefix(ctx, ""); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("delete of the empty prefix: %v", err)
 		}
 		if _, err := cl.RangePage(ctx, client.Limit(-1)); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("negative limit: %v", err)
 		}
+
 		// Keys and values of the largest size are accepted, one by one and many at a time.
 		value := bytes.Repeat([]byte{7}, client.MaxValueSize)
 		var wg sync.WaitGroup
@@ -210,6 +221,7 @@ func TestCallsBeyondLimits(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		for i := range 12 {
 			key := fmt.Sprintf("%03d", i) + long[:client.MaxKeySize-3]
 			wg.Go(func() {
@@ -219,6 +231,7 @@ func TestCallsBeyondLimits(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		n := 0
 		for kv, err := range cl.Range(ctx, client.From("000")) {
 			if err != nil || !bytes.Equal(kv.Value, value) {
@@ -277,6 +290,7 @@ func TestRanges(t *testing.T) {
 			}
 			return got
 		}
+
 		backward := slices.Clone(keys)
 		slices.Reverse(backward)
 		b := client.Prefix("b/")
@@ -305,6 +319,7 @@ func TestRanges(t *testing.T) {
 		if got := collect(); len(got) != 2600 || !slices.IsSorted(got) {
 			t.Errorf("everything: %d keys", len(got))
 		}
+
 		n := 0
 		for kv, err := range cl.Range(ctx, b) { // the caller stops early
 			n++
@@ -315,6 +330,7 @@ func TestRanges(t *testing.T) {
 		if n != 4 {
 			t.Errorf("stopped after %d keys, want 4", n)
 		}
+
 		count, err := cl.Count(ctx, b)
 		if err != nil || count.Count != 2500 || count.Revision == 0 {
 			t.Errorf("count: %+v, %v", count, err)
@@ -332,6 +348,7 @@ func testPages(t *testing.T, cl *client.Client, keys []string, reverse bool) {
 	if reverse {
 		opts = append(opts, client.Reverse())
 	}
+
 	var got []string
 	var token string
 	for n := 0; ; n++ {
@@ -349,6 +366,7 @@ func testPages(t *testing.T, cl *client.Client, keys []string, reverse bool) {
 			break
 		}
 		token = page.NextToken
+
 		// This key is newer than the revision of the first page, at which all pages are read.
 		extra := fmt.Sprintf("b/%05dx%v", 2400-n*700, reverse)
 		if _, err := cl.Put(ctx, extra, nil); err != nil {
@@ -360,6 +378,7 @@ func testPages(t *testing.T, cl *client.Client, keys []string, reverse bool) {
 			}
 		}()
 	}
+
 	if !slices.Equal(got, keys) {
 		t.Errorf("reverse %v: pages hold %d keys, want %d", reverse, len(got), len(keys))
 	}
@@ -379,6 +398,7 @@ func TestDeleteMany(t *testing.T) {
 		ctx := timeoutContext(t, 10*time.Minute)
 		putKeys(t, cl, "keep/", 10)
 		keys := putKeys(t, cl, "many/", 3000)
+
 		res, err := cl.DeleteRange(ctx, keys[100], keys[2900])
 		if err != nil || res.Deleted != 2800 || res.Revision == 0 {
 			t.Fatalf("delete range: %+v, %v", res, err)
@@ -386,6 +406,7 @@ func TestDeleteMany(t *testing.T) {
 		if n, err := cl.Count(ctx, client.Prefix("many/")); err != nil || n.Count != 200 {
 			t.Fatalf("left: %+v, %v", n, err)
 		}
+
 		res, err = cl.DeletePrefix(ctx, "many/")
 		if err != nil || res.Deleted != 200 {
 			t.Fatalf("delete prefix: %+v, %v", res, err)
@@ -394,6 +415,7 @@ func TestDeleteMany(t *testing.T) {
 		if err != nil || res.Deleted != 0 {
 			t.Fatalf("delete of nothing: %+v, %v", res, err)
 		}
+
 		tagged := putKeys(t, cl, "{tag}/", 30) // all on one shard
 		res, err = cl.DeleteKeys(ctx, client.Prefix("{tag}/"), client.From(tagged[10]))
 		if err != nil || res.Deleted != 20 {
@@ -406,6 +428,7 @@ func TestDeleteMany(t *testing.T) {
 		if n, err := cl.Count(ctx); err != nil || n.Count != 10 {
 			t.Fatalf("kept: %+v, %v", n, err)
 		}
+
 		res, err = cl.DeleteRange(ctx, "", "")
 		if !errors.Is(err, client.ErrInvalid) || res.Deleted != 0 {
 			t.Fatalf("delete between empty bounds: %+v, %v", res, err)
@@ -417,7 +440,7 @@ func TestDeleteMany(t *testing.T) {
 	})
 }
 
-// TestStaleReads: stale reads work on nodes that are cut off, and return how old the data may be.
+// TestStaleReads: stale reads work on partitioned nodes, and return how old the data may be.
 func TestStaleReads(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 1}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
@@ -425,6 +448,7 @@ func TestStaleReads(t *testing.T) {
 		ctx := timeoutContext(t, 10*time.Minute)
 		keys := putKeys(t, cl, "k", 100)
 		time.Sleep(5 * time.Second)
+
 		// Separate all nodes from each other. No shard has a leader then, so only old data can be read.
 		c.Net.Partition([]string{"n1"}, []string{"n2", "n3"})
 		c.Net.Partition([]string{"n2"}, []string{"n3"})
@@ -435,12 +459,14 @@ func TestStaleReads(t *testing.T) {
 		if _, err := cl.Put(timeoutContext(t, 5*time.Second), "x", nil); !errors.Is(err, client.ErrUnavailable) && !errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("put without a quorum: %v", err)
 		}
+
 		for range 6 {
 			got, err := cl.GetWithInfo(ctx, keys[0], client.Stale())
 			if err != nil || !got.Found || got.Staleness < 25*time.Second || got.Staleness > 5*time.Minute {
 				t.Errorf("stale get: %+v, %v", got, err)
 			}
 		}
+
 		var info client.RangeInfo
 		n := 0
 		for _, err := range cl.Range(ctx, client.Stale(), client.Info(&info)) {
@@ -455,6 +481,7 @@ func TestStaleReads(t *testing.T) {
 		if count, err := cl.Count(ctx, client.Stale()); err != nil || count.Count != 100 || count.Staleness < 25*time.Second {
 			t.Errorf("stale count: %+v, %v", count, err)
 		}
+
 		c.Net.Heal()
 		c.WaitReady(time.Minute, c.Names()...)
 		if got, err := cl.GetWithInfo(ctx, keys[0]); err != nil || got.Staleness != 0 {
@@ -463,7 +490,7 @@ func TestStaleReads(t *testing.T) {
 	})
 }
 
-// TestLimitsAgree: the client has the same limits as the server, so that it can refuse requests by itself.
+// TestLimitsAgree: the client has the same limits as the server, so that it can reject requests locally.
 func TestLimitsAgree(t *testing.T) {
 	if client.MaxKeySize != server.MaxKeyBytes || client.MaxValueSize != server.MaxValueBytes {
 		t.Errorf("the client accepts keys of %d and values of %d bytes, and the server %d and %d",
@@ -480,6 +507,7 @@ func TestLargePreviousValues(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		const callers = 20
 		value := []byte(strings.Repeat("v", server.MaxValueBytes))
 		for i := range callers {
@@ -487,15 +515,16 @@ func TestLargePreviousValues(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for i := range callers {
-			all.Go(func() {
+			wg.Go(func() {
 				res, err := cl.Delete(ctx, fmt.Sprintf("{t}%d", i), client.WithPrev())
 				if err != nil || res.Deleted != 1 || len(res.Prev.Value) != len(value) {
 					t.Errorf("delete %d: %d deleted, %v", i, res.Deleted, err)
 				}
 			})
 		}
-		all.Wait()
+		wg.Wait()
 	})
 }

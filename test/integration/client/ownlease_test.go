@@ -16,9 +16,9 @@ import (
 // expectLeases fails the test unless the cluster has the given number of leases.
 func expectLeases(t *testing.T, cl *client.Client, want int) {
 	t.Helper()
-	all, err := cl.Leases(timeoutContext(t, 20*time.Second))
-	if err != nil || len(all) != want {
-		t.Fatalf("there are %d leases, want %d: %v", len(all), want, err)
+	leases, err := cl.Leases(timeoutContext(t, 20*time.Second))
+	if err != nil || len(leases) != want {
+		t.Fatalf("there are %d leases, want %d: %v", len(leases), want, err)
 	}
 }
 
@@ -30,6 +30,7 @@ func TestLeaseOfLock(t *testing.T) {
 			runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 				cl, done := connect(t, c, client.Config{Unary: unary})
 				defer done()
+
 				const name = "own"
 				req := client.LockRequest{Owner: "a", TTL: 3 * time.Second}
 				held := requestLock(t, cl, name, req)
@@ -41,11 +42,13 @@ func TestLeaseOfLock(t *testing.T) {
 					t.Fatalf("tried: %v", err)
 				}
 				expectLeases(t, cl, 2)
+
 				releaseLock(t, cl, name, held.Token)
 				expectLeases(t, cl, 1)
 				if err := cl.AwaitLock(t.Context(), name, next.Token); err != nil {
 					t.Fatal(err)
 				}
+
 				// ForceReleaseLock takes the lock from its holder, but does not revoke the lease.
 				if n, err := cl.ForceReleaseLock(t.Context(), name, next.Token); n != 1 || err != nil {
 					t.Fatalf("released by force: %d, %v", n, err)
@@ -53,16 +56,18 @@ func TestLeaseOfLock(t *testing.T) {
 				if _, err := cl.KeepAlive(t.Context(), next.Lease); err != nil {
 					t.Fatal(err)
 				}
+
 				requestLock(t, cl, name, req) // never released
 				time.Sleep(10 * time.Second)  // the TTL may start again with a new leader
 				expectQueue(t, cl, name, nil, nil)
 				expectLeases(t, cl, 0)
-				for what, req := range map[string]client.LockRequest{
+
+				for problem, req := range map[string]client.LockRequest{
 					"a short TTL": {TTL: time.Millisecond}, "a lease and a TTL": {TTL: time.Minute, Lease: held.Lease},
 					"reentrant and a TTL": {TTL: time.Minute, Reentrant: true},
 				} {
 					if _, err := cl.AcquireLock(t.Context(), name, req); !errors.Is(err, client.ErrInvalid) {
-						t.Errorf("acquired with %s: %v", what, err)
+						t.Errorf("acquired with %s: %v", problem, err)
 					}
 				}
 			})
@@ -75,25 +80,27 @@ func TestLeaseOfLock(t *testing.T) {
 func TestSessionRevokesLeases(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a", concurrency.TTL(3*time.Second))
-		var all []*concurrency.Held
+		var held []*concurrency.Held
 		for round := range 2 {
 			for i := range 300 {
 				h, err := s.Mutex(fmt.Sprintf("name%d/%d", round, i)).Lock(t.Context())
 				if err != nil {
 					t.Fatal(err)
 				}
-				all = append(all, h)
+				held = append(held, h)
 			}
+
 			time.Sleep(10 * time.Second)
 			expectLeases(t, s.Client(), 300)
-			for _, h := range all {
+			for _, h := range held {
 				if err := h.Unlock(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
-			all = nil
+			held = nil
 			expectLeases(t, s.Client(), 0)
 		}
+
 		if _, err := s.Mutex("last").Lock(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -110,12 +117,14 @@ func TestReentrantMutex(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
+
 		m := s.Mutex("m", concurrency.Reentrant("me"))
 		first, err1 := m.Lock(t.Context())
 		second, err2 := m.TryLock(t.Context())
 		if err1 != nil || err2 != nil || first.Token() != second.Token() {
 			t.Fatalf("locked twice: %v, %v", err1, err2)
 		}
+
 		if err := first.Unlock(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -134,6 +143,7 @@ func TestCloseWhileLocking(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4, Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		watcher, doneWatcher := connect(t, c, client.Config{})
 		defer doneWatcher()
+
 		for round := range 20 {
 			s, done := newSession(t, c, fmt.Sprintf("host%d", round), concurrency.TTL(time.Hour))
 			var locking sync.WaitGroup
@@ -147,12 +157,13 @@ func TestCloseWhileLocking(t *testing.T) {
 					}
 				})
 			}
+
 			time.Sleep(time.Duration(100+round) * time.Millisecond)
 			done()
 			locking.Wait()
 			expectLeases(t, watcher, 0)
-			if all, err := watcher.Locks(t.Context()); err != nil || len(all) != 0 {
-				t.Fatalf("locks are left: %+v, %v", all, err)
+			if locks, err := watcher.Locks(t.Context()); err != nil || len(locks) != 0 {
+				t.Fatalf("locks are left: %+v, %v", locks, err)
 			}
 		}
 	})

@@ -20,6 +20,7 @@ func TestReadAtRevision(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		const keys = 10
 		key := func(i int) string { return fmt.Sprintf("key%d", i) }
 		putAll := func(value string) {
@@ -31,17 +32,20 @@ func TestReadAtRevision(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
+
 		putAll("1")
 		var info client.RangeInfo
 		if err := lastError(cl.Range(ctx, client.Info(&info))); err != nil {
 			t.Fatal(err)
 		}
-		then := info.Revision
+		oldRev := info.Revision
 		putAll("2")
-		asOf := func() client.ReadOption { return client.AtRevision(then) }
+
+		asOf := func() client.ReadOption { return client.AtRevision(oldRev) }
 		if kv, err := cl.Get(ctx, key(0), asOf()); err != nil || string(kv.Value) != "1" {
 			t.Errorf("get: %+v, %v", kv, err)
 		}
+
 		var opts []client.RangeOption
 		for seen := 0; seen < keys; {
 			page, err := cl.RangePage(ctx, append(opts, asOf(), client.Limit(3))...)
@@ -55,8 +59,9 @@ func TestReadAtRevision(t *testing.T) {
 				seen++
 			}
 			opts = []client.RangeOption{client.PageToken(page.NextToken)}
-			then++ // now a wrong revision: that in the page token takes precedence
+			oldRev++ // now a wrong revision, but the page token's takes precedence
 		}
+
 		// A snapshot has everything that the same client has written before.
 		for _, value := range []string{"3", "4", "5"} {
 			putAll(value)
@@ -70,11 +75,12 @@ func TestReadAtRevision(t *testing.T) {
 				}
 			}
 		}
-		both := []client.ReadOption{client.Stale(), client.AtRevision(1)}
-		_, getErr := cl.Get(ctx, key(0), both[0], both[1])
-		_, manyErr := cl.GetMany(ctx, []string{key(0)}, both[0], both[1])
-		_, countErr := cl.Count(ctx, both[0], both[1])
-		for _, err := range []error{getErr, manyErr, countErr, lastError(cl.Range(ctx, both[0], both[1]))} {
+
+		conflicting := []client.ReadOption{client.Stale(), client.AtRevision(1)}
+		_, getErr := cl.Get(ctx, key(0), conflicting[0], conflicting[1])
+		_, manyErr := cl.GetMany(ctx, []string{key(0)}, conflicting[0], conflicting[1])
+		_, countErr := cl.Count(ctx, conflicting[0], conflicting[1])
+		for _, err := range []error{getErr, manyErr, countErr, lastError(cl.Range(ctx, conflicting[0], conflicting[1]))} {
 			if !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("stale and at a revision: %v", err)
 			}
@@ -100,16 +106,19 @@ func TestReadCompactedRevision(t *testing.T) {
 			}
 			return res.Revision
 		}
+
 		first := put("1")
 		put("2")
 		if kv, err := cl.Get(ctx, "key", client.AtRevision(first)); err != nil || string(kv.Value) != "1" {
 			t.Fatalf("before the compaction: %+v, %v", kv, err)
 		}
+
 		// Idle shards do not compact. The compacted revision rises with writes.
 		for range 10 {
 			time.Sleep(history / 4)
 			put("3")
 		}
+
 		_, err := cl.Get(ctx, "key", client.AtRevision(first))
 		var compacted *client.CompactedError
 		if !errors.Is(err, client.ErrCompacted) || !errors.As(err, &compacted) || compacted.Oldest <= first {
@@ -134,6 +143,7 @@ func TestCompact(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		var revisions []uint64
 		for round := range 3 {
 			for i := range 20 {
@@ -150,11 +160,13 @@ func TestCompact(t *testing.T) {
 			}
 			revisions = append(revisions, info.Revision)
 		}
-		for _, bad := range []client.Compaction{{Keep: -1}, {Keep: 1, Before: 1}} {
-			if _, err := cl.Admin().Compact(ctx, bad); !errors.Is(err, client.ErrInvalid) {
-				t.Errorf("compact %+v: %v", bad, err)
+
+		for _, invalid := range []client.Compaction{{Keep: -1}, {Keep: 1, Before: 1}} {
+			if _, err := cl.Admin().Compact(ctx, invalid); !errors.Is(err, client.ErrInvalid) {
+				t.Errorf("compact %+v: %v", invalid, err)
 			}
 		}
+
 		checkReadable := func(from int) {
 			t.Helper()
 			for round, rev := range revisions {
@@ -174,6 +186,7 @@ func TestCompact(t *testing.T) {
 				}
 			}
 		}
+
 		checkReadable(0)
 		if oldest, err := cl.Admin().Compact(ctx, client.Compaction{Keep: time.Hour}); err != nil || oldest > revisions[0] {
 			t.Errorf("keep an hour: oldest %d, %v", oldest, err)
@@ -183,29 +196,31 @@ func TestCompact(t *testing.T) {
 			t.Errorf("before %d: oldest %d, %v", revisions[1], oldest, err)
 		}
 		checkReadable(1)
+
 		oldest, err := cl.Admin().Compact(ctx, client.Compaction{})
 		if err != nil || oldest > revisions[2] {
 			t.Errorf("all: oldest %d, %v", oldest, err)
 		}
 		checkReadable(2)
-		for call, read := range map[string]func(at uint64) error{
-			"range": func(at uint64) error { return lastError(cl.Range(ctx, client.AtRevision(at))) },
-			"page": func(at uint64) error {
-				_, err := cl.RangePage(ctx, client.AtRevision(at))
+
+		for call, read := range map[string]func(rev uint64) error{
+			"range": func(rev uint64) error { return lastError(cl.Range(ctx, client.AtRevision(rev))) },
+			"page": func(rev uint64) error {
+				_, err := cl.RangePage(ctx, client.AtRevision(rev))
 				return err
 			},
-			"count": func(at uint64) error {
-				_, err := cl.Count(ctx, client.AtRevision(at))
+			"count": func(rev uint64) error {
+				_, err := cl.Count(ctx, client.AtRevision(rev))
 				return err
 			},
-			"get many": func(at uint64) error {
-				_, err := cl.GetMany(ctx, []string{"key1", "key2", "key3", "key4"}, client.AtRevision(at))
+			"get many": func(rev uint64) error {
+				_, err := cl.GetMany(ctx, []string{"key1", "key2", "key3", "key4"}, client.AtRevision(rev))
 				return err
 			},
-			"watch": func(at uint64) error {
+			"watch": func(rev uint64) error {
 				ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 				defer cancel()
-				err := lastError(cl.Watch(ctx, client.FromRevision(at)))
+				err := lastError(cl.Watch(ctx, client.FromRevision(rev)))
 				if errors.Is(err, context.DeadlineExceeded) {
 					return nil
 				}
@@ -224,8 +239,8 @@ func TestCompact(t *testing.T) {
 }
 
 // lastError reads a sequence to its end, and returns its last error.
-func lastError[V any](all iter.Seq2[V, error]) (err error) {
-	for _, err = range all {
+func lastError[V any](seq iter.Seq2[V, error]) (err error) {
+	for _, err = range seq {
 	}
 	return err
 }

@@ -23,9 +23,9 @@ import (
 // faultCounts says how many of a thousand messages have each fault.
 type faultCounts struct {
 	loseRequest int // the request does not reach the node
-	loseReply   int // the node executes the request, but its answer is lost
-	delay       int // the request arrives late, perhaps after the client has repeated it
-	duplicate   int // the request arrives a second time, perhaps at another node, unless it was refused
+	loseReply   int // the node executes the request, but its response is lost
+	delay       int // the request arrives late, perhaps after the client has retried it
+	duplicate   int // the request arrives a second time, perhaps at another node, unless it was rejected
 	cutStream   int // the stream breaks after the node has executed the request
 }
 
@@ -72,6 +72,7 @@ func startProxies(t *testing.T, c *sim.Cluster, seed uint64) *proxies {
 			t.Fatal(err)
 		}
 		p.nodes[node] = conn
+
 		l, err := host.Listen("tcp", net.JoinHostPort(proxyOf(node), sim.ClientPort))
 		if err != nil {
 			t.Fatal(err)
@@ -131,6 +132,7 @@ type messageFaults struct {
 func (p *proxies) drawMessageFaults() (f messageFaults) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	hit := func(perMille int, done *int) bool {
 		if p.rng.IntN(1000) >= perMille {
 			return false
@@ -138,6 +140,7 @@ func (p *proxies) drawMessageFaults() (f messageFaults) {
 		*done++
 		return true
 	}
+
 	f.loseRequest = hit(p.perThousand.loseRequest, &p.injected.loseRequest)
 	f.loseReply = hit(p.perThousand.loseReply, &p.injected.loseReply)
 	f.cutStream = hit(p.perThousand.cutStream, &p.injected.cutStream)
@@ -191,7 +194,8 @@ func forward[Req, Resp any](
 			})
 		}
 	}
-	if fate.loseRequest || fate.loseReply || fate.cutStream { // the client gets no answer
+
+	if fate.loseRequest || fate.loseReply || fate.cutStream { // the client gets no response
 		duplicate()
 	}
 	if fate.loseRequest {
@@ -204,6 +208,7 @@ func forward[Req, Resp any](
 		ctx, cancel = context.WithTimeout(f.proxies.ctx, maxDelay)
 		defer cancel()
 	}
+
 	resp, err := call(f.kvClient(), ctx, req)
 	switch {
 	case fate.cutStream:
@@ -233,8 +238,8 @@ func loseMessage(ctx context.Context, req any) error {
 	}
 }
 
-// isRejected reports whether a node has answered that it did nothing. A refused request has no duplicate: the network
-// copies no messages, so duplicates only come from a client that has got no answer.
+// isRejected reports whether a node has responded that it did nothing. A rejected request has no duplicate: the network
+// copies no messages, so duplicates only come from a client that got no response.
 func isRejected(resp any, err error) bool {
 	if len(status.Convert(err).Details()) > 0 {
 		return true
@@ -283,36 +288,38 @@ func (f *forwarder) Confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (*kv
 	return forward(f, ctx, req, kvdpb.KVClient.Confirm)
 }
 
-func (f *forwarder) Range(req *kvdpb.RangeRequest, down grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
-	up, err := f.kvClient().Range(down.Context(), req)
+func (f *forwarder) Range(req *kvdpb.RangeRequest, downstream grpc.ServerStreamingServer[kvdpb.RangeResponse]) error {
+	upstream, err := f.kvClient().Range(downstream.Context(), req)
 	for err == nil {
 		var resp *kvdpb.RangeResponse
-		resp, err = up.Recv()
+		resp, err = upstream.Recv()
 		if err == nil {
 			if f.proxies.drawMessageFaults().cutStream {
 				return errCut
 			}
-			err = down.Send(resp)
+			err = downstream.Send(resp)
 		}
 	}
 	return ignoreEOF(err)
 }
 
 // Batch forwards each message in a stream of its own, so that other faults can happen to each.
-func (f *forwarder) Batch(down grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
-	ctx, cut := context.WithCancel(down.Context())
+func (f *forwarder) Batch(downstream grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdpb.BatchResponse]) error {
+	ctx, cut := context.WithCancel(downstream.Context())
 	defer cut()
-	answers := make(chan *kvdpb.BatchResponse)
+
+	responses := make(chan *kvdpb.BatchResponse)
 	reader := make(chan error, 1)
 	f.proxies.running.Go(func() {
 		var work sync.WaitGroup
 		defer work.Wait() // delayed messages still arrive after the stream has ended
 		for {
-			req, err := down.Recv()
+			req, err := downstream.Recv()
 			if err != nil {
 				reader <- err
 				return
 			}
+
 			work.Go(func() {
 				resp, err := forward(f, ctx, req, sendBatchMessage)
 				if err != nil {
@@ -322,17 +329,18 @@ func (f *forwarder) Batch(down grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdp
 					return
 				}
 				select {
-				case answers <- resp:
+				case responses <- resp:
 				case <-ctx.Done():
 				}
 			})
 		}
 	})
+
 	var err error
 	for err == nil {
 		select {
-		case resp := <-answers:
-			err = down.Send(resp)
+		case resp := <-responses:
+			err = downstream.Send(resp)
 		case err = <-reader:
 		case <-ctx.Done():
 			err = errCut
@@ -341,7 +349,7 @@ func (f *forwarder) Batch(down grpc.BidiStreamingServer[kvdpb.BatchRequest, kvdp
 	return ignoreEOF(err)
 }
 
-// sendBatchMessage sends one message in a new stream, and returns the answer.
+// sendBatchMessage sends one message in a new stream, and returns the response.
 func sendBatchMessage(kv kvdpb.KVClient, ctx context.Context, req *kvdpb.BatchRequest, _ ...grpc.CallOption) (*kvdpb.BatchResponse, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -14,7 +14,7 @@ import (
 )
 
 // TestQueueRedelivery: two consumers share a queue. If one gives a message back, or does not acknowledge it in time,
-// the other one gets it at once, even if it has taken later messages before.
+// the other one gets it immediately, even if it has taken later messages before.
 func TestQueueRedelivery(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		const messages = 40
@@ -24,6 +24,7 @@ func TestQueueRedelivery(t *testing.T) {
 			defer done()
 			queues[i] = s.Queue("q", concurrency.Visibility(4*time.Second))
 		}
+
 		pop := func(q *concurrency.Queue, want int) concurrency.Message {
 			t.Helper()
 			m, err := q.TryPop(t.Context())
@@ -32,11 +33,13 @@ func TestQueueRedelivery(t *testing.T) {
 			}
 			return m
 		}
+
 		for i := range messages {
 			if err := queues[0].Push(t.Context(), fmt.Append(nil, i)); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		first := pop(queues[0], 0)
 		for i := 1; i < messages; i++ {
 			pop(queues[1], i)
@@ -45,6 +48,7 @@ func TestQueueRedelivery(t *testing.T) {
 			t.Fatal(err)
 		}
 		pop(queues[1], 0)
+
 		time.Sleep(15 * time.Second) // the visibility timeout passes for all messages, even if leaders have changed
 		began := time.Now()
 		for i := range messages {
@@ -66,8 +70,8 @@ func TestEmptyPopLeavesNoLease(t *testing.T) {
 				t.Fatalf("popped from an empty queue: %v", err)
 			}
 		}
-		if all, err := s.Client().Leases(t.Context()); len(all) > 0 || err != nil {
-			t.Errorf("leases %v, %v", all, err)
+		if leases, err := s.Client().Leases(t.Context()); len(leases) > 0 || err != nil {
+			t.Errorf("leases %v, %v", leases, err)
 		}
 	})
 }
@@ -80,6 +84,7 @@ func TestPopPastTakenMessages(t *testing.T) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.Queue("q")
+
 		push := func(value int) {
 			t.Helper()
 			if err := q.Push(t.Context(), fmt.Append(nil, value)); err != nil {
@@ -95,6 +100,7 @@ func TestPopPastTakenMessages(t *testing.T) {
 			}
 			return m, time.Since(began)
 		}
+
 		for i := range takers {
 			push(i)
 			visibility := time.Hour
@@ -103,12 +109,14 @@ func TestPopPastTakenMessages(t *testing.T) {
 			}
 			pop(visibility)
 		}
+
 		push(takers)
 		m, elapsed := pop(time.Hour)
 		t.Logf("popped in %v", elapsed)
 		if string(m.Value) != fmt.Sprint(takers) || elapsed > 100*time.Millisecond {
 			t.Errorf("popped %q in %v", m.Value, elapsed)
 		}
+
 		time.Sleep(2 * time.Minute)
 		for _, want := range []int{takers / 2, takers - 1} {
 			if m, elapsed := pop(time.Hour); string(m.Value) != fmt.Sprint(want) || m.Attempts != 2 {
@@ -124,6 +132,7 @@ func TestPopTimeout(t *testing.T) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.Queue("q")
+
 		timeouts := 0
 		for timeout := time.Duration(0); timeout < 100*time.Millisecond; timeout += 3 * time.Millisecond {
 			if err := q.Push(t.Context(), nil); err != nil {
@@ -144,10 +153,12 @@ func TestPopTimeout(t *testing.T) {
 		if timeouts == 0 {
 			t.Error("no pop timed out")
 		}
+
 		_, err := q.Pop(timeoutContext(t, 3*time.Second))
 		if !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, concurrency.ErrQueueEmpty) {
 			t.Errorf("pop from an empty queue: %v", err)
 		}
+
 		c.Net.Partition([]string{"a"}, c.Names())
 		began := time.Now()
 		_, err = q.Pop(timeoutContext(t, 3*time.Second))
@@ -169,6 +180,7 @@ func TestConcurrentConsumers(t *testing.T) {
 			mu       sync.Mutex // guards acked
 			acked    = make(map[string]int)
 		)
+
 		for p := range sessions {
 			s, done := newSession(t, c, fmt.Sprintf("host%d", p))
 			defer done()
@@ -179,6 +191,7 @@ func TestConcurrentConsumers(t *testing.T) {
 					if err := q.Push(t.Context(), fmt.Appendf(nil, "%d/%d", p, i), i%3); err != nil {
 						t.Error(err)
 					}
+
 					m, err := q.Pop(t.Context())
 					if err == nil && i%4 == 0 { // the returned message is now in front of others
 						err = q.Nack(t.Context(), m.ID)
@@ -192,12 +205,14 @@ func TestConcurrentConsumers(t *testing.T) {
 					if err != nil {
 						t.Error(err)
 					}
+
 					mu.Lock()
 					defer mu.Unlock()
 					acked[string(m.Value)]++
 				})
 			}
 		}
+
 		working.Wait()
 		if len(acked) != sessions*messages {
 			t.Errorf("of %d messages %d were acknowledged", sessions*messages, len(acked))

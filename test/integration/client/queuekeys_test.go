@@ -12,7 +12,7 @@ import (
 )
 
 // TestVisibilityAfterSlowPop: the visibility timeout of a message starts when the consumer has the message, even if the
-// answer to its pop took long.
+// response to its pop was slow.
 func TestVisibilityAfterSlowPop(t *testing.T) {
 	const visibility, slow = 4 * time.Second, 4300 * time.Millisecond
 	runInCluster(t, sim.Config{Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
@@ -20,6 +20,7 @@ func TestVisibilityAfterSlowPop(t *testing.T) {
 		defer done()
 		other, done := newSession(t, c, "b")
 		defer done()
+
 		slowPops := 0
 		for offset := time.Duration(0); offset < 60*time.Millisecond; offset += 5 * time.Millisecond {
 			name := fmt.Sprint("q", offset)
@@ -36,12 +37,14 @@ func TestVisibilityAfterSlowPop(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.AfterFunc(offset, func() {
 				for _, node := range c.Names() {
 					c.Net.Block("a", node)
 				}
 				time.AfterFunc(slow, c.Net.Heal)
 			})
+
 			began := time.Now()
 			if _, err := q.TryPop(t.Context()); err != nil {
 				t.Fatalf("popped slowly: %v", err)
@@ -50,6 +53,7 @@ func TestVisibilityAfterSlowPop(t *testing.T) {
 			if popped.Sub(began) > slow {
 				slowPops++
 			}
+
 			if _, err := other.Queue(name).Pop(timeoutContext(t, time.Minute)); err != nil {
 				t.Fatal(err)
 			}
@@ -57,6 +61,7 @@ func TestVisibilityAfterSlowPop(t *testing.T) {
 				t.Errorf("delayed from %v on: another consumer got the message after %v", offset, kept)
 			}
 		}
+
 		if slowPops == 0 {
 			t.Error("no pop was slow")
 		}
@@ -80,6 +85,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 		if err != nil || len(waiting) != 4 {
 			t.Fatal(waiting, err)
 		}
+
 		unrelated := []string{
 			"queue/{q}/r/hello", "queue/{q}/r/0", "queue/{q}/r/90", "queue/{q}/r/" + waiting[1].ID + "x",
 			"queue/{q}/p/hello", "queue/{q}/p/12/hello", "queue/{q}/d/1",
@@ -89,6 +95,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		inner := s.Queue("q}/r/9x")
 		if err := inner.Push(ctx, []byte("inner")); err != nil {
 			t.Fatal(err)
@@ -97,8 +104,8 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 			t.Fatalf("the inner queue: %q, %v", m.Value, err)
 		}
 
-		if all, err := q.Waiting(ctx, 3); err != nil || len(all) != 3 || string(all[2].Value) != "2" {
-			t.Errorf("the first three: %v, %v", all, err)
+		if firstThree, err := q.Waiting(ctx, 3); err != nil || len(firstThree) != 3 || string(firstThree[2].Value) != "2" {
+			t.Errorf("the first three: %v, %v", firstThree, err)
 		}
 		var taken []concurrency.Message
 		for i := range 4 {
@@ -108,6 +115,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 			}
 			taken = append(taken, m)
 		}
+
 		if _, err := q.Pop(timeoutContext(t, 3*time.Second)); !errors.Is(err, concurrency.ErrQueueEmpty) {
 			t.Errorf("popped from an empty queue: %v", err)
 		}
@@ -118,6 +126,7 @@ func TestQueueIgnoresUnrelatedKeys(t *testing.T) {
 		if m, err := q.TryPop(ctx); err != nil || string(m.Value) != "1" || m.Attempts != 2 {
 			t.Errorf("popped %+v, %v", m, err)
 		}
+
 		for _, key := range unrelated {
 			if kv, err := cl.Get(ctx, key); err != nil || string(kv.Value) != "unrelated" {
 				t.Errorf("%s is %q, %v", key, kv.Value, err)
@@ -132,6 +141,7 @@ func TestQueueNamesLikeKeys(t *testing.T) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		outer := s.Queue("a", concurrency.MaxAttempts(1), concurrency.Visibility(time.Second))
 		names := []string{"a}/p/9x", "a}/p/9/x", "a}/r/90x", "a}/d/90x", "{a}/r", "{a}/t", "{a}/p", "{a}/d", "{a}/r/90", "{a}/d/20", "{a}/p/9"}
 		const each = 3 // one waits, one is taken, one is a dead letter
@@ -142,6 +152,7 @@ func TestQueueNamesLikeKeys(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			m, err := q.TryPop(ctx)
 			if err == nil {
 				err = q.Nack(ctx, m.ID)
@@ -153,6 +164,7 @@ func TestQueueNamesLikeKeys(t *testing.T) {
 				t.Fatal(name, err)
 			}
 		}
+
 		time.Sleep(5 * time.Second) // longer than the visibility timeout of the outer queue
 		if m, err := outer.TryPop(ctx); !errors.Is(err, concurrency.ErrQueueEmpty) {
 			t.Errorf("the outer queue delivers %q, %v", m.Value, err)
@@ -174,6 +186,7 @@ func TestDepthIgnoresUnrelatedKeys(t *testing.T) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		q := s.PriorityQueue("q")
+
 		for _, key := range []string{"queue/{q}/r/hello", "queue/{q}/r/9x", "queue/{q}/p/hello", "queue/{q}/d/hello"} {
 			if _, err := s.Client().Put(t.Context(), key, nil); err != nil {
 				t.Fatal(err)
@@ -187,6 +200,7 @@ func TestDepthIgnoresUnrelatedKeys(t *testing.T) {
 		if _, err := q.TryPop(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		if d, err := q.Depth(t.Context()); err != nil || d != (concurrency.Depth{Waiting: 2, Taken: 1}) {
 			t.Errorf("depth %+v, %v", d, err)
 		}

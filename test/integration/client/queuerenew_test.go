@@ -22,6 +22,7 @@ func TestRenewMessage(t *testing.T) {
 		defer done()
 		other, done := newSession(t, c, "b")
 		defer done()
+
 		ctx, q := t.Context(), s.Queue("q", concurrency.Visibility(visibility))
 		var taken [3]concurrency.Message
 		for i := range taken {
@@ -36,6 +37,7 @@ func TestRenewMessage(t *testing.T) {
 			}
 			taken[i] = m
 		}
+
 		var redelivered []string
 		for range 8 { // 24 s
 			time.Sleep(3 * time.Second)
@@ -54,6 +56,7 @@ func TestRenewMessage(t *testing.T) {
 		if len(redelivered) != 1 || redelivered[0] != "2 at attempt 2" {
 			t.Errorf("while messages 0 and 1 were renewed, others got %q, want only message 2", redelivered)
 		}
+
 		for i, want := range []error{nil, concurrency.ErrNotTaken} {
 			if err := q.Ack(ctx, taken[0].ID); !errors.Is(err, want) {
 				t.Errorf("ack %d of a renewed message: %v", i, err)
@@ -62,14 +65,15 @@ func TestRenewMessage(t *testing.T) {
 		if err := q.Renew(ctx, taken[0].ID); !errors.Is(err, concurrency.ErrNotTaken) {
 			t.Errorf("renew after ack: %v", err)
 		}
+
 		time.Sleep(2 * visibility) // longer than the last renewal of message 1
 		m, err := other.Queue("q").TryPop(ctx)
 		if err != nil || string(m.Value) != "1" || m.Attempts != 2 {
 			t.Errorf("after the last renewal others got %+v, %v", m, err)
 		}
-		for what, do := range map[string]func(context.Context, string) error{"renew": q.Renew, "ack": q.Ack, "nack": q.Nack} {
+		for op, do := range map[string]func(context.Context, string) error{"renew": q.Renew, "ack": q.Ack, "nack": q.Nack} {
 			if err := do(ctx, taken[1].ID); !errors.Is(err, concurrency.ErrNotTaken) {
-				t.Errorf("%s by a late worker: %v", what, err)
+				t.Errorf("%s by a late worker: %v", op, err)
 			}
 		}
 	})
@@ -89,6 +93,7 @@ func TestRenewForReleasedClients(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		hidden := func() bool {
 			t.Helper()
 			for kv, err := range s.Client().Range(ctx, client.Prefix("queue/{q}/p/")) {
@@ -106,12 +111,14 @@ func TestRenewForReleasedClients(t *testing.T) {
 			t.Fatal("there is no message")
 			return false
 		}
+
 		for range 5 {
 			time.Sleep(time.Second)
 			if err := q.Renew(ctx, m.ID); err != nil || !hidden() {
 				t.Errorf("after a renewal: hidden %v, %v", hidden(), err)
 			}
 		}
+
 		time.Sleep(5 * time.Second)
 		if hidden() {
 			t.Error("the message is still hidden after its visibility timeout")
@@ -129,6 +136,7 @@ func TestQueueDo(t *testing.T) {
 		if err := q.Push(ctx, []byte("m")); err != nil {
 			t.Fatal(err)
 		}
+
 		failed := errors.New("failed")
 		for attempt, want := range []error{failed, nil} {
 			m, err := q.Pop(ctx)
@@ -146,19 +154,21 @@ func TestQueueDo(t *testing.T) {
 				t.Errorf("Do: %v, want %v", err, want)
 			}
 		}
+
 		if d, err := q.Depth(ctx); err != nil || d != (concurrency.Depth{}) {
 			t.Errorf("depth %+v, %v", d, err)
 		}
 	})
 }
 
-// TestQueueDoCutOff: a worker is cut off. Its context ends before others get the message.
+// TestQueueDoCutOff: a worker is partitioned. Its context is canceled before others get the message.
 func TestQueueDoCutOff(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		other, done := newSession(t, c, "b")
 		defer done()
+
 		ctx, q := t.Context(), s.Queue("q", concurrency.Visibility(5*time.Second))
 		if err := q.Push(ctx, []byte("m")); err != nil {
 			t.Fatal(err)
@@ -167,6 +177,7 @@ func TestQueueDoCutOff(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		redelivered := make(chan time.Time, 1)
 		err = q.Do(ctx, m, func(ctx context.Context) error {
 			c.Net.Partition([]string{"a"}, append(c.Names(), "b"))
@@ -176,10 +187,11 @@ func TestQueueDoCutOff(t *testing.T) {
 				}
 				redelivered <- time.Now()
 			}()
+
 			<-ctx.Done()
 			ended := time.Now()
-			if at := <-redelivered; !at.After(ended) { // until Do returns, the worker does not give the message back
-				t.Errorf("others got the message %v before the worker's context ended", ended.Sub(at))
+			if redeliveredAt := <-redelivered; !redeliveredAt.After(ended) { // until Do returns, the worker does not give the message back
+				t.Errorf("others got the message %v before the worker's context ended", ended.Sub(redeliveredAt))
 			}
 			c.Net.Heal()
 			return ctx.Err()
@@ -197,6 +209,7 @@ func TestDeadLetters(t *testing.T) {
 		s, done := newSession(t, c, "a")
 		defer done()
 		ctx, q := t.Context(), s.Queue("q", concurrency.MaxAttempts(2))
+
 		const letters = 3
 		nackAll := func() (last concurrency.Message) {
 			t.Helper()
@@ -214,6 +227,7 @@ func TestDeadLetters(t *testing.T) {
 				last = m
 			}
 		}
+
 		deadLetters := func() (ids []string) {
 			t.Helper()
 			for m, err := range q.DeadLetters(ctx) {
@@ -224,6 +238,7 @@ func TestDeadLetters(t *testing.T) {
 			}
 			return ids
 		}
+
 		for i := range letters {
 			if err := q.Push(ctx, fmt.Append(nil, i)); err != nil {
 				t.Fatal(err)
@@ -234,6 +249,7 @@ func TestDeadLetters(t *testing.T) {
 		if len(first) != letters {
 			t.Fatalf("%d dead letters, want %d", len(first), letters)
 		}
+
 		for _, want := range []int{letters, 0} { // the second time, they are no longer dead letters
 			if n, err := q.RetryDead(ctx, first...); n != want || err != nil {
 				t.Errorf("put back %d, %v, want %d", n, err, want)
@@ -247,6 +263,7 @@ func TestDeadLetters(t *testing.T) {
 		if err := q.Ack(ctx, late.ID); !errors.Is(err, concurrency.ErrNotTaken) {
 			t.Errorf("a late worker acknowledges another's delivery: %v", err)
 		}
+
 		nackAll()
 		if n, err := q.DropDead(ctx, append(deadLetters(), first...)...); n != letters || err != nil {
 			t.Errorf("dropped %d, %v", n, err)
@@ -254,10 +271,11 @@ func TestDeadLetters(t *testing.T) {
 		if d, err := q.Depth(ctx); err != nil || d != (concurrency.Depth{}) {
 			t.Errorf("depth %+v, %v", d, err)
 		}
+
 		for _, id := range []string{late.ID, "", "../x"} {
-			_, retried := q.RetryDead(ctx, id)
-			if _, err := q.DropDead(ctx, id); !errors.Is(err, client.ErrInvalid) || !errors.Is(retried, client.ErrInvalid) {
-				t.Errorf("dead letter %q: %v, %v", id, retried, err)
+			_, retryErr := q.RetryDead(ctx, id)
+			if _, err := q.DropDead(ctx, id); !errors.Is(err, client.ErrInvalid) || !errors.Is(retryErr, client.ErrInvalid) {
+				t.Errorf("dead letter %q: %v, %v", id, retryErr, err)
 			}
 		}
 	})

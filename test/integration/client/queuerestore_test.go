@@ -23,6 +23,7 @@ func TestQueueAfterRestore(t *testing.T) {
 		if _, err := q.TryPop(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		leased := 0
 		for kv, err := range cl.Range(ctx, client.Prefix(concurrency.QueuePrefix("q"))) {
 			if err != nil {
@@ -39,6 +40,7 @@ func TestQueueAfterRestore(t *testing.T) {
 		if leased == 0 {
 			t.Fatal("no key of the queue was attached to a lease")
 		}
+
 		m, err := s.Queue("q").Pop(timeoutContext(t, time.Minute))
 		if err != nil || string(m.Value) != "work" || m.Attempts != 2 {
 			t.Errorf("after the restore, the queue delivers %+v, %v", m, err)

@@ -17,11 +17,11 @@ import (
 func waitForQuota(t *testing.T, cl *client.Client, want bool) {
 	t.Helper()
 	for {
-		all, err := cl.Admin().Quotas(t.Context())
+		quotas, err := cl.Admin().Quotas(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(all) == 1 && !all[0].Counting && all[0].Full == want {
+		if len(quotas) == 1 && !quotas[0].Counting && quotas[0].Full == want {
 			time.Sleep(5 * time.Second)
 			return
 		}
@@ -37,6 +37,7 @@ func TestFullQueue(t *testing.T) {
 		defer done()
 		cl, closed := connect(t, c, client.Config{})
 		defer closed()
+
 		const messages = 20
 		q := s.Queue("q", concurrency.Visibility(4*time.Second))
 		for i := range messages {
@@ -44,6 +45,7 @@ func TestFullQueue(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if _, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: "queue/{q}/", Bytes: new(uint64(100))}); err != nil {
 			t.Fatal(err)
 		}
@@ -51,6 +53,7 @@ func TestFullQueue(t *testing.T) {
 		if err := q.Push(t.Context(), nil); !errors.Is(err, client.ErrQuota) {
 			t.Errorf("push to a full queue: %v", err)
 		}
+
 		for i := range messages {
 			m, err := q.TryPop(t.Context())
 			if err == nil && i%2 == 0 {
@@ -66,6 +69,7 @@ func TestFullQueue(t *testing.T) {
 				t.Fatalf("message %d: %v", i, err)
 			}
 		}
+
 		waitForQuota(t, cl, false)
 		if err := q.Push(t.Context(), nil); err != nil {
 			t.Error(err)
@@ -79,6 +83,7 @@ func TestFullQuotaAcrossShards(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
+
 		var same, longer, fewer, more []client.Op
 		for i := range 8 {
 			key, value := fmt.Sprint("a/", i), []byte("12345")
@@ -89,17 +94,19 @@ func TestFullQuotaAcrossShards(t *testing.T) {
 			fewer, more = append(fewer, client.OpDelete(key)), append(more, client.OpDelete(fmt.Sprint("a/none", i)))
 		}
 		fewer, more = append(fewer, client.OpPut("a/new", []byte("12345"))), append(more, client.OpPut("a/new", nil))
+
 		if _, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: "a/", Bytes: new(uint64(8 * 8))}); err != nil {
 			t.Fatal(err)
 		}
 		waitForQuota(t, cl, true)
+
 		for _, c := range []struct {
-			what string
+			name string
 			ops  []client.Op
 			want error
 		}{{"more keys", more, client.ErrQuota}, {"longer values", longer, client.ErrQuota}, {"the same", same, nil}, {"fewer keys", fewer, nil}} {
 			if _, err := cl.Txn(t.Context(), client.Txn{Then: c.ops}); !errors.Is(err, c.want) {
-				t.Errorf("%s: %v, want %v", c.what, err, c.want)
+				t.Errorf("%s: %v, want %v", c.name, err, c.want)
 			}
 		}
 	})

@@ -27,6 +27,7 @@ func TestRangeCutOff(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		shortContext := func() (context.Context, context.CancelFunc) {
 			return context.WithTimeout(t.Context(), 2*time.Second)
 		}
@@ -40,6 +41,7 @@ func TestRangeCutOff(t *testing.T) {
 			}
 			return n, err
 		}
+
 		for range 20 {
 			ctx, cancel := shortContext()
 			if n, err := read(ctx, 3*time.Second); err == nil || n == keys {
@@ -47,6 +49,7 @@ func TestRangeCutOff(t *testing.T) {
 			}
 			cancel()
 		}
+
 		for _, name := range c.Names() {
 			c.Net.Partition([]string{name}, []string{clientHost})
 		}
@@ -92,26 +95,30 @@ func TestLimitedRangeFetchesLittle(t *testing.T) {
 		writer, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for i := range keys {
-			all.Go(func() {
+			wg.Go(func() {
 				if _, err := writer.Put(ctx, fmt.Sprintf("key%04d", i), make([]byte, valueSize)); err != nil {
 					t.Error(err)
 				}
 			})
 		}
-		all.Wait()
+		wg.Wait()
+
 		cl, read, done := connectCounted(t, c)
 		defer done()
 		if _, err := cl.Get(ctx, "key0000"); err != nil { // the client has the cluster map now
 			t.Fatal(err)
 		}
+
 		for _, limit := range []int{1, 10, 100, 1000} {
 			for _, reverse := range []bool{false, true} {
 				opts := []client.RangeOption{client.Limit(limit)}
 				if reverse {
 					opts = append(opts, client.Reverse())
 				}
+
 				var info client.RangeInfo
 				before, n := read.Load(), 0
 				for kv, err := range cl.Range(ctx, append(opts, client.Info(&info))...) {
@@ -124,6 +131,7 @@ func TestLimitedRangeFetchesLittle(t *testing.T) {
 					}
 					n++
 				}
+
 				fetched := int(read.Load()-before) / valueSize
 				if most := max(8*16, 2*limit) + limit/5 + 10; n != limit || !info.More || fetched > most {
 					t.Errorf("limit %d, reverse %v: %d keys, more %v, fetched about %d keys, want at most %d", limit, reverse, n, info.More, fetched, most)
@@ -146,12 +154,14 @@ func TestRangeFetchesOnDemand(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		cl, read, done := connectCounted(t, c)
 		defer done()
 		time.Sleep(30 * time.Second)                      // until the leaders have settled, because a new one would send some keys again
 		if _, err := cl.Get(ctx, "key0000"); err != nil { // now the client has seen the revisions of all writes. Otherwise the range might start twice.
 			t.Fatal(err)
 		}
+
 		n := 0
 		for _, err := range cl.Range(ctx) {
 			if err != nil {

@@ -13,12 +13,12 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// countStaleReads makes 300 stale reads with the given configuration, and returns how many each node has answered. n1 and n3
+// countStaleReads makes 300 stale reads with the given configuration, and returns how many each node has served. n1 and n3
 // are in zone a, and n2 is in zone b. The latency in each direction is 10 ms to n1, 1 ms to n2 and 5 ms to n3. If the
 // function `before` is set, it is called after the first 200 reads.
-func countStaleReads(t *testing.T, cfg client.Config, before func(*fakeNetwork)) (answered map[string]int) {
+func countStaleReads(t *testing.T, cfg client.Config, before func(*fakeNetwork)) (served map[string]int) {
 	t.Helper()
-	answered = map[string]int{}
+	served = map[string]int{}
 	names := []string{"n1", "n2", "n3"}
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		layout := newClusterMap("c", 1, 1, names...)
@@ -38,6 +38,7 @@ func countStaleReads(t *testing.T, cfg client.Config, before func(*fakeNetwork))
 			}}
 			defer f.startNode(name, nodes[i])()
 		}
+
 		cl, done := f.connect(cfg, "n1")
 		defer done()
 		read := func(times int) {
@@ -48,16 +49,17 @@ func countStaleReads(t *testing.T, cfg client.Config, before func(*fakeNetwork))
 				time.Sleep(10 * time.Millisecond)
 			}
 		}
+
 		read(200)
 		if before != nil {
 			before(f)
 		}
 		read(100)
 		for i, name := range names {
-			nodes[i].withLock(func() { answered[name] = counts[i] })
+			nodes[i].withLock(func() { served[name] = counts[i] })
 		}
 	})
-	return answered
+	return served
 }
 
 // TestReadPolicies: each policy distributes stale reads over the replicas as documented.
@@ -86,7 +88,7 @@ func TestReadPolicies(t *testing.T) {
 	}
 }
 
-// TestNearestReplicaChanges: reads go to another replica if the nearest one is cut off, or if another one becomes
+// TestNearestReplicaChanges: reads go to another replica if the nearest one is unreachable, or if another one becomes
 // nearer.
 func TestNearestReplicaChanges(t *testing.T) {
 	cfg := client.Config{ReadFrom: client.NearestReplica}
@@ -103,8 +105,8 @@ func TestNearestReplicaChanges(t *testing.T) {
 	}
 }
 
-// TestStaleRangeSkipsLaggingReplica: the preferred replica has not applied the last move of slots, and refuses stale
-// ranges. The client asks another replica.
+// TestStaleRangeSkipsLaggingReplica: the preferred replica has not applied the last move of slots, and rejects stale
+// ranges. The client queries another replica.
 func TestStaleRangeSkipsLaggingReplica(t *testing.T) {
 	for name, cfg := range map[string]client.Config{
 		"nearest":   {ReadFrom: client.NearestReplica},
@@ -128,6 +130,7 @@ func TestStaleRangeSkipsLaggingReplica(t *testing.T) {
 						return stream.Send(resp)
 					}})()
 				}
+
 				cl, done := f.connect(cfg, "n1")
 				defer done()
 				time.Sleep(time.Minute) // until the client has measured the latencies
@@ -146,7 +149,7 @@ func TestStaleRangeSkipsLaggingReplica(t *testing.T) {
 	}
 }
 
-// TestReadAtRevisionFromFollower: a client can reach only a follower, and reads there at an old revision. The answers
+// TestReadAtRevisionFromFollower: a client can reach only a follower, and reads there at an old revision. The responses
 // are the same as the leader's.
 func TestReadAtRevisionFromFollower(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 1}, func(t *testing.T, c *sim.Cluster) {
@@ -158,6 +161,7 @@ func TestReadAtRevisionFromFollower(t *testing.T) {
 		}
 		putAll(t, cl, "new", "key", "later")
 		time.Sleep(5 * time.Second) // until all replicas have applied the puts
+
 		leader := leaderOf(t, cl, "key")
 		others := slices.DeleteFunc(c.Names(), func(name string) bool { return name == leader })
 		near, far := others[0], others[1]
@@ -166,6 +170,7 @@ func TestReadAtRevisionFromFollower(t *testing.T) {
 		if _, err := nearClient.Get(timeoutContext(t, time.Minute), "key"); err != nil { // the client has the cluster map now
 			t.Fatal(err)
 		}
+
 		c.Net.Partition([]string{clientHost}, []string{leader, far})
 		kv, err := nearClient.Get(timeoutContext(t, 500*time.Millisecond), "key", client.AtRevision(old.Revision))
 		if err != nil || string(kv.Value) != "old" {
@@ -180,7 +185,8 @@ func TestReadAtRevisionFromFollower(t *testing.T) {
 			t.Errorf("there were the keys %v: %v", page.KVs, err)
 		}
 		c.Net.Heal()
-		// If the follower has not applied the last put yet, the leader answers.
+
+		// If the follower has not applied the last put yet, the leader serves the read.
 		for i := range 100 {
 			put, err := cl.Put(timeoutContext(t, time.Minute), "key", []byte{byte(i)})
 			if err != nil {
@@ -193,7 +199,7 @@ func TestReadAtRevisionFromFollower(t *testing.T) {
 	})
 }
 
-// TestInvalidReadPolicy: an unknown policy and a negative weight are refused when the client is created.
+// TestInvalidReadPolicy: an unknown policy and a negative weight are rejected when the client is created.
 func TestInvalidReadPolicy(t *testing.T) {
 	for want, cfg := range map[string]client.Config{
 		"unknown ReadPolicy 9": {ReadFrom: 9},

@@ -14,9 +14,9 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestDelayAfterLostSession: a session is lost, and its process can reach the cluster again at once. Nobody else may
-// get its lock before the lease and the requested delay have ended, because the process may still be working under the
-// lock.
+// TestDelayAfterLostSession: a session is lost, and its process can immediately reach the cluster again. No other session
+// may get its lock before the lease and the requested delay have expired, because the process may still be working under
+// the lock.
 func TestDelayAfterLostSession(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		const ttl, delay = 10 * time.Second, 5 * time.Second
@@ -27,11 +27,13 @@ func TestDelayAfterLostSession(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.Net.Partition([]string{"a"}, c.Names())
 		<-held.Lost()
 		lost := time.Now()
 		c.Net.Heal()
 		doneA()
+
 		if _, err := b.Mutex("m").Lock(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
@@ -41,7 +43,7 @@ func TestDelayAfterLostSession(t *testing.T) {
 	})
 }
 
-// TestReentrantResponseLost: an owner holds a lock twice, and unlocks it once. The answer is lost, so the client repeats
+// TestReentrantResponseLost: an owner holds a lock twice, and unlocks it once. The response is lost, so the client retries
 // the request. The lock must still be held once.
 func TestReentrantResponseLost(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
@@ -55,6 +57,7 @@ func TestReentrantResponseLost(t *testing.T) {
 		if err1 != nil || err2 != nil || outer.Token() != inner.Token() {
 			t.Fatal(err1, err2)
 		}
+
 		for _, node := range c.Names() {
 			c.Net.Block(node, "a")
 		}
@@ -63,6 +66,7 @@ func TestReentrantResponseLost(t *testing.T) {
 		}
 		c.Net.Heal()
 		time.Sleep(20 * time.Second)
+
 		if _, err := b.Mutex("m").TryLock(t.Context()); !errors.Is(err, client.ErrLockHeld) {
 			t.Errorf("try of a lock that is still held: %v", err)
 		}
@@ -86,6 +90,7 @@ func TestTryLockWhileWaiting(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		m := a.Mutex("m", concurrency.Reentrant("me"))
 		var waiting sync.WaitGroup
 		waiting.Go(func() {
@@ -94,6 +99,7 @@ func TestTryLockWhileWaiting(t *testing.T) {
 			}
 		})
 		time.Sleep(time.Second)
+
 		if _, err := m.TryLock(timeoutContext(t, 5*time.Second)); !errors.Is(err, client.ErrLockHeld) {
 			t.Errorf("tried: %v", err)
 		}
@@ -147,10 +153,10 @@ func TestDoubleBarrierRounds(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4, Latency: time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		const participants, rounds = 4, 30
 		var inside, entered atomic.Int64
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range participants {
 			s, done := newSession(t, c, fmt.Sprint("host", i))
-			all.Go(func() {
+			wg.Go(func() {
 				defer done()
 				b := s.DoubleBarrier("b", participants)
 				for round := range int64(rounds) {
@@ -158,6 +164,7 @@ func TestDoubleBarrierRounds(t *testing.T) {
 						t.Errorf("participant %d enters round %d: %v", i, round, err)
 						return
 					}
+
 					inside.Add(1)
 					if n := entered.Add(1); n <= round*participants || n > (round+1)*participants {
 						t.Errorf("%d have entered in round %d", n, round)
@@ -172,29 +179,32 @@ func TestDoubleBarrierRounds(t *testing.T) {
 						t.Errorf("participant %d has left round %d, but %d are still inside", i, round, n)
 					}
 				}
+
 				// In the last round, the session is closed without leaving.
 				if err := b.Enter(timeoutContext(t, time.Minute)); err != nil {
 					t.Error(err)
 				}
 			})
 		}
-		all.Wait()
+		wg.Wait()
+
 		s, done := newSession(t, c, "late")
 		defer done()
 		if err := s.DoubleBarrier("b", 2).Enter(timeoutContext(t, 10*time.Second)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("the first of two sessions entered alone: %v", err)
 		}
 		time.Sleep(time.Second)
-		again := s.DoubleBarrier("b", 2)
+		retrying := s.DoubleBarrier("b", 2)
 		for range 5 {
-			if err := again.Enter(timeoutContext(t, time.Second)); !errors.Is(err, context.DeadlineExceeded) {
+			if err := retrying.Enter(timeoutContext(t, time.Second)); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("entered together with a session that had timed out: %v", err)
 			}
 		}
-		// A session that has timed out can enter again at once, and counts then.
+
+		// A session that has timed out can reenter immediately, and counts then.
 		var entering sync.WaitGroup
 		entering.Go(func() {
-			if err := again.Enter(timeoutContext(t, 10*time.Second)); err != nil {
+			if err := retrying.Enter(timeoutContext(t, 10*time.Second)); err != nil {
 				t.Errorf("enter again after a timeout: %v", err)
 			}
 		})
@@ -216,6 +226,7 @@ func TestDeliveryIDs(t *testing.T) {
 		if err := q.Push(t.Context(), []byte("m")); err != nil {
 			t.Fatal(err)
 		}
+
 		first, err := q.TryPop(t.Context())
 		if err == nil {
 			err = q.Nack(t.Context(), first.ID)
@@ -227,6 +238,7 @@ func TestDeliveryIDs(t *testing.T) {
 		if err != nil || second.Attempts != 2 {
 			t.Fatalf("popped %+v, %v", second, err)
 		}
+
 		if err := q.Nack(t.Context(), first.ID); !errors.Is(err, concurrency.ErrNotTaken) {
 			t.Errorf("nack with the ID of an earlier delivery: %v", err)
 		}
@@ -236,6 +248,7 @@ func TestDeliveryIDs(t *testing.T) {
 		if err := q.Ack(t.Context(), second.ID); err != nil {
 			t.Error(err)
 		}
+
 		// A queue without priorities shares its name with a priority queue, and receives its messages too.
 		if err := s.PriorityQueue("q").Push(t.Context(), []byte("urgent"), 5); err != nil {
 			t.Fatal(err)
@@ -253,6 +266,7 @@ func TestPushTimeout(t *testing.T) {
 		s, done := newSession(t, c, "a", concurrency.TTL(time.Minute))
 		defer done()
 		q := s.Queue("q")
+
 		c.Net.Partition([]string{"a"}, c.Names())
 		var pushing sync.WaitGroup
 		for i := range 2 {
@@ -265,6 +279,7 @@ func TestPushTimeout(t *testing.T) {
 			})
 		}
 		pushing.Wait()
+
 		c.Net.Heal()
 		time.Sleep(20 * time.Second)
 		for m, err := q.TryPop(t.Context()); !errors.Is(err, concurrency.ErrQueueEmpty); m, err = q.TryPop(t.Context()) {
@@ -284,6 +299,7 @@ func TestLead(t *testing.T) {
 		var leading sync.WaitGroup
 		defer leading.Wait()
 		defer cancel()
+
 		closeSession := make(map[string]func())
 		for _, host := range []string{"a", "b"} {
 			s, done := newSession(t, c, host)
@@ -297,6 +313,7 @@ func TestLead(t *testing.T) {
 			})
 			time.Sleep(time.Second) // a becomes the leader, and b the next one
 		}
+
 		admin, done := connect(t, c, client.Config{})
 		defer done()
 		expect := func(want string) {
@@ -310,6 +327,7 @@ func TestLead(t *testing.T) {
 				t.Fatalf("the job does not run, want it at %s", want)
 			}
 		}
+
 		expect("a")
 		for _, next := range []string{"b", "a"} {
 			if _, err := admin.ForceReleaseLock(t.Context(), "job", 0); err != nil {
@@ -318,6 +336,7 @@ func TestLead(t *testing.T) {
 			expect(next)
 			time.Sleep(2 * time.Second) // until the deposed leader is a candidate again
 		}
+
 		closeSession["a"]()
 		expect("b")
 		cancel()

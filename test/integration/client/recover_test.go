@@ -47,6 +47,7 @@ func TestRecoverLosesItsNode(t *testing.T) {
 				}
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				plan := &client.RecoveryPlan{Shards: []client.LostShard{{ID: lost, Node: "n1"}}}
 				err := cl.Admin().Recover(timeoutContext(t, 10*time.Second), plan)
 				if lost == 0 { // while n1 is dead, another call does not know either whether it has begun

@@ -48,24 +48,25 @@ func TestMutex(t *testing.T) {
 		holders := make([]atomic.Int64, 3)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for i := range 8 {
 			s, done := newSession(t, c, fmt.Sprintf("host%d", i))
-			all.Go(func() {
+			wg.Go(func() {
 				defer done()
 				last := make(map[int]uint64)
 				for n := 0; ctx.Err() == nil; n++ {
-					which := (i + n) % len(holders)
-					err := s.Mutex(fmt.Sprintf("mutex%d", which)).Do(ctx, func(ctx context.Context, token uint64) error {
-						if token <= last[which] {
-							t.Errorf("token %d after %d", token, last[which])
+					index := (i + n) % len(holders)
+					err := s.Mutex(fmt.Sprintf("mutex%d", index)).Do(ctx, func(ctx context.Context, token uint64) error {
+						if token <= last[index] {
+							t.Errorf("token %d after %d", token, last[index])
 						}
-						last[which] = token
-						if n := holders[which].Add(1); n != 1 {
-							t.Errorf("%d hold mutex %d", n, which)
+						last[index] = token
+						if n := holders[index].Add(1); n != 1 {
+							t.Errorf("%d hold mutex %d", n, index)
 						}
 						time.Sleep(time.Duration(n%7) * 10 * time.Millisecond)
-						holders[which].Add(-1)
+						holders[index].Add(-1)
 						locked.Add(1)
 						return nil
 					})
@@ -76,6 +77,7 @@ func TestMutex(t *testing.T) {
 				}
 			})
 		}
+
 		for i := range 4 {
 			time.Sleep(10 * time.Second)
 			name := c.Names()[i%len(c.Names())]
@@ -83,7 +85,8 @@ func TestMutex(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			c.StartNode(name)
 		}
-		all.Wait()
+
+		wg.Wait()
 		t.Logf("%d locks", locked.Load())
 		if locked.Load() < 500 {
 			t.Errorf("only %d locks in a minute", locked.Load())
@@ -91,7 +94,7 @@ func TestMutex(t *testing.T) {
 	})
 }
 
-// TestSessionLost: a session is cut off from the cluster. It reports its locks as lost before another session can get
+// TestSessionLost: a session is partitioned from the cluster. It reports its locks as lost before another session can get
 // them.
 func TestSessionLost(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
@@ -99,6 +102,7 @@ func TestSessionLost(t *testing.T) {
 		defer doneA()
 		b, doneB := newSession(t, c, "b", concurrency.TTL(5*time.Second))
 		defer doneB()
+
 		held, err := a.Mutex("m").Lock(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -106,12 +110,14 @@ func TestSessionLost(t *testing.T) {
 		if _, err := b.Mutex("m").TryLock(t.Context()); !errors.Is(err, client.ErrLockHeld) {
 			t.Fatalf("tried: %v", err)
 		}
+
 		time.Sleep(30 * time.Second) // the session renews its lease
 		select {
 		case <-held.Lost():
 			t.Fatal("a session was lost although it could renew its lease")
 		default:
 		}
+
 		began := time.Now()
 		var lost atomic.Pointer[time.Time]
 		var watching sync.WaitGroup
@@ -120,15 +126,16 @@ func TestSessionLost(t *testing.T) {
 			now := time.Now()
 			lost.Store(&now)
 		})
+
 		c.Net.Partition([]string{"a"}, c.Names())
 		next, err := b.Mutex("m").Lock(timeoutContext(t, time.Minute))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if at := lost.Load(); at == nil {
+		if lostAt := lost.Load(); lostAt == nil {
 			t.Error("another session has the lock before the first one has reported its loss")
 		} else {
-			t.Logf("lost after %v, acquired by the other session after %v", at.Sub(began), time.Since(began))
+			t.Logf("lost after %v, acquired by the other session after %v", lostAt.Sub(began), time.Since(began))
 		}
 		if !errors.Is(a.Err(), concurrency.ErrSessionLost) || next.Token() <= held.Token() {
 			t.Errorf("session: %v; tokens %d and %d", a.Err(), held.Token(), next.Token())
@@ -136,6 +143,7 @@ func TestSessionLost(t *testing.T) {
 		if _, err := a.Mutex("other").Lock(t.Context()); !errors.Is(err, concurrency.ErrSessionLost) {
 			t.Errorf("lock in a lost session: %v", err)
 		}
+
 		c.Net.Heal()
 		watching.Wait()
 		if err := held.Unlock(t.Context()); !errors.Is(err, concurrency.ErrLockLost) {
@@ -144,7 +152,7 @@ func TestSessionLost(t *testing.T) {
 	})
 }
 
-// TestCloseSessionWhileCutOff: a session can be closed while it is cut off, even if it holds a lock. Close does not
+// TestCloseSessionWhileCutOff: a session can be closed while it is partitioned, even if it holds a lock. Close does not
 // wait for the cluster, because the lease expires by itself.
 func TestCloseSessionWhileCutOff(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
@@ -155,11 +163,13 @@ func TestCloseSessionWhileCutOff(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		c.Net.Partition([]string{"a"}, c.Names())
 		defer time.AfterFunc(10*time.Minute, c.Net.Heal).Stop()
 		if err := held.Unlock(timeoutContext(t, time.Second)); err == nil {
 			t.Fatal("unlocked without a cluster")
 		}
+
 		began := time.Now()
 		_ = s.Close(context.Background()) // an error is expected, because the lock could not be released
 		if elapsed := time.Since(began); elapsed > time.Minute {
@@ -188,6 +198,7 @@ func TestForcedRelease(t *testing.T) {
 		if !errors.Is(err, concurrency.ErrLockLost) {
 			t.Errorf("do: %v", err)
 		}
+
 		// A lock request that times out leaves no ticket behind.
 		held, err := s.Mutex("m").Lock(t.Context())
 		if err != nil {
@@ -204,8 +215,8 @@ func TestForcedRelease(t *testing.T) {
 	})
 }
 
-// TestLockTimeoutWhileCutOff: a session stops waiting for a lock while it is cut off, so it cannot remove its ticket at
-// once. When the network is back, the ticket is removed and blocks nobody.
+// TestLockTimeoutWhileCutOff: a session stops waiting for a lock while it is partitioned, so it cannot remove its ticket
+// immediately. When the network is back, the ticket is removed and blocks no other session.
 func TestLockTimeoutWhileCutOff(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		a, doneA := newSession(t, c, "a", concurrency.TTL(time.Minute))
@@ -216,10 +227,12 @@ func TestLockTimeoutWhileCutOff(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		time.AfterFunc(time.Second, func() { c.Net.Partition([]string{"a"}, c.Names()) })
 		if _, err := a.Mutex("m").Lock(timeoutContext(t, 2*time.Second)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("lock with a timeout: %v", err)
 		}
+
 		time.Sleep(30 * time.Second)
 		c.Net.Heal()
 		if err := held.Unlock(t.Context()); err != nil {
@@ -259,6 +272,7 @@ func TestSharedRecipes(t *testing.T) {
 		if err := errors.Join(r1.Unlock(t.Context()), r2.Unlock(t.Context())); err != nil {
 			t.Fatal(err)
 		}
+
 		w, err := rw.Lock(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -269,29 +283,31 @@ func TestSharedRecipes(t *testing.T) {
 		if err := w.Unlock(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		sem := s.Semaphore("sem", 3)
-		var most, now atomic.Int64
-		var all sync.WaitGroup
+		var peak, holders atomic.Int64
+		var wg sync.WaitGroup
 		for range 10 {
-			all.Go(func() {
+			wg.Go(func() {
 				h, err := sem.Acquire(t.Context())
 				if err != nil {
 					t.Error(err)
 					return
 				}
-				n := now.Add(1)
-				for m := most.Load(); n > m && !most.CompareAndSwap(m, n); m = most.Load() {
+				n := holders.Add(1)
+				for m := peak.Load(); n > m && !peak.CompareAndSwap(m, n); m = peak.Load() {
 				}
 				time.Sleep(time.Second)
-				now.Add(-1)
+				holders.Add(-1)
 				if err := h.Unlock(t.Context()); err != nil {
 					t.Error(err)
 				}
 			})
 		}
-		all.Wait()
-		if most.Load() != 3 {
-			t.Errorf("a semaphore of 3 had %d holders", most.Load())
+
+		wg.Wait()
+		if peak.Load() != 3 {
+			t.Errorf("a semaphore of 3 had %d holders", peak.Load())
 		}
 		if _, err := s.Semaphore("none", 0).Acquire(t.Context()); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("semaphore of 0: %v", err)
@@ -306,6 +322,7 @@ func TestElection(t *testing.T) {
 		a, doneA := newSession(t, c, "a")
 		b, doneB := newSession(t, c, "b")
 		defer doneB()
+
 		ctx, cancel := context.WithCancel(t.Context())
 		var observing sync.WaitGroup
 		var seen []string
@@ -318,6 +335,7 @@ func TestElection(t *testing.T) {
 			}
 		})
 		time.Sleep(time.Second)
+
 		first, err := a.Election("e").Campaign(t.Context(), []byte("a"))
 		if err != nil {
 			t.Fatal(err)
@@ -326,15 +344,17 @@ func TestElection(t *testing.T) {
 		if err := first.Proclaim(t.Context(), []byte("a2")); err != nil {
 			t.Fatal(err)
 		}
-		if now, err := b.Election("e").Leader(t.Context()); err != nil || string(now.Value) != "a2" || now.Token != first.Token() {
-			t.Errorf("leader is %+v, %v", now, err)
+		if current, err := b.Election("e").Leader(t.Context()); err != nil || string(current.Value) != "a2" || current.Token != first.Token() {
+			t.Errorf("leader is %+v, %v", current, err)
 		}
+
 		time.Sleep(time.Second)
 		doneA() // closing the session resigns
 		time.Sleep(time.Second)
 		if err := first.Proclaim(t.Context(), nil); err == nil {
 			t.Error("proclaimed after the end")
 		}
+
 		second, err := b.Election("e").Campaign(t.Context(), []byte("b"))
 		if err != nil {
 			t.Fatal(err)
@@ -346,6 +366,7 @@ func TestElection(t *testing.T) {
 		if err := second.Proclaim(t.Context(), nil); !errors.Is(err, concurrency.ErrNotLeader) {
 			t.Errorf("proclaimed after resigning: %v", err)
 		}
+
 		time.Sleep(time.Second)
 		cancel()
 		observing.Wait()
@@ -366,6 +387,7 @@ func TestBarriers(t *testing.T) {
 		if err := bar.Hold(t.Context()); !errors.Is(err, client.ErrConditionFailed) {
 			t.Errorf("held twice: %v", err)
 		}
+
 		began := time.Now()
 		time.AfterFunc(5*time.Second, func() {
 			if err := bar.Release(t.Context()); err != nil {
@@ -375,11 +397,12 @@ func TestBarriers(t *testing.T) {
 		if err := bar.Wait(t.Context()); err != nil || time.Since(began) < 5*time.Second {
 			t.Errorf("waited %v: %v", time.Since(began), err)
 		}
+
 		for range 3 { // a double barrier can be used several times
-			var all sync.WaitGroup
+			var wg sync.WaitGroup
 			var entered, left atomic.Int64
 			for i := range 5 {
-				all.Go(func() {
+				wg.Go(func() {
 					b := s.DoubleBarrier("double", 5)
 					time.Sleep(time.Duration(i) * time.Second)
 					if err := b.Enter(t.Context()); err != nil {
@@ -389,6 +412,7 @@ func TestBarriers(t *testing.T) {
 					if time.Since(began) < 4*time.Second {
 						t.Error("entered before the last session arrived")
 					}
+
 					time.Sleep(time.Duration(i) * time.Second)
 					if err := b.Leave(t.Context()); err != nil {
 						t.Error(err)
@@ -399,7 +423,7 @@ func TestBarriers(t *testing.T) {
 					}
 				})
 			}
-			all.Wait()
+			wg.Wait()
 		}
 	})
 }
@@ -408,10 +432,11 @@ func TestOnce(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()
+
 		var ran atomic.Int64
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range 6 {
-			all.Go(func() {
+			wg.Go(func() {
 				err := s.Once(t.Context(), "job", func(context.Context, uint64) error {
 					if ran.Add(1) == 1 {
 						return errors.New("the first one fails")
@@ -424,7 +449,8 @@ func TestOnce(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+
+		wg.Wait()
 		if ran.Load() != 2 {
 			t.Errorf("ran %d times, want twice", ran.Load())
 		}
@@ -444,6 +470,7 @@ func TestQueue(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		pop := func(value string, attempts int) concurrency.Message {
 			t.Helper()
 			m, err := q.Pop(timeoutContext(t, 30*time.Second))
@@ -452,6 +479,7 @@ func TestQueue(t *testing.T) {
 			}
 			return m
 		}
+
 		m0, m1 := pop("0", 1), pop("1", 1)
 		if err := q.Ack(t.Context(), m0.ID); err != nil {
 			t.Fatal(err)
@@ -462,6 +490,7 @@ func TestQueue(t *testing.T) {
 		if d, err := q.Depth(t.Context()); err != nil || d != (concurrency.Depth{Waiting: 3, Taken: 1}) {
 			t.Fatalf("depth is %+v, %v", d, err)
 		}
+
 		if err := q.Nack(t.Context(), m1.ID); err != nil {
 			t.Fatal(err)
 		}
@@ -470,9 +499,10 @@ func TestQueue(t *testing.T) {
 		if err := q.Nack(t.Context(), m1.ID); err != nil { // the second failure makes it a dead letter
 			t.Fatal(err)
 		}
-		if all, err := q.Dead(t.Context(), 10); err != nil || len(all) != 1 || string(all[0].Value) != "1" {
-			t.Fatalf("dead letters are %+v, %v", all, err)
+		if dead, err := q.Dead(t.Context(), 10); err != nil || len(dead) != 1 || string(dead[0].Value) != "1" {
+			t.Fatalf("dead letters are %+v, %v", dead, err)
 		}
+
 		pop("3", 1)
 		pop("4", 1)
 		time.Sleep(2 * time.Second)
@@ -484,6 +514,7 @@ func TestQueue(t *testing.T) {
 		if err := q.Ack(t.Context(), m2.ID); !errors.Is(err, concurrency.ErrNotTaken) {
 			t.Fatalf("ack of a message that was redelivered to another worker: %v", err)
 		}
+
 		p := s.PriorityQueue("p")
 		for i, priority := range []int{0, 5, 9, 5, 0} {
 			if err := p.Push(t.Context(), fmt.Append(nil, i), priority); err != nil {

@@ -141,14 +141,18 @@ func raceClose(t *testing.T, cl *client.Client, rnd *rand.Rand, round int) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	// Whole milliseconds, so that many events fall on the same instant.
 	upTo := func(ms int) time.Duration { return time.Duration(rnd.IntN(ms)) * time.Millisecond }
 	ctx, sigterm := context.WithCancel(t.Context())
 	defer sigterm()
+
 	var users, closers sync.WaitGroup
 	for _, kind := range slices.Sorted(maps.Keys(primitiveUses)) {
 		for range 3 {
-			start, busy, finishing := upTo(30), upTo(30), upTo(10)
+			start := upTo(30)
+			busy := upTo(30)
+			finishing := upTo(10)
 			u := primitiveUse{session: s, name: fmt.Sprint(kind, round)}
 			u.pause = func(ctx context.Context) {
 				select {
@@ -166,19 +170,21 @@ func raceClose(t *testing.T, cl *client.Client, rnd *rand.Rand, round int) {
 					return nil
 				}
 			}
+
 			users.Go(func() {
 				time.Sleep(start)
 				_ = primitiveUses[kind](ctx, u) // any call may fail because of Close
 			})
 		}
 	}
+
 	closeAt := upTo(50)
 	if rnd.IntN(2) == 0 {
 		defer time.AfterFunc(closeAt-upTo(3), sigterm).Stop()
 	}
-	for _, at := range []time.Duration{closeAt, closeAt + upTo(3)} {
+	for _, delay := range []time.Duration{closeAt, closeAt + upTo(3)} {
 		closers.Go(func() {
-			time.Sleep(at)
+			time.Sleep(delay)
 			if err := s.Close(ctx); err != nil {
 				t.Errorf("round %d: Close: %v", round, err)
 			}
@@ -190,6 +196,7 @@ func raceClose(t *testing.T, cl *client.Client, rnd *rand.Rand, round int) {
 			}
 		})
 	}
+
 	closers.Wait()
 	began := time.Now()
 	users.Wait()
@@ -232,7 +239,7 @@ func TestCloseWhileLeading(t *testing.T) {
 	const ttl = 3 * time.Second
 	for name, tc := range map[string]struct {
 		finishing        time.Duration   // how long the function runs after Close was called
-		timeouts         []time.Duration // of concurrent calls of Close
+		timeouts         []time.Duration // one for each concurrent call of Close
 		earliest, latest time.Duration   // when the successor is elected
 	}{
 		"longer than the TTL": {20 * time.Second, []time.Duration{time.Minute}, 20 * time.Second, 21 * time.Second},
@@ -244,6 +251,7 @@ func TestCloseWhileLeading(t *testing.T) {
 				s, done := newSession(t, c, "a", concurrency.TTL(ttl))
 				defer done()
 				result := leadUntil(t, s, func(context.Context) { time.Sleep(tc.finishing) })
+
 				var closers sync.WaitGroup
 				defer closers.Wait()
 				for _, timeout := range tc.timeouts {
@@ -257,6 +265,7 @@ func TestCloseWhileLeading(t *testing.T) {
 						}
 					})
 				}
+
 				if took := timeUntilElected(t, c); took < tc.earliest || took > tc.latest {
 					t.Errorf("the successor was elected after %v, want %v to %v", took, tc.earliest, tc.latest)
 				}
@@ -275,6 +284,7 @@ func TestCloseInsideFunction(t *testing.T) {
 			runInCluster(t, sim.Config{Nodes: 1}, func(t *testing.T, c *sim.Cluster) {
 				s, done := newSession(t, c, "a", concurrency.TTL(time.Minute))
 				defer done()
+
 				err := s.Election("e").Lead(t.Context(), nil, func(ctx context.Context, token uint64) error {
 					var want error
 					if !ownContext {
@@ -289,6 +299,7 @@ func TestCloseInsideFunction(t *testing.T) {
 					}
 					return nil
 				})
+
 				if !errors.Is(err, concurrency.ErrSessionClosed) {
 					t.Errorf("Lead: got %v, want ErrSessionClosed", err)
 				}
@@ -333,10 +344,12 @@ func TestCloseClientBeforeSession(t *testing.T) {
 		if _, err := s.Mutex("m").Lock(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		time.AfterFunc(time.Second, func() { _ = s.Client().Close() })
 		if _, err := s.Mutex("m").Lock(t.Context()); !errors.Is(err, client.ErrClosed) {
 			t.Errorf("waiting Lock: got %v, want ErrClosed", err)
 		}
+
 		began := time.Now()
 		if err := s.Close(t.Context()); !errors.Is(err, client.ErrClosed) {
 			t.Errorf("Close: got %v, want ErrClosed", err)
@@ -370,6 +383,7 @@ func TestCloseDuringQueueDo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var closing sync.WaitGroup
 		defer closing.Wait()
 		err = q.Do(timeoutContext(t, time.Minute), m, func(ctx context.Context) error {
@@ -386,6 +400,7 @@ func TestCloseDuringQueueDo(t *testing.T) {
 		if err != nil {
 			t.Errorf("Do: %v", err)
 		}
+
 		if d, err := other.Queue("q").Depth(t.Context()); err != nil || d != (concurrency.Depth{}) {
 			t.Errorf("depth is %+v, %v; want an empty queue", d, err)
 		}

@@ -27,6 +27,7 @@ func TestMoreWaitersThanStreams(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx := timeoutContext(t, time.Minute)
 		wait := func() error { return cl.AwaitLockEnd(ctx, "hot", held.Token()) }
 		if !testing.Short() {
@@ -35,12 +36,14 @@ func TestMoreWaitersThanStreams(t *testing.T) {
 				return err
 			}
 		}
+
 		errs := make([]error, waiters)
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range errs {
-			all.Go(func() { errs[i] = wait() })
+			wg.Go(func() { errs[i] = wait() })
 		}
 		time.Sleep(4 * time.Second)
+
 		if _, err := cl.Count(timeoutContext(t, time.Second)); err != nil {
 			t.Errorf("Count: %v", err)
 		}
@@ -50,7 +53,8 @@ func TestMoreWaitersThanStreams(t *testing.T) {
 		if err := held.Unlock(timeoutContext(t, time.Second)); err != nil {
 			t.Errorf("Unlock: %v", err)
 		}
-		all.Wait()
+
+		wg.Wait()
 		if err := cmp.Or(errs...); err != nil {
 			t.Errorf("waiter: %v", err)
 		}
@@ -83,12 +87,13 @@ func TestOverflowWaitsFollowLeader(t *testing.T) {
 			return &openConn{Conn: conn, open: &open}, nil
 		}})
 		defer done()
+
 		f, leader := acquireFence(t, cl, "hot"), leaderOf(t, cl, "hot")
 		errs := make([]error, 1100)
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		startWaits := func(ctx context.Context) {
 			for i := range errs {
-				all.Go(func() { errs[i] = cl.AwaitLockEnd(ctx, f.Lock, f.Token) })
+				wg.Go(func() { errs[i] = cl.AwaitLockEnd(ctx, f.Lock, f.Token) })
 			}
 			time.Sleep(time.Second)
 		}
@@ -98,7 +103,7 @@ func TestOverflowWaitsFollowLeader(t *testing.T) {
 		if got := open.Load(); got != before+1 {
 			t.Errorf("%d connections with %d waits, want %d", got, len(errs), before+1)
 		}
-		all.Wait()
+		wg.Wait()
 		time.Sleep(2 * time.Second)
 		if got := open.Load(); got != before {
 			t.Errorf("%d connections after the waits, want %d", got, before)
@@ -110,7 +115,7 @@ func TestOverflowWaitsFollowLeader(t *testing.T) {
 		if err := cl.ReleaseLock(t.Context(), f.Lock, f.Token); err != nil {
 			t.Error(err)
 		}
-		all.Wait()
+		wg.Wait()
 		if err := cmp.Or(errs...); err != nil {
 			t.Errorf("wait at a paused leader: %v", err)
 		}
@@ -143,6 +148,7 @@ func TestSessionsSurvivePausedNode(t *testing.T) {
 				cl, done := connect(t, c, client.Config{})
 				defer done()
 				leader := leaderOf(t, cl, "m")
+
 				sessions := make([]*concurrency.Session, 12)
 				for i := range sessions {
 					s, done := newSession(t, c, "a", concurrency.TTL(5*time.Second))
@@ -153,6 +159,7 @@ func TestSessionsSurvivePausedNode(t *testing.T) {
 					sessions[i] = s
 					time.Sleep(200 * time.Millisecond)
 				}
+
 				for _, node := range c.Names() {
 					c.Net.SetLatency(node, "a", latency)
 				}
@@ -160,6 +167,7 @@ func TestSessionsSurvivePausedNode(t *testing.T) {
 				c.Net.SetPaused(leader, true)
 				time.Sleep(6 * time.Second)
 				c.Net.SetPaused(leader, false)
+
 				for i, s := range sessions {
 					if err := s.Err(); err != nil {
 						t.Errorf("session %d: %v", i, err)
@@ -176,13 +184,14 @@ func TestSessionOfBusyClient(t *testing.T) {
 		s, done := newSessionWithConfig(t, c, "a", client.Config{MaxPending: 2}, concurrency.TTL(time.Second))
 		defer done()
 		c.Net.SetLatency(c.Names()[0], "a", 100*time.Millisecond)
+
 		ctx := timeoutContext(t, time.Minute)
 		errs := make([]error, 60) // these take several TTLs
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range errs {
-			all.Go(func() { _, errs[i] = s.Mutex(fmt.Sprint("m", i)).Lock(ctx) })
+			wg.Go(func() { _, errs[i] = s.Mutex(fmt.Sprint("m", i)).Lock(ctx) })
 		}
-		all.Wait()
+		wg.Wait()
 		if err := cmp.Or(cmp.Or(errs...), s.Err()); err != nil {
 			t.Error(err)
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// expectUnknownOutcome runs a write that gets no answer within three seconds, and returns its OutcomeUnknownError.
+// expectUnknownOutcome runs a write that gets no response within three seconds, and returns its OutcomeUnknownError.
 func expectUnknownOutcome(t *testing.T, write func(context.Context) error) *client.OutcomeUnknownError {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -35,7 +35,7 @@ func mustSettle(t *testing.T, e *client.OutcomeUnknownError) client.Settled {
 	return s
 }
 
-// TestSettleExecuted: writes are executed, but their answers are lost. Settle returns what each write did, even if it
+// TestSettleExecuted: writes are executed, but their responses are lost. Settle returns what each write did, even if it
 // is called twice.
 func TestSettleExecuted(t *testing.T) {
 	for _, unary := range []bool{false, true} {
@@ -56,7 +56,7 @@ func TestSettleExecuted(t *testing.T) {
 func testSettleExecuted(t *testing.T, p *proxies, cl, other *client.Client) {
 	t.Helper()
 	ctx := timeoutContext(t, 10*time.Minute)
-	withoutAnswers := func(write func(context.Context) error) *client.OutcomeUnknownError {
+	dropResponses := func(write func(context.Context) error) *client.OutcomeUnknownError {
 		t.Helper()
 		p.setFaults(faultCounts{loseReply: 1000})
 		defer p.setFaults(faultCounts{})
@@ -67,7 +67,7 @@ func testSettleExecuted(t *testing.T, p *proxies, cl, other *client.Client) {
 		t.Fatal(err)
 	}
 
-	put := withoutAnswers(func(ctx context.Context) error {
+	put := dropResponses(func(ctx context.Context) error {
 		_, err := cl.Put(ctx, "k", []byte("2"), client.IfRevision(first.Revision), client.WithPrev())
 		return err
 	})
@@ -82,18 +82,18 @@ func testSettleExecuted(t *testing.T, p *proxies, cl, other *client.Client) {
 		}
 	}
 
-	// A refusal is an outcome, too.
-	refused := withoutAnswers(func(ctx context.Context) error {
+	// A rejection is an outcome, too.
+	rejected := dropResponses(func(ctx context.Context) error {
 		_, err := cl.Put(ctx, "k", []byte("3"), client.CreateOnly())
 		return err
 	})
-	s := mustSettle(t, refused)
+	s := mustSettle(t, rejected)
 	var cond *client.ConditionError
 	if !s.Executed || !errors.As(s.Err, &cond) || cond.Revision != kv.ModRevision {
 		t.Errorf("refused put settled as %+v", s)
 	}
 
-	del := withoutAnswers(func(ctx context.Context) error {
+	del := dropResponses(func(ctx context.Context) error {
 		_, err := cl.Delete(ctx, "k")
 		return err
 	})
@@ -106,7 +106,7 @@ func testSettleExecuted(t *testing.T, p *proxies, cl, other *client.Client) {
 
 	// A deletion of many keys, which is sent in pieces.
 	putKeys(t, other, "{r}", 20)
-	pieces := withoutAnswers(func(ctx context.Context) error {
+	pieces := dropResponses(func(ctx context.Context) error {
 		_, err := cl.DeletePrefix(ctx, "{r}")
 		return err
 	})
@@ -136,6 +136,7 @@ func TestSettleVoid(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		p.setFaults(faultCounts{loseRequest: 1000, duplicate: 1000})
 		put := expectUnknownOutcome(t, func(ctx context.Context) error {
 			_, err := cl.Put(ctx, "put", []byte("2"))
@@ -146,6 +147,7 @@ func TestSettleVoid(t *testing.T) {
 			return err
 		})
 		p.setFaults(faultCounts{})
+
 		// Some requests arrive before their write is settled, and some after. Both outcomes are possible, but they must
 		// be true.
 		putExecuted, deleteExecuted := mustSettle(t, put).Executed, mustSettle(t, del).Executed
@@ -186,6 +188,7 @@ func TestSettleWithoutQuorum(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		leader := leaderOf(t, cl, "k")
 		followers := allExcept(c.Names(), leader)
 		c.Net.Partition([]string{leader}, followers)
@@ -197,6 +200,7 @@ func TestSettleWithoutQuorum(t *testing.T) {
 		if _, err := put.Settle(timeoutContext(t, 3*time.Second)); !errors.Is(err, client.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("settled without a quorum: %v", err)
 		}
+
 		c.Net.Heal()
 		c.WaitReady(time.Minute, c.Names()...)
 		s := mustSettle(t, put)
@@ -210,7 +214,7 @@ func TestSettleWithoutQuorum(t *testing.T) {
 	})
 }
 
-// TestSettleDeleteOverShards: a range of keys on three shards is deleted, and the answers of all three are lost. The
+// TestSettleDeleteOverShards: a range of keys on three shards is deleted, and the responses of all three are lost. The
 // error has the outcome of each shard, and each can be settled.
 func TestSettleDeleteOverShards(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 3}, func(t *testing.T, c *sim.Cluster) {
@@ -224,6 +228,7 @@ func TestSettleDeleteOverShards(t *testing.T) {
 		if _, err := cl.Count(timeoutContext(t, time.Minute)); err != nil { // the client has the cluster map now
 			t.Fatal(err)
 		}
+
 		p.setFaults(faultCounts{loseReply: 1000})
 		var err error
 		expectUnknownOutcome(t, func(ctx context.Context) error {
@@ -235,16 +240,18 @@ func TestSettleDeleteOverShards(t *testing.T) {
 			return err
 		})
 		p.setFaults(faultCounts{})
+
 		var joined interface{ Unwrap() []error }
 		var op *client.Error
 		if !errors.As(err, &op) || !errors.As(op.Err, &joined) || len(joined.Unwrap()) != 3 {
 			t.Fatalf("got %v, want the errors of three shards", err)
 		}
+
 		var deleted uint64
-		for _, one := range joined.Unwrap() {
+		for _, shardErr := range joined.Unwrap() {
 			var piece *client.OutcomeUnknownError
-			if !errors.As(one, &piece) {
-				t.Fatalf("%v is not an OutcomeUnknownError", one)
+			if !errors.As(shardErr, &piece) {
+				t.Fatalf("%v is not an OutcomeUnknownError", shardErr)
 			}
 			deleted += mustSettle(t, piece).Deleted
 		}

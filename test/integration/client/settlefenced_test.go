@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestSettleFencedWrites: the answers to writes with a fence are lost. Settle returns how many keys each write has
+// TestSettleFencedWrites: the responses to fenced writes are lost. Settle returns how many keys each write has
 // deleted, and the version that it has replaced, as for writes without a fence.
 func TestSettleFencedWrites(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
@@ -20,6 +20,7 @@ func TestSettleFencedWrites(t *testing.T) {
 		defer done()
 		other, done := connect(t, c, client.Config{})
 		defer done()
+
 		const lock = "{f}lock"
 		fence := client.WithFence(lock, requestLock(t, other, lock, client.LockRequest{Owner: "a", TTL: time.Hour}).Token)
 		settle := func(write func(context.Context) error) client.Settled {
@@ -36,7 +37,8 @@ func TestSettleFencedWrites(t *testing.T) {
 				return err
 			})
 		}
-		for _, key := range []string{"{f}key", "k1", "k2", "k3"} { // on the lock's shard, and on others
+
+		for _, key := range []string{"{f}key", "k1", "k2", "k3"} { // only the first shares the lock's hash tag
 			putAll(t, other, "1", key)
 			put := settle(func(ctx context.Context) error {
 				_, err := cl.Put(ctx, key, []byte("2"), fence, client.WithPrev())

@@ -48,13 +48,14 @@ func TestCallsDuringSlotMove(t *testing.T) {
 				withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 					before, moving := newClusterMap("c", 1, 2, "n1"), newClusterMap("c", 2, 2, "n1")
 					h := &slotMove{key: "0", start: time.Now().Add(time.Second), duration: 30 * time.Millisecond, aborted: aborted}
-					at := slot.Of([]byte(h.key))
-					before.SlotOwners[at], moving.SlotOwners[at] = 1, 1
-					moving.Map.Moves = []*kvdpb.Move{{Id: 1, From: 1, To: 2, Slots: slot.SetOf(at)[:]}}
+					slotID := slot.Of([]byte(h.key))
+					before.SlotOwners[slotID], moving.SlotOwners[slotID] = 1, 1
+					moving.Map.Moves = []*kvdpb.Move{{Id: 1, From: 1, To: 2, Slots: slot.SetOf(slotID)[:]}}
 					n := &fakeNode{clusterMap: moving}
 					if old {
 						n.clusterMap = before
 					}
+
 					attempts := make(map[uint64]int) // by number of the write
 					n.onBatch = func(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
 						resp := &kvdpb.BatchResponse{}
@@ -67,6 +68,7 @@ func TestCallsDuringSlotMove(t *testing.T) {
 						}
 						return resp
 					}
+
 					defer f.startNode("n1", n)()
 					cl, done := f.connect(client.Config{}, "n1")
 					defer done()
@@ -74,6 +76,7 @@ func TestCallsDuringSlotMove(t *testing.T) {
 					if _, err := cl.Put(ctx, h.key, nil); err != nil {
 						t.Fatal(err)
 					}
+
 					time.Sleep(time.Until(h.start))
 					n.withLock(func() { n.clusterMap = moving })
 					if _, err := cl.Put(ctx, h.key, nil); err != nil {
@@ -99,11 +102,12 @@ func TestCallsDuringSlotMove(t *testing.T) {
 func TestWatchMovingSlot(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		const prefix = "{job}/"
-		at := slot.Of([]byte(prefix))
+		slotID := slot.Of([]byte(prefix))
 		layout := newClusterMap("c", 1, 2, "n1")
-		layout.SlotOwners[at] = 1
-		layout.Map.Moves = []*kvdpb.Move{{Id: 1, From: 1, To: 2, Slots: slot.SetOf(at)[:]}}
+		layout.SlotOwners[slotID] = 1
+		layout.Map.Moves = []*kvdpb.Move{{Id: 1, From: 1, To: 2, Slots: slot.SetOf(slotID)[:]}}
 		h := &slotMove{key: prefix, start: time.Now(), duration: 30 * time.Millisecond}
+
 		var watchedFrom []uint64
 		n := &fakeNode{clusterMap: layout}
 		n.onWatch = func(req *kvdpb.WatchRequest) []*kvdpb.WatchResponse {
@@ -119,9 +123,11 @@ func TestWatchMovingSlot(t *testing.T) {
 				{Watches: []uint64{c.Watch}, Kv: &kvdpb.KeyValue{Key: []byte(prefix), ModRevision: 20}},
 			}}}
 		}
+
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		for u, err := range cl.Watch(timeoutContext(t, time.Minute), client.Prefix(prefix), client.FromRevision(11)) {
 			if err != nil || len(u.Events) != 1 {
 				t.Errorf("the watch returned %d events: %v", len(u.Events), err)
@@ -146,6 +152,7 @@ func TestNoDuplicateAfterSlotMove(t *testing.T) {
 		change := func(watch uint64) []*kvdpb.WatchEvent {
 			return []*kvdpb.WatchEvent{{Watches: []uint64{watch}, Kv: &kvdpb.KeyValue{Key: []byte("k"), ModRevision: 20}}}
 		}
+
 		var watchedFrom []uint64 // start revisions of the watches after the move
 		n.onWatch = func(req *kvdpb.WatchRequest) []*kvdpb.WatchResponse {
 			create := req.GetCreate()
@@ -162,16 +169,19 @@ func TestNoDuplicateAfterSlotMove(t *testing.T) {
 			case req.Header.Layout != 25:
 				return []*kvdpb.WatchResponse{{Ended: []uint64{id}, Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_WRONG_SHARD}}}
 			}
+
 			watchedFrom = append(watchedFrom, create.After)
-			all := []*kvdpb.WatchResponse{{Joined: []uint64{create.Watch}, Complete: create.After}}
+			responses := []*kvdpb.WatchResponse{{Joined: []uint64{create.Watch}, Complete: create.After}}
 			if req.Header.Shard == 2 && create.After < 20 {
-				all = append(all, &kvdpb.WatchResponse{Events: change(create.Watch), Complete: 40})
+				responses = append(responses, &kvdpb.WatchResponse{Events: change(create.Watch), Complete: 40})
 			}
-			return append(all, &kvdpb.WatchResponse{Complete: 40})
+			return append(responses, &kvdpb.WatchResponse{Complete: 40})
 		}
+
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		events := 0
 		for u, err := range cl.Watch(timeoutContext(t, 20*time.Second), client.FromRevision(11)) {
 			if err != nil {
@@ -179,6 +189,7 @@ func TestNoDuplicateAfterSlotMove(t *testing.T) {
 			}
 			events += len(u.Events)
 		}
+
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if events != 1 || len(watchedFrom) != 2 || watchedFrom[0] != 15 || watchedFrom[1] != 15 {
@@ -200,6 +211,7 @@ func TestCountWhileSlotsMove(t *testing.T) {
 		n := &fakeNode{clusterMap: mapAt(1)}
 		// After a move, the client cannot assume that one shard has all keys, so it confirms its read.
 		n.onConfirm = func(*kvdpb.ConfirmRequest) (*kvdpb.ConfirmResponse, error) { return &kvdpb.ConfirmResponse{}, nil }
+
 		n.onRange = func(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
 			checkLayoutAfter := func(d time.Duration) error {
 				time.Sleep(d)
@@ -210,12 +222,14 @@ func TestCountWhileSlotsMove(t *testing.T) {
 				}
 				return nil
 			}
+
 			if req.CountOnly {
 				if err := checkLayoutAfter(2 * time.Second); err != nil {
 					return err
 				}
 				return stream.Send(&kvdpb.RangeResponse{Revision: 7, Count: keys})
 			}
+
 			resp := &kvdpb.RangeResponse{Revision: 7}
 			for i := range keys {
 				if key := fmt.Appendf(nil, "%04d", i); string(key) >= string(req.Start) {
@@ -234,10 +248,12 @@ func TestCountWhileSlotsMove(t *testing.T) {
 			}
 			return nil
 		}
+
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		var moving sync.WaitGroup
 		counted := make(chan struct{})
 		moving.Go(func() {
@@ -250,6 +266,7 @@ func TestCountWhileSlotsMove(t *testing.T) {
 				}
 			}
 		})
+
 		res, err := cl.Count(ctx)
 		close(counted)
 		moving.Wait()
@@ -260,7 +277,7 @@ func TestCountWhileSlotsMove(t *testing.T) {
 }
 
 // TestLongCallsWhileSlotsMove: slots move twice while a call reads or deletes many keys, and each time the call
-// continues with the new map. The first time, the client gets the map before a request is refused, and the second time
+// continues with the new map. The first time, the client gets the map before a request is rejected, and the second time
 // after. Between the two moves passes more time than Config.Timeout, which must only limit the time without progress.
 func TestLongCallsWhileSlotsMove(t *testing.T) {
 	const keys, perKey = 60, 500 * time.Millisecond
@@ -286,13 +303,16 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 					l.Map.Shards[0].Layout = epoch
 					return l
 				}
-				n, layout, deleted := &fakeNode{clusterMap: mapAt(1)}, uint64(1), uint64(0)
+				n := &fakeNode{clusterMap: mapAt(1)}
+				layout := uint64(1)
+				deleted := uint64(0)
 				moveSlots := func(after time.Duration, to uint64, mapDelay time.Duration) {
 					time.AfterFunc(after, func() { n.withLock(func() { layout = to }) })
 					time.AfterFunc(after+mapDelay, func() { n.withLock(func() { n.clusterMap = mapAt(to) }) })
 				}
+
 				// header waits as long as one key takes, checks the layout of the request, and returns the header of
-				// the answer.
+				// the response.
 				header := func(req *kvdpb.Header) (h *kvdpb.ResponseHeader, err error) {
 					time.Sleep(perKey)
 					n.withLock(func() {
@@ -303,6 +323,7 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 					})
 					return h, err
 				}
+
 				n.onRange = func(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
 					for i := range keys {
 						key := fmt.Appendf(nil, "%02d", i)
@@ -319,6 +340,7 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 					}
 					return nil
 				}
+
 				n.onDeleteRange = func(req *kvdpb.DeleteRangeRequest) (*kvdpb.DeleteRangeResponse, error) {
 					h, err := header(req.Header)
 					if err != nil {
@@ -327,9 +349,11 @@ func TestLongCallsWhileSlotsMove(t *testing.T) {
 					deleted++
 					return &kvdpb.DeleteRangeResponse{Header: h, Deleted: 1, More: deleted < keys}, nil
 				}
+
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{Timeout: 5 * time.Second}, "n1")
 				defer done()
+
 				moveSlots(3*time.Second, 2, -time.Second)
 				moveSlots(20*time.Second, 3, time.Second)
 				if got, err := call(t, cl); err != nil || got != keys {

@@ -20,9 +20,9 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestTxnRetriesAfterSlotMove: the answer to a transaction with a range is lost. Then slots move, and the next attempts
-// are refused until the client has the new map. All attempts carry the same number, so the cluster executes the
-// transaction once.
+// TestTxnRetriesAfterSlotMove: the response to a transaction with a range is lost. Then slots move, and the retries are
+// rejected until the client has the new map. All attempts carry the same number, so the cluster executes the transaction
+// once.
 func TestTxnRetriesAfterSlotMove(t *testing.T) {
 	for name, txn := range map[string]client.Txn{
 		"only a range":      {Then: []client.Op{client.OpDeleteRange(client.Prefix("a"))}},
@@ -33,9 +33,10 @@ func TestTxnRetriesAfterSlotMove(t *testing.T) {
 				before, after := newClusterMap("c", 1, 2, "n1"), newClusterMap("c", 2, 2, "n1")
 				after.Map.Shards[0].Layout, after.Map.Shards[1].Layout = 25, 17
 				n := &fakeNode{clusterMap: before}
+
 				var attempts [][2]uint64 // client ID and number of the write
 				var layouts []uint64
-				answer := func(h *kvdpb.Header, id, seq uint64) *kvdpb.Error {
+				respond := func(h *kvdpb.Header, id, seq uint64) *kvdpb.Error {
 					attempts, layouts = append(attempts, [2]uint64{id, seq}), append(layouts, h.Layouts)
 					switch {
 					case len(attempts) == 1:
@@ -46,19 +47,22 @@ func TestTxnRetriesAfterSlotMove(t *testing.T) {
 					}
 					return nil
 				}
+
 				n.onTxn = func(req *kvdpb.TxnRequest) (*kvdpb.TxnResponse, error) {
-					if e := answer(req.Header, req.Attempt.ClientId, req.Attempt.Seq); e != nil {
+					if e := respond(req.Header, req.Attempt.ClientId, req.Attempt.Seq); e != nil {
 						return nil, rpcError(codes.FailedPrecondition, e)
 					}
 					return &kvdpb.TxnResponse{Succeeded: true}, nil
 				}
 				n.onBatch = func(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
-					res := &kvdpb.WriteResult{Error: answer(req.Header, req.ClientId, req.Writes[0].Seq), Txn: &kvdpb.TxnResponse{Succeeded: true}}
+					res := &kvdpb.WriteResult{Error: respond(req.Header, req.ClientId, req.Writes[0].Seq), Txn: &kvdpb.TxnResponse{Succeeded: true}}
 					return &kvdpb.BatchResponse{Writes: []*kvdpb.WriteResult{res}}
 				}
+
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				if err := txnWithin(t, cl, time.Minute, txn); err != nil {
 					t.Fatal(err)
 				}
@@ -75,8 +79,8 @@ func TestTxnRetriesAfterSlotMove(t *testing.T) {
 	}
 }
 
-// TestOldLayouts: after slots have moved, nodes refuse ranges from clients with an old map, because the answer would
-// miss keys. Clients of the first release get an error that asks for an update. Requests within one slot succeed with
+// TestOldLayouts: after slots have moved, nodes reject ranges from clients with an old map, because the response would
+// miss keys. Clients of the first release get an error that tells them to upgrade. Requests within one slot succeed with
 // an old map, too, if they reach the right shard.
 func TestOldLayouts(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
@@ -88,6 +92,7 @@ func TestOldLayouts(t *testing.T) {
 			keys = append(keys, "{"+strconv.Itoa(i)+"}")
 		}
 		putAll(t, cl, "x", keys...)
+
 		moved := "" // a key whose slot moves from shard 1 to shard 2
 		slots := evenSlotsOf(t, cl, 1)
 		for i := 0; !slots.Has(slot.Of([]byte(moved))); i++ {
@@ -98,6 +103,7 @@ func TestOldLayouts(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		key := keyOnShard(t, cl, 1)
 		kv := c.KV(leaderOf(t, cl, key))
 		withinSlot := &kvdpb.DeleteRangeOp{Start: []byte("{" + key + "}/"), End: []byte("{" + key + "}0")}
@@ -105,11 +111,12 @@ func TestOldLayouts(t *testing.T) {
 			_, err := kv.Txn(ctx, &kvdpb.TxnRequest{Header: h, Attempt: &kvdpb.Attempt{ClientId: 7, Seq: seq, FirstRev: 1}, Then: ops})
 			return err
 		}
+
 		for message, h := range map[string]*kvdpb.Header{
 			"refresh the cluster map": {Shard: 1, Cluster: kvdpb.ClusterHash(m.ClusterID)},
 			"upgrade the client":      {Shard: 1}, // clients of the first release do not send the hash of the cluster
 		} {
-			for what, do := range map[string]func() error{
+			for name, do := range map[string]func() error{
 				"a range": func() error {
 					stream, err := kv.Range(ctx, &kvdpb.RangeRequest{Header: h})
 					if err == nil {
@@ -129,9 +136,10 @@ func TestOldLayouts(t *testing.T) {
 				},
 			} {
 				if err := do(); err == nil || !strings.Contains(status.Convert(err).Message(), message) {
-					t.Errorf("%s by an old layout: %v, want %q", what, err, message)
+					t.Errorf("%s by an old layout: %v, want %q", name, err, message)
 				}
 			}
+
 			for _, op := range []*kvdpb.TxnOp{
 				{Op: &kvdpb.TxnOp_DeleteRange{DeleteRange: withinSlot}},
 				{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: withinSlot.Start, End: withinSlot.End}}},
@@ -141,8 +149,9 @@ func TestOldLayouts(t *testing.T) {
 				}
 			}
 		}
+
 		firstRelease, end := &kvdpb.Header{Shard: 1}, []byte(moved+"\x00")
-		for what, do := range map[string]func() error{
+		for name, do := range map[string]func() error{
 			"a watch": func() error {
 				stream, err := kv.Watch(ctx)
 				if err != nil {
@@ -168,9 +177,10 @@ func TestOldLayouts(t *testing.T) {
 			},
 		} {
 			if err := do(); err == nil || !strings.Contains(status.Convert(err).Message(), "upgrade the client") {
-				t.Errorf("%s of a moved key by a client of the first release: %v", what, err)
+				t.Errorf("%s of a moved key by a client of the first release: %v", name, err)
 			}
 		}
+
 		res, err := cl.Txn(ctx, client.Txn{Then: []client.Op{client.OpDeleteRange()}})
 		if err != nil || res.Results[0].Count != uint64(len(keys)) {
 			t.Errorf("with the new map: %v, %v; want %d keys deleted", res, err, len(keys))
@@ -178,7 +188,7 @@ func TestOldLayouts(t *testing.T) {
 	})
 }
 
-// TestLeaseCallsByOldMap: a slot with a lease and a lock moves to another shard. The old shard answers requests for
+// TestLeaseCallsByOldMap: a slot with a lease and a lock moves to another shard. The old shard rejects requests for
 // them with "wrong shard", and not with "the lease has expired" or "the lock is lost".
 func TestLeaseCallsByOldMap(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
@@ -194,7 +204,7 @@ func TestLeaseCallsByOldMap(t *testing.T) {
 		h := &kvdpb.Header{Shard: from}
 		conn := c.Conn(leaderOf(t, cl, keyOnShard(t, cl, from)))
 		locks, leases := kvdpb.NewLockClient(conn), kvdpb.NewLeaseClient(conn)
-		for what, ask := range map[string]func(context.Context) (*kvdpb.Error, error){
+		for op, send := range map[string]func(context.Context) (*kvdpb.Error, error){
 			"renew the lease": func(ctx context.Context) (*kvdpb.Error, error) {
 				stream, err := kvdpb.NewKVClient(conn).Batch(ctx)
 				if err == nil {
@@ -233,14 +243,15 @@ func TestLeaseCallsByOldMap(t *testing.T) {
 				return nil, err
 			},
 		} {
-			e, err := ask(ctx)
+			e, err := send(ctx)
 			for _, d := range status.Convert(err).Details() {
 				e, _ = d.(*kvdpb.Error)
 			}
 			if e.GetReason() != kvdpb.Reason_REASON_WRONG_SHARD {
-				t.Errorf("%s: %v, %v", what, e, err)
+				t.Errorf("%s: %v, %v", op, e, err)
 			}
 		}
+
 		if ttl, err := cl.KeepAlive(ctx, lease); err != nil || ttl != time.Minute {
 			t.Errorf("with the new map: the lease lives for %v: %v", ttl, err)
 		}
@@ -250,7 +261,7 @@ func TestLeaseCallsByOldMap(t *testing.T) {
 }
 
 // TestEarlyRangeAtNewShard: a range of one slot reaches the new shard before the slot does, and waits there in the
-// queue until the slot has arrived. The shard must refuse it: the range would read at a revision from before the last
+// queue until the slot has arrived. The shard must reject it: the range would read at a revision from before the last
 // writes at the old shard, and miss them.
 func TestEarlyRangeAtNewShard(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
@@ -259,7 +270,8 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 		key, large := keyOnShard(t, cl, 1), keyOnShard(t, cl, 2)
 		leader := leaderOf(t, cl, large)
 		putAll(t, cl, "old", key)
-		// Fill the node's queue for ranges: these clients do not read their answers.
+
+		// Fill the node's queue for ranges: these clients do not read their responses.
 		for i := range 5 {
 			putAll(t, cl, strings.Repeat("x", 1<<20), "{"+large+"}"+string(rune('a'+i)))
 		}
@@ -271,6 +283,7 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer conn.Close()
+
 		openRange := func(ctx context.Context, prefix string) grpc.ServerStreamingClient[kvdpb.RangeResponse] {
 			stream, err := kvdpb.NewKVClient(conn).Range(ctx, &kvdpb.RangeRequest{
 				Header: &kvdpb.Header{Shard: 2, Layout: kvdpb.SingleSlotLayout},
@@ -286,6 +299,7 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 			openRange(ctx, "{"+large+"}")
 		}
 		time.Sleep(time.Second)
+
 		early := openRange(timeoutContext(t, 50*time.Second), "{"+key+"}")
 		time.Sleep(time.Second)
 		putAll(t, cl, "new", "{"+key+"}")
@@ -295,11 +309,13 @@ func TestEarlyRangeAtNewShard(t *testing.T) {
 		if err := check.AwaitShards(timeoutContext(t, 40*time.Second), cl, 2); err != nil {
 			t.Fatal(err)
 		}
+
 		stop()
 		resp, err := early.Recv()
 		if got := reasonOf(err); got != kvdpb.Reason_REASON_WRONG_SHARD {
 			t.Errorf("the early range returned %v, %v", resp, err)
 		}
+
 		time.Sleep(15 * time.Minute) // until shard 1 is removed from the map
 		_, err = c.KV(leader).Settle(timeoutContext(t, time.Minute), &kvdpb.SettleRequest{
 			Header:   &kvdpb.Header{Shard: 1},

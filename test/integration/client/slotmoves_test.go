@@ -25,12 +25,13 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 		defer done()
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		var mu sync.Mutex // guards calls
 		calls := make(map[string]int)
 		// repeat makes a call until the test ends. n is how often it was made before.
 		repeat := func(name string, call func(n int) error) {
-			all.Go(func() {
+			wg.Go(func() {
 				for n := 0; ctx.Err() == nil; n++ {
 					if err := call(n); err != nil {
 						t.Errorf("%s: %v", name, err)
@@ -43,6 +44,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 				}
 			})
 		}
+
 		var keys []string
 		for i := range 200 {
 			keys = append(keys, fmt.Sprintf("key/%03d", i))
@@ -66,6 +68,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			elapsed = append(elapsed, time.Since(began))
 			return ignoreIfDone(ctx, err)
 		})
+
 		repeat("get many", func(int) error {
 			got, err := cl.GetMany(ctx, keys)
 			if err == nil && len(got.KVs) != len(keys) {
@@ -73,6 +76,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			}
 			return ignoreIfDone(ctx, err)
 		})
+
 		for name, opts := range map[string][]client.RangeOption{"range": nil, "range at a revision": {client.AtRevision(put.Revision)}} {
 			repeat(name, func(int) error {
 				var got []string
@@ -85,6 +89,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 				return checkKeys(name, got)
 			})
 		}
+
 		repeat("pages", func(int) error {
 			var got []string
 			for token := ""; ; {
@@ -99,12 +104,14 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 				}
 			}
 		})
+
 		repeat("history", func(n int) error {
 			for _, err := range cl.History(ctx, keys[n%len(keys)]) {
 				return ignoreIfDone(ctx, err)
 			}
 			return errors.New("no versions")
 		})
+
 		for name, prefix := range map[string]string{"delete within a slot": "{d%d}/", "delete in all slots": "d/%d/"} {
 			repeat(name, func(n int) error {
 				prefix := fmt.Sprintf(prefix, n)
@@ -120,11 +127,12 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 				return ignoreIfDone(ctx, err)
 			})
 		}
+
 		for name, prefix := range map[string]string{"txn within a slot": "{t%d}/", "txn in all slots": "t/%d/"} {
 			repeat(name, func(n int) error {
 				prefix := fmt.Sprintf(prefix, n)
-				then := []client.Op{client.OpPut(prefix+"a", nil), client.OpPut(prefix+"b", nil)}
-				if _, err := cl.Txn(ctx, client.Txn{Then: then}); err != nil {
+				puts := []client.Op{client.OpPut(prefix+"a", nil), client.OpPut(prefix+"b", nil)}
+				if _, err := cl.Txn(ctx, client.Txn{Then: puts}); err != nil {
 					return ignoreIfDone(ctx, err)
 				}
 				res, err := cl.Txn(ctx, client.Txn{
@@ -137,6 +145,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 				return ignoreIfDone(ctx, err)
 			})
 		}
+
 		repeat("transact", func(n int) error {
 			_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 				kv, err := tx.Get("sum")
@@ -150,6 +159,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			})
 			return ignoreIfDone(ctx, err)
 		})
+
 		leases := make([]uint64, 20)
 		for i := range leases {
 			leases[i] = grantLease(t, cl, 10*time.Second)
@@ -168,6 +178,7 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			}
 			return ignoreIfDone(ctx, err)
 		})
+
 		repeat("lock", func(n int) error {
 			name := "lock/" + strconv.Itoa(n%10)
 			held, err := cl.AcquireLock(ctx, name, client.LockRequest{TTL: 10 * time.Second})
@@ -192,7 +203,8 @@ func TestCallsWhileSlotsMove(t *testing.T) {
 			}
 		}
 		stop()
-		all.Wait()
+		wg.Wait()
+
 		slices.Sort(elapsed)
 		t.Logf("calls: %v; the slowest puts took %v", calls, elapsed[max(len(elapsed)-20, 0):])
 		if longest := elapsed[len(elapsed)-1-len(elapsed)/100]; longest > 60*time.Millisecond {
@@ -224,9 +236,9 @@ func evenSlotsOf(t *testing.T, cl *client.Client, shard uint32) *slot.Set {
 		t.Fatal(err)
 	}
 	set := new(slot.Set)
-	for at, owner := range m.Owners {
-		if owner == shard && at%2 == 0 {
-			set.Add(uint16(at))
+	for slotID, owner := range m.Owners {
+		if owner == shard && slotID%2 == 0 {
+			set.Add(uint16(slotID))
 		}
 	}
 	return set
@@ -235,17 +247,17 @@ func evenSlotsOf(t *testing.T, cl *client.Client, shard uint32) *slot.Set {
 // putAll puts keys with the same value, in parallel.
 func putAll(t *testing.T, cl *client.Client, value string, keys ...string) {
 	t.Helper()
-	var all sync.WaitGroup
-	for some := range slices.Chunk(keys, 100) {
-		all.Go(func() {
-			for _, key := range some {
+	var wg sync.WaitGroup
+	for chunk := range slices.Chunk(keys, 100) {
+		wg.Go(func() {
+			for _, key := range chunk {
 				if _, err := cl.Put(timeoutContext(t, time.Minute), key, []byte(value)); err != nil {
 					t.Error(err)
 				}
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
 // TestReadsAcrossSlotMove: slots move between shards while a client is in the middle of a range, of a page and of a
@@ -285,10 +297,12 @@ func TestReadsAcrossSlotMove(t *testing.T) {
 				last = max(last, u.Revision)
 			}
 		})
+
 		page, err := cl.RangePage(ctx, client.Limit(10))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var read, back []string
 		for kv, err := range cl.Range(ctx, client.Reverse()) {
 			if err != nil {
@@ -308,6 +322,7 @@ func TestReadsAcrossSlotMove(t *testing.T) {
 				}
 			}
 		}
+
 		slices.Reverse(back)
 		want := make([]string, len(keys))
 		for i, key := range keys {
@@ -316,6 +331,7 @@ func TestReadsAcrossSlotMove(t *testing.T) {
 		if !slices.Equal(read, want) || !slices.Equal(back, want) {
 			t.Errorf("the ranges have %d and %d keys, want %d with their old values", len(read), len(back), len(want))
 		}
+
 		next, err := cl.RangePage(ctx, client.Limit(10), client.PageToken(page.NextToken))
 		if err != nil || next.Revision != page.Revision || fmt.Sprint(keysOf(next.KVs)) != fmt.Sprint(keys[10:20]) || string(next.KVs[0].Value) != long {
 			t.Errorf("the second page has %q at %d, the first was at %d: %v", keysOf(next.KVs), next.Revision, page.Revision, err)
@@ -323,6 +339,7 @@ func TestReadsAcrossSlotMove(t *testing.T) {
 		if n, err := cl.Count(ctx); err != nil || n.Count != uint64(len(keys)) {
 			t.Errorf("%d keys, want %d: %v", n.Count, len(keys), err)
 		}
+
 		if res, err := cl.DeleteRange(ctx, "1", "9"); err != nil || res.Deleted != uint64(len(keys)) {
 			t.Errorf("%d keys deleted, want %d: %v", res.Deleted, len(keys), err)
 		}
@@ -330,6 +347,7 @@ func TestReadsAcrossSlotMove(t *testing.T) {
 		if _, err := cl.Delete(ctx, "last"); err != nil {
 			t.Fatal(err)
 		}
+
 		watching.Wait()
 		for _, key := range keys {
 			if fmt.Sprintf("%q", changes[key]) != `["old" "new" ""]` {
@@ -354,16 +372,18 @@ func TestRangesOfMovingSlots(t *testing.T) {
 		defer done()
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
+
 		const keys = 3
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range 50 {
 			prefix := fmt.Sprintf("{%d}/", i)
-			all.Go(func() {
+			wg.Go(func() {
 				for n := 0; ctx.Err() == nil; n++ {
 					if _, err := cl.Put(ctx, prefix+strconv.Itoa(n%keys), []byte(strconv.Itoa(n))); ignoreIfDone(ctx, err) != nil {
 						t.Error(err)
 						return
 					}
+
 					for range 5 {
 						page, err := cl.RangePage(ctx, client.Prefix(prefix))
 						if ctx.Err() != nil {
@@ -377,6 +397,7 @@ func TestRangesOfMovingSlots(t *testing.T) {
 				}
 			})
 		}
+
 		for _, change := range []client.ShardChange{{Add: 3}, {Remove: []uint32{1, 2}}} {
 			if _, _, err := cl.Admin().Reshard(ctx, change, false); err != nil {
 				t.Fatal(err)
@@ -390,6 +411,6 @@ func TestRangesOfMovingSlots(t *testing.T) {
 			}
 		}
 		stop()
-		all.Wait()
+		wg.Wait()
 	})
 }

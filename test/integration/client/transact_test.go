@@ -19,7 +19,7 @@ import (
 )
 
 // TestTransactAccounts: clients transfer money between accounts and count the transfers at the same time, while
-// requests and answers are lost or duplicated. The total never changes, and each transfer is counted once.
+// requests and responses are lost or duplicated. The total never changes, and each transfer is counted once.
 func TestTransactAccounts(t *testing.T) {
 	seed := seeded.Seed(t)
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
@@ -28,11 +28,13 @@ func TestTransactAccounts(t *testing.T) {
 		p := startProxies(t, c, seed)
 		defer p.close()
 		p.setFaults(faultCounts{loseRequest: 20, loseReply: 50, duplicate: 100})
+
 		account := func(i int) string { return fmt.Sprintf("bank/{t}/%d", i) }
 		number := func(kv client.KeyValue) int {
 			n, _ := strconv.Atoi(string(kv.Value))
 			return n
 		}
+
 		ctx := timeoutContext(t, time.Hour)
 		setup, done := connect(t, c, client.Config{})
 		defer done()
@@ -41,19 +43,23 @@ func TestTransactAccounts(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		var all sync.WaitGroup
+
+		var wg sync.WaitGroup
 		for w := range workers {
 			cl, done := p.connect(t, fmt.Sprintf("app%d", w), client.Config{AttemptTimeout: 500 * time.Millisecond})
 			defer done()
 			rng := rand.New(rand.NewPCG(seed, uint64(w)))
-			all.Go(func() {
+			wg.Go(func() {
 				for range transfers {
-					from, to, amount := rng.IntN(accounts), rng.IntN(accounts), 1+rng.IntN(20)
+					from := rng.IntN(accounts)
+					to := rng.IntN(accounts)
+					amount := 1 + rng.IntN(20)
 					_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 						count, err := tx.Get("count/{t}")
 						if err != nil && !errors.Is(err, client.ErrNotFound) {
 							return err
 						}
+
 						a, err := tx.Get(account(from))
 						if err != nil {
 							return err
@@ -61,6 +67,7 @@ func TestTransactAccounts(t *testing.T) {
 						if err := tx.Put(account(from), []byte(strconv.Itoa(number(a)-amount))); err != nil {
 							return err
 						}
+
 						b, err := tx.Get(account(to)) // from and to may be the same account
 						if err != nil {
 							return err
@@ -73,6 +80,7 @@ func TestTransactAccounts(t *testing.T) {
 					if err != nil {
 						t.Error(err)
 					}
+
 					sum := 0
 					if _, err := cl.Transact(ctx, func(tx *client.Tx) error {
 						sum = 0
@@ -89,7 +97,8 @@ func TestTransactAccounts(t *testing.T) {
 				}
 			})
 		}
-		all.Wait()
+
+		wg.Wait()
 		if kv, err := setup.Get(ctx, "count/{t}"); err != nil || number(kv) != workers*transfers {
 			t.Errorf("the counter is %s, %v", kv.Value, err)
 		}
@@ -104,6 +113,7 @@ func TestTransactReads(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		model := map[string]string{}
 		for n := range 60 {
 			inTx := maps.Clone(model)
@@ -116,16 +126,19 @@ func TestTransactReads(t *testing.T) {
 						if err := tx.Delete(key); err != nil {
 							return err
 						}
+
 					case 1, 2:
 						inTx[key] = fmt.Sprint(n)
 						if err := tx.Put(key, []byte(inTx[key])); err != nil {
 							return err
 						}
+
 					case 3:
 						kv, err := tx.Get(key)
 						if want, ok := inTx[key]; ok != (err == nil) || (ok && (string(kv.Value) != want || kv.Key != key)) {
 							return fmt.Errorf("%s is %q, %w; want %q", key, kv.Value, err, want)
 						}
+
 					default:
 						if err := checkRandomRange(tx, rng, inTx); err != nil {
 							return err
@@ -138,6 +151,7 @@ func TestTransactReads(t *testing.T) {
 			}
 			model = inTx
 		}
+
 		for kv, err := range cl.Range(ctx, client.Prefix("{t}")) {
 			if err != nil || model[kv.Key] != string(kv.Value) {
 				t.Errorf("%s is %q, %v; want %q", kv.Key, kv.Value, err, model[kv.Key])
@@ -152,13 +166,16 @@ func TestTransactReads(t *testing.T) {
 
 // checkRandomRange reads a random range in a transaction, and compares it with a model.
 func checkRandomRange(tx *client.Tx, rng *rand.Rand, model map[string]string) error {
-	start, limit, keysOnly := keyPrefix("{t}").randomKey(rng), rng.IntN(5), rng.IntN(3) == 0
+	start := keyPrefix("{t}").randomKey(rng)
+	limit := rng.IntN(5)
+	keysOnly := rng.IntN(3) == 0
 	var want []string
 	for _, key := range slices.Sorted(maps.Keys(model)) {
 		if key >= start {
 			want = append(want, key)
 		}
 	}
+
 	opts := []client.RangeOption{client.Prefix("{t}"), client.From(start), client.Limit(limit)}
 	if rng.IntN(2) == 0 {
 		opts = append(opts, client.Reverse())
@@ -170,6 +187,7 @@ func checkRandomRange(tx *client.Tx, rng *rand.Rand, model map[string]string) er
 	if limit > 0 && len(want) > limit {
 		want = want[:limit]
 	}
+
 	var got []string
 	for kv, err := range tx.Range(opts...) {
 		if err != nil {
@@ -195,6 +213,7 @@ func TestTransactConflicts(t *testing.T) {
 		other, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		readFirst := func(tx *client.Tx, n int, opts ...client.RangeOption) error {
 			for _, err := range tx.Range(append(opts, client.Prefix("{t}"))...) {
 				if err != nil {
@@ -207,6 +226,7 @@ func TestTransactConflicts(t *testing.T) {
 			}
 			return nil
 		}
+
 		get := func(key string) func(*client.Tx) error {
 			return func(tx *client.Tx) error {
 				_, err := tx.Get(key)
@@ -216,8 +236,9 @@ func TestTransactConflicts(t *testing.T) {
 				return err
 			}
 		}
+
 		for _, test := range []struct {
-			what      string
+			name      string
 			read      func(*client.Tx) error
 			meanwhile client.Op
 			runs      int
@@ -255,6 +276,7 @@ func TestTransactConflicts(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			runs := 0
 			_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 				runs++
@@ -269,17 +291,17 @@ func TestTransactConflicts(t *testing.T) {
 				return tx.Put("{t}out", []byte("x"))
 			})
 			if err != nil || runs != test.runs {
-				t.Errorf("%s: %d runs, want %d: %v", test.what, runs, test.runs, err)
+				t.Errorf("%s: %d runs, want %d: %v", test.name, runs, test.runs, err)
 			}
 			if kv, err := cl.Get(ctx, "{t}out"); err != nil || string(kv.Value) != "x" {
-				t.Errorf("%s: %q, %v", test.what, kv.Value, err)
+				t.Errorf("%s: %q, %v", test.name, kv.Value, err)
 			}
 		}
 	})
 }
 
-// TestTransactConsistentReads: a transaction reads all shards as they were at one moment, which is not before the last
-// acknowledged write.
+// TestTransactConsistentReads: a transaction reads a snapshot of all shards, which is not older than the last acknowledged
+// write.
 func TestTransactConsistentReads(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
@@ -287,6 +309,7 @@ func TestTransactConsistentReads(t *testing.T) {
 		other, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		keys := []string{"a", "b", "c", "d", "e", "f"}
 		for n := range 20 {
 			for _, key := range keys {
@@ -294,6 +317,7 @@ func TestTransactConsistentReads(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			runs := 0
 			if _, err := cl.Transact(ctx, func(tx *client.Tx) error {
 				runs++
@@ -330,6 +354,7 @@ func TestTransactRetriesAfterStaleError(t *testing.T) {
 		other, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		first, second := "a", "b"
 		for i := 0; leaderOf(t, cl, first) == leaderOf(t, cl, second); i++ {
 			second = fmt.Sprint("b", i)
@@ -339,6 +364,7 @@ func TestTransactRetriesAfterStaleError(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		aheadNode, reruns := leaderOf(t, cl, second), 0
 		c.JumpClock(aheadNode, 1500*time.Millisecond)
 		for n := range 20 {
@@ -346,6 +372,7 @@ func TestTransactRetriesAfterStaleError(t *testing.T) {
 			if _, err := other.Put(ctx, second, []byte(written)); err != nil {
 				t.Fatal(err)
 			}
+
 			runs := 0
 			if _, err := cl.Transact(ctx, func(tx *client.Tx) error {
 				runs++
@@ -363,6 +390,7 @@ func TestTransactRetriesAfterStaleError(t *testing.T) {
 			reruns += runs - 1
 			time.Sleep(2 * time.Second) // until the read revision of one shard is behind the clock of the other again
 		}
+
 		if reruns == 0 {
 			t.Error("no first attempt has read an old value, so this test has checked nothing")
 		}
@@ -376,6 +404,7 @@ func TestTransactErrors(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		errOwn := errors.New("enough")
 		if _, err := cl.Transact(ctx, func(tx *client.Tx) error {
 			if err := tx.Put("{t}", nil); err != nil {
@@ -388,6 +417,7 @@ func TestTransactErrors(t *testing.T) {
 		if _, err := cl.Get(ctx, "{t}"); !errors.Is(err, client.ErrNotFound) {
 			t.Errorf("the transaction was executed in spite of the error: %v", err)
 		}
+
 		// The function causes its own conflicts: it writes the key outside of the transaction. While the transaction
 		// holds the key, this write waits.
 		short, cancel := context.WithTimeout(ctx, 10*time.Second)
@@ -406,7 +436,8 @@ func TestTransactErrors(t *testing.T) {
 		if !errors.Is(err, client.ErrConflict) || !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), "attempts") || runs < 5 {
 			t.Errorf("%d runs: %v", runs, err)
 		}
-		for what, fn := range map[string]func(*client.Tx) error{
+
+		for name, fn := range map[string]func(*client.Tx) error{
 			"empty key": func(tx *client.Tx) error { return tx.Put("", nil) },
 			"condition": func(tx *client.Tx) error { return tx.Put("{t}", nil, client.CreateOnly()) },
 			"option": func(tx *client.Tx) error {
@@ -417,7 +448,7 @@ func TestTransactErrors(t *testing.T) {
 			},
 		} {
 			if _, err := cl.Transact(ctx, fn); !errors.Is(err, client.ErrInvalid) {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: %v", name, err)
 			}
 		}
 	})
@@ -431,10 +462,12 @@ func TestTransactUnconfirmedError(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		// After a transaction that has written, the client starts the next one without confirming its reads.
 		if _, err := cl.Transact(ctx, func(tx *client.Tx) error { return tx.Put("{t}", nil) }); err != nil {
 			t.Fatal(err)
 		}
+
 		ending, end := context.WithCancel(ctx)
 		defer end()
 		errOwn := errors.New("enough")

@@ -41,6 +41,7 @@ func TestTransactFenced(t *testing.T) {
 			return errors.Join(err, tx.Fence(f.Lock, f.Token))
 		},
 	}
+
 	runInCluster(t, sim.Config{Nodes: 1, Shards: 3}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
@@ -51,9 +52,12 @@ func TestTransactFenced(t *testing.T) {
 			}
 			return res.Revision
 		}
+
 		for _, shards := range [][3]uint32{{1, 1, 1}, {1, 1, 2}, {1, 2, 1}, {1, 2, 2}, {1, 2, 3}} {
-			on := func(i int, name string) string { return "{" + keyOnShard(t, cl, shards[i]) + "}" + name }
-			a, b, lock := on(0, "a"), on(1, "b"), on(2, "lock")
+			keyOn := func(i int, name string) string { return "{" + keyOnShard(t, cl, shards[i]) + "}" + name }
+			a := keyOn(0, "a")
+			b := keyOn(1, "b")
+			lock := keyOn(2, "lock")
 			for kind, fn := range kinds {
 				for _, tc := range []struct {
 					lose, conflict bool
@@ -63,6 +67,7 @@ func TestTransactFenced(t *testing.T) {
 					name := fmt.Sprintf("%s on shards %v, %+v", kind, shards, tc)
 					put(a)
 					put(b)
+
 					f, runs := acquireFence(t, cl, lock), 0
 					_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
 						runs++
@@ -82,6 +87,7 @@ func TestTransactFenced(t *testing.T) {
 					if runs < tc.wantRuns || (tc.lose && runs > tc.wantRuns) {
 						t.Errorf("%s: the function ran %d times", name, runs)
 					}
+
 					if !tc.lose {
 						if err := cl.ReleaseLock(t.Context(), lock, f.Token); err != nil {
 							t.Fatal(err)
@@ -106,6 +112,7 @@ func TestTransactFenceEdgeCases(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		f := acquireFence(t, cl, "lock")
+
 		for _, writes := range []int{0, 300} { // a transaction has at most 256 fences
 			for token, want := range map[uint64]error{f.Token: nil, f.Token - 1: client.ErrFenced, 0: client.ErrInvalid} {
 				_, err := cl.Transact(t.Context(), func(tx *client.Tx) error {
@@ -135,6 +142,7 @@ func TestReadOnlyFencesHoldTogether(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var releasing sync.WaitGroup
 		defer releasing.Wait()
 		releasing.Go(func() {
@@ -145,6 +153,7 @@ func TestReadOnlyFencesHoldTogether(t *testing.T) {
 				}
 			}
 		})
+
 		_, err = cl.Transact(t.Context(), func(tx *client.Tx) error {
 			return errors.Join(tx.Fence(first.Lock, first.Token), tx.Fence("second", queued.Token))
 		})
@@ -164,6 +173,7 @@ func TestIncrementFenced(t *testing.T) {
 		if sum, err := cl.IncrementFenced(t.Context(), key, 5, near, far); sum != 5 || err != nil {
 			t.Errorf("with both locks: got %d, %v; want 5", sum, err)
 		}
+
 		for _, lost := range []client.Fence{far, near} {
 			if err := cl.ReleaseLock(t.Context(), lost.Lock, lost.Token); err != nil {
 				t.Fatal(err)
@@ -172,6 +182,7 @@ func TestIncrementFenced(t *testing.T) {
 				t.Errorf("without the lock %q: got %v, want ErrFenced", lost.Lock, err)
 			}
 		}
+
 		if sum, err := cl.Increment(t.Context(), key, 0); sum != 5 || err != nil {
 			t.Errorf("the counter is %d, %v; want 5", sum, err)
 		}

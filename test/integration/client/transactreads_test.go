@@ -18,6 +18,7 @@ func TestTransactIdleShard(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		for _, pair := range [][2]string{{"a", "h"}, {"h", "a"}} {
 			for _, key := range pair {
 				if _, err := cl.Put(ctx, key, []byte(pair[0])); err != nil {
@@ -25,6 +26,7 @@ func TestTransactIdleShard(t *testing.T) {
 				}
 				time.Sleep(time.Minute)
 			}
+
 			runs, found := 0, 0
 			if _, err := cl.Transact(timeoutContext(t, time.Minute), func(tx *client.Tx) error {
 				runs++
@@ -33,7 +35,7 @@ func TestTransactIdleShard(t *testing.T) {
 					switch _, err := tx.Get(key); {
 					case err == nil:
 						found++
-					case !errors.Is(err, client.ErrNotFound): // read at a moment that the client will not confirm
+					case !errors.Is(err, client.ErrNotFound): // the key may be missing in a snapshot that the client will not confirm
 						return err
 					}
 				}
@@ -54,10 +56,12 @@ func TestTransactExpectsWrites(t *testing.T) {
 		defer done()
 		other := c.Connect("other", client.Config{})
 		ctx := timeoutContext(t, time.Hour)
+
 		for _, want := range []error{nil, errors.New("function failed")} {
 			if _, err := cl.Transact(ctx, func(tx *client.Tx) error { return tx.Put("key", []byte("0")) }); err != nil {
 				t.Fatal(err)
 			}
+
 			runs, read := 0, ""
 			_, err := cl.Transact(ctx, func(tx *client.Tx) error {
 				runs++
@@ -84,6 +88,7 @@ func TestTransactInSequence(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
+
 		keys := []string{"a", "b", "c", "d", "e", "f", "g", "h"}
 		for i := range 100 {
 			runs, first := 0, keys[i%len(keys)]
@@ -96,6 +101,7 @@ func TestTransactInSequence(t *testing.T) {
 				if i > 0 && string(kv.Value) != strconv.Itoa(i-1) {
 					t.Errorf("transaction %d reads %q in run %d", i, kv.Value, runs)
 				}
+
 				for _, key := range keys {
 					if err := tx.Put(key, []byte(strconv.Itoa(i))); err != nil {
 						return err
@@ -124,12 +130,14 @@ func TestReadOnlyTransact(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		sum := func(name string) (n float64) {
 			for _, node := range c.Names() {
 				n += c.Metric(node, name, "")
 			}
 			return n
 		}
+
 		// read reads all keys; another client writes one during some of the first runs.
 		read := func(writes int) {
 			t.Helper()
@@ -141,6 +149,7 @@ func TestReadOnlyTransact(t *testing.T) {
 						return err
 					}
 				}
+
 				if n := sum("kvd_txn_latches") + sum("kvd_txn_prepared"); n != 0 {
 					t.Errorf("run %d holds %v locks", runs, n)
 				}
@@ -154,10 +163,12 @@ func TestReadOnlyTransact(t *testing.T) {
 				t.Errorf("%d runs: %v", runs, err)
 			}
 		}
+
 		read(2)
 		time.Sleep(time.Minute) // until the shards have finished all work after the writes
 		read(0)
 		time.Sleep(100 * time.Millisecond) // until all replicas have applied the entries that the read has caused
+
 		entries := sum("kvd_fsm_entries_total")
 		for range 100 {
 			read(0)
@@ -180,6 +191,7 @@ func TestTransactEndsWhileReading(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		runs := 0
 		_, err := cl.Transact(timeoutContext(t, 3*time.Second), func(tx *client.Tx) error {
 			runs++
@@ -188,6 +200,7 @@ func TestTransactEndsWhileReading(t *testing.T) {
 					return err
 				}
 			}
+
 			if runs == 1 {
 				_, err := cl.Put(t.Context(), keys[1], nil)
 				return err

@@ -104,7 +104,10 @@ func (k keyPrefix) randomRange(rng *rand.Rand) modelOp {
 			return client.OpResult{Count: uint64(len(m.keysInRange(start, end)))}
 		}}
 	}
-	limit, reverse, keysOnly := rng.IntN(6), rng.IntN(2) == 0, rng.IntN(4) == 0
+
+	limit := rng.IntN(6)
+	reverse := rng.IntN(2) == 0
+	keysOnly := rng.IntN(4) == 0
 	opts := []client.RangeOption{client.Limit(limit)}
 	for _, w := range within {
 		opts = append(opts, w)
@@ -115,6 +118,7 @@ func (k keyPrefix) randomRange(rng *rand.Rand) modelOp {
 	if keysOnly {
 		opts = append(opts, client.KeysOnly())
 	}
+
 	return modelOp{client.OpRange(opts...), [2]string{}, func(m txnModel, _ uint64) (res client.OpResult) {
 		keys := m.keysInRange(start, end)
 		if reverse {
@@ -150,6 +154,7 @@ func (k keyPrefix) randomOps(rng *rand.Rand, value string) (steps []modelOp) {
 		default:
 			s = k.randomPut(rng, value)
 		}
+
 		if !slices.ContainsFunc(steps, func(o modelOp) bool {
 			return s.writtenRange[0] < o.writtenRange[1] && o.writtenRange[0] < s.writtenRange[1]
 		}) {
@@ -167,7 +172,7 @@ func clientOps(steps []modelOp) (ops []client.Op) {
 }
 
 // TestTxnModel: random transactions on one shard and on several ones give the same results as a model, while requests
-// and answers are lost or duplicated.
+// and responses are lost or duplicated.
 func TestTxnModel(t *testing.T) {
 	seed := seeded.Seed(t)
 	t.Run("one shard", func(t *testing.T) { testTxnModel(t, seed, "{t}", sim.Config{Shards: 2}) })
@@ -181,14 +186,17 @@ func testTxnModel(t *testing.T, seed uint64, k keyPrefix, cfg sim.Config) {
 		p.setFaults(faultCounts{loseRequest: 50, loseReply: 100, duplicate: 150})
 		cl, done := p.connect(t, "app", client.Config{AttemptTimeout: 500 * time.Millisecond, Timeout: time.Hour})
 		defer done()
+
 		rng := rand.New(rand.NewPCG(seed, 1))
 		model, succeeded := txnModel{}, 0
 		for n := range 600 {
-			then, orElse := k.randomOps(rng, fmt.Sprint(n)), k.randomOps(rng, fmt.Sprint(n))
-			txn := client.Txn{Then: clientOps(then), Else: clientOps(orElse)}
+			thenOps, elseOps := k.randomOps(rng, fmt.Sprint(n)), k.randomOps(rng, fmt.Sprint(n))
+			txn := client.Txn{Then: clientOps(thenOps), Else: clientOps(elseOps)}
 			want := true
 			if rng.IntN(4) == 0 {
-				start, end, since := k.randomKey(rng), k.randomKey(rng), uint64(0)
+				start := k.randomKey(rng)
+				end := k.randomKey(rng)
+				since := uint64(0)
 				keys := model.keysInRange(start, end)
 				for _, key := range keys {
 					since = max(since, model[key].ModRevision)
@@ -202,16 +210,18 @@ func testTxnModel(t *testing.T, seed uint64, k keyPrefix, cfg sim.Config) {
 				want = want && held
 				txn.If = append(txn.If, client.IfNoneNewer(since, client.Prefix(string(k)), client.From(start), client.To(end)).Exactly(uint64(number)))
 			}
+
 			for range rng.IntN(3) {
-				key, is := k.randomKey(rng), client.Relation(rng.IntN(4))
+				key, relation := k.randomKey(rng), client.Relation(rng.IntN(4))
 				version := rng.Uint64N(3)
 				order := cmp.Compare(model[key].Version, version)
-				want = want && []bool{order == 0, order != 0, order < 0, order > 0}[is]
-				txn.If = append(txn.If, client.IfVersion(key, is, version))
+				want = want && []bool{order == 0, order != 0, order < 0, order > 0}[relation]
+				txn.If = append(txn.If, client.IfVersion(key, relation, version))
 			}
-			if len(txn.If)+len(then)+len(orElse) == 0 {
+			if len(txn.If)+len(thenOps)+len(elseOps) == 0 {
 				continue
 			}
+
 			res, err := cl.Txn(timeoutContext(t, time.Hour), txn)
 			if err != nil {
 				t.Fatal(err)
@@ -219,9 +229,10 @@ func testTxnModel(t *testing.T, seed uint64, k keyPrefix, cfg sim.Config) {
 			if res.Succeeded != want {
 				t.Fatalf("transaction %d: succeeded %v, not %v", n, res.Succeeded, want)
 			}
-			chosen := then
+
+			chosen := thenOps
 			if !want {
-				chosen = orElse
+				chosen = elseOps
 			}
 			if len(res.Results) != len(chosen) {
 				t.Fatalf("transaction %d: %d results of %d operations", n, len(res.Results), len(chosen))
@@ -235,17 +246,19 @@ func testTxnModel(t *testing.T, seed uint64, k keyPrefix, cfg sim.Config) {
 				succeeded++
 			}
 		}
+
 		if succeeded < 100 || succeeded > 550 {
 			t.Errorf("%d of 600 transactions succeeded", succeeded)
 		}
 	})
 }
 
-// TestTxnErrors: invalid transactions are refused with an error that names the reason.
+// TestTxnErrors: invalid transactions are rejected with an error that names the reason.
 func TestTxnErrors(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
+
 		many := make([]client.Op, client.MaxTxnOps+1)
 		for i := range many {
 			many[i] = client.OpGet("{t}")
@@ -262,6 +275,7 @@ func TestTxnErrors(t *testing.T) {
 		for i := range large {
 			large[i] = client.OpPut(fmt.Sprintf("{t}%d", i), make([]byte, client.MaxValueSize))
 		}
+
 		for _, c := range []struct {
 			txn  client.Txn
 			kind error
@@ -289,13 +303,14 @@ func TestTxnErrors(t *testing.T) {
 	})
 }
 
-// TestTxnLimits: transactions up to the limits are executed, and larger ones are refused. If the results of ranges and
-// gets are too large for one answer, the ranges end early and the gets return ErrAnswerLost.
+// TestTxnLimits: transactions up to the limits are executed, and larger ones are rejected. If the results of ranges and
+// gets are too large for one response, the ranges end early and the gets return ErrAnswerLost.
 func TestTxnLimits(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		puts := make([]client.Op, client.MaxTxnOps)
 		for i := range puts {
 			puts[i] = client.OpPut(fmt.Sprintf("{many}%05d", i), nil)
@@ -307,6 +322,7 @@ func TestTxnLimits(t *testing.T) {
 		if err != nil || res.Results[0].Count != client.MaxTxnOps || res.Results[1].Count != 0 {
 			t.Fatalf("%+v, %v", res, err)
 		}
+
 		exact := make([]client.Op, 8)
 		for i := range exact {
 			key := fmt.Sprintf("{exact}%d", i)
@@ -315,6 +331,7 @@ func TestTxnLimits(t *testing.T) {
 		if _, err := cl.Txn(ctx, client.Txn{Then: exact}); err != nil {
 			t.Fatal(err)
 		}
+
 		value := make([]byte, client.MaxValueSize-100)
 		large := make([]client.Op, 8)
 		for i := range large {
@@ -327,13 +344,14 @@ func TestTxnLimits(t *testing.T) {
 		if _, err := cl.Put(ctx, "{large}8", value); err != nil {
 			t.Fatal(err)
 		}
+
 		read := []client.Op{client.OpRange(client.Prefix("{large}")), client.OpGet("{large}0"), client.OpCount(client.Prefix("{large}"))}
 		res, err = cl.Txn(ctx, client.Txn{Then: read})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if all := res.Results[0]; len(all.KVs) != 8 || !all.More || all.KVs[0].ModRevision != before.Revision {
-			t.Errorf("%d keys, more %v", len(all.KVs), all.More)
+		if scan := res.Results[0]; len(scan.KVs) != 8 || !scan.More || scan.KVs[0].ModRevision != before.Revision {
+			t.Errorf("%d keys, more %v", len(scan.KVs), scan.More)
 		}
 		if err := res.Results[1].Err; !errors.Is(err, client.ErrAnswerLost) || !strings.Contains(err.Error(), fmt.Sprint(res.Revision)) {
 			t.Errorf("a get whose result did not fit into the answer: %v", err)
@@ -341,6 +359,7 @@ func TestTxnLimits(t *testing.T) {
 		if res.Results[2].Count != 9 {
 			t.Errorf("the count is %d, want 9", res.Results[2].Count)
 		}
+
 		for i := range client.MaxTxnKeys + 1 {
 			if i%1000 != 0 {
 				continue
@@ -353,6 +372,7 @@ func TestTxnLimits(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		for _, txn := range []client.Txn{
 			{Then: []client.Op{client.OpDeleteRange(client.Prefix("{many}"))}},
 			{If: []client.Compare{client.IfNoneNewer(1<<52, client.Prefix("{many}"))}, Then: []client.Op{client.OpPut("{many}", nil)}},
@@ -365,12 +385,13 @@ func TestTxnLimits(t *testing.T) {
 	})
 }
 
-// TestTxnLimitsOverShards: the limits are the same for transactions over several shards.
+// TestTxnLimitsOverShards: the limits are the same for cross-shard transactions.
 func TestTxnLimitsOverShards(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Hour)
+
 		puts, compares := make([]client.Op, client.MaxTxnOps), make([]client.Compare, client.MaxTxnOps)
 		for i := range puts {
 			key := fmt.Sprintf("many%05d", i)
@@ -379,6 +400,7 @@ func TestTxnLimitsOverShards(t *testing.T) {
 		if res, err := cl.Txn(ctx, client.Txn{If: compares, Then: puts}); err != nil || !res.Succeeded {
 			t.Fatalf("%+v, %v", res, err)
 		}
+
 		res, err := cl.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfNoneNewer(1<<52, client.Prefix("many")).Exactly(client.MaxTxnOps)},
 			Then: []client.Op{client.OpCount(client.Prefix("many")), client.OpDeleteRange(client.Prefix("many"))},
@@ -387,6 +409,7 @@ func TestTxnLimitsOverShards(t *testing.T) {
 		if err != nil || !res.Succeeded || res.Results[0].Count != client.MaxTxnOps || res.Results[1].Count != client.MaxTxnOps {
 			t.Fatalf("%+v, %v", res, err)
 		}
+
 		exact := make([]client.Op, 8)
 		for i := range exact {
 			key := fmt.Sprintf("exact%d", i)
@@ -395,13 +418,14 @@ func TestTxnLimitsOverShards(t *testing.T) {
 		if _, err := cl.Txn(ctx, client.Txn{Then: exact}); err != nil {
 			t.Fatal(err)
 		}
+
 		read := []client.Op{client.OpRange(client.Prefix("exact")), client.OpGet("exact0")}
 		res, err = cl.Txn(ctx, client.Txn{Then: append(read, client.OpPut("other", nil))})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if all := res.Results[0]; len(all.KVs) != 7 || !all.More || all.KVs[6].Key != "exact6" {
-			t.Errorf("%d keys, more %v", len(all.KVs), all.More)
+		if scan := res.Results[0]; len(scan.KVs) != 7 || !scan.More || scan.KVs[6].Key != "exact6" {
+			t.Errorf("%d keys, more %v", len(scan.KVs), scan.More)
 		}
 		if _, err := cl.Txn(ctx, client.Txn{Then: append(slices.Clone(exact), client.OpPut("exact8", []byte("x")))}); !errors.Is(err, client.ErrMessageTooLarge) {
 			t.Errorf("too large: %v", err)
@@ -409,7 +433,7 @@ func TestTxnLimitsOverShards(t *testing.T) {
 	})
 }
 
-// TestTxnSettled: if the answer to a transaction is lost, Settle returns which branch was executed, even if the
+// TestTxnSettled: if the response to a transaction is lost, Settle returns which branch was executed, even if the
 // transaction only has ranges.
 func TestTxnSettled(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
@@ -421,6 +445,7 @@ func TestTxnSettled(t *testing.T) {
 		if _, err := cl.Put(ctx, "{t}", nil); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, succeeds := range []bool{true, false} {
 			for _, op := range []client.Op{client.OpPut("{t}x", nil), client.OpDelete("{t}y"), client.OpDeleteRange(client.Prefix("{t}x"))} {
 				p.setFaults(faultCounts{loseReply: 1000})
@@ -434,6 +459,7 @@ func TestTxnSettled(t *testing.T) {
 				if !errors.As(err, &unknown) {
 					t.Fatalf("without a reply: %v", err)
 				}
+
 				p.setFaults(faultCounts{})
 				s := mustSettle(t, unknown)
 				if !s.Executed || s.Err != nil || s.Succeeded != succeeds || s.Revision == 0 {
@@ -454,14 +480,16 @@ func TestTxnWithoutQuorum(t *testing.T) {
 		if _, err := cl.Put(t.Context(), keys[3], nil); err != nil {
 			t.Fatal(err)
 		}
+
 		c.Crash("n1") // shard 1 is on n1, n2 and n3, and shard 3 on n3, n4 and n5
 		c.Crash("n2")
 		time.Sleep(5 * time.Second)
-		for i := range 20 { // the node's last answers come at different times before the deadline
+		for i := range 20 { // the node's last responses come at different times before the deadline
 			_, err := cl.Txn(timeoutContext(t, 2*time.Second+time.Duration(i)*17*time.Millisecond),
 				client.Txn{Then: []client.Op{client.OpPut(keys[3], nil), client.OpPut(keys[1], nil)}})
 			checkLacksQuorum(t, "Txn", err)
 		}
+
 		attempts := 0
 		_, transactErr := cl.Transact(timeoutContext(t, 10*time.Second), func(tx *client.Tx) error {
 			if _, err := tx.Get(keys[3]); err != nil {

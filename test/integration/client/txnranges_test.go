@@ -16,7 +16,7 @@ import (
 )
 
 // TestRangeTxnHomeSlot: a transaction that has only ranges, and no single keys, belongs to a slot that is derived from
-// the ranges. The client sends, repeats and settles it at the shard with this slot. If the slot moves in between, the
+// the ranges. The client sends, retries and settles it at the shard with this slot. If the slot moves in between, the
 // new shard still recognizes the transaction.
 func TestRangeTxnHomeSlot(t *testing.T) {
 	tagged := func(tag string) uint16 { return slot.Of([]byte("{" + tag + "}")) }
@@ -45,16 +45,18 @@ func TestRangeTxnHomeSlot(t *testing.T) {
 						n.clusterMap = after
 						return nil, rpcError(codes.FailedPrecondition, &kvdpb.Error{Reason: kvdpb.Reason_REASON_WRONG_SHARD})
 					}
-					return nil, nil //nolint:nilnil // no answer
+					return nil, nil //nolint:nilnil // no response
 				}
 				defer f.startNode("n1", n)()
 				cl, done := f.connect(client.Config{}, "n1")
 				defer done()
+
 				err := txnWithin(t, cl, 2*time.Second, c.txn)
 				var unknown *client.OutcomeUnknownError
 				if !errors.As(err, &unknown) {
 					t.Fatalf("without an answer: %v", err)
 				}
+
 				n.withLock(func() {
 					if sentTo[0] != before.SlotOwners[c.slot] || sentTo[len(sentTo)-1] != after.SlotOwners[c.slot] {
 						t.Errorf("sent to shards %v, want those of slot %d: %d, then %d", sentTo, c.slot, before.SlotOwners[c.slot], after.SlotOwners[c.slot])
@@ -88,6 +90,7 @@ func TestRangeTxnFromReleasedClients(t *testing.T) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx := timeoutContext(t, time.Minute)
+
 		for shard := range uint32(4) {
 			key := keyOnShard(t, cl, shard+1)
 			leader := leaderOf(t, cl, key)
@@ -100,16 +103,18 @@ func TestRangeTxnFromReleasedClients(t *testing.T) {
 			if err != nil {
 				t.Fatalf("shard %d: %v", shard+1, err)
 			}
+
 			if _, err := cl.Put(ctx, "later", nil); err != nil {
 				t.Fatal(err)
 			}
-			again, err := c.KV(leader).Txn(ctx, req)
-			if err != nil || again.Revision != first.Revision {
-				t.Errorf("shard %d: executed at revision %d, and the repetition returned %v, %v", shard+1, first.Revision, again, err)
+			retried, err := c.KV(leader).Txn(ctx, req)
+			if err != nil || retried.Revision != first.Revision {
+				t.Errorf("shard %d: executed at revision %d, and the repetition returned %v, %v", shard+1, first.Revision, retried, err)
 			}
 			if _, err := cl.Get(ctx, "later"); err != nil {
 				t.Errorf("shard %d: the repetition deleted a later key: %v", shard+1, err)
 			}
+
 			settled, err := c.KV(leader).Settle(ctx, &kvdpb.SettleRequest{
 				Header:   req.Header,
 				ClientId: attempt.ClientId,

@@ -17,6 +17,7 @@ func TestUnlockTwice(t *testing.T) {
 		s, done := newSession(t, c, "a")
 		other, otherDone := newSession(t, c, "b")
 		defer otherDone()
+
 		h, err := s.Mutex("m").Lock(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -28,17 +29,19 @@ func TestUnlockTwice(t *testing.T) {
 		if _, err := other.Client().ForceReleaseLock(t.Context(), "n", 0); err != nil {
 			t.Fatal(err)
 		}
-		unlockTwice := func(when string) {
+
+		unlockTwice := func(phase string) {
 			t.Helper()
 			for range 2 {
 				if err := h.Unlock(t.Context()); err != nil {
-					t.Errorf("%s, unlock of a released lock: %v", when, err)
+					t.Errorf("%s, unlock of a released lock: %v", phase, err)
 				}
 				if err := lost.Unlock(t.Context()); !errors.Is(err, concurrency.ErrLockLost) {
-					t.Errorf("%s, unlock of a lost lock: %v", when, err)
+					t.Errorf("%s, unlock of a lost lock: %v", phase, err)
 				}
 			}
 		}
+
 		unlockTwice("at once")
 		if _, err := other.Mutex("m").TryLock(t.Context()); err != nil {
 			t.Fatal(err)
@@ -47,6 +50,7 @@ func TestUnlockTwice(t *testing.T) {
 		if _, err := other.Mutex("m").TryLock(t.Context()); !errors.Is(err, client.ErrLockHeld) {
 			t.Errorf("try of a lock that is held: %v", err)
 		}
+
 		done()
 		unlockTwice("after the session was closed")
 	})
@@ -72,8 +76,8 @@ func TestRetryUnlock(t *testing.T) {
 	})
 }
 
-// TestUpgradeSharedLock: an owner that holds a lock shared gets an error at once if it wants to write, and can lock it
-// after unlocking. An owner that holds the lock alone can also get it shared.
+// TestUpgradeSharedLock: an owner that holds a lock shared gets an error immediately if it wants to write, and can lock it
+// after unlocking. An owner that holds the lock exclusively can also get it shared.
 func TestUpgradeSharedLock(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
@@ -83,10 +87,12 @@ func TestUpgradeSharedLock(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		began := time.Now()
 		if _, err := m.Lock(timeoutContext(t, time.Minute)); !errors.Is(err, concurrency.ErrShared) || time.Since(began) > time.Second {
 			t.Errorf("after %v: %v", time.Since(began), err)
 		}
+
 		if err := reads.Unlock(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -98,11 +104,12 @@ func TestUpgradeSharedLock(t *testing.T) {
 		if err != nil {
 			t.Fatalf("shared lock while holding it alone: %v", err)
 		}
-		again, err := m.Lock(timeoutContext(t, time.Minute))
+		relocked, err := m.Lock(timeoutContext(t, time.Minute))
 		if err != nil {
 			t.Fatalf("lock again: %v", err)
 		}
-		for _, h := range []*concurrency.Held{writes, reads, again} {
+
+		for _, h := range []*concurrency.Held{writes, reads, relocked} {
 			if err := h.Unlock(t.Context()); err != nil {
 				t.Error(err)
 			}

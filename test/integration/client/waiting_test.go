@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestLostMessage: the first message to a node is lost. The client finds out by asking the node, and repeats the
+// TestLostMessage: the first message to a node is lost. The client finds out by querying the node, and resends the
 // message long before its deadline.
 func TestLostMessage(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
@@ -33,6 +33,7 @@ func TestLostMessage(t *testing.T) {
 		}})()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		began := time.Now()
 		_, err := cl.Put(timeoutContext(t, 20*time.Second), "k", nil)
 		if elapsed := time.Since(began); err != nil || elapsed > 2*time.Second || puts != 2 {
@@ -41,12 +42,14 @@ func TestLostMessage(t *testing.T) {
 	})
 }
 
-// TestSlowMessage: a node takes long for one put, and answers others at once. The client sends the slow put only once,
-// and other puts do not wait for it.
+// TestSlowMessage: a node is slow for one put, and responds to others immediately. The client sends the slow put only
+// once, and other puts do not wait for it.
 func TestSlowMessage(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		const slow = 7 * time.Second
-		began, puts, slowID := time.Now(), 0, uint64(0)
+		began := time.Now()
+		puts := 0
+		slowID := uint64(0)
 		written := []*kvdpb.WriteResult{{Revision: 1}}
 		defer f.startNode("n1", &fakeNode{clusterMap: newClusterMap("c", 1, 1, "n1"), onBatch: func(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
 			switch {
@@ -63,16 +66,18 @@ func TestSlowMessage(t *testing.T) {
 		}})()
 		cl, end := f.connect(client.Config{}, "n1")
 		defer end()
+
 		first := make(chan error)
 		go func() {
 			_, err := cl.Put(timeoutContext(t, 20*time.Second), "slow", nil)
 			first <- err
 		}()
 		time.Sleep(time.Second)
+
 		for range 10 {
-			again := time.Now()
-			if _, err := cl.Put(timeoutContext(t, 20*time.Second), "quick", nil); err != nil || time.Since(again) > 100*time.Millisecond {
-				t.Errorf("a put beside a slow one took %v: %v", time.Since(again), err)
+			start := time.Now()
+			if _, err := cl.Put(timeoutContext(t, 20*time.Second), "quick", nil); err != nil || time.Since(start) > 100*time.Millisecond {
+				t.Errorf("a put beside a slow one took %v: %v", time.Since(start), err)
 			}
 		}
 		if err := <-first; err != nil || puts != 11 || time.Since(began) < slow {
@@ -91,13 +96,14 @@ func TestErrorNamesSlowNode(t *testing.T) {
 			case !req.Check:
 				puts++
 			case puts == 1: // the first attempt fails after half a second
-				why := kvdpb.Reason_REASON_UNAVAILABLE
-				return &kvdpb.BatchResponse{Id: req.Awaited[0], Error: &kvdpb.Error{Reason: why, Course: why.Course()}}
+				reason := kvdpb.Reason_REASON_UNAVAILABLE
+				return &kvdpb.BatchResponse{Id: req.Awaited[0], Error: &kvdpb.Error{Reason: reason, Course: reason.Course()}}
 			}
 			return nil
 		}})()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		_, err := cl.Put(timeoutContext(t, 3*time.Second), "k", nil)
 		if want := regexp.MustCompile(`; waited 2\.9\d*s for node n1, the leader of shard 1; `); err == nil || !want.MatchString(err.Error()) {
 			t.Errorf("the error is %v, want it to match %v", err, want)
@@ -139,6 +145,7 @@ func TestFullSendBuffer(t *testing.T) {
 			return &mortalConn{Conn: conn, number: opened.Add(1), dead: deadAtAddr.(*atomic.Int64), bufferFull: make(chan struct{})}, err
 		}})
 		defer done()
+
 		if _, err := cl.Put(timeoutContext(t, 20*time.Second), "k", nil); err != nil {
 			t.Fatal(err)
 		}
@@ -146,6 +153,7 @@ func TestFullSendBuffer(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		deadAtLeader, _ := dead.Load(clientAddr(m.Leaders[1]))
 		deadAtLeader.(*atomic.Int64).Store(opened.Load())
 		began := time.Now()
@@ -192,7 +200,7 @@ func (c *mortalConn) Close() error {
 }
 
 // TestSlowMap: nodes need longer for the map than the client waits at its first attempt. The client increases its
-// timeout, instead of asking again and again without success.
+// timeout, instead of retrying forever without success.
 func TestSlowMap(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		var keys []string
@@ -212,13 +220,14 @@ func TestSlowMap(t *testing.T) {
 }
 
 // TestHungLeaderInLargeCluster: the leader of a shard hangs, so that another node leads it now. Only three of fifty nodes
-// have a replica and can report this. The client asks them, and soon sends its put to the new leader.
+// have a replica and can report this. The client queries them, and soon sends its put to the new leader.
 func TestHungLeaderInLargeCluster(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		names := make([]string, 50)
 		for i := range names {
 			names[i] = fmt.Sprint("n", i+1)
 		}
+
 		var written []string
 		for i, name := range names {
 			m := newClusterMap("c", 1, 1, names...)
@@ -233,6 +242,7 @@ func TestHungLeaderInLargeCluster(t *testing.T) {
 			}
 			defer f.startNode(name, n)()
 		}
+
 		for range 5 {
 			cl, done := f.connect(client.Config{}, "n1")
 			began := time.Now()

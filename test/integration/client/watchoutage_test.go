@@ -30,16 +30,19 @@ func TestWatchesTakeTurnsInOutage(t *testing.T) {
 			rejected++
 			return []*kvdpb.WatchResponse{{Ended: ids, Error: &kvdpb.Error{Reason: kvdpb.Reason_REASON_NOT_LEADER}}}
 		}
+
 		defer f.startNode("n1", n)()
 		cl, done := f.connect(client.Config{}, "n1")
 		defer done()
+
 		ctx, cancel := context.WithCancel(t.Context())
-		var all sync.WaitGroup
-		defer all.Wait()
+		var wg sync.WaitGroup
+		defer wg.Wait()
 		defer cancel()
 		for range watches {
-			all.Go(func() { _ = firstError(cl.Watch(ctx)) })
+			wg.Go(func() { _ = firstError(cl.Watch(ctx)) })
 		}
+
 		time.Sleep(2 * time.Second)
 		n.withLock(func() { rejected = 0 })
 		time.Sleep(10 * time.Second)
@@ -49,6 +52,7 @@ func TestWatchesTakeTurnsInOutage(t *testing.T) {
 			}
 			available = true
 		})
+
 		time.Sleep(760 * time.Millisecond)
 		n.withLock(func() {
 			if joined != watches {

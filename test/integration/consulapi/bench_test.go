@@ -15,6 +15,7 @@ func BenchmarkHeartbeats(b *testing.B) {
 	transport := &http.Transport{MaxIdleConnsPerHost: callers}
 	defer transport.CloseIdleConnections()
 	a.transport = transport
+
 	runAll := func(n int, do func(ctx context.Context, i int) (response, error)) {
 		var work sync.WaitGroup
 		for c := range callers {
@@ -29,9 +30,11 @@ func BenchmarkHeartbeats(b *testing.B) {
 		}
 		work.Wait()
 	}
+
 	runAll(services, func(ctx context.Context, i int) (response, error) {
 		return a.tryCall(ctx, http.MethodPut, "/agent/service/register", fmt.Sprintf(`{"Name":"s%d","Check":{"TTL":"5m","Status":"passing"}}`, i))
 	})
+
 	before := a.Replica("{consul/dc1}").Applied
 	b.ResetTimer()
 	runAll(b.N, func(ctx context.Context, i int) (response, error) {

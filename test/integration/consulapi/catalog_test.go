@@ -29,7 +29,7 @@ func (a *agent) register(t *testing.T, machine, body string) {
 	a.callFrom(t, machine, http.MethodPut, "/agent/service/register", body).wantStatus(t, http.StatusOK)
 }
 
-// decode returns the decoded answer.
+// decode returns the decoded response.
 func decode[T any](t *testing.T, a response) (out T) {
 	t.Helper()
 	if err := json.Unmarshal([]byte(a.wantStatus(t, http.StatusOK).body), &out); err != nil {
@@ -39,33 +39,35 @@ func decode[T any](t *testing.T, a response) (out T) {
 }
 
 // TestCheckWithoutKind: a check that only has DeregisterCriticalServiceAfter is ignored, as in Consul. If it has other
-// fields, but no kind, it is refused.
+// fields, but no kind, it is rejected.
 func TestCheckWithoutKind(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"ID":"test","Name":"test","Tags":["test"],"Port":8080,"Address":"localhost",
 		"Check":{"DeregisterCriticalServiceAfter":"10s"},"Checks":null}`)
-	all := decode[map[string]struct{ ID, Service string }](t, a.get(t, "/agent/services"))
-	if len(all) != 1 || all["test"].Service != "test" {
-		t.Errorf("the services are %v", all)
+	services := decode[map[string]struct{ ID, Service string }](t, a.get(t, "/agent/services"))
+	if len(services) != 1 || services["test"].Service != "test" {
+		t.Errorf("the services are %v", services)
 	}
 	if entries := decode[[]any](t, a.get(t, "/health/service/test?passing")); len(entries) != 1 {
 		t.Errorf("%d services are healthy", len(entries))
 	}
+
 	for _, more := range []string{`"Status":"passing"`, `"Interval":"10s"`, `"Timeout":"1s"`} {
 		a.call(t, http.MethodPut, "/agent/service/register", `{"Name":"a","Check":{"DeregisterCriticalServiceAfter":"10s",`+more+`}}`).
 			wantStatus(t, http.StatusBadRequest, "Invalid check: TTL must be > 0 for TTL checks")
 	}
 }
 
-// TestServicesOfMachines: the calls of an agent concern the services of the caller's machine. The same ID on two
-// machines means two services.
+// TestServicesOfMachines: agent requests concern the services of the caller's host. The same ID on two hosts means two
+// services.
 func TestServicesOfMachines(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.register(t, "10.0.0.7", `{"Name":"web","Port":1}`)
 	a.register(t, "10.0.0.8", `{"Name":"web","Port":2}`)
 	a.register(t, "10.0.0.8", `{"Name":"db"}`)
+
 	type entry struct {
 		Node    struct{ Node, Address string }
 		Service struct{ Port int }
@@ -75,10 +77,11 @@ func TestServicesOfMachines(t *testing.T) {
 		t.Fatalf("web is at %+v", entries)
 	}
 	for machine, want := range map[string]int{"10.0.0.7": 1, "10.0.0.8": 2, "10.0.0.9": 0, "127.0.0.1": 0} {
-		if all := decode[map[string]any](t, a.callFrom(t, machine, http.MethodGet, "/agent/services", "")); len(all) != want {
-			t.Errorf("%s has the services %v", machine, all)
+		if services := decode[map[string]any](t, a.callFrom(t, machine, http.MethodGet, "/agent/services", "")); len(services) != want {
+			t.Errorf("%s has the services %v", machine, services)
 		}
 	}
+
 	a.callFrom(t, "10.0.0.9", http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusNotFound, `Unknown service ID "web"`)
 	a.callFrom(t, "10.0.0.9", http.MethodPut, "/agent/service/deregister/db", "").wantStatus(t, http.StatusNotFound, `Unknown service ID "db"`)
 	a.callFrom(t, "10.0.0.7", http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
@@ -93,10 +96,11 @@ func TestServicesOfMachines(t *testing.T) {
 func TestOrderOfInstances(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	for _, at := range []string{"10.0.0.9 b", "10.0.0.10 z", "10.0.0.9 a", "10.0.0.10 a/b", "10.0.0.10 a"} {
-		machine, id, _ := strings.Cut(at, " ")
+	for _, instance := range []string{"10.0.0.9 b", "10.0.0.10 z", "10.0.0.9 a", "10.0.0.10 a/b", "10.0.0.10 a"} {
+		machine, id, _ := strings.Cut(instance, " ")
 		a.register(t, machine, fmt.Sprintf(`{"Name":"web","ID":%q,"Check":{"TTL":"1m"}}`, id))
 	}
+
 	var catalog, health []string
 	for _, e := range decode[[]struct{ Node, ServiceID string }](t, a.get(t, "/catalog/service/web")) {
 		catalog = append(catalog, e.Node+" "+e.ServiceID)
@@ -111,6 +115,7 @@ func TestOrderOfInstances(t *testing.T) {
 			t.Errorf("%s has the checks %v", e.Service.ID, e.Checks)
 		}
 	}
+
 	if len(catalog) != 5 || !slices.Equal(catalog, health) {
 		t.Errorf("catalog %v, health %v", catalog, health)
 	}
@@ -139,7 +144,8 @@ func TestIndexOfServices(t *testing.T) {
 	}
 }
 
-// TestResponsesWithoutNull: answers contain no null. Go's client panics if a definition is null, and others expect lists.
+// TestResponsesWithoutNull: responses contain no null. Go's client panics if a definition is null, and others expect
+// lists.
 func TestResponsesWithoutNull(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -167,19 +173,23 @@ func TestTTLCheck(t *testing.T) {
 	if healthy(a.get(t, "/health/service/web?passing")) {
 		t.Error("a service is healthy before its first heartbeat")
 	}
+
 	a.put(t, "/agent/check/pass/service:web?note=fine", "")
 	got := a.get(t, "/health/service/web?passing=1")
 	if !healthy(got) || !strings.Contains(got.body, "fine") {
 		t.Errorf("after a heartbeat: %s", got.body)
 	}
+
 	expired := a.startBlockingRead(t, "/health/service/web", got.index(t)).awaitResponse(t)
 	if !strings.Contains(expired.body, `"critical"`) || !strings.Contains(expired.body, "TTL expired") {
 		t.Errorf("without heartbeats: %s", expired.body)
 	}
+
 	a.put(t, "/agent/check/pass/service:web", "")
 	if !healthy(a.get(t, "/health/service/web?passing")) {
 		t.Error("a service is not healthy after a new heartbeat")
 	}
+
 	a.put(t, "/agent/check/warn/service:web", "")
 	a.put(t, "/agent/check/fail/service:web", "")
 	a.put(t, "/agent/check/update/service:web", `{"Status":"warning","Output":"half"}`)
@@ -195,12 +205,13 @@ func TestHeartbeatsWriteNothing(t *testing.T) {
 	const services = 50
 	for i := range services {
 		a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"s%d","Check":{"TTL":"10s","Status":"passing"}}`, i))
-		// On a busy machine, all registrations together can outlast the TTL. So renew the earlier checks meanwhile,
+		// A busy host may need longer than the TTL for all registrations. So renew the earlier checks meanwhile,
 		// each after every tenth registration.
 		for earlier := i % 10; earlier < i; earlier += 10 {
 			a.put(t, fmt.Sprintf("/agent/check/pass/service:s%d", earlier), "")
 		}
 	}
+
 	before := a.Replica("{consul/dc1}").Applied
 	var slowestRound time.Duration
 	for round := range 20 {
@@ -211,6 +222,7 @@ func TestHeartbeatsWriteNothing(t *testing.T) {
 		}
 		slowestRound = max(slowestRound, time.Since(began))
 	}
+
 	if wrote := a.Replica("{consul/dc1}").Applied - before; wrote > services/2 {
 		t.Errorf("%d heartbeats have caused %d log entries; the slowest round took %v, with a TTL of 10s", 20*services, wrote, slowestRound)
 	}
@@ -228,11 +240,13 @@ func TestRegisterAgain(t *testing.T) {
 	if got := a.get(t, "/health/service/web?passing"); !strings.Contains(got.body, `"Port":80`) {
 		t.Errorf("the service is %s", got.body)
 	}
+
 	a.put(t, "/agent/check/register", `{"Name":"more","ServiceID":"web","TTL":"1m"}`)
 	a.put(t, "/agent/service/register?replace-existing-checks=true", web)
 	if got := a.get(t, "/agent/checks"); strings.Contains(got.body, "more") {
 		t.Errorf("the checks are %s", got.body)
 	}
+
 	a.put(t, "/agent/service/register", `{"ID":"web","Name":"other","Check":{"TTL":"1m"}}`)
 	if got := a.get(t, "/catalog/services"); strings.Contains(got.body, "web") {
 		t.Errorf("the ID belongs to two services: %s", got.body)
@@ -287,26 +301,29 @@ func TestServiceByHash(t *testing.T) {
 	}
 }
 
-// TestSelectServices: services can be selected by tags, metadata and filters, and wrong filters are refused.
+// TestSelectServices: services can be selected by tags, metadata and filters, and invalid filters are rejected.
 func TestSelectServices(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.register(t, "10.0.0.7", `{"Name":"web","Tags":["V1","blue"],"Meta":{"os":"linux"}}`)
 	a.register(t, "10.0.0.8", `{"Name":"web","Tags":["v1"]}`)
+
 	for query, want := range map[string]int{
 		"": 2, "tag=v1": 2, "tag=v1&tag=blue": 1, "tag=v2": 0, "node-meta=os:linux": 0, "filter=Service.Meta.os==linux": 1, "near=_agent": 2,
 		"filter=Node.Address==%2210.0.0.8%22": 1, "filter=Checks.Status+!=+passing": 0, "dc=dc1": 2,
 	} {
-		if all := decode[[]any](t, a.get(t, "/health/service/web?"+query)); len(all) != want {
-			t.Errorf("%q selects %d services, want %d", query, len(all), want)
+		if services := decode[[]any](t, a.get(t, "/health/service/web?"+query)); len(services) != want {
+			t.Errorf("%q selects %d services, want %d", query, len(services), want)
 		}
 	}
-	if all := decode[[]any](t, a.get(t, "/catalog/service/WEB?filter=ServiceMeta.os==linux")); len(all) != 1 {
-		t.Errorf("a filter selects %d services", len(all))
+
+	if services := decode[[]any](t, a.get(t, "/catalog/service/WEB?filter=ServiceMeta.os==linux")); len(services) != 1 {
+		t.Errorf("a filter selects %d services", len(services))
 	}
-	if all := decode[map[string]any](t, a.callFrom(t, "10.0.0.7", http.MethodGet, "/agent/services?filter=Service==web", "")); len(all) != 1 {
-		t.Errorf("a filter selects %d services", len(all))
+	if services := decode[map[string]any](t, a.callFrom(t, "10.0.0.7", http.MethodGet, "/agent/services?filter=Service==web", "")); len(services) != 1 {
+		t.Errorf("a filter selects %d services", len(services))
 	}
+
 	for _, path := range []string{"/health/service/web", "/catalog/service/web", "/catalog/nodes", "/agent/services", "/agent/checks", "/health/state/any"} {
 		a.get(t, path+"?filter=Nothing==1").wantStatus(t, http.StatusBadRequest, `Selector "Nothing" is not valid`)
 	}
@@ -317,6 +334,7 @@ func TestCatalogErrors(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"CheckID":"http","HTTP":"http://localhost:1","Interval":"1m"}}`)
+
 	for _, c := range []struct {
 		method, path, body string
 		status             int
@@ -367,5 +385,6 @@ func TestCatalogErrors(t *testing.T) {
 			t.Errorf("%s %s %s: %d %s, want %d %s", c.method, c.path, c.body, got.StatusCode, got.body, c.status, c.text)
 		}
 	}
+
 	a.callFrom(t, "10.0.0.7", http.MethodPut, "/agent/service/register", "").wantStatus(t, http.StatusBadRequest)
 }

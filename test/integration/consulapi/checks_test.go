@@ -34,14 +34,17 @@ func TestHTTPCheck(t *testing.T) {
 		fmt.Fprint(w, r.URL.Path)
 	}))
 	defer web.Close()
+
 	a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"web","Check":{"HTTP":"%s/up","Interval":"1s"}}`, web.URL))
 	a.awaitHealth(t, "web", "200 OK Output: /up")
+
 	before := a.Replica("{consul/dc1}").Applied
 	wantChecks := calls.Load() + 3
 	poll.Eventually(t, callTimeout, 10*time.Millisecond, poll.True("three more checks", func() bool { return calls.Load() >= wantChecks }))
 	if wrote := a.Replica("{consul/dc1}").Applied - before; wrote > 1 {
 		t.Errorf("checks with the same result have caused %d log entries", wrote)
 	}
+
 	status.Store(http.StatusTooManyRequests)
 	a.awaitHealth(t, "web", `"warning"`)
 	status.Store(http.StatusInternalServerError)
@@ -53,17 +56,19 @@ func TestHTTPCheck(t *testing.T) {
 func TestHangingChecks(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	silent, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0") // accepts connections, and never answers
+	blackhole, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0") // accepts connections, and never responds
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer silent.Close()
-	hangingCheck := fmt.Sprintf(`{"HTTP":"http://%s/","Interval":"1s","Timeout":"1m"}`, silent.Addr())
+	defer blackhole.Close()
+
+	hangingCheck := fmt.Sprintf(`{"HTTP":"http://%s/","Interval":"1s","Timeout":"1m"}`, blackhole.Addr())
 	checks := strings.Repeat(hangingCheck+",", 49) + hangingCheck
 	for i := range 8 {
 		a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"silent%d","Checks":[%s]}`, i, checks))
 	}
 	time.Sleep(time.Second) // until the node has started these checks. If it has not, the test only checks less
+
 	a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"good","Check":{"TCP":%q,"Interval":"1s"}}`, a.ClientAddrs()[0]))
 	a.awaitHealth(t, "good", "TCP connect")
 }
@@ -81,12 +86,12 @@ func TestFirstFailure(t *testing.T) {
 	a.get(t, "/health/service/full").wantStatus(t, http.StatusOK, `"Output":"disk full"`)
 }
 
-// TestUnknownFields: unknown fields are refused, as in Consul, because a misspelt field would mean a missing check.
+// TestUnknownFields: unknown fields are rejected, as in Consul, because a misspelt field would mean a missing check.
 // Known ones are accepted with underscores, too.
 func TestUnknownFields(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	for _, bad := range []struct{ path, body, name string }{
+	for _, tc := range []struct{ path, body, name string }{
 		{"/agent/service/register", `{"Name":"a","Chek":{"TTL":"10s"}}`, "Chek"},
 		{"/agent/service/register", `{"Name":"a","Check":{"TTL":"10s","time_out":1,"Scrpt":1}}`, "Scrpt"},
 		{"/agent/service/register", `{"Name":"a","Weights":{"Pasing":1}}`, "Pasing"},
@@ -96,8 +101,9 @@ func TestUnknownFields(t *testing.T) {
 		{"/catalog/register", `{"Node":"a","Address":"10.0.0.7","Servce":{}}`, "Servce"},
 		{"/catalog/deregister", `{"Node":"a","ServceID":"b"}`, "ServceID"},
 	} {
-		a.call(t, http.MethodPut, bad.path, bad.body).wantStatus(t, http.StatusBadRequest, "Request decode failed: json: unknown field \""+bad.name+"\"")
+		a.call(t, http.MethodPut, tc.path, tc.body).wantStatus(t, http.StatusBadRequest, "Request decode failed: json: unknown field \""+tc.name+"\"")
 	}
+
 	a.put(t, "/agent/service/register", `{"name":"a","enable_tag_override":true,"tagged_addresses":{"lan":{"address":"10.0.0.7","port":1}},"Token":"",
 		"Connect":{"Native":true},"Proxy":{"Config":{}},"check":{"ttl":"10s","deregister_critical_service_after":"1m","service_id":"a","ProxyHTTP":""}}`)
 	a.call(t, http.MethodPut, "/agent/service/register", `{"Name":"a","Connect":{"sidecar_service":{"Port":1}}}`).
@@ -105,8 +111,8 @@ func TestUnknownFields(t *testing.T) {
 	a.put(t, "/session/create", `{"Nme":"Consul accepts unknown fields here"}`)
 }
 
-// TestProxiedCheck: a node refuses to make checks for a caller that comes through a proxy, because it does not know the
-// caller's machine.
+// TestProxiedCheck: a node rejects checks from a caller that comes through a proxy, because it does not know the caller's
+// host.
 func TestProxiedCheck(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)

@@ -13,6 +13,7 @@ func TestMeshFilters(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"web"}`)
+
 	for path, filters := range map[string][]string{
 		"/health/service/web": {
 			`Service.Kind == ""`, `Service.Kind != "connect-proxy"`, `Service.Proxy.DestinationServiceName == ""`, `Service.Proxy.Upstreams is empty`,
@@ -23,13 +24,14 @@ func TestMeshFilters(t *testing.T) {
 		"/agent/services":      {`Kind == ""`, `Proxy.LocalServicePort == 0`, `Connect.Native == false`},
 		"/catalog/nodes":       {`Partition == ""`},
 	} {
-		all := a.get(t, path).wantStatus(t, http.StatusOK).body
-		if strings.Contains(all, "Upstreams") || strings.Contains(all, "PeerName") {
-			t.Errorf("%s shows fields that kvd does not have: %s", path, all)
+		unfiltered := a.get(t, path).wantStatus(t, http.StatusOK).body
+		if strings.Contains(unfiltered, "Upstreams") || strings.Contains(unfiltered, "PeerName") {
+			t.Errorf("%s shows fields that kvd does not have: %s", path, unfiltered)
 		}
+
 		for _, filter := range filters {
-			if got := a.get(t, path+"?filter="+url.QueryEscape(filter)).wantStatus(t, http.StatusOK).body; got != all {
-				t.Errorf("%s with %s: %s, want %s", path, filter, got, all)
+			if got := a.get(t, path+"?filter="+url.QueryEscape(filter)).wantStatus(t, http.StatusOK).body; got != unfiltered {
+				t.Errorf("%s with %s: %s, want %s", path, filter, got, unfiltered)
 			}
 		}
 	}

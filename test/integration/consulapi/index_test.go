@@ -15,6 +15,7 @@ func TestIndexInLua(t *testing.T) {
 	a := startAgent(t)
 	a.put(t, "/kv/a", "0")
 	a.put(t, "/agent/service/register", `{"Name":"web"}`)
+
 	for path, change := range map[string]func(i int){
 		"/kv/a":               func(i int) { a.put(t, "/kv/a", fmt.Sprint(i)) },
 		"/kv/missing":         func(i int) { a.put(t, "/kv/missing", ""); a.call(t, http.MethodDelete, "/kv/missing", "") },
@@ -28,11 +29,13 @@ func TestIndexInLua(t *testing.T) {
 		read := func(index uint64, wait string) response {
 			return a.get(t, path+"wait="+wait+"&index="+url.QueryEscape(fmt.Sprintf("%.14g", float64(index))))
 		}
+
 		index := a.get(t, path).index(t)
 		for i := range 5 {
 			if got := read(index, "20ms").index(t); got != index {
 				t.Errorf("%s: the index was %d and is %d, although nothing has changed", path, index, got)
 			}
+
 			pending := make(chan response, 1)
 			go func() { pending <- read(index, "5m") }()
 			time.Sleep(5 * time.Millisecond) // the change should be in a later millisecond
@@ -43,6 +46,7 @@ func TestIndexInLua(t *testing.T) {
 			index = a.get(t, path).index(t)
 		}
 	}
+
 	a.call(t, http.MethodPut, "/kv/a?cas=9.0191969684275e%2B14", "").wantStatus(t, http.StatusBadRequest, "Invalid cas")
 }
 
@@ -52,6 +56,7 @@ func TestIndexAhead(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/kv/a", "1")
+
 	const ahead = 9007199254740000
 	for _, path := range []string{"/kv/a", "/kv/a?recurse", "/kv/missing", "/catalog/services"} {
 		separator := "?"
@@ -62,6 +67,7 @@ func TestIndexAhead(t *testing.T) {
 			t.Errorf("%s: the answer has the too high index %d", path, got)
 		}
 	}
+
 	pending := a.startBlockingRead(t, "/kv/a", ahead)
 	for { // repeat the change until the read has started before one
 		a.put(t, "/kv/a", "2")

@@ -66,6 +66,7 @@ func TestLists(t *testing.T) {
 	for _, key := range []string{"app/a", "app/b/1", "app/b/2", "app", "apple"} {
 		a.put(t, "/kv/"+key+"?flags=1", key) // flags are stored in a second record
 	}
+
 	for query, want := range map[string][]string{
 		"app/?keys":                      {"app/a", "app/b/1", "app/b/2"},
 		"app/?keys&separator=/":          {"app/a", "app/b/"},
@@ -79,13 +80,15 @@ func TestLists(t *testing.T) {
 			t.Errorf("%s: %q, want %q", query, names, want)
 		}
 	}
-	var all []entry
-	a.get(t, "/kv/app/?recurse").wantStatus(t, http.StatusOK).decodeInto(t, &all)
-	if len(all) != 3 || all[1].Flags != 1 || string(all[2].Value) != "app/b/2" {
-		t.Errorf("%+v", all)
+
+	var entries []entry
+	a.get(t, "/kv/app/?recurse").wantStatus(t, http.StatusOK).decodeInto(t, &entries)
+	if len(entries) != 3 || entries[1].Flags != 1 || string(entries[2].Value) != "app/b/2" {
+		t.Errorf("%+v", entries)
 	}
 	a.get(t, "/kv/none/?keys").wantStatus(t, http.StatusNotFound)
 	a.get(t, "/kv/none/?recurse").wantStatus(t, http.StatusNotFound)
+
 	if got := a.call(t, http.MethodDelete, "/kv/app/?recurse", "").wantStatus(t, http.StatusOK).body; strings.TrimSpace(got) != "true" {
 		t.Errorf("the deletion of a tree returned %q", got)
 	}
@@ -93,6 +96,7 @@ func TestLists(t *testing.T) {
 	if a.getEntry(t, "app").Flags != 1 {
 		t.Error("the deletion of app/ has changed app")
 	}
+
 	a.call(t, http.MethodDelete, "/kv/?recurse", "").wantStatus(t, http.StatusOK)
 	if got := a.get(t, "/kv/?keys").wantStatus(t, http.StatusOK).body; strings.TrimSpace(got) != "[]" {
 		t.Errorf("an empty list is %q", got)
@@ -105,6 +109,7 @@ func TestErrorTexts(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	big := strings.Repeat("v", 512<<10+1)
+
 	for _, c := range []struct {
 		method, path, body string
 		status             int
@@ -136,7 +141,7 @@ func TestErrorTexts(t *testing.T) {
 	}
 }
 
-// TestTxn: a transaction returns what it has read and written. If one operation is refused, it writes nothing.
+// TestTxn: a transaction returns what it has read and written. If one operation is rejected, it writes nothing.
 func TestTxn(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -148,24 +153,26 @@ func TestTxn(t *testing.T) {
 			What    string
 		}
 	}
-	var done result
+
+	var resp result
 	a.call(t, http.MethodPut, "/txn", `[{"KV":{"Verb":"set","Key":"new","Value":"MQ==","Flags":7}},{"KV":{"Verb":"get","Key":"new"}},
 		{"KV":{"Verb":"get-tree","Key":"o"}},{"KV":{"Verb":"delete","Key":"old"}},{"KV":{"Verb":"check-not-exists","Key":"old"}}]`).wantStatus(t, http.StatusOK).
-		decodeInto(t, &done)
-	now := a.getEntry(t, "new")
-	if r := done.Results; len(r) != 3 || r[0].KV.ModifyIndex != now.ModifyIndex ||
+		decodeInto(t, &resp)
+	stored := a.getEntry(t, "new")
+	if r := resp.Results; len(r) != 3 || r[0].KV.ModifyIndex != stored.ModifyIndex ||
 		r[0].KV.Value != nil || string(r[1].KV.Value) != "1" || r[1].KV.Flags != 7 || r[2].KV.Key != "old" {
-		t.Errorf("%+v, want the index %d", done, now.ModifyIndex)
+		t.Errorf("%+v, want the index %d", resp, stored.ModifyIndex)
 	}
-	done = result{}
+
+	resp = result{}
 	a.call(t, http.MethodPut, "/txn", `[{"KV":{"Verb":"delete","Key":"new"}},{"KV":{"Verb":"cas","Key":"new","Index":1}},{"KV":{"Verb":"jump","Key":"x"}}]`).
 		wantStatus(t, http.StatusConflict).
-		decodeInto(t, &done)
-	if len(done.Errors) != 2 || done.Errors[0].OpIndex != 1 || !strings.Contains(done.Errors[0].What, "index is stale") ||
-		!strings.Contains(done.Errors[1].What, "unknown KV verb") {
-		t.Errorf("%+v", done)
+		decodeInto(t, &resp)
+	if len(resp.Errors) != 2 || resp.Errors[0].OpIndex != 1 || !strings.Contains(resp.Errors[0].What, "index is stale") ||
+		!strings.Contains(resp.Errors[1].What, "unknown KV verb") {
+		t.Errorf("%+v", resp)
 	}
-	if a.getEntry(t, "new").ModifyIndex != now.ModifyIndex {
+	if a.getEntry(t, "new").ModifyIndex != stored.ModifyIndex {
 		t.Error("a refused transaction has written")
 	}
 }

@@ -42,15 +42,16 @@ func (a *laggingAgent) callDuring(t *testing.T, change func(), machine, path, bo
 	resume := a.node.pauseConns()
 	defer resume()
 	change()
-	answered := make(chan response, 1)
-	go func() { answered <- a.callFrom(t, machine, http.MethodPut, path, body) }()
+
+	respCh := make(chan response, 1)
+	go func() { respCh <- a.callFrom(t, machine, http.MethodPut, path, body) }()
 	select {
-	case got := <-answered:
+	case got := <-respCh:
 		return got
 	case <-time.After(100 * time.Millisecond):
 	}
 	resume()
-	return <-answered
+	return <-respCh
 }
 
 // pausableNode is a node whose present connections can be paused.
@@ -92,12 +93,12 @@ func (n *pausableNode) DialClient(ctx context.Context, addr string, asNode bool)
 func (n *pausableNode) pauseConns() (resume func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	all := n.conns
-	for _, c := range all {
+	conns := n.conns
+	for _, c := range conns {
 		c.paused.Lock()
 	}
 	return sync.OnceFunc(func() {
-		for _, c := range all {
+		for _, c := range conns {
 			c.paused.Unlock()
 		}
 	})
@@ -158,6 +159,7 @@ func TestStatusAfterChange(t *testing.T) {
 				a.callFrom(t, c.machine, http.MethodPut, "/agent/check/"+verb+"/service:web?note=why", "").wantStatus(t, http.StatusOK)
 			}
 		}
+
 		t.Run(c.name, func(t *testing.T) {
 			do(c.before)
 			a.startLaggingAgent(t).callDuring(t, func() { do(c.change) }, c.machine, "/agent/check/"+c.report+"/service:web?note=why", "").wantStatus(t, http.StatusOK)
@@ -173,6 +175,7 @@ func TestStatusAfterChange(t *testing.T) {
 func TestRegisterDuringStatusChanges(t *testing.T) {
 	a := startAgent(t)
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"TTL":"1m"}}`)
+
 	var registering sync.WaitGroup
 	defer registering.Wait()
 	ctx, stop := context.WithCancel(t.Context())
@@ -186,6 +189,7 @@ func TestRegisterDuringStatusChanges(t *testing.T) {
 			}
 		}
 	})
+
 	for i := range 100 {
 		call, status := "warn", `"Status":"warning"`
 		if i%2 == 0 {

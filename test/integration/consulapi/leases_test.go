@@ -12,7 +12,7 @@ func TestRejectedSession(t *testing.T) {
 	a := startAgent(t)
 	a.fillQuota(t)
 	a.call(t, http.MethodPut, "/session/create", "").wantStatus(t, http.StatusInsufficientStorage)
-	if all, err := a.kvdClient(t).Leases(t.Context()); err != nil || len(all) > 0 {
-		t.Errorf("the leases are %+v, %v", all, err)
+	if leases, err := a.kvdClient(t).Leases(t.Context()); err != nil || len(leases) > 0 {
+		t.Errorf("the leases are %+v, %v", leases, err)
 	}
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// TestKeptConnection: a node keeps its connection to the cluster for a caller whose calls are answered with an error or
-// as text. A new one for each call would be slow.
+// TestKeptConnection: a node keeps its connection to the cluster for a caller that gets error or plain-text responses. A
+// new one for each request would be slow.
 func TestKeptConnection(t *testing.T) {
 	a := startAgent(t).startLaggingAgent(t)
 	a.register(t, "10.0.0.7", `{"Name":"db"}`) // the directory keeps the connection of its first caller

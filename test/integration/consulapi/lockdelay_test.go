@@ -7,7 +7,7 @@ import (
 )
 
 // TestDeleteKeepsLockDelay: however a key is deleted, its lock delay goes on if its lock was lost. If the key is locked,
-// its lock ends with it, and the next session can lock the key at once.
+// its lock ends with it, and the next session can lock the key immediately.
 func TestDeleteKeepsLockDelay(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -24,6 +24,7 @@ func TestDeleteKeepsLockDelay(t *testing.T) {
 		a.tryLock(t, tree+"lost", lost)
 		a.put(t, "/kv/"+tree+"z?flags=1", "1")
 		a.put(t, "/session/destroy/"+lost, "")
+
 		if i == 0 {
 			for _, key := range []string{"a", "held", "lost", "z"} {
 				remove(tree + key)
@@ -31,6 +32,7 @@ func TestDeleteKeepsLockDelay(t *testing.T) {
 		} else {
 			remove(tree)
 		}
+
 		a.get(t, "/kv/"+tree+"?keys").wantStatus(t, http.StatusNotFound)
 		for key, want := range map[string]string{"lost": "false", "held": "true"} {
 			if got := a.tryLock(t, tree+key, next); got != want {

@@ -15,6 +15,7 @@ func TestOtherMachine(t *testing.T) {
 	}
 	a.callFrom(t, "10.0.0.7", http.MethodPut, "/agent/check/pass/service:web", "").wantStatus(t, http.StatusOK)
 	a.callFrom(t, "10.0.0.8", http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
+
 	for _, c := range []struct{ method, path, body string }{
 		{http.MethodPut, "/agent/service/deregister/web", ""},
 		{http.MethodPut, "/agent/service/maintenance/web?enable=true", ""},
@@ -29,5 +30,6 @@ func TestOtherMachine(t *testing.T) {
 			t.Errorf("%s %s: %s %s", c.method, c.path, got.Status, got.body)
 		}
 	}
+
 	a.callFrom(t, "10.0.0.7", http.MethodGet, "/agent/health/service/id/web", "").wantStatus(t, http.StatusOK, `"AggregatedStatus":"passing"`)
 }

@@ -41,7 +41,7 @@ type agent struct {
 	url         string // URL of the API, without a slash at the end
 	adminSocket string
 	token       string // sent with each call; empty: none
-	tlsDir      string // folder with the node's certificate and the audit log; empty: no TLS
+	tlsDir      string // directory with the node's certificate and the audit log; empty disables TLS
 
 	transport http.RoundTripper
 }
@@ -103,10 +103,11 @@ func (a *agent) call(t testing.TB, method, path, body string, headers ...string)
 	return got
 }
 
-// tryCall is like call, for other goroutines than that of the test.
+// tryCall is like call, but can be used outside the test's goroutine.
 func (a *agent) tryCall(ctx context.Context, method, path, body string, headers ...string) (response, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	req, err := http.NewRequestWithContext(ctx, method, a.url+path, strings.NewReader(body))
 	if err != nil {
 		return response{}, err
@@ -120,6 +121,7 @@ func (a *agent) tryCall(ctx context.Context, method, path, body string, headers 
 			req.Host = headers[i+1]
 		}
 	}
+
 	resp, err := a.transport.RoundTrip(req) // does not follow redirects
 	if err != nil {
 		return response{}, err
@@ -140,7 +142,7 @@ func (a *agent) put(t *testing.T, path, body string) string {
 	return strings.TrimSpace(a.call(t, http.MethodPut, path, body).wantStatus(t, http.StatusOK).body)
 }
 
-// wantStatus fails the test unless the answer has the given status and contains the given texts.
+// wantStatus fails the test unless the response has the given status and contains the given texts.
 func (a response) wantStatus(t testing.TB, status int, texts ...string) response {
 	t.Helper()
 	for _, text := range texts {
@@ -154,7 +156,7 @@ func (a response) wantStatus(t testing.TB, status int, texts ...string) response
 	return a
 }
 
-// index returns the X-Consul-Index of the answer, from which the next blocking read waits.
+// index returns the X-Consul-Index of the response, from which the next blocking read waits.
 func (a response) index(t testing.TB) uint64 {
 	t.Helper()
 	n, err := strconv.ParseUint(a.Header.Get("X-Consul-Index"), 10, 64)
@@ -164,7 +166,7 @@ func (a response) index(t testing.TB) uint64 {
 	return n
 }
 
-// decodeInto decodes the answer, which may have no other fields than v.
+// decodeInto decodes the response, which may have no other fields than v.
 func (a response) decodeInto(t *testing.T, v any) {
 	t.Helper()
 	dec := json.NewDecoder(bytes.NewReader([]byte(a.body)))
@@ -174,7 +176,7 @@ func (a response) decodeInto(t *testing.T, v any) {
 	}
 }
 
-// entry is a key in an answer.
+// entry is a key in a response.
 type entry struct {
 	Key, Session                               string
 	Value                                      []byte
@@ -183,12 +185,12 @@ type entry struct {
 
 func (a *agent) getEntry(t *testing.T, key string) entry {
 	t.Helper()
-	var all []entry
-	a.get(t, "/kv/"+key).wantStatus(t, http.StatusOK).decodeInto(t, &all)
-	if len(all) != 1 {
-		t.Fatalf("%s has %d entries", key, len(all))
+	var entries []entry
+	a.get(t, "/kv/"+key).wantStatus(t, http.StatusOK).decodeInto(t, &entries)
+	if len(entries) != 1 {
+		t.Fatalf("%s has %d entries", key, len(entries))
 	}
-	return all[0]
+	return entries[0]
 }
 
 // createSession creates a session, and returns its ID.
@@ -199,7 +201,7 @@ func (a *agent) createSession(t *testing.T, body string) string {
 	return made.ID
 }
 
-// pendingRead receives the answer to a blocking read.
+// pendingRead receives the response to a blocking read.
 type pendingRead chan response
 
 // startBlockingRead starts a blocking read, which returns when something is newer than index.

@@ -18,16 +18,18 @@ func TestTreeOfSeveralPages(t *testing.T) {
 	for i := range keys {
 		a.put(t, fmt.Sprintf("/kv/tree/%d?flags=%d", i, i+1), strings.Repeat("v", size))
 	}
-	var all []entry
-	a.get(t, "/kv/tree/?recurse").wantStatus(t, http.StatusOK).decodeInto(t, &all)
-	if len(all) != keys {
-		t.Fatalf("got %d entries, want %d", len(all), keys)
+
+	var entries []entry
+	a.get(t, "/kv/tree/?recurse").wantStatus(t, http.StatusOK).decodeInto(t, &entries)
+	if len(entries) != keys {
+		t.Fatalf("got %d entries, want %d", len(entries), keys)
 	}
-	for i, e := range all {
+	for i, e := range entries {
 		if got, want := fmt.Sprintln(e.Key, e.Flags, len(e.Value)), fmt.Sprintln(fmt.Sprint("tree/", i), i+1, size); got != want {
 			t.Errorf("key, flags and size are %q, want %q", got, want)
 		}
 	}
+
 	pressure.Exhaust(t, a.Memory(), memory.GatewayResponses)
 	a.get(t, "/kv/?keys&separator=/").wantStatus(t, http.StatusOK, `["tree/"]`)
 }
@@ -39,11 +41,13 @@ func TestBlockingQueryWaitsForMemory(t *testing.T) {
 	for _, path := range []string{"/kv/k", "/kv/k?raw", "/kv/k?recurse"} {
 		a.put(t, "/kv/k", "")
 		index := a.get(t, path).index(t)
+
 		release := pressure.Exhaust(t, a.Memory(), memory.GatewayResponses)
 		pending := a.startBlockingRead(t, path, index)
 		a.put(t, "/kv/k", strings.Repeat("v", 100_000))
 		pressure.AwaitWaiter(t, a.Memory())
 		release()
+
 		got := pending.awaitResponse(t).wantStatus(t, http.StatusOK)
 		if len(got.body) < 100_000 {
 			t.Errorf("%s: got %s, want the new value", path, got.body)

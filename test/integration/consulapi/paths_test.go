@@ -32,7 +32,7 @@ func TestSlashesInPaths(t *testing.T) {
 	a.get(t, "/kv/?keys").wantStatus(t, http.StatusOK, `[]`)
 }
 
-// TestHealthChecks: load balancers can check a node without a login, by GET, HEAD or OPTIONS.
+// TestHealthChecks: load balancers can check a node without credentials, by GET, HEAD or OPTIONS.
 func TestHealthChecks(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -41,6 +41,7 @@ func TestHealthChecks(t *testing.T) {
 	a.get(t, "/status/peers").wantStatus(t, http.StatusOK, `["127.0.0.1:8300"]`)
 	a.call(t, http.MethodHead, "/status/leader", "").wantStatus(t, http.StatusOK)
 	a.get(t, "/kv/a").wantStatus(t, http.StatusForbidden, "Permission denied")
+
 	for path, allowed := range map[string]string{
 		"/status/leader": "OPTIONS, GET", "/kv/a": "OPTIONS, GET, PUT, DELETE", "/agent/service/register": "OPTIONS, PUT", "": "OPTIONS, GET",
 	} {
@@ -56,5 +57,6 @@ func TestHealthChecks(t *testing.T) {
 			t.Errorf("POST %s: the allowed methods are %q, want %q", path, got, allowed)
 		}
 	}
+
 	a.call(t, http.MethodOptions, "/nothing", "").wantStatus(t, http.StatusNotFound)
 }

@@ -29,20 +29,22 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Permission)
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	tokens := map[string]string{}
 	add := func(name, role string) string {
-		made, err := c.Admin().UpdateUser(t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{role}, Token: new(client.NewToken)})
+		user, err := c.Admin().UpdateUser(t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{role}, Token: new(client.NewToken)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return made.Token
+		return user.Token
 	}
-	for name, rights := range users {
-		if _, err := c.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, Grant: rights}); err != nil {
+	for name, permissions := range users {
+		if _, err := c.Admin().UpdateRole(t.Context(), client.RoleChange{Name: name, Grant: permissions}); err != nil {
 			t.Fatal(err)
 		}
 		tokens[name] = add(name, name)
 	}
+
 	cfg := client.Config{Endpoints: a.ClientAddrs(), Token: add("root", "admin")}
 	if a.tlsDir != "" {
 		cfg.TLSDir = filepath.Join(a.tlsDir, "ca.crt")
@@ -58,8 +60,8 @@ func (a *agent) enableAccess(t *testing.T, users map[string][]client.Permission)
 	return tokens
 }
 
-// TestAdvisedPermissions: a refusal recommends a command that grants only what the call needs. In particular, it does not
-// grant access to the nodes' secret.
+// TestAdvisedPermissions: a denial recommends a command that grants only what the request needs. In particular, it does
+// not grant access to the nodes' secret.
 func TestAdvisedPermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -81,8 +83,8 @@ func TestAdvisedPermissions(t *testing.T) {
 	}
 }
 
-// TestServicePermissions: a program needs the right to write its own service, and to read all services. It can change no
-// other service.
+// TestServicePermissions: an application needs permission to write its own service, and to read all services. It can
+// change no other service.
 func TestServicePermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -92,6 +94,7 @@ func TestServicePermissions(t *testing.T) {
 	as := func(user, method, path, body string) response {
 		return a.call(t, method, path, body, "X-Consul-Token", tokens[user])
 	}
+
 	const web = `{"Name":"web","Check":{"TTL":"1m"}}`
 	as("writer", http.MethodPut, "/agent/service/register", web).wantStatus(t, http.StatusOK)
 	as("writer", http.MethodPut, "/agent/service/register", `{"Name":"web","Check":{"AliasService":"db"}}`).
@@ -100,6 +103,7 @@ func TestServicePermissions(t *testing.T) {
 	as("reader", http.MethodGet, "/health/service/web", "").wantStatus(t, http.StatusOK, `"web"`)
 	as("reader", http.MethodPut, "/agent/service/register", web).wantStatus(t, http.StatusForbidden, "Permission denied") // even if the call changes nothing
 	as("web", http.MethodPut, "/agent/service/register", web).wantStatus(t, http.StatusOK)
+
 	as("reader", http.MethodPut, "/agent/service/register", `{"Name":"web","Port":1}`).wantStatus(t, http.StatusForbidden, "Permission denied")
 	as("reader", http.MethodPut, "/agent/check/pass/service:web", "").wantStatus(t, http.StatusForbidden, "Permission denied")
 	as("web", http.MethodPut, "/agent/check/pass/service:web", "").wantStatus(t, http.StatusOK)
@@ -110,6 +114,7 @@ func TestServicePermissions(t *testing.T) {
 	as("web", http.MethodGet, "/agent/services", "").wantStatus(t, http.StatusOK, `"web"`)
 	as("web", http.MethodPut, "/agent/service/register", `{"Name":"web","Check":{"HTTP":"http://localhost:1","Interval":"1s"}}`).
 		wantStatus(t, http.StatusBadRequest, "if authentication is enabled, only nodes with certificates can run http checks")
+
 	for _, path := range []string{
 		"/agent/check/pass/service:db", "/agent/service/deregister/db", "/agent/service/maintenance/db?enable=true",
 		"/agent/maintenance?enable=true",
@@ -119,33 +124,35 @@ func TestServicePermissions(t *testing.T) {
 	as("web", http.MethodPut, "/agent/service/register", `{"Name":"db"}`).wantStatus(t, http.StatusForbidden, "Permission denied")
 	as("web", http.MethodPut, "/agent/service/register", `{"ID":"db","Name":"web"}`).wantStatus(t, http.StatusForbidden, "Permission denied")
 	as("web", http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
+
 	a.get(t, "/health/service/db").wantStatus(t, http.StatusForbidden, "Permission denied")
 	a.call(t, http.MethodGet, "/health/service/db", "", "X-Consul-Token", "invented").wantStatus(t, http.StatusForbidden, "ACL not found")
 }
 
-// TestKeyPermissions: a program with rights on a prefix can use keys, locks and blocking reads there, and nowhere else.
+// TestKeyPermissions: a user with permissions on a prefix can use keys, locks and blocking reads there, and nowhere else.
 func TestKeyPermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/kv/other", "secret")
-	var all []client.Permission
+	var permissions []client.Permission
 	for _, prefix := range []string{"{consul/dc1}kapp/", "{consul/dc1}e"} {
-		all = append(all, client.Permission{Kind: "read", Prefix: prefix}, client.Permission{Kind: "write", Prefix: prefix})
+		permissions = append(permissions, client.Permission{Kind: "read", Prefix: prefix}, client.Permission{Kind: "write", Prefix: prefix})
 	}
-	tokens := a.enableAccess(t, map[string][]client.Permission{"app": all, "reader": {{Kind: "read", Prefix: "{consul/dc1}kapp/"}}})
+	tokens := a.enableAccess(t, map[string][]client.Permission{"app": permissions, "reader": {{Kind: "read", Prefix: "{consul/dc1}kapp/"}}})
 	as := func(user, method, path, body string) response {
 		return a.call(t, method, path, body, "Authorization", "Bearer "+tokens[user])
 	}
+
 	as("app", http.MethodPut, "/kv/app/a", "1").wantStatus(t, http.StatusOK, "true")
 	as("app", http.MethodPut, "/kv/app/a?cas=0", "1").wantStatus(t, http.StatusOK, "false")
-	var made struct{ ID string }
-	as("app", http.MethodPut, "/session/create", `{"TTL":"10s"}`).wantStatus(t, http.StatusOK).decodeInto(t, &made)
-	as("app", http.MethodPut, "/kv/app/a?acquire="+made.ID, "2").wantStatus(t, http.StatusOK, "true")
-	as("app", http.MethodPut, "/session/renew/"+made.ID, "").wantStatus(t, http.StatusOK)
-	as("app", http.MethodPut, "/txn", `[{"KV":{"Verb":"check-session","Key":"app/a","Session":"`+made.ID+`"}},{"KV":{"Verb":"set","Key":"app/b"}}]`).
+	var session struct{ ID string }
+	as("app", http.MethodPut, "/session/create", `{"TTL":"10s"}`).wantStatus(t, http.StatusOK).decodeInto(t, &session)
+	as("app", http.MethodPut, "/kv/app/a?acquire="+session.ID, "2").wantStatus(t, http.StatusOK, "true")
+	as("app", http.MethodPut, "/session/renew/"+session.ID, "").wantStatus(t, http.StatusOK)
+	as("app", http.MethodPut, "/txn", `[{"KV":{"Verb":"check-session","Key":"app/a","Session":"`+session.ID+`"}},{"KV":{"Verb":"set","Key":"app/b"}}]`).
 		wantStatus(t, http.StatusOK)
-	index := as("reader", http.MethodGet, "/kv/app/?recurse", "").wantStatus(t, http.StatusOK, made.ID).index(t)
-	as("app", http.MethodPut, "/session/destroy/"+made.ID, "").wantStatus(t, http.StatusOK)
+	index := as("reader", http.MethodGet, "/kv/app/?recurse", "").wantStatus(t, http.StatusOK, session.ID).index(t)
+	as("app", http.MethodPut, "/session/destroy/"+session.ID, "").wantStatus(t, http.StatusOK)
 	as("reader", http.MethodGet, fmt.Sprintf("/kv/app/?recurse&wait=1m&index=%d", index), "").wantStatus(t, http.StatusOK)
 
 	for _, c := range []struct{ user, method, path, body string }{
@@ -160,13 +167,14 @@ func TestKeyPermissions(t *testing.T) {
 	a.call(t, http.MethodGet, "/kv/app/a?token="+tokens["reader"], "").wantStatus(t, http.StatusOK)
 }
 
-// TestRevokedWhileWaiting: a blocking read is refused as soon as its user loses the right.
+// TestRevokedWhileWaiting: a blocking read is denied as soon as its user loses the permission.
 func TestRevokedWhileWaiting(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/kv/a", "1")
 	index := a.getEntry(t, "a").ModifyIndex
 	tokens := a.enableAccess(t, map[string][]client.Permission{"app": {{Kind: "read", Prefix: "{consul/dc1}k"}}})
+
 	pending := make(pendingRead, 1)
 	go func() {
 		defer close(pending)
@@ -174,8 +182,9 @@ func TestRevokedWhileWaiting(t *testing.T) {
 			pending <- got
 		}
 	}()
-	// until the first read waits
+	// Give the first read time to block.
 	a.call(t, http.MethodGet, fmt.Sprintf("/kv/a?wait=50ms&index=%d", index), "", "X-Consul-Token", tokens["app"]).wantStatus(t, http.StatusOK)
+
 	c, err := client.New(client.Config{Endpoints: []string{"unix:" + a.adminSocket}})
 	if err != nil {
 		t.Fatal(err)
@@ -188,7 +197,7 @@ func TestRevokedWhileWaiting(t *testing.T) {
 	pending.awaitResponse(t).wantStatus(t, http.StatusForbidden, "Permission denied")
 }
 
-// TestTokenWithoutTLS: a token that comes from another machine without TLS is refused, because others may have read it.
+// TestTokenWithoutTLS: a token that comes from another host without TLS is rejected, because others may have read it.
 func TestTokenWithoutTLS(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -223,9 +232,9 @@ func (a *agent) awaitAuditLine(t *testing.T, parts ...string) {
 	}
 }
 
-// TestChecksWithAuth: with access control, a node makes only checks that were registered with Consul's API, and with
-// the rights of the user who registered them. A check that was written with kvd's own API could name any machine and
-// any user.
+// TestChecksWithAuth: with authentication enabled, a node runs only checks that were registered through the Consul API,
+// with the permissions of the user who registered them. A check that was written with kvd's own API could name any host
+// and any user.
 func TestChecksWithAuth(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -240,12 +249,14 @@ func TestChecksWithAuth(t *testing.T) {
 	if err := cluster.WriteCertificates(dir, files); err != nil {
 		t.Fatal(err)
 	}
+
 	a := startSecureAgent(t, dir)
 	roots := x509.NewCertPool()
 	roots.AddCert(authority.SigningCertificate())
 	transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}
 	defer transport.CloseIdleConnections()
 	a.transport, a.url = transport, strings.Replace(a.url, "http", "https", 1)
+
 	var status, registered, forged atomic.Int32
 	status.Store(http.StatusOK)
 	service := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -257,6 +268,7 @@ func TestChecksWithAuth(t *testing.T) {
 		w.WriteHeader(int(status.Load()))
 	}))
 	defer service.Close()
+
 	tokens := a.enableAccess(t, map[string][]client.Permission{"web": {{Kind: "read", Prefix: "{consul/dc1}s"}, {Kind: "write", Prefix: "{consul/dc1}sweb/"}}})
 	a.token = tokens["web"]
 	a.put(t, "/agent/service/register", fmt.Sprintf(`{"Name":"web","Check":{"HTTP":"%s/up","Interval":"1s"}}`, service.URL))
@@ -283,11 +295,13 @@ func TestChecksWithAuth(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	wantChecks := registered.Load() + 3
 	poll.Eventually(t, callTimeout, 10*time.Millisecond, poll.True("three more checks", func() bool { return registered.Load() >= wantChecks }))
 	if n := forged.Load(); n != 0 {
 		t.Errorf("the node made %d checks that nobody has registered", n)
 	}
+
 	status.Store(http.StatusInternalServerError)
 	a.awaitHealth(t, "web", "500 Internal Server Error")
 	if _, err := c.Get(t.Context(), "{consul/}secret"); !errors.Is(err, client.ErrDenied) {

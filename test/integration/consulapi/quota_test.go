@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// fillQuota sets a quota for all data of Consul's clients that is always full, and waits until writes are refused.
+// fillQuota sets a quota for all data of Consul clients that is always full, and waits until writes are rejected.
 func (a *agent) fillQuota(t *testing.T) {
 	t.Helper()
 	change := client.QuotaChange{Prefix: "{consul/dc1}", Keys: new(uint64(1)), Bytes: new(uint64(1))}
@@ -32,6 +32,7 @@ func TestFullQuota(t *testing.T) {
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"TTL":"1m"}}`)
 	a.put(t, "/agent/check/pass/service:web", "")
 	a.fillQuota(t)
+
 	a.put(t, "/session/destroy/"+destroyed, "")
 	a.put(t, "/kv/released?release="+released, "x")
 	for _, key := range []string{"destroyed", "released"} {
@@ -39,10 +40,12 @@ func TestFullQuota(t *testing.T) {
 			t.Errorf("%s is still held: %+v", key, e)
 		}
 	}
+
 	for _, c := range []struct{ call, status string }{{"fail", "critical"}, {"pass", "passing"}, {"warn", "warning"}} {
 		a.put(t, fmt.Sprintf("/agent/check/%s/service:web?note=%s", c.call, strings.Repeat("why", 1000)), "")
 		a.awaitHealth(t, "web", `"`+c.status+`"`)
 	}
+
 	a.call(t, http.MethodPut, "/txn", `[{"KV":{"Verb":"delete","Key":"nothing"}},{"KV":{"Verb":"set","Key":"new","Value":"MQ=="}}]`).
 		wantStatus(t, http.StatusInsufficientStorage)
 	a.put(t, "/agent/service/deregister/web", "")

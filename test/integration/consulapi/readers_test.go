@@ -21,7 +21,7 @@ import (
 const readersEnv = "KVD_TEST_READERS_OF"
 
 // BenchmarkWaitingReaders measures how long it takes from a change of a service until half of all blocking reads have
-// their answer, and until the last one has it. The readers run in another process, so that their CPU time does not
+// their response, and until the last one has it. The readers run in another process, so that their CPU time does not
 // count as the node's.
 func BenchmarkWaitingReaders(b *testing.B) {
 	for _, size := range []struct{ readers, instances int }{{1000, 1}, {1000, 100}, {5000, 1}} {
@@ -51,7 +51,8 @@ func BenchmarkWaitingReaders(b *testing.B) {
 				_ = readers.Process.Kill()
 				_ = readers.Wait() // the error only says that the process was killed
 			}()
-			var half, last int64 // when half of the readers, and when the last one, had the answer, in microseconds
+
+			var half, last int64 // when the median and the last reader got the response, in microseconds
 			awaitReaders := func() {
 				if _, err := fmt.Fscanln(output, &half, &last); err != nil {
 					b.Fatal(err)
@@ -60,6 +61,7 @@ func BenchmarkWaitingReaders(b *testing.B) {
 			}
 			awaitReaders()
 			perReader := float64(usedMemory()-memoryBefore) / 1024 / float64(size.readers)
+
 			var halves, lasts, others []float64
 			var busy time.Duration
 			for i := 0; b.Loop(); i++ {
@@ -73,6 +75,7 @@ func BenchmarkWaitingReaders(b *testing.B) {
 				halves = append(halves, float64(half-began.UnixMicro())/1000)
 				lasts = append(lasts, float64(last-began.UnixMicro())/1000)
 			}
+
 			b.ReportMetric(0, "ns/op")
 			b.ReportMetric(perReader, "KiB/reader")
 			b.ReportMetric(busy.Seconds()*1000/float64(len(lasts)), "ms-cpu")
@@ -84,9 +87,9 @@ func BenchmarkWaitingReaders(b *testing.B) {
 	}
 }
 
-func median(all []float64) float64 {
-	slices.Sort(all)
-	return all[len(all)/2]
+func median(values []float64) float64 {
+	slices.Sort(values)
+	return values[len(values)/2]
 }
 
 // usedMemory returns the size of the objects and stacks of this process.
@@ -107,7 +110,7 @@ func usedCPU(b *testing.B) time.Duration {
 }
 
 // runReaders opens connections that read a service again and again, each time after a change. config has the address
-// and the number of connections. After each change, it prints when half of them had the answer, and when the last one
+// and the number of connections. After each change, it prints when half of them had the response, and when the last one
 // had it, in microseconds.
 func runReaders(config string) {
 	var addr string
@@ -115,6 +118,7 @@ func runReaders(config string) {
 	if _, err := fmt.Sscan(config, &addr, &readers); err != nil {
 		panic(err)
 	}
+
 	arrived := make(chan time.Time, readers)
 	for range readers {
 		go func() {
@@ -122,12 +126,13 @@ func runReaders(config string) {
 			if err != nil {
 				panic(err)
 			}
-			answers := bufio.NewReader(conn)
+
+			responses := bufio.NewReader(conn)
 			for index := "0"; ; {
 				if _, err := fmt.Fprintf(conn, "GET /v1/health/service/web?index=%s&wait=5m HTTP/1.1\r\nHost: %s\r\n\r\n", index, addr); err != nil {
 					panic(err)
 				}
-				got, err := http.ReadResponse(answers, nil)
+				got, err := http.ReadResponse(responses, nil)
 				if err == nil {
 					_, err = io.Copy(io.Discard, got.Body)
 					got.Body.Close()
@@ -140,11 +145,12 @@ func runReaders(config string) {
 			}
 		}()
 	}
-	for all := make([]int64, readers); ; {
-		for i := range all {
-			all[i] = (<-arrived).UnixMicro()
+
+	for times := make([]int64, readers); ; {
+		for i := range times {
+			times[i] = (<-arrived).UnixMicro()
 		}
-		slices.Sort(all)
-		fmt.Println(all[readers/2], all[readers-1])
+		slices.Sort(times)
+		fmt.Println(times[readers/2], times[readers-1])
 	}
 }

@@ -18,6 +18,7 @@ func TestRestoreWithLeased(t *testing.T) {
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"TTL":"1h","Status":"passing"}}`)
 	// Consul's API accepts no DeregisterAfter below a minute.
 	a.put(t, "/agent/service/register", `{"Name":"dead"}`)
+
 	check := "{consul/dc1}sdead/" + a.Name() + "/dead/dead"
 	restored := client.Txn{Then: []client.Op{
 		client.OpPut(check, []byte(`{"CheckID":"dead","Status":"passing","Type":"ttl","TTL":1000000000,"DeregisterAfter":1000000}`)),
@@ -32,6 +33,7 @@ func TestRestoreWithLeased(t *testing.T) {
 	if _, err := c.Txn(t.Context(), restored); err != nil {
 		t.Fatal(err)
 	}
+
 	if got := a.get(t, "/session/list"); got.body != "[]\n" {
 		t.Errorf("the sessions are %s", got.body)
 	}
@@ -45,11 +47,13 @@ func TestRestoreWithLeased(t *testing.T) {
 	if got := a.tryLock(t, "a", a.createSession(t, "")); got != "true" {
 		t.Errorf("the next session that wants the lock gets %s", got)
 	}
+
 	if got := a.get(t, "/health/service/web?passing"); got.body != "[]\n" {
 		t.Errorf("a service without heartbeats is healthy: %s", got.body)
 	}
 	a.put(t, "/agent/check/pass/service:web", "")
 	a.get(t, "/health/service/web?passing").wantStatus(t, http.StatusOK, `"web"`)
+
 	got := a.get(t, "/catalog/services")
 	for strings.Contains(got.body, "dead") { // until it has been critical for too long
 		got = a.startBlockingRead(t, "/catalog/services", got.index(t)).awaitResponse(t)

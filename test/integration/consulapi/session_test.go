@@ -20,17 +20,17 @@ func (a *agent) tryLock(t *testing.T, key, session string) string {
 func TestLock(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	one, two := a.createSession(t, `{"LockDelay":"1ms","TTL":"10s"}`), a.createSession(t, "")
+	first, second := a.createSession(t, `{"LockDelay":"1ms","TTL":"10s"}`), a.createSession(t, "")
 	for _, c := range []struct{ path, want string }{
-		{"a?acquire=" + one, "true"}, {"a?acquire=" + two, "false"}, {"a?acquire=" + one, "true"}, {"a?release=" + two, "false"},
-		{"a", "true"}, {"a?acquire=" + two, "false"}, {"a?release=" + one, "true"}, {"a?release=" + one, "false"}, {"a?acquire=" + two, "true"},
+		{"a?acquire=" + first, "true"}, {"a?acquire=" + second, "false"}, {"a?acquire=" + first, "true"}, {"a?release=" + second, "false"},
+		{"a", "true"}, {"a?acquire=" + second, "false"}, {"a?release=" + first, "true"}, {"a?release=" + first, "false"}, {"a?acquire=" + second, "true"},
 	} {
 		if got := a.put(t, "/kv/"+c.path, "v"); got != c.want {
 			t.Fatalf("%s: %s, want %s", c.path, got, c.want)
 		}
 	}
-	if e := a.getEntry(t, "a"); e.LockIndex != 2 || e.Session != two || string(e.Value) != "v" {
-		t.Errorf("%+v, want the second lock, of %s", e, two)
+	if e := a.getEntry(t, "a"); e.LockIndex != 2 || e.Session != second || string(e.Value) != "v" {
+		t.Errorf("%+v, want the second lock, of %s", e, second)
 	}
 }
 
@@ -50,22 +50,24 @@ func TestLockWithFlags(t *testing.T) {
 func TestConcurrentLocks(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
+
 	const callers = 16
-	answers := make([]string, callers)
+	responses := make([]string, callers)
 	var calls sync.WaitGroup
 	for i := range callers {
 		s := a.createSession(t, "")
 		calls.Go(func() {
 			got, err := a.tryCall(t.Context(), http.MethodPut, "/kv/a?acquire="+s, s)
-			answers[i] = got.body
+			responses[i] = got.body
 			if err != nil {
-				answers[i] = err.Error()
+				responses[i] = err.Error()
 			}
 		})
 	}
 	calls.Wait()
+
 	count := map[string]int{}
-	for _, text := range answers {
+	for _, text := range responses {
 		count[text]++
 	}
 	if count["true\n"] != 1 || count["false\n"] != callers-1 {
@@ -85,6 +87,7 @@ func TestLockDelay(t *testing.T) {
 		if got := a.tryLock(t, key, s); got != "true" {
 			t.Fatalf("lock of a free key: %s", got)
 		}
+
 		index := a.getEntry(t, key).ModifyIndex
 		pending := a.startBlockingRead(t, "/kv/"+key, index)
 		a.put(t, "/session/destroy/"+s, "")
@@ -94,6 +97,7 @@ func TestLockDelay(t *testing.T) {
 		if got := pending.awaitResponse(t).wantStatus(t, http.StatusOK); got.index(t) <= index {
 			t.Errorf("the index was %d, and is %d after the lock has ended", index, got.index(t))
 		}
+
 		if got := a.tryLock(t, key, next); got != c.want {
 			t.Errorf("with the delay %s, another session gets %s, want %s", c.delay, got, c.want)
 		}
@@ -104,7 +108,7 @@ func TestLockDelay(t *testing.T) {
 	}
 }
 
-// TestWaitAfterUnlock: a blocking read that waits for the end of a lock returns at once if the lock has ended before,
+// TestWaitAfterUnlock: a blocking read that waits for the end of a lock returns immediately if the lock has ended before,
 // although the key itself was not written.
 func TestWaitAfterUnlock(t *testing.T) {
 	t.Parallel()
@@ -114,8 +118,8 @@ func TestWaitAfterUnlock(t *testing.T) {
 	held := a.get(t, "/kv/a").index(t)
 	a.put(t, "/session/destroy/"+s, "")
 	free := a.startBlockingRead(t, "/kv/a", held).awaitResponse(t).index(t)
-	if again := a.get(t, fmt.Sprintf("/kv/a?wait=20ms&index=%d", free)).index(t); again != free {
-		t.Errorf("the index was %d, and is %d after a wait without a change", free, again)
+	if got := a.get(t, fmt.Sprintf("/kv/a?wait=20ms&index=%d", free)).index(t); got != free {
+		t.Errorf("the index was %d, and is %d after a wait without a change", free, got)
 	}
 }
 
@@ -149,26 +153,29 @@ func TestSessionTTL(t *testing.T) {
 	if err != nil || lease.TTL != 20*time.Second {
 		t.Errorf("the lease of a session with a TTL of 10 s has %v, %v", lease.TTL, err)
 	}
-	var all []struct {
+
+	var sessions []struct {
 		ID, Name, Node, Behavior, TTL string
 		LockDelay                     time.Duration
 		NodeChecks, ServiceChecks     []string
 		CreateIndex, ModifyIndex      uint64
 	}
-	a.call(t, http.MethodPut, "/session/renew/"+s, "").wantStatus(t, http.StatusOK).decodeInto(t, &all)
-	if len(all) != 1 || all[0].ID != s || all[0].Name != "leader" || all[0].TTL != "10s" || all[0].Node != "n1" || all[0].CreateIndex == 0 {
-		t.Errorf("a renewal returned %+v", all)
+	a.call(t, http.MethodPut, "/session/renew/"+s, "").wantStatus(t, http.StatusOK).decodeInto(t, &sessions)
+	if len(sessions) != 1 || sessions[0].ID != s || sessions[0].Name != "leader" || sessions[0].TTL != "10s" ||
+		sessions[0].Node != "n1" || sessions[0].CreateIndex == 0 {
+		t.Errorf("a renewal returned %+v", sessions)
 	}
+
 	for _, path := range []string{"info/" + s, "list", "node/n1"} {
-		a.get(t, "/session/"+path).wantStatus(t, http.StatusOK).decodeInto(t, &all)
-		if len(all) != 1 || all[0].ID != s {
-			t.Errorf("session/%s: %+v", path, all)
+		a.get(t, "/session/"+path).wantStatus(t, http.StatusOK).decodeInto(t, &sessions)
+		if len(sessions) != 1 || sessions[0].ID != s {
+			t.Errorf("session/%s: %+v", path, sessions)
 		}
 	}
 	for _, path := range []string{"info/" + s + "0", "node/n2"} {
-		a.get(t, "/session/"+path).wantStatus(t, http.StatusOK).decodeInto(t, &all)
-		if len(all) != 0 {
-			t.Errorf("session/%s: %+v", path, all)
+		a.get(t, "/session/"+path).wantStatus(t, http.StatusOK).decodeInto(t, &sessions)
+		if len(sessions) != 0 {
+			t.Errorf("session/%s: %+v", path, sessions)
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// txnResponse is the answer to a transaction.
+// txnResponse is the response to a transaction.
 type txnResponse struct {
 	Results []struct {
 		KV      entry
@@ -51,17 +51,20 @@ func TestTxnCatalog(t *testing.T) {
 		t.Fatalf("%+v", created)
 	}
 	a.get(t, "/health/service/db?passing").wantStatus(t, http.StatusOK, `"10.1.1.1"`, `"up"`)
+
 	const checkOperation = `{"Check":{"Verb":%q,"Check":{"Node":"db1","CheckID":"up","Status":"critical","ServiceID":"db","ModifyIndex":%d}}}`
-	now := a.txn(t, http.StatusOK, fmt.Sprintf(checkOperation, "cas", created.Results[3].Check.ModifyIndex)).Results[0].Check
-	if now.CreateIndex != created.Results[3].Check.CreateIndex || now.ModifyIndex <= created.Results[3].Check.ModifyIndex || now.Status != "critical" {
-		t.Errorf("after a change: %+v, before it: %+v", now, created.Results[3].Check)
+	updated := a.txn(t, http.StatusOK, fmt.Sprintf(checkOperation, "cas", created.Results[3].Check.ModifyIndex)).Results[0].Check
+	if updated.CreateIndex != created.Results[3].Check.CreateIndex || updated.ModifyIndex <= created.Results[3].Check.ModifyIndex || updated.Status != "critical" {
+		t.Errorf("after a change: %+v, before it: %+v", updated, created.Results[3].Check)
 	}
+
 	read := a.txn(t, http.StatusOK, `{"Node":{"Verb":"get","Node":{"Node":"db1"}}}`,
 		`{"Service":{"Verb":"get","Node":"db1","Service":{"ID":"db"}}}`, fmt.Sprintf(checkOperation, "get", 0))
-	if r := read.Results; len(r) != 3 || r[0].Node.Node != "db1" || r[1].Service.Service != "db" || r[2].Check != now {
+	if r := read.Results; len(r) != 3 || r[0].Node.Node != "db1" || r[1].Service.Service != "db" || r[2].Check != updated {
 		t.Errorf("%+v", read)
 	}
-	a.txn(t, http.StatusOK, fmt.Sprintf(checkOperation, "delete-cas", now.ModifyIndex),
+
+	a.txn(t, http.StatusOK, fmt.Sprintf(checkOperation, "delete-cas", updated.ModifyIndex),
 		`{"Service":{"Verb":"delete","Node":"db1","Service":{"ID":"db"}}}`, fmt.Sprintf(checkOperation, "delete", 0))
 	a.get(t, "/catalog/node/db1").wantStatus(t, http.StatusOK, `"Services":{}`)
 	a.txn(t, http.StatusOK, `{"Service":{"Verb":"set","Node":"db1","Service":{"Service":"web"}}}`, `{"Node":{"Verb":"delete","Node":{"Node":"db1"}}}`)
@@ -71,7 +74,7 @@ func TestTxnCatalog(t *testing.T) {
 	a.get(t, "/catalog/service/web").wantStatus(t, http.StatusOK, "[]")
 }
 
-// TestTxnFields: a transaction accepts all fields that Consul's client sends, and refuses others.
+// TestTxnFields: a transaction accepts all fields that Consul's client sends, and rejects others.
 func TestTxnFields(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -92,10 +95,12 @@ func TestTxnFields(t *testing.T) {
 			`"ServiceID":"db","ServiceName":"","ServiceTags":null,"Type":"","ExposedPort":0,
 			"Definition":{"Interval":"10s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","TCP":"10.1.1.1:5432"},` + tenancy + index + `}}}`,
 	}
+
 	r := a.txn(t, http.StatusOK, operations...).Results
 	if len(r) != 4 || r[0].KV.Key != "a" || r[1].Node.Address != "10.1.1.1" || r[2].Service.Port != 5432 || r[3].Check.Type != "tcp" {
 		t.Errorf("%+v", r)
 	}
+
 	for i, name := range []string{"Flags", "Address", "Port", "Status"} {
 		misspelt := strings.Replace(operations[i], `"`+name+`"`, `"Un`+name+`"`, 1)
 		a.call(t, http.MethodPut, "/txn", "["+misspelt+"]").wantStatus(t, http.StatusBadRequest, `Request decode failed: json: unknown field "Un`+name+`"`)
@@ -103,11 +108,12 @@ func TestTxnFields(t *testing.T) {
 	a.call(t, http.MethodPut, "/txn", `[{"Kv":{"Verb":"get","Key":"a"},"Nod":null}]`).wantStatus(t, http.StatusBadRequest, `unknown field "Nod"`)
 }
 
-// TestTxnCatalogRejected: a refused transaction writes nothing, and returns Consul's error for each refused operation.
+// TestTxnCatalogRejected: a rejected transaction writes nothing, and returns Consul's error for each rejected operation.
 func TestTxnCatalogRejected(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.put(t, "/catalog/register", `{"Node":"db1","Address":"10.1.1.1","Service":{"Service":"db"},"Check":{"Name":"up"}}`)
+
 	operations := []string{`{"KV":{"Verb":"set","Key":"a"}}`}
 	texts := []string{""}
 	for _, c := range []struct{ operation, text string }{
@@ -133,6 +139,7 @@ func TestTxnCatalogRejected(t *testing.T) {
 	} {
 		operations, texts = append(operations, c.operation), append(texts, c.text)
 	}
+
 	got := a.txn(t, http.StatusConflict, operations...)
 	if len(got.Results) != 0 || len(got.Errors) != len(operations)-1 {
 		t.Errorf("%+v", got)
@@ -160,7 +167,7 @@ func TestTxnKeepsHeartbeats(t *testing.T) {
 	}
 }
 
-// TestTxnPermissions: a transaction needs the rights for all of its operations.
+// TestTxnPermissions: a transaction needs the permissions for all of its operations.
 func TestTxnPermissions(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)

@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-// TestIndexOfKey: the answer for a key has the index of the key's last write, because programs compare it with the
+// TestIndexOfKey: the response for a key has the index of the key's last write, because clients compare it with the
 // ModifyIndex of the key. Writes to other keys do not change it.
 func TestIndexOfKey(t *testing.T) {
 	t.Parallel()
@@ -62,10 +62,11 @@ func TestWaitForChange(t *testing.T) {
 	changed := a.startBlockingRead(t, "/kv/", tree) // without ?recurse, this call is an error
 	changed.awaitResponse(t).wantStatus(t, http.StatusBadRequest, "Missing key name")
 
-	all := a.get(t, fmt.Sprintf("/kv/?recurse&index=%d", tree)).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
-	if all.index(t) <= tree {
-		t.Errorf("the index was %d, and is %d after a change", tree, all.index(t))
+	listing := a.get(t, fmt.Sprintf("/kv/?recurse&index=%d", tree)).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
+	if listing.index(t) <= tree {
+		t.Errorf("the index was %d, and is %d after a change", tree, listing.index(t))
 	}
+
 	now := a.getEntry(t, "a").ModifyIndex
 	deleted := a.startBlockingRead(t, "/kv/a", now)
 	a.call(t, http.MethodDelete, "/kv/a", "").wantStatus(t, http.StatusOK)
@@ -74,7 +75,7 @@ func TestWaitForChange(t *testing.T) {
 	}
 }
 
-// TestIndexOfTree: a write has a higher index than all earlier answers for its tree, because some programs skip changes
+// TestIndexOfTree: a write has a higher index than all earlier responses for its tree, because some clients skip changes
 // up to that index.
 func TestIndexOfTree(t *testing.T) {
 	t.Parallel()
@@ -95,17 +96,17 @@ func TestManyReaders(t *testing.T) {
 	a := startAgent(t)
 	a.put(t, "/kv/app/a", "1")
 	index := a.getEntry(t, "app/a").ModifyIndex
-	all := make([]pendingRead, 100)
-	for i := range all {
-		all[i] = a.startBlockingRead(t, "/kv/app/a", index)
+	reads := make([]pendingRead, 100)
+	for i := range reads {
+		reads[i] = a.startBlockingRead(t, "/kv/app/a", index)
 	}
 	a.put(t, "/kv/app/a", "2")
-	for _, w := range all {
+	for _, w := range reads {
 		w.awaitResponse(t).wantStatus(t, http.StatusOK, `"Value":"Mg=="`)
 	}
 }
 
-// TestSharedResponses: blocking reads share an answer only if their requests are the same.
+// TestSharedResponses: blocking reads share a response only if their requests are the same.
 func TestSharedResponses(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
@@ -114,18 +115,21 @@ func TestSharedResponses(t *testing.T) {
 	}
 	register(1)
 	a.put(t, "/agent/service/register", `{"Name":"web","ID":"b","Tags":["v2"],"Check":{"TTL":"5m"}}`)
+
 	paths := []string{"/health/service/web", "/health/checks/web", "/health/state/any", "/catalog/service/web", "/catalog/services", "/catalog/nodes"}
 	for _, params := range []string{"tag=v1", "tag=v2", "passing", "pretty", "filter=" + url.QueryEscape("Service.Port > 1")} {
 		paths = append(paths, "/health/service/web?"+params)
 	}
-	for i := range 20 { // more answers than the node keeps for sharing
+	for i := range 20 { // more responses than the node keeps for sharing
 		paths = append(paths, fmt.Sprintf("/health/service/web?near=%d", i))
 	}
+
 	index := a.get(t, "/catalog/services").index(t)
 	var pending []pendingRead
 	for _, path := range slices.Concat(paths, paths, paths) {
 		pending = append(pending, a.startBlockingRead(t, path, index))
 	}
+
 	register(2)
 	for i, w := range pending {
 		path := paths[i%len(paths)]
@@ -135,7 +139,7 @@ func TestSharedResponses(t *testing.T) {
 	}
 }
 
-// TestReadWithOldIndex: a read with an old index returns the newest state, even while others get the answers for
+// TestReadWithOldIndex: a read with an old index returns the newest state, even while others get the responses for
 // earlier changes.
 func TestReadWithOldIndex(t *testing.T) {
 	t.Parallel()
@@ -145,6 +149,7 @@ func TestReadWithOldIndex(t *testing.T) {
 	}
 	register(0)
 	index := a.get(t, "/health/service/web").index(t)
+
 	ctx, stop := context.WithCancel(t.Context())
 	var others sync.WaitGroup
 	defer others.Wait()
@@ -160,6 +165,7 @@ func TestReadWithOldIndex(t *testing.T) {
 			}
 		})
 	}
+
 	for port := 1; port <= 200; port++ {
 		register(port)
 		got := a.get(t, fmt.Sprintf("/health/service/web?index=%d", index))
@@ -177,7 +183,7 @@ func TestStopEndsReads(t *testing.T) {
 	a.put(t, "/kv/a", "1")
 	index := a.getEntry(t, "a").ModifyIndex
 	pending := a.startBlockingRead(t, "/kv/a", index)
-	a.get(t, fmt.Sprintf("/kv/a?wait=20ms&index=%d", index)) // until the first read waits, or was refused because it came too late
+	a.get(t, fmt.Sprintf("/kv/a?wait=20ms&index=%d", index)) // until the first read waits, or was rejected because it came too late
 	a.consul.Close()
 	if got, ok := <-pending; ok && got.index(t) != index {
 		t.Errorf("the index was %d, and is %d after the stop of the node", index, got.index(t))

@@ -14,7 +14,7 @@ import (
 // luaNumber formats a number as programs in Lua write it to JSON, with 14 digits.
 func luaNumber(n int64) string { return fmt.Sprintf("%.14g", float64(n)) }
 
-// luaResponse has the fields of answers that APISIX reads.
+// luaResponse has the response fields that APISIX reads.
 type luaResponse struct {
 	Header struct{ Revision string }
 	Kvs    []struct{ Key, Value []byte }
@@ -48,18 +48,20 @@ func (f jsonWatch) next() luaResponse {
 // TestAPISIX makes the calls of lua-resty-etcd, with which APISIX reads its routes and watches them.
 func TestAPISIX(t *testing.T) {
 	url := "http://" + Start(t, Options{}).EtcdAddr + "/v3"
-	call := func(path, body string) (answer luaResponse) {
+	call := func(path, body string) (decoded luaResponse) {
 		t.Helper()
 		code, text := sendHTTP(t, "POST", url+path, body, "Content-Type", "application/x-www-form-urlencoded")
-		if err := json.Unmarshal([]byte(text), &answer); err != nil || code != http.StatusOK {
+		if err := json.Unmarshal([]byte(text), &decoded); err != nil || code != http.StatusOK {
 			t.Fatalf("%s %s: %d %s", path, body, code, text)
 		}
-		return answer
+		return decoded
 	}
+
 	from, to := encodeBase64("/apisix/routes/"), encodeBase64("/apisix/routes0")
 	put := func(id, value string) {
 		call("/kv/put", `{"value":"`+encodeBase64(value)+`","key":"`+encodeBase64("/apisix/routes/"+id)+`"}`)
 	}
+
 	watch := func(start int64) jsonWatch {
 		ctx, cancel := context.WithCancel(t.Context())
 		t.Cleanup(cancel)
@@ -88,6 +90,7 @@ func TestAPISIX(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w := watch(revision + 1)
 	w.next() // the message that confirms the watch
 	large := strings.Repeat("v", 100_000)
@@ -103,12 +106,14 @@ func TestAPISIX(t *testing.T) {
 			}
 		}
 	}
+
 	call("/kv/deleterange", `{"key":"`+encodeBase64("/apisix/routes/1")+`"}`)
 	w = watch(revision + 1) // as after a timeout
 	w.next()
 	if events := w.next().Events; events[len(events)-1].Type != "DELETE" {
 		t.Errorf("after the deletion, the watch returned %+v", events)
 	}
+
 	call("/lease/grant", `{"TTL":10,"ID":0}`)
 	if code, text := sendHTTP(t, "GET", strings.TrimSuffix(url, "/v3")+"/version", ""); code != http.StatusOK || !strings.Contains(text, `"etcdcluster":"3.`) {
 		t.Errorf("/version: %d %s", code, text)

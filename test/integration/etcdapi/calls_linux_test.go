@@ -27,6 +27,7 @@ func BenchmarkCalls(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	for _, call := range []struct {
 		name string
 		do   func(ctx context.Context, key string) error

@@ -21,9 +21,11 @@ func TestMembers(t *testing.T) {
 	if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "kvctl etcd create events") {
 		t.Errorf("a read in a keyspace that does not exist: %v", err)
 	}
+
 	if _, err := kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}}).Admin().CreateKeyspace(t.Context(), "events", 2); err != nil {
 		t.Fatal(err)
 	}
+
 	for i, addr := range node.EtcdAddrs() {
 		c := Dial(t, addr)
 		list, err := c.Cluster.MemberList(t.Context(), &etcdpb.MemberListRequest{})
@@ -37,6 +39,7 @@ func TestMembers(t *testing.T) {
 		if m.Name != node.Name() || strings.Join(m.ClientURLs, " ") != "http://"+addr || m.ID != list.Header.MemberId || m.ID == 0 || list.Header.ClusterId == 0 {
 			t.Errorf("port %d at %s: the member is %v, and the header %v", i, addr, m, list.Header)
 		}
+
 		put, err := c.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("k"), Value: []byte(addr)})
 		if err != nil {
 			t.Fatal(err)
@@ -44,6 +47,7 @@ func TestMembers(t *testing.T) {
 		if put.Header.ClusterId != list.Header.ClusterId || put.Header.MemberId != m.ID {
 			t.Errorf("a put has the header %v, want the ids of %v", put.Header, list.Header)
 		}
+
 		state, err := c.Maintenance.Status(t.Context(), &etcdpb.StatusRequest{})
 		if err != nil {
 			t.Fatal(err)
@@ -53,6 +57,7 @@ func TestMembers(t *testing.T) {
 			t.Errorf("after a put at %d, the status is %v", put.Header.Revision, state)
 		}
 	}
+
 	for _, addr := range node.EtcdAddrs() { // each keyspace has its own value
 		got, err := Dial(t, addr).KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
 		if err != nil {
@@ -64,7 +69,7 @@ func TestMembers(t *testing.T) {
 	}
 }
 
-// TestMaintenance: calls for operators work as in etcd, or are refused with etcd's errors.
+// TestMaintenance: maintenance requests work as in etcd, or are rejected with etcd's errors.
 func TestMaintenance(t *testing.T) {
 	node := startNode(t, Options{})
 	c := Dial(t, node.EtcdAddrs()[0])
@@ -75,22 +80,25 @@ func TestMaintenance(t *testing.T) {
 		}
 		return resp.Header.Revision
 	}
-	hash := func(at int64) uint32 {
-		resp, err := c.Maintenance.HashKV(t.Context(), &etcdpb.HashKVRequest{Revision: at})
+
+	hash := func(rev int64) uint32 {
+		resp, err := c.Maintenance.HashKV(t.Context(), &etcdpb.HashKVRequest{Revision: rev})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if (at != 0 && resp.HashRevision != at) || resp.Header.Revision < at {
-			t.Errorf("the hash at revision %d has %v", at, resp)
+		if (rev != 0 && resp.HashRevision != rev) || resp.Header.Revision < rev {
+			t.Errorf("the hash at revision %d has %v", rev, resp)
 		}
 		return resp.Hash
 	}
+
 	first := put("1")
 	hashAtFirst := hash(first)
 	second := put("2")
 	if now := hash(0); hash(first) != hashAtFirst || hash(second) != now || now == hashAtFirst {
 		t.Errorf("the hash at revision %[2]d was %[1]d and is %[3]d, and at %[5]d it is %[4]d", hashAtFirst, first, hash(first), now, second)
 	}
+
 	_, err := c.Maintenance.HashKV(t.Context(), &etcdpb.HashKVRequest{Revision: second + 1<<40})
 	wantError(t, "hash at a future revision", err, codes.OutOfRange, "etcdserver: mvcc: required revision is a future revision")
 	if _, err := c.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: second}); err != nil {
@@ -98,6 +106,7 @@ func TestMaintenance(t *testing.T) {
 	}
 	_, err = c.Maintenance.HashKV(t.Context(), &etcdpb.HashKVRequest{Revision: first})
 	wantError(t, "hash at a compacted revision", err, codes.OutOfRange, "etcdserver: mvcc: required revision has been compacted")
+
 	if _, err := c.Maintenance.Defragment(t.Context(), &etcdpb.DefragmentRequest{}); err != nil {
 		t.Error(err)
 	}
@@ -105,12 +114,14 @@ func TestMaintenance(t *testing.T) {
 	if err != nil || len(alarms.Alarms) > 0 {
 		t.Errorf("the alarms are %v, %v", alarms, err)
 	}
+
 	_, err = c.Maintenance.MoveLeader(t.Context(), &etcdpb.MoveLeaderRequest{TargetID: 1})
 	wantError(t, "a leader that is no member", err, codes.FailedPrecondition, "etcdserver: bad leader transferee")
 	_, err = c.Maintenance.Downgrade(t.Context(), &etcdpb.DowngradeRequest{Action: etcdpb.DowngradeRequest_ENABLE, Version: "3.6.0"})
 	wantError(t, "a downgrade", err, codes.FailedPrecondition, "etcdserver: not capable")
 	_, err = c.Cluster.MemberAdd(t.Context(), &etcdpb.MemberAddRequest{PeerURLs: []string{"http://" + loopback.Free(t, 1)[0]}})
 	wantError(t, "a new member", err, codes.FailedPrecondition, "etcdserver: not capable")
+
 	snapshot, err := c.Maintenance.Snapshot(t.Context(), &etcdpb.SnapshotRequest{})
 	if err == nil {
 		_, err = snapshot.Recv()

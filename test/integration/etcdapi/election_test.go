@@ -102,6 +102,7 @@ func TestReadAfterObserve(t *testing.T) {
 	if _, err := observer.Recv(); err != nil {
 		t.Fatal(err)
 	}
+
 	cl := n.Client(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	var elsewhere sync.WaitGroup
@@ -116,6 +117,7 @@ func TestReadAfterObserve(t *testing.T) {
 			_, _ = cl.Put(ctx, fmt.Sprintf("elsewhere/%d", i%100), nil)
 		}
 	})
+
 	for i := range 100 {
 		if _, err := n.Election.Proclaim(timeoutContext(t), &etcdpb.ProclaimRequest{Leader: leader, Value: fmt.Append(nil, i)}); err != nil {
 			t.Fatal(err)

@@ -13,8 +13,7 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// TestAuditedAddress: the audit log has the address of the client, and not that of the node, which calls kvd's API for
-// it.
+// TestAuditedAddress: the audit log has the client's address, although the node calls kvd's API on its behalf.
 func TestAuditedAddress(t *testing.T) {
 	g := startSecureNode(t)
 	if _, err := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "eve", Create: true}); err != nil {
@@ -28,16 +27,20 @@ func TestAuditedAddress(t *testing.T) {
 		return Dial(t, g.addr, grpc.WithTransportCredentials(credentials.NewTLS(g.tlsConfig(t, user))),
 			grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return dialer.DialContext(ctx, "tcp", addr) }))
 	}
+
 	wantError(t, "a put without the right", putAs(t, dialFrom("127.0.0.2", "eve"), ""), codes.PermissionDenied, "etcdserver: permission denied")
 	g.awaitAuditLine(t, `"user":"eve"`, `"from":"127.0.0.2"`, `"op":"put"`, `"result":"denied"`)
+
 	if err := putAs(t, dialFrom("127.0.0.3", ""), g.adminToken); err != nil {
 		t.Fatal(err)
 	}
 	g.awaitAuditLine(t, `"user":"root"`, `"from":"127.0.0.3"`, `"op":"put"`, `"result":"ok"`)
+
 	if err := putAs(t, dialFrom("127.0.0.4", ""), ""); err == nil {
 		t.Error("a put without a login succeeded")
 	}
 	g.awaitAuditLine(t, `"from":"127.0.0.4"`, `"result":"unauthenticated"`)
+
 	_, err := dialFrom("127.0.0.5", "").Auth.Authenticate(t.Context(), &etcdpb.AuthenticateRequest{Name: "root", Password: "wrong"})
 	wantError(t, "a wrong password", err, codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
 	g.awaitAuditLine(t, `"from":"127.0.0.5"`, `"result":"unauthenticated"`)

@@ -91,10 +91,12 @@ func TestJSONWatch(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
+
 	lines := bufio.NewScanner(resp.Body)
 	if !lines.Scan() || !strings.HasSuffix(lines.Text(), `,"created":true}}`) {
 		t.Fatalf("the watch begins with %q: %v", lines.Text(), lines.Err())
 	}
+
 	for _, value := range []string{"one", "two"} {
 		if _, err := n.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("k"), Value: []byte(value)}); err != nil {
 			t.Fatal(err)
@@ -103,6 +105,7 @@ func TestJSONWatch(t *testing.T) {
 			t.Fatalf("the watch sent %q: %v", lines.Text(), lines.Err())
 		}
 	}
+
 	cancel()
 	if lines.Scan() || !errors.Is(lines.Err(), context.Canceled) {
 		t.Errorf("after the client disconnected, the watch sent %q: %v", lines.Text(), lines.Err())
@@ -118,15 +121,17 @@ func TestJSONChunks(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	body := `{"create_request":{"key":"` + encodeBase64("k") + `"}}`
 	fmt.Fprintf(conn, "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
-	answer := bufio.NewReader(conn)
+	reader := bufio.NewReader(conn)
 	for line := ""; line != "\r\n"; {
-		line, err = answer.ReadString('\n')
+		line, err = reader.ReadString('\n')
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for _, size := range []int{0, 10, 60_000, 1 << 20} { // size 0 is for the message that confirms the watch
 		if size > 0 {
 			if _, err := n.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("k"), Value: make([]byte, size)}); err != nil {
@@ -134,11 +139,11 @@ func TestJSONChunks(t *testing.T) {
 			}
 		}
 		var length int
-		if _, err := fmt.Fscanf(answer, "%x\r\n", &length); err != nil {
+		if _, err := fmt.Fscanf(reader, "%x\r\n", &length); err != nil {
 			t.Fatal(err)
 		}
 		chunk := make([]byte, length+len("\r\n"))
-		if _, err := io.ReadFull(answer, chunk); err != nil || length < size || !json.Valid(chunk) {
+		if _, err := io.ReadFull(reader, chunk); err != nil || length < size || !json.Valid(chunk) {
 			t.Errorf("a value of %d bytes comes in a chunk of %d: %.80s ..., %v", size, length, chunk, err)
 		}
 	}
@@ -182,9 +187,9 @@ func TestTooLargeBody(t *testing.T) {
 	if _, err := conn.Write(make([]byte, size)); err != nil {
 		t.Fatal(err)
 	}
-	answer, err := io.ReadAll(conn)
-	if err != nil || !strings.HasPrefix(string(answer), "HTTP/1.1 400 ") || !strings.Contains(string(answer), "request is too large") {
-		t.Errorf("%s, %v", answer, err)
+	resp, err := io.ReadAll(conn)
+	if err != nil || !strings.HasPrefix(string(resp), "HTTP/1.1 400 ") || !strings.Contains(string(resp), "request is too large") {
+		t.Errorf("%s, %v", resp, err)
 	}
 }
 
@@ -204,6 +209,7 @@ func TestForeignPages(t *testing.T) {
 			t.Errorf("%s: %d %s, want %d", c.name, code, body, c.want)
 		}
 	}
+
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url+"/version", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -219,8 +225,8 @@ func TestForeignPages(t *testing.T) {
 	}
 }
 
-// TestJSONLogins: by HTTP, tokens and certificates have the same rights as by gRPC, even for clients such as curl that
-// could use HTTP/2.
+// TestJSONLogins: tokens and certificates have the same permissions over HTTP as over gRPC, even for clients such as curl
+// that could use HTTP/2.
 func TestJSONLogins(t *testing.T) {
 	g := startSecureNode(t)
 	url := "https://" + g.addr
@@ -229,15 +235,20 @@ func TestJSONLogins(t *testing.T) {
 		t.Cleanup(c.CloseIdleConnections)
 		return c
 	}
-	anonymous, alice, mallory := dial(""), dial("alice"), dial("mallory")
+	anonymous := dial("")
+	alice := dial("alice")
+	mallory := dial("mallory")
+
 	login := `{"name":"root","password":"` + g.adminToken + `"}`
 	if code, body := sendHTTPWith(t, anonymous, "POST", url+"/v3/auth/authenticate", login); code != http.StatusBadRequest ||
 		!strings.Contains(body, "authentication is not enabled") {
 		t.Errorf("a login while rights are off: %d %s", code, body)
 	}
+
 	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
+
 	const put = `{"key":"aw==","value":"dg=="}`
 	for _, c := range []struct {
 		name             string
@@ -262,6 +273,7 @@ func TestJSONLogins(t *testing.T) {
 			t.Errorf("%s: %s, want %s", c.name, got, c.want)
 		}
 	}
+
 	for path, want := range map[string]int{"/version": http.StatusOK, "/health": http.StatusOK, "/metrics": http.StatusUnauthorized} {
 		if code, body := sendHTTPWith(t, anonymous, "GET", url+path, ""); code != want {
 			t.Errorf("%s without a login: %d %.100s, want %d", path, code, body, want)
@@ -272,7 +284,7 @@ func TestJSONLogins(t *testing.T) {
 	}
 }
 
-// TestJSONStop: when the port closes, pending calls are answered, and watches end with an error.
+// TestJSONStop: when the port closes, pending requests get a response, and watches end with an error.
 func TestJSONStop(t *testing.T) {
 	t.Parallel()
 	node := startNode(t, Options{})
@@ -290,6 +302,7 @@ func TestJSONStop(t *testing.T) {
 	if !lines.Scan() {
 		t.Fatal(lines.Err())
 	}
+
 	lock := `{"name":"` + encodeBase64("lock") + `"}`
 	if code, body := sendHTTP(t, "POST", url+"/v3/lock/lock", lock); code != http.StatusOK {
 		t.Fatalf("lock: %d %s", code, body)
@@ -301,6 +314,7 @@ func TestJSONStop(t *testing.T) {
 		waiting <- fmt.Sprint(code, " ", body)
 	}()
 	time.Sleep(100 * time.Millisecond) // until the call waits for the lock
+
 	node.CloseGateways()
 	if got := <-waiting; got != `503 {"code":14,"message":"etcdserver: server stopped"}` {
 		t.Errorf("the call that waits for a lock gets %s", got)

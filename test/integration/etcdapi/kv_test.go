@@ -35,31 +35,31 @@ func (c *Conn) get(t *testing.T, req *etcdpb.RangeRequest) *etcdpb.RangeResponse
 	return resp
 }
 
-// joinKeys returns the keys of an answer in order, separated by spaces.
+// joinKeys returns the keys of a response in order, separated by spaces.
 func joinKeys(resp *etcdpb.RangeResponse) string {
-	var all []string
+	var keys []string
 	for _, kv := range resp.Kvs {
-		all = append(all, string(kv.Key))
+		keys = append(keys, string(kv.Key))
 	}
-	return strings.Join(all, " ")
+	return strings.Join(keys, " ")
 }
 
 // wantError checks the code and the message of an error. etcd's clients recognize errors by them.
-func wantError(t *testing.T, what string, err error, code codes.Code, text string) {
+func wantError(t *testing.T, op string, err error, code codes.Code, text string) {
 	t.Helper()
 	if s := status.Convert(err); s.Code() != code || s.Message() != text {
-		t.Errorf("%s: %v, want %v %s", what, err, code, text)
+		t.Errorf("%s: %v, want %v %s", op, err, code, text)
 	}
 }
 
-// TestHeaderRevision: the revision in a header is that of the whole keyspace, no matter what is read. It is not below
-// any earlier write, and all later writes are above it.
+// TestHeaderRevision: a header has the revision of the whole keyspace, no matter what is read. It is not below any earlier
+// write, and all later writes are above it.
 func TestHeaderRevision(t *testing.T) {
 	n := Start(t, Options{})
 	first := n.put(t, "a", "1")
 	for i := range 20 {
 		written := n.put(t, fmt.Sprint("key", i), "1")
-		for what, req := range map[string]*etcdpb.RangeRequest{
+		for name, req := range map[string]*etcdpb.RangeRequest{
 			"a key that does not exist": {Key: []byte("/registry/pods")},
 			"an empty range":            {Key: []byte("x"), RangeEnd: []byte("y")},
 			"a range without keys":      {Key: []byte("y"), RangeEnd: []byte("x")},
@@ -67,23 +67,24 @@ func TestHeaderRevision(t *testing.T) {
 			"a key at a revision":       {Key: []byte("a"), Revision: first},
 			"a range at a revision":     {Key: []byte("a"), RangeEnd: []byte("\x00"), Revision: first},
 		} {
-			at := n.get(t, req).Header.Revision
-			if at < written {
-				t.Errorf("%s was read at revision %d, after a write at %d", what, at, written)
+			rev := n.get(t, req).Header.Revision
+			if rev < written {
+				t.Errorf("%s was read at revision %d, after a write at %d", name, rev, written)
 			}
 			written = n.put(t, "a", "2")
-			if written <= at {
-				t.Errorf("a write has revision %d, although %s was read at %d before", written, what, at)
+			if written <= rev {
+				t.Errorf("a write has revision %d, although %s was read at %d before", written, name, rev)
 			}
 		}
 	}
+
 	old := n.get(t, &etcdpb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("\x00"), Revision: first})
 	if joinKeys(old) != "a" || string(old.Kvs[0].Value) != "1" || old.Count != 1 {
 		t.Errorf("at its first revision, the keyspace has %v", old)
 	}
 }
 
-// TestFutureRevision: a read at a future revision is refused, and does not raise the revision of later writes.
+// TestFutureRevision: a read at a future revision is rejected, and does not raise the revision of later writes.
 func TestFutureRevision(t *testing.T) {
 	n := Start(t, Options{})
 	ahead := n.put(t, "a", "1") + 1<<40
@@ -96,16 +97,17 @@ func TestFutureRevision(t *testing.T) {
 	}
 }
 
-// TestReadAtSeenRevision: clients can read at each revision that any answer contained, even while other shards have
+// TestReadAtSeenRevision: clients can read at each revision that any response contained, even while other shards have
 // higher revisions.
 func TestReadAtSeenRevision(t *testing.T) {
 	n := Start(t, Options{})
 	n.put(t, "a", "1")
 	c := n.Client(t)
-	for i := range 20 { // on all shards
+	for i := range 20 { // enough keys to reach all shards
 		if _, err := c.Put(t.Context(), fmt.Sprint("key", i), nil); err != nil {
 			t.Fatal(err)
 		}
+
 		list, err := n.Cluster.MemberList(t.Context(), &etcdpb.MemberListRequest{})
 		if err != nil {
 			t.Fatal(err)
@@ -114,6 +116,7 @@ func TestReadAtSeenRevision(t *testing.T) {
 		for _, rev := range n.createConcurrently(t, fmt.Sprint("lock", i)) {
 			seen = max(seen, rev)
 		}
+
 		got := n.get(t, &etcdpb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("b"), Revision: seen})
 		if got.Count != 1 || got.Header.Revision < seen {
 			t.Errorf("read at revision %d: %v", seen, got)
@@ -125,7 +128,7 @@ func TestReadAtSeenRevision(t *testing.T) {
 }
 
 // createConcurrently has several clients create the same key in nested transactions, and returns the revisions in their
-// answers.
+// responses.
 func (n *Node) createConcurrently(t *testing.T, key string) []int64 {
 	t.Helper()
 	create := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opTxn(&etcdpb.TxnRequest{
@@ -153,8 +156,9 @@ func TestRangePages(t *testing.T) {
 	for i := range 10 {
 		n.put(t, fmt.Sprint("p/", i), "1")
 	}
+
 	req := &etcdpb.RangeRequest{Key: []byte("p/"), RangeEnd: []byte("p0"), Limit: 3}
-	var all []string
+	var pages []string
 	for left := int64(10); ; left -= 3 {
 		page := n.get(t, req)
 		txn, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestRange{RequestRange: req}}}})
@@ -165,7 +169,8 @@ func TestRangePages(t *testing.T) {
 		if page.Count != left || page.More != (left > 3) {
 			t.Fatalf("%d keys remain, but the page has the count %d, more: %t", left, page.Count, page.More)
 		}
-		all = append(all, joinKeys(page))
+
+		pages = append(pages, joinKeys(page))
 		if !page.More {
 			break
 		}
@@ -175,7 +180,8 @@ func TestRangePages(t *testing.T) {
 		req.Key = append(page.Kvs[2].Key, 0)
 		n.put(t, fmt.Sprint("p/9", left), "later")
 	}
-	if got := strings.Join(all, " "); got != "p/0 p/1 p/2 p/3 p/4 p/5 p/6 p/7 p/8 p/9" {
+
+	if got := strings.Join(pages, " "); got != "p/0 p/1 p/2 p/3 p/4 p/5 p/6 p/7 p/8 p/9" {
 		t.Errorf("the pages have %s", got)
 	}
 }
@@ -183,8 +189,8 @@ func TestRangePages(t *testing.T) {
 // TestRangeStream: a streamed range comes in several messages. Only the last one has the header, the count and More.
 func TestRangeStream(t *testing.T) {
 	n := Start(t, Options{})
-	const all = 2500
-	for i := 0; i < all; i += 125 {
+	const total = 2500
+	for i := 0; i < total; i += 125 {
 		var ops []*etcdpb.RequestOp
 		for k := range 125 {
 			ops = append(ops, opPut(fmt.Sprintf("s/%04d", i+k), "1"))
@@ -194,15 +200,17 @@ func TestRangeStream(t *testing.T) {
 		}
 	}
 	written := n.put(t, "a", "1")
+
 	for _, limit := range []int64{0, 2001, 1000, 3} {
 		stream, err := n.KV.RangeStream(t.Context(), &etcdpb.RangeRequest{Key: []byte("s/"), RangeEnd: []byte("s0"), Limit: limit})
 		if err != nil {
 			t.Fatal(err)
 		}
-		want := int64(all)
+		want := int64(total)
 		if limit > 0 {
 			want = limit
 		}
+
 		var got int64
 		var last *etcdpb.RangeResponse
 		for {
@@ -224,10 +232,12 @@ func TestRangeStream(t *testing.T) {
 			}
 			last = resp.RangeResponse
 		}
-		if got != want || last.Count != all || last.More != (limit > 0) || last.Header.GetRevision() < written {
+
+		if got != want || last.Count != total || last.More != (limit > 0) || last.Header.GetRevision() < written {
 			t.Errorf("limit %d: %d keys, and in the last message count %d, more: %t, %v", limit, got, last.Count, last.More, last.Header)
 		}
 	}
+
 	stream, err := n.KV.RangeStream(t.Context(), &etcdpb.RangeRequest{Key: []byte("s/"), RangeEnd: []byte("s0"), SortOrder: etcdpb.RangeRequest_DESCEND})
 	if err == nil {
 		_, err = stream.Recv()
@@ -240,6 +250,7 @@ func TestCompact(t *testing.T) {
 	n := Start(t, Options{})
 	first := n.put(t, "a", "1")
 	second := n.put(t, "a", "2")
+
 	const errCompacted = "etcdserver: mvcc: required revision has been compacted"
 	_, err := n.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: -1})
 	wantError(t, "compact below 0", err, codes.OutOfRange, errCompacted)
@@ -248,6 +259,7 @@ func TestCompact(t *testing.T) {
 			t.Fatalf("compact to %d: %v", revision, err)
 		}
 	}
+
 	_, err = n.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: second})
 	wantError(t, "compact again", err, codes.OutOfRange, errCompacted)
 	_, err = n.KV.Compact(t.Context(), &etcdpb.CompactionRequest{Revision: second + 1<<40})
@@ -257,6 +269,7 @@ func TestCompact(t *testing.T) {
 	old := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestRange{RequestRange: &etcdpb.RangeRequest{Key: []byte("a"), Revision: first}}}
 	_, err = n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{old, opPut("b", "1")}})
 	wantError(t, "transaction with a compacted revision", err, codes.OutOfRange, errCompacted)
+
 	got := n.get(t, &etcdpb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("\x00"), Revision: second})
 	if joinKeys(got) != "a" || string(got.Kvs[0].Value) != "2" {
 		t.Errorf("at the compacted revision, the keyspace has %v", got)
@@ -273,8 +286,9 @@ func TestLargeValues(t *testing.T) {
 	if _, err := n.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("large"), Value: value}); err != nil {
 		t.Fatal(err)
 	}
-	then := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opDelete("large", ""), opPut("other", string(value[:1<<20+1]))}}
-	resp, err := n.KV.Txn(t.Context(), then)
+
+	txn := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opDelete("large", ""), opPut("other", string(value[:1<<20+1]))}}
+	resp, err := n.KV.Txn(t.Context(), txn)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -284,6 +298,7 @@ func TestLargeValues(t *testing.T) {
 	if got := n.get(t, &etcdpb.RangeRequest{Key: []byte("other")}); len(got.Kvs) != 1 || len(got.Kvs[0].Value) != 1<<20+1 {
 		t.Errorf("a value of a little more than 1 MiB is missing")
 	}
+
 	_, err = n.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("large"), Value: make([]byte, 2<<20)})
 	wantError(t, "a request above 2 MiB", err, codes.InvalidArgument, "etcdserver: request is too large")
 	if _, err := n.Client(t).Put(t.Context(), "outside", value[:1<<20+1]); !errors.Is(err, client.ErrValueTooLarge) {
@@ -291,56 +306,60 @@ func TestLargeValues(t *testing.T) {
 	}
 }
 
-// TestManyPreviousValues: a delete returns all previous values, even if they are larger than the answer to a transaction in
+// TestManyPreviousValues: a delete returns all previous values, even if they exceed the response limit of a transaction in
 // kvd's own API.
 func TestManyPreviousValues(t *testing.T) {
 	t.Parallel()
 	n := Start(t, Options{})
-	const all = 6
-	for i := range all {
+	const total = 6
+	for i := range total {
 		if _, err := n.KV.Put(t.Context(), &etcdpb.PutRequest{Key: fmt.Append(nil, "l/", i), Value: bytes.Repeat([]byte("v"), 3<<19)}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	read, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opRange("l/", "l0")}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := read.Responses[0].GetResponseRange(); got.Count != all || len(got.Kvs) != all {
-		t.Errorf("a transaction reads %d of %d keys, count %d", len(got.Kvs), all, got.Count)
+	if got := read.Responses[0].GetResponseRange(); got.Count != total || len(got.Kvs) != total {
+		t.Errorf("a transaction reads %d of %d keys, count %d", len(got.Kvs), total, got.Count)
 	}
+
 	deleted, err := n.KV.DeleteRange(t.Context(), &etcdpb.DeleteRangeRequest{Key: []byte("l/"), RangeEnd: []byte("l0"), PrevKv: true})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if deleted.Deleted != all || len(deleted.PrevKvs) != all || len(deleted.PrevKvs[all-1].Value) != 3<<19 {
+	if deleted.Deleted != total || len(deleted.PrevKvs) != total || len(deleted.PrevKvs[total-1].Value) != 3<<19 {
 		t.Errorf("%d keys are deleted, but %d returned", deleted.Deleted, len(deleted.PrevKvs))
 	}
 }
 
-// TestNoDistributedWrites: transactions over several shards cannot write to a keyspace. They may be executed after
-// writes with a higher revision, but in a keyspace, revisions must rise with each write.
+// TestNoDistributedWrites: cross-shard transactions cannot write to a keyspace. They may be executed after writes with a
+// higher revision, but in a keyspace, revisions must rise with each write.
 func TestNoDistributedWrites(t *testing.T) {
 	n := Start(t, Options{})
 	c := n.Client(t)
-	withOtherShards := func(with ...client.Op) client.Txn {
-		for i := range 20 { // on all shards
-			with = append(with, client.OpPut(fmt.Sprint("key", i), nil))
+	withOtherShards := func(ops ...client.Op) client.Txn {
+		for i := range 20 { // enough keys to reach all shards
+			ops = append(ops, client.OpPut(fmt.Sprint("key", i), nil))
 		}
-		return client.Txn{Then: with}
+		return client.Txn{Then: ops}
 	}
-	const own = "{etcd/default/1}kx"
-	for what, op := range map[string]client.Op{
-		"put": client.OpPut(own, nil), "delete": client.OpDelete(own), "delete of a range": client.OpDeleteRange(client.Prefix("{etcd/default/1}k")),
+
+	const keyspaceKey = "{etcd/default/1}kx"
+	for name, op := range map[string]client.Op{
+		"put": client.OpPut(keyspaceKey, nil), "delete": client.OpDelete(keyspaceKey), "delete of a range": client.OpDeleteRange(client.Prefix("{etcd/default/1}k")),
 	} {
 		if _, err := c.Txn(t.Context(), withOtherShards(op)); !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "etcd") {
-			t.Errorf("%s together with keys on other shards: %v", what, err)
+			t.Errorf("%s together with keys on other shards: %v", name, err)
 		}
 	}
-	if _, err := c.Txn(t.Context(), withOtherShards(client.OpGet(own))); err != nil {
+
+	if _, err := c.Txn(t.Context(), withOtherShards(client.OpGet(keyspaceKey))); err != nil {
 		t.Errorf("a read of the keyspace together with writes to other shards: %v", err)
 	}
-	if _, err := c.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut(own, nil)}}); err != nil {
+	if _, err := c.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut(keyspaceKey, nil)}}); err != nil {
 		t.Errorf("a transaction on the keyspace's shard: %v", err)
 	}
 }

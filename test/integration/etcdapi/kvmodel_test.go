@@ -17,7 +17,7 @@ import (
 // keyspace maps each key to the version that etcd would return for it.
 type keyspace map[string]*etcdpb.KeyValue
 
-// TestRandomCallsMatchModel: random calls get the same answers as from a small model of etcd.
+// TestRandomCallsMatchModel: random requests get the same responses as from a small model of etcd.
 func TestRandomCallsMatchModel(t *testing.T) {
 	t.Parallel()
 	n := Start(t, Options{})
@@ -35,6 +35,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			if err == nil {
 				got, want = resp, m.expectRange(m.currentKeys, r, m.checkedRevision(t, resp.Header))
 			}
+
 		case 1:
 			r := m.randomPut(m.randomKey())
 			req = r
@@ -43,6 +44,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			if err == nil {
 				got, want = resp, m.expectPut(r, m.checkedRevision(t, resp.Header))
 			}
+
 		case 2:
 			r := m.randomDelete(nil)
 			req = r
@@ -51,6 +53,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 			if err == nil {
 				got, want = resp, m.expectDelete(r, m.checkedRevision(t, resp.Header))
 			}
+
 		default:
 			puts := m.randomKeys()
 			r := m.randomTxn(m.IntN(3), puts, puts)
@@ -64,6 +67,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 		if err != nil {
 			t.Fatalf("call %d: %v: %v", i, req, err)
 		}
+
 		clearIDs(got)
 		if !proto.Equal(got, want) {
 			t.Fatalf("call %d: %v\nhas the answer %v\nwant %v\nwith the keys %v", i, req, got, want, m.pastKeys[m.lastRevision])
@@ -73,15 +77,17 @@ func TestRandomCallsMatchModel(t *testing.T) {
 	}
 }
 
-// clearIDs removes everything but the revision from the header of an answer.
+// clearIDs removes everything but the revision from the header of a response.
 func clearIDs(resp proto.Message) {
 	if r, ok := resp.(interface{ GetHeader() *etcdpb.ResponseHeader }); ok {
 		h := r.GetHeader()
-		h.ClusterId, h.MemberId, h.RaftTerm = 0, 0, 0
+		h.ClusterId = 0
+		h.MemberId = 0
+		h.RaftTerm = 0
 	}
 }
 
-// model chooses random calls, and answers them as etcd would.
+// model chooses random requests, and responds to them as etcd would.
 type model struct {
 	*rand.Rand
 	currentKeys  keyspace
@@ -90,7 +96,7 @@ type model struct {
 	lastRevision int64
 }
 
-// checkedRevision returns the revision of an answer, which must not be below that of the last one.
+// checkedRevision returns the revision of a response, which must not be below the previous one.
 func (m *model) checkedRevision(t *testing.T, h *etcdpb.ResponseHeader) int64 {
 	t.Helper()
 	if h.GetRevision() < m.lastRevision {
@@ -106,11 +112,11 @@ func (m *model) randomKey() string { return string(alphabet[m.IntN(len(alphabet)
 
 // randomKeys returns up to three random keys.
 func (m *model) randomKeys() []string {
-	var all []string
+	var keys []string
 	for _, i := range m.Perm(len(alphabet))[:m.IntN(4)] {
-		all = append(all, alphabet[i:i+1])
+		keys = append(keys, alphabet[i:i+1])
 	}
-	return all
+	return keys
 }
 
 // randomBounds returns the bounds of a random range. An empty end means a single key.
@@ -175,7 +181,7 @@ func (m *model) randomDelete(without []string) *etcdpb.DeleteRangeRequest {
 
 // randomTxn returns a random transaction that puts some keys, once each. It deletes none of the keys that the outermost
 // transaction puts. depth is how many levels of transactions may be nested in it.
-func (m *model) randomTxn(depth int, puts, all []string) *etcdpb.TxnRequest {
+func (m *model) randomTxn(depth int, puts, outerPuts []string) *etcdpb.TxnRequest {
 	r := &etcdpb.TxnRequest{}
 	for range m.IntN(3) {
 		c := &etcdpb.Compare{Result: etcdpb.Compare_CompareResult(m.IntN(4)), Target: etcdpb.Compare_CompareTarget(m.IntN(4))}
@@ -195,6 +201,7 @@ func (m *model) randomTxn(depth int, puts, all []string) *etcdpb.TxnRequest {
 		}
 		r.Compare = append(r.Compare, c)
 	}
+
 	for _, branch := range []*[]*etcdpb.RequestOp{&r.Success, &r.Failure} {
 		left := slices.Clone(puts)
 		for range m.IntN(5) {
@@ -203,9 +210,9 @@ func (m *model) randomTxn(depth int, puts, all []string) *etcdpb.TxnRequest {
 				*branch = append(*branch, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: m.randomPut(left[0])}})
 				left = left[1:]
 			case kind == 2:
-				*branch = append(*branch, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: m.randomDelete(all)}})
+				*branch = append(*branch, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: m.randomDelete(outerPuts)}})
 			case kind == 3 && depth > 0:
-				*branch = append(*branch, opTxn(m.randomTxn(depth-1, left, all)))
+				*branch = append(*branch, opTxn(m.randomTxn(depth-1, left, outerPuts)))
 				left = nil
 			default:
 				*branch = append(*branch, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestRange{RequestRange: m.randomRange(depth > 1)}})
@@ -246,12 +253,14 @@ func (m *model) expectRange(now keyspace, r *etcdpb.RangeRequest, revision int64
 	if r.CountOnly {
 		return resp
 	}
+
 	for _, kv := range kvs {
 		if (r.MinModRevision == 0 || kv.ModRevision >= r.MinModRevision) && (r.MaxModRevision == 0 || kv.ModRevision <= r.MaxModRevision) &&
 			(r.MinCreateRevision == 0 || kv.CreateRevision >= r.MinCreateRevision) && (r.MaxCreateRevision == 0 || kv.CreateRevision <= r.MaxCreateRevision) {
 			resp.Kvs = append(resp.Kvs, kv)
 		}
 	}
+
 	order := map[etcdpb.RangeRequest_SortTarget]func(a, b *etcdpb.KeyValue) int{
 		etcdpb.RangeRequest_KEY:     func(a, b *etcdpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) },
 		etcdpb.RangeRequest_VERSION: func(a, b *etcdpb.KeyValue) int { return cmp.Compare(a.Version, b.Version) },
@@ -265,6 +274,7 @@ func (m *model) expectRange(now keyspace, r *etcdpb.RangeRequest, revision int64
 		}
 		return order(a, b)
 	})
+
 	if r.Limit > 0 && len(resp.Kvs) > int(r.Limit) {
 		resp.Kvs, resp.More = resp.Kvs[:r.Limit], true
 	}
@@ -304,8 +314,8 @@ func (m *model) expectDelete(r *etcdpb.DeleteRangeRequest, revision int64) *etcd
 	return resp
 }
 
-// expectTxn answers a transaction. Comparisons in nested transactions use the keys as they were before the outermost
-// transaction.
+// expectTxn returns the expected response to a transaction. Comparisons in nested transactions use the keys as they were
+// before the outermost transaction.
 func (m *model) expectTxn(before keyspace, r *etcdpb.TxnRequest, revision int64) *etcdpb.TxnResponse {
 	resp := &etcdpb.TxnResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, Succeeded: true}
 	ops := r.Success
@@ -318,6 +328,7 @@ func (m *model) expectTxn(before keyspace, r *etcdpb.TxnRequest, revision int64)
 			resp.Succeeded, ops = false, r.Failure
 		}
 	}
+
 	for _, op := range ops {
 		out := new(etcdpb.ResponseOp)
 		switch o := op.Request.(type) {

@@ -61,29 +61,29 @@ func putWithLease(t *testing.T, n *Node, key string, lease int64) {
 }
 
 // listKeys returns all keys of the keyspace.
-func listKeys(t *testing.T, n *Node) (all []string) {
+func listKeys(t *testing.T, n *Node) (keys []string) {
 	t.Helper()
 	resp, err := n.KV.Range(timeoutContext(t), &etcdpb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, kv := range resp.Kvs {
-		all = append(all, string(kv.Key))
+		keys = append(keys, string(kv.Key))
 	}
-	return all
+	return keys
 }
 
 // listLeases returns all leases of the keyspace.
-func listLeases(t *testing.T, n *Node) (all []int64) {
+func listLeases(t *testing.T, n *Node) (ids []int64) {
 	t.Helper()
 	resp, err := n.Lease.LeaseLeases(timeoutContext(t), &etcdpb.LeaseLeasesRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, l := range resp.Leases {
-		all = append(all, l.ID)
+		ids = append(ids, l.ID)
 	}
-	return all
+	return ids
 }
 
 // TestLease uses leases from their grant to their end, one with an ID that kvd chooses, and some with IDs that the
@@ -100,12 +100,14 @@ func TestLease(t *testing.T) {
 			}
 			_, err := n.Lease.LeaseGrant(ctx, &etcdpb.LeaseGrantRequest{ID: id, TTL: 60})
 			wantError(t, "the call", err, codes.FailedPrecondition, "etcdserver: lease already exists")
+
 			putWithLease(t, n, "b", id)
 			putWithLease(t, n, "a", id)
 			read, err := n.KV.Range(ctx, &etcdpb.RangeRequest{Key: []byte("a")})
 			if err != nil || len(read.Kvs) != 1 || read.Kvs[0].Lease != id {
 				t.Errorf("the key reads as %v, %v", read, err)
 			}
+
 			if ttl := keepAlive(t, n, id); ttl != 60 {
 				t.Errorf("renewed for %d s", ttl)
 			}
@@ -116,9 +118,10 @@ func TestLease(t *testing.T) {
 			if left.ID != id || left.TTL < 1 || left.TTL > 60 || left.GrantedTTL != 60 || fmt.Sprintf("%s", left.Keys) != "[a b]" {
 				t.Errorf("the lease is %v", left)
 			}
-			if all := listLeases(t, n); !slices.Equal(all, []int64{id}) {
-				t.Errorf("the keyspace has the leases %d", all)
+			if ids := listLeases(t, n); !slices.Equal(ids, []int64{id}) {
+				t.Errorf("the keyspace has the leases %d", ids)
 			}
+
 			revoked, err := n.Lease.LeaseRevoke(ctx, &etcdpb.LeaseRevokeRequest{ID: id})
 			if err != nil {
 				t.Fatal(err)
@@ -129,6 +132,7 @@ func TestLease(t *testing.T) {
 			if left := listKeys(t, n); len(left) > 0 || len(listLeases(t, n)) > 0 {
 				t.Errorf("after the lease was revoked, the keys %q are left", left)
 			}
+
 			w := openWatches(ctx, t, n.Conn)
 			w.create(&etcdpb.WatchCreateRequest{Key: []byte("a"), StartRevision: granted.Header.Revision, PrevKv: true})
 			for deleted := false; !deleted; {
@@ -147,7 +151,7 @@ func TestLease(t *testing.T) {
 	}
 }
 
-// TestUnknownLease: calls for a lease that does not exist are answered as in etcd.
+// TestUnknownLease: requests for a lease that does not exist get the same responses as in etcd.
 func TestUnknownLease(t *testing.T) {
 	n := Start(t, Options{})
 	ctx := timeoutContext(t)
@@ -175,6 +179,7 @@ func TestRestoredLease(t *testing.T) {
 	ctx, c := timeoutContext(t), n.Client(t)
 	const id = 12345
 	grant(t, n, id, 60)
+
 	restored := client.Txn{}
 	for kv, err := range c.Range(ctx, client.Prefix("{etcd/")) {
 		if err != nil {
@@ -185,21 +190,23 @@ func TestRestoredLease(t *testing.T) {
 	if _, err := c.Txn(ctx, restored); err != nil || len(restored.Then) == 0 {
 		t.Fatalf("restore %d keys: %v", len(restored.Then), err)
 	}
-	if all := listLeases(t, n); len(all) > 0 {
-		t.Errorf("after the restore there are the leases %d", all)
+
+	if ids := listLeases(t, n); len(ids) > 0 {
+		t.Errorf("after the restore there are the leases %d", ids)
 	}
 	if ttl := keepAlive(t, n, id); ttl != 0 {
 		t.Errorf("the lease is renewed for %d s", ttl)
 	}
+
 	grant(t, n, id, 60)
 	putWithLease(t, n, "a", id)
-	if all := listLeases(t, n); !slices.Equal(all, []int64{id}) {
-		t.Errorf("the keyspace has the leases %d", all)
+	if ids := listLeases(t, n); !slices.Equal(ids, []int64{id}) {
+		t.Errorf("the keyspace has the leases %d", ids)
 	}
 }
 
-// TestLeaseTTL: very short TTLs are raised and very long ones are lowered, as the answer shows. TTLs above etcd's limit
-// are refused.
+// TestLeaseTTL: very short TTLs are raised and very long ones are lowered, as the response shows. TTLs above etcd's limit
+// are rejected.
 func TestLeaseTTL(t *testing.T) {
 	n := Start(t, Options{})
 	const longest = int64(client.MaxLeaseTTL / time.Second)
@@ -226,8 +233,8 @@ func TestLeasesOfKeyspace(t *testing.T) {
 		}
 	}
 	id := grant(t, n, 0, 60).ID
-	if all := listLeases(t, n); !slices.Equal(all, []int64{id}) {
-		t.Errorf("the keyspace has the leases %d, want %d", all, id)
+	if ids := listLeases(t, n); !slices.Equal(ids, []int64{id}) {
+		t.Errorf("the keyspace has the leases %d, want %d", ids, id)
 	}
 }
 
@@ -256,6 +263,7 @@ func TestRenewWithoutLeader(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	c := connectWithoutLeader(t)
+
 	renew := func(ctx context.Context) <-chan error {
 		t.Helper()
 		stream, err := c.Lease.LeaseKeepAlive(ctx)
@@ -272,6 +280,7 @@ func TestRenewWithoutLeader(t *testing.T) {
 		}()
 		return ended
 	}
+
 	waiting := renew(ctx)
 	select {
 	case err := <-renew(metadata.AppendToOutgoingContext(ctx, "hasleader", "true")):

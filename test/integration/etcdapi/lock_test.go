@@ -36,7 +36,7 @@ func waitForKeys(t *testing.T, n *Node, count int) {
 	}
 }
 
-// TestLock: a lock has one holder at a time. Its keys have the same names as those of etcd's locks.
+// TestLock: a lock has one holder at a time. Its keys are named as in etcd.
 func TestLock(t *testing.T) {
 	n := Start(t, Options{})
 	const callers = 8
@@ -51,6 +51,7 @@ func TestLock(t *testing.T) {
 				t.Error(err)
 				return
 			}
+
 			if holders.Add(1) != 1 {
 				t.Error("two callers have the lock")
 			}
@@ -61,6 +62,7 @@ func TestLock(t *testing.T) {
 			unlock(t, n, resp.Key)
 		}()
 	}
+
 	for range callers {
 		<-ended
 	}
@@ -74,6 +76,7 @@ func TestLockBesideMutexes(t *testing.T) {
 	n := Start(t, Options{})
 	putWithLease(t, n, "door/1234", 0)
 	putWithLease(t, n, "doors/1", 0) // a key of another lock
+
 	locked := make(chan *etcdpb.LockResponse, 1)
 	go func() {
 		resp, err := n.Lock.Lock(timeoutContext(t), &etcdpb.LockRequest{Name: []byte("door")})
@@ -88,6 +91,7 @@ func TestLockBesideMutexes(t *testing.T) {
 		t.Errorf("got the lock with key %q while another program holds it", resp.GetKey())
 	default:
 	}
+
 	unlock(t, n, []byte("door/1234"))
 	if resp := <-locked; !bytes.HasPrefix(resp.GetKey(), []byte("door/")) {
 		t.Errorf("the lock has the key %q", resp.GetKey())
@@ -137,6 +141,7 @@ func TestFullQuota(t *testing.T) {
 	if _, err := cl.Admin().SetQuota(t.Context(), client.QuotaChange{Prefix: m.Spaces[0].Tag, Keys: new(uint64(1)), Bytes: new(uint64(1))}); err != nil {
 		t.Fatal(err)
 	}
+
 	var revision int64
 	for i := 0; ; i++ {
 		resp, err := n.KV.Put(timeoutContext(t), &etcdpb.PutRequest{Key: fmt.Append(nil, i)})
@@ -149,6 +154,7 @@ func TestFullQuota(t *testing.T) {
 		revision = resp.Header.Revision
 		time.Sleep(10 * time.Millisecond)
 	}
+
 	locked, err := n.Lock.Lock(timeoutContext(t), &etcdpb.LockRequest{Name: []byte("door"), Lease: grant(t, n, 0, 60).ID})
 	if err != nil {
 		t.Fatal(err)

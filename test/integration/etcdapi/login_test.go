@@ -40,12 +40,12 @@ func putAs(t *testing.T, c *Conn, token string) error {
 // secureNode is a node with TLS and users.
 type secureNode struct {
 	*embed.Node
-	addr       string // for etcd's clients
+	addr       string // address of the etcd port
 	authority  *ca.Authority
 	admin      *client.Client
 	adminToken string // token of the administrator, root
 	auditLog   string
-	certDir    string // folder with the node's certificates
+	certDir    string // directory with the node's certificates
 }
 
 // startSecureNode starts a node with TLS, the administrator root, and the user alice, who may read and write all
@@ -60,19 +60,25 @@ func startSecureNode(t *testing.T) *secureNode {
 		t.Fatal(err)
 	}
 	g.writeCertificate(t)
+
 	socket := filepath.Join(dir, "admin.sock")
 	node := startNode(t, Options{ChangeNode: func(c *server.Config) {
-		c.TLSDir, c.AuditLog, c.AuditLevel, c.AdminSocket = g.certDir, g.auditLog, "write", socket
+		c.TLSDir = g.certDir
+		c.AuditLog = g.auditLog
+		c.AuditLevel = "write"
+		c.AdminSocket = socket
 	}})
 	g.Node, g.addr = node, node.EtcdAddrs()[0]
+
 	localAdmin := kvdClient(t, client.Config{Endpoints: []string{"unix:" + socket}})
 	change := client.UserChange{Name: "root", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)}
-	made, err := localAdmin.Admin().UpdateUser(t.Context(), change)
+	root, err := localAdmin.Admin().UpdateUser(t.Context(), change)
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.adminToken = made.Token
+	g.adminToken = root.Token
 	g.admin = kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}, TLSDir: filepath.Join(g.certDir, "ca.crt"), Token: g.adminToken})
+
 	_, err = g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Grant: []client.Permission{
 		{Kind: "read", Prefix: "{etcd/default"}, {Kind: "write", Prefix: "{etcd/default"},
 	}})
@@ -107,21 +113,24 @@ func (g *secureNode) tlsConfig(t *testing.T, user string) *tls.Config {
 		if err != nil {
 			t.Fatal(err)
 		}
-		own, err := tls.X509KeyPair(files.Certificate, files.Key)
+		cert, err := tls.X509KeyPair(files.Certificate, files.Key)
 		if err != nil {
 			t.Fatal(err)
 		}
-		cfg.Certificates = []tls.Certificate{own}
+		cfg.Certificates = []tls.Certificate{cert}
 	}
 	return cfg
 }
 
 // TestLogins: users log in with a token as their password, or with a certificate. Callers without either have no
-// rights.
+// permissions.
 func TestLogins(t *testing.T) {
 	t.Parallel()
 	g := startSecureNode(t)
-	anonymous, alice, mallory := g.dial(t, ""), g.dial(t, "alice"), g.dial(t, "mallory")
+	anonymous := g.dial(t, "")
+	alice := g.dial(t, "alice")
+	mallory := g.dial(t, "mallory")
+
 	login := func(name, password string) (string, error) {
 		resp, err := anonymous.Auth.Authenticate(t.Context(), &etcdpb.AuthenticateRequest{Name: name, Password: password})
 		return resp.GetToken(), err
@@ -133,6 +142,7 @@ func TestLogins(t *testing.T) {
 		}
 		return resp.Enabled
 	}
+
 	_, err := login("root", g.adminToken)
 	wantError(t, "a login while rights are off", err, codes.FailedPrecondition, "etcdserver: authentication is not enabled")
 	if isOn() {
@@ -143,6 +153,7 @@ func TestLogins(t *testing.T) {
 			t.Errorf("a put while rights are off: %v", err)
 		}
 	}
+
 	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
 		t.Fatal(err)
 	}
@@ -159,6 +170,7 @@ func TestLogins(t *testing.T) {
 	if err := putAs(t, alice, ""); err != nil {
 		t.Errorf("a put with a certificate: %v", err)
 	}
+
 	_, err = login("alice", g.adminToken)
 	wantError(t, "a login with the token of another user", err, codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
 	_, err = login("root", g.adminToken+"x")
@@ -170,6 +182,7 @@ func TestLogins(t *testing.T) {
 	wantError(t, "a put without a login", putAs(t, anonymous, ""), codes.InvalidArgument, "etcdserver: user name is empty")
 	wantError(t, "a put with a wrong token", putAs(t, anonymous, "x"), codes.Unauthenticated, "etcdserver: invalid auth token")
 	wantError(t, "a put of an unknown user", putAs(t, mallory, ""), codes.PermissionDenied, "etcdserver: permission denied")
+
 	watch, err := alice.Watch.Watch(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -181,11 +194,13 @@ func TestLogins(t *testing.T) {
 	if resp, err := watch.Recv(); err != nil || !resp.Created {
 		t.Fatalf("the watch of a user begins with %v, %v", resp, err)
 	}
+
 	_, err = g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Permission{{Kind: "write", Prefix: "{etcd/default"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	wantError(t, "a put without the right", putAs(t, alice, ""), codes.PermissionDenied, "etcdserver: permission denied")
+
 	if _, err := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "alice", RefuseOldCertificates: true}); err != nil {
 		t.Fatal(err)
 	}
@@ -215,13 +230,14 @@ func (g *secureNode) awaitAuditLine(t *testing.T, parts ...string) {
 			}
 			return
 		}
+
 		if time.Now().After(deadline) {
 			t.Fatalf("no line of the audit log has %q:\n%s", parts, log)
 		}
 	}
 }
 
-// TestNewCertificates: the port uses new certificates of the node without a restart. Once TLS is required, it refuses
+// TestNewCertificates: the port uses new certificates of the node without a restart. Once TLS is required, it rejects
 // other connections.
 func TestNewCertificates(t *testing.T) {
 	g := startSecureNode(t)
@@ -233,6 +249,7 @@ func TestNewCertificates(t *testing.T) {
 		defer conn.Close()
 		return conn.ConnectionState().PeerCertificates[0].SerialNumber.String()
 	}
+
 	before := serial()
 	g.writeCertificate(t)
 	if err := g.Reload(); err != nil {
@@ -244,6 +261,7 @@ func TestNewCertificates(t *testing.T) {
 	if err := putAs(t, g.dial(t, ""), ""); err != nil {
 		t.Errorf("a put after new certificates: %v", err)
 	}
+
 	for _, require := range []bool{false, true} {
 		if _, err := g.admin.Admin().RequireTLS(t.Context(), require); err != nil {
 			t.Fatal(err)

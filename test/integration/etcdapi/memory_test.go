@@ -68,6 +68,7 @@ func TestRangeBeyondBudget(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var last *etcdpb.RangeResponse
 	received := 0
 	for last.GetHeader() == nil {
@@ -84,6 +85,7 @@ func TestRangeBeyondBudget(t *testing.T) {
 			received++
 		}
 	}
+
 	if got, want := fmt.Sprint(received, last.Count, last.More), fmt.Sprint(keys-1, keys, true); got != want {
 		t.Errorf("keys, count and more are %s, want %s", got, want)
 	}
@@ -101,14 +103,17 @@ func TestWatchWaitsForMemory(t *testing.T) {
 	for range watches {
 		w.create(&etcdpb.WatchCreateRequest{Key: []byte("k")})
 	}
+
 	release := pressure.Exhaust(t, n.Kvd.Memory(), memory.GatewayResponses)
 	for range events {
 		n.put(t, "k", strings.Repeat("v", 100_000))
 	}
 	pressure.AwaitWaiter(t, n.Kvd.Memory())
+
 	w.create(&etcdpb.WatchCreateRequest{Key: []byte("small")})
 	n.put(t, "small", "v")
 	w.nextEvents(watches, 1)
+
 	release()
 	var versions [watches]int64
 	for slices.Min(versions[:]) < events {
@@ -120,6 +125,7 @@ func TestWatchWaitsForMemory(t *testing.T) {
 			}
 		}
 	}
+
 	cancel()
 	pressure.AwaitReleased(t, n.Kvd.Memory(), "etcd_watches", "etcd_caches", "etcd_responses", "etcd_streams")
 }
@@ -136,15 +142,18 @@ func TestWatchSize(t *testing.T) {
 		runtime.ReadMemStats(&stats)
 		return int64(stats.HeapAlloc + stats.StackInuse)
 	}
+
 	n := Start(t, Options{})
 	w := openWatches(t.Context(), t, n.Conn)
 	w.create(&etcdpb.WatchCreateRequest{Key: []byte("first")})
+
 	before := liveBytes()
 	for i := range watches {
 		w.create(&etcdpb.WatchCreateRequest{Key: fmt.Append(nil, "key/", i)})
 	}
 	n.put(t, fmt.Sprint("key/", watches-1), "")
 	w.nextEvents(watches, 1)
+
 	size := (liveBytes() - before) / watches
 	t.Logf("a watch takes %d bytes", size)
 	if size >= limit {
@@ -162,6 +171,7 @@ func TestDroppedResponseReleasesMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	stream, err := conn.KV.RangeStream(t.Context(), &etcdpb.RangeRequest{Key: []byte("k")})
 	if err != nil {
 		t.Fatal(err)
@@ -172,6 +182,7 @@ func TestDroppedResponseReleasesMemory(t *testing.T) {
 	if used := n.Kvd.Memory().Consumer("etcd_responses", memory.GatewayResponses).Used(); used < 1<<20 {
 		t.Errorf("%d bytes are charged for the unread response, want at least 1 MiB", used)
 	}
+
 	conn.Close()
 	pressure.AwaitReleased(t, n.Kvd.Memory(), "etcd_responses")
 }

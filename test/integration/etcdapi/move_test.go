@@ -28,12 +28,14 @@ func TestKeyspaceMoves(t *testing.T) {
 		t.Fatal(err)
 	}
 	oldShard := m.Spaces[0].Shard
+
 	ctx, stop := context.WithCancel(t.Context())
 	w := openWatches(t.Context(), t, n.Conn)
 	w.send(&etcdpb.WatchRequest{
 		RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: &etcdpb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l")}},
 	})
 	w.next()
+
 	var written []int64 // revisions
 	var writing sync.WaitGroup
 	writing.Go(func() {
@@ -49,6 +51,7 @@ func TestKeyspaceMoves(t *testing.T) {
 			written = append(written, resp.Header.Revision)
 		}
 	})
+
 	time.Sleep(200 * time.Millisecond)
 	if _, _, err := cl.Admin().Reshard(timeoutContext(t), client.ShardChange{Remove: []uint32{oldShard}}, false); err != nil {
 		t.Fatal(err)
@@ -59,10 +62,12 @@ func TestKeyspaceMoves(t *testing.T) {
 	time.Sleep(200 * time.Millisecond)
 	stop()
 	writing.Wait()
+
 	m, err = cl.Admin().ClusterMap(timeoutContext(t))
 	if err != nil || m.Spaces[0].Shard == oldShard {
 		t.Errorf("the keyspace is still on shard %d, %v", oldShard, err)
 	}
+
 	for left := written; len(left) > 0; {
 		for _, e := range w.next().Events {
 			if e.Kv.ModRevision != left[0] {
@@ -71,10 +76,12 @@ func TestKeyspaceMoves(t *testing.T) {
 			left = left[1:]
 		}
 	}
+
 	old, err := n.KV.Range(timeoutContext(t), &etcdpb.RangeRequest{Key: []byte("k0"), Revision: written[0]})
 	if err != nil || len(old.Kvs) != 1 || string(old.Kvs[0].Value) != "0" {
 		t.Errorf("k0 was %v at revision %d, %v", old.GetKvs(), written[0], err)
 	}
+
 	if got := keepAlive(t, n, lease.ID); got != ttl {
 		t.Errorf("the lease has a TTL of %d s", got)
 	}

@@ -31,8 +31,8 @@ type Options struct {
 type Node struct {
 	*Conn
 	Kvd      *embed.Node
-	Endpoint string       // for kvd's clients
-	EtcdAddr string       // for etcd's clients
+	Endpoint string       // address of the kvd client port
+	EtcdAddr string       // address of the etcd port
 	HTTP     *http.Client // reaches EtcdAddr
 }
 

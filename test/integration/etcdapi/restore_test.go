@@ -15,7 +15,7 @@ import (
 )
 
 // TestRestoreKeyspace: a backup has a keyspace that was deleted and created again since. Restoring the backup replaces
-// the new keyspace only if it is empty. The port of the replaced keyspace then asks for a restart of the node.
+// the new keyspace only if it is empty. The port of the replaced keyspace then reports that the node needs a restart.
 func TestRestoreKeyspace(t *testing.T) {
 	socket := filepath.Join(t.TempDir(), "admin.sock")
 	node := startNode(t, Options{ChangeNode: func(c *server.Config) {
@@ -23,16 +23,18 @@ func TestRestoreKeyspace(t *testing.T) {
 		c.AdminSocket = socket
 	}})
 	admin, cl := kvdClient(t, client.Config{Endpoints: []string{"unix:" + socket}}), kvdClient(t, client.Config{Endpoints: []string{node.ClientAddr()}})
-	made, err := cl.Admin().CreateKeyspace(t.Context(), "events", 0)
+	created, err := cl.Admin().CreateKeyspace(t.Context(), "events", 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const old = "{etcd/events/7}"
 	backup, err := cl.Admin().BackupAccess(t.Context())
-	if err != nil || !strings.Contains(string(backup), made.Tag) {
-		t.Fatalf("the backup has no %s: %s, %v", made.Tag, backup, err)
+	if err != nil || !strings.Contains(string(backup), created.Tag) {
+		t.Fatalf("the backup has no %s: %s, %v", created.Tag, backup, err)
 	}
-	backup = []byte(strings.Replace(string(backup), made.Tag, old, 1))
+	backup = []byte(strings.Replace(string(backup), created.Tag, old, 1))
+
 	// restore restores the backup, waits until the keyspace has the given tag, and returns the notes.
 	restore := func(tag string) (notes string) {
 		t.Helper()
@@ -40,7 +42,7 @@ func TestRestoreKeyspace(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for ctx := timeoutContext(t); ; time.Sleep(time.Millisecond) { // the cluster map changes after the answer
+		for ctx := timeoutContext(t); ; time.Sleep(time.Millisecond) { // the cluster map changes after the response
 			m, err := cl.Admin().ClusterMap(ctx)
 			if err != nil {
 				t.Fatalf("the keyspace does not get the tag %s: %v", tag, err)
@@ -50,13 +52,15 @@ func TestRestoreKeyspace(t *testing.T) {
 			}
 		}
 	}
+
 	events := Dial(t, node.EtcdAddrs()[1])
 	if _, err := events.KV.Put(t.Context(), &etcdpb.PutRequest{Key: []byte("a")}); err != nil {
 		t.Fatal(err)
 	}
-	if notes := restore(made.Tag); !strings.Contains(notes, "in use") {
+	if notes := restore(created.Tag); !strings.Contains(notes, "in use") {
 		t.Errorf("for a keyspace in use, the notes are %q", notes)
 	}
+
 	if _, err := events.KV.DeleteRange(t.Context(), &etcdpb.DeleteRangeRequest{Key: []byte("a")}); err != nil {
 		t.Fatal(err)
 	}

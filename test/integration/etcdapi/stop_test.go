@@ -27,6 +27,7 @@ func TestStopFinishesCalls(t *testing.T) {
 	if resp, err := watch.Recv(); err != nil || !resp.Created {
 		t.Fatalf("the watch begins with %v, %v", resp, err)
 	}
+
 	const writers = 8
 	var begun, ended sync.WaitGroup
 	begun.Add(writers)
@@ -41,9 +42,11 @@ func TestStopFinishesCalls(t *testing.T) {
 			}
 		})
 	}
+
 	begun.Wait()
 	node.CloseGateways()
 	ended.Wait()
+
 	for _, err := range ends {
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "dial") {
 			t.Errorf("a put failed with %v, want only failures to connect", err)

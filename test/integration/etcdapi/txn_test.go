@@ -33,7 +33,7 @@ func ifCreated(key string, revision int64) *etcdpb.Compare {
 	return &etcdpb.Compare{Key: []byte(key), Target: etcdpb.Compare_CREATE, TargetUnion: &etcdpb.Compare_CreateRevision{CreateRevision: revision}}
 }
 
-// TestTxn makes the transaction of etcd's locks, flat and nested, and checks its answers.
+// TestTxn runs the transaction of etcd's locks, flat and nested, and checks its responses.
 func TestTxn(t *testing.T) {
 	n := Start(t, Options{})
 	flat := &etcdpb.TxnRequest{
@@ -42,6 +42,7 @@ func TestTxn(t *testing.T) {
 		Failure: []*etcdpb.RequestOp{opRange("lock/1", ""), opRange("lock/", "lock0")},
 	}
 	nested := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opTxn(flat)}}
+
 	for _, req := range []*etcdpb.TxnRequest{flat, nested} {
 		var created int64
 		for _, first := range []bool{true, false} {
@@ -53,6 +54,7 @@ func TestTxn(t *testing.T) {
 			if req == nested {
 				resp = resp.Responses[0].GetResponseTxn()
 			}
+
 			if resp.Succeeded != first || len(resp.Responses) != 2 {
 				t.Fatalf("the attempt to lock returned %[2]v, want success: %[1]t", first, resp)
 			}
@@ -67,6 +69,7 @@ func TestTxn(t *testing.T) {
 				t.Errorf("the lock that was created at %d reads as %v", created, got)
 			}
 		}
+
 		deleted, err := n.KV.DeleteRange(t.Context(), &etcdpb.DeleteRangeRequest{Key: []byte("lock/"), RangeEnd: []byte("lock0"), PrevKv: true})
 		if err != nil || deleted.Deleted != 1 || len(deleted.PrevKvs) != 1 || deleted.PrevKvs[0].ModRevision != created || deleted.Header.Revision <= created {
 			t.Fatalf("the lock that was created at %d is deleted with %v, %v", created, deleted, err)
@@ -77,7 +80,7 @@ func TestTxn(t *testing.T) {
 // TestTxnOfManyKeys: a nested transaction can write as many keys as its operations allow.
 func TestTxnOfManyKeys(t *testing.T) {
 	n := Start(t, Options{})
-	const puts = 125 // with three nested transactions, this is the limit for each
+	const puts = 125 // the limit for each of three nested transactions
 	outer := new(etcdpb.TxnRequest)
 	for i := range 3 {
 		inner := new(etcdpb.TxnRequest)
@@ -86,23 +89,25 @@ func TestTxnOfManyKeys(t *testing.T) {
 		}
 		outer.Success = append(outer.Success, opTxn(inner))
 	}
+
 	for range 2 { // first with new keys, then with existing ones
 		if _, err := n.KV.Txn(t.Context(), outer); err != nil {
 			t.Fatal(err)
 		}
 	}
-	all, err := n.KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-	if err != nil || all.Count != 3*puts {
-		t.Fatalf("the keyspace has %d keys, %v", all.GetCount(), err)
+
+	resp, err := n.KV.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+	if err != nil || resp.Count != 3*puts {
+		t.Fatalf("the keyspace has %d keys, %v", resp.GetCount(), err)
 	}
-	for _, kv := range all.Kvs {
+	for _, kv := range resp.Kvs {
 		if kv.Version != 2 {
 			t.Errorf("%s was written %d times", kv.Key, kv.Version)
 		}
 	}
 }
 
-// TestTxnReadsOneKey: a transaction that only reads one key, like those of clientv3's STM, has the same kind of answer
+// TestTxnReadsOneKey: a transaction that only reads one key, as clientv3's STM sends them, has the same kind of response
 // as any other.
 func TestTxnReadsOneKey(t *testing.T) {
 	n := Start(t, Options{})
@@ -125,27 +130,27 @@ func TestTxnReadsOneKey(t *testing.T) {
 	}
 }
 
-// TestTxnRejected: invalid transactions are refused with etcd's errors.
+// TestTxnRejected: invalid transactions are rejected with etcd's errors.
 func TestTxnRejected(t *testing.T) {
 	n := Start(t, Options{})
-	then := func(ops ...*etcdpb.RequestOp) *etcdpb.TxnRequest { return &etcdpb.TxnRequest{Success: ops} }
+	txn := func(ops ...*etcdpb.RequestOp) *etcdpb.TxnRequest { return &etcdpb.TxnRequest{Success: ops} }
 	for name, c := range map[string]struct {
 		req  *etcdpb.TxnRequest
 		want string
 	}{
-		"key twice":          {then(opPut("a", "1"), opPut("a", "2")), "etcdserver: duplicate key given in txn request"},
-		"put and deleted":    {then(opPut("b", "1"), opDelete("a", "c")), "etcdserver: duplicate key given in txn request"},
-		"to the end":         {then(opDelete("a", "\x00"), opPut("b", "1")), "etcdserver: duplicate key given in txn request"},
-		"nested and beside":  {then(opTxn(then(opPut("a", "1"))), opPut("a", "2")), "etcdserver: duplicate key given in txn request"},
-		"in two nested ones": {then(opTxn(then(opPut("a", "1"))), opTxn(then(opPut("a", "2")))), "etcdserver: duplicate key given in txn request"},
-		"no key":             {then(opPut("", "1")), "etcdserver: key is not provided"},
-		"no operation":       {then(&etcdpb.RequestOp{}), "etcdserver: key not found"},
-		"too many":           {then(make([]*etcdpb.RequestOp, 129)...), "etcdserver: too many operations in txn request"},
-		"value and ignored value": {then(&etcdpb.RequestOp{
+		"key twice":          {txn(opPut("a", "1"), opPut("a", "2")), "etcdserver: duplicate key given in txn request"},
+		"put and deleted":    {txn(opPut("b", "1"), opDelete("a", "c")), "etcdserver: duplicate key given in txn request"},
+		"to the end":         {txn(opDelete("a", "\x00"), opPut("b", "1")), "etcdserver: duplicate key given in txn request"},
+		"nested and beside":  {txn(opTxn(txn(opPut("a", "1"))), opPut("a", "2")), "etcdserver: duplicate key given in txn request"},
+		"in two nested ones": {txn(opTxn(txn(opPut("a", "1"))), opTxn(txn(opPut("a", "2")))), "etcdserver: duplicate key given in txn request"},
+		"no key":             {txn(opPut("", "1")), "etcdserver: key is not provided"},
+		"no operation":       {txn(&etcdpb.RequestOp{}), "etcdserver: key not found"},
+		"too many":           {txn(make([]*etcdpb.RequestOp, 129)...), "etcdserver: too many operations in txn request"},
+		"value and ignored value": {txn(&etcdpb.RequestOp{
 			Request: &etcdpb.RequestOp_RequestPut{RequestPut: &etcdpb.PutRequest{Key: []byte("a"), Value: []byte("1"), IgnoreValue: true}},
 		}),
 			"etcdserver: value is provided"},
-		"ignored value without the key": {then(&etcdpb.RequestOp{
+		"ignored value without the key": {txn(&etcdpb.RequestOp{
 			Request: &etcdpb.RequestOp_RequestPut{RequestPut: &etcdpb.PutRequest{Key: []byte("a"), IgnoreValue: true}},
 		}),
 			"etcdserver: key not found"},
@@ -160,6 +165,7 @@ func TestTxnRejected(t *testing.T) {
 			t.Errorf("%s: %v, want %s", name, err, c.want)
 		}
 	}
+
 	inBothBranches := &etcdpb.TxnRequest{
 		Success: []*etcdpb.RequestOp{opTxn(&etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opPut("a", "1")}, Failure: []*etcdpb.RequestOp{opPut("a", "2")}})},
 	}

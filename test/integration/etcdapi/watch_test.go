@@ -28,6 +28,7 @@ func openWatches(ctx context.Context, t *testing.T, c *Conn) *watchConn {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w := &watchConn{t: t, stream: stream, responses: make(chan *etcdpb.WatchResponse), ended: make(chan error, 1)}
 	go func() {
 		for {
@@ -68,7 +69,7 @@ func (w *watchConn) send(req *etcdpb.WatchRequest) {
 	}
 }
 
-// create creates a watch, and returns the answer.
+// create creates a watch, and returns the response.
 func (w *watchConn) create(req *etcdpb.WatchCreateRequest) *etcdpb.WatchResponse {
 	w.t.Helper()
 	w.send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: req}})
@@ -80,13 +81,14 @@ func (w *watchConn) create(req *etcdpb.WatchCreateRequest) *etcdpb.WatchResponse
 }
 
 // nextEvents returns the next n events of a watch, as "put KEY=VALUE was PREVIOUS" or "delete KEY was PREVIOUS".
-func (w *watchConn) nextEvents(id int64, n int) (all []string) {
+func (w *watchConn) nextEvents(id int64, n int) (events []string) {
 	w.t.Helper()
-	for len(all) < n {
+	for len(events) < n {
 		resp := w.next()
 		if resp.WatchId != id || len(resp.Events) == 0 || resp.Canceled {
 			w.t.Fatalf("want events of watch %d, got %v", id, resp)
 		}
+
 		for _, e := range resp.Events {
 			text := fmt.Sprintf("put %s=%s", e.Kv.Key, e.Kv.Value)
 			if e.Type == etcdpb.Event_DELETE {
@@ -98,10 +100,10 @@ func (w *watchConn) nextEvents(id int64, n int) (all []string) {
 			if e.Kv.ModRevision > resp.Header.Revision {
 				w.t.Errorf("%s at revision %d came with the header revision %d", text, e.Kv.ModRevision, resp.Header.Revision)
 			}
-			all = append(all, text)
+			events = append(events, text)
 		}
 	}
-	return all
+	return events
 }
 
 // TestWatch: several watches share a stream. Each returns the changes of its own keys from its start revision on, until
@@ -110,22 +112,25 @@ func TestWatch(t *testing.T) {
 	n := Start(t, Options{})
 	first := n.put(t, "a/1", "old")
 	w := openWatches(t.Context(), t, n.Conn)
-	now := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a/"), RangeEnd: []byte("a0"), PrevKv: true})
-	if now.WatchId != 0 || now.Canceled || now.Header.Revision < first {
-		t.Errorf("the first watch is answered with %v; the latest write was at %d", now, first)
+	created := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a/"), RangeEnd: []byte("a0"), PrevKv: true})
+	if created.WatchId != 0 || created.Canceled || created.Header.Revision < first {
+		t.Errorf("the first watch is answered with %v; the latest write was at %d", created, first)
 	}
+
 	n.put(t, "a/1", "new")
 	n.put(t, "b", "unwatched")
 	n.put(t, "a/2", "two")
 	if got, want := w.nextEvents(0, 2), []string{"put a/1=new was old", "put a/2=two"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
+
 	if past := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a/1"), StartRevision: first}); past.WatchId != 1 {
 		t.Errorf("the second watch is answered with %v", past)
 	}
 	if got, want := w.nextEvents(1, 2), []string{"put a/1=old", "put a/1=new"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
+
 	w.send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CancelRequest{CancelRequest: &etcdpb.WatchCancelRequest{WatchId: 0}}})
 	if end := w.next(); end.WatchId != 0 || !end.Canceled || end.CompactRevision != 0 || end.CancelReason != "" {
 		t.Errorf("the first watch ended with %v", end)

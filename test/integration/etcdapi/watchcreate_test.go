@@ -19,12 +19,13 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/etcd"
 )
 
-// TestWatchRejected: invalid watches are refused with etcd's errors, and the stream continues.
+// TestWatchRejected: invalid watches are rejected with etcd's errors, and the stream continues.
 func TestWatchRejected(t *testing.T) {
 	w := openWatches(t.Context(), t, Start(t, Options{}).Conn)
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a"), WatchId: 7}); resp.WatchId != 7 || resp.Canceled {
 		t.Fatalf("a watch with the chosen id 7 is answered with %v", resp)
 	}
+
 	for name, c := range map[string]struct {
 		req  *etcdpb.WatchCreateRequest
 		want string
@@ -39,6 +40,7 @@ func TestWatchRejected(t *testing.T) {
 			t.Errorf("%s: answered with %v, want %q", name, resp, c.want)
 		}
 	}
+
 	for want := range int64(2) {
 		if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a")}); resp.WatchId != want || resp.Canceled {
 			t.Errorf("watch %d is answered with %v", want, resp)
@@ -55,6 +57,7 @@ func TestWatchFilters(t *testing.T) {
 	if _, err := n.KV.DeleteRange(t.Context(), &etcdpb.DeleteRangeRequest{Key: []byte("k")}); err != nil {
 		t.Fatal(err)
 	}
+
 	for id, c := range []struct {
 		filters []etcdpb.WatchCreateRequest_FilterType
 		want    []string
@@ -70,12 +73,13 @@ func TestWatchFilters(t *testing.T) {
 	}
 }
 
-// TestWatchFromFutureRevision: a watch with a future start revision is created at once, and leaves out events before
-// that revision.
+// TestWatchFromFutureRevision: a watch with a future start revision is created immediately, and omits events before that
+// revision.
 func TestWatchFromFutureRevision(t *testing.T) {
 	t.Parallel()
 	n := Start(t, Options{})
 	n.put(t, "k", "old")
+
 	var w *watchConn
 	start, now := int64(0), int64(0)
 	for ahead := 300 * time.Millisecond; now >= start; ahead *= 4 { // until the watch is created before its start revision
@@ -87,6 +91,7 @@ func TestWatchFromFutureRevision(t *testing.T) {
 			t.Fatalf("a watch that starts at %d is answered with %v", start, resp)
 		}
 	}
+
 	var last int64
 	for last < start {
 		last = n.put(t, "k", "new")
@@ -108,6 +113,7 @@ func TestWatchCompacted(t *testing.T) {
 	if _, err := cl.Put(t.Context(), compactedKey, strconv.AppendInt(nil, second, 10)); err != nil {
 		t.Fatal(err)
 	}
+
 	const chosen = 100
 	check := func(start, want int64) {
 		t.Helper()
@@ -116,6 +122,7 @@ func TestWatchCompacted(t *testing.T) {
 		if end.WatchId != id || !end.Canceled || end.CompactRevision < want {
 			t.Errorf("a watch from revision %d ended with %v, want CompactRevision %d", start, end, want)
 		}
+
 		w.create(&etcdpb.WatchCreateRequest{Key: []byte("k"), StartRevision: end.CompactRevision, WatchId: chosen})
 		last := n.put(t, "k", "3")
 		for got := int64(0); got < last; {
@@ -125,11 +132,13 @@ func TestWatchCompacted(t *testing.T) {
 			}
 			got = resp.Events[len(resp.Events)-1].Kv.ModRevision
 		}
+
 		w.send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CancelRequest{CancelRequest: &etcdpb.WatchCancelRequest{WatchId: chosen}}})
 		if end := w.next(); !end.Canceled {
 			t.Fatalf("the cancelled watch ended with %v", end)
 		}
 	}
+
 	check(first, second)
 	third := n.put(t, "k", "4")
 	if _, err := cl.Admin().Compact(t.Context(), client.Compaction{Before: uint64(third)}); err != nil {
@@ -162,6 +171,7 @@ func TestWatchWithoutLeader(t *testing.T) {
 	waiting := openWatches(ctx, t, c)
 	request := &etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: &etcdpb.WatchCreateRequest{Key: []byte("k")}}}
 	waiting.send(request)
+
 	other := openWatches(metadata.AppendToOutgoingContext(ctx, "hasleader", "true"), t, c)
 	select {
 	case err := <-other.ended:
@@ -171,6 +181,7 @@ func TestWatchWithoutLeader(t *testing.T) {
 	case <-time.After(watchWait):
 		t.Error("the stream does not end")
 	}
+
 	select {
 	case err := <-waiting.ended:
 		t.Errorf("the stream of a client that does not require a leader ended with %v", err)
