@@ -51,7 +51,7 @@ var apiBugs = []bug{
 	// The release panics at this point. A panic does not count as a catch, so this bug returns an error.
 	{"queue-backlog-fails", "A priority queue cannot deliver once higher priorities fill the response.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPriorityQueueBacklog$"}, []edit{{"client/concurrency", `
-			  at, again = res.Revision, false
+			  rev, retry = res.Revision, false
 			+ for _, r := range res.Results { if BUG && r.More && len(r.KVs) == 0 { return nil, 0, client.ErrInternal } }`}}},
 	{"barrier-opens-for-one", "A canceled Enter misses a participant that has entered and left.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestCanceledEnterAfterOpening$"}, []edit{{"client/concurrency", `

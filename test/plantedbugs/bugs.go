@@ -52,8 +52,8 @@ var bugs = append([]bug{
 			  if err := e.peers.Confirm(ctx, l.term, e.voters()); err != nil {`}}},
 	{"rights-after-proof", "A read learns that its node still leads before the node knows that access rights have changed.",
 		testRun{pkg: "shard/transport", pattern: "^TestPermissionsBeforeProof$", wantMessage: "before its node has heard"}, []edit{{"shard/transport", `
-			- p.peer.transport.cfg.Rights.ObserveRevision(p.peer.node, reply.Meta)
-			+ if !BUG { p.peer.transport.cfg.Rights.ObserveRevision(p.peer.node, reply.Meta) }
+			- p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision)
+			+ if !BUG { p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision) }
 			  p.mu.Lock()
 			  if m.removed {`}, {"shard/transport", `
 			  p.passClockOn(&reply, first, now.Sub(m.sent))
@@ -132,7 +132,7 @@ var bugs = append([]bug{
 			  l := &Leadership{Leadership: t, floor: max(state.Revision, state.MaxClosedRevision), Latches: latch.New(r.observeLatchWait)}`}}},
 	{"closed-before-applied", "A revision is reported as closed while entries below it are still being applied.",
 		testRun{pkg: "shard", pattern: "^TestClosedRevision"}, []edit{{"shard/replica", `
-			  at, last := p.closeRevision(l, at, accesses)
+			  rev, last := p.closeRevision(l, rev, accesses)
 			  for {
 			  progress, inFlight := p.entryProgress(last)
 			+ inFlight = inFlight && !BUG`}}},
@@ -224,10 +224,10 @@ var bugs = append([]bug{
 			  t.mu.RUnlock()`}}},
 	{"revision-goes-back", "A leader gives lower revisions than before, and the state machine accepts them.",
 		narrowSwarm("counters,process-faults", "not ready within"), []edit{{"fsm", `
-			- case e.Base <= f.store.Revision():
-			+ case e.Base <= f.store.Revision() && !BUG:`}, {"shard/replica", `
+			- case e.BaseRevision <= f.store.Revision():
+			+ case e.BaseRevision <= f.store.Revision() && !BUG:`}, {"shard/replica", `
 			+ if BUG && l.Term()%2 == 0 { entry.Base = 1 << 20 }
-			  entry.Bound = p.closedRevisionToWrite()`}}},
+			  entry.MaxClosedRevision = p.closedRevisionToWrite()`}}},
 	{"condition-ignored", "A write that should replace one version of a key replaces any version.",
 		narrowSwarm("registers,counters", "not linearizable|increments were executed"), []edit{{"fsm", `
 			- if have == want {
@@ -252,9 +252,9 @@ var bugs = append([]bug{
 		narrowSwarm("counters,sudden-faults,process-faults", "increments were executed|different: |log has lost data"), []edit{{"fsm", `
 			+ if BUG {
 			+ state := s.store.State()
-			+ held.Index, held.Term = state.AppliedIndex, state.AppliedTerm
+			+ checkpoint.Index, checkpoint.Term = state.AppliedIndex, state.AppliedTerm
 			+ }
-			  meta, err := snapshotMeta(held)`}, {"fsm", `
+			  meta, err := snapshotMeta(checkpoint)`}, {"fsm", `
 			+ if BUG { s.meta.Index, s.meta.Term = install.Meta().Index, install.Meta().Term }
 			  if have := install.Meta(); have.Index != s.meta.Index || have.Term != s.meta.Term {`}}},
 
@@ -281,17 +281,17 @@ var bugs = append([]bug{
 			+ live := id.Term == term && t.attempts.isLive(id) && !BUG`}}},
 	{"phantoms-ignored", "A transaction does not notice new keys in a range that it has read.",
 		narrowSwarm("rooms,slow-network", "guests in one room"), []edit{{"fsm", `
-			- in.Failed = in.Failed || all[i].ModRevision > u.Since
-			+ in.Failed = in.Failed || all[i].ModRevision > u.Since && !BUG`}, {"fsm", `
-			- if all[i].ModRevision > u.Since {
-			+ if all[i].ModRevision > u.Since && !BUG {`}, {"fsm", `
-			- return u.Count == nil || uint64(len(all))+u.Elsewhere == *u.Count, nil
-			+ return u.Count == nil || uint64(len(all))+u.Elsewhere == *u.Count || BUG, nil`}}},
+			- in.CompareFailed = in.CompareFailed || versions[i].ModRevision > u.Since
+			+ in.CompareFailed = in.CompareFailed || versions[i].ModRevision > u.Since && !BUG`}, {"fsm", `
+			- if versions[i].ModRevision > u.Since {
+			+ if versions[i].ModRevision > u.Since && !BUG {`}, {"fsm", `
+			- return u.Count == nil || uint64(len(versions))+u.RemoteCount == *u.Count, nil
+			+ return u.Count == nil || uint64(len(versions))+u.RemoteCount == *u.Count || BUG, nil`}}},
 	{"watch-past-intents", "A watch reports a revision as complete while a prepared transaction may still write below it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBank$"}, []edit{{"fsm", `
 			- if x.count.Load() == 0 {
 			+ if x.count.Load() == 0 || BUG {
-			  return at, nil`}}},
+			  return applied, nil`}}},
 
 	// Moves of slots
 	{"moved-without-records", "The new owner of a slot does not know which writes were executed there.",
@@ -300,8 +300,8 @@ var bugs = append([]bug{
 			+ if BUG { return nil }`}}},
 	{"moved-without-acks", "The new owner of a slot executes a late duplicate that the client would not send again.",
 		randomMovesTest.withMessage("is executed 2 times"), []edit{{"store/dedupe", `
-			  some := &client{ackedSeq: c.ackedSeq, ackedRev: c.ackedRev}
-			+ if BUG { some.ackedSeq, some.ackedRev = 0, 0 }`}}},
+			  subset := &client{ackedSeq: c.ackedSeq, ackedRev: c.ackedRev}
+			+ if BUG { subset.ackedSeq, subset.ackedRev = 0, 0 }`}}},
 	{"moved-without-floor", "The new owner of a slot executes attempts whose records the old owner has deleted.",
 		randomMovesTest.withMessage("is executed 2 times|void: true"), []edit{{"fsm", `
 			- r.raiseDedupeFloor(f.pb.DedupeFloor)
@@ -328,31 +328,31 @@ var bugs = append([]bug{
 			+ case (x.hasRangeAccess() || x.lowestRevision(f.pb.CompactedRevision) < f.pb.CompactedRevision) && !BUG:`}}},
 	{"written-while-moving", "A shard still writes to slots that it has given up.",
 		testRun{pkg: "fsm", pattern: "^TestMoveAborted$"}, []edit{{"fsm", `
-			- r.setSlots(left, r.rev)
-			+ if !BUG { r.setSlots(left, r.rev) }`}}},
+			- r.setSlots(remaining, r.rev)
+			+ if !BUG { r.setSlots(remaining, r.rev) }`}}},
 	{"copied-above-own-revision", "A shard copies versions that are newer than its own revision.",
 		testRun{pkg: "fsm", pattern: "^TestCopyRejected$"}, []edit{{"fsm", `
-			- if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !whole {
-			+ if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev && !BUG || !whole {`}}},
+			- if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !wellFormed {
+			+ if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev && !BUG || !wellFormed {`}}},
 	{"copied-from-former-owner", "A shard copies slots from a shard that no longer owns them.",
 		testRun{pkg: "fsm", pattern: "^TestMoveAborted$"}, []edit{{"fsm", `
-			- return containsAll(&has, slots)
-			+ return containsAll(&has, slots) || BUG`}}},
+			- return containsAll(&held, slots)
+			+ return containsAll(&held, slots) || BUG`}}},
 	{"purged-slot-continued", "A returning slot uses the shard's old copy although that is being deleted.",
 		testRun{pkg: "fsm", pattern: "^TestPurge"}, []edit{{"fsm", `
-			- whole := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.Purged) == 0
-			+ whole := f.pb.Move == 0 && f.pb.UpTo != 0 && (len(f.pb.Purged) == 0 || BUG)`}}},
+			- complete := f.pb.Move == 0 && f.pb.UpTo != 0 && len(f.pb.PurgedBelow) == 0
+			+ complete := f.pb.Move == 0 && f.pb.UpTo != 0 && (len(f.pb.PurgedBelow) == 0 || BUG)`}}},
 	{"deleted-keys-copied", "A returning slot gets back keys that were deleted before it left.",
 		testRun{pkg: "fsm", pattern: "^TestCopyRejected$"}, []edit{{"fsm", `
 			- if v.ModRevision <= f.pb.UpTo {
 			+ if v.ModRevision <= f.pb.UpTo && !BUG {`}}},
 	{"records-of-earlier-move", "Leases and locks return that ended between two attempts to move their slot.",
 		randomMovesTest, []edit{{"fsm", `
-			- if op.Anew {
-			+ if op.Anew && !BUG {`}}},
+			- if op.ReplaceRecords {
+			+ if op.ReplaceRecords && !BUG {`}}},
 	{"locks-left-behind", "The old owner of a slot keeps its leases and locks.",
 		randomMovesTest, []edit{{"fsm", `
-			  r.fsm.unowned.addRecord(in.slots, &logpb.ForeignSlots{UpTo: op.Revision, Newest: in.pb.Revision})
+			  r.fsm.unowned.addRecord(in.slots, &logpb.ForeignSlots{UpTo: op.Revision, NewestRevision: in.pb.Revision})
 			+ if BUG { return }`}}},
 	{"attached-while-moving", "A key is attached to a lease whose new owner slot does not know of the key.",
 		testRun{pkg: "lock", pattern: "^TestAttachWhileLeaseMoves$"}, []edit{{"lock", `
@@ -360,8 +360,8 @@ var bugs = append([]bug{
 			+ if !known || !ownsLease && !BUG {`}}},
 	{"attached-by-old-layout", "A slot gets a lease attachment although the lease ended before the shard got the slot.",
 		testRun{pkg: "fsm", pattern: "^TestLateAttachment$"}, []edit{{"fsm", `
-			- case !r.ownsSlot(uint16(s)) || op.Stub.Layout != r.fsm.layoutRevision:
-			+ case !r.ownsSlot(uint16(s)) || op.Stub.Layout != r.fsm.layoutRevision && !BUG:`}}},
+			- case !r.ownsSlot(uint16(s)) || op.Attach.Layout != r.fsm.layoutRevision:
+			+ case !r.ownsSlot(uint16(s)) || op.Attach.Layout != r.fsm.layoutRevision && !BUG:`}}},
 	{"lease-id-reused", "A shard that gets a slot grants leases with ids that the old owner has used.",
 		testRun{pkg: "lock", pattern: "^TestNumbersAfterMove$"}, []edit{{"lock", `
 			- if err == nil && number > l.lastNumber {
@@ -379,12 +379,12 @@ var bugs = append([]bug{
 	{"attached-to-returned-slot", "A slot gets a lease attachment although it was in another shard since the lease recorded it.",
 		testRun{pkg: "shard/leases", pattern: "^TestAttachmentOfMovedSlot$"}, []edit{{"shard/leases", `
 			+ if BUG { _, layout = l.replica.Slots() }
-			  if !l.pending.mayPropose(at) {`}}},
+			  if !l.pending.mayPropose(pending) {`}}},
 	{"moved-keys-not-deleted", "The shard of an ended lease believes that a slot has deleted its keys, although the slot has only moved.",
 		testRun{pkg: "shard/leases", pattern: "^TestEndReachesOneOfTwo$"}, []edit{{"shard/leases", `
 			- if l.replica.Leases().HasAttachment(s.Lease, uint16(s.Slot)) || !owned.Has(uint16(s.Slot)) {
 			+ if l.replica.Leases().HasAttachment(s.Lease, uint16(s.Slot)) || !owned.Has(uint16(s.Slot)) && !BUG {
-			  some = append(some, s)`}}},
+			  remaining = append(remaining, s)`}}},
 	{"acks-deleted-early", "A shard that gets a slot deletes the client's acks before late duplicates have expired.",
 		testRun{pkg: "store/dedupe", pattern: "^TestMergeKeepsAcks$"}, []edit{{"store/dedupe", `
 			- acked, rev = max(acked, c.ackedSeq), max(rev, c.ackedRev)
@@ -426,9 +426,9 @@ var bugs = append([]bug{
 			  if wanted[m.ID] == nil && !m.Votes {`}}},
 	{"old-map-used", "A leader changes the members of its group by an old cluster map.",
 		testRun{pkg: "shard", pattern: "^TestNoRemovalByOldMap$", wantMessage: "removed by an old map"}, []edit{{"shard/replica", `
-			- reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: r.id}})
+			- reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: r.id}})
 			+ reply, err := &peerpb.MetaReply{Members: known.Members(r.id), Voters: uint32(planner.MinVoters(known.ClusterMap, r.id))}, error(nil)
-			+ if !BUG { reply, err = r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{What: &peerpb.MetaRequest_Members{Members: r.id}}) }`}}},
+			+ if !BUG { reply, err = r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: r.id}}) }`}}},
 	{"healed-by-one-node", "A node is replaced although only the leader of the meta shard cannot reach it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPartitionedPlanner$", wantMessage: "has a replica replaced"}, []edit{{"shard/planner", `
 			- r.dead = r.isVoter() && r.reported.UnreachableFor >= after && r.offline && !c.byName[r.Node].seenByPeers
@@ -439,8 +439,8 @@ var bugs = append([]bug{
 			+ return c.policyAllows(c.unfinishedReplicas) && (sender == nil || sender.sending < maxSendsPerNode || BUG)`}}},
 	{"zones-with-old-founder", "A cluster is bootstrapped by zones although a founder would compute other Raft groups.",
 		testRun{pkg: "shard", pattern: "^TestZonesNeedAllFounders$", wantMessage: "the zones are"}, []edit{{"shard", `
-			- if i < 0 || answers[i].zone == "" || answers[i].FeatureLevel < level.BootstrapZones {
-			+ if i < 0 || answers[i].zone == "" || (answers[i].FeatureLevel < level.BootstrapZones && !BUG) {`}}},
+			- if i < 0 || responses[i].zone == "" || responses[i].FeatureLevel < level.BootstrapZones {
+			+ if i < 0 || responses[i].zone == "" || (responses[i].FeatureLevel < level.BootstrapZones && !BUG) {`}}},
 	{"replaced-by-empty-replica", "The replacement of a dead replica gets its vote before it has the data.",
 		testRun{pkg: "shard/planner", pattern: "^TestReplaceDead$"}, []edit{{"shard/planner", `
 			- func (m Member) healthy() bool { return m.CaughtUp && m.UnreachableFor < unreachableReplicaAfter }
@@ -470,13 +470,13 @@ var bugs = append([]bug{
 			  case logpb.SlotStep_KIND_ADOPT:`}}},
 	{"used-cluster-closed", "A refused restore closes the shards that happen to be empty, which deletes their history.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreIntoUsedCluster$", wantMessage: "a refused restore has deleted history"}, []edit{{"client", `
-			+ if BUG { full = nil }
-			  for _, sh := range full {`}}},
+			+ if BUG { nonEmpty = nil }
+			  for _, sh := range nonEmpty {`}}},
 	{"mirror-misses-new-datacenter", "A mirror does not copy the first keys of a datacenter that clients create while it starts.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorNewTags$", wantMessage: "the differences are"}, []edit{{"client/mirror", `
-			- if err := m.readClusters(ctx, at, true); err != nil {
+			- if err := m.readClusters(ctx, rev, true); err != nil {
 			+ if BUG {
-			+ } else if err := m.readClusters(ctx, at, true); err != nil {`}}},
+			+ } else if err := m.readClusters(ctx, rev, true); err != nil {`}}},
 	{"mirror-complete-too-early", "A mirror reports that its target is complete while that has only a part of a transaction.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorLargeTxn$", wantMessage: "come from several transactions"}, []edit{{"client/mirror", `
 			- partial.Consistent, partial.PartialTo = false, max(next.Revision, partial.PartialTo)
@@ -511,8 +511,8 @@ var bugs = append([]bug{
 			  return max(c.highestKnown.Load()+1, c.Now())`}}},
 	{"confirm-left-out", "A read of several shards does not check that all answers belong to one moment.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestValidatedReadOrder$"}, []edit{{"client", `
-			- case err == nil && rd.skipConfirm && at > 1:
-			+ case err == nil && rd.skipConfirm && at > 1, err == nil && BUG:`}, {"server/internal/grpcapi", `
+			- case err == nil && rd.skipConfirm && rev > 1:
+			+ case err == nil && rd.skipConfirm && rev > 1, err == nil && BUG:`}, {"server/internal/grpcapi", `
 			- res.Changed = stopped || first != nil
 			+ res.Changed = (stopped || first != nil) && !BUG`}}},
 	{"retry-reads-present", "The retry of a transaction returns the present values, and not those that the transaction has read.",
@@ -527,8 +527,8 @@ var bugs = append([]bug{
 			  p.sub = w.client.watchAt(rep.Node, p, &kvdpb.WatchCreate{`}}},
 	{"watch-without-closed-revision", "A shard without new events reports a revision as complete without closing it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWatchEqualsHistory$"}, []edit{{"server/watch", `
-			- if err := f.dispatcher.closeRevisionsUpTo(ctx, at); err != nil {
-			+ if BUG { f.dispatcher.setClosedRevision(at) } else if err := f.dispatcher.closeRevisionsUpTo(ctx, at); err != nil {`}}},
+			- if err := f.dispatcher.closeRevisionsUpTo(ctx, rev); err != nil {
+			+ if BUG { f.dispatcher.setClosedRevision(rev) } else if err := f.dispatcher.closeRevisionsUpTo(ctx, rev); err != nil {`}}},
 	{"ended-watch-complete", "A shard is reported as complete although its watches have ended, so the client resumes them too late.",
 		testRun{pkg: "server", pattern: "^TestEndingWatchIsIncomplete$", wantMessage: "reported as complete"}, []edit{{"server/watch", `
 			  delete(d.feeds, s.feed)

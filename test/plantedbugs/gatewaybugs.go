@@ -62,8 +62,8 @@ var gatewayBugs = append([]bug{
 			+ case len(order) > 0 && !BUG:`}}},
 	{"zookeeper-event-overtakes-reply", "A ZooKeeper client receives an event before the reply to the read that set the watch.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestReadsShareCommits$"}, []edit{{"server/gateway/zookeeper", `
-			- to = &c.held[len(c.held)-1].frames
-			+ if !BUG { to = &c.held[len(c.held)-1].frames }`}}},
+			- dst = &c.held[len(c.held)-1].frames
+			+ if !BUG { dst = &c.held[len(c.held)-1].frames }`}}},
 	{"zookeeper-read-overtakes-write", "A pipelined ZooKeeper read misses an earlier write of its session.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestPipelineEqualsSequence$"}, []edit{{"server/gateway/zookeeper", `
 			- if w.isRead() && !writing[w.conn] {
@@ -106,7 +106,7 @@ var gatewayBugs = append([]bug{
 			+ return 0, !BUG, nil`}}},
 	{"http-increment-not-settled", "The HTTP API does not find out whether an increment was executed after its answer was lost.",
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPIncrementSettled$", wantMessage: "outcome_unknown"}, []edit{{"server/gateway/web", `
-			  sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, by, opts...)
+			  sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, delta, opts...)
 			+ if BUG && err != nil { return err }`}}},
 	{"http-lock-without-holder", "The HTTP API leaves a lock granted although its token has not reached the caller.",
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostResponse$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `

@@ -21,7 +21,7 @@ var leaseBugs = []bug{
 	{"attached-keys-left", "Keys are not deleted when their lease ends.",
 		narrowSwarm("leases", "violation: "), []edit{{"shard/leases", `
 			+ if BUG { return nil, nil }
-			  reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_LeaseDrop{`}}},
+			  reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseDrop{`}}},
 	{"cleanup-pause-unlimited", "After an outage of a shard, its keys outlive their leases for as long again.",
 		testRun{pkg: "shard/leases", pattern: "^TestRevokeAfterOutage$", wantMessage: "after the outage"}, []edit{{"shard/leases", `
 			  wait := pauseForWriters(time.Since(began))

@@ -23,7 +23,7 @@ var roundBugs = []bug{
 	{"round-during-recovery", "A shard that has lost its data prepares a round before it knows which slots it owns.",
 		testRun{pkg: "shard", pattern: "^TestRoundDuringRecovery$", wantMessage: "to one shard and"}, []edit{{"shard", `
 			+ if BUG { break }
-			  what.Round = &peerpb.RoundRequest{Resolve: what.Round.GetResolve()}`}}},
+			  op.Round = &peerpb.RoundRequest{Resolve: op.Round.GetResolve()}`}}},
 	{"round-to-older-node", "Rounds are sent before all nodes support them.",
 		testRun{pkg: "shard/twophase", pattern: "^TestRoundParticipant$", wantMessage: "older feature level"}, []edit{{"shard/twophase", `
 			- if len(parts) != 2 || parts[t.cfg.Shard] == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {

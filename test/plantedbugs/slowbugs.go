@@ -4,8 +4,8 @@ package main
 var slowDiskBugs = []bug{
 	{"slow-leader-stays", "A leadership stays on a node whose disk is much slower than those of the others.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader$/500ms", wantMessage: "moved 0 times, not 1"}, []edit{{"shard", `
-			- faster := slices.DeleteFunc(followers, func(node string) bool { return !peers[node].MuchFaster(own) })
-			+ faster := slices.DeleteFunc(followers, func(node string) bool { return !peers[node].MuchFaster(own) || BUG })`}}},
+			- faster := slices.DeleteFunc(followers, func(node string) bool { return !peers[node].MuchFaster(local) })
+			+ faster := slices.DeleteFunc(followers, func(node string) bool { return !peers[node].MuchFaster(local) || BUG })`}}},
 	{"moved-to-slow-disk", "A leadership moves although the next leader also has to wait for slow disks.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader_and_follower$/500ms", wantMessage: "times, not 0"}, []edit{{"shard", `
 			- if len(faster) <= len(r.Group().VoterNodes())/2 {
@@ -61,8 +61,8 @@ var slowDiskBugs = []bug{
 			+ if v.waitsForLog() && !BUG {`}}},
 	{"repeated-outages-ignored", "A node that loses its shard again and again always gets it back quickly.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRepeatedOutages$"}, []edit{{"shard", `
-			- if left := l.pause - time.Since(l.at); left > 0 && !l.leads {
-			+ if left := l.pause - time.Since(l.at); left > 0 && !l.leads && !BUG {`}}},
+			- if left := l.pause - time.Since(l.lostAt); left > 0 && !l.leads {
+			+ if left := l.pause - time.Since(l.lostAt); left > 0 && !l.leads && !BUG {`}}},
 	{"retry-adds-entry", "The retry of a write adds a log entry while the first attempt still waits for the disk.",
 		testRun{pkg: "shard", pattern: "^TestRepeatedWrites$", wantMessage: "the log got"}, []edit{{"shard/replica", `
 			- if g.ClientId == 0 || r.cfg.Clock.Since(g.FirstRev) < retryAge {
@@ -70,16 +70,16 @@ var slowDiskBugs = []bug{
 	{"slow-shard-cut-off", "A request to a shard with slow disks is given up after 2 s, and sent again.",
 		testRun{pkg: "shard/twophase", pattern: "^TestSlowParticipant$", wantMessage: "got the decision"}, []edit{{"shard/twophase", `
 			+ if BUG { var end func(); ctx, end = context.WithTimeout(ctx, 2*time.Second); defer end() }
-			  _, err = v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Resolve{Resolve: req}})`}}},
+			  _, err = v.cfg.Replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Resolve{Resolve: req}})`}}},
 	{"slow-shard-asked-again", "A request to the leader of another shard is sent again after a second, although the leader is alive.",
 		testRun{pkg: "shard", pattern: "^TestPrepareOnSlowDisks$", wantMessage: "has prepared its part"}, []edit{{"shard", `
 			+ if BUG { return context.DeadlineExceeded }
 			  if node != c.node && time.Since(c.transport.LastHeard(node)) > peerSilenceTimeout {`}}},
 	{"slow-verdict-cut-off", "The entry with an anchor's verdict has to be committed in the time that the anchor has to answer.",
 		testRun{pkg: "shard", pattern: "^TestVerdictOnSlowDisks$", wantMessage: "parts are left after"}, []edit{{"shard/twophase", `
-			- reply, err := t.cfg.Replica.Call(asking, anchor, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
-			+ if BUG { ctx = asking }
-			+ reply, err := t.cfg.Replica.Call(asking, anchor, &peerpb.ShardRequest{What: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})`}}},
+			- reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
+			+ if BUG { ctx = callCtx }
+			+ reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})`}}},
 	{"stalled-leader-closes", "A deposed leader whose disk stalls lets readers wait until the disk responds.",
 		testRun{pkg: "shard", pattern: "^TestClosedRevisionOfADeposedLeader$", wantMessage: "CloseRevision returns"}, []edit{{"shard/replica", `
 			- func (r *Replica) stillLeads(l *Leadership) bool { return l.Leads() && !r.group.MayBeDeposed() }
@@ -90,7 +90,7 @@ var slowDiskBugs = []bug{
 			+ if !r.stillLeads(l) && !BUG {
 			  return 0, r.NotLeader()
 			  }
-			  if !inFlight && r.store.State().MaxClosedRevision >= at {`}}},
+			  if !inFlight && r.store.State().MaxClosedRevision >= rev {`}}},
 }
 
 // slowNodeBugs are bugs in how clients wait for slow nodes.
@@ -121,8 +121,8 @@ var slowNodeBugs = []bug{
 			+ if leader := s.reportedLeader.Load(); leader == nil || leader == n || BUG {`}}},
 	{"slow-message-blocks", "Further calls wait until a slow message is answered.",
 		testRun{pkg: "test/integration/client", pattern: "^TestSlowMessage$", wantMessage: "a put beside a slow one took"}, []edit{{"client/internal/cluster", `
-			- case slow && m.inWindow && room > 0:
-			+ case slow && m.inWindow && room > 0 && !BUG:`}}},
+			- case slow && m.inWindow && capacity > 0:
+			+ case slow && m.inWindow && capacity > 0 && !BUG:`}}},
 	{"lost-message-awaited", "A client waits for the answer to a message that the node has never received.",
 		testRun{pkg: "test/integration/client", pattern: "^TestLostMessage$", wantMessage: "a put took"}, []edit{{"client/internal/cluster", `
 			- if m := s.removeInFlight(id); m != nil {

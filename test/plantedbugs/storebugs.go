@@ -16,12 +16,12 @@ var storeBugs = []bug{
 			+ if !state.Leftovers || BUG {`}}},
 	{"newer-leftovers-overwritten", "A copy begins over leftovers that are newer than its keys.",
 		testRun{pkg: "fsm", pattern: "^TestOverwriteRejected$"}, []edit{{"fsm", `
-			- return f.Move == 0 && f.Newest <= since
-			+ return f.Move == 0 && (f.Newest <= since || BUG)`}}},
+			- return f.Move == 0 && f.NewestRevision <= since
+			+ return f.Move == 0 && (f.NewestRevision <= since || BUG)`}}},
 	{"lost-writes-kept", "A copy begins over leftovers that may have writes which a recovery has lost.",
 		testRun{pkg: "shard/replica", pattern: "^TestMayHaveLostWrites$"}, []edit{{"shard/replica", `
-			- return f.Newest > 0 && max(f.UpTo, f.CompactedRevision) < generation
-			+ return f.Newest > 0 && max(f.UpTo, f.CompactedRevision) < generation && !BUG`}}},
+			- return f.NewestRevision > 0 && max(f.UpTo, f.CompactedRevision) < generation
+			+ return f.NewestRevision > 0 && max(f.UpTo, f.CompactedRevision) < generation && !BUG`}}},
 	{"index-ahead-of-data", "A checkpoint claims to include one entry more than it does.",
 		determinismTest, []edit{{"store", `
 			+ if BUG {
