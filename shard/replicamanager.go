@@ -51,7 +51,8 @@ func (rm *replicaManager) run(ctx context.Context) {
 // reconcile opens and closes replicas until they are the assigned ones. A replica that cannot be opened does not
 // prevent the others from being opened. The error is errOldMap only if there is no other.
 func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
-	want, known := rm.assigned()
+	id, m := rm.node.dir.identity.Load(), rm.node.Map()
+	want, known := assignedReplicas(id, m)
 	if !known {
 		return nil
 	}
@@ -68,7 +69,7 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 	for _, r := range rm.node.stuckReplicas.all() {
 		err = errors.Join(err, rm.node.closeReplica(ctx, r, false))
 	}
-	err = errors.Join(err, rm.deleteUnassigned(want))
+	err = errors.Join(err, rm.deleteUnassigned(m, want))
 
 	want, oldMap := rm.dropDeleted(want)
 	want, prepareErr := rm.prepare(want)
@@ -110,10 +111,9 @@ func (rm *replicaManager) dropDeleted(want []replica.Assignment) (left []replica
 	return left, err
 }
 
-// assigned returns the replicas that this node should have, the meta shard's first. known is false if the node has joined
-// a cluster and has not received its map yet.
-func (rm *replicaManager) assigned() (want []replica.Assignment, known bool) {
-	id, m := rm.node.dir.identity.Load(), rm.node.Map()
+// assignedReplicas returns the replicas that this node should have, beginning with that of the meta shard. known is false if
+// the node has joined a cluster and has not received its map yet.
+func assignedReplicas(id *identity, m *Map) (want []replica.Assignment, known bool) {
 	if id.OutsideCluster {
 		return nil, true
 	}
@@ -154,9 +154,10 @@ func (rm *replicaManager) assigned() (want []replica.Assignment, known bool) {
 }
 
 // deleteUnassigned deletes the replicas that the map no longer assigns to this node. It keeps those that are newer than
-// the map.
-func (rm *replicaManager) deleteUnassigned(want []replica.Assignment) error {
-	n, m := rm.node, rm.node.Map()
+// the map. want must come from m: with a later map, those replicas would look unassigned.
+func (rm *replicaManager) deleteUnassigned(m *Map, want []replica.Assignment) error {
+	n := rm.node
+	// Read the identity after the map, so that a node that m removes keeps its data.
 	id := n.dir.identity.Load()
 	if id.OutsideCluster || m.FeatureLevel == 0 {
 		return nil

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
@@ -95,4 +96,41 @@ func TestOneReplicaCorrupt(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestMapArrivesDuringReconcile: a node has the only replica of a shard, and a map from before that replica, as after a restart
+// with a lagging meta shard. The current map arrives while the node acts on the old one. The replica survives.
+func TestMapArrivesDuringReconcile(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		configure := c.configure
+		c.configure = func(cfg *Config) { configure(cfg); cfg.Replicas = 1 }
+		c.start()
+		c.waitUntil(time.Minute, c.checkSettled)
+		n3, key := c.nodes["n3"], c.keyInShard(1, 0)
+		old := n3.Map()
+		if _, err := n3.SetDesiredState(t.Context(), []string{"n1"}, kvdpb.Wish_STATE_LEAVING, false); err != nil {
+			t.Fatal(err)
+		}
+		c.waitUntil(time.Minute, func() error { return c.checkRemoved("n1") })
+		c.put(1, key, []byte("v"))
+		if leader := c.leader(1).Member().Node; leader != "n3" {
+			t.Fatalf("shard 1 has moved to %s, want n3", leader)
+		}
+
+		// The lock pauses the replica manager after it has read the old map.
+		current, paused := n3.Map(), n3.replicas.changed()
+		n3.stuckReplicas.mu.Lock()
+		n3.clusterMap.Set(old)
+		<-paused
+		n3.clusterMap.Set(current)
+		n3.stuckReplicas.mu.Unlock()
+
+		time.Sleep(time.Second)
+		if _, err := os.Stat(replica.Dir(n3.cfg.Dir, 1)); err != nil {
+			t.Fatalf("the only replica is gone: %v", err)
+		}
+		if got := c.get(1, key); got != "v" {
+			t.Errorf("read %q, want %q", got, "v")
+		}
+	})
 }
