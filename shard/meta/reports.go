@@ -41,6 +41,7 @@ type reports struct {
 	termBegan   time.Time  // when this node became leader in that term
 	nodes       map[string]*nodeReport
 	loads       map[uint32]*peerpb.ReplicaReport // by shard: the last report with a load
+	usedTerms   map[uint32]usedTerm              // by shard
 	quotas      quotaUsage
 	active      []string      // see planner.ActiveNodes
 	activeSince time.Time     // when active last changed
@@ -62,6 +63,13 @@ type replicaReport struct {
 	changedAt time.Time // when this replica was last reported, as opposed to its node
 }
 
+// usedTerm is the Raft term of the last report of a shard that the planner was given. When that leader steps down, the
+// report of an earlier one may not have expired yet. The planner would take it as proof that newer replicas have left.
+type usedTerm struct {
+	term   uint64
+	usedAt time.Time
+}
+
 // startTerm discards all reports when a new term begins, because nodes may have sent newer ones to another leader
 // meanwhile.
 func (s *reports) startTerm(term uint64) {
@@ -72,6 +80,7 @@ func (s *reports) startTerm(term uint64) {
 		s.termBegan = time.Now()
 		s.active = nil
 		s.nodes, s.loads = make(map[string]*nodeReport), make(map[uint32]*peerpb.ReplicaReport)
+		s.usedTerms = make(map[uint32]usedTerm)
 		s.quotas = quotaUsage{byShard: make(map[uint32][]*peerpb.PrefixUsage)}
 	}
 }
@@ -184,8 +193,11 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 		sizes := make(map[uint32]uint64, len(n.replicas))
 		for shard, r := range n.replicas { // any order: shards are independent
 			sizes[shard] = r.Bytes
-			if r.Term > terms[shard] && sinceReport < groupReportTTL {
+			used := s.usedTerms[shard]
+			superseded := r.Term < used.term && now.Sub(used.usedAt) < groupReportTTL
+			if r.Term > terms[shard] && sinceReport < groupReportTTL && !superseded {
 				terms[shard] = r.Term
+				s.usedTerms[shard] = usedTerm{term: r.Term, usedAt: now}
 				group := r.group(node.Id, n.receivedAt)
 				group.Load, group.BusySlots = loadOf(s.loads[shard])
 				f.Groups[shard] = group
