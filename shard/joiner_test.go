@@ -295,3 +295,27 @@ func (c *cluster) clientPort(node string) string {
 	c.t.Cleanup(func() { l.Close() })
 	return l.Addr().String()
 }
+
+// TestFounderMissesFirstMap: a founder stops before it receives the first map. It can return after the preferred leaders
+// have changed.
+func TestFounderMissesFirstMap(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		for c.nodes["n2"].joiner.needsCluster() {
+			time.Sleep(100 * time.Microsecond)
+		}
+		n2 := c.nodes["n2"]
+		c.crash("n2")
+		if id := n2.dir.clusterID(); id != "" {
+			t.Fatalf("n2 has the cluster ID %s, want none yet", id)
+		}
+		c.waitUntil(time.Minute, func() error {
+			_, err := c.nodes["n1"].SetDesiredState(t.Context(), []string{"n1"}, kvdpb.Wish_STATE_DRAINED, false)
+			return err
+		})
+		time.Sleep(10 * time.Second)
+
+		c.start("n2")
+		c.waitUntil(20*time.Second, c.nodes["n2"].Ready)
+	})
+}

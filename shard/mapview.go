@@ -56,8 +56,8 @@ func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	}
 
 	if id.ClusterID == "" {
-		// Only the first layout of a cluster has to match the node's plan.
-		if err := id.Plan.CheckMap(m); err != nil && m.LastReplica == 0 {
+		// Above feature level 0, the founders have agreed on the plan, and the layout may have changed since.
+		if err := id.Plan.CheckMap(m); err != nil && m.FeatureLevel == 0 {
 			return err
 		}
 		if err := v.dir.recordClusterID(m.ClusterId); err != nil {
