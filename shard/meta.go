@@ -109,6 +109,11 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 		if records.Revision > 0 {
 			accessRevision = records.Revision
 			f.permissions.update(records)
+			// Without this record, a node that has lost the meta shard's data file would start with authentication disabled.
+			// The checkpoint has the permissions, so a full disk is no reason to stop.
+			if err := f.clusterMap.dir.recordPermissionsRevision(records.Revision); err != nil {
+				f.clusterMap.logger.Warn("failed to record the revision of the permissions", "error", err)
+			}
 		}
 		if m != nil && revision != mapRevision {
 			mapRevision = revision
