@@ -22,9 +22,9 @@ type Policy struct {
 	// already running complete.
 	Paused      bool
 	PausedSince time.Time
-	// RequestJoin requires new nodes to be approved with SetNodeState(ctx, Keep, false, name). Otherwise any node with a
+	// AskToJoin requires new nodes to be approved with SetNodeState(ctx, Keep, false, name). Otherwise any node with a
 	// cluster certificate can join or, without TLS, any node that can reach the others.
-	RequestJoin bool
+	AskToJoin bool
 	// AutoShards makes the cluster add shards until each node can lead one. It is enabled in new clusters that were
 	// started without --shards. Reducing the number of shards below the number of nodes disables it.
 	AutoShards bool
@@ -36,12 +36,12 @@ const Never time.Duration = math.MaxInt64
 // PolicyChange changes a Policy, as in PolicyChange{Replicas: new(5)}. Fields that are nil remain as they are, and 0
 // restores the default.
 type PolicyChange struct {
-	Replicas    *int
-	HealAfter   *time.Duration // must be at least 10 seconds, or Never
-	Steps       *int
-	Paused      *bool
-	RequestJoin *bool
-	AutoShards  *bool
+	Replicas   *int
+	HealAfter  *time.Duration // must be at least 10 seconds, or Never
+	Steps      *int
+	Paused     *bool
+	AskToJoin  *bool
+	AutoShards *bool
 }
 
 // SetPolicy changes the placement policy. It returns the new policy and the required changes. The cluster applies them
@@ -58,7 +58,7 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 		HealAfterMs: healAfterMs(change.HealAfter),
 		Steps:       optionalUint32(change.Steps),
 		Paused:      change.Paused,
-		AskToJoin:   change.RequestJoin,
+		AskToJoin:   change.AskToJoin,
 		AutoShards:  change.AutoShards,
 	}}
 
@@ -104,12 +104,12 @@ func healAfterMs(after *time.Duration) *uint64 {
 
 func newPolicy(p *kvdpb.Policy) Policy {
 	policy := Policy{
-		Replicas:    int(p.GetReplicas()),
-		HealAfter:   Never,
-		Steps:       int(p.GetSteps()),
-		Paused:      p.GetPaused(),
-		RequestJoin: p.GetAskToJoin(),
-		AutoShards:  p.GetAutoShards(),
+		Replicas:   int(p.GetReplicas()),
+		HealAfter:  Never,
+		Steps:      int(p.GetSteps()),
+		Paused:     p.GetPaused(),
+		AskToJoin:  p.GetAskToJoin(),
+		AutoShards: p.GetAutoShards(),
 	}
 	if ms := p.GetHealAfterMs(); ms < uint64(Never.Milliseconds()) {
 		policy.HealAfter = time.Duration(ms) * time.Millisecond

@@ -109,7 +109,7 @@ type Policy struct {
 
 // NewPolicy converts a policy.
 func NewPolicy(p client.Policy) Policy {
-	out := Policy{Replicas: p.Replicas, Steps: p.Steps, Paused: p.Paused, PausedMS: PausedFor(p).Milliseconds(), Join: FormatJoinPolicy(p.RequestJoin)}
+	out := Policy{Replicas: p.Replicas, Steps: p.Steps, Paused: p.Paused, PausedMS: PausedFor(p).Milliseconds(), Join: FormatJoinPolicy(p.AskToJoin)}
 	out.AutoShards = p.AutoShards
 	if p.HealAfter != client.Never {
 		out.HealAfterMS = MillisecondsPtr(p.HealAfter)

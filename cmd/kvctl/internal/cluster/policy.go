@@ -72,7 +72,7 @@ func newPolicySet(a *cli.App) *cobra.Command {
 				"replicas":    func() { change.Replicas = &replicas },
 				"heal-after":  func() { change.HealAfter = (*time.Duration)(&healAfter) },
 				"steps":       func() { change.Steps = &steps },
-				"join":        func() { change.RequestJoin = new(join == view.FormatJoinPolicy(true)) },
+				"join":        func() { change.AskToJoin = new(join == view.FormatJoinPolicy(true)) },
 				"auto-shards": func() { change.AutoShards = new(autoShards == "on") },
 			} {
 				if cmd.Flags().Changed(name) {
@@ -188,7 +188,7 @@ func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
 	}
 
 	healAfter := healAfterText(p.HealAfter)
-	join := view.FormatJoinPolicy(p.RequestJoin)
+	join := view.FormatJoinPolicy(p.AskToJoin)
 	autoShards := "off"
 	if p.AutoShards {
 		autoShards = "on"
