@@ -20,7 +20,7 @@ func TestFormerLeadersReport(t *testing.T) {
 		m.FeatureLevel, m.LastReplica = level.Replicas, 2
 		m.Shards[0].Replicas = []string{"n2"}
 		m.Shards[0].Members = []*kvdpb.Member{{Node: "n2", Number: 1, Leaving: true}, {Node: "n3", Number: 2}}
-		s := &reports{silentSinceStart: func(string) time.Duration { return 0 }}
+		s := &reports{unreachableSinceStart: func(string) time.Duration { return 0 }}
 		s.startTerm(1)
 		report := func(node string, number, term uint64) planner.Facts {
 			replica := &peerpb.ReplicaReport{Shard: 1, Number: number, Term: term}
