@@ -51,7 +51,9 @@ type PromoteOptions struct {
 //
 // The result lists what could not be carried over.
 //
-// After an error the source accepts writes again, unless this or another call may have promoted the target.
+// After an error the source accepts writes again, unless this or another call may have promoted the target, which
+// cannot be ruled out while the target is unreachable. Avoid concurrent calls: if one gives up just as another succeeds, the
+// source may briefly accept writes that the target lacks. The error then says so.
 //
 // Errors:
 //   - ErrNotFollowing, ErrInconsistent, ErrSourceUnavailable and ErrStalled
@@ -127,19 +129,59 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 
 	// This call has not promoted the target, so undo the demotion.
 	if !o.WritersStopped && !errors.Is(err, errNoUndo) {
-		undoCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
-		defer cancel()
-		if _, undoErr := o.Source.Admin().SetReadOnly(undoCtx, false); undoErr != nil {
-			return c, fmt.Errorf("%w; the source is still read-only (%w): run 'kvctl auth read-only off' to make it writable", err, undoErr)
+		if undoErr := h.undoDemotion(ctx, source.FeatureLevel); undoErr != nil {
+			return c, fmt.Errorf("%w; %w", err, undoErr)
 		}
 	}
 	return c, err
 }
 
-// checkReadOnly returns ErrPromoted if the source accepts writes. An earlier promotion of the target made the source
-// read-only, so an administrator must have made it writable since.
+// undoDemotion makes the source writable again, unless another call may have promoted the target.
+//
+// No transaction spans both clusters. So undoDemotion and promoteTarget each check the other cluster after their own write, and
+// at least one of them notices a race.
+func (h *handover) undoDemotion(ctx context.Context, featureLevel int) error {
+	const nextStep = "unless 'kvctl mirror status' shows a promotion, run 'kvctl auth read-only off' on the source"
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
+	defer cancel()
+
+	if err := checkNotPromoted(ctx, h.target); err != nil {
+		return fmt.Errorf("the source is still read-only (%w): %s", err, nextStep)
+	}
+	if _, err := h.source.Admin().SetReadOnly(ctx, false); err != nil {
+		return fmt.Errorf("the source may still be read-only (%w): %s", err, nextStep)
+	}
+
+	raceErr := checkNotPromoted(ctx, h.target)
+	if raceErr == nil {
+		return nil
+	}
+
+	// The check may have used up the timeout.
+	ctx, cancelDemotion := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
+	defer cancelDemotion()
+	if err := h.demoteSource(ctx, featureLevel); err != nil {
+		return fmt.Errorf("both clusters may accept writes (%w; %w): run 'kvctl auth read-only on' on the source", raceErr, err)
+	}
+	return fmt.Errorf("the source is read-only again (%w), but may have accepted writes that the target lacks: %s", raceErr, nextStep)
+}
+
+// checkNotPromoted returns an error if the target is promoted or cannot be queried.
+func checkNotPromoted(ctx context.Context, target *client.Client) error {
+	c, _, err := readCursor(ctx, target, CursorKey)
+	if err != nil {
+		return fmt.Errorf("query the target: %w", err)
+	}
+	if c.State == StatePromoted {
+		return errors.New("a concurrent request has promoted the target")
+	}
+	return nil
+}
+
+// checkReadOnly returns ErrPromoted if the source accepts writes. The promotion made the source read-only, so an
+// administrator or a concurrent call has made it writable since.
 func checkReadOnly(ctx context.Context, o PromoteOptions) error {
-	if o.WritersStopped {
+	if o.Source == nil || o.WritersStopped {
 		return nil
 	}
 	me, err := o.Source.Admin().WhoAmI(ctx)
@@ -231,6 +273,11 @@ func promoteTarget(ctx context.Context, target *client.Client, o PromoteOptions)
 		if err := p.promote(ctx, target, o); err != nil {
 			return m.partitions[0].cursor, fmt.Errorf("%w: neither cluster accepts writes until the promotion is retried", err)
 		}
+	}
+
+	// A concurrent call may have undone the demotion just before the commit point.
+	if err := checkReadOnly(ctx, o); err != nil {
+		return m.partitions[0].cursor, fmt.Errorf("the target was not made writable, retry once the source is read-only: %w", err)
 	}
 	return m.partitions[0].cursor, allowWrites(ctx, target)
 }

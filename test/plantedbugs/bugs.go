@@ -481,8 +481,8 @@ var bugs = append([]bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorLargeTxn$", wantMessage: "come from several transactions"}, []edit{{"client/mirror", `
 			- partial.Consistent, partial.PartialTo = false, max(next.Revision, partial.PartialTo)
 			+ partial.Consistent, partial.PartialTo = BUG, max(next.Revision, partial.PartialTo)`}}},
-	{"promotion-beside-writers", "A promotion succeeds although another one has let the source take writes again.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwiceWithSource$", wantMessage: "both clusters take writes"}, []edit{{"client/mirror", `
+	{"promotion-beside-writers", "A promotion commits although another one has let the source take writes again.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwiceWithSource$", wantMessage: "want it to keep following"}, []edit{{"client/mirror", `
 			  err = checkReadOnly(ctx, o)
 			+ if BUG { err = nil }
 			  if errors.Is(err, ErrPromoted) {`}}},

@@ -216,6 +216,11 @@ func TestPromoteTwiceWithSource(t *testing.T) {
 		if !errors.Is(first, mirror.ErrStalled) || second == nil {
 			t.Errorf("the promotions ended with %v and %v", first, second)
 		}
+		status, err := mirror.ReadStatus(t.Context(), to)
+		noError(t, err)
+		if status.State != mirror.StateFollowing {
+			t.Errorf("the target's state is %q, want it to keep following", status.State)
+		}
 		put(t, app, "goes on", "1")
 		if me, err := to.Admin().WhoAmI(timeoutContext(t, recoverTimeout)); err != nil || !me.ReadOnly {
 			t.Errorf("both clusters take writes: %v", err)
