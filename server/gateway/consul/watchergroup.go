@@ -63,7 +63,7 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 	g = gs.groups[key]
 	if g == nil || since < g.since {
 		if g != nil && len(g.waiting) == 0 {
-			g.cancel() // no caller is left that would end it
+			gs.stop(g) // no caller is left that would end it
 		}
 		g = gs.start(c, key, since)
 	}
@@ -79,7 +79,7 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 		}
 		g.dropSnapshot()
 		if gs.groups[key] != g || len(gs.groups) > maxGroups {
-			g.cancel()
+			gs.stop(g)
 			return
 		}
 		g.idleTimer.Reset(idleGroupTimeout)
@@ -102,7 +102,7 @@ func (gs *watcherGroups) start(c *call, key groupKey, since uint64) *watcherGrou
 		gs.mu.Lock()
 		defer gs.mu.Unlock()
 		if len(g.waiting) == 0 {
-			cancel()
+			gs.stop(g)
 		}
 	})
 
@@ -119,18 +119,23 @@ func (gs *watcherGroups) start(c *call, key groupKey, since uint64) *watcherGrou
 	state.ForceResize(groupBytes)
 	gs.background.Go(func() {
 		defer state.Release()
-		defer cancel()
 		err := g.run(ctx, gs)
 
 		gs.mu.Lock()
 		defer gs.mu.Unlock()
-		g.idleTimer.Stop()
-		if gs.groups[key] == g {
-			delete(gs.groups, key)
-		}
+		gs.stop(g)
 		g.publish(snapshot{}, memory.Reservation{}, err)
 	})
 	return g
+}
+
+// stop cancels a group and removes it, so that no query joins it while its goroutine exits. mu is held.
+func (gs *watcherGroups) stop(g *watcherGroup) {
+	g.cancel()
+	g.idleTimer.Stop()
+	if gs.groups[g.groupKey] == g {
+		delete(gs.groups, g.groupKey)
+	}
 }
 
 // run watches the span until ctx ends or the watch fails.

@@ -1,0 +1,35 @@
+package consul
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/test/integration/sim"
+)
+
+// A blocking query does not fail because the previous query's group was canceled and has yet to exit.
+func TestQueryAfterGroupIsCanceled(t *testing.T) {
+	withSimCluster(t, sim.Config{Nodes: 1}, func(t *testing.T, c *simCluster) {
+		c.leader.put("kv/k", "v")
+		index := c.leader.request(t.Context(), http.MethodGet, "kv/k", "").Header().Get("X-Consul-Index")
+		query := func() { c.leader.succeed(http.MethodGet, "kv/k?wait=2s&index="+index, "") }
+		gs := &c.leader.server.watcherGroups
+
+		// With so many groups, one without callers is canceled immediately. Delay its exit by a second.
+		query()
+		gs.mu.Lock()
+		for _, g := range gs.groups {
+			cancel := g.cancel
+			g.cancel = func() { time.AfterFunc(time.Second, cancel) }
+		}
+		for i := range maxGroups {
+			gs.groups[groupKey{keys: span{from: fmt.Sprint(i)}}] = &watcherGroup{cancel: func() {}}
+		}
+		gs.mu.Unlock()
+
+		query()
+		query()
+	})
+}
