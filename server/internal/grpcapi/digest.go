@@ -52,8 +52,8 @@ func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdp
 	}
 
 	waitCtx, cancel := context.WithTimeout(ctx, min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout))
+	defer cancel()
 	err := r.AwaitRevision(waitCtx, req.Revision)
-	cancel()
 	if err != nil && (waitCtx.Err() == nil || ctx.Err() != nil) {
 		return nil, err
 	}
