@@ -147,9 +147,9 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 			sent += int64(n)
 			// The window already bounds how many chunks are in the send queue, so they do not count
 			// against maxQueueBytes.
-			if responded, err := s.awaitConsumed(r, c, timer, sent-snapshotWindow); responded || err != nil {
+			if resp, err := s.awaitConsumed(r, c, timer, sent-snapshotWindow); resp != nil || err != nil {
 				f.free()
-				return s.response, err
+				return resp, err
 			}
 			if err := c.sendFrame(id, f); err != nil {
 				return nil, err
@@ -166,29 +166,28 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 		return nil, err
 	}
 	// The receiver never consumes this much, so this waits for its final response.
-	_, err := s.awaitConsumed(r, c, timer, sent+1)
-	return s.response, err
+	return s.awaitConsumed(r, c, timer, sent+1)
 }
 
 // awaitConsumed waits until the peer has consumed at least so many bytes, or has sent its final response.
-// Each report of progress renews the deadline.
-func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, consumed int64) (responded bool, err error) {
+// It returns that response, or nil if there is none yet. Each report of progress renews the deadline.
+func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, consumed int64) (*peerpb.SnapshotResponse, error) {
 	for {
 		s.mu.Lock()
 		have := s.consumed
-		responded, err := s.responded, s.err
+		responded, resp, err := s.responded, s.response, s.err
 		s.mu.Unlock()
 		if responded || have >= consumed {
-			return responded, err
+			return resp, err
 		}
 
 		select {
 		case <-s.change:
 			timer.Reset(snapshotStallTimeout)
 		case <-timer.C:
-			return false, fmt.Errorf("snapshot to node %s stalled: %w", s.node, ErrTimeout)
+			return nil, fmt.Errorf("snapshot to node %s stalled: %w", s.node, ErrTimeout)
 		case <-r.done:
-			return false, ErrReplicaClosed
+			return nil, ErrReplicaClosed
 		case <-c.ctx.Done():
 			// onReply is about to set the reason.
 			select {
