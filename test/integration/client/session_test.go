@@ -400,26 +400,26 @@ func TestBarriers(t *testing.T) {
 
 		for range 3 { // a double barrier can be used several times
 			var wg sync.WaitGroup
-			var entered, left atomic.Int64
+			var arrived, leaving atomic.Int64
 			for i := range 5 {
 				wg.Go(func() {
 					b := s.DoubleBarrier("double", 5)
 					time.Sleep(time.Duration(i) * time.Second)
+					arrived.Add(1)
 					if err := b.Enter(t.Context()); err != nil {
 						t.Error(err)
 					}
-					entered.Add(1)
-					if time.Since(began) < 4*time.Second {
+					if arrived.Load() != 5 {
 						t.Error("entered before the last session arrived")
 					}
 
 					time.Sleep(time.Duration(i) * time.Second)
+					leaving.Add(1)
 					if err := b.Leave(t.Context()); err != nil {
 						t.Error(err)
 					}
-					left.Add(1)
-					if entered.Load() != 5 {
-						t.Error("left before all had entered")
+					if leaving.Load() != 5 {
+						t.Error("left before the last session was ready to leave")
 					}
 				})
 			}
