@@ -28,7 +28,9 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 
 	l := r.Leadership()
 	if l == nil {
-		return r.proposer.propose(ctx, g) // which returns why this replica cannot propose
+		// Latches belong to a leadership, so there are none to check. The proposer rejects the group unless Raft already
+		// leads. A latch that begins later treats it like any other queued write; see LatchKeys.
+		return r.proposer.propose(ctx, g)
 	}
 	latched := l.Latches.HasClientLatches()
 	if !latched && len(recorded) == 0 {

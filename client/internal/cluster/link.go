@@ -340,12 +340,12 @@ func (n *Node) currentOrNewLink() (*link, error) {
 		return nil, err
 	}
 
-	// If the node has sent GOAWAY, streams of currentLink may still be in progress, so keep it open as formerLink. The
-	// streams of the previous formerLink have ended, so close that one.
-	ended := n.formerLink
+	// If the node has sent GOAWAY, streams of currentLink may still be in progress, so keep it open as formerLink. Only
+	// one is kept: any streams left on the previous formerLink fail, and are retried as after any broken connection.
+	oldest := n.formerLink
 	n.formerLink, n.currentLink = n.currentLink, l
 	n.mu.Unlock()
-	ended.close()
+	oldest.close()
 	return l, nil
 }
 
