@@ -26,6 +26,8 @@ type permissions struct {
 	changed notify.Signal                // signals a change of rules or heard
 	// hasClusterPermissions is set once the node has the cluster's permissions. Before that, their absence means nothing.
 	hasClusterPermissions atomic.Bool
+	// lostRevision is the revision that the node used before it lost the meta shard's data file. It is set only at startup.
+	lostRevision uint64
 
 	updating sync.Mutex // held by update
 
@@ -114,8 +116,14 @@ func (n *Node) Access(ctx context.Context) (*access.Rules, error) {
 }
 
 // KnownAccess returns the permissions that the node has, even if other nodes have newer ones. It is for operations that
-// have to work while the node cannot get the newer ones, such as a recovery.
-func (n *Node) KnownAccess() *access.Rules { return n.permissions.current() }
+// have to work while the node cannot get the newer ones, such as a recovery. A node that has lost its permissions allows
+// nothing until they are back.
+func (n *Node) KnownAccess() *access.Rules {
+	if rules := n.permissions.current(); rules.Revision() >= n.permissions.lostRevision {
+		return rules
+	}
+	return access.Pending
+}
 
 // AccessChanged returns a channel that is closed when Access may return something else. Call it before Access.
 func (n *Node) AccessChanged() <-chan struct{} { return n.permissions.changed.Wait() }
@@ -124,5 +132,5 @@ func (n *Node) AccessChanged() <-chan struct{} { return n.permissions.changed.Wa
 // does. A node with certificates does while the cluster allows it, as recorded in the meta shard or reported by the
 // node that has let this one in.
 func (n *Node) AllowsPlaintext() bool {
-	return n.cfg.Certificates == nil || (n.permissions.hasClusterPermissions.Load() && n.KnownAccess().TLS() == kvdpb.AccessState_TLS_ALLOW)
+	return n.cfg.Certificates == nil || (n.permissions.hasClusterPermissions.Load() && n.permissions.current().TLS() == kvdpb.AccessState_TLS_ALLOW)
 }

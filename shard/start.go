@@ -83,6 +83,9 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 		return fmt.Errorf("load the cluster map: %w", err)
 	}
 
+	if s.Map().Epoch == 0 {
+		s.permissions.lostRevision = s.dir.identityAtStart.PermissionsRevision
+	}
 	s.permissions.ObserveRevision(s.cfg.Node, s.dir.identityAtStart.PermissionsRevision)
 	s.enforcer = &enforcer{node: s.Node}
 	s.enforcer.endUnauthorized(ctx)

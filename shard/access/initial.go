@@ -64,5 +64,6 @@ func (i Initial) Writes(requireTLS bool) ([]RecordWrite, error) {
 	return append(slices.Clone(i.writes), RecordWrite{StateKey, value}), err
 }
 
-// Pending are the rules of a node that was started with initial users, until it has its cluster's rules. They allow nothing.
+// Pending are the rules of a node that was started with initial users or has lost its rules, until it has its cluster's.
+// They allow nothing.
 var Pending = NewRules(Records{State: &kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON}})

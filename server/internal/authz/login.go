@@ -181,7 +181,7 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 	case l.socketUser != "":
 		c.unrestricted = true
 	case rules == access.Pending:
-		c.loginErr = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the node has not joined a cluster yet: see its log")
+		c.loginErr = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the node has not joined a cluster yet, or is waiting for its permissions: see its log")
 		return c
 	case l.onBehalfOfUser != "" && l.certificateIdentity.Node == "":
 		err = fmt.Errorf("%w: acting on behalf of %.100q requires a node certificate", access.ErrLogin, l.onBehalfOfUser)
