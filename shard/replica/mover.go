@@ -244,7 +244,8 @@ func (v *mover) openCopy(ctx context.Context, remaining *slot.Set) error {
 			return err
 		}
 		if !reply.HistoryCompacted {
-			return v.beginCopy(ctx, &logpb.CopySlots{Slots: returning[:], UpTo: f.UpTo}, first)
+			// The piece must not set UpTo: the copy inherits it from the leftovers, unless they were purged meanwhile.
+			return v.beginCopy(ctx, &logpb.CopySlots{Slots: returning[:]}, first)
 		}
 	}
 
@@ -301,6 +302,11 @@ func (v *mover) nextRequest() (*peerpb.CopyRequest, error) {
 	req := new(peerpb.CopyRequest)
 	if err := proto.Unmarshal(v.copyState.Cursor, req); err != nil {
 		return nil, fmt.Errorf("cursor of move %d: %w", v.move.Id, err)
+	}
+
+	// The first cursor was chosen from an earlier read of the leftovers. The record says what the shard really has.
+	if upTo := v.copyState.UpTo; req.After != upTo {
+		return &peerpb.CopyRequest{Since: upTo, Changes: upTo > 0, After: upTo}, nil
 	}
 	return req, nil
 }
