@@ -242,8 +242,8 @@ func (f *FSM) exportClients(slots *slot.Set) (clients []dedupe.Blob, dedupeFloor
 	return f.store.Dedupe().Export(slots), f.dedupeFloor, f.compactedRevision, nil
 }
 
-// HasSlots reports whether no other shard can have written to some slots: this shard owns them, or has given them up in a
-// move that is not resolved. The data of slots that have left may be outdated.
+// HasSlots reports whether this shard owns some slots, or has given them up in a move that is not resolved. The data of
+// slots that have left may be outdated.
 func (f *FSM) HasSlots(slots *slot.Set) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()

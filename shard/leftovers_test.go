@@ -130,3 +130,22 @@ func TestLeaseCheckpointAfterLostMove(t *testing.T) {
 		}
 	})
 }
+
+// TestNoCopyDuringUnresolvedHandover: the new owner of a slot may be writing to it before the old one learns of the commit.
+// A third shard must not be told that it has all changes, because a later move would resume from there.
+func TestNoCopyDuringUnresolvedHandover(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		key := c.keyInShard(1, 0)
+		slots := slot.SetOf(slot.Of(key))[:]
+		written := c.put(1, key, nil).Revision
+		released := c.prepareForShard3(1, 1, &logpb.Prepare{Txn: new(logpb.Txn), Slots: slots})
+		c.put(1, c.keyInShard(1, 1), nil)
+
+		page, err := c.leader(1).ServeCopy(t.Context(), &peerpb.CopyRequest{Move: 1, Slots: slots, Since: written, Changes: true, After: written})
+		if !errors.Is(err, slot.ErrWrongShard) {
+			t.Errorf("got all changes up to %d (%v) of a slot that left at %d, want ErrWrongShard", page.GetUpTo(), err, released)
+		}
+	})
+}

@@ -79,7 +79,10 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 		err = r.copyKeys(ctx, req, slots, reply)
 	}
 
-	if !r.fsm.HasSlots(slots) { // checked after the read, because the slots may have left meanwhile
+	// Check after the read, because the slots may have left meanwhile, and in this order, because a handover may resolve.
+	// Only the handover itself may read slots that it has released: once it commits, the new owner writes to them.
+	released := len(req.Records) == 0 && r.fsm.Intents().SlotsGivenUp().Intersects(slots)
+	if released || !r.fsm.HasSlots(slots) {
 		return nil, fmt.Errorf("copy slots for move %d: %w", req.Move, slot.ErrWrongShard)
 	}
 	if errors.Is(err, store.ErrCompacted) {
