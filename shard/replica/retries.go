@@ -3,7 +3,6 @@ package replica
 import (
 	"context"
 	"fmt"
-	"math"
 	"slices"
 	"time"
 
@@ -85,13 +84,14 @@ const minMemoRetention = time.Minute
 
 // MaxFloorForMemos returns the highest dedupe floor at which a missing memo counts as new.
 func (r *Replica) MaxFloorForMemos() uint64 {
-	// A restore raises the floor without dropping a memo, and compacts the history up to it. The number of records alone
-	// proves nothing: it falls when slots move or clients acknowledge their writes.
-	state := r.store.State()
-	if state.DedupeFloor <= state.CompactedRevision && !r.fsm.DedupeIsCrowded() {
-		return math.MaxUint64
-	}
-
 	now := r.cfg.Clock.Now()
-	return now - min(now, revision.FromDuration(min(minMemoRetention, r.cfg.Retention.Dedupe/2)))
+	floor := now - min(now, revision.FromDuration(min(minMemoRetention, r.cfg.Retention.Dedupe/2)))
+
+	// A restore raises the floor without dropping a memo, and compacts the history to exactly that revision. The number of
+	// records alone proves nothing: it falls when slots move or clients acknowledge their writes.
+	state := r.store.State()
+	if state.DedupeFloor == state.CompactedRevision && !r.fsm.DedupeIsCrowded() {
+		return max(floor, state.DedupeFloor)
+	}
+	return floor
 }

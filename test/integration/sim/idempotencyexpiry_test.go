@@ -31,10 +31,19 @@ func withFewDedupeRecords(t *testing.T, test func(t *testing.T, c *Cluster, cl *
 // TestIdempotencyKeyDroppedBeforeMove: a request from the last minute is not repeated after new shards have relieved the
 // one that dropped its key.
 func TestIdempotencyKeyDroppedBeforeMove(t *testing.T) {
+	t.Run("with history", func(t *testing.T) { testKeyDroppedBeforeMove(t, false) })
+	t.Run("compacted", func(t *testing.T) { testKeyDroppedBeforeMove(t, true) })
+}
+
+func testKeyDroppedBeforeMove(t *testing.T, compact bool) {
 	withFewDedupeRecords(t, func(t *testing.T, c *Cluster, cl *client.Client, overflow func()) {
 		req := keyedRequest{key: "k", line: "POST keys/n?add=1&timeout=1s"}
 		req.wantNumber(t, c, "1")
 		overflow()
+		if compact {
+			_, err := cl.Admin().Compact(t.Context(), client.Compaction{})
+			noError(t, err)
+		}
 
 		_, _, err := cl.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Add: 3}, false)
 		noError(t, err)
