@@ -51,6 +51,7 @@
 //   - cannot be stopped from inside the log store; kvd calls runtime.Goexit (TestLibrarySurvivesGoexit).
 //   - may never complete a future after shutdown; kvd sets its shutdown channel (TestFuturesEndWithRaft).
 //   - may send new entries under a deposed term; kvd rejects them at both ends (TestDeposedLeadersRecords).
+//   - may reject all appends after a snapshot; kvd compares the terms itself (TestSnapshotReplacesConflictingLog).
 //   - may mix two logs in one batch when deposed; kvd checks the term after the read (TestLogReplacedDuringRead).
 //   - may reject writes after a failed transfer; kvd replaces the Raft object (TestLibraryTransferTimeout).
 //   - may delete committed entries for a stale leader; kvd keeps them and stops the node (TestOldCopyOfADisk).

@@ -100,7 +100,17 @@ func (h hooks) checkLog(a *raft.AppendEntriesRequest, prevAt int64) error {
 	if err := h.group.cfg.Log.CheckConflict(a, prevAt, ra.CommitIndex()); err != nil {
 		return err
 	}
-	return h.group.cfg.Log.SkipTrimmed(a)
+	if err := h.group.cfg.Log.SkipTrimmed(a); err != nil {
+		return err
+	}
+
+	// After installing a snapshot, Raft still caches the last entry of the discarded log. If that has the snapshot's index, Raft
+	// would compare every append with its term. So compare here, where only the snapshot can match.
+	first, err := h.group.cfg.Log.FirstIndex()
+	if err == nil && first == 0 && h.group.cfg.Log.HasEntry(a.PrevLogEntry, a.PrevLogTerm) {
+		a.PrevLogEntry, a.PrevLogTerm = 0, 0
+	}
+	return err
 }
 
 func (h hooks) hasEntry(index, term uint64) bool {

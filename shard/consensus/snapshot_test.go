@@ -21,22 +21,23 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// scriptedLeader is node "b", the leader of term 2. The test decides what it sends to the group on node "a".
+// scriptedLeader is node "b", the leader of term 2. The test decides what it sends to the follower, at first on node "a".
 type scriptedLeader struct {
 	t        *testing.T
 	peers    *transport.Replica
+	network  *memnet.Network
+	node     string // the follower's node
 	follower *Group
 	disk     *faultfs.FS // holds the follower's log
 }
 
 func newScriptedLeader(t *testing.T) *scriptedLeader {
 	t.Helper()
-	l := &scriptedLeader{t: t, disk: faultfs.New()}
-	network := memnet.New()
-	l.startFollower(l.openTransport(network, "a"))
+	l := &scriptedLeader{t: t, disk: faultfs.New(), network: memnet.New()}
+	l.startFollower("a")
 
 	var err error
-	l.peers, err = l.openTransport(network, "b").AddReplica(transport.ReplicaConfig{ShardID: 1, TermAndRole: func() (uint64, bool) { return 2, false }})
+	l.peers, err = l.openTransport("b").AddReplica(transport.ReplicaConfig{ShardID: 1, TermAndRole: func() (uint64, bool) { return 2, false }})
 	l.must(err)
 	return l
 }
@@ -48,8 +49,8 @@ func (l *scriptedLeader) must(err error) {
 	}
 }
 
-func (l *scriptedLeader) openTransport(network *memnet.Network, node string) *transport.Transport {
-	host := network.Host(node)
+func (l *scriptedLeader) openTransport(node string) *transport.Transport {
+	host := l.network.Host(node)
 	listener, err := host.Listen("tcp", ":1")
 	l.must(err)
 	tr, err := transport.Open(transport.Config{
@@ -71,7 +72,10 @@ func (l *scriptedLeader) openStore() *store.Store {
 	return st
 }
 
-func (l *scriptedLeader) startFollower(tr *transport.Transport) {
+// startFollower starts a group on a node, which receives all later requests.
+func (l *scriptedLeader) startFollower(node string) {
+	l.node = node
+	tr := l.openTransport(node)
 	t := l.t
 	fail := func(err error) { t.Error(err) }
 	logger := slog.New(slog.DiscardHandler)
@@ -89,7 +93,7 @@ func (l *scriptedLeader) startFollower(tr *transport.Transport) {
 
 	l.follower, err = Open(Config{
 		Shard:              1,
-		Node:               "a",
+		Node:               node,
 		Timing:             Timing{Silence: time.Second, Heartbeat: time.Second, Election: time.Second, LeaderLease: time.Second, Commit: time.Second},
 		Transport:          tr,
 		Log:                log,
@@ -109,8 +113,9 @@ func (l *scriptedLeader) startFollower(tr *transport.Transport) {
 	})
 	l.must(err)
 
-	go l.follower.Run(t.Context())
-	t.Cleanup(func() { l.must(l.follower.Close()) })
+	group := l.follower
+	go group.Run(t.Context())
+	t.Cleanup(func() { l.must(group.Close()) })
 }
 
 // votersEntry returns an entry of term 2 with a configuration.
@@ -126,7 +131,7 @@ func votersEntry(index uint64, ids ...string) *raft.Log {
 func (l *scriptedLeader) sendEntries(prev, commit uint64, entries ...*raft.Log) {
 	var resp raft.AppendEntriesResponse
 	req := &raft.AppendEntriesRequest{RPCHeader: headerFrom("b"), Term: 2, PrevLogEntry: prev, PrevLogTerm: 2, Entries: entries, LeaderCommitIndex: commit}
-	if err := l.peers.AppendEntries("a", "a", req, &resp); err != nil || !resp.Success {
+	if err := l.peers.AppendEntries(raft.ServerID(l.node), "", req, &resp); err != nil || !resp.Success {
 		l.t.Errorf("append after entry %d: got %+v, %v, want success", prev, resp, err)
 	}
 }
@@ -141,7 +146,7 @@ func (l *scriptedLeader) sendSnapshot(last *raft.Log) error {
 	defer data.Close()
 
 	var resp raft.InstallSnapshotResponse
-	err = l.peers.InstallSnapshot("a", "a", &raft.InstallSnapshotRequest{
+	err = l.peers.InstallSnapshot(raft.ServerID(l.node), "", &raft.InstallSnapshotRequest{
 		RPCHeader:          headerFrom("b"),
 		SnapshotVersion:    raft.SnapshotVersionMax,
 		Term:               2,
@@ -200,6 +205,38 @@ func TestSnapshotKeepsLaterMembers(t *testing.T) {
 				}
 				if got := l.follower.cfg.Store.AppliedIndex(); got != 3 {
 					t.Errorf("got applied index %d, want 3", got)
+				}
+			})
+		})
+	}
+}
+
+// TestSnapshotReplacesConflictingLog: two of three voters commit entries after one of them has installed the other's
+// snapshot, wherever the uncommitted entries in its own log ended.
+func TestSnapshotReplacesConflictingLog(t *testing.T) {
+	const snapshotIndex = 4
+	for name, last := range map[string]uint64{"shorter log": snapshotIndex - 1, "same length": snapshotIndex, "longer log": snapshotIndex + 1} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := newScriptedLeader(t)
+				l.network.SetDefaultLatency(50 * time.Millisecond)
+
+				// Node a has entries from the deposed leader of term 1.
+				entries := []*raft.Log{votersEntry(1, "a", "b", "c")}
+				entries[0].Term = 1
+				for index := uint64(2); index <= last; index++ {
+					entries = append(entries, &raft.Log{Index: index, Term: 1, Type: raft.LogBarrier})
+				}
+				l.sendEntries(0, 1, entries...)
+
+				// Node b fails after it has sent c a snapshot, so c is elected.
+				l.startFollower("c")
+				l.must(l.sendSnapshot(votersEntry(snapshotIndex, "a", "b", "c")))
+				l.must(l.peers.Close())
+				time.Sleep(time.Minute)
+
+				if got := l.follower.Status(); got.CommitIndex <= snapshotIndex {
+					t.Errorf("got %+v, want a commit index above %d", got, snapshotIndex)
 				}
 			})
 		})
