@@ -76,17 +76,21 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 	return revision, nil
 }
 
-// checkError returns the error of the function if everything that it had read was valid at one instant. Otherwise the
-// error is meaningless, and checkError sets conflict. If that cannot be checked, it returns the error all the same,
-// unless all reads may be outdated.
+// checkError returns the function's error if all of its reads were valid at one point in time. If they were not, the error
+// is meaningless, and checkError sets hasConflict. If they cannot be validated, it returns the reason.
 func (tx *Tx) checkError(err error) error {
+	if !tx.needsValidation() {
+		return err
+	}
+
 	checkErr := tx.ctx.Err()
 	if checkErr == nil {
 		checkErr = tx.checkReads()
 	}
-	if checkErr == nil || !tx.skipLeaderProof || !tx.readsMayBeOld || errors.Is(err, checkErr) {
+	if checkErr == nil || errors.Is(err, checkErr) || errors.Is(err, ErrOutcomeUnknown) {
 		return err
 	}
+
 	text := err.Error() // only its text, so that errors.Is does not find an error that may be wrong
 	return &Error{Op: "transact", Err: fmt.Errorf("the transaction function failed (%s), possibly because of stale reads, which "+
 		"could not be validated: %w", text, checkErr)}
@@ -404,11 +408,16 @@ func (tx *Tx) commit() (uint64, error) {
 // that was acknowledged before the call: one on another shard, or a committed transaction that the same shard has not
 // resolved yet. With fences, the reads must always be valid now: see commit.
 func (tx *Tx) checkReads() error {
-	singleRead := tx.readCount() < 2 && !tx.readsMayBeOld
-	if len(tx.fences) == 0 && (singleRead || tx.readsOnlyCurrentSlot() || tx.snapshot.covers(tx)) {
+	if !tx.needsValidation() {
 		return nil
 	}
 	return tx.client.retryIfSlotsMoved(tx.ctx, tx.tryCheckReads)
+}
+
+func (tx *Tx) needsValidation() bool {
+	singleRead := tx.readCount() < 2 && !tx.readsMayBeOld
+	isCurrent := singleRead || tx.readsOnlyCurrentSlot() || tx.snapshot.covers(tx)
+	return len(tx.fences) > 0 || !isCurrent
 }
 
 func (tx *Tx) readsOnlyCurrentSlot() bool {

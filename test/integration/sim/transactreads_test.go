@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -79,6 +80,34 @@ func TestTransactWhileShardsMerge(t *testing.T) {
 		noError(t, err)
 		if string(got.Value) != "new" {
 			t.Errorf("got %q, want the value that was written before the call", got.Value)
+		}
+	})
+}
+
+// TestTransactHidesUnvalidatedError: the function's error may rest on a stale read, so Transact does not return it if the
+// reads cannot be validated.
+func TestTransactHidesUnvalidatedError(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		keys := check.KeyPerShard(m, "key")
+		put(t, cl, keys[1], "x")
+		time.Sleep(time.Second)
+		put(t, cl, keys[2], "acknowledged")
+
+		var readErr error
+		_, err := c.Connect("reader", client.Config{}).Transact(t.Context(), func(tx *client.Tx) error {
+			_, err := tx.Get(keys[1])
+			noError(t, err)
+			_, readErr = tx.Get(keys[2])
+			forEachLink([]string{"reader"}, c.Names(), c.Net.Block)
+			return readErr
+		})
+		c.Net.Heal()
+
+		if !errors.Is(readErr, client.ErrNotFound) {
+			t.Fatalf("the second read returned %v, want a stale ErrNotFound", readErr)
+		}
+		if err == nil || errors.Is(err, client.ErrNotFound) {
+			t.Errorf("got %v, want the failure of the validation", err)
 		}
 	})
 }
