@@ -59,7 +59,7 @@ var bugs = append([]bug{
 			  p.passClockOn(&reply, first, now.Sub(m.sent))
 			  }
 			  p.notifyWaiters(out)
-			+ if BUG { p.peer.transport.cfg.Rights.ObserveRevision(p.peer.node, reply.Meta) }`}}},
+			+ if BUG { p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision) }`}}},
 	{"revoked-watch-continues", "A watch continues after its user has lost the right to read the keys.",
 		testRun{pkg: "server", pattern: "^TestRevokedWatch$", wantMessage: "a revoked watch goes on"}, []edit{{"server/watch", `
 			  defer s.mu.Unlock()

@@ -9,7 +9,7 @@ var gatewayBugs = append([]bug{
 	{"etcd-compare-ignored", "A nested transaction of etcd's API is executed although its compares no longer hold.",
 		narrowSwarm("etcd", "the key had revision"), []edit{{"server/gateway/etcd", `
 			  var err error
-			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, at.revision) }
+			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, revs.revision) }
 			  resp, err = t.evaluateTxn(req)`}}},
 	{"consul-index-ignored", "A write of Consul's API with an index is executed although the key has changed since.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestCheckAndSet$"}, []edit{{"server/gateway/consul", `

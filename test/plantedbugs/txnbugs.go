@@ -29,7 +29,7 @@ var txnBugs = []bug{
 	{"expired-record-rejects", "A retry whose record has expired is reported as never executed.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestFencedRetryAfterRecordExpired$"}, []edit{{"shard/twophase", `
 			  if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
-			+ if BUG && !out.Repeated { out.Code = why }`}}},
+			+ if BUG && !out.Repeated { out.Code = code }`}}},
 	{"lost-rejection-is-void", "The retry of a transaction that was rejected for its lease returns ErrVoid.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLostRejectionKeepsItsReason$"}, []edit{{"client", `
 			- if errors.Is(err, ErrVoid) && t.hasTwoBranchesAndLease() {
