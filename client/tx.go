@@ -87,7 +87,7 @@ func (tx *Tx) checkError(err error) error {
 	if checkErr == nil {
 		checkErr = tx.checkReads()
 	}
-	if checkErr == nil || errors.Is(err, checkErr) || errors.Is(err, ErrOutcomeUnknown) {
+	if checkErr == nil || errors.Is(err, checkErr) || mayHaveExecuted(err) {
 		return err
 	}
 
