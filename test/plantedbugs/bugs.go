@@ -226,7 +226,7 @@ var bugs = append([]bug{
 		narrowSwarm("counters,process-faults", "not ready within"), []edit{{"fsm", `
 			- case e.BaseRevision <= f.store.Revision():
 			+ case e.BaseRevision <= f.store.Revision() && !BUG:`}, {"shard/replica", `
-			+ if BUG && l.Term()%2 == 0 { entry.Base = 1 << 20 }
+			+ if BUG && l.Term()%2 == 0 { entry.BaseRevision = 1 << 20 }
 			  entry.MaxClosedRevision = p.closedRevisionToWrite()`}}},
 	{"condition-ignored", "A write that should replace one version of a key replaces any version.",
 		narrowSwarm("registers,counters", "not linearizable|increments were executed"), []edit{{"fsm", `

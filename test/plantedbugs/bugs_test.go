@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"go/ast"
 	"go/importer"
 	"go/parser"
@@ -123,9 +124,12 @@ func (c checker) check(p listedPackage, changed changedFiles) error {
 		}
 		parsed = append(parsed, file)
 	}
-	var err error
-	c.checkedPackages[p.ImportPath], err = (&types.Config{Importer: c}).Check(p.ImportPath, c.files, parsed, nil)
-	return err
+
+	// With an error handler, the check completes, so that packages that import this one report only their own errors.
+	var errs error
+	config := types.Config{Importer: c, Error: func(err error) { errs = errors.Join(errs, err) }}
+	c.checkedPackages[p.ImportPath], _ = config.Check(p.ImportPath, c.files, parsed, nil)
+	return errs
 }
 
 // TestPlant shows what an edit does, and checks that an edit without matching lines is an error.
