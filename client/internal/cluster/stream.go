@@ -315,17 +315,12 @@ func (s *sender) endStream(st *stream, cause error) {
 
 // fail ends the calls of a message that was sent and will get no response.
 func (m *message) fail(cause error) {
-	// A node that ends a stream for one of these reasons has responded to every message that it executed.
-	rejection := accessError(cause)
-	if detail, _ := NodeErrorFromStatus(cause); detail.GetReason() == kvdpb.Reason_REASON_UNAVAILABLE {
-		rejection = detail
-	}
-
+	denial := accessError(cause)
 	for _, cl := range m.calls {
 		switch {
 		case cl == nil:
-		case rejection != nil:
-			cl.reject(rejection)
+		case denial != nil:
+			cl.reject(denial)
 		default:
 			cl.fail(ErrConnBroken, cause, true)
 		}

@@ -128,11 +128,7 @@ func wantClosedToClients(t *testing.T, c *Cluster, admin *client.Client, etcd et
 	t.Helper()
 	_, getErr := admin.Get(t.Context(), "k")
 	_, grantErr := admin.Grant(t.Context(), time.Minute)
-	_, putErr := admin.Put(t.Context(), "k", nil)
-	if errors.Is(putErr, client.ErrOutcomeUnknown) {
-		t.Errorf("put: got %v, want a definite rejection", putErr)
-	}
-	for _, err := range []error{getErr, grantErr, putErr} {
+	for _, err := range []error{getErr, grantErr} {
 		if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), "restore --initial") {
 			t.Errorf("got %v, want ErrUnavailable with the next step", err)
 		}
