@@ -131,7 +131,7 @@ func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 }
 
 // checkAlive reports whether the node responds to a health check, or sends anything else in the meantime: on a busy
-// connection, the response is queued behind those of all other streams.
+// connection, the response is queued behind all other streams' data.
 func (c *Cluster) checkAlive(n *Node) bool {
 	ctx, cancel := context.WithTimeout(c.ctx, n.probeTimeout())
 	defer cancel()
