@@ -309,7 +309,7 @@ func (x *Entry) GetLeaseIdsFromRevisions() bool {
 	return false
 }
 
-// RevisionAges has the samples by which a leader decides when history and dedupe records are old enough to be dropped.
+// RevisionAges contains the samples by which a leader decides when history and dedupe records are old enough to be dropped.
 // The next leader continues from them.
 type RevisionAges struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -408,12 +408,12 @@ func (x *RevisionAge) GetAgeMs() uint64 {
 	return 0
 }
 
-// Group has the commands that one client sent together.
+// Group contains the commands that one client sent together.
 type Group struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClientId      uint64                 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
-	Acked         uint64                 `protobuf:"varint,2,opt,name=acked,proto3" json:"acked,omitempty"`
-	FirstRev      uint64                 `protobuf:"varint,3,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"`
+	Acked         uint64                 `protobuf:"varint,2,opt,name=acked,proto3" json:"acked,omitempty"`                       // the client will not retry sequence numbers at or below this
+	FirstRev      uint64                 `protobuf:"varint,3,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"` // the highest revision that the client had seen at the first attempt; see dedupe_floor
 	Commands      []*Command             `protobuf:"bytes,4,rep,name=commands,proto3" json:"commands,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1059,7 +1059,7 @@ func (x *DeleteRange) GetLayout() uint64 {
 	return 0
 }
 
-// Txn executes the writes of one of two branches. It has no results of reads: the server reads
+// Txn executes the writes of one of two branches. It returns no read results: the server reads
 // them from the history afterwards, just below the transaction's revision.
 type Txn struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1574,8 +1574,8 @@ func (x *Prepare) GetCloseAttachments() bool {
 	return false
 }
 
-// BranchRejections has the reason, an fsm.Code, why a participant cannot execute each branch. No code is 0, which means
-// that it can.
+// BranchRejections reports, as an fsm.Code, why a participant cannot execute each branch. Zero is not a valid code, and
+// means that the branch can be executed.
 type BranchRejections struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Then          uint32                 `protobuf:"varint,1,opt,name=then,proto3" json:"then,omitempty"`
@@ -1628,7 +1628,7 @@ func (x *BranchRejections) GetOtherwise() uint32 {
 	return 0
 }
 
-// Decide has the participants' votes, from which the anchor decides.
+// Decide contains the participants' votes, from which the anchor decides.
 type Decide struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -2393,7 +2393,7 @@ type Settle struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	ClientId uint64                 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	Seq      uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
-	FirstRev uint64                 `protobuf:"varint,3,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"`
+	FirstRev uint64                 `protobuf:"varint,3,opt,name=first_rev,json=firstRev,proto3" json:"first_rev,omitempty"` // as in Group
 	Slot     uint32                 `protobuf:"varint,4,opt,name=slot,proto3" json:"slot,omitempty"`
 	// From feature level 5 on: record nothing.
 	Peek bool `protobuf:"varint,5,opt,name=peek,proto3" json:"peek,omitempty"`
@@ -2602,7 +2602,7 @@ type Version struct {
 	CreateRevision uint64                 `protobuf:"varint,3,opt,name=create_revision,json=createRevision,proto3" json:"create_revision,omitempty"`
 	ModRevision    uint64                 `protobuf:"varint,4,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
 	Version        uint64                 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
-	// In CopySlots alone:
+	// Only in CopySlots:
 	Lease         uint64 `protobuf:"fixed64,6,opt,name=lease,proto3" json:"lease,omitempty"`
 	Deleted       bool   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"` // a tombstone; only key and mod_revision are set
 	unknownFields protoimpl.UnknownFields
@@ -4248,13 +4248,13 @@ type LockAcquire struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Lease uint64                 `protobuf:"fixed64,1,opt,name=lease,proto3" json:"lease,omitempty"` // its owner slot is the lock's slot; 0: see ttl_ms
 	Owner []byte                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`   // name of the holder
-	// Share the lock with others that also set this. With a limit, at most so many hold it at a
-	// time, and all of them have to give the same limit.
+	// Share the lock with others that also set this. With a limit, at most that many hold it at a
+	// time, and all must request the same limit.
 	Shared    bool   `protobuf:"varint,3,opt,name=shared,proto3" json:"shared,omitempty"`
 	Limit     uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	NoWait    bool   `protobuf:"varint,5,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
 	Reentrant bool   `protobuf:"varint,6,opt,name=reentrant,proto3" json:"reentrant,omitempty"` // an owner that has the lock already acquires it once more
-	Value     []byte `protobuf:"bytes,7,opt,name=value,proto3" json:"value,omitempty"`          // others can read it
+	Value     []byte `protobuf:"bytes,7,opt,name=value,proto3" json:"value,omitempty"`          // visible to other clients
 	// If the lease expires while it holds the lock, the lock is not granted again for this long.
 	DelayMs uint64 `protobuf:"varint,8,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// Instead of a lease: grant the ticket a lease with this TTL, which ends with the release.

@@ -4314,9 +4314,9 @@ func (x *LeaseDropReply) GetRemaining() []*logpb.LeaseSlot {
 
 type PrepareReply struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
-	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`         // fsm.Code
-	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"` // the revision of the Prepare
-	Counts        []uint64                `protobuf:"varint,3,rep,packed,name=counts,proto3" json:"counts,omitempty"`
+	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`                                     // fsm.Code
+	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                             // the revision of the Prepare
+	Counts        []uint64                `protobuf:"varint,3,rep,packed,name=counts,proto3" json:"counts,omitempty"`                          // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
 	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"` // an older transaction holds the keys, so nothing was proposed
 	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
