@@ -13,13 +13,13 @@ import (
 // and fileMap explain why. The store uses them only with testedBboltVersions.
 type bboltFields struct {
 	writeAt  *func(b []byte, offset int64) (int, error) // ops.writeAt, which writes pages to the file
-	pagePool *sync.Pool                                 // buffers for pages; nil: this version of bbolt has no pool
+	pagePool *sync.Pool                                 // page buffers, or nil if this bbolt version has no pool
 	dataref  []byte                                     // the memory map of the file
 	data     *unsafe.Pointer                            // start of the memory map, where bbolt reads pages
 	datasz   *int                                       // length of the memory map: bbolt remaps a file that becomes longer
 }
 
-// errUnsupportedBbolt is the error if the program was built with a version of bbolt that lacks one of the fields.
+// errUnsupportedBbolt means that the binary was built with a bbolt version that lacks one of the fields.
 var errUnsupportedBbolt = errors.New("unsupported bbolt version (its memory map or write internals differ): build with the version in go.mod")
 
 // bboltFieldsOf returns the private fields of db, or errUnsupportedBbolt.
@@ -34,7 +34,9 @@ func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {
 	dataref := dbValue.FieldByName("dataref")
 	data := dbValue.FieldByName("data")
 	datasz := dbValue.FieldByName("datasz")
-	if !hasType[func([]byte, int64) (int, error)](writeAt) || !hasType[[]byte](dataref) || data.Kind() != reflect.Pointer || !hasType[int](datasz) {
+	hasWriteAt := hasType[func([]byte, int64) (int, error)](writeAt)
+	hasMmapFields := hasType[[]byte](dataref) && data.Kind() == reflect.Pointer && hasType[int](datasz)
+	if !hasWriteAt || !hasMmapFields {
 		return bboltFields{}, errUnsupportedBbolt
 	}
 

@@ -12,8 +12,8 @@ import (
 
 const bboltModule = "go.etcd.io/bbolt"
 
-// testedBboltVersions has the versions of bbolt whose private fields the store may change: see bboltFields. Before you add
-// one, read how it uses these fields, and run all tests of this package with it.
+// testedBboltVersions lists the bbolt versions whose private fields the store may change; see bboltFields. Before adding a
+// version, review how it uses these fields and run this package's tests against it.
 //
 // The go.mod of an application that embeds a node can select any other version. The store then falls back to the public
 // API of bbolt, which remaps a growing file only when no read transaction is open, and blocks new ones until then. To
@@ -26,8 +26,8 @@ const fallbackMmapFactor = 16
 // linkedBboltVersion returns the version of bbolt in this binary.
 var linkedBboltVersion = sync.OnceValue(func() string {
 	info, _ := debug.ReadBuildInfo()
-	open := reflect.ValueOf(bbolt.Open).Pointer()
-	source, _ := runtime.FuncForPC(open).FileLine(open)
+	openPC := reflect.ValueOf(bbolt.Open).Pointer()
+	source, _ := runtime.FuncForPC(openPC).FileLine(openPC)
 	return bboltVersionOf(info, source)
 })
 

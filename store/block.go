@@ -6,8 +6,8 @@ import (
 	"math/bits"
 )
 
-// `hist` and `chg` store many versions or changes in one value, a block, because bbolt
-// needs as much time for a small value as for a large one. A block is
+// `hist` and `chg` pack many versions or changes into one bbolt value, called a block, because a small value costs bbolt
+// as much time as a large one. The layout is:
 //
 //	format byte | entries | CRC32C
 //
@@ -15,26 +15,26 @@ import (
 // opened.
 const (
 	blockFormat         = 1
-	externalBlockFormat = 2 // a block of `hist` with values that begin in `old`; see values.go
-	blockOverhead       = 1 + 4
+	externalBlockFormat = 2     // a block of `hist` with values that begin in `old`; see values.go
+	blockOverhead       = 1 + 4 // format byte and checksum
 )
 
 // maxBlockBytes limits the size of a block together with its key, unless the first entry alone is larger. bbolt puts at
 // least two values on a leaf page. Two of this size, with bbolt's headers, fill two pages of 4 KiB.
 const maxBlockBytes = 4096 - 16 - 8
 
-// openBlock verifies the block v, whose key is k, and returns its entries. Formats above newest are rejected.
-func openBlock(k, v []byte, newest byte) (entryReader, error) {
-	cut := len(v) - 4
+// openBlock verifies the block v stored under key k, and returns its entries. Formats above newestFormat are rejected.
+func openBlock(k, v []byte, newestFormat byte) (entryReader, error) {
+	checksumOffset := len(v) - 4
 	switch {
-	case cut < 1:
+	case checksumOffset < 1:
 		return entryReader{}, fmt.Errorf("%w: %d bytes", ErrCorrupt, len(v))
-	case keyedChecksum(k, v[:cut]) != binary.BigEndian.Uint32(v[cut:]):
+	case keyedChecksum(k, v[:checksumOffset]) != binary.BigEndian.Uint32(v[checksumOffset:]):
 		return entryReader{}, fmt.Errorf("%w: checksum does not match", ErrCorrupt)
-	case v[0] < blockFormat || v[0] > newest:
+	case v[0] < blockFormat || v[0] > newestFormat:
 		return entryReader{}, fmt.Errorf("%w: unknown format %d", ErrCorrupt, v[0])
 	}
-	return entryReader{rest: v[1:cut]}, nil
+	return entryReader{rest: v[1:checksumOffset]}, nil
 }
 
 // entryReader decodes the entries of a block. After an error, it returns only zeros.
@@ -44,14 +44,17 @@ type entryReader struct {
 }
 
 func (r *entryReader) uvarint() uint64 {
+	// Fast path for single-byte varints.
 	if len(r.rest) > 0 && r.rest[0] < 0x80 {
 		n := r.rest[0]
 		r.rest = r.rest[1:]
 		return uint64(n)
 	}
+
 	n, size := binary.Uvarint(r.rest)
 	if size <= 0 {
-		r.rest, r.failed = nil, true
+		r.rest = nil
+		r.failed = true
 		return 0
 	}
 	r.rest = r.rest[size:]
@@ -60,7 +63,8 @@ func (r *entryReader) uvarint() uint64 {
 
 func (r *entryReader) bytes(n uint64) []byte {
 	if n > uint64(len(r.rest)) {
-		r.rest, r.failed = nil, true
+		r.rest = nil
+		r.failed = true
 		return nil
 	}
 	data := r.rest[:n:n]

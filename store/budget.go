@@ -23,9 +23,9 @@ const (
 	DefaultNodeBytes     = 256 << 20
 )
 
-// MemoryBudget limits what all stores of a node use together: the memory for writes that are applied but not
-// checkpointed, and the memory for the pages of a checkpoint. It also allows one checkpoint at a time, one rewrite at a
-// time, and a limited number of concurrent reads from disk. It is safe for concurrent use.
+// MemoryBudget limits the resources shared by a node's stores: memory for writes that are applied but not checkpointed,
+// and memory for the pages of a checkpoint. It also serializes checkpoints, serializes rewrites, and limits concurrent
+// disk reads. It is safe for concurrent use.
 //
 // A checkpoint frees its memory in one step. If new writes were admitted at full speed until the memory is full, they
 // would then stall for a whole checkpoint. So above pressureThreshold they are increasingly throttled: in the time of one
@@ -41,16 +41,16 @@ type MemoryBudget struct {
 	rewriteToken    chan struct{} // holds one token, which allows one store to rewrite its file
 	clock           stopwatch
 	readAheadLeft   atomic.Int64  // bytes that stores may still read ahead; see Store.ReadAhead
-	readSlots       chan struct{} // has an element for each running read from disk; see Store.acquireReader
+	readSlots       chan struct{} // semaphore for disk reads; see Store.acquireReader
 
 	memoryFreed notify.Signal // some memory was freed, or the limit was raised
 
 	mu             sync.Mutex // guards the fields below
 	stores         []*Store
 	usedWhenFull   int64         // value of usedBytes when a store last began to wait for free disk space
-	checkpointTime time.Duration // duration of recent checkpoints, without their pauses; 0: there was none
-	// requiredFreeShare is the share of the memory above pressureThreshold that must still be free at requiredFreeAt. It
-	// decreases with time.
+	checkpointTime time.Duration // duration of recent checkpoints, excluding pauses; 0 before the first
+	// requiredFreeShare is the fraction of the memory above pressureThreshold that must still be free at requiredFreeAt. It
+	// decays exponentially.
 	requiredFreeShare float64
 	requiredFreeAt    time.Duration // measured by clock
 }
@@ -68,6 +68,7 @@ func NewMemoryBudget(c BudgetConfig) *MemoryBudget {
 	if c.NodeBytes <= 0 {
 		c.NodeBytes = DefaultNodeBytes
 	}
+
 	b := &MemoryBudget{
 		config:          c,
 		checkpointToken: make(chan struct{}, 1),
@@ -86,7 +87,8 @@ func NewMemoryBudget(c BudgetConfig) *MemoryBudget {
 // checkpointed. free is the space that checkpoints may use. The limit is at least minLimitBytes.
 func (b *MemoryBudget) LimitToSpace(free int64) {
 	limit := min(max(free/requiredSpacePerByte, minLimitBytes), b.config.NodeBytes)
-	if before := b.limit.Swap(limit); limit > before {
+	before := b.limit.Swap(limit)
+	if limit > before {
 		b.memoryFreed.Notify()
 	} else if limit < before && b.underPressure() {
 		b.requestLargestCheckpoint()
@@ -126,7 +128,8 @@ func (b *MemoryBudget) UsedBytes() int64 { return b.usedBytes.Load() }
 // proposed, but never in the state machine: committed entries must be applied.
 func (b *MemoryBudget) WaitForMemory(ctx context.Context) error {
 	for {
-		freed := b.memoryFreed.Wait() // get the channel before the memory use is checked, to miss no notification
+		// Subscribe before checking, so that no notification is missed.
+		freed := b.memoryFreed.Wait()
 		if !b.exceeded() {
 			return nil
 		}
@@ -145,8 +148,8 @@ func (b *MemoryBudget) exceeded() bool {
 	return b.memoryUse() > b.maxMemoryUse()
 }
 
-// deleteReserveFraction defines how much more memory a node admits while a store waits for free disk space:
-// 1/deleteReserveFraction of NodeBytes. So entries that delete keys can still be applied.
+// While a store waits for disk space, the node admits an extra NodeBytes/deleteReserveFraction of memory, so that deletes
+// can still be applied.
 const deleteReserveFraction = 8
 
 // minDeleteReserveBytes is the minimum of this additional memory, because puts that were already proposed may take some of
@@ -158,8 +161,8 @@ const minDeleteReserveBytes = 4 << 20
 func (b *MemoryBudget) maxMemoryUse() int64 {
 	limit := b.limit.Load()
 	if slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() }) {
-		more := max(b.config.NodeBytes/deleteReserveFraction, minDeleteReserveBytes)
-		limit = max(limit, min(b.usedWhenFull, 2*b.config.NodeBytes)+more)
+		reserve := max(b.config.NodeBytes/deleteReserveFraction, minDeleteReserveBytes)
+		limit = max(limit, min(b.usedWhenFull, 2*b.config.NodeBytes)+reserve)
 	}
 	return limit
 }
@@ -178,44 +181,51 @@ func (b *MemoryBudget) markStoreWaiting(s *Store) {
 func (b *MemoryBudget) WriteDelay() (after time.Duration, freed <-chan struct{}) {
 	freed = b.memoryFreed.Wait()
 	b.mu.Lock()
-	level, limit := b.memoryUse(), b.limit.Load()
-	if level <= limit {
-		after = b.delayFor(float64(limit-level) / float64(limit-limit/4*3))
+	used := b.memoryUse()
+	limit := b.limit.Load()
+	if used <= limit {
+		headroom := limit - limit/4*3 // the memory above pressureThreshold
+		after = b.delayFor(float64(limit-used) / float64(headroom))
 	}
-	if level <= b.maxMemoryUse() {
+	if used <= b.maxMemoryUse() {
 		b.mu.Unlock()
 		return after, freed
 	}
 	b.mu.Unlock()
+
 	b.requestLargestCheckpoint()
 	return maxCheckpointTime, freed
 }
 
-// delayFor returns how long to delay writes: until requiredFreeShare has decreased to left, the share of the memory above
-// pressureThreshold that is free now. The caller holds b.mu.
-func (b *MemoryBudget) delayFor(left float64) time.Duration {
-	left = min(max(left, minRequiredFree), 1)
+// delayFor returns the time until requiredFreeShare has decayed to freeShare, the fraction of the memory above
+// pressureThreshold that is currently free. The caller holds b.mu.
+func (b *MemoryBudget) delayFor(freeShare float64) time.Duration {
+	freeShare = min(max(freeShare, minRequiredFree), 1)
 	if b.checkpointTime == 0 {
 		return 0
 	}
+
 	now := b.clock.elapsed()
 	duration := float64(b.checkpointTime)
 	b.requiredFreeShare *= math.Exp(-float64(now-b.requiredFreeAt) / duration)
-	// A quiet period must not allow a burst afterwards, except for writes that are already on their way.
-	b.requiredFreeShare, b.requiredFreeAt = max(b.requiredFreeShare, left*math.Exp(-1.0/16)), now
-	return time.Duration(duration * math.Log(max(b.requiredFreeShare/left, 1)))
+
+	// An idle period must not earn a burst, beyond a small allowance for writes that are already in flight.
+	b.requiredFreeShare = max(b.requiredFreeShare, freeShare*math.Exp(-1.0/16))
+	b.requiredFreeAt = now
+	return time.Duration(duration * math.Log(max(b.requiredFreeShare/freeShare, 1)))
 }
 
 // memoryUse returns the memory use that NodeBytes limits: the writes in memory, or the pages that the largest
 // checkpoint will write, whichever is more. The caller holds b.mu.
 func (b *MemoryBudget) memoryUse() int64 {
-	most := b.usedBytes.Load()
+	usage := b.usedBytes.Load()
 	for _, s := range b.stores {
-		if !s.waitsForSpace.Load() { // such a store must not stop the deletes that free disk space
-			most = max(most, s.estimateCheckpointMemory())
+		// A store that waits for disk space must not block the deletes that would free it.
+		if !s.waitsForSpace.Load() {
+			usage = max(usage, s.estimateCheckpointMemory())
 		}
 	}
-	return most
+	return usage
 }
 
 // underPressure reports whether checkpoints must run before other background work.
@@ -245,7 +255,9 @@ func (b *MemoryBudget) addUsed(n int64) {
 		b.memoryFreed.Notify()
 	}
 	// Request a checkpoint when the threshold is crossed, and again when a checkpoint has not freed enough.
-	if p := b.pressureThreshold(); used > p && (used-n <= p || n < 0) {
+	threshold := b.pressureThreshold()
+	wasBelow := used-n <= threshold
+	if used > threshold && (wasBelow || n < 0) {
 		b.requestLargestCheckpoint()
 	}
 }
@@ -254,11 +266,14 @@ func (b *MemoryBudget) addUsed(n int64) {
 func (b *MemoryBudget) requestLargestCheckpoint() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	var fullest *Store
-	var most int64
+	var maxBytes int64
 	for _, s := range b.stores {
-		if n := max(s.view.Load().active.bytes.Load(), s.estimateCheckpointMemory()); n > most {
-			fullest, most = s, n
+		memtableBytes := s.view.Load().active.bytes.Load()
+		if n := max(memtableBytes, s.estimateCheckpointMemory()); n > maxBytes {
+			fullest = s
+			maxBytes = n
 		}
 	}
 	if fullest != nil {

@@ -15,36 +15,39 @@ type budgetUsage struct {
 	logBytes       atomic.Int64 // size of the log entries since the active memtable was created; see Batch.SetLogEntry
 }
 
-// charge counts memtable m with its current size in the budget.
+// charge updates the budget with the current size of memtable m.
 func (s *Store) charge(m *memtable, size int64) {
-	s.budgetUsage.setCharge(s.config.Budget, m, size, false)
+	s.budgetUsage.setCharge(s.config.Budget, m, size, false /* release */)
 }
 
 // release removes memtable m from the budget. A batch that is slower than a whole checkpoint may still charge m
 // afterwards, which has no effect.
-func (s *Store) release(m *memtable) { s.budgetUsage.setCharge(s.config.Budget, m, 0, true) }
+func (s *Store) release(m *memtable) {
+	s.budgetUsage.setCharge(s.config.Budget, m, 0 /* size */, true /* release */)
+}
 
 func (u *budgetUsage) setCharge(b *MemoryBudget, m *memtable, size int64, release bool) {
 	u.mu.Lock()
-	n := size - m.chargedBytes
+	delta := size - m.chargedBytes
 	if u.closed || m.released {
-		n = 0
+		delta = 0
 	}
-	m.chargedBytes += n
+	m.chargedBytes += delta
 	m.released = m.released || release
-	u.chargedBytes += n
+	u.chargedBytes += delta
 	u.mu.Unlock()
-	if n != 0 {
-		b.addUsed(n)
+	if delta != 0 {
+		b.addUsed(delta)
 	}
 }
 
-// leaveBudget removes the whole store from the budget, for good.
+// leaveBudget permanently releases everything that the store has charged to the budget.
 func (s *Store) leaveBudget() {
 	u := &s.budgetUsage
 	u.mu.Lock()
 	n := u.chargedBytes
-	u.chargedBytes, u.closed = 0, true
+	u.chargedBytes = 0
+	u.closed = true
 	u.mu.Unlock()
 	if n != 0 {
 		s.config.Budget.addUsed(-n)
@@ -59,16 +62,20 @@ func (s *Store) leaveBudget() {
 // lie close together in `hist`. Only the writer may call it.
 func (s *Store) estimateDirtyPageBytes(m *memtable) int64 {
 	state := s.publishedState.Load()
-	live := int64(state.liveBytes/3*4 + pageBytesPerKey*state.liveKeyCount)
-	return min(int64(m.keyCount-m.sharedPageKeys)*s.view.Load().file.pageSize, live, s.durableMeta.Load().Size)
+	livePageBytes := int64(state.liveBytes/3*4 + pageBytesPerKey*state.liveKeyCount)
+	dirtyPages := int64(m.keyCount - m.sharedPageKeys)
+	return min(dirtyPages*s.view.Load().file.pageSize, livePageBytes, s.durableMeta.Load().Size)
 }
 
 // estimateCheckpointMemory estimates the memory for pages that a checkpoint of the active memtable needs. Values that
 // go to `hist` or `old` count twice, because bbolt copies them once more.
 func (s *Store) estimateCheckpointMemory() int64 {
-	v := s.view.Load()
-	large := min(maxWritesPerByte*v.active.bytes.Load(), int64(s.publishedState.Load().liveBytes/3*4))
-	return max(s.budgetUsage.dirtyPageBytes.Load(), large, 2*bytesForHistory(v.active, s.publishedState.Load().CompactedRevision))
+	active := s.view.Load().active
+	writtenBytes := maxWritesPerByte * active.bytes.Load()
+	livePageBytes := int64(s.publishedState.Load().liveBytes / 3 * 4) // pages are three quarters full
+	dirtyPageBytes := s.budgetUsage.dirtyPageBytes.Load()
+	historyBytes := bytesForHistory(active, s.publishedState.Load().CompactedRevision)
+	return max(dirtyPageBytes, min(writtenBytes, livePageBytes), 2*historyBytes)
 }
 
 // resetDirtyPageBytes sets dirtyPageBytes to zero for a new memtable.

@@ -5,9 +5,9 @@ import (
 	"errors"
 )
 
-// AnyChanged reports whether any key that match accepts was written or deleted above a revision. Only keys in slots that
-// the shard owns count. It sees everything that was committed before the call, and perhaps some later writes. Below
-// State.CompactedRevision it returns a *CompactedError.
+// AnyChanged reports whether any key accepted by match was written or deleted after revision above. It ignores slots that
+// the shard does not own. It sees everything committed before the call, and possibly later writes. If above is below
+// State.CompactedRevision, it returns a *CompactedError.
 func (s *Store) AnyChanged(ctx context.Context, above uint64, match func(key []byte) bool) (bool, error) {
 	for {
 		if err := s.checkUsable(); err != nil {
@@ -21,18 +21,19 @@ func (s *Store) AnyChanged(ctx context.Context, above uint64, match func(key []b
 			return false, nil
 		}
 
-		v, filter := s.view.Load(), state.slotFilter(nil)
-		for w := range v.changedAfter(above, state.AppliedIndex) {
-			if match(w.entry.key) && filter.has(w.entry.key) {
+		view := s.view.Load()
+		filter := state.slotFilter(nil /* requested */)
+		for ver := range view.changedAfter(above, state.AppliedIndex) {
+			if match(ver.entry.key) && filter.has(ver.entry.key) {
 				return true, nil
 			}
 		}
-		if above >= v.oldestMemtableBase().revision {
+		if above >= view.oldestMemtableBase().revision {
 			return false, nil
 		}
 
 		// The memtables do not reach back far enough, so search the file.
-		r, err := s.acquireReader(ctx, v.file)
+		r, err := s.acquireReader(ctx, view.file)
 		if errors.Is(err, errFileReplaced) {
 			continue
 		}
@@ -45,7 +46,7 @@ func (s *Store) AnyChanged(ctx context.Context, above uint64, match func(key []b
 			changed, err = r.anyChanged(ctx, above, func(key []byte) bool { return match(key) && filter.has(key) })
 			return err
 		})
-		s.releaseReader(v.file, r)
+		s.releaseReader(view.file, r)
 		if err != nil {
 			return false, s.readError(ctx, "look for changes in", err)
 		}
@@ -63,7 +64,8 @@ func (s *Store) MayHaveChanged(above uint64, start, end []byte) bool {
 // the memtables, and at no more than maxKeys keys of each.
 func (s *Store) UnchangedAbove(start, end []byte, maxKeys int) uint64 {
 	state := s.publishedState.Load() // before the view, as in Get
-	v, sp := s.view.Load(), span{start: start, end: end}
+	v := s.view.Load()
+	sp := span{start: start, end: end}
 	bound := max(v.oldestMemtableBase().revision, v.active.newestRevisionIn(sp, maxKeys))
 	if v.frozen != nil {
 		bound = max(bound, v.frozen.newestRevisionIn(sp, maxKeys))
@@ -90,14 +92,14 @@ func (m *memtable) newestRevisionIn(sp span, maxKeys int) (rev uint64) {
 	return rev
 }
 
-// anyChanged is Store.AnyChanged for the file.
-func (r *fileReader) anyChanged(ctx context.Context, above uint64, in func(key []byte) bool) (anyChanged bool, err error) {
+// anyChanged implements Store.AnyChanged for the data file.
+func (r *fileReader) anyChanged(ctx context.Context, above uint64, match func(key []byte) bool) (changed bool, err error) {
 	if above < r.compactedRevision {
 		return false, &CompactedError{OldestRevision: r.compactedRevision}
 	}
 	err = r.forEachChange(ctx, above, func(c change) (bool, error) {
-		anyChanged = in(c.key)
-		return !anyChanged, nil
+		changed = match(c.key)
+		return !changed, nil
 	})
-	return anyChanged, err
+	return changed, err
 }

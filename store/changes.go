@@ -22,15 +22,15 @@ type Change struct {
 // ChangesOptions selects changes.
 type ChangesOptions struct {
 	AfterRevision uint64 // return changes above this revision
-	UpToRevision  uint64 // return changes up to this revision; 0: all
-	// Select reports whether the page should have a change. prev requests the version that the change replaced, in
-	// Change.PrevVersion. It is left out if it is no longer kept, or if the replaced versions of one revision exceed 4 MiB.
+	UpToRevision  uint64 // return changes up to this revision; 0 means no limit
+	// Select reports whether to include a change. prev requests the replaced version in Change.PrevVersion. That version is
+	// omitted if it was compacted, or if the replaced versions of one revision exceed 4 MiB.
 	Select func(key []byte, deleted bool) (want, prev bool)
-	// Limit and MaxBytes limit the size of the page; 0: only the limits of the store apply, which are always in force. All
-	// changes of one revision are on the same page.
+	// Limit and MaxBytes, if nonzero, limit the page size in addition to the store's own limits. A revision is never split
+	// across pages.
 	Limit    int
 	MaxBytes int       // limits keys and values, including PrevVersion
-	Slots    *slot.Set // slots whose changes are returned; nil: those that the shard owns
+	Slots    *slot.Set // slots to include; nil means those that the shard owns
 	// Buffer is memory that the page may reuse for its changes. Its content is overwritten.
 	Buffer []Change
 }
@@ -59,10 +59,11 @@ func (s *Store) Changes(ctx context.Context, o ChangesOptions) (Changes, error) 
 // than a message may be.
 const maxPrevBytes = maxPageBytes
 
-// addPrevs reads the replaced versions, and ends the page where they make it too large.
+// addPrevs fills in the replaced versions, and truncates the page if they make it too large.
 func (s *Store) addPrevs(ctx context.Context, p *changePager) error {
 	changes := p.page.Changes
-	pageSize, prevSize := 0, 0 // bytes of the page, and of the replaced versions at the current revision
+	pageSize := 0
+	prevSize := 0 // bytes of replaced versions at the current revision
 	for i := range changes {
 		c := &changes[i]
 		if i > 0 && c.ModRevision > changes[i-1].ModRevision {
@@ -100,7 +101,7 @@ func (s *Store) addPrevs(ctx context.Context, p *changePager) error {
 	return nil
 }
 
-// replacedVersion returns the version that c has replaced. Only its revision is known yet.
+// replacedVersion reads the version that c replaced, given its revision in c.PrevVersion.
 func (s *Store) replacedVersion(ctx context.Context, c *Change) (Version, error) {
 	rec, err := s.findRecord(ctx, c.Key, c.ModRevision-1, func(r *fileReader, key []byte, rev uint64) (record, error) {
 		if rev < r.compactedRevision {
@@ -115,34 +116,34 @@ func (s *Store) replacedVersion(ctx context.Context, c *Change) (Version, error)
 }
 
 // collectChanges fills the page: first from the file, if memory does not reach back to AfterRevision, and then from memory.
-func (s *Store) collectChanges(ctx context.Context, p *changePager) error {
+func (s *Store) collectChanges(ctx context.Context, pager *changePager) error {
 	for {
 		if err := s.checkUsable(); err != nil {
 			return err
 		}
 		state := s.publishedState.Load() // before the view, as in Get
-		p.start(state.Revision)
-		p.filter = state.slotFilter(p.options.Slots)
-		switch oldest := state.oldestChange(p.options.Slots); {
-		case p.options.AfterRevision+1 < oldest:
+		pager.start(state.Revision)
+		pager.filter = state.slotFilter(pager.options.Slots)
+		switch oldest := state.oldestChange(pager.options.Slots); {
+		case pager.options.AfterRevision+1 < oldest:
 			return &CompactedError{OldestRevision: oldest}
-		case state.Revision <= p.options.AfterRevision:
+		case state.Revision <= pager.options.AfterRevision:
 			return nil
 		}
 
-		v := s.view.Load()
-		memory := v
-		if p.options.AfterRevision < v.oldestMemtableBase().revision {
-			r, err := s.acquireReader(ctx, v.file)
+		view := s.view.Load()
+		memory := view
+		if pager.options.AfterRevision < view.oldestMemtableBase().revision {
+			r, err := s.acquireReader(ctx, view.file)
 			if errors.Is(err, errFileReplaced) {
 				continue
 			}
 			if err != nil {
 				return s.readError(ctx, "read changes of", err)
 			}
-			err = catchFaults(func() error { return p.addFromFile(ctx, r) })
-			memory = v.notInFile(r)
-			s.releaseReader(v.file, r)
+			err = catchFaults(func() error { return pager.addFromFile(ctx, r) })
+			memory = view.notInFile(r)
+			s.releaseReader(view.file, r)
 			if err != nil {
 				return s.readError(ctx, "read changes of", err)
 			}
@@ -151,8 +152,8 @@ func (s *Store) collectChanges(ctx context.Context, p *changePager) error {
 		if memory == nil {
 			continue // a checkpoint has moved the memtable into the file meanwhile
 		}
-		p.addFromMemory(memory, state.AppliedIndex)
-		p.sortAndTruncate()
+		pager.addFromMemory(memory, state.AppliedIndex)
+		pager.sortAndTruncate()
 		return nil
 	}
 }
@@ -207,7 +208,10 @@ func (v *view) notInFile(r *fileReader) *view {
 
 // unordered reports whether some versions in memory were written after versions with higher revisions.
 func (v *view) unordered() bool {
-	return v.active.unordered.Load() || (v.frozen != nil && v.frozen.unordered.Load())
+	if v.active.unordered.Load() {
+		return true
+	}
+	return v.frozen != nil && v.frozen.unordered.Load()
 }
 
 // changePager collects one page of changes.
@@ -219,11 +223,11 @@ type changePager struct {
 
 	page         Changes
 	bytes        int
-	steps        int    // changes looked at, including those that are not on the page
+	steps        int    // changes scanned, including those filtered out
 	lastRevision uint64 // highest revision so far
 }
 
-// start begins the page again, for changes up to a revision.
+// start resets the page to collect changes up to revision upTo.
 func (p *changePager) start(upTo uint64) {
 	p.limit = maxPageKeys
 	p.maxBytes = maxPageBytes
@@ -250,15 +254,15 @@ func (p *changePager) endBefore(c change) bool {
 	p.steps++
 	full := len(p.page.Changes) >= p.limit || p.bytes >= p.maxBytes || p.steps > maxPageSteps
 	if full && c.rev > p.lastRevision {
-		p.page.UpToRevision, p.page.More = p.lastRevision, true
+		p.page.UpToRevision = p.lastRevision
+		p.page.More = true
 		return true
 	}
 	p.lastRevision = c.rev
 	return false
 }
 
-// wants reports whether the page should have a change, and whether it should also have the version that the change
-// replaced.
+// wants reports whether to include a change in the page, and whether to include the version that it replaced.
 func (p *changePager) wants(c change) (want, prev bool) {
 	if c.rev > p.page.UpToRevision {
 		return false, false
@@ -280,7 +284,10 @@ func (p *changePager) add(c change, rec record, prev bool) {
 // addFromFile adds changes from the file.
 func (p *changePager) addFromFile(ctx context.Context, r *fileReader) error {
 	return r.forEachChange(ctx, p.options.AfterRevision, func(c change) (bool, error) {
-		if c.rev > p.page.UpToRevision || p.endBefore(c) {
+		if c.rev > p.page.UpToRevision {
+			return false, nil
+		}
+		if ended := p.endBefore(c); ended {
 			return false, nil
 		}
 		want, prev := p.wants(c)
@@ -314,22 +321,29 @@ func (p *changePager) addFromFile(ctx context.Context, r *fileReader) error {
 // already full. In that case all of memory is read, and the page is truncated whenever it has become twice as long as
 // needed.
 func (p *changePager) addFromMemory(v *view, index uint64) {
-	late := v.unordered()
-	if p.page.More && !late {
+	unordered := v.unordered()
+	if p.page.More && !unordered {
 		return
 	}
-	crowded := 2 * p.limit
-	for w := range v.changedAfter(p.options.AfterRevision, index) {
-		c := w.change()
-		if !late && (c.rev > p.page.UpToRevision || p.endBefore(c)) {
-			return
+
+	truncateAt := 2 * p.limit
+	for ver := range v.changedAfter(p.options.AfterRevision, index) {
+		c := ver.change()
+		if !unordered {
+			if c.rev > p.page.UpToRevision {
+				return
+			}
+			if ended := p.endBefore(c); ended {
+				return
+			}
 		}
+
 		if want, prev := p.wants(c); want {
-			p.add(c, w.record, prev)
+			p.add(c, ver.record, prev)
 		}
-		if late && len(p.page.Changes) > crowded {
+		if unordered && len(p.page.Changes) > truncateAt {
 			p.sortAndTruncate()
-			crowded = 2 * max(len(p.page.Changes), p.limit)
+			truncateAt = 2 * max(len(p.page.Changes), p.limit)
 		}
 	}
 }
@@ -340,7 +354,8 @@ func (p *changePager) truncate(n int) {
 	p.page.Changes = changes[:n]
 	p.page.UpToRevision = changes[n-1].ModRevision
 	p.page.More = true
-	clear(changes[n:]) // release their memory, because the caller may keep the slice as ChangesOptions.Buffer
+	// Drop the references, because the caller may keep the slice as ChangesOptions.Buffer.
+	clear(changes[n:])
 }
 
 // sortAndTruncate sorts the changes, and truncates the page if it is too long.
@@ -356,13 +371,14 @@ func (p *changePager) sortAndTruncate() {
 		slices.SortFunc(changes, order)
 	}
 
-	n, bytes := 0, 0
-	for ; n < len(changes); n++ {
-		if (n >= p.limit || bytes >= p.maxBytes) && changes[n].ModRevision > changes[n-1].ModRevision {
+	size := 0
+	for n := range changes {
+		full := n >= p.limit || size >= p.maxBytes
+		if full && changes[n].ModRevision > changes[n-1].ModRevision {
 			p.truncate(n)
 			return
 		}
-		bytes += changes[n].size()
+		size += changes[n].size()
 	}
 }
 
@@ -378,8 +394,13 @@ func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func
 	}
 
 	chg := r.tx.Bucket(chgBucket)
-	names := bucketIterator{cursor: chg.Cursor(), verify: verifySegmentName, span: span{start: segmentName(segmentOf(above + 1))}}
-	for steps := 0; ; {
+	names := bucketIterator{
+		cursor: chg.Cursor(),
+		verify: verifySegmentName,
+		span:   span{start: segmentName(segmentOf(above + 1))},
+	}
+	steps := 0
+	for {
 		if err := names.next(); err != nil {
 			return fmt.Errorf("chg: %w", err)
 		}
@@ -388,8 +409,8 @@ func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func
 		}
 
 		cursor := newChangeCursor(chg.Bucket(names.currentKey))
-		c, ok, err := cursor.seek(above+1, nil)
-		for ; ok && err == nil; steps++ {
+		c, ok, err := cursor.seek(above+1, nil /* key */)
+		for ok && err == nil {
 			if steps%ctxCheckInterval == 0 && ctx.Err() != nil {
 				return ctx.Err()
 			}
@@ -397,6 +418,7 @@ func (r *fileReader) forEachChange(ctx context.Context, above uint64, yield func
 				return err
 			}
 			c, ok, err = cursor.next()
+			steps++
 		}
 		if err != nil {
 			return err

@@ -31,21 +31,21 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	}
 	defer release()
 
-	f := s.view.Load().file
-	if !f.addUser() {
+	file := s.view.Load().file
+	if !file.addUser() {
 		return CheckResult{}, ErrClosed
 	}
-	defer f.removeUser()
-	f.openSnapshots.Add(1)
-	defer f.openSnapshots.Add(-1)
+	defer file.removeUser()
+	file.openSnapshots.Add(1)
+	defer file.openSnapshots.Add(-1)
 
-	c := &checker{ctx: ctx, values: valueReader{file: f}, usage: s.newUsageCheck()}
-	found, err := s.leftoverFiles()
+	c := &checker{ctx: ctx, values: valueReader{file: file}, usage: s.newUsageCheck()}
+	leftovers, err := s.leftoverFiles()
 	if err != nil {
 		return CheckResult{}, fmt.Errorf("check: %w", err)
 	}
 	s.mu.Lock()
-	for _, name := range found {
+	for _, name := range leftovers {
 		if !slices.Contains(s.installFiles, name) {
 			c.addFault("unfinished file %s", name)
 		}
@@ -53,14 +53,14 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	s.mu.Unlock()
 
 	err = catchFaults(func() error {
-		tx, err := f.beginReadTx()
+		tx, err := file.beginReadTx()
 		if err != nil {
 			return err
 		}
 		defer tx.Rollback() //nolint:errcheck // read-only transaction
 
-		// Release the token only after the meta page was read, so that it is the one of tx.
-		pages, err := newPageWalker(f.handle)
+		// Read the meta page before resuming checkpoints, so that it matches tx.
+		pages, err := newPageWalker(file.handle)
 		release()
 		if err == nil {
 			err = pages.checkStructure(ctx)
@@ -82,8 +82,7 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	return c.result, nil
 }
 
-// pauseCheckpoints keeps the data file from being written or replaced until the caller calls release, which may be called
-// again.
+// pauseCheckpoints keeps the data file from being written or replaced until release is called. release is idempotent.
 func (s *Store) pauseCheckpoints(ctx context.Context) (release func(), err error) {
 	if err := s.checkUsable(); err != nil {
 		return nil, err
@@ -105,12 +104,13 @@ type checker struct {
 	ctx    context.Context //nolint:containedctx // a checker lives for one call of Check
 	result CheckResult
 
-	state                   *appliedState
-	liveKeyCount, liveBytes uint64
-	crossReferences         crossReferences
-	values                  valueReader
-	usage                   *usageCheck
-	externalValues          map[uint32]int // number of records with an external value, by record.oldSegmentPlusOne
+	state           *appliedState
+	liveKeyCount    uint64
+	liveBytes       uint64
+	crossReferences crossReferences
+	values          valueReader
+	usage           *usageCheck
+	externalValues  map[uint32]int // number of records with an external value, by record.oldSegmentPlusOne
 }
 
 func (c *checker) addFault(format string, args ...any) {
@@ -119,7 +119,7 @@ func (c *checker) addFault(format string, args ...any) {
 	}
 }
 
-// countRecord counts one record, and sometimes checks whether the context has ended.
+// countRecord counts one record, and periodically checks for cancellation.
 func (c *checker) countRecord() error {
 	c.result.Records++
 	if c.result.Records%ctxCheckInterval == 0 {
@@ -147,24 +147,31 @@ func (c *checker) check(tx *bbolt.Tx) error {
 	}
 
 	if c.liveKeyCount != state.liveKeyCount || c.liveBytes != state.liveBytes {
-		c.addFault("counters: %d keys of %d bytes counted, %d of %d recorded", c.liveKeyCount, c.liveBytes, state.liveKeyCount, state.liveBytes)
+		c.addFault("counters: %d keys of %d bytes counted, %d of %d recorded",
+			c.liveKeyCount, c.liveBytes, state.liveKeyCount, state.liveBytes)
 	}
 	for i, prefix := range c.usage.prefixes {
-		if got, want := c.usage.recorded[i], c.usage.counted[i]; !got.Incomplete && got.PrefixUsage != want.PrefixUsage {
-			c.addFault("usage of %q: %d keys of %d bytes counted, %d of %d recorded", prefix, want.Keys, want.Bytes, got.Keys, got.Bytes)
+		recorded, counted := c.usage.recorded[i], c.usage.counted[i]
+		if !recorded.Incomplete && recorded.PrefixUsage != counted.PrefixUsage {
+			c.addFault("usage of %q: %d keys of %d bytes counted, %d of %d recorded",
+				prefix, counted.Keys, counted.Bytes, recorded.Keys, recorded.Bytes)
 		}
 	}
 	return nil
 }
 
-// checkRecordFields checks what must be true for all versions.
+// checkRecordFields checks the invariants that hold for every version.
 func (c *checker) checkRecordFields(bucket string, key []byte, r record) {
+	hasContent := r.createRevision != 0 || r.lease != 0 || r.valueLength() != 0
+	createdInRange := r.createRevision != 0 && r.createRevision <= r.modRevision
+	createsKey := r.createRevision == r.modRevision
+	validCreation := createdInRange && createsKey == (r.versionNumber == 1)
 	switch {
 	case r.modRevision == 0 || r.modRevision > c.state.Revision:
 		c.addFault("%s: key %q: revision %d, last applied is %d", bucket, key, r.modRevision, c.state.Revision)
-	case r.tombstone() && (r.createRevision != 0 || r.lease != 0 || r.valueLength() != 0):
+	case r.tombstone() && hasContent:
 		c.addFault("%s: key %q: tombstone at %d with content", bucket, key, r.modRevision)
-	case !r.tombstone() && (r.createRevision == 0 || r.createRevision > r.modRevision || (r.versionNumber == 1) != (r.createRevision == r.modRevision)):
+	case !r.tombstone() && !validCreation:
 		c.addFault("%s: key %q at %d: version %d, created at %d", bucket, key, r.modRevision, r.versionNumber, r.createRevision)
 	}
 

@@ -7,26 +7,27 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// crossReferences has what Check needs to compare `cur`, `hist` and `chg` with each other.
+// crossReferences holds the state that Check needs to compare `cur`, `hist` and `chg`.
 type crossReferences struct {
 	hist, chg     *bbolt.Bucket
 	changeCursors map[uint64]*changeCursor // cursors over `chg`, by segment
 	versionCounts map[uint64]int           // number of versions in `hist`, by segment
 }
 
-func (l *crossReferences) init(tx *bbolt.Tx) {
-	l.hist, l.chg = tx.Bucket(histBucket), tx.Bucket(chgBucket)
-	l.changeCursors = make(map[uint64]*changeCursor)
-	l.versionCounts = make(map[uint64]int)
+func (refs *crossReferences) init(tx *bbolt.Tx) {
+	refs.hist = tx.Bucket(histBucket)
+	refs.chg = tx.Bucket(chgBucket)
+	refs.changeCursors = make(map[uint64]*changeCursor)
+	refs.versionCounts = make(map[uint64]int)
 }
 
 // changesOf returns a cursor over a segment of `chg`, or nil if the segment does not exist.
-func (l *crossReferences) changesOf(segment uint64) *changeCursor {
-	c := l.changeCursors[segment]
+func (refs *crossReferences) changesOf(segment uint64) *changeCursor {
+	c := refs.changeCursors[segment]
 	if c == nil {
-		if b := l.chg.Bucket(segmentName(segment)); b != nil {
+		if b := refs.chg.Bucket(segmentName(segment)); b != nil {
 			c = newChangeCursor(b)
-			l.changeCursors[segment] = c
+			refs.changeCursors[segment] = c
 		}
 	}
 	return c
@@ -44,9 +45,10 @@ func (c *checker) expectChange(bucket string, key []byte, rev uint64, kind chang
 	}
 
 	ch, ok, err := changes.seek(rev, key)
+	found := ok && ch.rev == rev && bytes.Equal(ch.key, key)
 	switch {
 	case err != nil: // checkChanges reports this fault
-	case !ok || ch.rev != rev || !bytes.Equal(ch.key, key):
+	case !found:
 		c.addFault("%s: key %q at %d: no change is recorded", bucket, key, rev)
 	case ch.kind != kind:
 		c.addFault("%s: key %q at %d: change is of kind %d, not %d", bucket, key, rev, ch.kind, kind)
@@ -58,7 +60,9 @@ func (c *checker) expectVersion(hist *bbolt.Bucket, id uint64, ch change, rev ui
 	if hist != nil {
 		from := appendHistKey(nil, ch.key, rev)
 		k, v := hist.Cursor().Seek(from)
-		if len(k) == len(from) && bytes.HasPrefix(k, from[:len(from)-8]) {
+		// A history key ends with an 8-byte revision.
+		sameKey := len(k) == len(from) && bytes.HasPrefix(k, from[:len(from)-8])
+		if sameKey {
 			b, err := openHistBlock(id, k, v)
 			if err != nil {
 				return // checkHistory has reported this fault
@@ -83,7 +87,8 @@ func (c *checker) checkHistory(tx *bbolt.Tx) error {
 			}
 			if bytes.Equal(block.escaped, last.escaped) {
 				// The block's versions must be older than the previous block's.
-				block.lastRevision, block.begun = last.oldestRevision, true
+				block.lastRevision = last.oldestRevision
+				block.begun = true
 			}
 			last = block
 			return c.checkVersions(id, &block)
@@ -100,7 +105,7 @@ func (c *checker) checkVersions(id uint64, block *histBlock) error {
 	}
 
 	for {
-		r, ok, err := block.next()
+		rec, ok, err := block.next()
 		if err != nil {
 			c.addFault("%s: %v", bucket, err)
 		}
@@ -112,15 +117,15 @@ func (c *checker) checkVersions(id uint64, block *histBlock) error {
 		}
 
 		c.crossReferences.versionCounts[id]++
-		c.checkRecordFields(bucket, key, r)
+		c.checkRecordFields(bucket, key, rec)
 		kind := changePut
-		if r.tombstone() {
+		if rec.tombstone() {
 			kind = changeDelete
-			if segmentOf(r.modRevision) != id {
-				c.addFault("%s: key %q: tombstone at %d", bucket, key, r.modRevision)
+			if segmentOf(rec.modRevision) != id {
+				c.addFault("%s: key %q: tombstone at %d", bucket, key, rec.modRevision)
 			}
 		}
-		c.expectChange(bucket, key, r.modRevision, kind)
+		c.expectChange(bucket, key, rec.modRevision, kind)
 	}
 }
 
@@ -143,7 +148,7 @@ func (c *checker) checkLargeValues(tx *bbolt.Tx) error {
 		return err
 	}
 
-	if err := count(val, "val", 0); err != nil {
+	if err := count(val, "val", 0 /* segment */); err != nil {
 		return err
 	}
 	return c.forEachSegment(old, func(id uint64, b *bbolt.Bucket) error {
@@ -154,11 +159,10 @@ func (c *checker) checkLargeValues(tx *bbolt.Tx) error {
 // checkChanges checks `chg`, and that `hist` has each version that was replaced.
 func (c *checker) checkChanges(tx *bbolt.Tx) error {
 	return c.forEachSegment(tx.Bucket(chgBucket), func(id uint64, b *bbolt.Bucket) error {
-		old := c.crossReferences.hist.Bucket(segmentName(id))
+		hist := c.crossReferences.hist.Bucket(segmentName(id))
 		superseded := 0
 		cursor := newChangeCursor(b)
-		ch, ok, err := cursor.seek(0, nil)
-		for ; ok || err != nil; ch, ok, err = cursor.next() {
+		for ch, ok, err := cursor.seek(0 /* rev */, nil /* key */); ok || err != nil; ch, ok, err = cursor.next() {
 			if err != nil {
 				c.addFault("chg/%d: %v", id, err)
 				continue
@@ -166,7 +170,7 @@ func (c *checker) checkChanges(tx *bbolt.Tx) error {
 			if err := c.countRecord(); err != nil {
 				return err
 			}
-			superseded += c.checkChange(id, old, ch)
+			superseded += c.checkChange(id, hist, ch)
 		}
 
 		if n := c.crossReferences.versionCounts[id]; n != superseded {
@@ -176,7 +180,7 @@ func (c *checker) checkChanges(tx *bbolt.Tx) error {
 	})
 }
 
-// checkChange checks one change, and returns how many versions `hist` has because of it.
+// checkChange checks one change, and returns the number of versions that it added to `hist`.
 func (c *checker) checkChange(id uint64, hist *bbolt.Bucket, ch change) (superseded int) {
 	if segmentOf(ch.rev) != id || ch.rev > c.state.Revision {
 		c.addFault("chg/%d: key %q: revision %d", id, ch.key, ch.rev)

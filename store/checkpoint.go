@@ -17,7 +17,7 @@ import (
 const (
 	checkpointBaseSteps       = 1 << 20
 	checkpointStepsPerVersion = 4
-	// minSlowScanTombstones is the number of tombstones below which a scan is fast enough, and does not count.
+	// minSlowScanTombstones is the number of tombstones below which a scan is fast enough to be ignored.
 	minSlowScanTombstones = 512
 )
 
@@ -25,16 +25,15 @@ const (
 type checkpointer struct {
 	wake      chan struct{} // wakes the goroutine; see notify.Wake
 	requested atomic.Bool
-	// notified is set after notifyDirty has woken the goroutine. Until it is reset, the goroutine checks by itself whether
-	// the store has become idle.
+	// notified is set once notifyDirty has woken the goroutine. While it is set, the goroutine polls for idleness.
 	notified               atomic.Bool
 	smallCheckpointAllowed atomic.Bool   // the last checkpoint was long enough ago for a small one
-	skippedTombstones      atomic.Int64  // by slow scans since the last checkpoint began
-	fileToken              chan struct{} // holds one token, which allows to write or replace the data file
+	skippedTombstones      atomic.Int64  // tombstones skipped by slow scans since the last checkpoint began
+	fileToken              chan struct{} // holds one token, whose owner may write or replace the data file
 	// postponedCount counts how often the next checkpoint was postponed because history may soon be dropped. Only the
 	// background goroutine uses it.
 	postponedCount int
-	moreToDrop     bool // the last checkpoint has not dropped all old segments; used by the background goroutine only
+	moreToDrop     bool // old segments remain after the last checkpoint; background goroutine only
 
 	attemptEnded notify.Signal // a checkpoint is durable, or has begun to wait for free disk space
 }
@@ -45,10 +44,12 @@ func (c *checkpointer) init() {
 	c.fileToken <- struct{}{}
 }
 
-// notifyDirty wakes the goroutine, once, when there is something to write. It then writes a checkpoint as soon as the store
-// is idle.
+// notifyDirty wakes the goroutine on the first unwritten change, so that it checkpoints once the store is idle.
 func (c *checkpointer) notifyDirty() {
-	if !c.notified.Load() && c.notified.CompareAndSwap(false, true) {
+	if c.notified.Load() {
+		return
+	}
+	if c.notified.CompareAndSwap(false, true) {
 		notify.Wake(c.wake)
 	}
 }
@@ -60,14 +61,15 @@ func (s *Store) requestCheckpoint() {
 	}
 }
 
-// countSkippedTombstones records the tombstones that a finished scan has stepped over, and requests a checkpoint if that is
-// cheaper than to continue like this.
+// countSkippedTombstones records the tombstones that a scan has skipped, and requests a checkpoint once skipping has cost
+// as much as a checkpoint would.
 func (s *Store) countSkippedTombstones(m *mergeIterator) {
 	if m.memTombstones < minSlowScanTombstones || s.AppliedIndex() < s.replayEnd.Load() {
 		return
 	}
 	skipped := s.checkpoint.skippedTombstones.Add(int64(m.memTombstones))
-	if skipped >= checkpointBaseSteps+checkpointStepsPerVersion*s.view.Load().active.versionCount.Load() {
+	checkpointSteps := checkpointBaseSteps + checkpointStepsPerVersion*s.view.Load().active.versionCount.Load()
+	if skipped >= checkpointSteps {
 		s.requestCheckpoint()
 	}
 }
@@ -75,10 +77,14 @@ func (s *Store) countSkippedTombstones(m *mergeIterator) {
 // Checkpoint waits until everything that was applied before the call is durable in the data file. Meanwhile, background
 // work on the node runs without its usual pauses. The error is ErrNoSpace while the disk has too little free space.
 func (s *Store) Checkpoint(ctx context.Context) error {
-	defer s.expediteBackgroundWork()()
+	endExpedite := s.expediteBackgroundWork()
+	defer endExpedite()
+
 	index := s.AppliedIndex()
 	s.CheckPath()
-	return s.awaitCheckpoint(ctx, func() bool { return s.durableMeta.Load().Index >= index && !s.pathState.lost.Load() })
+	return s.awaitCheckpoint(ctx, func() bool {
+		return s.durableMeta.Load().Index >= index && !s.pathState.lost.Load()
+	})
 }
 
 // CheckpointSoon requests a checkpoint without waiting for it.
@@ -110,9 +116,9 @@ func (s *Store) awaitCheckpoint(ctx context.Context, reached func() bool) error 
 	}
 }
 
-// SetReplayEnd sets the index of the last entry in the log when the store was opened. Usually, the entries up to there were in
-// memory before, so they fit without a checkpoint. Checkpoints would compete with the replay for the disk and the
-// processors, so the store writes none before its end, unless the node runs out of memory.
+// SetReplayEnd sets the last log index at the time the store was opened. The entries up to that index usually fit into
+// memory, because they did before the restart. Checkpoints would compete with the replay for disk and CPU, so the store
+// defers them until the replay is done, unless the node runs out of memory.
 func (s *Store) SetReplayEnd(index uint64) { s.replayEnd.Store(index) }
 
 // UpgradeFormat waits until the data file has at least the given format. From the call on, files that replace the data
@@ -144,9 +150,11 @@ func (s *Store) backgroundLoop() {
 	cooldown := time.NewTimer(0)
 	defer cooldown.Stop()
 
-	seen, lastCheckpoint := s.AppliedIndex(), startStopwatch()
+	lastSeenIndex := s.AppliedIndex()
+	lastCheckpoint := startStopwatch()
 	for {
-		quiet, dropping := false, false
+		isIdle := false
+		dropOnly := false
 		select {
 		case <-s.checkpoint.wake:
 
@@ -163,10 +171,10 @@ func (s *Store) backgroundLoop() {
 				cooldown.Reset(historyDropDelay)
 				continue
 			}
-			dropping = true
+			dropOnly = true
 
 		case <-idle.C:
-			quiet = s.AppliedIndex() == seen && !s.defersIdleCheckpoint(lastCheckpoint)
+			isIdle = s.AppliedIndex() == lastSeenIndex && !s.defersIdleCheckpoint(lastCheckpoint)
 			if s.rewrite.waitsForSpace {
 				s.considerRewrite()
 			}
@@ -177,10 +185,11 @@ func (s *Store) backgroundLoop() {
 			return
 		}
 
-		wanted := s.checkpoint.requested.Swap(false)
-		if (s.needsCheckpoint() && (quiet || wanted)) || dropping {
+		requested := s.checkpoint.requested.Swap(false)
+		due := s.needsCheckpoint() && (isIdle || requested)
+		if due || dropOnly {
 			s.checkpoint.smallCheckpointAllowed.Store(false)
-			worked, ok := s.takeCheckpoint(dropping)
+			workTime, ok := s.takeCheckpoint(dropOnly)
 			if !ok {
 				return
 			}
@@ -191,12 +200,12 @@ func (s *Store) backgroundLoop() {
 			}
 
 			lastCheckpoint = startStopwatch()
-			cooldown.Reset(pauseFactor * worked)
+			cooldown.Reset(pauseFactor * workTime)
 			s.considerRewrite()
 		}
 
 		// The timer runs only while there is something to write, so that an idle store uses no processor time.
-		seen = s.AppliedIndex()
+		lastSeenIndex = s.AppliedIndex()
 		if s.stillNeedsCheckpoint() || s.rewrite.waitsForSpace {
 			idle.Reset(minIdleTime)
 		} else {
@@ -222,7 +231,7 @@ func (s *Store) stillNeedsCheckpoint() bool {
 		return true
 	}
 	s.checkpoint.notified.Store(false)
-	// Check again after notified is false. An entry that was applied before has not woken the goroutine.
+	// Check again: an entry applied before notified was cleared did not wake the goroutine.
 	if !s.needsCheckpoint() {
 		return false
 	}
@@ -234,9 +243,8 @@ func (s *Store) stillNeedsCheckpoint() bool {
 // It returns how long that took, without pauses. ok is false if the store is closed or has failed. If there is too little
 // free disk space, takeCheckpoint writes nothing and sets Store.waitsForSpace.
 //
-// dropping means that the checkpoint is only there to drop history. Its duration is not recorded, because it says nothing
-// about other checkpoints.
-func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
+// dropOnly means that the checkpoint only drops history. Its duration is not representative, and is not recorded.
+func (s *Store) takeCheckpoint(dropOnly bool) (workTime time.Duration, ok bool) {
 	announce := func() {}
 	defer func() { announce() }() // runs after fileToken is returned, because the callbacks may need it
 
@@ -244,74 +252,76 @@ func (s *Store) takeCheckpoint(dropping bool) (worked time.Duration, ok bool) {
 		return 0, false
 	}
 	defer func() { s.checkpoint.fileToken <- struct{}{} }()
-	slot := s.config.Budget.checkpointToken
-	if !s.acquireToken(slot) {
+	nodeToken := s.config.Budget.checkpointToken
+	if !s.acquireToken(nodeToken) {
 		return 0, false
 	}
-	defer func() { slot <- struct{}{} }()
+	defer func() { nodeToken <- struct{}{} }()
 
 	// Check the space after taking the token, so that no other checkpoint can use up the space.
 	space, fits := s.checkSpace()
 	if !fits {
 		return 0, true
 	}
-	f := s.freezeBetweenBatches(space)
-	if f == nil {
+	frozen := s.freezeBetweenBatches(space)
+	if frozen == nil {
 		return 0, s.checkUsable() == nil
 	}
 
-	timer, pacer := startStopwatch(), s.checkpointPacer()
-	before := f.file.pageUse()
-	meta, err := s.writeCheckpoint(f, pacer)
+	timer := startStopwatch()
+	pacer := s.checkpointPacer()
+	before := frozen.file.pageUse()
+	meta, err := s.writeCheckpoint(frozen, pacer)
 	if err != nil {
 		_ = s.fail(fmt.Errorf("checkpoint: %w", err)) // calls OnFailure
 		return 0, false
 	}
 
-	f.file.recordReplacedPages(before)
-	worked = timer.elapsed() - pacer.totalPause
-	if !dropping {
+	frozen.file.recordReplacedPages(before)
+	workTime = timer.elapsed() - pacer.totalPause
+	if !dropOnly {
 		// Do this before publishCheckpoint wakes waiting writers, whose delay depends on it.
-		s.config.Budget.recordCheckpointTime(worked)
+		s.config.Budget.recordCheckpointTime(workTime)
 	}
 
-	found := s.checkPath()
+	pathFound := s.checkPath()
 	s.updateUsage()
-	s.publishCheckpoint(f, meta, found)
-	s.emptyReplacedMaps(f.file)
+	s.publishCheckpoint(frozen, meta, pathFound)
+	s.emptyReplacedMaps(frozen.file)
 
 	// Without this, the file would hold two generations of replaced pages. On a nearly full disk, the additional freelist
 	// may not fit, so checkSpace decides.
-	if f.file.turnoverBytes.Load() > 0 && !s.config.Budget.lowSpace.Load() {
+	if frozen.file.turnoverBytes.Load() > 0 && !s.config.Budget.lowSpace.Load() {
 		if err := s.reclaimPages(); err != nil {
 			return 0, false
 		}
 	}
 
 	elapsed := timer.elapsed()
-	s.config.Metrics.recordCheckpoint(s, elapsed, f.memtable.keyCount, f.file.pageUse().written-before.written)
-	s.log.Debug("checkpoint", "index", meta.Index, "keys", f.memtable.keyCount,
-		"bytes", f.memtable.bytes.Load(), "seconds", elapsed.Seconds())
-	if found {
+	writtenBytes := frozen.file.pageUse().written - before.written
+	s.config.Metrics.recordCheckpoint(s, elapsed, frozen.memtable.keyCount, writtenBytes)
+	s.log.Debug("checkpoint", "index", meta.Index, "keys", frozen.memtable.keyCount,
+		"bytes", frozen.memtable.bytes.Load(), "seconds", elapsed.Seconds())
+	if pathFound {
 		announce = func() {
 			s.checkpoint.attemptEnded.Notify()
 			s.config.OnCheckpoint(meta.Index)
 		}
 	}
-	return worked, true
+	return workTime, true
 }
 
 // acquireToken waits for a token. It returns false if the store is closed or has failed.
-func (s *Store) acquireToken(from chan struct{}) bool {
+func (s *Store) acquireToken(tokens chan struct{}) bool {
 	select {
-	case <-from:
+	case <-tokens:
 	case <-s.failed:
 		return false
 	case <-s.stop:
 		return false
 	}
 	if s.checkUsable() != nil {
-		from <- struct{}{}
+		tokens <- struct{}{}
 		return false
 	}
 	return true
@@ -324,10 +334,10 @@ type frozenState struct {
 	dedupeBlobs   []dedupe.Blob
 	recordChanges [recordKindCount][]recordChange
 	file          *file
-	format        uint32 // new format of the file; 0: unchanged
+	format        uint32 // new format of the file, or 0 if unchanged
 }
 
-// freezeRequest is the request of a checkpoint to freeze the memtable at the end of the open batch.
+// freezeRequest asks the writer to freeze the memtable at the end of the open batch.
 type freezeRequest struct {
 	freeSpace int64 // free disk space, in bytes
 	frozen    chan *frozenState
@@ -335,25 +345,26 @@ type freezeRequest struct {
 
 // freezeBetweenBatches freezes the state, after the open batch if there is one. It returns nil if the store is closed or
 // has failed, or if the checkpoint needs more than the given disk space because of that batch.
-func (s *Store) freezeBetweenBatches(space int64) (f *frozenState) {
+func (s *Store) freezeBetweenBatches(space int64) (frozen *frozenState) {
 	s.mu.Lock()
 	if !s.batchOpen {
-		f = s.freezeIfFits(space)
+		frozen = s.freezeIfFits(space)
 		s.mu.Unlock()
 	} else {
 		request := &freezeRequest{space, make(chan *frozenState, 1)}
 		s.pendingFreeze = request
 		s.mu.Unlock()
 		select {
-		case f = <-request.frozen:
+		case frozen = <-request.frozen:
 		case <-s.failed:
 		case <-s.stop:
 		}
 	}
-	if f == nil && s.checkUsable() == nil {
+
+	if frozen == nil && s.checkUsable() == nil {
 		s.markWaitingForSpace()
 	}
-	return f
+	return frozen
 }
 
 // freezeIfFits freezes the state, or returns nil if the checkpoint needs more than the given disk space. A single batch can
@@ -363,7 +374,7 @@ func (s *Store) freezeIfFits(space int64) *frozenState {
 	if s.Err() != nil {
 		return nil
 	}
-	if most, _ := s.EstimateGrowth(); most > max(space, 0) {
+	if maxGrowth, _ := s.EstimateGrowth(); maxGrowth > max(space, 0) {
 		return nil
 	}
 	return s.freeze()
@@ -373,7 +384,8 @@ func (s *Store) freezeIfFits(space int64) *frozenState {
 // checkpoint runs.
 func (s *Store) freeze() *frozenState {
 	v := s.view.Load()
-	s.view.Store(&view{active: newMemtable(s.seed, s.publishedState.Load().State), frozen: v.active, file: v.file})
+	active := newMemtable(s.seed, s.publishedState.Load().State)
+	s.view.Store(&view{active: active, frozen: v.active, file: v.file})
 	s.resetDirtyPageBytes()
 	s.budgetUsage.logBytes.Store(0)
 	s.checkpoint.skippedTombstones.Store(0)
@@ -381,7 +393,12 @@ func (s *Store) freeze() *frozenState {
 
 	state := s.publishedState.Load()
 	s.compactedByCheckpoint.Store(state.CompactedRevision)
-	f := &frozenState{memtable: v.active, state: state, dedupeBlobs: s.dedupe.TakeChangedBlobs(), file: v.file}
+	f := &frozenState{
+		memtable:    v.active,
+		state:       state,
+		dedupeBlobs: s.dedupe.TakeChangedBlobs(),
+		file:        v.file,
+	}
 	for kind := range s.records {
 		f.recordChanges[kind] = s.records[kind].takeChanges()
 	}
@@ -389,7 +406,8 @@ func (s *Store) freeze() *frozenState {
 	f.format = s.wantedFormat.Load()
 	// The leader may have called UpgradeFormat earlier than this node, and may already have written data that only a
 	// newer format can store.
-	if len(f.recordChanges[System]) > 0 || state.LayoutRevision != 0 || state.mayHaveUnownedKeys {
+	slotsMoved := state.LayoutRevision != 0 || state.mayHaveUnownedKeys
+	if len(f.recordChanges[System]) > 0 || slotsMoved {
 		f.format = max(f.format, systemBucketFormat)
 	}
 	if f.format <= v.file.format.Load() {
@@ -398,21 +416,21 @@ func (s *Store) freeze() *frozenState {
 	return f
 }
 
-// writeCheckpoint writes f in one bbolt transaction (ARCHITECTURE, invariant 5).
-func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta, err error) {
+// writeCheckpoint writes the frozen state in one bbolt transaction (ARCHITECTURE, invariant 5).
+func (s *Store) writeCheckpoint(frozen *frozenState, pacer *pacer) (meta SnapshotMeta, err error) {
 	s.config.onStep("checkpoint:frozen")
 	s.writeProgress.begin()
 	defer s.writeProgress.end()
 
-	err = f.file.catchWriteFaults(func() error {
-		f.file.db.NoFreelistSync = s.skipFreelist()
-		tx, err := f.file.beginTx(true)
+	err = frozen.file.catchWriteFaults(func() error {
+		frozen.file.db.NoFreelistSync = s.skipFreelist()
+		tx, err := frozen.file.beginTx(true /* writable */)
 		if err != nil {
 			return err
 		}
 
-		f.file.writer.setPacer(pacer)
-		w, err := newCheckpointWriter(tx, f, pacer)
+		frozen.file.writer.setPacer(pacer)
+		w, err := newCheckpointWriter(tx, frozen, pacer)
 		if err == nil {
 			err = w.write()
 		}
@@ -423,10 +441,10 @@ func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta
 
 		s.checkpoint.moreToDrop = w.moreToDrop
 		s.config.onStep("checkpoint:written")
-		err = f.file.writer.commit(tx)
-		meta = f.state.meta(f.file.writer.fileSize)
-		if err == nil && f.format > 0 {
-			f.file.format.Store(f.format)
+		err = frozen.file.writer.commit(tx)
+		meta = frozen.state.meta(frozen.file.writer.fileSize)
+		if err == nil && frozen.format > 0 {
+			frozen.file.format.Store(frozen.format)
 		}
 		return err
 	})
@@ -439,26 +457,31 @@ func (s *Store) writeCheckpoint(f *frozenState, pacer *pacer) (meta SnapshotMeta
 func (s *Store) checkpointPacer() *pacer {
 	b := s.config.Budget
 	return s.newPacer(func() bool {
-		return s.checkpoint.requested.Load() || b.urgentCallers.Load() > 0 || b.usedBytes.Load() > b.pressureThreshold()/2 || b.underPressure()
+		if s.checkpoint.requested.Load() || b.urgentCallers.Load() > 0 {
+			return true
+		}
+		return b.usedBytes.Load() > b.pressureThreshold()/2 || b.underPressure()
 	})
 }
 
-// publishCheckpoint switches readers to the new content of the file, and drops the memtable of f. The checkpoint counts as
-// durable only if found is true: the path still leads to the file, so a restart will find it.
-func (s *Store) publishCheckpoint(f *frozenState, meta SnapshotMeta, found bool) {
+// publishCheckpoint switches readers to the new content of the file, and drops the memtable of f. The checkpoint is only
+// durable if pathFound is set, meaning that the path still refers to the open file and a restart will find it.
+func (s *Store) publishCheckpoint(f *frozenState, meta SnapshotMeta, pathFound bool) {
 	f.file.expireReaders()
+
 	s.mu.Lock()
 	v := s.view.Load()
 	s.view.Store(&view{active: v.active, file: v.file})
-	if found {
+	if pathFound {
 		s.durableMeta.Store(&meta)
 	}
 	if !s.batchOpen {
 		s.dropBatchReader() // an open read transaction keeps old pages from being reused
 	}
 	s.mu.Unlock()
+
 	s.release(f.memtable)
-	if found {
+	if pathFound {
 		s.hints.removeUpTo(meta.Index)
 	}
 	s.config.onStep("checkpoint:published")

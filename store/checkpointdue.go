@@ -20,16 +20,19 @@ func (s *Store) checkpointDue(v *view) bool {
 		return false
 	}
 
-	size, pages := v.active.bytes.Load(), s.estimateDirtyPageBytes(v.active)
-	limit := budget.memtableLimit(pages)
+	size := v.active.bytes.Load()
+	dirtyPageBytes := s.estimateDirtyPageBytes(v.active)
+	limit := budget.memtableLimit(dirtyPageBytes)
 
 	// A new memtable is too small to judge, so it is presumed to be like the one that is being written.
-	scattered := min(pages, limit) > DefaultMemtableBytes || (v.frozen != nil && v.frozen.bytes.Load() > DefaultMemtableBytes)
+	frozenIsLarge := v.frozen != nil && v.frozen.bytes.Load() > DefaultMemtableBytes
+	scattered := min(dirtyPageBytes, limit) > DefaultMemtableBytes || frozenIsLarge
 	earlyAllowed := !scattered || v.active.age.elapsed() >= maxAmortizeTime
 	if earlyAllowed && s.historyDroppable() {
 		return true
 	}
-	if earlyAllowed && size+pages >= smallCheckpointBytes && s.checkpoint.smallCheckpointAllowed.Load() {
+	smallCheckpointDue := size+dirtyPageBytes >= smallCheckpointBytes && s.checkpoint.smallCheckpointAllowed.Load()
+	if earlyAllowed && smallCheckpointDue {
 		return true
 	}
 
@@ -37,14 +40,17 @@ func (s *Store) checkpointDue(v *view) bool {
 	return max(size, s.budgetUsage.logBytes.Load()) >= limit
 }
 
-// defersIdleCheckpoint reports whether the store is only being followed. A backup or a watch closes a revision every few
-// seconds. Such an entry takes a few bytes in the log, whereas a checkpoint for it would sync several pages.
+// defersIdleCheckpoint reports whether to skip an idle checkpoint because the new entries only close revisions, as backups
+// and watches do every few seconds. Such an entry takes a few bytes in the log, whereas a checkpoint would sync several
+// pages.
 func (s *Store) defersIdleCheckpoint(lastCheckpoint stopwatch) bool {
-	if lastCheckpoint.elapsed() >= maxAmortizeTime || s.fileIsOutdated() || s.config.Budget.lowSpace.Load() {
+	overdue := lastCheckpoint.elapsed() >= maxAmortizeTime || s.fileIsOutdated()
+	if overdue || s.config.Budget.lowSpace.Load() {
 		return false
 	}
 
-	active, state := s.view.Load().active, s.publishedState.Load()
+	active := s.view.Load().active
+	state := s.publishedState.Load()
 	changesData := active.versionCount.Load() > 0 || state.CompactedRevision > s.compactedByCheckpoint.Load()
 	return state.MaxClosedRevision > active.base.closed && !changesData
 }
@@ -52,7 +58,8 @@ func (s *Store) defersIdleCheckpoint(lastCheckpoint stopwatch) bool {
 // historyDroppable reports whether at least half of the history in the file can be dropped. Only a checkpoint drops
 // history, and a store with few writes might not write one for a long time.
 func (s *Store) historyDroppable() bool {
-	state, dropped := s.publishedState.Load(), s.compactedByCheckpoint.Load()
+	state := s.publishedState.Load()
+	dropped := s.compactedByCheckpoint.Load()
 	if state.CompactedRevision <= dropped {
 		return false
 	}

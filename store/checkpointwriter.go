@@ -51,7 +51,12 @@ type checkpointWriter struct {
 }
 
 func newCheckpointWriter(tx *bbolt.Tx, f *frozenState, p *pacer) (*checkpointWriter, error) {
-	w := &checkpointWriter{tx: tx, frozen: f, cur: tx.Bucket(curBucket), pacer: p}
+	w := &checkpointWriter{
+		tx:     tx,
+		frozen: f,
+		cur:    tx.Bucket(curBucket),
+		pacer:  p,
+	}
 	w.curCursor = w.cur.Cursor()
 	w.cur.FillPercent = curFillPercent
 	w.hist = histWriter{
@@ -60,13 +65,16 @@ func newCheckpointWriter(tx *bbolt.Tx, f *frozenState, p *pacer) (*checkpointWri
 		compactedRevision: f.state.CompactedRevision,
 		arena:             &w.arena,
 	}
-	w.chg = changeWriter{segmentWriter: segmentWriter{name: "chg", parent: tx.Bucket(chgBucket), fillPercent: chgFillPercent}, arena: &w.arena}
+	w.chg = changeWriter{
+		segmentWriter: segmentWriter{name: "chg", parent: tx.Bucket(chgBucket), fillPercent: chgFillPercent},
+		arena:         &w.arena,
+	}
 
 	durable, err := readState(tx.Bucket(metaBucket))
 	if err != nil {
 		return nil, err
 	}
-	// Replacing newer state with older would lose writes for good, because the log may no longer have them.
+	// Replacing newer state with older state would lose writes permanently, because the log may already be truncated.
 	if durable.AppliedIndex > f.state.AppliedIndex {
 		return nil, fmt.Errorf("file is at entry %d, memory at %d: %w", durable.AppliedIndex, f.state.AppliedIndex, ErrOutOfOrder)
 	}
@@ -103,21 +111,26 @@ const prefetchWindowKeys = 4096
 
 // writeKeys writes `cur` and `hist`.
 func (w *checkpointWriter) writeKeys() error {
-	m, leaves := w.frozen.memtable, newLeafPrefetcher(w.frozen.file, w.cur)
-	window := m.appendEntries(make([]*keyEntry, 0, min(m.keyCount, prefetchWindowKeys)), nil, false, false)
+	m := w.frozen.memtable
+	leaves := newLeafPrefetcher(w.frozen.file, w.cur)
+	window := make([]*keyEntry, 0, min(m.keyCount, prefetchWindowKeys))
+	window = m.appendEntries(window, nil /* from */, false /* after */, false /* reverse */)
 	for len(window) > 0 {
 		for _, e := range window {
 			leaves.add(e.key)
 			w.pacer.store.writeProgress.advance()
 		}
 		leaves.flush()
+
 		for _, e := range window {
 			if err := w.writeKey(e); err != nil {
 				return err
 			}
 			w.pacer.maybePause()
 		}
-		window = m.appendEntries(window[:0], window[len(window)-1].key, true, false)
+
+		lastKey := window[len(window)-1].key
+		window = m.appendEntries(window[:0], lastKey, true /* after */, false /* reverse */)
 	}
 	return nil
 }
@@ -135,37 +148,38 @@ func (w *checkpointWriter) writeKey(e *keyEntry) error {
 	if err := w.values.put(e.key, &rec); err != nil {
 		return err
 	}
-	return w.cur.Put(e.key, rec.encode(w.arena.alloc(rec.encodedSize()), e.key))
+	buf := w.arena.alloc(rec.encodedSize())
+	return w.cur.Put(e.key, rec.encode(buf, e.key))
 }
 
 // writeReplaced writes the replaced versions of a key to `hist`, newest first: those in the memtable, and the one that was
 // live in the file.
 func (w *checkpointWriter) writeReplaced(e *keyEntry) error {
-	v := e.newestVersion.Load()
-	if v.tombstone() {
+	ver := e.newestVersion.Load()
+	if ver.tombstone() {
 		// A tombstone goes to `hist` immediately, because in `cur` every scan would have to skip it.
-		if err := w.hist.add(e.key, v.record, v.modRevision); err != nil {
+		if err := w.hist.add(e.key, ver.record, ver.modRevision); err != nil {
 			return err
 		}
 	}
 
-	for v.olderVersion != nil {
-		replacedAt := v.modRevision
-		v = v.olderVersion
-		if v.tombstone() {
-			replacedAt = v.modRevision
+	for ver.olderVersion != nil {
+		replacedAt := ver.modRevision
+		ver = ver.olderVersion
+		if ver.tombstone() {
+			replacedAt = ver.modRevision
 		}
-		if err := w.hist.add(e.key, v.record, replacedAt); err != nil {
+		if err := w.hist.add(e.key, ver.record, replacedAt); err != nil {
 			return err
 		}
 	}
 
 	// A tombstone without the revision that it replaced comes from Batch.Forget. It has the revision of the live version,
 	// which is dropped and leaves no history.
-	forgotten := v.tombstone() && v.prevRevision == 0
-	prev := v.prevRevision
+	forgotten := ver.tombstone() && ver.prevRevision == 0
+	prev := ver.prevRevision
 	if forgotten {
-		prev = v.modRevision
+		prev = ver.modRevision
 	}
 
 	old, err := w.replacedRecord(e.key, prev)
@@ -175,7 +189,7 @@ func (w *checkpointWriter) writeReplaced(e *keyEntry) error {
 	case forgotten:
 		err = w.values.drop(e.key, &old)
 	case prev != 0:
-		err = w.hist.add(e.key, old, v.modRevision)
+		err = w.hist.add(e.key, old, ver.modRevision)
 	}
 	if err != nil {
 		return err
@@ -183,8 +197,8 @@ func (w *checkpointWriter) writeReplaced(e *keyEntry) error {
 	return w.hist.flush(e.key)
 }
 
-// replacedRecord reads the record of key from `cur`, and checks that its revision is the one that the memtable has
-// replaced. 0 means that the key did not exist. The memtable may have that revision from a hint, which could be wrong.
+// replacedRecord reads the record of key from `cur`, and checks that its revision is mod (0 if the key should not exist).
+// The check is needed because the memtable may have taken that revision from a wrong hint.
 func (w *checkpointWriter) replacedRecord(key []byte, mod uint64) (rec record, err error) {
 	if k, data := w.curCursor.Seek(key); bytes.Equal(k, key) {
 		rec, err = decodeRecord(key, data)
@@ -193,7 +207,8 @@ func (w *checkpointWriter) replacedRecord(key []byte, mod uint64) (rec record, e
 		}
 	}
 	if rec.modRevision != mod {
-		return record{}, fmt.Errorf("key %q: %w: it has revision %d, but the write that replaces it expected revision %d", key, ErrCorrupt, rec.modRevision, mod)
+		return record{}, fmt.Errorf("key %q: %w: it has revision %d, but the write that replaces it expected revision %d",
+			key, ErrCorrupt, rec.modRevision, mod)
 	}
 	return rec, nil
 }
@@ -243,19 +258,24 @@ func (w *checkpointWriter) dropOldSegments() error {
 	store := w.pacer.store
 	timer := startStopwatch()
 	pausedBefore := w.pacer.totalPause
-	timeLimit := store.config.maxHistoryDropTime * time.Duration(max(w.frozen.memtable.bytes.Load()/bytesPerHistoryDrop, 1))
+	timeShares := max(w.frozen.memtable.bytes.Load()/bytesPerHistoryDrop, 1)
+	timeLimit := store.config.maxHistoryDropTime * time.Duration(timeShares)
+
 	kinds := []*segmentWriter{&w.hist.segmentWriter, &w.chg.segmentWriter}
 	if w.values.val != nil {
 		kinds = append(kinds, &w.values.old)
 	}
 
-	dropped, minDropped := 0, 0
+	dropped := 0
+	minDropped := 0
 	for _, s := range kinds {
 		if s == &w.values.old {
-			dropped, minDropped = 0, 2*w.values.movedToOld
+			dropped = 0
+			minDropped = 2 * w.values.movedToOld
 		}
 		err := w.forEachOldSegment(s, func(parent *bbolt.Bucket, name []byte) (more bool, err error) {
-			if dropped > minDropped && timer.elapsed()-(w.pacer.totalPause-pausedBefore) > timeLimit {
+			paused := w.pacer.totalPause - pausedBefore
+			if dropped > minDropped && timer.elapsed()-paused > timeLimit {
 				w.moreToDrop = true
 				return false, nil
 			}
@@ -276,18 +296,21 @@ func (w *checkpointWriter) dropOldSegments() error {
 }
 
 // forEachOldSegment calls drop for each segment that is older than the compacted revision, until drop returns false.
-func (w *checkpointWriter) forEachOldSegment(s *segmentWriter, drop func(parent *bbolt.Bucket, name []byte) (goOn bool, err error)) error {
+func (w *checkpointWriter) forEachOldSegment(
+	s *segmentWriter, drop func(parent *bbolt.Bucket, name []byte) (more bool, err error),
+) error {
 	old, err := s.droppableSegments(w.frozen.state.CompactedRevision)
 	if err != nil {
 		return err
 	}
+
 	for _, name := range old {
 		if s == &w.values.old { // drop the values one by one, because there may be many
-			if goOn, err := w.values.dropValues(name, drop); !goOn || err != nil {
+			if more, err := w.values.dropValues(name, drop); !more || err != nil {
 				return err
 			}
 		}
-		if goOn, err := drop(s.parent, name); !goOn || err != nil {
+		if more, err := drop(s.parent, name); !more || err != nil {
 			return err
 		}
 	}
@@ -301,19 +324,21 @@ type segmentWriter struct {
 	parent      *bbolt.Bucket
 	fillPercent float64
 	currentID   uint64        // id of the current segment
-	current     *bbolt.Bucket // the segment that was used last; nil: none
+	current     *bbolt.Bucket // most recently used segment, or nil
 }
 
 func (s *segmentWriter) openSegment(id uint64) (*bbolt.Bucket, error) {
 	if s.current != nil && s.currentID == id {
 		return s.current, nil
 	}
+
 	b, err := s.parent.CreateBucketIfNotExists(segmentName(id))
 	if err != nil {
 		return nil, err
 	}
 	b.FillPercent = s.fillPercent
-	s.currentID, s.current = id, b
+	s.currentID = id
+	s.current = b
 	return b, nil
 }
 

@@ -24,7 +24,7 @@ type change struct {
 	rev          uint64
 	key          []byte
 	kind         changeKind
-	prevRevision uint64 // revision of the live version that was replaced; 0: none
+	prevRevision uint64 // revision of the live version that was replaced, or 0
 }
 
 // compare orders changes by revision, and then by key.
@@ -63,8 +63,8 @@ func (c change) prevDistance() uint64 {
 
 // appendFirstEntry appends c as the first change of a block.
 func (c change) appendFirstEntry(dst []byte) []byte {
-	dst = binary.AppendUvarint(dst, 0)
-	dst = binary.AppendUvarint(dst, c.keyLengthAndKind(0))
+	dst = binary.AppendUvarint(dst, 0) // revision delta
+	dst = binary.AppendUvarint(dst, c.keyLengthAndKind(0 /* keyBytes */))
 	return binary.AppendUvarint(dst, c.prevDistance())
 }
 
@@ -78,7 +78,8 @@ func (c change) appendEntry(dst []byte, last uint64) []byte {
 
 // entrySize returns the number of bytes that appendEntry appends.
 func (c change) entrySize(last uint64) int {
-	return uvarintSize(c.rev-last) + uvarintSize(c.keyLengthAndKind(len(c.key))) + len(c.key) + uvarintSize(c.prevDistance())
+	keySize := uvarintSize(c.keyLengthAndKind(len(c.key))) + len(c.key)
+	return uvarintSize(c.rev-last) + keySize + uvarintSize(c.prevDistance())
 }
 
 // changeBlock is a block of `chg/<segment>`: a run of changes in order. Each change is encoded as
@@ -87,11 +88,12 @@ func (c change) entrySize(last uint64) int {
 //
 // in varints. The kind is in the lowest bits of its field. The last field is 0 if the key did not exist before.
 //
-// The key of the block in bbolt is the revision and the key of the first change. So the first entry leaves out both.
+// The block's bbolt key is the revision and key of its first change, so the first entry omits both.
 type changeBlock struct {
 	entryReader
-	first, last change // last is the last result of next
-	begun       bool   // next was called
+	first change // decoded from the block's key
+	last  change // most recent result of next
+	begun bool   // next was called
 }
 
 // openChangeBlock verifies the block v, whose key in bbolt is k.
@@ -116,33 +118,39 @@ func (b *changeBlock) next() (c change, ok bool, err error) {
 		return change{}, false, nil
 	}
 
-	delta, head := b.uvarint(), b.uvarint()
-	c.kind = changeKind(head & (1<<changeKindBits - 1))
-	c.key = b.bytes(head >> changeKindBits)
-	prev := b.uvarint()
+	delta := b.uvarint()
+	lengthAndKind := b.uvarint()
+	c.kind = changeKind(lengthAndKind & (1<<changeKindBits - 1))
+	c.key = b.bytes(lengthAndKind >> changeKindBits)
+	prevDistance := b.uvarint()
 
 	if b.begun {
 		c.rev = b.last.rev + delta
 	} else {
-		b.failed = b.failed || delta != 0 || len(c.key) != 0
+		if delta != 0 || len(c.key) != 0 {
+			b.failed = true
+		}
 		c.rev, c.key = b.first.rev, b.first.key
 	}
-	if prev != 0 {
-		c.prevRevision = c.rev - prev
+	if prevDistance != 0 {
+		c.prevRevision = c.rev - prevDistance
 	}
 
+	invalidPrev := prevDistance != 0 && prevDistance >= c.rev
 	switch {
-	case b.failed, len(c.key) == 0, c.kind > changeDelete, prev != 0 && prev >= c.rev:
+	case b.failed, len(c.key) == 0, c.kind > changeDelete, invalidPrev:
 		return change{}, false, b.corruptError()
 	case b.begun && c.compare(b.last) <= 0:
 		return change{}, false, b.corruptError()
 	}
-	b.last, b.begun = c, true
+	b.last = c
+	b.begun = true
 	return c, true, nil
 }
 
 func (b *changeBlock) corruptError() error {
-	b.rest, b.begun = nil, true
+	b.rest = nil
+	b.begun = true
 	return fmt.Errorf("changes from key %q at %d: %w: invalid content", b.first.key, b.first.rev, ErrCorrupt)
 }
 
@@ -173,6 +181,7 @@ func (c *changeCursor) seek(rev uint64, key []byte) (change, bool, error) {
 	if err := c.openCurrentBlock(k, v); err != nil {
 		return change{}, false, err
 	}
+
 	for {
 		found, ok, err := c.next()
 		if !ok || found.compare(from) >= 0 {
@@ -186,9 +195,11 @@ func (c *changeCursor) seek(rev uint64, key []byte) (change, bool, error) {
 func (c *changeCursor) next() (change, bool, error) {
 	for {
 		found, ok, err := c.block.next()
-		if ok || err != nil || c.atEnd {
+		blockExhausted := !ok && err == nil
+		if !blockExhausted || c.atEnd {
 			return found, ok, err
 		}
+
 		last := c.block.last
 		if err := c.openCurrentBlock(c.cursor.Next()); err != nil {
 			return change{}, false, err
@@ -208,7 +219,8 @@ func (c *changeCursor) openCurrentBlock(k, v []byte) (err error) {
 	}
 	c.block, err = openChangeBlock(k, v)
 	if err != nil {
-		c.block.rest, c.block.begun = nil, true
+		c.block.rest = nil
+		c.block.begun = true
 	}
 	return err
 }

@@ -82,7 +82,9 @@ func (w *changeWriter) mergeIntoSegment(segment *bbolt.Bucket, changes []*versio
 			if err != nil {
 				return err
 			}
-			n, _ = slices.BinarySearchFunc(changes, nextFirst, func(v *version, c change) int { return v.change().compare(c) })
+			n, _ = slices.BinarySearchFunc(changes, nextFirst, func(v *version, c change) int {
+				return v.change().compare(c)
+			})
 		}
 
 		b := changeBlockBuilder{segment: segment, arena: w.arena, targetBytes: maxBlockBytes}
@@ -97,8 +99,8 @@ func (w *changeWriter) mergeIntoSegment(segment *bbolt.Bucket, changes []*versio
 	return nil
 }
 
-// evenBlockSize returns the target size for the blocks into which a block of size bytes, together with more changes, is
-// split. All get about the same size, so that each has space for changes that are merged later.
+// evenBlockSize returns the target block size for merging changes into an existing block of size bytes. Splitting evenly
+// leaves space in every block for later merges.
 func evenBlockSize(size int, changes []*version) int {
 	last := changes[0].modRevision
 	for _, v := range changes {
@@ -106,7 +108,7 @@ func evenBlockSize(size int, changes []*version) int {
 		last = v.modRevision
 	}
 	if blocks := (size + maxBlockBytes - 1) / maxBlockBytes; blocks > 1 {
-		// Each block also has a checksum, and in its key the whole revision of its first change.
+		// Each block also needs a checksum, and 8 bytes in its key for the revision of its first change.
 		return size/blocks + blockOverhead + 8
 	}
 	return maxBlockBytes
@@ -119,13 +121,13 @@ type changeBlockBuilder struct {
 	targetBytes int // size at which a block is complete
 
 	key   []byte // key of the current block
-	block []byte // the current block; nil: none
+	block []byte // the current block, or nil
 	last  change // the last change that was added
 }
 
 // build merges the changes of the existing block v, if k is not nil, with more changes. The first new block has the same
 // key, and so replaces the existing one.
-func (b *changeBlockBuilder) build(k, v []byte, more []*version) error {
+func (b *changeBlockBuilder) build(k, v []byte, changes []*version) error {
 	if k != nil {
 		old, err := openChangeBlock(k, v)
 		if err != nil {
@@ -140,11 +142,11 @@ func (b *changeBlockBuilder) build(k, v []byte, more []*version) error {
 				break
 			}
 
-			for len(more) > 0 && more[0].change().compare(c) < 0 {
-				if err := b.add(more[0].change()); err != nil {
+			for len(changes) > 0 && changes[0].change().compare(c) < 0 {
+				if err := b.add(changes[0].change()); err != nil {
 					return err
 				}
-				more = more[1:]
+				changes = changes[1:]
 			}
 			if err := b.add(c); err != nil {
 				return err
@@ -152,7 +154,7 @@ func (b *changeBlockBuilder) build(k, v []byte, more []*version) error {
 		}
 	}
 
-	for _, v := range more {
+	for _, v := range changes {
 		if err := b.add(v.change()); err != nil {
 			return err
 		}
@@ -166,7 +168,7 @@ func (b *changeBlockBuilder) add(c change) error {
 	}
 
 	if b.block != nil {
-		size := len(b.key) + len(b.block) + blockOverhead - 1
+		size := len(b.key) + len(b.block) + blockOverhead - 1 // b.block already includes the format byte
 		if size >= b.targetBytes || size+c.entrySize(b.last.rev) > maxBlockBytes {
 			if err := b.flush(); err != nil {
 				return err
@@ -176,7 +178,8 @@ func (b *changeBlockBuilder) add(c change) error {
 
 	if b.block == nil {
 		b.key = c.appendBlockKey(b.key[:0]) // bbolt copies keys
-		b.block = c.appendFirstEntry(append(b.arena.alloc(maxBlockBytes), blockFormat))
+		buf := append(b.arena.alloc(maxBlockBytes), blockFormat)
+		b.block = c.appendFirstEntry(buf)
 	} else {
 		b.block = c.appendEntry(b.block, b.last.rev)
 	}

@@ -20,8 +20,8 @@ const (
 	// lockTimeout limits the wait for bbolt's file lock. After a process was killed, its lock may remain briefly.
 	lockTimeout = 500 * time.Millisecond
 
-	// defaultMmapBytes uses address space and no memory. But on some machines a process has only 512 GiB of address space,
-	// and a node may have thousands of stores.
+	// defaultMmapBytes costs address space, not memory. It is small because some hosts give a process only 512 GiB of address
+	// space, and a node may have thousands of stores.
 	defaultMmapBytes = 64 << 20
 
 	defaultMaxHistoryDropTime = 20 * time.Millisecond
@@ -41,13 +41,13 @@ const (
 type Config struct {
 	// Path is the data file. Files that will replace it are built in the same directory.
 	Path string
-	// FS is the file layer; nil: vfs.OS.
+	// FS is the file system. The default is vfs.OS.
 	FS vfs.FS
-	// Budget is shared by all stores of a node; nil: the store has its own.
+	// Budget is shared by all stores of a node. If it is nil, the store creates its own.
 	Budget *MemoryBudget
-	// Logger gets the events of the store; nil: slog.Default().
+	// Logger defaults to slog.Default().
 	Logger *slog.Logger
-	// Metrics is shared by all stores of a node; nil: none.
+	// Metrics is shared by all stores of a node. It may be nil.
 	Metrics *Metrics
 	// Shard is the label for metrics and log lines.
 	Shard uint32
@@ -57,21 +57,21 @@ type Config struct {
 	// OnFailure is called once, when the store has failed and must no longer be used. The goroutine that noticed the
 	// failure calls it, without any lock.
 	OnFailure func(error)
-	// MmapBytes is the address space that is reserved for the file when it is opened; 0: 64 MiB. It grows with the file.
+	// MmapBytes is the initial size of the memory map, which grows with the file. The default is 64 MiB.
 	MmapBytes int64
 	// FreeSpace returns how many more bytes of the disk the store may use. known is false if that cannot be determined. A
 	// checkpoint waits while it needs more than that. If FreeSpace is nil, no checkpoint waits.
 	FreeSpace func() (bytes int64, known bool)
-	// RewriteMinBytes is the size below which a file is not rewritten; 0: 64 MiB.
+	// RewriteMinBytes is the size below which a file is not rewritten. The default is 64 MiB.
 	RewriteMinBytes int64
-	// RewriteFreePercent is the percentage of free pages at which the file is rewritten; 0: 50.
+	// RewriteFreePercent is the percentage of free pages at which the file is rewritten. The default is 50.
 	RewriteFreePercent int
 
-	// maxHistoryDropTime limits how long a small checkpoint drops old segments; 0: 20 ms.
+	// maxHistoryDropTime limits the time that a small checkpoint spends dropping old segments. The default is 20 ms.
 	maxHistoryDropTime time.Duration
-	// keysPerCountedRange is the number of keys in a new range of the countCache, which makes Count fast; 0: 1000.
+	// keysPerCountedRange is the number of keys in a new countCache range. The default is 1000.
 	keysPerCountedRange int
-	// hintBufferBytes is the size at which buffered hints are written; 0: 16 KiB.
+	// hintBufferBytes is the size at which buffered hints are flushed. The default is 16 KiB.
 	hintBufferBytes int
 
 	// onStep is called at each named step of an operation that changes files, so that tests can simulate a crash there.

@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// pathState says whether the path of the data file still leads to the open file. Another process may remove, rename or
-// replace the file or its directory while the node runs. The open file then still has all data, but a restart would not
-// find it. So the log is kept, and the open file is copied to the path, as in a rewrite.
+// pathState tracks whether the data file's path still refers to the open file. Another process may remove, rename or
+// replace the file or its directory while the node runs. The open file then still holds all data, but a restart would not
+// find it. In that case the log is retained, and the open file is copied back to the path, as in a rewrite.
 type pathState struct {
 	lost       atomic.Bool
 	restoreErr atomic.Pointer[error] // why the file could not be copied to its path
@@ -33,17 +33,16 @@ func (s *Store) CheckPath() {
 	}
 }
 
-// MissingFileErr returns an error if the data file was removed and could not be written again, so that the data would
-// be lost when the process ends.
+// MissingFileErr returns an error if the data file was removed and could not be restored, so that its data would be lost
+// when the process exits.
 func (s *Store) MissingFileErr() error {
-	if trouble := s.pathState.restoreErr.Load(); trouble != nil {
-		return *trouble
+	if restoreErr := s.pathState.restoreErr.Load(); restoreErr != nil {
+		return *restoreErr
 	}
 	return nil
 }
 
-// checkPath reports whether the path of the data file leads to the open file, and logs changes. The caller has the
-// fileToken.
+// checkPath reports whether the data file's path refers to the open file, and logs any change. The caller holds fileToken.
 func (s *Store) checkPath() (found bool) {
 	f := s.view.Load().file
 	if !f.addUser() { // the store is being closed
@@ -51,16 +50,17 @@ func (s *Store) checkPath() (found bool) {
 	}
 	defer f.removeUser()
 
-	named, err := s.config.FS.Stat(s.config.Path)
+	pathInfo, err := s.config.FS.Stat(s.config.Path)
 	if err == nil {
-		open, statErr := f.handle.Stat()
-		found = statErr != nil || os.SameFile(open, named)
+		openInfo, statErr := f.handle.Stat()
+		found = statErr != nil || os.SameFile(openInfo, pathInfo)
 	} else {
 		// Other errors come from the disk, and do not mean that the file is gone.
 		found = !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.ENOTDIR)
 	}
 
-	if s.pathState.lost.Swap(!found) != found {
+	wasFound := !s.pathState.lost.Swap(!found)
+	if found == wasFound {
 		return found
 	}
 	if found {
@@ -77,7 +77,7 @@ func (s *Store) checkPath() (found bool) {
 	return false
 }
 
-// setPathErr records why the data file could not be written again.
+// setPathErr records why the data file could not be restored.
 func (s *Store) setPathErr(cause error) {
 	err := fmt.Errorf("data file %s was removed or replaced while in use and cannot be restored: %w; its data would be lost if this "+
 		"node stopped now: free disk space, or restore its directory", s.config.Path, cause)
@@ -91,12 +91,13 @@ func (s *Store) restoreDirectory() error {
 	if _, err := s.config.FS.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	above := filepath.Dir(dir)
-	if _, err := s.config.FS.Stat(above); err != nil {
+
+	parent := filepath.Dir(dir)
+	if _, err := s.config.FS.Stat(parent); err != nil {
 		return err
 	}
 	if err := s.config.FS.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	return s.config.FS.SyncDir(above)
+	return s.config.FS.SyncDir(parent)
 }

@@ -16,60 +16,64 @@ type discardedFile struct {
 	handle *os.File // used to truncate the file; if nil, the file system frees it in one step
 }
 
-// prepareDiscard opens a file so that it can be truncated after it has lost its name. The caller has the fileToken.
+// prepareDiscard opens a file so that it can be truncated after it is unlinked. The caller holds fileToken.
 func (s *Store) prepareDiscard(f *file, path string) discardedFile {
-	o := discardedFile{file: f}
+	discarded := discardedFile{file: f}
 	if !s.checkPath() {
-		return o // another file has the name now, and must not be truncated
+		// The path now refers to another file, which must not be truncated.
+		return discarded
 	}
 	h, err := s.config.FS.OpenFile(path, os.O_WRONLY, 0)
 	if err != nil {
 		s.log.Warn("cannot free a replaced data file incrementally; other writes may stall", "error", err)
-		return o
+		return discarded
 	}
-	o.handle = h
-	return o
+	discarded.handle = h
+	return discarded
 }
 
 // close releases the handle. If the file was not discarded, it is unchanged.
-func (o discardedFile) close() {
-	if o.handle != nil {
-		_ = o.handle.Close()
+func (d discardedFile) close() {
+	if d.handle != nil {
+		_ = d.handle.Close()
 	}
 }
 
 // discard retires an unlinked file without blocking. The space is freed in steps, after the last reader has finished.
-func (s *Store) discard(o discardedFile) {
-	mapped := o.file.addUser() // keeps the file open until its memory map is empty
-	o.file.retire()
+func (s *Store) discard(discarded discardedFile) {
+	mapped := discarded.file.addUser() // keeps the file open until its memory map is empty
+	discarded.file.retire()
 
 	s.fileWork.Go(func() {
 		if mapped {
-			releaseMappedPages(o.file.maps.mappings, s.newPacer(func() bool { return false }))
-			o.file.removeUser()
+			releaseMappedPages(discarded.file.maps.mappings, s.newPacer(neverUrgent))
+			discarded.file.removeUser()
 		}
 
-		if o.handle == nil {
+		if discarded.handle == nil {
 			return
 		}
-		defer o.close()
+		defer discarded.close()
 
 		select {
-		case <-o.file.closed:
+		case <-discarded.file.closed:
 		case <-s.stop: // the operating system frees the rest when the handle is closed
 			return
 		}
-		info, err := o.handle.Stat()
-		if err != nil || o.file.isBroken() { // a broken file may stay mapped, and reading truncated pages would crash
+		info, err := discarded.handle.Stat()
+		// A broken file may stay mapped, and reading its truncated pages would crash.
+		if err != nil || discarded.file.isBroken() {
 			return
 		}
 
-		p := s.newPacer(func() bool { return false })
-		for size := info.Size(); size > 0 && s.checkUsable() == nil; p.maybePause() {
+		p := s.newPacer(neverUrgent)
+		size := info.Size()
+		for size > 0 && s.checkUsable() == nil {
 			size = max(0, size-discardStepBytes)
-			if o.handle.Truncate(size) != nil {
+			if discarded.handle.Truncate(size) != nil {
 				return // closing the handle frees the rest
 			}
+			p.maybePause()
 		}
 	})
 }
@@ -90,10 +94,16 @@ func releaseMappedPages(maps [][]byte, p *pacer) {
 // emptyReplacedMaps empties the memory maps that a larger one has replaced, because both would hold the same pages of the
 // file. It does not block.
 func (s *Store) emptyReplacedMaps(f *file) {
-	if maps := f.maps.takeReplaced(); len(maps) > 0 && f.addUser() {
-		s.fileWork.Go(func() {
-			releaseMappedPages(maps, s.newPacer(func() bool { return false }))
-			f.removeUser()
-		})
+	maps := f.maps.takeReplaced()
+	if len(maps) == 0 {
+		return
 	}
+	if !f.addUser() {
+		return
+	}
+
+	s.fileWork.Go(func() {
+		releaseMappedPages(maps, s.newPacer(neverUrgent))
+		f.removeUser()
+	})
 }

@@ -1,5 +1,5 @@
-// Package store is the storage engine of one replica. It keeps every version of a key for some time, so that reads can
-// also see earlier revisions.
+// Package store is the MVCC storage engine of one replica. It retains old versions of keys until they are compacted, so
+// that reads can see earlier revisions.
 //
 // New writes go to a memtable in memory. From time to time, a checkpoint writes the memtable to the data file, a bbolt
 // database. The shard's Raft log is the write-ahead log: after a crash, the entries after the last checkpoint are applied
@@ -33,7 +33,7 @@
 //
 // [Store.Count] and [Store.Usage], which serves quotas, cache their results and update them from the memtables.
 //
-// # Slots that move
+// # Slot moves
 //
 // [Batch.CopyVersion] writes keys of slots that another shard is about to hand over. [Batch.Forget] removes keys of slots
 // that have left. Readers see only the slots that the shard owns, unless they request others (appliedState.slotFilter).
@@ -47,7 +47,7 @@
 // replaced version is in the segment of the revision that replaced it, and a tombstone in the segment of its own revision.
 // Old history is dropped by whole segments.
 //
-// Large values are stored apart from their keys, in `val` and `old` (values.go).
+// Large values are stored out of line, in `val` and `old` (values.go).
 //
 // bbolt takes as long for a small value as for a large one. So `hist` and `chg` store blocks of up to 4 KiB: the versions
 // of a key that one checkpoint has replaced, or a run of changes. The formats are described at the types: format.go (the

@@ -36,7 +36,7 @@ type file struct {
 	generation        atomic.Uint64
 	lastReplacedBytes atomic.Int64 // bytes of the pages that the last checkpoint has replaced
 	turnoverBytes     atomic.Int64 // see recordReplacedPages
-	openSnapshots     atomic.Int32 // number of snapshots that are being streamed, and of checks
+	openSnapshots     atomic.Int32 // number of streaming snapshots and running checks
 
 	mu          sync.Mutex // guards the fields below
 	idleReaders []*fileReader
@@ -59,26 +59,27 @@ type fileOptions struct {
 
 // openFile opens the data file at path, and checks that it was written by kvd and is complete. If create is true, it
 // creates a new file.
-func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
-	f := &file{fallback: o.fallback, closed: make(chan struct{})}
+func openFile(path string, opts fileOptions, create bool) (_ *file, err error) {
+	f := &file{fallback: opts.fallback, closed: make(chan struct{})}
 	if !create {
-		if err := catchFaults(func() error { return checkBeforeOpen(path, o.fs) }); err != nil {
+		if err := catchFaults(func() error { return checkBeforeOpen(path, opts.fs) }); err != nil {
 			return nil, err
 		}
 	}
 
 	options := &bbolt.Options{
-		Timeout:         o.timeout,
+		Timeout:         opts.timeout,
 		FreelistType:    bbolt.FreelistMapType,
-		InitialMmapSize: int(o.mmapBytes),
-		NoSync:          o.noSync,
-		NoGrowSync:      o.noSync,
-		NoFreelistSync:  !create, // otherwise bbolt would write a missing free list while it opens the file; see syncMetaPages
+		InitialMmapSize: int(opts.mmapBytes),
+		NoSync:          opts.noSync,
+		NoGrowSync:      opts.noSync,
+		// Otherwise bbolt would write a missing freelist while opening the file; see syncMetaPages.
+		NoFreelistSync: !create,
 		OpenFile: func(name string, flag int, perm os.FileMode) (*os.File, error) {
 			if !create {
 				flag &^= os.O_CREATE
 			}
-			h, err := o.fs.OpenFile(name, flag, perm)
+			h, err := opts.fs.OpenFile(name, flag, perm)
 			if err == nil {
 				f.handle = h
 			}
@@ -117,7 +118,10 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 
 	if create {
 		f.format.Store(oldestFormat)
-		return f, catchFaults(func() error { return errors.Join(f.db.Update(initFile), f.writer.readFileSize(f.db)) })
+		return f, catchFaults(func() error {
+			initErr := f.db.Update(initFile)
+			return errors.Join(initErr, f.writer.readFileSize(f.db))
+		})
 	}
 
 	if err := checkDirectory(f.handle, bucketsReadAtOpen...); err != nil {
@@ -127,8 +131,8 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 		return f.db.View(func(tx *bbolt.Tx) error {
 			f.writer.fileSize = tx.Size()
 			f.writer.lastTxID.Store(int64(tx.ID()))
-			number, err := checkFormat(tx)
-			f.format.Store(number)
+			format, err := checkFormat(tx)
+			f.format.Store(format)
 			return err
 		})
 	})
@@ -138,6 +142,7 @@ func openFile(path string, o fileOptions, create bool) (_ *file, err error) {
 // and syncing it, or the sync may have failed. Then the page is only in the page cache. bbolt would overwrite pages that
 // the previous meta page needs, and the log would be truncated although its entries are not in the file on disk.
 func (f *file) syncMetaPages() error {
+	// Rewrite the pages to mark them dirty, so that the sync writes them out.
 	metas := make([]byte, metaPageCount*f.pageSize)
 	_, err := f.handle.ReadAt(metas, 0)
 	if err == nil {
@@ -167,9 +172,9 @@ func openError(err error) error {
 	return err
 }
 
-// beginReadTx begins a read transaction. Call it within catchFaults, and end the transaction even after a panic,
-// because the file cannot be closed before.
-func (f *file) beginReadTx() (*bbolt.Tx, error) { return f.beginTx(false) }
+// beginReadTx begins a read transaction. Call it within catchFaults, and roll back even after a panic, because an open
+// transaction keeps the file from being closed.
+func (f *file) beginReadTx() (*bbolt.Tx, error) { return f.beginTx(false /* writable */) }
 
 // beginTx begins a transaction that sees the last commit. If the newest meta page becomes corrupt, bbolt silently returns
 // to the commit before, which lacks writes that are no longer in memory.
@@ -177,7 +182,9 @@ func (f *file) beginTx(writable bool) (*bbolt.Tx, error) {
 	if f.isBroken() { // Begin would block forever
 		return nil, fmt.Errorf("%w: an earlier transaction could not read the data file", ErrCorrupt)
 	}
-	minID := f.writer.lastTxID.Load() // before Begin, because a commit may follow it
+
+	// Load the ID before Begin, because a concurrent commit may raise it.
+	minID := f.writer.lastTxID.Load()
 	if writable {
 		minID++
 	}
@@ -232,7 +239,7 @@ func (f *file) removeUser() {
 	}
 }
 
-// retire accepts no more users, and closes the file when there are none left.
+// retire rejects new users, and closes the file once the last user is gone.
 func (f *file) retire() {
 	f.mu.Lock()
 	if f.retired {
@@ -244,6 +251,7 @@ func (f *file) retire() {
 	f.idleReaders = nil
 	last := f.userCount == 0
 	f.mu.Unlock()
+
 	for _, r := range idle {
 		r.close()
 	}
@@ -317,12 +325,15 @@ func (f *file) acquireReader() (*fileReader, error) {
 // releaseReader returns a reader to the pool, or closes it.
 func (f *file) releaseReader(r *fileReader) {
 	f.mu.Lock()
-	keep := !f.retired && !f.fallback && r.generation == f.generation.Load() && len(f.idleReaders) < maxIdleReaders
+	poolEnabled := !f.retired && !f.fallback
+	reusable := poolEnabled && r.generation == f.generation.Load()
+	keep := reusable && len(f.idleReaders) < maxIdleReaders
 	if keep {
 		f.idleReaders = append(f.idleReaders, r)
 		f.userCount--
 	}
 	f.mu.Unlock()
+
 	if !keep {
 		r.close()
 		f.removeUser()
@@ -339,7 +350,7 @@ func (f *file) sizeAndFreeBytes() (total, free int64) {
 	return info.Size(), free
 }
 
-// pageUse is how a file uses its pages, in bytes.
+// pageUse holds a file's page statistics, in bytes.
 type pageUse struct {
 	size    int64 // size of the file as of the last commit
 	free    int64
@@ -363,7 +374,7 @@ func (f *file) freeBytes() (total, usable int64) {
 func (f *file) pageUse() pageUse {
 	free, _ := f.freeBytes()
 	stats := f.db.Stats()
-	return pageUse{f.writer.fileSize, free, stats.TxStats.GetPageAlloc()}
+	return pageUse{size: f.writer.fileSize, free: free, written: stats.TxStats.GetPageAlloc()}
 }
 
 // recordReplacedPages records the effect of a checkpoint, given the use of pages before it. Its turnover is the space that
@@ -372,8 +383,10 @@ func (f *file) pageUse() pageUse {
 func (f *file) recordReplacedPages(before pageUse) {
 	after := f.pageUse()
 	written := after.written - before.written
-	replaced := after.free - before.free + written - (after.size - before.size)
+	growth := after.size - before.size
+	replaced := after.free - before.free + written - growth
 	f.lastReplacedBytes.Store(replaced)
+
 	turnover := min(replaced, written)
 	if turnover <= smallCheckpointBytes {
 		turnover = 0
@@ -403,8 +416,8 @@ func (f *file) catchWriteFaults(fn func() error) error {
 }
 
 // recoverFault is the deferred part of catchFaults. Hot paths use it directly, because a closure would cost too much there.
-func recoverFault(err *error, before bool) {
-	debug.SetPanicOnFault(before)
+func recoverFault(err *error, prevPanicOnFault bool) {
+	debug.SetPanicOnFault(prevPanicOnFault)
 	if p := recover(); p != nil {
 		*err = fmt.Errorf("read data file: %w: %v", ErrCorrupt, p)
 	}

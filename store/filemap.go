@@ -32,9 +32,11 @@ func (m *fileMap) attach(fields bboltFields, handle *os.File) {
 
 // grow makes the map at least size bytes long. Call it before readers can see pages up to that size.
 func (m *fileMap) grow(size int64) error {
-	if size <= int64(len(m.mappings[len(m.mappings)-1])) {
+	current := m.mappings[len(m.mappings)-1]
+	if size <= int64(len(current)) {
 		return nil
 	}
+
 	larger, err := mapFile(m.handle, 2*size) // double the size, so that a file needs few maps
 	if errors.Is(err, unix.ENOMEM) {
 		larger, err = mapFile(m.handle, size+size/8)
@@ -42,6 +44,7 @@ func (m *fileMap) grow(size int64) error {
 	if err != nil {
 		return mapError(err)
 	}
+
 	m.mappings = append(m.mappings, larger)
 	m.setCurrent(larger)
 	return nil
@@ -65,8 +68,9 @@ func (m *fileMap) takeReplaced() [][]byte {
 
 // unmap unmaps all maps except for the first one, which bbolt unmaps.
 func (m *fileMap) unmap() (err error) {
-	for _, part := range m.mappings[min(1, len(m.mappings)):] {
-		err = errors.Join(err, unix.Munmap(part))
+	firstOwned := min(1, len(m.mappings))
+	for _, mapping := range m.mappings[firstOwned:] {
+		err = errors.Join(err, unix.Munmap(mapping))
 	}
 	m.mappings = nil
 	return err
@@ -74,15 +78,15 @@ func (m *fileMap) unmap() (err error) {
 
 // mapFile maps the first size bytes of a file, as bbolt does.
 func mapFile(h *os.File, size int64) ([]byte, error) {
-	part, err := unix.Mmap(int(h.Fd()), 0, int(size), unix.PROT_READ, unix.MAP_SHARED)
+	mapping, err := unix.Mmap(int(h.Fd()), 0, int(size), unix.PROT_READ, unix.MAP_SHARED)
 	if err != nil {
 		return nil, err
 	}
-	_ = unix.Madvise(part, unix.MADV_RANDOM) // do not read pages ahead
-	return part, nil
+	_ = unix.Madvise(mapping, unix.MADV_RANDOM) // do not read pages ahead
+	return mapping, nil
 }
 
-// mapError adds the possible remedy to an error of mmap.
+// mapError wraps an mmap error, with a remedy if there is one.
 func mapError(err error) error {
 	if errors.Is(err, unix.ENOMEM) {
 		return fmt.Errorf("out of address space for mapping the data file: raise the process's virtual memory limit (ulimit -v) and "+

@@ -35,7 +35,11 @@ type histSegment struct {
 func newFileReader(f *file) (*fileReader, error) {
 	// Load the generation first. If a commit follows before the transaction begins, the reader looks older than it is, and
 	// the pool merely closes it too early.
-	r := &fileReader{valueReader: valueReader{file: f}, generation: f.generation.Load(), lowestOpenSegment: math.MaxUint64}
+	r := &fileReader{
+		valueReader:       valueReader{file: f},
+		generation:        f.generation.Load(),
+		lowestOpenSegment: math.MaxUint64,
+	}
 	err := catchFaults(func() error {
 		tx, err := f.beginReadTx()
 		if err != nil {
@@ -84,10 +88,14 @@ func (r *fileReader) findAt(key []byte, rev uint64) (record, bool, error) {
 	if rev < r.compactedRevision {
 		return record{}, false, &CompactedError{OldestRevision: r.compactedRevision}
 	}
+
 	rec, ok, err := r.findLive(key)
-	if err != nil || (ok && rec.modRevision <= rev) || rev >= r.revision {
-		return rec, ok && rec.modRevision <= rev, err
+	visible := ok && rec.modRevision <= rev
+	needsHistory := !visible && rev < r.revision
+	if err != nil || !needsHistory {
+		return rec, visible, err
 	}
+
 	// The version that was live at rev was replaced later, so it is in rev's segment or a later one.
 	return r.findInHistory(key, rev, segmentOf(rev))
 }
@@ -106,7 +114,8 @@ func (r *fileReader) findAtOrNone(key []byte, rev uint64) (record, error) {
 // an old version of the key when newer ones are already gone.
 func (r *fileReader) findAtOrTombstone(key []byte, rev uint64) (record, error) {
 	rec, ok, err := r.findAt(key, rev)
-	if err == nil && !ok && rec.modRevision == 0 {
+	foundNothing := !ok && rec.modRevision == 0
+	if err == nil && foundNothing {
 		rec, _, err = r.findInHistory(key, min(rev, r.revision), segmentOf(r.compactedRevision))
 	}
 	return rec, err
@@ -119,11 +128,13 @@ func (r *fileReader) findInHistory(key []byte, rev, first uint64) (rec record, o
 	if err != nil {
 		return record{}, false, err
 	}
+
 	r.scratch = appendHistKey(r.scratch[:0], key, rev)
 	for i := len(segments) - 1; i >= 0; i-- {
 		rec, err = segments[i].find(r.scratch, rev)
 		if err != nil || rec.modRevision != 0 {
-			return rec, err == nil && !rec.tombstone(), err
+			live := err == nil && !rec.tombstone()
+			return rec, live, err
 		}
 	}
 	return record{}, false, nil
@@ -136,6 +147,7 @@ func (r *fileReader) findVersion(key []byte, rev, first uint64) (record, error) 
 	if err != nil || rec.modRevision == rev {
 		return rec, err
 	}
+
 	segments, err := r.segmentsFrom(first)
 	if err != nil {
 		return record{}, err
@@ -157,9 +169,12 @@ func (s *histSegment) find(histKey []byte, rev uint64) (record, error) {
 	if err != nil {
 		return record{}, err
 	}
-	if len(k) != len(histKey) || !bytes.HasPrefix(k, histKey[:len(histKey)-8]) {
+	// A history key ends with an 8-byte revision.
+	sameKey := len(k) == len(histKey) && bytes.HasPrefix(k, histKey[:len(histKey)-8])
+	if !sameKey {
 		return record{}, nil
 	}
+
 	b, err := openHistBlock(s.id, k, v)
 	if err != nil {
 		return record{}, err
@@ -174,7 +189,7 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 		hist := r.tx.Bucket(histBucket)
 		c := hist.Cursor()
 		var older []histSegment
-		lowest := uint64(0) // lowest valid id of the next segment
+		minNextID := uint64(0) // lowest valid id of the next segment
 
 		// Do not use Seek, which may loop forever in a corrupt file.
 		for name, _ := c.First(); name != nil; name, _ = c.Next() {
@@ -182,10 +197,10 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 			if err != nil {
 				return nil, err
 			}
-			if id < lowest {
-				return nil, fmt.Errorf("hist: %w: segment %d after %d", ErrCorrupt, id, lowest-1)
+			if id < minNextID {
+				return nil, fmt.Errorf("hist: %w: segment %d after %d", ErrCorrupt, id, minNextID-1)
 			}
-			lowest = id + 1
+			minNextID = id + 1
 
 			if id < first {
 				continue
@@ -200,7 +215,8 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 			}
 			older = append(older, histSegment{id: id, bucket: b, cursor: b.Cursor()})
 		}
-		r.segments, r.lowestOpenSegment = append(older, r.segments...), first
+		r.segments = append(older, r.segments...)
+		r.lowestOpenSegment = first
 	}
 
 	i := 0

@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// The buckets of the data file. `system` exists since format 4, and `val` and `old` since format 5 (values.go).
+// The buckets of the data file. Format 4 added `system`, and format 5 added `val` and `old` (values.go).
 var (
 	metaBucket   = []byte("meta")
 	curBucket    = []byte("cur")
@@ -27,9 +27,8 @@ var (
 	}
 )
 
-// The record formatKey in `meta` consists of formatMagic and the number of the format. The number increases whenever an
-// older program could misread the file. Formats below oldestFormat are from before the first release, and are not
-// supported.
+// The formatKey record in `meta` holds formatMagic and the format number. The number increases whenever an older binary
+// could misread the file. Formats below oldestFormat predate the first release and are not supported.
 //
 // A new file gets the oldest format, because a node with an older release may have to open it, or receive it as a snapshot.
 // Store.UpgradeFormat changes that.
@@ -37,7 +36,7 @@ const (
 	formatMagic        = "kvd-store"
 	oldestFormat       = 3
 	systemBucketFormat = 4 // adds `system`, and fields in the state record
-	largeValuesFormat  = 5 // stores large values apart from their keys
+	largeValuesFormat  = 5 // stores large values out of line
 )
 
 // NewestFormat is the newest format of data files that this program reads and writes.
@@ -70,7 +69,7 @@ func addedBuckets(format uint32) (names [][]byte) {
 	return names
 }
 
-// raiseFormat converts a file to a newer format. Large values stay with their keys until the next put.
+// raiseFormat converts a file to a newer format. Existing large values stay inline until their next put.
 func raiseFormat(tx *bbolt.Tx, to uint32) error {
 	meta := tx.Bucket(metaBucket)
 	state, err := readState(meta)
@@ -83,7 +82,8 @@ func raiseFormat(tx *bbolt.Tx, to uint32) error {
 			return err
 		}
 	}
-	for _, name := range [][]byte{slotsKey, configurationKey} { // newer formats have them in the state record
+	// Newer formats keep these in the state record.
+	for _, name := range [][]byte{slotsKey, configurationKey} {
 		if err := meta.Delete(name); err != nil {
 			return err
 		}
@@ -96,7 +96,8 @@ func raiseFormat(tx *bbolt.Tx, to uint32) error {
 }
 
 func putFormat(meta *bbolt.Bucket, number uint32) error {
-	return meta.Put(formatKey, appendChecksum(formatKey, binary.BigEndian.AppendUint32([]byte(formatMagic), number)))
+	value := binary.BigEndian.AppendUint32([]byte(formatMagic), number)
+	return meta.Put(formatKey, appendChecksum(formatKey, value))
 }
 
 // formatOf returns the format of a file, or 0 if the file was not written by kvd.

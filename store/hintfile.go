@@ -11,12 +11,12 @@ import (
 
 // A hint file is a sequence of frames, one for each log entry. All integers are little-endian:
 //
-//	CRC32C of the rest, 4 bytes | number of hints, 4 | index of the entry, 8 | its term, 8 | its CRC32C, 4 | hints
+//	CRC32C of the rest (4 bytes) | hint count (4) | entry index (8) | entry term (8) | entry CRC32C (4) | hints
 //
 // A hint is the result of one lookup:
 //
-//	number of the lookup in the entry, 4 | CRC32C of the key, 4 | mod revision, 8 | create revision, 8 | version, 8 |
-//	lease, 8 | length of the value, 4 | bytes of the value that are stored with the key, 4
+//	lookup number in the entry (4) | key CRC32C (4) | mod revision (8) | create revision (8) | version (8) |
+//	lease (8) | value length (4) | inline value bytes (4)
 //
 // If the key did not exist, the mod revision is 0.
 const (
@@ -26,8 +26,9 @@ const (
 
 // entryID identifies the content of a log entry.
 type entryID struct {
-	index, term uint64
-	checksum    uint32 // CRC32C of the content
+	index    uint64
+	term     uint64
+	checksum uint32 // CRC32C of the content
 }
 
 // appendHint appends the result of a lookup to the hints of an entry.
@@ -44,7 +45,9 @@ func appendHint(dst []byte, lookup uint32, key []byte, v versionMeta) []byte {
 
 // decodeHint is the inverse of appendHint, for a hint of hintSize bytes.
 func decodeHint(data []byte) (lookup, keySum uint32, v versionMeta) {
-	return binary.LittleEndian.Uint32(data), binary.LittleEndian.Uint32(data[4:]), versionMeta{
+	lookup = binary.LittleEndian.Uint32(data)
+	keySum = binary.LittleEndian.Uint32(data[4:])
+	return lookup, keySum, versionMeta{
 		modRevision:    binary.LittleEndian.Uint64(data[8:]),
 		createRevision: binary.LittleEndian.Uint64(data[16:]),
 		versionNumber:  binary.LittleEndian.Uint64(data[24:]),
@@ -57,7 +60,7 @@ func decodeHint(data []byte) (lookup, keySum uint32, v versionMeta) {
 // appendHintFrame appends the frame of an entry with its hints.
 func appendHintFrame(dst []byte, id entryID, hints []byte) []byte {
 	start := len(dst)
-	dst = append(dst, 0, 0, 0, 0) // the checksum
+	dst = append(dst, 0, 0, 0, 0) // placeholder for the checksum
 	dst = binary.LittleEndian.AppendUint32(dst, uint32(len(hints)/hintSize))
 	dst = binary.LittleEndian.AppendUint64(dst, id.index)
 	dst = binary.LittleEndian.AppendUint64(dst, id.term)

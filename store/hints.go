@@ -40,11 +40,11 @@ type hints struct {
 
 	mu            sync.Mutex // guards the fields below; never held during disk access, because batches need it
 	pendingFrames []byte     // frames that are not written yet
-	lastIndex     uint64     // index of the last entry in pending
-	writing       bool       // a goroutine is writing them
+	lastIndex     uint64     // index of the last entry in pendingFrames
+	writing       bool       // a flush goroutine is running
 
 	diskMu         sync.Mutex // guards the fields below; held during disk access
-	files          []hintFile // the newest one last
+	files          []hintFile // oldest first
 	appendToNewest bool       // append the next frames to the newest file
 }
 
@@ -56,7 +56,7 @@ type hintFile struct {
 // open opens the hint files of earlier runs.
 func (h *hints) open(s *Store) error {
 	h.store = s
-	paths, err := s.filesBeside(func(suffix string) bool { return strings.HasPrefix(suffix, hintSuffix) })
+	paths, err := s.siblingFiles(func(suffix string) bool { return strings.HasPrefix(suffix, hintSuffix) })
 	if err != nil {
 		return err
 	}
@@ -94,7 +94,7 @@ func (s *Store) HintedIndex() uint64 {
 	return index
 }
 
-// seekEntry moves the readers to an entry whose lookups follow.
+// seekEntry advances the replay readers to the given entry. It discards all hints if they belong to a different log.
 func (h *hints) seekEntry(id entryID) {
 	h.replayReaders = slices.DeleteFunc(h.replayReaders, func(r *hintReader) bool {
 		for r.id.index < id.index {
@@ -115,7 +115,7 @@ func (h *hints) hasEntry(index uint64) bool {
 	return slices.ContainsFunc(h.replayReaders, func(r *hintReader) bool { return r.id.index == index })
 }
 
-// find returns the recorded result of a lookup in that entry.
+// find returns the recorded result of a lookup in the entry at index.
 func (h *hints) find(index uint64, lookup uint32, key []byte) (v versionMeta, found bool) {
 	for _, r := range h.replayReaders {
 		if r.id.index != index {
@@ -147,26 +147,31 @@ func (h *hints) add(id entryID, hints []byte) {
 	if id.index == 0 || len(hints) == 0 {
 		return
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if len(h.pendingFrames)+len(hints) > maxHintBytes {
 		return
 	}
-	h.pendingFrames, h.lastIndex = appendHintFrame(h.pendingFrames, id, hints), id.index
+
+	h.pendingFrames = appendHintFrame(h.pendingFrames, id, hints)
+	h.lastIndex = id.index
 	if !h.writing && len(h.pendingFrames) >= h.store.config.hintBufferBytes {
 		h.writing = true
 		h.store.fileWork.Go(func() {
 			for h.writePending(h.store.config.hintBufferBytes) {
+				// More hints may have arrived during the write.
 			}
 		})
 	}
 }
 
-// writePending writes the pending hints, unless they have fewer than least bytes.
-func (h *hints) writePending(least int) (written bool) {
+// writePending flushes the pending hints if they amount to at least minBytes.
+func (h *hints) writePending(minBytes int) (written bool) {
 	h.mu.Lock()
-	frames, last := h.pendingFrames, h.lastIndex
-	if len(frames) < least {
+	frames := h.pendingFrames
+	last := h.lastIndex
+	if len(frames) < minBytes {
 		h.writing = false
 		h.mu.Unlock()
 		return false
@@ -180,10 +185,14 @@ func (h *hints) writePending(least int) (written bool) {
 	if last <= s.durableMeta.Load().Index || s.config.Budget.lowSpace.Load() {
 		return true // they are already useless, or would take the last free space
 	}
+
 	if !h.appendToNewest {
-		path := fmt.Sprintf("%s%s%016x", s.config.Path, hintSuffix, maphash.Comparable(s.seed, last)) // the last part is random
-		h.files, h.appendToNewest = append(h.files, hintFile{path: path}), true
+		randomID := maphash.Comparable(s.seed, last)
+		path := fmt.Sprintf("%s%s%016x", s.config.Path, hintSuffix, randomID)
+		h.files = append(h.files, hintFile{path: path})
+		h.appendToNewest = true
 	}
+
 	newest := &h.files[len(h.files)-1]
 	newest.lastIndex = last
 	// Ignore errors: a replay reads the file up to the incomplete frame.
@@ -223,5 +232,5 @@ func (h *hints) close() {
 		h.removeUpTo(math.MaxUint64)
 		return
 	}
-	h.writePending(1)
+	h.writePending(1 /* minBytes */)
 }

@@ -57,7 +57,7 @@ func openForReplay(t *testing.T, cfg Config) *Store {
 
 func hintFiles(t *testing.T, s *Store) []string {
 	t.Helper()
-	paths, err := s.filesBeside(func(suffix string) bool { return strings.HasPrefix(suffix, hintSuffix) })
+	paths, err := s.siblingFiles(func(suffix string) bool { return strings.HasPrefix(suffix, hintSuffix) })
 	if err != nil {
 		t.Fatal(err)
 	}

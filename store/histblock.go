@@ -44,7 +44,7 @@ func openHistBlock(segment uint64, k, v []byte) (b histBlock, err error) {
 }
 
 // next returns the next older version. ok is false after the last one and after an error. The value points into the block.
-func (b *histBlock) next() (r record, ok bool, err error) {
+func (b *histBlock) next() (rec record, ok bool, err error) {
 	if len(b.rest) == 0 {
 		if !b.begun || b.lastRevision != b.oldestRevision {
 			return record{}, false, b.corruptError()
@@ -52,27 +52,30 @@ func (b *histBlock) next() (r record, ok bool, err error) {
 		return record{}, false, nil
 	}
 
-	r.modRevision = b.oldestRevision + b.uvarint()
-	r.versionNumber = b.uvarint()
-	if r.versionNumber != 0 {
-		r.createRevision = r.modRevision - b.uvarint()
-		r.lease = b.uvarint()
+	rec.modRevision = b.oldestRevision + b.uvarint()
+	rec.versionNumber = b.uvarint()
+	if rec.versionNumber != 0 {
+		rec.createRevision = rec.modRevision - b.uvarint()
+		rec.lease = b.uvarint()
 		if b.hasExternal {
 			n := b.uvarint()
 			b.failed = b.failed || n > math.MaxUint32
-			r.externalLength = uint32(n)
+			rec.externalLength = uint32(n)
 			if n > 0 {
-				r.oldSegmentPlusOne = uint32(b.segment + 1)
+				rec.oldSegmentPlusOne = uint32(b.segment + 1)
 			}
 		}
-		r.value = b.bytes(b.uvarint())
+		rec.value = b.bytes(b.uvarint())
 	}
 
-	if b.failed || r.modRevision < b.oldestRevision || r.createRevision > r.modRevision || (b.begun && r.modRevision >= b.lastRevision) {
+	invalidRevisions := rec.modRevision < b.oldestRevision || rec.createRevision > rec.modRevision
+	outOfOrder := b.begun && rec.modRevision >= b.lastRevision
+	if b.failed || invalidRevisions || outOfOrder {
 		return record{}, false, b.corruptError()
 	}
-	b.lastRevision, b.begun = r.modRevision, true
-	return r, true, nil
+	b.lastRevision = rec.modRevision
+	b.begun = true
+	return rec, true, nil
 }
 
 // versionAt returns the newest version at or below rev. rev must not be lower than the oldest version.
@@ -136,7 +139,8 @@ func histEntrySize(r *record, oldest uint64) int {
 	if r.tombstone() {
 		return n
 	}
-	return n + uvarintSize(r.modRevision-r.createRevision) + uvarintSize(r.lease) + uvarintSize(uint64(len(r.value))) + len(r.value)
+	n += uvarintSize(r.modRevision-r.createRevision) + uvarintSize(r.lease)
+	return n + uvarintSize(uint64(len(r.value))) + len(r.value)
 }
 
 // histWriter writes the versions that a checkpoint replaces, key by key.
@@ -154,8 +158,8 @@ type histWriter struct {
 // add adds a version of key that was replaced at revision replacedAt. The versions of a key must come newest first, and be
 // followed by flush.
 //
-// A version that can no longer be read is left out if nothing in its segment can be read. Otherwise, it is written
-// without its value, so that deleted and compacted data takes little space.
+// A compacted version is omitted if its whole segment is compacted. Otherwise it is written without its value, so that
+// deleted and compacted data takes little space.
 func (w *histWriter) add(key []byte, r record, replacedAt uint64) error {
 	segment := segmentOf(replacedAt)
 	if segmentBelow(segment, w.compactedRevision) {
@@ -173,7 +177,8 @@ func (w *histWriter) add(key []byte, r record, replacedAt uint64) error {
 		if err := w.values.drop(key, &r); err != nil {
 			return err
 		}
-		r.value, r.externalLength = nil, 0
+		r.value = nil
+		r.externalLength = 0
 	}
 	if err := w.values.moveToOld(segment, key, &r); err != nil {
 		return err
@@ -192,8 +197,10 @@ func (w *histWriter) flush(key []byte) error {
 		return err
 	}
 
+	// Fill blocks starting from the oldest version, because entries are encoded relative to a block's oldest revision.
 	hasExternal := anyExternal(w.versions)
-	for end := len(w.versions); end > 0; {
+	end := len(w.versions)
+	for end > 0 {
 		oldest := w.versions[end-1].modRevision
 		entrySize := func(i int) int {
 			if hasExternal {
@@ -203,13 +210,15 @@ func (w *histWriter) flush(key []byte) error {
 		}
 
 		w.boltKey = appendHistKey(w.boltKey[:0], key, oldest) // bbolt copies keys
-		start, size := end-1, blockOverhead+entrySize(end-1)
+		start := end - 1
+		size := blockOverhead + entrySize(end-1)
 		for start > 0 {
-			more := entrySize(start - 1)
-			if len(w.boltKey)+size+more > maxBlockBytes {
+			nextSize := entrySize(start - 1)
+			if len(w.boltKey)+size+nextSize > maxBlockBytes {
 				break
 			}
-			start, size = start-1, size+more
+			start--
+			size += nextSize
 		}
 
 		block := encodeHistBlock(w.arena.alloc(size), w.boltKey, w.versions[start:end])

@@ -24,16 +24,25 @@ func (s *Store) NewInstall() (*Install, error) {
 	if err := s.checkUsable(); err != nil {
 		return nil, err
 	}
-	path := s.config.Path + installSuffix + strconv.FormatUint(s.lastInstallNumber.Add(1), 10)
+
+	number := s.lastInstallNumber.Add(1)
+	path := s.config.Path + installSuffix + strconv.FormatUint(number, 10)
 	f, err := s.config.FS.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return nil, fmt.Errorf("create install: %w", err)
 	}
+
 	s.mu.Lock()
 	s.installFiles = append(s.installFiles, path)
 	s.mu.Unlock()
 	s.config.onStep("install:created")
-	return &Install{store: s, path: path, file: f, diskWaiter: diskWaiter{wait: func() error { return waitForDisk(f) }}}, nil
+
+	return &Install{
+		store:      s,
+		path:       path,
+		file:       f,
+		diskWaiter: diskWaiter{wait: func() error { return waitForDisk(f) }},
+	}, nil
 }
 
 // Write appends p. It returns ErrNoSpace if the disk is nearly full. After an error the install has failed, but not the
@@ -61,11 +70,13 @@ func (i *Install) Finish(ctx context.Context) error {
 	if i.file == nil {
 		return ErrAborted
 	}
+
 	i.store.config.onStep("install:written")
 	err := i.file.Sync()
 	err = errors.Join(err, i.file.Close())
 	i.file = nil
 	i.store.config.onStep("install:synced")
+
 	if err == nil {
 		i.meta, err = i.store.verifySnapshotFile(ctx, i.path)
 	}
@@ -73,6 +84,7 @@ func (i *Install) Finish(ctx context.Context) error {
 		i.removeFile()
 		return fmt.Errorf("finish install: %w", err)
 	}
+
 	i.verified = true
 	i.store.config.onStep("install:verified")
 	return nil
@@ -112,7 +124,7 @@ func (i *Install) removeFromList() {
 
 // verifySnapshotFile opens the data file at path, checks all its pages, closes it, and returns its metadata.
 func (s *Store) verifySnapshotFile(ctx context.Context, path string) (meta SnapshotMeta, err error) {
-	f, err := openFile(path, s.fileOptions(), false)
+	f, err := openFile(path, s.fileOptions(), false /* create */)
 	if err != nil {
 		return meta, err
 	}
@@ -144,40 +156,42 @@ func (s *Store) verifySnapshotFile(ctx context.Context, path string) (meta Snaps
 // Install replaces the data file and the whole state with a finished install. It must not run while a batch is open, and
 // must be called by the same goroutine as Begin.
 //
-// If the snapshot is not newer than the applied state, it is dropped. replaceState, if not nil, must call its argument,
-// which replaces the state in memory. Install writes to the disk only before and after that.
-func (s *Store) Install(i *Install, replaceState func(swap func() error) error) error {
+// A snapshot that is not newer than the applied state is dropped. If replaceState is set, it must call swap, which
+// replaces the in-memory state. Install writes to disk only before and after that call.
+func (s *Store) Install(install *Install, replaceState func(swap func() error) error) error {
 	if err := s.checkUsable(); err != nil {
 		return err
 	}
-	if !i.verified || i.store != s {
+	if !install.verified || install.store != s {
 		return ErrAborted
 	}
-	if i.meta.Index <= s.AppliedIndex() {
-		s.log.Info("ignored a snapshot that is not newer than the state", "snapshot", i.meta.Index, "applied", s.AppliedIndex())
-		i.Abort()
+	if install.meta.Index <= s.AppliedIndex() {
+		s.log.Info("ignored a snapshot that is not newer than the state",
+			"snapshot", install.meta.Index, "applied", s.AppliedIndex())
+		install.Abort()
 		return nil
 	}
 
-	defer s.expediteBackgroundWork()()
+	endExpedite := s.expediteBackgroundWork()
+	defer endExpedite()
 	if !s.acquireToken(s.checkpoint.fileToken) {
 		return s.checkUsable()
 	}
 	defer func() { s.checkpoint.fileToken <- struct{}{} }()
 
-	f, err := openFile(i.path, s.fileOptions(), false)
+	f, err := openFile(install.path, s.fileOptions(), false /* create */)
 	if err != nil {
 		return fmt.Errorf("open install: %w", err)
 	}
 
-	i.verified = false
+	install.verified = false
 	replaced := s.prepareDiscard(s.view.Load().file, s.config.Path)
-	if err := s.replaceDataFile(i.path); err != nil {
+	if err := s.replaceDataFile(install.path); err != nil {
 		replaced.close()
 		f.retire()
 		return s.fail(fmt.Errorf("install: %w", err))
 	}
-	i.removeFromList()
+	install.removeFromList()
 	s.config.onStep("install:placed")
 
 	old := s.view.Load()
@@ -200,7 +214,7 @@ func (s *Store) Install(i *Install, replaceState func(swap func() error) error) 
 	if s.wantedFormat.Load() > f.format.Load() {
 		s.requestCheckpoint() // the snapshot has an older format
 	}
-	s.log.Info("installed a snapshot", "index", i.meta.Index, "bytes", i.meta.Size)
+	s.log.Info("installed a snapshot", "index", install.meta.Index, "bytes", install.meta.Size)
 	return nil
 }
 
@@ -213,6 +227,7 @@ func (s *Store) swapState(f *file) error {
 		return err
 	}
 	meta := state.meta(size)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.dropBatchReader()

@@ -11,9 +11,14 @@ import (
 // not make the data durable. If the kernel or a sandbox does not support the call, waitForDisk returns immediately.
 func waitForDisk(f *os.File) error {
 	const writeAndWait = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
-	err := unix.SyncFileRange(int(f.Fd()), 0, 0, writeAndWait)
-	for _, unknown := range []error{nil, unix.ENOSYS, unix.EPERM, unix.EINVAL, unix.EOPNOTSUPP} {
-		if errors.Is(err, unknown) { // no disk fails with any of these
+	err := unix.SyncFileRange(int(f.Fd()), 0 /* off */, 0 /* n: to the end */, writeAndWait)
+	if err == nil {
+		return nil
+	}
+
+	// These errors mean that the call is unavailable, not that the disk has failed.
+	for _, unsupported := range []error{unix.ENOSYS, unix.EPERM, unix.EINVAL, unix.EOPNOTSUPP} {
+		if errors.Is(err, unsupported) {
 			return nil
 		}
 	}

@@ -4,6 +4,8 @@ package store
 
 import "os"
 
+// These optimizations are only implemented on Linux; see kernel_linux.go.
+
 func waitForDisk(*os.File) error { return nil }
 
 func dropMappedPages([]byte) {}

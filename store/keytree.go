@@ -7,8 +7,8 @@ import (
 
 // keyTree is a B-tree of entries in the order of their keys. Entries are never removed.
 //
-// Finding the place of a new key takes a dozen comparisons, and reading a key means two cache misses. So a node stores
-// eight bytes of each key, its head, alongside the pointers to the entries.
+// Finding the position of a new key takes a dozen comparisons, and reading a key costs two cache misses. A node therefore
+// stores eight bytes of each key, its head, alongside the entry pointers.
 //
 // The first bytes of keys are often the same, so the heads begin after them. A node skips the prefix that all its possible
 // keys share: the common prefix of the two keys between which it lies in its parents. (Graefe, "Modern B-Tree Techniques",
@@ -21,12 +21,12 @@ const maxNodeEntries = 64
 type keyNode struct {
 	len          int
 	skippedBytes int                    // length of the prefix that all possible keys of the node share
-	heads        [maxNodeEntries]uint64 // eight bytes of each key, after skip; see head
+	heads        [maxNodeEntries]uint64 // eight bytes of each key, after skippedBytes; see keyHead
 	entries      [maxNodeEntries]*keyEntry
-	children     *[maxNodeEntries + 1]*keyNode // before, between and after the entries; nil: the node is a leaf
+	children     *[maxNodeEntries + 1]*keyNode // nil for a leaf
 }
 
-// fences are the entries between which a node lies in its parents. nil means that there is none on that side.
+// fences are the ancestors' entries that bound a node's keys. A nil fence means that the node is unbounded on that side.
 type fences struct{ low, high *keyEntry }
 
 // keyHead returns the eight bytes of a key that follow the first skip bytes, padded with zeros. If two heads differ, their
@@ -61,7 +61,11 @@ func (n *keyNode) search(key []byte) int {
 	first, last := 0, n.len
 	for first < last {
 		mid := int(uint(first+last) / 2)
-		if n.heads[mid] < h || (n.heads[mid] == h && bytes.Compare(n.entries[mid].key[n.skippedBytes:], key[n.skippedBytes:]) < 0) {
+		less := n.heads[mid] < h
+		if n.heads[mid] == h {
+			less = bytes.Compare(n.entries[mid].key[n.skippedBytes:], key[n.skippedBytes:]) < 0
+		}
+		if less {
 			first = mid + 1
 		} else {
 			last = mid
@@ -80,7 +84,9 @@ func (t *keyTree) insert(e *keyEntry) {
 		t.root.splitChild(0, fences{})
 	}
 
-	n, within := t.root, fences{}
+	// Split full nodes on the way down, so that the leaf and its parent always have space.
+	n := t.root
+	within := fences{}
 	pos := n.search(e.key)
 	for n.children != nil {
 		if n.children[pos].len == maxNodeEntries {
@@ -111,7 +117,8 @@ func (n *keyNode) childFences(child int, within fences) fences {
 func (n *keyNode) insertAt(pos int, e *keyEntry) {
 	copy(n.heads[pos+1:n.len+1], n.heads[pos:n.len])
 	copy(n.entries[pos+1:n.len+1], n.entries[pos:n.len])
-	n.heads[pos], n.entries[pos] = keyHead(e.key, n.skippedBytes), e
+	n.heads[pos] = keyHead(e.key, n.skippedBytes)
+	n.entries[pos] = e
 	n.len++
 }
 
@@ -139,7 +146,7 @@ func (n *keyNode) splitChild(child int, within fences) {
 	right.skipLongerPrefix(n.childFences(child+1, within).commonPrefixLength())
 }
 
-// skipLongerPrefix makes a node skip a longer prefix, if that is at least four bytes longer.
+// skipLongerPrefix recomputes a node's heads for a longer shared prefix, if that gains at least four bytes.
 func (n *keyNode) skipLongerPrefix(skip int) {
 	if skip < n.skippedBytes+4 {
 		return
@@ -153,7 +160,7 @@ func (n *keyNode) skipLongerPrefix(skip int) {
 // ascend calls fn for the entries from a key on, in order, until fn returns false.
 func (t *keyTree) ascend(from []byte, fn func(*keyEntry) bool) {
 	if t.root != nil {
-		t.root.ascend(from, true, fn)
+		t.root.ascend(from, true /* seek */, fn)
 	}
 }
 

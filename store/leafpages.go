@@ -27,7 +27,7 @@ type leafPrefetcher struct {
 	data         []byte // the memory map of the file
 	pageSize     uint64
 	root         uint64
-	branchLevels int      // 0: there is nothing to prefetch
+	branchLevels int      // 0 if there is nothing to prefetch
 	pages        []uint64 // added since the last flush
 }
 
@@ -38,27 +38,34 @@ func newLeafPrefetcher(f *file, b *bbolt.Bucket) *leafPrefetcher {
 	if f.fallback || p.root == 0 { // a tiny bucket is stored inline, without a root page
 		return p
 	}
+
+	// All leaves are at the same depth, so measure it along the leftmost path.
 	p.data = f.maps.current(b.Tx().Size())
-	for id := p.root; p.branchLevels < maxBranchLevels && p.isBranch(id); id = p.child(id, nil) {
+	id := p.root
+	for p.branchLevels < maxBranchLevels && p.isBranch(id) {
 		p.branchLevels++
+		id = p.child(id, nil /* key */)
 	}
 	return p
 }
 
 func (p *leafPrefetcher) isBranch(id uint64) bool {
-	return binary.NativeEndian.Uint16(p.data[id*p.pageSize+8:]) == boltBranch
+	return boltPageFlags(p.data[id*p.pageSize:]) == boltBranch
 }
 
 // child returns the child of a branch page that covers key. See pages.go for the layout.
 func (p *leafPrefetcher) child(id uint64, key []byte) uint64 {
 	page := p.data[id*p.pageSize:]
-	count, elements := int(binary.NativeEndian.Uint16(page[10:])), page[boltHeaderSize:]
+	count := boltElementCount(page)
+	elements := page[boltHeaderSize:]
 	above := sort.Search(count, func(i int) bool {
 		element := elements[i*boltElementSize:]
-		offset, length := binary.NativeEndian.Uint32(element), binary.NativeEndian.Uint32(element[4:])
+		offset := binary.NativeEndian.Uint32(element)
+		length := binary.NativeEndian.Uint32(element[4:])
 		return bytes.Compare(element[offset:][:length], key) > 0
 	})
-	return binary.NativeEndian.Uint64(elements[max(above-1, 0)*boltElementSize+8:])
+	element := elements[max(above-1, 0)*boltElementSize:]
+	return binary.NativeEndian.Uint64(element[8:])
 }
 
 // add queues the leaf page that holds key, or would hold it.
@@ -80,13 +87,22 @@ func (p *leafPrefetcher) flush() {
 	pages := p.pages
 	p.pages = p.pages[:0]
 	slices.Sort(pages)
+
 	for len(pages) > 0 {
 		n := 1
-		for n < len(pages) && pages[n] <= pages[n-1]+1 && (pages[n]-pages[0])*p.pageSize < maxPrefetchBytes {
+		for n < len(pages) {
+			adjacent := pages[n] <= pages[n-1]+1
+			runBytes := (pages[n] - pages[0]) * p.pageSize
+			if !adjacent || runBytes >= maxPrefetchBytes {
+				break
+			}
 			n++
 		}
+
 		// Unlike fadvise, madvise exists on every Unix. If it fails, the pages are read on demand.
-		_ = unix.Madvise(p.data[pages[0]*p.pageSize:(pages[n-1]+1)*p.pageSize], unix.MADV_WILLNEED)
+		start := pages[0] * p.pageSize
+		end := (pages[n-1] + 1) * p.pageSize
+		_ = unix.Madvise(p.data[start:end], unix.MADV_WILLNEED)
 		pages = pages[n:]
 	}
 }

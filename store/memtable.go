@@ -10,8 +10,8 @@ import (
 	"sync/atomic"
 )
 
-// Memory for an entry and a version in addition to their bytes: for the structures, the hash index and the tree. Measured
-// with runtime.MemStats and rounded up.
+// Memory overhead of an entry and of a version: the structs, the hash index and the tree. Measured with runtime.MemStats
+// and rounded up.
 const (
 	entryOverhead   = 128
 	versionOverhead = 112
@@ -25,7 +25,7 @@ const slabLength = 128
 type version struct {
 	record
 	entryIndex   uint64    // index of the log entry that wrote it; readers of an earlier state ignore the version
-	prevRevision uint64    // revision of the live version that it replaced; 0: none, or Batch.Forget removed the key
+	prevRevision uint64    // revision of the replaced live version; 0 if there was none, or for Batch.Forget
 	prevBytes    uint32    // length of the replaced value
 	entry        *keyEntry // the entry of the key
 	olderVersion *version  // the next older version in this memtable
@@ -49,14 +49,14 @@ type keyEntry struct {
 	nextSameHash  *keyEntry // next entry with the same hash
 }
 
-// visibleVersion returns the newest version at or below rev, for a reader whose state has the applied index. It returns
-// nil if this memtable has none.
+// visibleVersion returns the newest version at or below rev that was written by a log entry up to index, or nil.
 func (e *keyEntry) visibleVersion(rev, index uint64) *version {
-	v := e.newestVersion.Load()
-	for v != nil && (v.entryIndex > index || v.modRevision > rev) {
-		v = v.olderVersion
+	for v := e.newestVersion.Load(); v != nil; v = v.olderVersion {
+		if v.entryIndex <= index && v.modRevision <= rev {
+			return v
+		}
 	}
-	return v
+	return nil
 }
 
 // memtableBase is the state when a memtable was created. The memtable has all later versions.
@@ -80,8 +80,8 @@ type memtable struct {
 	byKey  keyTree
 
 	freeEntries []keyEntry // unused part of the last slab of entries
-	// versions has all versions in the order of writing, in slabs of slabLength. The first versionCount versions never
-	// change. For each slab, highestRevisionBefore has the highest revision in all earlier slabs.
+	// versions holds all versions in write order, in slabs of slabLength. The first versionCount versions are immutable.
+	// highestRevisionBefore[i] is the highest revision in the slabs before slab i.
 	versions              [][]version
 	highestRevisionBefore []uint64
 	versionCount          atomic.Int64
@@ -95,7 +95,8 @@ type memtable struct {
 	released          bool         // the budget no longer counts it; guarded by budgetUsage.mu
 	keyCount          int
 	lastWriteAddedKey bool // the last write added a key
-	sharedPageKeys    int  // deleted keys that are probably on the same page of the file as another one; see Batch.ReportAdjacentDeletes
+	// sharedPageKeys counts deleted keys that probably share a page with another one; see Batch.ReportAdjacentDeletes.
+	sharedPageKeys int
 
 	replacedInFile   replacedBytes // versions in the file that the memtable replaces
 	replacedInMemory replacedBytes // versions in the memtable that it replaces itself
@@ -137,10 +138,11 @@ func (m *memtable) write(e *keyEntry, hash uint64, key []byte, v version, compac
 		m.highestRevisionBefore = append(m.highestRevisionBefore, m.highestRevision)
 		m.mu.Unlock()
 	}
-	p := &m.versions[n/slabLength][n%slabLength]
-	*p = v
+	stored := &m.versions[n/slabLength][n%slabLength]
+	*stored = v
 
-	if v.modRevision < max(m.highestRevision, m.base.revision) && v.modRevision >= compactedRevision {
+	outOfOrder := v.modRevision < max(m.highestRevision, m.base.revision)
+	if outOfOrder && v.modRevision >= compactedRevision {
 		m.unordered.Store(true)
 	}
 	m.highestRevision = max(m.highestRevision, v.modRevision)
@@ -150,13 +152,13 @@ func (m *memtable) write(e *keyEntry, hash uint64, key []byte, v version, compac
 	if m.lastWriteAddedKey {
 		size += int64(entryOverhead + len(key))
 		e = m.newEntry(key)
-		p.entry = e
-		e.newestVersion.Store(p)
+		stored.entry = e
+		e.newestVersion.Store(stored)
 		m.insert(hash, e)
 	} else {
-		p.entry = e
-		p.olderVersion = e.newestVersion.Load()
-		e.newestVersion.Store(p)
+		stored.entry = e
+		stored.olderVersion = e.newestVersion.Load()
+		e.newestVersion.Store(stored)
 	}
 
 	m.versionCount.Store(int64(n + 1))
@@ -196,12 +198,13 @@ func (m *memtable) versionSlabs() [][]version {
 func (m *memtable) changedAfter(above, index uint64) iter.Seq[*version] {
 	m.mu.RLock()
 	versions := m.versions
-	before := m.highestRevisionBefore
+	highestBefore := m.highestRevisionBefore
 	written := int(m.versionCount.Load())
 	m.mu.RUnlock()
 
+	// Skip the leading slabs that only hold older revisions.
 	first := len(versions) - 1
-	for first > 0 && before[first] > above {
+	for first > 0 && highestBefore[first] > above {
 		first--
 	}
 
@@ -209,7 +212,9 @@ func (m *memtable) changedAfter(above, index uint64) iter.Seq[*version] {
 		for i := max(first, 0); i < len(versions); i++ {
 			slab := versions[i][:min(written-i*slabLength, slabLength)]
 			for j := range slab {
-				if v := &slab[j]; v.modRevision > above && v.entryIndex <= index && !yield(v) {
+				v := &slab[j]
+				matches := v.modRevision > above && v.entryIndex <= index
+				if matches && !yield(v) {
 					return
 				}
 			}
@@ -217,25 +222,28 @@ func (m *memtable) changedAfter(above, index uint64) iter.Seq[*version] {
 	}
 }
 
-// appliedAfter returns the versions that were written by log entries above index `entry` and up to index `index`, in
-// the order of writing.
+// appliedAfter returns the versions written by the log entries in (entry, index], in write order.
 func (m *memtable) appliedAfter(entry, index uint64) iter.Seq[*version] {
 	m.mu.RLock()
-	versions, written := m.versions, int(m.versionCount.Load())
+	versions := m.versions
+	written := int(m.versionCount.Load())
 	m.mu.RUnlock()
+
 	return func(yield func(*version) bool) {
-		first := sort.Search(written, func(i int) bool { return versions[i/slabLength][i%slabLength].entryIndex > entry })
+		first := sort.Search(written, func(i int) bool {
+			return versions[i/slabLength][i%slabLength].entryIndex > entry
+		})
 		for i := first; i < written; i++ {
-			if v := &versions[i/slabLength][i%slabLength]; v.entryIndex > index || !yield(v) {
+			v := &versions[i/slabLength][i%slabLength]
+			if v.entryIndex > index || !yield(v) {
 				return
 			}
 		}
 	}
 }
 
-// appendEntries appends entries in key order to dst, up to its capacity. It begins at from, and descends if reverse is
-// true. A nil from is the first key, or the last if reverse is true. If after is true, the entry of the key from is
-// left out.
+// appendEntries appends entries to dst in key order, up to its capacity. It starts at from, which is excluded if after is
+// set, and descends if reverse is set. A nil from means the first key in that direction.
 func (m *memtable) appendEntries(dst []*keyEntry, from []byte, after, reverse bool) []*keyEntry {
 	take := func(e *keyEntry) bool {
 		if after && bytes.Equal(e.key, from) {
@@ -244,6 +252,7 @@ func (m *memtable) appendEntries(dst []*keyEntry, from []byte, after, reverse bo
 		dst = append(dst, e)
 		return len(dst) < cap(dst)
 	}
+
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if reverse {

@@ -23,14 +23,14 @@ func (s span) endsBefore(key []byte) bool {
 	return len(s.end) > 0 && bytes.Compare(key, s.end) >= 0
 }
 
-// layerResult is what one layer has for a key at a revision.
+// layerResult is the result of looking up a key at a revision in one layer.
 type layerResult struct {
-	found bool // the layer has a version or a tombstone; false: search the next older layer
+	found bool // the layer holds a version or tombstone, so older layers are irrelevant
 	live  bool // the key existed at the revision
 	record
 }
 
-// layer iterates over the keys in one place, and returns each key once. A key is valid until the next call of next.
+// layer iterates over the distinct keys of one memtable or bucket. A key is valid until the next call to next.
 type layer interface {
 	// next moves to the next key. It returns false after the last one and after an error.
 	next() (bool, error)
@@ -56,7 +56,7 @@ type mergeIterator struct {
 // layerCursor is a layer with its current key.
 type layerCursor struct {
 	layer
-	currentKey []byte // nil: there are no more keys
+	currentKey []byte // nil once the layer is exhausted
 	consumed   bool   // the merge has already returned the current key
 }
 
@@ -68,7 +68,11 @@ func newMergeIterator(v *view, r *fileReader, sp span, rev, index uint64) *merge
 	if v.frozen != nil {
 		m.add(newMemLayer(v.frozen, sp, rev, index))
 	}
-	m.add(&curLayer{bucketIterator: bucketIterator{cursor: r.curCursor, span: sp, verify: verifyRecord}, atRevision: rev})
+
+	m.add(&curLayer{
+		bucketIterator: bucketIterator{cursor: r.curCursor, span: sp, verify: verifyRecord},
+		atRevision:     rev,
+	})
 	if rev < r.revision {
 		segments, err := r.segmentsFrom(segmentOf(rev))
 		m.err = err
@@ -99,7 +103,10 @@ func (m *mergeIterator) next() bool {
 				return false
 			}
 		}
-		if l.currentKey != nil && (best < 0 || m.comesBefore(l.currentKey, m.layers[best].currentKey)) {
+		if l.currentKey == nil {
+			continue
+		}
+		if best < 0 || m.comesBefore(l.currentKey, m.layers[best].currentKey) {
 			best = i
 		}
 	}
@@ -121,7 +128,9 @@ func (m *mergeIterator) next() bool {
 			if m.err != nil {
 				return false
 			}
-			if _, inMemory := l.layer.(*memLayer); inMemory && m.result.found && !m.result.live {
+			_, inMemory := l.layer.(*memLayer)
+			deleted := m.result.found && !m.result.live
+			if inMemory && deleted {
 				m.memTombstones++
 			}
 		}
@@ -150,7 +159,10 @@ func (m *mergeIterator) advanceLayer(l *layerCursor) bool {
 
 func (m *mergeIterator) comesBefore(a, b []byte) bool {
 	c := bytes.Compare(a, b)
-	return c < 0 != m.span.reverse && c != 0
+	if m.span.reverse {
+		return c > 0
+	}
+	return c < 0
 }
 
 // memPageEntries is how many entries are read from a memtable each time its lock is taken.
@@ -158,16 +170,22 @@ const memPageEntries = 64
 
 // memLayer iterates over a memtable.
 type memLayer struct {
-	memtable          *memtable
-	span              span
-	atRevision, index uint64
-	page              []*keyEntry
-	pos               int
-	begun             bool
+	memtable   *memtable
+	span       span
+	atRevision uint64
+	index      uint64 // versions written by later log entries are ignored
+	page       []*keyEntry
+	pos        int
+	begun      bool
 }
 
 func newMemLayer(m *memtable, sp span, rev, index uint64) *memLayer {
-	return &memLayer{memtable: m, span: sp, atRevision: rev, index: index}
+	return &memLayer{
+		memtable:   m,
+		span:       sp,
+		atRevision: rev,
+		index:      index,
+	}
 }
 
 func (l *memLayer) next() (bool, error) {
@@ -176,9 +194,11 @@ func (l *memLayer) next() (bool, error) {
 		return true, nil
 	}
 
-	from, after := l.span.start, false
+	from := l.span.start
+	after := false
 	if l.span.reverse {
-		from, after = l.span.end, true
+		from = l.span.end
+		after = true
 		if len(from) == 0 {
 			from = nil
 		}
@@ -187,12 +207,14 @@ func (l *memLayer) next() (bool, error) {
 		if len(l.page) < memPageEntries {
 			return false, nil // the last page was not full, so there are no more entries
 		}
-		from, after = l.page[len(l.page)-1].key, true
+		from = l.page[len(l.page)-1].key
+		after = true
 	} else {
 		l.page = make([]*keyEntry, 0, memPageEntries)
 	}
 
-	l.begun, l.pos = true, 0
+	l.begun = true
+	l.pos = 0
 	l.page = l.memtable.appendEntries(l.page[:0], from, after, l.span.reverse)
 	return len(l.page) > 0, nil
 }
@@ -243,7 +265,7 @@ type histLayer struct {
 	atRevision     uint64
 	escaped        []byte // the current key in its escaped form
 	unescaped      []byte // the current key
-	bestBlockKey   []byte // key of the block that has the newest version at or below atRevision; nil: there is none
+	bestBlockKey   []byte // key of the block with the newest version at or below atRevision, or nil
 	bestBlockValue []byte // content of that block
 }
 
@@ -254,7 +276,11 @@ func newHistLayer(s histSegment, sp span, rev uint64) *histLayer {
 	if len(sp.end) > 0 {
 		sp.end = appendEscaped(nil, sp.end)
 	}
-	return &histLayer{bucketIterator: bucketIterator{cursor: s.bucket.Cursor(), span: sp, verify: verifyHistBlock}, segment: s.id, atRevision: rev}
+	return &histLayer{
+		bucketIterator: bucketIterator{cursor: s.bucket.Cursor(), span: sp, verify: verifyHistBlock},
+		segment:        s.id,
+		atRevision:     rev,
+	}
 }
 
 func (l *histLayer) next() (bool, error) {
@@ -271,7 +297,8 @@ func (l *histLayer) next() (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	l.escaped, l.bestBlockKey = escaped, nil
+	l.escaped = escaped
+	l.bestBlockKey = nil
 	// Allocate a new array each time, because the merge compares the previous key once more.
 	l.unescaped, err = appendUnescaped(make([]byte, 0, len(escaped)), escaped)
 	if err != nil {
@@ -280,9 +307,11 @@ func (l *histLayer) next() (bool, error) {
 
 	// The blocks of a key come newest first when reading forward, and oldest first in reverse.
 	for {
-		if oldest <= l.atRevision && (l.bestBlockKey == nil || l.span.reverse) {
+		newestSoFar := l.bestBlockKey == nil || l.span.reverse
+		if oldest <= l.atRevision && newestSoFar {
 			l.bestBlockKey, l.bestBlockValue = l.currentKey, l.currentValue
 		}
+
 		if err := l.nextBlock(); err != nil {
 			return false, err
 		}

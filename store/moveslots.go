@@ -25,14 +25,15 @@ func (s *appliedState) slotFilter(requested *slot.Set) slotFilter {
 
 func (s slotFilter) has(key []byte) bool { return s.slots == nil || s.slots.Has(slot.Of(key)) }
 
-// oldestChange returns the oldest revision whose changes a reader of some slots may get. nil means the slots that the shard
-// owns, of which it must have every change. A reader that lists slots gets what the store has of them.
+// oldestChange returns the oldest revision whose changes can be read for the requested slots. nil means the slots that the
+// shard owns, for which the changes must be complete. A reader that lists slots explicitly gets whatever the store holds.
 //
 // A move copies the live keys at the source's compacted revision and the changes above it. So slots that have arrived since
 // the compacted revision may lack the deletions at that revision. Revision 1, at which the copy of a source that was never
 // compacted begins, cannot have deleted anything.
 func (s *appliedState) oldestChange(requested *slot.Set) uint64 {
-	if requested == nil && s.CompactedRevision > 1 && s.LayoutRevision > s.CompactedRevision {
+	movedSinceCompaction := s.CompactedRevision > 1 && s.LayoutRevision > s.CompactedRevision
+	if requested == nil && movedSinceCompaction {
 		return s.CompactedRevision + 1
 	}
 	return s.CompactedRevision
@@ -43,13 +44,15 @@ func (s *appliedState) oldestChange(requested *slot.Set) uint64 {
 // the store already has are skipped.
 func (b *Batch) CopyVersion(v Version, deleted bool) error {
 	hash := b.hashKey(v.Key)
-	old, existed, e, err := b.latestVersion(v.Key, hash)
+	old, existed, entry, err := b.latestVersion(v.Key, hash)
 	if err != nil {
 		return err
 	}
 
 	b.nextState.mayHaveUnownedKeys = true
-	if (existed && old.modRevision >= v.ModRevision) || (!existed && deleted) {
+	alreadyCopied := existed && old.modRevision >= v.ModRevision
+	nothingToDelete := !existed && deleted
+	if alreadyCopied || nothingToDelete {
 		return nil
 	}
 
@@ -58,23 +61,29 @@ func (b *Batch) CopyVersion(v Version, deleted bool) error {
 		// result must be the same on all of them.
 		old = versionMeta{}
 	}
-	if err := b.checkWrite(v.ModRevision, v.Key, old, nil); err != nil {
+	if err := b.checkWrite(v.ModRevision, v.Key, old, nil /* e */); err != nil {
 		return err
 	}
 
 	if deleted {
-		b.writeTombstone(v.ModRevision, v.Key, hash, old, e)
+		b.writeTombstone(v.ModRevision, v.Key, hash, old, entry)
 		return nil
 	}
-	b.writeVersion(v.Key, hash, old, existed, e, version{
-		record:     record{modRevision: v.ModRevision, createRevision: v.CreateRevision, versionNumber: v.Version, lease: v.Lease, value: v.Value},
-		entryIndex: b.nextState.AppliedIndex, prevRevision: old.modRevision,
+	b.writeVersion(v.Key, hash, old, existed, entry, version{
+		record: record{
+			modRevision:    v.ModRevision,
+			createRevision: v.CreateRevision,
+			versionNumber:  v.Version,
+			lease:          v.Lease,
+			value:          v.Value,
+		},
+		entryIndex:   b.nextState.AppliedIndex,
+		prevRevision: old.modRevision,
 	})
 	return nil
 }
 
-// HistoryDropped reports whether the history up to rev can no longer be read at all, if history is kept since
-// compactedRevision.
+// HistoryDropped reports whether the whole history segment of rev is unreadable after a compaction at compactedRevision.
 func HistoryDropped(rev, compactedRevision uint64) bool {
 	return segmentBelow(segmentOf(rev), compactedRevision)
 }

@@ -21,7 +21,7 @@ const (
 	smallCheckpointBytes = 16 << 20
 )
 
-// pacer makes background work pause, so that requests get the disk and the processors. Only one goroutine may use it.
+// pacer throttles background work to leave disk and CPU time for requests. Only one goroutine may use it.
 type pacer struct {
 	store      *Store
 	urgent     func() bool // reports whether the work must go on without pauses
@@ -33,6 +33,9 @@ func (s *Store) newPacer(urgent func() bool) *pacer {
 	return &pacer{store: s, urgent: urgent, workTimer: startStopwatch()}
 }
 
+// neverUrgent is the urgency check for work that can always be throttled.
+func neverUrgent() bool { return false }
+
 // maybePause pauses if the work has run for maxWorkTime since the last pause. Background work calls it often.
 func (p *pacer) maybePause() {
 	elapsed := p.workTimer.elapsed()
@@ -40,22 +43,29 @@ func (p *pacer) maybePause() {
 	if elapsed < maxWorkTime {
 		return
 	}
-	for due := elapsed * pauseFactor; due > 0 && !p.urgent() && p.store.checkUsable() == nil; {
-		due -= p.pause(min(due, urgencyCheckInterval))
+
+	remaining := elapsed * pauseFactor
+	for remaining > 0 {
+		if p.urgent() || p.store.checkUsable() != nil {
+			break
+		}
+		remaining -= p.pause(min(remaining, urgencyCheckInterval))
 	}
 	p.workTimer = startStopwatch()
 }
 
-// pause pauses for d, or until the store is closed or fails, and returns how long that was.
+// pause sleeps for d, or until the store is closed or fails. It returns the time slept.
 func (p *pacer) pause(d time.Duration) time.Duration {
-	t, pause := startStopwatch(), time.NewTimer(d)
-	defer pause.Stop()
+	watch := startStopwatch()
+	timer := time.NewTimer(d)
+	defer timer.Stop()
 	select {
-	case <-pause.C:
+	case <-timer.C:
 	case <-p.store.failed:
 	case <-p.store.stop:
 	}
-	elapsed := t.elapsed()
+
+	elapsed := watch.elapsed()
 	p.store.writeProgress.advance()
 	p.totalPause += elapsed
 	return elapsed

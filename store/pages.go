@@ -25,43 +25,60 @@ const (
 	boltMinPageSize        = 1 << 10
 	boltMaxPageSize        = 1 << 24
 
-	boltHeaderSize   = 16 // id 8, flags 2, count 2, overflow 4
-	boltElementSize  = 16 // branch: pos 4, key 4, page 8; leaf: flags 4, pos 4, key 4, value 4
-	boltBucketSize   = 16 // root page 8 (0: the page is in the value, after these fields), sequence 8
+	boltHeaderSize  = 16 // id 8, flags 2, count 2, overflow 4
+	boltElementSize = 16 // branch: pos 4, key 4, page 8; leaf: flags 4, pos 4, key 4, value 4
+	boltBucketSize  = 16 // root page 8 (0: the page is in the value, after these fields), sequence 8
+	// boltLongFreelist in a freelist page's count means that the real count is the first element.
 	boltLongFreelist = 0xFFFF
 
 	boltBranch     = 0x01
 	boltLeaf       = 0x02
 	boltFreelist   = 0x10
-	boltNoFreelist = ^uint64(0) // freelist page in the meta page of a file without a free list
+	boltNoFreelist = ^uint64(0) // boltMeta.freelistPage of a file without a freelist
 	boltBucketFlag = 0x01       // leaf element: the value is a bucket
 )
 
+// boltPageFlags returns the type of a page: boltBranch, boltLeaf or boltFreelist.
+func boltPageFlags(page []byte) uint16 { return binary.NativeEndian.Uint16(page[8:]) }
+
+// boltElementCount returns the number of elements on a page.
+func boltElementCount(page []byte) int { return int(binary.NativeEndian.Uint16(page[10:])) }
+
 // boltMeta is the content of a meta page.
 type boltMeta struct {
-	pageSize               int64
-	rootPage, freelistPage uint64 // pages
-	pageCount              uint64 // number of pages in use, free ones among them included
-	txid                   uint64
+	pageSize     int64
+	rootPage     uint64
+	freelistPage uint64
+	pageCount    uint64 // number of allocated pages, including free ones
+	txid         uint64
 }
 
 // parseMeta decodes a meta page. ok is false if the page is invalid.
 func parseMeta(page []byte) (m boltMeta, ok bool) {
 	u32 := func(offset int) uint32 { return binary.NativeEndian.Uint32(page[boltMetaOffset+offset:]) }
 	u64 := func(offset int) uint64 { return binary.NativeEndian.Uint64(page[boltMetaOffset+offset:]) }
+
 	sum := fnv.New64a()
 	sum.Write(page[boltMetaOffset:boltMetaChecksumOffset])
 	if u32(0) != boltMagic || sum.Sum64() != u64(56) {
 		return boltMeta{}, false
 	}
-	m = boltMeta{pageSize: int64(u32(8)), rootPage: u64(16), freelistPage: u64(32), pageCount: u64(40), txid: u64(48)}
+
+	m = boltMeta{
+		pageSize:     int64(u32(8)),
+		rootPage:     u64(16),
+		freelistPage: u64(32),
+		pageCount:    u64(40),
+		txid:         u64(48),
+	}
 	return m, m.pageSize >= boltMinPageSize && m.pageSize <= boltMaxPageSize
 }
 
 // readMeta returns the newest valid meta page of a file. The offset of the second one is the page size of the host that
 // created the file. If the first one does not provide that size, readMeta tries all sizes, as bbolt does.
 func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
-	found, foreign := false, true
+	found := false
+	foreign := true // no page has bbolt's magic number
 	for offset := int64(0); offset <= boltMaxPageSize; offset = max(2*offset, boltMinPageSize) {
 		if found && offset != newest.pageSize {
 			continue
@@ -74,8 +91,11 @@ func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 		if binary.NativeEndian.Uint32(page[boltMetaOffset:]) == boltMagic {
 			foreign = false
 		}
-		if m, ok := parseMeta(page); ok && (!found || m.txid > newest.txid) {
-			found, newest = true, m
+		m, ok := parseMeta(page)
+		isNewest := !found || m.txid > newest.txid
+		if ok && isNewest {
+			found = true
+			newest = m
 		}
 	}
 
@@ -92,16 +112,16 @@ func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 // be shorter than its newest valid meta page says. Or it may be corrupt and have no free list: bbolt then follows all
 // references to find the free pages, in its own goroutine, where a fault would crash the process.
 func checkBeforeOpen(path string, files vfs.FS) error {
-	h, err := files.OpenFile(path, os.O_RDONLY, 0)
+	handle, err := files.OpenFile(path, os.O_RDONLY, 0)
 	if err != nil {
 		if errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 		return fmt.Errorf("open data file: %w", err)
 	}
-	defer h.Close()
+	defer handle.Close()
 
-	info, err := h.Stat()
+	info, err := handle.Stat()
 	switch {
 	case err != nil:
 		return fmt.Errorf("stat data file: %w", err)
@@ -111,7 +131,7 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 		return fmt.Errorf("%w: it is empty", ErrCorrupt)
 	}
 
-	m, err := readMeta(h)
+	m, err := readMeta(handle)
 	if err != nil {
 		return err
 	}
@@ -123,10 +143,10 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 	}
 
 	// Read the file sequentially into the page cache, because the pages of a tree are scattered.
-	if _, err := io.Copy(io.Discard, h); err != nil {
+	if _, err := io.Copy(io.Discard, handle); err != nil {
 		return fmt.Errorf("read data file: %w", err)
 	}
-	w, err := newPageWalker(h)
+	w, err := newPageWalker(handle)
 	if err != nil {
 		return err
 	}
@@ -165,8 +185,9 @@ func (w *pageWalker) checkStructure(ctx context.Context) error {
 	if i := slices.Index(w.seen[metaPageCount:], false); i >= 0 && w.meta.freelistPage != boltNoFreelist {
 		return fmt.Errorf("page %d: %w: it is neither in use nor free", metaPageCount+i, ErrCorrupt)
 	}
+
 	clear(w.seen)
-	_, err := w.checkKeyOrder(ctx, w.meta.rootPage, nil, nil)
+	_, err := w.checkKeyOrder(ctx, w.meta.rootPage, nil /* lower */, nil /* upper */)
 	return err
 }
 
@@ -186,13 +207,13 @@ func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 		if err != nil {
 			return err
 		}
-		children, err := appendChildren(nil, page, true)
+		children, err := appendChildren(nil, page, true /* canNest */)
 		if err != nil {
 			return fmt.Errorf("page %d: %w", id, err)
 		}
 
 		pending = pending[:len(pending)-1]
-		if binary.NativeEndian.Uint16(page[8:]) == boltBranch {
+		if boltPageFlags(page) == boltBranch {
 			pending = append(pending, children...)
 			continue
 		}
@@ -210,7 +231,7 @@ func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 // appendRoots appends the root pages of those named buckets that are in a leaf page of the directory. The page must be
 // checked already.
 func appendRoots(dst []uint64, page []byte, buckets [][]byte) []uint64 {
-	end := boltHeaderSize + int(binary.NativeEndian.Uint16(page[10:]))*boltElementSize
+	end := boltHeaderSize + boltElementCount(page)*boltElementSize
 	for offset := boltHeaderSize; offset < end; offset += boltElementSize {
 		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if u32(0)&boltBucketFlag == 0 {
@@ -219,7 +240,8 @@ func appendRoots(dst []uint64, page []byte, buckets [][]byte) []uint64 {
 		key := offset + u32(1)
 		value := key + u32(2)
 		root := binary.NativeEndian.Uint64(page[value:])
-		if root != 0 && slices.ContainsFunc(buckets, func(name []byte) bool { return bytes.Equal(name, page[key:value]) }) {
+		matchesKey := func(name []byte) bool { return bytes.Equal(name, page[key:value]) }
+		if root != 0 && slices.ContainsFunc(buckets, matchesKey) {
 			dst = append(dst, root)
 		}
 	}
@@ -236,7 +258,7 @@ func newPageWalker(source io.ReaderAt) (*pageWalker, error) {
 
 // readPage reads page id with its overflow pages, and checks its header.
 func (w *pageWalker) readPage(id uint64) (page []byte, err error) {
-	if id < 2 || id >= w.meta.pageCount {
+	if id < metaPageCount || id >= w.meta.pageCount {
 		return nil, fmt.Errorf("page %d: %w: there are %d", id, ErrCorrupt, w.meta.pageCount)
 	}
 
@@ -273,12 +295,13 @@ func (w *pageWalker) checkTree(ctx context.Context, root uint64) error {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		id := pending[len(pending)-1]
 		page, err := w.readPage(id)
 		if err != nil {
 			return err
 		}
-		pending, err = appendChildren(pending[:len(pending)-1], page, true)
+		pending, err = appendChildren(pending[:len(pending)-1], page, true /* canNest */)
 		if err != nil {
 			return fmt.Errorf("page %d: %w", id, err)
 		}
@@ -297,18 +320,23 @@ func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, lower, upper 
 		return nil, err
 	}
 
-	branch := binary.NativeEndian.Uint16(page[8:]) == boltBranch
-	count := int(binary.NativeEndian.Uint16(page[10:]))
+	branch := boltPageFlags(page) == boltBranch
+	count := boltElementCount(page)
 	element := func(i int) (key []byte, child uint64) {
 		offset := boltHeaderSize + i*boltElementSize
 		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if branch {
-			return page[offset+u32(0):][:u32(1)], binary.NativeEndian.Uint64(page[offset+8:])
+			keyStart := offset + u32(0)
+			keySize := u32(1)
+			return page[keyStart:][:keySize], binary.NativeEndian.Uint64(page[offset+8:])
 		}
+
+		keyStart := offset + u32(1)
+		keySize := u32(2)
 		if u32(0)&boltBucketFlag != 0 {
-			child = binary.NativeEndian.Uint64(page[offset+u32(1)+u32(2):])
+			child = binary.NativeEndian.Uint64(page[keyStart+keySize:])
 		}
-		return page[offset+u32(1):][:u32(2)], child
+		return page[keyStart:][:keySize], child
 	}
 
 	last = lower
@@ -330,7 +358,7 @@ func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, lower, upper 
 			}
 			last, err = w.checkKeyOrder(ctx, child, key, childUpper)
 		case child != 0:
-			_, err = w.checkKeyOrder(ctx, child, nil, nil)
+			_, err = w.checkKeyOrder(ctx, child, nil /* lower */, nil /* upper */)
 		}
 		if err != nil {
 			return nil, err
@@ -339,15 +367,16 @@ func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, lower, upper 
 	return last, nil
 }
 
-// appendChildren checks that all elements of a page lie within it, and appends the pages to which they refer. buckets is
-// false for the content of a small bucket that is stored in its parent: it has no branches and no buckets.
-func appendChildren(dst []uint64, page []byte, buckets bool) ([]uint64, error) {
+// appendChildren checks that all elements of a page lie within it, and appends the pages that they refer to. canNest is
+// false for an inline bucket, which can have neither branches nor nested buckets.
+func appendChildren(dst []uint64, page []byte, canNest bool) ([]uint64, error) {
 	if len(page) < boltHeaderSize {
 		return dst, fmt.Errorf("%w: %d bytes", ErrCorrupt, len(page))
 	}
-	flags := binary.NativeEndian.Uint16(page[8:])
-	count := int(binary.NativeEndian.Uint16(page[10:]))
-	if (flags != boltBranch && flags != boltLeaf) || (flags == boltBranch && (count == 0 || !buckets)) {
+	flags := boltPageFlags(page)
+	count := boltElementCount(page)
+	validBranch := flags == boltBranch && count > 0 && canNest
+	if flags != boltLeaf && !validBranch {
 		return dst, fmt.Errorf("%w: type %#x, %d elements", ErrCorrupt, flags, count)
 	}
 	end := boltHeaderSize + count*boltElementSize
@@ -373,8 +402,9 @@ func appendChildren(dst []uint64, page []byte, buckets bool) ([]uint64, error) {
 		if u32(0)&boltBucketFlag == 0 {
 			continue
 		}
+
 		var err error
-		dst, err = appendBucket(dst, page[value:value+u32(3)], buckets)
+		dst, err = appendBucket(dst, page[value:value+u32(3)], canNest)
 		if err != nil {
 			return dst, err
 		}
@@ -382,7 +412,7 @@ func appendChildren(dst []uint64, page []byte, buckets bool) ([]uint64, error) {
 	return dst, nil
 }
 
-// appendBucket appends the root page of a bucket, or checks a small bucket that is stored in its parent.
+// appendBucket appends the root page of a bucket, or checks the content of an inline bucket.
 func appendBucket(dst []uint64, value []byte, allowed bool) ([]uint64, error) {
 	if !allowed || len(value) < boltBucketSize {
 		return dst, fmt.Errorf("%w: a bucket of %d bytes", ErrCorrupt, len(value))
@@ -390,7 +420,7 @@ func appendBucket(dst []uint64, value []byte, allowed bool) ([]uint64, error) {
 	if root := binary.NativeEndian.Uint64(value); root != 0 {
 		return append(dst, root), nil
 	}
-	return appendChildren(dst, value[boltBucketSize:], false)
+	return appendChildren(dst, value[boltBucketSize:], false /* canNest */)
 }
 
 // checkFreelist checks the list of free pages. Call it after checkTree.
@@ -403,19 +433,21 @@ func (w *pageWalker) checkFreelist() error {
 		return err
 	}
 
-	flags := binary.NativeEndian.Uint16(page[8:])
-	count := uint64(binary.NativeEndian.Uint16(page[10:]))
+	flags := boltPageFlags(page)
+	count := uint64(boltElementCount(page))
 	ids := page[boltHeaderSize:]
 	if count == boltLongFreelist {
-		count, ids = binary.NativeEndian.Uint64(ids), ids[8:]
+		count = binary.NativeEndian.Uint64(ids)
+		ids = ids[8:]
 	}
 	if flags != boltFreelist || count > uint64(len(ids)/8) {
 		return fmt.Errorf("free list: %w: type %#x, %d pages in %d bytes", ErrCorrupt, flags, count, len(ids))
 	}
 
-	for ; count > 0; count, ids = count-1, ids[8:] {
-		id := binary.NativeEndian.Uint64(ids)
-		if id < 2 || id >= w.meta.pageCount || w.seen[id] {
+	for i := range count {
+		id := binary.NativeEndian.Uint64(ids[8*i:])
+		outOfRange := id < metaPageCount || id >= w.meta.pageCount
+		if outOfRange || w.seen[id] {
 			return fmt.Errorf("free list: %w: page %d is not free", ErrCorrupt, id)
 		}
 		w.seen[id] = true

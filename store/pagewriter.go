@@ -16,7 +16,7 @@ const (
 	metaPageCount = 2
 )
 
-// pageWriter writes the pages of a transaction to the file, in place of bbolt.
+// pageWriter intercepts bbolt's page writes in order to pace them.
 //
 // bbolt writes all pages in one burst and then syncs. All other syncs, such as the log's, wait until the disk has written
 // them: 25 ms for 2,000 pages. If at most syncStepBytes is pending at a time, they wait for 4 ms, and the commit takes
@@ -35,7 +35,7 @@ type pageWriter struct {
 
 	lastTxID atomic.Int64 // id of the last commit; the only field that readers may use
 
-	buffers *sync.Pool // bbolt's own pool; nil: this version of bbolt has none
+	buffers *sync.Pool // bbolt's own pool, or nil if this version has none
 }
 
 // diskWaiter makes a writer wait for the disk after each syncStepBytes.
@@ -55,13 +55,14 @@ func (d *diskWaiter) addWritten(n int) (waited bool, err error) {
 	return true, d.wait()
 }
 
-// pageBuffers has the unused buffers of all files.
+// pageBuffers pools the unused page buffers of all files.
 var pageBuffers sync.Pool
 
 // attach makes the database write its pages with w.
 func (w *pageWriter) attach(db *bbolt.DB, fields bboltFields, handle *os.File, maps *fileMap) {
 	w.maps = maps
-	w.bboltWriteAt, w.dataOffset = *fields.writeAt, metaPageCount*int64(db.Info().PageSize)
+	w.bboltWriteAt = *fields.writeAt
+	w.dataOffset = metaPageCount * int64(db.Info().PageSize)
 	w.diskWaiter.wait = func() error { return waitForDisk(handle) }
 	*fields.writeAt = w.writeAt
 	if fields.pagePool != nil {
@@ -85,18 +86,25 @@ func (w *pageWriter) shareBuffers(pool *sync.Pool, size int) {
 }
 
 // setPacer sets the pacer for the next transaction.
-func (w *pageWriter) setPacer(p *pacer) { w.pacer, w.diskWaiter.pendingBytes = p, 0 }
+func (w *pageWriter) setPacer(p *pacer) {
+	w.pacer = p
+	w.diskWaiter.pendingBytes = 0
+}
 
 // commit commits a transaction, and releases its buffers for other files.
 func (w *pageWriter) commit(tx *bbolt.Tx) error {
-	db, id := tx.DB(), tx.ID()
+	db := tx.DB()
+	id := tx.ID()
 	err := tx.Commit()
 	if err == nil {
 		w.lastTxID.Store(int64(id))
 	}
-	if err == nil && w.bboltWriteAt == nil { // not attached, so writeAt has not seen the new size
+
+	// In the fallback, writeAt is not attached and has not seen the new size.
+	if err == nil && w.bboltWriteAt == nil {
 		err = w.readFileSize(db)
 	}
+
 	if w.buffers != nil {
 		emptyPool(w.buffers, func(b any) { pageBuffers.Put(b) })
 	}
@@ -114,13 +122,16 @@ func (w *pageWriter) readFileSize(db *bbolt.DB) error {
 // emptyPool removes all elements from a pool, except for those that are cached on other processors. No other goroutine may
 // use the pool meanwhile.
 func emptyPool(pool *sync.Pool, visit func(any)) {
-	defer func(allocate func() any) { pool.New = allocate }(pool.New)
+	// Without New, Get returns nil once the pool is empty.
+	allocate := pool.New
+	defer func() { pool.New = allocate }()
 	pool.New = nil
 	for b := pool.Get(); b != nil; b = pool.Get() {
 		visit(b)
 	}
 }
 
+// writeAt replaces bbolt's write function.
 func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
 	if offset < w.dataOffset {
 		// After this page is written, readers use the new size of the file.
@@ -141,8 +152,11 @@ func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
 	}
 
 	waited, err := w.diskWaiter.addWritten(n)
-	if waited && err == nil && w.pacer != nil {
+	if err != nil {
+		return n, err
+	}
+	if waited && w.pacer != nil {
 		w.pacer.maybePause()
 	}
-	return n, err
+	return n, nil
 }

@@ -5,7 +5,7 @@ import "syscall"
 // blocksPerPage converts Rusage.Inblock, which Linux counts in units of 512 bytes, to pages of 4 KiB.
 const blocksPerPage = 8
 
-// lookupStats has statistics about the lookups of batches.
+// lookupStats holds statistics about the lookups made by batches.
 type lookupStats struct {
 	sink        uint64 // keeps the compiler from removing reads whose result is not used
 	fileLookups int64  // lookups in the file since diskReads was updated
@@ -20,7 +20,11 @@ func (b *Batch) Prefetch(keys [][]byte) {
 			b.lookupStats.sink += uint64(e.key[0]) + e.newestVersion.Load().modRevision
 		}
 	}
-	if !b.store.hints.hasEntry(b.logEntryID.index) && b.lookupStats.shouldPrefetch() {
+
+	if b.store.hints.hasEntry(b.logEntryID.index) {
+		return // the hints replace the file lookups
+	}
+	if b.lookupStats.shouldPrefetch() {
 		b.prefetchFromFile(keys)
 	}
 }
@@ -35,10 +39,13 @@ func (p *lookupStats) shouldPrefetch() bool {
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &usage) != nil {
 		return false
 	}
+
 	// Prefetched pages cause no major faults, and not every kernel counts blocks.
 	total := max(usage.Majflt, usage.Inblock/blocksPerPage)
-	reads, lookups := total-p.diskReads, p.fileLookups
-	p.diskReads, p.fileLookups = total, 0
+	reads := total - p.diskReads
+	lookups := p.fileLookups
+	p.diskReads = total
+	p.fileLookups = 0
 	return reads*4 >= lookups
 }
 
@@ -53,6 +60,7 @@ func (b *Batch) prefetchFromFile(keys [][]byte) {
 		if r.curLeaves == nil {
 			r.curLeaves = newLeafPrefetcher(r.file, r.curCursor.Bucket())
 		}
+
 		defer r.curLeaves.flush()
 		for _, key := range keys {
 			if !b.inMemory(key) {
@@ -66,15 +74,18 @@ func (b *Batch) prefetchFromFile(keys [][]byte) {
 // inMemory reports whether a memtable has the key.
 func (b *Batch) inMemory(key []byte) bool {
 	hash := b.hashKey(key)
-	return b.view.active.findWithoutLock(hash, key) != nil || (b.view.frozen != nil && b.view.frozen.findWithoutLock(hash, key) != nil)
+	if b.view.active.findWithoutLock(hash, key) != nil {
+		return true
+	}
+	return b.view.frozen != nil && b.view.frozen.findWithoutLock(hash, key) != nil
 }
 
 // A store that replays many log entries without hints looks up keys in all parts of the data file. If the file is not in
 // the page cache, each lookup waits for the disk. Reading the whole file sequentially is much faster.
 const (
 	readAheadStepBytes = 1 << 20 // bytes to read at a time
-	// readAheadFactor limits what the stores of a node read ahead together, as a multiple of NodeBytes, which depends on
-	// the size of the memory.
+	// readAheadFactor limits the total read-ahead of a node's stores, as a multiple of NodeBytes, which scales with memory
+	// size.
 	readAheadFactor = 4
 )
 
@@ -84,11 +95,16 @@ func (s *Store) ReadAhead() {
 	if !f.addUser() {
 		return
 	}
+
 	s.fileWork.Go(func() {
 		defer f.removeUser()
-		left, part := &s.config.Budget.readAheadLeft, make([]byte, readAheadStepBytes)
-		for offset := int64(0); left.Add(-readAheadStepBytes) >= 0 && s.checkUsable() == nil; offset += readAheadStepBytes {
-			if _, err := f.handle.ReadAt(part, offset); err != nil {
+		buf := make([]byte, readAheadStepBytes)
+		for offset := int64(0); ; offset += readAheadStepBytes {
+			budgetLeft := s.config.Budget.readAheadLeft.Add(-readAheadStepBytes)
+			if budgetLeft < 0 || s.checkUsable() != nil {
+				return
+			}
+			if _, err := f.handle.ReadAt(buf, offset); err != nil {
 				return // end of the file, or an error that lookups will return as well
 			}
 		}

@@ -14,11 +14,12 @@ import (
 
 // Version is one version of a key. Its slices stay valid and must not be modified.
 type Version struct {
-	Key, Value     []byte
+	Key            []byte
+	Value          []byte
 	CreateRevision uint64 // revision at which the key was created
 	ModRevision    uint64 // revision of this version
 	Version        uint64 // number of versions since the key was created
-	Lease          uint64 // 0: none
+	Lease          uint64 // 0 if the key has no lease
 }
 
 // Get returns the version of key at a revision. Revision 0 means the latest state, which includes everything that was
@@ -34,9 +35,12 @@ func (s *Store) Get(ctx context.Context, key []byte, rev uint64) (Version, bool,
 	return rec.version(key), true, nil
 }
 
+// fileLookup finds the version of key at rev in the data file.
+type fileLookup func(r *fileReader, key []byte, rev uint64) (record, error)
+
 // findRecord returns the version of key at a revision, which may be a tombstone, or an empty record if there is none. If no
 // memtable has a version, it calls inFile to read the file.
-func (s *Store) findRecord(ctx context.Context, key []byte, rev uint64, inFile func(*fileReader, []byte, uint64) (record, error)) (record, error) {
+func (s *Store) findRecord(ctx context.Context, key []byte, rev uint64, inFile fileLookup) (record, error) {
 	hash := maphash.Bytes(s.seed, key)
 	for {
 		if s.failure.Load() != nil {
@@ -87,13 +91,16 @@ type KeyVersion struct {
 // History returns the versions of key at or below a revision, newest first, as far back as history is kept. 0 means the
 // latest revision. It stops after limit versions or maxBytes of values, and then returns true for more.
 //
-// Deletions below State.CompactedRevision are left out: after a move of slots, their revisions may not be the real ones.
-func (s *Store) History(ctx context.Context, key []byte, below uint64, limit, maxBytes int) (versions []KeyVersion, more bool, err error) {
+// Deletions below State.CompactedRevision are omitted, because their revisions may be inaccurate after a slot move.
+func (s *Store) History(
+	ctx context.Context, key []byte, below uint64, limit, maxBytes int,
+) (versions []KeyVersion, more bool, err error) {
 	if below == 0 {
 		below = latestRevision
 	}
 
-	for bytes := 0; len(versions) < limit && bytes < maxBytes; {
+	bytes := 0
+	for len(versions) < limit && bytes < maxBytes {
 		rec, err := s.findRecord(ctx, key, below, (*fileReader).findAtOrTombstone)
 		if errors.Is(err, ErrCompacted) && len(versions) > 0 {
 			return versions, false, nil
@@ -116,7 +123,7 @@ func (s *Store) History(ctx context.Context, key []byte, below uint64, limit, ma
 	return versions, true, nil
 }
 
-// find returns the version of key in memory at rev, for a reader whose state has the applied index.
+// find returns the version of key at rev from the memtables, ignoring log entries above index.
 func (v *view) find(key []byte, hash uint64, rev, index uint64) *version {
 	if e := v.active.findWithLock(hash, key); e != nil {
 		if found := e.visibleVersion(rev, index); found != nil {
@@ -132,15 +139,14 @@ func (v *view) find(key []byte, hash uint64, rev, index uint64) *version {
 }
 
 // findInFile calls inFile with a reader of f, and copies the value.
-func (s *Store) findInFile(
-	ctx context.Context, f *file, key []byte, rev uint64, inFile func(*fileReader, []byte, uint64) (record, error),
-) (rec record, err error) {
+func (s *Store) findInFile(ctx context.Context, f *file, key []byte, rev uint64, inFile fileLookup) (rec record, err error) {
 	r, err := s.acquireReader(ctx, f)
 	if err != nil {
 		return record{}, err
 	}
 	defer s.releaseReader(f, r)
 	defer recoverFault(&err, debug.SetPanicOnFault(true))
+
 	rec, err = inFile(r, key, rev)
 	if err != nil {
 		return record{}, err
@@ -148,9 +154,8 @@ func (s *Store) findInFile(
 	return r.copyRecord(key, rec)
 }
 
-// RangeOptions selects the keys in [Start, End) at a revision. An empty End is the end of the key space, and Revision 0
-// means the latest state. Limit and MaxBytes limit the size of the page; 0: only the limits of the store apply, which
-// are always in force.
+// RangeOptions selects the keys in [Start, End) at a revision. An empty End means the end of the key space, and Revision 0
+// means the latest state. Limit and MaxBytes, if nonzero, limit the page size in addition to the store's own limits.
 type RangeOptions struct {
 	Start, End []byte
 	Revision   uint64
@@ -159,10 +164,10 @@ type RangeOptions struct {
 	Reverse    bool      // descending key order
 	KeysOnly   bool      // without values
 	CountOnly  bool      // without Versions
-	Slots      *slot.Set // slots whose keys are returned; nil: those that the shard owns
+	Slots      *slot.Set // slots to include; nil means those that the shard owns
 }
 
-// RangePage is a part of a range.
+// RangePage is one page of a range scan.
 type RangePage struct {
 	Versions []Version
 	Count    int    // number of keys in this page
@@ -183,14 +188,14 @@ const (
 
 // Range returns the first page of a range. Callers that read the following pages at RangePage.Revision get a consistent
 // result. Below State.CompactedRevision, Range returns a *CompactedError.
-func (s *Store) Range(ctx context.Context, o RangeOptions) (RangePage, error) {
+func (s *Store) Range(ctx context.Context, opts RangeOptions) (RangePage, error) {
 	for {
 		if err := s.checkUsable(); err != nil {
 			return RangePage{}, err
 		}
 
 		state := s.publishedState.Load()
-		rev := o.Revision
+		rev := opts.Revision
 		if rev == 0 {
 			rev = state.Revision
 		}
@@ -198,10 +203,12 @@ func (s *Store) Range(ctx context.Context, o RangeOptions) (RangePage, error) {
 			return RangePage{}, &CompactedError{OldestRevision: state.CompactedRevision}
 		}
 
-		p := newRangePager(o, state, rev)
+		p := newRangePager(opts, state, rev)
 		_, err := s.fillPage(ctx, &p, state, s.view.Load())
+		latestWasCompacted := opts.Revision == 0 && errors.Is(err, ErrCompacted)
 		switch {
-		case errors.Is(err, errFileReplaced), o.Revision == 0 && errors.Is(err, ErrCompacted): // try again with the newest state
+		case errors.Is(err, errFileReplaced), latestWasCompacted:
+			// Retry with the newest state.
 		case err != nil:
 			return RangePage{}, err
 		default:
@@ -211,8 +218,8 @@ func (s *Store) Range(ctx context.Context, o RangeOptions) (RangePage, error) {
 }
 
 // fillPage fills a page from a view, which must have been loaded after the state. It returns the applied index of the file.
-func (s *Store) fillPage(ctx context.Context, p *rangePager, state *appliedState, v *view) (applied uint64, err error) {
-	r, err := s.acquireReader(ctx, v.file)
+func (s *Store) fillPage(ctx context.Context, pager *rangePager, state *appliedState, v *view) (applied uint64, err error) {
+	reader, err := s.acquireReader(ctx, v.file)
 	if errors.Is(err, errFileReplaced) {
 		return 0, err
 	}
@@ -221,19 +228,19 @@ func (s *Store) fillPage(ctx context.Context, p *rangePager, state *appliedState
 	}
 
 	// A checkpoint may have dropped history since the state was loaded.
-	if oldest := r.compactedRevision; p.page.Revision < oldest {
-		s.releaseReader(v.file, r)
+	if oldest := reader.compactedRevision; pager.page.Revision < oldest {
+		s.releaseReader(v.file, reader)
 		return 0, &CompactedError{OldestRevision: oldest}
 	}
 
-	applied = r.appliedIndex
+	applied = reader.appliedIndex
 	err = catchFaults(func() error {
-		sp := span{start: p.options.Start, end: p.options.End, reverse: p.options.Reverse}
-		m := newMergeIterator(v, r, sp, p.page.Revision, state.AppliedIndex)
+		sp := span{start: pager.options.Start, end: pager.options.End, reverse: pager.options.Reverse}
+		m := newMergeIterator(v, reader, sp, pager.page.Revision, state.AppliedIndex)
 		defer s.countSkippedTombstones(m)
-		return p.fill(ctx, m)
+		return pager.fill(ctx, m)
 	})
-	s.releaseReader(v.file, r)
+	s.releaseReader(v.file, reader)
 	if err != nil {
 		return 0, s.readError(ctx, "scan", err)
 	}
@@ -247,7 +254,7 @@ type rangePager struct {
 	page         RangePage
 	bytes        int
 	countedBytes uint64 // size of all keys and values, even if they are only counted
-	lastKey      []byte // the last key that was looked at
+	lastKey      []byte // last key scanned
 	freeChunk    []byte // see clone
 }
 
@@ -255,30 +262,31 @@ func newRangePager(o RangeOptions, state *appliedState, rev uint64) rangePager {
 	return rangePager{options: o, filter: state.slotFilter(o.Slots), page: RangePage{Revision: rev}}
 }
 
-func (p *rangePager) fill(ctx context.Context, m *mergeIterator) error {
+func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 	limit, maxBytes := p.limits()
-	for steps := 0; m.next(); steps++ {
+	for steps := 0; merged.next(); steps++ {
 		if steps%ctxCheckInterval == 0 && ctx.Err() != nil {
 			return ctx.Err()
 		}
 
 		full := p.page.Count >= limit || p.bytes >= maxBytes
-		live := m.result.live && p.filter.has(m.key)
+		live := merged.result.live && p.filter.has(merged.key)
 		// A full page ends only before a live key. So More promises another key, unless the page hit maxPageSteps.
-		if (full && live) || steps >= maxPageSteps {
+		endsPage := full && live
+		if endsPage || steps >= maxPageSteps {
 			p.page.More = true
-			p.page.Next = p.nextFrom(m.key)
+			p.page.Next = p.nextFrom(merged.key)
 			return nil
 		}
 
 		if live {
-			if err := p.addKey(m); err != nil {
+			if err := p.addKey(merged); err != nil {
 				return err
 			}
 		}
-		p.lastKey = append(p.lastKey[:0], m.key...)
+		p.lastKey = append(p.lastKey[:0], merged.key...)
 	}
-	return m.err
+	return merged.err
 }
 
 func (p *rangePager) limits() (keys, bytes int) {
@@ -286,11 +294,11 @@ func (p *rangePager) limits() (keys, bytes int) {
 	if p.options.CountOnly {
 		keys = maxPageSteps
 	}
-	if o := p.options.Limit; o > 0 {
-		keys = min(keys, o)
+	if limit := p.options.Limit; limit > 0 {
+		keys = min(keys, limit)
 	}
-	if o := p.options.MaxBytes; o > 0 {
-		bytes = min(bytes, o)
+	if limit := p.options.MaxBytes; limit > 0 {
+		bytes = min(bytes, limit)
 	}
 	return keys, bytes
 }
@@ -304,10 +312,10 @@ func (p *rangePager) nextFrom(key []byte) []byte {
 }
 
 // addKey adds the current key of m.
-func (p *rangePager) addKey(m *mergeIterator) (err error) {
-	rec := m.result.record
+func (p *rangePager) addKey(merged *mergeIterator) (err error) {
+	rec := merged.result.record
 	p.page.Count++
-	p.countedBytes += uint64(len(m.key) + rec.valueLength())
+	p.countedBytes += uint64(len(merged.key) + rec.valueLength())
 	if p.options.CountOnly {
 		return nil
 	}
@@ -319,13 +327,13 @@ func (p *rangePager) addKey(m *mergeIterator) (err error) {
 	case rec.externalLength == 0:
 		rec.value = p.clone(rec.value)
 	default:
-		rec, err = m.copyRecord()
+		rec, err = merged.copyRecord()
 		if err != nil {
 			return err
 		}
 	}
 
-	key := p.clone(m.key)
+	key := p.clone(merged.key)
 	p.bytes += len(key) + len(rec.value)
 	p.page.Versions = append(p.page.Versions, rec.version(key))
 	return nil
@@ -333,7 +341,10 @@ func (p *rangePager) addKey(m *mergeIterator) (err error) {
 
 // growVersions makes space for one more version. It grows faster than append, but not beyond the limit of the page.
 func (p *rangePager) growVersions() {
-	const growth, maxStep = 10, 1000
+	const (
+		growth  = 10
+		maxStep = 1000
+	)
 	if n := len(p.page.Versions); n == cap(p.page.Versions) {
 		limit, _ := p.limits()
 		p.page.Versions = slices.Grow(p.page.Versions, min(growth*n+1, maxStep, limit-n))
@@ -352,6 +363,7 @@ func (p *rangePager) clone(b []byte) []byte {
 	if n == 0 || n > maxChunkedBytes {
 		return append([]byte{}, b...)
 	}
+
 	if n > len(p.freeChunk) {
 		p.freeChunk = make([]byte, min(p.bytes+n, maxChunkBytes))
 	}
@@ -377,16 +389,19 @@ func (s *Store) acquireReader(ctx context.Context, f *file) (*fileReader, error)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	slots := s.config.Budget.readSlots
 	select {
 	case slots <- struct{}{}:
-	default: // a select with two channels costs more
+	default:
+		// Only pay for a two-channel select if no slot is free.
 		select {
 		case slots <- struct{}{}:
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
 	}
+
 	r, err := f.acquireReader()
 	if err != nil {
 		<-slots
@@ -394,10 +409,11 @@ func (s *Store) acquireReader(ctx context.Context, f *file) (*fileReader, error)
 	return r, err
 }
 
-// readError returns the error of a read from the file. The store fails because of it, unless the history was compacted or
-// ctx is done. op is a verb for the log, such as "scan".
+// readError handles an error from reading the file. It fails the store, unless the history was compacted or ctx is done.
+// op is a verb for the message, such as "scan".
 func (s *Store) readError(ctx context.Context, op string, err error) error {
-	if errors.Is(err, ErrCompacted) || (ctx.Err() != nil && errors.Is(err, ctx.Err())) {
+	canceled := ctx.Err() != nil && errors.Is(err, ctx.Err())
+	if errors.Is(err, ErrCompacted) || canceled {
 		return err
 	}
 	return s.fail(fmt.Errorf("%s shard %d: %w", op, s.config.Shard, err))

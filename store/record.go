@@ -41,12 +41,14 @@ func segmentBelow(segment, compactedRevision uint64) bool {
 // record is a decoded version of a key. A tombstone has versionNumber 0 and no value. The value points into the data
 // from which it was decoded.
 type record struct {
-	modRevision, createRevision, versionNumber, lease uint64
-	value                                             []byte
-	// externalLength is the length of the first part of the value. That part is in `val` or `old`, and not in the field
-	// value; see values.go.
+	modRevision    uint64
+	createRevision uint64
+	versionNumber  uint64
+	lease          uint64
+	value          []byte
+	// externalLength is the length of the value's prefix that is stored out of line, in `val` or `old`; see values.go.
 	externalLength    uint32
-	oldSegmentPlusOne uint32 // segment of `old` with that part, plus 1; 0: it is in `val`
+	oldSegmentPlusOne uint32 // 1 + the segment of `old` that holds the prefix, or 0 if it is in `val`
 }
 
 // valueLength returns the length of the whole value.
@@ -56,9 +58,12 @@ func (r record) tombstone() bool { return r.versionNumber == 0 }
 
 // versionMeta is the metadata of a live version. The zero value means that there is none.
 type versionMeta struct {
-	modRevision, createRevision, versionNumber, lease uint64
-	valueBytes                                        int // length of the value
-	inlineBytes                                       int // length of the part of the value that is stored with the key, and not in `val`
+	modRevision    uint64
+	createRevision uint64
+	versionNumber  uint64
+	lease          uint64
+	valueBytes     int // length of the value
+	inlineBytes    int // bytes of the value that are stored with the key rather than in `val`
 }
 
 func (r record) meta() versionMeta {
@@ -74,7 +79,13 @@ func (r record) meta() versionMeta {
 
 // version returns the metadata as a Version of key.
 func (m versionMeta) version(key []byte) Version {
-	return Version{Key: key, CreateRevision: m.createRevision, ModRevision: m.modRevision, Version: m.versionNumber, Lease: m.lease}
+	return Version{
+		Key:            key,
+		CreateRevision: m.createRevision,
+		ModRevision:    m.modRevision,
+		Version:        m.versionNumber,
+		Lease:          m.lease,
+	}
 }
 
 // version returns the record as a Version of key. It does not copy the value.
@@ -109,13 +120,16 @@ func (r record) encode(dst, key []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, r.createRevision)
 	dst = binary.BigEndian.AppendUint64(dst, r.versionNumber)
 	dst = binary.BigEndian.AppendUint64(dst, r.lease)
-	dst = append(dst, 0, 0, 0, 0) // the checksum
+	dst = append(dst, 0, 0, 0, 0) // placeholder for the checksum
+
 	if r.externalLength > 0 {
 		dst = binary.BigEndian.AppendUint32(dst, r.externalLength)
 	}
 	dst = append(dst, r.value...)
+
 	data := dst[start:]
-	binary.BigEndian.PutUint32(data[crcOffset:], recordSum(key, data[:crcOffset], data[recordHeaderSize:]))
+	sum := recordSum(key, data[:crcOffset], data[recordHeaderSize:])
+	binary.BigEndian.PutUint32(data[crcOffset:], sum)
 	return dst
 }
 
@@ -144,7 +158,8 @@ func decodeRecord(key, data []byte) (record, error) {
 		if len(value) < 4 || binary.BigEndian.Uint32(value) == 0 {
 			return record{}, fmt.Errorf("record of key %q: %w: the length of its external value is missing", key, ErrCorrupt)
 		}
-		r.externalLength, r.value = binary.BigEndian.Uint32(value), value[4:]
+		r.externalLength = binary.BigEndian.Uint32(value)
+		r.value = value[4:]
 	}
 
 	return r, nil
@@ -156,8 +171,8 @@ func recordSum(key, header, value []byte) uint32 {
 	return crc32.Update(sum, castagnoli, value)
 }
 
-// appendEscaped appends key in an escaped form, in which no key is a prefix of another one and the order of keys is the
-// same. 0x00 becomes 0x00 0xFF, and 0x00 0x01 marks the end.
+// appendEscaped appends key in an order-preserving, prefix-free encoding: 0x00 becomes 0x00 0xFF, and 0x00 0x01 terminates
+// the key.
 func appendEscaped(dst, key []byte) []byte {
 	for _, b := range key {
 		dst = append(dst, b)
@@ -175,19 +190,21 @@ func appendHistKey(dst, key []byte, rev uint64) []byte {
 
 // splitHistKey splits a key of `hist` into the escaped key and the revision.
 func splitHistKey(k []byte) (escaped []byte, rev uint64, err error) {
-	if len(k) < 2+8 {
+	if len(k) < 2+8 { // terminator and revision
 		return nil, 0, fmt.Errorf("history key %q: %w: too short", k, ErrCorrupt)
 	}
-	cut := len(k) - 8
-	return k[:cut], ^binary.BigEndian.Uint64(k[cut:]), nil
+	revOffset := len(k) - 8
+	return k[:revOffset], ^binary.BigEndian.Uint64(k[revOffset:]), nil
 }
 
 // appendUnescaped is the inverse of appendEscaped.
 func appendUnescaped(dst, escaped []byte) ([]byte, error) {
 	end := len(escaped) - 2
-	if end < 0 || escaped[end] != 0x00 || escaped[end+1] != 0x01 {
+	terminated := end >= 0 && escaped[end] == 0x00 && escaped[end+1] == 0x01
+	if !terminated {
 		return nil, fmt.Errorf("history key %q: %w: no end mark", escaped, ErrCorrupt)
 	}
+
 	for i := 0; i < end; i++ {
 		dst = append(dst, escaped[i])
 		if escaped[i] == 0x00 {
@@ -206,14 +223,14 @@ func appendChecksum(key, data []byte) []byte {
 }
 
 func verifyChecksum(key, data []byte) ([]byte, error) {
-	cut := len(data) - 4
-	if cut < 0 {
+	checksumOffset := len(data) - 4
+	if checksumOffset < 0 {
 		return nil, fmt.Errorf("record %q: %w: %d bytes", key, ErrCorrupt, len(data))
 	}
-	if keyedChecksum(key, data[:cut]) != binary.BigEndian.Uint32(data[cut:]) {
+	if keyedChecksum(key, data[:checksumOffset]) != binary.BigEndian.Uint32(data[checksumOffset:]) {
 		return nil, fmt.Errorf("record %q: %w: checksum does not match", key, ErrCorrupt)
 	}
-	return data[:cut:cut], nil
+	return data[:checksumOffset:checksumOffset], nil
 }
 
 func keyedChecksum(key, data []byte) uint32 {

@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// RecordKind is a kind of records that belong to the state machine. The store does not interpret them.
+// RecordKind identifies a set of state machine records. They are opaque to the store.
 type RecordKind uint8
 
 // The kinds of records. Each has its own bucket.
@@ -29,7 +29,14 @@ const (
 
 // bucket returns the name of a kind's bucket.
 func (k RecordKind) bucket() []byte {
-	return [recordKindCount][]byte{[]byte("intent"), []byte("txn"), []byte("lease"), []byte("lkey"), []byte("lock"), []byte("system")}[k]
+	return [recordKindCount][]byte{
+		Intents:      []byte("intent"),
+		Decisions:    []byte("txn"),
+		Leases:       []byte("lease"),
+		AttachedKeys: []byte("lkey"),
+		Locks:        []byte("lock"),
+		System:       []byte("system"),
+	}[k]
 }
 
 // Records are all records of one kind. They are kept in memory, and a checkpoint writes those that have changed. They may
@@ -95,7 +102,8 @@ func (r *Records) Delete(key string) {
 
 // Each calls fn for the records in the order of their keys.
 func (r *Records) Each(fn func(key string, value []byte) error) error {
-	keys := slices.AppendSeq(slices.Collect(maps.Keys(r.valuesByKey)), maps.Keys(r.messagesByKey))
+	keys := slices.Collect(maps.Keys(r.valuesByKey))
+	keys = slices.AppendSeq(keys, maps.Keys(r.messagesByKey))
 	slices.Sort(keys)
 	for _, key := range keys {
 		value, _ := r.get(key)
@@ -121,20 +129,21 @@ func (r *Records) hash(key string) uint64 {
 	if !ok {
 		return 0
 	}
-	var head [8]byte
-	binary.LittleEndian.PutUint64(head[:], uint64(len(key)))
-	var d xxhash.Digest
-	d.Reset()
-	_, _ = d.Write(head[:])
-	_, _ = d.WriteString(key)
-	_, _ = d.Write(value)
-	return d.Sum64()
+
+	var keyLength [8]byte
+	binary.LittleEndian.PutUint64(keyLength[:], uint64(len(key)))
+	var digest xxhash.Digest
+	digest.Reset()
+	_, _ = digest.Write(keyLength[:])
+	_, _ = digest.WriteString(key)
+	_, _ = digest.Write(value)
+	return digest.Sum64()
 }
 
 // recordChange is a record that a checkpoint has to write or delete.
 type recordChange struct {
 	key   string
-	value []byte // nil: the record was deleted
+	value []byte // nil if the record was deleted
 }
 
 // takeChanges returns the records that have changed since the last call, in any order. No batch may be open.
@@ -181,12 +190,14 @@ func forEachRecord(tx *bbolt.Tx, kind RecordKind, fn func(key string, value []by
 	if b == nil && kind == System {
 		return nil // a file of format 3
 	}
+
 	var last []byte
 	return b.ForEach(func(k, v []byte) error {
 		if last != nil && string(last) >= string(k) {
 			return fmt.Errorf("bucket %q: %w", name, keyOrderError(k, last))
 		}
 		last = k
+
 		value, err := verifyChecksum(k, v)
 		if err != nil {
 			return err

@@ -19,8 +19,8 @@ const (
 	// maxSkippedCheckpoints limits rewriteState.skipCheckpoints.
 	maxSkippedCheckpoints = 64
 
-	// rewriteState.skipAfterFailure doubles with each stopped rewrite. From loggedSkippedCheckpoints on, which is the fourth
-	// one in a row, each gets a warning in the log.
+	// loggedSkippedCheckpoints is the value of rewriteState.skipAfterFailure from which stopped rewrites are logged. It is
+	// reached by the fourth in a row.
 	loggedSkippedCheckpoints = 8
 
 	rewriteFillPercent = 0.9
@@ -32,7 +32,7 @@ const (
 // errRewriteStopped ends a rewrite because something more urgent needs the disk. It is not a failure.
 var errRewriteStopped = errors.New("rewrite stopped")
 
-// rewriteState says whether the file should be rewritten. Only the background goroutine uses it.
+// rewriteState tracks whether the file should be rewritten. Only the background goroutine uses it.
 type rewriteState struct {
 	due              bool
 	fileLost         bool // the data file was removed, see pathState; a rewrite restores it
@@ -43,22 +43,25 @@ type rewriteState struct {
 
 // considerRewrite decides after a checkpoint whether to rewrite the data file, because it is mostly free or was removed.
 func (s *Store) considerRewrite() {
-	r := &s.rewrite
-	if lost := s.pathState.lost.Load(); lost != r.fileLost {
-		*r = rewriteState{fileLost: lost}
+	state := &s.rewrite
+	if lost := s.pathState.lost.Load(); lost != state.fileLost {
+		*state = rewriteState{fileLost: lost}
 	}
-	r.due, r.waitsForSpace = false, false
-	if s.checkpoint.moreToDrop && !r.fileLost { // more of the file will soon be free
+	state.due = false
+	state.waitsForSpace = false
+
+	if s.checkpoint.moreToDrop && !state.fileLost { // more of the file will soon be free
 		return
 	}
-	if r.skipCheckpoints > 0 {
-		r.skipCheckpoints--
+	if state.skipCheckpoints > 0 {
+		state.skipCheckpoints--
 		return
 	}
+
 	_, free := s.view.Load().file.sizeAndFreeBytes()
-	due := r.fileLost || s.mostlyFree()
-	r.waitsForSpace = due && !s.HasSpace(s.durableMeta.Load().Size-free)
-	r.due = due && !r.waitsForSpace
+	due := state.fileLost || s.mostlyFree()
+	state.waitsForSpace = due && !s.HasSpace(s.durableMeta.Load().Size-free)
+	state.due = due && !state.waitsForSpace
 }
 
 // mostlyFree reports whether the file is large enough for a rewrite, and mostly free.
@@ -69,13 +72,14 @@ func (s *Store) mostlyFree() bool {
 	if !s.shrinkEagerly.Load() && !s.config.Budget.lowSpace.Load() {
 		free -= f.turnoverBytes.Load()
 	}
+
 	// Ignore the space that bbolt has reserved at the end of the file, because it uses no disk space.
 	total := s.durableMeta.Load().Size
-	least := s.config.RewriteMinBytes
+	minBytes := s.config.RewriteMinBytes
 	if s.shrinkEagerly.Load() {
-		least = min(least, eagerRewriteMinBytes)
+		minBytes = min(minBytes, eagerRewriteMinBytes)
 	}
-	return total >= least && free*100 >= total*int64(s.config.RewriteFreePercent)
+	return total >= minBytes && free*100 >= total*int64(s.config.RewriteFreePercent)
 }
 
 // ShrinkEagerly sets whether the store rewrites its file even if the file is small. It does so while another node has a
@@ -85,7 +89,8 @@ func (s *Store) ShrinkEagerly(eager bool) { s.shrinkEagerly.Store(eager) }
 // rewriteToken returns the channel with the node's token for a rewrite if one is due, and nil otherwise. While a checkpoint
 // waits for disk space, only a rewrite that restores the data file can run.
 func (s *Store) rewriteToken() <-chan struct{} {
-	if s.rewrite.due && (s.rewrite.fileLost || !s.waitsForSpace.Load()) {
+	canRun := s.rewrite.fileLost || !s.waitsForSpace.Load()
+	if s.rewrite.due && canRun {
 		return s.config.Budget.rewriteToken
 	}
 	return nil
@@ -93,13 +98,13 @@ func (s *Store) rewriteToken() <-chan struct{} {
 
 // shrink rewrites the data file. The caller has the token from rewriteToken.
 func (s *Store) shrink() {
-	r := &s.rewrite
-	if s.checkpoint.requested.Load() && !r.fileLost { // the checkpoint is more urgent
+	state := &s.rewrite
+	if s.checkpoint.requested.Load() && !state.fileLost { // the checkpoint is more urgent
 		return
 	}
 
-	r.due = false
-	if !r.fileLost && !s.mostlyFree() { // a snapshot has replaced the file since the rewrite became due
+	state.due = false
+	if !state.fileLost && !s.mostlyFree() { // a snapshot has replaced the file since the rewrite became due
 		return
 	}
 
@@ -112,15 +117,16 @@ func (s *Store) shrink() {
 	if err != nil {
 		// The data file is unchanged. The copy has failed, in most cases because the disk is full. That is a reason to try
 		// again later, and not a failure of the store.
-		r.skipAfterFailure = min(max(2*r.skipAfterFailure, 1), maxSkippedCheckpoints)
-		r.skipCheckpoints = r.skipAfterFailure
+		state.skipAfterFailure = min(max(2*state.skipAfterFailure, 1), maxSkippedCheckpoints)
+		state.skipCheckpoints = state.skipAfterFailure
 		switch {
 		case s.checkUsable() != nil:
-		case r.fileLost:
+		case state.fileLost:
 			s.setPathErr(err)
 		case errors.Is(err, errRewriteStopped): // try again later
-			if r.skipAfterFailure >= loggedSkippedCheckpoints {
-				s.log.Warn("the data file is mostly free space, but higher-priority work or a full disk prevents shrinking it", "size", before, "free", free)
+			if state.skipAfterFailure >= loggedSkippedCheckpoints {
+				s.log.Warn("the data file is mostly free space, but higher-priority work or a full disk prevents shrinking it",
+					"size", before, "free", free)
 			}
 		default:
 			s.log.Warn("could not shrink the data file", "error", err)
@@ -128,8 +134,8 @@ func (s *Store) shrink() {
 		return
 	}
 
-	r.skipAfterFailure = 0
-	if r.fileLost {
+	state.skipAfterFailure = 0
+	if state.fileLost {
 		s.checkpoint.attemptEnded.Notify() // wakes awaitCheckpoint
 		s.requestCheckpoint()              // after it, the log may be truncated again
 		return
@@ -156,21 +162,21 @@ func (s *Store) rewriteFile() (size int64, err error) {
 		return 0, err
 	}
 
-	f, err := openFile(path, opts, true)
+	newFile, err := openFile(path, opts, true /* create */)
 	if err != nil {
 		return 0, errors.Join(err, s.removeIfExists(path))
 	}
 	s.config.onStep("rewrite:created")
 
-	used, err := s.copyInto(f, old)
+	used, err := s.copyInto(newFile, old)
 	if err != nil {
 		if errors.Is(err, ErrCorrupt) {
-			f.markBroken()
+			newFile.markBroken()
 		}
-		copied := s.prepareDiscard(f, path)
+		copied := s.prepareDiscard(newFile, path)
 		if removeErr := s.config.FS.Remove(path); removeErr != nil {
 			copied.close()
-			f.retire()
+			newFile.retire()
 			return 0, errors.Join(err, removeErr)
 		}
 		s.discard(copied)
@@ -181,9 +187,10 @@ func (s *Store) rewriteFile() (size int64, err error) {
 	replaced := s.prepareDiscard(old, s.config.Path)
 	if err := s.replaceDataFile(path); err != nil {
 		replaced.close()
-		f.retire()
+		newFile.retire()
 		if s.pathState.lost.Load() {
-			return 0, err // the open file has the only copy of the data, so go on with it
+			// The open file holds the only copy of the data, so keep using it.
+			return 0, err
 		}
 		return 0, s.fail(fmt.Errorf("rewrite: %w", err))
 	}
@@ -193,7 +200,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 	meta.Size = used
 	s.mu.Lock()
 	v := s.view.Load()
-	s.view.Store(&view{active: v.active, frozen: v.frozen, file: f})
+	s.view.Store(&view{active: v.active, frozen: v.frozen, file: newFile})
 	s.durableMeta.Store(&meta)
 	if !s.batchOpen {
 		s.dropBatchReader()
@@ -203,7 +210,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 	s.checkPath()
 	s.discard(replaced)
 	s.config.onStep("rewrite:swapped")
-	size, _ = f.sizeAndFreeBytes()
+	size, _ = newFile.sizeAndFreeBytes()
 	return size, nil
 }
 
@@ -224,30 +231,31 @@ func (s *Store) copyInto(f, old *file) (size int64, err error) {
 		}
 		defer src.Rollback() //nolint:errcheck // read-only transaction
 
-		c := &bucketCopier{
+		copier := &bucketCopier{
 			store: s,
 			file:  f,
 			pacer: s.newPacer(func() bool {
 				return s.checkpoint.requested.Load() || s.urgentCallers.Load() > 0 || s.pathState.lost.Load()
 			}),
 		}
-		if err := c.beginTx(); err != nil {
+		if err := copier.beginTx(); err != nil {
 			return err
 		}
 
-		if err := c.copyAll(src); err != nil {
-			if c.tx != nil {
-				_ = c.tx.Rollback()
+		if err := copier.copyAll(src); err != nil {
+			if copier.tx != nil {
+				_ = copier.tx.Rollback()
 			}
 			return err
 		}
 		s.config.onStep("rewrite:copied")
 
-		if err := c.commitAndSync(); err != nil {
+		if err := copier.commitAndSync(); err != nil {
 			return err
 		}
 
-		f.db.NoSync, f.db.NoGrowSync = false, false
+		f.db.NoSync = false
+		f.db.NoGrowSync = false
 		f.format.Store(old.format.Load())
 		return f.db.View(func(tx *bbolt.Tx) error {
 			size = tx.Size()
@@ -270,7 +278,7 @@ func (c *bucketCopier) beginTx() (err error) {
 	c.txBytes = 0
 	c.store.writeProgress.begin()
 	c.file.writer.setPacer(c.pacer)
-	c.tx, err = c.file.beginTx(true)
+	c.tx, err = c.file.beginTx(true /* writable */)
 	return err
 }
 
@@ -301,14 +309,18 @@ func (c *bucketCopier) copyBucket(path [][]byte, src *bbolt.Bucket) error {
 	return src.ForEach(func(k, v []byte) error {
 		if last != nil && bytes.Compare(last, k) >= 0 {
 			// The data file is corrupt, not the copy.
-			return c.store.fail(fmt.Errorf("rewrite shard %d: %s: %w", c.store.config.Shard, bucketName(path), keyOrderError(k, last)))
+			orderErr := keyOrderError(k, last)
+			return c.store.fail(fmt.Errorf("rewrite shard %d: %s: %w", c.store.config.Shard, bucketName(path), orderErr))
 		}
 		last = k
 
+		// A nil value denotes a nested bucket.
 		if v == nil {
-			err := c.copyBucket(append(path[:len(path):len(path)], k), src.Bucket(k))
+			childPath := append(path[:len(path):len(path)], k)
+			err := c.copyBucket(childPath, src.Bucket(k))
 			if err == nil {
-				dst, err = c.openBucket(path) // the last one may belong to an earlier transaction
+				// Reopen dst, because its transaction may have been committed.
+				dst, err = c.openBucket(path)
 			}
 			return err
 		}
@@ -358,10 +370,16 @@ func (c *bucketCopier) nextTx(path [][]byte) (*bbolt.Bucket, error) {
 	if err := c.commitAndSync(); err != nil {
 		return nil, err
 	}
-	urgent := s.urgentCallers.Load() > 0 || (s.checkpoint.requested.Load() && s.config.Budget.underPressure())
-	if s.checkUsable() != nil || (urgent && !s.pathState.lost.Load()) || !s.HasSpace(rewriteTxBytes) {
+
+	urgent := s.urgentCallers.Load() > 0
+	if !urgent {
+		urgent = s.checkpoint.requested.Load() && s.config.Budget.underPressure()
+	}
+	mustYield := urgent && !s.pathState.lost.Load() // restoring a lost file has priority
+	if s.checkUsable() != nil || mustYield || !s.HasSpace(rewriteTxBytes) {
 		return nil, errRewriteStopped
 	}
+
 	if err := c.beginTx(); err != nil {
 		return nil, err
 	}

@@ -10,47 +10,48 @@ import (
 // bucketIterator iterates over a span of one bucket and checks that the keys are in order. In a corrupt file, page links
 // may form a cycle, in which a bbolt cursor would loop forever.
 type bucketIterator struct {
-	cursor                   *bbolt.Cursor
-	span                     span       // bounds on the keys as stored in the file
-	verify                   verifyFunc // verifies the keys on both sides of the span's start
-	begun                    bool
-	currentKey, currentValue []byte // current key and value; nil: at the end
+	cursor       *bbolt.Cursor
+	span         span       // bounds on the keys as stored in the file
+	verify       verifyFunc // verifies the keys on both sides of the span's start
+	begun        bool
+	currentKey   []byte // nil at the end
+	currentValue []byte
 }
 
 // next moves to the next key. It returns ErrCorrupt if the keys are not in order.
-func (s *bucketIterator) next() error {
-	last := s.currentKey
+func (it *bucketIterator) next() error {
+	last := it.currentKey
 	switch {
-	case !s.begun:
-		return s.first()
-	case s.span.reverse:
-		s.currentKey, s.currentValue = s.cursor.Prev()
-		if s.currentKey != nil && bytes.Compare(s.currentKey, last) >= 0 {
-			return keyOrderError(s.currentKey, last)
+	case !it.begun:
+		return it.first()
+	case it.span.reverse:
+		it.currentKey, it.currentValue = it.cursor.Prev()
+		if it.currentKey != nil && bytes.Compare(it.currentKey, last) >= 0 {
+			return keyOrderError(it.currentKey, last)
 		}
 	default:
-		s.currentKey, s.currentValue = s.cursor.Next()
-		if s.currentKey != nil && bytes.Compare(s.currentKey, last) <= 0 {
-			return keyOrderError(s.currentKey, last)
+		it.currentKey, it.currentValue = it.cursor.Next()
+		if it.currentKey != nil && bytes.Compare(it.currentKey, last) <= 0 {
+			return keyOrderError(it.currentKey, last)
 		}
 	}
 	return nil
 }
 
 // first moves to the beginning of the span.
-func (s *bucketIterator) first() (err error) {
-	s.begun = true
-	start, end := s.span.start, s.span.end
+func (it *bucketIterator) first() (err error) {
+	it.begun = true
+	start, end := it.span.start, it.span.end
 	switch {
-	case !s.span.reverse && len(start) == 0:
-		s.currentKey, s.currentValue = s.cursor.First()
-	case !s.span.reverse:
-		s.currentKey, s.currentValue, err = seekVerified(s.cursor, start, s.verify)
+	case !it.span.reverse && len(start) == 0:
+		it.currentKey, it.currentValue = it.cursor.First()
+	case !it.span.reverse:
+		it.currentKey, it.currentValue, err = seekVerified(it.cursor, start, it.verify)
 	case len(end) == 0:
-		s.currentKey, s.currentValue = s.cursor.Last()
+		it.currentKey, it.currentValue = it.cursor.Last()
 	default:
-		k, v := s.cursor.Seek(end)
-		s.currentKey, s.currentValue, err = stepBackVerified(s.cursor, end, k, v, s.verify)
+		k, v := it.cursor.Seek(end)
+		it.currentKey, it.currentValue, err = stepBackVerified(it.cursor, end, k, v, it.verify)
 	}
 	return err
 }
@@ -64,7 +65,7 @@ func verifyRecord(k, v []byte) error {
 }
 
 func verifyHistBlock(k, v []byte) error {
-	_, err := openHistBlock(0, k, v)
+	_, err := openHistBlock(0 /* segment */, k, v)
 	return err
 }
 

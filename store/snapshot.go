@@ -14,7 +14,7 @@ type snapshotStream struct {
 	store *Store
 	file  *file
 	pipe  *io.PipeReader
-	ended chan struct{} // closed when the goroutine has ended
+	ended chan struct{} // closed when the goroutine has exited
 	once  sync.Once
 }
 
@@ -25,9 +25,10 @@ func (s *Store) OpenSnapshot() (SnapshotMeta, io.ReadCloser, error) {
 		if err := s.checkUsable(); err != nil {
 			return SnapshotMeta{}, nil, err
 		}
+
 		f := s.view.Load().file
 		if !f.addUser() {
-			continue
+			continue // the file was just replaced or closed
 		}
 		meta, stream, err := s.streamSnapshot(f)
 		if err != nil {
@@ -66,7 +67,12 @@ func (s *Store) streamSnapshot(f *file) (meta SnapshotMeta, _ io.ReadCloser, err
 	s.config.onStep("snapshot:opened")
 
 	r, w := io.Pipe()
-	stream := &snapshotStream{store: s, file: f, pipe: r, ended: make(chan struct{})}
+	stream := &snapshotStream{
+		store: s,
+		file:  f,
+		pipe:  r,
+		ended: make(chan struct{}),
+	}
 	s.mu.Lock()
 	s.snapshotStreams = append(s.snapshotStreams, stream)
 	s.mu.Unlock()
@@ -82,7 +88,7 @@ func (s *Store) streamSnapshot(f *file) (meta SnapshotMeta, _ io.ReadCloser, err
 		f.openSnapshots.Add(-1)
 		f.removeUser()
 		s.config.onStep("snapshot:streamed")
-		w.CloseWithError(err) // nil: EOF
+		w.CloseWithError(err) // a nil error becomes io.EOF
 	}()
 
 	return meta, stream, nil
@@ -90,7 +96,7 @@ func (s *Store) streamSnapshot(f *file) (meta SnapshotMeta, _ io.ReadCloser, err
 
 func (r *snapshotStream) Read(p []byte) (int, error) { return r.pipe.Read(p) }
 
-// Close ends the stream, even before its end.
+// Close releases the stream, even if it was not read to the end.
 func (r *snapshotStream) Close() error {
 	r.abort(io.ErrClosedPipe)
 	return nil
@@ -100,6 +106,7 @@ func (r *snapshotStream) abort(cause error) {
 	r.once.Do(func() {
 		r.pipe.CloseWithError(cause)
 		<-r.ended
+
 		s := r.store
 		s.mu.Lock()
 		s.snapshotStreams = slices.DeleteFunc(s.snapshotStreams, func(o *snapshotStream) bool { return o == r })

@@ -48,23 +48,27 @@ type replacedInterval struct {
 
 const replacedIntervalBits = 22
 
-func (o *replacedBytes) add(rev uint64, bytes int) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if n := len(o.intervals); n > 0 && rev>>replacedIntervalBits <= o.intervals[n-1].lastRevision>>replacedIntervalBits {
-		o.intervals[n-1].lastRevision = max(o.intervals[n-1].lastRevision, rev)
-		o.intervals[n-1].bytes += int64(bytes)
-		return
+func (r *replacedBytes) add(rev uint64, bytes int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if n := len(r.intervals); n > 0 {
+		last := &r.intervals[n-1]
+		if rev>>replacedIntervalBits <= last.lastRevision>>replacedIntervalBits {
+			last.lastRevision = max(last.lastRevision, rev)
+			last.bytes += int64(bytes)
+			return
+		}
 	}
-	o.intervals = append(o.intervals, replacedInterval{rev, int64(bytes)})
+	r.intervals = append(r.intervals, replacedInterval{rev, int64(bytes)})
 }
 
 // keptAndDropped returns the bytes of the versions that can still be read if history is kept since the given revision,
 // and the bytes of the others.
-func (o *replacedBytes) keptAndDropped(since uint64) (kept, dropped int64) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	for _, interval := range o.intervals {
+func (r *replacedBytes) keptAndDropped(since uint64) (kept, dropped int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, interval := range r.intervals {
 		if interval.lastRevision > since {
 			kept += interval.bytes
 		} else {
@@ -74,10 +78,10 @@ func (o *replacedBytes) keptAndDropped(since uint64) (kept, dropped int64) {
 	return kept, dropped
 }
 
-// EstimateGrowth estimates by how many bytes the next checkpoint makes the data file grow. most is the maximum while
-// the checkpoint runs, and likely the growth that probably remains, when the replaced pages are free again. A negative
-// result is space that remains free in the file.
-func (s *Store) EstimateGrowth() (most, likely int64) {
+// EstimateGrowth estimates how many bytes the next checkpoint adds to the data file. peak is the maximum while the
+// checkpoint runs, and likely is what remains once the replaced pages are free again. A negative result means that the
+// file has space to spare.
+func (s *Store) EstimateGrowth() (peak, likely int64) {
 	v := s.view.Load()
 	state := s.publishedState.Load()
 	_, dropped := v.active.replacedInMemory.keptAndDropped(state.CompactedRevision) // not written at all
@@ -85,17 +89,22 @@ func (s *Store) EstimateGrowth() (most, likely int64) {
 	if v.frozen != nil { // a checkpoint is writing it, and may not have used the space yet
 		memory += v.frozen.bytes.Load()
 	}
+
 	pages := s.budgetUsage.dirtyPageBytes.Load()
-	likely = memory + pages + bytesForHistory(v.active, state.CompactedRevision) + bytesForHistory(v.frozen, state.CompactedRevision)
-	free, usable := int64(0), int64(0)
+	history := bytesForHistory(v.active, state.CompactedRevision) + bytesForHistory(v.frozen, state.CompactedRevision)
+	likely = memory + pages + history
+
+	var free, usable int64
 	if v.file.addUser() {
 		free, usable = v.file.freeBytes()
 		v.file.removeUser()
 	}
-	around := pages/3 + 2*min(pages, neighbourPageBytes)
-	most = max(likely+around+(maxWritesPerByte-1)*memory-usable,
-		maxWritesPerByte*memory-usable/2) // free pages are scattered, and large values need several in a row
-	return most, likely - free/2
+
+	neighbourPages := pages/3 + 2*min(pages, neighbourPageBytes)
+	peak = likely + neighbourPages + (maxWritesPerByte-1)*memory - usable
+	// Free pages are scattered, and large values need contiguous ones, so assume that they can only use half.
+	peak = max(peak, maxWritesPerByte*memory-usable/2)
+	return peak, likely - free/2
 }
 
 // reclaimPages lets the next checkpoint use the pages that the last one has replaced. bbolt frees these pages only after
@@ -105,7 +114,7 @@ func (s *Store) reclaimPages() error {
 	err := f.catchWriteFaults(func() error {
 		stats := f.db.Stats()
 		f.db.NoFreelistSync = s.skipFreelist() || !s.HasSpace(int64(stats.FreelistInuse)+f.pageSize)
-		tx, err := f.beginTx(true)
+		tx, err := f.beginTx(true /* writable */)
 		if err != nil {
 			return err
 		}
@@ -124,8 +133,9 @@ func (s *Store) reclaimPages() error {
 		}
 		s.mu.Unlock()
 
-		err = f.catchWriteFaults(func() error { // beginning a transaction frees the pages; nothing is written
-			tx, err := f.beginTx(true)
+		// Beginning a write transaction frees the pages. Nothing is written.
+		err = f.catchWriteFaults(func() error {
+			tx, err := f.beginTx(true /* writable */)
 			if err != nil {
 				return err
 			}
@@ -156,13 +166,12 @@ func (s *Store) freeSpace() int64 {
 	return math.MaxInt64
 }
 
-// minFreelistBytes decides whether data files have lists of free pages while the disk is nearly full: only if all files
-// of the node together are at least this large. With a list, the file would grow, because each checkpoint writes the
-// list to new consecutive pages, and free pages are scattered. Without it, the next start has to read the whole file to
-// find the free pages, which takes long if the file is large.
+// minFreelistBytes is the total size of a node's data files from which freelists are persisted even on a nearly full disk.
+// Persisting one grows the file, because each checkpoint writes it to new contiguous pages, and free pages are scattered.
+// Without one, the next start must scan the whole file, which is slow for large files.
 const minFreelistBytes = 1 << 30
 
-// skipFreelist reports whether checkpoints store no list of free pages.
+// skipFreelist reports whether checkpoints omit the freelist.
 func (s *Store) skipFreelist() bool {
 	b := s.config.Budget
 	return b.lowSpace.Load() && b.fileBytes() < minFreelistBytes
@@ -174,22 +183,33 @@ func (s *Store) skipFreelist() bool {
 // A checkpoint that would use much of the space mostly for history is postponed a few times: on a nearly full disk, that
 // history may soon be dropped.
 func (s *Store) checkSpace() (space int64, ok bool) {
-	most, _ := s.EstimateGrowth()
+	peak, _ := s.EstimateGrowth()
 	space = s.freeSpace()
-	if reclaimed := most - s.view.Load().file.lastReplacedBytes.Load(); most > max(space, 0) && reclaimed <= max(space, 0) && s.reclaimPages() == nil {
-		most, _ = s.EstimateGrowth()
+	available := max(space, 0)
+
+	// Reclaim the pages that the last checkpoint replaced, if that makes this one fit.
+	peakAfterReclaim := peak - s.view.Load().file.lastReplacedBytes.Load()
+	if peak > available && peakAfterReclaim <= available {
+		if err := s.reclaimPages(); err == nil {
+			peak, _ = s.EstimateGrowth()
+		}
 	}
-	growth, c := max(most, 0), &s.checkpoint
-	short := growth > 0 && growth > space
-	if !short && c.postponedCount < maxPostponedCheckpoints && s.urgentCallers.Load() == 0 && growth > max(space, 0)/maxHistoryFraction {
-		short = bytesForHistory(s.view.Load().active, s.publishedState.Load().CompactedRevision) > growth/2
-		c.postponedCount++
+
+	growth := max(peak, 0)
+	mustWait := growth > available
+	fitsTightly := !mustWait && growth > available/maxHistoryFraction
+	canPostpone := s.checkpoint.postponedCount < maxPostponedCheckpoints && s.urgentCallers.Load() == 0
+	if fitsTightly && canPostpone {
+		history := bytesForHistory(s.view.Load().active, s.publishedState.Load().CompactedRevision)
+		mustWait = history > growth/2
+		s.checkpoint.postponedCount++
 	}
-	if short {
+	if mustWait {
 		s.markWaitingForSpace()
 		return space, false
 	}
-	c.postponedCount = 0
+
+	s.checkpoint.postponedCount = 0
 	s.waitsForSpace.Store(false)
 	return space, true
 }
@@ -200,8 +220,8 @@ func (s *Store) markWaitingForSpace() {
 	if s.waitsForSpace.Load() {
 		return
 	}
-	most, _ := s.EstimateGrowth()
-	s.log.Warn("checkpoint is waiting for free disk space", "needs", most)
+	peak, _ := s.EstimateGrowth()
+	s.log.Warn("checkpoint is waiting for free disk space", "needs", peak)
 	s.config.Budget.markStoreWaiting(s)
 	s.checkpoint.attemptEnded.Notify() // callers of Checkpoint then return ErrNoSpace
 }

@@ -2,7 +2,7 @@ package store
 
 import "github.com/kvd-io/kvd/proto/slot"
 
-// State is the state of a store apart from its keys. Slots and Configuration must not be modified.
+// State is a store's metadata as of one applied entry. Slots and Configuration must not be modified.
 type State struct {
 	AppliedIndex uint64 // index of the last applied Raft entry
 	AppliedTerm  uint64 // term of that entry
@@ -10,12 +10,13 @@ type State struct {
 	// MaxClosedRevision is the highest revision that a leader may have closed: readers were promised that nothing at or
 	// below it will be written any more. So a new leader writes above it.
 	MaxClosedRevision uint64
-	// Requests first sent below this revision are rejected, unless their outcome is recorded.
+	// DedupeFloor is the revision below which a request's first attempt has expired. Such requests are rejected unless their
+	// outcome is recorded.
 	DedupeFloor       uint64
 	CompactedRevision uint64 // the oldest revision that can be read
-	LayoutRevision    uint64 // revision at which Slots last changed; 0: never. Stored since format 4
+	LayoutRevision    uint64 // revision at which Slots last changed, or 0; persisted from format 4
 
-	Slots              *slot.Set // slots that the shard owns; nil: it has never owned any
+	Slots              *slot.Set // slots that the shard owns, or nil if it never owned any
 	Configuration      []byte    // encoded Raft configuration
 	ConfigurationIndex uint64    // index of the entry with the configuration
 }
@@ -33,11 +34,12 @@ type appliedState struct {
 
 // SnapshotMeta describes a checkpoint, and the snapshot that can be made from it.
 type SnapshotMeta struct {
-	Index, Term        uint64 // identify the last entry included
+	Index              uint64 // index of the last included entry
+	Term               uint64 // term of that entry
 	Configuration      []byte
 	ConfigurationIndex uint64
-	Revision           uint64 // last revision in it
-	CompactedRevision  uint64 // older history may be missing in it
+	Revision           uint64 // last included revision
+	CompactedRevision  uint64 // older history may be missing
 	Size               int64  // length of the snapshot's stream, in bytes
 }
 

@@ -10,17 +10,17 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Records of the state in `meta`. Since format 4, slots and configuration are part of the state record.
+// Keys of the state in `meta`. From format 4 on, the slots and configuration are part of the state record.
 var (
 	stateKey         = []byte("state")
 	slotsKey         = []byte("slots")
 	configurationKey = []byte("configuration")
 )
 
-// format3NumberCount is how many numbers the state record of format 3 has. It has nothing else.
+// format3NumberCount is the number of integers that make up a format 3 state record.
 const format3NumberCount = 9
 
-// numberFields returns the numbers of a state, in the order of the record and of their tags.
+// numberFields returns the integer fields of a state, in tag order.
 func (s *appliedState) numberFields() []*uint64 {
 	return []*uint64{
 		&s.AppliedIndex, &s.AppliedTerm, &s.Revision, &s.MaxClosedRevision, &s.DedupeFloor, &s.CompactedRevision,
@@ -32,48 +32,51 @@ func (s *appliedState) numberFields() []*uint64 {
 //
 //	tag | length | value
 //
-// Tag and length are varints. The tags below slotsTag are the numbers, with 8 bytes each. Fields without a value are left
-// out. Fields with higher tags were written by later versions, and are kept unchanged.
+// Tag and length are varints. Tags below slotsTag are the 8-byte integers of numberFields. Unset fields are omitted.
+// Unknown tags, written by later versions, are preserved.
 const (
 	slotsTag         = 11
 	configurationTag = 12
-	unownedKeysTag   = 13 // exists if mayHaveUnownedKeys is set; without a value
+	unownedKeysTag   = 13 // present, with an empty value, if mayHaveUnownedKeys is set
 )
 
 // appendState appends the state record of format 4.
 func (s *appliedState) appendState(dst []byte) []byte {
-	field := func(tag uint64, value []byte) {
-		dst = binary.AppendUvarint(binary.AppendUvarint(dst, tag), uint64(len(value)))
+	appendField := func(tag uint64, value []byte) {
+		dst = binary.AppendUvarint(dst, tag)
+		dst = binary.AppendUvarint(dst, uint64(len(value)))
 		dst = append(dst, value...)
 	}
+
 	for i, n := range s.numberFields() {
-		field(uint64(i+1), binary.BigEndian.AppendUint64(nil, *n))
+		appendField(uint64(i+1), binary.BigEndian.AppendUint64(nil, *n))
 	}
 	if s.Slots != nil {
-		field(slotsTag, s.Slots[:])
+		appendField(slotsTag, s.Slots[:])
 	}
 	if s.Configuration != nil {
-		field(configurationTag, s.Configuration)
+		appendField(configurationTag, s.Configuration)
 	}
 	if s.mayHaveUnownedKeys {
-		field(unownedKeysTag, nil)
+		appendField(unownedKeysTag, nil)
 	}
 	return append(dst, s.unknownFields...)
 }
 
 // parseState is the inverse of appendState.
 func parseState(data []byte) (*appliedState, error) {
-	s := new(appliedState)
-	numbers := s.numberFields()
+	state := new(appliedState)
+	numbers := state.numberFields()
 	r := entryReader{rest: data}
-	for last := uint64(0); len(r.rest) > 0; {
+	var lastTag uint64
+	for len(r.rest) > 0 {
 		field := r.rest
 		tag := r.uvarint()
 		value := r.bytes(r.uvarint())
-		if r.failed || tag <= last {
-			return nil, fmt.Errorf("%w: no field after field %d", ErrCorrupt, last)
+		if r.failed || tag <= lastTag {
+			return nil, fmt.Errorf("%w: no field after field %d", ErrCorrupt, lastTag)
 		}
-		last = tag
+		lastTag = tag
 
 		switch {
 		case tag < slotsTag:
@@ -86,17 +89,17 @@ func parseState(data []byte) (*appliedState, error) {
 			if err != nil {
 				return nil, fmt.Errorf("slots: %w: %w", ErrCorrupt, err)
 			}
-			s.Slots = slots
+			state.Slots = slots
 		case tag == configurationTag:
-			s.Configuration = append([]byte{}, value...)
+			state.Configuration = append([]byte{}, value...)
 		case tag == unownedKeysTag:
-			s.mayHaveUnownedKeys = true
+			state.mayHaveUnownedKeys = true
 		default:
-			s.unknownFields = append(s.unknownFields, field[:len(field)-len(r.rest)]...)
+			state.unknownFields = append(state.unknownFields, field[:len(field)-len(r.rest)]...)
 		}
 	}
 
-	return s, nil
+	return state, nil
 }
 
 // writeState stores s in `meta`, in the format of the file.
@@ -114,26 +117,28 @@ func writeState(meta *bbolt.Bucket, s *appliedState) error {
 	}
 
 	if s.Slots != nil {
-		if err := meta.Put(slotsKey, appendChecksum(slotsKey, append([]byte(nil), s.Slots[:]...))); err != nil {
+		slots := append([]byte(nil), s.Slots[:]...)
+		if err := meta.Put(slotsKey, appendChecksum(slotsKey, slots)); err != nil {
 			return err
 		}
 	}
 	if s.Configuration != nil {
-		return meta.Put(configurationKey, appendChecksum(configurationKey, append([]byte(nil), s.Configuration...)))
+		configuration := append([]byte(nil), s.Configuration...)
+		return meta.Put(configurationKey, appendChecksum(configurationKey, configuration))
 	}
 	return nil
 }
 
 // readState reads a state that writeState has stored.
 func readState(meta *bbolt.Bucket) (*appliedState, error) {
-	old := formatOf(meta) <= oldestFormat
-	if err := checkMetaKeys(meta, old); err != nil {
+	isFormat3 := formatOf(meta) <= oldestFormat
+	if err := checkMetaKeys(meta, isFormat3); err != nil {
 		return nil, err
 	}
 
 	sealed := meta.Get(stateKey)
 	if sealed == nil {
-		if old && isEmptyFile(meta) {
+		if isFormat3 && isEmptyFile(meta) {
 			return new(appliedState), nil
 		}
 		return nil, fmt.Errorf("state record: %w: it is missing", ErrCorrupt)
@@ -144,7 +149,7 @@ func readState(meta *bbolt.Bucket) (*appliedState, error) {
 	}
 
 	parse := parseState
-	if old {
+	if isFormat3 {
 		parse = func(data []byte) (*appliedState, error) { return parseFormat3State(meta, data) }
 	}
 	s, err := parse(data)
@@ -160,8 +165,8 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 		return nil, fmt.Errorf("%w: %d bytes", ErrCorrupt, len(data))
 	}
 
-	s := new(appliedState)
-	for i, n := range s.numberFields()[:format3NumberCount] {
+	state := new(appliedState)
+	for i, n := range state.numberFields()[:format3NumberCount] {
 		*n = binary.BigEndian.Uint64(data[i*8:])
 	}
 
@@ -170,7 +175,7 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 		if err != nil {
 			return nil, err
 		}
-		s.Slots, err = slot.ParseSet(data)
+		state.Slots, err = slot.ParseSet(data)
 		if err != nil {
 			return nil, fmt.Errorf("slots record: %w: %w", ErrCorrupt, err)
 		}
@@ -181,10 +186,10 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 		if err != nil {
 			return nil, err
 		}
-		s.Configuration = append([]byte{}, data...)
+		state.Configuration = append([]byte{}, data...)
 	}
 
-	return s, nil
+	return state, nil
 }
 
 // isEmptyFile reports whether a file contains nothing but its format. Such files have no state record if an early version
@@ -192,10 +197,13 @@ func parseFormat3State(meta *bbolt.Bucket, data []byte) (*appliedState, error) {
 func isEmptyFile(meta *bbolt.Bucket) bool {
 	for _, name := range oldestFormatBuckets {
 		first, _ := meta.Tx().Bucket(name).Cursor().First()
-		if empty := first == nil; empty == bytes.Equal(name, metaBucket) {
+		hasKeys := first != nil
+		wantKeys := bytes.Equal(name, metaBucket)
+		if hasKeys != wantKeys {
 			return false
 		}
 	}
+
 	last, _ := meta.Cursor().Last()
 	first, _ := meta.Cursor().First()
 	return bytes.Equal(first, formatKey) && bytes.Equal(last, formatKey)
@@ -203,13 +211,13 @@ func isEmptyFile(meta *bbolt.Bucket) bool {
 
 // checkMetaKeys returns an error if `meta` has an unknown key. Otherwise, a record with a corrupt key would count as
 // missing. Add new records to the state record or to `system`, not to `meta`.
-func checkMetaKeys(meta *bbolt.Bucket, old bool) error {
+func checkMetaKeys(meta *bbolt.Bucket, isFormat3 bool) error {
 	return meta.ForEach(func(name, _ []byte) error {
 		switch string(name) {
 		case string(formatKey), string(stateKey):
 			return nil
 		case string(slotsKey), string(configurationKey):
-			if old {
+			if isFormat3 {
 				return nil
 			}
 		}

@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Stats are the sizes of a store. They are collected one after the other, while entries are applied.
+// Stats holds a store's sizes and progress. The fields are not read atomically, so they may reflect different entries.
 type Stats struct {
 	Keys               uint64 // number of live keys
 	Bytes              uint64 // total size of live keys and values
@@ -27,10 +27,14 @@ func (s *Store) Stats() Stats {
 	view := s.view.Load()
 	durable := s.durableMeta.Load()
 	st := Stats{
-		Keys: state.liveKeyCount, Bytes: state.liveBytes,
-		AppliedIndex: state.AppliedIndex, Revision: state.Revision,
-		CheckpointIndex: durable.Index, CheckpointRevision: durable.Revision,
-		MemtableBytes: view.active.bytes.Load(), Format: view.file.format.Load(),
+		Keys:               state.liveKeyCount,
+		Bytes:              state.liveBytes,
+		AppliedIndex:       state.AppliedIndex,
+		Revision:           state.Revision,
+		CheckpointIndex:    durable.Index,
+		CheckpointRevision: durable.Revision,
+		MemtableBytes:      view.active.bytes.Load(),
+		Format:             view.file.format.Load(),
 	}
 
 	if view.frozen != nil {
@@ -38,7 +42,8 @@ func (s *Store) Stats() Stats {
 	}
 	if view.file.addUser() {
 		total, free := view.file.sizeAndFreeBytes()
-		st.FileBytes, st.FileBytesInUse = total, max(durable.Size-free, 0)
+		st.FileBytes = total
+		st.FileBytesInUse = max(durable.Size-free, 0)
 		view.file.removeUser()
 	}
 	return st
@@ -59,7 +64,7 @@ var (
 )
 
 func newGaugeDesc(name, help string) *prometheus.Desc {
-	return prometheus.NewDesc(name, help, []string{"shard"}, nil)
+	return prometheus.NewDesc(name, help, []string{"shard"}, nil /* constLabels */)
 }
 
 // collector collects the gauges of all open stores.
@@ -94,8 +99,10 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	c.mu.Lock()
 	stores := slices.Clone(c.stores)
 	c.mu.Unlock()
+
 	for _, s := range stores {
-		st, shard := s.Stats(), s.shardLabel()
+		st := s.Stats()
+		shard := s.shardLabel()
 		gauge := func(d *prometheus.Desc, v float64) {
 			ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, shard)
 		}

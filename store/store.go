@@ -15,10 +15,10 @@ import (
 	"github.com/kvd-io/kvd/store/dedupe"
 )
 
-// view lists where the data is: the memtables, newest first, and the file. It is immutable.
+// view is an immutable set of the layers that hold the data: the memtables, newest first, and the file.
 type view struct {
 	active *memtable
-	frozen *memtable // being written by a checkpoint; nil: none is
+	frozen *memtable // being written by a checkpoint, or nil
 	file   *file
 }
 
@@ -53,7 +53,7 @@ type Store struct {
 	ownedUsage        usageCounter // has only the empty prefix
 	hints             hints
 	lastInstallNumber atomic.Uint64 // makes the file names of installs unique
-	wantedFormat      atomic.Uint32 // set by UpgradeFormat; 0: keep the format of the file
+	wantedFormat      atomic.Uint32 // set by UpgradeFormat; 0 keeps the current format
 	checkpoint        checkpointer
 	rewrite           rewriteState
 	pathState         pathState
@@ -70,7 +70,7 @@ type Store struct {
 	failed   chan struct{} // closed when failure is set
 	stop     chan struct{} // closed by Close
 	stopOnce sync.Once
-	stopped  chan struct{} // closed when the background goroutine has ended
+	stopped  chan struct{} // closed when the background goroutine has exited
 }
 
 // Suffixes of temporary files in the data file's directory. Open removes such files, because they are incomplete.
@@ -127,7 +127,8 @@ func Open(cfg Config) (*Store, error) {
 }
 
 func (s *Store) openOrCreate() (*file, error) {
-	path, files := s.config.Path, s.config.FS
+	path := s.config.Path
+	files := s.config.FS
 	_, err := files.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return s.create()
@@ -136,7 +137,7 @@ func (s *Store) openOrCreate() (*file, error) {
 		return nil, err
 	}
 
-	f, err := openFile(path, s.fileOptions(), false)
+	f, err := openFile(path, s.fileOptions(), false /* create */)
 	if err != nil {
 		return nil, err
 	}
@@ -173,11 +174,13 @@ func (s *Store) create() (*file, error) {
 	if err := s.removeLeftovers(); err != nil {
 		return nil, err
 	}
-	f, err := openFile(path, s.fileOptions(), true)
+
+	f, err := openFile(path, s.fileOptions(), true /* create */)
 	if err != nil {
 		return nil, err
 	}
 	s.config.onStep("create:built")
+
 	if err := s.replaceDataFile(path); err != nil {
 		f.retire()
 		return nil, err
@@ -200,14 +203,13 @@ func (s *Store) replaceDataFile(path string) error {
 
 // leftoverFiles returns the names of unfinished files in the data file's directory.
 func (s *Store) leftoverFiles() ([]string, error) {
-	return s.filesBeside(func(suffix string) bool {
+	return s.siblingFiles(func(suffix string) bool {
 		return suffix == createSuffix || suffix == rewriteSuffix || strings.HasPrefix(suffix, installSuffix)
 	})
 }
 
-// filesBeside returns the files in the directory that are named like the data file plus a suffix, if wanted accepts the
-// suffix.
-func (s *Store) filesBeside(wanted func(suffix string) bool) ([]string, error) {
+// siblingFiles returns the files whose name is the data file's name plus a suffix that wanted accepts.
+func (s *Store) siblingFiles(wanted func(suffix string) bool) ([]string, error) {
 	dir, base := filepath.Split(s.config.Path)
 	if dir == "" {
 		dir = "."
@@ -216,6 +218,7 @@ func (s *Store) filesBeside(wanted func(suffix string) bool) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var found []string
 	for _, e := range entries {
 		suffix, ok := strings.CutPrefix(e.Name(), base)
@@ -246,6 +249,7 @@ func (s *Store) load(f *file) error {
 	if err != nil {
 		return err
 	}
+
 	meta := state.meta(size)
 	s.publishedState.Store(state)
 	s.durableMeta.Store(&meta)
@@ -288,9 +292,11 @@ func (s *Store) Close() error {
 	<-s.stopped
 	s.fileWork.Wait()
 	s.hints.close()
+
 	s.config.Budget.removeStore(s)
 	s.leaveBudget()
 	s.config.Metrics.removeStore(s)
+
 	s.mu.Lock()
 	s.dropBatchReader()
 	streams := s.snapshotStreams
@@ -298,6 +304,7 @@ func (s *Store) Close() error {
 	for _, stream := range streams {
 		stream.abort(ErrClosed)
 	}
+
 	f := s.view.Load().file
 	f.retire()
 	<-f.closed
@@ -317,9 +324,11 @@ func (s *Store) fail(cause error) error {
 	s.failOnce.Do(func() {
 		err := fmt.Errorf("%w: %w", ErrFailed, cause)
 		s.failure.Store(&err)
+
 		// A failed store writes no more checkpoints, and so never frees its memory. Other stores must not wait for that.
 		s.config.Budget.removeStore(s)
 		s.leaveBudget()
+
 		close(s.failed)
 		s.log.Error("store failed", "error", cause)
 		s.config.Metrics.countFailure(s)

@@ -10,7 +10,7 @@ import (
 // the page cache.
 const stuckTimeout = 10 * time.Minute
 
-// progressTracker tracks the progress of work that may get stuck, and for which others wait.
+// progressTracker detects when work that others depend on has stopped making progress.
 type progressTracker struct {
 	busy      atomic.Bool   // the work is running, and not waiting for a write to disk
 	stepCount atomic.Uint64 // increases with each step
@@ -33,8 +33,10 @@ func (t *progressTracker) end() {
 
 // isStuck reports whether the work has made no progress for stuckTimeout.
 func (t *progressTracker) isStuck() bool {
-	if steps := t.stepCount.Load(); !t.busy.Load() || steps != t.lastStepCount {
-		t.lastStepCount, t.lastProgress = steps, startStopwatch()
+	steps := t.stepCount.Load()
+	if !t.busy.Load() || steps != t.lastStepCount {
+		t.lastStepCount = steps
+		t.lastProgress = startStopwatch()
 		return false
 	}
 	return t.lastProgress.elapsed() >= stuckTimeout

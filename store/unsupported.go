@@ -2,6 +2,6 @@
 
 package store
 
-// The data file is mapped into memory, and may be larger than a 32-bit address space. It is locked with a call that only
-// Unix systems have. Clients run on all systems.
+// This undefined name fails the build on unsupported platforms. The data file is memory-mapped and may exceed a 32-bit
+// address space, and its file lock is Unix-only. Clients run on all platforms.
 var _ = kvd_needs_a_unix_system_of_64_bits

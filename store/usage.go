@@ -17,13 +17,13 @@ const usageRangesPerCall = 10
 
 // PrefixUsage is the number and size of the live keys with a prefix, in one shard.
 type PrefixUsage struct {
-	Keys, Bytes uint64 // Bytes includes the values
-	Incomplete  bool   // the count is not complete yet
+	Keys       uint64
+	Bytes      uint64 // total size of keys and values
+	Incomplete bool   // the count is not complete yet
 }
 
-// usageCounter counts the live keys with some prefixes once, and then keeps the result up to date. For that it applies the
-// writes in the memtables, which have them in the order of entries. A checkpoint drops its memtable, and calls updateUsage
-// before.
+// usageCounter scans the live keys under some prefixes once, and then keeps the counts current by applying the memtables'
+// writes in log order. A checkpoint calls updateUsage before it drops its memtable.
 type usageCounter struct {
 	mu       sync.Mutex // guards the fields below
 	prefixes Prefixes
@@ -63,7 +63,10 @@ func (u *usageCounter) get(ctx context.Context, s *Store, prefixes Prefixes) ([]
 	v := s.view.Load()
 	u.applyWrites(state, v)
 	u.setPrefixes(prefixes)
-	if i := slices.IndexFunc(u.uses, func(p prefixUse) bool { return p.Incomplete }); i >= 0 {
+
+	// Continue the first incomplete count.
+	i := slices.IndexFunc(u.uses, func(p prefixUse) bool { return p.Incomplete })
+	if i >= 0 {
 		if err := s.countMoreUsage(ctx, state, v, u.prefixes[i], &u.uses[i]); err != nil {
 			return nil, err
 		}
@@ -93,9 +96,10 @@ func (u *usageCounter) update(s *Store) {
 
 // usageCheck compares the result of Usage with the live keys in the file and the writes in memory.
 type usageCheck struct {
-	prefixes          Prefixes
-	recorded, counted []prefixUse // by prefix
-	filter            slotFilter
+	prefixes Prefixes
+	recorded []prefixUse // what Usage reports, by prefix
+	counted  []prefixUse // what the check found, by prefix
+	filter   slotFilter
 }
 
 // newUsageCheck begins a check of the usage as of now, and counts the writes in memory. The caller has the fileToken, so no
@@ -103,11 +107,23 @@ type usageCheck struct {
 func (s *Store) newUsageCheck() *usageCheck {
 	s.usage.mu.Lock()
 	defer s.usage.mu.Unlock()
+
 	state := s.publishedState.Load() // before the view, as in Get
 	v := s.view.Load()
 	s.usage.applyWrites(state, v)
-	c := &usageCheck{s.usage.prefixes, slices.Clone(s.usage.uses), make([]prefixUse, len(s.usage.uses)), state.slotFilter(nil)}
-	inMemory := usageCounter{prefixes: c.prefixes, uses: c.counted, index: v.oldestMemtableBase().index, slots: state.Slots}
+	c := &usageCheck{
+		prefixes: s.usage.prefixes,
+		recorded: slices.Clone(s.usage.uses),
+		counted:  make([]prefixUse, len(s.usage.uses)),
+		filter:   state.slotFilter(nil /* requested */),
+	}
+
+	inMemory := usageCounter{
+		prefixes: c.prefixes,
+		uses:     c.counted,
+		index:    v.oldestMemtableBase().index,
+		slots:    state.Slots,
+	}
 	inMemory.applyWrites(state, v)
 	return c
 }
@@ -127,6 +143,7 @@ func (u *usageCounter) setPrefixes(prefixes Prefixes) {
 	if slices.EqualFunc(prefixes, u.prefixes, bytes.Equal) {
 		return
 	}
+
 	uses := make([]prefixUse, len(prefixes))
 	for i, prefix := range prefixes {
 		uses[i] = newPrefixUse(prefix)
@@ -134,10 +151,16 @@ func (u *usageCounter) setPrefixes(prefixes Prefixes) {
 			uses[i] = u.uses[k]
 		}
 	}
-	u.prefixes, u.uses = prefixes, uses
+	u.prefixes = prefixes
+	u.uses = uses
 }
 
-func newPrefixUse(prefix []byte) prefixUse { return prefixUse{PrefixUsage{Incomplete: true}, prefix} }
+func newPrefixUse(prefix []byte) prefixUse {
+	return prefixUse{
+		PrefixUsage: PrefixUsage{Incomplete: true},
+		next:        prefix,
+	}
+}
 
 // applyWrites updates the counts with the writes up to state. If memory lacks some of these writes, or the shard owns other
 // slots now, all counts begin again.
@@ -147,7 +170,7 @@ func (u *usageCounter) applyWrites(state *appliedState, v *view) {
 			u.uses[i] = newPrefixUse(prefix)
 		}
 	} else if len(u.uses) > 0 {
-		filter := state.slotFilter(nil)
+		filter := state.slotFilter(nil /* requested */)
 		for w := range v.appliedAfter(u.index, state.AppliedIndex) {
 			for i := range u.prefixes.Matching(w.entry.key) {
 				if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0) && filter.has(w.entry.key) {
@@ -156,7 +179,8 @@ func (u *usageCounter) applyWrites(state *appliedState, v *view) {
 			}
 		}
 	}
-	u.index, u.slots = state.AppliedIndex, state.Slots
+	u.index = state.AppliedIndex
+	u.slots = state.Slots
 }
 
 // applyWrite applies one write. The unsigned differences may wrap around, but the sums are correct.
@@ -168,25 +192,33 @@ func (p *prefixUse) applyWrite(w *version) {
 
 // countMoreUsage counts some of the missing keys with a prefix. If the file is newer than the state, nothing is counted.
 func (s *Store) countMoreUsage(ctx context.Context, state *appliedState, v *view, prefix []byte, use *prefixUse) error {
-	o := RangeOptions{Start: use.next, End: slot.EndOfPrefix(prefix), CountOnly: true, Limit: usageRangesPerCall * s.config.keysPerCountedRange}
-	p := newRangePager(o, state, max(state.Revision, state.CompactedRevision))
+	opts := RangeOptions{
+		Start:     use.next,
+		End:       slot.EndOfPrefix(prefix),
+		CountOnly: true,
+		Limit:     usageRangesPerCall * s.config.keysPerCountedRange,
+	}
+	p := newRangePager(opts, state, max(state.Revision, state.CompactedRevision))
 	applied, err := s.fillPage(ctx, &p, state, v)
+	fileIsNewer := err == nil && applied > state.AppliedIndex
 	switch {
-	case errors.Is(err, errFileReplaced), errors.Is(err, ErrCompacted), err == nil && applied > state.AppliedIndex:
+	case errors.Is(err, errFileReplaced), errors.Is(err, ErrCompacted), fileIsNewer:
 		return nil
 	case err != nil:
 		return err
 	}
+
 	use.Keys += uint64(p.page.Count)
 	use.Bytes += p.countedBytes
-	use.next, use.Incomplete = p.page.Next, p.page.More
+	use.next = p.page.Next
+	use.Incomplete = p.page.More
 	return nil
 }
 
 // Prefixes are key prefixes in ascending order.
 type Prefixes [][]byte
 
-// Matching returns the positions of the prefixes of key, the longest first.
+// Matching yields the indexes of the prefixes that match key, longest first.
 func (p Prefixes) Matching(key []byte) iter.Seq[int] {
 	return func(yield func(int) bool) {
 		for {
@@ -196,17 +228,17 @@ func (p Prefixes) Matching(key []byte) iter.Seq[int] {
 				return
 			}
 
-			n := 0
-			for n < len(p[i]) && p[i][n] == key[n] {
-				n++
+			common := 0
+			for common < len(p[i]) && p[i][common] == key[common] {
+				common++
 			}
-			if n == len(p[i]) {
-				if !yield(i) || n == 0 {
+			if common == len(p[i]) {
+				if !yield(i) || common == 0 {
 					return
 				}
-				n--
+				common--
 			}
-			key = key[:n]
+			key = key[:common]
 		}
 	}
 }

@@ -11,8 +11,8 @@ import (
 	berrors "go.etcd.io/bbolt/errors"
 )
 
-// Large values are stored apart from their keys. Otherwise, a page of `cur` with such values would be read and written
-// again whenever one of them or a neighbour changes.
+// Large values are stored out of line. Otherwise, a page of `cur` with such values would be rewritten whenever one of them
+// or a neighboring key changes.
 //
 // Each large value has its own bucket, and so its own pages. They are written once and never copied. The bucket is in
 // `val` while the version is live. When the version is replaced, its record moves to a segment of `hist`, the history,
@@ -34,15 +34,15 @@ const reservedKeyBytes = 80
 // maxValuesReadAhead is how many old values are read ahead at a time before they are dropped.
 const maxValuesReadAhead = 128
 
-// externalBytes returns how many bytes of a value of n bytes are stored apart from the key. page is the page size. The
-// result is 0 if two such values fit on a page with their keys. If the last page would have only a few bytes, these
-// stay with the key.
-func externalBytes(n, page int) int {
-	if n < page/2-reservedKeyBytes {
+// externalBytes returns how many bytes of an n-byte value are stored out of line. The result is 0 if two such values fit
+// on a page with their keys. A short tail that would need a page of its own stays inline.
+func externalBytes(n, pageSize int) int {
+	if n < pageSize/2-reservedKeyBytes {
 		return 0
 	}
-	if full := (n+valueOverhead)/page*page - valueOverhead; n-full <= page/8 {
-		return full
+	onFullPages := (n+valueOverhead)/pageSize*pageSize - valueOverhead
+	if tail := n - onFullPages; tail <= pageSize/8 {
+		return onFullPages
 	}
 	return n
 }
@@ -56,7 +56,7 @@ func appendValueName(dst, key []byte, rev uint64) []byte {
 type valueReader struct {
 	tx   *bbolt.Tx
 	file *file
-	val  *bbolt.Bucket // nil: not opened yet
+	val  *bbolt.Bucket // opened on first use
 	name []byte
 }
 
@@ -92,6 +92,7 @@ func (r *valueReader) readExternal(key []byte, rec record) ([]byte, error) {
 		return nil, fmt.Errorf("%w: it is missing", ErrCorrupt)
 	}
 
+	// pair is the 4-byte checksum followed by the value.
 	var pair []byte
 	size := 4 + int(rec.externalLength)
 	if b.Root() == 0 {
@@ -140,10 +141,10 @@ func (r *valueReader) parentBucket(rec record) (b *bbolt.Bucket, err error) {
 // valueWriter writes the large values of a checkpoint, and deletes those that can no longer be read.
 type valueWriter struct {
 	file       *file
-	val        *bbolt.Bucket // nil: the format of the file has no large values
+	val        *bbolt.Bucket // nil if the file format stores all values inline
 	old        segmentWriter
 	movedToOld int // number of values that were added to old
-	pageSize   int // page size
+	pageSize   int
 	name       []byte
 }
 
@@ -167,24 +168,29 @@ func (w *valueWriter) putInto(parent *bbolt.Bucket, key []byte, r *record) error
 	if n == 0 {
 		return nil
 	}
+
 	w.name = appendValueName(w.name[:0], key, r.modRevision)
 	b, err := parent.CreateBucket(w.name)
 	if err != nil {
 		return fmt.Errorf("value of key %q at %d: %w: %w", key, r.modRevision, ErrCorrupt, err)
 	}
 	value := r.value[:n:n]
-	if err := b.Put(binary.BigEndian.AppendUint32(nil, keyedChecksum(w.name, value)), value); err != nil {
+	checksum := binary.BigEndian.AppendUint32(nil, keyedChecksum(w.name, value))
+	if err := b.Put(checksum, value); err != nil {
 		return err
 	}
-	r.externalLength, r.value = uint32(n), r.value[n:]
+	r.externalLength = uint32(n)
+	r.value = r.value[n:]
 	return nil
 }
 
 // moveToOld puts the value of a replaced version into a segment of `old`. The value is in `val`, or not in the file yet.
 func (w *valueWriter) moveToOld(segment uint64, key []byte, r *record) error {
-	if r.externalLength == 0 && (w.val == nil || externalBytes(len(r.value), w.pageSize) == 0) {
+	fitsInline := w.val == nil || externalBytes(len(r.value), w.pageSize) == 0
+	if r.externalLength == 0 && fitsInline {
 		return nil
 	}
+
 	b, err := w.old.openSegment(segment)
 	if err != nil {
 		return err
@@ -215,7 +221,9 @@ func (w *valueWriter) wrapMissing(key []byte, r *record, err error) error {
 
 // dropValues calls drop for each value in a segment of `old`, until drop returns false. It makes the kernel read the values
 // ahead, because drop would wait for the disk once for each.
-func (w *valueWriter) dropValues(segment []byte, drop func(parent *bbolt.Bucket, name []byte) (goOn bool, err error)) (goOn bool, err error) {
+func (w *valueWriter) dropValues(
+	segment []byte, drop func(parent *bbolt.Bucket, name []byte) (more bool, err error),
+) (more bool, err error) {
 	b := w.old.parent.Bucket(segment)
 	for {
 		var names [][]byte
@@ -228,11 +236,12 @@ func (w *valueWriter) dropValues(segment []byte, drop func(parent *bbolt.Bucket,
 		}
 
 		for _, name := range names {
-			readAhead(w.file.handle, int64(b.Bucket(name).Root())*w.file.pageSize, 1)
+			offset := int64(b.Bucket(name).Root()) * w.file.pageSize
+			readAhead(w.file.handle, offset, 1 /* n */)
 		}
 		for _, name := range names {
-			if goOn, err := drop(b, name); !goOn || err != nil {
-				return goOn, err
+			if more, err := drop(b, name); !more || err != nil {
+				return more, err
 			}
 		}
 	}

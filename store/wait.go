@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 )
 
-// waiters are the callers of WaitApplied and NotifyApplied that still wait for an entry.
+// waiters tracks the pending calls of WaitApplied and NotifyApplied.
 type waiters struct {
 	count atomic.Int64 // length of list; if it is 0, Commit does not need the lock
 	mu    sync.Mutex   // guards list
@@ -53,6 +53,7 @@ func (w *waiters) wake(applied uint64) {
 	if w.count.Load() == 0 {
 		return
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i := len(w.list) - 1; i >= 0; i-- {
@@ -67,7 +68,7 @@ func (w *waiters) wake(applied uint64) {
 // waiting.
 func (s *Store) NotifyApplied(index uint64) (applied <-chan struct{}, end func()) {
 	ready := s.appliedWaiters.add(index)
-	// Check the index after adding the waiter, because the entry may have been applied before.
+	// Check the index after adding the waiter, because the entry may already have been applied.
 	s.appliedWaiters.wake(s.AppliedIndex())
 	return ready, func() { s.appliedWaiters.remove(ready) }
 }
@@ -77,6 +78,7 @@ func (s *Store) WaitApplied(ctx context.Context, index uint64) error {
 	if s.AppliedIndex() >= index {
 		return nil
 	}
+
 	applied, end := s.NotifyApplied(index)
 	defer end()
 	select {

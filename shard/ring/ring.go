@@ -11,8 +11,7 @@ import (
 // VirtualNodes is the number of points of a shard of weight 1.
 const VirtualNodes = 512
 
-// MaxWeight is the greatest weight of a shard; greater ones count as this. It bounds the work of
-// New.
+// MaxWeight caps the weight of a shard, which bounds the cost of New.
 const MaxWeight = 64
 
 // Member is a shard on the ring. A shard of weight 0 gets no slots.
@@ -26,8 +25,8 @@ type Ring struct {
 	owners [slot.Count]uint32
 }
 
-// New places the slots on the shards, whose order does not matter. Of two members with the same
-// id the heavier one counts. If no shard has a weight, the owner of every slot is 0.
+// New assigns the slots to the shards, whose order does not matter. If two members share an ID, the higher weight wins. If
+// all weights are 0, the owner of every slot is 0.
 func New(shards []Member) *Ring {
 	r := new(Ring)
 	points := pointsOf(shards)
@@ -41,7 +40,8 @@ func New(shards []Member) *Ring {
 		for next < len(points) && points[next].position < pos {
 			next++
 		}
-		r.owners[s] = points[next%len(points)].shard // after the last point, the circle begins again
+		// Wrap around after the last point.
+		r.owners[s] = points[next%len(points)].shard
 	}
 	return r
 }
@@ -49,25 +49,27 @@ func New(shards []Member) *Ring {
 // Owners returns the owner of each slot. It must not be modified.
 func (r *Ring) Owners() *[slot.Count]uint32 { return &r.owners }
 
-// point is a virtual node: a place on the circle of 64-bit numbers.
+// point is a virtual node: a position on the ring of 64-bit numbers.
 type point struct {
 	position uint64
 	shard    uint32
 }
 
-// pointsOf returns the points of all shards in the order of the circle. Points at the same place
-// are in the order of their shards' ids, so that the order of the members does not matter.
+// pointsOf returns the points of all shards, sorted by position. Ties are broken by shard ID, so that the order of the
+// members does not matter.
 func pointsOf(shards []Member) []point {
 	total := 0
 	for _, m := range shards {
 		total += VirtualNodes * int(min(m.Weight, MaxWeight))
 	}
+
 	points := make([]point, 0, total)
 	for _, m := range shards {
 		for v := range VirtualNodes * min(m.Weight, MaxWeight) {
 			points = append(points, point{position: nodePoint(m.ID, v), shard: m.ID})
 		}
 	}
+
 	slices.SortFunc(points, func(a, b point) int {
 		if c := cmp.Compare(a.position, b.position); c != 0 {
 			return c
@@ -77,8 +79,8 @@ func pointsOf(shards []Member) []point {
 	return points
 }
 
-// slotPoint returns the place of a slot. Slots have equal distances, which balances shards better
-// than random ones. The keys of a slot are hashed already.
+// slotPoint returns the position of a slot. Slots are evenly spaced, which balances shards better than random positions.
+// Keys are already hashed when they are mapped to slots.
 func slotPoint(s uint16) uint64 {
 	return uint64(s) * (math.MaxUint64/slot.Count + 1)
 }
@@ -88,12 +90,12 @@ func slotPoint(s uint16) uint64 {
 // at 16 and 1.09 at 64. TestBalance has the bounds.
 const seed = 809312
 
-// nodePoint returns the place of a shard's virtual node: the finalizer of SplitMix64 (Steele, Lea,
-// Flood 2014) over the pair and the seed.
+// nodePoint returns the position of a shard's virtual node v: a hash of the seed, the shard and v.
 func nodePoint(shard, v uint32) uint64 {
 	return mix(mix(seed+uint64(shard)) + uint64(v))
 }
 
+// mix is the finalizer of SplitMix64 (Steele, Lea, Flood 2014).
 func mix(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9

@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
-// After a peer has rejected a request because its replica is not open, the retry waits for retryPause. The peer may be
-// opening its replicas. The backoff doubles up to retryPauseMax, because a node may have thousands of them.
+// Backoff for requests that a peer rejected because its replica is not open. The peer may still be opening its replicas,
+// of which it can have thousands, so the backoff doubles from retryPause up to retryPauseMax.
 const (
 	retryPause    = 50 * time.Millisecond
 	retryPauseMax = 8 * retryPause
@@ -22,19 +22,19 @@ func isUnavailable(err error) bool {
 		errors.Is(err, ErrUnknownReplica) || errors.Is(err, ErrReplicaClosed) || errors.Is(err, ErrClosed)
 }
 
-// awaitFollower is awaitPeer for as long as this node leads in the term, and the other replica is in its group.
+// awaitFollower is like awaitPeer, but only waits while this node leads in term and the follower is in its group.
 //
-// Without this wait, Raft would get an error from each attempt. After each error it doubles its pause before it sends
-// entries again, up to 10 s, and it does not end the pause when the peer is back.
-func (r *Replica) awaitFollower(to remote, k *link, term uint64, pause time.Duration) bool {
-	return r.awaitPeer(to, k, pause, func() bool { return r.cfg.Leads(term, to.id) })
+// Without this wait, every attempt would return an error to Raft. Raft doubles its backoff after each error, up to 10 s,
+// and does not cut it short when the peer returns.
+func (r *Replica) awaitFollower(to remote, peerLink *link, term uint64, pause time.Duration) bool {
+	return r.awaitPeer(to, peerLink, pause, func() bool { return r.cfg.Leads(term, to.id) })
 }
 
-// awaitPeer waits until a request that has failed may succeed. Without a connection to the peer, it waits for one; with
-// a connection, it waits for the duration pause. It returns false when the request is no longer needed, the peer has left
-// the cluster, or this replica is closed.
-func (r *Replica) awaitPeer(to remote, k *link, pause time.Duration, needed func() bool) bool {
-	connected, changed := k.watchConn()
+// awaitPeer blocks until a failed request is worth retrying. If the peer is connected, it sleeps for pause; otherwise it
+// waits for a connection. It returns false if the request is no longer needed, the peer has left the cluster, or this
+// replica is closed.
+func (r *Replica) awaitPeer(to remote, peerLink *link, pause time.Duration, needed func() bool) bool {
+	connected, changed := peerLink.watchConn()
 	if connected {
 		select {
 		case <-time.After(pause):
@@ -43,7 +43,7 @@ func (r *Replica) awaitPeer(to remote, k *link, pause time.Duration, needed func
 		case <-r.done:
 			return false
 		}
-		connected, changed = k.watchConn()
+		connected, changed = peerLink.watchConn()
 	}
 
 	for !connected && needed() { // checked after each attempt to connect
@@ -54,7 +54,7 @@ func (r *Replica) awaitPeer(to remote, k *link, pause time.Duration, needed func
 		case <-r.done:
 			return false
 		}
-		connected, changed = k.watchConn()
+		connected, changed = peerLink.watchConn()
 	}
 	return needed()
 }

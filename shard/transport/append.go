@@ -8,27 +8,27 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Appends are the bulk of all traffic. So they are encoded by hand, from Raft's types to the
-// frame and back, in the format of peerpb.AppendRequest. That copies each entry once when it is
-// sent, and not at all when it arrives.
+// Appends make up most of the traffic, so they are converted directly between Raft's types and the wire format of
+// peerpb.AppendRequest, which defines the field numbers used here. Each entry is copied once by the sender and never by
+// the receiver.
 
-// appendHead has the fields of an append that are not Raft's.
+// appendHead holds the fields that kvd adds to Raft's append request.
 type appendHead struct {
 	receiver            uint64 // the receiver's address; see member.PackAddress
 	senderNumber        uint64 // the number of the sender's replica
 	permissionsRevision uint64 // see Permissions.Revision
-	prevAppendedAt      int64  // when the entry before the first was appended, in Unix time in ns; 0: not known
+	prevAppendedAt      int64  // append time of the preceding entry in Unix nanoseconds, or 0 if unknown
 }
 
 // appendEncoder writes an append as a peerpb.AppendRequest.
 type appendEncoder struct {
 	appendHead
 	args *raft.AppendEntriesRequest
-	size int // 0: not computed yet
+	size int // cached result of SizeVT, or 0
 }
 
-// newAppendEncoder shortens args.Entries in place to what fits into one append, and returns the encoder. It has to change
-// args, because Raft later assumes that the follower has all entries in args.
+// newAppendEncoder returns an encoder for args. It truncates args.Entries in place to fit into one append, because Raft
+// later assumes that the follower received every entry in args.
 func newAppendEncoder(group, from uint64, args *raft.AppendEntriesRequest) *appendEncoder {
 	bytes := 0
 	for i, l := range args.Entries {
@@ -38,12 +38,15 @@ func newAppendEncoder(group, from uint64, args *raft.AppendEntriesRequest) *appe
 			break
 		}
 	}
-	return &appendEncoder{appendHead: appendHead{receiver: group, senderNumber: from}, args: args}
+
+	return &appendEncoder{
+		appendHead: appendHead{receiver: group, senderNumber: from},
+		args:       args,
+	}
 }
 
-// commit returns the commit index to send: at most the last entry that this message
-// confirms. A follower commits its own entries up to the index that it receives. Behind the
-// entries of this message, its log may still differ from the leader's.
+// commit returns the commit index to send, capped at the last entry that this message covers. A follower commits its own
+// entries up to that index, and beyond this message its log may still diverge from the leader's.
 func (e *appendEncoder) commit() uint64 {
 	last := e.args.PrevLogEntry
 	if n := len(e.args.Entries); n > 0 {
@@ -57,13 +60,15 @@ func (e *appendEncoder) SizeVT() int {
 	if e.size != 0 {
 		return e.size
 	}
-	n := sizeUint(e.receiver) + sizeUint(uint64(e.args.ProtocolVersion)) + sizeUint(e.args.Term) +
-		sizeUint(e.args.PrevLogEntry) + sizeUint(e.args.PrevLogTerm) + sizeUint(e.commit()) + sizeUint(e.senderNumber) + sizeUint(e.permissionsRevision)
+
+	n := sizeUint(e.receiver) + sizeUint(uint64(e.args.ProtocolVersion)) + sizeUint(e.args.Term)
+	n += sizeUint(e.args.PrevLogEntry) + sizeUint(e.args.PrevLogTerm) + sizeUint(e.commit())
+	n += sizeUint(e.senderNumber) + sizeUint(e.permissionsRevision)
 	if e.prevAppendedAt != 0 {
-		n += 1 + 8
+		n += tagBytes + protowire.SizeFixed64()
 	}
 	for _, l := range e.args.Entries {
-		n += 1 + protowire.SizeBytes(sizeRecord(l))
+		n += tagBytes + protowire.SizeBytes(sizeRecord(l))
 	}
 	e.size = n
 	return n
@@ -98,13 +103,15 @@ func (e *appendEncoder) MarshalToSizedBufferVT(dst []byte) (int, error) {
 	return len(b), nil
 }
 
-// The sizes include one byte for the tag, because all field numbers here are below 16. As in proto3, zero values are not
-// sent.
+// tagBytes is the size of a field's tag. One byte is enough, because all field numbers are below 16.
+const tagBytes = 1
+
+// sizeUint returns the encoded size of a varint field. As in proto3, zero values are omitted.
 func sizeUint(v uint64) int {
 	if v == 0 {
 		return 0
 	}
-	return 1 + protowire.SizeVarint(v)
+	return tagBytes + protowire.SizeVarint(v)
 }
 
 func appendUint(b []byte, num protowire.Number, v uint64) []byte {
@@ -119,7 +126,7 @@ func sizeOpaque(v []byte) int {
 	if len(v) == 0 {
 		return 0
 	}
-	return 1 + protowire.SizeBytes(len(v))
+	return tagBytes + protowire.SizeBytes(len(v))
 }
 
 func appendOpaque(b []byte, num protowire.Number, v []byte) []byte {
@@ -133,7 +140,7 @@ func appendOpaque(b []byte, num protowire.Number, v []byte) []byte {
 func sizeRecord(l *raft.Log) int {
 	n := sizeUint(l.Index) + sizeUint(l.Term) + sizeUint(uint64(l.Type)) + sizeOpaque(l.Data) + sizeOpaque(l.Extensions)
 	if !l.AppendedAt.IsZero() {
-		n += 1 + 8
+		n += tagBytes + protowire.SizeFixed64()
 	}
 	return n
 }
@@ -190,6 +197,7 @@ func decodeAppend(body []byte, req *raft.AppendEntriesRequest) (head appendHead,
 		return head, fmt.Errorf("%w: %d entries, and the limit is %d", ErrFrameTooLarge, records, maxAppendRecords)
 	}
 
+	// The second pass decodes the entries.
 	logs := make([]raft.Log, records)
 	req.Entries = make([]*raft.Log, 0, records)
 	err = eachField(body, func(num protowire.Number, _ uint64, data []byte) error {
@@ -245,7 +253,7 @@ func (r *appendResponseEncoder) MarshalToSizedBufferVT(dst []byte) (int, error) 
 	return len(b), nil
 }
 
-// decodeAppendResponse also returns how long the follower worked on the append; 0: it does not report that.
+// decodeAppendResponse decodes body into resp. It returns the follower's processing time, or 0 if it was not reported.
 func decodeAppendResponse(body []byte, resp *raft.AppendEntriesResponse) (took time.Duration, err error) {
 	err = eachField(body, func(num protowire.Number, v uint64, _ []byte) error {
 		switch num {

@@ -22,32 +22,34 @@ func (t *Transport) Query(ctx context.Context, node string, req []byte) (resp []
 		return nil, from, err
 	}
 
-	k := newLink(newPeer(t, node), classJoin)
-	c := newConn(t, nc, k.peer, classJoin, rejectRequest)
-	k.conn, k.started = c, true
+	joinLink := newLink(newPeer(t, node), classJoin)
+	c := newConn(t, nc, joinLink.peer, classJoin, rejectRequest)
+	joinLink.conn = c
+	joinLink.started = true // keeps the link from dialing
 
-	ended := make(chan struct{})
-	if !t.goRun(func() {
-		defer close(ended)
+	done := make(chan struct{})
+	started := t.goRun(func() {
+		defer close(done)
 		_ = c.run(r) // the call reports any error
-	}) {
+	})
+	if !started {
 		_ = nc.Close()
 		return nil, from, ErrClosed
 	}
 	stop := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
 	defer stop()
 
-	resp, err = k.call(ctx, 0, req)
+	resp, err = joinLink.call(ctx, 0 /* method */, req)
 	c.fail(errResponded)
-	<-ended
+	<-done
 	return resp, from, err
 }
 
 // errResponded closes the connection of a completed Query.
 var errResponded = errors.New("the request is complete")
 
-// handleLeaderQuery handles a request on a connection of classJoin.
-func (t *Transport) handleLeaderQuery(c *conn, h header, body []byte) {
+// handleQuery handles a request on a connection of classJoin.
+func (t *Transport) handleQuery(c *conn, h header, body []byte) {
 	if h.kind != kindCall {
 		c.fail(fmt.Errorf("%w: request of kind %d from a node that is not a peer", ErrCorruptFrame, h.kind))
 		return

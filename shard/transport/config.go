@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// Bounds and times of the transport. The times need no tuning, because Raft's own timers
-// decide what a slow peer means.
+// Limits and timeouts of the transport. The timeouts need no tuning, because Raft's own timers determine when a peer is
+// too slow.
 const (
 	// MaxAppendBytes is how many bytes of log records one append carries; a
 	// single record may exceed it.
@@ -28,17 +28,16 @@ const (
 	maxQueueBytes = 8 << 20
 	// maxWriteBytes is how much is batched into one write.
 	maxWriteBytes = 1 << 20
-	// maxJoinBytes is the size up to which frames are copied into one buffer and written.
-	// Larger ones are written from several buffers, which costs sockets more (see
-	// internal/socket).
+	// maxJoinBytes is the largest batch of frames that is copied into a single buffer for writing. Larger batches use vectored
+	// writes, which have more overhead (see internal/socket).
 	maxJoinBytes = 16 << 10
 	// readBufferBytes is the read buffer of one connection.
 	readBufferBytes = 64 << 10
 
 	// appendConns is the number of connections that carry appends to one node.
 	appendConns = 2
-	// maxHandlers bounds the votes and snapshots of one connection that are being handled,
-	// and maxCalls the calls of each method.
+	// maxHandlers limits the concurrent vote and snapshot handlers per connection. maxCalls limits the concurrent calls per
+	// method.
 	maxHandlers = 256
 	maxCalls    = 1024
 	// maxPendingAppends bounds the appends to one replica that wait while another one is handled.
@@ -61,9 +60,9 @@ const (
 	// is considered broken.
 	pingInterval = time.Second
 	idleTimeout  = 5 * time.Second
-	// writeTimeout is how long the queued frames may take to be written, besides their transferTime.
+	// writeTimeout is the time allowed for writing the queued frames, in addition to their transferTime.
 	writeTimeout = 10 * time.Second
-	// minLinkRate is the rate, in bytes per second, of the slowest link on which frames of any size arrive.
+	// minLinkRate is the lowest bandwidth, in bytes per second, at which frames of any size arrive without a timeout.
 	minLinkRate = 128 << 10
 	// pieceBytes is how much of a frame has to arrive within idleTimeout. At minLinkRate it takes 4 s.
 	pieceBytes = 4 * minLinkRate
@@ -81,15 +80,15 @@ func transferTime(bytes int) time.Duration {
 	return time.Duration(bytes) * time.Second / minLinkRate
 }
 
-// Peer is what a node reports of itself when a connection is made.
+// Peer describes a node, as reported in its handshake.
 type Peer struct {
 	Node        string
 	ClusterID   string // empty while the node does not know it
 	Incarnation uint64 // identifies its data directory
 	Generation  uint64 // its cluster map's generation
 	Address     string // where it listens; empty if it did not report it
-	// processNonce is a random number, drawn at each start. It distinguishes two processes with copies of one data
-	// directory. 0: the node sends none.
+	// processNonce is a random number chosen at startup, or 0 if the node did not send one. It distinguishes two processes
+	// that run on copies of the same data directory.
 	processNonce uint64
 	began        time.Time // when the process started, as it reports
 	// The versions of the protocol that the node speaks.
@@ -98,7 +97,7 @@ type Peer struct {
 
 // Clock is the part of the hybrid logical clock that heartbeats feed.
 type Clock interface {
-	// Reading returns the wall clock and the highest revision known as issued.
+	// Reading returns the wall clock time and the highest revision known to have been issued.
 	Reading() (wall time.Time, issued uint64)
 	// ObservePeerClock is called with the time of a peer's wall clock. rtt is the time since this node requested it.
 	ObservePeerClock(node string, wall time.Time, rtt time.Duration)
@@ -106,8 +105,8 @@ type Clock interface {
 	ObserveIssued(rev uint64)
 }
 
-// Permissions has the revision of the permissions that a node uses. Each message carries it, so that no node goes on with
-// revoked permissions.
+// Permissions tracks the revision of the permissions that a node enforces. Messages carry this revision, so that no node
+// keeps honoring revoked permissions.
 type Permissions interface {
 	// Revision returns the revision that this node uses, or 0 if permissions have never changed.
 	Revision() uint64
@@ -125,7 +124,7 @@ func (noPermissions) ObserveRevision(string, uint64) {}
 // Handler serves a Call. It must return when ctx is done.
 type Handler func(ctx context.Context, from string, req []byte) ([]byte, error)
 
-// Config is what a Transport needs. Fields without a default are required.
+// Config configures a Transport. Fields without a default are required.
 type Config struct {
 	Node        string        // this node's name
 	Incarnation uint64        // identifies this node's data directory
@@ -140,14 +139,14 @@ type Config struct {
 	Listener net.Listener // the peer port; closed by Close
 	Dial     func(ctx context.Context, addr string) (net.Conn, error)
 	Resolve  func(node string) (addr string, ok bool) // called at each dial
-	// Certificates has this node's certificates. With them, peers are dialed over TLS, and need certificates for their
-	// names. Default: none, and all connections are in plaintext.
+	// Certificates provides this node's certificates. If it is set, peers are dialed over TLS and must present a certificate
+	// for their node name. By default, all connections use plaintext.
 	Certificates *secure.Source
-	// AllowsPlaintext reports whether a node with certificates also accepts peers without. When that changes, call
-	// DropUnwantedPeers. Default: it never does.
+	// AllowsPlaintext reports whether a node with certificates also accepts plaintext peers. After a change, call
+	// DropUnwantedPeers. Default: false.
 	AllowsPlaintext func() bool
-	// IsMember reports whether a node is a member of the cluster. Others are not dialed. After a change,
-	// call DropUnwantedPeers. Default: all are.
+	// IsMember reports whether a node is a cluster member. Only members are dialed. After a change, call DropUnwantedPeers.
+	// Default: true.
 	IsMember func(node string) bool
 	// Verify is called with the other side of each new connection, whichever side dialed. An error rejects the connection, for
 	// the given reason. Default: all nodes of the cluster are accepted.
@@ -158,7 +157,7 @@ type Config struct {
 	// block.
 	OnRejected func(peer Peer, err *RejectedError)
 
-	// Timing has the timeouts of the node's Raft groups. Default: derived from the default election timeout.
+	// Timing holds the timeouts of the node's Raft groups. Default: derived from the default election timeout.
 	Timing timing.Raft
 
 	Clock       Clock        // default: none, and heartbeats carry no clock readings
@@ -238,37 +237,36 @@ type ReplicaConfig struct {
 	// TermAndRole returns the current term of the replica's Raft, and whether it is a follower.
 	// While there is no Raft yet it returns 0, false.
 	TermAndRole func() (term uint64, follower bool)
-	// Leads reports whether the replica's Raft leads in term, and has the replica with that id in its group. As long as it
-	// does, requests wait for the other replica if that is unavailable. Default: never.
+	// Leads reports whether the replica is the leader in term and its group includes replica id. While this holds, requests to
+	// an unavailable replica wait instead of failing. Default: false.
 	Leads func(term uint64, id string) bool
-	// Campaigns reports whether the replica's Raft is a candidate, and term is its current term. As long as it is,
-	// requests for votes are retried. Default: never.
+	// Campaigns reports whether the replica is a candidate in term. While this holds, vote requests are retried. Default:
+	// false.
 	Campaigns func(term uint64) bool
-	// StaleLeader returns the id of a lost leader for whose sake Raft would still reject candidates, or "". Default: "".
+	// StaleLeader returns the ID of a lost leader that Raft still follows, which makes it reject candidates, or "" (the
+	// default).
 	StaleLeader func() string
-	// Votes reports whether the replica has a vote. Without one it never stands for election. Default: it has one.
+	// Votes reports whether the replica is a voter. Non-voters never campaign. Default: true.
 	Votes func() bool
 	// CommitIndex is sent with a leader's heartbeats. It returns the last command at or below the
 	// commit index, and the age of the last proof that the replica leads (see
 	// Replica.LastLedAt). Default: 0, 0.
 	CommitIndex func() (index uint64, provedAgo time.Duration)
-	// OnHeartbeat is called for each heartbeat of the leader that is accepted. All commands that
-	// were committed by the time asOf have an index of at most commit. asOf is correct even for
-	// delayed heartbeats (see Transport.asOf); zero: unknown. Default: nothing.
+	// OnHeartbeat is called for each accepted heartbeat. Every command committed before asOf has an index of at most commit.
+	// asOf is correct even for delayed heartbeats (see Transport.asOf), and is zero if unknown. Default: no-op.
 	OnHeartbeat func(leader string, term, commit uint64, asOf time.Time)
 	// Healthy returns false while the replica must not lead, for example because its disk hangs. Its appends, heartbeats and
 	// read rounds then fail, so that the others elect another leader. Default: always true.
 	Healthy func() bool
-	// CandidateIDForVote returns the id by which Raft checks whether a candidate has a vote, because only voters may lead.
-	// It gets the candidate's own id, and the term and index of the last entry of its log. Default: the candidate's own
-	// id.
+	// CandidateIDForVote returns the ID that Raft uses to check that a candidate is a voter, because only voters may lead. Its
+	// arguments are the candidate's ID and the term and index of its last log entry. Default: returns id.
 	CandidateIDForVote func(id string, lastTerm, last uint64) string
 	// CheckLog rejects an append or a snapshot that contradicts entries that the replica knows are committed, before Raft gets
 	// it. It may remove committed entries from the append that the replica's log no longer has. prevAppendedAt is when the
 	// leader appended the entry before the first, in Unix nanoseconds, or 0 if unknown. Default: all are accepted.
 	CheckLog func(a *raft.AppendEntriesRequest, prevAppendedAt int64) error
-	// CheckEntrySpace returns how many of the first entries of an append fit on the disk, and an error if not all do.
-	// Default: all fit.
+	// CheckEntrySpace returns how many leading entries of an append fit on disk, and an error if some do not. Default: all
+	// fit.
 	CheckEntrySpace func(a *raft.AppendEntriesRequest) (entries int, err error)
 	// CheckSnapshotSpace returns an error if there is no disk space for a snapshot of this size. Default: all fit.
 	CheckSnapshotSpace func(bytes int64) error

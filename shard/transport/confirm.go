@@ -40,8 +40,8 @@ type readRound struct {
 // call. voters are ids, and this replica counts if it is one of them. Responses to earlier messages do not count, and
 // neither do responses from non-voters, because a deposed leader gets them, too.
 //
-// The caller must lead in term when it calls, and must check that again afterwards. Errors:
-// *HigherTermError, ErrNoQuorum (with the reasons), ErrUnhealthy, ErrReplicaClosed, or ctx's.
+// The caller must be the leader in term, and must check that again afterwards. Confirm can fail with *HigherTermError,
+// ErrNoQuorum (wrapping the causes), ErrUnhealthy, ErrReplicaClosed or the context's error.
 func (r *Replica) Confirm(ctx context.Context, term uint64, voters []string) error {
 	began := time.Now()
 	err := r.confirm(ctx, term, voters)
@@ -65,7 +65,12 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 		return ErrUnhealthy
 	}
 
-	rd := &readRound{term: term, done: make(chan error, 1), missingAcks: len(voters)/2 + 1, outstanding: len(voters)}
+	rd := &readRound{
+		term:        term,
+		done:        make(chan error, 1),
+		missingAcks: len(voters)/2 + 1,
+		outstanding: len(voters),
+	}
 	if slices.Contains(voters, r.id) {
 		rd.missingAcks--
 		rd.outstanding--
@@ -79,20 +84,21 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 	query := func(ids []string) {
 		for _, v := range ids {
 			to := r.remote(v)
-			to.peer.heartbeats.requestHeartbeat(r, to, term, false, 0, rd)
+			to.peer.heartbeats.requestHeartbeat(r, to, term, false /* fromRaft */, 0 /* protocol */, rd)
 		}
 	}
 
+	// Start with the fastest quorum, or with all voters once per queryAllInterval.
 	first := min(rd.missingAcks, len(others))
-	if last := r.lastAskedAll.Load(); last == nil || began.Sub(*last) >= queryAllInterval {
+	if last := r.lastQueriedAll.Load(); last == nil || began.Sub(*last) >= queryAllInterval {
 		now := began
-		r.lastAskedAll.Store(&now)
+		r.lastQueriedAll.Store(&now)
 		first = len(others)
 	}
 	query(others[:first])
 
-	late := time.NewTimer(queryAllAfter)
-	defer late.Stop()
+	queryAllTimer := time.NewTimer(queryAllAfter)
+	defer queryAllTimer.Stop()
 	for {
 		select {
 		case err := <-rd.done:
@@ -100,7 +106,7 @@ func (r *Replica) confirm(ctx context.Context, term uint64, voters []string) err
 				r.quickVoters.Store(&rd.acknowledgedBy)
 			}
 			return err
-		case <-late.C:
+		case <-queryAllTimer.C:
 			query(others[first:])
 		case <-ctx.Done():
 			return ctx.Err()
@@ -126,7 +132,7 @@ func (r *Replica) quickFirst(voters []string) []string {
 }
 
 // heartbeatDone implements heartbeatWaiter.
-func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
+func (r *readRound) heartbeatDone(id string, result heartbeatResult) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.finished {
@@ -135,12 +141,12 @@ func (r *readRound) heartbeatDone(id string, b heartbeatResult) {
 
 	r.outstanding--
 	switch {
-	case b.err != nil:
-		r.failures = append(r.failures, b.err)
-	case b.term > r.term:
-		r.finish(&HigherTermError{ID: id, Term: b.term})
+	case result.err != nil:
+		r.failures = append(r.failures, result.err)
+	case result.term > r.term:
+		r.finish(&HigherTermError{ID: id, Term: result.term})
 		return
-	case b.success && b.term == r.term:
+	case result.success && result.term == r.term:
 		r.missingAcks--
 		r.acknowledgedBy = append(r.acknowledgedBy, id)
 	default:

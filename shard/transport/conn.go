@@ -20,10 +20,10 @@ import (
 type conn struct {
 	transport    *Transport
 	netConn      net.Conn
-	raw          *secure.RawConn // beneath TLS; nil: it has none
+	raw          *secure.RawConn // the connection beneath TLS, or nil for plaintext
 	peer         *peer           // the node at the other end
 	fromStranger bool            // accepted with classJoin, so the other end need not be a member
-	peerInfo     Peer            // what it reported in the handshake
+	peerInfo     Peer            // what the peer reported in the handshake
 	class        connClass
 	// handle is called by the reader goroutine with each frame that is not a response. It must not block. It may keep the
 	// bodies of appends, chunks and calls; see readLoop.
@@ -41,15 +41,15 @@ type conn struct {
 	queue       []*frame
 	queuedBytes int              // bytes reserved in the queue
 	pending     map[uint64]*call // requests that await a response
-	// incoming are the snapshots that arrive on the connection.
+	// incoming holds the snapshots being received, by request ID.
 	incoming map[uint64]*snapshotReceive
 
 	lastReceived atomic.Int64 // when the peer last sent something here, in ns since transport.began
 	lastID       atomic.Uint64
 	lastStamp    atomic.Uint64 // stamp in the peer's last heartbeat response; see Transport.asOf
 	handlerSlots chan struct{} // semaphore: handler goroutines
-	// calls has a semaphore for each method, so that calls of one method do not block the others. Only the goroutine that
-	// reads uses the map.
+	// calls holds a semaphore per method, so that one method cannot starve the others. Only the reader goroutine accesses the
+	// map.
 	calls map[uint32]chan struct{}
 	wg    sync.WaitGroup
 }
@@ -66,16 +66,16 @@ type call struct {
 	onReply func(k kind, body []byte, err error) (last bool)
 }
 
-func newConn(t *Transport, nc net.Conn, p *peer, l connClass, handle func(*conn, header, []byte)) *conn {
+func newConn(t *Transport, nc net.Conn, p *peer, class connClass, handle func(*conn, header, []byte)) *conn {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &conn{
 		transport:    t,
 		netConn:      nc,
 		raw:          secure.RawConnOf(nc),
 		peer:         p,
-		class:        l,
+		class:        class,
 		handle:       handle,
-		metrics:      t.cfg.Metrics.class(l),
+		metrics:      t.cfg.Metrics.class(class),
 		ctx:          ctx,
 		cancel:       cancel,
 		wake:         make(chan struct{}, 1),
@@ -88,13 +88,17 @@ func newConn(t *Transport, nc net.Conn, p *peer, l connClass, handle func(*conn,
 // run serves the connection until it fails or is closed, and returns when all
 // its goroutines have ended.
 func (c *conn) run(r *bufio.Reader) error {
-	defer c.peer.addConn(c)()
+	removeConn := c.peer.addConn(c)
+	defer removeConn()
+
 	if c.peer.isRemoved() {
 		c.fail(errNotMember)
 	}
 	c.closeIfUnwanted()
+
 	c.wg.Go(c.writeLoop)
-	c.fail(c.readLoop(r))
+	readErr := c.readLoop(r)
+	c.fail(readErr)
 	c.wg.Wait()
 	return c.err
 }
@@ -102,10 +106,11 @@ func (c *conn) run(r *bufio.Reader) error {
 // closeIfUnwanted closes the connection if it would now be rejected, because this node uses a cluster map of another
 // generation, or the cluster requires TLS.
 func (c *conn) closeIfUnwanted() {
+	isPlaintextPeer := c.transport.cfg.Certificates != nil && c.raw == nil
 	switch {
 	case c.class != classJoin && c.peerInfo.Generation != c.transport.cfg.Generation():
 		c.fail(errGeneration)
-	case c.transport.cfg.Certificates != nil && c.raw == nil && !c.transport.cfg.AllowsPlaintext():
+	case isPlaintextPeer && !c.transport.cfg.AllowsPlaintext():
 		c.fail(errPlaintextEnded)
 	}
 }
@@ -165,11 +170,12 @@ func (c *conn) reserveQueue(n int, stop <-chan struct{}, timer *time.Timer) erro
 	}
 }
 
-// tryReserve is reserve for callers that do not wait.
+// tryReserve is the non-blocking variant of reserveQueue. It reports whether the bytes were reserved.
 func (c *conn) tryReserve(n int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.err != nil || (c.queuedBytes > 0 && c.queuedBytes+n > maxQueueBytes) {
+	queueFull := c.queuedBytes > 0 && c.queuedBytes+n > maxQueueBytes
+	if c.err != nil || queueFull {
 		return false
 	}
 	c.queuedBytes += n
@@ -192,6 +198,7 @@ func (c *conn) releaseQueue(n int) {
 func (c *conn) sendRequest(cl *call, f *frame) (id uint64, err error) {
 	id = c.lastID.Add(1)
 	f.seal(id)
+
 	c.mu.Lock()
 	if c.err != nil {
 		err := c.err
@@ -202,6 +209,7 @@ func (c *conn) sendRequest(cl *call, f *frame) (id uint64, err error) {
 	c.pending[id] = cl
 	c.queue = append(c.queue, f)
 	c.mu.Unlock()
+
 	notify.Wake(c.wake)
 	return id, nil
 }
@@ -209,6 +217,7 @@ func (c *conn) sendRequest(cl *call, f *frame) (id uint64, err error) {
 // sendFrame queues a frame that expects no response. The caller must not use f afterwards.
 func (c *conn) sendFrame(id uint64, f *frame) error {
 	f.seal(id)
+
 	c.mu.Lock()
 	if c.err != nil {
 		err := c.err
@@ -218,6 +227,7 @@ func (c *conn) sendFrame(id uint64, f *frame) error {
 	}
 	c.queue = append(c.queue, f)
 	c.mu.Unlock()
+
 	notify.Wake(c.wake)
 	return nil
 }
@@ -256,7 +266,7 @@ func (c *conn) writeLoop() {
 					continue
 				}
 				ping.Reset(pingInterval)
-				_ = c.sendFrame(0, newFrame(kindPing, 0)) // fails only when ctx is canceled
+				_ = c.sendFrame(0 /* id */, newFrame(kindPing, 0 /* size */)) // fails only when ctx is canceled
 			}
 			continue
 		}
@@ -266,7 +276,9 @@ func (c *conn) writeLoop() {
 		for _, f := range batch {
 			size += len(f.buf)
 		}
-		if limit := writeTimeout + transferTime(size); deadline.Sub(lastWrite) < limit {
+		// The extra second avoids resetting the deadline for every batch.
+		limit := writeTimeout + transferTime(size)
+		if deadline.Sub(lastWrite) < limit {
 			deadline = lastWrite.Add(limit + time.Second)
 			_ = c.netConn.SetWriteDeadline(deadline) // the write reports any error
 		}
@@ -288,13 +300,17 @@ func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 	for len(batch) > 0 {
 		var n, size, reserved int
 		bufs = bufs[:0]
-		for n < len(batch) && (n == 0 || size+len(batch[n].buf) <= maxWriteBytes) {
+		for n < len(batch) {
+			if n > 0 && size+len(batch[n].buf) > maxWriteBytes {
+				break
+			}
 			bufs = append(bufs, batch[n].buf)
 			size += len(batch[n].buf)
 			reserved += batch[n].reserved
 			n++
 		}
 
+		// After a write error, the remaining frames are only freed.
 		if err == nil {
 			switch {
 			case c.raw != nil && size > maxJoinBytes:
@@ -328,16 +344,16 @@ func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 
 // readLoop reads frames until the connection fails.
 func (c *conn) readLoop(r *bufio.Reader) error {
-	var renewed time.Time
-	// The deadline is for a whole frame, or for pieceBytes of a larger one, so that a peer cannot keep the connection by
-	// sending single bytes. To save time, it is not renewed for every frame.
+	var lastRenewal time.Time
+	// The deadline covers a whole frame, or pieceBytes of a larger one, so that a peer cannot keep the connection open by
+	// trickling bytes. To save CPU time, it is not renewed for every frame.
 	renewDeadline := func() error {
 		now := time.Now()
 		c.lastReceived.Store(int64(now.Sub(c.transport.began)))
-		if now.Sub(renewed) <= idleTimeout/8 {
+		if now.Sub(lastRenewal) <= idleTimeout/8 {
 			return nil
 		}
-		renewed = now
+		lastRenewal = now
 		c.peer.recordHeard(now)
 		return c.netConn.SetReadDeadline(now.Add(idleTimeout))
 	}
@@ -348,35 +364,36 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		if err := renewDeadline(); err != nil {
 			return fmt.Errorf("read: %w", err)
 		}
-		h, err := readHeader(r, head, MaxFrameBytes)
+		hdr, err := readHeader(r, head, MaxFrameBytes)
 		if err != nil {
 			return fmt.Errorf("read: %w", err)
 		}
-		if limit := maxBodyBytes(c.fromStranger, h.kind); h.bodySize > limit {
-			return fmt.Errorf("read: %w: %d bytes of kind %d, and the limit is %d", ErrFrameTooLarge, h.bodySize, h.kind, limit)
+		if limit := maxBodyBytes(c.fromStranger, hdr.kind); hdr.bodySize > limit {
+			return fmt.Errorf("read: %w: %d bytes of kind %d, and the limit is %d", ErrFrameTooLarge, hdr.bodySize, hdr.kind, limit)
 		}
 
 		var body []byte
-		if h.kind == kindAppend || h.kind == kindChunk || h.kind == kindCall {
-			body = make([]byte, h.bodySize) // kept by the handler
+		handlerKeepsBody := hdr.kind == kindAppend || hdr.kind == kindChunk || hdr.kind == kindCall
+		if handlerKeepsBody {
+			body = make([]byte, hdr.bodySize)
 		} else {
-			if cap(scratch) < h.bodySize {
-				scratch = make([]byte, max(h.bodySize, smallFrameBytes))
+			if cap(scratch) < hdr.bodySize {
+				scratch = make([]byte, max(hdr.bodySize, smallFrameBytes))
 			}
-			body = scratch[:h.bodySize]
+			body = scratch[:hdr.bodySize]
 		}
-		if err := h.readBody(r, body, renewDeadline); err != nil {
+		if err := hdr.readBody(r, body, renewDeadline); err != nil {
 			return fmt.Errorf("read: %w", err)
 		}
 
 		c.metrics.receivedFrames.Inc()
-		c.metrics.receivedBytes.Add(float64(headerBytes + h.bodySize))
-		switch h.kind {
+		c.metrics.receivedBytes.Add(float64(headerBytes + hdr.bodySize))
+		switch hdr.kind {
 		case kindPing:
 		case kindReply, kindFailure, kindProgress:
-			c.deliverResponse(h, body)
+			c.deliverResponse(hdr, body)
 		default:
-			c.handle(c, h, body)
+			c.handle(c, hdr, body)
 		}
 	}
 }
@@ -403,17 +420,17 @@ func (c *conn) deliverResponse(h header, body []byte) {
 	cl.body = append(cl.body[:0], body...)
 	cl.code = failureNone
 	if h.kind == kindFailure {
-		cl.code = failureOther // the body says more
+		cl.code = failureOther // the actual code is in the body
 	}
 	cl.done <- struct{}{}
 }
 
-// goHandle runs f in a goroutine of the connection. When there are too many, it fails
-// the request instead, and returns false.
-func (c *conn) goHandle(id uint64, f func()) bool { return c.goIn(c.handlerSlots, id, f) }
+// goHandle runs f in a goroutine owned by the connection. At the concurrency limit, it responds with ErrBusy and returns
+// false.
+func (c *conn) goHandle(id uint64, f func()) bool { return c.goWithSemaphore(c.handlerSlots, id, f) }
 
-// goIn is goHandle with a semaphore.
-func (c *conn) goIn(slots chan struct{}, id uint64, f func()) bool {
+// goWithSemaphore is like goHandle, but uses the given semaphore.
+func (c *conn) goWithSemaphore(slots chan struct{}, id uint64, f func()) bool {
 	select {
 	case slots <- struct{}{}:
 	default:
@@ -427,6 +444,5 @@ func (c *conn) goIn(slots chan struct{}, id uint64, f func()) bool {
 	return true
 }
 
-// errStopped is returned by waits whose stop channel was closed. Callers turn it into
-// the error that their channel stands for.
+// errStopped is returned when a wait is interrupted by its stop channel. Callers replace it with a more specific error.
 var errStopped = errors.New("stopped")

@@ -15,23 +15,28 @@ const (
 	classJoin connClass = 3
 	// classTunnel carries raw bytes instead of frames; see DialTunnel.
 	classTunnel connClass = 4
-	// classAppend and the following are for appends. A shard always uses the same one.
+	// classAppend is the first of the classes that carry appends. A shard always uses the same class.
 	classAppend connClass = 16
 )
 
-// maxAppendClasses is the number of classes for appends that a node accepts.
+// maxAppendClasses is the number of append classes that a node accepts.
 const maxAppendClasses = 16
 
 // appendClass returns the class of a shard's appends.
 func appendClass(shard uint32) connClass { return classAppend + connClass(shard%appendConns) }
 
-func (l connClass) valid() bool {
-	return l == classFast || l == classSnapshot || l == classJoin || l == classTunnel || (l >= classAppend && l < classAppend+maxAppendClasses)
+func (c connClass) valid() bool {
+	switch c {
+	case classFast, classSnapshot, classJoin, classTunnel:
+		return true
+	default:
+		return c >= classAppend && c < classAppend+maxAppendClasses
+	}
 }
 
 // String returns the name of the class in metrics and logs.
-func (l connClass) String() string {
-	switch l {
+func (c connClass) String() string {
+	switch c {
 	case classFast:
 		return "fast"
 	case classSnapshot:
@@ -41,6 +46,6 @@ func (l connClass) String() string {
 	case classTunnel:
 		return "tunnel"
 	default:
-		return "append" + strconv.Itoa(int(l-classAppend))
+		return "append" + strconv.Itoa(int(c-classAppend))
 	}
 }

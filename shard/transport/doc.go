@@ -3,8 +3,8 @@
 //
 // # The path of a message
 //
-// A [Transport] is a node's end, and has a [Replica] for each of the node's replicas. Raft
-// calls the Replica as its raft.Transport. An append, for instance, goes this way:
+// Each node has one [Transport], with a [Replica] for each local replica. Raft uses the Replica as its raft.Transport. An
+// append takes this path:
 //
 //   - On the leader, Raft stores new entries in [SendingLog], which sends them immediately.
 //     Otherwise [Replica.AppendEntries] sends them: link.roundTrip finds the connection,
@@ -13,10 +13,10 @@
 //     Replica.appendLoop passes it to Raft. The response returns over the same connection to
 //     conn.deliverResponse, which wakes the waiting call.
 //
-// A request names the number of the replica that it is for, and not only the shard. If a node has lost its replica and
-// got a new one, the new one must not respond for the old one (remote.go, and package member).
+// Requests are addressed by shard and replica number. If a node has lost its replica and created a new one, the new
+// replica must not respond on behalf of the old one (remote.go and package member).
 //
-// Four mechanisms are explained at a type or function:
+// Four mechanisms are documented where they are implemented:
 //
 //   - Entries are sent while the leader still writes them to disk: [SendingLog].
 //   - Heartbeats and read rounds of all shards share messages: heartbeatSender.
@@ -24,8 +24,8 @@
 //     a by-product of heartbeats, for stale reads: [Replica.LastLedAt].
 //   - Two processes that run as the same node, on copies of one data directory, are detected: duplicate.go.
 //
-// Nodes also call methods of each other ([Transport.Call], [Transport.Handle]), and stream snapshots within a window
-// (snapshot_send.go, snapshot_receive.go).
+// The transport also carries RPCs between nodes ([Transport.Call], [Transport.Handle]), and streams snapshots with flow
+// control (snapshot_send.go, snapshot_receive.go).
 //
 // # Connections
 //

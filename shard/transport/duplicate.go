@@ -9,14 +9,15 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// After a host was cloned, or a data directory copied, two processes may run as the same node. Each process draws a random
-// number when it starts (Peer.processNonce), and sends it in the handshake. If a node connects with a different number
-// than before, it was either restarted or runs twice. Each running process sends a frame on each connection every
-// pingInterval. So the earlier process still runs if a frame arrives from it. Open connections prove nothing, because they
-// also look open after the remote host has lost power.
+// Cloning a host or copying a data directory can leave two processes running as the same node. Each process picks a random
+// nonce at startup (Peer.processNonce) and sends it in the handshake. A node that connects with a new nonce has either
+// restarted or is running twice.
+//
+// A live process sends a frame on every connection each pingInterval, so a frame from the earlier process proves that it
+// is still alive. An open connection proves nothing, because it also looks open after the remote host has lost power.
 const (
-	// A message proves that its sender runs if it arrives more than aliveAfter after the new connection. Earlier ones may have
-	// been in flight when the sender ended.
+	// A message only proves that its sender is alive if it arrives more than aliveAfter after the new connection. Earlier
+	// messages may have been in flight when the sender exited.
 	aliveAfter = pingInterval / 2
 	// duplicateTimeout limits the wait for such a message. It is shorter than handshakeTimeout.
 	duplicateTimeout = pingInterval + aliveAfter + pingInterval/10
@@ -24,11 +25,11 @@ const (
 	duplicateCheck = 10 * time.Millisecond
 )
 
-// errReplaced closes the connections of a process when another one of the node has replaced it.
+// errReplaced closes the connections of a process that was replaced by another process of the same node.
 var errReplaced = errors.New("replaced by another process of the same node")
 
 // addConn adds an established connection, and returns the function that removes it.
-func (p *peer) addConn(c *conn) (leave func()) {
+func (p *peer) addConn(c *conn) (remove func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.conns == nil {
@@ -42,20 +43,20 @@ func (p *peer) addConn(c *conn) (leave func()) {
 	}
 }
 
-// otherProcesses returns the connections of other processes of the node.
-func (p *peer) otherProcesses(process uint64) (otherProcesses []*conn) {
+// otherProcesses returns the peer's connections whose process has a different nonce.
+func (p *peer) otherProcesses(nonce uint64) (conns []*conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for c := range p.conns { // any order: all of them
-		if c.peerInfo.processNonce != process {
-			otherProcesses = append(otherProcesses, c)
+	for c := range p.conns { // any order: the callers treat the result as a set
+		if c.peerInfo.processNonce != nonce {
+			conns = append(conns, c)
 		}
 	}
-	return otherProcesses
+	return conns
 }
 
-// isOlderThan reports whether a has priority over b, a second process of the same node: it started first or, within the same
-// second, has the smaller number. All nodes must decide alike, so it does not matter which one connected to them first.
+// isOlderThan reports whether a has priority over b, another process of the same node. The earlier start wins; within one
+// second, the smaller nonce wins. Connection order is ignored, because all nodes must reach the same decision.
 func (a *Peer) isOlderThan(b *Peer) bool {
 	if d := a.began.Sub(b.began); d.Abs() > time.Second {
 		return d < 0
@@ -64,22 +65,22 @@ func (a *Peer) isOlderThan(b *Peer) bool {
 }
 
 // findDuplicate is peer.findDuplicate for a node that may not be a peer yet.
-func (t *Transport) findDuplicate(newcomer Peer, l connClass) (addr string) {
+func (t *Transport) findDuplicate(newcomer Peer, class connClass) (addr string) {
 	t.mu.Lock()
 	p := t.peers[newcomer.Node]
 	t.mu.Unlock()
 	if p == nil {
 		return ""
 	}
-	return p.findDuplicate(newcomer, l == classJoin)
+	return p.findDuplicate(newcomer, class == classJoin)
 }
 
 // findDuplicate returns the address of another running process of the same node if that has priority over the newcomer.
 // Otherwise it returns "", and closes the connections of all other processes of the node.
 //
-// If joining is set, the newcomer only sends a join request (classJoin). Then any running process has priority, and no
-// connection is closed. If the newcomer already belongs to a cluster, processes with another data directory do not count:
-// it has to get a response, which says that another node has replaced it.
+// If joining is set, the newcomer only sends a join request (classJoin). In that case any running process has priority,
+// and no connection is closed. If such a newcomer already belongs to a cluster, processes with a different data directory
+// are ignored, so that it gets the response telling it that it has been replaced.
 func (p *peer) findDuplicate(newcomer Peer, joining bool) (addr string) {
 	start := time.Since(p.transport.began)
 	for {
@@ -99,7 +100,8 @@ func (p *peer) findDuplicate(newcomer Peer, joining bool) (addr string) {
 			}
 		}
 
-		if len(rivals) == 0 || running || time.Since(p.transport.began) > start+duplicateTimeout {
+		decided := len(rivals) == 0 || running
+		if decided || time.Since(p.transport.began) > start+duplicateTimeout {
 			for _, c := range rivals {
 				if !joining {
 					c.fail(errReplaced)

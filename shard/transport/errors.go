@@ -19,8 +19,7 @@ var (
 	ErrNoVote = errors.New("replica is not a voter")
 	// ErrReplicaExists means that a replica of the shard is registered already.
 	ErrReplicaExists = errors.New("group is already registered")
-	// ErrUnhealthy means that the replica's own disk stalls, so that it must not
-	// look like a working leader.
+	// ErrUnhealthy means that the replica's disk is stalled, so it must not appear to be a working leader.
 	ErrUnhealthy = errors.New("group's log is stalled")
 	// ErrDeposed means that a leader's append may have entries from the log of a later leader.
 	ErrDeposed = errors.New("leader has been deposed: a later leader may have changed its log")
@@ -54,8 +53,7 @@ func (e *PeerDownError) Error() string {
 
 func (e *PeerDownError) Unwrap() error { return e.Err }
 
-// HigherTermError means that a replica is in a newer term than the one that a read round was
-// to confirm. So the leader has been deposed.
+// HigherTermError means that a read round found a replica in a newer term, so the leader has been deposed.
 type HigherTermError struct {
 	ID   string
 	Term uint64
@@ -82,8 +80,7 @@ func isRemovedError(err error) bool {
 	return errors.As(err, &rejection) && rejection.Reason == peerpb.Refusal_REFUSAL_REMOVED
 }
 
-// RemoteError is a failure that the peer reported and that has no error value of its own
-// here.
+// RemoteError is a failure reported by a peer that maps to no sentinel error.
 type RemoteError struct {
 	Node    string
 	Message string
@@ -135,7 +132,8 @@ func failureOf(err error) failureCode {
 // remoteFailure returns the error for a failure that the node reported.
 func remoteFailure(node string, code failureCode, message string) error {
 	if code == failureNoSpace {
-		return fmt.Errorf("node %s: %w: %s", node, ErrNoSpace, strings.TrimPrefix(message, ErrNoSpace.Error()+": "))
+		detail := strings.TrimPrefix(message, ErrNoSpace.Error()+": ")
+		return fmt.Errorf("node %s: %w: %s", node, ErrNoSpace, detail)
 	}
 	for _, s := range failureSentinels {
 		if s.code == code {

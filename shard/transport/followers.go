@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// followers has what a leader's followers have acknowledged. It has three uses:
+// followers tracks what each follower has acknowledged to the leader. It has three uses:
 //
 //   - An idle leader's Raft sends its commit index to each follower again and again, in an append without entries. If
 //     the follower has already acknowledged everything in that append, a heartbeat is sent instead (beginHeartbeat). It
@@ -20,24 +20,32 @@ import (
 type followers struct {
 	mu           sync.Mutex // guards what follows
 	progressByID map[string]followerProgress
-	heartbeats   int // heartbeats under way that stand for appends
-	// removed has the replicas that have left the group in term. Their late responses are ignored.
+	heartbeats   int // in-flight heartbeats that replace appends
+	// removed holds the replicas that left the group in term. Their late responses are ignored.
 	removed map[string]bool
 	term    uint64
 }
 
-// followerProgress is what a follower has acknowledged in the leader's term: the index up to which it certainly has the
-// leader's entries, and a commit index.
+// followerProgress is what a follower has acknowledged in the leader's term: the index up to which its log matches the
+// leader's, and a commit index.
 type followerProgress struct {
-	conn           *conn // carried the acknowledgement; another connection may reach another process
-	term           uint64
-	last, lastTerm uint64
-	commit         uint64
+	conn     *conn // carried the acknowledgement; another connection may reach another process
+	term     uint64
+	last     uint64 // index of the last matching entry
+	lastTerm uint64 // term of that entry
+	commit   uint64
 }
 
 // acknowledgedProgress returns what a follower acknowledges by accepting an append.
 func acknowledgedProgress(c *conn, a *raft.AppendEntriesRequest) followerProgress {
-	p := followerProgress{c, a.Term, a.PrevLogEntry, a.PrevLogTerm, (&appendEncoder{args: a}).commit()}
+	enc := appendEncoder{args: a}
+	p := followerProgress{
+		conn:     c,
+		term:     a.Term,
+		last:     a.PrevLogEntry,
+		lastTerm: a.PrevLogTerm,
+		commit:   enc.commit(),
+	}
 	if k := len(a.Entries); k > 0 {
 		p.last, p.lastTerm = a.Entries[k-1].Index, a.Entries[k-1].Term
 	}
@@ -50,6 +58,7 @@ func (s *followers) recordProgress(id string, p followerProgress) {
 	if p.conn == nil {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed[id] && s.term == p.term {
@@ -66,8 +75,10 @@ func (s *followers) keepMembers(members map[string]bool, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term != term || s.removed == nil {
-		s.term, s.removed = term, make(map[string]bool)
+		s.term = term
+		s.removed = make(map[string]bool)
 	}
+
 	maps.DeleteFunc(s.removed, func(id string, _ bool) bool { return members[id] })
 	maps.DeleteFunc(s.progressByID, func(id string, _ followerProgress) bool {
 		if !members[id] {
@@ -77,8 +88,8 @@ func (s *followers) keepMembers(members map[string]bool, term uint64) {
 	})
 }
 
-// lostEntries compares the present end of a follower's log, last, with what the follower had acknowledged in the term.
-// If its log ends earlier, it returns the last acknowledged entry. Otherwise, and at the next call, it returns 0.
+// lostEntries checks whether a follower whose log now ends at last has lost entries that it acknowledged in term. If so,
+// it returns the last acknowledged index, once per loss. Otherwise it returns 0.
 func (s *followers) lostEntries(id string, term, last uint64) (acknowledged uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -95,7 +106,7 @@ type follower struct {
 	followerProgress
 }
 
-// withLogEnd returns the followers whose logs end at an index, in a term.
+// withLogEnd returns the followers whose last acknowledged entry in term is at index.
 func (s *followers) withLogEnd(term, index uint64) (matching []follower) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -113,6 +124,7 @@ func (s *followers) beginHeartbeat(id string, c *conn, a *raft.AppendEntriesRequ
 	if c == nil || len(a.Entries) > 0 {
 		return false
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.progressByID[id] != acknowledgedProgress(c, a) {
@@ -133,6 +145,7 @@ func (s *followers) endHeartbeat() {
 // completes. Raft may request more empty appends during the write; sendHeartbeat does not delay those either.
 func (r *Replica) expediteHeartbeats(index uint64) {
 	r.newestEntry.Store(index)
+
 	r.followers.mu.Lock()
 	var ids []string
 	if r.followers.heartbeats > 0 {
@@ -141,6 +154,7 @@ func (r *Replica) expediteHeartbeats(index uint64) {
 		}
 	}
 	r.followers.mu.Unlock()
+
 	for _, id := range ids {
 		r.remote(id).peer.heartbeats.sendSoon()
 	}
@@ -163,5 +177,6 @@ func (r *Replica) Acknowledged(id string, term uint64) (last uint64, ok bool) {
 	r.followers.mu.Lock()
 	defer r.followers.mu.Unlock()
 	p := r.followers.progressByID[id]
-	return p.last, c != nil && p.conn == c && p.term == term
+	ok = c != nil && p.conn == c && p.term == term
+	return p.last, ok
 }

@@ -23,7 +23,7 @@ const (
 	kindOffset  = crcEnd
 	idOffset    = kindOffset + 1
 	headerBytes = idOffset + 8
-	// minLength is the least value of the length field: crc, kind and id.
+	// minLength is the minimum value of the length field: crc, kind and id.
 	minLength = headerBytes - lengthBytes
 )
 
@@ -35,7 +35,7 @@ type kind uint8
 
 const (
 	kindHello      kind = 1  // peerpb.Hello, or its reply
-	kindPing       kind = 2  // empty; shows that the sender runs
+	kindPing       kind = 2  // empty keepalive
 	kindReply      kind = 3  // the response to the request with that id
 	kindFailure    kind = 4  // peerpb.Failure, in place of the response
 	kindAppend     kind = 5  // peerpb.AppendRequest
@@ -53,8 +53,8 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Frames are built in pooled buffers. Small and large ones have pools of their
-// own, so that the many small ones do not pin large buffers.
+// Frames are built in pooled buffers. Small and large frames use separate pools, so that small frames do not pin large
+// buffers.
 const (
 	smallFrameBytes  = 2 << 10
 	pooledFrameBytes = 512 << 10
@@ -65,7 +65,7 @@ var (
 	largeFrames = sync.Pool{New: func() any { return &frame{} }}
 )
 
-// frame is one message on its way to a connection.
+// frame is an encoded outgoing message.
 type frame struct {
 	buf      []byte // header and body
 	reserved int    // bytes of the connection's queue that it has reserved
@@ -83,6 +83,7 @@ func newFrame(k kind, size int) *frame {
 			f.buf = make([]byte, 0, size)
 		}
 	}
+
 	f.buf = f.buf[:headerBytes]
 	f.buf[kindOffset] = byte(k)
 	f.reserved = 0
@@ -96,7 +97,7 @@ func (f *frame) seal(id uint64) {
 	binary.LittleEndian.PutUint32(f.buf[lengthBytes:], crc32.Checksum(f.buf[crcEnd:], castagnoli))
 }
 
-// free gives the buffer back. The frame must not be used afterwards.
+// free returns the frame to its pool. The frame must not be used afterwards.
 func (f *frame) free() {
 	switch {
 	case cap(f.buf) <= smallFrameBytes:
@@ -106,7 +107,7 @@ func (f *frame) free() {
 	}
 }
 
-// header is the decoded head of a received frame.
+// header is the decoded header of a received frame.
 type header struct {
 	kind     kind
 	id       uint64
@@ -115,16 +116,18 @@ type header struct {
 	head     [headerBytes - crcEnd]byte // the part of the head that the checksum covers
 }
 
-// readHeader reads a frame's head from r. limit bounds the whole frame.
+// readHeader reads a frame header from r. limit is the maximum size of the whole frame.
 func readHeader(r io.Reader, scratch []byte, limit int) (header, error) {
 	scratch = scratch[:headerBytes]
 	if _, err := io.ReadFull(r, scratch); err != nil {
 		return header{}, err
 	}
+
 	length := int(binary.LittleEndian.Uint32(scratch))
 	if length < minLength || length > limit-lengthBytes {
 		return header{}, fmt.Errorf("%w: length %d", ErrCorruptFrame, length)
 	}
+
 	h := header{
 		kind:     kind(scratch[kindOffset]),
 		id:       binary.LittleEndian.Uint64(scratch[idOffset:]),
@@ -138,7 +141,10 @@ func readHeader(r io.Reader, scratch []byte, limit int) (header, error) {
 // maxBodyBytes returns the limit for a received frame. It is low if the sender need not be a member, or if the decoded
 // message is much larger than the frame.
 func maxBodyBytes(fromStranger bool, k kind) int {
-	const maxAskBytes, maxHeartbeatBytes = 64 << 10, 256
+	const (
+		maxAskBytes       = 64 << 10
+		maxHeartbeatBytes = 256
+	)
 	switch {
 	case fromStranger:
 		return maxAskBytes
@@ -163,7 +169,10 @@ func (h *header) readBody(r io.Reader, body []byte, renewDeadline func() error) 
 			}
 		}
 	}
-	if crc32.Update(crc32.Checksum(h.head[:], castagnoli), castagnoli, body) != h.crc {
+
+	crc := crc32.Checksum(h.head[:], castagnoli)
+	crc = crc32.Update(crc, castagnoli, body)
+	if crc != h.crc {
 		return fmt.Errorf("%w: checksum", ErrCorruptFrame)
 	}
 	return nil
@@ -181,6 +190,7 @@ func encode(k kind, m encoder) (*frame, error) {
 	if size > MaxFrameBytes-headerBytes {
 		return nil, fmt.Errorf("%w: %d bytes", ErrFrameTooLarge, size)
 	}
+
 	f := newFrame(k, size)
 	f.buf = f.buf[:headerBytes+size]
 	if _, err := m.MarshalToSizedBufferVT(f.buf[headerBytes:]); err != nil {

@@ -29,35 +29,35 @@ func OldestVersion(level uint32) uint32 { return min(firstVersion+level, newestV
 
 // offerHandshake does the handshake on a connection that this node has dialed. It returns the peer, or an error if either
 // side rejects the other.
-func (t *Transport) offerHandshake(nc net.Conn, r *bufio.Reader, to string, l connClass) (Peer, error) {
-	peer, err := t.exchangeHellos(nc, r, to, l)
+func (t *Transport) offerHandshake(nc net.Conn, r *bufio.Reader, to string, class connClass) (Peer, error) {
+	peer, err := t.exchangeHellos(nc, r, to, class)
 	if err != nil {
 		return peer, err
 	}
-	if rejection := t.checkPeer(peer, l); rejection != nil {
-		t.reportRejected(peer, l, rejection)
+	if rejection := t.checkPeer(peer, class); rejection != nil {
+		t.reportRejected(peer, class, rejection)
 		return peer, rejection
 	}
-	t.reportConnected(peer, l)
+	t.reportConnected(peer, class)
 	return peer, nc.SetDeadline(time.Time{})
 }
 
-// reportConnected and reportRejected report the result of a handshake, except on connections of classJoin, where the other
-// side may be anybody.
-func (t *Transport) reportConnected(peer Peer, l connClass) {
-	if l != classJoin {
+// reportConnected and reportRejected report the result of a handshake. They ignore classJoin connections, whose peer is
+// unverified.
+func (t *Transport) reportConnected(peer Peer, class connClass) {
+	if class != classJoin {
 		t.cfg.OnConnected(peer)
 	}
 }
 
-func (t *Transport) reportRejected(peer Peer, l connClass, err *RejectedError) {
-	if l != classJoin {
+func (t *Transport) reportRejected(peer Peer, class connClass, err *RejectedError) {
+	if class != classJoin {
 		t.cfg.OnRejected(peer, err)
 	}
 }
 
 // exchangeHellos sends this node's hello, and returns the node that responds.
-func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l connClass) (Peer, error) {
+func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, class connClass) (Peer, error) {
 	if err := nc.SetDeadline(time.Now().Add(handshakeTimeout)); err != nil {
 		return Peer{}, err
 	}
@@ -70,7 +70,7 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		Node:        t.cfg.Node,
 		To:          to,
 		Incarnation: t.cfg.Incarnation,
-		ConnClass:   uint32(l),
+		ConnClass:   uint32(class),
 		Process:     t.processNonce,
 		UptimeMs:    t.uptime(),
 		Address:     t.cfg.Address,
@@ -78,24 +78,30 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 
 	// If the write fails, the read returns a better error: the peer may have rejected the certificate.
 	_ = writeHello(nc, hello)
-	if first, err := r.Peek(1); err != nil {
+	first, err := r.Peek(1)
+	if err != nil {
 		return Peer{}, fmt.Errorf("read handshake: %w", err)
-	} else if secure.CheckTLSRequired(first) != nil {
+	}
+	if secure.CheckTLSRequired(first) != nil {
 		return Peer{}, wantsTLSError{}
 	}
 
 	var reply peerpb.HelloReply
-	if err := readHello(r, reply.UnmarshalVTUnsafe); errors.Is(err, ErrCorruptFrame) {
+	err = readHello(r, reply.UnmarshalVTUnsafe)
+	if errors.Is(err, ErrCorruptFrame) {
 		return Peer{}, fmt.Errorf("this is not the peer port of a kvd node: %w", err)
-	} else if err != nil {
+	}
+	if err != nil {
 		return Peer{}, err
 	}
 
-	switch holder := secure.PeerOf(nc).Node; {
+	holder := secure.PeerOf(nc).Node // empty on a plaintext connection
+	bothSupportTLS := reply.Tls && t.cfg.Certificates != nil
+	switch {
 	case holder != "" && holder != reply.Node:
 		return Peer{}, fmt.Errorf("a node with the certificate of %s claims to be %q", holder, reply.Node)
-	case holder == "" && reply.Tls && t.cfg.Certificates != nil:
-		return Peer{}, errTakesTLS
+	case holder == "" && bothSupportTLS:
+		return Peer{}, errPeerSupportsTLS
 	}
 
 	peer := Peer{
@@ -113,11 +119,12 @@ func (t *Transport) exchangeHellos(nc net.Conn, r *bufio.Reader, to string, l co
 		if versionErr := t.checkVersion(peer); versionErr != nil {
 			rejection = versionErr // its message tells the operator what to do
 		}
-		t.reportRejected(peer, l, rejection)
+		t.reportRejected(peer, class, rejection)
 		return peer, rejection
 	}
 	if reply.Node != to {
-		return peer, t.rejection(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("reached node %q at the address of %q", reply.Node, to))
+		message := fmt.Sprintf("reached node %q at the address of %q", reply.Node, to)
+		return peer, t.rejection(peerpb.Refusal_REFUSAL_WRONG_NODE, message)
 	}
 	return peer, nil
 }
@@ -126,7 +133,9 @@ func (t *Transport) uptime() uint64 { return uint64(time.Since(t.began).Millisec
 
 // processStart returns the start time of a process from its uptime.
 func processStart(uptimeMs uint64) time.Time {
-	return time.Now().Add(-time.Duration(min(uptimeMs, math.MaxInt32*1000)) * time.Millisecond)
+	const maxUptimeMs = math.MaxInt32 * 1000 // keeps the Duration from overflowing
+	uptime := time.Duration(min(uptimeMs, maxUptimeMs)) * time.Millisecond
+	return time.Now().Add(-uptime)
 }
 
 // acceptHandshake does the handshake on a connection that another node has dialed. If it rejects the peer, it also sends
@@ -181,13 +190,13 @@ func (t *Transport) acceptHandshake(nc net.Conn, r *bufio.Reader) (Peer, connCla
 	return peer, connClass(hello.ConnClass), nc.SetDeadline(time.Time{})
 }
 
-// checkHello returns why to reject a node that has connected, or nil. holder is the node in its certificate, or empty on a
-// plaintext connection.
+// checkHello returns the reason to reject an inbound connection, or nil. holder is the node name in the peer's
+// certificate, or empty on a plaintext connection.
 func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *RejectedError {
 	switch {
 	case holder != "" && holder != hello.Node:
-		return t.rejection(peerpb.Refusal_REFUSAL_REJECTED, fmt.Sprintf("the certificate was issued to node %s, but the handshake is from %q",
-			holder, hello.Node))
+		message := fmt.Sprintf("the certificate was issued to node %s, but the handshake is from %q", holder, hello.Node)
+		return t.rejection(peerpb.Refusal_REFUSAL_REJECTED, message)
 	case hello.To != t.cfg.Node:
 		return t.rejection(peerpb.Refusal_REFUSAL_WRONG_NODE, fmt.Sprintf("this is node %q, not %q", t.cfg.Node, hello.To))
 	case hello.Node == "" || hello.Node == t.cfg.Node:
@@ -202,29 +211,31 @@ func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *R
 
 // checkVersion rejects a peer that has no protocol version in common with this node.
 func (t *Transport) checkVersion(peer Peer) *RejectedError {
-	old := peer.Node
+	outdatedNode := peer.Node
 	switch {
 	case peer.newestVersion < t.cfg.OldestVersion():
 	case peer.oldestVersion > newestVersion:
-		old = t.cfg.Node
+		outdatedNode = t.cfg.Node
 	default:
 		return nil
 	}
 	return t.rejection(peerpb.Refusal_REFUSAL_VERSION,
-		fmt.Sprintf("node %s runs a release that is too old for this cluster: upgrade it to match the other nodes", old))
+		fmt.Sprintf("node %s runs a release that is too old for this cluster: upgrade it to match the other nodes", outdatedNode))
 }
 
-// checkPeer does the checks that both sides do. It returns nil if the peer is accepted.
-func (t *Transport) checkPeer(peer Peer, l connClass) *RejectedError {
+// checkPeer runs the checks common to both sides of a handshake. It returns nil if the peer is accepted.
+func (t *Transport) checkPeer(peer Peer, class connClass) *RejectedError {
 	if rejection := t.checkVersion(peer); rejection != nil {
 		return rejection
 	}
-	if clusterID := t.cfg.ClusterID(); clusterID != "" && peer.ClusterID != "" && clusterID != peer.ClusterID {
+	clusterID := t.cfg.ClusterID()
+	bothIDsKnown := clusterID != "" && peer.ClusterID != ""
+	if bothIDsKnown && clusterID != peer.ClusterID {
 		return t.rejection(peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER,
 			fmt.Sprintf("node %q belongs to cluster %s, but this is cluster %s", peer.Node, peer.ClusterID, clusterID))
 	}
 
-	if l != classJoin {
+	if class != classJoin {
 		if rejection := t.checkGeneration(peer); rejection != nil {
 			return rejection
 		}
@@ -236,7 +247,7 @@ func (t *Transport) checkPeer(peer Peer, l connClass) *RejectedError {
 		}
 	}
 
-	if duplicateAddr := t.findDuplicate(peer, l); duplicateAddr != "" {
+	if duplicateAddr := t.findDuplicate(peer, class); duplicateAddr != "" {
 		return t.rejection(peerpb.Refusal_REFUSAL_TWIN, fmt.Sprintf("node %s is already running at %s", peer.Node, duplicateAddr))
 	}
 	return nil
@@ -245,7 +256,8 @@ func (t *Transport) checkPeer(peer Peer, l connClass) *RejectedError {
 // checkGeneration rejects a peer whose cluster map has another generation. A new generation begins when the cluster is
 // recovered after the loss of a majority. Replicas of earlier generations must not take part any more.
 func (t *Transport) checkGeneration(peer Peer) *RejectedError {
-	staleNode, generation := peer.Node, t.cfg.Generation()
+	staleNode := peer.Node
+	generation := t.cfg.Generation()
 	switch {
 	case peer.Generation == generation:
 		return nil
@@ -268,7 +280,7 @@ func writeHello(w io.Writer, m encoder) error {
 		return err
 	}
 	defer f.free()
-	f.seal(0)
+	f.seal(0 /* id */)
 	if _, err := w.Write(append([]byte(preface), f.buf...)); err != nil {
 		return fmt.Errorf("write hello: %w", err)
 	}
@@ -297,7 +309,8 @@ func readHello(r *bufio.Reader, unmarshal func([]byte) error) error {
 	}
 
 	body := make([]byte, h.bodySize)
-	if err := h.readBody(r, body, nil); err != nil { // maxHelloBytes are less than a piece
+	// A hello is smaller than pieceBytes, so the deadline is never renewed.
+	if err := h.readBody(r, body, nil /* renewDeadline */); err != nil {
 		return fmt.Errorf("read hello: %w", err)
 	}
 	if err := unmarshal(body); err != nil {
@@ -306,7 +319,7 @@ func readHello(r *bufio.Reader, unmarshal func([]byte) error) error {
 	return nil
 }
 
-// accept takes connections until the listener is closed.
+// accept accepts connections until the listener is closed.
 func (t *Transport) accept() {
 	var pause time.Duration
 	for {
@@ -315,7 +328,7 @@ func (t *Transport) accept() {
 			if t.ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
 				return
 			}
-			// Probably the process has too many open files, which may pass.
+			// The likely cause is too many open files, which may be transient.
 			t.cfg.Logger.Warn("failed to accept peer connection", "error", err)
 			pause = connectBackoff.Next(pause)
 			_ = notify.Pause(t.ctx, pause)
@@ -326,7 +339,8 @@ func (t *Transport) accept() {
 		nc = socket.Optimize(nc)
 		select {
 		case t.handshakes <- struct{}{}:
-		default: // too many connections are in their handshakes, each for handshakeTimeout at most
+		default:
+			// Too many handshakes are in progress. Each holds its slot until handshakeTimeout at most.
 			_ = nc.Close()
 			continue
 		}
@@ -343,44 +357,47 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 	stop := context.AfterFunc(t.ctx, func() { _ = accepted.Close() })
 	defer stop()
 
-	var r *bufio.Reader
+	var reader *bufio.Reader
 	var from Peer
-	var l connClass
+	var class connClass
 	nc, err := t.acceptTLS(accepted)
 	if err == nil {
-		r = bufio.NewReaderSize(nc, readBufferBytes)
-		from, l, err = t.acceptHandshake(nc, r)
+		reader = bufio.NewReaderSize(nc, readBufferBytes)
+		from, class, err = t.acceptHandshake(nc, reader)
 	}
 	<-t.handshakes
 	if err != nil {
 		_ = accepted.Close()
-		// Nodes that were removed, or that try TLS, repeat this, and log the reason themselves.
-		if t.ctx.Err() == nil && !isRemovedError(err) && !errors.Is(err, errHasNoTLS) {
+		// Removed nodes and nodes that probe for TLS keep reconnecting, and log the reason themselves.
+		expected := isRemovedError(err) || errors.Is(err, errHasNoTLS)
+		if t.ctx.Err() == nil && !expected {
 			t.cfg.WarnRarely("rejected peer connection", "remote", accepted.RemoteAddr().String(), "peer", from.Node, "error", err)
 		}
 		return
 	}
 
-	if l == classTunnel {
-		t.serveTunnel(tunnelConn{nc, r})
+	if class == classTunnel {
+		t.serveTunnel(tunnelConn{nc, reader})
 		return
 	}
 
-	p, handle := newPeer(t, from.Node), t.handleLeaderQuery
-	if l != classJoin {
-		p, handle = t.peer(from.Node), t.handleRequest
+	p := newPeer(t, from.Node)
+	handle := t.handleQuery
+	if class != classJoin {
+		p = t.peer(from.Node)
+		handle = t.handleRequest
 		p.recordHeard(time.Now())
 		p.retryLinks()
 	}
 
-	c := newConn(t, nc, p, l, handle)
+	c := newConn(t, nc, p, class, handle)
 	c.peerInfo = from
-	c.fromStranger = l == classJoin
-	closing := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
-	defer closing()
+	c.fromStranger = class == classJoin
+	stopFailOnClose := context.AfterFunc(t.ctx, func() { c.fail(ErrClosed) })
+	defer stopFailOnClose()
 
-	err = c.run(r)
+	err = c.run(reader)
 	if t.ctx.Err() == nil {
-		t.cfg.Logger.Debug("peer connection closed", "peer", from.Node, "lane", l.String(), "error", err)
+		t.cfg.Logger.Debug("peer connection closed", "peer", from.Node, "lane", class.String(), "error", err)
 	}
 }

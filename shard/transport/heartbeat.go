@@ -17,7 +17,7 @@ type heartbeatCall struct {
 
 func (h *heartbeatCall) heartbeatDone(_ string, r heartbeatResult) { h.done <- r }
 
-// sendHeartbeat sends a heartbeat of Raft with the next message to the replica's node.
+// sendHeartbeat adds a Raft heartbeat to the next coalesced message to the replica's node, and waits for the result.
 func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
 	select {
 	case <-r.done:
@@ -26,11 +26,15 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 	}
 
 	h := &heartbeatCall{done: make(chan heartbeatResult, 1)}
-	to.peer.heartbeats.requestHeartbeat(r, to, args.Term, true, uint32(args.ProtocolVersion), h)
+	to.peer.heartbeats.requestHeartbeat(r, to, args.Term, true /* fromRaft */, uint32(args.ProtocolVersion), h)
+
 	// Order matters: either expediteHeartbeats finds the heartbeat pending, or this check sees the new entries. During a
 	// leadership transfer, Raft rejects writes while it waits for this response.
-	if !isHeartbeat(args) && (args.PrevLogEntry < r.newestEntry.Load() || r.transfers.Load() > 0) {
-		to.peer.heartbeats.sendSoon()
+	if !isHeartbeat(args) {
+		hasNewEntries := args.PrevLogEntry < r.newestEntry.Load()
+		if hasNewEntries || r.transfers.Load() > 0 {
+			to.peer.heartbeats.sendSoon()
+		}
 	}
 
 	select {
@@ -47,8 +51,8 @@ func (r *Replica) sendHeartbeat(to remote, args *raft.AppendEntriesRequest, resp
 	}
 }
 
-// handleHeartbeats serves a message with heartbeats and read rounds. One response has the results of all those that need
-// not wait for Raft's main goroutine (respondImmediately). The others get a response each (handleSlowHeartbeat).
+// handleHeartbeats serves a coalesced message of heartbeats and read rounds. Results that are available without Raft's
+// main goroutine share one response (respondImmediately). The others get individual responses (handleSlowHeartbeat).
 func (t *Transport) handleHeartbeats(c *conn, id uint64, body []byte) error {
 	var msg peerpb.Heartbeats
 	if err := msg.UnmarshalVTUnsafe(body); err != nil {
@@ -90,7 +94,8 @@ func (t *Transport) heartbeatsReply(results ...*peerpb.HeartbeatResult) *peerpb.
 	reply := &peerpb.HeartbeatsReply{Results: results, Stamp: t.stamp(), PermissionsRevision: t.cfg.Permissions.Revision()}
 	if t.cfg.Clock != nil {
 		wall, issued := t.cfg.Clock.Reading()
-		reply.WallNs, reply.Issued = wall.UnixNano(), issued
+		reply.WallNs = wall.UnixNano()
+		reply.Issued = issued
 	}
 	return reply
 }
@@ -101,27 +106,29 @@ func (t *Transport) stamp() uint64 { return uint64(time.Since(t.began)) + 1 }
 // asOf returns a time on this node's clock: all commands that were committed before it are at or below the commit index in
 // the heartbeat. The time is zero if that is unknown.
 //
-// The leader has read its commit index after it received the stamp that the message returns. So the result is the time of
-// the stamp, minus the age of the leader's last proof that it leads. A delayed message therefore does not seem to be new,
-// even if it was in the buffers of a paused process.
+// The leader read its commit index after receiving the stamp that the message echoes. The result is therefore the time of
+// that stamp, minus the age of the leader's last leadership proof. A delayed message never looks fresh, even if it sat in
+// the buffers of a paused process.
 func (t *Transport) asOf(msg *peerpb.Heartbeats, b *peerpb.Heartbeat) time.Time {
-	if msg.Echo == 0 || msg.Echo > t.stamp() || b.ProvedAgoNs > math.MaxInt64 {
+	validEcho := msg.Echo != 0 && msg.Echo <= t.stamp()
+	if !validEcho || b.ProvedAgoNs > math.MaxInt64 {
 		return time.Time{}
 	}
-	return t.began.Add(time.Duration(msg.Echo - 1)).Add(-time.Duration(b.ProvedAgoNs))
+	stampedAt := t.began.Add(time.Duration(msg.Echo - 1)) // stamp adds 1 to avoid 0
+	return stampedAt.Add(-time.Duration(b.ProvedAgoNs))
 }
 
 // respondImmediately handles a heartbeat in the reader goroutine. It returns false if Raft's main goroutine has to handle
 // the heartbeat. Raft's own fast path runs concurrently with that goroutine. So it is used only if the heartbeat changes
 // nothing in Raft, and while the term cannot change; see terms.
-func (r *Replica) respondImmediately(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) bool {
+func (r *Replica) respondImmediately(from *peer, beat *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) bool {
 	if !r.beginHandler() {
 		result.Failure = uint32(failureGroupClosed)
 		return true
 	}
 	defer r.activeHandlers.Done()
 
-	if b.Raft {
+	if beat.Raft {
 		if !r.terms.keep() {
 			return false
 		}
@@ -130,26 +137,26 @@ func (r *Replica) respondImmediately(from *peer, b *peerpb.Heartbeat, result *pe
 
 	term, follower := r.cfg.TermAndRole()
 	switch {
-	case b.Term < term:
+	case beat.Term < term:
 		result.Term = term // from a deposed leader; Raft would give the same response
 		return true
 
-	case b.Term > term || !follower:
+	case beat.Term > term || !follower:
 		return false
 
-	case b.Raft && b.Term != r.terms.stored.Load(): // Raft is changing its term
+	case beat.Raft && beat.Term != r.terms.stored.Load(): // Raft is changing its term
 		return false
 
-	case b.Raft:
-		cb := r.heartbeat.Load()
-		if cb == nil {
+	case beat.Raft:
+		fastPath := r.heartbeat.Load()
+		if fastPath == nil {
 			return false
 		}
 		respCh := make(chan raft.RPCResponse, 1)
-		(*cb)(raft.RPC{Command: r.heartbeatRequest(from, b), RespChan: respCh})
+		(*fastPath)(raft.RPC{Command: r.heartbeatRequest(from, beat), RespChan: respCh})
 		select {
 		case resp := <-respCh:
-			r.finishHeartbeat(from, b, result, asOf, resp.Response, resp.Error)
+			r.finishHeartbeat(from, beat, result, asOf, resp.Response, resp.Error)
 		default: // Raft is shut down and does not respond
 			result.Failure = uint32(failureGroupClosed)
 		}
@@ -157,14 +164,17 @@ func (r *Replica) respondImmediately(from *peer, b *peerpb.Heartbeat, result *pe
 
 	default:
 		// A read round only requires that this replica is still in the leader's term.
-		result.Term, result.Success = term, true
-		r.cfg.OnHeartbeat(from.node, b.Term, b.Commit, asOf)
+		result.Term = term
+		result.Success = true
+		r.cfg.OnHeartbeat(from.node, beat.Term, beat.Commit, asOf)
 		return true
 	}
 }
 
 // handleSlowHeartbeat passes a heartbeat to Raft's main goroutine, and responds to it separately.
-func (t *Transport) handleSlowHeartbeat(c *conn, id uint64, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time) {
+func (t *Transport) handleSlowHeartbeat(
+	c *conn, id uint64, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time,
+) {
 	reply := func() { c.sendReply(id, t.heartbeatsReply(result)) }
 	r := t.replica(b.Group)
 	if r == nil {
@@ -183,7 +193,8 @@ func (t *Transport) handleSlowHeartbeat(c *conn, id uint64, b *peerpb.Heartbeat,
 
 	c.wg.Go(func() {
 		defer func() { <-r.slowHeartbeats }()
-		resp, err := r.deliverOnce(raft.RPC{Command: r.heartbeatRequest(c.peer, b)}, t.cfg.Timing.HeartbeatResponse())
+		rpc := raft.RPC{Command: r.heartbeatRequest(c.peer, b)}
+		resp, err := r.deliverOnce(rpc, t.cfg.Timing.HeartbeatResponse())
 		r.finishHeartbeat(c.peer, b, result, asOf, resp, err)
 		reply()
 	})
@@ -198,8 +209,10 @@ func (r *Replica) heartbeatRequest(from *peer, b *peerpb.Heartbeat) *raft.Append
 }
 
 // finishHeartbeat sets the result of a heartbeat from Raft's response.
-func (r *Replica) finishHeartbeat(from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time, resp any, err error) {
-	a, ok := resp.(*raft.AppendEntriesResponse)
+func (r *Replica) finishHeartbeat(
+	from *peer, b *peerpb.Heartbeat, result *peerpb.HeartbeatResult, asOf time.Time, resp any, err error,
+) {
+	appendResp, ok := resp.(*raft.AppendEntriesResponse)
 	if err == nil && !ok {
 		err = fmt.Errorf("unexpected raft response %T", resp)
 	}
@@ -208,10 +221,10 @@ func (r *Replica) finishHeartbeat(from *peer, b *peerpb.Heartbeat, result *peerp
 		return
 	}
 
-	result.Term = a.Term
-	result.LastLog = a.LastLog
-	result.Success = a.Success
-	if a.Success {
+	result.Term = appendResp.Term
+	result.LastLog = appendResp.LastLog
+	result.Success = appendResp.Success
+	if appendResp.Success {
 		r.cfg.OnHeartbeat(from.node, b.Term, b.Commit, asOf)
 	}
 }

@@ -98,31 +98,33 @@ func newHeartbeatSender(p *peer) *heartbeatSender {
 	return &heartbeatSender{peer: p, wake: make(chan struct{}, 1), index: make(map[heartbeatKey]*heartbeat)}
 }
 
-// requestHeartbeat requests a heartbeat. Raft heartbeats (raft is set) wait up to Timing.HeartbeatDelay; read rounds are
-// sent immediately, unless a message to the node is in flight.
-func (p *heartbeatSender) requestHeartbeat(r *Replica, to remote, term uint64, raft bool, protocol uint32, w heartbeatWaiter) {
+// requestHeartbeat queues a heartbeat and passes its result to w. Raft heartbeats (fromRaft) wait up to
+// Timing.HeartbeatDelay. Read rounds are sent immediately, unless a message to the node is in flight.
+func (p *heartbeatSender) requestHeartbeat(r *Replica, to remote, term uint64, fromRaft bool, protocol uint32, w heartbeatWaiter) {
 	now := time.Now()
 	p.mu.Lock()
 	key := heartbeatKey{to.address, term}
-	b, ok := p.index[key]
-	if !ok || b.replica != r {
-		b = &heartbeat{replica: r, to: to, term: term}
-		p.index[key] = b
+	beat, ok := p.index[key]
+	if !ok || beat.replica != r {
+		beat = &heartbeat{replica: r, to: to, term: term}
+		p.index[key] = beat
 		if len(p.pending) == 0 {
 			p.oldestPendingAt = now
 		}
-		p.pending = append(p.pending, b)
+		p.pending = append(p.pending, beat)
 	}
 
-	b.waiters = append(b.waiters, w)
-	if raft {
-		b.fromRaft, b.protocol = true, protocol
+	beat.waiters = append(beat.waiters, w)
+	if fromRaft {
+		beat.fromRaft = true
+		beat.protocol = protocol
 	}
 
 	// Wake run only if it would otherwise sleep too long.
-	wake := len(p.pending) == 1 && len(b.waiters) == 1
-	if !raft && !p.urgent {
-		p.urgent, wake = true, true
+	wake := len(p.pending) == 1 && len(beat.waiters) == 1
+	if !fromRaft && !p.urgent {
+		p.urgent = true
+		wake = true
 	}
 
 	if p.due(now) {
@@ -199,7 +201,8 @@ func (p *heartbeatSender) run() {
 			if m.conn != nil {
 				m.conn.dropRequest(m.id)
 			}
-			overdue = append(overdue, p.abandon(m, fmt.Errorf("heartbeat to node %s: %w", p.peer.node, ErrTimeout))...)
+			err := fmt.Errorf("heartbeat to node %s: %w", p.peer.node, ErrTimeout)
+			overdue = append(overdue, p.abandon(m, err)...)
 		}
 
 		if p.due(now) {
@@ -220,7 +223,7 @@ func (p *heartbeatSender) run() {
 	}
 }
 
-// close fails everything.
+// close fails all pending and in-flight heartbeats.
 func (p *heartbeatSender) close() {
 	p.mu.Lock()
 	var out []outcome
@@ -245,14 +248,16 @@ func (p *heartbeatSender) takePending() []*heartbeat {
 		}
 		return beats // urgent stays set for the rest
 	}
-	p.pending, p.urgent = nil, false
+	p.pending = nil
+	p.urgent = false
 	clear(p.index)
 	return beats
 }
 
 // flush sends the pending heartbeats in one message. The caller holds mu, which flush unlocks.
 func (p *heartbeatSender) flush(now time.Time) {
-	beats := p.takePending() // a variable, because abandon may clear m.heartbeats at any time
+	// Keep a local reference, because abandon may clear m.heartbeats once mu is released.
+	beats := p.takePending()
 	m := &heartbeatMessage{sent: now, heartbeats: beats, outstandingHeartbeats: len(beats)}
 	p.lastSent = now
 	p.outstandingMessages++
@@ -264,6 +269,7 @@ func (p *heartbeatSender) flush(now time.Time) {
 		p.peer.transport.cfg.Metrics.beats.Observe(float64(len(beats)))
 		return
 	}
+
 	p.mu.Lock()
 	out := p.abandon(m, err)
 	p.mu.Unlock()
@@ -278,13 +284,16 @@ func (p *heartbeatSender) send(m *heartbeatMessage, beats []*heartbeat) error {
 		return err
 	}
 
-	f, err := encode(kindHeartbeats, p.encode(beats, c.lastStamp.Load()))
+	msg := p.encode(beats, c.lastStamp.Load())
+	f, err := encode(kindHeartbeats, msg)
 	if err != nil {
 		return err
 	}
-	cl := &call{onReply: func(k kind, body []byte, err error) bool { return p.onReply(m, k, body, err) }}
+	cl := &call{onReply: func(k kind, body []byte, err error) bool {
+		return p.onReply(m, k, body, err)
+	}}
 
-	// Under mu, because onReply must not see m before m.id is set.
+	// Hold mu, because onReply must not see m before m.id is set.
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if t.ctx.Err() != nil {
@@ -303,7 +312,8 @@ func (p *heartbeatSender) encode(beats []*heartbeat, echo uint64) *peerpb.Heartb
 	msg := &peerpb.Heartbeats{Echo: echo, PermissionsRevision: p.peer.transport.cfg.Permissions.Revision()}
 	if clock := p.peer.transport.cfg.Clock; clock != nil {
 		wall, issued := clock.Reading()
-		msg.WallNs, msg.Issued = wall.UnixNano(), issued
+		msg.WallNs = wall.UnixNano()
+		msg.Issued = issued
 	}
 
 	backing := make([]peerpb.Heartbeat, len(beats))
@@ -316,7 +326,8 @@ func (p *heartbeatSender) encode(beats []*heartbeat, echo uint64) *peerpb.Heartb
 		h.Term = b.term
 		h.Raft = b.fromRaft
 		h.Protocol = b.protocol
-		h.Commit, h.ProvedAgoNs = commit, uint64(max(ago, 0))
+		h.Commit = commit
+		h.ProvedAgoNs = uint64(max(ago, 0))
 		msg.Beats[i] = h
 	}
 	return msg
@@ -336,8 +347,7 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 		err = fmt.Errorf("%w: unexpected heartbeat response of kind %d", ErrCorruptFrame, k)
 	}
 
-	// Do this first: by the time that this node has proved its leadership, it must know of the permissions that the others
-	// use.
+	// Do this first: a node must know the permissions revision of its peers before it can prove its leadership.
 	p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision)
 
 	p.mu.Lock()
@@ -390,25 +400,25 @@ func (p *heartbeatSender) recordResults(m *heartbeatMessage, results []*peerpb.H
 	}
 
 	out := make([]outcome, 0, len(results))
-	for _, r := range results {
-		if int(r.Position) >= len(m.heartbeats) || m.heartbeats[r.Position] == nil {
+	for _, result := range results {
+		if int(result.Position) >= len(m.heartbeats) || m.heartbeats[result.Position] == nil {
 			continue
 		}
 
-		res := heartbeatResult{term: r.Term, lastLog: r.LastLog, success: r.Success}
-		b := m.heartbeats[r.Position]
+		res := heartbeatResult{term: result.Term, lastLog: result.LastLog, success: result.Success}
+		b := m.heartbeats[result.Position]
 		var proved time.Time
-		if r.Failure != 0 {
-			res = heartbeatResult{err: remoteFailure(p.peer.node, failureCode(r.Failure), "heartbeat failed")}
-		} else if r.Success && r.Term == b.term {
+		if result.Failure != 0 {
+			res = heartbeatResult{err: remoteFailure(p.peer.node, failureCode(result.Failure), "heartbeat failed")}
+		} else if result.Success && result.Term == b.term {
 			proved = m.sent
 		}
-		if r.Failure == 0 || !isUnavailable(res.err) {
+		if result.Failure == 0 || !isUnavailable(res.err) {
 			b.replica.proofs.record(b.to.id, b.term, now, proved)
 		}
 
 		out = append(out, outcome{b, res})
-		m.heartbeats[r.Position] = nil
+		m.heartbeats[result.Position] = nil
 		m.outstandingHeartbeats--
 	}
 
@@ -423,11 +433,13 @@ func (p *heartbeatSender) abandon(m *heartbeatMessage, err error) []outcome {
 	if m.removed {
 		return nil
 	}
+
 	if !m.responded {
 		m.responded = true
 		p.outstandingMessages--
 	}
 	p.remove(m)
+
 	var out []outcome
 	for _, b := range m.heartbeats {
 		if b != nil {

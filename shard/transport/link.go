@@ -24,15 +24,15 @@ type link struct {
 	retry chan struct{} // capacity 1: dial now
 
 	mu          sync.Mutex // guards the fields below
-	conn        *conn      // nil: not connected
-	lastFailure error      // why the last attempt failed; nil: none has failed since the last connection
+	conn        *conn      // nil if not connected
+	lastFailure error      // error of the last dial; reset by a successful connection
 	started     bool       // run has been started
 
 	changed notify.Signal // conn or lastFailure has changed
 }
 
-func newLink(p *peer, l connClass) *link {
-	return &link{peer: p, class: l, retry: make(chan struct{}, 1)}
+func newLink(p *peer, class connClass) *link {
+	return &link{peer: p, class: class, retry: make(chan struct{}, 1)}
 }
 
 // awaitConn returns the connection. It waits while the first attempt to connect is under way, and fails immediately if the
@@ -53,7 +53,8 @@ func (k *link) awaitConn(stop <-chan struct{}, timer *time.Timer) (*conn, error)
 			}
 			k.started = true
 		}
-		lastErr, changed := k.lastFailure, k.changed.Wait()
+		lastErr := k.lastFailure
+		changed := k.changed.Wait()
 		k.mu.Unlock()
 
 		if lastErr != nil {
@@ -79,12 +80,14 @@ func (k *link) currentConn() (*conn, error) {
 	if k.conn != nil {
 		return k.conn, nil
 	}
+
 	if !k.started {
 		if !k.peer.transport.goRun(k.run) {
 			return nil, ErrClosed
 		}
 		k.started = true
 	}
+
 	if k.lastFailure != nil {
 		return nil, &PeerDownError{Node: k.peer.node, Err: k.lastFailure}
 	}
@@ -94,7 +97,7 @@ func (k *link) currentConn() (*conn, error) {
 // watchConn reports whether there is a connection, and returns a channel that is closed when
 // that changes or another attempt to connect has failed.
 func (k *link) watchConn() (connected bool, changed <-chan struct{}) {
-	_, _ = k.currentConn() // starts to make one
+	_, _ = k.currentConn() // starts dialing if necessary
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.conn != nil, k.changed.Wait()
@@ -102,25 +105,26 @@ func (k *link) watchConn() (connected bool, changed <-chan struct{}) {
 
 var (
 	errConnecting = errors.New("connecting")
-	// errOwnNode fails requests for an earlier replica of this node that the group still has.
+	// errOwnNode is returned for requests to a former replica on this node that is still a member of the group.
 	errOwnNode = errors.New("cannot connect to self")
 )
 
-func (k *link) setConn(c *conn, down error) {
+func (k *link) setConn(c *conn, failure error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.conn, k.lastFailure = c, down
+	k.conn = c
+	k.lastFailure = failure
 	k.changed.Notify()
 }
 
-// lastError returns why the last attempt to connect has failed; nil: none has failed since the last connection.
+// lastError returns the error of the last dial, or nil if no dial has failed since the last connection.
 func (k *link) lastError() error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.lastFailure
 }
 
-// retryNow ends the pause between two attempts.
+// retryNow interrupts the dial backoff.
 func (k *link) retryNow() { notify.Wake(k.retry) }
 
 // run connects and reconnects until the transport is closed.
@@ -145,7 +149,8 @@ func (k *link) run() {
 		if time.Since(began) > backoffMax && !errors.As(err, new(*dialError)) {
 			pause = backoffMin // the connection was up for a while: try again soon
 		}
-		if secure.IsPermanent(err) { // also after another failure, because an operator has to act
+		// Log this even if the link was already down, because an operator has to act.
+		if secure.IsPermanent(err) {
 			t.cfg.WarnRarely("connection to node failed", "peer", k.peer.node, "error", err)
 		} else if !wasDown {
 			log.Warn("connection to node failed", "error", err)
@@ -203,7 +208,7 @@ func (k *link) connectAndServe(onConnected func()) error {
 	return err
 }
 
-// dial connects and shakes hands.
+// dial connects to the peer and performs the handshake.
 func (k *link) dial() (*conn, *bufio.Reader, error) {
 	if k.peer.node == k.peer.transport.cfg.Node {
 		return nil, nil, errOwnNode
@@ -219,14 +224,20 @@ func (k *link) dial() (*conn, *bufio.Reader, error) {
 
 // connect makes a connection to a node. After an error, from is what the node reported, if it
 // responded to the handshake.
-func (t *Transport) connect(ctx context.Context, node string, l connClass) (nc net.Conn, r *bufio.Reader, from Peer, err error) {
+func (t *Transport) connect(
+	ctx context.Context, node string, class connClass,
+) (nc net.Conn, r *bufio.Reader, from Peer, err error) {
 	addr, ok := t.cfg.Resolve(node)
 	if !ok {
 		return nil, nil, from, fmt.Errorf("address of node %s is not known", node)
 	}
+
 	for range maxConnectAttempts {
-		overTLS := t.cfg.Certificates != nil && (!t.plainAddrs.has(addr) || !t.cfg.AllowsPlaintext())
-		nc, r, from, err = t.connectToAddr(ctx, node, addr, l, overTLS)
+		overTLS := t.cfg.Certificates != nil
+		if overTLS && t.plainAddrs.has(addr) {
+			overTLS = !t.cfg.AllowsPlaintext()
+		}
+		nc, r, from, err = t.connectToAddr(ctx, node, addr, class, overTLS)
 		if err == nil || !t.switchTLS(addr, overTLS, err) {
 			break
 		}
@@ -234,31 +245,36 @@ func (t *Transport) connect(ctx context.Context, node string, l connClass) (nc n
 	return nc, r, from, err
 }
 
-// connectToAddr is connect with an address, over TLS or in plaintext.
-func (t *Transport) connectToAddr(ctx context.Context, node, addr string, l connClass, overTLS bool) (nc net.Conn, r *bufio.Reader, from Peer, err error) {
-	made, err := t.dial(ctx, node, addr, overTLS)
+// connectToAddr makes one attempt to connect to addr, over TLS or in plaintext.
+func (t *Transport) connectToAddr(
+	ctx context.Context, node, addr string, class connClass, overTLS bool,
+) (nc net.Conn, r *bufio.Reader, from Peer, err error) {
+	dialed, err := t.dial(ctx, node, addr, overTLS)
 	if err != nil {
 		return nil, nil, from, err
 	}
-	stop := context.AfterFunc(t.ctx, func() { hangUp(made) }) // ends the handshake when we close
+
+	// Abort the handshake if the transport is closed.
+	stop := context.AfterFunc(t.ctx, func() { hangUp(dialed) })
 	defer stop()
-	r = bufio.NewReaderSize(made, readBufferBytes)
-	from, err = t.offerHandshake(made, r, node, l)
+
+	r = bufio.NewReaderSize(dialed, readBufferBytes)
+	from, err = t.offerHandshake(dialed, r, node, class)
 	if err != nil {
-		hangUp(made) // the handshake's error is the one that counts
+		hangUp(dialed)
 		return nil, nil, from, fmt.Errorf("handshake with %s: %w", addr, err)
 	}
-	return made, r, from, nil
+	return dialed, r, from, nil
 }
 
-// rejectRequest handles requests on a connection that we dialed: there are none.
+// rejectRequest is the request handler of outgoing connections. The accepting side must not send requests.
 func rejectRequest(c *conn, h header, _ []byte) {
 	c.fail(fmt.Errorf("%w: request of kind %d from the accepting side", ErrCorruptFrame, h.kind))
 }
 
 // roundTrip sends m and waits for the response, at most for timeout and until stop is closed. On success the caller reads
 // call.body and frees the call.
-func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, kd kind, m encoder) (*call, error) {
+func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, frameKind kind, m encoder) (*call, error) {
 	t := k.peer.transport
 	cl := t.newCall(timeout)
 	c, err := k.awaitConn(stop, cl.timer)
@@ -272,7 +288,7 @@ func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, kd kind, m
 		t.freeCall(cl)
 		return nil, err
 	}
-	f, err := encode(kd, m)
+	f, err := encode(frameKind, m)
 	if err != nil {
 		c.releaseQueue(size)
 		t.freeCall(cl)
@@ -313,7 +329,7 @@ func (k *link) finish(cl *call) (*call, error) {
 	return cl, nil
 }
 
-// decodeFailure returns the error that an error frame stands for.
+// decodeFailure decodes the error in a failure frame.
 func decodeFailure(node string, body []byte) error {
 	var m peerpb.Failure
 	if err := m.UnmarshalVTUnsafe(bytes.Clone(body)); err != nil {
@@ -324,12 +340,13 @@ func decodeFailure(node string, body []byte) error {
 
 // sendFailure responds to a request with an error.
 func (c *conn) sendFailure(id uint64, err error) {
-	f, ferr := encode(kindFailure, &peerpb.Failure{Code: uint32(failureOf(err)), Message: err.Error()})
-	if ferr != nil {
-		c.fail(ferr)
+	f, encodeErr := encode(kindFailure, &peerpb.Failure{Code: uint32(failureOf(err)), Message: err.Error()})
+	if encodeErr != nil {
+		c.fail(encodeErr)
 		return
 	}
-	_ = c.sendFrame(id, f) // fails only with the connection, which the peer notices itself
+	// sendFrame only fails on a broken connection, which the peer detects on its own.
+	_ = c.sendFrame(id, f)
 }
 
 // sendReply responds to a request.
@@ -339,5 +356,5 @@ func (c *conn) sendReply(id uint64, m encoder) {
 		c.sendFailure(id, err)
 		return
 	}
-	_ = c.sendFrame(id, f) // as above
+	_ = c.sendFrame(id, f) // only fails on a broken connection
 }

@@ -10,7 +10,7 @@ type Metrics struct {
 	sentBytes      *prometheus.CounterVec
 	receivedFrames *prometheus.CounterVec
 	receivedBytes  *prometheus.CounterVec
-	writes         *prometheus.CounterVec // system calls, or what stands for them
+	writes         *prometheus.CounterVec // write calls on the connection
 	connects       *prometheus.CounterVec // by peer and outcome
 	connected      *prometheus.GaugeVec   // by peer: open outgoing connections
 	beats          prometheus.Histogram   // heartbeats in one message
@@ -19,7 +19,7 @@ type Metrics struct {
 	rejections     *prometheus.CounterVec // handshakes rejected here, by reason
 }
 
-// NewMetrics makes the metrics and registers them with reg, unless that is nil.
+// NewMetrics creates the metrics and registers them with reg, which may be nil.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
@@ -34,15 +34,18 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		connects:       counter("kvd_peer_connects_total", "Attempts to connect to a node.", "peer", "outcome"),
 		connected: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_peer_connections",
-			Help: "Open connections to a node."}, []string{"peer"}),
+			Help: "Open connections to a node.",
+		}, []string{"peer"}),
 		beats: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_peer_heartbeats_per_message",
 			Help:    "Raft group heartbeats and read rounds per coalesced message.",
-			Buckets: prometheus.ExponentialBuckets(1, 2, 10)}),
+			Buckets: prometheus.ExponentialBuckets(1, 2, 10),
+		}),
 		roundSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name:    "kvd_peer_read_round_seconds",
 			Help:    "Time to confirm leadership for reads.",
-			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 14)}),
+			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 14),
+		}),
 		rounds:     counter("kvd_peer_read_rounds_total", "Read rounds by outcome.", "outcome"),
 		rejections: counter("kvd_peer_refused_connections_total", "Peer connections rejected during the handshake.", "reason"),
 	}
@@ -56,11 +59,15 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 
 // classMetrics are the counters of one class, looked up once per connection.
 type classMetrics struct {
-	sentFrames, sentBytes, receivedFrames, receivedBytes, writes prometheus.Counter
+	sentFrames     prometheus.Counter
+	sentBytes      prometheus.Counter
+	receivedFrames prometheus.Counter
+	receivedBytes  prometheus.Counter
+	writes         prometheus.Counter
 }
 
-func (m *Metrics) class(l connClass) classMetrics {
-	name := l.String()
+func (m *Metrics) class(class connClass) classMetrics {
+	name := class.String()
 	return classMetrics{
 		sentFrames:     m.sentFrames.WithLabelValues(name),
 		sentBytes:      m.sentBytes.WithLabelValues(name),

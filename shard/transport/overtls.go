@@ -15,17 +15,17 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// Nodes with certificates use TLS. While operators switch it on, node by node, some nodes have no certificates yet, and
-// close a connection that begins with TLS. The other node then tries plaintext, if the cluster allows that. If the peer has
-// certificates after all, its hello says so, and the node tries TLS again.
+// Nodes with certificates use TLS. During a rolling switch to TLS, nodes without certificates close any connection that
+// starts with a TLS handshake. The dialer then falls back to plaintext, if the cluster allows it. If the peer's hello
+// shows that it does have certificates, the dialer retries with TLS.
 
-// plaintextFor is how long a node is first dialed in plaintext after an attempt with TLS has failed.
+// plaintextFor is how long plaintext is tried first for an address after a TLS attempt has failed.
 const plaintextFor = time.Minute
 
-// maxConnectAttempts limits the attempts to connect without a pause: with TLS, in plaintext, and with TLS again.
+// maxConnectAttempts limits consecutive dials without backoff: TLS, plaintext, and TLS again.
 const maxConnectAttempts = 3
 
-// plainAddrs has the addresses of nodes without TLS.
+// plainAddrs remembers the addresses of nodes without TLS.
 type plainAddrs struct {
 	mu    sync.Mutex // guards until
 	until map[string]time.Time
@@ -41,20 +41,22 @@ func (p *plainAddrs) set(addr string, plain bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(p.until, func(other string, until time.Time) bool { return other == addr || now.After(until) })
+	maps.DeleteFunc(p.until, func(other string, until time.Time) bool {
+		return other == addr || now.After(until)
+	})
 	if plain {
 		p.until[addr] = now.Add(plaintextFor)
 	}
 }
 
-// tlsFirstByte is the first byte of a connection with TLS.
+// tlsFirstByte is the record type of a TLS handshake, which starts every TLS connection.
 const tlsFirstByte = 0x16
 
-// errHasNoTLS ends a connection with TLS to a node without certificates. The other node then tries plaintext.
+// errHasNoTLS closes a TLS connection to a node without certificates. The dialer then tries plaintext.
 var errHasNoTLS = errors.New("the peer uses TLS, but this node has no certificates")
 
-// errTakesTLS ends a connection in plaintext between two nodes that have certificates.
-var errTakesTLS = errors.New("the peer has certificates: reconnecting with TLS")
+// errPeerSupportsTLS closes a plaintext connection between two nodes that both have certificates.
+var errPeerSupportsTLS = errors.New("the peer has certificates: reconnecting with TLS")
 
 // wantsTLSError means that the peer requires TLS, and this node has no certificates.
 type wantsTLSError struct{}
@@ -64,13 +66,14 @@ func (wantsTLSError) Error() string {
 }
 func (wantsTLSError) Unwrap() error { return secure.ErrPlaintext }
 
-// errPlaintextEnded ends the connections in plaintext once the cluster does not allow them any more.
+// errPlaintextEnded closes plaintext connections once the cluster requires TLS.
 var errPlaintextEnded = errors.New("the cluster requires TLS")
 
 // dial connects to a node, over TLS or in plaintext.
 func (t *Transport) dial(ctx context.Context, node, addr string, overTLS bool) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
+
 	nc, err := t.cfg.Dial(ctx, addr)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", addr, err)
@@ -79,6 +82,7 @@ func (t *Transport) dial(ctx context.Context, node, addr string, overTLS bool) (
 	if !overTLS {
 		return nc, nil
 	}
+
 	nc, err = secure.HandshakeAsClient(ctx, nc, t.cfg.Certificates.ConfigToNode(node))
 	if err != nil {
 		return nil, fmt.Errorf("TLS with %w", err)
@@ -89,24 +93,26 @@ func (t *Transport) dial(ctx context.Context, node, addr string, overTLS bool) (
 // switchTLS reports whether, after this error, the next attempt should use plaintext instead of TLS, or TLS instead of
 // plaintext.
 func (t *Transport) switchTLS(addr string, overTLS bool, err error) bool {
+	peerWantsTLS := errors.Is(err, errPeerSupportsTLS) || errors.Is(err, secure.ErrPlaintext)
+	peerLacksTLS := overTLS && isTLSUnsupported(err)
 	switch {
 	case t.cfg.Certificates == nil:
 		return false
-	case !overTLS && (errors.Is(err, errTakesTLS) || errors.Is(err, secure.ErrPlaintext)):
-		t.plainAddrs.set(addr, false)
+	case !overTLS && peerWantsTLS:
+		t.plainAddrs.set(addr, false /* plain */)
 		return true
-	case overTLS && speaksNoTLS(err) && t.cfg.AllowsPlaintext():
-		t.plainAddrs.set(addr, true)
+	case peerLacksTLS && t.cfg.AllowsPlaintext():
+		t.plainAddrs.set(addr, true /* plain */)
 		return true
 	}
 	return false
 }
 
-// speaksNoTLS reports whether a TLS handshake has failed because the peer has no certificates. Such a peer closes the
+// isTLSUnsupported reports whether a TLS handshake has failed because the peer has no certificates. Such a peer closes the
 // connection. One that rejects this node sends the reason first.
-func speaksNoTLS(err error) bool {
-	for _, sign := range []error{secure.ErrPlaintext, io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE} {
-		if errors.Is(err, sign) {
+func isTLSUnsupported(err error) bool {
+	for _, target := range []error{secure.ErrPlaintext, io.EOF, io.ErrUnexpectedEOF, syscall.ECONNRESET, syscall.EPIPE} {
+		if errors.Is(err, target) {
 			return true
 		}
 	}
@@ -120,10 +126,11 @@ func (t *Transport) acceptTLS(nc net.Conn) (net.Conn, error) {
 	}
 	ctx, cancel := context.WithTimeout(t.ctx, handshakeTimeout)
 	defer cancel()
-	return secure.Port{TLS: t.cfg.Certificates.ConfigFromNodes(), AllowsPlaintext: t.cfg.AllowsPlaintext}.Accept(ctx, nc)
+	port := secure.Port{TLS: t.cfg.Certificates.ConfigFromNodes(), AllowsPlaintext: t.cfg.AllowsPlaintext}
+	return port.Accept(ctx, nc)
 }
 
-// hangUp closes a connection immediately. TLS would first send a message, and so wait for a peer that hangs.
+// hangUp closes a connection immediately. It skips the TLS close alert, which could block on an unresponsive peer.
 func hangUp(nc net.Conn) {
 	if c, ok := nc.(interface{ NetConn() net.Conn }); ok {
 		nc = c.NetConn()

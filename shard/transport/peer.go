@@ -24,26 +24,31 @@ type peer struct {
 	links map[connClass]*link
 	conns map[*conn]struct{} // established, whichever side dialed
 
-	writeLatency latency.Window // time that it needs for appends and votes, without the network
+	writeLatency latency.Window // latency of its appends and votes, excluding the network
 
 	lastHeard atomic.Int64 // nanoseconds since transport.began, or 0 if never
 	rejected  atomic.Int64 // time of the last "connection refused" (same unit), or 0 if none since the last connection
 }
 
 func newPeer(t *Transport, node string) *peer {
-	p := &peer{transport: t, node: node, links: make(map[connClass]*link), removed: make(chan struct{})}
+	p := &peer{
+		transport: t,
+		node:      node,
+		links:     make(map[connClass]*link),
+		removed:   make(chan struct{}),
+	}
 	p.heartbeats = newHeartbeatSender(p)
 	return p
 }
 
 // link returns the outgoing connection of a class, and creates it on first use.
-func (p *peer) link(l connClass) *link {
+func (p *peer) link(class connClass) *link {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	k, ok := p.links[l]
+	k, ok := p.links[class]
 	if !ok {
-		k = newLink(p, l)
-		p.links[l] = k
+		k = newLink(p, class)
+		p.links[class] = k
 	}
 	return k
 }
@@ -52,18 +57,18 @@ func (p *peer) link(l connClass) *link {
 // were made with a cluster map of another generation, and those in plaintext once the cluster requires TLS.
 func (t *Transport) DropUnwantedPeers() {
 	t.mu.Lock()
-	var gone, members []*peer
+	var removed, members []*peer
 	for node, p := range t.peers { // the order does not matter
 		if t.cfg.IsMember(node) {
 			members = append(members, p)
 			continue
 		}
 		delete(t.peers, node)
-		gone = append(gone, p)
+		removed = append(removed, p)
 	}
 	t.mu.Unlock()
 
-	for _, p := range gone {
+	for _, p := range removed {
 		p.remove()
 	}
 	for _, p := range members {
@@ -75,7 +80,8 @@ func (t *Transport) DropUnwantedPeers() {
 
 // remove closes the connections to the peer, which has left the cluster. From now on, requests to it fail.
 func (p *peer) remove() {
-	close(p.removed) // first, because conn.run checks it after addConn
+	// Close removed first, because conn.run checks it after addConn.
+	close(p.removed)
 	for _, c := range p.allConns() {
 		c.fail(errNotMember)
 	}
@@ -98,13 +104,13 @@ func (p *peer) isRemoved() bool {
 }
 
 var (
-	// errNotMember ends the connections to a node that has left the cluster.
+	// errNotMember closes the connections to a node that has left the cluster.
 	errNotMember = errors.New("the node is not a member of the cluster")
-	// errGeneration ends the connections that were made under another generation of the cluster map.
+	// errGeneration closes connections established under another generation of the cluster map.
 	errGeneration = errors.New("the cluster was recovered")
 )
 
-// recordHeard records that a message of the peer has arrived.
+// recordHeard records the arrival of a message from the peer. It adds 1 ns, because 0 means never.
 func (p *peer) recordHeard(now time.Time) {
 	p.lastHeard.Store(int64(now.Sub(p.transport.began)) + 1)
 }
@@ -119,7 +125,7 @@ func (p *peer) recordDial(err error) {
 	}
 }
 
-// retryLinks ends the pauses after failed attempts to reach the peer, because it has connected to this node.
+// retryLinks interrupts the dial backoff of all links. It is called when the peer connects to this node.
 func (p *peer) retryLinks() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -134,7 +140,7 @@ func (r *Replica) LastHeard(id string) (last time.Duration) {
 	p := r.remote(id).peer
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for c := range p.conns { // any order: the latest of all
+	for c := range p.conns { // any order: the result is a maximum
 		last = max(last, time.Duration(c.lastReceived.Load()))
 	}
 	return last

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// proofs show until when this node has certainly led, in one term. They need no messages of their own, because they come
-// from heartbeat responses, so they may be as old as the last heartbeat. A linearizable read needs a proof from after the
-// read has begun; see Replica.Confirm.
+// proofs tracks the latest time at which this node provably was the leader in a term. Proofs are a by-product of heartbeat
+// responses, so they cost no extra messages but may be as old as the last heartbeat. A linearizable read needs a proof
+// that is newer than the read; see Replica.Confirm.
 type proofs struct {
 	mu   sync.Mutex // guards what follows
 	term uint64
-	sent map[string]time.Time // by replica id: when the newest message that it has acknowledged was sent
+	sent map[string]time.Time // send time of the newest acknowledged message, by replica ID
 	// heard is when each replica last responded in the term, even if it did not acknowledge the term. A replica that installs
 	// a snapshot, for example, proves nothing, but is alive.
 	heard map[string]time.Time
@@ -46,6 +46,7 @@ func (r *Replica) FollowerProgress(id string, term uint64) (last uint64, heard t
 		last = p.last
 	}
 	r.followers.mu.Unlock()
+
 	r.proofs.mu.Lock()
 	defer r.proofs.mu.Unlock()
 	if r.proofs.term == term {
@@ -54,9 +55,9 @@ func (r *Replica) FollowerProgress(id string, term uint64) (last uint64, heard t
 	return last, heard
 }
 
-// LastLedAt returns the latest time at which this node has certainly led in term: by then it had sent the messages that a
-// quorum of voters has acknowledged since. voters has their ids, and may include this replica. The time is zero if no quorum
-// has acknowledged the term.
+// LastLedAt returns the latest time at which this node provably was the leader in term: a quorum of voters has
+// acknowledged messages sent at or after that time. voters lists their IDs and may include this replica. The result is
+// zero if no quorum has acknowledged the term.
 func (r *Replica) LastLedAt(term uint64, voters []string) time.Time {
 	now := time.Now()
 	p := &r.proofs
@@ -78,6 +79,7 @@ func (r *Replica) LastLedAt(term uint64, voters []string) time.Time {
 		return time.Time{}
 	}
 
+	// Sorted newest first, the middle element is the latest time that a quorum has reached.
 	slices.SortFunc(times, func(a, b time.Time) int { return b.Compare(a) })
 	return times[len(times)/2]
 }

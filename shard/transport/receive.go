@@ -12,8 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// handleRequest takes a request from the reader of an accepted connection. It
-// must not block.
+// handleRequest dispatches a request on an inbound connection. It runs on the reader goroutine and must not block.
 func (t *Transport) handleRequest(c *conn, h header, body []byte) {
 	var err error
 	switch h.kind {
@@ -44,7 +43,7 @@ type inboundAppend struct {
 	id         uint64
 	receivedAt time.Time
 	req        *raft.AppendEntriesRequest
-	// prevAppendedAt is when the record before the first was appended; 0: not known.
+	// prevAppendedAt is the append time of the preceding entry, or 0 if unknown.
 	prevAppendedAt int64
 }
 
@@ -55,7 +54,8 @@ func (t *Transport) handleAppend(c *conn, id uint64, body []byte) error {
 		return err
 	}
 
-	t.cfg.Permissions.ObserveRevision(c.peer.node, head.permissionsRevision) // first: data must not arrive before its permissions
+	// Do this first, because data must not arrive before the permissions that protect it.
+	t.cfg.Permissions.ObserveRevision(c.peer.node, head.permissionsRevision)
 	r := t.replica(head.receiver)
 	switch {
 	case r == nil:
@@ -67,8 +67,15 @@ func (t *Transport) handleAppend(c *conn, id uint64, body []byte) error {
 	}
 
 	req.RPCHeader = r.requestHeader(c.peer, head.senderNumber, req.ProtocolVersion)
+	inbound := inboundAppend{
+		conn:           c,
+		id:             id,
+		receivedAt:     time.Now(),
+		req:            req,
+		prevAppendedAt: head.prevAppendedAt,
+	}
 	select {
-	case r.appends <- inboundAppend{c, id, time.Now(), req, head.prevAppendedAt}:
+	case r.appends <- inbound:
 	default:
 		c.sendFailure(id, ErrBusy)
 	}
@@ -96,46 +103,48 @@ func (r *Replica) appendLoop() {
 	}
 }
 
-func (r *Replica) deliverAppend(w *raftWaiter, a inboundAppend) {
+func (r *Replica) deliverAppend(waiter *raftWaiter, inbound inboundAppend) {
 	if !r.beginHandler() {
-		a.conn.sendFailure(a.id, ErrReplicaClosed)
+		inbound.conn.sendFailure(inbound.id, ErrReplicaClosed)
 		return
 	}
 	defer r.activeHandlers.Done()
 
-	if err := r.cfg.CheckLog(a.req, a.prevAppendedAt); err != nil {
-		a.conn.sendFailure(a.id, err)
+	if err := r.cfg.CheckLog(inbound.req, inbound.prevAppendedAt); err != nil {
+		inbound.conn.sendFailure(inbound.id, err)
 		return
 	}
-	fits, spaceErr := r.cfg.CheckEntrySpace(a.req)
+	fits, spaceErr := r.cfg.CheckEntrySpace(inbound.req)
 	if spaceErr != nil {
-		keepFirst(a.req, fits)
+		keepFirst(inbound.req, fits)
 	}
 
 	deadline := time.Now().Add(appendTimeout)
-	if len(a.req.Entries) > 0 {
+	if len(inbound.req.Entries) > 0 {
 		if err := r.awaitMemory(deadline); err != nil {
-			a.conn.sendFailure(a.id, err)
+			inbound.conn.sendFailure(inbound.id, err)
 			return
 		}
 	}
 
-	resp, err := r.deliver(w, raft.RPC{Command: a.req}, time.Until(deadline))
+	resp, err := r.deliver(waiter, raft.RPC{Command: inbound.req}, time.Until(deadline))
 	if err != nil {
-		a.conn.sendFailure(a.id, err)
+		inbound.conn.sendFailure(inbound.id, err)
 		return
 	}
 	appendResp, ok := resp.(*raft.AppendEntriesResponse)
 	if !ok {
-		a.conn.sendFailure(a.id, fmt.Errorf("unexpected raft response %T", resp))
+		inbound.conn.sendFailure(inbound.id, fmt.Errorf("unexpected raft response %T", resp))
 		return
 	}
 
-	if spaceErr != nil && appendResp.Success { // the leader would count all entries that it has sent
-		a.conn.sendFailure(a.id, spaceErr)
+	// A truncated append must not report success, or the leader would consider all of its entries replicated.
+	if spaceErr != nil && appendResp.Success {
+		inbound.conn.sendFailure(inbound.id, spaceErr)
 		return
 	}
-	a.conn.sendReply(a.id, &appendResponseEncoder{*appendResp, max(time.Since(a.receivedAt), time.Microsecond)})
+	took := max(time.Since(inbound.receivedAt), time.Microsecond) // 0 would mean "not reported"
+	inbound.conn.sendReply(inbound.id, &appendResponseEncoder{*appendResp, took})
 }
 
 // keepFirst shortens an append to its first n entries, which may be none. Raft still gets the commit index from it, and
@@ -162,7 +171,7 @@ func (r *Replica) awaitMemory(deadline time.Time) error {
 	return nil
 }
 
-// raftWaiter has a reusable channel and timer for a goroutine that waits for Raft's responses.
+// raftWaiter holds a reusable channel and timer for waiting on Raft's responses.
 type raftWaiter struct {
 	response chan raft.RPCResponse // capacity 1, so that Raft never blocks on it
 	timer    *time.Timer
@@ -173,25 +182,25 @@ func newRaftWaiter() *raftWaiter {
 }
 
 // deliver passes a request to Raft's main goroutine and waits for the response. The caller has called beginHandler.
-func (r *Replica) deliver(w *raftWaiter, rpc raft.RPC, timeout time.Duration) (any, error) {
-	rpc.RespChan = w.response
-	w.timer.Reset(timeout)
+func (r *Replica) deliver(waiter *raftWaiter, rpc raft.RPC, timeout time.Duration) (any, error) {
+	rpc.RespChan = waiter.response
+	waiter.timer.Reset(timeout)
 	select {
 	case r.consumer <- rpc:
 	case <-r.done:
 		return nil, ErrReplicaClosed
-	case <-w.timer.C:
+	case <-waiter.timer.C:
 		return nil, fmt.Errorf("raft is not accepting requests: %w", ErrTimeout)
 	}
 
 	select {
-	case a := <-w.response:
-		return a.Response, a.Error
+	case resp := <-waiter.response:
+		return resp.Response, resp.Error
 	case <-r.done:
-	case <-w.timer.C:
+	case <-waiter.timer.C:
 	}
 
-	w.response = make(chan raft.RPCResponse, 1) // Raft may still send on the old channel
+	waiter.response = make(chan raft.RPCResponse, 1) // Raft may still send on the old channel
 	select {
 	case <-r.done:
 		return nil, ErrReplicaClosed
@@ -221,6 +230,7 @@ func (t *Transport) handleTimeoutNow(c *conn, id uint64, body []byte) error {
 		c.sendFailure(id, ErrUnknownReplica)
 		return nil
 	}
+
 	header := r.requestHeader(c.peer, m.From, raft.ProtocolVersion(m.Protocol))
 	c.goHandle(id, func() {
 		if err := r.campaign(header, campaignTimeout); err != nil {
@@ -246,24 +256,24 @@ func (t *Transport) handleCall(c *conn, id uint64, body []byte) error {
 }
 
 // serveCall runs the handler of a call in a goroutine, and sends its response.
-func (c *conn) serveCall(id uint64, m *peerpb.CallRequest, h *Handler) {
-	if h == nil {
+func (c *conn) serveCall(id uint64, req *peerpb.CallRequest, handler *Handler) {
+	if handler == nil {
 		c.sendFailure(id, ErrUnknownMethod)
 		return
 	}
 
-	slots := c.calls[m.Method]
+	slots := c.calls[req.Method]
 	if slots == nil {
 		slots = make(chan struct{}, maxCalls)
-		c.calls[m.Method] = slots
+		c.calls[req.Method] = slots
 	}
 
-	timeout := min(time.Duration(m.TimeoutMs)*time.Millisecond, maxCallTimeout)
-	c.goIn(slots, id, func() {
+	timeout := min(time.Duration(req.TimeoutMs)*time.Millisecond, maxCallTimeout)
+	c.goWithSemaphore(slots, id, func() {
 		stack.Grow()
 		ctx, cancel := context.WithTimeout(c.ctx, timeout)
 		defer cancel()
-		resp, err := (*h)(ctx, c.peer.node, m.Body)
+		resp, err := (*handler)(ctx, c.peer.node, req.Body)
 		if err != nil {
 			c.sendFailure(id, err)
 			return
@@ -272,5 +282,5 @@ func (c *conn) serveCall(id uint64, m *peerpb.CallRequest, h *Handler) {
 	})
 }
 
-// maxCallTimeout bounds how long a handler works for a caller.
+// maxCallTimeout caps the handler timeout that a caller can request.
 const maxCallTimeout = 10 * time.Minute

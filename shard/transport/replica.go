@@ -15,9 +15,8 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// Replica connects this node's replica of a shard with the others. It is the
-// raft.Transport of the replica's Raft object. In it, a server's id and its address
-// are the same: see member.ID.
+// Replica implements raft.Transport for the local replica of a shard. A server's ID and address are identical; see
+// member.ID.
 type Replica struct {
 	transport   *Transport
 	cfg         ReplicaConfig
@@ -29,23 +28,23 @@ type Replica struct {
 
 	appends chan inboundAppend
 
-	ctx    context.Context //nolint:containedctx // the replica's life; done when it is closed
+	ctx    context.Context //nolint:containedctx // canceled when the replica is closed
 	cancel context.CancelFunc
 	done   <-chan struct{} // ctx.Done()
 
 	slowHeartbeats chan struct{}             // semaphore: heartbeats that wait for Raft's main loop
 	proofs         proofs                    // leadership proofs
 	quickVoters    atomic.Pointer[[]string]  // the voters that acknowledged the last read round
-	lastAskedAll   atomic.Pointer[time.Time] // start of the last round that queried all voters
-	followers      followers                 // what they have acknowledged
+	lastQueriedAll atomic.Pointer[time.Time] // start of the last round that queried all voters
+	followers      followers                 // follower progress
 	earlyAppends   earlyAppends              // appends that were sent before Raft requested them
 	newestEntry    atomic.Uint64             // index of the last entry that it has begun to store as the leader
 	transfers      atomic.Int32              // leadership transfers in progress
 	pendingWrites  sync.Map                  // *pendingWrite, by id
 	snapshots      sync.Map                  // the last *snapshotSend to each follower, by id
 	fullDisks      sync.Map                  // when each follower last returned ErrNoSpace, by id
-	ballots        ballots                   // its requests for votes
-	terms          terms                     // its term, while a heartbeat is handled
+	ballots        ballots                   // outgoing vote requests
+	terms          terms                     // pins the term while a heartbeat is handled
 	sender         atomic.Pointer[sender]    // sender of the last request
 
 	mu             sync.Mutex // guards closed and activeHandlers.Add
@@ -68,6 +67,7 @@ func (t *Transport) AddReplica(cfg ReplicaConfig) (*Replica, error) {
 		return nil, err
 	}
 	cfg.setDefaults()
+
 	r := &Replica{
 		transport:   t,
 		cfg:         cfg,
@@ -81,6 +81,7 @@ func (t *Transport) AddReplica(cfg ReplicaConfig) (*Replica, error) {
 	}
 	r.ctx, r.cancel = context.WithCancel(t.ctx)
 	r.done = r.ctx.Done()
+
 	if err := t.register(r); err != nil {
 		r.cancel()
 		return nil, err
@@ -100,6 +101,7 @@ func (r *Replica) Close() error {
 	}
 	r.closed = true
 	r.mu.Unlock()
+
 	r.transport.deregister(r)
 	r.cancel()
 	r.activeHandlers.Wait()
@@ -107,7 +109,8 @@ func (r *Replica) Close() error {
 	return nil
 }
 
-// beginHandler begins a handler, which must end with activeHandlers.Done. It returns false when the replica is closed.
+// beginHandler registers a running handler, which must call activeHandlers.Done. It returns false if the replica is
+// closed.
 func (r *Replica) beginHandler() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -143,13 +146,13 @@ func (r *Replica) Disconnect(raft.ServerAddress) {}
 // DisconnectAll implements raft.WithPeers; see Connect.
 func (r *Replica) DisconnectAll() {}
 
-// AppendEntriesPipeline implements raft.Transport. There are no pipelines: on a
-// local network Raft's take longer to commit, and they can get stuck.
+// AppendEntriesPipeline implements raft.Transport. Pipelining is not supported: on a local network, Raft's pipelines
+// increase commit latency, and they can get stuck.
 func (r *Replica) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-// isHeartbeat reports whether an append of Raft is a heartbeat.
+// isHeartbeat reports whether a Raft append request is a heartbeat.
 func isHeartbeat(a *raft.AppendEntriesRequest) bool {
 	return len(a.Entries) == 0 && a.PrevLogEntry == 0 && a.PrevLogTerm == 0 && a.LeaderCommitIndex == 0
 }
@@ -175,16 +178,22 @@ func hasNewerTerm(a *raft.AppendEntriesRequest) bool {
 //     waits for the response. It may shorten args.Entries; see newAppendEncoder.
 //
 // While the other node is unavailable, AppendEntries waits as long as this one leads; see awaitFollower.
-func (r *Replica) AppendEntries(id raft.ServerID, _ raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+func (r *Replica) AppendEntries(
+	id raft.ServerID, _ raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	to := r.remote(string(id))
 	for pause := retryPause; ; pause = retryBackoff.Next(pause) {
-		k, err := r.tryAppend(to, args, resp)
+		usedLink, err := r.tryAppend(to, args, resp)
 		if err != nil || len(args.Entries) > 0 {
 			r.recordDiskFull(to.id, err)
 		}
-		if err == nil || !isUnavailable(err) || !r.awaitFollower(to, k, args.Term, pause) {
+		if err == nil || !isUnavailable(err) {
 			return err
 		}
+		if !r.awaitFollower(to, usedLink, args.Term, pause) {
+			return err
+		}
+
 		// Free the memory of the entries. Raft sends them again after the next successful append.
 		args.Entries = nil
 	}
@@ -193,9 +202,10 @@ func (r *Replica) AppendEntries(id raft.ServerID, _ raft.ServerAddress, args *ra
 // tryAppend is one attempt of AppendEntries. It returns the link that it has used.
 func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (*link, error) {
 	*resp = raft.AppendEntriesResponse{} // Raft reuses it
-	fast, bulk := to.peer.link(classFast), to.peer.link(r.appendClass)
+	fast := to.peer.link(classFast)
+	bulk := to.peer.link(r.appendClass)
 
-	// This is for all appends and not only for heartbeats, because each keeps the follower from electing another leader.
+	// Check every append, not just heartbeats, because any append keeps the follower from starting an election.
 	if !r.cfg.Healthy() {
 		return fast, ErrUnhealthy
 	}
@@ -209,7 +219,7 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 		return bulk, ErrDeposed
 	}
 
-	c, _ := bulk.currentConn() // nil: there is none yet
+	c, _ := bulk.currentConn() // nil if not connected yet
 	if r.followers.beginHeartbeat(to.id, c, args) {
 		defer r.followers.endHeartbeat()
 		return fast, r.sendHeartbeat(to, args, resp)
@@ -227,7 +237,8 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 	var err error
 	if early != nil { // SendingLog has sent them
 		slowPart, err = r.awaitEarly(early, args, resp)
-		c, sent = early.conn, &early.args
+		c = early.conn
+		sent = &early.args
 	} else {
 		slowPart, err = r.sendAppend(to, args, resp)
 	}
@@ -245,8 +256,10 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 		}
 	}
 
-	r.proofs.record(to.id, args.Term, time.Now(), time.Time{})
-	if current, _ := bulk.currentConn(); resp.Success && resp.Term == args.Term && current == c {
+	r.proofs.record(to.id, args.Term, time.Now(), time.Time{} /* sent */)
+	current, _ := bulk.currentConn()
+	accepted := resp.Success && resp.Term == args.Term
+	if accepted && current == c {
 		r.followers.recordProgress(to.id, acknowledgedProgress(c, sent))
 	}
 	if resp.Success { // before Raft counts the follower
@@ -255,12 +268,17 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 	return bulk, nil
 }
 
-// sendAppend sends entries, and shortens args.Entries to what it has sent. It returns what took most of the time.
-func (r *Replica) sendAppend(to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (slowPart string, err error) {
+// sendAppend sends entries and truncates args.Entries to those sent. slowPart tells whether the disk or the network
+// dominated the latency.
+func (r *Replica) sendAppend(
+	to remote, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) (slowPart string, err error) {
 	began := time.Now()
 	m := newAppendEncoder(to.address, r.cfg.Number, args)
-	m.permissionsRevision, m.prevAppendedAt = r.transport.cfg.Permissions.Revision(), r.cfg.AppendedAt(args.PrevLogEntry, args.PrevLogTerm)
-	cl, err := r.roundTrip(to.peer.link(r.appendClass), appendTimeout+transferTime(m.SizeVT()), kindAppend, m)
+	m.permissionsRevision = r.transport.cfg.Permissions.Revision()
+	m.prevAppendedAt = r.cfg.AppendedAt(args.PrevLogEntry, args.PrevLogTerm)
+	timeout := appendTimeout + transferTime(m.SizeVT())
+	cl, err := r.roundTrip(to.peer.link(r.appendClass), timeout, kindAppend, m)
 	if err != nil {
 		return "", err
 	}
@@ -297,7 +315,9 @@ func (r *Replica) HasFullDisk(id string) bool {
 }
 
 // TimeoutNow implements raft.Transport. Raft rejects writes until it returns, even after the transfer has timed out.
-func (r *Replica) TimeoutNow(id raft.ServerID, _ raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse) error {
+func (r *Replica) TimeoutNow(
+	id raft.ServerID, _ raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse,
+) error {
 	to := r.remote(string(id))
 	m := &peerpb.TimeoutNowRequest{Group: to.address, From: r.cfg.Number, Protocol: uint32(args.ProtocolVersion)}
 	timeout := min(campaignTimeout, r.transport.cfg.Timing.Election)
@@ -310,14 +330,15 @@ func (r *Replica) TimeoutNow(id raft.ServerID, _ raft.ServerAddress, args *raft.
 	return nil
 }
 
-// Campaign makes this replica's Raft stand for election now, as in a leadership transfer: without a pre-vote, and nodes
-// that have a leader vote, too. After an error, Raft does not stand for election, or may do so later.
+// Campaign starts an election immediately, as in a leadership transfer: it skips the pre-vote, and nodes vote even if they
+// have a leader. After an error, the election may still start later.
 func (r *Replica) Campaign(timeout time.Duration) error {
-	return r.campaign(raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(r.id), Addr: []byte(r.id)}, timeout)
+	self := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(r.id), Addr: []byte(r.id)}
+	return r.campaign(self, timeout)
 }
 
-// campaign passes a request to stand for election to Raft. Raft would also do that without a vote: it could not win, but
-// would depose the leader.
+// campaign tells Raft to start an election. Raft would comply even as a non-voter, which cannot win but would depose the
+// leader.
 func (r *Replica) campaign(from raft.RPCHeader, timeout time.Duration) error {
 	if !r.cfg.Votes() {
 		return ErrNoVote
@@ -348,14 +369,19 @@ func (r *Replica) InstallSnapshot(
 	*resp = raft.InstallSnapshotResponse{Term: reply.Term, Success: reply.Success}
 	if reply.Success {
 		c, _ := to.peer.link(r.appendClass).currentConn()
-		r.followers.recordProgress(to.id, followerProgress{conn: c, term: args.Term, last: args.LastLogIndex, lastTerm: args.LastLogTerm})
+		r.followers.recordProgress(to.id, followerProgress{
+			conn:     c,
+			term:     args.Term,
+			last:     args.LastLogIndex,
+			lastTerm: args.LastLogTerm,
+		})
 	}
 	return nil
 }
 
-// roundTrip is link.roundTrip, ended by the replica's Close.
-func (r *Replica) roundTrip(k *link, timeout time.Duration, kd kind, m encoder) (*call, error) {
-	cl, err := k.roundTrip(r.done, timeout, kd, m)
+// roundTrip is like link.roundTrip, but is interrupted when the replica is closed.
+func (r *Replica) roundTrip(k *link, timeout time.Duration, frameKind kind, m encoder) (*call, error) {
+	cl, err := k.roundTrip(r.done, timeout, frameKind, m)
 	if errors.Is(err, errStopped) {
 		return nil, ErrReplicaClosed
 	}

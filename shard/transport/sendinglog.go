@@ -12,9 +12,8 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// SendingLog is the log store that a leader's Raft writes to. It sends new entries to the followers before it writes them to
-// the leader's disk. So all disks write at the same time, and the followers do not have to wait for the leader's disk
-// (Ongaro's thesis, 10.2.1). Raft is not changed for this. The steps of an entry are:
+// SendingLog is the log store that a leader's Raft writes to. It sends new entries to the followers before writing them
+// locally, so that the leader and its followers write in parallel (Ongaro's thesis, 10.2.1). This needs no change to Raft:
 //
 //  1. The leader's Raft calls StoreLogs, which sends the entries to each follower whose log ends right before them
 //     (sendEarly), sends delayed heartbeats that would hold up step 2 (expediteHeartbeats), and then writes to disk.
@@ -53,7 +52,7 @@ func (l SendingLog) StoreLogs(entries []*raft.Log) error {
 // export. The goroutine that computes this metric continues after Shutdown, and might read from a closed log.
 func (SendingLog) FirstIndex() (uint64, error) { return 0, nil }
 
-// earlyAppends has the last append to each follower that was sent before Raft requested it.
+// earlyAppends holds, for each follower, the last append that was sent before Raft requested it.
 type earlyAppends struct {
 	mu         sync.Mutex              // guards byFollower
 	byFollower map[string]*earlyAppend // by id
@@ -83,32 +82,33 @@ func (r *Replica) sendEarly(entries []*raft.Log, commit uint64) {
 	}
 }
 
-func (r *Replica) sendEarlyTo(f follower, entries []*raft.Log, commit uint64) {
-	a := &earlyAppend{
-		conn: f.conn,
+func (r *Replica) sendEarlyTo(to follower, entries []*raft.Log, commit uint64) {
+	early := &earlyAppend{
+		conn: to.conn,
 		sent: time.Now(),
 		done: make(chan struct{}),
 		args: raft.AppendEntriesRequest{
 			RPCHeader:         raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
-			Term:              f.term,
-			PrevLogEntry:      f.last,
-			PrevLogTerm:       f.lastTerm,
+			Term:              to.term,
+			PrevLogEntry:      to.last,
+			PrevLogTerm:       to.lastTerm,
 			Entries:           entries,
 			LeaderCommitIndex: commit,
 		},
 	}
 
-	m := newAppendEncoder(member.PackAddress(r.cfg.ShardID, member.Parse(f.id).Number), r.cfg.Number, &a.args)
+	receiver := member.PackAddress(r.cfg.ShardID, member.Parse(to.id).Number)
+	m := newAppendEncoder(receiver, r.cfg.Number, &early.args)
 	m.permissionsRevision = r.transport.cfg.Permissions.Revision()
 	size := m.SizeVT() + headerBytes
-	a.size = size
-	if !f.conn.tryReserve(size) {
+	early.size = size
+	if !to.conn.tryReserve(size) {
 		return
 	}
 
 	fr, err := encode(kindAppend, m)
 	if err != nil {
-		f.conn.releaseQueue(size)
+		to.conn.releaseQueue(size)
 		return
 	}
 	fr.reserved = size
@@ -117,41 +117,42 @@ func (r *Replica) sendEarlyTo(f follower, entries []*raft.Log, commit uint64) {
 	cl := &call{onReply: func(k kind, body []byte, err error) (last bool) {
 		once.Do(func() {
 			if k == kindFailure && err == nil {
-				err = decodeFailure(f.conn.peer.node, body)
+				err = decodeFailure(to.conn.peer.node, body)
 			}
-			a.took = time.Since(a.sent)
-			a.body = append([]byte(nil), body...)
-			a.err = err
+			early.took = time.Since(early.sent)
+			early.body = append([]byte(nil), body...)
+			early.err = err
 			if err == nil {
 				// awaitEarly reports a response that cannot be decoded.
 				peerTime, _ := decodeAppendResponse(body, new(raft.AppendEntriesResponse))
-				f.conn.peer.recordWrite(a.took, peerTime)
+				to.conn.peer.recordWrite(early.took, peerTime)
 			}
-			close(a.done)
+			close(early.done)
 		})
 		return true
 	}}
 
 	r.earlyAppends.mu.Lock()
 	defer r.earlyAppends.mu.Unlock()
-	a.id, err = f.conn.sendRequest(cl, fr)
+	early.id, err = to.conn.sendRequest(cl, fr)
 	if err != nil {
 		return
 	}
 	if r.earlyAppends.byFollower == nil {
 		r.earlyAppends.byFollower = make(map[string]*earlyAppend)
 	}
-	r.earlyAppends.byFollower[f.id] = a
+	r.earlyAppends.byFollower[to.id] = early
 }
 
-// keepMembers drops the state of followers that a new configuration of the group does not have. This entry, which they have
-// just been sent, is the last one for them.
+// keepMembers drops the state of followers that are not in the new configuration. The configuration entry, which was just
+// sent, is the last entry that they receive.
 func (r *Replica) keepMembers(configuration *raft.Log) {
 	members := make(map[string]bool)
 	for _, s := range raft.DecodeConfiguration(configuration.Data).Servers {
 		members[string(s.ID)] = true
 	}
 	r.followers.keepMembers(members, configuration.Term)
+
 	r.earlyAppends.mu.Lock()
 	defer r.earlyAppends.mu.Unlock()
 	maps.DeleteFunc(r.earlyAppends.byFollower, func(id string, _ *earlyAppend) bool { return !members[id] })
@@ -169,6 +170,7 @@ func (s *earlyAppends) takeMatching(id string, args *raft.AppendEntriesRequest) 
 	if len(args.Entries) == 0 {
 		return nil
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a := s.byFollower[id]
@@ -176,34 +178,39 @@ func (s *earlyAppends) takeMatching(id string, args *raft.AppendEntriesRequest) 
 		return nil
 	}
 	delete(s.byFollower, id)
-	if a.args.Term != args.Term || a.args.PrevLogEntry != args.PrevLogEntry || a.args.PrevLogTerm != args.PrevLogTerm || len(a.args.Entries) > len(args.Entries) {
+
+	sameStart := a.args.PrevLogEntry == args.PrevLogEntry && a.args.PrevLogTerm == args.PrevLogTerm
+	isPrefix := sameStart && len(a.args.Entries) <= len(args.Entries)
+	if a.args.Term != args.Term || !isPrefix {
 		return nil
 	}
 	return a
 }
 
-// awaitEarly waits for the response to an early append, and shortens args.Entries to the
-// entries that it carried. It returns what took most of the time.
-func (r *Replica) awaitEarly(a *earlyAppend, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (slowPart string, err error) {
+// awaitEarly waits for the response to an early append, and truncates args.Entries to the entries that it carried.
+// slowPart tells whether the disk or the network dominated the latency.
+func (r *Replica) awaitEarly(
+	early *earlyAppend, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) (slowPart string, err error) {
 	select {
-	case <-a.done:
+	case <-early.done:
 	default:
-		timer := time.NewTimer(appendTimeout + transferTime(a.size))
+		timer := time.NewTimer(appendTimeout + transferTime(early.size))
 		defer timer.Stop()
 		select {
-		case <-a.done:
+		case <-early.done:
 		case <-r.done:
 			return "", ErrReplicaClosed
 		case <-timer.C:
-			a.conn.dropRequest(a.id)
-			return "", fmt.Errorf("node %s: %w", a.conn.peer.node, ErrTimeout)
+			early.conn.dropRequest(early.id)
+			return "", fmt.Errorf("node %s: %w", early.conn.peer.node, ErrTimeout)
 		}
 	}
-	if a.err != nil {
-		return "", a.err
+	if early.err != nil {
+		return "", early.err
 	}
 
-	args.Entries = args.Entries[:len(a.args.Entries)]
-	peerTime, err := decodeAppendResponse(a.body, resp)
-	return slowerPart(a.took, peerTime), err
+	args.Entries = args.Entries[:len(early.args.Entries)]
+	peerTime, err := decodeAppendResponse(early.body, resp)
+	return slowerPart(early.took, peerTime), err
 }

@@ -15,8 +15,8 @@ import (
 // errRedundantSnapshot stops Raft from installing a snapshot. The leader's retry succeeds without a transfer.
 var errRedundantSnapshot = errors.New("the replica already has the snapshot's entries")
 
-// snapshotReceive is a snapshot that arrives. The connection's reader puts chunks in, and
-// Raft's main goroutine reads them, as an io.Reader.
+// snapshotReceive is an incoming snapshot. The connection's reader queues its chunks, and Raft's main goroutine consumes
+// them through Read.
 type snapshotReceive struct {
 	replica *Replica
 	conn    *conn
@@ -24,11 +24,11 @@ type snapshotReceive struct {
 
 	lastIndex, lastTerm uint64 // the snapshot's last entry
 
-	chunks chan []byte   // has the capacity of the window; closed after the last
+	chunks chan []byte   // sized for the flow control window; closed after the last chunk
 	abort  chan struct{} // closed when the sender gives up
-	ended  bool          // chunks or abort is closed; used by the connection's reader alone
+	ended  bool          // chunks or abort is closed; only used by the connection's reader
 
-	// Used by the goroutine that reads alone:
+	// The remaining fields belong to the goroutine that calls Read.
 	current  []byte
 	consumed int64
 	err      error // returned by every later Read
@@ -36,9 +36,9 @@ type snapshotReceive struct {
 	drained  chan struct{} // closed at the end of the data
 }
 
-// handleSnapshot takes the frames of a transfer from the connection's reader.
-func (t *Transport) handleSnapshot(c *conn, kd kind, id uint64, body []byte) error {
-	if kd == kindSnapshot {
+// handleSnapshot handles one frame of a snapshot transfer, on the connection's reader goroutine.
+func (t *Transport) handleSnapshot(c *conn, frameKind kind, id uint64, body []byte) error {
+	if frameKind == kindSnapshot {
 		return t.beginSnapshot(c, id, body)
 	}
 
@@ -46,10 +46,11 @@ func (t *Transport) handleSnapshot(c *conn, kd kind, id uint64, body []byte) err
 	s := c.incoming[id]
 	c.mu.Unlock()
 	if s == nil || s.ended {
-		return nil // it has failed, and the response is on its way to the sender
+		// The transfer has failed, and the sender is being notified.
+		return nil
 	}
 
-	switch kd {
+	switch frameKind {
 	case kindChunk:
 		select {
 		case s.chunks <- body:
@@ -67,28 +68,28 @@ func (t *Transport) handleSnapshot(c *conn, kd kind, id uint64, body []byte) err
 }
 
 func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
-	var m peerpb.SnapshotBegin
-	if err := m.UnmarshalVTUnsafe(bytes.Clone(body)); err != nil {
+	var req peerpb.SnapshotBegin
+	if err := req.UnmarshalVTUnsafe(bytes.Clone(body)); err != nil {
 		return err
 	}
 
-	t.cfg.Permissions.ObserveRevision(c.peer.node, m.PermissionsRevision)
-	r := t.replica(m.Group)
+	t.cfg.Permissions.ObserveRevision(c.peer.node, req.PermissionsRevision)
+	r := t.replica(req.Group)
 	switch {
 	case r == nil:
 		c.sendFailure(id, ErrUnknownReplica)
 		return nil
-	case m.LastLogTerm > m.Term: // as with appends; see hasNewerTerm
+	case req.LastLogTerm > req.Term: // as with appends; see hasNewerTerm
 		c.sendFailure(id, ErrDeposed)
 		return nil
 	}
 
-	s := &snapshotReceive{
+	snap := &snapshotReceive{
 		replica:   r,
 		conn:      c,
 		id:        id,
-		lastIndex: m.LastLogIndex,
-		lastTerm:  m.LastLogTerm,
+		lastIndex: req.LastLogIndex,
+		lastTerm:  req.LastLogTerm,
 		chunks:    make(chan []byte, snapshotWindow/chunkBytes+1),
 		abort:     make(chan struct{}),
 		drained:   make(chan struct{}),
@@ -98,17 +99,17 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 	if c.incoming == nil {
 		c.incoming = make(map[uint64]*snapshotReceive)
 	}
-	c.incoming[id] = s
+	c.incoming[id] = snap
 	c.mu.Unlock()
 
-	forget := func() {
+	unregister := func() {
 		c.mu.Lock()
 		delete(c.incoming, id)
 		c.mu.Unlock()
 	}
 	started := c.goHandle(id, func() {
-		defer forget()
-		resp, err := s.install(&m)
+		defer unregister()
+		resp, err := snap.install(&req)
 		if err != nil {
 			c.sendFailure(id, err)
 			return
@@ -116,13 +117,13 @@ func (t *Transport) beginSnapshot(c *conn, id uint64, body []byte) error {
 		c.sendReply(id, resp)
 	})
 	if !started {
-		forget()
+		unregister()
 	}
 	return nil
 }
 
 // install passes the snapshot to Raft and waits until it is installed.
-func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResponse, error) {
+func (s *snapshotReceive) install(req *peerpb.SnapshotBegin) (*peerpb.SnapshotResponse, error) {
 	if !s.replica.beginHandler() {
 		return nil, ErrReplicaClosed
 	}
@@ -130,25 +131,25 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 
 	// Raft would reject a deposed leader's snapshot only after reading it all.
 	term, _ := s.replica.cfg.TermAndRole()
-	if m.Term < term {
+	if req.Term < term {
 		return &peerpb.SnapshotResponse{Term: term}, nil
 	}
 
-	header := s.replica.requestHeader(s.conn.peer, m.From, raft.ProtocolVersion(m.Protocol))
+	header := s.replica.requestHeader(s.conn.peer, req.From, raft.ProtocolVersion(req.Protocol))
 	asAppend := &raft.AppendEntriesRequest{
 		RPCHeader:         header,
-		Term:              m.Term,
-		PrevLogEntry:      m.LastLogIndex,
-		PrevLogTerm:       m.LastLogTerm,
-		LeaderCommitIndex: m.LastLogIndex,
+		Term:              req.Term,
+		PrevLogEntry:      req.LastLogIndex,
+		PrevLogTerm:       req.LastLogTerm,
+		LeaderCommitIndex: req.LastLogIndex,
 	}
-	if err := s.replica.cfg.CheckLog(asAppend, 0); err != nil {
+	if err := s.replica.cfg.CheckLog(asAppend, 0 /* prevAppendedAt */); err != nil {
 		return nil, err
 	}
 	if s.isRedundant() {
 		return &peerpb.SnapshotResponse{Term: term, Success: true}, nil
 	}
-	if err := s.replica.cfg.CheckSnapshotSpace(m.Size); err != nil {
+	if err := s.replica.cfg.CheckSnapshotSpace(req.Size); err != nil {
 		return nil, err
 	}
 
@@ -158,14 +159,14 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	rpc := raft.RPC{
 		Command: &raft.InstallSnapshotRequest{
 			RPCHeader:          header,
-			SnapshotVersion:    raft.SnapshotVersion(m.Version),
-			Term:               m.Term,
+			SnapshotVersion:    raft.SnapshotVersion(req.Version),
+			Term:               req.Term,
 			Leader:             header.ID,
-			LastLogIndex:       m.LastLogIndex,
-			LastLogTerm:        m.LastLogTerm,
-			Configuration:      m.Configuration,
-			ConfigurationIndex: m.ConfigurationIndex,
-			Size:               m.Size,
+			LastLogIndex:       req.LastLogIndex,
+			LastLogTerm:        req.LastLogTerm,
+			Configuration:      req.Configuration,
+			ConfigurationIndex: req.ConfigurationIndex,
+			Size:               req.Size,
 		},
 		Reader:   s,
 		RespChan: respCh,
@@ -188,11 +189,11 @@ func (s *snapshotReceive) install(m *peerpb.SnapshotBegin) (*peerpb.SnapshotResp
 	if result.Error != nil {
 		return nil, result.Error
 	}
-	r, ok := result.Response.(*raft.InstallSnapshotResponse)
+	resp, ok := result.Response.(*raft.InstallSnapshotResponse)
 	if !ok {
 		return nil, fmt.Errorf("unexpected raft response %T", result.Response)
 	}
-	return &peerpb.SnapshotResponse{Term: r.Term, Success: r.Success}, nil
+	return &peerpb.SnapshotResponse{Term: resp.Term, Success: resp.Success}, nil
 }
 
 // isRedundant reports whether the replica has the snapshot's last entry, and so all earlier ones. Raft must not install it
@@ -202,7 +203,7 @@ func (s *snapshotReceive) isRedundant() bool { return s.replica.cfg.HasEntry(s.l
 // awaitRaft waits for Raft's response. While data arrives, nextChunk enforces the timeout. After the last
 // chunk, awaitRaft does, and reports progress to the sender until Raft has installed the snapshot.
 func (s *snapshotReceive) awaitRaft(respCh <-chan raft.RPCResponse) (raft.RPCResponse, error) {
-	var working <-chan time.Time
+	var progressTick <-chan time.Time
 	var deadline <-chan time.Time
 	drained := s.drained
 
@@ -218,8 +219,9 @@ func (s *snapshotReceive) awaitRaft(respCh <-chan raft.RPCResponse) (raft.RPCRes
 			defer ticker.Stop()
 			limit := time.NewTimer(snapshotInstallTimeout)
 			defer limit.Stop()
-			working, deadline = ticker.C, limit.C
-		case <-working:
+			progressTick = ticker.C
+			deadline = limit.C
+		case <-progressTick:
 			s.sendProgress()
 		case <-deadline:
 			return raft.RPCResponse{}, fmt.Errorf("install snapshot: %w", ErrTimeout)
@@ -237,6 +239,7 @@ func (s *snapshotReceive) Read(p []byte) (int, error) {
 			return 0, s.err
 		}
 	}
+
 	n := copy(p, s.current)
 	s.current = s.current[n:]
 	s.consumed += int64(n)
@@ -279,5 +282,5 @@ func (s *snapshotReceive) sendProgress() {
 	if err != nil {
 		return // impossible for a message this small; the sender's deadline covers it
 	}
-	_ = s.conn.sendFrame(s.id, f) // fails only with the connection
+	_ = s.conn.sendFrame(s.id, f) // only fails on a broken connection
 }

@@ -16,11 +16,11 @@ import (
 const (
 	// chunkBytes is the size of one piece of a snapshot.
 	chunkBytes = 256 << 10
-	// snapshotWindow bounds the bytes that are sent and that the receiver has not consumed,
-	// and so the memory that a transfer takes there.
+	// snapshotWindow is the flow control window. It limits the bytes that are sent but not yet consumed, and therefore the
+	// receiver's memory use.
 	snapshotWindow = 2 << 20
-	// snapshotStallTimeout limits how long a transfer may make no progress. There is no deadline
-	// for the whole, because snapshots may be large.
+	// snapshotStallTimeout limits how long a transfer may make no progress. There is no overall deadline, because snapshots
+	// may be large.
 	snapshotStallTimeout = 30 * time.Second
 	// snapshotInstallTimeout bounds the receiver's work after the last byte.
 	snapshotInstallTimeout = 5 * time.Minute
@@ -31,13 +31,13 @@ const (
 // errAborted ends a transfer on the receiving side.
 var errAborted = errors.New("the sender aborted the snapshot")
 
-// snapshotSend is a snapshot on its way to a peer.
+// snapshotSend is an outgoing snapshot transfer.
 type snapshotSend struct {
 	node   string
 	term   uint64 // the sender's term
 	index  uint64 // index of the snapshot's last entry
 	size   int64
-	change chan struct{} // capacity 1: progress, or the end
+	change chan struct{} // capacity 1; signals progress or completion
 
 	mu        sync.Mutex // guards the fields below
 	ended     bool       // sendSnapshot has returned
@@ -49,7 +49,13 @@ type snapshotSend struct {
 
 // sendSnapshot streams data to the peer and waits until it is installed.
 func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, data io.Reader) (*peerpb.SnapshotResponse, error) {
-	s := &snapshotSend{node: to.peer.node, term: args.Term, index: args.LastLogIndex, size: args.Size, change: make(chan struct{}, 1)}
+	s := &snapshotSend{
+		node:   to.peer.node,
+		term:   args.Term,
+		index:  args.LastLogIndex,
+		size:   args.Size,
+		change: make(chan struct{}, 1),
+	}
 	r.snapshots.Store(to.id, s)
 	defer s.markEnded()
 
@@ -86,7 +92,7 @@ func (r *Replica) sendSnapshot(to remote, args *raft.InstallSnapshotRequest, dat
 
 	resp, err := s.stream(r, c, id, timer, data)
 	if err != nil && c.dropRequest(id) {
-		_ = c.sendFrame(id, newFrame(kindChunkAbort, 0)) // fails only with the connection
+		_ = c.sendFrame(id, newFrame(kindChunkAbort, 0 /* size */)) // only fails on a broken connection
 	}
 	return resp, err
 }
@@ -134,12 +140,12 @@ func (r *Replica) UnsentSnapshot(id string, term uint64) (bytes int64, ok bool) 
 func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer, data io.Reader) (*peerpb.SnapshotResponse, error) {
 	var sent int64
 	for {
-		f := newFrame(kindChunk, chunkBytes)
-		n, err := io.ReadFull(data, f.buf[headerBytes:headerBytes+chunkBytes])
-		f.buf = f.buf[:headerBytes+n]
-		end := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
-		if err != nil && !end {
-			f.free()
+		chunk := newFrame(kindChunk, chunkBytes)
+		n, err := io.ReadFull(data, chunk.buf[headerBytes:headerBytes+chunkBytes])
+		chunk.buf = chunk.buf[:headerBytes+n]
+		atEOF := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		if err != nil && !atEOF {
+			chunk.free()
 			return nil, fmt.Errorf("read snapshot: %w", err)
 		}
 
@@ -148,36 +154,36 @@ func (s *snapshotSend) stream(r *Replica, c *conn, id uint64, timer *time.Timer,
 			// The window already bounds how many chunks are in the send queue, so they do not count
 			// against maxQueueBytes.
 			if resp, err := s.awaitConsumed(r, c, timer, sent-snapshotWindow); resp != nil || err != nil {
-				f.free()
+				chunk.free()
 				return resp, err
 			}
-			if err := c.sendFrame(id, f); err != nil {
+			if err := c.sendFrame(id, chunk); err != nil {
 				return nil, err
 			}
 		} else {
-			f.free()
+			chunk.free()
 		}
-		if end {
+		if atEOF {
 			break
 		}
 	}
 
-	if err := c.sendFrame(id, newFrame(kindChunkEnd, 0)); err != nil {
+	if err := c.sendFrame(id, newFrame(kindChunkEnd, 0 /* size */)); err != nil {
 		return nil, err
 	}
 	// The receiver never consumes this much, so this waits for its final response.
 	return s.awaitConsumed(r, c, timer, sent+1)
 }
 
-// awaitConsumed waits until the peer has consumed at least so many bytes, or has sent its final response.
-// It returns that response, or nil if there is none yet. Each report of progress renews the deadline.
-func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, consumed int64) (*peerpb.SnapshotResponse, error) {
+// awaitConsumed waits until the peer has consumed want bytes or has sent its final response. It returns that response, or
+// nil if there is none yet. Each progress report renews the deadline.
+func (s *snapshotSend) awaitConsumed(r *Replica, c *conn, timer *time.Timer, want int64) (*peerpb.SnapshotResponse, error) {
 	for {
 		s.mu.Lock()
 		have := s.consumed
 		responded, resp, err := s.responded, s.response, s.err
 		s.mu.Unlock()
-		if responded || have >= consumed {
+		if responded || have >= want {
 			return resp, err
 		}
 
@@ -208,18 +214,22 @@ func (s *snapshotSend) onReply(k kind, body []byte, err error) (last bool) {
 
 	switch {
 	case err != nil:
-		s.responded, s.err = true, err
+		s.responded = true
+		s.err = err
 	case k == kindFailure:
-		s.responded, s.err = true, decodeFailure(s.node, body)
+		s.responded = true
+		s.err = decodeFailure(s.node, body)
 	case k == kindProgress:
 		var m peerpb.SnapshotProgress
 		if err := m.UnmarshalVTUnsafe(body); err != nil {
-			s.responded, s.err = true, err
+			s.responded = true
+			s.err = err
 		}
 		s.consumed = max(s.consumed, m.Consumed)
 	default:
 		s.response = new(peerpb.SnapshotResponse)
-		s.responded, s.err = true, s.response.UnmarshalVTUnsafe(body)
+		s.responded = true
+		s.err = s.response.UnmarshalVTUnsafe(body)
 	}
 
 	notify.Wake(s.change)

@@ -13,7 +13,7 @@ import (
 // stored a newer term just before, the newer one would be lost. The node would have voted in the newer term, and still accept
 // entries from the leader of the older one. Then two leaders could commit different entries.
 type terms struct {
-	mu     sync.RWMutex  // read-held while a heartbeat is handled, write-held while another term is stored
+	mu     sync.RWMutex  // read-locked to handle a heartbeat, write-locked to store a new term
 	stored atomic.Uint64 // written under mu
 }
 
@@ -33,11 +33,13 @@ func (s TermStore) SetUint64(key []byte, value uint64) error {
 	if string(key) != keyCurrentTerm {
 		return s.StableStore.SetUint64(key, value)
 	}
+
 	t := &s.Replica.terms
 	if value != t.stored.Load() {
 		t.mu.Lock()
 		defer t.mu.Unlock() // deferred, because the store may end the goroutine
 	}
+
 	if err := s.StableStore.SetUint64(key, value); err != nil {
 		return err
 	}
@@ -45,8 +47,8 @@ func (s TermStore) SetUint64(key []byte, value uint64) error {
 	return nil
 }
 
-// keep prevents a new term until release. It does not wait: while a new term is being
-// stored it returns false, and release must not be called.
+// keep pins the current term until release is called. It does not block: if a new term is being stored, it returns false,
+// and release must not be called.
 func (t *terms) keep() bool { return t.mu.TryRLock() }
 
 func (t *terms) release() {

@@ -19,20 +19,19 @@ import (
 type Transport struct {
 	cfg   Config
 	began time.Time
-	// processNonce is a random number for this start of the node; see duplicate.go.
+	// processNonce is a random nonzero number that identifies this process; see duplicate.go.
 	processNonce uint64
-	ctx          context.Context //nolint:containedctx // the transport's life; done when it closes
+	ctx          context.Context //nolint:containedctx // canceled by Close
 	cancel       context.CancelFunc
 
-	// replicas is copied on each change, so that the receiving side reads it
-	// without a lock.
+	// replicas is copy-on-write, so that the receive path can read it without a lock.
 	replicas atomic.Pointer[map[uint32]*Replica]
-	// handlers has the handler of each method; nil: there is none.
+	// handlers is indexed by method. Unregistered methods are nil.
 	handlers     [256]atomic.Pointer[Handler]
 	queryHandler atomic.Pointer[Handler] // serves Query requests
 	calls        sync.Pool               // *call; not shared between transports, because calls have timers
 
-	mu     sync.Mutex // guards peers, closed, changes of replicas, and Add of wg
+	mu     sync.Mutex // guards peers, closed, writes to replicas, and wg.Add
 	peers  map[string]*peer
 	closed bool
 	wg     sync.WaitGroup // every goroutine of the transport
@@ -43,13 +42,14 @@ type Transport struct {
 	handshakes chan struct{} // semaphore: connections that have not finished the handshake
 }
 
-// Open returns a transport that can connect to other nodes. They can connect to this node after Serve. The transport owns
-// the listener.
+// Open returns a transport that can dial other nodes. It accepts connections once Serve is called. The transport takes
+// ownership of the listener.
 func Open(cfg Config) (*Transport, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg.setDefaults()
+
 	t := &Transport{
 		cfg:          cfg,
 		began:        time.Now(),
@@ -76,8 +76,8 @@ func (t *Transport) Handle(method uint8, h Handler) {
 	t.handlers[method].Store(&h)
 }
 
-// Close closes the replicas, the listener and all connections, and waits until
-// every goroutine has ended. Requests under way fail with ErrClosed.
+// Close closes the replicas, the listener and all connections, and waits for all goroutines to exit. In-flight requests
+// fail with ErrClosed.
 func (t *Transport) Close() error {
 	t.mu.Lock()
 	if t.closed {
@@ -127,6 +127,7 @@ func (t *Transport) peer(node string) *peer {
 		}
 		t.peers[node] = p
 	}
+
 	start := !ok && !t.closed
 	if start {
 		t.wg.Go(p.heartbeats.run)
@@ -135,15 +136,13 @@ func (t *Transport) peer(node string) *peer {
 	return p
 }
 
-// LastHeard returns when the last message of a node arrived, to within a
-// second; the zero time if none has.
+// LastHeard returns when the last message from a node arrived, to within a second, or the zero time if none has.
 func (t *Transport) LastHeard(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.lastHeard.Load() })
 }
 
-// LastRejected returns when dialing a node last failed with "connection refused", because no process listens at its
-// address. So a dead process is detected immediately. A node that has moved to another address looks the same. The time is
-// zero if there was a connection since.
+// LastRejected returns when dialing a node last failed with "connection refused", or the zero time if a dial has succeeded
+// since. This detects a dead process immediately, but cannot tell it from a node that has moved to another address.
 func (t *Transport) LastRejected(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.rejected.Load() })
 }
@@ -156,17 +155,18 @@ func (t *Transport) CertificateProblem(node string) error {
 	if p == nil {
 		return nil
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, k := range p.links { // any order: one cause is enough
-		if down := k.lastError(); secure.IsPermanent(down) {
-			return down
+		if err := k.lastError(); secure.IsPermanent(err) {
+			return err
 		}
 	}
 	return nil
 }
 
-// peerTime returns one of a peer's times, or zero if there is none.
+// peerTime converts the peer timestamp selected by load. It returns the zero time if the peer or timestamp is missing.
 func (t *Transport) peerTime(node string, load func(*peer) int64) time.Time {
 	t.mu.Lock()
 	p, ok := t.peers[node]
@@ -174,6 +174,7 @@ func (t *Transport) peerTime(node string, load func(*peer) int64) time.Time {
 	if !ok {
 		return time.Time{}
 	}
+
 	since := load(p)
 	if since == 0 {
 		return time.Time{}
@@ -201,14 +202,15 @@ func (t *Transport) Call(ctx context.Context, node string, method uint8, req []b
 	return t.peer(node).link(classFast).call(ctx, method, req)
 }
 
-// call is Call over this link.
+// call implements Transport.Call on this link.
 func (k *link) call(ctx context.Context, method uint8, req []byte) ([]byte, error) {
 	timeout := callTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = time.Until(deadline)
 	}
-	m := &peerpb.CallRequest{Method: uint32(method), Body: req, TimeoutMs: uint64(max(timeout.Milliseconds(), 1))}
-	cl, err := k.roundTrip(ctx.Done(), timeout, kindCall, m)
+
+	callReq := &peerpb.CallRequest{Method: uint32(method), Body: req, TimeoutMs: uint64(max(timeout.Milliseconds(), 1))}
+	cl, err := k.roundTrip(ctx.Done(), timeout, kindCall, callReq)
 	if err != nil {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
@@ -216,6 +218,7 @@ func (k *link) call(ctx context.Context, method uint8, req []byte) ([]byte, erro
 		return nil, err
 	}
 	defer k.peer.transport.freeCall(cl)
+
 	var resp peerpb.CallResponse
 	if err := resp.UnmarshalVTUnsafe(bytes.Clone(cl.body)); err != nil {
 		return nil, fmt.Errorf("decode response from node %s: %w", k.peer.node, err)
@@ -234,6 +237,7 @@ func (t *Transport) register(r *Replica) error {
 	if _, ok := old[r.cfg.ShardID]; ok {
 		return fmt.Errorf("group %d: %w", r.cfg.ShardID, ErrReplicaExists)
 	}
+
 	replicas := maps.Clone(old)
 	replicas[r.cfg.ShardID] = r
 	t.replicas.Store(&replicas)
@@ -249,6 +253,7 @@ func (t *Transport) deregister(r *Replica) {
 	if old[r.cfg.ShardID] != r {
 		return
 	}
+
 	replicas := maps.Clone(old)
 	delete(replicas, r.cfg.ShardID)
 	t.replicas.Store(&replicas)
@@ -269,7 +274,8 @@ func (t *Transport) newCall(timeout time.Duration) *call {
 // freeCall returns a call to the pool. The caller ensures that no response can still reach it.
 func (t *Transport) freeCall(cl *call) {
 	cl.timer.Stop()
-	cl.err, cl.code = nil, failureNone
+	cl.err = nil
+	cl.code = failureNone
 	if cap(cl.body) > maxKeptBody {
 		cl.body = nil
 	}

@@ -12,12 +12,15 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
+// tunnelHeaderTimeout limits the wait for a tunnel's first line, which holds the client's address.
 const tunnelHeaderTimeout = 10 * time.Second
 
-// DialFunc opens a connection for the client at the address from, or for a member itself if that is empty.
+// DialFunc opens a connection on behalf of the client whose address is from. from is empty if the member itself is the
+// client.
 type DialFunc func(ctx context.Context, from string) (net.Conn, error)
 
-// HandleTunnels connects the tunnels of other members to whatever dial opens. Until then, they are closed immediately.
+// HandleTunnels sets the function that dials the target of inbound tunnels. Until it is called, they are closed
+// immediately.
 func (t *Transport) HandleTunnels(dial DialFunc) { t.dialTunnelTarget.Store(&dial) }
 
 // DialTunnel returns a connection through a member's peer port; see HandleTunnels. It returns errors.ErrUnsupported
@@ -59,10 +62,13 @@ func (t *Transport) serveTunnel(tunnel tunnelConn) {
 	if dial == nil {
 		return
 	}
-	defer context.AfterFunc(t.ctx, func() { hangUp(tunnel.Conn) })()
-	late := time.AfterFunc(tunnelHeaderTimeout, func() { hangUp(tunnel.Conn) })
+	stopHangUp := context.AfterFunc(t.ctx, func() { hangUp(tunnel.Conn) })
+	defer stopHangUp()
+
+	headerTimer := time.AfterFunc(tunnelHeaderTimeout, func() { hangUp(tunnel.Conn) })
 	from, err := tunnel.reader.ReadSlice('\n')
-	if !late.Stop() || err != nil {
+	timedOut := !headerTimer.Stop()
+	if timedOut || err != nil {
 		return
 	}
 
@@ -70,15 +76,17 @@ func (t *Transport) serveTunnel(tunnel tunnelConn) {
 	if err != nil {
 		return
 	}
-	defer context.AfterFunc(t.ctx, func() { target.Close() })()
+	stopClose := context.AfterFunc(t.ctx, func() { target.Close() })
+	defer stopClose()
 
-	var copying sync.WaitGroup
-	for _, direction := range []struct{ to, from net.Conn }{{target, tunnel}, {tunnel, target}} {
-		copying.Go(func() {
-			// The endpoints learn of an error when their connections close.
-			_, _ = io.Copy(direction.to, direction.from)
-			direction.to.Close()
-		})
-	}
-	copying.Wait()
+	var wg sync.WaitGroup
+	wg.Go(func() { copyAndClose(target, tunnel) })
+	wg.Go(func() { copyAndClose(tunnel, target) })
+	wg.Wait()
+}
+
+// copyAndClose copies src to dst and then closes dst, which is also how the endpoints learn of an error.
+func copyAndClose(dst, src net.Conn) {
+	_, _ = io.Copy(dst, src)
+	dst.Close()
 }

@@ -17,7 +17,7 @@ type ballots struct {
 	byVoter map[string]*ballot // by id; only voters with requests in progress
 }
 
-// ballot has the requests to one voter. There may be several, because Raft starts the next round without waiting.
+// ballot tracks the requests to one voter. They can overlap, because Raft starts the next round without waiting.
 type ballot struct {
 	requests    int
 	latest      *peerpb.VoteRequest
@@ -60,7 +60,7 @@ func (s *ballots) get(id string) ballot {
 	return ballot{}
 }
 
-// setOutstanding must be called between begin and its end.
+// setOutstanding records whether a voter's response is pending. It must be called between begin and end.
 func (s *ballots) setOutstanding(id string, outstanding bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -71,7 +71,9 @@ func (s *ballots) setOutstanding(id string, outstanding bool) {
 func (r *Replica) AwaitsVote(id string) bool { return r.ballots.get(id).outstanding }
 
 // RequestVote implements raft.Transport.
-func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse) error {
+func (r *Replica) RequestVote(
+	id raft.ServerID, _ raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
+) error {
 	to := r.remote(string(id))
 	vote, err := r.requestVote(to, kindVote, &peerpb.VoteRequest{
 		Group:              to.address,
@@ -90,7 +92,9 @@ func (r *Replica) RequestVote(id raft.ServerID, _ raft.ServerAddress, args *raft
 }
 
 // RequestPreVote implements raft.WithPreVote.
-func (r *Replica) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse) error {
+func (r *Replica) RequestPreVote(
+	id raft.ServerID, _ raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
+) error {
 	to := r.remote(string(id))
 	vote, err := r.requestVote(to, kindPreVote, &peerpb.VoteRequest{
 		Group:        to.address,
@@ -110,38 +114,44 @@ func (r *Replica) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, args *r
 // requestVote requests a vote or a pre-vote. Raft sends each voter only one request per round, and on slow disks a round
 // lasts up to 30 s. So while the round lasts, requestVote retries a voter that is unavailable. It also retries a rejected
 // pre-vote, because the voter may notice the loss of its leader later than this replica.
-func (r *Replica) requestVote(to remote, kd kind, m *peerpb.VoteRequest) (*peerpb.VoteResponse, error) {
-	defer r.ballots.begin(to.id, m)()
+func (r *Replica) requestVote(to remote, voteKind kind, req *peerpb.VoteRequest) (*peerpb.VoteResponse, error) {
+	endBallot := r.ballots.begin(to.id, req)
+	defer endBallot()
 
-	ownTerm := m.Term
-	if kd == kindPreVote {
-		ownTerm--
+	ownTerm := req.Term
+	if voteKind == kindPreVote {
+		ownTerm-- // a pre-vote is for the next term
 	}
-	roundLasts := func() bool { return r.cfg.Campaigns(ownTerm) && r.ballots.get(to.id).latest == m }
+	roundActive := func() bool { return r.cfg.Campaigns(ownTerm) && r.ballots.get(to.id).latest == req }
 
 	for pause := retryPause; ; pause = retryBackoff.Next(pause) {
 		r.ballots.setOutstanding(to.id, true)
-		vote, err := r.tryVote(to.peer, kd, m)
+		vote, err := r.tryVote(to.peer, voteKind, req)
 		retry := isUnavailable(err)
 		if err == nil {
 			r.ballots.setOutstanding(to.id, false)
-			retry = kd == kindPreVote && !vote.Granted && vote.Term <= m.Term
+			denied := !vote.Granted && vote.Term <= req.Term // a higher term ends the campaign
+			retry = voteKind == kindPreVote && denied
 			pause = retryPauseMax
 		}
-		if !retry || !roundLasts() || !r.awaitPeer(to, to.peer.link(classFast), pause, roundLasts) {
+
+		if !retry || !roundActive() {
+			return vote, err
+		}
+		if !r.awaitPeer(to, to.peer.link(classFast), pause, roundActive) {
 			return vote, err
 		}
 	}
 }
 
 // tryVote is one attempt of requestVote.
-func (r *Replica) tryVote(p *peer, kd kind, m *peerpb.VoteRequest) (*peerpb.VoteResponse, error) {
+func (r *Replica) tryVote(p *peer, voteKind kind, req *peerpb.VoteRequest) (*peerpb.VoteResponse, error) {
 	began := time.Now()
-	cl, err := r.roundTrip(p.link(classFast), r.transport.cfg.Timing.VoteResponse(), kd, m)
-	// A voter writes to its disk before it responds. A pre-vote needs no write, but waits for one that hangs.
-	wrote := err == nil && kd == kindVote
+	cl, err := r.roundTrip(p.link(classFast), r.transport.cfg.Timing.VoteResponse(), voteKind, req)
+	// A voter persists its vote before responding. A pre-vote needs no write, but queues behind a stalled one.
+	wrote := err == nil && voteKind == kindVote
 	if wrote || errors.Is(err, ErrTimeout) {
-		p.recordWrite(time.Since(began), 0)
+		p.recordWrite(time.Since(began), 0 /* peerTime */)
 	}
 	if err != nil {
 		return nil, err
@@ -156,18 +166,18 @@ func (r *Replica) tryVote(p *peer, kd kind, m *peerpb.VoteRequest) (*peerpb.Vote
 }
 
 // handleVote passes a request for a vote or a pre-vote to Raft.
-func (t *Transport) handleVote(c *conn, kd kind, id uint64, body []byte) error {
-	var m peerpb.VoteRequest
-	if err := m.UnmarshalVTUnsafe(body); err != nil {
+func (t *Transport) handleVote(c *conn, voteKind kind, id uint64, body []byte) error {
+	var req peerpb.VoteRequest
+	if err := req.UnmarshalVTUnsafe(body); err != nil {
 		return err
 	}
-	r := t.replica(m.Group)
+	r := t.replica(req.Group)
 	if r == nil {
 		c.sendFailure(id, ErrUnknownReplica)
 		return nil
 	}
 
-	command := r.voteCommand(c.peer, kd, &m)
+	command := r.voteCommand(c.peer, voteKind, &req)
 	c.goHandle(id, func() {
 		resp, err := r.deliverOnce(raft.RPC{Command: command}, t.cfg.Timing.VoteResponse())
 		if err != nil {
@@ -190,21 +200,28 @@ func (t *Transport) handleVote(c *conn, kd kind, id uint64, body []byte) error {
 // voteCommand converts a request for Raft. Raft rejects candidates while it has a leader, even one that is long gone.
 // It makes an exception for a leadership transfer, and for a pre-vote from the leader's own address. So the request takes
 // that form if the leader is stale. Raft stores nothing for a pre-vote, and its checks of term and log still apply.
-func (r *Replica) voteCommand(from *peer, kd kind, m *peerpb.VoteRequest) any {
-	header := r.requestHeader(from, m.From, raft.ProtocolVersion(m.Protocol))
-	header.ID = []byte(r.cfg.CandidateIDForVote(string(header.ID), m.LastLogTerm, m.LastLogIndex))
+func (r *Replica) voteCommand(from *peer, voteKind kind, req *peerpb.VoteRequest) any {
+	header := r.requestHeader(from, req.From, raft.ProtocolVersion(req.Protocol))
+	header.ID = []byte(r.cfg.CandidateIDForVote(string(header.ID), req.LastLogTerm, req.LastLogIndex))
+
 	staleLeader := r.cfg.StaleLeader()
-	if kd == kindVote {
+	if voteKind == kindVote {
 		return &raft.RequestVoteRequest{
 			RPCHeader:          header,
-			Term:               m.Term,
-			LastLogIndex:       m.LastLogIndex,
-			LastLogTerm:        m.LastLogTerm,
-			LeadershipTransfer: m.LeadershipTransfer || staleLeader != "",
+			Term:               req.Term,
+			LastLogIndex:       req.LastLogIndex,
+			LastLogTerm:        req.LastLogTerm,
+			LeadershipTransfer: req.LeadershipTransfer || staleLeader != "",
 		}
 	}
+
 	if staleLeader != "" {
 		header.Addr = []byte(staleLeader)
 	}
-	return &raft.RequestPreVoteRequest{RPCHeader: header, Term: m.Term, LastLogIndex: m.LastLogIndex, LastLogTerm: m.LastLogTerm}
+	return &raft.RequestPreVoteRequest{
+		RPCHeader:    header,
+		Term:         req.Term,
+		LastLogIndex: req.LastLogIndex,
+		LastLogTerm:  req.LastLogTerm,
+	}
 }

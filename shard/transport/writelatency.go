@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/shard/latency"
 )
 
-// recordWrite records how long the peer took for a request that needs a write. total includes the network. peerTime is the
-// peer's own part, or 0 if the response does not have it. Network latency must not count, or a distant disk would never
-// look fast.
+// recordWrite records the peer's latency for a request that involves a disk write. total includes the network. peerTime is
+// the peer's processing time, or 0 if it was not reported. Network latency is excluded, or a distant node's disk would
+// never look fast.
 func (p *peer) recordWrite(total, peerTime time.Duration) {
 	if peerTime == 0 {
 		peerTime = max(total-p.heartbeats.measuredRoundTrip(), 0)
@@ -18,8 +18,7 @@ func (p *peer) recordWrite(total, peerTime time.Duration) {
 	p.writeLatency.Record(peerTime)
 }
 
-// WriteLatency returns how long a node has recently needed for the appends and vote requests of this one, without the
-// network.
+// WriteLatency returns a node's recent latency for this node's appends and vote requests, excluding the network.
 func (t *Transport) WriteLatency(node string) latency.Summary {
 	t.mu.Lock()
 	p := t.peers[node]
@@ -27,27 +26,29 @@ func (t *Transport) WriteLatency(node string) latency.Summary {
 	if p == nil {
 		return latency.Summary{}
 	}
-	return p.writeLatency.Summary(0)
+	return p.writeLatency.Summary(0 /* running */)
 }
 
 // WritesQuickly reports whether a follower is reachable, has responded to recent appends quickly, and has no overdue
 // append.
 func (r *Replica) WritesQuickly(id string) bool {
 	p := r.remote(id).peer
-	recent := p.writeLatency.Summary(0)
-	if recent.Writes == 0 || recent.LastDuration >= timing.SlowWrite || recent.IsSlow() {
+	recent := p.writeLatency.Summary(0 /* running */)
+	slow := recent.LastDuration >= timing.SlowWrite || recent.IsSlow()
+	if recent.Writes == 0 || slow {
 		return false
 	}
 	if time.Since(r.transport.LastHeard(p.node)) >= timing.NodeAlive {
 		return false
 	}
+
 	limit := p.heartbeats.measuredRoundTrip() + timing.SlowWrite
 	return r.pendingWrite(id).elapsed() < limit && !r.earlyAppends.overdue(id, limit)
 }
 
-// pendingWrite is the append with entries that Raft waits for, to one follower.
+// pendingWrite tracks the in-flight, non-empty append to one follower.
 type pendingWrite struct {
-	sent atomic.Pointer[time.Time] // nil: there is none
+	sent atomic.Pointer[time.Time] // nil if no append is in flight
 }
 
 func (r *Replica) pendingWrite(id string) *pendingWrite {
@@ -58,7 +59,7 @@ func (r *Replica) pendingWrite(id string) *pendingWrite {
 	return w.(*pendingWrite)
 }
 
-// begin records that Raft waits for an append. early is not nil if it was sent earlier.
+// begin records that Raft is waiting for an append. early is the matching early append, if any.
 func (w *pendingWrite) begin(early *earlyAppend) {
 	sent := time.Now()
 	if early != nil {
@@ -69,7 +70,7 @@ func (w *pendingWrite) begin(early *earlyAppend) {
 
 func (w *pendingWrite) end() { w.sent.Store(nil) }
 
-// elapsed returns how long Raft has been waiting for the follower; 0: it does not wait.
+// elapsed returns how long Raft has been waiting for the follower, or 0 if it is not waiting.
 func (w *pendingWrite) elapsed() time.Duration {
 	sent := w.sent.Load()
 	if sent == nil {
@@ -86,6 +87,7 @@ func (s *earlyAppends) overdue(id string, limit time.Duration) bool {
 	if a == nil || time.Since(a.sent) < limit {
 		return false
 	}
+
 	select {
 	case <-a.done:
 		return false
@@ -94,10 +96,10 @@ func (s *earlyAppends) overdue(id string, limit time.Duration) bool {
 	}
 }
 
-// The part of an append that takes most of its time.
+// The parts that can dominate the latency of an append.
 const (
 	PartDisk    = "disk"    // the follower's own work, mostly the write to its disk
-	PartNetwork = "network" // the transfer there and back
+	PartNetwork = "network" // the network round trip
 )
 
 // slowerPart returns the part that dominated the total latency of an append. peerTime is how long the follower was working
@@ -127,6 +129,7 @@ func (r *Replica) AwaitedPart(id string, since time.Time) (part string) {
 	r.proofs.mu.Lock()
 	overtaken := r.proofs.sent[id].After(since)
 	r.proofs.mu.Unlock()
+
 	now := time.Now()
 	switch {
 	case r.remote(id).peer.heartbeats.roundTripTime(now) >= now.Sub(since)/2:

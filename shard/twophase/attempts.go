@@ -8,16 +8,16 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 )
 
-// attempts has the attempts at transactions that this leader has started and not decided yet.
+// attempts tracks the transaction attempts that this leader has started but not yet decided.
 //
-// Each attempt has a number, which rises within a term. All attempts below the floor are over. Participants receive the
-// floor, and need not remember the attempts below it.
+// Attempts have increasing sequence numbers within a term, and all attempts below the floor have finished. Participants
+// receive the floor, so that they can forget those attempts.
 type attempts struct {
 	shard uint32
 
 	mu      sync.Mutex // guards what follows
 	term    uint64     // term of all attempts here
-	lastSeq uint64     // last number
+	lastSeq uint64     // last sequence number assigned
 	live    map[uint64]*list.Element
 	list    list.List // live attempts (*attempt), by ascending number
 }
@@ -34,19 +34,26 @@ func newAttempts(shard uint32) attempts {
 }
 
 // begin starts an attempt, and returns the floor. ok is false if a later term has begun.
-func (a *attempts) begin(term uint64, t *Txn) (id fsm.TxnID, floor uint64, ok bool) {
+func (a *attempts) begin(term uint64, txn *Txn) (id fsm.TxnID, floor uint64, ok bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if term < a.term {
 		return id, 0, false
 	}
 	if term > a.term {
-		a.term, a.live = term, make(map[uint64]*list.Element)
+		a.term = term
+		a.live = make(map[uint64]*list.Element)
 		a.list.Init()
 	}
+
 	a.lastSeq++
-	id = fsm.TxnID{AnchorSlot: uint32(t.Slot), AnchorShard: a.shard, Term: term, Seq: a.lastSeq}
-	a.live[a.lastSeq] = a.list.PushBack(&attempt{id, t, time.Now()})
+	id = fsm.TxnID{
+		AnchorSlot:  uint32(txn.Slot),
+		AnchorShard: a.shard,
+		Term:        term,
+		Seq:         a.lastSeq,
+	}
+	a.live[a.lastSeq] = a.list.PushBack(&attempt{id: id, txn: txn, since: time.Now()})
 	return id, a.lowestLive(), true
 }
 
@@ -69,7 +76,7 @@ func (a *attempts) lowestLive() uint64 {
 	return a.lastSeq + 1
 }
 
-// floor returns the lowest number that may be live in a term; 0: unknown.
+// floor returns the lowest sequence number that may be live in term, or 0 if unknown.
 func (a *attempts) floor(term uint64) uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()

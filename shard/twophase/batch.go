@@ -47,9 +47,11 @@ func (t *Txns) RoundParticipant(parts map[uint32]*logpb.Txn) (participant uint32
 	if len(parts) != 2 || parts[t.cfg.Shard] == nil || t.cfg.Replica.FeatureLevel() < level.TxnRounds {
 		return 0
 	}
+
 	isSlow := func(a conflict.Access) bool { return a.IsRange || a.Kind == conflict.Leases }
 	for shard, part := range parts {
-		if slices.ContainsFunc(fsm.AppendTxnAccesses(make([]conflict.Access, 0, 4), part), isSlow) {
+		accesses := fsm.AppendTxnAccesses(make([]conflict.Access, 0, 4), part)
+		if slices.ContainsFunc(accesses, isSlow) {
 			return 0
 		}
 		if shard != t.cfg.Shard {
@@ -69,13 +71,18 @@ func (t *Txns) ExecuteBatch(ctx context.Context, participant uint32, txns []*Txn
 		return slices.Repeat([]Result{{Err: err}}, len(txns))
 	}
 
-	b := &batch{Txns: t, participants: []uint32{participant}, term: term, latches: t.cfg.Replica.Latches(term)}
+	b := &batch{
+		Txns:         t,
+		participants: []uint32{participant},
+		term:         term,
+		latches:      t.cfg.Replica.Latches(term),
+	}
 	results := make([]Result, len(txns))
 	begun := make([]*batchedTxn, 0, len(txns))
 	for i := range txns {
-		x := &batchedTxn{Txn: txns[i], age: t.ageOf(txns[i]), result: &results[i]}
-		if b.beginAttempt(ctx, x) {
-			begun = append(begun, x)
+		txn := &batchedTxn{Txn: txns[i], age: t.ageOf(txns[i]), result: &results[i]}
+		if b.beginAttempt(ctx, txn) {
+			begun = append(begun, txn)
 		}
 	}
 
@@ -85,34 +92,39 @@ func (t *Txns) ExecuteBatch(ctx context.Context, participant uint32, txns []*Txn
 	return results
 }
 
-// beginAttempt starts an attempt and acquires its latch on this shard. It returns false if x has left the batch.
-func (b *batch) beginAttempt(ctx context.Context, x *batchedTxn) bool {
-	if out, ok := b.cfg.Replica.RecordedOutcome(x.Group.ClientId, x.Seq); ok {
-		b.setResult(x, new(out), nil)
+// beginAttempt starts an attempt and acquires its latch on this shard. It returns false if txn has left the batch.
+func (b *batch) beginAttempt(ctx context.Context, txn *batchedTxn) bool {
+	if out, ok := b.cfg.Replica.RecordedOutcome(txn.Group.ClientId, txn.Seq); ok {
+		b.setResult(txn, new(out), nil)
 		return false
 	}
 
-	id, floor, ok := b.attempts.begin(b.term, x.Txn)
+	id, floor, ok := b.attempts.begin(b.term, txn.Txn)
 	if !ok {
-		x.result.Err = b.cfg.Replica.NotLeader()
+		txn.result.Err = b.cfg.Replica.NotLeader()
 		return false
 	}
-	x.id = id
+	txn.id = id
 	b.cfg.OnStep(StepBegun)
 
 	err := b.latches.TryAcquire(latch.Request{
 		ID:             latch.ID{Txn: id},
-		Age:            x.age,
-		Accesses:       fsm.AccessesOf(x.Parts[b.cfg.Shard]),
-		OwnClientLatch: x.ClientLatch,
+		Age:            txn.age,
+		Accesses:       fsm.AccessesOf(txn.Parts[b.cfg.Shard]),
+		OwnClientLatch: txn.ClientLatch,
 	})
 	switch {
 	case errors.Is(err, latch.ErrDied):
-		b.endAttempt(ctx, x, nil, errDied)
+		b.endAttempt(ctx, txn, nil /* out */, errDied)
 	case err != nil:
-		b.endAttempt(ctx, x, nil, errRetryAlone)
+		b.endAttempt(ctx, txn, nil /* out */, errRetryAlone)
 	default:
-		x.prepare = logpb.Prepare{Id: id.PB(), Floor: floor, Age: x.age.PB(), Txn: x.Parts[b.participants[0]]}
+		txn.prepare = logpb.Prepare{
+			Id:    id.PB(),
+			Floor: floor,
+			Age:   txn.age.PB(),
+			Txn:   txn.Parts[b.participants[0]],
+		}
 	}
 	return err == nil
 }
@@ -123,32 +135,35 @@ func (b *batch) prepareAttempts(ctx context.Context, txns []*batchedTxn) (prepar
 		return nil, 0
 	}
 
-	commands, clientLatches := make([]*logpb.Command, len(txns)), make([]uint64, len(txns))
-	for i, x := range txns {
-		commands[i] = &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &x.prepare}}
-		clientLatches[i] = x.ClientLatch
+	commands := make([]*logpb.Command, len(txns))
+	clientLatches := make([]uint64, len(txns))
+	for i, txn := range txns {
+		commands[i] = &logpb.Command{Op: &logpb.Command_Prepare{Prepare: &txn.prepare}}
+		clientLatches[i] = txn.ClientLatch
 	}
 
 	start := time.Now()
 	replies, err := b.resolver.prepare(ctx, b.participants[0], commands, clientLatches)
 	if err != nil {
-		for _, x := range txns {
-			b.endAttempt(ctx, x, nil, err)
-			b.resolver.enqueue(b.participants, newResolution(x.prepare.Id, nil, 0))
+		for _, txn := range txns {
+			b.endAttempt(ctx, txn, nil /* out */, err)
+			// The participant may have prepared the part despite the error.
+			abort := newResolution(txn.prepare.Id, nil /* out */, 0 /* clientLatch */)
+			b.resolver.enqueue(b.participants, abort)
 		}
 		return nil, 0
 	}
 
 	prepared = make([]*batchedTxn, 0, len(txns))
-	for i, x := range txns {
+	for i, txn := range txns {
 		if err := roundError(replies[i]); err != nil {
 			// There is no intent to abort. If a delayed duplicate of the round creates one, the participant's sweep finds it.
-			b.endAttempt(ctx, x, nil, err)
+			b.endAttempt(ctx, txn, nil /* out */, err)
 			continue
 		}
-		x.compareFailed = fsm.Code(replies[i].Code) == fsm.ElseExecuted
+		txn.compareFailed = fsm.Code(replies[i].Code) == fsm.ElseExecuted
 		maxRevision = max(maxRevision, replies[i].Revision)
-		prepared = append(prepared, x)
+		prepared = append(prepared, txn)
 	}
 	b.metrics.observePhase(phasePrepare, start, len(prepared))
 	return prepared, maxRevision
@@ -172,33 +187,35 @@ func (b *batch) decideAttempts(ctx context.Context, txns []*batchedTxn, above ui
 	}
 
 	commands := make([]*logpb.Command, len(txns))
-	for i, x := range txns {
-		commands[i] = b.decideCommand(x.Txn, &logpb.Decide{Id: x.prepare.Id, CompareFailed: x.compareFailed, Participants: b.participants})
+	for i, txn := range txns {
+		decision := &logpb.Decide{Id: txn.prepare.Id, CompareFailed: txn.compareFailed, Participants: b.participants}
+		commands[i] = b.decideCommand(txn.Txn, decision)
 	}
 
 	outcomes, proposeErr := b.proposeDecisions(ctx, txns[0].Group, commands, above)
 	if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {
 		// The decisions may still commit, so the attempts stay live until the term is over (invariant 11).
-		for _, x := range txns {
-			b.latches.Release(latch.ID{Txn: x.id})
+		for _, txn := range txns {
+			b.latches.Release(latch.ID{Txn: txn.id})
 			b.metrics.countAttempt(nil, proposeErr)
-			x.result.Err = proposeErr
+			txn.result.Err = proposeErr
 		}
 		return
 	}
 	if proposeErr != nil && len(txns) > 1 {
-		proposeErr = errRetryAlone // a full disk rejects the whole group, including transactions that only delete
+		// A full disk rejects the whole group, including transactions that only delete.
+		proposeErr = errRetryAlone
 	}
 
 	resolutions := make([]*resolution, len(txns))
-	for i, x := range txns {
+	for i, txn := range txns {
 		var out *fsm.Outcome
 		err := proposeErr
 		if err == nil {
 			out, err = decisionResult(&outcomes[i])
 		}
-		resolutions[i] = newResolution(x.prepare.Id, out, x.ClientLatch)
-		b.endAttempt(ctx, x, out, err)
+		resolutions[i] = newResolution(txn.prepare.Id, out, txn.ClientLatch)
+		b.endAttempt(ctx, txn, out, err)
 	}
 
 	if slices.ContainsFunc(resolutions, func(res *resolution) bool { return res.pb.Committed }) {
@@ -208,25 +225,25 @@ func (b *batch) decideAttempts(ctx context.Context, txns []*batchedTxn, above ui
 }
 
 // endAttempt ends an attempt that is decided or never will be. It sets the result, or retries the transaction individually.
-func (b *batch) endAttempt(ctx context.Context, x *batchedTxn, out *fsm.Outcome, err error) {
-	b.attempts.end(x.id)
-	b.latches.Release(latch.ID{Txn: x.id})
+func (b *batch) endAttempt(ctx context.Context, txn *batchedTxn, out *fsm.Outcome, err error) {
+	b.attempts.end(txn.id)
+	b.latches.Release(latch.ID{Txn: txn.id})
 	b.metrics.countAttempt(out, err)
 	if errors.Is(err, errRetry) {
 		b.retries.Go(func() {
-			out, err := b.retry(ctx, x.Txn, x.age, err)
-			b.setResult(x, out, err)
+			out, err := b.retry(ctx, txn.Txn, txn.age, err)
+			b.setResult(txn, out, err)
 		})
 		return
 	}
-	b.setResult(x, out, err)
+	b.setResult(txn, out, err)
 }
 
 // setResult completes a transaction. It releases the client's latch without waiting for the rest of the batch, which may
 // be blocked by that latch.
-func (b *batch) setResult(x *batchedTxn, out *fsm.Outcome, err error) {
-	*x.result = Result{out, err}
-	if err == nil && x.ClientLatch != 0 {
-		b.latches.Release(latch.ID{ClientLatch: x.ClientLatch})
+func (b *batch) setResult(txn *batchedTxn, out *fsm.Outcome, err error) {
+	*txn.result = Result{out, err}
+	if err == nil && txn.ClientLatch != 0 {
+		b.latches.Release(latch.ID{ClientLatch: txn.ClientLatch})
 	}
 }

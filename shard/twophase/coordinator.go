@@ -25,17 +25,17 @@ var txnBackoff = backoff.Policy{Min: time.Millisecond, Max: 50 * time.Millisecon
 
 // Txn is a cross-shard transaction.
 type Txn struct {
-	// Group has the client's ids for the transaction, and no commands.
+	// Group carries the client's IDs for the transaction. It has no commands.
 	Group            *logpb.Group
 	Seq              uint64
 	Slot             uint16 // slot in the deciding shard with which the outcome is stored for retries
-	ClientLatch      uint64 // number of the client's own latch, which ends with the transaction; 0: none
+	ClientLatch      uint64 // ID of the client's latch, which is released with the transaction, or 0
 	FirstTryRevision uint64 // revision at the client's first try, if that was earlier than Group.FirstRev; otherwise 0
-	// Impatient transactions fail with latch.ErrLocked if an older one is in the way.
+	// Impatient makes the transaction fail with latch.ErrLocked if it conflicts with an older one.
 	Impatient bool
-	// Parts has the part of each shard, including the deciding one.
+	// Parts maps each shard, including the deciding one, to its part.
 	Parts map[uint32]*logpb.Txn
-	// Slots are moved from the other shard to the deciding one; nil: none.
+	// Slots, if set, are moved from the other shard to the deciding one.
 	Slots *slot.Set
 	// FinishCopy is called before the decision, once the other shard has given up the slots; above is the revision at
 	// which it did. It copies the remaining data, and returns how the deciding shard takes over. An error ends the
@@ -55,10 +55,10 @@ var (
 // tookEffect reports whether a part was prepared or a transaction was executed, in either branch.
 func tookEffect(code fsm.Code) bool { return code == fsm.OK || code == fsm.ElseExecuted }
 
-// others returns all participating shards but one.
-func (x *Txn) others(shard uint32) []uint32 {
+// others returns the participating shards except shard.
+func (txn *Txn) others(shard uint32) []uint32 {
 	var others []uint32
-	for id := range x.Parts {
+	for id := range txn.Parts {
 		if id != shard {
 			others = append(others, id)
 		}
@@ -68,16 +68,17 @@ func (x *Txn) others(shard uint32) []uint32 {
 
 // ageOf returns the age that decides whether the transaction waits or dies; see package latch. It is the same for all
 // attempts.
-func (t *Txns) ageOf(x *Txn) fsm.Age {
-	age := fsm.Age{Revision: x.Group.FirstRev, ClientID: x.Group.ClientId, Seq: x.Seq}
+func (t *Txns) ageOf(txn *Txn) fsm.Age {
+	age := fsm.Age{Revision: txn.Group.FirstRev, ClientID: txn.Group.ClientId, Seq: txn.Seq}
 	if age.ClientID == 0 {
-		age.Revision, age.Seq = t.cfg.Clock.Now(), rand.Uint64()
+		age.Revision = t.cfg.Clock.Now()
+		age.Seq = rand.Uint64()
 	}
 	switch {
-	case x.FirstTryRevision != 0 && x.ClientLatch != 0:
-		age = fsm.Age{Revision: x.FirstTryRevision, ClientID: x.ClientLatch} // the same age as its latch
-	case x.FirstTryRevision != 0:
-		age.Revision = min(age.Revision, x.FirstTryRevision)
+	case txn.FirstTryRevision != 0 && txn.ClientLatch != 0:
+		age = fsm.Age{Revision: txn.FirstTryRevision, ClientID: txn.ClientLatch} // the same age as its latch
+	case txn.FirstTryRevision != 0:
+		age.Revision = min(age.Revision, txn.FirstTryRevision)
 	}
 	return age
 }
@@ -85,24 +86,26 @@ func (t *Txns) ageOf(x *Txn) fsm.Age {
 // Execute runs a transaction that this shard decides, and retries until it is decided or ctx ends. The outcome is the
 // same as for a single-shard transaction. After consensus.ErrOutcomeUnknown the transaction may have been executed, or may
 // still be executed. After all other errors nothing was done.
-func (t *Txns) Execute(ctx context.Context, x *Txn) (*fsm.Outcome, error) {
-	if x.Parts[t.cfg.Shard] == nil {
+func (t *Txns) Execute(ctx context.Context, txn *Txn) (*fsm.Outcome, error) {
+	if txn.Parts[t.cfg.Shard] == nil {
 		return nil, fmt.Errorf("the transaction has no part on its coordinating shard %d", t.cfg.Shard)
 	}
-	age := t.ageOf(x)
+
+	age := t.ageOf(txn)
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
-	out, err := t.executeOnce(ctx, x, age)
+
+	out, err := t.executeOnce(ctx, txn, age)
 	if errors.Is(err, errRetry) {
-		return t.retry(ctx, x, age, err)
+		return t.retry(ctx, txn, age, err)
 	}
 	return out, err
 }
 
 // retry continues Execute after an attempt has failed with cause, which wraps errRetry.
-func (t *Txns) retry(ctx context.Context, x *Txn, age fsm.Age, cause error) (*fsm.Outcome, error) {
+func (t *Txns) retry(ctx context.Context, txn *Txn, age fsm.Age, cause error) (*fsm.Outcome, error) {
 	for pause := txnBackoff.Min; ; pause = txnBackoff.Next(pause) {
-		if x.Impatient && errors.Is(cause, latch.ErrDied) {
+		if txn.Impatient && errors.Is(cause, latch.ErrDied) {
 			return nil, fmt.Errorf("%w: %w", latch.ErrLocked, cause)
 		}
 		if !errors.Is(cause, errRetryAlone) {
@@ -111,7 +114,8 @@ func (t *Txns) retry(ctx context.Context, x *Txn, age fsm.Age, cause error) (*fs
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("transaction of shard %d: %w: %w", t.cfg.Shard, context.Cause(ctx), cause)
 		}
-		out, err := t.executeOnce(ctx, x, age)
+
+		out, err := t.executeOnce(ctx, txn, age)
 		if !errors.Is(err, errRetry) {
 			return out, err
 		}
@@ -120,7 +124,7 @@ func (t *Txns) retry(ctx context.Context, x *Txn, age fsm.Age, cause error) (*fs
 }
 
 // executeOnce runs a transaction once.
-func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outcome, error) {
+func (t *Txns) executeOnce(ctx context.Context, txn *Txn, age fsm.Age) (*fsm.Outcome, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
@@ -128,16 +132,16 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 
 	// A retry gets its stored outcome even if participants are down. If the outcome is not applied here yet, the state
 	// machine finds it.
-	if out, ok := t.cfg.Replica.RecordedOutcome(x.Group.ClientId, x.Seq); ok {
+	if out, ok := t.cfg.Replica.RecordedOutcome(txn.Group.ClientId, txn.Seq); ok {
 		return &out, nil
 	}
 
 	_, layout := t.cfg.Replica.Slots()
-	if err := t.cfg.Replica.EnsureAttachments(ctx, x.Parts[t.cfg.Shard]); err != nil {
+	if err := t.cfg.Replica.EnsureAttachments(ctx, txn.Parts[t.cfg.Shard]); err != nil {
 		return nil, err
 	}
 
-	id, floor, ok := t.attempts.begin(term, x)
+	id, floor, ok := t.attempts.begin(term, txn)
 	if !ok {
 		return nil, t.cfg.Replica.NotLeader()
 	}
@@ -146,21 +150,21 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 	t.cfg.OnStep(StepBegun)
 
 	start := time.Now()
-	p := t.prepareAll(ctx, latches, x, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
-	if p.err == nil {
-		t.metrics.observePhase(phasePrepare, start, 1)
+	prepared := t.prepareAll(ctx, latches, txn, &logpb.Prepare{Id: id.PB(), Floor: floor, Age: age.PB()})
+	if prepared.err == nil {
+		t.metrics.observePhase(phasePrepare, start, 1 /* txns */)
 	}
 
 	var take *logpb.TakeSlots
-	if p.err == nil && x.FinishCopy != nil {
-		take, err = x.FinishCopy(ctx, p.maxRevision)
+	if prepared.err == nil && txn.FinishCopy != nil {
+		take, err = txn.FinishCopy(ctx, prepared.maxRevision)
 		if err != nil {
-			// Only the text of err: it may wrap ErrOutcomeUnknown for an entry that was not the decision.
-			p.err = errors.New("copy remaining data: " + err.Error())
+			// Do not wrap err: it may be ErrOutcomeUnknown for an entry other than the decision.
+			prepared.err = errors.New("copy remaining data: " + err.Error())
 		}
 	}
 
-	out, err := t.decide(ctx, x, id, p, take)
+	out, err := t.decide(ctx, txn, id, prepared, take)
 	t.metrics.countAttempt(out, err)
 	if errors.Is(err, consensus.ErrOutcomeUnknown) {
 		// The leadership has ended. If there is a decision, the next leader has it.
@@ -168,11 +172,11 @@ func (t *Txns) executeOnce(ctx context.Context, x *Txn, age fsm.Age) (*fsm.Outco
 	}
 
 	t.attempts.end(id)
-	res := newResolution(id.PB(), out, x.ClientLatch)
+	res := newResolution(id.PB(), out, txn.ClientLatch)
 	if res.pb.Committed {
 		t.cfg.OnStep(StepDecided)
 	}
-	t.resolver.enqueue(x.others(t.cfg.Shard), res)
+	t.resolver.enqueue(txn.others(t.cfg.Shard), res)
 
 	if err == nil {
 		_, currentLayout := t.cfg.Replica.Slots()
@@ -195,15 +199,14 @@ type prepareResults struct {
 // prepareAll sends prepare requests to all participants concurrently, and meanwhile acquires the latch for the deciding
 // shard's own part.
 //
-// Parts that only read or compare are prepared, too. Latches in memory would not protect them, because the next leader
-// of that shard does not have them. Then a client could write a key that was compared, and afterwards read the old
-// value of a key that the transaction is going to write. No order of the three would explain that: because of the
-// compare, the transaction comes before the write, and because of the old value, it comes after the read, which came
-// after the write.
+// Parts that only read or compare are prepared too. In-memory latches would not protect them, because latches are lost
+// when that shard changes leaders. A client could then write a compared key, and afterwards read the old value of a key
+// that the transaction is about to write. That history is not serializable: the compare orders the transaction before the
+// write, but the old value orders it after the read, which followed the write.
 //
 // A participant that gives up slots only gets its request once the latch is granted, because the slots are unavailable
 // from then on.
-func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *logpb.Prepare) *prepareResults {
+func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, header *logpb.Prepare) *prepareResults {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
@@ -212,28 +215,29 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 		res.mu.Lock()
 		defer res.mu.Unlock()
 		if res.err == nil {
-			res.code, res.err = code, err
+			res.code = code
+			res.err = err
 			cancel() // the other parts are not needed any more
 		}
 	}
 
 	latchLocalPart := func() {
 		err := acquireLatch(ctx, latches, latch.Request{
-			ID:             latch.ID{Txn: fsm.TxnIDOf(p.Id)},
-			Age:            fsm.AgeOf(p.Age),
-			Accesses:       accessesOf(x.Parts[t.cfg.Shard], x.Slots != nil),
-			OwnClientLatch: x.ClientLatch,
-		}, x.Slots != nil)
+			ID:             latch.ID{Txn: fsm.TxnIDOf(header.Id)},
+			Age:            fsm.AgeOf(header.Age),
+			Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),
+			OwnClientLatch: txn.ClientLatch,
+		}, txn.Slots != nil)
 		switch {
 		case errors.Is(err, latch.ErrDied), errors.Is(err, latch.ErrFull):
-			fail(0, fmt.Errorf("%w: %w", errRetry, err))
+			fail(0 /* code */, fmt.Errorf("%w: %w", errRetry, err))
 		case errors.Is(err, latch.ErrClosed):
-			fail(0, t.cfg.Replica.NotLeader())
+			fail(0 /* code */, t.cfg.Replica.NotLeader())
 		case err != nil:
-			fail(0, err)
+			fail(0 /* code */, err)
 		}
 	}
-	if x.Slots != nil {
+	if txn.Slots != nil {
 		latchLocalPart()
 		if res.err != nil {
 			return res
@@ -241,30 +245,31 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 	}
 
 	featureLevel := t.cfg.Replica.FeatureLevel()
-	t.metrics.countPrepares(viaIndividual, len(x.Parts)-1)
+	t.metrics.countPrepares(viaIndividual, len(txn.Parts)-1)
 	var wg sync.WaitGroup
-	for shard, part := range x.Parts {
+	for shard, part := range txn.Parts {
 		if shard == t.cfg.Shard {
 			continue
 		}
 		wg.Go(func() {
-			prepare := x.prepareFor(p, part, featureLevel)
-			req := &peerpb.ShardRequest{ClientLatch: x.ClientLatch, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
+			prepare := txn.prepareFor(header, part, featureLevel)
+			req := &peerpb.ShardRequest{ClientLatch: txn.ClientLatch, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
 
-			switch r := reply.GetPrepare(); {
+			result := reply.GetPrepare()
+			switch {
 			case err != nil:
-				fail(0, err)
-			case r == nil:
-				fail(0, ErrUnexpectedResponse)
-			case r.LostConflict:
-				fail(0, errDied)
+				fail(0 /* code */, err)
+			case result == nil:
+				fail(0 /* code */, ErrUnexpectedResponse)
+			case result.LostConflict:
+				fail(0 /* code */, errDied)
 			default:
-				switch code := fsm.Code(r.Code); code {
+				switch code := fsm.Code(result.Code); code {
 				case fsm.OK, fsm.ElseExecuted:
-					res.add(r)
+					res.add(result)
 				case fsm.Blocked, fsm.AttemptEnded:
-					fail(0, fmt.Errorf("%w: shard %d: %s", errRetry, shard, code))
+					fail(0 /* code */, fmt.Errorf("%w: shard %d: %s", errRetry, shard, code))
 				default:
 					fail(code, fmt.Errorf("shard %d: %s", shard, code))
 				}
@@ -272,7 +277,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 		})
 	}
 
-	if x.Slots == nil {
+	if txn.Slots == nil {
 		latchLocalPart()
 	}
 	wg.Wait()
@@ -280,15 +285,15 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, x *Txn, p *
 }
 
 // prepareFor returns the Prepare of one part. attempt has the fields that identify the attempt.
-func (x *Txn) prepareFor(attempt *logpb.Prepare, part *logpb.Txn, featureLevel uint32) *logpb.Prepare {
+func (txn *Txn) prepareFor(attempt *logpb.Prepare, part *logpb.Txn, featureLevel uint32) *logpb.Prepare {
 	return &logpb.Prepare{
 		Id:               attempt.Id,
 		Floor:            attempt.Floor,
 		Age:              attempt.Age,
 		Txn:              part,
-		Slots:            slotBytes(x.Slots),
+		Slots:            slotBytes(txn.Slots),
 		PerBranch:        featureLevel >= level.PerBranchPrepare,
-		CloseAttachments: x.Slots != nil && featureLevel >= level.CloseAttachments,
+		CloseAttachments: txn.Slots != nil && featureLevel >= level.CloseAttachments,
 	}
 }
 
@@ -307,34 +312,39 @@ func (p *prepareResults) add(r *peerpb.PrepareReply) {
 	}
 }
 
-// decide decides an attempt by one entry of this shard's log, which also executes the shard's own part. It does so only
-// if all participants have prepared theirs.
-func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResults, take *logpb.TakeSlots) (*fsm.Outcome, error) {
+// decide proposes the log entry that decides an attempt and executes this shard's own part. It proposes nothing unless
+// all participants have prepared their parts.
+func (t *Txns) decide(
+	ctx context.Context, txn *Txn, id fsm.TxnID, prepared *prepareResults, take *logpb.TakeSlots,
+) (*fsm.Outcome, error) {
 	switch {
-	case p.code != 0:
-		return t.rejectedOutcome(ctx, x, p.code)
-	case p.err != nil:
-		return nil, p.err
+	case prepared.code != 0:
+		return t.rejectedOutcome(ctx, txn, prepared.code)
+	case prepared.err != nil:
+		return nil, prepared.err
 	}
 
-	command := t.decideCommand(x, &logpb.Decide{Id: id.PB(), CompareFailed: p.compareFailed, Participants: x.others(t.cfg.Shard)})
+	decision := &logpb.Decide{Id: id.PB(), CompareFailed: prepared.compareFailed, Participants: txn.others(t.cfg.Shard)}
+	command := t.decideCommand(txn, decision)
 	op := command.GetTxn()
 	op.Take = take
-	op.Decide.Rejections = p.rejections.PB()
+	op.Decide.Rejections = prepared.rejections.PB()
 
 	// Add the participants' key counts to the compares that span shards.
 	op.Compares = slices.Clone(op.Compares)
 	next := 0
 	for i, c := range op.Compares {
-		if u := c.GetUnchanged(); u != nil && u.Partial && u.Count != nil {
-			if next < len(p.counts) {
-				op.Compares[i] = partialCompare(c, p.counts[next])
+		unchanged := c.GetUnchanged()
+		spansShards := unchanged != nil && unchanged.Partial
+		if spansShards && unchanged.Count != nil {
+			if next < len(prepared.counts) {
+				op.Compares[i] = partialCompare(c, prepared.counts[next])
 			}
 			next++
 		}
 	}
 
-	outcomes, err := t.proposeDecisions(ctx, x.Group, []*logpb.Command{command}, p.maxRevision)
+	outcomes, err := t.proposeDecisions(ctx, txn.Group, []*logpb.Command{command}, prepared.maxRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -342,9 +352,9 @@ func (t *Txns) decide(ctx context.Context, x *Txn, id fsm.TxnID, p *prepareResul
 }
 
 // decideCommand returns the command that decides an attempt and executes this shard's part.
-func (t *Txns) decideCommand(x *Txn, d *logpb.Decide) *logpb.Command {
-	local := x.Parts[t.cfg.Shard]
-	return &logpb.Command{Seq: x.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
+func (t *Txns) decideCommand(txn *Txn, d *logpb.Decide) *logpb.Command {
+	local := txn.Parts[t.cfg.Shard]
+	return &logpb.Command{Seq: txn.Seq, Op: &logpb.Command_Txn{Txn: &logpb.Txn{
 		Compares:  local.Compares,
 		Then:      local.Then,
 		Otherwise: local.Otherwise,
@@ -358,11 +368,19 @@ func (t *Txns) decideCommand(x *Txn, d *logpb.Decide) *logpb.Command {
 }
 
 // proposeDecisions proposes the decisions of one client. above is the highest revision at which their parts were prepared.
-func (t *Txns) proposeDecisions(ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64) ([]fsm.Outcome, error) {
+func (t *Txns) proposeDecisions(
+	ctx context.Context, client *logpb.Group, commands []*logpb.Command, above uint64,
+) ([]fsm.Outcome, error) {
 	t.cfg.Clock.ObserveIssued(above)
 	t.cfg.OnStep(StepDecide)
 	defer t.metrics.observePhase(phaseDecide, time.Now(), len(commands))
-	group := &logpb.Group{ClientId: client.ClientId, Acked: client.Acked, FirstRev: client.FirstRev, Commands: commands}
+
+	group := &logpb.Group{
+		ClientId: client.ClientId,
+		Acked:    client.Acked,
+		FirstRev: client.FirstRev,
+		Commands: commands,
+	}
 	return t.cfg.Replica.ProposeToCompletion(ctx, group, above)
 }
 
@@ -374,16 +392,21 @@ func decisionResult(out *fsm.Outcome) (*fsm.Outcome, error) {
 	return out, nil
 }
 
-// rejectedOutcome returns the outcome of an attempt that a participant rejects permanently. But an earlier attempt may
-// have been executed in the meantime, and then its outcome counts. The participant may now reject what was valid then: for
-// example, because a lock is no longer held.
-func (t *Txns) rejectedOutcome(ctx context.Context, x *Txn, code fsm.Code) (*fsm.Outcome, error) {
+// rejectedOutcome returns the outcome of an attempt that a participant has permanently rejected. If an earlier attempt was
+// executed in the meantime, its outcome wins: the participant may now reject what was valid then, for example because a
+// lock is no longer held.
+func (t *Txns) rejectedOutcome(ctx context.Context, txn *Txn, code fsm.Code) (*fsm.Outcome, error) {
 	if err := t.cfg.Replica.Linearize(ctx); err != nil {
 		return nil, err
 	}
 
 	// A missing record proves nothing if it may have expired, or moved away with its slot.
-	attempt := &logpb.Settle{ClientId: x.Group.ClientId, Seq: x.Seq, FirstRev: x.Group.FirstRev, Slot: uint32(x.Slot)}
+	attempt := &logpb.Settle{
+		ClientId: txn.Group.ClientId,
+		Seq:      txn.Seq,
+		FirstRev: txn.Group.FirstRev,
+		Slot:     uint32(txn.Slot),
+	}
 	if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
 		return &out, nil
 	}
@@ -410,26 +433,32 @@ func (t *Txns) inquire(ctx context.Context, ids []*logpb.TxnID) (*peerpb.Inquire
 	// between would seem to be neither. Floor 1 means that none has started.
 	floor := max(t.attempts.floor(term), 1)
 	for i, pb := range ids {
-		id, v := fsm.TxnIDOf(pb), &peerpb.Verdict{}
-		verdicts[i] = v
+		id := fsm.TxnIDOf(pb)
+		verdict := &peerpb.Verdict{}
+		verdicts[i] = verdict
 		if id.Term > term {
 			return nil, t.cfg.Replica.NotLeader() // there is or was a newer leader
 		}
 
 		live := id.Term == term && t.attempts.isLive(id)
-		d, ok := t.cfg.Replica.Intents().Decision(id)
+		decision, ok := t.cfg.Replica.Intents().Decision(id)
 		switch {
 		case ok:
-			v.Committed = true
-			v.Otherwise = d.Otherwise
-			v.Revision = d.Revision
+			verdict.Committed = true
+			verdict.Otherwise = decision.Otherwise
+			verdict.Revision = decision.Revision
 		case live:
-			v.Running = true
+			verdict.Running = true
 		}
 	}
 
 	if !t.cfg.Replica.Leads(term) {
 		return nil, t.cfg.Replica.NotLeader()
 	}
-	return &peerpb.InquireReply{Verdicts: verdicts, Term: term, Floor: floor, Generation: t.cfg.Generation()}, nil
+	return &peerpb.InquireReply{
+		Verdicts:   verdicts,
+		Term:       term,
+		Floor:      floor,
+		Generation: t.cfg.Generation(),
+	}, nil
 }

@@ -1,5 +1,5 @@
-// Package twophase runs cross-shard transactions by two-phase commit, in which each step is an entry in the log of a
-// shard, with two-phase locking. A transaction on one shard is a single entry, and does not need this package.
+// Package twophase implements cross-shard transactions with two-phase commit and two-phase locking. Each protocol step is
+// an entry in a shard's log. A single-shard transaction is one entry and does not use this package.
 //
 // The shard that decides a transaction is its anchor, and the leader of the anchor is the coordinator. The other shards
 // are participants. [Txns] implements all these roles for one shard.

@@ -40,7 +40,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		}, []string{"shard", "via"}),
 		settled: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_txn_settled_total",
-			Help: "Prepared intents whose decision never arrived and had to be requested from the coordinator, by outcome: executed or aborted.",
+			Help: "Prepared intents whose decision never arrived and had to be requested from the coordinator, " +
+				"by outcome: executed or aborted.",
 		}, []string{"shard", "outcome"}),
 	}
 
@@ -48,7 +49,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 	return m
 }
 
-// shardMetrics are the instruments of one shard.
+// shardMetrics binds Metrics to the label of one shard.
 type shardMetrics struct {
 	*Metrics
 	label string
@@ -57,7 +58,7 @@ type shardMetrics struct {
 func (m *Metrics) forShard(shard uint32) *shardMetrics {
 	label := strconv.FormatUint(uint64(shard), 10)
 	for _, outcome := range []string{"executed", "aborted"} {
-		m.settled.WithLabelValues(label, outcome) // so that 0 is exported, too
+		m.settled.WithLabelValues(label, outcome) // export the series even while it is 0
 	}
 	return &shardMetrics{m, label}
 }
@@ -70,14 +71,15 @@ const (
 	phaseForget  = "forget"
 )
 
-// phase returns the instrument of a phase.
+// phase returns the latency histogram of a phase.
 func (m *shardMetrics) phase(name string) prometheus.Observer {
 	return m.phases.WithLabelValues(m.label, name)
 }
 
 // observePhase records a phase that several transactions began at start and have just finished.
 func (m *shardMetrics) observePhase(name string, start time.Time, txns int) {
-	phase, seconds := m.phase(name), time.Since(start).Seconds()
+	phase := m.phase(name)
+	seconds := time.Since(start).Seconds()
 	for range txns {
 		phase.Observe(seconds)
 	}

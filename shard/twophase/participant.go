@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// Serve handles requests about transactions of other shards.
+// Serve handles two-phase commit requests from other shards.
 func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_Prepare:
@@ -32,19 +32,26 @@ func (t *Txns) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.Sha
 
 // prepare prepares this shard's part of a transaction that another shard decides, once its latch is granted. It is
 // idempotent. clientLatch is the number of the client's own latch, or 0.
-func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64) (*peerpb.PrepareReply, error) {
+func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uint64) (*peerpb.PrepareReply, error) {
 	term, err := t.cfg.Replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
 	}
 	_, layout := t.cfg.Replica.Slots()
-	if err := t.cfg.Replica.EnsureAttachments(ctx, p.Txn); err != nil {
+	if err := t.cfg.Replica.EnsureAttachments(ctx, prep.Txn); err != nil {
 		return nil, err
 	}
 
-	id, latches := latch.ID{Txn: fsm.TxnIDOf(p.Id)}, t.cfg.Replica.Latches(term)
-	moves := len(p.Slots) > 0
-	err = acquireLatch(ctx, latches, latch.Request{ID: id, Age: fsm.AgeOf(p.Age), Accesses: accessesOf(p.Txn, moves), OwnClientLatch: clientLatch}, moves)
+	id := latch.ID{Txn: fsm.TxnIDOf(prep.Id)}
+	latches := t.cfg.Replica.Latches(term)
+	movesSlots := len(prep.Slots) > 0
+	latchReq := latch.Request{
+		ID:             id,
+		Age:            fsm.AgeOf(prep.Age),
+		Accesses:       accessesOf(prep.Txn, movesSlots),
+		OwnClientLatch: clientLatch,
+	}
+	err = acquireLatch(ctx, latches, latchReq, movesSlots)
 	switch {
 	case errors.Is(err, latch.ErrDied):
 		return &peerpb.PrepareReply{LostConflict: true}, nil
@@ -57,20 +64,29 @@ func (t *Txns) prepare(ctx context.Context, p *logpb.Prepare, clientLatch uint64
 	}
 
 	t.cfg.OnStep(StepPrepare)
-	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Prepare{Prepare: p}}}}, 0)
+	command := &logpb.Command{Op: &logpb.Command_Prepare{Prepare: prep}}
+	group := &logpb.Group{Commands: []*logpb.Command{command}}
+	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, group, 0 /* above */)
 	if err != nil {
-		latches.ReleaseShare(id) // nothing was done, or the leadership and its latches have ended
+		// Either nothing was prepared, or leadership was lost along with its latches.
+		latches.ReleaseShare(id)
 		return nil, err
 	}
 	t.cfg.OnStep(StepPrepared)
 
-	o := &outcomes[0]
+	out := &outcomes[0]
 	_, currentLayout := t.cfg.Replica.Slots()
-	o.CorrectForLayout(layout, currentLayout)
-	if !tookEffect(o.Code) || moves {
-		latches.ReleaseShare(id) // nothing is left to protect: the part was rejected, or the shard has given up the slots
+	out.CorrectForLayout(layout, currentLayout)
+	if !tookEffect(out.Code) || movesSlots {
+		// Nothing is left to protect: the part was rejected, or the shard has given up the slots.
+		latches.ReleaseShare(id)
 	}
-	return &peerpb.PrepareReply{Code: uint32(o.Code), Revision: o.Revision, Counts: o.RangeCounts, Rejections: o.Rejections.PB()}, nil
+	return &peerpb.PrepareReply{
+		Code:       uint32(out.Code),
+		Revision:   out.Revision,
+		Counts:     out.RangeCounts,
+		Rejections: out.Rejections.PB(),
+	}, nil
 }
 
 // resolve executes or drops prepared parts, as their anchors have decided. It also releases client latches.
@@ -107,8 +123,11 @@ func (t *Txns) resolveGroup(resolves []*logpb.Resolve) (group *logpb.Group, abov
 	return group, above
 }
 
-// releaseResolved releases the latches of applied resolves, whose outcomes come first. It fails if any was rejected.
-func (t *Txns) releaseResolved(latches *latch.Table, resolves []*logpb.Resolve, outcomes []fsm.Outcome, clientLatches []uint64) (err error) {
+// releaseResolved releases the latches of applied resolves. outcomes[i] is the outcome of resolves[i]. It returns an error
+// if any resolve was rejected.
+func (t *Txns) releaseResolved(
+	latches *latch.Table, resolves []*logpb.Resolve, outcomes []fsm.Outcome, clientLatches []uint64,
+) (err error) {
 	for i := range resolves {
 		id := fsm.TxnIDOf(resolves[i].Id)
 		if code := outcomes[i].Code; code != fsm.OK {
@@ -117,6 +136,7 @@ func (t *Txns) releaseResolved(latches *latch.Table, resolves []*logpb.Resolve, 
 		}
 		latches.Release(latch.ID{Txn: id})
 	}
+
 	for _, number := range clientLatches {
 		latches.Release(latch.ID{ClientLatch: number})
 	}

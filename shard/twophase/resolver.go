@@ -15,13 +15,13 @@ import (
 const (
 	// resolveBatch is the maximum number of transactions in one message to a participant.
 	resolveBatch = 256
-	// resolvePause is the pause after a failed call.
+	// resolvePause is the backoff after a failed request.
 	resolvePause = 50 * time.Millisecond
-	// abortTimeout is how long an abort waits for the previous call to its participant, and maxAborts limits the waiting
-	// aborts of each. A participant that does not receive one queries the anchor itself.
+	// abortTimeout is how long an abort may stay queued, and maxAborts is the queue length at which further aborts are
+	// dropped. A participant that misses an abort queries the anchor.
 	abortTimeout = 2 * time.Second
 	maxAborts    = 1024
-	// forgetPause is how long fully executed decisions are collected, so that few entries are needed to remove them.
+	// forgetPause is how long fully executed decisions are batched before one log entry removes them.
 	forgetPause = 100 * time.Millisecond
 )
 
@@ -33,12 +33,12 @@ type resolver struct {
 	floor   func(term uint64) uint64 // see attempts.floor
 
 	mu         sync.Mutex                // guards what follows
-	ctx        context.Context           //nolint:containedctx // context of the leadership; nil: there is none
-	working    sync.WaitGroup            // goroutines of the leadership
+	ctx        context.Context           //nolint:containedctx // canceled when leadership is lost; nil on followers
+	working    sync.WaitGroup            // goroutines started under ctx
 	decisions  map[fsm.TxnID]*resolution // decisions that are not removed yet
 	queues     map[uint32][]*resolution  // by participant; an entry exists while a goroutine drains it
 	executed   []*logpb.TxnID            // decisions to remove, because all participants have executed them
-	forgetIdle bool                      // no goroutine removes decisions
+	forgetIdle bool                      // forgetDecisions is not running
 
 	activeCalls map[uint32]int            // by participant: batches whose prepares are queued or in flight
 	queuedCalls map[uint32][]*prepareCall // by participant: prepares for the next shared round
@@ -47,24 +47,31 @@ type resolver struct {
 // resolution is the outcome of a transaction, which participants have to receive.
 type resolution struct {
 	pb          *logpb.Resolve
-	clientLatch uint64    // the client's latch, which ends with the transaction; 0: none
+	clientLatch uint64    // the client's latch, which is released with the transaction, or 0
 	remaining   int       // participants that have not executed it yet
 	abortUntil  time.Time // when to stop sending an abort
 	decidedAt   time.Time // when it was decided, or found by a new leader
 }
 
-// run sends decisions until ctx ends, which is the context of the leadership. It begins with the decisions of earlier
+// run sends decisions until ctx, the leadership context, is canceled. It starts with the decisions left by earlier
 // leaders.
 func (v *resolver) run(ctx context.Context) {
 	v.mu.Lock()
-	v.ctx, v.forgetIdle = ctx, true
+	v.ctx = ctx
+	v.forgetIdle = true
 	v.decisions = make(map[fsm.TxnID]*resolution)
 	v.queues = make(map[uint32][]*resolution)
 	v.executed = nil
 	v.mu.Unlock()
 
 	for _, d := range v.cfg.Replica.Intents().Decisions() {
-		v.enqueue(d.Participants, &resolution{pb: &logpb.Resolve{Id: d.Id, Committed: true, Otherwise: d.Otherwise, Revision: d.Revision}})
+		commit := &logpb.Resolve{
+			Id:        d.Id,
+			Committed: true,
+			Otherwise: d.Otherwise,
+			Revision:  d.Revision,
+		}
+		v.enqueue(d.Participants, &resolution{pb: commit})
 	}
 
 	<-ctx.Done()
@@ -74,13 +81,21 @@ func (v *resolver) run(ctx context.Context) {
 	v.working.Wait()
 }
 
-// newResolution returns the resolution of an attempt that has ended; out is nil if it failed. A repeated outcome belongs
-// to an earlier attempt, so this one aborts. A commit also releases the client's latch (0: none).
+// newResolution returns the resolution of a finished attempt; out is nil if it failed. A deduplicated outcome belongs to
+// an earlier attempt, so this attempt aborts. A commit also releases clientLatch, unless it is 0.
 func newResolution(id *logpb.TxnID, out *fsm.Outcome, clientLatch uint64) *resolution {
-	if out == nil || out.Repeated || !tookEffect(out.Code) {
+	committed := out != nil && !out.Repeated && tookEffect(out.Code)
+	if !committed {
 		return &resolution{pb: &logpb.Resolve{Id: id}, abortUntil: time.Now().Add(abortTimeout)}
 	}
-	return &resolution{pb: &logpb.Resolve{Id: id, Committed: true, Otherwise: out.Code == fsm.ElseExecuted, Revision: out.Revision}, clientLatch: clientLatch}
+
+	commit := &logpb.Resolve{
+		Id:        id,
+		Committed: true,
+		Otherwise: out.Code == fsm.ElseExecuted,
+		Revision:  out.Revision,
+	}
+	return &resolution{pb: commit, clientLatch: clientLatch}
 }
 
 // enqueue queues resolutions that have the same participants.
@@ -88,7 +103,7 @@ func (v *resolver) enqueue(participants []uint32, resolutions ...*resolution) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.ctx == nil {
-		return // the next leader begins with all decisions
+		return // the next leader resends all decisions
 	}
 
 	now := time.Now()
@@ -142,7 +157,10 @@ func (v *resolver) drain(ctx context.Context, shard uint32) {
 		batch := v.takeBatch(shard)
 		v.mu.Unlock()
 
-		if len(batch)+len(calls) > 0 && !v.sendBatch(ctx, shard, batch, calls) {
+		if len(batch)+len(calls) == 0 {
+			continue
+		}
+		if ok := v.sendBatch(ctx, shard, batch, calls); !ok {
 			v.requeue(ctx, shard, batch)
 			_ = notify.Pause(ctx, resolvePause)
 		}
@@ -152,7 +170,8 @@ func (v *resolver) drain(ctx context.Context, shard uint32) {
 // takeBatch removes the next batch from a participant's queue, and drops aborts that are older than abortTimeout. The
 // caller holds mu.
 func (v *resolver) takeBatch(shard uint32) []*resolution {
-	q, now := v.queues[shard], time.Now()
+	q := v.queues[shard]
+	now := time.Now()
 	batch := make([]*resolution, 0, min(len(q), resolveBatch))
 	n := 0
 	for ; n < len(q) && len(batch) < resolveBatch; n++ {
@@ -185,7 +204,7 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 	if len(batch) > 0 {
 		v.cfg.OnStep(StepSendDecision)
 	}
-	// No time limit of its own: a participant with slow disks would need as long for the next call, and never be done.
+	// There is no timeout: a participant with slow disks would time out on every retry and never finish.
 	var err error
 	if len(calls) > 0 {
 		err = v.sendSharedRound(ctx, shard, req, calls)
@@ -203,7 +222,8 @@ func (v *resolver) sendBatch(ctx context.Context, shard uint32, batch []*resolut
 		return true
 	}
 
-	phase, now := v.metrics.phase(phaseResolve), time.Now()
+	phase := v.metrics.phase(phaseResolve)
+	now := time.Now()
 	for _, res := range batch {
 		phase.Observe(now.Sub(res.decidedAt).Seconds())
 		res.remaining--
@@ -250,16 +270,18 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 		}
 		v.mu.Unlock()
 
-		group := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: ids}}}}}
+		command := &logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{Ids: ids}}}
+		group := &logpb.Group{Commands: []*logpb.Command{command}}
 		v.cfg.OnStep(StepForget)
-		_, err := v.cfg.Replica.Propose(ctx, group, 0)
+		_, err := v.cfg.Replica.Propose(ctx, group, 0 /* above */)
 
 		v.mu.Lock()
 		if v.ctx == ctx {
 			if err != nil {
 				v.executed = append(v.executed, ids...)
 			} else {
-				phase, now := v.metrics.phase(phaseForget), time.Now()
+				phase := v.metrics.phase(phaseForget)
+				now := time.Now()
 				for _, pb := range ids {
 					id := fsm.TxnIDOf(pb)
 					if res := v.decisions[id]; res != nil {

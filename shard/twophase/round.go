@@ -14,8 +14,8 @@ import (
 // users and count toward no user's share of the proposer's queue, so the limit is what that queue allows a light user.
 const maxSharedRoundBytes = 32 << 10
 
-// prepareCall has the prepares of one batch. They are encoded, so that a round that outlives the client's request does
-// not retain the request's memory.
+// prepareCall holds the prepares of one batch. They are stored encoded, so that a round that outlives the client's request
+// does not retain the request's memory.
 type prepareCall struct {
 	group         []byte   // a logpb.Group; concatenated groups decode as one
 	clientLatches []uint64 // one per prepare
@@ -25,7 +25,9 @@ type prepareCall struct {
 
 // prepare sends prepares to a participant in a round, and returns a reply for each. After an error, the participant may
 // have prepared any of them.
-func (v *resolver) prepare(ctx context.Context, shard uint32, commands []*logpb.Command, clientLatches []uint64) ([]*peerpb.PrepareReply, error) {
+func (v *resolver) prepare(
+	ctx context.Context, shard uint32, commands []*logpb.Command, clientLatches []uint64,
+) ([]*peerpb.PrepareReply, error) {
 	group, err := (&logpb.Group{Commands: commands}).MarshalVT()
 	if err != nil {
 		return nil, fmt.Errorf("encode prepares: %w", err)
@@ -56,13 +58,16 @@ func (v *resolver) addCall(shard uint32, call *prepareCall) (shared bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.activeCalls[shard]++
+
 	bytes := len(call.group)
 	for _, c := range v.queuedCalls[shard] {
 		bytes += len(c.group)
 	}
-	if v.ctx == nil || v.activeCalls[shard] == 1 || bytes > maxSharedRoundBytes {
+	canShare := v.ctx != nil && v.activeCalls[shard] != 1
+	if !canShare || bytes > maxSharedRoundBytes {
 		return false
 	}
+
 	call.replies = make(chan []*peerpb.PrepareReply, 1)
 	v.queuedCalls[shard] = append(v.queuedCalls[shard], call)
 	v.startDrain(shard)
@@ -80,9 +85,11 @@ func (v *resolver) removeCall(shard uint32, call *prepareCall) {
 // awaitSharedRound returns the replies to a queued call, or nil. It gives up shortly before the deadline, which leaves
 // time for an individual attempt to report why the participant does not respond.
 func (v *resolver) awaitSharedRound(ctx context.Context, call *prepareCall) []*peerpb.PrepareReply {
-	defer v.cfg.Replica.TracePrepare(ctx)()
+	endTrace := v.cfg.Replica.TracePrepare(ctx)
+	defer endTrace()
 	ctx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
+
 	select {
 	case replies := <-call.replies:
 		return replies
@@ -99,11 +106,13 @@ func (v *resolver) sendSharedRound(ctx context.Context, shard uint32, resolve *p
 		req.Prepares = append(req.Prepares, c.group...)
 		req.PrepareLatches = append(req.PrepareLatches, c.clientLatches...)
 	}
+
 	replies, err := v.callRound(ctx, shard, req)
 	if len(replies) == 0 {
 		failCalls(calls)
 		return err
 	}
+
 	for _, c := range calls {
 		c.replies <- replies[:len(c.clientLatches)]
 		replies = replies[len(c.clientLatches):]
@@ -123,8 +132,13 @@ func (v *resolver) callRound(ctx context.Context, shard uint32, req *peerpb.Roun
 	if err != nil {
 		return nil, err
 	}
+
 	round := reply.GetRound()
-	if round == nil || (len(round.Prepares) != 0 && len(round.Prepares) != len(req.PrepareLatches)) {
+	if round == nil {
+		return nil, ErrUnexpectedResponse
+	}
+	declined := len(round.Prepares) == 0
+	if !declined && len(round.Prepares) != len(req.PrepareLatches) {
 		return nil, ErrUnexpectedResponse
 	}
 	return round.Prepares, nil

@@ -26,7 +26,8 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 	}
 
 	latches := t.cfg.Replica.Latches(term)
-	resolves, clientLatches := req.Resolve.GetResolves(), req.Resolve.GetClientLatches()
+	resolves := req.Resolve.GetResolves()
+	clientLatches := req.Resolve.GetClientLatches()
 	replies, latched := tryLatches(latches, prepares, req.PrepareLatches)
 	if len(latched) == 0 {
 		return &peerpb.RoundReply{Prepares: replies}, t.resolve(ctx, resolves, clientLatches)
@@ -43,18 +44,21 @@ func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerp
 	t.cfg.OnStep(StepPrepare)
 	outcomes, err := t.cfg.Replica.ProposeToCompletion(ctx, group, above)
 
-	for k, i := range latched {
+	for pos, i := range latched {
 		if err == nil {
-			out := &outcomes[len(resolves)+k]
-			replies[i].Code, replies[i].Revision = uint32(out.Code), out.Revision
+			out := &outcomes[len(resolves)+pos]
+			replies[i].Code = uint32(out.Code)
+			replies[i].Revision = out.Revision
 		}
 		if !tookEffect(fsm.Code(replies[i].Code)) {
-			latches.ReleaseShare(latch.ID{Txn: fsm.TxnIDOf(prepares[i].GetPrepare().Id)})
+			id := fsm.TxnIDOf(prepares[i].GetPrepare().Id)
+			latches.ReleaseShare(latch.ID{Txn: id})
 		}
 	}
 
 	if err != nil {
-		if errors.Is(err, consensus.ErrOutcomeUnknown) || ctx.Err() != nil || !t.cfg.Replica.Leads(term) {
+		interrupted := errors.Is(err, consensus.ErrOutcomeUnknown) || ctx.Err() != nil
+		if interrupted || !t.cfg.Replica.Leads(term) {
 			return nil, err
 		}
 		// A full disk rejects the whole group if any prepare has a put. That must not block resolves or deletes, so decline
@@ -84,9 +88,13 @@ func decodePrepares(req *peerpb.RoundRequest) ([]*logpb.Command, error) {
 	return group.Commands, nil
 }
 
-// tryLatches returns the indexes of the prepares whose latches it acquired. The replies are final for the others.
-func tryLatches(latches *latch.Table, prepares []*logpb.Command, clientLatches []uint64) (replies []*peerpb.PrepareReply, latched []int) {
-	replies, latched = make([]*peerpb.PrepareReply, len(prepares)), make([]int, 0, len(prepares))
+// tryLatches tries to acquire the latch of each prepare without blocking, and returns the indexes that succeeded. The
+// replies to the other prepares are final.
+func tryLatches(
+	latches *latch.Table, prepares []*logpb.Command, clientLatches []uint64,
+) (replies []*peerpb.PrepareReply, latched []int) {
+	replies = make([]*peerpb.PrepareReply, len(prepares))
+	latched = make([]int, 0, len(prepares))
 	for i, c := range prepares {
 		p := c.GetPrepare()
 		err := latches.TryAcquire(latch.Request{

@@ -11,33 +11,33 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// Slots move from one shard to another by a transaction over the two, without keys. The shard that gets the slots
-// decides. The other one gives them up when it prepares, and gets them back if the attempt is aborted.
+// A slot move is a transaction without keys between two shards. The destination decides. The source gives up the slots
+// when it prepares, and gets them back if the attempt aborts.
 
-// accessesOf returns the accesses for which a part needs the latch. A move of slots excludes all others: no transaction
-// may be prepared on either shard while slots change owners, because its parts were split by the old owners.
-func accessesOf(part *logpb.Txn, moves bool) []conflict.Access {
-	if moves {
+// accessesOf returns the accesses that a part must latch. A slot move conflicts with everything: no transaction may be
+// prepared on either shard while slots change owners, because it was split according to the old owners.
+func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
+	if movesSlots {
 		return conflict.Everything()
 	}
 	return fsm.AccessesOf(part)
 }
 
-// slotsLatchTimeout is how long a move of slots waits for a latch before it gives way to all others.
+// slotsLatchTimeout is how long a slot move waits for its latch before it yields to other transactions.
 const slotsLatchTimeout = 200 * time.Millisecond
 
-// acquireLatch acquires the latch for a part. moves is set if slots move.
-func acquireLatch(ctx context.Context, latches *latch.Table, q latch.Request, moves bool) error {
-	if !moves {
-		return latches.Acquire(ctx, q)
+// acquireLatch acquires the latch for a part. A slot move gives up with latch.ErrDied after slotsLatchTimeout.
+func acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
+	if !movesSlots {
+		return latches.Acquire(ctx, req)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchTimeout, latch.ErrDied)
 	defer cancel()
-	q.WaitsForClients = true
-	return latches.Acquire(ctx, q)
+	req.WaitsForClients = true
+	return latches.Acquire(ctx, req)
 }
 
-// slotBytes returns a set as it is stored in the log; nil: none.
+// slotBytes returns the log encoding of s, or nil if s is nil.
 func slotBytes(s *slot.Set) []byte {
 	if s == nil {
 		return nil

@@ -4,17 +4,16 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
-// Map returns which shards have which keys.
+// Map maps keys to shards.
 type Map interface {
-	// Owner returns the shard that has a key.
+	// Owner returns the shard that owns key.
 	Owner(key []byte) uint32
-	// ShardsInRange returns the shards with keys in the range from start to end, which is exclusive. An empty end is
-	// the end of the key space.
+	// ShardsInRange returns the shards that own keys in [start, end). An empty end means the end of the key space.
 	ShardsInRange(start, end []byte) []uint32
 }
 
-// Split divides a transaction into the parts of each shard. The parts share memory with t.
-func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
+// Split divides a transaction into one part per shard. The parts share memory with txn.
+func Split(shardMap Map, txn *logpb.Txn) map[uint32]*logpb.Txn {
 	parts := make(map[uint32]*logpb.Txn)
 	part := func(shard uint32) *logpb.Txn {
 		p := parts[shard]
@@ -25,17 +24,17 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 		return p
 	}
 
-	for _, c := range t.Compares {
-		u := c.GetUnchanged()
-		if u == nil {
-			p := part(m.Owner(c.Key))
+	for _, c := range txn.Compares {
+		unchanged := c.GetUnchanged()
+		if unchanged == nil {
+			p := part(shardMap.Owner(c.Key))
 			p.Compares = append(p.Compares, c)
 			continue
 		}
 
-		shards := m.ShardsInRange(c.Key, u.End)
+		shards := shardMap.ShardsInRange(c.Key, unchanged.End)
 		if len(shards) > 1 {
-			c = partialCompare(c, 0)
+			c = partialCompare(c, 0 /* remoteCount */)
 		}
 		for _, shard := range shards {
 			p := part(shard)
@@ -43,15 +42,15 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 		}
 	}
 
-	for _, f := range t.Fences {
-		p := part(m.Owner(f.Name))
+	for _, f := range txn.Fences {
+		p := part(shardMap.Owner(f.Name))
 		p.Fences = append(p.Fences, f)
 	}
 
-	for _, r := range t.Reads {
-		shards := []uint32{m.Owner(r.Key)}
+	for _, r := range txn.Reads {
+		shards := []uint32{shardMap.Owner(r.Key)}
 		if r.Range != nil {
-			shards = m.ShardsInRange(r.Range.Start, r.Range.End)
+			shards = shardMap.ShardsInRange(r.Range.Start, r.Range.End)
 		}
 		for _, shard := range shards {
 			p := part(shard)
@@ -59,27 +58,27 @@ func Split(m Map, t *logpb.Txn) map[uint32]*logpb.Txn {
 		}
 	}
 
-	splitWrites(m, t.Then, func(shard uint32, w *logpb.Write) {
+	splitWrites(shardMap, txn.Then, func(shard uint32, w *logpb.Write) {
 		p := part(shard)
 		p.Then = append(p.Then, w)
 	})
-	splitWrites(m, t.Otherwise, func(shard uint32, w *logpb.Write) {
+	splitWrites(shardMap, txn.Otherwise, func(shard uint32, w *logpb.Write) {
 		p := part(shard)
 		p.Otherwise = append(p.Otherwise, w)
 	})
 	return parts
 }
 
-// partialCompare returns one shard's compare for a range with keys on several shards. elsewhere is the number of the range's
-// keys on the other shards.
-func partialCompare(c *logpb.Compare, elsewhere uint64) *logpb.Compare {
+// partialCompare returns one shard's compare for a range that spans shards. remoteCount is the number of keys that the
+// other shards hold in the range.
+func partialCompare(c *logpb.Compare, remoteCount uint64) *logpb.Compare {
 	u := c.GetUnchanged()
 	return &logpb.Compare{Key: c.Key, Target: &logpb.Compare_Unchanged{Unchanged: &logpb.Unchanged{
 		End:         u.End,
 		Since:       u.Since,
 		Count:       u.Count,
 		Partial:     true,
-		RemoteCount: elsewhere,
+		RemoteCount: remoteCount,
 	}}}
 }
 

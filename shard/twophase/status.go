@@ -17,11 +17,11 @@ import (
 type State uint8
 
 const (
-	// Running: this shard decides, and has not done so yet.
+	// Running means that this shard coordinates the transaction and has not decided it yet.
 	Running State = iota + 1
-	// Prepared: another shard decides, and this one waits for the decision.
+	// Prepared means that this shard is waiting for another shard's decision.
 	Prepared
-	// Decided: this shard has decided, and other shards still have to execute their parts.
+	// Decided means that this shard has decided, but other shards have yet to execute their parts.
 	Decided
 )
 
@@ -50,19 +50,38 @@ func (t *Txns) List(ctx context.Context) ([]Status, error) {
 	for _, a := range t.attempts.liveIn(term) {
 		others := a.txn.others(t.cfg.Shard)
 		slices.Sort(others)
-		statuses = append(statuses, Status{ID: a.id, State: Running, Others: others, Age: time.Since(a.since), Keys: FirstKeys(a.txn.Parts[t.cfg.Shard])})
+		statuses = append(statuses, Status{
+			ID:     a.id,
+			State:  Running,
+			Others: others,
+			Age:    time.Since(a.since),
+			Keys:   FirstKeys(a.txn.Parts[t.cfg.Shard]),
+		})
 	}
 	return append(statuses, t.Pending()...), nil
 }
 
-// Pending returns the cross-shard transactions that are prepared or decided here and have not ended, as far as applied by
-// this replica. The replica need not lead.
+// Pending returns the unfinished cross-shard transactions that are prepared or decided in this replica's applied state. It
+// also works on followers.
 func (t *Txns) Pending() (statuses []Status) {
 	for _, p := range t.cfg.Replica.Intents().All() {
-		statuses = append(statuses, Status{ID: p.ID, State: Prepared, Revision: p.Revision, Age: t.cfg.Clock.Since(p.Revision), Keys: firstKeys(p.Accesses)})
+		statuses = append(statuses, Status{
+			ID:       p.ID,
+			State:    Prepared,
+			Revision: p.Revision,
+			Age:      t.cfg.Clock.Since(p.Revision),
+			Keys:     firstKeys(p.Accesses),
+		})
 	}
+
 	for _, d := range t.cfg.Replica.Intents().Decisions() {
-		statuses = append(statuses, Status{ID: fsm.TxnIDOf(d.Id), State: Decided, Others: d.Participants, Revision: d.Revision, Age: t.cfg.Clock.Since(d.Revision)})
+		statuses = append(statuses, Status{
+			ID:       fsm.TxnIDOf(d.Id),
+			State:    Decided,
+			Others:   d.Participants,
+			Revision: d.Revision,
+			Age:      t.cfg.Clock.Since(d.Revision),
+		})
 	}
 	return statuses
 }
@@ -73,9 +92,13 @@ func FirstKeys(op *logpb.Txn) [][]byte { return firstKeys(fsm.AccessesOf(op)) }
 func firstKeys(accesses []conflict.Access) [][]byte {
 	var keys [][]byte
 	for i := range accesses {
-		known := func(key []byte) bool { return bytes.Equal(key, accesses[i].Start) }
-		if len(keys) < statusKeys && accesses[i].Kind == conflict.Keys && !slices.ContainsFunc(keys, known) {
-			keys = append(keys, bytes.Clone(accesses[i].Start)) // the access may share memory with a large request
+		if len(keys) >= statusKeys || accesses[i].Kind != conflict.Keys {
+			continue
+		}
+		sameKey := func(key []byte) bool { return bytes.Equal(key, accesses[i].Start) }
+		if !slices.ContainsFunc(keys, sameKey) {
+			// Copy the key, because it may share memory with a large request.
+			keys = append(keys, bytes.Clone(accesses[i].Start))
 		}
 	}
 	return keys
@@ -139,5 +162,10 @@ func (t *Txns) ResolveNow(ctx context.Context, ids []fsm.TxnID) ([]Verdict, erro
 const resolveNowTimeout = 500 * time.Millisecond
 
 func verdictOf(id *logpb.TxnID, v *peerpb.Verdict) Verdict {
-	return Verdict{ID: fsm.TxnIDOf(id), Running: v.Running, Committed: v.Committed, Revision: v.Revision}
+	return Verdict{
+		ID:        fsm.TxnIDOf(id),
+		Running:   v.Running,
+		Committed: v.Committed,
+		Revision:  v.Revision,
+	}
 }

@@ -20,10 +20,11 @@ const (
 
 // Steps are all steps, in the order in which they happen.
 var Steps = []string{
-	StepBegun, StepPrepare, StepPrepared, StepDecide, StepDecided, StepSendDecision, StepResolve, StepResolved, StepForget, StepForgotten,
+	StepBegun, StepPrepare, StepPrepared, StepDecide, StepDecided,
+	StepSendDecision, StepResolve, StepResolved, StepForget, StepForgotten,
 }
 
-// IsCoordinatorStep reports whether the coordinator takes a step, and not the leader of a participant.
+// IsCoordinatorStep reports whether step runs on the coordinator rather than on a participant.
 func IsCoordinatorStep(step string) bool {
 	switch step {
 	case StepPrepare, StepPrepared, StepResolve, StepResolved:

@@ -26,19 +26,23 @@ const (
 	inquireTimeout = time.Second
 )
 
-// sweepState records since when the leader has seen other shards' transactions.
+// sweepState records when the leader first saw the transactions of other shards.
 type sweepState struct {
 	preparedSince    map[fsm.TxnID]time.Time
-	finishedByAnchor map[uint32]finishedSince // by anchor
+	finishedByAnchor map[uint32]finishedSince
 }
 
+// finishedSince holds an anchor's finished attempts, and when they last changed or the anchor was last queried.
 type finishedSince struct {
 	fsm.FinishedAttempts
 	updatedAt time.Time
 }
 
 func newSweepState() *sweepState {
-	return &sweepState{make(map[fsm.TxnID]time.Time), make(map[uint32]finishedSince)}
+	return &sweepState{
+		preparedSince:    make(map[fsm.TxnID]time.Time),
+		finishedByAnchor: make(map[uint32]finishedSince),
+	}
 }
 
 // overdue returns the parts that have been prepared for at least overdueAfter, by anchor. The map also has each anchor
@@ -51,7 +55,8 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 		prepared[p.ID] = true
 		since, ok := s.preparedSince[p.ID]
 		if !ok {
-			s.preparedSince[p.ID], since = now, now
+			s.preparedSince[p.ID] = now
+			since = now
 		}
 		if now.Sub(since) >= overdueAfter {
 			byAnchor[p.ID.AnchorShard] = append(byAnchor[p.ID.AnchorShard], p.ID.PB())
@@ -59,10 +64,10 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 	}
 	maps.DeleteFunc(s.preparedSince, func(id fsm.TxnID, _ time.Time) bool { return !prepared[id] })
 
-	for anchor, e := range ended {
+	for anchor, finished := range ended {
 		since := s.finishedByAnchor[anchor]
-		if since.FinishedAttempts != e {
-			since = finishedSince{e, now}
+		if since.FinishedAttempts != finished {
+			since = finishedSince{finished, now}
 		}
 		if now.Sub(since.updatedAt) >= queryFloorAfter {
 			since.updatedAt = now // retry after queryFloorAfter
@@ -80,7 +85,8 @@ func (s *sweepState) overdue(intents []fsm.IntentInfo, ended map[uint32]fsm.Fini
 func (t *Txns) sweep(ctx context.Context) {
 	state := newSweepState()
 	for _, p := range t.cfg.Replica.Intents().All() {
-		state.preparedSince[p.ID] = time.Time{} // an earlier leader has prepared it, so it is overdue
+		// Parts prepared under an earlier leader are overdue immediately.
+		state.preparedSince[p.ID] = time.Time{}
 	}
 
 	for {
@@ -88,7 +94,8 @@ func (t *Txns) sweep(ctx context.Context) {
 			return
 		}
 
-		intents, ended := t.cfg.Replica.Intents().All(), t.cfg.Replica.Intents().FinishedByAnchor()
+		intents := t.cfg.Replica.Intents().All()
+		ended := t.cfg.Replica.Intents().FinishedByAnchor()
 		if len(intents)+len(ended) > 0 {
 			t.queryAnchors(ctx, state.overdue(intents, ended))
 			continue
@@ -104,22 +111,23 @@ func (t *Txns) sweep(ctx context.Context) {
 }
 
 // queryAnchors queries anchors about attempts that they have started.
-func (t *Txns) queryAnchors(ctx context.Context, begun map[uint32][]*logpb.TxnID) {
-	var asking sync.WaitGroup
-	for anchor, ids := range begun {
-		asking.Go(func() {
+func (t *Txns) queryAnchors(ctx context.Context, idsByAnchor map[uint32][]*logpb.TxnID) {
+	var wg sync.WaitGroup
+	for anchor, ids := range idsByAnchor {
+		wg.Go(func() {
 			if _, err := t.queryAnchor(ctx, anchor, ids, inquireTimeout); err != nil {
 				t.cfg.Logger.Debug("transaction coordinator is unreachable", "anchor", anchor, "transactions", len(ids), "error", err)
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 }
 
-// queryAnchor queries an anchor, and executes its verdicts. If it returns verdicts and an error, they could not be
-// executed here. The timeout limits only the request. The verdicts need a log entry, and on slow disks a retry would only
-// add one more.
-func (t *Txns) queryAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnID, timeout time.Duration) ([]*peerpb.Verdict, error) {
+// queryAnchor queries an anchor and executes its verdicts. If it returns both verdicts and an error, executing them failed.
+// The timeout only covers the request: execution needs a log entry, and on slow disks a retry would just add another.
+func (t *Txns) queryAnchor(
+	ctx context.Context, anchor uint32, ids []*logpb.TxnID, timeout time.Duration,
+) ([]*peerpb.Verdict, error) {
 	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
@@ -138,15 +146,22 @@ func (t *Txns) queryAnchor(ctx context.Context, anchor uint32, ids []*logpb.TxnI
 	for i, v := range verdicts {
 		if !v.Running {
 			t.metrics.countInquired(v.Committed)
-			resolves = append(resolves, &logpb.Resolve{Id: ids[i], Committed: v.Committed, Otherwise: v.Otherwise, Revision: v.Revision, Generation: generation})
+			resolves = append(resolves, &logpb.Resolve{
+				Id:         ids[i],
+				Committed:  v.Committed,
+				Otherwise:  v.Otherwise,
+				Revision:   v.Revision,
+				Generation: generation,
+			})
 		}
 	}
 
 	last, ok := t.cfg.Replica.Intents().FinishedByAnchor()[anchor]
-	if (ok && (resp.Term > last.Term || resp.Floor > last.Floor)) || len(resolves) > 0 {
+	floorAdvanced := ok && (resp.Term > last.Term || resp.Floor > last.Floor)
+	if floorAdvanced || len(resolves) > 0 {
 		resolves = append(resolves, floorUpdate(anchor, resp.Term, resp.Floor))
 	}
-	return verdicts, t.resolve(ctx, resolves, nil)
+	return verdicts, t.resolve(ctx, resolves, nil /* clientLatches */)
 }
 
 // floorUpdate returns the command that raises an anchor's floor without resolving an intent. It is a Resolve, because

@@ -18,8 +18,8 @@ import (
 // ErrUnexpectedResponse means that a leader's response does not match the request.
 var ErrUnexpectedResponse = errors.New("the response does not match the request")
 
-// Replica is the shard's replica as this package uses it. Methods with an error return a *consensus.NotLeaderError if
-// the replica does not lead.
+// Replica is the part of a shard replica that this package needs. Methods that can fail return a *consensus.NotLeaderError
+// if the replica is not the leader.
 type Replica interface {
 	// Intents returns the prepared parts and the decisions that are applied here.
 	Intents() *fsm.Intents
@@ -43,10 +43,10 @@ type Replica interface {
 	// EnsureAttachments ensures that the keys which a transaction writes here can be attached to their leases.
 	EnsureAttachments(ctx context.Context, t *logpb.Txn) error
 
-	// Propose executes commands by a log entry. Their revisions are higher than the argument above.
+	// Propose replicates and applies the commands as one log entry, at revisions greater than above.
 	Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
-	// ProposeToCompletion is Propose, but once the commands are in the log, it waits for the outcome even after ctx has
-	// ended, until the leadership ends.
+	// ProposeToCompletion is like Propose, but once the commands are in the log it ignores ctx, and waits until the outcome is
+	// known or leadership is lost.
 	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
 
 	// Call sends a request to the leader of a shard, on whichever node that is, and retries until the leader responds.
@@ -83,7 +83,12 @@ type Txns struct {
 
 // New returns a shard's transactions. RunAsLeader must run while the replica leads.
 func New(cfg Config) *Txns {
-	t := &Txns{cfg: cfg, metrics: cfg.Metrics.forShard(cfg.Shard), attempts: newAttempts(cfg.Shard), partPrepared: make(chan struct{}, 1)}
+	t := &Txns{
+		cfg:          cfg,
+		metrics:      cfg.Metrics.forShard(cfg.Shard),
+		attempts:     newAttempts(cfg.Shard),
+		partPrepared: make(chan struct{}, 1),
+	}
 	t.resolver = &resolver{
 		cfg:         &t.cfg,
 		metrics:     t.metrics,
@@ -94,13 +99,13 @@ func New(cfg Config) *Txns {
 	return t
 }
 
-// RunAsLeader sends decisions to participants, and queries anchors about overdue parts, until ctx is done. The replica
-// must lead in the same term for as long.
+// RunAsLeader sends decisions to participants and queries anchors about overdue parts until ctx is done. ctx must not
+// outlive the replica's term as leader.
 func (t *Txns) RunAsLeader(ctx context.Context, _ uint64) {
-	var working sync.WaitGroup
-	working.Go(func() { t.resolver.run(ctx) })
-	working.Go(func() { t.sweep(ctx) })
-	working.Wait()
+	var wg sync.WaitGroup
+	wg.Go(func() { t.resolver.run(ctx) })
+	wg.Go(func() { t.sweep(ctx) })
+	wg.Wait()
 }
 
 // OnPrepared is called when a part is prepared, when an ended attempt is recorded, and when a state with either is

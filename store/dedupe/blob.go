@@ -17,22 +17,22 @@ const (
 	typicalRecordBytes = 24
 )
 
-// minRecordBytes is the least size of an encoded record: one byte per field.
+// minRecordBytes is the minimum size of an encoded record: one byte per field.
 const minRecordBytes = 7
 
-// Blob is everything that the table has of one client, as it is kept on disk. A newer blob
-// replaces an older one.
+// Blob is the on-disk encoding of one client's records and ack. A newer blob replaces an older one.
 type Blob struct {
 	Client uint64
-	Data   []byte // nil: the client has no records any more
+	Data   []byte // nil if the client has no records left
 }
 
-// TakeChangedBlobs returns the blobs of the clients that changed since the last TakeChangedBlobs, Load or New,
-// in the order of clients. The caller owns the blobs.
+// TakeChangedBlobs returns the blobs of the clients that changed since the last TakeChangedBlobs, Load or New, sorted by
+// client ID. The caller owns the blobs.
 func (t *Table) TakeChangedBlobs() []Blob {
 	if len(t.dirtyClients) == 0 {
 		return nil
 	}
+
 	slices.Sort(t.dirtyClients)
 	ids := slices.Compact(t.dirtyClients)
 	blobs := make([]Blob, len(ids))
@@ -43,6 +43,7 @@ func (t *Table) TakeChangedBlobs() []Blob {
 			blobs[i].Data = c.appendBlob(nil, t.floor)
 		}
 	}
+
 	t.dirtyClients = t.dirtyClients[:0]
 	return blobs
 }
@@ -54,6 +55,7 @@ func (t *Table) Load(id uint64, data []byte) error {
 		t.recordCount -= old.countRecords()
 		t.drop(old)
 	}
+
 	c, err := parseBlob(data)
 	if err != nil {
 		return fmt.Errorf("load dedupe records of client %d: %w", id, err)
@@ -61,7 +63,9 @@ func (t *Table) Load(id uint64, data []byte) error {
 	if c.empty() {
 		return nil
 	}
-	c.id, c.orderIndex = id, len(t.order)
+
+	c.id = id
+	c.orderIndex = len(t.order)
 	t.clients[id] = c
 	t.order = append(t.order, c)
 	t.recordCount += c.countRecords()
@@ -77,16 +81,17 @@ func (t *Table) Hash() uint64 {
 	var buf []byte
 	for _, c := range t.order {
 		buf = binary.LittleEndian.AppendUint64(buf[:0], c.id)
-		head := len(buf)
-		if blob := c.appendBlob(buf, t.floor); len(blob) > head {
+		idBytes := len(buf)
+		if blob := c.appendBlob(buf, t.floor); len(blob) > idBytes {
 			sum += xxhash.Sum64(blob)
 			buf = blob
 		}
 	}
-	var last [16]byte
-	binary.LittleEndian.PutUint64(last[:], sum)
-	binary.LittleEndian.PutUint64(last[8:], t.floor)
-	return xxhash.Sum64(last[:])
+
+	var sumAndFloor [16]byte
+	binary.LittleEndian.PutUint64(sumAndFloor[:], sum)
+	binary.LittleEndian.PutUint64(sumAndFloor[8:], t.floor)
+	return xxhash.Sum64(sumAndFloor[:])
 }
 
 // countRecords returns the client's share of Table.recordCount.
@@ -132,7 +137,7 @@ func (c *client) appendBlob(b []byte, floor uint64) []byte {
 	return b
 }
 
-// appendRecord appends r as its difference from the record before it.
+// appendRecord appends r, delta-encoded against prev.
 func appendRecord(b []byte, r, prev Record) []byte {
 	b = binary.AppendUvarint(b, r.Seq-prev.Seq)
 	b = binary.AppendVarint(b, int64(r.FirstRev-prev.FirstRev))
@@ -151,7 +156,8 @@ func parseBlob(data []byte) (*client, error) {
 
 	d := decoder{data: data[1:]}
 	c := &client{oldestRevision: noRevision}
-	c.ackedSeq, c.ackedRev = d.uvarint(), d.uvarint()
+	c.ackedSeq = d.uvarint()
+	c.ackedRev = d.uvarint()
 	count := d.uvarint()
 	if count > uint64(len(d.data)/minRecordBytes) {
 		return nil, ErrInvalidBlob
@@ -165,7 +171,8 @@ func parseBlob(data []byte) (*client, error) {
 	for i := range count {
 		prev := r
 		r = d.record(prev)
-		if d.failed || (i > 0 && r.Seq <= prev.Seq) {
+		outOfOrder := i > 0 && r.Seq <= prev.Seq
+		if d.failed || outOfOrder {
 			return nil, ErrInvalidBlob
 		}
 		c.oldestRevision = min(c.oldestRevision, r.FirstRev)

@@ -8,10 +8,9 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Export returns what another shard needs when it receives slots: the records of these slots, and
-// the acks of all clients. A client may have sent an attempt to one shard, and its ack to the other
-// one. Each blob is for Merge. The table itself stays as it is, because late attempts may still
-// come here.
+// Export returns the blobs that a shard must Merge when it receives slots. They hold the records of those slots and the
+// acks of all clients, because a client may have sent an attempt to one shard and its ack to the other. The table is not
+// modified, because late attempts may still arrive here.
 func (t *Table) Export(slots *slot.Set) []Blob {
 	var blobs []Blob
 	for _, c := range t.order {
@@ -38,19 +37,21 @@ func CheckBlob(data []byte) error {
 // Merge adds a blob that another shard has exported. Existing records are kept, and the higher ack wins. The caller raises
 // the floor to the exporting shard's, because that shard has forgotten all attempts below it.
 func (t *Table) Merge(id uint64, data []byte) error {
-	from, err := parseBlob(data)
+	exported, err := parseBlob(data)
 	if err != nil {
 		return fmt.Errorf("merge dedupe records of client %d: %w", id, err)
 	}
 
 	c := t.findOrCreate(id)
-	for _, r := range from.records.liveRecords() {
-		if i, ok := c.records.find(r.Seq); !ok || c.records.liveRecords()[i].FirstRev < t.floor {
+	for _, r := range exported.records.liveRecords() {
+		i, ok := c.records.find(r.Seq)
+		hasRecord := ok && c.records.liveRecords()[i].FirstRev >= t.floor
+		if !hasRecord {
 			t.Put(id, r)
 		}
 	}
 
-	acked, rev := from.ackedSeq, from.ackedRev
+	acked, rev := exported.ackedSeq, exported.ackedRev
 	if c.ackedSeq != 0 {
 		if c.ackedRev >= t.floor {
 			acked, rev = max(acked, c.ackedSeq), max(rev, c.ackedRev)
@@ -60,7 +61,7 @@ func (t *Table) Merge(id uint64, data []byte) error {
 	}
 	t.markDirty(c)
 
-	// The ack must outlive all records that it drops now, also those that have just been added.
+	// The ack must outlive all records that it drops, including those just added.
 	t.Ack(id, acked, rev)
 	if acked == 0 && c.empty() {
 		t.drop(c)

@@ -6,11 +6,10 @@ const (
 	// noRevision is above every revision.
 	noRevision = ^uint64(0)
 
-	// Records below the floor are ignored immediately. But they are removed only when the floor enters
-	// another step of 2^floorStepBits (about a second of revisions), or after many puts. So a floor
-	// that moves slowly does not cost a walk through the table each time.
+	// Records below the floor are ignored immediately, but are only removed when the floor crosses a multiple of
+	// 2^floorStepBits (about a second of revisions), or after many puts. This avoids a full sweep for every small advance.
 	floorStepBits = 22
-	// minSweepPuts is the least number of puts between two sweeps in one step.
+	// minSweepPuts is the minimum number of puts between two sweeps within one step.
 	minSweepPuts = 1024
 )
 
@@ -32,33 +31,31 @@ type Record struct {
 type LookupResult uint8
 
 const (
-	// Absent: there is no record. The caller compares the attempt's first revision with the
-	// floor.
+	// Absent means that there is no record. The caller must compare the attempt's first revision with the floor.
 	Absent LookupResult = iota
-	// Found: there is a record.
+	// Found means that the outcome is recorded.
 	Found
-	// Acked: the client has said that it would never send this operation again.
+	// Acked means that the client has promised never to retry this operation.
 	Acked
 )
 
-// client is what the table has of one client.
+// client holds the records and the ack of one client.
 type client struct {
 	id         uint64
 	orderIndex int // position in Table.order
 	dirty      bool
-	// ackedSeq is the seq up to which the client will send nothing again. ackedRev is at least the
-	// first revision of every operation up to ackedSeq.
+	// ackedSeq is the highest acknowledged sequence number, or 0. ackedRev is an upper bound on the first revisions of the
+	// operations up to ackedSeq.
 	ackedSeq uint64
 	ackedRev uint64
-	// oldestRevision is at most the lowest first revision of the client's records and ack.
+	// oldestRevision is a lower bound on the first revisions of the client's records and ack.
 	oldestRevision uint64
 	records        window
 }
 
 func (c *client) empty() bool { return c.ackedSeq == 0 && len(c.records.liveRecords()) == 0 }
 
-// Table holds the records of all clients. Make it with New. It is not safe for concurrent
-// use.
+// Table holds the records of all clients. Create it with New. It is not safe for concurrent use.
 type Table struct {
 	clients      map[uint64]*client
 	order        []*client // the same clients, for loops that must not depend on map order
@@ -66,7 +63,7 @@ type Table struct {
 	dirtyClients []uint64  // changed since the last TakeChangedBlobs; may repeat
 
 	floor          uint64
-	recordCount    int    // records and acks held, also those below the floor
+	recordCount    int    // number of records and acks, including those below the floor
 	sweptStep      uint64 // step of the floor at the last sweep; see floorStepBits
 	putsSinceSweep int
 }
@@ -76,13 +73,15 @@ func New() *Table {
 	return &Table{clients: make(map[uint64]*client)}
 }
 
-// Lookup returns what the table has of an operation.
+// Lookup returns the record of operation seq of client id, if there is one.
 func (t *Table) Lookup(id, seq uint64) (Record, LookupResult) {
 	c := t.find(id)
 	if c == nil {
 		return Record{}, Absent
 	}
-	if c.ackedSeq != 0 && seq <= c.ackedSeq && c.ackedRev >= t.floor {
+
+	hasAck := c.ackedSeq != 0 && c.ackedRev >= t.floor
+	if hasAck && seq <= c.ackedSeq {
 		return Record{}, Acked
 	}
 	if i, ok := c.records.find(seq); ok {
@@ -108,8 +107,8 @@ func (t *Table) Put(id uint64, r Record) {
 	t.putsSinceSweep++
 }
 
-// Ack notes that the client will never again send operations up to acked; their records are
-// dropped. The client said so in a message that it first sent at firstRev.
+// Ack records that the client will never retry operations up to acked, and drops their records. firstRev is the revision
+// at which the message with the ack was first sent.
 //
 // The ack itself is kept until the floor has passed firstRev and the first revisions of all
 // dropped records. Until then it rejects late duplicates.
@@ -151,30 +150,33 @@ func (t *Table) Ack(id, acked, firstRev uint64) {
 	}
 }
 
-// RaiseFloor raises the floor to rev, if it is lower. Records and acks of attempts that
-// were first made below the floor no longer count.
+// RaiseFloor raises the floor to rev, if it is lower. Records and acks whose first revision is below the floor expire.
 func (t *Table) RaiseFloor(rev uint64) {
 	if rev <= t.floor {
 		return
 	}
 	t.floor = rev
-	if rev>>floorStepBits == t.sweptStep && t.putsSinceSweep < minSweepPuts+t.recordCount/4 {
+
+	sameStep := rev>>floorStepBits == t.sweptStep
+	fewPuts := t.putsSinceSweep < minSweepPuts+t.recordCount/4
+	if sameStep && fewPuts {
 		return
 	}
 	t.sweep()
 }
 
-// sweep removes what is below the floor.
+// sweep removes expired records and acks.
 func (t *Table) sweep() {
 	t.sweptStep = t.floor >> floorStepBits
 	t.putsSinceSweep = 0
+
 	for i := 0; i < len(t.order); {
 		c := t.order[i]
 		if c.oldestRevision < t.floor {
 			t.removeExpired(c)
 		}
 		if c.empty() {
-			t.drop(c) // another client takes place i
+			t.drop(c) // moves another client to index i
 			continue
 		}
 		i++
@@ -192,6 +194,7 @@ func (t *Table) removeExpired(c *client) {
 			oldest = min(oldest, c.ackedRev)
 		}
 	}
+
 	c.oldestRevision = oldest
 	t.recordCount -= n
 	if n > 0 {
@@ -199,8 +202,7 @@ func (t *Table) removeExpired(c *client) {
 	}
 }
 
-// Len returns the number of records and acks in memory. Some may be below the floor, and no
-// longer count.
+// Len returns the number of records and acks in memory, including expired ones that have not been swept.
 func (t *Table) Len() int { return t.recordCount }
 
 // FloorForLimit returns the lowest floor that leaves at most limit records and acks, but at least the
@@ -256,13 +258,14 @@ func (t *Table) findOrCreate(id uint64) *client {
 	return c
 }
 
-// drop removes a client without records and ack.
+// drop removes a client from the table.
 func (t *Table) drop(c *client) {
 	last := len(t.order) - 1
 	t.order[c.orderIndex] = t.order[last]
 	t.order[c.orderIndex].orderIndex = c.orderIndex
 	t.order[last] = nil
 	t.order = t.order[:last]
+
 	delete(t.clients, c.id)
 	if t.lastClient == c {
 		t.lastClient = nil

@@ -2,7 +2,7 @@ package dedupe
 
 import "sort"
 
-// minWindowRecords is the least capacity of a window that has outgrown its first record.
+// minWindowRecords is the minimum capacity of a window that has outgrown its first record.
 const minWindowRecords = 8
 
 // window holds the records of one client in the order of seq. Clients number their
@@ -15,8 +15,7 @@ type window struct {
 
 func (w *window) liveRecords() []Record { return w.buf[w.head:] }
 
-// find returns the position of seq among the live records, or the position where it
-// belongs.
+// find returns the position of seq among the live records, or its insertion point.
 func (w *window) find(seq uint64) (pos int, ok bool) {
 	live := w.liveRecords()
 	n := len(live)
@@ -62,6 +61,7 @@ func (w *window) makeSpace() {
 	if len(w.buf) < cap(w.buf) || w.buf == nil {
 		return
 	}
+
 	live := w.liveRecords()
 	size := max(minWindowRecords, 2*len(live))
 	if size > cap(w.buf) || size <= cap(w.buf)/4 {
@@ -73,8 +73,7 @@ func (w *window) makeSpace() {
 	w.head = 0
 }
 
-// removeUpTo removes the records up to seq. It returns their number and their highest first
-// revision.
+// removeUpTo removes the records up to seq. It returns their count and their highest FirstRev.
 func (w *window) removeUpTo(seq uint64) (n int, firstRev uint64) {
 	for _, r := range w.liveRecords() {
 		if r.Seq > seq {
@@ -88,8 +87,8 @@ func (w *window) removeUpTo(seq uint64) (n int, firstRev uint64) {
 	return n, firstRev
 }
 
-// removeBelow removes the records that were first attempted below floor. It returns their
-// number, and the lowest first revision of the others (noRevision if there are none).
+// removeBelow removes the records whose FirstRev is below floor. It returns their count, and the lowest remaining FirstRev
+// (noRevision if the window is empty).
 func (w *window) removeBelow(floor uint64) (n int, oldest uint64) {
 	live := w.liveRecords()
 	oldest = noRevision
@@ -104,6 +103,7 @@ func (w *window) removeBelow(floor uint64) (n int, oldest uint64) {
 		}
 		kept++
 	}
+
 	n = len(live) - kept
 	w.buf = w.buf[:w.head+kept]
 	w.resetIfEmpty()
@@ -113,6 +113,7 @@ func (w *window) removeBelow(floor uint64) (n int, oldest uint64) {
 // resetIfEmpty starts again at the front of the buffer when the window is empty.
 func (w *window) resetIfEmpty() {
 	if w.head == len(w.buf) {
-		w.buf, w.head = w.buf[:0], 0
+		w.buf = w.buf[:0]
+		w.head = 0
 	}
 }

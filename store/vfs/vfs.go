@@ -1,4 +1,4 @@
-// Package vfs is the file layer for everything on disk, so that tests can replace it.
+// Package vfs abstracts the file system, so that tests can replace it.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package vfs
@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/fsync"
 )
 
-// FS is the file layer. Files are *os.File, because bbolt maps them into memory. FS is safe for concurrent use.
+// FS is a file system. Files are *os.File, because bbolt maps them into memory. FS is safe for concurrent use.
 type FS interface {
 	OpenFile(name string, flag int, perm fs.FileMode) (*os.File, error)
 	MkdirAll(name string, perm fs.FileMode) error
@@ -38,8 +38,8 @@ func Space(files FS, dir string) (free, total int64, known bool) {
 	return free, total, err == nil && total > 0
 }
 
-// OS is the operating system's file system. If the process or the system has no free file descriptors, it waits up to 10 s
-// for one. A burst of clients can use up the descriptors, and that must not count as a failure of the disk.
+// OS is the operating system's file system. If file descriptors are exhausted, it retries for up to 10 s: a burst of
+// clients can use them up, which must not be treated as a disk failure.
 var OS FS = osFS{}
 
 const (
@@ -49,8 +49,8 @@ const (
 
 type osFS struct{}
 
-// retryWithoutDescriptors calls open again while there are no free file descriptors.
-func retryWithoutDescriptors[T any](open func() (T, error)) (opened T, err error) {
+// retryOpen retries open while file descriptors are exhausted.
+func retryOpen[T any](open func() (T, error)) (opened T, err error) {
 	for range descriptorTries {
 		opened, err = open()
 		if !IsOutOfDescriptors(err) {
@@ -62,11 +62,11 @@ func retryWithoutDescriptors[T any](open func() (T, error)) (opened T, err error
 }
 
 func (osFS) OpenFile(name string, flag int, perm fs.FileMode) (*os.File, error) {
-	return retryWithoutDescriptors(func() (*os.File, error) { return os.OpenFile(name, flag, perm) })
+	return retryOpen(func() (*os.File, error) { return os.OpenFile(name, flag, perm) })
 }
 
-// IsOutOfDescriptors reports whether an operation has failed because too many files are open, in this process or in the whole
-// system. The operation has then had no effect.
+// IsOutOfDescriptors reports whether err means that the process or the system has too many open files. The failed
+// operation had no effect.
 func IsOutOfDescriptors(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 }
@@ -77,7 +77,7 @@ func (osFS) Remove(name string) error                     { return os.Remove(nam
 func (osFS) Stat(name string) (fs.FileInfo, error)        { return os.Stat(name) }
 
 func (osFS) ReadDir(name string) ([]fs.DirEntry, error) {
-	return retryWithoutDescriptors(func() ([]fs.DirEntry, error) { return os.ReadDir(name) })
+	return retryOpen(func() ([]fs.DirEntry, error) { return os.ReadDir(name) })
 }
 
 func (o osFS) SyncDir(dir string) error {

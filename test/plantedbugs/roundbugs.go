@@ -10,8 +10,8 @@ var roundBugs = []bug{
 			  replies = replies[len(c.clientLatches):]`}}},
 	{"round-ignores-compare", "A batched transaction succeeds although a compare failed on its participant.",
 		sharedRoundTest.withMessage("want ElseExecuted"), []edit{{"shard/twophase", `
-			  x.compareFailed = fsm.Code(replies[i].Code) == fsm.ElseExecuted
-			+ if BUG { x.compareFailed = false }`}}},
+			  txn.compareFailed = fsm.Code(replies[i].Code) == fsm.ElseExecuted
+			+ if BUG { txn.compareFailed = false }`}}},
 	{"round-aborts-unknown", "A batch is aborted although its decisions may still commit.",
 		testRun{pkg: "shard/twophase", pattern: "^TestUnknownBatchStaysLive$", wantMessage: "intents, want 2"}, []edit{{"shard/twophase", `
 			- if errors.Is(proposeErr, consensus.ErrOutcomeUnknown) {

@@ -24,8 +24,8 @@ var txnBugs = []bug{
 			+ if !in.pb.Prepare.PerBranch || BUG {`}}},
 	{"rejected-branch-commits", "A coordinator commits a branch that a participant cannot execute.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestOnlyExecutedBranchCounts$"}, []edit{{"shard/twophase", `
-			- op.Decide.Rejections = p.rejections.PB()
-			+ if !BUG { op.Decide.Rejections = p.rejections.PB() }`}}},
+			- op.Decide.Rejections = prepared.rejections.PB()
+			+ if !BUG { op.Decide.Rejections = prepared.rejections.PB() }`}}},
 	{"expired-record-rejects", "A retry whose record has expired is reported as never executed.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestFencedRetryAfterRecordExpired$"}, []edit{{"shard/twophase", `
 			  if out, ok := t.cfg.Replica.MayHaveExecuted(attempt); ok && attempt.ClientId != 0 {
