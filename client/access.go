@@ -150,10 +150,11 @@ type Callers struct {
 // earlier release.
 func (a *Admin) WhoAmI(ctx context.Context) (Identity, error) {
 	var resp *kvdpb.WhoAmIResponse
-	err := a.callAccess(ctx, "who am I", cluster.ReadOnly, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
-		resp, err = cl.WhoAmI(ctx, &kvdpb.WhoAmIRequest{Header: h})
-		return resp.GetHeader(), err
-	})
+	err := a.callAccess(ctx, "who am I", cluster.ReadOnly,
+		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
+			resp, err = cl.WhoAmI(ctx, &kvdpb.WhoAmIRequest{Header: h})
+			return resp.GetHeader(), err
+		})
 	if err != nil {
 		return Identity{}, err
 	}
@@ -184,7 +185,11 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 		return Access{}, err
 	}
 
-	access := Access{Mode: modeOf(resp.State.GetRights()), RequireTLS: resp.State.GetTls() == kvdpb.AccessState_TLS_REQUIRE, ReadOnly: resp.State.GetReadOnly()}
+	access := Access{
+		Mode:       modeOf(resp.State.GetRights()),
+		RequireTLS: resp.State.GetTls() == kvdpb.AccessState_TLS_REQUIRE,
+		ReadOnly:   resp.State.GetReadOnly(),
+	}
 	for _, r := range resp.Roles {
 		access.Roles = append(access.Roles, Role{Name: r.Name, Rights: permissionsOf(r.Grants)})
 	}
@@ -198,7 +203,13 @@ func (a *Admin) AccessControl(ctx context.Context) (Access, error) {
 		})
 	}
 	for _, t := range resp.Tokens {
-		access.Tokens = append(access.Tokens, UserToken{ID: t.Id, User: t.User, Note: t.Note, Created: timeFromMillis(t.CreatedMs), Ends: timeFromMillis(t.EndsMs)})
+		access.Tokens = append(access.Tokens, UserToken{
+			ID:      t.Id,
+			User:    t.User,
+			Note:    t.Note,
+			Created: timeFromMillis(t.CreatedMs),
+			Ends:    timeFromMillis(t.EndsMs),
+		})
 	}
 
 	return access, nil
@@ -242,13 +253,15 @@ func (a *Admin) NoncompliantClients(ctx context.Context) (Callers, error) {
 
 // callAccess makes an RPC of the Access service.
 func (a *Admin) callAccess(
-	ctx context.Context, op string, kind cluster.ChangeKind, rpc func(context.Context, kvdpb.AccessClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
+	ctx context.Context, op string, kind cluster.ChangeKind,
+	rpc func(context.Context, kvdpb.AccessClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error),
 ) error {
 	err := a.client.cluster.QueryAccess(ctx, kind, func(ctx context.Context, cl kvdpb.AccessClient) error {
 		header, err := rpc(ctx, cl, a.client.cluster.Header(0))
 		a.client.cluster.ObserveHeader(header)
 		return err
 	})
+
 	switch {
 	case err == nil:
 		return nil

@@ -117,8 +117,9 @@ func (a *Admin) SetAccessMode(ctx context.Context, mode AccessMode) (AccessChang
 		return AccessChanged{}, &Error{Op: "set authentication mode",
 			Err: &explainedError{Kind: ErrInvalid, Message: "the mode must be AccessOff, AccessObserve or AccessOn"}}
 	}
-	return a.changeAccess(ctx, "set authentication to "+
-		string(mode), &kvdpb.AccessChange{What: &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(enumValue)}})
+
+	rights := &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(enumValue)}
+	return a.changeAccess(ctx, "set authentication to "+string(mode), &kvdpb.AccessChange{What: rights})
 }
 
 // RequireTLS sets whether nodes reject plaintext connections.
@@ -152,24 +153,33 @@ func (t *NewToken) toProto(user string) *kvdpb.Token {
 }
 
 func (a *Admin) changeAccess(ctx context.Context, op string, change *kvdpb.AccessChange) (AccessChanged, error) {
-	var resp *kvdpb.ChangeAccessResponse
+	// A token is lost with its response, so a change that creates one is not retried.
 	kind := cluster.RepeatableChange
 	if change.GetAddToken() != nil || change.GetUser().GetToken() != nil {
 		kind = cluster.OneTimeChange
 	}
-	change.Id = rand.Uint64() | 1
-	err := a.callAccess(ctx, op, kind, func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
-		resp, err = cl.ChangeAccess(ctx, &kvdpb.ChangeAccessRequest{Header: h, Change: change})
-		return resp.GetHeader(), err
-	})
+	change.Id = rand.Uint64() | 1 // never zero
+
+	var resp *kvdpb.ChangeAccessResponse
+	err := a.callAccess(ctx, op, kind,
+		func(ctx context.Context, cl kvdpb.AccessClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
+			resp, err = cl.ChangeAccess(ctx, &kvdpb.ChangeAccessRequest{Header: h, Change: change})
+			return resp.GetHeader(), err
+		})
 	if err != nil {
 		return AccessChanged{}, err
 	}
-	made := AccessChanged{Token: resp.Token, TokenID: resp.TokenId, Notes: resp.Notes, Nodes: resp.Nodes}
-	for _, l := range resp.Late {
-		made.Late = append(made.Late, LaggingNode{Node: l.Node, Why: l.Why, Shards: l.Shards})
+
+	result := AccessChanged{
+		Token:   resp.Token,
+		TokenID: resp.TokenId,
+		Notes:   resp.Notes,
+		Nodes:   resp.Nodes,
 	}
-	return made, nil
+	for _, l := range resp.Late {
+		result.Late = append(result.Late, LaggingNode{Node: l.Node, Why: l.Why, Shards: l.Shards})
+	}
+	return result, nil
 }
 
 // BackupAccess returns all users, roles and token hashes as JSON, for RestoreAccess. It requires the backup permission.

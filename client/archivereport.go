@@ -56,15 +56,22 @@ func (a *Admin) CertificateWarning() string {
 // ReportArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
 // decreases. It requires the backup permission. See Members for other errors.
 func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
-	note := &kvdpb.ArchiveNote{Archive: n.Archive, Revision: n.Revision, Follows: n.Follows, StandbyId: n.StandbyID}
-	note.Warning = strings.ToValidUTF8(strings.Trim(a.CertificateWarning()+"; "+n.Warning, "; "), "?")
+	note := &kvdpb.ArchiveNote{
+		Archive:   n.Archive,
+		Revision:  n.Revision,
+		Follows:   n.Follows,
+		StandbyId: n.StandbyID,
+	}
+	warnings := strings.Trim(a.CertificateWarning()+"; "+n.Warning, "; ")
+	note.Warning = strings.ToValidUTF8(warnings, "?")
 	if !n.Drilled.IsZero() {
 		note.DrilledMs = uint64(n.Drilled.UnixMilli())
 	}
 
 	req := &kvdpb.NoteArchiveRequest{Note: note}
 	err := a.sendArchiveReport(ctx, "record archive", req)
-	if errors.Is(err, ErrRefused) && (note.Warning != "" || note.StandbyId != "") {
+	usesNewFields := note.Warning != "" || note.StandbyId != ""
+	if errors.Is(err, ErrRefused) && usesNewFields {
 		// Nodes before 1.1.0 reject these fields, but still need the progress for their alerts.
 		note.Warning, note.StandbyId = "", ""
 		return a.sendArchiveReport(ctx, "record archive", req)
@@ -75,23 +82,31 @@ func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
 // UnregisterArchive removes an archive from the metrics of the cluster. The archive itself is not changed. It returns the
 // same errors as ReportArchive.
 func (a *Admin) UnregisterArchive(ctx context.Context, archive string) error {
-	return a.sendArchiveReport(ctx, "forget archive", &kvdpb.NoteArchiveRequest{Note: &kvdpb.ArchiveNote{Archive: archive}, Forget: true})
+	req := &kvdpb.NoteArchiveRequest{Note: &kvdpb.ArchiveNote{Archive: archive}, Forget: true}
+	return a.sendArchiveReport(ctx, "forget archive", req)
 }
 
 // Archives returns the reported state of all archives, sorted by name. It returns the same errors as Members.
 func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
 	var reports []ArchiveReport
-	err := a.queryBackup(ctx, "list archives", func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
-		reports = make([]ArchiveReport, len(resp.GetArchives()))
-		for i, a := range resp.GetArchives() {
-			reports[i] = ArchiveReport{Archive: a.Archive, Revision: a.Revision, Follows: a.Follows, Warning: a.Warning, StandbyID: a.StandbyId}
-			if a.DrilledMs > 0 {
-				reports[i].Drilled = time.UnixMilli(int64(a.DrilledMs))
+	err := a.queryBackup(ctx, "list archives",
+		func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+			resp, err := b.ListArchives(ctx, &kvdpb.ListArchivesRequest{Header: h})
+			reports = make([]ArchiveReport, len(resp.GetArchives()))
+			for i, note := range resp.GetArchives() {
+				reports[i] = ArchiveReport{
+					Archive:   note.Archive,
+					Revision:  note.Revision,
+					Follows:   note.Follows,
+					Warning:   note.Warning,
+					StandbyID: note.StandbyId,
+				}
+				if note.DrilledMs > 0 {
+					reports[i].Drilled = time.UnixMilli(int64(note.DrilledMs))
+				}
 			}
-		}
-		return resp.GetHeader(), err
-	})
+			return resp.GetHeader(), err
+		})
 	return reports, err
 }
 

@@ -26,9 +26,9 @@ const (
 	// defaultHoldTTL is the default for HoldFor. The hold is renewed renewalsPerHold times within that time.
 	defaultHoldTTL  = 5 * time.Minute
 	renewalsPerHold = 5
-	// holdReleaseTimeout bounds the attempt to release a hold that not all shards have.
+	// holdReleaseTimeout bounds the attempt to release a partially created hold.
 	holdReleaseTimeout = 10 * time.Second
-	// maxSlotMovesWait is how long a restore waits until no slots move. In a cluster without keys, that takes seconds.
+	// maxSlotMovesWait bounds how long a restore waits for slot moves to finish. In an empty cluster they take seconds.
 	maxSlotMovesWait = 30 * time.Second
 	slotMovesPause   = 100 * time.Millisecond
 	// maxImportBytes and maxImportKeys limit the size of an import request.
@@ -43,9 +43,11 @@ type HistoryHold struct {
 	id            uint64
 	sinceRevision uint64
 	ttl           time.Duration
-	hasOwner      bool // set by HoldAs: the hold may replace an earlier one of the same owner, and must not be released after an error
-	stop          context.CancelFunc
-	done          chan struct{}
+	// hasOwner is set by HoldAs. Such a hold may have replaced the owner's earlier hold, so it must not be released after an
+	// error.
+	hasOwner bool
+	stop     context.CancelFunc
+	done     chan struct{}
 
 	mu                sync.Mutex      // guards the fields below
 	heldSinceRevision uint64          // history since this revision is protected
@@ -63,13 +65,13 @@ func HoldSince(revision uint64) HoldOption {
 // HoldFor sets how long the hold lasts after this process has died.
 func HoldFor(d time.Duration) HoldOption { return func(h *HistoryHold) { h.ttl = d } }
 
-// HoldAs sets the owner of the hold. The hold replaces an earlier one of the same owner, for example after a crash.
-// Without an owner, the hold of a crashed process remains until the time of HoldFor has passed, and a shard can have at
-// most 1,024 holds.
+// HoldAs sets the owner of the hold. The hold replaces the owner's earlier hold, for example after a crash. Without an
+// owner, a crashed process leaves its hold behind for the HoldFor period, and a shard allows at most 1,024 holds.
 func HoldAs(owner string) HoldOption {
 	return func(h *HistoryHold) {
 		sum := sha256.Sum256([]byte(owner))
-		h.id, h.hasOwner = binary.BigEndian.Uint64(sum[:])|1, true
+		h.id = binary.BigEndian.Uint64(sum[:]) | 1
+		h.hasOwner = true
 	}
 }
 
@@ -77,27 +79,35 @@ func HoldAs(owner string) HoldOption {
 // Close. If disks are nearly full, the cluster cancels the hold and Lost is closed. HoldHistory requires the backup
 // permission, and fails with ErrCompacted if the revision passed to HoldSince has been compacted.
 func (a *Admin) HoldHistory(ctx context.Context, opts ...HoldOption) (*HistoryHold, error) {
-	h := &HistoryHold{client: a.client, id: rand.Uint64() | 1, ttl: defaultHoldTTL, done: make(chan struct{}), shardsWithHold: make(map[uint32]bool)}
+	h := &HistoryHold{
+		client:         a.client,
+		id:             rand.Uint64() | 1,
+		ttl:            defaultHoldTTL,
+		done:           make(chan struct{}),
+		shardsWithHold: make(map[uint32]bool),
+	}
 	for _, o := range opts {
 		o(h)
 	}
-	if err := h.update(ctx, h.sinceRevision, h.ttl, false); err != nil {
+
+	if err := h.update(ctx, h.sinceRevision, h.ttl, false /* renew */); err != nil {
 		if !h.hasOwner {
 			go h.release(context.WithoutCancel(ctx))
 		}
 		return nil, &Error{Op: "hold history", Err: err}
 	}
+
 	ctx, h.stop = context.WithCancel(context.WithoutCancel(ctx))
 	go h.renew(ctx)
 	return h, nil
 }
 
-// release releases the hold on the shards that have it, because a shard can have only so many holds, and the caller
-// may try again often.
+// release cleans up a partially created hold. Otherwise a caller that keeps retrying could exhaust the per-shard hold
+// limit.
 func (h *HistoryHold) release(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, holdReleaseTimeout)
 	defer cancel()
-	_ = h.update(ctx, 0, 0, false) // if this fails, the hold expires
+	_ = h.update(ctx, 0 /* since */, 0 /* ttl */, false /* renew */) // if this fails, the hold expires
 }
 
 // Lost returns a channel that is closed when the hold is released by Close or canceled by the cluster.
@@ -106,7 +116,7 @@ func (h *HistoryHold) Lost() <-chan struct{} { return h.done }
 // Close releases the hold.
 func (h *HistoryHold) Close(ctx context.Context) error {
 	h.Abandon()
-	if err := h.update(ctx, 0, 0, false); err != nil {
+	if err := h.update(ctx, 0 /* since */, 0 /* ttl */, false /* renew */); err != nil {
 		return &Error{Op: "release history hold", Err: err}
 	}
 	return nil
@@ -121,7 +131,7 @@ func (h *HistoryHold) Abandon() {
 
 // Move releases the history before a revision.
 func (h *HistoryHold) Move(ctx context.Context, revision uint64) error {
-	if err := h.update(ctx, revision, h.ttl, false); err != nil {
+	if err := h.update(ctx, revision, h.ttl, false /* renew */); err != nil {
 		return &Error{Op: "hold history", Err: err}
 	}
 	return nil
@@ -133,34 +143,45 @@ func (h *HistoryHold) renew(ctx context.Context) {
 		if notify.Pause(ctx, h.ttl/renewalsPerHold) != nil {
 			return
 		}
-		if err := h.update(ctx, 0, h.ttl, true); errors.Is(err, ErrCompacted) {
+		// Only compaction is fatal. After other errors, the next attempt may still be in time.
+		if err := h.update(ctx, 0 /* since */, h.ttl, true /* renew */); errors.Is(err, ErrCompacted) {
 			return
-		} // after other errors, the next attempt may still be in time
+		}
 	}
 }
 
-// update creates, renews or releases the hold in all shards. Renewing creates it in shards that are new.
+// update creates or renews the hold on all shards, or releases it if ttl is 0. A renewal creates the hold on new shards.
 func (h *HistoryHold) update(ctx context.Context, since uint64, ttl time.Duration, renew bool) error {
-	return h.client.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, head *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		req := &kvdpb.HoldHistoryRequest{Header: head, Id: h.id, Since: since, TtlMs: uint64(ttl.Milliseconds()), Renew: renew}
-		h.mu.Lock()
-		if renew && !h.shardsWithHold[head.Shard] {
-			req.Since, req.Renew = h.heldSinceRevision, false
-		}
-		h.mu.Unlock()
-		resp, err := b.HoldHistory(ctx, req)
-		if err == nil {
+	return h.client.callBackupOnAllShards(ctx,
+		func(ctx context.Context, b kvdpb.BackupClient, head *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+			req := &kvdpb.HoldHistoryRequest{
+				Header: head,
+				Id:     h.id,
+				Since:  since,
+				TtlMs:  uint64(ttl.Milliseconds()),
+				Renew:  renew,
+			}
 			h.mu.Lock()
-			h.shardsWithHold[head.Shard], h.heldSinceRevision = true, max(h.heldSinceRevision, resp.Since)
+			if renew && !h.shardsWithHold[head.Shard] {
+				req.Since = h.heldSinceRevision
+				req.Renew = false
+			}
 			h.mu.Unlock()
-		}
-		return resp.GetHeader(), err
-	})
+
+			resp, err := b.HoldHistory(ctx, req)
+			if err == nil {
+				h.mu.Lock()
+				h.shardsWithHold[head.Shard] = true
+				h.heldSinceRevision = max(h.heldSinceRevision, resp.Since)
+				h.mu.Unlock()
+			}
+			return resp.GetHeader(), err
+		})
 }
 
 type backupCall func(context.Context, kvdpb.BackupClient, *kvdpb.Header) (*kvdpb.ResponseHeader, error)
 
-// callBackupOnAllShards makes an RPC to the leaders of all shards. The RPC must be safe to repeat.
+// callBackupOnAllShards sends an RPC to every shard leader. The RPC must be idempotent.
 func (c *Client) callBackupOnAllShards(ctx context.Context, rpc backupCall) error {
 	return c.withAllShards(ctx, func(shards []*cluster.Shard) error {
 		return forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error { return c.callBackupOnShard(ctx, sh, rpc) })
@@ -199,7 +220,7 @@ func (a *Admin) beginRestore(ctx context.Context, above uint64) error {
 		if closeErr == nil {
 			continue
 		}
-		// A restore opens the shards after it has filled all. If it died while opening them, some are still closed.
+		// A restore opens the shards only after populating all of them. If it crashed at that stage, some are still closed.
 		if errors.Is(closeErr, ErrRefused) {
 			err = a.FinishRestore(ctx)
 		}
@@ -220,8 +241,8 @@ func closeShard(above uint64) backupCall {
 	}
 }
 
-// shardsWithData returns the shards that have keys on any replica. But if a shard has keys or leases and is not closed,
-// shardsWithData returns this shard alone. Every lock has a lease in its shard.
+// shardsWithData returns the shards that hold keys on any replica. If an open shard holds keys or leases, only that shard
+// is returned. Locks are covered too, because every lock has a lease in its shard.
 func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, err error) {
 	st, err := a.Status(ctx)
 	if err != nil {
@@ -235,7 +256,9 @@ func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, er
 			shards = append(shards, t.ShardsWithSlots[i])
 		}
 	}
-	if len(shards) == 0 { // slots bring their leases along, and a shard that expects some cannot be closed
+
+	// Leases move with their slots, and a shard with incoming slots cannot be closed.
+	if len(shards) == 0 {
 		if err := a.awaitSlotMoves(ctx); err != nil {
 			return nil, err
 		}
@@ -262,10 +285,11 @@ func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, er
 	return shards, nil
 }
 
-// awaitSlotMoves waits until no slots move or are about to, but no longer than maxSlotMovesWait: slots of shards that an
-// interrupted restore has closed cannot move.
+// awaitSlotMoves waits for running and planned slot moves to finish. It gives up after maxSlotMovesWait, because slots
+// cannot leave a shard that an interrupted restore has closed.
 func (a *Admin) awaitSlotMoves(ctx context.Context) error {
-	for began := time.Now(); time.Since(began) < maxSlotMovesWait; {
+	start := time.Now()
+	for time.Since(start) < maxSlotMovesWait {
 		m, err := a.Members(ctx)
 		if err != nil {
 			return err
@@ -284,10 +308,11 @@ func (a *Admin) awaitSlotMoves(ctx context.Context) error {
 // FinishRestore reopens the cluster after a restore. Earlier history is not available: watches fail with a
 // *CompactedError, and retries of old writes are rejected.
 func (a *Admin) FinishRestore(ctx context.Context) error {
-	err := a.client.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		resp, err := b.OpenShard(ctx, &kvdpb.OpenShardRequest{Header: h})
-		return resp.GetHeader(), err
-	})
+	err := a.client.callBackupOnAllShards(ctx,
+		func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+			resp, err := b.OpenShard(ctx, &kvdpb.OpenShardRequest{Header: h})
+			return resp.GetHeader(), err
+		})
 	if err != nil {
 		return &Error{Op: "open the restored cluster", Err: err}
 	}
@@ -334,10 +359,11 @@ func (a *Admin) importInto(ctx context.Context, sh *cluster.Shard, versions []*k
 		batch := versions[:n]
 		versions = versions[n:]
 
-		err := a.client.callBackupOnShard(ctx, sh, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-			resp, err := b.Import(ctx, &kvdpb.ImportRequest{Header: h, Versions: batch})
-			return resp.GetHeader(), err
-		})
+		err := a.client.callBackupOnShard(ctx, sh,
+			func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+				resp, err := b.Import(ctx, &kvdpb.ImportRequest{Header: h, Versions: batch})
+				return resp.GetHeader(), err
+			})
 		if err != nil {
 			return err
 		}
@@ -390,8 +416,8 @@ func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint
 		return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, lastErr)
 	}
 
-	// If the shard's last write is below the revision, hash the data as of that write. It is the same, because a
-	// revision that was read gets no more writes.
+	// If the shard's last write is below the revision, hash the data as of that write. The result is the same, because nothing
+	// can be written at or below a revision that has been read.
 	if revision == 0 || written < revision {
 		revision = written
 	}
@@ -405,7 +431,7 @@ func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint
 		}
 		switch {
 		case r.Err == nil:
-			return ShardData{s.Id, r.Keys, r.DataHash}, nil
+			return ShardData{Shard: s.Id, Keys: r.Keys, Hash: r.DataHash}, nil
 		case r.Verdict == VerdictCompacted, isAccessError(r.Err):
 			return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, r.Err)
 		}

@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// maxValidatedRounds is how often a batched read is tried without latches. The first round may only learn the marks.
+	// maxValidatedRounds limits the latch-free attempts of a batched read. The first round may only discover the read marks.
 	maxValidatedRounds = attemptsBeforeDelay + 1
-	// maxCountedPageKeys is the most keys of a shard that the client fetches to count them, which saves a stream.
+	// maxCountedPageKeys is the maximum number of keys per shard that the client fetches and counts itself to avoid a stream.
 	maxCountedPageKeys = 64
 )
 
@@ -30,7 +30,9 @@ var errContended = errors.New("the keys keep changing")
 // it during the round, after another one has acknowledged a write above it. See test/model/reads.pml.
 //
 // isValid decides from the results whether a round has succeeded.
-func (c *Client) readValidated(ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, isValid func([]*cluster.ShardRead) bool) (uint64, error) {
+func (c *Client) readValidated(
+	ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, isValid func([]*cluster.ShardRead) bool,
+) (uint64, error) {
 	marks := make([]*cluster.ReadMark, len(reads))
 	for i, read := range reads {
 		marks[i] = read.Shard.ReadMark()
@@ -43,9 +45,11 @@ func (c *Client) readValidated(ctx context.Context, deadline time.Time, reads []
 				rev = max(rev, mark.Revision)
 			}
 		}
+
 		lacksMark := slices.Contains(marks, nil)
 		for i, read := range reads {
-			read.Request.Revision, read.Request.Since = rev, &rev
+			read.Request.Revision = rev
+			read.Request.Since = &rev
 			read.Request.CheckOnly = lacksMark
 			if !lacksMark {
 				read.Request.Since = &marks[i].Revision
@@ -58,7 +62,8 @@ func (c *Client) readValidated(ctx context.Context, deadline time.Time, reads []
 		for i, read := range reads {
 			res := read.Result
 			if marks[i] == nil || marks[i].Tenure != res.Tenure {
-				res.Changed, res.FirstChange = true, nil
+				res.Changed = true
+				res.FirstChange = nil
 			}
 			marks[i] = &cluster.ReadMark{Revision: res.Resolved, Tenure: res.Tenure}
 		}
@@ -78,7 +83,8 @@ func noneChanged(reads []*cluster.ShardRead) bool {
 func (set *readSet) shardReads() (reads []*cluster.ShardRead) {
 	for _, g := range set.groups {
 		if set.keysByShard == nil {
-			reads = append(reads, &cluster.ShardRead{Shard: g.shard, Request: &kvdpb.ShardRead{Start: set.span.start, End: set.span.end}})
+			req := &kvdpb.ShardRead{Start: set.span.start, End: set.span.end}
+			reads = append(reads, &cluster.ShardRead{Shard: g.shard, Request: req})
 		}
 		for keys := range slices.Chunk(set.keysByShard[g.shard], limits.MaxShardReadKeys) {
 			reads = append(reads, &cluster.ShardRead{Shard: g.shard, Request: &kvdpb.ShardRead{Keys: keys}})
@@ -87,14 +93,15 @@ func (set *readSet) shardReads() (reads []*cluster.ShardRead) {
 	return reads
 }
 
-// beginBatched gets the first page of every group in batched reads, and starts streams only for those that have more.
-// revisionOf returns the revision of a group, or 0 for its latest. If it is nil, the read is validated.
+// beginBatched fetches the first page of every group with batched reads, and starts streams only for groups with more
+// pages. revisionOf returns the revision at which to read a group, or 0 for the latest. If revisionOf is nil, the read is
+// validated.
 func (s *scan) beginBatched(groups []slotGroup, revisionOf func(slotGroup) uint64) (err error) {
 	c := s.client
 	fetches := make([]*fetch, len(groups))
 	reads := make([]*cluster.ShardRead, len(groups))
 	for i, g := range groups {
-		fetches[i] = c.newFetch(g, &s.opts, s.span, 0, len(groups))
+		fetches[i] = c.newFetch(g, &s.opts, s.span, 0 /* rev */, len(groups))
 		if revisionOf != nil {
 			fetches[i].revision = revisionOf(g)
 		}
@@ -110,7 +117,7 @@ func (s *scan) beginBatched(groups []slotGroup, revisionOf func(slotGroup) uint6
 		return err
 	}
 
-	if err := s.startFetches(nil, nil); err != nil {
+	if err := s.startFetches(nil /* groups */, nil /* revisionOf */); err != nil {
 		return err
 	}
 	for i, f := range fetches {
@@ -119,7 +126,7 @@ func (s *scan) beginBatched(groups []slotGroup, revisionOf func(slotGroup) uint6
 	return nil
 }
 
-// firstPageRequest returns the batched read with which the fetch of one of several groups begins.
+// firstPageRequest returns the batched read for the fetch's first page. groups is the number of groups in the scan.
 func (f *fetch) firstPageRequest(groups int) *kvdpb.ShardRead {
 	// Two standard deviations above a shard's share of the limit: about 2% of the pages are too short.
 	share := float64(f.remaining) / float64(groups)
@@ -144,11 +151,14 @@ func (s *scan) addSourceAfter(f *fetch, read *cluster.ShardRead) {
 	res := read.Result
 	page := &kvdpb.RangeResponse{Revision: res.Revision, Kvs: res.Kvs, More: res.More && f.opts.limit > 0}
 	if f.opts.countOnly { // if there are more keys, the stream counts all of them again
-		page.Kvs, page.Count = nil, uint64(len(res.Kvs))
+		page.Kvs = nil
+		page.Count = uint64(len(res.Kvs))
 	}
 	_ = f.deliver(context.WithoutCancel(s.ctx), page) // the channel has space for one page
 	s.sources = append(s.sources, &shardSource{group: f.group, fetch: f, revision: f.revision})
-	if !res.More || (f.opts.limit > 0 && !f.truncated) {
+
+	limitReached := f.opts.limit > 0 && !f.truncated
+	if !res.More || limitReached {
 		close(f.pages)
 		return
 	}
@@ -172,7 +182,8 @@ func (s *scan) checkFirstPages(reads []*cluster.ShardRead) bool {
 	valid := true
 	for _, read := range reads {
 		res := read.Result
-		if res.Changed && (len(res.FirstChange) == 0 || s.neededSpan.contains(string(res.FirstChange))) {
+		mayAffectResult := len(res.FirstChange) == 0 || s.neededSpan.contains(string(res.FirstChange))
+		if res.Changed && mayAffectResult {
 			valid = false
 		}
 		if res.More && s.opts.onlyReturnedKeys { // one shard may have all returned keys
@@ -182,8 +193,8 @@ func (s *scan) checkFirstPages(reads []*cluster.ShardRead) bool {
 	return valid
 }
 
-// spanOfLimit returns the part of the range that has to be validated, given any keys of its snapshot, which it sorts. The scan
-// reaches its limit within that part.
+// spanOfLimit returns the part of the range in which the scan reaches its limit. Only that part needs validation. kvs is
+// any subset of the snapshot's keys, and is sorted in place.
 func (s *scan) spanOfLimit(kvs []*kvdpb.KeyValue) span {
 	sp, limit := s.span, s.opts.limit
 	if !s.opts.onlyReturnedKeys || len(kvs) < limit {

@@ -24,21 +24,21 @@ type Cache struct {
 
 	mu           sync.RWMutex // guards the fields below
 	kvs          *btree.Map[string, KeyValue]
-	revision     uint64        // kvs has all writes up to this revision
+	revision     uint64        // kvs reflects all writes up to this revision
 	clusterEra   uint32        // the client's ReplacementCount when it began to load kvs
-	asOfTime     time.Time     // kvs has all writes that were acknowledged before
-	changed      notify.Signal // one of these fields has changed
-	watcher      *watcher      // nil while the copy is being restored after lastWatchErr
-	lastWatchErr error         // why the last watch has ended
-	endErr       error         // why the cache has ended permanently
+	asOfTime     time.Time     // kvs reflects all writes acknowledged before this time
+	changed      notify.Signal // notified whenever a guarded field changes
+	watcher      *watcher      // nil between a watch failure and the next watch
+	lastWatchErr error         // error that stopped the last watch
+	endErr       error         // terminal error; the cache no longer updates
 }
 
 const (
 	// cacheProgressInterval is how often the watch sends an update even if no key changes, so that the age of the cache is
 	// known.
 	cacheProgressInterval = time.Second
-	// cacheRetryPause is the pause before the cache loads all keys again after its watch has ended. While the user may not
-	// read the keys, the pause is cacheDeniedRetryPause.
+	// cacheRetryPause is the backoff before the cache reloads after a watch failure. cacheDeniedRetryPause replaces it after
+	// an authentication or permission error.
 	cacheRetryPause       = 100 * time.Millisecond
 	cacheDeniedRetryPause = 5 * time.Second
 )
@@ -47,9 +47,16 @@ const (
 // client is closed. If the user loses the read permission, the cache stops updating until the permission is granted
 // again. Errors: ErrInvalid if the prefix is too long, ErrDenied, ErrUnauthenticated, ErrClosed and ctx.Err().
 func (c *Client) NewCache(ctx context.Context, prefix string) (*Cache, error) {
-	watching, stop := context.WithCancel(context.Background())
-	x := &Cache{client: c, prefix: prefix, stop: stop, done: make(chan struct{}), kvs: new(btree.Map[string, KeyValue])}
-	go x.run(watching)
+	watchCtx, stop := context.WithCancel(context.Background())
+	x := &Cache{
+		client: c,
+		prefix: prefix,
+		stop:   stop,
+		done:   make(chan struct{}),
+		kvs:    new(btree.Map[string, KeyValue]),
+	}
+	go x.run(watchCtx)
+
 	if err := x.waitUntil(ctx, func() bool { return x.revision != 0 }); err != nil {
 		x.Close()
 		return nil, &Error{Op: "cache", Key: prefix, Err: err}
@@ -73,7 +80,7 @@ func (x *Cache) Get(key string) (kv KeyValue, found bool) {
 // Range returns a consistent snapshot of the keys at or after from, in order. The caller must not modify the values.
 func (x *Cache) Range(from string) iter.Seq[KeyValue] {
 	return func(yield func(KeyValue) bool) {
-		x.mu.Lock() // Copy writes to x.kvs, to mark what both share
+		x.mu.Lock() // Copy mutates x.kvs to set up copy-on-write
 		snapshot := x.kvs.Copy()
 		x.mu.Unlock()
 		snapshot.Ascend(from, func(_ string, kv KeyValue) bool { return yield(kv) })
@@ -87,7 +94,7 @@ func (x *Cache) Len() int {
 	return x.kvs.Len()
 }
 
-// Revision returns the revision up to which the cache has all writes.
+// Revision returns the revision up to which the cache reflects all writes.
 func (x *Cache) Revision() uint64 {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
@@ -126,8 +133,10 @@ func (x *Cache) waitUntil(ctx context.Context, condition func() bool) error {
 		x.mu.Lock()
 		err := x.endErr
 		done := err != nil || condition()
-		if !done && x.watcher == nil && isAccessError(x.lastWatchErr) {
-			done, err = true, x.lastWatchErr
+		accessDenied := !done && x.watcher == nil && isAccessError(x.lastWatchErr)
+		if accessDenied {
+			done = true
+			err = x.lastWatchErr
 		}
 		if done {
 			x.mu.Unlock()
@@ -146,18 +155,20 @@ func (x *Cache) waitUntil(ctx context.Context, condition func() bool) error {
 	}
 }
 
-// run keeps the cache up to date until ctx ends.
+// run keeps the cache up to date until ctx is canceled or a terminal error occurs.
 func (x *Cache) run(ctx context.Context) {
 	defer close(x.done)
 	for {
 		err := x.loadAndFollow(ctx)
 		final := errors.Is(err, ErrClosed) || errors.Is(err, ErrInvalid)
 		if ctx.Err() != nil {
-			final, err = true, ErrClosed
+			final = true
+			err = ErrClosed
 		}
 
 		x.mu.Lock()
-		x.watcher, x.lastWatchErr = nil, err
+		x.watcher = nil
+		x.lastWatchErr = err
 		if final {
 			x.endErr = err
 		}
@@ -177,7 +188,8 @@ func (x *Cache) run(ctx context.Context) {
 
 // loadAndFollow loads all keys, and applies changes until the watch ends.
 func (x *Cache) loadAndFollow(ctx context.Context) error {
-	start, era := time.Now(), x.client.cluster.ReplacementCount()
+	start := time.Now()
+	era := x.client.cluster.ReplacementCount()
 	o := watchOptions{
 		rangeOptions:     rangeOptions{prefix: x.prefix},
 		includePuts:      true,
@@ -192,6 +204,7 @@ func (x *Cache) loadAndFollow(ctx context.Context) error {
 		},
 	}
 
+	// Load the snapshot into a separate tree, so that readers never see a partial copy.
 	fresh := new(btree.Map[string, KeyValue])
 	return x.client.watch(ctx, &o, func(u Update) bool {
 		if u.Initial {
@@ -199,7 +212,7 @@ func (x *Cache) loadAndFollow(ctx context.Context) error {
 				fresh.Set(e.KV.Key, e.KV)
 			}
 			if u.Revision == 0 {
-				return true
+				return true // the snapshot is not complete yet
 			}
 			u.AsOf = start
 		}
@@ -207,7 +220,8 @@ func (x *Cache) loadAndFollow(ctx context.Context) error {
 		x.mu.Lock()
 		defer x.mu.Unlock()
 		if u.Initial {
-			x.kvs, x.clusterEra = fresh, era
+			x.kvs = fresh
+			x.clusterEra = era
 		} else {
 			x.applyEvents(u.Events)
 		}

@@ -39,6 +39,7 @@ func (l *catchUpBatch) add(w *watcher) {
 func (l *catchUpBatch) flush() {
 	l.mu.Lock()
 	watchers := l.watchers
+	// Every 32 watchers extend the delay by another catchUpPause.
 	pause := min(catchUpPause+time.Duration(len(watchers))*catchUpPause/32, maxCatchUpPause)
 	if remaining := pause - time.Since(l.firstAdded); remaining > catchUpPause/2 {
 		l.mu.Unlock()
@@ -57,6 +58,7 @@ func (l *catchUpBatch) flush() {
 func (w *watcher) catchUp() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	w.inCatchUps = false
 	if w.completeRevision() < w.awaitedRevision() {
 		rev := max(w.newestPendingRevision(), w.startRevision, w.presentRevision)
@@ -77,7 +79,8 @@ func (w *watcher) catchUp() {
 
 // skipQuietShards advances the other parts of a watch over revisions in which their shards have no changes for it.
 func (sub *subscription) skipQuietShards(q *kvdpb.QuietRange) {
-	w, probed := sub.part.watcher, span{start: q.Start, end: q.End}
+	w := sub.part.watcher
+	probed := span{start: q.Start, end: q.End}
 	w.mu.Lock()
 	defer w.unlockAndWake()
 	if sub.part.sub != sub || !probed.covers(w.opts.span()) {
@@ -104,8 +107,8 @@ func (w *watcher) requestProgress(rev uint64) {
 	}
 }
 
-// A node holds a progress request until its revision is reached, and all watches of a shard share one open request. So a
-// revision that is more than maxProgressLead beyond what the client has seen is never requested. Its watch polls instead.
+// A node blocks a progress request until it reaches the revision, and all watches on a shard share one outstanding
+// request. A watch therefore polls for any revision that is more than maxProgressLead ahead of what the client has seen.
 const (
 	maxProgressLead     = time.Second
 	presentPollInterval = 100 * time.Millisecond
@@ -113,7 +116,8 @@ const (
 
 // wantsFutureRevision reports whether the cluster may be far from reaching wantedRevision. The caller holds mu.
 func (w *watcher) wantsFutureRevision() bool {
-	return w.wantedRevision > max(w.client.cluster.Revision(), w.returnedUpTo)+revision.FromDuration(maxProgressLead)
+	newestSeen := max(w.client.cluster.Revision(), w.returnedUpTo)
+	return w.wantedRevision > newestSeen+revision.FromDuration(maxProgressLead)
 }
 
 // pollPresent requests progress up to the present, at most once per presentPollInterval. The caller holds mu.

@@ -18,7 +18,7 @@ type DiskCheck struct {
 	// Err is the error if the node was not checked completely.
 	Err      error
 	Replicas []ReplicaCheck
-	// SyncP50 and SyncP99 are percentiles of the time for a small write with fsync.
+	// SyncP50 and SyncP99 are latency percentiles of a small write with fsync.
 	SyncP50, SyncP99 time.Duration
 	Path             string
 }
@@ -52,13 +52,15 @@ func (a *Admin) CheckDisk(ctx context.Context) ([]DiskCheck, error) {
 	if err != nil {
 		return nil, &Error{Op: "check disk", Err: errors.Unwrap(err)}
 	}
+
 	checks := make([]DiskCheck, len(m.Nodes))
 	errs := a.queryByName(m.nodeNames(), func(i int, n *cluster.Node) error { return a.checkDisk(ctx, n, &checks[i]) })
 	for i, err := range errs {
 		if isAccessError(err) {
 			return nil, &Error{Op: "check disk", Err: err}
 		}
-		checks[i].Node, checks[i].Err = m.Nodes[i].ID, err
+		checks[i].Node = m.Nodes[i].ID
+		checks[i].Err = err
 	}
 	return checks, nil
 }
@@ -84,13 +86,20 @@ func (a *Admin) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) er
 	return err
 }
 
-// add adds a response, which is for one replica or for the disk.
+// add merges a response, which describes either one replica or the disk itself.
 func (d *DiskCheck) add(resp *kvdpb.CheckDiskResponse) {
 	if resp.Shard != nil {
-		d.Replicas = append(d.Replicas, ReplicaCheck{Shard: *resp.Shard, Records: resp.Records, Faults: resp.Faults, Path: resp.Path})
+		d.Replicas = append(d.Replicas, ReplicaCheck{
+			Shard:   *resp.Shard,
+			Records: resp.Records,
+			Faults:  resp.Faults,
+			Path:    resp.Path,
+		})
 		return
 	}
-	d.SyncP50, d.SyncP99 = time.Duration(resp.SyncP50Us)*time.Microsecond, time.Duration(resp.SyncP99Us)*time.Microsecond
+
+	d.SyncP50 = time.Duration(resp.SyncP50Us) * time.Microsecond
+	d.SyncP99 = time.Duration(resp.SyncP99Us) * time.Microsecond
 	d.Path = resp.Path
 	if len(resp.Faults) > 0 {
 		d.Err = errors.New(resp.Faults[0])

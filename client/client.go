@@ -14,7 +14,8 @@ type Client struct {
 	cfg     Config
 	cluster *cluster.Cluster
 
-	lastTxnWrote atomic.Bool // the last transaction had writes, and so may the next one
+	// lastTxnWrote predicts whether the next transaction will write.
+	lastTxnWrote atomic.Bool
 	streams      watchStreams
 	waits        *cluster.Waits
 	catchUps     catchUpBatch
@@ -22,7 +23,7 @@ type Client struct {
 
 // New returns a client that connects lazily, within the deadline of its first operation. New fails if the configuration
 // is invalid or if the certificates or the token cannot be read.
-func New(cfg Config) (*Client, error) { return NewFor("", "", cfg) }
+func New(cfg Config) (*Client, error) { return NewFor("" /* user */, "" /* from */, cfg) }
 
 // NewFor is like New, for a proxy that sends requests on behalf of its own clients. Each request has the permissions of
 // user, and from is the client address recorded in the audit log. Either may be empty. The cluster rejects such
@@ -31,10 +32,12 @@ func NewFor(user, from string, cfg Config) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
 	var lookupHost cluster.LookupFunc
 	if cfg.Dial == nil { // an application's dialer may know names that DNS does not, or go through a proxy
 		lookupHost = net.DefaultResolver.LookupHost
 	}
+
 	cfg = cfg.withDefaults()
 	conn, err := cluster.NewFor(user, from, cfg.clusterConfig(), errorConstructors(), lookupHost)
 	if err != nil {
@@ -74,7 +77,7 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// OnReplaced registers f, which is called whenever another cluster has taken the place of the one that the client used
-// (see ErrClusterReplaced), before any operation begins on the new cluster. f must return soon, and must not wait for
-// operations of this client. Calling stop unregisters f.
+// OnReplaced registers f to be called whenever the client's cluster is replaced (see ErrClusterReplaced), before any
+// operation starts on the new cluster. f must return promptly and must not wait for operations of this client. Calling
+// stop unregisters f.
 func (c *Client) OnReplaced(f func()) (stop func()) { return c.cluster.OnReplaced(f) }

@@ -33,7 +33,8 @@ func (a *Admin) Compact(ctx context.Context, compaction Compaction) (oldest uint
 }
 
 func (a *Admin) compact(ctx context.Context, compaction Compaction) (oldest uint64, err error) {
-	if compaction.Keep < 0 || (compaction.Before != 0 && compaction.Keep != 0) {
+	bothSet := compaction.Before != 0 && compaction.Keep != 0
+	if compaction.Keep < 0 || bothSet {
 		return 0, &explainedError{Kind: ErrInvalid, Message: "specify a revision or a non-negative retention period"}
 	}
 
@@ -63,19 +64,21 @@ func (a *Admin) compactShards(ctx context.Context, shards []*cluster.Shard, comp
 	return oldest, err
 }
 
-// clusterWideError corrects the error of a read of several shards. The *CompactedError comes from one shard, but the
-// caller needs the oldest revision that all of them can read.
+// clusterWideError adjusts the error of a cross-shard read. A *CompactedError comes from a single shard, but the caller
+// needs the oldest revision that is readable on all of them.
 func (c *Client) clusterWideError(ctx context.Context, sp span, err error) error {
 	var compacted *CompactedError
 	err = c.withOldestRevision(err)
 	if errors.Is(err, ErrClusterReplaced) || !errors.As(err, &compacted) {
 		return err
 	}
+
 	shards, mapErr := c.shardsFor(ctx, c.cluster.NewRetry(ctx), sp)
 	if mapErr != nil || len(shards) == 1 {
 		return err
 	}
-	// There is nothing before revision 1, so this drops nothing, and returns the oldest revision.
+
+	// Compacting before revision 1 is a no-op that returns the oldest revision.
 	oldest, _ := c.Admin().compactShards(ctx, shards, Compaction{Before: 1})
 	return &CompactedError{Oldest: max(compacted.Oldest, oldest)}
 }

@@ -37,17 +37,16 @@ const (
 
 const maxPort = 1<<16 - 1
 
-// minAttemptTimeout is the lowest AttemptTimeout, because the client checks its attempts ten times in that time, and
-// at most once a millisecond.
+// minAttemptTimeout is the lower bound for AttemptTimeout. The client checks its attempts ten times per timeout, but at
+// most once per millisecond.
 const minAttemptTimeout = 10 * time.Millisecond
 
 // Config configures a Client. Only Endpoints is required.
 type Config struct {
-	// Endpoints lists the client addresses (HOST:PORT) of one or more nodes of the same cluster (see ErrMixedClusters).
-	// One reachable node is enough to discover the others, and relays connections to those that the client cannot reach.
-	// Each address of a DNS name counts as an endpoint, and the
-	// name is resolved again while no node responds. An admin socket (unix:PATH) serves only operations on users, roles
-	// and tokens.
+	// Endpoints lists the client addresses (HOST:PORT) of one or more nodes of the same cluster (see ErrMixedClusters). One
+	// reachable node is enough to discover the others, and relays connections to those that the client cannot reach. Each
+	// address of a DNS name counts as an endpoint, and the name is resolved again while no node responds. An admin socket
+	// (unix:PATH) serves only operations on users, roles and tokens.
 	Endpoints []string
 
 	// Dial opens connections. If nil, the client uses TCP. If Dial establishes TLS itself, leave TLSDir and TLS empty.
@@ -88,10 +87,9 @@ type Config struct {
 	// Timeout bounds an operation whose context has no deadline. The default is DefaultTimeout.
 	Timeout time.Duration
 
-	// AttemptTimeout is how long a node may be unresponsive before the operation is retried on another node. It grows
-	// up to fourfold while attempts time out, and with the latency of an overloaded node.
-	// If a node is alive but slow, the operation waits until its deadline. The
-	// default is DefaultAttemptTimeout.
+	// AttemptTimeout is how long a node may be unresponsive before the operation is retried on another node. It grows up to
+	// fourfold while attempts time out, and with the latency of an overloaded node. If a node is alive but slow, the operation
+	// waits until its deadline. The default is DefaultAttemptTimeout.
 	AttemptTimeout time.Duration
 
 	// ConnectTimeout is how long operations wait while all nodes are unreachable before they fail with ErrUnavailable,
@@ -154,7 +152,9 @@ func (c *Config) Validate() error {
 		return errors.New("client: Token contains spaces or other invalid characters")
 	}
 
-	if c.Timeout < 0 || c.ConnectTimeout < 0 || c.CloseTimeout < 0 || c.MaxPending < 0 || c.MaxPendingBytes < 0 {
+	negativeTimeout := c.Timeout < 0 || c.ConnectTimeout < 0 || c.CloseTimeout < 0
+	negativeLimit := c.MaxPending < 0 || c.MaxPendingBytes < 0
+	if negativeTimeout || negativeLimit {
 		return errors.New("client: timeouts and limits must not be negative")
 	}
 	if c.ReadFrom > LeastBusyReplica {

@@ -17,12 +17,12 @@ import (
 const (
 	// maxCatchUpTime is how long a replica may take to catch up with its leader.
 	maxCatchUpTime = 10 * time.Second
-	// maxCompareAttempts is how often a shard is compared if history is compacted or replicas move meanwhile. Each
-	// comparison is at a newer revision.
+	// maxCompareAttempts limits the attempts to compare a shard when compaction or replica moves interfere. Each attempt uses
+	// a newer revision.
 	maxCompareAttempts = 3
 )
 
-// Verdict is the result of CheckConsistency for a replica. The verdict of a shard is the worst one of its replicas.
+// Verdict is the result of CheckConsistency for a replica. A shard gets the worst verdict among its replicas.
 type Verdict string
 
 const (
@@ -39,12 +39,12 @@ const (
 	VerdictSame Verdict = "same"
 )
 
-// verdictsBySeverity has the verdicts in order, the worst first.
+// verdictsBySeverity lists the verdicts from worst to best.
 var verdictsBySeverity = []Verdict{VerdictDifferent, VerdictUnreachable, VerdictCompacted, VerdictBehind, VerdictSame}
 
 // ShardConsistency is the result of CheckConsistency for a shard.
 type ShardConsistency struct {
-	Shard uint32 // 0: the meta shard
+	Shard uint32 // 0 for the meta shard
 	// Revision is the revision at which the replicas were compared, or 0 if they were not.
 	Revision uint64
 	Verdict  Verdict
@@ -99,8 +99,8 @@ func (a *Admin) CheckConsistency(ctx context.Context) ([]ShardConsistency, error
 	return results, nil
 }
 
-// wasRemoved reports whether the shard was removed during the check. Requests that name no slot get errWrongShard for no
-// other reason.
+// wasRemoved reports whether the shard was removed during the check. That is the only cause of errWrongShard for a request
+// without a slot.
 func (s *ShardConsistency) wasRemoved() bool {
 	return errors.Is(s.Err, errWrongShard) ||
 		slices.ContainsFunc(s.Replicas, func(r ReplicaConsistency) bool { return errors.Is(r.Err, errWrongShard) })
@@ -114,7 +114,8 @@ func (a *Admin) checkShard(ctx context.Context, id uint32, replicas []string, un
 		moved := false
 		if s.Verdict == VerdictUnreachable {
 			current := a.currentReplicas(ctx, id)
-			moved, replicas = len(current) > 0 && !slices.Equal(current, replicas), current
+			moved = len(current) > 0 && !slices.Equal(current, replicas)
+			replicas = current
 		}
 		worthRetrying := s.Verdict == VerdictCompacted || moved
 		if !worthRetrying || attempt == maxCompareAttempts || ctx.Err() != nil {
@@ -143,38 +144,39 @@ func (a *Admin) currentReplicas(ctx context.Context, id uint32) []string {
 // compareShard compares the replicas of a shard at one revision. It adds nodes that do not respond to unreachable, with
 // their errors, so that later shards do not wait for them again.
 func (a *Admin) compareShard(ctx context.Context, id uint32, replicas []string, unreachable map[string]error) ShardConsistency {
-	s := ShardConsistency{Shard: id, Replicas: make([]ReplicaConsistency, len(replicas))}
+	result := ShardConsistency{Shard: id, Replicas: make([]ReplicaConsistency, len(replicas))}
 	for i, node := range replicas {
-		s.Replicas[i] = ReplicaConsistency{Node: node, Verdict: VerdictUnreachable}
+		result.Replicas[i] = ReplicaConsistency{Node: node, Verdict: VerdictUnreachable}
 	}
 
+	// Try the reachable replicas first.
 	reachable := slices.DeleteFunc(slices.Clone(replicas), func(node string) bool { return unreachable[node] != nil })
-	s.Revision, s.Err = a.fetchShardRevision(ctx, id, append(reachable, replicas...))
-	if s.Err != nil {
-		s.Verdict = VerdictUnreachable
-		for i := range s.Replicas {
-			s.Replicas[i].Err = errNotCompared
+	result.Revision, result.Err = a.fetchShardRevision(ctx, id, append(reachable, replicas...))
+	if result.Err != nil {
+		result.Verdict = VerdictUnreachable
+		for i := range result.Replicas {
+			result.Replicas[i].Err = errNotCompared
 		}
-		return s
+		return result
 	}
 
 	errs := a.queryByName(replicas, func(i int, n *cluster.Node) error {
-		r := &s.Replicas[i]
+		r := &result.Replicas[i]
 		if err := unreachable[r.Node]; err != nil {
 			return err
 		}
-		r.fetchDigest(ctx, a.client, n, id, s.Revision, nil)
+		r.fetchDigest(ctx, a.client, n, id, result.Revision, nil /* slots */)
 		return r.Err
 	})
 	for i, err := range errs {
-		s.Replicas[i].Err = err
+		result.Replicas[i].Err = err
 		if errors.Is(err, cluster.ErrNotSent) || errors.Is(err, cluster.ErrNoResponse) {
 			unreachable[replicas[i]] = err
 		}
 	}
 
-	s.setVerdicts()
-	return s
+	result.setVerdicts()
+	return result
 }
 
 // fetchShardRevision returns the revision that a shard's leader has applied. It queries the replicas in turn until the
@@ -183,7 +185,7 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 	ctx, cancel := context.WithTimeout(ctx, a.client.cfg.Timeout)
 	defer cancel()
 
-	r := a.client.cluster.NewRetry(ctx)
+	retry := a.client.cluster.NewRetry(ctx)
 	var next *cluster.Node
 	for turn := 0; ; turn++ {
 		n := next
@@ -191,21 +193,23 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 			n = t.Nodes[replicas[turn%len(replicas)]]
 		}
 
-		o := cluster.Outcome{Decision: cluster.RetryLater, Err: errNoAddress}
+		outcome := cluster.Outcome{Decision: cluster.RetryLater, Err: errNoAddress}
 		if n != nil {
 			var revision uint64
-			revision, o = a.queryShardRevision(r, n, id)
-			if o.Err == nil {
+			revision, outcome = a.queryShardRevision(retry, n, id)
+			if outcome.Err == nil {
 				return revision, nil
 			}
 		}
 
-		if o.Decision == cluster.Final || o.Decision == cluster.MaybeExecutedFinal || errors.Is(o.Err, errWrongShard) {
-			return 0, o.Err
+		isFinal := outcome.Decision == cluster.Final || outcome.Decision == cluster.MaybeExecutedFinal
+		if isFinal || errors.Is(outcome.Err, errWrongShard) {
+			return 0, outcome.Err
 		}
-		r.LastErr, next = o.Err, a.client.cluster.LeaderFromError(o.NodeErr)
-		if notify.Pause(ctx, r.NextPause()) != nil {
-			return 0, r.TimeoutError()
+		retry.LastErr = outcome.Err
+		next = a.client.cluster.LeaderFromError(outcome.NodeErr)
+		if notify.Pause(ctx, retry.NextPause()) != nil {
+			return 0, retry.TimeoutError()
 		}
 	}
 }
@@ -218,6 +222,7 @@ func (a *Admin) queryShardRevision(r *cluster.Retry, n *cluster.Node, id uint32)
 	if err != nil {
 		return 0, a.client.cluster.RPCOutcome(err)
 	}
+
 	resp, err := kvdpb.NewClusterClient(conn).ShardRevision(ctx,
 		&kvdpb.ShardRevisionRequest{Header: a.client.cluster.Header(0), Shard: id})
 	if err != nil {
@@ -228,9 +233,11 @@ func (a *Admin) queryShardRevision(r *cluster.Retry, n *cluster.Node, id uint32)
 }
 
 // fetchDigest gets the digest of the replica at a revision, for the given slots, or for all if slots is nil.
-func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *cluster.Node, shard uint32, revision uint64, slots []byte) {
+func (r *ReplicaConsistency) fetchDigest(
+	ctx context.Context, c *Client, n *cluster.Node, shard uint32, revision uint64, slots []byte,
+) {
 	wait := maxCatchUpTime
-	if deadline, ok := ctx.Deadline(); ok { // the node needs time to say that it is behind
+	if deadline, ok := ctx.Deadline(); ok { // leave the node time to report that it is behind
 		wait = min(wait, time.Until(deadline)/2)
 	}
 
@@ -248,16 +255,19 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 
 	switch {
 	case errors.Is(err, ErrCompacted):
-		r.Verdict, r.Err = VerdictCompacted, err
+		r.Verdict = VerdictCompacted
+		r.Err = err
 	case err != nil:
 		r.Err = err
 	case resp.Behind:
-		r.Verdict, r.AppliedRevision = VerdictBehind, resp.AppliedRevision
+		r.Verdict = VerdictBehind
+		r.AppliedRevision = resp.AppliedRevision
 		r.Err = fmt.Errorf("has applied revision %d, but its leader had applied %d", resp.AppliedRevision, revision)
 	default:
 		n.ObserveHeader(resp.Header)
 		r.Verdict = VerdictSame // setVerdicts may change it
-		r.Keys, r.DataHash = resp.Keys, resp.DataHash
+		r.Keys = resp.Keys
+		r.DataHash = resp.DataHash
 		r.Applied = resp.Applied
 		r.StateHash = resp.StateHash
 		r.AppliedRevision = resp.AppliedRevision
@@ -266,11 +276,17 @@ func (r *ReplicaConsistency) fetchDigest(ctx context.Context, c *Client, n *clus
 
 // setVerdicts compares the digests, and sets the verdicts of the replicas and of the shard.
 func (s *ShardConsistency) setVerdicts() {
+	// The data was hashed at a common revision, so it is comparable across all replicas.
 	type data struct{ keys, hash uint64 }
-	markMinority(s.Replicas, func(*ReplicaConsistency) uint64 { return 0 },
-		func(r *ReplicaConsistency) data { return data{r.Keys, r.DataHash} }, errDataDiffers)
-	markMinority(s.Replicas, func(r *ReplicaConsistency) uint64 { return r.Applied },
-		func(r *ReplicaConsistency) uint64 { return r.StateHash }, errStateDiffers)
+	singleGroup := func(*ReplicaConsistency) uint64 { return 0 }
+	dataOf := func(r *ReplicaConsistency) data { return data{r.Keys, r.DataHash} }
+	markMinority(s.Replicas, singleGroup, dataOf, errDataDiffers)
+
+	// The remaining state is comparable only between replicas at the same log index.
+	appliedIndexOf := func(r *ReplicaConsistency) uint64 { return r.Applied }
+	stateHashOf := func(r *ReplicaConsistency) uint64 { return r.StateHash }
+	markMinority(s.Replicas, appliedIndexOf, stateHashOf, errStateDiffers)
+
 	s.Verdict = VerdictSame
 	for _, r := range s.Replicas {
 		if slices.Index(verdictsBySeverity, r.Verdict) < slices.Index(verdictsBySeverity, s.Verdict) {
@@ -279,9 +295,11 @@ func (s *ShardConsistency) setVerdicts() {
 	}
 }
 
-// markMinority marks a replica as different unless it has the value of most replicas in its group. It ignores
-// replicas that already have another verdict.
-func markMinority[V comparable](replicas []ReplicaConsistency, group func(*ReplicaConsistency) uint64, value func(*ReplicaConsistency) V, reason error) {
+// markMinority marks a replica as different unless its value matches the majority of its group. It ignores replicas that
+// already have another verdict.
+func markMinority[V comparable](
+	replicas []ReplicaConsistency, group func(*ReplicaConsistency) uint64, value func(*ReplicaConsistency) V, reason error,
+) {
 	members := map[uint64]int{}
 	type vote struct {
 		group uint64
@@ -297,8 +315,13 @@ func markMinority[V comparable](replicas []ReplicaConsistency, group func(*Repli
 
 	for i := range replicas {
 		r := &replicas[i]
-		if r.Verdict == VerdictSame && 2*votes[vote{group(r), value(r)}] <= members[group(r)] {
-			r.Verdict, r.Err = VerdictDifferent, reason
+		if r.Verdict != VerdictSame {
+			continue
+		}
+		agreeing := votes[vote{group(r), value(r)}]
+		if 2*agreeing <= members[group(r)] {
+			r.Verdict = VerdictDifferent
+			r.Err = reason
 		}
 	}
 }
@@ -317,7 +340,8 @@ func (a *Admin) ReplicaDigest(ctx context.Context, node string, shard uint32, re
 	if n == nil {
 		return r, &Error{Op: op, Err: &explainedError{Kind: ErrUnavailable, Message: "the cluster has no node " + node}}
 	}
-	r.fetchDigest(ctx, a.client, n, shard, revision, nil)
+
+	r.fetchDigest(ctx, a.client, n, shard, revision, nil /* slots */)
 	if r.Err != nil {
 		return r, &Error{Op: op, Err: r.Err}
 	}

@@ -11,13 +11,14 @@ import (
 	"github.com/kvd-io/kvd/proto/limits"
 )
 
-// maxKeysPerDelete is the highest number of keys to delete with one request.
+// maxKeysPerDelete is the maximum number of keys that one request deletes.
 const maxKeysPerDelete = limits.MaxDeleteRange
 
 // DeletePrefix deletes all keys that begin with prefix, like DeleteRange. An empty prefix is rejected with ErrInvalid.
 func (c *Client) DeletePrefix(ctx context.Context, prefix string) (DeleteResult, error) {
 	if prefix == "" {
-		return DeleteResult{}, &Error{Op: "delete prefix", Err: &explainedError{Kind: ErrInvalid, Message: "empty prefix; DeleteAll deletes everything"}}
+		err := &explainedError{Kind: ErrInvalid, Message: "empty prefix; DeleteAll deletes everything"}
+		return DeleteResult{}, &Error{Op: "delete prefix", Err: err}
 	}
 	o := rangeOptions{prefix: prefix}
 	return c.deleteSpan(ctx, "delete prefix", prefix, o.span())
@@ -55,7 +56,8 @@ func (c *Client) DeleteKeys(ctx context.Context, keys ...SelectOption) (DeleteRe
 		k.applyRange(&o)
 	}
 	if o.prefix == "" && o.from == "" && o.to == "" {
-		return DeleteResult{}, &Error{Op: "delete keys", Err: &explainedError{Kind: ErrInvalid, Message: "nothing selected; DeleteAll deletes everything"}}
+		err := &explainedError{Kind: ErrInvalid, Message: "nothing selected; DeleteAll deletes everything"}
+		return DeleteResult{}, &Error{Op: "delete keys", Err: err}
 	}
 	return c.deleteSpan(ctx, "delete keys", o.errorKey(), o.span())
 }
@@ -91,7 +93,8 @@ func (c *Client) deleteSpan(ctx context.Context, op, key string, sp span) (Delet
 		}
 
 		if sp.oneSlot {
-			return c.deleteOn(ctx, r.ClusterEra, nil, sp, func() bool { return false }, done)
+			neverStopped := func() bool { return false }
+			return c.deleteOn(ctx, r.ClusterEra, nil /* sh */, sp, neverStopped, done)
 		}
 		shards, err := c.shardsFor(ctx, r, sp)
 		if err != nil {
@@ -107,15 +110,17 @@ func (c *Client) deleteSpan(ctx context.Context, op, key string, sp span) (Delet
 	return total, nil
 }
 
-// deleteOn deletes the span's keys on one shard, piece by piece, until none is left or another shard has failed. It
-// calls done after each piece. If sh is nil, each piece goes to the owner of the span's slot.
-func (c *Client) deleteOn(ctx context.Context, era uint32, sh *cluster.Shard, sp span, stopped func() bool, done func(deleted, revision uint64)) error {
+// deleteOn deletes the span's keys on one shard in batches, until none remain or another shard fails. It calls done after
+// each batch. If sh is nil, each batch is routed to the current owner of the span's slot.
+func (c *Client) deleteOn(
+	ctx context.Context, era uint32, sh *cluster.Shard, sp span, stopped func() bool, done func(deleted, revision uint64),
+) error {
 	start := sp.start
 	for !stopped() {
 		resp, err := c.deletePiece(ctx, era, sh, start, sp)
 		var unknown *OutcomeUnknownError
 		if errors.As(err, &unknown) && errors.Is(err, cluster.ErrSlotsMoved) {
-			// The shard's slots have changed, so it now rejects the piece. But an earlier attempt may have deleted keys.
+			// The shard now rejects the batch because its slots have changed, but an earlier attempt may have deleted keys.
 			if settled, settleErr := unknown.Settle(ctx); settleErr == nil {
 				done(settled.Deleted, settled.Revision)
 				return cluster.ErrSlotsMoved
@@ -137,18 +142,28 @@ func (c *Client) deleteOn(ctx context.Context, era uint32, sh *cluster.Shard, sp
 }
 
 // deletePiece deletes up to maxKeysPerDelete keys at most once.
-func (c *Client) deletePiece(ctx context.Context, era uint32, sh *cluster.Shard, start []byte, sp span) (*kvdpb.DeleteRangeResponse, error) {
-	w := cluster.Operation{Shard: sh, DataBytes: len(start) + len(sp.end), ClusterEra: era}
+func (c *Client) deletePiece(
+	ctx context.Context, era uint32, sh *cluster.Shard, start []byte, sp span,
+) (*kvdpb.DeleteRangeResponse, error) {
+	op := cluster.Operation{Shard: sh, DataBytes: len(start) + len(sp.end), ClusterEra: era}
 	if sh == nil {
-		w.Key, w.Slot = sp.start, sp.slot // the cluster keeps the record of the piece in this slot
+		op.Key, op.Slot = sp.start, sp.slot // this slot stores the batch's deduplication record
 	}
+
 	var resp *kvdpb.DeleteRangeResponse
-	err := c.cluster.Execute(ctx, w, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
-		if sh == nil {
-			t.Header.Layout = kvdpb.SingleSlotLayout
-		}
-		resp, err = t.KV.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{Header: t.Header, Attempt: a, Start: start, End: sp.end, Limit: maxKeysPerDelete})
-		return resp.GetHeader(), err
-	})
+	err := c.cluster.Execute(ctx, op,
+		func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
+			if sh == nil {
+				t.Header.Layout = kvdpb.SingleSlotLayout
+			}
+			resp, err = t.KV.DeleteRange(ctx, &kvdpb.DeleteRangeRequest{
+				Header:  t.Header,
+				Attempt: a,
+				Start:   start,
+				End:     sp.end,
+				Limit:   maxKeysPerDelete,
+			})
+			return resp.GetHeader(), err
+		})
 	return resp, err
 }

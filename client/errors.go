@@ -39,7 +39,7 @@ var (
 	ErrSlowWatch = errors.New("watch is too slow")
 	// ErrRevisionAhead means that the cluster has not reached the revision yet.
 	ErrRevisionAhead = errors.New("revision is ahead of the cluster")
-	// ErrInvalid means that the request is malformed. errors.Is also finds it in the next four errors.
+	// ErrInvalid means that the request is malformed. The next four errors wrap it.
 	ErrInvalid = errors.New("invalid request")
 	// ErrKeyEmpty means that the key is empty.
 	ErrKeyEmpty = fmt.Errorf("%w: empty key", ErrInvalid)
@@ -93,8 +93,7 @@ var (
 	ErrClosed = cluster.ErrClosed
 )
 
-// Errors after which the client retries. Callers see them only as the last error of an operation that ran out of
-// time.
+// Retryable errors. Callers see them only as the last error of an operation that timed out.
 var (
 	errNotLeader  = errors.New("node does not lead the shard")
 	errWrongShard = errors.New("shard does not own the key")
@@ -130,7 +129,7 @@ func (e *Error) Error() string {
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
-// explainedError is an error of a kind, such as ErrInvalid, with an explanation.
+// explainedError adds an explanation to a sentinel error such as ErrInvalid.
 type explainedError = cluster.ExplainedError
 
 func tooLargeError(kind error, size, limit int) error {
@@ -208,8 +207,8 @@ func (e *UnreachableError) Error() string {
 // Unwrap returns the cause.
 func (e *UnreachableError) Unwrap() error { return e.Cause }
 
-// replacedError is the ErrClusterReplaced of a revision that belongs to the replaced cluster. It is also an
-// ErrCompacted, because reads and watches have to do the same after both: start again at a newer revision.
+// replacedError is returned for a revision from a replaced cluster. It matches both ErrClusterReplaced and ErrCompacted,
+// because reads and watches recover from both in the same way: by restarting at a newer revision.
 type replacedError struct{ oldest uint64 }
 
 func (e *replacedError) Error() string {

@@ -34,6 +34,7 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
+
 	l := new(Latch)
 	l.held, err = c.latchKeys(ctx, latchRequests(t, spans), latchOptions{duration: latchTime(expected), exclusive: true})
 	if err == nil && l.held.id == 0 {
@@ -42,6 +43,7 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 	if err != nil {
 		return nil, &Error{Op: "latch", Err: err}
 	}
+
 	l.revision = cmp.Or(l.held.appliedRevision, l.held.latestRevision)
 	return l, nil
 }
@@ -50,9 +52,10 @@ func spansInOneSlot(keys []string) ([]span, error) {
 	if len(keys) == 0 {
 		return nil, &explainedError{Kind: ErrInvalid, Message: "a latch needs at least one key"}
 	}
+
 	spans := make([]span, len(keys))
 	for i, key := range keys {
-		if err := checkKeyValue(key, nil); err != nil {
+		if err := checkKeyValue(key, nil /* value */); err != nil {
 			return nil, err
 		}
 		spans[i] = keySpan([]byte(key))
@@ -66,7 +69,7 @@ func spansInOneSlot(keys []string) ([]span, error) {
 // Revision returns a revision that includes the transactions of earlier holders. The holder's cache should reach it first.
 func (l *Latch) Revision() uint64 { return l.revision }
 
-// Release ends the latch. It does nothing if l is nil or has been released.
+// Release releases the latch. It is a no-op if l is nil or already released.
 func (l *Latch) Release(ctx context.Context) {
 	if l != nil {
 		l.held.release(ctx)
@@ -81,11 +84,14 @@ func (c *Client) TxnWithLatch(ctx context.Context, t Txn, l *Latch) (TxnResult, 
 	if l == nil {
 		return c.Txn(ctx, t)
 	}
-	res, err := c.tryTxn(ctx, c.cluster.NewRetry(ctx).ClusterEra, t, &kvdpb.TxnRequest{Impatient: true, Hold: l.held.id})
+
+	era := c.cluster.NewRetry(ctx).ClusterEra
+	res, err := c.tryTxn(ctx, era, t, &kvdpb.TxnRequest{Impatient: true, Hold: l.held.id})
 	if err == nil {
 		l.held = keyLatch{} // the leader has released it
 		return res, nil
 	}
+
 	l.Release(ctx)
 	if errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
 		return c.Txn(ctx, t)

@@ -23,19 +23,22 @@ type fencedResult struct {
 func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOptions, op Op) (fencedResult, error) {
 	t := Txn{Fences: o.fences, Then: []Op{op}}
 	if o.Conditional {
-		t.If, t.Else = []Compare{IfModRevision(key, Equal, o.IfRevision)}, []Op{OpGet(key)}
+		t.If = []Compare{IfModRevision(key, Equal, o.IfRevision)}
+		t.Else = []Op{OpGet(key)}
 	}
 
 	res, err := c.runTxn(ctx, t)
-	if err == nil && !res.Succeeded && res.Results[0].Err != nil {
+	revisionUnreadable := err == nil && !res.Succeeded && res.Results[0].Err != nil
+	if revisionUnreadable {
 		// The revision that failed the condition can no longer be read. Nothing was written, so a new attempt is safe.
 		res, err = c.runTxn(ctx, t)
 	}
 
-	if unknown := (*OutcomeUnknownError)(nil); errors.As(err, &unknown) {
+	if unknown, ok := errors.AsType[*OutcomeUnknownError](err); ok {
 		unknown.errIfComparesFail = ErrConditionFailed
 		unknown.fenced = &fencedWrite{client: c, isDelete: op.pb.GetDelete() != nil, returnPrev: o.ReturnPrev}
 	}
+
 	switch {
 	case err != nil:
 	case !res.Succeeded && res.Results[0].Err != nil:
@@ -55,7 +58,8 @@ func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOp
 
 	out := fencedResult{Revision: res.Revision}
 	if len(res.Results) > 0 {
-		out.prev, out.deleted = res.Results[0].KV, res.Results[0].Count
+		out.prev = res.Results[0].KV
+		out.deleted = res.Results[0].Count
 	}
 	return out, nil
 }
@@ -63,11 +67,12 @@ func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOp
 // fencedWrite is a fenced write with an unknown outcome. The cluster runs it as a transaction, and records only whether it
 // was executed. What it deleted or replaced has to be read from the history.
 type fencedWrite struct {
-	client               *Client
-	isDelete, returnPrev bool
+	client     *Client
+	isDelete   bool
+	returnPrev bool
 }
 
-// readReplaced sets what the write has deleted and replaced, which it reads from the history.
+// readReplaced fills in s.Deleted and s.Prev by reading the key just before the write's revision.
 func (w *fencedWrite) readReplaced(ctx context.Context, key string, s *Settled) error {
 	if !w.isDelete && !w.returnPrev {
 		return nil
@@ -76,6 +81,7 @@ func (w *fencedWrite) readReplaced(ctx context.Context, key string, s *Settled) 
 	if err != nil { // any other error would imply that nothing was written
 		return fmt.Errorf("%w: %w", ErrAnswerLost, err)
 	}
+
 	if before.Found && w.isDelete {
 		s.Deleted = 1
 	}
@@ -93,6 +99,7 @@ func (r opOptions) applyPut(o *writeOptions) {
 	o.Lease = r.writeOptions.Lease
 	o.TTL = r.writeOptions.TTL
 }
+
 func (r opOptions) applyDelete(o *writeOptions) { o.ReturnPrev = r.writeOptions.ReturnPrev }
 
 // Fence requires that a lock is held with a token. See WithFence, Txn.Fences, Tx.Fence and Client.IncrementFenced.
@@ -102,7 +109,7 @@ type Fence struct {
 }
 
 func (f Fence) check() error {
-	if err := checkKeyValue(f.Lock, nil); err != nil {
+	if err := checkKeyValue(f.Lock, nil /* value */); err != nil {
 		return fmt.Errorf("fence: %w", err)
 	}
 	if f.Token == 0 {
@@ -130,11 +137,12 @@ func WithFence(lock string, token uint64) WriteOption { return fenceOption{lock,
 // The fence is checked at the commit, and not if fn fails. If the token is still queued for its lock, a transaction
 // that writes fails with ErrNotHeld, and one that only reads waits for the lock.
 //
-// Errors: ErrInvalid, with which the commit then fails, too.
+// An invalid fence returns ErrInvalid and also fails the commit.
 func (tx *Tx) Fence(lock string, token uint64) error {
 	f := Fence{Lock: lock, Token: token}
 	if !slices.Contains(tx.fences, f) {
-		tx.fences = append(tx.fences, f) // even an invalid one: a caller that ignores the error must not commit unfenced
+		// Record even an invalid fence, so that a caller that ignores the error cannot commit unfenced.
+		tx.fences = append(tx.fences, f)
 	}
 	if err := cmp.Or(tx.checkActive(), f.check()); err != nil {
 		return &Error{Op: "transact", Key: lock, Err: err}
@@ -154,13 +162,15 @@ func (tx *Tx) checkFences() error {
 			return err
 		}
 
-		name, held := []byte(f.Lock), false
+		name := []byte(f.Lock)
+		held := false
 		query := func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			resp, err := kvdpb.NewLockClient(leader.Conn).Await(ctx, &kvdpb.LockAwaitRequest{Header: leader.Header, Name: name, Token: f.Token})
+			req := &kvdpb.LockAwaitRequest{Header: leader.Header, Name: name, Token: f.Token}
+			resp, err := kvdpb.NewLockClient(leader.Conn).Await(ctx, req)
 			held = resp.GetGranted()
 			return resp.GetHeader(), err
 		}
-		if err := tx.client.cluster.RunOnLeader(tx.ctx, tx.clusterEra, slot.Of(name), nil, query); err != nil {
+		if err := tx.client.cluster.RunOnLeader(tx.ctx, tx.clusterEra, slot.Of(name), nil /* pinned */, query); err != nil {
 			return err
 		}
 		if !held {

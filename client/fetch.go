@@ -19,8 +19,8 @@ import (
 // minBatchSize is the smallest number of keys to request from a shard.
 const minBatchSize = 16
 
-// fetch reads the keys of a range that one slot group has, page by page. If a stream breaks, the next one continues after
-// the last key, at the same revision.
+// fetch reads one slot group's part of a range, page by page. If a stream breaks, a new stream resumes after the last key,
+// at the same revision.
 //
 // With a limit, it is not known in advance how many of the keys each shard has. So the first request to each shard is for
 // its share, and the batch size doubles each time the consumer needs more. This keeps over-reading low.
@@ -39,8 +39,8 @@ type fetch struct {
 
 	pagesWanted    atomic.Int64     // number of pages that the consumer has requested
 	pagesDelivered int64            // number of pages that the consumer has received
-	wake           chan struct{}    // capacity 1: pagesWanted has grown
-	pages          chan fetchedPage // capacity 1: the next page is fetched while the consumer has one
+	wake           chan struct{}    // signaled when pagesWanted grows; capacity 1
+	pages          chan fetchedPage // capacity 1, to prefetch one page
 	err            error            // why the fetch ended early; set before pages is closed
 	rejection      *kvdpb.Error     // the node's error at the last attempt; set before pages is closed
 }
@@ -63,9 +63,9 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, rev uint64, gro
 	}
 }
 
-// continueWith returns a fetch that continues where f has ended, for a part of its group.
+// continueWith returns a fetch that resumes at f's position, for a subset of its group.
 func (f *fetch) continueWith(g slotGroup) *fetch {
-	next := f.client.newFetch(g, f.opts, span{start: f.start, end: f.end}, f.revision, 1)
+	next := f.client.newFetch(g, f.opts, span{start: f.start, end: f.end}, f.revision, 1 /* groups */)
 	next.remaining = f.remaining
 	next.batchSize = f.batchSize
 	next.preferReplica = false
@@ -87,8 +87,8 @@ type fetchedPage struct {
 	staleness time.Duration
 }
 
-// run fetches pages until the end of the range or an error, and then closes pages. If ctx ends, that is an error as
-// well, or an incomplete range would look complete.
+// run fetches pages until the end of the range or an error, and then closes f.pages. Cancellation is reported as an error,
+// so that a partial range never looks complete.
 func (f *fetch) run(ctx context.Context) {
 	defer close(f.pages)
 	f.err = f.client.awaitGroup(ctx, f.group)
@@ -99,9 +99,9 @@ func (f *fetch) run(ctx context.Context) {
 		return
 	}
 
-	r := f.client.cluster.NewRetry(ctx)
+	retry := f.client.cluster.NewRetry(ctx)
 	for {
-		progress, err := f.attempt(ctx, r)
+		progress, err := f.attempt(ctx, retry)
 		if err == nil && !f.truncated {
 			return
 		}
@@ -110,16 +110,17 @@ func (f *fetch) run(ctx context.Context) {
 			if f.err != nil {
 				return
 			}
-			r = f.client.cluster.NewRetry(ctx)
+			retry = f.client.cluster.NewRetry(ctx)
 			continue
 		}
 
+		// An attempt that made progress resets the retry state.
 		if progress {
-			lastErr := r.LastErr
-			r = f.client.cluster.NewRetry(ctx)
-			r.LastErr = lastErr
+			lastErr := retry.LastErr
+			retry = f.client.cluster.NewRetry(ctx)
+			retry.LastErr = lastErr
 		}
-		f.err = f.backOff(r, err)
+		f.err = f.backOff(retry, err)
 		if f.err != nil {
 			return
 		}
@@ -139,7 +140,7 @@ func (f *fetch) waitForDemand(ctx context.Context) error {
 	return nil
 }
 
-// attemptError is the error of an attempt at a replica.
+// attemptError wraps the error of an attempt with the replica that it was sent to.
 type attemptError struct {
 	replica *cluster.Replica
 	err     error
@@ -148,7 +149,7 @@ type attemptError struct {
 func (e *attemptError) Error() string { return e.err.Error() }
 func (e *attemptError) Unwrap() error { return e.err }
 
-// backOff waits until it is time for the next attempt. If there will be none, it returns the error of the fetch.
+// backOff waits before the next attempt. It returns an error if the fetch should not be retried.
 func (f *fetch) backOff(r *cluster.Retry, err error) error {
 	var attemptErr *attemptError
 	if !errors.As(err, &attemptErr) {
@@ -159,34 +160,36 @@ func (f *fetch) backOff(r *cluster.Retry, err error) error {
 	}
 
 	f.preferReplica = false
-	o := f.client.cluster.RPCOutcome(attemptErr.err)
-	f.rejection = o.NodeErr
-	if o.Decision == cluster.Expired {
-		o.Decision = cluster.Final
+	outcome := f.client.cluster.RPCOutcome(attemptErr.err)
+	f.rejection = outcome.NodeErr
+	if outcome.Decision == cluster.Expired {
+		outcome.Decision = cluster.Final
 	}
 	if f.client.cluster.IsUnseenRevision(f.opts.AtRevision) {
-		o.FailIfRevisionAhead()
+		outcome.FailIfRevisionAhead()
 	}
-	return r.BackOff(f.group.shard, attemptErr.replica, o)
+	return r.BackOff(f.group.shard, attemptErr.replica, outcome)
 }
 
 // attempt makes one attempt at a replica, and reports whether it has received anything.
-func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, err error) {
-	r.AllowStale, r.PreferReplica = f.allowsStale(), f.preferReplica
-	r.SkipPreferred = f.opts.skipPreferred || f.group.slots != nil // the preferred replica may not have applied a move yet
-	_, rep, err := r.Route(0, f.group.shard)
+func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress bool, err error) {
+	retry.AllowStale = f.allowsStale()
+	retry.PreferReplica = f.preferReplica
+	// The preferred replica may not have applied a slot move yet.
+	retry.SkipPreferred = f.opts.skipPreferred || f.group.slots != nil
+	_, rep, err := retry.Route(0 /* slot */, f.group.shard)
 	if err != nil {
 		return false, err
 	}
-	if r.AllowStale || r.PreferReplica {
+	if retry.AllowStale || retry.PreferReplica {
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)
 	}
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	w := f.client.cluster.WatchNode(ctx, rep.Node, cancel)
-	defer w.Stop()
+	watchdog := f.client.cluster.WatchNode(ctx, rep.Node, cancel)
+	defer watchdog.Stop()
 	conn, err := rep.Node.Conn(ctx)
 	if err != nil {
 		return false, &attemptError{rep, err}
@@ -197,9 +200,9 @@ func (f *fetch) attempt(ctx context.Context, r *cluster.Retry) (progress bool, e
 	stream, err := kvdpb.NewKVClient(conn).Range(f.client.cluster.WithUser(ctx), req)
 	for err == nil {
 		var resp *kvdpb.RangeResponse
-		w.Arm()
+		watchdog.Arm()
 		resp, err = stream.Recv()
-		w.Disarm()
+		watchdog.Disarm()
 		if err != nil {
 			break
 		}
@@ -241,18 +244,20 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 	}
 	req.Slots = f.slotsToList(req.Header)
 	if f.opts.limit > 0 && f.remaining == 0 {
-		req.Limit, req.KeysOnly = 1, true
+		req.Limit = 1
+		req.KeysOnly = true
 		return req, true
 	}
 	return req, false
 }
 
-// slotsToList returns the field `slots` of the next request.
+// slotsToList returns the Slots field for the next request.
 func (f *fetch) slotsToList(h *kvdpb.Header) []byte {
 	// The map can list the new owner of slots before it has the old owner's new layout. A lagging follower of the old owner
 	// would accept that layout, and return the same keys as the new owner. Any follower serves a revision that it has applied.
 	slotsHaveMoved := h.Layouts != 0
-	if slotsHaveMoved && f.group.table != nil && (f.allowsStale() || f.revision != 0) {
+	followerMayServe := f.allowsStale() || f.revision != 0
+	if slotsHaveMoved && f.group.table != nil && followerMayServe {
 		return f.group.allSlots()[:]
 	}
 	return f.group.encodedSlots()
@@ -295,8 +300,8 @@ func (f *fetch) deliver(ctx context.Context, resp *kvdpb.RangeResponse) error {
 	}
 }
 
-// skipDelivered moves the start of the next attempt behind n delivered keys. It must not run before the delivery, because
-// the attempt may end while the page waits for the consumer.
+// skipDelivered advances the resume position past n delivered keys. It must run after the delivery, because the attempt
+// may be canceled while the page waits for the consumer.
 func (f *fetch) skipDelivered(n int, last []byte) {
 	if n == 0 {
 		return

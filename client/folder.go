@@ -8,10 +8,13 @@ import (
 
 const (
 	// folderSeparator ends a directory name, and afterFolderSeparator is the next byte value.
-	folderSeparator, afterFolderSeparator = "/", "0"
+	folderSeparator      = "/"
+	afterFolderSeparator = "0"
+
 	// List reads at most maxKeysBeforeSkip keys of the first directory before it skips the rest. After pages with a single
 	// directory, it reads fewer keys at a time, down to minKeysBeforeSkip.
-	maxKeysBeforeSkip, minKeysBeforeSkip = 100, 2
+	maxKeysBeforeSkip = 100
+	minKeysBeforeSkip = 2
 )
 
 // Entry is a key or a directory. A directory represents all keys that share a prefix ending in '/'.
@@ -35,7 +38,8 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 			from = prefix + "\x00"
 		}
 
-		for pageSize := maxKeysBeforeSkip; read.More; {
+		pageSize := maxKeysBeforeSkip
+		for read.More {
 			var last Entry
 			entries := 0
 			keys := c.Range(ctx, Prefix(prefix), From(from), Limit(pageSize), KeysOnly(), AtRevision(read.Revision), Info(&read))
@@ -51,7 +55,7 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 
 				last = Entry{Name: kv.Key}
 				if first, _, nested := strings.Cut(kv.Key[len(prefix):], folderSeparator); nested {
-					last = Entry{prefix + first + folderSeparator, true}
+					last = Entry{Name: prefix + first + folderSeparator, Folder: true}
 				}
 				entries++
 				if !yield(last, nil) {
@@ -59,6 +63,7 @@ func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[Entry
 				}
 			}
 
+			// Skip the rest of the last directory. Shrink the page if it yielded only one entry.
 			if last.Folder {
 				from = firstKeyAfter(last.Name)
 			}

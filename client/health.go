@@ -52,6 +52,7 @@ func (s *ShardStatus) leaderProblem() string {
 			unreachable++
 		}
 	}
+
 	switch {
 	case s.Named != "":
 		return fmt.Sprintf("shard %d: its leader %s is unreachable from this client", s.ID, s.Named)

@@ -26,14 +26,15 @@ func (v KeyVersion) Time() time.Time { return revision.Time(v.ModRevision) }
 // existed. An error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) History(ctx context.Context, key string) iter.Seq2[KeyVersion, error] {
 	return func(yield func(KeyVersion, error) bool) {
-		if err := c.forEachVersion(ctx, key, func(v KeyVersion) bool { return yield(v, nil) }); err != nil {
+		yieldVersion := func(v KeyVersion) bool { return yield(v, nil) }
+		if err := c.forEachVersion(ctx, key, yieldVersion); err != nil {
 			yield(KeyVersion{}, &Error{Op: "history", Key: key, Err: err})
 		}
 	}
 }
 
 func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyVersion) bool) error {
-	if err := checkKeyValue(key, nil); err != nil {
+	if err := checkKeyValue(key, nil /* value */); err != nil {
 		return err
 	}
 	if c.cluster.Closing() {
@@ -41,7 +42,8 @@ func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyV
 	}
 
 	era := c.cluster.ReplacementCount()
-	for rev := uint64(0); ; {
+	var rev uint64 // start of the next page; 0 for the newest version
+	for {
 		resp, err := c.historyPage(ctx, era, key, rev)
 		if rev != 0 && errors.Is(err, ErrCompacted) {
 			return nil // older versions were compacted
@@ -62,11 +64,12 @@ func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyV
 	}
 }
 
-// historyPage returns versions, newest first. It starts at a revision, or with 0 at the newest version.
+// historyPage returns a page of versions, newest first, starting at rev or at the newest version if rev is 0.
 func (c *Client) historyPage(ctx context.Context, era uint32, key string, rev uint64) (resp *kvdpb.HistoryResponse, err error) {
-	err = c.cluster.RunOnLeader(ctx, era, slot.Of([]byte(key)), nil, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+	query := func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 		resp, err = leader.KV.History(ctx, &kvdpb.HistoryRequest{Header: leader.Header, Key: []byte(key), Revision: rev})
 		return resp.GetHeader(), err
-	})
+	}
+	err = c.cluster.RunOnLeader(ctx, era, slot.Of([]byte(key)), nil /* pinned */, query)
 	return resp, err
 }

@@ -34,14 +34,18 @@ func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprin
 		return nil, err
 	}
 	if !supported {
-		return nil, &explainedError{Kind: ErrRefused, Message: "idempotency keys require feature level 5: run `kvctl upgrade finish`, or omit the key"}
+		return nil, &explainedError{
+			Kind:    ErrRefused,
+			Message: "idempotency keys require feature level 5: run `kvctl upgrade finish`, or omit the key",
+		}
 	}
 
 	var random [8]byte
 	_, _ = rand.Read(random[:]) // it never fails
 	clientID := max(binary.BigEndian.Uint64(random[:]), 1)
 
-	claim, err := c.memo(ctx, fmt.Sprintf("key/%x", sha256.Sum256([]byte(key))), fingerprint, clientID)
+	name := fmt.Sprintf("key/%x", sha256.Sum256([]byte(key)))
+	claim, err := c.memo(ctx, name, fingerprint, clientID)
 	if err != nil {
 		return nil, err
 	}
@@ -49,8 +53,10 @@ func (c *Client) ClaimIdempotencyKey(ctx context.Context, key string, fingerprin
 		return nil, ErrIdempotencyKeyReused
 	}
 
-	isRetry := claim.Value[1] != clientID
-	return &IdempotentRequest{client: c, sequence: cluster.NewSharedSequence(claim.Value[1], claim.Revision, isRetry), isRetry: isRetry}, nil
+	firstClientID := claim.Value[1]
+	isRetry := firstClientID != clientID
+	sequence := cluster.NewSharedSequence(firstClientID, claim.Revision, isRetry)
+	return &IdempotentRequest{client: c, sequence: sequence, isRetry: isRetry}, nil
 }
 
 // Bind returns a context in which the n-th write returns the outcome of an earlier run's n-th write, if there is one. The
@@ -92,13 +98,13 @@ func (r *IdempotentRequest) resultName() string {
 	return fmt.Sprintf("result/%x", r.sequence.ClientID())
 }
 
-// memo returns a memo, after storing value in it if it is new.
+// memo returns the named write-once record, initializing it with value if it does not exist.
 func (c *Client) memo(ctx context.Context, name string, value ...uint64) (resp *kvdpb.MemoResponse, err error) {
 	send := func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = t.KV.Memo(ctx, &kvdpb.MemoRequest{Header: t.Header, Name: []byte(name), Value: value})
 		return resp.GetHeader(), err
 	}
-	if err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil, send); err != nil {
+	if err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil /* pinned */, send); err != nil {
 		return nil, &Error{Op: "record idempotency key", Err: err}
 	}
 	if len(resp.Value) < len(value) {

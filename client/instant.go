@@ -17,19 +17,20 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// attemptsBeforeDelay is how many attempts at a read of several shards are made before the shards delay writes for the next
-// one. A read-only transaction gets one more, because its first attempt uses the revision of a single shard, which may
+// attemptsBeforeDelay is the number of optimistic attempts at a cross-shard read before it takes a latch that delays
+// writes. A read-only transaction gets one more, because its first attempt uses the revision of a single shard, which may
 // be compacted or outdated on others.
 const attemptsBeforeDelay = 2
 
-// firstDelayLimit is how long the shards delay writes at most, until an attempt has shown that the read needs longer.
+// firstDelayLimit is the initial bound on how long shards delay writes. It grows if an attempt takes longer.
 const firstDelayLimit = timing.FirstReadLatch
 
 // multiShardRead is a cross-shard read that must observe a consistent snapshot.
 type multiShardRead struct {
-	// readAt starts to read the set at rev. It returns once all shards have responded, so that none of them writes at or below
-	// rev any more. It updates the set to what must be confirmed. endRead ends the read.
-	readAt      func(rev uint64, set *readSet) error
+	// readAt starts reading the set at rev. It returns once all shards have responded, after which none of them writes at or
+	// below rev. It narrows the set to what must be confirmed.
+	readAt func(rev uint64, set *readSet) error
+	// endRead discards a read started by readAt that could not be confirmed.
 	endRead     func()
 	readSet     readSet
 	wholeSpan   span // the requested span; readSet may cover only the part that is returned
@@ -37,11 +38,11 @@ type multiShardRead struct {
 	contended   bool // batched reads have used up the attempts without latches
 }
 
-// readSet is what a read of several shards covers: a span, or else keys.
+// readSet describes what a cross-shard read covers: either a span or individual keys.
 type readSet struct {
 	groups      []slotGroup
 	span        span
-	keysByShard map[*cluster.Shard][][]byte // by the table of the groups
+	keysByShard map[*cluster.Shard][][]byte // keyed by the shards of the groups' routing table; nil for a span
 }
 
 // newKeyReadSet returns the read set of keys.
@@ -69,9 +70,10 @@ func (set *readSet) regroupKeys(t *cluster.RoutingTable) {
 	if old := set.groups[0].table; t == old || t.ClusterEra != old.ClusterEra {
 		return
 	}
+
 	var keys []string
-	for _, ofShard := range set.keysByShard {
-		for _, key := range ofShard {
+	for _, shardKeys := range set.keysByShard {
+		for _, key := range shardKeys {
 			keys = append(keys, string(key))
 		}
 	}
@@ -80,7 +82,7 @@ func (set *readSet) regroupKeys(t *cluster.RoutingTable) {
 	}
 }
 
-// confirmRequest returns a request with what is read in a group, or nil if that is nothing.
+// confirmRequest returns a request that confirms the set's keys in group g, or nil if g contains none of them.
 func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	switch {
 	case set.keysByShard == nil:
@@ -88,9 +90,10 @@ func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	case g.slots == nil:
 		return &kvdpb.ConfirmRequest{Keys: set.keysByShard[g.shard]}
 	}
+
 	var keys [][]byte
-	for _, ofShard := range set.keysByShard {
-		for _, key := range ofShard {
+	for _, shardKeys := range set.keysByShard {
+		for _, key := range shardKeys {
 			if g.slots.Has(slot.Of(key)) {
 				keys = append(keys, key)
 			}
@@ -110,7 +113,7 @@ func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 // grows if an attempt takes longer, as over a slow network; otherwise such a read would never complete. The shards pause
 // between such delays, so that writers get half of the time.
 func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd multiShardRead) error {
-	r := c.cluster.NewRetryUntil(ctx, deadline)
+	retry := c.cluster.NewRetryUntil(ctx, deadline)
 	rev := max(c.cluster.Revision(), 1)
 	since := rev
 	delayLimit := firstDelayLimit
@@ -123,7 +126,8 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 	}
 	for ; ; attempt++ {
 		start := time.Now()
-		if attempt > 2*attemptsBeforeDelay { // the returned part may move on before each latch, like the head of a queue
+		// The returned part may shift before each latch, like the head of a queue, so fall back to the whole span.
+		if attempt > 2*attemptsBeforeDelay {
 			rd.readSet.span = rd.wholeSpan
 		}
 		if attempt > attemptsBeforeDelay {
@@ -147,12 +151,14 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 		case errors.Is(err, ErrRevisionAhead): // the revision came from another node, and will arrive here soon
 			latch.release(ctx)
 			latch = keyLatch{}
-			r.LastErr = err
-			if notify.Pause(ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
-				return r.TimeoutError()
+			retry.LastErr = err
+			pause := min(retry.NextPause(), retry.TimeLeft())
+			if notify.Pause(ctx, pause) != nil || retry.TimeLeft() <= 0 {
+				return retry.TimeoutError()
 			}
 			continue
-		case err != nil && !errors.Is(err, ErrCompacted): // after a long pause, all revisions that the client has seen may be compacted
+		case err != nil && !errors.Is(err, ErrCompacted):
+			// ErrCompacted is retried below: after a long idle period, every revision known to the client may be compacted.
 			return err
 		}
 
@@ -178,19 +184,19 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 		if elapsed := time.Since(start); elapsed > delayLimit {
 			delayLimit = min(latchTimeFactor*elapsed, maxLatchTime)
 		}
-		if ctx.Err() != nil || r.TimeLeft() <= 0 {
-			r.LastErr = &explainedError{
+		if ctx.Err() != nil || retry.TimeLeft() <= 0 {
+			retry.LastErr = &explainedError{
 				Kind:    ErrUnavailable,
 				Message: "the keys change too often to be read atomically: allow more time, or use Snapshot",
 			}
-			return r.TimeoutError()
+			return retry.TimeoutError()
 		}
 		rev = max(rev, present)
 	}
 }
 
-// releaseUnconfirmed releases the latch on shards that got no confirmation request, because all their slots have left. The
-// leaders of the groups have released it, and latches of former leaders have no effect.
+// releaseUnconfirmed releases the latch on shards that received no confirmation request because all their slots moved
+// away. The leaders of the confirmed groups have already released it, and a latch on a former leader has no effect.
 func (h *keyLatch) releaseUnconfirmed(ctx context.Context, confirmed []slotGroup) {
 	h.releaseWhere(ctx, func(sh *cluster.Shard) bool {
 		return !slices.ContainsFunc(confirmed, func(g slotGroup) bool { return g.shard.ID == sh.ID })
@@ -205,7 +211,8 @@ func (set *readSet) latchRequests() map[*cluster.Shard]*kvdpb.HoldRequest {
 		req := byShardID[g.shard.ID]
 		if req == nil {
 			req = new(kvdpb.HoldRequest)
-			byShardID[g.shard.ID], reqs[g.shard] = req, req
+			byShardID[g.shard.ID] = req
+			reqs[g.shard] = req
 		}
 		req.Keys = append(req.Keys, set.confirmRequest(g).GetKeys()...)
 		if set.keysByShard == nil {
@@ -217,7 +224,9 @@ func (set *readSet) latchRequests() map[*cluster.Shard]*kvdpb.HoldRequest {
 
 // queryIfChanged checks with all shards concurrently whether any of the read keys has changed since rev. present is at
 // least the revision of every write so far. If slots have moved, it follows them, and updates the groups of the set.
-func (c *Client) queryIfChanged(ctx context.Context, set *readSet, rev, latchID uint64) (changed bool, present uint64, err error) {
+func (c *Client) queryIfChanged(
+	ctx context.Context, set *readSet, rev, latchID uint64,
+) (changed bool, present uint64, err error) {
 	var (
 		confirms  errgroup.Group
 		confirm   func(slotGroup) error
@@ -230,7 +239,8 @@ func (c *Client) queryIfChanged(ctx context.Context, set *readSet, rev, latchID 
 		if req == nil {
 			return nil
 		}
-		req.Revision, req.Hold = rev, latchID
+		req.Revision = rev
+		req.Hold = latchID
 		resp, rejection, err := c.confirmGroup(ctx, g, req)
 		if cluster.IsErrSlotsMoved(err) {
 			for _, next := range c.splitGroup(g, rejection) {
@@ -243,7 +253,8 @@ func (c *Client) queryIfChanged(ctx context.Context, set *readSet, rev, latchID 
 		g.unownedSince = time.Time{}
 		mu.Lock()
 		defer mu.Unlock()
-		changed, present = changed || resp.GetChanged(), max(present, resp.GetPresent())
+		changed = changed || resp.GetChanged()
+		present = max(present, resp.GetPresent())
 		confirmed = append(confirmed, g)
 		return err
 	}
@@ -257,10 +268,13 @@ func (c *Client) queryIfChanged(ctx context.Context, set *readSet, rev, latchID 
 }
 
 // confirmGroup sends a request to the leader of a group's shard. rejection is the node's error at the last attempt.
-func (c *Client) confirmGroup(ctx context.Context, g slotGroup, req *kvdpb.ConfirmRequest) (resp *kvdpb.ConfirmResponse, rejection *kvdpb.Error, err error) {
+func (c *Client) confirmGroup(
+	ctx context.Context, g slotGroup, req *kvdpb.ConfirmRequest,
+) (resp *kvdpb.ConfirmResponse, rejection *kvdpb.Error, err error) {
 	if err := c.awaitGroup(ctx, g); err != nil {
 		return nil, nil, err
 	}
+
 	err = c.cluster.QueryLeader(ctx, g.shard, func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
 		req.Header = t.Header
 		resp, err = t.KV.Confirm(ctx, req)

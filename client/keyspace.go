@@ -19,12 +19,11 @@ type Keyspace struct {
 // ErrDenied without the operate permission, ErrUnavailable and ErrClosed.
 func (a *Admin) CreateKeyspace(ctx context.Context, name string, shard uint32) (Keyspace, error) {
 	var resp *kvdpb.CreateSpaceResponse
-	err := a.queryCluster(ctx, "create keyspace "+name, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		var err error
+	create := func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (_ *kvdpb.ResponseHeader, err error) {
 		resp, err = cl.CreateSpace(ctx, &kvdpb.CreateSpaceRequest{Header: h, Name: name, Shard: shard})
 		return resp.GetHeader(), err
-	})
-	if err != nil {
+	}
+	if err := a.queryCluster(ctx, "create keyspace "+name, create); err != nil {
 		return Keyspace{}, err
 	}
 	return Keyspace{Name: resp.Space.GetName(), Tag: resp.Space.GetTag(), Shard: resp.Shard}, nil
@@ -35,7 +34,8 @@ func spacesOf(m *kvdpb.ClusterMap, owners *[slot.Count]uint32) []Keyspace {
 	pbSpaces := kvdpb.AllSpaces(m)
 	spaces := make([]Keyspace, len(pbSpaces))
 	for i, s := range pbSpaces {
-		spaces[i] = Keyspace{Name: s.Name, Tag: s.Tag, Shard: owners[slot.Of([]byte(s.Tag))]}
+		tagSlot := slot.Of([]byte(s.Tag))
+		spaces[i] = Keyspace{Name: s.Name, Tag: s.Tag, Shard: owners[tagSlot]}
 	}
 	return spaces
 }

@@ -39,12 +39,13 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...PutO
 	return c.put(ctx, key, value, &o)
 }
 
-// put is Put without checks.
+// put executes a put whose arguments have been validated.
 func (c *Client) put(ctx context.Context, key string, value []byte, o *writeOptions) (PutResult, error) {
 	if len(o.fences) > 0 {
 		res, err := c.executeFenced(ctx, "put", key, o, OpPut(key, value, opOptions{o}))
 		return PutResult{Revision: res.Revision, Prev: res.prev}, err
 	}
+
 	res, err := c.cluster.Put(ctx, key, value, &o.WriteOptions)
 	if err != nil {
 		return PutResult{}, &Error{Op: "put", Key: key, Err: err}
@@ -59,13 +60,15 @@ func (c *Client) Delete(ctx context.Context, key string, opts ...DeleteOption) (
 	for _, opt := range opts {
 		opt.applyDelete(&o)
 	}
-	if err := checkKeyValue(key, nil); err != nil {
+	if err := checkKeyValue(key, nil /* value */); err != nil {
 		return DeleteResult{}, &Error{Op: "delete", Key: key, Err: err}
 	}
+
 	if len(o.fences) > 0 {
 		res, err := c.executeFenced(ctx, "delete", key, &o, OpDelete(key, opOptions{&o}))
 		return DeleteResult{Revision: res.Revision, Deleted: res.deleted, Prev: res.prev}, err
 	}
+
 	res, err := c.cluster.Delete(ctx, key, &o.WriteOptions)
 	if err != nil {
 		return DeleteResult{}, &Error{Op: "delete", Key: key, Err: err}
@@ -93,10 +96,11 @@ func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption)
 	for _, opt := range opts {
 		opt.applyGet(&o)
 	}
-	err := checkKeyValue(key, nil)
+	err := checkKeyValue(key, nil /* value */)
 	if err == nil {
 		err = cmp.Or(o.check(), c.checkRevision(o.AtRevision))
 	}
+
 	var res GetResult
 	if err == nil {
 		o.PreferReplica = o.AtRevision != 0
@@ -108,34 +112,37 @@ func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption)
 	return res, nil
 }
 
-// get is GetWithInfo without checks, which does not wrap errors.
+// get executes a get whose arguments have been validated. It does not wrap errors in *Error.
 func (c *Client) get(ctx context.Context, key string, o *cluster.ReadOptions) (GetResult, error) {
-	a, err := c.cluster.Get(ctx, key, o)
+	resp, err := c.cluster.Get(ctx, key, o)
 	if err != nil {
 		return GetResult{}, err
 	}
-	res := GetResult{Revision: a.KnownRevision, Staleness: a.Staleness}
+
+	res := GetResult{Revision: resp.KnownRevision, Staleness: resp.Staleness}
 	if o.Instant {
-		res.Revision = a.Revision
+		res.Revision = resp.Revision
 	}
-	if a.KV != nil {
-		res.Found, res.KV = true, newKeyValue(a.KV, key)
+	if resp.KV != nil {
+		res.Found = true
+		res.KV = newKeyValue(resp.KV, key)
 	}
 	return res, nil
 }
 
 func checkKeyValue(key string, value []byte) error {
-	longest := MaxValueSize
-	if len(value) > longest && slot.InEtcdKeyspace([]byte(key)) {
-		longest = MaxSpaceValueSize
+	maxValueSize := MaxValueSize
+	if len(value) > maxValueSize && slot.InEtcdKeyspace([]byte(key)) {
+		maxValueSize = MaxSpaceValueSize
 	}
+
 	switch {
 	case key == "":
 		return &explainedError{Kind: ErrKeyEmpty, Message: "a key must be at least one byte long"}
 	case len(key) > MaxKeySize:
 		return tooLargeError(ErrKeyTooLarge, len(key), MaxKeySize)
-	case len(value) > longest:
-		return tooLargeError(ErrValueTooLarge, len(value), longest)
+	case len(value) > maxValueSize:
+		return tooLargeError(ErrValueTooLarge, len(value), maxValueSize)
 	}
 	return nil
 }

@@ -24,18 +24,22 @@ const (
 	latchTimeFactor = 4
 	// releaseTimeout bounds the release of a latch. If that fails, the latch expires.
 	releaseTimeout = 100 * time.Millisecond
-	// maxConcurrentLatchRounds is how often a latch is requested from many shards concurrently. After that it waits for one
-	// shard after another, which is slower but cannot be overtaken.
+	// maxConcurrentLatchRounds limits the rounds in which a latch is requested from several shards concurrently. After that,
+	// the client acquires it shard by shard, which is slower but cannot starve.
 	maxConcurrentLatchRounds = 4
 )
 
-// keyLatch keeps other clients away from some keys during one attempt. Transactions and reads of several shards take a
-// latch when writers keep overtaking them. They then get their turn before younger calls.
+// keyLatch excludes other clients from a set of keys for one attempt. Transactions and cross-shard reads take a latch
+// after repeated conflicts with writers, which gives them priority over newer requests.
 type keyLatch struct {
-	id              uint64                            // 0: there is no latch
-	requested       map[latchTarget]cluster.ShardConn // where the latch was requested; a node may grant it even if its response is lost
-	latestRevision  uint64                            // no write so far is above it
-	appliedRevision uint64                            // revision of the last applied write; 0 if the node is too old to report it
+	// id is 0 if there is no latch.
+	id uint64
+	// requested records every replica that received a request, since a node may grant one whose response is lost.
+	requested map[latchTarget]cluster.ShardConn
+	// latestRevision is an upper bound on the revisions of all writes so far.
+	latestRevision uint64
+	// appliedRevision is the revision of the last applied write, or 0 if the node's release does not report it.
+	appliedRevision uint64
 }
 
 // latchTarget is a shard's replica on one node.
@@ -47,7 +51,7 @@ type latchTarget struct {
 // latchOptions are the same for all shards of a latch.
 type latchOptions struct {
 	since     uint64        // highest revision that the client had seen before the first attempt
-	duration  time.Duration // after which the latch expires
+	duration  time.Duration // time until the latch expires
 	exclusive bool          // the client is going to write, so the latch also excludes readers
 }
 
@@ -58,40 +62,42 @@ type latchOptions struct {
 // higher ids. So latchKeys waits for the first shard, and then tries all others concurrently, without waiting. If one of
 // them is busy, it releases those after it, and continues with that one.
 func (c *Client) latchKeys(ctx context.Context, reqs map[*cluster.Shard]*kvdpb.HoldRequest, o latchOptions) (keyLatch, error) {
-	l := keyLatch{id: rand.Uint64() | 1, requested: make(map[latchTarget]cluster.ShardConn)}
+	latch := keyLatch{id: rand.Uint64() | 1, requested: make(map[latchTarget]cluster.ShardConn)}
 	for _, req := range reqs {
-		req.Hold = l.id
+		req.Hold = latch.id
 		req.Exclusive = o.exclusive
 		req.Since = o.since
 		req.ForMs = uint32(o.duration.Milliseconds())
 	}
 
-	rest := slices.SortedFunc(maps.Keys(reqs), byID)
-	for round := 0; len(rest) > 0; round++ {
-		granted, err := l.request(ctx, c, rest[:1], reqs)
+	remaining := slices.SortedFunc(maps.Keys(reqs), byID)
+	for round := 0; len(remaining) > 0; round++ {
+		granted, err := latch.request(ctx, c, remaining[:1], reqs)
 		if err != nil || granted == 0 {
-			l.release(ctx)
+			latch.release(ctx)
 			return keyLatch{}, err
 		}
-		rest = rest[1:]
-		if len(rest) < 2 || round >= maxConcurrentLatchRounds {
+		remaining = remaining[1:]
+		if len(remaining) < 2 || round >= maxConcurrentLatchRounds {
 			continue
 		}
 
-		granted, err = l.request(ctx, c, rest, reqs)
+		granted, err = latch.request(ctx, c, remaining, reqs)
 		if err != nil {
-			l.release(ctx)
+			latch.release(ctx)
 			return keyLatch{}, err
 		}
-		rest = rest[granted:]
-		l.releaseWhere(ctx, func(sh *cluster.Shard) bool { return len(rest) > 0 && sh.ID >= rest[0].ID })
+		remaining = remaining[granted:]
+		latch.releaseWhere(ctx, func(sh *cluster.Shard) bool { return len(remaining) > 0 && sh.ID >= remaining[0].ID })
 	}
-	return l, nil
+	return latch, nil
 }
 
-// request requests the latch from shards concurrently, and returns the number of shards before the first that has rejected
-// it. Only a request to a single shard waits for other client latches.
-func (h *keyLatch) request(ctx context.Context, c *Client, shards []*cluster.Shard, reqs map[*cluster.Shard]*kvdpb.HoldRequest) (granted int, err error) {
+// request requests the latch from the shards concurrently. It returns the index of the first shard that rejected it, or
+// len(shards) if none did. Only a request to a single shard waits for other clients' latches.
+func (h *keyLatch) request(
+	ctx context.Context, c *Client, shards []*cluster.Shard, reqs map[*cluster.Shard]*kvdpb.HoldRequest,
+) (granted int, err error) {
 	var mu sync.Mutex // guards h and granted
 	granted = len(shards)
 	var requests errgroup.Group
@@ -129,8 +135,9 @@ func (c *Client) latchForTxn(ctx context.Context, keys []span, writes bool, sinc
 		return keyLatch{}
 	}
 	// If the error persists, the next attempt at the transaction reports it.
-	l, _ := c.latchKeys(ctx, latchRequests(t, keys), latchOptions{since: since, duration: latchTime(took), exclusive: writes})
-	return l
+	opts := latchOptions{since: since, duration: latchTime(took), exclusive: writes}
+	latch, _ := c.latchKeys(ctx, latchRequests(t, keys), opts)
+	return latch
 }
 
 // latchTime returns the duration of the latch for a transaction whose last attempt took the given time.
@@ -171,7 +178,8 @@ func (h *keyLatch) releaseWhere(ctx context.Context, selected func(*cluster.Shar
 		}
 		delete(h.requested, target)
 		releases.Go(func() {
-			_, _ = leader.KV.Hold(ctx, &kvdpb.HoldRequest{Header: leader.Header, Hold: h.id}) // if this fails, the latch expires
+			// Errors are ignored because the latch expires anyway.
+			_, _ = leader.KV.Hold(ctx, &kvdpb.HoldRequest{Header: leader.Header, Hold: h.id})
 		})
 	}
 	releases.Wait()

@@ -49,24 +49,25 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 
 	// The lower half of the slots is reserved for leases of the etcd API, which has to list them.
 	slotID := uint16(slot.Count/2 + rand.IntN(slot.Count/2))
-	if shared := cluster.SharedSequenceOf(ctx); shared != nil { // a retry must reach the slot that has the record
+	if shared := cluster.SharedSequenceOf(ctx); shared != nil { // a retry must reach the slot with the deduplication record
 		slotID = uint16(slot.Count/2 + shared.ClientID()%(slot.Count/2))
 	}
 	if o.slot != nil {
 		slotID = *o.slot
 	}
 
-	err = c.executeLeaseWrite(ctx, slotID, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
-		resp, err := kvdpb.NewLeaseClient(t.Conn).Grant(ctx, &kvdpb.LeaseGrantRequest{
-			Header:  t.Header,
-			Attempt: a,
-			Slot:    uint32(slotID),
-			TtlMs:   uint64(ttl / time.Millisecond),
-			CopyFor: o.copyFor,
+	err = c.executeLeaseWrite(ctx, slotID,
+		func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
+			resp, err := kvdpb.NewLeaseClient(t.Conn).Grant(ctx, &kvdpb.LeaseGrantRequest{
+				Header:  t.Header,
+				Attempt: a,
+				Slot:    uint32(slotID),
+				TtlMs:   uint64(ttl / time.Millisecond),
+				CopyFor: o.copyFor,
+			})
+			lease = resp.GetLease()
+			return resp.GetHeader(), err
 		})
-		lease = resp.GetLease()
-		return resp.GetHeader(), err
-	})
 	if err != nil {
 		return 0, &Error{Op: "grant lease", Err: err}
 	}
@@ -83,11 +84,12 @@ func (c *Client) executeLeaseWrite(
 // Revoke revokes a lease. When it returns, the attached keys are deleted and the locks released. Errors:
 // ErrLeaseNotFound if the lease no longer exists, and any error from Put.
 func (c *Client) Revoke(ctx context.Context, lease uint64) error {
-	err := c.executeLeaseWrite(ctx, slot.OfLease(lease), func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
-		resp, err := kvdpb.NewLeaseClient(t.Conn).Revoke(ctx, &kvdpb.LeaseRevokeRequest{Header: t.Header, Attempt: a, Lease: lease})
+	revoke := func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
+		req := &kvdpb.LeaseRevokeRequest{Header: t.Header, Attempt: a, Lease: lease}
+		resp, err := kvdpb.NewLeaseClient(t.Conn).Revoke(ctx, req)
 		return resp.GetHeader(), err
-	})
-	if err != nil {
+	}
+	if err := c.executeLeaseWrite(ctx, slot.OfLease(lease), revoke); err != nil {
 		return &Error{Op: "revoke lease", Err: err}
 	}
 	return nil
@@ -141,14 +143,15 @@ func newLeaseInfo(pb *kvdpb.LeaseInfo) LeaseInfo {
 // ErrLeaseNotFound if the lease no longer exists, ErrUnavailable, ErrClusterReplaced and ErrClosed.
 func (c *Client) LeaseState(ctx context.Context, lease uint64) (LeaseInfo, error) {
 	pb, err := c.getLease(ctx, lease)
-	var info LeaseInfo
-	if err == nil {
-		info = newLeaseInfo(pb)
-		err = c.retryIfSlotsMoved(ctx, func(*cluster.Retry) (err error) {
-			info.Keys, err = c.listLeaseKeys(ctx, lease, pb.Slots)
-			return err
-		})
+	if err != nil {
+		return LeaseInfo{}, &Error{Op: "get lease", Err: err}
 	}
+
+	info := newLeaseInfo(pb)
+	err = c.retryIfSlotsMoved(ctx, func(*cluster.Retry) (err error) {
+		info.Keys, err = c.listLeaseKeys(ctx, lease, pb.Slots)
+		return err
+	})
 	if err != nil {
 		return LeaseInfo{}, &Error{Op: "get lease", Err: err}
 	}
@@ -157,12 +160,12 @@ func (c *Client) LeaseState(ctx context.Context, lease uint64) (LeaseInfo, error
 
 func (c *Client) getLease(ctx context.Context, lease uint64) (*kvdpb.LeaseInfo, error) {
 	var pb *kvdpb.LeaseInfo
-	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.OfLease(lease), nil,
-		func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-			resp, err := kvdpb.NewLeaseClient(t.Conn).Get(ctx, &kvdpb.LeaseGetRequest{Header: t.Header, Lease: lease})
-			pb = resp.GetLease()
-			return resp.GetHeader(), err
-		})
+	query := func(ctx context.Context, t cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		resp, err := kvdpb.NewLeaseClient(t.Conn).Get(ctx, &kvdpb.LeaseGetRequest{Header: t.Header, Lease: lease})
+		pb = resp.GetLease()
+		return resp.GetHeader(), err
+	}
+	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.OfLease(lease), nil /* pinned */, query)
 	if err == nil && pb == nil {
 		err = &explainedError{Kind: ErrInternal, Message: "the response contains no lease"}
 	}
@@ -182,6 +185,7 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 	if err != nil {
 		return nil, err
 	}
+
 	var shards []*cluster.Shard
 	for _, slotID := range slots {
 		if sh := t.ShardBySlot[slotID%slot.Count]; sh != nil && !slices.Contains(shards, sh) {
@@ -193,6 +197,7 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 	err = forEachShard(shards, func(sh *cluster.Shard, _ func() bool) error {
 		return c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
 			resp, err := kvdpb.NewLeaseClient(leader.Conn).Keys(ctx, &kvdpb.LeaseKeysRequest{Header: leader.Header, Lease: lease})
+
 			mu.Lock()
 			defer mu.Unlock()
 			for _, key := range resp.GetKeys() {
@@ -208,7 +213,9 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 
 // Leases returns all leases of the cluster sorted by id, without Keys. Errors: ErrUnavailable, ErrClusterReplaced and
 // ErrClosed.
-func (c *Client) Leases(ctx context.Context) ([]LeaseInfo, error) { return c.listLeases(ctx, nil) }
+func (c *Client) Leases(ctx context.Context) ([]LeaseInfo, error) {
+	return c.listLeases(ctx, nil /* home */)
+}
 
 // LeasesForLock returns the leases that can hold the named lock (see ForLock). It queries only one shard.
 func (c *Client) LeasesForLock(ctx context.Context, name string) ([]LeaseInfo, error) {
@@ -217,13 +224,14 @@ func (c *Client) LeasesForLock(ctx context.Context, name string) ([]LeaseInfo, e
 	return slices.DeleteFunc(leases, func(l LeaseInfo) bool { return slot.OfLease(l.ID) != slotID }), err
 }
 
-// listLeases returns the leases of all shards, or of the one that owns the slot home.
+// listLeases returns the leases of the shard that owns slot *home, or of all shards if home is nil.
 func (c *Client) listLeases(ctx context.Context, home *uint16) ([]LeaseInfo, error) {
 	var (
 		mu     sync.Mutex // guards leases
 		leases []LeaseInfo
 	)
-	err := c.listOnLeaders(ctx, home, func() { leases = nil }, func() pageFunc {
+	reset := func() { leases = nil }
+	err := c.listOnLeaders(ctx, home, reset, func() pageFunc {
 		var after uint64
 		return func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
 			resp, err := kvdpb.NewLeaseClient(leader.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: leader.Header, After: after})

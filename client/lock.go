@@ -17,7 +17,7 @@ import (
 
 // Lock limits.
 const (
-	// MaxLockValueSize is the longest LockRequest.Value, MaxLockOwnerSize the longest Owner.
+	// MaxLockValueSize and MaxLockOwnerSize limit the sizes of LockRequest.Value and LockRequest.Owner, in bytes.
 	MaxLockValueSize = limits.MaxLockValueBytes
 	MaxLockOwnerSize = limits.MaxLockOwnerBytes
 	// MaxLockDelay is the longest LockRequest.Delay.
@@ -91,7 +91,8 @@ func (c *Client) AcquireLock(ctx context.Context, name string, req LockRequest) 
 // ReleaseLock releases a lock, or removes its request from the queue. Errors: ErrNotHeld if there is no such token, and
 // any error from Put.
 func (c *Client) ReleaseLock(ctx context.Context, name string, token uint64) error {
-	_, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token}}})
+	release := &kvdpb.LockRelease{Token: token}
+	_, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: release}})
 	if err != nil {
 		return &Error{Op: "release lock", Key: name, Err: err}
 	}
@@ -100,9 +101,11 @@ func (c *Client) ReleaseLock(ctx context.Context, name string, token uint64) err
 
 // ReleaseLockAll is like ReleaseLock, but releases a reentrant lock as many times as it was acquired.
 func (c *Client) ReleaseLockAll(ctx context.Context, name string, token uint64) error {
-	for first := true; ; first = false {
-		res, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token}}})
-		if res.GetReleased() > 0 || (!first && errors.Is(err, ErrNotHeld)) {
+	for attempt := 0; ; attempt++ {
+		release := &kvdpb.LockRelease{Token: token}
+		res, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Release{Release: release}})
+		releasedMeanwhile := attempt > 0 && errors.Is(err, ErrNotHeld)
+		if res.GetReleased() > 0 || releasedMeanwhile {
 			return nil
 		}
 		if err != nil {
@@ -114,7 +117,8 @@ func (c *Client) ReleaseLockAll(ctx context.Context, name string, token uint64) 
 // UpdateLock changes the Value of a lock's holder, or of a waiting request. Errors: ErrNotHeld if there is no such
 // token, and any error from Put.
 func (c *Client) UpdateLock(ctx context.Context, name string, token uint64, value []byte) error {
-	_, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Update{Update: &kvdpb.LockUpdate{Token: token, Value: value}}})
+	update := &kvdpb.LockUpdate{Token: token, Value: value}
+	_, err := c.executeLockOp(ctx, name, &kvdpb.LockOp{Op: &kvdpb.LockOp_Update{Update: update}})
 	if err != nil {
 		return &Error{Op: "update lock", Key: name, Err: err}
 	}
@@ -123,7 +127,7 @@ func (c *Client) UpdateLock(ctx context.Context, name string, token uint64, valu
 
 // executeLockOp executes an operation on a lock. It adds the name to op.
 func (c *Client) executeLockOp(ctx context.Context, name string, op *kvdpb.LockOp) (*kvdpb.LockResult, error) {
-	if err := checkKeyValue(name, nil); err != nil {
+	if err := checkKeyValue(name, nil /* value */); err != nil {
 		return nil, err
 	}
 	op.Name = []byte(name)
@@ -138,22 +142,28 @@ func (c *Client) executeLockOp(ctx context.Context, name string, op *kvdpb.LockO
 // 0, and returns the number of holders removed. The node logs the caller's identity. Errors: ErrNotHeld if there is no
 // such holder, and any error from Put.
 func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64) (released int, err error) {
-	err = checkKeyValue(name, nil)
-	if err == nil {
-		w := cluster.Operation{Key: []byte(name), Slot: slot.Of([]byte(name)), DataBytes: len(name), ClusterEra: c.cluster.ReplacementCount()}
-		err = c.cluster.Execute(ctx, w, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
-			resp, err := kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{
-				Header:  t.Header,
-				Attempt: a,
-				Op: &kvdpb.LockOp{
-					Name: []byte(name), Op: &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token, Force: true}},
-				},
-			})
-			released = int(resp.GetResult().GetReleased())
-			return resp.GetHeader(), err
-		})
+	if err := checkKeyValue(name, nil /* value */); err != nil {
+		return 0, &Error{Op: "force-release lock", Key: name, Err: err}
 	}
 
+	op := cluster.Operation{
+		Key:        []byte(name),
+		Slot:       slot.Of([]byte(name)),
+		DataBytes:  len(name),
+		ClusterEra: c.cluster.ReplacementCount(),
+	}
+	err = c.cluster.Execute(ctx, op, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
+		resp, err := kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{
+			Header:  t.Header,
+			Attempt: a,
+			Op: &kvdpb.LockOp{
+				Name: []byte(name),
+				Op:   &kvdpb.LockOp_Release{Release: &kvdpb.LockRelease{Token: token, Force: true}},
+			},
+		})
+		released = int(resp.GetResult().GetReleased())
+		return resp.GetHeader(), err
+	})
 	if err != nil {
 		return 0, &Error{Op: "force-release lock", Key: name, Err: err}
 	}
@@ -183,13 +193,14 @@ func (c *Client) AwaitLockEnd(ctx context.Context, name string, token uint64) er
 }
 
 func (c *Client) awaitLock(ctx context.Context, req *kvdpb.LockAwaitRequest) (granted bool, err error) {
-	err = c.callLockLeader(ctx, string(req.Name), func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error) {
-		req.Header = h
-		resp, err := lock.Await(ctx, req)
-		n.ObserveHeader(resp.GetHeader())
-		granted = resp.GetGranted()
-		return err == nil, err
-	})
+	err = c.callLockLeader(ctx, string(req.Name),
+		func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error) {
+			req.Header = h
+			resp, err := lock.Await(ctx, req)
+			n.ObserveHeader(resp.GetHeader())
+			granted = resp.GetGranted()
+			return err == nil, err
+		})
 	return granted, err
 }
 
@@ -201,13 +212,13 @@ type LockHolder struct {
 	Owner   string
 	Shared  bool
 	Value   []byte
-	Count   int // how often the owner has acquired the lock; see LockRequest.Reentrant
+	Count   int // number of times the owner has acquired the lock; see LockRequest.Reentrant
 }
 
 // LockState is the state of a lock.
 type LockState struct {
 	Name string
-	// Queue has the holders, and then the waiting requests in order; 1,000 at most.
+	// Queue lists the holders followed by the waiting requests in order, up to 1,000 entries.
 	Queue   []LockHolder
 	Waiting int // number of waiting requests
 	// Delayed is true if the lock stays free for a while, because the lease of its holder has expired. See
@@ -243,15 +254,16 @@ func newLockState(pb *kvdpb.LockState) LockState {
 // LockState returns the holders and waiters of a lock. A lock that was never used is reported as free. Errors:
 // ErrInvalid, ErrUnavailable, ErrClusterReplaced and ErrClosed.
 func (c *Client) LockState(ctx context.Context, name string) (LockState, error) {
-	var state *kvdpb.LockState
-	err := checkKeyValue(name, nil)
-	if err == nil {
-		err = c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil,
-			func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
-				state, err = kvdpb.NewLockClient(t.Conn).Get(ctx, &kvdpb.LockGetRequest{Header: t.Header, Name: []byte(name)})
-				return state.GetHeader(), err
-			})
+	if err := checkKeyValue(name, nil /* value */); err != nil {
+		return LockState{}, &Error{Op: "get lock", Key: name, Err: err}
 	}
+
+	var state *kvdpb.LockState
+	query := func(ctx context.Context, t cluster.ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+		state, err = kvdpb.NewLockClient(t.Conn).Get(ctx, &kvdpb.LockGetRequest{Header: t.Header, Name: []byte(name)})
+		return state.GetHeader(), err
+	}
+	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil /* pinned */, query)
 	if err != nil {
 		return LockState{}, &Error{Op: "get lock", Key: name, Err: err}
 	}
@@ -272,7 +284,8 @@ func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 		mu    sync.Mutex // guards locks
 		locks []LockState
 	)
-	err := c.listOnLeaders(ctx, nil, func() { locks = nil }, func() pageFunc {
+	reset := func() { locks = nil }
+	err := c.listOnLeaders(ctx, nil /* home */, reset, func() pageFunc {
 		var after []byte
 		return func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
 			resp, err := kvdpb.NewLockClient(leader.Conn).List(ctx, &kvdpb.LockListRequest{Header: leader.Header, After: after})
@@ -298,23 +311,24 @@ func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 // skip short-lived states. An error ends the iteration: ErrInvalid, ErrClusterReplaced, ErrClosed or ctx.Err().
 func (c *Client) ObserveLock(ctx context.Context, name string) iter.Seq2[LockState, error] {
 	return func(yield func(LockState, error) bool) {
-		err := c.callLockLeader(ctx, name, func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error) {
-			stream, err := lock.Observe(ctx, &kvdpb.LockObserveRequest{Header: h, Name: []byte(name)})
-			if err != nil {
-				return false, err
-			}
-
-			for {
-				state, err := stream.Recv()
+		err := c.callLockLeader(ctx, name,
+			func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error) {
+				stream, err := lock.Observe(ctx, &kvdpb.LockObserveRequest{Header: h, Name: []byte(name)})
 				if err != nil {
 					return false, err
 				}
-				n.ObserveHeader(state.Header)
-				if !yield(newLockState(state), nil) {
-					return true, nil
+
+				for {
+					state, err := stream.Recv()
+					if err != nil {
+						return false, err
+					}
+					n.ObserveHeader(state.Header)
+					if !yield(newLockState(state), nil) {
+						return true, nil
+					}
 				}
-			}
-		})
+			})
 		if err != nil {
 			yield(LockState{}, &Error{Op: "observe lock", Key: name, Err: err})
 		}

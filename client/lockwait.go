@@ -12,13 +12,13 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// lockCall is a long RPC to the leader of a lock's shard, at node n.
+// lockCall is a long-running RPC to node n, the leader of a lock's shard.
 type lockCall func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error)
 
 // callLockLeader makes a long-running call to the leader of a lock's shard. If the leader changes or fails, it retries at
 // the next one, until the call is done or fails permanently.
 func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall) error {
-	if err := checkKeyValue(name, nil); err != nil {
+	if err := checkKeyValue(name, nil /* value */); err != nil {
 		return err
 	}
 	if c.cluster.Closing() {
@@ -27,17 +27,21 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 
 	ctx, cancel := context.WithCancel(c.cluster.WithUser(ctx))
 	defer cancel()
-	defer context.AfterFunc(c.cluster.Context(), cancel)()
+	detachFromClient := context.AfterFunc(c.cluster.Context(), cancel)
+	defer detachFromClient()
 
-	var r *cluster.Retry
+	var retry *cluster.Retry
 	era := c.cluster.ReplacementCount()
-	for began := (time.Time{}); ; {
-		if time.Since(began) > cluster.WaitCheckInterval { // a call that lasted for a while gets new retries
-			r = c.cluster.NewRetryUntil(ctx, time.Now().Add(MaxLeaseTTL)) // effectively until ctx is done
-			r.ClusterEra, r.NoConnectTimeout = era, true
+	var attemptStart time.Time
+	for {
+		// Reset the backoff for the first attempt, and after a long-lived one.
+		if time.Since(attemptStart) > cluster.WaitCheckInterval {
+			retry = c.cluster.NewRetryUntil(ctx, time.Now().Add(MaxLeaseTTL)) // effectively until ctx is done
+			retry.ClusterEra = era
+			retry.NoConnectTimeout = true
 		}
-		began = time.Now()
-		sh, rep, err := r.Route(slot.Of([]byte(name)), nil)
+		attemptStart = time.Now()
+		sh, rep, err := retry.Route(slot.Of([]byte(name)), nil /* pinned */)
 		if err != nil {
 			return err
 		}
@@ -58,11 +62,11 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 			continue
 		}
 
-		o := c.cluster.RPCOutcome(err)
-		if o.Decision == cluster.MaybeExecutedFinal || o.Decision == cluster.Final {
-			return o.Err
+		outcome := c.cluster.RPCOutcome(err)
+		if outcome.Decision == cluster.MaybeExecutedFinal || outcome.Decision == cluster.Final {
+			return outcome.Err
 		}
-		if err := r.BackOff(sh, rep, o); err != nil {
+		if err := retry.BackOff(sh, rep, outcome); err != nil {
 			return err
 		}
 	}

@@ -17,13 +17,13 @@ import (
 const (
 	// MaxGetMany is the maximum number of keys in one GetMany.
 	MaxGetMany = 10_000
-	// maxParallelGets is how many of them are read at a time.
+	// maxParallelGets limits the concurrent gets of one GetMany.
 	maxParallelGets = 256
 )
 
 // GetManyResult is the result of GetMany.
 type GetManyResult struct {
-	KVs map[string]KeyValue // without the keys that do not exist
+	KVs map[string]KeyValue // missing keys are omitted
 	// Revision is the revision at which all keys were read. It is 0 with Stale, because each key has its own.
 	Revision uint64
 	// Staleness is an upper bound on the age of the result. It is 0 without Stale.
@@ -38,6 +38,7 @@ func (c *Client) GetMany(ctx context.Context, keys []string, opts ...GetOption) 
 	for _, opt := range opts {
 		opt.applyGet(&o)
 	}
+
 	era := c.cluster.ReplacementCount()
 	res, err := c.getMany(ctx, keys, o)
 	if err == nil && c.cluster.ReplacementCount() != era { // the responses may come from both clusters
@@ -57,7 +58,7 @@ func (c *Client) getMany(ctx context.Context, keys []string, o getOptions) (res 
 		return res, &explainedError{Kind: ErrMessageTooLarge, Message: fmt.Sprintf("%d keys, the limit is %d", len(keys), MaxGetMany)}
 	}
 	for _, key := range keys {
-		if err := checkKeyValue(key, nil); err != nil {
+		if err := checkKeyValue(key, nil /* value */); err != nil {
 			return res, &Error{Op: "get", Key: key, Err: err}
 		}
 	}
@@ -96,7 +97,8 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 	if !o.snapshot && c.cluster.BatchesReads() {
 		res, err = c.getBatched(ctx, r.Deadline, &set)
 		contended = errors.Is(err, errContended)
-		if !contended && !cluster.IsErrSlotsMoved(err) && !errors.Is(err, ErrCompacted) {
+		needsFallback := contended || cluster.IsErrSlotsMoved(err) || errors.Is(err, ErrCompacted)
+		if !needsFallback {
 			return res, err
 		}
 	}
@@ -123,12 +125,15 @@ func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSe
 		return GetManyResult{}, err
 	}
 
-	// Large values can truncate a result.
+	// Large values can truncate a result. Fetch the remaining keys individually, at the same revision.
 	var unread []string
 	for _, read := range reads {
+		if !read.Result.More {
+			continue
+		}
 		kvs := read.Result.Kvs
 		for _, key := range read.Request.Keys {
-			if read.Result.More && (len(kvs) == 0 || string(key) > string(kvs[len(kvs)-1].Key)) {
+			if len(kvs) == 0 || string(key) > string(kvs[len(kvs)-1].Key) {
 				unread = append(unread, string(key))
 			}
 		}
@@ -144,12 +149,12 @@ func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSe
 	return res, err
 }
 
-// getParallel gets each key by itself, maxParallelGets at a time.
+// getParallel reads each key with a separate get, up to maxParallelGets at a time.
 func (c *Client) getParallel(ctx context.Context, keys []string, o getOptions) (GetManyResult, error) {
 	res := GetManyResult{KVs: make(map[string]KeyValue, len(keys)), Revision: o.AtRevision}
 	var mu sync.Mutex // guards res
 
-	// failed is done after the first error, and only then: a canceled ctx has to show up as the error of a get.
+	// failed is canceled only by the first error, so that a canceled ctx surfaces as the error of a get.
 	gets, failed := errgroup.WithContext(context.WithoutCancel(ctx))
 	gets.SetLimit(maxParallelGets)
 	for _, key := range keys {

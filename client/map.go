@@ -16,9 +16,9 @@ type Map struct {
 	ClusterID string
 	Nodes     []MapNode
 	Shards    []MapShard
-	// Owners has the shard that owns each slot.
+	// Owners maps each slot to the shard that owns it.
 	Owners [slot.Count]uint32
-	// Leaders has the leader of each shard, as far as the node or the client knows.
+	// Leaders maps each shard to its leader, if the node or the client knows it.
 	Leaders map[uint32]string
 	// Revision is the highest revision that the client has seen.
 	Revision uint64
@@ -48,7 +48,8 @@ type MapNode struct {
 // EtcdAddrOf returns the address at which the node serves an etcd keyspace, or "" if it does not serve it.
 func (n *MapNode) EtcdAddrOf(space string) string {
 	for entry := range strings.SplitSeq(n.EtcdAddr, ",") {
-		if addr, name, _ := strings.Cut(entry, "="); cmp.Or(name, kvdpb.DefaultSpace) == space {
+		addr, name, _ := strings.Cut(entry, "=")
+		if cmp.Or(name, kvdpb.DefaultSpace) == space {
 			return addr
 		}
 	}

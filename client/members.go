@@ -17,7 +17,7 @@ import (
 // Members are the nodes of the cluster, with the changes in progress.
 type Members struct {
 	Nodes []Member
-	// Open has the changes that are not finished.
+	// Open lists the changes in progress.
 	Open   []Move
 	Policy Policy
 	// ShardAdvice is set if there are fewer shards than nodes. It says what the cluster will do, or what an operator should.
@@ -29,14 +29,14 @@ type Member struct {
 	ID string
 	// State is "in" for a normal member, else "joining", "drained", "leaving", or "silent" if the node is
 	// unreachable.
-	State string
-	Zone  string // empty if the node has none
-	// Replicas that are complete, and how many the node should have.
-	Replicas, Wanted int
-	Leads            int    // number of shards that the node leads
-	Bytes            uint64 // size of the node's data files
-	// Replicas, Wanted and Leads include the meta shard, which has the cluster map. These are its part: 0 or 1. They are 0
-	// while a node of an earlier release leads the meta shard.
+	State    string
+	Zone     string // empty if the node has none
+	Replicas int    // number of complete replicas
+	Wanted   int    // number of replicas that the node should have
+	Leads    int    // number of shards that the node leads
+	Bytes    uint64 // size of the node's data files
+	// MetaReplicas, MetaWanted and MetaLeads are the meta shard's contribution (0 or 1) to Replicas, Wanted and Leads. They
+	// are 0 while a node of an earlier release leads the meta shard.
 	MetaReplicas, MetaWanted, MetaLeads int
 	// Heard is the time since the cluster last received something from the node.
 	Heard time.Duration
@@ -44,9 +44,9 @@ type Member struct {
 	Note string
 }
 
-// Move is a change in progress: of a shard's replicas, or of slots that move to another shard.
+// Move is a replica move or slot move in progress.
 type Move struct {
-	Shard uint32 // 0: the meta shard, which has the cluster map
+	Shard uint32 // 0 for the meta shard, which stores the cluster map
 	// The replica moves from node From to node To. Either may be empty.
 	From, To string
 	// ToShard gets the given number of Slots from Shard. It is 0 if a replica moves.
@@ -64,11 +64,12 @@ type Move struct {
 // ErrRefused if all nodes run the first release.
 func (a *Admin) Members(ctx context.Context) (Members, error) {
 	var state *kvdpb.ClusterState
-	err := a.queryCluster(ctx, "list nodes", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		resp, err := cl.GetState(ctx, &kvdpb.GetStateRequest{Header: h})
-		state = resp.GetState()
-		return resp.GetHeader(), err
-	})
+	err := a.queryCluster(ctx, "list nodes",
+		func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+			resp, err := cl.GetState(ctx, &kvdpb.GetStateRequest{Header: h})
+			state = resp.GetState()
+			return resp.GetHeader(), err
+		})
 	if err != nil {
 		return Members{}, err
 	}
@@ -124,7 +125,7 @@ const (
 	NodeDecommissioned
 )
 
-// wireNodeStates has the protocol's value for each NodeState.
+// wireNodeStates maps each NodeState to its protocol value.
 var wireNodeStates = [...]kvdpb.Wish_State{
 	NodeActive:         kvdpb.Wish_STATE_UNSPECIFIED,
 	NodeDrained:        kvdpb.Wish_STATE_DRAINED,
@@ -141,9 +142,15 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 	if int(state) >= len(wireNodeStates) || len(nodes) == 0 {
 		return nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify a valid Wish and at least one node"}}
 	}
+
 	var work []Move
 	err := a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		resp, err := cl.SetWish(ctx, &kvdpb.SetWishRequest{Header: h, Nodes: nodes, State: wireNodeStates[state], DryRun: dryRun})
+		resp, err := cl.SetWish(ctx, &kvdpb.SetWishRequest{
+			Header: h,
+			Nodes:  nodes,
+			State:  wireNodeStates[state],
+			DryRun: dryRun,
+		})
 		work = newMoves(resp.GetWork())
 		return resp.GetHeader(), err
 	})
@@ -154,19 +161,22 @@ func (a *Admin) SetNodeState(ctx context.Context, state NodeState, dryRun bool, 
 // feature level. The cluster cannot be downgraded afterwards. To ignore permanently lost nodes, list them in without.
 // It returns ErrRefused if any other node runs an earlier release than the rest. See SetNodeState for other errors.
 func (a *Admin) FinishUpgrade(ctx context.Context, without ...string) (level int, err error) {
-	err = a.queryCluster(ctx, "finish upgrade", func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		// A node raises the level only as far as its own release supports, so an outdated node would report success.
-		known, err := cl.GetMap(ctx, &kvdpb.GetMapRequest{Header: h})
-		if err != nil {
-			return nil, err
-		}
-		if isOutdated(known.GetMap(), known.GetNode(), without) {
-			return nil, status.Error(codes.Unimplemented, "the node runs an earlier release") // makes queryCluster try the next node
-		}
-		resp, err := cl.FinishUpgrade(ctx, &kvdpb.FinishUpgradeRequest{Header: h, Without: without})
-		level = int(resp.GetFeatureLevel())
-		return resp.GetHeader(), err
-	})
+	err = a.queryCluster(ctx, "finish upgrade",
+		func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+			// A node raises the level only as far as its own release supports, so an outdated node would report success.
+			mapResp, err := cl.GetMap(ctx, &kvdpb.GetMapRequest{Header: h})
+			if err != nil {
+				return nil, err
+			}
+			if isOutdated(mapResp.GetMap(), mapResp.GetNode(), without) {
+				// This code makes queryCluster try the next node.
+				return nil, status.Error(codes.Unimplemented, "the node runs an earlier release")
+			}
+
+			resp, err := cl.FinishUpgrade(ctx, &kvdpb.FinishUpgradeRequest{Header: h, Without: without})
+			level = int(resp.GetFeatureLevel())
+			return resp.GetHeader(), err
+		})
 	return level, err
 }
 

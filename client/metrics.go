@@ -12,10 +12,10 @@ import (
 type NodeMetrics struct {
 	Node string
 	// Err is set if the node did not respond. Nodes that run earlier releases have no samples.
-	Err error
-	// Every is the time between two samples, and Age is the time since the last one.
-	Every, Age time.Duration
-	Figures    []TimeSeries
+	Err     error
+	Every   time.Duration // sampling interval
+	Age     time.Duration // time since the last sample
+	Figures []TimeSeries
 	// Silences lists the periods in which a peer was unreachable from this node.
 	Silences []Outage
 }
@@ -34,7 +34,7 @@ type TimeSeries struct {
 // Outage is a period in which Node was unreachable from the reporting node.
 type Outage struct {
 	Node string
-	// Began and Ended are how long ago the outage began and ended. Ended is 0 if it still lasts.
+	// Began and Ended are how long ago the outage began and ended. Ended is 0 for an ongoing outage.
 	Began, Ended time.Duration
 }
 
@@ -59,18 +59,26 @@ func (a *Admin) Metrics(ctx context.Context, names ...string) ([]NodeMetrics, er
 		if isAccessError(err) {
 			return nil, &Error{Op: op, Err: err}
 		}
-		metrics[i].Node, metrics[i].Err = m.Nodes[i].ID, err
+		metrics[i].Node = m.Nodes[i].ID
+		metrics[i].Err = err
 	}
 	return metrics, nil
 }
 
 func newNodeMetrics(resp *kvdpb.GetSamplesResponse) NodeMetrics {
-	out := NodeMetrics{Every: time.Duration(resp.GetStepMs()) * time.Millisecond, Age: time.Duration(resp.GetAgeMs()) * time.Millisecond}
+	out := NodeMetrics{
+		Every: time.Duration(resp.GetStepMs()) * time.Millisecond,
+		Age:   time.Duration(resp.GetAgeMs()) * time.Millisecond,
+	}
 	for _, s := range resp.GetSamples() {
-		out.Figures = append(out.Figures, TimeSeries{s.Figure, s.Le, s.Values})
+		out.Figures = append(out.Figures, TimeSeries{Name: s.Figure, UpTo: s.Le, Values: s.Values})
 	}
 	for _, s := range resp.GetSilences() {
-		out.Silences = append(out.Silences, Outage{s.Node, time.Duration(s.BeganMs) * time.Millisecond, time.Duration(s.EndedMs) * time.Millisecond})
+		out.Silences = append(out.Silences, Outage{
+			Node:  s.Node,
+			Began: time.Duration(s.BeganMs) * time.Millisecond,
+			Ended: time.Duration(s.EndedMs) * time.Millisecond,
+		})
 	}
 	return out
 }

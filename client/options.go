@@ -61,16 +61,20 @@ type rangeOptions struct {
 	info             *RangeInfo
 	pageToken        string
 	pageQuota        func(shards, bytes int) error
-	preferReplica    bool // the caller has chosen the revision, by itself or with a page token
+	preferReplica    bool // the caller chose the revision, explicitly or through a page token
 	recentRevision   bool // read even a single shard at the latest revision that the client knows, and confirm the read
-	onlyReturnedKeys bool // there is a limit, and nothing that the caller learns depends on the keys beyond it
+	onlyReturnedKeys bool // there is a limit, and the result does not depend on keys beyond it
 	skipPreferred    bool // see cluster.Retry
 }
 
 type ifRevisionOption uint64
 
-func (r ifRevisionOption) applyPut(o *writeOptions)    { o.Conditional, o.IfRevision = true, uint64(r) }
-func (r ifRevisionOption) applyDelete(o *writeOptions) { o.Conditional, o.IfRevision = true, uint64(r) }
+func (r ifRevisionOption) applyPut(o *writeOptions) {
+	o.Conditional = true
+	o.IfRevision = uint64(r)
+}
+
+func (r ifRevisionOption) applyDelete(o *writeOptions) { r.applyPut(o) }
 
 // IfRevision makes the write a compare-and-swap: it succeeds only if the key's ModRevision is rev, where 0 means that
 // the key must not exist. Otherwise the write fails with a *ConditionError.
@@ -166,7 +170,7 @@ func From(key string) SelectOption { return selectOption(func(o *rangeOptions) {
 // To selects the keys before key, in byte order. "" selects all keys to the end.
 func To(key string) SelectOption { return selectOption(func(o *rangeOptions) { o.to = key }) }
 
-// Limit returns at most n keys. 0 means all keys, and with RangePage DefaultPageSize.
+// Limit returns at most n keys. A limit of 0 means all keys for Range, and DefaultPageSize for RangePage.
 //
 // Writes beyond the returned keys do not make a cross-shard Range retry. With Info or RangePage they do, because the revision
 // then holds for the whole range, so that the caller can continue at it.

@@ -14,7 +14,7 @@ import (
 const (
 	// DefaultPageSize is the maximum number of keys that RangePage returns without a Limit.
 	DefaultPageSize = 1000
-	// maxPageBytes: a page of this size ends early.
+	// maxPageBytes is the size at which a page ends before reaching its key limit.
 	maxPageBytes = 8 << 20
 	// maxTokenLag is how far the revision of a new token may be behind the cluster's.
 	maxTokenLag = 5 * time.Second
@@ -30,7 +30,8 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 
 	// A single shard is read at its last write. If that is old, a slot move can compact it at any time, so the token needs a
 	// recent revision.
-	if readsPresent && page.NextToken != "" && page.Revision+revision.FromDuration(maxTokenLag) < c.cluster.Revision() {
+	hasNewToken := readsPresent && page.NextToken != ""
+	if hasNewToken && page.Revision+revision.FromDuration(maxTokenLag) < c.cluster.Revision() {
 		o.recentRevision = true
 		page, err = c.rangePage(ctx, &o)
 	}
@@ -54,10 +55,10 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		o.limit = DefaultPageSize
 	}
 
-	sum := o.fingerprint()
+	fingerprint := o.fingerprint()
 	var revisions map[uint32]uint64
 	if o.pageToken != "" {
-		tok, err := parsePageToken(o.pageToken, sum)
+		tok, err := parsePageToken(o.pageToken, fingerprint)
 		if err != nil {
 			return Page{}, err
 		}
@@ -89,7 +90,8 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	defer s.close()
 
 	var page Page
-	for size := 0; s.returnedKeys < o.limit && size < maxPageBytes; {
+	size := 0
+	for s.returnedKeys < o.limit && size < maxPageBytes {
 		kv, err := s.next()
 		if err != nil {
 			return Page{}, err
@@ -114,7 +116,7 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	page.RangeInfo = s.info
 	page.More = more
 	if more && len(page.KVs) > 0 {
-		page.NextToken = s.encodePageToken(page.KVs[len(page.KVs)-1].Key, sum, revisions)
+		page.NextToken = s.encodePageToken(page.KVs[len(page.KVs)-1].Key, fingerprint, revisions)
 	}
 	return page, nil
 }
@@ -128,6 +130,7 @@ func (o *rangeOptions) fingerprint() uint32 {
 			flags |= 1 << i
 		}
 	}
+
 	b := []byte{flags}
 	for _, s := range []string{o.prefix, o.from, o.to} {
 		b = binary.AppendUvarint(b, uint64(len(s)))
@@ -141,14 +144,14 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // pageTokenVersion is the first byte of a token.
 const pageTokenVersion = 1
 
-// pageToken has the last key of a page, and the revision of each shard. Callers get it as text: the version, the
-// fingerprint of the options, the key, the revisions and a CRC32C, which are checked when it comes back.
+// pageToken holds the last key of a page and the read revision of each shard. It is encoded in base64 as the version, the
+// fingerprint of the options, the length-prefixed key, the (shard, revision) pairs and a CRC32C.
 type pageToken struct {
 	lastKey   string
 	revisions map[uint32]uint64
 }
 
-func (s *scan) encodePageToken(last string, sum uint32, revisions map[uint32]uint64) string {
+func (s *scan) encodePageToken(last string, fingerprint uint32, revisions map[uint32]uint64) string {
 	t := pageToken{lastKey: last, revisions: make(map[uint32]uint64, len(s.sources))}
 	for id, rev := range revisions {
 		t.revisions[id] = rev
@@ -158,14 +161,15 @@ func (s *scan) encodePageToken(last string, sum uint32, revisions map[uint32]uin
 			t.revisions[id] = src.revision
 		}
 	}
-	return t.encode(sum)
+	return t.encode(fingerprint)
 }
 
-func (t pageToken) encode(sum uint32) string {
+func (t pageToken) encode(fingerprint uint32) string {
 	b := []byte{pageTokenVersion}
-	b = binary.BigEndian.AppendUint32(b, sum)
+	b = binary.BigEndian.AppendUint32(b, fingerprint)
 	b = binary.AppendUvarint(b, uint64(len(t.lastKey)))
 	b = append(b, t.lastKey...)
+
 	ids := make([]uint32, 0, len(t.revisions))
 	for id := range t.revisions {
 		ids = append(ids, id)
@@ -175,28 +179,35 @@ func (t pageToken) encode(sum uint32) string {
 		b = binary.AppendUvarint(b, uint64(id))
 		b = binary.AppendUvarint(b, t.revisions[id])
 	}
+
 	b = binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 	return base64.RawURLEncoding.EncodeToString(b)
 }
 
-var errCorruptToken = &explainedError{Kind: ErrInvalid, Message: "invalid page token: pass the one returned by RangePage, unchanged"}
+var errCorruptToken = &explainedError{
+	Kind:    ErrInvalid,
+	Message: "invalid page token: pass the one returned by RangePage, unchanged",
+}
 
 // parsePageToken reads a token and checks that it belongs to the options.
-func parsePageToken(text string, sum uint32) (pageToken, error) {
+func parsePageToken(text string, fingerprint uint32) (pageToken, error) {
+	const headerSize = 1 + crc32.Size // version and fingerprint
+
 	b, err := base64.RawURLEncoding.DecodeString(text)
-	if err != nil || len(b) < 1+4+4 {
+	if err != nil || len(b) < headerSize+crc32.Size {
 		return pageToken{}, errCorruptToken
 	}
-	b, checksum := b[:len(b)-4], binary.BigEndian.Uint32(b[len(b)-4:])
+	checksum := binary.BigEndian.Uint32(b[len(b)-crc32.Size:])
+	b = b[:len(b)-crc32.Size]
 	if crc32.Checksum(b, castagnoli) != checksum || b[0] != pageTokenVersion {
 		return pageToken{}, errCorruptToken
 	}
-	if binary.BigEndian.Uint32(b[1:]) != sum {
-		return pageToken{}, &explainedError{Kind: ErrInvalid, Message: "the page token is for a different range: use the same options " +
-			"as for the previous page"}
+	if binary.BigEndian.Uint32(b[1:]) != fingerprint {
+		const msg = "the page token is for a different range: use the same options as for the previous page"
+		return pageToken{}, &explainedError{Kind: ErrInvalid, Message: msg}
 	}
 
-	b = b[5:]
+	b = b[headerSize:]
 	size, n := binary.Uvarint(b)
 	if n <= 0 || size > uint64(len(b)-n) {
 		return pageToken{}, errCorruptToken
@@ -204,7 +215,8 @@ func parsePageToken(text string, sum uint32) (pageToken, error) {
 	b = b[n:]
 	t := pageToken{lastKey: string(b[:size]), revisions: make(map[uint32]uint64)}
 
-	for b = b[size:]; len(b) > 0; {
+	b = b[size:]
+	for len(b) > 0 {
 		id, n := binary.Uvarint(b)
 		if n <= 0 || id > 1<<32-1 {
 			return pageToken{}, errCorruptToken

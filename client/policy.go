@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Policy controls how the cluster places replicas. 0 means the default.
+// Policy controls how the cluster places replicas. Zero values select the defaults.
 type Policy struct {
-	// Replicas of each shard. 0: three, or as many as there are nodes.
+	// Replicas is the replication factor. The default is three, or the number of nodes if that is lower.
 	Replicas int
 	// HealAfter is how long a node may be unreachable before its replicas are rebuilt on other nodes. It may be Never.
 	// The default is 10 minutes.
@@ -22,7 +22,7 @@ type Policy struct {
 	// already running complete.
 	Paused      bool
 	PausedSince time.Time
-	// AskToJoin requires new nodes to be approved with SetNodeState(ctx, Keep, false, name). Otherwise any node with a
+	// AskToJoin requires new nodes to be approved with SetNodeState(ctx, NodeActive, false, name). Otherwise any node with a
 	// cluster certificate can join or, without TLS, any node that can reach the others.
 	AskToJoin bool
 	// AutoShards makes the cluster add shards until each node can lead one. It is enabled in new clusters that were
@@ -70,7 +70,8 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 		return resp.GetHeader(), err
 	})
 
-	if err == nil && change.AutoShards != nil && *change.AutoShards != resp.GetPolicy().GetAutoShards() {
+	autoShardsIgnored := change.AutoShards != nil && *change.AutoShards != resp.GetPolicy().GetAutoShards()
+	if err == nil && autoShardsIgnored {
 		const msg = "the node runs an earlier release and ignored the auto-shards setting: upgrade all nodes, then run `kvctl upgrade finish`"
 		err = &Error{Op: op, Err: &explainedError{Kind: ErrRefused, Message: msg}}
 	}
@@ -78,7 +79,9 @@ func (a *Admin) SetPolicy(ctx context.Context, change PolicyChange, dryRun bool)
 }
 
 func (p *PolicyChange) negative() bool {
-	return (p.Replicas != nil && *p.Replicas < 0) || (p.HealAfter != nil && *p.HealAfter < 0) || (p.Steps != nil && *p.Steps < 0)
+	return (p.Replicas != nil && *p.Replicas < 0) ||
+		(p.HealAfter != nil && *p.HealAfter < 0) ||
+		(p.Steps != nil && *p.Steps < 0)
 }
 
 // optionalUint32 converts a number for the protocol. The cluster rejects numbers that are too high.

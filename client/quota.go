@@ -10,12 +10,12 @@ import (
 // Quota limits the keys below a prefix. Writes that would exceed it fail with ErrQuota.
 type Quota struct {
 	Prefix    string
-	Keys      uint64 // maximum number of keys; 0: no limit
-	Bytes     uint64 // maximum size of keys and values; 0: no limit
+	Keys      uint64 // maximum number of keys, or 0 for no limit
+	Bytes     uint64 // maximum size of keys and values, or 0 for no limit
 	UsedKeys  uint64 // as of a few seconds ago
 	UsedBytes uint64
 	Full      bool
-	Counting  bool // some shards have not been counted yet, so more may be used
+	Counting  bool // some shards have not been counted yet, so actual usage may be higher
 }
 
 // QuotaChange changes or creates the quota of a prefix. Limits that are nil remain as they are, and 0 removes a

@@ -38,7 +38,7 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 		return &explainedError{Kind: ErrInvalid, Message: "a page token is only valid with RangePage"}
 	}
 
-	s, err := c.scan(ctx, o, nil)
+	s, err := c.scan(ctx, o, nil /* revisions */)
 	if err != nil {
 		return err
 	}
@@ -69,9 +69,8 @@ func (c *Client) forEachKey(ctx context.Context, o *rangeOptions, yield func(Key
 	return err
 }
 
-// Count has the shards count their keys, and starts again if slots move meanwhile. On a large cluster that might never
-// end. After maxServerCountTime, the client reads the keys and counts them itself, because that can continue after the
-// last key.
+// maxServerCountTime bounds server-side counting, which starts over whenever slots move and so might never finish on a
+// large cluster. After this time the client reads and counts the keys itself, which can resume after the last key.
 const maxServerCountTime = time.Second
 
 // Count returns the number of keys that the options select. Limit and Reverse have no effect. It returns the same
@@ -83,10 +82,13 @@ func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, e
 	o.pageToken = ""
 
 	var res CountResult
-	s, err := c.scan(ctx, &o, nil)
+	s, err := c.scan(ctx, &o, nil /* revisions */)
 	if err == nil {
 		defer s.close()
-		for kv := new(kvdpb.KeyValue); kv != nil && err == nil; { // there are no keys, so the first call consumes all responses
+		// Drain the scan. It returns keys only if it has fallen back to counting on the client.
+		var kv *kvdpb.KeyValue
+		kv, err = s.next()
+		for kv != nil && err == nil {
 			kv, err = s.next()
 		}
 	}
@@ -141,15 +143,15 @@ type scan struct {
 
 	sources    []*shardSource
 	byNextKey  sourceHeap   // sources with a next key, the smallest first
-	lastSource *shardSource // the source whose first key was returned last, and whose next key may still have to be fetched
-	loaded     int          // number of sources, from the first, that have ended or are in byNextKey
+	lastSource *shardSource // source of the last returned key; not yet advanced past it
+	loaded     int          // sources[:loaded] are exhausted or in byNextKey
 
-	lastKey      []byte // the last key that was returned; nil: none
+	lastKey      []byte // last returned key, or nil
 	returnedKeys int
 	info         RangeInfo
 }
 
-// shardSource has the keys of one slot group for a scan.
+// shardSource supplies a scan with the keys of one slot group.
 type shardSource struct {
 	group     slotGroup
 	fetch     *fetch
@@ -161,8 +163,8 @@ type shardSource struct {
 	count     uint64 // keys that the shard has counted, if countOnly is set
 }
 
-// scan starts to read a range. revisions has the revision at which to read each shard. If it is empty, all shards are
-// read at the revision in the options, or if that is 0, as of one instant.
+// scan starts reading a range. revisions maps each shard to its read revision. If it is empty, all shards are read at
+// o.AtRevision, or from one current snapshot if that is 0.
 func (c *Client) scan(ctx context.Context, o *rangeOptions, revisions map[uint32]uint64) (*scan, error) {
 	if o.limit < 0 {
 		return nil, &explainedError{Kind: ErrInvalid, Message: "negative limit"}
@@ -175,6 +177,7 @@ func (c *Client) scan(ctx context.Context, o *rangeOptions, revisions map[uint32
 			return nil, err
 		}
 	}
+
 	sp := o.span()
 	if err := checkSpan(sp); err != nil {
 		return nil, err
@@ -187,8 +190,19 @@ func (c *Client) scanSpan(ctx context.Context, o *rangeOptions, sp span, revisio
 	if c.cluster.Closing() {
 		return nil, ErrClosed
 	}
-	s := &scan{client: c, ctx: ctx, opts: *o, span: sp, revisions: revisions, limit: o.limit, began: time.Now(), byNextKey: sourceHeap{reverse: o.reverse}}
+
+	s := &scan{
+		client:    c,
+		ctx:       ctx,
+		opts:      *o,
+		span:      sp,
+		revisions: revisions,
+		limit:     o.limit,
+		began:     time.Now(),
+		byNextKey: sourceHeap{reverse: o.reverse},
+	}
 	s.retry = c.cluster.NewRetry(ctx)
+
 	err := s.begin()
 	if cluster.IsErrSlotsMoved(err) {
 		err = s.restart(err)
@@ -208,15 +222,18 @@ func (s *scan) begin() error {
 	if err != nil {
 		return err
 	}
+
 	o := &s.opts
-	// After a restart, the slots of a map's only shard may be on several.
+	// After a restart, the slots of what the map shows as the only shard may be spread over several.
 	oneShard := len(groups) == 1 && (s.span.oneSlot || !s.restarted) && !o.recentRevision
-	if s.lastKey == nil && !o.Stale && o.AtRevision == 0 && len(s.revisions) == 0 && !oneShard {
+	hasRevision := s.lastKey != nil || o.AtRevision != 0 || len(s.revisions) > 0
+	if !hasRevision && !o.Stale && !oneShard {
 		return s.beginAtOneInstant(groups)
 	}
 
 	anyReplica := o.Stale || (o.preferReplica && s.client.cluster.PrefersReplica())
-	if !anyReplica && !o.countOnly && !s.restarted && s.client.cluster.BatchesReads() {
+	batchable := !anyReplica && !o.countOnly && !s.restarted
+	if batchable && s.client.cluster.BatchesReads() {
 		if err := s.beginBatched(groups, s.readRevision); !cluster.IsErrSlotsMoved(err) {
 			return err
 		}
@@ -235,7 +252,8 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 		}
 		err := s.beginBatched(groups, revisionOf)
 		s.contended = errors.Is(err, errContended)
-		if !s.contended && !cluster.IsErrSlotsMoved(err) && !errors.Is(err, ErrCompacted) {
+		needsFallback := s.contended || cluster.IsErrSlotsMoved(err) || errors.Is(err, ErrCompacted)
+		if !needsFallback {
 			return err
 		}
 	}
@@ -250,7 +268,8 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 				s.close()
 				return err
 			}
-			set.groups, set.span = groups, s.spanOfLimit(kvs)
+			set.groups = groups
+			set.span = s.spanOfLimit(kvs)
 			return nil
 		},
 		endRead:     s.close,
@@ -261,15 +280,18 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 	})
 }
 
-// readRevision returns the revision at which to read a group, or 0 for now. Only a stale range has a revision for each shard.
-// Slots that arrived after that revision may have newer keys, so a group that may have such slots is read at the highest one.
+// readRevision returns the revision at which to read a group, or 0 for the latest. Only a stale range has per-shard
+// revisions. Slots that arrived after a shard's revision may hold newer keys, so a group that may contain such slots is
+// read at the highest revision.
 func (s *scan) readRevision(g slotGroup) uint64 {
 	if s.lastKey != nil {
 		return s.info.Revision
 	}
 
 	wholeShard := g.table != nil && g.slots == nil
-	if rev, ok := s.revisions[g.shard.ID]; ok && wholeShard && rev >= g.shard.LayoutRevision && !g.table.IsMoveSource(g.shard) {
+	rev, ok := s.revisions[g.shard.ID]
+	sameLayout := ok && wholeShard && rev >= g.shard.LayoutRevision
+	if sameLayout && !g.table.IsMoveSource(g.shard) {
 		return rev
 	}
 
@@ -280,7 +302,7 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 	return newest
 }
 
-// startFetches starts to read each group at a revision. 0 means now.
+// startFetches starts a fetch for each group at the revision returned by revisionOf, where 0 means the latest.
 func (s *scan) startFetches(groups []slotGroup, revisionOf func(slotGroup) uint64) error {
 	c := s.client
 	if err := c.cluster.BeginOperation(s.ctx); err != nil {
@@ -331,10 +353,12 @@ func (s *scan) followSlots(src *shardSource) error {
 		return f.err
 	}
 
-	src.replaced, src.count = true, 0
+	src.replaced = true
+	src.count = 0
 	for _, g := range groups {
 		next := f.continueWith(g)
-		if s.opts.Stale && next.revision != 0 { // the revision of an idle shard may be compacted where its slots are now
+		// An idle shard's revision may be compacted on the new owner of its slots.
+		if s.opts.Stale && next.revision != 0 {
 			next.revision = max(next.revision, s.readRevision(g))
 		}
 		s.addSource(next)
@@ -342,7 +366,7 @@ func (s *scan) followSlots(src *shardSource) error {
 	return nil
 }
 
-// close ends all fetches, and waits for their goroutines.
+// close cancels all fetches and waits for their goroutines to exit.
 func (s *scan) close() {
 	if s.cancel == nil {
 		return
@@ -376,7 +400,8 @@ func (s *scan) restart(moved error) error {
 			s.span.start = keyAfter(s.lastKey)
 		}
 		if s.opts.countOnly && time.Since(s.began) > maxServerCountTime {
-			s.opts.countOnly, s.opts.keysOnly = false, true
+			s.opts.countOnly = false
+			s.opts.keysOnly = true
 		}
 		s.opts.skipPreferred = s.opts.Stale // the preferred replica may not have applied the move of the slots yet
 		if s.limit > 0 {
@@ -398,6 +423,7 @@ func (s *scan) next() (*kvdpb.KeyValue, error) {
 	if len(s.byNextKey.list) == 0 {
 		return nil, nil
 	}
+
 	src := s.byNextKey.list[0]
 	kv := src.kvs[0]
 	s.lastSource = src
@@ -407,7 +433,7 @@ func (s *scan) next() (*kvdpb.KeyValue, error) {
 	return kv, nil
 }
 
-// awaitNextKeys waits until each source has its next key, or has ended.
+// awaitNextKeys waits until every source has its next key or is exhausted.
 func (s *scan) awaitNextKeys() error {
 	for {
 		err := s.loadNextKeys()
@@ -465,7 +491,7 @@ func (s *scan) awaitResponses() (groups []slotGroup, kvs []*kvdpb.KeyValue, err 
 	return groups, kvs, nil
 }
 
-// fillSource waits until the source has a key, or has ended.
+// fillSource waits until the source has a key or is exhausted.
 func (s *scan) fillSource(src *shardSource) error {
 	for len(src.kvs) == 0 && !src.replaced {
 		if more, err := s.nextPage(src); !more {
@@ -482,8 +508,10 @@ func (s *scan) nextPage(src *shardSource) (bool, error) {
 	if !ok {
 		return false, s.followSlots(src)
 	}
+
 	src.responded = true
-	src.kvs, src.revision = p.kvs, p.revision
+	src.kvs = p.kvs
+	src.revision = p.revision
 	src.more = src.more || p.more
 	src.count = p.count // a repeated request counts all keys again, so do not add
 	s.info.Revision = max(s.info.Revision, p.revision)

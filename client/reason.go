@@ -9,8 +9,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// errorsByReason has, for each reason that a node gives for an error, the error that this package returns, and whether the
-// client tries again.
+// errorsByReason maps the reason in a node's error to a retry decision and to the error that this package returns.
 var errorsByReason = map[kvdpb.Reason]struct {
 	decision cluster.Decision
 	err      error
@@ -33,7 +32,7 @@ var errorsByReason = map[kvdpb.Reason]struct {
 	kvdpb.Reason_REASON_COMPACTED:         {cluster.Final, ErrCompacted},
 	// The revision came from another node, so this one will reach it soon.
 	kvdpb.Reason_REASON_REVISION_AHEAD: {cluster.RetryLater, ErrRevisionAhead},
-	// A node that stops or fails may have written the log entry before.
+	// The node may have written the log entry before it stopped or failed.
 	kvdpb.Reason_REASON_STOPPING:        {cluster.MaybeExecuted, errStopping},
 	kvdpb.Reason_REASON_DISK_FAILED:     {cluster.MaybeExecuted, errDiskFailed},
 	kvdpb.Reason_REASON_DEADLINE:        {cluster.RetryLater, errServerLate},
@@ -55,7 +54,7 @@ var errorsByReason = map[kvdpb.Reason]struct {
 	kvdpb.Reason_REASON_ROLLED_BACK: {cluster.RetryLater, ErrClusterReplaced},
 }
 
-// errorsByCourse says what to do after an error of a newer node, whose reason is not in the table.
+// errorsByCourse is the fallback for reasons from newer releases that errorsByReason does not list.
 var errorsByCourse = map[kvdpb.Course]struct {
 	decision cluster.Decision
 	err      error
@@ -71,7 +70,7 @@ func isAccessError(err error) bool {
 	return errors.Is(err, ErrDenied) || errors.Is(err, ErrUnauthenticated)
 }
 
-// classifyNodeError returns what to do after the error of a node, and the error of this package for it.
+// classifyNodeError converts a node's error to a retry decision and a client error.
 func classifyNodeError(e *kvdpb.Error) (cluster.Decision, error) {
 	r, ok := errorsByReason[e.Reason]
 	if !ok {
@@ -79,8 +78,10 @@ func classifyNodeError(e *kvdpb.Error) (cluster.Decision, error) {
 		if !ok {
 			r = errorsByReason[kvdpb.Reason_REASON_INTERNAL]
 		}
-		return r.decision, &explainedError{Kind: r.err, Message: fmt.Sprintf("%s (unknown reason %v: upgrade the client)", e.Message, e.Reason)}
+		msg := fmt.Sprintf("%s (unknown reason %v: upgrade the client)", e.Message, e.Reason)
+		return r.decision, &explainedError{Kind: r.err, Message: msg}
 	}
+
 	switch e.Reason {
 	case kvdpb.Reason_REASON_CONDITION_FAILED:
 		return r.decision, &ConditionError{Revision: e.Revision}

@@ -22,14 +22,14 @@ import (
 type RecoveryPlan struct {
 	ClusterID string    `json:"cluster_id"`
 	Made      time.Time `json:"made"`
-	// LostNodes are removed from the cluster. They must never serve again with the data that they have.
+	// LostNodes are removed from the cluster. They must never be restarted with their old data.
 	LostNodes []LostNode `json:"lost_nodes"`
 	// Shards lists the shards that have lost quorum. If it is empty, there is nothing to recover.
 	Shards []LostShard `json:"shards"`
-	// Torn has transactions that were committed on some shards, and are lost on others. It lists only those that the
-	// logs still name. Other transactions after the times in Shards may be partially lost, too.
+	// Torn lists transactions that were committed on some shards but lost on others. It includes only those still recorded in
+	// the logs. Other transactions after the times in Shards may be partially lost too.
 	Torn []TornTxn `json:"torn_transactions"`
-	// MoreTorn is how many more of them the nodes have found.
+	// MoreTorn is the number of torn transactions that were found but are not listed.
 	MoreTorn uint64 `json:"more_torn_transactions,omitzero"`
 	// Copies lists the standbys and backups known to the surviving nodes. They may have writes that the recovery loses.
 	Copies []DataCopy `json:"copies,omitzero"`
@@ -54,10 +54,10 @@ type LostNode struct {
 	Incarnation uint64 `json:"incarnation,string"` // identifies its data directory
 }
 
-// LostShard is a shard that has lost the majority of its replicas, and continues with one of the rest.
+// LostShard is a shard that has lost quorum and is rebuilt from one surviving replica.
 type LostShard struct {
-	ID   uint32 `json:"id"`   // 0: the meta shard, which has the cluster map
-	Node string `json:"node"` // the node with that replica
+	ID   uint32 `json:"id"`   // 0 for the meta shard, which stores the cluster map
+	Node string `json:"node"` // node that hosts the surviving replica
 	// Empty is true if no replica is left. All keys of the shard are lost.
 	Empty bool `json:"empty"`
 	// Complete is a time up to which no acknowledged write is lost. It is zero if that is unknown, because the node
@@ -68,7 +68,7 @@ type LostShard struct {
 	Lost    []string  `json:"lost"`   // nodes whose replicas are lost
 	Behind  []string  `json:"behind"` // nodes whose replicas are not lost, but have less data
 
-	Replica   uint64 `json:"replica"` // its number
+	Replica   uint64 `json:"replica"` // number of the surviving replica
 	LastTerm  uint64 `json:"last_term"`
 	LastIndex uint64 `json:"last_index"`
 }
@@ -88,13 +88,15 @@ func (a *Admin) PlanRecovery(ctx context.Context) (*RecoveryPlan, error) {
 	// In the second pass, the nodes find the transactions that the first plan leaves partially committed.
 	for range 2 {
 		survivors, err := a.inspectNodes(ctx, plan)
-		var resp *kvdpb.PlanResponse
-		if err == nil {
-			err = a.queryRecovery(ctx, survivors[0].node, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
-				resp, err = cl.Plan(ctx, &kvdpb.PlanRequest{Header: a.client.cluster.Header(0), Nodes: inspections(survivors)})
-				return err
-			})
+		if err != nil {
+			return nil, &Error{Op: "plan a recovery", Err: err}
 		}
+
+		var resp *kvdpb.PlanResponse
+		err = a.queryRecovery(ctx, survivors[0].node, func(ctx context.Context, cl kvdpb.RecoveryClient) (err error) {
+			resp, err = cl.Plan(ctx, &kvdpb.PlanRequest{Header: a.client.cluster.Header(0), Nodes: inspections(survivors)})
+			return err
+		})
 		if err != nil {
 			return nil, &Error{Op: "plan a recovery", Err: err}
 		}
@@ -134,7 +136,7 @@ func knownCopies(survivors []survivor) (copies []DataCopy) {
 	return copies
 }
 
-// recoveryRetryPause is the pause between two attempts at a recovery.
+// recoveryRetryPause is the backoff between recovery attempts.
 const recoveryRetryPause = 100 * time.Millisecond
 
 // Recover executes a plan and returns when all of its shards have leaders again. If the plan is outdated, it fails with
@@ -143,7 +145,8 @@ func (a *Admin) Recover(ctx context.Context, plan *RecoveryPlan) error {
 	ctx, cancel := context.WithDeadline(ctx, a.client.cluster.Deadline(ctx))
 	defer cancel()
 
-	for mayHaveBegun := false; ; {
+	mayHaveBegun := false
+	for {
 		begun, err := a.tryRecovery(ctx, plan.toProto())
 		mayHaveBegun = mayHaveBegun || begun
 		rejected := errors.Is(err, ErrRefused)
@@ -170,21 +173,26 @@ func (a *Admin) Recover(ctx context.Context, plan *RecoveryPlan) error {
 // tryRecovery makes one attempt to change the cluster map as planned. After an error, it also returns whether a node may
 // have begun the recovery, now or at an earlier call.
 func (a *Admin) tryRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan) (mayHaveBegun bool, err error) {
-	survivors, err := a.inspectNodes(ctx, nil)
+	survivors, err := a.inspectNodes(ctx, nil /* plan */)
 	if err != nil {
 		return false, err
 	}
-	to := survivors[0].node
+
+	// If the meta shard has lost quorum, the node with its surviving replica must run the recovery.
+	target := survivors[0].node
 	if len(plan.Shards) > 0 && plan.Shards[0].Shard == 0 {
 		i := slices.IndexFunc(survivors, func(r survivor) bool { return r.inspection.Node == plan.Shards[0].Node })
 		if i < 0 {
-			return true, &explainedError{Kind: ErrRefused, Message: fmt.Sprintf("node %s is unreachable, but the plan needs it", plan.Shards[0].Node)}
+			msg := fmt.Sprintf("node %s is unreachable, but the plan needs it", plan.Shards[0].Node)
+			return true, &explainedError{Kind: ErrRefused, Message: msg}
 		}
-		to = survivors[i].node
+		target = survivors[i].node
 	}
-	err = a.client.cluster.QueryWithoutTimeout(ctx, to, func(ctx context.Context, conn *grpc.ClientConn) error {
+
+	err = a.client.cluster.QueryWithoutTimeout(ctx, target, func(ctx context.Context, conn *grpc.ClientConn) error {
 		mayHaveBegun = true
-		_, err := kvdpb.NewRecoveryClient(conn).Recover(ctx, &kvdpb.RecoverRequest{Header: a.client.cluster.Header(0), Plan: plan, Nodes: inspections(survivors)})
+		req := &kvdpb.RecoverRequest{Header: a.client.cluster.Header(0), Plan: plan, Nodes: inspections(survivors)}
+		_, err := kvdpb.NewRecoveryClient(conn).Recover(ctx, req)
 		return err
 	})
 	return mayHaveBegun && !errors.Is(err, ErrRefused), err
@@ -198,7 +206,10 @@ func (a *Admin) checkLeaders(ctx context.Context, plan *RecoveryPlan) error {
 	}
 	for _, s := range st.Shards {
 		if s.Leader == "" && slices.ContainsFunc(plan.Shards, func(lost LostShard) bool { return lost.ID == s.ID }) {
-			return &explainedError{Kind: ErrUnavailable, Message: fmt.Sprintf("the cluster has recovered, but shard %d has no leader yet", s.ID)}
+			return &explainedError{
+				Kind:    ErrUnavailable,
+				Message: fmt.Sprintf("the cluster has recovered, but shard %d has no leader yet", s.ID),
+			}
 		}
 	}
 	return nil
@@ -236,11 +247,12 @@ func (a *Admin) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]s
 
 	var survivors []survivor
 	for i, inspection := range responses {
+		sameNode := func(s survivor) bool { return s.inspection.Node == inspection.Node }
 		switch {
 		case errors.Is(errs[i], ErrRefused):
 			return nil, errs[i]
-		case errs[i] == nil && !slices.ContainsFunc(survivors, func(r survivor) bool { return r.inspection.Node == inspection.Node }):
-			survivors = append(survivors, survivor{nodes[i], inspection})
+		case errs[i] == nil && !slices.ContainsFunc(survivors, sameNode):
+			survivors = append(survivors, survivor{node: nodes[i], inspection: inspection})
 		}
 	}
 	if len(survivors) == 0 {
@@ -250,22 +262,27 @@ func (a *Admin) inspectNodes(ctx context.Context, plan *kvdpb.RecoveryPlan) ([]s
 }
 
 // queryRecovery makes one attempt at an RPC of the Recovery service.
-func (a *Admin) queryRecovery(ctx context.Context, n *cluster.Node, rpc func(context.Context, kvdpb.RecoveryClient) error) error {
-	earlier := false
+func (a *Admin) queryRecovery(
+	ctx context.Context, n *cluster.Node, rpc func(context.Context, kvdpb.RecoveryClient) error,
+) error {
+	unsupported := false
 	err := a.client.cluster.NewRetry(ctx).Query(n, func(ctx context.Context, conn *grpc.ClientConn) error {
 		err := rpc(ctx, kvdpb.NewRecoveryClient(conn))
-		earlier = status.Code(err) == codes.Unimplemented
+		unsupported = status.Code(err) == codes.Unimplemented
 		return err
 	})
-	if earlier {
-		return &explainedError{Kind: ErrRefused, Message: fmt.Sprintf("node %s runs an earlier release that does not support recovery: upgrade it first", n)}
+	if unsupported {
+		return &explainedError{
+			Kind:    ErrRefused,
+			Message: fmt.Sprintf("node %s runs an earlier release that does not support recovery: upgrade it first", n),
+		}
 	}
 	return err
 }
 
 // newRecoveryPlan converts a plan from the protocol.
 func newRecoveryPlan(pb *kvdpb.RecoveryPlan) *RecoveryPlan {
-	p := &RecoveryPlan{
+	plan := &RecoveryPlan{
 		ClusterID:  pb.GetClusterId(),
 		Made:       timeFromMillis(pb.GetMadeMs()),
 		LostNodes:  make([]LostNode, len(pb.GetLost())),
@@ -278,10 +295,10 @@ func newRecoveryPlan(pb *kvdpb.RecoveryPlan) *RecoveryPlan {
 	}
 
 	for i, n := range pb.GetLost() {
-		p.LostNodes[i] = LostNode{n.Node, n.Incarnation}
+		plan.LostNodes[i] = LostNode{n.Node, n.Incarnation}
 	}
 	for i, s := range pb.GetShards() {
-		p.Shards[i] = LostShard{
+		plan.Shards[i] = LostShard{
 			ID:        s.Shard,
 			Node:      s.Node,
 			Empty:     s.Empty,
@@ -296,17 +313,22 @@ func newRecoveryPlan(pb *kvdpb.RecoveryPlan) *RecoveryPlan {
 	}
 
 	for i, t := range pb.GetTorn() {
-		p.Torn[i] = TornTxn{ID: t.Id}
+		plan.Torn[i] = TornTxn{ID: t.Id}
 		for _, key := range t.Keys {
-			p.Torn[i].Keys = append(p.Torn[i].Keys, string(key))
+			plan.Torn[i].Keys = append(plan.Torn[i].Keys, string(key))
 		}
 	}
-	return p
+	return plan
 }
 
 // toProto converts the parts of the plan that nodes need to the protocol.
 func (p *RecoveryPlan) toProto() *kvdpb.RecoveryPlan {
-	pb := &kvdpb.RecoveryPlan{ClusterId: p.ClusterID, Generation: p.Generation, Revision: p.Revision, Epoch: p.Epoch}
+	pb := &kvdpb.RecoveryPlan{
+		ClusterId:  p.ClusterID,
+		Generation: p.Generation,
+		Revision:   p.Revision,
+		Epoch:      p.Epoch,
+	}
 	for _, n := range p.LostNodes {
 		pb.Lost = append(pb.Lost, &kvdpb.LostNode{Node: n.ID, Incarnation: n.Incarnation})
 	}

@@ -24,8 +24,12 @@ type ShardChange struct {
 // After ErrOutcomeUnknown, use ClusterMap to check whether shards were added.
 func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (added []uint32, work []Move, err error) {
 	const op = "change shards"
-	if change.Add < 0 || (change.Add == 0 && len(change.Remove) == 0 && !change.Rebalance) {
-		return nil, nil, &Error{Op: op, Err: &explainedError{Kind: ErrInvalid, Message: "specify shards to add or remove, or request a rebalance"}}
+	noChange := change.Add == 0 && len(change.Remove) == 0 && !change.Rebalance
+	if change.Add < 0 || noChange {
+		return nil, nil, &Error{Op: op, Err: &explainedError{
+			Kind:    ErrInvalid,
+			Message: "specify shards to add or remove, or request a rebalance",
+		}}
 	}
 
 	req := &kvdpb.SetShardsRequest{
@@ -40,12 +44,15 @@ func (a *Admin) Reshard(ctx context.Context, change ShardChange, dryRun bool) (a
 	sent := false // a node may have received the request
 	err = a.queryCluster(ctx, op, func(ctx context.Context, cl kvdpb.ClusterClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 		var err error
-		req.Header, sent = h, true
+		req.Header = h
+		sent = true
 		resp, err = cl.SetShards(ctx, req)
 		return resp.GetHeader(), err
 	})
 
-	if sent && change.Add > 0 && !dryRun && errors.Is(err, ErrUnavailable) {
+	// Adding shards is not idempotent, so the caller must not simply retry.
+	mayHaveAdded := sent && change.Add > 0 && !dryRun
+	if mayHaveAdded && errors.Is(err, ErrUnavailable) {
 		err = &Error{Op: op, Err: fmt.Errorf("%w: %w", ErrOutcomeUnknown, errors.Unwrap(err))}
 	}
 	return resp.GetAdded(), newMoves(resp.GetWork()), err

@@ -13,10 +13,10 @@ import (
 type KeyValue struct {
 	Key   string
 	Value []byte // the caller may modify it
-	// CreateRevision is the revision at which the key was created, ModRevision the one at which
-	// this version was written.
+	// CreateRevision is the revision at which the key was created.
 	CreateRevision uint64
-	ModRevision    uint64
+	// ModRevision is the revision at which this version was written.
+	ModRevision uint64
 	// Version starts at 1 and is incremented by each write.
 	Version uint64
 	// Lease is the lease that the key is attached to, or 0.
@@ -76,8 +76,8 @@ type CountResult struct {
 	RangeInfo
 }
 
-// newKeyValue converts kv, whose key the caller may have as a string already. It copies the value, because the one in kv
-// is a part of a received message, and would keep the whole message in memory.
+// newKeyValue converts kv. A caller that already has the key as a string passes it to save an allocation. The value is
+// copied, because kv.Value points into a received message and would keep all of it in memory.
 func newKeyValue(kv *kvdpb.KeyValue, key string) KeyValue {
 	if key == "" {
 		key = string(kv.Key)
@@ -103,7 +103,8 @@ func newRangeKeyValue(kv *kvdpb.KeyValue, noCopy bool) KeyValue {
 		return newKeyValue(kv, "")
 	}
 	// The key is immutable: wire.Codec never reuses a message's buffer, and appending to a clipped value cannot reach it.
-	return keyValueWith(kv, unsafe.String(unsafe.SliceData(kv.Key), len(kv.Key)), slices.Clip(kv.Value))
+	key := unsafe.String(unsafe.SliceData(kv.Key), len(kv.Key))
+	return keyValueWith(kv, key, slices.Clip(kv.Value))
 }
 
 func newPrevKeyValue(kv *kvdpb.KeyValue, key string) *KeyValue {

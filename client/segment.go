@@ -8,10 +8,10 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// eventSegment is a group of events that arrived together. It has at least one, and several watches may share it.
+// eventSegment is a non-empty group of events that arrived together. Several watches may share it.
 type eventSegment struct {
 	events          []*Event
-	cumulativeBytes []int // events[i:j] have sums[j] - sums[i] bytes
+	cumulativeBytes []int // prefix sums: element i is the total size of the events before i
 	hasPrev         bool  // some events may have a Prev
 }
 
@@ -28,7 +28,11 @@ func newSegment(events []*Event) eventSegment {
 
 // slice returns the segment of events[i:j].
 func (s eventSegment) slice(i, j int) eventSegment {
-	return eventSegment{s.events[i:j:j], s.cumulativeBytes[i : j+1], s.hasPrev}
+	return eventSegment{
+		events:          s.events[i:j:j],
+		cumulativeBytes: s.cumulativeBytes[i : j+1],
+		hasPrev:         s.hasPrev,
+	}
 }
 
 func (s eventSegment) byteSize() int { return s.cumulativeBytes[len(s.events)] - s.cumulativeBytes[0] }
@@ -49,7 +53,7 @@ func (e *Event) size() int {
 	return n
 }
 
-// withoutPrev removes Prev from the events, for when only another watch on the same stream has requested it.
+// withoutPrev returns the segment with Prev stripped. Events carry Prev if any watch on the stream has requested it.
 func (s eventSegment) withoutPrev() eventSegment {
 	if !s.hasPrev {
 		return s
@@ -63,7 +67,8 @@ func (s eventSegment) withoutPrev() eventSegment {
 
 // inSlots returns the events whose keys are in the slots. There may be none.
 func (s eventSegment) inSlots(slots *slot.Set) eventSegment {
-	return newSegment(slices.DeleteFunc(slices.Clone(s.events), func(e *Event) bool { return !slots.Has(slot.Of([]byte(e.KV.Key))) }))
+	inOtherSlot := func(e *Event) bool { return !slots.Has(slot.Of([]byte(e.KV.Key))) }
+	return newSegment(slices.DeleteFunc(slices.Clone(s.events), inOtherSlot))
 }
 
 // mergeSegments returns the events of all segments in the order of their revisions. Other watches may share the

@@ -14,7 +14,7 @@ type OutcomeUnknownError struct {
 	Cause error
 
 	unsettled         *cluster.UnsettledWrite
-	errIfComparesFail error        // error of the write if the compares of its transaction do not hold; nil if that is no error
+	errIfComparesFail error        // reported if the transaction's compares failed; may be nil
 	incrementSum      int64        // result of an increment that the client has computed
 	sumIsRecorded     bool         // the write is an increment that the shard computes
 	fenced            *fencedWrite // nil for other writes
@@ -43,7 +43,7 @@ type Settled struct {
 	Succeeded bool
 	// Sum is the number that Increment has written.
 	Sum int64
-	// Token of a lock that was acquired, or of a request that waits for it.
+	// Token is the token of the granted or queued lock request.
 	Token uint64
 	// Err is the reason why the cluster rejected the write: ErrConditionFailed, ErrNotNumber, ErrAnswerLost, or ErrConflict if a
 	// Transact conflicted with concurrent writes. Nothing was written, except after ErrAnswerLost.
@@ -68,30 +68,34 @@ func (e *OutcomeUnknownError) Settle(ctx context.Context) (Settled, error) {
 		return Settled{}, nil
 	}
 
-	r := resp.GetResult()
-	s := Settled{
+	result := resp.GetResult()
+	settled := Settled{
 		Executed:  true,
-		Revision:  r.GetRevision(),
-		Deleted:   r.GetDeleted(),
-		Prev:      newPrevKeyValue(r.GetPrev(), key),
+		Revision:  result.GetRevision(),
+		Deleted:   result.GetDeleted(),
+		Prev:      newPrevKeyValue(result.GetPrev(), key),
 		Succeeded: !resp.Otherwise,
 		Sum:       e.incrementSum,
 		Token:     resp.Token,
 	}
-	if e.sumIsRecorded && r.GetError() == nil { // the record has one number, which the response also returns as the token
-		s.Sum, s.Token = int64(s.Token), 0
+
+	// The deduplication record stores a single number, so the sum arrives in the token field.
+	if e.sumIsRecorded && result.GetError() == nil {
+		settled.Sum = int64(settled.Token)
+		settled.Token = 0
 	}
-	if e.unsettled.LockHasOwnLease { // the token of a new lock request is its revision, and resp.Token has the lease
-		s.Token = s.Revision
+	// The token of a new lock request is its revision. In this case resp.Token holds the lease.
+	if e.unsettled.LockHasOwnLease {
+		settled.Token = settled.Revision
 	}
 
 	switch {
-	case r.GetError() != nil:
-		_, s.Err = classifyNodeError(r.Error)
+	case result.GetError() != nil:
+		_, settled.Err = classifyNodeError(result.Error)
 	case resp.Otherwise:
-		s.Err = e.errIfComparesFail
+		settled.Err = e.errIfComparesFail
 	case e.fenced != nil:
-		s.Err = e.fenced.readReplaced(ctx, key, &s)
+		settled.Err = e.fenced.readReplaced(ctx, key, &settled)
 	}
-	return s, nil
+	return settled, nil
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// shardProgress is how far the watches of one shard on one stream are complete. It begins when the first of them
-// joins (see kvdpb.WatchResponse), and ends with the last one.
+// shardProgress tracks the revision up to which one shard's watches on a stream are complete. It is created when the first
+// watch joins (see kvdpb.WatchResponse) and removed with the last.
 //
 // A node reports the progress of a shard with each event. A watch that waits for an idle shard has to request it. At
 // most one request per shard is outstanding, because the node may respond only to the latest.
@@ -19,10 +19,10 @@ type shardProgress struct {
 
 	// The stream's mu guards the fields below.
 	watchCount           int                    // number of watches that have joined
-	waitingSubs          map[*subscription]bool // woken when completeRevision rises; if true, also by the present revision
+	waitingSubs          map[*subscription]bool // woken when completeRevision advances; true if waiting for the present revision
 	wantedRevision       uint64                 // highest revision for which a watch waits
-	wantsPresentRevision bool                   // a watch waits for the present revision, as of a later time than requestedAt
-	openRequest          *kvdpb.WatchAdvance    // the open request; nil: none
+	wantsPresentRevision bool                   // a watch needs a present revision newer than requestedAt
+	openRequest          *kvdpb.WatchAdvance    // the outstanding request, or nil
 	requestedAt          time.Time              // when openRequest was sent
 }
 
@@ -45,20 +45,22 @@ func (s *watchStream) remove(sub *subscription) {
 	if p == nil {
 		return
 	}
+
 	delete(p.waitingSubs, sub)
 	p.watchCount--
 	if p.watchCount > 0 {
 		return
 	}
+
 	delete(s.progressByShard, p.shard)
 	if p.openRequest.GetAll() { // the node may never respond to it
 		s.finishRequest(p)
 	}
 }
 
-// awaitProgress wakes the watcher of a watch that has joined when its shard is complete up to a revision, or with 0, up
-// to the present one. It requests that progress from the node. If the watch has ended, awaitProgress does nothing,
-// because the watcher is woken to start another one.
+// awaitProgress requests progress for a joined watch and arranges for its watcher to be woken once the shard is complete
+// up to rev, or up to the present revision if rev is 0. It is a no-op for a terminated watch, whose watcher is woken
+// anyway to restart it.
 func (s *watchStream) awaitProgress(sub *subscription, rev uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -80,12 +82,13 @@ func (s *watchStream) awaitProgress(sub *subscription, rev uint64) {
 
 	present := rev == 0
 	if !present && rev <= complete {
-		return // reached since the watcher has checked
+		return // reached after the watcher last checked
 	}
 
 	p.waitingSubs[sub] = p.waitingSubs[sub] || present
-	p.wantedRevision, p.wantsPresentRevision = max(p.wantedRevision, rev), p.wantsPresentRevision || present
-	s.requestProgress(p, false)
+	p.wantedRevision = max(p.wantedRevision, rev)
+	p.wantsPresentRevision = p.wantsPresentRevision || present
+	s.requestProgress(p, false /* alone */)
 }
 
 // awaitPresent is awaitProgress for the present revision, but requests it even if the shard's progress is recent.
@@ -97,44 +100,51 @@ func (s *watchStream) awaitPresent(sub *subscription) {
 	}
 	sub.progress.waitingSubs[sub] = true
 	sub.progress.wantsPresentRevision = true
-	s.requestProgress(sub.progress, false)
+	s.requestProgress(sub.progress, false /* alone */)
 }
 
-// requestProgress sends the request for which the watches of a shard wait, unless one is open. Unless alone is true, it
-// requests the progress of all shards together, if the node supports that. The caller holds mu.
+// requestProgress sends the progress request that a shard's watches need, unless one is outstanding. If alone is false and
+// the node supports it, the request covers all shards. The caller holds mu.
 func (s *watchStream) requestProgress(p *shardProgress, alone bool) {
-	rev, allShards := p.wantedRevision, false
+	rev := p.wantedRevision
+	allShards := false
 	switch {
 	case p.openRequest != nil:
 		return
-	case p.wantsPresentRevision: // before the next case, because watches may wait for some revision all the time
-		rev, p.wantsPresentRevision = 0, false
+	case p.wantsPresentRevision: // takes priority, or constant waits for specific revisions could starve it
+		rev = 0
+		p.wantsPresentRevision = false
 	case rev <= p.completeRevision.Load():
 		return
 	case s.combinesProgress && !alone:
 		if s.combinedRequested {
 			return
 		}
-		s.combinedRequested, allShards = true, true
+		s.combinedRequested = true
+		allShards = true
 	}
 
 	s.lastID++
-	p.openRequest, p.requestedAt = &kvdpb.WatchAdvance{Id: s.lastID, Revision: rev, All: allShards}, time.Now()
-	s.enqueue(s.client.cluster.Header(p.shard), &kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Advance{Advance: p.openRequest}})
+	p.openRequest = &kvdpb.WatchAdvance{Id: s.lastID, Revision: rev, All: allShards}
+	p.requestedAt = time.Now()
+	req := &kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Advance{Advance: p.openRequest}}
+	s.enqueue(s.client.cluster.Header(p.shard), req)
 }
 
-// finishRequest closes the open request of a shard, and sends those that had to wait for it. The caller holds mu.
+// finishRequest clears a shard's outstanding request and sends the requests queued behind it. The caller holds mu.
 func (s *watchStream) finishRequest(p *shardProgress) {
 	request := p.openRequest
 	p.openRequest = nil
 	if !request.All {
-		s.requestProgress(p, false)
+		s.requestProgress(p, false /* alone */)
 		return
 	}
+
 	s.combinedRequested = false
 	for _, p := range s.progressByShard {
-		// A shard that the response should have covered, but has not, is slow. It must not delay the others again.
-		s.requestProgress(p, p.completeRevision.Load() < min(request.Revision, p.wantedRevision))
+		// A shard that the response failed to cover is slow. Query it separately so that it does not delay the others again.
+		isSlow := p.completeRevision.Load() < min(request.Revision, p.wantedRevision)
+		s.requestProgress(p, isSlow)
 	}
 }
 
@@ -168,33 +178,39 @@ func (s *watchStream) updateOtherShards(resp *kvdpb.WatchResponse) (woken []*sub
 	if len(resp.Also) == 0 {
 		return nil
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.combinesProgress = true
 	for _, id := range resp.Also {
 		p := s.progressByShard[id]
-		if p != nil && id != resp.Header.GetShard() && p.raiseCompleteRevision(resp.AlsoComplete) {
-			woken = p.takeWaiting(woken, false)
+		if p == nil || id == resp.Header.GetShard() {
+			continue
+		}
+		if p.raiseCompleteRevision(resp.AlsoComplete) {
+			woken = p.takeWaiting(woken, false /* hasPresent */)
 		}
 	}
 	return woken
 }
 
-// raiseCompleteRevision raises completeRevision, and returns false if it is not lower. The stream's mu is held.
+// raiseCompleteRevision ratchets completeRevision forward and reports whether it changed. The caller holds the stream's
+// mu.
 func (p *shardProgress) raiseCompleteRevision(to uint64) bool {
-	risen := to > p.completeRevision.Load()
-	if risen {
+	advanced := to > p.completeRevision.Load()
+	if advanced {
 		p.completeRevision.Store(to)
 	}
-	return risen
+	return advanced
 }
 
 // takeWaiting appends the waiting watches to woken. Those that still wait for the present revision remain in
 // waitingSubs. The stream's mu is held.
 func (p *shardProgress) takeWaiting(woken []*subscription, hasPresent bool) []*subscription {
+	presentSatisfied := hasPresent && !p.wantsPresentRevision
 	for sub, wantsPresent := range p.waitingSubs {
 		woken = append(woken, sub)
-		if !wantsPresent || (hasPresent && !p.wantsPresentRevision) {
+		if !wantsPresent || presentSatisfied {
 			delete(p.waitingSubs, sub)
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// maxConcurrentShards is how many shards an operation uses at a time.
+// maxConcurrentShards limits the fan-out of forEachShard.
 const maxConcurrentShards = 8
 
 var errNoOwner = &explainedError{Kind: ErrUnavailable, Message: "no shard owns the key: try again"}
@@ -95,7 +95,7 @@ func forEachShard(shards []*cluster.Shard, work func(sh *cluster.Shard, stopped 
 	return failure
 }
 
-// shardErrors are the errors of several shards. Equal texts appear only once.
+// shardErrors combines the errors of several shards. Its message omits duplicates.
 type shardErrors []error
 
 func (e shardErrors) Error() string {
@@ -112,7 +112,9 @@ func (e shardErrors) Unwrap() []error { return e }
 
 // queryAllLeaders queries the leaders of all shards concurrently, so that an unreachable one does not delay the others.
 // The error joins all failures. Each shard responds once, even if another one is removed meanwhile.
-func (c *Client) queryAllLeaders(ctx context.Context, query func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error)) error {
+func (c *Client) queryAllLeaders(
+	ctx context.Context, query func(context.Context, *cluster.Shard, cluster.ShardConn) (*kvdpb.ResponseHeader, error),
+) error {
 	responded := make(map[uint32]bool)
 	return c.withAllShards(ctx, func(shards []*cluster.Shard) error {
 		shards = slices.DeleteFunc(slices.Clone(shards), func(sh *cluster.Shard) bool { return responded[sh.ID] })
@@ -170,7 +172,8 @@ func (c *Client) listPages(ctx context.Context, slotID *uint16, newPager func() 
 
 	return forEachShard(shards, func(sh *cluster.Shard, stopped func() bool) error {
 		nextPage := newPager()
-		for more := true; more && !stopped(); {
+		more := true
+		for more && !stopped() {
 			err := c.cluster.QueryLeader(ctx, sh, func(ctx context.Context, leader cluster.ShardConn) (h *kvdpb.ResponseHeader, err error) {
 				h, more, err = nextPage(ctx, leader)
 				return h, err

@@ -17,9 +17,10 @@ import (
 // key. So it neither repeats the work of other groups, nor waits for a new map, which only the meta shard can write.
 type slotGroup struct {
 	shard *cluster.Shard
-	table *cluster.RoutingTable // the table that shard came from; nil if the group is a single slot, which is never split
-	slots *slot.Set             // nil: all slots of the shard in table
-	// unownedSince is when a shard first reported that it lacks the slots; zero: the last one to respond owned them.
+	table *cluster.RoutingTable // source of shard; nil for a single-slot group, which is never split
+	slots *slot.Set             // nil means all of the shard's slots in table
+	// unownedSince is when a shard first reported that it does not own the slots. It is zero if the last shard to respond
+	// owned them.
 	unownedSince time.Time
 }
 
@@ -29,6 +30,7 @@ func (c *Client) groupsFor(ctx context.Context, r *cluster.Retry, s span) ([]slo
 	if err != nil {
 		return nil, err
 	}
+
 	shards := shardsOfSpan(t, r, s)
 	if s.oneSlot {
 		t = nil
@@ -40,7 +42,7 @@ func (c *Client) groupsFor(ctx context.Context, r *cluster.Retry, s span) ([]slo
 	return groups, nil
 }
 
-// encodedSlots returns the field `slots` of the group's requests.
+// encodedSlots returns the Slots field for the group's requests.
 func (g slotGroup) encodedSlots() []byte {
 	if g.slots == nil {
 		return nil
@@ -48,8 +50,8 @@ func (g slotGroup) encodedSlots() []byte {
 	return g.slots[:]
 }
 
-// splitGroup returns the groups that replace one that its shard has rejected. It returns none if the operation has to restart
-// with a newer map, as with nodes of earlier releases, which do not report their slots.
+// splitGroup returns the replacements for a group that its shard has rejected. It returns nil if the operation must
+// restart with a newer map, as with nodes of earlier releases, which do not report their slots.
 func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 	owned, err := slot.ParseSet(rejection.GetOwnedSlots())
 	if err != nil || g.table == nil {
@@ -65,6 +67,7 @@ func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 		unownedSince = time.Now()
 	}
 
+	// Partition the slots by the shard to try next, keeping slots that stayed apart from those that left.
 	type destination struct {
 		shard uint32
 		owns  bool
@@ -82,7 +85,8 @@ func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 
 		to := destination{next.shard.ID, owned.Has(s)}
 		if slotsByDestination[to] == nil {
-			next.shard, next.slots = next.shard.ForExplicitSlots(), new(slot.Set)
+			next.shard = next.shard.ForExplicitSlots()
+			next.slots = new(slot.Set)
 			slotsByDestination[to] = next.slots
 			groups = append(groups, next)
 		}
@@ -108,7 +112,10 @@ func (g slotGroup) backoff() time.Duration {
 }
 
 // errSlotsUnowned is the last error of a read that has run out of time while it followed moving slots.
-var errSlotsUnowned = &explainedError{Kind: ErrUnavailable, Message: "some slots are moving between shards and have no owner yet: try again"}
+var errSlotsUnowned = &explainedError{
+	Kind:    ErrUnavailable,
+	Message: "some slots are moving between shards and have no owner yet: try again",
+}
 
 // awaitGroup waits for the backoff of a group. It fails at the deadline of ctx, or if there is none, once the slots have had no
 // owner for Config.Timeout.
@@ -116,6 +123,7 @@ func (c *Client) awaitGroup(ctx context.Context, g slotGroup) error {
 	if g.unownedSince.IsZero() {
 		return nil
 	}
+
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		deadline = g.unownedSince.Add(c.cfg.Timeout)
@@ -123,6 +131,7 @@ func (c *Client) awaitGroup(ctx context.Context, g slotGroup) error {
 	if notify.Pause(ctx, g.backoff()) == nil && time.Now().Before(deadline) {
 		return nil
 	}
+
 	r := c.cluster.NewRetry(ctx)
 	r.LastErr = errSlotsUnowned
 	return r.TimeoutError()

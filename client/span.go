@@ -6,10 +6,10 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// span is an interval of keys.
+// span is the key interval [start, end).
 type span struct {
 	start   []byte
-	end     []byte // empty: to the end
+	end     []byte // empty means no upper bound
 	slot    uint16
 	oneSlot bool // all keys of the span are in slot
 }
@@ -20,7 +20,8 @@ func (s span) empty() bool {
 
 // contains reports whether a key lies in the interval.
 func (s span) contains(key string) bool {
-	return key >= string(s.start) && (len(s.end) == 0 || key < string(s.end))
+	beforeEnd := len(s.end) == 0 || key < string(s.end)
+	return key >= string(s.start) && beforeEnd
 }
 
 // covers reports whether a non-empty span lies in the interval.
@@ -31,7 +32,8 @@ func (s span) covers(other span) bool {
 
 // isKey reports whether the interval is a single valid key.
 func (s span) isKey() bool {
-	return len(s.start) > 0 && len(s.start) <= MaxKeySize && bytes.Equal(s.end, keyAfter(s.start))
+	validKey := len(s.start) > 0 && len(s.start) <= MaxKeySize
+	return validKey && bytes.Equal(s.end, keyAfter(s.start))
 }
 
 // span returns the interval that the options select.
@@ -40,9 +42,12 @@ func (o *rangeOptions) span() span {
 	if from := []byte(o.from); bytes.Compare(from, s.start) > 0 {
 		s.start = from
 	}
-	if to := []byte(o.to); len(to) > 0 && (len(s.end) == 0 || bytes.Compare(to, s.end) < 0) {
+	to := []byte(o.to)
+	beforePrefixEnd := len(s.end) == 0 || bytes.Compare(to, s.end) < 0
+	if len(to) > 0 && beforePrefixEnd {
 		s.end = to
 	}
+
 	if !s.empty() {
 		s.slot, s.oneSlot = slot.OfKeyOrRange(s.start, s.end)
 	}
@@ -64,7 +69,12 @@ func checkSpan(s span) error {
 
 // keySpan returns the span of one key.
 func keySpan(key []byte) span {
-	return span{start: key, end: keyAfter(key), slot: slot.Of(key), oneSlot: true}
+	return span{
+		start:   key,
+		end:     keyAfter(key),
+		slot:    slot.Of(key),
+		oneSlot: true,
+	}
 }
 
 // selectedSpan returns the span that the options select.

@@ -99,16 +99,21 @@ type ReplicaStatus struct {
 // belongs to another cluster, ErrDenied without the view permission, ErrClosed and ctx.Err().
 func (a *Admin) Status(ctx context.Context) (Status, error) {
 	mapResp, err := a.client.cluster.GetMap(ctx)
-	m, err := a.newMap(mapResp, err) // without the leaders that the client remembers, which may be dead
+	m, err := a.newMap(mapResp, err) // omit the client's cached leaders, which may be down
 	if err != nil {
 		return Status{}, &Error{Op: "status", Err: errors.Unwrap(err)}
 	}
 
-	mixed := make(chan error, 1)
-	go func() { mixed <- a.client.cluster.CheckEndpoints(ctx, mapResp) }()
+	endpointCheck := make(chan error, 1)
+	go func() { endpointCheck <- a.client.cluster.CheckEndpoints(ctx, mapResp) }()
 
 	responses := make([]*kvdpb.NodeStatusResponse, len(m.Nodes))
-	st := Status{Epoch: m.Epoch, ClusterID: m.ClusterID, Nodes: make([]NodeStatus, len(m.Nodes)), FeatureLevel: m.FeatureLevel}
+	st := Status{
+		Epoch:        m.Epoch,
+		ClusterID:    m.ClusterID,
+		Nodes:        make([]NodeStatus, len(m.Nodes)),
+		FeatureLevel: m.FeatureLevel,
+	}
 	errs := a.queryNodes(ctx, m, func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error) {
 		resp, err := cl.NodeStatus(ctx, &kvdpb.NodeStatusRequest{Header: a.client.cluster.Header(0)})
 		if err == nil {
@@ -116,7 +121,7 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 		}
 		return resp.GetHeader(), err
 	})
-	if err := <-mixed; err != nil {
+	if err := <-endpointCheck; err != nil {
 		return Status{}, &Error{Op: "status", Err: err}
 	}
 
@@ -150,7 +155,9 @@ func (a *Admin) Status(ctx context.Context) (Status, error) {
 }
 
 // queryNodes makes one attempt at an RPC to each node of a map, concurrently. It returns one error per node.
-func (a *Admin) queryNodes(ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error)) []error {
+func (a *Admin) queryNodes(
+	ctx context.Context, m *Map, rpc func(ctx context.Context, i int, cl kvdpb.ClusterClient) (*kvdpb.ResponseHeader, error),
+) []error {
 	return a.queryByName(m.nodeNames(), func(i int, n *cluster.Node) error {
 		return a.client.cluster.NewRetry(ctx).Query(n, func(ctx context.Context, conn *grpc.ClientConn) error {
 			header, err := rpc(ctx, i, kvdpb.NewClusterClient(conn))
@@ -163,7 +170,7 @@ func (a *Admin) queryNodes(ctx context.Context, m *Map, rpc func(ctx context.Con
 }
 
 // queryByName is cluster.QueryAll for the nodes with these names. Nodes without a known address get errNoAddress.
-func (a *Admin) queryByName(names []string, ask func(i int, n *cluster.Node) error) []error {
+func (a *Admin) queryByName(names []string, query func(i int, n *cluster.Node) error) []error {
 	t := a.client.cluster.RoutingTable()
 	nodes := make([]*cluster.Node, len(names))
 	for i, name := range names {
@@ -173,7 +180,7 @@ func (a *Admin) queryByName(names []string, ask func(i int, n *cluster.Node) err
 		if n == nil {
 			return errNoAddress
 		}
-		return ask(i, n)
+		return query(i, n)
 	})
 }
 
@@ -194,7 +201,8 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, clusterLevel int) {
 	n.Slow = resp.Slow
 	n.FeatureLevel = int(resp.FeatureLevel)
 	if n.FeatureLevel < clusterLevel {
-		n.NotReady = fmt.Sprintf("its version, %s, is too old now that the cluster upgrade is finished: upgrade it to match the other nodes", n.Version)
+		n.NotReady = fmt.Sprintf("its version, %s, is too old now that the cluster upgrade is finished: upgrade it to match the other nodes",
+			n.Version)
 	}
 	n.AlivePeers = resp.AlivePeers
 	n.ClockOffset = time.Duration(resp.ClockOffsetMs) * time.Millisecond
@@ -204,54 +212,65 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, clusterLevel int) {
 // mergeShard merges the nodes' responses for a shard. If several replicas claim to lead it, the one with the
 // highest term is the leader. leader is the one that the node with the map has reported, or "".
 func mergeShard(ms MapShard, leader string, responses []*kvdpb.NodeStatusResponse) ShardStatus {
-	s := ShardStatus{ID: ms.ID, Slots: ms.Slots, Leaving: ms.Leaving}
-	var best, newest *kvdpb.ReplicaStatus // newest has the highest term of those that name a leader
+	status := ShardStatus{ID: ms.ID, Slots: ms.Slots, Leaving: ms.Leaving}
+	var best *kvdpb.ReplicaStatus   // the leader, or else the most up-to-date replica
+	var newest *kvdpb.ReplicaStatus // the replica with the highest term among those that know a leader
 	for _, id := range ms.Replicas {
 		r := findReplica(responses, id, ms.ID)
-		s.Replicas = append(s.Replicas, newReplicaStatus(id, r))
+		status.Replicas = append(status.Replicas, newReplicaStatus(id, r))
 		if r.GetLeader() != "" && r.GetTerm() >= newest.GetTerm() {
 			newest = r
 		}
+		if r == nil {
+			continue
+		}
+
+		noLeaderYet := status.Leader == ""
+		supersedesLeader := noLeaderYet || r.Term > status.Term
+		mostUpToDate := best == nil || r.Applied > best.Applied
 		switch {
-		case r == nil:
-		case r.Role == roleLeader && (s.Leader == "" || r.Term > s.Term):
-			s.Leader = id
-			s.Term = r.Term
+		case r.Role == roleLeader && supersedesLeader:
+			status.Leader = id
+			status.Term = r.Term
 			best = r
-		case s.Leader == "" && (best == nil || r.Applied > best.Applied):
+		case noLeaderYet && mostUpToDate:
 			best = r
 		}
 	}
 
 	for _, id := range ms.Copies {
 		if r := findReplica(responses, id, ms.ID); r != nil {
-			s.Copies = append(s.Copies, newReplicaStatus(id, r))
+			status.Copies = append(status.Copies, newReplicaStatus(id, r))
 		}
 	}
 
 	for _, resp := range responses {
 		for _, r := range resp.GetReplicas() { // former leaders report failed calls, too
 			if r.Shard == ms.ID {
-				s.FailedCalls += int(r.FailedCalls)
-				s.SlowestCall = max(s.SlowestCall, time.Duration(r.SlowestCallMs)*time.Millisecond)
+				status.FailedCalls += int(r.FailedCalls)
+				status.SlowestCall = max(status.SlowestCall, time.Duration(r.SlowestCallMs)*time.Millisecond)
 			}
 		}
 	}
 
-	if named := cmp.Or(newest.GetLeader(), leader); s.Leader == "" && named != "" && findReplica(responses, named, ms.ID) == nil {
-		s.Named = named
+	named := cmp.Or(newest.GetLeader(), leader)
+	knownOnlyIndirectly := status.Leader == "" && named != ""
+	if knownOnlyIndirectly && findReplica(responses, named, ms.ID) == nil {
+		status.Named = named
 	}
+
 	if best != nil {
-		s.Term = best.Term
-		s.Applied = best.Applied
-		s.Revision = best.Revision
-		s.Keys = best.Keys
+		status.Term = best.Term
+		status.Applied = best.Applied
+		status.Revision = best.Revision
+		status.Keys = best.Keys
 		if best.OwnedKeys != nil {
-			s.Keys = *best.OwnedKeys
+			status.Keys = *best.OwnedKeys
 		}
-		s.Bytes, s.BytesInUse = best.Bytes, best.BytesInUse
+		status.Bytes = best.Bytes
+		status.BytesInUse = best.BytesInUse
 	}
-	return s
+	return status
 }
 
 const roleLeader = "leader"

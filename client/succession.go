@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// This file has the requests by which a cluster takes over from another one. Those that write require the admin permission and
-// feature level 5.
+// This file contains the requests that let one cluster take over from another. The writes among them require the admin
+// permission and feature level 5.
 
 // OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put.
 //
@@ -45,10 +45,11 @@ func (a *Admin) LeaseTTL(ctx context.Context, lease uint64) (LeaseInfo, error) {
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) AdvanceRevision(ctx context.Context, above uint64) error {
-	err := a.client.callBackupOnAllShards(ctx, func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
-		resp, err := b.AdvanceRevision(ctx, &kvdpb.AdvanceRevisionRequest{Header: h, Above: above})
-		return resp.GetHeader(), err
-	})
+	err := a.client.callBackupOnAllShards(ctx,
+		func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
+			resp, err := b.AdvanceRevision(ctx, &kvdpb.AdvanceRevisionRequest{Header: h, Above: above})
+			return resp.GetHeader(), err
+		})
 	if err != nil {
 		return &Error{Op: "advance the revision", Err: err}
 	}
@@ -62,8 +63,8 @@ func (a *Admin) Demote(ctx context.Context) (AccessChanged, error) {
 	return a.changeAccess(ctx, "demote the cluster", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Demote{Demote: true}})
 }
 
-// ReplaceUsers replaces all users, roles and tokens by those in a result of BackupAccess. It fails with ErrRefused if the caller
-// would no longer be an administrator, or if the backup's change count is not the current one of this cluster.
+// ReplaceUsers replaces all users, roles and tokens with those in a result of BackupAccess. It fails with ErrRefused if
+// the caller would no longer be an administrator, or if the backup's change count differs from this cluster's.
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) ReplaceUsers(ctx context.Context, backup []byte) (AccessChanged, error) {
@@ -78,5 +79,6 @@ func (a *Admin) ReplaceUsers(ctx context.Context, backup []byte) (AccessChanged,
 //
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func (a *Admin) CompleteRestore(ctx context.Context) (AccessChanged, error) {
-	return a.changeAccess(ctx, "complete the restore", &kvdpb.AccessChange{What: &kvdpb.AccessChange_CompleteRestore{CompleteRestore: true}})
+	change := &kvdpb.AccessChange{What: &kvdpb.AccessChange_CompleteRestore{CompleteRestore: true}}
+	return a.changeAccess(ctx, "complete the restore", change)
 }

@@ -35,19 +35,24 @@ type AllShardLoad struct {
 // is the user name or, for an unauthenticated client, its address. Bytes is the combined size of the request and the
 // response.
 type RequestSample struct {
-	Op, Key, User string
-	Calls, Bytes  uint64
+	Op    string
+	Key   string
+	User  string
+	Calls uint64
+	Bytes uint64
 }
 
 // InFlightRequest is an in-flight batch of requests. Key is its first key.
 type InFlightRequest struct {
-	Op, Key, User string
-	Shard         uint32
-	Calls         int
-	Age           time.Duration
-	At            string // what the message waits for: the name of a TracePart
-	Follower      string // as in TracePart
-	FollowerAt    string
+	Op         string
+	Key        string
+	User       string
+	Shard      uint32
+	Calls      int
+	Age        time.Duration
+	At         string // what the message waits for: the name of a TracePart
+	Follower   string // as in TracePart
+	FollowerAt string
 }
 
 // Top returns the current load on all nodes. It works without a quorum. Nodes that do not respond within
@@ -70,7 +75,8 @@ func (a *Admin) Top(ctx context.Context) ([]NodeTop, error) {
 		if isAccessError(err) {
 			return nil, &Error{Op: op, Err: err}
 		}
-		tops[i].Node, tops[i].Err = m.Nodes[i].ID, err
+		tops[i].Node = m.Nodes[i].ID
+		tops[i].Err = err
 	}
 	return tops, nil
 }
@@ -78,10 +84,22 @@ func (a *Admin) Top(ctx context.Context) ([]NodeTop, error) {
 func newNodeTop(resp *kvdpb.GetTopResponse) NodeTop {
 	out := NodeTop{Window: time.Duration(resp.GetWindowMs()) * time.Millisecond}
 	for _, s := range resp.GetSamples() {
-		out.Samples = append(out.Samples, RequestSample{s.Op, string(s.Key), s.User, s.Calls, s.Bytes})
+		out.Samples = append(out.Samples, RequestSample{
+			Op:    s.Op,
+			Key:   string(s.Key),
+			User:  s.User,
+			Calls: s.Calls,
+			Bytes: s.Bytes,
+		})
 	}
+
 	for _, l := range resp.GetAllShards() {
-		out.AllShards = append(out.AllShards, AllShardLoad{l.Prefix, l.Others, l.RequestsPerSecond, l.Watches})
+		out.AllShards = append(out.AllShards, AllShardLoad{
+			Prefix:            l.Prefix,
+			Others:            l.Others,
+			RequestsPerSecond: l.RequestsPerSecond,
+			Watches:           l.Watches,
+		})
 	}
 
 	for _, w := range resp.GetUnderWay() {

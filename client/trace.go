@@ -62,6 +62,15 @@ func convertTraceHook(hook func(context.Context, Trace)) func(context.Context, c
 		for i, p := range t.Parts {
 			parts[i] = TracePart(p)
 		}
-		hook(ctx, Trace{Op: t.Op, Began: t.Began, Took: t.Took, Err: t.Err, Parts: parts, Shard: t.Shard, Entry: t.Entry, Commands: t.Commands})
+		hook(ctx, Trace{
+			Op:       t.Op,
+			Began:    t.Began,
+			Took:     t.Took,
+			Err:      t.Err,
+			Parts:    parts,
+			Shard:    t.Shard,
+			Entry:    t.Entry,
+			Commands: t.Commands,
+		})
 	}
 }

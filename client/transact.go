@@ -33,21 +33,22 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 		return 0, &Error{Op: "transact", Err: ErrClosed}
 	}
 
-	r := c.cluster.NewRetry(ctx)
-	ctx, cancel := context.WithDeadline(ctx, r.Deadline)
+	retry := c.cluster.NewRetry(ctx)
+	ctx, cancel := context.WithDeadline(ctx, retry.Deadline)
 	defer cancel()
-	next := nextTx{client: c, clusterEra: r.ClusterEra, seenRevision: c.cluster.Revision()}
+	next := nextTx{client: c, clusterEra: retry.ClusterEra, seenRevision: c.cluster.Revision()}
 	defer func() { next.latch.release(ctx) }()
 
 	for attempt := 1; ; attempt++ {
 		start := time.Now()
 		tx := next.newAttempt(ctx, attempt)
 		revision, err := tx.run(fn)
-		ended := ctx.Err() != nil || r.TimeLeft() <= 0 // an RPC may end at the deadline just before ctx does
+		outOfTime := ctx.Err() != nil || retry.TimeLeft() <= 0 // an RPC may time out just before ctx does
+		retryTimedOut := err != nil && attempt > 1 && outOfTime
 		switch {
 		case errors.Is(err, ErrFenced):
 			return 0, err
-		case err != nil && attempt > 1 && ended && !mayHaveExecuted(err) && !errors.Is(err, ErrClusterReplaced) && !lacksNode(err):
+		case retryTimedOut && !outranksConflict(err):
 			return 0, tx.timeoutError(attempt - 1) // the earlier attempts have used up its time
 		case err != nil:
 			return 0, err
@@ -60,10 +61,20 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 		}
 
 		latched := next.latchAfterConflict(ctx, tx, attempt, time.Since(start))
-		if (!latched && notify.Pause(ctx, r.NextPause()) != nil) || ctx.Err() != nil {
+		if !latched {
+			if err := notify.Pause(ctx, retry.NextPause()); err != nil {
+				return 0, tx.timeoutError(attempt)
+			}
+		}
+		if ctx.Err() != nil {
 			return 0, tx.timeoutError(attempt)
 		}
 	}
+}
+
+// outranksConflict reports whether the error of a timed-out retry must be returned instead of ErrConflict.
+func outranksConflict(err error) bool {
+	return mayHaveExecuted(err) || errors.Is(err, ErrClusterReplaced) || isOutage(err)
 }
 
 // mayHaveExecuted reports whether a write may have taken effect despite its error (invariant 7).
@@ -71,23 +82,24 @@ func mayHaveExecuted(err error) bool {
 	return errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrRequestExpired) || errors.Is(err, ErrAnswerLost)
 }
 
-// lacksNode reports whether an attempt failed because the cluster could not serve it, and not because other transactions
-// were in the way.
-func lacksNode(err error) bool {
-	var late *cluster.DeadlineError
-	if errors.As(err, &late) && late.Slowest == "" && errors.Is(late.LastErr, cluster.ErrNoResponse) {
+// isOutage reports whether an attempt failed because the cluster could not serve it, as opposed to contention with other
+// transactions.
+func isOutage(err error) bool {
+	var deadlineErr *cluster.DeadlineError
+	if errors.As(err, &deadlineErr) && deadlineErr.Slowest == "" && errors.Is(deadlineErr.LastErr, cluster.ErrNoResponse) {
 		return false // the deadline passed soon after the request, so the node may well be available
 	}
-	return (errors.Is(err, ErrUnavailable) || errors.Is(err, ErrOverloaded)) && !errors.Is(err, errKeysLocked)
+	unavailable := errors.Is(err, ErrUnavailable) || errors.Is(err, ErrOverloaded)
+	return unavailable && !errors.Is(err, errKeysLocked)
 }
 
-// nextTx has what the next attempt at a transaction starts with.
+// nextTx is the state that carries over from one attempt of a transaction to the next.
 type nextTx struct {
 	client       *Client
 	clusterEra   uint32
 	seenRevision uint64      // highest revision that the client had seen before the first attempt
-	readRevision uint64      // revision to read at; 0: chosen by the first read
-	latch        keyLatch    // keeps other transactions away from the keys
+	readRevision uint64      // revision to read at, or 0 to let the first read choose
+	latch        keyLatch    // excludes other transactions from the keys
 	snapshot     *txSnapshot // snapshot at readRevision, or nil
 	readSpans    spanSet     // what the next read-only attempt is expected to read
 }
@@ -109,9 +121,9 @@ func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 	}
 }
 
-// latchAfterConflict prepares the next attempt after writes of others have overtaken one. took is how long that one lasted.
-// The next attempt latches its keys, unless the transaction only reads and has not failed often. If the keys cannot be
-// latched, latched is false, and the caller has to wait before the next attempt.
+// latchAfterConflict prepares the next attempt after tx, which ran for took, has hit a conflict. It latches the keys,
+// unless the transaction is read-only and has failed at most attemptsBeforeDelay times. If latching fails, it returns
+// false and the caller must back off.
 func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, took time.Duration) (latched bool) {
 	n.latch.release(ctx)
 	n.latch = keyLatch{}
@@ -123,7 +135,7 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 	latched = true
 	switch {
 	case len(tx.writes) > 0:
-		n.latch = n.client.latchForTxn(ctx, tx.spans(), true, n.seenRevision, took)
+		n.latch = n.client.latchForTxn(ctx, tx.spans(), true /* writes */, n.seenRevision, took)
 		latched = n.latch.id != 0
 	case attempt > attemptsBeforeDelay:
 		// The user may lack the permission to read the wider spans.
@@ -131,7 +143,8 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 		latched = n.protectReads(tx, n.readSpans, took) || n.protectReads(tx, newSpanSet(tx.spans()), took)
 	default:
 		n.readSpans = newSpanSet(tx.spans())
-		if tx.readsChanged && tx.readCount() > 1 && len(tx.fences) == 0 {
+		snapshotHelps := tx.readsChanged && tx.readCount() > 1
+		if snapshotHelps && len(tx.fences) == 0 {
 			n.snapshot = tx.snapshotOfShard(n.readSpans)
 		}
 	}
@@ -147,7 +160,8 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 	if n.readRevision != 0 {
 		n.client.cluster.ObserveReadRevision(n.readRevision)
 	}
-	if tx.skipLeaderProof && len(tx.writes) == 0 && tx.readCount() == 1 {
+	isSingleRead := len(tx.writes) == 0 && tx.readCount() == 1
+	if tx.skipLeaderProof && isSingleRead {
 		// A single read can only conflict if it does not prove leadership. The next attempt does, if its read chooses the
 		// revision.
 		n.readRevision = 0
@@ -161,7 +175,7 @@ func (n *nextTx) protectReads(tx *Tx, spans spanSet, took time.Duration) bool {
 		n.snapshot = tx.snapshotOfShard(spans)
 	}
 	if n.snapshot == nil {
-		n.latch = n.client.latchForTxn(tx.ctx, spans, false, n.seenRevision, took)
+		n.latch = n.client.latchForTxn(tx.ctx, spans, false /* writes */, n.seenRevision, took)
 	}
 	return n.snapshot != nil || n.latch.id != 0
 }

@@ -13,7 +13,10 @@ import (
 
 type ttlOption time.Duration
 
-func (ttl ttlOption) applyPut(o *writeOptions) { o.TTL, o.hasTTL = time.Duration(ttl), true }
+func (ttl ttlOption) applyPut(o *writeOptions) {
+	o.TTL = time.Duration(ttl)
+	o.hasTTL = true
+}
 
 // WithTTL makes the key expire after ttl, which must be between MinLeaseTTL and MaxLeaseTTL. Another put of the key
 // replaces the TTL, or clears it if it has none. WithTTL cannot be combined with WithLease.
@@ -27,11 +30,15 @@ func WithTTL(ttl time.Duration) PutOption { return ttlOption(ttl) }
 
 // checkPut returns an error if a put with these options is invalid.
 func (o *writeOptions) checkPut(key string, value []byte) error {
+	ttlOutOfRange := o.TTL < MinLeaseTTL || o.TTL > MaxLeaseTTL
 	switch {
 	case o.hasTTL && o.Lease != 0:
 		return &explainedError{Kind: ErrInvalid, Message: "WithTTL and WithLease are mutually exclusive: a lease has its own TTL"}
-	case o.hasTTL && (o.TTL < MinLeaseTTL || o.TTL > MaxLeaseTTL):
-		return &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("invalid TTL %v: must be between %v and %v", o.TTL, MinLeaseTTL, MaxLeaseTTL)}
+	case o.hasTTL && ttlOutOfRange:
+		return &explainedError{
+			Kind:    ErrInvalid,
+			Message: fmt.Sprintf("invalid TTL %v: must be between %v and %v", o.TTL, MinLeaseTTL, MaxLeaseTTL),
+		}
 	}
 	return checkKeyValue(key, value)
 }
@@ -44,11 +51,14 @@ func (c *Client) checkTTLSupport(ctx context.Context, req *kvdpb.TxnRequest) err
 		return nil
 	}
 
-	nodesCheck, err := c.cluster.HasLevel(ctx, level.Replicas)
-	if err != nil || nodesCheck {
+	checkedByNodes, err := c.cluster.HasLevel(ctx, level.Replicas)
+	if err != nil || checkedByNodes {
 		return err
 	}
-	return &explainedError{Kind: ErrRefused, Message: "the cluster's feature level does not support a TTL in a transaction: run `kvctl upgrade finish` first"}
+	return &explainedError{
+		Kind:    ErrRefused,
+		Message: "the cluster's feature level does not support a TTL in a transaction: run `kvctl upgrade finish` first",
+	}
 }
 
 // putWithSeparateLease executes a put with a TTL below level.KeyTTL.
@@ -61,7 +71,8 @@ func (c *Client) putWithSeparateLease(ctx context.Context, key string, value []b
 		return PutResult{}, &Error{Op: "put", Key: key, Err: err}
 	}
 
-	o.Lease, o.TTL = lease, 0
+	o.Lease = lease
+	o.TTL = 0
 	res, err := c.put(ctx, key, value, o)
 	if err != nil {
 		c.revokeUnused(ctx, lease, err)

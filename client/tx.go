@@ -23,22 +23,22 @@ type Tx struct {
 	ctx        context.Context //nolint:containedctx // the context passed to Transact
 	clusterEra uint32
 
-	readRevision    uint64 // revision at which the attempt reads; 0: it has not read yet
-	readsMayBeOld   bool   // readRevision was not returned by a leader that proved its leadership, so the reads may be older than the call
+	readRevision    uint64 // revision at which the attempt reads, or 0 before the first read
+	readsMayBeOld   bool   // readRevision lacks a leadership proof, so reads may predate the call
 	skipLeaderProof bool   // reads do not prove leadership, because the commit does
 	hasConflict     bool   // readRevision is compacted, or something that was read has changed since
 	readsChanged    bool   // checkReads has found the conflict
 	latestRevision  uint64 // after a conflict, at least the revision of every write so far
 	seenRevision    uint64 // highest revision that the client had seen before the first attempt
 	fnReturned      bool
-	latchID         uint64 // latch that keeps others away from the keys; 0: none
+	latchID         uint64 // latch that protects the keys, or 0
 
 	writes      map[string]Op
 	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist
 	readRanges  []txRange
 	fences      []Fence
-	snapshot    *txSnapshot // reads that need no validation; nil: none
-	currentSlot *uint16     // the same for all keys of a slot, by the first read
+	snapshot    *txSnapshot // covers reads that need no validation; may be nil
+	currentSlot *uint16     // slot of the first read, if reads in it need no validation
 }
 
 // txRange is a range that was read, with the number of its keys.
@@ -70,7 +70,9 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 	if err != nil {
 		return 0, &Error{Op: "transact", Err: err}
 	}
-	if wrote := len(tx.writes) > 0; !tx.hasConflict && wrote != c.lastTxnWrote.Load() {
+
+	wrote := len(tx.writes) > 0
+	if !tx.hasConflict && wrote != c.lastTxnWrote.Load() {
 		c.lastTxnWrote.Store(wrote)
 	}
 	return revision, nil
@@ -91,7 +93,8 @@ func (tx *Tx) checkError(err error) error {
 		return err
 	}
 
-	text := err.Error() // only its text, so that errors.Is does not find an error that may be wrong
+	// Do not wrap err: it may be spurious, so errors.Is must not match it.
+	text := err.Error()
 	return &Error{Op: "transact", Err: fmt.Errorf("the transaction function failed (%s), possibly because of stale reads, which "+
 		"could not be validated: %w", text, checkErr)}
 }
@@ -127,7 +130,7 @@ func (tx *Tx) Get(key string) (KeyValue, error) {
 }
 
 func (tx *Tx) get(key string) (KeyValue, error) {
-	if err := cmp.Or(tx.checkActive(), checkKeyValue(key, nil)); err != nil {
+	if err := cmp.Or(tx.checkActive(), checkKeyValue(key, nil /* value */)); err != nil {
 		return KeyValue{}, err
 	}
 	if op, ok := tx.writes[key]; ok {
@@ -170,7 +173,8 @@ func (tx *Tx) readKey(key string) (KeyValue, error) {
 	}
 
 	if first {
-		tx.readRevision, tx.readsMayBeOld = res.Revision, tx.skipLeaderProof
+		tx.readRevision = res.Revision
+		tx.readsMayBeOld = tx.skipLeaderProof
 		if res.Resolved && !tx.skipLeaderProof {
 			tx.currentSlot = new(slot.Of([]byte(key)))
 		}
@@ -181,10 +185,11 @@ func (tx *Tx) readKey(key string) (KeyValue, error) {
 	return newKeyValue(res.KV, key), nil
 }
 
-// checkReadError sets conflict if the transaction's revision is compacted. It returns err.
+// checkReadError sets hasConflict if the transaction's revision is compacted. It returns err.
 func (tx *Tx) checkReadError(err error) error {
 	if errors.Is(err, ErrCompacted) {
-		tx.hasConflict, tx.latestRevision = true, tx.client.cluster.Revision()
+		tx.hasConflict = true
+		tx.latestRevision = tx.client.cluster.Revision()
 	}
 	return err
 }
@@ -233,11 +238,16 @@ func (tx *Tx) Range(opts ...RangeOption) iter.Seq2[KeyValue, error] {
 }
 
 func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
-	if err := cmp.Or(tx.checkActive(), opRange(*o, false).err); err != nil {
+	if err := cmp.Or(tx.checkActive(), opRange(*o, false /* count */).err); err != nil {
 		return err
 	}
 
-	m := txMerge{options: o, yield: yield, ownKeys: tx.ownKeysIn(o), ownWrites: make(map[string]Op)}
+	m := txMerge{
+		options:   o,
+		yield:     yield,
+		ownKeys:   tx.ownKeysIn(o),
+		ownWrites: make(map[string]Op),
+	}
 	for _, key := range m.ownKeys {
 		m.ownWrites[key] = tx.writes[key]
 	}
@@ -249,7 +259,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		// The transaction may have deleted some of these keys itself, at most as many as it has written.
 		base.limit = o.limit + min(len(m.ownKeys), math.MaxInt-o.limit)
 	}
-	s, err := tx.client.scan(tx.ctx, &base, nil)
+	s, err := tx.client.scan(tx.ctx, &base, nil /* revisions */)
 	if err != nil {
 		return tx.checkReadError(err)
 	}
@@ -260,7 +270,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		kv, err := s.next()
 		if err != nil {
 			if m.lastKey != "" { // fn may ignore the error, and the keys that it has seen must not change
-				tx.readRanges = append(tx.readRanges, m.readPart(false))
+				tx.readRanges = append(tx.readRanges, m.readPart(false /* complete */))
 			}
 			return tx.checkReadError(err)
 		}
@@ -273,7 +283,9 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		complete = m.yieldClusterKey(newKeyValue(kv, ""))
 	}
 
-	complete = complete && m.yieldRemainingOwnKeys() && !m.reachedLimit()
+	if complete {
+		complete = m.yieldRemainingOwnKeys() && !m.reachedLimit()
+	}
 	tx.readRanges = append(tx.readRanges, m.readPart(complete))
 	return nil
 }
@@ -305,10 +317,18 @@ type txMerge struct {
 	lastKey         string // last key, from either side
 }
 
-// yieldClusterKey passes on the next key of the cluster, after the transaction's own keys before it. It returns false
-// if no more keys are needed.
+// precedes reports whether key a comes strictly before key b in the iteration order.
+func (m *txMerge) precedes(a, b string) bool {
+	if m.options.reverse {
+		return a > b
+	}
+	return a < b
+}
+
+// yieldClusterKey yields the transaction's own keys that precede kv, and then kv unless an own write shadows it. It
+// returns false if no more keys are needed.
 func (m *txMerge) yieldClusterKey(kv KeyValue) bool {
-	for len(m.ownKeys) > 0 && (m.ownKeys[0] < kv.Key) != m.options.reverse && m.ownKeys[0] != kv.Key {
+	for len(m.ownKeys) > 0 && m.precedes(m.ownKeys[0], kv.Key) {
 		if !m.yieldOwnKey() {
 			return false
 		}
@@ -316,6 +336,7 @@ func (m *txMerge) yieldClusterKey(kv KeyValue) bool {
 	if m.reachedLimit() {
 		return false
 	}
+
 	m.lastKey = kv.Key
 	m.clusterKeyCount++
 	if len(m.ownKeys) > 0 && m.ownKeys[0] == kv.Key {
@@ -325,7 +346,7 @@ func (m *txMerge) yieldClusterKey(kv KeyValue) bool {
 	return m.yield(kv)
 }
 
-// yieldRemainingOwnKeys passes on the remaining keys that the transaction has written.
+// yieldRemainingOwnKeys yields the remaining keys that the transaction has written.
 func (m *txMerge) yieldRemainingOwnKeys() bool {
 	for len(m.ownKeys) > 0 {
 		if !m.yieldOwnKey() {
@@ -339,9 +360,11 @@ func (m *txMerge) yieldOwnKey() bool {
 	if m.reachedLimit() {
 		return false
 	}
+
 	key := m.ownKeys[0]
 	m.ownKeys = m.ownKeys[1:]
 	m.lastKey = key
+
 	kv, err := m.ownWrites[key].resultingKeyValue()
 	if err != nil {
 		return true // the transaction has deleted the key
@@ -378,6 +401,7 @@ func (tx *Tx) commit() (uint64, error) {
 		return tx.readRevision, tx.checkReads()
 	}
 
+	// Turn every read into a compare, so that the commit fails if anything has changed.
 	t := Txn{Fences: tx.fences}
 	for key, kv := range tx.readKeys {
 		t.If = append(t.If, IfModRevision(key, Equal, kv.ModRevision))
@@ -391,13 +415,20 @@ func (tx *Tx) commit() (uint64, error) {
 		t.Then = append(t.Then, op)
 	}
 
-	res, err := tx.client.tryTxn(tx.ctx, tx.clusterEra, t, &kvdpb.TxnRequest{Brief: true, Hold: tx.latchID, Since: tx.seenRevision, Impatient: true})
+	req := &kvdpb.TxnRequest{
+		Brief:     true,
+		Hold:      tx.latchID,
+		Since:     tx.seenRevision,
+		Impatient: true,
+	}
+	res, err := tx.client.tryTxn(tx.ctx, tx.clusterEra, t, req)
 	if errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
 		tx.hasConflict = true // an older transaction has latched the keys
 		return 0, nil
 	}
+
 	tx.hasConflict = err == nil && !res.Succeeded
-	if unknown := (*OutcomeUnknownError)(nil); errors.As(err, &unknown) {
+	if unknown, ok := errors.AsType[*OutcomeUnknownError](err); ok {
 		unknown.errIfComparesFail = ErrConflict
 	}
 	return res.Revision, err
@@ -421,7 +452,11 @@ func (tx *Tx) needsValidation() bool {
 }
 
 func (tx *Tx) readsOnlyCurrentSlot() bool {
-	return tx.currentSlot != nil && !slices.ContainsFunc(tx.spans(), func(sp span) bool { return !sp.oneSlot || sp.slot != *tx.currentSlot })
+	if tx.currentSlot == nil {
+		return false
+	}
+	outsideSlot := func(sp span) bool { return !sp.oneSlot || sp.slot != *tx.currentSlot }
+	return !slices.ContainsFunc(tx.spans(), outsideSlot)
 }
 
 func (tx *Tx) readCount() int { return len(tx.readKeys) + len(tx.readRanges) }
@@ -458,8 +493,9 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 
 	// The requests do not name the latch: the first one would release it, and expose the remaining sets to writers.
 	for i := 0; i < len(sets) && !tx.hasConflict; i++ {
-		changed, present, err := c.queryIfChanged(tx.ctx, &sets[i], tx.readRevision, 0)
-		tx.hasConflict, tx.readsChanged = changed, changed
+		changed, present, err := c.queryIfChanged(tx.ctx, &sets[i], tx.readRevision, 0 /* latchID */)
+		tx.hasConflict = changed
+		tx.readsChanged = changed
 		tx.latestRevision = max(tx.latestRevision, present)
 		if err != nil {
 			return err
@@ -475,7 +511,8 @@ func (tx *Tx) checkBatched(sets []readSet) error {
 		reads = append(reads, sets[i].shardReads()...)
 	}
 	for _, read := range reads {
-		read.Request.Revision, read.Request.Since = tx.readRevision, new(tx.readRevision)
+		read.Request.Revision = tx.readRevision
+		read.Request.Since = new(tx.readRevision)
 		read.Request.CheckOnly = true
 	}
 	if err := tx.client.cluster.ReadShards(tx.ctx, tx.client.cluster.Deadline(tx.ctx), reads); err != nil {

@@ -21,9 +21,9 @@ const (
 	MaxTxnOps = limits.MaxTxnOps
 	// MaxTxnRanges is the maximum number of range operations and range compares.
 	MaxTxnRanges = limits.MaxTxnRanges
-	// MaxTxnBytes is the largest size of all keys and values in a transaction, and also in its result.
+	// MaxTxnBytes limits the total size of the keys and values in a transaction, and separately in its result.
 	MaxTxnBytes = limits.MaxTxnBytes
-	// MaxTxnKeys is how many keys in ranges one transaction may delete or compare.
+	// MaxTxnKeys is the maximum number of keys that a transaction's range deletes and range compares may cover.
 	MaxTxnKeys = limits.MaxTxnKeys
 )
 
@@ -45,7 +45,7 @@ type TxnResult struct {
 	Succeeded bool
 	// Revision is the revision of the writes. If there are none, a revision at which the results are valid.
 	Revision uint64
-	// Results of the operations in the branch that was executed, in order.
+	// Results holds one result per operation of the executed branch, in order.
 	Results []OpResult
 }
 
@@ -84,8 +84,9 @@ type Compare struct {
 }
 
 func newCompare(key string, relation Relation, pb *kvdpb.Compare) Compare {
-	pb.Key, pb.Relation = []byte(key), kvdpb.Relation(relation)+kvdpb.Relation_RELATION_EQUAL
-	return Compare{pb: pb, span: keySpan(pb.Key), err: checkKeyValue(key, nil)}
+	pb.Key = []byte(key)
+	pb.Relation = kvdpb.Relation(relation) + kvdpb.Relation_RELATION_EQUAL
+	return Compare{pb: pb, span: keySpan(pb.Key), err: checkKeyValue(key, nil /* value */)}
 }
 
 // IfValue compares a key's value.
@@ -131,7 +132,8 @@ func newUnchangedCompare(revision uint64, sp span, err error) Compare {
 		span: sp,
 		err:  err,
 		pb: &kvdpb.Compare{
-			Key: sp.start, Target: &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: sp.end, Since: revision}},
+			Key:    sp.start,
+			Target: &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: sp.end, Since: revision}},
 		},
 	}
 }
@@ -144,7 +146,10 @@ func (c Compare) Exactly(n uint64) Compare {
 		c.err = &explainedError{Kind: ErrInvalid, Message: "Count and Exactly apply only to IfNoneNewer, not to a single-key compare"}
 		return c
 	}
-	c.pb = &kvdpb.Compare{Key: c.pb.Key, Target: &kvdpb.Compare_Unchanged{Unchanged: &kvdpb.Unchanged{End: u.End, Since: u.Since, Count: &n}}}
+
+	// Build a new message, because copies of c share the old one.
+	unchanged := &kvdpb.Unchanged{End: u.End, Since: u.Since, Count: &n}
+	c.pb = &kvdpb.Compare{Key: c.pb.Key, Target: &kvdpb.Compare_Unchanged{Unchanged: unchanged}}
 	return c
 }
 
@@ -180,9 +185,17 @@ func OpPut(key string, value []byte, opts ...PutOption) Op {
 	for _, opt := range opts {
 		opt.applyPut(&o)
 	}
+
 	k := []byte(key)
+	put := &kvdpb.PutOp{
+		Key:   k,
+		Value: value,
+		Lease: o.Lease,
+		TtlMs: uint64(o.TTL.Milliseconds()),
+		Prev:  o.ReturnPrev,
+	}
 	return Op{
-		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: &kvdpb.PutOp{Key: k, Value: value, Lease: o.Lease, TtlMs: uint64(o.TTL.Milliseconds()), Prev: o.ReturnPrev}}},
+		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: put}},
 		span:    keySpan(k),
 		isWrite: true,
 		bytes:   len(value),
@@ -196,12 +209,13 @@ func OpDelete(key string, opts ...DeleteOption) Op {
 	for _, opt := range opts {
 		opt.applyDelete(&o)
 	}
+
 	k := []byte(key)
 	return Op{
 		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Delete{Delete: &kvdpb.DeleteOp{Key: k, Prev: o.ReturnPrev}}},
 		span:    keySpan(k),
 		isWrite: true,
-		err:     o.checkUnconditional(checkKeyValue(key, nil)),
+		err:     o.checkUnconditional(checkKeyValue(key, nil /* value */)),
 	}
 }
 
@@ -211,7 +225,10 @@ func (o *writeOptions) checkUnconditional(err error) error {
 		return &explainedError{Kind: ErrInvalid, Message: "an operation in a transaction cannot have its own fence: use Txn.Fences"}
 	}
 	if err == nil && o.Conditional {
-		return &explainedError{Kind: ErrInvalid, Message: "an operation in a transaction cannot have its own condition: use IfModRevision or IfMissing"}
+		return &explainedError{
+			Kind:    ErrInvalid,
+			Message: "an operation in a transaction cannot have its own condition: use IfModRevision or IfMissing",
+		}
 	}
 	return err
 }
@@ -231,12 +248,16 @@ func OpDeleteRange(keys ...SelectOption) Op {
 // OpGet reads a key.
 func OpGet(key string) Op {
 	k := []byte(key)
-	return Op{pb: &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Get{Get: &kvdpb.GetOp{Key: k}}}, span: keySpan(k), err: checkKeyValue(key, nil)}
+	return Op{
+		pb:   &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Get{Get: &kvdpb.GetOp{Key: k}}},
+		span: keySpan(k),
+		err:  checkKeyValue(key, nil /* value */),
+	}
 }
 
 // OpRange reads the keys that the options select. Besides the options that select keys, Limit, Reverse, KeysOnly and
 // NoCopy apply. If the keys are too large for the response, the result has the first ones, and OpResult.More is true.
-func OpRange(opts ...RangeOption) Op { return opRange(applyRangeOptions(opts), false) }
+func OpRange(opts ...RangeOption) Op { return opRange(applyRangeOptions(opts), false /* count */) }
 
 // OpCount counts the keys that the options select.
 func OpCount(keys ...SelectOption) Op {
@@ -244,14 +265,15 @@ func OpCount(keys ...SelectOption) Op {
 	for _, k := range keys {
 		k.applyRange(&o)
 	}
-	return opRange(o, true)
+	return opRange(o, true /* count */)
 }
 
 func opRange(o rangeOptions, count bool) Op {
 	sp, err := o.txnSpan()
+	choosesRevision := o.Stale || o.snapshot || o.AtRevision != 0 || o.pageToken != ""
 	switch {
 	case err != nil:
-	case o.Stale || o.snapshot || o.AtRevision != 0 || o.pageToken != "" || o.info != nil:
+	case choosesRevision || o.info != nil:
 		err = &explainedError{Kind: ErrInvalid, Message: "a range in a transaction is read at the transaction's revision: omit Stale, " +
 			"Snapshot, AtRevision, PageToken and Info"}
 	case o.limit < 0:
@@ -294,35 +316,41 @@ func (c *Client) Txn(ctx context.Context, t Txn) (TxnResult, error) {
 
 func (t *Txn) hasTwoBranchesAndLease() bool {
 	hasLease := func(op Op) bool { return op.pb.GetPut().GetLease() != 0 }
-	return len(t.Then) > 0 && len(t.Else) > 0 && slices.ContainsFunc(slices.Concat(t.Then, t.Else), hasLease)
+	hasTwoBranches := len(t.Then) > 0 && len(t.Else) > 0
+	return hasTwoBranches && slices.ContainsFunc(slices.Concat(t.Then, t.Else), hasLease)
 }
 
 // runTxn executes a transaction. If other transactions hold its keys, it latches the keys on all shards, and tries
 // again.
 func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
-	r := c.cluster.NewRetry(ctx)
-	since, start := c.cluster.Revision(), time.Now()
-	res, err := c.tryTxn(ctx, r.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true})
+	retry := c.cluster.NewRetry(ctx)
+	since := c.cluster.Revision()
+	start := time.Now()
+	res, err := c.tryTxn(ctx, retry.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true})
 	if !errors.Is(err, errKeysLocked) {
 		return res, err
 	}
 
-	ctx, cancel := context.WithDeadline(ctx, r.Deadline)
+	ctx, cancel := context.WithDeadline(ctx, retry.Deadline)
 	defer cancel()
 	keys := t.spans()
 	for errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
-		r.LastErr = err
+		retry.LastErr = err
 		if since == 0 { // the client had seen no revision before
 			since = c.cluster.Revision()
 		}
 		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, time.Since(start))
-		if (latch.id == 0 && notify.Pause(ctx, r.NextPause()) != nil) || r.TimeLeft() <= 0 {
+		var backoffErr error
+		if latch.id == 0 {
+			backoffErr = notify.Pause(ctx, retry.NextPause())
+		}
+		if backoffErr != nil || retry.TimeLeft() <= 0 {
 			latch.release(ctx)
-			return res, r.TimeoutError()
+			return res, retry.TimeoutError()
 		}
 
 		start = time.Now()
-		res, err = c.tryTxn(ctx, r.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true, Hold: latch.id, Since: since})
+		res, err = c.tryTxn(ctx, retry.ClusterEra, t, &kvdpb.TxnRequest{Impatient: true, Hold: latch.id, Since: since})
 		if err == nil {
 			latch.releaseUnusedShards(ctx, c, keys)
 		} else {
@@ -335,21 +363,22 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 // tryTxn makes one attempt at a transaction that began in the given era (see Cluster.ReplacementCount). It adds the
 // transaction to req, which has the options.
 func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRequest) (res TxnResult, err error) {
-	w, err := t.fillRequest(req)
+	operation, err := t.fillRequest(req)
 	if err != nil {
 		return res, err
 	}
 	if err := c.checkTTLSupport(ctx, req); err != nil {
 		return res, err
 	}
-	w.ClusterEra, w.FailIfLocked = era, req.Impatient
+	operation.ClusterEra = era
+	operation.FailIfLocked = req.Impatient
 
 	var resp *kvdpb.TxnResponse
-	if c.canBatch(&w) && !IsIdempotent(ctx) {
+	if c.canBatch(&operation) && !IsIdempotent(ctx) {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
-		mayWait := req.Hold != 0 || !c.onOneShard(&t, w.Slot)
-		batched, err := c.cluster.Txn(ctx, era, w.Key, req, mayWait)
+		mayWait := req.Hold != 0 || !c.onOneShard(&t, operation.Slot)
+		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, mayWait)
 		if err == nil && batched.Txn == nil {
 			err = &explainedError{Kind: ErrInternal, Message: "the transaction response contains no result"}
 		}
@@ -359,24 +388,27 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 		return t.newResult(batched.Txn), nil
 	}
 
-	err = c.cluster.Execute(ctx, w, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
-		req.Header, req.Attempt = t.Header, a
-		resp, err = t.KV.Txn(ctx, req)
-		return resp.GetHeader(), err
-	})
+	err = c.cluster.Execute(ctx, operation,
+		func(ctx context.Context, leader cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
+			req.Header = leader.Header
+			req.Attempt = a
+			resp, err = leader.KV.Txn(ctx, req)
+			return resp.GetHeader(), err
+		})
 	if err != nil {
 		return res, err
 	}
 	return t.newResult(resp), nil
 }
 
-// maxBatchedTxnBytes is the size of the largest transaction that shares a message with other calls.
+// maxBatchedTxnBytes is the size limit for transactions that are batched with other requests.
 const maxBatchedTxnBytes = 64 << 10
 
 // canBatch reports whether a transaction can share a message with other calls: it is small, writes something, and has
 // a key that determines the coordinator.
-func (c *Client) canBatch(w *cluster.Operation) bool {
-	return !c.cfg.Unary && !w.ReadOnly && len(w.Key) > 0 && w.DataBytes <= maxBatchedTxnBytes
+func (c *Client) canBatch(op *cluster.Operation) bool {
+	isKeyedWrite := !op.ReadOnly && len(op.Key) > 0
+	return !c.cfg.Unary && isKeyedWrite && op.DataBytes <= maxBatchedTxnBytes
 }
 
 // onOneShard reports whether all keys of the transaction are on the shard that owns the slot, as far as the client
@@ -409,16 +441,17 @@ func (c *Client) onOneShard(t *Txn, s uint16) bool {
 }
 
 // fillRequest adds the transaction to a request, and returns the Operation for it.
-func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error) {
-	w.ReadOnly = true
-	compares, ops := len(t.If), len(t.Then)+len(t.Else)
+func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (operation cluster.Operation, err error) {
+	operation.ReadOnly = true
+	compares := len(t.If)
+	ops := len(t.Then) + len(t.Else)
 	switch {
 	case compares+ops == 0:
-		return w, &explainedError{Kind: ErrInvalid, Message: "the transaction is empty"}
+		return operation, &explainedError{Kind: ErrInvalid, Message: "the transaction is empty"}
 	case ops > MaxTxnOps:
-		return w, &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("%d operations, the limit is %d", ops, MaxTxnOps)}
+		return operation, &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("%d operations, the limit is %d", ops, MaxTxnOps)}
 	case compares > MaxTxnOps:
-		return w, &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("%d compares, the limit is %d", compares, MaxTxnOps)}
+		return operation, &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("%d compares, the limit is %d", compares, MaxTxnOps)}
 	}
 
 	var written, read, compared, fenced []byte // the first key of each kind
@@ -430,37 +463,41 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error
 
 	for _, f := range t.Fences {
 		if err := f.check(); err != nil {
-			return w, err
+			return operation, err
 		}
-		w.DataBytes += len(f.Lock)
+		operation.DataBytes += len(f.Lock)
 		keepFirst(&fenced, []byte(f.Lock))
 		req.Fences = append(req.Fences, &kvdpb.Fence{Name: []byte(f.Lock), Token: f.Token})
 	}
 
 	for i, cmp := range t.If {
 		if cmp.err != nil {
-			return w, fmt.Errorf("compare %d: %w", i+1, cmp.err)
+			return operation, fmt.Errorf("compare %d: %w", i+1, cmp.err)
 		}
-		w.DataBytes += len(cmp.span.start) + len(cmp.pb.GetValue())
+		operation.DataBytes += len(cmp.span.start) + len(cmp.pb.GetValue())
 		req.Compares = append(req.Compares, cmp.pb)
 		if cmp.pb.GetUnchanged() == nil {
 			keepFirst(&compared, cmp.pb.Key)
 		}
 	}
 
-	for _, branch := range []struct {
+	branches := []struct {
 		name string
 		ops  []Op
 		to   *[]*kvdpb.TxnOp
-	}{{"then", t.Then, &req.Then}, {"else", t.Else, &req.Otherwise}} {
+	}{
+		{"then", t.Then, &req.Then},
+		{"else", t.Else, &req.Otherwise},
+	}
+	for _, branch := range branches {
 		for i, op := range branch.ops {
 			if op.err != nil {
-				return w, fmt.Errorf("operation %d of %s: %w", i+1, branch.name, op.err)
+				return operation, fmt.Errorf("operation %d of %s: %w", i+1, branch.name, op.err)
 			}
-			w.DataBytes += len(op.span.start) + op.bytes
+			operation.DataBytes += len(op.span.start) + op.bytes
 			*branch.to = append(*branch.to, op.pb)
 			if op.isWrite {
-				w.ReadOnly = false
+				operation.ReadOnly = false
 			}
 			switch {
 			case !op.isSingleKey():
@@ -471,19 +508,20 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (w cluster.Operation, err error
 			}
 		}
 	}
-	if w.DataBytes > MaxTxnBytes {
-		return w, tooLargeError(ErrMessageTooLarge, w.DataBytes, MaxTxnBytes)
+	if operation.DataBytes > MaxTxnBytes {
+		return operation, tooLargeError(ErrMessageTooLarge, operation.DataBytes, MaxTxnBytes)
 	}
 
 	// The shard of this key coordinates the transaction. Nodes choose the same key.
 	for _, key := range [][]byte{written, read, compared, fenced} {
 		if key != nil {
-			w.Key, w.Slot = key, slot.Of(key)
-			return w, nil
+			operation.Key = key
+			operation.Slot = slot.Of(key)
+			return operation, nil
 		}
 	}
-	w.Slot = slot.OfRanges(req.Ranges())
-	return w, nil
+	operation.Slot = slot.OfRanges(req.Ranges())
+	return operation, nil
 }
 
 // newResult converts the response to the transaction.

@@ -35,13 +35,13 @@ func (s TxnState) String() string {
 // TxnInfo describes a cross-shard transaction on one participant.
 type TxnInfo struct {
 	ID     string
-	Shard  uint32 // the shard that reports this
+	Shard  uint32 // the reporting shard
 	State  TxnState
 	Anchor uint32   // the coordinator
 	Others []uint32 // participants, as far as this shard knows
-	// Revision is the revision at which it was prepared or decided; 0 while it runs.
+	// Revision is the revision at which the transaction was prepared or decided, or 0 while it is running.
 	Revision uint64
-	// Since is how long it has been in this state, roughly.
+	// Since is the approximate time that the transaction has spent in this state.
 	Since time.Duration
 	Keys  []string // the first of its keys on this shard
 }
@@ -54,28 +54,29 @@ func (a *Admin) PendingTxns(ctx context.Context) ([]TxnInfo, error) {
 		mu   sync.Mutex // guards txns
 		txns []TxnInfo
 	)
-	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		resp, err := conn.KV.ListTxns(ctx, &kvdpb.ListTxnsRequest{Header: conn.Header})
+	err := a.client.queryAllLeaders(ctx,
+		func(ctx context.Context, sh *cluster.Shard, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			resp, err := conn.KV.ListTxns(ctx, &kvdpb.ListTxnsRequest{Header: conn.Header})
 
-		mu.Lock()
-		defer mu.Unlock()
-		for _, t := range resp.GetTxns() {
-			info := TxnInfo{
-				ID:       t.Id,
-				Shard:    sh.ID,
-				State:    TxnState(t.State),
-				Anchor:   t.Anchor,
-				Others:   t.Others,
-				Revision: t.Revision,
-				Since:    time.Duration(t.SinceMs) * time.Millisecond,
+			mu.Lock()
+			defer mu.Unlock()
+			for _, t := range resp.GetTxns() {
+				info := TxnInfo{
+					ID:       t.Id,
+					Shard:    sh.ID,
+					State:    TxnState(t.State),
+					Anchor:   t.Anchor,
+					Others:   t.Others,
+					Revision: t.Revision,
+					Since:    time.Duration(t.SinceMs) * time.Millisecond,
+				}
+				for _, key := range t.Keys {
+					info.Keys = append(info.Keys, string(key))
+				}
+				txns = append(txns, info)
 			}
-			for _, key := range t.Keys {
-				info.Keys = append(info.Keys, string(key))
-			}
-			txns = append(txns, info)
-		}
-		return resp.GetHeader(), err
-	})
+			return resp.GetHeader(), err
+		})
 
 	slices.SortFunc(txns, func(a, b TxnInfo) int {
 		return cmp.Or(cmp.Compare(b.Since, a.Since), cmp.Compare(a.ID, b.ID), cmp.Compare(a.Shard, b.Shard))
@@ -105,18 +106,28 @@ func (a *Admin) ResolveTxns(ctx context.Context, ids ...string) ([]ResolvedTxn, 
 		mu       sync.Mutex // guards resolved
 		resolved []ResolvedTxn
 	)
-	err := a.client.queryAllLeaders(ctx, func(ctx context.Context, sh *cluster.Shard, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-		resp, err := conn.KV.ResolveTxns(ctx, &kvdpb.ResolveTxnsRequest{Header: conn.Header, Ids: ids})
+	err := a.client.queryAllLeaders(ctx,
+		func(ctx context.Context, sh *cluster.Shard, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+			resp, err := conn.KV.ResolveTxns(ctx, &kvdpb.ResolveTxnsRequest{Header: conn.Header, Ids: ids})
 
-		mu.Lock()
-		defer mu.Unlock()
-		for _, t := range resp.GetTxns() {
-			resolved = append(resolved, ResolvedTxn{ID: t.Id, Shard: sh.ID, Running: t.Running, Committed: t.Committed, Silent: t.Silent, Revision: t.Revision})
-		}
-		return resp.GetHeader(), err
+			mu.Lock()
+			defer mu.Unlock()
+			for _, t := range resp.GetTxns() {
+				resolved = append(resolved, ResolvedTxn{
+					ID:        t.Id,
+					Shard:     sh.ID,
+					Running:   t.Running,
+					Committed: t.Committed,
+					Silent:    t.Silent,
+					Revision:  t.Revision,
+				})
+			}
+			return resp.GetHeader(), err
+		})
+
+	slices.SortFunc(resolved, func(a, b ResolvedTxn) int {
+		return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Shard, b.Shard))
 	})
-
-	slices.SortFunc(resolved, func(a, b ResolvedTxn) int { return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Shard, b.Shard)) })
 	if err != nil {
 		return resolved, &Error{Op: "resolve transactions", Err: err}
 	}

@@ -18,8 +18,8 @@ type txSnapshot struct {
 	spans    spanSet
 }
 
-// snapshotOfShard returns the snapshot of a read-only Txn. It returns nil if that fails, or if the spans are on several
-// shards, where the Txn would need log entries. A stale map affects only this cost.
+// snapshotOfShard obtains a snapshot of the spans by running a read-only Txn. It returns nil if that fails, or if the
+// spans cross shards, in which case the Txn would need log entries. A stale map affects only this cost.
 func (tx *Tx) snapshotOfShard(spans spanSet) *txSnapshot {
 	table := tx.client.cluster.RoutingTable()
 	if table == nil || len(latchRequests(table, spans)) != 1 {
@@ -45,7 +45,11 @@ func (tx *Tx) snapshotOfShard(spans spanSet) *txSnapshot {
 
 // covers reports whether an attempt has read only from the snapshot, which may be nil.
 func (s *txSnapshot) covers(tx *Tx) bool {
-	return s != nil && s.revision == tx.readRevision && !slices.ContainsFunc(tx.spans(), func(sp span) bool { return !s.spans.covers(sp) })
+	if s == nil || s.revision != tx.readRevision {
+		return false
+	}
+	uncovered := func(sp span) bool { return !s.spans.covers(sp) }
+	return !slices.ContainsFunc(tx.spans(), uncovered)
 }
 
 // spanSet is a sorted list of disjoint, non-empty spans.
@@ -61,13 +65,16 @@ func newSpanSet(spans []span) spanSet {
 		return set
 	}
 
-	// A gap has the index of the span after it. The longer the common prefix of its sides, the smaller it is.
+	// Sort the gaps from widest to narrowest. Gap i lies before set[i], and is narrower the longer the common prefix of its
+	// neighbors.
 	gaps := make([]int, len(set)-1)
 	for i := range gaps {
 		gaps[i] = i + 1
 	}
 	closeness := func(gap int) int { return len(commonPrefix(set[gap-1].start, set[gap].start)) }
 	slices.SortStableFunc(gaps, func(a, b int) int { return cmp.Compare(closeness(a), closeness(b)) })
+
+	// Keep the widest gaps and bridge the rest.
 	bridged := make([]bool, len(set))
 	for _, gap := range gaps[limits.MaxTxnRanges-1:] {
 		bridged[gap] = true
@@ -78,9 +85,16 @@ func newSpanSet(spans []span) spanSet {
 // mergeSpans merges each of the sorted spans with its predecessor if they overlap, or if it is marked as bridged.
 func mergeSpans(sorted []span, bridged []bool) (set spanSet) {
 	for i, sp := range sorted {
-		if i == 0 || (!bridged[i] && !set[len(set)-1].contains(string(sp.start))) {
+		if i == 0 {
 			set = append(set, sp)
-		} else if last := &set[len(set)-1]; !last.covers(sp) {
+			continue
+		}
+
+		last := &set[len(set)-1]
+		joinsLast := bridged[i] || last.contains(string(sp.start))
+		if !joinsLast {
+			set = append(set, sp)
+		} else if !last.covers(sp) {
 			last.end = sp.end
 			last.slot, last.oneSlot = slot.OfKeyOrRange(last.start, last.end)
 		}
@@ -98,8 +112,8 @@ func (set spanSet) covers(sp span) bool {
 	return i > 0 && set[i-1].covers(sp)
 }
 
-// widenedBy adds the reads of another attempt. A function that reads other keys each time will probably stay near them, so a
-// new span brings along the longest prefix that it shares with the set.
+// widenedBy returns the set extended by the reads of another attempt. A function that reads different keys each time
+// probably stays near them, so each new span is widened to the longest prefix that it shares with the set.
 func (set spanSet) widenedBy(reads []span) spanSet {
 	spans := slices.Concat(reads, set)
 	for _, sp := range reads {
@@ -107,7 +121,8 @@ func (set spanSet) widenedBy(reads []span) spanSet {
 			continue
 		}
 		i := set.indexAfter(sp.start)
-		before, after := set[max(i-1, 0)], set[min(i, len(set)-1)]
+		before := set[max(i-1, 0)]
+		after := set[min(i, len(set)-1)]
 		o := rangeOptions{prefix: max(commonPrefix(sp.start, before.start), commonPrefix(sp.start, after.start))}
 		spans = append(spans, o.span())
 	}

@@ -7,8 +7,6 @@ import (
 	"iter"
 	"sync"
 	"time"
-
-	"github.com/kvd-io/kvd/proto/slot"
 )
 
 // Event is a change of one key.
@@ -22,7 +20,7 @@ type Event struct {
 	Prev *KeyValue
 }
 
-// Update has the next events of a watch. Several watches may share events, so do not modify them or their order.
+// Update is a batch of events from a watch. Watches may share events, so do not modify or reorder them.
 type Update struct {
 	// Events are ordered by revision. Events that share a revision, such as a transaction's, are always in the same Update.
 	Events []*Event
@@ -54,18 +52,19 @@ func (e *SlowWatchError) Is(target error) bool { return target == ErrSlowWatch }
 type WatchOption interface{ applyWatch(*watchOptions) }
 
 type watchOptions struct {
-	rangeOptions                // only the options that select keys
-	key                         string
-	oneKey                      bool
-	fromRevision                uint64
-	includeInitial              bool
-	includePuts, includeDeletes bool
-	includePrev                 bool
-	progressInterval            time.Duration
-	bufferBytes                 int
-	onStart                     func(*watcher) // called with the watcher when it has started
-	onReady                     func()         // see PollWatch; nil: the consumer waits for watcher.wake
-	resizeQuota                 func(int) bool // see BufferQuota; optional
+	rangeOptions     // only the options that select keys
+	key              string
+	oneKey           bool
+	fromRevision     uint64
+	includeInitial   bool
+	includePuts      bool
+	includeDeletes   bool
+	includePrev      bool
+	progressInterval time.Duration
+	bufferBytes      int
+	onStart          func(*watcher) // called with the watcher when it has started
+	onReady          func()         // see PollWatch; if nil, the consumer blocks on watcher.wake
+	resizeQuota      func(int) bool // see BufferQuota; optional
 }
 
 type watchOption func(*watchOptions)
@@ -74,7 +73,10 @@ func (f watchOption) applyWatch(o *watchOptions) { f(o) }
 
 // Key selects one key.
 func Key(key string) WatchOption {
-	return watchOption(func(o *watchOptions) { o.key, o.oneKey = key, true })
+	return watchOption(func(o *watchOptions) {
+		o.key = key
+		o.oneKey = true
+	})
 }
 
 // FromRevision starts the watch with the changes at revision rev. The watch fails with a *CompactedError if history
@@ -129,7 +131,7 @@ func (p *ProgressRequester) UpTo(revision uint64) {
 	}
 }
 
-// attach connects the watcher, and passes on what was requested before.
+// attach connects the watcher and forwards any earlier request.
 func (p *ProgressRequester) attach(w *watcher) {
 	p.mu.Lock()
 	p.watcher = w
@@ -143,8 +145,8 @@ func (p *ProgressRequester) attach(w *watcher) {
 // DefaultWatchBuffer is the default for Buffer.
 const DefaultWatchBuffer = 16 << 20
 
-// defaultProgressInterval is how often a watch without Progress finds out up to which revision it is complete. So if it
-// has to start again, it does so at a recent revision, which is not compacted yet.
+// defaultProgressInterval is how often a watch without the Progress option advances its position. This lets an idle watch
+// resume at a recent revision that has not been compacted.
 const defaultProgressInterval = 30 * time.Second
 
 // Watch returns each change of the selected keys once, in the order of revisions. Without options it watches all keys.
@@ -189,7 +191,8 @@ func applyWatchOptions(opts []WatchOption) *watchOptions {
 
 // checkWatch returns an error if a watch cannot start.
 func (c *Client) checkWatch(o *watchOptions) error {
-	if err := cmp.Or(o.check(), c.checkRevision(max(o.fromRevision, 1)-1)); err != nil {
+	lastSeen := max(o.fromRevision, 1) - 1
+	if err := cmp.Or(o.check(), c.checkRevision(lastSeen)); err != nil {
 		return err
 	}
 	if c.cluster.Closing() {
@@ -203,7 +206,7 @@ func (o *watchOptions) afterRevision() uint64 {
 	if o.fromRevision == 0 {
 		return 0
 	}
-	return max(o.fromRevision, 2) - 1
+	return max(o.fromRevision, 2) - 1 // at least 1, because 0 means the present
 }
 
 func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) bool) error {
@@ -229,7 +232,9 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 		return err
 	}
 	defer w.close()
-	if c.cluster.ReplacementCount() != replacements { // while the consumer handled the initial keys
+
+	// The cluster may have been replaced while the consumer handled the initial keys.
+	if c.cluster.ReplacementCount() != replacements {
 		return ErrClusterReplaced
 	}
 	if o.onStart != nil {
@@ -249,8 +254,9 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 
 func (o *watchOptions) check() error {
 	invalid := func(message string) error { return &explainedError{Kind: ErrInvalid, Message: message} }
+	hasRange := o.prefix != "" || o.from != "" || o.to != ""
 	switch {
-	case o.oneKey && (o.prefix != "" || o.from != "" || o.to != ""):
+	case o.oneKey && hasRange:
 		return invalid("specify either a key, or a prefix or range")
 	case o.includeInitial && o.fromRevision != 0:
 		return invalid("Initial reads the current keys and cannot be combined with FromRevision")
@@ -259,8 +265,9 @@ func (o *watchOptions) check() error {
 	case o.progressInterval < 0 || o.bufferBytes < 0:
 		return invalid("negative progress interval or buffer")
 	case o.oneKey:
-		return checkKeyValue(o.key, nil)
+		return checkKeyValue(o.key, nil /* value */)
 	}
+
 	sp := o.span()
 	if sp.empty() {
 		return invalid("the range is empty")
@@ -268,7 +275,7 @@ func (o *watchOptions) check() error {
 	return checkSpan(sp)
 }
 
-// fromNow reports whether the watch begins at the present, which is another revision in each shard.
+// fromNow reports whether the watch starts at the present, which is a different revision on each shard.
 func (o *watchOptions) fromNow() bool { return o.fromRevision == 0 && !o.includeInitial }
 
 // span returns the interval that the options select.
@@ -277,7 +284,7 @@ func (o *watchOptions) span() span {
 		return o.rangeOptions.span()
 	}
 	key := []byte(o.key)
-	return span{start: key, end: keyAfter(key), slot: slot.Of(key), oneSlot: true}
+	return keySpan(key)
 }
 
 // An Initial update is complete when it has initialPageKeys keys or initialPageBytes bytes.
@@ -286,16 +293,17 @@ const (
 	initialPageBytes = 1 << 20
 )
 
-// yieldInitialKeys returns the existing keys in Initial updates, and the revision at which it has read them, or 0 if
-// the consumer has ended the loop.
+// yieldInitialKeys yields the existing keys as Initial updates. It returns the revision at which they were read, or 0 if
+// the consumer stopped the iteration.
 func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield func(Update) bool) (uint64, error) {
-	s, err := c.scanSpan(ctx, &rangeOptions{}, o.span(), nil)
+	s, err := c.scanSpan(ctx, &rangeOptions{}, o.span(), nil /* revisions */)
 	if err != nil {
 		return 0, err
 	}
 	defer s.close()
 
-	u, size := Update{Initial: true}, 0
+	update := Update{Initial: true}
+	size := 0
 	for {
 		kv, err := s.next()
 		if err != nil {
@@ -305,19 +313,20 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 			break
 		}
 
-		if len(u.Events) == initialPageKeys || size >= initialPageBytes {
-			if !yield(u) {
+		if len(update.Events) == initialPageKeys || size >= initialPageBytes {
+			if !yield(update) {
 				return 0, nil
 			}
-			u.Events, size = nil, 0
+			update.Events = nil
+			size = 0
 		}
 		size += len(kv.Key) + len(kv.Value)
-		u.Events = append(u.Events, &Event{KV: newKeyValue(kv, "")})
+		update.Events = append(update.Events, &Event{KV: newKeyValue(kv, "")})
 	}
 
-	u.Revision = s.info.Revision
-	if !yield(u) {
+	update.Revision = s.info.Revision
+	if !yield(update) {
 		return 0, nil
 	}
-	return u.Revision, nil
+	return update.Revision, nil
 }

@@ -14,9 +14,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// watcher merges the events of all shards that have keys of a Watch. It has a watchPart for each shard, which has a
-// subscription at the node that leads the shard. All subscriptions at a node share a watchStream. It adds what it
-// receives to the parts, and the consumer of the Watch does the rest, in next.
+// watcher merges the events of all shards that a Watch covers. It keeps one watchPart per shard, each with a subscription
+// at the shard's leader. All subscriptions at a node share a watchStream, which appends incoming events to the parts. All
+// other work happens in next, on the goroutine that consumes the Watch (the consumer).
 type watcher struct {
 	client           *Client
 	ctx              context.Context //nolint:containedctx // bounds the lifetime of the watch
@@ -24,17 +24,17 @@ type watcher struct {
 	detachFromClient func() bool // stops the cancellation by the client's context
 	opts             *watchOptions
 	maxPendingBytes  int
-	wake             chan struct{}  // capacity 1: there may be something to do; nil for a PolledWatch
+	wake             chan struct{}  // wakes the consumer; capacity 1; nil for a PolledWatch
 	progressTimer    *time.Timer    // makes progressDue true
 	progressDue      atomic.Bool    // progressTimer has fired, so the consumer has to call queryProgress
-	retryTimer       *time.Timer    // fires when the next attempt at a part is due; nil until one has to wait
+	retryTimer       *time.Timer    // fires when a part's next attempt is due; created lazily
 	retry            *cluster.Retry // paces restarts of all parts after slots have moved
-	needsSubscribe   atomic.Bool    // a part may have no watch at a node
+	needsSubscribe   atomic.Bool    // some part may lack a subscription
 	consumerWaits    bool           // the consumer waits for wake; used only by the consumer
 	began            time.Time
-	firstSplitAt     time.Time // when followSlots first replaced one of the parts; zero: never; used only by the consumer
+	firstSplitAt     time.Time // when followSlots first split a part, or zero; consumer only
 
-	// mu guards the fields below. It is locked before the mu of a watchStream, of watchStreams or of a catchUpBatch.
+	// mu guards the fields below. In the lock order, it precedes watchStream.mu, watchStreams.mu and catchUpBatch.mu.
 	mu               sync.Mutex
 	parts            []*watchPart
 	pendingBytes     int    // size of all pending events
@@ -48,7 +48,7 @@ type watcher struct {
 	inCatchUps       bool   // the watcher is in Client.catchUps
 
 	asOfTime            time.Time // all writes that were acknowledged before this time are at or below returnedUpTo
-	progressRequestedAt time.Time // when the shards were last queried, and the next asOfTime; zero: not since asOfTime
+	progressRequestedAt time.Time // time of the outstanding progress query (the next asOfTime), or zero
 	presentRevision     uint64    // highest of the present revisions that the shards have reported since progressRequestedAt
 	progressOverdue     bool      // asOfTime had not reached progressRequestedAt when the next request was due
 }
@@ -74,7 +74,8 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 	}
 
 	w.ctx, w.cancel = context.WithCancel(ctx)
-	retry.Ctx, retry.NoConnectTimeout = w.ctx, true
+	retry.Ctx = w.ctx
+	retry.NoConnectTimeout = true
 	w.startTimers()
 	w.detachFromClient = context.AfterFunc(c.cluster.Context(), func() {
 		w.cancel()
@@ -88,7 +89,7 @@ func (c *Client) newWatcher(ctx context.Context, o *watchOptions, after uint64) 
 	return w, nil
 }
 
-// startTimers starts the timers, which wake the consumer, as does the end of the context. Waiting for several
+// startTimers arranges for the progress timer and for context cancellation to wake the consumer. Selecting on several
 // channels instead would cost more than handling the events.
 func (w *watcher) startTimers() {
 	w.progressTimer = time.AfterFunc(cmp.Or(w.opts.progressInterval, defaultProgressInterval), func() {
@@ -109,7 +110,7 @@ func (w *watcher) wakeConsumer() {
 	notify.Wake(w.wake)
 }
 
-// close ends the watches at the nodes.
+// close cancels the subscriptions and releases the watcher's timers and buffers.
 func (w *watcher) close() {
 	w.detachFromClient()
 	w.cancel()
@@ -118,16 +119,18 @@ func (w *watcher) close() {
 		w.retryTimer.Stop()
 	}
 	w.unsubscribe()
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	// A ProgressRequester may still refer to the watcher.
 	for _, p := range w.parts {
-		p.pending, p.pendingStorage = nil, [1]eventSegment{}
+		p.pending = nil
+		p.pendingStorage = [1]eventSegment{}
 	}
 	w.resizeQuota(0)
 }
 
-// unsubscribe ends the watches at the nodes.
+// unsubscribe cancels the subscriptions of all parts.
 func (w *watcher) unsubscribe() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -169,7 +172,7 @@ func (w *watcher) poll() (u Update, send bool, err error) {
 	return w.nextUpdate()
 }
 
-// resubscribe makes the consumer start the watches that parts lack.
+// resubscribe wakes the consumer to subscribe the parts that have no subscription.
 func (w *watcher) resubscribe() {
 	w.needsSubscribe.Store(true)
 	w.wakeConsumer()
@@ -179,11 +182,13 @@ func (w *watcher) resubscribe() {
 // the highest of them.
 func (w *watcher) queryProgress(now time.Time) {
 	w.progressTimer.Reset(cmp.Or(w.opts.progressInterval, defaultProgressInterval))
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.progressOverdue = !w.progressRequestedAt.IsZero()
 	if !w.progressOverdue {
-		w.progressRequestedAt, w.presentRevision = now, 0
+		w.progressRequestedAt = now
+		w.presentRevision = 0
 		for _, p := range w.parts {
 			p.reportedPresent = false
 		}
@@ -194,11 +199,11 @@ func (w *watcher) queryProgress(now time.Time) {
 // presentRevisionKnown reports whether all shards have reported their present revisions since progressRequestedAt. The
 // caller holds mu.
 func (w *watcher) presentRevisionKnown() bool {
-	return !w.progressRequestedAt.IsZero() && !slices.ContainsFunc(w.parts, func(p *watchPart) bool { return !p.reportedPresent })
+	awaitsReport := func(p *watchPart) bool { return !p.reportedPresent }
+	return !w.progressRequestedAt.IsZero() && !slices.ContainsFunc(w.parts, awaitsReport)
 }
 
-// maxUpdateEvents is the size at which an update is cut. It may be larger, because the events of one revision stay
-// together.
+// maxUpdateEvents is a soft limit on the events per update. The events of one revision are never split.
 const maxUpdateEvents = 1000
 
 // nextUpdate returns an update with the pending events that are complete. send is false if there is nothing to return
@@ -212,6 +217,7 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 		}
 		return u, false, &SlowWatchError{Revision: w.returnedUpTo}
 	}
+
 	if complete := w.completeRevision(); complete >= w.startRevision {
 		u, send = w.takeUpdate(complete)
 	}
@@ -223,7 +229,7 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 	return u, send, nil
 }
 
-// takeUpdate takes the pending events up to a revision, but not too many. The caller holds mu.
+// takeUpdate removes and returns pending events up to revision complete, subject to maxUpdateEvents. The caller holds mu.
 func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 	upTo := max(w.updateEndRevision(complete), w.startRevision)
 	var buf [8]eventSegment
@@ -242,9 +248,9 @@ func (w *watcher) takeUpdate(complete uint64) (u Update, send bool) {
 	}
 
 	u = Update{Events: mergeSegments(taken), Revision: w.returnedUpTo, AsOf: w.asOfTime}
-	send = len(u.Events) > 0 ||
-		(w.wantedRevision > w.reportedRevision && upTo >= w.wantedRevision) ||
-		(progressDue && w.opts.progressInterval > 0 && u.Revision > 0)
+	reachedWanted := w.wantedRevision > w.reportedRevision && upTo >= w.wantedRevision
+	reportsProgress := progressDue && w.opts.progressInterval > 0 && u.Revision > 0
+	send = len(u.Events) > 0 || reachedWanted || reportsProgress
 	if send {
 		w.reportedRevision = u.Revision
 	}
@@ -277,10 +283,11 @@ func (w *watcher) oldestPendingRevision() uint64 {
 // updateEndRevision returns the revision at which to end the next update, so that it is not too large. It is at most
 // upTo. The caller holds mu.
 func (w *watcher) updateEndRevision(upTo uint64) uint64 {
-	capacity, parts := maxUpdateEvents, 0 // parts is the number of parts with events
+	capacity := maxUpdateEvents
+	nonEmptyParts := 0
 	for _, p := range w.parts {
 		if len(p.pending) > 0 {
-			parts++
+			nonEmptyParts++
 		}
 		for _, seg := range p.pending {
 			capacity -= len(seg.events)
@@ -293,7 +300,8 @@ func (w *watcher) updateEndRevision(upTo uint64) uint64 {
 		return upTo
 	}
 
-	share := max(maxUpdateEvents/parts, 1)
+	// Give each part an equal share, and stop at the first revision where one has used it up.
+	share := max(maxUpdateEvents/nonEmptyParts, 1)
 	for _, p := range w.parts {
 		left := share
 		for _, seg := range p.pending {
@@ -323,8 +331,10 @@ func (w *watcher) newestPendingRevision() uint64 {
 // caller holds mu.
 func (w *watcher) resumeParts() {
 	first := max(w.oldestPendingRevision(), w.startRevision)
+	hasSpace := w.pendingBytes <= w.maxPendingBytes/2
 	for _, p := range w.parts {
-		if p.state == partPaused && (w.pendingBytes <= w.maxPendingBytes/2 || p.receivedUpTo < first) {
+		shouldResume := hasSpace || p.receivedUpTo < first
+		if p.state == partPaused && shouldResume {
 			p.state = partUnsubscribed
 			w.resubscribe()
 		}
@@ -335,7 +345,10 @@ func (w *watcher) resumeParts() {
 // queries all shards for their current revisions. The caller holds mu.
 func (w *watcher) queryShardsBehind(revision uint64) {
 	for _, p := range w.parts {
-		if p.state == partJoined && (revision == 0 || p.completeUpTo() < revision) {
+		if p.state != partJoined {
+			continue
+		}
+		if revision == 0 || p.completeUpTo() < revision {
 			p.sub.stream.awaitProgress(p.sub, revision)
 		}
 	}
@@ -353,7 +366,8 @@ func (w *watcher) subscribe() error {
 		if err != nil {
 			return err
 		}
-		if !p.retryAt.IsZero() && (next.IsZero() || p.retryAt.Before(next)) {
+		isEarliest := next.IsZero() || p.retryAt.Before(next)
+		if !p.retryAt.IsZero() && isEarliest {
 			next = p.retryAt
 		}
 	}
@@ -378,25 +392,34 @@ func (w *watcher) followSlots(p *watchPart, rejection *kvdpb.Error) bool {
 	if w.firstSplitAt.IsZero() {
 		w.firstSplitAt = time.Now()
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	next := make([]*watchPart, len(groups))
 	for i, g := range groups {
-		next[i] = &watchPart{watcher: w, slotGroup: g, receivedUpTo: p.receivedUpTo, begun: p.begun, retryAt: time.Now().Add(g.backoff())}
+		next[i] = &watchPart{
+			watcher:      w,
+			slotGroup:    g,
+			receivedUpTo: p.receivedUpTo,
+			begun:        p.begun,
+			retryAt:      time.Now().Add(g.backoff()),
+		}
 	}
 	next[0].pending = p.pending // they are at or below receivedUpTo, so no part gets them again
+
 	i := slices.Index(w.parts, p)
 	w.parts = slices.Concat(w.parts[:i], next, w.parts[i+1:]) // a copy, because subscribe iterates over the parts
 	w.resubscribe()
 	return true
 }
 
-// regroupDelay is how long a watch keeps split parts at least, so that one regroup covers many moves.
+// regroupDelay is the minimum lifetime of split parts, so that one regroup covers many moves.
 const regroupDelay = 30 * time.Second
 
-// regroup returns to one part for each shard once there is a newer map. Otherwise each move would add parts for good.
+// regroup goes back to one part per shard once a newer map is available. Otherwise parts would accumulate with every move.
 func (w *watcher) regroup() error {
-	if w.firstSplitAt.IsZero() || time.Since(w.firstSplitAt) < regroupDelay || w.parts[0].table == w.client.cluster.RoutingTable() {
+	isDue := !w.firstSplitAt.IsZero() && time.Since(w.firstSplitAt) >= regroupDelay
+	if !isDue || w.parts[0].table == w.client.cluster.RoutingTable() {
 		return nil
 	}
 	w.unsubscribe()
@@ -412,9 +435,9 @@ func (w *watcher) restart(moved error) error {
 	return w.resetParts()
 }
 
-// resetParts replaces the unsubscribed parts by one for each shard of the map, at the current position. It drops the pending
-// events, because they come again: the new owner of a slot sends all changes since the position, and the old one has sent
-// some of them.
+// resetParts replaces the unsubscribed parts with one per shard in the map, at the current position. It drops the pending
+// events to avoid duplicates: a slot's new owner sends all changes since that position, including those that the old owner
+// has already sent.
 func (w *watcher) resetParts() error {
 	groups, err := w.client.groupsFor(w.ctx, w.retry, w.opts.span())
 	if err != nil {
@@ -426,22 +449,29 @@ func (w *watcher) resetParts() error {
 	defer w.mu.Unlock()
 	unreported := w.opts.fromNow() && w.returnedUpTo < max(w.startRevision, 1)
 	if unreported { // nothing was returned yet, so the watch can start now
-		w.startRevision, w.returnedUpTo = 0, 0
+		w.startRevision = 0
+		w.returnedUpTo = 0
 	}
 	if !w.progressRequestedAt.IsZero() {
 		w.progressRequestedAt = time.Now() // earlier reports may lack writes to slots that have moved since
 	}
 
 	begun := !unreported && slices.ContainsFunc(w.parts, func(p *watchPart) bool { return p.begun })
-	w.parts, w.pendingBytes = nil, 0
+	w.parts = nil
+	w.pendingBytes = 0
 	for _, g := range groups {
-		w.parts = append(w.parts, &watchPart{watcher: w, slotGroup: g, receivedUpTo: w.returnedUpTo, begun: begun})
+		w.parts = append(w.parts, &watchPart{
+			watcher:      w,
+			slotGroup:    g,
+			receivedUpTo: w.returnedUpTo,
+			begun:        begun,
+		})
 	}
 	w.resubscribe()
 	return nil
 }
 
-// endError returns the error of a watch that cannot continue. If its context has ended, that is the reason.
+// endError returns the terminal error of a watch. A closed client or a done context takes precedence over err.
 func (w *watcher) endError(err error) error {
 	if w.client.cluster.Context().Err() != nil {
 		return ErrClosed
@@ -461,7 +491,8 @@ func (w *watcher) unlockAndWake() {
 // checkReady reports whether the consumer has something to do. If events wait for other shards, checkReady adds the
 // watcher to the client's catchUps. The caller holds mu.
 func (w *watcher) checkReady() (ready bool) {
-	complete, awaited := w.completeRevision(), w.awaitedRevision()
+	complete := w.completeRevision()
+	awaited := w.awaitedRevision()
 	if w.consumerTooSlow || complete >= awaited {
 		return true
 	}
@@ -483,7 +514,8 @@ func (w *watcher) awaitedRevision() uint64 {
 	if w.presentRevisionKnown() {
 		rev = min(rev, w.presentRevision)
 	}
-	if rev == noRevision && !w.progressRequestedAt.IsZero() && w.completeRevision() < w.startRevision {
+	onlyProgressPending := rev == noRevision && !w.progressRequestedAt.IsZero()
+	if onlyProgressPending && w.completeRevision() < w.startRevision {
 		return w.startRevision
 	}
 	return max(rev, w.startRevision)

@@ -13,34 +13,34 @@ type watchPart struct {
 	watcher *watcher
 	slotGroup
 	state           partState
-	sub             *subscription   // while state is partCatchingUp or joined
+	sub             *subscription   // set in states partCatchingUp and partJoined
 	pending         []eventSegment  // events that the consumer has not taken yet
 	pendingStorage  [1]eventSegment // storage for pending while it has a single segment, to save an allocation
 	receivedUpTo    uint64          // all events up to this revision have arrived; see also completeUpTo
-	begun           bool            // the node has ever sent events, or state was joined
+	begun           bool            // the part has received events or has joined at least once
 	reportedPresent bool            // the shard has reported its present revision since the watcher's progressRequestedAt
 
 	awaitsTurn  bool             // the part waits in the queue for its unavailable shard
 	lastFailure *cluster.Outcome // why the last sub ended; nil once the consumer has handled it
-	retry       *cluster.Retry   // tracks the attempts since the part last joined; nil: none yet
-	replica     *cluster.Replica // used only by the consumer: for the last attempt
-	retryAt     time.Time        // used only by the consumer: when the next attempt is due; zero: now
+	retry       *cluster.Retry   // tracks the attempts since the part last joined; nil before the first
+	replica     *cluster.Replica // target of the last attempt; consumer only
+	retryAt     time.Time        // when the next attempt is due, or zero for immediately; consumer only
 
-	overloadedSince time.Time // used only by the consumer: time of the first rejection, for checkOverload; zero: none
+	overloadedSince time.Time // time of the first overload rejection, or zero; consumer only
 }
 
 // partState is the state of a watchPart.
 type partState uint8
 
 const (
-	// partUnsubscribed: the consumer has to start a watch at the leader of the shard. This is the first state, and the one
-	// after the watch at a node has ended.
+	// partUnsubscribed means that the consumer must subscribe at the shard's leader. It is the initial state, and the state
+	// after a subscription terminates.
 	partUnsubscribed partState = iota
-	// partCatchingUp: the node sends the events that the part has missed.
+	// partCatchingUp means that the node is sending the events that the part has missed.
 	partCatchingUp
-	// partJoined: the part has all events up to the progress of its shard, and gets new ones as they occur.
+	// partJoined means that the part is caught up with its shard and receives new events as they occur.
 	partJoined
-	// partPaused: the part has no watch at a node until the buffer has space for more events.
+	// partPaused means that the part stays unsubscribed until the buffer has space for more events.
 	partPaused
 )
 
@@ -89,7 +89,7 @@ func (p *watchPart) takeUpTo(taken []eventSegment, upTo uint64) []eventSegment {
 // considered to be in the future, and the watch fails.
 const maxAheadTime = 3 * time.Second
 
-// endlessTimeout is so long that it never ends a watch.
+// endlessTimeout is an effectively infinite retry timeout.
 const endlessTimeout = 100 * 365 * 24 * time.Hour
 
 // subscribe starts the watch of an unsubscribed part at the leader of its shard, unless the next attempt is not due
@@ -97,17 +97,22 @@ const endlessTimeout = 100 * 365 * 24 * time.Hour
 func (p *watchPart) subscribe() error {
 	w := p.watcher
 	w.mu.Lock()
-	if p.state != partUnsubscribed || p.awaitsTurn || time.Now().Before(p.retryAt) {
+	needsAttempt := p.state == partUnsubscribed && !p.awaitsTurn
+	if !needsAttempt || time.Now().Before(p.retryAt) {
 		w.mu.Unlock()
 		return nil
 	}
 
 	if p.retry == nil {
-		p.retry, p.overloadedSince = w.client.cluster.NewRetryUntil(w.ctx, time.Now().Add(endlessTimeout)), time.Time{}
+		p.retry = w.client.cluster.NewRetryUntil(w.ctx, time.Now().Add(endlessTimeout))
+		p.overloadedSince = time.Time{}
 	}
-	retry, failed := p.retry, p.lastFailure
-	p.lastFailure, p.retryAt = nil, time.Time{}
-	if failed != nil && !p.begun && w.opts.fromRevision != 0 && time.Since(w.began) > maxAheadTime {
+	retry := p.retry
+	failed := p.lastFailure
+	p.lastFailure = nil
+	p.retryAt = time.Time{}
+	startRejected := failed != nil && !p.begun && w.opts.fromRevision != 0
+	if startRejected && time.Since(w.began) > maxAheadTime {
 		failed.FailIfRevisionAhead()
 	}
 	begun := p.begun
@@ -128,7 +133,7 @@ func (p *watchPart) subscribe() error {
 		}
 	}
 
-	_, rep, err := retry.Route(0, p.shard)
+	_, rep, err := retry.Route(0 /* slot */, p.shard)
 	if err != nil {
 		return w.endError(err)
 	}
@@ -148,7 +153,7 @@ func (p *watchPart) subscribe() error {
 		Prev:       w.opts.includePrev,
 	})
 	if p.sub == nil {
-		p.fail(cluster.LocalOutcome(cluster.ErrNotSent, nil, false))
+		p.fail(cluster.LocalOutcome(cluster.ErrNotSent, nil /* cause */, false /* sent */))
 		return nil
 	}
 	p.state = partCatchingUp
@@ -174,7 +179,8 @@ func (p *watchPart) scheduleRetry(retry *cluster.Retry, failed cluster.Outcome, 
 // checkOverload handles an overloaded node that keeps rejecting the part for Config.Timeout. The client may have too many
 // watches there, in which case waiting does not help. So a new watch fails, and an established one logs a warning.
 func (p *watchPart) checkOverload(failed *cluster.Outcome, begun bool) {
-	cfg, now := &p.watcher.client.cfg, time.Now()
+	cfg := &p.watcher.client.cfg
+	now := time.Now()
 	switch {
 	case failed.NodeErr.GetReason() != kvdpb.Reason_REASON_OVERLOADED:
 		p.overloadedSince = time.Time{}
@@ -185,7 +191,8 @@ func (p *watchPart) checkOverload(failed *cluster.Outcome, begun bool) {
 		failed.Decision = cluster.Final
 	default:
 		if _, ok := p.watcher.client.streams.warnings.Allow(now, cfg.Timeout); ok {
-			cfg.Logger.Warn("watches are stalled because a node rejected the request to resume them", "shard", p.shard.ID, "error", failed.Err)
+			cfg.Logger.Warn("watches are stalled because a node rejected the request to resume them",
+				"shard", p.shard.ID, "error", failed.Err)
 		}
 	}
 }
@@ -195,15 +202,15 @@ func (p *watchPart) checkOverload(failed *cluster.Outcome, begun bool) {
 func (p *watchPart) unsubscribe(next partState) {
 	sub := p.sub
 	p.receivedUpTo = p.completeUpTo()
-	p.state, p.sub = next, nil
+	p.state = next
+	p.sub = nil
 	p.dropPartialRevision()
 	if sub != nil {
 		sub.stream.cancel(sub)
 	}
 }
 
-// fail makes the consumer start another watch, because the one at the node has ended. The caller holds the watcher's
-// mu.
+// fail records why the subscription terminated and makes the consumer resubscribe. The caller holds the watcher's mu.
 func (p *watchPart) fail(outcome cluster.Outcome) {
 	p.unsubscribe(partUnsubscribed)
 	p.lastFailure = &outcome
@@ -221,8 +228,8 @@ func (p *watchPart) hasWholeRevisions() bool {
 	return last[len(last)-1].KV.ModRevision <= p.receivedUpTo
 }
 
-// dropPartialRevision drops the events of a revision of which not all have arrived, because the next watch sends all
-// of them again. The caller holds the watcher's mu.
+// dropPartialRevision drops the events of a partially received revision, because the next subscription resends all of
+// them. The caller holds the watcher's mu.
 func (p *watchPart) dropPartialRevision() {
 	for !p.hasWholeRevisions() {
 		n := len(p.pending)
@@ -238,8 +245,8 @@ func (p *watchPart) dropPartialRevision() {
 	}
 }
 
-// push adds events, with which the part is complete up to a revision. It wakes the consumer if there is something for
-// it to do.
+// push appends events and marks the part as complete up to the given revision. It wakes the consumer if there is work for
+// it.
 func (sub *subscription) push(events []eventSegment, complete uint64) {
 	p, w := sub.part, sub.part.watcher
 	w.mu.Lock()
@@ -269,15 +276,23 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 	p.receivedUpTo = max(p.receivedUpTo, complete)
 	p.markBegun()
 
+	// Apply backpressure by pausing the part, but only at a revision boundary.
 	full := w.pendingBytes > w.maxPendingBytes
-	overQuota := w.opts.resizeQuota != nil && p.hasWholeRevisions() && !w.resizeQuota(w.pendingBytes)
+	overQuota := false
+	if w.opts.resizeQuota != nil && p.hasWholeRevisions() {
+		overQuota = !w.resizeQuota(w.pendingBytes)
+	}
+
 	// With several parts, the events are kept: the consumer may need them before it can take events from other parts.
 	if overQuota && len(w.parts) == 1 && receivedBefore > 0 {
 		// unsubscribe drops the events above this revision.
 		p.receivedUpTo = receivedBefore
 	}
-	if overQuota || (full && p.hasWholeRevisions()) {
-		w.consumerTooSlow = w.consumerTooSlow || (full && late)
+	overBuffer := full && p.hasWholeRevisions()
+	if overQuota || overBuffer {
+		if full && late {
+			w.consumerTooSlow = true
+		}
 		p.unsubscribe(partPaused)
 		w.resubscribe() // if other parts are waiting for this one, it resumes immediately
 	}
@@ -295,7 +310,7 @@ func (p *watchPart) markBegun() {
 	p.begun = true
 }
 
-// markJoined records that from now on, sub.progress says how far the part is complete.
+// markJoined records that the part has caught up. From now on, sub.progress tracks its position.
 func (sub *subscription) markJoined() {
 	p, w := sub.part, sub.part.watcher
 	w.mu.Lock()
@@ -327,7 +342,8 @@ func (sub *subscription) markProgress(present uint64, queriedAt time.Time) {
 	p, w := sub.part, sub.part.watcher
 	w.mu.Lock()
 	defer w.unlockAndWake()
-	if p.sub == sub && !p.reportedPresent && !w.progressRequestedAt.IsZero() && !queriedAt.Before(w.progressRequestedAt) {
+	respondsToQuery := !w.progressRequestedAt.IsZero() && !queriedAt.Before(w.progressRequestedAt)
+	if p.sub == sub && !p.reportedPresent && respondsToQuery {
 		p.reportedPresent = true
 		w.presentRevision = max(w.presentRevision, present)
 	}

@@ -11,9 +11,9 @@ import (
 // Experimental: intended for the kvd gateways. It may change or be removed in any release.
 type PolledWatch struct{ watcher *watcher }
 
-// PollWatch is like Watch, but calls ready whenever Poll has work to do, for the first time before it returns. ready must
-// not block or use the watch. It is not called when ctx is canceled. The option Initial is not supported. The caller must
-// close the watch.
+// PollWatch is like Watch, but calls ready whenever Poll has work to do, starting with one call before PollWatch returns.
+// ready must not block or use the watch, and is not called when ctx is canceled. The Initial option is not supported. The
+// caller must close the watch.
 //
 // Experimental: intended for the kvd gateways. It may change or be removed in any release.
 func (c *Client) PollWatch(ctx context.Context, ready func(), opts ...WatchOption) (*PolledWatch, error) {
@@ -25,6 +25,7 @@ func (c *Client) PollWatch(ctx context.Context, ready func(), opts ...WatchOptio
 	if err := c.checkWatch(o); err != nil {
 		return nil, c.watchError(ctx, o, err)
 	}
+
 	w, err := c.newWatcher(ctx, o, o.afterRevision())
 	if err != nil {
 		return nil, c.watchError(ctx, o, err)

@@ -21,20 +21,20 @@ import (
 type watchStream struct {
 	client *Client
 	node   *cluster.Node
-	wake   chan struct{} // capacity 1: there is something to send
+	wake   chan struct{} // signals that outbox is not empty; capacity 1
 
 	mu                sync.Mutex                // guards the fields below
 	lastID            uint64                    // the last ID assigned to a watch or progress request
-	subs              map[uint64]*subscription  // by id; nil: the stream has ended
+	subs              map[uint64]*subscription  // by ID; nil once the stream is closed
 	progressByShard   map[uint32]*shardProgress // shards whose watches have joined
-	outbox            []*kvdpb.WatchRequest     // bounded: at most three requests for each watch that there is or was
+	outbox            []*kvdpb.WatchRequest     // at most three requests per current or former watch
 	combinesProgress  bool                      // the node can report the progress of all shards in one response
-	combinedRequested bool                      // such a response is still to come
+	combinedRequested bool                      // a request for such a response is outstanding
 }
 
-// watchStreams has the stream of each node with watches.
+// watchStreams holds one stream per node with active watches.
 type watchStreams struct {
-	warnings loglimit.Limiter // very many watches may have the same problem
+	warnings loglimit.Limiter // many watches may hit the same problem at the same time
 
 	mu     sync.Mutex // guards byNode
 	byNode map[*cluster.Node]*watchStream
@@ -77,6 +77,7 @@ func (s *watchStream) add(p *watchPart, create *kvdpb.WatchCreate) *subscription
 	if s.subs == nil {
 		return nil
 	}
+
 	s.lastID++
 	sub := &subscription{part: p, stream: s, id: s.lastID}
 	s.subs[sub.id] = sub
@@ -93,7 +94,8 @@ func (s *watchStream) cancel(sub *subscription) {
 		return
 	}
 	s.remove(sub)
-	s.enqueue(s.client.cluster.Header(sub.part.shard.ID), &kvdpb.WatchRequest{Request: &kvdpb.WatchRequest_Cancel{Cancel: &kvdpb.WatchCancel{Watch: sub.id}}})
+	req := &kvdpb.WatchRequest_Cancel{Cancel: &kvdpb.WatchCancel{Watch: sub.id}}
+	s.enqueue(s.client.cluster.Header(sub.part.shard.ID), &kvdpb.WatchRequest{Request: req})
 }
 
 // enqueue adds a request to the outbox. The caller holds mu.
@@ -132,9 +134,9 @@ func (s *watchStream) run() {
 
 // sendAndReceive opens the stream, and sends and receives messages until it breaks.
 func (s *watchStream) sendAndReceive(ctx context.Context, cancel context.CancelCauseFunc) error {
-	timeout, done := context.WithTimeout(ctx, s.client.cluster.MaxAttemptTimeout())
-	conn, err := s.node.Conn(timeout)
-	done()
+	dialCtx, cancelDial := context.WithTimeout(ctx, s.client.cluster.MaxAttemptTimeout())
+	conn, err := s.node.Conn(dialCtx)
+	cancelDial()
 	if err != nil {
 		return err
 	}
@@ -145,8 +147,8 @@ func (s *watchStream) sendAndReceive(ctx context.Context, cancel context.CancelC
 		return err
 	}
 
-	received := make(chan error, 1)
-	go func() { received <- s.receive(ctx, stream, cancel) }()
+	recvErr := make(chan error, 1)
+	go func() { recvErr <- s.receive(ctx, stream, cancel) }()
 	idleCheck := time.NewTicker(cluster.IdleCheckInterval)
 	defer idleCheck.Stop()
 
@@ -157,41 +159,43 @@ func (s *watchStream) sendAndReceive(ctx context.Context, cancel context.CancelC
 		s.mu.Unlock()
 		for _, req := range outbox {
 			if stream.Send(req) != nil {
-				return <-received // receive returns the error
+				return <-recvErr // receive returns the error
 			}
 		}
 
 		select {
 		case <-s.wake:
-		case err := <-received:
+		case err := <-recvErr:
 			return err
 		case <-idleCheck.C:
 			if s.retireIfUnused() {
 				cancel(nil)
-				return <-received
+				return <-recvErr
 			}
 		case <-loginReplaced:
 			cancel(nil)
-			<-received //nolint:errcheck // it was cancelled
+			<-recvErr //nolint:errcheck // it was cancelled
 			return cluster.ErrLoginChanged
 		}
 	}
 }
 
-// retireIfUnused reports whether the stream has no watches, and then makes new watches open another one. An open stream
-// would keep the connection from becoming idle. Otherwise it marks the watched shards as used.
+// retireIfUnused retires the stream if it has no watches, so that the connection can become idle, and reports whether it
+// did. Later watches open a new stream. If there are watches, it marks their shards as used.
 func (s *watchStream) retireIfUnused() bool {
 	streams := &s.client.streams
 	streams.mu.Lock()
 	defer streams.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, sub := range s.subs {
 		sub.part.shard.MarkUsed()
 	}
 	if len(s.subs) > 0 {
 		return false
 	}
+
 	s.subs = nil
 	delete(streams.byNode, s.node)
 	return true
@@ -227,14 +231,15 @@ func (s *watchStream) handleResponse(resp *kvdpb.WatchResponse) {
 	}
 
 	s.mu.Lock()
-	joined, ended := s.findSubs(resp.Joined), s.findSubs(resp.Ended)
+	joined := s.findSubs(resp.Joined)
+	ended := s.findSubs(resp.Ended)
 	for _, sub := range joined {
 		s.join(sub)
 	}
 	for _, sub := range ended {
 		s.remove(sub)
 	}
-	waiting, presentAskedAt := s.updateProgress(resp)
+	waiting, presentRequestedAt := s.updateProgress(resp)
 	s.mu.Unlock()
 
 	for _, sub := range joined {
@@ -244,10 +249,10 @@ func (s *watchStream) handleResponse(resp *kvdpb.WatchResponse) {
 		sub.markEnded(s.client.cluster.NodeOutcome(resp.Error))
 	}
 	for _, sub := range waiting {
-		sub.markProgress(resp.Complete, presentAskedAt)
+		sub.markProgress(resp.Complete, presentRequestedAt)
 	}
 	for _, sub := range others {
-		sub.markProgress(0, time.Time{})
+		sub.markProgress(0 /* present */, time.Time{} /* queriedAt */)
 	}
 }
 
@@ -262,7 +267,7 @@ func (s *watchStream) findSubs(ids []uint64) []*subscription {
 	return subs
 }
 
-// delivery has the events of a response for one watch.
+// delivery holds the events of a response that belong to one watch.
 type delivery struct {
 	sub    *subscription
 	events []eventSegment
@@ -274,19 +279,25 @@ func (s *watchStream) splitEvents(resp *kvdpb.WatchResponse) []delivery {
 		return nil
 	}
 
-	events := make([]*Event, len(resp.Events)) // allocated one by one, so that a pending event does not keep the others in memory
+	// Allocate the events individually, so that one pending event does not keep the others in memory.
+	events := make([]*Event, len(resp.Events))
 	for i, e := range resp.Events {
 		events[i] = &Event{KV: newKeyValue(e.Kv, ""), Deleted: e.Deleted, Prev: newPrevKeyValue(e.Prev, "")}
 	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if ids := resp.Events[0].Watches; !slices.ContainsFunc(resp.Events[1:], func(e *kvdpb.WatchEvent) bool { return len(e.Watches) > 0 }) {
-		// The most frequent case: all events are for the same watches.
-		events, deliveries := []eventSegment{newSegment(events)}, make([]delivery, 0, len(ids))
+
+	// An event that lists no watches belongs to the same watches as its predecessor.
+	listsWatches := func(e *kvdpb.WatchEvent) bool { return len(e.Watches) > 0 }
+	if !slices.ContainsFunc(resp.Events[1:], listsWatches) {
+		// Fast path: all events are for the same watches.
+		ids := resp.Events[0].Watches
+		segments := []eventSegment{newSegment(events)}
+		deliveries := make([]delivery, 0, len(ids))
 		for _, id := range ids {
 			if sub := s.subs[id]; sub != nil {
-				deliveries = append(deliveries, delivery{sub, events})
+				deliveries = append(deliveries, delivery{sub: sub, events: segments})
 			}
 		}
 		return deliveries
@@ -294,13 +305,14 @@ func (s *watchStream) splitEvents(resp *kvdpb.WatchResponse) []delivery {
 
 	var deliveries []delivery
 	indexByID := make(map[uint64]int) // watch ID to index in deliveries
-	for i := 0; i < len(events); {
-		ids, n := resp.Events[i].Watches, i+1
-		for n < len(events) && len(resp.Events[n].Watches) == 0 {
-			n++
+	for start := 0; start < len(events); {
+		ids := resp.Events[start].Watches
+		end := start + 1
+		for end < len(events) && len(resp.Events[end].Watches) == 0 {
+			end++
 		}
 
-		seg := newSegment(slices.Clone(events[i:n]))
+		seg := newSegment(slices.Clone(events[start:end]))
 		for _, id := range ids {
 			k, ok := indexByID[id]
 			if !ok {
@@ -313,7 +325,7 @@ func (s *watchStream) splitEvents(resp *kvdpb.WatchResponse) []delivery {
 			}
 			deliveries[k].events = append(deliveries[k].events, seg)
 		}
-		i = n
+		start = end
 	}
 	return deliveries
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 )
 
-// accessDir has a record of the users and roles for each time that they changed between two bases.
+// accessDir holds a record of the users and roles for each change between two bases.
 const accessDir = "access"
 
 // UsersAndRoles returns the users and roles of a base, for client.RestoreAccess.
@@ -42,7 +42,7 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint6
 
 	type version struct {
 		since  uint64
-		record string // empty: the version is in a base
+		record string // empty if the version is stored in a base
 	}
 	var versions []version
 	for _, revision := range bases {
@@ -58,7 +58,8 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint6
 	for _, v := range slices.Backward(versions) {
 		// Users give times in milliseconds, so the revision for a time may be slightly before the version that the user
 		// means.
-		if rev != 0 && v.since > rev && !inSameMillisecond(v.since, rev) {
+		tooNew := rev != 0 && v.since > rev
+		if tooNew && !inSameMillisecond(v.since, rev) {
 			continue
 		}
 
@@ -89,7 +90,7 @@ const (
 
 // usersAndRolesState is what a follower knows about the users and roles in the archive.
 type usersAndRolesState struct {
-	stored          []byte // nil: not read from the archive yet
+	stored          []byte // nil until read from the archive
 	lastCheck       time.Time
 	lastCheckFailed bool
 }
@@ -100,11 +101,14 @@ func (f *archiveSink) updateUsersAndRoles(ctx context.Context) {
 		return
 	}
 	f.usersAndRoles.lastCheck = time.Now()
+
 	ctx, cancel := context.WithTimeout(ctx, usersAndRolesTimeout)
 	defer cancel()
 	err := f.storeUsersAndRoles(ctx)
+
 	// If the cluster is unavailable, the watch for changes fails, too, and reports that.
-	failed := err != nil && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, client.ErrUnavailable)
+	unavailable := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, client.ErrUnavailable)
+	failed := err != nil && !unavailable
 	if failed && !f.usersAndRoles.lastCheckFailed {
 		f.opts.reportf("store users and roles: %v; retrying", err)
 	}
@@ -114,7 +118,8 @@ func (f *archiveSink) updateUsersAndRoles(ctx context.Context) {
 func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 	if f.usersAndRoles.stored == nil {
 		newest, _, err := f.archive.UsersAndRolesAt(ctx, f.clusterID, 0)
-		if err != nil && !errors.Is(err, ErrGap) && !errors.As(err, new(*CorruptError)) {
+		noUsableVersion := errors.Is(err, ErrGap) || errors.As(err, new(*CorruptError))
+		if err != nil && !noUsableVersion {
 			return err
 		}
 		f.usersAndRoles.stored = newest

@@ -21,9 +21,11 @@ const (
 // GlobalName returns the name under which a cluster knows an archive. That is its URL, or HOST:DIRECTORY, because several
 // hosts may keep archives under the same path. GlobalName is idempotent.
 func GlobalName(location string) string {
-	if strings.Contains(location, ":/") && filepath.VolumeName(location) == "" {
+	alreadyGlobal := strings.Contains(location, ":/") && filepath.VolumeName(location) == ""
+	if alreadyGlobal {
 		return strings.TrimRight(location, "/")
 	}
+
 	if abs, err := filepath.Abs(location); err == nil {
 		location = abs
 	}
@@ -47,17 +49,21 @@ type ageReports struct {
 	lastReportFailed bool
 }
 
-// reportAge reports to the cluster up to when the archive is complete, at most every ageInterval. The nodes export the age of
-// the archive as a metric, so that alerts fire even if this process is dead.
+// reportAge reports the archive's latest restorable revision to the cluster, at most once per ageInterval. The nodes
+// export the archive's age as a metric, so alerts fire even if this process is dead.
 func (f *archiveSink) reportAge(ctx context.Context) {
 	if f.opts.Location == "" || time.Since(f.ageReports.lastReport) < ageInterval {
 		return
 	}
 	f.ageReports.lastReport = time.Now()
+
 	ctx, cancel := context.WithTimeout(ctx, ageTimeout)
 	defer cancel()
-	err := f.client.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true})
-	if err != nil && !f.ageReports.lastReportFailed && ctx.Err() == nil {
+	report := client.ArchiveReport{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true}
+	err := f.client.Admin().ReportArchive(ctx, report)
+
+	firstFailure := err != nil && !f.ageReports.lastReportFailed
+	if firstFailure && ctx.Err() == nil {
 		f.opts.reportf("report the age of this backup to the cluster: %v", err)
 	}
 	f.ageReports.lastReportFailed = err != nil

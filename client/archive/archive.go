@@ -1,7 +1,7 @@
 // Package archive stores cluster backups in a directory or in an object store bucket.
 //
-// A base has all keys of a cluster at one revision. A segment has all changes from one revision to another. A base and the
-// segments after it restore the keys at any revision up to the end of the last segment. Both are compressed JSON lines
+// A base contains all keys of a cluster at one revision. A segment contains all changes between two revisions. A base and
+// the segments after it restore the keys at any revision up to the end of the last segment. Both are compressed JSON lines
 // (package line), so zstdcat and jq can read them:
 //
 //	CLUSTER/base/REVISION/00000.zst ...    keys in byte order
@@ -44,7 +44,7 @@ type Archive struct {
 }
 
 // New returns the archive in a store, which may be empty.
-func New(s Store) *Archive { return &Archive{s, defaultMaxTextBytes} }
+func New(s Store) *Archive { return &Archive{store: s, maxTextBytes: defaultMaxTextBytes} }
 
 const (
 	baseDir        = "base"
@@ -82,7 +82,7 @@ func (e *CorruptError) Unwrap() error { return e.Err }
 var errChecksum = errors.New("corrupt: checksum mismatch")
 
 const (
-	// readTries is how often a read is tried while the store is unavailable, with a pause of readPause between two tries.
+	// While the store is unavailable, a read makes up to readTries attempts, readPause apart.
 	readTries = 5
 	readPause = time.Second
 )
@@ -90,7 +90,10 @@ const (
 // get returns an object. It retries while the store is unavailable.
 func (a *Archive) get(ctx context.Context, name string) ([]byte, error) {
 	data, err := a.store.Get(ctx, name)
-	for try := 1; errors.Is(err, ErrStoreUnavailable) && try < readTries && ctx.Err() == nil; try++ {
+	for attempt := 1; attempt < readTries; attempt++ {
+		if !errors.Is(err, ErrStoreUnavailable) || ctx.Err() != nil {
+			break
+		}
 		time.Sleep(readPause)
 		data, err = a.store.Get(ctx, name)
 	}
@@ -112,7 +115,8 @@ func (a *Archive) getExisting(ctx context.Context, name string) ([]byte, error) 
 	return data, nil
 }
 
-// historyID matches follow.HistoryID: the id of a cluster, and how often it was recovered from a lost quorum.
+// historyID matches a follow.HistoryID: the cluster ID, followed by a generation if the cluster was recovered from quorum
+// loss.
 var historyID = regexp.MustCompile(`^[0-9a-f]{32}(-[0-9]+)?$`)
 
 // Clusters returns the history IDs of all clusters in the archive. It ignores other directories, such as lost+found.
@@ -144,7 +148,7 @@ func (a *Archive) BaseBackups(ctx context.Context, cluster string) ([]*Manifest,
 	for _, revision := range revisions {
 		m, err := a.readManifest(ctx, cluster, revision)
 		switch {
-		case errors.Is(err, fs.ErrNotExist):
+		case errors.Is(err, fs.ErrNotExist): // the base is incomplete
 		case errors.Is(err, ErrStoreUnavailable):
 			return nil, err
 		case err != nil:
@@ -177,8 +181,11 @@ func (a *Archive) readManifest(ctx context.Context, cluster string, revision uin
 // there is no key and some manifests are encrypted, because the caller would write plaintext alongside them.
 func (a *Archive) baseBackupsForWrite(ctx context.Context, cluster string) ([]*Manifest, error) {
 	manifests, err := a.BaseBackups(ctx, cluster)
-	if err != nil && (len(manifests) == 0 || errors.Is(err, errEncrypted) || !errors.As(err, new(*CorruptError))) {
-		return nil, err
+	if err != nil {
+		onlyCorrupt := !errors.Is(err, errEncrypted) && errors.As(err, new(*CorruptError))
+		if len(manifests) == 0 || !onlyCorrupt {
+			return nil, err
+		}
 	}
 	if len(manifests) > 0 {
 		return manifests, nil
@@ -202,8 +209,8 @@ func (a *Archive) baseRevisions(ctx context.Context, cluster string) ([]uint64, 
 	}
 
 	var revisions []uint64
-	for _, f := range dirs {
-		if revision, err := strconv.ParseUint(f.Name, 10, 64); err == nil && f.IsFolder {
+	for _, dir := range dirs {
+		if revision, err := strconv.ParseUint(dir.Name, 10, 64); err == nil && dir.IsFolder {
 			revisions = append(revisions, revision)
 		}
 	}

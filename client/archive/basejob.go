@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// baseJob creates a base in the background, while Follow goes on storing changes.
+// baseJob creates a base in the background while Follow continues to store changes.
 type baseJob struct {
 	cancel context.CancelFunc
 	done   chan struct{} // closed once base and err are set
@@ -41,7 +41,8 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	job := &baseJob{cancel: cancel, done: make(chan struct{})}
 	f.baseJob = job
-	cluster, gapStart := f.clusterID, f.gapStart
+	cluster := f.clusterID
+	gapStart := f.gapStart
 	go func() {
 		defer close(job.done)
 		f.freeSpace(ctx, cluster)
@@ -52,8 +53,8 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 	}()
 }
 
-// freeSpace prunes before a write, which may not fit otherwise. A failure must not stop the backup, and is reported when
-// pruning after the next base fails, too.
+// freeSpace prunes the archive to make space for a write. Errors are ignored so that they cannot stop the backup. A
+// persistent error is reported by the pruning that follows the next base.
 func (f *archiveSink) freeSpace(ctx context.Context, cluster string) {
 	if f.opts.Retention > 0 {
 		_ = f.archive.Prune(ctx, cluster, f.opts.Retention)

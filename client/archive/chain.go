@@ -10,7 +10,7 @@ import (
 // chainCheckInterval is how often Follow lists all segments, of which there are thousands per day.
 const chainCheckInterval = 5 * time.Minute
 
-// checkFiles returns a CorruptError if a base lacks any of its objects with keys, or of the named ones.
+// checkFiles returns a CorruptError if any of the base's key objects, or any object in names, is missing.
 func (a *Archive) checkFiles(ctx context.Context, m *Manifest, names ...string) error {
 	objects, err := a.store.List(ctx, basePath(m.Cluster, m.Revision, ""))
 	if err != nil {
@@ -41,7 +41,9 @@ func (f *archiveSink) checkChain(ctx context.Context) error {
 	if id != f.clusterID {
 		return fmt.Errorf("the cluster was recovered, so its backup continues under the ID %s", id)
 	}
-	if time.Since(f.chainCheckedAt) < chainCheckInterval && f.archive.checkFiles(ctx, f.base, manifestObject, accessObject) == nil {
+
+	checkedRecently := time.Since(f.chainCheckedAt) < chainCheckInterval
+	if checkedRecently && f.archive.checkFiles(ctx, f.base, manifestObject, accessObject) == nil {
 		return nil
 	}
 
@@ -57,7 +59,9 @@ func (f *archiveSink) checkChain(ctx context.Context) error {
 	if len(bases) == 0 {
 		return errors.New("the base backup has disappeared: check that the backup volume is mounted")
 	}
-	f.base, f.chainCheckedAt = bases[len(bases)-1], time.Now()
+	f.base = bases[len(bases)-1]
+	f.chainCheckedAt = time.Now()
+
 	if _, end := ContiguousSegments(segments, f.base.Revision); end < f.storedUpTo {
 		return fmt.Errorf("the changes after %s have disappeared from the backup", formatTime(end))
 	}

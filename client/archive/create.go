@@ -39,27 +39,27 @@ type CreateOptions struct {
 //
 // While the store is unavailable, Create waits, for as long as the cluster keeps the history. If it fails, the cluster keeps
 // the history for some more minutes, so that the next call can resume the base.
-func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Manifest, err error) {
+func (a *Archive) Create(ctx context.Context, source Source, opts CreateOptions) (_ *Manifest, err error) {
 	defer func() {
 		if err != nil {
-			s.Abandon()
+			source.Abandon()
 		} else {
-			_ = s.Close() // if this fails, the hold expires by itself
+			_ = source.Close() // if this fails, the hold expires by itself
 		}
 	}()
 
-	now, err := s.Begin(ctx)
+	now, err := source.Begin(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	store := &retryingStore{Store: a.store, report: o.Report}
-	if cluster, ok := s.(interface{ HistoryLost() <-chan struct{} }); ok {
+	store := &retryingStore{Store: a.store, report: opts.Report}
+	if cluster, ok := source.(interface{ HistoryLost() <-chan struct{} }); ok {
 		store.historyLost = cluster.HistoryLost()
 	}
-	a = &Archive{store, a.maxTextBytes}
+	a = &Archive{store: store, maxTextBytes: a.maxTextBytes}
 
-	cluster, owners, err := s.HistoryIDAndOwners(ctx)
+	cluster, owners, err := source.HistoryIDAndOwners(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -73,21 +73,21 @@ func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Man
 		return nil, err
 	}
 	for _, rev := range slices.Backward(bases) {
-		if rev <= o.resumeAfter {
+		if rev <= opts.resumeAfter {
 			break
 		}
 		_, err := a.store.Get(ctx, basePath(cluster, rev, manifestObject))
 		if !errors.Is(err, fs.ErrNotExist) {
-			break // a complete base: incomplete ones before it are no longer of use
+			break // a complete base supersedes all incomplete ones before it
 		}
 
 		var m *Manifest
-		err = s.KeepHistoryFrom(ctx, rev)
+		err = source.KeepHistoryFrom(ctx, rev)
 		if err == nil {
-			m, err = a.writeBase(ctx, s, cluster, owners, rev, o)
+			m, err = a.writeBase(ctx, source, cluster, owners, rev, opts)
 		}
-		if err == nil && !o.calledByFollow {
-			return m, a.storeChangesSince(ctx, s, m, now)
+		if err == nil && !opts.calledByFollow {
+			return m, a.storeChangesSince(ctx, source, m, now)
 		}
 		if errors.Is(err, client.ErrCompacted) {
 			break // the cluster does not have the history for older bases either
@@ -97,10 +97,11 @@ func (a *Archive) Create(ctx context.Context, s Source, o CreateOptions) (_ *Man
 		}
 	}
 
-	m, err := a.writeBase(ctx, s, cluster, owners, now, o)
+	m, err := a.writeBase(ctx, source, cluster, owners, now, opts)
 	if errors.Is(err, client.ErrCompacted) {
 		// No later call can resume this base. But another process may have completed it.
-		if _, manifestErr := a.store.Get(ctx, basePath(cluster, now, manifestObject)); errors.Is(manifestErr, fs.ErrNotExist) {
+		_, manifestErr := a.store.Get(ctx, basePath(cluster, now, manifestObject))
+		if errors.Is(manifestErr, fs.ErrNotExist) {
 			_ = a.deleteBase(ctx, cluster, now) // best effort: the store may deny deletions
 		}
 	}
@@ -115,21 +116,22 @@ func (a *Archive) storeChangesSince(ctx context.Context, s Source, m *Manifest, 
 	}
 
 	from := m.Revision
-	for u, err := range s.Changes(ctx, from, upTo) {
+	for update, err := range s.Changes(ctx, from, upTo) {
 		if err != nil {
 			return fmt.Errorf("back up the changes since %s: %w", formatTime(from), err)
 		}
-		if err := w.addEvents(u.Events); err != nil {
+		if err := w.addEvents(update.Events); err != nil {
 			return err
 		}
 
-		if (u.Revision < upTo && !w.full()) || u.Revision <= from {
+		segmentDue := update.Revision >= upTo || w.full()
+		if !segmentDue || update.Revision <= from {
 			continue
 		}
-		if err := a.putSegment(ctx, m.Cluster, from, u.Revision, w); err != nil {
+		if err := a.putSegment(ctx, m.Cluster, from, update.Revision, w); err != nil {
 			return err
 		}
-		from = u.Revision
+		from = update.Revision
 		if from >= upTo {
 			return nil
 		}
@@ -150,66 +152,77 @@ type baseWriter struct {
 }
 
 // writeBase writes a base at a revision. Objects that an earlier call has written already are kept.
-func (a *Archive) writeBase(ctx context.Context, s Source, cluster string, owners []uint32, rev uint64, o CreateOptions) (*Manifest, error) {
+func (a *Archive) writeBase(
+	ctx context.Context, source Source, cluster string, owners []uint32, rev uint64, opts CreateOptions,
+) (*Manifest, error) {
 	object, err := newObjectWriter(a.maxTextBytes)
 	if err != nil {
 		return nil, err
 	}
-	m := &Manifest{
+	manifest := &Manifest{
 		Format:            manifestFormat,
 		Cluster:           cluster,
 		Revision:          rev,
 		Time:              revision.Time(rev).UTC(),
-		Program:           o.Program,
+		Program:           opts.Program,
 		Owners:            owners,
 		ClusterClockAhead: max(time.Until(revision.Time(rev)), 0),
 	}
-	w := &baseWriter{archive: a, manifest: m, hasher: newShardHasher(owners), object: object, progress: o.Progress, keyByLease: make(map[uint64]string)}
+	writer := &baseWriter{
+		archive:    a,
+		manifest:   manifest,
+		hasher:     newShardHasher(owners),
+		object:     object,
+		progress:   opts.Progress,
+		keyByLease: make(map[uint64]string),
+	}
 
-	start, err := w.resume(ctx)
+	start, err := writer.resume(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for l, err := range s.Keys(ctx, start, rev) {
+	for kv, err := range source.Keys(ctx, start, rev) {
 		if err == nil {
-			err = w.add(ctx, l)
+			err = writer.add(ctx, kv)
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
-	if err := w.putObject(ctx); err != nil {
+	if err := writer.putObject(ctx); err != nil {
 		return nil, err
 	}
-	if err := w.storeLeases(ctx, s); err != nil {
+	if err := writer.storeLeases(ctx, source); err != nil {
 		return nil, err
 	}
 
-	m.Shards = w.hasher.shardHashes()
-	if !o.SkipReplicaCheck {
-		if err := w.compareWithReplicas(ctx, s); err != nil {
+	manifest.Shards = writer.hasher.shardHashes()
+	if !opts.SkipReplicaCheck {
+		if err := writer.compareWithReplicas(ctx, source); err != nil {
 			return nil, fmt.Errorf("compare the backup with the replicas: %w", err)
 		}
 	}
 
-	access, err := s.UsersAndRoles(ctx)
+	access, err := source.UsersAndRoles(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("back up users and roles: %w", err)
 	}
-	m.AccessSHA256 = sha256Hex(access)
+	manifest.AccessSHA256 = sha256Hex(access)
 	if err := a.store.Put(ctx, basePath(cluster, rev, accessObject), access); err != nil {
 		return nil, err
 	}
 
 	// Another process may have worked on this base, and deleted it: see Create.
-	if err := a.checkFiles(ctx, m, accessObject); err != nil {
+	if err := a.checkFiles(ctx, manifest, accessObject); err != nil {
 		return nil, err
 	}
-	data, err := json.Marshal(m)
+
+	// Writing the manifest commits the base.
+	data, err := json.Marshal(manifest)
 	if err == nil {
 		err = a.store.Put(ctx, basePath(cluster, rev, manifestObject), data)
 	}
-	return m, err
+	return manifest, err
 }
 
 // resume reads the objects that an earlier call has written, and returns the first key that they do not cover. It stops at
@@ -236,11 +249,11 @@ func (w *baseWriter) resume(ctx context.Context) (start string, err error) {
 			}
 		}
 
-		for l, err := range readLines(data) {
+		for kv, err := range readLines(data) {
 			if err != nil {
 				return "", err
 			}
-			w.addToTotals(l)
+			w.addToTotals(kv)
 		}
 		start = string(w.file.LastKey) + "\x00"
 		w.addToManifest(name, data)
@@ -248,9 +261,9 @@ func (w *baseWriter) resume(ctx context.Context) (start string, err error) {
 }
 
 // add writes the next key.
-func (w *baseWriter) add(ctx context.Context, l *line.KeyVersion) error {
-	w.addToTotals(l)
-	if err := w.object.add(l); err != nil {
+func (w *baseWriter) add(ctx context.Context, kv *line.KeyVersion) error {
+	w.addToTotals(kv)
+	if err := w.object.add(kv); err != nil {
 		return err
 	}
 	if w.object.full() {
@@ -260,25 +273,26 @@ func (w *baseWriter) add(ctx context.Context, l *line.KeyVersion) error {
 }
 
 // addToTotals adds a key to the totals and hashes.
-func (w *baseWriter) addToTotals(l *line.KeyVersion) {
+func (w *baseWriter) addToTotals(kv *line.KeyVersion) {
 	if w.file.KeyCount == 0 {
-		w.file.FirstKey = []byte(l.Key)
+		w.file.FirstKey = []byte(kv.Key)
 	}
-	w.file.LastKey = append(w.file.LastKey[:0], l.Key...)
+	w.file.LastKey = append(w.file.LastKey[:0], kv.Key...)
 	w.file.KeyCount++
 
 	m := w.manifest
 	m.KeyCount++
-	m.Bytes += uint64(len(l.Key) + len(l.Value))
-	if l.Lease != 0 {
+	m.Bytes += uint64(len(kv.Key) + len(kv.Value))
+	if kv.Lease != 0 {
 		m.LeasedKeys++
-		w.keyByLease[l.Lease] = l.Key
+		w.keyByLease[kv.Lease] = kv.Key
 	}
-	if l.ModRevision > m.NewestRevision {
-		m.NewestKey, m.NewestRevision = append(m.NewestKey[:0], l.Key...), l.ModRevision
+	if kv.ModRevision > m.NewestRevision {
+		m.NewestKey = append(m.NewestKey[:0], kv.Key...)
+		m.NewestRevision = kv.ModRevision
 	}
 
-	w.hasher.add(l)
+	w.hasher.add(kv)
 	if w.progress != nil {
 		w.progress(m.KeyCount, m.StoredBytes)
 	}
@@ -293,6 +307,7 @@ func (w *baseWriter) putObject(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	name := keysObject(len(w.manifest.Files))
 	if err := w.archive.store.Put(ctx, basePath(w.manifest.Cluster, w.manifest.Revision, name), data); err != nil {
 		return fmt.Errorf("write %s: %w", name, err)
@@ -312,15 +327,14 @@ func (w *baseWriter) addToManifest(name string, data []byte) {
 }
 
 const (
-	// compareTries is how many comparisons in a row must find a difference before it counts as an error. A single one
-	// may come from slots that are just moving to another shard.
+	// compareTries is the number of consecutive mismatches that fail the comparison. A single mismatch may be caused by a slot
+	// move in progress.
 	compareTries = 3
 	comparePause = 2 * time.Second
 )
 
-// compareWithReplicas checks that the base has the same data as the cluster's replicas. It compares one hash for each
-// shard. If slots have moved to other shards since the base was begun, it first computes the hashes of the base again, for
-// the shards that own the slots now.
+// compareWithReplicas checks that the base matches the cluster's replicas by comparing one hash per shard. If slots have
+// moved since the base was started, it recomputes the base's hashes for the current owners.
 func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 	m := w.manifest
 	for attempt := 1; ; attempt++ {
@@ -338,15 +352,15 @@ func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 			return errors.Join(err, layoutErr)
 		case !slices.Equal(owners, m.Owners):
 			hasher := newShardHasher(owners)
-			for l, err := range w.archive.Keys(ctx, m, "", "") {
+			for kv, err := range w.archive.Keys(ctx, m, "" /* start */, "" /* end */) {
 				if err != nil {
 					return err
 				}
-				hasher.add(l)
+				hasher.add(kv)
 			}
 			m.Owners = owners
 			m.Shards = hasher.shardHashes()
-			attempt = 0
+			attempt = 0 // mismatches under the old layout do not count
 		case attempt == compareTries:
 			return err
 		}

@@ -16,21 +16,22 @@ import (
 // FolderStore is a Store backed by a file system directory.
 type FolderStore string
 
-// staleTempFileAge is the age at which a temporary file counts as left behind by a process that was killed.
+// staleTempFileAge is the age after which a temporary file is assumed to be left over from a killed process.
 const staleTempFileAge = time.Hour
 
 func (f FolderStore) path(name string) string {
 	return filepath.Join(string(f), filepath.FromSlash(name))
 }
 
-// Put implements Store. An object is complete as soon as it has its name.
+// Put implements Store. It writes a temporary file and renames it, so readers never see a partial object.
 func (f FolderStore) Put(_ context.Context, name string, data []byte) error {
 	path := f.path(name)
 	dir := filepath.Dir(path)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	if err := fsync.ReplaceFiles(dir, fsync.File{Name: filepath.Base(path), Data: data, Mode: 0o600}); err != nil {
+	file := fsync.File{Name: filepath.Base(path), Data: data, Mode: 0o600}
+	if err := fsync.ReplaceFiles(dir, file); err != nil {
 		return err
 	}
 	return syncParents(string(f), dir)
@@ -82,7 +83,7 @@ func (f FolderStore) List(_ context.Context, dir string) ([]Object, error) {
 		if strings.HasPrefix(e.Name(), fsync.TempPrefix) && time.Since(info.ModTime()) < staleTempFileAge {
 			continue
 		}
-		objects = append(objects, Object{e.Name(), info.Size(), e.IsDir()})
+		objects = append(objects, Object{Name: e.Name(), Size: info.Size(), IsFolder: e.IsDir()})
 	}
 	return objects, nil
 }
@@ -93,7 +94,9 @@ func (f FolderStore) Delete(_ context.Context, name string) error {
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	for dir := filepath.Dir(path); filepath.Clean(dir) != filepath.Clean(string(f)); dir = filepath.Dir(dir) {
+
+	root := filepath.Clean(string(f))
+	for dir := filepath.Dir(path); filepath.Clean(dir) != root; dir = filepath.Dir(dir) {
 		if os.Remove(dir) != nil {
 			return nil //nolint:nilerr // the directory is not empty
 		}

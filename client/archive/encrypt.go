@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/textfile"
 )
 
-// encryptedHeader begins encrypted objects.
+// encryptedHeader is the magic prefix of every encrypted object.
 var encryptedHeader = []byte("kvd sealed 1\n")
 
 // MinKeyBytes is the minimum length of the secret for an encrypted archive.
@@ -32,7 +32,9 @@ func NewEncryptedStore(s Store, secret []byte) (Store, error) {
 		return nil, fmt.Errorf("the secret is %d bytes, but must be at least %d: generate one with 'openssl rand -hex 32'",
 			len(secret), MinKeyBytes)
 	}
-	key, err := hkdf.Key(sha256.New, secret, nil, "kvd archive", 32)
+
+	const aes256KeyBytes = 32
+	key, err := hkdf.Key(sha256.New, secret, nil /* salt */, "kvd archive", aes256KeyBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -40,17 +42,20 @@ func NewEncryptedStore(s Store, secret []byte) (Store, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	wrongKey := errWrongKey
 	if textfile.HasByteOrderMark(secret) { // some editors add a byte-order mark when they save a key file
 		wrongKey += "; the key file begins with a byte-order mark, which counts as part of the key: save it as UTF-8 without one"
 	}
 	aead, err := cipher.NewGCMWithRandomNonce(block)
-	return encryptedStore{s, aead, wrongKey}, err
+	return encryptedStore{Store: s, aead: aead, wrongKey: wrongKey}, err
 }
 
 // Put implements Store. The object's name is authenticated with its content, so that an attacker cannot swap two objects.
 func (s encryptedStore) Put(ctx context.Context, name string, data []byte) error {
-	return s.Store.Put(ctx, name, s.aead.Seal(bytes.Clone(encryptedHeader), nil, data, []byte(name)))
+	// The AEAD generates a random nonce and stores it in the ciphertext.
+	sealed := s.aead.Seal(bytes.Clone(encryptedHeader), nil /* nonce */, data, []byte(name))
+	return s.Store.Put(ctx, name, sealed)
 }
 
 // Get implements Store.
@@ -59,11 +64,12 @@ func (s encryptedStore) Get(ctx context.Context, name string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ciphertext, ok := bytes.CutPrefix(data, encryptedHeader)
 	if !ok {
 		return nil, errNotEncrypted
 	}
-	plaintext, err := s.aead.Open(nil, nil, ciphertext, []byte(name))
+	plaintext, err := s.aead.Open(nil /* dst */, nil /* nonce */, ciphertext, []byte(name))
 	if err != nil {
 		return nil, s.wrongKey
 	}

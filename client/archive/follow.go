@@ -14,7 +14,7 @@ import (
 const (
 	// DefaultStoreEvery is the default of FollowOptions.StoreEvery.
 	DefaultStoreEvery = 10 * time.Second
-	// idleStoreInterval is how often Follow stores a segment while there are no changes. It shows that there were none.
+	// idleStoreInterval is how often Follow stores an empty segment while the cluster is idle, to record that nothing changed.
 	idleStoreInterval = time.Minute
 	// flushProgressInterval is how soon a stopping Follow learns that there are no more changes.
 	flushProgressInterval = 100 * time.Millisecond
@@ -31,7 +31,7 @@ type FollowOptions struct {
 	// Location is the directory or URL of the archive. If it is set, Follow reports the age of the archive to the cluster
 	// under this name.
 	Location string
-	// StoreEvery is the longest time that a change waits until it is stored.
+	// StoreEvery is the maximum delay before a change is stored.
 	StoreEvery time.Duration
 	// BaseEvery is the time between two bases.
 	BaseEvery time.Duration
@@ -78,24 +78,24 @@ func (a *Archive) Follow(ctx context.Context, c *client.Client, o FollowOptions)
 		}
 	}
 
-	f := &archiveSink{archive: a, client: c, opts: o}
-	defer f.stopBaseJob()
+	sink := &archiveSink{archive: a, client: c, opts: o}
+	defer sink.stopBaseJob()
 	opts := follow.Options{
 		HistoryHold:      o.HistoryHold,
 		ProgressInterval: o.StoreEvery / 2,
 		Reportf:          o.reportf,
 		OutageErrors:     []error{ErrStoreUnavailable},
-		IsFatal:          func(err error) bool { return errors.As(err, new(KeyError)) || f.isLockedOut(err) },
+		IsFatal:          func(err error) bool { return errors.As(err, new(KeyError)) || sink.isLockedOut(err) },
 	}
 	if o.Location != "" {
 		opts.Owner = GlobalName(o.Location)
 	}
 
-	err := follow.Run(ctx, c, f, opts)
+	err := follow.Run(ctx, c, sink, opts)
 	if ctx.Err() == nil || o.FlushTimeout == 0 {
 		return err
 	}
-	if flushErr := f.flush(ctx, opts); flushErr != nil {
+	if flushErr := sink.flush(ctx, opts); flushErr != nil {
 		return fmt.Errorf("stopped before the latest changes were backed up: %s", flushErr.Error())
 	}
 	return err
@@ -107,16 +107,18 @@ const maxRejection = time.Minute
 
 // isLockedOut records a failure, and reports whether the credentials have been rejected for maxRejection without any progress.
 func (f *archiveSink) isLockedOut(err error) bool {
-	if !errors.Is(err, client.ErrUnauthenticated) && !errors.Is(err, client.ErrDenied) && !errors.Is(err, ErrStoreDenied) {
+	rejected := errors.Is(err, client.ErrUnauthenticated) || errors.Is(err, client.ErrDenied) || errors.Is(err, ErrStoreDenied)
+	if !rejected {
 		return false
 	}
 	if f.rejectedSince.IsZero() || f.storedUpTo > f.rejectedAt {
-		f.rejectedSince, f.rejectedAt = time.Now(), f.storedUpTo
+		f.rejectedSince = time.Now()
+		f.rejectedAt = f.storedUpTo
 	}
 	return time.Since(f.rejectedSince) >= maxRejection
 }
 
-// errFlushed ends the last follow.Run.
+// errFlushed stops the final follow.Run once the flush is complete.
 var errFlushed = errors.New("all changes are stored")
 
 // flush follows the cluster once more after ctx is done, up to its current revision.
@@ -124,6 +126,7 @@ func (f *archiveSink) flush(ctx context.Context, opts follow.Options) (err error
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), f.opts.FlushTimeout)
 	defer cancel()
 	f.stopBaseJob()
+
 	source := NewClusterSource(f.client)
 	f.flushUpTo, err = source.Begin(ctx)
 	_ = source.Close() // if this fails, the hold expires
@@ -149,8 +152,8 @@ type archiveSink struct {
 
 	storedUpTo uint64 // all changes up to this revision are stored
 	idleSince  uint64 // there were no changes from this revision to storedUpTo
-	gapStart   uint64 // the changes after this revision are lost, see HistoryLost; 0: none are
-	flushUpTo  uint64 // stop once this revision is stored; 0: not stopping
+	gapStart   uint64 // if nonzero, the changes after this revision are lost; see HistoryLost
+	flushUpTo  uint64 // if nonzero, stop once this revision is stored
 
 	nextSegment *objectWriter // changes since storedUpTo, for the next segment
 	hasChanges  bool          // nextSegment is not empty
@@ -162,7 +165,7 @@ type archiveSink struct {
 	chainCheckedAt time.Time // see checkChain
 
 	base    *Manifest // the newest base
-	baseJob *baseJob  // nil: no base is being created
+	baseJob *baseJob  // nil unless a base is being created
 	baseErr error     // result of the last base job
 
 	storedLeases follow.Leases // as of the last segment
@@ -172,19 +175,21 @@ type archiveSink struct {
 	ageReports    ageReports
 }
 
-// Resume implements follow.Sink. It creates a base if the next changes do not follow on any existing one.
+// Resume implements follow.Sink. It creates a base if the available changes do not continue any existing one.
 func (f *archiveSink) Resume(ctx context.Context, follower *follow.Follower) (end uint64, last follow.LastChanges, err error) {
 	last, err = f.findEnd(ctx, follower)
 	if err != nil {
 		return 0, nil, err
 	}
 
-	f.storedLeases, f.newLeases = nil, make(follow.Leases)
+	f.storedLeases = nil
+	f.newLeases = make(follow.Leases)
 	f.nextSegment, err = newObjectWriter(f.archive.maxTextBytes)
 	if err != nil {
 		return 0, nil, err
 	}
-	f.storedAt, f.hasChanges = time.Now(), false
+	f.storedAt = time.Now()
+	f.hasChanges = false
 	f.reportAge(ctx)
 	return f.storedUpTo, last, nil
 }
@@ -209,8 +214,10 @@ func (f *archiveSink) findEnd(ctx context.Context, follower *follow.Follower) (l
 
 	f.storedUpTo = resumeRevision(bases, segments, f.gapStart)
 	if f.storedUpTo > 0 {
-		f.idleSince, f.base = f.storedUpTo, bases[len(bases)-1]
-		switch err := f.archive.checkFiles(ctx, f.base, accessObject); {
+		f.idleSince = f.storedUpTo
+		f.base = bases[len(bases)-1]
+		err := f.archive.checkFiles(ctx, f.base, accessObject)
+		switch {
 		case err == nil:
 			return f.archive.lastChanges(ctx, f.clusterID, bases, segments, f.storedUpTo)
 		case !errors.As(err, new(*CorruptError)):
@@ -252,6 +259,7 @@ func resumeRevision(bases []*Manifest, segments []Segment, gapStart uint64) (rev
 	if revision > gapStart {
 		return revision
 	}
+
 	for _, m := range bases[max(len(bases)-2, 0):] {
 		if m.Revision > gapStart {
 			return m.Revision
@@ -263,36 +271,38 @@ func resumeRevision(bases []*Manifest, segments []Segment, gapStart uint64) (rev
 // checkClock fails while the cluster's revisions are behind those in the archive. That happens after a rollback, if the
 // clocks of the hosts were set back, too. A base created then would have a lower revision than older segments.
 func (f *archiveSink) checkClock(ctx context.Context, segments []Segment) error {
-	last := lastRevision(nil, segments)
+	last := lastRevision(nil /* bases */, segments)
 	now, err := follow.CurrentRevision(ctx, f.client)
 	if err == nil && now <= last {
-		err = fmt.Errorf("the cluster's clocks are at %s, but the backup already has changes up to %s", formatTime(now), formatTime(last))
+		err = fmt.Errorf("the cluster's clocks are at %s, but the backup already has changes up to %s",
+			formatTime(now), formatTime(last))
 	}
 	return err
 }
 
 // Write implements follow.Sink.
-func (f *archiveSink) Write(ctx context.Context, follower *follow.Follower, u client.Update, _ bool) error {
-	if err := f.nextSegment.addEvents(u.Events); err != nil {
+func (f *archiveSink) Write(ctx context.Context, follower *follow.Follower, update client.Update, _ bool) error {
+	if err := f.nextSegment.addEvents(update.Events); err != nil {
 		return err
 	}
-	if err := f.lookUpLeases(ctx, u.Events); err != nil {
+	if err := f.lookUpLeases(ctx, update.Events); err != nil {
 		return err
 	}
-	follower.RecordReceived(u.Events)
-	f.hasChanges = f.hasChanges || len(u.Events) > 0
+	follower.RecordReceived(update.Events)
+	f.hasChanges = f.hasChanges || len(update.Events) > 0
 
 	age := time.Since(f.storedAt)
-	isLast := f.flushUpTo > 0 && u.Revision >= f.flushUpTo
+	isLast := f.flushUpTo > 0 && update.Revision >= f.flushUpTo
 	due := f.nextSegment.full() || isLast
 	if !due && age >= f.opts.StoreEvery {
 		due = f.hasChanges || age >= idleStoreInterval || follower.Failing()
 	}
-	if u.Revision > f.storedUpTo && due {
-		if err := f.storeSegment(ctx, follower, u.Revision); err != nil {
+	if update.Revision > f.storedUpTo && due {
+		if err := f.storeSegment(ctx, follower, update.Revision); err != nil {
 			return err
 		}
-		f.storedAt, f.hasChanges = time.Now(), false
+		f.storedAt = time.Now()
+		f.hasChanges = false
 		f.updateBase(ctx)
 	}
 
@@ -317,7 +327,8 @@ func (f *archiveSink) storeSegment(ctx context.Context, follower *follow.Followe
 		// Cover the whole idle time, so that a restore reads one segment for it, and not one for each minute.
 		from = f.idleSince
 	}
-	if err := follower.Store(ctx, to, func() error { return f.archive.putSegment(ctx, f.clusterID, from, to, f.nextSegment) }); err != nil {
+	put := func() error { return f.archive.putSegment(ctx, f.clusterID, from, to, f.nextSegment) }
+	if err := follower.Store(ctx, to, put); err != nil {
 		return err
 	}
 
@@ -335,7 +346,8 @@ func (f *archiveSink) storeSegment(ctx context.Context, follower *follow.Followe
 // HistoryLost implements follow.Sink.
 func (f *archiveSink) HistoryLost(ctx context.Context, cause string) {
 	f.stopBaseJob()
-	f.opts.reportf("the cluster no longer has the changes after %s, so they cannot be restored: %s", formatTime(f.storedUpTo), cause)
+	f.opts.reportf("the cluster no longer has the changes after %s, so they cannot be restored: %s",
+		formatTime(f.storedUpTo), cause)
 	f.gapStart = f.storedUpTo
 	if err := f.archive.recordGap(ctx, f.clusterID, f.storedUpTo, cause); err != nil {
 		f.opts.reportf("record the gap in the backup: %v", err)

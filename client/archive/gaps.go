@@ -41,7 +41,8 @@ func gapError(spans []RestorableSpan, rev uint64) error {
 		return fmt.Errorf("%w: the archive has no backups", ErrGap)
 	}
 
-	next, _ := slices.BinarySearchFunc(spans, rev, func(s RestorableSpan, rev uint64) int { return cmp.Compare(s.From, rev) })
+	compareStart := func(s RestorableSpan, rev uint64) int { return cmp.Compare(s.From, rev) }
+	next, _ := slices.BinarySearchFunc(spans, rev, compareStart)
 	var closest []string
 	if next > 0 {
 		closest = append(closest, spans[next-1].String())
@@ -52,7 +53,7 @@ func gapError(spans []RestorableSpan, rev uint64) error {
 	return fmt.Errorf("%w, %s: the closest restore point is %s", ErrGap, formatTime(rev), strings.Join(closest, ", or "))
 }
 
-// OrphanedSegments returns each segment that continues a missing one.
+// OrphanedSegments returns the segments whose predecessor is missing.
 func OrphanedSegments(bases []*Manifest, segments []Segment) (orphans []Segment) {
 	if len(bases) == 0 {
 		return nil
@@ -81,7 +82,7 @@ const (
 	causeUnreadable = "cause unreadable"
 )
 
-// gapDir has a record with the cause of each gap that Follow has noticed.
+// gapDir holds one record per gap that Follow has detected, with its cause.
 const gapDir = "gaps"
 
 type gapRecord struct {
@@ -105,7 +106,9 @@ func (a *Archive) Gaps(ctx context.Context, cluster string, bases []*Manifest, s
 		g := Gap{AfterRevision: spans[i].To, BeforeRevision: spans[i+1].From, Cause: causeFollowNotRunning}
 		// The record may be for a revision before the gap, if another process has stored some more changes since.
 		for _, o := range objects {
-			if rev, ok := recordRevision(o.Name); ok && rev >= spans[i].From && rev < g.BeforeRevision {
+			rev, ok := recordRevision(o.Name)
+			explainsGap := rev >= spans[i].From && rev < g.BeforeRevision
+			if ok && explainsGap {
 				g.Cause = a.gapCause(ctx, cluster, o.Name)
 			}
 		}

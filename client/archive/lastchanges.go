@@ -22,12 +22,15 @@ func (m *Manifest) lastChange() follow.LastChanges {
 // lastChanges returns the last changes before end, which is the end of a segment or a base. It reads segments backwards
 // until it finds a change other than a deletion, because deletions alone do not show whether the cluster was rolled back.
 // It returns fewer changes, or none, if segments are corrupt.
-func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Manifest, allSegments []Segment, end uint64) (follow.LastChanges, error) {
+func (a *Archive) lastChanges(
+	ctx context.Context, cluster string, bases []*Manifest, allSegments []Segment, end uint64,
+) (follow.LastChanges, error) {
 	var segments []Segment
 	var inBase follow.LastChanges
 	for _, m := range slices.Backward(bases) {
 		if run, to := ContiguousSegments(allSegments, m.Revision); to == end {
-			segments, inBase = run, m.lastChange()
+			segments = run
+			inBase = m.lastChange()
 			break
 		}
 	}
@@ -57,7 +60,8 @@ func (a *Archive) lastChanges(ctx context.Context, cluster string, bases []*Mani
 		}
 
 		found = last.FollowedBy(found, changedLater)
-		if slices.ContainsFunc(found, func(c follow.LastChange) bool { return c.Revision != 0 }) {
+		isPut := func(c follow.LastChange) bool { return c.Revision != 0 }
+		if slices.ContainsFunc(found, isPut) {
 			return found, nil
 		}
 		for key := range keys {

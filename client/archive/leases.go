@@ -14,17 +14,21 @@ import (
 )
 
 const (
-	// leaseDir has records with the expiry of leases: of all for each base, and of new or renewed ones for each segment.
+	// leaseDir holds lease expiry records: all leases for each base, and the new or renewed leases for each segment.
 	leaseDir = "leases"
 	// maxRecordLeases keeps a record below MaxObjectBytes.
 	maxRecordLeases = 50_000
-	// minRenewal is how far an expiry must move to count as a renewal, and not as the latency of a request.
+	// minRenewal is the smallest change in a lease's expiry that is treated as a renewal rather than as request latency.
 	minRenewal = 2 * time.Second
 )
 
 // putLeases stores the leases that may be TTLs of keys, and returns the names of the records.
-func (a *Archive) putLeases(ctx context.Context, cluster string, revision uint64, leases follow.Leases) (names []string, err error) {
-	for chunk := range slices.Chunk(slices.DeleteFunc(slices.Collect(maps.Values(leases)), follow.Lease.IsSession), maxRecordLeases) {
+func (a *Archive) putLeases(
+	ctx context.Context, cluster string, revision uint64, leases follow.Leases,
+) (names []string, err error) {
+	all := slices.Collect(maps.Values(leases))
+	ttls := slices.DeleteFunc(all, follow.Lease.IsSession)
+	for chunk := range slices.Chunk(ttls, maxRecordLeases) {
 		data, err := json.Marshal(chunk)
 		if err == nil {
 			err = a.putRecord(ctx, cluster, leaseDir, revision, data)
@@ -40,13 +44,15 @@ func (a *Archive) putLeases(ctx context.Context, cluster string, revision uint64
 // Leases returns the last known expiry of the leases in a base and its segments. Backups before 1.1.0 have none.
 func (a *Archive) Leases(ctx context.Context, m *Manifest, segments []Segment) (follow.Leases, error) {
 	names := slices.Clone(m.LeaseRecords)
-	if end := lastRevision(nil, segments); end > m.Revision {
+	if end := lastRevision(nil /* bases */, segments); end > m.Revision {
 		objects, err := a.store.List(ctx, path.Join(m.Cluster, leaseDir))
 		if err != nil {
 			return nil, fmt.Errorf("list TTLs: %w", err)
 		}
 		for _, o := range objects {
-			if revision, ok := recordRevision(o.Name); ok && revision > m.Revision && revision <= end {
+			revision, ok := recordRevision(o.Name)
+			inSegments := revision > m.Revision && revision <= end
+			if ok && inSegments {
 				names = append(names, o.Name)
 			}
 		}
@@ -79,6 +85,7 @@ func (w *baseWriter) storeLeases(ctx context.Context, s Source) (err error) {
 	if !ok {
 		return nil
 	}
+
 	leases, err := cluster.Leases(ctx, w.keyByLease)
 	if err != nil {
 		return fmt.Errorf("back up TTLs: %w", err)
@@ -92,11 +99,12 @@ func (s *clusterSource) Leases(ctx context.Context, keyByLease map[uint64]string
 	return s.leases, s.leases.Resolve(ctx, s.client, keyByLease)
 }
 
-// lookUpLeases reads the leases of changes immediately, because they may end before the segment is stored.
+// lookUpLeases fetches the events' leases immediately, because they may expire before the segment is stored.
 func (f *archiveSink) lookUpLeases(ctx context.Context, events []*client.Event) error {
 	keyByLease := make(map[uint64]string)
 	for _, e := range events {
-		if !e.Deleted && e.KV.Lease != 0 && f.storedLeases[e.KV.Lease].ID == 0 {
+		isLeased := !e.Deleted && e.KV.Lease != 0
+		if isLeased && f.storedLeases[e.KV.Lease].ID == 0 {
 			keyByLease[e.KV.Lease] = e.KV.Key
 		}
 	}
@@ -109,6 +117,7 @@ func (f *archiveSink) storeLeases(ctx context.Context, revision uint64) error {
 	if err != nil {
 		return err
 	}
+
 	for id, lease := range current {
 		if stored := f.storedLeases[id]; lease.Expires.Sub(stored.Expires) < minRenewal {
 			current[id] = stored

@@ -22,7 +22,7 @@ type Manifest struct {
 	// ClusterClockAhead is how far the cluster's clock was ahead of the clock of the host that wrote the base.
 	ClusterClockAhead time.Duration `json:"ahead_ns"`
 	KeyCount          uint64        `json:"keys"`
-	LeasedKeys        uint64        `json:"leased"`  // how many keys were attached to leases
+	LeasedKeys        uint64        `json:"leased"`  // number of keys attached to leases
 	Bytes             uint64        `json:"bytes"`   // size of all keys and values
 	StoredBytes       int64         `json:"stored"`  // size of Files
 	Program           string        `json:"program"` // program that wrote the base, such as "kvctl 1.2"
@@ -40,8 +40,8 @@ type Manifest struct {
 // File is an object with some of the keys of a base.
 type File struct {
 	Name     string `json:"name"`
-	FirstKey []byte `json:"first"` // first key
-	LastKey  []byte `json:"last"`  // last key
+	FirstKey []byte `json:"first"`
+	LastKey  []byte `json:"last"`
 	KeyCount uint64 `json:"keys"`
 	Bytes    int64  `json:"bytes"`
 	SHA256   string `json:"sha256"`
@@ -58,10 +58,12 @@ func parseManifest(data []byte) (*Manifest, error) {
 	if bytes.HasPrefix(data, encryptedHeader) {
 		return nil, errEncrypted
 	}
+
 	m := new(Manifest)
 	if err := json.Unmarshal(data, m); err != nil {
 		return nil, fmt.Errorf("corrupt: %w", err)
 	}
+
 	switch {
 	case m.Format > manifestFormat:
 		return nil, fmt.Errorf("format %d requires a newer release: upgrade kvctl", m.Format)

@@ -21,7 +21,9 @@ func (a *Archive) KeysAt(ctx context.Context, m *Manifest, segments []Segment, r
 }
 
 // KeysWithPrefixAt is KeysAt for the keys with a prefix. It does not read objects of the base without such keys.
-func (a *Archive) KeysWithPrefixAt(ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string) iter.Seq2[*line.KeyVersion, error] {
+func (a *Archive) KeysWithPrefixAt(
+	ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string,
+) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		if len(segments) == 0 {
 			a.baseKeysWithPrefix(ctx, m, prefix)(yield)
@@ -35,13 +37,16 @@ func (a *Archive) KeysWithPrefixAt(ctx context.Context, m *Manifest, segments []
 		}
 		defer changed.close()
 
-		for l, err := range a.baseKeysWithPrefix(ctx, m, prefix) {
+		for kv, err := range a.baseKeysWithPrefix(ctx, m, prefix) {
 			if err != nil {
 				yield(nil, err)
 				return
 			}
-			replaced, ok := changed.yieldUpTo(l.Key, yield)
-			if !ok || (!replaced && !yield(l, nil)) {
+			replaced, ok := changed.yieldUpTo(kv.Key, yield)
+			if !ok {
+				return
+			}
+			if !replaced && !yield(kv, nil) {
 				return
 			}
 		}
@@ -52,21 +57,23 @@ func (a *Archive) KeysWithPrefixAt(ctx context.Context, m *Manifest, segments []
 // baseKeysWithPrefix returns the keys of a base with a prefix.
 func (a *Archive) baseKeysWithPrefix(ctx context.Context, m *Manifest, prefix string) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
-		for l, err := range a.Keys(ctx, m, prefix, "") {
-			if (err == nil && !strings.HasPrefix(l.Key, prefix)) || !yield(l, err) {
+		for kv, err := range a.Keys(ctx, m, prefix, "" /* end */) {
+			pastPrefix := err == nil && !strings.HasPrefix(kv.Key, prefix)
+			if pastPrefix || !yield(kv, err) {
 				return
 			}
 		}
 	}
 }
 
-// changedKeys has the last version of each key that has changed since a base. The lines are in a temporary file.
+// changedKeys holds the latest version of each key that has changed since a base. The versions are spilled to a temporary
+// file.
 type changedKeys struct {
 	file *os.File
 	keys []changedKey // sorted; yieldUpTo removes the keys that it has returned
 }
 
-// changedKey says where the line of a key is in the file. Its length is 0 if the key was deleted.
+// changedKey locates a key's line in the temporary file. length is 0 if the key was deleted.
 type changedKey struct {
 	key    string
 	offset int64
@@ -74,7 +81,9 @@ type changedKey struct {
 }
 
 // readChanged reads the changes between a base and a revision, of keys with a prefix.
-func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string) (_ *changedKeys, err error) {
+func (a *Archive) readChanged(
+	ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string,
+) (_ *changedKeys, err error) {
 	file, err := os.CreateTemp("", "kvd-restore-") // CreateTemp uses mode 0600
 	if err != nil {
 		return nil, err
@@ -83,63 +92,69 @@ func (a *Archive) readChanged(ctx context.Context, m *Manifest, segments []Segme
 	// Unlink the file immediately, so that no plaintext from an encrypted archive is left behind if this process is killed.
 	// Windows cannot remove an open file, so close tries again.
 	_ = os.Remove(file.Name())
-	c := &changedKeys{file: file}
+	changed := &changedKeys{file: file}
 	defer func() {
 		if err != nil {
-			c.close()
+			changed.close()
 		}
 	}()
 
-	last, offset := make(map[string]changedKey), int64(0)
+	last := make(map[string]changedKey)
+	offset := int64(0)
 	for _, s := range segments {
 		data, err := a.readSegment(ctx, m.Cluster, s)
 		if err != nil {
 			return nil, err
 		}
-		for l, err := range readLines(data) {
+		for kv, err := range readLines(data) {
 			if err != nil {
 				return nil, &CorruptError{path.Join(m.Cluster, segmentDir, s.Name), err}
 			}
-			if l.ModRevision <= m.Revision || l.ModRevision > rev || !strings.HasPrefix(l.Key, prefix) {
+			inWindow := kv.ModRevision > m.Revision && kv.ModRevision <= rev
+			if !inWindow || !strings.HasPrefix(kv.Key, prefix) {
 				continue
 			}
 
-			k := changedKey{key: l.Key, offset: offset}
-			if !l.Deleted {
-				k.length, err = file.Write(line.Encode(l))
+			k := changedKey{key: kv.Key, offset: offset}
+			if !kv.Deleted {
+				k.length, err = file.Write(line.Encode(kv))
 				if err != nil {
 					return nil, err
 				}
 				offset += int64(k.length)
 			}
-			last[l.Key] = k
+			last[kv.Key] = k
 		}
 	}
 
 	for _, k := range last { // sorted below
-		c.keys = append(c.keys, k)
+		changed.keys = append(changed.keys, k)
 	}
-	slices.SortFunc(c.keys, func(a, b changedKey) int { return cmp.Compare(a.key, b.key) })
-	return c, nil
+	slices.SortFunc(changed.keys, func(a, b changedKey) int { return cmp.Compare(a.key, b.key) })
+	return changed, nil
 }
 
 // yieldUpTo yields the changed keys up to and including a key, or all with "". replaced reports whether the key itself was
 // changed or deleted. ok is false if the iteration has ended, because of an error or because yield returned false.
 func (c *changedKeys) yieldUpTo(key string, yield func(*line.KeyVersion, error) bool) (replaced, ok bool) {
-	for len(c.keys) > 0 && (key == "" || c.keys[0].key <= key) {
+	for len(c.keys) > 0 {
 		k := c.keys[0]
+		if key != "" && k.key > key {
+			break
+		}
 		c.keys = c.keys[1:]
 		replaced = k.key == key
 		if k.length == 0 {
 			continue
 		}
+
 		data := make([]byte, k.length)
 		_, err := c.file.ReadAt(data, k.offset)
-		var l *line.KeyVersion
+		var kv *line.KeyVersion
 		if err == nil || errors.Is(err, io.EOF) {
-			l, err = line.Decode(data)
+			kv, err = line.Decode(data)
 		}
-		if !yield(l, err) || err != nil {
+		if !yield(kv, err) || err != nil {
 			return replaced, false
 		}
 	}

@@ -15,11 +15,10 @@ import (
 )
 
 const (
-	// defaultMaxTextBytes is the size of an object's uncompressed text at which the next object begins. That happens
-	// earlier if the compressed data has reached half of this size, so that no object exceeds MaxObjectBytes.
+	// defaultMaxTextBytes is the uncompressed size at which a new object is started. An object is also cut once its compressed
+	// size reaches half of this, so that none exceeds MaxObjectBytes.
 	defaultMaxTextBytes = 64 << 20
-	// maxLineBytes exceeds the longest possible line. It has a key and a value of 2 MiB, the largest that kvd accepts, with
-	// every byte escaped in JSON.
+	// maxLineBytes exceeds the longest possible line: a key plus a maximum-size value of 2 MiB, with every byte JSON-escaped.
 	maxLineBytes = 14 << 20
 )
 
@@ -47,14 +46,14 @@ func (w *objectWriter) add(l *line.KeyVersion) error {
 
 func (w *objectWriter) addEvents(events []*client.Event) error {
 	for _, e := range events {
-		l := &line.KeyVersion{Key: e.KV.Key, ModRevision: e.KV.ModRevision, Deleted: e.Deleted}
+		kv := &line.KeyVersion{Key: e.KV.Key, ModRevision: e.KV.ModRevision, Deleted: e.Deleted}
 		if !e.Deleted {
-			l.Value = e.KV.Value
-			l.CreateRevision = e.KV.CreateRevision
-			l.Version = e.KV.Version
-			l.Lease = e.KV.Lease
+			kv.Value = e.KV.Value
+			kv.CreateRevision = e.KV.CreateRevision
+			kv.Version = e.KV.Version
+			kv.Lease = e.KV.Lease
 		}
-		if err := w.add(l); err != nil {
+		if err := w.add(kv); err != nil {
 			return err
 		}
 	}
@@ -77,7 +76,7 @@ func (w *objectWriter) finish() ([]byte, error) {
 	return data, nil
 }
 
-// readLines returns the lines of an object. If it cannot read a line, the last pair has the error instead of a line.
+// readLines iterates over the lines of an object. If a line cannot be read, it yields the error and stops.
 func readLines(object []byte) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		if bytes.HasPrefix(object, encryptedHeader) {
@@ -85,29 +84,29 @@ func readLines(object []byte) iter.Seq2[*line.KeyVersion, error] {
 			return
 		}
 
-		z, err := zstd.NewReader(bytes.NewReader(object), zstd.WithDecoderConcurrency(1))
+		decoder, err := zstd.NewReader(bytes.NewReader(object), zstd.WithDecoderConcurrency(1))
 		if err != nil {
 			yield(nil, err)
 			return
 		}
-		defer z.Close()
+		defer decoder.Close()
 
-		text := bufio.NewReaderSize(z, 64<<10)
-		for n := 1; ; n++ {
+		text := bufio.NewReaderSize(decoder, 64<<10)
+		for lineNum := 1; ; lineNum++ {
 			data, err := readLine(text)
 			if errors.Is(err, io.EOF) {
 				return
 			}
 
-			var l *line.KeyVersion
+			var kv *line.KeyVersion
 			if err == nil {
-				l, err = line.Decode(data)
+				kv, err = line.Decode(data)
 			}
 			if err != nil {
-				yield(nil, fmt.Errorf("line %d: %w", n, err))
+				yield(nil, fmt.Errorf("line %d: %w", lineNum, err))
 				return
 			}
-			if !yield(l, nil) {
+			if !yield(kv, nil) {
 				return
 			}
 		}
@@ -129,6 +128,7 @@ func readLine(r *bufio.Reader) ([]byte, error) {
 		case errors.Is(err, io.EOF) && len(buf) > 0:
 			return nil, io.ErrUnexpectedEOF
 		case errors.Is(err, bufio.ErrBufferFull) && len(buf) <= maxLineBytes:
+			continue
 		case errors.Is(err, bufio.ErrBufferFull):
 			return nil, fmt.Errorf("longer than %d bytes", maxLineBytes)
 		default:

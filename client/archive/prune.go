@@ -22,7 +22,8 @@ import (
 // The newest readable base and all later segments are always kept. If no readable base is old enough to restore the start
 // of the retention window, Prune deletes only temporary files, because an older base may be temporarily unreadable.
 //
-// The histories from before the cluster's recoveries age with it. They are deleted once a later one covers all of keep.
+// Histories from before a recovery share the cluster's retention window. They are deleted once a later history covers the
+// whole window.
 func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration) error {
 	earlier, err := a.predecessors(ctx, cluster)
 	if err != nil {
@@ -34,7 +35,7 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 	for _, id := range append([]string{cluster}, earlier...) {
 		bases, err := a.baseBackupsForWrite(ctx, id)
 		if id != cluster && errors.As(err, new(*CorruptError)) {
-			continue // it may have another key
+			continue // it may be encrypted with a different key
 		}
 		if err != nil {
 			return err
@@ -71,9 +72,14 @@ func (a *Archive) predecessors(ctx context.Context, cluster string) ([]string, e
 	if !recovered {
 		return nil, nil
 	}
-	newestFirst := func(a, b string) int { return cmp.Or(cmp.Compare(len(b), len(a)), cmp.Compare(b, a)) } // generations are decimal
+
+	// Generations are decimal numbers, so comparing the lengths first orders them numerically.
+	newestFirst := func(a, b string) int { return cmp.Or(cmp.Compare(len(b), len(a)), cmp.Compare(b, a)) }
 	ids, err := a.Clusters(ctx)
-	ids = slices.DeleteFunc(ids, func(id string) bool { return !strings.HasPrefix(id, clusterID) || newestFirst(id, cluster) <= 0 })
+	ids = slices.DeleteFunc(ids, func(id string) bool {
+		isPredecessor := strings.HasPrefix(id, clusterID) && newestFirst(id, cluster) > 0
+		return !isPredecessor
+	})
 	slices.SortFunc(ids, newestFirst)
 	return ids, err
 }
@@ -136,7 +142,12 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 	if err != nil {
 		return err
 	}
-	dirs := []string{path.Join(cluster, segmentDir), path.Join(cluster, gapDir), path.Join(cluster, accessDir), path.Join(cluster, leaseDir)}
+	dirs := []string{
+		path.Join(cluster, segmentDir),
+		path.Join(cluster, gapDir),
+		path.Join(cluster, accessDir),
+		path.Join(cluster, leaseDir),
+	}
 	for _, rev := range revisions {
 		dirs = append(dirs, basePath(cluster, rev, ""))
 	}
@@ -158,7 +169,8 @@ func (a *Archive) pruneTempFiles(ctx context.Context, cluster string) error {
 	return nil
 }
 
-// deleteBase deletes the manifest first. If it fails later, the rest counts as an incomplete base.
+// deleteBase deletes a base, starting with its manifest, so that a partial deletion leaves an incomplete base rather than
+// a corrupt one.
 func (a *Archive) deleteBase(ctx context.Context, cluster string, rev uint64) error {
 	if err := a.store.Delete(ctx, basePath(cluster, rev, manifestObject)); err != nil {
 		return err

@@ -9,8 +9,8 @@ import (
 	"strings"
 )
 
-// Records are small JSON objects about one revision: the cause of a gap, TTLs, or the users and roles from then on. Their
-// names have the revision, and a checksum of the content.
+// A record is a small JSON object tied to one revision: the cause of a gap, lease TTLs, or the users and roles from that
+// revision on. Its name contains the revision and a checksum of the content.
 
 func recordName(rev uint64, data []byte) string {
 	return fmt.Sprintf("%s-%s.json", formatRevision(rev), sha256Hex(data)[:sumDigits])

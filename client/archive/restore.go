@@ -46,17 +46,17 @@ type RestoreOptions struct {
 // RestoreResult is the result of Restore.
 type RestoreResult struct {
 	KeyCount      uint64
-	SkippedLeased uint64 // keys left out because they have expired or belong to sessions
+	SkippedLeased uint64 // keys skipped because they have expired or belong to sessions
 	Revision      uint64 // the revision that was restored
 	Unchanged     bool   // the cluster already had exactly these keys
 	Notice        string // message to the operator about the restored users and policy
 }
 
-// Restore fills an empty cluster with the keys of a base, or of a later revision. Until it has
-// finished, reads and writes of other clients wait. If it was interrupted, call it again: it continues where it stopped.
+// Restore populates an empty cluster with the keys of a base, or of a later revision. Reads and writes of other clients
+// block until it has finished. An interrupted restore resumes when Restore is called again.
 //
-// Keys without a TTL keep their revisions. Later revisions, fencing tokens and lease IDs are above the old cluster's. Sessions,
-// locks and the records that make retried writes execute once are not restored.
+// Keys without a TTL keep their revisions. Later revisions, fencing tokens and lease IDs are above the old cluster's.
+// Sessions, locks and write deduplication records are not restored.
 func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) (RestoreResult, error) {
 	var result RestoreResult
 	last, err := a.lastSegmentEnd(ctx, m)
@@ -64,7 +64,9 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 		return result, err
 	}
 
-	revisionFloor := max(o.Revision, m.Revision, last, revision.FromTime(time.Now().Add(m.ClusterClockAhead))) + revision.FromDuration(revision.SuccessorMargin)
+	// The new cluster must continue above every revision that the old one may have issued.
+	oldClusterNow := revision.FromTime(time.Now().Add(m.ClusterClockAhead))
+	revisionFloor := max(o.Revision, m.Revision, last, oldClusterNow) + revision.FromDuration(revision.SuccessorMargin)
 	rejection := c.Admin().BeginRestore(ctx, revisionFloor)
 	if rejection != nil && !errors.Is(rejection, client.ErrRefused) {
 		return result, rejection
@@ -92,7 +94,12 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 		result.Unchanged = a.isRestored(ctx, c, m, o, &result)
 		if result.Unchanged {
 			rejection = a.finish(ctx, c, m, o, &result)
-		} else if note, err := findRestoreNote(ctx, c, m); err == nil && note != nil && !o.Initial {
+			return result, rejection
+		}
+
+		note, err := findRestoreNote(ctx, c, m)
+		unfinished := err == nil && note != nil
+		if unfinished && !o.Initial {
 			rejection = cmp.Or(a.finish(ctx, c, m, o, new(result)), rejection)
 		}
 		return result, rejection
@@ -108,7 +115,8 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	return result, err
 }
 
-// finish completes a restore once the shards are open. In this order: leases need their owners, and a rerun needs the note.
+// finish completes a restore once the shards are open. The order matters: leases need their owners to exist, and a rerun
+// needs the note.
 func (a *Archive) finish(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
 	if o.Initial {
 		if err := a.restoreUsers(ctx, c, m, o, result); err != nil {
@@ -128,7 +136,9 @@ func (a *Archive) finish(ctx context.Context, c *client.Client, m *Manifest, o R
 }
 
 // restoreUsers restores the users and roles as of the restore point, or by default the newest ones.
-func (a *Archive) restoreUsers(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+func (a *Archive) restoreUsers(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
+) error {
 	asOf := result.Revision
 	if o.RevisionIsDefault {
 		asOf = 0
@@ -143,7 +153,7 @@ func (a *Archive) restoreUsers(ctx context.Context, c *client.Client, m *Manifes
 	return err
 }
 
-// lastSegmentEnd returns the highest revision in the segments of m's cluster, also after the revision that is restored.
+// lastSegmentEnd returns the highest revision in the segments of m's cluster, even if it lies beyond the restore point.
 func (a *Archive) lastSegmentEnd(ctx context.Context, m *Manifest) (last uint64, err error) {
 	segments, err := a.Segments(ctx, m.Cluster)
 	for _, s := range segments {
@@ -155,9 +165,9 @@ func (a *Archive) lastSegmentEnd(ctx context.Context, m *Manifest) (last uint64,
 // hasKeys reports whether any replica has keys. Unlike a read it works in a closed cluster, too.
 func hasKeys(ctx context.Context, c *client.Client) (bool, error) {
 	st, err := c.Admin().Status(ctx)
-	return slices.ContainsFunc(st.Shards, func(s client.ShardStatus) bool {
-		return s.Slots > 0 && slices.ContainsFunc(s.Replicas, func(r client.ReplicaStatus) bool { return r.Keys > 0 })
-	}), err
+	replicaHasKeys := func(r client.ReplicaStatus) bool { return r.Keys > 0 }
+	shardHasKeys := func(s client.ShardStatus) bool { return s.Slots > 0 && slices.ContainsFunc(s.Replicas, replicaHasKeys) }
+	return slices.ContainsFunc(st.Shards, shardHasKeys), err
 }
 
 // importAll imports all keys into a closed cluster, and then compares the hashes of its shards.
@@ -173,30 +183,37 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 	size := 0
 	flush := func() error {
 		err := c.Admin().Import(ctx, batch)
-		batch, size = batch[:0], 0
+		batch = batch[:0]
+		size = 0
 		return err
 	}
 
-	for l, err := range replaceCursors(a.KeysAt(ctx, m, o.Segments, result.Revision), result.Revision) {
+	for kv, err := range replaceCursors(a.KeysAt(ctx, m, o.Segments, result.Revision), result.Revision) {
 		if err != nil {
 			return err
 		}
-		if l.Lease != 0 && !o.WithLeased && !o.hasTTL(l) {
+		if o.skipsLeased(kv) {
 			result.SkippedLeased++
 			continue
 		}
 
-		l.Lease = 0
-		hasher.add(l)
-		batch = append(batch, client.KeyValue{Key: l.Key, Value: l.Value, CreateRevision: l.CreateRevision, ModRevision: l.ModRevision, Version: l.Version})
-		size += len(l.Key) + len(l.Value)
+		kv.Lease = 0
+		hasher.add(kv)
+		batch = append(batch, client.KeyValue{
+			Key:            kv.Key,
+			Value:          kv.Value,
+			CreateRevision: kv.CreateRevision,
+			ModRevision:    kv.ModRevision,
+			Version:        kv.Version,
+		})
+		size += len(kv.Key) + len(kv.Value)
 		if len(batch) == maxImportKeys || size >= maxImportBytes {
 			if err := flush(); err != nil {
 				return err
 			}
 		}
 
-		if internalkeys.IsMirrorCursor(l.Key) {
+		if internalkeys.IsMirrorCursor(kv.Key) {
 			continue
 		}
 		result.KeyCount++
@@ -208,7 +225,7 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		return err
 	}
 
-	imported, err := target.Hashes(ctx, 0, owners)
+	imported, err := target.Hashes(ctx, 0 /* rev */, owners)
 	if err != nil {
 		return err
 	}
@@ -224,35 +241,36 @@ func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest,
 	next, stop := iter.Pull2(withoutCursors(c.Range(ctx)))
 	defer stop()
 
-	kv, readErr, more := next()
-	for l, err := range a.KeysAt(ctx, m, o.Segments, max(o.Revision, m.Revision)) {
+	got, readErr, more := next()
+	for want, err := range a.KeysAt(ctx, m, o.Segments, max(o.Revision, m.Revision)) {
 		if err != nil {
 			return false
 		}
-		if internalkeys.IsMirrorCursor(l.Key) {
+		if internalkeys.IsMirrorCursor(want.Key) {
 			continue
 		}
-		if l.Lease != 0 && !o.WithLeased && !o.hasTTL(l) {
+		if o.skipsLeased(want) {
 			result.SkippedLeased++
 			continue
 		}
 
 		result.KeyCount++
-		found := more && kv.Key == l.Key && bytes.Equal(kv.Value, l.Value)
+		found := more && got.Key == want.Key && bytes.Equal(got.Value, want.Value)
+		revisionOK := got.ModRevision == want.ModRevision || o.hasTTL(want) // restoring a TTL rewrites the key
 		switch {
 		case readErr != nil:
 			return false
-		case found && (kv.ModRevision == l.ModRevision || o.hasTTL(l)):
-			kv, readErr, more = next()
-		case !o.hasTTL(l) || time.Now().Before(o.leases[l.Lease].Expires):
+		case found && revisionOK:
+			got, readErr, more = next()
+		case !o.hasTTL(want) || time.Now().Before(o.leases[want.Lease].Expires):
 			return false
 		}
 	}
 	return !more
 }
 
-// restoreNoteName returns the name of the client.ArchiveNote by which the new cluster remembers, during a restore,
-// which revision is restored. The name shows whether the user has chosen the revision, or it is the default.
+// restoreNoteName returns the name of the client.ArchiveReport in which the new cluster records the revision being
+// restored. The name encodes whether that revision is the default or was chosen by the user.
 func restoreNoteName(m *Manifest, isDefault bool) string {
 	if isDefault {
 		return client.RestoreNote + m.Cluster
@@ -264,27 +282,33 @@ func restoreNoteName(m *Manifest, isDefault bool) string {
 // only has to name the revision after an interruption.
 func storeRestoreNote(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) {
 	deleteRestoreNote(ctx, c, m) // an older note may have a higher revision, which a new one cannot lower
-	_ = c.Admin().ReportArchive(ctx, client.ArchiveReport{Archive: restoreNoteName(m, o.RevisionIsDefault), Revision: max(o.Revision, m.Revision)})
+	_ = c.Admin().ReportArchive(ctx, client.ArchiveReport{
+		Archive:  restoreNoteName(m, o.RevisionIsDefault),
+		Revision: max(o.Revision, m.Revision),
+	})
 }
 
 // deleteRestoreNote deletes the note. Errors are ignored, because a note does nothing in a cluster that is not being
 // restored.
 func deleteRestoreNote(ctx context.Context, c *client.Client, m *Manifest) {
-	_ = c.Admin().UnregisterArchive(ctx, restoreNoteName(m, true))
-	_ = c.Admin().UnregisterArchive(ctx, restoreNoteName(m, false))
+	_ = c.Admin().UnregisterArchive(ctx, restoreNoteName(m, true /* isDefault */))
+	_ = c.Admin().UnregisterArchive(ctx, restoreNoteName(m, false /* isDefault */))
 }
 
 // resumeRestore returns the base and options of an interrupted restore, as the cluster's note has them. It fails if that
 // restore was for another revision, and a user has chosen one of the two revisions. Without a note it returns m and o
 // unchanged.
-func (a *Archive) resumeRestore(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) (*Manifest, RestoreOptions, error) {
+func (a *Archive) resumeRestore(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions,
+) (*Manifest, RestoreOptions, error) {
 	note, err := findRestoreNote(ctx, c, m)
 	wanted := max(o.Revision, m.Revision)
 	if err != nil || note == nil || note.Revision == wanted {
 		return m, o, err
 	}
+
 	o.Revision = note.Revision
-	bothDefault := o.RevisionIsDefault && note.Archive == restoreNoteName(m, true)
+	bothDefault := o.RevisionIsDefault && note.Archive == restoreNoteName(m, true /* isDefault */)
 	if !bothDefault && !inSameMillisecond(o.Revision, wanted) { // users give times in milliseconds
 		return m, o, fmt.Errorf("%w: an earlier attempt started restoring to %s: specify that restore point to resume, or start over with a new cluster",
 			client.ErrRefused, formatMillis(o.Revision))
@@ -297,7 +321,7 @@ func (a *Archive) resumeRestore(ctx context.Context, c *client.Client, m *Manife
 func findRestoreNote(ctx context.Context, c *client.Client, m *Manifest) (*client.ArchiveReport, error) {
 	notes, err := c.Admin().Archives(ctx)
 	i := slices.IndexFunc(notes, func(n client.ArchiveReport) bool {
-		return n.Archive == restoreNoteName(m, true) || n.Archive == restoreNoteName(m, false)
+		return n.Archive == restoreNoteName(m, true /* isDefault */) || n.Archive == restoreNoteName(m, false /* isDefault */)
 	})
 	if i < 0 {
 		return nil, err

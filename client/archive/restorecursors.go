@@ -25,7 +25,9 @@ func replaceCursors(keys iter.Seq2[*line.KeyVersion, error], revision uint64) it
 			}
 
 			tag, name, _ := strings.Cut(kv.Key, "}")
-			if strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix) && tag != markedTag && name > kvdpb.MirrorCursorKey {
+			unmarkedTree := strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix) && tag != markedTag
+			// Insert the cursor before the first key that sorts after it.
+			if unmarkedTree && name > kvdpb.MirrorCursorKey {
 				markedTag = tag
 				cursor := &line.KeyVersion{
 					Key:            tag + "}" + kvdpb.MirrorCursorKey,

@@ -18,9 +18,16 @@ func (o *RestoreOptions) hasTTL(l *line.KeyVersion) bool {
 	return l.Lease != 0 && o.leases[l.Lease].IsTTLOf(l.Key)
 }
 
-// restoreTTLs attaches the imported keys with TTLs to new leases, which a closed cluster cannot grant, or deletes them if they
-// have expired. It leaves keys alone that were written since the import, so it is safe to repeat.
-func (a *Archive) restoreTTLs(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+// skipsLeased reports whether a key is omitted from the restore because of its lease.
+func (o *RestoreOptions) skipsLeased(l *line.KeyVersion) bool {
+	return l.Lease != 0 && !o.WithLeased && !o.hasTTL(l)
+}
+
+// restoreTTLs attaches the imported keys with TTLs to new leases, or deletes them if they have expired. It runs after the
+// import because a closed cluster cannot grant leases. It skips keys written since the import, so it is idempotent.
+func (a *Archive) restoreTTLs(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
+) error {
 	if len(o.leases) == 0 {
 		return nil
 	}
@@ -36,32 +43,37 @@ func (a *Archive) restoreTTLs(ctx context.Context, c *client.Client, m *Manifest
 		err := follow.ForEach(batch, func(_ int, l *line.KeyVersion) error {
 			return restoreTTL(ctx, c, clusterMap.FeatureLevel, l, grants[l.Lease])
 		})
-		batch, size = batch[:0], 0
+		batch = batch[:0]
+		size = 0
 		if err != nil {
 			return fmt.Errorf("some restored keys have no TTL yet: rerun the restore: %w", err)
 		}
 		return nil
 	}
 
-	for l, err := range a.KeysAt(ctx, m, o.Segments, result.Revision) {
+	for kv, err := range a.KeysAt(ctx, m, o.Segments, result.Revision) {
 		if err != nil {
 			return err
 		}
-		if !o.hasTTL(l) {
+		if !o.hasTTL(kv) {
 			continue
 		}
 
-		switch lease, key := o.leases[l.Lease], l.Key; {
-		case grants[l.Lease] != nil:
+		lease := o.leases[kv.Lease]
+		key := kv.Key
+		switch {
+		case grants[kv.Lease] != nil: // an earlier key shares the lease
 		case time.Now().After(lease.Expires):
 			result.KeyCount--
 			result.SkippedLeased++
 		default:
-			grants[l.Lease] = sync.OnceValues(func() (follow.Lease, error) { return lease.GrantCopy(ctx, c, clusterMap.FeatureLevel, key, 0) })
+			grants[kv.Lease] = sync.OnceValues(func() (follow.Lease, error) {
+				return lease.GrantCopy(ctx, c, clusterMap.FeatureLevel, key, 0 /* grace */)
+			})
 		}
 
-		batch = append(batch, l)
-		size += len(l.Key) + len(l.Value)
+		batch = append(batch, kv)
+		size += len(kv.Key) + len(kv.Value)
 		if len(batch) == maxImportKeys || size >= maxImportBytes {
 			if err := flush(); err != nil {
 				return err
@@ -72,13 +84,17 @@ func (a *Archive) restoreTTLs(ctx context.Context, c *client.Client, m *Manifest
 }
 
 // restoreTTL is restoreTTLs for one key. grant is nil if the key has expired.
-func restoreTTL(ctx context.Context, c *client.Client, featureLevel int, l *line.KeyVersion, grant func() (follow.Lease, error)) error {
-	current, err := c.GetWithInfo(ctx, l.Key)
-	if err != nil || current.KV.ModRevision != l.ModRevision {
+func restoreTTL(
+	ctx context.Context, c *client.Client, featureLevel int, imported *line.KeyVersion, grant func() (follow.Lease, error),
+) error {
+	current, err := c.GetWithInfo(ctx, imported.Key)
+	if err != nil || current.KV.ModRevision != imported.ModRevision {
 		return err
 	}
+
 	write := func(op client.Op) error {
-		_, err := c.Txn(ctx, client.Txn{If: []client.Compare{client.IfModRevision(l.Key, client.Equal, l.ModRevision)}, Then: []client.Op{op}})
+		unchanged := client.IfModRevision(imported.Key, client.Equal, imported.ModRevision)
+		_, err := c.Txn(ctx, client.Txn{If: []client.Compare{unchanged}, Then: []client.Op{op}})
 		return err
 	}
 
@@ -87,13 +103,13 @@ func restoreTTL(ctx context.Context, c *client.Client, featureLevel int, l *line
 		if err != nil {
 			return err
 		}
-		kv := client.KeyValue{Key: l.Key, Value: l.Value, Lease: lease.ID}
+		kv := client.KeyValue{Key: imported.Key, Value: imported.Value, Lease: lease.ID}
 		if featureLevel >= level.Succession {
-			kv.Version = l.Version
+			kv.Version = imported.Version
 		}
 		if err := write(client.OpCopy(kv)); !errors.Is(err, client.ErrLeaseNotFound) {
 			return err
 		}
 	}
-	return write(client.OpDelete(l.Key))
+	return write(client.OpDelete(imported.Key))
 }

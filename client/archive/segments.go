@@ -20,7 +20,7 @@ type Segment struct {
 	Name     string // contains the first sumDigits of the content's SHA-256
 }
 
-// sumDigits is how many hexadecimal digits of an object's SHA-256 are in its name.
+// sumDigits is the number of hex digits of an object's SHA-256 that appear in its name.
 const sumDigits = 16
 
 func segmentName(from, to uint64, data []byte) string {
@@ -52,14 +52,16 @@ func (a *Archive) Segments(ctx context.Context, cluster string) ([]Segment, erro
 		if len(parts) != 3 || !strings.HasSuffix(o.Name, objectSuffix) {
 			continue
 		}
-		from, err1 := strconv.ParseUint(parts[0], 10, 64)
-		to, err2 := strconv.ParseUint(parts[1], 10, 64)
-		if err1 == nil && err2 == nil && from < to {
-			segments = append(segments, Segment{from, to, o.Name})
+		from, fromErr := strconv.ParseUint(parts[0], 10, 64)
+		to, toErr := strconv.ParseUint(parts[1], 10, 64)
+		if fromErr == nil && toErr == nil && from < to {
+			segments = append(segments, Segment{From: from, To: to, Name: o.Name})
 		}
 	}
 
-	slices.SortFunc(segments, func(a, b Segment) int { return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To)) })
+	slices.SortFunc(segments, func(a, b Segment) int {
+		return cmp.Or(cmp.Compare(a.From, b.From), cmp.Compare(b.To, a.To))
+	})
 	return segments, nil
 }
 
@@ -83,7 +85,8 @@ func ContiguousSegments(segments []Segment, from uint64) (run []Segment, end uin
 		case s.From > end:
 			return run, end
 		default:
-			run, end = append(run, s), s.To
+			run = append(run, s)
+			end = s.To
 		}
 	}
 	return run, end
@@ -166,7 +169,7 @@ func (a *Archive) PlanRestoreFrom(ctx context.Context, m *Manifest, rev uint64) 
 	return run, rev, nil
 }
 
-// inSameMillisecond reports whether two revisions are of the same millisecond.
+// inSameMillisecond reports whether two revisions fall in the same millisecond.
 func inSameMillisecond(a, b uint64) bool { return revision.Time(a).Equal(revision.Time(b)) }
 
 func formatTime(rev uint64) string { return revision.Time(rev).UTC().Format(time.RFC3339) }

@@ -38,9 +38,13 @@ func newShardHasher(owners []uint32) *shardHasher {
 
 // add hashes the next key. Keys must be added in byte order.
 func (h *shardHasher) add(l *line.KeyVersion) {
-	s := h.shards[h.owners[slot.Of([]byte(l.Key))]]
+	shardID := h.owners[slot.Of([]byte(l.Key))]
+	s := h.shards[shardID]
+
+	// The encoding must match what nodes hash: a fixed-size header, then the key and the value.
 	h.buf = h.buf[:0]
-	for _, n := range [...]uint64{uint64(len(l.Key)), uint64(len(l.Value)), l.CreateRevision, l.ModRevision, l.Version, l.Lease} {
+	header := [...]uint64{uint64(len(l.Key)), uint64(len(l.Value)), l.CreateRevision, l.ModRevision, l.Version, l.Lease}
+	for _, n := range header {
 		h.buf = binary.LittleEndian.AppendUint64(h.buf, n)
 	}
 	_, _ = s.Write(h.buf) // a hash never fails
@@ -53,7 +57,7 @@ func (h *shardHasher) add(l *line.KeyVersion) {
 func (h *shardHasher) shardHashes() []Shard {
 	shards := make([]Shard, 0, len(h.shards))
 	for id, s := range h.shards {
-		shards = append(shards, Shard{id, s.keyCount, fmt.Sprintf("%016x", s.Sum64())})
+		shards = append(shards, Shard{ID: id, KeyCount: s.keyCount, Hash: fmt.Sprintf("%016x", s.Sum64())})
 	}
 	slices.SortFunc(shards, func(a, b Shard) int { return cmp.Compare(a.ID, b.ID) })
 	return shards
@@ -71,10 +75,10 @@ func compareShards(name string, got, want []Shard) error {
 	return nil
 }
 
-// findShard returns a shard by its id, or one without keys.
+// findShard returns the shard with the given ID, or an empty shard if it is not listed.
 func findShard(shards []Shard, id uint32) Shard {
 	if i := slices.IndexFunc(shards, func(s Shard) bool { return s.ID == id }); i >= 0 {
 		return shards[i]
 	}
-	return Shard{id, 0, fmt.Sprintf("%016x", xxhash.Sum64(nil))}
+	return Shard{ID: id, Hash: fmt.Sprintf("%016x", xxhash.Sum64(nil))}
 }

@@ -32,8 +32,8 @@ type Source interface {
 	Hashes(ctx context.Context, rev uint64, owners []uint32) ([]Shard, error)
 	// Close allows the cluster to drop the history. The source must not be used afterwards.
 	Close() error
-	// Abandon is like Close, but the cluster keeps the history for some more minutes, so that another call of Create can resume
-	// the base.
+	// Abandon is like Close, but the cluster retains the history for a few more minutes, so that a later Create can resume the
+	// base.
 	Abandon()
 }
 
@@ -46,7 +46,7 @@ type clusterSource struct {
 	leases follow.Leases
 }
 
-// closeTimeout bounds the request that ends a hold. If that fails, the hold expires by itself.
+// closeTimeout bounds the request that releases a hold. If it fails, the hold expires on its own.
 const closeTimeout = 5 * time.Second
 
 // Begin implements Source. It holds the history before it reads the revision, which could otherwise be compacted
@@ -56,7 +56,7 @@ func (s *clusterSource) Begin(ctx context.Context) (rev uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	// Leases have no history, so list them now: they may end while the keys are read.
+	// Leases have no history and may expire while the keys are read, so list them now.
 	s.leases, err = follow.ListLeases(ctx, s.client)
 	if err != nil {
 		return 0, err
@@ -86,14 +86,15 @@ func (s *clusterSource) Keys(ctx context.Context, start string, rev uint64) iter
 				yield(nil, err)
 				return
 			}
-			if !yield(&line.KeyVersion{
+			version := &line.KeyVersion{
 				Key:            kv.Key,
 				Value:          kv.Value,
 				CreateRevision: kv.CreateRevision,
 				ModRevision:    kv.ModRevision,
 				Version:        kv.Version,
 				Lease:          kv.Lease,
-			}, nil) {
+			}
+			if !yield(version, nil) {
 				return
 			}
 		}
@@ -102,9 +103,9 @@ func (s *clusterSource) Keys(ctx context.Context, start string, rev uint64) iter
 
 // Changes implements Source.
 func (s *clusterSource) Changes(ctx context.Context, after, upTo uint64) iter.Seq2[client.Update, error] {
-	var prompt client.ProgressRequester
-	prompt.UpTo(upTo)
-	return s.client.Watch(ctx, client.FromRevision(after+1), client.WithProgressRequester(&prompt))
+	var progress client.ProgressRequester
+	progress.UpTo(upTo)
+	return s.client.Watch(ctx, client.FromRevision(after+1), client.WithProgressRequester(&progress))
 }
 
 // UsersAndRoles implements Source.
@@ -117,7 +118,7 @@ func (s *clusterSource) Hashes(ctx context.Context, rev uint64, owners []uint32)
 	data, err := s.client.Admin().ShardDigests(ctx, rev, owners)
 	shards := make([]Shard, len(data))
 	for i, d := range data {
-		shards[i] = Shard{d.Shard, d.Keys, fmt.Sprintf("%016x", d.Hash)}
+		shards[i] = Shard{ID: d.Shard, KeyCount: d.Keys, Hash: fmt.Sprintf("%016x", d.Hash)}
 	}
 	return shards, err
 }

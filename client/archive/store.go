@@ -31,13 +31,13 @@ type Object struct {
 // MaxObjectBytes bounds the size of an object, because objects are read into memory as a whole.
 const MaxObjectBytes = 64 << 20
 
-// ErrStoreUnavailable is the error of a Store for failures that may pass by themselves.
+// ErrStoreUnavailable is returned by a Store for transient failures.
 var ErrStoreUnavailable = errors.New("the store is temporarily unavailable")
 
-// ErrStoreDenied is the error of a Store that does not accept the credentials.
+// ErrStoreDenied is returned by a Store that rejects the credentials.
 var ErrStoreDenied = errors.New("rejected the credentials")
 
-// retryingStore repeats requests for as long as the store is unavailable.
+// retryingStore retries requests for as long as the store is unavailable.
 type retryingStore struct {
 	Store
 	// historyLost is closed once the cluster has dropped the history that the backup needs, so that waiting any longer is
@@ -70,7 +70,7 @@ func (s *retryingStore) List(ctx context.Context, dir string) (objects []Object,
 }
 
 func (s *retryingStore) retry(ctx context.Context, request func() error) error {
-	for reported := false; ; reported = true {
+	for attempt := 0; ; attempt++ {
 		err := request()
 		switch {
 		case !errors.Is(err, ErrStoreUnavailable):
@@ -79,7 +79,7 @@ func (s *retryingStore) retry(ctx context.Context, request func() error) error {
 			return ctx.Err()
 		}
 
-		if !reported && s.report != nil {
+		if attempt == 0 && s.report != nil {
 			s.report(err.Error() + "; retrying")
 		}
 		select {

@@ -13,11 +13,12 @@ import (
 )
 
 // Keys returns the keys of a base in [start, end), in byte order. An empty end means no upper bound. It verifies the
-// checksum of each object. If an object is corrupt, the last pair has a *CorruptError instead of a line.
+// checksum of each object. If one is corrupt, it yields a *CorruptError and stops.
 func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		for _, f := range m.Files {
-			if string(f.LastKey) < start || (end != "" && string(f.FirstKey) >= end) {
+			startsAfterEnd := end != "" && string(f.FirstKey) >= end
+			if string(f.LastKey) < start || startsAfterEnd {
 				continue
 			}
 			data, err := a.readKeysObject(ctx, m, f)
@@ -26,15 +27,16 @@ func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter
 				return
 			}
 
-			for l, err := range readLines(data) {
+			for kv, err := range readLines(data) {
 				if err != nil {
 					yield(nil, &CorruptError{basePath(m.Cluster, m.Revision, f.Name), err})
 					return
 				}
-				if l.Key < start || (end != "" && l.Key >= end) {
+				afterEnd := end != "" && kv.Key >= end
+				if kv.Key < start || afterEnd {
 					continue
 				}
-				if !yield(l, nil) {
+				if !yield(kv, nil) {
 					return
 				}
 			}
@@ -55,7 +57,7 @@ func (a *Archive) readKeysObject(ctx context.Context, m *Manifest, f File) ([]by
 // hashes that the cluster's replicas had. progress may be nil.
 func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(keys uint64)) error {
 	name := basePath(m.Cluster, m.Revision, manifestObject)
-	if _, err := a.Leases(ctx, m, nil); err != nil {
+	if _, err := a.Leases(ctx, m, nil /* segments */); err != nil {
 		return err
 	}
 	if _, err := a.UsersAndRoles(ctx, m); err != nil {
@@ -63,20 +65,21 @@ func (a *Archive) VerifyBase(ctx context.Context, m *Manifest, progress func(key
 	}
 
 	hasher := newShardHasher(m.Owners)
-	keys, last := uint64(0), []byte(nil)
-	for l, err := range a.Keys(ctx, m, "", "") {
+	var keys uint64
+	var last []byte
+	for kv, err := range a.Keys(ctx, m, "" /* start */, "" /* end */) {
 		if err == nil {
 			err = ctx.Err()
 		}
 		if err != nil {
 			return err
 		}
-		if keys > 0 && bytes.Compare([]byte(l.Key), last) <= 0 {
-			return &CorruptError{name, fmt.Errorf("keys are not in order: %.60q comes after %.60q", l.Key, last)}
+		if keys > 0 && bytes.Compare([]byte(kv.Key), last) <= 0 {
+			return &CorruptError{name, fmt.Errorf("keys are not in order: %.60q comes after %.60q", kv.Key, last)}
 		}
 
-		last = append(last[:0], l.Key...)
-		hasher.add(l)
+		last = append(last[:0], kv.Key...)
+		hasher.add(kv)
 		keys++
 		if progress != nil {
 			progress(keys)
@@ -104,7 +107,8 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 
 	var corruptErr error
 	for _, s := range OrphanedSegments(bases, segments) {
-		corruptErr = errors.Join(corruptErr, &CorruptError{path.Join(cluster, segmentDir, s.Name), errors.New("the changes before it are missing")})
+		name := path.Join(cluster, segmentDir, s.Name)
+		corruptErr = errors.Join(corruptErr, &CorruptError{name, errors.New("the changes before it are missing")})
 	}
 	for _, s := range segments {
 		data, err := a.readSegment(ctx, cluster, s)
@@ -143,17 +147,18 @@ func (a *Archive) verifySegmentsBetween(ctx context.Context, prev, next *Manifes
 	segments = slices.DeleteFunc(segments, func(s Segment) bool { return s.From >= next.Revision })
 
 	hasher := newShardHasher(next.Owners)
-	for l, err := range a.KeysAt(ctx, prev, segments, next.Revision) {
+	for kv, err := range a.KeysAt(ctx, prev, segments, next.Revision) {
 		if err == nil {
 			err = ctx.Err()
 		}
 		if err != nil {
 			return err
 		}
-		hasher.add(l)
+		hasher.add(kv)
 	}
 
-	if err := compareShards(basePath(next.Cluster, next.Revision, manifestObject), hasher.shardHashes(), next.Shards); err != nil {
+	name := basePath(next.Cluster, next.Revision, manifestObject)
+	if err := compareShards(name, hasher.shardHashes(), next.Shards); err != nil {
 		return fmt.Errorf("changes between %s and %s are missing: %w", formatTime(prev.Revision), formatTime(next.Revision), err)
 	}
 	return nil

@@ -17,8 +17,8 @@ type batcher[T any] struct {
 	// lifetime is the context of the batches: Session.ctx, or Session.background for requests that a function of Do
 	// still needs while Close waits for it.
 	lifetime        context.Context //nolint:containedctx // see above
-	maxBatch        int             // highest number of requests in a batch
-	waitAfterCancel time.Duration   // how long a caller waits after the end of its context, if its batch has already begun
+	maxBatch        int             // maximum number of requests in a batch
+	waitAfterCancel time.Duration   // how long a canceled caller waits for a batch that has already started
 	execute         func(ctx context.Context, batch []*batchedRequest[T])
 
 	mu      sync.Mutex // guards the fields below
@@ -36,48 +36,52 @@ type batchedRequest[T any] struct {
 // submit executes op in a batch, and returns its error. If ctx ends after the batch has begun, the error may be
 // client.ErrOutcomeUnknown.
 func (c *batcher[T]) submit(ctx context.Context, op T) error {
-	r := &batchedRequest[T]{ctx: ctx, op: op, done: make(chan error, 1)}
+	req := &batchedRequest[T]{ctx: ctx, op: op, done: make(chan error, 1)}
 	if client.IsIdempotent(ctx) { // its writes have their own identity, so they cannot be shared
-		c.execute(ctx, []*batchedRequest[T]{r})
-		return <-r.done
+		c.execute(ctx, []*batchedRequest[T]{req})
+		return <-req.done
 	}
 
 	c.mu.Lock()
-	if c.lifetime.Err() != nil || (!c.running && !c.session.releases.spawn(c.run)) {
+	accepting := c.lifetime.Err() == nil
+	if accepting && !c.running {
+		accepting = c.session.releases.spawn(c.run)
+	}
+	if !accepting {
 		c.mu.Unlock()
 		return c.session.Err()
 	}
-	c.pending = append(c.pending, r)
+	c.pending = append(c.pending, req)
 	c.running = true
 	c.mu.Unlock()
 
 	select {
-	case err := <-r.done:
+	case err := <-req.done:
 		return c.withSessionErr(err)
 
 	case <-ctx.Done():
-		if c.withdraw(r) {
+		if c.withdraw(req) {
 			return context.Cause(ctx)
 		}
 		select {
-		case err := <-r.done:
+		case err := <-req.done:
 			return c.withSessionErr(err)
 		case <-time.After(c.waitAfterCancel):
 			return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, context.Cause(ctx))
 		}
 
 	case <-c.lifetime.Done():
-		if c.withdraw(r) {
+		if c.withdraw(req) {
 			return c.session.Err()
 		}
-		return c.withSessionErr(<-r.done) // the batch ends with the session
+		return c.withSessionErr(<-req.done) // the batch ends with the session
 	}
 }
 
 // withSessionErr adds the error of the session, if it has ended, because that may be the cause of err.
 func (c *batcher[T]) withSessionErr(err error) error {
-	if gone := c.session.Err(); err != nil && gone != nil {
-		return fmt.Errorf("%w: %w", gone, err)
+	if sessionErr := c.session.Err(); err != nil && sessionErr != nil {
+		return fmt.Errorf("%w: %w", sessionErr, err)
 	}
 	return err
 }
@@ -107,6 +111,7 @@ func (c *batcher[T]) run() {
 		batch := c.pending[:n:n]
 		c.pending = c.pending[n:]
 		c.mu.Unlock()
+
 		c.execute(c.lifetime, batch)
 	}
 }

@@ -35,7 +35,10 @@ func (s *Session) Close(ctx context.Context) error {
 		s.cancel(ErrSessionClosed)
 		go s.shutDown()
 	})
-	if running, _ := ctx.Value(functionKey{s}).(*atomic.Bool); running != nil && running.Load() {
+
+	// A function of this session would wait for itself, so finish in the background.
+	running, _ := ctx.Value(functionKey{s}).(*atomic.Bool)
+	if running != nil && running.Load() {
 		go func() { _ = s.awaitShutDown(ctx) }() // another call of Close returns the result
 		return nil
 	}
@@ -51,6 +54,7 @@ func (s *Session) awaitShutDown(ctx context.Context) error {
 		return s.closeErr
 	case <-ctx.Done():
 	}
+
 	cause := fmt.Errorf("%w: the release did not finish in time", client.ErrUnavailable)
 	if !s.calls.isDrained() {
 		cause = errors.New("a function or call that uses the session has not returned")
@@ -68,6 +72,7 @@ func closeContext(parent context.Context) (context.Context, context.CancelFunc) 
 	if !ok || !time.Now().Before(deadline) {
 		deadline = time.Now().Add(cleanUpTimeout)
 	}
+
 	ctx, cancel := context.WithDeadline(context.WithoutCancel(parent), deadline)
 	stop := context.AfterFunc(parent, func() {
 		if time.Until(deadline) > cleanUpTimeout && notify.Pause(ctx, cleanUpTimeout) == nil {
@@ -85,7 +90,8 @@ func (s *Session) shutDown() {
 	defer close(s.closed)
 	// The order matters: no lock is released while a function may rely on it, and no lease is added after revokeAll.
 	s.calls.drain()
-	if !s.isLost() { // the leases of a lost session expire, because the holders of its locks may not have stopped yet
+	// A lost session lets its leases expire, because the holders of its locks may not have stopped yet.
+	if !s.isLost() {
 		s.closeErr = s.revokeAll()
 	}
 	s.releases.drain()
@@ -104,10 +110,11 @@ func (s *Session) revokeAll() error {
 	// Config.Timeout of the client must not end the attempts while Close still waits and the leases still exist.
 	ctx, cancel := context.WithTimeout(s.background, max(s.ttl, cleanUpTimeout))
 	defer cancel()
-	return cmp.Or(forEachLease(leases, func(id uint64) error { return s.revokeLease(ctx, id) })...)
+	errs := forEachLease(leases, func(id uint64) error { return s.revokeLease(ctx, id) })
+	return cmp.Or(errs...)
 }
 
-// revokeLease revokes a lease. It is no error if that has already ended.
+// revokeLease revokes a lease. A lease that no longer exists is not an error.
 func (s *Session) revokeLease(ctx context.Context, id uint64) error {
 	if err := s.client.Revoke(ctx, id); !errors.Is(err, client.ErrLeaseNotFound) {
 		return err
@@ -133,6 +140,7 @@ func (s *Session) beginFunction(ctx context.Context) (_ context.Context, end fun
 	if err := s.beginCall(); err != nil {
 		return nil, nil, err
 	}
+
 	running := new(atomic.Bool)
 	running.Store(true)
 	ctx, stop := s.withSession(context.WithValue(ctx, functionKey{s}, running))
@@ -143,9 +151,9 @@ func (s *Session) beginFunction(ctx context.Context) (_ context.Context, end fun
 	}, nil
 }
 
-// cleanUp releases in the background what a failed call has left behind, which would otherwise stay locked for as long
-// as the session exists. It retries do until do succeeds, the session is lost, or Close gives up. Once Close has
-// finished, cleanUp does nothing.
+// cleanUp runs do in the background to release whatever a failed call left behind, which would otherwise stay locked for
+// the lifetime of the session. It retries until do succeeds, the session is lost, or Close gives up. It is a no-op once
+// Close has finished.
 func (s *Session) cleanUp(do func(ctx context.Context) error) {
 	s.releases.spawn(func() {
 		retry := backoff.Policy{Min: retryPause, Max: cleanUpTimeout}
@@ -153,7 +161,10 @@ func (s *Session) cleanUp(do func(ctx context.Context) error) {
 			ctx, cancel := context.WithTimeout(s.background, cleanUpTimeout)
 			err := do(ctx)
 			cancel()
-			if err == nil || errors.Is(err, client.ErrNotHeld) || errors.Is(err, client.ErrRequestExpired) || errors.Is(err, client.ErrClosed) {
+
+			released := err == nil || errors.Is(err, client.ErrNotHeld)
+			permanent := errors.Is(err, client.ErrRequestExpired) || errors.Is(err, client.ErrClosed)
+			if released || permanent {
 				return
 			}
 			_ = notify.Pause(s.background, pause) // the loop checks the context

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// DoubleBarrier lets a number of participants begin together and end together. Each participant that has entered is a
-// key. These keys have the barrier's name as their {tag}.
+// DoubleBarrier synchronizes the start and the end of a computation among a fixed number of participants. Each participant
+// that has entered is represented by a key whose {tag} is the barrier's name.
 type DoubleBarrier struct {
 	session *Session
 	prefix  string // common prefix of all participants' keys
@@ -26,17 +26,23 @@ type DoubleBarrier struct {
 func (s *Session) DoubleBarrier(name string, n int) DoubleBarrier {
 	prefix := "barrier/{" + name + "}/"
 	owner := strings.ReplaceAll(s.owner, nestedMark, "}-")
-	return DoubleBarrier{s, prefix, fmt.Sprintf("%s%s-%016x", prefix, owner, rand.Uint64()), n}
+	return DoubleBarrier{
+		session: s,
+		prefix:  prefix,
+		key:     fmt.Sprintf("%s%s-%016x", prefix, owner, rand.Uint64()),
+		size:    n,
+	}
 }
 
 // nestedMark is part of the keys that have a barrier's prefix, but belong to a barrier with a longer name, such as
 // "a}/b" for the barrier "a".
 const nestedMark = "}/"
 
-// enterUndoTimeout is how long Enter waits after an error until its key is removed.
+// enterUndoTimeout bounds how long a failed Enter waits for its key to be removed.
 const enterUndoTimeout = time.Second
 
-// countProgressInterval is how often the revision of an unchanged count advances, so that an undo finds the history since.
+// countProgressInterval is how often the revision of an unchanged count advances, so that an undo does not start from a
+// compacted revision.
 const countProgressInterval = 10 * time.Second
 
 // noRevisionLimit makes advanceCount wait for future events.
@@ -45,9 +51,9 @@ const noRevisionLimit = math.MaxUint64
 // participantCount is the number of participants at a revision.
 type participantCount struct {
 	entered       int
-	keyCount      int // all keys with the prefix; some are of other barriers, whose names begin with the name of this one
+	keyCount      int // all keys with the prefix, including those of nested barriers (see nestedMark)
 	revision      uint64
-	startRevision uint64 // revision of the first count, which has the caller's own change; 0: there was no count yet
+	startRevision uint64 // revision of the caller's own write, or 0 before the first count
 }
 
 // Enter blocks until all participants have entered.
@@ -91,30 +97,37 @@ func (b DoubleBarrier) Leave(ctx context.Context) error {
 	if !ok {
 		return fmt.Errorf("barrier: %w", ErrNotEntered)
 	}
-	_, err := b.executeAndWait(ctx, client.OpDelete(key), func(in int) bool { return in == 0 })
+	_, err := b.executeAndWait(ctx, client.OpDelete(key), func(entered int) bool { return entered == 0 })
 	if err == nil {
 		b.session.recordLeft(key)
 	}
 	return err
 }
 
-func (b DoubleBarrier) isFull(in int) bool { return in >= b.size }
+func (b DoubleBarrier) isFull(entered int) bool { return entered >= b.size }
 
 // executeAndWait executes op, and then waits until enough returns true for the number of participants at any revision
 // since. The latest number is not sufficient, because the first participants may already have moved on. On error it
 // returns the latest count.
-func (b DoubleBarrier) executeAndWait(ctx context.Context, op client.Op, enough func(entered int) bool) (participantCount, error) {
+func (b DoubleBarrier) executeAndWait(
+	ctx context.Context, op client.Op, enough func(entered int) bool,
+) (participantCount, error) {
 	ctx, stop := b.session.withSession(ctx)
 	defer stop()
+
 	count := participantCount{}
-	res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{op, client.OpRange(client.Prefix(b.prefix), client.KeysOnly())}})
+	listKeys := client.OpRange(client.Prefix(b.prefix), client.KeysOnly())
+	res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{op, listKeys}})
 	if err != nil {
 		return count, fmt.Errorf("barrier: %w", err)
 	}
-	count.revision, count.startRevision = res.Revision, res.Revision
+
+	count.revision = res.Revision
+	count.startRevision = res.Revision
 	if res.Results[1].Err != nil || res.Results[1].More {
 		return count, fmt.Errorf("barrier: %w", errors.Join(client.ErrTooManyKeys, res.Results[1].Err))
 	}
+
 	for _, kv := range res.Results[1].KVs {
 		count.add(b, kv.Key, 1)
 	}
@@ -122,7 +135,7 @@ func (b DoubleBarrier) executeAndWait(ctx context.Context, op client.Op, enough 
 	return count, err
 }
 
-// add adds n participants with a key to the count.
+// add adjusts the count by n for a key that was created (1) or deleted (-1).
 func (c *participantCount) add(b DoubleBarrier, key string, n int) {
 	c.keyCount += n
 	if !strings.Contains(key[len(b.prefix):], nestedMark) {
@@ -132,7 +145,9 @@ func (c *participantCount) add(b DoubleBarrier, key string, n int) {
 
 // advanceCount applies events to the count until enough returns true for a number of participants, or until the count has
 // reached the revision upTo. It reports whether there were enough.
-func (b DoubleBarrier) advanceCount(ctx context.Context, count *participantCount, upTo uint64, enough func(entered int) bool) (reached bool, err error) {
+func (b DoubleBarrier) advanceCount(
+	ctx context.Context, count *participantCount, upTo uint64, enough func(entered int) bool,
+) (reached bool, err error) {
 	reached = enough(count.entered)
 	if reached || count.revision >= upTo {
 		return reached, nil
@@ -173,7 +188,8 @@ func (b DoubleBarrier) undoEnter(count participantCount, enterErr error) error {
 	s := b.session
 	var unknown *client.OutcomeUnknownError
 	errors.As(enterErr, &unknown)
-	if (unknown == nil && count.startRevision == 0) || errors.Is(s.Err(), ErrSessionLost) {
+	nothingWritten := unknown == nil && count.startRevision == 0
+	if nothingWritten || errors.Is(s.Err(), ErrSessionLost) {
 		return enterErr // no key was written, or the key is deleted with the session
 	}
 
@@ -189,11 +205,13 @@ func (b DoubleBarrier) undoEnter(count participantCount, enterErr error) error {
 		if err != nil {
 			return undoLater(err)
 		}
-		enterErr, unknown = fmt.Errorf("barrier: %w", unknown.Cause), nil
+		enterErr = fmt.Errorf("barrier: %w", unknown.Cause)
+		unknown = nil
 		if !settled.Executed {
 			return enterErr
 		}
-		count.revision, count.startRevision = settled.Revision, settled.Revision
+		count.revision = settled.Revision
+		count.startRevision = settled.Revision
 		if err := b.recount(ctx, &count); err != nil {
 			return undoLater(err)
 		}
@@ -211,7 +229,8 @@ func (b DoubleBarrier) undoEnter(count participantCount, enterErr error) error {
 
 // recount counts the participants at the revision of count.
 func (b DoubleBarrier) recount(ctx context.Context, count *participantCount) error {
-	for kv, err := range b.session.client.Range(ctx, client.Prefix(b.prefix), client.KeysOnly(), client.AtRevision(count.revision)) {
+	keys := b.session.client.Range(ctx, client.Prefix(b.prefix), client.KeysOnly(), client.AtRevision(count.revision))
+	for kv, err := range keys {
 		if err != nil {
 			return err
 		}
@@ -230,19 +249,22 @@ func (b DoubleBarrier) removeUnlessEntered(ctx context.Context, count *participa
 		return false, err
 	}
 
-	for removed := false; ; removed = res.Succeeded {
+	removed := false
+	for {
 		entered, err = b.advanceCount(ctx, count, res.Revision, b.isFull)
 		if err != nil || entered || removed {
 			return entered, err
 		}
 
+		unchanged := client.IfNoneNewer(count.revision, client.Prefix(b.prefix)).Exactly(uint64(count.keyCount))
 		res, err = b.session.client.Txn(ctx, client.Txn{
-			If:   []client.Compare{client.IfNoneNewer(count.revision, client.Prefix(b.prefix)).Exactly(uint64(count.keyCount))},
+			If:   []client.Compare{unchanged},
 			Then: []client.Op{client.OpDelete(b.key)},
 		})
 		if err != nil {
 			return false, err
 		}
+		removed = res.Succeeded
 	}
 }
 
@@ -255,7 +277,8 @@ func (b DoubleBarrier) removeLater(rev uint64, unknown *client.OutcomeUnknownErr
 			if err != nil {
 				return err
 			}
-			rev, unknown = settled.Revision, nil
+			rev = settled.Revision
+			unknown = nil
 		}
 		if rev == 0 {
 			return nil
@@ -272,7 +295,7 @@ func (b DoubleBarrier) removeLater(rev uint64, unknown *client.OutcomeUnknownErr
 // participant is a participant of a double barrier in this session.
 type participant struct {
 	prefix    string // the barrier's key prefix
-	leaverKey string // key of the DoubleBarrier whose Leave has removed it; empty: it has not left
+	leaverKey string // key of the DoubleBarrier whose Leave is removing it, if any
 }
 
 // recordEntered records that the session has entered the barrier.
@@ -288,6 +311,7 @@ func (s *Session) participantFor(b DoubleBarrier) (key string, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	// The highest rank wins, and the lowest key breaks ties. Rank 0 is not eligible.
 	rank := func(k string, p participant) int {
 		switch {
 		case p.prefix != b.prefix:
@@ -304,8 +328,11 @@ func (s *Session) participantFor(b DoubleBarrier) (key string, ok bool) {
 
 	best := 0
 	for k, p := range s.participants {
-		if r := rank(k, p); r > best || (r == best && r > 0 && k < key) {
-			key, best = k, r
+		r := rank(k, p)
+		winsTie := r == best && r > 0 && k < key
+		if r > best || winsTie {
+			key = k
+			best = r
 		}
 	}
 	if best > 0 {

@@ -65,13 +65,14 @@ func (e Election) Observe(ctx context.Context) iter.Seq2[Leader, error] {
 		var last Leader
 		first := true
 		for state, err := range e.mutex.session.client.ObserveLock(ctx, e.mutex.name) {
-			now := leaderFromState(state)
-			same := !first && err == nil && now.Token == last.Token && string(now.Value) == string(last.Value)
-			if same {
+			current := leaderFromState(state)
+			unchanged := current.Token == last.Token && string(current.Value) == string(last.Value)
+			if !first && err == nil && unchanged {
 				continue
 			}
-			first, last = false, now
-			if !yield(now, err) {
+			first = false
+			last = current
+			if !yield(current, err) {
 				return
 			}
 		}
@@ -79,8 +80,10 @@ func (e Election) Observe(ctx context.Context) iter.Seq2[Leader, error] {
 }
 
 func leaderFromState(state client.LockState) Leader {
-	for _, h := range state.Holders() {
-		return Leader{Value: h.Value, Owner: h.Owner, Token: h.Token}
+	holders := state.Holders()
+	if len(holders) == 0 {
+		return Leader{}
 	}
-	return Leader{}
+	h := holders[0]
+	return Leader{Value: h.Value, Owner: h.Owner, Token: h.Token}
 }

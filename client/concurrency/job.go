@@ -18,7 +18,7 @@ import (
 func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Context, token uint64) error) error {
 	key := "once/{" + name + "}/done"
 	lock := "once/{" + name + "}/lock"
-	done := func(ctx context.Context) (bool, error) {
+	isDone := func(ctx context.Context) (bool, error) {
 		_, err := s.client.Get(ctx, key)
 		if errors.Is(err, client.ErrNotFound) {
 			return false, nil
@@ -26,18 +26,18 @@ func (s *Session) Once(ctx context.Context, name string, fn func(ctx context.Con
 		return err == nil, err
 	}
 
-	if finished, err := done(ctx); finished || err != nil {
+	if finished, err := isDone(ctx); finished || err != nil {
 		return err
 	}
 	return s.Mutex(lock).Do(ctx, func(ctx context.Context, token uint64) error {
-		if finished, err := done(ctx); finished || err != nil {
+		if finished, err := isDone(ctx); finished || err != nil {
 			return err
 		}
 		if err := fn(ctx, token); err != nil {
 			return err
 		}
 
-		// ctx may have ended since. The fence ensures that the lock is still held.
+		// Record the completion even if ctx is done by now. The fence ensures that the lock is still held.
 		ctx, stop := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer stop()
 		if _, err := s.client.Put(ctx, key, []byte(s.owner), client.WithFence(lock, token)); err != nil {
@@ -57,10 +57,13 @@ func (e Election) Lead(ctx context.Context, value []byte, fn func(ctx context.Co
 			return err
 		}
 		err = leadership.Do(ctx, fn)
-		if !errors.Is(err, ErrLockLost) || e.mutex.session.Err() != nil || ctx.Err() != nil {
+		campaignAgain := errors.Is(err, ErrLockLost) && e.mutex.session.Err() == nil && ctx.Err() == nil
+		if !campaignAgain {
 			return err
 		}
-		select { // let other candidates lead first
+
+		// Give other candidates a chance to lead first.
+		select {
 		case <-time.After(retryPause):
 		case <-ctx.Done():
 			return context.Cause(ctx)

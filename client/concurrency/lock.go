@@ -50,8 +50,8 @@ func (s *Session) Mutex(name string, opts ...LockOption) *Mutex {
 	return m
 }
 
-// Lock waits until it holds the lock. To release it, call Held.Unlock. Errors: ErrLockLost if the request was released
-// by force, ErrSessionLost, ErrSessionClosed, ctx.Err(), and any error from client.AcquireLock.
+// Lock blocks until the lock is acquired. To release it, call Held.Unlock. Errors: ErrLockLost if the request was forcibly
+// released, ErrSessionLost, ErrSessionClosed, ctx.Err(), and any error from client.AcquireLock.
 func (m *Mutex) Lock(ctx context.Context) (*Held, error) { return m.acquire(ctx, m.request) }
 
 // TryLock is like Lock, but fails with client.ErrLockHeld if the lock is held or has waiters.
@@ -80,7 +80,7 @@ func (s *Session) RWMutex(name string, opts ...LockOption) RWMutex {
 	return RWMutex{s.Mutex(name, opts...)}
 }
 
-// RLock waits until it holds the lock, which other readers may share. It returns the same errors as Lock.
+// RLock blocks until the lock is acquired in shared mode. It returns the same errors as Lock.
 func (m RWMutex) RLock(ctx context.Context) (*Held, error) {
 	req := m.request
 	req.Shared = true
@@ -90,7 +90,8 @@ func (m RWMutex) RLock(ctx context.Context) (*Held, error) {
 // TryRLock is like RLock, but fails with client.ErrLockHeld if a writer holds the lock or is waiting for it.
 func (m RWMutex) TryRLock(ctx context.Context) (*Held, error) {
 	req := m.request
-	req.Shared, req.Try = true, true
+	req.Shared = true
+	req.Try = true
 	return m.acquire(ctx, req)
 }
 
@@ -101,11 +102,12 @@ type Semaphore struct{ mutex *Mutex }
 // same n: a request with another n waits until all holders have released the semaphore.
 func (s *Session) Semaphore(name string, n int, opts ...LockOption) Semaphore {
 	m := s.Mutex(name, opts...)
-	m.request.Shared, m.request.Limit = true, n
+	m.request.Shared = true
+	m.request.Limit = n
 	return Semaphore{m}
 }
 
-// Acquire waits until it is one of the n holders. Errors: client.ErrInvalid if n is below 1, and any error from
+// Acquire blocks until the caller is one of the n holders. Errors: client.ErrInvalid if n is below 1, and any error from
 // Mutex.Lock.
 func (s Semaphore) Acquire(ctx context.Context) (*Held, error) {
 	if err := s.check(); err != nil {
@@ -129,7 +131,7 @@ func (s Semaphore) check() error {
 	return nil
 }
 
-// acquire waits until it holds the lock.
+// acquire blocks until req is granted, and translates errors caused by a lost session or lock.
 func (m *Mutex) acquire(ctx context.Context, req client.LockRequest) (*Held, error) {
 	s := m.session
 	if err := s.beginCall(); err != nil {
@@ -138,6 +140,7 @@ func (m *Mutex) acquire(ctx context.Context, req client.LockRequest) (*Held, err
 	defer s.calls.leave()
 	ctx, stop := s.withSession(ctx)
 	defer stop()
+
 	h, err := m.requestAndWait(ctx, req)
 	switch {
 	case err == nil:
@@ -156,7 +159,8 @@ func (m *Mutex) acquire(ctx context.Context, req client.LockRequest) (*Held, err
 func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*Held, error) {
 	s := m.session
 	if req.Reentrant { // all requests of the owner must have the same lease
-		if !req.Shared && !req.Try && s.holdsShared(m.name, req.Owner) {
+		waitsForExclusive := !req.Shared && !req.Try
+		if waitsForExclusive && s.holdsShared(m.name, req.Owner) {
 			return nil, fmt.Errorf("lock %q: %w", m.name, ErrShared)
 		}
 		lease, err := s.ensureSharedLease(ctx, slot.Of([]byte(m.name)), []client.GrantOption{client.ForLock(m.name)})
@@ -169,7 +173,7 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 	}
 
 	requestedAt := s.now()
-	g, err := s.client.AcquireLock(ctx, m.name, req)
+	grant, err := s.client.AcquireLock(ctx, m.name, req)
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		s.endAsLost(err)
 	}
@@ -181,23 +185,23 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 		return nil, err
 	}
 
-	h := newHeld(s, m.name, g.Token, g.Lease)
-	if h.lease != 0 {
-		err = s.keepRenewed(ctx, h.lease, requestedAt, h.lossSignal)
+	held := newHeld(s, m.name, grant.Token, grant.Lease)
+	if held.lease != 0 {
+		err = s.keepRenewed(ctx, held.lease, requestedAt, held.lossSignal)
 	}
-	if err == nil && !g.Granted {
-		err = s.client.AwaitLock(ctx, m.name, g.Token)
+	if err == nil && !grant.Granted {
+		err = s.client.AwaitLock(ctx, m.name, grant.Token)
 	}
 	if err != nil {
-		s.cleanUp(h.release)
+		s.cleanUp(held.release)
 		return nil, err
 	}
 
 	if req.Reentrant {
-		h.owner = req.Owner
-		s.addHold(h, req.Shared)
+		held.owner = req.Owner
+		s.addHold(held, req.Shared)
 	}
-	return h, nil
+	return held, nil
 }
 
 // releaseUnknown returns a function for Session.cleanUp that releases the lock if a request with an unknown outcome
@@ -210,7 +214,7 @@ func (m *Mutex) releaseUnknown(unknown *client.OutcomeUnknownError) func(context
 			if err != nil || !settled.Executed || settled.Err != nil {
 				return err
 			}
-			h = newHeld(m.session, m.name, settled.Token, 0)
+			h = newHeld(m.session, m.name, settled.Token, 0 /* lease */)
 		}
 		return h.release(ctx)
 	}
@@ -225,12 +229,12 @@ type Held struct {
 	session *Session
 	name    string
 	token   uint64
-	lease   uint64 // lease that belongs to the lock alone; 0: none
-	owner   string // owner that may acquire the lock again; empty: none
+	lease   uint64 // the lock's dedicated lease, or 0
+	owner   string // owner of a reentrant lock, or empty
 
 	lossSignal *lossSignal // nil if the lock has no lease of its own
 
-	releaseSemaphore chan struct{}               // semaphore for endOnce, which guards the fields below
+	releaseSemaphore chan struct{}               // cancelable mutex that guards the fields below; see endOnce
 	released         bool                        // the lock is not held any more
 	releaseErr       error                       // result of the release; ErrNotHeld if the lock was lost before
 	retryOnce        sync.Once                   // starts the session's retries after a failed Unlock
@@ -238,22 +242,28 @@ type Held struct {
 }
 
 func newHeld(s *Session, name string, token, lease uint64) *Held {
-	h := &Held{session: s, name: name, token: token, lease: lease, releaseSemaphore: make(chan struct{}, 1)}
+	h := &Held{
+		session:          s,
+		name:             name,
+		token:            token,
+		lease:            lease,
+		releaseSemaphore: make(chan struct{}, 1),
+	}
 	if lease != 0 {
 		h.lossSignal = s.getLossSignal()
 	}
 	return h
 }
 
-// lossSignal reports the loss of a single lock, or of the session. Users may still wait for it after they have unlocked
-// the lock, until the session ends. So the session keeps the signal, and uses it for its next lock: otherwise it would
-// have a signal for each lock that it has ever held.
+// lossSignal reports the loss of a single lock or of the session. Callers may keep waiting on it after Unlock, until the
+// session ends, so it cannot be discarded. The session reuses it for its next lock, to avoid accumulating one signal per
+// lock ever held.
 type lossSignal struct {
 	lost   <-chan struct{}
 	report context.CancelFunc // closes lost
 }
 
-// getLossSignal returns a signal for a lock.
+// getLossSignal returns a signal from the free list, or a new one.
 func (s *Session) getLossSignal() *lossSignal {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -262,6 +272,7 @@ func (s *Session) getLossSignal() *lossSignal {
 		s.freeLossSignals = s.freeLossSignals[:last]
 		return l
 	}
+
 	ctx, cancel := context.WithCancel(s.ctx)
 	return &lossSignal{ctx.Done(), cancel}
 }
@@ -304,6 +315,7 @@ func (h *Held) Unlock(ctx context.Context) error {
 	} else {
 		release = h.markLost // the lock was lost with the session, if not before
 	}
+
 	err := release(ctx)
 	if errors.Is(err, client.ErrNotHeld) {
 		return fmt.Errorf("unlock %q: %w", h.name, ErrLockLost)
@@ -337,7 +349,8 @@ func (h *Held) endOnce(ctx context.Context, end func(context.Context) error) err
 
 	err := end(ctx)
 	if err == nil || errors.Is(err, client.ErrNotHeld) {
-		h.released, h.releaseErr = true, err
+		h.released = true
+		h.releaseErr = err
 		h.session.dropHold(h)
 		switch {
 		case h.lossSignal == nil:
@@ -361,9 +374,11 @@ func (h *Held) tryRelease(ctx context.Context) error {
 		}
 		h.unknownRelease = nil
 	}
+
 	err := s.client.ReleaseLock(ctx, h.name, h.token)
-	errors.As(err, &h.unknownRelease)
-	if errors.Is(err, client.ErrNotHeld) && h.lease != 0 { // the lock was released by force, but its lease still exists
+	errors.As(err, &h.unknownRelease) // the next attempt settles an unknown outcome
+	// A forced release leaves the lock's lease behind.
+	if errors.Is(err, client.ErrNotHeld) && h.lease != 0 {
 		_ = s.revokeLease(ctx, h.lease) // if this fails, the lease expires
 	}
 	return err
@@ -384,6 +399,7 @@ func (h *Held) Do(ctx context.Context, fn func(ctx context.Context, token uint64
 	fnCtx, cancel := context.WithCancelCause(fnCtx)
 	defer cancel(nil)
 
+	// Cancel fn if the lock is forcibly released.
 	var watching sync.WaitGroup
 	watchCtx, unwatch := context.WithCancel(fnCtx)
 	watching.Go(func() {

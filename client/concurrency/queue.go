@@ -26,18 +26,19 @@ const (
 	MinVisibility = time.Second
 	// DefaultVisibility is the visibility timeout of a queue without that option.
 	DefaultVisibility = 30 * time.Second
-	// maxBatchMessages is the highest number of messages in a transaction, and maxBatchBytes their approximate size.
+	// maxBatchMessages and maxBatchBytes limit the number and the approximate total size of the messages in a transaction.
 	maxBatchMessages = 256
 	maxBatchBytes    = 2 << 20
-	// rescanInterval is how often a queue is searched from its beginning. Other searches start after the last message
-	// that was taken, and miss those before it: messages that were given back, or whose push took long.
+	// rescanInterval is how often a queue is scanned from the beginning. Other searches start after the last taken message,
+	// and so miss requeued messages and slow pushes.
 	rescanInterval = time.Second
-	// idleRescanInterval replaces it while a watch covers all changes since the last scan, except restored taken messages.
+	// idleRescanInterval replaces rescanInterval while a watch covers all changes since the last scan. Such a watch misses
+	// only in-flight messages that were restored from a backup.
 	idleRescanInterval = 30 * time.Second
-	// popWaitAfterCancel is how long Pop waits after the end of its context for a message that it may already have taken.
-	// Otherwise the message would be hidden until its visibility timeout.
+	// popWaitAfterCancel is how long a canceled Pop waits for a message that it may already have taken. Abandoning the message
+	// would hide it until its visibility timeout.
 	popWaitAfterCancel = time.Second
-	// expiredScanSize is how many messages and how many leases are read at a time to find expired ones.
+	// expiredScanSize is the page size, in messages and in leases, of a scan for expired messages.
 	expiredScanSize = 256
 )
 
@@ -96,16 +97,16 @@ type Queue struct {
 
 	mu        sync.Mutex      // guards the fields below
 	bucket    bucket          // receives newly taken messages
-	cursors   map[byte]string // by priority: where to search next; only messages that came back may be before that
+	cursors   map[byte]string // next search position by priority; only requeued messages may precede it
 	lastScan  time.Time       // when the whole queue was last searched
 	lastEmpty emptySearch
 }
 
 // bucket is a group of taken messages that share a lease, and so their visibility timeout.
 type bucket struct {
-	id          string // the lease as in keys
+	id          string // the lease ID in hex, as it appears in keys
 	lease       uint64
-	usableUntil time.Time // a message that is taken before this time (of Session.now) gets its whole visibility timeout
+	usableUntil time.Time // messages taken before this Session.now time get a full visibility timeout
 }
 
 // PriorityQueue is a Queue whose Push takes a priority. Both types receive messages of all priorities.
@@ -124,9 +125,26 @@ func (s *Session) Queue(name string, opts ...QueueOption) *Queue {
 	for _, opt := range opts {
 		opt(q)
 	}
-	q.pushBatcher = batcher[*pushRequest]{session: s, lifetime: s.ctx, maxBatch: maxBatchMessages, execute: q.pushAll}
-	q.popBatcher = batcher[*popRequest]{session: s, lifetime: s.ctx, maxBatch: maxBatchMessages, waitAfterCancel: popWaitAfterCancel, execute: q.popAll}
-	q.ackOrNackBatcher = batcher[*ackOrNackRequest]{session: s, lifetime: s.background, maxBatch: maxBatchMessages, execute: q.ackOrNackBatch}
+
+	q.pushBatcher = batcher[*pushRequest]{
+		session:  s,
+		lifetime: s.ctx,
+		maxBatch: maxBatchMessages,
+		execute:  q.pushAll,
+	}
+	q.popBatcher = batcher[*popRequest]{
+		session:         s,
+		lifetime:        s.ctx,
+		maxBatch:        maxBatchMessages,
+		waitAfterCancel: popWaitAfterCancel,
+		execute:         q.popAll,
+	}
+	q.ackOrNackBatcher = batcher[*ackOrNackRequest]{
+		session:  s,
+		lifetime: s.background,
+		maxBatch: maxBatchMessages,
+		execute:  q.ackOrNackBatch,
+	}
 	return q
 }
 
@@ -157,7 +175,8 @@ func (q *Queue) check() error {
 	case q.name == "":
 		return fmt.Errorf("queue: %w: the name is empty", client.ErrInvalid)
 	case q.visibility < MinVisibility:
-		return fmt.Errorf("queue %q: %w: visibility timeout %v is below the minimum of %v", q.name, client.ErrInvalid, q.visibility, MinVisibility)
+		return fmt.Errorf("queue %q: %w: visibility timeout %v is below the minimum of %v",
+			q.name, client.ErrInvalid, q.visibility, MinVisibility)
 	case q.backoff.Min < 0 || q.backoff.Min > q.backoff.Max || q.backoff.Max > client.MaxLeaseTTL:
 		return fmt.Errorf("queue %q: %w: backoff from %v to %v, must be a range within 0 to %v",
 			q.name, client.ErrInvalid, q.backoff.Min, q.backoff.Max, client.MaxLeaseTTL)
@@ -183,7 +202,7 @@ const (
 	deadPart    = "d/"
 )
 
-// priorityDigit returns a priority as in keys, where the highest comes first.
+// priorityDigit encodes a priority for use in keys, so that the highest sorts first.
 func priorityDigit(priority byte) string { return strconv.Itoa(MaxPriority - int(priority)) }
 
 // priorityRange returns the range of a priority's messages. A revision follows the priority, and begins with 0 or 1
@@ -196,7 +215,9 @@ func priorityRange(priority byte) (from, to string) {
 const messageFormat = 1
 
 func encodeMessage(attempts int, value []byte) []byte {
-	b := binary.AppendUvarint(append(make([]byte, 0, len(value)+6), messageFormat), uint64(attempts))
+	b := make([]byte, 0, 1+binary.MaxVarintLen32+len(value))
+	b = append(b, messageFormat)
+	b = binary.AppendUvarint(b, uint64(attempts))
 	return append(b, value...)
 }
 
@@ -211,7 +232,7 @@ func decodeMessage(data []byte) (attempts int, value []byte, err error) {
 	return int(n), data[1+size:], nil
 }
 
-// finishAll ends all requests of a batch with err.
+// finishAll completes all requests of a batch with err.
 func finishAll[T any](batch []*batchedRequest[T], err error) {
 	for _, r := range batch {
 		r.done <- err
@@ -226,8 +247,8 @@ type Depth struct {
 	Delayed uint64 // pushed or requeued with a delay; some of them may be due
 }
 
-// maxKeysCountedLocally is how many messages of each part Depth finds by reading keys. It has the cluster count the
-// rest, which is quicker but includes keys of other queues.
+// maxKeysCountedLocally is the number of messages per part that Depth counts by reading their keys. The cluster counts the
+// rest, which is faster but includes keys of other queues.
 const maxKeysCountedLocally = 1000
 
 // Depth returns a consistent count of the messages in the queue. It returns the same errors as client.RangePage.
@@ -243,15 +264,17 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 	}
 
 	rev := page.Revision
-	for _, part := range []struct {
-		name, end string
-		n         *uint64
+	parts := []struct {
+		name string
+		end  string
+		n    *uint64
 	}{
 		{waitingPart, "", &d.Waiting},
 		{takenPart, q.prefix + takenPart + delayedBuckets, &d.Taken},
 		{takenPart + delayedBuckets, "", &d.Delayed},
 		{deadPart, "", &d.Dead},
-	} {
+	}
+	for _, part := range parts {
 		*part.n, rev, err = q.count(ctx, part.name, part.end, rev)
 		if err != nil {
 			return Depth{}, fmt.Errorf("depth of queue %q: %w", q.name, err)
@@ -263,9 +286,12 @@ func (q *Queue) Depth(ctx context.Context) (d Depth, err error) {
 // count counts the messages of a part, up to the key end if set, at rev (0 means the current revision). It also returns
 // the revision that it read.
 func (q *Queue) count(ctx context.Context, part, end string, rev uint64) (n, revision uint64, err error) {
-	prefix, from := client.Prefix(q.prefix+part), q.prefix+part
+	prefix := client.Prefix(q.prefix + part)
+	from := q.prefix + part
 	for n < maxKeysCountedLocally {
-		opts := []client.RangeOption{prefix, client.From(from), client.To(end), client.Limit(maxKeysCountedLocally), client.KeysOnly()}
+		opts := []client.RangeOption{
+			prefix, client.From(from), client.To(end), client.Limit(maxKeysCountedLocally), client.KeysOnly(),
+		}
 		if rev != 0 {
 			opts = append(opts, client.AtRevision(rev))
 		}
@@ -290,9 +316,9 @@ func (q *Queue) count(ctx context.Context, part, end string, rev uint64) (n, rev
 	return n + rest.Count, rev, err
 }
 
-// parseMessage converts a key and its value. It returns false if the key is no message of this queue.
+// parseMessage decodes a key and its value. It returns false if the key is not a message of this queue.
 func (q *Queue) parseMessage(kv client.KeyValue) (Message, bool) {
-	id, place, ok := q.parseKey(kv.Key)
+	id, position, ok := q.parseKey(kv.Key)
 	if !ok {
 		return Message{}, false
 	}
@@ -300,27 +326,35 @@ func (q *Queue) parseMessage(kv client.KeyValue) (Message, bool) {
 	if err != nil {
 		return Message{}, false
 	}
-	return Message{ID: id, Value: value, Attempts: attempts, Priority: MaxPriority - int(place[0]-'0')}, true
+	return Message{
+		ID:       id,
+		Value:    value,
+		Attempts: attempts,
+		Priority: MaxPriority - int(position[0]-'0'),
+	}, true
 }
 
-// parseKey returns the id of the message with a key, and its place in the queue. It returns false if the key is no
+// parseKey returns the ID and the queue position of the message stored under key. It returns false if the key is not a
 // message of this queue.
-func (q *Queue) parseKey(key string) (id, place string, ok bool) {
+func (q *Queue) parseKey(key string) (id, position string, ok bool) {
 	id = key[len(q.prefix+waitingPart):] // the names of all parts have the same length
 	if !strings.HasPrefix(key, q.prefix+takenPart) {
-		return id, id, isQueuePlace(id)
+		return id, id, isQueuePosition(id)
 	}
 	lease, delivery, _ := strings.Cut(id, "/")
-	place, attempt, _ := strings.Cut(delivery, ".")
-	return lease + "-" + delivery, place, isHex(lease) && isQueuePlace(place) && isHex(attempt)
+	position, attempt, _ := strings.Cut(delivery, ".")
+	ok = isHex(lease) && isQueuePosition(position) && isHex(attempt)
+	return lease + "-" + delivery, position, ok
 }
 
-// keyAfter returns the key from which to search on after the given one. A key that is no message may belong to another
-// queue, with any number of messages. So the search skips all keys that have the same part up to the next '/'.
+// keyAfter returns the key at which a search resumes after key. A key that is not a message may belong to another queue of
+// any size, so the search skips all keys that share its prefix up to the next '/'.
 func (q *Queue) keyAfter(key string) string {
 	if _, _, ok := q.parseKey(key); !ok {
 		start := len(q.prefix + waitingPart)
-		if lease, _, ok := strings.Cut(key[start:], "/"); ok && isHex(lease) && strings.HasPrefix(key, q.prefix+takenPart) {
+		lease, _, hasSlash := strings.Cut(key[start:], "/")
+		inBucket := hasSlash && isHex(lease) && strings.HasPrefix(key, q.prefix+takenPart)
+		if inBucket {
 			start += len(lease) + 1
 		}
 		if size := strings.IndexByte(key[start:], '/'); size >= 0 {
@@ -330,23 +364,23 @@ func (q *Queue) keyAfter(key string) string {
 	return key + "\x00"
 }
 
-// placeLength is the length of a message's place in the queue: its priority, a revision, and a sequence number
+// positionLength is the length of a message's position in the queue: its priority, a revision, and a sequence number
 // that each session starts at random.
-const placeLength = 1 + 14 + 12
+const positionLength = 1 + 14 + 12
 
-// isQueuePlace reports whether s has the form of a place. The ids of dead letters are their places.
-func isQueuePlace(s string) bool { return len(s) == placeLength && isHex(s) && s[0] <= '9' }
+// isQueuePosition reports whether s has the form of a position. The ids of dead letters are their positions.
+func isQueuePosition(s string) bool { return len(s) == positionLength && isHex(s) && s[0] <= '9' }
 
 func isHex(s string) bool { return s != "" && strings.Trim(s, "0123456789abcdef") == "" }
 
-// placeFromID returns the place in the queue from a message's id. After a delivery, the id also has the lease before the
-// place, and the attempt after it.
-func placeFromID(id string) string {
-	place, _, _ := strings.Cut(id[strings.IndexByte(id, '-')+1:], ".")
-	return place
+// positionFromID returns the position in the queue from a message's id. After a delivery, the id also has the lease before the
+// position, and the attempt after it.
+func positionFromID(id string) string {
+	position, _, _ := strings.Cut(id[strings.IndexByte(id, '-')+1:], ".")
+	return position
 }
 
-// Waiting returns the waiting messages in order, at most the given number. It returns the same errors as client.Range.
+// Waiting returns up to limit waiting messages, in order. It returns the same errors as client.Range.
 func (q *Queue) Waiting(ctx context.Context, limit int) ([]Message, error) {
 	return q.list(ctx, waitingPart, limit)
 }

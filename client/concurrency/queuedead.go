@@ -28,14 +28,17 @@ func (q *Queue) messages(ctx context.Context, part string) iter.Seq2[Message, er
 			yield(Message{}, err)
 			return
 		}
+
 		for kv, err := range q.session.client.Range(ctx, client.Prefix(q.prefix+part)) {
-			m, ok := Message{}, false
+			m := Message{}
+			ok := false
 			if err != nil {
 				err = fmt.Errorf("queue %q: %w", q.name, err)
 			} else {
 				m, ok = q.parseMessage(kv)
 			}
-			if (ok || err != nil) && !yield(m, err) {
+			unrelatedKey := !ok && err == nil
+			if !unrelatedKey && !yield(m, err) {
 				return
 			}
 		}
@@ -51,16 +54,18 @@ func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error)
 
 	defer q.resetCursors()
 	for _, id := range ids {
-		// The place gets a new random number, so that a late consumer of an earlier delivery cannot acknowledge this
-		// one.
-		to := fmt.Sprintf("%s%012x", id[:placeLength-12], rand.Uint64()>>16)
+		// Randomize the position's sequence number (12 hex digits), so that a late consumer of an earlier delivery cannot
+		// acknowledge the next one.
+		position := fmt.Sprintf("%s%012x", id[:positionLength-12], rand.Uint64()>>16)
 		_, err := q.session.client.Transact(ctx, func(tx *client.Tx) error {
 			kv, err := tx.Get(q.prefix + deadPart + id)
 			if err != nil {
 				return err
 			}
 			_, value, err := decodeMessage(kv.Value)
-			return errors.Join(err, tx.Delete(kv.Key), tx.Put(q.prefix+waitingPart+to, encodeMessage(0, value)))
+			deleteErr := tx.Delete(kv.Key)
+			putErr := tx.Put(q.prefix+waitingPart+position, encodeMessage(0 /* attempts */, value))
+			return errors.Join(err, deleteErr, putErr)
 		})
 
 		switch {
@@ -103,7 +108,7 @@ func (q *Queue) DropDead(ctx context.Context, ids ...string) (n int, err error) 
 
 func (q *Queue) checkDead(ids []string) error {
 	for _, id := range ids {
-		if !isQueuePlace(id) {
+		if !isQueuePosition(id) {
 			return fmt.Errorf("queue %q: %w: %q is not a dead letter ID", q.name, client.ErrInvalid, id)
 		}
 	}

@@ -36,9 +36,13 @@ func Backoff(initial, limit time.Duration) QueueOption {
 	return func(q *Queue) { q.backoff = backoff.Policy{Min: initial, Max: limit} }
 }
 
+// backoffAfter returns the delay for a message that has been delivered the given number of times.
 func (q *Queue) backoffAfter(attempts int) time.Duration {
 	delay := q.backoff.Min
-	for ; attempts > 1 && delay > 0 && delay < q.backoff.Max; attempts-- {
+	for range attempts - 1 {
+		if delay <= 0 || delay >= q.backoff.Max {
+			break
+		}
 		delay = q.backoff.Next(delay)
 	}
 	return delay
@@ -62,7 +66,8 @@ func timerTTL(delay time.Duration) time.Duration { return max(delay, client.MinL
 // TTLs, so it retries with a separate lease.
 func (q *Queue) withTimer(ctx context.Context, delay time.Duration, commit func(timer client.PutOption) error) error {
 	err := commit(client.WithTTL(timerTTL(delay)))
-	if delay == 0 || !errors.Is(err, client.ErrRefused) || errors.Is(err, client.ErrOutcomeUnknown) {
+	rejected := errors.Is(err, client.ErrRefused) && !errors.Is(err, client.ErrOutcomeUnknown)
+	if delay == 0 || !rejected {
 		return err
 	}
 
@@ -83,10 +88,10 @@ func (q *Queue) withTimer(ctx context.Context, delay time.Duration, commit func(
 }
 
 // delayedPuts returns the writes that store an encoded message until its timer expires.
-func (q *Queue) delayedPuts(place string, encoded []byte, delay time.Duration, timer client.PutOption) puts {
+func (q *Queue) delayedPuts(position string, encoded []byte, delay time.Duration, timer client.PutOption) puts {
 	name := fmt.Sprintf("%s%08x", delayedBucketPrefix(time.Now().Add(delay)), rand.Uint32())
 	return puts{
-		{key: q.prefix + takenPart + name + "/" + place + ".0", value: encoded},
+		{key: q.prefix + takenPart + name + "/" + position + ".0", value: encoded},
 		{key: q.prefix + leasePart + name, opts: []client.PutOption{timer}},
 	}
 }
@@ -100,8 +105,10 @@ func (q *Queue) enqueueDue(ctx context.Context, buckets []string, revision uint6
 	q.forceScan() // more may be due than one transaction moves
 
 	taken := q.prefix + takenPart
+	from := taken + buckets[0]
+	to := taken + buckets[len(buckets)-1] + "0" // "0" follows "/"
 	page, err := q.session.client.RangePage(ctx,
-		client.Prefix(taken), client.From(taken+buckets[0]), client.To(taken+buckets[len(buckets)-1]+"0"), client.Limit(expiredScanSize))
+		client.Prefix(taken), client.From(from), client.To(to), client.Limit(expiredScanSize))
 	if err != nil {
 		return err
 	}
@@ -122,7 +129,7 @@ func (q *Queue) enqueueDue(ctx context.Context, buckets []string, revision uint6
 		txn.Then = append(txn.Then,
 			client.OpDelete(c.kv.Key),
 			client.OpDelete(q.prefix+leasePart+name), // it may exist without a lease
-			client.OpPut(q.prefix+waitingPart+q.newPlace(c.message.Priority, revision), c.kv.Value))
+			client.OpPut(q.prefix+waitingPart+q.newPosition(c.message.Priority, revision), c.kv.Value))
 	}
 
 	if len(txn.If) == 0 {

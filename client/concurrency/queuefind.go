@@ -13,18 +13,18 @@ import (
 type candidate struct {
 	kv              client.KeyValue
 	message         Message
-	expiredBucket   string // bucket in which the message was taken before, and whose lease has ended; empty: the message waits
+	expiredBucket   string // expired bucket that holds the message; empty for a waiting message
 	followsOtherKey bool   // there is an unrelated key before this one
 }
 
 // emptySearch is a search that found no message.
 type emptySearch struct {
 	revision uint64 // revision of the search's first read
-	scanned  bool   // it also looked for ended buckets
+	scanned  bool   // the search also looked for expired buckets
 }
 
-// findMessages returns messages that can be taken, at most the given number: first those whose visibility timeout has
-// passed, then waiting ones, as of a revision.
+// findMessages returns up to limit messages that can be taken: first those whose visibility timeout has expired, then
+// waiting ones. rev is the revision at which the waiting messages were read.
 func (q *Queue) findMessages(ctx context.Context, limit int) (found []candidate, rev uint64, err error) {
 	search := emptySearch{scanned: q.beginScanIfDue()}
 	if search.scanned {
@@ -36,8 +36,11 @@ func (q *Queue) findMessages(ctx context.Context, limit int) (found []candidate,
 	}
 
 	waiting, rev, err := q.findWaiting(ctx, limit-len(found))
-	if err == nil && len(found)+len(waiting) == 0 && q.resetCursors() {
-		waiting, rev, err = q.findWaiting(ctx, limit) // messages may have been given back, or their push took long
+	if err == nil && len(found)+len(waiting) == 0 {
+		// Requeued messages and slow pushes may lie before the cursors.
+		if hadCursors := q.resetCursors(); hadCursors {
+			waiting, rev, err = q.findWaiting(ctx, limit)
+		}
 	}
 
 	if err == nil && len(found)+len(waiting) == 0 {
@@ -51,9 +54,11 @@ func (q *Queue) findMessages(ctx context.Context, limit int) (found []candidate,
 	return append(found, waiting...), rev, err
 }
 
-// findWaiting returns the first waiting messages after those that were taken before, as of a revision.
+// findWaiting returns up to limit waiting messages after the cursors, and the revision at which it read them.
 func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, rev uint64, err error) {
-	for retry := true; retry && len(found) == 0; {
+	retry := true
+	for retry && len(found) == 0 {
+		// Read one range per priority, highest first.
 		ops := make([]client.Op, MaxPriority+1)
 		for i := range ops {
 			p := byte(MaxPriority - i)
@@ -75,7 +80,8 @@ func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, 
 		rev, retry = res.Revision, false
 		for i, r := range res.Results {
 			messages := q.parseMessages(r.KVs)
-			if len(messages) == 0 && len(r.KVs) > 0 && r.More { // none of the keys is a message
+			onlyUnrelatedKeys := len(messages) == 0 && len(r.KVs) > 0
+			if onlyUnrelatedKeys && r.More {
 				retry = true
 				q.mu.Lock()
 				q.cursors[byte(MaxPriority-i)] = q.keyAfter(r.KVs[len(r.KVs)-1].Key)
@@ -92,20 +98,22 @@ func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, 
 
 // parseMessages returns the messages among consecutive keys.
 func (q *Queue) parseMessages(kvs []client.KeyValue) (found []candidate) {
-	apart := false
+	afterOtherKey := false
 	for _, kv := range kvs {
 		m, ok := q.parseMessage(kv)
 		if ok {
-			found = append(found, candidate{kv: kv, message: m, followsOtherKey: apart})
+			found = append(found, candidate{kv: kv, message: m, followsOtherKey: afterOtherKey})
 		}
-		apart = !ok
+		afterOtherKey = !ok
 	}
 	return found
 }
 
-// readMessages returns the messages below a prefix, at most the given number, or with 0 all of them.
+// readMessages returns up to limit messages under a prefix, or all of them if limit is 0.
 func (q *Queue) readMessages(ctx context.Context, prefix string, limit int) (found []candidate, err error) {
-	for from, more := prefix, true; more; {
+	from := prefix
+	more := true
+	for more {
 		var kvs []client.KeyValue
 		want := max(limit-len(found), 0)
 		for kv, err := range q.session.client.Range(ctx, client.Prefix(prefix), client.From(from), client.Limit(want)) {
@@ -116,7 +124,7 @@ func (q *Queue) readMessages(ctx context.Context, prefix string, limit int) (fou
 			from = q.keyAfter(kv.Key)
 		}
 		found = append(found, q.parseMessages(kvs)...)
-		more = len(kvs) == want && len(found) < limit // some keys were no messages
+		more = len(kvs) == want && len(found) < limit // some keys were not messages
 	}
 	return found, nil
 }
@@ -125,9 +133,9 @@ func (q *Queue) readMessages(ctx context.Context, prefix string, limit int) (fou
 func (q *Queue) resetCursors() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	behind := len(q.cursors) > 0
+	hadCursors := len(q.cursors) > 0
 	clear(q.cursors)
-	return behind
+	return hadCursors
 }
 
 // beginScanIfDue reports whether to search the whole queue now. If so, it resets the cursors.
@@ -161,10 +169,12 @@ func (q *Queue) advanceCursors(taken []candidate) {
 	}
 }
 
-// findExpired returns messages that were taken in buckets whose lease has ended, at most the given number, and the
-// revision of its first read. It also enqueues the first delayed messages that are due.
+// findExpired returns up to limit messages from buckets whose lease has expired, and the revision of its first read. It
+// also enqueues the first delayed messages that are due.
 func (q *Queue) findExpired(ctx context.Context, limit int) (found []candidate, revision uint64, err error) {
-	for from, more := "", true; more; {
+	from := ""
+	more := true
+	for more {
 		page, err := q.endedBuckets(ctx, from)
 		if err != nil {
 			return nil, 0, err
@@ -200,7 +210,7 @@ func (q *Queue) findExpired(ctx context.Context, limit int) (found []candidate, 
 	return found, revision, nil
 }
 
-// bucketPage is a part of a scan for ended buckets.
+// bucketPage is one page of a scan for expired buckets.
 type bucketPage struct {
 	ended    []string
 	revision uint64
@@ -208,7 +218,7 @@ type bucketPage struct {
 	next     string // where the next page starts
 }
 
-// endedBuckets returns buckets that have messages, but whose lease has ended, in order, starting at the bucket from.
+// endedBuckets returns, in order, the non-empty buckets whose lease has expired, starting at bucket from.
 func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, error) {
 	scan := func(part string) client.Op {
 		first := q.prefix + part
@@ -218,9 +228,11 @@ func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, erro
 	if err != nil {
 		return bucketPage{}, err
 	}
-	messages, alive := res.Results[0], res.Results[1]
-	lives, last := make(map[string]bool), ""
-	for _, kv := range alive.KVs {
+
+	messages, timers := res.Results[0], res.Results[1]
+	lives := make(map[string]bool)
+	last := ""
+	for _, kv := range timers.KVs {
 		last = strings.TrimPrefix(kv.Key, q.prefix+leasePart)
 		lives[last] = kv.Lease != 0 // a restore may bring keys back without their leases
 	}
@@ -235,8 +247,9 @@ func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, erro
 		lease, _, _ := strings.Cut(strings.TrimPrefix(kv.Key, q.prefix+takenPart), "/")
 		page.next = lease + "0" // "0" follows "/", so this skips the rest of the bucket
 		switch {
-		case alive.More && lease > last: // the next call finds out whether its lease still exists
-			page.next, page.more = lease, true
+		case timers.More && lease > last: // the next call finds out whether its lease still exists
+			page.next = lease
+			page.more = true
 			return page, nil
 		case lease != before && !lives[lease]:
 			page.ended = append(page.ended, lease)
@@ -251,8 +264,10 @@ func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, erro
 //
 // Experimental: see [client.IdempotentRequest].
 func (q *Queue) TakenAt(ctx context.Context, revision uint64) (Message, error) {
-	cl, taken := q.session.client, q.prefix+takenPart
-	for kv, err := range cl.Range(ctx, client.Prefix(taken), client.To(taken+delayedBuckets), client.AtRevision(revision), client.KeysOnly()) {
+	cl := q.session.client
+	taken := q.prefix + takenPart
+	keys := cl.Range(ctx, client.Prefix(taken), client.To(taken+delayedBuckets), client.AtRevision(revision), client.KeysOnly())
+	for kv, err := range keys {
 		if err != nil {
 			return Message{}, err
 		}

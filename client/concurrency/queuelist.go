@@ -13,21 +13,24 @@ const queuesPrefix = "queue/"
 // maxUnrelated bounds how many keys Queues skips because they begin with queue/, but belong to no queue.
 const maxUnrelated = 100
 
-// Queues returns the names of queues that have messages, in order and at most the given number, and whether there are
-// more. Its cost does not depend on the number of messages. It returns the same errors as client.Range.
-func Queues(ctx context.Context, c *client.Client, most int) (names []string, more bool, err error) {
+// Queues returns the names of up to limit non-empty queues in order, and whether there are more. Its cost does not depend
+// on the number of messages. It returns the same errors as client.Range.
+func Queues(ctx context.Context, c *client.Client, limit int) (names []string, more bool, err error) {
 	from := queuesPrefix
-	for reads := 0; reads-maxUnrelated < most; reads++ {
+	// Each read finds one queue or one unrelated key. The subtraction avoids overflow with a large limit.
+	for reads := 0; reads-maxUnrelated < limit; reads++ {
 		page, err := c.RangePage(ctx, client.Prefix(queuesPrefix), client.From(from), client.Limit(1), client.KeysOnly())
 		if err != nil || len(page.KVs) == 0 {
 			return names, false, err
 		}
+
 		prefix, ok := queuePrefixOf(page.KVs[0].Key)
 		if !ok {
 			from = page.KVs[0].Key + "\x00"
 			continue
 		}
-		if len(names) == most {
+
+		if len(names) == limit {
 			return names, true, nil
 		}
 		names = append(names, queueNameFromPrefix(prefix))

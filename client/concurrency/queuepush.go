@@ -44,7 +44,7 @@ func (q *Queue) PushWith(ctx context.Context, value []byte, opts ...PushOption) 
 		return q.pushBatcher.submit(ctx, req)
 	}
 
-	// A delayed push needs other permissions and a lease, so it could fail a whole batch.
+	// A delayed push is not batched: it needs extra permissions and a lease, so it could fail the whole batch.
 	if err := q.session.Err(); err != nil {
 		return err
 	}
@@ -71,7 +71,8 @@ func (q *Queue) newPushRequest(value []byte, opts []PushOption) (*pushRequest, e
 		return nil, fmt.Errorf("queue %q: %w: priority %d, must be 0 to %d", q.name, client.ErrInvalid, req.priority, MaxPriority)
 	}
 	if len(value) > MaxMessageSize {
-		return nil, fmt.Errorf("queue %q: %w: the message is %d bytes, the limit is %d", q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
+		return nil, fmt.Errorf("queue %q: %w: the message is %d bytes, the limit is %d",
+			q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
 	}
 	return req, q.checkDelay(req.delay)
 }
@@ -92,7 +93,8 @@ func (q *Queue) pushAll(ctx context.Context, batch []*batchedRequest[*pushReques
 			if i > 0 && size > maxBatchBytes {
 				break
 			}
-			ops = append(ops, client.OpPut(q.prefix+waitingPart+q.newPlace(r.op.priority, revision), encodeMessage(0, r.op.value)))
+			key := q.prefix + waitingPart + q.newPosition(r.op.priority, revision)
+			ops = append(ops, client.OpPut(key, encodeMessage(0 /* attempts */, r.op.value)))
 		}
 
 		_, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
@@ -113,16 +115,17 @@ func (q *Queue) currentRevision(ctx context.Context) (uint64, error) {
 	return res.Revision, nil
 }
 
-// newPlace returns a place behind all messages that were pushed up to a revision, and behind the session's earlier places.
-func (q *Queue) newPlace(priority int, revision uint64) string {
-	return fmt.Sprintf("%s%014x%012x", priorityDigit(byte(priority)), revision, q.session.placeSequence.Add(1))
+// newPosition returns a position after all messages pushed up to a revision, and after the session's earlier positions.
+func (q *Queue) newPosition(priority int, revision uint64) string {
+	return fmt.Sprintf("%s%014x%012x", priorityDigit(byte(priority)), revision, q.session.positionSequence.Add(1))
 }
 
 // pushPuts returns the writes of a push. timer applies only to a delayed one.
 func (q *Queue) pushPuts(req *pushRequest, revision uint64, timer client.PutOption) puts {
-	place, encoded := q.newPlace(req.priority, revision), encodeMessage(0, req.value)
+	position := q.newPosition(req.priority, revision)
+	encoded := encodeMessage(0 /* attempts */, req.value)
 	if req.delay > 0 {
-		return q.delayedPuts(place, encoded, req.delay, timer)
+		return q.delayedPuts(position, encoded, req.delay, timer)
 	}
-	return puts{{key: q.prefix + waitingPart + place, value: encoded}}
+	return puts{{key: q.prefix + waitingPart + position, value: encoded}}
 }

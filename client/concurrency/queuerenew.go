@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// A taken message is hidden as long as the lease of its bucket exists, which many messages share. Renew moves the
-// message into a bucket of its own. The name of the new bucket follows from the message's id, so the id remains valid.
+// A taken message stays hidden while its bucket's lease exists, and many messages share a bucket. Renew therefore moves
+// the message to a dedicated bucket. That bucket's name is derived from the message ID, so the ID remains valid.
 
 // takenKeys returns the two possible keys of a taken message: in the bucket in which it was taken, and in its own
 // after Renew.
@@ -32,10 +32,10 @@ func renewedBucket(id string) string {
 
 // getTaken reads a taken message in a transaction.
 func (q *Queue) getTaken(tx *client.Tx, id string) (client.KeyValue, error) {
-	places := q.takenKeys(id)
-	kv, err := tx.Get(places[0])
+	keys := q.takenKeys(id)
+	kv, err := tx.Get(keys[0])
 	if errors.Is(err, client.ErrNotFound) {
-		kv, err = tx.Get(places[1])
+		kv, err = tx.Get(keys[1])
 	}
 	if errors.Is(err, client.ErrNotFound) {
 		err = fmt.Errorf("queue %q: message %q: %w", q.name, id, ErrNotTaken)
@@ -55,6 +55,7 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 	ctx, stop := endingWith(ctx, q.session.background)
 	defer stop()
 
+	// If the message already has a dedicated bucket, renewing its lease is enough.
 	cl := q.session.client
 	renewedKey := q.takenKeys(id)[1]
 	timerKey := q.prefix + leasePart + renewedBucket(id)
@@ -67,7 +68,9 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 	}
 	if res.Succeeded {
 		ttl, err := cl.KeepAlive(ctx, res.Results[0].KV.Lease)
-		if ended := errors.Is(err, client.ErrLeaseNotFound); !ended && (err != nil || ttl >= q.visibility) {
+		expired := errors.Is(err, client.ErrLeaseNotFound)
+		tooShort := err == nil && ttl < q.visibility
+		if !expired && !tooShort {
 			return err
 		}
 	}
@@ -108,19 +111,20 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	// Once fn has acknowledged the message in a transaction, its absence is expected.
 	var ackedInTx atomic.Bool
 	isFailure := func(err error) bool { return !ackedInTx.Load() || !errors.Is(err, ErrNotTaken) }
-	fnCtx, lose := context.WithCancelCause(context.WithValue(fnCtx, txAckKey{m.ID}, &ackedInTx))
-	defer lose(nil)
+	fnCtx, cancelFn := context.WithCancelCause(context.WithValue(fnCtx, txAckKey{m.ID}, &ackedInTx))
+	defer cancelFn(nil)
 
 	// The message has to stay hidden until fn returns, which may be long after its context has ended.
 	renewCtx, stopRenewing := context.WithCancel(context.WithoutCancel(ctx))
 	var renewing sync.WaitGroup
 	renewing.Go(func() {
 		if err := q.keepHidden(renewCtx, m.ID); isFailure(err) {
-			lose(err)
+			cancelFn(err)
 		}
 	})
 
-	end := func(ctx context.Context, id string) error { // also when fn panics
+	// Requeue the message unless fn succeeds. This also covers a panic in fn.
+	end := func(ctx context.Context, id string) error {
 		if q.session.Err() != nil {
 			return q.Nack(ctx, id) // a shutdown is not the message's fault
 		}
@@ -145,9 +149,10 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 
 // keepHidden renews a message until ctx ends, or until others may have taken it. It returns the reason.
 func (q *Queue) keepHidden(ctx context.Context, id string) error {
-	valid := q.visibility - q.visibility/marginFraction
-	deadline := q.session.now().Add(valid)
-	for pause := q.visibility / renewalsPerTTL; ; {
+	validFor := q.visibility - q.visibility/marginFraction
+	deadline := q.session.now().Add(validFor)
+	pause := q.visibility / renewalsPerTTL
+	for {
 		if notify.Pause(ctx, pause) != nil {
 			return context.Cause(ctx)
 		}
@@ -159,7 +164,8 @@ func (q *Queue) keepHidden(ctx context.Context, id string) error {
 
 		switch {
 		case err == nil:
-			deadline, pause = requestedAt.Add(valid), q.visibility/renewalsPerTTL
+			deadline = requestedAt.Add(validFor)
+			pause = q.visibility / renewalsPerTTL
 		case errors.Is(err, ErrNotTaken) || q.session.isPast(deadline):
 			return err
 		default:

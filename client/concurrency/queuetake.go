@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// popRequest is the request of a caller for a message.
+// popRequest is one caller's request for a message.
 type popRequest struct{ message Message }
 
 // TryPop takes the next message. Errors: ErrQueueEmpty if there is none, ErrSessionLost, ErrSessionClosed, ctx.Err(),
@@ -24,32 +24,34 @@ func (q *Queue) TryPop(ctx context.Context) (Message, error) {
 	if err := q.check(); err != nil {
 		return Message{}, err
 	}
-	t := &popRequest{}
-	if err := q.popBatcher.submit(ctx, t); err != nil {
+	req := &popRequest{}
+	if err := q.popBatcher.submit(ctx, req); err != nil {
 		return Message{}, err
 	}
-	return t.message, nil
+	return req.message, nil
 }
 
 // Pop blocks until a message is available and returns it. If ctx is done first, the error matches both ErrQueueEmpty
 // and ctx.Err(). See TryPop for other errors.
 func (q *Queue) Pop(ctx context.Context) (Message, error) {
-	for looked := false; ; looked = true {
+	for attempt := 0; ; attempt++ {
 		m, err := q.TryPop(ctx)
+		retryCanceled := attempt > 0 && ctx.Err() != nil && err != nil
 		switch {
 		case errors.Is(err, ErrQueueEmpty):
-		case looked && ctx.Err() != nil && err != nil && !errors.Is(err, client.ErrOutcomeUnknown):
+		case retryCanceled && !errors.Is(err, client.ErrOutcomeUnknown):
 			return m, fmt.Errorf("%w: %w", ErrQueueEmpty, err) // it was empty at the last attempt
 		default:
 			return m, err
 		}
-		waited := q.Wait(ctx)
+
+		waitErr := q.Wait(ctx)
 		switch {
-		case waited == nil:
+		case waitErr == nil:
 		case q.session.Err() != nil:
-			return Message{}, waited
+			return Message{}, waitErr
 		default:
-			return Message{}, fmt.Errorf("%w: %w", err, waited)
+			return Message{}, fmt.Errorf("%w: %w", err, waitErr)
 		}
 	}
 }
@@ -67,16 +69,19 @@ func (q *Queue) Wait(ctx context.Context) error {
 	if search.scanned {
 		timeout = idleRescanInterval
 	}
-	watching, cancel := context.WithTimeout(ctx, timeout)
+	watchCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	// The range has the waiting messages and the timers of the buckets.
-	for update, err := range q.session.client.Watch(watching, client.Prefix(q.prefix), client.From(q.prefix+waitingPart), client.FromRevision(search.revision+1)) {
+	// The watched range covers the waiting messages and the bucket timers.
+	updates := q.session.client.Watch(watchCtx,
+		client.Prefix(q.prefix), client.From(q.prefix+waitingPart), client.FromRevision(search.revision+1))
+	for update, err := range updates {
 		if err != nil {
 			break
 		}
 		for _, event := range update.Events {
-			if strings.HasPrefix(event.KV.Key, q.prefix+leasePart) && (event.Deleted || event.KV.Lease == 0) {
+			leaseGone := event.Deleted || event.KV.Lease == 0
+			if strings.HasPrefix(event.KV.Key, q.prefix+leasePart) && leaseGone {
 				q.forceScan()
 				return nil
 			}
@@ -85,7 +90,7 @@ func (q *Queue) Wait(ctx context.Context) error {
 			}
 		}
 	}
-	_ = notify.Pause(watching, rescanInterval) // if the watch has failed, delay the next attempt
+	_ = notify.Pause(watchCtx, rescanInterval) // if the watch has failed, delay the next attempt
 	return context.Cause(ctx)
 }
 
@@ -102,6 +107,7 @@ func (q *Queue) popAll(ctx context.Context, batch []*batchedRequest[*popRequest]
 		if len(batch) == 0 {
 			return
 		}
+
 		n, err := q.popSome(ctx, batch)
 		if err != nil {
 			finishAll(batch, fmt.Errorf("pop from queue %q: %w", q.name, err))
@@ -126,27 +132,32 @@ func (q *Queue) popSome(ctx context.Context, batch []*batchedRequest[*popRequest
 	if err != nil {
 		return 0, err
 	}
+
 	timer := q.prefix + leasePart + b.id
-	t := takeTxn{queue: q, bucket: b, Txn: client.Txn{If: []client.Compare{client.IfExists(timer)}, Else: []client.Op{client.OpGet(timer)}}}
-	t.add(found, rev)
-	res, err := q.session.client.Txn(ctx, t.Txn)
+	txn := takeTxn{queue: q, bucket: b}
+	txn.If = []client.Compare{client.IfExists(timer)}
+	txn.Else = []client.Op{client.OpGet(timer)}
+	txn.add(found, rev)
+	res, err := q.session.client.Txn(ctx, txn.Txn)
 	if err != nil {
 		return 0, err
 	}
-	if !res.Succeeded { // others have taken some of the messages, or the bucket has ended
-		q.searchAgain(b, res.Results[0].KV != nil)
+	if !res.Succeeded {
+		// Other consumers took some of the messages, or the bucket has expired.
+		bucketAlive := res.Results[0].KV != nil
+		q.searchAgain(b, bucketAlive)
 		return 0, nil
 	}
 
-	q.advanceCursors(found[:t.takenCount])
+	q.advanceCursors(found[:txn.takenCount])
 	if alive, err := q.extendBucket(ctx, b); !alive || err != nil {
 		return 0, err
 	}
-	for i, m := range t.messages {
+	for i, m := range txn.messages {
 		batch[i].op.message = m
 		batch[i].done <- nil
 	}
-	return len(t.messages), nil
+	return len(txn.messages), nil
 }
 
 // takeTxn is a transaction that takes messages.
@@ -171,6 +182,7 @@ func (t *takeTxn) add(found []candidate, rev uint64) {
 		t.takenCount++
 	}
 
+	// Expired messages come first. Each must be unchanged, and its bucket must still have no lease.
 	ended := make(map[string]bool)
 	rest := found[:t.takenCount]
 	for len(rest) > 0 && rest[0].expiredBucket != "" {
@@ -194,14 +206,16 @@ func (t *takeTxn) add(found []candidate, rev uint64) {
 	}
 }
 
-// moveMessage makes the transaction put a message among the taken ones, or among the dead letters.
+// moveMessage adds a put that stores the message as taken, or as a dead letter if it has used up its attempts.
 func (t *takeTxn) moveMessage(c candidate) {
-	q, m := t.queue, c.message
-	id := placeFromID(m.ID)
+	q := t.queue
+	m := c.message
+	id := positionFromID(m.ID)
 	if q.maxAttempts > 0 && m.Attempts >= q.maxAttempts {
 		t.Then = append(t.Then, client.OpPut(q.prefix+deadPart+id, c.kv.Value))
 		return
 	}
+
 	m.Attempts++
 	m.ID = fmt.Sprintf("%s-%s.%d", t.bucket.id, id, m.Attempts)
 	t.Then = append(t.Then, client.OpPut(q.takenKey(m.ID), encodeMessage(m.Attempts, m.Value)))
@@ -211,7 +225,11 @@ func (t *takeTxn) moveMessage(c candidate) {
 // countConsecutive returns how many of the first messages have the same priority, and no unrelated keys between them.
 func (q *Queue) countConsecutive(candidates []candidate) int {
 	n := 1
-	for n < len(candidates) && candidates[n].message.Priority == candidates[0].message.Priority && !candidates[n].followsOtherKey {
+	for n < len(candidates) {
+		next := &candidates[n]
+		if next.message.Priority != candidates[0].message.Priority || next.followsOtherKey {
+			break
+		}
 		n++
 	}
 	return n
@@ -228,12 +246,12 @@ func (q *Queue) currentBucket(ctx context.Context) (bucket, error) {
 		return b, nil
 	}
 
-	span := q.visibility / 4
-	lease, err := q.session.client.Grant(ctx, q.visibility+span, client.ForLock(q.prefix))
+	usableFor := q.visibility / 4
+	lease, err := q.session.client.Grant(ctx, q.visibility+usableFor, client.ForLock(q.prefix))
 	if err != nil {
 		return b, err
 	}
-	b = bucket{id: strconv.FormatUint(lease, 16), lease: lease, usableUntil: now.Add(span)}
+	b = bucket{id: strconv.FormatUint(lease, 16), lease: lease, usableUntil: now.Add(usableFor)}
 	if _, err := q.session.client.Put(ctx, q.prefix+leasePart+b.id, nil, client.WithLease(lease)); err != nil {
 		return b, err
 	}
@@ -244,17 +262,16 @@ func (q *Queue) currentBucket(ctx context.Context) (bucket, error) {
 	return b, nil
 }
 
-// extendBucket ensures that messages which were just taken in a bucket are hidden for a whole visibility timeout from
-// now on. That may not be so if the request was slow, or the host was suspended. The bucket is not used for other
-// messages after that, because those in it stay hidden for longer. It returns false if the bucket has ended, so that
-// its messages are free again.
-func (q *Queue) extendBucket(ctx context.Context, b bucket) (lives bool, err error) {
+// extendBucket ensures that the messages just taken into b stay hidden for a full visibility timeout, which a slow request
+// or a suspended host may have cut short. An extended bucket is retired, because its messages now stay hidden for longer.
+// extendBucket returns false if the bucket has expired, which makes its messages available again.
+func (q *Queue) extendBucket(ctx context.Context, b bucket) (alive bool, err error) {
 	for q.session.isPast(b.usableUntil) {
 		requestedAt := q.session.now()
 		_, err := q.session.client.KeepAlive(ctx, b.lease)
 		switch {
 		case errors.Is(err, client.ErrLeaseNotFound):
-			q.searchAgain(b, false)
+			q.searchAgain(b, false /* alive */)
 			return false, nil
 		case err != nil:
 			return false, err
@@ -268,20 +285,20 @@ func (q *Queue) extendBucket(ctx context.Context, b bucket) (lives bool, err err
 }
 
 // searchAgain makes the next search start at the beginning of the queue, with a new bucket if this one has ended.
-func (q *Queue) searchAgain(b bucket, lives bool) {
+func (q *Queue) searchAgain(b bucket, alive bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if !lives && q.bucket.id == b.id {
+	if !alive && q.bucket.id == b.id {
 		q.bucket = bucket{}
 	}
 	clear(q.cursors)
 }
 
-// ackOrNackRequest acknowledges a message, or gives it back.
+// ackOrNackRequest acknowledges or requeues a message.
 type ackOrNackRequest struct {
-	id       string
-	giveBack bool
-	delay    time.Duration
+	id      string
+	requeue bool
+	delay   time.Duration
 	// lostResult is the error of a delete that was executed, and may have found the message.
 	lostResult error
 }
@@ -303,18 +320,20 @@ func (q *Queue) NackAfter(ctx context.Context, id string, delay time.Duration) e
 	if err := q.checkDelay(delay); err != nil {
 		return err
 	}
-	return q.endDelivery(ctx, &ackOrNackRequest{id: id, giveBack: true, delay: delay})
+	return q.endDelivery(ctx, &ackOrNackRequest{id: id, requeue: true, delay: delay})
 }
 
-func (q *Queue) endDelivery(ctx context.Context, e *ackOrNackRequest) error {
-	if err := q.checkID(e.id); err != nil {
+func (q *Queue) endDelivery(ctx context.Context, req *ackOrNackRequest) error {
+	if err := q.checkID(req.id); err != nil {
 		return err
 	}
-	return q.ackOrNackBatcher.submit(ctx, e)
+	return q.ackOrNackBatcher.submit(ctx, req)
 }
 
 func (q *Queue) checkID(id string) error {
-	if lease, rest, ok := strings.Cut(id, "-"); !ok || lease == "" || rest == "" || strings.Contains(id, "/") {
+	lease, delivery, ok := strings.Cut(id, "-")
+	hasBothParts := ok && lease != "" && delivery != ""
+	if !hasBothParts || strings.Contains(id, "/") {
 		return fmt.Errorf("queue %q: %w: %q is not the ID of a popped message", q.name, client.ErrInvalid, id)
 	}
 	return q.check()
@@ -334,7 +353,7 @@ func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ack
 		case seen[r.op.id]: // a transaction can write a key only once
 			r.done <- fmt.Errorf("queue %q: message %q: %w", q.name, r.op.id, ErrNotTaken)
 			continue
-		case r.op.giveBack:
+		case r.op.requeue:
 			nacks = append(nacks, r)
 		default:
 			acks = append(acks, r)
@@ -346,16 +365,18 @@ func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ack
 		q.ackAll(ctx, acks)
 	}
 	for _, r := range nacks {
-		r.done <- q.withTimer(ctx, r.op.delay, func(timer client.PutOption) error { return q.nack(ctx, r.op.id, r.op.delay, timer) })
+		r.done <- q.withTimer(ctx, r.op.delay, func(timer client.PutOption) error {
+			return q.nack(ctx, r.op.id, r.op.delay, timer)
+		})
 	}
 }
 
-// ackAll acknowledges messages. First it looks where they were taken, and then where Renew may have moved them.
+// ackAll acknowledges messages by deleting them: first from their original buckets, then from the buckets that Renew uses.
 func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRequest]) {
-	for place := range 2 {
+	for keyIndex := range 2 {
 		ops := make([]client.Op, len(batch))
 		for i, r := range batch {
-			ops[i] = client.OpDelete(q.takenKeys(r.op.id)[place])
+			ops[i] = client.OpDelete(q.takenKeys(r.op.id)[keyIndex])
 		}
 		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
 		if err != nil {
@@ -385,7 +406,7 @@ func (q *Queue) ackAll(ctx context.Context, batch []*batchedRequest[*ackOrNackRe
 
 // nack requeues a message.
 func (q *Queue) nack(ctx context.Context, id string, delay time.Duration, timer client.PutOption) error {
-	place := placeFromID(id)
+	position := positionFromID(id)
 	_, err := q.session.client.Transact(ctx, func(tx *client.Tx) error {
 		kv, err := q.getTaken(tx, id)
 		if err != nil {
@@ -401,11 +422,11 @@ func (q *Queue) nack(ctx context.Context, id string, delay time.Duration, timer 
 		}
 		switch {
 		case q.maxAttempts > 0 && attempts >= q.maxAttempts:
-			return tx.Put(q.prefix+deadPart+place, kv.Value)
+			return tx.Put(q.prefix+deadPart+position, kv.Value)
 		case delay > 0:
-			return q.delayedPuts(place, kv.Value, delay, timer).addTo(tx)
+			return q.delayedPuts(position, kv.Value, delay, timer).addTo(tx)
 		}
-		return tx.Put(q.prefix+waitingPart+place, kv.Value)
+		return tx.Put(q.prefix+waitingPart+position, kv.Value)
 	})
 
 	q.mu.Lock()

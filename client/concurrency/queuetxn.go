@@ -69,6 +69,8 @@ func (q *Queue) AckOp(ctx context.Context, id string) (client.Compare, client.Op
 	if err != nil {
 		return client.Compare{}, client.Op{}, fmt.Errorf("acknowledge message in queue %q: %w", q.name, err)
 	}
+
+	// If the message is not in its original bucket, Renew may have moved it.
 	key := keys[1]
 	if res.Succeeded {
 		key = keys[0]
@@ -76,7 +78,7 @@ func (q *Queue) AckOp(ctx context.Context, id string) (client.Compare, client.Op
 	return client.IfExists(key), client.OpDelete(key), nil
 }
 
-// puts are writes for either kind of transaction.
+// puts is a list of writes that can be added to either a client.Txn or a client.Tx.
 type puts []struct {
 	key   string
 	value []byte

@@ -3,7 +3,7 @@ package concurrency
 // lockOwner is an owner of a reentrant lock.
 type lockOwner struct{ lock, owner string }
 
-// holdCount is how often an owner holds a reentrant lock. The first request determines whether it is shared.
+// holdCount counts an owner's acquisitions of a reentrant lock. The first acquisition determines whether it is shared.
 type holdCount struct {
 	token  uint64
 	shared bool
@@ -15,7 +15,7 @@ func (s *Session) addHold(h *Held, shared bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key := lockOwner{h.name, h.owner}
-	if t := s.holds[key]; t == nil || t.token != h.token {
+	if hold := s.holds[key]; hold == nil || hold.token != h.token {
 		s.holds[key] = &holdCount{token: h.token, shared: shared}
 	}
 	s.holds[key].count++
@@ -26,18 +26,18 @@ func (s *Session) dropHold(h *Held) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	key := lockOwner{h.name, h.owner}
-	if t := s.holds[key]; t != nil && t.token == h.token {
-		t.count--
-		if t.count == 0 {
+	if hold := s.holds[key]; hold != nil && hold.token == h.token {
+		hold.count--
+		if hold.count == 0 {
 			delete(s.holds, key)
 		}
 	}
 }
 
-// holdsShared reports whether the owner shares the lock with others.
+// holdsShared reports whether the owner holds the lock in shared mode.
 func (s *Session) holdsShared(lock, owner string) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	t := s.holds[lockOwner{lock, owner}]
-	return t != nil && t.shared
+	hold := s.holds[lockOwner{lock, owner}]
+	return hold != nil && hold.shared
 }

@@ -26,13 +26,13 @@ const (
 	// clockCheckInterval is the longest time between two checks of the clock, because timers stop while the host
 	// is suspended.
 	clockCheckInterval = time.Second
-	// retryPause is the pause after a failed renewal.
+	// retryPause is the backoff after a failed renewal.
 	retryPause = 250 * time.Millisecond
 	// cleanUpTimeout bounds Close if its context is done or has no deadline, and each attempt to release what a failed
 	// call may have acquired.
 	cleanUpTimeout = 5 * time.Second
-	// maxConcurrentLeaseCalls bounds the renewals or revocations in progress. Each lock has a lease, and a session with
-	// very many must not use up client.Config.MaxPending, or the streams of a connection.
+	// maxConcurrentLeaseCalls bounds the renewals or revocations in progress. Each lock has a lease, and a session with many
+	// locks must not exhaust client.Config.MaxPending or the streams of a connection.
 	maxConcurrentLeaseCalls = 8192
 )
 
@@ -64,10 +64,10 @@ type Session struct {
 	ctx    context.Context //nolint:containedctx // see above
 	cancel context.CancelCauseFunc
 
-	placeSequence  atomic.Uint64 // see Queue.newPlace
-	suspendedTime  atomic.Int64  // see now
-	wake           chan struct{} // capacity 1: there is a lease to renew again
-	stopOnReplaced func()        // unregisters the callback for replaced clusters
+	positionSequence atomic.Uint64 // see Queue.newPosition
+	suspendedTime    atomic.Int64  // see now
+	wake             chan struct{} // wakes an idle renewLoop; capacity 1
+	stopOnReplaced   func()        // unregisters the callback for replaced clusters
 
 	// See shutDown for the order in which these end.
 	calls     *gate          // calls that may acquire something, and the functions of Do
@@ -79,7 +79,7 @@ type Session struct {
 	closeErr  error          // set before closed is closed
 
 	mu              sync.Mutex              // guards the fields below
-	sharedLeases    map[uint16]*sharedLease // leases not bound to one lock, by slot; that for keys is at keyLeaseSlot
+	sharedLeases    map[uint16]*sharedLease // leases not bound to one lock, by slot or keyLeaseSlot
 	renewedLeases   map[uint64]renewedLease // by id
 	freeLossSignals []*lossSignal           // reusable signals of unlocked locks; see lossSignal
 	renewLoopIdle   bool                    // renewLoop has found renewedLeases empty, and waits for wake
@@ -91,7 +91,7 @@ type Session struct {
 
 // renewedLease is a lease that the session renews.
 type renewedLease struct {
-	validUntil time.Time   // the lease is surely valid until then, by Session.now
+	validUntil time.Time   // conservative expiry time, on the clock of Session.now
 	lock       *lossSignal // signal of the lock that owns the lease; nil for shared leases
 }
 
@@ -125,7 +125,8 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 	}
 
 	if s.ttl < client.MinLeaseTTL || s.ttl > client.MaxLeaseTTL {
-		return nil, fmt.Errorf("session: %w: TTL %v, must be %v to %v", client.ErrInvalid, s.ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
+		return nil, fmt.Errorf("session: %w: TTL %v, must be %v to %v",
+			client.ErrInvalid, s.ttl, client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
 	if s.owner == "" {
 		host, _ := os.Hostname()
@@ -134,7 +135,7 @@ func NewSession(c *client.Client, opts ...SessionOption) (*Session, error) {
 
 	s.background, s.stopBackground = context.WithCancelCause(context.Background())
 	s.ctx, s.cancel = context.WithCancelCause(s.background)
-	s.placeSequence.Store(rand.Uint64N(1 << 47)) // half the range of its 12 hex digits
+	s.positionSequence.Store(rand.Uint64N(1 << 47)) // half the range of its 12 hex digits
 	s.suspendedTime.Store(int64(suspended()))
 
 	// In the new cluster, the same IDs may identify other clients' leases, so they must not be renewed.
@@ -166,17 +167,17 @@ func (s *Session) ensureSharedLease(ctx context.Context, slotID uint16, opts []c
 	defer s.calls.leave()
 
 	s.mu.Lock()
-	g, ok := s.sharedLeases[slotID]
+	lease, ok := s.sharedLeases[slotID]
 	if !ok {
-		g = &sharedLease{done: make(chan struct{})}
-		s.sharedLeases[slotID] = g
+		lease = &sharedLease{done: make(chan struct{})}
+		s.sharedLeases[slotID] = lease
 		// Grant in the background, because the context of one caller must not cancel the request for the others.
-		s.calls.spawn(func() { s.grantSharedLease(slotID, g, opts) })
+		s.calls.spawn(func() { s.grantSharedLease(slotID, lease, opts) })
 	}
 	s.mu.Unlock()
 
 	select {
-	case <-g.done:
+	case <-lease.done:
 	case <-ctx.Done():
 		return 0, context.Cause(ctx)
 	case <-s.ctx.Done():
@@ -184,22 +185,22 @@ func (s *Session) ensureSharedLease(ctx context.Context, slotID uint16, opts []c
 	if err := s.Err(); err != nil {
 		return 0, err
 	}
-	return g.id, g.err
+	return lease.id, lease.err
 }
 
 // grantSharedLease grants a shared lease for all callers that wait for it.
-func (s *Session) grantSharedLease(slotID uint16, g *sharedLease, opts []client.GrantOption) {
+func (s *Session) grantSharedLease(slotID uint16, lease *sharedLease, opts []client.GrantOption) {
 	requestedAt := s.now()
-	g.id, g.err = s.client.Grant(s.ctx, s.ttl, opts...)
-	if g.err == nil {
-		g.err = s.keepRenewed(s.ctx, g.id, requestedAt, nil)
+	lease.id, lease.err = s.client.Grant(s.ctx, s.ttl, opts...)
+	if lease.err == nil {
+		lease.err = s.keepRenewed(s.ctx, lease.id, requestedAt, nil /* lock */)
 	}
-	if g.err != nil {
+	if lease.err != nil {
 		s.mu.Lock()
 		delete(s.sharedLeases, slotID)
 		s.mu.Unlock()
 	}
-	close(g.done)
+	close(lease.done)
 }
 
 // keepRenewed makes the session renew a lease that was requested at requestedAt. lock is nil for shared leases.
@@ -210,6 +211,7 @@ func (s *Session) keepRenewed(ctx context.Context, id uint64, requestedAt time.T
 			return err
 		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.renewedLeases[id] = renewedLease{s.validUntil(requestedAt), lock}
@@ -236,13 +238,13 @@ func (s *Session) isPast(deadline time.Time) bool {
 	return !s.now().Before(deadline)
 }
 
-// validUntil returns until when a lease is surely valid if the request to renew it was sent at the given time. The
-// cluster counts from the request's arrival, which is later.
+// validUntil returns a conservative expiry time for a lease whose renewal was sent at the given time. The cluster measures
+// the TTL from the request's arrival, which is later.
 func (s *Session) validUntil(sent time.Time) time.Time {
 	return sent.Add(s.ttl - s.ttl/marginFraction)
 }
 
-// leasesToRenew returns all leases to renew, and until when all of them are valid.
+// leasesToRenew returns all leases to renew, and the earliest of their expiry times.
 func (s *Session) leasesToRenew() (leases []uint64, validUntil time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -267,7 +269,8 @@ func (s *Session) renewLoop() {
 		leases, validUntil := s.leasesToRenew()
 		now := s.now()
 		// Count from the oldest request, not from its response: a slow renewal must not leave less time for the next.
-		next := validUntil.Add(s.ttl/marginFraction + s.ttl/renewalsPerTTL - s.ttl)
+		oldestRequestAt := validUntil.Add(s.ttl/marginFraction - s.ttl)
+		next := oldestRequestAt.Add(s.ttl / renewalsPerTTL)
 		if next.Before(retryAt) {
 			next = retryAt
 		}
@@ -317,8 +320,10 @@ func (s *Session) renewLoop() {
 func (s *Session) renewAll(leases []uint64, timeLeft time.Duration) error {
 	ctx, cancel := context.WithTimeout(s.background, timeLeft)
 	defer cancel()
+
 	var renewErr error
-	for _, err := range forEachLease(leases, func(id uint64) error { return s.renew(ctx, id) }) {
+	errs := forEachLease(leases, func(id uint64) error { return s.renew(ctx, id) })
+	for _, err := range errs {
 		if err != nil && !errors.Is(renewErr, client.ErrLeaseNotFound) {
 			renewErr = err
 		}
@@ -330,10 +335,12 @@ func (s *Session) renewAll(leases []uint64, timeLeft time.Duration) error {
 func (s *Session) renew(ctx context.Context, id uint64) error {
 	sent := s.now()
 	_, err := s.client.KeepAlive(ctx, id)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch lease, kept := s.renewedLeases[id]; {
-	case !kept: // the lease has ended with its lock
+	lease, kept := s.renewedLeases[id]
+	switch {
+	case !kept: // the lease was released with its lock
 		return nil
 	case err == nil:
 		s.renewedLeases[id] = renewedLease{s.validUntil(sent), lease.lock}
@@ -353,7 +360,11 @@ func forEachLease(leases []uint64, fn func(id uint64) error) []error {
 	var workers sync.WaitGroup
 	for range min(len(leases), maxConcurrentLeaseCalls) {
 		workers.Go(func() {
-			for i := next.Add(1) - 1; i < int64(len(leases)); i = next.Add(1) - 1 {
+			for {
+				i := next.Add(1) - 1
+				if i >= int64(len(leases)) {
+					return
+				}
 				errs[i] = fn(leases[i])
 			}
 		})
@@ -382,7 +393,7 @@ func (s *Session) withSession(ctx context.Context) (context.Context, func()) {
 	return endingWith(ctx, s.ctx)
 }
 
-// endingWith returns a child of ctx that also ends with other.
+// endingWith returns a child of ctx that is also canceled when other is done.
 func endingWith(ctx, other context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(other, func() { cancel(context.Cause(other)) })

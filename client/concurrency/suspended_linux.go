@@ -6,13 +6,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// suspended returns how long the host has been suspended since boot.
+// suspended returns how long the host has been suspended since boot. CLOCK_BOOTTIME includes that time, and
+// CLOCK_MONOTONIC does not.
 var suspended = func() time.Duration {
-	for tries := 1; ; tries++ {
+	const maxAttempts = 10
+	for attempt := 1; ; attempt++ {
 		before := readClock(unix.CLOCK_MONOTONIC)
 		sinceBoot := readClock(unix.CLOCK_BOOTTIME)
 		after := readClock(unix.CLOCK_MONOTONIC)
-		if after-before < time.Millisecond || tries == 10 { // otherwise this thread was interrupted between the calls
+
+		// If the thread was preempted between the readings, their difference is inaccurate.
+		if after-before < time.Millisecond || attempt == maxAttempts {
 			return sinceBoot - before
 		}
 	}

@@ -67,25 +67,35 @@ func Encode(l *KeyVersion) []byte {
 		b = appendBase64(append(b, `,"value":`...), l.Value)
 	}
 
-	for _, n := range []struct {
-		name  string
-		value uint64
-	}{{"create_revision", l.CreateRevision}, {"mod_revision", l.ModRevision}, {"version", l.Version}} {
-		if n.value != 0 {
-			b = strconv.AppendUint(append(append(append(b, `,"`...), n.name...), `":`...), n.value, 10)
-		}
-	}
+	b = appendNonZero(b, "create_revision", l.CreateRevision)
+	b = appendNonZero(b, "mod_revision", l.ModRevision)
+	b = appendNonZero(b, "version", l.Version)
 	if l.Lease != 0 {
-		b = append(strconv.AppendUint(append(b, `,"lease":"`...), l.Lease, 16), '"')
+		b = append(b, `,"lease":"`...)
+		b = strconv.AppendUint(b, l.Lease, 16)
+		b = append(b, '"')
 	}
 	return append(b, "}\n"...)
 }
 
-func appendBase64(b, data []byte) []byte {
-	return append(base64.StdEncoding.AppendEncode(append(b, '"'), data), '"')
+// appendNonZero appends a numeric JSON field, unless its value is 0.
+func appendNonZero(b []byte, name string, value uint64) []byte {
+	if value == 0 {
+		return b
+	}
+	b = append(b, `,"`...)
+	b = append(b, name...)
+	b = append(b, `":`...)
+	return strconv.AppendUint(b, value, 10)
 }
 
-// appendString appends a string in JSON. It is faster than json.Marshal for strings without escapes, which most are.
+func appendBase64(b, data []byte) []byte {
+	b = append(b, '"')
+	b = base64.StdEncoding.AppendEncode(b, data)
+	return append(b, '"')
+}
+
+// appendString appends s as a JSON string. It is faster than json.Marshal in the common case where nothing needs escaping.
 func appendString(b []byte, s string) []byte {
 	for i := range len(s) {
 		if s[i] < ' ' || s[i] == '"' || s[i] == '\\' {
@@ -96,55 +106,63 @@ func appendString(b []byte, s string) []byte {
 			return append(b, quoted...)
 		}
 	}
-	return append(append(append(b, '"'), s...), '"')
+
+	b = append(b, '"')
+	b = append(b, s...)
+	return append(b, '"')
 }
 
 // Decode decodes a line. Unknown fields are errors, so that no data is lost silently.
 func Decode(data []byte) (*KeyVersion, error) {
-	var f jsonFields
-	if err := decodeStrict(data, &f); err != nil {
+	var fields jsonFields
+	if err := decodeStrict(data, &fields); err != nil {
 		return nil, err
 	}
 
-	l := &KeyVersion{CreateRevision: f.CreateRevision, ModRevision: f.ModRevision, Version: f.Version, Deleted: f.Deleted}
-	switch {
-	case f.Key != nil && f.KeyBase64 != nil:
-		return nil, errors.New(`both "key" and "key_base64" are set`)
-	case f.Key != nil:
-		l.Key = *f.Key
-	case f.KeyBase64 != nil:
-		l.Key = string(*f.KeyBase64)
+	kv := &KeyVersion{
+		CreateRevision: fields.CreateRevision,
+		ModRevision:    fields.ModRevision,
+		Version:        fields.Version,
+		Deleted:        fields.Deleted,
 	}
-	if l.Key == "" {
+	switch {
+	case fields.Key != nil && fields.KeyBase64 != nil:
+		return nil, errors.New(`both "key" and "key_base64" are set`)
+	case fields.Key != nil:
+		kv.Key = *fields.Key
+	case fields.KeyBase64 != nil:
+		kv.Key = string(*fields.KeyBase64)
+	}
+	if kv.Key == "" {
 		return nil, errors.New(`missing key: set "key" to a string`)
 	}
 
-	if f.ValueBase64 != nil {
-		if f.Value != nil && !bytes.Equal(*f.Value, *f.ValueBase64) {
-			return nil, fmt.Errorf(`"value" and "value_base64" of %.40q differ: omit one`, l.Key)
+	if fields.ValueBase64 != nil {
+		if fields.Value != nil && !bytes.Equal(*fields.Value, *fields.ValueBase64) {
+			return nil, fmt.Errorf(`"value" and "value_base64" of %.40q differ: omit one`, kv.Key)
 		}
-		f.Value = f.ValueBase64
+		fields.Value = fields.ValueBase64
 	}
 	switch {
-	case f.Value != nil:
-		l.Value = *f.Value
-		if f.Text != nil && string(l.Value) != *f.Text {
-			return nil, fmt.Errorf(`"text" and "value" of %.40q differ: omit one ("value" is base64)`, l.Key)
+	case fields.Value != nil:
+		kv.Value = *fields.Value
+		if fields.Text != nil && string(kv.Value) != *fields.Text {
+			return nil, fmt.Errorf(`"text" and "value" of %.40q differ: omit one ("value" is base64)`, kv.Key)
 		}
-	case f.Text != nil:
-		l.Value = []byte(*f.Text)
-	case !f.Deleted:
-		return nil, fmt.Errorf(`%.40q has no value: set "text", or "value" in base64`, l.Key)
+	case fields.Text != nil:
+		kv.Value = []byte(*fields.Text)
+	case !fields.Deleted:
+		return nil, fmt.Errorf(`%.40q has no value: set "text", or "value" in base64`, kv.Key)
 	}
 
-	if f.Lease != "" {
-		lease, err := strconv.ParseUint(f.Lease, 16, 64)
+	if fields.Lease != "" {
+		lease, err := strconv.ParseUint(fields.Lease, 16, 64)
 		if err != nil {
-			return nil, fmt.Errorf("invalid lease ID %q for %.40q", f.Lease, l.Key)
+			return nil, fmt.Errorf("invalid lease ID %q for %.40q", fields.Lease, kv.Key)
 		}
-		l.Lease = lease
+		kv.Lease = lease
 	}
-	return l, nil
+	return kv, nil
 }
 
 // decodeStrict decodes one JSON object. Unknown fields, and data after the object, are errors.
@@ -152,14 +170,17 @@ func decodeStrict(data []byte, dst any) error {
 	dec := json.NewDecoder(bytes.NewReader(data))
 	dec.DisallowUnknownFields()
 	err := dec.Decode(dst)
-	switch typeErr := new(json.UnmarshalTypeError); {
+
+	var typeErr *json.UnmarshalTypeError
+	switch {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		return errors.New("the line is truncated")
 	case errors.As(err, new(base64.CorruptInputError)):
 		return errors.New(`invalid base64 in "value" or "key_base64": use "text" or "key" for plain text`)
-	case errors.As(err, &typeErr) && (typeErr.Field == "" || typeErr.Type.Kind() == reflect.Bool):
-		return textfile.ExplainJSONType(err)
 	case errors.As(err, &typeErr):
+		if typeErr.Field == "" || typeErr.Type.Kind() == reflect.Bool {
+			return textfile.ExplainJSONType(err)
+		}
 		want := "a string"
 		if typeErr.Type.Kind() == reflect.Uint64 {
 			want = "a revision"

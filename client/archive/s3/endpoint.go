@@ -18,14 +18,16 @@ const (
 	defaultEndpoint = "https://s3.amazonaws.com"
 	// defaultRegion is used for signatures if no region is configured and the minio client cannot query the store for it.
 	defaultRegion = "us-east-1"
-	// maxTries bounds the retries of minio's client, which take some seconds. For longer outages package archive retries.
+	// maxTries limits the minio client's retries to a few seconds. Package archive retries through longer outages.
 	maxTries = 5
 )
 
 // newClient returns a client for the store that is configured by the environment variables of AWS's own tools.
 func newClient() (*minio.Client, error) {
-	endpoint, err := url.Parse(cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), defaultEndpoint))
-	if err != nil || endpoint.Host == "" || (endpoint.Scheme != "https" && endpoint.Scheme != "http") {
+	rawURL := cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), defaultEndpoint)
+	endpoint, err := url.Parse(rawURL)
+	isHTTP := err == nil && (endpoint.Scheme == "https" || endpoint.Scheme == "http")
+	if !isHTTP || endpoint.Host == "" {
 		return nil, errors.New("AWS_ENDPOINT_URL is not a URL: expected https://HOST[:PORT][/PATH]")
 	}
 
@@ -41,7 +43,7 @@ func newClient() (*minio.Client, error) {
 		}
 	}
 
-	o := &minio.Options{
+	opts := &minio.Options{
 		Creds: credentials.NewChainCredentials([]credentials.Provider{
 			&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{},
 		}),
@@ -51,16 +53,22 @@ func newClient() (*minio.Client, error) {
 		Region:     cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")),
 	}
 	if endpoint.Path != "" && endpoint.Path != "/" {
-		o.Region = cmp.Or(o.Region, defaultRegion)
-		o.Transport = &pathTransport{transport, endpoint, o.Creds, o.Region}
+		opts.Region = cmp.Or(opts.Region, defaultRegion)
+		opts.Transport = &pathTransport{
+			RoundTripper: transport,
+			endpoint:     endpoint,
+			creds:        opts.Creds,
+			region:       opts.Region,
+		}
 		// Without credentials minio's client does not sign, and leaves that to pathTransport.
-		o.Creds, o.BucketLookup = credentials.NewStaticV4("", "", ""), minio.BucketLookupPath
+		opts.Creds = credentials.NewStaticV4("", "", "")
+		opts.BucketLookup = minio.BucketLookupPath
 	}
-	return minio.New(endpoint.Host, o)
+	return minio.New(endpoint.Host, opts)
 }
 
-// readCAs returns the certificates in a file. It ignores certificates that Go cannot parse: some operating systems have
-// such ones in their bundles.
+// readCAs returns the certificates in a file. It skips those that Go cannot parse, which occur in the bundles of some
+// operating systems.
 func readCAs(file string) (*x509.CertPool, error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
@@ -88,10 +96,12 @@ func (t *pathTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	req = req.Clone(req.Context())
 	query := req.URL.RawQuery
 	req.URL = t.endpoint.JoinPath(req.URL.EscapedPath())
 	req.URL.RawQuery = query
 	req.Header.Set("X-Amz-Content-Sha256", "UNSIGNED-PAYLOAD") // the MD5 protects the payload
-	return t.RoundTripper.RoundTrip(signer.SignV4(*req, creds.AccessKeyID, creds.SecretAccessKey, creds.SessionToken, t.region))
+	signed := signer.SignV4(*req, creds.AccessKeyID, creds.SecretAccessKey, creds.SessionToken, t.region)
+	return t.RoundTripper.RoundTrip(signed)
 }

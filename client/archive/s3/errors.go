@@ -29,17 +29,21 @@ func (b *bucket) wrapError(err error) error {
 		return fmt.Errorf("%w in bucket %s", fs.ErrNotExist, b.name)
 	case "NoSuchBucket":
 		return fmt.Errorf("bucket %s does not exist: create it first", b.name)
-	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
-		return fmt.Errorf("bucket %s %w (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE", b.name, archive.ErrStoreDenied, code)
+	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch",
+		"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
+		return fmt.Errorf("bucket %s %w (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE",
+			b.name, archive.ErrStoreDenied, code)
 	}
 
+	noResponse := response.StatusCode == 0
+	networkFailure := noResponse && !isWrongEndpoint(err)
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
 		return fmt.Errorf("bucket %s: %w: set AWS_CA_BUNDLE to the object store's CA file", b.name, err)
-	case errors.Is(err, context.Canceled):
-	case response.StatusCode == 0 && !isWrongEndpoint(err), isTemporary(response.StatusCode), response.Code == "RequestTimeout":
+	case errors.Is(err, context.Canceled): // not a failure of the store
+	case networkFailure, isTemporary(response.StatusCode), response.Code == "RequestTimeout":
 		return fmt.Errorf("bucket %s: %w: %w", b.name, archive.ErrStoreUnavailable, err)
-	case response.StatusCode == 0:
+	case noResponse:
 		return fmt.Errorf("bucket %s: %w: check AWS_ENDPOINT_URL", b.name, err)
 	}
 	return fmt.Errorf("bucket %s: %w", b.name, err)
@@ -59,10 +63,14 @@ func isTemporary(status int) bool {
 // isWrongEndpoint reports whether err shows a wrong endpoint: no such host, not an S3 server, or an untrusted certificate. A
 // retry would not help.
 func isWrongEndpoint(err error) bool {
-	var dnsErr *net.DNSError
-	var opErr *net.OpError
-	return (errors.As(err, &dnsErr) && dnsErr.IsNotFound) ||
-		(errors.As(err, &opErr) && opErr.Op == "remote error") || // a TLS alert of the server
-		errors.As(err, new(*tls.CertificateVerificationError)) || errors.As(err, new(tls.RecordHeaderError)) ||
-		errors.Is(err, http.ErrSchemeMismatch) || errors.As(err, new(xml.UnmarshalError))
+	if dnsErr, ok := errors.AsType[*net.DNSError](err); ok && dnsErr.IsNotFound {
+		return true
+	}
+	if opErr, ok := errors.AsType[*net.OpError](err); ok && opErr.Op == "remote error" {
+		return true // the server sent a TLS alert
+	}
+	return errors.As(err, new(*tls.CertificateVerificationError)) ||
+		errors.As(err, new(tls.RecordHeaderError)) ||
+		errors.Is(err, http.ErrSchemeMismatch) ||
+		errors.As(err, new(xml.UnmarshalError))
 }

@@ -1,7 +1,7 @@
 // Package s3 stores archives in a bucket of an S3-compatible object store.
 //
-// Such stores differ in what they support. So this package only uses requests that all have: it puts each object in one
-// request, and gets, lists and deletes objects. Only pruning needs the permission to delete.
+// Such stores vary in the features they support, so this package uses only single-request puts, gets, lists and deletes.
+// Only pruning needs the permission to delete.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package s3
@@ -34,8 +34,9 @@ const URLPrefix = "s3://"
 //   - CA certificates: AWS_CA_BUNDLE
 func Open(location string) (archive.Store, error) {
 	u, err := url.Parse(location)
+	namesBucket := err == nil && u.Scheme+"://" == URLPrefix && u.Host != ""
 	switch {
-	case err != nil || u.Scheme+"://" != URLPrefix || u.Host == "" || u.RawQuery != "" || u.Fragment != "":
+	case !namesBucket || u.RawQuery != "" || u.Fragment != "":
 		return nil, fmt.Errorf("expected %sBUCKET/PREFIX", URLPrefix) // the URL itself may contain secrets
 	case u.User != nil:
 		return nil, errors.New("the URL must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
@@ -44,16 +45,19 @@ func Open(location string) (archive.Store, error) {
 	case s3utils.CheckValidBucketName(u.Host) != nil: // the requests would fail as if the store were unavailable
 		return nil, fmt.Errorf("invalid bucket name %q: use 3 to 63 lowercase letters, digits, dots and hyphens", u.Host)
 	}
+
 	c, err := newClient()
 	if err != nil {
 		return nil, err
 	}
-	return &bucket{c, u.Host, strings.Trim(u.Path, "/")}, nil
+	return &bucket{client: c, name: u.Host, prefix: strings.Trim(u.Path, "/")}, nil
 }
 
+// bucket is an archive.Store that keeps its objects under a prefix in an S3 bucket.
 type bucket struct {
-	client       *minio.Client
-	name, prefix string
+	client *minio.Client
+	name   string
+	prefix string
 }
 
 // requestTimeout bounds a request. It is long enough for the largest object on a slow connection.
@@ -63,6 +67,7 @@ const requestTimeout = 10 * time.Minute
 func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	o := minio.PutObjectOptions{DisableMultipart: true, SendContentMd5: true} // buckets with Object Lock require a checksum
 	_, err := b.client.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)), o)
 	return b.wrapError(err)
@@ -72,11 +77,13 @@ func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	object, err := b.client.GetObject(ctx, b.name, path.Join(b.prefix, name), minio.GetObjectOptions{})
 	if err != nil {
 		return nil, b.wrapError(err)
 	}
 	defer func() { _ = object.Close() }()
+
 	data, err := io.ReadAll(io.LimitReader(object, archive.MaxObjectBytes+1))
 	if err != nil {
 		return nil, b.wrapError(err)

@@ -1,4 +1,4 @@
-// Package storetest has a test that every implementation of archive.Store must pass.
+// Package storetest provides a conformance test for implementations of archive.Store.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package storetest
@@ -47,8 +47,9 @@ func Run(t *testing.T, s archive.Store) {
 		t.Errorf("a missing object: %v", err)
 	}
 
-	for name, content := range map[string]string{"a/b/2": "two", "a/b/10": "", "a/c/1": "x", "a/b/3": "three"} {
-		for range 2 {
+	contents := map[string]string{"a/b/2": "two", "a/b/10": "", "a/c/1": "x", "a/b/3": "three"}
+	for name, content := range contents {
+		for range 2 { // Put must be idempotent
 			if err := s.Put(t.Context(), name, []byte(content)); err != nil {
 				t.Fatal(err)
 			}
@@ -63,6 +64,7 @@ func Run(t *testing.T, s archive.Store) {
 	want("a/b", "10", "2", "3")
 	want("a/nosuch")
 
+	// Delete must be idempotent, and an empty directory must disappear.
 	for range 2 {
 		if err := s.Delete(t.Context(), "a/c/1"); err != nil {
 			t.Error(err)
