@@ -12,9 +12,9 @@ import (
 	"github.com/kvd-io/kvd/shard/raftlog"
 )
 
-// Backlog limits how much log all groups of a node together keep for followers that catch up. This log is needed
-// because a follower may take so long to receive a snapshot that the entries after the snapshot would be gone, and it
-// would need the next snapshot, again and again. Safe for concurrent use.
+// Backlog limits the total size of the log that a node's groups retain for lagging followers. Without such retention, the
+// entries that follow a snapshot could be trimmed while the snapshot is in transit, and the follower would need one
+// snapshot after another. Safe for concurrent use.
 type Backlog struct {
 	limit func() int64
 
@@ -31,10 +31,12 @@ func NewBacklog(limit func() int64) *Backlog {
 func (b *Backlog) reserve(g *Group, bytes int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	delete(b.kept, g)
 	if bytes == 0 {
 		return true
 	}
+
 	total := bytes
 	for _, n := range b.kept { // the order does not matter
 		total += n
@@ -42,6 +44,7 @@ func (b *Backlog) reserve(g *Group, bytes int64) bool {
 	if total > b.limit() {
 		return false
 	}
+
 	b.kept[g] = bytes
 	return true
 }
@@ -64,14 +67,14 @@ const unreachableAfter = timing.NodeAlive
 // normally kept for everyone. It is longer because a snapshot may not fit on the disk.
 const fullDiskFollowerTimeout = 2 * time.Minute
 
-// trimmableUpTo returns how far the log can be trimmed, at most up to index, without losing an entry that a follower
-// needs.
-// A follower for which the Backlog has no space left gets another snapshot.
+// trimmableUpTo returns the highest index, at most index, up to which the log can be trimmed without losing an entry that
+// a follower needs. A follower whose entries do not fit in the Backlog gets another snapshot.
 func (g *Group) trimmableUpTo(index uint64) uint64 {
 	for _, end := range g.followerEnds() {
 		if end > index {
 			break
 		}
+
 		bytes, complete := g.cfg.Log.BytesAfter(end - 1)
 		// With more disk space, normal retention would keep these entries anyway.
 		if g.diskFull.Load() && bytes <= g.cfg.Retention.Bytes {
@@ -81,15 +84,16 @@ func (g *Group) trimmableUpTo(index uint64) uint64 {
 			return end - 1
 		}
 	}
-	g.cfg.Backlog.reserve(g, 0)
+
+	g.cfg.Backlog.reserve(g, 0 /* bytes */)
 	return index
 }
 
 // followerEnds returns the last log indexes of the reachable followers, in ascending order. While a snapshot is being sent
 // to a follower, the snapshot's index is used. Raft also reads that last entry before it sends the next one.
 func (g *Group) followerEnds() (ends []uint64) {
-	l := g.leadership.Load()
-	if l == nil || !l.Leads() {
+	leadership := g.leadership.Load()
+	if leadership == nil || !leadership.Leads() {
 		return nil
 	}
 
@@ -97,14 +101,14 @@ func (g *Group) followerEnds() (ends []uint64) {
 		if m.ID.String() == g.id {
 			continue
 		}
-		if end, ok := l.engine.peers.SnapshotOnItsWay(m.ID.String(), l.term); ok {
+		if end, ok := leadership.engine.peers.SnapshotOnItsWay(m.ID.String(), leadership.term); ok {
 			ends = append(ends, end)
 			continue
 		}
 
-		end, sinceContact := l.FollowerProgress(m.ID)
+		end, sinceContact := leadership.FollowerProgress(m.ID)
 		reachable := sinceContact < followerTimeout || (g.diskFull.Load() && sinceContact < fullDiskFollowerTimeout)
-		if end > 0 && reachable && !g.needsSnapshot(l, m.ID) {
+		if end > 0 && reachable && !g.needsSnapshot(leadership, m.ID) {
 			ends = append(ends, end)
 		}
 	}
@@ -113,8 +117,8 @@ func (g *Group) followerEnds() (ends []uint64) {
 	return ends
 }
 
-// expectsFollower reports whether another member may soon be back, although this replica does not know which entries
-// that member lacks, because it has only just become the leader, or is a follower.
+// expectsFollower reports whether a member whose progress is unknown may return soon. Progress is unknown if this replica
+// is a follower or has only just become the leader.
 func (g *Group) expectsFollower() bool {
 	l := g.leadership.Load()
 	return slices.ContainsFunc(g.Configuration().Members, func(m Member) bool {
@@ -130,9 +134,8 @@ func (g *Group) expectsFollower() bool {
 	})
 }
 
-// needsSnapshot reports whether a follower without space for new entries lacks more bytes of the log than a snapshot
-// has. Such a follower cannot accept the entries, even if later ones delete all that they write, so it needs the
-// snapshot.
+// needsSnapshot reports whether a follower with a full disk lags by more bytes than the size of a snapshot. Such a
+// follower cannot accept the entries, even if later entries delete everything that they write.
 func (g *Group) needsSnapshot(l *Leadership, id member.ID) bool {
 	if !l.engine.peers.HasFullDisk(id.String()) {
 		return false

@@ -15,7 +15,7 @@ import (
 const (
 	// CandidacyBytes is the size of an encoded Candidacy.
 	CandidacyBytes = 4 + 3*8
-	// campaignTimeout is short, because Raft is only ever busy with its disk.
+	// campaignTimeout is short because only disk I/O can keep Raft busy.
 	campaignTimeout = 100 * time.Millisecond
 )
 
@@ -26,16 +26,21 @@ type Candidacy struct {
 	LastTerm, LastIndex uint64 // term and index of the last entry in its log
 }
 
-// Candidacy returns the candidacy of this replica. ok is false if it has not lost its leader, or could not lead. A
-// reluctant replica waits half an election longer: any other that could lead has ended its write by then, and stands.
+// Candidacy returns this replica's candidacy. ok is false if it still has a leader or is unable to lead. A reluctant
+// replica waits an extra half election timeout, which gives the other eligible replicas time to finish their writes and
+// campaign.
 func (g *Group) Candidacy(reluctant bool) (c Candidacy, ok bool) {
 	e := g.engine.Load()
-	if e.raft.State() != raft.Follower || !g.lostLeader(e) || (reluctant && g.waitsForOthers(e)) {
+	if e.raft.State() != raft.Follower || !g.lostLeader(e) {
+		return Candidacy{}, false
+	}
+	if reluctant && g.waitsForOthers(e) {
 		return Candidacy{}, false
 	}
 	if g.cfg.Log.Stalled() || g.retireReason.Load() != nil {
 		return Candidacy{}, false
 	}
+
 	c, err := g.ownCandidacy(e)
 	return c, err == nil && slices.Contains(e.voters(), g.id)
 }
@@ -43,13 +48,18 @@ func (g *Group) Candidacy(reluctant bool) (c Candidacy, ok bool) {
 // ownCandidacy returns the candidacy that this replica would have.
 func (g *Group) ownCandidacy(e *engine) (Candidacy, error) {
 	last, lastTerm, err := g.cfg.Log.LastEntry()
-	return Candidacy{Shard: g.cfg.Shard, Term: e.raft.CurrentTerm(), LastTerm: lastTerm, LastIndex: last}, err
+	return Candidacy{
+		Shard:     g.cfg.Shard,
+		Term:      e.raft.CurrentTerm(),
+		LastTerm:  lastTerm,
+		LastIndex: last,
+	}, err
 }
 
-// Endorses reports whether a candidate should lead, as far as this replica knows; to is the candidate's node. The
-// replica with the longer log should lead. If both logs end with the same entry, it is the one that is earlier in the
-// group's configuration, or the candidate if this replica waits for others or for its disk.
-func (g *Group) Endorses(to string, c Candidacy, reluctant bool) bool {
+// Endorses reports whether this replica supports the candidate on the given node. The more up-to-date log wins. A tie goes
+// to the replica that is listed first in the group's configuration, or to the candidate if this replica is deferring to
+// others or its disk is stalled.
+func (g *Group) Endorses(node string, c Candidacy, reluctant bool) bool {
 	e := g.engine.Load()
 	if e.raft.State() == raft.Leader || !g.lostLeader(e) {
 		return false
@@ -60,14 +70,24 @@ func (g *Group) Endorses(to string, c Candidacy, reluctant bool) bool {
 	}
 
 	voters := e.voters()
-	candidateRank, localRank := slices.IndexFunc(voters, matchesNode(to)), slices.Index(voters, g.id)
+	candidateRank := slices.IndexFunc(voters, matchesNode(node))
+	localRank := slices.Index(voters, g.id)
 	if localRank < 0 {
 		return false // the candidacy may have been sent to an earlier replica of this node
 	}
-	if further := c.compareLog(local.LastTerm, local.LastIndex); further != 0 {
-		return further > 0 // even if the candidate is not known here, because it may have joined since
+	if order := c.compareLog(local.LastTerm, local.LastIndex); order != 0 {
+		return order > 0 // even if the candidate is not known here, because it may have joined since
 	}
-	return candidateRank >= 0 && (candidateRank < localRank || (reluctant && g.waitsForOthers(e)) || g.cfg.Log.Stalled())
+	if candidateRank < 0 {
+		return false
+	}
+
+	// The logs are equal, so break the tie.
+	if candidateRank < localRank {
+		return true
+	}
+	defersToOthers := reluctant && g.waitsForOthers(e)
+	return defersToOthers || g.cfg.Log.Stalled()
 }
 
 // compareLog compares the end of the candidate's log with the end of another one.
@@ -85,13 +105,14 @@ func (g *Group) candidateIDForVote(voters []string, id string, lastTerm, last ui
 		return id
 	}
 	localIndex, localTerm, err := g.cfg.Log.LastEntry()
-	if err != nil || (Candidacy{LastTerm: lastTerm, LastIndex: last}).compareLog(localTerm, localIndex) <= 0 {
+	candidate := Candidacy{LastTerm: lastTerm, LastIndex: last}
+	if err != nil || candidate.compareLog(localTerm, localIndex) <= 0 {
 		return id
 	}
 	return voters[0]
 }
 
-// matchesNode reports whether the replica with an id is on a node.
+// matchesNode returns a predicate that matches the ids of replicas on node.
 func matchesNode(node string) func(id string) bool {
 	return func(id string) bool { return member.Parse(id).Node == node }
 }
@@ -112,24 +133,27 @@ func (g *Group) RequestCampaign(node string) error {
 	return errNotFollowing
 }
 
-// lostLeader reports whether neither the leader nor a candidate has been heard from for so long that the leader counts
-// as lost.
+// lostLeader reports whether the timeout for hearing from a leader or a candidate has expired.
 func (g *Group) lostLeader(e *engine) bool { return g.lostLeaderFor(e) >= 0 }
 
-// waitsForOthers reports whether a reluctant replica still gives the others time to stand.
+// waitsForOthers reports whether a reluctant replica is still giving the others time to campaign.
 func (g *Group) waitsForOthers(e *engine) bool { return g.lostLeaderFor(e) < g.electionTimeout()/2 }
 
-// lostLeaderFor returns for how long the leader has counted as lost. The result is negative if it does not.
+// lostLeaderFor returns how long the leader has been considered lost, or a negative duration if it is not lost.
 func (g *Group) lostLeaderFor(e *engine) time.Duration {
 	heard := e.raft.LastContact() // a vote for a candidate counts, too
 	if e.started.After(heard) {
 		heard = e.started
 	}
-	silence, enough := time.Since(heard), g.cfg.Timing.Silence
-	if _, leader := e.raft.LeaderWithID(); g.cfg.Transport.LastRejected(member.Parse(string(leader)).Node).After(heard) {
-		enough = timing.Raft(g.cfg.Timing).StoppedLeaderSilence()
+	silence := time.Since(heard)
+
+	timeout := g.cfg.Timing.Silence
+	_, leader := e.raft.LeaderWithID()
+	leaderNode := member.Parse(string(leader)).Node
+	if g.cfg.Transport.LastRejected(leaderNode).After(heard) {
+		timeout = timing.Raft(g.cfg.Timing).StoppedLeaderSilence()
 	}
-	return silence - enough
+	return silence - timeout
 }
 
 // Append encodes c, big endian.
@@ -144,7 +168,9 @@ func (c Candidacy) Append(b []byte) []byte {
 // DecodeCandidacy decodes a Candidacy at the beginning of b.
 func DecodeCandidacy(b []byte) Candidacy {
 	return Candidacy{
-		Shard: binary.BigEndian.Uint32(b), Term: binary.BigEndian.Uint64(b[4:]),
-		LastTerm: binary.BigEndian.Uint64(b[12:]), LastIndex: binary.BigEndian.Uint64(b[20:]),
+		Shard:     binary.BigEndian.Uint32(b),
+		Term:      binary.BigEndian.Uint64(b[4:]),
+		LastTerm:  binary.BigEndian.Uint64(b[12:]),
+		LastIndex: binary.BigEndian.Uint64(b[20:]),
 	}
 }

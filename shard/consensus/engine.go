@@ -21,8 +21,7 @@ const (
 	// maxAppendEntries is how many entries Raft stores, sends or applies in one batch. The proposer and the transport limit
 	// their size.
 	maxAppendEntries = 64
-	// maxUnapplied limits the bytes of a follower's entries that are committed and not applied. A leader has few of
-	// them anyway.
+	// maxUnapplied limits the bytes of committed but unapplied entries on a follower. A leader never accumulates many.
 	maxUnapplied = 16 << 20
 	// stopTimeout limits the wait for Raft to stop. It never stops while the disk hangs.
 	stopTimeout = 10 * time.Second
@@ -30,8 +29,8 @@ const (
 	snapshotNever = 24 * time.Hour
 )
 
-// engine is one raft.Raft object with all that it needs. A group may have several, one after another, because a Raft
-// object that is stuck is replaced.
+// engine bundles a raft.Raft instance with its transport and shutdown state. A group replaces its engine when Raft gets
+// stuck.
 type engine struct {
 	raft              *raft.Raft
 	started           time.Time
@@ -67,8 +66,15 @@ func (g *Group) startEngine() error {
 		if err := g.bootstrap(); err != nil {
 			return err
 		}
-		log := transport.SendingLog{LogStore: groupLog{g.cfg.Log, g}, Replica: peers, Raft: &running}
-		terms := notifyingTerms{transport.TermStore{StableStore: g.cfg.Log, Replica: peers}, g}
+		log := transport.SendingLog{
+			LogStore: groupLog{g.cfg.Log, g},
+			Replica:  peers,
+			Raft:     &running,
+		}
+		terms := notifyingTerms{
+			StableStore: transport.TermStore{StableStore: g.cfg.Log, Replica: peers},
+			group:       g,
+		}
 		e.raft, err = raft.NewRaft(conf, tracingFSM{g.cfg.FSM, g}, log, terms, g.cfg.Snapshots, peers)
 		return err
 	})
@@ -184,19 +190,22 @@ func (g *Group) raftConfig(notify chan<- bool) *raft.Config {
 	return c
 }
 
-// bootstrap stores the first configuration of a new group, which is the same on all founders. A replica that continues
-// alone after a lost quorum gets a configuration, too.
+// bootstrap stores the initial configuration of a new group, which is identical on all founders. During recovery from
+// quorum loss, it stores a single-member configuration instead.
 func (g *Group) bootstrap() error {
 	if g.cfg.RecoveryTerm > 0 {
 		return g.cfg.Log.BecomeOnlyMember(g.id, g.cfg.RecoveryTerm)
 	}
 	if len(g.cfg.Founders) == 0 || g.cfg.Store.CheckpointMeta().Index > 0 {
-		return nil // it has installed a snapshot, after which the log is empty
+		// The group already exists. An empty log does not prove otherwise, because installing a snapshot empties it.
+		return nil
 	}
+
 	var servers raft.Configuration
 	for _, node := range g.cfg.Founders {
 		servers.Servers = append(servers.Servers, raft.Server{
-			ID: raft.ServerID(node), Address: raft.ServerAddress(node),
+			ID:      raft.ServerID(node),
+			Address: raft.ServerAddress(node),
 		})
 	}
 	if err := g.cfg.Log.Bootstrap(servers); err != nil {
@@ -205,10 +214,10 @@ func (g *Group) bootstrap() error {
 	return nil
 }
 
-// voters returns the ids of the replicas with a vote.
+// voters returns the ids of the voting replicas.
 func (e *engine) voters() []string { return voters(e.raft) }
 
-// voters returns the ids of the replicas with a vote; none if ra is nil.
+// voters returns the ids of the voting replicas, or nil if ra is nil.
 func voters(ra *raft.Raft) []string {
 	if ra == nil {
 		return nil
@@ -235,8 +244,9 @@ func (e *engine) await(ctx context.Context, f raft.Future) error {
 	if bounded && ctx.Done() == nil {
 		return f.Error()
 	}
+
 	done := make(chan error, 1)
-	go func() { done <- f.Error() }() // ends with the future, or with Raft
+	go func() { done <- f.Error() }() // exits when the future completes or Raft stops
 	select {
 	case err := <-done:
 		return err

@@ -26,14 +26,14 @@ var (
 	errTransferPause = errors.New("backing off after a failed transfer")
 )
 
-// UnknownCommit is the commit index in the heartbeats of a leader that is not sure of it. Such heartbeats do not show
-// how old a follower's data is.
+// UnknownCommit is sent in heartbeats by a leader that does not know the commit index. Followers cannot derive their
+// staleness from such heartbeats.
 const UnknownCommit = math.MaxUint64
 
 // NotLeaderError means that this replica does not lead its shard. Nothing was done.
 type NotLeaderError struct {
 	Shard  uint32
-	Leader string // node id; empty: unknown
+	Leader string // node id, or empty if unknown
 }
 
 func (e *NotLeaderError) Error() string {

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// serveRetryPause is the pause before a leader that could not begin to serve tries again.
+// serveRetryPause is the backoff after a new leader fails to start serving.
 const serveRetryPause = 100 * time.Millisecond
 
 // followRaft begins and ends leaderships as Raft wins and loses them, and replaces a Raft object that is stuck, until
@@ -33,7 +33,12 @@ func (g *Group) followRaft(ctx context.Context) {
 		e := g.engine.Load()
 		term := e.raft.CurrentTerm()
 		g.endLostLeadership(e, term)
-		if l := g.leadership.Load(); !e.leads(term) || (l != nil && l.Leads()) {
+		l := g.leadership.Load()
+		if !e.leads(term) {
+			continue
+		}
+		if l != nil && l.Leads() {
+			// Already serving.
 			continue
 		}
 
@@ -48,7 +53,7 @@ func (g *Group) followRaft(ctx context.Context) {
 	}
 }
 
-// setLeadership sets the current leadership; nil: there is none.
+// setLeadership sets the current leadership, or clears it if l is nil.
 func (g *Group) setLeadership(l *Leadership) {
 	old := g.leadership.Swap(l)
 	if old != nil {
@@ -61,7 +66,9 @@ func (g *Group) setLeadership(l *Leadership) {
 
 // endLostLeadership ends the current leadership, unless e still leads in the same term.
 func (g *Group) endLostLeadership(e *engine, term uint64) {
-	if l := g.leadership.Load(); l != nil && (l.engine != e || l.term != term || !e.leads(term)) {
+	l := g.leadership.Load()
+	lost := l != nil && (l.engine != e || l.term != term || !e.leads(term))
+	if lost {
 		g.setLeadership(nil)
 		g.logger.Info("leadership lost", "term", l.term)
 	}
@@ -78,23 +85,30 @@ func (g *Group) beginLeadership(ctx context.Context, e *engine, term uint64) err
 	if !e.leads(term) {
 		return raft.ErrLeadershipLost
 	}
-	l := &Leadership{group: g, engine: e, term: term, began: time.Now()}
+
+	l := &Leadership{
+		group:  g,
+		engine: e,
+		term:   term,
+		began:  time.Now(),
+	}
 	if err := g.cfg.OnLeadershipBegin(ctx, l, start); err != nil {
 		return err
 	}
+
 	g.setLeadership(l)
 	g.logger.Info("leadership acquired", "term", term)
 	g.cfg.OnLeadershipChange()
 	return nil
 }
 
-// WhileLeading calls f whenever a leadership begins, with a context that ends with the leadership, and waits for f to
-// return. It returns after ctx has ended.
+// WhileLeading calls f once per leadership, with a context that is canceled when the leadership ends, and waits for f to
+// return. It runs until ctx is done.
 func (g *Group) WhileLeading(ctx context.Context, f func(ctx context.Context, term uint64)) {
 	for ctx.Err() == nil {
 		changed := g.leadershipSignal.Wait()
-		l := g.leadership.Load()
-		if l == nil {
+		leadership := g.leadership.Load()
+		if leadership == nil {
 			select {
 			case <-changed:
 			case <-ctx.Done():
@@ -102,16 +116,16 @@ func (g *Group) WhileLeading(ctx context.Context, f func(ctx context.Context, te
 			continue
 		}
 
-		leading, cancel := context.WithCancel(ctx)
+		leaderCtx, cancel := context.WithCancel(ctx)
 		returned := make(chan struct{})
 		go func() {
 			defer close(returned)
-			f(leading, l.term)
+			f(leaderCtx, leadership.term)
 		}()
 
-		for g.leadership.Load() == l && ctx.Err() == nil {
+		for g.leadership.Load() == leadership && ctx.Err() == nil {
 			select {
-			case <-l.Done():
+			case <-leadership.Done():
 			case <-ctx.Done():
 			}
 		}

@@ -23,8 +23,8 @@ type Config struct {
 	Shard  uint32
 	Node   string // this node's id
 	Number uint64 // number of the replica; see package member
-	// Founders are the nodes of a new group, whose replicas have number 0. nil: the group exists, and its leader adds
-	// this replica. A replica with a log or data ignores it.
+	// Founders are the initial nodes of a new group; their replicas have number 0. It is nil if the group exists and its
+	// leader adds this replica. It is ignored if the replica already has a log or data.
 	Founders []string
 	// RecoveryTerm is set if the group has lost its quorum permanently, and is the first term in which it continues with
 	// this replica alone. It may stay set when others have joined the group since.
@@ -42,7 +42,7 @@ type Config struct {
 	Snapshots *fsm.SnapshotStore
 	FSM       *fsm.FSM
 	Budget    *store.MemoryBudget // limits the node's memory
-	// Checkpointed receives after checkpoints of the store, when the log can be cut.
+	// Checkpointed is signaled after each checkpoint of the store, when the log can be trimmed.
 	Checkpointed <-chan struct{}
 
 	// OnLeadershipBegin prepares this replica to serve as the leader, before AwaitLeadership returns. proved is a time at
@@ -68,14 +68,15 @@ type Config struct {
 	LogLimiter *LogLimiter
 }
 
-// Timing has the timeouts of a group: Silence, Heartbeat, Election, LeaderLease and Commit. See [timing.Raft].
+// Timing holds the timeouts of a group: Silence, Heartbeat, Election, LeaderLease and Commit. See [timing.Raft].
 type Timing timing.Raft
 
-// LogRetention is how much log is kept for followers that were away: Bytes or Entries, whichever is less, but at least
+// LogRetention is how much log is retained for lagging followers: Bytes or Entries, whichever is less, but at least
 // MinEntries.
 type LogRetention struct {
-	Bytes               int64
-	Entries, MinEntries uint64
+	Bytes      int64
+	Entries    uint64
+	MinEntries uint64
 }
 
 // Group is this node's member of one Raft group. Its methods are safe for concurrent use.
@@ -85,25 +86,26 @@ type Group struct {
 	logger *slog.Logger
 	engine atomic.Pointer[engine]
 
-	leadership       atomic.Pointer[Leadership] // nil: this replica does not serve as the leader
+	leadership       atomic.Pointer[Leadership] // nil unless this replica serves as the leader
 	leadershipSignal notify.Signal              // signals that leadership may have changed
-	lastLed          atomic.Pointer[time.Time]  // when this replica certainly led last; nil: it has not led
+	lastLed          atomic.Pointer[time.Time]  // last confirmed time as leader, or nil
 
 	raftStateChanged chan struct{} // signalled when Raft wins or loses the leadership
 	raftStuck        chan struct{} // signalled when Raft rejects entries for too long
 
 	traces entryTraces
 
-	electionTimeoutNs atomic.Int64 // how long a candidate waits for votes, in ns; 0: not set yet
-	reloadMu          sync.Mutex   // serializes setTimeouts, which could otherwise restore the timeouts of an earlier role
+	electionTimeoutNs atomic.Int64 // how long a candidate waits for votes; 0 until set
+	// reloadMu serializes setTimeouts, which could otherwise restore the timeouts of an earlier role.
+	reloadMu sync.Mutex
 
 	trimLock chan struct{} // capacity 1; held to truncate the log, and while a starting Raft object reads it
-	diskFull atomic.Bool   // the log is cut to 1/fullDiskDivisor, because the disk is nearly full
+	diskFull atomic.Bool   // the disk is nearly full, so retention is divided by fullDiskDivisor
 
 	rejections     transferRejections
 	transferFailed atomic.Pointer[time.Time] // time of the last failed transfer
 
-	retireReason atomic.Pointer[error] // reason given to Retire; nil: not retired
+	retireReason atomic.Pointer[error] // nil until Retire is called
 	done         chan struct{}         // closed when Run has returned
 }
 
@@ -124,7 +126,7 @@ func Open(cfg Config) (*Group, error) {
 	return g, nil
 }
 
-// Run begins and ends leaderships as Raft wins and loses them, and cuts the log after checkpoints, until ctx is done.
+// Run tracks Raft's leadership changes and trims the log after checkpoints, until ctx is done.
 func (g *Group) Run(ctx context.Context) {
 	defer close(g.done)
 	var trimming sync.WaitGroup
@@ -148,7 +150,8 @@ func (g *Group) Close() error {
 	case <-time.After(stopTimeout):
 		return ErrStuck
 	}
-	return g.engine.Load().stop() // a new one, if the engine was being replaced
+	// Run may have replaced the engine in the meantime.
+	return g.engine.Load().stop()
 }
 
 // Leader returns the leader and the term as known here; node is empty if none is known.
@@ -190,7 +193,7 @@ const (
 // Status is the state of a replica in its group.
 type Status struct {
 	Role        string
-	Leader      string // empty: unknown
+	Leader      string // empty if unknown
 	Term        uint64
 	CommitIndex uint64 // log index
 	LastIndex   uint64 // index of the log's last entry
@@ -200,7 +203,13 @@ type Status struct {
 func (g *Group) Status() Status {
 	ra := g.engine.Load().raft
 	leader, term := g.Leader()
-	return Status{Role: g.role(), Leader: leader, Term: term, CommitIndex: ra.CommitIndex(), LastIndex: ra.LastIndex()}
+	return Status{
+		Role:        g.role(),
+		Leader:      leader,
+		Term:        term,
+		CommitIndex: ra.CommitIndex(),
+		LastIndex:   ra.LastIndex(),
+	}
 }
 
 func (g *Group) role() string {

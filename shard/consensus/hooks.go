@@ -54,8 +54,11 @@ func (h hooks) termAndRole() (term uint64, follower bool) {
 
 func (h hooks) leads(term uint64, id string) bool {
 	ra := h.raft.Load()
-	return ra != nil && ra.State() == raft.Leader && ra.CurrentTerm() == term &&
-		slices.ContainsFunc(ra.GetConfiguration().Configuration().Servers, func(s raft.Server) bool { return string(s.ID) == id })
+	if ra == nil || ra.State() != raft.Leader || ra.CurrentTerm() != term {
+		return false
+	}
+	servers := ra.GetConfiguration().Configuration().Servers
+	return slices.ContainsFunc(servers, func(s raft.Server) bool { return string(s.ID) == id })
 }
 
 func (h hooks) campaigns(term uint64) bool {
@@ -72,10 +75,13 @@ func (h hooks) healthy() bool { return !h.group.MustStepDown() }
 func (h hooks) commitIndex() (index uint64, provedAgo time.Duration) {
 	// Until an entry of its own term is applied, a new leader's commit index may be lower than writes that were
 	// acknowledged already.
-	ra, l := h.raft.Load(), h.group.leadership.Load()
-	if ra == nil || l == nil || l.engine.raft != ra || l.term != ra.CurrentTerm() {
+	ra := h.raft.Load()
+	l := h.group.leadership.Load()
+	serving := ra != nil && l != nil && l.engine.raft == ra && l.term == ra.CurrentTerm()
+	if !serving {
 		return UnknownCommit, 0
 	}
+
 	index, err := h.group.cfg.Log.LastCommandIndex(ra.CommitIndex())
 	if err != nil {
 		return UnknownCommit, 0 // no follower can be compared with a log that cannot be read
@@ -84,6 +90,7 @@ func (h hooks) commitIndex() (index uint64, provedAgo time.Duration) {
 	if proved.IsZero() {
 		return UnknownCommit, 0
 	}
+
 	// The last command may be in a snapshot instead of the log.
 	return max(index, h.group.cfg.Store.AppliedIndex()), time.Since(proved)
 }
@@ -92,23 +99,24 @@ func (h hooks) candidateIDForVote(id string, lastTerm, last uint64) string {
 	return h.group.candidateIDForVote(voters(h.raft.Load()), id, lastTerm, last)
 }
 
-func (h hooks) checkLog(a *raft.AppendEntriesRequest, prevAt int64) error {
+func (h hooks) checkLog(req *raft.AppendEntriesRequest, prevAt int64) error {
 	ra := h.raft.Load()
 	if ra == nil {
 		return transport.ErrUnknownReplica // the leader will send the entries again
 	}
-	if err := h.group.cfg.Log.CheckConflict(a, prevAt, ra.CommitIndex()); err != nil {
+	if err := h.group.cfg.Log.CheckConflict(req, prevAt, ra.CommitIndex()); err != nil {
 		return err
 	}
-	if err := h.group.cfg.Log.SkipTrimmed(a); err != nil {
+	if err := h.group.cfg.Log.SkipTrimmed(req); err != nil {
 		return err
 	}
 
 	// After installing a snapshot, Raft still caches the last entry of the discarded log. If that has the snapshot's index, Raft
 	// would compare every append with its term. So compare here, where only the snapshot can match.
 	first, err := h.group.cfg.Log.FirstIndex()
-	if err == nil && first == 0 && h.group.cfg.Log.HasEntry(a.PrevLogEntry, a.PrevLogTerm) {
-		a.PrevLogEntry, a.PrevLogTerm = 0, 0
+	logEmpty := err == nil && first == 0
+	if logEmpty && h.group.cfg.Log.HasEntry(req.PrevLogEntry, req.PrevLogTerm) {
+		req.PrevLogEntry, req.PrevLogTerm = 0, 0
 	}
 	return err
 }
@@ -117,22 +125,23 @@ func (h hooks) hasEntry(index, term uint64) bool {
 	return h.group.cfg.Log.HasEntry(index, term) || index <= h.group.cfg.Store.AppliedIndex()
 }
 
-func (h hooks) checkEntrySpace(a *raft.AppendEntriesRequest) (entries int, err error) {
-	before := 0
-	for i, e := range a.Entries {
+func (h hooks) checkEntrySpace(req *raft.AppendEntriesRequest) (entries int, err error) {
+	precedingBytes := 0
+	for i, e := range req.Entries {
 		if e.Type != raft.LogCommand || h.group.cfg.Log.HasEntry(e.Index, e.Term) {
 			continue
 		}
+
 		pending := e.Index
-		if pending <= a.LeaderCommitIndex {
-			pending = 0
+		if pending <= req.LeaderCommitIndex {
+			pending = 0 // already committed
 		}
-		if err := h.group.cfg.CheckEntrySpace(e.Data, before, pending); err != nil {
+		if err := h.group.cfg.CheckEntrySpace(e.Data, precedingBytes, pending); err != nil {
 			return i, wrapNoSpace(err)
 		}
-		before += len(e.Data)
+		precedingBytes += len(e.Data)
 	}
-	return len(a.Entries), nil
+	return len(req.Entries), nil
 }
 
 func (h hooks) checkSnapshotSpace(bytes int64) error {
@@ -148,8 +157,10 @@ func wrapNoSpace(err error) error {
 }
 
 func (h hooks) onConfirmed(id string, entries []*raft.Log, part string) {
-	if voterIDs := voters(h.raft.Load()); len(entries) > 0 && slices.Contains(voterIDs, id) {
-		h.group.traces.recordAcknowledged(entries, Follower{member.Parse(id).Node, part}, len(voterIDs)/2)
+	voterIDs := voters(h.raft.Load())
+	if len(entries) > 0 && slices.Contains(voterIDs, id) {
+		follower := Follower{member.Parse(id).Node, part}
+		h.group.traces.recordAcknowledged(entries, follower, len(voterIDs)/2)
 	}
 }
 
@@ -161,13 +172,14 @@ func (h hooks) awaitMemory(ctx context.Context) error {
 	return h.group.awaitMemory(ctx, ra.CommitIndex())
 }
 
-// awaitMemory waits until there is memory for the entries that a leader sends. Those that are applied and not checkpointed
-// have to fit into the node's budget. Those that are committed and not applied have to fit into maxUnapplied, because
-// Raft only limits their number. Both shrink without further entries from the leader.
+// awaitMemory applies backpressure to the leader's appends. Entries that are applied but not checkpointed must fit in the
+// node's budget. Entries that are committed but not applied must fit in maxUnapplied, because Raft limits only their
+// number. Both backlogs drain without further appends.
 func (g *Group) awaitMemory(ctx context.Context, commit uint64) error {
 	if err := g.cfg.Budget.WaitForMemory(ctx); err != nil {
 		return err
 	}
+
 	index := g.cfg.Log.IndexBytesBefore(commit, maxUnapplied)
 	if index <= g.cfg.Store.AppliedIndex() {
 		return nil

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 )
 
-// Leadership is the time in which this replica leads the group and serves. It begins once an entry of its own term is
-// applied, and with it everything that earlier leaders acknowledged.
+// Leadership represents a period in which this replica serves as the group's leader. It begins once an entry of its own
+// term is applied, which implies that everything acknowledged by earlier leaders is applied too.
 type Leadership struct {
 	group  *Group
 	engine *engine
@@ -34,8 +34,8 @@ func (l *Leadership) lastLedAt() time.Time {
 	return l.engine.peers.LastLedAt(l.term, l.engine.voters())
 }
 
-// LastLedAt returns the latest time at which this replica certainly led, in any term. Its log has everything that was
-// acknowledged by then. ok is false if it has not led since it was opened.
+// LastLedAt returns the latest time at which this replica is known to have led, in any term. Its log contains everything
+// that was acknowledged by then. ok is false if it has not led since it was opened.
 func (g *Group) LastLedAt() (ledAt time.Time, ok bool) {
 	if l := g.leadership.Load(); l != nil {
 		return l.lastLedAt(), true
@@ -74,6 +74,7 @@ func (g *Group) AwaitLeadership(ctx context.Context) (*Leadership, error) {
 		if !g.Leading() {
 			return nil, g.NotLeader()
 		}
+
 		select {
 		case <-changed:
 		case <-time.After(g.cfg.Timing.Heartbeat / 10): // Raft may lose the leadership before the replica is ready
@@ -102,7 +103,8 @@ type Entry struct {
 // Propose passes an entry to Raft. Entries are appended and completed in call order. Raft does not check the
 // term: if leadership was lost and regained, the entry gets into a later term, which the state machine has to detect.
 func (l *Leadership) Propose(data []byte) Entry {
-	return Entry{l, l.engine.raft.Apply(data, l.group.cfg.Timing.Election)}
+	future := l.engine.raft.Apply(data, l.group.cfg.Timing.Election)
+	return Entry{leadership: l, future: future}
 }
 
 // Wait returns the result of the state machine. After ErrNotAppended, of which ErrTransferring is one case, nothing was
@@ -128,7 +130,8 @@ func (e Entry) Wait(ctx context.Context) (*fsm.Result, error) {
 //
 // It fails with ErrNoQuorum, the context's cause, or the error that Group.NotLeader returns.
 func (l *Leadership) Prove(ctx context.Context) error {
-	g, e := l.group, l.engine
+	g := l.group
+	e := l.engine
 
 	// Read the commit index first: everything that was acknowledged before the call is at or below it, and the proof then
 	// shows that no other leader can have acknowledged more.

@@ -16,13 +16,13 @@ const (
 	repetitionInterval = 5 * time.Minute
 	// A repeated message has stopped when Raft has not logged it for repetitionTimeout.
 	repetitionTimeout = 30 * time.Second
-	// maxMessages limits the messages that are remembered. All further ones are logged each time.
+	// maxMessages limits how many distinct messages are tracked. Untracked messages are always logged.
 	maxMessages = 1000
 )
 
-// LogLimiter limits the repeated messages of a node's Raft groups and its transport. While a node is away or a quorum
-// is missing, the Raft of each shard logs the same messages several times a second. LogLimiter logs the first one, then
-// one every repetitionInterval, and one when they have stopped.
+// LogLimiter rate-limits repeated messages from a node's Raft groups and transport. While a node is unreachable or quorum
+// is lost, every shard logs the same messages several times a second. LogLimiter logs the first occurrence, a reminder
+// every repetitionInterval, and a summary when the message stops.
 type LogLimiter struct {
 	logger *slog.Logger
 
@@ -33,11 +33,13 @@ type LogLimiter struct {
 // messageKey identifies a message about a peer. It is the same for all shards.
 type messageKey struct{ msg, peer, err string }
 
+// repetition tracks the occurrences of one message.
 type repetition struct {
-	began, last time.Time
-	logged      time.Time // when the message was last logged
-	times       int
-	reminders   loglimit.Limiter
+	began     time.Time // first occurrence
+	last      time.Time // latest occurrence
+	logged    time.Time // when the message was last logged
+	times     int
+	reminders loglimit.Limiter
 }
 
 func NewLogLimiter(logger *slog.Logger) *LogLimiter {
@@ -49,19 +51,19 @@ var peerArgs = map[string]bool{"peer": true, "from": true, "candidate": true}
 
 // messageKeyOf returns the identity of a message with arguments.
 func messageKeyOf(msg string, args []any) messageKey {
-	c := messageKey{msg: msg}
+	key := messageKey{msg: msg}
 	for i := 0; i+1 < len(args); i += 2 {
 		switch name := fmt.Sprint(args[i]); {
 		case peerArgs[name]:
-			c.peer = fmt.Sprint(args[i+1])
+			key.peer = fmt.Sprint(args[i+1])
 		case name == "error":
-			c.err = strings.Map(withoutDigits, fmt.Sprint(args[i+1]))
+			key.err = strings.Map(withoutDigits, fmt.Sprint(args[i+1]))
 		}
 	}
-	return c
+	return key
 }
 
-// withoutDigits makes errors equal that only differ in a port or a time.
+// withoutDigits drops digits, so that errors that differ only in a port or a time compare equal.
 func withoutDigits(r rune) rune {
 	if r >= '0' && r <= '9' {
 		return -1
@@ -72,7 +74,8 @@ func withoutDigits(r rune) rune {
 // shouldLog records a message, and reports whether the caller should log it because it is new. It logs the reminders
 // of repeated messages itself.
 func (s *LogLimiter) shouldLog(msg string, args []any) bool {
-	now, key := time.Now(), messageKeyOf(msg, args)
+	now := time.Now()
+	key := messageKeyOf(msg, args)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -91,7 +94,8 @@ func (s *LogLimiter) shouldLog(msg string, args []any) bool {
 		return false
 	}
 	if r.times > 1 {
-		s.logger.Warn(msg+" (ongoing)", append([]any{"times", suppressed + 1, "since", r.logged}, args...)...)
+		attrs := append([]any{"times", suppressed + 1, "since", r.logged}, args...)
+		s.logger.Warn(msg+" (ongoing)", attrs...)
 	}
 	r.logged = now
 	return r.times == 1
@@ -121,13 +125,14 @@ func (s *LogLimiter) Run(ctx context.Context) {
 func (s *LogLimiter) logStopped(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for c, r := range s.repetitions { // the order does not matter
+	for key, r := range s.repetitions { // the order does not matter
 		if now.Sub(r.last) < repetitionTimeout {
 			continue
 		}
-		delete(s.repetitions, c)
+		delete(s.repetitions, key)
 		if r.times > 1 {
-			s.logger.Info(c.msg+" (resolved)", "peer", c.peer, "times", r.times, "lasted", r.last.Sub(r.began).Round(time.Second))
+			lasted := r.last.Sub(r.began).Round(time.Second)
+			s.logger.Info(key.msg+" (resolved)", "peer", key.peer, "times", r.times, "lasted", lasted)
 		}
 	}
 }

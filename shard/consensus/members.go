@@ -19,9 +19,9 @@ type Member struct {
 	Votes bool
 }
 
-// Configuration has the members of the group.
+// Configuration lists the members of the group.
 type Configuration struct {
-	Index   uint64 // index of the log entry with this configuration; 0: unknown
+	Index   uint64 // index of the configuration's log entry, or 0 if unknown
 	Members []Member
 }
 
@@ -56,32 +56,35 @@ func (c Configuration) find(id member.ID) (m Member, ok bool) {
 
 // AddLearner adds a replica without a vote. It receives the data and all further entries.
 func (l *Leadership) AddLearner(ctx context.Context, id member.ID, after uint64) error {
-	return l.changeMembers(ctx, id, after, func(m Member, found bool) bool { return found }, func(id string, limit time.Duration) raft.IndexFuture {
+	done := func(_ Member, found bool) bool { return found }
+	return l.changeMembers(ctx, id, after, done, func(id string, limit time.Duration) raft.IndexFuture {
 		return l.engine.raft.AddNonvoter(raft.ServerID(id), raft.ServerAddress(id), after, limit)
 	})
 }
 
-// Promote gives a learner its vote. The learner should have caught up, because from now on writes may have to wait for
-// it.
+// Promote makes a learner a voter. The learner should have caught up, because writes may have to wait for it from now on.
 func (l *Leadership) Promote(ctx context.Context, id member.ID, after uint64) error {
 	if _, found := l.group.Configuration().find(id); !found {
 		return ErrMembersChanged // Raft would add a voter without data
 	}
-	return l.changeMembers(ctx, id, after, func(m Member, _ bool) bool { return m.Votes }, func(id string, limit time.Duration) raft.IndexFuture {
+	done := func(m Member, _ bool) bool { return m.Votes }
+	return l.changeMembers(ctx, id, after, done, func(id string, limit time.Duration) raft.IndexFuture {
 		return l.engine.raft.AddVoter(raft.ServerID(id), raft.ServerAddress(id), after, limit)
 	})
 }
 
-// Demote takes the vote from a voter, which becomes a learner. If it is the leader, its leadership ends.
+// Demote makes a voter a learner. A demoted leader steps down.
 func (l *Leadership) Demote(ctx context.Context, id member.ID, after uint64) error {
-	return l.changeMembers(ctx, id, after, func(m Member, _ bool) bool { return !m.Votes }, func(id string, limit time.Duration) raft.IndexFuture {
+	done := func(m Member, _ bool) bool { return !m.Votes }
+	return l.changeMembers(ctx, id, after, done, func(id string, limit time.Duration) raft.IndexFuture {
 		return l.engine.raft.DemoteVoter(raft.ServerID(id), after, limit)
 	})
 }
 
 // Remove removes a replica from the group. If it is the leader, its leadership ends.
 func (l *Leadership) Remove(ctx context.Context, id member.ID, after uint64) error {
-	return l.changeMembers(ctx, id, after, func(_ Member, found bool) bool { return !found }, func(id string, limit time.Duration) raft.IndexFuture {
+	done := func(_ Member, found bool) bool { return !found }
+	return l.changeMembers(ctx, id, after, done, func(id string, limit time.Duration) raft.IndexFuture {
 		return l.engine.raft.RemoveServer(raft.ServerID(id), after, limit)
 	})
 }
@@ -129,7 +132,7 @@ func (l *Leadership) FollowerProgress(id member.ID) (last uint64, sinceContact t
 	return last, time.Since(heard)
 }
 
-// BytesBehind returns about how many bytes a replica still has to receive.
+// BytesBehind estimates how many bytes a replica still has to receive.
 func (l *Leadership) BytesBehind(id member.ID) int64 {
 	if id.String() == l.group.id {
 		return 0

@@ -34,9 +34,12 @@ func (l raftLogger) Log(level hclog.Level, msg string, args ...any) {
 	if level < hclog.Warn || isRoutine(msg, args) {
 		return
 	}
+
 	args = slogArgs(args)
 	msg = l.name + ": " + msg
-	if aboutPeer := messageKeyOf(msg, args).peer != ""; (aboutPeer || level == hclog.Warn) && !l.limiter.shouldLog(msg, args) {
+	aboutPeer := messageKeyOf(msg, args).peer != ""
+	rateLimited := aboutPeer || level == hclog.Warn
+	if rateLimited && !l.limiter.shouldLog(msg, args) {
 		return
 	}
 	l.out.Log(context.Background(), slog.LevelWarn, msg, args...)
@@ -77,31 +80,40 @@ func slogArgs(args []any) []any {
 	return args
 }
 
-func (l raftLogger) Trace(string, ...any)           {}
-func (l raftLogger) Debug(string, ...any)           {}
-func (l raftLogger) Info(string, ...any)            {}
-func (l raftLogger) Warn(msg string, args ...any)   { l.Log(hclog.Warn, msg, args...) }
-func (l raftLogger) Error(msg string, args ...any)  { l.Log(hclog.Error, msg, args...) }
-func (l raftLogger) IsTrace() bool                  { return false }
-func (l raftLogger) IsDebug() bool                  { return false }
-func (l raftLogger) IsInfo() bool                   { return false }
-func (l raftLogger) IsWarn() bool                   { return true }
-func (l raftLogger) IsError() bool                  { return true }
-func (l raftLogger) ImpliedArgs() []any             { return l.args }
-func (l raftLogger) Name() string                   { return l.name }
-func (l raftLogger) Named(name string) hclog.Logger { l.name += "." + name; return l }
+func (l raftLogger) Trace(string, ...any)          {}
+func (l raftLogger) Debug(string, ...any)          {}
+func (l raftLogger) Info(string, ...any)           {}
+func (l raftLogger) Warn(msg string, args ...any)  { l.Log(hclog.Warn, msg, args...) }
+func (l raftLogger) Error(msg string, args ...any) { l.Log(hclog.Error, msg, args...) }
+func (l raftLogger) IsTrace() bool                 { return false }
+func (l raftLogger) IsDebug() bool                 { return false }
+func (l raftLogger) IsInfo() bool                  { return false }
+func (l raftLogger) IsWarn() bool                  { return true }
+func (l raftLogger) IsError() bool                 { return true }
+func (l raftLogger) ImpliedArgs() []any            { return l.args }
+func (l raftLogger) Name() string                  { return l.name }
+
+func (l raftLogger) Named(name string) hclog.Logger {
+	l.name += "." + name
+	return l
+}
+
 func (l raftLogger) ResetNamed(name string) hclog.Logger {
 	l.name = name
 	return l
 }
+
 func (l raftLogger) SetLevel(hclog.Level)  {}
 func (l raftLogger) GetLevel() hclog.Level { return hclog.Warn }
+
 func (l raftLogger) With(args ...any) hclog.Logger {
 	l.out = l.out.With(slogArgs(args)...)
-	l.args = append(l.args[:len(l.args):len(l.args)], args...)
+	l.args = append(slices.Clip(l.args), args...)
 	return l
 }
+
 func (l raftLogger) StandardLogger(*hclog.StandardLoggerOptions) *log.Logger {
 	return log.New(io.Discard, "", 0)
 }
+
 func (l raftLogger) StandardWriter(*hclog.StandardLoggerOptions) io.Writer { return io.Discard }

@@ -18,7 +18,7 @@ import (
 //   - Until then it serves as long as a quorum acknowledges its term, which does not need its disk.
 //   - Elections last as long as the disks need to store the votes, but wait for no slow disk that a majority can do without.
 
-// MustStepDown reports whether this leader has to appear dead, so that the others elect another one.
+// MustStepDown reports whether this leader must appear dead so that the followers elect a new one.
 func (g *Group) MustStepDown() bool {
 	if !g.cfg.Log.Stalled() {
 		return false
@@ -50,14 +50,19 @@ func (g *Group) MayBeDeposed() bool {
 		return false
 	}
 	e := g.engine.Load()
-	return g.MustStepDown() || time.Since(e.peers.LastLedAt(e.raft.CurrentTerm(), e.voters())) > g.cfg.Timing.Heartbeat
+	if g.MustStepDown() {
+		return true
+	}
+	lastLed := e.peers.LastLedAt(e.raft.CurrentTerm(), e.voters())
+	return time.Since(lastLed) > g.cfg.Timing.Heartbeat
 }
 
 // AdjustElectionTimeout makes elections last long enough for the disks of the voters. Otherwise no candidate would get its
 // votes in time. longestWrite returns the longest recent write of a node.
 func (g *Group) AdjustElectionTimeout(longestWrite func(node string) time.Duration) {
 	timeout := timing.Raft(g.cfg.Timing).ElectionOnSlowDisks(g.longestElectionWrite(longestWrite))
-	if time.Duration(g.electionTimeoutNs.Swap(int64(timeout))) != timeout {
+	previous := time.Duration(g.electionTimeoutNs.Swap(int64(timeout)))
+	if previous != timeout {
 		g.setTimeouts()
 	}
 }
@@ -70,7 +75,8 @@ func (g *Group) longestElectionWrite(longestWrite func(node string) time.Duratio
 	voters := e.voters()
 
 	local := longestWrite(g.cfg.Node)
-	slowest, responding := local, []time.Duration{local}
+	slowest := local
+	responding := []time.Duration{local}
 	for _, id := range voters {
 		if id == g.id {
 			continue
@@ -93,7 +99,8 @@ func (g *Group) longestElectionWrite(longestWrite func(node string) time.Duratio
 // The lost leader itself may still send messages although its disk hangs, so it has to respond to a candidate first.
 func (g *Group) respondsWithoutLeader(e *engine, id string) bool {
 	_, leader := e.raft.LeaderWithID()
-	if string(leader) == g.id || string(leader) == id || e.peers.AwaitsVote(id) {
+	eitherIsLeader := string(leader) == g.id || string(leader) == id
+	if eitherIsLeader || e.peers.AwaitsVote(id) {
 		return false
 	}
 	silence := time.Since(g.cfg.Transport.LastHeard(member.Parse(id).Node))
@@ -103,7 +110,8 @@ func (g *Group) respondsWithoutLeader(e *engine, id string) bool {
 // staleLeader returns the id of a lost leader that Raft remembers only because setTimeouts has extended its timeout, or "".
 func (g *Group) staleLeader() string {
 	e := g.engine.Load()
-	if e == nil || e.raft.State() != raft.Follower || g.VoteDelay() == 0 || !g.lostLeader(e) {
+	following := e != nil && e.raft.State() == raft.Follower
+	if !following || g.VoteDelay() == 0 || !g.lostLeader(e) {
 		return ""
 	}
 	_, leader := e.raft.LeaderWithID()
@@ -119,12 +127,16 @@ func (g *Group) staleLeader() string {
 func (g *Group) setTimeouts() {
 	g.reloadMu.Lock()
 	defer g.reloadMu.Unlock()
+
 	ra := g.engine.Load().raft
 	conf := ra.ReloadableConfig()
-	conf.ElectionTimeout, conf.HeartbeatTimeout = g.cfg.Timing.Election, g.cfg.Timing.Heartbeat
+	conf.ElectionTimeout = g.cfg.Timing.Election
+	conf.HeartbeatTimeout = g.cfg.Timing.Heartbeat
 	if election := g.electionTimeout(); ra.State() != raft.Leader && election > g.cfg.Timing.Election {
-		conf.ElectionTimeout, conf.HeartbeatTimeout = election, election
+		conf.ElectionTimeout = election
+		conf.HeartbeatTimeout = election
 	}
+
 	if conf == ra.ReloadableConfig() {
 		return
 	}
@@ -142,7 +154,7 @@ func (g *Group) VoteDelay() time.Duration {
 	return 0
 }
 
-// electionTimeout returns how long a candidate currently waits for votes, up to twice this time.
+// electionTimeout returns the current election timeout. A candidate waits up to twice this long for votes.
 func (g *Group) electionTimeout() time.Duration {
 	return max(time.Duration(g.electionTimeoutNs.Load()), g.cfg.Timing.Election)
 }

@@ -26,9 +26,12 @@ type EntryTrace struct {
 	acks      int      // number of voting followers that have the entry
 }
 
-// Follower is the node that a quorum waits for, and what takes most of the time there: its "disk" or the "network".
-// Unknown fields are empty.
-type Follower struct{ Node, SlowPart string }
+// Follower identifies the node that a quorum is waiting for and its bottleneck, "disk" or "network". Unknown fields are
+// empty.
+type Follower struct {
+	Node     string
+	SlowPart string
+}
 
 // entryTraces traces the latest entries. Its zero value is ready for use.
 type entryTraces struct {
@@ -46,14 +49,15 @@ func (m *entryTraces) recordStored(entries []*raft.Log, cpuWait time.Duration) {
 	}
 }
 
-// recordApplied records that entries were committed at a time, and are applied now.
+// recordApplied records that entries have just been applied, and when they were committed.
 func (m *entryTraces) recordApplied(entries []*raft.Log, committed time.Time) {
 	now := time.Now()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, e := range entries {
 		if trace := &m.latest[e.Index%tracedEntries]; trace.Index == e.Index {
-			trace.Committed, trace.Applied = committed, now
+			trace.Committed = committed
+			trace.Applied = now
 		}
 	}
 }
@@ -86,17 +90,17 @@ func (e Entry) Trace() EntryTrace { return e.leadership.group.traces.find(e.futu
 
 // AwaitedFollower reports whether entries on this node's disk are waiting for a quorum, and for which follower the
 // oldest of them waits.
-func (g *Group) AwaitedFollower() (waiting bool, f Follower) {
+func (g *Group) AwaitedFollower() (waiting bool, follower Follower) {
 	e := g.engine.Load()
 	oldest := e.raft.CommitIndex() + 1
 	if e.raft.LastIndex() < oldest {
-		return false, f
+		return false, follower
 	}
 
 	since := g.traces.find(oldest).Stored
 	voters := e.voters()
 	needed := len(voters) / 2
-	lacking := make(map[string]time.Time) // time at which each was last heard
+	lacking := make(map[string]time.Time) // last contact with each follower that lacks the entry
 	for _, id := range voters {
 		last, heard := e.peers.FollowerProgress(id, e.raft.CurrentTerm())
 		switch {
@@ -108,10 +112,11 @@ func (g *Group) AwaitedFollower() (waiting bool, f Follower) {
 		}
 	}
 
-	// The followers that were heard last are likely to acknowledge it first.
-	order := slices.SortedFunc(maps.Keys(lacking), func(a, b string) int { return lacking[b].Compare(lacking[a]) })
+	// The most recently heard followers are likely to acknowledge the entry first.
+	newestFirst := func(a, b string) int { return lacking[b].Compare(lacking[a]) }
+	order := slices.SortedFunc(maps.Keys(lacking), newestFirst)
 	if needed < 1 || needed > len(order) || since.IsZero() {
-		return true, f
+		return true, follower
 	}
 	id := order[needed-1]
 	return true, Follower{member.Parse(id).Node, e.peers.AwaitedPart(id, since)}

@@ -24,14 +24,16 @@ func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node strin
 	if !g.Leading() || len(g.engine.Load().voters()) < 2 {
 		return nil
 	}
+
 	anyNode := func(string) bool { return true }
 	if g.successor(anyNode) == "" {
 		// A leader that was just elected has no acknowledgements yet, so Raft might choose a node that is down. It has
 		// some once it is ready to serve. If that takes too long, Raft chooses after all.
-		brief, cancel := context.WithTimeout(ctx, g.cfg.Timing.LeaderLease)
-		_, _ = g.AwaitLeadership(brief)
+		waitCtx, cancel := context.WithTimeout(ctx, g.cfg.Timing.LeaderLease)
+		_, _ = g.AwaitLeadership(waitCtx)
 		cancel()
 	}
+
 	successor := g.successor(accepts)
 	if successor == "" {
 		successor = g.successor(anyNode)
@@ -45,28 +47,31 @@ func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node strin
 // would reject writes while it waits.
 func (g *Group) successor(accepts func(node string) bool) (successor string) {
 	e := g.engine.Load()
-	var furthest uint64
-	var heard time.Duration
+	var bestIndex uint64
+	var bestHeard time.Duration
 	for _, id := range e.voters() {
 		last, ok := e.peers.Acknowledged(id, e.raft.CurrentTerm())
-		if !ok || last < furthest || !accepts(member.Parse(id).Node) {
+		if !ok || last < bestIndex || !accepts(member.Parse(id).Node) {
 			continue
 		}
-		if lastHeard := e.peers.LastHeard(id); successor == "" || last > furthest || lastHeard > heard {
+
+		lastHeard := e.peers.LastHeard(id)
+		better := last > bestIndex || lastHeard > bestHeard
+		if successor == "" || better {
 			successor = id
-			furthest = last
-			heard = lastHeard
+			bestIndex = last
+			bestHeard = lastHeard
 		}
 	}
 	return successor
 }
 
-// TransferToNode transfers leadership to a node with a voter, or to the one with the longest log if node is empty. Raft
-// accepts no writes in the meantime. The node must have received something from this leader since it was last down.
-// Transfer returns nil if this replica no longer leads.
+// TransferToNode transfers leadership to the voter on node, or to the voter with the longest log if node is empty. Raft
+// rejects writes in the meantime. The node must have received something from this leader since it was last down.
+// TransferToNode returns nil if this replica no longer leads.
 func (g *Group) TransferToNode(ctx context.Context, node string) error {
 	if node == "" {
-		return g.transferToReplica(ctx, "")
+		return g.transferToReplica(ctx, "" /* id */)
 	}
 	e := g.engine.Load()
 	for _, id := range e.voters() {
@@ -74,13 +79,14 @@ func (g *Group) TransferToNode(ctx context.Context, node string) error {
 			return g.transferToReplica(ctx, id)
 		}
 	}
+
 	if !g.Leading() {
 		return nil
 	}
 	return fmt.Errorf("transfer leadership of shard %d to node %s: %w", g.cfg.Shard, node, errNotFollowing)
 }
 
-// transferToReplica transfers leadership to the replica with an id.
+// transferToReplica transfers leadership to the given replica. If id is empty, Raft chooses one.
 func (g *Group) transferToReplica(ctx context.Context, id string) error {
 	if failed := g.transferFailed.Load(); failed != nil && time.Since(*failed) < transferPause {
 		return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, errTransferPause)
@@ -111,11 +117,12 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 // transferRejections detects that Raft is stuck in a leadership transfer. An interrupted transfer can make Raft reject
 // entries forever, even as the leader of later terms.
 type transferRejections struct {
-	mu          sync.Mutex // guards what follows
-	since, last time.Time
+	mu    sync.Mutex // guards the fields below
+	since time.Time  // start of the current run of rejections
+	last  time.Time  // latest rejection
 }
 
-// onRejectedEntry records that Raft has rejected an entry because of a transfer, and has Raft replaced if it is stuck.
+// onRejectedEntry records that Raft rejected an entry because of a transfer, and requests a restart if Raft is stuck.
 func (g *Group) onRejectedEntry() {
 	if g.rejections.add(time.Now(), g.cfg.Timing.Election) {
 		notify.Wake(g.raftStuck)
@@ -126,10 +133,12 @@ func (g *Group) onRejectedEntry() {
 func (f *transferRejections) add(now time.Time, election time.Duration) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if now.Sub(f.last) > election {
 		f.since = now
 	}
 	f.last = now
+
 	if now.Sub(f.since) <= 2*election+serveRetryPause {
 		return false
 	}
@@ -137,7 +146,7 @@ func (f *transferRejections) add(now time.Time, election time.Duration) bool {
 	return true
 }
 
-// replaceEngine replaces a Raft object that is stuck by a new one with the same log.
+// replaceEngine replaces a stuck Raft instance with a new one on the same log.
 func (g *Group) replaceEngine() {
 	g.logger.Warn("raft is stuck in a leadership transfer; restarting it")
 	g.setLeadership(nil)

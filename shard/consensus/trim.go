@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
-// The log is cut once it exceeds the retention by this part (1/n).
+// The log is trimmed once it exceeds the retention by 1/trimDivisor.
 const trimDivisor = 4
 
 // On a nearly full disk, the log keeps this fraction (1/n) of the usual retention. Reachable followers still get the
@@ -19,14 +19,19 @@ const fullDiskDivisor = 8
 // a snapshot. While nothing is written, no checkpoint triggers that.
 const trimInterval = 5 * time.Second
 
-// trim cuts the log after the store's checkpoints, until ctx is done.
+// trim truncates the log after the store's checkpoints, until ctx is done.
 func (g *Group) trim(ctx context.Context) {
-	defer g.cfg.Backlog.reserve(g, 0)
-	for started := false; ; started = true {
+	defer g.cfg.Backlog.reserve(g, 0 /* bytes */)
+
+	firstPass := true
+	for {
 		var tick <-chan time.Time
-		if !started || g.diskFull.Load() || g.cfg.Backlog.hasReserved(g) || len(g.FullFollowers()) > 0 {
+		mustPoll := firstPass || g.diskFull.Load() || g.cfg.Backlog.hasReserved(g) || len(g.FullFollowers()) > 0
+		if mustPoll {
 			tick = time.After(trimInterval)
 		}
+		firstPass = false
+
 		select {
 		case <-ctx.Done():
 			return
@@ -62,14 +67,22 @@ func (g *Group) trimOnce() error {
 
 	// Decide how many trailing entries to retain.
 	keep := g.cfg.Retention
-	trailing := max(min(g.cfg.Log.EntriesWithinBytes(keep.Bytes), keep.Entries), keep.MinEntries)
-	g.diskFull.Store(g.cfg.MustTrimLog(len(g.Configuration().Members) == 1))
+	trailing := min(g.cfg.Log.EntriesWithinBytes(keep.Bytes), keep.Entries)
+	trailing = max(trailing, keep.MinEntries)
+	alone := len(g.Configuration().Members) == 1
+	g.diskFull.Store(g.cfg.MustTrimLog(alone))
 	if g.diskFull.Load() && !g.expectsFollower() {
-		trailing = min(trailing, max(g.cfg.Log.EntriesWithinBytes(keep.Bytes/fullDiskDivisor), 1))
+		reduced := g.cfg.Log.EntriesWithinBytes(keep.Bytes / fullDiskDivisor)
+		trailing = min(trailing, max(reduced, 1))
 	}
 	minExcess := trailing / trimDivisor
-	if l := g.leadership.Load(); l != nil && slices.ContainsFunc(g.FullFollowers(), func(id member.ID) bool { return g.needsSnapshot(l, id) }) {
-		trailing, minExcess = 1, 0
+
+	// If a follower with a full disk needs a snapshot, trim as much as possible so that Raft sends one.
+	l := g.leadership.Load()
+	needsSnapshot := func(id member.ID) bool { return g.needsSnapshot(l, id) }
+	if l != nil && slices.ContainsFunc(g.FullFollowers(), needsSnapshot) {
+		trailing = 1
+		minExcess = 0
 	}
 
 	wanted := last - min(last, trailing)

@@ -17,9 +17,8 @@ const MaxAhead = 2 * time.Second
 type Config struct {
 	// WallClock is the wall clock; default time.Now. Called concurrently.
 	WallClock func() time.Time
-	// Nodes is how many nodes the cluster has, as far as is known at the start. With more
-	// than one, the clock does not use the wall clock before it has a peer's reading, or
-	// before PeerReadingTTL has passed without one. Default 1.
+	// Nodes is the cluster size as known at startup (default 1). With more than one node, the wall clock is not used until a
+	// peer's reading arrives or PeerReadingTTL has passed.
 	Nodes   int
 	Logger  *slog.Logger // default: none
 	Metrics *Metrics     // default: none
@@ -47,8 +46,7 @@ type Clock struct {
 
 	mu    sync.Mutex         // guards what follows, and the replacement of bounds
 	peers map[string]reading // by node
-	// credit is how far allowAhead may go beyond what is known, in revisions, as of
-	// creditAt.
+	// credit is how many revisions allowAhead may advance past the highest known revision, as of creditAt.
 	credit   uint64
 	creditAt time.Duration
 
@@ -56,7 +54,7 @@ type Clock struct {
 	reportedAt       atomic.Int64 // monotonic time of the last log line, in ns
 }
 
-// New returns a clock that knows no revision and no peer.
+// New returns a clock that has not observed any revisions or peers.
 func New(cfg Config) *Clock {
 	c := &Clock{cfg: cfg.withDefaults(), start: time.Now(), peers: make(map[string]reading)}
 	c.bounds.Store(firstBounds(cfg.Nodes))
@@ -89,23 +87,24 @@ func (c *Clock) Since(rev uint64) time.Duration {
 	return revision.Time(max(c.Now(), rev)).Sub(revision.Time(rev))
 }
 
-// Next returns the lowest revision that a write may get now. It is above every known revision,
-// so a client's writes get rising revisions, whichever shards they are on.
+// Next returns the lowest revision that a write may be assigned now. It exceeds every known revision, so a client's writes
+// get increasing revisions across all shards.
 func (c *Clock) Next() uint64 {
 	return max(c.highestKnown.Load()+1, c.Now())
 }
 
-// ObserveIssued makes a revision known that some shard has issued: one from a log, or from a peer. The
-// clock accepts it however far ahead it is, because the write may have happened.
+// ObserveIssued records a revision that a shard has issued, as seen in a log or reported by a peer. The clock accepts it
+// however far ahead it is, because the write may have happened.
 func (c *Clock) ObserveIssued(rev uint64) { raiseTo(&c.highestKnown, rev) }
 
-// ObserveApplied makes a revision known that a state machine has applied. No crash takes it back, so
-// clients may learn it.
+// ObserveApplied records a revision that a state machine has applied. Such a revision survives crashes, so it may be
+// exposed to clients.
 func (c *Clock) ObserveApplied(rev uint64) {
 	c.ObserveIssued(rev)
 	raiseTo(&c.highestApplied, rev)
 }
 
+// raiseTo atomically sets v to the maximum of v and rev.
 func raiseTo(v *atomic.Uint64, rev uint64) {
 	for {
 		old := v.Load()
@@ -115,10 +114,9 @@ func raiseTo(v *atomic.Uint64, rev uint64) {
 	}
 }
 
-// HighestApplied returns the highest revision that is known to be applied somewhere; 0: none. Clients
-// learn no higher one, because they send it with later requests. All nodes may have forgotten a
-// revision that was only proposed, or that came from a clock that has been corrected since.
-// Observe would then reject the client.
+// HighestApplied returns the highest revision known to be applied anywhere, or 0 if there is none. Higher revisions are
+// never exposed to clients, which echo them in later requests: all nodes may forget a revision that was only proposed, or
+// that came from a clock that was later corrected, and Observe would then reject the client.
 func (c *Clock) HighestApplied() uint64 {
 	return c.highestApplied.Load()
 }
@@ -134,8 +132,7 @@ func (c *Clock) Observe(rev uint64) error {
 
 	t, ok := c.trustedTime()
 	if !ok {
-		// This clock issues no revisions by its wall clock yet. But it must not reject clients that
-		// other nodes have served.
+		// The wall clock is not trusted for issuing revisions yet, but clients that other nodes have served must not be rejected.
 		t = c.cfg.WallClock()
 	}
 
@@ -151,11 +148,10 @@ func (c *Clock) Observe(rev uint64) error {
 	return nil
 }
 
-// allowAhead reports whether the clock may accept a client's revision although it is more than
-// MaxAhead ahead of now. A wrong clock may have moved revisions ahead of the time permanently. Then
-// a client may bring such a revision from one node before another node has heard of it. But
-// clients could also use this to move revisions further and further. So the sum of all steps is
-// bounded by the time that has passed (credit).
+// allowAhead reports whether to accept a client's revision that is more than MaxAhead ahead of now. A faulty clock may
+// have pushed revisions permanently ahead of real time, and a client may then present a revision from one node before this
+// node has seen it. To keep clients from advancing revisions indefinitely, the sum of all such steps is bounded by the
+// elapsed time (see credit).
 func (c *Clock) allowAhead(rev uint64) bool {
 	applied := c.highestApplied.Load()
 	if applied == 0 {
@@ -167,7 +163,7 @@ func (c *Clock) allowAhead(rev uint64) bool {
 	defer c.mu.Unlock()
 	passed := (c.elapsed() - c.creditAt).Truncate(time.Millisecond)
 	c.credit = min(c.credit+revision.FromDuration(passed), maxCredit)
-	c.creditAt += passed // parts of a millisecond count the next time
+	c.creditAt += passed // the sub-millisecond remainder carries over
 
 	from := max(applied, c.highestKnown.Load())
 	if rev > from && rev-from > c.credit {
@@ -196,9 +192,11 @@ func (c *Clock) trustedTime() (t time.Time, ok bool) {
 	if b.awaitingPeers {
 		return time.Time{}, false
 	}
+
 	local := offsetOf(c.cfg.WallClock(), elapsed)
 	offset, trusted := b.trustedOffset(local, MaxAhead)
-	if c.wallClockIgnored.Load() == trusted {
+	trustChanged := c.wallClockIgnored.Load() == trusted
+	if trustChanged {
 		c.report(local-offset, elapsed, trusted)
 	}
 	return offset.timeAt(elapsed), true

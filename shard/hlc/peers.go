@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// PeerReadingTTL is how long a reading of a peer's clock counts.
+// PeerReadingTTL is how long a reading of a peer's clock stays valid.
 const PeerReadingTTL = 10 * time.Second
 
-// reportEvery is the least time between two log lines about this node's clock, so that a clock
-// that keeps jumping does not fill the log.
+// reportEvery is the minimum interval between log lines about this node's clock, so that a flapping clock does not flood
+// the log.
 const reportEvery = 10 * time.Second
 
-// offset is what a wall clock showed at the monotonic time 0, in microseconds of Unix time.
-// With offsets, readings can be compared that were taken at different moments.
+// offset is a wall clock's value at monotonic time 0, in Unix microseconds. Offsets make readings taken at different times
+// comparable.
 type offset int64
 
 func offsetOf(wall time.Time, elapsed time.Duration) offset {
@@ -28,8 +28,9 @@ func (o offset) timeAt(elapsed time.Duration) time.Time {
 // minus returns o-p, limited to the range of a Duration: a clock may be off by more than 292
 // years.
 func (o offset) minus(p offset) time.Duration {
-	const most = math.MaxInt64 / int64(time.Microsecond)
-	return time.Duration(min(max(int64(o-p), -most), most)) * time.Microsecond
+	const maxMicros = math.MaxInt64 / int64(time.Microsecond)
+	micros := min(max(int64(o-p), -maxMicros), maxMicros)
+	return time.Duration(micros) * time.Microsecond
 }
 
 // reading is a reading of a peer's wall clock.
@@ -38,15 +39,14 @@ type reading struct {
 	receivedAt time.Duration // monotonic
 }
 
-// bounds are the offsets between which this node's clock agrees with the peers'. The median of
-// n peers' clocks and this node's is always this node's, moved into the bounds. So the median
-// needs no new search whenever this node's clock has moved on.
+// bounds is the range of offsets in which the local clock is the cluster's median. The median of all clocks is therefore
+// the local offset clamped to the bounds, and need not be recomputed when the local clock moves.
 type bounds struct {
 	low, high     offset
 	peerMedian    offset        // median of the peers alone, if hasReadings
 	hasReadings   bool          // at least one peer has a valid reading
 	awaitingPeers bool          // the cluster has peers, and there is no reading of any yet
-	expires       time.Duration // monotonic: when the first of the readings gets too old
+	expires       time.Duration // monotonic time at which the oldest reading expires
 }
 
 const (
@@ -60,7 +60,12 @@ const (
 // before the first reading arrives.
 func firstBounds(nodes int) *bounds {
 	if nodes > 1 {
-		return &bounds{low: minOffset, high: maxOffset, awaitingPeers: true, expires: PeerReadingTTL}
+		return &bounds{
+			low:           minOffset,
+			high:          maxOffset,
+			awaitingPeers: true,
+			expires:       PeerReadingTTL,
+		}
 	}
 	return unbounded()
 }
@@ -83,7 +88,13 @@ func boundsOf(readings []reading) *bounds {
 		oldest = min(oldest, r.receivedAt)
 	}
 	slices.Sort(offsets)
-	b := &bounds{low: minOffset, high: offsets[n/2], hasReadings: true, expires: oldest + PeerReadingTTL}
+
+	b := &bounds{
+		low:         minOffset,
+		high:        offsets[n/2],
+		hasReadings: true,
+		expires:     oldest + PeerReadingTTL,
+	}
 	if n > 1 {
 		b.low = offsets[n/2-1]
 	}
@@ -111,19 +122,20 @@ func (c *Clock) ObservePeerClock(node string, wall time.Time, rtt time.Duration)
 	if rtt < 0 || rtt > MaxAhead {
 		return // too inexact
 	}
+
 	elapsed := c.elapsed()
 	c.mu.Lock()
 	c.peers[node] = reading{offset: offsetOf(wall.Add(rtt/2), elapsed), receivedAt: elapsed}
 	b := c.computeBounds(elapsed)
 	c.bounds.Store(b)
 	c.mu.Unlock()
+
 	if m := c.cfg.Metrics; m != nil {
 		m.offset.Set(c.offset(b, elapsed).Seconds())
 	}
 }
 
-// Offset returns this node's wall clock minus the median of the peers' clocks; 0 if no reading
-// counts any more.
+// Offset returns this node's wall clock minus the median of the peers' clocks, or 0 if there are no valid readings.
 func (c *Clock) Offset() time.Duration {
 	elapsed := c.elapsed()
 	return c.offset(c.currentBounds(elapsed), elapsed)
@@ -136,12 +148,13 @@ func (c *Clock) offset(b *bounds, elapsed time.Duration) time.Duration {
 	return offsetOf(c.cfg.WallClock(), elapsed).minus(b.peerMedian)
 }
 
-// currentBounds returns the bounds without readings that are too old.
+// currentBounds returns the bounds, recomputing them if a reading has expired.
 func (c *Clock) currentBounds(elapsed time.Duration) *bounds {
 	b := c.bounds.Load()
 	if elapsed < b.expires {
 		return b
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	b = c.bounds.Load()
@@ -169,11 +182,12 @@ func (c *Clock) computeBounds(elapsed time.Duration) *bounds {
 	return c.boundsWithoutReadings(elapsed)
 }
 
-// boundsWithoutReadings returns the bounds when no reading counts any more. A clock that was right until then is
-// trusted. One that was wrong is ignored until it is back where the peers' clocks were.
+// boundsWithoutReadings returns the bounds to use once all readings have expired. A clock that was in sync stays trusted.
+// A skewed clock is ignored until it agrees with the peers' last known clocks.
 func (c *Clock) boundsWithoutReadings(elapsed time.Duration) *bounds {
 	last := c.bounds.Load()
-	if _, trusted := last.trustedOffset(offsetOf(c.cfg.WallClock(), elapsed), MaxAhead); trusted {
+	local := offsetOf(c.cfg.WallClock(), elapsed)
+	if _, trusted := last.trustedOffset(local, MaxAhead); trusted {
 		return unbounded()
 	}
 	return &bounds{low: last.low, high: last.high, expires: elapsed + PeerReadingTTL}
@@ -185,13 +199,21 @@ func (c *Clock) report(off offset, elapsed time.Duration, trusted bool) {
 		return
 	}
 	if m := c.cfg.Metrics; m != nil {
-		m.trusted.Set(map[bool]float64{false: 0, true: 1}[trusted])
+		if trusted {
+			m.trusted.Set(1)
+		} else {
+			m.trusted.Set(0)
+		}
 	}
 
 	last := c.reportedAt.Load()
-	if int64(elapsed)-last < int64(reportEvery) || !c.reportedAt.CompareAndSwap(last, int64(elapsed)) {
+	if int64(elapsed)-last < int64(reportEvery) {
 		return
 	}
+	if !c.reportedAt.CompareAndSwap(last, int64(elapsed)) {
+		return // another goroutine is logging
+	}
+
 	if trusted {
 		c.cfg.Logger.Info("wall clock is back in sync with the other nodes")
 		return

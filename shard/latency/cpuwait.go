@@ -6,23 +6,24 @@ import (
 )
 
 const (
-	// probeInterval is the most of a pause that can go unnoticed during a write. It is far below timing.SlowWrite.
+	// probeInterval bounds how much of a pause can go unnoticed during a write. It is far below timing.SlowWrite.
 	probeInterval = 10 * time.Millisecond
 	// timerSlack is how late a timer may be on an idle host.
 	timerSlack = 2 * time.Millisecond
 )
 
-// CPUWait measures how long the process is runnable but does not run, by how late its timers are. That covers CPU quotas, busy
-// hosts, paused VMs and Go's own run queues. A slow disk delays no timer. It is safe for concurrent use, and its zero value is ready.
+// CPUWait uses timer lateness to measure how long the process is runnable but not running. That covers CPU quotas, busy
+// hosts, paused VMs and Go's own run queues, whereas a slow disk does not delay timers. It is safe for concurrent use, and
+// its zero value is ready to use.
 type CPUWait struct {
 	mu           sync.Mutex // guards the fields below
 	total        time.Duration
 	countedUntil time.Time
 	writes       int       // number of writes in progress
-	probeDue     time.Time // zero: no probe is scheduled
+	probeDue     time.Time // zero if no probe is scheduled
 }
 
-// Observe records that work which was due at a time has only started now. Overlapping delays count once.
+// Observe records that work scheduled for due has only just started. Overlapping delays are counted once.
 func (c *CPUWait) Observe(due time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -47,7 +48,7 @@ func (c *CPUWait) Total() time.Duration {
 	return c.total
 }
 
-// BeginWrite runs probes until EndWrite. An idle node has none, so it does not wake up more often.
+// BeginWrite starts probing until the matching EndWrite. Probing only during writes avoids waking an idle node.
 func (c *CPUWait) BeginWrite() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -55,7 +56,7 @@ func (c *CPUWait) BeginWrite() {
 	c.scheduleLocked()
 }
 
-// EndWrite ends what BeginWrite has begun.
+// EndWrite marks the end of a write started with BeginWrite.
 func (c *CPUWait) EndWrite() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

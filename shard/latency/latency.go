@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// A disk is slow if slow writes have kept its callers waiting for timing.SlowDisk within the window, and there were
-	// slowWrites or more. So one hiccup, as at the end of a checkpoint, does not make a disk slow.
+	// A disk is slow if, within the window, at least slowWrites slow writes took a total of timing.SlowDisk. A single hiccup,
+	// such as the end of a checkpoint, is not enough.
 	slowWrites = 2
 	// A disk is much faster than another one if its slow writes took at most a quarter of the other's time, and its
 	// mean write at most half. With smaller margins, leadership would move between disks that are equally busy.
@@ -24,7 +24,7 @@ const (
 	windowSeconds = int64(timing.DiskWindow / time.Second)
 )
 
-// Window has the writes of the last ten seconds. It is safe for concurrent use, and its zero value is ready.
+// Window tracks the writes of the last ten seconds. It is safe for concurrent use, and its zero value is ready to use.
 type Window struct {
 	// CPUWait is measured only for the node's own writes.
 	CPUWait CPUWait
@@ -36,7 +36,7 @@ type Window struct {
 	last     time.Duration         // duration of the last write
 }
 
-// bucket has the writes that ended within one second.
+// bucket aggregates the writes that completed in the same second.
 type bucket struct {
 	second int64 // since the window started
 	Summary
@@ -44,7 +44,7 @@ type bucket struct {
 }
 
 // Record adds a write that has just ended.
-func (w *Window) Record(took time.Duration) { w.RecordWithCPUWait(took, 0) }
+func (w *Window) Record(took time.Duration) { w.RecordWithCPUWait(took, 0 /* cpuWait */) }
 
 // RecordWithCPUWait is like Record for a write during which the process waited for the CPU. That time does not make the disk
 // slow. It still counts toward Summary.Longest, from which timeouts are derived.
@@ -71,10 +71,10 @@ func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
 		return
 	}
 
-	// Shards write at the same time and wait for the same fsync. It counts once.
-	if alone := min(took, now.Sub(w.slowEnds)); alone >= timing.SlowWrite {
+	// Concurrent writes from different shards wait for the same fsync, so count the overlap only once.
+	if uncounted := min(took, now.Sub(w.slowEnds)); uncounted >= timing.SlowWrite {
 		b.SlowWrites++
-		b.SlowTime += alone
+		b.SlowTime += uncounted
 	}
 	w.slowEnds = now
 }
@@ -82,11 +82,11 @@ func (w *Window) RecordWithCPUWait(elapsed, cpuWait time.Duration) {
 // Summary describes the writes of a window.
 type Summary struct {
 	Writes       int
-	SlowWrites   int           // those that overlap count once
+	SlowWrites   int           // overlapping writes are counted once
 	SlowTime     time.Duration // total time during which slow writes were in progress
 	Mean         time.Duration // includes fast and slow writes
 	Longest      time.Duration
-	LastDuration time.Duration // also if it ended before the window
+	LastDuration time.Duration // duration of the last write, even if it predates the window
 }
 
 // Summary returns the current statistics. running is the time that the longest write in progress has taken so far, or 0 if
@@ -96,10 +96,10 @@ func (w *Window) Summary(running time.Duration) (sum Summary) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	if alone := min(running, now.Sub(w.slowEnds)); alone >= timing.SlowWrite {
+	if uncounted := min(running, now.Sub(w.slowEnds)); uncounted >= timing.SlowWrite {
 		sum.Writes = 1
 		sum.SlowWrites = 1
-		sum.SlowTime = alone
+		sum.SlowTime = uncounted
 		sum.Longest = running
 	}
 
@@ -126,5 +126,7 @@ func (s Summary) IsSlow() bool { return s.SlowWrites >= slowWrites && s.SlowTime
 
 // MuchFaster reports whether the disk is much faster than another one. A disk without recent writes is not.
 func (s Summary) MuchFaster(than Summary) bool {
-	return s.Writes > 0 && s.SlowTime*slowTimeFactor <= than.SlowTime && s.Mean*meanTimeFactor <= than.Mean
+	fewerStalls := s.SlowTime*slowTimeFactor <= than.SlowTime
+	lowerMean := s.Mean*meanTimeFactor <= than.Mean
+	return s.Writes > 0 && fewerStalls && lowerMean
 }

@@ -32,7 +32,7 @@ type attachment struct {
 	slot  uint32
 }
 
-// pendingAttachments has the attachments that this leader is about to create.
+// pendingAttachments tracks the attachments that this leader is about to create.
 //
 // The lease's shard has recorded each of these slots, or is doing so. After the lease ends, it has each recorded slot
 // delete its keys and its attachment, once. No attachment may be created after that, so deleteAttached cancels those that
@@ -81,16 +81,17 @@ func (a *pendingAttachments) end(key attemptKey, pending *attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	close(pending.done)
-	left := a.attempts[key][:0]
+
+	remaining := a.attempts[key][:0]
 	for _, other := range a.attempts[key] {
 		if other != pending {
-			left = append(left, other)
+			remaining = append(remaining, other)
 		}
 	}
-	if len(left) == 0 {
+	if len(remaining) == 0 {
 		delete(a.attempts, key)
 	} else {
-		a.attempts[key] = left
+		a.attempts[key] = remaining
 	}
 }
 
@@ -143,9 +144,12 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 	key := attemptKey{term, attachment{lease, uint32(s)}}
 	pending := l.pending.begin(key)
 	defer l.pending.end(key, pending)
-	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{
-		LeaseRegisterSlot: &logpb.LeaseRegisterSlot{Lease: lease, Slot: key.slot},
-	}})
+
+	// Register the slot with the lease's shard before creating the attachment.
+	register := &logpb.LeaseRegisterSlot{Lease: lease, Slot: key.slot}
+	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{
+		Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: register},
+	})
 	if err != nil {
 		return fmt.Errorf("attach to lease %d: %w", lease, err)
 	}
@@ -157,9 +161,15 @@ func (l *Lessor) EnsureAttachment(ctx context.Context, lease uint64, s uint16) e
 		return l.EnsureAttachment(ctx, lease, s) // only the lease's shard can confirm that the lease has ended
 	}
 
-	outcomes, err := l.replica.ProposeToCompletion(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{
-		Attach: &logpb.LeaseAttach{Lease: lease, Slot: key.slot, Term: term, Owner: reply.GetLeaseRegisterSlot().Owner, Layout: layout},
-	}}), 0)
+	attach := &logpb.LeaseAttach{
+		Lease:  lease,
+		Slot:   key.slot,
+		Term:   term,
+		Owner:  reply.GetLeaseRegisterSlot().Owner,
+		Layout: layout,
+	}
+	cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: attach}})
+	outcomes, err := l.replica.ProposeToCompletion(ctx, cmd, 0 /* above */)
 	switch {
 	case err != nil:
 		return err
@@ -198,18 +208,18 @@ func (l *Lessor) EnsureAttachments(ctx context.Context, t *logpb.Txn) error {
 	}
 
 	// failed is done after the first error, and only then. Attachments in progress are not canceled.
-	attaching, failed := errgroup.WithContext(context.WithoutCancel(ctx))
-	attaching.SetLimit(maxParallelAttachments)
+	group, failed := errgroup.WithContext(context.WithoutCancel(ctx))
+	group.SetLimit(maxParallelAttachments)
 	for a := range needed {
 		if failed.Err() != nil {
 			break
 		}
-		attaching.Go(func() error { return l.EnsureAttachment(ctx, a.lease, uint16(a.slot)) })
+		group.Go(func() error { return l.EnsureAttachment(ctx, a.lease, uint16(a.slot)) })
 	}
-	return attaching.Wait()
+	return group.Wait()
 }
 
-// Serve handles requests of the lessors of other shards.
+// Serve handles requests from other shards' lessors.
 func (l *Lessor) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
 	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_LeaseRegisterSlot:
@@ -217,42 +227,46 @@ func (l *Lessor) Serve(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.S
 	case *peerpb.ShardRequest_LeaseOwner:
 		return l.localOwner(ctx, op.LeaseOwner)
 	case *peerpb.ShardRequest_LeaseDrop:
-		left, err := l.deleteAttached(ctx, op.LeaseDrop)
-		return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseDrop{LeaseDrop: &peerpb.LeaseDropReply{Remaining: left}}}, err
+		remaining, err := l.deleteAttached(ctx, op.LeaseDrop)
+		reply := &peerpb.LeaseDropReply{Remaining: remaining}
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseDrop{LeaseDrop: reply}}, err
 	}
 	return nil, fmt.Errorf("shard %d: unknown kind of request", l.shard)
 }
 
-// recordSlot records, on behalf of Attach, that a slot is about to get an attachment for a lease of this shard. The
-// reply says whether it did: it does not if the lease has ended.
+// recordSlot records, on behalf of EnsureAttachment, that a slot is about to get an attachment for one of this shard's
+// leases. The reply reports whether the slot was recorded, which fails if the lease has ended.
 func (l *Lessor) recordSlot(ctx context.Context, op *logpb.LeaseRegisterSlot) (*peerpb.ShardReply, error) {
 	if _, err := l.replica.AwaitLeadership(ctx); err != nil {
 		return nil, err
 	}
-	outcomes, err := l.replica.Propose(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: op}}), 0)
+	cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_RegisterSlot{RegisterSlot: op}})
+	outcomes, err := l.replica.Propose(ctx, cmd, 0 /* above */)
 	if err != nil {
 		return nil, err
 	}
+
 	switch outcomes[0].Code {
 	case fsm.OK:
 		return l.localOwner(ctx, op.Lease)
 	case fsm.WrongShard:
 		return nil, fmt.Errorf("record a slot of lease %d: %w", op.Lease, slot.ErrWrongShard)
 	}
-	return leaseNoteReply(lock.LeaseInfo{}, false), nil
+	return registerSlotReply(lock.LeaseInfo{}, false /* found */), nil
 }
 
 // deleteAttached deletes the keys that are attached to ended leases in slots of this shard, and then the attachments.
 // It returns the slots that still have such keys: there were too many for one entry, a prepared transaction accesses
 // some of them, or the slot belongs to another shard.
-func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (left []*logpb.LeaseSlot, err error) {
+func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (remaining []*logpb.LeaseSlot, err error) {
 	term, err := l.replica.AwaitLeadership(ctx)
 	if err != nil {
 		return nil, err
 	}
 
 	owned, layout := l.replica.Slots()
-	if !slices.ContainsFunc(op.Slots, func(s *logpb.LeaseSlot) bool { return owned.Has(uint16(s.Slot)) }) {
+	isOwned := func(s *logpb.LeaseSlot) bool { return owned.Has(uint16(s.Slot)) }
+	if !slices.ContainsFunc(op.Slots, isOwned) {
 		return op.Slots, nil
 	}
 
@@ -262,24 +276,24 @@ func (l *Lessor) deleteAttached(ctx context.Context, op *logpb.LeaseDrop) (left 
 		}
 	}
 
-	g := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: op}})
-	if _, err := l.replica.Propose(ctx, g, 0); err != nil {
+	cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: op}})
+	if _, err := l.replica.Propose(ctx, cmd, 0 /* above */); err != nil {
 		return nil, err
 	}
-	left = l.slotsNotDone(layout, op.Slots)
-	if len(left) < len(op.Slots) {
-		return left, nil // report progress immediately, before waiting for transactions
+	remaining = l.slotsNotDone(layout, op.Slots)
+	if len(remaining) < len(op.Slots) {
+		return remaining, nil // report progress immediately, before waiting for transactions
 	}
 
-	if accesses := l.accessesOfDeletion(left); l.replica.HasConflict(accesses...) {
+	if accesses := l.accessesOfDeletion(remaining); l.replica.HasConflict(accesses...) {
 		ctx, cancel := context.WithTimeout(ctx, maxDropWait)
 		defer cancel()
-		_, err := l.replica.ProposeInTurn(ctx, term, g, accesses)
+		_, err := l.replica.ProposeInTurn(ctx, term, cmd, accesses)
 		if err != nil && ctx.Err() == nil && !errors.Is(err, latch.ErrLocked) {
 			return nil, err
 		}
 	}
-	return l.slotsNotDone(layout, left), nil
+	return l.slotsNotDone(layout, remaining), nil
 }
 
 // slotsNotDone returns the slots that are not done, because they still have an attachment for their lease, or belong to
@@ -300,14 +314,14 @@ func (l *Lessor) slotsNotDone(layout uint64, slots []*logpb.LeaseSlot) (remainin
 
 // accessesOfDeletion returns the accesses of the next entry that deletes keys in these slots, at most fsm.MaxLeaseDropKeys.
 func (l *Lessor) accessesOfDeletion(slots []*logpb.LeaseSlot) (accesses []conflict.Access) {
-	limit := fsm.MaxLeaseDropKeys
+	keysLeft := fsm.MaxLeaseDropKeys
 	for _, s := range slots {
-		accesses = append(accesses, conflict.Lease(s.Lease, true))
-		keys, _ := l.replica.Leases().KeysInSlot(s.Lease, uint16(s.Slot), limit)
+		accesses = append(accesses, conflict.Lease(s.Lease, true /* write */))
+		keys, _ := l.replica.Leases().KeysInSlot(s.Lease, uint16(s.Slot), keysLeft)
 		for _, key := range keys {
-			accesses = append(accesses, conflict.Key(key, true))
+			accesses = append(accesses, conflict.Key(key, true /* write */))
 		}
-		limit -= len(keys)
+		keysLeft -= len(keys)
 	}
 	return accesses
 }

@@ -17,7 +17,7 @@ const (
 	checkpointTick = 5 * time.Second
 	// maxLeasesPerCheckpoint limits how many checkpoints one command sets, and how many it clears.
 	maxLeasesPerCheckpoint = 1000
-	// clearRetryPause is the pause after a failed attempt to clear checkpoints.
+	// clearRetryPause is the backoff after a failed attempt to clear checkpoints.
 	clearRetryPause = 50 * time.Millisecond
 )
 
@@ -37,12 +37,14 @@ func (l *Lessor) Checkpoint(ctx context.Context) error {
 	if l.timers.runningTerm() == 0 {
 		return nil
 	}
+
 	done := make(chan error, 1)
 	select {
 	case l.checkpointRequests <- done:
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+
 	select {
 	case err := <-done:
 		return err
@@ -61,11 +63,11 @@ func (l *Lessor) writeCheckpoints(ctx context.Context, term uint64) {
 		var err error
 		select {
 		case <-l.timers.clearWanted:
-			err = c.write(ctx, nil, false)
+			err = c.write(ctx, nil /* set */, false /* clockDue */)
 		case <-ticker.C:
-			err = c.writeDue(ctx, false)
+			err = c.writeDue(ctx, false /* force */)
 		case done := <-l.checkpointRequests:
-			err = c.writeDue(ctx, true)
+			err = c.writeDue(ctx, true /* force */)
 			done <- err
 		case <-ctx.Done():
 			return
@@ -86,7 +88,8 @@ func (c checkpointer) writeDue(ctx context.Context, force bool) error {
 
 	due, clockDue := c.timers.dueCheckpoints(force)
 	for {
-		start, n := time.Now(), min(len(due), maxLeasesPerCheckpoint)
+		start := time.Now()
+		n := min(len(due), maxLeasesPerCheckpoint)
 		if err := c.write(ctx, due[:n], clockDue); err != nil {
 			return err
 		}
@@ -103,16 +106,18 @@ func (c checkpointer) writeDue(ctx context.Context, force bool) error {
 // write proposes one command that sets the given leases' checkpoints, and clears renewed leases' checkpoints. If there are
 // neither, it proposes the command only if clockDue is set.
 func (c checkpointer) write(ctx context.Context, set []*timer, clockDue bool) error {
-	b := c.timers.beginCheckpoint(set)
-	if len(b.set)+len(b.cleared) == 0 && !clockDue {
+	batch := c.timers.beginCheckpoint(set)
+	if len(batch.set)+len(batch.cleared) == 0 && !clockDue {
 		return nil
 	}
-	b.op.Term = c.term
-	outcomes, err := c.replica.Propose(ctx, leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Checkpoint{Checkpoint: b.op}}), 0)
+
+	batch.op.Term = c.term
+	cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Checkpoint{Checkpoint: batch.op}})
+	outcomes, err := c.replica.Propose(ctx, cmd, 0 /* above */)
 	if err == nil && outcomes[0].Code != fsm.OK {
 		err = errCheckpointVoid
 	}
-	c.timers.endCheckpoint(b, err == nil)
+	c.timers.endCheckpoint(batch, err == nil)
 	return err
 }
 
@@ -122,8 +127,10 @@ func (l *Lessor) DiscardCheckpoints(ctx context.Context) error {
 	if l.replica.FeatureLevel() < level.LeaseCheckpoints && l.replica.Leases().Clock() == 0 {
 		return nil
 	}
-	op := &logpb.LeaseOp{Op: &logpb.LeaseOp_DiscardCheckpoints{DiscardCheckpoints: new(logpb.LeaseDiscardCheckpoints)}}
-	if _, err := l.replica.Propose(ctx, leaseCommand(op), 0); err != nil {
+	op := &logpb.LeaseOp{
+		Op: &logpb.LeaseOp_DiscardCheckpoints{DiscardCheckpoints: new(logpb.LeaseDiscardCheckpoints)},
+	}
+	if _, err := l.replica.Propose(ctx, leaseCommand(op), 0 /* above */); err != nil {
 		return fmt.Errorf("discard lease checkpoints: %w", err)
 	}
 	return nil

@@ -27,19 +27,20 @@ const (
 //
 // Invariant: if the log has a checkpoint of a lease, or will have one from a command in flight, timer.mayBeLogged is set.
 type checkpointState struct {
-	// unlogged has the long leases that lack a checkpoint which ages with the clock. fastCount and slowCount count the
-	// other long leases, by their interval.
-	unlogged             map[*timer]struct{}
+	// unlogged holds the long leases that have no aging checkpoint.
+	unlogged map[*timer]struct{}
+	// fastCount and slowCount count the remaining long leases by checkpoint interval.
 	fastCount, slowCount int
-	// outdated has the leases that were renewed while mayBeLogged was set. Their renewals wait until they leave the set.
+	// outdated holds the leases that were renewed while mayBeLogged was set. A renewal blocks until its lease leaves the set.
 	outdated      map[*timer]struct{}
 	clockLoggedAt time.Duration
 }
 
 // checkpointBatch is a command in flight, with the timers of its leases.
 type checkpointBatch struct {
-	op           *logpb.LeaseCheckpoint
-	set, cleared []*timer
+	op      *logpb.LeaseCheckpoint
+	set     []*timer
+	cleared []*timer
 }
 
 func (l *timer) isLong() bool { return l.ttl >= minCheckpointTTL }
@@ -55,7 +56,7 @@ func (l *timer) checkpointDelay() time.Duration {
 	return slowCheckpointInterval
 }
 
-// elapsed returns how much of the TTL has elapsed at a time of the clock.
+// elapsed returns how much of the TTL has elapsed at the given lease clock time.
 func (l *timer) elapsed(now time.Duration) time.Duration { return now + l.ttl - l.expiresAt }
 
 // setAging records whether a long lease has a current checkpoint that ages with the clock.
@@ -64,6 +65,7 @@ func (s *checkpointState) setAging(l *timer, aging bool) {
 	if l.ttl < slowCheckpointTTL {
 		count = &s.fastCount
 	}
+
 	if l.aging {
 		*count--
 	}
@@ -81,7 +83,7 @@ func (t *timers) forgetCheckpoint(l *timer) {
 	if !l.isLong() {
 		return
 	}
-	t.checkpoints.setAging(l, false)
+	t.checkpoints.setAging(l, false /* aging */)
 	delete(t.checkpoints.unlogged, l)
 	if _, waiting := t.checkpoints.outdated[l]; waiting {
 		delete(t.checkpoints.outdated, l)
@@ -89,24 +91,24 @@ func (t *timers) forgetCheckpoint(l *timer) {
 	}
 }
 
-// outdateCheckpoint has the checkpoint of a renewed lease cleared. The caller holds mu.
+// outdateCheckpoint schedules a renewed lease's checkpoint to be cleared. The caller holds mu.
 func (t *timers) outdateCheckpoint(l *timer) {
-	t.checkpoints.setAging(l, false)
+	t.checkpoints.setAging(l, false /* aging */)
 	t.checkpoints.outdated[l] = struct{}{}
 	notify.Wake(t.clearWanted)
 }
 
 // uncleared returns the renewed leases whose checkpoints are not cleared yet, and a channel that is closed when that may
 // have changed. Once the term's timers have stopped, the result is empty.
-func (t *timers) uncleared(renewed []*timer) (left []*timer, changed <-chan struct{}) {
+func (t *timers) uncleared(renewed []*timer) (remaining []*timer, changed <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, l := range renewed {
 		if _, waiting := t.checkpoints.outdated[l]; waiting {
-			left = append(left, l)
+			remaining = append(remaining, l)
 		}
 	}
-	return left, t.changed.Wait()
+	return remaining, t.changed.Wait()
 }
 
 // dueCheckpoints returns the leases that need a checkpoint, and whether the clock has to be logged. If force is set, it
@@ -115,8 +117,9 @@ func (t *timers) dueCheckpoints(force bool) (due []*timer, clockDue bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	s, now := &t.checkpoints, t.now()
-	for l := range s.unlogged { // any order
+	state := &t.checkpoints
+	now := t.now()
+	for l := range state.unlogged { // any order
 		delay := l.checkpointDelay()
 		if force {
 			delay = time.Millisecond
@@ -128,12 +131,13 @@ func (t *timers) dueCheckpoints(force bool) (due []*timer, clockDue bool) {
 	}
 
 	interval := slowCheckpointInterval
-	if s.fastCount > 0 {
+	if state.fastCount > 0 {
 		interval = fastCheckpointInterval
 	}
 	// The ticks that call this are not exactly checkpointTick apart on the clock, so round to the nearest one.
-	intervalOver := now-s.clockLoggedAt >= interval-checkpointTick/2
-	return due, s.fastCount+s.slowCount > 0 && (force || intervalOver)
+	intervalOver := now-state.clockLoggedAt >= interval-checkpointTick/2
+	anyAging := state.fastCount+state.slowCount > 0
+	return due, anyAging && (force || intervalOver)
 }
 
 // beginCheckpoint returns the next command. It sets the checkpoints of the due leases that were not renewed since
@@ -144,12 +148,15 @@ func (t *timers) beginCheckpoint(due []*timer) checkpointBatch {
 
 	now := t.now()
 	// All times are rounded down, so that a checkpoint never shortens a lease.
-	b := checkpointBatch{op: &logpb.LeaseCheckpoint{Layout: t.layoutRevision, ClockMs: uint64(now.Milliseconds())}}
+	batch := checkpointBatch{
+		op: &logpb.LeaseCheckpoint{Layout: t.layoutRevision, ClockMs: uint64(now.Milliseconds())},
+	}
 	for l := range t.checkpoints.outdated { // any order
-		if len(b.cleared) == maxLeasesPerCheckpoint {
+		if len(batch.cleared) == maxLeasesPerCheckpoint {
 			break
 		}
-		b.cleared, b.op.Clear = append(b.cleared, l), append(b.op.Clear, l.id)
+		batch.cleared = append(batch.cleared, l)
+		batch.op.Clear = append(batch.op.Clear, l.id)
 	}
 
 	for _, l := range due {
@@ -158,37 +165,38 @@ func (t *timers) beginCheckpoint(due []*timer) checkpointBatch {
 			continue
 		}
 		l.mayBeLogged = true
-		b.set = append(b.set, l)
+		batch.set = append(batch.set, l)
 		elapsed := max(l.elapsed(now.Truncate(time.Millisecond)), 0)
-		b.op.Set = append(b.op.Set, &logpb.LeaseElapsed{Lease: l.id, ElapsedMs: uint64(elapsed.Milliseconds())})
+		batch.op.Set = append(batch.op.Set, &logpb.LeaseElapsed{Lease: l.id, ElapsedMs: uint64(elapsed.Milliseconds())})
 	}
-	return b
+	return batch
 }
 
 // endCheckpoint records the result of a command. If it has not succeeded, it may or may not have been applied.
-func (t *timers) endCheckpoint(b checkpointBatch, succeeded bool) {
+func (t *timers) endCheckpoint(batch checkpointBatch, succeeded bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	s := &t.checkpoints
+	state := &t.checkpoints
 	if succeeded {
-		s.clockLoggedAt = milliseconds(b.op.ClockMs)
-		for _, l := range b.cleared {
+		state.clockLoggedAt = milliseconds(batch.op.ClockMs)
+		for _, l := range batch.cleared {
 			l.mayBeLogged = false
-			delete(s.outdated, l)
+			delete(state.outdated, l)
 		}
 
 		// The state machine skips new checkpoints if the shard's slots have changed. They stay due then.
 		_, layout := t.state.Slots()
-		for _, l := range b.set {
-			if l.checkpointDue && t.leases[l.id] == l && layout == b.op.Layout {
-				s.setAging(l, true)
+		for _, l := range batch.set {
+			stillDue := l.checkpointDue && t.leases[l.id] == l
+			if stillDue && layout == batch.op.Layout {
+				state.setAging(l, true /* aging */)
 			}
 		}
 		t.changed.Notify()
 	}
 
-	if len(s.outdated) > 0 {
+	if len(state.outdated) > 0 {
 		notify.Wake(t.clearWanted)
 	}
 }

@@ -19,7 +19,7 @@ const (
 	// would delay the shard's writers for too long.
 	maxCleanSlots = 64
 	maxCleanKeys  = 250
-	// cleanPause is the pause after a failed request to a shard.
+	// cleanPause is the backoff after a failed request to a shard.
 	cleanPause = 50 * time.Millisecond
 	// maxForgetsPerCommand limits how many leases one command removes.
 	maxForgetsPerCommand = 250
@@ -33,15 +33,16 @@ type cleaner struct {
 	wake    chan struct{} // signalled when a lease has ended, or when requests to a shard are finished
 
 	mu sync.Mutex // guards the fields below
-	// deleted has the attachments that are deleted, until their lease is forgotten. So a shard does not get the same
-	// request again while others are unavailable.
+	// deleted remembers deleted attachments until their lease is forgotten, so that a shard does not receive the same request
+	// again while other shards are unavailable.
 	deleted    map[attachment]bool
-	busyShards map[uint32]bool // shards with requests under way
+	busyShards map[uint32]bool // shards with requests in flight
 }
 
 // run deletes keys and forgets leases until ctx is done.
 func (c *cleaner) run(ctx context.Context) {
-	c.deleted, c.busyShards = make(map[attachment]bool), make(map[uint32]bool)
+	c.deleted = make(map[attachment]bool)
+	c.busyShards = make(map[uint32]bool)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 
@@ -63,39 +64,42 @@ func (c *cleaner) run(ctx context.Context) {
 	}
 }
 
-// nextRequests returns, by shard, the attachments that are still to be deleted. It leaves out shards with requests
-// under way, and marks the others as such.
+// nextRequests returns the attachments that remain to be deleted, grouped by shard. It skips busy shards, and marks the
+// returned shards as busy.
 func (c *cleaner) nextRequests(ending []lock.LeaseInfo) map[uint32][]*logpb.LeaseSlot {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	shards := make(map[uint32][]*logpb.LeaseSlot)
 	for _, info := range ending {
 		for _, s := range info.Slots {
-			if shard := c.replica.ShardOf(s); !c.busyShards[shard] && !c.deleted[attachment{info.ID, s}] {
+			shard := c.replica.ShardOf(s)
+			if !c.busyShards[shard] && !c.deleted[attachment{info.ID, s}] {
 				shards[shard] = append(shards[shard], &logpb.LeaseSlot{Lease: info.ID, Slot: s})
 			}
 		}
 	}
+
 	for shard := range shards {
 		c.busyShards[shard] = true
 	}
 	return shards
 }
 
-// cleanShard has a shard delete attachments with their keys, in batches.
+// cleanShard deletes attachments and their keys on a shard, in batches.
 func (c *cleaner) cleanShard(ctx context.Context, shard uint32, slots []*logpb.LeaseSlot) {
 	for batch := range slices.Chunk(slots, maxCleanSlots) {
 		began := time.Now()
-		left, err := c.requestCleanup(ctx, shard, batch)
+		remaining, err := c.requestCleanup(ctx, shard, batch)
 		if err != nil {
 			c.logger.Debug("failed to delete attached keys; will retry", "on", shard, "slots", len(slots), "error", err)
 			_ = notify.Pause(ctx, cleanPause)
 			break
 		}
 
-		c.markDeleted(batch, left)
+		c.markDeleted(batch, remaining)
 		wait := pauseForWriters(time.Since(began))
-		if len(left) == len(batch) {
+		if len(remaining) == len(batch) {
 			wait = max(wait, cleanPause) // the slots may have moved, and this node needs time to get the newer map
 		}
 		_ = notify.Pause(ctx, wait)
@@ -107,8 +111,8 @@ func (c *cleaner) cleanShard(ctx context.Context, shard uint32, slots []*logpb.L
 	notify.Wake(c.wake)
 }
 
-// requestCleanup sends one request to a shard, and returns the attachments that are not deleted yet. It has no time limit
-// of its own: a shard with slow disks would need as long for the next request, and never be done.
+// requestCleanup sends one request to a shard and returns the attachments that are not deleted yet. It has no timeout,
+// because on a shard with slow disks every retry would time out as well.
 func (c *cleaner) requestCleanup(ctx context.Context, shard uint32, batch []*logpb.LeaseSlot) (left []*logpb.LeaseSlot, err error) {
 	reply, err := c.replica.Call(ctx, shard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseDrop{
 		LeaseDrop: &logpb.LeaseDrop{Slots: batch, Limit: maxCleanKeys},
@@ -116,14 +120,14 @@ func (c *cleaner) requestCleanup(ctx context.Context, shard uint32, batch []*log
 	return reply.GetLeaseDrop().GetRemaining(), err
 }
 
-// markDeleted marks the attachments of a request as deleted, except for those that are left.
-func (c *cleaner) markDeleted(batch, left []*logpb.LeaseSlot) {
+// markDeleted marks the attachments in batch as deleted, except for those in remaining.
+func (c *cleaner) markDeleted(batch, remaining []*logpb.LeaseSlot) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range batch {
 		c.deleted[attachment{s.Lease, s.Slot}] = true
 	}
-	for _, s := range left {
+	for _, s := range remaining {
 		delete(c.deleted, attachment{s.Lease, s.Slot})
 	}
 }
@@ -133,15 +137,17 @@ func (c *cleaner) forgetLeases(ctx context.Context, ending []lock.LeaseInfo) err
 	var finished []uint64
 	c.mu.Lock()
 	for _, info := range ending {
-		if !slices.ContainsFunc(info.Slots, func(s uint32) bool { return !c.deleted[attachment{info.ID, s}] }) {
+		stillAttached := func(s uint32) bool { return !c.deleted[attachment{info.ID, s}] }
+		if !slices.ContainsFunc(info.Slots, stillAttached) {
 			finished = append(finished, info.ID)
 		}
 	}
 	c.mu.Unlock()
 
 	for batch := range slices.Chunk(finished, maxForgetsPerCommand) {
-		g := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: &logpb.LeaseForget{Leases: batch}}})
-		if _, err := c.replica.Propose(ctx, g, 0); err != nil {
+		forget := &logpb.LeaseForget{Leases: batch}
+		cmd := leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Forget{Forget: forget}})
+		if _, err := c.replica.Propose(ctx, cmd, 0 /* above */); err != nil {
 			return err
 		}
 	}

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// maxSharedClearWait is how long the other renewals of a request wait for those that have to clear a checkpoint. A slow
-// log must not cost a client its short leases.
+// maxSharedClearWait limits how long renewals that must clear a checkpoint delay the other renewals in the same request. A
+// slow log must not cause a client's short leases to expire.
 const maxSharedClearWait = 200 * time.Millisecond
 
 // Unconfirmed is returned by KeepAlive instead of a TTL if the lease's checkpoint is not cleared yet, or its expiry is
@@ -36,7 +36,7 @@ func (l *Lessor) KeepAlive(ctx context.Context, leases []uint64) ([]time.Duratio
 			return nil, err
 		}
 
-		// Read the TTLs before the last check of the term: stopped timers no longer know whose end was proposed.
+		// Read the TTLs before the final term check, because stopped timers forget which expirations were proposed.
 		ttls := l.timers.ttls(leases)
 		if term == renewedIn && l.timers.runningTerm() == term {
 			markUnconfirmed(ttls, leases, outdated)
@@ -95,7 +95,8 @@ func (l *Lessor) awaitCleared(ctx context.Context, outdated []*timer, shared boo
 // awaitTimers waits until the timers run in the current term. It fails if the replica does not lead.
 func (l *Lessor) awaitTimers(ctx context.Context) error {
 	for {
-		started, changed := l.timers.changed.Wait(), l.replica.LeadershipChanged()
+		started := l.timers.changed.Wait()
+		changed := l.replica.LeadershipChanged()
 		term, err := l.replica.AwaitLeadership(ctx)
 		if err != nil || l.timers.runningTerm() == term {
 			return err

@@ -22,9 +22,8 @@ import (
 const (
 	// maxEndsPerCommand limits how many leases, or delays, one command ends, because writers wait for it.
 	maxEndsPerCommand = 100
-	// maxFenceWait is how long the lessor waits for prepared transactions that keep expired leases from ending, because
-	// they have a fence on a lock of such a lease. Then it tries again, together with leases that have expired
-	// meanwhile.
+	// maxFenceWait is how long the lessor waits for prepared transactions that block a lease's expiry by fencing one of its
+	// locks. It then retries, including any leases that have expired in the meantime.
 	maxFenceWait = 500 * time.Millisecond
 	// maxPauseForWriters limits the pause between two batches. A batch that takes longer has mostly waited, for a leader or
 	// a disk. Without the limit, keys would outlive their leases after an outage for as long again.
@@ -54,10 +53,10 @@ type Replica interface {
 	// Linearize proves that the replica still leads, and waits until it has applied all earlier acknowledged writes.
 	Linearize(ctx context.Context) error
 
-	// Propose executes commands by a log entry, at revisions above the given one.
+	// Propose executes commands through the log, at revisions greater than above.
 	Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
-	// ProposeToCompletion is like Propose, but ignores the end of ctx once the entry is in the log: then it returns
-	// when the outcome is known, or when the leadership has ended.
+	// ProposeToCompletion is like Propose, but ignores cancellation once the entry is in the log. It then returns when the
+	// outcome is known or leadership is lost.
 	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
 	// HasConflict reports whether a prepared transaction conflicts with the accesses.
 	HasConflict(accesses ...conflict.Access) bool
@@ -101,11 +100,12 @@ func (l *Lessor) RunAsLeader(ctx context.Context, term uint64) {
 	l.timers.startAll(term)
 	defer l.timers.stopAll()
 	notify.Wake(l.cleaner.wake) // continue the deletions of earlier leaders
-	var working sync.WaitGroup
-	defer working.Wait()
-	working.Go(func() { l.cleaner.run(ctx) })
-	working.Go(func() { l.endExpired(ctx, term) })
-	working.Go(func() { l.writeCheckpoints(ctx, term) })
+
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { l.cleaner.run(ctx) })
+	wg.Go(func() { l.endExpired(ctx, term) })
+	wg.Go(func() { l.writeCheckpoints(ctx, term) })
 	l.timers.run(ctx) // separate from endExpired, which waits for log entries
 }
 
@@ -144,12 +144,18 @@ func (l *Lessor) Revoke(ctx context.Context, g *logpb.Group, lease uint64) (*fsm
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := l.proposeAfterConflicts(ctx, term, g, l.appendLockAccesses(nil, lease))
-	if err != nil || (out.Code != fsm.OK && out.Code != fsm.LeaseNotFound) {
+	if err != nil {
 		return out, err
 	}
+	if out.Code != fsm.OK && out.Code != fsm.LeaseNotFound {
+		return out, nil
+	}
+
 	if err := l.awaitForgotten(ctx, lease); err != nil {
-		return nil, fmt.Errorf("%w: the lease is revoked, but some of its keys may not have been deleted yet: %w", consensus.ErrOutcomeUnknown, err)
+		return nil, fmt.Errorf("%w: the lease is revoked, but some of its keys may not have been deleted yet: %w",
+			consensus.ErrOutcomeUnknown, err)
 	}
 	return out, nil
 }
@@ -157,11 +163,13 @@ func (l *Lessor) Revoke(ctx context.Context, g *logpb.Group, lease uint64) (*fsm
 // proposeAfterConflicts proposes a command that accesses more than it names: a command that ends a lease, for example,
 // also writes the lease's locks. If a prepared transaction conflicts with these accesses, proposeAfterConflicts first
 // waits for the transaction.
-func (l *Lessor) proposeAfterConflicts(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
+func (l *Lessor) proposeAfterConflicts(
+	ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access,
+) (*fsm.Outcome, error) {
 	if l.replica.HasConflict(accesses...) {
 		return l.replica.ProposeInTurn(ctx, term, g, accesses)
 	}
-	outcomes, err := l.replica.Propose(ctx, g, 0)
+	outcomes, err := l.replica.Propose(ctx, g, 0 /* above */)
 	if err != nil {
 		return nil, err
 	}
@@ -220,8 +228,9 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 			l.logger.Debug("failed to revoke expired leases; will retry", "leases", len(ids), "error", err)
 		}
 
-		// Count the leases that are gone, because some may be blocked, and are proposed again.
-		if remaining := l.timers.retryExpired(ids); err == nil {
+		// Count only the leases that are gone. Blocked leases are proposed again.
+		remaining := l.timers.retryExpired(ids)
+		if err == nil {
 			l.expired.Add(uint64(len(ids) - remaining))
 		}
 		if !allEnded {
@@ -240,9 +249,12 @@ func pauseForWriters(took time.Duration) time.Duration { return min(took, maxPau
 // the others. The second one waits for the transactions.
 func (l *Lessor) proposeEnd(ctx context.Context, e fsm.LeaseExpire) (allEnded bool, err error) {
 	g := leaseCommand(e.Op())
-	outcomes, err := l.replica.Propose(ctx, g, 0)
-	if err != nil || outcomes[0].Code != fsm.Blocked {
-		return err == nil && outcomes[0].Code == fsm.OK, err
+	outcomes, err := l.replica.Propose(ctx, g, 0 /* above */)
+	if err != nil {
+		return false, err
+	}
+	if code := outcomes[0].Code; code != fsm.Blocked {
+		return code == fsm.OK, nil
 	}
 
 	var accesses []conflict.Access
@@ -255,16 +267,18 @@ func (l *Lessor) proposeEnd(ctx context.Context, e fsm.LeaseExpire) (allEnded bo
 	return false, err
 }
 
-// endDelays ends the delays of locks that are over. After an error, it tries again with the next tick.
+// endDelays ends the lock delays that have elapsed. Failures are retried on the next tick.
 func (l *Lessor) endDelays(ctx context.Context) {
 	for batch := range slices.Chunk(l.timers.elapsedDelays(), maxEndsPerCommand) {
 		g := new(logpb.Group)
 		for _, d := range batch {
-			g.Commands = append(g.Commands, &logpb.Command{Op: &logpb.Command_Lock{Lock: &logpb.LockOp{
-				Name: []byte(d.Name), Op: &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: d.SinceRevision}},
-			}}})
+			op := &logpb.LockOp{
+				Name: []byte(d.Name),
+				Op:   &logpb.LockOp_EndDelay{EndDelay: &logpb.LockEndDelay{Since: d.SinceRevision}},
+			}
+			g.Commands = append(g.Commands, &logpb.Command{Op: &logpb.Command_Lock{Lock: op}})
 		}
-		outcomes, err := l.replica.Propose(ctx, g, 0)
+		outcomes, err := l.replica.Propose(ctx, g, 0 /* above */)
 		if err != nil {
 			return
 		}
@@ -280,10 +294,10 @@ func (l *Lessor) endDelays(ctx context.Context) {
 	}
 }
 
-// appendLockAccesses appends the accesses of the end of a lease: writes to the locks that it holds or waits for.
+// appendLockAccesses appends the accesses needed to end a lease: a write to each lock that it holds or waits for.
 func (l *Lessor) appendLockAccesses(accesses []conflict.Access, lease uint64) []conflict.Access {
 	for _, name := range l.replica.Locks().NamesOfLease(lease) {
-		accesses = append(accesses, conflict.Lock([]byte(name), true))
+		accesses = append(accesses, conflict.Lock([]byte(name), true /* write */))
 	}
 	return accesses
 }

@@ -21,20 +21,26 @@ func (l *Lessor) Owner(ctx context.Context, lease uint64) (owner uint64, known b
 	leaseShard := l.replica.ShardOf(uint32(slot.OfLease(lease)))
 	if leaseShard == l.shard {
 		reply, err := l.localOwner(ctx, lease)
-		return reply.GetLeaseRegisterSlot().GetOwner(), reply.GetLeaseRegisterSlot().GetRegistered(), err
+		result := reply.GetLeaseRegisterSlot()
+		return result.GetOwner(), result.GetRegistered(), err
 	}
 
-	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease}})
+	reply, err := l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{
+		Op: &peerpb.ShardRequest_LeaseOwner{LeaseOwner: lease},
+	})
 	if err == nil && !reply.GetLeaseRegisterSlot().GetRegistered() {
 		// In earlier releases, a deposed leader may report a lease as missing. All releases respond to a LeaseRegisterSlot from the
 		// log, and recording the lease's own slot is harmless.
 		register := &logpb.LeaseRegisterSlot{Lease: lease, Slot: uint32(slot.OfLease(lease))}
-		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: register}})
+		reply, err = l.replica.Call(ctx, leaseShard, &peerpb.ShardRequest{
+			Op: &peerpb.ShardRequest_LeaseRegisterSlot{LeaseRegisterSlot: register},
+		})
 	}
 	if err != nil {
 		return 0, false, fmt.Errorf("look up the owner of lease %d: %w", lease, err)
 	}
-	return reply.GetLeaseRegisterSlot().GetOwner(), reply.GetLeaseRegisterSlot().GetRegistered(), nil
+	result := reply.GetLeaseRegisterSlot()
+	return result.GetOwner(), result.GetRegistered(), nil
 }
 
 // localOwner returns the owner of a lease of this shard, for Owner and recordSlot on this or another node.
@@ -52,13 +58,14 @@ func (l *Lessor) localOwner(ctx context.Context, lease uint64) (*peerpb.ShardRep
 	owned, layout := l.replica.Slots()
 	info, found := l.replica.Leases().Get(lease)
 	// The owner slot may have moved during the lookup, to this shard or away from it.
-	if _, now := l.replica.Slots(); now != layout || !owned.Has(slot.OfLease(lease)) {
+	_, currentLayout := l.replica.Slots()
+	if currentLayout != layout || !owned.Has(slot.OfLease(lease)) {
 		return nil, fmt.Errorf("owner of lease %d: %w", lease, slot.ErrWrongShard)
 	}
-	return leaseNoteReply(info, found), nil
+	return registerSlotReply(info, found), nil
 }
 
-func leaseNoteReply(lease lock.LeaseInfo, found bool) *peerpb.ShardReply {
+func registerSlotReply(lease lock.LeaseInfo, found bool) *peerpb.ShardReply {
 	return &peerpb.ShardReply{Result: &peerpb.ShardReply_LeaseRegisterSlot{
 		LeaseRegisterSlot: &peerpb.LeaseRegisterSlotReply{Registered: found, Owner: lease.Owner},
 	}}

@@ -38,14 +38,14 @@ type timers struct {
 
 	mu       sync.Mutex    // guards the fields below
 	term     uint64        // Raft term in which the timers run; 0 if the replica does not lead
-	clock    time.Duration // time of the clock at the last tick
+	clock    time.Duration // lease clock reading at the last tick
 	lastTick time.Time     // wall time of the last tick
 	stopped  bool          // the clock has stopped, because there were no timers
 	leases   map[uint64]*timer
 	due      dueTimers
-	delays   map[string]delayUntil // by name of the lock
-	// slots are the slots whose leases and locks have timers, and layout is the revision at which the shard's slots had
-	// last changed when it had these.
+	delays   map[string]delayUntil // by lock name
+	// slots is the set of slots whose leases and locks have timers. layoutRevision is the shard's layout revision for that
+	// set.
 	slots          slot.Set
 	layoutRevision uint64
 	checkpoints    checkpointState
@@ -58,7 +58,7 @@ type leaseState interface {
 	Slots() (owned *slot.Set, layout uint64)
 }
 
-// delayUntil is a delay, and the time of the clock at which it is over.
+// delayUntil is a lock delay and its deadline on the lease clock.
 type delayUntil struct {
 	lock.Delay
 	endsAt time.Duration
@@ -79,8 +79,8 @@ type timer struct {
 	aging         bool // the log has a checkpoint from after the last renewal, which ages with the clock
 }
 
-// dueTimers is a heap, ordered by checkAt. A renewal only changes expiresAt, so it is cheap. The timer moves in the
-// heap when its old time has come.
+// dueTimers is a min-heap ordered by checkAt. To keep renewals cheap, they update only expiresAt, and the timer is
+// repositioned lazily when checkAt is reached.
 type dueTimers []*timer
 
 func (d dueTimers) Len() int           { return len(d) }
@@ -115,7 +115,7 @@ func newTimers(s leaseState) *timers {
 	}
 }
 
-// now returns the present time of the clock. The caller holds mu.
+// now returns the current lease clock time. The caller holds mu.
 func (t *timers) now() time.Duration {
 	return t.clock + min(time.Since(t.lastTick), tickInterval+maxTickDelay)
 }
@@ -124,7 +124,8 @@ func (t *timers) now() time.Duration {
 func (t *timers) advanceClock() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.clock, t.lastTick = t.now(), time.Now()
+	t.clock = t.now()
+	t.lastTick = time.Now()
 }
 
 // startAll starts the timers when the replica becomes leader. The clock continues from its last reading in the log.
@@ -132,9 +133,15 @@ func (t *timers) startAll(term uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	t.term, t.stopped = term, false
-	t.clock, t.lastTick = milliseconds(t.state.Leases().Clock()), time.Now()
-	t.checkpoints = checkpointState{unlogged: make(map[*timer]struct{}), outdated: make(map[*timer]struct{}), clockLoggedAt: t.clock}
+	t.term = term
+	t.stopped = false
+	t.clock = milliseconds(t.state.Leases().Clock())
+	t.lastTick = time.Now()
+	t.checkpoints = checkpointState{
+		unlogged:      make(map[*timer]struct{}),
+		outdated:      make(map[*timer]struct{}),
+		clockLoggedAt: t.clock,
+	}
 	t.leases = make(map[uint64]*timer)
 	t.due = nil
 	t.delays = make(map[string]delayUntil)
@@ -175,14 +182,17 @@ func (t *timers) syncSlots() {
 	}
 	arrived := *owned
 	arrived.Subtract(&t.slots)
-	t.slots, t.layoutRevision = *owned, layout
+	t.slots = *owned
+	t.layoutRevision = layout
 
 	for id, l := range t.leases { // any order: all are checked
 		if !owned.Has(slot.OfLease(id)) {
 			t.remove(l)
 		}
 	}
-	maps.DeleteFunc(t.delays, func(name string, _ delayUntil) bool { return !owned.Has(slot.Of([]byte(name))) })
+	maps.DeleteFunc(t.delays, func(name string, _ delayUntil) bool {
+		return !owned.Has(slot.Of([]byte(name)))
+	})
 
 	for _, info := range t.state.Leases().InSlots(&arrived) {
 		if !info.Ending {
@@ -215,6 +225,7 @@ func (t *timers) run(ctx context.Context) {
 		if t.hasTimers() {
 			next = time.After(tickInterval)
 		}
+
 		select {
 		case <-next:
 			t.advanceClock()
@@ -242,10 +253,10 @@ func (t *timers) restartClock() {
 	}
 }
 
-// milliseconds converts a number of any size. It returns at most a quarter of the longest time.Duration, so that sums
-// do not overflow.
+// milliseconds converts n to a Duration, capped at a quarter of the maximum so that sums cannot overflow.
 func milliseconds(n uint64) time.Duration {
-	return time.Duration(min(n, math.MaxInt64/uint64(time.Millisecond)/4)) * time.Millisecond
+	const maxMillis = math.MaxInt64 / uint64(time.Millisecond) / 4
+	return time.Duration(min(n, maxMillis)) * time.Millisecond
 }
 
 // add starts the timer of a lease, if it has none. The caller holds mu.
@@ -253,8 +264,15 @@ func (t *timers) add(info lock.LeaseInfo) {
 	if t.leases[info.ID] != nil {
 		return
 	}
+
 	deadline := t.now() + remainingTTL(info)
-	l := &timer{id: info.ID, ttl: milliseconds(info.TTLMs), expiresAt: deadline, checkAt: deadline, mayBeLogged: info.ElapsedMs > 0 || info.Aging}
+	l := &timer{
+		id:          info.ID,
+		ttl:         milliseconds(info.TTLMs),
+		expiresAt:   deadline,
+		checkAt:     deadline,
+		mayBeLogged: info.ElapsedMs > 0 || info.Aging,
+	}
 	t.leases[l.id] = l
 	if l.isLong() {
 		t.checkpoints.setAging(l, info.Aging)
@@ -315,7 +333,9 @@ func (t *timers) onDelay(d lock.Delay) {
 func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.syncSlotsIfMoved() // a lease that has just arrived must not start from its checkpoint after this renewal
+	// A lease that has just arrived must not start from its checkpoint after this renewal.
+	t.syncSlotsIfMoved()
+
 	now := t.now()
 	for _, id := range ids {
 		l := t.leases[id]
@@ -375,23 +395,28 @@ func (t *timers) timeLeft(id uint64) time.Duration {
 func (t *timers) takeExpired() (ids []uint64, layout uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	now := t.now()
-	for len(t.due) > 0 && t.due[0].checkAt <= now && len(ids) < maxEndsPerCommand {
-		switch l := t.due[0]; {
-		case l.expiresAt > now: // the lease was renewed
-			l.checkAt = l.expiresAt
-			heap.Fix(&t.due, 0)
-		default:
-			heap.Pop(&t.due)
-			l.expiring = true
-			ids = append(ids, l.id)
+	for len(t.due) > 0 && len(ids) < maxEndsPerCommand {
+		next := t.due[0]
+		if next.checkAt > now {
+			break
 		}
+		if next.expiresAt > now {
+			// The lease was renewed.
+			next.checkAt = next.expiresAt
+			heap.Fix(&t.due, 0)
+			continue
+		}
+		heap.Pop(&t.due)
+		next.expiring = true
+		ids = append(ids, next.id)
 	}
 	return ids, t.layoutRevision
 }
 
-// retryExpired is called after the end of leases was proposed. If some have not ended, takeExpired will return them
-// once more.
+// retryExpired requeues the leases that still exist after their expiry was proposed, so that takeExpired returns them
+// again. It returns how many it requeued.
 func (t *timers) retryExpired(ids []uint64) (remaining int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -1,9 +1,8 @@
 // Package member names the replicas of a shard, as Raft knows them.
 //
-// A replica has a number that is never given twice. A node that loses a replica and gets the
-// shard again has another number, because it has forgotten its votes and what it acknowledged.
-// Replicas that were created with the cluster, and all replicas of the first release, have
-// number 0.
+// Replica numbers are never reused. A node that loses a replica and later hosts the shard again gets a new number, because
+// it has forgotten its votes and acknowledgements. Replicas created at bootstrap, and all replicas of the first release,
+// have number 0.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package member
@@ -27,7 +26,7 @@ func (id ID) String() string {
 	return id.Node + "/" + strconv.FormatUint(id.Number, 10)
 }
 
-// Parse reads what String returned. Names of nodes have no slash.
+// Parse is the inverse of String. Node names never contain a slash.
 func Parse(s string) ID {
 	node, digits, ok := strings.Cut(s, "/")
 	if !ok {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
@@ -18,7 +19,7 @@ import (
 )
 
 const (
-	// archivePrefix begins the keys of all notes on archives, and archivesEnd is the end of their range.
+	// Archive notes are stored in the key range [archivePrefix, archivesEnd).
 	archivePrefix = "backup/"
 	archivesEnd   = "backup0"
 	// maxArchives limits the number of notes, because each archive is a label value in metrics.
@@ -33,18 +34,18 @@ const (
 func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	change := req.GetArchive()
 	for {
-		_, _, r, err := c.records.newestMapAndReplica(ctx)
+		_, _, replica, err := c.records.newestMapAndReplica(ctx)
 		if err != nil {
 			return err
 		}
 
 		// Read the revision first: the write's condition must not be newer than the note from which it is computed.
 		key := []byte(archivePrefix + change.Note.GetArchive())
-		prev, _, err := r.Store().Get(ctx, key, 0)
+		prev, _, err := replica.Store().Get(ctx, key, 0 /* rev */)
 		if err != nil {
 			return err
 		}
-		reply.Archives, err = Archives(ctx, r.Store())
+		reply.Archives, err = Archives(ctx, replica.Store())
 		if err != nil || change.Note == nil {
 			return err
 		}
@@ -54,7 +55,7 @@ func (c *Controller) noteArchive(ctx context.Context, req request, reply *peerpb
 		if err != nil || write == nil {
 			return err
 		}
-		_, err = c.records.commit(ctx, r, &logpb.Txn{
+		_, err = c.records.commit(ctx, replica, &logpb.Txn{
 			Compares: []*logpb.Compare{ifRevision(key, prev.ModRevision)},
 			Then:     []*logpb.Write{toLogWrite(*write)},
 		})
@@ -74,40 +75,42 @@ func editArchives(notes []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*a
 		return nil, nil, Reject(fmt.Sprintf("the ID of a standby must not exceed %d bytes", maxArchiveName))
 	}
 
-	i := 0
-	for i < len(notes) && notes[i].Archive < name {
-		i++
+	pos := 0
+	for pos < len(notes) && notes[pos].Archive < name {
+		pos++
 	}
-	known := i < len(notes) && notes[i].Archive == name
+	known := pos < len(notes) && notes[pos].Archive == name
 
 	write := &access.RecordWrite{Key: archivePrefix + name}
 	switch {
 	case req.Forget && !known:
 		return nil, notes, nil
 	case req.Forget:
-		return write, append(notes[:i:i], notes[i+1:]...), nil
+		return write, append(notes[:pos:pos], notes[pos+1:]...), nil
 	case !known && len(notes) >= maxArchives:
-		return nil, nil, Reject(fmt.Sprintf("the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
+		return nil, nil, Reject(fmt.Sprintf(
+			"the limit of %d monitored archives has been reached: remove old ones with `kvctl backup forget`", maxArchives))
 	case !known:
-		notes = append(notes[:i:i], append([]*kvdpb.ArchiveNote{{Archive: name}}, notes[i:]...)...)
+		// Clip forces a copy, so the caller's slice stays intact.
+		notes = slices.Insert(slices.Clip(notes), pos, &kvdpb.ArchiveNote{Archive: name})
 	}
 
 	next := &kvdpb.ArchiveNote{
 		Archive:   name,
-		Revision:  max(notes[i].Revision, req.Note.Revision),
-		Follows:   notes[i].Follows || req.Note.Follows,
-		DrilledMs: max(notes[i].DrilledMs, req.Note.DrilledMs),
-		Warning:   notes[i].Warning,
-		StandbyId: cmp.Or(req.Note.StandbyId, notes[i].StandbyId),
+		Revision:  max(notes[pos].Revision, req.Note.Revision),
+		Follows:   notes[pos].Follows || req.Note.Follows,
+		DrilledMs: max(notes[pos].DrilledMs, req.Note.DrilledMs),
+		Warning:   notes[pos].Warning,
+		StandbyId: cmp.Or(req.Note.StandbyId, notes[pos].StandbyId),
 	}
 	if req.Note.Revision > 0 {
 		next.Warning = fmt.Sprintf("%.*s", maxArchiveWarning, req.Note.Warning)
 	}
-	if proto.Equal(next, notes[i]) && known {
+	if proto.Equal(next, notes[pos]) && known {
 		return nil, notes, nil
 	}
 
-	notes[i] = next
+	notes[pos] = next
 	var err error
 	write.Value, err = proto.Marshal(next)
 	return write, notes, err
@@ -123,7 +126,8 @@ func Archives(ctx context.Context, st *store.Store) ([]*kvdpb.ArchiveNote, error
 	for i, v := range page.Versions {
 		notes[i] = new(kvdpb.ArchiveNote)
 		if err := proto.Unmarshal(v.Value, notes[i]); err != nil {
-			return nil, fmt.Errorf("read the record for archive %q: %w", bytes.TrimPrefix(v.Key, []byte(archivePrefix)), err)
+			name := bytes.TrimPrefix(v.Key, []byte(archivePrefix))
+			return nil, fmt.Errorf("read the record for archive %q: %w", name, err)
 		}
 	}
 	return notes, nil

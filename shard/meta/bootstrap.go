@@ -15,7 +15,7 @@ type BootstrapPlan struct {
 	Members  []string `json:"members"` // node ids, sorted
 	Shards   int      `json:"shards"`
 	Replicas int      `json:"replicas"`
-	// Zones has the zone of each member. It is empty unless all members have one, and support level.BootstrapZones.
+	// Zones lists each member's zone. It is empty unless all members have a zone and support level.BootstrapZones.
 	Zones []string `json:"zones,omitempty"`
 	// Access is the ID of the initial users, if there are any. Any founder may get to create them, so all must agree.
 	Access string `json:"access,omitempty"`
@@ -23,8 +23,10 @@ type BootstrapPlan struct {
 
 // Valid reports whether a cluster can start with the plan.
 func (p BootstrapPlan) Valid() bool {
-	return len(p.Members) > 0 && slices.IsSorted(p.Members) && p.Shards > 0 && p.Replicas > 0 && p.Replicas <= len(p.Members) &&
-		(len(p.Zones) == 0 || len(p.Zones) == len(p.Members))
+	membersOK := len(p.Members) > 0 && slices.IsSorted(p.Members)
+	replicasOK := p.Replicas > 0 && p.Replicas <= len(p.Members)
+	zonesOK := len(p.Zones) == 0 || len(p.Zones) == len(p.Members)
+	return membersOK && p.Shards > 0 && replicasOK && zonesOK
 }
 
 // zoneOf returns the zone of the i-th member, or "" if the plan has no zones.
@@ -37,10 +39,12 @@ func (p BootstrapPlan) zoneOf(i int) string {
 
 // interleaveZones returns the indexes of the members: the first one of each zone, then the second of each, and so on.
 func (p BootstrapPlan) interleaveZones() []int {
-	order, rank := make([]int, len(p.Members)), make([]int, len(p.Members))
+	order := make([]int, len(p.Members))
+	rank := make([]int, len(p.Members))
 	seen := make(map[string]int)
 	for i := range order {
-		order[i], rank[i] = i, seen[p.zoneOf(i)]
+		order[i] = i
+		rank[i] = seen[p.zoneOf(i)]
 		seen[p.zoneOf(i)]++
 	}
 	slices.SortStableFunc(order, func(a, b int) int {
@@ -49,16 +53,19 @@ func (p BootstrapPlan) interleaveZones() []int {
 	return order
 }
 
-// roundRobin returns n members in turn, starting with the i-th. It skips a member as long as another zone has fewer of
-// the returned ones.
+// roundRobin picks n members in round-robin order, starting with the i-th. It skips a member while another zone has fewer
+// picks.
 func (p BootstrapPlan) roundRobin(i, n int) []string {
 	order := p.interleaveZones()
-	left := slices.Concat(order[i%len(order):], order[:i%len(order)])
+	start := i % len(order)
+	candidates := slices.Concat(order[start:], order[:start])
+
 	inZone := make(map[string]int)
+	byZoneUse := func(a, b int) int { return cmp.Compare(inZone[p.zoneOf(a)], inZone[p.zoneOf(b)]) }
 	nodes := make([]string, min(n, len(order)))
 	for j := range nodes {
-		next := slices.MinFunc(left, func(a, b int) int { return cmp.Compare(inZone[p.zoneOf(a)], inZone[p.zoneOf(b)]) })
-		left = slices.DeleteFunc(left, func(other int) bool { return other == next })
+		next := slices.MinFunc(candidates, byZoneUse)
+		candidates = slices.DeleteFunc(candidates, func(other int) bool { return other == next })
 		inZone[p.zoneOf(next)]++
 		nodes[j] = p.Members[next]
 	}
@@ -131,5 +138,6 @@ func CommonLevel(founders []Founder) uint32 {
 	if len(founders) == 0 {
 		return 0 // the cluster began with the first release, which did not record its founders
 	}
-	return slices.MinFunc(founders, func(a, b Founder) int { return cmp.Compare(a.FeatureLevel, b.FeatureLevel) }).FeatureLevel
+	lowest := slices.MinFunc(founders, func(a, b Founder) int { return cmp.Compare(a.FeatureLevel, b.FeatureLevel) })
+	return lowest.FeatureLevel
 }

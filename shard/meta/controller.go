@@ -28,13 +28,13 @@ type Config struct {
 	// CurrentMap returns the newest cluster map that the node has, and a channel that is closed when there is a newer
 	// one.
 	CurrentMap func() (*Map, <-chan struct{})
-	// ResumeRecovery completes a recovery that started on this node, by bringing it into the cluster map. It is called
-	// whenever the node becomes leader, before anything is planned.
+	// ResumeRecovery completes a recovery that started on this node by applying it to the cluster map. It is called whenever
+	// the node becomes leader, before anything is planned.
 	ResumeRecovery func(ctx context.Context)
 	// SinceHeard returns the time since the last message from another node.
 	SinceHeard func(node string) time.Duration
-	// UnreachableSinceStart is like SinceHeard, but counts at most from the start of this node. So a node that has just
-	// started does not take the others for dead.
+	// UnreachableSinceStart is like SinceHeard, but capped at this node's uptime, so that a freshly started node does not
+	// consider the others dead.
 	UnreachableSinceStart func(node string) time.Duration
 	// Alive reports whether this node has recently received messages from another one.
 	Alive func(node string) bool
@@ -56,14 +56,18 @@ type Controller struct {
 
 	// The fields below describe the open work, for the status and for metrics.
 	mu             sync.Mutex
-	firstSeen      map[string]time.Time // when each piece of open work was first seen
-	openByActivity map[string]int       // pieces of open work by OpenWork.Doing, without advice for operators
-	oldestOpen     time.Time            // when the oldest counted piece was first seen; zero if there is none
+	firstSeen      map[string]time.Time // when each work item was first seen
+	openByActivity map[string]int       // work items by OpenWork.Doing, excluding operator advice
+	oldestOpen     time.Time            // when the oldest counted item was first seen; zero if there is none
 }
 
 // New returns the controller of a node. It has no effect until the node leads the meta shard.
 func New(records *Records, cfg Config) *Controller {
-	return &Controller{cfg: cfg, records: records, reports: reports{unreachableSinceStart: cfg.UnreachableSinceStart}}
+	return &Controller{
+		cfg:     cfg,
+		records: records,
+		reports: reports{unreachableSinceStart: cfg.UnreachableSinceStart},
+	}
 }
 
 // Facts returns the map together with what its nodes have reported. complete is false for the first seconds of a new
@@ -77,8 +81,8 @@ func (c *Controller) NodeStates(f planner.Facts) []*kvdpb.NodeState {
 	return nodeStates(f, c.cfg.SinceHeard)
 }
 
-// RunAsLeader changes the cluster map as the planner decides, while this node leads the meta shard. It returns when ctx
-// ends.
+// RunAsLeader applies the planner's decisions to the cluster map while this node leads the meta shard. It returns when ctx
+// is done.
 func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 	c.reports.startTerm(term)
 	c.trackOpenWork(nil)
@@ -88,7 +92,8 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 	for ctx.Err() == nil {
 		reported := c.reports.changed.Wait()
 		m, mapChanged := c.cfg.CurrentMap()
-		if m.FeatureLevel >= level.Replicas && m.Epoch >= written && c.reports.complete(m.ClusterMap) {
+		canPlan := m.FeatureLevel >= level.Replicas && m.Epoch >= written && c.reports.complete(m.ClusterMap)
+		if canPlan {
 			facts := c.reports.facts(m.ClusterMap)
 			c.reports.trackActiveNodes(planner.ActiveNodes(facts))
 			next, open := planner.Plan(facts)
@@ -118,7 +123,7 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 	}
 }
 
-// trackOpenWork sets SinceMs in each piece of open work, and updates the numbers for metrics.
+// trackOpenWork sets SinceMs on each open work item and updates the metrics.
 func (c *Controller) trackOpenWork(open []*kvdpb.OpenWork) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -130,7 +135,7 @@ func (c *Controller) trackOpenWork(open []*kvdpb.OpenWork) {
 		key := fmt.Sprintf("%d %s %s %d %s %s", w.Shard, w.From, w.To, w.ToShard, w.Doing, w.Why)
 		firstSeen, ok := c.firstSeen[key]
 		if !ok {
-			// The planner knows the age of some work, which is longer than this node has led.
+			// The planner knows the age of some items, which may predate this node's leadership.
 			firstSeen = time.Now().Add(-time.Duration(w.SinceMs) * time.Millisecond)
 		}
 		since[key] = firstSeen
@@ -150,7 +155,7 @@ func (c *Controller) trackOpenWork(open []*kvdpb.OpenWork) {
 	c.oldestOpen = oldest
 }
 
-// OpenWork returns the number of pieces of open work by OpenWork.Doing, and the age of the oldest.
+// OpenWork returns the number of open work items by OpenWork.Doing, and the age of the oldest.
 func (c *Controller) OpenWork() (kinds map[string]int, oldest time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -178,6 +183,7 @@ func (c *Controller) writePlan(ctx context.Context) (epoch uint64, err error) {
 			}
 			facts.Map = next
 		}
+
 		if !proto.Equal(m, facts.Map) {
 			epoch++
 			overwrite(m, facts.Map)

@@ -11,7 +11,7 @@ var (
 	ErrForeignPeer = errors.New("unrecognized peer")
 	// ErrConfig is returned if the configuration contradicts itself or the cluster.
 	ErrConfig = errors.New("invalid configuration")
-	// ErrTooOld is returned if the cluster uses a feature level that this program does not support.
+	// ErrTooOld is returned if the cluster uses a feature level that this binary does not support.
 	ErrTooOld = errors.New("binary is too old")
 )
 

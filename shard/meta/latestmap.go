@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// LatestMap has the newest cluster map that a node has received. It is safe for concurrent use.
+// LatestMap holds the newest cluster map that a node has received. It is safe for concurrent use.
 type LatestMap struct {
 	mu      sync.Mutex // guards what follows
 	current *Map
@@ -34,14 +34,15 @@ func (l *LatestMap) Set(m *Map) {
 	l.changed.Notify()
 }
 
-// WakeWaiters wakes those that wait for a newer map, because the same map now means something else for this node.
+// WakeWaiters wakes goroutines waiting for a newer map. Call it when a local change affects how the node interprets the
+// current map.
 func (l *LatestMap) WakeWaiters() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.changed.Notify()
 }
 
-// Await returns the first map for which holds returns true, or the cause of ctx when that ends.
+// Await returns the first map that satisfies holds, or the context's cause if ctx is done first.
 func (l *LatestMap) Await(ctx context.Context, holds func(m *Map) bool) (*Map, error) {
 	for {
 		m, changed := l.Get()
@@ -56,18 +57,20 @@ func (l *LatestMap) Await(ctx context.Context, holds func(m *Map) bool) (*Map, e
 	}
 }
 
-// Follow calls do with the newest map, and again with each newer one, until ctx is done. After an error it calls do again
-// after a pause, even without a newer map.
+// Follow calls do with the current map and with each newer one, until ctx is done. If do fails, it is retried with backoff
+// even if the map has not changed.
 func (l *LatestMap) Follow(ctx context.Context, retry backoff.Policy, do func(ctx context.Context, m *Map) error) {
 	pause := retry.Min
 	for ctx.Err() == nil {
 		m, changed := l.Get()
 		var retryTimer <-chan time.Time
-		if do(ctx, m) == nil {
+		if err := do(ctx, m); err == nil {
 			pause = retry.Min
 		} else {
-			retryTimer, pause = time.After(pause), retry.Next(pause)
+			retryTimer = time.After(pause)
+			pause = retry.Next(pause)
 		}
+
 		select {
 		case <-changed:
 		case <-retryTimer:

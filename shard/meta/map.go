@@ -1,7 +1,6 @@
 package meta
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -26,7 +25,7 @@ var mapKey = []byte("map")
 // Map is one version of the cluster map, indexed for fast access. It is immutable.
 type Map struct {
 	*kvdpb.ClusterMap
-	// Owners has the owner of each slot.
+	// Owners maps each slot to its shard.
 	Owners *[slot.Count]uint32
 	// OwnersHash returns a hash of Owners, by which clients revalidate their copy.
 	OwnersHash func() uint64
@@ -40,7 +39,7 @@ type Map struct {
 	shards     map[uint32]shardMap
 }
 
-// shardMap is the part of the map about one shard.
+// shardMap holds the map's information about one shard.
 type shardMap struct {
 	replicas       []string
 	members        []*kvdpb.Member
@@ -53,14 +52,23 @@ func NewMap(m *kvdpb.ClusterMap) *Map {
 	owners := planner.SlotOwners(m)
 	owning := slices.Clone(owners[:])
 	slices.Sort(owning)
-	return newMapOf(m, owners, slices.Clone(slices.Compact(owning)))
+	owning = slices.Clone(slices.Compact(owning)) // Clone releases the unused capacity
+	return newMapOf(m, owners, owning)
 }
 
 func newMapOf(m *kvdpb.ClusterMap, owners *[slot.Count]uint32, owning []uint32) *Map {
-	shards := map[uint32]shardMap{ShardID: {m.MetaReplicas, MembersOrReplicas(m.MetaMembers, m.MetaReplicas), 0, false}}
-	for _, s := range m.Shards {
-		shards[s.Id] = shardMap{s.Replicas, MembersOrReplicas(s.Members, s.Replicas), s.Layout, s.Leaving}
+	shards := map[uint32]shardMap{
+		ShardID: {replicas: m.MetaReplicas, members: MembersOrReplicas(m.MetaMembers, m.MetaReplicas)},
 	}
+	for _, s := range m.Shards {
+		shards[s.Id] = shardMap{
+			replicas:       s.Replicas,
+			members:        MembersOrReplicas(s.Members, s.Replicas),
+			layoutRevision: s.Layout,
+			leaving:        s.Leaving,
+		}
+	}
+
 	return &Map{
 		ClusterMap:        m,
 		Owners:            owners,
@@ -91,9 +99,14 @@ func (m *Map) IsRemoved(shard uint32) bool {
 // Next indexes a later version of the map. It reuses the owners of slots if they have not changed, because computing
 // them takes longer than all the rest if there are thousands of shards.
 func (m *Map) Next(later *kvdpb.ClusterMap) *Map {
-	same := slices.Equal(m.ClusterMap.Owners, later.Owners) && (len(later.Owners) > 0 ||
-		(slices.EqualFunc(m.Shards, later.Shards, func(a, b *kvdpb.Shard) bool { return a.Id == b.Id && a.Weight == b.Weight }) &&
-			slices.EqualFunc(m.Overrides, later.Overrides, func(a, b *kvdpb.SlotOverride) bool { return a.Slot == b.Slot && a.Shard == b.Shard })))
+	same := slices.Equal(m.ClusterMap.Owners, later.Owners)
+	if same && len(later.Owners) == 0 {
+		// Without an explicit table, the owners are derived from the weights and overrides.
+		sameWeight := func(a, b *kvdpb.Shard) bool { return a.Id == b.Id && a.Weight == b.Weight }
+		sameOverride := func(a, b *kvdpb.SlotOverride) bool { return a.Slot == b.Slot && a.Shard == b.Shard }
+		same = slices.EqualFunc(m.Shards, later.Shards, sameWeight) &&
+			slices.EqualFunc(m.Overrides, later.Overrides, sameOverride)
+	}
 	if !same {
 		return NewMap(later)
 	}
@@ -202,13 +215,16 @@ func IsNewer(m, than interface {
 	GetGeneration() uint64
 	GetEpoch() uint64
 }) bool {
-	return cmp.Or(cmp.Compare(m.GetGeneration(), than.GetGeneration()), cmp.Compare(m.GetEpoch(), than.GetEpoch())) > 0
+	if m.GetGeneration() != than.GetGeneration() {
+		return m.GetGeneration() > than.GetGeneration()
+	}
+	return m.GetEpoch() > than.GetEpoch()
 }
 
 // ReadMap returns the cluster map from the store of the meta shard, with its revision. It returns nil if there is no
 // map yet.
 func ReadMap(ctx context.Context, st *store.Store) (*kvdpb.ClusterMap, uint64, error) {
-	v, ok, err := st.Get(ctx, mapKey, 0)
+	v, ok, err := st.Get(ctx, mapKey, 0 /* rev */)
 	if err != nil || !ok {
 		return nil, 0, err
 	}

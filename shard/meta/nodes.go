@@ -22,22 +22,28 @@ var NodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
 // errRemoved rejects a node that was removed from the cluster, or replaced by another with the same name.
 var errRemoved = Reject("the node was removed from the cluster")
 
-// joinNode adds a node to the cluster. The reply has the map that the node needs to start, or says that it was removed.
+// joinNode adds a node to the cluster. The reply contains the map that the node needs to start, and reports whether the
+// node was removed.
 func (c *Controller) joinNode(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	node := req.GetJoin()
 	err := c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
-		return AddNode(m, node, func() error { return planner.CheckReplaceable(c.reports.facts(proto.CloneOf(m)), node.Id) })
+		return AddNode(m, node, func() error {
+			facts := c.reports.facts(proto.CloneOf(m))
+			return planner.CheckReplaceable(facts, node.Id)
+		})
 	})
 	reply.Removed = errors.Is(err, errRemoved)
 	if err != nil && !reply.Removed {
 		return err
 	}
+
 	m, _, r, err := c.records.newestMapAndReplica(ctx)
 	if err != nil {
 		return err
 	}
-	state, _, err := r.Store().Get(ctx, []byte(access.StateKey), 0)
-	reply.Map, reply.Access = m, &peerpb.AccessReply{Revision: state.ModRevision}
+	state, _, err := r.Store().Get(ctx, []byte(access.StateKey), 0 /* rev */)
+	reply.Map = m
+	reply.Access = &peerpb.AccessReply{Revision: state.ModRevision}
 	return err
 }
 
@@ -54,20 +60,21 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 
 	// An operator has run "kvctl node keep" for a node that is not in the map.
 	isApproval := func(w *kvdpb.Wish) bool { return w.Node == node.Id && w.State == kvdpb.Wish_STATE_UNSPECIFIED }
-	if known != nil || !slices.ContainsFunc(m.Wishes, isApproval) {
-		switch {
-		case slices.Contains(m.Removed, node.Incarnation):
-			return errRemoved
-		case known == nil && m.Policy.GetAskToJoin():
-			return Reject("new nodes need operator approval to join this cluster: run `" + shell.Command("kvctl node keep", node.Id) + "`")
-		}
-	} else {
+	approved := known == nil && slices.ContainsFunc(m.Wishes, isApproval)
+	switch {
+	case approved:
 		m.Removed = slices.DeleteFunc(m.Removed, func(incarnation uint64) bool { return incarnation == node.Incarnation })
 		m.Wishes = slices.DeleteFunc(m.Wishes, isApproval)
+	case slices.Contains(m.Removed, node.Incarnation):
+		return errRemoved
+	case known == nil && m.Policy.GetAskToJoin():
+		command := shell.Command("kvctl node keep", node.Id)
+		return Reject("new nodes need operator approval to join this cluster: run `" + command + "`")
 	}
 
+	alreadyJoined := known != nil && (known.Incarnation == node.Incarnation || known.Incarnation == 0)
 	switch {
-	case known != nil && (known.Incarnation == node.Incarnation || known.Incarnation == 0):
+	case alreadyJoined:
 		return nil
 	case m.FeatureLevel == 0 && known != nil:
 		return Reject(fmt.Sprintf("node %s previously had a different data directory: restore it, or run `kvctl upgrade finish` so "+
@@ -75,7 +82,8 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 	case m.FeatureLevel == 0:
 		return Reject("new nodes can join only after `kvctl upgrade finish`")
 	case node.FeatureLevel < m.FeatureLevel:
-		return Reject(fmt.Sprintf("node %s runs a release that is too old for this cluster: it supports feature level %d, and the cluster uses %d",
+		return Reject(fmt.Sprintf(
+			"node %s runs a release that is too old for this cluster: it supports feature level %d, and the cluster uses %d",
 			node.Id, node.FeatureLevel, m.FeatureLevel))
 	}
 
@@ -95,6 +103,7 @@ func AddNode(m *kvdpb.ClusterMap, node *kvdpb.Node, lost func() error) error {
 		}
 		replaceNode(m, known, node)
 	}
+
 	m.LastReplica++
 	m.MetaMembers = append(m.MetaMembers, &kvdpb.Member{Node: node.Id, Number: m.LastReplica, Learner: true})
 	return nil
@@ -106,6 +115,7 @@ func replaceNode(m *kvdpb.ClusterMap, known, node *kvdpb.Node) {
 	planner.RecordRemovedIncarnation(m, known.Incarnation)
 	proto.Reset(known)
 	proto.Merge(known, node)
+
 	markLeaving := func(members []*kvdpb.Member) {
 		for i, r := range members {
 			if r.Node == node.Id {
@@ -155,8 +165,10 @@ func (s *Records) UpdateNode(ctx context.Context, node *kvdpb.Node) error {
 			return err
 		}
 		if node.FeatureLevel < m.FeatureLevel {
-			return fmt.Errorf("%w: node %s supports feature level %d, the cluster uses %d", ErrTooOld, node.Id, node.FeatureLevel, m.FeatureLevel)
+			return fmt.Errorf("%w: node %s supports feature level %d, the cluster uses %d",
+				ErrTooOld, node.Id, node.FeatureLevel, m.FeatureLevel)
 		}
+
 		known := NodeByID(m, node.Id)
 		if known == nil {
 			return fmt.Errorf("%w: node %s is not a member of the cluster", ErrForeignPeer, node.Id)
@@ -167,12 +179,14 @@ func (s *Records) UpdateNode(ctx context.Context, node *kvdpb.Node) error {
 	})
 }
 
-// CheckIncarnation returns an error if a node runs with another data directory than the map says. Such a node has lost
-// its votes, and writes that it has acknowledged.
+// CheckIncarnation returns an error if a node's data directory is not the one recorded in the map. Such a node has lost
+// its votes and the writes that it acknowledged.
 func CheckIncarnation(m *kvdpb.ClusterMap, node string, incarnation uint64) error {
 	n := NodeByID(m, node)
 	if n != nil && n.Incarnation != 0 && incarnation != n.Incarnation {
-		return fmt.Errorf("%w: node %s is registered with a different one. Start it with an empty directory to rejoin under the same name", ErrForeignDir, node)
+		return fmt.Errorf(
+			"%w: node %s is registered with a different one. Start it with an empty directory to rejoin under the same name",
+			ErrForeignDir, node)
 	}
 	return nil
 }

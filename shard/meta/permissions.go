@@ -41,7 +41,7 @@ func ReadAccess(ctx context.Context, st *store.Store) (access.Records, error) {
 func readAccessRecords(ctx context.Context, st *store.Store) (records map[string][]byte, revision uint64, err error) {
 	records = make(map[string][]byte)
 	next := store.RangeOptions{Start: []byte(access.KeyPrefix), End: []byte(accessKeysEnd)}
-	for more := true; more; {
+	for {
 		page, err := st.Range(ctx, next)
 		if err != nil {
 			return nil, 0, err
@@ -52,11 +52,13 @@ func readAccessRecords(ctx context.Context, st *store.Store) (records map[string
 				revision = v.ModRevision
 			}
 		}
+
+		if !page.More {
+			return records, revision, nil
+		}
 		next.Start = page.Next
 		next.Revision = page.Revision
-		more = page.More
 	}
-	return records, revision, nil
 }
 
 // changeAccess changes users, roles, tokens and other access records. It implements Node.ChangeAccess of package shard.
@@ -65,11 +67,11 @@ func readAccessRecords(ctx context.Context, st *store.Store) (records map[string
 func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	change := req.GetAccess().GetChange()
 	for {
-		m, mapRevision, r, err := c.records.newestMapAndReplica(ctx)
+		m, mapRevision, replica, err := c.records.newestMapAndReplica(ctx)
 		if err != nil {
 			return err
 		}
-		records, err := ReadAccess(ctx, r.Store())
+		records, err := ReadAccess(ctx, replica.Store())
 		if err != nil {
 			return err
 		}
@@ -82,15 +84,19 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 			return Reject(err.Error())
 		}
 		reply.Access = &peerpb.AccessReply{Revision: records.Revision, Notes: notes}
-		if len(writes) == 0 { // a retry of a request that was carried out; it may have stopped before restoreMap
+		if len(writes) == 0 {
+			// This is a retry of a committed request, which may have stopped before restoreMap.
 			return c.restoreMap(ctx, change.GetRestore(), reply.Access)
 		}
 
-		txn := &logpb.Txn{Compares: []*logpb.Compare{ifRevision(mapKey, mapRevision), ifRevision([]byte(access.StateKey), records.Revision)}}
+		txn := &logpb.Txn{Compares: []*logpb.Compare{
+			ifRevision(mapKey, mapRevision),
+			ifRevision([]byte(access.StateKey), records.Revision),
+		}}
 		for _, w := range writes {
 			txn.Then = append(txn.Then, toLogWrite(w))
 		}
-		reply.Access.Revision, err = c.records.commit(ctx, r, txn)
+		reply.Access.Revision, err = c.records.commit(ctx, replica, txn)
 		switch {
 		case errors.Is(err, errConflict):
 			continue
@@ -101,7 +107,7 @@ func (c *Controller) changeAccess(ctx context.Context, req request, reply *peerp
 
 		// Followers learn of a commit with the next entry. Send an empty one immediately: nodes know that there are newer
 		// permissions, and would otherwise delay all requests for Timing.Commit or longer.
-		_, _ = c.records.commit(ctx, r, new(logpb.Txn))
+		_, _ = c.records.commit(ctx, replica, new(logpb.Txn))
 		return c.restoreMap(ctx, change.GetRestore(), reply.Access)
 	}
 }
@@ -120,23 +126,27 @@ func (c *Controller) restorePolicy(ctx context.Context, backup *kvdpb.AccessReco
 	if backup.GetPolicy() == nil {
 		return nil
 	}
+
 	to := proto.CloneOf(backup.Policy)
-	to.Paused, to.PausedSinceMs = false, 0
+	to.Paused = false
+	to.PausedSinceMs = 0
 	err := c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		to.AutoShards = m.Policy.GetAutoShards() // see PolicyForBackup
-		return changePolicy(m, &peerpb.PolicyChange{From: cmp.Or(m.Policy, new(kvdpb.Policy)), To: to}, c.cfg.WallClock())
+		change := &peerpb.PolicyChange{From: cmp.Or(m.Policy, new(kvdpb.Policy)), To: to}
+		return changePolicy(m, change, c.cfg.WallClock())
 	})
 	if errors.Is(err, ErrRejected) {
-		reply.Notes = append(reply.Notes, fmt.Sprintf("the backup's policy was not restored because %v: see `kvctl policy set`", err))
+		note := fmt.Sprintf("the backup's policy was not restored because %v: see `kvctl policy set`", err)
+		reply.Notes = append(reply.Notes, note)
 		return nil
 	}
 	return err
 }
 
 // checkSupported returns ErrRejected if not all nodes of the cluster would enforce a change.
-func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
+func checkSupported(m *kvdpb.ClusterMap, change *kvdpb.AccessChange) error {
 	var feature string
-	switch to := c.What.(type) {
+	switch to := change.What.(type) {
 	case *kvdpb.AccessChange_Rights:
 		if to.Rights != kvdpb.AccessState_RIGHTS_OFF {
 			feature = "permissions"
@@ -160,19 +170,22 @@ func checkSupported(m *kvdpb.ClusterMap, c *kvdpb.AccessChange) error {
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
 			feature = "TLS"
 		}
-	}
 
-	if to, ok := c.What.(*kvdpb.AccessChange_ReadOnly); ok && to.ReadOnly && m.FeatureLevel < level.ReadOnly {
-		return Reject("a node running an earlier release would not enforce read-only mode: run `kvctl upgrade finish`")
+	case *kvdpb.AccessChange_ReadOnly:
+		if to.ReadOnly && m.FeatureLevel < level.ReadOnly {
+			return Reject("a node running an earlier release would not enforce read-only mode: run `kvctl upgrade finish`")
+		}
 	}
 
 	if feature == "" {
 		return nil
 	}
 	if m.FeatureLevel < level.Permissions {
-		return Reject("a node running the first release could still join and would not enforce " + feature + ": run `kvctl upgrade finish`")
+		return Reject("a node running the first release could still join and would not enforce " + feature +
+			": run `kvctl upgrade finish`")
 	}
-	if plain := slices.DeleteFunc(slices.Clone(m.Nodes), func(n *kvdpb.Node) bool { return n.Tls }); feature == "TLS" && len(plain) > 0 {
+	plain := slices.DeleteFunc(slices.Clone(m.Nodes), func(n *kvdpb.Node) bool { return n.Tls })
+	if feature == "TLS" && len(plain) > 0 {
 		names := make([]string, 0, len(plain))
 		for _, n := range plain {
 			names = append(names, n.Id)
@@ -199,12 +212,14 @@ func NodesIgnoringPermissions(m *kvdpb.ClusterMap) (nodes []string) {
 // The lost nodes may have had a later permission change. Other nodes that know the revision of that change would wait for
 // it forever.
 func rewritePermissions(ctx context.Context, st *store.Store) (*logpb.Txn, error) {
-	state, _, err := st.Get(ctx, []byte(access.StateKey), 0)
+	state, _, err := st.Get(ctx, []byte(access.StateKey), 0 /* rev */)
 	if err != nil {
 		return nil, err
 	}
+	// The value must not be nil, which would delete the record.
+	write := access.RecordWrite{Key: access.StateKey, Value: append([]byte{}, state.Value...)}
 	return &logpb.Txn{
 		Compares: []*logpb.Compare{ifRevision([]byte(access.StateKey), state.ModRevision)},
-		Then:     []*logpb.Write{toLogWrite(access.RecordWrite{Key: access.StateKey, Value: append([]byte{}, state.Value...)})},
+		Then:     []*logpb.Write{toLogWrite(write)},
 	}, nil
 }

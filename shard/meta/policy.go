@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	// DefaultReplicas is how many replicas a shard has if the policy does not say.
+	// DefaultReplicas is the replica count used when the policy does not specify one.
 	DefaultReplicas = 3
 	// MaxReplicas is the highest replica count that a policy can specify.
 	MaxReplicas = 7
 )
 
-// minReplaceAfter is the shortest time after which a policy can have an unreachable node's replicas replaced. Within that
-// time, the planner may still use reports from when the node was reachable.
+// minReplaceAfter is the minimum delay before an unreachable node's replicas are replaced. Until then, the planner may
+// still be using reports from when the node was reachable.
 const minReplaceAfter = groupReportTTL
 
 // errPolicyChanged is returned if the policy is no longer the one that the operator has seen.
@@ -63,7 +63,8 @@ func changePolicy(m *kvdpb.ClusterMap, change *peerpb.PolicyChange, now time.Tim
 	}
 
 	to := change.To
-	replicas, heal := int(to.GetReplicas()), to.GetHealAfterMs()
+	replicas := int(to.GetReplicas())
+	healAfterMs := to.GetHealAfterMs()
 	switch {
 	case proto.Equal(old, to):
 		return nil
@@ -75,9 +76,9 @@ func changePolicy(m *kvdpb.ClusterMap, change *peerpb.PolicyChange, now time.Tim
 		return Reject(fmt.Sprintf("a shard can have at most %d replicas, not %d", MaxReplicas, replicas))
 	case replicas > len(m.Nodes):
 		return Reject(fmt.Sprintf("%d replicas require as many nodes, but the cluster has %d", replicas, len(m.Nodes)))
-	case heal > 0 && heal < uint64(minReplaceAfter.Milliseconds()):
+	case healAfterMs > 0 && healAfterMs < uint64(minReplaceAfter.Milliseconds()):
 		return Reject(fmt.Sprintf("a node that is unreachable for %s may only be slow: set the heal delay to at least %s",
-			time.Duration(heal)*time.Millisecond, minReplaceAfter))
+			time.Duration(healAfterMs)*time.Millisecond, minReplaceAfter))
 	}
 
 	m.Policy = proto.CloneOf(to)
@@ -108,7 +109,8 @@ func initReplicationPolicy(m *kvdpb.ClusterMap) {
 	if len(m.Shards) == 0 {
 		return
 	}
-	if replicas := len(m.Shards[0].Replicas); replicas != min(DefaultReplicas, len(m.Nodes)) {
+	replicas := len(m.Shards[0].Replicas)
+	if replicas != min(DefaultReplicas, len(m.Nodes)) {
 		m.Policy = &kvdpb.Policy{Replicas: uint32(replicas)}
 	}
 }

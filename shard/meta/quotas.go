@@ -11,11 +11,11 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// reopenPercent is the usage in percent down to which a full quota keeps rejecting puts. Without this margin, an
-// application that deletes and puts at the limit would fail every other second.
+// A full quota keeps rejecting puts until its usage drops below reopenPercent. Without this hysteresis, an application
+// that deletes and puts at the limit would fail every other second.
 const reopenPercent = 95
 
-// quotaUsage is how much of each quota is used, by the reports of the shards' leaders.
+// quotaUsage tracks the usage of each quota, as reported by the shard leaders.
 type quotaUsage struct {
 	byShard  map[uint32][]*peerpb.PrefixUsage
 	totals   *peerpb.QuotaUsage // over all shards; nil until first computed
@@ -34,8 +34,10 @@ func (c *Controller) quotaTotals() *peerpb.QuotaUsage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// Every node gets the totals with every report, so do not add up thousands of shards each time.
-	if q := &s.quotas; q.totals == nil || time.Since(q.totalsAt) >= ReportInterval/2 {
-		q.totals, q.totalsAt = q.computeTotals(m.ClusterMap, quotas), time.Now()
+	usage := &s.quotas
+	if usage.totals == nil || time.Since(usage.totalsAt) >= ReportInterval/2 {
+		usage.totals = usage.computeTotals(m.ClusterMap, quotas)
+		usage.totalsAt = time.Now()
 	}
 	return s.quotas.totals
 }
@@ -46,7 +48,9 @@ func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, quotas []*kvdpb.Quota) *
 		use := &kvdpb.QuotaUse{Quota: quota}
 		for _, shard := range m.Shards {
 			uses := u.byShard[shard.Id]
-			i, counted := slices.BinarySearchFunc(uses, quota.Prefix, func(p *peerpb.PrefixUsage, prefix []byte) int { return bytes.Compare(p.Prefix, prefix) })
+			i, counted := slices.BinarySearchFunc(uses, quota.Prefix, func(p *peerpb.PrefixUsage, prefix []byte) int {
+				return bytes.Compare(p.Prefix, prefix)
+			})
 			if !counted {
 				use.Counting = true
 				continue
@@ -56,7 +60,10 @@ func (u *quotaUsage) computeTotals(m *kvdpb.ClusterMap, quotas []*kvdpb.Quota) *
 		}
 
 		percent := 100.0
-		if slices.ContainsFunc(u.totals.GetQuotas(), func(prev *kvdpb.QuotaUse) bool { return prev.Full && proto.Equal(prev.Quota, quota) }) {
+		wasFull := slices.ContainsFunc(u.totals.GetQuotas(), func(prev *kvdpb.QuotaUse) bool {
+			return prev.Full && proto.Equal(prev.Quota, quota)
+		})
+		if wasFull {
 			percent = reopenPercent
 		}
 		reaches := func(n, limit uint64) bool { return limit > 0 && float64(n)*100 >= float64(limit)*percent }

@@ -27,11 +27,11 @@ type Replica interface {
 	Store() *store.Store
 }
 
-// errConflict is returned by a compare-and-set if a record has changed since it was read. The caller tries again.
+// errConflict is returned by a compare-and-swap if a record has changed since it was read. The caller retries.
 var errConflict = errors.New("the cluster metadata was changed concurrently")
 
-// Records reads and writes the records of the meta shard. The cluster map and all others are ordinary keys there, and
-// are changed by compare-and-set.
+// Records reads and writes the meta shard's records. All of them, including the cluster map, are ordinary keys that are
+// updated by compare-and-swap.
 type Records struct {
 	replica func() (Replica, error)
 }
@@ -44,16 +44,21 @@ func NewRecords(replica func() (Replica, error)) *Records { return &Records{repl
 // certificates; the cluster then rejects plaintext from the start. autoShards enables that policy, if all founders
 // support it. The initial users are committed atomically with the map.
 func (s *Records) CreateMap(
-	ctx context.Context, plan BootstrapPlan, founders []Founder, peerAddrs map[string]string, tls, autoShards bool, users access.Initial,
+	ctx context.Context,
+	plan BootstrapPlan,
+	founders []Founder,
+	peerAddrs map[string]string,
+	tls, autoShards bool,
+	users access.Initial,
 ) error {
-	r, err := s.replica()
+	replica, err := s.replica()
 	if err != nil {
 		return err
 	}
-	if err := r.Linearize(ctx); err != nil {
+	if err := replica.Linearize(ctx); err != nil {
 		return err
 	}
-	if m, _, err := ReadMap(ctx, r.Store()); err != nil || m != nil {
+	if m, _, err := ReadMap(ctx, replica.Store()); err != nil || m != nil {
 		return err
 	}
 
@@ -82,7 +87,7 @@ func (s *Records) CreateMap(
 	for _, w := range writes {
 		txn.Then = append(txn.Then, toLogWrite(w))
 	}
-	return s.writeMap(ctx, r, m, 0, txn)
+	return s.writeMap(ctx, replica, m, 0 /* revision */, txn)
 }
 
 // newestMap returns the newest map. This node must lead the meta shard.
@@ -101,6 +106,7 @@ func (s *Records) newestMapAndReplica(ctx context.Context) (m *kvdpb.ClusterMap,
 	if err != nil {
 		return nil, 0, nil, err
 	}
+
 	m, revision, err = ReadMap(ctx, r.Store())
 	if err == nil && m == nil {
 		err = errors.New("there is no cluster map yet")
@@ -117,43 +123,46 @@ func (s *Records) ChangeMap(ctx context.Context, edit func(m *kvdpb.ClusterMap) 
 // changeMapAndRecords is ChangeMap, but edit can add writes to txn, which are committed atomically with the map.
 func (s *Records) changeMapAndRecords(ctx context.Context, edit func(m *kvdpb.ClusterMap, r Replica, txn *logpb.Txn) error) error {
 	for {
-		m, revision, r, err := s.newestMapAndReplica(ctx)
+		m, revision, replica, err := s.newestMapAndReplica(ctx)
 		if err != nil {
 			return err
 		}
 
 		before := proto.CloneOf(m)
 		txn := new(logpb.Txn)
-		if err := edit(m, r, txn); err != nil {
+		if err := edit(m, replica, txn); err != nil {
 			return err
 		}
 		if proto.Equal(before, m) {
 			return nil
 		}
 
+		// A new generation marks a recovery.
 		if m.Generation != before.Generation {
-			permissionsTxn, err := rewritePermissions(ctx, r.Store())
+			permissionsTxn, err := rewritePermissions(ctx, replica.Store())
 			if err != nil {
 				return err
 			}
 			proto.Merge(txn, permissionsTxn)
 		}
-		if err := s.writeMap(ctx, r, m, revision, txn); !errors.Is(err, errConflict) {
+		if err := s.writeMap(ctx, replica, m, revision, txn); !errors.Is(err, errConflict) {
 			return err
 		}
 	}
 }
 
-// writeMap writes m with the next epoch, together with what txn has already, if the map still has the given revision.
-// Revision 0 means that there must be no map yet.
+// writeMap adds m, with the next epoch, to txn and commits it if the stored map is still at the given revision. Revision 0
+// requires that no map exists yet.
 func (s *Records) writeMap(ctx context.Context, r Replica, m *kvdpb.ClusterMap, revision uint64, txn *logpb.Txn) error {
 	m.Epoch++
 	value, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		return fmt.Errorf("encode the cluster map: %w", err)
 	}
+
 	txn.Compares = append(txn.Compares, ifRevision(mapKey, revision))
-	txn.Then = append(txn.Then, &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: mapKey, Value: value}}})
+	put := &logpb.Put{Key: mapKey, Value: value}
+	txn.Then = append(txn.Then, &logpb.Write{Op: &logpb.Write_Put{Put: put}})
 	_, err = s.commit(ctx, r, txn)
 	return err
 }
@@ -161,7 +170,8 @@ func (s *Records) writeMap(ctx context.Context, r Replica, m *kvdpb.ClusterMap, 
 // commit executes a transaction on the meta shard, and returns its revision. It returns errConflict if a comparison
 // fails. The replica must lead.
 func (s *Records) commit(ctx context.Context, r Replica, txn *logpb.Txn) (revision uint64, err error) {
-	outcomes, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Txn{Txn: txn}}}})
+	cmd := &logpb.Command{Op: &logpb.Command_Txn{Txn: txn}}
+	outcomes, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{cmd}})
 	if err != nil {
 		return 0, fmt.Errorf("write to the meta shard: %w", err)
 	}
@@ -177,13 +187,19 @@ func (s *Records) commit(ctx context.Context, r Replica, txn *logpb.Txn) (revisi
 
 // ifRevision returns a comparison that holds if a key was last changed at the revision, or does not exist if that is 0.
 func ifRevision(key []byte, revision uint64) *logpb.Compare {
-	return &logpb.Compare{Key: key, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{ModRevision: revision}}
+	return &logpb.Compare{
+		Key:      key,
+		Relation: logpb.Relation_RELATION_EQUAL,
+		Target:   &logpb.Compare_ModRevision{ModRevision: revision},
+	}
 }
 
-// toLogWrite converts a write to the form of the log.
+// toLogWrite converts a write to its log representation. A nil value deletes the key.
 func toLogWrite(w access.RecordWrite) *logpb.Write {
 	if w.Value == nil {
-		return &logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: []byte(w.Key)}}}
+		del := &logpb.Delete{Key: []byte(w.Key)}
+		return &logpb.Write{Op: &logpb.Write_Delete{Delete: del}}
 	}
-	return &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: []byte(w.Key), Value: w.Value}}}
+	put := &logpb.Put{Key: []byte(w.Key), Value: w.Value}
+	return &logpb.Write{Op: &logpb.Write_Put{Put: put}}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/shard/planner"
 )
 
-// RecoveryNumberGap is how many numbers of replicas, and ids of moves, a recovery skips. The lost nodes may have written
-// later maps that have used such numbers.
+// RecoveryNumberGap is how many replica numbers and move ids a recovery skips, because the lost nodes may have assigned
+// some in later maps.
 const RecoveryNumberGap = 1 << 20
 
 // applyRecovery carries out a recovery plan in a cluster whose meta shard still has its majority. It implements
@@ -21,16 +21,17 @@ const RecoveryNumberGap = 1 << 20
 func (c *Controller) applyRecovery(ctx context.Context, req request, _ *peerpb.MetaReply) error {
 	plan := req.GetRecover()
 	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
-		if m.Generation != plan.Revision { // otherwise the plan is carried out already, and the nodes may have joined again
+		// Skip the check if the plan is already applied, because the lost nodes may have rejoined since.
+		if m.Generation != plan.Revision {
 			if err := CheckStillLost(plan, c.cfg.Alive); err != nil {
 				return err
 			}
 		}
-		return applyRecoveryPlan(m, plan, 0)
+		return applyRecoveryPlan(m, plan, 0 /* meta */)
 	})
 }
 
-// ApplyRecovery brings a recovery plan into the cluster map. applyRecoveryPlan explains the parameter meta.
+// ApplyRecovery applies a recovery plan to the cluster map. See applyRecoveryPlan for the meta parameter.
 func (s *Records) ApplyRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan, meta uint64) error {
 	return s.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error { return applyRecoveryPlan(m, plan, meta) })
 }
@@ -41,8 +42,9 @@ func (s *Records) ApplyRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan, m
 func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint64) error {
 	switch m.Generation {
 	case plan.Revision:
-		return nil
+		return nil // already applied
 	case plan.Generation:
+		// The plan was made for this generation.
 	default:
 		return Reject("the cluster has since been recovered with a different plan: create a new plan")
 	}
@@ -57,26 +59,27 @@ func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint6
 	m.LastReplica = max(m.LastReplica, meta) + RecoveryNumberGap
 	m.LastMove += RecoveryNumberGap // a reused id would mix the data of two moves
 
-	for _, l := range plan.Lost {
-		planner.RecordRemovedIncarnation(m, l.Incarnation)
-		planner.RecordRemovedID(m, l.Node)
+	for _, node := range plan.Lost {
+		planner.RecordRemovedIncarnation(m, node.Incarnation)
+		planner.RecordRemovedID(m, node.Node)
 	}
 	m.Nodes = slices.DeleteFunc(m.Nodes, func(n *kvdpb.Node) bool { return slices.Contains(lost, n.Id) })
 	m.Wishes = slices.DeleteFunc(m.Wishes, func(w *kvdpb.Wish) bool { return slices.Contains(lost, w.Node) })
 
-	for _, l := range plan.Shards {
-		i := slices.IndexFunc(m.Shards, func(s *kvdpb.Shard) bool { return s.Id == l.Shard })
+	for _, lostShard := range plan.Shards {
+		i := slices.IndexFunc(m.Shards, func(s *kvdpb.Shard) bool { return s.Id == lostShard.Shard })
 		switch {
-		case l.Shard == ShardID:
-			rebuildMetaMembers(m, l.Node, meta, plan.Epoch)
+		case lostShard.Shard == ShardID:
+			rebuildMetaMembers(m, lostShard.Node, meta, plan.Epoch)
 			retireLostShardIDs(m)
 		case i >= 0:
 			m.LastReplica++
-			survivor := &kvdpb.Member{Node: l.Node, Number: m.LastReplica, Alone: plan.Epoch}
-			if !l.Empty {
-				survivor.HeirOf = proto.Uint64(l.Number)
+			survivor := &kvdpb.Member{Node: lostShard.Node, Number: m.LastReplica, Alone: plan.Epoch}
+			if !lostShard.Empty {
+				survivor.HeirOf = proto.Uint64(lostShard.Number)
 			}
-			m.Shards[i].Members, m.Shards[i].Replicas = append(formerReplicas(m, m.Shards[i], l.Node), survivor), []string{l.Node}
+			m.Shards[i].Members = append(formerReplicas(m, m.Shards[i], lostShard.Node), survivor)
+			m.Shards[i].Replicas = []string{lostShard.Node}
 		}
 	}
 	return nil
@@ -86,7 +89,7 @@ func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint6
 // the others abort the transactions and handovers that they coordinated, and no new shard inherits their attempts.
 func retireLostShardIDs(m *kvdpb.ClusterMap) {
 	m.LastShard = highestShardID(m) + planner.MaxShards
-	m.LastRequest = 0 // its shards no longer end at LastShard
+	m.LastRequest = 0 // the last request's shards no longer end at LastShard
 }
 
 // highestShardID returns the highest ID that a map has assigned to a shard.
@@ -117,14 +120,17 @@ func rebuildMetaMembers(m *kvdpb.ClusterMap, alone string, number, term uint64) 
 	for _, n := range m.Nodes {
 		member := &kvdpb.Member{Node: n.Id, HeirOf: proto.Uint64(FirstReplicaNumber(m, n.Id))}
 		if n.Id == alone {
-			member.Number, member.Alone = number, term
+			member.Number = number
+			member.Alone = term
 		} else {
 			m.LastReplica++
-			member.Number, member.Learner = m.LastReplica, true
+			member.Number = m.LastReplica
+			member.Learner = true
 		}
 		members = append(members, member)
 	}
-	m.MetaMembers, m.MetaReplicas = members, []string{alone}
+	m.MetaMembers = members
+	m.MetaReplicas = []string{alone}
 }
 
 // FirstReplicaNumber returns the number of the first replica on a node's present disk: the replica of the meta shard with
@@ -142,8 +148,8 @@ func FirstReplicaNumber(m *kvdpb.ClusterMap, node string) uint64 {
 	return newest.GetNumber()
 }
 
-// CheckStillLost returns ErrRejected if a node that a plan gives up is alive. The plan may be stale, or an operator may
-// have edited it.
+// CheckStillLost returns ErrRejected if a node that the plan lists as lost is alive. The plan may be stale, or an operator
+// may have edited it.
 func CheckStillLost(plan *kvdpb.RecoveryPlan, alive func(node string) bool) error {
 	for _, l := range plan.Lost {
 		if alive(l.Node) {

@@ -29,63 +29,66 @@ func NoRecoveryBetween(a, b uint64) bool { return a>>recoveryEpochBits == b>>rec
 // PlanRecovery returns a plan by which a cluster can continue with the nodes that have responded to Inspect. The plan has
 // no shards if none has lost its majority. ErrRejected says why there is no plan, and what would help.
 func PlanRecovery(inspections []*kvdpb.Inspection, now time.Time) (*kvdpb.RecoveryPlan, error) {
-	r, err := newSurvivors(inspections)
+	cluster, err := newSurvivors(inspections)
 	if err != nil {
 		return nil, err
 	}
 
 	plan := &kvdpb.RecoveryPlan{
-		ClusterId:  r.clusterMap.ClusterId,
+		ClusterId:  cluster.clusterMap.ClusterId,
 		MadeMs:     uint64(now.UnixMilli()),
-		Generation: r.clusterMap.Generation,
-		Epoch:      (r.clusterMap.Epoch>>recoveryEpochBits + 1) << recoveryEpochBits,
+		Generation: cluster.clusterMap.Generation,
+		Epoch:      (cluster.clusterMap.Epoch>>recoveryEpochBits + 1) << recoveryEpochBits,
 	}
-	plan.Revision = r.clusterMap.Generation
-	for _, in := range r.nodes { // any order: it is a maximum
+	plan.Revision = cluster.clusterMap.Generation
+	for _, in := range cluster.nodes { // any order: it is a maximum
 		plan.Revision = max(plan.Revision, in.Revision)
 	}
 	plan.Revision += revision.FromDuration(recoveryRevisionGap)
 
-	for _, shard := range r.shards() {
-		if s := r.planShard(shard); s != nil {
+	for _, shard := range cluster.shards() {
+		if s := cluster.planShard(shard); s != nil {
 			plan.Shards = append(plan.Shards, s)
 		}
 	}
 	if len(plan.Shards) == 0 {
 		return plan, nil
 	}
-	if err := r.checkRecoverable(plan.Shards); err != nil {
+	if err := cluster.checkRecoverable(plan.Shards); err != nil {
 		return nil, err
 	}
 
-	for _, n := range r.clusterMap.Nodes {
-		// Give up unreachable nodes of the first release even if they have no lost replica: they do not support numbered replicas,
-		// which the recovery introduces.
-		if r.nodes[n.Id] == nil &&
-			(n.FeatureLevel < level.Replicas || slices.ContainsFunc(plan.Shards, func(s *kvdpb.LostShard) bool { return slices.Contains(s.Lost, n.Id) })) {
+	for _, n := range cluster.clusterMap.Nodes {
+		if cluster.nodes[n.Id] != nil {
+			continue
+		}
+		// Remove unreachable nodes of the first release even if they have no lost replica: they do not support numbered
+		// replicas, which the recovery introduces.
+		lostOnNode := func(s *kvdpb.LostShard) bool { return slices.Contains(s.Lost, n.Id) }
+		if n.FeatureLevel < level.Replicas || slices.ContainsFunc(plan.Shards, lostOnNode) {
 			plan.Lost = append(plan.Lost, &kvdpb.LostNode{Node: n.Id, Incarnation: n.Incarnation})
 		}
 	}
 
-	r.findTornTxns(plan)
+	cluster.findTornTxns(plan)
 	return plan, nil
 }
 
 // CheckRecoveryPlan returns ErrRejected if the cluster has changed in a way that invalidates a plan. A plan that was
 // started or completed is still valid, so the operator can repeat the command.
 func CheckRecoveryPlan(plan *kvdpb.RecoveryPlan, inspections []*kvdpb.Inspection) error {
-	r, err := newSurvivors(inspections)
+	cluster, err := newSurvivors(inspections)
 	switch {
 	case err != nil:
 		return err
 	case len(plan.GetShards()) == 0:
 		return Reject("the plan has no shards: there is nothing to recover")
-	case plan.ClusterId != r.clusterMap.ClusterId:
-		return Reject("the plan is for cluster " + plan.ClusterId + ", but the nodes belong to " + r.clusterMap.ClusterId)
-	case r.clusterMap.Generation == plan.Revision:
-		return r.checkGivenUp(plan.Lost)
+	case plan.ClusterId != cluster.clusterMap.ClusterId:
+		return Reject("the plan is for cluster " + plan.ClusterId + ", but the nodes belong to " + cluster.clusterMap.ClusterId)
+	case cluster.clusterMap.Generation == plan.Revision:
+		return cluster.checkGivenUp(plan.Lost)
 	}
-	if reason := r.whatChanged(plan); reason != "" {
+	if reason := cluster.whatChanged(plan); reason != "" {
 		return Reject("the plan is no longer valid, because " + reason + ": create a new plan")
 	}
 	return nil
@@ -104,13 +107,16 @@ func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 
 	for _, s := range lost {
 		if s.Shard == ShardID && s.Empty {
-			return Reject("no reachable node has the meta shard's data: bring back one of " + strings.Join(s.Lost, ", ") + " with its disk")
+			return Reject("no reachable node has the meta shard's data: bring back one of " +
+				strings.Join(s.Lost, ", ") + " with its disk")
 		}
 		for _, v := range MembersOfShard(r.clusterMap, s.Shard) {
 			if v.Number < FirstReplicaNumber(r.clusterMap, v.Node) {
 				continue // the replica was on an earlier disk of the node
 			}
-			if in := r.nodes[v.Node]; in != nil && !slices.ContainsFunc(in.Replicas, func(replica *kvdpb.Remains) bool { return replica.Shard == s.Shard }) {
+			inspection := r.nodes[v.Node]
+			isShard := func(replica *kvdpb.Remains) bool { return replica.Shard == s.Shard }
+			if inspection != nil && !slices.ContainsFunc(inspection.Replicas, isShard) {
 				return Reject(
 					fmt.Sprintf("node %s has not opened its replica of shard %d, which may hold all of the data: check the node's log, or stop "+
 						"the node to recover without it",
@@ -125,7 +131,8 @@ func (r *survivors) checkRecoverable(lost []*kvdpb.LostShard) error {
 // has lost its part of them, or the decision.
 func (r *survivors) findTornTxns(plan *kvdpb.RecoveryPlan) {
 	byID := make(map[string]*kvdpb.OpenTxn)
-	add := func(t *kvdpb.OpenTxn) { // shards report the same transaction, each with its own keys
+	// Several shards may report the same transaction, each with its own keys.
+	add := func(t *kvdpb.OpenTxn) {
 		txn := byID[t.Id]
 		if txn == nil {
 			txn = &kvdpb.OpenTxn{Id: t.Id, Anchor: t.Anchor, Participants: t.Participants}
@@ -140,10 +147,12 @@ func (r *survivors) findTornTxns(plan *kvdpb.RecoveryPlan) {
 	}
 
 	for _, s := range r.clusterMap.Shards {
-		replicas, more := r.replicasOf(s.Id), uint64(0)
+		replicas := r.replicasOf(s.Id)
+		more := uint64(0)
 		for i, replica := range replicas {
 			for _, t := range replica.Txns {
-				if i == 0 && r.isTorn(plan.Shards, t) { // only the replica that continues the shard counts
+				// Only the first replica matters, because the shard is recovered from it.
+				if i == 0 && r.isTorn(plan.Shards, t) {
 					add(t)
 				}
 			}
@@ -157,7 +166,8 @@ func (r *survivors) findTornTxns(plan *kvdpb.RecoveryPlan) {
 
 	slices.SortFunc(plan.Torn, func(a, b *kvdpb.OpenTxn) int { return strings.Compare(a.Id, b.Id) })
 	if n := len(plan.Torn); n > MaxOpenTxns {
-		plan.Torn, plan.MoreTorn = plan.Torn[:MaxOpenTxns], plan.MoreTorn+uint64(n-MaxOpenTxns)
+		plan.Torn = plan.Torn[:MaxOpenTxns]
+		plan.MoreTorn += uint64(n - MaxOpenTxns)
 	}
 }
 
@@ -168,20 +178,27 @@ func (r *survivors) isTorn(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn) bool {
 		if i < 0 {
 			return shard > highestShardID(r.clusterMap) // it was added by a lost map
 		}
-		left := r.replicasOf(shard)
-		if !decided && t.Revision > 0 && t.Revision <= lost[i].Executed {
+		replicas := r.replicasOf(shard)
+		executed := t.Revision > 0 && t.Revision <= lost[i].Executed
+		if !decided && executed {
 			return false // the recovered shard has executed its part, or will
 		}
-		return len(left) == 0 ||
-			!slices.ContainsFunc(left[0].Txns, func(o *kvdpb.OpenTxn) bool { return o.Id == t.Id && (len(o.Participants) > 0) == decided })
+		isRecord := func(other *kvdpb.OpenTxn) bool {
+			isDecision := len(other.Participants) > 0
+			return other.Id == t.Id && isDecision == decided
+		}
+		return len(replicas) == 0 || !slices.ContainsFunc(replicas[0].Txns, isRecord)
 	}
+
 	// Only the anchor's record of a transaction has participants.
-	return (len(t.Participants) == 0 && hasLost(t.Anchor, true)) ||
-		slices.ContainsFunc(t.Participants, func(shard uint32) bool { return hasLost(shard, false) })
+	if len(t.Participants) == 0 {
+		return hasLost(t.Anchor, true /* decided */)
+	}
+	return slices.ContainsFunc(t.Participants, func(shard uint32) bool { return hasLost(shard, false /* decided */) })
 }
 
-// checkGivenUp is called for a plan that was carried out. It returns an error if the map still has a node that the plan
-// gives up, which means that the plan was edited since.
+// checkGivenUp validates a plan that was already applied. It returns an error if the map still contains a node that the
+// plan lists as lost, which means that the plan was edited since.
 func (r *survivors) checkGivenUp(lost []*kvdpb.LostNode) error {
 	for _, l := range lost {
 		if n := NodeByID(r.clusterMap, l.Node); n != nil && n.Incarnation == l.Incarnation {
@@ -192,7 +209,7 @@ func (r *survivors) checkGivenUp(lost []*kvdpb.LostNode) error {
 	return nil
 }
 
-// whatChanged returns what has changed since a plan was made, if that makes the plan wrong, or "".
+// whatChanged describes a change that has invalidated the plan, or returns "" if the plan is still valid.
 func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 	if r.clusterMap.Generation != plan.Generation {
 		return "the cluster has since been recovered with a different plan"
@@ -219,6 +236,7 @@ func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 		case i < 0 && current != nil:
 			return fmt.Sprintf("shard %d has since lost quorum", shard)
 		case i < 0, r.isRecovered(plan.Shards[i]):
+			// The shard needs no recovery.
 		case current == nil:
 			return fmt.Sprintf("shard %d has regained quorum", shard)
 		case current.Node != plan.Shards[i].Node, current.Number != plan.Shards[i].Number,

@@ -25,14 +25,14 @@ const (
 // ReportInterval is how often a node reports.
 const ReportInterval = time.Second
 
-// acceptReport records the report of a node. The reply has the stamp for the next report, and the usage of all quotas.
+// acceptReport records a node's report. The reply carries the stamp for the next report and the usage of all quotas.
 func (c *Controller) acceptReport(_ context.Context, req request, reply *peerpb.MetaReply) error {
 	reply.Stamp = c.reports.accept(req.from, req.GetReport())
 	reply.Quotas = c.quotaTotals()
 	return nil
 }
 
-// reports has the latest report of each node, for the term in which this node leads the meta shard.
+// reports holds each node's latest report, for the term in which this node leads the meta shard.
 type reports struct {
 	unreachableSinceStart func(node string) time.Duration // see Config
 
@@ -48,7 +48,7 @@ type reports struct {
 	changed     notify.Signal // a node has reported a change
 }
 
-// nodeReport combines a node's last full report with all later ones, which have only changes.
+// nodeReport is a node's last full report with all later deltas applied.
 type nodeReport struct {
 	stamp       uint64 // identifies the last report; the next one must refer to it
 	receivedAt  time.Time
@@ -79,7 +79,8 @@ func (s *reports) startTerm(term uint64) {
 		s.term = term
 		s.termBegan = time.Now()
 		s.active = nil
-		s.nodes, s.loads = make(map[string]*nodeReport), make(map[uint32]*peerpb.ReplicaReport)
+		s.nodes = make(map[string]*nodeReport)
+		s.loads = make(map[uint32]*peerpb.ReplicaReport)
 		s.usedTerms = make(map[uint32]usedTerm)
 		s.quotas = quotaUsage{byShard: make(map[uint32][]*peerpb.PrefixUsage)}
 	}
@@ -87,7 +88,7 @@ func (s *reports) startTerm(term uint64) {
 
 // accept records a report and returns its stamp. It returns 0 if the report refers to an earlier one that this node
 // does not have. The sender then sends a full report.
-func (s *reports) accept(from string, r *peerpb.NodeReport) (stamp uint64) {
+func (s *reports) accept(from string, report *peerpb.NodeReport) (stamp uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -96,47 +97,48 @@ func (s *reports) accept(from string, r *peerpb.NodeReport) (stamp uint64) {
 	}
 
 	now := time.Now()
-	n := s.nodes[from]
-	if r.BaseStamp == 0 {
-		n = &nodeReport{replicas: make(map[uint32]replicaReport)}
-		s.nodes[from] = n
+	node := s.nodes[from]
+	if report.BaseStamp == 0 {
+		node = &nodeReport{replicas: make(map[uint32]replicaReport)}
+		s.nodes[from] = node
 	}
-	if n == nil || n.stamp != r.BaseStamp {
+	if node == nil || node.stamp != report.BaseStamp {
 		return 0
 	}
 
-	changed := len(r.Replicas)+len(r.RemovedShards) > 0 || n.diskFull != r.DiskFullReason
-	n.stamp = rand.Uint64() | 1
-	n.receivedAt = now
-	n.diskFull = r.DiskFullReason
-	n.freeBytes = r.FreeBytes
-	n.unreachable = r.UnreachablePeers
+	changed := len(report.Replicas)+len(report.RemovedShards) > 0 || node.diskFull != report.DiskFullReason
+	node.stamp = rand.Uint64() | 1 // never 0, which requests a full report
+	node.receivedAt = now
+	node.diskFull = report.DiskFullReason
+	node.freeBytes = report.FreeBytes
+	node.unreachable = report.UnreachablePeers
 
-	for _, replica := range r.Replicas {
-		n.replicas[replica.Shard] = replicaReport{replica, now}
+	for _, replica := range report.Replicas {
+		node.replicas[replica.Shard] = replicaReport{replica, now}
 		if replica.Load > 0 {
 			s.loads[replica.Shard] = replica
 		}
-		if replica.Term > 0 && len(replica.QuotaUsage) > 0 { // a new leader reports none until it has counted its keys
+		// A new leader reports no usage until it has counted its keys.
+		if replica.Term > 0 && len(replica.QuotaUsage) > 0 {
 			s.quotas.byShard[replica.Shard] = replica.QuotaUsage
 		}
 	}
-	for _, shard := range r.RemovedShards {
-		delete(n.replicas, shard)
+	for _, shard := range report.RemovedShards {
+		delete(node.replicas, shard)
 	}
 
 	if changed {
 		s.changed.Notify()
 	}
-	return n.stamp
+	return node.stamp
 }
 
 // complete reports whether all nodes of a map have reported, or have had enough time to do so.
 func (s *reports) complete(m *kvdpb.ClusterMap) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return time.Since(s.termBegan) >= maxReportWait ||
-		!slices.ContainsFunc(m.Nodes, func(n *kvdpb.Node) bool { return s.nodes[n.Id] == nil })
+	missing := func(n *kvdpb.Node) bool { return s.nodes[n.Id] == nil }
+	return time.Since(s.termBegan) >= maxReportWait || !slices.ContainsFunc(m.Nodes, missing)
 }
 
 // awaitComplete waits until the reports are complete.
@@ -160,7 +162,8 @@ func (s *reports) trackActiveNodes(names []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !slices.Equal(names, s.active) {
-		s.active, s.activeSince = names, time.Now()
+		s.active = names
+		s.activeSince = time.Now()
 	}
 }
 
@@ -170,55 +173,61 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 	defer s.mu.Unlock()
 
 	now := time.Now()
-	f := planner.Facts{
+	facts := planner.Facts{
 		Map:    m,
 		Now:    now,
 		Groups: make(map[uint32]planner.Group, len(m.Shards)+1),
 		Nodes:  make(map[string]planner.Node, len(m.Nodes)),
 	}
 	if now.Sub(s.activeSince) >= planner.StableNodesAfter {
-		f.StableNodes = s.active
+		facts.StableNodes = s.active
 	}
 
 	terms := make(map[uint32]uint64, len(m.Shards)+1)
 	seen := s.seenByPeers(now)
 	for _, node := range m.Nodes {
-		n := s.nodes[node.Id]
-		if n == nil {
-			f.Nodes[node.Id] = planner.Node{UnreachableFor: max(now.Sub(s.termBegan), s.unreachableSinceStart(node.Id)), SeenByPeers: seen(node.Id)}
+		report := s.nodes[node.Id]
+		if report == nil {
+			facts.Nodes[node.Id] = planner.Node{
+				UnreachableFor: max(now.Sub(s.termBegan), s.unreachableSinceStart(node.Id)),
+				SeenByPeers:    seen(node.Id),
+			}
 			continue
 		}
 
-		sinceReport := now.Sub(n.receivedAt)
-		sizes := make(map[uint32]uint64, len(n.replicas))
-		for shard, r := range n.replicas { // any order: shards are independent
+		sinceReport := now.Sub(report.receivedAt)
+		sizes := make(map[uint32]uint64, len(report.replicas))
+		for shard, r := range report.replicas { // any order: shards are independent
 			sizes[shard] = r.Bytes
 			used := s.usedTerms[shard]
 			superseded := r.Term < used.term && now.Sub(used.usedAt) < groupReportTTL
-			if r.Term > terms[shard] && sinceReport < groupReportTTL && !superseded {
+			current := sinceReport < groupReportTTL && !superseded
+			if current && r.Term > terms[shard] {
 				terms[shard] = r.Term
 				s.usedTerms[shard] = usedTerm{term: r.Term, usedAt: now}
-				group := r.group(node.Id, n.receivedAt)
+				group := r.group(node.Id, report.receivedAt)
 				group.Load, group.BusySlots = loadOf(s.loads[shard])
-				f.Groups[shard] = group
+				facts.Groups[shard] = group
 			}
 		}
-		f.Nodes[node.Id] = planner.Node{
+		facts.Nodes[node.Id] = planner.Node{
 			UnreachableFor: sinceReport,
 			SeenByPeers:    seen(node.Id),
 			Replicas:       sizes,
-			DiskFull:       n.diskFull,
-			FreeBytes:      n.freeBytes,
+			DiskFull:       report.diskFull,
+			FreeBytes:      report.freeBytes,
 		}
 	}
-	return f
+	return facts
 }
 
-// seenByPeers returns a function that reports whether any other node receives messages from a node. Only nodes that
-// report themselves count. The caller holds mu.
+// seenByPeers returns a function that reports whether any peer receives messages from a node. Only peers with a recent
+// report are considered. The caller holds mu.
 func (s *reports) seenByPeers(now time.Time) func(node string) bool {
-	reporting, unheard := make(map[string]bool), make(map[string]int) // by node: how many do not hear it
-	for name, n := range s.nodes {                                    // any order: only numbers matter
+	reporting := make(map[string]bool)
+	// unheard counts, for each node, the peers that cannot reach it.
+	unheard := make(map[string]int)
+	for name, n := range s.nodes { // any order: only counts matter
 		if now.Sub(n.receivedAt) >= groupReportTTL {
 			continue
 		}
@@ -241,15 +250,33 @@ func (s *reports) seenByPeers(now time.Time) func(node string) bool {
 // leader's node. Members are counted as unreachable only up to then, because the leader may have received messages from
 // them since.
 func (r replicaReport) group(node string, heard time.Time) planner.Group {
-	g := planner.Group{Shard: r.Shard, Leader: member.ID{Node: node, Number: r.Number}, LayoutRevision: r.Layout, Removable: r.Removable}
+	g := planner.Group{
+		Shard:          r.Shard,
+		Leader:         member.ID{Node: node, Number: r.Number},
+		LayoutRevision: r.Layout,
+		Removable:      r.Removable,
+	}
 	if slots, err := slot.ParseSet(r.Slots); err == nil {
 		g.Slots = slots
 	}
+
 	for _, m := range r.Moves {
-		g.Moves = append(g.Moves, planner.Move{ID: m.Move, Doing: m.Phase, Why: m.Reason, CopiedBytes: m.CopiedBytes, TotalBytes: m.TotalBytes})
+		g.Moves = append(g.Moves, planner.Move{
+			ID:          m.Move,
+			Doing:       m.Phase,
+			Why:         m.Reason,
+			CopiedBytes: m.CopiedBytes,
+			TotalBytes:  m.TotalBytes,
+		})
 	}
+
 	for _, m := range r.Members {
-		state := planner.Member{ID: member.ID{Node: m.Node, Number: m.Number}, Votes: m.Voter, CaughtUp: m.CaughtUp, BehindBytes: m.BehindBytes}
+		state := planner.Member{
+			ID:          member.ID{Node: m.Node, Number: m.Number},
+			Votes:       m.Voter,
+			CaughtUp:    m.CaughtUp,
+			BehindBytes: m.BehindBytes,
+		}
 		if m.UnreachableMs > 0 {
 			state.UnreachableFor = time.Duration(m.UnreachableMs)*time.Millisecond + heard.Sub(r.changedAt)
 		}

@@ -8,13 +8,13 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
-// request is a request of a node to the leader of the meta shard.
+// request is a request from a node to the meta shard's leader.
 type request struct {
 	*peerpb.MetaRequest
 	from string // name of the node
 }
 
-// handlers has the method for each kind of request, which fills in its part of the reply.
+// handlers maps each request type to its handler, which fills in its part of the reply.
 var handlers = map[reflect.Type]func(c *Controller, ctx context.Context, req request, reply *peerpb.MetaReply) error{
 	reflect.TypeFor[*peerpb.MetaRequest_Access]():        (*Controller).changeAccess,
 	reflect.TypeFor[*peerpb.MetaRequest_Archive]():       (*Controller).noteArchive,
@@ -30,7 +30,7 @@ var handlers = map[reflect.Type]func(c *Controller, ctx context.Context, req req
 	reflect.TypeFor[*peerpb.MetaRequest_NodeChange]():    (*Controller).setNodeState,
 }
 
-// Serve handles a request of a node, possibly this one. It fails if this node does not lead the meta shard.
+// Serve handles a request from a node, possibly this one. It fails if this node does not lead the meta shard.
 func (c *Controller) Serve(ctx context.Context, from string, req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
 	r, err := c.records.replica()
 	if err != nil {
@@ -42,7 +42,8 @@ func (c *Controller) Serve(ctx context.Context, from string, req *peerpb.MetaReq
 	}
 	c.reports.startTerm(term)
 
-	handle, reply := handlers[reflect.TypeOf(req.Op)], new(peerpb.MetaReply)
+	handle := handlers[reflect.TypeOf(req.Op)]
+	reply := new(peerpb.MetaReply)
 	if handle == nil {
 		err = Reject("node " + from + " sent a request that the release on node " + c.cfg.Node + " does not support")
 	} else {

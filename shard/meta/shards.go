@@ -27,7 +27,7 @@ const (
 func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.MetaReply) error {
 	change := req.GetShards()
 	return c.records.changeMapAndRecords(ctx, func(m *kvdpb.ClusterMap, r Replica, txn *logpb.Txn) error {
-		additions, _, err := r.Store().Get(ctx, []byte(additionsKey), 0)
+		additions, _, err := r.Store().Get(ctx, []byte(additionsKey), 0 /* rev */)
 		if err != nil {
 			return err
 		}
@@ -35,7 +35,8 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 		// Check for a retry before waiting for reports, so that a new leader can respond immediately.
 		reply.Shards = addedByRequest(m, additions.Value, change)
 		if len(reply.Shards) > 0 {
-			reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(c.reports.facts(proto.CloneOf(m)))}
+			facts := c.reports.facts(proto.CloneOf(m))
+			reply.State = &kvdpb.ClusterState{Open: planner.AllOpenWork(facts)}
 			return nil
 		}
 
@@ -43,12 +44,17 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 			return err
 		}
 		facts := c.reports.facts(proto.CloneOf(m))
-		next, added, err := planner.SetShards(facts, planner.ShardChange{Add: int(change.Add), Remove: change.Remove, Rebalance: change.Rebalance})
+		next, added, err := planner.SetShards(facts, planner.ShardChange{
+			Add:       int(change.Add),
+			Remove:    change.Remove,
+			Rebalance: change.Rebalance,
+		})
 		if err != nil {
 			return Reject(err.Error())
 		}
 
-		facts.Map, reply.Shards = next, added
+		facts.Map = next
+		reply.Shards = added
 		if !change.DryRun {
 			overwrite(m, next)
 			if len(added) > 0 {
@@ -63,17 +69,18 @@ func (c *Controller) setShards(ctx context.Context, req request, reply *peerpb.M
 }
 
 // addedByRequest returns the shards that a request has added already, if it is a retry after a lost reply.
-func addedByRequest(m *kvdpb.ClusterMap, additions []byte, wish *peerpb.ShardChange) []uint32 {
-	if wish.Request == 0 || wish.Add > planner.MaxShards {
+func addedByRequest(m *kvdpb.ClusterMap, additions []byte, change *peerpb.ShardChange) []uint32 {
+	if change.Request == 0 || change.Add > planner.MaxShards {
 		return nil
 	}
 	for entry := range slices.Chunk(additions, additionBytes) {
-		if binary.BigEndian.Uint64(entry) == wish.Request {
-			return consecutiveIDs(binary.BigEndian.Uint32(entry[8:]), wish.Add)
+		if binary.BigEndian.Uint64(entry) == change.Request {
+			return consecutiveIDs(binary.BigEndian.Uint32(entry[8:]), change.Add)
 		}
 	}
-	if wish.Request == m.LastRequest { // a leader that runs 1.0.0 or earlier records only this
-		return consecutiveIDs(m.LastShard-wish.Add+1, wish.Add)
+	// Leaders running 1.0.0 or earlier record only the last request.
+	if change.Request == m.LastRequest {
+		return consecutiveIDs(m.LastShard-change.Add+1, change.Add)
 	}
 	return nil
 }

@@ -23,24 +23,27 @@ var validKeyspaceName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
 
 // createKeyspace creates a keyspace for the etcd API. It implements Node.CreateKeyspace of package shard.
 func (c *Controller) createKeyspace(ctx context.Context, req request, reply *peerpb.MetaReply) error {
-	asked := req.GetSpace()
+	requested := req.GetSpace()
 	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		var err error
-		reply.Space, err = addKeyspace(m, asked.Name, asked.Shard)
+		reply.Space, err = addKeyspace(m, requested.Name, requested.Shard)
 		return err
 	})
 }
 
 // addKeyspace returns the keyspace with a name, which it adds to the map if necessary. A shard of 0 means any shard.
 func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, error) {
-	spaces, owners := kvdpb.AllSpaces(m), planner.SlotOwners(m)
-	taken := map[uint16]bool{} // slots of other keyspaces, because clients see all leases of a slot
+	spaces := kvdpb.AllSpaces(m)
+	owners := planner.SlotOwners(m)
+	// Keyspaces must not share a slot, because clients see all of a slot's leases.
+	taken := map[uint16]bool{}
 	for _, s := range spaces {
 		taken[slot.Of([]byte(s.Tag))] = true
 	}
 
 	if i := slices.IndexFunc(spaces, func(s *kvdpb.Space) bool { return s.Name == name }); i >= 0 {
-		if owner := owners[slot.Of([]byte(spaces[i].Tag))]; shard != 0 && owner != shard {
+		owner := owners[slot.Of([]byte(spaces[i].Tag))]
+		if shard != 0 && owner != shard {
 			return nil, Reject(fmt.Sprintf("keyspace %s already exists on shard %d: choose another name", name, owner))
 		}
 		return spaces[i], nil
@@ -57,7 +60,10 @@ func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, 
 		return nil, Reject(fmt.Sprintf("the limit of %d keyspaces has been reached", len(m.Spaces)))
 	}
 
-	space := kvdpb.NewSpace(name, func(candidate uint16) bool { return !taken[candidate] && (shard == 0 || owners[candidate] == shard) })
+	space := kvdpb.NewSpace(name, func(candidate uint16) bool {
+		onRequestedShard := shard == 0 || owners[candidate] == shard
+		return onRequestedShard && !taken[candidate]
+	})
 	if space == nil {
 		return nil, Reject(fmt.Sprintf("shard %d has no slot for a keyspace: choose another shard", shard))
 	}
@@ -65,8 +71,8 @@ func addKeyspace(m *kvdpb.ClusterMap, name string, shard uint32) (*kvdpb.Space, 
 	return space, nil
 }
 
-// restoreKeyspaces restores the keyspaces of a backup. Each keeps its tag, with which its keys begin. The reply says what
-// differs from the backup.
+// restoreKeyspaces restores the keyspaces of a backup. Each keeps its tag, which prefixes its keys. Deviations from the
+// backup are noted in the reply.
 func (c *Controller) restoreKeyspaces(ctx context.Context, spaces []*kvdpb.Space, reply *peerpb.AccessReply) error {
 	if len(spaces) == 0 {
 		return nil
@@ -106,17 +112,21 @@ func (c *Controller) restoreKeyspaces(ctx context.Context, spaces []*kvdpb.Space
 
 // noteLateWrites checks again the keyspaces that were empty and have been replaced, because clients may have written to
 // them just before. The reply says how to copy such keys.
-func (c *Controller) noteLateWrites(ctx context.Context, before *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string]bool, reply *peerpb.AccessReply) {
+func (c *Controller) noteLateWrites(
+	ctx context.Context, before *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string]bool, reply *peerpb.AccessReply,
+) {
 	replaced := slices.DeleteFunc(slices.Clone(spaces), func(s *kvdpb.Space) bool {
 		i := indexOfKeyspace(before, s.Name)
 		return i < 0 || !empty[before.Spaces[i].Tag]
 	})
+
 	for _, s := range replaced {
 		old := before.Spaces[indexOfKeyspace(before, s.Name)].Tag
 		stillEmpty, err := c.cfg.IsKeyspaceEmpty(ctx, old)
 		if stillEmpty {
 			continue
 		}
+
 		written := "clients wrote"
 		if err != nil {
 			written = "clients may have written"
@@ -128,7 +138,9 @@ func (c *Controller) noteLateWrites(ctx context.Context, before *kvdpb.ClusterMa
 
 // copyCommand returns a command, based on restore, that copies the keys of one tag to another.
 func copyCommand(restore, from, to string) string {
-	return restore + " --prefix " + shell.Quote(from+kvdpb.SpaceKeyPrefix) + " --into " + shell.Quote(to+kvdpb.SpaceKeyPrefix)
+	return restore +
+		" --prefix " + shell.Quote(from+kvdpb.SpaceKeyPrefix) +
+		" --into " + shell.Quote(to+kvdpb.SpaceKeyPrefix)
 }
 
 // indexOfKeyspace returns the index of a keyspace in ClusterMap.Spaces, or -1.
@@ -136,9 +148,8 @@ func indexOfKeyspace(m *kvdpb.ClusterMap, name string) int {
 	return slices.IndexFunc(m.Spaces, func(s *kvdpb.Space) bool { return s.Name == name })
 }
 
-// mergeKeyspaces adds the keyspaces of a backup to a map. A keyspace of the same name with another tag is replaced if it
-// is empty, and stays otherwise. The map empty has the tags of empty keyspaces. The notes tell the operator what
-// remains to be done.
+// mergeKeyspaces adds the keyspaces of a backup to a map. An existing keyspace with the same name but a different tag is
+// replaced only if its tag is in empty. The notes tell the operator what remains to be done.
 func mergeKeyspaces(m *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string]bool) (notes []string) {
 	for _, s := range spaces {
 		i := indexOfKeyspace(m, s.Name)
@@ -146,10 +157,12 @@ func mergeKeyspaces(m *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string
 		case i < 0:
 			m.Spaces = append(m.Spaces, s)
 		case m.Spaces[i].Tag == s.Tag:
+			// Already present.
 		case empty[m.Spaces[i].Tag]:
 			m.Spaces[i] = s
 			if nodes := nodesServing(m, s.Name); len(nodes) > 0 {
-				notes = append(notes, fmt.Sprintf("keyspace %s was replaced from the backup: restart %s, whose ports may still serve the previous, empty keyspace",
+				notes = append(notes, fmt.Sprintf(
+					"keyspace %s was replaced from the backup: restart %s, whose ports may still serve the previous, empty keyspace",
 					s.Name, strings.Join(nodes, ", ")))
 			}
 		default:
@@ -162,17 +175,19 @@ func mergeKeyspaces(m *kvdpb.ClusterMap, spaces []*kvdpb.Space, empty map[string
 
 		for _, other := range kvdpb.AllSpaces(m) {
 			if other.Name != s.Name && slot.Of([]byte(other.Tag)) == slot.Of([]byte(s.Tag)) {
-				notes = append(notes, fmt.Sprintf("keyspaces %s and %s share a slot, so etcd clients of either one see the leases of both", s.Name, other.Name))
+				notes = append(notes, fmt.Sprintf(
+					"keyspaces %s and %s share a slot, so etcd clients of either one see the leases of both", s.Name, other.Name))
 			}
 		}
 	}
 	return notes
 }
 
-// nodesServing returns the nodes that have a port for the etcd API with this keyspace.
+// nodesServing returns the nodes that serve the keyspace on an etcd port.
 func nodesServing(m *kvdpb.ClusterMap, name string) (nodes []string) {
+	servesKeyspace := func(addr string) bool { return strings.HasSuffix(addr, "="+name) }
 	for _, n := range m.Nodes {
-		if slices.ContainsFunc(strings.Split(n.EtcdAddr, ","), func(addr string) bool { return strings.HasSuffix(addr, "="+name) }) {
+		if slices.ContainsFunc(strings.Split(n.EtcdAddr, ","), servesKeyspace) {
 			nodes = append(nodes, n.Id)
 		}
 	}

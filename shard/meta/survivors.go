@@ -38,7 +38,11 @@ func newSurvivors(inspections []*kvdpb.Inspection) (*survivors, error) {
 	}
 
 	for _, in := range inspections {
-		if n := NodeByID(r.clusterMap, in.GetNode()); in.GetMap() != nil && n != nil && (n.Incarnation == 0 || n.Incarnation == in.Incarnation) {
+		n := NodeByID(r.clusterMap, in.GetNode())
+		if in.GetMap() == nil || n == nil {
+			continue
+		}
+		if n.Incarnation == 0 || n.Incarnation == in.Incarnation {
 			r.nodes[n.Id] = in
 		}
 	}
@@ -85,10 +89,11 @@ func (r *survivors) planShard(shard uint32) *kvdpb.LostShard {
 	replicas = slices.DeleteFunc(replicas, func(replica survivingReplica) bool { return replica.LastIndex == 0 })
 	voters := MembersOfShard(r.clusterMap, shard)
 	if len(replicas) > 0 && len(replicas[0].Voters) > 0 {
-		voters = replicas[0].Voters // as in the Raft group, from which the map can differ
+		// Prefer the Raft configuration, which may differ from the map.
+		voters = replicas[0].Voters
 	}
 
-	s := &kvdpb.LostShard{Shard: shard}
+	plan := &kvdpb.LostShard{Shard: shard}
 	alive, total := 0, 0
 	for _, v := range voters {
 		if v.Learner {
@@ -98,44 +103,46 @@ func (r *survivors) planShard(shard uint32) *kvdpb.LostShard {
 		switch {
 		case r.hasReplica(shard, v):
 			alive++
-		case r.nodes[v.Node] == nil && !slices.Contains(s.Lost, v.Node):
-			s.Lost = append(s.Lost, v.Node)
+		case r.nodes[v.Node] == nil && !slices.Contains(plan.Lost, v.Node):
+			plan.Lost = append(plan.Lost, v.Node)
 		}
 	}
 	if 2*alive > total {
 		return nil
 	}
 
-	for _, v := range MembersOfShard(r.clusterMap, shard) { // newer members that the surviving replicas may not know
-		if r.nodes[v.Node] == nil && !slices.Contains(s.Lost, v.Node) {
-			s.Lost = append(s.Lost, v.Node)
+	// Include newer members that the surviving replicas may not know about.
+	for _, v := range MembersOfShard(r.clusterMap, shard) {
+		if r.nodes[v.Node] == nil && !slices.Contains(plan.Lost, v.Node) {
+			plan.Lost = append(plan.Lost, v.Node)
 		}
 	}
 
 	if len(replicas) == 0 {
-		s.Empty, s.Node = true, r.leastLoadedNode()
-		r.emptyReplicas[s.Node]++
-		return s
+		plan.Empty = true
+		plan.Node = r.leastLoadedNode()
+		r.emptyReplicas[plan.Node]++
+		return plan
 	}
 
-	first := replicas[0]
-	s.Node = first.node
-	s.Number = first.Number
-	s.LastTerm = first.LastTerm
-	s.LastIndex = first.LastIndex
-	s.WrittenMs = first.WrittenMs
-	s.CompleteMs = first.CompleteMs
-	s.Executed = first.Executed
-	for _, t := range first.Txns {
+	newest := replicas[0]
+	plan.Node = newest.node
+	plan.Number = newest.Number
+	plan.LastTerm = newest.LastTerm
+	plan.LastIndex = newest.LastIndex
+	plan.WrittenMs = newest.WrittenMs
+	plan.CompleteMs = newest.CompleteMs
+	plan.Executed = newest.Executed
+	for _, t := range newest.Txns {
 		// Without participants, another shard decides the transaction. Only inspections for a plan have revisions.
 		if len(t.Participants) == 0 && t.Revision > 0 {
-			s.Prepared = append(s.Prepared, &kvdpb.OpenTxn{Id: t.Id, Revision: t.Revision})
+			plan.Prepared = append(plan.Prepared, &kvdpb.OpenTxn{Id: t.Id, Revision: t.Revision})
 		}
 	}
 	for _, replica := range replicas[1:] {
-		s.Behind = append(s.Behind, replica.node)
+		plan.Behind = append(plan.Behind, replica.node)
 	}
-	return s
+	return plan
 }
 
 // hasReplica reports whether a member of a shard has survived.
@@ -150,7 +157,10 @@ func (r *survivors) leastLoadedNode() string {
 	best := ""
 	load := func(node string) int { return len(r.nodes[node].Replicas) + r.emptyReplicas[node] }
 	for _, n := range r.clusterMap.Nodes {
-		if r.nodes[n.Id] != nil && (best == "" || load(n.Id) < load(best)) {
+		if r.nodes[n.Id] == nil {
+			continue
+		}
+		if best == "" || load(n.Id) < load(best) {
 			best = n.Id
 		}
 	}

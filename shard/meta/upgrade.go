@@ -21,9 +21,13 @@ func (c *Controller) finishUpgrade(ctx context.Context, req request, _ *peerpb.M
 
 // raiseLevel raises the feature level in a map. CheckUpgrade explains the parameters without and alive.
 func raiseLevel(m *kvdpb.ClusterMap, level uint32, without []string, alive func(node string) bool) error {
-	if err := CheckUpgrade(m, level, without, alive); err != nil || m.FeatureLevel >= level {
+	if err := CheckUpgrade(m, level, without, alive); err != nil {
 		return err
 	}
+	if m.FeatureLevel >= level {
+		return nil
+	}
+
 	if m.FeatureLevel == 0 {
 		initReplicationPolicy(m)
 	}
@@ -65,17 +69,19 @@ func CheckUpgrade(m *kvdpb.ClusterMap, level uint32, without []string, alive fun
 	reason := "not all nodes have run the new release yet: install it on " + strings.Join(old, ", ") +
 		" and start it, even on nodes that are currently stopped"
 	if len(unreachable) > 0 {
-		reason += ". To skip permanently lost nodes, run `kvctl upgrade finish --without " + shell.Quote(strings.Join(append(unreachable, without...), ",")) + "`"
+		skipped := strings.Join(append(unreachable, without...), ",")
+		reason += ". To skip permanently lost nodes, run `kvctl upgrade finish --without " + shell.Quote(skipped) + "`"
 	}
 	return Reject(reason)
 }
 
 // UpgradeUnfinalized reports whether all nodes support a higher feature level than the cluster uses.
 func (m *Map) UpgradeUnfinalized() bool {
-	return m.Epoch > 0 && !slices.ContainsFunc(m.Nodes, func(n *kvdpb.Node) bool { return n.FeatureLevel <= m.FeatureLevel })
+	notUpgraded := func(n *kvdpb.Node) bool { return n.FeatureLevel <= m.FeatureLevel }
+	return m.Epoch > 0 && !slices.ContainsFunc(m.Nodes, notUpgraded)
 }
 
-// CheckLevel returns ErrTooOld if the cluster uses a feature level that this program does not support.
+// CheckLevel returns ErrTooOld if the cluster uses a feature level that this binary does not support.
 func CheckLevel(m *kvdpb.ClusterMap) error {
 	if m.FeatureLevel <= level.Newest {
 		return nil

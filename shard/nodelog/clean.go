@@ -10,12 +10,12 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// maxUncleanedSegments is how many segments the log may have in any case, or one on a tight disk. If it has more,
-// and takes more than twice the space of the entries that are still needed, the cleaner moves the entries
-// in the oldest segment. Writers do not wait for that.
+// maxUncleanedSegments is the number of segments up to which the log is never compacted (one if disk space is low). Beyond
+// that, if the log takes more than twice the space of its live entries, the cleaner relocates the entries in the oldest
+// segment. Writers do not wait for the cleaner.
 const maxUncleanedSegments = 4
 
-// minMoveBytes is how much is moved at a time at least, unless a shard has less.
+// minMoveBytes is the minimum batch size for relocating a shard's entries.
 const minMoveBytes = 256 << 10
 
 func (l *Log) wakeCleaner() { notify.Wake(l.wake) }
@@ -56,8 +56,8 @@ func (l *Log) clean() error {
 	return nil
 }
 
-// removeUnneeded removes the oldest segments that no shard needs. In this order: the oldest first,
-// one after the other, so that a crash leaves no gap between segments.
+// removeUnneeded removes the oldest segments that no shard needs. It removes them one at a time, oldest first, so that a
+// crash cannot leave a gap between segments.
 func (l *Log) removeUnneeded() error {
 	for l.ctx.Err() == nil {
 		l.mu.Lock()
@@ -68,6 +68,7 @@ func (l *Log) removeUnneeded() error {
 		s := l.segments[0]
 		l.segments = slices.Delete(slices.Clone(l.segments), 0, 1)
 		l.mu.Unlock()
+
 		if err := l.discard(s); err != nil {
 			return fmt.Errorf("remove %s: %w", s.path, err)
 		}
@@ -78,7 +79,8 @@ func (l *Log) removeUnneeded() error {
 // discard removes a segment's file, or keeps it as the spare for the next segment.
 func (l *Log) discard(s *segment) error {
 	l.mu.RLock()
-	recycle := l.spareFile == nil && s.fileBytes == l.cfg.SegmentBytes && s.lastFrameEnd <= s.fileBytes
+	standardSize := s.fileBytes == l.cfg.SegmentBytes && s.lastFrameEnd <= s.fileBytes
+	recycle := l.spareFile == nil && standardSize
 	l.mu.RUnlock()
 	recycle = recycle && !l.diskIsTight()
 
@@ -106,9 +108,8 @@ func (l *Log) discard(s *segment) error {
 	return nil
 }
 
-// runsToMove returns runs of a shard that are still needed in the oldest segment, and the first of
-// their entries that is needed. A run is a frame with entries. runsToMove returns none unless the
-// log takes too much space, and more of them the larger the log is.
+// runsToMove returns one shard's live runs in the oldest segment, and the index of their first live entry. A run is a
+// frame of entries. ok is false unless the log takes too much space. The batch grows with the excess.
 func (l *Log) runsToMove() (id uint32, runs []entryRun, from uint64, ok bool) {
 	uncleaned := maxUncleanedSegments
 	if l.diskIsTight() {
@@ -130,30 +131,35 @@ func (l *Log) runsToMove() (id uint32, runs []entryRun, from uint64, ok bool) {
 		return 0, nil, 0, false
 	}
 
-	bytes := min(max((total-2*live)/4, minMoveBytes), maxBatchBytes)
+	excess := total - 2*live
+	budget := min(max(excess/4, minMoveBytes), maxBatchBytes)
 	oldest := l.segments[0]
+	// Any shard will do: the caller repeats until the segment is empty or the log is small enough.
 	for id := range oldest.liveBytesByShard {
 		c := l.shards[id]
 		i := slices.IndexFunc(c.runs, func(r entryRun) bool { return r.segment == oldest })
 		size := int64(0)
 		for _, r := range c.runs[i:] {
-			if r.segment != oldest || (size > 0 && size+r.size > bytes) {
+			batchFull := size > 0 && size+r.size > budget
+			if r.segment != oldest || batchFull {
 				break
 			}
-			runs, size = append(runs, r), size+r.size
+			runs = append(runs, r)
+			size += r.size
 		}
 		return id, runs, max(c.first, runs[0].first), true
 	}
 	return 0, nil, 0, false
 }
 
-// rewriteRuns writes the entries of some runs again at the end of the log, beginning with from. If
-// they were dropped meanwhile, it does nothing.
+// rewriteRuns copies the entries of runs, starting at index from, to the end of the log. It does nothing if they were
+// dropped in the meantime.
 func (l *Log) rewriteRuns(id uint32, runs []entryRun, from uint64) error {
 	var entries []raft.Log
 	for _, run := range runs {
 		current, payload, err := l.readRun(id, max(run.first, from), nil)
-		if errors.Is(err, raft.ErrLogNotFound) || (err == nil && current != run) {
+		replaced := err == nil && current != run
+		if replaced || errors.Is(err, raft.ErrLogNotFound) {
 			return nil
 		}
 		if err != nil {
@@ -177,7 +183,13 @@ func (l *Log) rewriteRuns(id uint32, runs []entryRun, from uint64) error {
 	}
 
 	l.cfg.beforeStep("move")
-	err := l.submit(&request{shard: id, kind: kindMoved, payload: appendEntries(nil, needed), moves: runs, firstNeeded: from})
+	err := l.submit(&request{
+		shard:       id,
+		kind:        kindMoved,
+		payload:     appendEntries(nil, needed),
+		moves:       runs,
+		firstNeeded: from,
+	})
 	if errors.Is(err, errEntriesMoved) {
 		return nil
 	}

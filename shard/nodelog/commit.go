@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// maxBatchBytes bounds what is written at a time, unless one request is larger.
+// maxBatchBytes limits the size of a group commit. A single request may exceed it.
 const maxBatchBytes = 4 << 20
 
 const (
@@ -28,7 +28,7 @@ type request struct {
 	shard     uint32
 	kind      kind
 	payload   []byte
-	closesLog bool // the log is closed after it
+	closesLog bool // reject all requests after this one
 	// For kindMoved: the entries' current location, and the first entry that is needed.
 	moves       []entryRun
 	firstNeeded uint64
@@ -41,18 +41,18 @@ type request struct {
 // submit returns when the request is on disk. It implements group commit: requests queue up while a write is in progress.
 // One caller commits at a time, for all waiting requests. When it is done it wakes them, and passes the turn to the first
 // request that arrived meanwhile.
-func (l *Log) submit(r *request) error {
-	r.turn = make(chan struct{}, 1)
+func (l *Log) submit(req *request) error {
+	req.turn = make(chan struct{}, 1)
 	l.queueMu.Lock()
-	l.queue = append(l.queue, r)
-	waits := l.committing
+	l.queue = append(l.queue, req)
+	mustWait := l.committing
 	l.committing = true
 	l.queueMu.Unlock()
 
-	if waits {
-		<-r.turn
-		if r.done {
-			return r.err
+	if mustWait {
+		<-req.turn
+		if req.done {
+			return req.err
 		}
 	}
 
@@ -65,6 +65,7 @@ func (l *Log) submit(r *request) error {
 		l.nextCommitAt = time.Now().Add(min(took/batchDelayDivisor, maxBatchDelay))
 	}
 
+	// Pass the turn on, and wake the other requests in the batch.
 	l.queueMu.Lock()
 	if len(l.queue) > 0 {
 		l.queue[0].turn <- struct{}{}
@@ -75,22 +76,25 @@ func (l *Log) submit(r *request) error {
 
 	for _, other := range batch {
 		other.done = true
-		if other != r {
+		if other != req {
 			other.turn <- struct{}{}
 		}
 	}
-	return r.err
+	return req.err
 }
 
-// takeBatch takes the requests for the next write off the queue: all that wait, up to maxBatchBytes.
+// takeBatch dequeues the requests for the next write, up to maxBatchBytes but at least one.
 func (l *Log) takeBatch() []*request {
 	l.queueMu.Lock()
 	defer l.queueMu.Unlock()
-	n, size := 1, len(l.queue[0].payload)
+
+	n := 1
+	size := len(l.queue[0].payload)
 	for n < len(l.queue) && size+len(l.queue[n].payload) <= maxBatchBytes {
 		size += len(l.queue[n].payload)
 		n++
 	}
+
 	batch := l.queue[:n:n]
 	l.queue = l.queue[n:]
 	if len(l.queue) == 0 {
@@ -108,6 +112,7 @@ func (l *Log) commit(batch []*request) {
 			err = l.fail(err)
 		}
 	}
+
 	for _, r := range batch {
 		if r.err == nil {
 			r.err = err
@@ -161,12 +166,14 @@ func (l *Log) commitAll(batch []*request) error {
 	for _, r := range batch {
 		size += frameSize(len(r.payload))
 	}
-	s := l.currentSegment
-	if s.lastFrameEnd+size > s.fileBytes && s.lastFrameEnd > s.firstFrameEnd {
+
+	seg := l.currentSegment
+	hasFrames := seg.lastFrameEnd > seg.firstFrameEnd
+	if hasFrames && seg.lastFrameEnd+size > seg.fileBytes {
 		if err := l.startSegment(); err != nil {
 			return err
 		}
-		s = l.currentSegment
+		seg = l.currentSegment
 	}
 
 	l.buf = l.buf[:0]
@@ -176,15 +183,15 @@ func (l *Log) commitAll(batch []*request) error {
 			r.err = errEntriesMoved
 			continue
 		}
-		runs[i] = entryRun{segment: s, offset: s.lastFrameEnd + int64(len(l.buf)), size: int64(len(r.payload))}
-		l.buf = appendFrame(l.buf, s.salt, s.lastFrameEnd, r.shard, r.kind, r.payload)
+		runs[i] = entryRun{segment: seg, offset: seg.lastFrameEnd + int64(len(l.buf)), size: int64(len(r.payload))}
+		l.buf = appendFrame(l.buf, seg.salt, seg.lastFrameEnd, r.shard, r.kind, r.payload)
 	}
 	if len(l.buf) == 0 {
 		return nil
 	}
 
 	start := time.Now()
-	if err := l.writeAndSync(s, l.buf); err != nil {
+	if err := l.writeAndSync(seg, l.buf); err != nil {
 		return err
 	}
 	l.cfg.Metrics.observeSync(batch, len(l.buf), time.Since(start))
@@ -194,12 +201,13 @@ func (l *Log) commitAll(batch []*request) error {
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.currentEnd = s.lastFrameEnd
+	l.currentEnd = seg.lastFrameEnd
 	for i, r := range batch {
 		if runs[i].segment == nil {
-			continue // a move that is stale
+			continue // a stale move
 		}
-		if err := l.applyFrame(frame{shard: r.shard, kind: r.kind, payload: r.payload}, runs[i]); err != nil {
+		f := frame{shard: r.shard, kind: r.kind, payload: r.payload}
+		if err := l.applyFrame(f, runs[i]); err != nil {
 			return err
 		}
 	}
@@ -210,14 +218,18 @@ func (l *Log) commitAll(batch []*request) error {
 // dropped in the same write.
 func (l *Log) movable(r *request, batch []*request) bool {
 	for _, other := range batch {
-		if other != r && other.shard == r.shard && other.kind != kindEntries && other.kind != kindStableValue {
+		mayDropEntries := other.kind != kindEntries && other.kind != kindStableValue
+		if other != r && other.shard == r.shard && mayDropEntries {
 			return false
 		}
 	}
+
 	c := l.shards[r.shard]
 	if c == nil {
 		return false
 	}
-	i := c.find(r.firstNeeded)
-	return i+len(r.moves) <= len(c.runs) && slices.Equal(c.runs[i:i+len(r.moves)], r.moves) && max(c.first, r.moves[0].first) == r.firstNeeded
+	start := c.find(r.firstNeeded)
+	end := start + len(r.moves)
+	sameRuns := end <= len(c.runs) && slices.Equal(c.runs[start:end], r.moves)
+	return sameRuns && max(c.first, r.moves[0].first) == r.firstNeeded
 }

@@ -7,8 +7,8 @@ import (
 	"sort"
 )
 
-// shardContents is what the log has of a shard: its stable state, and where its entries lie. The
-// log's mu guards it.
+// shardContents is the log's in-memory index of one shard: its stable state and the locations of its entries. It is
+// guarded by Log.mu.
 type shardContents struct {
 	id          uint32
 	stableState map[string][]byte
@@ -16,7 +16,7 @@ type shardContents struct {
 	runs        []entryRun // sorted by index
 }
 
-// entryRun is a frame of entries: those that were stored together.
+// entryRun locates a frame of consecutive entries that were stored together.
 type entryRun struct {
 	first, last uint64
 	segment     *segment
@@ -24,7 +24,7 @@ type entryRun struct {
 	size        int64 // payload size in bytes
 }
 
-// find returns the position of the run that has an index; len(c.runs) if there is none.
+// find returns the position of the run that contains index, or len(c.runs) if there is none.
 func (c *shardContents) find(index uint64) int {
 	if c.first == 0 || index < c.first || index > c.last {
 		return len(c.runs)
@@ -41,73 +41,80 @@ func (l *Log) applyFrame(f frame, run entryRun) error {
 		return nil
 	}
 
-	c := l.shards[f.shard]
-	if c == nil {
-		c = &shardContents{id: f.shard, stableState: make(map[string][]byte)}
-		l.shards[f.shard] = c
+	contents := l.shards[f.shard]
+	if contents == nil {
+		contents = &shardContents{id: f.shard, stableState: make(map[string][]byte)}
+		l.shards[f.shard] = contents
 	}
 
-	d := decoder{data: f.payload}
+	dec := decoder{data: f.payload}
 	switch f.kind {
 	case kindEntries, kindMoved:
-		run.first, run.last = d.indexRange()
-		if d.err != nil {
-			return d.err
+		run.first, run.last = dec.indexRange()
+		if dec.err != nil {
+			return dec.err
 		}
 		if f.kind == kindMoved {
-			return c.replaceRuns(run)
+			return contents.replaceRuns(run)
 		}
-		return c.append(run)
+		return contents.append(run)
 	case kindStableValue:
-		key, value := string(d.bytes()), d.bytes()
-		if err := d.end(); err != nil {
+		key := string(dec.bytes())
+		value := dec.bytes()
+		if err := dec.end(); err != nil {
 			return err
 		}
-		c.stableState[key] = append([]byte{}, value...)
+		contents.stableState[key] = append([]byte{}, value...)
 	case kindDropPrefix:
-		c.dropPrefix(d.uvarint())
+		contents.dropPrefix(dec.uvarint())
 	case kindDropSuffix:
-		c.dropSuffix(d.uvarint())
+		contents.dropSuffix(dec.uvarint())
 	case kindRemove:
-		c.dropSuffix(0)
+		contents.dropSuffix(0)
 		delete(l.shards, f.shard)
 	}
-	return d.end()
+	return dec.end()
 }
 
 // applyState applies the state at the start of a segment. Recovery begins with the state of the
 // oldest segment. If that names entries that no segment has, they were moved or dropped later.
 // The state of every other segment must agree with what was read so far.
 func (l *Log) applyState(payload []byte) error {
-	d := decoder{data: payload}
+	dec := decoder{data: payload}
 	known := len(l.segments) > 1
-	for len(d.data) > 0 {
-		id := d.uvarint()
-		first := d.uvarint()
-		last := d.uvarint()
-		n := d.uvarint()
-		if id > 1<<32-1 || first > last || (first == 0 && last > 0) {
-			d.fail("invalid group metadata")
+	for len(dec.data) > 0 {
+		id := dec.uvarint()
+		first := dec.uvarint()
+		last := dec.uvarint()
+		numKeys := dec.uvarint()
+		validRange := first <= last && (first > 0 || last == 0)
+		if id > 1<<32-1 || !validRange {
+			dec.fail("invalid group metadata")
 		}
 
 		state := make(map[string][]byte)
-		for ; n > 0 && d.err == nil; n-- {
-			key := string(d.bytes())
-			state[key] = append([]byte{}, d.bytes()...)
+		for ; numKeys > 0 && dec.err == nil; numKeys-- {
+			key := string(dec.bytes())
+			state[key] = append([]byte{}, dec.bytes()...)
 		}
-		if d.err != nil {
-			return d.err
+		if dec.err != nil {
+			return dec.err
 		}
 
 		c := l.shards[uint32(id)]
 		switch {
 		case !known:
-			l.shards[uint32(id)] = &shardContents{id: uint32(id), stableState: state, first: first, last: last}
+			l.shards[uint32(id)] = &shardContents{
+				id:          uint32(id),
+				stableState: state,
+				first:       first,
+				last:        last,
+			}
 		case c == nil || c.first != first || c.last != last:
 			return fmt.Errorf("%w: group %d is missing entries %d to %d at this position", ErrCorrupt, id, first, last)
 		}
 	}
-	return d.err
+	return dec.err
 }
 
 // append adds a run that continues the log.
@@ -131,12 +138,14 @@ func (c *shardContents) replaceRuns(run entryRun) error {
 	j := i
 	for ; j < len(c.runs) && c.runs[j].first <= run.last; j++ {
 		if c.runs[j].last > run.last {
-			return fmt.Errorf("%w: moved entries %d to %d overlap entries %d to %d", ErrCorrupt, run.first, run.last, c.runs[j].first, c.runs[j].last)
+			return fmt.Errorf("%w: moved entries %d to %d overlap entries %d to %d",
+				ErrCorrupt, run.first, run.last, c.runs[j].first, c.runs[j].last)
 		}
 		c.runs[j].segment.removeLive(c.id, &c.runs[j])
 	}
 	if run.first < c.first || run.last > c.last {
-		return fmt.Errorf("%w: moved entries %d to %d are outside the range %d to %d", ErrCorrupt, run.first, run.last, c.first, c.last)
+		return fmt.Errorf("%w: moved entries %d to %d are outside the range %d to %d",
+			ErrCorrupt, run.first, run.last, c.first, c.last)
 	}
 
 	c.runs = slices.Replace(c.runs, i, j, run)
@@ -144,7 +153,7 @@ func (c *shardContents) replaceRuns(run entryRun) error {
 	return nil
 }
 
-// dropPrefix removes the entries up to an index.
+// dropPrefix removes the entries up to and including index.
 func (c *shardContents) dropPrefix(index uint64) {
 	for len(c.runs) > 0 && c.runs[0].last <= index {
 		c.runs[0].segment.removeLive(c.id, &c.runs[0])
@@ -159,7 +168,7 @@ func (c *shardContents) dropPrefix(index uint64) {
 	c.first = max(c.first, index+1)
 }
 
-// dropSuffix removes the entries from an index on.
+// dropSuffix removes the entries at and after index.
 func (c *shardContents) dropSuffix(index uint64) {
 	for n := len(c.runs); n > 0 && c.runs[n-1].first >= index; n-- {
 		c.runs[n-1].segment.removeLive(c.id, &c.runs[n-1])
@@ -179,10 +188,13 @@ func (c *shardContents) dropSuffix(index uint64) {
 func (c *shardContents) checkGaps() error {
 	next := c.first
 	for i := range c.runs {
-		if r := &c.runs[i]; r.first > next || (i > 0 && r.first < next) {
+		run := &c.runs[i]
+		// Only the first run may start early, because its prefix may have been dropped.
+		overlaps := i > 0 && run.first < next
+		if run.first > next || overlaps {
 			break
 		}
-		next = c.runs[i].last + 1
+		next = run.last + 1
 	}
 	if c.first != 0 && next != c.last+1 {
 		return fmt.Errorf("%w: group %d spans entries %d to %d, but entry %d is missing", ErrCorrupt, c.id, c.first, c.last, next)

@@ -1,5 +1,5 @@
-// Package nodelog keeps the Raft logs of all shards of a node in one log, with their stable
-// state (term and vote). So a node with many shards syncs its disk as often as one with few.
+// Package nodelog stores the Raft logs and stable state (term and vote) of all of a node's shards in a single log, so that
+// the number of disk syncs does not grow with the number of shards.
 //
 // # Writing
 //
@@ -31,8 +31,8 @@
 //
 // The readable frames of the last write are rewritten and synced, because they may not have reached the disk.
 //
-// After a failed write or sync the log accepts nothing more. What is on disk is not known
-// then, and a later success would hide it.
+// After a failed write or sync, the log rejects all further writes. The on-disk state is unknown at that point, and a
+// later success would mask the failure.
 //
 // One log for all shards, group commit by a waiting writer, and rewriting old entries are ideas from TiKV's raft-engine.
 // The offset that distinguishes corruption from a torn write comes from Pebble's record format.

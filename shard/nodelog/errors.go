@@ -6,7 +6,7 @@ var (
 	// ErrCorrupt means that a segment is corrupt. The error names the file and offset.
 	ErrCorrupt = errors.New("node log is corrupt")
 
-	// ErrFailed is returned by everything after a write has failed.
+	// ErrFailed is returned by all writes after one has failed.
 	ErrFailed = errors.New("node log has failed")
 
 	// ErrClosed is returned after Close.

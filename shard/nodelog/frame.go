@@ -14,10 +14,9 @@ import (
 // All numbers are little-endian, with 4 or 8 bytes. synced is how much of the segment was on
 // disk before the frame was written; recovery needs it.
 //
-// The file has its full size from the start, so that a truncated one is recognised. After the
-// last frame there may be bytes of an earlier use of the file. Neither these nor a client's
-// value can pass for a frame: the CRC of a frame's header begins with the segment's random
-// salt.
+// The file is created at its full size, so truncation can be detected. A recycled file may contain stale bytes after the
+// last frame. Neither those nor a client's value can be mistaken for a frame, because each frame header's CRC is seeded
+// with the segment's random salt.
 const (
 	magic           = "kvdnode\x01" // the last byte is the version of the format
 	fileHeaderSize  = 64
@@ -25,7 +24,7 @@ const (
 	frameAlign      = 8
 )
 
-// kind of a frame.
+// kind is the type of a frame.
 type kind uint32
 
 const (
@@ -34,15 +33,15 @@ const (
 	kindStableValue                 // a value of the stable state
 	kindDropPrefix                  // deletes the entries up to an index
 	kindDropSuffix                  // deletes the entries from an index on
-	kindRemove                      // deletes all of the shard
-	kindState                       // the stable state of all shards, and which entries they have
-	kindSync                        // empty: all before it is on disk
+	kindRemove                      // deletes the shard's entries and stable state
+	kindState                       // the stable state and index range of every shard
+	kindSync                        // empty marker: all earlier frames are on disk
 	kindLimit
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// frame is a frame as it was read.
+// frame is a decoded frame.
 type frame struct {
 	shard      uint32
 	kind       kind
@@ -50,7 +49,7 @@ type frame struct {
 	payload    []byte
 }
 
-// frameSize returns the bytes that a frame takes, with a payload of so many.
+// frameSize returns the on-disk size, including padding, of a frame with the given payload size.
 func frameSize(payload int) int64 {
 	return int64(frameHeaderSize+payload+frameAlign-1) / frameAlign * frameAlign
 }
@@ -61,7 +60,7 @@ func headerSum(salt uint64, header []byte) uint32 {
 	return crc32.Update(crc32.Checksum(s[:], castagnoli), castagnoli, header)
 }
 
-// appendFrame appends a frame of a segment.
+// appendFrame appends an encoded frame to dst.
 func appendFrame(dst []byte, salt uint64, synced int64, shard uint32, k kind, payload []byte) []byte {
 	start := len(dst)
 	var h [frameHeaderSize]byte
@@ -71,50 +70,57 @@ func appendFrame(dst []byte, salt uint64, synced int64, shard uint32, k kind, pa
 	binary.LittleEndian.PutUint32(h[16:], shard)
 	binary.LittleEndian.PutUint32(h[20:], uint32(k))
 	binary.LittleEndian.PutUint32(h[28:], headerSum(salt, h[:28]))
-	dst = append(append(dst, h[:]...), payload...)
+
+	dst = append(dst, h[:]...)
+	dst = append(dst, payload...)
 	for int64(len(dst)-start) < frameSize(len(payload)) {
 		dst = append(dst, 0)
 	}
 	return dst
 }
 
-// readFrame reads the frame at the start of data, and returns its size; false: there is no
-// valid frame.
+// readFrame decodes the frame at the start of data and returns its size. ok is false if there is no valid frame.
 func readFrame(data []byte, salt uint64) (f frame, size int64, ok bool) {
 	if len(data) < frameHeaderSize {
 		return f, 0, false
 	}
 	k := kind(binary.LittleEndian.Uint32(data[20:]))
-	if k == 0 || k >= kindLimit || binary.LittleEndian.Uint32(data[28:]) != headerSum(salt, data[:28]) {
+	knownKind := k != 0 && k < kindLimit
+	if !knownKind || binary.LittleEndian.Uint32(data[28:]) != headerSum(salt, data[:28]) {
 		return f, 0, false
 	}
-	n := int64(binary.LittleEndian.Uint32(data))
+
+	payloadLen := int64(binary.LittleEndian.Uint32(data))
 	f = frame{
-		shard: binary.LittleEndian.Uint32(data[16:]), kind: k,
+		shard:      binary.LittleEndian.Uint32(data[16:]),
+		kind:       k,
 		syncedUpTo: int64(binary.LittleEndian.Uint64(data[8:])),
 	}
-	if n > int64(len(data)-frameHeaderSize) {
+	if payloadLen > int64(len(data)-frameHeaderSize) {
 		return f, 0, false
 	}
-	f.payload = data[frameHeaderSize : frameHeaderSize+n]
-	return f, min(frameSize(int(n)), int64(len(data))), crc32.Checksum(f.payload, castagnoli) == binary.LittleEndian.Uint32(data[4:])
+
+	f.payload = data[frameHeaderSize : frameHeaderSize+payloadLen]
+	size = min(frameSize(int(payloadLen)), int64(len(data)))
+	ok = crc32.Checksum(f.payload, castagnoli) == binary.LittleEndian.Uint32(data[4:])
+	return f, size, ok
 }
 
-// segmentHeader returns the header of a segment. before is the offset at which the previous segment's frames end, and size
-// is this file's size.
-func segmentHeader(seq uint64, before, size int64, salt uint64) []byte {
+// segmentHeader encodes a segment header. prevEnd is the offset at which the previous segment's frames end, and size is
+// this file's size.
+func segmentHeader(seq uint64, prevEnd, size int64, salt uint64) []byte {
 	h := make([]byte, fileHeaderSize)
 	copy(h, magic)
 	binary.LittleEndian.PutUint64(h[8:], seq)
-	binary.LittleEndian.PutUint64(h[16:], uint64(before))
+	binary.LittleEndian.PutUint64(h[16:], uint64(prevEnd))
 	binary.LittleEndian.PutUint64(h[24:], uint64(size))
 	binary.LittleEndian.PutUint64(h[32:], salt)
 	binary.LittleEndian.PutUint32(h[40:], crc32.Checksum(h[:40], castagnoli))
 	return h
 }
 
-// readSegmentHeader checks a header, and returns before, size and salt of segmentHeader.
-func readSegmentHeader(data []byte, seq uint64) (before, size int64, salt uint64, err error) {
+// readSegmentHeader validates and decodes a header written by segmentHeader.
+func readSegmentHeader(data []byte, seq uint64) (prevEnd, size int64, salt uint64, err error) {
 	switch {
 	case len(data) < fileHeaderSize:
 		return 0, 0, 0, fmt.Errorf("%w: truncated header", ErrCorrupt)
@@ -127,5 +133,9 @@ func readSegmentHeader(data []byte, seq uint64) (before, size int64, salt uint64
 	case binary.LittleEndian.Uint64(data[8:]) != seq:
 		return 0, 0, 0, fmt.Errorf("%w: the header is for segment %d", ErrCorrupt, binary.LittleEndian.Uint64(data[8:]))
 	}
-	return int64(binary.LittleEndian.Uint64(data[16:])), int64(binary.LittleEndian.Uint64(data[24:])), binary.LittleEndian.Uint64(data[32:]), nil
+
+	prevEnd = int64(binary.LittleEndian.Uint64(data[16:]))
+	size = int64(binary.LittleEndian.Uint64(data[24:]))
+	salt = binary.LittleEndian.Uint64(data[32:])
+	return prevEnd, size, salt, nil
 }

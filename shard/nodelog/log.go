@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// DefaultSegmentBytes is where a segment ends and the next one begins.
+	// DefaultSegmentBytes is the default size of a segment file.
 	DefaultSegmentBytes = 64 << 20
 
 	dirPerm  = 0o750
@@ -26,7 +26,7 @@ const (
 
 // Config configures a Log.
 type Config struct {
-	Dir          string // has the segments and nothing else
+	Dir          string // must contain only segments
 	FS           vfs.FS // default vfs.OS
 	SegmentBytes int64  // default DefaultSegmentBytes
 	Logger       *slog.Logger
@@ -49,15 +49,15 @@ type Log struct {
 	shards     map[uint32]*shardContents
 	currentEnd int64 // offset at which the last segment's frames end
 	closed     bool
-	spareFile  *segmentFile // the file for the next segment; nil: a new file is made
+	spareFile  *segmentFile // recycled file for the next segment, or nil
 
 	queueMu    sync.Mutex // guards what follows
-	queue      []*request // wait to be committed
-	committing bool       // a goroutine commits
-	err        error      // why nothing can be written any more
+	queue      []*request // requests waiting to be committed
+	committing bool       // a commit is in progress
+	err        error      // once set, all writes fail with it
 
-	// Used by the goroutine that commits alone.
-	currentSegment *segment // the last
+	// The next fields are accessed only by the committing goroutine.
+	currentSegment *segment // the last segment
 	buf            []byte
 	// nextCommitAt is when the next commit may begin.
 	nextCommitAt time.Time
@@ -86,7 +86,8 @@ func Open(cfg Config) (*Log, error) {
 	}
 	if cfg.beforeStep == nil {
 		cfg.beforeStep = func(string) {}
-		if disk, ok := cfg.FS.(interface{ Step(step string) }); ok { // a test's file system, which can delay steps
+		// A test file system may implement Step to inject delays.
+		if disk, ok := cfg.FS.(interface{ Step(step string) }); ok {
 			cfg.beforeStep = disk.Step
 		}
 	}
@@ -147,13 +148,17 @@ func (l *Log) list() ([]uint64, error) {
 	for _, e := range entries {
 		var seq uint64
 		name, isSpare := strings.CutSuffix(e.Name(), spareSuffix)
-		if _, err := fmt.Sscanf(name, "%d.log", &seq); e.Name() == draftName || (isSpare && err == nil && name == segmentName(seq)) {
+		_, err := fmt.Sscanf(name, "%d.log", &seq)
+		validName := err == nil && name == segmentName(seq)
+
+		leftover := e.Name() == draftName || (isSpare && validName)
+		if leftover {
 			if err := l.cfg.FS.Remove(filepath.Join(l.cfg.Dir, e.Name())); err != nil {
 				return nil, err
 			}
 			continue
 		}
-		if _, err := fmt.Sscanf(e.Name(), "%d.log", &seq); err != nil || e.Name() != segmentName(seq) {
+		if !validName {
 			return nil, fmt.Errorf("%w: %s is not a segment", ErrCorrupt, filepath.Join(l.cfg.Dir, e.Name()))
 		}
 		seqs = append(seqs, seq)
@@ -168,7 +173,7 @@ func (l *Log) list() ([]uint64, error) {
 	return seqs, nil
 }
 
-// Close finishes the writes that are under way, and closes the log.
+// Close waits for in-flight writes and closes the log.
 func (l *Log) Close() error {
 	l.cancel()
 	l.running.Wait()
@@ -186,6 +191,7 @@ func (l *Log) closeFiles() error {
 		return nil
 	}
 	l.closed = true
+
 	var errs []error
 	for _, s := range l.segments {
 		errs = append(errs, s.close())

@@ -17,8 +17,13 @@ type Metrics struct {
 	bytes       prometheus.Counter
 	moved       prometheus.Counter
 
-	log                                  atomic.Pointer[Log] // whose usage is reported
-	segments, needed, size, live, oldest *prometheus.Desc
+	// The gauges below are computed from log at collection time.
+	log      atomic.Pointer[Log]
+	segments *prometheus.Desc
+	needed   *prometheus.Desc
+	size     *prometheus.Desc
+	live     *prometheus.Desc
+	oldest   *prometheus.Desc
 }
 
 // NewMetrics creates the metrics, and registers them unless reg is nil.
@@ -74,29 +79,33 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 	if l == nil {
 		return
 	}
-	u := l.usage()
-	for _, v := range []struct {
-		desc  *prometheus.Desc
-		value int64
-	}{{m.segments, int64(u.segments)}, {m.needed, int64(u.needed)}, {m.size, u.size}, {m.live, u.live}} {
-		ch <- prometheus.MustNewConstMetric(v.desc, prometheus.GaugeValue, float64(v.value))
+	gauge := func(desc *prometheus.Desc, value int64, labels ...string) {
+		ch <- prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, float64(value), labels...)
 	}
+
+	u := l.usage()
+	gauge(m.segments, int64(u.segments))
+	gauge(m.needed, int64(u.needed))
+	gauge(m.size, u.size)
+	gauge(m.live, u.live)
 	for id, n := range u.oldest {
-		ch <- prometheus.MustNewConstMetric(m.oldest, prometheus.GaugeValue, float64(n), strconv.FormatUint(uint64(id), 10))
+		gauge(m.oldest, n, strconv.FormatUint(uint64(id), 10))
 	}
 }
 
 // usage is the disk space of a log.
 type usage struct {
-	segments   int
-	needed     int // segments with entries that are needed
-	size, live int64
-	oldest     map[uint32]int64 // bytes of needed entries in the oldest segment, by shard
+	segments int
+	needed   int              // segments with live entries
+	size     int64            // bytes written to all segments
+	live     int64            // bytes of live entries
+	oldest   map[uint32]int64 // bytes of live entries in the oldest segment, by shard
 }
 
 func (l *Log) usage() usage {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
+
 	u := usage{segments: len(l.segments), oldest: make(map[uint32]int64)}
 	for i, s := range l.segments {
 		if s.liveBytes > 0 {
@@ -108,6 +117,7 @@ func (l *Log) usage() usage {
 		}
 	}
 	u.size += l.currentEnd
+
 	if len(l.segments) < 2 {
 		return u
 	}
@@ -115,7 +125,7 @@ func (l *Log) usage() usage {
 	return u
 }
 
-// observeSync counts a write of requests.
+// observeSync records the metrics of one group commit.
 func (m *Metrics) observeSync(batch []*request, bytes int, took time.Duration) {
 	groups := make(map[uint32]bool, len(batch))
 	for _, r := range batch {

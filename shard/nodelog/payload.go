@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// appendEntries appends the payload of entries, whose indexes follow each other.
+// appendEntries appends the encoding of entries, which must have consecutive indexes.
 func appendEntries(dst []byte, entries []*raft.Log) []byte {
 	dst = binary.AppendUvarint(dst, entries[0].Index)
 	dst = binary.AppendUvarint(dst, uint64(len(entries)))
@@ -32,7 +32,7 @@ func appendBytes(dst, b []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(b))), b...)
 }
 
-// decoder reads a payload. After a failure it reads zeros.
+// decoder reads a payload. Errors are sticky: after a failure, all reads return zero values.
 type decoder struct {
 	data []byte
 	err  error
@@ -75,7 +75,7 @@ func (d *decoder) byte() byte {
 	return b
 }
 
-// bytes returns a part of the payload.
+// bytes reads a length-prefixed byte string, which aliases the payload.
 func (d *decoder) bytes() []byte {
 	n := d.uvarint()
 	if n > uint64(len(d.data)) {
@@ -87,7 +87,7 @@ func (d *decoder) bytes() []byte {
 	return b
 }
 
-// end returns the decoder's error, or one if there is more to read.
+// end returns the decoder's error. Unread data is also an error.
 func (d *decoder) end() error {
 	if d.err == nil && len(d.data) > 0 {
 		d.fail("unexpected trailing data")
@@ -97,8 +97,14 @@ func (d *decoder) end() error {
 
 // indexRange returns the first and last index of a payload of entries.
 func (d *decoder) indexRange() (first, last uint64) {
-	first, n := d.uvarint(), d.uvarint()
-	if d.err == nil && (first == 0 || n == 0 || n > uint64(len(d.data)) || first+n < first) {
+	first = d.uvarint()
+	n := d.uvarint()
+
+	// Each entry takes at least one byte.
+	validCount := n > 0 && n <= uint64(len(d.data))
+	overflows := first+n < first
+	valid := first > 0 && validCount && !overflows
+	if d.err == nil && !valid {
 		d.fail("invalid entry indexes")
 	}
 	return first, first + n - 1
@@ -110,7 +116,8 @@ func (d *decoder) entry(index uint64, out *raft.Log) {
 	if appendedAt := d.varint(); appendedAt != 0 {
 		out.AppendedAt = time.Unix(0, appendedAt)
 	}
-	out.Data, out.Extensions = d.bytes(), d.bytes()
+	out.Data = d.bytes()
+	out.Extensions = d.bytes()
 }
 
 // decodeEntries reads all entries of a payload. They share memory with it.

@@ -9,7 +9,7 @@ import (
 // loadSegment reads a segment, checks that the previous one is complete, and applies its frames. In the last segment, it
 // discards a torn write.
 func (l *Log) loadSegment(seq uint64, last bool) error {
-	s := newSegment(seq, l.path(seq), nil)
+	s := newSegment(seq, l.path(seq), nil /* file */)
 	var err error
 	s.file, err = l.cfg.FS.OpenFile(s.path, os.O_RDWR, filePerm)
 	if err != nil {
@@ -21,17 +21,18 @@ func (l *Log) loadSegment(seq uint64, last bool) error {
 		return fmt.Errorf("read %s: %w", s.path, err)
 	}
 
-	before, size, salt, err := readSegmentHeader(data, seq)
-	s.fileBytes, s.salt = size, salt
+	prevEnd, size, salt, err := readSegmentHeader(data, seq)
+	s.fileBytes = size
+	s.salt = salt
 	switch {
 	case err != nil:
 		return fmt.Errorf("%s, offset 0: %w", s.path, err)
 	case int64(len(data)) < size:
 		return fmt.Errorf("%w: %s is truncated: it has %d of %d bytes", ErrCorrupt, s.path, len(data), size)
 	}
-	if n := len(l.segments); n > 1 && l.segments[n-2].lastFrameEnd != before {
+	if n := len(l.segments); n > 1 && l.segments[n-2].lastFrameEnd != prevEnd {
 		return fmt.Errorf("%w: %s, offset %d: unreadable data in a segment that was sealed at %d bytes",
-			ErrCorrupt, l.segments[n-2].path, l.segments[n-2].lastFrameEnd, before)
+			ErrCorrupt, l.segments[n-2].path, l.segments[n-2].lastFrameEnd, prevEnd)
 	}
 
 	if err := l.replaySegment(s, data); err != nil {
@@ -51,12 +52,11 @@ func (s *segment) unreadable() error {
 	return fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, s.path, s.lastFrameEnd)
 }
 
-// overwriteTornEnd overwrites what an interrupted write left after the last good frame. Otherwise a complete
-// frame among these remains could later seem to follow the frames that are written next. If one
-// of these frames shows that the bytes before it had been on disk, the segment is corrupt,
-// which is an error.
+// overwriteTornEnd zeroes whatever an interrupted write left after the last good frame. Otherwise an intact frame in that
+// region could later appear to follow newly written frames. If such a frame proves that the unreadable bytes had been
+// synced, the segment is corrupt rather than torn, and an error is returned.
 func (l *Log) overwriteTornEnd(s *segment, data []byte) error {
-	torn := s.lastFrameEnd
+	tornEnd := s.lastFrameEnd
 	for offset := s.lastFrameEnd; offset+frameHeaderSize <= int64(len(data)); offset += frameAlign {
 		f, size, ok := readFrame(data[offset:], s.salt)
 		switch {
@@ -64,17 +64,18 @@ func (l *Log) overwriteTornEnd(s *segment, data []byte) error {
 		case f.syncedUpTo > s.lastFrameEnd:
 			return s.unreadable()
 		default:
-			torn = offset + size
+			tornEnd = offset + size
 		}
 	}
-	if torn == s.lastFrameEnd {
+	if tornEnd == s.lastFrameEnd {
 		return nil
 	}
 
-	l.cfg.Logger.Info("truncated a torn write at the end of the node log", "file", s.path, "offset", s.lastFrameEnd, "bytes", torn-s.lastFrameEnd)
+	l.cfg.Logger.Info("truncated a torn write at the end of the node log",
+		"file", s.path, "offset", s.lastFrameEnd, "bytes", tornEnd-s.lastFrameEnd)
 	end := s.lastFrameEnd
-	err := l.writeAndSync(s, make([]byte, torn-end))
-	s.lastFrameEnd = end
+	err := l.writeAndSync(s, make([]byte, tornEnd-end))
+	s.lastFrameEnd = end // the zeros are not frames
 	return err
 }
 
@@ -88,15 +89,19 @@ func (l *Log) replaySegment(s *segment, data []byte) error {
 		}
 
 		run := entryRun{segment: s, offset: s.lastFrameEnd, size: int64(len(f.payload))}
-		if (s.lastFrameEnd == fileHeaderSize) != (f.kind == kindState) {
+		// The first frame, and only the first, holds the state.
+		isFirst := s.lastFrameEnd == fileHeaderSize
+		isState := f.kind == kindState
+		if isFirst != isState {
 			return fmt.Errorf("%w: %s, offset %d: unexpected frame of kind %d", ErrCorrupt, s.path, s.lastFrameEnd, f.kind)
 		}
 		if err := l.applyFrame(f, run); err != nil {
 			return fmt.Errorf("%s, offset %d: %w", s.path, s.lastFrameEnd, err)
 		}
 
-		s.lastFrameEnd, s.syncedEnd = s.lastFrameEnd+size, f.syncedUpTo
-		if f.kind == kindState {
+		s.lastFrameEnd += size
+		s.syncedEnd = f.syncedUpTo
+		if isState {
 			s.firstFrameEnd = s.lastFrameEnd
 		}
 	}

@@ -22,18 +22,18 @@ type segment struct {
 	file          *os.File
 	fileBytes     int64 // size of the file when it was created
 	salt          uint64
-	firstFrameEnd int64 // end of the first frame, which has the state of all shards
+	firstFrameEnd int64 // end of the first frame, which holds the state of all shards
 	lastFrameEnd  int64
 	syncedEnd     int64 // end of the frames that were on disk when the last one was written
 
 	// The log's mu guards the next two fields.
-	liveBytesByShard map[uint32]int64 // bytes of the entries in it that are needed, by shard
+	liveBytesByShard map[uint32]int64 // bytes of live entries, by shard
 	liveBytes        int64            // total across shards
 
 	readMu sync.RWMutex // read-locked while the file is read, and locked to close it
 }
 
-// segmentFile is the file of a deleted segment, to be used again.
+// segmentFile is a new or recycled file that can become a segment.
 type segmentFile struct {
 	path      string
 	file      *os.File
@@ -41,9 +41,9 @@ type segmentFile struct {
 }
 
 const (
-	// draftName is the name of a new file until it is a whole segment.
+	// draftName is the temporary name of a new file until it is a valid segment.
 	draftName = "next"
-	// spareSuffix is the end of a spare file's name.
+	// spareSuffix marks a file that is kept for recycling.
 	spareSuffix = ".old"
 )
 
@@ -53,9 +53,11 @@ func (l *Log) path(seq uint64) string { return filepath.Join(l.cfg.Dir, segmentN
 
 // startSegment begins the next segment.
 func (l *Log) startSegment() error {
-	seq, before := uint64(1), int64(0)
+	seq := uint64(1)
+	prevEnd := int64(0)
 	if l.currentSegment != nil {
-		seq, before = l.currentSegment.seq+1, l.currentSegment.lastFrameEnd
+		seq = l.currentSegment.seq + 1
+		prevEnd = l.currentSegment.lastFrameEnd
 	}
 
 	draft, err := l.nextSegmentFile()
@@ -63,22 +65,23 @@ func (l *Log) startSegment() error {
 		return err
 	}
 	s := newSegment(seq, l.path(seq), draft.file)
-	s.fileBytes, s.salt = draft.fileBytes, rand.Uint64()
-	if err := l.writeSegmentStart(s, draft.path, before); err != nil {
+	s.fileBytes = draft.fileBytes
+	s.salt = rand.Uint64()
+	if err := l.writeSegmentStart(s, draft.path, prevEnd); err != nil {
 		return errors.Join(fmt.Errorf("create %s: %w", s.path, err), draft.file.Close())
 	}
 
 	l.mu.Lock()
-	l.segments, l.currentEnd = append(l.segments, s), s.lastFrameEnd
+	l.segments = append(l.segments, s)
+	l.currentEnd = s.lastFrameEnd
 	l.mu.Unlock()
 	l.currentSegment = s
 	l.wakeCleaner()
 	return nil
 }
 
-// nextSegmentFile returns a file for the next segment: the spare, or else a new one. A sync costs less
-// in a file whose blocks were written before. On a tight disk the file is short, so that the log
-// soon gives it back, and takes no more than is written to it.
+// nextSegmentFile returns a file for the next segment. It prefers the spare, because syncing previously written blocks is
+// cheaper. If disk space is low, a new file is smaller, so that it can be freed sooner, and is not preallocated.
 func (l *Log) nextSegmentFile() (*segmentFile, error) {
 	l.mu.Lock()
 	spare := l.spareFile
@@ -99,9 +102,11 @@ func (l *Log) nextSegmentFile() (*segmentFile, error) {
 		return nil, err
 	}
 
-	length, extend := l.cfg.SegmentBytes, allocate
+	length := l.cfg.SegmentBytes
+	extend := allocate
 	if l.diskIsTight() {
-		length, extend = length/maxUncleanedSegments, (*os.File).Truncate
+		length = length / maxUncleanedSegments
+		extend = (*os.File).Truncate
 	}
 	if err := extend(file, length); err != nil {
 		return nil, errors.Join(fmt.Errorf("create %s: %w", path, err), file.Close())
@@ -115,18 +120,21 @@ func (l *Log) diskIsTight() bool {
 	return known && free < maxUncleanedSegments*l.cfg.SegmentBytes
 }
 
-// descriptorPause is the pause between two attempts to get a file descriptor.
+// descriptorPause is the backoff between attempts to get a file descriptor.
 const descriptorPause = 50 * time.Millisecond
 
 // retryWithoutDescriptors retries do for as long as the process is out of file descriptors. This does not mean that the
 // disk has failed, and nothing has been written yet. While the log is being opened, it returns the error immediately.
 func (l *Log) retryWithoutDescriptors(do func() error) error {
-	for warned := false; ; warned = true {
+	warned := false
+	for {
 		err := do()
-		if !vfs.IsOutOfDescriptors(err) || l.ctx == nil || l.ctx.Err() != nil {
+		running := l.ctx != nil && l.ctx.Err() == nil
+		if !vfs.IsOutOfDescriptors(err) || !running {
 			return err
 		}
 		if !warned {
+			warned = true
 			l.cfg.Logger.Warn("node log is waiting for a file descriptor: clients are using all of them, or the open file limit is too low",
 				"error", err)
 		}
@@ -138,18 +146,20 @@ func (l *Log) syncDir() error {
 	return l.retryWithoutDescriptors(func() error { return l.cfg.FS.SyncDir(l.cfg.Dir) })
 }
 
-// writeSegmentStart writes the header and the state of all shards, and then renames the file to the
-// segment's name. So a file of that name always is a whole segment.
-func (l *Log) writeSegmentStart(s *segment, from string, before int64) error {
+// writeSegmentStart writes the header and the state of all shards, and only then renames the file, so a file with a
+// segment's name is always a valid segment.
+func (l *Log) writeSegmentStart(s *segment, from string, prevEnd int64) error {
 	var state []byte
 	for _, id := range slices.Sorted(maps.Keys(l.shards)) {
 		state = appendState(state, id, l.shards[id])
 	}
-	data := appendFrame(segmentHeader(s.seq, before, s.fileBytes, s.salt), s.salt, 0, 0, kindState, state)
+	header := segmentHeader(s.seq, prevEnd, s.fileBytes, s.salt)
+	data := appendFrame(header, s.salt, 0 /* synced */, 0 /* shard */, kindState, state)
 	if err := l.writeAndSync(s, data); err != nil {
 		return err
 	}
 	s.firstFrameEnd = s.lastFrameEnd
+
 	l.cfg.beforeStep("rename")
 	if err := l.cfg.FS.Rename(from, s.path); err != nil {
 		return err
@@ -173,11 +183,10 @@ func (l *Log) writeAndSync(s *segment, data []byte) error {
 	return nil
 }
 
-// rewriteUnsynced makes sure that all frames that were read from the last segment are on disk, before
-// they are used. The process may have exited between a write and its sync. Or the sync failed,
-// and then the system's page cache shows data as written that the disk does not have. So
-// rewriteUnsynced writes the end of the segment again, followed by a mark. With the mark, a later
-// start can distinguish corruption of these frames from a torn write.
+// rewriteUnsynced makes the frames read from the last segment durable before they are used. The process may have exited
+// between a write and its sync, or a failed sync may have left data in the page cache that never reached the disk. It
+// therefore rewrites the segment's tail and appends a sync marker, which lets a later recovery distinguish corruption of
+// these frames from a torn write.
 func (l *Log) rewriteUnsynced(s *segment) error {
 	data := make([]byte, s.lastFrameEnd-s.syncedEnd)
 	if _, err := s.file.ReadAt(data, s.syncedEnd); err != nil {
@@ -187,36 +196,43 @@ func (l *Log) rewriteUnsynced(s *segment) error {
 	if err := l.writeAndSync(s, data); err != nil {
 		return err
 	}
-	if err := l.writeAndSync(s, appendFrame(nil, s.salt, s.lastFrameEnd, 0, kindSync, nil)); err != nil {
+
+	marker := appendFrame(nil, s.salt, s.lastFrameEnd, 0 /* shard */, kindSync, nil /* payload */)
+	if err := l.writeAndSync(s, marker); err != nil {
 		return err
 	}
 	l.currentEnd = s.lastFrameEnd
 	return l.syncDir()
 }
 
-// close closes the file once all reads of it have ended.
+// close waits for in-flight reads and closes the file.
 func (s *segment) close() error {
 	s.awaitReaders()
 	return s.file.Close()
 }
 
-// awaitReaders returns once all reads of the file have ended.
+// awaitReaders waits for in-flight reads of the file.
 func (s *segment) awaitReaders() {
 	s.readMu.Lock()
 	defer s.readMu.Unlock()
 }
 
 func newSegment(seq uint64, path string, file *os.File) *segment {
-	return &segment{seq: seq, path: path, file: file, liveBytesByShard: make(map[uint32]int64)}
+	return &segment{
+		seq:              seq,
+		path:             path,
+		file:             file,
+		liveBytesByShard: make(map[uint32]int64),
+	}
 }
 
-// addLive counts a run of a shard as needed.
+// addLive adds a shard's run to the segment's live bytes.
 func (s *segment) addLive(shard uint32, r *entryRun) {
 	s.liveBytesByShard[shard] += frameSize(int(r.size))
 	s.liveBytes += frameSize(int(r.size))
 }
 
-// removeLive counts a run of a shard as not needed any more.
+// removeLive subtracts a shard's run from the segment's live bytes.
 func (s *segment) removeLive(shard uint32, r *entryRun) {
 	s.liveBytesByShard[shard] -= frameSize(int(r.size))
 	if s.liveBytesByShard[shard] == 0 {

@@ -17,23 +17,23 @@ type ShardLog struct {
 	id  uint32
 
 	mu          sync.Mutex   // guards what follows
-	decodedRuns []decodedRun // the runs that were read last, the newest first
+	decodedRuns []decodedRun // LRU cache, most recently used first
 	idle        *time.Timer  // clears decodedRuns
 
 	buf []byte // scratch buffer for StoreLogs
 }
 
-// A run is the entries that were stored together. Raft reads them one by one, so the last runs are kept decoded.
+// A run is a batch of entries that were stored together. Raft reads entries one at a time, so decoded runs are cached.
 const (
 	// maxDecodedRuns is how many runs a shard keeps: one for the state machine, and 64 for each of two slow followers,
 	// because Raft reads 64 entries for one append. If the entries are large, the append carries only the first few, and
 	// Raft reads the others again for the next append.
 	maxDecodedRuns = 1 + 2*64
-	// maxDecodedBytes limits the size of the runs that all shards together keep. But each shard may always keep
-	// minDecodedRuns of them.
+	// maxDecodedBytes limits the total size of all shards' cached runs, except that each shard may always cache
+	// minDecodedRuns.
 	maxDecodedBytes = 64 << 20
 	minDecodedRuns  = 4
-	// decodedRunTTL is how long a shard keeps its runs after the last read. A run may have some MiB.
+	// decodedRunTTL is how long a shard caches its runs after the last read. A run can be several MiB.
 	decodedRunTTL = time.Second
 )
 
@@ -61,13 +61,13 @@ func (s *ShardLog) LastIndex() (uint64, error) {
 func (s *ShardLog) indexRange() (first, last uint64) {
 	s.log.mu.RLock()
 	defer s.log.mu.RUnlock()
-	if in := s.log.shards[s.id]; in != nil {
-		return in.first, in.last
+	if contents := s.log.shards[s.id]; contents != nil {
+		return contents.first, contents.last
 	}
 	return 0, 0
 }
 
-// Entry is an entry's index and size in the log. The entries of a run count as equally large.
+// Entry is an entry's index and approximate size: a run's size is divided evenly among its entries.
 type Entry struct {
 	Index uint64
 	Size  int64
@@ -81,6 +81,7 @@ func (s *ShardLog) Entries() []Entry {
 	if contents == nil {
 		return nil
 	}
+
 	var entries []Entry
 	for _, r := range contents.runs {
 		share := frameSize(int(r.size)) / int64(r.last-r.first+1)
@@ -96,26 +97,28 @@ func (s *ShardLog) GetLog(index uint64, out *raft.Log) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	i := -1
+	pos := -1
 	run, payload, err := s.log.readRun(s.id, index, func(found entryRun) bool {
-		i = slices.IndexFunc(s.decodedRuns, func(r decodedRun) bool { return r.run.segment == found.segment && r.run.offset == found.offset })
-		return i >= 0
+		pos = slices.IndexFunc(s.decodedRuns, func(r decodedRun) bool {
+			return r.run.segment == found.segment && r.run.offset == found.offset
+		})
+		return pos >= 0
 	})
 	if err != nil {
 		return err
 	}
 
-	if i < 0 {
+	if pos < 0 {
 		entries, err := decodeEntries(payload)
 		if err != nil {
 			return fmt.Errorf("%s, offset %d: %w", run.segment.path, run.offset, err)
 		}
 		s.log.decodedBytes.Add(run.size)
-		for n := len(s.decodedRuns); n >= maxDecodedRuns || (n >= minDecodedRuns && s.log.decodedBytes.Load() > maxDecodedBytes); n-- {
+		for s.mustEvict() {
 			s.dropOldest()
 		}
 		s.decodedRuns = append(s.decodedRuns, decodedRun{run, entries})
-		i = len(s.decodedRuns) - 1
+		pos = len(s.decodedRuns) - 1
 	}
 
 	if s.idle == nil {
@@ -125,15 +128,24 @@ func (s *ShardLog) GetLog(index uint64, out *raft.Log) error {
 	}
 
 	// Move the run to the front of the cache.
-	r := s.decodedRuns[i]
-	copy(s.decodedRuns[1:], s.decodedRuns[:i])
+	r := s.decodedRuns[pos]
+	copy(s.decodedRuns[1:], s.decodedRuns[:pos])
 	s.decodedRuns[0] = r
 
-	if first := r.entries[0].Index; index >= first && index-first < uint64(len(r.entries)) {
+	first := r.entries[0].Index
+	if index >= first && index-first < uint64(len(r.entries)) {
 		*out = r.entries[index-first]
 		return nil
 	}
 	return fmt.Errorf("%w: %s, offset %d: entry %d is missing", ErrCorrupt, run.segment.path, run.offset, index)
+}
+
+// mustEvict reports whether the cache has to shrink before a run is added. The caller holds mu.
+func (s *ShardLog) mustEvict() bool {
+	if len(s.decodedRuns) >= maxDecodedRuns {
+		return true
+	}
+	return len(s.decodedRuns) >= minDecodedRuns && s.log.decodedBytes.Load() > maxDecodedBytes
 }
 
 func (s *ShardLog) dropDecodedRuns() {
@@ -145,7 +157,7 @@ func (s *ShardLog) dropDecodedRuns() {
 	s.decodedRuns = nil
 }
 
-// dropOldest forgets the run whose last read is the longest ago. The caller holds mu.
+// dropOldest evicts the least recently used run. The caller holds mu.
 func (s *ShardLog) dropOldest() {
 	i := len(s.decodedRuns) - 1
 	s.log.decodedBytes.Add(-s.decodedRuns[i].run.size)
@@ -157,17 +169,17 @@ func (s *ShardLog) dropOldest() {
 // caller has the payload already, and readRun returns nil instead.
 func (l *Log) readRun(id uint32, index uint64, isCached func(entryRun) bool) (entryRun, []byte, error) {
 	l.mu.RLock()
-	s := l.shards[id]
+	contents := l.shards[id]
 	switch {
 	case l.closed:
 		l.mu.RUnlock()
 		return entryRun{}, nil, ErrClosed
-	case s == nil || s.find(index) == len(s.runs):
+	case contents == nil || contents.find(index) == len(contents.runs):
 		l.mu.RUnlock()
 		return entryRun{}, nil, raft.ErrLogNotFound
 	}
 
-	run := s.runs[s.find(index)]
+	run := contents.runs[contents.find(index)]
 	run.segment.readMu.RLock() // before l.mu is unlocked, or the file could be closed in between
 	l.mu.RUnlock()
 	defer run.segment.readMu.RUnlock()
@@ -182,7 +194,8 @@ func (l *Log) readRun(id uint32, index uint64, isCached func(entryRun) bool) (en
 	}
 	f, _, ok := readFrame(data, run.segment.salt)
 	if !ok || f.shard != id {
-		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: previously written data is unreadable", ErrCorrupt, run.segment.path, run.offset)
+		return entryRun{}, nil, fmt.Errorf("%w: %s, offset %d: previously written data is unreadable",
+			ErrCorrupt, run.segment.path, run.offset)
 	}
 	return run, f.payload, nil
 }
@@ -196,13 +209,16 @@ func (s *ShardLog) StoreLogs(entries []*raft.Log) error {
 	if len(entries) == 0 {
 		return nil
 	}
+
 	_, last := s.indexRange()
 	for _, e := range entries {
-		if e.Index == 0 || (last != 0 && e.Index != last+1) {
+		contiguous := last == 0 || e.Index == last+1
+		if e.Index == 0 || !contiguous {
 			return fmt.Errorf("%w: entry %d after %d", ErrOutOfOrder, e.Index, last)
 		}
 		last = e.Index
 	}
+
 	s.buf = appendEntries(s.buf[:0], entries)
 	err := s.log.submit(&request{shard: s.id, kind: kindEntries, payload: s.buf})
 	if cap(s.buf) > maxKeptBuffer {
@@ -211,24 +227,28 @@ func (s *ShardLog) StoreLogs(entries []*raft.Log) error {
 	return err
 }
 
-// maxKeptBuffer is how large a buffer is kept for the next append.
+// maxKeptBuffer is the largest scratch buffer that is reused for the next append.
 const maxKeptBuffer = 1 << 20
 
-// DeleteRange deletes entries at one end of the log. To delete from the middle is an error.
+// DeleteRange deletes a prefix or suffix of the log. Deleting from the middle is an error.
 func (s *ShardLog) DeleteRange(low, high uint64) error {
 	first, last := s.indexRange()
 	if first == 0 || low > last || high < first {
 		return nil
 	}
+
 	r := &request{shard: s.id}
 	switch {
 	case high >= last:
-		r.kind, r.payload = kindDropSuffix, indexPayload(max(low, first))
+		r.kind = kindDropSuffix
+		r.payload = indexPayload(max(low, first))
 	case low <= first:
-		r.kind, r.payload = kindDropPrefix, indexPayload(high)
+		r.kind = kindDropPrefix
+		r.payload = indexPayload(high)
 	default:
 		return fmt.Errorf("%w: cannot delete entries %d to %d from the middle of the log", ErrOutOfOrder, low, high)
 	}
+
 	err := s.log.submit(r)
 	s.log.wakeCleaner()
 	return err
@@ -236,15 +256,17 @@ func (s *ShardLog) DeleteRange(low, high uint64) error {
 
 // Set stores a value durably.
 func (s *ShardLog) Set(key, value []byte) error {
-	return s.log.submit(&request{shard: s.id, kind: kindStableValue, payload: appendBytes(appendBytes(nil, key), value)})
+	payload := appendBytes(nil, key)
+	payload = appendBytes(payload, value)
+	return s.log.submit(&request{shard: s.id, kind: kindStableValue, payload: payload})
 }
 
 // Get returns a value, or ErrKeyNotFound.
 func (s *ShardLog) Get(key []byte) ([]byte, error) {
 	s.log.mu.RLock()
 	defer s.log.mu.RUnlock()
-	if in := s.log.shards[s.id]; in != nil {
-		if value, ok := in.stableState[string(key)]; ok {
+	if contents := s.log.shards[s.id]; contents != nil {
+		if value, ok := contents.stableState[string(key)]; ok {
 			return slices.Clone(value), nil
 		}
 	}
@@ -268,7 +290,7 @@ func (s *ShardLog) GetUint64(key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(data), nil
 }
 
-// Remove deletes all that the log has of the shard.
+// Remove deletes the shard's entries and stable state.
 func (s *ShardLog) Remove() error {
 	err := s.log.submit(&request{shard: s.id, kind: kindRemove})
 	s.log.wakeCleaner()

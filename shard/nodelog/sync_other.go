@@ -4,8 +4,8 @@ package nodelog
 
 import "os"
 
-// allocate makes an empty file of a size.
+// allocate extends an empty file to size.
 func allocate(f *os.File, size int64) error { return f.Truncate(size) }
 
-// datasync returns when all that was written to a file is on disk.
+// datasync flushes the file's data to disk.
 func datasync(f *os.File) error { return f.Sync() }

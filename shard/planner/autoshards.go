@@ -21,14 +21,15 @@ func ActiveNodes(f Facts) (names []string) {
 		isRetiring := slices.ContainsFunc(f.Map.Wishes, func(w *kvdpb.Wish) bool {
 			return w.GetNode() == n.GetId() && w.GetState() != kvdpb.Wish_STATE_UNSPECIFIED
 		})
-		if reported && report.UnreachableFor < offlineAfter && report.DiskFull == "" && !isRetiring {
+		online := reported && report.UnreachableFor < offlineAfter
+		if online && report.DiskFull == "" && !isRetiring {
 			names = append(names, n.GetId())
 		}
 	}
 	return names
 }
 
-// missingShards returns how many shards a map lacks for each of the nodes to lead one.
+// missingShards returns how many shards must be added so that each node can lead one.
 func missingShards(m *kvdpb.ClusterMap, nodes []string) int {
 	missing := len(nodes)
 	for _, s := range m.GetShards() {
@@ -36,16 +37,20 @@ func missingShards(m *kvdpb.ClusterMap, nodes []string) int {
 			missing--
 		}
 	}
-	return max(min(missing, MaxShards-len(m.GetShards())), 0)
+	capacity := MaxShards - len(m.GetShards())
+	return max(min(missing, capacity), 0)
 }
 
 // growShards returns the map with a shard for each active node, or nil if the policy does not require that, or if it is
 // not due yet. It waits for slots that are moving already.
 func (c *cluster) growShards() *kvdpb.ClusterMap {
 	policy := c.facts.Map.GetPolicy()
-	if !policy.GetAutoShards() || policy.GetPaused() || c.outage || len(c.slots.moves) > 0 || c.slots.targets != nil {
+	enabled := policy.GetAutoShards() && !policy.GetPaused()
+	slotsMoving := len(c.slots.moves) > 0 || c.slots.targets != nil
+	if !enabled || c.outage || slotsMoving {
 		return nil
 	}
+
 	missing := missingShards(c.facts.Map, c.facts.StableNodes)
 	if missing == 0 || !slices.Equal(c.facts.StableNodes, ActiveNodes(c.facts)) {
 		return nil
@@ -64,12 +69,14 @@ func ShardAdvice(f Facts) string {
 	if missing == 0 || f.Map.GetFeatureLevel() < level.Replicas {
 		return ""
 	}
+
 	problem := fmt.Sprintf("%d of %d nodes cannot lead a data shard because there are too few shards", missing, len(nodes))
 	switch {
 	case f.Map.GetPolicy().GetAutoShards() && f.Map.GetPolicy().GetPaused():
 		return problem + ". The cluster will add shards after `kvctl plan resume`"
 	case f.Map.GetPolicy().GetAutoShards():
-		return fmt.Sprintf("%s. The cluster will add shards once its membership has been stable for %s", problem, roundDuration(StableNodesAfter))
+		return fmt.Sprintf("%s. The cluster will add shards once its membership has been stable for %s",
+			problem, roundDuration(StableNodesAfter))
 	case f.Map.GetFeatureLevel() < level.AutoShards:
 		return fmt.Sprintf("%s. Run `kvctl shard add --count %d`", problem, missing)
 	}

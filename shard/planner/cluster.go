@@ -15,7 +15,7 @@ const (
 	// offlineAfter is the time without reports after which a node counts as offline: it gets no replicas, and other
 	// nodes are preferred as leaders. A restart takes less.
 	offlineAfter = time.Minute
-	// defaultReplicas is how many replicas a shard has if the policy does not say.
+	// defaultReplicas is the replica count used when the policy does not specify one.
 	defaultReplicas = 3
 )
 
@@ -38,10 +38,11 @@ type cluster struct {
 	repairing       bool // replicas of offline nodes are being replaced
 }
 
+// node is the planner's view of a node.
 type node struct {
 	name         string
 	index        int              // position in cluster.nodes
-	desiredState kvdpb.Wish_State // what an operator wants of the node
+	desiredState kvdpb.Wish_State // state requested by an operator
 	hasReported  bool             // the node has reported
 	offline      bool             // the last report is older than offlineAfter
 	seenByPeers  bool             // another node receives messages from this one
@@ -50,20 +51,21 @@ type node struct {
 	// with an earlier disk.
 	firstReplica uint64
 	hasMap       bool         // the node's replica of the meta shard has caught up, so the node has the cluster map
-	replicaCount int          // replicas that the node should have, without the one of the meta shard
+	replicaCount int          // replicas that the node should have, excluding the meta shard
 	replicaBytes float64      // size of these replicas
 	leaderLoad   float64      // load of the shards of which the node is the preferred leader
 	leaderMoves  []leaderMove // shards that other nodes could lead instead of this one, see balanceLeaders
 	receiving    bool         // the node is receiving a new replica
 	sending      int          // new replicas that get their data from leaders on the node
-	dataLeads    int          // shards of which the node is the preferred leader, without the meta shard
+	dataLeads    int          // data shards that prefer the node as leader
 	diskFull     bool         // the disk accepts no new data
 	zone         string
 
 	freeBytes     uint64 // Node.FreeBytes
-	reservedBytes uint64 // part of freeBytes that data on its way here will use
+	reservedBytes uint64 // part of freeBytes reserved for incoming data
 }
 
+// shard is the planner's view of a shard.
 type shard struct {
 	id             uint32
 	members        []replica
@@ -81,15 +83,16 @@ type shard struct {
 // replica is a member of a shard in the cluster map, with the report of the shard's leader about it.
 type replica struct {
 	member.ID
-	learner, leaving bool
-	zone             string
-	offline          bool    // the node is offline
-	dead             bool    // the node has been gone for so long that another one should get the replica
-	lost             bool    // the replica was on an earlier disk of the node
-	predecessor      *uint64 // kvdpb.Member.HeirOf
-	aloneTerm        uint64  // Raft term at which the replica starts the shard's group by itself; 0: it does not
-	inGroup          bool    // the replica is in the Raft group
-	reported         Member  // report of the leader, if inGroup
+	learner     bool
+	leaving     bool
+	zone        string
+	offline     bool    // the node is offline
+	dead        bool    // the node has been gone for so long that another one should get the replica
+	lost        bool    // the replica was on an earlier disk of the node
+	predecessor *uint64 // kvdpb.Member.HeirOf
+	aloneTerm   uint64  // Raft term at which the replica starts the group alone, or 0
+	inGroup     bool    // the replica is in the Raft group
+	reported    Member  // report of the leader, if inGroup
 }
 
 func (r *replica) isVoter() bool { return r.inGroup && r.reported.Votes }
@@ -98,7 +101,13 @@ func (r *replica) healthy() bool { return r.inGroup && r.reported.healthy() }
 // newCluster combines the map with the reports. It skips entries that contradict others, such as a second node with the
 // same name.
 func newCluster(f Facts) *cluster {
-	c := &cluster{facts: f, byName: make(map[string]*node), byID: make(map[uint32]*shard), lastReplica: f.Map.LastReplica, slots: readSlotPlan(f.Map)}
+	c := &cluster{
+		facts:       f,
+		byName:      make(map[string]*node),
+		byID:        make(map[uint32]*shard),
+		lastReplica: f.Map.LastReplica,
+		slots:       readSlotPlan(f.Map),
+	}
 
 	for _, n := range f.Map.Nodes {
 		if n.GetId() == "" || c.byName[n.Id] != nil {
@@ -128,10 +137,12 @@ func newCluster(f Facts) *cluster {
 		if c.byID[s.GetId()] == nil {
 			c.addShard(s.Id, s.Members, s.Replicas)
 			last := c.shards[len(c.shards)-1]
-			last.layoutRevision, last.leaving = s.Layout, s.Leaving
+			last.layoutRevision = s.Layout
+			last.leaving = s.Leaving
 		}
 	}
 
+	// A node's newest meta shard replica identifies its current disk.
 	for i := range c.shards[0].members {
 		r := &c.shards[0].members[i]
 		if n := c.byName[r.Node]; n != nil && r.Number >= n.metaReplica {
@@ -163,14 +174,21 @@ func (c *cluster) addShard(id uint32, members []*kvdpb.Member, replicas []string
 
 	s.members = make([]replica, 0, len(members))
 	for _, m := range members {
-		r := replica{ID: idOf(m), learner: m.GetLearner(), leaving: m.GetLeaving(), predecessor: m.HeirOf, aloneTerm: m.Alone}
+		r := replica{
+			ID:          idOf(m),
+			learner:     m.GetLearner(),
+			leaving:     m.GetLeaving(),
+			predecessor: m.HeirOf,
+			aloneTerm:   m.Alone,
+		}
 		if slices.ContainsFunc(s.members, func(other replica) bool { return other.ID == r.ID }) {
-			s.membersChanged = true // toMap then leaves out the duplicate
+			s.membersChanged = true // makes toMap drop the duplicate
 			continue
 		}
 		c.lastReplica = max(c.lastReplica, r.Number)
 		if n := c.byName[r.Node]; n != nil {
-			r.zone, r.offline = n.zone, n.offline
+			r.zone = n.zone
+			r.offline = n.offline
 		}
 		s.members = append(s.members, r)
 	}
@@ -184,7 +202,8 @@ func (c *cluster) addShard(id uint32, members []*kvdpb.Member, replicas []string
 // the shard continues alone.
 func predatesRecovery(g Group, members []*kvdpb.Member) bool {
 	return slices.ContainsFunc(members, func(m *kvdpb.Member) bool {
-		return m.GetAlone() > 0 && !slices.ContainsFunc(g.Members, func(in Member) bool { return in.ID == idOf(m) })
+		isMember := func(reported Member) bool { return reported.ID == idOf(m) }
+		return m.GetAlone() > 0 && !slices.ContainsFunc(g.Members, isMember)
 	})
 }
 
@@ -200,9 +219,11 @@ func (s *shard) applyReport() {
 				continue
 			}
 			if m.ID == s.group.Leader {
-				m.CaughtUp, m.UnreachableFor = true, 0
+				m.CaughtUp = true
+				m.UnreachableFor = 0
 			}
-			r.inGroup, r.reported = true, m
+			r.inGroup = true
+			r.reported = m
 		}
 	}
 }
@@ -242,7 +263,7 @@ func (c *cluster) computeTotals() {
 	c.sortTargets()
 }
 
-// dataWeight returns how much the shard counts in node.dataLeads.
+// dataWeight returns the shard's contribution to node.dataLeads.
 func (s *shard) dataWeight() int {
 	if s.id == metaShard {
 		return 0
@@ -252,12 +273,13 @@ func (s *shard) dataWeight() int {
 
 // countReplica adds a replica of a shard to the node's totals.
 func (n *node) countReplica(s *shard) {
-	n.replicaCount, n.replicaBytes = n.replicaCount+1, n.replicaBytes+s.size
+	n.replicaCount++
+	n.replicaBytes += s.size
 }
 
-// isJoining reports whether a member of the map still lacks its data or its vote. A learner that is to stay one does
-// not count while its node is offline. The learner's own state would be no sign of that, because a new replica counts as
-// unreachable until its leader first receives a message from it.
+// isJoining reports whether a member still lacks its data or its vote. A permanent learner on an offline node is not
+// considered joining. This checks the node rather than the replica, because every new replica appears unreachable until
+// its leader first hears from it.
 func (s *shard) isJoining(r *replica) bool {
 	switch {
 	case r.leaving:
@@ -265,7 +287,8 @@ func (s *shard) isJoining(r *replica) bool {
 	case s.group == nil:
 		return !r.learner && !slices.Contains(s.voterNodes, r.Node)
 	case r.learner:
-		return !r.inGroup || (!r.reported.CaughtUp && !r.offline)
+		catchingUp := !r.reported.CaughtUp && !r.offline
+		return !r.inGroup || catchingUp
 	}
 	return !r.isVoter()
 }
@@ -286,7 +309,7 @@ func (s *shard) stayingMembers() []*replica {
 	return staying
 }
 
-// memberOn returns the member on a node, or nil. Members that are to be removed do not count.
+// memberOn returns the member on a node, or nil. Leaving members are ignored.
 func (s *shard) memberOn(node string) *replica {
 	for i := range s.members {
 		if r := &s.members[i]; r.Node == node && !r.leaving {
@@ -304,7 +327,8 @@ func (c *cluster) isLeaving(node string) bool {
 
 // acceptsReplicas reports whether a node may get new replicas. A full disk is checked elsewhere.
 func (n *node) acceptsReplicas() bool {
-	return n.desiredState == kvdpb.Wish_STATE_UNSPECIFIED && n.hasReported && !n.offline && n.hasMap
+	online := n.hasReported && !n.offline
+	return n.desiredState == kvdpb.Wish_STATE_UNSPECIFIED && online && n.hasMap
 }
 
 // toMap returns a copy of the cluster map with all changes.
@@ -318,7 +342,8 @@ func (c *cluster) toMap() *kvdpb.ClusterMap {
 	for _, s := range c.shards {
 		if s.layoutChanged {
 			entry := findOrAddShard(m, s.id)
-			entry.Layout, entry.Leaving = s.layoutRevision, s.leaving
+			entry.Layout = s.layoutRevision
+			entry.Leaving = s.leaving
 		}
 		if !s.membersChanged {
 			continue
@@ -329,11 +354,13 @@ func (c *cluster) toMap() *kvdpb.ClusterMap {
 		}
 		members := s.toMembers()
 		if s.id == metaShard {
-			m.MetaMembers, m.MetaReplicas = members, s.voterNodes
+			m.MetaMembers = members
+			m.MetaReplicas = s.voterNodes
 			continue
 		}
 		entry := findOrAddShard(m, s.id)
-		entry.Members, entry.Replicas = members, s.voterNodes
+		entry.Members = members
+		entry.Replicas = s.voterNodes
 	}
 	return m
 }

@@ -43,7 +43,7 @@ func (c *cluster) findDead() {
 
 	running, missing := 0, 0
 	for _, n := range c.nodes {
-		// A replaced node is no sign of a network failure. It is empty, and its successors are newer than the node.
+		// A replaced node does not indicate a network failure. It is empty, and its successors are newer than it.
 		replaced := n.offline && n.replicaCount == 0 && newestReplica > n.firstReplica
 		switch {
 		case n.hasMap:
@@ -53,6 +53,7 @@ func (c *cluster) findDead() {
 		}
 	}
 	c.outage = running <= missing
+
 	after := replaceAfter(c.facts.Map)
 	for _, s := range c.shards {
 		for i := range s.members {
@@ -65,18 +66,23 @@ func (c *cluster) findDead() {
 // isRepairing reports whether a shard's replica on an offline node is being replaced. Nodes that an operator removes do
 // not count.
 func (c *cluster) isRepairing(s *shard) bool {
-	return slices.ContainsFunc(s.members, func(r replica) bool { return r.leaving && r.inGroup && r.offline && !c.isLeaving(r.Node) })
+	return slices.ContainsFunc(s.members, func(r replica) bool {
+		beingReplaced := r.leaving && r.inGroup
+		return beingReplaced && r.offline && !c.isLeaving(r.Node)
+	})
 }
 
-// replaceDeadFirst handles a voter that dies while a living one is being replaced. The new replica then replaces the
-// dead voter, and the living one stays, because the group could not do without it.
+// replaceDeadFirst handles a voter that dies while a healthy one is being replaced. The new replica then replaces the dead
+// voter instead, because the group cannot spare the healthy one.
 func (c *cluster) replaceDeadFirst(s *shard) bool {
 	if s.id == metaShard {
 		return false
 	}
+
 	for _, dead := range s.stayingMembers() {
 		for i := range s.members {
-			if r := &s.members[i]; c.isGivenUp(dead) && r.leaving && r.isVoter() && r.healthy() && !r.lost && s.memberOn(r.Node) == nil {
+			r := &s.members[i]
+			if c.isGivenUp(dead) && s.canReinstate(r) {
 				dead.leaving = true
 				r.leaving = false
 				s.membersChanged = true
@@ -87,15 +93,19 @@ func (c *cluster) replaceDeadFirst(s *shard) bool {
 	return false
 }
 
-// unblockPromotion handles a voter that dies while its shard gains replicas. If the group is too weak to promote them, it
-// never settles, which replaceReplica waits for. So one of them replaces the dead voter.
+// unblockPromotion handles a voter that dies while its shard is gaining replicas. With too few healthy voters to promote
+// them, the group would never settle, and replaceReplica would wait forever. One of the new replicas therefore replaces
+// the dead voter.
 func (c *cluster) unblockPromotion(s *shard) bool {
-	voters, hasSuccessor := 0, false
+	voters := 0
+	hasSuccessor := false
 	var dead *replica
 	for i := range s.members {
 		switch r := &s.members[i]; {
 		case !r.isVoter():
-			hasSuccessor = hasSuccessor || (s.isJoining(r) && r.healthy())
+			if s.isJoining(r) && r.healthy() {
+				hasSuccessor = true
+			}
 		case r.leaving:
 			return false // the new replica replaces this one
 		default:
@@ -105,10 +115,13 @@ func (c *cluster) unblockPromotion(s *shard) bool {
 			}
 		}
 	}
-	if s.id == metaShard || dead == nil || !hasSuccessor || s.healthyVoters() >= majority(voters+1) {
+
+	canReplace := s.id != metaShard && dead != nil && hasSuccessor
+	if !canReplace || s.healthyVoters() >= majority(voters+1) {
 		return false
 	}
 
-	dead.leaving, s.membersChanged = true, true
+	dead.leaving = true
+	s.membersChanged = true
 	return true
 }

@@ -11,14 +11,15 @@ import (
 const (
 	// maxSendsPerNode is how many new replicas may get their data from the leaders on one node.
 	maxSendsPerNode = 2
-	// maxMovesPerNode is how many moves of slots a node may take part in, see nodesOfMove.
+	// maxMovesPerNode is how many slot moves a node may take part in; see nodesOfMove.
 	maxMovesPerNode = 2
 )
 
 // policyAllows reports whether the policy allows another change in addition to the running ones.
 func (c *cluster) policyAllows(running int) bool {
 	policy := c.facts.Map.GetPolicy()
-	return !policy.GetPaused() && (policy.GetSteps() == 0 || running < int(policy.GetSteps()))
+	withinLimit := policy.GetSteps() == 0 || running < int(policy.GetSteps())
+	return !policy.GetPaused() && withinLimit
 }
 
 // mayStartReplica reports whether a shard may get another replica now.
@@ -40,13 +41,15 @@ func (c *cluster) mayStartMove(t transfer, running []*kvdpb.Move) bool {
 	if !c.policyAllows(len(running)) || slices.ContainsFunc(running, t.sharesShard) {
 		return false
 	}
+
 	moves := make(map[string]int)
 	for _, m := range running {
 		for _, name := range c.nodesOfMove(m.GetFrom(), m.GetTo()) {
 			moves[name]++
 		}
 	}
-	return !slices.ContainsFunc(c.nodesOfMove(t.from.id, t.to.id), func(name string) bool { return moves[name] >= maxMovesPerNode })
+	atLimit := func(name string) bool { return moves[name] >= maxMovesPerNode }
+	return !slices.ContainsFunc(c.nodesOfMove(t.from.id, t.to.id), atLimit)
 }
 
 // nodesOfMove returns the nodes that a move keeps busy: the leader of the old owner reads the keys, and all replicas of

@@ -12,15 +12,15 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Even an empty, idle shard has a cost. So small differences move nothing, and idle shards are balanced by their
-// number.
+// Even an empty, idle shard has a base cost, so that small differences trigger no moves and idle shards are balanced by
+// count.
 const (
 	baseBytes = 64 << 20 // added to the size of each replica
 	baseLoad  = 1000     // added to the load of each leader, in commands per second
 )
 
 const (
-	// minHotLoad is the least load at which a shard can be too busy, in commands per second.
+	// minHotLoad is the minimum load of a hot shard, in commands per second.
 	minHotLoad = 20_000
 	// loadSettleTime is how long the measured load of a shard is not trusted after its slots have changed.
 	loadSettleTime = 10 * time.Minute
@@ -29,7 +29,7 @@ const (
 // minGain is the fraction of its load, or data, that a node has to lose for a change to be worth it.
 const minGain = 0.1
 
-// SlotLoad is a slot that has much of its shard's load.
+// SlotLoad describes a slot that carries a large part of its shard's load.
 type SlotLoad struct {
 	Slot uint16
 	Load uint64 // commands and reads per second, as in Group.Load
@@ -39,36 +39,39 @@ type SlotLoad struct {
 // estimateCosts estimates the cost of each shard, for the nodes with a replica and for the leader. A shard whose load
 // is unknown counts as the average of the others.
 func (c *cluster) estimateCosts() {
-	load := 0.0
+	totalLoad := 0.0
 	known := 0
-	sizes := 0.0
+	totalSize := 0.0
 	for _, s := range c.shards {
-		for _, r := range s.members { // the largest, because new replicas lack some data
+		// Use the largest replica, because new replicas lack some data.
+		for _, r := range s.members {
 			s.diskBytes = max(s.diskBytes, c.facts.Nodes[r.Node].Replicas[s.id])
 		}
 		s.size = baseBytes + float64(s.diskBytes)
-		sizes += s.size
+		totalSize += s.size
 		if s.group != nil && s.group.Load > 0 {
-			load, known = load+float64(s.group.Load), known+1
+			totalLoad += float64(s.group.Load)
+			known++
 		}
 	}
 
 	// Shards that are still receiving their slots count as average. Otherwise the same nodes would get all new shards.
 	for _, id := range c.slots.growingShards() {
 		if i := slices.IndexFunc(c.shards, func(s *shard) bool { return s.id == id }); i >= 0 {
-			c.shards[i].size = max(c.shards[i].size, sizes/float64(len(c.shards)))
+			c.shards[i].size = max(c.shards[i].size, totalSize/float64(len(c.shards)))
 		}
 	}
 
-	c.loadsIncomplete = slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.group != nil && s.group.Load > 0 }) &&
-		slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.group != nil && s.group.Load == 0 })
+	measured := func(s *shard) bool { return s.group != nil && s.group.Load > 0 }
+	unmeasured := func(s *shard) bool { return s.group != nil && s.group.Load == 0 }
+	c.loadsIncomplete = slices.ContainsFunc(c.shards[1:], measured) && slices.ContainsFunc(c.shards[1:], unmeasured)
 	for _, s := range c.shards {
 		s.load = baseLoad
 		switch {
-		case s.group != nil && s.group.Load > 0:
+		case measured(s):
 			s.load += float64(s.group.Load)
 		case known > 0:
-			s.load += math.Round(load / float64(known))
+			s.load += math.Round(totalLoad / float64(known))
 		}
 	}
 }
@@ -76,7 +79,10 @@ func (c *cluster) estimateCosts() {
 // isWorthMoving reports whether moving a piece of load, or data, from one node to another is worth it: the larger of
 // the two sums falls by minGain, or further such moves can achieve that.
 func isWorthMoving(from, to, piece float64) bool {
-	return max(from-piece, to+piece) < (1-minGain)*from || (hasMuchMore(from, to) && from-to >= 2*piece)
+	if max(from-piece, to+piece) < (1-minGain)*from {
+		return true
+	}
+	return hasMuchMore(from, to) && from-to >= 2*piece
 }
 
 // hasMuchMore reports whether a node has so much more load, or data, than another that it would lose minGain if both had
@@ -87,7 +93,8 @@ func hasMuchMore(from, to float64) bool { return to < (1-2*minGain)*from }
 // imbalance it takes the sum of the squared loads. That must fall by at least 2*h*h, where h is the load of the
 // heaviest shard: as much as a single move of that shard must gain.
 func isChainWorthMoving(chain []leaderMove) bool {
-	gain, heaviest := 0.0, 0.0
+	gain := 0.0
+	heaviest := 0.0
 	for i, m := range chain { // the last node of the chain comes first
 		heaviest = max(heaviest, m.shard.load)
 		added := m.shard.load // load that m.to gains
@@ -104,7 +111,8 @@ func isChainWorthMoving(chain []leaderMove) bool {
 // relieveHotShard moves slots from a hot shard to the one with the least load. It does so only after shards were
 // added, removed or rebalanced, because clients of the first release cannot follow slots that move.
 func (c *cluster) relieveHotShard() bool {
-	if c.slots.owners == nil || c.slots.targets != nil || len(c.slots.moves) > 0 || c.facts.Map.GetPolicy().GetPaused() {
+	slotsMoving := c.slots.targets != nil || len(c.slots.moves) > 0
+	if c.slots.owners == nil || slotsMoving || c.facts.Map.GetPolicy().GetPaused() {
 		return false
 	}
 	for _, s := range c.hotShards() {
@@ -118,13 +126,15 @@ func (c *cluster) relieveHotShard() bool {
 // hotShards returns the shards with at least minHotLoad, and more than twice the average load of the others, the busiest
 // first. It returns none while the load of any shard is unknown.
 func (c *cluster) hotShards() (hot []*shard) {
-	sum, others := 0.0, float64(len(c.shards)-2)
+	sum := 0.0
+	others := float64(len(c.shards) - 2)
 	for _, s := range c.shards[1:] {
 		if s.group == nil || s.group.Load == 0 {
 			return nil
 		}
 		sum += s.load
 	}
+
 	for _, s := range c.shards[1:] {
 		if s.load >= minHotLoad && s.load*others > 2*(sum-s.load) {
 			hot = append(hot, s)
@@ -153,7 +163,11 @@ func (s *shard) dominantSlot() *SlotLoad {
 func (c *cluster) offload(busy *shard) bool {
 	var to *shard
 	for _, s := range c.shards[1:] {
-		if s != busy && !s.leaving && s.group != nil && c.isLoadSettled(s) && (to == nil || s.load < to.load) {
+		eligible := s != busy && !s.leaving && s.group != nil && c.isLoadSettled(s)
+		if !eligible {
+			continue
+		}
+		if to == nil || s.load < to.load {
 			to = s
 		}
 	}
@@ -169,7 +183,8 @@ func (c *cluster) offload(busy *shard) bool {
 	for _, slotID := range picked {
 		c.slots.setTarget(slotID, to.id)
 	}
-	busy.load, to.load = busy.load-load, to.load+load
+	busy.load -= load
+	to.load += load
 	c.slots.changed = true
 	return true
 }
@@ -177,7 +192,8 @@ func (c *cluster) offload(busy *shard) bool {
 // pickSlots picks slots of a shard whose load adds up to the wanted load, or a little less. It takes the busiest first,
 // because fewer slots have less data to copy.
 func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load float64) {
-	loads, rest := make(map[uint16]float64), s.load
+	loads := make(map[uint16]float64)
+	rest := s.load
 	for _, b := range s.group.BusySlots {
 		if p.keeps(b.Slot, s) {
 			loads[b.Slot] = float64(b.Load)
@@ -191,7 +207,8 @@ func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load floa
 			kept = append(kept, slotID)
 		}
 	}
-	meanLoad := max(rest, 0) / float64(max(len(kept)-len(loads), 1)) // load of each slot that is not in BusySlots
+	// Spread the remaining load evenly over the slots that are not in BusySlots.
+	meanLoad := max(rest, 0) / float64(max(len(kept)-len(loads), 1))
 	for _, slotID := range kept {
 		if _, busy := loads[slotID]; !busy {
 			loads[slotID] = meanLoad
@@ -201,7 +218,8 @@ func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load floa
 	slices.SortStableFunc(kept, func(a, b uint16) int { return cmp.Compare(loads[b], loads[a]) })
 	for _, slotID := range kept {
 		if load+loads[slotID] <= want {
-			picked, load = append(picked, slotID), load+loads[slotID]
+			picked = append(picked, slotID)
+			load += loads[slotID]
 		}
 	}
 	return picked, load
@@ -209,7 +227,8 @@ func (p *slotPlan) pickSlots(s *shard, want float64) (picked []uint16, load floa
 
 // keeps reports whether a shard owns a slot and is to keep it.
 func (p *slotPlan) keeps(slotID uint16, s *shard) bool {
-	return p.owners[slotID] == s.id && (p.targets == nil || p.targets[slotID] == 0)
+	hasTarget := p.targets != nil && p.targets[slotID] != 0
+	return p.owners[slotID] == s.id && !hasTarget
 }
 
 // rebalance moves slots from busy shards to others. If no shard is busy, it balances the data instead, by giving each
@@ -217,7 +236,8 @@ func (p *slotPlan) keeps(slotID uint16, s *shard) bool {
 func (c *cluster) rebalance() error {
 	shards := slices.Clone(c.shards[1:])
 	for _, s := range shards {
-		if s.pendingFounder() == nil && (s.group == nil || s.group.Load == 0) {
+		loadUnknown := s.group == nil || s.group.Load == 0
+		if s.pendingFounder() == nil && loadUnknown {
 			return fmt.Errorf("the load of shard %d is not known yet. Its leader needs a minute to measure it: try again then, or run "+
 				"`kvctl rebalance --wait`", s.id)
 		}
@@ -231,9 +251,12 @@ func (c *cluster) rebalance() error {
 		return nil
 	}
 
+	// Each round offloads the busiest shard that can be relieved.
+	tryOffload := func(s *shard) bool { return s.group != nil && c.offload(s) }
 	moved := false
 	for range shards {
-		if !slices.ContainsFunc(shards, func(s *shard) bool { return s.group != nil && c.offload(s) }) {
+		offloaded := slices.ContainsFunc(shards, tryOffload)
+		if !offloaded {
 			break
 		}
 		moved = true
@@ -242,8 +265,9 @@ func (c *cluster) rebalance() error {
 
 	for _, s := range shards {
 		if !moved && !c.isLoadSettled(s) {
-			left := loadSettleTime - c.facts.Now.Sub(revision.Time(s.layoutRevision))
-			return fmt.Errorf("slots of shard %d have just moved. Its load will be known in %v: try again then", s.id, left.Round(time.Second))
+			remaining := loadSettleTime - c.facts.Now.Sub(revision.Time(s.layoutRevision))
+			return fmt.Errorf("slots of shard %d have just moved. Its load will be known in %v: try again then",
+				s.id, remaining.Round(time.Second))
 		}
 	}
 	return nil
@@ -252,17 +276,27 @@ func (c *cluster) rebalance() error {
 // loadAdvice returns advice for operators about hot shards that the cluster cannot relieve by itself.
 func (c *cluster) loadAdvice() (advice []*kvdpb.OpenWork) {
 	for _, s := range c.hotShards() {
-		b := s.dominantSlot()
+		var why string
+		dominant := s.dominantSlot()
 		switch {
-		case b == nil && c.slots.owners == nil:
-			advice = append(advice, &kvdpb.OpenWork{Shard: s.id, Slots: 1, Doing: waiting, Why: rebalanceAdvice})
-		case b != nil:
-			subject := fmt.Sprintf("the key or {tag} %q", b.Tag)
-			if len(b.Tag) == 0 {
-				subject = fmt.Sprintf("one key or {tag} in slot %d", b.Slot)
+		case dominant != nil:
+			subject := fmt.Sprintf("the key or {tag} %q", dominant.Tag)
+			if len(dominant.Tag) == 0 {
+				subject = fmt.Sprintf("one key or {tag} in slot %d", dominant.Slot)
 			}
-			advice = append(advice, &kvdpb.OpenWork{Shard: s.id, Slots: 1, Doing: waiting, Why: fmt.Sprintf(oneKeyAdvice, subject)})
+			why = fmt.Sprintf(oneKeyAdvice, subject)
+		case c.slots.owners == nil:
+			why = rebalanceAdvice
+		default:
+			continue
 		}
+
+		advice = append(advice, &kvdpb.OpenWork{
+			Shard: s.id,
+			Slots: 1, // see IsAdvice
+			Doing: waiting,
+			Why:   why,
+		})
 	}
 	return advice
 }
@@ -276,7 +310,7 @@ const (
 // slots, but no shard that gets them.
 func IsAdvice(w *kvdpb.OpenWork) bool { return w.Slots > 0 && w.ToShard == 0 }
 
-// HideKeys replaces the names of keys in open work, for callers who may not see them.
+// HideKeys redacts key names in open work, for callers without permission to see them.
 func HideKeys(open []*kvdpb.OpenWork) {
 	for _, w := range open {
 		if IsAdvice(w) && w.Why != rebalanceAdvice {

@@ -30,8 +30,12 @@ func SetNodeState(f Facts, name string, state kvdpb.Wish_State, others ...string
 	c := newCluster(f)
 	n := c.byName[name]
 	ofNode := func(w *kvdpb.Wish) bool { return w.GetNode() == name }
+	wasRemoved := slices.Contains(f.Map.RemovedIds, name)
+	needsApproval := wasRemoved || f.Map.Policy.GetAskToJoin()
+	approvesJoin := state == kvdpb.Wish_STATE_UNSPECIFIED && needsApproval
+
 	switch {
-	case n == nil && state == kvdpb.Wish_STATE_LEAVING && slices.Contains(f.Map.RemovedIds, name):
+	case n == nil && state == kvdpb.Wish_STATE_LEAVING && wasRemoved:
 		if !slices.ContainsFunc(f.Map.Wishes, ofNode) {
 			return nil, nil
 		}
@@ -39,8 +43,7 @@ func SetNodeState(f Facts, name string, state kvdpb.Wish_State, others ...string
 		m.Wishes = slices.DeleteFunc(m.Wishes, ofNode) // withdraw the permission to join again
 		return m, nil
 
-	case n == nil && state != kvdpb.Wish_STATE_UNSPECIFIED,
-		n == nil && !slices.Contains(f.Map.RemovedIds, name) && !f.Map.Policy.GetAskToJoin():
+	case n == nil && !approvesJoin:
 		return nil, fmt.Errorf("there is no node %s", name)
 
 	case n != nil && n.desiredState == state:
@@ -63,8 +66,10 @@ func SetNodeState(f Facts, name string, state kvdpb.Wish_State, others ...string
 	}
 
 	for i := range c.shards[0].members {
-		// If the removal had come as far as the node's replica of the meta shard, keep that as well.
-		if r := &c.shards[0].members[i]; state != kvdpb.Wish_STATE_LEAVING && r.Node == name && r.leaving && !r.lost {
+		// If a canceled removal had already reached the node's meta shard replica, reinstate that replica too.
+		r := &c.shards[0].members[i]
+		beingRemoved := r.Node == name && r.leaving && !r.lost
+		if state != kvdpb.Wish_STATE_LEAVING && beingRemoved {
 			r.leaving = false
 			r.learner = true
 			c.shards[0].membersChanged = true
@@ -85,7 +90,8 @@ const maxRemovedIDs = 100
 // RecordRemovedID records the name of a removed node in a map, so that repeating the removal is not an error. A new
 // node may use the name.
 func RecordRemovedID(m *kvdpb.ClusterMap, name string) {
-	m.RemovedIds = append(slices.DeleteFunc(m.RemovedIds, func(id string) bool { return id == name }), name)
+	m.RemovedIds = slices.DeleteFunc(m.RemovedIds, func(id string) bool { return id == name })
+	m.RemovedIds = append(m.RemovedIds, name)
 	m.RemovedIds = m.RemovedIds[max(0, len(m.RemovedIds)-maxRemovedIDs):]
 }
 
@@ -102,12 +108,13 @@ func (c *cluster) checkRemovable(n *node) error {
 	case others == 0:
 		return errors.New("no other node is left")
 	case others < c.wantedReplicas:
-		verb, missing := "are", "one"
+		verb := "are"
+		missing := "one"
 		if others == 1 {
 			verb = "is"
 		}
-		if n := c.wantedReplicas - others; n > 1 {
-			missing = strconv.Itoa(n)
+		if shortfall := c.wantedReplicas - others; shortfall > 1 {
+			missing = strconv.Itoa(shortfall)
 		}
 		return fmt.Errorf("%d replicas need %d nodes, but only %d %s left. Add %s, or run `kvctl policy set --replicas %d` and revert "+
 			"with `--replicas %d` once there are more nodes",
@@ -118,9 +125,10 @@ func (c *cluster) checkRemovable(n *node) error {
 		eligible := 0 // other nodes that have a replica of the shard, or could take one
 		var ineligible *node
 		for _, other := range c.nodes {
+			canTakeReplica := !c.isUnfitLeader(other.name) && !other.diskFull
 			switch {
 			case other == n || c.isLeaving(other.name):
-			case s.memberOn(other.name) != nil || (!c.isUnfitLeader(other.name) && !other.diskFull):
+			case s.memberOn(other.name) != nil || canTakeReplica:
 				eligible++
 			default:
 				ineligible = other
@@ -136,12 +144,17 @@ func (c *cluster) checkRemovable(n *node) error {
 // checkDrainable returns an error if the node has a shard that no other node could lead.
 func (c *cluster) checkDrainable(n *node) error {
 	for _, s := range slices.Backward(c.shards) {
-		if r := s.memberOn(n.name); r == nil || r.learner || (s.id != metaShard && len(s.stayingMembers()) < c.wantedReplicas) {
-			continue // the node has no vote, or other nodes will soon have one
+		if r := s.memberOn(n.name); r == nil || r.learner {
+			continue // the node has no vote
 		}
+		if s.id != metaShard && len(s.stayingMembers()) < c.wantedReplicas {
+			continue // other nodes will soon have a vote
+		}
+
 		voters := slices.DeleteFunc(s.stayingMembers(), func(r *replica) bool { return r.learner || r.Node == n.name })
 		switch {
 		case slices.ContainsFunc(voters, func(r *replica) bool { return !c.isUnfitLeader(r.Node) }):
+			// Another voter can lead.
 		case len(voters) > 0:
 			return fmt.Errorf("no other node could lead shard %d. Start one, or return one to service with `kvctl node keep`", s.id)
 		case countStayingNodes(c.facts.Map) < defaultReplicas:
@@ -185,7 +198,8 @@ func CheckReplaceable(f Facts, name string) error {
 				return fmt.Errorf("shard %d, which had a replica on %s, has no leader: start the other nodes first", s.id, name)
 			}
 			if r.inGroup && r.reported.UnreachableFor < unreachableReplicaAfter {
-				return fmt.Errorf("the replica of shard %d on %s is still responding: stop the process that uses the old data directory", s.id, name)
+				return fmt.Errorf(
+					"the replica of shard %d on %s is still responding: stop the process that uses the old data directory", s.id, name)
 			}
 			if r.isVoter() {
 				if err := s.checkMajorityWithout(name); err != nil {
@@ -206,6 +220,7 @@ func (s *shard) checkMajorityWithout(name string) error {
 		case !m.Votes:
 			continue
 		case m.ID.Node == name:
+			// The lost replica still counts toward the quorum size.
 		case m.healthy() || m.ID == s.group.Leader:
 			healthy++
 		default:

@@ -25,6 +25,7 @@ func DescribeNodes(f Facts, open []*kvdpb.OpenWork) map[string]string {
 	if f.Map.GetFeatureLevel() < level.Replicas {
 		return notes
 	}
+
 	c := newCluster(f)
 	for _, n := range c.nodes {
 		if f.Nodes[n.name].UnreachableFor >= notReportingAfter && n.desiredState != kvdpb.Wish_STATE_LEAVING {
@@ -36,23 +37,26 @@ func DescribeNodes(f Facts, open []*kvdpb.OpenWork) map[string]string {
 
 // copyTimeLeft estimates how long a node will still receive replicas, from the speed so far.
 func copyTimeLeft(open []*kvdpb.OpenWork, node string) string {
-	var copied, missing, ms uint64
+	var copied, missing, elapsedMs uint64
 	for _, w := range open {
 		if w.To == node {
 			missing += w.Of - min(w.Copied, w.Of)
 			if w.Doing == copying && w.SinceMs > 0 {
-				copied, ms = copied+w.Copied, max(ms, w.SinceMs)
+				copied += w.Copied
+				elapsedMs = max(elapsedMs, w.SinceMs)
 			}
 		}
 	}
 	if copied == 0 || missing == 0 {
 		return ""
 	}
-	return roundDuration(time.Duration(float64(missing)/float64(copied)*float64(ms))*time.Millisecond) + " left"
+
+	remainingMs := float64(missing) / float64(copied) * float64(elapsedMs)
+	return roundDuration(time.Duration(remainingMs)*time.Millisecond) + " left"
 }
 
-// describeUnreachableNode says whether, when and where an unreachable node's replicas are replaced. It counts the replicas
-// for their new nodes, so that the note on the next unreachable node takes them into account.
+// describeUnreachableNode describes whether, when and where an unreachable node's replicas will be replaced. It adds the
+// replicas to their new nodes' totals, so that the note on the next unreachable node takes them into account.
 func (c *cluster) describeUnreachableNode(n *node) string {
 	switch {
 	case n.seenByPeers:

@@ -52,9 +52,11 @@ func AllOpenWork(f Facts) []*kvdpb.OpenWork {
 			return b.Shard == w.Shard && b.From == w.From && b.To == w.To && b.ToShard == w.ToShard
 		}
 		if i := slices.IndexFunc(begun, same); i >= 0 {
-			w.Doing, w.Why = begun[i].Doing, begun[i].Why
+			w.Doing = begun[i].Doing
+			w.Why = begun[i].Why
 		} else if isPaused {
-			w.Doing, w.Why = waiting, pausedReason
+			w.Doing = waiting
+			w.Why = pausedReason
 		}
 	}
 	return open
@@ -65,7 +67,8 @@ func (c *cluster) openWork() (work []*kvdpb.OpenWork) {
 	for _, s := range c.shards {
 		work = append(work, c.openMembers(s)...)
 	}
-	return append(append(work, c.openMoves()...), c.loadAdvice()...)
+	work = append(work, c.openMoves()...)
+	return append(work, c.loadAdvice()...)
 }
 
 // openMembers returns the open work on a shard's replicas.
@@ -75,7 +78,9 @@ func (c *cluster) openMembers(s *shard) (work []*kvdpb.OpenWork) {
 	}
 	if s.group == nil {
 		reason := fmt.Sprintf("none of its replicas on %s has reported as leader yet", joinNames(s.voterNodes))
-		if unreachable := c.notReporting(s.voterNodes); len(unreachable) > 0 && 2*len(unreachable) >= len(s.voterNodes) {
+		unreachable := c.notReporting(s.voterNodes)
+		quorumLost := len(unreachable) > 0 && 2*len(unreachable) >= len(s.voterNodes)
+		if quorumLost {
 			reason = fmt.Sprintf("%s are unreachable. If they are permanently lost, see `kvctl recover`", joinNames(unreachable))
 		}
 		return []*kvdpb.OpenWork{{Shard: s.id, Doing: waiting, Why: reason}}
@@ -103,19 +108,30 @@ func (c *cluster) openMembers(s *shard) (work []*kvdpb.OpenWork) {
 		if !s.isJoining(r) {
 			continue
 		}
-		w := &kvdpb.OpenWork{Shard: s.id, To: r.Node, Doing: doing, Why: step.Blocked, Of: size}
+		w := &kvdpb.OpenWork{
+			Shard: s.id,
+			To:    r.Node,
+			Doing: doing,
+			Why:   step.Blocked,
+			Of:    size,
+		}
 		if len(gone) > 0 {
-			w.From, gone = gone[0], gone[1:]
+			w.From = gone[0]
+			gone = gone[1:]
 		}
 
 		switch {
 		case !r.inGroup || r.reported.CaughtUp:
+			// The replica is waiting for a membership change, not for data.
 		case c.byName[r.Node] != nil && c.byName[r.Node].diskFull:
-			w.Doing, w.Why = waiting, diskFullReason(r.Node)
+			w.Doing = waiting
+			w.Why = diskFullReason(r.Node)
 		case r.reported.UnreachableFor < unreachableReplicaAfter:
-			w.Doing, w.Why = copying, ""
+			w.Doing = copying
+			w.Why = ""
 		case !r.offline:
-			w.Doing, w.Why = waiting, "the replica is not responding yet"
+			w.Doing = waiting
+			w.Why = "the replica is not responding yet"
 		}
 		if r.inGroup {
 			w.Copied = size - min(size, r.reported.BehindBytes)
@@ -124,7 +140,12 @@ func (c *cluster) openMembers(s *shard) (work []*kvdpb.OpenWork) {
 	}
 
 	for _, name := range gone {
-		work = append(work, &kvdpb.OpenWork{Shard: s.id, From: name, Doing: doing, Why: step.Blocked})
+		work = append(work, &kvdpb.OpenWork{
+			Shard: s.id,
+			From:  name,
+			Doing: doing,
+			Why:   step.Blocked,
+		})
 	}
 	return work
 }
@@ -139,22 +160,31 @@ func (c *cluster) notReporting(names []string) (unreachable []string) {
 	return unreachable
 }
 
-// unstartedReplicas returns the replicas that a settled shard lacks, or that are to be replaced, while none of that has
-// started.
+// unstartedReplicas returns the replica additions and replacements that a settled shard needs but has not started.
 func (c *cluster) unstartedReplicas(s *shard, size uint64) (work []*kvdpb.OpenWork) {
 	if s.id == metaShard {
 		return nil
 	}
+	addWaiting := func(from, why string) {
+		work = append(work, &kvdpb.OpenWork{
+			Shard: s.id,
+			From:  from,
+			Doing: waiting,
+			Why:   why,
+			Of:    size,
+		})
+	}
+
 	for _, r := range s.stayingMembers() {
 		switch {
 		case c.isLeaving(r.Node), r.dead && !c.outage:
-			work = append(work, &kvdpb.OpenWork{Shard: s.id, From: r.Node, Doing: waiting, Why: c.whyNoNewReplica(s), Of: size})
+			addWaiting(r.Node, c.whyNoNewReplica(s))
 		case r.dead:
-			work = append(work, &kvdpb.OpenWork{Shard: s.id, From: r.Node, Doing: waiting, Why: outageReason, Of: size})
+			addWaiting(r.Node, outageReason)
 		}
 	}
 	for range c.wantedReplicas - len(s.stayingMembers()) {
-		work = append(work, &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: c.whyNoNewReplica(s), Of: size})
+		addWaiting("" /* from */, c.whyNoNewReplica(s))
 	}
 	return work
 }
@@ -164,7 +194,7 @@ func (c *cluster) whyNoNewReplica(s *shard) string {
 	switch {
 	case c.facts.Map.GetPolicy().GetPaused():
 		return pausedReason
-	case c.bestNode(s, nil) != nil:
+	case c.bestNode(s, nil /* moving */) != nil:
 		return "queued behind other replica changes"
 	}
 	return c.whyNoNode(s)
@@ -192,7 +222,14 @@ func diskFullReason(node string) string {
 func (s *shard) toMembers() []*kvdpb.Member {
 	members := make([]*kvdpb.Member, len(s.members))
 	for i, r := range s.members {
-		members[i] = &kvdpb.Member{Node: r.Node, Number: r.Number, Learner: r.learner, Leaving: r.leaving, HeirOf: r.predecessor, Alone: r.aloneTerm}
+		members[i] = &kvdpb.Member{
+			Node:    r.Node,
+			Number:  r.Number,
+			Learner: r.learner,
+			Leaving: r.leaving,
+			HeirOf:  r.predecessor,
+			Alone:   r.aloneTerm,
+		}
 	}
 	return members
 }

@@ -14,6 +14,7 @@ func (c *cluster) sortTargets() {
 			zones[n.zone] = append(zones[n.zone], n)
 		}
 	}
+
 	c.targetZones = c.targetZones[:0]
 	for _, zone := range slices.Sorted(maps.Keys(zones)) {
 		nodes := zones[zone]
@@ -24,7 +25,7 @@ func (c *cluster) sortTargets() {
 	}
 }
 
-// nodeRating rates a node for a replica. Lower values are better, and the zone counts first.
+// nodeRating rates a node as the host of a replica. Lower is better, and sameZone takes precedence.
 type nodeRating struct {
 	sameZone  int     // other replicas of the shard in the node's zone
 	nodeBytes float64 // size of all other replicas on the node
@@ -34,40 +35,42 @@ func (f nodeRating) compare(other nodeRating) int {
 	return cmp.Or(cmp.Compare(f.sameZone, other.sameZone), cmp.Compare(f.nodeBytes, other.nodeBytes))
 }
 
-// rateNode rates a node for a replica of the shard. moves is the replica that would move there, or nil for an
-// additional one.
-func (s *shard) rateNode(n *node, moves *replica) (f nodeRating) {
-	f.nodeBytes = n.replicaBytes
+// rateNode rates a node for a replica of the shard. moving is the replica that would move there, or nil for an additional
+// one.
+func (s *shard) rateNode(n *node, moving *replica) (rating nodeRating) {
+	rating.nodeBytes = n.replicaBytes
 	for i := range s.members {
 		switch r := &s.members[i]; {
 		case r.leaving:
-		case r != moves && r.zone == n.zone:
-			f.sameZone++
-		case r == moves && r.Node == n.name:
-			f.nodeBytes -= s.size
+		case r != moving && r.zone == n.zone:
+			rating.sameZone++
+		case r == moving && r.Node == n.name:
+			rating.nodeBytes -= s.size
 		}
 	}
-	return f
+	return rating
 }
 
-// bestNode returns the best node for a replica of a shard, or nil if there is none. moves is as in rateNode. A node
-// that has yet to remove an earlier replica of the shard is not eligible, nor is one without enough space.
-func (c *cluster) bestNode(s *shard, moves *replica) *node {
-	return c.bestNodeWhere(s, moves, func(n *node) bool { return n.hasSpaceFor(s.diskBytes) })
+// bestNode returns the best node for a replica of a shard, or nil if there is none. moving is as in rateNode. A node is
+// not eligible if it lacks space, or has yet to remove an earlier replica of the shard.
+func (c *cluster) bestNode(s *shard, moving *replica) *node {
+	return c.bestNodeWhere(s, moving, func(n *node) bool { return n.hasSpaceFor(s.diskBytes) })
 }
 
-func (c *cluster) bestNodeWhere(s *shard, moves *replica, fits func(*node) bool) (best *node) {
-	var least nodeRating
+func (c *cluster) bestNodeWhere(s *shard, moving *replica, fits func(*node) bool) (best *node) {
+	var bestRating nodeRating
 	for _, nodes := range c.targetZones {
 		i := slices.IndexFunc(nodes, func(n *node) bool {
-			return fits(n) && !slices.ContainsFunc(s.members, func(r replica) bool { return r.Node == n.name && !r.lost })
+			onNode := func(r replica) bool { return r.Node == n.name && !r.lost }
+			return fits(n) && !slices.ContainsFunc(s.members, onNode)
 		})
 		if i < 0 {
 			continue
 		}
-		f := s.rateNode(nodes[i], moves)
-		if best == nil || cmp.Or(f.compare(least), compareBool(nodes[i].receiving, best.receiving)) < 0 {
-			best, least = nodes[i], f
+		rating := s.rateNode(nodes[i], moving)
+		if best == nil || cmp.Or(rating.compare(bestRating), compareBool(nodes[i].receiving, best.receiving)) < 0 {
+			best = nodes[i]
+			bestRating = rating
 		}
 	}
 	return best
@@ -76,8 +79,8 @@ func (c *cluster) bestNodeWhere(s *shard, moves *replica, fits func(*node) bool)
 // availableNode returns the best node for a replica, or nil if the replica must wait: for other changes, or because the
 // node is receiving another replica. It never returns the second best node, from which balancing would soon move the
 // replica away.
-func (c *cluster) availableNode(s *shard, moves *replica) *node {
-	if n := c.bestNode(s, moves); n != nil && !n.receiving && c.mayStartReplica(s) {
+func (c *cluster) availableNode(s *shard, moving *replica) *node {
+	if n := c.bestNode(s, moving); n != nil && !n.receiving && c.mayStartReplica(s) {
 		return n
 	}
 	return nil
@@ -89,12 +92,14 @@ func (c *cluster) addMissingReplica() bool {
 		return s.group == nil || len(s.stayingMembers()) >= c.wantedReplicas
 	})
 	slices.SortStableFunc(incomplete, func(a, b *shard) int { return cmp.Compare(a.healthyVoters(), b.healthyVoters()) })
+
 	for _, s := range incomplete {
 		if old := c.reusableReplica(s); old != nil {
-			old.leaving, s.membersChanged = false, true
+			old.leaving = false
+			s.membersChanged = true
 			return true
 		}
-		if n := c.availableNode(s, nil); n != nil {
+		if n := c.availableNode(s, nil /* moving */); n != nil {
 			c.addReplica(s, n)
 			return true
 		}
@@ -132,7 +137,9 @@ func (c *cluster) replaceReplica() bool {
 	}
 
 	slices.SortStableFunc(candidates, func(a, b candidate) int {
-		return cmp.Or(cmp.Compare(a.healthyVoters, b.healthyVoters), compareBool(a.replica.healthy(), b.replica.healthy()),
+		return cmp.Or(
+			cmp.Compare(a.healthyVoters, b.healthyVoters),
+			compareBool(a.replica.healthy(), b.replica.healthy()),
 			cmp.Compare(c.byName[a.replica.Node].replicaCount, c.byName[b.replica.Node].replicaCount))
 	})
 
@@ -159,16 +166,18 @@ func (c *cluster) removeSurplusReplicas() bool {
 			continue
 		}
 
-		for ; len(staying) > c.wantedReplicas; staying = s.stayingMembers() {
+		reachable := func(r *replica) bool { return r.reported.UnreachableFor < unreachableReplicaAfter }
+		for len(staying) > c.wantedReplicas {
 			surplus := slices.MinFunc(staying, func(a, b *replica) int {
 				return cmp.Or(
 					compareBool(c.isLeaving(b.Node), c.isLeaving(a.Node)),
-					compareBool(a.reported.UnreachableFor < unreachableReplicaAfter, b.reported.UnreachableFor < unreachableReplicaAfter),
+					compareBool(reachable(a), reachable(b)),
 					cmp.Compare(countInZone(staying, b.zone), countInZone(staying, a.zone)),
 					compareBool(a.healthy(), b.healthy()),
 					cmp.Compare(c.byName[b.Node].replicaBytes, c.byName[a.Node].replicaBytes))
 			})
 			surplus.leaving = true
+			staying = s.stayingMembers()
 		}
 		s.membersChanged = true
 		return true
@@ -176,6 +185,7 @@ func (c *cluster) removeSurplusReplicas() bool {
 	return false
 }
 
+// compareBool orders false before true.
 func compareBool(a, b bool) int {
 	switch {
 	case a == b:
@@ -186,7 +196,7 @@ func compareBool(a, b bool) int {
 	return 1
 }
 
-// relocation is a replica that another node would suit better.
+// relocation is a candidate move of a replica to a better node.
 type relocation struct {
 	shard   *shard
 	replica *replica
@@ -199,9 +209,9 @@ func (m relocation) movesLeader() bool {
 	return m.shard != nil && m.shard.voterNodes[0] == m.replica.Node
 }
 
-// balanceReplicas moves the replica that gains most by it: to a zone with fewer replicas of its shard, or else to a
-// node with less data. Replicas of drained and offline nodes stay. A node without a zone is no reason for a move,
-// because it may be about to restart with one.
+// balanceReplicas makes the most beneficial replica move: to a zone with fewer replicas of the shard, or else to a node
+// with less data. Replicas on drained and offline nodes stay. A missing zone does not justify a move, because the node may
+// be about to restart with one.
 func (c *cluster) balanceReplicas() bool {
 	if c.repairing {
 		return false // replacing dead replicas is more urgent
@@ -213,20 +223,36 @@ func (c *cluster) balanceReplicas() bool {
 			continue
 		}
 		for _, r := range s.stayingMembers() {
-			from, to := c.byName[r.Node], c.availableNode(s, r)
+			from := c.byName[r.Node]
+			to := c.availableNode(s, r)
 			if to == nil || !from.acceptsReplicas() {
 				continue
 			}
 
-			before, after := s.rateNode(from, r), s.rateNode(to, r)
-			m := relocation{s, r, to, nodeRating{before.sameZone - after.sameZone, s.size * (before.nodeBytes - after.nodeBytes)}}
+			before := s.rateNode(from, r)
+			after := s.rateNode(to, r)
+			m := relocation{
+				shard:   s,
+				replica: r,
+				to:      to,
+				gain: nodeRating{
+					sameZone:  before.sameZone - after.sameZone,
+					nodeBytes: s.size * (before.nodeBytes - after.nodeBytes),
+				},
+			}
 			if from.zone == "" || to.zone == "" {
 				m.gain.sameZone = min(m.gain.sameZone, 0)
 			}
 			if !isWorthMoving(from.replicaBytes, to.replicaBytes, s.size) {
 				m.gain.nodeBytes = min(m.gain.nodeBytes, 0)
 			}
-			if m.gain.compare(nodeRating{}) > 0 && cmp.Or(m.gain.compare(best.gain), compareBool(best.movesLeader(), m.movesLeader())) > 0 {
+			if m.gain.compare(nodeRating{}) <= 0 {
+				continue
+			}
+
+			// On a tie, prefer a move that keeps the leader in place.
+			order := cmp.Or(m.gain.compare(best.gain), compareBool(best.movesLeader(), m.movesLeader()))
+			if order > 0 {
 				best = m
 			}
 		}
@@ -242,5 +268,6 @@ func (c *cluster) balanceReplicas() bool {
 
 // mayRelocate reports whether the shard has all its replicas, and all are healthy.
 func (s *shard) mayRelocate() bool {
-	return s.group != nil && s.settled() && !slices.ContainsFunc(s.members, func(r replica) bool { return !r.healthy() })
+	unhealthy := func(r replica) bool { return !r.healthy() }
+	return s.group != nil && s.settled() && !slices.ContainsFunc(s.members, unhealthy)
 }

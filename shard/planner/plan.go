@@ -28,14 +28,35 @@ func Plan(f Facts) (next *kvdpb.ClusterMap, open []*kvdpb.OpenWork) {
 		return c.toMap(), open
 	}
 
-	for _, change := range []func(*shard) bool{c.syncMembers, c.abandonReplica, c.replaceDeadFirst, c.unblockPromotion, c.undoReplacement, c.updateVoters} {
-		if slices.ContainsFunc(c.shards, change) {
+	// Rules are tried in order of priority. The first one that changes anything ends the plan.
+	shardRules := []func(*shard) bool{
+		c.syncMembers,
+		c.abandonReplica,
+		c.replaceDeadFirst,
+		c.unblockPromotion,
+		c.undoReplacement,
+		c.updateVoters,
+	}
+	for _, apply := range shardRules {
+		if changed := slices.ContainsFunc(c.shards, apply); changed {
 			return c.toMap(), open
 		}
 	}
-	if c.addMissingReplica() || c.replaceReplica() || c.removeSurplusReplicas() || c.relieveFullNode() || c.balanceReplicas() ||
-		c.startMove() || c.relieveHotShard() || c.balanceLeaders() {
-		return c.toMap(), open
+
+	clusterRules := []func() bool{
+		c.addMissingReplica,
+		c.replaceReplica,
+		c.removeSurplusReplicas,
+		c.relieveFullNode,
+		c.balanceReplicas,
+		c.startMove,
+		c.relieveHotShard,
+		c.balanceLeaders,
+	}
+	for _, apply := range clusterRules {
+		if changed := apply(); changed {
+			return c.toMap(), open
+		}
 	}
 
 	if next := c.growShards(); next != nil {
@@ -53,7 +74,8 @@ func (c *cluster) syncMembers(s *shard) bool {
 	for _, r := range s.stayingMembers() {
 		newer := func(other replica) bool { return other.Node == r.Node && !other.leaving && other.Number > r.Number }
 		if r.lost || slices.ContainsFunc(s.members, newer) {
-			r.leaving, s.membersChanged = true, true
+			r.leaving = true
+			s.membersChanged = true
 		}
 	}
 	if s.group == nil || len(s.members) == 0 {
@@ -63,18 +85,23 @@ func (c *cluster) syncMembers(s *shard) bool {
 	if len(s.stayingMembers()) > 0 {
 		before := len(s.members)
 		s.members = slices.DeleteFunc(s.members, func(r replica) bool {
-			return r.leaving && !r.inGroup && (s.id != metaShard || r.lost)
+			// A meta shard replica stays in the map until dropNode removes its node, unless it is lost.
+			awaitsDropNode := s.id == metaShard && !r.lost
+			return r.leaving && !r.inGroup && !awaitsDropNode
 		})
 		s.membersChanged = s.membersChanged || len(s.members) != before
 	}
 
 	for i := range s.members {
-		if r := &s.members[i]; r.aloneTerm > 0 { // the replica has started the group, because a leader reports
-			r.aloneTerm, s.membersChanged = 0, true
+		// A leader has reported, so the replica has started the group.
+		if r := &s.members[i]; r.aloneTerm > 0 {
+			r.aloneTerm = 0
+			s.membersChanged = true
 		}
 	}
 	if nodes := c.orderVoters(s); !slices.Equal(nodes, s.voterNodes) {
-		s.voterNodes, s.membersChanged = nodes, true
+		s.voterNodes = nodes
+		s.membersChanged = true
 	}
 	return s.membersChanged
 }
@@ -90,6 +117,7 @@ func (c *cluster) abandonReplica(s *shard) bool {
 	if s.group == nil || s.id == metaShard {
 		return false
 	}
+
 	for _, r := range s.stayingMembers() {
 		if !s.isCancelable(r) {
 			continue
@@ -101,7 +129,8 @@ func (c *cluster) abandonReplica(s *shard) bool {
 		case c.reusableReplica(s) == nil && c.availableNode(s, r) == nil:
 			continue
 		}
-		r.leaving, s.membersChanged = true, true
+		r.leaving = true
+		s.membersChanged = true
 		return true
 	}
 	return false
@@ -111,11 +140,20 @@ func (c *cluster) abandonReplica(s *shard) bool {
 // placed no better. This happens when an operator cancels a removal, or when a dead node comes back.
 func (c *cluster) undoReplacement(s *shard) bool {
 	old := c.reusableReplica(s)
-	if old == nil || c.byName[old.Node].diskFull || !c.byName[old.Node].hasSpaceFor(0) {
+	if old == nil {
 		return false
 	}
+	oldNode := c.byName[old.Node]
+	if oldNode.diskFull || !oldNode.hasSpaceFor(0 /* bytes */) {
+		return false
+	}
+
 	for _, r := range s.stayingMembers() {
-		if n := c.byName[r.Node]; s.isCancelable(r) && n != nil && s.rateNode(c.byName[old.Node], r).compare(s.rateNode(n, r)) <= 0 {
+		newNode := c.byName[r.Node]
+		if !s.isCancelable(r) || newNode == nil {
+			continue
+		}
+		if s.rateNode(oldNode, r).compare(s.rateNode(newNode, r)) <= 0 {
 			old.leaving = false
 			r.leaving = true
 			s.membersChanged = true
@@ -128,33 +166,44 @@ func (c *cluster) undoReplacement(s *shard) bool {
 // reusableReplica returns a healthy voter that is to be removed, but whose node could keep it, or nil.
 func (c *cluster) reusableReplica(s *shard) *replica {
 	for i := range s.members {
-		if r := &s.members[i]; r.leaving && r.isVoter() && r.healthy() && !r.lost && !c.isLeaving(r.Node) && s.memberOn(r.Node) == nil {
+		if r := &s.members[i]; s.canReinstate(r) && !c.isLeaving(r.Node) {
 			return r
 		}
 	}
 	return nil
 }
 
+// canReinstate reports whether r is a leaving but healthy voter whose node has no other replica of the shard.
+func (s *shard) canReinstate(r *replica) bool {
+	healthyVoter := r.isVoter() && r.healthy() && !r.lost
+	return r.leaving && healthyVoter && s.memberOn(r.Node) == nil
+}
+
 // addReplica adds a replica with a new number to a shard.
 func (c *cluster) addReplica(s *shard, to *node) {
 	c.lastReplica++
-	s.members = append(s.members, replica{ID: member.ID{Node: to.name, Number: c.lastReplica}, zone: to.zone})
+	id := member.ID{Node: to.name, Number: c.lastReplica}
+	s.members = append(s.members, replica{ID: id, zone: to.zone})
 	s.membersChanged = true
 }
 
-// dropNode removes a node that was to leave and has no replicas any more, except the one of the meta shard, from which
-// it got the cluster map. It removes that replica first, and the node once the replica has left its group.
+// dropNode removes a leaving node whose only remaining replica belongs to the meta shard, which supplies it with the
+// cluster map. It removes that replica first, and the node once the replica has left its group.
 func (c *cluster) dropNode() *kvdpb.ClusterMap {
 	meta := c.shards[0]
 	for _, n := range c.nodes {
-		if n.desiredState != kvdpb.Wish_STATE_LEAVING || meta.group == nil ||
-			!slices.ContainsFunc(meta.stayingMembers(), func(r *replica) bool { return r.Node != n.name }) ||
-			slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.involves(n.name) }) {
+		if n.desiredState != kvdpb.Wish_STATE_LEAVING || meta.group == nil {
+			continue
+		}
+		othersStay := slices.ContainsFunc(meta.stayingMembers(), func(r *replica) bool { return r.Node != n.name })
+		hasData := slices.ContainsFunc(c.shards[1:], func(s *shard) bool { return s.involves(n.name) })
+		if !othersStay || hasData {
 			continue
 		}
 
 		if r := meta.memberOn(n.name); r != nil {
-			r.leaving, meta.membersChanged = true, true
+			r.leaving = true
+			meta.membersChanged = true
 			return c.toMap()
 		}
 		if slices.ContainsFunc(meta.group.Members, func(m Member) bool { return m.ID.Node == n.name }) {
@@ -188,5 +237,6 @@ func RecordRemovedIncarnation(m *kvdpb.ClusterMap, incarnation uint64) {
 
 // involves reports whether the shard has a replica on a node, or has yet to remove one.
 func (s *shard) involves(node string) bool {
-	return slices.Contains(s.voterNodes, node) || slices.ContainsFunc(s.members, func(r replica) bool { return r.Node == node })
+	onNode := func(r replica) bool { return r.Node == node }
+	return slices.Contains(s.voterNodes, node) || slices.ContainsFunc(s.members, onNode)
 }

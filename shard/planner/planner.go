@@ -38,11 +38,13 @@ type Group struct {
 	Removable      bool       // the shard is being removed, and no late retry can refer to it any more
 }
 
-// Move is the progress of a move of slots, in the terms of kvdpb.OpenWork.
+// Move is the progress of a slot move. Its fields correspond to those in kvdpb.OpenWork.
 type Move struct {
-	ID                      uint64
-	Doing, Why              string
-	CopiedBytes, TotalBytes uint64
+	ID          uint64
+	Doing       string
+	Why         string
+	CopiedBytes uint64
+	TotalBytes  uint64
 }
 
 // Action is a membership change of a Raft group, or a change of its leader.
@@ -86,7 +88,7 @@ const NoFreeBytes = 1
 // Facts is the input of the planner: the cluster map, and the latest reports of nodes and leaders.
 type Facts struct {
 	Map    *kvdpb.ClusterMap
-	Groups map[uint32]Group // by shard; without the shards whose leader has not reported
+	Groups map[uint32]Group // by shard; omits shards whose leader has not reported
 	Nodes  map[string]Node
 	Now    time.Time
 	// StableNodes is the result of ActiveNodes if that has not changed for StableNodesAfter, and otherwise nil.

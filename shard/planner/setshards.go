@@ -71,7 +71,7 @@ func SetShards(f Facts, change ShardChange) (next *kvdpb.ClusterMap, added []uin
 	next = c.toMap()
 	next.LastShard = c.lastShard()
 	if len(change.Remove) > 0 && next.Policy.GetAutoShards() && missingShards(next, ActiveNodes(f)) > 0 {
-		next.Policy.AutoShards = false // or the planner would undo the removal
+		next.Policy.AutoShards = false // otherwise the planner would undo the removal
 	}
 	return next, added, nil
 }
@@ -90,7 +90,7 @@ func (c *cluster) addShards(n int) (added []uint32, err error) {
 	first := c.lastShard() + 1
 	for i := range uint32(n) {
 		s := &shard{id: first + i}
-		if !c.bootstrapShard(s, 1) {
+		if !c.bootstrapShard(s, 1 /* term */) {
 			return nil, errors.New("no node can take a new shard now: " + c.whyNoNode(s))
 		}
 		added = append(added, s.id)
@@ -102,15 +102,17 @@ func (c *cluster) addShards(n int) (added []uint32, err error) {
 func (c *cluster) markLeaving(ids []uint32) error {
 	for _, id := range ids {
 		i := slices.IndexFunc(c.shards, func(s *shard) bool { return s.id == id && id != metaShard })
-		if i < 0 && (id == metaShard || id > c.facts.Map.LastShard) {
-			var ids []string
+		neverExisted := id == metaShard || id > c.facts.Map.LastShard
+		if i < 0 && neverExisted {
+			var existing []string
 			for _, s := range c.shards[1:] {
-				ids = append(ids, strconv.FormatUint(uint64(s.id), 10))
+				existing = append(existing, strconv.FormatUint(uint64(s.id), 10))
 			}
-			return fmt.Errorf("there is no shard %d. The shards are %s", id, joinNames(ids))
+			return fmt.Errorf("there is no shard %d. The shards are %s", id, joinNames(existing))
 		}
 		if i >= 0 && !c.shards[i].leaving {
-			c.shards[i].leaving, c.shards[i].layoutChanged = true, true
+			c.shards[i].leaving = true
+			c.shards[i].layoutChanged = true
 		}
 	}
 	return nil
@@ -119,44 +121,55 @@ func (c *cluster) markLeaving(ids []uint32) error {
 // bootstrapShard chooses the node that starts a shard, at the given Raft term: the one with the least leader load, so
 // that balancing does not have to move leaders afterwards. It returns false if no node can.
 func (c *cluster) bootstrapShard(s *shard, term uint64) bool {
-	var n *node
+	var best *node
 	s.load = 0
 	for _, other := range c.shards { // expect an average load
 		s.load += other.load / float64(len(c.shards))
 	}
 
 	compare := func(a, b *node) int {
-		return cmp.Or(compareBool(a.dataLeads > 0, b.dataLeads > 0), cmp.Compare(a.leaderLoad, b.leaderLoad), cmp.Compare(a.replicaCount, b.replicaCount))
+		return cmp.Or(
+			compareBool(a.dataLeads > 0, b.dataLeads > 0),
+			cmp.Compare(a.leaderLoad, b.leaderLoad),
+			cmp.Compare(a.replicaCount, b.replicaCount))
 	}
 	for _, other := range slices.Concat(c.targetZones...) {
-		if !s.involves(other.name) && (n == nil || compare(other, n) < 0) {
-			n = other
+		if s.involves(other.name) {
+			continue
+		}
+		if best == nil || compare(other, best) < 0 {
+			best = other
 		}
 	}
-	if n == nil {
+	if best == nil {
 		return false
 	}
 
 	c.lastReplica++
-	s.members = []replica{{ID: member.ID{Node: n.name, Number: c.lastReplica}, zone: n.zone, aloneTerm: term}}
-	s.voterNodes, s.membersChanged = []string{n.name}, true
+	id := member.ID{Node: best.name, Number: c.lastReplica}
+	s.members = []replica{{ID: id, zone: best.zone, aloneTerm: term}}
+	s.voterNodes = []string{best.name}
+	s.membersChanged = true
 	if c.byID[s.id] == nil {
 		c.shards = append(c.shards, s)
 		c.byID[s.id] = s
 	}
 
 	s.size = max(s.size, baseBytes)
-	n.countReplica(s)
-	n.leaderLoad += s.load
-	n.dataLeads++
+	best.countReplica(s)
+	best.leaderLoad += s.load
+	best.dataLeads++
 	c.sortTargets()
 	return true
 }
 
 // pendingFounder returns the replica that should start a new shard, or nil if the shard has started.
 func (s *shard) pendingFounder() *replica {
-	if len(s.members) == 1 && s.members[0].aloneTerm > 0 && s.members[0].aloneTerm < firstRecoveryTerm {
-		return &s.members[0]
+	if len(s.members) != 1 {
+		return nil
+	}
+	if r := &s.members[0]; r.aloneTerm > 0 && r.aloneTerm < firstRecoveryTerm {
+		return r
 	}
 	return nil
 }
@@ -165,7 +178,11 @@ func (s *shard) pendingFounder() *replica {
 // it, nothing is lost: a shard gets slots and other replicas only after its leader has reported.
 func (c *cluster) bootstrapElsewhere(s *shard) bool {
 	r := s.pendingFounder()
-	return r != nil && (r.offline || r.lost) && c.bootstrapShard(s, r.aloneTerm+bootstrapTermStep)
+	founderGone := r != nil && (r.offline || r.lost)
+	if !founderGone {
+		return false
+	}
+	return c.bootstrapShard(s, r.aloneTerm+bootstrapTermStep)
 }
 
 // redirectStrandedSlots reassigns slots that have just arrived at a shard which is being removed. The removal began
@@ -176,23 +193,26 @@ func (c *cluster) redirectStrandedSlots() {
 		leaving[s.id] = s.leaving
 	}
 	for slotID, id := range c.slots.owners {
-		if leaving[id] && (c.slots.targets == nil || c.slots.targets[slotID] == 0) {
-			c.reshard(nil)
+		hasTarget := c.slots.targets != nil && c.slots.targets[slotID] != 0
+		if leaving[id] && !hasTarget {
+			c.reshard(nil /* added */)
 			return
 		}
 	}
 }
 
-// dropShard removes a shard from the map that has no slots any more, once no late retry can refer to it.
+// dropShard removes a drained shard from the map, once no late retry can refer to it.
 func (c *cluster) dropShard() *kvdpb.ClusterMap {
 	for _, s := range c.shards[1:] {
 		if !c.isDrained(s) {
 			continue
 		}
-		removable := (s.group == nil && s.pendingFounder() != nil) || (s.group != nil && s.group.Removable)
-		if !removable {
+		neverStarted := s.group == nil && s.pendingFounder() != nil
+		removable := s.group != nil && s.group.Removable
+		if !neverStarted && !removable {
 			continue
 		}
+
 		m := c.toMap()
 		m.Shards = slices.DeleteFunc(m.Shards, func(other *kvdpb.Shard) bool { return other.GetId() == s.id })
 		return m
@@ -202,7 +222,8 @@ func (c *cluster) dropShard() *kvdpb.ClusterMap {
 
 // isDrained reports whether a shard is being removed, has no slots left, and will get none.
 func (c *cluster) isDrained(s *shard) bool {
-	if !s.leaving || c.slots.owners == nil || slices.ContainsFunc(c.slots.moves, func(m *kvdpb.Move) bool { return m.GetTo() == s.id }) {
+	isIncoming := func(m *kvdpb.Move) bool { return m.GetTo() == s.id }
+	if !s.leaving || c.slots.owners == nil || slices.ContainsFunc(c.slots.moves, isIncoming) {
 		return false
 	}
 	return !slices.Contains(c.slots.owners, s.id) && !slices.Contains(c.slots.targets, s.id)

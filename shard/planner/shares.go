@@ -21,8 +21,8 @@ const (
 type share struct {
 	shard *shard
 	slots []uint16 // the shard gives up the last ones first
-	// least and most limit the slot count that distribute may choose.
-	least, most int
+	// minSlots and maxSlots bound the slot count that distribute may choose.
+	minSlots, maxSlots int
 }
 
 // currentShares returns the shares of the shards that stay, and the slots that none of them has. It cancels planned
@@ -32,7 +32,7 @@ func (c *cluster) currentShares() (shares []*share, unassigned []uint16) {
 	byID := make(map[uint32]*share)
 	for _, s := range c.shards[1:] {
 		if !s.leaving {
-			byID[s.id] = &share{shard: s, most: slot.Count}
+			byID[s.id] = &share{shard: s, maxSlots: slot.Count}
 			shares = append(shares, byID[s.id])
 		}
 	}
@@ -84,24 +84,27 @@ func (c *cluster) reshard(added []uint32) {
 	}
 
 	var old []*share
-	surplus := -slot.Count
+	surplus := -slot.Count // amount by which the minimums exceed the available slots
 	for _, sh := range shares {
 		if slices.Contains(added, sh.shard.id) {
-			sh.least, sh.most = slot.Count/len(shares), (slot.Count+len(shares)-1)/len(shares)
+			sh.minSlots = slot.Count / len(shares)
+			sh.maxSlots = (slot.Count + len(shares) - 1) / len(shares)
 		} else {
-			sh.least = min(max(len(sh.slots), low), high)
+			sh.minSlots = min(max(len(sh.slots), low), high)
 			old = append(old, sh)
 		}
-		surplus += sh.least
+		surplus += sh.minSlots
 	}
 
 	onlyHotLeft := !slices.ContainsFunc(old, func(sh *share) bool { return !hot[sh.shard.id] })
 	for _, sh := range old {
 		switch {
 		case surplus > 0:
-			sh.least, sh.most = 0, sh.least
+			// Existing shards have to give up slots, so their minimum becomes their maximum.
+			sh.maxSlots = sh.minSlots
+			sh.minSlots = 0
 		case hot[sh.shard.id] && !onlyHotLeft:
-			sh.most = sh.least
+			sh.maxSlots = sh.minSlots
 		}
 	}
 
@@ -115,9 +118,11 @@ func (c *cluster) shardsWithHotSlots() map[uint32]bool {
 	for _, s := range c.shards[1:] {
 		total += float64(c.facts.Groups[s.id].Load)
 	}
+
 	hot := make(map[uint32]bool)
 	for _, s := range c.shards[1:] {
-		load, expected := float64(c.facts.Groups[s.id].Load), total*float64(c.slots.slotCount(s.id))/slot.Count
+		load := float64(c.facts.Groups[s.id].Load)
+		expected := total * float64(c.slots.slotCount(s.id)) / slot.Count
 		if !s.leaving && load >= minHotLoad/2 && load > hotSlotFactor*expected {
 			hot[s.id] = true
 		}
@@ -129,7 +134,8 @@ func (c *cluster) shardsWithHotSlots() map[uint32]bool {
 func (c *cluster) equalizeSlots() {
 	shares, unassigned := c.currentShares()
 	low, high := toleratedCounts(len(shares))
-	if slices.ContainsFunc(shares, func(sh *share) bool { return len(sh.slots) < low || len(sh.slots) > high }) {
+	outOfRange := func(sh *share) bool { return len(sh.slots) < low || len(sh.slots) > high }
+	if slices.ContainsFunc(shares, outOfRange) {
 		c.distribute(shares, unassigned)
 	}
 }
@@ -142,10 +148,12 @@ func FillEmptyShards(m *kvdpb.ClusterMap) *kvdpb.ClusterMap {
 	if !slices.ContainsFunc(shares, func(sh *share) bool { return len(sh.slots) == 0 }) {
 		return m
 	}
+
 	for _, sh := range shares {
-		sh.most = len(sh.slots)
+		sh.maxSlots = len(sh.slots)
 		if len(sh.slots) == 0 {
-			sh.least, sh.most = slot.Count/len(shares), slot.Count/len(shares)
+			sh.minSlots = slot.Count / len(shares)
+			sh.maxSlots = sh.minSlots
 		}
 	}
 	c.distribute(shares, unassigned)
@@ -154,10 +162,11 @@ func FillEmptyShards(m *kvdpb.ClusterMap) *kvdpb.ClusterMap {
 
 // distribute makes the slot counts as equal as the limits of the shares allow. The limits must admit slot.Count slots.
 //
-// It fills one shard after the other, from one shard after the other, so there are fewer transfers than shards involved.
-// That matters because each move scans the whole old shard, and changes the cluster map.
+// It pairs donors and recipients sequentially, so there are fewer transfers than shards involved. That matters because
+// each move scans the whole source shard and changes the cluster map.
 func (c *cluster) distribute(shares []*share, spare []uint16) {
-	countAt := func(sh *share, level int) int { return min(max(level, sh.least), sh.most) }
+	// Find the highest common count (level) that fits once it is clamped to each share's limits.
+	countAt := func(sh *share, level int) int { return min(max(level, sh.minSlots), sh.maxSlots) }
 	totalAt := func(level int) (n int) {
 		for _, sh := range shares {
 			n += countAt(sh, level)
@@ -176,8 +185,9 @@ func (c *cluster) distribute(shares []*share, spare []uint16) {
 			want++
 			remainder--
 		}
-		spare = append(spare, sh.slots[min(want, len(sh.slots)):]...)
-		missing[i] = max(want-len(sh.slots), 0)
+		kept := min(want, len(sh.slots))
+		spare = append(spare, sh.slots[kept:]...)
+		missing[i] = want - kept
 	}
 
 	slices.SortStableFunc(spare, func(a, b uint16) int { return cmp.Compare(c.slots.owners[a], c.slots.owners[b]) })

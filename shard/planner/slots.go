@@ -27,6 +27,7 @@ func SlotOwners(m *kvdpb.ClusterMap) *[slot.Count]uint32 {
 	if len(m.Owners) == slot.Count {
 		return (*[slot.Count]uint32)(m.Owners)
 	}
+
 	shards := make([]ring.Member, 0, len(m.Shards))
 	for _, s := range m.Shards {
 		shards = append(shards, ring.Member{ID: s.GetId(), Weight: max(s.GetWeight(), 1)})
@@ -64,7 +65,8 @@ func readSlotPlan(m *kvdpb.ClusterMap) slotPlan {
 // storeOwners stores the owners of all slots in the map, if it has none yet. Slots can move from then on.
 func (c *cluster) storeOwners() {
 	if c.slots.owners == nil {
-		c.slots.owners, c.slots.changed = SlotOwners(c.facts.Map)[:], true
+		c.slots.owners = SlotOwners(c.facts.Map)[:]
+		c.slots.changed = true
 	}
 }
 
@@ -79,7 +81,9 @@ func (p *slotPlan) setTarget(slotID uint16, shard uint32) {
 		}
 		p.targets = make([]uint32, slot.Count)
 	}
-	p.changed = p.changed || p.targets[slotID] != shard
+	if p.targets[slotID] != shard {
+		p.changed = true
+	}
 	p.targets[slotID] = shard
 }
 
@@ -142,7 +146,8 @@ func (c *cluster) syncSlots() bool {
 		layouts[s.id] = s.layoutRevision
 	}
 
-	owners, owned := slices.Clone(c.slots.owners), make(map[uint32]*slot.Set, len(newer))
+	owners := slices.Clone(c.slots.owners)
+	owned := make(map[uint32]*slot.Set, len(newer))
 	for _, s := range newer {
 		owned[s.id] = new(slot.Set)
 		for slotID := range s.group.Slots.All() {
@@ -171,18 +176,23 @@ func (c *cluster) syncSlots() bool {
 		c.slots.changed = true
 		c.redirectStrandedSlots()
 	}
-	return c.finishMoves() || changed
+	finished := c.finishMoves()
+	return finished || changed
 }
 
 // finishMoves removes the moves from the map that are done, and those that cannot be completed.
 func (c *cluster) finishMoves() bool {
-	left := slices.DeleteFunc(slices.Clone(c.slots.moves), func(m *kvdpb.Move) bool {
-		return c.slots.owners != nil && (c.isDone(m) || c.isObsolete(m) || c.isStuckOnFullDisk(m))
+	remaining := slices.DeleteFunc(slices.Clone(c.slots.moves), func(m *kvdpb.Move) bool {
+		if c.slots.owners == nil {
+			return false
+		}
+		return c.isDone(m) || c.isObsolete(m) || c.isStuckOnFullDisk(m)
 	})
-	if len(left) == len(c.slots.moves) {
+	if len(remaining) == len(c.slots.moves) {
 		return false
 	}
-	c.slots.moves, c.slots.changed = left, true
+	c.slots.moves = remaining
+	c.slots.changed = true
 	return true
 }
 
@@ -203,7 +213,10 @@ func (c *cluster) isDone(m *kvdpb.Move) bool {
 // after the map has dropped the shard. The cancellation gives it its first layout, by which the planner notices it.
 func (c *cluster) isObsolete(m *kvdpb.Move) bool {
 	for _, s := range c.shards[1:] {
-		if s.id == m.GetTo() && s.leaving && (s.layoutRevision > 0 || slices.Contains(c.slots.owners, s.id)) {
+		if s.id != m.GetTo() || !s.leaving {
+			continue
+		}
+		if s.layoutRevision > 0 || slices.Contains(c.slots.owners, s.id) {
 			return true
 		}
 	}
@@ -218,10 +231,13 @@ func (c *cluster) isObsolete(m *kvdpb.Move) bool {
 // isStuckOnFullDisk reports whether a move waits while a disk of the new owner is nearly full. Cancelling the move
 // deletes the partial copy, which frees space.
 func (c *cluster) isStuckOnFullDisk(m *kvdpb.Move) bool {
-	if r := c.progressOf(m); r == nil || (r.Doing != waiting && r.Doing != HandoverBlocked) {
+	progress := c.progressOf(m)
+	stalled := progress != nil && (progress.Doing == waiting || progress.Doing == HandoverBlocked)
+	if !stalled {
 		return false
 	}
-	return slices.ContainsFunc(c.nodesOf(m.GetTo()), func(name string) bool { return c.facts.Nodes[name].FreeBytes == NoFreeBytes })
+	isFull := func(name string) bool { return c.facts.Nodes[name].FreeBytes == NoFreeBytes }
+	return slices.ContainsFunc(c.nodesOf(m.GetTo()), isFull)
 }
 
 // progressOf returns the progress of a move as the new owner reports it, or nil.
@@ -274,7 +290,8 @@ func (c *cluster) pendingTransfers() []transfer {
 	var transfers []transfer
 	slots := make(map[[2]uint32]*slot.Set) // by the ids of both shards; nil if one of them does not exist
 	for i, to := range c.slots.targets {
-		from, slotID := c.slots.owners[i], uint16(i)
+		from := c.slots.owners[i]
+		slotID := uint16(i)
 		if to == 0 || from == to || moving.Has(slotID) {
 			continue
 		}
@@ -294,8 +311,11 @@ func (c *cluster) pendingTransfers() []transfer {
 	}
 
 	slices.SortFunc(transfers, func(a, b transfer) int {
-		return cmp.Or(compareBool(b.from.leaving, a.from.leaving), cmp.Compare(b.slots.Len(), a.slots.Len()),
-			cmp.Compare(a.from.id, b.from.id), cmp.Compare(a.to.id, b.to.id))
+		return cmp.Or(
+			compareBool(b.from.leaving, a.from.leaving),
+			cmp.Compare(b.slots.Len(), a.slots.Len()),
+			cmp.Compare(a.from.id, b.from.id),
+			cmp.Compare(a.to.id, b.to.id))
 	})
 	return transfers
 }
@@ -327,21 +347,26 @@ func (t *transfer) sharesShard(m *kvdpb.Move) bool {
 	return slices.Contains(shards, m.GetFrom()) || slices.Contains(shards, m.GetTo())
 }
 
-// mayPreempt reports whether a transfer may replace a move, which starts again later. The remaining slots of the move
-// cannot be handed over now. The transfer must have more slots than remain, because otherwise two moves could replace
-// each other forever.
+// mayPreempt reports whether a transfer may replace a move whose handover is blocked. The move restarts later. The
+// transfer must have more slots than remain in the move, or two moves could preempt each other forever.
 func (c *cluster) mayPreempt(m *kvdpb.Move, t transfer) bool {
 	r := c.progressOf(m)
-	if r == nil || r.Doing != HandoverBlocked || !slices.ContainsFunc(c.shards, func(s *shard) bool { return s.id == m.GetTo() && s.layoutRevision > 0 }) {
-		return false // a new owner without a layout must not lose its move, see isObsolete
+	if r == nil || r.Doing != HandoverBlocked {
+		return false
 	}
-	left := 0
+	// A new owner without a layout must not lose its move; see isObsolete.
+	hasLayout := slices.ContainsFunc(c.shards, func(s *shard) bool { return s.id == m.GetTo() && s.layoutRevision > 0 })
+	if !hasLayout {
+		return false
+	}
+
+	remaining := 0
 	for slotID := range slotsOfMove(m).All() {
 		if c.slots.owners[slotID] == m.GetFrom() {
-			left++
+			remaining++
 		}
 	}
-	return t.slots.Len() > left
+	return t.slots.Len() > remaining
 }
 
 // startMove starts the next transfer that is possible, by adding a move to the map.
@@ -350,10 +375,16 @@ func (c *cluster) startMove() bool {
 		if c.whyBlocked(t) != "" {
 			continue
 		}
+
+		// Any move that shares a shard with the transfer is preemptible, or the transfer would be blocked.
+		c.slots.moves = slices.DeleteFunc(slices.Clone(c.slots.moves), t.sharesShard)
 		c.slots.lastMove++
-		// Moves that share a shard with the transfer may be replaced, otherwise the transfer would be blocked.
-		c.slots.moves = append(slices.DeleteFunc(slices.Clone(c.slots.moves), t.sharesShard),
-			&kvdpb.Move{Id: c.slots.lastMove, From: t.from.id, To: t.to.id, Slots: t.slots[:]})
+		c.slots.moves = append(c.slots.moves, &kvdpb.Move{
+			Id:    c.slots.lastMove,
+			From:  t.from.id,
+			To:    t.to.id,
+			Slots: t.slots[:],
+		})
 		c.slots.changed = true
 		return true
 	}
@@ -377,7 +408,8 @@ func (c *cluster) whyBlocked(t transfer) string {
 			return fmt.Sprintf("shard %d is waiting for its replicas", s.id)
 		}
 		if spare, ok := SpareVoters(c.facts.Map, *s.group); ok && spare == 0 {
-			return fmt.Sprintf("shard %d would lose quorum if one more node failed. Bring its unreachable nodes back, or wait for new replicas", s.id)
+			return fmt.Sprintf("shard %d would lose quorum if one more node failed. "+
+				"Bring its unreachable nodes back, or wait for new replicas", s.id)
 		}
 	}
 
@@ -402,16 +434,24 @@ func (c *cluster) whyNoSpace(t transfer) string {
 
 // estimateBytes estimates the size of n slots of a shard.
 func (c *cluster) estimateBytes(id uint32, n int) uint64 {
-	return c.facts.Nodes[c.facts.Groups[id].Leader.Node].Replicas[id] / uint64(max(c.slots.slotCount(id), 1)) * uint64(n)
+	leader := c.facts.Groups[id].Leader.Node
+	shardBytes := c.facts.Nodes[leader].Replicas[id]
+	bytesPerSlot := shardBytes / uint64(max(c.slots.slotCount(id), 1))
+	return bytesPerSlot * uint64(n)
 }
 
 // openMoves returns the open work on slots, and on shards that are being removed.
 func (c *cluster) openMoves() (open []*kvdpb.OpenWork) {
 	for _, s := range c.shards {
 		if s.group != nil && c.isDrained(s) {
-			w := &kvdpb.OpenWork{Shard: s.id, Doing: waiting, Why: "it has no slots left and will be removed once clients can no longer retry old requests on it"}
+			w := &kvdpb.OpenWork{
+				Shard: s.id,
+				Doing: waiting,
+				Why:   "it has no slots left and will be removed once clients can no longer retry old requests on it",
+			}
 			if s.layoutRevision > 0 { // revision at which the last slots left
-				w.SinceMs = uint64(max(c.facts.Now.Sub(revision.Time(s.layoutRevision)), 0).Milliseconds())
+				age := c.facts.Now.Sub(revision.Time(s.layoutRevision))
+				w.SinceMs = uint64(max(age, 0).Milliseconds())
 			}
 			open = append(open, w)
 		}
@@ -421,15 +461,22 @@ func (c *cluster) openMoves() (open []*kvdpb.OpenWork) {
 	}
 
 	addWork := func(from, to uint32, n int) *kvdpb.OpenWork {
-		w := &kvdpb.OpenWork{Shard: from, ToShard: to, Slots: uint32(n), Doing: beginning, Of: c.estimateBytes(from, n)}
+		w := &kvdpb.OpenWork{
+			Shard:   from,
+			ToShard: to,
+			Slots:   uint32(n),
+			Doing:   beginning,
+			Of:      c.estimateBytes(from, n),
+		}
 		open = append(open, w)
 		return w
 	}
 
 	for _, m := range c.slots.moves {
 		w := addWork(m.GetFrom(), m.GetTo(), slotsOfMove(m).Len())
-		if _, led := c.facts.Groups[m.GetTo()]; !led {
-			w.Doing, w.Why = waiting, fmt.Sprintf("shard %d has no leader", m.GetTo())
+		if _, hasLeader := c.facts.Groups[m.GetTo()]; !hasLeader {
+			w.Doing = waiting
+			w.Why = fmt.Sprintf("shard %d has no leader", m.GetTo())
 		}
 		if r := c.progressOf(m); r != nil {
 			w.Doing = r.Doing
@@ -444,7 +491,8 @@ func (c *cluster) openMoves() (open []*kvdpb.OpenWork) {
 
 	for _, t := range c.pendingTransfers() {
 		w := addWork(t.from.id, t.to.id, t.slots.Len())
-		w.Doing, w.Why = waiting, cmp.Or(c.whyBlocked(t), "queued behind other slot moves")
+		w.Doing = waiting
+		w.Why = cmp.Or(c.whyBlocked(t), "queued behind other slot moves")
 	}
 	return open
 }

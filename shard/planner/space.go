@@ -22,20 +22,20 @@ func (c *cluster) reserveSpace() {
 	}
 
 	for _, m := range c.slots.moves {
-		left := c.estimateBytes(m.GetFrom(), slotsOfMove(m).Len())
+		remaining := c.estimateBytes(m.GetFrom(), slotsOfMove(m).Len())
 		if r := c.progressOf(m); r != nil {
-			left = cmp.Or(r.TotalBytes, left)
-			left -= min(r.CopiedBytes, left)
+			remaining = cmp.Or(r.TotalBytes, remaining)
+			remaining -= min(r.CopiedBytes, remaining)
 		}
 		for _, name := range c.nodesOf(m.GetTo()) {
 			if n := c.byName[name]; n != nil {
-				n.reservedBytes += left
+				n.reservedBytes += remaining
 			}
 		}
 	}
 }
 
-// hasSpaceFor reports whether more data fits on the node's disk. It does if the node does not report its free space.
+// hasSpaceFor reports whether more data fits on the node's disk. Unknown free space is assumed to suffice.
 func (n *node) hasSpaceFor(bytes uint64) bool {
 	return n.freeBytes == 0 || n.reservedBytes+max(bytes, NoFreeBytes) < n.freeBytes
 }
@@ -53,7 +53,9 @@ func (c *cluster) relieveFullNode() bool {
 			continue
 		}
 
-		largestFirst := slices.SortedStableFunc(slices.Values(c.shards[1:]), func(a, b *shard) int { return cmp.Compare(b.diskBytes, a.diskBytes) })
+		largestFirst := slices.SortedStableFunc(slices.Values(c.shards[1:]), func(a, b *shard) int {
+			return cmp.Compare(b.diskBytes, a.diskBytes)
+		})
 		for _, s := range largestFirst {
 			r := s.memberOn(from.name)
 			if r == nil || s.group == nil || !s.settled() {
@@ -79,9 +81,12 @@ func (c *cluster) checkSpaceWithout(removed *node) error {
 	trial := newCluster(c.facts)
 	leaves := func(name string) bool { return name == removed.name || c.isLeaving(name) }
 	for _, n := range trial.nodes {
-		n.hasReported, n.hasMap = true, !leaves(n.name) // a node that has just started will accept replicas soon
+		// A node that has just started will accept replicas soon.
+		n.hasReported = true
+		n.hasMap = !leaves(n.name)
 		if n.diskFull {
-			n.diskFull, n.freeBytes = false, NoFreeBytes
+			n.diskFull = false
+			n.freeBytes = NoFreeBytes
 		}
 	}
 
@@ -98,16 +103,20 @@ func (c *cluster) checkSpaceWithout(removed *node) error {
 			}
 
 			trial.sortTargets()
-			ideal, to := trial.bestNodeWhere(s, r, func(*node) bool { return true }), trial.bestNode(s, r)
+			ideal := trial.bestNodeWhere(s, r, func(*node) bool { return true })
+			to := trial.bestNode(s, r)
 			if ideal == nil {
 				continue // space is not the obstacle
 			}
 			// A replica in the wrong zone is still better than an unreachable one.
-			if to == nil || (!r.offline && trial.crowdsZone(s, r, to) && !trial.crowdsZone(s, r, ideal)) {
+			crowded := to != nil && !r.offline && trial.crowdsZone(s, r, to)
+			crowdedForSpace := crowded && !trial.crowdsZone(s, r, ideal)
+			if to == nil || crowdedForSpace {
 				return fmt.Errorf("its data does not fit on the other nodes: %s", noSpaceReason(ideal, s))
 			}
 
-			r.Node, r.zone = to.name, to.zone
+			r.Node = to.name
+			r.zone = to.zone
 			to.countReplica(s)
 			to.reservedBytes += s.diskBytes
 		}

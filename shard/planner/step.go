@@ -81,7 +81,8 @@ func newElectorate(g Group, wanted map[member.ID]*kvdpb.Member) electorate {
 	e := electorate{leader: g.Leader}
 	for _, m := range g.Members {
 		if m.ID == g.Leader {
-			m.CaughtUp, m.UnreachableFor = true, 0
+			m.CaughtUp = true
+			m.UnreachableFor = 0
 		}
 
 		w := wanted[m.ID]
@@ -130,9 +131,11 @@ func (e electorate) next() Step {
 		step.Blocked = e.lagging[0].whyUnhealthy()
 	}
 
+	evenVoters := e.voterCount%2 == 0
 	switch {
 	case step.Action != NoAction:
-	case surplus && (complete || e.voterCount%2 == 0):
+	// A promotion or leadership transfer comes first.
+	case surplus && (complete || evenVoters):
 		return e.removeOutgoing()
 	case complete && len(e.outgoing) > 0:
 		step.Blocked = e.outgoing[0].ID.Node + " stays until another replica has replaced it"
@@ -144,10 +147,14 @@ func (e electorate) next() Step {
 func (e electorate) removeOutgoing() Step {
 	var out *Member
 	for i, m := range e.outgoing {
-		if m.healthy() && (out == nil || out.ID == e.leader) {
+		if !m.healthy() {
+			continue
+		}
+		if out == nil || out.ID == e.leader {
 			out = &e.outgoing[i]
 		}
 	}
+
 	switch {
 	case out == nil || e.healthyCount-1 < majority(e.voterCount-1):
 		return Step{Blocked: e.whyWeak() + ", so the group still needs its outgoing replicas"}
@@ -160,11 +167,14 @@ func (e electorate) removeOutgoing() Step {
 // promote gives a vote to a learner that is ready, unless the group has to wait or to transfer its leadership first.
 func (e electorate) promote() Step {
 	next := e.ready[0]
-	replaces := len(e.outgoing) > 0 && e.voterCount >= e.wantedCount // an outgoing voter is removed right after this
+	// If replaces is set, an outgoing voter is removed right after the promotion.
+	replaces := len(e.outgoing) > 0 && e.voterCount >= e.wantedCount
+	staysEven := e.voterCount%2 == 1 && !replaces && len(e.ready) == 1
 	switch {
 	case e.voterCount > 1 && e.healthyCount < majority(e.voterCount+1):
-		return Step{Blocked: fmt.Sprintf("%s: promoting %s would make the quorum depend on the new replica", e.whyWeak(), next.ID.Node)}
-	case e.voterCount%2 == 1 && !replaces && len(e.ready) == 1 && e.wantedCount != e.voterCount+1:
+		reason := fmt.Sprintf("%s: promoting %s would make the quorum depend on the new replica", e.whyWeak(), next.ID.Node)
+		return Step{Blocked: reason}
+	case staysEven && e.wantedCount != e.voterCount+1:
 		reason := next.ID.Node + " will be promoted together with the next replica"
 		if len(e.lagging) > 0 {
 			reason += ": " + e.lagging[0].whyUnhealthy()

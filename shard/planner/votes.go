@@ -57,9 +57,10 @@ func replicasPerShard(m *kvdpb.ClusterMap) int {
 // countStayingNodes counts the nodes that are not being removed.
 func countStayingNodes(m *kvdpb.ClusterMap) (n int) {
 	for _, node := range m.GetNodes() {
-		if !slices.ContainsFunc(m.GetWishes(), func(w *kvdpb.Wish) bool {
+		leaving := slices.ContainsFunc(m.GetWishes(), func(w *kvdpb.Wish) bool {
 			return w.GetNode() == node.GetId() && w.GetState() == kvdpb.Wish_STATE_LEAVING
-		}) {
+		})
+		if !leaving {
 			n++
 		}
 	}
@@ -68,7 +69,10 @@ func countStayingNodes(m *kvdpb.ClusterMap) (n int) {
 
 // updateVoters updates which members of a shard are learners in the map.
 func (c *cluster) updateVoters(s *shard) bool {
-	if s.group != nil && c.assignVotes(s) {
+	if s.group == nil {
+		return s.membersChanged
+	}
+	if changed := c.assignVotes(s); changed {
 		s.membersChanged = true
 	}
 	return s.membersChanged
@@ -85,7 +89,10 @@ func (c *cluster) assignVotes(s *shard) (changed bool) {
 
 	n := c.countVoters(s, staying)
 	spreadVoters(staying, n, func(r *replica) bool {
-		return !s.isUnreadyMetaReplica(r) && !c.isGivenUp(r) && (r.isVoter() || !c.isUnfitLeader(r.Node))
+		if s.isUnreadyMetaReplica(r) || c.isGivenUp(r) {
+			return false
+		}
+		return r.isVoter() || !c.isUnfitLeader(r.Node)
 	})
 	if s.id == metaShard { // the policy determines the voters of other shards
 		n = c.limitVotersByZone(s, staying, n)
@@ -93,14 +100,15 @@ func (c *cluster) assignVotes(s *shard) (changed bool) {
 
 	for i, r := range staying {
 		if learner := i >= n; r.learner != learner {
-			r.learner, changed = learner, true
+			r.learner = learner
+			changed = true
 		}
 	}
 	return changed
 }
 
-// objections returns the reasons against a vote for a replica, the most important first. The replicas with the fewest
-// and least important reasons get the votes.
+// objections returns the reasons not to make a replica a voter, the most important first. Replicas are ranked by comparing
+// these lexicographically.
 func (c *cluster) objections(s *shard, r *replica) [6]bool {
 	return [...]bool{
 		s.isUnreadyMetaReplica(r),
@@ -112,8 +120,8 @@ func (c *cluster) objections(s *shard, r *replica) [6]bool {
 	}
 }
 
-// isUnreadyMetaReplica reports whether a replica of the meta shard has no vote and is not healthy. Such a replica does not
-// count when votes are assigned: every node has one, from its start on.
+// isUnreadyMetaReplica reports whether r is an unhealthy non-voter of the meta shard. Such replicas are ignored when votes
+// are assigned, because every node has one as soon as it joins.
 func (s *shard) isUnreadyMetaReplica(r *replica) bool {
 	return s.id == metaShard && !r.isVoter() && !r.healthy()
 }
@@ -123,7 +131,7 @@ func (c *cluster) isGivenUp(r *replica) bool { return r.dead && !c.outage }
 
 // countVoters returns how many of the staying members should vote. staying is sorted: the first ones get the votes.
 func (c *cluster) countVoters(s *shard, staying []*replica) int {
-	var n, living, dead int
+	var voters, living, dead int
 	added := 0 // living replicas without a vote yet
 	for _, r := range staying {
 		if c.isGivenUp(r) {
@@ -132,7 +140,7 @@ func (c *cluster) countVoters(s *shard, staying []*replica) int {
 		if s.isUnreadyMetaReplica(r) {
 			continue
 		}
-		n++
+		voters++
 		if !c.isGivenUp(r) {
 			living++
 			if !r.isVoter() {
@@ -141,28 +149,32 @@ func (c *cluster) countVoters(s *shard, staying []*replica) int {
 		}
 	}
 	if s.id == metaShard {
-		n = min(n, maxMetaVoters)
+		voters = min(voters, maxMetaVoters)
 	}
 
 	// Two voters are less reliable than one, and four survive no more failures than three. So the number is even only
 	// if the policy requires it, or while all of them vote already and no node is offline, so that a restart changes no
 	// votes.
 	policy := int(c.facts.Map.GetPolicy().GetReplicas())
-	if n%2 == 0 && policy != n && (policy == 1 || slices.ContainsFunc(staying[:n], func(r *replica) bool { return !r.isVoter() || r.offline })) {
-		n--
+	if voters%2 == 0 && policy != voters {
+		unstable := func(r *replica) bool { return !r.isVoter() || r.offline }
+		if policy == 1 || slices.ContainsFunc(staying[:voters], unstable) {
+			voters--
+		}
 	}
 
 	// A dead replica keeps its vote only if that makes the number of voters odd. While one does, a new replica gets no
 	// vote that would make the group depend on it.
-	limit := living | 1
+	limit := living | 1 // round up to an odd number
 	if dead > 0 && added > 0 {
-		limit = (living - 1) | 1
+		limit = (living - 1) | 1 // round down to an odd number
 	}
-	return max(min(n, max(limit, MinVoters(c.facts.Map, s.id))), 1)
+	limit = max(limit, MinVoters(c.facts.Map, s.id))
+	return max(min(voters, limit), 1)
 }
 
-// spreadVoters reorders the replicas so that the first n, which get the votes, are spread over the zones. Each place
-// goes to a zone with the fewest voters so far. A replica moves forward only if mayAdvance allows it.
+// spreadVoters reorders the replicas so that the first n, which become voters, are spread across zones. Each position goes
+// to the zone with the fewest voters so far. A replica moves forward only if mayAdvance allows it.
 func spreadVoters(replicas []*replica, n int, mayAdvance func(*replica) bool) {
 	voters := make(map[string]int)
 	for i := range min(n, len(replicas)) {
@@ -207,7 +219,7 @@ func (c *cluster) orderVoters(s *shard) []string {
 		return s.voterNodes
 	}
 
-	first := -1
+	best := -1
 	for i, name := range nodes {
 		if !c.canLead(s, name) {
 			continue
@@ -215,12 +227,12 @@ func (c *cluster) orderVoters(s *shard) []string {
 		if i == 0 {
 			return nodes
 		}
-		if first < 0 || c.byName[name].leaderLoad < c.byName[nodes[first]].leaderLoad {
-			first = i
+		if best < 0 || c.byName[name].leaderLoad < c.byName[nodes[best]].leaderLoad {
+			best = i
 		}
 	}
-	if first > 0 {
-		moveToFront(nodes, nodes[first])
+	if best > 0 {
+		moveToFront(nodes, nodes[best])
 	}
 	return nodes
 }
@@ -251,7 +263,8 @@ func (c *cluster) balanceLeaders() bool {
 		return false
 	}
 
-	best, least := leaderMove{}, math.Inf(1)
+	best := leaderMove{}
+	minLoad := math.Inf(1)
 	for _, s := range c.shards {
 		if s.group == nil || len(s.voterNodes) == 0 || !c.canLead(s, s.voterNodes[0]) {
 			continue
@@ -262,9 +275,10 @@ func (c *cluster) balanceLeaders() bool {
 				continue
 			}
 			m := leaderMove{s, from, c.byName[name]}
-			least = min(least, m.to.leaderLoad)
+			minLoad = min(minLoad, m.to.leaderLoad)
 			from.leaderMoves = append(from.leaderMoves, m)
-			if isWorthMoving(from.leaderLoad, m.to.leaderLoad, s.load) && keepsDataLeaders([]leaderMove{m}) && m.isBetterThan(best) {
+			worthwhile := isWorthMoving(from.leaderLoad, m.to.leaderLoad, s.load) && keepsDataLeaders([]leaderMove{m})
+			if worthwhile && m.isBetterThan(best) {
 				best = m
 			}
 		}
@@ -276,16 +290,18 @@ func (c *cluster) balanceLeaders() bool {
 	case best.shard != nil:
 		chain = []leaderMove{best}
 	default:
-		chain = c.findChainFromBusyNode(least)
+		chain = c.findChainFromBusyNode(minLoad)
 	}
 
 	for _, m := range chain {
-		m.shard.voterNodes, m.shard.membersChanged = slices.Clone(m.shard.voterNodes), true
+		m.shard.voterNodes = slices.Clone(m.shard.voterNodes)
+		m.shard.membersChanged = true
 		moveToFront(m.shard.voterNodes, m.to.name)
 	}
 	return len(chain) > 0
 }
 
+// gain is proportional to how much the move reduces the sum of the nodes' squared loads.
 func (m leaderMove) gain() float64 {
 	return m.shard.load * (m.from.leaderLoad - m.to.leaderLoad - m.shard.load)
 }
@@ -293,7 +309,11 @@ func (m leaderMove) gain() float64 {
 // isBetterThan reports whether m is preferable to another change, which may be empty. A node that leads no data gets a
 // data shard rather than the meta shard.
 func (m leaderMove) isBetterThan(other leaderMove) bool {
-	if other.shard == nil || (other.shard.id == metaShard && other.to == m.to && m.to.dataLeads == 0) {
+	if other.shard == nil {
+		return true
+	}
+	sameIdleTarget := other.to == m.to && m.to.dataLeads == 0
+	if other.shard.id == metaShard && sameIdleTarget {
 		return true
 	}
 	return m.gain() > other.gain()
@@ -306,11 +326,11 @@ func keepsDataLeaders(chain []leaderMove) bool {
 		gained = chain[0].shard.dataWeight()
 	}
 	for i, m := range chain {
-		left := m.from.dataLeads - m.shard.dataWeight()
+		remaining := m.from.dataLeads - m.shard.dataWeight()
 		if i+1 < len(chain) {
-			left += chain[i+1].shard.dataWeight()
+			remaining += chain[i+1].shard.dataWeight()
 		}
-		if m.from.dataLeads > 0 && left == 0 {
+		if m.from.dataLeads > 0 && remaining == 0 {
 			gained--
 		}
 	}
@@ -319,33 +339,38 @@ func keepsDataLeaders(chain []leaderMove) bool {
 
 // findChainToIdleNode returns a chain of leader changes that gives a data shard to a node that leads none, or nil.
 func (c *cluster) findChainToIdleNode() []leaderMove {
-	if !slices.ContainsFunc(c.nodes, func(n *node) bool { return n.dataLeads == 0 && n.replicaCount > 0 && !c.isUnfitLeader(n.name) }) {
+	isIdle := func(n *node) bool { return n.dataLeads == 0 && n.replicaCount > 0 && !c.isUnfitLeader(n.name) }
+	if !slices.ContainsFunc(c.nodes, isIdle) {
 		return nil
 	}
-	busiestFirst := slices.SortedStableFunc(slices.Values(c.nodes), func(a, b *node) int { return cmp.Compare(b.leaderLoad, a.leaderLoad) })
+
+	busiestFirst := slices.SortedStableFunc(slices.Values(c.nodes), func(a, b *node) int {
+		return cmp.Compare(b.leaderLoad, a.leaderLoad)
+	})
+	endsAtIdleNode := func(chain []leaderMove) bool { return chain[0].to.dataLeads == 0 }
 	isData := func(m leaderMove) bool { return m.shard.id != metaShard }
 	for _, from := range busiestFirst {
 		if from.dataLeads < 2 {
 			continue
 		}
-		if chain := c.findChain(from, isData, func(chain []leaderMove) bool { return chain[0].to.dataLeads == 0 }); chain != nil {
+		if chain := c.findChain(from, isData, endsAtIdleNode); chain != nil {
 			return chain
 		}
 	}
 	return nil
 }
 
-// findChainFromBusyNode returns a chain of leader changes that relieves a busy node, or nil. least is the lowest load of
-// all nodes that could lead another shard.
-func (c *cluster) findChainFromBusyNode(least float64) []leaderMove {
-	for _, full := range c.nodes {
-		if !hasMuchMore(full.leaderLoad, least) {
+// findChainFromBusyNode returns a chain of leader changes that relieves a busy node, or nil. minLoad is the lowest load
+// among the nodes that could lead another shard.
+func (c *cluster) findChainFromBusyNode(minLoad float64) []leaderMove {
+	for _, busy := range c.nodes {
+		if !hasMuchMore(busy.leaderLoad, minLoad) {
 			continue
 		}
 		relieves := func(chain []leaderMove) bool {
-			return hasMuchMore(full.leaderLoad, chain[0].to.leaderLoad) && isChainWorthMoving(chain) && keepsDataLeaders(chain)
+			return hasMuchMore(busy.leaderLoad, chain[0].to.leaderLoad) && isChainWorthMoving(chain) && keepsDataLeaders(chain)
 		}
-		if chain := c.findChain(full, func(leaderMove) bool { return true }, relieves); chain != nil {
+		if chain := c.findChain(busy, func(leaderMove) bool { return true }, relieves); chain != nil {
 			return chain
 		}
 	}
@@ -355,10 +380,14 @@ func (c *cluster) findChainFromBusyNode(least float64) []leaderMove {
 // findChain returns the shortest chain of allowed leader changes that starts at a node and is accepted, or nil. It is
 // found by breadth-first search. The last change of the chain comes first.
 func (c *cluster) findChain(start *node, allow func(leaderMove) bool, accept func([]leaderMove) bool) []leaderMove {
-	reached := make([]leaderMove, len(c.nodes)) // by index of the new leader: the change by which the search got there
+	// reached holds, by node index, the move through which the search reached that node.
+	reached := make([]leaderMove, len(c.nodes))
 	var chain []leaderMove
-	for queue := []*node{start}; len(queue) > 0; queue = queue[1:] {
+	queue := []*node{start}
+	for len(queue) > 0 {
 		current := queue[0]
+		queue = queue[1:]
+
 		chain = chain[:0]
 		for n := current; n != start; n = reached[n.index].from {
 			chain = append(chain, reached[n.index])
@@ -368,7 +397,8 @@ func (c *cluster) findChain(start *node, allow func(leaderMove) bool, accept fun
 		}
 
 		for _, m := range current.leaderMoves {
-			if m.to != start && reached[m.to.index].shard == nil && allow(m) {
+			visited := m.to == start || reached[m.to.index].shard != nil
+			if !visited && allow(m) {
 				reached[m.to.index] = m
 				queue = append(queue, m.to)
 			}

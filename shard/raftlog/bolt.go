@@ -17,16 +17,15 @@ import (
 )
 
 const (
-	// lockTimeout is how long Open waits for another process to release the file. That is
-	// enough for one that is ending.
+	// lockTimeout is how long Open waits for another process to release the file. It is long enough for an exiting process.
 	lockTimeout = 200 * time.Millisecond
 
-	// mapBytes is the address space for a file. It costs no memory. When a file grows beyond it,
-	// all readers have to pause briefly.
+	// mapBytes is the initial mmap size, which uses address space but no memory. If the file outgrows it, remapping briefly
+	// blocks all readers.
 	mapBytes = 16 << 30
 )
 
-// backend has the data of a Log on disk. A write is durable when it returns.
+// backend is a Log's persistent storage. A write is durable when it returns.
 type backend interface {
 	raft.LogStore
 	raft.StableStore
@@ -59,13 +58,14 @@ func openBolt(files vfs.FS, path string) (backend, storedLog, error) {
 	return disk, found, nil
 }
 
-// createBolt creates an empty log under a temporary name and renames it. So a file with the log's name has once been
-// complete, and is corrupt if it is empty or too short.
+// createBolt creates an empty log under a temporary name and renames it into place. An empty or truncated file under the
+// final name is therefore always corrupt.
 func createBolt(files vfs.FS, path string) error {
 	draft := path + ".new"
 	if err := files.Remove(draft); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	disk, err := newBolt(files, draft)
 	if err != nil {
 		return err
@@ -73,20 +73,22 @@ func createBolt(files vfs.FS, path string) error {
 	if err := disk.Close(); err != nil {
 		return fmt.Errorf("create %s: %w", path, err)
 	}
+
 	if err := files.Rename(draft, path); err != nil {
 		return err
 	}
 	return files.SyncDir(filepath.Dir(path))
 }
 
-// newBolt opens the file with raft-boltdb. The list of free pages is not written with each
-// commit. Opening the file finds them by a scan, which is quick because the file is small.
+// newBolt opens the file with raft-boltdb. The freelist is not synced on commit, but rebuilt on open by a scan, which is
+// fast because the file is small.
 func newBolt(files vfs.FS, path string) (disk backend, err error) {
-	var opened *os.File
+	var file *os.File
 	defer func() {
 		if r := recover(); r != nil {
-			opened.Close() // releases the lock: after the panic, bbolt cannot close the file
-			disk, err = nil, fmt.Errorf("%w: %s: %v", ErrCorrupt, path, r)
+			file.Close() // releases the lock: after the panic, bbolt cannot close the file
+			disk = nil
+			err = fmt.Errorf("%w: %s: %v", ErrCorrupt, path, r)
 		}
 	}()
 
@@ -101,7 +103,7 @@ func newBolt(files vfs.FS, path string) (disk backend, err error) {
 			NoStatistics:    true,
 			OpenFile: func(name string, flag int, perm os.FileMode) (*os.File, error) {
 				f, err := files.OpenFile(name, flag, perm)
-				opened = f
+				file = f
 				return f, err
 			},
 		},
@@ -124,8 +126,7 @@ func openError(path string, err error) error {
 	}
 }
 
-// metaPages is the number of meta pages, with which a bbolt file begins. They point to all
-// other pages.
+// metaPages is the number of meta pages at the start of a bbolt file. All other pages are reached through them.
 const metaPages = 2
 
 // syncMetaPages writes the meta pages to disk again, as they are read from the file. The last

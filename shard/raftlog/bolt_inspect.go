@@ -18,19 +18,19 @@ var (
 	boltConf = []byte("conf")
 )
 
-// storedLog is what a backend has when it is opened.
+// storedLog describes the entries found in a backend when it is opened.
 type storedLog struct {
-	first, last uint64 // 0: no entries
+	first, last uint64 // both 0 if there are no entries
 	entrySizes  entrySizes
-	// touched combines the last bytes of all values in a bbolt file. If a page is missing, reading
-	// them causes the fault now, and not later when Raft reads the page.
+	// touched is the XOR of the last byte of every value in a bbolt file. Computing it makes a missing page fault during the
+	// inspection, rather than later when Raft reads it.
 	touched byte
 }
 
 // inspectBolt reads a whole log file, and changes nothing. If the file is too short or corrupt,
 // memory faults become errors that name the file.
 func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
-	// A read beyond the end of the file is a fault. By default it ends the process.
+	// Reading past the end of the mapped file faults, which would otherwise crash the process.
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	var file *os.File
 	defer func() {
@@ -55,10 +55,10 @@ func inspectBolt(files vfs.FS, path string) (found storedLog, err error) {
 	if err != nil {
 		return storedLog{}, openError(path, err)
 	}
-	defer func() { _ = db.Close() }() // it was only read
+	defer func() { _ = db.Close() }() // read-only, so no data can be lost
 
 	err = db.View(func(tx *bbolt.Tx) error {
-		if size, err := file.Stat(); err != nil || size.Size() < tx.Size() {
+		if info, err := file.Stat(); err != nil || info.Size() < tx.Size() {
 			return fmt.Errorf("%w: %s is truncated: expected at least %d bytes", ErrCorrupt, path, tx.Size())
 		}
 		found, err = checkRecords(tx, path)
@@ -81,7 +81,8 @@ func checkSize(f *os.File, path string) error {
 
 // checkRecords checks all keys and the encoding of all entries, and reads the last byte of each value.
 func checkRecords(tx *bbolt.Tx, path string) (storedLog, error) {
-	logs, conf := tx.Bucket(boltLogs), tx.Bucket(boltConf)
+	logs := tx.Bucket(boltLogs)
+	conf := tx.Bucket(boltConf)
 	if logs == nil || conf == nil {
 		return storedLog{}, fmt.Errorf("%w: %s is not a Raft log", ErrCorrupt, path)
 	}
@@ -111,10 +112,11 @@ func checkRecords(tx *bbolt.Tx, path string) (storedLog, error) {
 		return storedLog{}, err
 	}
 
-	return found, conf.ForEach(func(_, v []byte) error {
+	err = conf.ForEach(func(_, v []byte) error {
 		if len(v) > 0 {
 			found.touched ^= v[len(v)-1]
 		}
 		return nil
 	})
+	return found, err
 }

@@ -7,12 +7,10 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Bootstrap makes the configuration the first entry of an empty log. It replaces
-// raft.BootstrapCluster, which stores a term and the entry in two writes. After a crash
-// between the two, that function takes the log for a bootstrapped one, and the shard never
-// gets a leader. Bootstrap instead adds the entry to every log that has no entries and is in
-// the first term at most. That is safe, because no node can have voted in that term, and the
-// entry is the same on all nodes.
+// Bootstrap stores the configuration as the first entry of an empty log. It replaces raft.BootstrapCluster, which stores
+// the term and the entry in two writes: after a crash between them, it considers the log bootstrapped, and the shard never
+// elects a leader. Bootstrap instead adds the entry to any empty log whose term is at most 1. That is safe because no node
+// can have voted in that term, and the entry is identical on all nodes.
 func (l *Log) Bootstrap(servers raft.Configuration) error {
 	term, err := l.GetUint64([]byte(keyCurrentTerm))
 	if err != nil {
@@ -21,10 +19,16 @@ func (l *Log) Bootstrap(servers raft.Configuration) error {
 	if _, last := l.indexRange(); last > 0 || term > 1 {
 		return nil
 	}
+
 	if err := l.setTerm(1); err != nil {
 		return fmt.Errorf("store the first term: %w", err)
 	}
-	entry := &raft.Log{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(servers)}
+	entry := &raft.Log{
+		Index: 1,
+		Term:  1,
+		Type:  raft.LogConfiguration,
+		Data:  raft.EncodeConfiguration(servers),
+	}
 	if err := l.StoreLog(entry); err != nil {
 		return fmt.Errorf("store the first configuration: %w", err)
 	}
@@ -47,8 +51,15 @@ func (l *Log) BecomeOnlyMember(id string, term uint64) error {
 	if err != nil {
 		return err
 	}
-	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
-	entry := &raft.Log{Index: last + 1, Term: term, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(alone), AppendedAt: time.Now()}
+	self := raft.Server{ID: raft.ServerID(id), Address: raft.ServerAddress(id)}
+	conf := raft.Configuration{Servers: []raft.Server{self}}
+	entry := &raft.Log{
+		Index:      last + 1,
+		Term:       term,
+		Type:       raft.LogConfiguration,
+		Data:       raft.EncodeConfiguration(conf),
+		AppendedAt: time.Now(),
+	}
 
 	// Store the entry before the term: after a crash between the two writes, the next start appends a second entry with the
 	// same configuration.

@@ -5,28 +5,29 @@ import "github.com/hashicorp/raft"
 // entryOverhead is the memory that an entry uses in addition to its payload.
 const entryOverhead = 128
 
-// cache has the newest entries of a log, without gaps, up to a number of bytes. The payloads
-// are shared with Raft and the state machine, and never change.
+// cache is a ring buffer that holds a contiguous suffix of the log, up to a size limit. The payloads are immutable, and
+// shared with Raft and the state machine.
 type cache struct {
 	limit int64
 	bytes int64
 	ring  []cached // length is a power of two
-	head  int      // place of the first entry
+	head  int      // position of the first entry in ring
 	count int
 	first uint64 // index of the first entry; meaningless when empty
 }
 
 type cached struct {
-	log     raft.Log
-	command uint64 // the last index up to this one whose entry reaches the state machine; 0: none in the log
+	log raft.Log
+	// command is the index of the last entry at or before this one that reaches the state machine, or 0 if the log has none.
+	command uint64
 }
 
 func entrySize(l *raft.Log) int64 {
 	return int64(len(l.Data)+len(l.Extensions)) + entryOverhead
 }
 
-// append adds the entry, which must continue the cache. Beyond the limit it drops the oldest
-// entries, but never the newest.
+// append adds an entry, which must directly follow the last one. If the cache exceeds its limit, the oldest entries are
+// evicted, but never the newest.
 func (c *cache) append(l *raft.Log, command uint64) {
 	if c.count == 0 {
 		c.first = l.Index
@@ -59,6 +60,7 @@ func (c *cache) get(index uint64) *cached {
 	return c.at(int(index - c.first))
 }
 
+// at returns the i-th oldest entry.
 func (c *cache) at(i int) *cached {
 	return &c.ring[(c.head+i)&(len(c.ring)-1)]
 }
@@ -94,10 +96,11 @@ func (c *cache) truncate(index uint64) {
 }
 
 func (c *cache) grow() {
-	const least = 64
-	ring := make([]cached, max(least, 2*len(c.ring)))
+	const minCapacity = 64
+	ring := make([]cached, max(minCapacity, 2*len(c.ring)))
 	for i := range c.count {
 		ring[i] = *c.at(i)
 	}
-	c.ring, c.head = ring, 0
+	c.ring = ring
+	c.head = 0
 }

@@ -8,7 +8,8 @@ import (
 
 // commandMemo caches the last result of LastCommandIndex that needed reads from disk.
 type commandMemo struct {
-	index, commandIndex uint64
+	index        uint64 // the argument
+	commandIndex uint64 // the result
 }
 
 // isCommand reports whether entries of this type reach the state machine.
@@ -23,7 +24,8 @@ func isCommand(t raft.LogType) bool {
 func (l *Log) LastCommandIndex(index uint64) (uint64, error) {
 	l.mu.RLock()
 	index = min(index, l.last)
-	first, memo := l.first, l.lastSearch
+	first := l.first
+	memo := l.lastSearch
 	e := l.cache.get(index)
 	var command uint64
 	if e != nil {
@@ -45,7 +47,7 @@ func (l *Log) LastCommandIndex(index uint64) (uint64, error) {
 	return command, nil
 }
 
-// searchCommand walks down the log from index.
+// searchCommand scans backward from index to first for a command, and memoizes the result.
 func (l *Log) searchCommand(index, first uint64) (uint64, error) {
 	command := uint64(0)
 	var entry raft.Log

@@ -11,10 +11,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// committedFile in the data directory has, for each shard, an index up to which its log is known
-// to be committed. A node that was killed needs it to recognise a leader with an old copy of its
-// data, and a log that has lost entries. It is written as entries commit, and never synced. So
-// after a power cut the index may be lower than it was, but never higher.
+// committedFile, in the data directory, records a lower bound on each shard's commit index. After a crash, the node uses
+// it to detect a leader with rolled-back data, or a log that has lost entries. It is written as entries commit but never
+// synced, so after a power loss the index may be too low, but never too high.
 const committedFile = "COMMITTED"
 
 // committedRecordSize is the size of a shard's record: the index, and a checksum of it.
@@ -22,7 +21,7 @@ const committedRecordSize = 16
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// readCommitted returns the index of a shard in the file; 0 if there is none.
+// readCommitted returns the shard's recorded index, or 0 if the record is missing or invalid.
 func readCommitted(f *os.File, shard uint32) uint64 {
 	var record [committedRecordSize]byte
 	if _, err := f.ReadAt(record[:], int64(shard)*committedRecordSize); err != nil {
@@ -41,6 +40,7 @@ func (l *Log) RecordCommitted(index uint64) {
 		return
 	}
 	l.committed.Store(index)
+
 	var record [committedRecordSize]byte
 	binary.BigEndian.PutUint64(record[:], index)
 	binary.BigEndian.PutUint32(record[8:], crc32.Checksum(record[:8], castagnoli))
@@ -53,8 +53,10 @@ func (l *Log) RecordCommitted(index uint64) {
 // known to be committed. Then some of the log's files are missing.
 func (l *Log) checkCommitted(snapshot uint64) error {
 	_, last := l.indexRange()
-	if known := l.committed.Load(); known > max(last, snapshot) {
-		return fmt.Errorf("%w: %s ends at entry %d of shard %d, but entries up to %d were committed", ErrLost, l.path, max(last, snapshot), l.shard, known)
+	end := max(last, snapshot)
+	if committed := l.committed.Load(); committed > end {
+		return fmt.Errorf("%w: %s ends at entry %d of shard %d, but entries up to %d were committed",
+			ErrLost, l.path, end, l.shard, committed)
 	}
 	return nil
 }
@@ -63,8 +65,11 @@ func (l *Log) checkCommitted(snapshot uint64) error {
 // in ns. It returns 0 if that is unknown, or if the log now has an entry of another term at the
 // index.
 func (l *Log) AppendedAt(index, term uint64) int64 {
+	if index == 0 {
+		return 0
+	}
 	var entry raft.Log
-	if index == 0 || l.readEntry(index, &entry) != nil || entry.Term != term {
+	if err := l.readEntry(index, &entry); err != nil || entry.Term != term {
 		return 0 // Raft reads the entry, too, and handles the error
 	}
 	return appendedAt(&entry)
@@ -73,7 +78,7 @@ func (l *Log) AppendedAt(index, term uint64) int64 {
 // EntryAge returns how long ago the leader appended an entry; 0 if that is not known.
 func (l *Log) EntryAge(index uint64) time.Duration {
 	var entry raft.Log
-	if l.readEntry(index, &entry) != nil || entry.AppendedAt.IsZero() {
+	if err := l.readEntry(index, &entry); err != nil || entry.AppendedAt.IsZero() {
 		return 0
 	}
 	return time.Since(entry.AppendedAt)
@@ -86,19 +91,18 @@ func appendedAt(entry *raft.Log) int64 {
 	return entry.AppendedAt.UnixNano()
 }
 
-// CheckConflict returns ErrReplaced, and fails the log, if a leader has other entries than those
-// committed here. That happens when some node runs on an old copy of its data directory. Such a
-// node has forgotten entries that it had acknowledged, and its vote can elect a leader without
-// them. Raft would replace the entries here, and lose acknowledged writes.
+// CheckConflict returns ErrReplaced, and fails the log, if a leader's entries conflict with locally committed ones. That
+// happens when a node runs on an old copy of its data directory: it has forgotten entries that it acknowledged, and its
+// vote can elect a leader that lacks them. Raft would overwrite the local entries and lose acknowledged writes.
 //
-// Entries with the same index and term can differ, too, if the node with the old copy led twice
-// in one term. Raft would not notice. So CheckConflict also compares the times at which the
-// leader appended the entries. The request a is an append, or stands for a snapshot. prevAt is
-// the time of the entry before its first one; 0: unknown. commit is Raft's commit index, which
-// is 0 after a start.
+// Entries with the same index and term can differ too, if the rolled-back node led twice in one term. Raft would not
+// notice, so CheckConflict also compares the times at which the leader appended the entries. The request is an append or
+// represents a snapshot. prevAt is the append time of the entry that precedes it, or 0 if unknown. commit is Raft's commit
+// index, which is 0 after a restart.
 func (l *Log) CheckConflict(a *raft.AppendEntriesRequest, prevAt int64, commit uint64) error {
 	l.mu.RLock()
-	last, snapshot := l.last, l.snapshotIndex
+	last := l.last
+	snapshot := l.snapshotIndex
 	l.mu.RUnlock()
 	commit = max(commit, l.committed.Load(), snapshot)
 
@@ -110,8 +114,10 @@ func (l *Log) CheckConflict(a *raft.AppendEntriesRequest, prevAt int64, commit u
 	}
 
 	err = l.checkEntry(a.PrevLogEntry, a.PrevLogTerm, prevAt, commit)
-	for i := 0; err == nil && i < len(a.Entries) && a.Entries[i].Index <= max(last, snapshot); i++ {
-		e := a.Entries[i]
+	for _, e := range a.Entries {
+		if err != nil || e.Index > max(last, snapshot) {
+			break
+		}
 		err = l.checkEntry(e.Index, e.Term, appendedAt(e), commit)
 	}
 
@@ -123,9 +129,11 @@ func (l *Log) CheckConflict(a *raft.AppendEntriesRequest, prevAt int64, commit u
 	return err
 }
 
-// checkEntry compares an entry of a leader with the one here.
+// checkEntry compares a leader's entry with the local entry at the same index.
 func (l *Log) checkEntry(index, term uint64, timestamp int64, commit uint64) error {
-	if index == 0 || (index > commit && timestamp == 0) {
+	// An uncommitted entry can conflict only by its timestamp.
+	canConflict := index <= commit || timestamp != 0
+	if index == 0 || !canConflict {
 		return nil
 	}
 
@@ -135,8 +143,13 @@ func (l *Log) checkEntry(index, term uint64, timestamp int64, commit uint64) err
 		return nil // the log was trimmed up to a checkpoint
 	case err != nil:
 		return err
-	case local.Term != term && index > commit: // never committed, so Raft may replace it
-	case local.Term != term, timestamp != 0 && appendedAt(&local) != 0 && appendedAt(&local) != timestamp:
+	case local.Term != term && index > commit:
+		return nil // never committed, so Raft may replace it
+	}
+
+	localTimestamp := appendedAt(&local)
+	timestampsDiffer := timestamp != 0 && localTimestamp != 0 && localTimestamp != timestamp
+	if local.Term != term || timestampsDiffer {
 		return fmt.Errorf("%w: the leader of shard %d has a conflicting entry %d, but this node's log is committed up to %d",
 			ErrReplaced, l.shard, index, commit)
 	}

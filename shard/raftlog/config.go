@@ -14,9 +14,9 @@ import (
 const (
 	// maxCacheBytes bounds the entries that each log keeps in memory; the newest is always kept.
 	maxCacheBytes = 16 << 20
-	// stallAfter is how long a write may take before the disk counts as hanging.
+	// stallAfter is how long a write may take before the disk is considered stalled.
 	stallAfter = timing.StalledWrite
-	// A write that takes hungStallFactor times as long as stallAfter may never end.
+	// A write that takes hungStallFactor times as long as stallAfter is considered hung: it may never complete.
 	hungStallFactor = int64(timing.HungWrite / timing.StalledWrite)
 )
 
@@ -27,9 +27,9 @@ type Config struct {
 	// Kind selects the log backend. Default: the kind recorded in Dir, or Node if there is none.
 	Kind Kind
 	FS   vfs.FS // default vfs.OS
-	// SegmentBytes is how large the files of a node's log get; default: see nodelog.
+	// SegmentBytes is the size of the node log's segment files. Default: nodelog.DefaultSegmentBytes.
 	SegmentBytes int64
-	// TotalCacheBytes bounds the caches of all open logs, which get equal shares. 0: no limit.
+	// TotalCacheBytes limits the combined cache size of all open logs, which get equal shares. Zero means no limit.
 	TotalCacheBytes int64
 	Logger          *slog.Logger // default: none
 	Metrics         *Metrics     // default: none
@@ -37,7 +37,7 @@ type Config struct {
 	Latency *latency.Window
 }
 
-// Validate returns an error if the configuration is wrong.
+// Validate returns an error if the configuration is invalid.
 func (c *Config) Validate() error {
 	if c.Dir == "" {
 		return errors.New("log: no data directory")

@@ -1,13 +1,11 @@
-// Package raftlog is the Raft log and the stable state (term and vote) of each shard of a
-// node. It has the form that hashicorp/raft expects, and adds what that library leaves out.
+// Package raftlog stores the Raft log and stable state (term and vote) of each of a node's shards. It implements the
+// storage interfaces of hashicorp/raft, and adds safety checks that the library lacks.
 //
-// [OpenFactory] opens the logs of a data directory, and [Factory.Open] the [Log] of one shard.
-// A Log is a raft.LogStore and raft.StableStore over a backend, which has the data on disk.
-// There are two kinds of backend: one log for all shards (package nodelog; nodeshard.go), and
-// one raft-boltdb file for each shard (bolt.go, bolt_inspect.go). A file in the directory
-// records the kind (kind.go), and [Migrate] changes it. All tests of Log run on both, and
-// TestConformance compares them step by step. Above the backend, a cache has the newest
-// entries, so that replication does not read them back.
+// [OpenFactory] opens the logs of a data directory, and [Factory.Open] opens one shard's [Log]. A Log is a raft.LogStore
+// and raft.StableStore on top of a persistent backend. There are two kinds of backend: one log for all shards (package
+// nodelog; nodeshard.go), and one raft-boltdb file per shard (bolt.go, bolt_inspect.go). A file in the directory records
+// the kind (kind.go), and [Migrate] changes it. All tests of Log run on both, and TestConformance compares them step by
+// step. A cache holds the newest entries, so that replication does not read them back from disk.
 //
 // A Log does more than Raft requires:
 //

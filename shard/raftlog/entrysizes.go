@@ -6,12 +6,12 @@ import "sort"
 // the result of EntriesWithinBytes.
 const maxEntrySizes = 1 << 18
 
-// entrySizes has the sizes of the last entries of a log, at most maxEntrySizes, as running sums: the size
-// of entry first+i is runningSums[i]-runningSums[i-1].
+// entrySizes tracks the sizes of about the last maxEntrySizes entries as prefix sums: the size of entry first+i is
+// runningSums[i]-runningSums[i-1].
 type entrySizes struct {
 	first          uint64 // index of the first entry known; meaningless when empty
 	sumBeforeFirst int64
-	runningSums    []int64 // sums up to and with each entry
+	runningSums    []int64 // inclusive prefix sums
 }
 
 func (t *entrySizes) append(index uint64, size int64) {
@@ -19,7 +19,7 @@ func (t *entrySizes) append(index uint64, size int64) {
 		t.first = index
 	}
 	t.runningSums = append(t.runningSums, t.total()+size)
-	// Dropped in bulk, since each drop may copy the rest.
+	// Drop in bulk, because each drop copies the remaining sums.
 	if len(t.runningSums) > maxEntrySizes+maxEntrySizes/4 {
 		t.dropBefore(t.first + uint64(len(t.runningSums)) - maxEntrySizes)
 	}
@@ -33,14 +33,13 @@ func (t *entrySizes) total() int64 {
 	return t.sumBeforeFirst
 }
 
-// countFitting returns how many entries at the end fit in that many bytes.
+// countFitting returns how many trailing entries fit in the given number of bytes.
 func (t *entrySizes) countFitting(bytes int64) uint64 {
 	n := len(t.runningSums)
 	return uint64(min(n-t.firstFitting(n, bytes), maxEntrySizes))
 }
 
-// indexBytesBefore returns the lowest index for which the entries above it, up to the given index, fit in
-// this many bytes; 0 if all known entries fit.
+// indexBytesBefore implements Log.IndexBytesBefore.
 func (t *entrySizes) indexBytesBefore(index uint64, bytes int64) uint64 {
 	if len(t.runningSums) == 0 || index < t.first {
 		return 0
@@ -97,7 +96,8 @@ func (t *entrySizes) bytesAfter(index uint64) (bytes int64, complete bool) {
 	if len(t.runningSums) == 0 || index+1 < t.first {
 		return t.total() - t.sumBeforeFirst, false
 	}
-	return t.total() - t.sumBefore(int(min(index+1-t.first, uint64(len(t.runningSums))))), true
+	pos := min(index+1-t.first, uint64(len(t.runningSums)))
+	return t.total() - t.sumBefore(int(pos)), true
 }
 
 // BytesAfter returns the size of the entries above index. complete is false if some sizes are unknown, perhaps because the
@@ -108,16 +108,16 @@ func (l *Log) BytesAfter(index uint64) (bytes int64, complete bool) {
 	return l.entrySizes.bytesAfter(index)
 }
 
-// EntriesWithinBytes returns how many entries at the end of the log fit in so many bytes, at most
-// maxEntrySizes. Raft needs it because it can keep a number of entries, but not of bytes.
+// EntriesWithinBytes returns how many trailing entries fit in the given number of bytes, at most maxEntrySizes. It
+// converts a retention limit in bytes to the entry count that Raft works with.
 func (l *Log) EntriesWithinBytes(bytes int64) uint64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.entrySizes.countFitting(bytes)
 }
 
-// IndexBytesBefore returns the lowest index for which the entries above it, up to the given index, fit in
-// this many bytes. It returns 0 if all entries fit whose sizes are known.
+// IndexBytesBefore returns the lowest index i such that the entries in (i, index] fit in the given number of bytes. It
+// returns 0 if all entries of known size fit.
 func (l *Log) IndexBytesBefore(index uint64, bytes int64) uint64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()

@@ -6,24 +6,24 @@ import (
 )
 
 var (
-	// ErrInUse is returned by Open when another process, or another Log of this
-	// one, has the file open.
+	// ErrInUse is returned by Open when the log is already open, in this process or another.
 	ErrInUse = errors.New("log is in use")
 
-	// ErrCorrupt is returned by Open when the file is not a whole log.
+	// ErrCorrupt is returned by Open when the file is not a valid log.
 	ErrCorrupt = errors.New("log is corrupt")
 
-	// ErrLost is returned by ResetIfBehind when the log lacks entries or a term that it must have
-	// had, because the store has applied them. Going on could lose acknowledged writes.
+	// ErrLost is returned by ResetIfBehind when the log lacks entries or a term that the store has already applied. Continuing
+	// could lose acknowledged writes.
 	ErrLost = errors.New("log has lost data")
 
-	// ErrReplaced means that a leader has other entries than those committed here.
+	// ErrReplaced means that a leader's entries conflict with locally committed ones.
 	ErrReplaced = errors.New("acknowledged writes would be lost")
 
-	// ErrTrimmed means that a leader sends entries that were cut from the log here, and does not know them to be committed.
+	// ErrTrimmed means that a leader sent entries that were already trimmed locally, and does not know that they are
+	// committed.
 	ErrTrimmed = errors.New("the log no longer has these entries, and the leader does not know that they are committed")
 
-	// ErrFailed is returned by everything after a write has failed.
+	// ErrFailed is returned by all operations after a write has failed.
 	ErrFailed = errors.New("log has failed")
 
 	// ErrClosed is returned after Close.
@@ -47,5 +47,7 @@ type KindError struct {
 }
 
 func (e *KindError) Error() string {
-	return fmt.Sprintf("data directory %s holds logs of kind %q, not %q: omit --log-store, or convert them with kvd migrate-log", e.Dir, e.Have, e.Want)
+	return fmt.Sprintf(
+		"data directory %s holds logs of kind %q, not %q: omit --log-store, or convert them with kvd migrate-log",
+		e.Dir, e.Have, e.Want)
 }

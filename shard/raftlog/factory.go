@@ -23,8 +23,8 @@ type Factory struct {
 	nodeLog    *nodelog.Log // nil unless the kind is Node
 	commitFile *os.File     // see committedFile
 
-	mu     sync.Mutex // guards open and closed
-	open   map[uint32]*Log
+	mu     sync.Mutex      // guards open and closed
+	open   map[uint32]*Log // a nil value reserves the shard
 	closed bool
 }
 
@@ -41,22 +41,24 @@ func OpenFactory(cfg Config) (*Factory, error) {
 
 	f := &Factory{cfg: cfg, open: make(map[uint32]*Log)}
 	kind, err := claimKind(cfg.FS, cfg.Dir, cfg.Kind)
-	if err == nil {
-		f.commitFile, err = cfg.FS.OpenFile(filepath.Join(cfg.Dir, committedFile), os.O_RDWR|os.O_CREATE, filePerm)
-	}
-	if err == nil && kind == Node {
-		f.nodeLog, err = openNode(cfg, f.failAllLogs)
-		if err != nil {
-			err = errors.Join(err, f.commitFile.Close())
-		}
-	}
 	if err != nil {
 		return nil, fmt.Errorf("open logs: %w", err)
+	}
+	f.commitFile, err = cfg.FS.OpenFile(filepath.Join(cfg.Dir, committedFile), os.O_RDWR|os.O_CREATE, filePerm)
+	if err != nil {
+		return nil, fmt.Errorf("open logs: %w", err)
+	}
+
+	if kind == Node {
+		f.nodeLog, err = openNode(cfg, f.failAllLogs)
+		if err != nil {
+			return nil, fmt.Errorf("open logs: %w", errors.Join(err, f.commitFile.Close()))
+		}
 	}
 	return f, nil
 }
 
-// makeDir makes a directory and makes its name durable.
+// makeDir creates a directory and syncs its parent.
 func makeDir(cfg Config, dir string) error {
 	if err := cfg.FS.MkdirAll(dir, dirPerm); err != nil {
 		return err
@@ -72,6 +74,7 @@ func (f *Factory) Open(shard uint32, onFailure func(error)) (*Log, error) {
 		return nil, err
 	}
 	l, err := f.openLog(shard, onFailure)
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if err != nil {
@@ -90,8 +93,9 @@ func (f *Factory) divideCache() {
 	}
 	for _, l := range f.open {
 		if l != nil {
+			share := f.cfg.TotalCacheBytes / int64(len(f.open))
 			l.mu.Lock()
-			l.cache.setLimit(min(maxCacheBytes, f.cfg.TotalCacheBytes/int64(len(f.open))))
+			l.cache.setLimit(min(maxCacheBytes, share))
 			l.mu.Unlock()
 		}
 	}

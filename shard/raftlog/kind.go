@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// Kind is the form in which a data directory has its logs.
+// Kind identifies the storage backend of a data directory's logs.
 type Kind string
 
 const (
@@ -23,17 +23,17 @@ const (
 	Node Kind = "node"
 )
 
-// Kinds has all kinds.
+// Kinds lists all kinds.
 var Kinds = []Kind{Bolt, Node}
 
-// kindFile in the data directory has the kind of its logs. A node that is started with
-// another kind fails to start, instead of beginning with empty logs.
+// kindFile, in the data directory, records the kind of its logs. A node configured with a different kind fails to start,
+// rather than starting with empty logs.
 const kindFile = "LOG"
 
 // kindFormat is the file's content: format version and kind.
 const kindFormat = "kvd log 1 %s\n"
 
-// maxKindFile bounds the bytes that are read of the file.
+// maxKindFile limits how many bytes of kindFile are read.
 const maxKindFile = 256
 
 // KindOf returns the kind of the logs in a data directory; "" if it has none yet.
@@ -47,12 +47,15 @@ func KindOf(files vfs.FS, dir string) (Kind, error) {
 		return "", err
 	}
 	defer f.Close()
+
 	data, err := io.ReadAll(io.LimitReader(f, maxKindFile))
 	if err != nil {
 		return "", fmt.Errorf("read %s: %w", path, err)
 	}
+
 	var kind Kind
-	if _, err := fmt.Sscanf(string(data), kindFormat, &kind); err != nil || !strings.HasSuffix(string(data), "\n") {
+	_, err = fmt.Sscanf(string(data), kindFormat, &kind)
+	if err != nil || !strings.HasSuffix(string(data), "\n") {
 		return "", fmt.Errorf("read %s: %w: expected %q", path, ErrCorrupt, fmt.Sprintf(kindFormat, Bolt))
 	}
 	return kind, nil
@@ -74,8 +77,7 @@ func claimKind(files vfs.FS, dir string, want Kind) (Kind, error) {
 	return have, nil
 }
 
-// writeKind writes the file under another name and renames it, so that a crash cannot leave
-// a part of it.
+// writeKind atomically replaces kindFile by writing a temporary file and renaming it.
 func writeKind(files vfs.FS, dir string, kind Kind) (err error) {
 	path := filepath.Join(dir, kindFile)
 	f, err := files.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, filePerm)

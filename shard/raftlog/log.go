@@ -43,7 +43,7 @@ type Log struct {
 	appendLock chan struct{} // lock (capacity 1): held during an append, and during each step of a deletion
 
 	mu sync.RWMutex // guards what follows; never held during disk access
-	// first and last are the indexes of the first and last entry; 0: the log is empty.
+	// first and last are the indexes of the first and last entry, or 0 if the log is empty.
 	first, last uint64
 	cache       cache
 	entrySizes  entrySizes
@@ -53,7 +53,9 @@ type Log struct {
 }
 
 // newLog returns a Log on top of an open backend.
-func newLog(cfg Config, shard uint32, path string, disk backend, found storedLog, commits *os.File, onFailure func(error)) (*Log, error) {
+func newLog(
+	cfg Config, shard uint32, path string, disk backend, found storedLog, commits *os.File, onFailure func(error),
+) (*Log, error) {
 	l := &Log{
 		shard:      shard,
 		path:       path,
@@ -129,12 +131,11 @@ func (l *Log) HasEntry(index, term uint64) bool {
 	return l.readEntry(index, &entry) == nil && entry.Term == term
 }
 
-// GetLog reads an entry, or returns raft.ErrLogNotFound. At the index of the last snapshot it
-// makes up an entry with the snapshot's term if there is none; see SetSnapshot.
+// GetLog reads an entry, or returns raft.ErrLogNotFound. If there is no entry at the last snapshot's index, it synthesizes
+// one with the snapshot's term; see SetSnapshot.
 //
-// When the log has failed, GetLog does not return. It ends the calling goroutine, with its
-// deferred calls. Raft would panic when it cannot read an entry that it believes to be there.
-// That would end the process, which serves other shards and may be a program that embeds kvd.
+// If the log has failed, GetLog terminates the calling goroutine with runtime.Goexit. Raft would otherwise panic on an
+// entry that it expects to exist, and crash a process that serves other shards and may be an application that embeds kvd.
 func (l *Log) GetLog(index uint64, out *raft.Log) error {
 	var err error
 	if l.writeWatch.err() == nil {
@@ -156,8 +157,8 @@ func (l *Log) readEntry(index uint64, out *raft.Log) error {
 	}
 
 	stored := index >= l.first && index <= l.last && index > 0
-	// Not for index 1: when a leader's Raft sends entries from 1 on, it reads no entry before
-	// them. Only the error for entry 1 then shows that the follower needs a snapshot.
+	// Never synthesize index 1. When a leader replicates from index 1, Raft reads no preceding entry, so only the error for
+	// entry 1 tells it that the follower needs a snapshot.
 	isPlaceholder := !stored && index == l.snapshotIndex && index > 1
 	term := l.snapshotTerm
 	l.mu.RUnlock()
@@ -178,6 +179,7 @@ func (l *Log) readDisk(index uint64, out *raft.Log) error {
 	if l.closed.Load() {
 		return ErrClosed
 	}
+
 	err := recoverPanic(func() error { return l.disk.GetLog(index, out) })
 	if err == nil && out.Index != index {
 		err = fmt.Errorf("record %d contains index %d", index, out.Index)
@@ -185,6 +187,7 @@ func (l *Log) readDisk(index uint64, out *raft.Log) error {
 	if err == nil || errors.Is(err, raft.ErrLogNotFound) {
 		return err
 	}
+
 	err = fmt.Errorf("%w: %s: read entry %d: %w", ErrCorrupt, l.path, index, err)
 	l.fail(err)
 	return err
@@ -200,7 +203,10 @@ func (l *Log) CommandsBackwards() iter.Seq[[]byte] {
 		}
 		for ; last > 0; last-- {
 			var entry raft.Log
-			if l.readEntry(last, &entry) != nil || (entry.Type == raft.LogCommand && !yield(entry.Data)) {
+			if err := l.readEntry(last, &entry); err != nil {
+				return
+			}
+			if entry.Type == raft.LogCommand && !yield(entry.Data) {
 				return
 			}
 		}
@@ -218,14 +224,18 @@ func (l *Log) StoreLogs(entries []*raft.Log) error {
 	if len(entries) == 0 {
 		return nil
 	}
-	l.writeWatch.begin() // a deletion may hang, too
+
+	// Start the stall timer before locking, because a deletion that holds the lock may hang too.
+	l.writeWatch.begin()
 	defer l.writeWatch.end()
 	l.appendLock <- struct{}{}
 	defer func() { <-l.appendLock }()
+
 	bytes, err := l.checkEntries(entries)
 	if err != nil {
 		return err
 	}
+
 	start := time.Now()
 	if err := l.writeUnlessFailed(func() error { return l.disk.StoreLogs(entries) }); err != nil {
 		return err
@@ -241,7 +251,8 @@ func (l *Log) checkEntries(entries []*raft.Log) (bytes int64, err error) {
 		if e.Type == placeholder {
 			return 0, fmt.Errorf("store entry %d: %w", e.Index, errPlaceholder)
 		}
-		if e.Index == 0 || (i > 0 && e.Index != entries[i-1].Index+1) {
+		contiguous := i == 0 || e.Index == entries[i-1].Index+1
+		if e.Index == 0 || !contiguous {
 			return 0, l.outOfOrder(e.Index)
 		}
 		bytes += int64(len(e.Data))
@@ -255,16 +266,18 @@ func (l *Log) checkEntries(entries []*raft.Log) (bytes int64, err error) {
 	case first > last:
 		// Entries between the log and the first new one are missing, so a snapshot covers them, and also all entries in the
 		// log.
-		for more := true; more && err == nil; {
-			more, err = l.deleteSome(1, last)
+		for {
+			more, err := l.deleteSome(1, last)
+			if err != nil || !more {
+				return bytes, err
+			}
 		}
-		return bytes, err
 	default:
 		return 0, l.outOfOrder(first)
 	}
 }
 
-// outOfOrder fails the log, because Raft assumes that it has other entries.
+// outOfOrder fails the log, because Raft's view of it no longer matches its contents.
 func (l *Log) outOfOrder(index uint64) error {
 	_, last := l.indexRange()
 	err := fmt.Errorf("%w: %s: entry %d after %d", ErrOutOfOrder, l.path, index, last)
@@ -278,12 +291,13 @@ func (l *Log) indexRange() (first, last uint64) {
 	return l.first, l.last
 }
 
-// addToMemory takes stored entries into memory.
+// addToMemory updates the cache and the index range after entries were stored.
 func (l *Log) addToMemory(entries []*raft.Log) error {
 	command, err := l.commandBefore(entries[0])
 	if err != nil {
 		return err
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, e := range entries {
@@ -300,9 +314,8 @@ func (l *Log) addToMemory(entries []*raft.Log) error {
 	return nil
 }
 
-// DeleteRange deletes the entries from low to high, both included. It does so in steps, and lets
-// appends pass between them. At the end of the log, it deletes the last entries first, so that a
-// crash in between leaves no gap.
+// DeleteRange deletes the entries from low to high, inclusive. It works in batches so that appends can interleave. A
+// suffix is deleted from the end, so that a crash leaves no gap.
 func (l *Log) DeleteRange(low, high uint64) error {
 	for {
 		l.appendLock <- struct{}{}
@@ -327,14 +340,16 @@ func (l *Log) deleteSome(low, high uint64) (more bool, err error) {
 	switch {
 	case to == last:
 		if to-from >= maxDeletedEntries {
-			from, more = to-maxDeletedEntries+1, true
+			from = to - maxDeletedEntries + 1
+			more = true
 		}
 		l.dropSuffixFromMemory(from)
 	case from > first: // would leave a gap
 		return false, l.outOfOrder(from)
 	default:
 		if to-from >= maxDeletedEntries {
-			to, more = from+maxDeletedEntries-1, true
+			to = from + maxDeletedEntries - 1
+			more = true
 		}
 		l.dropPrefixFromMemory(to + 1)
 	}
@@ -342,8 +357,8 @@ func (l *Log) deleteSome(low, high uint64) (more bool, err error) {
 	return more, l.writeUnlessFailed(func() error { return l.disk.DeleteRange(from, to) })
 }
 
-// dropSuffixFromMemory drops the entries from index on from memory. In this order: first from memory and
-// then from disk, so that no reader finds an entry that the disk does not have.
+// dropSuffixFromMemory drops the entries at and after index from memory. It must precede the deletion on disk, so that
+// readers never look for an entry that is gone.
 func (l *Log) dropSuffixFromMemory(index uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

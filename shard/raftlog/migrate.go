@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// migrateBytes is about how much is copied at a time.
+// migrateBytes is the approximate batch size for copying entries.
 const migrateBytes = 256 << 10
 
 // Migrate copies the logs of a data directory into another kind of backend, and deletes the old ones. The directory must
@@ -59,7 +59,10 @@ func Migrate(cfg Config, to Kind) ([]uint32, error) {
 	return shards, deleteLogs(cfg, shards, from)
 }
 
-func otherKind(k Kind) Kind { return Kinds[(slices.Index(Kinds, k)+1)%len(Kinds)] }
+func otherKind(k Kind) Kind {
+	next := (slices.Index(Kinds, k) + 1) % len(Kinds)
+	return Kinds[next]
+}
 
 // shardsIn returns the shards of a data directory.
 func shardsIn(files vfs.FS, dir string) ([]uint32, error) {
@@ -67,10 +70,12 @@ func shardsIn(files vfs.FS, dir string) ([]uint32, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var shards []uint32
 	for _, e := range entries {
 		var shard uint32
-		if n, _ := fmt.Sscanf(e.Name(), "shard-%d", &shard); n == 1 && e.Name() == filepath.Base(shardDir(dir, shard)) {
+		n, _ := fmt.Sscanf(e.Name(), "shard-%d", &shard)
+		if n == 1 && e.Name() == filepath.Base(shardDir(dir, shard)) {
 			shards = append(shards, shard)
 		}
 	}
@@ -84,7 +89,7 @@ func shardDir(dir string, shard uint32) string {
 
 // copyLogs copies the logs of shards.
 func copyLogs(cfg Config, shards []uint32, from, to Kind) (err error) {
-	node, err := openNode(cfg, nil)
+	node, err := openNode(cfg, nil /* onFailure */)
 	if err != nil {
 		return err
 	}
@@ -106,40 +111,40 @@ func copyLog(cfg Config, node *nodelog.Log, shard uint32, from, to Kind) (err er
 		return openBolt(cfg.FS, filepath.Join(shardDir(cfg.Dir, shard), "log.db"))
 	}
 
-	old, found, err := open(from)
+	src, found, err := open(from)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, old.Close()) }()
+	defer func() { err = errors.Join(err, src.Close()) }()
 
-	disk, _, err := open(to)
+	dst, _, err := open(to)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, disk.Close()) }()
+	defer func() { err = errors.Join(err, dst.Close()) }()
 
 	for _, key := range []string{keyCurrentTerm, keyVote} {
-		value, err := old.Get([]byte(key))
+		value, err := src.Get([]byte(key))
 		if err != nil && notFound(err) {
 			continue
-		}
-		if err == nil {
-			err = disk.Set([]byte(key), value)
 		}
 		if err != nil {
 			return err
 		}
+		if err := dst.Set([]byte(key), value); err != nil {
+			return err
+		}
 	}
 
-	return copyEntries(old, disk, found)
+	return copyEntries(src, dst, found)
 }
 
-func copyEntries(old, disk backend, found storedLog) error {
+func copyEntries(src, dst backend, found storedLog) error {
 	var batch []*raft.Log
 	bytes := int64(0)
 	for index := found.first; index <= found.last && index > 0; index++ {
 		e := new(raft.Log)
-		if err := recoverPanic(func() error { return old.GetLog(index, e) }); err != nil {
+		if err := recoverPanic(func() error { return src.GetLog(index, e) }); err != nil {
 			return fmt.Errorf("read entry %d: %w", index, err)
 		}
 		batch = append(batch, e)
@@ -148,10 +153,11 @@ func copyEntries(old, disk backend, found storedLog) error {
 			continue
 		}
 
-		if err := disk.StoreLogs(batch); err != nil {
+		if err := dst.StoreLogs(batch); err != nil {
 			return err
 		}
-		batch, bytes = nil, 0
+		batch = nil
+		bytes = 0
 	}
 	return nil
 }

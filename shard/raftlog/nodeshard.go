@@ -6,16 +6,16 @@ import (
 	"github.com/kvd-io/kvd/shard/nodelog"
 )
 
-// openNode opens the log that the shards of a node share. failed is called if it fails while
-// no caller waits for a write.
-func openNode(cfg Config, failed func(error)) (*nodelog.Log, error) {
+// openNode opens the log that a node's shards share. onFailure is called if the log fails while no caller is waiting for a
+// write.
+func openNode(cfg Config, onFailure func(error)) (*nodelog.Log, error) {
 	return nodelog.Open(nodelog.Config{
 		Dir:          filepath.Join(cfg.Dir, "log"),
 		FS:           cfg.FS,
 		SegmentBytes: cfg.SegmentBytes,
 		Logger:       cfg.Logger,
 		Metrics:      cfg.Metrics.node,
-		OnFailure:    failed,
+		OnFailure:    onFailure,
 	})
 }
 

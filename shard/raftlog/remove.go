@@ -7,9 +7,8 @@ import (
 	"path/filepath"
 )
 
-// Remove deletes, durably, all that there is of a shard's log, so that the shard's next replica
-// here begins with nothing. The log must not be open. After an error, or a crash, Remove has to be
-// called again before the log is opened.
+// Remove durably deletes a shard's log and stable state, so that the shard's next replica on this node starts empty. The
+// log must not be open. After an error or a crash, Remove must be called again before the log is opened.
 func (f *Factory) Remove(shard uint32) error {
 	if err := f.reserve(shard); err != nil {
 		return err
@@ -24,11 +23,12 @@ func (f *Factory) Remove(shard uint32) error {
 func (f *Factory) remove(shard uint32) error {
 	// Remove the committed index first: if it were left without its entries, the log would count as corrupt.
 	if readCommitted(f.commitFile, shard) > 0 {
-		if _, err := f.commitFile.WriteAt(make([]byte, committedRecordSize), int64(shard)*committedRecordSize); err != nil {
+		zeros := make([]byte, committedRecordSize)
+		if _, err := f.commitFile.WriteAt(zeros, int64(shard)*committedRecordSize); err != nil {
 			return err
 		}
 	}
-	// Even if the index reads as 0: a process that was killed may have cleared it without a sync.
+	// Sync even if the index reads as 0, because a killed process may have cleared it without syncing.
 	if err := f.commitFile.Sync(); err != nil {
 		return err
 	}
@@ -36,6 +36,7 @@ func (f *Factory) remove(shard uint32) error {
 	if f.nodeLog != nil {
 		return f.nodeLog.Shard(shard).Remove()
 	}
+
 	path := filepath.Join(shardDir(f.cfg.Dir, shard), "log.db")
 	for _, path := range []string{path, path + ".new"} {
 		if err := f.cfg.FS.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -44,7 +44,8 @@ func (l *Log) setSnapshot(index, term uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if index >= l.snapshotIndex {
-		l.snapshotIndex, l.snapshotTerm = index, term
+		l.snapshotIndex = index
+		l.snapshotTerm = term
 	}
 	return nil
 }
@@ -65,11 +66,14 @@ func (l *Log) readStored(index uint64, out *raft.Log) error {
 // ends before the snapshot, and the leader does not know all of it to be committed.
 func (l *Log) SkipTrimmed(a *raft.AppendEntriesRequest) error {
 	l.mu.RLock()
-	first, snapshot := l.first, l.snapshotIndex
+	first := l.first
+	snapshot := l.snapshotIndex
 	l.mu.RUnlock()
 
 	prev := a.PrevLogEntry
-	followsLog := (first > 0 && prev >= first) || (prev == 0 && first == 1)
+	prevInLog := first > 0 && prev >= first
+	startsLog := prev == 0 && first == 1
+	followsLog := prevInLog || startsLog
 	if prev >= snapshot || followsLog {
 		return nil
 	}
@@ -82,7 +86,8 @@ func (l *Log) SkipTrimmed(a *raft.AppendEntriesRequest) error {
 		return fmt.Errorf("%w: up to entry %d, before the snapshot at %d", ErrTrimmed, last, snapshot)
 	}
 
-	a.PrevLogEntry, a.PrevLogTerm = 0, 0 // Raft compares nothing, unless the append reaches the snapshot
+	// Raft skips its consistency check unless the append reaches the snapshot.
+	a.PrevLogEntry, a.PrevLogTerm = 0, 0
 	for len(a.Entries) > 0 && a.Entries[0].Index <= snapshot {
 		if e := a.Entries[0]; e.Index == snapshot {
 			a.PrevLogEntry, a.PrevLogTerm = e.Index, e.Term
@@ -92,12 +97,10 @@ func (l *Log) SkipTrimmed(a *raft.AppendEntriesRequest) error {
 	return nil
 }
 
-// ResetIfBehind makes the log fit the store's state, which includes all entries up to the one
-// with the given index and term. It is called at the start, before Raft reads the log. If the
-// process crashed just after a snapshot was installed, the log may end before index, or have
-// another entry there. Then all its entries are deleted, but the term and the vote stay.
-// ErrLost means that the log lacks entries that the store needs, or is not the log of this
-// store.
+// ResetIfBehind reconciles the log with the store, which has applied all entries up to the given index and term. It is
+// called at startup, before Raft reads the log. If the process crashed just after installing a snapshot, the log may end
+// before index or hold a different entry there. All entries are then deleted, but the term and vote are kept. ErrLost
+// means that the log lacks entries that the store needs, or belongs to a different store.
 func (l *Log) ResetIfBehind(index, term uint64) error {
 	if err := l.checkCommitted(index); err != nil {
 		return err

@@ -20,10 +20,10 @@ const (
 	keyVote         = "kvd.Vote" // term, 8 bytes big-endian, then the candidate
 )
 
-// stableState is the part of the stable state that is in memory. All of it but voteTerm is on disk.
+// stableState caches the term and vote in memory. Everything except voteTerm is also on disk.
 type stableState struct {
 	mu   sync.Mutex // guards the fields; not held during disk access
-	term uint64     // CurrentTerm; 0: none
+	term uint64     // CurrentTerm, or 0 if none is stored
 	// vote is the last durable vote.
 	vote vote
 	// voteTerm is the term of a vote whose candidate Raft has not stored yet.
@@ -32,7 +32,7 @@ type stableState struct {
 
 type vote struct {
 	term      uint64
-	candidate []byte // nil: no vote
+	candidate []byte // nil if no vote was cast
 }
 
 func (l *Log) loadStable() error {
@@ -59,23 +59,20 @@ func (l *Log) loadStable() error {
 	return nil
 }
 
-// notFound reports whether an error means that there is no such key. Raft expects stores to
-// say so by the error's text.
+// notFound reports whether err means that a key does not exist. Like Raft, it also matches on the error text.
 func notFound(err error) bool {
 	return errors.Is(err, raftboltdb.ErrKeyNotFound) || err.Error() == raftboltdb.ErrKeyNotFound.Error()
 }
 
-// SetUint64 stores a number durably, with two exceptions. The current term is not written
-// again. The term of a vote waits for its candidate, so that both become durable, and visible,
-// together; see Set.
+// SetUint64 stores a number durably, with two exceptions: an unchanged current term is not rewritten, and a vote's term is
+// buffered until its candidate arrives, so that both become durable and visible atomically (see Set).
 //
-// When a new CurrentTerm cannot be stored, SetUint64 does not return. It ends the calling
-// goroutine, with its deferred calls, because Raft would panic; see GetLog. A lower term than the
-// current one fails the log.
+// If a new CurrentTerm cannot be stored, SetUint64 terminates the calling goroutine, because Raft would panic on an error;
+// see GetLog. Lowering the term fails the log.
 func (l *Log) SetUint64(key []byte, value uint64) error {
 	switch string(key) {
 	case keyCurrentTerm:
-		if l.setTerm(value) != nil {
+		if err := l.setTerm(value); err != nil {
 			runtime.Goexit()
 		}
 		return nil
@@ -93,28 +90,34 @@ func (l *Log) setTerm(term uint64) error {
 	l.stable.mu.Lock()
 	old := l.stable.term
 	l.stable.mu.Unlock()
+
 	switch {
 	case term == old:
 		return nil
 	case term < old:
+		// This makes the write below return ErrFailed.
 		l.fail(fmt.Errorf("%w: %s: %d after %d", ErrTermLowered, l.path, term, old))
 	}
+
 	err := l.writeTimed(func() error { return l.disk.SetUint64([]byte(keyCurrentTerm), term) })
 	if err != nil {
 		return err
 	}
+
 	l.stable.mu.Lock()
 	l.stable.term = term
 	l.stable.mu.Unlock()
 	return nil
 }
 
-// GetUint64 reads a number. It does not return a vote's term that waits for its candidate,
-// because Raft would combine it with the last vote's candidate.
+// GetUint64 reads a number. It never returns a buffered vote term, because Raft would pair it with the previous vote's
+// candidate.
 func (l *Log) GetUint64(key []byte) (uint64, error) {
 	l.stable.mu.Lock()
-	term, voted := l.stable.term, l.stable.vote
+	term := l.stable.term
+	voted := l.stable.vote
 	l.stable.mu.Unlock()
+
 	switch string(key) {
 	case keyCurrentTerm:
 		return term, nil
@@ -125,19 +128,24 @@ func (l *Log) GetUint64(key []byte) (uint64, error) {
 	}
 }
 
-// Set stores a value durably. It stores the candidate of a vote together with the vote's term,
-// which SetUint64 got before.
+// Set stores a value durably. A vote's candidate is stored together with the term that SetUint64 has buffered.
 func (l *Log) Set(key, value []byte) error {
 	if string(key) != keyLastVoteCand {
 		return l.writeTimed(func() error { return l.disk.Set(key, value) })
 	}
+
 	l.stable.mu.Lock()
-	next := vote{term: max(l.stable.voteTerm, l.stable.vote.term), candidate: append([]byte{}, value...)}
+	next := vote{
+		term:      max(l.stable.voteTerm, l.stable.vote.term),
+		candidate: append([]byte{}, value...),
+	}
 	l.stable.mu.Unlock()
+
 	data := append(binary.BigEndian.AppendUint64(nil, next.term), value...)
 	if err := l.writeTimed(func() error { return l.disk.Set([]byte(keyVote), data) }); err != nil {
 		return err
 	}
+
 	l.stable.mu.Lock()
 	l.stable.vote = next
 	l.stable.mu.Unlock()

@@ -10,13 +10,15 @@ import (
 
 // writeWatch detects whether a write is overdue, and records whether one has failed.
 type writeWatch struct {
-	createdAt      time.Time
-	stallAfter     time.Duration
-	latency        *latency.Window
-	writeBegan     atomic.Int64 // when the running append or vote began, in ns after createdAt, plus 1; 0: none runs
-	cpuWaitBefore  atomic.Int64 // latency.CPUWait.Total when it began
+	createdAt  time.Time
+	stallAfter time.Duration
+	latency    *latency.Window
+	// writeBegan is the start of the append or vote in progress, in nanoseconds since createdAt. It is offset by 1 so that 0
+	// can mean that no write is in progress.
+	writeBegan     atomic.Int64
+	cpuWaitBefore  atomic.Int64 // latency.CPUWait.Total at the start of that write
 	lastCPUWait    atomic.Int64 // during the last completed write
-	lastWasStarved atomic.Bool  // that was most of its time
+	lastWasStarved atomic.Bool  // the last write spent most of its time waiting for the CPU
 	failure        atomic.Pointer[error]
 }
 
@@ -27,7 +29,8 @@ func (w *writeWatch) begin() {
 }
 
 func (w *writeWatch) end() {
-	cpuWait, elapsed := w.cpuWait(), w.elapsed()
+	cpuWait := w.cpuWait()
+	elapsed := w.elapsed()
 	w.latency.RecordWithCPUWait(elapsed, cpuWait)
 	w.lastCPUWait.Store(int64(cpuWait))
 	w.lastWasStarved.Store(cpuWait > elapsed/2)
@@ -41,7 +44,7 @@ func (w *writeWatch) cpuWait() time.Duration {
 	return w.latency.CPUWait.Total() - before
 }
 
-// elapsed returns the duration of the running write so far; 0: none runs.
+// elapsed returns how long the current write has been running, or 0 if there is none.
 func (w *writeWatch) elapsed() time.Duration {
 	began := w.writeBegan.Load()
 	if began == 0 {
@@ -57,13 +60,13 @@ func (w *writeWatch) err() error {
 	return nil
 }
 
-// Stalled reports whether the running write takes long, or the log has failed. Raft waits for the write, and cannot notice
-// meanwhile that another node leads.
+// Stalled reports whether the current write is overdue or the log has failed. While Raft is blocked on the write, it
+// cannot notice that another node leads.
 func (l *Log) Stalled() bool {
 	return l.writeWatch.elapsed() >= l.writeWatch.stallAfter || l.writeWatch.err() != nil
 }
 
-// WriteElapsed returns for how long the running write has taken so far; 0: none runs.
+// WriteElapsed returns how long the current write has been running, or 0 if there is none.
 func (l *Log) WriteElapsed() time.Duration { return l.writeWatch.elapsed() }
 
 // DiskElapsed is WriteElapsed without the time that the process has waited for the CPU.
@@ -89,7 +92,8 @@ func (l *Log) LongestWrite() time.Duration {
 
 // Hung reports whether the log has failed, or the running write has taken so long that it may never end.
 func (l *Log) Hung() bool {
-	return l.writeWatch.elapsed() >= time.Duration(hungStallFactor)*l.writeWatch.stallAfter || l.writeWatch.err() != nil
+	hungAfter := time.Duration(hungStallFactor) * l.writeWatch.stallAfter
+	return l.writeWatch.elapsed() >= hungAfter || l.writeWatch.err() != nil
 }
 
 // Err returns why the log has failed, or nil.
@@ -112,9 +116,8 @@ func (l *Log) writeUnlessFailed(do func() error) error {
 	return err
 }
 
-// writeTimed is write for Raft's main goroutine, watched by Stalled. Deletions are not watched,
-// because they come from another goroutine. If one hangs, the next append waits for it, and
-// that is noticed.
+// writeTimed is writeUnlessFailed with stall detection, for Raft's main goroutine. Deletions run on another goroutine and
+// are not timed, but a hung deletion blocks the next append, which is.
 func (l *Log) writeTimed(do func() error) error {
 	l.writeWatch.begin()
 	defer l.writeWatch.end()

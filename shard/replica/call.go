@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 )
 
-// Call has what the replicas need to know about a request, and records where it spends its time.
+// Call carries per-request information to the replicas, and records where the request spends its time.
 type Call struct {
-	User                string // whose share of the queue it uses; see fairQueue
+	User                string // user whose queue share the request uses; see fairQueue
 	PermissionsRevision uint64 // revision of the permissions that authorized the request, or an older one
 
 	mayUseReserve atomic.Bool // see AllowReserve
@@ -39,7 +39,7 @@ const (
 	StepFollowers
 	StepApply
 	StepPrepare
-	steps
+	steps // number of steps
 )
 
 func (s Step) String() string {
@@ -68,7 +68,7 @@ func (c *Call) AllowReserve() { c.mayUseReserve.Store(true) }
 // CurrentStep returns the current step.
 func (c *Call) CurrentStep() Step { return Step(c.step.Load()) }
 
-// StepTime returns how long the call was at a step. The times of concurrent parts add up.
+// StepTime returns the time spent in a step, summed over the request's concurrent parts.
 func (c *Call) StepTime(s Step) time.Duration { return time.Duration(c.stepTimes[s].Load()) }
 
 // Entry returns the index of the call's last log entry, and the number of commands in the entry.
@@ -82,7 +82,7 @@ func (c *Call) AwaitedFollower() consensus.Follower {
 	return consensus.Follower{}
 }
 
-// beginStep starts a step. The caller must call leave at its end.
+// beginStep starts a step. The caller must call leave when the step is done.
 func (c *Call) beginStep(s Step) (leave func()) {
 	began := time.Now()
 	c.step.Store(uint32(s))
@@ -110,7 +110,7 @@ func (c *Call) addEntry(queued time.Time, e *batchTrace) {
 	c.follower.Store(&e.trace.Follower)
 }
 
-// batchTrace has the times of the log entry that was made of a batch.
+// batchTrace holds the timestamps of a batch's log entry.
 type batchTrace struct {
 	proposed time.Time
 	commands int

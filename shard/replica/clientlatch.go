@@ -14,19 +14,19 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
-// MaxClientLatchTime is the longest time that a client latch lasts.
+// MaxClientLatchTime is the maximum lifetime of a client latch.
 const MaxClientLatchTime = timing.MaxLatch
 
 // ClientLatch excludes others from keys for a short time. A client requests one with the Hold RPC, after writers
 // have repeatedly invalidated its read or transaction.
 type ClientLatch struct {
-	ID  uint64 // random, drawn by the client
+	ID  uint64 // chosen at random by the client
 	Age fsm.Age
 	// Accesses are the reads and writes that the client is going to do. A read excludes writers, a write also excludes
 	// readers.
 	Accesses []conflict.Access
-	// AlwaysWaits: the latch waits for any other one. That cannot deadlock if the client's other latches are all in shards with
-	// lower ids. Other latches give up when an older one is in the way.
+	// AlwaysWaits makes the latch wait for any conflicting latch, instead of failing if that one is older. This cannot
+	// deadlock as long as the client's other latches are all in shards with lower ids.
 	AlwaysWaits bool
 	Duration    time.Duration // how long the latch lasts without ReleaseLatch; at most MaxClientLatchTime
 }
@@ -44,7 +44,13 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 	}
 
 	id := latch.ID{ClientLatch: h.ID}
-	if err := r.acquireLatch(ctx, l, latch.Request{ID: id, Age: h.Age, Accesses: h.Accesses, AlwaysWaits: h.AlwaysWaits}); err != nil {
+	req := latch.Request{
+		ID:          id,
+		Age:         h.Age,
+		Accesses:    h.Accesses,
+		AlwaysWaits: h.AlwaysWaits,
+	}
+	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
 	released = l.Latches.Done(id)
@@ -52,7 +58,7 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 
 	err = r.awaitQueuedWrites(ctx, h.Accesses, released)
 	if err == nil {
-		err = r.AwaitIntents(ctx, h.Accesses, 0)
+		err = r.AwaitIntents(ctx, h.Accesses, 0 /* upTo */)
 	}
 	if err != nil {
 		l.Latches.Release(id)
@@ -61,9 +67,9 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 	return released, nil
 }
 
-// awaitQueuedWrites waits for writes of the latched keys that were already queued when the latch began. It returns when they
-// have their revisions, or when the latch is over. Without this wait, they would get them after the client has chosen its
-// own, and the client would have to read again.
+// awaitQueuedWrites waits until the already queued writes to the latched keys have been assigned revisions, or the latch
+// is released. Otherwise those writes would land above the client's read revision, and the client would have to read
+// again.
 func (r *Replica) awaitQueuedWrites(ctx context.Context, latched []conflict.Access, released <-chan struct{}) error {
 	var queued []*proposal
 	r.proposer.betweenEntries(func() { queued = r.proposer.queue.proposals() })
@@ -71,7 +77,7 @@ func (r *Replica) awaitQueuedWrites(ctx context.Context, latched []conflict.Acce
 
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
 	for {
-		progress, _ := r.proposer.entryProgress(0)
+		progress, _ := r.proposer.entryProgress(0 /* last */)
 		r.proposer.betweenEntries(func() {
 			queued = slices.DeleteFunc(queued, func(p *proposal) bool { return p.state.Load() != stateQueued })
 		})
@@ -97,16 +103,23 @@ func conflictingProposals(proposals []*proposal, accesses []conflict.Access) []*
 	}
 
 	var table conflict.Table[bool]
-	table.Add(true, accesses)
+	table.Add(true, accesses) // the value is unused
 	accessConflicts := func(a conflict.Access) (found bool) {
-		table.Conflicts(a, func(bool) bool { found = true; return false })
+		table.Conflicts(a, func(bool) bool {
+			found = true
+			return false
+		})
 		return found
 	}
-	commandConflicts := func(c *logpb.Command) bool { return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts) }
-	return slices.DeleteFunc(proposals, func(p *proposal) bool { return !slices.ContainsFunc(p.group.Commands, commandConflicts) })
+	commandConflicts := func(c *logpb.Command) bool {
+		return slices.ContainsFunc(fsm.AppendAccesses(nil, c), accessConflicts)
+	}
+	return slices.DeleteFunc(proposals, func(p *proposal) bool {
+		return !slices.ContainsFunc(p.group.Commands, commandConflicts)
+	})
 }
 
-// ReleaseLatch ends the latch with this number. 0 does nothing.
+// ReleaseLatch releases the client latch with the given number. It is a no-op for number 0.
 func (r *Replica) ReleaseLatch(number uint64) {
 	if l := r.Leadership(); l != nil && number != 0 {
 		l.Latches.Release(latch.ID{ClientLatch: number})
@@ -117,11 +130,12 @@ func (r *Replica) ReleaseLatch(number uint64) {
 func (r *Replica) observeLatchWait(t time.Duration) { r.metrics.latchWait.Observe(t.Seconds()) }
 
 // acquireLatch acquires a latch. It fails with the same errors as LatchKeys.
-func (r *Replica) acquireLatch(ctx context.Context, l *Leadership, q latch.Request) error {
-	waiting, cancel := latch.WithEarlierDeadline(ctx)
+func (r *Replica) acquireLatch(ctx context.Context, l *Leadership, req latch.Request) error {
+	waitCtx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
-	err := l.Latches.Acquire(waiting, q)
+
+	err := l.Latches.Acquire(waitCtx, req)
 	switch {
 	case err == nil:
 		return nil

@@ -34,9 +34,9 @@ type closedRevisions struct {
 	progress        notify.Signal // signals that an entry was proposed or is no longer in flight
 }
 
-// CloseRevision makes reads at a revision repeatable. Once it has returned, nothing will be written at or below the
-// revision to the accessed keys (nil: all keys), whoever leads. If rev is 0, it closes the current revision. It returns
-// the closed revision.
+// CloseRevision makes reads at a revision repeatable. Once it has returned, no leader will write the accessed keys (all
+// keys if accesses is nil) at or below the revision. If rev is 0, it closes the current revision. It returns the closed
+// revision.
 //
 // It fails with a *consensus.NotLeaderError, ErrStopping, or the context's cause.
 func (r *Replica) CloseRevision(ctx context.Context, rev uint64, accesses []conflict.Access) (uint64, error) {
@@ -86,8 +86,8 @@ func (r *Replica) awaitProgress(ctx context.Context, progress <-chan struct{}, d
 	return nil
 }
 
-// closeRevision makes the revisions of all later entries higher than rev (0: the present), and returns that revision.
-// last is the number of the last entry in flight that may write the accessed keys; 0: there is none.
+// closeRevision ensures that all later entries get revisions above rev, or above the current revision if rev is 0, and
+// returns the revision that it closed. last is the result of lastConflicting.
 func (p *proposer) closeRevision(l *Leadership, rev uint64, accesses []conflict.Access) (closed, last uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -95,12 +95,13 @@ func (p *proposer) closeRevision(l *Leadership, rev uint64, accesses []conflict.
 		rev = max(p.lastAssigned, l.floor, p.replica.store.Revision(), p.replica.cfg.Clock.Now())
 	}
 	p.replica.cfg.Clock.ObserveIssued(rev)
-	p.lastAssigned, p.maxClosed = max(p.lastAssigned, rev), max(p.maxClosed, rev)
+	p.lastAssigned = max(p.lastAssigned, rev)
+	p.maxClosed = max(p.maxClosed, rev)
 	return rev, p.lastConflicting(accesses)
 }
 
-// lastConflicting returns the number of the last entry in flight that may write the accessed keys (nil: any key); 0: there
-// is none. The caller holds mu.
+// lastConflicting returns the number of the last in-flight entry that may write the accessed keys (any key if accesses is
+// nil), or 0 if there is none. The caller holds mu.
 func (p *proposer) lastConflicting(accesses []conflict.Access) uint64 {
 	for i, writes := range slices.Backward(p.inFlightWrites) {
 		if writes.mayWrite(accesses) {
@@ -141,16 +142,17 @@ func (p *proposer) needsOwnEntry() bool {
 	return p.replica.compactionLimit(p.compactBelow) > state.CompactedRevision
 }
 
-// closedRevisionToWrite returns the closed revision that the next entry should carry; 0: none. It is raised before the
-// next read needs it. The caller holds mu.
+// closedRevisionToWrite returns the closed revision that the next entry should carry, or 0 if none is needed. The revision
+// is extended early, once half of its lead is used up. The caller holds mu.
 func (p *proposer) closedRevisionToWrite() uint64 {
-	if p.maxClosed == 0 || p.maxClosed+revision.FromDuration(closedRevisionLead/2) <= p.replica.store.State().MaxClosedRevision {
+	needed := p.maxClosed + revision.FromDuration(closedRevisionLead/2)
+	if p.maxClosed == 0 || needed <= p.replica.store.State().MaxClosedRevision {
 		return 0
 	}
 	return p.maxClosed + revision.FromDuration(closedRevisionLead)
 }
 
-// hasReasonForEntry reports whether to propose an entry, given whether groups wait.
+// hasReasonForEntry reports whether to propose an entry. waiting is true if any groups are queued.
 func (p *proposer) hasReasonForEntry(waiting bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

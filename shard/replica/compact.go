@@ -24,7 +24,7 @@ func (r *Replica) Compact(ctx context.Context, below uint64) (oldest uint64, err
 		if !r.stillLeads(l) {
 			return 0, r.NotLeader()
 		}
-		progress, _ := p.entryProgress(0)
+		progress, _ := p.entryProgress(0 /* last */)
 		below = r.compactionLimit(below) // a new hold may need more history
 		if oldest := r.store.State().CompactedRevision; oldest >= below {
 			return oldest, nil
@@ -44,9 +44,10 @@ func (p *proposer) compactSoon(below uint64) {
 	p.compactBelow = max(p.compactBelow, below)
 }
 
-// AdvanceRevision writes a command that does nothing but take up a revision. The store only removes superseded versions from
-// the data file once there is a later revision.
+// AdvanceRevision writes a no-op command that consumes a revision. The store removes superseded versions from the data
+// file only once there is a later revision.
 func (r *Replica) AdvanceRevision(ctx context.Context) error {
-	_, err := r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_Settle{Settle: &logpb.Settle{}}}, 0)
+	noop := &logpb.Command{Op: &logpb.Command_Settle{Settle: &logpb.Settle{}}}
+	_, err := r.proposeOne(ctx, noop, 0 /* above */)
 	return err
 }

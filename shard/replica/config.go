@@ -22,21 +22,21 @@ type Config struct {
 	Node string // id of this node
 	Host Host
 
-	// Its files:
+	// Storage.
 	Dir                   string // data directory of the node
 	FS                    vfs.FS
 	Logs                  *raftlog.Factory
 	Budget                *store.MemoryBudget
 	Retention             Retention
-	MinFileBytesToRewrite int64 // see store.Config; 0: the store's default
+	MinFileBytesToRewrite int64 // see store.Config; 0 selects the store's default
 
-	// Its Raft group:
+	// Raft.
 	Transport  *transport.Transport
 	Backlog    *consensus.Backlog
 	Timing     consensus.Timing
 	LogLimiter *consensus.LogLimiter
 
-	// Its cluster:
+	// Cluster metadata.
 	ClusterMap *meta.LatestMap
 	Controller *meta.Controller // used only by the meta shard
 
@@ -55,16 +55,15 @@ type Assignment struct {
 
 // Recovery is set for the surviving replica with which a shard continues after it has lost its quorum.
 type Recovery struct {
-	Term      uint64 // first Raft term after the recovery; 0: there was none
+	Term      uint64 // first Raft term after the recovery, or 0 if there was none
 	Revision  uint64 // revisions after the recovery are higher
-	KeepsData bool   // it continues with the data of the node's previous replica; otherwise it starts empty
+	KeepsData bool   // reuse the data of the node's previous replica instead of starting empty
 }
 
 // Host is the node on which a replica runs. Its methods are safe for concurrent use.
 type Host interface {
-	// CallLeader sends a request to the leader of another shard. It retries until the leader responds or ctx is done, and
-	// fails
-	// with slot.ErrWrongShard if the shard does not own the slots of the request.
+	// CallLeader sends a request to another shard's leader. It retries until the leader responds or ctx is done, and fails
+	// with slot.ErrWrongShard if the shard does not own the request's slots.
 	CallLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
 	// CallMeta sends a request to the leader of the meta shard.
 	CallMeta(ctx context.Context, req *peerpb.MetaRequest) (*peerpb.MetaReply, error)
@@ -87,10 +86,11 @@ type Host interface {
 type DiskSpace interface {
 	// CheckpointSpace returns how many bytes checkpoints and snapshots may use; known is false if that is unknown.
 	CheckpointSpace() (bytes int64, known bool)
-	// MustTrimLog reports whether a log has to be cut because the disk is nearly full. alone is set if only this replica
+	// MustTrimLog reports whether a log must be trimmed because the disk is nearly full. alone is set if only this replica
 	// needs the log.
 	MustTrimLog(alone bool) bool
-	// CountWrite records that an entry of this size is about to be written, after others that are not written yet.
+	// CountWrite records that an entry of the given size is about to be written. before is the size of the unwritten entries
+	// that precede it.
 	CountWrite(bytes, before int)
 	// AdmitEntry returns ErrNoSpace if the disk has no space for an entry from the leader. before is the size of the entries
 	// before it in the same request, and pending is the entry's index, or 0 if a majority has it already.
@@ -103,10 +103,11 @@ type DiskSpace interface {
 
 // Retention limits the history that a shard keeps.
 type Retention struct {
-	// The log keeps LogBytes or LogEntries, whichever is less, for followers that were away, but at least LogMinEntries
-	// of any size. A follower that is further behind gets a snapshot.
-	LogBytes                  int64
-	LogEntries, LogMinEntries uint64
+	// The log retains LogBytes or LogEntries, whichever is less, for lagging followers, but at least LogMinEntries of any
+	// size. A follower that is further behind gets a snapshot.
+	LogBytes      int64
+	LogEntries    uint64
+	LogMinEntries uint64
 	// CatchUpBytes is how much more the logs of all shards together may keep for followers that are receiving a
 	// snapshot or the entries after it.
 	CatchUpBytes int64
@@ -116,8 +117,8 @@ type Retention struct {
 	DedupeRecords int
 	// History is how long superseded versions are kept.
 	History time.Duration
-	// HistoryBytes is how much more history backups may keep in a shard. The leader ends the holds that keep more, the
-	// oldest first. 0: as much as the live data, but at least minHistoryBytes.
+	// HistoryBytes limits the additional history that backups may hold in a shard. The leader releases holds that exceed it,
+	// oldest first. If it is 0, the limit is the size of the live data, but at least minHistoryBytes.
 	HistoryBytes int64
 }
 
@@ -129,7 +130,8 @@ type TxnStep string
 // Deprecated: Compare the step with the constants of package twophase.
 func (s TxnStep) OfAnchor() bool {
 	switch s {
-	case twophase.StepBegun, twophase.StepDecide, twophase.StepDecided, twophase.StepSendDecision, twophase.StepForget, twophase.StepForgotten:
+	case twophase.StepBegun, twophase.StepDecide, twophase.StepDecided,
+		twophase.StepSendDecision, twophase.StepForget, twophase.StepForgotten:
 		return true
 	}
 	return false

@@ -35,12 +35,13 @@ const (
 // errRecovering means that slots cannot move until a recovery has found out which shard owns them.
 var errRecovering = errors.New("the shard has lost quorum and is still recovering")
 
-// exportedSlots has the records of slots that this shard has given up. They stay the same until the layout changes.
+// exportedSlots caches the records of slots that this shard has released. It is valid until the layout changes.
 type exportedSlots struct {
-	move, layoutRevision uint64
-	records              []*logpb.SlotRecord
-	dedupeFloor          uint64
-	keepSince            uint64
+	move           uint64
+	layoutRevision uint64
+	records        []*logpb.SlotRecord
+	dedupeFloor    uint64
+	keepSince      uint64
 }
 
 // ServeCopy returns the next page of the contents of some slots, for the shard that takes them over.
@@ -58,10 +59,10 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 		oldest = max(r.store.State().CompactedRevision, 1)
 	}
 	// This also proves that the replica leads, and that everything acknowledged is applied here.
-	since, held, err := r.HoldHistory(ctx, moveSourceHold, oldest, moveSourceHoldTTL, false)
+	since, held, err := r.HoldHistory(ctx, moveSourceHold, oldest, moveSourceHoldTTL, false /* renew */)
 	if err == nil && held.Code == fsm.HistoryGone && req.Since == 0 {
-		// After an idle time, the entry of the hold itself drops old history. Try again with the revision that is left.
-		since, held, err = r.HoldHistory(ctx, moveSourceHold, held.PrevRevision, moveSourceHoldTTL, false)
+		// On an idle shard, the hold's own entry compacts old history. Retry with the oldest remaining revision.
+		since, held, err = r.HoldHistory(ctx, moveSourceHold, held.PrevRevision, moveSourceHoldTTL, false /* renew */)
 	}
 	if err != nil {
 		return nil, err
@@ -93,10 +94,17 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 
 // copyKeys adds the keys as of the revision at which the history hold begins.
 func (r *Replica) copyKeys(ctx context.Context, req *peerpb.CopyRequest, slots *slot.Set, reply *peerpb.CopyReply) error {
-	page, err := r.store.Range(ctx, store.RangeOptions{Start: req.Next, Revision: reply.Since, Limit: copyPageKeys, MaxBytes: copyPageBytes, Slots: slots})
+	page, err := r.store.Range(ctx, store.RangeOptions{
+		Start:    req.Next,
+		Revision: reply.Since,
+		Limit:    copyPageKeys,
+		MaxBytes: copyPageBytes,
+		Slots:    slots,
+	})
 	if err != nil {
 		return err
 	}
+
 	for i := range page.Versions {
 		reply.Versions = append(reply.Versions, versionPB(&page.Versions[i]))
 	}
@@ -131,7 +139,8 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 			v.Deleted = c.Deleted
 			reply.Versions = append(reply.Versions, v)
 		}
-		reply.UpTo, reply.More = page.UpToRevision, page.More
+		reply.UpTo = page.UpToRevision
+		reply.More = page.More
 	}
 	if len(req.Records) == 0 || reply.More {
 		reply.Next = req.Next
@@ -147,7 +156,8 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 	}
 
 	export := r.exported.Load()
-	if len(req.Next) == 0 || export == nil || export.move != req.Move || export.layoutRevision != state.LayoutRevision {
+	cached := export != nil && export.move == req.Move && export.layoutRevision == state.LayoutRevision
+	if len(req.Next) == 0 || !cached {
 		export = &exportedSlots{move: req.Move, layoutRevision: state.LayoutRevision}
 		export.records, export.dedupeFloor, export.keepSince, err = r.fsm.ExportSlots(slots)
 		if err != nil {
@@ -155,7 +165,8 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 		}
 	}
 
-	reply.DedupeFloor, reply.CompactedRevision = export.dedupeFloor, export.keepSince
+	reply.DedupeFloor = export.dedupeFloor
+	reply.CompactedRevision = export.keepSince
 	reply.Records, reply.More = recordPage(recordsAfter(export.records, req.Next))
 	if reply.More {
 		reply.Next = recordName(reply.Records[len(reply.Records)-1])
@@ -178,8 +189,8 @@ func recordPage(records []*logpb.SlotRecord) (page []*logpb.SlotRecord, more boo
 	return records, false
 }
 
-// recordsAfter returns the records whose names are higher than last, from a list that is sorted by name. A position
-// would not do as a cursor, because records come and go between two pages.
+// recordsAfter returns the records whose names sort after last. records must be sorted by name. An index would not work as
+// a cursor, because records can be added and removed between pages.
 func recordsAfter(records []*logpb.SlotRecord, last []byte) []*logpb.SlotRecord {
 	start, _ := slices.BinarySearchFunc(records, last, func(rec *logpb.SlotRecord, last []byte) int {
 		return cmp.Or(bytes.Compare(recordName(rec), last), -1) // never 0, so that last itself is excluded

@@ -1,4 +1,4 @@
-// Package replica is one shard's copy on a node: a member of the shard's Raft group, with the shard's data.
+// Package replica implements a shard's replica on a node: a member of the shard's Raft group, with the shard's data.
 //
 // # A write
 //

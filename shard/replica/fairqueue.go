@@ -1,6 +1,6 @@
 package replica
 
-// lightBytes is how much a user may write in a row and still go before heavier writers.
+// lightBytes is how much a user may write in a row and still take priority over heavier writers.
 const lightBytes = maxEntryBytes / 8
 
 // fairQueue orders the groups of commands that wait for a shard's proposer. Groups of one user keep their order. Light
@@ -10,11 +10,11 @@ type fairQueue struct {
 	users map[string]*userQueue // all users in light and heavy; none has an empty queue
 	light []*userQueue          // ordered by arrival
 	heavy []*userQueue          // the first one has the current turn
-	count int                   // groups
+	count int                   // number of queued groups
 	bytes int
 }
 
-// userQueue has the waiting groups of one user.
+// userQueue holds one user's queued groups.
 type userQueue struct {
 	user       string
 	items      []*proposal
@@ -26,7 +26,7 @@ type userQueue struct {
 func (q *fairQueue) add(p *proposal) {
 	u := q.queueOf(p)
 	u.items = append(u.items, p)
-	q.adjust(u, p.size, 1)
+	q.adjust(u, p.size, 1 /* count */)
 }
 
 // queueOf returns the queue for a group, and creates it if necessary. The caller must add the group, because no queue
@@ -36,6 +36,7 @@ func (q *fairQueue) queueOf(p *proposal) *userQueue {
 	if u != nil {
 		return u
 	}
+
 	u = &userQueue{user: p.call.User}
 	q.users[p.call.User] = u
 	if p.size <= lightBytes {
@@ -60,18 +61,29 @@ func (q *fairQueue) takeBatch(maxBytes int) (batch []*proposal) {
 		p := u.items[0]
 		u.items = u.items[1:]
 		u.takenBytes += p.size
-		q.adjust(u, -p.size, -1)
-		batch, size = append(batch, p), size+p.size
+		q.adjust(u, -p.size, -1 /* count */)
+		batch = append(batch, p)
+		size += p.size
 		if len(u.items) == 0 {
 			delete(q.users, u.user)
 		}
 	}
 
-	for len(q.light) > 0 && (size < maxBytes/2 || (len(q.heavy) == 0 && size < maxBytes)) {
+	// Light users get half of the batch, or all of it if there are no heavy users.
+	for len(q.light) > 0 {
+		limit := maxBytes
+		if len(q.heavy) > 0 {
+			limit = maxBytes / 2
+		}
+		if size >= limit {
+			break
+		}
+
 		u := q.light[0]
 		if u.takenBytes+u.items[0].size > lightBytes {
 			u.takenBytes = 0
-			q.light, q.heavy = q.light[1:], append(q.heavy, u)
+			q.light = q.light[1:]
+			q.heavy = append(q.heavy, u)
 			continue
 		}
 
@@ -81,9 +93,16 @@ func (q *fairQueue) takeBatch(maxBytes int) (batch []*proposal) {
 		}
 	}
 
-	for first := true; len(q.heavy) > 0 && (first || size+q.heavy[0].items[0].size <= maxBytes); first = false {
+	// Heavy users fill the rest, round-robin.
+	tookHeavy := false
+	for len(q.heavy) > 0 {
 		u := q.heavy[0]
+		if tookHeavy && size+u.items[0].size > maxBytes {
+			break
+		}
 		takeFrom(u)
+		tookHeavy = true
+
 		switch {
 		case len(u.items) == 0:
 			q.heavy = q.heavy[1:]
@@ -102,10 +121,11 @@ func (q *fairQueue) putBack(batch []*proposal) {
 	for _, p := range batch {
 		u := q.queueOf(p)
 		if _, known := behind[u]; !known {
-			behind[u], u.items = u.items, nil
+			behind[u] = u.items
+			u.items = nil
 		}
 		u.items = append(u.items, p)
-		q.adjust(u, p.size, 1)
+		q.adjust(u, p.size, 1 /* count */)
 	}
 	for u, items := range behind { // the order does not matter: each entry is another user's queue
 		u.items = append(u.items, items...)
@@ -115,8 +135,8 @@ func (q *fairQueue) putBack(batch []*proposal) {
 // remove removes and returns the groups for which gone returns true.
 func (q *fairQueue) remove(gone func(*proposal) bool) (removed []*proposal) {
 	var kept []*proposal
-	for _, lines := range [][]*userQueue{q.light, q.heavy} {
-		for _, u := range lines {
+	for _, queues := range [][]*userQueue{q.light, q.heavy} {
+		for _, u := range queues {
 			for _, p := range u.items {
 				if gone(p) {
 					removed = append(removed, p)
@@ -126,6 +146,7 @@ func (q *fairQueue) remove(gone func(*proposal) bool) (removed []*proposal) {
 			}
 		}
 	}
+
 	*q = newFairQueue()
 	for _, p := range kept {
 		q.add(p)

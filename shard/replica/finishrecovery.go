@@ -13,11 +13,11 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// A shard that goes on after it has lost its quorum may lack writes that clients have seen, in their caches and
-// watches. So it drops its whole history before it serves clients, which makes them read everything again.
+// A shard that recovers from quorum loss may lack writes that clients have already seen in their caches and watches. It
+// therefore compacts its whole history before serving clients, which forces them to reload.
 
-// recoveryPause is the first pause before the next attempt, while prepared transactions keep history. After errors it
-// doubles up to movePauseMax.
+// recoveryPause is the retry interval while prepared transactions block the compaction. After errors it doubles, up to
+// movePauseMax.
 const recoveryPause = 20 * time.Millisecond
 
 // Recovered reports whether the shard can serve clients. After it has lost its quorum, it first has to drop its
@@ -49,7 +49,8 @@ func (r *Replica) loggableGeneration() uint64 {
 // can only renew their leases then.
 func (r *Replica) finishRecovery(ctx context.Context, term uint64) {
 	retry := backoff.Policy{Min: recoveryPause, Max: movePauseMax}
-	for pause := retry.Min; !r.Recovered() && ctx.Err() == nil; {
+	pause := retry.Min
+	for !r.Recovered() && ctx.Err() == nil {
 		if err := r.prepareToServe(ctx); err != nil && ctx.Err() == nil {
 			r.logger.Info("the shard is not serving clients yet", "error", err)
 			pause = retry.Next(pause)
@@ -58,9 +59,10 @@ func (r *Replica) finishRecovery(ctx context.Context, term uint64) {
 			_ = notify.Pause(ctx, pause)
 		}
 	}
-	var working sync.WaitGroup
-	defer working.Wait()
-	working.Go(func() { r.lessor.RunAsLeader(ctx, term) })
+
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { r.lessor.RunAsLeader(ctx, term) })
 	if r.id != meta.ShardID {
 		r.regainSlots(ctx)
 	}
@@ -68,7 +70,7 @@ func (r *Replica) finishRecovery(ctx context.Context, term uint64) {
 
 // prepareToServe does the remaining steps before the shard can serve clients.
 func (r *Replica) prepareToServe(ctx context.Context) error {
-	// First, because the shard counts as recovered once adoptSlots has changed its slots.
+	// This must come first, because the shard counts as recovered once adoptSlots has changed its slots.
 	if err := r.lessor.DiscardCheckpoints(ctx); err != nil {
 		return err
 	}
@@ -79,13 +81,15 @@ func (r *Replica) prepareToServe(ctx context.Context) error {
 		}
 	}
 
-	for id := range r.fsm.HistoryHolds() { // their owners may have seen writes that are lost
+	// Release all history holds, because their owners may have seen writes that are now lost.
+	for id := range r.fsm.HistoryHolds() {
 		if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id}); err != nil {
 			return err
 		}
 	}
 
-	if r.store.Revision() <= r.cfg.Recovery.Revision { // compaction only goes up to a written revision, so write one
+	// Compaction can only advance to a written revision, so write one.
+	if r.store.Revision() <= r.cfg.Recovery.Revision {
 		forget := &logpb.Command{Op: &logpb.Command_Forget{Forget: &logpb.Forget{}}}
 		if _, err := r.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{forget}}); err != nil {
 			return err

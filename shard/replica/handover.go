@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// unownedSlotsTimeout limits the time without an owner of the slots, unless a node fails in that time.
+	// unownedSlotsTimeout limits how long slots have no owner, unless a node fails during that time.
 	unownedSlotsTimeout = 2 * time.Second
 	// singleSlotTimeout is the limit for a single slot. It cannot be longer: requests for ranges of many slots wait as
 	// long, and etcd clients give up their leases after 3 s without a renewal.
@@ -26,12 +26,12 @@ const (
 	// handOverMaxEntryTime is how long a log entry may take when a hand-over begins. The slots have no owner until three
 	// entries are written in sequence. Each may first have to wait for another entry that is being written.
 	handOverMaxEntryTime = unownedSlotsTimeout / 4
-	// While entries take longer, the slots wait for maxSlowLogWait. Then a hand-over is tried all the same, because the new
-	// shards may be what makes the log faster. If it fails, they wait again, and half as many are tried next. After
-	// slowLogPreemptAfter, other slots may move first.
+	// While entries take longer, the hand-over is postponed for up to maxSlowLogWait. It is then attempted anyway, because the
+	// new shards may be what speeds up the log. After a failure, the wait restarts and the batch is halved. After
+	// slowLogPreemptAfter, other moves may preempt this one.
 	maxSlowLogWait      = 10 * time.Minute
 	slowLogPreemptAfter = time.Minute
-	// handOverWaitTimeout limits the wait for transactions that are in the way of a hand-over.
+	// handOverWaitTimeout limits the wait for transactions that block a hand-over.
 	handOverWaitTimeout = 30 * time.Second
 )
 
@@ -75,7 +75,8 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		if slots == nil {
 			return stuck
 		}
-		v.report(v.waitingState(), stuck.Error()) // the state stays the same, because the plan shows since when
+		// Keep reporting the same state, because the plan shows how long it has lasted.
+		v.report(v.waitingState(), stuck.Error())
 	} else {
 		reason := ""
 		if v.handOverErr != nil {
@@ -84,9 +85,11 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		v.report("takes over", reason)
 	}
 
-	limit, timeoutErr := unownedSlotsTimeout, fmt.Errorf("their leases, locks and latest changes were not copied within %v", unownedSlotsTimeout)
+	limit := unownedSlotsTimeout
+	timeoutErr := fmt.Errorf("their leases, locks and latest changes were not copied within %v", unownedSlotsTimeout)
 	if slots.Len() == 1 {
-		limit, timeoutErr = singleSlotTimeout, errSlotTooSlow
+		limit = singleSlotTimeout
+		timeoutErr = errSlotTooSlow
 	}
 	ctx, cancel := context.WithTimeout(ctx, handOverWaitTimeout+limit)
 	defer cancel()
@@ -112,27 +115,32 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		err = fmt.Errorf("take over slots: %s", out.Code)
 	}
 
-	if !releasedAt.IsZero() {
+	released := !releasedAt.IsZero()
+	if released {
 		v.replica.cfg.Metrics.moveWait.Observe(time.Since(releasedAt).Seconds())
 	}
 
 	switch {
 	case err == nil:
-		v.handOverErr, v.retryPause = nil, 0
+		v.handOverErr = nil
+		v.retryPause = 0
 		v.batchSize += (v.batchSize + 3) / 4
 		delete(v.failedSlots, first)
 
-	case !releasedAt.IsZero() && !v.slowLogSince.IsZero(): // fewer slots may need fewer log entries
-		v.slowLogSince, v.batchSize = time.Now(), max(slots.Len()/2, 1)
+	case released && !v.slowLogSince.IsZero():
+		// Fewer slots may need fewer log entries.
+		v.slowLogSince = time.Now()
+		v.batchSize = max(slots.Len()/2, 1)
 		return errSlowLog
 
-	case !releasedAt.IsZero() && slots.Len() == 1:
+	case released && slots.Len() == 1:
 		return v.recordFailedSlot(first, err)
 
-	case !releasedAt.IsZero():
+	case released:
 		v.handOverErr = fmt.Errorf("transfer a batch of %d slots: %w", slots.Len(), err)
 		v.retryPause = handOverBackoff.Next(v.retryPause)
-		v.batchSize, v.retryAt = slots.Len()/2, time.Now().Add(v.retryPause)
+		v.batchSize = slots.Len() / 2
+		v.retryAt = time.Now().Add(v.retryPause)
 		return v.handOverErr
 
 	case errors.Is(err, latch.ErrDied):
@@ -153,14 +161,14 @@ func (v *mover) waitsForLog() bool {
 	return !v.slowLogSince.IsZero() && time.Since(v.slowLogSince) < maxSlowLogWait
 }
 
-// failedSlot is a slot that could not be handed over even alone.
+// failedSlot is a slot whose hand-over failed even in a batch of its own.
 type failedSlot struct {
 	err     error
 	pause   time.Duration
 	retryAt time.Time // when it is tried again
 }
 
-// slotsNotFailed returns the slots that have not failed alone.
+// slotsNotFailed returns the slots of the copy that are not in failedSlots.
 func (v *mover) slotsNotFailed() *slot.Set {
 	others := *(*slot.Set)(v.copyState.Slots)
 	for s := range v.failedSlots { // any order
@@ -179,19 +187,21 @@ func (v *mover) stuckSlotsError() error {
 	return fmt.Errorf("%d of the slots cannot move yet. Slot %d: %w", remaining.Len(), first, v.failedSlots[first].err)
 }
 
-// waitingState returns the reported state of a move that cannot go on.
+// waitingState returns the state to report for a move that cannot proceed.
 func (v *mover) waitingState() string {
-	if v.stuckSlotsError() != nil || (v.waitsForLog() && time.Since(v.slowLogSince) > slowLogPreemptAfter) {
+	slowForTooLong := v.waitsForLog() && time.Since(v.slowLogSince) > slowLogPreemptAfter
+	if v.stuckSlotsError() != nil || slowForTooLong {
 		return planner.HandoverBlocked
 	}
 	return "waits"
 }
 
-// nextStuckSlot returns the failed slot whose pause ended first, or nil if none may be tried yet.
+// nextStuckSlot returns the failed slot whose backoff expired first, or nil if none may be retried yet.
 func (v *mover) nextStuckSlot() (slots *slot.Set, next uint16) {
 	for s := range (*slot.Set)(v.copyState.Slots).All() {
 		if slots == nil || v.failedSlots[s].retryAt.Before(v.failedSlots[next].retryAt) {
-			slots, next = slot.SetOf(s), s
+			slots = slot.SetOf(s)
+			next = s
 		}
 	}
 	if time.Now().Before(v.failedSlots[next].retryAt) {
@@ -215,7 +225,7 @@ func (v *mover) recordFailedSlot(slotID uint16, err error) error {
 	return cmp.Or(v.stuckSlotsError(), v.handOverErr)
 }
 
-// firstSlots returns the first n slots of a set (0: all), and the first of them.
+// firstSlots returns the first n slots of a set, or all if n is 0, and the lowest of them.
 func firstSlots(slots *slot.Set, n int) (batch *slot.Set, first uint16) {
 	batch = new(slot.Set)
 	count := 0
@@ -232,14 +242,19 @@ func firstSlots(slots *slot.Set, n int) (batch *slot.Set, first uint16) {
 	return batch, first
 }
 
-// copyRest copies what is left once the old owner has given up some slots; above is the revision at which it did.
+// copyRest copies the remaining changes and records after the old owner has released the slots at revision above.
 func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*logpb.TakeSlots, error) {
 	last, err := v.nextRequest()
 	if err != nil {
 		return nil, err
 	}
 
-	next := &peerpb.CopyRequest{Since: last.Since, Changes: true, After: last.After, Records: slots[:]}
+	next := &peerpb.CopyRequest{
+		Since:   last.Since,
+		Changes: true,
+		After:   last.After,
+		Records: slots[:],
+	}
 	for {
 		page, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), next)
 		switch {
@@ -257,8 +272,10 @@ func (v *mover) copyRest(ctx context.Context, above uint64, slots *slot.Set) (*l
 			DedupeFloor:       page.DedupeFloor,
 			CompactedRevision: page.CompactedRevision,
 		}
-		next.After, next.Next = page.UpTo, page.Next
-		if err := v.proposePiece(ctx, op, &peerpb.CopyRequest{Since: next.Since, Changes: true, After: next.After}); err != nil {
+		next.After = page.UpTo
+		next.Next = page.Next
+		cursor := &peerpb.CopyRequest{Since: next.Since, Changes: true, After: next.After}
+		if err := v.proposePiece(ctx, op, cursor); err != nil {
 			return nil, err
 		}
 

@@ -16,8 +16,8 @@ const holdTick = time.Second
 // minHistoryBytes is how much history backups may always keep, unless Retention.HistoryBytes is set.
 const minHistoryBytes = 1 << 30
 
-// holdTimers has the remaining time of each history hold, while this replica leads. A new leader gives each hold its
-// whole TTL again.
+// holdTimers tracks the remaining time of each history hold while this replica leads. A new leader restarts every hold's
+// TTL.
 type holdTimers struct {
 	wake chan struct{} // capacity 1: there may be a new hold
 
@@ -25,7 +25,7 @@ type holdTimers struct {
 	remaining map[uint64]time.Duration
 }
 
-// renew gives a hold its whole TTL again.
+// renew restarts a hold's TTL.
 func (t *holdTimers) renew(id uint64, ttl time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -57,18 +57,23 @@ func (t *holdTimers) tick(holds map[uint64]*logpb.HistoryHold) (expired []uint64
 	return expired
 }
 
-// HoldHistory keeps the shard's history from a revision on, and returns that revision. If since is 0, it is the present
-// one. The hold expires unless the same call renews it within ttl; a ttl of 0 ends it. If renew is set, only an
-// existing hold is renewed, and no new one is created. If the history cannot be held, the outcome has the reason.
-// HoldHistory fails with the same errors as Propose.
-func (r *Replica) HoldHistory(ctx context.Context, id, since uint64, ttl time.Duration, renew bool) (held uint64, out *fsm.Outcome, err error) {
+// HoldHistory retains the shard's history from revision since, or from the current revision if since is 0, and returns
+// that revision. The hold expires unless it is renewed by the same call within ttl. A ttl of 0 releases it. If renew is
+// set, a missing hold is not created. If the history cannot be held, the outcome gives the reason. HoldHistory fails with
+// the same errors as Propose.
+func (r *Replica) HoldHistory(
+	ctx context.Context, id, since uint64, ttl time.Duration, renew bool,
+) (held uint64, out *fsm.Outcome, err error) {
 	if _, err := r.awaitLeadership(ctx); err != nil {
 		return 0, nil, err
 	}
 
-	ms := uint64(ttl.Milliseconds())
+	ttlMs := uint64(ttl.Milliseconds())
+	startMatches := func(hold *logpb.HistoryHold) bool { return since == 0 || since == hold.Since }
+
+	// Renewing an unchanged hold needs no log entry.
 	hold := r.fsm.HistoryHolds()[id]
-	if hold != nil && ms == hold.TtlMs && (since == 0 || since == hold.Since) {
+	if hold != nil && ttlMs == hold.TtlMs && startMatches(hold) {
 		// Order matters: the TTL starts before the proof that no later leader has released the hold.
 		r.holdTimers.renew(id, ttl)
 		if err := r.Linearize(ctx); err != nil {
@@ -77,19 +82,20 @@ func (r *Replica) HoldHistory(ctx context.Context, id, since uint64, ttl time.Du
 
 		// Another request may have moved or ended the hold meanwhile.
 		hold = r.fsm.HistoryHolds()[id]
-		if hold != nil && (since == 0 || since == hold.Since) {
+		if hold != nil && startMatches(hold) {
 			return hold.Since, &fsm.Outcome{Code: fsm.OK}, nil
 		}
 	}
 
 	if renew && hold == nil {
-		return 0, &fsm.Outcome{Code: fsm.HistoryGone, PrevRevision: r.store.State().CompactedRevision}, r.Linearize(ctx)
+		out = &fsm.Outcome{Code: fsm.HistoryGone, PrevRevision: r.store.State().CompactedRevision}
+		return 0, out, r.Linearize(ctx)
 	}
 	if renew && since == 0 {
 		since = hold.Since
 	}
 
-	out, err = r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Since: since, TtlMs: ms})
+	out, err = r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Since: since, TtlMs: ttlMs})
 	if err != nil || out.Code != fsm.OK {
 		return 0, out, err
 	}
@@ -102,7 +108,8 @@ func (r *Replica) HoldHistory(ctx context.Context, id, since uint64, ttl time.Du
 }
 
 func (r *Replica) proposeHold(ctx context.Context, op *logpb.HoldHistory) (*fsm.Outcome, error) {
-	return r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_HoldHistory{HoldHistory: op}}, 0)
+	cmd := &logpb.Command{Op: &logpb.Command_HoldHistory{HoldHistory: op}}
+	return r.proposeOne(ctx, cmd, 0 /* above */)
 }
 
 // compactionLimit returns the revision below which no transaction, hold or recovery needs the history. The result is at
@@ -112,7 +119,7 @@ func (r *Replica) compactionLimit(rev uint64) uint64 {
 	return r.fsm.OldestHeldRevision(min(rev, r.recoveryCompactionLimit()))
 }
 
-// expireHistoryHolds ends the holds that are not renewed or keep too much, while this replica leads in term.
+// expireHistoryHolds releases holds that have expired or retain too much, while this replica leads in term.
 func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 	timers := &r.holdTimers
 	timers.mu.Lock()
@@ -144,7 +151,8 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 		select {
 		case <-tick:
 		case <-timers.wake:
-			if len(holds) > 0 { // the new hold is counted from the next tick on
+			// Wait out the current tick, so that existing holds do not age early.
+			if len(holds) > 0 {
 				select {
 				case <-tick:
 				case <-ctx.Done():
@@ -155,10 +163,17 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 	}
 }
 
-// oversizedHold returns the oldest hold if it keeps more history than backups may, beyond what the shard keeps anyway.
+// oversizedHold returns the oldest hold and how many bytes it retains beyond normal retention, and reports whether that
+// exceeds the limit.
 func (r *Replica) oversizedHold(holds map[uint64]*logpb.HistoryHold) (id, bytes uint64, tooLarge bool) {
-	for holdID, hold := range holds { // any order: the lowest id decides between equally old holds
-		if id == 0 || hold.Since < holds[id].Since || (hold.Since == holds[id].Since && holdID < id) {
+	// Ties go to the lowest id, so the iteration order does not matter.
+	for holdID, hold := range holds {
+		if id == 0 {
+			id = holdID
+			continue
+		}
+		winsTie := hold.Since == holds[id].Since && holdID < id
+		if hold.Since < holds[id].Since || winsTie {
 			id = holdID
 		}
 	}
@@ -178,7 +193,8 @@ func (r *Replica) oversizedHold(holds map[uint64]*logpb.HistoryHold) (id, bytes 
 		return 0, 0, false
 	}
 
-	held, retained := r.fsm.HistoryBytes(since), r.fsm.HistoryBytes(retainedSince)
+	held := r.fsm.HistoryBytes(since)
+	retained := r.fsm.HistoryBytes(retainedSince)
 	bytes = held - min(retained, held)
 	return id, bytes, bytes > limit
 }

@@ -15,23 +15,27 @@ func (r *Replica) onResolved(id fsm.TxnID) {
 	if l := r.Leadership(); l != nil {
 		l.Latches.Release(latch.ID{Txn: id})
 	}
-	if layout := r.store.LayoutRevision(); r.layoutRevision.Swap(layout) != layout {
-		r.cfg.Host.ReportSoon() // slots have left, which the cluster map must show
+	layout := r.store.LayoutRevision()
+	previous := r.layoutRevision.Swap(layout)
+	if previous != layout {
+		r.cfg.Host.ReportSoon() // the cluster map has to reflect the slot change
 	}
 }
 
-// AwaitIntents waits for the transactions that were prepared before the call, at or below revision upTo (0: any), and
-// conflict with accesses. Afterwards their writes can be read. It returns latch.ErrLocked shortly before ctx ends, so
-// that there is time to report it, or the context's cause.
+// AwaitIntents waits for the conflicting transactions that were prepared before the call, at or below revision upTo (at
+// any revision if upTo is 0). Afterwards their writes can be read. It fails with the context's cause, or with
+// latch.ErrLocked shortly before the deadline, which leaves time to report the error.
 func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, upTo uint64) error {
 	if !r.HasConflict(upTo, accesses...) {
 		return nil
 	}
+
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
-	waiting, cancel := latch.WithEarlierDeadline(ctx)
+	waitCtx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
+
 	start := time.Now()
-	err := r.fsm.Intents().AwaitConflicting(waiting, accesses, upTo)
+	err := r.fsm.Intents().AwaitConflicting(waitCtx, accesses, upTo)
 	r.metrics.intentWait.Observe(time.Since(start).Seconds())
 	if err != nil && ctx.Err() == nil {
 		return fmt.Errorf("%w: %w", latch.ErrLocked, err)
@@ -39,8 +43,8 @@ func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, 
 	return err
 }
 
-// HasConflict reports whether a transaction that was prepared at or below revision upTo (0: any) conflicts with
-// accesses.
+// HasConflict reports whether a transaction prepared at or below revision upTo (at any revision if upTo is 0) conflicts
+// with accesses.
 func (r *Replica) HasConflict(upTo uint64, accesses ...conflict.Access) bool {
 	return r.fsm.Intents().HasConflict(accesses, upTo)
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// Leadership is the time in which this replica leads its shard and serves, with the state that a leader keeps for as long.
+// Leadership holds the state of one period in which this replica serves as its shard's leader.
 type Leadership struct {
 	*consensus.Leadership
 	Nonce   uint64       // random; unlike the term, it does not repeat after a rollback
@@ -24,21 +24,22 @@ type Leadership struct {
 // Leadership returns the current leadership, or nil. Raft may have lost it already; see Leads.
 func (r *Replica) Leadership() *Leadership { return r.leadership.Load() }
 
-// stillLeads reports whether a leadership goes on. While Raft waits for its disk, it does not notice that another node
-// leads. So the leadership counts as over once that is possible.
+// stillLeads reports whether l is still in effect. Raft cannot notice a new leader while it is blocked on its disk, so the
+// leadership is considered over as soon as another node might lead.
 func (r *Replica) stillLeads(l *Leadership) bool { return l.Leads() && !r.group.MayBeDeposed() }
 
 // awaitLeadership waits until this replica leads and is ready to serve. It fails immediately if Raft does not consider
 // this replica the leader.
 func (r *Replica) awaitLeadership(ctx context.Context) (*Leadership, error) {
 	for {
-		t, err := r.group.AwaitLeadership(ctx)
+		current, err := r.group.AwaitLeadership(ctx)
 		if err != nil {
 			return nil, err
 		}
-		if l := r.Leadership(); l != nil && l.Leadership == t {
+		if l := r.Leadership(); l != nil && l.Leadership == current {
 			return l, nil
-		} // otherwise the leadership has ended in between
+		}
+		// The leadership ended between the two calls, so retry.
 	}
 }
 
@@ -51,12 +52,16 @@ func (r *Replica) beginLeadership(ctx context.Context, t *consensus.Leadership, 
 			return fmt.Errorf("initialize slots: %w", err)
 		}
 	}
+
 	state := r.store.State()
 	l := &Leadership{Leadership: t, floor: max(state.Revision, state.MaxClosedRevision), Latches: latch.New(r.observeLatchWait)}
 	l.Nonce = rand.Uint64()
+
+	// Restore the latches of transactions that earlier leaders prepared.
 	for _, p := range r.fsm.Intents().All() {
 		l.Latches.Grant(latch.Request{ID: latch.ID{Txn: p.ID}, Age: p.Age, Accesses: p.Accesses})
 	}
+
 	r.cfg.Clock.ObserveIssued(l.floor)
 	r.leadership.Store(l)
 	r.metrics.leaderChanges.Inc()
@@ -81,14 +86,17 @@ func (r *Replica) initSlots(ctx context.Context, l *consensus.Leadership) error 
 	}
 
 	state := r.store.State()
-	base := max(max(state.Revision, state.MaxClosedRevision, m.LayoutRevision(r.id))+1, r.cfg.Clock.Next())
+	layout := m.LayoutRevision(r.id)
+	floor := max(state.Revision, state.MaxClosedRevision, layout)
+	base := max(floor+1, r.cfg.Clock.Next())
+
 	slots := m.SlotsOf(r.id)
+	step := &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slots[:], Layout: layout}
+	cmd := &logpb.Command{Op: &logpb.Command_SlotStep{SlotStep: step}}
 	data, err := fsm.Encode(&logpb.Entry{
 		Term:         l.Term(),
 		BaseRevision: base,
-		Groups: []*logpb.Group{{Commands: []*logpb.Command{{
-			Op: &logpb.Command_SlotStep{SlotStep: &logpb.SlotStep{Kind: logpb.SlotStep_KIND_INIT, Slots: slots[:], Layout: m.LayoutRevision(r.id)}},
-		}}}},
+		Groups:       []*logpb.Group{{Commands: []*logpb.Command{cmd}}},
 	})
 	if err != nil {
 		return err

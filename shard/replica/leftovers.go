@@ -16,8 +16,8 @@ import (
 // errLeftovers means that all remaining slots of a move have leftovers that cannot be overwritten.
 var errLeftovers = errors.New("the shard still has old data for the slots, which will be deleted once it falls out of history")
 
-// beginFullCopy starts a copy of all keys in some slots. leftovers has the records of earlier moves with any of them. Slots
-// whose leftovers cannot be overwritten follow after their purge.
+// beginFullCopy starts copying all keys in slots. leftovers describes data that earlier moves left behind in any of them.
+// Slots whose leftovers cannot be overwritten are skipped until they are purged.
 func (v *mover) beginFullCopy(ctx context.Context, slots slot.Set, leftovers []*logpb.ForeignSlots) error {
 	op := &logpb.CopySlots{Overwrite: len(leftovers) > 0 && v.replica.featureLevel() >= level.CopyOverLeftovers}
 	var generation uint64
@@ -30,7 +30,8 @@ func (v *mover) beginFullCopy(ctx context.Context, slots slot.Set, leftovers []*
 	}
 
 	for _, f := range leftovers {
-		if !op.Overwrite || !fsm.CanOverwrite(f, op.CompactedRevision) || mayHaveLostWrites(f, generation) {
+		overwritable := op.Overwrite && fsm.CanOverwrite(f, op.CompactedRevision)
+		if !overwritable || mayHaveLostWrites(f, generation) {
 			slots.Subtract((*slot.Set)(f.Slots))
 		}
 	}
@@ -75,18 +76,20 @@ func (v *mover) confirmSource(ctx context.Context, slots *slot.Set) (since, gene
 	return reply.Since, source.generation, nil
 }
 
-// cancelCopy gives up the copy with record f, and releases the history that only this copy has held, so that the leftovers
+// cancelCopy abandons the copy described by f, and releases the history that only this copy held, so that its leftovers
 // can be purged.
 func (r *Replica) cancelCopy(ctx context.Context, f *logpb.ForeignSlots) error {
 	if hold := r.fsm.HistoryHolds()[moveTargetHold]; hold != nil {
 		state := r.store.State()
 		// The hold also covers slots that have arrived recently, whose history an interrupted backup may need. That backup
 		// holds the history of the copy's source, too, so it needs nothing below the revision of the copy.
-		since, ttl := max(hold.Since, f.CompactedRevision), moveTargetHoldTTL
-		if state.Slots.Len() == 0 || state.LayoutRevision <= hold.Since || r.cfg.Clock.Since(state.LayoutRevision) > moveTargetHoldTTL {
-			since, ttl = 0, 0
+		since := max(hold.Since, f.CompactedRevision)
+		ttl := moveTargetHoldTTL
+		noArrivals := state.Slots.Len() == 0 || state.LayoutRevision <= hold.Since
+		if noArrivals || r.cfg.Clock.Since(state.LayoutRevision) > moveTargetHoldTTL {
+			since, ttl = 0, 0 // release the hold
 		}
-		if _, _, err := r.HoldHistory(ctx, moveTargetHold, since, ttl, false); err != nil {
+		if _, _, err := r.HoldHistory(ctx, moveTargetHold, since, ttl, false /* renew */); err != nil {
 			return err
 		}
 	}

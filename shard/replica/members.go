@@ -23,11 +23,11 @@ const (
 	memberInterval = 200 * time.Millisecond
 	// recentContact is how recently the other members must have been heard before a learner gets its vote.
 	recentContact = timing.RecentContact
-	// A replica counts as caught up if it lacks at most caughtUpEntries entries, or caughtUpBytes bytes. Under load
-	// some are always in flight, and more of them the farther away the replica is. It receives these within moments.
+	// A replica is caught up if it lags by at most caughtUpEntries entries or caughtUpBytes bytes. Under load, some entries
+	// are always in flight, especially to a distant replica.
 	caughtUpEntries = 16
 	caughtUpBytes   = 1 << 20
-	// caughtUpWithin is how long such a replica may lack an entry. One with a disk that hangs receives none.
+	// caughtUpWithin limits the age of the oldest missing entry, which excludes a replica whose disk hangs.
 	caughtUpWithin = 5 * time.Second
 )
 
@@ -37,7 +37,8 @@ const membersChangedMessage = "shard membership changed"
 // reconcileMembers changes the shard's Raft group to the members in the cluster map, one change at a time, while this
 // replica leads.
 func (r *Replica) reconcileMembers(ctx context.Context, _ uint64) {
-	r.cfg.ClusterMap.Follow(ctx, backoff.Policy{Min: memberInterval, Max: memberInterval}, func(ctx context.Context, m *meta.Map) error {
+	retry := backoff.Policy{Min: memberInterval, Max: memberInterval}
+	r.cfg.ClusterMap.Follow(ctx, retry, func(ctx context.Context, m *meta.Map) error {
 		for m.FeatureLevel >= level.Replicas && ctx.Err() == nil {
 			step, err := r.changeMember(ctx, m)
 			switch {
@@ -51,13 +52,14 @@ func (r *Replica) reconcileMembers(ctx context.Context, _ uint64) {
 			case step.Action == planner.NoAction:
 				return nil
 			}
-			m, _ = r.cfg.ClusterMap.Get() // the group should not stay in an intermediate state for long
+			// Continue immediately, so that the group does not linger in an intermediate state.
+			m, _ = r.cfg.ClusterMap.Get()
 		}
 		return nil
 	})
 }
 
-// changeMember makes the next change, and returns it. known is the map that this node has.
+// changeMember makes the next membership change and returns it. known is this node's possibly stale cluster map.
 func (r *Replica) changeMember(ctx context.Context, known *meta.Map) (step planner.Step, err error) {
 	l := r.Leadership()
 	if l == nil {
@@ -131,7 +133,8 @@ func MemberStep(shard uint32, phase string, action planner.Action) TxnStep {
 // voter, a quorum may need one more of them.
 func allHeardRecently(g planner.Group) bool {
 	return !slices.ContainsFunc(g.Members, func(m planner.Member) bool {
-		return m.ID != g.Leader && m.UnreachableFor >= recentContact && m.UnreachableFor < AliveWithin
+		brieflyUnreachable := m.UnreachableFor >= recentContact && m.UnreachableFor < AliveWithin
+		return m.ID != g.Leader && brieflyUnreachable
 	})
 }
 
@@ -139,7 +142,9 @@ func allHeardRecently(g planner.Group) bool {
 // configuration.
 func (r *Replica) Configuration(l *consensus.Leadership) (g planner.Group, index uint64) {
 	conf := r.group.Configuration()
-	g.Shard, g.Leader = r.id, r.Member()
+	g.Shard = r.id
+	g.Leader = r.Member()
+
 	for _, m := range conf.Members {
 		member := planner.Member{ID: m.ID, Votes: m.Votes}
 		if m.ID == g.Leader {
@@ -166,6 +171,8 @@ func (r *Replica) IsCaughtUp(index uint64) bool {
 	}
 
 	bytes, complete := r.log.BytesAfter(index)
-	smallLag := index+caughtUpEntries >= last || (complete && bytes <= caughtUpBytes)
+	fewEntries := index+caughtUpEntries >= last
+	fewBytes := complete && bytes <= caughtUpBytes
+	smallLag := fewEntries || fewBytes
 	return smallLag && r.log.EntryAge(index+1) < caughtUpWithin
 }

@@ -49,7 +49,8 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"shard"})
 	}
 	histogram := func(name, help string, buckets []float64) *prometheus.HistogramVec {
-		return prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: name, Help: help, Buckets: buckets}, []string{"shard"})
+		opts := prometheus.HistogramOpts{Name: name, Help: help, Buckets: buckets}
+		return prometheus.NewHistogramVec(opts, []string{"shard"})
 	}
 	seconds := prometheus.ExponentialBuckets(100e-6, 2, 16) // 100 µs to 3 s
 
@@ -58,22 +59,31 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		fsm:   fsm.NewMetrics(reg),
 		txns:  twophase.NewMetrics(reg),
 
-		leaderChanges:   counter("kvd_shard_leaderships_total", "Times this node became the shard's leader."),
-		voidEntries:     counter("kvd_shard_reproposed_entries_total", "Log entries that were void when applied and were proposed again."),
-		entryCommands:   histogram("kvd_shard_entry_commands", "Commands per log entry.", prometheus.ExponentialBuckets(1, 2, 12)),
-		entryBytes:      histogram("kvd_shard_entry_bytes", "Size of a log entry.", prometheus.ExponentialBuckets(128, 4, 8)),
-		proposalSeconds: histogram("kvd_shard_proposal_seconds", "Time from proposing an entry to its result.", seconds),
-		readSeconds:     histogram("kvd_shard_read_round_seconds", "Time to confirm leadership for a round of linearizable reads.", seconds),
-		readFailures:    counter("kvd_shard_read_round_failures_total", "Rounds of linearizable reads that failed."),
+		leaderChanges: counter("kvd_shard_leaderships_total",
+			"Times this node became the shard's leader."),
+		voidEntries: counter("kvd_shard_reproposed_entries_total",
+			"Log entries that were void when applied and were proposed again."),
+		entryCommands: histogram("kvd_shard_entry_commands",
+			"Commands per log entry.", prometheus.ExponentialBuckets(1, 2, 12)),
+		entryBytes: histogram("kvd_shard_entry_bytes",
+			"Size of a log entry.", prometheus.ExponentialBuckets(128, 4, 8)),
+		proposalSeconds: histogram("kvd_shard_proposal_seconds",
+			"Time from proposing an entry to its result.", seconds),
+		readSeconds: histogram("kvd_shard_read_round_seconds",
+			"Time to confirm leadership for a round of linearizable reads.", seconds),
+		readFailures: counter("kvd_shard_read_round_failures_total",
+			"Rounds of linearizable reads that failed."),
 	}
 
 	m.waits = prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Name: "kvd_txn_wait_seconds", Buckets: seconds,
+		Name:    "kvd_txn_wait_seconds",
+		Buckets: seconds,
 		Help: "Time that blocked reads and writes spent waiting, by reason: turn (queued behind a transaction or client latch on the " +
 			"same keys) or intent (blocked by a prepared transaction).",
 	}, []string{"shard", "for"})
 	m.moveBytes = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_move_bytes_total", Help: "Bytes of keys and values copied by slot moves into shards that this node leads.",
+		Name: "kvd_move_bytes_total",
+		Help: "Bytes of keys and values copied by slot moves into shards that this node leads.",
 	})
 	m.moveWait = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Name:    "kvd_move_wait_seconds",
@@ -89,8 +99,9 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 func (m *Metrics) forShard(id uint32) *shardMetrics {
 	label := strconv.FormatUint(uint64(id), 10)
 	return &shardMetrics{
-		label:     label,
-		latchWait: m.waits.WithLabelValues(label, "turn"), intentWait: m.waits.WithLabelValues(label, "intent"),
+		label:      label,
+		latchWait:  m.waits.WithLabelValues(label, "turn"),
+		intentWait: m.waits.WithLabelValues(label, "intent"),
 
 		leaderChanges:   m.leaderChanges.WithLabelValues(label),
 		voidEntries:     m.voidEntries.WithLabelValues(label),

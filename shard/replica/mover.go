@@ -23,13 +23,13 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// Slots move to another shard in two steps. First the leader of the new owner copies their keys and history, while the
-// old owner goes on serving. Then a transaction over the two shards hands them over: the old owner gives them up, the
-// last changes are copied, and an entry in the new owner's log decides (see package twophase). That log has the whole
-// progress, so any node may fail at any time, and the next leader continues.
+// Slots move to another shard in two steps. First the new owner's leader copies their keys and history while the old owner
+// keeps serving. Then a cross-shard transaction hands them over: the old owner releases them, the last changes are copied,
+// and an entry in the new owner's log commits the move (see package twophase). That log records all progress, so any node
+// may fail at any time, and the next leader resumes the move.
 
 const (
-	// The pause after a failed step of a move doubles from movePauseMin to movePauseMax.
+	// The backoff after a failed step of a move doubles from movePauseMin to movePauseMax.
 	movePauseMin = 50 * time.Millisecond
 	movePauseMax = 2 * time.Second
 	// CopyTimeout limits a request to the old owner.
@@ -52,24 +52,25 @@ var errHistoryGone = errors.New("the source shard no longer has the required his
 // errPaused means that an operator has paused all moves.
 var errPaused = errors.New("changes are paused: see `kvctl plan resume`")
 
-// takeSlots moves the slots here that the cluster map assigns to this shard, while the replica leads.
+// takeSlots runs the moves that the cluster map directs to this shard, while the replica leads.
 func (r *Replica) takeSlots(ctx context.Context, _ uint64) {
 	defer r.moving.Store(nil)
 
-	var v *mover
-	r.cfg.ClusterMap.Follow(ctx, backoff.Policy{Min: movePauseMin, Max: movePauseMax}, func(ctx context.Context, m *meta.Map) (err error) {
+	var current *mover
+	retry := backoff.Policy{Min: movePauseMin, Max: movePauseMax}
+	r.cfg.ClusterMap.Follow(ctx, retry, func(ctx context.Context, m *meta.Map) (err error) {
 		want := findMove(m.ClusterMap, r.id)
 		if want == nil || m.IsLeaving(r.id) {
 			r.moving.Store(nil)
 			err = r.giveUpMoves(ctx, m, want)
 		} else {
-			if v == nil || v.move.Id != want.Id {
-				v = &mover{replica: r}
+			if current == nil || current.move.Id != want.Id {
+				current = &mover{replica: r}
 			}
-			v.move = want
-			err = v.run(ctx)
+			current.move = want
+			err = current.run(ctx)
 			if err != nil {
-				v.report(v.waitingState(), err.Error())
+				current.report(current.waitingState(), err.Error())
 			}
 		}
 
@@ -94,23 +95,29 @@ func findMove(m *kvdpb.ClusterMap, shard uint32) *kvdpb.Move {
 type mover struct {
 	replica      *Replica
 	move         *kvdpb.Move
-	copyState    *logpb.ForeignSlots // record in the state of the slots that are being copied
+	copyState    *logpb.ForeignSlots // replicated progress of the current copy
 	copiedBytes  uint64              // bytes copied by this leader
 	totalBytes   uint64              // estimate of the total
 	lastResponse time.Time           // time of the old owner's last response
 
 	batchSize     int                   // slots per hand-over; 0 means all
 	failedSlots   map[uint16]failedSlot // slots that could not be handed over even alone
-	handOverErr   error                 // why the last hand-over failed; nil: it did not
-	retryPause    time.Duration         // after the last failure
+	handOverErr   error                 // error of the last hand-over, or nil
+	retryPause    time.Duration         // backoff after the last failure
 	retryAt       time.Time             // no hand-over starts earlier
-	lastEntryTime time.Duration         // how long the log entry with the last piece of the copy took
-	slowLogSince  time.Time             // when that first was too long for a hand-over; zero: it was not
+	lastEntryTime time.Duration         // commit latency of the last piece of the copy
+	slowLogSince  time.Time             // since when that latency has been too high for a hand-over, or zero
 }
 
 // report sets the state of the move for the next report to the meta shard.
 func (v *mover) report(phase, reason string) {
-	v.replica.moving.Store(&peerpb.MoveReport{Move: v.move.Id, Phase: phase, Reason: reason, CopiedBytes: v.copiedBytes, TotalBytes: v.totalBytes})
+	v.replica.moving.Store(&peerpb.MoveReport{
+		Move:        v.move.Id,
+		Phase:       phase,
+		Reason:      reason,
+		CopiedBytes: v.copiedBytes,
+		TotalBytes:  v.totalBytes,
+	})
 }
 
 // run moves all slots. They may move in several parts: if the shard still has old data of some slots, only the changes
@@ -122,7 +129,7 @@ func (v *mover) run(ctx context.Context) error {
 			remaining.Subtract(owned)
 		}
 		if remaining.Len() == 0 {
-			v.report("done", "")
+			v.report("done", "" /* reason */)
 			v.replica.cfg.Host.ReportSoon()
 			return nil
 		}
@@ -156,7 +163,7 @@ func (v *mover) moveSlots(ctx context.Context, remaining *slot.Set) error {
 		}
 
 		if v.stuckSlotsError() == nil && !v.waitsForLog() {
-			v.report("copies", "")
+			v.report("copies", "" /* reason */)
 		}
 		began := time.Now()
 		changes, more, err := v.copyPage(ctx)
@@ -169,8 +176,11 @@ func (v *mover) moveSlots(ctx context.Context, remaining *slot.Set) error {
 			continue // a throttled copy might never catch up with a busy shard
 		}
 
-		select { // leave half of the time to other writes
-		case <-time.After(min(time.Since(began), max(v.lastEntryTime, movePauseMin))):
+		// Throttle the copy to leave half of the time to other writes.
+		maxPause := max(v.lastEntryTime, movePauseMin)
+		pause := min(time.Since(began), maxPause)
+		select {
+		case <-time.After(pause):
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -189,7 +199,8 @@ func (v *mover) keepHistory(ctx context.Context, reason error) error {
 	}
 	if req.Since > 0 {
 		// No change is above this revision, so the response is empty. After an error the next round retries.
-		reply, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), &peerpb.CopyRequest{Since: req.Since, Changes: true, After: math.MaxUint64})
+		renewal := &peerpb.CopyRequest{Since: req.Since, Changes: true, After: math.MaxUint64}
+		reply, err := v.requestPage(ctx, (*slot.Set)(v.copyState.Slots), renewal)
 		if err == nil && reply.HistoryCompacted {
 			return errors.Join(reason, v.restartCopy(ctx))
 		}
@@ -201,7 +212,7 @@ func (v *mover) keepHistory(ctx context.Context, reason error) error {
 func (v *mover) restartCopy(ctx context.Context) error {
 	v.copiedBytes = 0
 	// The copied keys can only be deleted when no history hold needs them.
-	if _, _, err := v.replica.HoldHistory(ctx, moveTargetHold, 0, 0, false); err != nil {
+	if _, _, err := v.replica.HoldHistory(ctx, moveTargetHold, 0 /* since */, 0 /* ttl */, false /* renew */); err != nil {
 		return err
 	}
 	return errors.Join(errHistoryGone, v.replica.giveUpCopy(ctx, v.move.Id))
@@ -216,29 +227,30 @@ func (v *mover) openCopy(ctx context.Context, remaining *slot.Set) error {
 	}
 
 	var leftovers []*logpb.ForeignSlots
-	for _, f := range unowned {
+	for _, foreign := range unowned {
 		switch {
-		case f.Move > v.move.Id:
+		case foreign.Move > v.move.Id:
 			return errors.New("this node has a stale cluster map")
-		case f.Move != 0: // the copy belongs to an earlier move that was given up
-			if err := v.replica.cancelCopy(ctx, f); err != nil {
+		case foreign.Move != 0: // the copy belongs to an earlier move that was given up
+			if err := v.replica.cancelCopy(ctx, foreign); err != nil {
 				return err
 			}
 			return v.openCopy(ctx, remaining)
 		}
 
-		stored := *(*slot.Set)(f.Slots)
+		stored := *(*slot.Set)(foreign.Slots)
 		if !stored.Intersects(remaining) {
 			continue
 		}
-		leftovers = append(leftovers, f)
-		if f.UpTo == 0 || f.PurgedBelow != nil {
+		leftovers = append(leftovers, foreign)
+		if foreign.UpTo == 0 || foreign.PurgedBelow != nil {
 			continue
 		}
 
+		// The leftovers are complete up to UpTo, so try to copy only the changes since then.
 		returning := *remaining
 		returning.Intersect(&stored)
-		first := &peerpb.CopyRequest{Changes: true, After: f.UpTo, Since: f.UpTo}
+		first := &peerpb.CopyRequest{Changes: true, After: foreign.UpTo, Since: foreign.UpTo}
 		reply, err := v.requestPage(ctx, &returning, first)
 		if err != nil {
 			return err
@@ -329,7 +341,9 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 		After:   req.After,
 		Records: req.Records,
 	}
-	reply, err := v.replica.cfg.Host.CallLeader(ctx, v.move.From, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Copy{Copy: req}})
+	reply, err := v.replica.cfg.Host.CallLeader(ctx, v.move.From, &peerpb.ShardRequest{
+		Op: &peerpb.ShardRequest_Copy{Copy: req},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -338,7 +352,9 @@ func (v *mover) requestPage(ctx context.Context, slots *slot.Set, req *peerpb.Co
 	if page == nil {
 		return nil, twophase.ErrUnexpectedResponse
 	}
-	if !page.HistoryCompacted && req.Since != 0 && page.Since != req.Since { // possible if the source runs 1.0.0 or earlier
+	// A source that runs 1.0.0 or earlier may respond at a different revision.
+	wrongRevision := req.Since != 0 && page.Since != req.Since
+	if !page.HistoryCompacted && wrongRevision {
 		return nil, fmt.Errorf("shard %d sent a page as of revision %d instead of %d", v.move.From, page.Since, req.Since)
 	}
 
@@ -359,8 +375,8 @@ func estimateSlotBytes(owners *[slot.Count]uint32, shard uint32, slots *slot.Set
 	return bytes * min(uint64(slots.Len()), owned) / max(owned, 1)
 }
 
-// copyPage copies the next page: first of the keys, then of the changes since. It reports whether the page had changes,
-// and whether the old owner had more of them when it responded.
+// copyPage copies the next page. All keys are copied first, followed by the changes made since. It reports whether this
+// was a page of changes, and whether the old owner had more when it responded.
 func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	req, err := v.nextRequest()
 	if err != nil {
@@ -381,7 +397,7 @@ func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	if earlier := v.replica.fsm.HistoryHolds()[moveTargetHold]; earlier != nil {
 		since = min(since, earlier.Since)
 	}
-	if _, _, err := v.replica.HoldHistory(ctx, moveTargetHold, since, moveTargetHoldTTL, false); err != nil {
+	if _, _, err := v.replica.HoldHistory(ctx, moveTargetHold, since, moveTargetHoldTTL, false /* renew */); err != nil {
 		return false, false, err
 	}
 
@@ -389,7 +405,12 @@ func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 		next := &peerpb.CopyRequest{Since: page.Since, Changes: true, After: page.UpTo}
 		return true, page.More, v.proposePiece(ctx, &logpb.CopySlots{Versions: page.Versions, UpTo: page.UpTo}, next)
 	}
-	return false, false, v.proposeKeys(ctx, fsm.KeyPage{Start: req.Next, Next: page.Next, Since: page.Since, Versions: page.Versions})
+	return false, false, v.proposeKeys(ctx, fsm.KeyPage{
+		Start:    req.Next,
+		Next:     page.Next,
+		Since:    page.Since,
+		Versions: page.Versions,
+	})
 }
 
 // proposeKeys writes a page of keys to the log. After the last one, the copy continues with the changes.
@@ -410,10 +431,15 @@ func (v *mover) proposeKeys(ctx context.Context, page fsm.KeyPage) error {
 // removed.
 func (r *Replica) giveUpMoves(ctx context.Context, m *meta.Map, want *kvdpb.Move) error {
 	// Later moves are not in this map yet.
-	copies := slices.DeleteFunc(slices.Clone(r.fsm.UnownedSlots()), func(f *logpb.ForeignSlots) bool { return f.Move == 0 || f.Move > m.LastMove })
-	if len(copies) == 0 && want != nil && r.store.LayoutRevision() == 0 { // the planner waits for this shard to cancel the move
+	copies := slices.DeleteFunc(slices.Clone(r.fsm.UnownedSlots()), func(f *logpb.ForeignSlots) bool {
+		return f.Move == 0 || f.Move > m.LastMove
+	})
+	notStarted := want != nil && len(copies) == 0
+	if notStarted && r.store.LayoutRevision() == 0 {
+		// The planner waits for this shard to cancel the move.
 		copies = append(copies, &logpb.ForeignSlots{Move: want.Id})
 	}
+
 	for _, f := range copies {
 		if err := r.cancelCopy(ctx, f); err != nil {
 			return err
@@ -424,8 +450,13 @@ func (r *Replica) giveUpMoves(ctx context.Context, m *meta.Map, want *kvdpb.Move
 
 // giveUpCopy marks the copied data of a move as left over from departed slots, so that it is purged later.
 func (r *Replica) giveUpCopy(ctx context.Context, move uint64) error {
-	_, err := r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Move: move}}}, 0)
+	_, err := r.proposePurge(ctx, &logpb.PurgeSlots{Move: move})
 	return err
+}
+
+func (r *Replica) proposePurge(ctx context.Context, op *logpb.PurgeSlots) (*fsm.Outcome, error) {
+	cmd := &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: op}}
+	return r.proposeOne(ctx, cmd, 0 /* above */)
 }
 
 // purgeSlots deletes the data of slots that have left the shard, while the replica leads.
@@ -442,7 +473,8 @@ func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 		now := time.Now()
 		last := r.store.Revision()
 		if now.Sub(confirmedSince) >= purgeInterval { // an owner may have lost its quorum
-			confirmed, confirmedSince = new(slot.Set), now
+			confirmed = new(slot.Set)
+			confirmedSince = now
 		}
 
 		history.add(now, last)
@@ -452,10 +484,14 @@ func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 		case r.countPurgeable(r.cfg.Clock.Now()) > r.countPurgeable(last):
 			// The store keeps the history around its last revision. So an idle shard needs a later one.
 			_ = r.AdvanceRevision(ctx)
-		case r.countPurgeable(max(r.store.State().CompactedRevision, r.compactionLimit(keep))) > 0 && r.mayPurge(ctx, confirmed):
+		default:
+			compactable := max(r.store.State().CompactedRevision, r.compactionLimit(keep))
+			if r.countPurgeable(compactable) == 0 || !r.mayPurge(ctx, confirmed) {
+				break
+			}
 			// Compact in the same entry, because an idle shard writes no other.
 			r.proposer.compactSoon(keep)
-			out, err := r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_PurgeSlots{PurgeSlots: &logpb.PurgeSlots{Limit: purgeKeys}}}, 0)
+			out, err := r.proposePurge(ctx, &logpb.PurgeSlots{Limit: purgeKeys})
 			if err == nil && out.More {
 				pause = movePauseMin
 			}
@@ -465,11 +501,13 @@ func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 	}
 }
 
-// countPurgeable returns how many groups of slots have left so long ago that no history needs them, if the shard keeps it
-// from a revision on.
+// countPurgeable returns how many sets of departed slots could be purged if the history were compacted to keepSince.
 func (r *Replica) countPurgeable(keepSince uint64) (n int) {
 	for _, f := range r.fsm.UnownedSlots() {
-		if f.Move == 0 && (f.NewestRevision == 0 || store.HistoryDropped(f.NewestRevision, keepSince)) {
+		if f.Move != 0 {
+			continue // a copy in progress
+		}
+		if f.NewestRevision == 0 || store.HistoryDropped(f.NewestRevision, keepSince) {
 			n++
 		}
 	}

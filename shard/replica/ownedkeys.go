@@ -12,8 +12,8 @@ type OwnedKeys struct {
 	Estimated bool // the store is still counting, so Count is derived from the share of the slots
 }
 
-// CountOwnedKeys returns how many of the stored keys the shard owns. ok is false if the replica stores no keys of slots that
-// move, or its store has failed. After a change of slots, each call counts a bounded number of keys until all are counted.
+// CountOwnedKeys returns how many of the stored keys the shard owns. ok is false if the replica stores no unowned slots,
+// or if its store has failed. After a slot change, each call counts a bounded number of keys until all are counted.
 func (r *Replica) CountOwnedKeys(ctx context.Context) (keys OwnedKeys, ok bool) {
 	// Read the intents first: departing slots get their record before their intent is removed.
 	stored := r.fsm.Intents().SlotsGivenUp()
@@ -23,14 +23,17 @@ func (r *Replica) CountOwnedKeys(ctx context.Context) (keys OwnedKeys, ok bool) 
 	if stored.Len() == 0 {
 		return OwnedKeys{}, false
 	}
-	use, err := r.store.OwnedUsage(ctx)
+
+	usage, err := r.store.OwnedUsage(ctx)
 	if err != nil {
 		return OwnedKeys{}, false
 	}
-	if !use.Incomplete {
-		return OwnedKeys{Count: use.Keys}, true
+	if !usage.Incomplete {
+		return OwnedKeys{Count: usage.Keys}, true
 	}
+
 	owned := r.store.State().Slots
 	stored.Union(owned)
-	return OwnedKeys{Count: r.store.Stats().Keys * uint64(owned.Len()) / uint64(stored.Len()), Estimated: true}, true
+	estimate := r.store.Stats().Keys * uint64(owned.Len()) / uint64(stored.Len())
+	return OwnedKeys{Count: estimate, Estimated: true}, true
 }

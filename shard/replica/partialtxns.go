@@ -12,16 +12,17 @@ import (
 	"github.com/kvd-io/kvd/shard/twophase"
 )
 
-// Inspect returns the state of the replica; plan is the preliminary plan of the recovery, if one is being made;
-// otherwise nil.
+// Inspect returns the state of the replica. plan is the preliminary recovery plan, or nil if none is being made.
 func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 	out := &kvdpb.Remains{Shard: r.id, Number: r.cfg.Number, Leads: r.IsLeader()}
 	for _, id := range r.group.Voters() {
 		out.Voters = append(out.Voters, &kvdpb.Member{Node: id.Node, Number: id.Number})
 	}
 
-	if index, term, err := r.log.LastRecoverableEntry(); err == nil { // otherwise the log cannot be read
-		out.LastIndex, out.LastTerm = index, term
+	// An unreadable log is reported as empty.
+	if index, term, err := r.log.LastRecoverableEntry(); err == nil {
+		out.LastIndex = index
+		out.LastTerm = term
 		if appendedAt := r.log.AppendedAt(index, term); appendedAt > 0 {
 			out.WrittenMs = uint64(time.Unix(0, appendedAt).UnixMilli())
 		}
@@ -59,22 +60,22 @@ func (r *Replica) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Remains {
 // partialTxnTimeout limits the search of a log. Clients give up on a node that does not respond within a second.
 const partialTxnTimeout = 300 * time.Millisecond
 
-// partialTxns searches a log for transactions that a recovery from lost quorums leaves partially committed: this shard
-// has executed its part, but another shard has lost its own. Once all shards have executed a transaction, only their
-// logs have a record of it, so transactions are missed if the log was cut since.
+// partialTxns searches a log for transactions that a recovery from quorum loss leaves partially committed: this shard has
+// executed its part, but another shard has lost its own. Once all shards have executed a transaction, only their logs
+// record it, so the search misses transactions whose entries were trimmed.
 type partialTxns struct {
-	recovering    map[uint32]*kvdpb.LostShard // shards that go on with fewer entries than they had
+	recovering    map[uint32]*kvdpb.LostShard // shards that may lose entries in the recovery
 	executedByAll uint64                      // revision up to which all recovering shards have executed their parts
-	// wanted has transactions that this shard has executed, and whose parts are in earlier entries of the log.
+	// wanted holds the transactions that this shard has executed, and whose parts are in entries not yet visited.
 	wanted    map[fsm.TxnID]*kvdpb.OpenTxn
-	found     []*kvdpb.OpenTxn // the newest ones
-	moreFound uint64           // number of further ones
+	found     []*kvdpb.OpenTxn // the newest partially committed transactions
+	moreFound uint64           // number of such transactions omitted from found
 
-	// The state may lack the last entries of the log. If the shard goes on with this replica, they will be applied.
-	appliedRevision uint64             // revision up to which the state has the log
+	// The log may end with unapplied entries. They will be applied if the shard is recovered from this replica.
+	appliedRevision uint64             // last applied revision
 	lastRevision    uint64             // revision of the last log entry
-	endedInLog      map[fsm.TxnID]bool // transactions that the missing entries end
-	openedInLog     []*kvdpb.OpenTxn   // transactions that the missing entries begin
+	endedInLog      map[fsm.TxnID]bool // transactions that the unapplied entries finish
+	openedInLog     []*kvdpb.OpenTxn   // transactions that the unapplied entries begin
 }
 
 // findPartialTxns adds to out the transactions that this shard has executed, and that other shards will lose by the
@@ -82,7 +83,7 @@ type partialTxns struct {
 //
 // applied is a revision that the state had applied before out was filled.
 func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out *kvdpb.Remains) {
-	s := &partialTxns{
+	search := &partialTxns{
 		recovering:      make(map[uint32]*kvdpb.LostShard),
 		executedByAll:   math.MaxUint64,
 		wanted:          make(map[fsm.TxnID]*kvdpb.OpenTxn),
@@ -93,40 +94,44 @@ func (r *Replica) findPartialTxns(plan *kvdpb.RecoveryPlan, applied uint64, out 
 
 	for _, lost := range plan.Shards {
 		if lost.Shard == meta.ShardID || lost.Executed == 0 {
-			continue // an empty one has lost everything, as the plan says; and nodes of earlier releases do not report Executed
+			// An empty shard has lost everything, which the plan already states. Nodes of earlier releases do not report Executed.
+			continue
 		}
-		s.recovering[lost.Shard] = lost
-		s.executedByAll = min(s.executedByAll, lost.Executed)
+		search.recovering[lost.Shard] = lost
+		search.executedByAll = min(search.executedByAll, lost.Executed)
 		for _, t := range lost.Prepared {
-			s.executedByAll = min(s.executedByAll, t.Revision)
+			search.executedByAll = min(search.executedByAll, t.Revision)
 		}
 	}
 
 	for _, t := range out.Txns {
-		if id, err := fsm.ParseTxnID(t.Id); err == nil && len(t.Participants) > 0 && len(plan.Shards) > 0 {
-			s.wanted[id] = t // only to find its keys
+		id, err := fsm.ParseTxnID(t.Id)
+		decided := len(t.Participants) > 0
+		if err == nil && decided && len(plan.Shards) > 0 {
+			search.wanted[id] = t // only to find its keys
 		}
 	}
 
 	deadline := time.Now().Add(partialTxnTimeout)
 	for data := range r.log.CommandsBackwards() {
 		var e logpb.Entry
-		if fsm.Decode(data, &e) != nil || time.Now().After(deadline) {
+		if err := fsm.Decode(data, &e); err != nil || time.Now().After(deadline) {
 			break
 		}
-		if e.BaseRevision <= min(s.appliedRevision, s.executedByAll) && len(s.wanted) == 0 {
+		if e.BaseRevision <= min(search.appliedRevision, search.executedByAll) && len(search.wanted) == 0 {
 			break
 		}
-		s.addEntry(&e)
+		search.addEntry(&e)
 	}
 
-	out.Txns = append(s.openedInLog, slices.DeleteFunc(out.Txns, func(t *kvdpb.OpenTxn) bool {
+	stillOpen := slices.DeleteFunc(out.Txns, func(t *kvdpb.OpenTxn) bool {
 		id, err := fsm.ParseTxnID(t.Id)
-		return err == nil && s.endedInLog[id]
-	})...)
-	out.Executed = s.lastRevision
-	out.Torn = s.found
-	out.MoreTorn = s.moreFound
+		return err == nil && search.endedInLog[id]
+	})
+	out.Txns = append(search.openedInLog, stillOpen...)
+	out.Executed = search.lastRevision
+	out.Torn = search.found
+	out.MoreTorn = search.moreFound
 }
 
 // addEntry examines a log entry. The entries have to be added from the last one to the first.
@@ -145,7 +150,8 @@ func (s *partialTxns) addEntry(e *logpb.Entry) {
 		case *logpb.Command_Forget: // all participants have executed their parts
 			for _, pb := range op.Forget.Ids {
 				id := fsm.TxnIDOf(pb)
-				s.wanted[id], s.endedInLog[id] = new(kvdpb.OpenTxn), notApplied
+				s.wanted[id] = new(kvdpb.OpenTxn)
+				s.endedInLog[id] = notApplied
 			}
 
 		case *logpb.Command_Resolve:
@@ -157,20 +163,32 @@ func (s *partialTxns) addEntry(e *logpb.Entry) {
 
 		case *logpb.Command_Prepare:
 			if id := fsm.TxnIDOf(op.Prepare.Id); notApplied && !s.endedInLog[id] {
-				s.addOpen(&kvdpb.OpenTxn{Id: id.String(), Anchor: id.AnchorShard, Revision: revision, Keys: twophase.FirstKeys(op.Prepare.Txn)})
+				s.addOpen(&kvdpb.OpenTxn{
+					Id:       id.String(),
+					Anchor:   id.AnchorShard,
+					Revision: revision,
+					Keys:     twophase.FirstKeys(op.Prepare.Txn),
+				})
 			}
-			s.addPart(op.Prepare.Id, op.Prepare.Txn, true)
+			s.addPart(op.Prepare.Id, op.Prepare.Txn, true /* lost */)
 
 		case *logpb.Command_Txn:
-			d := op.Txn.Decide
-			if d == nil {
+			decide := op.Txn.Decide
+			if decide == nil {
 				continue
 			}
-			id := fsm.TxnIDOf(d.Id)
+			id := fsm.TxnIDOf(decide.Id)
 			if notApplied && !s.endedInLog[id] {
-				s.addOpen(&kvdpb.OpenTxn{Id: id.String(), Anchor: id.AnchorShard, Participants: d.Participants, Revision: revision, Keys: twophase.FirstKeys(op.Txn)})
+				s.addOpen(&kvdpb.OpenTxn{
+					Id:           id.String(),
+					Anchor:       id.AnchorShard,
+					Participants: decide.Participants,
+					Revision:     revision,
+					Keys:         twophase.FirstKeys(op.Txn),
+				})
 			}
-			s.addPart(d.Id, op.Txn, slices.ContainsFunc(d.Participants, func(shard uint32) bool { return s.lostPart(shard, id, revision) }))
+			lost := slices.ContainsFunc(decide.Participants, func(shard uint32) bool { return s.lostPart(shard, id, revision) })
+			s.addPart(decide.Id, op.Txn, lost)
 		}
 	}
 }
@@ -185,7 +203,11 @@ func (s *partialTxns) addOpen(t *kvdpb.OpenTxn) {
 // lostPart reports whether a shard has lost its part of a transaction that was executed at revision.
 func (s *partialTxns) lostPart(shard uint32, id fsm.TxnID, revision uint64) bool {
 	lost := s.recovering[shard]
-	return lost != nil && (revision > lost.Executed || slices.ContainsFunc(lost.Prepared, func(t *kvdpb.OpenTxn) bool { return t.Id == id.String() }))
+	if lost == nil {
+		return false
+	}
+	isTxn := func(t *kvdpb.OpenTxn) bool { return t.Id == id.String() }
+	return revision > lost.Executed || slices.ContainsFunc(lost.Prepared, isTxn)
 }
 
 // addPart records this shard's part of a transaction if the transaction is wanted.
@@ -193,10 +215,14 @@ func (s *partialTxns) addPart(pb *logpb.TxnID, op *logpb.Txn, lost bool) {
 	id := fsm.TxnIDOf(pb)
 	t := s.wanted[id]
 	delete(s.wanted, id)
-	switch open := t.GetId() != ""; {
+
+	open := t.GetId() != ""
+	// A part without writes moves slots, or only reads on this shard.
+	hasWrites := len(op.GetThen())+len(op.GetOtherwise()) > 0
+	switch {
 	case open:
 		t.Keys = twophase.FirstKeys(op)
-	case t == nil, !lost, len(op.GetThen())+len(op.GetOtherwise()) == 0: // the last case: it moves slots, or only reads here
+	case t == nil, !lost, !hasWrites:
 	case len(s.found) == meta.MaxOpenTxns:
 		s.moreFound++
 	default:

@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// CountUses updates the replica's counts for some prefixes. It returns true if the store is still counting some of
-// them.
+// CountUses refreshes the replica's usage counts for the given prefixes. It returns true if the store is still counting
+// any of them.
 func (r *Replica) CountUses(ctx context.Context, prefixes store.Prefixes) (counting bool) {
 	if len(prefixes) == 0 && r.prefixUses.Load() == nil {
 		return false
@@ -30,6 +30,7 @@ func (r *Replica) CountUses(ctx context.Context, prefixes store.Prefixes) (count
 		uses = append(uses, &peerpb.PrefixUsage{Prefix: prefixes[i], Keys: use.Keys, Bytes: use.Bytes})
 	}
 
+	// Report compares by pointer, so replace the value only if it has changed.
 	same := func(a, b *peerpb.PrefixUsage) bool {
 		return a.Keys == b.Keys && a.Bytes == b.Bytes && bytes.Equal(a.Prefix, b.Prefix)
 	}

@@ -41,11 +41,17 @@ type proposal struct {
 
 // newProposal returns a proposal of g. The caller may set aboveRevision and uncancellable before it is queued.
 func newProposal(g *logpb.Group) *proposal {
-	return &proposal{group: g, size: g.SizeVT(), call: &Call{PermissionsRevision: InternalPermissionsRevision}, done: make(chan struct{}, 1)}
+	return &proposal{
+		group: g,
+		size:  g.SizeVT(),
+		call:  &Call{PermissionsRevision: InternalPermissionsRevision},
+		done:  make(chan struct{}, 1),
+	}
 }
 
 func (p *proposal) respond(outcomes []fsm.Outcome, err error) {
-	p.outcomes, p.err = outcomes, err
+	p.outcomes = outcomes
+	p.err = err
 	p.state.Swap(stateResponded)
 	p.done <- struct{}{}
 }
@@ -75,18 +81,21 @@ func (p *proposal) wait(ctx context.Context, stopped <-chan struct{}) ([]fsm.Out
 		}
 	}
 
-	if p.state.Swap(stateAbandoned) == stateResponded {
+	// The response may have arrived in the meantime.
+	previous := p.state.Swap(stateAbandoned)
+	if previous == stateResponded {
 		<-p.done
 		return p.outcomes, p.err
 	}
 	return nil, fmt.Errorf("propose: %w: %w", consensus.ErrOutcomeUnknown, cause)
 }
 
-// queue has the groups that wait for the proposer. It limits their number and bytes, in total and for each user.
+// queue holds the groups that wait for the proposer. It limits their count and size, in total and per user.
 type queue struct {
-	maxCount, maxBytes int
-	batchBytes         int           // size of a full batch
-	wake               chan struct{} // signalled when the first group arrives, and when a full batch waits
+	maxCount   int
+	maxBytes   int
+	batchBytes int           // size of a full batch
+	wake       chan struct{} // signalled when the first group arrives, and when a full batch waits
 
 	mu     sync.Mutex // guards what follows
 	groups fairQueue
@@ -94,7 +103,13 @@ type queue struct {
 }
 
 func newQueue(maxCount, maxBytes, batchBytes int) *queue {
-	return &queue{maxCount: maxCount, maxBytes: maxBytes, batchBytes: batchBytes, wake: make(chan struct{}, 1), groups: newFairQueue()}
+	return &queue{
+		maxCount:   maxCount,
+		maxBytes:   maxBytes,
+		batchBytes: batchBytes,
+		wake:       make(chan struct{}, 1),
+		groups:     newFairQueue(),
+	}
 }
 
 // push adds p. It returns ErrOverloaded if the queue is full, or why it was closed. An empty queue accepts a group of
@@ -109,11 +124,14 @@ func (q *queue) push(p *proposal) error {
 		q.mu.Unlock()
 		return ErrOverloaded
 	}
-	wasEmpty, wasFull := q.groups.count == 0, q.hasFullBatch()
+
+	wasEmpty := q.groups.count == 0
+	wasFull := q.hasFullBatch()
 	q.groups.add(p)
-	news := wasEmpty || q.hasFullBatch() != wasFull
+	shouldWake := wasEmpty || q.hasFullBatch() != wasFull
 	q.mu.Unlock()
-	if news {
+
+	if shouldWake {
 		notify.Wake(q.wake)
 	}
 	return nil
@@ -124,11 +142,16 @@ func (q *queue) accepts(p *proposal) bool {
 	if q.groups.count == 0 {
 		return true
 	}
-	count, bytes := 1, p.size
+	count := 1
+	bytes := p.size
 	if u := q.groups.users[p.call.User]; u != nil {
-		count, bytes = count+len(u.items), bytes+u.bytes
+		count += len(u.items)
+		bytes += u.bytes
 	}
-	return share.WithinFairShare(count, q.maxCount-q.groups.count-1) && share.WithinFairShare(bytes, q.maxBytes-q.groups.bytes-p.size)
+
+	freeCount := q.maxCount - q.groups.count - 1
+	freeBytes := q.maxBytes - q.groups.bytes - p.size
+	return share.WithinFairShare(count, freeCount) && share.WithinFairShare(bytes, freeBytes)
 }
 
 // hasFullBatch reports whether a full batch waits. The caller holds mu.
@@ -139,11 +162,14 @@ func (q *queue) hasFullBatch() bool { return q.groups.bytes >= q.batchBytes }
 func (q *queue) takeBatch(permissionsRev uint64) []*proposal {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	batch := q.groups.takeBatch(q.batchBytes)
 	kept := batch[:0]
 	for _, p := range batch {
+		taken := p.state.CompareAndSwap(stateQueued, stateTaken)
 		switch {
-		case !p.state.CompareAndSwap(stateQueued, stateTaken):
+		case !taken:
+			// The caller has abandoned the group.
 		case p.call.PermissionsRevision < permissionsRev:
 			p.respond(nil, ErrPermissionsChanged)
 		default:
@@ -153,22 +179,23 @@ func (q *queue) takeBatch(permissionsRev uint64) []*proposal {
 	return kept
 }
 
-// putBack returns groups to the head of the queue that were certainly not executed. It ignores the limits, because the
-// entries in flight have their own.
+// putBack returns groups that are known not to have executed to the head of the queue. It ignores the queue's limits,
+// because the entries in flight are bounded separately.
 func (q *queue) putBack(batch []*proposal) {
-	back := make([]*proposal, 0, len(batch))
+	requeued := make([]*proposal, 0, len(batch))
 	for _, p := range batch {
 		if p.state.CompareAndSwap(stateTaken, stateQueued) {
-			back = append(back, p)
+			requeued = append(requeued, p)
 		}
 	}
+
 	q.mu.Lock()
 	if err := q.err; err != nil {
 		q.mu.Unlock()
-		respondToQueued(back, err)
+		respondToQueued(requeued, err)
 		return
 	}
-	q.groups.putBack(back)
+	q.groups.putBack(requeued)
 	q.mu.Unlock()
 	notify.Wake(q.wake)
 }
@@ -238,17 +265,21 @@ func respondToQueued(items []*proposal, err error) {
 // addresses in such values.
 const MaxLockValueWhenFull = 1 << 10 // bytes
 
-// AddsData reports whether a group may write keys, or a long value of a lock.
+// AddsData reports whether a group may write keys or a large lock value.
 func AddsData(g *logpb.Group) bool {
 	return slices.ContainsFunc(g.Commands, func(c *logpb.Command) bool {
+		lockOp := c.GetLock()
+		lockValueBytes := len(lockOp.GetAcquire().GetValue()) + len(lockOp.GetUpdate().GetValue())
+		writesKeys := c.GetPut() != nil || c.GetImport() != nil || c.GetCopySlots() != nil
+		if lockValueBytes > MaxLockValueWhenFull || writesKeys {
+			return true
+		}
+
 		txn := c.GetTxn()
 		if c.GetPrepare() != nil {
 			txn = c.GetPrepare().Txn
 		}
-		puts := func(w *logpb.Write) bool { return w.GetPut() != nil }
-		l := c.GetLock()
-		return len(l.GetAcquire().GetValue())+len(l.GetUpdate().GetValue()) > MaxLockValueWhenFull ||
-			c.GetPut() != nil || c.GetImport() != nil || c.GetCopySlots() != nil ||
-			slices.ContainsFunc(txn.GetThen(), puts) || slices.ContainsFunc(txn.GetOtherwise(), puts)
+		isPut := func(w *logpb.Write) bool { return w.GetPut() != nil }
+		return slices.ContainsFunc(txn.GetThen(), isPut) || slices.ContainsFunc(txn.GetOtherwise(), isPut)
 	})
 }

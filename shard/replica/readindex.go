@@ -18,9 +18,9 @@ type readIndex struct {
 	wake    chan struct{}
 
 	mu        sync.Mutex // guards what follows
-	next      *readRound // the next round; nil: no read waits
+	next      *readRound // the next round, or nil if no read is waiting
 	provedAt  time.Time  // latest time at which this replica led; everything acknowledged by then is applied here
-	closedErr error      // why there are no more rounds; nil: there are
+	closedErr error      // set by close; fails all later rounds
 }
 
 // readRound is one proof of leadership, for the reads that arrived before it started.
@@ -28,7 +28,7 @@ type readRound struct {
 	done chan struct{} // closed when err is set
 	err  error
 
-	follower consensus.Follower // that completed the proof
+	follower consensus.Follower // the follower that completed the quorum
 }
 
 func newReadIndex(r *Replica) *readIndex {
@@ -40,9 +40,9 @@ func (ri *readIndex) joinNextRound() *readRound {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
 	if ri.closedErr != nil {
-		n := &readRound{done: make(chan struct{}), err: ri.closedErr}
-		close(n.done)
-		return n
+		round := &readRound{done: make(chan struct{}), err: ri.closedErr}
+		close(round.done)
+		return round
 	}
 	if ri.next == nil {
 		ri.next = &readRound{done: make(chan struct{})}
@@ -56,9 +56,10 @@ func (ri *readIndex) close(cause error) {
 	ri.mu.Lock()
 	defer ri.mu.Unlock()
 	ri.closedErr = cause
-	if n := ri.next; n != nil {
-		n.err, ri.next = cause, nil
-		close(n.done)
+	if round := ri.next; round != nil {
+		round.err = cause
+		ri.next = nil
+		close(round.done)
 	}
 }
 
@@ -68,12 +69,13 @@ func (ri *readIndex) linearize(ctx context.Context) error {
 	if !ri.replica.group.Leading() {
 		return ri.replica.NotLeader()
 	}
+
 	defer CallOf(ctx).beginStep(StepFollowers)()
-	n := ri.joinNextRound()
+	round := ri.joinNextRound()
 	select {
-	case <-n.done:
-		CallOf(ctx).follower.Store(&n.follower)
-		return n.err
+	case <-round.done:
+		CallOf(ctx).follower.Store(&round.follower)
+		return round.err
 	case <-ctx.Done():
 		return fmt.Errorf("confirm leadership: %w", context.Cause(ctx))
 	case <-ri.replica.stopWaiting:
@@ -92,31 +94,31 @@ func (ri *readIndex) run(ctx context.Context) {
 		}
 
 		ri.mu.Lock()
-		n := ri.next
+		round := ri.next
 		ri.next = nil
 		ri.mu.Unlock()
-		if n == nil {
+		if round == nil {
 			continue
 		}
 
 		start := time.Now()
-		n.err = ri.prove(ctx)
-		if n.err != nil && ctx.Err() != nil {
-			n.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
+		round.err = ri.prove(ctx)
+		if round.err != nil && ctx.Err() != nil {
+			round.err = ri.replica.NotLeader() // the replica is closing, whatever the error is
 		}
 
-		if n.err == nil {
-			n.follower = ri.replica.group.ProvingFollower()
+		if round.err == nil {
+			round.follower = ri.replica.group.ProvingFollower()
 			ri.setProved(start)
 			ri.replica.metrics.readSeconds.Observe(time.Since(start).Seconds())
 		} else {
 			ri.replica.metrics.readFailures.Inc()
 		}
-		close(n.done)
+		close(round.done)
 	}
 }
 
-// prove proves leadership once. It fails with consensus.ErrNoQuorum after a while.
+// prove proves leadership once. It fails with consensus.ErrNoQuorum after two election timeouts.
 func (ri *readIndex) prove(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, 2*ri.replica.cfg.Timing.Election, consensus.ErrNoQuorum)
 	defer cancel()

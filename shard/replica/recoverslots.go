@@ -53,7 +53,7 @@ type slotHolding struct {
 	departedSlots  []departedSlots
 }
 
-// departedSlots are slots that a shard has given up, but of which it still has all data up to a revision.
+// departedSlots are slots that a shard has given up, but whose data it still stores, complete up to revision upTo.
 type departedSlots struct {
 	slots *slot.Set
 	upTo  uint64
@@ -66,7 +66,8 @@ func (r *Replica) ServeSlots(ctx context.Context) (*peerpb.SlotsReply, error) {
 	}
 
 	m, _ := r.cfg.ClusterMap.Get()
-	held, recovering := r.fsm.HeldSlots(), !r.Recovered()
+	held := r.fsm.HeldSlots()
+	recovering := !r.Recovered()
 	if recovering && !r.cfg.Recovery.KeepsData && meta.NoRecoveryBetween(r.cfg.Recovery.Term, m.Epoch) {
 		held.Slots = slot.Set{} // it lost all its data in this recovery
 	}
@@ -85,8 +86,8 @@ func (r *Replica) ServeSlots(ctx context.Context) (*peerpb.SlotsReply, error) {
 	return reply, nil
 }
 
-// isVacant reports whether the shard has neither slots nor remains of former ones. Either a restore has closed it, or it
-// has given away and purged all its slots.
+// isVacant reports whether the shard has no slots and no leftover data. Either a restore has closed it, or it has handed
+// over and purged all its slots.
 func (r *Replica) isVacant() bool {
 	held := r.fsm.HeldSlots()
 	return held.Slots.Len() == 0 && len(r.fsm.UnownedSlots()) == 0
@@ -115,7 +116,8 @@ func (r *Replica) consistentHoldings(ctx context.Context) ([]slotHolding, error)
 
 // queryHoldings queries all shards concurrently. It returns the error of the first shard that fails.
 func (r *Replica) queryHoldings(ctx context.Context, m *meta.Map) ([]slotHolding, error) {
-	holdings, errs := make([]slotHolding, len(m.Shards)), make([]error, len(m.Shards))
+	holdings := make([]slotHolding, len(m.Shards))
+	errs := make([]error, len(m.Shards))
 	var requests errgroup.Group
 	requests.SetLimit(maxHoldingRequests)
 	for i, s := range m.Shards {
@@ -128,7 +130,7 @@ func (r *Replica) queryHoldings(ctx context.Context, m *meta.Map) ([]slotHolding
 		})
 	}
 
-	if requests.Wait() != nil {
+	if err := requests.Wait(); err != nil {
 		return nil, cmp.Or(errs...)
 	}
 	return holdings, nil
@@ -158,12 +160,12 @@ func (r *Replica) queryHolding(ctx context.Context, shard uint32) (h slotHolding
 		recovering:     resp.Recovering,
 		importing:      resp.Importing,
 	}
-	for _, l := range resp.FormerSlots {
-		slots, err := slot.ParseSet(l.Slots)
+	for _, former := range resp.FormerSlots {
+		slots, err := slot.ParseSet(former.Slots)
 		if err != nil {
 			return h, fmt.Errorf("slots that have left shard %d: %w", shard, err)
 		}
-		h.departedSlots = append(h.departedSlots, departedSlots{slots, l.UpTo})
+		h.departedSlots = append(h.departedSlots, departedSlots{slots, former.UpTo})
 	}
 	return h, nil
 }
@@ -172,10 +174,13 @@ func (r *Replica) queryHolding(ctx context.Context, shard uint32) (h slotHolding
 func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
 	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
 	defer cancel()
-	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: meta.ShardID}})
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{
+		Op: &peerpb.MetaRequest_Members{Members: meta.ShardID},
+	})
 	if err != nil {
 		return fmt.Errorf("read the newest cluster map: %w", err)
 	}
+
 	newest, err := r.cfg.ClusterMap.Await(ctx, func(m *meta.Map) bool { return m.Epoch >= reply.Epoch })
 	if err != nil {
 		return fmt.Errorf("wait for the newest cluster map: %w", err)
@@ -186,26 +191,36 @@ func (r *Replica) checkNoNewShards(ctx context.Context, m *meta.Map) error {
 	return nil
 }
 
-// assignSlots returns the owner of each slot after a recovery; 0: none. If no shard has data of a slot, it goes to its
-// owner in the cluster map, unless that would open a shard of a partially restored cluster.
+// assignSlots returns the owner of each slot after a recovery, or 0 for a slot without one. If no shard has a slot's data,
+// the slot goes to its owner in the cluster map, unless that would open a shard of a partially restored cluster.
 func assignSlots(holdings []slotHolding, mapped *[slot.Count]uint32) *[slot.Count]uint32 {
-	owners, restoring := new([slot.Count]uint32), isRestoring(holdings)
+	owners := new([slot.Count]uint32)
+	restoring := isRestoring(holdings)
 	for s := range uint16(slot.Count) {
 		var owner *slotHolding
 		newest := uint64(0)
 		for i := range holdings {
 			h := &holdings[i]
-			outranksOwner := owner != nil && owner.recovering && (!h.recovering || h.layoutRevision > owner.layoutRevision)
-			if h.slots.Has(s) && (owner == nil || outranksOwner) {
+			// If two shards claim the slot, a recovering one loses to a healthy one or to a later layout.
+			preferred := owner == nil
+			if owner != nil && owner.recovering {
+				preferred = !h.recovering || h.layoutRevision > owner.layoutRevision
+			}
+			if preferred && h.slots.Has(s) {
 				owner = h
 			}
 
-			if h.shard == mapped[s] && newest == 0 && (h.recovering || h.slots.Len() > 0 || !restoring) {
-				owners[s] = h.shard
+			// In case no shard claims it, fall back to the newest leftovers, or else to the map.
+			if h.shard == mapped[s] && newest == 0 {
+				closedForRestore := restoring && !h.recovering && h.slots.Len() == 0
+				if !closedForRestore {
+					owners[s] = h.shard
+				}
 			}
-			for _, l := range h.departedSlots {
-				if l.upTo > newest && l.slots.Has(s) {
-					owners[s], newest = h.shard, l.upTo
+			for _, departed := range h.departedSlots {
+				if departed.upTo > newest && departed.slots.Has(s) {
+					owners[s] = h.shard
+					newest = departed.upTo
 				}
 			}
 		}
@@ -228,17 +243,21 @@ func (r *Replica) hasUnfinishedRestore(ctx context.Context, holdings []slotHoldi
 	if isRestoring(holdings) {
 		return true, nil
 	}
-	if slices.ContainsFunc(holdings, func(h slotHolding) bool { return h.slots.Len() > 0 || len(h.departedSlots) > 0 }) {
+	hasData := func(h slotHolding) bool { return h.slots.Len() > 0 || len(h.departedSlots) > 0 }
+	if slices.ContainsFunc(holdings, hasData) {
 		return false, nil
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, holdingTimeout)
 	defer cancel()
-	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Archive{Archive: new(kvdpb.NoteArchiveRequest)}})
+	reply, err := r.cfg.Host.CallMeta(ctx, &peerpb.MetaRequest{
+		Op: &peerpb.MetaRequest_Archive{Archive: new(kvdpb.NoteArchiveRequest)},
+	})
 	if err != nil {
 		return false, fmt.Errorf("check for an unfinished restore: %w", err)
 	}
-	return slices.ContainsFunc(reply.Archives, func(note *kvdpb.ArchiveNote) bool { return strings.HasPrefix(note.Archive, kvdpb.RestoreNotePrefix) }), nil
+	isRestoreNote := func(note *kvdpb.ArchiveNote) bool { return strings.HasPrefix(note.Archive, kvdpb.RestoreNotePrefix) }
+	return slices.ContainsFunc(reply.Archives, isRestoreNote), nil
 }
 
 // stayClosedForRestore reports whether the shard must remain without slots until a restore is resumed. It closes a shard
@@ -263,7 +282,10 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	m, _ := r.cfg.ClusterMap.Get()
 	state := r.store.State()
 	vacant := r.isVacant()
-	if state.Slots == nil || (vacant && r.Recovered() && state.LayoutRevision > m.Generation) {
+	if state.Slots == nil {
+		return nil
+	}
+	if vacant && r.Recovered() && state.LayoutRevision > m.Generation {
 		return nil // the shard gave up its slots after the recovery, for a move or a restore
 	}
 
@@ -292,7 +314,8 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 		return errSlotsMoved // a restore may just have closed the shard
 	}
 
-	owned, layout := new(slot.Set), max(ownHolding.layoutRevision, m.LayoutRevision(r.id))
+	owned := new(slot.Set)
+	layout := max(ownHolding.layoutRevision, m.LayoutRevision(r.id))
 	for s, owner := range assignSlots(holdings, m.Owners) {
 		if owner == r.id {
 			owned.Add(uint16(s))
@@ -317,7 +340,8 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	// The shard rejects the step while any transaction is prepared, so exclude new ones.
 	ctx, cancel := context.WithTimeout(ctx, handOverWaitTimeout)
 	defer cancel()
-	out, err := r.proposeWithLatch(ctx, l, &logpb.Group{Commands: []*logpb.Command{adopt}}, conflict.Everything(), 0)
+	group := &logpb.Group{Commands: []*logpb.Command{adopt}}
+	out, err := r.proposeWithLatch(ctx, l, group, conflict.Everything(), 0 /* ownLatch */)
 	if err != nil {
 		return err
 	}
@@ -333,21 +357,22 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 // regainSlots takes back the slots that other shards have lost in a recovery, once for each generation of the cluster
 // map.
 func (r *Replica) regainSlots(ctx context.Context) {
-	done := uint64(0)
-	r.cfg.ClusterMap.Follow(ctx, backoff.Policy{Min: movePauseMax, Max: movePauseMax}, func(ctx context.Context, m *meta.Map) error {
-		if m.Generation <= done {
+	doneGeneration := uint64(0)
+	retry := backoff.Policy{Min: movePauseMax, Max: movePauseMax}
+	r.cfg.ClusterMap.Follow(ctx, retry, func(ctx context.Context, m *meta.Map) error {
+		if m.Generation <= doneGeneration {
 			return nil
 		}
 		if err := r.regainOnce(ctx); err != nil {
 			r.logger.Debug("cannot determine yet which slots other shards have lost", "error", err)
 			return err
 		}
-		done = m.Generation
+		doneGeneration = m.Generation
 		return nil
 	})
 }
 
-// regainOnce takes back slots that have left and were lost, if the shard still has data of any or the map lists any.
+// regainOnce runs adoptSlots if the shard still stores departed slots, or lacks slots that the map assigns to it.
 func (r *Replica) regainOnce(ctx context.Context) error {
 	// Linearize first, so that the latest hand-over is applied here.
 	if err := r.Linearize(ctx); err != nil {
@@ -355,7 +380,8 @@ func (r *Replica) regainOnce(ctx context.Context) error {
 	}
 
 	m, _ := r.cfg.ClusterMap.Get()
-	held, missing := r.fsm.HeldSlots(), *m.SlotsOf(r.id)
+	held := r.fsm.HeldSlots()
+	missing := *m.SlotsOf(r.id)
 	missing.Subtract(&held.Slots)
 	if len(held.FormerSlots) == 0 && missing.Len() == 0 {
 		return nil

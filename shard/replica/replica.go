@@ -30,9 +30,9 @@ import (
 // unless the disk hangs.
 const drainTimeout = 5 * time.Second
 
-// A replica reads its data file ahead if it has to replay many log entries without hints, which are stored results of
-// look-ups in that file. The entries must be larger than this part (1/n) of the file: with small values, they then
-// touch about every other page.
+// A replica prefetches its data file if it has to replay many log entries without hints (cached results of lookups in that
+// file). The threshold is 1/readAheadDivisor of the file's size: with small values, that many entries touch about every
+// other page.
 const readAheadDivisor = 32
 
 // Replica is this node's copy of a shard: a member of the shard's Raft group, with the shard's data. Writes call
@@ -49,21 +49,22 @@ type Replica struct {
 	snapshots *fsm.SnapshotStore
 
 	group      *consensus.Group
-	leadership atomic.Pointer[Leadership] // nil: this replica does not serve as the leader
+	leadership atomic.Pointer[Leadership] // nil unless this replica serves as the leader
 	proposer   *proposer
 	readIndex  *readIndex
 	staleness  *staleness
 	load       slotLoad
-	prefixUses atomic.Pointer[[]*peerpb.PrefixUsage] // use of each quota, sorted by prefix; nil: nothing is counted
+	prefixUses atomic.Pointer[[]*peerpb.PrefixUsage] // usage of each quota, sorted by prefix, or nil
 
 	txns           *twophase.Txns
 	lessor         *leases.Lessor
 	holdTimers     holdTimers
 	layoutRevision atomic.Uint64                     // last change of the slots, as of the last resolved transaction
-	moving         atomic.Pointer[peerpb.MoveReport] // state of the move to this shard; nil: there is none
+	moving         atomic.Pointer[peerpb.MoveReport] // state of the incoming slot move, or nil
 	mayEndRecovery atomic.Bool                       // see recoveryCompactionLimit
 
-	exported atomic.Pointer[exportedSlots] // records that are being sent to the new owner of slots, between two pages
+	// exported caches the records being sent to the slots' new owner between page requests.
+	exported atomic.Pointer[exportedSlots]
 
 	checkpointed     chan struct{}                     // signalled after each checkpoint
 	rejectedSnapshot atomic.Pointer[snapshotRejection] // last snapshot that did not fit on the disk
@@ -123,14 +124,14 @@ func Open(cfg Config) (_ *Replica, err error) {
 		r.background.Go(func() { run(ctx) })
 	}
 
-	leading := []func(context.Context, uint64){r.txns.RunAsLeader, r.expireHistoryHolds, r.reconcileMembers, r.finishRecovery}
+	leaderTasks := []func(context.Context, uint64){r.txns.RunAsLeader, r.expireHistoryHolds, r.reconcileMembers, r.finishRecovery}
 	if r.id == meta.ShardID {
-		leading = append(leading, cfg.Controller.RunAsLeader)
+		leaderTasks = append(leaderTasks, cfg.Controller.RunAsLeader)
 	} else {
-		leading = append(leading, r.takeSlots, r.purgeSlots)
+		leaderTasks = append(leaderTasks, r.takeSlots, r.purgeSlots)
 	}
-	for _, lead := range leading {
-		r.background.Go(func() { r.group.WhileLeading(ctx, lead) })
+	for _, task := range leaderTasks {
+		r.background.Go(func() { r.group.WhileLeading(ctx, task) })
 	}
 
 	r.background.Go(r.proposer.respondToEntries)
@@ -139,7 +140,11 @@ func Open(cfg Config) (_ *Replica, err error) {
 
 // groupConfig returns the configuration of the Raft group.
 func (r *Replica) groupConfig() consensus.Config {
-	retention := r.cfg.Retention
+	retention := consensus.LogRetention{
+		Bytes:      r.cfg.Retention.LogBytes,
+		Entries:    r.cfg.Retention.LogEntries,
+		MinEntries: r.cfg.Retention.LogMinEntries,
+	}
 	return consensus.Config{
 		Shard:              r.id,
 		Node:               r.cfg.Node,
@@ -147,7 +152,7 @@ func (r *Replica) groupConfig() consensus.Config {
 		Founders:           r.cfg.Founders,
 		RecoveryTerm:       r.cfg.Recovery.Term,
 		Timing:             r.cfg.Timing,
-		Retention:          consensus.LogRetention{Bytes: retention.LogBytes, Entries: retention.LogEntries, MinEntries: retention.LogMinEntries},
+		Retention:          retention,
 		MustTrimLog:        r.cfg.Host.MustTrimLog,
 		Transport:          r.cfg.Transport,
 		Log:                r.log,
@@ -181,6 +186,7 @@ func Dir(dir string, shard uint32) string {
 	return filepath.Join(dir, fmt.Sprintf("shard-%d", shard))
 }
 
+// openFiles opens the store and the log, reconciles them, and creates the state machine.
 func (r *Replica) openFiles(ctx context.Context) (err error) {
 	path := StorePath(r.cfg.Dir, r.id)
 	if err := r.cfg.FS.MkdirAll(filepath.Dir(path), 0o755); err != nil {
@@ -213,14 +219,18 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 	}
 
 	meta := r.store.CheckpointMeta()
-	if first, err := r.log.FirstIndex(); err == nil && meta.Index == 0 && first > 1 {
+	first, err := r.log.FirstIndex()
+	logTrimmed := err == nil && first > 1
+	if logTrimmed && meta.Index == 0 {
 		return errors.Join(missingDataError(path, first), r.log.Close(), r.store.Close())
 	}
 	if err := r.log.ResetIfBehind(meta.Index, meta.Term); err != nil {
 		return errors.Join(fmt.Errorf("reconcile log of shard %d with its store: %w", r.id, err), r.log.Close(), r.store.Close())
 	}
 
-	if free, known := r.cfg.Host.CheckpointSpace(); known && free < 0 && meta.Index > 0 {
+	free, known := r.cfg.Host.CheckpointSpace()
+	diskFull := known && free < 0
+	if diskFull && meta.Index > 0 {
 		// Another process or an earlier release of kvd has filled the disk. The node needs space to continue, and followers can
 		// get a snapshot.
 		if err := r.log.DeleteRange(1, meta.Index); err != nil {
@@ -228,7 +238,8 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 		}
 	}
 
-	if replay, _ := r.log.BytesAfter(r.store.HintedIndex()); replay*readAheadDivisor >= meta.Size {
+	replayBytes, _ := r.log.BytesAfter(r.store.HintedIndex())
+	if replayBytes*readAheadDivisor >= meta.Size {
 		r.store.ReadAhead()
 	}
 	last, err := r.log.LastIndex()
@@ -261,9 +272,10 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 	return nil
 }
 
-// missingDataError is the error for a shard without its data file whose log no longer has the first entries.
+// missingDataError reports a missing data file that cannot be rebuilt because the log has been trimmed.
 func missingDataError(path string, first uint64) error {
-	return fmt.Errorf("data file %s is missing or new, but the log only goes back to entry %d: restore this node's most recent data file",
+	return fmt.Errorf(
+		"data file %s is missing or new, but the log only goes back to entry %d: restore this node's most recent data file",
 		path, first)
 }
 
@@ -273,10 +285,10 @@ func (r *Replica) TrimLogSoon() { notify.Wake(r.checkpointed) }
 // WakeProposer makes the proposer check immediately whether the shard accepts new data.
 func (r *Replica) WakeProposer() { notify.Wake(r.proposer.queue.wake) }
 
-// QueueDepth returns the groups of commands that wait to be proposed, and their size.
+// QueueDepth returns the number and total size of the groups waiting to be proposed.
 func (r *Replica) QueueDepth() (groups, bytes int) { return r.proposer.queue.depth() }
 
-// SinceCommit returns for how long the shard has committed nothing, as far as this follower knows.
+// SinceCommit returns the time since the shard's last commit, as far as this follower knows.
 func (r *Replica) SinceCommit() time.Duration { return r.staleness.sinceCommit() }
 
 // FollowerAge returns how old the data of a follower may be; ok is false if this replica has never caught up with a leader.
@@ -299,10 +311,11 @@ func (r *Replica) CheckSnapshotSpace(bytes int64) error {
 	}
 	reason := fmt.Sprintf("the disk on node %s has no space for %d MiB of shard %d", r.cfg.Node, bytes>>20, r.id)
 	r.rejectedSnapshot.Store(&snapshotRejection{reason, time.Now()})
-	return fmt.Errorf("%w: a %d MiB snapshot does not fit alongside the data file: delete keys, or add disk space", ErrNoSpace, bytes>>20)
+	return fmt.Errorf("%w: a %d MiB snapshot does not fit alongside the data file: delete keys, or add disk space",
+		ErrNoSpace, bytes>>20)
 }
 
-// RejectedSnapshot returns why the disk could not hold a snapshot of the shard a short time ago, or "".
+// RejectedSnapshot returns the reason why a snapshot was recently rejected for lack of space, or "".
 func (r *Replica) RejectedSnapshot() string {
 	if s := r.rejectedSnapshot.Load(); s != nil && time.Since(s.rejectedAt) < rejectedSnapshotTTL {
 		return s.reason
@@ -320,7 +333,8 @@ func (r *Replica) closeFiles() error {
 // upgradeStore converts the data file to newer formats once the cluster's feature level allows them. From then on, an
 // older binary rejects the node's directory, which it would misread.
 func (r *Replica) upgradeStore(ctx context.Context) {
-	for format := uint32(0); format < store.NewestFormat; {
+	var format uint32
+	for format < store.NewestFormat {
 		m, err := r.cfg.ClusterMap.Await(ctx, func(m *meta.Map) bool { return dataFormat(m) > format })
 		if err != nil {
 			return
@@ -380,7 +394,9 @@ func (r *Replica) Digest(ctx context.Context, rev uint64, pages fsm.PageReader) 
 
 // SlotsDigest returns the number of keys that some slots had at a revision, and the hash of their versions. It fails
 // with the same errors as Digest.
-func (r *Replica) SlotsDigest(ctx context.Context, rev uint64, slots *slot.Set, pages fsm.PageReader) (keys, hash uint64, err error) {
+func (r *Replica) SlotsDigest(
+	ctx context.Context, rev uint64, slots *slot.Set, pages fsm.PageReader,
+) (keys, hash uint64, err error) {
 	return r.fsm.SlotsDigest(ctx, rev, slots, pages)
 }
 
@@ -390,7 +406,8 @@ func (r *Replica) SlotsDigest(ctx context.Context, rev uint64, slots *slot.Set, 
 func (r *Replica) Staleness(read ...conflict.Access) (age time.Duration, ok bool) {
 	// Read the age first: a transaction that was acknowledged before is then either prepared here, or can be read.
 	age, ok = r.age()
-	if intents := r.fsm.Intents().Conflicting(read, 0); ok && len(intents) > 0 {
+	intents := r.fsm.Intents().Conflicting(read, 0 /* upTo */)
+	if ok && len(intents) > 0 {
 		var prepared time.Duration
 		forRange := slices.ContainsFunc(read, func(a conflict.Access) bool { return a.IsRange })
 		prepared, ok = r.staleness.maxPreparedAge(intents[0].Revision, forRange)
@@ -402,12 +419,13 @@ func (r *Replica) Staleness(read ...conflict.Access) (age time.Duration, ok bool
 // age returns how old the data may be, without regard to transactions: the time since this replica last proved that it
 // leads, or last had everything that a leader had committed.
 func (r *Replica) age() (age time.Duration, ok bool) {
-	led, hasLed := r.readIndex.sinceProof()
-	followed, hasFollowed := r.staleness.age()
-	if !hasLed || (hasFollowed && followed < led) {
-		return followed, hasFollowed
+	leaderAge, hasLed := r.readIndex.sinceProof()
+	followerAge, hasFollowed := r.staleness.age()
+	followerIsFresher := hasFollowed && followerAge < leaderAge
+	if !hasLed || followerIsFresher {
+		return followerAge, hasFollowed
 	}
-	return led, true
+	return leaderAge, true
 }
 
 // Leader returns the leader and the term as known here; node is empty if there is none.

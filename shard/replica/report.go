@@ -15,9 +15,8 @@ import (
 // reportRounding is the resolution of reported sizes, so that a busy shard does not need a report all the time.
 const reportRounding = 1 << 20 // bytes
 
-// LastReport is the last report of a replica, and the state that it was made from. If all members of a shard have caught
-// up, and its state has not changed, the report is not made again: that takes 10 µs, and a node may have thousands of
-// replicas.
+// LastReport caches a replica's last report and the state it was built from. While all members are caught up and that
+// state is unchanged, the report is not rebuilt, because that takes 10 µs and a node may have thousands of replicas.
 type LastReport struct {
 	report         string // encoded
 	replica        *Replica
@@ -45,23 +44,28 @@ func (r *Replica) Report(last *LastReport, m *meta.Map, peersUnreachable bool) (
 		reusable:       true,
 	}
 	next.load, next.busy = r.load.sample(next.leadership, r.store.OwnsSlot)
-	if last != nil && last.reusable && !peersUnreachable && last.hasStateOf(next) {
+	mayReuse := last != nil && last.reusable && !peersUnreachable
+	if mayReuse && last.hasStateOf(next) {
 		return last, nil, nil
 	}
 
 	report := r.report(next.layoutRevision)
 	if report.Term > 0 {
-		report.Load, report.HotSlots = next.load, next.busy
+		report.Load = next.load
+		report.HotSlots = next.busy
 		if next.uses != nil {
 			report.QuotaUsage = *next.uses
 		}
 	}
 
 	if m.IsLeaving(r.id) && report.Term > 0 {
-		report.Removable, next.reusable = r.Removable(), false // never settled: this may change with time, without any entry
+		report.Removable = r.Removable()
+		next.reusable = false // Removable can change with time alone
 	}
-	for _, m := range report.Members {
-		next.reusable = next.reusable && m.CaughtUp && m.UnreachableMs == 0
+	for _, member := range report.Members {
+		if !member.CaughtUp || member.UnreachableMs > 0 {
+			next.reusable = false
+		}
 	}
 
 	encoded, err := proto.Marshal(report)
@@ -77,16 +81,23 @@ func (r *Replica) Report(last *LastReport, m *meta.Map, peersUnreachable bool) (
 
 // hasStateOf reports whether a report was made from the same state as next.
 func (last *LastReport) hasStateOf(next *LastReport) bool {
-	return last.load == next.load && slices.Equal(last.busy, next.busy) && last.replica == next.replica && last.applied == next.applied &&
-		last.leadership == next.leadership && last.moving == next.moving && last.layoutRevision == next.layoutRevision && last.uses == next.uses
+	return last.load == next.load &&
+		slices.Equal(last.busy, next.busy) &&
+		last.replica == next.replica &&
+		last.applied == next.applied &&
+		last.leadership == next.leadership &&
+		last.moving == next.moving &&
+		last.layoutRevision == next.layoutRevision &&
+		last.uses == next.uses
 }
 
 // report returns the report of the replica. Only a leader reports its group. It also reports its slots if the cluster
 // map does not have their latest change: mapped is the revision of the last change in the map.
 func (r *Replica) report(mapped uint64) *peerpb.ReplicaReport {
 	report := &peerpb.ReplicaReport{
-		Shard: r.id, Number: r.cfg.Number,
-		Bytes: uint64(r.store.Stats().FileBytes) / reportRounding * reportRounding,
+		Shard:  r.id,
+		Number: r.cfg.Number,
+		Bytes:  uint64(r.store.Stats().FileBytes) / reportRounding * reportRounding,
 	}
 	l := r.Leadership()
 	if l == nil || !l.Leads() || !r.Recovered() {
@@ -145,7 +156,14 @@ func (r *Replica) Removable() bool {
 	if slices.ContainsFunc(r.fsm.UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move != 0 }) {
 		return false
 	}
-	state, intents := r.store.State(), r.fsm.Intents()
-	return state.Slots != nil && state.Slots.Len() == 0 && len(intents.All())+len(intents.Decisions()) == 0 &&
-		(state.LayoutRevision == 0 || r.cfg.Clock.Since(state.LayoutRevision) > r.cfg.Retention.Dedupe)
+
+	state := r.store.State()
+	intents := r.fsm.Intents()
+	if state.Slots == nil || state.Slots.Len() > 0 {
+		return false
+	}
+	if unfinished := len(intents.All()) + len(intents.Decisions()); unfinished > 0 {
+		return false
+	}
+	return state.LayoutRevision == 0 || r.cfg.Clock.Since(state.LayoutRevision) > r.cfg.Retention.Dedupe
 }

@@ -27,6 +27,7 @@ func (r *Replica) recordedOutcomes(ctx context.Context, g *logpb.Group) (map[int
 	if err := r.proposer.awaitAttempts(ctx, g); err != nil {
 		return nil, err
 	}
+
 	var outcomes map[int]fsm.Outcome
 	for i, c := range g.Commands {
 		if out, ok := r.fsm.RecordedOutcomeOf(g.ClientId, c); ok {
@@ -54,17 +55,20 @@ func (p *proposer) awaitAttempts(ctx context.Context, g *logpb.Group) error {
 	}
 }
 
-// lastAttempt returns the number of the last entry in flight that has one of the group's commands; 0: there is none.
+// lastAttempt returns the number of the last in-flight entry that contains one of the group's commands, or 0 if there is
+// none.
 func (p *proposer) lastAttempt(g *logpb.Group) uint64 {
 	attempts := make(map[uint64]bool, len(g.Commands))
 	for _, c := range g.Commands {
 		attempts[c.Seq] = c.Seq != 0
 	}
+	isAttempt := func(c *logpb.Command) bool { return attempts[c.Seq] }
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for i, entry := range slices.Backward(p.inFlightWrites) {
 		for _, other := range entry.groups {
-			if other.ClientId == g.ClientId && slices.ContainsFunc(other.Commands, func(c *logpb.Command) bool { return attempts[c.Seq] }) {
+			if other.ClientId == g.ClientId && slices.ContainsFunc(other.Commands, isAttempt) {
 				return p.finishedEntries + uint64(i) + 1
 			}
 		}
@@ -85,7 +89,8 @@ const minMemoRetention = time.Minute
 // MaxFloorForMemos returns the highest dedupe floor at which a missing memo counts as new.
 func (r *Replica) MaxFloorForMemos() uint64 {
 	now := r.cfg.Clock.Now()
-	floor := now - min(now, revision.FromDuration(min(minMemoRetention, r.cfg.Retention.Dedupe/2)))
+	retention := min(minMemoRetention, r.cfg.Retention.Dedupe/2)
+	floor := now - min(now, revision.FromDuration(retention))
 
 	// A restore raises the floor without dropping a memo, and compacts the history to exactly that revision. The number of
 	// records alone proves nothing: it falls when slots move or clients acknowledge their writes.

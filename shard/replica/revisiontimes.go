@@ -18,7 +18,7 @@ type revisionTime struct {
 }
 
 const (
-	// revisionTimeInterval is the minimum distance of two entries. A busy leader could add thousands a second.
+	// revisionTimeInterval is the minimum time between two entries. A busy leader could otherwise add thousands a second.
 	revisionTimeInterval = 5 * time.Millisecond
 	// maxRevisionTimes is the maximum number of entries. Old entries are thinned out until their distance is about
 	// 1/revisionTimeSpacing of their age, so fewer than 200 cover years.
@@ -46,7 +46,9 @@ func (m revisionTimes) thin() revisionTimes {
 	kept := m[:1]
 	for i := 1; i < len(m)-1; i++ {
 		entry, next := m[i], m[i+1]
-		if next.asOf.Sub(kept[len(kept)-1].asOf) > last.asOf.Sub(next.asOf)/revisionTimeSpacing {
+		gapIfDropped := next.asOf.Sub(kept[len(kept)-1].asOf)
+		age := last.asOf.Sub(next.asOf)
+		if gapIfDropped > age/revisionTimeSpacing {
 			kept = append(kept, entry)
 		}
 	}

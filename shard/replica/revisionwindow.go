@@ -51,7 +51,7 @@ func (w *revisionWindow) newestExpired(now time.Time) uint64 {
 	return revision
 }
 
-// ages returns the samples for the log.
+// ages returns the samples in the form in which they are logged.
 func (w *revisionWindow) ages(now time.Time) []*logpb.RevisionAge {
 	result := make([]*logpb.RevisionAge, len(w.samples))
 	for i, s := range w.samples {

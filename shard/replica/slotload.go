@@ -17,10 +17,9 @@ import (
 )
 
 const (
-	// loadWindow is the time over which the load is averaged. A new leader reports no load until it has led for as
-	// long.
+	// loadWindow is the period over which the load is averaged. A new leader reports no load during its first window.
 	loadWindow = time.Minute
-	// minBusyLoad is the load from which a shard counts by slot, in commands and reads per second.
+	// minBusyLoad is the load at which a shard starts counting per slot, in commands and reads per second.
 	minBusyLoad = 5000
 	// maxBusySlots limits the reported slots.
 	maxBusySlots = 32
@@ -28,13 +27,12 @@ const (
 	maxTag = 64
 )
 
-// slotLoad counts the commands and reads of a shard on its leader. Counting takes no lock, and allocates nothing except
-// for one key a second, of which sample wants the tag. The counters by slot take 64 KiB, and only busy shards have
-// them.
+// slotLoad counts a shard's commands and reads on its leader. Counting is lock-free, and allocates only to capture one
+// key's tag per second for sample. The per-slot counters take 64 KiB, so only busy shards have them.
 type slotLoad struct {
 	total     atomic.Uint64
 	slots     atomic.Pointer[slotCounters]
-	wantedTag atomic.Uint32          // slot of which sample wants a tag, plus 1; 0: none
+	wantedTag atomic.Uint32          // 1 + the slot whose tag should be captured, or 0 for none
 	tag       atomic.Pointer[[]byte] // the tag, once a key of that slot was counted
 
 	mu            sync.Mutex // guards what follows
@@ -44,7 +42,7 @@ type slotLoad struct {
 	halvedAt      time.Time // when the counters of slots were last halved
 	previousTotal uint64    // total at the last sample
 	rate          float64
-	reported      uint64 // rounded load; 0: not known yet
+	reported      uint64 // rounded load, or 0 if not known yet
 	busySlots     []*peerpb.SlotLoad
 	busiestTag    []byte // most frequent tag in the busiest slot
 	tagLead       int    // its lead over the other tags; see vote
@@ -81,7 +79,7 @@ func (l *slotLoad) countCommands(commands []*logpb.Command) {
 		case *logpb.Command_Delete:
 			l.countKey(counters, op.Delete.Key)
 		case *logpb.Command_Txn:
-			// It is one command, so it only counts for its first key.
+			// A transaction is one command, so attribute it to its first put.
 			if i := slices.IndexFunc(op.Txn.Then, func(w *logpb.Write) bool { return w.GetPut() != nil }); i >= 0 {
 				l.countKey(counters, op.Txn.Then[i].GetPut().Key)
 			} else {
@@ -96,7 +94,12 @@ func (l *slotLoad) countCommands(commands []*logpb.Command) {
 func (l *slotLoad) countKey(slots *slotCounters, key []byte) {
 	slotID := slot.Of(key)
 	slots[slotID].Add(1)
-	if wanted := uint32(slotID) + 1; l.wantedTag.Load() == wanted && l.wantedTag.CompareAndSwap(wanted, 0) {
+
+	wanted := uint32(slotID) + 1
+	if l.wantedTag.Load() != wanted {
+		return
+	}
+	if claimed := l.wantedTag.CompareAndSwap(wanted, 0); claimed {
 		tag := slot.Tag(key)
 		tag = bytes.Clone(tag[:min(len(tag), maxTag)]) // the caller may reuse the key's memory
 		l.tag.Store(&tag)
@@ -105,13 +108,14 @@ func (l *slotLoad) countKey(slots *slotCounters, key []byte) {
 
 // sample returns the load to report for a replica that leads. Call it about once a second. Small changes of the load
 // are ignored.
-func (l *slotLoad) sample(leads *Leadership, owns func(uint16) bool) (load uint64, busy []*peerpb.SlotLoad) {
+func (l *slotLoad) sample(leadership *Leadership, owns func(uint16) bool) (load uint64, busy []*peerpb.SlotLoad) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	now, total := time.Now(), l.total.Load()
-	if leads != l.leadership {
-		l.leadership = leads
+	now := time.Now()
+	total := l.total.Load()
+	if leadership != l.leadership {
+		l.leadership = leadership
 		l.began = now
 		l.sampledAt = now
 		l.previousTotal = total
@@ -122,19 +126,25 @@ func (l *slotLoad) sample(leads *Leadership, owns func(uint16) bool) (load uint6
 	}
 
 	elapsed := now.Sub(l.sampledAt)
-	if leads == nil || elapsed < meta.ReportInterval/2 {
+	if leadership == nil || elapsed < meta.ReportInterval/2 {
 		return l.reported, l.busySlots
 	}
 
+	// Update the moving average. Its window is shorter at the start of a leadership.
 	rate := float64(total-l.previousTotal) / elapsed.Seconds()
-	l.rate += (rate - l.rate) * min(1, elapsed.Seconds()/min(loadWindow, now.Sub(l.began)).Seconds())
-	l.sampledAt, l.previousTotal = now, total
+	window := min(loadWindow, now.Sub(l.began))
+	weight := min(1, elapsed.Seconds()/window.Seconds())
+	l.rate += (rate - l.rate) * weight
+	l.sampledAt = now
+	l.previousTotal = total
 	if now.Sub(l.began) < loadWindow {
 		return 0, nil
 	}
 
-	if math.Abs(l.rate-float64(l.reported)) > max(minBusyLoad/10, l.rate/10) || l.reported == 0 {
-		l.reported = 1 + uint64(l.rate)
+	drift := math.Abs(l.rate - float64(l.reported))
+	tolerance := max(minBusyLoad/10, l.rate/10)
+	if drift > tolerance || l.reported == 0 {
+		l.reported = 1 + uint64(l.rate) // never 0, which means unknown
 	}
 	l.findBusySlots(now, owns)
 	return l.reported, l.busySlots
@@ -178,10 +188,11 @@ func (l *slotLoad) findBusySlots(now time.Time, owns func(uint16) bool) {
 	}
 
 	l.halvedAt = now
-	sum, busiest := 0.0, []*peerpb.SlotLoad(nil)
+	var sum float64
+	var busiest []*peerpb.SlotLoad
 	for slotID := range slots {
 		n := slots[slotID].Load()
-		slots[slotID].Add(-(n - n/2)) // older load counts half
+		slots[slotID].Add(-(n - n/2)) // halve the counter without losing concurrent increments
 		sum += float64(n)
 		if n > 0 && slotID < slot.Count && owns(uint16(slotID)) {
 			busiest = append(busiest, &peerpb.SlotLoad{Slot: uint32(slotID), Load: uint64(n)})
@@ -194,8 +205,10 @@ func (l *slotLoad) findBusySlots(now time.Time, owns func(uint16) bool) {
 		s.Load = uint64(float64(s.Load) / sum * float64(l.reported))
 	}
 
-	if len(busiest) == 0 || len(l.busySlots) == 0 || busiest[0].Slot != l.busySlots[0].Slot {
-		l.busiestTag, l.tagLead = nil, 0
+	sameBusiest := len(busiest) > 0 && len(l.busySlots) > 0 && busiest[0].Slot == l.busySlots[0].Slot
+	if !sameBusiest {
+		l.busiestTag = nil
+		l.tagLead = 0
 	} else if l.tagLead > 0 {
 		busiest[0].Tag = l.busiestTag
 	}
@@ -206,7 +219,8 @@ func (l *slotLoad) findBusySlots(now time.Time, owns func(uint16) bool) {
 func (l *slotLoad) vote(tag []byte) {
 	switch {
 	case l.tagLead == 0:
-		l.busiestTag, l.tagLead = tag, 1
+		l.busiestTag = tag
+		l.tagLead = 1
 	case bytes.Equal(tag, l.busiestTag):
 		l.tagLead++
 	default:

@@ -34,24 +34,27 @@ type heartbeat struct {
 func (s *staleness) onHeartbeat(_ string, _, commit uint64, asOf time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.applyPendingHeartbeat()
 	if commit == consensus.UnknownCommit || asOf.IsZero() {
 		return
 	}
 	if commit > s.commit {
-		s.commit, s.commitRoseAt = commit, time.Now()
+		s.commit = commit
+		s.commitRoseAt = time.Now()
 	}
+
 	if s.store.AppliedIndex() >= commit {
 		s.setComplete(asOf)
 		return
 	}
-	// Keep the older one, because it will be complete first.
+	// Keep an older pending heartbeat, because its index will be applied first.
 	if s.pending.commit == 0 {
 		s.pending = heartbeat{asOf: asOf, commit: commit}
 	}
 }
 
-// sinceCommit returns for how long the shard has committed nothing, as far as this follower knows.
+// sinceCommit returns the time since the shard's last commit, as far as this follower knows.
 func (s *staleness) sinceCommit() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -73,7 +76,7 @@ func (s *staleness) recordLeaderProof(asOf time.Time) {
 	s.recordTime(asOf)
 }
 
-// recordTime records the present state, which has everything that was committed by a time. The caller holds mu.
+// recordTime records that the current state includes everything committed by asOf. The caller holds mu.
 func (s *staleness) recordTime(asOf time.Time) {
 	if !s.times.isDue(asOf) {
 		return

@@ -13,7 +13,7 @@ import (
 const (
 	// AliveWithin is how recently a node must have been heard from to count as alive.
 	AliveWithin = timing.NodeAlive
-	// readyStaleness is how old the data of a replica may be for the node to be ready.
+	// readyStaleness is the maximum staleness at which a follower is considered ready.
 	readyStaleness = 5 * time.Second
 )
 
@@ -76,5 +76,6 @@ func (r *Replica) CheckReady() error {
 // Votes reports whether the replica has a vote in the newest configuration that it has applied.
 func (r *Replica) Votes() bool {
 	id := r.Member()
-	return slices.ContainsFunc(r.group.Configuration().Members, func(m consensus.Member) bool { return m.ID == id && m.Votes })
+	members := r.group.Configuration().Members
+	return slices.ContainsFunc(members, func(m consensus.Member) bool { return m.ID == id && m.Votes })
 }

@@ -25,8 +25,12 @@ func (r *Replica) CheckpointTimers(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, timerCheckpointTimeout)
 	defer cancel()
-	r.proposer.revisionAgesWanted.Store(true) // a lease checkpoint then carries them, and saves an entry
-	if err := errors.Join(r.lessor.Checkpoint(ctx), r.proposer.logRevisionAges(ctx)); err != nil {
+
+	// Request the ages first, so that they can share an entry with the lease checkpoint.
+	r.proposer.revisionAgesWanted.Store(true)
+	leasesErr := r.lessor.Checkpoint(ctx)
+	agesErr := r.proposer.logRevisionAges(ctx)
+	if err := errors.Join(leasesErr, agesErr); err != nil {
 		r.logger.Debug("failed to checkpoint timers", "error", err)
 	}
 }
@@ -41,11 +45,11 @@ func (p *proposer) logRevisionAges(ctx context.Context) error {
 	if !p.revisionAgesDue(time.Now()) {
 		return nil
 	}
-	w := newProposal(new(logpb.Group))
-	if err := p.queue.push(w); err != nil {
+	prop := newProposal(new(logpb.Group))
+	if err := p.queue.push(prop); err != nil {
 		return err
 	}
-	_, err := w.wait(ctx, p.replica.stopWaiting)
+	_, err := prop.wait(ctx, p.replica.stopWaiting)
 	return err
 }
 
@@ -53,10 +57,11 @@ func (p *proposer) logRevisionAges(ctx context.Context) error {
 func (p *proposer) revisionAgesDue(now time.Time) bool {
 	interval := minRevisionAgesInterval
 	if !p.revisionAgesWanted.Load() {
-		keep := p.replica.cfg.Retention
-		interval = max(interval, min(keep.History, keep.Dedupe)/revisionWindowSteps)
+		retention := p.replica.cfg.Retention
+		interval = max(interval, min(retention.History, retention.Dedupe)/revisionWindowSteps)
 	}
-	return now.Sub(*p.revisionAgesLoggedAt.Load()) >= interval && p.replica.featureLevel() >= level.RevisionAges
+	sinceLogged := now.Sub(*p.revisionAgesLoggedAt.Load())
+	return sinceLogged >= interval && p.replica.featureLevel() >= level.RevisionAges
 }
 
 // resumeWindows continues the windows from the revision ages in the log, once in each leadership. The ages were true

@@ -40,7 +40,7 @@ var (
 // metaView implements the interface through which package meta accesses the replica of the meta shard.
 type metaView struct{ *Replica }
 
-// Meta returns the access of package meta to this replica, which must be one of the meta shard.
+// Meta adapts the replica for package meta. It must be a replica of the meta shard.
 func (r *Replica) Meta() meta.Replica { return metaView{r} }
 
 // AwaitLeadership waits until the replica leads and is ready to serve, and returns the term.
@@ -94,9 +94,9 @@ func (v view) Latches(term uint64) *latch.Table {
 	return closedLatches
 }
 
-// closedLatches stand for the latches of a term that has ended.
+// closedLatches is the latch table returned for terms that have ended.
 var closedLatches = func() *latch.Table {
-	t := latch.New(nil)
+	t := latch.New(nil /* waited */)
 	t.Close()
 	return t
 }()
@@ -119,12 +119,13 @@ func (v view) Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.
 
 func (v view) ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
 	p := newProposal(g)
-	p.aboveRevision, p.uncancellable = above, true
+	p.aboveRevision = above
+	p.uncancellable = true
 	return v.replica.proposer.queueAndWait(ctx, p)
 }
 
 func (v view) HasConflict(accesses ...conflict.Access) bool {
-	return v.replica.HasConflict(0, accesses...)
+	return v.replica.HasConflict(0 /* upTo */, accesses...)
 }
 
 func (v view) ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
@@ -132,7 +133,7 @@ func (v view) ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, ac
 	if l == nil || l.Term() != term {
 		return nil, v.replica.NotLeader()
 	}
-	return v.replica.proposeWithLatch(ctx, l, g, accesses, 0)
+	return v.replica.proposeWithLatch(ctx, l, g, accesses, 0 /* ownLatch */)
 }
 
 func (v view) Call(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {

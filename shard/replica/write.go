@@ -46,11 +46,12 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 			outcomes[i] = out
 			continue
 		}
-		if latched && l.Latches.ConflictsWithClientLatch(0, fsm.AppendAccesses(nil, c)...) {
+		if latched && l.Latches.ConflictsWithClientLatch(0 /* except */, fsm.AppendAccesses(nil, c)...) {
 			outcomes[i].Code = fsm.Blocked
 			continue
 		}
-		unblocked.Commands, positions = append(unblocked.Commands, c), append(positions, i)
+		unblocked.Commands = append(unblocked.Commands, c)
+		positions = append(positions, i)
 	}
 	if len(positions) == 0 {
 		return outcomes, nil
@@ -66,10 +67,10 @@ func (r *Replica) Propose(ctx context.Context, g *logpb.Group) ([]fsm.Outcome, e
 	return outcomes, nil
 }
 
-// ProposeInTurn is Propose for a single command, but waits while a transaction or a client latch excludes the command.
-// pass is the number of the client's own latch, which does not exclude it. It fails with the same errors as Propose,
-// or with latch.ErrLocked if it has waited too long.
-func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, pass uint64) (*fsm.Outcome, error) {
+// ProposeInTurn is Propose for a single command, but waits while a transaction or a client latch blocks the command.
+// ownLatch is the number of the client's own latch, which does not block it. It fails with the same errors as Propose, or
+// with latch.ErrLocked if it has waited too long.
+func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch uint64) (*fsm.Outcome, error) {
 	r.load.countCommands(g.Commands)
 	accesses := fsm.AppendAccesses(nil, g.Commands[0])
 	recorded, err := r.recordedOutcomes(ctx, g)
@@ -85,7 +86,7 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, pass uint64
 		return &out, nil
 	}
 
-	blocked := l.Latches.ConflictsWithClientLatch(pass, accesses...)
+	blocked := l.Latches.ConflictsWithClientLatch(ownLatch, accesses...)
 	for {
 		if !blocked {
 			outcomes, err := r.proposer.propose(ctx, g)
@@ -101,7 +102,7 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, pass uint64
 		if err != nil {
 			return nil, err
 		}
-		out, err := r.proposeWithLatch(ctx, l, g, accesses, pass)
+		out, err := r.proposeWithLatch(ctx, l, g, accesses, ownLatch)
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
 		}
@@ -111,14 +112,23 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, pass uint64
 
 // proposeWithLatch acquires the latches for all accesses, waits for the prepared transactions that conflict with them,
 // and then proposes the command.
-func (r *Replica) proposeWithLatch(ctx context.Context, l *Leadership, g *logpb.Group, accesses []conflict.Access, pass uint64) (*fsm.Outcome, error) {
+func (r *Replica) proposeWithLatch(
+	ctx context.Context, l *Leadership, g *logpb.Group, accesses []conflict.Access, ownLatch uint64,
+) (*fsm.Outcome, error) {
 	latchID := l.Latches.NewWriteID()
-	if err := r.acquireLatch(ctx, l, latch.Request{ID: latchID, Age: latch.YoungestAge, Accesses: accesses, AlwaysWaits: true, OwnClientLatch: pass}); err != nil {
+	req := latch.Request{
+		ID:             latchID,
+		Age:            latch.YoungestAge,
+		Accesses:       accesses,
+		AlwaysWaits:    true,
+		OwnClientLatch: ownLatch,
+	}
+	if err := r.acquireLatch(ctx, l, req); err != nil {
 		return nil, err
 	}
 	defer l.Latches.Release(latchID)
 
-	if err := r.AwaitIntents(ctx, accesses, 0); err != nil {
+	if err := r.AwaitIntents(ctx, accesses, 0 /* upTo */); err != nil {
 		return nil, err
 	}
 
@@ -152,10 +162,12 @@ func (r *Replica) proposeSlotStep(ctx context.Context, step *logpb.SlotStep, abo
 
 // Import writes versions into a closed shard.
 func (r *Replica) Import(ctx context.Context, versions []*logpb.Version) (*fsm.Outcome, error) {
-	return r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_Import{Import: &logpb.Import{Versions: versions}}}, 0)
+	op := &logpb.Import{Versions: versions}
+	return r.proposeOne(ctx, &logpb.Command{Op: &logpb.Command_Import{Import: op}}, 0 /* above */)
 }
 
-// proposeOne proposes a command that may be executed twice, by an entry whose revisions are higher than above.
+// proposeOne proposes a single command at a revision greater than above. The command is not deduplicated, so it must be
+// safe to execute twice.
 func (r *Replica) proposeOne(ctx context.Context, c *logpb.Command, above uint64) (*fsm.Outcome, error) {
 	outcomes, err := view{r}.Propose(ctx, &logpb.Group{Commands: []*logpb.Command{c}}, above)
 	if err != nil {

@@ -11,9 +11,9 @@ import (
 // contain other keys, too. With it, closing a revision for other keys does not wait for the entry: under heavy write load,
 // nine of ten such reads take microseconds instead of the commit latency.
 type writeSet struct {
-	anyKey  bool
-	hasKeys bool
-	bits    [16]uint64 // one for the hash of each key
+	anyKey  bool       // the entry may write any key
+	hasKeys bool       // at least one bit is set
+	bits    [16]uint64 // one bit per key, chosen by its hash
 
 	groups []*logpb.Group // groups of the entry
 }
@@ -28,15 +28,21 @@ func newWriteSet(e *logpb.Entry) *writeSet {
 	return s
 }
 
-func (s *writeSet) addKey(key []byte) {
+// bitOf returns the position of a key's bit in the filter.
+func (s *writeSet) bitOf(key []byte) (word, mask uint64) {
 	h := xxhash.Sum64(key)
+	return (h / 64) % uint64(len(s.bits)), 1 << (h % 64)
+}
+
+func (s *writeSet) addKey(key []byte) {
+	word, mask := s.bitOf(key)
 	s.hasKeys = true
-	s.bits[h>>6%uint64(len(s.bits))] |= 1 << (h % 64)
+	s.bits[word] |= mask
 }
 
 func (s *writeSet) mayContain(key []byte) bool {
-	h := xxhash.Sum64(key)
-	return s.bits[h>>6%uint64(len(s.bits))]&(1<<(h%64)) != 0
+	word, mask := s.bitOf(key)
+	return s.bits[word]&mask != 0
 }
 
 // addCommand adds the keys of a command. Commands that resolve a transaction add none: their keys are in the write set
@@ -51,7 +57,9 @@ func (s *writeSet) addCommand(c *logpb.Command) {
 		s.addTxn(op.Txn)
 	case *logpb.Command_Prepare:
 		s.addTxn(op.Prepare.Txn)
-		s.anyKey = s.anyKey || len(op.Prepare.Slots) > 0 // the next owner of the slots may write any key in them
+		if len(op.Prepare.Slots) > 0 {
+			s.anyKey = true // the slots' next owner may write any key in them
+		}
 	case *logpb.Command_Resolve, *logpb.Command_Forget, *logpb.Command_Settle, *logpb.Command_Lock:
 	default:
 		s.anyKey = true
@@ -73,17 +81,20 @@ func (s *writeSet) addTxn(op *logpb.Txn) {
 	}
 }
 
-// mayWrite reports whether the entry may write any of the accessed keys; nil: any key.
+// mayWrite reports whether the entry may write any of the accessed keys. A nil accesses stands for all keys.
 func (s *writeSet) mayWrite(accesses []conflict.Access) bool {
 	if s.anyKey || accesses == nil {
 		return true
 	}
 	for i := range accesses {
-		l := &accesses[i]
-		if l.Kind != conflict.Keys {
+		access := &accesses[i]
+		if access.Kind != conflict.Keys {
 			continue
 		}
-		if (l.IsRange && s.hasKeys) || (!l.IsRange && s.mayContain(l.Start)) {
+		if access.IsRange && s.hasKeys {
+			return true
+		}
+		if !access.IsRange && s.mayContain(access.Start) {
 			return true
 		}
 	}
