@@ -18,7 +18,7 @@ import (
 // acceptBackoff is the delay after a failed Accept, for example because of too many open files.
 const acceptBackoff = 100 * time.Millisecond
 
-// errNotMember has the text after which clientv3 retries even a write, on its next endpoint.
+// errNotMember uses the exact message that makes clientv3 retry a request, even a write, on its next endpoint.
 var errNotMember = status.Error(codes.Unavailable, "there is no connection available")
 
 // grpcPort runs a gRPC server while the node is a member of its cluster. A drained server cannot be restarted, so a readmitted
@@ -62,14 +62,16 @@ func (s *Server) serveGRPC(conn net.Conn) {
 	}
 
 	if p.server == nil {
-		server, conns := p.newServer(), newConnQueue(s.listener)
+		server := p.newServer()
+		conns := newConnQueue(s.listener)
 		s.background.Go(func() { _ = server.Serve(conns) }) // it returns when the server is stopped
-		p.server, p.conns = server, conns
+		p.server = server
+		p.conns = conns
 	}
 	p.conns.push(conn)
 }
 
-// takeServer returns the running server, or nil. The caller stops it.
+// takeServer detaches and returns the running server, or nil if there is none. The caller must stop it.
 func (p *grpcPort) takeServer() *grpc.Server {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -85,7 +87,7 @@ func (p *grpcPort) close() {
 	p.closed = true
 }
 
-// connQueue is a listener for some of the connections of another one.
+// connQueue is a net.Listener that yields the connections which acceptLoop pushes to it.
 type connQueue struct {
 	net.Listener
 	conns  chan net.Conn

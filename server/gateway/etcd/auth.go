@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Errors for logins, with etcd's texts where it has one.
+// Authentication errors. They use etcd's messages where etcd has an equivalent.
 var (
 	errAuthOff        = status.Error(codes.FailedPrecondition, "etcdserver: authentication is not enabled")
 	errAuthFailed     = status.Error(codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
@@ -36,9 +36,12 @@ type authServer struct {
 	*Server
 }
 
-// AuthStatus reports whether the cluster requires logins.
+// AuthStatus reports whether authentication is enabled.
 func (s *authServer) AuthStatus(context.Context, *etcdpb.AuthStatusRequest) (*etcdpb.AuthStatusResponse, error) {
-	return &etcdpb.AuthStatusResponse{Header: s.header(0), Enabled: s.authMode() == kvdpb.AccessState_RIGHTS_ON}, nil
+	return &etcdpb.AuthStatusResponse{
+		Header:  s.header(0 /* revision */),
+		Enabled: s.authMode() == kvdpb.AccessState_RIGHTS_ON,
+	}, nil
 }
 
 // Authenticate accepts a user's token as the password, and returns it as etcd's token, which the client sends with each
@@ -69,13 +72,17 @@ func (s *authServer) Authenticate(ctx context.Context, req *etcdpb.AuthenticateR
 		return nil, rejection
 	}
 
+	// Verify that the token is valid and belongs to the named user.
 	caller, err := c.Admin().WhoAmI(ctx)
-	release(errors.Is(err, client.ErrUnauthenticated))
+	invalidToken := errors.Is(err, client.ErrUnauthenticated)
+	release(invalidToken)
 	switch {
-	case errors.Is(err, client.ErrUnauthenticated) || (err == nil && caller.User != req.Name):
+	case invalidToken:
 		return nil, rejection
 	case err != nil:
 		return nil, toEtcdError(err)
+	case caller.User != req.Name:
+		return nil, rejection
 	}
-	return &etcdpb.AuthenticateResponse{Header: s.header(0), Token: req.Password}, nil
+	return &etcdpb.AuthenticateResponse{Header: s.header(0 /* revision */), Token: req.Password}, nil
 }

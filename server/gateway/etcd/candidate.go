@@ -9,18 +9,18 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// The services Lock and Election use the same keys as etcd's package clientv3/concurrency, so both can be used for the
-// same lock. A candidate is the key NAME/LEASE, with the lease in hex. The one that was created first has the lock, or
-// leads. All others wait until those before them are deleted.
+// The Lock and Election services use the same keys as etcd's clientv3/concurrency package, so the two interoperate. A
+// candidate is the key NAME/LEASE, with the lease ID in hex. The oldest candidate holds the lock or is the leader. Every
+// other candidate waits until its predecessors are deleted.
 
 const (
-	// defaultLeaseTTL is the TTL of the lease for a candidate whose caller gives none.
+	// defaultLeaseTTL is the TTL of the lease that is granted when a request does not specify one.
 	defaultLeaseTTL = time.Minute
 	// leaveTimeout bounds the deletion of a candidate after its caller has disconnected.
 	leaveTimeout = 5 * time.Second
 )
 
-// candidate is a key that waits for a lock or leadership, or has it.
+// candidate is a key that holds, or waits for, a lock or leadership.
 type candidate struct {
 	key            string // as stored
 	lease          int64
@@ -59,7 +59,12 @@ func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []b
 		return candidate{}, toEtcdError(err)
 	}
 
-	self := candidate{key: key, lease: lease, createRevision: res.Revision, writeRevision: res.Revision}
+	self := candidate{
+		key:            key,
+		lease:          lease,
+		createRevision: res.Revision,
+		writeRevision:  res.Revision,
+	}
 	if !res.Succeeded {
 		prev := res.Results[0].KV
 		if prev == nil { // compacted since the transaction
@@ -70,10 +75,13 @@ func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []b
 	return self, nil
 }
 
-// waitForTurn waits until the candidate has the lock or leads. It reports whether the candidate still exists, and at
-// which revision. After an error it deletes the candidate, unless another call may need it: see leave.
-func (s *Server) waitForTurn(ctx context.Context, c *client.Client, name []byte, self candidate) (exists bool, revision uint64, err error) {
-	for waiting := true; waiting && err == nil; {
+// waitForTurn blocks until the candidate has no predecessors. It reports whether the candidate still exists, and the
+// revision of that read. On error it deletes the candidate, unless another request may need it; see leave.
+func (s *Server) waitForTurn(
+	ctx context.Context, c *client.Client, name []byte, self candidate,
+) (exists bool, revision uint64, err error) {
+	waiting := true
+	for waiting && err == nil {
 		waiting, err = s.waitForPredecessor(ctx, c, name, self)
 	}
 	if err == nil {
@@ -85,33 +93,39 @@ func (s *Server) waitForTurn(ctx context.Context, c *client.Client, name []byte,
 		res, err = c.GetWithInfo(ctx, self.key, client.Instant())
 	}
 	if err != nil {
-		s.leave(ctx, c, name, self.key, self.writeRevision, self.writeRevision == self.createRevision)
+		created := self.writeRevision == self.createRevision
+		s.leave(ctx, c, name, self.key, self.writeRevision, created)
 		if errors.Is(err, client.ErrUnavailable) {
 			// leave has probably failed too, so the candidate may still win.
 			err = errorAfterWrite(err)
 		}
 		return false, 0, toEtcdError(err)
 	}
-	return res.Found && res.KV.CreateRevision == self.createRevision, res.Revision, nil
+
+	exists = res.Found && res.KV.CreateRevision == self.createRevision
+	return exists, res.Revision, nil
 }
 
-// leave deletes a candidate after the call that wrote it at the given revision has failed. It keeps the candidate if a
-// newer call has written it since, or if an earlier call created it and may have the lock or lead by now.
+// leave deletes a candidate after the request that wrote it at the given revision has failed. It keeps the candidate if a
+// newer request has written it since, or if an earlier request created it and may have won by now.
 func (s *Server) leave(ctx context.Context, c *client.Client, name []byte, key string, written uint64, created bool) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
 	defer cancel()
+
 	t := client.Txn{
 		If:   []client.Compare{client.IfModRevision(key, client.Equal, written)},
 		Then: []client.Op{client.OpDelete(key)},
 	}
-	if !created { // no earlier call has the lock or leads as long as another candidate does
+	if !created {
+		// The earlier request cannot have won as long as another candidate is the leader.
 		leader, _, err := s.currentLeader(ctx, c, name)
 		if err != nil || leader == nil || leader.Key == key {
 			return
 		}
 		t.If = append(t.If, client.IfCreateRevision(leader.Key, client.Equal, leader.CreateRevision))
 	}
-	_, _ = c.Txn(ctx, t) // if this fails, the candidate ends with its lease
+	// If this fails, the candidate is deleted when its lease expires.
+	_, _ = c.Txn(ctx, t)
 }
 
 // leaveUnknown handles the error of the request that creates a candidate. If the response was lost, the candidate may
@@ -121,10 +135,11 @@ func (s *Server) leaveUnknown(ctx context.Context, c *client.Client, name []byte
 	if !ok {
 		return
 	}
-	settling, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
+
+	settleCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
 	defer cancel()
-	if made, err := unknown.Settle(settling); err == nil && made.Executed {
-		s.leave(ctx, c, name, key, made.Revision, made.Succeeded)
+	if outcome, err := unknown.Settle(settleCtx); err == nil && outcome.Executed {
+		s.leave(ctx, c, name, key, outcome.Revision, outcome.Succeeded)
 	}
 }
 
@@ -146,11 +161,11 @@ func (s *Server) waitForPredecessor(ctx context.Context, c *client.Client, name 
 		return false, nil
 	}
 
-	for u, err := range c.Watch(ctx, client.Key(predecessor.Key), client.DeletesOnly(), client.FromRevision(info.Revision+1)) {
+	for update, err := range c.Watch(ctx, client.Key(predecessor.Key), client.DeletesOnly(), client.FromRevision(info.Revision+1)) {
 		if err != nil {
 			return false, err
 		}
-		if len(u.Events) > 0 {
+		if len(update.Events) > 0 {
 			break
 		}
 	}
@@ -158,10 +173,10 @@ func (s *Server) waitForPredecessor(ctx context.Context, c *client.Client, name 
 }
 
 // deleteCandidate deletes a candidate, unless the lease has a newer one by now.
-func (s *Server) deleteCandidate(ctx context.Context, c *client.Client, me candidate) error {
+func (s *Server) deleteCandidate(ctx context.Context, c *client.Client, self candidate) error {
 	_, err := c.Txn(ctx, client.Txn{
-		If:   []client.Compare{client.IfCreateRevision(me.key, client.Equal, me.createRevision)},
-		Then: []client.Op{client.OpDelete(me.key)},
+		If:   []client.Compare{client.IfCreateRevision(self.key, client.Equal, self.createRevision)},
+		Then: []client.Op{client.OpDelete(self.key)},
 	})
 	return toEtcdError(err)
 }

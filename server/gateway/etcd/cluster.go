@@ -22,13 +22,14 @@ func (s *clusterServer) MemberList(ctx context.Context, _ *etcdpb.MemberListRequ
 	if err != nil {
 		return nil, err
 	}
-	m, err := c.Admin().ClusterMap(ctx)
+	clusterMap, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	resp := &etcdpb.MemberListResponse{Header: s.header(0)}
-	for i := range m.Nodes {
-		resp.Members = append(resp.Members, s.toEtcdMember(&m.Nodes[i], m.ClusterID, isOverTLS(ctx)))
+
+	resp := &etcdpb.MemberListResponse{Header: s.header(0 /* revision */)}
+	for i := range clusterMap.Nodes {
+		resp.Members = append(resp.Members, s.toEtcdMember(&clusterMap.Nodes[i], clusterMap.ClusterID, isOverTLS(ctx)))
 	}
 	return resp, nil
 }
@@ -55,21 +56,21 @@ func (s *clusterServer) MemberPromote(context.Context, *etcdpb.MemberPromoteRequ
 	return nil, errNotCapable
 }
 
-// toEtcdMember returns a node in the form of etcd's API. secured reports whether the caller uses TLS: it then gets https
-// addresses for the other nodes, too.
+// toEtcdMember converts a node to an etcd member. If the caller uses TLS (secured), it receives https URLs for the nodes
+// that support TLS.
 func (s *Server) toEtcdMember(n *client.MapNode, cluster string, secured bool) *etcdpb.Member {
 	scheme := "http://"
 	if secured && n.TLS {
 		scheme = "https://"
 	}
-	m := &etcdpb.Member{ID: numericID(cluster, n.ID), Name: n.ID, PeerURLs: []string{scheme + n.PeerAddr}}
+	member := &etcdpb.Member{ID: numericID(cluster, n.ID), Name: n.ID, PeerURLs: []string{scheme + n.PeerAddr}}
 	if addr := n.EtcdAddrOf(s.keyspace.Name); addr != "" {
-		m.ClientURLs = []string{scheme + addr}
+		member.ClientURLs = []string{scheme + addr}
 	}
-	return m
+	return member
 }
 
-// isOverTLS reports whether a call came over TLS.
+// isOverTLS reports whether the request arrived over TLS.
 func isOverTLS(ctx context.Context) bool {
 	p, ok := peer.FromContext(ctx)
 	if !ok {

@@ -11,12 +11,15 @@ import (
 
 // keyspaceRevisions is the state of the keyspace at a point in time.
 type keyspaceRevisions struct {
-	revision                uint64 // covers all writes that were acknowledged before
-	compactedRevision       uint64 // 0: the keyspace was never compacted
-	compactedRecordRevision uint64 // ModRevision of the record with compactedRevision; 0: there is none
+	// revision covers all writes that were acknowledged before the read.
+	revision uint64
+	// compactedRevision is the revision of the last compaction, or 0 if there was none.
+	compactedRevision uint64
+	// compactedRecordRevision is the ModRevision of the record that stores compactedRevision, or 0 if it does not exist.
+	compactedRecordRevision uint64
 }
 
-// keyspaceRevisions reads the present state of the keyspace. No client has received a later revision.
+// keyspaceRevisions reads the current state of the keyspace. No client has received a later revision.
 func (s *Server) keyspaceRevisions(ctx context.Context, c *client.Client) (keyspaceRevisions, error) {
 	res, err := c.GetWithInfo(ctx, s.keyspace.compactedKey(), client.Instant())
 	if err != nil {
@@ -55,20 +58,23 @@ func (s *kvServer) Compact(ctx context.Context, req *etcdpb.CompactionRequest) (
 
 	for {
 		revs, err := s.keyspaceRevisions(ctx, c)
+		compactedBefore := revs.compactedRecordRevision > 0
 		switch {
 		case err != nil:
 			return nil, err
 		case req.Revision > int64(revs.revision):
 			return nil, errFutureRevision
-			// As in etcd, the first compaction may be at revision 0.
-		case req.Revision < 0, revs.compactedRecordRevision > 0 && req.Revision <= int64(revs.compactedRevision):
+		case req.Revision < 0:
+			return nil, errCompacted
+		// As in etcd, the first compaction may be at revision 0.
+		case compactedBefore && req.Revision <= int64(revs.compactedRevision):
 			return nil, errCompacted
 		}
 
 		compacted := strconv.AppendInt(nil, req.Revision, 10)
 		res, err := c.Put(ctx, s.keyspace.compactedKey(), compacted, client.IfRevision(revs.compactedRecordRevision))
 		if errors.Is(err, client.ErrConditionFailed) {
-			continue // another client has compacted meanwhile
+			continue // lost a race with another compaction
 		}
 		if err != nil {
 			return nil, toEtcdError(err)

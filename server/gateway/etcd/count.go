@@ -30,8 +30,8 @@ func (r keyRange) digest() rangeDigest {
 	return sha256.Sum256(b)
 }
 
-// remainingCounts caches how many keys follow after the pages of a list. So a list that is read in pages is counted
-// once, and not for each page.
+// remainingCounts caches the number of keys that follow each page of a paginated list, so that the list is counted once
+// rather than once per page.
 type remainingCounts struct {
 	mu             sync.Mutex // guards counts and insertionOrder
 	counts         map[rangeDigest]uint64
@@ -40,14 +40,16 @@ type remainingCounts struct {
 
 // countAfterPage returns how many keys follow a page. fromPage is the range from the start of the page on, n the number of
 // keys in the page, and next the first key after it.
-func (c *remainingCounts) countAfterPage(ctx context.Context, cl *client.Client, fromPage keyRange, n uint64, next string) (uint64, error) {
-	afterPage := keyRange{next, fromPage.to, fromPage.revision}.digest()
-	if known, ok := c.get(fromPage.digest()); ok {
-		c.put(afterPage, known-n)
-		return known - n, nil
+func (c *remainingCounts) countAfterPage(
+	ctx context.Context, cl *client.Client, fromPage keyRange, n uint64, next string,
+) (uint64, error) {
+	afterPage := keyRange{from: next, to: fromPage.to, revision: fromPage.revision}.digest()
+	if count, ok := c.get(fromPage.digest()); ok {
+		c.put(afterPage, count-n)
+		return count - n, nil
 	}
-	if known, ok := c.get(afterPage); ok {
-		return known, nil
+	if count, ok := c.get(afterPage); ok {
+		return count, nil
 	}
 
 	res, err := cl.Count(ctx, client.From(next), client.To(fromPage.to), client.AtRevision(fromPage.revision))
@@ -67,10 +69,12 @@ func (c *remainingCounts) get(r rangeDigest) (uint64, bool) {
 func (c *remainingCounts) put(r rangeDigest, n uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.counts == nil {
 		c.counts = make(map[rangeDigest]uint64)
 	}
 	if _, ok := c.counts[r]; !ok {
+		// Evict the oldest entry if the cache is full.
 		if len(c.insertionOrder) == maxRemainingCounts {
 			delete(c.counts, c.insertionOrder[0])
 			c.insertionOrder = c.insertionOrder[1:]

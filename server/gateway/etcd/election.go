@@ -16,7 +16,7 @@ var (
 	errLeaderMissing    = status.Error(codes.Unknown, `"leader" field must be provided`)
 )
 
-// electionServer serves elections in which users of etcd's concurrency.Election can take part, too.
+// electionServer implements the Election service. It interoperates with etcd's concurrency.Election.
 type electionServer struct {
 	etcdpb.UnimplementedElectionServer
 	*Server
@@ -50,14 +50,15 @@ func (s *electionServer) Campaign(ctx context.Context, req *etcdpb.CampaignReque
 }
 
 // proclaim changes the value of a candidate.
-func (s *electionServer) proclaim(ctx context.Context, c *client.Client, me candidate, value []byte) error {
-	lease, err := s.storedLeaseID(ctx, c, me.lease)
+func (s *electionServer) proclaim(ctx context.Context, c *client.Client, self candidate, value []byte) error {
+	lease, err := s.storedLeaseID(ctx, c, self.lease)
 	if err != nil {
 		return err
 	}
+
 	res, err := c.Txn(ctx, client.Txn{
-		If:   []client.Compare{client.IfCreateRevision(me.key, client.Equal, me.createRevision)},
-		Then: []client.Op{client.OpPut(me.key, value, client.WithLease(lease))},
+		If:   []client.Compare{client.IfCreateRevision(self.key, client.Equal, self.createRevision)},
+		Then: []client.Op{client.OpPut(self.key, value, client.WithLease(lease))},
 	})
 	if err == nil && !res.Succeeded {
 		return errNotElected
@@ -78,57 +79,63 @@ func (s *electionServer) candidateOf(l *etcdpb.LeaderKey) (candidate, error) {
 
 // Proclaim changes the value of the leader.
 func (s *electionServer) Proclaim(ctx context.Context, req *etcdpb.ProclaimRequest) (*etcdpb.ProclaimResponse, error) {
-	me, err := s.candidateOf(req.Leader)
+	self, err := s.candidateOf(req.Leader)
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := s.clientOf(ctx)
 	if err == nil {
-		err = s.proclaim(ctx, c, me, req.Value)
+		err = s.proclaim(ctx, c, self, req.Value)
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	header, err := s.currentHeader(ctx, c)
 	return &etcdpb.ProclaimResponse{Header: header}, errorAfterWrite(err)
 }
 
-// Resign gives up the leadership. It is no error if the caller has already lost it.
+// Resign gives up leadership. It succeeds even if the caller is no longer the leader.
 func (s *electionServer) Resign(ctx context.Context, req *etcdpb.ResignRequest) (*etcdpb.ResignResponse, error) {
-	me, err := s.candidateOf(req.Leader)
+	self, err := s.candidateOf(req.Leader)
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := s.clientOf(ctx)
 	if err == nil {
-		err = s.deleteCandidate(ctx, c, me)
+		err = s.deleteCandidate(ctx, c, self)
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	header, err := s.currentHeader(ctx, c)
 	return &etcdpb.ResignResponse{Header: header}, errorAfterWrite(err)
 }
 
-// currentLeader returns the candidate that leads, or nil, and the revision of the read.
+// currentLeader returns the oldest candidate, or nil if there is none, and the revision of the read.
 func (s *Server) currentLeader(ctx context.Context, c *client.Client, name []byte) (*client.KeyValue, uint64, error) {
 	var (
-		first *client.KeyValue
-		info  client.RangeInfo
+		oldest *client.KeyValue
+		info   client.RangeInfo
 	)
 	for kv, err := range c.Range(ctx, s.keyspace.selectCandidates(name), client.Info(&info)) {
 		if err != nil {
 			return nil, 0, toEtcdError(err)
 		}
-		if first == nil || kv.CreateRevision < first.CreateRevision {
-			first = &kv
+		if oldest == nil || kv.CreateRevision < oldest.CreateRevision {
+			oldest = &kv
 		}
 	}
-	return first, info.Revision, nil
+	return oldest, info.Revision, nil
 }
 
 // leaderResponse returns the response for a leader.
-func (s *electionServer) leaderResponse(ctx context.Context, c *client.Client, kv *client.KeyValue, revision uint64) (*etcdpb.LeaderResponse, error) {
+func (s *electionServer) leaderResponse(
+	ctx context.Context, c *client.Client, kv *client.KeyValue, revision uint64,
+) (*etcdpb.LeaderResponse, error) {
 	resp := &etcdpb.LeaderResponse{Header: s.header(revision), Kv: s.keyspace.toEtcdKeyValue(kv)}
 	return resp, s.setClientLeaseIDs(ctx, c, resp.Kv)
 }
@@ -139,6 +146,7 @@ func (s *electionServer) Leader(ctx context.Context, req *etcdpb.LeaderRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	kv, revision, err := s.currentLeader(ctx, c, req.Name)
 	if err == nil && kv == nil {
 		err = errNoElectionLeader
@@ -160,16 +168,19 @@ func (s *electionServer) Observe(req *etcdpb.LeaderRequest, stream etcdpb.Electi
 }
 
 // observeLeader sends the values of one leader, until its leadership ends.
-func (s *electionServer) observeLeader(ctx context.Context, c *client.Client, name []byte, stream etcdpb.Election_ObserveServer) error {
-	kv, revision, err := s.currentLeader(ctx, c, name)
+func (s *electionServer) observeLeader(
+	ctx context.Context, c *client.Client, name []byte, stream etcdpb.Election_ObserveServer,
+) error {
+	leader, revision, err := s.currentLeader(ctx, c, name)
 	if err != nil {
 		return err
 	}
 
-	selector := client.WatchOption(s.keyspace.selectCandidates(name)) // without a leader, wait for any candidate
-	if kv != nil {
-		selector = client.Key(kv.Key)
-		resp, err := s.leaderResponse(ctx, c, kv, revision)
+	// Watch the leader's key or, if there is no leader, all candidates.
+	selector := client.WatchOption(s.keyspace.selectCandidates(name))
+	if leader != nil {
+		selector = client.Key(leader.Key)
+		resp, err := s.leaderResponse(ctx, c, leader, revision)
 		if err == nil {
 			err = stream.Send(resp)
 		}
@@ -178,15 +189,15 @@ func (s *electionServer) observeLeader(ctx context.Context, c *client.Client, na
 		}
 	}
 
-	for u, err := range c.Watch(ctx, selector, client.FromRevision(revision+1)) {
+	for update, err := range c.Watch(ctx, selector, client.FromRevision(revision+1)) {
 		if err != nil {
 			return toEtcdError(err)
 		}
-		for _, ev := range u.Events {
-			if ev.Deleted || kv == nil {
+		for _, ev := range update.Events {
+			if ev.Deleted || leader == nil {
 				return nil
 			}
-			// u.Revision may be later than all writes, so that a later read would seem to go back.
+			// update.Revision may be ahead of the last write, which would make a later read appear to go back in time.
 			resp, err := s.leaderResponse(ctx, c, &ev.KV, ev.KV.ModRevision)
 			if err == nil {
 				err = stream.Send(resp)

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// Errors with etcd's texts, which its clients compare.
+// These errors use etcd's exact messages, because etcd clients match on them.
 var (
 	errEmptyKey         = status.Error(codes.InvalidArgument, "etcdserver: key is not provided")
 	errCompacted        = status.Error(codes.OutOfRange, "etcdserver: mvcc: required revision has been compacted")
@@ -33,11 +33,11 @@ var (
 	errInvalidSort      = status.Error(codes.InvalidArgument, "etcdserver: invalid sort option")
 )
 
-// errResponseTooLarge has a code after which clients do not retry.
+// errResponseTooLarge uses a code that clients do not retry.
 var errResponseTooLarge = status.Error(codes.InvalidArgument,
 	"kvd: the response exceeds the node's memory budget: read the range in pages (set a limit), or raise --max-memory")
 
-// errorTable maps errors of kvd's client and of package gateway to etcd errors; the first match counts.
+// errorTable maps errors from packages client, memory and gateway to etcd errors. The first match wins.
 var errorTable = []struct{ err, response error }{
 	{client.ErrOutcomeUnknown, errTimeout}, // clients do not retry a write after a timeout
 	{client.ErrAnswerLost, errTimeout},     // the write was executed
@@ -60,7 +60,7 @@ var errorTable = []struct{ err, response error }{
 	{client.ErrUnavailable, errNoLeader},
 	{client.ErrClusterReplaced, errNoLeader},
 	{client.ErrClosed, errStopped},
-	{gateway.ErrStopping, errNoLeader}, // clients continue at another node
+	{gateway.ErrStopping, errNoLeader}, // clients fail over to another node
 	{gateway.ErrPermissionsUnavailable, errNoLeader},
 	{gateway.ErrTooManyClients, errTooManyRequests},
 	{gateway.ErrInvalidToken, errInvalidAuthToken},
@@ -69,8 +69,8 @@ var errorTable = []struct{ err, response error }{
 	{context.DeadlineExceeded, status.Error(codes.DeadlineExceeded, "etcdserver: context deadline exceeded")},
 }
 
-// errorAfterWrite converts the error, which may be nil, of a step that follows an executed write. Any error but a timeout
-// would tell the client that the write was rejected.
+// errorAfterWrite converts the error of a step that follows a committed write to errTimeout. Any other error would tell
+// the client that the write was rejected. It returns nil if err is nil.
 func errorAfterWrite(err error) error {
 	if err != nil {
 		return errTimeout
@@ -78,7 +78,7 @@ func errorAfterWrite(err error) error {
 	return nil
 }
 
-// toEtcdError returns the error of etcd that corresponds to an error of kvd's client or of package gateway.
+// toEtcdError converts err using errorTable. Other gRPC status errors pass through unchanged.
 func toEtcdError(err error) error {
 	if err == nil {
 		return nil

@@ -10,10 +10,10 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// healthInterval is how often clients that watch the health are informed of changes.
+// healthInterval is how often the health status is refreshed for clients that watch it.
 const healthInterval = 250 * time.Millisecond
 
-// healthMethods is the prefix of gRPC's health service, which needs no login.
+// healthMethods is the method prefix of the gRPC health service, which requires no credentials.
 const healthMethods = "/grpc.health."
 
 // refreshingHealthServer is gRPC's health service. Check updates the health before it responds.
@@ -23,7 +23,9 @@ type refreshingHealthServer struct {
 }
 
 // Check implements grpc_health_v1.HealthServer.
-func (h refreshingHealthServer) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
+func (h refreshingHealthServer) Check(
+	ctx context.Context, req *grpc_health_v1.HealthCheckRequest,
+) (*grpc_health_v1.HealthCheckResponse, error) {
 	h.refresh()
 	return h.Server.Check(ctx, req)
 }
@@ -34,13 +36,14 @@ func (s *Server) setHealth() {
 	if s.node != nil && s.node.Ready() != nil {
 		status = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	}
-	s.health.SetServingStatus("", status)
+	s.health.SetServingStatus("" /* service */, status)
 }
 
 // healthLoop updates the health until the server stops, and drains the gRPC clients when the node has left its cluster.
 func (s *Server) healthLoop() {
 	tick := time.NewTicker(healthInterval)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-tick.C:

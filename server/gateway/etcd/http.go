@@ -30,7 +30,9 @@ func (s *Server) newHTTP() *http.Server {
 	mux.HandleFunc("/v3beta/", s.serveJSON) // the path before etcd 3.4
 	mux.HandleFunc("GET /version", serveVersion)
 	mux.HandleFunc("GET /health", s.serveHealth)
-	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "ok\n") })
+	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, "ok\n")
+	})
 	mux.HandleFunc("GET /readyz", s.serveReady)
 
 	handler := secure.Site{}.BlockCrossOrigin(mux)
@@ -40,12 +42,17 @@ func (s *Server) newHTTP() *http.Server {
 
 	return &http.Server{
 		Handler: drain.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			defer s.httpRequests.Begin()()
+			endRequest := s.httpRequests.Begin()
+			defer endRequest()
 			handler.ServeHTTP(w, r)
 		})),
 		// Provide the caller's address and certificate in the same way as gRPC.
 		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
-			return peer.NewContext(ctx, &peer.Peer{Addr: conn.RemoteAddr(), LocalAddr: conn.LocalAddr(), AuthInfo: grpctls.InfoOf(conn)})
+			return peer.NewContext(ctx, &peer.Peer{
+				Addr:      conn.RemoteAddr(),
+				LocalAddr: conn.LocalAddr(),
+				AuthInfo:  grpctls.InfoOf(conn),
+			})
 		},
 		ReadHeaderTimeout: httpHeaderTimeout,
 		IdleTimeout:       httpIdleTimeout,
@@ -76,11 +83,14 @@ const notReadyText = "some shards of the node are not ready"
 
 // serveHealth handles health checks. With ?serializable=true they only check that the process is alive.
 func (s *Server) serveHealth(w http.ResponseWriter, r *http.Request) {
-	health, code := struct {
+	health := struct {
 		Health string `json:"health"`
 		Reason string `json:"reason"`
-	}{Health: "true"}, http.StatusOK
-	if r.URL.Query().Get("serializable") != "true" && !s.healthy(r.Context()) {
+	}{Health: "true"}
+	code := http.StatusOK
+
+	livenessOnly := r.URL.Query().Get("serializable") == "true"
+	if !livenessOnly && !s.healthy(r.Context()) {
 		health.Health = "false"
 		health.Reason = notReadyText
 		code = http.StatusServiceUnavailable
@@ -93,11 +103,11 @@ func (s *Server) serveReady(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, notReadyText, http.StatusServiceUnavailable)
 		return
 	}
-	_, _ = io.WriteString(w, "ok\n") // the caller may have gone
+	_, _ = io.WriteString(w, "ok\n") // the client may have disconnected
 }
 
 func writeJSON(w http.ResponseWriter, status int, v any) {
-	data, _ := json.Marshal(v) // v has only strings
+	data, _ := json.Marshal(v) // cannot fail: v contains only strings
 	w.WriteHeader(status)
-	_, _ = w.Write(data) // the caller may have gone
+	_, _ = w.Write(data) // the client may have disconnected
 }

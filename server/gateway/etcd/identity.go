@@ -15,20 +15,20 @@ import (
 )
 
 const (
-	// If this node does not know a keyspace, the keyspace may be new. The server then looks for it every
-	// newKeyspacePollInterval, for at most newKeyspaceTimeout.
+	// An unknown keyspace may have just been created, so the server polls for it every newKeyspacePollInterval, for at most
+	// newKeyspaceTimeout.
 	newKeyspaceTimeout      = time.Second
 	newKeyspacePollInterval = 20 * time.Millisecond
 )
 
-// identity has the numeric IDs that etcd's clients receive for the cluster and its nodes.
+// identity holds the numeric cluster and member IDs that are reported to etcd clients.
 type identity struct {
 	clusterID        string
 	numericClusterID uint64
 	numericMemberID  uint64 // the node that hosts the server; 0 if there is none
 }
 
-// numericID returns a number for a name that is the same on all nodes, and never 0.
+// numericID hashes names to a nonzero ID that is the same on all nodes.
 func numericID(names ...string) uint64 {
 	h := fnv.New64a()
 	for _, name := range names {
@@ -40,8 +40,8 @@ func numericID(names ...string) uint64 {
 // memberID returns the numeric ID of a node.
 func (i *identity) memberID(node string) uint64 { return numericID(i.clusterID, node) }
 
-// loadIdentity finds out the cluster and the tag of the keyspace, when the first call arrives. It fails if the keyspace
-// does not exist.
+// loadIdentity resolves the cluster ID and the keyspace tag on the first request, and verifies the tag on later ones. It
+// fails if the keyspace does not exist.
 func (s *Server) loadIdentity(ctx context.Context) error {
 	if gateway.CheckMember(s.node) != nil {
 		return errNotMember
@@ -51,10 +51,15 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 	}
 
 	cluster, tag, err := s.lookUpKeyspace(ctx)
-	for began := time.Now(); err == nil && tag == "" && time.Since(began) < newKeyspaceTimeout; cluster, tag, err = s.lookUpKeyspace(ctx) {
+	start := time.Now()
+	for err == nil && tag == "" {
+		if time.Since(start) >= newKeyspaceTimeout {
+			break
+		}
 		if err := notify.Pause(ctx, newKeyspacePollInterval); err != nil {
 			return toEtcdError(err)
 		}
+		cluster, tag, err = s.lookUpKeyspace(ctx)
 	}
 	if err != nil {
 		return err
@@ -79,8 +84,7 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 	return nil
 }
 
-// checkKeyspaceTag fails if the keyspace has another tag now, because it was restored from a backup. Streams in
-// progress still use the old tag.
+// checkKeyspaceTag fails if a restore from backup has changed the keyspace's tag. Open streams still use the old tag.
 func (s *Server) checkKeyspaceTag() error {
 	if s.node == nil {
 		return nil
@@ -89,9 +93,11 @@ func (s *Server) checkKeyspaceTag() error {
 	if m == s.checkedMap.Load() {
 		return nil
 	}
+
 	for _, sp := range m.GetSpaces() {
 		if sp.Name == s.keyspace.Name && sp.Tag != s.keyspace.tag {
-			return status.Errorf(codes.FailedPrecondition, "kvd: the keyspace %s was restored from a backup: restart node %s to serve it", sp.Name, s.node.Name())
+			return status.Errorf(codes.FailedPrecondition,
+				"kvd: the keyspace %s was restored from a backup: restart node %s to serve it", sp.Name, s.node.Name())
 		}
 	}
 	s.checkedMap.Store(m)
@@ -112,7 +118,7 @@ func (s *Server) lookUpKeyspace(ctx context.Context) (cluster, tag string, err e
 		}
 	}
 
-	// The server runs without a node. Then a client waits for the cluster map.
+	// There is no local cluster map, so fetch it through a client.
 	c, err := s.clientOf(ctx)
 	if err != nil {
 		return "", "", err

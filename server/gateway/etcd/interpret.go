@@ -14,12 +14,11 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// interpretTxn executes a transaction that kvd does not support directly: with nested transactions, comparisons of ranges,
-// limits or old revisions. It evaluates the transaction on a snapshot, and commits the writes if nothing that was read
-// has changed.
+// interpretTxn executes a transaction that has no native equivalent because it uses nesting, range comparisons, limits or
+// past revisions. It evaluates the transaction on a snapshot, and commits the writes if the read set is unchanged.
 func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	// Read the state first. What the transaction reads is then valid at this revision or later, so the header can
-	// have this revision if nothing is written.
+	// Read the revisions first. The transaction then reads at this revision or later, so the header can report it if nothing
+	// is written.
 	revs, err := s.keyspaceRevisions(ctx, c)
 	if err != nil {
 		return nil, err
@@ -33,7 +32,14 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	var resp *etcdpb.TxnResponse
 	evaluate := func(tx *client.Tx) error {
 		responseOf(ctx).Restart()
-		t = &interpreter{server: s, ctx: tx.Context(), client: c, stateBefore: revs, snapshotReader: tx, pendingWrites: make(map[string]*etcdpb.KeyValue)}
+		t = &interpreter{
+			server:         s,
+			ctx:            tx.Context(),
+			client:         c,
+			stateBefore:    revs,
+			snapshotReader: tx,
+			pendingWrites:  make(map[string]*etcdpb.KeyValue),
+		}
 		var err error
 		resp, err = t.evaluateTxn(req)
 		if err != nil {
@@ -46,7 +52,7 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	err = responseOf(ctx).Collect(ctx, func() (err error) {
 		revision, err = c.Transact(ctx, evaluate)
 		if err != nil {
-			// Drop the keys before Collect waits.
+			// Release the keys before Collect waits for memory.
 			t, resp = nil, nil
 		}
 		return err
@@ -55,7 +61,7 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 		return nil, toEtcdError(err)
 	}
 
-	// Without writes, the revision may come from the clock, and be later than clients can read.
+	// Without writes, the revision may come from the clock and be ahead of the latest readable revision.
 	if len(t.pendingWrites) == 0 {
 		current, err := s.currentRevision(ctx, c)
 		if err != nil {
@@ -72,19 +78,28 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 
 // reconstructResponse returns the response to a transaction that was executed, but whose results were too large for
 // kvd's response. It evaluates the transaction again on the revision before it, without writing.
-func (s *Server) reconstructResponse(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, revision uint64) (*etcdpb.TxnResponse, error) {
+func (s *Server) reconstructResponse(
+	ctx context.Context, c *client.Client, req *etcdpb.TxnRequest, revision uint64,
+) (*etcdpb.TxnResponse, error) {
 	resp, err := s.evaluateAt(ctx, c, req, keyspaceRevisions{revision: revision - 1}, revision)
 	return resp, errorAfterWrite(err)
 }
 
-// evaluateAt evaluates a transaction on a state of the keyspace, without writing. revision is for the response.
+// evaluateAt evaluates a transaction at revs.revision without writing. The response reports revision.
 func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest,
 	revs keyspaceRevisions, revision uint64,
 ) (*etcdpb.TxnResponse, error) {
 	var resp *etcdpb.TxnResponse
 	snapshot := gateway.NewSnapshot(ctx, c, revs.revision)
 	err := responseOf(ctx).Collect(ctx, func() error {
-		t := &interpreter{server: s, ctx: ctx, client: c, stateBefore: revs, snapshotReader: snapshot, pendingWrites: make(map[string]*etcdpb.KeyValue)}
+		t := &interpreter{
+			server:         s,
+			ctx:            ctx,
+			client:         c,
+			stateBefore:    revs,
+			snapshotReader: snapshot,
+			pendingWrites:  make(map[string]*etcdpb.KeyValue),
+		}
 		evaluated, err := t.evaluateTxn(req)
 		if err != nil {
 			return err
@@ -101,7 +116,7 @@ func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.T
 	return resp, nil
 }
 
-// interpreter evaluates a transaction with its nested ones.
+// interpreter evaluates one attempt at a transaction, including nested transactions, and buffers its writes.
 type interpreter struct {
 	server         *Server
 	ctx            context.Context //nolint:containedctx // the request's context
@@ -109,9 +124,11 @@ type interpreter struct {
 	stateBefore    keyspaceRevisions
 	snapshotReader reader // reads keys as they were before the transaction
 
-	pendingWrites    map[string]*etcdpb.KeyValue // by stored key; nil: deleted
-	versionsToFinish []*etcdpb.KeyValue          // may have pendingRevision
-	headersToFinish  []*etcdpb.ResponseHeader    // get the transaction's revision
+	// pendingWrites is indexed by stored key. A nil value is a deletion.
+	pendingWrites map[string]*etcdpb.KeyValue
+	// These parts of the response are patched by setRevision once the commit revision is known.
+	versionsToFinish []*etcdpb.KeyValue
+	headersToFinish  []*etcdpb.ResponseHeader
 }
 
 // reader reads keys at one revision. A client.Tx is a reader that also detects later changes.
@@ -120,7 +137,7 @@ type reader interface {
 	Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error]
 }
 
-// pendingRevision stands for the revision of the transaction until it is known. It is greater than all others.
+// pendingRevision is a placeholder for the commit revision. It compares greater than every real revision.
 const pendingRevision = math.MaxInt64
 
 // setRevision sets the revision of the transaction in its response.
@@ -170,7 +187,8 @@ func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, 
 			return nil, err
 		}
 		if !holds {
-			resp.Succeeded, ops = false, req.Failure
+			resp.Succeeded = false
+			ops = req.Failure
 			break
 		}
 	}
@@ -221,15 +239,18 @@ func (t *interpreter) evaluateCompare(c *etcdpb.Compare) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
 	if len(kvs) == 0 {
 		return c.Target != etcdpb.Compare_VALUE && compareHolds(c, new(etcdpb.KeyValue)), nil
 	}
-	return !slices.ContainsFunc(kvs, func(kv *etcdpb.KeyValue) bool { return !compareHolds(c, kv) }), nil
+	fails := func(kv *etcdpb.KeyValue) bool { return !compareHolds(c, kv) }
+	return !slices.ContainsFunc(kvs, fails), nil
 }
 
 func compareHolds(c *etcdpb.Compare, kv *etcdpb.KeyValue) bool {
 	var order int
-	switch n := comparedNumber(c); c.Target {
+	n := comparedNumber(c)
+	switch c.Target {
 	case etcdpb.Compare_VALUE:
 		order = bytes.Compare(kv.Value, c.GetValue())
 	case etcdpb.Compare_VERSION:
@@ -259,10 +280,14 @@ func compareHolds(c *etcdpb.Compare, kv *etcdpb.KeyValue) bool {
 func (t *interpreter) readBefore(key, end []byte, rangeOpts ...client.RangeOption) ([]*etcdpb.KeyValue, error) {
 	if len(end) > 0 {
 		from, to := t.server.keyspace.storedInterval(key, end)
-		return t.collectKeys(t.snapshotReader.Range(append(rangeOpts, client.From(from), client.To(to))...))
+		rangeOpts = append(rangeOpts, client.From(from), client.To(to))
+		return t.collectKeys(t.snapshotReader.Range(rangeOpts...))
 	}
-	return t.collectKeys(func(yield func(client.KeyValue, error) bool) { // kvd allows more single keys than ranges in a transaction
-		if kv, err := t.snapshotReader.Get(t.server.keyspace.storedKey(key)); !errors.Is(err, client.ErrNotFound) {
+
+	// Use a point read, because a transaction may read more single keys than ranges.
+	return t.collectKeys(func(yield func(client.KeyValue, error) bool) {
+		kv, err := t.snapshotReader.Get(t.server.keyspace.storedKey(key))
+		if !errors.Is(err, client.ErrNotFound) {
 			yield(kv, err)
 		}
 	})
@@ -282,22 +307,23 @@ func (t *interpreter) collectKeys(keys iter.Seq2[client.KeyValue, error]) (kvs [
 	return kvs, nil
 }
 
-// readCurrent returns keys with the changes of the operations so far.
+// readCurrent returns keys with the transaction's pending writes applied.
 func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 	before, err := t.readBefore(key, end)
 	if err != nil || len(t.pendingWrites) == 0 {
 		return before, err
 	}
 
-	s := t.server.keyspace
+	keyspace := t.server.keyspace
 	kvs := slices.DeleteFunc(before, func(kv *etcdpb.KeyValue) bool {
-		_, ok := t.pendingWrites[s.storedKey(kv.Key)]
+		_, ok := t.pendingWrites[keyspace.storedKey(kv.Key)]
 		return ok
 	})
 
-	from, to := s.storedInterval(key, end)
+	from, to := keyspace.storedInterval(key, end)
 	for stored, kv := range t.pendingWrites {
-		if kv == nil || stored < from || stored >= to {
+		inRange := from <= stored && stored < to
+		if kv == nil || !inRange {
 			continue
 		}
 		copied := &etcdpb.KeyValue{
@@ -308,7 +334,8 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 			ModRevision:    kv.ModRevision,
 			Version:        kv.Version,
 		}
-		kvs, t.versionsToFinish = append(kvs, copied), append(t.versionsToFinish, copied)
+		kvs = append(kvs, copied)
+		t.versionsToFinish = append(t.versionsToFinish, copied)
 	}
 
 	slices.SortFunc(kvs, func(a, b *etcdpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
@@ -318,12 +345,15 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 func (t *interpreter) evaluateRange(r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
 	read := t.readAtRevision
 	if r.Revision <= 0 {
-		read = func(r *etcdpb.RangeRequest) ([]*etcdpb.KeyValue, error) { return t.readCurrent(r.Key, r.RangeEnd) }
+		read = func(r *etcdpb.RangeRequest) ([]*etcdpb.KeyValue, error) {
+			return t.readCurrent(r.Key, r.RangeEnd)
+		}
 	}
 	kvs, err := read(r)
 	if err != nil {
 		return nil, err
 	}
+
 	resp := filterSortAndLimit(r, kvs)
 	resp.Header = t.newHeader()
 	return resp, nil
@@ -344,34 +374,43 @@ func (t *interpreter) readAtRevision(r *etcdpb.RangeRequest) ([]*etcdpb.KeyValue
 	}
 
 	from, to := t.server.keyspace.storedInterval(r.Key, r.RangeEnd)
-	return t.collectKeys(t.client.Range(t.ctx, client.From(from), client.To(to), client.AtRevision(uint64(r.Revision))))
+	keys := t.client.Range(t.ctx, client.From(from), client.To(to), client.AtRevision(uint64(r.Revision)))
+	return t.collectKeys(keys)
 }
 
-func (t *interpreter) evaluatePut(r *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
-	found, err := t.readCurrent(r.Key, nil)
+func (t *interpreter) evaluatePut(req *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
+	found, err := t.readCurrent(req.Key, nil /* end */)
 	if err != nil {
 		return nil, err
 	}
 
 	resp := &etcdpb.PutResponse{Header: t.newHeader()}
-	kv := &etcdpb.KeyValue{Key: r.Key, Value: r.Value, Lease: r.Lease, CreateRevision: pendingRevision, ModRevision: pendingRevision, Version: 1}
+	kv := &etcdpb.KeyValue{
+		Key:            req.Key,
+		Value:          req.Value,
+		Lease:          req.Lease,
+		CreateRevision: pendingRevision,
+		ModRevision:    pendingRevision,
+		Version:        1,
+	}
 	if len(found) > 0 {
 		prev := found[0]
-		kv.CreateRevision, kv.Version = prev.CreateRevision, prev.Version+1
-		if r.IgnoreValue {
+		kv.CreateRevision = prev.CreateRevision
+		kv.Version = prev.Version + 1
+		if req.IgnoreValue {
 			kv.Value = prev.Value
 		}
-		if r.IgnoreLease {
+		if req.IgnoreLease {
 			kv.Lease = prev.Lease
 		}
-		if r.PrevKv {
+		if req.PrevKv {
 			resp.PrevKv = prev
 		}
-	} else if r.IgnoreValue || r.IgnoreLease {
+	} else if req.IgnoreValue || req.IgnoreLease {
 		return nil, errKeyNotFound
 	}
 
-	t.pendingWrites[t.server.keyspace.storedKey(r.Key)] = kv
+	t.pendingWrites[t.server.keyspace.storedKey(req.Key)] = kv
 	return resp, nil
 }
 
@@ -383,6 +422,7 @@ func (t *interpreter) evaluateDelete(r *etcdpb.DeleteRangeRequest) (*etcdpb.Dele
 	for _, kv := range kvs {
 		t.pendingWrites[t.server.keyspace.storedKey(kv.Key)] = nil
 	}
+
 	resp := &etcdpb.DeleteRangeResponse{Header: t.newHeader(), Deleted: int64(len(kvs))}
 	if r.PrevKv {
 		resp.PrevKvs = kvs

@@ -41,7 +41,7 @@ var (
 	jsonUnmarshalOptions = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: 2*maxTxnOps + 4}
 )
 
-// httpStatusByCode maps error codes that are not the server's fault.
+// httpStatusByCode maps gRPC codes to HTTP statuses. All other codes map to 500.
 var httpStatusByCode = map[codes.Code]int{
 	codes.Canceled:           499, // the caller has disconnected
 	codes.InvalidArgument:    http.StatusBadRequest,
@@ -81,7 +81,7 @@ func (s *Server) serveJSON(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	exchange := s.memory.NewExchange(w, r, nil)
+	exchange := s.memory.NewExchange(w, r, nil /* slots */)
 	defer exchange.Release()
 	if err := s.executeJSON(exchange, r, m); err != nil {
 		writeError(w, err)
@@ -116,13 +116,13 @@ func (s *Server) executeJSON(w *gateway.Exchange, r *http.Request, m method) err
 
 	in := jsonMessageDecoder{json.NewDecoder(bytes.NewReader(body))}
 	if m.streamDesc != nil {
-		// A stream keeps its body for too long to count as a request.
+		// A stream is long-lived, so its body is charged to stream memory instead of request memory.
 		w.Release()
-		state := s.streamMemory.For(w.Host)
-		if !state.TryResize(jsonStreamBytes + bodyBytes) {
+		reservation := s.streamMemory.For(w.Host)
+		if !reservation.TryResize(jsonStreamBytes + bodyBytes) {
 			return s.rejectUnread(errTooManyRequests)
 		}
-		defer state.Release()
+		defer reservation.Release()
 		s.streamJSON(ctx, w, m, in)
 		return nil
 	}
@@ -131,7 +131,7 @@ func (s *Server) executeJSON(w *gateway.Exchange, r *http.Request, m method) err
 	if err != nil {
 		return err
 	}
-	data, err := encodeJSON(w, resp, "", "")
+	data, err := encodeJSON(w, resp, "" /* prefix */, "" /* suffix */)
 	if err != nil {
 		return err
 	}
@@ -141,7 +141,12 @@ func (s *Server) executeJSON(w *gateway.Exchange, r *http.Request, m method) err
 
 // timeUnits are the units of the header Grpc-Timeout.
 var timeUnits = map[byte]time.Duration{
-	'H': time.Hour, 'M': time.Minute, 'S': time.Second, 'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
+	'H': time.Hour,
+	'M': time.Minute,
+	'S': time.Second,
+	'm': time.Millisecond,
+	'u': time.Microsecond,
+	'n': time.Nanosecond,
 }
 
 // maxTimeout bounds Grpc-Timeout, and avoids an overflow.
@@ -155,22 +160,28 @@ func callContext(r *http.Request) (context.Context, context.CancelFunc, error) {
 		ctx, cancel := context.WithCancel(ctx)
 		return ctx, cancel, nil
 	}
+
 	last := len(text) - 1
 	n, err := strconv.ParseUint(text[:last], 10, 32)
 	unit := timeUnits[text[last]]
 	if err != nil || unit == 0 {
-		return nil, nil, status.Errorf(codes.InvalidArgument, "invalid grpc-timeout: %q must be a number with one of the units H, M, S, m, u and n", text)
+		return nil, nil, status.Errorf(codes.InvalidArgument,
+			"invalid grpc-timeout: %q must be a number with one of the units H, M, S, m, u and n", text)
 	}
-	ctx, cancel := context.WithTimeout(ctx, time.Duration(min(float64(n)*float64(unit), float64(maxTimeout))))
+
+	// Multiply as floats, because the product can overflow a Duration.
+	nanos := min(float64(n)*float64(unit), float64(maxTimeout))
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(nanos))
 	return ctx, cancel, nil
 }
 
-// metadataOf returns the headers that calls use, as gRPC metadata.
+// metadataOf converts the HTTP headers that the handlers need to gRPC metadata.
 func metadataOf(h http.Header) metadata.MD {
 	md := make(metadata.MD)
 	for name, values := range h {
-		switch key, ok := strings.CutPrefix(name, "Grpc-Metadata-"); {
-		case ok:
+		key, isMetadata := strings.CutPrefix(name, "Grpc-Metadata-")
+		switch {
+		case isMetadata:
 			md.Append(key, values...)
 		case name == "Authorization" || name == "User-Agent":
 			md.Append(name, values...)
@@ -197,7 +208,7 @@ func readBody(ctx context.Context, w *gateway.Exchange, limit int) ([]byte, erro
 // jsonMessageDecoder decodes the messages in the body of a request.
 type jsonMessageDecoder struct{ *json.Decoder }
 
-// decodeNext decodes the next message; io.EOF: there is none.
+// decodeNext decodes the next message. It returns io.EOF at the end of the body.
 func (in jsonMessageDecoder) decodeNext(v any) error {
 	var raw json.RawMessage
 	err := in.Decode(&raw)
@@ -213,14 +224,15 @@ func (in jsonMessageDecoder) decodeNext(v any) error {
 	return err
 }
 
-// roundedStartRE matches the start revision of a watch in exponential notation, in which applications in Lua lose its last
-// digits.
+// roundedStartRE matches a watch start revision in exponential notation. Lua applications encode large numbers that way,
+// which drops the last digits.
 var roundedStartRE = regexp.MustCompile(`"start_?[rR]evision"\s*:\s*[0-9.]+[eE]\+?([0-9]{2})\b`)
 
-// undoStartRounding lowers a rounded start revision to the smallest one that it may stand for. So the client misses nothing,
-// but may receive the last change again.
+// undoStartRounding lowers a rounded start revision by the maximum rounding error. The client then misses no events, but
+// may receive the last one again.
 func undoStartRounding(req *etcdpb.WatchRequest, raw []byte) {
-	found, create := roundedStartRE.FindSubmatch(raw), req.GetCreateRequest()
+	found := roundedStartRE.FindSubmatch(raw)
+	create := req.GetCreateRequest()
 	if found == nil || create == nil {
 		return
 	}
@@ -236,16 +248,18 @@ func (in jsonMessageDecoder) decodeSingle(v any) error {
 	return nil
 }
 
-// encodeJSON encodes a message between two texts, and charges it to the exchange. The handler has waited for that memory.
-func encodeJSON(w *gateway.Exchange, v any, before, after string) ([]byte, error) {
+// encodeJSON encodes a message between prefix and suffix, and charges it to the exchange. The charge does not block,
+// because the handler has already waited for that memory.
+func encodeJSON(w *gateway.Exchange, v any, prefix, suffix string) ([]byte, error) {
 	data, err := jsonMarshalOptions.Marshal(v.(proto.Message))
 	if err != nil {
 		return nil, status.Error(codes.Internal, err.Error())
 	}
-	out := bytes.NewBuffer(make([]byte, 0, len(before)+len(data)+len(after)))
-	out.WriteString(before)
+
+	out := bytes.NewBuffer(make([]byte, 0, len(prefix)+len(data)+len(suffix)))
+	out.WriteString(prefix)
 	_ = json.Compact(out, data) // protojson adds spaces, which differ between builds
-	out.WriteString(after)
+	out.WriteString(suffix)
 	return out.Bytes(), toEtcdError(w.Response.Overdraw(out.Len()))
 }
 
@@ -253,8 +267,9 @@ func encodeJSON(w *gateway.Exchange, v any, before, after string) ([]byte, error
 func writeError(w http.ResponseWriter, err error) {
 	st := status.Convert(err)
 	writeStatus(w, st)
-	data, _ := json.Marshal(jsonError{st.Code(), st.Message()}) // a number and a text
-	_, _ = w.Write(data)                                        // the caller may have gone
+	data, _ := json.Marshal(jsonError{Code: st.Code(), Message: st.Message()}) // cannot fail
+	// The write fails only if the client has disconnected.
+	_, _ = w.Write(data)
 }
 
 // writeStatus sends the HTTP status for an error.
@@ -278,8 +293,7 @@ type jsonError struct {
 	Message string     `json:"message,omitempty"`
 }
 
-// streamError is the last line of a stream that fails. Besides etcd's fields it has those that clients of older
-// versions use.
+// streamError is the last line of a failed stream. It also includes the fields that clients of older etcd versions read.
 type streamError struct {
 	jsonError
 
@@ -301,9 +315,13 @@ func (s *Server) streamJSON(ctx context.Context, w *gateway.Exchange, m method, 
 		writeStatus(w, st)
 	}
 	code := httpStatusOf(st)
-	_ = json.NewEncoder(w).Encode(map[string]streamError{ // the caller may have gone
-		"error": {jsonError{st.Code(), st.Message()}, st.Code(), code, http.StatusText(code)},
-	})
+	lastLine := streamError{
+		jsonError:  jsonError{Code: st.Code(), Message: st.Message()},
+		GRPCCode:   st.Code(),
+		HTTPCode:   code,
+		HTTPStatus: http.StatusText(code),
+	}
+	_ = json.NewEncoder(w).Encode(map[string]streamError{"error": lastLine}) // the client may have disconnected
 }
 
 // jsonStream implements grpc.ServerStream for a JSON request.
@@ -327,6 +345,7 @@ func (s *jsonStream) SendMsg(v any) error {
 	if err != nil {
 		return err
 	}
+
 	s.started = true
 	// Some clients, such as python-etcd3gw, decode each HTTP chunk as a message.
 	if err := s.w.WriteChunk(data); err != nil {

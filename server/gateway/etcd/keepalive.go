@@ -13,15 +13,15 @@ import (
 // maxConcurrentRenewals bounds the leases that a stream renews concurrently.
 const maxConcurrentRenewals = 64
 
-// renewalStream is a stream whose client renews leases.
+// renewalStream is the state of one LeaseKeepAlive stream.
 type renewalStream struct {
 	*leaseServer
 	client *client.Client
-	// pendingRenewals has an element for each renewal until its result is received. It limits them to the capacity of
-	// results, so that sending a result never blocks.
+	// pendingRenewals is a semaphore that each renewal holds until its result is received. It has the same capacity as
+	// results, so sending a result never blocks.
 	pendingRenewals chan struct{}
 	results         chan renewalResult
-	readErr         chan error // why the client sends no more requests
+	readErr         chan error // receives the error that ended readRequests
 }
 
 // renewalResult is the result of one renewal.
@@ -38,7 +38,7 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 		return err
 	}
 
-	k := &renewalStream{
+	renewals := &renewalStream{
 		leaseServer:     s,
 		client:          c,
 		pendingRenewals: make(chan struct{}, maxConcurrentRenewals),
@@ -46,21 +46,23 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 		readErr:         make(chan error, 1),
 	}
 	ctx, cancel := context.WithCancel(stream.Context())
-	defer func() { // wait for all renewals: they must not use the client after the call
+	// Wait for all renewals, because they must not use the client after this handler returns.
+	defer func() {
 		cancel()
-		for len(k.pendingRenewals) > 0 {
-			<-k.results
-			<-k.pendingRenewals
+		for len(renewals.pendingRenewals) > 0 {
+			<-renewals.results
+			<-renewals.pendingRenewals
 		}
 	}()
 
-	// This method does not wait for the reader, whose call of Recv returns only after this method has.
-	s.background.Go(func() { k.readErr <- k.readRequests(ctx, stream) })
+	// The handler cannot wait for the reader, because Recv unblocks only after the handler returns.
+	s.background.Go(func() { renewals.readErr <- renewals.readRequests(ctx, stream) })
 
-	for more := true; more || len(k.pendingRenewals) > 0; {
+	reading := true
+	for reading || len(renewals.pendingRenewals) > 0 {
 		select {
-		case result := <-k.results:
-			<-k.pendingRenewals
+		case result := <-renewals.results:
+			<-renewals.pendingRenewals
 			if result.err == nil {
 				result.err = stream.Send(result.resp)
 			}
@@ -68,8 +70,8 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 				return result.err
 			}
 
-		case err := <-k.readErr:
-			more = false
+		case err := <-renewals.readErr:
+			reading = false
 			if !errors.Is(err, io.EOF) {
 				return err
 			}
@@ -99,30 +101,32 @@ func (k *renewalStream) readRequests(ctx context.Context, stream etcdpb.Lease_Le
 
 // renew renews a lease. If the client requires a leader and there is none, it fails early, so that the client can renew
 // its leases at another node.
-func (k *renewalStream) renew(ctx context.Context, id int64) (done renewalResult) {
-	done.err = ctx.Err()
-	if done.err != nil {
-		return done
+func (k *renewalStream) renew(ctx context.Context, id int64) (result renewalResult) {
+	result.err = ctx.Err()
+	if result.err != nil {
+		return result
 	}
-	keep := func(ctx context.Context) (err error) {
-		done.resp, err = k.keepAlive(ctx, k.client, id)
+
+	renewOnce := func(ctx context.Context) (err error) {
+		result.resp, err = k.keepAlive(ctx, k.client, id)
 		return err
 	}
 	if requiresLeader(ctx) {
-		done.err = callLeader(ctx, keep)
+		result.err = callLeader(ctx, renewOnce)
 	} else {
-		done.err = keep(ctx)
+		result.err = renewOnce(ctx)
 	}
-	return done
+	return result
 }
 
-// keepAlive renews a lease. It reads the revision for the header before the renewal. So a client that compares
-// revisions never concludes that a renewal came after the end of the lease.
+// keepAlive renews a lease. It reads the header revision first, so that a client that compares revisions never concludes
+// that the renewal happened after the lease expired.
 func (s *leaseServer) keepAlive(ctx context.Context, c *client.Client, id int64) (*etcdpb.LeaseKeepAliveResponse, error) {
 	header, err := s.currentHeader(ctx, c)
 	if err != nil {
 		return nil, err
 	}
+
 	var ttl time.Duration
 	lease, err := s.storedLeaseID(ctx, c, id)
 	if err == nil {

@@ -29,8 +29,10 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 		return nil, err
 	}
 
+	// Keeping the current value or lease requires a read, and therefore a transaction.
 	if req.IgnoreValue || req.IgnoreLease {
-		resp, err := s.executeTxn(ctx, c, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestPut{RequestPut: req}}}})
+		op := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: req}}
+		resp, err := s.executeTxn(ctx, c, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{op}})
 		if err != nil {
 			return nil, err
 		}
@@ -50,7 +52,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 
 	res, err := c.Put(ctx, s.keyspace.storedKey(req.Key), req.Value, opts...)
 	if err == nil && res.Prev != nil {
-		err = responseOf(ctx).addResults([]client.OpResult{{KV: res.Prev}}, true)
+		err = responseOf(ctx).addResults([]client.OpResult{{KV: res.Prev}}, true /* hasWritten */)
 	}
 	if err != nil {
 		return nil, toEtcdError(err)
@@ -66,7 +68,9 @@ func (s *kvServer) DeleteRange(ctx context.Context, req *etcdpb.DeleteRangeReque
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.executeTxn(ctx, c, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}}}})
+
+	op := &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}}
+	resp, err := s.executeTxn(ctx, c, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{op}})
 	if err != nil {
 		return nil, err
 	}

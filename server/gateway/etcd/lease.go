@@ -21,14 +21,15 @@ var (
 // maxLeaseSeconds is etcd's longest TTL.
 const maxLeaseSeconds = 9_000_000_000
 
-// leaseServer serves leases of kvd. They are in the same slot as the keyspace that the server serves. Only leases with
-// an ID that a client has chosen are in other slots: see leaseid.go.
+// leaseServer implements the Lease service with kvd leases. They live in the keyspace's slot, except for leases with a
+// client-chosen ID; see leaseid.go.
 type leaseServer struct {
 	etcdpb.UnimplementedLeaseServer
 	*Server
 }
 
-// LeaseGrant grants a lease. The response has the actual TTL: like etcd, kvd raises one that is too short.
+// LeaseGrant grants a lease. The TTL is clamped to the supported range and, as in etcd, the response reports the actual
+// TTL.
 func (s *leaseServer) LeaseGrant(ctx context.Context, req *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
 	if req.TTL > maxLeaseSeconds {
 		return nil, errLeaseTooLong
@@ -38,7 +39,10 @@ func (s *leaseServer) LeaseGrant(ctx context.Context, req *etcdpb.LeaseGrantRequ
 		return nil, err
 	}
 
-	const minTTL, maxTTL = int64(client.MinLeaseTTL / time.Second), int64(client.MaxLeaseTTL / time.Second)
+	const (
+		minTTL = int64(client.MinLeaseTTL / time.Second)
+		maxTTL = int64(client.MaxLeaseTTL / time.Second)
+	)
 	resp := &etcdpb.LeaseGrantResponse{ID: req.ID, TTL: min(max(req.TTL, minTTL), maxTTL)}
 	ttl := time.Duration(resp.TTL) * time.Second
 	if req.ID != 0 {
@@ -65,12 +69,13 @@ func (s *Server) currentHeader(ctx context.Context, c *client.Client) (*etcdpb.R
 	return s.header(rev), nil
 }
 
-// LeaseRevoke ends a lease, and deletes its keys.
+// LeaseRevoke revokes a lease and deletes its keys.
 func (s *leaseServer) LeaseRevoke(ctx context.Context, req *etcdpb.LeaseRevokeRequest) (*etcdpb.LeaseRevokeResponse, error) {
 	c, err := s.clientOf(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	lease, err := s.storedLeaseID(ctx, c, req.ID)
 	if err != nil {
 		return nil, err
@@ -78,12 +83,15 @@ func (s *leaseServer) LeaseRevoke(ctx context.Context, req *etcdpb.LeaseRevokeRe
 	if err := c.Revoke(ctx, lease); err != nil {
 		return nil, toEtcdError(err)
 	}
+
 	header, err := s.currentHeader(ctx, c)
 	return &etcdpb.LeaseRevokeResponse{Header: header}, errorAfterWrite(err)
 }
 
 // LeaseTimeToLive returns the remaining TTL of a lease, and its keys. TTL -1 means that the lease does not exist.
-func (s *leaseServer) LeaseTimeToLive(ctx context.Context, req *etcdpb.LeaseTimeToLiveRequest) (*etcdpb.LeaseTimeToLiveResponse, error) {
+func (s *leaseServer) LeaseTimeToLive(
+	ctx context.Context, req *etcdpb.LeaseTimeToLiveRequest,
+) (*etcdpb.LeaseTimeToLiveResponse, error) {
 	c, err := s.clientOf(ctx)
 	if err != nil {
 		return nil, err
@@ -94,10 +102,15 @@ func (s *leaseServer) LeaseTimeToLive(ctx context.Context, req *etcdpb.LeaseTime
 	if err == nil {
 		info, err = c.LeaseState(ctx, lease)
 	}
-	resp := &etcdpb.LeaseTimeToLiveResponse{ID: req.ID, TTL: int64(info.Left / time.Second), GrantedTTL: int64(info.TTL / time.Second)}
+	resp := &etcdpb.LeaseTimeToLiveResponse{
+		ID:         req.ID,
+		TTL:        int64(info.Left / time.Second),
+		GrantedTTL: int64(info.TTL / time.Second),
+	}
 	err = toEtcdError(err)
 	if errors.Is(err, errLeaseNotFound) {
-		resp.TTL, err = -1, nil
+		resp.TTL = -1
+		err = nil
 	}
 	if err != nil {
 		return nil, err
@@ -135,7 +148,8 @@ func (s *leaseServer) LeaseLeases(ctx context.Context, _ *etcdpb.LeaseLeasesRequ
 	}
 
 	chosen, err := s.chosenLeases(ctx, c)
-	if err != nil && !errors.Is(err, errDenied) { // a caller that may not read these records cannot have created any
+	// A caller that may not read the ID records cannot have created any.
+	if err != nil && !errors.Is(err, errDenied) {
 		return nil, err
 	}
 	resp.Leases = append(resp.Leases, chosen...)

@@ -12,9 +12,9 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// Clients of etcd may choose the ID of a lease, but kvd always assigns its own. So for such a lease the keyspace has
-// two records, which translate between the IDs and are attached to the lease. The lease itself is outside the slot of
-// the keyspace. Leases inside the slot have the same ID in both APIs, so they need no lookup.
+// etcd clients may choose the ID of a lease, but kvd always assigns its own. For such a lease, the keyspace stores two
+// records that translate between the IDs and are attached to the lease. The lease itself lives outside the keyspace's
+// slot. Leases inside the slot have the same ID in both APIs, so they need no lookup.
 //
 // 'kvctl backup restore --with-leased' restores the records without the leases. Such records count as missing.
 const (
@@ -23,17 +23,20 @@ const (
 )
 
 // leaseRecordKey returns the key of a record about a lease.
-func (s Keyspace) leaseRecordKey(mark string, id uint64) string {
-	return s.tag + mark + strconv.FormatUint(id, 16)
+func (s Keyspace) leaseRecordKey(prefix string, id uint64) string {
+	return s.tag + prefix + strconv.FormatUint(id, 16)
 }
 
 // ownsLease reports whether a lease is in the slot of the keyspace.
-func (s Keyspace) ownsLease(lease uint64) bool { return slot.OfLease(lease) == slot.Of([]byte(s.tag)) }
+func (s Keyspace) ownsLease(lease uint64) bool {
+	return slot.OfLease(lease) == slot.Of([]byte(s.tag))
+}
 
 // leaseOwnerName returns a name outside the slot of the keyspace, which determines the slot of leases with chosen IDs.
 func (s Keyspace) leaseOwnerName() string {
 	for n := 1; ; n++ {
-		if name := fmt.Sprintf("{etcd/%s/leases/%d}", s.Name, n); slot.Of([]byte(name)) != slot.Of([]byte(s.tag)) {
+		name := fmt.Sprintf("{etcd/%s/leases/%d}", s.Name, n)
+		if slot.Of([]byte(name)) != slot.Of([]byte(s.tag)) {
 			return name
 		}
 	}
@@ -50,10 +53,12 @@ func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int
 		return err
 	}
 
+	// The ID is free if its record is missing or has no lease.
 	chosen := s.keyspace.leaseRecordKey(chosenToStoredPrefix, uint64(id))
+	stored := s.keyspace.leaseRecordKey(storedToChosenPrefix, lease)
 	res, err := c.Txn(ctx, client.Txn{If: []client.Compare{client.IfLease(chosen, client.Equal, 0)}, Then: []client.Op{
 		client.OpPut(chosen, strconv.AppendUint(nil, lease, 16), client.WithLease(lease)),
-		client.OpPut(s.keyspace.leaseRecordKey(storedToChosenPrefix, lease), strconv.AppendUint(nil, uint64(id), 16), client.WithLease(lease)),
+		client.OpPut(stored, strconv.AppendUint(nil, uint64(id), 16), client.WithLease(lease)),
 	}})
 	if err == nil && !res.Succeeded {
 		err = errLeaseExists
@@ -64,7 +69,7 @@ func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int
 	return err
 }
 
-// storedLeaseID returns the ID in kvd of a lease.
+// storedLeaseID translates an etcd client's lease ID to the kvd lease ID.
 func (s *Server) storedLeaseID(ctx context.Context, c *client.Client, id int64) (uint64, error) {
 	if id == 0 || s.keyspace.ownsLease(uint64(id)) {
 		return uint64(id), nil
@@ -82,7 +87,8 @@ func (s *Server) storedLeaseID(ctx context.Context, c *client.Client, id int64) 
 // chosenLeaseID returns the ID by which clients know a lease outside the slot of the keyspace. It searches the history,
 // because the lease may have ended, and old versions of its keys still refer to it.
 func (s *Server) chosenLeaseID(ctx context.Context, c *client.Client, stored int64) (int64, error) {
-	for v, err := range c.History(ctx, s.keyspace.leaseRecordKey(storedToChosenPrefix, uint64(stored))) {
+	recordKey := s.keyspace.leaseRecordKey(storedToChosenPrefix, uint64(stored))
+	for v, err := range c.History(ctx, recordKey) {
 		if err != nil {
 			return 0, toEtcdError(err)
 		}
@@ -91,7 +97,7 @@ func (s *Server) chosenLeaseID(ctx context.Context, c *client.Client, stored int
 			return int64(id), err
 		}
 	}
-	return stored, nil // granted by a client of kvd
+	return stored, nil // granted through the native API
 }
 
 // parseLeaseRecord returns the ID in a record.
@@ -103,25 +109,26 @@ func parseLeaseRecord(record *client.KeyValue) (uint64, error) {
 	return id, nil
 }
 
-// setClientLeaseIDs replaces the IDs of leases in a response by those that clients know.
+// setClientLeaseIDs translates the lease IDs in kvs, in place, to the IDs that etcd clients know.
 func (s *Server) setClientLeaseIDs(ctx context.Context, c *client.Client, kvs ...*etcdpb.KeyValue) error {
-	var known map[int64]int64
+	var chosenByStored map[int64]int64
 	for _, kv := range kvs {
-		if kv == nil || kv.Lease == 0 || s.keyspace.ownsLease(uint64(kv.Lease)) {
+		hasLease := kv != nil && kv.Lease != 0
+		if !hasLease || s.keyspace.ownsLease(uint64(kv.Lease)) {
 			continue
 		}
 
-		chosen, ok := known[kv.Lease]
+		chosen, ok := chosenByStored[kv.Lease]
 		if !ok {
 			var err error
 			chosen, err = s.chosenLeaseID(ctx, c, kv.Lease)
 			if err != nil {
 				return err
 			}
-			if known == nil {
-				known = make(map[int64]int64)
+			if chosenByStored == nil {
+				chosenByStored = make(map[int64]int64)
 			}
-			known[kv.Lease] = chosen
+			chosenByStored[kv.Lease] = chosen
 		}
 		kv.Lease = chosen
 	}
@@ -138,6 +145,7 @@ func (s *Server) chosenLeases(ctx context.Context, c *client.Client) (leases []*
 		if kv.Lease == 0 {
 			continue
 		}
+
 		id, err := strconv.ParseUint(kv.Key[len(prefix):], 16, 64)
 		if err != nil {
 			return nil, fmt.Errorf("lease record %s: %w", kv.Key, err)

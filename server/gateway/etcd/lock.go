@@ -11,20 +11,20 @@ import (
 
 var errSessionExpired = status.Error(codes.Unknown, "mutex: session is expired")
 
-// lockServer serves locks that also exclude the users of etcd's concurrency.Mutex.
+// lockServer implements the Lock service. It interoperates with etcd's concurrency.Mutex.
 type lockServer struct {
 	etcdpb.UnimplementedLockServer
 	*Server
 }
 
-// Lock waits until the caller has the lock. The lock ends when its key is deleted, or with its lease.
+// Lock blocks until the caller holds the lock. The lock is released when its key is deleted or its lease expires.
 func (s *lockServer) Lock(ctx context.Context, req *etcdpb.LockRequest) (*etcdpb.LockResponse, error) {
 	c, err := s.clientOf(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	self, err := s.createCandidate(ctx, c, req.Name, req.Lease, nil)
+	self, err := s.createCandidate(ctx, c, req.Name, req.Lease, nil /* value */)
 	if err != nil {
 		return nil, err
 	}
@@ -47,6 +47,7 @@ func (s *lockServer) Unlock(ctx context.Context, req *etcdpb.UnlockRequest) (*et
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := c.Delete(ctx, s.keyspace.storedKey(req.Key)); err != nil {
 		return nil, toEtcdError(err)
 	}

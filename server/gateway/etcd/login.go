@@ -31,24 +31,26 @@ type callState struct {
 
 type callStateKey struct{}
 
-// clientOf returns a client with the login of a request's caller. It must not be used after the request.
+// clientOf returns a client that acts with the caller's identity. It must not be used after the request finishes.
 func (s *Server) clientOf(ctx context.Context) (*client.Client, error) {
-	v, ok := ctx.Value(callStateKey{}).(*callState)
+	state, ok := ctx.Value(callStateKey{}).(*callState)
 	if !ok {
 		return nil, errors.New("etcd: the context is not that of a request")
 	}
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	if v.client != nil {
-		return v.client, nil
+
+	state.mu.Lock()
+	defer state.mu.Unlock()
+	if state.client != nil {
+		return state.client, nil
 	}
+
 	var err error
-	v.login, err = gateway.ResolveLogin(ctx, s.node, v.caller)
+	state.login, err = gateway.ResolveLogin(ctx, s.node, state.caller)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	v.client, v.releaseClient, err = s.clients.Acquire(v.login)
-	return v.client, toEtcdError(err)
+	state.client, state.releaseClient, err = s.clients.Acquire(state.login)
+	return state.client, toEtcdError(err)
 }
 
 // recheckLogin returns an error if the caller's certificate no longer belongs to its user.
@@ -56,7 +58,9 @@ func (v *callState) recheckLogin(ctx context.Context) error {
 	v.mu.Lock()
 	login := v.login
 	v.mu.Unlock()
-	return toEtcdError(login.Recheck(ctx, v.server.node, credentialsOf(ctx, "")))
+
+	creds := credentialsOf(ctx, "" /* token */)
+	return toEtcdError(login.Recheck(ctx, v.server.node, creds))
 }
 
 // verifyToken returns an error if a stream has an invalid token. A stream may hold its client for a long time before it
@@ -75,16 +79,16 @@ func (s *Server) verifyToken(ctx context.Context) error {
 	return nil // other errors are left to the stream
 }
 
-// recheckLogin calls callState.recheckLogin for the call of a context.
+// recheckLogin calls callState.recheckLogin for the request that ctx belongs to.
 func recheckLogin(ctx context.Context) error {
-	if v, ok := ctx.Value(callStateKey{}).(*callState); ok {
-		return v.recheckLogin(ctx)
+	if state, ok := ctx.Value(callStateKey{}).(*callState); ok {
+		return state.recheckLogin(ctx)
 	}
 	return nil
 }
 
-// mapLoginError returns the error for the caller. Callers without any login get errUserEmpty, because after
-// errInvalidAuthToken their clients would try to renew a token.
+// mapLoginError returns the error to send to the caller. Callers without credentials get errUserEmpty, because
+// errInvalidAuthToken would make their clients try to renew a token.
 func (v *callState) mapLoginError(err error) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -118,8 +122,8 @@ func (s *Server) authMode() kvdpb.AccessState_Rights {
 
 // loginWithToken returns the login of a request's caller, with the given token.
 func (s *Server) loginWithToken(ctx context.Context, token string) (gateway.Login, error) {
-	l, err := gateway.ResolveLogin(ctx, s.node, credentialsOf(ctx, token))
-	return l, toEtcdError(err)
+	login, err := gateway.ResolveLogin(ctx, s.node, credentialsOf(ctx, token))
+	return login, toEtcdError(err)
 }
 
 // credentialsOf returns the credentials of a request's caller, with the given token.
@@ -135,9 +139,11 @@ func credentialsOf(ctx context.Context, token string) gateway.Credentials {
 }
 
 // hostOf returns the host of a request's caller.
-func hostOf(ctx context.Context) string { return share.HostOf(credentialsOf(ctx, "").Addr) }
+func hostOf(ctx context.Context) string {
+	return share.HostOf(credentialsOf(ctx, "" /* token */).Addr)
+}
 
-// tokenOf returns the token in a request. Clients send the one that Authenticate has returned.
+// tokenOf returns the token in the request metadata. Clients obtain it from Authenticate.
 func tokenOf(ctx context.Context) string {
 	for _, key := range []string{"token", "authorization"} {
 		if values := metadata.ValueFromIncomingContext(ctx, key); len(values) > 0 {

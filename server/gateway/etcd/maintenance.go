@@ -17,11 +17,11 @@ import (
 const (
 	// Version is the version of etcd whose API kvd implements. Clients use it to detect features.
 	Version = "3.7.4"
-	// storageVersion is the storage version in Status. kvd's own format is another one.
+	// storageVersion is the storage version that Status reports. It is unrelated to kvd's on-disk format.
 	storageVersion = "3.7.0"
 )
 
-// currentRevisionTimeout is how long Status waits for the shard's present revision.
+// currentRevisionTimeout is how long Status waits for the shard's current revision.
 const currentRevisionTimeout = time.Second
 
 // Errors of maintenance calls, with etcd's texts.
@@ -47,31 +47,33 @@ func (s *maintenanceServer) Status(ctx context.Context, _ *etcdpb.StatusRequest)
 		return nil, err
 	}
 
-	// This makes the client find the leader. It fails if the caller may not read, or the shard has no majority.
-	limited, cancel := context.WithTimeout(ctx, currentRevisionTimeout)
-	current, revisionErr := s.currentRevision(limited, c)
+	// The read also makes the client discover the leader. It fails without read permission or without a quorum.
+	readCtx, cancel := context.WithTimeout(ctx, currentRevisionTimeout)
+	current, revisionErr := s.currentRevision(readCtx, c)
 	cancel()
 
-	m, err := c.Admin().ClusterMap(ctx)
+	clusterMap, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
 	}
-	resp := &etcdpb.StatusResponse{Header: s.header(0), Version: Version, StorageVersion: storageVersion}
-	leader := m.Leaders[s.keyspaceShard(m)]
-	if r := s.keyspaceReplica(); r != nil {
-		resp.RaftTerm = r.Term
-		resp.RaftIndex = r.Committed
-		resp.RaftAppliedIndex = r.Applied
-		resp.DbSize, resp.DbSizeInUse = int64(r.Bytes), int64(r.BytesInUse)
-		resp.Header.RaftTerm = r.Term
-		leader = r.Leader
+
+	resp := &etcdpb.StatusResponse{Header: s.header(0 /* revision */), Version: Version, StorageVersion: storageVersion}
+	leader := clusterMap.Leaders[s.keyspaceShard(clusterMap)]
+	if replica := s.keyspaceReplica(); replica != nil {
+		resp.RaftTerm = replica.Term
+		resp.RaftIndex = replica.Committed
+		resp.RaftAppliedIndex = replica.Applied
+		resp.DbSize = int64(replica.Bytes)
+		resp.DbSizeInUse = int64(replica.BytesInUse)
+		resp.Header.RaftTerm = replica.Term
+		leader = replica.Leader
 	}
 
 	if leader == "" {
 		resp.Errors = append(resp.Errors, status.Convert(errNoLeader).Message())
 		return resp, nil
 	}
-	resp.Leader = numericID(m.ClusterID, leader)
+	resp.Leader = numericID(clusterMap.ClusterID, leader)
 	if revisionErr == nil {
 		resp.Header.Revision = int64(current)
 	}
@@ -83,7 +85,7 @@ func (s *Server) keyspaceShard(m *client.Map) uint32 {
 	return m.Owners[slot.Of([]byte(s.keyspace.tag))]
 }
 
-// keyspaceReplica returns the state of the keyspace's replica on this node; nil: it has none.
+// keyspaceReplica returns the status of the keyspace's replica on this node, or nil if there is none.
 func (s *Server) keyspaceReplica() *kvdpb.ReplicaStatus {
 	if s.node == nil {
 		return nil
@@ -109,11 +111,12 @@ func (s *maintenanceServer) HashKV(ctx context.Context, req *etcdpb.HashKVReques
 	if err != nil {
 		return nil, err
 	}
+
 	hashRev := revs.revision
 	if req.Revision > 0 {
 		hashRev = uint64(req.Revision)
 		if _, err := c.GetWithInfo(ctx, s.keyspace.compactedKey(), client.AtRevision(hashRev)); err != nil {
-			return nil, toEtcdError(err) // the shard has no such old history
+			return nil, toEtcdError(err) // the shard may have compacted this revision
 		}
 	}
 
@@ -134,7 +137,7 @@ func (s *maintenanceServer) HashKV(ctx context.Context, req *etcdpb.HashKVReques
 	}, nil
 }
 
-// Hash is like HashKV at the present revision.
+// Hash is like HashKV at the current revision.
 func (s *maintenanceServer) Hash(ctx context.Context, _ *etcdpb.HashRequest) (*etcdpb.HashResponse, error) {
 	resp, err := s.HashKV(ctx, new(etcdpb.HashKVRequest))
 	if err != nil {
@@ -148,7 +151,7 @@ func (s *maintenanceServer) Defragment(ctx context.Context, _ *etcdpb.Defragment
 	if _, err := s.clientOf(ctx); err != nil {
 		return nil, err
 	}
-	return &etcdpb.DefragmentResponse{Header: s.header(0)}, nil
+	return &etcdpb.DefragmentResponse{Header: s.header(0 /* revision */)}, nil
 }
 
 // Alarm returns an empty list, because kvd has no alarms that an operator has to disarm.
@@ -159,11 +162,11 @@ func (s *maintenanceServer) Alarm(ctx context.Context, req *etcdpb.AlarmRequest)
 	if req.Action == etcdpb.AlarmRequest_ACTIVATE {
 		return nil, errNotCapable
 	}
-	return &etcdpb.AlarmResponse{Header: s.header(0)}, nil
+	return &etcdpb.AlarmResponse{Header: s.header(0 /* revision */)}, nil
 }
 
-// MoveLeader moves the leadership of the keyspace's shard to another node. After some seconds, it returns to the
-// preferred leader.
+// MoveLeader transfers leadership of the keyspace's shard to another node. Leadership returns to the preferred leader
+// after a few seconds.
 func (s *maintenanceServer) MoveLeader(ctx context.Context, req *etcdpb.MoveLeaderRequest) (*etcdpb.MoveLeaderResponse, error) {
 	c, err := s.clientOf(ctx)
 	if err == nil {
@@ -172,6 +175,7 @@ func (s *maintenanceServer) MoveLeader(ctx context.Context, req *etcdpb.MoveLead
 	if err != nil {
 		return nil, err
 	}
+
 	m, err := c.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, toEtcdError(err)
@@ -182,7 +186,7 @@ func (s *maintenanceServer) MoveLeader(ctx context.Context, req *etcdpb.MoveLead
 	if err := s.transferLeadership(ctx, m, req.TargetID); err != nil {
 		return nil, err
 	}
-	return &etcdpb.MoveLeaderResponse{Header: s.header(0)}, nil
+	return &etcdpb.MoveLeaderResponse{Header: s.header(0 /* revision */)}, nil
 }
 
 // transferLeadership transfers leadership of the keyspace's shard to a member, and returns an etcd error.
@@ -197,7 +201,9 @@ func (s *Server) transferLeadership(ctx context.Context, m *client.Map, member u
 	}
 
 	shard := m.Owners[slot.Of([]byte(s.keyspace.tag))]
-	isVoter := slices.ContainsFunc(m.Shards, func(sh client.MapShard) bool { return sh.ID == shard && slices.Contains(sh.Replicas, target) })
+	isVoter := slices.ContainsFunc(m.Shards, func(sh client.MapShard) bool {
+		return sh.ID == shard && slices.Contains(sh.Replicas, target)
+	})
 	if isVoter && target != s.node.Name() {
 		return errTimeout // the transfer may still complete, or succeed on a retry
 	}
@@ -207,14 +213,15 @@ func (s *Server) transferLeadership(ctx context.Context, m *client.Map, member u
 // requireOperate returns an error if the caller has no permission to operate the cluster.
 func (s *Server) requireOperate(ctx context.Context, c *client.Client) error {
 	caller, err := c.Admin().WhoAmI(ctx)
-	switch {
-	case err != nil:
+	if err != nil {
 		return toEtcdError(err)
-	case caller.Mode != client.AccessOn || slices.ContainsFunc(caller.Rights, func(r client.Permission) bool { return r.Kind == "operate" || r.Kind == "admin" }):
-		return nil
-	default:
+	}
+
+	allowsOperate := func(p client.Permission) bool { return p.Kind == "operate" || p.Kind == "admin" }
+	if caller.Mode == client.AccessOn && !slices.ContainsFunc(caller.Rights, allowsOperate) {
 		return errDenied
 	}
+	return nil
 }
 
 // Downgrade is not supported: kvd has its own releases.

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// While a response is encoded, it takes this multiple of its size.
+// Peak memory use while a response is encoded, as a multiple of its size.
 const (
 	grpcCopies = 2
 	jsonCopies = 4
@@ -25,11 +25,14 @@ type responseMemory struct {
 
 func (s *Server) newCallState(ctx context.Context) *callState {
 	caller := credentialsOf(ctx, tokenOf(ctx))
-	v := &callState{server: s, caller: caller, response: responseMemory{s.memory.NewResponse(share.HostOf(caller.Addr)), grpcCopies}}
-	if ctx.Value(http.ServerContextKey) != nil {
-		v.response.copies = jsonCopies
+	response := responseMemory{
+		Response: s.memory.NewResponse(share.HostOf(caller.Addr)),
+		copies:   grpcCopies,
 	}
-	return v
+	if ctx.Value(http.ServerContextKey) != nil {
+		response.copies = jsonCopies
+	}
+	return &callState{server: s, caller: caller, response: response}
 }
 
 // authenticate checks a client's credentials before its large request is read.
@@ -41,15 +44,18 @@ func (s *Server) authenticate(ctx context.Context) error {
 	if !s.node.IsMember() {
 		return errNotMember
 	}
+
 	creds := credentialsOf(ctx, tokenOf(ctx))
 	err := gateway.Authenticate(ctx, s.node, "etcd", creds)
 	if err == nil {
 		return nil
 	}
+
 	// Only a client that has a token should try to renew it.
 	if errors.Is(err, client.ErrUnauthenticated) && creds.Token == "" {
 		err = errUserEmpty
-		if !creds.Certificate.NotBefore().IsZero() {
+		hasCertificate := !creds.Certificate.NotBefore().IsZero()
+		if hasCertificate {
 			err = gateway.ErrUnknownCertificate
 		}
 	}
@@ -68,7 +74,8 @@ func (r *responseMemory) addKey(kv *client.KeyValue) error {
 	return r.Add(r.copies * gateway.SizeOf(kv))
 }
 
-// addResults charges the results of a transaction. Only one that has written nothing can be repeated.
+// addResults charges the results of a transaction. A transaction that has written cannot be retried, so its results may
+// overdraw the budget.
 func (r *responseMemory) addResults(results []client.OpResult, hasWritten bool) error {
 	bytes := 0
 	for _, result := range results {

@@ -12,7 +12,7 @@ import (
 )
 
 // recordRequest adds a finished request to the metrics. It is meant to be deferred. req is nil for a stream.
-func (s *Server) recordRequest(ctx context.Context, req any, began time.Time, err *error) {
+func (s *Server) recordRequest(ctx context.Context, req any, start time.Time, err *error) {
 	outcome := gateway.OK
 	switch {
 	case *err == nil:
@@ -22,15 +22,16 @@ func (s *Server) recordRequest(ctx context.Context, req any, began time.Time, er
 		// A deadline is the usual way to end a watch, or a wait for a lock.
 		outcome = gateway.Canceled
 	default:
-		outcome = gateway.OutcomeOfStatus(ctx, httpStatusOf(status.Convert(*err)))
+		httpStatus := httpStatusOf(status.Convert(*err))
+		outcome = gateway.OutcomeOfStatus(ctx, httpStatus)
 	}
-	s.metrics.Record(outcome, began, isTimed(req))
+	s.metrics.Record(outcome, start, isTimed(req))
 }
 
 // rejectUnread counts a request that was rejected before it was decoded, and returns its etcd error.
 func (s *Server) rejectUnread(err error) error {
 	err = toEtcdError(err)
-	s.recordRequest(context.Background(), nil, time.Now(), &err)
+	s.recordRequest(context.Background(), nil /* req */, time.Now(), &err)
 	return err
 }
 

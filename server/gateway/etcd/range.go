@@ -32,7 +32,7 @@ type rangeReader struct {
 	readRevision uint64 // revision in the response header; 0 if it is not known before the read
 }
 
-// newRangeReader returns a reader for a range, if the range can be read.
+// newRangeReader validates a range request and returns a reader for it.
 func (s *kvServer) newRangeReader(ctx context.Context, req *etcdpb.RangeRequest) (*rangeReader, error) {
 	if err := checkRange(req); err != nil {
 		return nil, err
@@ -42,7 +42,13 @@ func (s *kvServer) newRangeReader(ctx context.Context, req *etcdpb.RangeRequest)
 		return nil, err
 	}
 
-	r := &rangeReader{kvServer: s, ctx: ctx, client: c, req: req, response: responseOf(ctx)}
+	r := &rangeReader{
+		kvServer: s,
+		ctx:      ctx,
+		client:   c,
+		req:      req,
+		response: responseOf(ctx),
+	}
 	r.from, r.to = s.keyspace.storedInterval(req.Key, req.RangeEnd)
 	if req.Revision <= 0 && r.from < r.to {
 		return r, nil
@@ -57,7 +63,7 @@ func (s *kvServer) newRangeReader(ctx context.Context, req *etcdpb.RangeRequest)
 	return r, err
 }
 
-// requestedRevision returns the revision at which to read; 0: the present one.
+// requestedRevision returns the revision to read at, or 0 for the current revision.
 func (r *rangeReader) requestedRevision() uint64 { return uint64(max(r.req.Revision, 0)) }
 
 // Range reads a key or a range.
@@ -95,6 +101,7 @@ func (r *rangeReader) read() (*etcdpb.RangeResponse, error) {
 	case r.req.CountOnly:
 		return r.countKeys()
 	}
+
 	resp, _, err := r.readKeys(math.MaxInt)
 	if err == nil && r.needsAllKeys() {
 		resp = filterSortAndLimit(r.req, resp.Kvs)
@@ -143,7 +150,13 @@ func (r *rangeReader) countKeys() (*etcdpb.RangeResponse, error) {
 // More and Count are not set.
 func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next string, err error) {
 	var info client.RangeInfo
-	opts := []client.RangeOption{client.From(r.from), client.To(r.to), client.AtRevision(r.requestedRevision()), client.Info(&info), client.NoCopy()}
+	opts := []client.RangeOption{
+		client.From(r.from),
+		client.To(r.to),
+		client.AtRevision(r.requestedRevision()),
+		client.Info(&info),
+		client.NoCopy(),
+	}
 	if !r.needsAllKeys() && r.req.Limit > 0 {
 		opts = append(opts, client.Limit(int(r.req.Limit)))
 	}
@@ -152,7 +165,8 @@ func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next s
 	}
 
 	resp = new(etcdpb.RangeResponse)
-	bytes, last := 0, ""
+	bytes := 0
+	last := ""
 	for kv, err := range r.client.Range(r.ctx, opts...) {
 		if err != nil {
 			return nil, "", err
@@ -176,21 +190,27 @@ func (r *rangeReader) readKeys(maxBytes int) (resp *etcdpb.RangeResponse, next s
 		return resp, next, nil
 	}
 
-	resp.More, resp.Count = info.More, int64(len(resp.Kvs))
+	resp.More = info.More
+	resp.Count = int64(len(resp.Kvs))
 	if !info.More {
 		return resp, "", nil
 	}
-	left, err := r.remaining.countAfterPage(r.ctx, r.client, keyRange{r.from, r.to, info.Revision}, uint64(resp.Count), last+"\x00")
-	resp.Count += int64(left)
+
+	// As in etcd, Count includes the keys beyond the limit.
+	fromPage := keyRange{from: r.from, to: r.to, revision: info.Revision}
+	remaining, err := r.remaining.countAfterPage(r.ctx, r.client, fromPage, uint64(resp.Count), last+"\x00")
+	resp.Count += int64(remaining)
 	return resp, "", err
 }
 
-// RangeStream reads a range in several messages. The last one has the header and the number of keys.
+// RangeStream streams a range in several messages. The last message carries the header and the key count.
 func (s *kvServer) RangeStream(req *etcdpb.RangeRequest, stream etcdpb.KV_RangeStreamServer) error {
 	if err := checkRange(req); err != nil {
 		return err
 	}
-	switch { // after Unimplemented, clients use Range
+
+	// Clients fall back to Range when they receive Unimplemented.
+	switch {
 	case isSorted(req):
 		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
 	case isFiltered(req):
@@ -215,7 +235,8 @@ func (s *kvServer) RangeStream(req *etcdpb.RangeRequest, stream etcdpb.KV_RangeS
 
 // streamPages sends the range with one page in memory at a time. It narrows r to the keys that remain.
 func (r *rangeReader) streamPages(stream etcdpb.KV_RangeStreamServer) error {
-	for sent := int64(0); ; {
+	var sent int64
+	for {
 		var page *etcdpb.RangeResponse
 		var next string
 		err := r.response.Collect(r.ctx, func() (err error) {
@@ -235,6 +256,7 @@ func (r *rangeReader) streamPages(stream etcdpb.KV_RangeStreamServer) error {
 			return sendPage(stream, page)
 		}
 
+		// Continue after this page, at the same revision.
 		sent += int64(len(page.Kvs))
 		r.from = next
 		r.req.Revision = int64(cmp.Or(r.requestedRevision(), r.readRevision))
@@ -247,17 +269,20 @@ func (r *rangeReader) streamPages(stream etcdpb.KV_RangeStreamServer) error {
 	}
 }
 
-// sendPage splits a page into messages. The last one has the fields other than the keys.
+// sendPage splits a page into messages. Only the last message carries fields other than the keys.
 func sendPage(stream etcdpb.KV_RangeStreamServer, page *etcdpb.RangeResponse) error {
 	ctx := stream.Context()
 	defer responseOf(ctx).BeginSend(grpcmem.ConnOf(ctx)).End()
+
 	first, bytes := 0, 0
 	for i, kv := range page.Kvs {
 		if i-first >= maxMessageKeys || bytes >= maxMessageBytes {
-			if err := stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: &etcdpb.RangeResponse{Kvs: page.Kvs[first:i]}}); err != nil {
+			part := &etcdpb.RangeResponse{Kvs: page.Kvs[first:i]}
+			if err := stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: part}); err != nil {
 				return err
 			}
-			first, bytes = i, 0
+			first = i
+			bytes = 0
 		}
 		bytes += len(kv.Key) + len(kv.Value)
 	}

@@ -25,30 +25,33 @@ func needsNoValues(r *etcdpb.RangeRequest) bool {
 
 // filterSortAndLimit makes the response from all keys of a range: it filters and sorts them, and applies the limit. As in
 // etcd, filters do not change the count.
-func filterSortAndLimit(r *etcdpb.RangeRequest, kvs []*etcdpb.KeyValue) *etcdpb.RangeResponse {
+func filterSortAndLimit(req *etcdpb.RangeRequest, kvs []*etcdpb.KeyValue) *etcdpb.RangeResponse {
 	resp := &etcdpb.RangeResponse{Count: int64(len(kvs))}
-	if r.CountOnly {
+	if req.CountOnly {
 		return resp
 	}
 
-	if isFiltered(r) {
+	if isFiltered(req) {
 		kvs = slices.DeleteFunc(kvs, func(kv *etcdpb.KeyValue) bool {
-			return !isBetween(kv.ModRevision, r.MinModRevision, r.MaxModRevision) || !isBetween(kv.CreateRevision, r.MinCreateRevision, r.MaxCreateRevision)
+			modMatches := isBetween(kv.ModRevision, req.MinModRevision, req.MaxModRevision)
+			createMatches := isBetween(kv.CreateRevision, req.MinCreateRevision, req.MaxCreateRevision)
+			return !modMatches || !createMatches
 		})
 	}
-	if isSorted(r) {
+	if isSorted(req) {
 		slices.SortStableFunc(kvs, func(a, b *etcdpb.KeyValue) int {
-			if r.SortOrder == etcdpb.RangeRequest_DESCEND {
+			if req.SortOrder == etcdpb.RangeRequest_DESCEND {
 				a, b = b, a
 			}
-			return compareBy(r.SortTarget, a, b)
+			return compareBy(req.SortTarget, a, b)
 		})
 	}
 
-	if r.Limit > 0 && int64(len(kvs)) > r.Limit {
-		kvs, resp.More = kvs[:r.Limit], true
+	if req.Limit > 0 && int64(len(kvs)) > req.Limit {
+		kvs = kvs[:req.Limit]
+		resp.More = true
 	}
-	if r.KeysOnly {
+	if req.KeysOnly {
 		for _, kv := range kvs {
 			kv.Value = nil
 		}
@@ -57,9 +60,11 @@ func filterSortAndLimit(r *etcdpb.RangeRequest, kvs []*etcdpb.KeyValue) *etcdpb.
 	return resp
 }
 
-// isBetween reports whether a revision is within bounds; 0: there is no bound.
-func isBetween(revision, least, most int64) bool {
-	return (least == 0 || revision >= least) && (most == 0 || revision <= most)
+// isBetween reports whether revision is within the inclusive bounds. A bound of 0 is ignored.
+func isBetween(revision, lower, upper int64) bool {
+	tooLow := lower != 0 && revision < lower
+	tooHigh := upper != 0 && revision > upper
+	return !tooLow && !tooHigh
 }
 
 func compareBy(target etcdpb.RangeRequest_SortTarget, a, b *etcdpb.KeyValue) int {

@@ -26,7 +26,7 @@ func newReadSlots() *readSlots {
 	return s
 }
 
-// run calls read once the connection with a remote address has a free slot.
+// run waits for a free slot for the connection with remote address addr, and then calls read.
 func (s *readSlots) run(ctx context.Context, addr string, read func() error) error {
 	bucket := s.buckets[maphash.String(s.seed, addr)%readSlotBuckets]
 	select {

@@ -53,7 +53,7 @@ var routes = map[string]string{
 	"maintenance/downgrade":           "Maintenance/Downgrade",
 }
 
-// method is a method of the API with its implementation. Either call or stream is set.
+// method is an RPC and its implementation. Exactly one of unaryDesc and streamDesc is set.
 type method struct {
 	impl       any
 	unaryDesc  *grpc.MethodDesc
@@ -62,7 +62,11 @@ type method struct {
 
 // info returns the description of a stream for interceptors.
 func (m method) info() *grpc.StreamServerInfo {
-	return &grpc.StreamServerInfo{FullMethod: m.streamDesc.StreamName, IsClientStream: m.streamDesc.ClientStreams, IsServerStream: m.streamDesc.ServerStreams}
+	return &grpc.StreamServerInfo{
+		FullMethod:     m.streamDesc.StreamName,
+		IsClientStream: m.streamDesc.ClientStreams,
+		IsServerStream: m.streamDesc.ServerStreams,
+	}
 }
 
 // addMethods adds the methods of a service that have a path in routes.
@@ -75,9 +79,11 @@ func (s *Server) addMethods(desc grpc.ServiceDesc, impl any) {
 	for i := range desc.Streams {
 		served[service+"/"+desc.Streams[i].StreamName] = method{impl: impl, streamDesc: &desc.Streams[i]}
 	}
+
 	for path, name := range routes {
 		if m, ok := served[name]; ok {
-			s.methods["/v3/"+path], s.methods["/v3beta/"+path] = m, m
+			s.methods["/v3/"+path] = m
+			s.methods["/v3beta/"+path] = m
 		}
 	}
 }

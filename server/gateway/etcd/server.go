@@ -1,4 +1,4 @@
-// Package etcd serves etcd's API, version 3.7, so that applications written for etcd can use a cluster of kvd.
+// Package etcd serves the etcd API, version 3.7, so that applications written for etcd can use a kvd cluster.
 //
 // A [Server] serves one keyspace, a [Keyspace]. All keys of a keyspace have the same {tag}, so they are in one slot and on
 // one shard, whose log gives them etcd's order of revisions. Most files are named after etcd's services: kv.go, txn.go,
@@ -47,7 +47,7 @@ const (
 	serverPingInterval = 30 * time.Second
 	serverPingTimeout  = 10 * time.Second
 
-	// The same values as for the client port of a node, where they were measured.
+	// These values match the node's client port, where they were tuned.
 	maxStreams     = 16_384 // per connection
 	workersPerProc = 16
 	bufferBytes    = 64 << 10
@@ -74,9 +74,9 @@ type Config struct {
 	// History is how long the cluster keeps old versions. The default is 10 minutes. Idle watches report their progress
 	// more often than that, so that clients can resume them after a failure.
 	History time.Duration
-	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	// Clients is the pool shared by the node's gateways. If nil, the server creates its own.
 	Clients *gateway.ClientPool
-	// Budget is the node's memory budget; nil: the server has one of its own.
+	// Budget is the node's memory budget. If nil, the server creates its own.
 	Budget *memory.Budget
 	// Metrics is optional.
 	Metrics gateway.Metrics
@@ -92,23 +92,23 @@ type Node interface {
 	Name() string
 	// Ready returns nil if the node serves all its shards, or the reason why it does not.
 	Ready() error
-	// Map returns the cluster map that clients get; nil: the node has not joined a cluster yet.
+	// Map returns the cluster map that clients see, or nil if the node has not joined a cluster yet.
 	Map() *kvdpb.ClusterMap
-	// Replica returns the state of this node's replica of the shard with a key; nil: it has none.
+	// Replica returns the status of the local replica of the shard that owns key, or nil if there is none.
 	Replica(key string) *kvdpb.ReplicaStatus
 	// EtcdCall records the start of a call or a stream, for metrics and for the list of callers without TLS. ended has
 	// to be called with its error.
 	EtcdCall(ctx context.Context, method string, stream bool) (ended func(error))
 	// EtcdHTTP returns the HTTP handler for the port of a keyspace: api, and the node's own pages.
 	EtcdHTTP(space string, api http.Handler) http.Handler
-	// MoveLeader moves the leadership of the shard with a key from this node to another one.
+	// MoveLeader transfers leadership of the shard that owns key from this node to another node.
 	MoveLeader(ctx context.Context, key, to string) error
 }
 
 // Server serves one keyspace to etcd's clients.
 type Server struct {
 	keyspace        Keyspace      // its tag is empty until identity is set
-	node            Node          // nil: there is none
+	node            Node          // may be nil
 	config          client.Config // configures the clients in the pool
 	clients         *gateway.ClientPool
 	listener        net.Listener
@@ -129,15 +129,16 @@ type Server struct {
 	identityMu sync.Mutex                       // guards changes of identity
 	checkedMap atomic.Pointer[kvdpb.ClusterMap] // see checkKeyspaceTag
 
-	streamsCtx context.Context //nolint:containedctx // ends when streams and blocking calls have to end; canceled by endStreams
+	// streamsCtx is canceled by endStreams to terminate streams and blocking requests.
+	streamsCtx context.Context //nolint:containedctx // lives as long as the server
 	endStreams context.CancelFunc
 
 	closeOnce  sync.Once
-	closing    chan struct{} // closed when background goroutines have to end
+	closing    chan struct{} // closed to stop the background goroutines
 	background sync.WaitGroup
 }
 
-// Open starts to serve. Close has to be called.
+// Open starts a server. The caller must Close it.
 func Open(cfg Config) (*Server, error) {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
@@ -180,12 +181,15 @@ func Open(cfg Config) (*Server, error) {
 
 	options := slices.Concat(port.ServerOptions(), []grpc.ServerOption{
 		grpc.WaitForHandlers(true),
-		grpc.MaxConcurrentStreams(maxStreams), grpc.NumStreamWorkers(uint32(workersPerProc * runtime.GOMAXPROCS(0))),
-		grpc.ReadBufferSize(bufferBytes), grpc.WriteBufferSize(bufferBytes),
+		grpc.MaxConcurrentStreams(maxStreams),
+		grpc.NumStreamWorkers(uint32(workersPerProc * runtime.GOMAXPROCS(0))),
+		grpc.ReadBufferSize(bufferBytes),
+		grpc.WriteBufferSize(bufferBytes),
 		grpc.UnknownServiceHandler(unknownMethod),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minClientPingInterval, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
-		grpc.ChainUnaryInterceptor(s.interceptUnary), grpc.ChainStreamInterceptor(s.interceptStream),
+		grpc.ChainUnaryInterceptor(s.interceptUnary),
+		grpc.ChainStreamInterceptor(s.interceptStream),
 	}, cfg.Options)
 
 	services := []struct {
@@ -218,17 +222,19 @@ func Open(cfg Config) (*Server, error) {
 	s.setHealth()
 	s.background.Go(s.healthLoop)
 	s.listener = cfg.Listener
-	forHTTP := newConnQueue(cfg.Listener)
+	httpConns := newConnQueue(cfg.Listener)
 	s.http = s.newHTTP()
-	s.background.Go(func() { _ = httpmem.Serve(s.http, forHTTP, s.memory.Budget) }) // it returns after Shutdown or Close
-	s.background.Go(func() { s.acceptLoop(forHTTP) })
+	s.background.Go(func() { _ = httpmem.Serve(s.http, httpConns, s.memory.Budget) }) // it returns after Shutdown or Close
+	s.background.Go(func() { s.acceptLoop(httpConns) })
 	return s, nil
 }
 
 // interceptUnary prepares the context of a call, and maps its error.
-func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
+func (s *Server) interceptUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (resp any, err error) {
 	if s.node != nil {
-		ended := s.node.EtcdCall(ctx, info.FullMethod, false)
+		ended := s.node.EtcdCall(ctx, info.FullMethod, false /* stream */)
 		defer func() { ended(err) }()
 	}
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
@@ -237,17 +243,20 @@ func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnarySe
 
 	defer s.recordRequest(ctx, req, time.Now(), &err)
 	if mayBlock(info.FullMethod) {
+		// Close cancels blocking requests instead of waiting for them.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithCancel(ctx)
 		defer cancel()
-		defer context.AfterFunc(s.streamsCtx, cancel)()
+		stop := context.AfterFunc(s.streamsCtx, cancel)
+		defer stop()
 		defer func() {
 			if err != nil && s.streamsCtx.Err() != nil {
 				err = errStopped
 			}
 		}()
 	} else {
-		defer s.activeCalls.Begin()()
+		endCall := s.activeCalls.Begin()
+		defer endCall()
 	}
 
 	state := s.newCallState(ctx)
@@ -263,38 +272,43 @@ func (s *Server) interceptUnary(ctx context.Context, req any, info *grpc.UnarySe
 // interceptStream prepares the context of a stream, and maps its error.
 func (s *Server) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
 	if s.node != nil {
-		ended := s.node.EtcdCall(ss.Context(), info.FullMethod, true)
+		ended := s.node.EtcdCall(ss.Context(), info.FullMethod, true /* stream */)
 		defer func() { ended(err) }()
 	}
 	if strings.HasPrefix(info.FullMethod, healthMethods) {
 		return handler(srv, ss)
 	}
 
-	defer s.recordRequest(ss.Context(), nil, time.Now(), &err)
+	defer s.recordRequest(ss.Context(), nil /* req */, time.Now(), &err)
 	state := s.newCallState(ss.Context())
 	defer state.release()
 	ctx, cancel := context.WithCancel(context.WithValue(ss.Context(), callStateKey{}, state))
 	defer cancel()
-	defer context.AfterFunc(s.streamsCtx, cancel)()
+	stop := context.AfterFunc(s.streamsCtx, cancel)
+	defer stop()
 
 	err = s.loadIdentity(ctx)
 	if err == nil {
 		err = s.verifyToken(ctx)
 	}
 	if err == nil {
-		err = handler(srv, &stream{ss, ctx, state})
+		err = handler(srv, &stream{ServerStream: ss, ctx: ctx, call: state})
 	}
 
 	switch {
 	case s.streamsCtx.Err() != nil && ss.Context().Err() == nil:
 		return errStopped
-	case info.IsClientStream && isTemporary(err) && (!requiresLeader(ctx) || !errors.Is(err, errNoLeader)):
-		return errTimeout // after any other error, clientv3 does not reopen the client's watches
+	case info.IsClientStream && isTemporary(err):
+		lostRequiredLeader := requiresLeader(ctx) && errors.Is(err, errNoLeader)
+		if !lostRequiredLeader {
+			// After any other error, clientv3 does not reopen its watches.
+			return errTimeout
+		}
 	}
 	return state.mapLoginError(err)
 }
 
-// stream is a stream with the context of its callState.
+// stream wraps a grpc.ServerStream so that its context carries the callState.
 type stream struct {
 	grpc.ServerStream
 	ctx  context.Context //nolint:containedctx // the result of Context
@@ -323,7 +337,8 @@ func (s *Server) currentRevision(ctx context.Context, c *client.Client) (uint64,
 func (s *Server) header(revision uint64) *etcdpb.ResponseHeader {
 	h := &etcdpb.ResponseHeader{Revision: int64(revision)}
 	if id := s.identity.Load(); id != nil {
-		h.ClusterId, h.MemberId = id.numericClusterID, id.numericMemberID
+		h.ClusterId = id.numericClusterID
+		h.MemberId = id.numericMemberID
 	}
 	return h
 }

@@ -31,8 +31,8 @@ func (s Keyspace) compactedKey() string { return s.tag + kvdpb.SpaceCompactedKey
 // keysEnd returns the end of the range with all clients' keys.
 func (s Keyspace) keysEnd() string { return s.tag + keysEndPrefix }
 
-// storedInterval returns the stored range for a key, or for a range of etcd's API. There, end is the first key after the
-// range, and a single zero byte stands for the end of the keyspace.
+// storedInterval converts an etcd key or range to the stored range [from, to). In the etcd API, end is exclusive, an empty
+// end selects a single key, and a single zero byte means the end of the keyspace.
 func (s Keyspace) storedInterval(key, end []byte) (from, to string) {
 	from = s.storedKey(key)
 	switch {

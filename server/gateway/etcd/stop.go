@@ -19,11 +19,12 @@ const (
 
 // mayBlock reports whether a call can wait for other clients, without a time limit.
 func mayBlock(method string) bool {
-	return strings.HasPrefix(method, "/"+etcdpb.Lock_ServiceDesc.ServiceName+"/") || strings.HasPrefix(method, "/"+etcdpb.Election_ServiceDesc.ServiceName+"/")
+	return strings.HasPrefix(method, "/"+etcdpb.Lock_ServiceDesc.ServiceName+"/") ||
+		strings.HasPrefix(method, "/"+etcdpb.Election_ServiceDesc.ServiceName+"/")
 }
 
-// Close stops the server in this order: clients are told to use other nodes, calls in progress end, and then watches
-// and other streams end with an error after which clients reopen them at another node.
+// Close stops the server gracefully. It tells clients to use other nodes, waits for in-flight requests, and then
+// terminates watches and other streams with an error that makes clients reopen them on another node.
 func (s *Server) Close() error {
 	s.health.Shutdown()
 	s.grpc.close()
@@ -36,9 +37,9 @@ func (s *Server) Close() error {
 	stopping.Go(func() { _ = s.http.Shutdown(context.Background()) }) // the Close below ends it, if necessary
 	s.activeCalls.Wait(ctx)
 	s.endStreams()
-	late := time.AfterFunc(finalResponsesTimeout, func() { _ = s.http.Close() }) // nothing to do about an error here
+	forceClose := time.AfterFunc(finalResponsesTimeout, func() { _ = s.http.Close() }) // nothing to do about an error here
 	stopping.Wait()
-	late.Stop()
+	forceClose.Stop()
 
 	s.httpRequests.Wait(ctx)
 	s.clients.Detach()
@@ -59,7 +60,7 @@ func (s *Server) drainGRPC() {
 	ctx, cancel := context.WithTimeout(context.Background(), drainTimeout)
 	defer cancel()
 	s.activeCalls.Wait(ctx)
-	late := time.AfterFunc(finalResponsesTimeout, server.Stop)
-	stopping.Wait() // still serves calls that were already on their way
-	late.Stop()
+	forceStop := time.AfterFunc(finalResponsesTimeout, server.Stop)
+	stopping.Wait() // requests that were already in transit are still served
+	forceStop.Stop()
 }

@@ -21,9 +21,10 @@ func (s *kvServer) Txn(ctx context.Context, req *etcdpb.TxnRequest) (*etcdpb.Txn
 		}
 		txn := &etcdpb.TxnResponse{Header: resp.Header, Succeeded: true}
 		resp.Header = &etcdpb.ResponseHeader{Revision: txn.Header.Revision}
-		txn.Responses = []*etcdpb.ResponseOp{{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}}
+		txn.Responses = []*etcdpb.ResponseOp{rangeResponseOp(resp)}
 		return txn, nil
 	}
+
 	c, err := s.clientOf(ctx)
 	if err != nil {
 		return nil, err
@@ -31,14 +32,19 @@ func (s *kvServer) Txn(ctx context.Context, req *etcdpb.TxnRequest) (*etcdpb.Txn
 	return s.executeTxn(ctx, c, req)
 }
 
-// asSingleRead returns the only operation of a transaction if it reads a single key, or any range at an old revision;
-// otherwise nil. clientv3's concurrency.STM reads keys with such transactions. As plain reads, kvd's client can batch
+// asSingleRead returns the transaction's only operation if it reads a single key, or any range at a past revision, and nil
+// otherwise. clientv3's concurrency.STM reads with such transactions. Running them as plain reads lets the client batch
 // them.
 func asSingleRead(req *etcdpb.TxnRequest) *etcdpb.RangeRequest {
 	if len(req.Compare) > 0 || len(req.Success) != 1 || len(req.Failure) > 0 {
 		return nil
 	}
-	if r := req.Success[0].GetRequestRange(); r != nil && (len(r.RangeEnd) == 0 || r.Revision > 0) {
+
+	r := req.Success[0].GetRequestRange()
+	if r == nil {
+		return nil
+	}
+	if len(r.RangeEnd) == 0 || r.Revision > 0 {
 		return r
 	}
 	return nil
@@ -57,6 +63,7 @@ func (s *Server) executeTxn(ctx context.Context, c *client.Client, req *etcdpb.T
 			return nil, err
 		}
 	}
+
 	if err := s.setStoredLeaseIDs(ctx, c, req); err != nil {
 		return nil, toEtcdError(err)
 	}
@@ -72,17 +79,17 @@ func (s *Server) executeTxn(ctx context.Context, c *client.Client, req *etcdpb.T
 	return resp, toEtcdError(err)
 }
 
-// executeCheckedTxn executes a transaction that was checked. kvd executes a flatTxn in one step. All others are interpreted.
+// executeCheckedTxn executes a validated transaction: natively if it can be flattened, and with the interpreter otherwise.
 func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	f := flattenTxn(s.keyspace, req)
-	if f == nil {
+	flat := flattenTxn(s.keyspace, req)
+	if flat == nil {
 		return s.interpretTxn(ctx, c, req)
 	}
 
 	var res client.TxnResult
 	response := responseOf(ctx)
 	err := response.Collect(ctx, func() error {
-		attempt, err := c.Txn(ctx, f.txn)
+		attempt, err := c.Txn(ctx, flat.txn)
 		if err != nil {
 			return err
 		}
@@ -96,9 +103,9 @@ func (s *Server) executeCheckedTxn(ctx context.Context, c *client.Client, req *e
 		return nil, toEtcdError(err)
 	}
 
-	resp, err := f.toResponse(res)
+	resp, err := flat.toResponse(res)
 	switch {
-	case errors.Is(err, errIncompleteRead) && f.hasWrites:
+	case errors.Is(err, errIncompleteRead) && flat.hasWrites:
 		return s.reconstructResponse(ctx, c, req, res.Revision)
 	case errors.Is(err, errIncompleteRead):
 		return s.interpretTxn(ctx, c, req)
@@ -130,10 +137,10 @@ func mayWrite(ops []*etcdpb.RequestOp) bool {
 	})
 }
 
-// errIncompleteRead shows that a response of kvd was too small for all keys that the transaction has read.
+// errIncompleteRead means that the native response could not hold all the keys that the transaction read.
 var errIncompleteRead = errors.New("the response does not have all keys")
 
-// flatTxn is a transaction of etcd in a form that kvd can execute directly.
+// flatTxn is an etcd transaction translated to a single native transaction.
 type flatTxn struct {
 	keyspace                   Keyspace
 	txn                        client.Txn
@@ -142,11 +149,11 @@ type flatTxn struct {
 	rangeCount                 int // number of operations on ranges
 }
 
-// resultDecoder makes the response to one operation from the first results of kvd's transaction, and returns the
-// remaining results.
+// resultDecoder builds the response to one etcd operation from the leading native results, and returns the remaining
+// results.
 type resultDecoder func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error)
 
-// flattenTxn returns a transaction in the form of kvd; nil: kvd cannot execute it directly.
+// flattenTxn translates req to a native transaction. It returns nil if that is not possible.
 func flattenTxn(s Keyspace, req *etcdpb.TxnRequest) *flatTxn {
 	f := &flatTxn{keyspace: s}
 	for _, c := range req.Compare {
@@ -156,24 +163,35 @@ func flattenTxn(s Keyspace, req *etcdpb.TxnRequest) *flatTxn {
 		}
 		f.txn.If = append(f.txn.If, compare)
 	}
-	ok := f.addBranch(req.Success, &f.txn.Then, &f.thenDecoders) && f.addBranch(req.Failure, &f.txn.Else, &f.elseDecoders)
-	if !ok || f.rangeCount > client.MaxTxnRanges || len(f.txn.If)+len(f.txn.Then)+len(f.txn.Else) == 0 {
+
+	if !f.addBranch(req.Success, &f.txn.Then, &f.thenDecoders) {
+		return nil
+	}
+	if !f.addBranch(req.Failure, &f.txn.Else, &f.elseDecoders) {
+		return nil
+	}
+
+	isEmpty := len(f.txn.If)+len(f.txn.Then)+len(f.txn.Else) == 0
+	if f.rangeCount > client.MaxTxnRanges || isEmpty {
 		return nil
 	}
 	return f
 }
 
 var relations = map[etcdpb.Compare_CompareResult]client.Relation{
-	etcdpb.Compare_EQUAL: client.Equal, etcdpb.Compare_NOT_EQUAL: client.NotEqual,
-	etcdpb.Compare_LESS: client.Less, etcdpb.Compare_GREATER: client.Greater,
+	etcdpb.Compare_EQUAL:     client.Equal,
+	etcdpb.Compare_NOT_EQUAL: client.NotEqual,
+	etcdpb.Compare_LESS:      client.Less,
+	etcdpb.Compare_GREATER:   client.Greater,
 }
 
-// toClientCompare returns a comparison in the form of kvd. It returns false if kvd does not support it.
+// toClientCompare converts an etcd comparison. It returns false if there is no native equivalent.
 func (s Keyspace) toClientCompare(c *etcdpb.Compare) (client.Compare, bool) {
 	relation, ok := relations[c.Result]
 	key := s.storedKey(c.Key)
 	n := comparedNumber(c)
-	if !ok || len(c.RangeEnd) > 0 || n < 0 {
+	supported := ok && len(c.RangeEnd) == 0 && n >= 0
+	if !supported {
 		return client.Compare{}, false
 	}
 
@@ -193,7 +211,7 @@ func (s Keyspace) toClientCompare(c *etcdpb.Compare) (client.Compare, bool) {
 	}
 }
 
-// comparedNumber returns the number in a comparison; 0: it compares values.
+// comparedNumber returns the numeric operand of a comparison, or 0 for a value comparison.
 func comparedNumber(c *etcdpb.Compare) int64 {
 	switch c.Target {
 	case etcdpb.Compare_VERSION:
@@ -210,7 +228,7 @@ func comparedNumber(c *etcdpb.Compare) int64 {
 }
 
 // addBranch adds the operations of a branch. It returns false if kvd cannot execute them directly.
-func (f *flatTxn) addBranch(ops []*etcdpb.RequestOp, to *[]client.Op, decoders *[]resultDecoder) bool {
+func (f *flatTxn) addBranch(ops []*etcdpb.RequestOp, branch *[]client.Op, decoders *[]resultDecoder) bool {
 	var deleted []interval
 	for _, op := range ops {
 		var converted []client.Op
@@ -223,7 +241,8 @@ func (f *flatTxn) addBranch(ops []*etcdpb.RequestOp, to *[]client.Op, decoders *
 			converted, decoder = f.convertPut(o.RequestPut)
 		case *etcdpb.RequestOp_RequestDeleteRange:
 			f.hasWrites = true
-			if from, to := f.keyspace.storedInterval(o.RequestDeleteRange.Key, o.RequestDeleteRange.RangeEnd); from < to {
+			from, to := f.keyspace.storedInterval(o.RequestDeleteRange.Key, o.RequestDeleteRange.RangeEnd)
+			if from < to {
 				deleted = append(deleted, interval{from, to})
 			}
 			converted, decoder = f.convertDelete(o.RequestDeleteRange)
@@ -232,12 +251,16 @@ func (f *flatTxn) addBranch(ops []*etcdpb.RequestOp, to *[]client.Op, decoders *
 		if converted == nil {
 			return false
 		}
-		*to, *decoders = append(*to, converted...), append(*decoders, decoder)
+		*branch = append(*branch, converted...)
+		*decoders = append(*decoders, decoder)
 	}
-	// kvd rejects transactions that delete a key twice.
-	return len(mergeIntervals(append([]interval(nil), deleted...))) == len(deleted)
+
+	// A native transaction cannot delete a key twice, so the deleted ranges must not overlap.
+	merged := mergeIntervals(slices.Clone(deleted))
+	return len(merged) == len(deleted)
 }
 
+// convertPut returns the native operations for a put and their decoder, or nil if the put must be interpreted.
 func (f *flatTxn) convertPut(r *etcdpb.PutRequest) ([]client.Op, resultDecoder) {
 	if r.IgnoreValue || r.IgnoreLease {
 		return nil, nil
@@ -246,11 +269,16 @@ func (f *flatTxn) convertPut(r *etcdpb.PutRequest) ([]client.Op, resultDecoder) 
 	if r.PrevKv {
 		opts = append(opts, client.WithPrev())
 	}
-	return []client.Op{client.OpPut(f.keyspace.storedKey(r.Key), r.Value, opts...)},
-		func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-			resp := &etcdpb.PutResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, PrevKv: f.keyspace.toEtcdKeyValue(results[0].KV)}
-			return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponsePut{ResponsePut: resp}}, results[1:], results[0].Err
+	ops := []client.Op{client.OpPut(f.keyspace.storedKey(r.Key), r.Value, opts...)}
+
+	return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
+		resp := &etcdpb.PutResponse{
+			Header: &etcdpb.ResponseHeader{Revision: revision},
+			PrevKv: f.keyspace.toEtcdKeyValue(results[0].KV),
 		}
+		op := &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponsePut{ResponsePut: resp}}
+		return op, results[1:], results[0].Err
+	}
 }
 
 func (f *flatTxn) convertDelete(r *etcdpb.DeleteRangeRequest) ([]client.Op, resultDecoder) {
@@ -259,14 +287,18 @@ func (f *flatTxn) convertDelete(r *etcdpb.DeleteRangeRequest) ([]client.Op, resu
 		if r.PrevKv {
 			opts = append(opts, client.WithPrev())
 		}
-		return []client.Op{client.OpDelete(f.keyspace.storedKey(r.Key), opts...)},
-			func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-				resp := &etcdpb.DeleteRangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, Deleted: int64(results[0].Count)}
-				if results[0].KV != nil {
-					resp.PrevKvs = []*etcdpb.KeyValue{f.keyspace.toEtcdKeyValue(results[0].KV)}
-				}
-				return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: resp}}, results[1:], results[0].Err
+		ops := []client.Op{client.OpDelete(f.keyspace.storedKey(r.Key), opts...)}
+
+		return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
+			resp := &etcdpb.DeleteRangeResponse{
+				Header:  &etcdpb.ResponseHeader{Revision: revision},
+				Deleted: int64(results[0].Count),
 			}
+			if results[0].KV != nil {
+				resp.PrevKvs = []*etcdpb.KeyValue{f.keyspace.toEtcdKeyValue(results[0].KV)}
+			}
+			return deleteResponseOp(resp), results[1:], results[0].Err
+		}
 	}
 
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
@@ -285,7 +317,7 @@ func (f *flatTxn) convertDelete(r *etcdpb.DeleteRangeRequest) ([]client.Op, resu
 			results = results[1:]
 		}
 		resp.Deleted = int64(results[0].Count)
-		return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: resp}}, results[1:], errors.Join(err, results[0].Err)
+		return deleteResponseOp(resp), results[1:], errors.Join(err, results[0].Err)
 	}
 }
 
@@ -293,50 +325,52 @@ func (f *flatTxn) convertRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecod
 	if r.Revision > 0 {
 		return nil, nil
 	}
-	if r.Limit > 0 && len(r.RangeEnd) > 0 && !r.CountOnly {
+	isLimitedRange := r.Limit > 0 && len(r.RangeEnd) > 0
+	if isLimitedRange && !r.CountOnly {
 		switch {
 		case !isSorted(r) && !isFiltered(r):
 			return f.convertLimitedRange(r)
 		case r.Limit > 1:
-			// This needs all keys. If they did not fit into the response, it would be too late to interpret the transaction,
-			// because it would already be executed.
+			// Sorting and filtering need all keys. If they did not fit in the response, the transaction would already have been
+			// executed, and it would be too late to interpret it.
 			return nil, nil
 		}
 	}
 
 	toResponseOp := func(resp *etcdpb.RangeResponse, revision int64) *etcdpb.ResponseOp {
 		resp.Header = &etcdpb.ResponseHeader{Revision: revision}
-		return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}
+		return rangeResponseOp(resp)
 	}
 	if len(r.RangeEnd) == 0 {
-		return []client.Op{client.OpGet(f.keyspace.storedKey(r.Key))},
-			func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-				var kvs []*etcdpb.KeyValue
-				if results[0].KV != nil {
-					kvs = append(kvs, f.keyspace.toEtcdKeyValue(results[0].KV))
-				}
-				return toResponseOp(filterSortAndLimit(r, kvs), revision), results[1:], results[0].Err
+		ops := []client.Op{client.OpGet(f.keyspace.storedKey(r.Key))}
+		return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
+			var kvs []*etcdpb.KeyValue
+			if results[0].KV != nil {
+				kvs = append(kvs, f.keyspace.toEtcdKeyValue(results[0].KV))
 			}
+			return toResponseOp(filterSortAndLimit(r, kvs), revision), results[1:], results[0].Err
+		}
 	}
 
 	f.rangeCount++
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
 	if r.CountOnly {
-		return []client.Op{client.OpCount(client.From(from), client.To(to))},
-			func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-				return toResponseOp(&etcdpb.RangeResponse{Count: int64(results[0].Count)}, revision), results[1:], results[0].Err
-			}
+		ops := []client.Op{client.OpCount(client.From(from), client.To(to))}
+		return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
+			resp := &etcdpb.RangeResponse{Count: int64(results[0].Count)}
+			return toResponseOp(resp, revision), results[1:], results[0].Err
+		}
 	}
 
 	opts := []client.RangeOption{client.From(from), client.To(to), client.NoCopy()}
 	if needsNoValues(r) {
 		opts = append(opts, client.KeysOnly())
 	}
-	return []client.Op{client.OpRange(opts...)},
-		func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-			kvs, err := f.keyspace.completeRange(results[0])
-			return toResponseOp(filterSortAndLimit(r, kvs), revision), results[1:], err
-		}
+	ops := []client.Op{client.OpRange(opts...)}
+	return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
+		kvs, err := f.keyspace.completeRange(results[0])
+		return toResponseOp(filterSortAndLimit(r, kvs), revision), results[1:], err
+	}
 }
 
 // completeRange returns the keys in the result of a read without a limit.
@@ -350,25 +384,28 @@ func (s Keyspace) completeRange(res client.OpResult) ([]*etcdpb.KeyValue, error)
 // toResponse returns the response without its header.
 func (f *flatTxn) toResponse(res client.TxnResult) (*etcdpb.TxnResponse, error) {
 	resp := &etcdpb.TxnResponse{Succeeded: res.Succeeded}
-	tells, results := f.thenDecoders, res.Results
+	decoders := f.thenDecoders
+	results := res.Results
 	if !res.Succeeded {
-		tells = f.elseDecoders
+		decoders = f.elseDecoders
 	}
-	for _, t := range tells {
-		op, rest, err := t(results, int64(res.Revision))
+
+	for _, decode := range decoders {
+		op, rest, err := decode(results, int64(res.Revision))
 		if errors.Is(err, client.ErrAnswerLost) {
 			err = errIncompleteRead
 		}
 		if err != nil {
 			return nil, err
 		}
-		resp.Responses, results = append(resp.Responses, op), rest
+		resp.Responses = append(resp.Responses, op)
+		results = rest
 	}
 	return resp, nil
 }
 
-// convertLimitedRange is like convertRange, for a range with a limit. The response also has the number of all keys, so the
-// transaction reads and counts the range.
+// convertLimitedRange is convertRange for a range with a limit. The response includes the total key count, so the
+// transaction both reads and counts the range.
 func (f *flatTxn) convertLimitedRange(r *etcdpb.RangeRequest) ([]client.Op, resultDecoder) {
 	from, to := f.keyspace.storedInterval(r.Key, r.RangeEnd)
 	opts := []client.RangeOption{client.From(from), client.To(to), client.NoCopy(), client.Limit(int(r.Limit))}
@@ -376,14 +413,27 @@ func (f *flatTxn) convertLimitedRange(r *etcdpb.RangeRequest) ([]client.Op, resu
 		opts = append(opts, client.KeysOnly())
 	}
 	f.rangeCount += 2
-	return []client.Op{client.OpRange(opts...), client.OpCount(client.From(from), client.To(to))},
-		func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
-			page, count := results[0], results[1]
-			if page.More && int64(len(page.KVs)) < r.Limit {
-				return nil, nil, errIncompleteRead
-			}
-			resp := &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: revision}, More: page.More, Count: int64(count.Count)}
-			resp.Kvs = f.keyspace.toEtcdKeyValues(page.KVs)
-			return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}, results[2:], cmp.Or(page.Err, count.Err)
+	ops := []client.Op{client.OpRange(opts...), client.OpCount(client.From(from), client.To(to))}
+
+	return ops, func(results []client.OpResult, revision int64) (*etcdpb.ResponseOp, []client.OpResult, error) {
+		page, count := results[0], results[1]
+		if page.More && int64(len(page.KVs)) < r.Limit {
+			return nil, nil, errIncompleteRead
 		}
+		resp := &etcdpb.RangeResponse{
+			Header: &etcdpb.ResponseHeader{Revision: revision},
+			More:   page.More,
+			Count:  int64(count.Count),
+			Kvs:    f.keyspace.toEtcdKeyValues(page.KVs),
+		}
+		return rangeResponseOp(resp), results[2:], cmp.Or(page.Err, count.Err)
+	}
+}
+
+func rangeResponseOp(resp *etcdpb.RangeResponse) *etcdpb.ResponseOp {
+	return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseRange{ResponseRange: resp}}
+}
+
+func deleteResponseOp(resp *etcdpb.DeleteRangeResponse) *etcdpb.ResponseOp {
+	return &etcdpb.ResponseOp{Response: &etcdpb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: resp}}
 }

@@ -7,17 +7,17 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// maxTxnOps bounds the comparisons, and the operations of each branch, in a transaction. It is etcd's default. A nested
-// transaction may use what the outer one leaves.
+// maxTxnOps bounds the number of comparisons in a transaction, and of operations in each branch. It is etcd's default. A
+// nested transaction gets the remainder of its parent's limit.
 const maxTxnOps = 128
 
 func checkRange(r *etcdpb.RangeRequest) error {
 	if len(r.GetKey()) == 0 {
 		return errEmptyKey
 	}
-	_, order := etcdpb.RangeRequest_SortOrder_name[int32(r.SortOrder)]
-	_, target := etcdpb.RangeRequest_SortTarget_name[int32(r.SortTarget)]
-	if !order || !target {
+	_, validOrder := etcdpb.RangeRequest_SortOrder_name[int32(r.SortOrder)]
+	_, validTarget := etcdpb.RangeRequest_SortTarget_name[int32(r.SortTarget)]
+	if !validOrder || !validTarget {
 		return errInvalidSort
 	}
 	return nil
@@ -42,12 +42,13 @@ func checkDelete(r *etcdpb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn checks a transaction with at most the given number of comparisons, and of operations in each branch.
-func checkTxn(t *etcdpb.TxnRequest, most int) error {
+// checkTxn validates a transaction. It allows at most maxOps comparisons, and maxOps operations in each branch.
+func checkTxn(t *etcdpb.TxnRequest, maxOps int) error {
 	n := max(len(t.GetCompare()), len(t.GetSuccess()), len(t.GetFailure()))
-	if n > most {
+	if n > maxOps {
 		return errTooManyOps
 	}
+
 	for _, c := range t.GetCompare() {
 		if len(c.Key) == 0 {
 			return errEmptyKey
@@ -55,7 +56,7 @@ func checkTxn(t *etcdpb.TxnRequest, most int) error {
 	}
 	for _, branch := range [][]*etcdpb.RequestOp{t.GetSuccess(), t.GetFailure()} {
 		for _, op := range branch {
-			if err := checkOp(op, most-n); err != nil {
+			if err := checkOp(op, maxOps-n); err != nil {
 				return err
 			}
 		}
@@ -63,7 +64,7 @@ func checkTxn(t *etcdpb.TxnRequest, most int) error {
 	return nil
 }
 
-func checkOp(op *etcdpb.RequestOp, most int) error {
+func checkOp(op *etcdpb.RequestOp, maxOps int) error {
 	switch o := op.GetRequest().(type) {
 	case *etcdpb.RequestOp_RequestRange:
 		return checkRange(o.RequestRange)
@@ -72,19 +73,19 @@ func checkOp(op *etcdpb.RequestOp, most int) error {
 	case *etcdpb.RequestOp_RequestDeleteRange:
 		return checkDelete(o.RequestDeleteRange)
 	case *etcdpb.RequestOp_RequestTxn:
-		return checkTxn(o.RequestTxn, most)
+		return checkTxn(o.RequestTxn, maxOps)
 	default:
 		return errKeyNotFound
 	}
 }
 
-// writeSet has the keys that the operations of a branch may write.
+// writeSet holds the keys that the operations of a branch may write.
 type writeSet struct {
 	puts    map[string]bool
 	deleted []interval // sorted, and without overlaps
 }
 
-// interval is a range of stored keys: from is included, to is not.
+// interval is the range [from, to) of stored keys.
 type interval struct{ from, to string }
 
 // checkWrites returns the keys that operations may write. Like etcd, it returns an error if a key is put twice, or is put
@@ -100,20 +101,21 @@ func (s Keyspace) checkWrites(ops []*etcdpb.RequestOp) (writeSet, error) {
 	writes.deleted = mergeIntervals(writes.deleted)
 
 	for _, op := range ops {
-		t := op.GetRequestTxn()
-		if t == nil {
+		nested := op.GetRequestTxn()
+		if nested == nil {
 			continue
 		}
-		success, err := s.checkWrites(t.Success)
+		success, err := s.checkWrites(nested.Success)
 		if err != nil {
 			return writes, err
 		}
-		failure, err := s.checkWrites(t.Failure)
+		failure, err := s.checkWrites(nested.Failure)
 		if err != nil {
 			return writes, err
 		}
 
-		for key := range failure.puts { // only one of the branches is executed
+		// Only one branch is executed, so both may put the same key.
+		for key := range failure.puts {
 			success.puts[key] = true
 		}
 		for key := range success.puts {
@@ -134,10 +136,14 @@ func (s Keyspace) checkWrites(ops []*etcdpb.RequestOp) (writeSet, error) {
 	return writes, nil
 }
 
-// put adds a key.
+// put adds a key to the set. It returns errDuplicateKey if the set already puts or deletes the key.
 func (w *writeSet) put(key string) error {
-	i, exact := slices.BinarySearchFunc(w.deleted, key, func(d interval, key string) int { return cmp.Compare(d.from, key) })
-	if w.puts[key] || exact || (i > 0 && key < w.deleted[i-1].to) {
+	i, startsInterval := slices.BinarySearchFunc(w.deleted, key, func(d interval, key string) int {
+		return cmp.Compare(d.from, key)
+	})
+	insideInterval := i > 0 && key < w.deleted[i-1].to
+	isDeleted := startsInterval || insideInterval
+	if w.puts[key] || isDeleted {
 		return errDuplicateKey
 	}
 	w.puts[key] = true
@@ -149,8 +155,10 @@ func mergeIntervals(intervals []interval) []interval {
 	slices.SortFunc(intervals, func(a, b interval) int { return cmp.Compare(a.from, b.from) })
 	out := intervals[:0]
 	for _, next := range intervals {
-		switch last := len(out) - 1; {
+		last := len(out) - 1
+		switch {
 		case next.from >= next.to:
+			// Drop empty intervals.
 		case last >= 0 && next.from < out[last].to:
 			out[last].to = max(out[last].to, next.to)
 		default:

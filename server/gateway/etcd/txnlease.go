@@ -8,10 +8,10 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// setStoredLeaseIDs replaces the lease IDs in a transaction with kvd's own. IDs of missing leases stay, and kvd then
-// rejects attaching keys to them.
-func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, t *etcdpb.TxnRequest) error {
-	stored := func(id int64) (int64, error) {
+// setStoredLeaseIDs translates the lease IDs in a transaction to kvd lease IDs, in place. The ID of a missing lease is
+// left unchanged, so a put that uses it is rejected when it executes.
+func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, txn *etcdpb.TxnRequest) error {
+	toStoredID := func(id int64) (int64, error) {
 		lease, err := s.storedLeaseID(ctx, c, id)
 		if errors.Is(err, errLeaseNotFound) {
 			return id, nil
@@ -19,22 +19,22 @@ func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, t *etc
 		return int64(lease), err
 	}
 
-	for _, compare := range t.Compare {
+	for _, compare := range txn.Compare {
 		if l, ok := compare.TargetUnion.(*etcdpb.Compare_Lease); ok {
 			var err error
-			l.Lease, err = stored(l.Lease)
+			l.Lease, err = toStoredID(l.Lease)
 			if err != nil {
 				return err
 			}
 		}
 	}
 
-	for _, ops := range [][]*etcdpb.RequestOp{t.Success, t.Failure} {
+	for _, ops := range [][]*etcdpb.RequestOp{txn.Success, txn.Failure} {
 		for _, op := range ops {
 			var err error
 			switch o := op.Request.(type) {
 			case *etcdpb.RequestOp_RequestPut:
-				o.RequestPut.Lease, err = stored(o.RequestPut.Lease)
+				o.RequestPut.Lease, err = toStoredID(o.RequestPut.Lease)
 			case *etcdpb.RequestOp_RequestTxn:
 				err = s.setStoredLeaseIDs(ctx, c, o.RequestTxn)
 			}

@@ -37,7 +37,7 @@ var (
 	errStopped       = status.Error(codes.Unavailable, "etcdserver: server stopped")
 )
 
-// watchStream is a client's stream with its watches. A delivery forwards their events.
+// watchStream is the state of one Watch RPC, which multiplexes many watches. A delivery sends their events.
 type watchStream struct {
 	*Server
 	stream            etcdpb.Watch_WatchServer
@@ -56,8 +56,8 @@ type watchStream struct {
 	closed          bool   // no more watches can be added
 }
 
-// maxPortWatches bounds the watches of a port. All callers with the same login may share one stream from this server to a
-// node. So this is lower than the number of watches that a node allows on a stream.
+// maxPortWatches bounds the number of watches on a port. All callers with the same identity may share one stream from this
+// server to a node, so the bound is below the node's per-stream limit.
 const maxPortWatches = 50_000
 
 // Watch serves a stream of watches.
@@ -68,7 +68,7 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	}
 
 	ctx, cancel := context.WithCancelCause(stream.Context())
-	w := &watchStream{
+	ws := &watchStream{
 		Server:            s.Server,
 		stream:            stream,
 		client:            c,
@@ -81,19 +81,21 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 		ready:             readyQueue{wake: make(chan struct{}, 1)},
 	}
 	if requiresLeader(ctx) {
-		defer s.leaders.addStream(w)()
+		leave := s.leaders.addStream(ws)
+		defer leave()
 	}
 
-	// This method does not wait for the reader, whose call of Recv returns only after this method has.
+	// The handler cannot wait for the reader, because Recv unblocks only after the handler returns.
 	s.background.Go(func() {
-		if err := w.readRequests(ctx); !errors.Is(err, io.EOF) { // after EOF, the client still receives events
+		// After EOF, the client still receives events.
+		if err := ws.readRequests(ctx); !errors.Is(err, io.EOF) {
 			cancel(err)
 		}
 	})
 	var progress sync.WaitGroup
-	progress.Go(func() { w.progressLoop(ctx) })
+	progress.Go(func() { ws.progressLoop(ctx) })
 
-	events := delivery{watchStream: w, reservation: s.memory.Responses.For(w.host)}
+	events := delivery{watchStream: ws, reservation: s.memory.Responses.For(ws.host)}
 	events.run(ctx)
 	progress.Wait()
 
@@ -110,11 +112,12 @@ func (s *watchStream) readRequests(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		switch r := req.RequestUnion.(type) {
 		case *etcdpb.WatchRequest_CreateRequest:
 			err = s.createWatch(ctx, r.CreateRequest)
 		case *etcdpb.WatchRequest_CancelRequest:
-			err = s.cancelWatch(r.CancelRequest.GetWatchId(), nil, &etcdpb.WatchResponse{})
+			err = s.cancelWatch(r.CancelRequest.GetWatchId(), nil /* expected */, &etcdpb.WatchResponse{})
 		case *etcdpb.WatchRequest_ProgressRequest:
 			notify.Wake(s.progressRequested)
 		}
@@ -132,7 +135,8 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 		key = []byte{0}
 	}
 	unbounded := len(end) == 1 && end[0] == 0
-	if len(end) > 0 && !unbounded && bytes.Compare(key, end) >= 0 {
+	hasUpperBound := len(end) > 0 && !unbounded
+	if hasUpperBound && bytes.Compare(key, end) >= 0 {
 		return s.rejectWatch(reasonEmptyRange)
 	}
 	if req.GetStartRevision() < 0 {
@@ -153,12 +157,12 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	present, compacted, err := w.checkAccess(ctx, req.GetStartRevision() > 0)
 	if err != nil {
 		if etcdErr := toEtcdError(err); ctx.Err() == nil && !errors.Is(etcdErr, errStopped) {
-			return s.rejectWatch(etcdErr.Error()) // the stream's other watches go on
+			return s.rejectWatch(etcdErr.Error()) // the stream's other watches are unaffected
 		}
 		return err
 	}
 
-	// A watch without a start revision starts after the present revision. Storing that revision makes it possible to
+	// A watch without a start revision starts after the current revision. Storing that revision makes it possible to
 	// resume the watch after any failure.
 	w.completeUpTo = present
 	if start := uint64(req.GetStartRevision()); start > present {
@@ -217,9 +221,17 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 	}
 
 	if w.completeUpTo+1 < compacted {
-		return s.send(&etcdpb.WatchResponse{Header: s.header(s.maxSentRevision), WatchId: w.id, Canceled: true, CompactRevision: int64(compacted)})
+		return s.send(&etcdpb.WatchResponse{
+			Header:          s.header(s.maxSentRevision),
+			WatchId:         w.id,
+			Canceled:        true,
+			CompactRevision: int64(compacted),
+		})
 	}
-	if s.watchCount.Add(1) > maxPortWatches || !w.reservation.TryResize(watchBytes+2*(len(w.from)+len(w.to))) {
+
+	count := s.watchCount.Add(1)
+	size := watchBytes + 2*(len(w.from)+len(w.to))
+	if count > maxPortWatches || !w.reservation.TryResize(size) {
 		s.watchCount.Add(-1)
 		return s.send(&etcdpb.WatchResponse{
 			Header:       s.header(s.maxSentRevision),
@@ -235,14 +247,15 @@ func (s *watchStream) startWatch(w *watch, present, compacted uint64) error {
 	return nil
 }
 
-// cancelWatch ends a watch, if it exists, and informs the client of the reason. If only is not nil, it leaves
-// other watches alone, because the client may have reused the ID.
-func (s *watchStream) cancelWatch(id int64, only *watch, resp *etcdpb.WatchResponse) error {
+// cancelWatch cancels the watch with the given ID, if any, and sends resp to the client. If expected is not nil, no other
+// watch is canceled, because the client may have reused the ID.
+func (s *watchStream) cancelWatch(id int64, expected *watch, resp *etcdpb.WatchResponse) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	w := s.watches[id]
-	if w == nil || (only != nil && w != only) {
+	idReused := expected != nil && w != expected
+	if w == nil || idReused {
 		return nil
 	}
 
@@ -256,7 +269,7 @@ func (s *watchStream) cancelWatch(id int64, only *watch, resp *etcdpb.WatchRespo
 	return s.send(resp)
 }
 
-// send sends a message. mu is held.
+// send sends a message, and cancels the stream if that fails. s.mu must be held.
 func (s *watchStream) send(resp *etcdpb.WatchResponse) error {
 	err := s.stream.Send(resp)
 	if err != nil {

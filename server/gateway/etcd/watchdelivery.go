@@ -15,16 +15,16 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// readyQueue has the watches of a stream that have work to do, each at most once.
+// readyQueue is a FIFO queue of a stream's watches that have work to do. A watch is queued at most once.
 type readyQueue struct {
 	wake chan struct{} // capacity 1: a watch was added
 
-	// mu guards watches and their field queued. No other lock is taken while it is held.
+	// mu guards watches and watch.queued. No other lock is acquired while it is held.
 	mu      sync.Mutex
 	watches []*watch
 }
 
-// schedule makes the stream's delivery attend to the watch. It does not block.
+// schedule adds the watch to its stream's ready queue. It does not block.
 func (w *watch) schedule() {
 	q := &w.stream.ready
 	q.mu.Lock()
@@ -36,7 +36,7 @@ func (w *watch) schedule() {
 	}
 }
 
-// resume ends the pause of a watch.
+// resume unpauses the watch.
 func (w *watch) resume() {
 	w.paused.Store(false)
 	w.schedule()
@@ -59,6 +59,7 @@ func (q *readyQueue) pop() *watch {
 	if len(q.watches) == 0 {
 		return nil
 	}
+
 	w := q.watches[0]
 	q.watches[0] = nil
 	q.watches = q.watches[1:]
@@ -72,7 +73,7 @@ type delivery struct {
 	*watchStream
 	waits       memoryWaits
 	reservation memory.Reservation // memory for the update that is being sent
-	updateBytes int                // what the current update needs so far
+	updateBytes int                // memory that the current update needs so far
 }
 
 // errUpdateMustWait makes the delivery drop an update, wait for memory, and read the update again.
@@ -91,6 +92,7 @@ func (d *delivery) run(ctx context.Context) {
 			}
 			continue
 		}
+
 		if err := d.serve(ctx, w); err != nil {
 			d.cancel(err)
 		}
@@ -101,6 +103,7 @@ func (d *delivery) run(ctx context.Context) {
 func (d *delivery) close() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	d.closed = true
 	d.waits.queue = nil
 	for _, w := range d.watches {
@@ -108,6 +111,8 @@ func (d *delivery) close() {
 	}
 	d.watchCount.Add(-int64(len(d.watches)))
 	clear(d.watches)
+
+	// Canceled watches are no longer in the map, but may still be queued.
 	for w := d.ready.pop(); w != nil; w = d.ready.pop() {
 		d.free(w)
 	}
@@ -124,7 +129,8 @@ func (d *delivery) free(w *watch) {
 // the stream.
 func (d *delivery) serve(ctx context.Context, w *watch) error {
 	d.mu.Lock()
-	active, from := d.watches[w.id] == w, w.completeUpTo+1
+	active := d.watches[w.id] == w
+	from := w.completeUpTo + 1
 	d.mu.Unlock()
 	if !active {
 		d.free(w)
@@ -141,7 +147,7 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 
 	w.closeSource()
 	w.schedule()
-	// A new watch that the node rejects must fail, or its client would wait for events in vain.
+	// A new watch that the node rejects must fail, or its client would wait for events that never arrive.
 	rejected := !w.established && errors.Is(err, client.ErrOverloaded)
 	w.established = true
 
@@ -174,28 +180,28 @@ func (d *delivery) forwardUpdate(ctx context.Context, w *watch, from uint64) err
 		return w.openSource(ctx, from)
 	}
 
-	u, ok, err := w.source.Poll()
+	update, ok, err := w.source.Poll()
 	if !ok {
 		return err
 	}
 
-	if len(u.Events) > 0 && d.waits.isCurrent(w) {
+	if len(update.Events) > 0 && d.waits.isCurrent(w) {
 		d.reservation = d.waits.finish()
 	}
 	w.established = true
 	d.updateBytes = 0
-	if err := d.charge(gateway.SizeOfEvents(u.Events)); err != nil {
+	if err := d.charge(gateway.SizeOfEvents(update.Events)); err != nil {
 		return err
 	}
 
-	events, err := w.toEtcdEvents(ctx, u.Events, d.charge)
+	events, err := w.toEtcdEvents(ctx, update.Events, d.charge)
 	if err != nil {
 		return err
 	}
 
 	w.retryDelay = 0
 	defer grpcmem.ConnOf(ctx).BeginSend(&d.reservation).End()
-	return w.sendUpdate(events, u.Revision)
+	return w.sendUpdate(events, update.Revision)
 }
 
 // charge adds to the size of the current update. A client cannot page a watch, so no update is too large.

@@ -22,7 +22,7 @@ const (
 	leaderTimeout = 3 * time.Second
 )
 
-// requiresLeader reports whether a client requires a leader: without one, its call has to fail, so that the client can use
+// requiresLeader reports whether the client wants its request to fail when there is no leader, so that it can fail over to
 // another node.
 func requiresLeader(ctx context.Context) bool {
 	md, _ := metadata.FromIncomingContext(ctx)
@@ -30,14 +30,14 @@ func requiresLeader(ctx context.Context) bool {
 	return len(values) > 0 && values[0] == "true"
 }
 
-// leaderProbe ends the streams of clients that require a leader when there is none. It regularly reads the keyspace's revision,
-// once for all of them.
+// leaderProbe detects the loss of the leader and cancels the streams that require one. It polls the keyspace's revision on
+// behalf of all those streams.
 type leaderProbe struct {
 	mu      sync.Mutex                // guards streams
-	streams map[*watchStream]struct{} // nil unless run is running
+	streams map[*watchStream]struct{} // non-nil while the run goroutine is active
 }
 
-// addStream adds a stream, which ends when there is no leader. The caller calls leave when it is done.
+// addStream registers a stream to be canceled on leader loss. The caller must call leave when the stream ends.
 func (p *leaderProbe) addStream(s *watchStream) (leave func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -46,6 +46,7 @@ func (p *leaderProbe) addStream(s *watchStream) (leave func()) {
 		server := s.Server
 		s.background.Go(func() { p.run(server) })
 	}
+
 	p.streams[s] = struct{}{}
 	return func() {
 		p.mu.Lock()
@@ -56,10 +57,16 @@ func (p *leaderProbe) addStream(s *watchStream) (leave func()) {
 
 // run checks for a leader until no stream is left, or the server stops.
 func (p *leaderProbe) run(s *Server) {
-	for c := p.anyClient(); c != nil; c = p.anyClient() {
+	for {
+		c := p.anyClient()
+		if c == nil {
+			return
+		}
 		if s.lacksLeader(c) {
 			p.cancelStreams()
-		} else if notify.Pause(s.streamsCtx, leaderCheckInterval) != nil {
+			continue
+		}
+		if err := notify.Pause(s.streamsCtx, leaderCheckInterval); err != nil {
 			return
 		}
 	}
@@ -92,7 +99,7 @@ func (s *Server) lacksLeader(c *client.Client) bool {
 		if user, ok := s.node.InternalUser(); ok {
 			internalClient, release, err := s.clients.Acquire(gateway.Login{User: user})
 			if err == nil {
-				defer release(false)
+				defer release(false /* rejected */)
 				c = internalClient
 			}
 		}

@@ -21,13 +21,13 @@ import (
 // the events from history later.
 const (
 	maxStreamBufferBytes = 32 << 20  // shared by the watches of a stream
-	minWatchBufferBytes  = 256 << 10 // the least that a watch gets
+	minWatchBufferBytes  = 256 << 10 // minimum share of one watch
 )
 
 // watchBytes is the cost of a watch in the gateway and its client, without the keys. The client port charges its own part.
 const watchBytes = 2 << 10
 
-// watch is a watch of a watchStream.
+// watch is a single etcd watch on a key or range. It belongs to a watchStream.
 type watch struct {
 	stream           *watchStream
 	id               int64
@@ -43,41 +43,54 @@ type watch struct {
 	progressRequest  client.ProgressRequester
 
 	// Once the watch has started, only the delivery uses these fields.
-	source      *client.PolledWatch // nil: it has to be opened
+	source      *client.PolledWatch // nil until opened, and after a failure
 	reservation memory.Reservation
 	retryDelay  time.Duration // the last backoff; 0 after an update
 	established bool          // the watch has had an update, or was resumed
 
-	// The stream's mu guards the following fields.
-	completeUpTo         uint64 // the client has received all events up to this revision
-	lastSentRevision     uint64 // revision of the last event or progress message; clients resume after it
-	progressDueRevision  uint64 // when completeUpTo reaches this revision, the client gets a progress message; 0: none is due
-	reportsProgressAlone bool   // the due message is for this watch alone, not for all watches together
-	idleSinceProgress    bool   // no event since the last regular progress message
+	// The following fields are guarded by stream.mu.
+
+	// completeUpTo is the revision up to which the client has received all events.
+	completeUpTo uint64
+	// lastSentRevision is the revision of the last event or progress notification. Clients resume after it.
+	lastSentRevision uint64
+	// progressDueRevision, if nonzero, triggers a progress notification when completeUpTo reaches it.
+	progressDueRevision uint64
+	// reportsProgressAlone is set if that notification is for this watch rather than for the whole stream.
+	reportsProgressAlone bool
+	// idleSinceProgress is set if no event was sent since the last periodic progress tick.
+	idleSinceProgress bool
 }
 
-// filter has the kinds of events that a watch does not send.
+// filter specifies the event types that a watch omits.
 type filter struct{ excludesPuts, excludesDeletes bool }
 
 func filterOf(types []etcdpb.WatchCreateRequest_FilterType) (f filter) {
 	for _, t := range types {
-		f.excludesPuts = f.excludesPuts || t == etcdpb.WatchCreateRequest_NOPUT
-		f.excludesDeletes = f.excludesDeletes || t == etcdpb.WatchCreateRequest_NODELETE
+		switch t {
+		case etcdpb.WatchCreateRequest_NOPUT:
+			f.excludesPuts = true
+		case etcdpb.WatchCreateRequest_NODELETE:
+			f.excludesDeletes = true
+		}
 	}
 	return f
 }
 
 // checkAccess checks that the caller may read all keys of the watch. It returns the present and the compacted revision
 // of the keyspace. Without a leader it waits, as the watch would for events.
-func (w *watch) checkAccess(ctx context.Context, needsCompacted bool) (present, compacted uint64, err error) {
+func (w *watch) checkAccess(ctx context.Context, needsCompacted bool) (current, compacted uint64, err error) {
 	for {
 		var info client.RangeInfo
 		err = nil // the loop does not set err if the range has no keys
-		for _, err = range w.stream.client.Range(ctx, client.From(w.from), client.To(w.to), client.Limit(1), client.KeysOnly(), client.Info(&info)) {
+		keys := w.stream.client.Range(ctx,
+			client.From(w.from), client.To(w.to), client.Limit(1), client.KeysOnly(), client.Info(&info))
+		for _, err = range keys {
 			if err != nil {
 				break
 			}
 		}
+
 		if err == nil && needsCompacted {
 			var revisions keyspaceRevisions
 			revisions, err = w.stream.keyspaceRevisions(ctx, w.stream.client)
@@ -92,15 +105,22 @@ func (w *watch) checkAccess(ctx context.Context, needsCompacted bool) (present, 
 // isTemporary reports whether a read failed, after client.Config.Timeout, because there was no leader or too much load.
 func isTemporary(err error) bool {
 	err = toEtcdError(err)
-	return !errors.Is(err, errStopped) && (errors.Is(err, errTooManyRequests) || status.Code(err) == codes.Unavailable)
+	if errors.Is(err, errStopped) {
+		return false
+	}
+	return errors.Is(err, errTooManyRequests) || status.Code(err) == codes.Unavailable
 }
 
 // openSource starts to read events at a revision.
 func (w *watch) openSource(ctx context.Context, from uint64) (err error) {
 	s := w.stream
 	opts := []client.WatchOption{
-		client.From(w.from), client.To(w.to), client.FromRevision(from),
-		client.Buffer(w.maxBufferBytes), s.backlog.Quota(), client.WithProgressRequester(&w.progressRequest),
+		client.From(w.from),
+		client.To(w.to),
+		client.FromRevision(from),
+		client.Buffer(w.maxBufferBytes),
+		s.backlog.Quota(),
+		client.WithProgressRequester(&w.progressRequest),
 	}
 	switch {
 	case w.filter.excludesPuts && !w.filter.excludesDeletes:
@@ -111,6 +131,7 @@ func (w *watch) openSource(ctx context.Context, from uint64) (err error) {
 	if w.wantsPrev {
 		opts = append(opts, client.WithPrev())
 	}
+
 	w.source, err = s.client.PollWatch(ctx, w.schedule, opts...)
 	return err
 }
@@ -131,13 +152,16 @@ func (w *watch) sendUpdate(events []*etcdpb.Event, revision uint64) error {
 	if s.watches[w.id] != w {
 		return context.Canceled
 	}
-	if len(events) == 0 { // clients would treat a message without events as a progress report
+	// Clients would mistake a message without events for a progress notification.
+	if len(events) == 0 {
 		return w.advanceLocked(revision)
 	}
-	w.lastSentRevision, w.idleSinceProgress = uint64(events[len(events)-1].Kv.ModRevision), false
+
+	w.lastSentRevision = uint64(events[len(events)-1].Kv.ModRevision)
+	w.idleSinceProgress = false
 	s.maxSentRevision = max(s.maxSentRevision, w.lastSentRevision)
-	err := s.sendEvents(&etcdpb.WatchResponse{Header: s.header(w.lastSentRevision), WatchId: w.id, Events: events}, w.acceptsFragments)
-	if err != nil {
+	resp := &etcdpb.WatchResponse{Header: s.header(w.lastSentRevision), WatchId: w.id, Events: events}
+	if err := s.sendEvents(resp, w.acceptsFragments); err != nil {
 		return err
 	}
 	return w.advanceLocked(revision)
@@ -165,7 +189,8 @@ func (w *watch) advanceLocked(revision uint64) error {
 
 // toEtcdEvents converts changes to etcd events, omitting those that the watch filters out.
 func (w *watch) toEtcdEvents(ctx context.Context, changes []*client.Event, charge func(bytes int) error) ([]*etcdpb.Event, error) {
-	if len(changes) == 0 || (w.filter.excludesPuts && w.filter.excludesDeletes) {
+	excludesAll := w.filter.excludesPuts && w.filter.excludesDeletes
+	if len(changes) == 0 || excludesAll {
 		return nil, nil
 	}
 
@@ -181,6 +206,7 @@ func (w *watch) toEtcdEvents(ctx context.Context, changes []*client.Event, charg
 
 	events := make([]*etcdpb.Event, 0, len(changes))
 	kvs := make([]*etcdpb.KeyValue, 0, 2*len(changes))
+	// Allocate all messages at once.
 	slab := make([]struct {
 		event etcdpb.Event
 		kv    etcdpb.KeyValue
@@ -209,14 +235,17 @@ func (w *watch) toEtcdEvents(ctx context.Context, changes []*client.Event, charg
 // sendEvents sends a message with events. If the client accepts fragments, a long message is split as in etcd. mu is
 // held.
 func (s *watchStream) sendEvents(resp *etcdpb.WatchResponse, fragment bool) error {
-	if !fragment || len(resp.Events) < 2 || resp.SizeVT() < MaxRequestBytes {
+	canSplit := fragment && len(resp.Events) >= 2
+	if !canSplit || resp.SizeVT() < MaxRequestBytes {
 		return s.send(resp)
 	}
 
 	remaining := resp.Events
 	base := proto.Size(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: true})
 	for len(remaining) > 0 {
-		n, size := 0, base
+		// Take as many events as fit, but at least one.
+		n := 0
+		size := base
 		for n < len(remaining) {
 			size += 1 + protowire.SizeBytes(remaining[n].SizeVT()) // one byte for the field's tag
 			if n > 0 && size >= MaxRequestBytes {
@@ -225,7 +254,12 @@ func (s *watchStream) sendEvents(resp *etcdpb.WatchResponse, fragment bool) erro
 			n++
 		}
 
-		err := s.send(&etcdpb.WatchResponse{Header: resp.Header, WatchId: resp.WatchId, Fragment: n < len(remaining), Events: remaining[:n]})
+		err := s.send(&etcdpb.WatchResponse{
+			Header:   resp.Header,
+			WatchId:  resp.WatchId,
+			Fragment: n < len(remaining),
+			Events:   remaining[:n],
+		})
 		if err != nil {
 			return err
 		}

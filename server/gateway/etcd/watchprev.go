@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// maxPrevVersionBytes bounds the previous versions that are read for an update. Further events are sent without theirs,
-// like events of etcd after a compaction.
+// maxPrevVersionBytes bounds the total size of the previous versions that are read for one update. The remaining events
+// are sent without PrevKv, as etcd does after a compaction.
 const maxPrevVersionBytes = 64 << 20
 
 // maxPrevVersionsPerRead bounds the previous versions that are read at a time.
@@ -25,22 +25,30 @@ func prevVersionOf(e *client.Event) replacedVersion {
 	return replacedVersion{e.KV.Key, e.KV.ModRevision}
 }
 
-// readMissingPrev reads the previous versions that kvd leaves out of events when a single revision has replaced too
-// much data. It calls charge with the size of each.
-func (w *watch) readMissingPrev(ctx context.Context, events []*client.Event, charge func(bytes int) error) (map[replacedVersion]client.KeyValue, error) {
+// readMissingPrev reads the previous versions that kvd omits from events when a single revision replaces too much data. It
+// calls charge with the size of each.
+func (w *watch) readMissingPrev(
+	ctx context.Context, events []*client.Event, charge func(bytes int) error,
+) (map[replacedVersion]client.KeyValue, error) {
 	var found map[replacedVersion]client.KeyValue
-	for budget := maxPrevVersionBytes; len(events) > 0 && budget > 0; {
+	budget := maxPrevVersionBytes
+	for len(events) > 0 && budget > 0 {
+		// Collect a batch of keys that changed at the same revision.
 		var keys []string
-		revision, n := uint64(0), 0
+		var revision uint64
+		n := 0
 		for ; n < len(events) && len(keys) < maxPrevVersionsPerRead; n++ {
 			e := events[n]
-			if e.Prev != nil || (!e.Deleted && e.KV.Version <= 1) || e.KV.ModRevision < w.startRevision {
+			isCreate := !e.Deleted && e.KV.Version <= 1
+			lacksPrev := e.Prev == nil && !isCreate
+			if !lacksPrev || e.KV.ModRevision < w.startRevision {
 				continue
 			}
 			if len(keys) > 0 && e.KV.ModRevision != revision {
 				break
 			}
-			keys, revision = append(keys, e.KV.Key), e.KV.ModRevision
+			keys = append(keys, e.KV.Key)
+			revision = e.KV.ModRevision
 		}
 		events = events[n:]
 		if len(keys) == 0 {

@@ -13,22 +13,21 @@ const (
 	progressInterval = 5 * time.Second
 	// defaultHistory is the default of Config.History.
 	defaultHistory = 10 * time.Minute
-	// idleChecksPerHistory is how often idle watches are checked within the history. They send their progress at every
-	// second check, which is every 4 minutes by default. If they sent it more often, kube-apiserver would make an empty
-	// bookmark of each message. If less often, kube-apiserver would already have compacted the revision, which it does
-	// after 5 minutes.
+	// idleChecksPerHistory is the number of idle checks per history retention period. An idle watch reports progress on every
+	// second check, which is every 4 minutes by default. More frequent reports are wasteful, because kube-apiserver turns each
+	// into an empty bookmark. Less frequent ones come too late, because kube-apiserver compacts a revision after 5 minutes.
 	idleChecksPerHistory = 5
 	// commonProgressTimeout is how long a progress message for all watches waits for the last of them.
 	commonProgressTimeout = 50 * time.Millisecond
 )
 
-// idleCheckInterval returns how often idle watches are checked. A longer history does not make it longer, because clients
-// compact the keyspace.
+// idleCheckInterval returns how often idle watches are checked. Retention beyond defaultHistory does not lengthen the
+// interval, because clients compact the keyspace themselves.
 func idleCheckInterval(history time.Duration) time.Duration {
 	return max(min(history, defaultHistory)/idleChecksPerHistory, time.Millisecond)
 }
 
-// progressLoop sends the progress of the watches when the client requests it, and regularly.
+// progressLoop sends progress notifications, periodically and on request.
 func (s *watchStream) progressLoop(ctx context.Context) {
 	progressTicker := time.NewTicker(progressInterval)
 	defer progressTicker.Stop()
@@ -55,10 +54,10 @@ func (s *watchStream) progressLoop(ctx context.Context) {
 	}
 }
 
-// sendRequestedProgress informs the client that its watches are complete up to the present revision. If all watches get
+// sendRequestedProgress informs the client that its watches are complete up to the current revision. If all watches get
 // that far within commonProgressTimeout, it sends one message, and otherwise one for each watch.
 func (s *watchStream) sendRequestedProgress(ctx context.Context) error {
-	present, err := s.currentRevision(ctx, s.client)
+	current, err := s.currentRevision(ctx, s.client)
 	if err != nil {
 		return nil // there is no leader, and the client retries
 	}
@@ -66,12 +65,13 @@ func (s *watchStream) sendRequestedProgress(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.watches {
-		w.requestProgress(present, false)
+		w.requestProgress(current, false /* alone */)
 	}
 
 	timeout := time.NewTimer(commonProgressTimeout)
 	defer timeout.Stop()
-	for waiting := true; waiting && !s.allCaughtUp(); {
+	waiting := true
+	for waiting && !s.allCaughtUp() {
 		s.mu.Unlock()
 		select {
 		case <-s.watchAdvanced:
@@ -83,9 +83,11 @@ func (s *watchStream) sendRequestedProgress(ctx context.Context) error {
 		s.mu.Lock()
 	}
 
-	if revision, ok := s.commonRevision(present); ok {
+	if revision, ok := s.commonRevision(current); ok {
 		return s.sendProgressOfAll(revision)
 	}
+
+	// Report each watch separately. Those that lag report when they catch up.
 	for _, w := range s.watches {
 		w.reportsProgressAlone = true
 		if w.progressDueRevision > 0 && w.completeUpTo >= w.progressDueRevision {
@@ -112,7 +114,7 @@ func (s *watchStream) sendRegularProgress(ctx context.Context) error {
 		return nil
 	}
 
-	present, err := s.currentRevision(ctx, s.client)
+	current, err := s.currentRevision(ctx, s.client)
 	if err != nil {
 		return nil // there is no leader, so there is no progress
 	}
@@ -123,32 +125,32 @@ func (s *watchStream) sendRegularProgress(ctx context.Context) error {
 		if s.watches[w.id] != w {
 			continue
 		}
-		if err := w.sendProgressAt(present); err != nil {
+		if err := w.sendProgressAt(current); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// sendIdleProgress sends the progress of watches that have sent nothing since the revision before, and returns the
-// present revision. After a failure, clients resume after the last revision that they have received, so that one must
-// still be in the history.
-func (s *watchStream) sendIdleProgress(ctx context.Context, before uint64) (present uint64, err error) {
-	present, err = s.currentRevision(ctx, s.client)
+// sendIdleProgress sends the progress of watches that have sent nothing since revision idleSince, and returns the current
+// revision. Clients resume from the last revision they received, so it must not fall out of the history.
+func (s *watchStream) sendIdleProgress(ctx context.Context, idleSince uint64) (current uint64, err error) {
+	current, err = s.currentRevision(ctx, s.client)
 	if err != nil {
-		return before, nil // there is no leader, so there is no progress
+		return idleSince, nil // there is no leader, so there is no progress
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, w := range s.watches {
-		if w.lastSentRevision >= before {
+		if w.lastSentRevision >= idleSince {
 			continue
 		}
-		if err := w.sendProgressAt(present); err != nil {
-			return before, err
+		if err := w.sendProgressAt(current); err != nil {
+			return idleSince, err
 		}
 	}
-	return present, nil
+	return current, nil
 }
 
 // allCaughtUp reports whether all watches have reached their progressDueRevision. mu is held.
@@ -178,7 +180,8 @@ func (s *watchStream) commonRevision(revision uint64) (common uint64, ok bool) {
 // sendProgressOfAll informs the client that all watches are complete up to a revision. mu is held.
 func (s *watchStream) sendProgressOfAll(revision uint64) error {
 	for _, w := range s.watches {
-		w.lastSentRevision, w.progressDueRevision = revision, 0
+		w.lastSentRevision = revision
+		w.progressDueRevision = 0
 	}
 	s.maxSentRevision = max(s.maxSentRevision, revision)
 	return s.send(&etcdpb.WatchResponse{Header: s.header(revision), WatchId: noWatchID})
@@ -187,7 +190,7 @@ func (s *watchStream) sendProgressOfAll(revision uint64) error {
 // sendProgressAt sends a message for this watch alone once it is complete up to revision, or immediately if it already is.
 // The stream's mu is held.
 func (w *watch) sendProgressAt(revision uint64) error {
-	w.requestProgress(revision, true)
+	w.requestProgress(revision, true /* alone */)
 	if w.progressDueRevision == 0 || w.completeUpTo < w.progressDueRevision {
 		return nil
 	}
@@ -201,7 +204,8 @@ func (w *watch) requestProgress(revision uint64, alone bool) {
 	if revision < w.startRevision {
 		return
 	}
-	w.progressDueRevision, w.reportsProgressAlone = max(w.progressDueRevision, revision), alone
+	w.progressDueRevision = max(w.progressDueRevision, revision)
+	w.reportsProgressAlone = alone
 	w.progressRequest.UpTo(revision)
 }
 
@@ -210,7 +214,8 @@ func (w *watch) requestProgress(revision uint64, alone bool) {
 // held.
 func (w *watch) sendProgress() error {
 	s := w.stream
-	w.lastSentRevision, w.progressDueRevision = max(w.lastSentRevision, w.progressDueRevision), 0
+	w.lastSentRevision = max(w.lastSentRevision, w.progressDueRevision)
+	w.progressDueRevision = 0
 	s.maxSentRevision = max(s.maxSentRevision, w.lastSentRevision)
 	return s.send(&etcdpb.WatchResponse{Header: s.header(w.lastSentRevision), WatchId: w.id})
 }

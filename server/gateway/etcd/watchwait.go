@@ -16,26 +16,31 @@ import (
 // it is blocked by a client that does not read.
 const grantTimeout = 3 * time.Second
 
-// memoryWaits has the watches of a stream whose next update needs memory. They wait one at a time, in the background, so the
-// other watches continue. Only the delivery uses it.
+// memoryWaits queues the watches of a stream that are waiting for memory for their next update. They wait one at a time in
+// the background, so that other watches are not blocked. Only the delivery goroutine uses it.
 type memoryWaits struct {
-	current *memoryWait // nil: no wait has started
+	current *memoryWait // nil if no wait is in progress
 	queue   []*memoryWait
 }
 
+// memoryWait is one watch's request for memory.
 type memoryWait struct {
 	watch       *watch
 	bytes       int
 	cancel      context.CancelFunc
 	running     sync.WaitGroup
-	reservation memory.Reservation // belongs to run until that returns
+	reservation memory.Reservation // owned by run until it returns
 	expired     atomic.Bool
 }
 
 // add pauses a watch until bytes are reserved for it.
 func (q *memoryWaits) add(w *watch, bytes int) {
 	w.paused.Store(true)
-	q.queue = append(q.queue, &memoryWait{watch: w, bytes: bytes, reservation: w.stream.memory.Responses.For(w.stream.host)})
+	q.queue = append(q.queue, &memoryWait{
+		watch:       w,
+		bytes:       bytes,
+		reservation: w.stream.memory.Responses.For(w.stream.host),
+	})
 }
 
 // remove cancels the wait of a watch, if it has one.
@@ -68,13 +73,16 @@ func (q *memoryWaits) startNext(ctx context.Context) {
 	if q.current != nil || len(q.queue) == 0 {
 		return
 	}
+
 	m := q.queue[0]
-	q.current, q.queue = m, q.queue[1:]
+	q.current = m
+	q.queue = q.queue[1:]
 	waitCtx, cancel := context.WithCancel(ctx)
 	m.cancel = cancel
 	m.running.Go(func() { m.run(waitCtx) })
 }
 
+// run reserves the memory and resumes the watch. It releases the memory if the delivery does not claim it within grantTimeout.
 func (m *memoryWait) run(ctx context.Context) {
 	// Resize fails immediately if too many requests are waiting.
 	for m.reservation.Resize(ctx, m.bytes) != nil {
@@ -82,6 +90,7 @@ func (m *memoryWait) run(ctx context.Context) {
 			return
 		}
 	}
+
 	m.watch.resume()
 	if notify.Pause(ctx, grantTimeout) == nil {
 		m.reservation.Release()

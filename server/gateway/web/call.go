@@ -24,21 +24,21 @@ type call struct {
 	memory       *gateway.Memory
 	consumers    *consumerLines
 	request      *http.Request
-	client       *client.Client // has the caller's login
+	client       *client.Client // acts with the caller's identity
 	recheckLogin func() error   // fails once the caller's certificate is no longer valid
 	resourceName string         // the name at the end of the path, decoded
 	params       url.Values
 	timeout      time.Duration
 	body         []byte
 	idempotent   *client.IdempotentRequest // nil without an Idempotency-Key
-	statusSent   bool                      // so an error can no longer change it
+	statusSent   bool                      // too late to send an error status
 
-	waitCtx   context.Context //nolint:containedctx // ends when the caller has gone, or the server stops
-	stopCtx   context.Context //nolint:containedctx // ends when the server stops
+	waitCtx   context.Context //nolint:containedctx // canceled when the client disconnects or the server stops
+	stopCtx   context.Context //nolint:containedctx // canceled when the server stops
 	hidesKeys bool            // see Config.ServeUnprotectedKeys
 }
 
-// parseParams parses the parameters of a call. An unknown one is an error, because it is probably misspelt.
+// parseParams parses the query string. Unknown parameters are rejected, because they are probably typos.
 func (c *call) parseParams(route *route) (err error) {
 	c.params, err = url.ParseQuery(c.request.URL.RawQuery)
 	if err != nil {
@@ -47,7 +47,8 @@ func (c *call) parseParams(route *route) (err error) {
 
 	for name, values := range c.params {
 		if name != "timeout" && !slices.Contains(route.params, name) {
-			return badRequest("%s has no parameter %q: valid parameters are %s", route, name, strings.Join(slices.Concat(route.params, []string{"timeout"}), ", "))
+			valid := slices.Concat(route.params, []string{"timeout"})
+			return badRequest("%s has no parameter %q: valid parameters are %s", route, name, strings.Join(valid, ", "))
 		}
 		if len(values) > 1 && name != "fence" {
 			return badRequest("duplicate parameter %q", name)
@@ -77,27 +78,27 @@ func (c *call) textParam(param string) string { return c.params.Get(param) }
 // boolParam returns a parameter that is true or false. "?reverse" stands for "?reverse=true".
 func (c *call) boolParam(param string) (bool, error) {
 	if text := c.textParam(param); text != "" {
-		yes, err := strconv.ParseBool(text)
+		value, err := strconv.ParseBool(text)
 		if err != nil {
 			return false, badRequest("%s is %q: must be true or false", param, text)
 		}
-		return yes, nil
+		return value, nil
 	}
 	return c.hasParam(param), nil
 }
 
-func (c *call) uintParam(param string, most uint64) (uint64, error) {
+func (c *call) uintParam(param string, maxValue uint64) (uint64, error) {
 	if !c.hasParam(param) {
 		return 0, nil
 	}
 	n, err := strconv.ParseUint(c.textParam(param), 10, 64)
-	if err != nil || n > most {
-		return 0, badRequest("%s is %q: must be an integer from 0 to %d", param, c.textParam(param), most)
+	if err != nil || n > maxValue {
+		return 0, badRequest("%s is %q: must be an integer from 0 to %d", param, c.textParam(param), maxValue)
 	}
 	return n, nil
 }
 
-// durationParam returns a duration such as 30s, or a number of seconds; 0: the parameter is missing.
+// durationParam parses a duration such as 30s, or a number of seconds. It returns 0 if the parameter is missing.
 func (c *call) durationParam(param string) (time.Duration, error) {
 	if !c.hasParam(param) {
 		return 0, nil
@@ -109,16 +110,19 @@ func (c *call) durationParam(param string) (time.Duration, error) {
 	return d, nil
 }
 
-// ttlParam returns the TTL for a new lease; 0: the caller wants none.
+// ttlParam returns the TTL for a new lease, or 0 if the parameter is missing.
 func (c *call) ttlParam() (time.Duration, error) {
 	ttl, err := c.durationParam("ttl")
-	if err == nil && c.hasParam("ttl") && (ttl < client.MinLeaseTTL || ttl > client.MaxLeaseTTL) {
+	if err != nil || !c.hasParam("ttl") {
+		return ttl, err
+	}
+	if ttl < client.MinLeaseTTL || ttl > client.MaxLeaseTTL {
 		err = badRequest("ttl is %q: must be %v to %v", c.textParam("ttl"), client.MinLeaseTTL, client.MaxLeaseTTL)
 	}
 	return ttl, err
 }
 
-// leaseParam returns the ID in ?lease=; 0: the parameter is missing.
+// leaseParam returns the ID in ?lease=, or 0 if the parameter is missing.
 func (c *call) leaseParam() (uint64, error) {
 	if !c.hasParam("lease") {
 		return 0, nil
@@ -143,7 +147,7 @@ func (c *call) fenceParams() (fences []client.Fence, err error) {
 	return fences, nil
 }
 
-// The memory of a waiting request, without its connection. Most of it is stacks.
+// Memory used by a waiting request, excluding its connection. Most of it is goroutine stacks.
 const (
 	queueWaitBytes = 32 << 10
 	lockWaitBytes  = 56 << 10 // includes both ends of its RPC
@@ -155,14 +159,14 @@ func (c *call) beginWait(wait time.Duration, size int) (ctx context.Context, end
 	c.body = nil
 	c.Release()
 
-	state := c.memory.Watches.For(c.Host)
-	if err := state.Resize(c.waitCtx, size); err != nil {
+	reservation := c.memory.Watches.For(c.Host)
+	if err := reservation.Resize(c.waitCtx, size); err != nil {
 		return nil, nil, err
 	}
 	ctx, cancel := context.WithTimeout(c.waitCtx, wait)
 	return ctx, func() {
 		cancel()
-		state.Release()
+		reservation.Release()
 	}, nil
 }
 
@@ -174,7 +178,8 @@ func (c *call) respondWithStatus(status int, v any) error {
 	if err := c.ChargeEncoded(body); err != nil {
 		return err
 	}
-	c.statusSent, c.body = true, nil
+	c.statusSent = true
+	c.body = nil
 	sendJSON(c, status, body)
 	return nil
 }
@@ -195,12 +200,13 @@ func sendJSON(w http.ResponseWriter, status int, body []byte) {
 
 // route is a method on a path of the API.
 type route struct {
-	method, path string
+	method       string
+	path         string
 	hasName      bool // a name follows the path, or is in ?key=
 	params       []string
 	accessesData bool // reads or changes what clients have stored
-	isLongLived  bool // the call ends only when the caller or the server ends it
-	maxBody      int  // 0: no body is read
+	isLongLived  bool // runs until the client or the server cancels it
+	maxBody      int  // in bytes; if 0, the body is not read
 	serve        func(ctx context.Context, c *call) error
 }
 
@@ -208,7 +214,8 @@ func (r *route) String() string { return r.method + " /v1/" + r.path }
 
 // isTimed reports whether the route counts toward the latency metric: it neither scans nor waits.
 func (r *route) isTimed() bool {
-	return (r.hasName || r.method == http.MethodPost) && !slices.Contains(r.params, "wait")
+	isPointRequest := r.hasName || r.method == http.MethodPost
+	return isPointRequest && !slices.Contains(r.params, "wait")
 }
 
 // findRoute returns the route for a path below /v1/, and the decoded name at its end. If hasKey is set, the name is in
@@ -223,7 +230,12 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 		method = http.MethodGet
 	}
 
-	named := name != "" || (hasKey && slices.ContainsFunc(routes, func(r route) bool { return r.path == head && r.hasName }))
+	named := name != ""
+	if !named && hasKey {
+		named = slices.ContainsFunc(routes, func(r route) bool { return r.path == head && r.hasName })
+	}
+
+	// Collect the path's other methods for the Allow header of a 405 response.
 	var methods []string
 	for i := range routes {
 		r := &routes[i]
@@ -241,7 +253,14 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 
 	if allowed := strings.Join(methods, ", "); allowed != "" {
 		message := fmt.Sprintf("method not allowed: /v1/%s supports %s", head, allowed)
-		return nil, "", &methodError{apiError{http.StatusMethodNotAllowed, "invalid", message, 0}, allowed}
+		return nil, "", &methodError{
+			apiError: apiError{HTTPStatus: http.StatusMethodNotAllowed, Reason: "invalid", Message: message},
+			allowed:  allowed,
+		}
 	}
-	return nil, "", &apiError{http.StatusNotFound, "not_found", "unknown endpoint /v1/" + path + ": see /v1/openapi.yaml", 0}
+	return nil, "", &apiError{
+		HTTPStatus: http.StatusNotFound,
+		Reason:     "not_found",
+		Message:    "unknown endpoint /v1/" + path + ": see /v1/openapi.yaml",
+	}
 }

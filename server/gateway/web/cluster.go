@@ -12,11 +12,11 @@ import (
 
 // showCluster responds with the state of all nodes and shards, and their problems.
 func showCluster(ctx context.Context, c *call) error {
-	h, err := c.client.Admin().Health(ctx)
+	health, err := c.client.Admin().Health(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewClusterHealth(h))
+	return c.respond(view.NewClusterHealth(health))
 }
 
 // showSamples responds with the cluster's metrics for the last hour.
@@ -28,7 +28,7 @@ func showSamples(ctx context.Context, c *call) error {
 	return c.respond(diagnostics.SummarizeHour(metrics))
 }
 
-// majorityTimeout bounds the wait for data that only a majority of the nodes can return.
+// majorityTimeout bounds the wait for data that requires a quorum.
 const majorityTimeout = time.Second / 2
 
 // showFindings responds with the findings and the cluster state that they are based on. Without a quorum, some findings
@@ -47,7 +47,7 @@ func showFindings(ctx context.Context, c *call) error {
 			cluster.Members = &m
 		}
 	})
-	wg.Go(func() { cluster.Archives, _ = c.client.Admin().Archives(quorumCtx) }) // needs the same majority
+	wg.Go(func() { cluster.Archives, _ = c.client.Admin().Archives(quorumCtx) }) // also requires a quorum
 
 	wg.Wait()
 	if healthErr != nil {
@@ -61,22 +61,23 @@ func showFindings(ctx context.Context, c *call) error {
 
 // showPlan responds with the cluster's nodes, and the slots and replicas that are being moved.
 func showPlan(ctx context.Context, c *call) error {
-	m, err := c.client.Admin().Members(ctx)
+	members, err := c.client.Admin().Members(ctx)
 	if err != nil {
 		return err
 	}
 	if c.hidesKeys {
-		hideBusiestKeys(m.Open)
+		hideBusiestKeys(members.Open)
 	}
-	return c.respond(view.NewMembers(m))
+	return c.respond(view.NewMembers(members))
 }
 
 // hideBusiestKeys removes key names from the advice for overloaded shards. If authentication is enabled, the cluster
 // itself does so for callers that may not read them.
-func hideBusiestKeys(open []client.Move) {
-	for i := range open {
-		if m := &open[i]; m.Slots > 0 && m.ToShard == 0 {
-			m.Why = "its load is far above that of the other shards: run 'kvctl plan' for details"
+func hideBusiestKeys(moves []client.Move) {
+	for i := range moves {
+		move := &moves[i]
+		if move.Slots > 0 && move.ToShard == 0 {
+			move.Why = "its load is far above that of the other shards: run 'kvctl plan' for details"
 		}
 	}
 }
@@ -91,11 +92,11 @@ func showTop(ctx context.Context, c *call) error {
 }
 
 func whoAmI(ctx context.Context, c *call) error {
-	me, err := c.client.Admin().WhoAmI(ctx)
+	caller, err := c.client.Admin().WhoAmI(ctx)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLogin(me))
+	return c.respond(view.NewLogin(caller))
 }
 
 // showAccess responds with the users, roles and tokens, without the tokens' secrets.

@@ -15,7 +15,7 @@ import (
 // apiError is an error with its HTTP status, in the form in which callers receive it.
 type apiError view.Error
 
-func (f *apiError) Error() string { return f.Message }
+func (e *apiError) Error() string { return e.Message }
 
 // methodError is the error for a path that does not support the method.
 type methodError struct {
@@ -26,22 +26,32 @@ type methodError struct {
 func (e *methodError) Unwrap() error { return &e.apiError }
 
 func badRequest(format string, args ...any) error {
-	return &apiError{http.StatusBadRequest, "invalid", gateway.TruncateError(fmt.Sprintf(format, args...)), 0}
+	return &apiError{
+		HTTPStatus: http.StatusBadRequest,
+		Reason:     "invalid",
+		Message:    gateway.TruncateError(fmt.Sprintf(format, args...)),
+	}
 }
 
 var (
 	errWrongSecret = &apiError{
-		http.StatusUnauthorized, "unauthenticated",
-		"open the full URL that 'kvctl ui' printed, including the part after '#'", 0,
+		HTTPStatus: http.StatusUnauthorized,
+		Reason:     "unauthenticated",
+		Message:    "open the full URL that 'kvctl ui' printed, including the part after '#'",
 	}
 	errLoginRequired = &apiError{
-		http.StatusUnauthorized, "unauthenticated",
-		"authentication required: send a token ('Authorization: Bearer TOKEN') or a client certificate", 0,
+		HTTPStatus: http.StatusUnauthorized,
+		Reason:     "unauthenticated",
+		Message:    "authentication required: send a token ('Authorization: Bearer TOKEN') or a client certificate",
 	}
 	// errKeysNotServed protects the data in clusters without authentication: operators may have opened this port to other
 	// hosts when it served only metrics.
-	errKeysNotServed = &apiError{http.StatusForbidden, "denied", "this port is reachable from other hosts, so it serves keys only if " +
-		"authentication is enabled ('kvctl auth on') or --http-keys is set", 0}
+	errKeysNotServed = &apiError{
+		HTTPStatus: http.StatusForbidden,
+		Reason:     "denied",
+		Message: "this port is reachable from other hosts, so it serves keys only if " +
+			"authentication is enabled ('kvctl auth on') or --http-keys is set",
+	}
 )
 
 // gatewayErrors maps errors of package gateway to responses. Package view maps client errors.
@@ -65,7 +75,8 @@ func toAPIError(err error) *apiError {
 	out := apiError(view.NewError(err, "internal"))
 	for sentinel, mapped := range gatewayErrors {
 		if errors.Is(err, sentinel) {
-			out.HTTPStatus, out.Reason = mapped.HTTPStatus, mapped.Reason
+			out.HTTPStatus = mapped.HTTPStatus
+			out.Reason = mapped.Reason
 		}
 	}
 	return &out
@@ -78,20 +89,23 @@ const retryAfterSeconds = "1"
 const eventStreamType = "text/event-stream"
 
 func writeError(w http.ResponseWriter, r *http.Request, err error) {
-	f := toAPIError(err)
-	if f.HTTPStatus == http.StatusServiceUnavailable {
+	apiErr := toAPIError(err)
+	if apiErr.HTTPStatus == http.StatusServiceUnavailable {
 		if strings.Contains(r.Header.Get("Accept"), eventStreamType) {
 			// Browsers reconnect only if the response was an event stream.
 			w.Header().Set("Content-Type", eventStreamType)
-			_, _ = io.WriteString(w, "retry: 1000\n\n") // milliseconds; the caller may have gone
+			// The retry delay is in milliseconds. The write fails only if the client has disconnected.
+			_, _ = io.WriteString(w, "retry: 1000\n\n")
 			return
 		}
 		w.Header().Set("Retry-After", retryAfterSeconds)
 	}
-	if other, ok := errors.AsType[*methodError](err); ok {
-		w.Header().Set("Allow", other.allowed)
+	if methodErr, ok := errors.AsType[*methodError](err); ok {
+		w.Header().Set("Allow", methodErr.allowed)
 	}
-	sendJSON(w, f.HTTPStatus, encodeJSON(struct {
+
+	body := struct {
 		Error *apiError `json:"error"`
-	}{f}))
+	}{apiErr}
+	sendJSON(w, apiErr.HTTPStatus, encodeJSON(body))
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 )
 
-// searchTimeout bounds the search for one response. The caller continues it with the next request, or stops.
+// searchTimeout bounds the time that one request spends searching. The client can continue with the page token.
 const searchTimeout = time.Second
 
 // nameListCursor returns the name after which a listing continues, from ?token=. param is the parameter that selects this
@@ -23,6 +23,7 @@ func (c *call) nameListCursor(param string) (after string, err error) {
 			return "", badRequest("%s can only be combined with prefix, limit and token", param)
 		}
 	}
+
 	name, err := base64.RawURLEncoding.DecodeString(c.textParam("token"))
 	if err != nil {
 		return "", badRequest("invalid page token: use the next_token from the previous response")
@@ -69,7 +70,8 @@ func (c *call) readDirectory(ctx context.Context, limit int) (*directoryPage, er
 			return nil, err
 		}
 		if len(found) == limit {
-			page.More, page.NextToken = true, cursorToken(found[limit-1].Name)
+			page.More = true
+			page.NextToken = cursorToken(found[limit-1].Name)
 			break
 		}
 		found = append(found, e)
@@ -110,7 +112,10 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		if strings.HasPrefix(kv.Key, prefix) && strings.Contains(kv.Key[len(prefix):], text) {
 			found = append(found, client.Entry{Name: kv.Key})
 		}
-		if len(found) == limit || (out.Searched%maxPageSize == 0 && time.Now().After(deadline)) {
+
+		// Check the clock only once every maxPageSize keys.
+		timedOut := out.Searched%maxPageSize == 0 && time.Now().After(deadline)
+		if len(found) == limit || timedOut {
 			out.NextToken = cursorToken(kv.Key)
 			break
 		}

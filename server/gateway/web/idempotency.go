@@ -14,7 +14,9 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// Responses are not stored. A retry runs its handler again, and the shards return the recorded outcomes of its writes.
+// This file implements the Idempotency-Key header. Responses are not stored: a retry runs its handler again, and the
+// shards return the recorded outcomes of its writes. Each execution of a request with the same key is called a run. Runs
+// may overlap.
 
 const (
 	idempotencyHeader      = "Idempotency-Key"
@@ -27,7 +29,8 @@ func (c *call) claimIdempotencyKey(ctx context.Context, route *route) (err error
 	if len(keys) == 0 || c.IsRead() {
 		return nil
 	}
-	if len(keys) > 1 || keys[0] == "" || len(keys[0]) > maxIdempotencyKeyBytes {
+	valid := len(keys) == 1 && keys[0] != "" && len(keys[0]) <= maxIdempotencyKeyBytes
+	if !valid {
 		return badRequest("%s must be a single value of 1 to %d bytes, such as a UUID", idempotencyHeader, maxIdempotencyKeyBytes)
 	}
 
@@ -35,7 +38,7 @@ func (c *call) claimIdempotencyKey(ctx context.Context, route *route) (err error
 	if err != nil {
 		return err
 	}
-	// Nodes of earlier releases ignore the header. The echo lets clients tell.
+	// Older nodes ignore the header. Echoing it lets clients detect support.
 	c.Header().Set(idempotencyHeader, keys[0])
 	return nil
 }
@@ -43,7 +46,8 @@ func (c *call) claimIdempotencyKey(ctx context.Context, route *route) (err error
 // fingerprint hashes everything that determines the effect of the request. All releases must compute the same value.
 func (c *call) fingerprint(route *route) uint64 {
 	params := maps.Clone(c.params)
-	for _, name := range []string{"key", "timeout", "wait"} { // a retry may have less time left
+	// The key is hashed as the resource name. The timeouts are excluded, because a retry may have less time left.
+	for _, name := range []string{"key", "timeout", "wait"} {
 		params.Del(name)
 	}
 
@@ -53,8 +57,10 @@ func (c *call) fingerprint(route *route) uint64 {
 		name = c.request.URL.EscapedPath()
 	}
 
-	header, hash := c.request.Header, sha256.New()
-	fmt.Fprintf(hash, "%x\n", []string{route.String(), name, params.Encode(), header.Get("If-Match"), header.Get("If-None-Match")})
+	header := c.request.Header
+	fields := []string{route.String(), name, params.Encode(), header.Get("If-Match"), header.Get("If-None-Match")}
+	hash := sha256.New()
+	fmt.Fprintf(hash, "%x\n", fields)
 	hash.Write(c.body)
 	return binary.BigEndian.Uint64(hash.Sum(nil))
 }
@@ -69,30 +75,36 @@ func (c *call) once(ctx context.Context) context.Context {
 
 // deleteRangeOnce deletes a range in one transaction. If the range does not fit into one, it is deleted in batches, and
 // retries continue until one of them has finished.
-func (c *call) deleteRangeOnce(ctx context.Context, span []client.SelectOption, inBatches func() (client.DeleteResult, error)) (client.DeleteResult, error) {
-	first, found, err := c.idempotent.Decided(ctx)
+func (c *call) deleteRangeOnce(
+	ctx context.Context, span []client.SelectOption, inBatches func() (client.DeleteResult, error),
+) (client.DeleteResult, error) {
+	// The first run to finish records its result as the pair (deleted keys, revision).
+	decision, found, err := c.idempotent.Decided(ctx)
 	if found || err != nil {
-		return client.DeleteResult{Deleted: first[0], Revision: first[1]}, err
+		return client.DeleteResult{Deleted: decision[0], Revision: decision[1]}, err
 	}
 
 	var res client.DeleteResult
 	txn, err := c.client.Txn(c.once(ctx), client.Txn{Then: []client.Op{client.OpDeleteRange(span...)}})
 	switch {
 	case err == nil:
-		res, err = client.DeleteResult{Deleted: txn.Results[0].Count, Revision: txn.Revision}, txn.Results[0].Err
+		res = client.DeleteResult{Deleted: txn.Results[0].Count, Revision: txn.Revision}
+		err = txn.Results[0].Err
 	case errors.Is(err, client.ErrOutcomeUnknown):
-	case errors.Is(err, client.ErrTooManyKeys), errors.Is(err, client.ErrInvalid): // the latter for the keys of other APIs
+	// The transaction may have committed, so do not fall back to batches.
+	case errors.Is(err, client.ErrTooManyKeys), errors.Is(err, client.ErrInvalid):
+		// ErrInvalid is returned for keys that belong to other APIs.
 		res, err = inBatches()
 	}
 	if err != nil {
 		return res, err
 	}
 
-	first, err = c.idempotent.Decide(ctx, [2]uint64{res.Deleted, res.Revision})
+	decision, err = c.idempotent.Decide(ctx, [2]uint64{res.Deleted, res.Revision})
 	if err != nil {
 		return res, fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
 	}
-	return client.DeleteResult{Deleted: first[0], Revision: first[1]}, nil
+	return client.DeleteResult{Deleted: decision[0], Revision: decision[1]}, nil
 }
 
 // moveMessageOnce calls move, which reads a message and then commits one transaction, unless another run has committed.
@@ -118,37 +130,40 @@ func (c *call) moveMessageOnce(ctx context.Context, q concurrency.PriorityQueue,
 }
 
 // popOnce calls pop, unless another run has taken a message or has found none.
-func (c *call) popOnce(ctx context.Context, q concurrency.PriorityQueue, pop func() (concurrency.Message, error)) (concurrency.Message, error) {
+func (c *call) popOnce(
+	ctx context.Context, q concurrency.PriorityQueue, pop func() (concurrency.Message, error),
+) (concurrency.Message, error) {
 	if c.idempotent == nil {
 		return pop()
 	}
-	m, err := c.takeOverPop(ctx, q)
+	msg, err := c.takeOverPop(ctx, q)
 	if !errors.Is(err, concurrency.ErrQueueEmpty) {
-		return m, err
+		return msg, err
 	}
 	if _, wasEmpty, err := c.idempotent.Decided(ctx); wasEmpty || err != nil {
-		return m, cmp.Or(err, concurrency.ErrQueueEmpty)
+		return msg, cmp.Or(err, concurrency.ErrQueueEmpty)
 	}
 
-	m, err = pop()
+	msg, err = pop()
 	if !errors.Is(err, concurrency.ErrQueueEmpty) {
-		return m, emptyIfExpired(err)
+		return msg, emptyIfExpired(err)
 	}
 	if err := c.waitCtx.Err(); err != nil { // a retry continues the wait
-		return m, err
+		return msg, err
 	}
 
 	// The order matters: a concurrent run either sees the decision or is stopped.
 	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
 	defer cancel()
 	if _, err := c.idempotent.Decide(ctx, [2]uint64{}); err != nil {
-		return m, err
+		return msg, err
 	}
-	m, err = c.takeOverPop(ctx, q)
-	return m, emptyIfExpired(err)
+	msg, err = c.takeOverPop(ctx, q)
+	return msg, emptyIfExpired(err)
 }
 
-// emptyIfExpired ends a pop whose wait has outlasted its key without a message, so that the consumer continues with a new key.
+// emptyIfExpired reports an empty queue if the idempotency key expired while the pop was waiting, so that the consumer
+// continues with a new key.
 func emptyIfExpired(err error) error {
 	if errors.Is(err, client.ErrRequestExpired) && !errors.Is(err, client.ErrOutcomeUnknown) {
 		return concurrency.ErrQueueEmpty
@@ -169,7 +184,7 @@ func (c *call) takeOverPop(ctx context.Context, q concurrency.PriorityQueue) (co
 	return m, err
 }
 
-// The results of a wait for a lock.
+// The decisions that can be recorded for a lock request.
 var (
 	lockGranted   = [2]uint64{1}
 	lockWithdrawn = [2]uint64{2}

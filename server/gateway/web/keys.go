@@ -85,7 +85,7 @@ func getKey(ctx context.Context, c *call) error {
 	}
 
 	if strings.Contains(c.request.Header.Get("Accept"), "application/json") {
-		out := view.NewKeyValue(res.KV, true)
+		out := view.NewKeyValue(res.KV, true /* withValue */)
 		if c.hasParam("stale") {
 			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
 		}
@@ -108,13 +108,17 @@ func formatETag(revision uint64) string { return `"` + strconv.FormatUint(revisi
 
 // parseETag returns the revision in an entity tag. Proxies that compress responses, such as nginx, change "1" to W/"1".
 func parseETag(etag string) (uint64, error) {
-	return strconv.ParseUint(strings.Trim(strings.TrimPrefix(strings.TrimSpace(etag), "W/"), `"`), 10, 64)
+	quoted := strings.TrimPrefix(strings.TrimSpace(etag), "W/")
+	return strconv.ParseUint(strings.Trim(quoted, `"`), 10, 64)
 }
 
 // matchesETag reports whether the header If-None-Match contains a revision.
 func matchesETag(header string, revision uint64) bool {
 	for etag := range strings.SplitSeq(header, ",") {
-		if known, err := parseETag(etag); (err == nil && known == revision) || strings.TrimSpace(etag) == "*" {
+		if cached, err := parseETag(etag); err == nil && cached == revision {
+			return true
+		}
+		if strings.TrimSpace(etag) == anyETag {
 			return true
 		}
 	}
@@ -124,23 +128,24 @@ func matchesETag(header string, revision uint64) bool {
 // anyETag in If-Match means that the key must exist.
 const anyETag = "*"
 
-// writeIfExists writes a key that has to exist. No key has the revision 1, so the first attempt always fails and
-// returns the present revision. It repeats the write if the key changes meanwhile. Callers who may not read the key get the
-// revision 1 each time.
+// writeIfExists writes a key only if it exists, with a compare-and-swap loop. No key has revision 1, so the first attempt
+// always fails and reports the current revision. A caller without read permission is told revision 1 every time.
 func writeIfExists(write func(client.WriteOption) error) error {
-	for revision := uint64(1); ; {
+	revision := uint64(1)
+	for {
 		err := write(client.IfRevision(revision))
 		if !mayBeWrongGuess(err) {
 			return err
 		}
-		other, ok := errors.AsType[*client.ConditionError](err)
+
+		condErr, ok := errors.AsType[*client.ConditionError](err)
 		if !ok {
 			return fmt.Errorf("%w, and the write was not executed: the key's revision could not be read", client.ErrUnavailable)
 		}
-		if other.Revision == revision {
+		if condErr.Revision == revision {
 			return fmt.Errorf("If-Match: * requires read permission on the key: %w", client.ErrDenied)
 		}
-		revision = other.Revision
+		revision = condErr.Revision
 	}
 }
 
@@ -153,10 +158,11 @@ func mayBeWrongGuess(err error) bool {
 	return errors.Is(err, client.ErrConditionFailed)
 }
 
-// revisionCondition returns the revision that the key must have for a write, from the headers If-Match and
-// If-None-Match; 0: the key must not exist.
-func (c *call) revisionCondition() (revision uint64, demanded bool, err error) {
-	match, none := c.request.Header.Get("If-Match"), c.request.Header.Get("If-None-Match")
+// revisionCondition returns the revision that the If-Match and If-None-Match headers require for a write. If conditional
+// is set, revision 0 means that the key must not exist.
+func (c *call) revisionCondition() (revision uint64, conditional bool, err error) {
+	match := c.request.Header.Get("If-Match")
+	none := c.request.Header.Get("If-None-Match")
 	switch {
 	case match != "" && none != "":
 		return 0, false, badRequest("If-Match and If-None-Match are mutually exclusive")
@@ -167,6 +173,7 @@ func (c *call) revisionCondition() (revision uint64, demanded bool, err error) {
 	case match == "" || match == anyETag: // see writeIfExists
 		return 0, false, nil
 	}
+
 	revision, err = parseETag(match)
 	if err != nil || revision == 0 {
 		return 0, false, badRequest(`If-Match is %s: must be a revision in quotes, such as "892740489347072"`, match)
@@ -182,7 +189,7 @@ func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 		return nil, err
 	}
 	if conditional {
-		opts = append(opts, client.IfRevision(revision)) // 0: the key must not exist
+		opts = append(opts, client.IfRevision(revision))
 	}
 
 	fences, err := c.fenceParams()
@@ -200,7 +207,7 @@ func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 	return opts, err
 }
 
-// putKey writes the body.
+// putKey stores the request body as the key's value.
 func putKey(ctx context.Context, c *call) error {
 	writeOpts, err := c.writeOptions()
 	if err != nil {
@@ -250,8 +257,7 @@ func putKey(ctx context.Context, c *call) error {
 	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
 }
 
-// resolveOutcomeTimeout bounds how long the server tries to find out whether a write was executed, if the response to it was
-// lost.
+// resolveOutcomeTimeout bounds the attempt to determine the outcome of a write whose response was lost.
 const resolveOutcomeTimeout = 2 * time.Second
 
 // resolveOutcome handles the error of a write. If the outcome is unknown, it queries the cluster, because the caller
@@ -261,6 +267,7 @@ func (c *call) resolveOutcome(err error) (client.Settled, error) {
 	if !errors.As(err, &unknown) || c.idempotent != nil {
 		return client.Settled{}, err
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), resolveOutcomeTimeout)
 	defer cancel()
 	outcome, settleErr := unknown.Settle(ctx)
@@ -355,7 +362,8 @@ func showHistory(ctx context.Context, c *call) error {
 		limit = defaultPageSize
 	}
 
-	out, size := view.History{Versions: []view.Version{}}, 0
+	out := view.History{Versions: []view.Version{}}
+	size := 0
 	for v, err := range c.client.History(ctx, c.resourceName) {
 		if err != nil {
 			return err
@@ -394,15 +402,15 @@ func executeTxn(ctx context.Context, c *call) error {
 	if err != nil {
 		return badRequest("%v", err)
 	}
-	t, err := parsed.ToClient()
+	txn, err := parsed.ToClient()
 	if err != nil {
 		return badRequest("%v", err)
 	}
-	if err := parsed.ResolveQueueOps(ctx, c.client, &t); err != nil {
+	if err := parsed.ResolveQueueOps(ctx, c.client, &txn); err != nil {
 		return err
 	}
 
-	res, err := c.client.Txn(c.once(ctx), t)
+	res, err := c.client.Txn(c.once(ctx), txn)
 	if err != nil {
 		return err
 	}

@@ -23,6 +23,7 @@ func grantLease(ctx context.Context, c *call) error {
 	if ttl == 0 {
 		return badRequest("missing parameter ttl: pass the lease's time to live, such as 30s")
 	}
+
 	var opts []client.GrantOption
 	if lock := c.textParam("lock"); lock != "" {
 		opts = append(opts, client.ForLock(lock))
@@ -34,23 +35,27 @@ func grantLease(ctx context.Context, c *call) error {
 	return c.respond(view.NewLease(id, ttl))
 }
 
-// withLeaseID returns a route's function for the lease that the path names.
-func withLeaseID(do func(ctx context.Context, c *call, id uint64) error) func(context.Context, *call) error {
+// withLeaseID wraps a handler, passing it the lease ID from the request path.
+func withLeaseID(handler func(ctx context.Context, c *call, id uint64) error) func(context.Context, *call) error {
 	return func(ctx context.Context, c *call) error {
 		id, err := view.ParseLease(c.resourceName)
 		if err != nil {
 			return badRequest("%v", err)
 		}
-		return do(ctx, c, id)
+		return handler(ctx, c, id)
 	}
 }
 
 func showLease(ctx context.Context, c *call, id uint64) error {
-	l, err := c.client.LeaseState(ctx, id)
+	info, err := c.client.LeaseState(ctx, id)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.LeaseDetails{LeaseState: view.NewLeaseState(&l), Keys: view.PrintableNames(l.Keys), Locks: view.PrintableNames(l.Locks)})
+	return c.respond(view.LeaseDetails{
+		LeaseState: view.NewLeaseState(&info),
+		Keys:       view.PrintableNames(info.Keys),
+		Locks:      view.PrintableNames(info.Locks),
+	})
 }
 
 func renewLease(ctx context.Context, c *call, id uint64) error {

@@ -22,15 +22,15 @@ func listLocks(ctx context.Context, c *call) error {
 }
 
 func showLock(ctx context.Context, c *call) error {
-	l, err := c.client.LockState(ctx, c.resourceName)
+	state, err := c.client.LockState(ctx, c.resourceName)
 	if err != nil {
 		return err
 	}
-	l.Name = c.resourceName
-	return c.respond(view.NewLock(&l))
+	state.Name = c.resourceName
+	return c.respond(view.NewLock(&state))
 }
 
-// cleanupTimeout bounds the work that is left when a call is over, such as leaving the queue of a lock.
+// cleanupTimeout bounds cleanup after a request has finished, such as leaving a lock's wait queue.
 const cleanupTimeout = 5 * time.Second
 
 // takeLock acquires a lock for an existing lease, or with ?ttl= for a new one, which the caller has to renew. Without
@@ -46,6 +46,7 @@ func takeLock(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	// Exactly one of lease and ttl must be set.
 	if (req.Lease != 0) == (req.TTL != 0) {
 		return badRequest("missing lease: use lease=ID, or ttl=30s for a new one")
 	}
@@ -77,8 +78,10 @@ func takeLock(ctx context.Context, c *call) error {
 	}
 
 	// Only a lease that was just granted together with the lock is known to have its full TTL.
-	if !ticket.Granted || req.Lease != 0 || c.idempotent != nil {
-		err = c.completeGrant(ticket, max(ticket.Lease, req.Lease), wait, isRetry)
+	hasFullTTL := ticket.Granted && req.Lease == 0 && c.idempotent == nil
+	lease := max(ticket.Lease, req.Lease)
+	if !hasFullTTL {
+		err = c.completeGrant(ticket, lease, wait, isRetry)
 	}
 	if c.idempotent != nil {
 		err = c.decideGrant(ticket, err)
@@ -89,10 +92,16 @@ func takeLock(ctx context.Context, c *call) error {
 	if err != nil {
 		return c.withdraw(ticket, req.Reentrant, isRetry, err)
 	}
-	return c.respond(view.LockResponse{Lock: view.PrintableName(c.resourceName), Token: ticket.Token, Lease: view.LeaseID(max(ticket.Lease, req.Lease))})
+
+	return c.respond(view.LockResponse{
+		Lock:  view.PrintableName(c.resourceName),
+		Token: ticket.Token,
+		Lease: view.LeaseID(lease),
+	})
 }
 
-// hasTicket reports whether a lease is known to hold or await the lock. AcquireLock reports an unusable lease.
+// hasTicket reports whether a lease is known to hold or await the lock. It ignores errors, because AcquireLock will report
+// an unusable lease.
 func (c *call) hasTicket(ctx context.Context, lease uint64) bool {
 	info, err := c.client.LeaseState(ctx, lease)
 	return err == nil && slices.Contains(info.Locks, c.resourceName)
@@ -101,16 +110,18 @@ func (c *call) hasTicket(ctx context.Context, lease uint64) bool {
 // withdrawUnknown handles the error of a request for a lock. If the response to the request was lost, the lock may be
 // granted, but the caller has no token to release it. So it is released here, and the caller can try again.
 func (c *call) withdrawUnknown(err error) error {
-	made, err := c.resolveOutcome(err)
-	if errors.Is(err, client.ErrConditionFailed) { // others hold the lock, and the caller does not wait
+	outcome, err := c.resolveOutcome(err)
+	if errors.Is(err, client.ErrConditionFailed) {
+		// Another client holds the lock, and the caller did not ask to wait.
 		return fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld)
 	}
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.request.Context()), cleanupTimeout)
 	defer cancel()
-	if err := c.client.ReleaseLock(ctx, c.resourceName, made.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
+	if err := c.client.ReleaseLock(ctx, c.resourceName, outcome.Token); err != nil && !errors.Is(err, client.ErrNotHeld) {
 		return fmt.Errorf("%w; the lock may be held until its lease expires: %w", client.ErrOutcomeUnknown, err)
 	}
 	return fmt.Errorf("lock %q: %w, and the request was withdrawn", c.resourceName, client.ErrUnavailable)
@@ -142,6 +153,7 @@ func (c *call) awaitLock(token, lease uint64, wait time.Duration) error {
 	if err != nil {
 		return err
 	}
+
 	var renewing sync.WaitGroup
 	defer renewing.Wait()
 	defer endWait()
@@ -154,8 +166,8 @@ func (c *call) awaitLock(token, lease uint64, wait time.Duration) error {
 	return err
 }
 
-// confirmTimeout returns timeoutErr unless the ticket holds the lock. A partitioned node misses the grant, which another
-// attempt may have reported, so it must not withdraw all attempts unchecked.
+// confirmTimeout returns timeoutErr unless the ticket holds the lock. A partitioned node can miss a grant that another
+// attempt has already reported, so it must check before it withdraws all attempts.
 func (c *call) confirmTimeout(token uint64, timeoutErr error) error {
 	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
 	defer cancel()
@@ -164,7 +176,8 @@ func (c *call) confirmTimeout(token uint64, timeoutErr error) error {
 		return fmt.Errorf("%w; earlier attempts remain queued, so retry the request: %w", client.ErrOutcomeUnknown, err)
 	}
 
-	if slices.ContainsFunc(state.Holders(), func(holder client.LockHolder) bool { return holder.Token == token }) {
+	hasToken := func(holder client.LockHolder) bool { return holder.Token == token }
+	if slices.ContainsFunc(state.Holders(), hasToken) {
 		return nil
 	}
 	return timeoutErr
@@ -185,7 +198,7 @@ func (c *call) keepAlive(ctx context.Context, lease uint64) {
 	}
 }
 
-// reconnectGrace is how long a resumable request keeps its place after its connection is lost.
+// reconnectGrace is how long a resumable request keeps its queue position after its connection is lost.
 const reconnectGrace = 2 * time.Second
 
 // withdraw releases the ticket of a request that has failed with cause, and returns the error for the caller.
@@ -193,7 +206,8 @@ func (c *call) withdraw(grant client.LockGrant, resumable, isRetry bool, cause e
 	if resumable && c.request.Context().Err() != nil {
 		_ = notify.Pause(c.stopCtx, reconnectGrace) // checked below
 	}
-	if resumable && c.stopCtx.Err() != nil && !errors.Is(cause, client.ErrLockHeld) {
+	interruptedByStop := resumable && c.stopCtx.Err() != nil
+	if interruptedByStop && !errors.Is(cause, client.ErrLockHeld) {
 		return fmt.Errorf("%w: the node is stopping; the request remains queued, so retry it on another node", client.ErrOutcomeUnknown)
 	}
 
@@ -205,7 +219,8 @@ func (c *call) withdraw(grant client.LockGrant, resumable, isRetry bool, cause e
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.waitCtx), cleanupTimeout)
 	defer cancel()
 	err := release(c.once(ctx), c.resourceName, grant.Token)
-	if c.idempotent != nil && errors.Is(err, client.ErrRequestExpired) { // the wait has outlasted its key
+	if c.idempotent != nil && errors.Is(err, client.ErrRequestExpired) {
+		// The idempotency key expired during the wait, so release without it.
 		err = release(ctx, c.resourceName, grant.Token)
 	}
 	if err != nil && !errors.Is(err, client.ErrNotHeld) {
@@ -222,6 +237,7 @@ func releaseLock(ctx context.Context, c *call) error {
 	if token == 0 {
 		return badRequest("missing parameter token: pass the fencing token that was returned when the lock was acquired")
 	}
+
 	if err := c.client.ReleaseLockAll(c.once(ctx), c.resourceName, token); err != nil {
 		return err
 	}

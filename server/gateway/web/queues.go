@@ -14,11 +14,14 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 )
 
-// The name of a queue is one segment of the path: a '/' in it has to be sent as %2F. So the routes of queues parse the
-// undecoded path.
+// A queue name is a single path segment, so a '/' in it must be sent as %2F. The queue routes therefore parse the escaped
+// path.
 
-// withQueue returns a route's function that calls do with the queue in the path, and with the rest of the path.
-func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error) func(context.Context, *call) error {
+// queueHandler handles a request for a queue. rest is the part of the path after the queue name.
+type queueHandler func(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error
+
+// withQueue wraps a handler, passing it the queue that the request path names.
+func withQueue(handler queueHandler) func(context.Context, *call) error {
 	return func(ctx context.Context, c *call) error {
 		_, path, _ := strings.Cut(c.request.URL.EscapedPath(), "/queues/")
 		escaped, rest, _ := strings.Cut(path, "/")
@@ -42,21 +45,23 @@ func withQueue(do func(ctx context.Context, c *call, q concurrency.PriorityQueue
 			return err
 		}
 
-		s, err := concurrency.NewSession(c.client)
+		session, err := concurrency.NewSession(c.client)
 		if err != nil {
 			return err
 		}
 		defer func() {
 			closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 			defer cancel()
-			_ = s.Close(closeCtx) // after an error, the session ends with its lease
+			_ = session.Close(closeCtx) // after an error, the session ends with its lease
 		}()
-		return do(ctx, c, s.PriorityQueue(name, concurrency.Visibility(visibility), concurrency.MaxAttempts(int(maxAttempts))), rest)
+
+		q := session.PriorityQueue(name, concurrency.Visibility(visibility), concurrency.MaxAttempts(int(maxAttempts)))
+		return handler(ctx, c, q, rest)
 	}
 }
 
 const (
-	// defaultListedQueues and maxListedQueues bound how many queues a response has. Each costs a transaction.
+	// defaultListedQueues and maxListedQueues bound the number of queues in a response. Each queue costs a transaction.
 	defaultListedQueues = 50
 	maxListedQueues     = 1000
 	// maxConcurrentCounts bounds the queues whose messages are counted concurrently.
@@ -78,19 +83,19 @@ func listQueues(ctx context.Context, c *call) error {
 		return err
 	}
 
-	s, err := concurrency.NewSession(c.client)
+	session, err := concurrency.NewSession(c.client)
 	if err != nil {
 		return err
 	}
-	defer func() { _ = s.Close(ctx) }() // it has no lease
+	defer func() { _ = session.Close(ctx) }() // it has no lease
 
 	out := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentCounts)
 	for i, name := range names {
 		group.Go(func() error {
-			d, err := s.Queue(name).Depth(ctx)
-			out.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.Depth(d)}
+			depth, err := session.Queue(name).Depth(ctx)
+			out.Queues[i] = view.Queue{Queue: view.PrintableName(name), Depth: view.Depth(depth)}
 			return err
 		})
 	}
@@ -111,11 +116,11 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 	list := q.WaitingMessages
 	switch rest {
 	case "":
-		d, err := q.Depth(ctx)
+		depth, err := q.Depth(ctx)
 		if err != nil {
 			return err
 		}
-		return c.respond(view.Depth(d))
+		return c.respond(view.Depth(depth))
 	case "waiting":
 	case "dead":
 		list = q.DeadLetters
@@ -126,7 +131,8 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 	if limit == 0 {
 		limit = defaultPageSize
 	}
-	out, size := view.Messages{Messages: []view.ListedMessage{}}, 0
+	out := view.Messages{Messages: []view.ListedMessage{}}
+	size := 0
 	for m, err := range list(ctx) {
 		if err != nil {
 			return err
@@ -146,17 +152,20 @@ func showQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 }
 
 var errUnknownQueuePath = &apiError{
-	http.StatusNotFound, "not_found",
-	"unknown queue endpoint: use NAME, NAME/waiting, NAME/dead, NAME/dead/ID, NAME/pop or NAME/ID (see /v1/openapi.yaml)", 0,
+	HTTPStatus: http.StatusNotFound,
+	Reason:     "not_found",
+	Message:    "unknown queue endpoint: use NAME, NAME/waiting, NAME/dead, NAME/dead/ID, NAME/pop or NAME/ID (see /v1/openapi.yaml)",
 }
 
-// postQueue adds the body to a queue, takes, returns or renews a message, or retries a dead letter.
+// postQueue pushes, pops, nacks or renews a message, or retries a dead letter, depending on the rest of the path.
 func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error {
 	id, action, _ := strings.Cut(rest, "/")
-	if c.hasParam("delay") && rest != "" && action != "nack" {
+	isPushOrNack := rest == "" || action == "nack"
+	if c.hasParam("delay") && !isPushOrNack {
 		return badRequest("delay applies only to push and nack")
 	}
-	if c.hasParam("max_attempts") && rest != "pop" && action != "nack" {
+	isPopOrNack := rest == "pop" || action == "nack"
+	if c.hasParam("max_attempts") && !isPopOrNack {
 		return badRequest("max_attempts applies only to pop and nack")
 	}
 	delay, err := c.durationParam("delay")
@@ -192,7 +201,11 @@ func endDeadLetter(ctx context.Context, id string, end func(context.Context, ...
 		return err
 	}
 	if count == 0 {
-		return &apiError{http.StatusNotFound, "not_found", "no dead letter " + id + ": list them with GET /v1/queues/NAME/dead", 0}
+		return &apiError{
+			HTTPStatus: http.StatusNotFound,
+			Reason:     "not_found",
+			Message:    "no dead letter " + id + ": list them with GET /v1/queues/NAME/dead",
+		}
 	}
 	return nil
 }
@@ -218,12 +231,12 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 		return badRequest("wait is %v: must be less than %v", wait, maxTimeout)
 	}
 
-	m, err := c.popOnce(ctx, q, func() (concurrency.Message, error) {
-		m, err := q.TryPop(c.once(ctx))
+	msg, err := c.popOnce(ctx, q, func() (concurrency.Message, error) {
+		msg, err := q.TryPop(c.once(ctx))
 		if wait > 0 && errors.Is(err, concurrency.ErrQueueEmpty) {
 			return c.awaitMessage(q, wait)
 		}
-		return m, err
+		return msg, err
 	})
 	if errors.Is(err, concurrency.ErrQueueEmpty) {
 		c.statusSent = true
@@ -233,10 +246,12 @@ func popMessage(ctx context.Context, c *call, q concurrency.PriorityQueue) error
 	if err != nil {
 		return err
 	}
-	if c.request.Context().Err() != nil && c.idempotent == nil { // the caller has disconnected, and no retry can get the message
-		_ = q.Nack(context.WithoutCancel(ctx), m.ID)
+
+	// If the client has disconnected and no retry can recover the message, return it to the queue.
+	if c.request.Context().Err() != nil && c.idempotent == nil {
+		_ = q.Nack(context.WithoutCancel(ctx), msg.ID)
 	}
-	return c.respond(view.NewMessage(&m))
+	return c.respond(view.NewMessage(&msg))
 }
 
 // deleteMessage acknowledges a message, or drops a dead letter.
@@ -247,6 +262,7 @@ func deleteMessage(ctx context.Context, c *call, q concurrency.PriorityQueue, id
 		}
 		return c.respond(view.MessageID{ID: deadID})
 	}
+
 	if id == "" {
 		return badRequest("missing message ID: use DELETE /v1/queues/NAME/ID")
 	}

@@ -16,6 +16,7 @@ type consumerLines struct {
 	byPrefix map[string]*consumerLine
 }
 
+// consumerLine is the line of requests that wait on one queue.
 type consumerLine struct {
 	length int
 	turn   chan struct{} // capacity 1: full while a request has its turn
@@ -64,16 +65,17 @@ func (c *call) awaitMessage(q concurrency.PriorityQueue, wait time.Duration) (co
 		return concurrency.Message{}, concurrency.ErrQueueEmpty
 	}
 
-	watch := c.memory.Watches.For(c.Host)
-	watch.ForceResize(watchBytes) // the request has been admitted
-	defer watch.Release()
+	reservation := c.memory.Watches.For(c.Host)
+	reservation.ForceResize(watchBytes) // the request has been admitted
+	defer reservation.Release()
+
 	for ctx.Err() == nil {
-		m, err := c.tryPop(q)
+		msg, err := c.tryPop(q)
 		if !errors.Is(err, concurrency.ErrQueueEmpty) {
-			return m, err
+			return msg, err
 		}
 		if err := q.Wait(ctx); err != nil && ctx.Err() == nil {
-			return m, err
+			return msg, err
 		}
 	}
 	return concurrency.Message{}, concurrency.ErrQueueEmpty

@@ -12,14 +12,14 @@ import (
 )
 
 const (
-	// defaultPageSize and maxPageSize bound how many keys, versions or names a response has.
+	// defaultPageSize and maxPageSize bound the number of keys, versions or names in a response.
 	defaultPageSize = client.DefaultPageSize
 	maxPageSize     = 10_000
-	// maxPageBytes: a list of versions or messages ends early when its values have this size, like client.RangePage.
+	// maxPageBytes is the total value size at which a list of versions or messages is cut short, as in client.RangePage.
 	maxPageBytes = 8 << 20
 	// scanBytes is reserved for a large range with values: for a page, and for what the client prefetches.
 	scanBytes = 2 * maxPageBytes
-	// shardScanBytes for each shard is reserved instead, until the page exceeds half of one such share.
+	// shardScanBytes is reserved per shard at first. The reservation grows once the page exceeds half of this size.
 	shardScanBytes = 1 << 20
 	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears twice in base64, and as text.
 	viewCopies = 4
@@ -28,15 +28,22 @@ const (
 // selectParams select a range of keys.
 var selectParams = []string{"prefix", "start", "end"}
 
-// selectOptions returns the options for selectParams; none: all keys.
+// selectOptions returns the options for selectParams. An empty result selects all keys.
 func (c *call) selectOptions() (opts []client.SelectOption, err error) {
-	if c.hasParam("prefix") && (c.hasParam("start") || c.hasParam("end")) {
+	hasBounds := c.hasParam("start") || c.hasParam("end")
+	if c.hasParam("prefix") && hasBounds {
 		return nil, badRequest("prefix cannot be combined with start or end")
 	}
 	if start, end := c.textParam("start"), c.textParam("end"); end != "" && end <= start {
 		return nil, badRequest("the range is empty: its end %q is not after its start %q", end, start)
 	}
-	for param, option := range map[string]func(string) client.SelectOption{"prefix": client.Prefix, "start": client.From, "end": client.To} {
+
+	optionByParam := map[string]func(string) client.SelectOption{
+		"prefix": client.Prefix,
+		"start":  client.From,
+		"end":    client.To,
+	}
+	for param, option := range optionByParam {
 		if text := c.textParam(param); text != "" {
 			opts = append(opts, option(text))
 		}
@@ -44,22 +51,27 @@ func (c *call) selectOptions() (opts []client.SelectOption, err error) {
 	return opts, nil
 }
 
-var listParams = slices.Concat(selectParams, readParams, []string{"limit", "token", "reverse", "keys_only", "count_only", "folders", "contains"})
+var listParams = slices.Concat(selectParams, readParams,
+	[]string{"limit", "token", "reverse", "keys_only", "count_only", "folders", "contains"})
 
 // listKeys responds with a page of keys, their count, or the folders below a prefix.
 func listKeys(ctx context.Context, c *call) error {
-	var flags [4]bool
-	for i, param := range []string{"reverse", "keys_only", "count_only", "folders"} {
-		var err error
-		flags[i], err = c.boolParam(param)
-		if err != nil {
-			return err
-		}
+	reverse, err := c.boolParam("reverse")
+	if err != nil {
+		return err
 	}
-	reverse := flags[0]
-	keysOnly := flags[1]
-	countOnly := flags[2]
-	folders := flags[3]
+	keysOnly, err := c.boolParam("keys_only")
+	if err != nil {
+		return err
+	}
+	countOnly, err := c.boolParam("count_only")
+	if err != nil {
+		return err
+	}
+	folders, err := c.boolParam("folders")
+	if err != nil {
+		return err
+	}
 
 	limit, err := c.uintParam("limit", maxPageSize)
 	if err != nil {
@@ -81,7 +93,8 @@ func listKeys(ctx context.Context, c *call) error {
 		return err
 	}
 	if countOnly {
-		if reverse || keysOnly || c.hasParam("limit") || c.hasParam("token") {
+		hasPageParams := reverse || keysOnly || c.hasParam("limit") || c.hasParam("token")
+		if hasPageParams {
 			return badRequest("count_only cannot be combined with limit, token, reverse or keys_only")
 		}
 		res, err := c.client.Count(ctx, opts...)
@@ -114,7 +127,8 @@ func (c *call) scanQuota(limit int) client.RangeOption {
 	return client.PageQuota(func(shards, bytes int) error {
 		want := min(shards*shardScanBytes, c.memory.Responses.Max())
 		if bytes > shardScanBytes/2 {
-			want = max(want, min(scanBytes/client.MaxSpaceValueSize, limit)*client.MaxSpaceValueSize)
+			maxValues := min(scanBytes/client.MaxSpaceValueSize, limit)
+			want = max(want, maxValues*client.MaxSpaceValueSize)
 		}
 		growth := want - reserved
 		reserved = want
@@ -144,13 +158,16 @@ func (c *call) streamPage(page client.Page, withValues bool) error {
 	if _, err := io.WriteString(c, `{"kvs":`); err != nil {
 		return err
 	}
-	array := gateway.NewJSONArray(c, "", false)
+	array := gateway.NewJSONArray(c, "" /* indent */, false /* escapeHTML */)
 	for _, kv := range page.KVs {
 		if err := array.Add(view.NewKeyValue(kv, withValues)); err != nil {
 			return err
 		}
 	}
-	return array.End("," + string(encodeJSON(summary)[len("{"):]))
+
+	// Splice the summary's fields into the object that is already open.
+	summaryFields := encodeJSON(summary)[len("{"):]
+	return array.End("," + string(summaryFields))
 }
 
 func (c *call) rangeOptions() (opts []client.RangeOption, err error) {
@@ -162,6 +179,7 @@ func (c *call) rangeOptions() (opts []client.RangeOption, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, o := range span {
 		opts = append(opts, o)
 	}
@@ -181,6 +199,7 @@ func deleteKeys(ctx context.Context, c *call) error {
 	switch {
 	case err != nil:
 		return err
+	// Exactly one of all=true and a range must be given.
 	case deleteAll == (len(span) > 0):
 		return badRequest("select the keys by prefix, or by start and end; all=true deletes all keys")
 	}
@@ -195,8 +214,9 @@ func deleteKeys(ctx context.Context, c *call) error {
 			res, err = c.client.DeleteRange(ctx, c.textParam("start"), c.textParam("end"))
 		}
 		if err != nil {
-			f := toAPIError(err)
-			err = &apiError{f.HTTPStatus, f.Reason, f.Message + deletedKeysNote(res.Deleted), f.Revision}
+			apiErr := *toAPIError(err)
+			apiErr.Message += deletedKeysNote(res.Deleted)
+			err = &apiErr
 		}
 		return res, err
 	}

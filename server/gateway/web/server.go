@@ -30,8 +30,8 @@ const (
 	// defaultTimeout is for calls without ?timeout=, and maxTimeout bounds all others.
 	defaultTimeout = 10 * time.Second
 	maxTimeout     = 5 * time.Minute
-	// maxIgnoredBody is for calls that wait, but need no body. One that was sent all the same has to be read, because the
-	// HTTP server notices only then that the caller disconnects.
+	// maxIgnoredBody is the body limit for blocking requests that take no body. If the client sends one anyway it must be
+	// read, because net/http does not detect a disconnect until then.
 	maxIgnoredBody = memory.SmallBytes
 )
 
@@ -41,13 +41,13 @@ type Config struct {
 	Client client.Config
 	// Node is the node that hosts the server. If it is nil, all callers use the credentials of Client.
 	Node gateway.Node
-	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	// Clients is the pool shared by the node's gateways. If nil, the server creates its own.
 	Clients *gateway.ClientPool
-	// Budget is the node's memory budget; nil: the server has one of its own.
+	// Budget is the node's memory budget. If nil, the server creates its own.
 	Budget *memory.Budget
 	// Metrics is optional.
 	Metrics gateway.Metrics
-	// Secret is the token that callers have to send, instead of one of the cluster; empty: none.
+	// Secret, if set, is the token that callers must send instead of a cluster token.
 	Secret string
 	// ServeUnprotectedKeys serves keys, locks and queues even while authentication is disabled and nothing protects them.
 	ServeUnprotectedKeys bool
@@ -62,22 +62,25 @@ type Server struct {
 	memory     *gateway.Memory
 	metrics    gateway.Recorder
 	consumers  consumerLines
-	inProgress notify.ActiveCount // calls, without watches
+	inProgress notify.ActiveCount // in-flight requests, excluding watches
 
-	stopCtx context.Context //nolint:containedctx // ends when watches and blocking calls have to end
+	stopCtx context.Context //nolint:containedctx // canceled to terminate watches and blocking requests
 	stop    context.CancelFunc
 }
 
-// Open returns a server. Close has to be called.
+// Open returns a new server. The caller must Close it.
 func Open(cfg Config) (*Server, error) {
 	if err := cfg.Client.Validate(); err != nil {
 		return nil, fmt.Errorf("web: %w", err)
 	}
+
 	s := &Server{
-		cfg: cfg, pages: dashboardHandler(),
+		cfg:       cfg,
+		pages:     dashboardHandler(),
 		clients:   cfg.Clients.OrNew(cfg.Node, cfg.Client, cfg.Budget),
-		callSlots: share.NewPool(maxCalls), memory: gateway.NewMemory(cfg.Budget, "http"),
-		metrics: cfg.Metrics.For("http"),
+		callSlots: share.NewPool(maxCalls),
+		memory:    gateway.NewMemory(cfg.Budget, "http"),
+		metrics:   cfg.Metrics.For("http"),
 	}
 	s.stopCtx, s.stop = context.WithCancel(context.Background())
 	return s, nil
@@ -86,8 +89,8 @@ func Open(cfg Config) (*Server, error) {
 // closeTimeout bounds how long Close waits for calls.
 const closeTimeout = 5 * time.Second
 
-// Close ends watches, and calls that wait for a lock or a message. It waits for the other calls, and closes all
-// clients.
+// Close cancels watches and requests that are waiting for a lock or a message. It waits for other in-flight requests, and
+// then detaches from the client pool.
 func (s *Server) Close() {
 	s.stop()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
@@ -96,7 +99,7 @@ func (s *Server) Close() {
 	s.clients.Detach()
 }
 
-// ServeHTTP implements http.Handler. It looks at the path as it was sent, because a key may have "//" or ".." in it.
+// ServeHTTP implements http.Handler. It routes on the uncleaned path, because a key may contain "//" or "..".
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	rest, ok := strings.CutPrefix(r.URL.EscapedPath(), "/v1/")
 	if !ok {
@@ -109,11 +112,13 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 
 	w.Header().Set("X-Content-Type-Options", "nosniff")
-	w.Header().Set("Content-Security-Policy", "sandbox; default-src 'none'") // keep browsers from running scripts in a value
+	// Prevent browsers from running scripts in a stored value.
+	w.Header().Set("Content-Security-Policy", "sandbox; default-src 'none'")
 	w.Header().Set("Cache-Control", "no-store")
 
 	route, name, err := findRoute(r.Method, rest, r.URL.Query().Has("key"))
-	start, outcome := time.Now(), gateway.OK
+	start := time.Now()
+	outcome := gateway.OK
 	if err == nil {
 		err = s.serve(w, r, route, name)
 	}
@@ -124,13 +129,19 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.metrics.Record(outcome, start, route != nil && route.isTimed())
 }
 
-// serve executes a call.
+// serve admits, authenticates and executes a request. It returns an error only if no response has been sent.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, name string) error {
 	slots := s.callSlots
 	if route.isLongLived {
 		slots = nil
 	}
-	c := &call{Exchange: s.memory.NewExchange(w, r, slots), memory: s.memory, consumers: &s.consumers, request: r, resourceName: name}
+	c := &call{
+		Exchange:     s.memory.NewExchange(w, r, slots),
+		memory:       s.memory,
+		consumers:    &s.consumers,
+		request:      r,
+		resourceName: name,
+	}
 	defer c.Release()
 	if err := c.parseParams(route); err != nil {
 		return err
@@ -141,13 +152,15 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		w.Header().Set("Connection", "close")
 		return err
 	}
+
 	c.hidesKeys = !s.cfg.ServeUnprotectedKeys && s.cfg.Node != nil && s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON
 	if route.accessesData && c.hidesKeys {
 		return errKeysNotServed
 	}
 
 	if !route.isLongLived {
-		defer s.inProgress.Begin()()
+		endRequest := s.inProgress.Begin()
+		defer endRequest()
 	}
 	// Check after Begin, so that Close waits for every request that passes.
 	if s.stopCtx.Err() != nil {
@@ -166,8 +179,10 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
-	defer context.AfterFunc(s.stopCtx, cancel)()
-	c.waitCtx, c.stopCtx = ctx, s.stopCtx
+	stop := context.AfterFunc(s.stopCtx, cancel)
+	defer stop()
+	c.waitCtx = ctx
+	c.stopCtx = s.stopCtx
 	if !route.isLongLived {
 		ctx, cancel = context.WithTimeout(r.Context(), c.timeout)
 		defer cancel()
@@ -185,7 +200,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 	err = s.execute(ctx, c, route, login)
 	// After an apiError, the token may not have reached any node. Discard the client in that case too, or a caller with
 	// made-up tokens could fill the pool.
-	release(errors.Is(err, client.ErrUnauthenticated) || errors.As(err, new(*apiError)))
+	rejected := errors.Is(err, client.ErrUnauthenticated) || errors.As(err, new(*apiError))
+	release(rejected)
 	if c.statusSent { // the response has started, so it cannot become an error
 		return nil
 	}
@@ -202,6 +218,7 @@ func (s *Server) execute(ctx context.Context, c *call, route *route, login gatew
 			return err
 		}
 	}
+
 	if c.IsRead() && !route.isLongLived {
 		return c.Collect(ctx, func() error { return route.serve(ctx, c) })
 	}
@@ -214,12 +231,17 @@ func (s *Server) execute(ctx context.Context, c *call, route *route, login gatew
 	return route.serve(ctx, c)
 }
 
-// verifyLogin checks the login of a caller that sends a long body, because callers without a login must not fill the
-// memory. For shorter bodies, the nodes check the login when they execute the call.
+// verifyLogin authenticates a caller before its large body is read, so that unauthenticated callers cannot exhaust memory.
+// Requests with small bodies are authenticated by the nodes that execute them.
 func (s *Server) verifyLogin(ctx context.Context, c *call, login gateway.Login) error {
-	if !c.MayHaveLargeBody() || s.cfg.Node == nil || s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON {
+	if !c.MayHaveLargeBody() {
 		return nil
 	}
+	authEnabled := s.cfg.Node != nil && s.cfg.Node.Rights() == kvdpb.AccessState_RIGHTS_ON
+	if !authEnabled {
+		return nil
+	}
+
 	if login.Token == "" && login.User == "" {
 		return errLoginRequired
 	}
@@ -231,18 +253,19 @@ func (s *Server) verifyLogin(ctx context.Context, c *call, login gateway.Login) 
 // the password, with any user name. Any other Authorization value counts as a token, which the nodes then reject, even if
 // the caller also has a certificate.
 func credentialsOf(r *http.Request) gateway.Credentials {
-	out := gateway.Credentials{Addr: r.RemoteAddr, Token: r.Header.Get("Authorization")}
-	if kind, token, ok := strings.Cut(out.Token, " "); ok && strings.EqualFold(kind, "Bearer") {
-		out.Token = strings.TrimSpace(token)
+	creds := gateway.Credentials{Addr: r.RemoteAddr, Token: r.Header.Get("Authorization")}
+	if scheme, token, ok := strings.Cut(creds.Token, " "); ok && strings.EqualFold(scheme, "Bearer") {
+		creds.Token = strings.TrimSpace(token)
 	} else if _, password, ok := r.BasicAuth(); ok {
-		out.Token = password
+		creds.Token = password
 	}
+
 	if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
 		cert := r.TLS.PeerCertificates[0]
 		identity, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
-		out.Certificate = grpctls.Info{Peer: identity, IssuedAt: cert.NotBefore}
+		creds.Certificate = grpctls.Info{Peer: identity, IssuedAt: cert.NotBefore}
 	}
-	return out
+	return creds
 }
 
 // bodyTimeout bounds reading a body, unless the request's timeout is shorter.
@@ -255,7 +278,11 @@ func (c *call) readBody(ctx context.Context, limit int) (err error) {
 		return err
 	}
 	if errors.As(err, new(*http.MaxBytesError)) {
-		return &apiError{http.StatusRequestEntityTooLarge, "value_too_large", fmt.Sprintf("the request body exceeds %d bytes", limit), 0}
+		return &apiError{
+			HTTPStatus: http.StatusRequestEntityTooLarge,
+			Reason:     "value_too_large",
+			Message:    fmt.Sprintf("the request body exceeds %d bytes", limit),
+		}
 	}
 	return badRequest("incomplete request body: %v", err)
 }

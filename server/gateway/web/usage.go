@@ -14,10 +14,11 @@ const (
 	// Beyond maxSampleKeys or maxSampleBytes, the size of a directory is extrapolated from its key count.
 	maxSampleKeys  = 5000
 	maxSampleBytes = 4 << 20
-	// measureTimeout bounds the scans for one page. Entries that they have not reached have no usage.
+	// measureTimeout bounds the scans for one page. Entries that were not scanned in time are returned without usage.
 	measureTimeout = 3 * time.Second
 )
 
+// accuracy says how reliable a usage is.
 type accuracy string
 
 const (
@@ -51,17 +52,19 @@ func showUsage(ctx context.Context, c *call) error {
 	// Cancel instead of setting a deadline, because nodes count an exceeded deadline as a failed request.
 	scanCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer time.AfterFunc(measureTimeout, cancel).Stop()
+	timer := time.AfterFunc(measureTimeout, cancel)
+	defer timer.Stop()
 	if err := measure(scanCtx, c.client, c.textParam("prefix"), page.Entries); err != nil && scanCtx.Err() == nil {
 		return err
 	}
 	return c.respond(page)
 }
 
-// measure sets the usage of consecutive entries under a prefix. What it has set remains valid after an error. Large
-// directories are counted last, so that they cannot use up the time of the small ones.
+// measure sets the usage of consecutive entries under a prefix. Partial results remain valid after an error. Large
+// directories are counted last, so that they cannot starve the small ones.
 func measure(ctx context.Context, c *client.Client, prefix string, entries []directoryEntry) error {
-	for rest := entries; len(rest) > 0; {
+	rest := entries
+	for len(rest) > 0 {
 		done, err := sampleEntries(ctx, c, prefix, rest)
 		if err != nil {
 			return err
@@ -91,6 +94,7 @@ func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries
 			return done, err
 		}
 
+		// Entries that the scan has passed are complete.
 		for kv.Key > entries[done].name && !entries[done].contains(kv.Key) {
 			entries[done].Usage.Accuracy = accuracyExact
 			done++
@@ -118,5 +122,8 @@ func sampleEntries(ctx context.Context, c *client.Client, prefix string, entries
 }
 
 func (e *directoryEntry) contains(key string) bool {
-	return key == e.name || (e.Folder && strings.HasPrefix(key, e.name))
+	if e.Folder {
+		return strings.HasPrefix(key, e.name)
+	}
+	return key == e.name
 }

@@ -31,8 +31,8 @@ func streamChanges(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	out := &eventStream{w: c, control: http.NewResponseController(c.ResponseWriter)}
-	out.from, out.initial, err = c.watchStart()
+	stream := &eventStream{w: c, control: http.NewResponseController(c.ResponseWriter)}
+	stream.from, stream.initial, err = c.watchStart()
 	if err != nil {
 		return err
 	}
@@ -43,9 +43,10 @@ func streamChanges(ctx context.Context, c *call) error {
 	}
 	defer reservation.Release()
 
-	err = c.Collect(ctx, func() error { return out.forward(ctx, opts) })
-	if err != nil && c.statusSent && ctx.Err() == nil {
-		_ = out.send("", "error", toAPIError(err)) // the client may have disconnected
+	err = c.Collect(ctx, func() error { return stream.forward(ctx, opts) })
+	failedMidStream := err != nil && c.statusSent
+	if failedMidStream && ctx.Err() == nil {
+		_ = stream.send("" /* id */, "error", toAPIError(err)) // the client may have disconnected
 	}
 	return err
 }
@@ -62,7 +63,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 		}
 	}
 
-	for u, err := range c.client.Watch(ctx, append(slices.Clip(opts), start)...) {
+	for update, err := range c.client.Watch(ctx, append(slices.Clip(opts), start)...) {
 		if err != nil {
 			return err
 		}
@@ -70,10 +71,12 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 			return err
 		}
 
-		if !u.Initial && len(u.Events) > 0 {
-			s.from, s.initial = u.Events[0].KV.ModRevision, false
+		if !update.Initial && len(update.Events) > 0 {
+			s.from = update.Events[0].KV.ModRevision
+			s.initial = false
 			// A client cannot page a watch, so no update is too large.
-			if err := c.Response.Set(min(viewCopies*gateway.SizeOfEvents(u.Events), c.memory.Responses.Max())); err != nil {
+			size := min(viewCopies*gateway.SizeOfEvents(update.Events), c.memory.Responses.Max())
+			if err := c.Response.Set(size); err != nil {
 				return err
 			}
 		}
@@ -84,10 +87,10 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 			c.Header().Set("X-Accel-Buffering", "no") // keeps nginx from buffering events
 			c.WriteHeader(http.StatusOK)
 		}
-		if err := s.sendUpdate(u); err != nil {
+		if err := s.sendUpdate(update); err != nil {
 			return err
 		}
-		if u.Revision != 0 {
+		if update.Revision != 0 {
 			c.Response.Release()
 		}
 		if err := s.control.Flush(); err != nil {
@@ -111,6 +114,7 @@ func (c *call) watchOptions() (opts []client.WatchOption, err error) {
 		}
 		opts = append(opts, client.Key(c.textParam("key")))
 	}
+
 	prev, err := c.boolParam("prev")
 	if prev {
 		opts = append(opts, client.WithPrev())
@@ -158,7 +162,8 @@ type eventStream struct {
 func (s *eventStream) sendUpdate(u client.Update) error {
 	for i, e := range u.Events {
 		id := ""
-		if !u.Initial && (i+1 == len(u.Events) || u.Events[i+1].KV.ModRevision != e.KV.ModRevision) {
+		endsRevision := i+1 == len(u.Events) || u.Events[i+1].KV.ModRevision != e.KV.ModRevision
+		if !u.Initial && endsRevision {
 			id = strconv.FormatUint(e.KV.ModRevision, 10)
 		}
 		event := view.NewEvent(e, u.Initial)
@@ -166,10 +171,12 @@ func (s *eventStream) sendUpdate(u client.Update) error {
 			return err
 		}
 	}
-	if u.Revision != 0 && (len(u.Events) == 0 || u.Initial) {
-		if err := s.send(strconv.FormatUint(u.Revision, 10), "progress", view.Progress{Type: "progress", Revision: u.Revision}); err != nil {
-			return err
-		}
+
+	// If no event carried an ID, a progress event tells the client where to resume.
+	sentID := len(u.Events) > 0 && !u.Initial
+	if u.Revision != 0 && !sentID {
+		id := strconv.FormatUint(u.Revision, 10)
+		return s.send(id, "progress", view.Progress{Type: "progress", Revision: u.Revision})
 	}
 	return nil
 }

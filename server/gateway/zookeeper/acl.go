@@ -26,7 +26,7 @@ const (
 	maxCredentialBytes = 4096
 )
 
-// aclEntry gives permissions to the callers with an identity.
+// aclEntry grants permissions to the callers whose identity matches scheme and id.
 type aclEntry struct {
 	permissions int32
 	scheme, id  string
@@ -34,18 +34,18 @@ type aclEntry struct {
 
 // sizeOfACL returns the memory that an ACL takes.
 func sizeOfACL(acl []aclEntry) (size int) {
-	const entry = 40
+	const entryBytes = 40 // an aclEntry without its string data
 	for _, a := range acl {
-		size += entry + len(a.scheme) + len(a.id)
+		size += entryBytes + len(a.scheme) + len(a.id)
 	}
 	return size
 }
 
-// identity is one of the identities of a connection, which are compared with the entries of ACLs.
+// identity is a principal that ACL entries are matched against. A connection can have several.
 type identity struct {
 	scheme, id string
-	// isUser is set if the cluster has checked that the caller is this user. Then ACLs are compared by the name alone:
-	// they also have a hash of the password, which is a token of kvd here, and a new token must not lock out its user.
+	// isUser is set if the cluster has authenticated the caller as this user. ACL entries are then matched by user name alone:
+	// their password hash is the hash of a kvd token, and rotating the token must not lock the user out.
 	isUser bool
 }
 
@@ -63,7 +63,7 @@ func (i identity) matches(a aclEntry) bool {
 	return a.id == i.id
 }
 
-// userOf returns the user in the id of an identity with the scheme digest, which is USER:HASH.
+// userOf returns the user name in a digest id, which has the form USER:HASH.
 func userOf(id string) string {
 	user, _, _ := strings.Cut(id, ":")
 	return user
@@ -78,8 +78,8 @@ func parseNetwork(id string) (network netip.Prefix, ok bool) {
 	return network, err == nil
 }
 
-// hasPermission reports whether an ACL grants the connection at least one of some permissions. The gateway itself,
-// which has no connection, has all.
+// hasPermission reports whether an ACL grants the connection any of the given permission bits. A nil conn stands for the
+// gateway itself, which has all permissions.
 func (c *conn) hasPermission(acl []aclEntry, permissions int32) bool {
 	if c == nil || len(acl) == 0 {
 		return true
@@ -88,7 +88,10 @@ func (c *conn) hasPermission(acl []aclEntry, permissions int32) bool {
 		if a.permissions&permissions == 0 {
 			return false
 		}
-		return (a.scheme == "world" && a.id == "anyone") || slices.ContainsFunc(c.identities, func(i identity) bool { return i.matches(a) })
+		if a.scheme == "world" && a.id == "anyone" {
+			return true
+		}
+		return slices.ContainsFunc(c.identities, func(i identity) bool { return i.matches(a) })
 	})
 }
 
@@ -129,7 +132,9 @@ func (c *conn) resolveACL(acl []aclEntry) (resolved []aclEntry, ok bool) {
 				return nil, false
 			}
 
-		case a.scheme == "world" && a.id == "anyone", a.scheme == "digest" && strings.Count(a.id, ":") == 1, a.scheme == "ip" && isNetwork:
+		case a.scheme == "world" && a.id == "anyone",
+			a.scheme == "digest" && strings.Count(a.id, ":") == 1,
+			a.scheme == "ip" && isNetwork:
 			if !slices.Contains(resolved, a) {
 				resolved = append(resolved, a)
 			}
@@ -142,13 +147,13 @@ func (c *conn) resolveACL(acl []aclEntry) (resolved []aclEntry, ok bool) {
 	return resolved, len(resolved) > 0 && len(resolved) <= maxACLEntries
 }
 
-// certificateOf returns the client's certificate, if it has one.
+// certificateOf returns the client's certificate, if any, and whether the connection uses TLS.
 func certificateOf(nc net.Conn) (info grpctls.Info, secured bool) {
-	t, ok := nc.(*tls.Conn)
-	if !ok || len(t.ConnectionState().PeerCertificates) == 0 {
+	tlsConn, ok := nc.(*tls.Conn)
+	if !ok || len(tlsConn.ConnectionState().PeerCertificates) == 0 {
 		return info, ok
 	}
-	cert := t.ConnectionState().PeerCertificates[0]
+	cert := tlsConn.ConnectionState().PeerCertificates[0]
 	peer, _ := secure.IdentityOf(cert) // the handshake has already checked the identity
 	return grpctls.Info{Peer: peer, IssuedAt: cert.NotBefore}, true
 }
@@ -160,15 +165,16 @@ func (c *conn) loginByCertificate(ctx context.Context) error {
 	c.identities = []identity{{scheme: "ip", id: c.host}}
 	login, err := gateway.ResolveLogin(ctx, c.server.cfg.Node, c.credentials)
 	if login.User != "" {
-		c.identities = append(c.identities, identity{"digest", login.User + ":certificate", true})
+		c.identities = append(c.identities, identity{scheme: "digest", id: login.User + ":certificate", isUser: true})
 	}
 	c.applyCredentials()
 	return err
 }
 
-// applyCredentials makes the connection's current credentials count for its reads.
+// applyCredentials rebuilds the read authorizer and the read auditor from the connection's current credentials.
 func (c *conn) applyCredentials() {
-	node, creds := c.server.cfg.Node, c.credentials
+	node := c.server.cfg.Node
+	creds := c.credentials
 	c.mayRead = node.KeyReader(creds.Token, creds.Addr, creds.Certificate)
 	c.recordRead = node.ReadAuditor(creds.Token, creds.Addr, creds.Certificate)
 }
@@ -177,7 +183,9 @@ func (c *conn) applyCredentials() {
 // and needs a null token for that; Kazoo needs the code. The connection stays open, or clients would report its loss
 // instead.
 func (c *conn) rejectSASL(reply *encoder) int32 {
-	c.server.warn("a ZooKeeper client tried to authenticate with SASL, which is not supported: use the scheme digest or a certificate", "host", c.host)
+	c.server.warn(
+		"a ZooKeeper client tried to authenticate with SASL, which is not supported: use the scheme digest or a certificate",
+		"host", c.host)
 	reply.buffer(nil)
 	return codeAuthFailed
 }
@@ -185,8 +193,9 @@ func (c *conn) rejectSASL(reply *encoder) int32 {
 // login handles an auth request. If authentication is enabled, the digest scheme requires the name and a token of a
 // cluster user. Otherwise it accepts any name and password, which only matter for ACLs.
 func (c *conn) login(d *decoder) (add func(), code int32) {
-	d.int32()
-	scheme, credentials := d.string(), string(d.buffer())
+	d.int32() // the auth type, which is unused
+	scheme := d.string()
+	credentials := string(d.buffer())
 	if len(credentials) > maxCredentialBytes || len(c.identities) >= maxIdentities {
 		return nil, codeAuthFailed
 	}
@@ -201,7 +210,7 @@ func (c *conn) login(d *decoder) (add func(), code int32) {
 
 	hash := sha1.Sum([]byte(credentials)) //nolint:gosec // see the import
 	user, token, _ := strings.Cut(credentials, ":")
-	id := identity{scheme, user + ":" + base64.StdEncoding.EncodeToString(hash[:]), false}
+	id := identity{scheme: scheme, id: user + ":" + base64.StdEncoding.EncodeToString(hash[:])}
 
 	authState := c.server.cfg.Node.Rights()
 	if authState != kvdpb.AccessState_RIGHTS_OFF {
@@ -229,7 +238,9 @@ func (c *conn) login(d *decoder) (add func(), code int32) {
 
 // checkToken reports whether a token belongs to a user. The cluster checks it, so that failed logins are in its audit log.
 func (c *conn) checkToken(user, token string) (bool, error) {
-	if ip, err := netip.ParseAddr(c.host); !c.overTLS && (err != nil || !ip.IsLoopback()) {
+	ip, err := netip.ParseAddr(c.host)
+	isLoopback := err == nil && ip.IsLoopback()
+	if !c.overTLS && !isLoopback {
 		c.server.warn("rejected the token of a ZooKeeper client: tokens require TLS", "host", c.host)
 		return false, nil
 	}

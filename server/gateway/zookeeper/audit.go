@@ -8,7 +8,7 @@ import "slices"
 // auditCall is the name of all requests to this port in the audit log.
 const auditCall = "ZooKeeper"
 
-// auditedReads has the names of the operations that read a znode or watch it.
+// auditedReads maps the opcodes that read or watch a znode to their names in the audit log.
 var auditedReads = map[int32]string{
 	opExists:           "exists",
 	opGetData:          "getData",
@@ -35,7 +35,7 @@ func (c *conn) auditRead(op int32, denied bool, paths ...string) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.unaudited = append(c.unaudited, auditedRead{op, denied, slices.Clone(paths)})
+	c.unaudited = append(c.unaudited, auditedRead{op: op, denied: denied, paths: slices.Clone(paths)})
 }
 
 // flushAudit records the saved reads in the audit log, if its level or the user's role requires that.
@@ -43,10 +43,12 @@ func (c *conn) flushAudit() {
 	if c.recordRead == nil {
 		return
 	}
+
 	c.mu.Lock()
 	reads := c.unaudited
 	c.unaudited = nil
 	c.mu.Unlock()
+
 	for _, r := range reads {
 		keys := make([]string, len(r.paths))
 		for i, path := range r.paths {
@@ -62,6 +64,7 @@ func (c *conn) auditRestoredWatches(paths []string) {
 	if c.recordRead == nil {
 		return
 	}
+
 	var allowed, denied []string
 	for _, path := range paths {
 		var acl []aclEntry
@@ -74,6 +77,7 @@ func (c *conn) auditRestoredWatches(paths []string) {
 			denied = append(denied, path)
 		}
 	}
-	c.auditRead(opSetWatches, false, allowed...)
-	c.auditRead(opSetWatches, true, denied...)
+
+	c.auditRead(opSetWatches, false /* denied */, allowed...)
+	c.auditRead(opSetWatches, true /* denied */, denied...)
 }

@@ -12,20 +12,20 @@ import (
 )
 
 const (
-	// maxQueuedWrites bounds the writes that wait. Beyond it, the node stops reading from connections that write.
+	// maxQueuedWrites bounds the write queue. When it is full, the node stops reading from connections that write.
 	maxQueuedWrites = 10_000
-	maxBatchWrites  = 500 // writes; below maxZxidBatchIndex
+	maxBatchWrites  = 500 // must stay below maxZxidBatchIndex
 	maxBatchBytes   = 1 << 20
 	maxBatchReads   = 4 * maxBatchWrites
 	// After a batch of at least minRequestsForDelay requests, the next one waits up to maxCommitDelay: see delayCommit.
 	minRequestsForDelay = 4
 	maxCommitDelay      = 3 * time.Millisecond
-	// maxUnexplainedConflicts is how often a batch may fail although nothing that it reads has changed. Then the
-	// tree in memory is wrong, and has to be loaded from the cluster again.
+	// maxUnexplainedConflicts bounds the consecutive conflicts of a batch whose read set has not changed. Reaching it means
+	// that the in-memory tree has diverged and must be reloaded from the cluster.
 	maxUnexplainedConflicts = 100
 )
 
-// runWrites executes the writes of all connections in order, many at a time.
+// runWrites executes the writes of all connections in order, in batches.
 func (t *tree) runWrites() {
 	var queue []*writeRequest
 	oneByOne := 0 // number of writes that are executed in batches of their own
@@ -44,9 +44,10 @@ func (t *tree) runWrites() {
 		}
 
 		var turn *client.Latch
-		executed, rejected := t.forward(queue), 0
+		executed := t.forward(queue)
+		rejected := 0
 		if executed == 0 {
-			turn = t.awaitTurn(nil)
+			turn = t.awaitTurn(nil /* lastRead */)
 			queue = t.refill(queue)
 			limit := len(queue)
 			if oneByOne > 0 {
@@ -59,11 +60,13 @@ func (t *tree) runWrites() {
 		completed := countClientRequests(queue[:executed])
 		clear(queue[:executed])
 		queue = queue[executed:]
-		// If the batch was rejected, one of its writes exceeds a limit or lacks a permission, and only that one may fail.
+		// In a rejected batch, some write exceeds a limit or lacks a permission. Retry the writes individually so that only that
+		// write fails.
 		oneByOne = max(oneByOne-executed, rejected)
 
-		// Waiting for a turn has the same effect, and a batch that was cut short cannot grow.
-		if completed >= minRequestsForDelay && turn == nil && len(queue) == 0 {
+		// Waiting for a turn already delays the commit, and a batch that was cut short cannot grow.
+		delayHelps := turn == nil && len(queue) == 0
+		if delayHelps && completed >= minRequestsForDelay {
 			queue = t.delayCommit(queue, completed)
 		}
 	}
@@ -78,6 +81,7 @@ func (t *tree) executeAll(writes []*writeRequest) error {
 			return context.Cause(t.ctx)
 		}
 	}
+
 	for _, w := range writes {
 		select {
 		case <-w.done:
@@ -128,14 +132,17 @@ func (t *tree) refill(queue []*writeRequest) []*writeRequest {
 // transaction with several writes, none is executed, and rejected is their number.
 func (t *tree) runBatch(queue []*writeRequest, turn *client.Latch) (executed, rejected int) {
 	var lastRead map[string]uint64
+	// Every retry first waits for a new turn. stuck counts consecutive conflicts with an unchanged read set.
 	for stuck := 0; stuck < maxUnexplainedConflicts; turn = t.awaitTurn(lastRead) {
 		batch, o, txn := t.prepareBatch(queue)
 		res, err := t.commit(batch, o, txn, turn)
 
 		// For a user who may create keys but not change them, the cluster adds the condition that the keys are new. If
 		// only that one fails, the batch can never succeed.
-		if err == nil && !res.Succeeded && maps.Equal(o.readRevisions, lastRead) {
-			if probe, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, nil); checkErr == nil && probe.Succeeded {
+		conflicted := err == nil && !res.Succeeded
+		if conflicted && maps.Equal(o.readRevisions, lastRead) {
+			probe, checkErr := t.executeTxn(o.login, client.Txn{If: txn.If}, nil /* turn */)
+			if checkErr == nil && probe.Succeeded {
 				err = client.ErrDenied
 			}
 		}
@@ -201,9 +208,10 @@ func (t *tree) commit(batch []*writeRequest, o *overlay, txn client.Txn, turn *c
 		mixed.requests = slices.Clone(batch) // runWrites reuses the queue
 		t.mixedBatch.Store(mixed)
 	}
-	began := time.Now()
+
+	start := time.Now()
 	res, err := t.executeTxn(o.login, txn, turn)
-	t.lastCommitTime = time.Since(began)
+	t.lastCommitTime = time.Since(start)
 	if err == nil && res.Succeeded {
 		mixed.revision = res.Revision
 	}
@@ -224,6 +232,7 @@ func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn *client.Latc
 	if err != nil {
 		return client.TxnResult{}, err
 	}
+
 	ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
 	defer cancel()
 	res, err := userClient.TxnWithLatch(ctx, txn, turn)
@@ -234,7 +243,8 @@ func (t *tree) executeTxn(login gateway.Login, txn client.Txn, turn *client.Latc
 // rejectionCode returns the ZooKeeper error code for a write that the cluster has permanently rejected, and otherwise 0.
 func rejectionCode(err error) int32 {
 	switch {
-	case errors.Is(err, client.ErrOutcomeUnknown): // only the last attempt was rejected; an earlier one may have been applied
+	case errors.Is(err, client.ErrOutcomeUnknown):
+		// Only the last attempt was rejected. An earlier one may have been applied.
 		return 0
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrTooManyKeys):
 		return codeBadArguments
@@ -249,13 +259,15 @@ func rejectionCode(err error) int32 {
 // loginOf returns the identity with which a write is executed. While authentication is disabled, all connections use the
 // gateway's identity and so share batches, unless the audit log needs their addresses.
 func (t *tree) loginOf(w *writeRequest) gateway.Login {
-	if w.conn == nil || w.op == opCloseSession || !t.server.identifiesWriters() {
+	isInternal := w.conn == nil || w.op == opCloseSession
+	if isInternal || !t.server.identifiesWriters() {
 		return t.server.nodeLogin()
 	}
 	return w.login
 }
 
-// prepareBatch executes as many writes as one batch may have on an overlay, and returns them with the transaction for them.
+// prepareBatch executes the longest prefix of queue that fits in one batch on an overlay. It returns that prefix, the
+// overlay and the transaction to commit.
 func (t *tree) prepareBatch(queue []*writeRequest) ([]*writeRequest, *overlay, client.Txn) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -275,8 +287,11 @@ func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, 
 			continue
 		}
 		size += w.size
-		if n > 0 && (t.loginOf(w) != o.login || size > maxBatchBytes || len(o.readRevisions) > maxBatchReads || o.needsNewBatch(w)) {
-			break
+		if n > 0 {
+			isFull := size > maxBatchBytes || len(o.readRevisions) > maxBatchReads
+			if t.loginOf(w) != o.login || isFull || o.needsNewBatch(w) {
+				break
+			}
 		}
 
 		n++
@@ -287,6 +302,7 @@ func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, 
 			continue
 		}
 
+		// Reads in the batch must see the state between writes, so keep each write's changes.
 		layer := o.newLayer()
 		w.code = w.execute(layer)
 		w.written = layer.nodes
@@ -295,23 +311,27 @@ func (t *tree) prepareLocked(queue []*writeRequest) ([]*writeRequest, *overlay, 
 
 	o.recordOrder()
 	txn := o.toTxn()
-	if o.changedKey == "" && firstRead >= 0 && firstRead < n { // there will be no revision at which to execute the reads
+	includesRead := firstRead >= 0 && firstRead < n
+	if includesRead && o.changedKey == "" {
+		// Nothing is written, so there will be no revision at which to execute the reads.
 		return t.prepareLocked(queue[:firstRead])
 	}
 	return queue[:n], o, txn
 }
 
-// failBatch ends a batch that was not executed, or whose outcome is unknown. It closes the connections, which clients
-// know as "connection loss". Their later writes are not executed, since writes of a client must not overtake each other.
+// failBatch fails a batch that was not executed or whose outcome is unknown. Its connections are closed, which clients see
+// as a connection loss. Their later writes are dropped, because a client's writes must not be reordered.
 func (t *tree) failBatch(batch []*writeRequest, err error) {
 	if t.ctx.Err() == nil {
 		t.server.warn("a batch of ZooKeeper writes failed", "error", err)
 	}
-	if unknown := (*client.OutcomeUnknownError)(nil); errors.As(err, &unknown) {
+	if unknown, ok := errors.AsType[*client.OutcomeUnknownError](err); ok {
 		ctx, cancel := context.WithTimeout(t.ctx, callTimeout)
-		_, _ = unknown.Settle(ctx) // the outcome does not matter, but the write must not be executed after later ones
+		// The outcome does not matter, but the write must not be executed after later ones.
+		_, _ = unknown.Settle(ctx)
 		cancel()
 	}
+
 	for _, w := range batch {
 		w.connectionLoss = true
 		if w.conn != nil {

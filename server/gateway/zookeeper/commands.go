@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// zookeeperVersion is the release of ZooKeeper whose calls the gateway has. Clients choose their calls by it, and parse the
-// date in versionAndDate.
+// zookeeperVersion is the ZooKeeper release whose protocol the gateway implements. Clients use it to detect features, and
+// they parse the date in versionAndDate.
 const (
 	zookeeperVersion = "3.8.0-kvd"
 	versionAndDate   = zookeeperVersion + ", built on 01/01/2026 00:00 GMT"
@@ -35,7 +35,7 @@ const quorumTimeout = 2 * time.Second
 func (c *conn) respondToCommand(command string) {
 	response := c.executeCommand(command)
 	_ = c.netConn.SetWriteDeadline(time.Now().Add(callTimeout)) // see stopReading
-	_, _ = io.WriteString(c.netConn, response)                  // the client may have gone
+	_, _ = io.WriteString(c.netConn, response)                  // the client may have disconnected
 }
 
 func (c *conn) executeCommand(command string) string {
@@ -45,9 +45,10 @@ func (c *conn) executeCommand(command string) string {
 	case "envi":
 		return "Environment:\nzookeeper.version=" + versionAndDate + "\n"
 	case "dump", "wchc", "wchp", "crst", "srst", "dirs", "gtmk", "stmk", "hash":
-		// These have no credentials, and would list paths regardless of their ACLs, reset counters, or describe internals.
+		// Commands are unauthenticated, and these would list paths regardless of their ACLs, reset counters, or expose internals.
 		return command + notExecutedSuffix
 	case "isro", "conf", "srvr", "stat", "mntr", "cons", "wchs":
+	// These need the tree, and are handled below.
 	default:
 		return ""
 	}
@@ -69,25 +70,27 @@ func (c *conn) executeCommand(command string) string {
 			port, s.cfg.MinSessionTimeout.Milliseconds(), s.cfg.MaxSessionTimeout.Milliseconds())
 	}
 
-	r := s.newReport()
+	stats := s.newReport()
 	certificate, _ := certificateOf(c.netConn)
-	mayReadRoot := s.cfg.Node.KeyReader("", c.netConn.RemoteAddr().String(), certificate)(s.prefix + nodeKey("/"))
-	if mayReadRoot { // these metrics reveal when other clients read and write
-		r.addActivity(t)
+	mayRead := s.cfg.Node.KeyReader("" /* token */, c.netConn.RemoteAddr().String(), certificate)
+	mayReadRoot := mayRead(s.prefix + nodeKey("/"))
+	// Activity metrics reveal when other clients read and write.
+	if mayReadRoot {
+		stats.addActivity(t)
 	}
 
 	showsClients := s.cfg.Node.Rights() != kvdpb.AccessState_RIGHTS_ON
 	switch {
 	case command == "mntr":
-		return r.mntr()
+		return stats.mntr()
 	case command == "wchs" && mayReadRoot:
 		return t.describeWatches()
 	case command == "cons" && showsClients:
-		return t.listConnections(true) + "\n"
+		return t.listConnections(true /* detailed */) + "\n"
 	case command == "stat" && showsClients:
-		return r.srvr("Clients:\n" + t.listConnections(false) + "\n")
+		return stats.srvr("Clients:\n" + t.listConnections(false /* detailed */) + "\n")
 	case command == "stat", command == "srvr":
-		return r.srvr("")
+		return stats.srvr("" /* clients */)
 	}
 	return command + notExecutedSuffix
 }
@@ -96,9 +99,11 @@ func (c *conn) executeCommand(command string) string {
 // quorum, which only a linearizable read proves.
 func (s *Server) servingTree(ctx context.Context) *tree {
 	t := s.loadedTree()
-	if t == nil || s.checkReady() != nil || s.cfg.Node.Leader(s.prefix) == "" {
+	ready := t != nil && s.checkReady() == nil
+	if !ready || s.cfg.Node.Leader(s.prefix) == "" {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()
 	if t.sync(ctx) != nil {
@@ -107,17 +112,27 @@ func (s *Server) servingTree(ctx context.Context) *tree {
 	return t
 }
 
-// report has the figures of srvr, stat and mntr.
+// report holds the metrics for the srvr, stat and mntr commands.
 type report struct {
-	mode                                        string // the node's role in the shard of the tree, in ZooKeeper's terms
-	followers, syncedFollowers, syncedObservers int    // set only on a leader; followers includes observers
-	connections                                 int
-	uptime                                      time.Duration
+	mode        string // the node's role in the shard of the tree, in ZooKeeper's terms
+	connections int
+	uptime      time.Duration
 
-	traffic                               trafficCounts
-	znodes, ephemerals, sessions, watches int
-	dataBytes, lastZxid, pendingSyncs     int64
-	conflicts                             uint64
+	// These fields are set only on a leader.
+	followers       int // includes observers
+	syncedFollowers int
+	syncedObservers int
+
+	// These fields are set by addActivity.
+	traffic      trafficCounts
+	znodes       int
+	ephemerals   int
+	sessions     int
+	watches      int
+	dataBytes    int64
+	lastZxid     int64
+	pendingSyncs int64
+	conflicts    uint64
 }
 
 // newReport returns a report without the tree and request metrics.
@@ -157,15 +172,20 @@ func (r *report) addActivity(t *tree) {
 	r.ephemerals = t.ephemeralCount
 	r.sessions = len(t.sessions)
 	r.watches = t.watchCount
-	r.dataBytes, r.lastZxid = t.dataBytes, t.lastZxid
+	r.dataBytes = t.dataBytes
+	r.lastZxid = t.lastZxid
 }
 
-// srvr returns the response to srvr. That to stat also has a list of clients.
+// srvr formats the response to srvr, or to stat if a client list is given.
 func (r *report) srvr(clients string) string {
-	return fmt.Sprintf("Zookeeper version: %s\n%sLatency min/avg/max: %d/%.4f/%d\nReceived: %d\nSent: %d\nConnections: %d\nOutstanding: %d\n"+
+	return fmt.Sprintf("Zookeeper version: %s\n%s"+
+		"Latency min/avg/max: %d/%.4f/%d\n"+
+		"Received: %d\nSent: %d\nConnections: %d\nOutstanding: %d\n"+
 		"Zxid: 0x%x\nMode: %s\nNode count: %d\n",
-		versionAndDate, clients, r.traffic.minLatency.Milliseconds(), r.traffic.averageMillis(), r.traffic.maxLatency.Milliseconds(),
-		r.traffic.received, r.traffic.sent, r.connections, r.traffic.outstanding(), r.lastZxid, r.mode, r.znodes)
+		versionAndDate, clients,
+		r.traffic.minLatency.Milliseconds(), r.traffic.averageMillis(), r.traffic.maxLatency.Milliseconds(),
+		r.traffic.received, r.traffic.sent, r.connections, r.traffic.outstanding(),
+		r.lastZxid, r.mode, r.znodes)
 }
 
 func (r *report) mntr() string {
@@ -222,13 +242,16 @@ func (t *tree) listConnections(detailed bool) string {
 	t.mu.RLock()
 	conns := slices.Collect(maps.Values(t.conns))
 	t.mu.RUnlock()
+
 	var out strings.Builder
 	for _, c := range conns {
-		n := c.traffic.totals()
-		fmt.Fprintf(&out, " /%s[1](queued=%d,recved=%d,sent=%d", c.netConn.RemoteAddr(), n.outstanding(), n.received, n.sent)
+		counts := c.traffic.totals()
+		fmt.Fprintf(&out, " /%s[1](queued=%d,recved=%d,sent=%d",
+			c.netConn.RemoteAddr(), counts.outstanding(), counts.received, counts.sent)
 		if detailed {
-			fmt.Fprintf(&out, ",sid=0x%x,est=%d,to=%d,minlat=%d,avglat=%.0f,maxlat=%d", c.sessionID, c.established.UnixMilli(),
-				c.negotiatedTimeout.Milliseconds(), n.minLatency.Milliseconds(), n.averageMillis(), n.maxLatency.Milliseconds())
+			fmt.Fprintf(&out, ",sid=0x%x,est=%d,to=%d,minlat=%d,avglat=%.0f,maxlat=%d",
+				c.sessionID, c.established.UnixMilli(), c.negotiatedTimeout.Milliseconds(),
+				counts.minLatency.Milliseconds(), counts.averageMillis(), counts.maxLatency.Milliseconds())
 		}
 		out.WriteString(")\n")
 	}
@@ -241,6 +264,7 @@ func (t *tree) describeWatches() string {
 	defer t.mu.RUnlock()
 	t.watchMu.Lock()
 	defer t.watchMu.Unlock()
+
 	watching := 0
 	for _, c := range t.conns {
 		if len(c.watchedPaths) > 0 {

@@ -27,7 +27,7 @@ const (
 	// addition to its frame.
 	maxPendingCalls   = 1000
 	callOverheadBytes = 512
-	// callTimeout bounds the calls of the gateway to the cluster.
+	// callTimeout bounds the gateway's requests to the cluster.
 	callTimeout = 10 * time.Second
 	// lingerTimeout is how long a connection waits for its client to close it, after the last reply.
 	lingerTimeout = time.Second
@@ -48,7 +48,7 @@ type conn struct {
 	close      context.CancelFunc
 	background sync.WaitGroup // renewals of the lease
 
-	sessionID         int64  // 0: the session has expired
+	sessionID         int64  // 0 if the session has expired
 	sessionRevision   uint64 // revision at which this connection wrote the session key
 	negotiatedTimeout time.Duration
 
@@ -58,7 +58,7 @@ type conn struct {
 	overTLS     bool
 	identities  []identity
 	mayRead     func(key string) bool                              // checks the cluster's permissions
-	recordRead  func(call, op string, denied bool, keys ...string) // nil: the node has no audit log
+	recordRead  func(call, op string, denied bool, keys ...string) // nil if the node has no audit log
 
 	established time.Time
 	traffic     traffic
@@ -75,7 +75,7 @@ type conn struct {
 	writeWasLost   bool           // see tree.failBatch; only the goroutine of runWrites uses it
 	outputReady    chan struct{}  // wakes sendOutput
 	outputSent     chan struct{}  // wakes awaitOutput
-	lastReplySent  chan struct{}  // closed when nothing is added to the output any more
+	lastReplySent  chan struct{}  // closed once the last reply has been queued
 	callFinished   chan struct{}  // wakes admit
 
 	// Only the goroutine of readCalls uses these fields.
@@ -136,7 +136,7 @@ func (c *conn) stopReading() {
 	_ = c.netConn.SetReadDeadline(time.Now()) // it fails if the connection is closed already
 }
 
-// setReadDeadline returns false after stopReading.
+// setReadDeadline extends the read deadline. It returns false if stopReading has been called.
 func (c *conn) setReadDeadline(d time.Duration) bool {
 	_ = c.netConn.SetReadDeadline(time.Now().Add(d)) // see stopReading
 	return !c.readingStopped.Load()                  // check last, or a concurrent stopReading would have no effect
@@ -144,13 +144,13 @@ func (c *conn) setReadDeadline(d time.Duration) bool {
 
 // readLength returns the length of the next frame. If the error is errFrameTooLong, the bytes are probably a
 // four-letter command.
-func (c *conn) readLength(longest uint32) (uint32, error) {
+func (c *conn) readLength(maxLength uint32) (uint32, error) {
 	var b [4]byte
 	if _, err := io.ReadFull(c.reader, b[:]); err != nil {
 		return 0, err
 	}
 	n := binary.BigEndian.Uint32(b[:])
-	if n > longest {
+	if n > maxLength {
 		return n, errFrameTooLong
 	}
 	return n, nil
@@ -170,16 +170,17 @@ func (c *conn) serve() {
 	if !c.setReadDeadline(callTimeout) {
 		return
 	}
-	n, err := c.readLength(maxConnectBytes)
+	length, err := c.readLength(maxConnectBytes)
 	if errors.Is(err, errFrameTooLong) {
-		c.respondToCommand(string(binary.BigEndian.AppendUint32(nil, n)))
+		command := binary.BigEndian.AppendUint32(nil, length)
+		c.respondToCommand(string(command))
 		c.awaitClientClose()
 	}
 	if err != nil {
 		return
 	}
 
-	frame, err := c.readBody(n)
+	frame, err := c.readBody(length)
 	if err != nil {
 		return
 	}
@@ -189,9 +190,10 @@ func (c *conn) serve() {
 		return
 	}
 
-	// During an outage, connect requests are the only ones that clients send.
-	start, outcome := time.Now(), gateway.Failed
-	recordConnect := sync.OnceFunc(func() { c.server.metrics.Record(outcome, start, true) })
+	// Record connect requests in the metrics, because during an outage clients send nothing else.
+	start := time.Now()
+	outcome := gateway.Failed
+	recordConnect := sync.OnceFunc(func() { c.server.metrics.Record(outcome, start, true /* timed */) })
 	defer recordConnect()
 
 	if err := c.server.checkReady(); err != nil {
@@ -230,7 +232,8 @@ func (c *conn) serve() {
 		c.closeWithReason("the tree is unavailable", "error", err)
 		return
 	}
-	defer context.AfterFunc(t.ctx, c.close)()
+	stop := context.AfterFunc(t.ctx, c.close)
+	defer stop()
 	c.tree = t
 	notify.Wake(t.clientArrived)
 
@@ -261,7 +264,7 @@ func (c *conn) serve() {
 type connectRequest struct {
 	lastZxidSeen int64
 	timeout      time.Duration
-	sessionID    int64 // 0: the client wants a new session
+	sessionID    int64 // 0 requests a new session
 	password     []byte
 	hasReadOnly  bool // only newer clients send this field, and expect it in the reply
 }
@@ -281,7 +284,8 @@ func decodeConnect(frame []byte) (r connectRequest, ok bool) {
 func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewedSession) error {
 	if req.sessionID == 0 && req.lastZxidSeen == 0 {
 		// No sync is needed: register waits for the session's key, and so for all earlier writes.
-		defer c.closeIfPartitioned(ctx)()
+		stop := c.closeIfPartitioned(ctx)
+		defer stop()
 	} else if err := c.tree.syncBeyond(ctx, req.lastZxidSeen); err != nil {
 		return err
 	}
@@ -300,8 +304,10 @@ func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewed
 		return err
 	}
 
-	if c.sessionID == 0 { // clients recognize an expired session by a timeout of 0
-		c.negotiatedTimeout, password = 0, make([]byte, passwordBytes)
+	if c.sessionID == 0 {
+		// Clients recognize an expired session by a timeout of 0.
+		c.negotiatedTimeout = 0
+		password = make([]byte, passwordBytes)
 	} else if err := c.tree.register(ctx, c); err != nil {
 		return err
 	}
@@ -309,12 +315,12 @@ func (c *conn) connect(ctx context.Context, req connectRequest, renewed *renewed
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.appendFrame(&c.output, func(e *encoder) {
-		e.int32(0)
+		e.int32(0) // protocol version
 		e.int32(int32(c.negotiatedTimeout / time.Millisecond))
 		e.int64(c.sessionID)
 		e.buffer(password)
 		if req.hasReadOnly {
-			e.bool(false)
+			e.bool(false) // read-only
 		}
 	})
 	return nil
@@ -326,6 +332,7 @@ func (t *tree) syncBeyond(ctx context.Context, zxid int64) error {
 	if err := t.sync(ctx); err != nil {
 		return err
 	}
+
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	if uint64(zxid)>>zxidBatchIndexBits > t.revision {
@@ -334,20 +341,25 @@ func (t *tree) syncBeyond(ctx context.Context, zxid int64) error {
 	return nil
 }
 
-// awaitClientClose sends the end of the output, and waits for the client to close the connection. If it were closed
-// with unread calls, the client might lose the last replies.
+// awaitClientClose half-closes the connection and waits for the client to close its side. Closing a socket with unread
+// requests could make the client lose the last replies.
 func (c *conn) awaitClientClose() {
 	half, ok := c.netConn.(interface{ CloseWrite() error })
-	if !ok || c.ctx.Err() != nil || half.CloseWrite() != nil {
+	if !ok || c.ctx.Err() != nil {
 		return
 	}
+	if err := half.CloseWrite(); err != nil {
+		return
+	}
+
 	_ = c.netConn.SetReadDeadline(time.Now().Add(lingerTimeout)) // see stopReading
-	_, _ = io.Copy(io.Discard, c.netConn)                        // the client may have gone
+	_, _ = io.Copy(io.Discard, c.netConn)                        // the client may have disconnected
 }
 
-// call is a request of a client.
+// call is one client request, from its arrival until its reply.
 type call struct {
-	xid, op         int32
+	xid             int32 // request ID, chosen by the client
+	op              int32
 	arrived         time.Time
 	body            decoder
 	memory          memory.Reservation // used only by large requests
@@ -376,7 +388,7 @@ func (c *conn) readCalls() {
 			c.flushAudit()
 			c.traffic.countResponse(time.Since(k.arrived))
 			if k.op != opPing {
-				c.server.metrics.Record(c.outcomeOf(k), k.arrived, true)
+				c.server.metrics.Record(c.outcomeOf(k), k.arrived, true /* timed */)
 			}
 			if k.blocksWrites() {
 				c.pendingReads.Done()
@@ -386,7 +398,7 @@ func (c *conn) readCalls() {
 		}
 	})
 
-	renewed := time.Now()
+	lastRenewal := time.Now()
 	for !c.closeRequested.Load() && c.setReadDeadline(c.negotiatedTimeout) {
 		n, err := c.readLength(maxFrameBytes)
 		if errors.Is(err, errFrameTooLong) {
@@ -397,8 +409,9 @@ func (c *conn) readCalls() {
 		}
 
 		k := &call{arrived: time.Now()}
-		if k.arrived.Sub(renewed) > c.negotiatedTimeout/8 {
-			renewed = k.arrived
+		// Any request renews the session, but at most 8 times per timeout; see leaseTTL.
+		if k.arrived.Sub(lastRenewal) > c.negotiatedTimeout/8 {
+			lastRenewal = k.arrived
 			c.background.Go(c.renewLease)
 		}
 
@@ -437,8 +450,9 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	}
 
 	if k.op == opMulti && k.backlogBytes == 0 {
-		// Return what the parts do not need. The request is not in the backlog, so it has to stay charged.
-		k.memory.ForceResize(max(len(frame)+(1+len(k.write.parts))*callOverheadBytes, memory.FreeBytes+1))
+		// Release the memory that the parts do not need. The request is not in the backlog, so it must stay charged.
+		needed := len(frame) + (1+len(k.write.parts))*callOverheadBytes
+		k.memory.ForceResize(max(needed, memory.FreeBytes+1))
 	}
 
 	c.pendingReads.Wait()
@@ -455,8 +469,10 @@ func (c *conn) enqueue(k *call, frame []byte) bool {
 	if k.op == opCloseSession {
 		c.closeRequested.Store(true)
 	}
-	k.write.frame, k.write.size = frame, len(frame)+callOverheadBytes
-	c.lastWriteDone, c.largestWrite = k.write.done, max(c.largestWrite, len(frame))
+	k.write.frame = frame
+	k.write.size = len(frame) + callOverheadBytes
+	c.lastWriteDone = k.write.done
+	c.largestWrite = max(c.largestWrite, len(frame))
 	return c.submit(k.write)
 }
 

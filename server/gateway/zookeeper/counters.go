@@ -20,6 +20,7 @@ func parseCounters(id string) (version, aclVersion, sequence uint32, ok bool) {
 	if len(fields) != len(numbers) {
 		return 0, 0, 0, false
 	}
+
 	for i, field := range fields {
 		n, err := strconv.ParseUint(field, 10, 32)
 		if err != nil {
@@ -45,25 +46,27 @@ func (w *writeRequest) executeSetACL(o *overlay) int32 {
 		return code
 	}
 
-	n := o.readWithChildren(w.path) // the overlay's own copy, which setOrCheck has made
+	// This returns the overlay's private copy, which setOrCheck has just made.
+	n := o.readWithChildren(w.path)
 	// The ACL version may decrease, because a copy uses a temporary ACL. The other two never do: applications derive
 	// unique ids from them.
 	n.aclVersion = int32(aclVersion)
 	n.version = int32(max(version, uint32(n.version)))
 	if sequence > uint32(n.childrenCreated) {
-		n.childrenCreated, n.childrenChanged = int32(sequence), true
+		n.childrenCreated = int32(sequence)
+		n.childrenChanged = true
 	}
 	return 0
 }
 
-// sequenceGap is how many children a znode may have gained in lost writes without a sequence number being reused. Unlike
-// other IDs, these numbers cannot follow revisions, because they have only 31 bits.
+// sequenceGap is how many sequence numbers are skipped after writes may have been lost, so that none is reused. Unlike
+// other IDs, sequence numbers cannot be derived from revisions, because they have only 31 bits.
 const sequenceGap = 1_000_000
 
 // nextSequence returns the sequence number for the next child of a znode. The first change to its children after a loss of
 // writes skips sequenceGap numbers, unless that would overflow. mu is held.
 func (t *tree) nextSequence(parent *znode) int32 {
-	mayLackWrites := t.lostWritesAt != 0 && !isPlace(parent.pzxid) && parent.pzxid <= lastZxidOf(t.lostWritesAt)
+	mayLackWrites := t.lostWritesAt != 0 && !isPendingZxid(parent.pzxid) && parent.pzxid <= lastZxidOf(t.lostWritesAt)
 	if mayLackWrites && parent.childrenCreated < math.MaxInt32-2*sequenceGap {
 		return parent.childrenCreated + sequenceGap
 	}

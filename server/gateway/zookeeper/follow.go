@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// expiryInterval is how often the gateway looks for empty containers, and for znodes whose TTL is over.
+// expiryInterval is how often the gateway looks for empty containers and expired TTL znodes.
 const expiryInterval = 10 * time.Second
 
 // maxExpiryRounds bounds how many batches of znodes are deleted before the gateway pauses.
@@ -20,7 +20,7 @@ const maxExpiryRounds = 1000
 // clockKey is never written: see confirmTTLs.
 const clockKey = sessionKind + "clock"
 
-// loadedTree returns the tree, or nil while it is not complete.
+// loadedTree returns the tree, or nil if it is still loading or has failed.
 func (s *Server) loadedTree() *tree {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -37,7 +37,7 @@ func (s *Server) setTree(t *tree) {
 	s.treeChanged.Notify()
 }
 
-// awaitTree returns the tree when it is complete.
+// awaitTree waits until the tree is loaded and returns it.
 func (s *Server) awaitTree(ctx context.Context) (*tree, error) {
 	for {
 		changed := s.treeChanged.Wait()
@@ -52,8 +52,8 @@ func (s *Server) awaitTree(ctx context.Context) (*tree, error) {
 	}
 }
 
-// keepTreeLoaded loads the tree as soon as the node can, and again after each failure, until Close. It does not wait for a
-// client: a session that fails over to this node has no time for a load.
+// keepTreeLoaded loads the tree as soon as the node is ready, and reloads it after each failure, until Close. It loads
+// eagerly, because a session that fails over to this node cannot wait for a load.
 func (s *Server) keepTreeLoaded() {
 	for s.ctx.Err() == nil {
 		pause := readyPollInterval
@@ -81,7 +81,7 @@ func (s *Server) runTree() error {
 		return err
 	}
 	// The port may close for good, so the pool need not keep the client.
-	defer release(true)
+	defer release(true /* rejected */)
 
 	t := newTree(s)
 	t.client = nodeClient
@@ -89,22 +89,24 @@ func (s *Server) runTree() error {
 	var workers sync.WaitGroup
 	defer workers.Wait()
 	defer s.setTree(nil)
-	reservation := s.memory.tree.For("")
+	reservation := s.memory.tree.For("" /* user */)
 	defer reservation.Release()
 
 	loaded := false
-	for u, err := range t.client.Watch(t.ctx, client.Prefix(s.prefix), client.Initial(), client.WithProgressRequester(&t.progressRequest)) {
+	updates := t.client.Watch(t.ctx, client.Prefix(s.prefix), client.Initial(), client.WithProgressRequester(&t.progressRequest))
+	for update, err := range updates {
 		if err != nil {
 			t.fail(err)
 			break
 		}
-		t.apply(u)
+		t.apply(update)
 		if err := t.charge(&reservation); err != nil {
 			t.fail(err)
 			break
 		}
 
-		if !loaded && u.Revision != 0 {
+		// The first update with a revision completes the initial load.
+		if !loaded && update.Revision != 0 {
 			loaded = true
 			t.noteRecovery()
 			workers.Go(t.runWrites)
@@ -112,27 +114,30 @@ func (s *Server) runTree() error {
 			s.setTree(t)
 			s.wasLoaded.Store(true)
 			if reservation.Bytes() > s.cfg.Budget.Limit()/8*5 {
-				s.warn("the ZooKeeper tree leaves little memory for connections and watches: raise --max-memory", "bytes", reservation.Bytes())
+				s.warn("the ZooKeeper tree leaves little memory for connections and watches: raise --max-memory",
+					"bytes", reservation.Bytes())
 			}
 		}
 	}
 
-	t.fail(errWatchEnded) // this has no effect after the other calls of fail
+	t.fail(errWatchEnded) // no-op if the tree has already failed
 	return context.Cause(t.ctx)
 }
 
-// deleteExpiredLoop deletes the ephemeral znodes of sessions that have ended, empty containers, and znodes whose TTL is
-// over. All nodes that have had a client try to do so, and all but one find nothing to do. The others write nothing: an
-// import or a mirror may be filling the tree, and a container looks empty until its children have arrived.
+// deleteExpiredLoop deletes the ephemeral znodes of ended sessions, empty containers and expired TTL znodes. Nodes race to
+// do so, and one wins. The loop starts only once this node has had a client, because an import or a mirror may be filling
+// the tree, and a container looks empty until its children arrive.
 func (t *tree) deleteExpiredLoop() {
 	select {
 	case <-t.clientArrived:
 	case <-t.ctx.Done():
 		return
 	}
+
 	tick := time.NewTicker(expiryInterval)
 	defer tick.Stop()
-	for { // the first round is for sessions that have ended before any client arrived
+	for {
+		// The first round handles sessions that ended before any client arrived.
 		t.deleteExpired(time.Now())
 		select {
 		case <-t.sessionEnded:
@@ -148,13 +153,18 @@ func (t *tree) deleteExpired(now time.Time) {
 		if t.server.cfg.Node.ReadOnly() {
 			return
 		}
+
 		expired := t.confirmTTLs(t.findExpired(now))
-		if len(expired) == 0 || t.executeAll(expired) != nil {
+		if len(expired) == 0 {
+			return
+		}
+		if err := t.executeAll(expired); err != nil {
 			return
 		}
 		for _, w := range expired {
 			// codeNoNode means that another node has deleted the znode first.
-			if (w.code != 0 && w.code != codeNoNode) || w.connectionLoss {
+			failed := w.code != 0 && w.code != codeNoNode
+			if failed || w.connectionLoss {
 				return // try again later
 			}
 		}
@@ -170,7 +180,8 @@ func (t *tree) confirmTTLs(writes []*writeRequest) []*writeRequest {
 	}
 
 	// The revision of an idle shard advances only with a write, so delete a key that never exists.
-	res, err := t.executeTxn(t.server.nodeLogin(), client.Txn{Then: []client.Op{client.OpDelete(t.server.prefix + clockKey)}}, nil)
+	txn := client.Txn{Then: []client.Op{client.OpDelete(t.server.prefix + clockKey)}}
+	res, err := t.executeTxn(t.server.nodeLogin(), txn, nil /* turn */)
 	if err != nil {
 		return slices.DeleteFunc(writes, hasTTL) // try again later
 	}
@@ -179,7 +190,9 @@ func (t *tree) confirmTTLs(writes []*writeRequest) []*writeRequest {
 			return false
 		}
 		modified := client.TimeOf(uint64(w.expired.mzxid) >> zxidBatchIndexBits)
-		return client.TimeOf(res.Revision).Sub(modified).Milliseconds() <= w.expired.owner&maxTTL
+		age := client.TimeOf(res.Revision).Sub(modified)
+		ttlMillis := w.expired.owner & maxTTL
+		return age.Milliseconds() <= ttlMillis
 	})
 }
 
@@ -212,9 +225,11 @@ func (t *tree) findExpired(now time.Time) (writes []*writeRequest) {
 		n := t.nodes[path]
 		emptied := n.owner == containerOwner && n.childrenCreated > 0
 		outlived := n.owner != containerOwner && now.UnixMilli()-n.mtime > n.owner&maxTTL
-		if n.childCount == 0 && (emptied || outlived) && len(writes) < maxBatchWrites {
+		expired := n.childCount == 0 && (emptied || outlived)
+		if expired && len(writes) < maxBatchWrites {
 			w := newWrite(opDelete)
-			w.path, w.version = path, n.version
+			w.path = path
+			w.version = n.version
 			w.expired = new(*n)
 		}
 	}

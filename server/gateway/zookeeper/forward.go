@@ -31,10 +31,13 @@ const (
 	maxReceiverLag = 500 * time.Millisecond
 )
 
-// forward has the leader's gateway execute the first writes of a queue, and returns how many are finished. If it returns 0,
-// none will be executed there.
+// forward sends a prefix of the queue to the leader's gateway, and returns the number of finished writes. If it returns 0,
+// the leader will not execute any of them.
 func (t *tree) forward(queue []*writeRequest) int {
-	if !time.Now().Before(t.forwardUntil) || !t.hasFeature(level.ZooKeeperForwarding) || t.server.identifiesWriters() {
+	if !time.Now().Before(t.forwardUntil) {
+		return 0
+	}
+	if !t.hasFeature(level.ZooKeeperForwarding) || t.server.identifiesWriters() {
 		return 0
 	}
 	req, batch := t.prepareForward(queue)
@@ -45,6 +48,7 @@ func (t *tree) forward(queue []*writeRequest) int {
 	start := time.Now()
 	resp, err := t.callLeader(req)
 	if err == nil && len(resp) == 0 {
+		// The leader declined the writes, or they were not delivered.
 		t.forwardUntil = time.Time{}
 		return 0
 	}
@@ -77,6 +81,7 @@ func (t *tree) prepareForward(queue []*writeRequest) (req encoder, batch []*writ
 	t.mu.RLock()
 	req.forwardHeader(t.server.prefix, t.revision)
 	t.mu.RUnlock()
+
 	for i, w := range queue {
 		if w.frame == nil || w.conn.writeWasLost {
 			return nil, nil
@@ -103,7 +108,10 @@ func (t *tree) callLeader(req []byte) ([]byte, error) {
 func (s *Server) serveForwarded(ctx context.Context, message []byte) ([]byte, error) {
 	t := s.loadedTree()
 	// During a leader change, two nodes may forward to each other. If both accepted, they would deadlock.
-	if t == nil || t.isForwarding.Load() || s.identifiesWriters() || !s.beginForwarded() {
+	if t == nil || t.isForwarding.Load() {
+		return nil, nil
+	}
+	if s.identifiesWriters() || !s.beginForwarded() {
 		return nil, nil
 	}
 	defer s.connections.Done()
@@ -117,13 +125,14 @@ func (s *Server) serveForwarded(ctx context.Context, message []byte) ([]byte, er
 	for _, w := range req.batch {
 		size += w.size + len(w.parts)*callOverheadBytes
 	}
-	reservation := s.memory.requests.For("")
+	reservation := s.memory.requests.For("" /* user */)
 	defer reservation.Release()
 
 	ctx, cancel := context.WithTimeout(ctx, maxReceiverLag)
 	defer cancel()
 	// Parts of a Stat are not compared, so this tree must include everything that the sender's clients have seen.
-	if ready := reservation.TryResize(size) && t.catchUp(ctx, req.revision) == nil; !ready {
+	ready := reservation.TryResize(size) && t.catchUp(ctx, req.revision) == nil
+	if !ready {
 		return nil, nil
 	}
 
@@ -141,7 +150,10 @@ func (s *Server) authenticates() bool { return s.cfg.Node.Rights() != kvdpb.Acce
 
 // identifiesWriters reports whether each write must reach the node with its client's identity or address.
 func (s *Server) identifiesWriters() bool {
-	return s.authenticates() || (s.cfg.Node.AuditsWrites() && s.cfg.Node.Vouches())
+	if s.authenticates() {
+		return true
+	}
+	return s.cfg.Node.AuditsWrites() && s.cfg.Node.Vouches()
 }
 
 // beginForwarded makes Close wait for a forwarded request. It returns false if the server is already closing.

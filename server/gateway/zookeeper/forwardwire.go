@@ -47,16 +47,20 @@ func decodeForwardRequest(message []byte) (forwardRequest, error) {
 	text := func() string { return string(d.buffer()) } // user names need not be UTF-8
 	req := forwardRequest{prefix: text(), revision: uint64(d.int64())}
 	for len(d.unread) > 0 && len(req.batch) < maxBatchWrites {
-		key := connKey{d.int64(), uint64(d.int64())}
-		identities := decodeList(&d, func() identity { return identity{text(), text(), d.bool()} })
-		if conns[key] == nil { // identities do not change while a connection has unfinished writes
+		key := connKey{session: d.int64(), revision: uint64(d.int64())}
+		identities := decodeList(&d, func() identity {
+			return identity{scheme: text(), id: text(), isUser: d.bool()}
+		})
+		// Identities do not change while a connection has unfinished writes.
+		if conns[key] == nil {
 			conns[key] = &conn{sessionID: key.session, sessionRevision: key.revision, identities: identities}
 		}
 
 		frame := decoder{unread: d.buffer()}
 		size := len(frame.unread) + callOverheadBytes
 		frame.int32() // xid
-		w := conns[key].decodeWrite(frame.int32(), &frame)
+		op := frame.int32()
+		w := conns[key].decodeWrite(op, &frame)
 		if w == nil || frame.failed {
 			return forwardRequest{}, errMalformedForward
 		}
@@ -73,6 +77,7 @@ func decodeForwardRequest(message []byte) (forwardRequest, error) {
 func encodeForwardResponse(revision uint64, batch []*writeRequest) []byte {
 	var e encoder
 	e.int64(int64(revision))
+
 	result := encoder{} // never null: see writeRequest.encodedResult
 	for _, w := range batch {
 		result = result[:0]
@@ -94,8 +99,11 @@ func decodeForwardResponse(resp []byte, batch []*writeRequest) (revision uint64,
 		w.code = d.int32()
 		w.connectionLoss = d.bool()
 		w.encodedResult = bytes.Clone(d.buffer())
-		d.failed = d.failed || w.encodedResult == nil
+		if w.encodedResult == nil {
+			d.failed = true
+		}
 	}
+
 	if d.failed || len(d.unread) > 0 {
 		return 0, errMalformedForward
 	}

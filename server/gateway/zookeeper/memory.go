@@ -28,18 +28,25 @@ const (
 	maxUnauthenticatedBytes = 192 << 10
 )
 
+// inSteps rounds bytes down to a multiple of stepBytes.
 func inSteps(bytes int) int { return bytes / stepBytes * stepBytes }
 
 // consumers are the gateway's parts of the budget.
 type consumers struct {
-	tree, sessions, watches, requests, responses *memory.Consumer
+	tree      *memory.Consumer
+	sessions  *memory.Consumer
+	watches   *memory.Consumer
+	requests  *memory.Consumer
+	responses *memory.Consumer
 }
 
 func newConsumers(b *memory.Budget) consumers {
 	return consumers{
-		tree: b.Consumer("zookeeper_tree", memory.State), sessions: b.Consumer("zookeeper_sessions", memory.State),
-		watches:  b.Consumer("zookeeper_watches", memory.State),
-		requests: b.Consumer("zookeeper_requests", memory.GatewayRequests), responses: b.Consumer("zookeeper_responses", memory.GatewayResponses),
+		tree:      b.Consumer("zookeeper_tree", memory.State),
+		sessions:  b.Consumer("zookeeper_sessions", memory.State),
+		watches:   b.Consumer("zookeeper_watches", memory.State),
+		requests:  b.Consumer("zookeeper_requests", memory.GatewayRequests),
+		responses: b.Consumer("zookeeper_responses", memory.GatewayResponses),
 	}
 }
 
@@ -57,7 +64,8 @@ func treeLimits(cfg Config) (growth, load int64) {
 func (t *tree) charge(r *memory.Reservation) error {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	live := t.memoryBytes - int64(len(t.nodes))*znodeOverheadBytes/2 // the collector can do with less headroom
+	// Exclude the half of znodeOverheadBytes that is headroom for the garbage collector.
+	live := t.memoryBytes - int64(len(t.nodes))*znodeOverheadBytes/2
 	r.ForceResize(inSteps(int(live)))
 	if live > t.server.maxLoadBytes {
 		return fmt.Errorf("%w: it needs more than %d MiB", errTreeTooLarge, t.server.maxLoadBytes>>20)
@@ -70,7 +78,8 @@ func (t *tree) charge(r *memory.Reservation) error {
 func (t *tree) isFull() bool {
 	full := t.memoryBytes >= t.server.maxTreeBytes
 	if full {
-		t.server.warn("the ZooKeeper tree is full, and writes that add data are rejected: delete znodes, or raise --zookeeper-memory or --max-memory",
+		t.server.warn("the ZooKeeper tree is full, and writes that add data are rejected: "+
+			"delete znodes, or raise --zookeeper-memory or --max-memory",
 			"bytes", t.memoryBytes, "limit", t.server.maxTreeBytes)
 	}
 	return full
@@ -81,6 +90,7 @@ func (c *conn) reserve(r *memory.Reservation, bytes int) bool {
 	if r.TryResize(bytes) {
 		return true
 	}
+
 	ctx, cancel := context.WithTimeout(c.ctx, c.negotiatedTimeout*2/3)
 	defer cancel()
 	err := r.Resize(ctx, bytes)
@@ -97,7 +107,8 @@ func (c *conn) readRequest(k *call, size int) bool {
 		return false
 	}
 	d := decoder{unread: header}
-	k.xid, k.op = d.int32(), d.int32()
+	k.xid = d.int32()
+	k.op = d.int32()
 
 	if size > maxUnauthenticatedBytes && c.server.cfg.Node.Rights() == kvdpb.AccessState_RIGHTS_ON {
 		// An earlier request may carry the credentials.
@@ -114,9 +125,10 @@ func (c *conn) readRequest(k *call, size int) bool {
 		charge += min(size/minPartBytes, maxMultiParts+1) * callOverheadBytes
 	}
 	if !c.admit(k, charge) {
-		c.server.metrics.Record(gateway.Failed, k.arrived, true)
+		c.server.metrics.Record(gateway.Failed, k.arrived, true /* timed */)
 		return false
 	}
+
 	transfer := c.socket.BeginReceive(&k.memory)
 	frame, err := c.readBody(uint32(size))
 	transfer.End()
@@ -135,13 +147,15 @@ func (c *conn) discardUnauthenticated(k *call, size int) bool {
 	return true
 }
 
-// admit waits for the memory of a request. The budget does not charge small messages, but a connection can pipeline many. So they
-// count as its backlog, and without memory for that they wait for its earlier requests only.
+// admit waits until there is memory for a request. The budget does not charge small messages, but a connection can
+// pipeline many, so they are charged to the connection's backlog. If that cannot grow, admit waits only for the
+// connection's earlier requests.
 func (c *conn) admit(k *call, bytes int) bool {
 	k.memory = c.server.memory.requests.For(c.host)
 	if bytes > memory.FreeBytes {
 		return c.reserve(&k.memory, bytes)
 	}
+
 	for !c.growBacklog(k, bytes) {
 		select {
 		case <-c.callFinished:
@@ -155,7 +169,8 @@ func (c *conn) admit(k *call, bytes int) bool {
 // growBacklog charges bytes to the connection until a request is finished. It may only be called by the goroutine of readCalls.
 // The reservation shrinks with the next request, at the latest a ping.
 func (c *conn) growBacklog(k *call, bytes int) bool {
-	if !c.sessionMemory.TryResize(sessionBytes + inSteps(int(c.backlogBytes.Load())+bytes)) {
+	backlog := int(c.backlogBytes.Load()) + bytes
+	if !c.sessionMemory.TryResize(sessionBytes + inSteps(backlog)) {
 		return false
 	}
 	k.backlogBytes += bytes
@@ -163,13 +178,13 @@ func (c *conn) growBacklog(k *call, bytes int) bool {
 	return true
 }
 
-// releaseCall returns the memory of a request.
+// releaseCall releases the memory of a request.
 func (c *conn) releaseCall(k *call) {
 	k.memory.Release()
 	c.backlogBytes.Add(-int64(k.backlogBytes))
 }
 
-// expectedReplyBytes returns roughly the size of the reply to a read if it were executed now, and each znode had growth more bytes.
+// expectedReplyBytes estimates the size of the reply to a read, assuming that each znode grows by growth bytes.
 func (c *conn) expectedReplyBytes(k *call, growth int) int {
 	c.tree.mu.RLock()
 	defer c.tree.mu.RUnlock()
@@ -177,14 +192,19 @@ func (c *conn) expectedReplyBytes(k *call, growth int) int {
 }
 
 func (c *conn) replyBytesLocked(k *call, growth int) int {
-	d := k.body // a copy
+	d := k.body // decode a copy, leaving the body unread
 	if k.op != opMultiRead {
 		return replyOverheadBytes + growth + c.resultBytes(k.op, d.buffer())
 	}
+
 	size := 0
-	for op, end := d.multiHeader(); !end; op, end = d.multiHeader() {
+	for {
+		op, end := d.multiHeader()
+		if end {
+			break
+		}
 		size += replyOverheadBytes + growth + c.resultBytes(op, d.buffer())
-		d.bool()
+		d.bool() // the watch flag
 	}
 	return size
 }
@@ -209,7 +229,8 @@ func (c *conn) resultBytes(op int32, path []byte) (size int) {
 		size = sizeOfACL(n.acl)
 	}
 
-	if size > replyOverheadBytes && !c.mayReadNode(string(path), n.acl) { // a wait would reveal the size
+	// Waiting for memory would reveal the size of a znode that the client may not read.
+	if size > replyOverheadBytes && !c.mayReadNode(string(path), n.acl) {
 		return 0
 	}
 	return size

@@ -10,7 +10,7 @@ import (
 )
 
 // A batch is one revision, whose keys the watch reports in no useful order. Clients must still receive the events of separate
-// writes in the order of the writes. The zxids in the records usually imply that order: see impliedPlace. If they do not, the
+// writes in the order of the writes. The zxids in the records usually imply that order: see impliedPosition. If they do not, the
 // batch appends an order record to the children record of one znode.
 //
 // The order record has no key of its own, so it needs no extra permission. A delete rewrites the children record of its parent
@@ -19,18 +19,18 @@ import (
 
 // pathEvent is an event for the watches of a path.
 type pathEvent struct {
-	path  string
-	event int32
-	acl   []aclEntry
-	place int64 // the write's position in its batch
+	path     string
+	event    int32
+	acl      []aclEntry
+	position int64 // the write's position in its batch
 }
 
 // sortEvents sorts events by batch position. Within one write, deletions come first, children before parents.
 func sortEvents(events []pathEvent) {
 	slices.SortStableFunc(events, func(a, b pathEvent) int {
 		switch {
-		case a.place != b.place:
-			return cmp.Compare(a.place, b.place)
+		case a.position != b.position:
+			return cmp.Compare(a.position, b.position)
 		case a.event == eventDeleted && b.event == eventDeleted:
 			return strings.Compare(b.path, a.path)
 		case a.event == eventDeleted:
@@ -42,9 +42,9 @@ func sortEvents(events []pathEvent) {
 	})
 }
 
-// impliedPlace returns the place of an event as far as the final state of its znode shows it. A deletion leaves no record, and
-// of several writes of the data only the last one leaves its zxid.
-func impliedPlace(event int32, n *znode) int64 {
+// impliedPosition infers the batch position of an event from the final state of its znode. The result can be wrong: a
+// deletion leaves no record, and only the last of several data writes leaves its zxid.
+func impliedPosition(event int32, n *znode) int64 {
 	switch event {
 	case eventCreated:
 		return n.czxid & maxZxidBatchIndex
@@ -57,7 +57,7 @@ func impliedPlace(event int32, n *znode) int64 {
 // sortByZxids sorts events into the order that the final znodes imply.
 func sortByZxids(events []pathEvent, nodes map[string]*znode) {
 	for i, e := range events {
-		events[i].place = impliedPlace(e.event, nodes[e.path])
+		events[i].position = impliedPosition(e.event, nodes[e.path])
 	}
 	sortEvents(events)
 }
@@ -76,6 +76,7 @@ func (o *overlay) recordOrder() {
 		return
 	}
 
+	// Prefer a children record that the batch writes anyway.
 	o.order = encodeOrder(o.events)
 	for path, n := range o.nodes {
 		if n != nil && n.childrenChanged {
@@ -84,10 +85,12 @@ func (o *overlay) recordOrder() {
 		}
 	}
 
-	for _, e := range o.events { // the batch only writes data
+	// The batch only writes data, so it has to add a children record.
+	for _, e := range o.events {
 		if o.nodes[e.path] != nil {
 			o.orderPath = e.path
-			o.copyForWrite(e.path, o.readWithChildren(e.path)).childrenChanged = true
+			n := o.copyForWrite(e.path, o.readWithChildren(e.path))
+			n.childrenChanged = true
 			return
 		}
 	}
@@ -115,8 +118,8 @@ func encodeOrder(events []pathEvent) []byte {
 	return record
 }
 
-// applyOrder returns the events in the order of a record. An import may copy the record to a revision with other changes, so
-// whatever it contains, no event is lost and those of one path keep their order.
+// applyOrder reorders events according to an order record. An import may copy the record to a revision with other changes,
+// so the record is not trusted: no event is ever lost, and the events of one path keep their order.
 func applyOrder(events []pathEvent, record []byte) []pathEvent {
 	paths := sortedPaths(events)
 	count, size := binary.Uvarint(record)
@@ -131,12 +134,14 @@ func applyOrder(events []pathEvent, record []byte) []pathEvent {
 	}
 
 	ordered := make([]pathEvent, 0, len(events))
-	for record = record[size:]; len(record) > 0; record = record[size:] {
-		var i uint64
-		i, size = binary.Uvarint(record)
-		if size <= 0 || i >= count {
+	record = record[size:]
+	for len(record) > 0 {
+		i, n := binary.Uvarint(record)
+		if n <= 0 || i >= count {
 			return events
 		}
+		record = record[n:]
+
 		if len(remaining[i]) > 0 {
 			ordered = append(ordered, remaining[i][0])
 			remaining[i] = remaining[i][1:]

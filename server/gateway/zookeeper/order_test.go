@@ -16,7 +16,7 @@ import (
 // dataEvents returns an event for each character of paths.
 func dataEvents(paths string) (events []pathEvent) {
 	for i, name := range paths {
-		events = append(events, pathEvent{path: "/" + string(name), event: eventDataChanged, place: int64(i)})
+		events = append(events, pathEvent{path: "/" + string(name), event: eventDataChanged, position: int64(i)})
 	}
 	return events
 }

@@ -12,7 +12,7 @@ import (
 const (
 	// maxUnreadBytes is how much unsent output a connection may have before the next request is executed.
 	maxUnreadBytes = 48 << 10
-	// Events cannot wait. They close a connection with more than maxConnOutputBytes of them, or with more than
+	// Events are not subject to backpressure. A connection is closed if its unsent events exceed maxConnOutputBytes, or
 	// guaranteedOutputBytes while the budget is exhausted.
 	guaranteedOutputBytes = 256 << 10
 	maxConnOutputBytes    = 64 << 20
@@ -27,21 +27,22 @@ type heldReply struct {
 }
 
 // appendFrame appends a frame to the output or to a held reply. mu is held.
-func (c *conn) appendFrame(to *encoder, encode func(e *encoder)) {
-	start := len(*to)
-	to.int32(0)
-	encode(to)
-	size := len(*to) - start
-	binary.BigEndian.PutUint32((*to)[start:], uint32(size-4))
+func (c *conn) appendFrame(dst *encoder, encode func(e *encoder)) {
+	start := len(*dst)
+	dst.int32(0) // the length, filled in below
+	encode(dst)
+	size := len(*dst) - start
+	binary.BigEndian.PutUint32((*dst)[start:], uint32(size-4))
 	c.outputBytes += size
 	c.traffic.countSent()
 	notify.Wake(c.outputReady)
 }
 
 // appendReply is appendFrame for a reply, whose memory was reserved before its request was executed. mu is held.
-func (c *conn) appendReply(to *encoder, k *call, zxid int64, code int32, body encoder) {
-	k.replied, k.code = true, code
-	c.appendFrame(to, func(e *encoder) {
+func (c *conn) appendReply(dst *encoder, k *call, zxid int64, code int32, body encoder) {
+	k.replied = true
+	k.code = code
+	c.appendFrame(dst, func(e *encoder) {
 		e.int32(k.xid)
 		e.int64(zxid)
 		e.int32(code)
@@ -55,7 +56,8 @@ func (c *conn) sendReply(k *call, code int32, body encoder) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	zxid := c.tree.lastZxid
-	if len(c.held) > 0 { // a client that reconnects with a later zxid would miss the held events
+	if len(c.held) > 0 {
+		// A client that reconnects with a later zxid would miss the held events.
 		zxid = c.held[0].zxid
 	}
 	c.appendReply(&c.output, k, zxid, code, body)
@@ -67,7 +69,8 @@ func (c *conn) holdReply(k *call, zxid int64, code int32, body encoder) {
 	defer c.mu.Unlock()
 	c.held = append(c.held, heldReply{call: k, zxid: zxid})
 	c.appendReply(&c.held[len(c.held)-1].frames, k, zxid, code, body)
-	if c.outputBytes > maxConnOutputBytes { // other clients have enlarged the znodes since the reads were queued
+	if c.outputBytes > maxConnOutputBytes {
+		// Other clients have enlarged the znodes since the reads were queued.
 		c.closeWithReason("the client reads its responses too slowly")
 	}
 }
@@ -76,10 +79,12 @@ func (c *conn) holdReply(k *call, zxid int64, code int32, body encoder) {
 func (c *conn) releaseReply(k *call) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.held) == 0 || c.held[0].call != k { // the tree was not updated with the read's batch
+	if len(c.held) == 0 || c.held[0].call != k {
+		// The read's batch was not applied to the tree.
 		c.close()
 		return
 	}
+
 	c.output = append(c.output, c.held[0].frames...)
 	c.held[0] = heldReply{}
 	c.held = c.held[1:]
@@ -100,11 +105,11 @@ func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
 	}
 
 	before := c.outputBytes
-	const connected = 3
+	const connected = 3 // KeeperState.SyncConnected
 	c.appendFrame(dst, func(e *encoder) {
-		e.int32(-1)
-		e.int64(-1)
-		e.int32(0)
+		e.int32(-1) // the xid of a notification
+		e.int64(-1) // zxid
+		e.int32(0)  // error code
 		e.int32(event)
 		e.int32(connected)
 		e.string(path)
@@ -112,19 +117,21 @@ func (c *conn) sendEvent(path string, event int32, acl []aclEntry) {
 
 	c.eventBytes += c.outputBytes - before
 	fits := c.outputMemory.TryResize(inSteps(c.outputBytes))
-	if c.eventBytes > maxConnOutputBytes || (!fits && c.eventBytes > guaranteedOutputBytes) {
+	overBudget := !fits && c.eventBytes > guaranteedOutputBytes
+	if c.eventBytes > maxConnOutputBytes || overBudget {
 		c.closeWithReason("the client reads its events too slowly")
 	}
 	c.chargeOutput()
 }
 
-// chargeOutput resizes the reservation of the output. If that grows during a write, it may move to another pool of the budget,
-// which has to find the transfer in order to disconnect a stalled client. mu is held.
+// chargeOutput resizes the output's reservation. If it grows during a socket write, it may move to another pool of the
+// budget. The transfer is then registered again, so that the new pool can disconnect a stalled client. mu is held.
 func (c *conn) chargeOutput() {
 	size := inSteps(c.outputBytes)
 	c.outputMemory.ForceResize(size)
 	crossed := func(limit int) bool { return c.transferBytes <= limit && size > limit }
-	if c.sendingBytes > 0 && (crossed(memory.FreeBytes) || crossed(memory.SmallBytes)) {
+	changedPool := crossed(memory.FreeBytes) || crossed(memory.SmallBytes)
+	if c.sendingBytes > 0 && changedPool {
 		c.transfer.End()
 		c.beginTransfer()
 	}
@@ -132,14 +139,17 @@ func (c *conn) chargeOutput() {
 
 // beginTransfer tells the budget that the output waits for the client. mu is held.
 func (c *conn) beginTransfer() {
-	c.transfer, c.transferBytes = c.socket.BeginSend(&c.outputMemory), c.outputMemory.Bytes()
+	c.transfer = c.socket.BeginSend(&c.outputMemory)
+	c.transferBytes = c.outputMemory.Bytes()
 }
 
 // sendOutput sends queued frames until the last reply, or until the connection is closed.
 func (c *conn) sendOutput() {
 	stalled := time.AfterFunc(gateway.ChunkTimeout, c.close)
 	defer stalled.Stop()
-	for last := false; !last; {
+
+	last := false
+	for !last {
 		stalled.Stop()
 		select {
 		case <-c.outputReady:
@@ -170,7 +180,8 @@ func (c *conn) sendOutput() {
 
 func (c *conn) writeChunks(output []byte, stalled *time.Timer) {
 	_, err := gateway.WriteInChunks(output, func(chunk []byte) (int, error) {
-		if err := c.ctx.Err(); err != nil { // events are dropped from now on, so later replies must not arrive
+		// A closed connection drops events, so later replies must not reach the client either.
+		if err := c.ctx.Err(); err != nil {
 			return 0, err
 		}
 		stalled.Reset(gateway.ChunkTimeout)
@@ -191,6 +202,7 @@ func (c *conn) awaitOutput(limit int) {
 		if unsent <= limit {
 			return
 		}
+
 		select {
 		case <-c.outputSent:
 		case <-c.ctx.Done():

@@ -16,20 +16,22 @@ type overlay struct {
 	tree              *tree    // its mu is held
 	below             *overlay // nil for the batch's base overlay: see newLayer
 	nodes             map[string]*znode
-	readRevisions     map[string]uint64 // by key without the tag; 0: there was no record
+	readRevisions     map[string]uint64 // by key without the tag; 0 if the record did not exist
 	endedSessions     map[int64]bool
 	login             gateway.Login // shared by all writes in the batch
 	deletedEphemerals int           // ephemeral znodes of ended sessions
 	// disksFull makes writes that add data fail immediately. The cluster would let them wait for space, and with them the
 	// deletes in the same batch and behind it.
 	disksFull   bool
-	now         int64
+	now         int64 // Unix milliseconds
 	pendingZxid int64 // zxid of the write being executed: see resolveZxid
 
-	events       []pathEvent // events that the batch will cause
-	order        []byte      // the batch's order record, if it needs one
-	orderPath    string      // the znode whose children record stores the order record
-	changedKey   string      // set by toTxn: any record of a znode that the batch changes; empty: there is none
+	events    []pathEvent // events that the batch will cause
+	order     []byte      // the batch's order record, if it needs one
+	orderPath string      // the znode whose children record stores the order record
+	// changedKey and changedValue are one znode record that the batch writes, if any. They are set by toTxn, and let
+	// awaitMixedBatch recognize the batch.
+	changedKey   string
 	changedValue []byte
 }
 
@@ -62,13 +64,13 @@ func (o *overlay) commitLayer() {
 
 // addEvent records an event of the write that is being executed.
 func (o *overlay) addEvent(path string, event int32) {
-	o.events = append(o.events, pathEvent{path: path, event: event, place: o.pendingZxid})
+	o.events = append(o.events, pathEvent{path: path, event: event, position: o.pendingZxid})
 }
 
 // writtenZnode returns a znode that the batch has written. The znode is nil if the batch has deleted it.
 func (o *overlay) writtenZnode(path string) (n *znode, ok bool) {
-	for ; o != nil; o = o.below {
-		n, ok = o.nodes[path]
+	for layer := o; layer != nil; layer = layer.below {
+		n, ok = layer.nodes[path]
 		if ok {
 			return n, true
 		}
@@ -76,7 +78,7 @@ func (o *overlay) writtenZnode(path string) (n *znode, ok bool) {
 	return nil, false
 }
 
-// read returns a znode, or nil if there is none.
+// read returns a znode, or nil if there is none, and adds its record to the read set.
 func (o *overlay) read(path string) *znode {
 	if n, ok := o.writtenZnode(path); ok {
 		return n
@@ -91,7 +93,7 @@ func (o *overlay) read(path string) *znode {
 
 // readWithChildren is read for callers that depend on the children, too.
 func (o *overlay) readWithChildren(path string) *znode {
-	// Also if the batch has written the znode: a write of its data or ACL has not compared this record.
+	// Do this even if the batch has written the znode, because a data or ACL write does not compare the children record.
 	if stored := o.tree.nodes[path]; stored != nil {
 		o.readRevisions[childrenKey(path)] = stored.childrenRevision
 	}
@@ -112,20 +114,24 @@ func (o *overlay) ownsSession(c *conn) bool {
 
 // copyForWrite returns a copy of a znode that belongs to the overlay.
 func (o *overlay) copyForWrite(path string, n *znode) *znode {
-	c := *n
-	o.nodes[path] = &c
-	return &c
+	clone := *n
+	o.nodes[path] = &clone
+	return &clone
 }
 
 func (o *overlay) deleteNode(path string) {
 	parent := parentOf(path)
-	if p := o.readWithChildren(parent); p != nil { // a native client may have deleted the parent's key
+	// A native client may have deleted the parent's key.
+	if p := o.readWithChildren(parent); p != nil {
 		p = o.copyForWrite(parent, p)
 		p.childrenCreated = o.tree.nextSequence(p)
 		p.childCount--
-		p.pzxid, p.childrenChanged = o.pendingZxid, true
+		p.pzxid = o.pendingZxid
+		p.childrenChanged = true
 	}
-	if n := o.nodes[path]; n != nil && n.nodeChanged { // within a multi: the watch reports only the result
+
+	// If the same multi wrote the znode, drop those events: the watch reports only the final state.
+	if n := o.nodes[path]; n != nil && n.nodeChanged {
 		o.events = slices.DeleteFunc(o.events, func(e pathEvent) bool { return e.path == path })
 	}
 	if o.tree.nodes[path] != nil {
@@ -138,9 +144,13 @@ func (o *overlay) deleteNode(path string) {
 // is read-only, tree.deleteExpired deletes the rest later. Unless byClient is set, the session must have expired already.
 func (o *overlay) endSession(id int64, byClient bool) {
 	s := o.tree.sessions[id]
-	if s == nil || (!byClient && !s.hasEnded()) {
+	if s == nil {
 		return
 	}
+	if !byClient && !s.hasEnded() {
+		return
+	}
+
 	o.readRevisions[sessionKey(id)] = s.revision
 	o.endedSessions[id] = true
 	for path := range s.ephemerals {
@@ -164,7 +174,8 @@ func (o *overlay) toTxn() client.Txn {
 
 	orderKey := childrenKey(o.orderPath)
 	for key, value := range o.tree.changedRecords(o.nodes) {
-		if o.changedKey == "" || len(value) > len(o.changedValue) { // other nodes are unlikely to write the same znode record
+		// Pick the longest record, which another node is unlikely to write with the same value.
+		if o.changedKey == "" || len(value) > len(o.changedValue) {
 			o.changedKey, o.changedValue = prefix+key, value
 		}
 		switch {
@@ -197,10 +208,13 @@ func (t *tree) changedRecords(nodes map[string]*znode) map[string][]byte {
 		case n != nil && n.nodeChanged:
 			records[nodeKey(path)] = encodeNode(n)
 		}
+
+		hadChildrenRecord := old != nil && old.childrenRevision != 0
+		deletedOrRecreated := n == nil || isPendingZxid(n.czxid)
 		switch {
 		case n != nil && n.childrenChanged:
 			records[childrenKey(path)] = encodeChildren(n)
-		case old != nil && old.childrenRevision != 0 && (n == nil || isPlace(n.czxid)):
+		case hadChildrenRecord && deletedOrRecreated:
 			records[childrenKey(path)] = nil
 		}
 	}
@@ -214,7 +228,8 @@ func (o *overlay) needsNewBatch(w *writeRequest) bool {
 	case opCreate, opCreate2, opCreateContainer, opCreateTTL, opDelete:
 		n, ok := o.nodes[w.path]
 		return ok && (n == nil || n.nodeChanged)
-	case opSetData: // a second write of the data may need an order record, which a full disk would reject as new data
+	case opSetData:
+		// A second data write may need an order record, which a full disk would reject as new data.
 		return o.disksFull && o.nodes[w.path] != nil
 	case opMulti:
 		for _, part := range w.parts {

@@ -7,15 +7,15 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// A read has to see the earlier writes of its session, and none of the later ones. If later writes waited for the read, each
-// would need a commit of its own. So a read behind an unfinished write joins the write queue. The cluster never sees it: when the
-// batch has committed, the tree applies it one write at a time, and executes each read at its place.
+// A read must see its session's earlier writes and none of its later ones. If later writes waited for the read, each would
+// need its own commit. Instead, a read that follows an unfinished write joins the write queue. It is never sent to the
+// cluster: once the batch has committed, the tree applies it one write at a time and executes each read at its position.
 
 // maxBacklogBytes bounds the expected replies to the queued reads of a connection, because they are produced whether or not
 // the client is reading. A read beyond it makes later writes wait.
 const maxBacklogBytes = 4 << 20
 
-// mayQueue reports whether an operation that does not write needs nothing but the tree.
+// mayQueue reports whether op is a read that can be served from the tree alone.
 func mayQueue(op int32) bool {
 	switch op {
 	case opExists, opGetData, opGetACL, opGetChildren, opGetChildren2, opMultiRead, opGetEphemerals, opCountDescendants,
@@ -30,19 +30,27 @@ func (c *conn) queueRead(k *call) *writeRequest {
 	if !mayQueue(k.op) || !c.hasUnfinishedWrite() {
 		return nil
 	}
-	c.pendingReads.Wait()                           // as for a write: see readCalls
-	size := c.expectedReplyBytes(k, c.largestWrite) // the read may return what that write stores
+	// Like a write, a queued read waits for earlier unqueued requests; see readCalls.
+	c.pendingReads.Wait()
+	// The read may return the data of an unfinished write.
+	size := c.expectedReplyBytes(k, c.largestWrite)
 	if c.backlogBytes.Load()+int64(size) > maxBacklogBytes || !c.growBacklog(k, size) {
 		return nil
 	}
-	return &writeRequest{op: k.op, conn: c, read: k, done: make(chan struct{})}
+	return &writeRequest{
+		op:   k.op,
+		conn: c,
+		read: k,
+		done: make(chan struct{}),
+	}
 }
 
-// hasUnfinishedWrite may only be called by the goroutine of readCalls.
+// hasUnfinishedWrite reports whether the connection has a write in flight. Only the readCalls goroutine may call it.
 func (c *conn) hasUnfinishedWrite() bool {
 	select {
 	case <-c.lastWriteDone:
-		c.lastWriteDone, c.largestWrite = nil, 0
+		c.lastWriteDone = nil
+		c.largestWrite = 0
 	default:
 	}
 	return c.lastWriteDone != nil
@@ -55,6 +63,7 @@ func (t *tree) executeLeadingReads(queue []*writeRequest) []*writeRequest {
 	if !slices.ContainsFunc(queue, (*writeRequest).isRead) {
 		return queue
 	}
+
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	writing := make(map[*conn]bool)
@@ -72,8 +81,8 @@ func (t *tree) executeLeadingReads(queue []*writeRequest) []*writeRequest {
 	return rest
 }
 
-// executeQueuedRead executes a read, and holds its reply until the earlier ones are sent. The tree's mu is held, and zxid is that
-// of its last change.
+// executeQueuedRead executes a read and holds its reply until earlier replies are sent. zxid identifies the last change to
+// the tree. The tree's mu is held.
 func (c *conn) executeQueuedRead(k *call, zxid int64) {
 	c.tree.watchMu.Lock()
 	defer c.tree.watchMu.Unlock()
@@ -84,7 +93,8 @@ func (c *conn) executeQueuedRead(k *call, zxid int64) {
 	// Other clients may have enlarged the znodes since the read was queued.
 	excess := c.server.memory.responses.For(c.host)
 	defer excess.Release()
-	if !excess.TryResize(max(0, c.replyBytesLocked(k, 0)-k.backlogBytes)) {
+	replyBytes := c.replyBytesLocked(k, 0 /* growth */)
+	if !excess.TryResize(max(0, replyBytes-k.backlogBytes)) {
 		c.closeWithReason("not enough memory for a pipelined read: raise --max-memory")
 		return
 	}
@@ -98,20 +108,26 @@ func (c *conn) executeQueuedRead(k *call, zxid int64) {
 	c.holdReply(k, zxid, code, body)
 }
 
-// mixedBatch is a batch with reads whose transaction has been sent.
+// mixedBatch is an in-flight batch that contains both writes and reads.
 type mixedBatch struct {
 	requests []*writeRequest
-	key      string        // one that the transaction changes
+	key      string        // a key that the transaction changes
 	value    []byte        // its new value, without an order record
 	decided  chan struct{} // closed when the transaction has returned
-	revision uint64        // 0: it is not known to have succeeded
+	revision uint64        // 0 unless the transaction is known to have succeeded
 }
 
 // awaitMixedBatch returns the current batch with reads if an update may contain it, and otherwise nil. The update can arrive
 // before the response to the transaction, and only that response identifies the revision.
 func (t *tree) awaitMixedBatch(u client.Update) *mixedBatch {
 	b := t.mixedBatch.Load()
-	if b == nil || !slices.ContainsFunc(u.Events, func(e *client.Event) bool { return e.KV.Key == b.key && bytes.HasPrefix(e.KV.Value, b.value) }) {
+	if b == nil {
+		return nil
+	}
+	matchesBatch := func(e *client.Event) bool {
+		return e.KV.Key == b.key && bytes.HasPrefix(e.KV.Value, b.value)
+	}
+	if !slices.ContainsFunc(u.Events, matchesBatch) {
 		return nil
 	}
 	<-b.decided // within callTimeout
@@ -126,6 +142,7 @@ func (t *tree) replay(b *mixedBatch) {
 			w.conn.executeQueuedRead(w.read, resolveZxid(int64(i+1), b.revision))
 			continue
 		}
+
 		t.refreshStat(w)
 		var events []*client.Event
 		for key, value := range t.changedRecords(w.written) {
@@ -142,7 +159,13 @@ func (t *tree) refreshStat(w *writeRequest) {
 	for _, part := range w.parts {
 		t.refreshStat(part)
 	}
-	if current := t.nodes[w.path]; current != nil && w.node != nil && !w.node.childrenChanged && !isPlace(w.node.czxid) {
+
+	current := t.nodes[w.path]
+	if current == nil || w.node == nil {
+		return
+	}
+	createdInBatch := isPendingZxid(w.node.czxid)
+	if !w.node.childrenChanged && !createdInBatch {
 		w.node.inheritChildren(current)
 	}
 }

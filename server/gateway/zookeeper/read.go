@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
-// respondToCall replies to a call. Replies are queued under the tree's lock, so that no event gets between the state that a
-// client reads and the watch that it sets.
+// respondToCall replies to a request. Replies are queued under the tree's lock, so that no change can slip in between a
+// read and the watch that it sets.
 func (c *conn) respondToCall(k *call) {
 	c.awaitOutput(maxUnreadBytes)
 	// Wait even if the client has disconnected, because the write holds memory until it is executed.
@@ -31,13 +31,14 @@ func (c *conn) respondToCall(k *call) {
 	if k.unauthenticated {
 		c.tree.mu.RLock()
 		defer c.tree.mu.RUnlock()
-		c.sendReply(k, codeNoAuth, nil)
+		c.sendReply(k, codeNoAuth, nil /* body */)
 		return
 	}
 
-	size := c.expectedReplyBytes(k, 0)
-	if size > memory.SmallBytes { // a client that does not read must not get a second large reply
-		c.awaitOutput(0)
+	size := c.expectedReplyBytes(k, 0 /* growth */)
+	if size > memory.SmallBytes {
+		// A client that is not reading must not get a second large reply.
+		c.awaitOutput(0 /* limit */)
 	}
 	reply := c.server.memory.responses.For(c.host)
 	defer reply.Release()
@@ -51,7 +52,8 @@ func (c *conn) respondToCall(k *call) {
 
 	// Do the work that waits for the cluster before locking the tree.
 	d := &k.body
-	code, addIdentity := int32(0), func() {}
+	var code int32
+	addIdentity := func() {}
 	switch k.op {
 	case opSync:
 		ctx, cancel := context.WithTimeout(c.ctx, callTimeout)
@@ -123,8 +125,7 @@ func (c *conn) respondToWrite(k *call) {
 	c.sendReply(k, k.write.code, body)
 }
 
-// multiRead executes several calls of getData and getChildren. If their results are too large, the client does not get
-// the rest.
+// multiRead executes a list of getData and getChildren operations. It closes the connection if the results are too large.
 func (c *conn) multiRead(d *decoder, e *encoder) {
 	for {
 		op, end := d.multiHeader()
@@ -144,11 +145,11 @@ func (c *conn) multiRead(d *decoder, e *encoder) {
 		if code := c.executeRead(op, d, &body); code != 0 {
 			e.multiError(code)
 		} else {
-			e.multiHeader(op, false, 0)
+			e.multiHeader(op, false /* end */, 0 /* code */)
 			*e = append(*e, body...)
 		}
 	}
-	e.multiHeader(-1, true, -1)
+	e.multiEnd()
 }
 
 // executeRead executes a read-only operation, sets the requested watch, and records the read in the audit log. It encodes
@@ -166,6 +167,7 @@ func (c *conn) executeRead(op int32, d *decoder, e *encoder) int32 {
 		}
 		return 0
 	}
+
 	path := d.string()
 	code := c.readPath(op, path, d, e)
 	if code != codeBadArguments && !d.failed {
@@ -174,16 +176,18 @@ func (c *conn) executeRead(op int32, d *decoder, e *encoder) int32 {
 	return code
 }
 
-// readPath is executeRead for the operations that name a path. d has the fields behind the path.
+// readPath is executeRead for the operations that take a path. d is positioned after the path.
 func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 	t := c.tree
 	watch := false
 	switch op {
 	case opExists, opGetData, opGetChildren, opGetChildren2:
-		watch = d.bool() // also if the call fails, because another part of a multiRead may follow
+		// Consume the flag even if the operation fails, because another part of a multiRead may follow.
+		watch = d.bool()
 	}
 
 	n := t.nodes[path]
+	setsWatch := watch || op == opAddWatch
 	switch {
 	case op == opGetEphemerals: // the path is a prefix
 		var paths []string
@@ -198,7 +202,7 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 		return 0
 	case !isValidPath(path):
 		return codeBadArguments
-	case (watch || op == opAddWatch) && !t.isStorablePath(path): // such a watch could never fire
+	case setsWatch && !t.isStorablePath(path): // such a watch could never fire
 		return codeBadArguments
 	case !c.mayRead(c.server.prefix + nodeKey(path)):
 		return codeNoAuth
@@ -215,7 +219,7 @@ func (c *conn) readPath(op int32, path string, d *decoder, e *encoder) int32 {
 		if n == nil {
 			return codeNoNode
 		}
-		e.stat(n, 0)
+		e.stat(n, 0 /* revision */)
 
 	case opGetData, opGetChildren, opGetChildren2:
 		return c.readNode(op, path, n, watch, e)
@@ -266,7 +270,7 @@ func (c *conn) readNode(op int32, path string, n *znode, watch bool, e *encoder)
 
 	if op == opGetData {
 		e.buffer(n.data)
-		e.stat(n, 0)
+		e.stat(n, 0 /* revision */)
 		return 0
 	}
 
@@ -275,12 +279,12 @@ func (c *conn) readNode(op int32, path string, n *znode, watch bool, e *encoder)
 		e.string(name)
 	}
 	if op == opGetChildren2 {
-		e.stat(n, 0)
+		e.stat(n, 0 /* revision */)
 	}
 	return 0
 }
 
-// readACL executes getACL. Only those who may change the ACL see the hashes of passwords.
+// readACL executes getACL. Password hashes are hidden from callers without the admin permission.
 func (c *conn) readACL(n *znode, e *encoder) int32 {
 	switch {
 	case n == nil:
@@ -288,16 +292,17 @@ func (c *conn) readACL(n *znode, e *encoder) int32 {
 	case !c.hasPermission(n.acl, permRead|permAdmin):
 		return codeNoAuth
 	}
+
 	acl := n.acl
 	if !c.hasPermission(acl, permAdmin) {
 		acl = hidePasswords(acl)
 	}
 	e.acl(acl)
-	e.stat(n, 0)
+	e.stat(n, 0 /* revision */)
 	return 0
 }
 
-// countDescendants returns the number of znodes below one.
+// countDescendants returns the number of znodes below path.
 func (t *tree) countDescendants(path string, n *znode) int32 {
 	count := n.childCount
 	for name := range n.children {

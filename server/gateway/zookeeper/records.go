@@ -13,18 +13,19 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Keys behind the tag of a tree. They and their values are permanent formats: see docs/internals/formats.md.
+// The keys of a tree, without its tag. Keys and values are permanent formats; see docs/internals/formats.md.
 //
 //	n PATH      a znode: see encodeNode
 //	n PATH 0 c  its children: see encodeChildren. An order record may follow: see encodeOrder
 //	s ID        a session: the hash of its password. It is attached to the session's lease
 //	s exclusive see exclusiveKey
 //
-// Children have a record of their own, so that creating a child does not conflict with writes of its parent's data. It
-// lies directly behind the key of the znode, so that one right covers both. No path contains a zero byte.
+// Children have their own record, so that creating a child does not conflict with writes to the parent's data. That record
+// sorts directly after the znode's key, so one permission covers both. Paths cannot contain a zero byte.
 const (
-	nodeKind, sessionKind = "n", kvdpb.ZooKeeperSessionPrefix
-	childrenSuffix        = "\x00c"
+	nodeKind       = "n"
+	sessionKind    = kvdpb.ZooKeeperSessionPrefix
+	childrenSuffix = "\x00c"
 )
 
 func nodeKey(path string) string     { return nodeKind + path }
@@ -41,8 +42,8 @@ func hashPassword(password []byte) []byte {
 	return hash[:]
 }
 
-// A session id is the id of the session's lease without the upper bits. These are the slot that owns the lease, which
-// is the same for all sessions of a tree. So the id is positive, and differs from containerOwner and ttlOwner.
+// A session ID is the low sessionIDBits of its lease ID. The upper bits hold the lease's slot, which is the same for all
+// sessions of a tree. Session IDs are therefore positive and cannot collide with containerOwner or ttlOwner.
 const sessionIDBits = 50
 
 // Owners of znodes that belong to no session. Both are negative, as in ZooKeeper.
@@ -60,11 +61,11 @@ const (
 	maxZxidBatchIndex  = 1<<zxidBatchIndexBits - 1
 )
 
-// isPlace reports whether a zxid still lacks its revision.
-func isPlace(z int64) bool { return z > 0 && z <= maxZxidBatchIndex }
+// isPendingZxid reports whether a zxid is only a batch position, without a revision.
+func isPendingZxid(z int64) bool { return z > 0 && z <= maxZxidBatchIndex }
 
 func resolveZxid(z int64, revision uint64) int64 {
-	if isPlace(z) {
+	if isPendingZxid(z) {
 		return int64(revision<<zxidBatchIndexBits) | z
 	}
 	return z
@@ -78,12 +79,16 @@ func lastZxidOf(revision uint64) int64 {
 // znode is a node of the ZooKeeper tree. The fields czxid to aclVersion match ZooKeeper's Stat. A write replaces the znode
 // in the tree; only the fields about its children are modified in place.
 type znode struct {
-	data                       []byte
-	acl                        []aclEntry
-	czxid, mzxid, ctime, mtime int64
-	version, aclVersion        int32
-	owner                      int64  // session of an ephemeral znode, containerOwner, or ttlOwner with a TTL
-	revision                   uint64 // revision of the znode's record, or 0 if it has none
+	data       []byte
+	acl        []aclEntry
+	czxid      int64 // zxid of the creation
+	mzxid      int64 // zxid of the last data change
+	ctime      int64 // Unix milliseconds
+	mtime      int64 // Unix milliseconds
+	version    int32
+	aclVersion int32
+	owner      int64  // session of an ephemeral znode, containerOwner, or ttlOwner with a TTL
+	revision   uint64 // revision of the znode's record, or 0 if it has none
 
 	childrenCreated  int32  // number of children ever created, and so the next sequence number
 	pzxid            int64  // zxid of the last creation or deletion of a child
@@ -132,8 +137,14 @@ func decodeNode(kv client.KeyValue) *znode {
 		revision:   kv.ModRevision,
 	}
 	if !ok {
-		z := lastZxidOf(kv.ModRevision)
-		n = &znode{revision: kv.ModRevision, czxid: z, mzxid: z, acl: openACL, data: kv.Value}
+		zxid := lastZxidOf(kv.ModRevision)
+		n = &znode{
+			revision: kv.ModRevision,
+			czxid:    zxid,
+			mzxid:    zxid,
+			acl:      openACL,
+			data:     kv.Value,
+		}
 	}
 
 	n.pzxid = n.czxid
@@ -164,7 +175,7 @@ func isValidPath(path string) bool {
 	if path == "/" {
 		return true
 	}
-	if path == "" || path[0] != '/' || path[len(path)-1] == '/' {
+	if !strings.HasPrefix(path, "/") || strings.HasSuffix(path, "/") {
 		return false
 	}
 	for name := range strings.SplitSeq(path[1:], "/") {
@@ -172,7 +183,11 @@ func isValidPath(path string) bool {
 			return false
 		}
 	}
+
 	return !strings.ContainsFunc(path, func(c rune) bool {
-		return c < 0x20 || (c >= 0x7f && c <= 0x9f) || (c >= 0xd800 && c <= 0xf8ff) || (c >= 0xfff0 && c <= 0xffff)
+		isControl := c < 0x20 || (c >= 0x7f && c <= 0x9f)
+		isSurrogateOrPrivate := c >= 0xd800 && c <= 0xf8ff
+		isSpecial := c >= 0xfff0 && c <= 0xffff
+		return isControl || isSurrogateOrPrivate || isSpecial
 	})
 }

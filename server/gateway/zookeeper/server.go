@@ -41,7 +41,7 @@ import (
 )
 
 const (
-	// DefaultPort is ZooKeeper's port, and DefaultTree is the name of the tree unless Config has another.
+	// DefaultPort is ZooKeeper's standard port, and DefaultTree is the default for Config.Tree.
 	DefaultPort = 2181
 	DefaultTree = "default"
 	// DefaultMinSessionTimeout and DefaultMaxSessionTimeout are the bounds that ZooKeeper has with its usual tick of 2 s.
@@ -54,9 +54,9 @@ const (
 	closeTimeout = 5 * time.Second
 	// readyPollInterval is how often a server without a tree checks whether its node can load one.
 	readyPollInterval = 100 * time.Millisecond
-	// reloadInterval is the minimum time between a tree that has failed and the next attempt to load it.
+	// reloadInterval is the delay before a failed tree is reloaded.
 	reloadInterval = time.Second
-	// acceptPause is the time between a failed attempt to accept a connection and the next one.
+	// acceptPause is the backoff after a failed Accept.
 	acceptPause = 100 * time.Millisecond
 	// warnInterval is the minimum time between two equal warnings.
 	warnInterval = 10 * time.Second
@@ -72,13 +72,13 @@ type Config struct {
 	Tree string
 	// Memory bounds the size of the tree. Beyond it, writes that add data are rejected. The default is half of Budget.
 	Memory int64
-	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	// Clients is the pool shared by the node's gateways. If nil, the server creates its own.
 	Clients *gateway.ClientPool
 	// Budget is the node's memory budget.
 	Budget *memory.Budget
 	// Metrics is optional.
 	Metrics gateway.Metrics
-	// HeapLimit is the node's whole heap in bytes; 0: unlimited. If the tree does not fit, the server closes its port.
+	// HeapLimit is the node's total heap in bytes, or 0 for no limit. If the tree does not fit, the server closes its port.
 	HeapLimit int64
 	// MinSessionTimeout and MaxSessionTimeout bound the timeout of new sessions. The defaults are DefaultMinSessionTimeout
 	// and DefaultMaxSessionTimeout.
@@ -89,7 +89,7 @@ type Config struct {
 type Node interface {
 	gateway.Node
 	gateway.Authenticator
-	// Map returns the cluster map that clients get; nil: the node has not joined a cluster yet.
+	// Map returns the cluster map that clients see, or nil if the node has not joined a cluster yet.
 	Map() *kvdpb.ClusterMap
 	// ReadOnly reports whether only administrators may write.
 	ReadOnly() bool
@@ -135,7 +135,7 @@ type Server struct {
 
 	ctx         context.Context //nolint:containedctx // canceled to stop connections and trees immediately
 	cancel      context.CancelFunc
-	connections sync.WaitGroup // and forwarded requests
+	connections sync.WaitGroup // also counts forwarded requests
 	background  sync.WaitGroup // keepTreeLoaded and holdSession
 
 	mu            sync.Mutex // guards the fields below
@@ -144,12 +144,12 @@ type Server struct {
 	conns         map[*conn]struct{}
 	closedTraffic trafficCounts       // totals of closed connections
 	tree          *tree               // nil while it is being loaded
-	heldSessions  map[int64]time.Time // until when: see holdSession
+	heldSessions  map[int64]time.Time // deadlines by session ID; see holdSession
 
 	warnings loglimit.Keyed // by message
 }
 
-// Open starts a server, which begins to load the tree. Close has to be called.
+// Open starts a server and begins loading the tree. The caller must Close it.
 func Open(cfg Config) (*Server, error) {
 	if err := cfg.Client.Validate(); err != nil {
 		return nil, fmt.Errorf("zookeeper: %w", err)
@@ -189,7 +189,7 @@ func Open(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// Serve serves the connections that arrive at a listener, until Close. Then it returns net.ErrClosed.
+// Serve accepts connections on l until Close is called, and then returns net.ErrClosed.
 func (s *Server) Serve(l net.Listener) error {
 	s.mu.Lock()
 	s.listeners = append(s.listeners, l)
@@ -233,9 +233,9 @@ func (s *Server) Serve(l net.Listener) error {
 // reconnect to other nodes.
 func (s *Server) Close() {
 	s.closePort()
-	late := time.AfterFunc(closeTimeout, s.cancel)
+	forceStop := time.AfterFunc(closeTimeout, s.cancel)
 	s.connections.Wait()
-	late.Stop()
+	forceStop.Stop()
 	s.cancel()
 	s.background.Wait()
 	s.clients.Detach()
@@ -277,7 +277,8 @@ func (s *Server) warn(message string, args ...any) {
 // checkReady returns an error if this node cannot serve ZooKeeper's clients: it is in no cluster, the feature
 // level of the cluster is too low, or nodeLogin would not be accepted.
 func (s *Server) checkReady() error {
-	switch m := s.cfg.Node.Map(); {
+	m := s.cfg.Node.Map()
+	switch {
 	case m == nil || !s.cfg.Node.IsMember():
 		return errNoCluster
 	case m.FeatureLevel < level.ZooKeeper:
@@ -298,25 +299,30 @@ func (s *Server) nodeLogin() gateway.Login {
 	return gateway.Login{User: kvdpb.ZooKeeperNodesUser}
 }
 
-// Stats are figures for metrics.
+// Stats is a snapshot of the server's metrics.
 type Stats struct {
-	Connections, Znodes, Watches int
-	Calls                        uint64 // since the start
-	Conflicts                    uint64 // batches of writes that were executed again, because others had changed what they read
+	Connections int
+	Znodes      int
+	Watches     int
+	Calls       uint64 // requests received since startup
+	Conflicts   uint64 // write batches that were retried because their read set changed
 }
 
-// Stats returns the current figures.
+// Stats returns the current metrics.
 func (s *Server) Stats() Stats {
 	requests := s.totalTraffic().received
 	s.mu.Lock()
-	out, t := Stats{Connections: len(s.conns), Calls: requests, Conflicts: s.conflictCount.Load()}, s.tree
+	out := Stats{Connections: len(s.conns), Calls: requests, Conflicts: s.conflictCount.Load()}
+	t := s.tree
 	s.mu.Unlock()
+
 	if t != nil {
 		t.mu.RLock()
 		defer t.mu.RUnlock()
 		t.watchMu.Lock()
 		defer t.watchMu.Unlock()
-		out.Znodes, out.Watches = len(t.nodes), t.watchCount
+		out.Znodes = len(t.nodes)
+		out.Watches = t.watchCount
 	}
 	return out
 }

@@ -31,7 +31,8 @@ func CheckSessionTimeouts(minimum, maximum time.Duration) error {
 	return nil
 }
 
-// maxSessionHold is how long after a client's last attempt to reconnect a node that is loading the tree renews its session.
+// maxSessionHold is how long a node that is loading the tree keeps renewing a session after the client's last reconnect
+// attempt.
 const maxSessionHold = time.Minute
 
 // quorumCheckDelay is how long opening a session may take before the node checks whether it is partitioned.
@@ -43,8 +44,11 @@ const passwordBytes = 16
 // concurrently may exceed it slightly, because nodes count the sessions in their own copies of the tree.
 const maxSessions = 100_000
 
-// A lease lasts for an eighth longer than the timeout of its session, because calls renew it at most 8 times in that time.
+// leaseTTL returns the TTL of a session's lease. It is an eighth longer than the session timeout, because requests renew
+// the lease at most 8 times per timeout.
 func leaseTTL(sessionTimeout time.Duration) time.Duration { return sessionTimeout * 9 / 8 }
+
+// sessionTimeout is the inverse of leaseTTL.
 func sessionTimeout(leaseTTL time.Duration) time.Duration { return leaseTTL * 8 / 9 }
 
 // leaseOf returns the lease of a session: see sessionIDBits.
@@ -64,14 +68,16 @@ func (s *Server) renewSession(ctx context.Context, id int64, accept func(record 
 	if err != nil {
 		return nil, err
 	}
-	defer release(false)
+	defer release(false /* rejected */)
 
 	record, err := nodeClient.Get(ctx, s.prefix+sessionKey(id))
-	if errors.Is(err, client.ErrNotFound) || (err == nil && !accept(record)) {
+	switch {
+	case errors.Is(err, client.ErrNotFound):
 		return nil, nil
-	}
-	if err != nil {
+	case err != nil:
 		return nil, err
+	case !accept(record):
+		return nil, nil
 	}
 
 	ttl, err := nodeClient.KeepAlive(ctx, s.leaseOf(id))
@@ -81,7 +87,7 @@ func (s *Server) renewSession(ctx context.Context, id int64, accept func(record 
 	if err != nil {
 		return nil, err
 	}
-	return &renewedSession{id, record, sessionTimeout(ttl)}, nil
+	return &renewedSession{id: id, record: record, timeout: sessionTimeout(ttl)}, nil
 }
 
 // renewRequested renews the session that a client wants to resume, and holds it if the tree is not loaded. It returns nil
@@ -111,7 +117,8 @@ func (s *Server) holdSession(held *renewedSession) {
 	}
 
 	s.background.Go(func() {
-		for holding := true; holding; {
+		holding := true
+		for holding {
 			holding = s.renewHeld(held)
 			s.mu.Lock()
 			holding = holding && time.Now().Before(s.heldSessions[held.id])
@@ -128,18 +135,23 @@ func (s *Server) holdSession(held *renewedSession) {
 func (s *Server) renewHeld(held *renewedSession) bool {
 	ctx, cancel := context.WithTimeout(s.ctx, held.timeout/4)
 	defer cancel()
-	_, loading := s.awaitTree(ctx)
+	_, treeErr := s.awaitTree(ctx)
+	stillLoading := treeErr != nil
+
 	ctx, cancel = context.WithTimeout(s.ctx, held.timeout)
 	defer cancel()
-	renewed, err := s.renewSession(ctx, held.id, func(record client.KeyValue) bool { return record.ModRevision == held.record.ModRevision })
+	renewed, err := s.renewSession(ctx, held.id, func(record client.KeyValue) bool {
+		return record.ModRevision == held.record.ModRevision
+	})
 	movedOrExpired := renewed == nil && err == nil
-	return loading != nil && !movedOrExpired && s.ctx.Err() == nil
+	return stillLoading && !movedOrExpired && s.ctx.Err() == nil
 }
 
 // resumeSession moves a session to the connection. If the session has expired meanwhile, c.sessionID stays 0.
 func (c *conn) resumeSession(ctx context.Context, s *renewedSession) error {
-	// Write the key again: each write of the session's old connection compares its revision, and fails from now on.
-	res, err := c.tree.client.Put(ctx, s.record.Key, s.record.Value, client.WithLease(c.server.leaseOf(s.id)), client.IfRevision(s.record.ModRevision))
+	// Rewrite the key to fence off the old connection, whose writes all compare the key's revision.
+	res, err := c.tree.client.Put(ctx, s.record.Key, s.record.Value,
+		client.WithLease(c.server.leaseOf(s.id)), client.IfRevision(s.record.ModRevision))
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return nil
 	}
@@ -160,7 +172,10 @@ func (c *conn) awaitEphemeralsDeleted() error {
 	ctx, cancel := context.WithTimeout(c.ctx, max(c.negotiatedTimeout, callTimeout))
 	defer cancel()
 	t := c.tree
-	return t.await(ctx, func() bool { return t.sessions[c.sessionID] == nil || t.isMirror || c.server.cfg.Node.ReadOnly() })
+	return t.await(ctx, func() bool {
+		deleted := t.sessions[c.sessionID] == nil
+		return deleted || t.isMirror || c.server.cfg.Node.ReadOnly()
+	})
 }
 
 // closeIfPartitioned closes the connection unless the cluster responds to a read before the deadline of ctx, or stop is called
@@ -179,6 +194,7 @@ func (c *conn) closeIfPartitioned(ctx context.Context) (stop func()) {
 	return cancel
 }
 
+// createSession opens a new session for the connection and returns its password.
 func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 	t := c.tree
 	t.mu.RLock()
@@ -201,7 +217,8 @@ func (c *conn) createSession(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 
-	c.sessionID, c.sessionRevision = id, res.Revision
+	c.sessionID = id
+	c.sessionRevision = res.Revision
 	return password, nil
 }
 
@@ -210,6 +227,7 @@ func (t *tree) register(ctx context.Context, c *conn) error {
 	if err := t.awaitRevision(ctx, c.sessionRevision); err != nil {
 		return err
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if s := t.sessions[c.sessionID]; s == nil || s.revision != c.sessionRevision {

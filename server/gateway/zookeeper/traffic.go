@@ -13,35 +13,45 @@ type traffic struct {
 	counts trafficCounts
 }
 
-// trafficCounts are totals since the start.
+// trafficCounts holds cumulative counters.
 type trafficCounts struct {
-	received, responded                  uint64 // requests
-	sent                                 uint64 // replies and events
-	minLatency, maxLatency, totalLatency time.Duration
+	received  uint64 // requests
+	responded uint64 // requests
+	sent      uint64 // replies and events
+
+	minLatency   time.Duration
+	maxLatency   time.Duration
+	totalLatency time.Duration
 }
 
-func (c *trafficCounts) add(more trafficCounts) {
-	if more.responded > 0 && (c.responded == 0 || more.minLatency < c.minLatency) {
-		c.minLatency = more.minLatency
+func (c *trafficCounts) add(delta trafficCounts) {
+	isNewMin := c.responded == 0 || delta.minLatency < c.minLatency
+	if delta.responded > 0 && isNewMin {
+		c.minLatency = delta.minLatency
 	}
-	c.maxLatency = max(c.maxLatency, more.maxLatency)
-	c.totalLatency += more.totalLatency
-	c.received += more.received
-	c.responded += more.responded
-	c.sent += more.sent
+	c.maxLatency = max(c.maxLatency, delta.maxLatency)
+	c.totalLatency += delta.totalLatency
+	c.received += delta.received
+	c.responded += delta.responded
+	c.sent += delta.sent
 }
 
-func (t *traffic) add(more trafficCounts) {
+func (t *traffic) add(delta trafficCounts) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.counts.add(more)
+	t.counts.add(delta)
 }
 
 func (t *traffic) countReceived() { t.add(trafficCounts{received: 1}) }
 func (t *traffic) countSent()     { t.add(trafficCounts{sent: 1}) }
 
 func (t *traffic) countResponse(latency time.Duration) {
-	t.add(trafficCounts{responded: 1, minLatency: latency, maxLatency: latency, totalLatency: latency})
+	t.add(trafficCounts{
+		responded:    1,
+		minLatency:   latency,
+		maxLatency:   latency,
+		totalLatency: latency,
+	})
 }
 
 // outcomeOf returns the outcome of a finished request. The protocol reports a failure by closing the connection.
@@ -81,5 +91,6 @@ func (c trafficCounts) outstanding() uint64 { return c.received - c.responded }
 
 // averageMillis returns the mean latency in milliseconds.
 func (c trafficCounts) averageMillis() float64 {
-	return float64(c.totalLatency) / float64(time.Millisecond) / float64(max(c.responded, 1))
+	totalMillis := float64(c.totalLatency) / float64(time.Millisecond)
+	return totalMillis / float64(max(c.responded, 1))
 }

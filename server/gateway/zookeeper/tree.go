@@ -17,14 +17,14 @@ import (
 // session is the tree's state for one session.
 type session struct {
 	revision   uint64              // revision of the session key, or 0 if the session has ended
-	hasLease   bool                // a restored key may have none, so that the session would never end
+	hasLease   bool                // false for a key restored without its lease, which would never expire
 	ephemerals map[string]struct{} // paths of its znodes
 }
 
 func (s *session) hasEnded() bool { return s.revision == 0 || !s.hasLease }
 
-// tree is a copy of ZooKeeper's tree, which one watch keeps up to date. Clients read from it, and receive its events. So
-// a client never reads a change before it has received the event for it.
+// tree is an in-memory copy of the znode tree, kept up to date by a single watch. It serves both reads and events, so a
+// client never reads a change before it has received the corresponding event.
 type tree struct {
 	server          *Server
 	client          *client.Client           // uses the gateway's own identity
@@ -52,30 +52,33 @@ type tree struct {
 	conns          map[int64]*conn     // by session
 	expiringPaths  map[string]struct{} // containers and znodes with a TTL
 	revision       uint64              // the tree contains all changes up to here
-	lastZxid       int64               // no change in the tree has a higher one
+	lastZxid       int64               // upper bound of the zxids in the tree
 	memoryBytes    int64               // approximate memory usage
 	dataBytes      int64               // total size of all paths and data
 	ephemeralCount int
 	isMirror       bool // the tree mirrors another cluster, whose nodes delete the expired znodes
-	// lostWritesAt is the revision of the last restore, failover or recovery: see nextSequence. 0: there was none.
+	// lostWritesAt is the revision of the last restore, failover or recovery, or 0 if there was none. See nextSequence.
 	lostWritesAt uint64
-	// missingParents has the children, and the record about them, of paths that have no znode. An import may write keys in
-	// any order, and the tree has to become the same as if it were loaded afterwards.
+	// missingParents holds the children and children records of paths that have no znode. An import may write keys in any
+	// order, and the result must match a tree that is loaded afterwards.
 	missingParents map[string]*znode
-	// exclusiveRevision is the revision of exclusiveKey; 0: there is no such key.
+	// exclusiveRevision is the revision of exclusiveKey, or 0 if the key does not exist.
 	exclusiveRevision uint64
 	// hasExclusiveWriter is true while a node has the exclusive right to write. A restored key may have no lease, and then
 	// belongs to no node.
 	hasExclusiveWriter bool
 
 	// watchMu guards the watches, conn.watchedPaths and conn.identities. Lock mu first.
-	watchMu                                                        sync.Mutex
-	watchCount                                                     int
-	dataWatches, childWatches, persistentWatches, recursiveWatches watchTable
+	watchMu           sync.Mutex
+	watchCount        int
+	dataWatches       watchTable
+	childWatches      watchTable
+	persistentWatches watchTable
+	recursiveWatches  watchTable
 }
 
-// znodeOverheadBytes is how much memory a znode takes besides its data, its ACL and its path, which is there twice.
-// Half of it is for the garbage collector, which lets the heap grow before it runs.
+// znodeOverheadBytes is the memory of a znode excluding its data, its ACL and two copies of its path. Half of it is
+// headroom for the garbage collector.
 const znodeOverheadBytes = 800
 
 func sizeInMemory(path string, n *znode) int64 {
@@ -92,7 +95,7 @@ func (t *tree) count(path string, n *znode, sign int64) {
 }
 
 // openACL grants all permissions to all clients.
-var openACL = []aclEntry{{31, "world", "anyone"}}
+var openACL = []aclEntry{{permRead | permWrite | permCreate | permDelete | permAdmin, "world", "anyone"}}
 
 // builtInNodes exist in each tree, even without a record.
 var builtInNodes = []string{"/", "/zookeeper", configPath, "/zookeeper/quota"}
@@ -103,7 +106,8 @@ const configPath = "/zookeeper/config"
 
 // resetContent gives a built-in znode the data and the ACL that it has without a record.
 func resetContent(path string, n *znode) {
-	n.data, n.acl = []byte{}, openACL
+	n.data = []byte{}
+	n.acl = openACL
 	if path == configPath {
 		n.acl = []aclEntry{{permRead, "world", "anyone"}}
 	}
@@ -144,14 +148,15 @@ func (t *tree) addToParent(path string) {
 		if p.children == nil {
 			p.children = make(map[string]struct{})
 		}
-		if _, ok := p.children[nameOf(path)]; !ok {
-			p.children[nameOf(path)] = struct{}{}
-			p.nameBytes += int32(len(nameOf(path)))
+		name := nameOf(path)
+		if _, ok := p.children[name]; !ok {
+			p.children[name] = struct{}{}
+			p.nameBytes += int32(len(name))
 		}
 	})
 }
 
-// changeChildren lets change modify the fields about the children of a path, also if it has no znode. mu is held.
+// changeChildren applies change to the znode at path, or to its placeholder in missingParents. mu is held.
 func (t *tree) changeChildren(path string, change func(p *znode)) {
 	p := cmp.Or(t.nodes[path], t.missingParents[path])
 	if p == nil {
@@ -159,6 +164,7 @@ func (t *tree) changeChildren(path string, change func(p *znode)) {
 	}
 	change(p)
 	p.childCount = int32(len(p.children))
+
 	switch {
 	case t.nodes[path] != nil:
 	case p.childCount == 0 && p.childrenRevision == 0:
@@ -173,7 +179,8 @@ func (n *znode) inheritChildren(old *znode) {
 	n.children = old.children
 	n.childCount = old.childCount
 	n.nameBytes = old.nameBytes
-	if old.childrenRevision != 0 { // if the record about its children is deleted, too, its event follows
+	// If the children record was deleted too, its own event resets these fields.
+	if old.childrenRevision != 0 {
 		n.childrenCreated = old.childrenCreated
 		n.pzxid = old.pzxid
 		n.childrenRevision = old.childrenRevision
@@ -196,7 +203,9 @@ func (t *tree) apply(u client.Update) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	for events := u.Events; len(events) > 0; {
+	events := u.Events
+	for len(events) > 0 {
+		// Take the events of one revision. An initial update is applied as a whole.
 		n := 1
 		for n < len(events) && (u.Initial || events[n].KV.ModRevision == events[0].KV.ModRevision) {
 			n++
@@ -208,7 +217,8 @@ func (t *tree) apply(u client.Update) {
 		events = events[n:]
 	}
 
-	if u.Initial { // the latest change may be a deletion, which an initial update does not have
+	// The latest change may be a deletion, which an initial update does not include.
+	if u.Initial {
 		t.lastZxid = lastZxidOf(u.Revision)
 	}
 	t.revision = max(t.revision, u.Revision)
@@ -226,7 +236,8 @@ func (t *tree) applyRevision(events []*client.Event) {
 			deferred = append(deferred, e)
 			continue
 		}
-		switch path := key[1:]; {
+		path := key[len(nodeKind):]
+		switch {
 		case !isValidPath(path): // a native client wrote the key
 		case e.Deleted:
 			changes = t.deleteNode(path, changes)
@@ -243,7 +254,8 @@ func (t *tree) applyRevision(events []*client.Event) {
 
 	var order []byte
 	for _, e := range deferred {
-		switch key := e.KV.Key[len(t.server.prefix):]; {
+		key := e.KV.Key[len(t.server.prefix):]
+		switch {
 		case strings.HasPrefix(key, nodeKind):
 			t.putChildren(strings.TrimSuffix(key[1:], childrenSuffix), e)
 			if len(e.KV.Value) > childrenRecordBytes {
@@ -253,7 +265,8 @@ func (t *tree) applyRevision(events []*client.Event) {
 		case key == exclusiveKey:
 			t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0
 			if e.Deleted {
-				t.exclusiveRevision, t.hasExclusiveWriter = 0, false
+				t.exclusiveRevision = 0
+				t.hasExclusiveWriter = false
 			}
 
 		case strings.HasPrefix(key, sessionKind):
@@ -277,7 +290,7 @@ func (t *tree) sendEvents(events []pathEvent, order []byte) {
 	switch {
 	case t.watchCount == 0:
 		return
-	case t.isMirror: // a mirror merges revisions, so places mean nothing
+	case t.isMirror: // a mirror merges revisions, so batch positions are meaningless
 		sortEvents(events)
 	case len(order) > 0:
 		sortEvents(events)
@@ -285,6 +298,7 @@ func (t *tree) sendEvents(events []pathEvent, order []byte) {
 	default:
 		sortByZxids(events, t.nodes)
 	}
+
 	for _, e := range events {
 		t.notifyWatchers(e)
 	}
@@ -342,7 +356,9 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	old := t.nodes[path]
 	// A multi may delete a znode and create it again. The watch then reports one change, but the znode was created in this
 	// revision, and perhaps has another owner. If the old znode has the same revision, replay has put it.
-	replaced := old != nil && old.revision != 0 && old.revision != n.revision && uint64(n.czxid)>>zxidBatchIndexBits == n.revision
+	fromOtherRevision := old != nil && old.revision != 0 && old.revision != n.revision
+	createdNow := uint64(n.czxid)>>zxidBatchIndexBits == n.revision
+	replaced := fromOtherRevision && createdNow
 	if old != nil {
 		t.count(path, old, -1)
 		n.inheritChildren(old)
@@ -370,7 +386,10 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	case old == nil:
 		changes = append(changes, pathEvent{path: path, event: eventCreated, acl: n.acl})
 	case replaced:
-		changes = append(changes, pathEvent{path: path, event: eventDeleted, acl: old.acl}, pathEvent{path: path, event: eventCreated, acl: n.acl})
+		changes = append(changes,
+			pathEvent{path: path, event: eventDeleted, acl: old.acl},
+			pathEvent{path: path, event: eventCreated, acl: n.acl},
+		)
 	case n.mzxid == old.mzxid: // the version may still have changed: see countersScheme
 		dataWrites = 0
 	default:
@@ -380,7 +399,8 @@ func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	if t.revision == 0 { // the tree is still being loaded, and has no watches
 		dataWrites = 0
 	}
-	for range min(dataWrites, maxBatchWrites) { // the bound guards against records written by a native client
+	// The bound guards against records written by a native client.
+	for range min(dataWrites, maxBatchWrites) {
 		changes = append(changes, pathEvent{path: path, event: eventDataChanged, acl: n.acl})
 	}
 	return changes
@@ -405,14 +425,19 @@ func (t *tree) putSession(key string, e *client.Event) {
 	}
 
 	s := t.getOrAddSession(id)
-	s.revision, s.hasLease = e.KV.ModRevision, e.KV.Lease != 0
+	s.revision = e.KV.ModRevision
+	s.hasLease = e.KV.Lease != 0
 	if e.Deleted {
 		s.revision = 0
 	}
 
 	// The session has ended, or a newer connection has taken it over.
-	if c := t.conns[id]; c != nil && c.sessionRevision < e.KV.ModRevision && (!e.Deleted || !c.closeRequested.Load()) {
-		c.close()
+	if c := t.conns[id]; c != nil && c.sessionRevision < e.KV.ModRevision {
+		// A client that closed its own session still expects the reply.
+		closedByClient := e.Deleted && c.closeRequested.Load()
+		if !closedByClient {
+			c.close()
+		}
 	}
 
 	if s.revision != 0 {
@@ -444,7 +469,7 @@ func (t *tree) catchUp(ctx context.Context, revision uint64) error {
 	return t.awaitRevision(ctx, revision)
 }
 
-// awaitRevision is catchUp for a revision that has changed a key of the tree, so that the watch needs no prompt.
+// awaitRevision is catchUp for a revision that changed a key of the tree, so no progress request is needed.
 func (t *tree) awaitRevision(ctx context.Context, revision uint64) error {
 	return t.await(ctx, func() bool { return t.revision >= revision })
 }
@@ -459,6 +484,7 @@ func (t *tree) await(ctx context.Context, condition func() bool) error {
 		if holds {
 			return nil
 		}
+
 		select {
 		case <-updated:
 		case <-ctx.Done():

@@ -20,16 +20,19 @@ const (
 	contentionPeriod = 500 * time.Millisecond
 )
 
-// exclusiveKey is written by nodes of earlier releases after repeated conflicts. While it has a lease, no other node may write to
-// the tree. It lies among the sessions, because all writers may read those.
+// exclusiveKey is written by nodes of earlier releases after repeated conflicts. While it has a lease, no other node may
+// write to the tree. It uses the session prefix, which all writers may read.
 const exclusiveKey = sessionKind + "exclusive"
 
 // awaitTurn waits until this node may prepare a batch. It returns nil if the node needs no latch or cannot get one.
 //
-// lastRead has the keys that a failed attempt has read. They are latched, too, which stops nodes that have won all their
-// conflicts and so take no turns yet.
+// lastRead is the read set of a failed attempt. Its keys are latched too, which blocks nodes that have won all their
+// conflicts and are therefore not taking turns yet.
 func (t *tree) awaitTurn(lastRead map[string]uint64) *client.Latch {
-	if t.await(t.ctx, func() bool { return !t.hasExclusiveWriter }) != nil || time.Since(t.lastConflict) > contentionPeriod {
+	if err := t.await(t.ctx, func() bool { return !t.hasExclusiveWriter }); err != nil {
+		return nil
+	}
+	if time.Since(t.lastConflict) > contentionPeriod {
 		return nil
 	}
 

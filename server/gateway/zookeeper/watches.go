@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// watchTable has the connections that watch a path.
+// watchTable maps each path to the connections that watch it.
 type watchTable map[string]map[*conn]struct{}
 
 // watchOverheadBytes is the memory of a watch besides its path, if no other connection watches that path.
@@ -13,37 +13,40 @@ const watchOverheadBytes = 320
 
 func watchCost(path string) int { return watchOverheadBytes + len(path) }
 
-// addWatch adds a watch of a connection, which it closes if there are too many watches. watchMu is held.
-func (t *tree) addWatch(w watchTable, path string, c *conn) {
-	if _, ok := w[path][c]; ok {
+// addWatch adds a watch for a connection. It closes the connection if there is no memory for the watch. watchMu is held.
+func (t *tree) addWatch(table watchTable, path string, c *conn) {
+	if _, ok := table[path][c]; ok {
 		return
 	}
 	if !c.watchMemory.TryResize(inSteps(c.watchBytes + watchCost(path))) {
 		c.closeWithReason("not enough memory for another watch: set fewer watches, or raise --max-memory")
 		return
 	}
+
 	c.watchBytes += watchCost(path)
 	t.watchCount++
-	if w[path] == nil {
-		w[path] = make(map[*conn]struct{})
+	if table[path] == nil {
+		table[path] = make(map[*conn]struct{})
 	}
-	w[path][c] = struct{}{}
+	table[path][c] = struct{}{}
 	c.watchedPaths[path]++
 }
 
 // removeWatch removes a watch, if there is one. watchMu is held.
-func (t *tree) removeWatch(w watchTable, path string, c *conn) {
-	if _, ok := w[path][c]; !ok {
+func (t *tree) removeWatch(table watchTable, path string, c *conn) {
+	if _, ok := table[path][c]; !ok {
 		return
 	}
-	delete(w[path], c)
-	if len(w[path]) == 0 {
-		delete(w, path)
+
+	delete(table[path], c)
+	if len(table[path]) == 0 {
+		delete(table, path)
 	}
 	c.watchedPaths[path]--
 	if c.watchedPaths[path] == 0 {
 		delete(c.watchedPaths, path)
 	}
+
 	t.watchCount--
 	c.watchBytes -= watchCost(path)
 	c.watchMemory.ForceResize(inSteps(c.watchBytes))
@@ -54,10 +57,10 @@ func (t *tree) removeWatches(c *conn) {
 	t.watchMu.Lock()
 	defer t.watchMu.Unlock()
 	for path := range c.watchedPaths {
-		for _, w := range []watchTable{t.dataWatches, t.childWatches, t.persistentWatches, t.recursiveWatches} {
-			t.removeWatch(w, path, c)
+		for _, table := range []watchTable{t.dataWatches, t.childWatches, t.persistentWatches, t.recursiveWatches} {
+			t.removeWatch(table, path, c)
 		}
-		// There may be a million paths, and all reads need the lock.
+		// Yield the lock: there may be a million paths, and all reads need it.
 		t.watchMu.Unlock()
 		t.watchMu.Lock()
 	}
@@ -65,23 +68,24 @@ func (t *tree) removeWatches(c *conn) {
 
 // takeWatchers adds the connections that watch a path to watchers, and removes their watches, which are one-shot.
 // watchMu is held.
-func (t *tree) takeWatchers(w watchTable, path string, watchers map[*conn]struct{}) {
-	for c := range w[path] {
+func (t *tree) takeWatchers(table watchTable, path string, watchers map[*conn]struct{}) {
+	for c := range table[path] {
 		watchers[c] = struct{}{}
-		t.removeWatch(w, path, c)
+		t.removeWatch(table, path, c)
 	}
 }
 
 // notifyWatchers sends the events of a change to the connections that watch the path and may read the znode. mu and watchMu
 // are held.
-func (t *tree) notifyWatchers(ch pathEvent) {
+func (t *tree) notifyWatchers(change pathEvent) {
 	watchers := make(map[*conn]struct{})
-	t.takeWatchers(t.dataWatches, ch.path, watchers)
-	if ch.event == eventDeleted {
-		t.takeWatchers(t.childWatches, ch.path, watchers)
+	t.takeWatchers(t.dataWatches, change.path, watchers)
+	if change.event == eventDeleted {
+		t.takeWatchers(t.childWatches, change.path, watchers)
 	}
-	maps.Copy(watchers, t.persistentWatches[ch.path])
-	for p := ch.path; len(t.recursiveWatches) > 0; p = parentOf(p) {
+	maps.Copy(watchers, t.persistentWatches[change.path])
+	// Recursive watches fire for the path itself and for all its ancestors.
+	for p := change.path; len(t.recursiveWatches) > 0; p = parentOf(p) {
 		maps.Copy(watchers, t.recursiveWatches[p])
 		if p == "/" {
 			break
@@ -89,18 +93,18 @@ func (t *tree) notifyWatchers(ch pathEvent) {
 	}
 
 	for c := range watchers {
-		c.sendEvent(ch.path, ch.event, ch.acl)
+		c.sendEvent(change.path, change.event, change.acl)
 	}
-	if ch.event == eventDataChanged || ch.path == "/" {
+	if change.event == eventDataChanged || change.path == "/" {
 		return
 	}
 
 	// The children of the parent have changed.
-	parent := parentOf(ch.path)
+	parent := parentOf(change.path)
 	clear(watchers)
 	t.takeWatchers(t.childWatches, parent, watchers)
 	maps.Copy(watchers, t.persistentWatches[parent])
-	var acl []aclEntry // open, if the parent is gone, too
+	var acl []aclEntry // stays empty, allowing everyone, if the parent was deleted too
 	if n := t.nodes[parent]; n != nil {
 		acl = n.acl
 	}
@@ -109,12 +113,16 @@ func (t *tree) notifyWatchers(ch pathEvent) {
 	}
 }
 
-// findWatches executes checkWatches and removeWatches. watchMu is held.
+// findWatches executes checkWatches and removeWatches. kind is ZooKeeper's WatcherType. watchMu is held.
 func (t *tree) findWatches(c *conn, path string, kind int32, remove bool) int32 {
 	tables := map[int32][]watchTable{
-		1: {t.childWatches}, 2: {t.dataWatches}, 3: {t.childWatches, t.dataWatches, t.persistentWatches, t.recursiveWatches},
-		4: {t.persistentWatches}, 5: {t.recursiveWatches},
+		1: {t.childWatches},
+		2: {t.dataWatches},
+		3: {t.childWatches, t.dataWatches, t.persistentWatches, t.recursiveWatches},
+		4: {t.persistentWatches},
+		5: {t.recursiveWatches},
 	}[kind]
+
 	code := codeNoWatcher
 	for _, table := range tables {
 		if _, ok := table[path][c]; ok {
@@ -132,7 +140,8 @@ func (t *tree) findWatches(c *conn, path string, kind int32, remove bool) int32 
 func (t *tree) setWatches(c *conn, d *decoder, withPersistent bool) {
 	lastZxidSeen := d.int64()
 	forEachPath := func(restore func(path string, n *znode)) {
-		paths := slices.DeleteFunc(decodeList(d, d.string), func(path string) bool { return !t.isStorablePath(path) })
+		paths := decodeList(d, d.string)
+		paths = slices.DeleteFunc(paths, func(path string) bool { return !t.isStorablePath(path) })
 		for _, path := range paths {
 			restore(path, t.nodes[path])
 		}
@@ -143,7 +152,7 @@ func (t *tree) setWatches(c *conn, d *decoder, withPersistent bool) {
 	forEachPath(func(path string, n *znode) {
 		switch {
 		case n == nil:
-			c.sendEvent(path, eventDeleted, nil)
+			c.sendEvent(path, eventDeleted, nil /* acl */)
 		case n.mzxid > lastZxidSeen:
 			c.sendEvent(path, eventDataChanged, n.acl)
 		default:
@@ -164,7 +173,7 @@ func (t *tree) setWatches(c *conn, d *decoder, withPersistent bool) {
 	forEachPath(func(path string, n *znode) {
 		switch {
 		case n == nil:
-			c.sendEvent(path, eventDeleted, nil)
+			c.sendEvent(path, eventDeleted, nil /* acl */)
 		case n.pzxid > lastZxidSeen:
 			c.sendEvent(path, eventChildrenChanged, n.acl)
 		default:

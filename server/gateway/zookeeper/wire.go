@@ -14,7 +14,8 @@ type decoder struct {
 
 func (d *decoder) bytes(n int) []byte {
 	if n < 0 || n > len(d.unread) || d.failed {
-		d.failed, d.unread = true, nil
+		d.failed = true
+		d.unread = nil
 		return nil
 	}
 	out := d.unread[:n:n]
@@ -51,7 +52,9 @@ func (d *decoder) buffer() []byte {
 
 func (d *decoder) string() string {
 	s := string(d.buffer())
-	d.failed = d.failed || !utf8.ValidString(s)
+	if !utf8.ValidString(s) {
+		d.failed = true
+	}
 	return s
 }
 
@@ -65,17 +68,20 @@ func decodeList[T any](d *decoder, decode func() T) (list []T) {
 }
 
 func (d *decoder) acl() []aclEntry {
-	return decodeList(d, func() aclEntry { return aclEntry{d.int32(), d.string(), d.string()} })
+	return decodeList(d, func() aclEntry {
+		return aclEntry{permissions: d.int32(), scheme: d.string(), id: d.string()}
+	})
 }
 
-// multiHeader decodes the header of a part of a multi. end is true behind the last part.
+// multiHeader decodes the header of one part of a multi. end is true after the last part.
 func (d *decoder) multiHeader() (op int32, end bool) {
-	op, end = d.int32(), d.bool()
+	op = d.int32()
+	end = d.bool()
 	d.int32() // an error code, which requests do not use
 	return op, end || d.failed
 }
 
-// encoder appends jute to itself.
+// encoder is a buffer whose methods append jute-encoded values.
 type encoder []byte
 
 func (e *encoder) int32(v int32) { *e = binary.BigEndian.AppendUint32(*e, uint32(v)) }
@@ -127,8 +133,13 @@ func (e *encoder) multiHeader(op int32, end bool, code int32) {
 
 // multiError encodes the result of a part of a multi that has failed.
 func (e *encoder) multiError(code int32) {
-	e.multiHeader(-1, false, code)
+	e.multiHeader(-1 /* op */, false /* end */, code)
 	e.int32(code)
+}
+
+// multiEnd encodes the header that terminates a multi.
+func (e *encoder) multiEnd() {
+	e.multiHeader(-1 /* op */, true /* end */, -1 /* code */)
 }
 
 // stat encodes a znode's Stat. For a znode that was just written, revision is the write's revision; see resolveZxid.
@@ -148,28 +159,71 @@ func (e *encoder) stat(n *znode, revision uint64) {
 
 // ZooKeeper's operation codes.
 const (
-	opCreate, opDelete, opExists, opGetData, opSetData, opGetACL, opSetACL, opGetChildren, opSync = 1, 2, 3, 4, 5, 6, 7, 8, 9
-	opPing, opGetChildren2, opCheck, opMulti, opCreate2                                           = 11, 12, 13, 14, 15
-	opCheckWatches, opRemoveWatches, opCreateContainer, opCreateTTL, opMultiRead                  = 17, 18, 19, 21, 22
-	opAuth, opSetWatches, opGetEphemerals, opCountDescendants, opSetWatches2                      = 100, 101, 103, 104, 105
-	opSASL, opAddWatch, opWhoAmI, opCloseSession                                                  = 102, 106, 107, -11
+	opCreate           = 1
+	opDelete           = 2
+	opExists           = 3
+	opGetData          = 4
+	opSetData          = 5
+	opGetACL           = 6
+	opSetACL           = 7
+	opGetChildren      = 8
+	opSync             = 9
+	opPing             = 11
+	opGetChildren2     = 12
+	opCheck            = 13
+	opMulti            = 14
+	opCreate2          = 15
+	opCheckWatches     = 17
+	opRemoveWatches    = 18
+	opCreateContainer  = 19
+	opCreateTTL        = 21
+	opMultiRead        = 22
+	opAuth             = 100
+	opSetWatches       = 101
+	opSASL             = 102
+	opGetEphemerals    = 103
+	opCountDescendants = 104
+	opSetWatches2      = 105
+	opAddWatch         = 106
+	opWhoAmI           = 107
+	opCloseSession     = -11
 )
 
 // ZooKeeper's error codes.
 const (
-	codeRuntimeInconsistency, codeUnimplemented, codeBadArguments int32 = -2, -6, -8
-	codeNoNode, codeNoAuth, codeBadVersion                        int32 = -101, -102, -103
-	codeNoChildrenForEphemerals, codeNodeExists, codeNotEmpty     int32 = -108, -110, -111
-	codeSessionExpired, codeInvalidACL, codeAuthFailed            int32 = -112, -114, -115
-	codeNoWatcher, codeQuotaExceeded                              int32 = -121, -125
+	codeRuntimeInconsistency    int32 = -2
+	codeUnimplemented           int32 = -6
+	codeBadArguments            int32 = -8
+	codeNoNode                  int32 = -101
+	codeNoAuth                  int32 = -102
+	codeBadVersion              int32 = -103
+	codeNoChildrenForEphemerals int32 = -108
+	codeNodeExists              int32 = -110
+	codeNotEmpty                int32 = -111
+	codeSessionExpired          int32 = -112
+	codeInvalidACL              int32 = -114
+	codeAuthFailed              int32 = -115
+	codeNoWatcher               int32 = -121
+	codeQuotaExceeded           int32 = -125
 )
 
 // ZooKeeper's event types, permissions and create modes.
 const (
-	eventCreated, eventDeleted, eventDataChanged, eventChildrenChanged int32 = 1, 2, 3, 4
+	eventCreated         int32 = 1
+	eventDeleted         int32 = 2
+	eventDataChanged     int32 = 3
+	eventChildrenChanged int32 = 4
 
-	permRead, permWrite, permCreate, permDelete, permAdmin int32 = 1, 2, 4, 8, 16
+	permRead   int32 = 1
+	permWrite  int32 = 2
+	permCreate int32 = 4
+	permDelete int32 = 8
+	permAdmin  int32 = 16
 
-	modeEphemeral, modeSequential, modeEphemeralSequential int32 = 1, 2, 3
-	modeContainer, modeTTL, modeSequentialTTL              int32 = 4, 5, 6
+	modeEphemeral           int32 = 1
+	modeSequential          int32 = 2
+	modeEphemeralSequential int32 = 3
+	modeContainer           int32 = 4
+	modeTTL                 int32 = 5
+	modeSequentialTTL       int32 = 6
 )

@@ -19,10 +19,10 @@ type writeRequest struct {
 	expired  *znode          // a delete by the gateway applies only to this revision of the znode
 	parts    []*writeRequest // the operations of a multi
 	sessions []int64         // closeSession: the sessions whose znodes are deleted
-	conn     *conn           // nil: the gateway itself writes
+	conn     *conn           // nil for the gateway's own writes
 	login    gateway.Login   // the connection's identity: see tree.loginOf
 	size     int
-	frame    []byte            // as sent by a client of this node; nil: the request cannot be forwarded
+	frame    []byte            // as sent by a local client, or nil if it cannot be forwarded
 	read     *call             // see queueRead
 	written  map[string]*znode // what the write has changed, if its batch may have reads: see replay
 
@@ -39,7 +39,10 @@ type writeRequest struct {
 // maxMultiParts bounds the parts of a multi. kvd executes at most as many operations in a transaction.
 const maxMultiParts = 10_000
 
-// decodeWrite returns nil if the operation does not write.
+// anyVersion in a request disables the version check.
+const anyVersion = -1
+
+// decodeWrite decodes the body of a write. It returns nil if op is not a write.
 func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 	w := &writeRequest{op: op, conn: c, done: make(chan struct{})}
 	switch op {
@@ -82,7 +85,8 @@ func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 				d.failed = true
 				return w
 			}
-			if len(w.parts) <= maxMultiParts { // keep one part too many, so that execute rejects the multi
+			// Keep one part too many, so that execute rejects the multi.
+			if len(w.parts) <= maxMultiParts {
 				w.parts = append(w.parts, part)
 			}
 		}
@@ -98,8 +102,10 @@ func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 
 // execute executes a write on an overlay, and returns ZooKeeper's error code.
 func (w *writeRequest) execute(o *overlay) int32 {
-	if w.conn != nil && (w.conn.writeWasLost || !o.ownsSession(w.conn)) {
-		return codeSessionExpired
+	if w.conn != nil {
+		if w.conn.writeWasLost || !o.ownsSession(w.conn) {
+			return codeSessionExpired
+		}
 	}
 
 	switch w.op {
@@ -108,7 +114,7 @@ func (w *writeRequest) execute(o *overlay) int32 {
 	case opDelete:
 		return w.executeDelete(o)
 	case opSetData, opCheck:
-		return w.setOrCheck(o, nil)
+		return w.setOrCheck(o, nil /* newACL */)
 	case opSetACL:
 		return w.executeSetACL(o)
 	case opMulti:
@@ -118,7 +124,7 @@ func (w *writeRequest) execute(o *overlay) int32 {
 		w.executeMulti(o)
 	case opCloseSession:
 		for _, id := range w.sessions {
-			o.endSession(id, w.conn != nil)
+			o.endSession(id, w.conn != nil /* byClient */)
 		}
 	}
 	return 0
@@ -138,23 +144,27 @@ func (w *writeRequest) setOrCheck(o *overlay, newACL []aclEntry) int32 {
 		return codeNoNode
 	}
 
-	version, permission := n.version, permWrite
+	version := n.version
+	permission := permWrite
 	switch w.op {
 	case opSetACL:
-		version, permission = n.aclVersion, permAdmin
+		version = n.aclVersion
+		permission = permAdmin
 	case opCheck:
 		permission = permRead
 	}
+
+	shrinksData := w.op != opSetACL && len(w.data) < len(n.data)
 	switch {
 	case !w.conn.hasPermission(n.acl, permission):
 		return codeNoAuth
-	case w.version != -1 && w.version != version:
+	case w.version != anyVersion && w.version != version:
 		return codeBadVersion
 	case w.op == opCheck:
 		return 0
 	case o.tree.isFull() && (len(w.data) > len(n.data) || sizeOfACL(acl) > sizeOfACL(n.acl)):
 		return codeQuotaExceeded
-	case o.disksFull && (w.op == opSetACL || len(w.data) >= len(n.data)):
+	case o.disksFull && !shrinksData:
 		return codeQuotaExceeded
 	}
 
@@ -193,15 +203,18 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	sequential := w.mode == modeSequential || w.mode == modeEphemeralSequential || w.mode == modeSequentialTTL
 	path := w.path
 	if sequential {
-		path = sequentialPath(w.path, 0) // "/queue/" is valid then
+		// Validate the path with a sequence number, which makes a prefix such as "/queue/" valid.
+		path = sequentialPath(w.path, 0)
 	}
-	acl, ok := w.conn.resolveACL(w.acl)
+	acl, validACL := w.conn.resolveACL(w.acl)
+	validMode := w.mode >= 0 && w.mode <= modeSequentialTTL
+	validTTL := w.ttl > 0 && w.ttl <= maxTTL
 	switch {
 	case !o.tree.isStorablePath(path):
 		return codeBadArguments
-	case w.mode < 0 || w.mode > modeSequentialTTL, w.mode >= modeTTL && (w.ttl <= 0 || w.ttl > maxTTL):
+	case !validMode, w.mode >= modeTTL && !validTTL:
 		return codeBadArguments
-	case !ok:
+	case !validACL:
 		return codeInvalidACL
 	}
 
@@ -229,7 +242,8 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 	parent = o.copyForWrite(parentPath, parent)
 	parent.childrenCreated = o.tree.nextSequence(parent) + 1
 	parent.childCount++
-	parent.pzxid, parent.childrenChanged = o.pendingZxid, true
+	parent.pzxid = o.pendingZxid
+	parent.childrenChanged = true
 
 	n := &znode{
 		data:        w.data,
@@ -252,7 +266,8 @@ func (w *writeRequest) executeCreate(o *overlay) int32 {
 
 	o.nodes[path] = n
 	o.addEvent(path, eventCreated)
-	w.createdPath, w.node = path, n
+	w.createdPath = path
+	w.node = n
 	return 0
 }
 
@@ -275,7 +290,7 @@ func (w *writeRequest) executeDelete(o *overlay) int32 {
 		return codeNoAuth
 	case n == nil, w.expired != nil && w.expired.revision != n.revision:
 		return codeNoNode
-	case w.version != -1 && w.version != n.version:
+	case w.version != anyVersion && w.version != n.version:
 		return codeBadVersion
 	case n.childCount > 0:
 		return codeNotEmpty
@@ -310,11 +325,12 @@ func (w *writeRequest) encodeResult(e *encoder) {
 			part.revision = w.revision
 			op := part.op
 			if op == opCreateContainer || op == opCreateTTL {
-				op = opCreate2 // clients know no other result with a Stat, and close the connection
+				// Clients understand no other create result with a Stat, and would close the connection.
+				op = opCreate2
 			}
-			e.multiHeader(op, false, 0)
+			e.multiHeader(op, false /* end */, 0 /* code */)
 			part.encodeResult(e)
 		}
-		e.multiHeader(-1, true, -1)
+		e.multiEnd()
 	}
 }

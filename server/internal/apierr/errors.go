@@ -22,7 +22,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// errorRow has the gRPC code of a reason, and the errors of other packages with that reason.
+// errorRow associates a reason with its gRPC code and with the sentinel errors that map to it.
 type errorRow struct {
 	Reason kvdpb.Reason
 	code   codes.Code
@@ -68,18 +68,22 @@ var Table = []errorRow{
 	{kvdpb.Reason_REASON_UNAUTHENTICATED, codes.Unauthenticated, []error{access.ErrLogin}},
 	{kvdpb.Reason_REASON_DENIED, codes.PermissionDenied, nil},
 	{kvdpb.Reason_REASON_REFUSED, codes.FailedPrecondition, []error{shard.ErrRejected}},
-	{kvdpb.Reason_REASON_QUOTA, codes.FailedPrecondition, nil}, // not ResourceExhausted, after which clients try again
+	{kvdpb.Reason_REASON_QUOTA, codes.FailedPrecondition, nil}, // not ResourceExhausted, which clients retry
 	{kvdpb.Reason_REASON_INTERNAL, codes.Internal, nil},
 }
 
-// Error is a kvdpb.Error on its way to the client.
+// Error wraps a kvdpb.Error as a Go error, so that handlers can return it to the client.
 type Error struct{ Proto *kvdpb.Error }
 
 func (e *Error) Error() string { return e.Proto.Message }
 
 // Errorf returns an error for the client, with a reason and a message.
 func Errorf(reason kvdpb.Reason, format string, args ...any) *Error {
-	return &Error{&kvdpb.Error{Reason: reason, Course: reason.Course(), Message: fmt.Sprintf(format, args...)}}
+	return &Error{Proto: &kvdpb.Error{
+		Reason:  reason,
+		Course:  reason.Course(),
+		Message: fmt.Sprintf(format, args...),
+	}}
 }
 
 // AddContext prefixes an error with the part of the request that caused it.
@@ -96,8 +100,8 @@ func AddContext(err error, format string, args ...any) error {
 // ErrStreamClosing ends the streams of a stopping node.
 var ErrStreamClosing = Errorf(kvdpb.Reason_REASON_STOPPING, "the node is stopping: retry on another node")
 
-// OverloadedErrorf returns the error for a request that exceeds a bound of the node. The client tries
-// again after a pause.
+// OverloadedErrorf returns the error for a request that exceeds one of the node's limits. The client retries after a
+// backoff.
 func OverloadedErrorf(format string, args ...any) *Error {
 	e := Errorf(kvdpb.Reason_REASON_OVERLOADED, format, args...)
 	e.Proto.RetryAfterMs = uint32(OverloadRetryDelay / time.Millisecond)
@@ -110,25 +114,26 @@ func ErrLocked() *Error {
 	return Errorf(kvdpb.Reason_REASON_LOCKED, "blocked by a transaction: send this operation on its own to wait for it")
 }
 
-// Find returns the Error in err, or nil. It also returns nil if the request may have been executed, because
-// that is what the client has to know first.
+// Find extracts the Error from err, or returns nil. It also returns nil if the outcome of the request is unknown, because
+// that takes precedence over the cause.
 func Find(err error) *Error {
 	if errors.Is(err, shard.ErrOutcomeUnknown) {
 		return nil
 	}
+
 	var apiErr *Error
 	if errors.As(err, &apiErr) {
 		return apiErr
 	}
 	for _, detail := range status.Convert(err).Details() {
 		if pb, ok := detail.(*kvdpb.Error); ok {
-			return &Error{pb} // it is the status of a stream, made by StatusOf
+			return &Error{pb} // a stream's status, built by StatusOf
 		}
 	}
 	return nil
 }
 
-// Convert returns the reason of an error from another package, with its details.
+// Convert translates an error from another package to a kvdpb.Error with a reason and details.
 func Convert(err error) *kvdpb.Error {
 	pb := &kvdpb.Error{Reason: kvdpb.Reason_REASON_INTERNAL, Message: err.Error()}
 	var (
@@ -143,7 +148,8 @@ func Convert(err error) *kvdpb.Error {
 		pb.Reason = kvdpb.Reason_REASON_OUTCOME_UNKNOWN
 		return pb
 	case errors.As(err, &notLeader):
-		pb.Reason, pb.Leader = kvdpb.Reason_REASON_NOT_LEADER, notLeader.Leader
+		pb.Reason = kvdpb.Reason_REASON_NOT_LEADER
+		pb.Leader = notLeader.Leader
 		return pb
 	case errors.As(err, &wrongNode):
 		pb.Reason = kvdpb.Reason_REASON_NOT_LEADER
@@ -193,13 +199,15 @@ func OutcomeErrorWithoutShard(out *fsm.Outcome) *Error {
 		return Errorf(kvdpb.Reason_REASON_ATTEMPT_VOID,
 			"the request was already settled as void or acknowledged as complete before this attempt arrived")
 	case fsm.TooManyKeys:
-		e := Errorf(kvdpb.Reason_REASON_TOO_MANY_KEYS, "the ranges that the transaction deletes and compares contain more than %d keys", fsm.MaxTxnKeys)
+		e := Errorf(kvdpb.Reason_REASON_TOO_MANY_KEYS,
+			"the ranges that the transaction deletes and compares contain more than %d keys", fsm.MaxTxnKeys)
 		e.Proto.Limit = fsm.MaxTxnKeys
 		return e
 	case fsm.Blocked:
 		return ErrLocked()
 	case fsm.LeaseNotFound:
-		return Errorf(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "the lease has expired, was revoked, never existed, or belongs to another user")
+		return Errorf(kvdpb.Reason_REASON_LEASE_NOT_FOUND,
+			"the lease has expired, was revoked, never existed, or belongs to another user")
 	case fsm.LockNotHeld:
 		return Errorf(kvdpb.Reason_REASON_NOT_HELD,
 			"the lock is not held with that token: the client is still waiting for it, has released it, or has lost its lease")
@@ -276,6 +284,6 @@ const (
 	// ShedRetryDelay is the backoff for a large message that got no memory in time. It is long, because
 	// the client sends the data again.
 	ShedRetryDelay = 900 * time.Millisecond
-	// diskFullRetryDelay is the pause that the error for a full disk suggests.
+	// diskFullRetryDelay is the backoff for a write that was rejected because the disk is full.
 	diskFullRetryDelay = time.Second
 )

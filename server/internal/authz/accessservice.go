@@ -13,11 +13,13 @@ import (
 // WhoAmI describes the caller of a request, even while authentication is disabled. The permission is for information about
 // the node and the cluster, which unauthenticated callers do not get while authentication is enabled.
 func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Permission, error) {
-	rules, l := a.rules.CachedRules(), a.Login(ctx)
+	rules := a.rules.CachedRules()
+	l := a.Login(ctx)
 	c := l.identify(rules)
 	credential := c.Credential()
 	if c.loginErr != nil {
-		if l.token != "" || l.onBehalfOfUser != "" || rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
+		claimsUser := l.token != "" || l.onBehalfOfUser != ""
+		if claimsUser || rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
 			return nil, Permission{}, c.loginErr
 		}
 		// While authentication is disabled, a certificate may be for TLS alone.
@@ -25,18 +27,28 @@ func (a *Authenticator) WhoAmI(ctx context.Context) (*kvdpb.WhoAmIResponse, Perm
 		credential = fmt.Sprintf("the certificate of %v, which does not identify a user", l.certificateIdentity)
 	}
 
-	resp := &kvdpb.WhoAmIResponse{User: c.Name(), Credential: credential, Rights: rules.AuthMode(), Tls: l.overTLS, ReadOnly: rules.ReadOnly()}
-	resp.Demoted = rules.Demoted()
-	resp.AwaitingRestore = rules.AwaitingRestore()
-	if c.user != nil {
-		resp.Roles, resp.Grants = c.user.Roles(), c.user.Grants()
-	} else { // the admin socket
-		resp.Roles, resp.Grants = []string{"admin"}, []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}
+	resp := &kvdpb.WhoAmIResponse{
+		User:            c.Name(),
+		Credential:      credential,
+		Rights:          rules.AuthMode(),
+		Tls:             l.overTLS,
+		ReadOnly:        rules.ReadOnly(),
+		Demoted:         rules.Demoted(),
+		AwaitingRestore: rules.AwaitingRestore(),
 	}
-	return resp, Permission{granted: c.HasLogin() || rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON}, nil
+	if c.user != nil {
+		resp.Roles = c.user.Roles()
+		resp.Grants = c.user.Grants()
+	} else { // the admin socket
+		resp.Roles = []string{"admin"}
+		resp.Grants = []*kvdpb.Grant{{Kind: kvdpb.Grant_KIND_ADMIN}}
+	}
+
+	granted := c.HasLogin() || rules.AuthMode() != kvdpb.AccessState_RIGHTS_ON
+	return resp, Permission{granted: granted}, nil
 }
 
-// AuthorizeAccessChange returns who makes a change, for the log, and the permission for it.
+// AuthorizeAccessChange authorizes a change to access control. actor describes the caller, for the log.
 //
 // Only administrators change users and permissions, even while authentication is disabled: otherwise the first caller could
 // take over the cluster. There are two exceptions: operators may change quotas, and as long as there is no administrator,
@@ -47,43 +59,44 @@ func (a *Authenticator) AuthorizeAccessChange(ctx context.Context, change *kvdpb
 }
 
 func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.AccessChange) (actor string, err error) {
-	l := a.Login(ctx)
-	if l.socketUser != "" {
+	login := a.Login(ctx)
+	if login.socketUser != "" {
 		if change.GetRights() == kvdpb.AccessState_RIGHTS_ON {
 			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 				"authentication cannot be enabled through the admin socket, to prevent a lockout: use --endpoints HOST:PORT with an "+
 					"administrator's token or certificate")
 		}
-		return "the socket (" + l.socketUser + ")", nil
+		return "the socket (" + login.socketUser + ")", nil
 	}
 	if change.GetQuota() != nil { // a quota grants no access
-		c := a.Caller(ctx)
-		return c.Name(), cmp.Or(c.RequireOperate().Err(), c.CheckNotDemoted())
+		caller := a.Caller(ctx)
+		return caller.Name(), cmp.Or(caller.RequireOperate().Err(), caller.CheckNotDemoted())
 	}
 
 	rules, err := a.rules.CurrentRules(ctx)
 	if err != nil {
 		return "", err
 	}
-	c := l.identify(rules)
+	caller := login.identify(rules)
 	tls, isTLS := change.What.(*kvdpb.AccessChange_Tls)
 	switch {
 	case rules.AuthMode() == kvdpb.AccessState_RIGHTS_ON:
-		if err := c.RequireAdmin().Err(); err != nil {
+		if err := caller.RequireAdmin().Err(); err != nil {
 			return "", err
 		}
 	case isTLS && !rules.HasAdministrator(): // there may be no users yet
-		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !l.hasCertificate() {
+		if tls.Tls != kvdpb.AccessState_TLS_REQUIRE && !login.hasCertificate() {
 			return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED,
 				"without TLS, anyone who can reach the nodes could impersonate one: connect with a certificate from this cluster "+
 					"(--tls-dir), or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`")
 		}
-		return cmp.Or(c.Name(), l.certificateIdentity.String()), nil
-	case c.loginErr != nil:
-		return "", c.loginErr
-	case !c.user.HasClusterGrant(kvdpb.Grant_KIND_ADMIN):
+		return cmp.Or(caller.Name(), login.certificateIdentity.String()), nil
+	case caller.loginErr != nil:
+		return "", caller.loginErr
+	case !caller.user.HasClusterGrant(kvdpb.Grant_KIND_ADMIN):
 		return "", apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not change users or permissions, even while authentication is "+
-			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", c.user.Name)
+			"disabled: authenticate as an administrator, or use a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`",
+			caller.user.Name)
 	}
 
 	if rules.Demoted() && changesUsers(change) {
@@ -91,21 +104,26 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 			"%s, or change this one alone through a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", demotedReason)
 	}
 	if next := change.GetReplace(); next != nil {
-		records := access.Records{State: next.State, Roles: next.Roles, Users: next.Users, Tokens: next.Tokens}
-		if !l.identify(access.NewRules(records)).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
+		nextRules := access.NewRules(access.Records{
+			State:  next.State,
+			Roles:  next.Roles,
+			Users:  next.Users,
+			Tokens: next.Tokens,
+		})
+		if !login.identify(nextRules).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
 			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
-				"the new users would lock out %s: use credentials that belong to an administrator in both clusters", c.Name())
+				"the new users would lock out %s: use credentials that belong to an administrator in both clusters", caller.Name())
 		}
 	}
-	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && c.Credential() == "" {
+	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && caller.Credential() == "" {
 		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
 	}
 
-	if c.Credential() == "" {
-		return c.Name(), nil
+	if caller.Credential() == "" {
+		return caller.Name(), nil
 	}
-	return c.Name() + " by " + c.Credential(), nil
+	return caller.Name() + " by " + caller.Credential(), nil
 }
 
 // changesUsers reports whether a change edits a single user, role or token. A mirror replaces them all instead.

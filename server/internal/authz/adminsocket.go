@@ -32,7 +32,11 @@ func (socketPeer) AuthType() string { return "socket" }
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (socketCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return conn, socketPeer{credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity}, connlimit.SocketUser(conn)}, nil
+	info := socketPeer{
+		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity},
+		name:           connlimit.SocketUser(conn),
+	}
+	return conn, info, nil
 }
 
 // Clone implements credentials.TransportCredentials.
@@ -40,7 +44,9 @@ func (u socketCredentials) Clone() credentials.TransportCredentials { return u }
 
 // InterceptSocketCall logs in every caller as an administrator, because only the owner of the socket can open it.
 // It denies requests whose connection did not use [SocketCredentials].
-func (a *Authenticator) InterceptSocketCall(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (a *Authenticator) InterceptSocketCall(
+	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return nil, errUnauthorized
@@ -50,6 +56,11 @@ func (a *Authenticator) InterceptSocketCall(ctx context.Context, req any, _ *grp
 		return nil, errUnauthorized
 	}
 
-	l := &Login{auth: a, socketUser: user.name, addr: user.name, clientVersion: MetadataValue(ctx, ClientVersionKey)}
+	l := &Login{
+		auth:          a,
+		socketUser:    user.name,
+		addr:          user.name,
+		clientVersion: MetadataValue(ctx, ClientVersionKey),
+	}
 	return handler(context.WithValue(ctx, loginKey{}, l), req)
 }

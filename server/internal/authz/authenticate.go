@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// Authenticator finds out who makes a call, before anything else looks at the request. A call is authorized at the node that
-// the client has called: other nodes and the state machine do not check it again.
+// Authenticator identifies the caller of a request before any handler sees it. A request is authorized only on the node
+// that receives it from the client. Other nodes and the state machine do not check it again.
 type Authenticator struct {
 	rules              RuleSource
 	now                func() time.Time
@@ -23,7 +23,7 @@ type Authenticator struct {
 	authorizedRequests longRequests
 }
 
-// RuleSource has the rules by which callers are authorized.
+// RuleSource provides the access control rules.
 type RuleSource interface {
 	// CurrentRules returns the newest rules that the node knows to exist. It waits until the node has them.
 	CurrentRules(ctx context.Context) (*access.Rules, error)
@@ -47,7 +47,7 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 		if l := a.Login(ctx); l.socketUser == "" {
 			return &Caller{login: l, loginErr: &apierr.Error{Proto: apierr.Convert(err)}}
 		}
-		// the administrator's socket works even without the newest rules, as the last resort
+		// The admin socket is the last resort, so it works even without the newest rules.
 		return a.Login(ctx).callerByRules(a.rules.CachedRules())
 	case rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF:
 		return unrestrictedCaller
@@ -56,8 +56,8 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 	}
 }
 
-// LocalCaller returns who makes a call, by the rules that this node has. It is for operators of a cluster without a
-// majority, which cannot tell whether there are newer ones.
+// LocalCaller identifies the client of a request by the node's cached rules. It serves operators of a cluster that has
+// lost quorum and so cannot tell whether there are newer rules.
 func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
 	if rules := a.rules.CachedRules(); rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
 		return a.Login(ctx).callerByRules(rules)
@@ -66,7 +66,7 @@ func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
 }
 
 const (
-	// healthServicePrefix is the prefix of the methods that need no login, because probes have none.
+	// healthServicePrefix is the prefix of the health methods. They are unauthenticated, because probes have no credentials.
 	healthServicePrefix = "/grpc.health."
 	// recoveryServicePrefix is the prefix of the methods for clusters without a majority.
 	recoveryServicePrefix = "/kvd.v1.Recovery/"
@@ -122,20 +122,27 @@ func (l *Login) Verify(ctx context.Context) (context.Context, error) {
 // write is about to enter the log, the shard rejects it, and the client retries. The admin socket needs no permissions,
 // and works even if the node cannot fetch the latest ones.
 func (a *Authenticator) NewCallContext(ctx context.Context, writes bool) (context.Context, *replica.Call) {
-	rules, l := a.rules.CachedRules(), a.Login(ctx)
-	c := &replica.Call{User: l.fairShareKey(rules), PermissionsRevision: replica.InternalPermissionsRevision}
+	rules := a.rules.CachedRules()
+	l := a.Login(ctx)
+	call := &replica.Call{User: l.fairShareKey(rules), PermissionsRevision: replica.InternalPermissionsRevision}
 	if writes && l.socketUser == "" {
-		c.PermissionsRevision = rules.Revision()
+		call.PermissionsRevision = rules.Revision()
 	}
-	return replica.WithCall(ctx, c), c
+	return replica.WithCall(ctx, call), call
 }
 
 // worksWithoutMajority reports whether a method has to work in a cluster without a majority. GetMap and relays do, because
 // clients need them to call any other method.
 func worksWithoutMajority(method string) bool {
-	return strings.HasPrefix(method, recoveryServicePrefix) || method == relaypb.Relay_Connect_FullMethodName ||
-		method == kvdpb.Cluster_NodeStatus_FullMethodName || method == kvdpb.Cluster_GetMap_FullMethodName ||
-		method == kvdpb.Cluster_GetSamples_FullMethodName || method == kvdpb.Cluster_GetTop_FullMethodName
+	switch method {
+	case relaypb.Relay_Connect_FullMethodName,
+		kvdpb.Cluster_NodeStatus_FullMethodName,
+		kvdpb.Cluster_GetMap_FullMethodName,
+		kvdpb.Cluster_GetSamples_FullMethodName,
+		kvdpb.Cluster_GetTop_FullMethodName:
+		return true
+	}
+	return strings.HasPrefix(method, recoveryServicePrefix)
 }
 
 // ReadsOnly reports whether a method only reads data, so that it can be executed twice.
@@ -146,23 +153,33 @@ func ReadsOnly(method string) bool {
 // InterceptUnary authenticates and executes a request. A read is executed again if the rules have changed meanwhile: a
 // leader that was partitioned may receive newer rules only when it confirms its leadership, and by then it has authorized
 // the request.
-func (a *Authenticator) InterceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	defer a.recordPlaintext(ctx, false)()
+func (a *Authenticator) InterceptUnary(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	ended := a.recordPlaintext(ctx, false /* stream */)
+	defer ended()
+
 	for {
-		inner, c, err := a.authenticate(ctx, info.FullMethod)
+		callCtx, caller, err := a.authenticate(ctx, info.FullMethod)
 		if err != nil {
 			return nil, err
 		}
-		resp, err := handler(inner, req)
-		if err != nil || !ReadsOnly(info.FullMethod) || a.Caller(inner) == c {
+		resp, err := handler(callCtx, req)
+		if err != nil || !ReadsOnly(info.FullMethod) {
 			return resp, err
+		}
+		// A Login caches its Caller, so the same pointer means that the authorization still holds.
+		if a.Caller(callCtx) == caller {
+			return resp, nil
 		}
 	}
 }
 
 // InterceptStream authenticates and executes a streaming call.
 func (a *Authenticator) InterceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	defer a.recordPlaintext(ss.Context(), true)()
+	ended := a.recordPlaintext(ss.Context(), true /* stream */)
+	defer ended()
+
 	ctx, _, err := a.authenticate(ss.Context(), info.FullMethod)
 	if err != nil {
 		return err
@@ -176,7 +193,7 @@ func (a *Authenticator) InterceptStream(srv any, ss grpc.ServerStream, info *grp
 	return handler(srv, StreamWithContext{ss, ctx})
 }
 
-// StreamWithContext is a stream with another context.
+// StreamWithContext overrides the context of a grpc.ServerStream.
 type StreamWithContext struct {
 	grpc.ServerStream
 	Ctx context.Context //nolint:containedctx // a grpc.ServerStream has one, too

@@ -12,8 +12,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// This file has the permissions that operations need. They are checked before an operation reads anything, so that neither
-// the error nor the time that it takes reveals anything about the keys.
+// This file defines the permissions that each operation requires. They are checked before the operation reads anything, so
+// that neither its error nor its latency reveals anything about the keys.
 
 // Kinds of permissions on keys.
 const (
@@ -40,7 +40,7 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 		}
 		if c.mayOnlyCreate(w.Put) && w.Put.GetIfRevision() == 0 {
 			if !c.onlyCountsDenials {
-				w.Put.IfRevision = new(uint64)
+				w.Put.IfRevision = new(uint64) // the key must not exist
 			}
 			return nil
 		}
@@ -58,12 +58,20 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 }
 
 // revealsValue reports whether the result of a put reveals the key's previous value. put may be nil.
-func revealsValue(put *kvdpb.PutOp) bool { return put != nil && (put.Prev || put.Add != nil) }
+func revealsValue(put *kvdpb.PutOp) bool {
+	if put == nil {
+		return false
+	}
+	return put.Prev || put.Add != nil
+}
 
 // mayOnlyCreate reports whether the caller may execute a put only if the key does not exist. If so, that condition is
 // added to the put, even if the client did not request it. put may be nil.
 func (c *Caller) mayOnlyCreate(put *kvdpb.PutOp) bool {
-	return put != nil && !put.Prev && !c.MayAccessKey(writeGrant, put.Key) && c.MayAccessKey(createGrant, put.Key)
+	if put == nil || put.Prev {
+		return false
+	}
+	return !c.MayAccessKey(writeGrant, put.Key) && c.MayAccessKey(createGrant, put.Key)
 }
 
 // authorizeLock is AuthorizeWrite for an operation on a lock.
@@ -74,8 +82,13 @@ func (c *Caller) authorizeLock(op *kvdpb.LockOp, r *shard.Replica) error {
 	case op.GetAcquire() == nil && c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE):
 		return nil
 	}
-	if err := c.RequireLock(op.Name).Err(); err != nil || op.GetAcquire().GetTtlMs() == 0 {
+	if err := c.RequireLock(op.Name).Err(); err != nil {
 		return err
+	}
+
+	// Only an acquire with a TTL creates a lease.
+	if op.GetAcquire().GetTtlMs() == 0 {
+		return nil
 	}
 	return c.CheckLeaseLimit(r)
 }
@@ -109,7 +122,8 @@ func (c *Caller) AuthorizeLockOwner(op *kvdpb.LockOp, r *shard.Replica) error {
 
 	owner, _ := r.Leases().Owner(lease)
 	mayOperate := c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE)
-	switch isOwner := owner == 0 || (c.loginErr == nil && owner == c.user.ID); {
+	isOwner := owner == 0 || (c.loginErr == nil && owner == c.user.ID)
+	switch {
 	case isOwner && mayOperate:
 		return c.RequireLock(op.Name).Err()
 	case isOwner:
@@ -180,7 +194,11 @@ func (c *Caller) ComparesForCreateOnlyPuts(thenOps []*kvdpb.TxnOp) (compares []*
 	}
 	for _, op := range thenOps {
 		if put := op.GetPut(); c.mayOnlyCreate(put) {
-			compares = append(compares, &logpb.Compare{Key: put.Key, Relation: logpb.Relation_RELATION_EQUAL, Target: &logpb.Compare_ModRevision{}})
+			compares = append(compares, &logpb.Compare{
+				Key:      put.Key,
+				Relation: logpb.Relation_RELATION_EQUAL,
+				Target:   &logpb.Compare_ModRevision{},
+			})
 		}
 	}
 	return compares
@@ -197,6 +215,7 @@ func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
 	if op.Version != 0 && !c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
 		return c.newClusterDenial(kvdpb.Grant_KIND_ADMIN)
 	}
+
 	switch o := op.Op.(type) {
 	case *kvdpb.TxnOp_Put:
 		return c.writeDenial(o.Put.GetKey(), revealsValue(o.Put))
@@ -213,34 +232,37 @@ func (c *Caller) opDenial(op *kvdpb.TxnOp) *apierr.Error {
 	}
 }
 
-// AuthorizeLatch returns the keys and ranges that a request latches, and its permission. An exclusive latch keeps readers
-// only from keys that the caller may write. All other keys are held against writers alone, because the caller's
-// transaction can only read them. readOnly is true if the caller may not write all of the keys.
+// AuthorizeLatch returns the keys and ranges that a request latches, and its permission. An exclusive latch blocks readers
+// only on keys that the caller may write. On other keys it blocks only writers, because the caller's transaction can only
+// read them. readOnly is true if the caller lacks write permission on any key.
 func (c *Caller) AuthorizeLatch(req *kvdpb.HoldRequest) (accesses []conflict.Access, readOnly bool, perm Permission) {
 	accesses = make([]conflict.Access, 0, len(req.Keys)+len(req.Ranges))
 	var denial *apierr.Error
+	// Observe mode ignores missing permissions.
+	alwaysExclusive := req.Exclusive && c.onlyCountsDenials
+
 	for _, key := range req.Keys {
-		writes := c.MayAccessKey(writeGrant, key)
-		readOnly = readOnly || !writes
-		writes = writes && req.Exclusive
-		if !writes {
+		mayWrite := c.MayAccessKey(writeGrant, key)
+		readOnly = readOnly || !mayWrite
+		exclusive := mayWrite && req.Exclusive
+		if !exclusive {
 			denial = cmp.Or(denial, c.keyDenial(ReadGrant, key))
 		}
-		// Observe mode ignores missing permissions.
-		accesses = append(accesses, conflict.Key(key, writes || (req.Exclusive && c.onlyCountsDenials)))
+		accesses = append(accesses, conflict.Key(key, exclusive || alwaysExclusive))
 	}
 
 	for _, kr := range req.Ranges {
-		writes := c.MayAccessRange(writeGrant, kr.Start, kr.End)
-		readOnly = readOnly || !writes
-		writes = writes && req.Exclusive
-		if !writes {
+		mayWrite := c.MayAccessRange(writeGrant, kr.Start, kr.End)
+		readOnly = readOnly || !mayWrite
+		exclusive := mayWrite && req.Exclusive
+		if !exclusive {
 			denial = cmp.Or(denial, c.rangeDenial(ReadGrant, kr.Start, kr.End))
 		}
-		accesses = append(accesses, conflict.Range(kr.Start, kr.End, writes || (req.Exclusive && c.onlyCountsDenials)))
+		accesses = append(accesses, conflict.Range(kr.Start, kr.End, exclusive || alwaysExclusive))
 	}
 
-	if len(accesses) == 0 { // the request releases the latch; only the client that took it knows its number
+	if len(accesses) == 0 {
+		// The request releases a latch. Only the client that acquired it knows its ID.
 		return nil, false, c.RequireLogin()
 	}
 	return accesses, readOnly && !c.onlyCountsDenials, c.permissionUnless(denial)
@@ -270,9 +292,12 @@ func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (
 	for i, op := range ops {
 		err := c.RequireRead(op.GetKey()).Err()
 		if err != nil && indexes == nil {
-			allowed, indexes = make([]*kvdpb.GetOp, 0, len(ops)), make([]int, 0, len(ops))
+			// Allocate only at the first denial. All earlier gets were allowed.
+			allowed = make([]*kvdpb.GetOp, 0, len(ops))
+			indexes = make([]int, 0, len(ops))
 			for k := range i {
-				allowed, indexes = append(allowed, ops[k]), append(indexes, k)
+				allowed = append(allowed, ops[k])
+				indexes = append(indexes, k)
 			}
 		}
 
@@ -280,7 +305,8 @@ func (c *Caller) AuthorizeGets(ops []*kvdpb.GetOp, results []*kvdpb.GetResult) (
 		case err != nil:
 			results[i] = &kvdpb.GetResult{Error: apierr.Find(err).Proto}
 		case indexes != nil:
-			allowed, indexes = append(allowed, op), append(indexes, i)
+			allowed = append(allowed, op)
+			indexes = append(indexes, i)
 		}
 	}
 	return allowed, indexes
@@ -291,6 +317,7 @@ func (c *Caller) ReadableKeys(keys [][]byte) [][]byte {
 	if c.unrestricted || c.onlyCountsDenials {
 		return keys
 	}
+
 	var readable [][]byte
 	for _, key := range keys {
 		if c.MayAccessKey(ReadGrant, key) {
@@ -303,11 +330,14 @@ func (c *Caller) ReadableKeys(keys [][]byte) [][]byte {
 // hiddenRevision replaces the revision of a key that the caller may not read. It is lower than all real ones.
 const hiddenRevision = 1
 
-// HideRevision returns an outcome without the revision at which a condition has failed, if the caller may not read the key.
-// A revision is a time, and such a caller may only learn that the key exists. While denials are only counted, nothing
-// is hidden.
+// HideRevision removes the key's revision from a failed condition if the caller may not read the key. A revision is a
+// timestamp, and such a caller may only learn that the key exists. Nothing is hidden in observe mode.
 func (c *Caller) HideRevision(out *fsm.Outcome, key []byte) *fsm.Outcome {
-	if out.Code != fsm.ConditionFailed || out.PrevRevision == 0 || c.onlyCountsDenials || c.MayAccessKey(ReadGrant, key) {
+	revealsRevision := out.Code == fsm.ConditionFailed && out.PrevRevision != 0
+	if !revealsRevision {
+		return out
+	}
+	if c.onlyCountsDenials || c.MayAccessKey(ReadGrant, key) {
 		return out
 	}
 	return &fsm.Outcome{Code: out.Code, PrevRevision: hiddenRevision}

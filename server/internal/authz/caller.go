@@ -8,21 +8,21 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// Caller is who makes a call, with its permissions by one version of the rules. It is immutable.
+// Caller is a client's identity and its permissions under one version of the rules. It is immutable.
 //
 // The Require methods return a Permission, without which a handler gets no replica. Single operations are
 // authorized with MayAccessKey and MayAccessRange.
 type Caller struct {
 	login             *Login        // nil while authentication is disabled
 	rules             *access.Rules // nil while authentication is disabled
-	user              *access.User  // nil: the caller is unidentified or unrestricted
-	token             *kvdpb.Token  // the one used to log in, or nil
+	user              *access.User  // nil if the caller is unidentified or unrestricted
+	token             *kvdpb.Token  // the token that authenticated the caller, or nil
 	loginErr          *apierr.Error // why the login failed
 	unrestricted      bool          // every permission is granted
-	onlyCountsDenials bool          // denials are counted, and nothing is denied
+	onlyCountsDenials bool          // observe mode: denials are counted but not enforced
 }
 
-// unrestrictedCaller makes all calls while authentication is disabled.
+// unrestrictedCaller is the caller of every request while authentication is disabled.
 var unrestrictedCaller = &Caller{unrestricted: true}
 
 // User returns the caller's user, or nil if the caller is unidentified or unrestricted.
@@ -63,7 +63,7 @@ func (p Permission) Err() error {
 	}
 }
 
-// permissionUnless returns the permission for a request with a denial. It is granted if denial is nil.
+// permissionUnless returns a Permission that is granted unless there is a denial to enforce.
 func (c *Caller) permissionUnless(denial *apierr.Error) Permission {
 	err := c.enforce(denial)
 	return Permission{granted: err == nil, denial: err}
@@ -83,11 +83,16 @@ func (c *Caller) RequireLogin() Permission {
 	if c.HasLogin() {
 		return Permission{granted: true}
 	}
-	return c.permissionUnless(c.newLoginRequiredError(""))
+	return c.permissionUnless(c.newLoginRequiredError("" /* prefix */))
 }
 
-// HasLogin reports whether the caller has logged in, or need not.
-func (c *Caller) HasLogin() bool { return c.unrestricted || (c.loginErr == nil && c.user.ID != 0) }
+// HasLogin reports whether the caller is authenticated or unrestricted.
+func (c *Caller) HasLogin() bool {
+	if c.unrestricted {
+		return true
+	}
+	return c.loginErr == nil && c.user.ID != 0
+}
 
 // RequireRead requires permission to read a key.
 func (c *Caller) RequireRead(key []byte) Permission {
@@ -114,22 +119,22 @@ func (c *Caller) RequireClusterGrant(kind kvdpb.Grant_Kind) Permission {
 	return c.permissionUnless(c.clusterDenial(kind))
 }
 
-// RequireView is for those who may see the state of the cluster.
+// RequireView requires permission to view the state of the cluster.
 func (c *Caller) RequireView() Permission {
 	return c.RequireClusterGrant(kvdpb.Grant_KIND_VIEW)
 }
 
-// RequireOperate is for those who may run the cluster.
+// RequireOperate requires permission to operate the cluster.
 func (c *Caller) RequireOperate() Permission {
 	return c.RequireClusterGrant(kvdpb.Grant_KIND_OPERATE)
 }
 
-// RequireBackup is for those who may back up the cluster, and so read all keys.
+// RequireBackup requires permission to back up the cluster, which implies reading all keys.
 func (c *Caller) RequireBackup() Permission {
 	return c.RequireClusterGrant(kvdpb.Grant_KIND_BACKUP)
 }
 
-// RequireCompare is for those who may compare replicas, either as operators or to verify a backup.
+// RequireCompare requires permission to compare replicas. Either the operate or the backup grant suffices.
 func (c *Caller) RequireCompare() Permission {
 	if c.HasClusterGrant(kvdpb.Grant_KIND_BACKUP) {
 		return c.RequireBackup()
@@ -151,7 +156,11 @@ func (c *Caller) MayAccessKey(kind kvdpb.Grant_Kind, key []byte) bool {
 	if c.loginErr != nil {
 		return false
 	}
-	return c.user.MayAccess(kind, key) || (kind == ReadGrant && c.user.ID != 0 && kvdpb.IsKeyspaceRecord(key))
+	if c.user.MayAccess(kind, key) {
+		return true
+	}
+	isAuthenticatedRead := kind == ReadGrant && c.user.ID != 0
+	return isAuthenticatedRead && kvdpb.IsKeyspaceRecord(key)
 }
 
 // keyDenial returns why the caller may not read, write or lock a key, or nil if it may.
@@ -164,7 +173,10 @@ func (c *Caller) keyDenial(kind kvdpb.Grant_Kind, key []byte) *apierr.Error {
 
 // MayAccessRange reports whether the caller may read or write all keys of a range.
 func (c *Caller) MayAccessRange(kind kvdpb.Grant_Kind, start, end []byte) bool {
-	return c.unrestricted || (c.loginErr == nil && c.user.MayAccessRange(kind, start, end))
+	if c.unrestricted {
+		return true
+	}
+	return c.loginErr == nil && c.user.MayAccessRange(kind, start, end)
 }
 
 // rangeDenial returns why the caller may not read or write all keys of a range, or nil if it may.
@@ -177,7 +189,10 @@ func (c *Caller) rangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apierr.E
 
 // HasClusterGrant reports whether the caller may view, operate or administrate the cluster.
 func (c *Caller) HasClusterGrant(kind kvdpb.Grant_Kind) bool {
-	return c.unrestricted || (c.loginErr == nil && c.user.HasClusterGrant(kind))
+	if c.unrestricted {
+		return true
+	}
+	return c.loginErr == nil && c.user.HasClusterGrant(kind)
 }
 
 // clusterDenial returns why the caller may not view, operate or administrate the cluster, or nil if it may.
@@ -188,7 +203,7 @@ func (c *Caller) clusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
 	return c.newClusterDenial(kind)
 }
 
-// enforce counts a denial and returns it. In observe mode, it only counts. nil is no denial.
+// enforce records a denial and returns it. It returns nil in observe mode, or if denial is nil.
 func (c *Caller) enforce(denial *apierr.Error) error {
 	if denial == nil {
 		return nil
@@ -219,10 +234,12 @@ func (c *Caller) Name() string {
 	}
 }
 
-// Credential describes how the caller has logged in, for people.
+// Credential returns a human-readable description of how the caller authenticated.
 func (c *Caller) Credential() string {
-	switch l := c.login; {
-	case l == nil || (c.loginErr != nil && c.user == nil):
+	l := c.login
+	unidentified := c.loginErr != nil && c.user == nil
+	switch {
+	case l == nil || unidentified:
 		return ""
 	case l.socketUser != "":
 		return "socket"

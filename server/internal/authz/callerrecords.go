@@ -21,16 +21,16 @@ import (
 const (
 	// maxCallerRecords bounds the records. See evict.
 	maxCallerRecords = 1024
-	// callerRecordTTL is how long a caller is remembered. This time is divided into callerRecordParts, and denials are
-	// counted for each part.
+	// callerRecordTTL is how long a caller is remembered. Denials are counted over a sliding window of this length, in
+	// callerRecordParts buckets.
 	callerRecordTTL   = time.Hour
 	callerRecordParts = 12
-	// A client's version and the text of a denial are cut to these lengths.
+	// Client versions and denial messages are truncated to these lengths.
 	maxVersionBytes = 64
 	maxExampleBytes = 512
 )
 
-// callerRecords remembers who calls this node without TLS although it has certificates, and who was denied something.
+// callerRecords tracks the clients that were denied a request, or that use plaintext although the node supports TLS.
 type callerRecords struct {
 	startTime time.Time
 
@@ -40,8 +40,10 @@ type callerRecords struct {
 
 // callerID identifies a caller to an operator, who has to find it to give it credentials or permissions.
 type callerID struct {
-	user, address, version string
-	plaintext              bool
+	user      string
+	address   string
+	version   string
+	plaintext bool
 }
 
 type callerRecord struct {
@@ -70,12 +72,13 @@ func (r *callerRecords) addDenial(c *Caller, denial *apierr.Error) {
 	}
 }
 
-// addPlaintext records a call without TLS, or the start (1) or end (-1) of a stream.
-func (r *callerRecords) addPlaintext(id callerID, now time.Time, streams int) {
+// addPlaintext records plaintext activity. streamDelta is 0 for a unary request, 1 when a stream opens and -1 when it
+// closes.
+func (r *callerRecords) addPlaintext(id callerID, now time.Time, streamDelta int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rec := r.getOrAddRecord(id, now)
-	rec.plainStreams = max(0, rec.plainStreams+streams)
+	rec.plainStreams = max(0, rec.plainStreams+streamDelta)
 }
 
 // getOrAddRecord returns the record of a caller who is active now. The caller holds mu.
@@ -102,26 +105,30 @@ func (r *callerRecords) evict(now time.Time) {
 	if len(r.byID) < maxCallerRecords {
 		return
 	}
-	records := make(map[string]int)
+
+	countByUser := make(map[string]int)
 	for id := range r.byID {
-		records[id.user]++
+		countByUser[id.user]++
 	}
-	var oldest callerID
-	var last time.Time
+
+	var victim callerID
+	var victimLastSeen time.Time
 	for id, rec := range r.byID {
-		more := records[id.user] - records[oldest.user]
-		if last.IsZero() || more > 0 || (more == 0 && rec.lastSeen.Before(last)) {
-			oldest, last = id, rec.lastSeen
+		excess := countByUser[id.user] - countByUser[victim.user]
+		tiedButOlder := excess == 0 && rec.lastSeen.Before(victimLastSeen)
+		if victimLastSeen.IsZero() || excess > 0 || tiedButOlder {
+			victim = id
+			victimLastSeen = rec.lastSeen
 		}
 	}
-	delete(r.byID, oldest)
+	delete(r.byID, victim)
 }
 
 func (rec *callerRecord) isRecent(now time.Time) bool {
 	return rec.plainStreams > 0 || now.Sub(rec.lastSeen) < callerRecordTTL
 }
 
-// rotateDenials shifts the counts of denials if another part has begun.
+// rotateDenials advances the sliding window of denial counts to now.
 func (rec *callerRecord) rotateDenials(now time.Time) {
 	part := now.UnixNano() / int64(callerRecordTTL/callerRecordParts)
 	passed := min(max(part-rec.currentPart, 0), callerRecordParts)
@@ -147,7 +154,13 @@ func (r *callerRecords) list(now time.Time) []*kvdpb.Caller {
 		}
 
 		rec.rotateDenials(now)
-		pb := &kvdpb.Caller{User: id.user, Address: id.address, Version: id.version, Plaintext: id.plaintext, LastMs: uint64(rec.lastSeen.UnixMilli())}
+		pb := &kvdpb.Caller{
+			User:      id.user,
+			Address:   id.address,
+			Version:   id.version,
+			Plaintext: id.plaintext,
+			LastMs:    uint64(rec.lastSeen.UnixMilli()),
+		}
 		for _, n := range rec.denials {
 			pb.Refused += n
 		}
@@ -172,16 +185,21 @@ func (l *Login) callerID(user string) callerID {
 	if err != nil {
 		host = l.addr
 	}
-	return callerID{cmp.Or(user, "?"), host, truncate(cmp.Or(l.clientVersion, l.userAgent), maxVersionBytes), !l.overTLS && l.socketUser == ""}
+	return callerID{
+		user:      cmp.Or(user, "?"),
+		address:   host,
+		version:   truncate(cmp.Or(l.clientVersion, l.userAgent), maxVersionBytes),
+		plaintext: !l.overTLS && l.socketUser == "",
+	}
 }
 
-// truncate returns the first bytes of a text, without half a character at the end.
-func truncate(text string, most int) string {
-	return strings.ToValidUTF8(text[:min(len(text), most)], "")
+// truncate shortens text to at most maxBytes without splitting a UTF-8 sequence.
+func truncate(text string, maxBytes int) string {
+	return strings.ToValidUTF8(text[:min(len(text), maxBytes)], "")
 }
 
-// recordPlaintext records a call or stream that comes without TLS to a port with TLS. ended is called at its end. Probes are
-// recorded, too, because they fail once TLS is required.
+// recordPlaintext records a plaintext request or stream on a port that supports TLS. The caller must call ended when it
+// finishes. Health probes are recorded too, because they will fail once TLS is required.
 func (a *Authenticator) recordPlaintext(ctx context.Context, stream bool) (ended func()) {
 	if !isPlaintextOnTLSPort(ctx) {
 		return func() {}
@@ -202,21 +220,22 @@ func (a *Authenticator) RecordEtcdPlaintext(ctx context.Context, stream bool) (e
 
 // RecordHTTPPlaintext records an HTTP request without TLS.
 func (a *Authenticator) RecordHTTPPlaintext(r *http.Request) {
-	a.recordPlaintextLogin(a.httpLogin(r), false)
+	a.recordPlaintextLogin(a.httpLogin(r), false /* stream */)
 }
 
 // recordPlaintextLogin records a call or stream without TLS.
 func (a *Authenticator) recordPlaintextLogin(l *Login, stream bool) (ended func()) {
-	id := l.callerID(l.identify(a.rules.CachedRules()).Name())
+	caller := l.identify(a.rules.CachedRules())
+	id := l.callerID(caller.Name())
 	if !stream {
-		a.callerRecords.addPlaintext(id, a.now(), 0)
+		a.callerRecords.addPlaintext(id, a.now(), 0 /* streamDelta */)
 		return func() {}
 	}
 	a.callerRecords.addPlaintext(id, a.now(), 1)
 	return func() { a.callerRecords.addPlaintext(id, a.now(), -1) }
 }
 
-// isPlaintextOnTLSPort reports whether a call comes without TLS to a port with TLS.
+// isPlaintextOnTLSPort reports whether a request arrived in plaintext on a port that supports TLS.
 func isPlaintextOnTLSPort(ctx context.Context) bool {
 	p, ok := peer.FromContext(ctx)
 	if !ok {

@@ -14,10 +14,10 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// This file has the errors for requests that are denied. Each names what the caller wanted, what it may do, and the command
-// with which an administrator can grant the rest. The caller may know all of that.
+// This file builds the errors for denied requests. Each states what the caller attempted, which permissions it has, and
+// the command that an administrator can run to grant the rest. None of that is secret from the caller.
 
-// adminAdvice begins the part of an error that says how to get the missing right. A command follows.
+// adminAdvice introduces the command that grants the missing permission.
 const adminAdvice = ". An administrator can run: "
 
 // newLoginRequiredError returns the error for a caller with missing or invalid credentials. The message begins with
@@ -26,8 +26,8 @@ func (c *Caller) newLoginRequiredError(prefix string) *apierr.Error {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%sthis cluster requires authentication: use --token-file, KVCTL_TOKEN or a context",
-		prefix)
+	return apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED,
+		"%sthis cluster requires authentication: use --token-file, KVCTL_TOKEN or a context", prefix)
 }
 
 // newDenial returns the error for a caller who lacks a permission on some keys or locks of a range. description names the
@@ -43,7 +43,8 @@ func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, description
 		return c.newLoginRequiredError(description + ": ")
 	}
 	if c.rules.Demoted() && kind != kvdpb.Grant_KIND_READ {
-		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only because its standby was promoted: write to that cluster", description)
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+			"%s: the cluster is read-only because its standby was promoted: write to that cluster", description)
 	}
 	if c.rules.ReadOnly() && kind != kvdpb.Grant_KIND_READ {
 		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s: the cluster is read-only except for administrators", description)
@@ -51,18 +52,23 @@ func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, description
 
 	description += ": the user has " + c.user.DescribeGrants(kind, start, end)
 	name := strings.TrimPrefix(grant, "=")
+	isPrefix := name == grant
+	// A prefix that ends within a tag would cover many tags.
+	endsInTag := isPrefix && strings.LastIndexByte(name, '{') > strings.LastIndexByte(name, '}')
 	switch {
 	case strings.HasPrefix(name, nodeOnlyKeyPrefix):
-		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. The nodes store a secret there: do not grant this permission to anyone", description)
-	case grant == "" || (strings.LastIndexByte(name, '{') > strings.LastIndexByte(name, '}') && name == grant):
-		// The prefix ends within a tag, so it would cover many tags.
+		return apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+			"%s. The nodes store a secret there: do not grant this permission to anyone", description)
+	case grant == "" || endsInTag:
 		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. Specify a prefix that an administrator can grant access to", description)
 	}
 
 	grantArgs := []string{kind.DisplayName(), grant}
 	if queue := QueueName(name); queue != "" && kind != kvdpb.Grant_KIND_LOCK {
 		grantArgs = []string{"queue", queue}
-		if kind == ReadGrant && strings.HasSuffix(grant, "}/t/") && grant != name { // the grant that concurrency.PushKeys needs
+		// This is the key that concurrency.PushKeys needs to read.
+		isPushKey := !isPrefix && strings.HasSuffix(grant, "}/t/")
+		if kind == ReadGrant && isPushKey {
 			grantArgs[0] = "queue-push"
 		}
 		if kind != ReadGrant && strings.Contains(name, "/p/ffffffffffffffff") { // see concurrency.DelayKeys
@@ -72,8 +78,8 @@ func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, description
 	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, c.grantCommand(grantArgs...))
 }
 
-// QueueName returns the name of the queue that has all keys with a prefix, or "" if there is none. It is the inverse of
-// concurrency.QueuePrefix.
+// QueueName returns the name of the queue that owns all keys with the given prefix, or "" if there is none. It is the
+// inverse of concurrency.QueuePrefix.
 func QueueName(prefix string) string {
 	rest, ok := strings.CutPrefix(prefix, "queue/")
 	tagEnd := strings.IndexByte(rest, '}') // if the name has no tag, all of it is the tag
@@ -84,8 +90,9 @@ func QueueName(prefix string) string {
 	if !ok {
 		return ""
 	}
+
 	name := rest[:tagEnd] + after
-	if tag := slot.Tag([]byte(name)); len(tag) == len(name)-2 {
+	if tag := slot.Tag([]byte(name)); len(tag) == len(name)-len("{}") {
 		return string(tag)
 	}
 	return name
@@ -94,8 +101,8 @@ func QueueName(prefix string) string {
 // nodeOnlyKeyPrefix begins the keys that only nodes may use.
 const nodeOnlyKeyPrefix = kvdpb.ConsulKeyPrefix + "}"
 
-// smallestGrant returns the smallest grant that covers a key, in the form in which roles have it: =KEY, or a prefix. Some
-// APIs need a prefix, because they have several keys in kvd for each of theirs, or choose new names all the time.
+// smallestGrant returns the smallest grant that covers a key, in role syntax: =KEY or a prefix. Some compatibility APIs
+// need a prefix, because they store several kvd keys per object or keep generating new names.
 func smallestGrant(key string) string {
 	tag, name, _ := strings.Cut(key, "}")
 	switch {
@@ -109,12 +116,14 @@ func smallestGrant(key string) string {
 	case strings.HasPrefix(name, kvdpb.ConsulSessionPrefix):
 		return tag + "}" + kvdpb.ConsulSessionPrefix
 	}
+
 	prefix, _, _ := strings.Cut(key, "\x00")
 	return prefix
 }
 
 func (c *Caller) newKeyDenial(kind kvdpb.Grant_Kind, key []byte) *apierr.Error {
-	return c.newDenial(kind, key, append(slices.Clip(key), 0), strconv.Quote(string(key)), smallestGrant(string(key)))
+	end := append(slices.Clip(key), 0)
+	return c.newDenial(kind, key, end, strconv.Quote(string(key)), smallestGrant(string(key)))
 }
 
 func (c *Caller) newRangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apierr.Error {
@@ -122,12 +131,14 @@ func (c *Caller) newRangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apier
 	case keys.IsSingleKey(start, end):
 		return c.newKeyDenial(kind, start)
 	case len(start) == 0 && len(end) == 0:
-		return c.newDenial(kind, start, end, "all keys", "")
+		return c.newDenial(kind, start, end, "all keys", "" /* grant */)
 	case keys.IsPrefix(start, end):
 		return c.newDenial(kind, start, end, fmt.Sprintf("all of %q", start), string(start))
 	case len(end) == 0:
-		return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q onward", start), "")
+		return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q onward", start), "" /* grant */)
 	}
+
+	// Suggest the longest prefix that covers the range.
 	n := 0
 	for n < min(len(start), len(end)) && start[n] == end[n] {
 		n++
@@ -135,7 +146,8 @@ func (c *Caller) newRangeDenial(kind kvdpb.Grant_Kind, start, end []byte) *apier
 	if n < len(start) && keys.IsPrefix(start[:n+1], end) {
 		n++ // end is the first key without this prefix
 	}
-	return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q to %q", start, end), strings.TrimPrefix(smallestGrant(string(start[:n])), "="))
+	grant := strings.TrimPrefix(smallestGrant(string(start[:n])), "=")
+	return c.newDenial(kind, start, end, fmt.Sprintf("all keys from %q to %q", start, end), grant)
 }
 
 // newClusterDenial returns the error for a caller who may not view, operate or administrate the cluster.
@@ -143,20 +155,22 @@ func (c *Caller) newClusterDenial(kind kvdpb.Grant_Kind) *apierr.Error {
 	if c.loginErr != nil {
 		return c.loginErr
 	}
+
 	description := fmt.Sprintf("%s may not perform this operation: it requires the %s role", c.user.Name, kind.DisplayName())
 	if c.user == c.rules.Anonymous() {
 		return c.newLoginRequiredError(description + ": ")
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, shell.Command("kvctl user grant", c.user.Name, kind.DisplayName()))
+	command := shell.Command("kvctl user grant", c.user.Name, kind.DisplayName())
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, command)
 }
 
-// grantCommand returns the command that gives the caller a right, through a role that the administrators have made. A user
-// without such a role gets a new one with the user's name.
-func (c *Caller) grantCommand(right ...string) string {
+// grantCommand returns the command that adds a permission to one of the caller's custom roles. If the user has none, the
+// command creates a role named after the user.
+func (c *Caller) grantCommand(grantArgs ...string) string {
 	for _, name := range c.user.Roles() {
 		if !access.IsBuiltInRole(name) {
-			return shell.Command("kvctl role grant", append([]string{name}, right...)...)
+			return shell.Command("kvctl role grant", append([]string{name}, grantArgs...)...)
 		}
 	}
-	return shell.Command("kvctl role grant --user "+shell.Quote(c.user.Name), append([]string{c.user.Name}, right...)...)
+	return shell.Command("kvctl role grant --user "+shell.Quote(c.user.Name), append([]string{c.user.Name}, grantArgs...)...)
 }

@@ -16,9 +16,12 @@ import (
 // ErrLeaseNotFound is the error both for a lease that does not exist and for another user's lease.
 var ErrLeaseNotFound = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.LeaseNotFound})
 
-// MayEndLease reports whether the caller may end a lease of an owner, and see its details.
+// MayEndLease reports whether the caller may revoke and inspect a lease with the given owner.
 func (c *Caller) MayEndLease(owner uint64) bool {
-	return c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) || (c.loginErr == nil && owner != 0 && owner == c.user.ID)
+	if c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) {
+		return true
+	}
+	return c.loginErr == nil && owner != 0 && owner == c.user.ID
 }
 
 // maxUserLeases is how many leases one user may have in a shard. Ownerless leases, granted by earlier releases, count
@@ -33,7 +36,8 @@ func (c *Caller) RequireLeases() Permission {
 	if !c.HasLogin() || c.unrestricted || c.user.MayUseLeases() {
 		return c.RequireLogin()
 	}
-	return c.permissionUnless(apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not use leases: this requires permission to write keys or use locks", c.Name()))
+	return c.permissionUnless(apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+		"%s may not use leases: this requires permission to write keys or use locks", c.Name()))
 }
 
 const demotedReason = "the cluster is demoted because its standby was promoted: make the change in that cluster"
@@ -41,7 +45,11 @@ const demotedReason = "the cluster is demoted because its standby was promoted: 
 // CheckNotDemoted denies changes to leases and quotas in a demoted cluster, whose successor would never see them.
 // Administrators are exempt because a mirror is one, and so are ZooKeeper sessions, without which clients could not read.
 func (c *Caller) CheckNotDemoted() error {
-	if c.unrestricted || !c.HasLogin() || !c.rules.Demoted() || c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) || c.user.Name == kvdpb.ZooKeeperNodesUser {
+	isRestrictedUser := !c.unrestricted && c.HasLogin()
+	if !isRestrictedUser || !c.rules.Demoted() {
+		return nil
+	}
+	if c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) || c.user.Name == kvdpb.ZooKeeperNodesUser {
 		return nil
 	}
 	return c.enforce(apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not change leases or quotas: %s", c.Name(), demotedReason))
@@ -57,35 +65,36 @@ func (c *Caller) LeaseLimit() *uint32 {
 
 // CheckLeaseLimit returns an error if the caller has maxUserLeases in a shard.
 func (c *Caller) CheckLeaseLimit(r *shard.Replica) error {
-	if c.unrestricted || c.onlyCountsDenials || r.Leases().CountOwnedBy(c.user.ID) < maxUserLeases {
+	exempt := c.unrestricted || c.onlyCountsDenials
+	if exempt || r.Leases().CountOwnedBy(c.user.ID) < maxUserLeases {
 		return nil
 	}
 	return apierr.OverloadedErrorf("%s has reached the per-user limit of %d leases in shard %d: revoke some, or wait for them to expire",
 		c.Name(), maxUserLeases, r.ID())
 }
 
-// LeaseRule reports whether a caller may do something with a lease of an owner.
+// LeaseRule reports whether a caller may perform an operation on a lease with the given owner.
 type LeaseRule func(c *Caller, owner uint64) bool
 
-// ReadLeaseRule is the rule for those who read the details of a lease. Backups and mirrors need the remaining TTLs.
+// ReadLeaseRule is the rule for inspecting a lease. Backups and mirrors need the remaining TTLs.
 func ReadLeaseRule(c *Caller, owner uint64) bool {
 	return c.MayEndLease(owner) || c.HasClusterGrant(kvdpb.Grant_KIND_BACKUP)
 }
 
-// EndLeaseRule is the rule for those who revoke a lease.
+// EndLeaseRule is the rule for revoking a lease.
 func EndLeaseRule(c *Caller, owner uint64) bool { return c.MayEndLease(owner) }
 
 // KeepLeaseRule is the rule for renewing a lease or attaching something to it. Any caller may do that with an ownerless
 // lease, because its holder may have been unauthenticated when the lease was granted.
 func KeepLeaseRule(c *Caller, owner uint64) bool { return owner == 0 || c.MayEndLease(owner) }
 
-// AuthorizeLease returns the id of a lease, or one that never existed if the caller may not use the lease.
-func (c *Caller) AuthorizeLease(id, owner uint64, use LeaseRule) uint64 {
-	if use(c, owner) {
+// AuthorizeLease returns id if the rule allows the caller to use the lease, and otherwise an ID that never existed.
+func (c *Caller) AuthorizeLease(id, owner uint64, rule LeaseRule) uint64 {
+	if rule(c, owner) {
 		return id
 	}
-	denial := apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s may not use lease %d, which belongs to another user: this requires the operate role",
-		c.Name(), id)
+	denial := apierr.Errorf(kvdpb.Reason_REASON_DENIED,
+		"%s may not use lease %d, which belongs to another user: this requires the operate role", c.Name(), id)
 	if c.enforce(denial) == nil {
 		return id
 	}
@@ -95,12 +104,12 @@ func (c *Caller) AuthorizeLease(id, owner uint64, use LeaseRule) uint64 {
 // AuthorizeLocalLease is AuthorizeLease for a lease of this shard. It also replaces an unknown id, which may be granted to
 // another user before the request takes effect. So the replica must know the lease, or have linearized since the request
 // arrived.
-func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, use LeaseRule) uint64 {
+func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, rule LeaseRule) uint64 {
 	if c.unrestricted || id == 0 {
 		return id
 	}
 	if owner, ok := leases.Owner(id); ok {
-		return c.AuthorizeLease(id, owner, use)
+		return c.AuthorizeLease(id, owner, rule)
 	}
 	return lock.UnusedID(id)
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// Metadata of a call.
+// Request metadata keys.
 const (
 	authorizationKey  = "authorization" // "Bearer TOKEN"
 	onBehalfOfUserKey = "kvd-for"       // the user for whom a node calls; only valid with a node's certificate
@@ -29,7 +29,7 @@ const (
 	gatewayKey        = "kvd-gateway"   // set by the gateways of a node, as opposed to other proxies
 	userAgentKey      = "user-agent"
 
-	// ClientVersionKey has the version of a Go client.
+	// ClientVersionKey carries the version of a Go client.
 	ClientVersionKey = "kvd-client"
 )
 
@@ -42,7 +42,7 @@ type Login struct {
 	certificateIdentity secure.Identity
 	certificateIssued   time.Time // when the certificate became valid
 	onBehalfOfUser      string    // value of onBehalfOfUserKey
-	socketUser          string    // user at the other end of the administrator's socket; empty: it came through a port
+	socketUser          string    // OS user on the admin socket; empty for network connections
 
 	addr          string // address of the connection, or value of onBehalfOfAddrKey
 	forwarded     bool   // by a node, on behalf of a client
@@ -81,27 +81,34 @@ func (a *Authenticator) Login(ctx context.Context) *Login {
 			l.certificateIssued = info.NotBefore()
 			l.overTLS = info.HasTLS()
 			if from := MetadataValue(ctx, onBehalfOfAddrKey); from != "" && l.certificateIdentity.Node != "" {
-				l.addr, l.forwarded = from, true
+				l.addr = from
+				l.forwarded = true
 			}
 		}
 	}
 
 	l.fromGateway = MetadataValue(ctx, gatewayKey) != ""
-	if l.fromGateway && !l.forwarded && !l.overTLS {
-		// Only a gateway without TLS cannot prove that it is one. The address gets what another connection from this host would.
-		l.shareKey = fmt.Sprintf("%s/%x", l.addr, crc32.ChecksumIEEE([]byte(MetadataValue(ctx, onBehalfOfAddrKey))))
+	isPlaintextGateway := l.fromGateway && !l.overTLS
+	if isPlaintextGateway && !l.forwarded {
+		// Without TLS a gateway cannot prove its identity, so the address that it forwards is not trusted. That address only
+		// gets the fair share that another connection from the gateway's host would get.
+		claimedAddr := MetadataValue(ctx, onBehalfOfAddrKey)
+		l.shareKey = fmt.Sprintf("%s/%x", l.addr, crc32.ChecksumIEEE([]byte(claimedAddr)))
 	}
 	return l
 }
 
-// enforcedCaller is callerByRules, but rejects a user who is named by a removed node. That node no longer learns of revoked
-// certificates. The error is temporary, because this node may not have heard of a new member yet.
+// enforcedCaller is like callerByRules, but rejects requests that a removed node forwards on behalf of a user, because
+// that node no longer learns of revoked certificates. The error is retryable, because this node may not have heard of a
+// new member yet.
 func (l *Login) enforcedCaller(rules *access.Rules) *Caller {
 	node := l.certificateIdentity.Node
-	if l.onBehalfOfUser == "" || node == "" || l.auth.rules.MayForward(node, l.fromGateway) {
+	nodeActsForUser := l.onBehalfOfUser != "" && node != ""
+	if !nodeActsForUser || l.auth.rules.MayForward(node, l.fromGateway) {
 		return l.callerByRules(rules)
 	}
-	return &Caller{login: l, loginErr: apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s is not a member of the cluster: use another node", node)}
+	err := apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s is not a member of the cluster: use another node", node)
+	return &Caller{login: l, loginErr: err}
 }
 
 // WithLogin returns a context that caches the request's credentials, so that they are parsed and verified only once.
@@ -138,7 +145,8 @@ func (l *Login) CheckPlaintextHop(to net.Addr) error {
 // AuditedCaller is like Caller, but still identifies a client whose credentials became invalid during its request. It is for
 // attribution only, so the result has no permissions in that case.
 func (l *Login) AuditedCaller() *Caller {
-	c, valid := l.Caller(), l.lastValidCaller.Load()
+	c := l.Caller()
+	valid := l.lastValidCaller.Load()
 	if c.loginErr == nil || valid == nil {
 		return c
 	}
@@ -147,8 +155,8 @@ func (l *Login) AuditedCaller() *Caller {
 	return &revoked
 }
 
-// MetadataValue returns a value of the request's metadata. Several values are joined, which makes an invalid token of two
-// valid ones.
+// MetadataValue returns the request metadata for key. Multiple values are joined with commas, so sending two valid tokens
+// yields an invalid one.
 func MetadataValue(ctx context.Context, key string) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, key), ",")
 }
@@ -156,7 +164,7 @@ func MetadataValue(ctx context.Context, key string) string {
 // bearerToken returns the token in an "authorization" header. A header of any other form is returned unchanged, and later
 // rejected as an invalid token.
 func bearerToken(header string) string {
-	if kind, token, ok := strings.Cut(header, " "); ok && strings.EqualFold(kind, "bearer") {
+	if scheme, token, ok := strings.Cut(header, " "); ok && strings.EqualFold(scheme, "bearer") {
 		return strings.TrimSpace(token)
 	}
 	return header
@@ -181,7 +189,8 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 	case l.socketUser != "":
 		c.unrestricted = true
 	case rules == access.Pending:
-		c.loginErr = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the node has not joined a cluster yet, or is waiting for its permissions: see its log")
+		c.loginErr = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE,
+			"the node has not joined a cluster yet, or is waiting for its permissions: see its log")
 		return c
 	case l.onBehalfOfUser != "" && l.certificateIdentity.Node == "":
 		err = fmt.Errorf("%w: acting on behalf of %.100q requires a node certificate", access.ErrLogin, l.onBehalfOfUser)
@@ -195,7 +204,8 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 		c.user = rules.Anonymous()
 	}
 	if err != nil {
-		c.user, c.loginErr = nil, apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
+		c.user = nil
+		c.loginErr = apierr.Errorf(kvdpb.Reason_REASON_UNAUTHENTICATED, "%v", err)
 		return c
 	}
 
@@ -203,8 +213,8 @@ func (l *Login) identify(rules *access.Rules) *Caller {
 	return c
 }
 
-// FairShareKey returns whose fair share of the node's resources the caller uses: the user's name, or the address of a caller
-// who has not logged in.
+// FairShareKey returns the key under which the caller's share of the node's resources is accounted: the user name, or the
+// address of an unauthenticated caller.
 func (l *Login) FairShareKey() string { return l.fairShareKey(l.auth.rules.CachedRules()) }
 
 func (l *Login) fairShareKey(rules *access.Rules) string {
@@ -217,8 +227,8 @@ func (l *Login) fairShareKey(rules *access.Rules) string {
 	return l.addr
 }
 
-// HTTPCaller returns who requests a page, by the rules that this node has. It returns nil while the node has none, because
-// it is still opening its data.
+// HTTPCaller identifies the client of an HTTP request by the node's cached rules. It returns nil if the node is still
+// opening its data and has no rules yet.
 func (a *Authenticator) HTTPCaller(r *http.Request) *Caller {
 	rules := a.authorizedRequests.lastRules.Load()
 	if rules == nil {
@@ -230,8 +240,8 @@ func (a *Authenticator) HTTPCaller(r *http.Request) *Caller {
 	return a.httpLogin(r).callerByRules(rules)
 }
 
-// httpLogin returns what the caller of a page has presented. Programs that cannot send a bearer token send it as the
-// password of any user.
+// httpLogin returns the credentials of an HTTP request. Clients that cannot send a bearer token may send it as the basic
+// auth password, with any user name.
 func (a *Authenticator) httpLogin(r *http.Request) *Login {
 	l := &Login{
 		auth:           a,
@@ -241,6 +251,7 @@ func (a *Authenticator) httpLogin(r *http.Request) *Login {
 		overTLS:        r.TLS != nil,
 		userAgent:      r.UserAgent(),
 	}
+
 	if _, password, ok := r.BasicAuth(); ok {
 		l.token = password
 	}
@@ -252,7 +263,9 @@ func (a *Authenticator) httpLogin(r *http.Request) *Login {
 	return l
 }
 
-// hasCertificate reports whether the caller has shown a certificate of its own.
+// hasCertificate reports whether the client itself, rather than a forwarding node, presented a certificate.
 func (l *Login) hasCertificate() bool {
-	return !l.forwarded && (l.certificateIdentity.Node != "" || l.certificateIdentity.User != "" || len(l.certificateIdentity.Names) > 0)
+	id := &l.certificateIdentity
+	hasName := id.Node != "" || id.User != "" || len(id.Names) > 0
+	return hasName && !l.forwarded
 }

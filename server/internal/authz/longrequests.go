@@ -9,32 +9,36 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// longRequest is a stream or a wait for a lock, which may last for days. It is authorized again whenever the rules change,
-// and cancelled if its caller may no longer have it.
+// longRequest is a stream or a lock wait, which may last for days. It is reauthorized whenever the rules change, and
+// canceled if its caller has lost permission.
 type longRequest struct {
 	login     *Login
-	authorize func(*Caller) error // returns an error if the caller may no longer have it
+	authorize func(*Caller) error // fails if the caller lacks permission
 	cancel    func(error)         // may be called several times
 	expired   bool                // EndExpiredRequests has handled the expiry of its token
 }
 
-// longRequests are the long requests of a node that have not ended.
+// longRequests is the set of a node's open long requests.
 type longRequests struct {
-	lastRules atomic.Pointer[access.Rules] // rules by which all requests were authorized last; nil: the node has no rules yet
+	// lastRules holds the rules of the latest Reauthorize, or nil if the node has no rules yet.
+	lastRules atomic.Pointer[access.Rules]
 
 	mu           sync.Mutex // guards openRequests
 	openRequests map[*longRequest]struct{}
 }
 
-// AuthorizeWhileOpen authorizes a long request now, and again after each change of the rules until done is called. cancel is
-// called with the error once the caller may no longer have it.
-func (a *Authenticator) AuthorizeWhileOpen(ctx context.Context, authorize func(*Caller) error, cancel func(error)) (done func(), err error) {
+// AuthorizeWhileOpen authorizes a long request now, and again after each rule change until done is called. If a later
+// check fails, it calls cancel with the error.
+func (a *Authenticator) AuthorizeWhileOpen(
+	ctx context.Context, authorize func(*Caller) error, cancel func(error),
+) (done func(), err error) {
 	return a.authorizeWhileOpen(ctx, a.Caller, authorize, cancel)
 }
 
 // RequireLocalLoginWhileOpen is AuthorizeWhileOpen for a request that needs only valid credentials, and no majority.
 func (a *Authenticator) RequireLocalLoginWhileOpen(ctx context.Context, cancel func(error)) (done func(), err error) {
-	return a.authorizeWhileOpen(ctx, a.LocalCaller, func(c *Caller) error { return c.RequireLoginUnlessObserving().Err() }, cancel)
+	requireLogin := func(c *Caller) error { return c.RequireLoginUnlessObserving().Err() }
+	return a.authorizeWhileOpen(ctx, a.LocalCaller, requireLogin, cancel)
 }
 
 func (a *Authenticator) authorizeWhileOpen(
@@ -54,8 +58,9 @@ func (a *Authenticator) authorizeWhileOpen(
 		a.authorizedRequests.mu.Unlock()
 	}
 
-	// Authorize the request after it was added: Reauthorize may have run for newer rules just before.
-	if err := authorize(identify(context.WithValue(ctx, loginKey{}, r.login))); err != nil {
+	// Authorize only after registering the request, so that a concurrent rule change cannot be missed.
+	caller := identify(context.WithValue(ctx, loginKey{}, r.login))
+	if err := authorize(caller); err != nil {
 		done()
 		return nil, err
 	}
@@ -84,11 +89,15 @@ func (a *Authenticator) EndExpiredRequests() {
 	if rules == nil || rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF {
 		return
 	}
+
 	for _, r := range a.listLongRequests() {
-		// Not lastCaller: it has no token once a message on the stream has noticed the expiry.
-		if valid := r.login.lastValidCaller.Load(); r.expired || valid == nil || !valid.tokenExpired() {
+		// lastCaller would not work: it loses its token once a message on the stream notices the expiry.
+		valid := r.login.lastValidCaller.Load()
+		newlyExpired := !r.expired && valid != nil && valid.tokenExpired()
+		if !newlyExpired {
 			continue
 		}
+
 		c := r.login.callerByRules(rules)
 		r.expired = c.loginErr != nil
 		if err := r.authorize(c); err != nil {

@@ -13,7 +13,8 @@ import (
 const restorerKey = "kvd-restorer"
 
 // ErrAwaitingRestore is temporary, so that clients wait for the restore.
-var ErrAwaitingRestore = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the cluster is closed until 'kvctl backup restore --initial' has completed")
+var ErrAwaitingRestore = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE,
+	"the cluster is closed until 'kvctl backup restore --initial' has completed")
 
 // mustAwaitRestore reports whether a request has to be rejected because the cluster has not been restored yet. The gateways
 // use the same methods. A cluster never closes again, so a stream needs this check only when it is opened.
@@ -32,6 +33,7 @@ func accessesData(method string) bool {
 	case kvdpb.Backup_ListArchives_FullMethodName, kvdpb.KV_ListTxns_FullMethodName: // status commands need these
 		return false
 	}
+
 	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/kvd.v1."), "/")
 	return service == "KV" || service == "Lease" || service == "Lock" || service == "Backup"
 }

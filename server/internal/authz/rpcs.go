@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/server/audit"
 )
 
-// rpc has the settings for one method.
+// rpc holds the settings of one method.
 type rpc struct {
-	auditLevel audit.Level // lowest audit level at which the calls get a line
+	auditLevel audit.Level // lowest audit level at which requests are logged
 	readOnly   bool        // onlyReads or mayChange
 }
 
@@ -23,8 +23,8 @@ const (
 	mayChange = false
 )
 
-// rpcs has all methods of kvd's own services. Batch counts as a read, because the node checks each of its messages later.
-// Hold does, because it only delays writes.
+// rpcs lists all methods of kvd's own services. Batch is treated as a read because the node checks each of its messages
+// separately, and Hold because it only delays writes.
 //
 // These settings are not options in kvd.proto, because each program with the Go client would then link the descriptors of
 // protobuf's own options. TestRPCsAreListed keeps the table complete.
@@ -101,7 +101,7 @@ func AuditLevel(method string) (level audit.Level, known bool) {
 	return r.auditLevel, known
 }
 
-// IsMutating reports whether a call may change something.
+// IsMutating reports whether a method may change state.
 func IsMutating(method string) bool {
 	r, known := rpcs[method]
 	return known && !r.readOnly
@@ -115,7 +115,9 @@ func stopsOnNewPermissions(method string) bool {
 
 // CallName returns the short name of a method, such as Put or Lease.Grant.
 func CallName(fullMethod string) string {
-	service, method, _ := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(fullMethod, "/kvd.v1."), "/kvd.relay.v1."), "/")
+	name := strings.TrimPrefix(fullMethod, "/kvd.v1.")
+	name = strings.TrimPrefix(name, "/kvd.relay.v1.")
+	service, method, _ := strings.Cut(name, "/")
 	switch service {
 	case "KV", "Cluster", "Access":
 		return method

@@ -20,9 +20,9 @@ import (
 // rejectionLogInterval is how often rejected connections are logged.
 const rejectionLogInterval = time.Minute
 
-// Connections may use the open files that the data does not need. Each port accepts connections until its share of
-// these files, in sixteenths, is used. The shares differ, so that clients that open too many connections lock out
-// neither operators nor other nodes. The last sixteenth is left for new files on the disk.
+// Connections may use the file descriptors that storage does not need. Each port accepts connections until the given
+// number of sixteenths of those descriptors is in use. The thresholds differ so that a flood of client connections locks
+// out neither operators nor peers. The last sixteenth is reserved for new data files.
 const (
 	ClientFileSixteenths = 12
 	HTTPFileSixteenths   = 14
@@ -33,7 +33,7 @@ const (
 // not create its next file, and the node would treat that as a failed disk. No host can use all free connections, so one
 // host with very many connections does not lock out the others.
 //
-// It also has a list of the connections that may not have received anything yet, for CloseUnusedConns.
+// It also tracks the connections that may not have received any data yet, for CloseUnusedConns.
 type Listener struct {
 	net.Listener
 	port            string       // client, peer or http
@@ -41,7 +41,7 @@ type Listener struct {
 	maxFiles        atomic.Int64 // new connections are rejected while this many files are open
 	hostConnCounter *HostConnCounter
 	OpenConns       atomic.Int64
-	Memory          *memory.Consumer // is charged for the connections; nil: they are free
+	Memory          *memory.Consumer // charged for each connection; may be nil
 	log             *slog.Logger
 	RejectedCounter prometheus.Counter
 	rejectionLog    loglimit.Limiter
@@ -67,7 +67,8 @@ func New(inner net.Listener, port string, share int64, counter *HostConnCounter,
 		hostConnCounter: counter,
 		log:             log,
 		RejectedCounter: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_connections_refused_total", Help: "Connections rejected because the process or the remote host has too many open, by port.",
+			Name:        "kvd_connections_refused_total",
+			Help:        "Connections rejected because the process or the remote host has too many open, by port.",
 			ConstLabels: prometheus.Labels{"port": port},
 		}),
 	}
@@ -77,7 +78,10 @@ func New(inner net.Listener, port string, share int64, counter *HostConnCounter,
 
 // SetMaxFiles sets maxFiles to the files that are open now, plus the port's share of the rest.
 func (l *Listener) SetMaxFiles() {
-	limit, open := OpenFilesLimit(), int64(0)
+	limit := OpenFilesLimit()
+
+	// A new file gets the lowest free descriptor, which approximates the number of open files.
+	var open int64
 	if probe, err := os.Open(os.DevNull); err == nil {
 		open = int64(probe.Fd())
 		probe.Close()
@@ -130,16 +134,20 @@ func (l *Listener) Accept() (net.Conn, error) {
 // accepts reports whether a new connection may stay open.
 func (l *Listener) accepts(conn *hostConn) bool {
 	// A new file gets the lowest free descriptor, so that is about the number of open files.
-	open, maxFiles := descriptor(conn.TCPConn), l.maxFiles.Load()
+	open := descriptor(conn.TCPConn)
+	maxFiles := l.maxFiles.Load()
 	if open >= maxFiles || !share.WithinFairShare(conn.hostConnCount, int(maxFiles-open)) {
 		l.recordRejection(conn, open)
 		return false
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return false
 	}
+
+	// Stop tracking connections that are older than the handshake timeout.
 	now := time.Now()
 	for len(l.unusedConns) > 0 && now.Sub(l.unusedConns[0].acceptedAt) > HandshakeTimeout {
 		l.unusedConns = l.unusedConns[1:]
@@ -157,7 +165,8 @@ func (l *Listener) recordRejection(conn *hostConn, open int64) {
 	}
 	l.log.Warn("rejecting connections: the process has too many open files, or a single host is using most of them; stop the "+
 		"offending client, or raise the limit (LimitNOFILE, ulimit -n)",
-		"port", l.port, "refused", suppressed+1, "open_files", open, "limit", OpenFilesLimit(), "host", conn.host, "connections_of_host", conn.hostConnCount-1)
+		"port", l.port, "refused", suppressed+1, "open_files", open, "limit", OpenFilesLimit(),
+		"host", conn.host, "connections_of_host", conn.hostConnCount-1)
 }
 
 // CloseUnusedConns rejects all new connections, and closes those that have not received anything yet. A stopping gRPC
@@ -199,10 +208,16 @@ type hostConn struct {
 	closed        atomic.Bool
 }
 
-// add counts a new connection, also in portConns.
+// add counts a new connection against its host and in portConns.
 func (h *HostConnCounter) add(conn *net.TCPConn, portConns *atomic.Int64) *hostConn {
 	portConns.Add(1)
-	c := &hostConn{TCPConn: conn, counter: h, portConns: portConns, host: share.HostOf(conn.RemoteAddr().String())}
+	c := &hostConn{
+		TCPConn:   conn,
+		counter:   h,
+		portConns: portConns,
+		host:      share.HostOf(conn.RemoteAddr().String()),
+	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.openByHost == nil {
@@ -215,7 +230,8 @@ func (h *HostConnCounter) add(conn *net.TCPConn, portConns *atomic.Int64) *hostC
 
 // Close implements net.Conn.
 func (c *hostConn) Close() error {
-	if !c.closed.Swap(true) {
+	alreadyClosed := c.closed.Swap(true)
+	if !alreadyClosed {
 		c.portConns.Add(-1)
 		c.counter.mu.Lock()
 		defer c.counter.mu.Unlock()

@@ -25,16 +25,16 @@ var operators = []struct {
 	negated    bool
 	valueFirst bool
 }{
-	{[]string{"=="}, opEqual, false, false},
-	{[]string{"!="}, opEqual, true, false},
-	{[]string{"contains"}, opContains, false, false},
-	{[]string{"not", "contains"}, opContains, true, false},
-	{[]string{"in"}, opContains, false, true},
-	{[]string{"not", "in"}, opContains, true, true},
-	{[]string{"matches"}, opMatches, false, false},
-	{[]string{"not", "matches"}, opMatches, true, false},
-	{[]string{"is", "empty"}, opIsEmpty, false, false},
-	{[]string{"is", "not", "empty"}, opIsEmpty, true, false},
+	{words: []string{"=="}, operator: opEqual},
+	{words: []string{"!="}, operator: opEqual, negated: true},
+	{words: []string{"contains"}, operator: opContains},
+	{words: []string{"not", "contains"}, operator: opContains, negated: true},
+	{words: []string{"in"}, operator: opContains, valueFirst: true},
+	{words: []string{"not", "in"}, operator: opContains, negated: true, valueFirst: true},
+	{words: []string{"matches"}, operator: opMatches},
+	{words: []string{"not", "matches"}, operator: opMatches, negated: true},
+	{words: []string{"is", "empty"}, operator: opIsEmpty},
+	{words: []string{"is", "not", "empty"}, operator: opIsEmpty, negated: true},
 }
 
 // condition compares the value of a selector. If the selector leads through a list of structs, the condition holds if
@@ -86,7 +86,7 @@ func (c *condition) holdsAt(v reflect.Value, steps []selectorStep) bool {
 	}
 }
 
-// resultIfMissing returns the result for a key that a map does not have. Its value is empty, and not equal to anything.
+// resultIfMissing returns the result for a missing map key or a nil pointer. A missing value is empty and equals nothing.
 func (c *condition) resultIfMissing() bool { return (c.operator == opIsEmpty) != c.negated }
 
 func (c *condition) compare(v reflect.Value) bool {
@@ -99,6 +99,7 @@ func (c *condition) compare(v reflect.Value) bool {
 		return v.Interface() == c.value
 	}
 
+	// The remaining operator is opContains.
 	switch v.Kind() {
 	case reflect.Map:
 		return v.MapIndex(reflect.ValueOf(c.value)).IsValid()
@@ -124,13 +125,15 @@ func (c *condition) resolveSelector(t reflect.Type, selector word, value string)
 		switch t.Kind() {
 		case reflect.Pointer, reflect.Slice:
 			t = t.Elem()
+			// Pointers and slices do not consume a path element.
 			continue
 		case reflect.Map:
 			c.steps = append(c.steps, selectorStep{key: reflect.ValueOf(selector.path[i])})
 			t = t.Elem()
 		case reflect.Struct:
 			f, ok := t.FieldByName(selector.path[i])
-			if !ok || !f.IsExported() || (f.Tag.Get("json") == "-" && f.Tag.Get("filter") == "") {
+			hidden := f.Tag.Get("json") == "-" && f.Tag.Get("filter") == ""
+			if !ok || !f.IsExported() || hidden {
 				return fmt.Errorf("Selector %q is not valid", selector.text) //nolint:staticcheck // Consul's text
 			}
 			c.steps = append(c.steps, selectorStep{field: f.Index})
@@ -144,15 +147,16 @@ func (c *condition) resolveSelector(t reflect.Type, selector word, value string)
 	return c.convert(t, selector.text, value)
 }
 
+// convert checks that type t supports the operator, and parses value into the form that compare needs.
 func (c *condition) convert(t reflect.Type, selector, value string) (err error) {
 	kind := t.Kind()
-	hasStrings := (kind == reflect.Slice && t.Elem().Kind() == reflect.String) || kind == reflect.Map
+	isStringSlice := kind == reflect.Slice && t.Elem().Kind() == reflect.String
 	supported := false
 	switch c.operator {
 	case opIsEmpty:
 		supported = kind == reflect.Slice || kind == reflect.Map
 	case opContains:
-		supported = hasStrings || kind == reflect.String
+		supported = isStringSlice || kind == reflect.Map || kind == reflect.String
 	case opMatches:
 		supported = kind == reflect.String
 	case opEqual:

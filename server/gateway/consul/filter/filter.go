@@ -2,8 +2,8 @@
 //
 //	Service.Tags contains "v2" and not Node.Meta["os"] == "windows"
 //
-// Parse checks an expression against the type of the entries, so a wrong name is an error even if there are no entries.
-// Fields that JSON leaves out can be selected only if they have a tag filter.
+// Parse checks an expression against the entry type, so an unknown field is an error even if there are no entries. Fields
+// that are omitted from JSON can be selected only if they have a "filter" struct tag.
 //
 // Consul uses hashicorp/go-bexpr for this language. That library does not pass the tests of this package: it accepts
 // unknown fields when it parses, and fails on selectors that lead through a list, such as Checks.Status.
@@ -31,15 +31,16 @@ func Parse[T any](text string) (*Filter[T], error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p := &parser{words: words, entry: reflect.TypeFor[T]()}
-	root, err := p.parseOr(0)
+	root, err := p.parseOr(0 /* depth */)
 	if err != nil {
 		return nil, err
 	}
 	if w := p.next(); w.kind != endOfText {
 		return nil, fmt.Errorf("unexpected %s: 'and' or 'or' joins conditions", w)
 	}
-	return &Filter[T]{root, p.bytes}, nil
+	return &Filter[T]{root: root, bytes: p.bytes}, nil
 }
 
 // Bytes returns an estimate of the filter's memory.
@@ -48,7 +49,7 @@ func (f *Filter[T]) Bytes() int { return f.bytes }
 // Match reports whether the expression holds for an entry.
 func (f *Filter[T]) Match(entry *T) bool { return f.root.holds(reflect.ValueOf(entry).Elem()) }
 
-// node is a part of an expression.
+// node is a node in the syntax tree of an expression.
 type node interface {
 	holds(entry reflect.Value) bool
 }
@@ -68,8 +69,8 @@ func (operands allOf) holds(entry reflect.Value) bool {
 	return true
 }
 
-func (any anyOf) holds(entry reflect.Value) bool {
-	for _, n := range any {
+func (operands anyOf) holds(entry reflect.Value) bool {
+	for _, n := range operands {
 		if n.holds(entry) {
 			return true
 		}

@@ -6,7 +6,7 @@ import (
 	"reflect"
 )
 
-// parser builds the tree of nodes for an expression.
+// parser is a recursive descent parser. From lowest to highest, the operator precedence is "or", "and", "not".
 type parser struct {
 	words []word
 	entry reflect.Type
@@ -41,15 +41,15 @@ func (p *parser) accept(words ...string) bool {
 }
 
 func (p *parser) parseOr(depth int) (node, error) {
-	var any anyOf
+	var operands anyOf
 	for {
 		n, err := p.parseAnd(depth)
 		if err != nil {
 			return nil, err
 		}
-		any = append(any, n)
+		operands = append(operands, n)
 		if !p.accept("or") {
-			return any, nil
+			return operands, nil
 		}
 	}
 }
@@ -88,6 +88,7 @@ func (p *parser) parseOperand(depth int) (node, error) {
 	if depth == maxDepth {
 		return nil, fmt.Errorf("more than %d nested parentheses", maxDepth)
 	}
+
 	n, err := p.parseOr(depth + 1)
 	if err == nil && !p.accept(")") {
 		err = errors.New("Unmatched parentheses") //nolint:staticcheck // Consul's text
@@ -101,24 +102,24 @@ func (p *parser) parseCondition() (node, error) {
 		return nil, fmt.Errorf("unexpected %s: expected a condition such as Service == \"web\"", left)
 	}
 
-	for _, o := range operators {
-		if !p.accept(o.words...) {
+	for _, spelling := range operators {
+		if !p.accept(spelling.words...) {
 			continue
 		}
 
-		c := condition{operator: o.operator, negated: o.negated}
+		c := condition{operator: spelling.operator, negated: spelling.negated}
 		selector, value := left, word{}
-		if o.operator != opIsEmpty {
+		if spelling.operator != opIsEmpty {
 			value = p.next()
 			if value.kind != bareWord && value.kind != quotedWord {
-				return nil, fmt.Errorf("unexpected %s after %q", value, o.words[len(o.words)-1])
+				return nil, fmt.Errorf("unexpected %s after %q", value, spelling.words[len(spelling.words)-1])
 			}
 		}
-		if o.valueFirst {
+		if spelling.valueFirst {
 			selector, value = value, left
 		}
 
-		if err := p.addCondition(o.operator == opMatches, value.text); err != nil {
+		if err := p.addCondition(spelling.operator == opMatches, value.text); err != nil {
 			return nil, err
 		}
 		return &c, c.resolveSelector(p.entry, selector, value.text)

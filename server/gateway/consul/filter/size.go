@@ -10,13 +10,14 @@ const (
 	// maxBytes bounds the memory of a filter. Package regexp alone allows 128 MiB for each pattern.
 	maxBytes = 1 << 20
 
+	// Estimated sizes of a condition and of the parts of a compiled pattern.
 	conditionBytes    = 256
 	instructionBytes  = 128
 	runeBytes         = 8
 	unicodeClassBytes = 16 << 10
 )
 
-// addCondition counts the memory of a condition before it is compiled.
+// addCondition accounts for the memory of a condition before it is compiled. It fails if the filter exceeds maxBytes.
 func (p *parser) addCondition(isPattern bool, value string) error {
 	p.bytes += conditionBytes
 	if isPattern {
@@ -24,7 +25,7 @@ func (p *parser) addCondition(isPattern bool, value string) error {
 		p.bytes += unicodeClassBytes * (strings.Count(value, `\p`) + strings.Count(value, `\P`))
 	}
 	if isPattern && p.bytes <= maxBytes {
-		// Compiling reports syntax errors.
+		// A syntax error is reported later, when the pattern is compiled.
 		if re, err := syntax.Parse(value, syntax.Perl); err == nil {
 			p.bytes += compiledBytes(re)
 		}

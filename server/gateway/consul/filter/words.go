@@ -32,7 +32,10 @@ func (w word) String() string {
 }
 
 // is reports whether the word is the given keyword or symbol.
-func (w word) is(text string) bool { return (w.kind == bareWord || w.kind == symbol) && w.text == text }
+func (w word) is(text string) bool {
+	unquoted := w.kind == bareWord || w.kind == symbol
+	return unquoted && w.text == text
+}
 
 const blanks = " \t\r\n"
 
@@ -47,9 +50,11 @@ func splitWords(text string) (words []word, err error) {
 		var w word
 		switch {
 		case text[0] == '(' || text[0] == ')':
-			w, text = word{kind: symbol, text: text[:1]}, text[1:]
+			w = word{kind: symbol, text: text[:1]}
+			text = text[1:]
 		case strings.HasPrefix(text, "==") || strings.HasPrefix(text, "!="):
-			w, text = word{kind: symbol, text: text[:2]}, text[2:]
+			w = word{kind: symbol, text: text[:2]}
+			text = text[2:]
 		case text[0] == '"' || text[0] == '`':
 			w.kind = quotedWord
 			w.text, text, err = unquote(text)
@@ -75,7 +80,8 @@ func unquote(rest string) (text, after string, err error) {
 
 // splitBareWord returns the bare word at the start of text, and the text after it.
 func splitBareWord(text string) (w word, after string, err error) {
-	w.kind, after = bareWord, text
+	w.kind = bareWord
+	after = text
 	for {
 		name := after
 		if n := strings.IndexFunc(after, func(r rune) bool { return !isNameRune(r) }); n >= 0 {
@@ -84,15 +90,18 @@ func splitBareWord(text string) (w word, after string, err error) {
 		if name == "" {
 			return w, "", fmt.Errorf("unexpected %q: values with characters other than letters and digits need quotes", firstChar(after))
 		}
-		w.path, after = append(w.path, name), after[len(name):]
+		w.path = append(w.path, name)
+		after = after[len(name):]
 
+		// Parse index expressions such as ["os"].
 		for strings.HasPrefix(after, "[") {
 			key, rest, err := unquote(strings.TrimLeft(after[1:], blanks))
 			rest = strings.TrimLeft(rest, blanks)
 			if err != nil || !strings.HasPrefix(rest, "]") {
 				return w, "", errors.New("Invalid index") //nolint:staticcheck // Consul's text
 			}
-			w.path, after = append(w.path, key), rest[1:]
+			w.path = append(w.path, key)
+			after = rest[1:]
 		}
 
 		if !strings.HasPrefix(after, ".") {
@@ -104,7 +113,9 @@ func splitBareWord(text string) (w word, after string, err error) {
 }
 
 func isNameRune(r rune) bool {
-	return (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z') || (r >= '0' && r <= '9') || strings.ContainsRune("_/-", r)
+	isLetter := (r >= 'a' && r <= 'z') || (r >= 'A' && r <= 'Z')
+	isDigit := r >= '0' && r <= '9'
+	return isLetter || isDigit || strings.ContainsRune("_/-", r)
 }
 
 func firstChar(text string) string {

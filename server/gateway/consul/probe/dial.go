@@ -10,14 +10,14 @@ import (
 	"syscall"
 )
 
-// dialer connects for a check that was registered by machine.
+// dialer opens the connections of one check. machine is the host that registered the check.
 type dialer struct {
 	*Caller
 	machine string
 }
 
-// dial connects to an address, if the check may call it. Names of the local machine stand for the machine that has
-// registered the check, because applications expect that Consul's agent runs there, too.
+// dial connects to addr if the check is allowed to reach it. Names such as localhost refer to the host that registered the
+// check, because applications expect the Consul agent to run on their own host.
 func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -32,14 +32,16 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 		return nil, fmt.Errorf("resolve the host of the check: %w", err)
 	}
 
-	connect := net.Dialer{Resolver: d.Resolver, Control: func(_, addr string, _ syscall.RawConn) error {
+	// Control runs after name resolution, so it sees the address that is actually dialed.
+	checkTarget := func(_, addr string, _ syscall.RawConn) error {
 		target, err := netip.ParseAddrPort(addr)
 		if err == nil && !d.allows(target.Addr(), machineAddrs) {
 			err = fmt.Errorf("%s: %w", target.Addr(), rejectionReason(target.Addr()))
 		}
 		return err
-	}}
-	return connect.DialContext(ctx, network, net.JoinHostPort(host, port))
+	}
+	netDialer := net.Dialer{Resolver: d.Resolver, Control: checkTarget}
+	return netDialer.DialContext(ctx, network, net.JoinHostPort(host, port))
 }
 
 // lookUp returns the addresses of a host.
@@ -59,8 +61,8 @@ func (d *dialer) lookUp(ctx context.Context, host string) ([]netip.Addr, error) 
 	return addrs, err
 }
 
-// isNeverAllowed reports whether no check may call an address. Clouds offer credentials at link-local addresses, and no
-// service has one.
+// isNeverAllowed reports whether addr is forbidden for all checks. Cloud providers serve credentials at link-local
+// addresses, and ordinary services do not listen there.
 func isNeverAllowed(addr netip.Addr) bool {
 	addr = canonicalAddr(addr)
 	return addr.IsUnspecified() || addr.IsLinkLocalUnicast() || addr.IsMulticast()
@@ -72,10 +74,14 @@ func (d *dialer) allows(addr netip.Addr, machineAddrs []netip.Addr) bool {
 	if isNeverAllowed(addr) {
 		return false
 	}
-	if addr.IsLoopback() && slices.Contains(machineAddrs, localhost) { // Debian resolves a machine's own name to 127.0.1.1
+	// Debian resolves a host's own name to 127.0.1.1.
+	if addr.IsLoopback() && slices.Contains(machineAddrs, localhost) {
 		return true
 	}
-	return slices.Contains(machineAddrs, addr) || slices.ContainsFunc(d.Networks, func(n netip.Prefix) bool { return n.Contains(addr) })
+	if slices.Contains(machineAddrs, addr) {
+		return true
+	}
+	return slices.ContainsFunc(d.Networks, func(n netip.Prefix) bool { return n.Contains(addr) })
 }
 
 var localhost = netip.MustParseAddr("127.0.0.1")
@@ -83,7 +89,7 @@ var localhost = netip.MustParseAddr("127.0.0.1")
 // nat64Prefix is the network whose addresses routers translate to IPv4.
 var nat64Prefix = netip.MustParsePrefix("64:ff9b::/96")
 
-// canonicalAddr returns an IPv4 address for all IPv6 addresses that stand for one, so that each address has one form.
+// canonicalAddr strips the zone and converts IPv4-mapped and NAT64 addresses to IPv4, so that addresses can be compared.
 func canonicalAddr(addr netip.Addr) netip.Addr {
 	addr = addr.Unmap().WithZone("")
 	if nat64Prefix.Contains(addr) {
@@ -97,7 +103,14 @@ func canonicalAddr(addr netip.Addr) netip.Addr {
 // 0.0.0.0: applications often register the address on which they listen.
 func isLocalHostName(host string) bool {
 	name := strings.TrimSuffix(strings.ToLower(host), ".")
+	if name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") {
+		return true
+	}
+
 	addr, err := netip.ParseAddr(name)
-	return name == "" || name == "localhost" || strings.HasSuffix(name, ".localhost") ||
-		(err == nil && (canonicalAddr(addr) == localhost || addr == netip.IPv6Loopback() || canonicalAddr(addr).IsUnspecified()))
+	if err != nil {
+		return false
+	}
+	canonical := canonicalAddr(addr)
+	return canonical == localhost || addr == netip.IPv6Loopback() || canonical.IsUnspecified()
 }

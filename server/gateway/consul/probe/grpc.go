@@ -18,7 +18,7 @@ func (t *Target) grpcAddr() string {
 	return addr
 }
 
-// callGRPC uses gRPC's health protocol.
+// callGRPC probes the target with the gRPC health checking protocol.
 func (d *dialer) callGRPC(ctx context.Context, t *Target) (Status, string) {
 	addr, service, _ := strings.Cut(t.GRPC, "/")
 	creds := insecure.NewCredentials()
@@ -27,9 +27,17 @@ func (d *dialer) callGRPC(ctx context.Context, t *Target) (Status, string) {
 		creds = credentials.NewTLS(t.tlsConfig(host))
 	}
 
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
-		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return d.dial(ctx, "tcp", addr) }),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxOutput)), grpc.WithUserAgent("Consul Health Check"))
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		return d.dial(ctx, "tcp", addr)
+	}
+	conn, err := grpc.NewClient("passthrough:///"+addr,
+		grpc.WithTransportCredentials(creds),
+		grpc.WithNoProxy(),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithContextDialer(dial),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxOutput)),
+		grpc.WithUserAgent("Consul Health Check"),
+	)
 	if err != nil {
 		return Critical, err.Error()
 	}

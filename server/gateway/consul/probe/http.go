@@ -14,9 +14,11 @@ func (t *Target) httpRequest(ctx context.Context) (*http.Request, error) {
 	if err != nil {
 		return nil, err
 	}
-	if (r.URL.Scheme != "http" && r.URL.Scheme != "https") || r.URL.Host == "" {
+	isHTTP := r.URL.Scheme == "http" || r.URL.Scheme == "https"
+	if !isHTTP || r.URL.Host == "" {
 		return nil, fmt.Errorf("%q is no URL such as http://localhost:8080/health", t.HTTP)
 	}
+
 	r.Header.Set("User-Agent", "Consul Health Check")
 	r.Header.Set("Accept", "text/plain, text/*, */*")
 	for name, values := range t.Header {
@@ -34,9 +36,15 @@ func (d *dialer) callHTTP(ctx context.Context, t *Target) (Status, string) {
 		return Critical, err.Error()
 	}
 
-	// Connections are not reused, because the next call may be for the check of another machine.
-	transport := &http.Transport{DialContext: d.dial, TLSClientConfig: t.tlsConfig(r.URL.Hostname()), DisableKeepAlives: true, MaxResponseHeaderBytes: 64 << 10}
-	resp, err := transport.RoundTrip(r) // unlike http.Client, it follows no redirects
+	// Connections are not reused, because the next check may have been registered by another host.
+	transport := &http.Transport{
+		DialContext:            d.dial,
+		TLSClientConfig:        t.tlsConfig(r.URL.Hostname()),
+		DisableKeepAlives:      true,
+		MaxResponseHeaderBytes: 64 << 10,
+	}
+	// Unlike http.Client, RoundTrip does not follow redirects.
+	resp, err := transport.RoundTrip(r)
 	if err != nil {
 		return Critical, err.Error()
 	}
@@ -47,7 +55,8 @@ func (d *dialer) callHTTP(ctx context.Context, t *Target) (Status, string) {
 		return Critical, err.Error()
 	}
 
-	output := fmt.Sprintf("HTTP %s %s: %s Output: %s", r.Method, t.HTTP, resp.Status, strings.ToValidUTF8(string(body), "\uFFFD"))
+	text := strings.ToValidUTF8(string(body), "\uFFFD")
+	output := fmt.Sprintf("HTTP %s %s: %s Output: %s", r.Method, t.HTTP, resp.Status, text)
 	switch {
 	case resp.StatusCode >= 200 && resp.StatusCode < 300:
 		return Passing, output

@@ -1,8 +1,9 @@
-// Package probe calls services for Consul's health checks, by HTTP, TCP or gRPC.
+// Package probe runs Consul health checks over HTTP, TCP or gRPC.
 //
-// Whoever may register a check chooses the address to call, and can read the response. So a Caller calls only the
-// machine that has registered the check, and networks that the operator allows. It compares the resolved address right
-// before it connects, so DNS names, redirects and unusual spellings cannot lead elsewhere.
+// A user who registers a check chooses its target and can read the response. To prevent server-side request forgery, a
+// Caller connects only to the host that registered the check and to networks that the operator allows. It checks the
+// resolved address immediately before connecting, so DNS names, redirects and unusual address notations cannot bypass the
+// restriction.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package probe
@@ -69,12 +70,12 @@ func (t *Target) Validate() error {
 type Caller struct {
 	// Networks are allowed for all checks, besides the machine that has registered the check.
 	Networks []netip.Prefix
-	// Resolver looks up names; nil: the default resolver.
+	// Resolver looks up host names. If nil, the default resolver is used.
 	Resolver *net.Resolver
 }
 
-// Call calls a target for a check that was registered by machine, which is an address or a name. Users see output in
-// the API.
+// Call probes the target once. machine is the address or name of the host that registered the check. The output is visible
+// to API users.
 func (c *Caller) Call(ctx context.Context, machine string, t *Target) (status Status, output string) {
 	timeout := t.Timeout
 	if timeout <= 0 {
@@ -82,6 +83,7 @@ func (c *Caller) Call(ctx context.Context, machine string, t *Target) (status St
 	}
 	ctx, cancel := context.WithTimeout(ctx, min(timeout, MaxTimeout))
 	defer cancel()
+
 	d := &dialer{Caller: c, machine: machine}
 	switch {
 	case t.HTTP != "":
@@ -100,6 +102,7 @@ func (d *dialer) callTCP(ctx context.Context, t *Target) (Status, string) {
 		return Critical, err.Error()
 	}
 	defer conn.Close()
+
 	if t.TLS {
 		host, _, _ := net.SplitHostPort(t.TCP) // valid, because dial has parsed it, too
 		if err := tls.Client(conn, t.tlsConfig(host)).HandshakeContext(ctx); err != nil {
@@ -114,7 +117,11 @@ func (t *Target) tlsConfig(host string) *tls.Config {
 	if t.TLSServerName != "" {
 		host = t.TLSServerName
 	}
-	return &tls.Config{ServerName: host, InsecureSkipVerify: t.TLSSkipVerify, MinVersion: tls.VersionTLS12} //nolint:gosec // configured by the check
+	return &tls.Config{
+		ServerName:         host,
+		InsecureSkipVerify: t.TLSSkipVerify, //nolint:gosec // configured by the check
+		MinVersion:         tls.VersionTLS12,
+	}
 }
 
 var (
@@ -123,7 +130,7 @@ var (
 	errNeverAllowed = errors.New("health checks must not connect to link-local, multicast or unspecified addresses")
 )
 
-// rejectionReason returns the error for an address that allows has rejected.
+// rejectionReason returns the error for an address that dialer.allows rejected.
 func rejectionReason(addr netip.Addr) error {
 	if isNeverAllowed(addr) {
 		return errNeverAllowed

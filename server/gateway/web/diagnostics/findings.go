@@ -1,5 +1,5 @@
-// Package diagnostics evaluates the samples that the nodes of a cluster took of themselves in the last hour. It adds
-// them up for graphs, and finds problems. Each problem has the name of an alert.
+// Package diagnostics analyzes the metrics that the nodes of a cluster sampled in the last hour. It aggregates them for
+// graphs and detects problems. Each problem is named after the corresponding alert.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package diagnostics
@@ -19,7 +19,7 @@ type Finding struct {
 	// Alert is the name of the alert for the same problem.
 	Alert    string `json:"alert"`
 	Critical bool   `json:"critical"`
-	// Affected lists what is affected: a node, a shard or a backup in each line.
+	// Affected describes the affected nodes, shards or backups, one per line.
 	Affected []string `json:"about"`
 	// Text is the manual's explanation of the alert, in paragraphs. Text between backticks is code.
 	Text     []string `json:"text"`
@@ -37,13 +37,19 @@ type Cluster struct {
 // FindProblems returns the problems of a cluster, critical ones first.
 func FindProblems(c *Cluster) []Finding {
 	found := []Finding{}
-	for _, a := range docs.Alerts() {
-		find := alertRules[a.Name]
+	for _, alert := range docs.Alerts() {
+		find := alertRules[alert.Name]
 		if find == nil {
 			continue
 		}
-		if about := find(c); len(about) > 0 {
-			found = append(found, Finding{Alert: a.Name, Critical: a.Critical, Affected: about, Text: a.Text, Commands: append([]string{}, a.Commands...)})
+		if affected := find(c); len(affected) > 0 {
+			found = append(found, Finding{
+				Alert:    alert.Name,
+				Critical: alert.Critical,
+				Affected: affected,
+				Text:     alert.Text,
+				Commands: append([]string{}, alert.Commands...),
+			})
 		}
 	}
 	return found
@@ -60,7 +66,8 @@ var alertRules = map[string]func(c *Cluster) []string{
 				found = append(found, fmt.Sprintf("shard %d: %d failed in the last 10 seconds", s.ID, s.FailedCalls))
 			}
 		}
-		return append(found, forEachNode((*nodeSamples).gatewayProblems)(c)...)
+		gatewayRule := forEachNode((*nodeSamples).gatewayProblems)
+		return append(found, gatewayRule(c)...)
 	},
 	"KvdNodeDown": downNodes,
 	"KvdPlanWaits": func(c *Cluster) (found []string) {
@@ -74,14 +81,17 @@ var alertRules = map[string]func(c *Cluster) []string{
 	"KvdBackupOld": oldBackups,
 	"KvdMirrorBehind": func(c *Cluster) (found []string) {
 		for i := range c.Archives {
-			if name, ok := c.Archives[i].Mirror(); ok && c.Archives[i].Age() > time.Minute {
-				found = append(found, fmt.Sprintf("%s, %s behind", name, formatDuration(c.Archives[i].Age())))
+			archive := &c.Archives[i]
+			if name, ok := archive.Mirror(); ok && archive.Age() > time.Minute {
+				found = append(found, fmt.Sprintf("%s, %s behind", name, formatDuration(archive.Age())))
 			}
 		}
 		return found
 	},
-	"KvdLeadersChange": func(c *Cluster) []string { // the samples have only the sum over all shards
-		changes, shards := 0.0, float64(len(c.Health.Status.Shards)+1)
+	"KvdLeadersChange": func(c *Cluster) []string {
+		// The samples hold only the sum over all shards, so scale the threshold by the shard count.
+		shards := float64(len(c.Health.Status.Shards) + 1)
+		changes := 0.0
 		for i := range c.Nodes {
 			changes += (*nodeSamples)(&c.Nodes[i]).sumOfIncreases("kvd_shard_leaderships_total", 30*time.Minute)
 		}
@@ -92,18 +102,20 @@ var alertRules = map[string]func(c *Cluster) []string{
 	},
 
 	"KvdDiskNearlyFull": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.lastValue("kvd_disk_nearly_full") == 1, "%.0f MiB free", n.lastValue(freeBytesMetric)/mib)
+		nearlyFull := n.lastValue("kvd_disk_nearly_full") == 1
+		return n.findingIf(nearlyFull, "%.0f MiB free", n.lastValue(freeBytesMetric)/mib)
 	}),
 	"KvdDiskFills": forEachNode(func(n *nodeSamples) string {
 		used, free := n.lastValue(fileBytesMetric), n.lastValue(freeBytesMetric)
 		return n.findingIf(used > 0.7*(used+free), "%.0f%% used", 100*used/(used+free))
 	}),
 	"KvdMovesWait": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.overflowShare("kvd_move_wait_seconds", 10*time.Minute) > 0.01, "slot moves are delaying writes")
+		slowShare := n.overflowShare("kvd_move_wait_seconds", 10*time.Minute)
+		return n.findingIf(slowShare > 0.01, "slot moves are delaying writes")
 	}),
 	"KvdReplicaStale": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_shard_staleness_seconds", time.Minute, magnitudeAbove(10)), "%s behind",
-			formatSeconds(n.lastValue("kvd_shard_staleness_seconds")))
+		stale := n.holdsThroughout("kvd_shard_staleness_seconds", time.Minute, magnitudeAbove(10))
+		return n.findingIf(stale, "%s behind", formatSeconds(n.lastValue("kvd_shard_staleness_seconds")))
 	}),
 	"KvdDiskSlow": func(c *Cluster) (found []string) {
 		for _, n := range c.Health.Status.Nodes {
@@ -119,39 +131,43 @@ var alertRules = map[string]func(c *Cluster) []string{
 		return n.findingIf(share > 0.25, "waits for a CPU %.0f%% of the time", 100*share)
 	}),
 	"KvdWritesQueue": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20)), "%.0f MiB queued",
-			n.lastValue("kvd_shard_queue_bytes")/mib)
+		backlogged := n.holdsThroughout("kvd_shard_queue_bytes", 30*time.Second, magnitudeAbove(12<<20))
+		return n.findingIf(backlogged, "%.0f MiB queued", n.lastValue("kvd_shard_queue_bytes")/mib)
 	}),
 	"KvdCheckpointsSlow": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_store_memtable_share", time.Minute, magnitudeAbove(0.8)), "memtables are %.0f%% full",
-			100*n.lastValue("kvd_store_memtable_share"))
+		nearlyFull := n.holdsThroughout("kvd_store_memtable_share", time.Minute, magnitudeAbove(0.8))
+		return n.findingIf(nearlyFull, "memtables are %.0f%% full", 100*n.lastValue("kvd_store_memtable_share"))
 	}),
 	"KvdLogGrows": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_nodelog_segments", 15*time.Minute, magnitudeAbove(5)) &&
-			n.lastValue("kvd_nodelog_bytes") > 3*n.lastValue("kvd_nodelog_live_bytes"),
-			"the Raft log is %.0f MiB", n.lastValue("kvd_nodelog_bytes")/mib)
+		manySegments := n.holdsThroughout("kvd_nodelog_segments", 15*time.Minute, magnitudeAbove(5))
+		logBytes := n.lastValue("kvd_nodelog_bytes")
+		mostlyGarbage := logBytes > 3*n.lastValue("kvd_nodelog_live_bytes")
+		return n.findingIf(manySegments && mostlyGarbage, "the Raft log is %.0f MiB", logBytes/mib)
 	}),
 	"KvdReadsFail": forEachNode(func(n *nodeSamples) string {
 		failed := n.sumOfIncreases("kvd_shard_read_round_failures_total", time.Minute)
-		return n.findingIf(failed > 0 && n.sumOfIncreases("kvd_shard_read_round_failures_total", recentPeriod) > failed, "%.0f failures in the last minute", failed)
+		recurring := failed > 0 && n.sumOfIncreases("kvd_shard_read_round_failures_total", recentPeriod) > failed
+		return n.findingIf(recurring, "%.0f failures in the last minute", failed)
 	}),
 	"KvdClockWrong": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_clock_offset_seconds", time.Minute, magnitudeAbove(1)), "offset of %s",
-			formatSeconds(math.Abs(n.lastValue("kvd_clock_offset_seconds"))))
+		skewed := n.holdsThroughout("kvd_clock_offset_seconds", time.Minute, magnitudeAbove(1))
+		offset := math.Abs(n.lastValue("kvd_clock_offset_seconds"))
+		return n.findingIf(skewed, "offset of %s", formatSeconds(offset))
 	}),
 	"KvdCertificateEnds": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.lastValue("kvd_certificate_warning") == 1, "see the Nodes page for details")
 	}),
-	// Two samples, because a node that has just started may still be finding out how old transactions have ended.
+	// Require two samples, because a node that has just started may still be resolving old transactions.
 	"KvdTxnInDoubt": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10)), "in doubt for %s",
-			formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
+		inDoubt := n.holdsThroughout("kvd_txn_in_doubt_seconds", 2*n.Every, magnitudeAbove(10))
+		return n.findingIf(inDoubt, "in doubt for %s", formatSeconds(n.lastValue("kvd_txn_in_doubt_seconds")))
 	}),
 	"KvdTxnTorn": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.lastValue("kvd_fsm_commit_violations_total") > 0, "see the node's error log")
 	}),
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
-		return n.findingIf(n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute) > 0.01, "p99 contention time is above 800 ms")
+		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
+		return n.findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
 	"KvdMemoryPressure":     forEachNode((*nodeSamples).memoryPressure),
 	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
@@ -176,7 +192,7 @@ func forEachNode(find func(n *nodeSamples) string) func(*Cluster) []string {
 	}
 }
 
-// findingIf returns a line about the node if a condition holds, and otherwise an empty one.
+// findingIf returns a message prefixed with the node's ID if condition is true, and "" otherwise.
 func (n *nodeSamples) findingIf(condition bool, format string, args ...any) string {
 	if !condition {
 		return ""
@@ -184,7 +200,8 @@ func (n *nodeSamples) findingIf(condition bool, format string, args ...any) stri
 	return n.Node + ": " + fmt.Sprintf(format, args...)
 }
 
-// gatewayProblems describes the failed and the slow requests at a node's gateways. Shards do not see those that never reach them.
+// gatewayProblems describes failed and slow requests at a node's gateways. Shard metrics miss requests that never reach a
+// shard.
 func (n *nodeSamples) gatewayProblems() string {
 	var problems []string
 	for _, f := range n.Figures {
@@ -219,6 +236,7 @@ func (c *Cluster) openMoves() []client.Move {
 	return c.Members.Open
 }
 
+// shardsWithoutSpare finds the shards that would lose quorum if one more replica failed.
 func shardsWithoutSpare(c *Cluster) []string {
 	var ids []uint32
 	for _, s := range c.Health.Status.Shards {
@@ -228,7 +246,9 @@ func shardsWithoutSpare(c *Cluster) []string {
 				alive++
 			}
 		}
-		if len(s.Replicas) > 2 && s.Leader != "" && alive == len(s.Replicas)/2+1 {
+
+		atBareQuorum := len(s.Replicas) > 2 && alive == len(s.Replicas)/2+1
+		if atBareQuorum && s.Leader != "" {
 			ids = append(ids, s.ID)
 		}
 	}
@@ -252,11 +272,13 @@ func shardFinding(ids []uint32, c *Cluster) []string {
 	if len(ids) == 0 {
 		return nil
 	}
+
 	var listed []string
 	for _, id := range ids[:min(len(ids), maxListedShards)] {
 		listed = append(listed, fmt.Sprint(id))
 	}
 	names := strings.Join(listed, ", ")
+
 	switch {
 	case len(ids) == len(c.Health.Status.Shards):
 		return []string{"all shards"}
@@ -274,6 +296,7 @@ func downNodes(c *Cluster) (found []string) {
 		if n.Alive {
 			continue
 		}
+
 		text := n.ID
 		if c.Members != nil {
 			for _, m := range c.Members.Nodes {
@@ -299,7 +322,9 @@ func oldBackups(c *Cluster) (found []string) {
 			found = append(found, fmt.Sprintf("%s, %s old", a.Archive, formatDuration(a.Age())))
 		}
 	}
-	if len(found) == 0 && newest != math.MaxInt64 && newest > 26*time.Hour {
+
+	allOld := newest != math.MaxInt64 && newest > 26*time.Hour
+	if len(found) == 0 && allOld {
 		found = append(found, fmt.Sprintf("the latest backup is %s old", formatDuration(newest)))
 	}
 	return found

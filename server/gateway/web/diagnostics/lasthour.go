@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 )
 
-// HourSummary is the last hour of a cluster, for graphs. The names of its JSON fields are a stable API.
+// HourSummary holds a cluster's metrics for the last hour, for graphs. Its JSON field names are a stable API.
 type HourSummary struct {
 	EveryMS int64 `json:"every_ms"` // sampling interval
 	// Figures are sums over the reachable nodes, newest last. A value is null if no node has a sample.
@@ -27,29 +27,28 @@ type HourSummary struct {
 	Silences []Silence `json:"silences"`
 }
 
-// Node is the present state of a node.
+// Node is the current state of a node.
 type Node struct {
 	ID             string  `json:"id"`
 	Problem        string  `json:"problem,omitempty"` // why the node has no samples
 	OldestSampleMS int64   `json:"reach_ms"`          // age of the oldest sample
 	CPU            float64 `json:"cpu"`               // processors in use
 	MemoryBytes    float64 `json:"memory_bytes"`
-	DiskShare      float64 `json:"disk_share"` // used share of the space for data, 0 to 1
-	// SlowSyncMS is the mean duration of a write to the log, in the newest sample with writes; null: there were none
-	// recently.
+	DiskShare      float64 `json:"disk_share"` // fraction of the data space in use, 0 to 1
+	// SlowSyncMS is the mean log append latency in the newest sample with writes, or null if there were no recent writes.
 	SlowSyncMS *float64 `json:"slow_sync_ms"`
 
 	MemoryBudget *MemoryBudget `json:"memory_budget,omitempty"`
 }
 
-// Silence is a time in which the other nodes could not reach a node.
+// Silence is a period during which a node was unreachable from the other nodes.
 type Silence struct {
 	Node       string `json:"node"`
 	BeganAgoMS int64  `json:"began_ms"` // how long ago it began
-	EndedAgoMS *int64 `json:"ended_ms"` // how long ago it ended; null: the node is still unreachable
+	EndedAgoMS *int64 `json:"ended_ms"` // how long ago it ended, or null if it is ongoing
 }
 
-// Values are samples. NaN stands for a missing one, which becomes null in JSON.
+// Values is a series of samples. NaN marks a missing sample and is encoded as null.
 type Values []float64
 
 // MarshalJSON implements json.Marshaler. Four digits are enough for a graph.
@@ -69,7 +68,7 @@ func (v Values) MarshalJSON() ([]byte, error) {
 	return append(out, ']'), nil
 }
 
-// HourFigures are the figures that SummarizeHour needs.
+// HourFigures names the time series that SummarizeHour needs.
 var HourFigures = append([]string{
 	"reads", "writes", "refused", "failed", "seconds", appendSecondsMetric, appendCountMetric,
 	"process_cpu_seconds_total", "process_resident_memory_bytes", fileBytesMetric, freeBytesMetric,
@@ -92,28 +91,39 @@ func SummarizeHour(nodes []client.NodeMetrics) HourSummary {
 	}
 
 	f := &out.Figures
-	for name, to := range map[string]*Values{"reads": &f.Reads, "writes": &f.Writes, "refused": &f.Refused, "failed": &f.Failed} {
-		*to = sumFigures(nodes, func(x client.TimeSeries) bool { return x.Name == name })
-		for i := range *to {
-			(*to)[i] *= 1000 / float64(out.EveryMS)
+	rates := map[string]*Values{
+		"reads":   &f.Reads,
+		"writes":  &f.Writes,
+		"refused": &f.Refused,
+		"failed":  &f.Failed,
+	}
+	for name, rate := range rates {
+		values := sumFigures(nodes, func(series client.TimeSeries) bool { return series.Name == name })
+		// Convert counts per sample to counts per second.
+		for i := range values {
+			values[i] *= 1000 / float64(out.EveryMS)
 		}
+		*rate = values
 	}
 	f.MedianMS, f.SlowMS = callDurationPercentiles(nodes)
 	return out
 }
 
-// summary returns the present state of a node.
+// summary returns the current state of a node.
 func (n *nodeSamples) summary() Node {
 	out := Node{ID: n.Node}
 	if n.Err != nil {
 		out.Problem = view.OneLine(n.Err.Error())
 		return out
 	}
+
 	out.OldestSampleMS = n.oldestAge().Milliseconds()
 	out.CPU = n.lastValue("process_cpu_seconds_total") / n.Every.Seconds()
 	out.MemoryBytes = n.lastValue("process_resident_memory_bytes")
 	out.MemoryBudget = n.memoryBudget()
-	if used, free := n.lastValue(fileBytesMetric), n.lastValue(freeBytesMetric); used+free > 0 {
+	used := n.lastValue(fileBytesMetric)
+	free := n.lastValue(freeBytesMetric)
+	if used+free > 0 {
 		out.DiskShare = used / (used + free)
 	}
 	if mean := n.meanAppendSeconds(); !math.IsNaN(mean) {
@@ -122,31 +132,33 @@ func (n *nodeSamples) summary() Node {
 	return out
 }
 
-// recentPeriod is the time over which recent samples are added up where a single one would have too few events.
+// recentPeriod is the aggregation window for metrics that have too few events in a single sample.
 const recentPeriod = 5 * time.Minute
 
 // sumFigures adds up the matching time series of all nodes, aligning samples by age.
 func sumFigures(nodes []client.NodeMetrics, matches func(client.TimeSeries) bool) Values {
 	var backwards Values // the newest first
-	for _, n := range nodes {
-		if n.Every <= 0 {
+	for _, node := range nodes {
+		if node.Every <= 0 {
 			continue
 		}
 
-		missing := int(max(0, n.Age-n.Every/2) / n.Every) // newer samples that this node does not have
-		for _, f := range n.Figures {
-			if !matches(f) {
+		// A node whose newest sample is old contributes nothing to the most recent positions.
+		missing := int(max(0, node.Age-node.Every/2) / node.Every)
+		for _, series := range node.Figures {
+			if !matches(series) {
 				continue
 			}
 
-			for i, v := range slices.Backward(f.Values) {
-				index := missing + len(f.Values) - 1 - i
+			for i, v := range slices.Backward(series.Values) {
+				index := missing + len(series.Values) - 1 - i
 				for len(backwards) <= index {
 					backwards = append(backwards, math.NaN())
 				}
-				switch sum := backwards[index]; {
-				case v != v:
-				case math.IsNaN(sum):
+				switch {
+				case math.IsNaN(float64(v)):
+				// The sample is missing.
+				case math.IsNaN(backwards[index]):
 					backwards[index] = float64(v)
 				default:
 					backwards[index] += float64(v)
@@ -184,7 +196,8 @@ func callDurationPercentiles(nodes []client.NodeMetrics) (median, p99 Values) {
 				b = append(b, bucket{bound, count})
 			}
 		}
-		median, p99 = append(median, 1000*b.quantile(0.5)), append(p99, 1000*b.quantile(0.99))
+		median = append(median, 1000*b.quantile(0.5))
+		p99 = append(p99, 1000*b.quantile(0.99))
 	}
 	return median, p99
 }

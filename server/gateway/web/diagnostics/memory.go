@@ -39,14 +39,15 @@ func (n *nodeSamples) memoryBudget() *MemoryBudget {
 	if budget.LimitBytes == 0 {
 		return nil
 	}
+
 	other := n.lastValue(memoryUsedMetric)
 	for _, group := range memoryGroups {
 		used := n.lastValue(memoryGroupMetric(group))
-		budget.Consumers = append(budget.Consumers, MemoryConsumer{group, used})
+		budget.Consumers = append(budget.Consumers, MemoryConsumer{Name: group, UsedBytes: used})
 		other -= used
 	}
 	// Samples are rounded to float32, so the remainder can be slightly negative.
-	budget.Consumers = append(budget.Consumers, MemoryConsumer{"other", max(0, other)})
+	budget.Consumers = append(budget.Consumers, MemoryConsumer{Name: "other", UsedBytes: max(0, other)})
 	return budget
 }
 

@@ -19,40 +19,46 @@ func (n *nodeSamples) oldestAge() time.Duration {
 	return time.Duration(len(n.Figures[0].Values)-1)*n.Every + n.Age
 }
 
-// lastValue returns the newest value of a figure, or 0.
-func (n *nodeSamples) lastValue(figure string) float64 {
+// lastValue returns the newest value of a metric, or 0 if it is missing.
+func (n *nodeSamples) lastValue(metric string) float64 {
 	for _, f := range n.Figures {
-		if v := f.Values; f.Name == figure && len(v) > 0 && v[len(v)-1] == v[len(v)-1] {
-			return float64(v[len(v)-1])
+		if f.Name != metric || len(f.Values) == 0 {
+			continue
+		}
+		if last := float64(f.Values[len(f.Values)-1]); !math.IsNaN(last) {
+			return last
 		}
 	}
 	return 0
 }
 
-// lastValues returns the values of the last samples that cover a duration.
+// lastValues returns the suffix of values that covers the last d.
 func (n *nodeSamples) lastValues(d time.Duration, values []float32) []float32 {
 	if n.Every <= 0 {
 		return nil
 	}
-	return values[max(0, len(values)-int(d/n.Every)):]
+	count := int(d / n.Every)
+	return values[max(0, len(values)-count):]
 }
 
-// sumOfIncreases returns the sum of a figure's increases within a duration.
-func (n *nodeSamples) sumOfIncreases(figure string, d time.Duration) (sum float64) {
+// sumOfIncreases returns the total increase of a counter in the last d.
+func (n *nodeSamples) sumOfIncreases(metric string, d time.Duration) (sum float64) {
 	for _, f := range n.Figures {
-		if f.Name == figure {
+		if f.Name == metric {
 			sum += sumValues(n.lastValues(d, f.Values))
 		}
 	}
 	return sum
 }
 
-// holdsThroughout reports whether a condition has held in all samples of a duration.
-func (n *nodeSamples) holdsThroughout(figure string, d time.Duration, holds func(float64) bool) bool {
+// holdsThroughout reports whether every sample in the last d satisfies holds. It returns false if the samples do not cover
+// d.
+func (n *nodeSamples) holdsThroughout(metric string, d time.Duration, holds func(float64) bool) bool {
 	for _, f := range n.Figures {
-		if f.Name != figure {
+		if f.Name != metric {
 			continue
 		}
+
 		last := n.lastValues(d, f.Values)
 		for _, v := range last {
 			if !holds(float64(v)) {
@@ -64,8 +70,8 @@ func (n *nodeSamples) holdsThroughout(figure string, d time.Duration, holds func
 	return false
 }
 
-// overflowShare returns the share of a histogram's latest observations that were above its largest finite bound. NaN: there
-// were no observations within d.
+// overflowShare returns the fraction of a histogram's observations in the last d that exceeded its largest finite bound,
+// or NaN if there were no observations.
 func (n *nodeSamples) overflowShare(metric string, d time.Duration) float64 {
 	overflow, total := 0.0, 0.0
 	for _, f := range n.Figures {
@@ -81,9 +87,8 @@ func (n *nodeSamples) overflowShare(metric string, d time.Duration) float64 {
 	return overflow / total
 }
 
-// meanAppendSeconds returns the mean duration of a write to the log in seconds, from the newest sample with writes.
-// Over more samples, a disk that has just become slow would be hidden by the many quick writes before. NaN: there were
-// no writes recently.
+// meanAppendSeconds returns the mean log append latency in the newest sample with writes, or NaN if there were no recent
+// writes. With a longer window, the many earlier fast writes would hide a disk that has just become slow.
 func (n *nodeSamples) meanAppendSeconds() float64 {
 	var sums, counts []float32
 	for _, f := range n.Figures {
@@ -94,6 +99,7 @@ func (n *nodeSamples) meanAppendSeconds() float64 {
 			counts = n.lastValues(recentPeriod, f.Values)
 		}
 	}
+
 	for i, count := range slices.Backward(counts) {
 		if count > 0 && i < len(sums) {
 			return float64(sums[i] / count)
@@ -104,7 +110,7 @@ func (n *nodeSamples) meanAppendSeconds() float64 {
 
 func sumValues(values []float32) (sum float64) {
 	for _, v := range values {
-		if v == v { // false for NaN: the sample is missing
+		if !math.IsNaN(float64(v)) {
 			sum += float64(v)
 		}
 	}
@@ -119,8 +125,8 @@ type bucket struct {
 // buckets are a histogram, sorted by bound. The buckets of several nodes can be added, but percentiles cannot.
 type buckets []bucket
 
-// quantile interpolates within a bucket, as Prometheus does. In the last, unbounded bucket it returns the highest
-// finite bound. NaN: the histogram is empty.
+// quantile interpolates within a bucket, as Prometheus does. In the last, unbounded bucket it returns the highest finite
+// bound. It returns NaN if the histogram is empty.
 func (b buckets) quantile(q float64) float64 {
 	total := 0.0
 	for _, x := range b {
@@ -130,7 +136,8 @@ func (b buckets) quantile(q float64) float64 {
 		return math.NaN()
 	}
 
-	rank, lowerBound := q*total, 0.0
+	rank := q * total
+	lowerBound := 0.0
 	for _, x := range b {
 		if x.count > 0 && rank <= x.count {
 			if math.IsInf(x.upperBound, 1) {

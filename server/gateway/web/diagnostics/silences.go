@@ -22,16 +22,18 @@ func findSilences(nodes []client.NodeMetrics) []Silence {
 			}
 		}
 
+		// Merge overlapping reports, oldest first. Began and Ended are ages, so larger means earlier.
 		slices.SortFunc(reports, func(a, b client.Outage) int { return cmp.Compare(b.Began, a.Began) })
 		for len(reports) > 0 {
 			first := reports[0]
 			ended := reports[0].Ended
 			overlapping := 0
-			for _, s := range reports {
-				if s.Began < ended { // times are ages, so s began after the outage had ended
-					break
+			for _, report := range reports {
+				if report.Began < ended {
+					break // a later outage
 				}
-				ended, overlapping = min(ended, s.Ended), overlapping+1
+				ended = min(ended, report.Ended)
+				overlapping++
 			}
 
 			reports = reports[overlapping:]
@@ -47,7 +49,8 @@ func findSilences(nodes []client.NodeMetrics) []Silence {
 func countObservers(nodes []client.NodeMetrics, target string, ago time.Duration) (n int) {
 	for i := range nodes {
 		observer := (*nodeSamples)(&nodes[i])
-		if observer.Node != target && observer.Err == nil && observer.oldestAge() >= ago {
+		isReachablePeer := observer.Node != target && observer.Err == nil
+		if isReachablePeer && observer.oldestAge() >= ago {
 			n++
 		}
 	}
