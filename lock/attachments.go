@@ -20,7 +20,7 @@ type attachmentID struct {
 // MaxAttachedBytes bounds the attached keys of a shard, which are in memory. Prepared transactions may exceed it.
 const MaxAttachedBytes = 256 << 20
 
-// attachedOverhead is about how many bytes of memory an attached key needs besides the key itself.
+// attachedOverhead is the approximate memory overhead of an attached key, in bytes.
 const attachedOverhead = 150
 
 // attachments holds the attachments in a shard's slots. The name of an attachment's record is its id, and the name of
@@ -29,22 +29,22 @@ type attachments struct {
 	records Records
 
 	mu                sync.RWMutex                   // guards the fields below
-	attachmentsByName btree.Map[string, *attachment] // by the name of the record
+	attachmentsByName btree.Map[string, *attachment] // keyed by record name
 	attachedBytes     int                            // memory for all attached keys
 }
 
-// attachment allows keys of one slot to be attached to one lease, and has these keys.
+// attachment holds the keys of one slot that are attached to one lease. It must exist before a key can be attached.
 type attachment struct {
 	keys       btree.Set[string]
 	closed     bool   // the lease has ended, so only transactions that are already prepared may attach keys
 	leaseOwner uint64 // 0 if the lease has no owner
 }
 
-// attachmentIDBytes is the length of an attachmentID in the name of a record.
+// attachmentIDBytes is the encoded length of an attachmentID: the lease ID followed by the slot.
 const attachmentIDBytes = 8 + 2
 
-// Values of records. The record of an attached key has presentValue. The record of an attachment begins with presentValue or
-// closedValue, and the owner of the lease follows, if it has one.
+// Record values. An attached key is stored as presentValue. An attachment is stored as presentValue or closedValue,
+// followed by the lease's owner, if any.
 var (
 	presentValue = []byte{1}
 	closedValue  = []byte{2}
@@ -62,11 +62,12 @@ func (a *attachment) value() []byte {
 	return binary.BigEndian.AppendUint64(slices.Clone(state), a.leaseOwner)
 }
 
-// parseAttachment parses the value of an attachment's record. It returns nil if that is malformed.
+// parseAttachment parses the value of an attachment's record. It returns nil if the value is malformed.
 func parseAttachment(value []byte) *attachment {
 	a := new(attachment)
-	if len(value) == 1+8 {
-		a.leaseOwner, value = binary.BigEndian.Uint64(value[1:]), value[:1]
+	if hasOwner := len(value) == 1+8; hasOwner {
+		a.leaseOwner = binary.BigEndian.Uint64(value[1:])
+		value = value[:1]
 	}
 	a.closed = bytes.Equal(value, closedValue)
 	if !a.closed && !bytes.Equal(value, presentValue) {
@@ -87,12 +88,13 @@ func (id attachmentID) recordKey(key string) string {
 func (s *attachments) load() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.attachmentsByName, s.attachedBytes = btree.Map[string, *attachment]{}, 0
+	s.attachmentsByName = btree.Map[string, *attachment]{}
+	s.attachedBytes = 0
 	return s.records.Each(s.addRecord)
 }
 
-// addRecord adds what a record has: an attachment or an attached key. An attachment must come before its keys. The caller
-// holds mu.
+// addRecord loads an attachment or an attached key from its record. An attachment must precede its keys. The caller holds
+// mu.
 func (s *attachments) addRecord(name string, value []byte) error {
 	parsed, err := parseAttached(name, value)
 	if err != nil {
@@ -102,6 +104,7 @@ func (s *attachments) addRecord(name string, value []byte) error {
 		s.attachmentsByName.Set(name, parsed)
 		return nil
 	}
+
 	a, ok := s.attachmentsByName.Get(name[:attachmentIDBytes])
 	if !ok {
 		return fmt.Errorf("record %q of attached keys: %w: its attachment is missing", name, ErrMalformedRecord)
@@ -118,6 +121,7 @@ func parseAttached(name string, value []byte) (*attachment, error) {
 	case len(name) > attachmentIDBytes:
 		return nil, nil
 	}
+
 	a := parseAttachment(value)
 	if a == nil {
 		return nil, fmt.Errorf("record %q of attached keys: %w: value %x", name, ErrMalformedRecord, value)
@@ -125,7 +129,7 @@ func parseAttached(name string, value []byte) (*attachment, error) {
 	return a, nil
 }
 
-// insert adds the key in the name of a record. The caller holds mu.
+// insert adds the key that is encoded in a record name to a. The caller holds mu.
 func (s *attachments) insert(a *attachment, name string) {
 	a.keys.Insert(name[attachmentIDBytes:])
 	s.attachedBytes += len(name) + attachedOverhead
@@ -137,7 +141,7 @@ func (s *attachments) get(id attachmentID) *attachment {
 	return a
 }
 
-// has reports whether an attachment exists, and whether keys may be attached by it.
+// has reports whether an attachment exists, and whether it accepts new keys.
 func (s *attachments) has(id attachmentID) (exists, open bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -149,9 +153,11 @@ func (s *attachments) has(id attachmentID) (exists, open bool) {
 func (s *attachments) owner(lease uint64) (user uint64, known bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
+
 	first := attachmentID{lease: lease}.recordKey("")
+	leasePrefix := first[:8]
 	s.attachmentsByName.Ascend(first, func(name string, a *attachment) bool {
-		known = strings.HasPrefix(name, first[:8])
+		known = strings.HasPrefix(name, leasePrefix)
 		if known {
 			user = a.leaseOwner
 		}
@@ -192,9 +198,11 @@ func (s *attachments) drop(id attachmentID) {
 func (s *attachments) attach(id attachmentID, key []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	a, name := s.get(id), id.recordKey(string(key))
+	a := s.get(id)
+	name := id.recordKey(string(key))
 	if a == nil || a.keys.Contains(name[attachmentIDBytes:]) {
-		return // attached already; fsm has checked that the attachment exists
+		// The key is already attached. Package fsm has checked that the attachment exists.
+		return
 	}
 	s.insert(a, name)
 	s.records.Put(name, presentValue)
@@ -224,7 +232,7 @@ func (s *attachments) full() bool {
 	return s.attachedBytes > MaxAttachedBytes
 }
 
-// keysInSlot returns the first keys of an attachment, at most limit.
+// keysInSlot returns up to limit keys of an attachment, in order.
 func (s *attachments) keysInSlot(id attachmentID, limit int) (keys [][]byte, more bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -234,13 +242,15 @@ func (s *attachments) keysInSlot(id attachmentID, limit int) (keys [][]byte, mor
 	return keys, more
 }
 
-// keys returns the first keys of a lease in all slots, at most limit.
+// keys returns up to limit keys of a lease, sorted by slot and key.
 func (s *attachments) keys(lease uint64, limit int) (keys [][]byte, more bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
+
 	first := attachmentID{lease: lease}.recordKey("")
+	leasePrefix := first[:8]
 	s.attachmentsByName.Ascend(first, func(name string, a *attachment) bool {
-		if !strings.HasPrefix(name, first[:8]) {
+		if !strings.HasPrefix(name, leasePrefix) {
 			return false
 		}
 		keys, more = a.appendKeys(keys, limit)
@@ -249,8 +259,7 @@ func (s *attachments) keys(lease uint64, limit int) (keys [][]byte, more bool) {
 	return keys, more
 }
 
-// appendKeys appends keys of the attachment to keys, which may then have up to limit elements. more reports whether
-// some are left.
+// appendKeys appends the attachment's keys until keys has limit elements. more reports whether any were omitted.
 func (a *attachment) appendKeys(keys [][]byte, limit int) (result [][]byte, more bool) {
 	a.keys.Scan(func(key string) bool {
 		more = len(keys) == limit

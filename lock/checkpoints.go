@@ -39,19 +39,23 @@ func (l *Leases) ClearCheckpoint(id uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if lease, ok := l.leasesByID.Get(id); ok {
-		l.setCheckpoint(id, lease, 0, 0)
+		l.setCheckpoint(id, lease, 0 /* elapsedMs */, 0 /* clockMs */)
 	}
 }
 
 // ClearCheckpoints removes the checkpoints of all leases in slots.
 func (l *Leases) ClearCheckpoints(slots *slot.Set) {
-	l.updateInSlots(slots, func(id uint64, lease *lease) { l.setCheckpoint(id, lease, 0, 0) })
+	l.updateInSlots(slots, func(id uint64, lease *lease) {
+		l.setCheckpoint(id, lease, 0 /* elapsedMs */, 0 /* clockMs */)
+	})
 }
 
 // PauseCheckpoints detaches the checkpoints of the leases in slots from this shard's clock, and keeps their elapsed
 // time. They are then valid in any shard.
 func (l *Leases) PauseCheckpoints(slots *slot.Set) {
-	l.updateInSlots(slots, func(id uint64, lease *lease) { l.setCheckpoint(id, lease, lease.elapsedMs(l.clockMs), 0) })
+	l.updateInSlots(slots, func(id uint64, lease *lease) {
+		l.setCheckpoint(id, lease, lease.elapsedMs(l.clockMs), 0 /* clockMs */)
+	})
 }
 
 // updateInSlots calls update for each lease in slots, with mu held.
@@ -69,7 +73,8 @@ func (l *Leases) updateInSlots(slots *slot.Set, update func(id uint64, lease *le
 // setCheckpoint changes the checkpoint of a lease. The caller holds mu.
 func (l *Leases) setCheckpoint(id uint64, lease *lease, elapsedMs, clockMs uint64) {
 	if lease.pb.ElapsedMs != elapsedMs || lease.pb.ClockMs != clockMs {
-		lease.pb.ElapsedMs, lease.pb.ClockMs = elapsedMs, clockMs
+		lease.pb.ElapsedMs = elapsedMs
+		lease.pb.ClockMs = clockMs
 		l.save(id, lease)
 	}
 }

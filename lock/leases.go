@@ -19,18 +19,17 @@ const (
 	MaxLeases = 1 << 20
 	// revisionShift fits a revision (53 bits) into the number of a lease (50 bits).
 	revisionShift = 3
-	// Below level.Succession, numbers only count up.
-	// A recovery from a lost quorum continues Raft terms at the next multiple of 2^termEraBits, and may lose
-	// the last leases. So the numbers of leases then continue at the next multiple of 2^numberEraBits.
-	// Otherwise a client could take a new lease for its lost one.
+	// Below level.Succession, lease numbers are a plain counter. Quorum-loss recovery may lose the latest leases, and advances
+	// the Raft term to the next multiple of 2^termEraBits. Lease numbers then skip to the next multiple of 2^numberEraBits, so
+	// that a client cannot mistake a new lease for its lost one.
 	termEraBits   = 32
 	numberEraBits = 40
 )
 
-// UnusedID returns an id with the same owner slot as a lease. No lease ever gets it.
+// UnusedID returns an ID that has the same owner slot as lease, but is never assigned.
 func UnusedID(lease uint64) uint64 { return lease | (1<<slot.LeaseSlotShift - 1) }
 
-// Names of records: the number of the last lease and the lease clock have one record each, and each lease has its own.
+// Record keys. There is one record for the last lease number, one for the lease clock, and one per lease.
 const (
 	numberRecordKey   = "n"
 	clockRecordKey    = "c"
@@ -57,7 +56,7 @@ type LeaseInfo struct {
 	Aging         bool     // ElapsedMs rises with the lease clock
 }
 
-// Leases holds the leases of a shard, and the attachments in its slots, which may be of leases in other shards.
+// Leases holds a shard's leases and the attachments in its slots. An attachment may belong to a lease in another shard.
 type Leases struct {
 	records     Records
 	wakes       pendingWakes
@@ -75,7 +74,11 @@ type Leases struct {
 
 // NewLeases returns leases that are stored in records, and attachments that are stored in attached. Load reads them.
 func NewLeases(records, attached Records) *Leases {
-	return &Leases{records: records, attachments: attachments{records: attached}, countByUser: make(map[uint64]int)}
+	return &Leases{
+		records:     records,
+		attachments: attachments{records: attached},
+		countByUser: make(map[uint64]int),
+	}
 }
 
 // Load replaces the in-memory state with the content of the records.
@@ -103,6 +106,7 @@ func (l *Leases) Load() error {
 			l.clockMs, err = parseNumber(key, value)
 			return err
 		}
+
 		id, lease, err := parseLease(key, value)
 		if err == nil {
 			l.insert(id, lease)
@@ -161,7 +165,8 @@ func (l *Leases) CountOwnedBy(user uint64) int {
 	return l.countByUser[user]
 }
 
-// Publish wakes the goroutines that wait for the changes since the last call. Call it once these can be read.
+// Publish wakes the goroutines waiting for changes made since the last call. Call it once those changes are visible to
+// readers.
 func (l *Leases) Publish() { l.wakes.wakeAll() }
 
 // SetIDsFromRevisions sets how Grant numbers the leases of the next log entry.
@@ -177,10 +182,12 @@ func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint6
 	if l.leasesByID.Len() >= MaxLeases && !pb.ForKey {
 		return 0, false
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	number := max(l.lastNumber, term>>termEraBits<<numberEraBits) + 1
+	eraStart := term >> termEraBits << numberEraBits
+	number := max(l.lastNumber, eraStart) + 1
 	if l.idsFromRevisions {
 		number = max(number, pb.Revision>>revisionShift)
 		if isOdd := number%2 == 1; isOdd != pb.Copy {
@@ -235,6 +242,7 @@ func leaseRecordKey(id uint64) string {
 func (l *Leases) End(id uint64) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	lease, ok := l.leasesByID.Get(id)
 	switch {
 	case !ok || lease.pb.Ending:
@@ -243,13 +251,14 @@ func (l *Leases) End(id uint64) bool {
 		l.remove(id, lease)
 		return true
 	}
+
 	lease.pb.Ending = true
 	l.ending.Insert(id)
 	l.save(id, lease)
 	return true
 }
 
-// remove removes a lease, and has Publish wake the goroutines that wait for that. The caller holds mu.
+// remove deletes a lease. The next Publish wakes its waiters. The caller holds mu.
 func (l *Leases) remove(id uint64, lease *lease) {
 	l.wakes.add(&lease.gone)
 	l.leasesByID.Delete(id)
@@ -281,12 +290,15 @@ func (l *Leases) RemoveEnded(id uint64) {
 func (l *Leases) RecordSlot(id uint64, s uint16) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	lease, ok := l.leasesByID.Get(id)
 	if !ok || lease.pb.Ending {
 		return false
 	}
+
 	if !slices.Contains(lease.pb.Slots, uint32(s)) {
-		lease.pb.Slots = append(slices.Clip(lease.pb.Slots), uint32(s)) // a copy: LeaseInfo shares the old slice
+		// Clip forces a copy, because LeaseInfo shares the old slice.
+		lease.pb.Slots = append(slices.Clip(lease.pb.Slots), uint32(s))
 		l.save(id, lease)
 	}
 	return true
@@ -300,6 +312,7 @@ func (l *Leases) PrepareAttach(id uint64, s uint16, ownsLease bool) bool {
 		_, open := l.attachments.has(attachmentID{id, s})
 		return open
 	}
+
 	if !l.RecordSlot(id, s) {
 		return false
 	}
@@ -337,14 +350,13 @@ func (l *Leases) HasKey(id uint64, s uint16, key []byte) bool {
 // DropAttachment removes the attachment of a lease from a slot, unless it has keys.
 func (l *Leases) DropAttachment(id uint64, s uint16) { l.attachments.drop(attachmentID{id, s}) }
 
-// KeysInSlot returns the first keys of a slot that are attached to a lease, at most limit.
-// Safe for concurrent use.
+// KeysInSlot returns up to limit keys in a slot that are attached to a lease. Safe for concurrent use.
 func (l *Leases) KeysInSlot(id uint64, s uint16, limit int) (keys [][]byte, more bool) {
 	return l.attachments.keysInSlot(attachmentID{id, s}, limit)
 }
 
-// Keys returns the first keys of the shard that are attached to a lease, at most limit, sorted by slot and key.
-// Safe for concurrent use.
+// Keys returns up to limit keys in this shard that are attached to a lease, sorted by slot and key. Safe for concurrent
+// use.
 func (l *Leases) Keys(id uint64, limit int) (keys [][]byte, more bool) {
 	return l.attachments.keys(id, limit)
 }
@@ -371,7 +383,7 @@ func (l *Leases) Owner(id uint64) (owner uint64, known bool) {
 	return l.attachments.owner(id)
 }
 
-// get is Get. The caller holds mu.
+// get implements Get. The caller holds mu.
 func (l *Leases) get(id uint64) (LeaseInfo, bool) {
 	lease, ok := l.leasesByID.Get(id)
 	if !ok {
@@ -415,7 +427,7 @@ func (l *Leases) NotifyGone(id uint64) <-chan struct{} {
 // All returns all leases, sorted by id. Safe for concurrent use.
 func (l *Leases) All() []LeaseInfo {
 	// A shard can exceed MaxLeases when slots move to it.
-	leases, _ := l.List(0, math.MaxInt)
+	leases, _ := l.List(0 /* after */, math.MaxInt)
 	return leases
 }
 
@@ -449,7 +461,7 @@ func (l *Leases) List(after uint64, limit int) (leases []LeaseInfo, more bool) {
 	return leases, more
 }
 
-// Len returns how many leases there are. Safe for concurrent use.
+// Len returns the number of leases. Safe for concurrent use.
 func (l *Leases) Len() int {
 	l.mu.RLock()
 	defer l.mu.RUnlock()

@@ -22,7 +22,7 @@ const (
 	MaxTicketBytes = 64 << 20
 )
 
-// ticketOverhead is about how many bytes of memory a ticket needs besides its name, owner and value.
+// ticketOverhead is the approximate memory use of a ticket in bytes, excluding its name, owner and value.
 const ticketOverhead = 200
 
 // ticket is one request for a lock. It waits in the queue or holds the lock.
@@ -40,7 +40,7 @@ func (t *ticket) bytes(name string) int {
 type lockQueue struct {
 	name        string
 	tickets     []*ticket // sorted by token
-	holderCount int       // how many tickets hold the lock: they are the first ones
+	holderCount int       // tickets[:holderCount] hold the lock
 	delay       Delay     // SinceRevision is 0 if there is none
 }
 
@@ -54,7 +54,8 @@ type Delay struct {
 
 // value returns the value of the delay's record.
 func (d Delay) value() []byte {
-	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(nil, d.SinceRevision), d.DurationMs)
+	value := binary.BigEndian.AppendUint64(nil, d.SinceRevision)
+	return binary.BigEndian.AppendUint64(value, d.DurationMs)
 }
 
 // Locks holds the locks of a shard.
@@ -94,21 +95,23 @@ const (
 )
 
 func lockRecordKey(kind byte, name string) []byte {
-	return append(binary.BigEndian.AppendUint16([]byte{kind}, uint16(len(name))), name...)
+	header := binary.BigEndian.AppendUint16([]byte{kind}, uint16(len(name)))
+	return append(header, name...)
 }
 
 func (t *ticket) recordKey(name string) string {
-	return string(binary.BigEndian.AppendUint64(lockRecordKey(ticketRecordPrefix, name), t.token))
+	prefix := lockRecordKey(ticketRecordPrefix, name)
+	return string(binary.BigEndian.AppendUint64(prefix, t.token))
 }
 
 // parseRecord parses the name of a record. A delay has no token.
 func parseRecord(record string) (kind byte, name string, token uint64, err error) {
 	if len(record) > 3 {
-		n := int(binary.BigEndian.Uint16([]byte(record[1:3])))
+		nameLen := int(binary.BigEndian.Uint16([]byte(record[1:3])))
 		switch rest := record[3:]; {
-		case record[0] == ticketRecordPrefix && len(rest) == n+8:
-			return ticketRecordPrefix, rest[:n], binary.BigEndian.Uint64([]byte(rest[n:])), nil
-		case record[0] == delayRecordPrefix && len(rest) == n:
+		case record[0] == ticketRecordPrefix && len(rest) == nameLen+8:
+			return ticketRecordPrefix, rest[:nameLen], binary.BigEndian.Uint64([]byte(rest[nameLen:])), nil
+		case record[0] == delayRecordPrefix && len(rest) == nameLen:
 			return delayRecordPrefix, rest, 0, nil
 		}
 	}
@@ -130,8 +133,10 @@ func (l *Locks) Load() error {
 		l.wakes.add(&o.changed)
 	}
 
-	l.queuesByName, l.ticketsByLease = btree.Map[string, *lockQueue]{}, make(map[uint64][]ticketRef)
-	l.ticketCount, l.ticketBytes = 0, 0
+	l.queuesByName = btree.Map[string, *lockQueue]{}
+	l.ticketsByLease = make(map[uint64][]ticketRef)
+	l.ticketCount = 0
+	l.ticketBytes = 0
 	return l.records.Each(func(record string, value []byte) error {
 		r, err := parseLock(record, value)
 		if err == nil {
@@ -144,7 +149,7 @@ func (l *Locks) Load() error {
 // lockRecord is a record of a lock: a ticket or a delay.
 type lockRecord struct {
 	name   string
-	ticket *ticket // nil: a delay
+	ticket *ticket // nil if the record is a delay
 	delay  Delay
 }
 
@@ -158,7 +163,11 @@ func parseLock(record string, value []byte) (r lockRecord, err error) {
 
 	if kind == delayRecordPrefix {
 		if len(value) == 16 {
-			r.delay = Delay{name, binary.BigEndian.Uint64(value), binary.BigEndian.Uint64(value[8:])}
+			r.delay = Delay{
+				Name:          name,
+				SinceRevision: binary.BigEndian.Uint64(value),
+				DurationMs:    binary.BigEndian.Uint64(value[8:]),
+			}
 		}
 		if r.delay.SinceRevision == 0 {
 			return r, fmt.Errorf("record %q of locks: %w", record, ErrMalformedRecord)
@@ -188,7 +197,8 @@ func (l *Locks) insert(r lockRecord) {
 	}
 }
 
-// Publish wakes the goroutines that wait for the changes since the last call. Call it once these can be read.
+// Publish wakes the goroutines waiting for changes made since the last call. Call it once those changes are visible to
+// readers.
 func (l *Locks) Publish() { l.wakes.wakeAll() }
 
 // findOrCreateQueue returns a lock, and creates it if it does not exist.
@@ -231,7 +241,9 @@ func (l *Locks) remove(q *lockQueue, i int) {
 	}
 
 	lease := t.pb.Acquire.Lease
-	remaining := slices.DeleteFunc(l.ticketsByLease[lease], func(o ticketRef) bool { return o.token == t.token && o.name == q.name })
+	remaining := slices.DeleteFunc(l.ticketsByLease[lease], func(ref ticketRef) bool {
+		return ref.token == t.token && ref.name == q.name
+	})
 	if len(remaining) == 0 {
 		delete(l.ticketsByLease, lease)
 	} else {
@@ -254,13 +266,14 @@ func (l *Locks) grantNext(q *lockQueue) {
 		l.save(q, t)
 		l.wakes.add(&t.changed)
 	}
+
 	if len(q.tickets) == 0 && q.delay.SinceRevision == 0 {
 		l.queuesByName.Delete(q.name)
 	}
 	l.wakeObservers(q.name)
 }
 
-// wakeObservers has Publish wake the observers of a lock. The caller holds mu.
+// wakeObservers schedules a lock's observers to be woken by the next Publish. The caller holds mu.
 func (l *Locks) wakeObservers(name string) {
 	if o := l.observers[name]; o != nil {
 		l.wakes.add(&o.changed)
@@ -275,15 +288,20 @@ func (q *lockQueue) canGrant(next *logpb.LockAcquire) bool {
 	case q.holderCount == 0:
 		return true
 	}
+
 	// All holders must have the same limit. Otherwise one of them would share the lock with more holders than its limit
 	// allows.
 	first := q.tickets[0].pb.Acquire
-	return next.Shared && first.Shared && next.Limit == first.Limit && (next.Limit == 0 || q.holderCount < int(next.Limit))
+	compatible := next.Shared && first.Shared && next.Limit == first.Limit
+	belowLimit := next.Limit == 0 || q.holderCount < int(next.Limit)
+	return compatible && belowLimit
 }
 
 // find returns the index of the ticket with a token.
 func (q *lockQueue) find(token uint64) (int, bool) {
-	return slices.BinarySearchFunc(q.tickets, token, func(t *ticket, token uint64) int { return cmp.Compare(t.token, token) })
+	return slices.BinarySearchFunc(q.tickets, token, func(t *ticket, token uint64) int {
+		return cmp.Compare(t.token, token)
+	})
 }
 
 // AcquireResult is the result of Acquire.
@@ -299,7 +317,7 @@ const (
 
 // Acquire adds a ticket to the queue of a lock, and grants it if it is next. The lease of the request must exist, and
 // its owner slot must be the lock's slot. The token of a new ticket is the revision.
-func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (token uint64, v AcquireResult) {
+func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (token uint64, result AcquireResult) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -314,7 +332,8 @@ func (l *Locks) Acquire(name string, op *logpb.LockAcquire, revision uint64) (to
 		return t.token, acquireResultOf(t)
 	}
 
-	if op.NoWait && (q.holderCount < len(q.tickets) || !q.canGrant(op)) {
+	hasWaiters := q.holderCount < len(q.tickets)
+	if op.NoWait && (hasWaiters || !q.canGrant(op)) {
 		return 0, Rejected
 	}
 	t := &ticket{token: revision, pb: &logpb.Ticket{Acquire: cloneAcquire(op)}}
@@ -362,8 +381,13 @@ func (q *lockQueue) findReentrant(op *logpb.LockAcquire) *ticket {
 		return nil
 	}
 	for _, t := range q.tickets {
-		a := t.pb.Acquire
-		if a.Lease == op.Lease && string(a.Owner) == string(op.Owner) && (!a.Shared || op.Shared) && (t.pb.Granted || !op.NoWait) {
+		existing := t.pb.Acquire
+		sameOwner := existing.Lease == op.Lease && string(existing.Owner) == string(op.Owner)
+		isUpgrade := existing.Shared && !op.Shared
+		if !sameOwner || isUpgrade {
+			continue
+		}
+		if t.pb.Granted || !op.NoWait {
 			return t
 		}
 	}
@@ -383,7 +407,8 @@ func (l *Locks) Release(name string, op *logpb.LockRelease) (found bool, release
 	}
 
 	if op.Force && op.Token == 0 {
-		for n := q.holderCount; released < n; released++ {
+		released = q.holderCount
+		for range released {
 			l.remove(q, 0)
 		}
 		if released > 0 {
@@ -454,11 +479,14 @@ func (l *Locks) EndLease(lease uint64, expired bool, revision uint64) (delays []
 		q, _ := l.queuesByName.Get(ref.name)
 		pos, _ := q.find(ref.token)
 		t := q.tickets[pos]
-		if d := t.pb.Acquire.DelayMs; expired && t.pb.Granted && d > 0 {
-			q.delay = Delay{q.name, revision, max(q.delay.DurationMs, d)} // never shorter than an earlier one
+		holderExpired := expired && t.pb.Granted
+		if delayMs := t.pb.Acquire.DelayMs; holderExpired && delayMs > 0 {
+			// Never shorten a delay that is already in effect.
+			q.delay = Delay{Name: q.name, SinceRevision: revision, DurationMs: max(q.delay.DurationMs, delayMs)}
 		}
 		l.remove(q, pos)
 
+		// Remove all of the lease's tickets from a queue before granting the lock again.
 		if i+1 < len(refs) && refs[i+1].name == ref.name {
 			continue
 		}
@@ -475,10 +503,12 @@ func (l *Locks) EndLease(lease uint64, expired bool, revision uint64) (delays []
 func (l *Locks) EndDelay(name string, op *logpb.LockEndDelay) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	q, ok := l.queuesByName.Get(name)
 	if !ok || q.delay.SinceRevision == 0 || q.delay.SinceRevision != op.Since {
 		return false
 	}
+
 	q.delay = Delay{}
 	l.records.Delete(string(lockRecordKey(delayRecordPrefix, name)))
 	l.grantNext(q)

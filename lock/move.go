@@ -63,14 +63,16 @@ const entriesPerExportStep = 10_000
 // from that entry on.
 func walkInSteps[K any](mu *sync.RWMutex, walk func(from K, proceed func(K) bool)) {
 	var from K
-	for more := true; more; {
+	more := true
+	for more {
 		more = false
-		left := entriesPerExportStep
+		remaining := entriesPerExportStep
 		mu.RLock()
 		walk(from, func(key K) bool {
-			left--
-			if left < 0 {
-				from, more = key, true
+			remaining--
+			if remaining < 0 {
+				from = key
+				more = true
 			}
 			return !more
 		})
@@ -119,9 +121,8 @@ func (l *Leases) Import(rec *logpb.SlotRecord) error {
 	return nil
 }
 
-// DropSlots removes all that Export returns for slots, after they have moved to another shard. It closes the channels
-// of NotifyGone for leases there, although these may still live. So the callers of NotifyGone must check that the shard
-// still owns the slot.
+// DropSlots removes the leases and attachments in slots that have moved to another shard. It closes their NotifyGone
+// channels even though the leases may still be live, so NotifyGone callers must check that the shard still owns the slot.
 func (l *Leases) DropSlots(slots *slot.Set) {
 	leases := l.InSlots(slots)
 	l.mu.Lock()
@@ -142,7 +143,8 @@ func (s *attachments) export(records []*logpb.SlotRecord, slots *slot.Set) []*lo
 				return false
 			}
 			if slots.Has(slotOf(name)) {
-				names, found = append(names, name), append(found, a)
+				names = append(names, name)
+				found = append(found, a)
 			}
 			return true
 		})
@@ -152,6 +154,7 @@ func (s *attachments) export(records []*logpb.SlotRecord, slots *slot.Set) []*lo
 		s.mu.RLock()
 		records = append(records, recordFor(logpb.SlotRecord_KIND_ATTACHED, name, found[i].value()))
 		s.mu.RUnlock()
+
 		walkInSteps(&s.mu, func(from string, proceed func(string) bool) {
 			found[i].keys.Ascend(from, func(key string) bool {
 				if !proceed(key) {
@@ -178,6 +181,7 @@ func (s *attachments) importRecord(name string, value []byte) error {
 func (s *attachments) dropSlots(slots *slot.Set) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	var names []string
 	s.attachmentsByName.Scan(func(name string, _ *attachment) bool {
 		if slots.Has(slotOf(name)) {
@@ -185,6 +189,7 @@ func (s *attachments) dropSlots(slots *slot.Set) {
 		}
 		return true
 	})
+
 	for _, name := range names {
 		a, _ := s.attachmentsByName.Delete(name)
 		s.records.Delete(name)
@@ -203,12 +208,14 @@ func slotOf(name string) uint16 { return binary.BigEndian.Uint16([]byte(name[8:a
 func (l *Locks) Export(slots *slot.Set) (records []*logpb.SlotRecord) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
+
 	for _, q := range l.inSlots(slots) {
 		for _, t := range q.tickets {
 			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, t.recordKey(q.name), t.value()))
 		}
 		if q.delay.SinceRevision != 0 {
-			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, string(lockRecordKey(delayRecordPrefix, q.name)), q.delay.value()))
+			key := string(lockRecordKey(delayRecordPrefix, q.name))
+			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, key, q.delay.value()))
 		}
 	}
 	return records
@@ -222,17 +229,19 @@ func (l *Locks) Import(rec *logpb.SlotRecord) error {
 	if err != nil {
 		return err
 	}
+
 	l.insert(r)
 	l.records.Put(string(rec.Key), rec.Value)
 	l.wakeObservers(r.name)
 	return nil
 }
 
-// DropSlots removes the locks in slots, after they have moved to another shard. It closes the channels of WatchTicket
-// and Observe. So their callers must check that the shard still owns the slot.
+// DropSlots removes the locks in slots that have moved to another shard. It closes the channels returned by WatchTicket
+// and Observe, so their callers must check that the shard still owns the slot.
 func (l *Locks) DropSlots(slots *slot.Set) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for _, q := range l.inSlots(slots) {
 		for n := len(q.tickets); n > 0; n-- {
 			l.remove(q, n-1)
@@ -242,6 +251,7 @@ func (l *Locks) DropSlots(slots *slot.Set) {
 		}
 		l.queuesByName.Delete(q.name)
 	}
+
 	for name := range l.observers { // any order: all of them
 		if slots.Has(slot.Of([]byte(name))) {
 			l.wakeObservers(name)

@@ -8,19 +8,19 @@ type Ticket struct {
 	Owner        []byte
 	Shared       bool
 	Value        []byte
-	AcquireCount uint32 // how often the owner has acquired it
+	AcquireCount uint32 // number of times the owner has acquired it
 }
 
 // State describes a lock. Callers must not modify it.
 type State struct {
 	Name         string
-	Tickets      []Ticket // the holders, then the waiting ones in their order
+	Tickets      []Ticket // holders first, then waiters in queue order
 	WaitingCount int      // number of all waiting tickets, including those that are not in Tickets
 	Delayed      bool     // a Delay keeps the lock from being granted
 }
 
-// TicketStatus reports whether the ticket with a token holds the lock, or waits for it. If neither is true, it stays
-// so. Safe for concurrent use.
+// TicketStatus reports whether the ticket with the given token holds the lock or waits for it. A ticket that does neither
+// is gone for good. Safe for concurrent use.
 func (l *Locks) TicketStatus(name string, token uint64) (held, waits bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -52,7 +52,8 @@ func (l *Locks) LeaseGrantedWithTicket(name string, token uint64) uint64 {
 	return 0
 }
 
-// LeaseOfTicket returns the lease of the ticket with a token; 0: there is no such ticket. Safe for concurrent use.
+// LeaseOfTicket returns the lease of the ticket with the given token, or 0 if there is no such ticket. Safe for concurrent
+// use.
 func (l *Locks) LeaseOfTicket(name string, token uint64) uint64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -62,8 +63,8 @@ func (l *Locks) LeaseOfTicket(name string, token uint64) uint64 {
 	return 0
 }
 
-// WatchTicket is TicketStatus, and also returns a channel that is closed when the result has changed. The channel is
-// nil if the result never changes again. Safe for concurrent use.
+// WatchTicket is like TicketStatus, but also returns a channel that is closed when the status changes. The channel is nil
+// if the status is final. Safe for concurrent use.
 func (l *Locks) WatchTicket(name string, token uint64) (held, waits bool, changed <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -79,12 +80,14 @@ func (l *Locks) WatchTicket(name string, token uint64) (held, waits bool, change
 func (l *Locks) Subscribe(name string) (cancel func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	o := l.observers[name]
 	if o == nil {
 		o = new(observers)
 		l.observers[name] = o
 	}
 	o.count++
+
 	return func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -95,41 +98,45 @@ func (l *Locks) Subscribe(name string) (cancel func()) {
 	}
 }
 
-// Observe returns the state of a subscribed lock, with at most `most` tickets, and a
-// channel that is closed when the state has changed. Safe for concurrent use.
-func (l *Locks) Observe(name string, most int) (State, <-chan struct{}) {
+// Observe returns the state of a subscribed lock, with up to limit tickets, and a channel that is closed when the state
+// changes. Safe for concurrent use.
+func (l *Locks) Observe(name string, limit int) (State, <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.state(name, most), waitChannel(&l.observers[name].changed)
+	return l.state(name, limit), waitChannel(&l.observers[name].changed)
 }
 
-// Get returns the state of a lock, with at most `most` tickets. Safe for concurrent use.
-func (l *Locks) Get(name string, most int) State {
+// Get returns the state of a lock, with up to limit tickets. Safe for concurrent use.
+func (l *Locks) Get(name string, limit int) State {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.state(name, most)
+	return l.state(name, limit)
 }
 
-// state is Get. The caller holds mu.
-func (l *Locks) state(name string, most int) State {
+// state implements Get. The caller holds mu.
+func (l *Locks) state(name string, limit int) State {
 	q, ok := l.queuesByName.Get(name)
 	if !ok {
 		return State{Name: name}
 	}
-	return q.state(most)
+	return q.state(limit)
 }
 
-func (q *lockQueue) state(most int) State {
-	s := State{Name: q.name, WaitingCount: len(q.tickets) - q.holderCount, Delayed: q.delay.SinceRevision != 0}
-	for _, t := range q.tickets[:min(most, len(q.tickets))] {
-		a := t.pb.Acquire
+func (q *lockQueue) state(limit int) State {
+	s := State{
+		Name:         q.name,
+		WaitingCount: len(q.tickets) - q.holderCount,
+		Delayed:      q.delay.SinceRevision != 0,
+	}
+	for _, t := range q.tickets[:min(limit, len(q.tickets))] {
+		acquire := t.pb.Acquire
 		s.Tickets = append(s.Tickets, Ticket{
 			Token:        t.token,
 			Granted:      t.pb.Granted,
-			Lease:        a.Lease,
-			Owner:        a.Owner,
-			Shared:       a.Shared,
-			Value:        a.Value,
+			Lease:        acquire.Lease,
+			Owner:        acquire.Owner,
+			Shared:       acquire.Shared,
+			Value:        acquire.Value,
 			AcquireCount: t.pb.Count + 1,
 		})
 	}
@@ -141,6 +148,7 @@ func (q *lockQueue) state(most int) State {
 func (l *Locks) List(after string, limit int) (states []State, more bool) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
+
 	l.queuesByName.Ascend(after, func(name string, q *lockQueue) bool {
 		if name == after && after != "" {
 			return true
@@ -174,8 +182,8 @@ func (l *Locks) NamesOfLease(lease uint64) []string {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	names := make([]string, 0, len(l.ticketsByLease[lease]))
-	for _, o := range l.ticketsByLease[lease] {
-		names = append(names, o.name)
+	for _, ref := range l.ticketsByLease[lease] {
+		names = append(names, ref.name)
 	}
 	return names
 }

@@ -1,13 +1,13 @@
 package lock
 
-// pendingWakes has the channels that Publish closes to wake goroutines.
+// pendingWakes holds the channels that Publish closes to wake goroutines.
 //
 // An entry changes leases and locks before its writes can be read. A goroutine that was woken immediately, as by a
 // notify.Signal, would still read the old state. So each change calls add, and Publish calls wakeAll after the store's
 // commit.
 type pendingWakes []chan struct{}
 
-// add has the next wakeAll wake the goroutines that wait on *c, if there are any.
+// add schedules the goroutines waiting on *c, if any, to be woken by the next wakeAll.
 func (p *pendingWakes) add(c *chan struct{}) {
 	if *c != nil {
 		*p = append(*p, *c)

@@ -14,11 +14,11 @@ import (
 // maxSocketPath is the longest path of a Unix socket.
 const maxSocketPath = len(syscall.RawSockaddrUnix{}.Path) - 1
 
-// adminSocketFlag is the name of the flag with the path.
+// adminSocketFlag is the flag that sets the socket's path.
 const adminSocketFlag = "admin-socket"
 
-// adminSocketIsDefault reports whether the socket is in the data directory, as by default. A node starts even if it cannot
-// open that one, because the path may be too long, or the file system may have no sockets.
+// adminSocketIsDefault reports whether the socket is in its default location, the data directory. Failing to open it there
+// is not fatal, because the path may be too long, or the file system may not support sockets.
 func (c Config) adminSocketIsDefault() bool {
 	return filepath.Dir(c.AdminSocket) == filepath.Clean(c.DataDir)
 }
@@ -37,6 +37,7 @@ func (n *Node) listenAdmin() (net.Listener, error) {
 	if path == "" {
 		return nil, nil
 	}
+
 	l, err := n.cfg.Listen("unix", path)
 	if err != nil && n.cfg.adminSocketIsDefault() {
 		n.log.Warn("admin socket is unavailable: choose another path with --"+adminSocketFlag, "path", path, "error", err)
@@ -45,8 +46,8 @@ func (n *Node) listenAdmin() (net.Listener, error) {
 	return l, err
 }
 
-// openListener is the default of Config.Listen. A Unix socket that it opens can only be used by this process's user. It
-// replaces one that a dead process has left behind.
+// openListener is the default for Config.Listen. Its Unix sockets are accessible only to this process's user, and replace
+// any stale socket left by a dead process.
 func openListener(network, addr string) (net.Listener, error) {
 	if network != "unix" {
 		return net.Listen(network, addr) //nolint:noctx // Config.Listen has no context
@@ -56,7 +57,8 @@ func openListener(network, addr string) (net.Listener, error) {
 
 func listenSocket(ctx context.Context, path string) (net.Listener, error) {
 	if len(path) > maxSocketPath {
-		return nil, configErrorf(adminSocketFlag, "the path is %d bytes long, but the limit for a Unix socket is %d", len(path), maxSocketPath)
+		return nil, configErrorf(adminSocketFlag, "the path is %d bytes long, but the limit for a Unix socket is %d",
+			len(path), maxSocketPath)
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return nil, &PortError{adminSocketFlag, path, err}
@@ -81,19 +83,21 @@ func listenSocket(ctx context.Context, path string) (net.Listener, error) {
 	return l, nil
 }
 
-// removeStaleSocket removes a socket at which no process listens.
+// removeStaleSocket removes the socket at path unless a process is listening on it.
 func removeStaleSocket(ctx context.Context, path string) error {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return &PortError{adminSocketFlag, path, err}
 	}
 	if info.Mode().Type() != fs.ModeSocket {
 		return configErrorf(adminSocketFlag, "%s exists and is not a socket: choose another path", path)
 	}
 
-	conn, err := (&net.Dialer{Timeout: time.Second}).DialContext(ctx, "unix", path)
+	dialer := net.Dialer{Timeout: time.Second}
+	conn, err := dialer.DialContext(ctx, "unix", path)
 	if err == nil {
 		conn.Close()
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 )
 
-// openAudit opens the node's audit log, if it is to have one. The error is a *ConfigError.
+// openAudit opens the node's audit log, if one is configured. The error is a *ConfigError.
 func (n *Node) openAudit() error {
 	level, _ := audit.ParseLevel(n.cfg.AuditLevel) // Validate has checked it
 	log, err := audit.Open(audit.Config{
@@ -21,6 +21,7 @@ func (n *Node) openAudit() error {
 	if err != nil {
 		return configErrorf("audit-log", "%v", err)
 	}
+
 	n.auditLog.Store(log)
 	n.auditor.Store(grpcapi.NewAuditor(log, n.auth, n.cfg.WallClock))
 	return nil

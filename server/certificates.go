@@ -28,17 +28,25 @@ func openCertificates(cfg Config) (*secure.Source, error) {
 		}
 	}
 
-	read, field := secure.DirReader(cfg.TLSDir), "tls-dir"
+	read := secure.DirReader(cfg.TLSDir)
+	field := "tls-dir"
 	switch {
 	case len(cfg.CertificateHosts) > 0 && cfg.ClusterKeyFile == "":
-		return nil, configErrorf("certificate-hosts", "requires --cluster-key-file: otherwise, pass the hosts to 'kvctl cert create-node'")
+		return nil, configErrorf("certificate-hosts",
+			"requires --cluster-key-file: otherwise, pass the hosts to 'kvctl cert create-node'")
 	case cfg.TLSDir == "" && cfg.ClusterKeyFile == "":
 		return nil, nil
 	case cfg.TLSDir == "":
-		read, field = ca.ClusterKeyIssuer(cfg.ClusterKeyFile, cfg.Name, cfg.certificateHosts()), "cluster-key-file"
+		read = ca.ClusterKeyIssuer(cfg.ClusterKeyFile, cfg.Name, cfg.certificateHosts())
+		field = "cluster-key-file"
 	}
 
-	source, err := secure.Open(secure.Config{Read: read, Node: cfg.Name, WallClock: cfg.WallClock, Logger: cfg.Logger})
+	source, err := secure.Open(secure.Config{
+		Read:      read,
+		Node:      cfg.Name,
+		WallClock: cfg.WallClock,
+		Logger:    cfg.Logger,
+	})
 	if err == nil {
 		return source, nil
 	}
@@ -49,8 +57,9 @@ func openCertificates(cfg Config) (*secure.Source, error) {
 	}
 	hint := "create one with 'kvctl cert create-key FILE' and copy it to every node"
 	if cfg.TLSDir != "" {
-		hint = fmt.Sprintf("run `%s` to create this node's certificate directory",
-			shell.Command("kvctl cert create-node", append([]string{cfg.Name}, cfg.hosts()...)...))
+		args := append([]string{cfg.Name}, cfg.hosts()...)
+		command := shell.Command("kvctl cert create-node", args...)
+		hint = fmt.Sprintf("run `%s` to create this node's certificate directory", command)
 	}
 	return nil, configErrorf(field, "%s does not exist: %s", missing.Path, hint)
 }
@@ -71,7 +80,7 @@ func (c Config) hosts() []string {
 	}
 	for _, addr := range advertised {
 		host, _, err := net.SplitHostPort(addr)
-		host, _, _ = strings.Cut(host, "%") // remove the interface of an IPv6 address
+		host, _, _ = strings.Cut(host, "%") // strip the IPv6 zone
 		if err == nil {
 			add(host)
 			add(kubernetesServiceName(c.Name, host))
@@ -91,19 +100,21 @@ func (c Config) certificateHosts() []string {
 		hosts = append(hosts, kubernetesAliases(host)...)
 	}
 
-	listens := []string{c.ListenClient, c.ListenHTTP}
+	listenAddrs := []string{c.ListenClient, c.ListenHTTP}
 	for _, l := range c.gatewayAddrs() {
-		listens = append(listens, l.addr)
+		listenAddrs = append(listenAddrs, l.addr)
 	}
-	for _, addr := range listens {
+	for _, addr := range listenAddrs {
 		host, _, _ := net.SplitHostPort(addr) // Validate has checked it
 		if !isAnyHost(host) {
 			hosts = append(hosts, strings.Split(host, "%")[0])
 			continue
 		}
+
 		interfaceAddrs, err := net.InterfaceAddrs()
 		if err != nil {
-			c.Logger.Warn("the certificate lacks this host's IP addresses: allow AF_NETLINK sockets, or set --certificate-hosts", "error", err)
+			c.Logger.Warn("the certificate lacks this host's IP addresses: allow AF_NETLINK sockets, or set --certificate-hosts",
+				"error", err)
 		}
 		for _, a := range interfaceAddrs[:min(len(interfaceAddrs), maxInterfaces)] {
 			if ip, ok := a.(*net.IPNet); ok {
@@ -120,7 +131,8 @@ func (c Config) certificateHosts() []string {
 // kubernetesAliases returns the names under which a pod's DNS search list resolves NAME.NAMESPACE.svc[.DOMAIN].
 func kubernetesAliases(host string) []string {
 	labels := strings.Split(host, ".")
-	for i := min(3, len(labels)-1); i >= 2; i-- { // NAME is POD.SERVICE or SERVICE
+	// NAME is POD.SERVICE or SERVICE, so "svc" is at index 3 or 2.
+	for i := min(3, len(labels)-1); i >= 2; i-- {
 		if labels[i] == "svc" {
 			qualified := strings.Join(labels[:i], ".")
 			return []string{strings.Join(labels[:i-1], "."), qualified, qualified + ".svc", qualified + ".svc.cluster.local"}
@@ -133,7 +145,9 @@ func kubernetesAliases(host string) []string {
 // POD.SERVICE.NAMESPACE.svc. Otherwise it returns "".
 func kubernetesServiceName(node, host string) string {
 	service, isOurs := strings.CutPrefix(host, node+".")
-	if labels := strings.Split(service, "."); !isOurs || len(labels) < 3 || labels[2] != "svc" {
+	labels := strings.Split(service, ".")
+	isService := len(labels) >= 3 && labels[2] == "svc"
+	if !isOurs || !isService {
 		return ""
 	}
 	return service
@@ -141,15 +155,18 @@ func kubernetesServiceName(node, host string) string {
 
 // newClientListener returns the listener for gRPC, and its credentials, which are nil without certificates.
 func (n *Node) newClientListener() (net.Listener, credentials.TransportCredentials) {
-	return n.newGRPCListener(n.ports.client, &n.plaintextConns, false)
+	return n.newGRPCListener(n.ports.client, &n.plaintextConns, false /* http1 */)
 }
 
-// newHTTPListener returns the listener for HTTP. It always accepts plaintext, because the probes of Kubernetes use that.
+// newHTTPListener returns the HTTP listener. It always accepts plaintext, for Kubernetes probes.
 func (n *Node) newHTTPListener() net.Listener {
 	if n.certificates == nil {
 		return n.ports.http
 	}
-	port := secure.Port{TLS: n.certificates.ConfigFromClients(secure.ProtoHTTP1), AllowsPlaintext: func() bool { return true }}
+	port := secure.Port{
+		TLS:             n.certificates.ConfigFromClients(secure.ProtoHTTP1),
+		AllowsPlaintext: func() bool { return true },
+	}
 	return secure.Listen(n.ports.http, port, n.log)
 }
 
@@ -179,20 +196,23 @@ func (n *Node) registerCertificateMetrics() error {
 	if n.certificates == nil {
 		return nil
 	}
-	return errors.Join(
-		n.cfg.Registry.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "kvd_certificate_expires_seconds", Help: "Time until the node's certificate expires.",
-		}, func() float64 { return n.certificates.Expires().Sub(n.cfg.WallClock()).Seconds() })),
-		n.cfg.Registry.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "kvd_certificate_warning", Help: "1 if the node's certificates need attention: they expire soon, or their " +
-				"replacements cannot be used.",
-		}, func() float64 {
-			if n.certificates.Warning() != nil {
-				return 1
-			}
-			return 0
-		})),
-	)
+
+	expires := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "kvd_certificate_expires_seconds",
+		Help: "Time until the node's certificate expires.",
+	}, func() float64 {
+		return n.certificates.Expires().Sub(n.cfg.WallClock()).Seconds()
+	})
+	warning := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "kvd_certificate_warning",
+		Help: "1 if the node's certificates need attention: they expire soon, or their replacements cannot be used.",
+	}, func() float64 {
+		if n.certificates.Warning() != nil {
+			return 1
+		}
+		return 0
+	})
+	return errors.Join(n.cfg.Registry.Register(expires), n.cfg.Registry.Register(warning))
 }
 
 // certificateWarning returns what an operator should do about the certificates, or nil.
@@ -203,8 +223,8 @@ func (n *Node) certificateWarning() error {
 	return errors.Join(n.certificates.Warning(), n.clusterKeyWarning())
 }
 
-// clusterKeyWarning returns a warning if all users of the machine can read the cluster key. A group may read it, because
-// that is how Kubernetes gives a secret to a process that is not root.
+// clusterKeyWarning returns a warning if the cluster key is world-accessible. Group access is allowed, because that is how
+// Kubernetes shares a secret with a non-root process.
 func (n *Node) clusterKeyWarning() error {
 	name := n.cfg.ClusterKeyFile
 	if name == "" {
@@ -212,16 +232,19 @@ func (n *Node) clusterKeyWarning() error {
 	}
 	const others = 0o007
 	if info, err := os.Stat(name); err == nil && info.Mode().Perm()&others != 0 {
-		return fmt.Errorf("any local user can read %s and use it to impersonate any node or user: %s", name, shell.Command("chmod o=", name))
+		return fmt.Errorf("any local user can read %s and use it to impersonate any node or user: %s",
+			name, shell.Command("chmod o=", name))
 	}
 	return nil
 }
 
 // openAccessWarning returns a warning if other hosts can reach the node, and it serves unauthenticated clients.
 func (n *Node) openAccessWarning() error {
-	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), func(l *connlimit.Listener) bool { return isReachableByOthers(l.Addr()) }) {
+	isExposed := func(l *connlimit.Listener) bool { return isReachableByOthers(l.Addr()) }
+	if n.cfg.Insecure || !slices.ContainsFunc(n.ports.all(), isExposed) {
 		return nil
 	}
+
 	if n.certificates == nil {
 		return errNoCertificates
 	}

@@ -62,9 +62,11 @@ type Config struct {
 	// ListenConsul is an optional address for Consul clients: HOST:PORT, or HOST:PORT=DATACENTER for a datacenter other
 	// than dc1. Package server/gateway/consul serves this port; see Node.ConsulPort.
 	ListenConsul string
-	// ListenConsulDNS is an optional address for Consul service DNS, over UDP and TCP. ConsulChecks is a comma-separated
-	// list of networks that Consul health checks may connect to, or "off"; see package server/gateway/consul.
-	ListenConsulDNS, ConsulChecks string
+	// ListenConsulDNS is an optional address for Consul service DNS, over UDP and TCP.
+	ListenConsulDNS string
+	// ConsulChecks is a comma-separated list of networks that Consul health checks may connect to, or "off"; see package
+	// server/gateway/consul.
+	ConsulChecks string
 	// ListenZooKeeper is an optional address for ZooKeeper clients: HOST:PORT for the default tree, or HOST:PORT=NAME for
 	// a named one. Package server/gateway/zookeeper serves this port; see Node.ZooKeeperPort.
 	ListenZooKeeper string
@@ -88,10 +90,12 @@ type Config struct {
 	Replicas int
 
 	// TLSDir enables TLS on all ports. The directory must contain ca.crt, tls.crt and tls.key, which are reloaded when
-	// they change. Alternatively, ClusterKeyFile holds a shared secret from which each node issues its own certificates.
+	// they change.
+	TLSDir string
+	// ClusterKeyFile is an alternative to TLSDir. It holds a shared secret from which each node issues its own certificates.
+	ClusterKeyFile string
 	// Insecure suppresses the warnings about unauthenticated access.
-	TLSDir, ClusterKeyFile string
-	Insecure               bool
+	Insecure bool
 	// CertificateHosts lists additional names and addresses for the certificate issued from ClusterKeyFile. Third-party
 	// clients require the certificate to match the host they connect to.
 	CertificateHosts []string
@@ -105,8 +109,10 @@ type Config struct {
 	AwaitRestore bool
 	// AdminSocket is the path of an optional Unix socket. Anyone who can open it can change users and permissions.
 	AdminSocket string
-	// AuditLog is the path of the optional audit log. AuditLevel selects which requests are logged.
-	AuditLog, AuditLevel string
+	// AuditLog is the path of the optional audit log.
+	AuditLog string
+	// AuditLevel selects which requests are logged.
+	AuditLevel string
 	// SlowCall is the latency above which a request is logged with a breakdown of its timing.
 	SlowCall time.Duration
 
@@ -178,7 +184,7 @@ func configErrorf(field, format string, args ...any) error {
 	return &ConfigError{Field: field, Msg: fmt.Sprintf(format, args...)}
 }
 
-// zoneRE matches zones that fit into a column of a table.
+// zoneRE matches valid zone names, which must be printable in a table column.
 var zoneRE = regexp.MustCompile(`^[\pL\pM\pN\pP]{0,63}$`)
 
 // withDefaults sets the defaults, except for Shards, and for the addresses to advertise, which are only known once the ports
@@ -212,8 +218,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// shardConfig returns the settings for package shard. They have the same names there, except for Node and Dir. Package shard
-// sets the defaults of those that are 0.
+// shardConfig returns the settings for package shard, which applies its own defaults to zero values.
 func (c Config) shardConfig() shard.Config {
 	out := shard.Config{
 		Node:                       c.Name,
@@ -251,10 +256,19 @@ func (c Config) shardConfig() shard.Config {
 // Validate checks the configuration. The returned error joins one *ConfigError per invalid setting, each naming the
 // flag and how to fix it.
 func (c Config) Validate() error {
-	peerPort := c.validatePeerPort()
+	peerPortErr := c.validatePeerPort()
 	c = c.withDefaults()
-	return errors.Join(peerPort, c.validateNode(), c.validateAddresses(), c.validateEtcd(), c.validateConsul(),
-		c.validateZooKeeper(), c.validateCluster(), c.validateAdminSocket(), c.validateAllowedHosts())
+	return errors.Join(
+		peerPortErr,
+		c.validateNode(),
+		c.validateAddresses(),
+		c.validateEtcd(),
+		c.validateConsul(),
+		c.validateZooKeeper(),
+		c.validateCluster(),
+		c.validateAdminSocket(),
+		c.validateAllowedHosts(),
+	)
 }
 
 // readInitialUsers returns the users of a new cluster. The error is a *ConfigError.
@@ -279,7 +293,8 @@ func (c Config) validateNode() error {
 		errs = append(errs, configErrorf("name", "invalid node name %q: use 1 to 63 letters, digits, '.', '_' or '-'", c.Name))
 	}
 	if !zoneRE.MatchString(c.Zone) {
-		errs = append(errs, configErrorf("zone", "invalid zone %q: use up to 63 letters, digits and punctuation marks, without spaces", c.Zone))
+		errs = append(errs, configErrorf("zone",
+			"invalid zone %q: use up to 63 letters, digits and punctuation marks, without spaces", c.Zone))
 	}
 	if c.Shards < 0 || c.Shards > MaxShards {
 		errs = append(errs, configErrorf("shards", "%d is out of range: use 1 to %d", c.Shards, MaxShards))
@@ -315,14 +330,15 @@ func (c Config) validateNode() error {
 
 func (c Config) validateAddresses() error {
 	var errs []error
-	listens := map[string]string{}
-	ports := []struct{ field, addr, advertise string }{
+	flagByAddr := map[string]string{}
+	type listenFlag struct{ field, addr, advertise string }
+	ports := []listenFlag{
 		{"listen-client", c.ListenClient, c.AdvertiseClient},
 		{"listen-peer", c.ListenPeer, c.AdvertisePeer},
 		{"listen-http", c.ListenHTTP, c.AdvertiseHTTP},
 	}
 	for _, l := range c.gatewayAddrs() {
-		ports = append(ports, struct{ field, addr, advertise string }{l.flag(), l.addr, c.etcdAdvertiseAddr(l)})
+		ports = append(ports, listenFlag{l.flag(), l.addr, c.etcdAdvertiseAddr(l)})
 	}
 
 	for _, l := range ports {
@@ -331,35 +347,42 @@ func (c Config) validateAddresses() error {
 			errs = append(errs, configErrorf(l.field, "%q is not HOST:PORT", l.addr))
 			continue
 		}
-		if other, taken := listens[l.addr]; taken && port != "0" {
+		if other, taken := flagByAddr[l.addr]; taken && port != "0" {
 			errs = append(errs, configErrorf(l.field, "%s is already used by --%s: give each its own port", l.addr, other))
 		}
-		listens[l.addr] = l.field
-		if l.advertise == "" && l.field != "listen-http" && l.field != "listen-consul" && l.field != "listen-zookeeper" && isAnyHost(host) {
+		flagByAddr[l.addr] = l.field
+
+		mustAdvertise := l.field != "listen-http" && l.field != "listen-consul" && l.field != "listen-zookeeper"
+		if mustAdvertise && l.advertise == "" && isAnyHost(host) {
 			errs = append(errs, configErrorf(l.field, "%s listens on all interfaces: set --%s to an address that other hosts can reach",
 				l.addr, strings.Replace(l.field, "listen", "advertise", 1)))
 		}
 	}
 
-	advertised := []struct{ field, addr string }{
+	advertised := []addrFlag{
 		{"advertise-client", c.AdvertiseClient},
 		{"advertise-peer", c.AdvertisePeer},
 		{"advertise-http", c.AdvertiseHTTP},
 	}
 	for _, a := range parseAddrs(etcdAPI, c.AdvertiseEtcd) {
-		advertised = append(advertised, struct{ field, addr string }{"advertise-etcd", a.addr})
+		advertised = append(advertised, addrFlag{"advertise-etcd", a.addr})
 	}
 
 	for _, a := range advertised {
-		if a.addr == "" {
-			continue
-		}
-		host, port, err := net.SplitHostPort(a.addr)
-		if err != nil || port == "0" || isAnyHost(host) {
+		if a.addr != "" && !isDialable(a.addr) {
 			errs = append(errs, configErrorf(a.field, "%q is not a HOST:PORT that others can connect to", a.addr))
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// addrFlag is an address and the name of the flag that sets it.
+type addrFlag struct{ field, addr string }
+
+// isDialable reports whether addr names a specific host and port.
+func isDialable(addr string) bool {
+	host, port, err := net.SplitHostPort(addr)
+	return err == nil && port != "0" && !isAnyHost(host)
 }
 
 // allowedHostsFlag is the setting for Config.AllowedHosts.
@@ -397,35 +420,37 @@ func (c Config) validateCluster() error {
 
 	var errs []error
 	listedAddr, listed := c.InitialCluster[c.Name]
-	addrs := map[string]string{}
+	nameByAddr := map[string]string{}
 	for _, name := range slices.Sorted(maps.Keys(c.InitialCluster)) {
 		addr := c.InitialCluster[name]
 		if !shard.NodeName.MatchString(name) {
 			errs = append(errs, configErrorf("initial-cluster", "invalid node name %q", name))
 		}
-		host, port, err := net.SplitHostPort(addr)
-		if err != nil || port == "0" || isAnyHost(host) {
-			errs = append(errs, configErrorf("initial-cluster", "%s=%s: the address is not a HOST:PORT that others can connect to", name, addr))
+		if !isDialable(addr) {
+			errs = append(errs, configErrorf("initial-cluster",
+				"%s=%s: the address is not a HOST:PORT that others can connect to", name, addr))
 		}
-		if other, taken := addrs[addr]; taken {
+		if other, taken := nameByAddr[addr]; taken {
 			errs = append(errs, configErrorf("initial-cluster", "%s and %s have the same address %s", other, name, addr))
 		}
-		addrs[addr] = name
+		nameByAddr[addr] = name
 	}
 
 	peerAddr := cmp.Or(c.AdvertisePeer, c.ListenPeer)
-	if other := addrs[peerAddr]; other != "" && !listed {
-		errs = append(errs,
-			configErrorf("initial-cluster", "this node's address, %s, is listed under the name %s: fix --name, or use a different address for %s=HOST:PEERPORT",
-				peerAddr, other, c.Name))
+	if other := nameByAddr[peerAddr]; other != "" && !listed {
+		errs = append(errs, configErrorf("initial-cluster",
+			"this node's address, %s, is listed under the name %s: fix --name, or use a different address for %s=HOST:PEERPORT",
+			peerAddr, other, c.Name))
 	}
 
 	// A node that is not listed joins a cluster, which has its own number of replicas.
-	if listed && (c.Replicas < 1 || c.Replicas > nodes) {
+	replicasFit := c.Replicas >= 1 && c.Replicas <= nodes
+	if listed && !replicasFit {
 		errs = append(errs, configErrorf("replicas", "%d replicas do not fit on the %d nodes of --initial-cluster", c.Replicas, nodes))
 	}
 	if listed && listedAddr != c.AdvertisePeer {
-		errs = append(errs, configErrorf("advertise-peer", "%s conflicts with %s=%s in --initial-cluster", c.AdvertisePeer, c.Name, listedAddr))
+		errs = append(errs, configErrorf("advertise-peer",
+			"%s conflicts with %s=%s in --initial-cluster", c.AdvertisePeer, c.Name, listedAddr))
 	}
 	return errors.Join(errs...)
 }
@@ -433,22 +458,26 @@ func (c Config) validateCluster() error {
 // validatePeerPort rejects an --initial-cluster that lists this node with a different port than it listens on. With
 // --advertise-peer that is allowed, because the port may be mapped. It needs the config without defaults.
 func (c Config) validatePeerPort() error {
-	listedAddr := c.InitialCluster[cmp.Or(c.Name, DefaultName)]
+	name := cmp.Or(c.Name, DefaultName)
+	listedAddr := c.InitialCluster[name]
 	if listedAddr == "" || c.AdvertisePeer != "" {
 		return nil
 	}
 
-	listedPort, port := portOf(listedAddr), portOf(cmp.Or(c.ListenPeer, DefaultListenPeer))
+	listedPort := portOf(listedAddr)
+	port := portOf(cmp.Or(c.ListenPeer, DefaultListenPeer))
 	if listedPort == "" || port == "" || listedPort == port {
 		return nil // malformed addresses are reported elsewhere
 	}
 
 	if c.hasData() {
-		return configErrorf("initial-cluster", "%s=%s does not match this node's peer port %s: fix the entry, or omit --initial-cluster, since %s already exists",
-			cmp.Or(c.Name, DefaultName), listedAddr, port, cmp.Or(c.DataDir, DefaultDataDir))
+		return configErrorf("initial-cluster",
+			"%s=%s does not match this node's peer port %s: fix the entry, or omit --initial-cluster, since %s already exists",
+			name, listedAddr, port, cmp.Or(c.DataDir, DefaultDataDir))
 	}
-	return configErrorf("listen-peer", "port %s does not match %s=%s in --initial-cluster: fix one of them, or add --advertise-peer %s if the port is mapped",
-		port, cmp.Or(c.Name, DefaultName), listedAddr, listedAddr)
+	return configErrorf("listen-peer",
+		"port %s does not match %s=%s in --initial-cluster: fix one of them, or add --advertise-peer %s if the port is mapped",
+		port, name, listedAddr, listedAddr)
 }
 
 // portOf returns the port of an address, or an empty string.

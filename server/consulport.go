@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
-// validateConsul checks what validateAddresses does not.
+// validateConsul checks the Consul-specific settings. validateAddresses checks the listen address itself.
 func (c Config) validateConsul() error {
 	addrs := parseAddrs(consulAPI, c.ListenConsul)
 	if _, _, err := net.SplitHostPort(c.ListenConsulDNS); err != nil && c.ListenConsulDNS != "" {
@@ -39,12 +39,12 @@ func (n *Node) ConsulPort() (l net.Listener, datacenter string) {
 	}
 
 	port := secure.Port{TLS: n.certificates.ConfigFromClients(secure.ProtoHTTP1), AllowsPlaintext: n.acceptsPlaintext}
-	p.plaintextConns.Listener, p.plaintextConns.acceptsPlaintext = secure.Listen(listener, port, n.log), port.AllowsPlaintext
+	p.plaintextConns.Listener = secure.Listen(listener, port, n.log)
+	p.plaintextConns.acceptsPlaintext = port.AllowsPlaintext
 	return &p.plaintextConns, p.name
 }
 
-// httpListener is a listener for HTTP servers. A stopping HTTP server would wait for the first bytes of each
-// connection, so Close closes unused connections.
+// httpListener closes unused connections on Close. Otherwise, http.Server.Shutdown would wait for their first bytes.
 type httpListener struct{ *connlimit.Listener }
 
 // Close implements net.Listener.

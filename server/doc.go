@@ -12,6 +12,6 @@
 //
 // # Implementation
 //
-// This package has a node's configuration, ports and life cycle. The gRPC handlers are in server/internal/grpcapi, whose
-// package comment traces a put, a read and a watch. Authentication and authorization are in server/internal/authz.
+// This package handles a node's configuration, ports and life cycle. The gRPC handlers are in server/internal/grpcapi,
+// whose package comment traces a put, a read and a watch. Authentication and authorization are in server/internal/authz.
 package server

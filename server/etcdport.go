@@ -18,11 +18,11 @@ import (
 // package server/gateway/etcd serves it. Closing the node closes the listener.
 type EtcdPort struct {
 	net.Listener
-	Space   string              // the keyspace; empty: the default one
+	Space   string              // keyspace name; empty for the default keyspace
 	Options []grpc.ServerOption // options for the port's gRPC server
 }
 
-// etcdAdvertiseAddr returns the address that Config.AdvertiseEtcd has for a port, or "".
+// etcdAdvertiseAddr returns a port's address from Config.AdvertiseEtcd, or "".
 func (c Config) etcdAdvertiseAddr(l gatewayAddr) string {
 	for _, a := range parseAddrs(etcdAPI, c.AdvertiseEtcd) {
 		if a.api == l.api && a.name == l.name {
@@ -32,19 +32,22 @@ func (c Config) etcdAdvertiseAddr(l gatewayAddr) string {
 	return ""
 }
 
-// validateEtcd checks what validateAddresses does not.
+// validateEtcd checks the keyspaces of the etcd ports. validateAddresses checks their addresses.
 func (c Config) validateEtcd() error {
 	var errs []error
 	ports := map[string]bool{}
 	for _, l := range parseAddrs(etcdAPI, c.ListenEtcd) {
 		if ports[l.name] {
-			errs = append(errs, configErrorf("listen-etcd", "keyspace %s is listed twice: a node has one port per keyspace", keyspaceNameOrDefault(l.name)))
+			errs = append(errs, configErrorf("listen-etcd",
+				"keyspace %s is listed twice: a node has one port per keyspace", keyspaceNameOrDefault(l.name)))
 		}
 		ports[l.name] = true
 	}
+
 	for _, a := range parseAddrs(etcdAPI, c.AdvertiseEtcd) {
 		if !ports[a.name] && len(ports) > 0 {
-			errs = append(errs, configErrorf("advertise-etcd", "--listen-etcd has no port for the keyspace %s", keyspaceNameOrDefault(a.name)))
+			errs = append(errs, configErrorf("advertise-etcd",
+				"--listen-etcd has no port for the keyspace %s", keyspaceNameOrDefault(a.name)))
 		}
 	}
 	return errors.Join(errs...)
@@ -61,7 +64,7 @@ func (c Config) etcdWarning() error {
 
 func keyspaceNameOrDefault(space string) string { return cmp.Or(space, "default") }
 
-// advertiseEtcd returns the addresses of the ports in the form in which the cluster map has them.
+// advertiseEtcd returns the addresses of the etcd ports, formatted for the cluster map.
 func (p *ports) advertiseEtcd(cfg Config) string {
 	var addrs []string
 	for _, port := range p.gatewayListenersFor(etcdAPI) {
@@ -78,12 +81,13 @@ func (p *ports) advertiseEtcd(cfg Config) string {
 func (n *Node) EtcdPorts() []EtcdPort {
 	var etcdPorts []EtcdPort
 	for _, p := range n.ports.gatewayListenersFor(etcdAPI) {
-		listener, credentials := n.newGRPCListener(p.listener, &p.plaintextConns, true)
+		listener, credentials := n.newGRPCListener(p.listener, &p.plaintextConns, true /* http1 */)
 		etcdPorts = append(etcdPorts, EtcdPort{
 			Listener: listener,
 			Space:    p.name,
 			Options: []grpc.ServerOption{
-				grpc.Creds(credentials), grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
+				grpc.Creds(credentials),
+				grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
 			},
 		})
 	}
@@ -100,6 +104,7 @@ func (n *Node) EtcdCall(ctx context.Context, method string, stream bool) (ended 
 	if stream {
 		return func(error) { removePlaintext() }
 	}
+
 	done := n.api.MeasureEtcdCall(ctx, method)
 	return func(err error) {
 		done(err)
@@ -113,6 +118,7 @@ func (n *Node) EtcdHTTP(space string, api http.Handler) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", n.requireGrant(kvdpb.Grant_KIND_VIEW, n.metricsPage()))
 	mux.Handle("/", api)
+
 	handler := n.Site().BlockCrossOrigin(mux)
 	for _, p := range n.ports.gatewayListenersFor(etcdAPI) {
 		if keyspaceNameOrDefault(p.name) == keyspaceNameOrDefault(space) && isLoopback(p.listener.Addr()) {

@@ -23,6 +23,7 @@ func (n *Node) DialClient(ctx context.Context, addr string, asNode bool) (net.Co
 	if err != nil || n.certificates == nil {
 		return conn, err
 	}
+
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
 		host = addr
@@ -31,24 +32,29 @@ func (n *Node) DialClient(ctx context.Context, addr string, asNode bool) (net.Co
 	if !asNode {
 		cfg.GetClientCertificate = nil
 	}
+
 	tlsConn, err := secure.HandshakeAsClient(ctx, conn, cfg)
-	if errors.Is(err, secure.ErrPlaintext) && n.acceptsPlaintext() { // the other node has no certificates yet
+	// The other node may not have certificates yet.
+	if errors.Is(err, secure.ErrPlaintext) && n.acceptsPlaintext() {
 		return n.dialClientPort(ctx, addr)
 	}
 	return tlsConn, err
 }
 
-// dialClientPort connects to the node that advertises addr, which only outside clients may be able to reach. The peer port
-// always leads there, but costs an extra copy, and earlier releases do not offer it.
+// dialClientPort connects to the node that advertises addr, which may be reachable only from outside the cluster. It falls
+// back to a tunnel through the peer port, which costs an extra copy and is not supported by earlier releases.
 func (n *Node) dialClientPort(ctx context.Context, addr string) (net.Conn, error) {
 	var target *kvdpb.Node
 	if n.dataOpen.Load() {
 		target = n.shardNode.Map().NodeByID(cmp.Or(socket.Target(ctx), n.cfg.Name))
 	}
-	switch {
-	case target == nil:
+	if target == nil {
 		return n.cfg.Dial(ctx, addr)
-	case target.Id == n.cfg.Name && (addr == target.ClientAddr || addr == n.cfg.AdvertiseClient):
+	}
+
+	isAdvertised := addr == target.ClientAddr || addr == n.cfg.AdvertiseClient
+	switch {
+	case target.Id == n.cfg.Name && isAdvertised:
 		return n.dialOwnClientPort(ctx)
 	case addr != target.ClientAddr:
 		return n.cfg.Dial(ctx, addr)
@@ -56,16 +62,16 @@ func (n *Node) dialClientPort(ctx context.Context, addr string) (net.Conn, error
 
 	var directErr error
 	if !n.hasAmbiguousAddr(target) {
-		direct, cancel := context.WithTimeout(ctx, directDialTimeout)
+		directCtx, cancel := context.WithTimeout(ctx, directDialTimeout)
 		defer cancel()
-		conn, err := n.cfg.Dial(direct, addr)
+		conn, err := n.cfg.Dial(directCtx, addr)
 		if err == nil {
 			return conn, nil
 		}
 		directErr = err
 	}
 
-	conn, err := n.shardNode.DialClientPort(ctx, target.Id, "")
+	conn, err := n.shardNode.DialClientPort(ctx, target.Id, "" /* from */)
 	switch {
 	case errors.Is(err, errors.ErrUnsupported):
 		return n.cfg.Dial(ctx, addr)

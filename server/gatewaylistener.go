@@ -8,20 +8,21 @@ import (
 	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
-// gatewayListener is a port for another API, such as etcd's. The node opens it, with its own limits and TLS, and a
-// package below server/gateway serves it. The node closes the listener at the latest when it closes itself.
+// gatewayListener is the port of a gateway API, such as etcd's. The node opens it and applies its own limits and TLS, and
+// a package under server/gateway serves it. Closing the node closes the listener.
 type gatewayListener struct {
 	gatewayAddr
 
 	listener       *connlimit.Listener
-	plaintextConns plaintextListener // if there are certificates
+	plaintextConns plaintextListener // used only if the node has certificates
 }
 
 // gatewayAddr is an entry of Config.ListenEtcd, Config.AdvertiseEtcd, Config.ListenConsul or
 // Config.ListenZooKeeper: HOST:PORT or HOST:PORT=NAME.
 type gatewayAddr struct {
-	api        string // etcd, consul or zookeeper
-	addr, name string
+	api  string // etcd, consul or zookeeper
+	addr string // HOST:PORT
+	name string // keyspace, datacenter or tree; empty for the default
 }
 
 func (a gatewayAddr) flag() string { return "listen-" + a.api }
@@ -52,7 +53,11 @@ const (
 
 // gatewayAddrs returns the addresses on which the node listens for other APIs.
 func (c Config) gatewayAddrs() []gatewayAddr {
-	return slices.Concat(parseAddrs(etcdAPI, c.ListenEtcd), parseAddrs(consulAPI, c.ListenConsul), parseAddrs(zookeeperAPI, c.ListenZooKeeper))
+	return slices.Concat(
+		parseAddrs(etcdAPI, c.ListenEtcd),
+		parseAddrs(consulAPI, c.ListenConsul),
+		parseAddrs(zookeeperAPI, c.ListenZooKeeper),
+	)
 }
 
 // gatewayListenersFor returns the ports for an API.
@@ -65,5 +70,5 @@ func (p *ports) gatewayListenersFor(api string) (listeners []*gatewayListener) {
 	return listeners
 }
 
-// gatewayNameRE matches names of datacenters, as Consul has them, and of ZooKeeper's trees.
+// gatewayNameRE matches valid names of Consul datacenters and ZooKeeper trees.
 var gatewayNameRE = regexp.MustCompile(`^[a-zA-Z0-9_-]{0,63}$`)

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// The methods in this file are what the gateways use of their node, besides its ports.
+// This file contains the Node methods that gateways use, other than those for ports.
 
 // Map returns the cluster map as sent to clients, or nil while the node is still bootstrapping or joining its cluster.
 func (n *Node) Map() *kvdpb.ClusterMap {
@@ -70,7 +70,8 @@ func (n *Node) LocalMap() *kvdpb.GetMapResponse { return n.readyAPI.Load().Local
 
 // Replica returns the state of the local replica of the key's shard, or nil if there is none.
 func (n *Node) Replica(key string) *kvdpb.ReplicaStatus {
-	if r, ok := n.shardNode.Replica(n.shardNode.Map().ShardOfKey([]byte(key))); ok {
+	shardID := n.shardNode.Map().ShardOfKey([]byte(key))
+	if r, ok := n.shardNode.Replica(shardID); ok {
 		return grpcapi.ReplicaStatus(r.Status())
 	}
 	return nil
@@ -85,7 +86,9 @@ func (n *Node) Leader(key string) string {
 		leader, _ := r.Leader()
 		return leader
 	}
-	if r, ok := n.shardNode.Replica(shard.MetaShard); ok { // every node has one, unless it is stopping
+
+	// Use the meta shard to detect a partition. Every node has a replica of it, unless the node is stopping.
+	if r, ok := n.shardNode.Replica(shard.MetaShard); ok {
 		if leader, _ := r.Leader(); leader != "" && len(m.Replicas(owner)) > 0 {
 			return m.Replicas(owner)[0]
 		}
@@ -96,7 +99,8 @@ func (n *Node) Leader(key string) string {
 // Followers returns the number of reachable peers, how many of them have a replica of the key's shard, and how many of
 // those are caught up. If this node does not lead the shard, leads is false and the counts are 0.
 func (n *Node) Followers(key string) (reachable, replicas, synced int, leads bool) {
-	r, ok := n.shardNode.Replica(n.shardNode.Map().ShardOfKey([]byte(key)))
+	shardID := n.shardNode.Map().ShardOfKey([]byte(key))
+	r, ok := n.shardNode.Replica(shardID)
 	if !ok {
 		return 0, 0, 0, false
 	}
@@ -141,16 +145,17 @@ func (n *Node) Cluster(ctx context.Context) (*kvdpb.ClusterState, error) {
 // MoveLeader transfers leadership of the key's shard to another node. It fails if this node is not the leader.
 // Leadership returns to the preferred leader after a few seconds.
 func (n *Node) MoveLeader(ctx context.Context, key, to string) error {
-	return n.shardNode.TransferLeadership(ctx, n.shardNode.Map().ShardOfKey([]byte(key)), to)
+	shardID := n.shardNode.Map().ShardOfKey([]byte(key))
+	return n.shardNode.TransferLeadership(ctx, shardID, to)
 }
 
 // KeyReader returns a function that reports whether a client may read a key, according to this node's view of the
 // permissions. The client is identified by a token or certificate, or is anonymous. The function reflects a permission
 // change as soon as it reaches this node, which ChangeAccess waits for.
 func (n *Node) KeyReader(token, addr string, certificate grpctls.Info) (mayRead func(key string) bool) {
-	l := n.auth.GatewayLogin(token, addr, certificate)
+	login := n.auth.GatewayLogin(token, addr, certificate)
 	return func(key string) bool {
-		return n.Rights() == kvdpb.AccessState_RIGHTS_OFF || l.Caller().RequireRead([]byte(key)).Err() == nil
+		return n.Rights() == kvdpb.AccessState_RIGHTS_OFF || login.Caller().RequireRead([]byte(key)).Err() == nil
 	}
 }
 
@@ -161,12 +166,12 @@ func (n *Node) AuditsWrites() bool { return n.auditLog.Load().Enabled(audit.Leve
 // their own memory. It logs the same reads as the client port: denied reads, reads covered by the user's audit
 // permission, and every read at level "all". ReadAuditor returns nil if the node has no audit log.
 func (n *Node) ReadAuditor(token, addr string, certificate grpctls.Info) (record func(call, op string, denied bool, keys ...string)) {
-	a := n.auditor.Load()
-	if a == nil {
+	auditor := n.auditor.Load()
+	if auditor == nil {
 		return nil
 	}
-	l := n.auth.GatewayLogin(token, addr, certificate)
+	login := n.auth.GatewayLogin(token, addr, certificate)
 	return func(call, op string, denied bool, keys ...string) {
-		a.LogGatewayRead(l.Caller(), call, op, denied, keys)
+		auditor.LogGatewayRead(login.Caller(), call, op, denied, keys)
 	}
 }

@@ -29,9 +29,8 @@ func (n *Node) probeReadiness() error {
 	return n.cfg.ReadinessCheck()
 }
 
-// readyWarning returns what an operator has to know about a node that is ready: its disk is nearly full, its certificates
-// need care, or it is in another cluster than --initial-cluster says. The node remains ready, because otherwise clients
-// could not delete keys.
+// readyWarning returns the warnings that /readyz reports: a nearly full disk, certificate problems, or a mismatch with
+// --initial-cluster. The node stays ready, so that clients can still delete keys.
 func (n *Node) readyWarning() error {
 	if !n.dataOpen.Load() {
 		return nil
@@ -43,11 +42,19 @@ func (n *Node) readyWarning() error {
 // response of /readyz with "ok".
 func (n *Node) warnings() []string {
 	var warnings []string
-	for _, err := range []error{n.otherClusterWarning(), n.certificateWarning(), n.openAccessWarning(), n.auditWarning(), n.zoneWarning()} {
+	errs := []error{
+		n.otherClusterWarning(),
+		n.certificateWarning(),
+		n.openAccessWarning(),
+		n.auditWarning(),
+		n.zoneWarning(),
+	}
+	for _, err := range errs {
 		if err != nil {
 			warnings = append(warnings, err.Error())
 		}
 	}
+
 	if n.shardNode.KnownAccess().AwaitingRestore() {
 		warnings = append(warnings, authz.ErrAwaitingRestore.Error())
 	}
@@ -90,18 +97,21 @@ func (n *Node) otherClusterWarning() error {
 	}
 
 	slices.Sort(others)
-	if !slices.ContainsFunc(others, func(name string) bool { return !slices.Contains(m.RemovedIds, name) }) {
-		return fmt.Errorf("--initial-cluster lists only removed nodes (%s): list current ones, or this node cannot be rebuilt", strings.Join(others, " "))
+	names := strings.Join(others, " ")
+	notRemoved := func(name string) bool { return !slices.Contains(m.RemovedIds, name) }
+	if !slices.ContainsFunc(others, notRemoved) {
+		return fmt.Errorf("--initial-cluster lists only removed nodes (%s): list current ones, or this node cannot be rebuilt", names)
 	}
 
 	advice := "fix the flag to list nodes of this node's cluster"
-	if len(m.Nodes) == 1 { // otherwise this node may have one of the last replicas of the cluster's data
+	// Suggest an empty directory only for a single node. In a larger cluster, this node may hold one of the last replicas.
+	if len(m.Nodes) == 1 {
 		advice = "to join their cluster, start this node with an empty data directory; otherwise fix the flag"
 	}
-	return fmt.Errorf("this node is not in the same cluster as %s, listed in --initial-cluster: %s", strings.Join(others, " "), advice)
+	return fmt.Errorf("this node is not in the same cluster as %s, listed in --initial-cluster: %s", names, advice)
 }
 
-// checkLiveness returns why only a restart helps, or nil.
+// checkLiveness returns an error if the node cannot recover without a restart.
 func (n *Node) checkLiveness() error {
 	if err := n.failure(); err != nil || !n.dataOpen.Load() {
 		return err
@@ -117,7 +127,9 @@ type refreshingHealthServer struct {
 }
 
 // Check implements grpc_health_v1.HealthServer.
-func (h refreshingHealthServer) Check(ctx context.Context, req *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
+func (h refreshingHealthServer) Check(
+	ctx context.Context, req *grpc_health_v1.HealthCheckRequest,
+) (*grpc_health_v1.HealthCheckResponse, error) {
 	h.refresh()
 	return h.Server.Check(ctx, req)
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 
-// Time limits of the HTTP port. Responses have none, because a profile takes as long as its caller wants.
+// Timeouts of the HTTP port. There is no write timeout, because the client chooses the duration of a profile.
 const (
 	httpHeaderTimeout = 5 * time.Second
 	httpIdleTimeout   = 2 * time.Minute
@@ -29,11 +29,11 @@ const (
 
 var errTLSRequired = errors.New("this cluster requires TLS: use https:// with the cluster's ca.crt")
 
-// noGrant is for pages that need neither a right nor TLS, because the probes of Kubernetes have neither. They show details
-// only to callers who may view the cluster.
+// noGrant marks pages that require neither a permission nor TLS, because Kubernetes probes have neither. These pages show
+// details only to callers with the view permission.
 const noGrant = kvdpb.Grant_KIND_UNSPECIFIED
 
-// httpPage is a page of the operators' port.
+// httpPage is an endpoint on the HTTP port.
 type httpPage struct {
 	pattern       string           // http.ServeMux pattern
 	requiredGrant kvdpb.Grant_Kind // the grant that a caller needs
@@ -42,12 +42,20 @@ type httpPage struct {
 
 // httpPages are all pages of the HTTP port.
 var httpPages = []httpPage{
-	{"GET /livez", noGrant, func(n *Node) http.Handler { return n.healthPage(n.checkLiveness, func() error { return nil }) }},
-	{"GET /readyz", noGrant, func(n *Node) http.Handler { return n.healthPage(n.probeReadiness, n.readyWarning) }},
+	{"GET /livez", noGrant, func(n *Node) http.Handler {
+		noWarning := func() error { return nil }
+		return n.healthPage(n.checkLiveness, noWarning)
+	}},
+	{"GET /readyz", noGrant, func(n *Node) http.Handler {
+		return n.healthPage(n.probeReadiness, n.readyWarning)
+	}},
 	{"GET /version", kvdpb.Grant_KIND_VIEW, func(n *Node) http.Handler {
 		return jsonPage(map[string]string{
-			"node": n.cfg.Name, "version": n.cfg.Version,
-			"go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH,
+			"node":    n.cfg.Name,
+			"version": n.cfg.Version,
+			"go":      runtime.Version(),
+			"os":      runtime.GOOS,
+			"arch":    runtime.GOARCH,
 		})
 	}},
 	{"GET /metrics", kvdpb.Grant_KIND_VIEW, (*Node).metricsPage},
@@ -68,17 +76,19 @@ func handlerOf(f http.HandlerFunc) func(*Node) http.Handler {
 func (n *Node) metricsPage() http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		gatherers := prometheus.Gatherers{n.cfg.Registry}
-		if s, c := n.readyAPI.Load(), n.auth.HTTPCaller(r); s != nil && c != nil {
-			gatherers = append(gatherers, s.AllShardMetricsFor(c))
+		api := n.readyAPI.Load()
+		caller := n.auth.HTTPCaller(r)
+		if api != nil && caller != nil {
+			gatherers = append(gatherers, api.AllShardMetricsFor(caller))
 		}
 		promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true}).ServeHTTP(w, r)
 	})
 }
 
-func jsonPage(texts map[string]string) http.Handler {
+func jsonPage(fields map[string]string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(texts) // the client may have gone
+		_ = json.NewEncoder(w).Encode(fields) // the client may have disconnected
 	})
 }
 
@@ -90,7 +100,8 @@ func (n *Node) newHTTPServer() *http.Server {
 		if p.requiredGrant != noGrant {
 			handler = n.requireGrant(p.requiredGrant, handler)
 		}
-		if p.requiredGrant == kvdpb.Grant_KIND_OPERATE { // otherwise a page of another site could start a profile
+		// Keep other sites from starting a profile.
+		if p.requiredGrant == kvdpb.Grant_KIND_OPERATE {
 			handler = n.Site().BlockCrossOrigin(handler)
 		}
 		mux.Handle(p.pattern, handler)
@@ -128,7 +139,11 @@ func reserveForProbes(connections *memory.Consumer, next http.Handler) http.Hand
 
 // Site returns the host names that the node's HTTP ports accept.
 func (n *Node) Site() secure.Site {
-	return secure.Site{OwnHosts: append(n.cfg.hosts(), n.cfg.CertificateHosts...), AllowedHosts: n.cfg.AllowedHosts, AllowedHostsSetting: "--" + allowedHostsFlag}
+	return secure.Site{
+		OwnHosts:            append(n.cfg.hosts(), n.cfg.CertificateHosts...),
+		AllowedHosts:        n.cfg.AllowedHosts,
+		AllowedHostsSetting: "--" + allowedHostsFlag,
+	}
 }
 
 // healthPage responds with "ok", and a warning on a second line if there is one. If check fails, it responds with status
@@ -137,9 +152,13 @@ func (n *Node) healthPage(check, warning func() error) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 		_, tlsErr := n.checkTLS(r)
-		c := n.auth.HTTPCaller(r)
-		// do not count a denial for a probe without a login
-		mayView := tlsErr == nil && c != nil && (c.OnlyCountsDenials() || c.HasClusterGrant(kvdpb.Grant_KIND_VIEW))
+		caller := n.auth.HTTPCaller(r)
+		mayView := false
+		if tlsErr == nil && caller != nil {
+			// Unlike RequireClusterGrant, this does not count an unauthenticated probe as a denial.
+			mayView = caller.OnlyCountsDenials() || caller.HasClusterGrant(kvdpb.Grant_KIND_VIEW)
+		}
+
 		switch err := check(); {
 		case err == nil:
 			fmt.Fprintln(w, "ok")
@@ -179,23 +198,23 @@ func (n *Node) checkGrant(r *http.Request, grant kvdpb.Grant_Kind) (status int, 
 		n.auth.RecordHTTPPlaintext(r)
 	}
 
-	c := n.auth.HTTPCaller(r)
-	if c == nil {
+	caller := n.auth.HTTPCaller(r)
+	if caller == nil {
 		return http.StatusServiceUnavailable, errOpening
 	}
-	err = c.RequireClusterGrant(grant).Err()
+	err = caller.RequireClusterGrant(grant).Err()
 	if apiErr := apierr.Find(err); apiErr != nil && apiErr.Proto.Reason == kvdpb.Reason_REASON_UNAUTHENTICATED {
 		return http.StatusUnauthorized, err
 	}
 	return http.StatusForbidden, err
 }
 
-// checkTLS returns an error for callers without TLS if the cluster requires TLS, and the status for that.
+// checkTLS returns an error and its HTTP status for a plaintext request to a cluster that requires TLS.
 func (n *Node) checkTLS(r *http.Request) (status int, err error) {
 	switch {
 	case r.TLS != nil || n.certificates == nil:
 		return 0, nil
-	case !n.dataOpen.Load(): // the data says whether the cluster requires TLS
+	case !n.dataOpen.Load(): // the TLS policy is not loaded yet
 		return http.StatusServiceUnavailable, errOpening
 	case !n.acceptsPlaintext():
 		return http.StatusBadRequest, errTLSRequired

@@ -31,13 +31,15 @@ func (n *Node) LimitMemory(bytes int64) {
 
 	n.loweredHeap.Store(plan.Heap)
 	n.budget.SetLimit(int(plan.Clients))
-	n.log.Warn("the memory limit has changed: restart the node to resize its write buffers and caches too", "memory", bytes, "heap", plan.Heap)
+	n.log.Warn("the memory limit has changed: restart the node to resize its write buffers and caches too",
+		"memory", bytes, "heap", plan.Heap)
 }
 
 // Authenticate checks the credentials of a gateway's client before a large request is read, and audits a rejection under the
 // name of the API. It returns a gRPC status. It is intended for the gateways only.
 func (n *Node) Authenticate(ctx context.Context, api, token, addr string, certificate grpctls.Info) error {
-	return grpcapi.Authenticate(ctx, n.auth.GatewayLogin(token, addr, certificate), n.auditor.Load(), api+"/Authenticate")
+	login := n.auth.GatewayLogin(token, addr, certificate)
+	return grpcapi.Authenticate(ctx, login, n.auditor.Load(), api+"/Authenticate")
 }
 
 // withMemoryDefaults sets the defaults that depend on the available memory.
@@ -56,11 +58,15 @@ func (c Config) memoryPlan() memory.Plan {
 }
 
 var (
-	memoryHeapLimitDesc = prometheus.NewDesc("kvd_memory_heap_limit_bytes", "Planned maximum of the heap: three quarters of --max-memory.", nil, nil)
-	memoryBudgetDesc    = prometheus.NewDesc("kvd_memory_budget_bytes", "Memory budget for clients, on all ports.", nil, nil)
-	memoryUsedDesc      = prometheus.NewDesc("kvd_memory_used_bytes", "Memory charged to the budget, by consumer.", []string{"consumer"}, nil)
-	memoryWaitingDesc   = prometheus.NewDesc("kvd_memory_waiting_requests", "Requests waiting for memory, by consumer.", []string{"consumer"}, nil)
-	memoryRejectedDesc  = prometheus.NewDesc("kvd_memory_rejected_total",
+	memoryHeapLimitDesc = prometheus.NewDesc("kvd_memory_heap_limit_bytes",
+		"Planned maximum of the heap: three quarters of --max-memory.", nil, nil)
+	memoryBudgetDesc = prometheus.NewDesc("kvd_memory_budget_bytes",
+		"Memory budget for clients, on all ports.", nil, nil)
+	memoryUsedDesc = prometheus.NewDesc("kvd_memory_used_bytes",
+		"Memory charged to the budget, by consumer.", []string{"consumer"}, nil)
+	memoryWaitingDesc = prometheus.NewDesc("kvd_memory_waiting_requests",
+		"Requests waiting for memory, by consumer.", []string{"consumer"}, nil)
+	memoryRejectedDesc = prometheus.NewDesc("kvd_memory_rejected_total",
 		"Requests, watches and connections rejected for lack of memory, by consumer.", []string{"consumer"}, nil)
 	memoryDisconnectedDesc = prometheus.NewDesc("kvd_memory_disconnected_clients_total",
 		"Connections closed because their client stalled while memory was short.", nil, nil)
@@ -78,6 +84,7 @@ func (c memoryCollector) Collect(out chan<- prometheus.Metric) {
 	out <- prometheus.MustNewConstMetric(memoryHeapLimitDesc, prometheus.GaugeValue, float64(c.node.HeapLimit()))
 	out <- prometheus.MustNewConstMetric(memoryBudgetDesc, prometheus.GaugeValue, float64(b.Limit()))
 	out <- prometheus.MustNewConstMetric(memoryDisconnectedDesc, prometheus.CounterValue, float64(b.Disconnected()))
+
 	for _, u := range b.Usage() {
 		out <- prometheus.MustNewConstMetric(memoryUsedDesc, prometheus.GaugeValue, float64(u.Bytes), u.Name)
 		out <- prometheus.MustNewConstMetric(memoryWaitingDesc, prometheus.GaugeValue, float64(u.Waiting), u.Name)

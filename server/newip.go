@@ -14,36 +14,41 @@ import (
 // oldAddrTimeout bounds the attempt to reach the node at its old address.
 const oldAddrTimeout = time.Second
 
-// hasData reports whether the data directory has a node already. Then --initial-cluster is only a list of addresses at which
-// peers may be found.
+// hasData reports whether the data directory is already initialized. If so, --initial-cluster serves only to discover
+// peers.
 func (c Config) hasData() bool {
 	return shard.HasNode(cmp.Or(c.FS, vfs.OS), cmp.Or(c.DataDir, DefaultDataDir))
 }
 
-// withNewIP returns the config for a machine whose IP address has changed, while --initial-cluster still has the old one:
-// the node then advertises the address on which it listens. If the old address still reaches this machine, as with address
-// translation, the config stays the same.
+// withNewIP handles a host whose IP address has changed while --initial-cluster still lists the old one: the node
+// advertises its listen address instead. If the old address still accepts connections, as with NAT, the config is
+// unchanged.
 func (c Config) withNewIP(ctx context.Context, listenAddr net.Addr) Config {
-	named := c.InitialCluster[c.Name]
-	if named == "" || c.AdvertisePeer != named || !differentIPs(named, listenAddr.String()) || !c.hasData() {
+	listedAddr := c.InitialCluster[c.Name]
+	advertisesListed := listedAddr != "" && c.AdvertisePeer == listedAddr
+	ipChanged := advertisesListed && differentIPs(listedAddr, listenAddr.String())
+	if !ipChanged || !c.hasData() {
 		return c
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, oldAddrTimeout)
 	defer cancel()
-	if conn, err := c.Dial(ctx, named); err == nil {
+	if conn, err := c.Dial(ctx, listedAddr); err == nil {
 		conn.Close()
 		return c
 	}
-	c.Logger.Warn("--initial-cluster lists a stale address for this node: update it, or omit the flag", "old", named, "now", listenAddr.String())
+
+	c.Logger.Warn("--initial-cluster lists a stale address for this node: update it, or omit the flag",
+		"old", listedAddr, "now", listenAddr.String())
 	c.AdvertisePeer = listenAddr.String()
 	c.InitialCluster = maps.Clone(c.InitialCluster)
 	c.InitialCluster[c.Name] = c.AdvertisePeer
 	return c
 }
 
-// differentIPs reports whether both are IP addresses, and differ.
-func differentIPs(named, listenAddr string) bool {
-	host, _, err := net.SplitHostPort(named)
+// differentIPs reports whether the hosts of two addresses are distinct IP literals.
+func differentIPs(listedAddr, listenAddr string) bool {
+	host, _, err := net.SplitHostPort(listedAddr)
 	if err != nil {
 		return false
 	}
@@ -51,6 +56,7 @@ func differentIPs(named, listenAddr string) bool {
 	if err != nil || isAnyHost(listenHost) {
 		return false
 	}
+
 	a, b := net.ParseIP(host), net.ParseIP(listenHost)
 	return a != nil && b != nil && !a.Equal(b)
 }

@@ -38,9 +38,9 @@ var Version = release.Version
 const (
 	// healthInterval is how often the gRPC health status is updated.
 	healthInterval = 250 * time.Millisecond
-	// leadershipHandOverTimeout bounds the hand-over of leaderships before the client port closes.
+	// leadershipHandOverTimeout bounds the leadership transfers before the client port closes.
 	leadershipHandOverTimeout = 2 * time.Second
-	// httpCloseTimeout is how long a request on the HTTP port may take to end when the node closes.
+	// httpCloseTimeout is how long Close waits for in-flight requests on the HTTP port.
 	httpCloseTimeout = time.Second
 )
 
@@ -53,7 +53,7 @@ var (
 type Node struct {
 	cfg       Config
 	log       *slog.Logger
-	recentLog *recentLog // behind log
+	recentLog *recentLog // the handler of log
 	ports     *ports
 	budget    *memory.Budget
 	shardNode *shard.Node // nil until opened
@@ -61,9 +61,9 @@ type Node struct {
 	api       *grpcapi.Server
 	auth      *authz.Authenticator
 
-	auditLog       atomic.Pointer[audit.Log]       // nil: there is no audit log, or the data is not open yet
+	auditLog       atomic.Pointer[audit.Log]       // nil until the data is open, or if auditing is disabled
 	auditor        atomic.Pointer[grpcapi.Auditor] // writes to auditLog; nil without one
-	certificates   *secure.Source                  // nil: the ports have no TLS
+	certificates   *secure.Source                  // nil if TLS is disabled
 	plaintextConns plaintextListener               // tracks the client port's plaintext connections, if there are certificates
 
 	relays                *relayListener
@@ -71,13 +71,13 @@ type Node struct {
 
 	readyAPI atomic.Pointer[grpcapi.Server] // set to api once it can serve other nodes
 
-	loweredHeap atomic.Int64 // set by LimitMemory; 0: as configured
+	loweredHeap atomic.Int64 // set by LimitMemory; 0 until then
 
 	healthServer *health.Server
 	httpServer   *http.Server
 
-	quit           chan struct{}  // closed to end the node's own goroutines
-	goroutines     sync.WaitGroup // the node's own
+	quit           chan struct{}  // closed to stop the background goroutines
+	goroutines     sync.WaitGroup // background goroutines
 	closing        atomic.Bool
 	unreachableErr atomic.Pointer[error] // why other machines cannot reach the peer port, or nil
 	closeOnce      sync.Once
@@ -97,7 +97,7 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 
-	mapped := cfg.AdvertisePeer != ""
+	hasAdvertisePeer := cfg.AdvertisePeer != ""
 	cfg = cfg.withDefaults().withMemoryDefaults()
 	recent := newRecentLog(cfg.Logger.Handler())
 	cfg.Logger = slog.New(recent)
@@ -125,7 +125,12 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 		ports.closeAll()
 		return nil, err
 	}
-	if err := errors.Join(registerProcessMetrics(cfg.Registry, ports), cfg.Registry.Register(memoryCollector{n}), n.registerCertificateMetrics()); err != nil {
+	err = errors.Join(
+		registerProcessMetrics(cfg.Registry, ports),
+		cfg.Registry.Register(memoryCollector{n}),
+		n.registerCertificateMetrics(),
+	)
+	if err != nil {
 		n.closeCertificates()
 		ports.closeAll()
 		return nil, err
@@ -136,17 +141,20 @@ func Open(ctx context.Context, cfg Config) (*Node, error) {
 	n.httpServer = n.newHTTPServer()
 	n.goroutines.Go(n.serveHTTP)
 
-	if !mapped {
+	if !hasAdvertisePeer {
 		n.goroutines.Go(func() { n.checkPeerAddr(ctx) })
 	}
-	err = n.openShards(ctx)
-	var socket net.Listener
-	if err == nil { // audit log and socket may be in the data directory, which no other process uses by now
-		err = n.openAudit()
+
+	if err := n.openShards(ctx); err != nil {
+		n.closeAfterFailedOpen()
+		return nil, err
 	}
-	if err == nil {
-		socket, err = n.listenAdmin()
+	// The audit log and the socket may be in the data directory, so open them only now that this process owns it.
+	if err := n.openAudit(); err != nil {
+		n.closeAfterFailedOpen()
+		return nil, err
 	}
+	socket, err := n.listenAdmin()
 	if err != nil {
 		n.closeAfterFailedOpen()
 		return nil, err
@@ -198,7 +206,8 @@ func (n *Node) openShards(ctx context.Context) error {
 		return configErrorf("log-store", "%v", kind)
 	}
 	if errors.Is(err, syscall.EMFILE) {
-		return fmt.Errorf("open node %s: the process is limited to %d open files, and each shard needs one: raise the limit (LimitNOFILE, ulimit -n): %w",
+		return fmt.Errorf("open node %s: the process is limited to %d open files, and each shard needs one: "+
+			"raise the limit (LimitNOFILE, ulimit -n): %w",
 			cfg.Name, connlimit.OpenFilesLimit(), err)
 	}
 	if err != nil {
@@ -207,20 +216,25 @@ func (n *Node) openShards(ctx context.Context) error {
 
 	n.shardNode = shards
 	for _, l := range n.ports.all() {
-		l.SetMaxFiles() // set the limit again, now that the data has its files open
+		// Recompute the limit, now that the data files are open.
+		l.SetMaxFiles()
 	}
 	n.dataOpen.Store(true)
 
-	// LastShard is set once shards were added or removed.
-	if m := shards.Map(); cfg.Shards != 0 && m.LastShard == 0 && len(m.Shards) != cfg.Shards {
+	m := shards.Map()
+	resharded := m.LastShard != 0
+	shardsMismatch := cfg.Shards != 0 && len(m.Shards) != cfg.Shards
+	if shardsMismatch && !resharded {
 		return configErrorf("shards", "set to %d, but %s was created with %d: omit the flag, or start with an empty --data-dir",
 			cfg.Shards, cfg.DataDir, len(m.Shards))
 	}
 	return nil
 }
 
-// readTxnPartResults serves another node that executes a transaction with a part on this node.
-func (n *Node) readTxnPartResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
+// readTxnPartResults returns the results of this node's part of a transaction to the node that executes it.
+func (n *Node) readTxnPartResults(
+	ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest,
+) (*peerpb.TxnResultsReply, error) {
 	api := n.readyAPI.Load()
 	if api == nil {
 		return nil, &shard.NotLeaderError{Shard: r.ID()} // the client port is not open yet
@@ -290,11 +304,12 @@ func (n *Node) serveHTTP() {
 // monitor keeps the health status current, and ends streams whose token has expired. When the node's disk fails, it stops
 // serving, because responses could be wrong from then on.
 func (n *Node) monitor(accessChecked bool) {
-	tick := time.NewTicker(healthInterval)
-	defer tick.Stop()
+	ticker := time.NewTicker(healthInterval)
+	defer ticker.Stop()
+
 	for {
 		select {
-		case <-tick.C:
+		case <-ticker.C:
 			n.setHealth()
 			n.auth.EndExpiredRequests()
 			if !accessChecked {
@@ -325,9 +340,15 @@ func (n *Node) setHealth() {
 	if n.probeReadiness() != nil {
 		status = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	}
-	for _, service := range []string{
-		"", kvdpb.KV_ServiceDesc.ServiceName, kvdpb.Cluster_ServiceDesc.ServiceName, kvdpb.Lease_ServiceDesc.ServiceName, kvdpb.Lock_ServiceDesc.ServiceName,
-	} {
+
+	services := []string{
+		"", // the server as a whole
+		kvdpb.KV_ServiceDesc.ServiceName,
+		kvdpb.Cluster_ServiceDesc.ServiceName,
+		kvdpb.Lease_ServiceDesc.ServiceName,
+		kvdpb.Lock_ServiceDesc.ServiceName,
+	}
+	for _, service := range services {
 		n.healthServer.SetServingStatus(service, status)
 	}
 }
@@ -365,6 +386,7 @@ func (n *Node) Ready() error {
 	if err := n.checkLiveness(); err != nil {
 		return err
 	}
+
 	err := n.shardNode.Ready()
 	if unreachable := n.unreachableErr.Load(); err != nil && unreachable != nil {
 		return fmt.Errorf("%w; %w", err, *unreachable)
@@ -415,12 +437,13 @@ func (n *Node) Close(ctx context.Context) error {
 	return n.closeErr
 }
 
-// shutDown is what Close does once.
+// shutDown implements Close.
 func (n *Node) shutDown(ctx context.Context) error {
 	n.closing.Store(true)
 	n.healthServer.Shutdown()
 	n.handOverLeaderships(ctx)
 	n.drain(ctx)
+
 	err := n.shardNode.Close(ctx)
 	n.closeHTTP()
 	n.log.Info("node has stopped", "node", n.cfg.Name)
@@ -451,16 +474,20 @@ func (n *Node) drain(ctx context.Context) {
 	n.api.Drain(ctx, n.ports.client.CloseUnusedConns)
 }
 
-// closeHTTP ends the node's own goroutines and closes the HTTP port.
+// closeHTTP stops the background goroutines, and closes the HTTP port, the gateway ports, the certificates and the audit
+// log.
 func (n *Node) closeHTTP() {
 	close(n.quit)
+
 	ctx, cancel := context.WithTimeout(context.Background(), httpCloseTimeout)
 	defer cancel()
 	n.ports.http.CloseUnusedConns()
-	if n.httpServer.Shutdown(ctx) != nil {
-		_ = n.httpServer.Close() // only profile requests take this long, and they may be aborted
+	if err := n.httpServer.Shutdown(ctx); err != nil {
+		// Only profile requests take this long, and they can be aborted.
+		_ = n.httpServer.Close()
 	}
 	n.goroutines.Wait()
+
 	for _, p := range n.ports.gatewayListeners {
 		p.listener.Close()
 	}
@@ -481,7 +508,7 @@ func (n *Node) closeAfterFailedOpen() {
 	n.ports.closeAll()
 }
 
-// nodeRules are the rules of a node whose data is open. That is always so once the client port is open.
+// nodeRules adapts a Node to authz.RuleSource. The node's data must be open, which is the case once the client port is.
 type nodeRules Node
 
 // CurrentRules implements authz.RuleSource.
@@ -498,5 +525,8 @@ func (n *nodeRules) CachedRules() *access.Rules { return n.shardNode.KnownAccess
 // MayForward implements authz.RuleSource. An external proxy has a node certificate without ever being a member. Gateways of earlier
 // releases do not identify themselves.
 func (n *nodeRules) MayForward(node string, gateway bool) bool {
-	return n.shardNode.Map().NodeByID(node) != nil || (!gateway && !n.shardNode.WasMember(node))
+	if n.shardNode.Map().NodeByID(node) != nil {
+		return true
+	}
+	return !gateway && !n.shardNode.WasMember(node)
 }

@@ -11,18 +11,18 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// minPruneConns is how many connections a plaintextListener collects before it removes those that have ended.
+// minPruneConns is the minimum number of tracked connections at which closed ones are pruned.
 const minPruneConns = 64
 
-// plaintextListener keeps a list of the connections without TLS of a port that accepts both kinds. Some last for months, and
-// have to be closed when the cluster requires TLS.
+// plaintextListener tracks the plaintext connections of a port that also accepts TLS. They can stay open for months, and
+// must be closed when the cluster starts to require TLS.
 type plaintextListener struct {
 	net.Listener
 	acceptsPlaintext func() bool // reports whether the port accepts plaintext now
 
 	mu             sync.Mutex // guards the fields below
-	conns          []net.Conn // some may have ended
-	pruneThreshold int        // ended connections are removed when there are this many
+	conns          []net.Conn // may include closed connections
+	pruneThreshold int        // length of conns at which closed ones are pruned
 }
 
 // Accept implements net.Listener.
@@ -31,10 +31,12 @@ func (l *plaintextListener) Accept() (net.Conn, error) {
 	if _, secured := conn.(*tls.Conn); err != nil || secured {
 		return conn, err
 	}
+
 	l.add(conn)
 	// Check after adding: closeAll may have run before the connection was in the list.
 	if !l.acceptsPlaintext() {
-		_ = conn.Close() // the server sees the same as if the client had closed it
+		// To the server, this looks like a client disconnect.
+		_ = conn.Close()
 	}
 	return conn, nil
 }
@@ -58,12 +60,12 @@ func (l *plaintextListener) closeAll() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, conn := range l.conns {
-		_ = conn.Close() // it may have ended already
+		_ = conn.Close() // it may already be closed
 	}
 	l.conns = nil
 }
 
-// endUnauthorized ends what new rules do not allow: connections without TLS, and streams.
+// endUnauthorized closes the plaintext connections and the streams that new access rules no longer allow.
 func (n *Node) endUnauthorized(ctx context.Context, rules *access.Rules) {
 	if n.certificates != nil && !n.acceptsPlaintext() {
 		n.plaintextConns.closeAll()

@@ -26,8 +26,9 @@ type ports struct {
 
 // PortError is returned by Open when it cannot listen on a port. Field is the flag name without the leading dashes.
 type PortError struct {
-	Field, Addr string
-	Err         error
+	Field string
+	Addr  string
+	Err   error
 }
 
 func (e *PortError) Error() string {
@@ -41,40 +42,40 @@ func (e *PortError) Unwrap() error { return e.Err }
 
 // openPorts opens all ports, or none.
 func openPorts(cfg Config, budget *memory.Budget) (*ports, error) {
-	var opened []net.Listener
-	addrs := []struct{ field, addr string }{
+	var listeners []net.Listener
+	addrs := []addrFlag{
 		{"listen-client", cfg.ListenClient},
 		{"listen-peer", cfg.ListenPeer},
 		{"listen-http", cfg.ListenHTTP},
 	}
-	extra := cfg.gatewayAddrs()
-	for _, l := range extra {
-		addrs = append(addrs, struct{ field, addr string }{l.flag(), l.addr})
+	gateways := cfg.gatewayAddrs()
+	for _, l := range gateways {
+		addrs = append(addrs, addrFlag{l.flag(), l.addr})
 	}
 
 	for _, l := range addrs {
 		ln, err := cfg.Listen("tcp", l.addr)
 		if err != nil {
-			for _, other := range opened {
+			for _, other := range listeners {
 				other.Close()
 			}
 			return nil, &PortError{Field: l.field, Addr: l.addr, Err: err}
 		}
-		opened = append(opened, ln)
+		listeners = append(listeners, ln)
 	}
 
 	counter := new(connlimit.HostConnCounter)
 	p := &ports{
-		client: connlimit.New(opened[0], "client", connlimit.ClientFileSixteenths, counter, cfg.Logger),
-		peer:   connlimit.New(opened[1], "peer", connlimit.PeerFileSixteenths, counter, cfg.Logger),
-		http:   connlimit.New(opened[2], "http", connlimit.HTTPFileSixteenths, counter, cfg.Logger),
+		client: connlimit.New(listeners[0], "client", connlimit.ClientFileSixteenths, counter, cfg.Logger),
+		peer:   connlimit.New(listeners[1], "peer", connlimit.PeerFileSixteenths, counter, cfg.Logger),
+		http:   connlimit.New(listeners[2], "http", connlimit.HTTPFileSixteenths, counter, cfg.Logger),
 	}
 
 	// Peer connections are not charged, so that clients cannot hold up Raft.
 	p.client.Memory = budget.Consumer("client_connections", memory.State)
 	p.http.Memory = budget.Consumer("http_connections", memory.State)
-	for i, addr := range extra {
-		l := connlimit.New(opened[3+i], addr.portName(), connlimit.ClientFileSixteenths, counter, cfg.Logger)
+	for i, addr := range gateways {
+		l := connlimit.New(listeners[3+i], addr.portName(), connlimit.ClientFileSixteenths, counter, cfg.Logger)
 		l.Memory = budget.Consumer(addr.api+"_connections", memory.State)
 		p.gatewayListeners = append(p.gatewayListeners, &gatewayListener{gatewayAddr: addr, listener: l})
 	}
@@ -95,7 +96,7 @@ func (p *ports) closeAll() {
 	}
 }
 
-// withAdvertisedAddrs sets the addresses to advertise that are not in the config to those on which the node listens.
+// withAdvertisedAddrs defaults each unset advertised address to the actual listen address.
 func (p *ports) withAdvertisedAddrs(cfg Config) Config {
 	cfg.AdvertiseClient = cmp.Or(cfg.AdvertiseClient, p.client.Addr().String())
 	cfg.AdvertisePeer = cmp.Or(cfg.AdvertisePeer, p.peer.Addr().String())
@@ -107,30 +108,44 @@ func (p *ports) withAdvertisedAddrs(cfg Config) Config {
 // newGRPCListener returns a listener for gRPC, and its credentials, which are nil without certificates. With
 // certificates, the connections without TLS are added to plain. If http1 is set, the port also accepts HTTP/1.1: see
 // secure.SpeaksHTTP1.
-func (n *Node) newGRPCListener(l *connlimit.Listener, plain *plaintextListener, http1 bool) (net.Listener, credentials.TransportCredentials) {
+func (n *Node) newGRPCListener(
+	l *connlimit.Listener, plain *plaintextListener, http1 bool,
+) (net.Listener, credentials.TransportCredentials) {
 	listener := socket.Listener{Listener: l}
 	if n.certificates == nil && !http1 {
 		return listener, nil
 	}
 	if n.certificates == nil {
-		return secure.Listen(listener, secure.Port{AllowsPlaintext: func() bool { return true }, DetectHTTP1: true}, n.log), nil
+		port := secure.Port{AllowsPlaintext: func() bool { return true }, DetectHTTP1: true}
+		return secure.Listen(listener, port, n.log), nil
 	}
+
 	protocols := []string{secure.ProtoHTTP2}
-	if http1 { // HTTP/1.1 first, because curl accepts both, whereas clients of gRPC only accept HTTP/2
+	// Prefer HTTP/1.1, because curl offers both protocols, whereas gRPC clients offer only HTTP/2.
+	if http1 {
 		protocols = []string{secure.ProtoHTTP1, secure.ProtoHTTP2}
 	}
-	port := secure.Port{TLS: n.certificates.ConfigFromClients(protocols...), AllowsPlaintext: n.acceptsPlaintext, DetectHTTP1: http1}
-	plain.Listener, plain.acceptsPlaintext = secure.Listen(listener, port, n.log), port.AllowsPlaintext
+	port := secure.Port{
+		TLS:             n.certificates.ConfigFromClients(protocols...),
+		AllowsPlaintext: n.acceptsPlaintext,
+		DetectHTTP1:     http1,
+	}
+	plain.Listener = secure.Listen(listener, port, n.log)
+	plain.acceptsPlaintext = port.AllowsPlaintext
 	return plain, grpctls.ServerCredentials(port)
 }
 
 // registerProcessMetrics registers the metrics of the Go runtime, the process and the ports. It fails if
 // another node uses the registry.
 func registerProcessMetrics(reg prometheus.Registerer, p *ports) error {
-	toRegister := []prometheus.Collector{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}
+	toRegister := []prometheus.Collector{
+		collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+	}
 	for _, l := range p.all() {
 		toRegister = append(toRegister, l.RejectedCounter)
 	}
+
 	for _, c := range toRegister {
 		if err := reg.Register(c); err != nil {
 			return fmt.Errorf("register metrics (each node needs its own registry): %w", err)

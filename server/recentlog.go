@@ -9,14 +9,14 @@ import (
 	"sync"
 )
 
-// A node remembers the last maxRecentLines of its log, each cut to maxRecentLineBytes bytes.
+// A node keeps its last maxRecentLines log lines in memory, each truncated to maxRecentLineBytes.
 const (
 	maxRecentLines     = 500
 	maxRecentLineBytes = 2 << 10
 )
 
-// recentLog passes records on to the logger of the node, and remembers the last ones for a report of a bug. In the
-// remembered lines it hides what users have stored, such as keys, which errors have in quotation marks.
+// recentLog forwards records to the node's logger, and keeps the latest ones for bug reports. In the copies it redacts
+// user data such as keys, which error messages put in quotes.
 type recentLog struct {
 	slog.Handler
 	textHandler slog.Handler // writes to lines
@@ -25,7 +25,8 @@ type recentLog struct {
 
 func newRecentLog(logger slog.Handler) *recentLog {
 	lines := &recentLines{}
-	return &recentLog{logger, slog.NewTextHandler(lines, &slog.HandlerOptions{ReplaceAttr: hideUserData}), lines}
+	opts := &slog.HandlerOptions{ReplaceAttr: hideUserData}
+	return &recentLog{Handler: logger, textHandler: slog.NewTextHandler(lines, opts), lines: lines}
 }
 
 // Enabled implements slog.Handler.
@@ -56,7 +57,7 @@ func (r *recentLog) WithGroup(name string) slog.Handler {
 
 var quotedTextRE = regexp.MustCompile(`"(?:[^"\\]|\\.)*"`)
 
-// hideUserData hides the names of locks, and everything in quotation marks.
+// hideUserData redacts lock names and all quoted text.
 func hideUserData(_ []string, a slog.Attr) slog.Attr {
 	switch {
 	case a.Key == "lock":
@@ -67,19 +68,20 @@ func hideUserData(_ []string, a slog.Attr) slog.Attr {
 	return a
 }
 
-// recentLines remembers the last lines that were written to it.
+// recentLines is a ring buffer of log lines.
 type recentLines struct {
 	mu   sync.Mutex // guards the fields below
 	ring [maxRecentLines][]byte
 	next int
 }
 
-// Write implements io.Writer: p is a line.
+// Write implements io.Writer. Each call must pass exactly one line.
 func (l *recentLines) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	line := p
 	if len(line) > maxRecentLineBytes {
+		// Limit the capacity, so that append does not modify p.
 		line = append(line[:maxRecentLineBytes:maxRecentLineBytes], '\n')
 	}
 	l.ring[l.next%maxRecentLines] = bytes.Clone(line)
@@ -91,7 +93,8 @@ func (l *recentLines) Write(p []byte) (int, error) {
 func (l *recentLines) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	l.mu.Lock()
 	oldest := l.next % maxRecentLines
-	text := bytes.Join(append(l.ring[oldest:len(l.ring):len(l.ring)], l.ring[:oldest]...), nil)
+	inOrder := append(l.ring[oldest:len(l.ring):len(l.ring)], l.ring[:oldest]...)
+	text := bytes.Join(inOrder, nil /* sep */)
 	l.mu.Unlock()
 
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")

@@ -18,8 +18,8 @@ var (
 	errPeerUnreachable = errors.New("the node is unreachable")
 )
 
-// relayListener passes relayed connections to the client port's server. They have the address of the client, so that audit
-// records and fair shares are the same as without a relay.
+// relayListener passes relayed connections to the client port's server. They report the original client's address, so that
+// audit records and fair shares are the same as without a relay.
 type relayListener struct {
 	addr      net.Addr
 	buffers   *memory.Consumer
@@ -36,9 +36,9 @@ func (n *Node) openRelayListener() net.Listener {
 		conns:   make(chan net.Conn),
 		closed:  make(chan struct{}),
 	}
-	limited := connlimit.New(n.relays, "client", connlimit.ClientFileSixteenths, nil, n.log)
+	limited := connlimit.New(n.relays, "client", connlimit.ClientFileSixteenths, nil /* counter */, n.log)
 	limited.Memory = n.ports.client.Memory
-	listener, _ := n.newGRPCListener(limited, &n.plaintextRelayedConns, false)
+	listener, _ := n.newGRPCListener(limited, &n.plaintextRelayedConns, false /* http1 */)
 	return listener
 }
 
@@ -67,11 +67,12 @@ func (n *Node) acceptTunnel(ctx context.Context, from string) (net.Conn, error) 
 	if !reservation.TryResize(grpcapi.RelayBytes) {
 		return nil, memory.ErrOverloaded
 	}
-	near, far := net.Pipe()
-	conn := &relayedConn{Conn: far, from: relayedAddr(from), release: sync.OnceFunc(reservation.Release)}
+
+	clientEnd, serverEnd := net.Pipe()
+	conn := &relayedConn{Conn: serverEnd, from: relayedAddr(from), release: sync.OnceFunc(reservation.Release)}
 	select {
 	case n.relays.conns <- conn:
-		return near, nil
+		return clientEnd, nil
 	case <-n.relays.closed:
 	case <-ctx.Done():
 	}
@@ -97,6 +98,7 @@ func (l *relayListener) Close() error {
 // Addr implements net.Listener.
 func (l *relayListener) Addr() net.Addr { return l.addr }
 
+// relayedConn is the server's end of a relayed connection. Closing it releases its memory reservation.
 type relayedConn struct {
 	net.Conn
 	from    relayedAddr

@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"io"
@@ -18,12 +17,13 @@ const (
 	dashboardPath = "/ui/"
 )
 
-// addWeb adds what Config.Web serves to the node's own pages. It does not use a ServeMux for the API, because that would
-// change keys with "//" or ".." in them.
+// addWeb combines the Config.Web handler with the node's own pages. It avoids ServeMux, whose path cleaning would alter
+// keys that contain "//" or "..".
 func (n *Node) addWeb(pages http.Handler) http.Handler {
 	if n.cfg.Web == nil {
 		return pages
 	}
+
 	web := n.cfg.Web(n)
 	api := n.Site().BlockCrossOrigin(n.guardAPI(web))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -52,11 +52,14 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 			writeAPIError(w, r, http.StatusServiceUnavailable, errOpening.Error())
 			return
 		}
+
 		if r.TLS == nil && n.certificates != nil {
 			n.auth.RecordHTTPPlaintext(r)
 		}
-		if r.TLS == nil && r.Header.Get(authorizationHeader) != "" && !n.isLocal(r) {
-			writeAPIError(w, r, http.StatusForbidden, "credentials must be sent over TLS to prevent eavesdropping: see docs/operations/security.md")
+		credentialsInClear := r.TLS == nil && r.Header.Get(authorizationHeader) != ""
+		if credentialsInClear && !n.isLocal(r) {
+			writeAPIError(w, r, http.StatusForbidden,
+				"credentials must be sent over TLS to prevent eavesdropping: see docs/operations/security.md")
 			return
 		}
 		web.ServeHTTP(w, r)
@@ -65,18 +68,25 @@ func (n *Node) guardAPI(web http.Handler) http.Handler {
 
 // writeAPIError responds with an error in the API's format.
 func writeAPIError(w http.ResponseWriter, r *http.Request, status int, message string) {
-	reason := map[int]string{http.StatusServiceUnavailable: "unavailable", http.StatusForbidden: "denied"}[status]
-	if status == http.StatusServiceUnavailable {
-		if strings.Contains(r.Header.Get("Accept"), "text/event-stream") { // a browser only reconnects after a stream that has begun
+	reason := "invalid"
+	switch status {
+	case http.StatusForbidden:
+		reason = "denied"
+	case http.StatusServiceUnavailable:
+		reason = "unavailable"
+		// A browser reconnects an event stream only if it started successfully.
+		if strings.Contains(r.Header.Get("Accept"), "text/event-stream") {
 			w.Header().Set("Content-Type", "text/event-stream")
 			_, _ = io.WriteString(w, "retry: 1000\n\n")
 			return
 		}
 		w.Header().Set("Retry-After", "1")
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(map[string]any{"error": map[string]string{"reason": cmp.Or(reason, "invalid"), "message": message}}) // the client may have gone
+	details := map[string]string{"reason": reason, "message": message}
+	_ = json.NewEncoder(w).Encode(map[string]any{"error": details}) // the client may have disconnected
 }
 
 const authorizationHeader = "Authorization"

@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// validateZooKeeper checks what validateAddresses does not.
+// validateZooKeeper checks the ZooKeeper-specific settings. validateAddresses checks the listen address itself.
 func (c Config) validateZooKeeper() error {
 	addrs := parseAddrs(zookeeperAPI, c.ListenZooKeeper)
 	if len(addrs) > 1 {
@@ -36,6 +36,7 @@ func (n *Node) ZooKeeperPort() (l net.Listener, tree string) {
 	}
 
 	port := secure.Port{TLS: n.certificates.ConfigFromClients(), AllowsPlaintext: n.acceptsPlaintext}
-	p.plaintextConns.Listener, p.plaintextConns.acceptsPlaintext = secure.Listen(l, port, n.log), port.AllowsPlaintext
+	p.plaintextConns.Listener = secure.Listen(l, port, n.log)
+	p.plaintextConns.acceptsPlaintext = port.AllowsPlaintext
 	return &p.plaintextConns, p.name
 }

@@ -1,4 +1,3 @@
-// Package msgpack checks MessagePack data before the decoder of Raft's libraries reads it. That
-// decoder allocates as much as a length in the data says, even gigabytes that are not there.
-// [Check] finds such lengths.
+// Package msgpack validates MessagePack data before the Raft libraries decode it. Their decoder trusts length prefixes, so
+// a corrupt one can make it allocate gigabytes. [Check] rejects lengths that exceed the input.
 package msgpack

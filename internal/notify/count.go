@@ -5,14 +5,14 @@ import (
 	"sync/atomic"
 )
 
-// ActiveCount counts running operations, such as calls, so that a caller can wait until all have ended. Its zero value
+// ActiveCount counts in-flight operations, such as requests, so that a caller can wait for them to finish. Its zero value
 // is ready for use, and it is safe for concurrent use. It must not be copied.
 type ActiveCount struct {
 	n        atomic.Int64
 	allEnded Signal // notified when n drops to 0
 }
 
-// Begin adds an operation. end must be called exactly once when it has ended.
+// Begin registers an operation. The caller must call end exactly once, when the operation finishes.
 func (c *ActiveCount) Begin() (end func()) {
 	c.n.Add(1)
 	return c.end
@@ -24,15 +24,15 @@ func (c *ActiveCount) end() {
 	}
 }
 
-// Wait returns when no operation is running, or when ctx ends.
+// Wait blocks until no operation is running or ctx is done.
 func (c *ActiveCount) Wait(ctx context.Context) {
 	for c.n.Load() > 0 {
-		none := c.allEnded.Wait()
+		idle := c.allEnded.Wait()
 		if c.n.Load() == 0 {
 			return
 		}
 		select {
-		case <-none:
+		case <-idle:
 		case <-ctx.Done():
 			return
 		}

@@ -64,7 +64,7 @@ func Wake(c chan<- struct{}) {
 	}
 }
 
-// Pause waits for d, or returns the error of ctx if that ends first.
+// Pause sleeps for d. It returns ctx.Err() if ctx is done first.
 func Pause(ctx context.Context, d time.Duration) error {
 	timer := time.NewTimer(d)
 	defer timer.Stop()

@@ -9,14 +9,14 @@ import (
 	"sync"
 )
 
-// maxPerFree limits what a user may have, as a multiple of the amount that is free.
+// maxPerFree limits what a user may hold, as a multiple of the amount that is free.
 const maxPerFree = 3
 
-// WithinFairShare reports whether a user may have the amount held if that leaves the amount free. A single user can get
+// WithinFairShare reports whether a user may hold the given amount, when free is what would remain. A single user can get
 // three quarters of the total, and two users three sevenths each. Something always remains for the next user.
 func WithinFairShare(held, free int) bool { return held <= maxPerFree*free }
 
-// HostOf returns the host of an address. It identifies users who do not log in.
+// HostOf returns the host of an address. It identifies unauthenticated users.
 func HostOf(addr string) string {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -31,11 +31,11 @@ type Pool struct {
 
 	mu      sync.Mutex // guards the fields below
 	used    int
-	byUser  map[string]int       // amount of each user; without zeros
-	waiters map[string][]*waiter // by user, in order of arrival; without empty lists
+	byUser  map[string]int       // amount held by each user; never zero
+	waiters map[string][]*waiter // FIFO queue for each user; never empty
 }
 
-// waiter is a waiting call of WaitAndTake.
+// waiter is a blocked WaitAndTake call.
 type waiter struct {
 	amount  int
 	granted chan struct{} // closed when amount was granted
@@ -70,15 +70,15 @@ func (p *Pool) take(user string, n int) bool {
 	return true
 }
 
-// WaitAndTake is like Take, but waits until n is available. The calls of one user are served in order. If ctx ends first, it
-// returns the cause.
+// WaitAndTake is like Take, but waits until n is available. Each user's calls are served in order. If ctx is done first,
+// it returns the cause.
 func (p *Pool) WaitAndTake(ctx context.Context, user string, n int) error {
 	p.mu.Lock()
 	if len(p.waiters[user]) == 0 && p.take(user, n) {
 		p.mu.Unlock()
 		return nil
 	}
-	w := &waiter{n, make(chan struct{})}
+	w := &waiter{amount: n, granted: make(chan struct{})}
 	p.waiters[user] = append(p.waiters[user], w)
 	p.mu.Unlock()
 
@@ -118,9 +118,10 @@ func (p *Pool) release(user string, n int) {
 
 // serveWaiters grants amounts to waiters as far as the fair shares allow. mu must be held.
 func (p *Pool) serveWaiters() {
-	for user, waiters := range p.waiters { // the order does not matter, because the shares are fair
+	// Map order does not matter, because every user is limited to a fair share.
+	for user, waiters := range p.waiters {
 		if !WithinFairShare(1, p.limit-p.used-1) {
-			return // nothing is left for anybody
+			return // the pool is exhausted
 		}
 		served := 0
 		for served < len(waiters) && p.take(user, waiters[served].amount) {

@@ -21,7 +21,8 @@ var plainWordRE = regexp.MustCompile(`^[A-Za-z0-9/.@_+:-][A-Za-z0-9/.@_+:,=%-]*$
 func Command(name string, args ...string) string {
 	words := []string{name}
 	if slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "-") }) {
-		words = append(words, "--") // the shell command must not take the arguments for flags
+		// Keep the command from parsing the arguments as flags.
+		words = append(words, "--")
 	}
 	for _, arg := range args {
 		words = append(words, Quote(arg))
@@ -43,9 +44,9 @@ func Quote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// CheckUnquoted returns an error for the value of a setting that begins with a quote character. Shells remove quotes,
-// but 'docker run --env-file', lists in Compose files and "export $(cat FILE)" keep them, and also cut a value at its
-// first blank.
+// CheckUnquoted returns an error if a setting's value begins with a quote character. Shells remove quotes, but 'docker run
+// --env-file', lists in Compose files and "export $(cat FILE)" keep them, and may also truncate a value at its first
+// space.
 func CheckUnquoted(value string) error {
 	if strings.HasPrefix(value, `"`) || strings.HasPrefix(value, "'") {
 		return errors.New("the value begins with a quote character: remove the quotes, which only a shell would strip")

@@ -5,9 +5,8 @@ import (
 	"time"
 )
 
-// maxUnacknowledgedTime is how long a client may leave the data that was sent to it unacknowledged. gRPC
-// sets such a limit only for connections of package net. Clients and peers need none for the
-// connections that they make, because they watch them themselves.
+// maxUnacknowledgedTime is how long data sent to a client may remain unacknowledged. gRPC sets this timeout only on
+// unwrapped net connections. Outgoing connections do not need it, because clients and peers monitor those themselves.
 const maxUnacknowledgedTime = 10 * time.Second
 
 // Listener calls Optimize for all connections that it accepts.
@@ -20,6 +19,6 @@ func (l Listener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	conn = Optimize(conn)
-	limitSilence(conn, maxUnacknowledgedTime)
+	setUserTimeout(conn, maxUnacknowledgedTime)
 	return conn, nil
 }

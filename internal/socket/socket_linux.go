@@ -13,8 +13,7 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// Optimize returns a connection that behaves as conn does, and costs less CPU if conn is a TCP
-// connection of package net. Other connections are returned as they are.
+// Optimize wraps a TCP connection so that its reads and writes use less CPU. Other connections are returned unchanged.
 func Optimize(conn net.Conn) net.Conn {
 	tcp, ok := conn.(tcpConn)
 	if !ok {
@@ -22,8 +21,10 @@ func Optimize(conn net.Conn) net.Conn {
 	}
 	raw, err := tcp.SyscallConn()
 	if err != nil {
-		return conn // it is closed, and its next read or write fails
+		// The connection is closed, so its next read or write reports the error.
+		return conn
 	}
+
 	c := &optimizedConn{tcpConn: tcp, raw: raw}
 	c.in.init(syscall.SYS_READ)
 	c.out.init(syscall.SYS_WRITE)
@@ -39,6 +40,7 @@ type tcpConn interface {
 	SetNoDelay(noDelay bool) error
 }
 
+// optimizedConn reads and writes with raw system calls, which bypass the Go scheduler.
 type optimizedConn struct {
 	tcpConn
 	raw     syscall.RawConn
@@ -52,9 +54,10 @@ type rawIO struct {
 	buf  []byte     // destination of the read, or source of the write
 	n    int        // bytes that were read or written
 	err  syscall.Errno
-	call func(fd uintptr) (done bool) // kept, because making it allocates
+	call func(fd uintptr) (done bool) // cached, because creating it allocates
 }
 
+// init builds the syscall.RawConn callback for a system call. On EAGAIN it returns false, to wait in the network poller.
 func (d *rawIO) init(trap uintptr) {
 	d.call = func(fd uintptr) bool {
 		for {
@@ -62,7 +65,8 @@ func (d *rawIO) init(trap uintptr) {
 			if err == syscall.EINTR {
 				continue
 			}
-			d.n, d.err = int(n), err
+			d.n = int(n)
+			d.err = err
 			return err != syscall.EAGAIN
 		}
 	}
@@ -73,27 +77,30 @@ func (c *optimizedConn) Read(b []byte) (int, error) {
 	if len(b) == 0 {
 		return 0, nil
 	}
-	d := &c.in
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.buf = b
-	err := c.raw.Read(d.call)
-	d.buf = nil
+
+	in := &c.in
+	in.mu.Lock()
+	defer in.mu.Unlock()
+
+	in.buf = b
+	err := c.raw.Read(in.call)
+	in.buf = nil
+
 	err = c.readError(err)
 	if err != nil {
 		return 0, err
 	}
-	return d.n, nil
+	return in.n, nil
 }
 
-// readError returns the error of a read that has ended. waited is the error of the wait for data.
-func (c *optimizedConn) readError(waited error) error {
-	switch d := &c.in; {
-	case waited != nil:
-		return waited
-	case d.err != 0:
-		return c.opError("read", d.err)
-	case d.n == 0:
+// readError returns the error of a completed read. waitErr is the error from waiting for data.
+func (c *optimizedConn) readError(waitErr error) error {
+	switch in := &c.in; {
+	case waitErr != nil:
+		return waitErr
+	case in.err != 0:
+		return c.opError("read", in.err)
+	case in.n == 0:
 		return io.EOF
 	default:
 		return nil
@@ -104,21 +111,24 @@ func (c *optimizedConn) readError(waited error) error {
 type pooledRead struct {
 	pool mem.BufferPool
 	size int
-	buf  *[]byte                      // nil: none was needed
-	call func(fd uintptr) (done bool) // kept, because making it allocates
+	buf  *[]byte                      // nil until there is data
+	call func(fd uintptr) (done bool) // cached, because creating it allocates
 }
 
-// ReadOnReady reads into a buffer of a pool. gRPC uses this method if it exists. Otherwise, gRPC
-// keeps a buffer for each connection that is not of package net, even while it is idle. The buffer
-// belongs to the caller; it is nil if there is an error.
+// ReadOnReady waits for data and reads it into a pooled buffer. Without this method, gRPC would keep a buffer for each
+// wrapped connection, even an idle one. The caller owns the buffer, which is nil on error.
 func (c *optimizedConn) ReadOnReady(size int, pool mem.BufferPool) (buf *[]byte, n int, err error) {
-	d, p := &c.in, &c.pooled
+	d := &c.in
+	p := &c.pooled
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	p.pool, p.size = pool, size
+
+	p.pool = pool
+	p.size = size
 	err = c.raw.Read(p.call)
 	buf = p.buf
 	p.pool, p.buf = nil, nil
+
 	err = c.readError(err)
 	if err != nil {
 		if buf != nil {
@@ -130,7 +140,8 @@ func (c *optimizedConn) ReadOnReady(size int, pool mem.BufferPool) (buf *[]byte,
 }
 
 func (c *optimizedConn) readPooled(fd uintptr) (done bool) {
-	d, p := &c.in, &c.pooled
+	d := &c.in
+	p := &c.pooled
 	p.buf = p.pool.Get(p.size)
 	d.buf = *p.buf
 	done = d.call(fd)
@@ -144,30 +155,37 @@ func (c *optimizedConn) readPooled(fd uintptr) (done bool) {
 
 // Write implements net.Conn.
 func (c *optimizedConn) Write(b []byte) (written int, err error) {
-	d := &c.out
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	defer func() { d.buf = nil }()
+	out := &c.out
+	out.mu.Lock()
+	defer out.mu.Unlock()
+	defer func() { out.buf = nil }()
+
 	for written < len(b) {
-		d.buf = b[written:]
-		if err := c.raw.Write(d.call); err != nil {
+		out.buf = b[written:]
+		if err := c.raw.Write(out.call); err != nil {
 			return written, err
 		}
-		if d.err != 0 {
-			return written, c.opError("write", d.err)
+		if out.err != 0 {
+			return written, c.opError("write", out.err)
 		}
-		written += d.n
+		written += out.n
 	}
 	return written, nil
 }
 
 func (c *optimizedConn) opError(op string, err syscall.Errno) error {
-	return &net.OpError{Op: op, Net: "tcp", Source: c.LocalAddr(), Addr: c.RemoteAddr(), Err: os.NewSyscallError(op, err)}
+	return &net.OpError{
+		Op:     op,
+		Net:    "tcp",
+		Source: c.LocalAddr(),
+		Addr:   c.RemoteAddr(),
+		Err:    os.NewSyscallError(op, err),
+	}
 }
 
-// limitSilence makes the system close a connection whose other end acknowledges no data for as long
-// as limit. By default the system tries for a quarter of an hour.
-func limitSilence(conn net.Conn, limit time.Duration) {
+// setUserTimeout makes the kernel close a connection if sent data stays unacknowledged for limit. By default the kernel
+// retransmits for about 15 minutes.
+func setUserTimeout(conn net.Conn, limit time.Duration) {
 	c, ok := conn.(*optimizedConn)
 	if !ok {
 		return

@@ -10,4 +10,4 @@ import (
 // Optimize returns conn. Connections are optimized only on Linux.
 func Optimize(conn net.Conn) net.Conn { return conn }
 
-func limitSilence(net.Conn, time.Duration) {}
+func setUserTimeout(net.Conn, time.Duration) {}

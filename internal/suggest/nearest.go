@@ -2,8 +2,8 @@ package suggest
 
 import "strings"
 
-// Nearest returns the only name that differs from a mistyped one by at most one letter, or by its
-// case, or else the only one that begins with it. Empty: there is none, or several.
+// Nearest returns the name that was most likely meant by typed. It prefers a case-insensitive match, then a name that is
+// one edit away, then a name with typed as its prefix. It returns "" if there is no match or the match is ambiguous.
 func Nearest(typed string, names []string) string {
 	var near, longer []string
 	for _, name := range names {
@@ -16,6 +16,7 @@ func Nearest(typed string, names []string) string {
 			longer = append(longer, name)
 		}
 	}
+
 	if len(near) == 0 {
 		near = longer
 	}
@@ -25,16 +26,19 @@ func Nearest(typed string, names []string) string {
 	return near[0]
 }
 
-// oneLetterApart reports whether one letter was added, left out or replaced, or two were swapped.
+// oneLetterApart reports whether a and b differ by at most one insertion, deletion, substitution or transposition.
 func oneLetterApart(a, b string) bool {
 	if len(a) > len(b) {
 		a, b = b, a
 	}
+
+	// Strip the common prefix.
 	same := 0
 	for same < len(a) && a[same] == b[same] {
 		same++
 	}
 	a, b = a[same:], b[same:]
+
 	switch {
 	case len(b) == 0:
 		return true
@@ -43,6 +47,7 @@ func oneLetterApart(a, b string) bool {
 	case a[1:] == b[1:]:
 		return true
 	default:
-		return len(a) > 1 && a[0] == b[1] && a[1] == b[0] && a[2:] == b[2:]
+		transposed := len(a) > 1 && a[0] == b[1] && a[1] == b[0]
+		return transposed && a[2:] == b[2:]
 	}
 }

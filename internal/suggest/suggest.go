@@ -1,5 +1,5 @@
-// Package suggest finds what a user meant by a word that a program does not know. It only adds to
-// the error: nothing is executed by a guess.
+// Package suggest adds "did you mean" hints to errors about unknown commands, flags and names. A suggestion is never
+// executed.
 package suggest
 
 import (
@@ -12,40 +12,43 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Word maps a command or flag of another tool to the one that does the same here.
+// Word maps a command or flag of another tool to its kvd equivalent.
 type Word struct {
-	// Theirs are the words after the program's name, such as "member list". A flag stands last, or
-	// alone if it can stand behind any command.
+	// Theirs are the words after the binary's name, such as "member list". A flag comes last, or alone if it applies to every
+	// command.
 	Theirs string
 	// Ours is a whole command line, or only a flag if Theirs is only a flag.
 	Ours string
-	// Note says how Ours differs from Theirs; empty: it does not.
+	// Note explains how Ours differs from Theirs. It is empty if they are equivalent.
 	Note string
 }
 
-// removals are words with the same meaning. Most groups of commands have one of them. If a group has several, the first
-// one removes the object as a whole, and not a part of it.
+// removals are synonyms, and most command groups use one of them. If a group uses several, the first removes the whole
+// object rather than a part of it.
 var removals = []string{"remove", "delete", "revoke"}
 
-// Words is the table of a program.
+// Words is the translation table of one binary.
 type Words []Word
 
 // SuggestCommand adds a suggestion to the error of a command that does not accept args.
 func (w Words) SuggestCommand(err error, cmd *cobra.Command, args []string) error {
+	if len(args) == 0 {
+		return err
+	}
+
+	// Look for the longest prefix of the command line that is another tool's command.
 	typed := append(commandWords(cmd), args...)
-	for n := len(typed); n > 0 && len(args) > 0; n-- {
+	for n := len(typed); n > 0; n-- {
 		if word := w.find(strings.Join(typed[:n], " ")); word != nil {
 			return word.add(err)
 		}
-	}
-	if len(args) == 0 {
-		return err
 	}
 
 	names := slices.Clone(cmd.ValidArgs)
 	for _, c := range cmd.Commands() {
 		if c.IsAvailableCommand() {
-			names = append(append(names, c.Name()), c.Aliases...)
+			names = append(names, c.Name())
+			names = append(names, c.Aliases...)
 		}
 	}
 
@@ -80,11 +83,13 @@ func (w Words) SuggestFlag(err error, cmd *cobra.Command) error {
 	if unknown.GetSpecifiedShortnames() != "" {
 		typed = typed[1:]
 	}
-	if word := w.find(strings.Join(append(commandWords(cmd), typed), " ")); word != nil {
+	commandLine := strings.Join(append(commandWords(cmd), typed), " ")
+	if word := w.find(commandLine); word != nil {
 		return word.add(err)
 	}
 	if name, _, _ := strings.Cut(unknown.GetSpecifiedShortnames(), "="); len(name) > 2 {
-		typed = "--" + name // as in consul, whose long flags have a single dash
+		// Treat it as a long flag with a single dash, as Consul writes them.
+		typed = "--" + name
 	}
 
 	var names []string

@@ -10,12 +10,12 @@ import (
 	"time"
 )
 
-// DecodeJSON decodes a UTF-8 text with one JSON object. Names that the target `into` does not have,
-// and names that occur twice, are errors.
+// DecodeJSON decodes UTF-8 text that contains exactly one JSON object. It rejects unknown and duplicate fields.
 func DecodeJSON(data []byte, into any) error {
 	if err := rejectDuplicateNames(data); err != nil {
 		return err
 	}
+
 	dec := json.NewDecoder(bytes.NewReader(data))
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(into); errors.Is(err, io.EOF) {
@@ -23,13 +23,14 @@ func DecodeJSON(data []byte, into any) error {
 	} else if err != nil {
 		return explainJSONError(data, err)
 	}
+
 	if !errors.Is(dec.Decode(new(any)), io.EOF) {
 		return errors.New("unexpected data after the first object")
 	}
 	return nil
 }
 
-// explainJSONError rewrites an error of the decoder in the terms of the text.
+// explainJSONError rewrites a decoder error so that it refers to the input rather than to Go types.
 func explainJSONError(data []byte, err error) error {
 	if typeErr, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 		return fmt.Errorf("line %d: %w", lineAt(data, typeErr.Offset), ExplainJSONType(err))
@@ -44,7 +45,8 @@ func explainJSONError(data []byte, err error) error {
 }
 
 func lineAt(data []byte, offset int64) int {
-	return 1 + bytes.Count(data[:min(offset, int64(len(data)))], []byte("\n"))
+	end := min(offset, int64(len(data)))
+	return 1 + bytes.Count(data[:end], []byte("\n"))
 }
 
 // rejectDuplicateNames rejects an object with the same name twice. encoding/json would use the last one and drop the
@@ -69,12 +71,15 @@ func rejectDuplicateNames(data []byte) error {
 		}
 
 		top := len(levels) - 1
-		if name, ok := token.(string); ok && top >= 0 && levels[top].names != nil && !levels[top].value {
+		inObject := top >= 0 && levels[top].names != nil
+		expectsName := inObject && !levels[top].value
+		if name, ok := token.(string); ok && expectsName {
 			folded := strings.ToLower(name)
 			if levels[top].names[folded] {
 				return fmt.Errorf("line %d: duplicate field %q", lineAt(data, dec.InputOffset()), name)
 			}
-			levels[top].names[folded], levels[top].value = true, true
+			levels[top].names[folded] = true
+			levels[top].value = true
 			continue
 		}
 

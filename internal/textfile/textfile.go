@@ -1,4 +1,4 @@
-// Package textfile reads text that people have saved with any editor.
+// Package textfile reads hand-edited text files, whichever editor saved them.
 package textfile
 
 import (
@@ -12,7 +12,7 @@ import (
 	"golang.org/x/text/encoding/unicode"
 )
 
-// HasByteOrderMark reports whether data begins with a byte-order mark, as editors of Windows write it.
+// HasByteOrderMark reports whether data begins with a byte-order mark, which Windows editors often add.
 func HasByteOrderMark(data []byte) bool {
 	return bytes.HasPrefix(data, []byte("\ufeff")) || isUTF16(data)
 }
@@ -27,20 +27,23 @@ func ToUTF8(data []byte) ([]byte, error) {
 	if isUTF16(data) {
 		return unicode.UTF16(unicode.LittleEndian, unicode.ExpectBOM).NewDecoder().Bytes(data)
 	}
+
 	data = bytes.TrimPrefix(data, []byte("\ufeff"))
 	for i := 0; i < len(data); {
 		r, size := utf8.DecodeRune(data[i:])
-		if (r == utf8.RuneError && size == 1) || r == 0 {
-			return nil, fmt.Errorf("line %d is not UTF-8: save the file as UTF-8", 1+bytes.Count(data[:i], []byte("\n")))
+		invalid := r == utf8.RuneError && size == 1
+		if invalid || r == 0 {
+			line := 1 + bytes.Count(data[:i], []byte("\n"))
+			return nil, fmt.Errorf("line %d is not UTF-8: save the file as UTF-8", line)
 		}
 		i += size
 	}
 	return data, nil
 }
 
-// ReadText returns the content of a file as UTF-8. It fails if the file has more than `most` bytes.
-func ReadText(name string, most int64) ([]byte, error) {
-	data, err := ReadBytes(name, most)
+// ReadText returns the contents of a file as UTF-8. It fails if the file exceeds maxBytes.
+func ReadText(name string, maxBytes int64) ([]byte, error) {
+	data, err := ReadBytes(name, maxBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -51,16 +54,17 @@ func ReadText(name string, most int64) ([]byte, error) {
 	return data, nil
 }
 
-// ReadBytes returns the content of a file unchanged. It fails if the file has more than `most` bytes.
-func ReadBytes(name string, most int64) ([]byte, error) {
+// ReadBytes returns the raw contents of a file. It fails if the file exceeds maxBytes.
+func ReadBytes(name string, maxBytes int64) ([]byte, error) {
 	f, err := os.Open(name)
 	if err != nil {
 		return nil, err
 	}
 	defer f.Close()
-	data, err := io.ReadAll(io.LimitReader(f, most+1))
-	if err == nil && int64(len(data)) > most {
-		err = fmt.Errorf("%s is larger than %d bytes: is it the right file?", name, most)
+
+	data, err := io.ReadAll(io.LimitReader(f, maxBytes+1))
+	if err == nil && int64(len(data)) > maxBytes {
+		err = fmt.Errorf("%s is larger than %d bytes: is it the right file?", name, maxBytes)
 	}
 	return data, err
 }
@@ -72,6 +76,7 @@ func PasteError(text []byte) error {
 	if match == nil {
 		return nil
 	}
+
 	line := 1 + bytes.Count(text[:match[0]], []byte("\n"))
 	if isFence := match[2] >= 0; isFence {
 		return fmt.Errorf("line %d is a Markdown code fence: remove the ``` lines", line)

@@ -9,13 +9,17 @@ import (
 	"strings"
 )
 
-// jsonValueNames has the names for the kinds of values in json.UnmarshalTypeError.
+// jsonValueNames maps json.UnmarshalTypeError.Value to the wording used in error messages.
 var jsonValueNames = map[string]string{
-	"string": "a string", "number": "a number", "bool": "a boolean", "array": "a list", "object": "an object",
+	"string": "a string",
+	"number": "a number",
+	"bool":   "a boolean",
+	"array":  "a list",
+	"object": "an object",
 }
 
-// ExplainJSONType replaces the error of encoding/json for a value of the wrong type, which names Go types, by one in the
-// terms of JSON. It returns other errors unchanged.
+// ExplainJSONType rewrites a type mismatch error from encoding/json to name JSON types instead of Go types. It returns
+// other errors unchanged.
 func ExplainJSONType(err error) error {
 	typeErr, ok := errors.AsType[*json.UnmarshalTypeError](err)
 	if !ok {
@@ -24,8 +28,9 @@ func ExplainJSONType(err error) error {
 
 	subject := "the JSON value"
 	if typeErr.Field != "" {
-		// The path before the last name may have Go names of embedded structs.
-		subject = strconv.Quote(typeErr.Field[strings.LastIndexByte(typeErr.Field, '.')+1:])
+		// Keep only the last path element, because the others may be Go names of embedded structs.
+		lastDot := strings.LastIndexByte(typeErr.Field, '.')
+		subject = strconv.Quote(typeErr.Field[lastDot+1:])
 	}
 
 	got, ok := jsonValueNames[typeErr.Value]

@@ -10,7 +10,7 @@ import "time"
 // Values of --election-timeout.
 const (
 	DefaultElectionTimeout = 500 * time.Millisecond
-	// MinElectionTimeout is the lowest value for which no timeout of Raft falls below MinRaftTimeout. There is no maximum.
+	// MinElectionTimeout is the lowest value that keeps all Raft timeouts at or above MinRaftTimeout. There is no maximum.
 	MinElectionTimeout = 17 * time.Millisecond
 	// MinRaftTimeout is the shortest timeout that hashicorp/raft accepts.
 	MinRaftTimeout = 5 * time.Millisecond
@@ -20,7 +20,7 @@ const (
 // leader, so its lease can outlive a lease with a longer TTL.
 const MinCheckpointTTL = time.Minute
 
-// Raft has the timeouts of a Raft group.
+// Raft holds the timeouts of a Raft group.
 type Raft struct {
 	// Silence is how long followers wait without hearing from the leader before they elect the next one. It is the value of
 	// --election-timeout.
@@ -30,7 +30,7 @@ type Raft struct {
 	Heartbeat time.Duration
 	// Election is how long a candidate waits for votes, up to twice this time. It also limits a leadership transfer.
 	Election time.Duration
-	// LeaderLease is how long a leader stays one without a response from a quorum.
+	// LeaderLease is how long a leader can go without hearing from a quorum before it steps down.
 	LeaderLease time.Duration
 	// Commit is how long an idle leader waits before it sends its commit index to followers, up to twice this time.
 	Commit time.Duration
@@ -81,13 +81,13 @@ func (r Raft) VoteResponse() time.Duration { return max(r.Election, maxSlowElect
 const (
 	// SlowWrite is the latency from which a log write counts as slow. Healthy disks need a tenth of that, even under load.
 	SlowWrite = 40 * time.Millisecond
-	// StalledWrite is how long a leader waits for one write before it gives way to a majority with fast disks.
+	// StalledWrite is how long a leader waits for one write before it yields leadership to a majority with fast disks.
 	StalledWrite = time.Second
 	// SlowDisk is how long slow writes must have taken in total, within DiskWindow, for the disk to count as slow.
 	SlowDisk = 1500 * time.Millisecond
 	// DiskWindow is how long a write counts toward the latency of its disk.
 	DiskWindow = 10 * time.Second
-	// HungWrite is how long a leader waits for one write before it gives way in any case.
+	// HungWrite is how long a leader waits for one write before it yields leadership unconditionally.
 	HungWrite = 10 * StalledWrite
 	// MinProbation is how long a disk that was slow has to be fast before its node leads again.
 	MinProbation = 30 * time.Second
@@ -101,7 +101,7 @@ const (
 
 // Liveness of nodes.
 const (
-	// RecentContact is how recently a leader must have heard from its followers before a learner gets its vote.
+	// RecentContact is how recently a leader must have heard from its followers to promote a learner.
 	RecentContact = 500 * time.Millisecond
 	// IdleMessage is how often two nodes exchange a message if they have nothing else to send.
 	IdleMessage = time.Second
@@ -111,7 +111,7 @@ const (
 	NodeAlive = 2 * time.Second
 )
 
-// Requests of clients.
+// Client requests.
 const (
 	// RetryLookup is how old the first attempt of a write must be before a leader looks for the outcome of an earlier
 	// attempt. Most writes complete sooner, and need no lookup.
@@ -124,7 +124,7 @@ const (
 	ClientRequest = 10 * time.Second
 )
 
-// Latches, by which a read or a transaction that has failed repeatedly delays the writers of its keys.
+// Latches, which let a read or transaction that has failed repeatedly hold off writers of its keys.
 const (
 	// FirstReadLatch is how long a read requests its latch for, until an attempt has shown that it needs longer.
 	FirstReadLatch = 50 * time.Millisecond

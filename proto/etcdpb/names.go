@@ -2,8 +2,7 @@ package etcdpb
 
 import "google.golang.org/grpc"
 
-// Services returns the services of etcd's API, with the names that they have in this package.
-// Interceptors get these names, too.
+// Services returns the etcd API's services under this package's names, which are also the names that interceptors see.
 func Services() []grpc.ServiceDesc {
 	return []grpc.ServiceDesc{
 		KV_ServiceDesc, Watch_ServiceDesc, Lease_ServiceDesc, Cluster_ServiceDesc, Maintenance_ServiceDesc, Auth_ServiceDesc,

@@ -5,15 +5,15 @@ import (
 	"strings"
 )
 
-// Some archive notes are not about archives of backups. Their names begin with one of these prefixes.
+// Archive notes with one of these prefixes describe a restore or a mirror rather than a backup archive.
 const (
 	// RestoreNotePrefix is the prefix of notes that a restore leaves in the restored cluster.
 	RestoreNotePrefix = "restore of "
 	// MirrorNotePrefix is the prefix of notes about clusters that follow this one. The name of the other cluster comes after it.
 	MirrorNotePrefix = "mirror "
-	// MirrorCursorKey is the name of a record among the keys of etcd's, Consul's or ZooKeeper's clients, after their tag. It
-	// shows how far these keys were copied from another cluster. Its state is MirrorPromotedState when the cluster no longer
-	// follows the other one.
+	// MirrorCursorKey, after the tag of an etcd, Consul or ZooKeeper keyspace, is the key of the record that tracks how far
+	// the keyspace has been mirrored from another cluster. Its state becomes MirrorPromotedState when the cluster stops
+	// following the source.
 	MirrorCursorKey     = "amirror"
 	MirrorPromotedState = "promoted"
 	// LostWritesField appears in that record if the cluster took over from another one without its last writes.
@@ -27,8 +27,8 @@ func IsBackupNote(note string) bool {
 	return !strings.HasPrefix(note, RestoreNotePrefix) && !strings.HasPrefix(note, MirrorNotePrefix)
 }
 
-// MovesMirrorCursor reports whether a transaction has the form of a mirror's, which is the same in all releases: it compares
-// a cursor and ends by writing it.
+// MovesMirrorCursor reports whether a transaction looks like a mirror write: it compares a cursor, and its last operation
+// writes that cursor. This shape is the same in all releases.
 func (x *TxnRequest) MovesMirrorCursor() bool {
 	if len(x.Compares) != 1 || len(x.Then) == 0 {
 		return false

@@ -2,8 +2,8 @@ package kvdpb
 
 // Names that nodes use for the Consul catalog and its health checks, even if authentication is enabled.
 const (
-	// ConsulNodesUser is the user as which nodes read the catalog and run the checks. No user of the cluster has a name with a
-	// slash.
+	// ConsulNodesUser is the identity that nodes use to read the catalog and run checks. It cannot collide with a real user,
+	// because user names contain no slash.
 	ConsulNodesUser = "consul/nodes"
 	// ConsulKeyPrefix is the prefix of the keys of all datacenters.
 	ConsulKeyPrefix = "{consul/"
@@ -17,18 +17,18 @@ const (
 const (
 	ConsulSessionPrefix   = "e"     // follows the datacenter's tag in the keys of sessions
 	ConsulCatalogPrefix   = "s"     // follows the tag in the keys of services, machines and their checks
-	ConsulAliveSuffix     = "\x00t" // ends the key without which a check is critical
-	ConsulHolderSuffix    = "\x00h" // ends the key that names the holder of a lock
-	ConsulLockDelaySuffix = "\x00l" // ends the key of a lock delay
+	ConsulAliveSuffix     = "\x00t" // key that must exist, or the check is critical
+	ConsulHolderSuffix    = "\x00h" // key that names the holder of a lock
+	ConsulLockDelaySuffix = "\x00l" // key of a lock delay
 )
 
 // Names that nodes use to serve ZooKeeper clients, even if authentication is enabled.
 const (
-	// ZooKeeperNodesUser is the user as which nodes maintain the sessions of these clients. No user of the cluster has a name
-	// with a slash.
+	// ZooKeeperNodesUser is the identity that nodes use to maintain ZooKeeper sessions. It cannot collide with a real user,
+	// because user names contain no slash.
 	ZooKeeperNodesUser = "zookeeper/nodes"
 	// ZooKeeperKeyPrefix is the prefix of the keys of all trees.
 	ZooKeeperKeyPrefix = "{zookeeper/"
-	// ZooKeeperSessionPrefix is the prefix of the keys of sessions, behind the tag of their tree.
+	// ZooKeeperSessionPrefix follows the tree's tag in session keys.
 	ZooKeeperSessionPrefix = "s"
 )

@@ -17,7 +17,7 @@ func (x Grant_Kind) AppliesToKeys() bool {
 	return (x >= Grant_KIND_READ && x <= Grant_KIND_AUDIT) || x == Grant_KIND_CREATE
 }
 
-// DisplayText returns the grant for people, as "read shop/", "write =shop/open" for a single key, or "admin".
+// DisplayText formats the grant for display: "read shop/", "write =shop/open" for a single key, or "admin".
 func (x *Grant) DisplayText() string {
 	switch {
 	case !x.Kind.AppliesToKeys():
@@ -29,12 +29,14 @@ func (x *Grant) DisplayText() string {
 	}
 }
 
-// KeyText returns a key or prefix for people: in quotes only if it is empty, or would be unclear.
+// KeyText formats a key or prefix for display. It is quoted only if it is empty or would be ambiguous.
 func KeyText(key []byte) string {
-	text := string(key)
-	if text == "" || !utf8.ValidString(text) || strings.ContainsFunc(text, func(r rune) bool {
+	needsQuotes := func(r rune) bool {
 		return r == ' ' || r == '"' || r == ',' || !unicode.IsPrint(r)
-	}) {
+	}
+
+	text := string(key)
+	if text == "" || !utf8.ValidString(text) || strings.ContainsFunc(text, needsQuotes) {
 		return strconv.Quote(text)
 	}
 	return text

@@ -7,19 +7,19 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// DefaultSpace is the name of the keyspace of etcd's API that every cluster has.
+// DefaultSpace is the name of the etcd keyspace that exists in every cluster.
 const DefaultSpace = "default"
 
-// spaceSlotLimit limits the slots of keyspaces, which must be lower. The top 14 bits of a lease's id are its slot, and
-// etcd's clients support only positive ids.
+// spaceSlotLimit is the exclusive upper bound on a keyspace's slot. The top 14 bits of a lease ID are its slot, and etcd
+// clients support only positive IDs.
 const spaceSlotLimit = slot.Count / 2
 
 // maxSpaceTags is how many tags are tried for a keyspace. Even if a shard has only a thousandth of all slots, one of
 // the tags will fit.
 const maxSpaceTags = 100_000
 
-// NewSpace returns a keyspace with the first of the tags {etcd/NAME}, {etcd/NAME/1}, ... whose slot fits; nil: none
-// does. All nodes and releases compute the same.
+// NewSpace returns a keyspace with the first of the tags {etcd/NAME}, {etcd/NAME/1}, ... whose slot fits, or nil if none
+// does. All nodes and releases must compute the same result.
 func NewSpace(name string, fits func(slot uint16) bool) *Space {
 	tag := fmt.Sprintf("{etcd/%s}", name)
 	for n := 1; n <= maxSpaceTags; n++ {
@@ -31,7 +31,7 @@ func NewSpace(name string, fits func(slot uint16) bool) *Space {
 	return nil
 }
 
-// The keys of a keyspace's clients begin with its tag and SpaceKeyPrefix, and all come before the tag and SpaceKeyEnd.
+// A keyspace stores its clients' keys in the range [tag+SpaceKeyPrefix, tag+SpaceKeyEnd).
 const (
 	SpaceKeyPrefix = "k"
 	SpaceKeyEnd    = "l"
@@ -48,10 +48,14 @@ const (
 // clients' data. Every user of the keyspace needs them, whatever keys the user has access to.
 func IsKeyspaceRecord(key []byte) bool {
 	tag, name, ok := strings.Cut(string(key), "}")
-	return ok && strings.HasPrefix(tag, "{etcd/") && (name == SpaceCompactedKey || strings.HasPrefix(name, SpaceLeasePrefix))
+	if !ok || !strings.HasPrefix(tag, "{etcd/") {
+		return false
+	}
+	return name == SpaceCompactedKey || strings.HasPrefix(name, SpaceLeasePrefix)
 }
 
 // AllSpaces returns the keyspaces of a map, the default one first.
 func AllSpaces(m *ClusterMap) []*Space {
-	return append([]*Space{NewSpace(DefaultSpace, func(uint16) bool { return true })}, m.GetSpaces()...)
+	anySlot := func(uint16) bool { return true }
+	return append([]*Space{NewSpace(DefaultSpace, anySlot)}, m.GetSpaces()...)
 }

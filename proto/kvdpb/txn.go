@@ -2,7 +2,7 @@ package kvdpb
 
 import "iter"
 
-// Ranges returns start and end of the ranges of a transaction: of its compares, then of its operations.
+// Ranges yields the start and end of each key range in a transaction, first for its compares and then for its operations.
 func (x *TxnRequest) Ranges() iter.Seq2[[]byte, []byte] {
 	return func(yield func(start, end []byte) bool) {
 		for _, c := range x.GetCompares() {
@@ -10,6 +10,7 @@ func (x *TxnRequest) Ranges() iter.Seq2[[]byte, []byte] {
 				return
 			}
 		}
+
 		for _, ops := range [][]*TxnOp{x.GetThen(), x.GetOtherwise()} {
 			for _, op := range ops {
 				if d := op.GetDeleteRange(); d != nil && !yield(d.Start, d.End) {

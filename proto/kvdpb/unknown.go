@@ -6,7 +6,7 @@ import "google.golang.org/protobuf/reflect/protoreflect"
 // because it would not do what the client intends. In reads, it ignores them. A write option that nodes may ignore belongs
 // in the request's metadata.
 
-// HasUnknown reports whether a message, or one in it, has fields that this release does not know.
+// HasUnknown reports whether a message or any nested message has fields that this release does not know.
 func HasUnknown(m protoreflect.Message) bool {
 	found := len(m.GetUnknown()) > 0
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
@@ -26,12 +26,12 @@ func HasUnknown(m protoreflect.Message) bool {
 
 // The methods below are faster versions of HasUnknown, for frequent messages.
 
-// HasUnknown leaves out the operations of the message, because each is checked separately.
+// HasUnknown skips the batch's operations, because each is checked separately.
 func (x *BatchRequest) HasUnknown() bool {
-	return len(x.unknownFields) > 0 || (x.Header != nil && len(x.Header.unknownFields) > 0)
+	return len(x.unknownFields) > 0 || x.Header.hasUnknown()
 }
 
-// HasUnknown does not look into a transaction, which is encoded.
+// HasUnknown does not inspect a transaction, which is still encoded at this point.
 func (x *WriteOp) HasUnknown() bool {
 	found := len(x.unknownFields) > 0
 	switch op := x.Op.(type) {
@@ -59,12 +59,11 @@ func (x *LockOp) hasUnknown() bool {
 }
 
 func (x *PutRequest) HasUnknown() bool {
-	return len(x.unknownFields) > 0 || (x.Header != nil && len(x.Header.unknownFields) > 0) || (x.Attempt != nil && len(x.Attempt.unknownFields) > 0) ||
-		x.Op.hasUnknown()
+	return len(x.unknownFields) > 0 || x.Header.hasUnknown() || x.Attempt.hasUnknown() || x.Op.hasUnknown()
 }
 
 func (x *TxnRequest) HasUnknown() bool {
-	found := len(x.unknownFields) > 0 || (x.Header != nil && len(x.Header.unknownFields) > 0) || (x.Attempt != nil && len(x.Attempt.unknownFields) > 0)
+	found := len(x.unknownFields) > 0 || x.Header.hasUnknown() || x.Attempt.hasUnknown()
 	for _, c := range x.Compares {
 		u := c.GetUnchanged()
 		found = found || len(c.unknownFields) > 0 || (u != nil && len(u.unknownFields) > 0)
@@ -97,5 +96,7 @@ func (x *TxnOp) hasUnknown() bool {
 	return found
 }
 
+func (x *Header) hasUnknown() bool   { return x != nil && len(x.unknownFields) > 0 }
+func (x *Attempt) hasUnknown() bool  { return x != nil && len(x.unknownFields) > 0 }
 func (x *PutOp) hasUnknown() bool    { return x != nil && len(x.unknownFields) > 0 }
 func (x *DeleteOp) hasUnknown() bool { return x != nil && len(x.unknownFields) > 0 }

@@ -52,35 +52,35 @@
 package level
 
 const (
-	// Replicas have numbers, so the cluster can move them, and add and remove shards.
+	// Replicas numbers each replica, so that the cluster can move replicas and add and remove shards.
 	Replicas = 1
-	// Permissions can be changed, and TLS can be required.
+	// Permissions allows changing permissions and requiring TLS.
 	Permissions = 1
-	// LeaseOwners are in log entries.
+	// LeaseOwners adds the owner of a lease to log entries.
 	LeaseOwners = 1
-	// Layout is in log entries, so that slots may move.
+	// Layout adds the shard's layout to log entries, so that slots can move.
 	Layout = 1
-	// Spaces of the etcd API can have longer values, and no cross-shard transaction writes to them.
+	// Spaces allows larger values in etcd keyspaces, and excludes their keys from cross-shard writes.
 	Spaces = 1
-	// Backups can be made: nodes know the commands for them.
+	// Backups enables the backup commands.
 	Backups = 1
-	// DataFile4 is read by all nodes.
+	// DataFile4 enables data file format 4.
 	DataFile4 = 1
 
-	// Consul clients are served, and no cross-shard transaction writes to their keys.
+	// Consul enables the Consul gateway, and excludes its keys from cross-shard writes.
 	Consul = 2
-	// Mirrors have archive notes. Nodes of earlier releases would take these for notes about backups.
+	// Mirrors enables archive notes for mirrors. Earlier releases would mistake them for backup notes.
 	Mirrors = 2
-	// ReadOnly clusters accept writes only from administrators.
+	// ReadOnly enables read-only mode, in which only administrators can write.
 	ReadOnly = 2
 	// Quotas are enforced by all nodes.
 	Quotas = 2
-	// DataFile5 is read by all nodes.
+	// DataFile5 enables data file format 5.
 	DataFile5 = 2
 
-	// ZooKeeper clients are served, and no cross-shard transaction writes to their keys.
+	// ZooKeeper enables the ZooKeeper gateway, and excludes its keys from cross-shard writes.
 	ZooKeeper = 3
-	// AdoptEpoch is in log entries by which a shard takes back lost slots.
+	// AdoptEpoch adds the epoch to the log entries with which a shard adopts lost slots.
 	AdoptEpoch = 3
 	// LinearizableMap is returned by all nodes for GetMapRequest.Newest. Earlier releases ignore that field.
 	LinearizableMap = 3

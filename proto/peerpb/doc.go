@@ -1,4 +1,4 @@
-// Package peerpb has the messages that nodes exchange.
+// Package peerpb defines the messages that nodes exchange.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package peerpb

@@ -2,7 +2,7 @@ package relaypb
 
 import "net"
 
-// MaxChunkBytes is the most data in a Chunk.
+// MaxChunkBytes is the maximum payload size of a Chunk.
 const MaxChunkBytes = 16 << 10
 
 // Stream is either end of a Connect stream.
@@ -16,8 +16,10 @@ func CopyToStream(stream Stream, conn net.Conn) {
 	buf := make([]byte, MaxChunkBytes)
 	for {
 		n, err := conn.Read(buf)
-		if n > 0 && stream.Send(&Chunk{Data: buf[:n]}) != nil {
-			return
+		if n > 0 {
+			if sendErr := stream.Send(&Chunk{Data: buf[:n]}); sendErr != nil {
+				return
+			}
 		}
 		if err != nil {
 			return

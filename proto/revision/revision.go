@@ -2,14 +2,13 @@ package revision
 
 import "time"
 
-// CounterBits is the number of low bits that are the counter.
+// CounterBits is the number of low bits that hold the logical counter.
 const CounterBits = 12
 
 // epochMillis is 2020-01-01 UTC in Unix milliseconds.
 const epochMillis = 1577836800000
 
-// FromTime returns the first revision of t's millisecond; 0 for times before
-// 2020.
+// FromTime returns the first revision in t's millisecond, or 0 for times before 2020.
 func FromTime(t time.Time) uint64 {
 	ms := t.UnixMilli() - epochMillis
 	if ms < 0 {

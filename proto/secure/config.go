@@ -39,8 +39,12 @@ func (s *Source) ConfigFromClients(protocols ...string) *tls.Config {
 	cfg.MinVersion = tls.VersionTLS12
 	// These are the cipher suites that HTTP/2 allows. The TLS 1.3 suites are not configurable.
 	cfg.CipherSuites = []uint16{
-		tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
-		tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+		tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+		tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
+		tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+		tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+		tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+		tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 	}
 	return cfg
 }
@@ -63,14 +67,15 @@ func (s *Source) baseConfig(policy peerPolicy, protocols []string) *tls.Config {
 
 func (s *Source) clientConfig(policy peerPolicy, protocols ...string) *tls.Config {
 	cfg := s.baseConfig(policy, protocols)
-	cfg.InsecureSkipVerify = true // VerifyConnection verifies the peer: see baseConfig
+	// VerifyConnection verifies the peer instead; see baseConfig.
+	cfg.InsecureSkipVerify = true
 	cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-		now := s.current.Load()
-		if now.ownCertificate == nil {
+		current := s.current.Load()
+		if current.ownCertificate == nil {
 			return new(tls.Certificate), nil
 		}
 		// Report an expired certificate here: the peer would reject it, but could not say why.
-		return now.ownCertificate, now.checkExpiry(s.cfg.WallClock())
+		return current.ownCertificate, current.checkExpiry(s.cfg.WallClock())
 	}
 	return cfg
 }

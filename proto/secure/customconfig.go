@@ -15,13 +15,17 @@ func ConfigToServer(custom *tls.Config, host string) *tls.Config {
 	}
 	cfg.NextProtos = []string{ProtoHTTP2}
 	if cfg.InsecureSkipVerify {
-		return cfg // the application verifies the server itself, or wants no verification
+		// The application verifies the server itself, or has opted out of verification.
+		return cfg
 	}
 
 	// crypto/tls would require the host name, which the certificates of nodes may not have.
 	cfg.InsecureSkipVerify = true
 	cfg.VerifyPeerCertificate = nil
-	trusted := &credentials{files: Files{Location: "this application"}, pool: cfg.RootCAs}
+	trusted := &credentials{
+		files: Files{Location: "this application"},
+		pool:  cfg.RootCAs,
+	}
 	policy := peerPolicy{check: requireServer(cfg.ServerName)}
 
 	cfg.VerifyConnection = func(state tls.ConnectionState) error {
@@ -29,6 +33,7 @@ func ConfigToServer(custom *tls.Config, host string) *tls.Config {
 		if custom.Time != nil {
 			now = custom.Time()
 		}
+
 		if err := trusted.verify(state.PeerCertificates, policy, now); err != nil {
 			return err
 		}

@@ -1,11 +1,11 @@
 // Package secure authenticates nodes and clients over TLS.
 //
-// A [Source] has the certificates of a node or client, and reloads them when they change. Its methods return a TLS
+// A [Source] holds the certificates of a node or client, and reloads them when they change. Its methods return a TLS
 // configuration for each role:
 //
-//	node dials node     ConfigToNode      the certificate must be of the node that is meant
-//	node accepts node   ConfigFromNodes   the certificate must be of a node
-//	client dials node   ConfigToServer    the certificate must be of a node, or for the host
+//	node dials node     ConfigToNode      the certificate must identify the dialed node
+//	node accepts node   ConfigFromNodes   the certificate must identify a node
+//	client dials node   ConfigToServer    the certificate must identify a node, or match the host
 //	node accepts client ConfigFromClients a certificate is optional
 //
 // An [Identity] is a name in a certificate, such as kvd:node/n1 or kvd:user/alice, and never an address. In all roles, the

@@ -19,17 +19,20 @@ var (
 	ErrPlaintext = errors.New("plaintext")
 	// ErrTLSRequired is the ErrPlaintext of a client without TLS whose server requires it.
 	ErrTLSRequired = fmt.Errorf("%w where TLS is required", ErrPlaintext)
-	// ErrTokenInClear prevents that a token is sent over a network without TLS, where others could read it.
+	// ErrTokenInClear is returned instead of sending a token over a network without TLS, where it could be intercepted.
 	ErrTokenInClear = errors.New("tokens are sent only over TLS, loopback or Unix sockets: specify the cluster's CA")
 )
 
 // IsPermanent reports whether a connection will keep failing with err until one end is reconfigured.
 func IsPermanent(err error) bool {
-	return slices.ContainsFunc([]error{ErrUnknownCA, ErrExpired, ErrWrongName, ErrNoCertificate, ErrInvalid, ErrRejected, ErrPlaintext, ErrTokenInClear},
-		func(cause error) bool { return errors.Is(err, cause) })
+	permanent := []error{
+		ErrUnknownCA, ErrExpired, ErrWrongName, ErrNoCertificate,
+		ErrInvalid, ErrRejected, ErrPlaintext, ErrTokenInClear,
+	}
+	return slices.ContainsFunc(permanent, func(cause error) bool { return errors.Is(err, cause) })
 }
 
-// causeError has a text for users, and one of the errors above as the cause.
+// causeError wraps one of the errors above with a user-facing message.
 type causeError struct {
 	cause error
 	text  string

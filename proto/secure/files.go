@@ -36,8 +36,8 @@ func (f Files) equal(g Files) bool {
 	return bytes.Equal(f.CA, g.CA) && bytes.Equal(f.Certificate, g.Certificate) && bytes.Equal(f.Key, g.Key)
 }
 
-// DirReader returns a function for Config.Read that reads a directory. If dir is a file, it has only the CA, for
-// clients without a certificate.
+// DirReader returns a Config.Read function that reads a directory. For clients without a certificate, dir may instead be a
+// file that contains only the CA.
 func DirReader(dir string) func() (Files, error) {
 	return func() (Files, error) {
 		f := Files{Location: dir}
@@ -50,10 +50,15 @@ func DirReader(dir string) func() (Files, error) {
 			return f, err
 		}
 
-		for _, part := range []struct {
+		parts := []struct {
 			name string
 			data *[]byte
-		}{{CAFile, &f.CA}, {CertificateFile, &f.Certificate}, {KeyFile, &f.Key}} {
+		}{
+			{CAFile, &f.CA},
+			{CertificateFile, &f.Certificate},
+			{KeyFile, &f.Key},
+		}
+		for _, part := range parts {
 			data, err := ReadPEM(filepath.Join(dir, part.name))
 			if errors.Is(err, fs.ErrNotExist) && part.name != CAFile {
 				continue // the caller decides whether the file is needed
@@ -72,10 +77,12 @@ type credentials struct {
 	files          Files
 	roots          []*x509.Certificate
 	pool           *x509.CertPool
-	ownCertificate *tls.Certificate    // nil: a client without a certificate
+	ownCertificate *tls.Certificate    // nil for a client without a certificate
 	chain          []*x509.Certificate // certificates in ownCertificate
-	trustPath      []*x509.Certificate // path from ownCertificate to a CA (see longestLived); without one, the last CA to expire
-	owner          Identity            // owner of the first certificate
+	// trustPath is the path from ownCertificate to a CA; see longestLived. Without ownCertificate, it holds the last CA to
+	// expire.
+	trustPath []*x509.Certificate
+	owner     Identity // owner of the first certificate
 }
 
 // oneDirHint is the advice if a file is missing, or does not belong to the others.
@@ -87,52 +94,58 @@ func parseFiles(f Files, now time.Time) (*credentials, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", CAFile, err)
 	}
-	s := &credentials{files: f, roots: roots, pool: x509.NewCertPool()}
+	creds := &credentials{files: f, roots: roots, pool: x509.NewCertPool()}
 	for _, root := range roots {
-		s.pool.AddCert(root)
+		creds.pool.AddCert(root)
 	}
 
 	switch {
 	case len(f.Certificate) == 0 && len(f.Key) == 0:
-		s.trustPath = []*x509.Certificate{slices.MaxFunc(roots, byExpiry)}
-		return s, nil
+		creds.trustPath = []*x509.Certificate{slices.MaxFunc(roots, byExpiry)}
+		return creds, nil
 	case len(f.Certificate) == 0:
 		return nil, errors.New(CertificateFile + " is missing or empty" + oneDirHint)
 	case len(f.Key) == 0:
 		return nil, errors.New(KeyFile + " is missing or empty" + oneDirHint)
 	}
 
-	s.chain, err = ParseCertificates(f.Certificate)
+	creds.chain, err = ParseCertificates(f.Certificate)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", CertificateFile, err)
 	}
 	pair, err := tls.X509KeyPair(f.Certificate, f.Key)
 	if err != nil {
-		return nil, keyMismatch(s.chain, f.Key, err)
+		return nil, keyMismatch(creds.chain, f.Key, err)
 	}
 
-	s.owner, err = IdentityOf(s.chain[0])
+	creds.owner, err = IdentityOf(creds.chain[0])
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", CertificateFile, err)
 	}
-	paths, err := s.verifyChain(s.chain, beforeExpiry(s.chain[0], now))
+	paths, err := creds.verifyChain(creds.chain, beforeExpiry(creds.chain[0], now))
 	if err != nil {
 		return nil, fmt.Errorf("%s cannot verify %s: %w", CAFile, CertificateFile, err)
 	}
 
-	s.ownCertificate = &pair
-	s.trustPath = longestLived(paths)
-	return s, nil
+	creds.ownCertificate = &pair
+	creds.trustPath = longestLived(paths)
+	return creds, nil
 }
 
-// keyMismatch returns a specific reason why a key does not belong to the first certificate of a chain. err is the general
-// one.
+// keyMismatch explains why a key does not match the first certificate of a chain. err is the generic error from
+// crypto/tls.
 func keyMismatch(chain []*x509.Certificate, key []byte, err error) error {
-	if block, _ := pem.Decode(key); block != nil && (block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "") {
-		return fmt.Errorf("%s is password-protected, which is not supported: decrypt it with 'openssl pkey -in %s'", KeyFile, KeyFile)
+	if block, _ := pem.Decode(key); block != nil {
+		encrypted := block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != ""
+		if encrypted {
+			return fmt.Errorf("%s is password-protected, which is not supported: decrypt it with 'openssl pkey -in %s'",
+				KeyFile, KeyFile)
+		}
 	}
+
 	for i, cert := range chain[1:] {
-		if _, err := tls.X509KeyPair(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw}), key); err == nil {
+		certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})
+		if _, err := tls.X509KeyPair(certPEM, key); err == nil {
 			return fmt.Errorf("%s matches certificate %d in %s: that certificate must come first, before any CA certificates",
 				KeyFile, i+2, CertificateFile)
 		}
@@ -159,9 +172,10 @@ func longestLived(chains [][]*x509.Certificate) []*x509.Certificate {
 	return slices.MaxFunc(chains, func(a, b []*x509.Certificate) int { return slices.CompareFunc(a, b, byExpiry) })
 }
 
-// pathAt returns the certificates on which this end depends, the first to expire first.
+// pathAt returns the certificates that this end depends on, sorted by expiry.
 func (s *credentials) pathAt(now time.Time) []*x509.Certificate {
-	if s.ownCertificate != nil && now.After(s.trustPath[0].NotAfter) { // the files may have a successor of the CA that was not valid yet
+	// The files may include a successor CA that was not yet valid when they were parsed.
+	if s.ownCertificate != nil && now.After(s.trustPath[0].NotAfter) {
 		if paths, err := s.verifyChain(s.chain, now); err == nil {
 			return longestLived(paths)
 		}
@@ -169,7 +183,7 @@ func (s *credentials) pathAt(now time.Time) []*x509.Certificate {
 	return s.trustPath
 }
 
-// describe names a certificate of pathAt, and says how to renew it.
+// describe names a certificate returned by pathAt, and says how to renew it.
 func (s *credentials) describe(cert *x509.Certificate) (subject, hint string) {
 	if s.ownCertificate == nil {
 		return "the CA in " + s.files.Location, "install the cluster's renewed " + CAFile + "; no restart is needed"
@@ -195,9 +209,9 @@ func (s *credentials) checkExpiry(now time.Time) error {
 
 // Check returns an error if the files cannot be used now. Clients do not need a certificate of their own.
 func (f Files) Check(now time.Time) error {
-	s, err := parseFiles(f, now)
+	creds, err := parseFiles(f, now)
 	if err != nil {
 		return fmt.Errorf("certificates in %s: %w", f.Location, err)
 	}
-	return s.checkExpiry(now)
+	return creds.checkExpiry(now)
 }

@@ -59,7 +59,7 @@ func CheckName(name string) error {
 	switch {
 	case name == "" || len(name) > MaxNameBytes:
 		return fmt.Errorf("name %.40q is %d bytes long: must be 1 to %d", name, len(name), MaxNameBytes)
-	case !utf8.ValidString(name) || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }):
+	case !utf8.ValidString(name) || strings.ContainsFunc(name, isUnprintable):
 		return fmt.Errorf("name %q contains unprintable characters", name)
 	case strings.ContainsAny(name, `/\`) || strings.Trim(name, ".") == "" || strings.TrimSpace(name) != name:
 		return fmt.Errorf(`invalid name %q: must not contain / or \, begin or end with a space, or consist only of dots`, name)
@@ -75,11 +75,11 @@ func IdentityOf(cert *x509.Certificate) (Identity, error) {
 	for _, uri := range cert.URIs {
 		switch uri.Scheme {
 		case scheme:
-			i, err := parseURI(uri)
+			identity, err := parseURI(uri)
 			if err != nil {
 				return Identity{}, err
 			}
-			identities = append(identities, i)
+			identities = append(identities, identity)
 		case "spiffe":
 			if isSPIFFE(uri) {
 				names = append(names, uri.String())
@@ -89,7 +89,9 @@ func IdentityOf(cert *x509.Certificate) (Identity, error) {
 
 	switch len(identities) {
 	case 0:
-	case 1: // its host names are only addresses of the node
+	// The certificate was not issued for kvd, so fall back to its other names.
+	case 1:
+		// Any host names are addresses of the node, not identities.
 		return identities[0], nil
 	default:
 		return Identity{}, fmt.Errorf("certificate identifies both %v and %v: expected one name", identities[0], identities[1])
@@ -108,19 +110,19 @@ func IdentityOf(cert *x509.Certificate) (Identity, error) {
 
 // parseURI parses a name, and accepts only the spelling that URI returns.
 func parseURI(uri *url.URL) (Identity, error) {
-	var i Identity
+	var identity Identity
 	var err error
 	if text, ok := strings.CutPrefix(uri.Opaque, nodePrefix); ok {
-		i.Node, err = url.PathUnescape(text)
+		identity.Node, err = url.PathUnescape(text)
 	} else if text, ok := strings.CutPrefix(uri.Opaque, userPrefix); ok {
-		i.User, err = url.PathUnescape(text)
+		identity.User, err = url.PathUnescape(text)
 	}
 
 	if err == nil {
 		var canonical *url.URL
-		canonical, err = i.URI()
+		canonical, err = identity.URI()
 		if err == nil && canonical.String() == uri.String() {
-			return i, nil
+			return identity, nil
 		}
 	}
 	return Identity{}, fmt.Errorf("invalid certificate name %q: expected kvd:node/NAME or kvd:user/NAME", uri)
@@ -129,19 +131,27 @@ func parseURI(uri *url.URL) (Identity, error) {
 // isSPIFFE reports whether a URI is a SPIFFE ID in its normal form, so that each ID has a single spelling.
 func isSPIFFE(uri *url.URL) bool {
 	text := uri.String()
-	return uri.Host != "" && uri.Port() == "" && uri.User == nil && uri.Host == strings.ToLower(uri.Host) &&
-		printable(text) && !strings.ContainsAny(text, "%?#")
+	plainHost := uri.Host != "" && uri.Port() == "" && uri.User == nil
+	lowercaseHost := uri.Host == strings.ToLower(uri.Host)
+	plainText := printable(text) && !strings.ContainsAny(text, "%?#")
+	return plainHost && lowercaseHost && plainText
 }
 
 // printable reports whether a name from another CA can be stored in records and logs.
 func printable(name string) bool {
-	return name != "" && len(name) <= 2048 && utf8.ValidString(name) &&
-		!strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) })
+	const maxBytes = 2048
+	if name == "" || len(name) > maxBytes {
+		return false
+	}
+	return utf8.ValidString(name) && !strings.ContainsFunc(name, isUnprintable)
 }
 
-// CheckForeignName returns an error if no certificate of another CA can have this name in Identity.Names.
+func isUnprintable(r rune) bool { return !unicode.IsPrint(r) }
+
+// CheckForeignName returns an error if name could never appear in Identity.Names.
 func CheckForeignName(name string) error {
-	switch kind, rest, _ := strings.Cut(name, ":"); kind {
+	kind, rest, _ := strings.Cut(name, ":")
+	switch kind {
 	case "spiffe":
 		if uri, err := url.Parse(name); err == nil && uri.String() == name && isSPIFFE(uri) {
 			return nil
@@ -155,5 +165,6 @@ func CheckForeignName(name string) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("invalid certificate name %.100q: expected cn:NAME, dns:HOST or spiffe://DOMAIN/PATH, in lowercase except for NAME and PATH", name)
+	return fmt.Errorf("invalid certificate name %.100q: expected cn:NAME, dns:HOST or spiffe://DOMAIN/PATH, "+
+		"in lowercase except for NAME and PATH", name)
 }

@@ -31,7 +31,7 @@ type listener struct {
 	port           Port
 	log            *slog.Logger
 	ready          chan acceptResult
-	handshakeSlots chan struct{} // one for each running handshake
+	handshakeSlots chan struct{} // semaphore for running handshakes
 	slotsExhausted bool          // no slot became free within handshakeSlotTimeout; accessed only by serve
 
 	ctx     context.Context //nolint:containedctx // ends when the listener is closed
@@ -65,8 +65,8 @@ func Listen(inner net.Listener, port Port, log *slog.Logger) net.Listener {
 // Accept implements net.Listener.
 func (l *listener) Accept() (net.Conn, error) {
 	select {
-	case a := <-l.ready:
-		return a.conn, a.err
+	case result := <-l.ready:
+		return result.conn, result.err
 	case <-l.ctx.Done():
 		return nil, net.ErrClosed
 	}
@@ -85,11 +85,13 @@ func (l *listener) serve() {
 		conn, err := l.Listener.Accept()
 		if err != nil {
 			// The caller of Accept decides which errors are temporary, and waits before the next call.
-			if !l.deliver(acceptResult{err: err}) || errors.Is(err, net.ErrClosed) {
+			delivered := l.deliver(acceptResult{err: err})
+			if !delivered || errors.Is(err, net.ErrClosed) {
 				return
 			}
 			continue
 		}
+
 		l.slotsExhausted = !l.acquireSlot()
 		if l.slotsExhausted {
 			_ = conn.Close()
@@ -110,12 +112,13 @@ func (l *listener) acquireSlot() bool {
 	if l.slotsExhausted {
 		return false
 	}
-	late := time.NewTimer(handshakeSlotTimeout)
-	defer late.Stop()
+
+	timer := time.NewTimer(handshakeSlotTimeout)
+	defer timer.Stop()
 	select {
 	case l.handshakeSlots <- struct{}{}:
 		return true
-	case <-late.C:
+	case <-timer.C:
 	case <-l.ctx.Done():
 	}
 	return false
@@ -125,13 +128,14 @@ func (l *listener) handshake(conn net.Conn) {
 	ctx, cancel := context.WithTimeout(l.ctx, handshakeTimeout)
 	defer cancel()
 	defer func() { <-l.handshakeSlots }()
-	made, err := l.port.Accept(ctx, conn)
+
+	accepted, err := l.port.Accept(ctx, conn)
 	switch {
 	case err == nil:
-		if !l.deliver(acceptResult{conn: made}) {
-			_ = made.Close()
+		if !l.deliver(acceptResult{conn: accepted}) {
+			_ = accepted.Close()
 		}
-	case l.ctx.Err() != nil:
+	case l.ctx.Err() != nil: // the listener was closed
 	case errors.Is(err, io.EOF): // a health check that only connects
 		l.log.Debug("rejected connection", "error", err)
 	default:
@@ -149,10 +153,10 @@ func (l *listener) logRejection(conn net.Conn, err error) {
 	}
 }
 
-// deliver passes a to the caller of Accept. It returns false if the listener is closed.
-func (l *listener) deliver(a acceptResult) bool {
+// deliver passes a result to the caller of Accept. It returns false if the listener is closed.
+func (l *listener) deliver(result acceptResult) bool {
 	select {
-	case l.ready <- a:
+	case l.ready <- result:
 		return true
 	case <-l.ctx.Done():
 		return false

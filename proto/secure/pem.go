@@ -34,8 +34,8 @@ func ReadPEM(file string) ([]byte, error) {
 	}
 	data = comment.ReplaceAll(data, nil)
 	if match := indented.FindIndex(data); match != nil {
-		return nil, fmt.Errorf("%s: line %d is indented, as if copied from a YAML file: remove the leading spaces",
-			file, 1+bytes.Count(data[:match[0]], []byte("\n")))
+		line := 1 + bytes.Count(data[:match[0]], []byte("\n"))
+		return nil, fmt.Errorf("%s: line %d is indented, as if copied from a YAML file: remove the leading spaces", file, line)
 	}
 	return bytes.ReplaceAll(data, []byte("----------BEGIN "), []byte("-----\n-----BEGIN ")), nil
 }
@@ -46,8 +46,8 @@ var (
 	comment  = regexp.MustCompile(`(?m)^[ \t]*#.*`) // a comment may contain a disabled block
 )
 
-// ParseCertificates parses the certificates in the output of ReadPEM. Unreadable blocks are an error, because a CA would be
-// missing, and so are other types of blocks, which may be private keys. Package pem would skip unreadable ones.
+// ParseCertificates parses the certificates in the output of ReadPEM. Unlike package pem, it rejects malformed blocks,
+// because skipping one would drop a CA. It also rejects other block types, which may be private keys.
 func ParseCertificates(data []byte) ([]*x509.Certificate, error) {
 	parts := bytes.Split(data, beginPEM)[1:]
 	if len(parts) == 0 {

@@ -28,27 +28,29 @@ type Port struct {
 	DetectHTTP1 bool
 }
 
-// Accept performs the TLS handshake on a new connection, until ctx ends. It returns a *tls.Conn, or a plaintext connection
-// if the port accepts it. If Accept fails, it closes conn. A connection that Accept has returned before is returned
+// Accept performs the TLS handshake on a new connection, and gives up when ctx is done. It returns a *tls.Conn, or a
+// plaintext connection if the port allows it. On failure it closes conn. A conn that is already a *tls.Conn is returned
 // unchanged.
 func (p Port) Accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
-	if done, ok := conn.(*tls.Conn); ok {
-		return done, nil
+	if secured, ok := conn.(*tls.Conn); ok {
+		return secured, nil
 	}
-	made, err := p.accept(ctx, conn)
+	accepted, err := p.accept(ctx, conn)
 	if err != nil {
 		_ = conn.Close()
 		return nil, fmt.Errorf("connection from %s: %w", conn.RemoteAddr(), err)
 	}
-	return made, nil
+	return accepted, nil
 }
 
 func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 	// Do not set a deadline on conn, which would replace the caller's.
 	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
 	first, peeked, err := firstBytes(conn, 1)
+	canceled := !stop()
+
 	switch {
-	case !stop():
+	case canceled:
 		return nil, fmt.Errorf("no data received: %w", context.Cause(ctx))
 	case err != nil:
 		return nil, err
@@ -75,7 +77,9 @@ func (p Port) accept(ctx context.Context, conn net.Conn) (net.Conn, error) {
 
 // reject sends a response to a connection that is not accepted.
 func reject(ctx context.Context, conn net.Conn, resp string) {
-	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer stop()
+
 	// Read the request first. Closing a connection with unread data resets it, and the client might lose the response.
 	if _, err := conn.Read(make([]byte, 4<<10)); err == nil {
 		_, _ = io.WriteString(conn, resp)
@@ -87,16 +91,22 @@ type http1Conn struct{ net.Conn }
 
 // detectHTTP1 returns an http1Conn if a connection without TLS begins like HTTP/1.1. HTTP/2 begins with "PRI".
 func detectHTTP1(ctx context.Context, conn net.Conn) (net.Conn, error) {
-	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer stop()
+
 	first, peeked, err := firstBytes(conn, 2)
-	if err == nil && first[0] >= 'A' && first[0] <= 'Z' && string(first) != "PR" {
-		peeked = http1Conn{peeked}
+	if err != nil {
+		return peeked, err
 	}
-	return peeked, err
+	startsWithMethod := first[0] >= 'A' && first[0] <= 'Z'
+	if startsWithMethod && string(first) != "PR" {
+		return http1Conn{peeked}, nil
+	}
+	return peeked, nil
 }
 
-// SpeaksHTTP1 reports whether a connection accepted by a Port with HTTP1 uses HTTP/1.1. With TLS, that is negotiated:
-// clients that support both versions get the one that the port prefers.
+// SpeaksHTTP1 reports whether a connection accepted by a Port with DetectHTTP1 uses HTTP/1.1. With TLS, ALPN decides:
+// clients that support both versions get the port's preference.
 func SpeaksHTTP1(conn net.Conn) bool {
 	if secured, ok := conn.(*tls.Conn); ok {
 		return secured.ConnectionState().NegotiatedProtocol != ProtoHTTP2
@@ -130,8 +140,8 @@ func (c *replayedConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// HandshakeAsClient performs the TLS handshake on a connection that this end has opened, with a configuration of a
-// Source. If that fails, it closes conn.
+// HandshakeAsClient performs the TLS handshake on an outgoing connection, using a configuration from a Source. On failure
+// it closes conn.
 func HandshakeAsClient(ctx context.Context, conn net.Conn, cfg *tls.Config) (net.Conn, error) {
 	raw := &RawConn{Conn: conn}
 	c := &dialedConn{tls.Client(raw, cfg)}
@@ -139,6 +149,7 @@ func HandshakeAsClient(ctx context.Context, conn net.Conn, cfg *tls.Config) (net
 	if err == nil {
 		return c, nil
 	}
+
 	_ = conn.Close()
 	if errors.As(err, new(tls.RecordHeaderError)) {
 		err = &causeError{ErrPlaintext, "the node does not use TLS: configure certificates on it, or connect in plaintext"}
@@ -160,14 +171,15 @@ func (c *dialedConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// explainRejection adds the next step to the error of an end that was rejected by its peer.
+// explainRejection turns a TLS alert from the peer into an actionable error. It returns other errors unchanged.
 func explainRejection(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "remote error" {
 		if strings.Contains(op.Err.Error(), "no application protocol") {
 			return &causeError{ErrRejected, "wrong port: nodes use separate ports for clients and peers"}
 		}
-		return &causeError{ErrRejected, fmt.Sprintf("the remote end rejected the handshake (%v): check its log, and compare the CAs on "+
-			"both sides with 'kvctl cert show'", op.Err)}
+		text := fmt.Sprintf("the remote end rejected the handshake (%v): check its log, and compare the CAs on "+
+			"both sides with 'kvctl cert show'", op.Err)
+		return &causeError{ErrRejected, text}
 	}
 	return err
 }
@@ -175,7 +187,12 @@ func explainRejection(err error) error {
 // CheckTLSRequired returns an error if the first response to a client without TLS says that the port requires TLS.
 func CheckTLSRequired(resp []byte) error {
 	const alert = 0x15 // TLS alert, sent by servers other than kvd
-	if len(resp) > 0 && (resp[0] == alert || strings.HasPrefix(plaintextResponse, string(resp[:min(len(resp), len(plaintextResponse))]))) {
+	if len(resp) == 0 {
+		return nil
+	}
+
+	head := resp[:min(len(resp), len(plaintextResponse))]
+	if resp[0] == alert || strings.HasPrefix(plaintextResponse, string(head)) {
 		return &causeError{ErrTLSRequired, "the node requires TLS: specify the cluster's CA"}
 	}
 	return nil

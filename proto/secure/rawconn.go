@@ -14,7 +14,7 @@ const maxHandshakeBytes = 32 << 10
 
 var errHandshakeTooLarge = errors.New("the TLS handshake exceeds 32 KiB: shorten the client's certificate chain")
 
-// RawConn is the connection below TLS. It can read without blocking, and combine writes.
+// RawConn is the transport underneath a TLS connection. It supports non-blocking reads and write batching.
 //
 // Connections may be open for months. If the CA of the peer's certificate is no longer trusted, the next read or write
 // fails.
@@ -27,36 +27,37 @@ type RawConn struct {
 	handshakeBytes int
 
 	mu         sync.Mutex // guards heldWrites and the order of writes
-	heldWrites *[]byte    // buffer of BatchWrites; nil: writes are not buffered
+	heldWrites *[]byte    // buffer for BatchWrites; nil outside a batch
 }
 
 // RawConnOf returns the connection below TLS, or nil if conn was not returned by Port.Accept or HandshakeAsClient.
 func RawConnOf(conn net.Conn) *RawConn {
 	if c, ok := conn.(interface{ NetConn() net.Conn }); ok {
-		g, _ := c.NetConn().(*RawConn)
-		return g
+		raw, _ := c.NetConn().(*RawConn)
+		return raw
 	}
 	return nil
 }
 
 // SetNonblocking makes reads fail immediately instead of waiting for data. The reader of the TLS connection then gets the
 // bytes that are already decrypted. Later reads work normally again after SetNonblocking(false).
-func (g *RawConn) SetNonblocking(nonblocking bool) { g.nonblocking = nonblocking }
+func (c *RawConn) SetNonblocking(nonblocking bool) { c.nonblocking = nonblocking }
 
 // Read implements net.Conn.
-func (g *RawConn) Read(b []byte) (int, error) {
-	if g.nonblocking {
+func (c *RawConn) Read(b []byte) (int, error) {
+	if c.nonblocking {
 		return 0, wouldBlockError{}
 	}
-	if g.accepting && g.handshakeBytes >= maxHandshakeBytes {
+	if c.accepting && c.handshakeBytes >= maxHandshakeBytes {
 		return 0, errHandshakeTooLarge
 	}
-	n, err := g.Conn.Read(b)
-	if g.accepting {
-		g.handshakeBytes += n
+
+	n, err := c.Conn.Read(b)
+	if c.accepting {
+		c.handshakeBytes += n
 	}
-	if ended := g.check(); ended != nil {
-		return 0, ended // the peer may be using a stolen certificate
+	if trustErr := c.check(); trustErr != nil {
+		return 0, trustErr // the peer may be using a stolen certificate
 	}
 	return n, err
 }
@@ -71,57 +72,64 @@ func (wouldBlockError) Temporary() bool { return true }
 // batchBufferBytes is the size of the buffer for BatchWrites: 8 TLS records.
 const batchBufferBytes = 8 * (16<<10 + 64)
 
-var batchBuffers = sync.Pool{New: func() any { b := make([]byte, 0, batchBufferBytes); return &b }}
+var batchBuffers = sync.Pool{New: func() any {
+	buf := make([]byte, 0, batchBufferBytes)
+	return &buf
+}}
 
 // BatchWrites runs write, which writes to the TLS connection, and combines its records into few system calls. Otherwise, TLS
 // makes one for each write, and for each 16 KiB. For a message of 256 KiB, this saves a quarter of the CPU time. Only one
 // goroutine may call it at a time.
-func (g *RawConn) BatchWrites(write func() error) error {
-	g.bufferWrites(batchBuffers.Get().(*[]byte))
+func (c *RawConn) BatchWrites(write func() error) error {
+	c.bufferWrites(batchBuffers.Get().(*[]byte))
 	err := write()
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if flushed := g.flush(); err == nil {
-		err = flushed
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	flushErr := c.flush()
+	if err == nil {
+		err = flushErr
 	}
-	batchBuffers.Put(g.heldWrites)
-	g.heldWrites = nil
+	batchBuffers.Put(c.heldWrites)
+	c.heldWrites = nil
 	return err
 }
 
-func (g *RawConn) bufferWrites(buf *[]byte) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.heldWrites = buf
+func (c *RawConn) bufferWrites(buf *[]byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.heldWrites = buf
 }
 
-// Write implements net.Conn. During BatchWrites it buffers all records, including those that TLS sends by itself, for
-// example to change keys. So they stay in order.
-func (g *RawConn) Write(b []byte) (int, error) {
-	if err := g.check(); err != nil {
+// Write implements net.Conn. To keep records in order during BatchWrites, it buffers all of them, including those that TLS
+// generates itself, such as key updates.
+func (c *RawConn) Write(b []byte) (int, error) {
+	if err := c.check(); err != nil {
 		return 0, err
 	}
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.heldWrites == nil {
-		return g.Conn.Write(b)
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.heldWrites == nil {
+		return c.Conn.Write(b)
 	}
-	if len(*g.heldWrites)+len(b) > batchBufferBytes {
-		if err := g.flush(); err != nil {
+
+	if len(*c.heldWrites)+len(b) > batchBufferBytes {
+		if err := c.flush(); err != nil {
 			return 0, err
 		}
 	}
-	*g.heldWrites = append(*g.heldWrites, b...)
+	*c.heldWrites = append(*c.heldWrites, b...)
 	return len(b), nil
 }
 
 // flush writes the buffer. mu must be held.
-func (g *RawConn) flush() error {
+func (c *RawConn) flush() error {
 	var err error
-	if len(*g.heldWrites) > 0 {
-		_, err = g.Conn.Write(*g.heldWrites)
+	if len(*c.heldWrites) > 0 {
+		_, err = c.Conn.Write(*c.heldWrites)
 	}
-	*g.heldWrites = (*g.heldWrites)[:0]
+	*c.heldWrites = (*c.heldWrites)[:0]
 	return err
 }
 
@@ -130,7 +138,7 @@ var caChanges atomic.Uint64
 
 // peerTrust checks whether the peer of an open connection is still trusted.
 type peerTrust struct {
-	verify     func() error  // repeats the verification of the handshake; nil: the handshake is still running
+	verify     func() error  // verifies the peer again; nil during the handshake
 	verifiedAt atomic.Uint64 // value of caChanges at the last successful verification
 }
 

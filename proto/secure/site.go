@@ -10,26 +10,28 @@ import (
 	"strings"
 )
 
-// Site has the host names of an HTTP port, and protects the port against foreign web pages: any web page can make its
-// visitor's browser send requests to all ports that the browser can reach, including those on loopback.
+// Site holds the host names of an HTTP port, and protects the port against cross-site requests. Any web page can make a
+// browser send requests to every port that the browser can reach, including those on loopback.
 type Site struct {
 	// OwnHosts are names of the port, in addition to its address and the names of its machine.
 	OwnHosts []string
 	// AllowedHosts are additional names, such as a proxy's. Pages from these hosts may also send requests to the port.
-	// AllowedHostsSetting is the name of the setting for them, which errors recommend; empty: there is none.
+	// AllowedHostsSetting names the setting that configures them, if any, for use in error messages.
 	AllowedHosts        []string
 	AllowedHostsSetting string
 }
 
-// BlockCrossOrigin accepts only requests of programs other than browsers, and of pages from this port. Browsers send the
-// origin of a request in its header.
+// BlockCrossOrigin accepts only requests from non-browser clients and from pages served by this port. It relies on the
+// origin headers that browsers send.
 func (s Site) BlockCrossOrigin(next http.Handler) http.Handler {
-	writes := http.NewCrossOriginProtection()
-	writes.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		http.Error(w, fmt.Sprintf("cross-origin request rejected: origin %q does not match host %q%s",
-			r.Header.Get("Origin"), r.Host, s.advice(": if the node is behind a proxy, allow the origin's host name")), http.StatusForbidden)
+	protection := http.NewCrossOriginProtection()
+	protection.SetDenyHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		advice := s.advice(": if the node is behind a proxy, allow the origin's host name")
+		text := fmt.Sprintf("cross-origin request rejected: origin %q does not match host %q%s",
+			r.Header.Get("Origin"), r.Host, advice)
+		http.Error(w, text, http.StatusForbidden)
 	}))
-	guarded := writes.Handler(next)
+	guarded := protection.Handler(next)
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.Header.Get("Sec-Fetch-Site") {
@@ -60,9 +62,12 @@ func (s Site) isProxied(r *http.Request) bool {
 // the responses.
 func (s Site) RequireLocalHost(next http.Handler, addr net.Addr) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if host := hostOf(r); !isThisMachine(host) && !hasHost(s.OwnHosts, host) && !hasHost(s.AllowedHosts, host) {
-			http.Error(w, fmt.Sprintf("host %q is not allowed on this loopback port: connect to %s%s", r.Host, addr, s.advice(", or allow the name")),
-				http.StatusMisdirectedRequest)
+		host := hostOf(r)
+		allowed := isThisMachine(host) || hasHost(s.OwnHosts, host) || hasHost(s.AllowedHosts, host)
+		if !allowed {
+			advice := s.advice(", or allow the name")
+			text := fmt.Sprintf("host %q is not allowed on this loopback port: connect to %s%s", r.Host, addr, advice)
+			http.Error(w, text, http.StatusMisdirectedRequest)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -79,23 +84,30 @@ func (s Site) advice(purpose string) string {
 
 // hostOf returns the host that a request is for, in lower case and without the port.
 func hostOf(r *http.Request) string {
-	return strings.ToLower(strings.TrimSuffix((&url.URL{Host: r.Host}).Hostname(), ".")) // Hostname accepts a missing port
+	// Unlike net.SplitHostPort, Hostname accepts a missing port.
+	u := url.URL{Host: r.Host}
+	return strings.ToLower(strings.TrimSuffix(u.Hostname(), "."))
 }
 
 func hasHost(hosts []string, host string) bool {
 	return slices.ContainsFunc(hosts, func(h string) bool { return strings.EqualFold(h, host) })
 }
 
-// isThisMachine reports whether host always means this machine. No foreign web page can have these names.
+// isThisMachine reports whether host is an IP address or a local name, which a third party cannot rebind through DNS.
 func isThisMachine(host string) bool {
-	if host == "" || host == "localhost" || strings.HasSuffix(host, ".localhost") || net.ParseIP(host) != nil {
+	isLocalhost := host == "localhost" || strings.HasSuffix(host, ".localhost")
+	if host == "" || isLocalhost || net.ParseIP(host) != nil {
 		return true
 	}
 	if strings.HasPrefix(host, "host.") && strings.HasSuffix(host, ".internal") {
-		return true // containers reach their host as host.docker.internal, host.containers.internal and the like
+		// Containers reach their host as host.docker.internal, host.containers.internal and the like.
+		return true
 	}
 
 	hostname, err := os.Hostname()
+	if err != nil {
+		return false
+	}
 	short, _, _ := strings.Cut(hostname, ".")
-	return err == nil && (strings.EqualFold(host, hostname) || strings.EqualFold(host, short))
+	return strings.EqualFold(host, hostname) || strings.EqualFold(host, short)
 }

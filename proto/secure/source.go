@@ -20,8 +20,8 @@ const (
 	// reloadInterval is how often a Source checks for new certificates. It compares the contents of files, because file
 	// notifications miss changes of mounted Kubernetes secrets.
 	reloadInterval = 10 * time.Second
-	// expiryWarning is how long before its end a certificate causes a warning. For short-lived ones, it is the last third of
-	// their lifetime.
+	// expiryWarning is how long before expiry a certificate triggers a warning. Short-lived certificates trigger it in the
+	// last third of their lifetime.
 	expiryWarning = 30 * 24 * time.Hour
 	// reminderInterval is how often a persistent warning is logged again.
 	reminderInterval = 24 * time.Hour
@@ -32,25 +32,25 @@ const WarningMessage = "certificates need attention"
 
 // Config describes the certificates of a Source.
 type Config struct {
-	// Read returns the certificates: see Dir and ca.ClusterKeyIssuer.
+	// Read returns the certificates. See DirReader and ca.ClusterKeyIssuer.
 	Read func() (Files, error)
-	// Node is the name of the node that uses the certificates, which must be in its certificate. Empty: a client, which may
-	// have no certificate.
+	// Node is the name of the node that uses the certificates, and must match its certificate. It is empty for a client, whose
+	// certificate is optional.
 	Node string
-	// WallClock returns the time of day; default: time.Now.
+	// WallClock returns the current time. It defaults to time.Now.
 	WallClock func() time.Time
-	// Logger logs changes and warnings; default: none.
+	// Logger receives changes and warnings. If it is nil, they are discarded.
 	Logger *slog.Logger
 }
 
-// Source has the certificates of a node or client. It reloads them without a restart, for new connections. Existing
-// connections fail if the CA of their peer is no longer trusted: see RawConn.
+// Source holds the certificates of a node or client, and reloads them for new connections without a restart. Existing
+// connections fail if their peer's CA is no longer trusted; see RawConn.
 type Source struct {
 	cfg     Config
 	current atomic.Pointer[credentials]
 
 	mu          sync.Mutex       // guards the fields below, and serializes reloads
-	rejectedErr error            // why the latest certificates were rejected; nil: they are in use
+	rejectedErr error            // why the latest certificates were rejected, or nil
 	lastWarning string           // last logged warning
 	reminders   loglimit.Limiter // limits how often lastWarning is logged
 
@@ -70,6 +70,7 @@ func Open(cfg Config) (*Source, error) {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	s := &Source{cfg: cfg, stop: make(chan struct{}), done: make(chan struct{})}
 	if err := s.Reload(); err != nil {
 		return nil, err
@@ -86,13 +87,13 @@ func (s *Source) Close() {
 
 func (s *Source) reloadLoop() {
 	defer close(s.done)
-	look := time.NewTicker(reloadInterval)
-	defer look.Stop()
+	ticker := time.NewTicker(reloadInterval)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-s.stop:
 			return
-		case <-look.C:
+		case <-ticker.C:
 			_ = s.Reload() // the error is logged, and returned by Warning
 		}
 	}
@@ -102,37 +103,40 @@ func (s *Source) reloadLoop() {
 func (s *Source) Reload() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	before := s.current.Load()
-	next, err := s.read(before)
+
+	prev := s.current.Load()
+	next, err := s.read(prev)
 	s.rejectedErr = err
-	if err == nil && next != before {
+	if err == nil && next != prev {
 		s.current.Store(next)
-		if before != nil {
-			if !bytes.Equal(before.files.CA, next.files.CA) {
+		if prev != nil {
+			if !bytes.Equal(prev.files.CA, next.files.CA) {
 				caChanges.Add(1)
 			}
 			s.cfg.Logger.Info("reloaded certificates", "from", next.files.Location)
 		}
 	}
-	if before != nil || err == nil {
+
+	if prev != nil || err == nil {
 		s.logWarning()
 	}
 	return err
 }
 
-// read returns the current certificates, or before if they have not changed.
-func (s *Source) read(before *credentials) (*credentials, error) {
+// read returns the current certificates, or prev if they have not changed.
+func (s *Source) read(prev *credentials) (*credentials, error) {
 	files, err := s.cfg.Read()
 	if err != nil {
 		return nil, fmt.Errorf("read certificates: %w", err)
 	}
-	if before != nil && before.files.equal(files) {
-		return before, nil
+	if prev != nil && prev.files.equal(files) {
+		return prev, nil
 	}
+
 	now := s.cfg.WallClock()
 	next, err := parseFiles(files, now)
 	if err == nil {
-		err = s.checkReplacement(before, next, now)
+		err = s.checkReplacement(prev, next, now)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("certificates in %s: %w", files.Location, err)
@@ -140,20 +144,24 @@ func (s *Source) read(before *credentials) (*credentials, error) {
 	return next, nil
 }
 
-// checkReplacement returns an error if next must not replace before, which is nil at first.
-func (s *Source) checkReplacement(before, next *credentials, now time.Time) error {
-	hadCertificate := before != nil && before.ownCertificate != nil
-	switch node := s.cfg.Node; {
-	case next.ownCertificate == nil && (node != "" || hadCertificate):
+// checkReplacement returns an error if next must not replace prev, which is nil on the first load.
+func (s *Source) checkReplacement(prev, next *credentials, now time.Time) error {
+	node := s.cfg.Node
+	hadCertificate := prev != nil && prev.ownCertificate != nil
+	needsCertificate := node != "" || hadCertificate
+
+	switch {
+	case needsCertificate && next.ownCertificate == nil:
 		return errors.New(CertificateFile + " and " + KeyFile + " are missing" + oneDirHint)
 	case node != "" && next.owner.Node != node:
 		return fmt.Errorf("%s was issued to %v, but this is node %s: create a certificate with `%s HOST`",
 			CertificateFile, next.owner, node, shell.Command("kvctl cert create-node", node))
-	case before != nil && before.checkExpiry(now) == nil:
+	case prev != nil && prev.checkExpiry(now) == nil:
+		// Working certificates may be replaced only by working ones.
 		if err := next.checkExpiry(now); err != nil || node == "" {
 			return err
 		}
-		return before.checkMutualTrust(next, now)
+		return prev.checkMutualTrust(next, now)
 	}
 	return nil
 }
@@ -161,17 +169,18 @@ func (s *Source) checkReplacement(before, next *credentials, now time.Time) erro
 // checkMutualTrust returns an error if nodes with the certificates in s and next would reject each other. After such a
 // change, a node would be isolated, because most others still have the old certificates.
 func (s *credentials) checkMutualTrust(next *credentials, now time.Time) error {
-	_, oldRejected := next.verifyChain(s.chain, now)
-	_, newRejected := s.verifyChain(next.chain, now)
-	if oldRejected == nil && newRejected == nil {
+	_, oldErr := next.verifyChain(s.chain, now)
+	_, newErr := s.verifyChain(next.chain, now)
+	if oldErr == nil && newErr == nil {
 		return nil
 	}
-	return errors.New("this node and its peers would reject each other: " +
-		cmp.Or(next.files.Hint, "first make all nodes trust both the old and the new CA or cluster key ('kvctl cert create-ca --help', "+
-			"'kvctl cert create-key --help'), or restart this node if the others have already switched"))
+
+	const defaultHint = "first make all nodes trust both the old and the new CA or cluster key " +
+		"('kvctl cert create-ca --help', 'kvctl cert create-key --help'), or restart this node if the others have already switched"
+	return errors.New("this node and its peers would reject each other: " + cmp.Or(next.files.Hint, defaultHint))
 }
 
-// Warning returns a problem of the certificates that an operator should fix, or nil.
+// Warning returns a certificate problem that an operator should fix, or nil.
 func (s *Source) Warning() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,12 +188,16 @@ func (s *Source) Warning() error {
 }
 
 func (s *Source) warning() error {
-	now, current := s.cfg.WallClock(), s.current.Load()
+	now := s.cfg.WallClock()
+	current := s.current.Load()
 	if s.rejectedErr != nil {
 		return fmt.Errorf("rejected the new certificates and kept the old ones: %w", s.rejectedErr)
 	}
+
 	for _, cert := range current.pathAt(now) {
-		if left := cert.NotAfter.Sub(now); left < min(expiryWarning, cert.NotAfter.Sub(cert.NotBefore)/3) {
+		remaining := cert.NotAfter.Sub(now)
+		lifetime := cert.NotAfter.Sub(cert.NotBefore)
+		if remaining < min(expiryWarning, lifetime/3) {
 			subject, hint := current.describe(cert)
 			if err := checkNotExpired(cert, subject, hint, now); err != nil {
 				return err
@@ -202,8 +215,11 @@ func (s *Source) logWarning() {
 		s.lastWarning = ""
 		return
 	}
+
 	now := s.cfg.WallClock()
-	if text := strings.ReplaceAll(err.Error(), clockText(now), ""); text != s.lastWarning {
+	// Strip the current time, which would make the same warning look new.
+	text := strings.ReplaceAll(err.Error(), clockText(now), "")
+	if text != s.lastWarning {
 		s.lastWarning = text
 		s.reminders.Reset()
 	}

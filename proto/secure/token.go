@@ -27,7 +27,8 @@ const (
 // NewToken returns a random token.
 func NewToken() string {
 	body := make([]byte, 0, TokenRandomLength)
-	for b := make([]byte, 1); len(body) < TokenRandomLength; {
+	b := make([]byte, 1)
+	for len(body) < TokenRandomLength {
 		// Skip bytes beyond the last multiple of len(TokenDigits), so that all digits are equally likely.
 		rand.Read(b)
 		if int(b[0]) < 256/len(TokenDigits)*len(TokenDigits) {
@@ -39,7 +40,8 @@ func NewToken() string {
 
 // TokenChecksum returns the checksum of a token's random digits.
 func TokenChecksum(body string) string {
-	sum, text := crc32.ChecksumIEEE([]byte(body)), make([]byte, TokenChecksumLength)
+	sum := crc32.ChecksumIEEE([]byte(body))
+	text := make([]byte, TokenChecksumLength)
 	for i := range text {
 		text[i] = TokenDigits[sum%uint32(len(TokenDigits))]
 		sum /= uint32(len(TokenDigits))
@@ -63,10 +65,9 @@ func ReadToken(file string) (string, error) {
 		return "", fmt.Errorf("token file: %w", err)
 	}
 
+	isSeparator := func(r rune) bool { return r != '_' && !strings.ContainsRune(TokenDigits, r) }
 	token := ""
-	for word := range bytes.FieldsFuncSeq(data, func(r rune) bool {
-		return r != '_' && (r < '0' || r > '9') && (r < 'A' || r > 'Z') && (r < 'a' || r > 'z')
-	}) {
+	for word := range bytes.FieldsFuncSeq(data, isSeparator) {
 		switch word := string(word); {
 		case !strings.HasPrefix(word, tokenPrefix):
 		case token != "" && token != word:
@@ -77,8 +78,8 @@ func ReadToken(file string) (string, error) {
 	}
 
 	if token == "" {
-		return "", fmt.Errorf("token file %s contains no token (%s...): it must hold the output of 'kvctl user add NAME --token' or 'kvctl token generate'",
-			file, tokenPrefix)
+		return "", fmt.Errorf("token file %s contains no token (%s...): "+
+			"it must hold the output of 'kvctl user add NAME --token' or 'kvctl token generate'", file, tokenPrefix)
 	}
 	return token, nil
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// peerPolicy has the requirements of a role for the peer's certificate, in addition to a chain to the CA.
+// peerPolicy defines what a role requires of the peer's certificate, beyond a valid chain to the CA.
 type peerPolicy struct {
 	optional bool // the peer may have no certificate
 	check    func(peer Identity, cert *x509.Certificate) error
@@ -36,7 +36,8 @@ func (s *credentials) verify(chain []*x509.Certificate, policy peerPolicy, now t
 
 // verifyChain returns the chains from the first certificate to a trusted CA, or an error if there is no valid one.
 func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][]*x509.Certificate, error) {
-	cert, opts := chain[0], s.verifyOptions(chain, now)
+	cert := chain[0]
+	opts := s.verifyOptions(chain, now)
 	paths, rejection := cert.Verify(opts)
 	if rejection == nil {
 		return paths, nil
@@ -49,8 +50,10 @@ func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][
 	paths, err := cert.Verify(opts)
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
-		text := fmt.Sprintf("the certificate of %s was signed by %q, but %s trusts %s: use the %s of this cluster (compare them with 'kvctl cert show')",
-			name, caName(cert.Issuer.CommonName, cert.Issuer.String()), s.files.Location, s.caNames(), CAFile)
+		issuer := caName(cert.Issuer.CommonName, cert.Issuer.String())
+		text := fmt.Sprintf("the certificate of %s was signed by %q, but %s trusts %s: "+
+			"use the %s of this cluster (compare them with 'kvctl cert show')",
+			name, issuer, s.files.Location, s.caNames(), CAFile)
 		if s.files.Hint != "" {
 			text += "; " + s.files.Hint
 		}
@@ -74,8 +77,14 @@ func (s *credentials) verifyOptions(chain []*x509.Certificate, now time.Time) x5
 	if from := chain[0].NotBefore; now.Before(from) {
 		now = from
 	}
-	// Key usages are ignored, because public CAs no longer issue certificates for clients.
-	opts := x509.VerifyOptions{Roots: s.pool, Intermediates: x509.NewCertPool(), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}
+
+	opts := x509.VerifyOptions{
+		Roots:         s.pool,
+		Intermediates: x509.NewCertPool(),
+		CurrentTime:   now,
+		// Key usages are ignored, because public CAs no longer issue client certificates.
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	}
 	for _, c := range chain[1:] {
 		opts.Intermediates.AddCert(c)
 	}
@@ -92,11 +101,14 @@ var (
 // expire. Nodes of earlier releases limit theirs to a month, by their own clocks, so the limit is ignored.
 func issuedByClusterKey(chain []*x509.Certificate) bool {
 	owner, err := IdentityOf(chain[0])
+	if err != nil || owner.Node == "" {
+		return false
+	}
 	root := chain[len(chain)-1]
-	return err == nil && owner.Node != "" && root.NotBefore.Equal(ClusterKeyCAStart) && root.NotAfter.Equal(ClusterKeyCAEnd)
+	return root.NotBefore.Equal(ClusterKeyCAStart) && root.NotAfter.Equal(ClusterKeyCAEnd)
 }
 
-// renewHint says how to renew a certificate. Any machine may show it, so it names the ones where there is something to do.
+// renewHint says how to renew a certificate. It can appear on any host, so it says where to run the command.
 const renewHint = "renew it with 'kvctl cert renew DIR' on the host that has ca.key, and copy DIR back; no restart is needed"
 
 // checkNotExpired returns an error if a certificate has expired. subject describes the certificate.
@@ -152,7 +164,8 @@ func requireNodeName(name string) func(Identity, *x509.Certificate) error {
 			return err
 		}
 		if name == "" || peer.Node != name {
-			return &causeError{ErrWrongName, fmt.Sprintf("reached node %s instead of node %s: check the addresses that the nodes advertise", peer.Node, name)}
+			text := fmt.Sprintf("reached node %s instead of node %s: check the addresses that the nodes advertise", peer.Node, name)
+			return &causeError{ErrWrongName, text}
 		}
 		return nil
 	}
@@ -167,9 +180,10 @@ func requireServer(host string) func(Identity, *x509.Certificate) error {
 		case peer.User != "":
 			return &causeError{ErrWrongName, peer.String() + " responded instead of a node: check the address"}
 		}
+
 		if err := cert.VerifyHostname(host); host == "" || err != nil {
-			return &causeError{ErrWrongName, fmt.Sprintf("the certificate is neither a node certificate (kvd:node/NAME) nor valid for host %q: %v",
-				host, err)}
+			text := fmt.Sprintf("the certificate is neither a node certificate (kvd:node/NAME) nor valid for host %q: %v", host, err)
+			return &causeError{ErrWrongName, text}
 		}
 		return nil
 	}

@@ -42,9 +42,12 @@ func ParseSet(data []byte) (*Set, error) {
 	return set, nil
 }
 
-// Has reports whether s is in the set. Numbers from Count on are in no set. A nil set is empty.
+// Has reports whether s is in the set. It returns false if s >= Count. A nil set is empty.
 func (t *Set) Has(s uint16) bool {
-	return t != nil && s < Count && t[s/8]&(1<<(s%8)) != 0
+	if t == nil || s >= Count {
+		return false
+	}
+	return t[s/8]&(1<<(s%8)) != 0
 }
 
 // Add adds s, which must be below Count.
@@ -96,14 +99,16 @@ func (t *Set) Intersects(other *Set) bool {
 	return false
 }
 
-// All yields the slots in rising order.
+// All yields the slots in ascending order.
 func (t *Set) All() iter.Seq[uint16] {
 	return func(yield func(uint16) bool) {
 		for i, b := range t {
-			for ; b != 0; b &= b - 1 {
-				if !yield(uint16(i*8 + bits.TrailingZeros8(b))) {
+			for b != 0 {
+				s := uint16(i*8 + bits.TrailingZeros8(b))
+				if !yield(s) {
 					return
 				}
+				b &= b - 1 // clear the lowest set bit
 			}
 		}
 	}

@@ -19,7 +19,7 @@ func Of(key []byte) uint16 {
 	return uint16(xxhash.Sum64(Tag(key)) % Count)
 }
 
-// CountByShard returns how many slots each shard owns. owners has the owners of all slots, or is empty.
+// CountByShard returns how many slots each shard owns. owners lists the owner of every slot, or is empty.
 func CountByShard(owners []uint32) map[uint32]int {
 	// Most shards have small ids. Counting those in an array takes at most a fifth of the time that a map takes.
 	var small [1024]int
@@ -31,6 +31,7 @@ func CountByShard(owners []uint32) map[uint32]int {
 			counts[id]++
 		}
 	}
+
 	for id, n := range small {
 		if n > 0 {
 			counts[uint32(id)] = n
@@ -43,7 +44,7 @@ func CountByShard(owners []uint32) map[uint32]int {
 // slot's shard.
 const LeaseSlotShift = 50
 
-// OfLease returns the owner slot of a lease. The shard that has this slot keeps the lease.
+// OfLease returns the owner slot of a lease. The shard that owns this slot stores the lease.
 func OfLease(lease uint64) uint16 { return uint16(lease>>LeaseSlotShift) % Count }
 
 // Tag returns the part of key that is hashed: the text between the first '{' and the next '}'.
@@ -60,8 +61,7 @@ func Tag(key []byte) []byte {
 	return key[open+1 : open+1+size]
 }
 
-// OfPrefix returns the slot of all keys that begin with prefix. If prefix has no whole tag, ok is false, because the
-// keys have different slots.
+// OfPrefix returns the slot shared by all keys with a prefix. ok is false unless prefix contains a complete tag.
 func OfPrefix(prefix []byte) (s uint16, ok bool) {
 	tag := Tag(prefix)
 	if len(tag) == len(prefix) {
@@ -70,7 +70,7 @@ func OfPrefix(prefix []byte) (s uint16, ok bool) {
 	return uint16(xxhash.Sum64(tag) % Count), true
 }
 
-// EndOfPrefix returns the first key after all that begin with prefix; nil: there is none.
+// EndOfPrefix returns the smallest key that is greater than all keys with a prefix, or nil if there is none.
 func EndOfPrefix(prefix []byte) []byte {
 	for i := len(prefix) - 1; i >= 0; i-- {
 		if prefix[i] < 0xff {
@@ -82,9 +82,8 @@ func EndOfPrefix(prefix []byte) []byte {
 	return nil
 }
 
-// OfRange returns the slot of all keys from start on and before end. ok is false unless their
-// common prefix has a whole tag. An empty end is the end of the key space. A range without keys has
-// the slot of its start.
+// OfRange returns the slot shared by all keys in [start, end). ok is false unless their common prefix contains a complete
+// tag. An empty end means the end of the key space. An empty range has the slot of start.
 func OfRange(start, end []byte) (s uint16, ok bool) {
 	switch {
 	case len(end) == 0:
@@ -92,11 +91,15 @@ func OfRange(start, end []byte) (s uint16, ok bool) {
 	case bytes.Compare(start, end) >= 0:
 		return Of(start), true
 	}
+
+	// Find the length of the common prefix.
 	n := 0
 	for n < min(len(start), len(end)) && start[n] == end[n] {
 		n++
 	}
-	if n < len(start) && n == len(end)-1 && start[n]+1 == end[n] { // end is the end of a prefix
+	// In a prefix range such as ["a}", "a~"), all keys also share the byte that differs.
+	differsInLastByte := n < len(start) && n == len(end)-1
+	if differsInLastByte && start[n]+1 == end[n] {
 		n++
 	}
 	return OfPrefix(start[:n])
@@ -104,7 +107,9 @@ func OfRange(start, end []byte) (s uint16, ok bool) {
 
 // OfKeyOrRange is like OfRange, but also returns the slot if the range has only one key, without a tag.
 func OfKeyOrRange(start, end []byte) (s uint16, ok bool) {
-	if n := len(start); n > 0 && len(end) == n+1 && end[n] == 0 && bytes.HasPrefix(end, start) {
+	n := len(start)
+	isSingleKey := len(end) == n+1 && end[n] == 0 && bytes.HasPrefix(end, start)
+	if n > 0 && isSingleKey {
 		return Of(start), true
 	}
 	return OfRange(start, end)

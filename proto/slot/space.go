@@ -6,43 +6,46 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// tagRange describes the keys of another API by their tags: all of them come at or after start, and before end.
+// tagRange is the key range [start, end) that holds the keys of one gateway API.
 type tagRange struct{ start, end []byte }
 
 var (
-	// Keys of spaces, the keyspaces of etcd's API, begin with the tag of their space: {etcd/NAME}.
+	// etcd keys begin with the tag of their keyspace: {etcd/NAME}.
 	etcdTags = tagRange{[]byte("{etcd/"), []byte("{etcd0")}
-	// Keys of Consul's API begin with the tag of their datacenter: {consul/NAME}.
+	// Consul keys begin with the tag of their datacenter: {consul/NAME}.
 	consulTags = tagRange{[]byte("{consul/"), []byte("{consul0")}
-	// Keys of ZooKeeper's clients begin with the tag of their tree: {zookeeper/NAME}.
+	// ZooKeeper keys begin with the tag of their tree: {zookeeper/NAME}.
 	zooKeeperTags = tagRange{[]byte("{zookeeper/"), []byte("{zookeeper0")}
 )
 
 func (t tagRange) has(key []byte) bool { return bytes.HasPrefix(key, t.start) }
 
-// isCutBy reports whether a range begins or ends among these keys. A range around all of them does not.
+// isCutBy reports whether a range begins or ends inside t. A range that encloses t does not.
 func (t tagRange) isCutBy(start, end []byte) bool {
-	return t.has(start) || (bytes.Compare(end, t.start) > 0 && bytes.Compare(end, t.end) < 0)
+	endsInside := bytes.Compare(end, t.start) > 0 && bytes.Compare(end, t.end) < 0
+	return t.has(start) || endsInside
 }
 
-// InEtcdKeyspace reports whether a key belongs to a space.
+// InEtcdKeyspace reports whether a key belongs to an etcd keyspace.
 func InEtcdKeyspace(key []byte) bool { return etcdTags.has(key) }
 
-// RequiresOneShard reports whether cross-shard transactions must not write a key, in a cluster with feature level
-// `known`. The reason is that clients of another API use the key's revisions as positions in a log, and such
-// transactions may write below the latest revision.
-func RequiresOneShard(key []byte, known uint32) bool {
-	return (known >= level.Spaces && etcdTags.has(key)) || (known >= level.Consul && consulTags.has(key)) || (known >= level.ZooKeeper && zooKeeperTags.has(key))
+// RequiresOneShard reports whether cross-shard transactions must not write a key at the given feature level. Gateway
+// clients treat the key's revisions as log positions, but such transactions may write below the latest revision.
+func RequiresOneShard(key []byte, featureLevel uint32) bool {
+	return (featureLevel >= level.Spaces && etcdTags.has(key)) ||
+		(featureLevel >= level.Consul && consulTags.has(key)) ||
+		(featureLevel >= level.ZooKeeper && zooKeeperTags.has(key))
 }
 
 // RangeRequiresOneShard is RequiresOneShard for the deletion of a range. It reports whether the range begins or ends
 // among such keys, so a single range that covers all of them can still be deleted.
-func RangeRequiresOneShard(start, end []byte, known uint32) bool {
-	return (known >= level.Spaces && etcdTags.isCutBy(start, end)) || (known >= level.Consul && consulTags.isCutBy(start, end)) ||
-		(known >= level.ZooKeeper && zooKeeperTags.isCutBy(start, end))
+func RangeRequiresOneShard(start, end []byte, featureLevel uint32) bool {
+	return (featureLevel >= level.Spaces && etcdTags.isCutBy(start, end)) ||
+		(featureLevel >= level.Consul && consulTags.isCutBy(start, end)) ||
+		(featureLevel >= level.ZooKeeper && zooKeeperTags.isCutBy(start, end))
 }
 
-// OtherAPIRanges returns where the keys of each other API begin and end, in byte order.
+// OtherAPIRanges returns the start and end of each gateway API's key range, in key order.
 func OtherAPIRanges() [][2]string {
 	var ranges [][2]string
 	for _, t := range []tagRange{consulTags, etcdTags, zooKeeperTags} {

@@ -8,10 +8,10 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// Codec gives the same bytes as gRPC's standard "proto" codec.
+// Codec is wire-compatible with gRPC's standard "proto" codec.
 //
-// The strings and bytes of a decoded message may share one buffer, which is cheaper. So an application that keeps one of them for
-// long has to copy it. Otherwise it keeps the whole buffer in memory.
+// To avoid copies, the string and bytes fields of a decoded message may alias one buffer. Copy a field before retaining
+// it, or it keeps the whole buffer in memory.
 type Codec struct{}
 
 var _ encoding.CodecV2 = Codec{}

@@ -1,12 +1,11 @@
-// Package audit writes a node's audit log: a line of JSON for each request or stream message that a user may later have to
-// account for.
+// Package audit writes a node's audit log: one JSON line for each audited request or stream message.
 //
-// The log never stops the node. A [Log] has a buffer, and a goroutine that writes it to the file. While the disk is
-// full or slow, lines wait in the buffer. Once that is full, too, lines are dropped and counted, and the log has a line
-// about the gap. Only a permission change waits until its line is written.
+// The log never blocks the node. A [Log] buffers lines, and a goroutine writes them to the file. If the disk is full or
+// slow and the buffer fills up, further lines are dropped and counted, and a marker line records the gap. Only a
+// permission change waits until its line is written.
 //
-// A line has the names of users, keys and locks. It never has a value, a token, or anything else with which its reader could
-// impersonate a user.
+// Lines contain the names of users, keys and locks. They never contain values, tokens, or anything else that could be used
+// to impersonate a user.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package audit

@@ -12,35 +12,39 @@ import (
 	"unicode/utf8"
 )
 
-// Level says which calls get a line.
+// Level selects which requests are logged.
 type Level uint8
 
 // Audit levels. Each includes the requests of the previous one.
 const (
 	LevelAdmin Level = iota // denied requests, permission changes, and requests that require the operate role
 	LevelWrite              // requests that change keys, locks or leases
-	LevelAll                // calls that read them
+	LevelAll                // requests that read them
 )
 
 var levelNames = []string{"admin", "write", "all"}
 
-// ParseLevel returns the level with a name; "" is LevelAdmin.
+// ParseLevel parses a level name. The empty string means LevelAdmin.
 func ParseLevel(name string) (Level, error) {
-	i := slices.Index(levelNames, name)
-	if i < 0 && name != "" {
-		return 0, fmt.Errorf("unknown audit level %q: use admin (permission changes, cluster operations, denied requests), write or all", name)
+	if name == "" {
+		return LevelAdmin, nil
 	}
-	return Level(max(i, 0)), nil
+	i := slices.Index(levelNames, name)
+	if i < 0 {
+		return 0, fmt.Errorf("unknown audit level %q: "+
+			"use admin (permission changes, cluster operations, denied requests), write or all", name)
+	}
+	return Level(i), nil
 }
 
 const (
-	// maxKeyBytes is the length to which a key in a line is cut.
+	// maxKeyBytes is the length at which logged keys are truncated.
 	maxKeyBytes = 256
-	// maxKeysPerLine is how many keys a line has at most, unless Entry.AllKeys is set.
+	// maxKeysPerLine is the maximum number of keys in a line, unless Entry.AllKeys is set.
 	maxKeysPerLine = 16
-	// maxDescriptionBytes is the length to which Entry.Description is cut.
+	// maxDescriptionBytes is the length at which Entry.Description is truncated.
 	maxDescriptionBytes = 4 << 10
-	// maxLineBytes bounds a line with all keys. If it would be longer, it only has maxKeysPerLine of them.
+	// maxLineBytes bounds a line with Entry.AllKeys. A longer line falls back to maxKeysPerLine keys.
 	maxLineBytes = 1 << 20
 )
 
@@ -48,13 +52,13 @@ const (
 type Entry struct {
 	Time       time.Time
 	User       string
-	Credential string // how the user has logged in, in the form token:ID
+	Credential string // how the user authenticated, such as token:ID
 	CallerAddr string
 
 	Call        string // the method
 	Op          string // kind of operation, for methods with several
 	Keys        []string
-	Ranges      [][2]string // first key, and first key after the range
+	Ranges      [][2]string // half-open ranges: [start, end)
 	AllKeys     bool        // write all keys, however many there are
 	Description string      // describes a request that has no keys
 
@@ -63,6 +67,7 @@ type Entry struct {
 	Duration time.Duration
 }
 
+// AddKeys appends keys and ranges to the entry.
 func (e *Entry) AddKeys(keys [][]byte, ranges [][2][]byte) {
 	for _, key := range keys {
 		e.Keys = append(e.Keys, string(key))
@@ -72,7 +77,7 @@ func (e *Entry) AddKeys(keys [][]byte, ranges [][2][]byte) {
 	}
 }
 
-// jsonLine is an entry in JSON. Names that are not valid UTF-8 are in lists of their own, in base64.
+// jsonLine is the JSON form of an Entry. Keys that are not valid UTF-8 go into separate, base64-encoded lists.
 type jsonLine struct {
 	Time         string      `json:"t"`
 	Node         string      `json:"node"`
@@ -86,18 +91,18 @@ type jsonLine struct {
 	KeysBase64   []string    `json:"keys_base64,omitempty"`
 	Ranges       [][2]string `json:"ranges,omitempty"`
 	RangesBase64 [][2]string `json:"ranges_base64,omitempty"`
-	KeyCount     int         `json:"n,omitempty"` // number of keys and ranges, including those that are not in the line
+	KeyCount     int         `json:"n,omitempty"` // total keys and ranges, including omitted ones
 	Result       string      `json:"result,omitempty"`
 	Rev          uint64      `json:"rev,omitempty"`
 	Micros       int64       `json:"us"`
 	DroppedLines int         `json:"missing,omitempty"` // lines that were dropped here
 }
 
-// timeFormat has milliseconds, and sorts as text.
+// timeFormat has millisecond precision and sorts lexicographically.
 const timeFormat = "2006-01-02T15:04:05.000Z"
 
 func (e *Entry) encode(node string) []byte {
-	l := jsonLine{
+	line := jsonLine{
 		Time:        e.Time.UTC().Format(timeFormat),
 		Node:        node,
 		User:        truncate(e.User),
@@ -114,26 +119,27 @@ func (e *Entry) encode(node string) []byte {
 
 	keys, ranges := e.Keys, e.Ranges
 	if !e.AllKeys {
-		keys, ranges = keys[:min(len(keys), maxKeysPerLine)], ranges[:min(len(ranges), maxKeysPerLine)]
+		keys = keys[:min(len(keys), maxKeysPerLine)]
+		ranges = ranges[:min(len(ranges), maxKeysPerLine)]
 	}
 	for _, key := range keys {
 		key = truncate(key)
 		if utf8.ValidString(key) {
-			l.Keys = append(l.Keys, key)
+			line.Keys = append(line.Keys, key)
 		} else {
-			l.KeysBase64 = append(l.KeysBase64, toBase64(key))
+			line.KeysBase64 = append(line.KeysBase64, toBase64(key))
 		}
 	}
 	for _, r := range ranges {
 		r = [2]string{truncate(r[0]), truncate(r[1])}
 		if utf8.ValidString(r[0]) && utf8.ValidString(r[1]) {
-			l.Ranges = append(l.Ranges, r)
+			line.Ranges = append(line.Ranges, r)
 		} else {
-			l.RangesBase64 = append(l.RangesBase64, [2]string{toBase64(r[0]), toBase64(r[1])})
+			line.RangesBase64 = append(line.RangesBase64, [2]string{toBase64(r[0]), toBase64(r[1])})
 		}
 	}
 
-	data := l.encode()
+	data := line.encode()
 	if len(data) > maxLineBytes && e.AllKeys {
 		shorter := *e
 		shorter.AllKeys = false
@@ -147,7 +153,7 @@ func (l *jsonLine) encode() []byte {
 	enc := json.NewEncoder(&b)
 	enc.SetEscapeHTML(false)
 	if err := enc.Encode(l); err != nil {
-		panic(err) // cannot happen: a line has only texts and numbers
+		panic(err) // a line contains only strings and numbers
 	}
 	return escapeUnprintable(b.Bytes())
 }
@@ -159,6 +165,7 @@ func escapeUnprintable(line []byte) []byte {
 	if !bytes.ContainsFunc(line, needsEscape) {
 		return line
 	}
+
 	var out []byte
 	for _, r := range string(line) {
 		if !needsEscape(r) {
@@ -174,12 +181,12 @@ func escapeUnprintable(line []byte) []byte {
 
 func truncate(name string) string { return truncateTo(name, maxKeyBytes) }
 
-// truncateTo cuts a name. If the name is valid UTF-8, it does not cut within a character.
-func truncateTo(name string, max int) string {
-	if len(name) <= max {
+// truncateTo truncates name to at most limit bytes. If name is valid UTF-8, it cuts at a character boundary.
+func truncateTo(name string, limit int) string {
+	if len(name) <= limit {
 		return name
 	}
-	cut := max
+	cut := limit
 	for utf8.ValidString(name) && !utf8.RuneStart(name[cut]) {
 		cut--
 	}

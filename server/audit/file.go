@@ -9,15 +9,15 @@ import (
 )
 
 const (
-	// maxFileBytes is how large a file gets before a new one is begun.
+	// maxFileBytes is the size at which a file is rotated.
 	maxFileBytes = 100 << 20
 	// maxFiles is how many older files are kept, from FILE.1, the newest, to FILE.10.
 	maxFiles = 10
-	// permissionChangesSuffix is the suffix of the file that has only permission changes.
+	// permissionChangesSuffix is the suffix of the file that contains only permission changes.
 	permissionChangesSuffix = ".changes"
 )
 
-// diskFile has the methods of *os.File that rotatingFile needs.
+// diskFile is the subset of *os.File that rotatingFile needs.
 type diskFile interface {
 	io.Writer
 	Truncate(size int64) error
@@ -25,19 +25,20 @@ type diskFile interface {
 	Close() error
 }
 
-// rotatingFile is a file of a Log. It is renamed when it is full.
+// rotatingFile is an append-only log file with size-based rotation.
 type rotatingFile struct {
 	path     string
 	open     func(path string) (d diskFile, size int64, err error)
 	maxBytes int64 // see maxFileBytes
 	warn     func(error)
 
-	diskFile diskFile // nil: it could not be opened yet
-	size     int64
-	rotateAt int64 // the size at which a new file is begun
+	diskFile diskFile // nil while the file is not open
+	size     int64    // negative if it is not a regular file
+	rotateAt int64    // size that triggers the next rotation
 }
 
-// openFile opens a file to append to. size is negative if it is not a regular file, such as a pipe, and cannot be renamed.
+// openFile opens a file for appending, and returns its size. The size is -1 for a special file such as a pipe, which
+// cannot be rotated.
 func openFile(path string) (diskFile, int64, error) {
 	f, err := os.OpenFile(path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -60,7 +61,7 @@ func (f *rotatingFile) reopen() error {
 	if err != nil {
 		return err
 	}
-	f.close() // only now that the new one is open
+	f.close()
 	f.diskFile = d
 	f.size = size
 	f.rotateAt = f.maxBytes
@@ -83,13 +84,15 @@ func (f *rotatingFile) close() {
 	}
 }
 
-// write writes whole lines, and returns how many bytes of them are in the file. If only a part of a line fits on the
-// disk, that part is removed again.
+// write appends complete lines, and returns the number of bytes written. After a short write, it truncates the partial
+// line.
 func (f *rotatingFile) write(lines []byte, sync bool) (n int, err error) {
 	regular := f.size >= 0
-	if regular && f.size > 0 && f.size+int64(len(lines)) > f.rotateAt {
+	overflows := f.size+int64(len(lines)) > f.rotateAt
+	if f.size > 0 && overflows {
 		if err := f.rotate(); err != nil {
-			f.rotateAt += f.maxBytes // continue with this file for another maxBytes, and then try again
+			// Keep using this file, and retry after another maxBytes.
+			f.rotateAt += f.maxBytes
 			f.warn(err)
 		}
 	}
@@ -111,7 +114,7 @@ func (f *rotatingFile) write(lines []byte, sync bool) (n int, err error) {
 	return n, err
 }
 
-// rotate renames all files, deletes the oldest one, and begins a new one.
+// rotate shifts the numbered files up by one, overwriting the oldest, and opens a new file.
 func (f *rotatingFile) rotate() error {
 	for i := maxFiles - 1; i >= 0; i-- {
 		err := os.Rename(f.numberedPath(i), f.numberedPath(i+1))

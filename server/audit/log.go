@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	// maxBufferBytes bounds the lines that wait for the disk.
+	// maxBufferBytes bounds the total size of unwritten lines.
 	maxBufferBytes = 4 << 20
-	// retryInterval is the pause after a failed write.
+	// retryInterval is the backoff after a failed write.
 	retryInterval = time.Second
-	// droppedLogInterval is how often, at most, the node's log reports dropped lines.
+	// droppedLogInterval is the minimum interval between warnings about dropped lines.
 	droppedLogInterval = 10 * time.Second
 	// closeTimeout bounds how long Close waits for the disk.
 	closeTimeout = 2 * time.Second
@@ -28,7 +28,7 @@ const (
 // errBufferFull is returned for a dropped line.
 var errBufferFull = errors.New("the audit log buffer is full")
 
-// Config has the settings of a Log.
+// Config configures a Log.
 type Config struct {
 	Path    string
 	Level   Level
@@ -41,18 +41,19 @@ type Config struct {
 // Log is the audit log of a node. Its methods are safe for concurrent use, and do nothing on a nil Log.
 type Log struct {
 	Config
-	droppedCounter        prometheus.Counter
-	file                  *rotatingFile // only run uses file and permissionChangesFile
-	permissionChangesFile *rotatingFile // a second copy of the permission changes, which other lines cannot push out
+	droppedCounter prometheus.Counter
+	file           *rotatingFile // only run uses file and permissionChangesFile
+	// permissionChangesFile keeps a second copy of permission changes, so that other traffic cannot rotate them away.
+	permissionChangesFile *rotatingFile
 
 	mu              sync.Mutex // guards the fields up to failure
 	buffer          []byte     // lines that run has not taken yet
-	bufferedChanges []byte     // the lines in buffer that permissionChangesFile gets, too
+	bufferedChanges []byte     // lines in buffer that also go to permissionChangesFile
 	writingBytes    int        // bytes that run has taken, but not written yet
 	missingLines    int        // lines dropped after those in buffer
 	syncNextWrite   bool       // a caller is waiting for the lines in buffer to reach the disk
-	addedBytes      uint64     // all bytes that were ever added
-	writtenBytes    uint64     // all bytes that were ever written
+	addedBytes      uint64     // total bytes added
+	writtenBytes    uint64     // total bytes written
 	failure         error      // error of the last write, or nil
 
 	progress       notify.Signal // writtenBytes or failure has changed
@@ -66,21 +67,23 @@ type Log struct {
 // file cannot be opened now, the log tries again until it can. The only error is a path that is a directory.
 func Open(c Config) (*Log, error) {
 	if c.Path == "" {
-		return nil, c.register(nil, newDroppedCounter())
+		return nil, c.register(nil /* log */, newDroppedCounter())
 	}
 	return openWithFile(c, &rotatingFile{path: c.Path, open: openFile, maxBytes: maxFileBytes})
 }
 
 func newDroppedCounter() prometheus.Counter {
 	return prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_audit_dropped_total", Help: "Audit log entries dropped because the disk was full or too slow.",
+		Name: "kvd_audit_dropped_total",
+		Help: "Audit log entries dropped because the disk was full or too slow.",
 	})
 }
 
 // register registers the metrics of a log, which may be nil.
 func (c *Config) register(l *Log, dropped prometheus.Counter) error {
 	failing := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "kvd_audit_failing", Help: "1 while the audit log cannot be written.",
+		Name: "kvd_audit_failing",
+		Help: "1 while the audit log cannot be written.",
 	}, func() float64 {
 		if l.Err() != nil {
 			return 1
@@ -97,10 +100,17 @@ func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 	f.warn = func(err error) {
 		c.Logger.Warn("failed to rotate the audit log; the current file keeps growing", "file", c.Path, "error", err)
 	}
+	changesFile := &rotatingFile{
+		path:     f.path + permissionChangesSuffix,
+		open:     f.open,
+		maxBytes: f.maxBytes,
+		warn:     f.warn,
+	}
+
 	l := &Log{
 		Config:                c,
 		file:                  f,
-		permissionChangesFile: &rotatingFile{path: f.path + permissionChangesSuffix, open: f.open, maxBytes: f.maxBytes, warn: f.warn},
+		permissionChangesFile: changesFile,
 		droppedCounter:        newDroppedCounter(),
 		wake:                  make(chan struct{}, 1),
 		reopenRequests:        make(chan chan error),
@@ -119,27 +129,32 @@ func openWithFile(c Config, f *rotatingFile) (*Log, error) {
 	return l, nil
 }
 
-// Enabled reports whether calls of a level get a line.
+// Enabled reports whether requests at a level are logged.
 func (l *Log) Enabled(level Level) bool { return l != nil && level <= l.Level }
 
 // Add adds a line. It never waits: if the buffer is full, it drops the line.
 func (l *Log) Add(e *Entry) {
 	if l != nil {
-		_, _ = l.add(e, false)
+		_, _ = l.add(e, false /* sync */)
 	}
 }
 
-// AddAndWait adds a line, and returns when that is on the disk. After an error, the line may be missing.
+// AddAndWait adds a line and waits until it is synced to disk. After an error, the line may be missing.
 func (l *Log) AddAndWait(ctx context.Context, e *Entry) error {
 	if l == nil {
 		return nil
 	}
 
-	end, err := l.add(e, true)
-	for err == nil {
+	end, err := l.add(e, true /* sync */)
+	if err != nil {
+		return err
+	}
+
+	for {
 		changed := l.progress.Wait()
 		l.mu.Lock()
-		written, failure := l.writtenBytes, l.failure
+		written := l.writtenBytes
+		failure := l.failure
 		l.mu.Unlock()
 		if failure != nil {
 			return failure
@@ -154,7 +169,6 @@ func (l *Log) AddAndWait(ctx context.Context, e *Entry) error {
 			return context.Cause(ctx)
 		}
 	}
-	return err
 }
 
 // add adds a line to the buffer. The line is written when writtenBytes has reached end.
@@ -162,13 +176,16 @@ func (l *Log) add(e *Entry, sync bool) (end uint64, err error) {
 	data := e.encode(l.Node)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	// After a dropped line, drop all others until run has taken the buffer. So there is a single gap, and the file has a
-	// line about it at its place.
-	if l.missingLines > 0 || l.writingBytes+len(l.buffer)+len(data) > maxBufferBytes {
+
+	// After dropping a line, keep dropping until run has taken the buffer. This leaves a single gap, so its marker line
+	// ends up at the right position.
+	unwrittenBytes := l.writingBytes + len(l.buffer)
+	if l.missingLines > 0 || unwrittenBytes+len(data) > maxBufferBytes {
 		l.missingLines++
 		l.droppedCounter.Inc()
 		return 0, errBufferFull
 	}
+
 	l.buffer = append(l.buffer, data...)
 	if sync {
 		l.bufferedChanges = append(l.bufferedChanges, data...)
@@ -199,7 +216,7 @@ func (l *Log) Reopen() error {
 	select {
 	case l.reopenRequests <- reply:
 		return <-reply
-	case <-l.quit: // a write may never end
+	case <-l.quit: // run may be stuck in a write
 		return nil
 	}
 }

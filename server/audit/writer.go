@@ -17,21 +17,23 @@ type writer struct {
 	permissionChangesFailing bool   // permissionChangesFile cannot be written
 
 	openFailing     bool // file cannot be opened
-	failing         bool
-	unreportedDrops int // dropped lines that the node's log has not reported yet
+	failing         bool // the last open or write failed
+	unreportedDrops int  // dropped lines that the node's log has not reported yet
 	dropReports     loglimit.Limiter
 }
 
-// flush writes all lines, until a write fails.
+// flush writes all buffered lines, and stops at the first error.
 func (w *writer) flush() {
 	if err := w.file.ensureOpen(); err != nil || w.openFailing {
 		w.openFailing = err != nil
-		w.setResult(0, err)
+		w.setResult(0 /* n */, err)
 		if err != nil {
 			return
 		}
 	}
-	w.writePermissionChanges() // changes that could not be written the last time
+
+	// Retry the permission changes left over from a failed write.
+	w.writePermissionChanges()
 	for w.takeBuffer() {
 		w.writePermissionChanges()
 		n, err := w.file.write(w.unwrittenLines, w.syncAfterWrite)
@@ -50,12 +52,14 @@ func (w *writer) writePermissionChanges() {
 		w.unwrittenChanges = nil
 		return
 	}
+
 	err := w.permissionChangesFile.ensureOpen()
 	if err == nil {
 		var n int
-		n, err = w.permissionChangesFile.write(w.unwrittenChanges, true)
+		n, err = w.permissionChangesFile.write(w.unwrittenChanges, true /* sync */)
 		w.unwrittenChanges = w.unwrittenChanges[n:]
 	}
+
 	if err != nil && !w.permissionChangesFailing {
 		w.Logger.Warn("failed to write the permission change log; changes are recorded only in the main audit log",
 			"file", w.permissionChangesFile.path, "error", err)
@@ -67,7 +71,8 @@ func (w *writer) writePermissionChanges() {
 func (w *writer) setResult(n int, err error) {
 	switch {
 	case err != nil && !w.failing:
-		w.Logger.Error("the audit log cannot be written; the node keeps serving and will drop entries once the buffer is full", "file", w.Path, "error", err)
+		w.Logger.Error("the audit log cannot be written; the node keeps serving and will drop entries once the buffer is full",
+			"file", w.Path, "error", err)
 	case err == nil && w.failing:
 		w.Logger.Info("the audit log is writable again", "file", w.Path)
 	}
@@ -101,7 +106,8 @@ func (w *writer) takeBuffer() bool {
 	w.bufferedChanges = nil
 
 	if w.missingLines > 0 {
-		gap := (&jsonLine{Time: w.Now().UTC().Format(timeFormat), Node: w.Node, DroppedLines: w.missingLines}).encode()
+		marker := jsonLine{Time: w.Now().UTC().Format(timeFormat), Node: w.Node, DroppedLines: w.missingLines}
+		gap := marker.encode()
 		w.buffer = append(w.buffer, gap...)
 		w.addedBytes += uint64(len(gap))
 		w.unreportedDrops += w.missingLines
@@ -125,12 +131,14 @@ func (w *writer) reportDropped() {
 func (w *writer) writeRemainingLines() {
 	w.flush()
 	w.mu.Lock()
-	left := bytes.Count(w.unwrittenLines, []byte{'\n'}) + bytes.Count(w.buffer, []byte{'\n'}) + w.missingLines
+	lost := bytes.Count(w.unwrittenLines, []byte{'\n'}) + bytes.Count(w.buffer, []byte{'\n'}) + w.missingLines
 	w.mu.Unlock()
-	w.droppedCounter.Add(float64(left))
-	w.unreportedDrops += left
+
+	w.droppedCounter.Add(float64(lost))
+	w.unreportedDrops += lost
 	w.dropReports.Reset()
 	w.reportDropped()
+
 	w.file.close()
 	w.permissionChangesFile.close()
 }

@@ -18,7 +18,9 @@ import (
 )
 
 // OpenWeb returns an additional handler for the HTTP API and the dashboard; see [Node.OpenConsul].
-func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) { return n.openWeb(via, nil) }
+func (n *Node) OpenWeb(via gateway.Node) (*web.Server, error) {
+	return n.openWeb(via, nil /* clients */)
+}
 
 func (n *Node) openWeb(via gateway.Node, clients *gateway.ClientPool) (*web.Server, error) {
 	return web.Open(web.Config{
@@ -69,7 +71,9 @@ func (n *Node) startEtcd() error {
 
 // OpenConsul returns an additional Consul gateway with the node's settings and memory budget, but without a port. It
 // reaches the node through via, which is n or a wrapper that injects faults. The caller must close it before the node.
-func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) { return n.openConsul(via, nil) }
+func (n *Node) OpenConsul(via consul.Node) (*consul.Server, error) {
+	return n.openConsul(via, nil /* clients */)
+}
 
 func (n *Node) openConsul(via consul.Node, clients *gateway.ClientPool) (*consul.Server, error) {
 	checks, noChecks, err := consul.ParseCheckNetworks(n.cfg.ConsulChecks)
@@ -176,25 +180,21 @@ func (n *Node) warnBelowLevel(api string, required uint32) {
 
 // registerZooKeeper adds the gateway's statistics to the node's metrics.
 func registerZooKeeper(reg *prometheus.Registry, s *zookeeper.Server) {
-	for _, m := range []struct {
-		name, help string
-		counter    bool
-		value      func(zookeeper.Stats) float64
-	}{
-		{"kvd_zookeeper_connections", "Open ZooKeeper client connections.", false, func(s zookeeper.Stats) float64 { return float64(s.Connections) }},
-		{"kvd_zookeeper_znodes", "Znodes in the node's in-memory tree; 0 while it is loading.", false, func(s zookeeper.Stats) float64 {
-			return float64(s.Znodes)
-		}},
-		{"kvd_zookeeper_watches", "Watches set by ZooKeeper clients.", false, func(s zookeeper.Stats) float64 { return float64(s.Watches) }},
-		{"kvd_zookeeper_calls_total", "Requests from ZooKeeper clients.", true, func(s zookeeper.Stats) float64 { return float64(s.Calls) }},
-		{"kvd_zookeeper_conflicts_total", "ZooKeeper write batches retried because of a conflicting write.",
-			true, func(s zookeeper.Stats) float64 { return float64(s.Conflicts) }},
-	} {
-		value := func() float64 { return m.value(s.Stats()) }
-		if m.counter {
-			reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: m.name, Help: m.help}, value))
-		} else {
-			reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: m.name, Help: m.help}, value))
-		}
+	gauge := func(name, help string, value func() float64) {
+		reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, value))
 	}
+	counter := func(name, help string, value func() float64) {
+		reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, value))
+	}
+
+	gauge("kvd_zookeeper_connections", "Open ZooKeeper client connections.",
+		func() float64 { return float64(s.Stats().Connections) })
+	gauge("kvd_zookeeper_znodes", "Znodes in the node's in-memory tree; 0 while it is loading.",
+		func() float64 { return float64(s.Stats().Znodes) })
+	gauge("kvd_zookeeper_watches", "Watches set by ZooKeeper clients.",
+		func() float64 { return float64(s.Stats().Watches) })
+	counter("kvd_zookeeper_calls_total", "Requests from ZooKeeper clients.",
+		func() float64 { return float64(s.Stats().Calls) })
+	counter("kvd_zookeeper_conflicts_total", "ZooKeeper write batches retried because of a conflicting write.",
+		func() float64 { return float64(s.Stats().Conflicts) })
 }

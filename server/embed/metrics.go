@@ -32,10 +32,10 @@ func newGatewayMetrics(reg prometheus.Registerer) (gateway.Metrics, error) {
 			gateway.Canceled: requests.WithLabelValues(api, "canceled"),
 			gateway.Failed:   requests.WithLabelValues(api, "failed"),
 		}
-		return func(outcome gateway.Outcome, began time.Time, timed bool) {
+		return func(outcome gateway.Outcome, start time.Time, timed bool) {
 			counters[outcome].Inc()
 			if timed {
-				latency.Observe(time.Since(began).Seconds())
+				latency.Observe(time.Since(start).Seconds())
 			}
 		}
 	}

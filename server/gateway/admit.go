@@ -12,13 +12,15 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
-// The memory of decoded JSON. Even an element such as 0 or null takes a whole struct, if its array decodes to a slice of them.
+// Estimated memory per decoded JSON item. Even an element such as 0 or null takes a whole struct if its array decodes to a
+// slice of structs.
 const (
 	jsonElementBytes = 512
 	jsonMemberBytes  = 64
 )
 
-// maxJSONStringBytes fits the largest value in base64. A decoder copies a string several times, and more often to quote it in an error.
+// maxJSONStringBytes fits the largest value in base64. Strings are limited because a decoder copies each one several
+// times, and again to quote it in an error.
 const maxJSONStringBytes = 3 << 20
 
 // TruncateError shortens an error message, which may quote a large request. Error responses are not charged to the budget.
@@ -33,7 +35,9 @@ type Authenticator interface {
 // Authenticate checks a client's credentials before its large request is read. Errors: client.ErrUnauthenticated and
 // ErrPermissionsUnavailable.
 func Authenticate(ctx context.Context, node Authenticator, api string, creds Credentials) error {
-	switch result := status.Convert(node.Authenticate(ctx, api, creds.Token, creds.Addr, creds.Certificate)); result.Code() {
+	err := node.Authenticate(ctx, api, creds.Token, creds.Addr, creds.Certificate)
+	result := status.Convert(err)
+	switch result.Code() {
 	case codes.OK:
 		return nil
 	case codes.Unauthenticated:
@@ -70,8 +74,8 @@ func (x *Exchange) ReserveJSON(ctx context.Context, body []byte) (int, error) {
 // decodedJSONBytes estimates the structs, slices and maps that decoding data would allocate. It stops counting beyond
 // memory.MaxDecodedBytes, and leaves syntax errors to the decoder.
 func decodedJSONBytes(data []byte) (size, longestString int) {
-	// The cost of an item in each open array and object.
-	open := make([]uint16, 0, 16)
+	// itemCosts is a stack with the per-item cost of each enclosing array and object.
+	itemCosts := make([]uint16, 0, 16)
 	for i := 0; i < len(data) && size <= memory.MaxDecodedBytes; i++ {
 		switch c := data[i]; {
 		case c == '"':
@@ -79,16 +83,16 @@ func decodedJSONBytes(data []byte) (size, longestString int) {
 			i += end
 			longestString = max(longestString, length)
 		case c == '[':
-			open = append(open, jsonElementBytes)
+			itemCosts = append(itemCosts, jsonElementBytes)
 			size += jsonElementBytes
 		case c == '{':
-			open = append(open, jsonMemberBytes)
+			itemCosts = append(itemCosts, jsonMemberBytes)
 			size += jsonMemberBytes
-		case len(open) == 0:
+		case len(itemCosts) == 0:
 		case c == ',':
-			size += int(open[len(open)-1])
+			size += int(itemCosts[len(itemCosts)-1])
 		case c == ']', c == '}':
-			open = open[:len(open)-1]
+			itemCosts = itemCosts[:len(itemCosts)-1]
 		}
 	}
 	return size, longestString
@@ -97,7 +101,9 @@ func decodedJSONBytes(data []byte) (size, longestString int) {
 // scanJSONString returns the index of the closing quote of the string that data starts with, and the string's length, in which
 // an escape sequence counts as one byte.
 func scanJSONString(data []byte) (end, length int) {
-	for end = 1; end < len(data) && data[end] != '"'; length++ {
+	end = 1
+	for end < len(data) && data[end] != '"' {
+		length++
 		switch {
 		case data[end] != '\\':
 			end++

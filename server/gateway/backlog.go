@@ -13,8 +13,8 @@ const (
 	backlogDivisor = 8
 	// freeBacklogBytes of each watch are not charged, so that most events are delivered without locking the budget.
 	freeBacklogBytes = 1 << 10
-	// Without memory, a watch still accepts one batch of events while its stream holds less than maxOverdraftBytes of such
-	// batches. So slow clients cannot stop the others.
+	// When memory is exhausted, a watch still accepts one uncharged batch of events, as long as its stream holds less than
+	// maxOverdraftBytes of such batches. This keeps slow clients from starving the others.
 	maxOverdraftBytes = 64 << 10
 )
 
@@ -33,15 +33,17 @@ func (b *Backlog) Quota() client.WatchOption { return client.BufferQuota(b.newWa
 
 // watchBacklog is the part of a Backlog for one watch.
 type watchBacklog struct {
-	stream           *Backlog
-	reservation      memory.Reservation
-	bytes, overdraft int
+	stream      *Backlog
+	reservation memory.Reservation
+	bytes       int // size of the queued events
+	overdraft   int // this watch's part of stream.overdraft
 }
 
 func (b *Backlog) newWatch() *watchBacklog {
 	return &watchBacklog{stream: b, reservation: b.caches.For(b.host)}
 }
 
+// resize sets the size of the queued events, and reports whether the watch may hold that much.
 func (w *watchBacklog) resize(bytes int) bool {
 	overdraft := 0
 	if !w.charge(bytes) {
@@ -50,10 +52,12 @@ func (w *watchBacklog) resize(bytes int) bool {
 		}
 		overdraft = bytes
 	}
+
 	if overdraft != w.overdraft {
 		w.stream.overdraft.Add(int64(overdraft - w.overdraft))
 	}
-	w.bytes, w.overdraft = bytes, overdraft
+	w.bytes = bytes
+	w.overdraft = overdraft
 	return true
 }
 
@@ -62,8 +66,10 @@ func (w *watchBacklog) charge(bytes int) bool {
 		w.reservation.Release()
 		return true
 	}
+
 	caches := w.stream.caches
-	if bytes > w.reservation.Bytes() && caches.Used() > caches.Budget().Limit()/backlogDivisor {
+	grows := bytes > w.reservation.Bytes()
+	if grows && caches.Used() > caches.Budget().Limit()/backlogDivisor {
 		return false
 	}
 	return w.reservation.TryResize(bytes)

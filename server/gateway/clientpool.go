@@ -23,16 +23,16 @@ const (
 	clientBytes = 8 << 10
 	// maxTokenBytes keeps a caller from exceeding the header limit of a connection that others share.
 	maxTokenBytes = 4 << 10
-	// A client without calls is closed after idleTimeout.
+	// idleTimeout is how long an unused client stays open.
 	idleTimeout = 5 * time.Minute
 	// checkInterval is how often the pool looks for such clients, and checks the node's membership.
 	checkInterval = time.Second
 )
 
-// ClientPool has a client of the cluster for each login in use. They share one routing table and one connection to each
+// ClientPool holds a cluster client for each login in use. The clients share one routing table and one connection to each
 // node. It is safe for concurrent use.
 type ClientPool struct {
-	node       Node // nil: all callers use the credentials in cfg
+	node       Node // if nil, all callers use the credentials in cfg
 	cfg        client.Config
 	memory     *memory.Consumer
 	private    bool          // see OrNew
@@ -59,7 +59,9 @@ type pooledClient struct {
 // NewClientPool returns a pool whose clients connect with cfg, and through node unless that is nil. budget may be nil.
 func NewClientPool(node Node, cfg client.Config, budget *memory.Budget) *ClientPool {
 	if node != nil {
-		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) { return node.DialClient(ctx, addr, true) }
+		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			return node.DialClient(ctx, addr, true /* asNode */)
+		}
 	}
 	if budget == nil {
 		budget = memory.NewBudget(defaultBudgetBytes)
@@ -96,24 +98,26 @@ func (p *ClientPool) Detach() {
 
 // Acquire returns the client for a login. The caller tells release whether the cluster rejected the login, in which case
 // the client is closed immediately. Errors: ErrStopping, ErrNotMember, ErrTooManyClients, ErrInvalidToken.
-func (p *ClientPool) Acquire(l Login) (c *client.Client, release func(rejected bool), err error) {
+func (p *ClientPool) Acquire(login Login) (c *client.Client, release func(rejected bool), err error) {
 	if err := CheckMember(p.node); err != nil {
 		return nil, nil, err
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
 		return nil, nil, ErrStopping
 	}
 
-	host := l.Host
-	pooled := p.clients[l]
-	if pooled == nil && len(p.clients) >= maxSeparateHosts && p.hostCounts[l.withoutHost()] > 0 {
-		l = l.withoutHost()
-		pooled = p.clients[l]
+	host := login.Host
+	pooled := p.clients[login]
+	crowded := len(p.clients) >= maxSeparateHosts
+	if pooled == nil && crowded && p.hostCounts[login.withoutHost()] > 0 {
+		login = login.withoutHost()
+		pooled = p.clients[login]
 	}
 	if pooled == nil {
-		pooled, err = p.add(l, host)
+		pooled, err = p.add(login, host)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -125,11 +129,12 @@ func (p *ClientPool) Acquire(l Login) (c *client.Client, release func(rejected b
 }
 
 // add opens a client, and charges it to a host. It evicts idle clients if necessary. mu is held.
-func (p *ClientPool) add(l Login, host string) (*pooledClient, error) {
-	if len(l.Token) > maxTokenBytes {
+func (p *ClientPool) add(login Login, host string) (*pooledClient, error) {
+	if len(login.Token) > maxTokenBytes {
 		return nil, ErrInvalidToken
 	}
-	pooled := &pooledClient{login: l, reservation: p.memory.For(host)}
+
+	pooled := &pooledClient{login: login, reservation: p.memory.For(host)}
 	for len(p.clients) >= maxClients || !pooled.reservation.TryResize(clientBytes) {
 		if p.idle.Len() == 0 {
 			return nil, ErrTooManyClients
@@ -138,14 +143,14 @@ func (p *ClientPool) add(l Login, host string) (*pooledClient, error) {
 	}
 
 	var err error
-	pooled.client, err = p.newClient(l)
+	pooled.client, err = p.newClient(login)
 	if err != nil {
 		pooled.reservation.Release()
 		p.closeUnusedProxy()
 		return nil, ErrInvalidToken
 	}
-	p.clients[l] = pooled
-	p.hostCounts[l.withoutHost()]++
+	p.clients[login] = pooled
+	p.hostCounts[login.withoutHost()]++
 	return pooled, nil
 }
 
@@ -182,7 +187,7 @@ func (p *ClientPool) release(pooled *pooledClient, rejected bool) {
 	}
 }
 
-// oldestIdle returns the least recently used client. There is an idle one, and mu is held.
+// oldestIdle returns the least recently used client. The idle list must not be empty. mu is held.
 func (p *ClientPool) oldestIdle() *pooledClient { return p.idle.Front().Value.(*pooledClient) }
 
 // unmarkIdle takes a client off the idle list, if it is there. mu is held.
@@ -226,11 +231,13 @@ func (p *ClientPool) removeAll() {
 // checkLoop closes idle clients until Close. After the node has left its cluster, requests in progress get one more
 // checkInterval to start their operations, and then all clients are closed.
 func (p *ClientPool) checkLoop() {
-	tick := time.NewTicker(checkInterval)
-	defer tick.Stop()
-	for draining := false; ; {
+	ticker := time.NewTicker(checkInterval)
+	defer ticker.Stop()
+
+	draining := false
+	for {
 		select {
-		case <-tick.C:
+		case <-ticker.C:
 		case <-p.closing:
 			return
 		}

@@ -17,7 +17,7 @@ const (
 	// ChunkTimeout is how long a client may take to read each chunkBytes of a response, even while the node has memory to spare.
 	ChunkTimeout = 30 * time.Second
 	chunkBytes   = 64 << 10
-	// bodyCopies is how often a request body is in memory: as received, and encoded for the client port.
+	// bodyCopies is the number of copies of a request body in memory: as received, and encoded for the client port.
 	bodyCopies = 2
 )
 
@@ -28,13 +28,13 @@ type Exchange struct {
 	http.ResponseWriter
 	// Response is the memory that Write keeps in use.
 	Response Response
-	// Host is the client's.
+	// Host is the client's host.
 	Host string
 
 	request *http.Request
 	conn    *memory.Conn
 	body    memory.Reservation
-	slots   *share.Pool // nil: there is no concurrency limit
+	slots   *share.Pool // nil if there is no concurrency limit
 	hasSlot bool
 }
 
@@ -65,7 +65,7 @@ func (x *Exchange) AcquireSlot(ctx context.Context) error {
 	if x.hasSlot || x.slots == nil {
 		return nil
 	}
-	if x.slots.WaitAndTake(ctx, x.Host, 1) != nil {
+	if err := x.slots.WaitAndTake(ctx, x.Host, 1); err != nil {
 		return ErrTooManyRequests
 	}
 	x.hasSlot = true
@@ -131,7 +131,7 @@ func (x *Exchange) receive(data *bytes.Buffer, source io.Reader, timeout time.Du
 	return nil
 }
 
-// IsRead reports whether the request has no side effects, so that Collect may repeat it.
+// IsRead reports whether the request has no side effects, so that Collect may retry it.
 func (x *Exchange) IsRead() bool {
 	return x.request.Method == http.MethodGet || x.request.Method == http.MethodHead
 }
@@ -180,7 +180,8 @@ func (x *Exchange) beginSend() *memory.Transfer {
 // write allows ChunkTimeout for each MiB.
 func (x *Exchange) write(data []byte) (int, error) {
 	defer x.conn.Progress()
-	deadline := time.Now().Add(ChunkTimeout * time.Duration(1+len(data)>>20))
+	mebibytes := len(data) >> 20
+	deadline := time.Now().Add(ChunkTimeout * time.Duration(1+mebibytes))
 	_ = http.NewResponseController(x.ResponseWriter).SetWriteDeadline(deadline) // not all writers support deadlines
 	return x.ResponseWriter.Write(data)
 }

@@ -29,8 +29,7 @@ type Node interface {
 	Rights() kvdpb.AccessState_Rights
 	// UserOf returns the user of a certificate according to the latest access state, or "" if there is none.
 	UserOf(ctx context.Context, certificate grpctls.Info) (string, error)
-	// Vouches reports whether the other nodes let this one act for other users, and accept the addresses that it names
-	// for them.
+	// Vouches reports whether the other nodes trust this one to forward a user's identity and address.
 	Vouches() bool
 	// DialClient connects to the client port of a node. If asNode is set, it presents this node's certificate, and
 	// otherwise none.
@@ -39,17 +38,18 @@ type Node interface {
 
 // Reasons for rejecting a caller. Each API maps them to its own error codes.
 var (
-	// ErrStopping shows that the node stops. Clients should use another one.
+	// ErrStopping means that the node is shutting down. Clients should use another one.
 	ErrStopping = errors.New("the node is stopping")
-	// ErrNotMember shows that the node is joining its cluster, or was removed from it. Clients should use another one.
-	ErrNotMember = fmt.Errorf("%w: the node has not joined a cluster yet, or was removed from it: use another node", client.ErrUnavailable)
-	// ErrTooManyClients shows that all clients in the pool are in use.
+	// ErrNotMember means that the node is joining its cluster, or was removed from it. Clients should use another one.
+	ErrNotMember = fmt.Errorf("%w: the node has not joined a cluster yet, or was removed from it: use another node",
+		client.ErrUnavailable)
+	// ErrTooManyClients means that all clients in the pool are in use.
 	ErrTooManyClients = errors.New("too many distinct users and hosts have requests in progress on this node")
-	// ErrTooManyRequests shows that a request got no slot of the concurrency limit before its deadline.
+	// ErrTooManyRequests means that a request timed out waiting for a concurrency slot.
 	ErrTooManyRequests = errors.New("too many concurrent requests on this node: retry later")
-	// ErrInvalidToken shows that a token has characters that no token of the cluster has.
+	// ErrInvalidToken means that a token is too long or contains invalid characters.
 	ErrInvalidToken = errors.New("the token is malformed")
-	// ErrUnknownCertificate shows that a certificate is valid, but belongs to no user.
+	// ErrUnknownCertificate means that a certificate is valid, but maps to no user.
 	ErrUnknownCertificate = errors.New("the certificate does not belong to any user")
 	// ErrPermissionsUnavailable means that this node cannot read the current users and permissions.
 	ErrPermissionsUnavailable = errors.New("the node cannot read the current users and permissions")

@@ -6,7 +6,7 @@ import (
 	"io"
 )
 
-// JSONArray writes an array element by element, with the same bytes as json.Encoder, but without the final newline.
+// JSONArray streams an array element by element. Its output matches json.Encoder's, except for the final newline.
 type JSONArray struct {
 	out       io.Writer
 	pending   bytes.Buffer
@@ -28,7 +28,7 @@ func NewJSONArray(out io.Writer, indent string, escapeHTML bool) *JSONArray {
 	return a
 }
 
-// IsEmpty reports whether no element was added. Nothing has been written then.
+// IsEmpty reports whether no element has been added, in which case nothing has been written.
 func (a *JSONArray) IsEmpty() bool { return !a.started }
 
 // Add appends an element.
@@ -37,11 +37,14 @@ func (a *JSONArray) Add(element any) error {
 		a.pending.WriteByte(',')
 	}
 	a.started = true
+
 	a.pending.WriteString(a.lineBreak)
 	if err := a.encoder.Encode(element); err != nil {
 		return err
 	}
+	// Drop the newline that Encode appends.
 	a.pending.Truncate(a.pending.Len() - len("\n"))
+
 	if a.pending.Len() < chunkBytes {
 		return nil
 	}

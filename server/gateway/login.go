@@ -10,7 +10,7 @@ import (
 
 // Credentials are what a caller presents.
 type Credentials struct {
-	Token       string       // empty: none
+	Token       string       // empty if the caller sent no token
 	Certificate grpctls.Info // IssuedAt is zero without a certificate
 	Addr        string       // HOST:PORT of the caller
 }
@@ -19,8 +19,8 @@ type Credentials struct {
 type Login struct {
 	Token string
 	User  string // the client certificate's user
-	// Host is the caller's, for the audit log, and so that no host can use all the capacity of a node. It is empty if the
-	// nodes would not accept the address from this node.
+	// Host is the caller's host, used for the audit log and for per-host fair shares. It is empty if the other nodes would not
+	// trust this node to forward it.
 	Host string
 }
 
@@ -44,23 +44,23 @@ func ResolveLogin(ctx context.Context, node Node, creds Credentials) (Login, err
 		return Login{Host: share.HostOf(creds.Addr)}, nil
 	}
 
-	l := Login{Token: creds.Token}
+	login := Login{Token: creds.Token}
 	if node.Vouches() {
-		l.Host = share.HostOf(creds.Addr)
+		login.Host = share.HostOf(creds.Addr)
 	}
-	if l.Token != "" || creds.Certificate.NotBefore().IsZero() {
-		return l, nil
+	if login.Token != "" || creds.Certificate.NotBefore().IsZero() {
+		return login, nil
 	}
 
 	var err error
-	l.User, err = node.UserOf(ctx, creds.Certificate)
+	login.User, err = node.UserOf(ctx, creds.Certificate)
 	if err != nil {
 		return Login{}, ErrPermissionsUnavailable
 	}
-	if l.User == "" && node.Rights() == kvdpb.AccessState_RIGHTS_ON {
+	if login.User == "" && node.Rights() == kvdpb.AccessState_RIGHTS_ON {
 		return Login{}, ErrUnknownCertificate
 	}
-	return l, nil
+	return login, nil
 }
 
 // Recheck returns an error if the caller's certificate no longer belongs to the login's user. Streams call it before
@@ -69,8 +69,8 @@ func (l Login) Recheck(ctx context.Context, node Node, creds Credentials) error 
 	if l.User == "" || node.Rights() != kvdpb.AccessState_RIGHTS_ON {
 		return nil
 	}
-	now, err := ResolveLogin(ctx, node, creds)
-	if err == nil && now.User != l.User {
+	current, err := ResolveLogin(ctx, node, creds)
+	if err == nil && current.User != l.User {
 		err = ErrUnknownCertificate
 	}
 	return err

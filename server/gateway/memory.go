@@ -19,7 +19,7 @@ const (
 	keyOverheadBytes = 128
 )
 
-// Memory has the consumers of the node's budget that each port needs.
+// Memory holds a gateway port's consumers of the node's memory budget.
 type Memory struct {
 	Budget                       *memory.Budget
 	Requests, Responses, Watches *memory.Consumer
@@ -76,16 +76,19 @@ func (m *Memory) NewResponse(host string) Response {
 // return their error. Collect then waits for memory and calls read again. So a waiting request holds no memory, and lists
 // that grow concurrently cannot deadlock. It fails with read's error, memory.ErrOverloaded or memory.ErrTooLarge.
 func (r *Response) Collect(ctx context.Context, read func() error) error {
-	for factor := 1; ; factor = 2 {
+	factor := 1
+	for {
 		r.Restart()
 		if err := read(); !errors.Is(err, errMustWait) {
 			return err
 		}
+
 		// The first wait is exact for a single key. Doubling then keeps the repeated reads of a list linear in its size.
 		want := max(r.bytes, min(factor*r.bytes, r.consumer.Max()))
 		if err := r.reservation.Resize(ctx, want); err != nil {
 			return err
 		}
+		factor = 2
 	}
 }
 
@@ -113,7 +116,7 @@ func (r *Response) Set(bytes int) error {
 // Overdraw is Set for the response to an executed write, which cannot be read again. It may exceed the response budget by
 // 50%. Beyond that, it returns client.ErrAnswerLost for a large response.
 func (r *Response) Overdraw(bytes int) error {
-	if r.Set(bytes) == nil {
+	if err := r.Set(bytes); err == nil {
 		return nil
 	}
 	if bytes > memory.SmallBytes && r.consumer.Used() > r.consumer.Max()/2*3 {

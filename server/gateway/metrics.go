@@ -41,11 +41,11 @@ func (m Metrics) For(api string) Recorder {
 }
 
 // Recorder measures the requests of one API. It may be nil.
-type Recorder func(outcome Outcome, began time.Time, timed bool)
+type Recorder func(outcome Outcome, start time.Time, timed bool)
 
 // Record counts a request. timed is false if the request may take long on a healthy cluster.
-func (r Recorder) Record(outcome Outcome, began time.Time, timed bool) {
+func (r Recorder) Record(outcome Outcome, start time.Time, timed bool) {
 	if r != nil {
-		r(outcome, began, timed)
+		r(outcome, start, timed)
 	}
 }

@@ -109,6 +109,7 @@ func (r *receiver) wait(ctx context.Context, size int) error {
 	if !r.streaming {
 		window = min(window, size)
 	}
+
 	buffered := r.port.requestState(ctx)
 	if !buffered.TryResize(window) {
 		return memory.ErrOverloaded
@@ -129,7 +130,8 @@ func (r *receiver) readHead(m proto.Message, received mem.BufferSlice) (head []b
 
 	head = make([]byte, headBytes)
 	received.CopyTo(head)
-	for end := 0; ; {
+	end := 0
+	for {
 		_, _, n := protowire.ConsumeField(head[end:])
 		if n < 0 {
 			return head, proto.Unmarshal(head[:end], m)
@@ -142,7 +144,8 @@ func (r *receiver) readHead(m proto.Message, received mem.BufferSlice) (head []b
 // executed. A tenth of the timeout is left for the requests behind it. ok is false if there is no limit.
 func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
 	if time.Since(r.lastWaitEnd) > delayExpiry {
-		r.delays, r.shedding = nil, false
+		r.delays = nil
+		r.shedding = false
 	}
 	r.delays = slices.DeleteFunc(r.delays, func(d delay) bool { return d.endOffset < r.offset })
 
@@ -164,13 +167,15 @@ func (r *receiver) maxWait(req sheddable) (limit time.Duration, ok bool) {
 	return limit, true
 }
 
-func (r *receiver) recordDelay(began time.Time) {
+// recordDelay records a wait that has just ended. It applies to everything that the client can have sent or queued by now.
+func (r *receiver) recordDelay(start time.Time) {
 	r.lastWaitEnd = time.Now()
-	r.delays = append(r.delays, delay{time.Since(began), r.offset + int64(r.unread+r.port.WindowBytes()+clientQueueBytes)})
+	queuedBytes := r.unread + r.port.WindowBytes() + clientQueueBytes
+	r.delays = append(r.delays, delay{duration: time.Since(start), endOffset: r.offset + int64(queuedBytes)})
 }
 
-// discardShed skips the rest of a message that was shed. In small steps that needs no memory, but a round trip for each window.
-// So urgent connections take a single step if possible.
+// discardShed skips the rest of a message that was shed. Reading it in small steps needs no memory, but costs a round trip
+// per window, so urgent connections read it in one step if memory is available.
 func (r *receiver) discardShed() error {
 	if r.unread == 0 {
 		return nil

@@ -22,12 +22,13 @@ const (
 	maxDepth = 300
 )
 
-// schema has the fields of a message type that allocate memory, indexed by field number.
+// schema lists the fields of a message type that allocate memory, indexed by field number.
 type schema struct{ fields []field }
 
+// field describes what decoding one field of a message allocates.
 type field struct {
 	bytes    int            // allocated for each value
-	message  *schema        // nil: the field is not a message
+	message  *schema        // nil if the field is not a message
 	embedded bool           // see Port.Embedded
 	packable bool           // the field is a list of numbers
 	wireType protowire.Type // encoding of the elements, if packable
@@ -44,7 +45,7 @@ func (p *Port) DecodedBytes(data mem.BufferSlice, m proto.Message) (int, error) 
 	}
 
 	s := scanner{rest: data}
-	err := s.scanMessage(root.(*schema), data.Len(), 0)
+	err := s.scanMessage(root.(*schema), data.Len(), 0 /* depth */)
 	return s.decodedBytes, err
 }
 
@@ -57,10 +58,14 @@ func (p *Port) newSchema(desc protoreflect.MessageDescriptor, seen map[protorefl
 
 	for i := range desc.Fields().Len() {
 		fd := desc.Fields().Get(i)
+		kind := fd.Kind()
+		embedded := p.Embedded[fd.FullName()]
+
 		var f field
-		switch kind, embedded := fd.Kind(), p.Embedded[fd.FullName()]; {
+		switch {
 		case embedded != nil:
-			f = field{bytes: MessageBytes, message: p.newSchema(embedded.ProtoReflect().Descriptor(), seen), embedded: true}
+			embeddedDesc := embedded.ProtoReflect().Descriptor()
+			f = field{bytes: MessageBytes, message: p.newSchema(embeddedDesc, seen), embedded: true}
 		case kind == protoreflect.MessageKind:
 			f = field{bytes: MessageBytes, message: p.newSchema(fd.Message(), seen)}
 		case !fd.IsList():
@@ -99,6 +104,7 @@ func (s *scanner) varint(end int) (value uint64, err error) {
 			s.chunkStart += len(s.chunk)
 			s.chunk, s.rest = s.rest[0].ReadOnlyData(), s.rest[1:]
 		}
+
 		b := s.chunk[s.offset-s.chunkStart]
 		s.offset++
 		value |= uint64(b&0x7f) << (7 * i)

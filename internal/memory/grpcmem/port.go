@@ -52,7 +52,7 @@ type Port struct {
 
 	Codec           encoding.CodecV2
 	MaxRequestBytes int
-	// Embedded has the types of bytes fields that handlers decode as messages. It is optional.
+	// Embedded maps the bytes fields that handlers decode as messages to their message types. It is optional.
 	Embedded map[protoreflect.FullName]proto.Message
 	// Authenticate returns a gRPC status for a client without valid credentials. It is called before a message gets more than
 	// memory.SmallBytes. streaming is true for a client stream.
@@ -83,7 +83,8 @@ func (p *Port) ServerOptions() []grpc.ServerOption {
 
 // WindowBytes returns how much a client can send on a stream that the server does not read.
 func (p *Port) WindowBytes() int {
-	return min(max(p.Requests.Budget().Limit()/windowDivisor, minWindowBytes), maxWindowBytes)
+	window := p.Requests.Budget().Limit() / windowDivisor
+	return min(max(window, minWindowBytes), maxWindowBytes)
 }
 
 // Registrar returns a registrar that adds the accounting to unary methods. An interceptor cannot do that, because it runs
@@ -117,7 +118,7 @@ func (p *Port) wrapUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 			defer release()
 		}
 
-		if r := p.newReceiver(ctx, false); r != nil {
+		if r := p.newReceiver(ctx, false /* streaming */); r != nil {
 			defer r.free()
 			decode = r.receiveFunc
 		}
@@ -141,14 +142,18 @@ func (p *Port) requestState(ctx context.Context) memory.Reservation {
 
 // chargeUnary charges a unary RPC. It cannot wait for memory, because waiting costs as much as running.
 func (p *Port) chargeUnary(ctx context.Context) (release func(), ok bool) {
-	conn, reservation := ConnOf(ctx), p.requestState(ctx)
+	conn := ConnOf(ctx)
+	reservation := p.requestState(ctx)
 	size := unaryBytes + metadataBytes(ctx)
-	if conn.AddRequests(1) <= guaranteedUnary {
+
+	running := conn.AddRequests(1)
+	if running <= guaranteedUnary {
 		reservation.ForceResize(size)
 	} else if !reservation.TryResize(size) {
 		conn.AddRequests(-1)
 		return nil, false
 	}
+
 	return func() {
 		conn.AddRequests(-1)
 		reservation.Release()
@@ -156,11 +161,12 @@ func (p *Port) chargeUnary(ctx context.Context) (release func(), ok bool) {
 }
 
 func (p *Port) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	open := p.Streams.For(p.User(ss.Context()))
-	if !open.TryResize(streamBytes + metadataBytes(ss.Context())) {
+	reservation := p.Streams.For(p.User(ss.Context()))
+	if !reservation.TryResize(streamBytes + metadataBytes(ss.Context())) {
 		return p.Status(memory.ErrOverloaded)
 	}
-	defer open.Release()
+	defer reservation.Release()
+
 	// The receiver is not freed, because a goroutine of the handler may still be in RecvMsg when the handler returns.
 	charged := &stream{ServerStream: ss, port: p, receiver: p.newReceiver(ss.Context(), info.IsClientStream)}
 	charged.ctx = context.WithValue(ss.Context(), streamKey{}, charged)

@@ -35,12 +35,13 @@ type receiver struct {
 	streaming   bool               // the client may send any number of messages
 	prefix      [5]byte            // a message's compression flag and length
 	reservation memory.Reservation // memory reserved for the latest message
-	unread      int                // bytes of the latest message
-	offset      int64              // bytes read of all messages
+	unread      int                // unread bytes of the latest message
+	offset      int64              // total bytes read from the stream
 	delays      []delay            // oldest first
 	shedding    bool               // the latest charged message was shed
 	lastWaitEnd time.Time
-	receiveFunc func(any) error // receive; kept, because making it allocates
+	// receiveFunc caches the method value r.receive, because creating it allocates.
+	receiveFunc func(any) error
 }
 
 var receivers = sync.Pool{New: func() any {
@@ -63,7 +64,13 @@ func (p *Port) newReceiver(ctx context.Context, streaming bool) *receiver {
 	}
 
 	r := receivers.Get().(*receiver)
-	*r = receiver{port: p, ctx: ctx, transport: t, streaming: streaming, receiveFunc: r.receiveFunc}
+	*r = receiver{
+		port:        p,
+		ctx:         ctx,
+		transport:   t,
+		streaming:   streaming,
+		receiveFunc: r.receiveFunc,
+	}
 	return r
 }
 
@@ -82,9 +89,13 @@ func (r *receiver) free() {
 // receive is like grpc.ServerStream.RecvMsg: any error but io.EOF and ErrShed ends the RPC.
 func (r *receiver) receive(m any) error {
 	err := r.readMessage(m)
-	if err == nil || errors.Is(err, ErrShed) || (r.streaming && errors.Is(err, io.EOF)) {
+	if err == nil || errors.Is(err, ErrShed) {
 		return err
 	}
+	if r.streaming && errors.Is(err, io.EOF) {
+		return err
+	}
+
 	st, ok := status.FromError(err)
 	if !ok {
 		st = status.Newf(codes.Internal, "grpc: failed to read the request: %v", err)
@@ -107,7 +118,7 @@ func (r *receiver) readMessage(m any) error {
 	var head []byte
 	if size > memory.FreeBytes {
 		r.reservation = r.port.Requests.For(r.port.User(r.ctx))
-		head, err = r.reserve(m, size, nil)
+		head, err = r.reserve(m, size, nil /* received */)
 		if err != nil {
 			return err
 		}
@@ -164,10 +175,12 @@ func (r *receiver) readPrefix() (int, error) {
 	if err := r.transport.ReadMessageHeader(r.prefix[:]); err != nil {
 		return 0, err
 	}
+
 	size := binary.BigEndian.Uint32(r.prefix[1:])
 	if int64(size) > int64(r.port.MaxRequestBytes) {
-		// Clients recognize this text of grpc-go.
-		return 0, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, r.port.MaxRequestBytes)
+		// Clients match on this text, which is the same as grpc-go's.
+		return 0, status.Errorf(codes.ResourceExhausted,
+			"grpc: received message larger than max (%d vs. %d)", size, r.port.MaxRequestBytes)
 	}
 	if r.prefix[0] != 0 {
 		return 0, errors.New("the message is compressed, but the request names no encoding")

@@ -65,10 +65,15 @@ func (p *Port) wrapResponse(ctx context.Context, m any, size int) *response {
 	reservation := p.Responses.For(p.User(ctx))
 	reservation.ForceResize(size)
 	conn := ConnOf(ctx)
-	return &response{message: m, size: size, conn: conn, transfer: conn.Adopt(&reservation)}
+	return &response{
+		message:  m,
+		size:     size,
+		conn:     conn,
+		transfer: conn.Adopt(&reservation),
+	}
 }
 
-// codec adds the type response to another codec.
+// codec extends another codec to marshal *response values.
 type codec struct{ encoding.CodecV2 }
 
 // Marshal implements encoding.CodecV2.
@@ -77,11 +82,13 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return c.CodecV2.Marshal(v)
 	}
+
 	data, err := r.encode()
 	if err != nil {
 		r.transfer.End()
 		return nil, fmt.Errorf("marshal %T: %w", r.message, err)
 	}
+
 	r.message = nil
 	// gRPC drops a message without freeing it if the stream is reset just before the message is queued.
 	r.cleanup = runtime.AddCleanup(r, (*memory.Transfer).End, r.transfer)
@@ -95,6 +102,7 @@ func (r *response) encode() (data []byte, err error) {
 		r.pooled = buffers.Get(r.size)
 		data = *r.pooled
 	}
+
 	if m, ok := r.message.(vtMessage); ok {
 		_, err = m.MarshalToSizedBufferVT(data)
 		return data, err
@@ -123,6 +131,7 @@ func (r *response) Put(*[]byte) {
 	if r.chunksLeft.Add(-1) > 0 {
 		return
 	}
+
 	r.cleanup.Stop()
 	if r.pooled != nil {
 		buffers.Put(r.pooled)

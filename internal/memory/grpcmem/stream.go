@@ -20,7 +20,7 @@ type stream struct {
 	grpc.ServerStream
 	ctx      context.Context //nolint:containedctx // a grpc.ServerStream has one, too
 	port     *Port
-	receiver *receiver // nil: gRPC receives the messages
+	receiver *receiver // nil if gRPC receives the messages itself
 
 	receivedBytes  int           // the charge for the latest request
 	unchargedBytes int           // total size of the free messages since the last group
@@ -58,6 +58,7 @@ func (s *stream) SendMsg(m any) error {
 	if size > memory.FreeBytes {
 		return s.ServerStream.SendMsg(s.port.wrapResponse(s.Context(), m, size))
 	}
+
 	s.unchargedBytes += size + queuedMessageBytes
 	if s.unchargedBytes < groupBytes || size == 0 {
 		return s.ServerStream.SendMsg(m)
@@ -71,7 +72,8 @@ func (s *stream) endGroup(last any, size int) *response {
 	ctx := s.Context()
 	user := s.port.User(ctx)
 	group := s.port.Responses.For(user)
-	if !group.TryResize(s.unchargedBytes) && s.groupWritten != nil {
+	reserved := group.TryResize(s.unchargedBytes)
+	if !reserved && s.groupWritten != nil {
 		// The handler stops receiving, so the client may fill the stream's window.
 		window := s.port.Streams.For(user)
 		window.ForceResize(s.port.WindowBytes())
@@ -81,9 +83,17 @@ func (s *stream) endGroup(last any, size int) *response {
 		}
 		window.Release()
 	}
+
 	group.ForceResize(s.unchargedBytes)
 	s.unchargedBytes = 0
 	s.groupWritten = make(chan struct{})
+
 	conn := ConnOf(ctx)
-	return &response{message: last, size: size, conn: conn, transfer: conn.Adopt(&group), written: s.groupWritten}
+	return &response{
+		message:  last,
+		size:     size,
+		conn:     conn,
+		transfer: conn.Adopt(&group),
+		written:  s.groupWritten,
+	}
 }

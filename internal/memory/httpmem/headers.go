@@ -32,7 +32,8 @@ type connKey struct{}
 
 // Serve is like s.Serve. The listener must have completed any TLS handshake, and s must have no ConnState hook.
 func Serve(s *http.Server, l net.Listener, budget *memory.Budget) error {
-	handler, connContext := s.Handler, s.ConnContext
+	handler := s.Handler
+	connContext := s.ConnContext
 	s.MaxHeaderBytes = maxHeaderBytes
 
 	s.ConnContext = func(ctx context.Context, nc net.Conn) context.Context {
@@ -45,12 +46,14 @@ func Serve(s *http.Server, l net.Listener, budget *memory.Budget) error {
 
 	s.ConnState = func(nc net.Conn, state http.ConnState) {
 		if state != http.StateActive {
-			connOf(nc).reset(0, state == http.StateNew || state == http.StateIdle)
+			inHeader := state == http.StateNew || state == http.StateIdle
+			connOf(nc).reset(0 /* size */, inHeader)
 		}
 	}
 
 	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if !r.Context().Value(connKey{}).(*conn).reset(parsedBytes(r), false) {
+		c := r.Context().Value(connKey{}).(*conn)
+		if !c.reset(parsedBytes(r), false /* inHeader */) {
 			panic(http.ErrAbortHandler)
 		}
 		handler.ServeHTTP(w, r)
@@ -61,7 +64,9 @@ func Serve(s *http.Server, l net.Listener, budget *memory.Budget) error {
 
 // parsedBytes returns the memory of a request's URL and header.
 func parsedBytes(r *http.Request) int {
-	return textCopies*(len(r.RequestURI)+len(r.Host)) + fieldBytes*strings.Count(r.RequestURI, "&") + HeaderBytes(r.Header)
+	textBytes := textCopies * (len(r.RequestURI) + len(r.Host))
+	paramBytes := fieldBytes * strings.Count(r.RequestURI, "&")
+	return textBytes + paramBytes + HeaderBytes(r.Header)
 }
 
 // HeaderBytes returns the memory of an HTTP header, or of gRPC metadata.
@@ -86,7 +91,8 @@ func (l listener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 
-	c := &conn{Conn: nc, reservation: l.headers.For(share.HostOf(nc.RemoteAddr().String()))}
+	host := share.HostOf(nc.RemoteAddr().String())
+	c := &conn{Conn: nc, reservation: l.headers.For(host)}
 	if _, ok := nc.(*tls.Conn); ok {
 		return tlsConn{c}, nil
 	}
@@ -134,7 +140,12 @@ func (c *conn) Read(b []byte) (int, error) {
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.inHeader && !c.chargeLocked(c.bytes+textCopies*n+fieldBytes*bytes.Count(b[:n], []byte("\n"))) {
+	if !c.inHeader {
+		return n, err
+	}
+
+	fields := bytes.Count(b[:n], []byte("\n"))
+	if !c.chargeLocked(c.bytes + textCopies*n + fieldBytes*fields) {
 		// Dropping the bytes with an error would be unsafe, because net/http ignores some errors and reads on.
 		_ = c.Close()
 	}

@@ -78,7 +78,7 @@ func selfSigned(key *ecdsa.PrivateKey, serial *big.Int, from, to time.Time) (*Au
 	}
 
 	// Without a source of randomness, the signature is deterministic.
-	der, err := x509.CreateCertificate(nil, template, template, key.Public(), key)
+	der, err := x509.CreateCertificate(nil /* rand */, template, template, key.Public(), key)
 	if err != nil {
 		return nil, err
 	}
@@ -89,8 +89,7 @@ func selfSigned(key *ecdsa.PrivateKey, serial *big.Int, from, to time.Time) (*Au
 	return &Authority{cert: cert, key: key, trustedPEM: encode(pemCertificate, der)}, nil
 }
 
-// Load loads a CA from its files. All certificates in the file are trusted, and the one to which the key belongs is used to
-// sign.
+// Load loads a CA from its PEM files. It trusts all of the certificates, and signs with the one that matches key.
 func Load(certificates, key []byte) (*Authority, error) {
 	certs, err := secure.ParseCertificates(certificates)
 	if err != nil {
@@ -127,14 +126,19 @@ func (a *Authority) SigningCertificate() *x509.Certificate { return a.cert }
 // Trusts reports whether a certificate was signed by one of the trusted CAs, even if it has expired.
 func (a *Authority) Trusts(cert *x509.Certificate) bool {
 	signers, err := secure.ParseCertificates(a.trustedPEM)
-	return err == nil && slices.ContainsFunc(signers, func(signer *x509.Certificate) bool { return cert.CheckSignatureFrom(signer) == nil })
+	if err != nil {
+		return false
+	}
+	return slices.ContainsFunc(signers, func(signer *x509.Certificate) bool {
+		return cert.CheckSignatureFrom(signer) == nil
+	})
 }
 
 // Key returns the private key of the CA in PEM.
 func (a *Authority) Key() ([]byte, error) { return encodeKey(a.key) }
 
-// IssueNode creates a certificate for a node with the host names and addresses at which it is reached. Only clients
-// other than kvd's check these.
+// IssueNode creates a certificate for a node and the host names and addresses at which it is reachable. Only third-party
+// clients verify the hosts.
 func (a *Authority) IssueNode(name string, hosts []string, now time.Time) (secure.Files, error) {
 	t, err := identityTemplate(secure.Identity{Node: name}, hosts)
 	if err != nil {
@@ -145,7 +149,7 @@ func (a *Authority) IssueNode(name string, hosts []string, now time.Time) (secur
 
 // IssueUser creates a certificate for a user.
 func (a *Authority) IssueUser(name string, now time.Time) (secure.Files, error) {
-	t, err := identityTemplate(secure.Identity{User: name}, nil)
+	t, err := identityTemplate(secure.Identity{User: name}, nil /* hosts */)
 	if err != nil {
 		return secure.Files{}, err
 	}
@@ -163,7 +167,13 @@ func (a *Authority) IssueServer(hosts []string, now time.Time) (secure.Files, er
 
 // Renew creates a certificate with a new key for the same names and hosts as old.
 func (a *Authority) Renew(old *x509.Certificate, now time.Time) (secure.Files, error) {
-	return a.issue(&x509.Certificate{Subject: old.Subject, URIs: old.URIs, DNSNames: old.DNSNames, IPAddresses: old.IPAddresses}, now)
+	t := &x509.Certificate{
+		Subject:     old.Subject,
+		URIs:        old.URIs,
+		DNSNames:    old.DNSNames,
+		IPAddresses: old.IPAddresses,
+	}
+	return a.issue(t, now)
 }
 
 // identityTemplate returns an unsigned certificate for a node or user.
@@ -187,11 +197,12 @@ func template(hosts []string) (*x509.Certificate, error) {
 	for _, host := range hosts {
 		if ip := net.ParseIP(host); ip != nil {
 			t.IPAddresses = append(t.IPAddresses, ip)
-		} else if err := CheckHost(host); err == nil {
-			t.DNSNames = append(t.DNSNames, host)
-		} else {
+			continue
+		}
+		if err := CheckHost(host); err != nil {
 			return nil, err
 		}
+		t.DNSNames = append(t.DNSNames, host)
 	}
 	return t, nil
 }
@@ -207,47 +218,49 @@ func CheckHost(host string) error {
 // hostName matches DNS names, and names of containers, which may contain underscores.
 var hostName = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_])?$`)
 
-// issue signs a certificate that is valid from now on, but not longer than the CA.
-func (a *Authority) issue(t *x509.Certificate, now time.Time) (secure.Files, error) {
+// issue signs a certificate that is valid from now, with its validity clamped to the CA's.
+func (a *Authority) issue(cert *x509.Certificate, now time.Time) (secure.Files, error) {
 	if now.Before(a.cert.NotBefore) || now.After(a.cert.NotAfter) {
 		return secure.Files{}, fmt.Errorf("CA %q is valid from %s to %s, but the local time is %s: fix the clock, or create a new CA",
 			a.cert.Subject.CommonName, formatDay(a.cert.NotBefore), formatDay(a.cert.NotAfter), formatDay(now))
 	}
-	t.NotBefore, t.NotAfter = now, now.Add(LeafLifetime)
-	if len(t.DNSNames)+len(t.IPAddresses) > 0 {
-		// Clients other than kvd's reject a certificate that is not valid yet, and their clocks may be behind. For
-		// users, the beginning has to be exact, because an administrator can reject all certificates that were issued
-		// before some time.
-		t.NotBefore = now.Add(-clockSlack)
+
+	cert.NotBefore, cert.NotAfter = now, now.Add(LeafLifetime)
+	if len(cert.DNSNames)+len(cert.IPAddresses) > 0 {
+		// Backdate server certificates, because third-party clients with a slow clock would reject them. User certificates need an
+		// exact NotBefore, because an administrator can revoke all that were issued before a given time.
+		cert.NotBefore = now.Add(-clockSlack)
 	}
-	if t.NotBefore.Before(a.cert.NotBefore) {
-		t.NotBefore = a.cert.NotBefore
+
+	if cert.NotBefore.Before(a.cert.NotBefore) {
+		cert.NotBefore = a.cert.NotBefore
 	}
-	if t.NotAfter.After(a.cert.NotAfter) {
-		t.NotAfter = a.cert.NotAfter
+	if cert.NotAfter.After(a.cert.NotAfter) {
+		cert.NotAfter = a.cert.NotAfter
 	}
-	return a.sign(t)
+	return a.sign(cert)
 }
 
 // sign creates a key, and a signed certificate for it.
-func (a *Authority) sign(t *x509.Certificate) (secure.Files, error) {
+func (a *Authority) sign(cert *x509.Certificate) (secure.Files, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return secure.Files{}, err
 	}
-	t.SerialNumber, err = newSerial()
+	cert.SerialNumber, err = newSerial()
 	if err != nil {
 		return secure.Files{}, err
 	}
 
-	t.KeyUsage, t.BasicConstraintsValid = x509.KeyUsageDigitalSignature, true
-	t.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	cert.KeyUsage = x509.KeyUsageDigitalSignature
+	cert.BasicConstraintsValid = true
+	cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	// Some clients, such as HAProxy, can verify the CA without the host name. They would accept a user as a server.
-	if identity, err := secure.IdentityOf(t); err != nil || identity.User == "" {
-		t.ExtKeyUsage = append(t.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+	if identity, err := secure.IdentityOf(cert); err != nil || identity.User == "" {
+		cert.ExtKeyUsage = append(cert.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	}
 
-	der, err := x509.CreateCertificate(rand.Reader, t, a.cert, key.Public(), a.key)
+	der, err := x509.CreateCertificate(rand.Reader, cert, a.cert, key.Public(), a.key)
 	if err != nil {
 		return secure.Files{}, err
 	}
@@ -258,7 +271,8 @@ func (a *Authority) sign(t *x509.Certificate) (secure.Files, error) {
 func formatDay(t time.Time) string { return t.UTC().Format(time.DateOnly) }
 
 func newSerial() (*big.Int, error) {
-	return rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
+	limit := new(big.Int).Lsh(big.NewInt(1), 127)
+	return rand.Int(rand.Reader, limit)
 }
 
 func encode(kind string, der []byte) []byte {

@@ -37,11 +37,11 @@ var nodeValidFrom = time.Unix(0, 0)
 func ClusterKeyIssuer(file, node string, hosts []string) func() (secure.Files, error) {
 	var cached secure.Files
 	return func() (secure.Files, error) {
-		a, err := LoadClusterKey(file)
+		authority, err := LoadClusterKey(file)
 		if err != nil {
 			return secure.Files{}, err
 		}
-		if bytes.Equal(a.trustedPEM, cached.CA) {
+		if bytes.Equal(authority.trustedPEM, cached.CA) {
 			return cached, nil
 		}
 
@@ -50,12 +50,13 @@ func ClusterKeyIssuer(file, node string, hosts []string) func() (secure.Files, e
 			return secure.Files{}, err
 		}
 		t.NotBefore, t.NotAfter = nodeValidFrom, secure.ClusterKeyCAEnd
-		files, err := a.sign(t)
+		files, err := authority.sign(t)
 		if err != nil {
 			return secure.Files{}, err
 		}
 
-		files.Location, files.Hint = file, a.Hint
+		files.Location = file
+		files.Hint = authority.Hint
 		cached = files
 		return cached, nil
 	}
@@ -77,18 +78,20 @@ func LoadClusterKey(file string) (*Authority, error) {
 // DeriveFromKey derives a CA from a cluster key. Each line is a secret with its own CA. The first one is used to sign,
 // and all are trusted, so that the key of a cluster can be replaced node by node.
 //
-// If earlier releases accept a key, it must always result in the same secrets as there, because upgraded nodes could not
-// connect to the others otherwise. So its bytes are used unchanged, even if it has a byte-order mark or lacks a line end,
-// which Hint mentions. Other keys are converted to UTF-8 first.
+// A key that earlier releases accept must keep yielding the same secrets, or upgraded nodes could not connect to the rest.
+// Such a key is used byte for byte, even if it has a byte-order mark or lacks a newline, which Hint points out. Other keys
+// are converted to UTF-8 first.
 func DeriveFromKey(key []byte) (*Authority, error) {
 	secrets := strings.Fields(string(key))
-	err, hasBOM := checkSecrets(secrets), textfile.HasByteOrderMark(key)
+	err := checkSecrets(secrets)
+	hasBOM := textfile.HasByteOrderMark(key)
 	if err != nil && hasBOM {
 		text, convertErr := textfile.ToUTF8(key)
 		if convertErr != nil {
 			return nil, convertErr
 		}
-		secrets, hasBOM = strings.Fields(string(text)), false
+		secrets = strings.Fields(string(text))
+		hasBOM = false
 		err = checkSecrets(secrets)
 	}
 	if err != nil {
@@ -98,14 +101,14 @@ func DeriveFromKey(key []byte) (*Authority, error) {
 	var first *Authority
 	var trustedPEM []byte
 	for i, secret := range secrets {
-		a, err := deriveAuthority(secret)
+		authority, err := deriveAuthority(secret)
 		if err != nil {
 			return nil, err
 		}
 		if first == nil {
-			first = a
+			first = authority
 		}
-		trustedPEM = append(trustedPEM, a.trustedPEM...)
+		trustedPEM = append(trustedPEM, authority.trustedPEM...)
 		if looksJoined(secret) {
 			first.Hint = fmt.Sprintf("cluster key %d is as long as several keys: is a newline missing between them?", i+1)
 		}
@@ -126,6 +129,7 @@ func checkSecrets(secrets []string) error {
 	if len(secrets) > maxSecrets {
 		return fmt.Errorf("found %d cluster keys: at most %d are allowed", len(secrets), maxSecrets)
 	}
+
 	for i, secret := range secrets {
 		if len(secret) < minSecretBytes {
 			return fmt.Errorf("cluster key %d has %d characters, but needs at least %d: create one with 'kvctl cert create-key FILE'",
@@ -138,20 +142,26 @@ func checkSecrets(secrets []string) error {
 // looksJoined reports whether a secret looks like several generated keys without line ends between them.
 func looksJoined(secret string) bool {
 	const digits = 2 * KeyBytes
-	return len(secret) > digits && len(secret)%digits == 0 && strings.Trim(secret, "0123456789abcdef") == ""
+	multipleKeyLengths := len(secret) > digits && len(secret)%digits == 0
+	isHex := strings.Trim(secret, "0123456789abcdef") == ""
+	return multipleKeyLengths && isHex
 }
 
+// deriveAuthority derives a CA from one secret. About one in 2^32 HKDF outputs is not a valid P-256 key, so it retries with
+// the next digit as a counter.
 func deriveAuthority(secret string) (*Authority, error) {
-	for try := byte(0); ; try++ {
-		raw, err := hkdf.Key(sha256.New, []byte(secret), nil, "kvd cluster CA "+string('0'+rune(try)), 32)
+	for digit := '0'; ; digit++ {
+		info := "kvd cluster CA " + string(digit)
+		raw, err := hkdf.Key(sha256.New, []byte(secret), nil /* salt */, info, 32 /* keyLength */)
 		if err != nil {
 			return nil, err
 		}
+
 		key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), raw)
 		if err == nil {
 			return selfSigned(key, big.NewInt(1), secure.ClusterKeyCAStart, secure.ClusterKeyCAEnd)
 		}
-		if try == 9 { // only one number in 2^32 is not a valid key
+		if digit == '9' {
 			return nil, err
 		}
 	}

@@ -18,7 +18,7 @@ import (
 type Info struct {
 	credentials.CommonAuthInfo
 	Peer     secure.Identity // empty without a certificate
-	IssuedAt time.Time       // beginning of the validity of the peer's certificate
+	IssuedAt time.Time       // NotBefore of the peer's certificate
 
 	// Issued is the same as IssuedAt. It applies if IssuedAt is zero.
 	//
@@ -26,7 +26,7 @@ type Info struct {
 	Issued time.Time
 }
 
-// NotBefore returns the beginning of the validity of the peer's certificate, whichever field has it.
+// NotBefore returns when the peer's certificate became valid: IssuedAt, or else the deprecated Issued.
 func (i Info) NotBefore() time.Time {
 	if i.IssuedAt.IsZero() {
 		return i.Issued
@@ -53,8 +53,8 @@ func protocol(secured bool) string {
 	return "insecure"
 }
 
-// ClientCredentials returns the credentials of a client. configure returns the TLS configuration for a host, such as
-// Source.ConfigToServer; nil: the client uses plaintext.
+// ClientCredentials returns the credentials of a client. configure, such as Source.ConfigToServer, returns the TLS
+// configuration for a host. If it is nil, the client uses plaintext.
 func ClientCredentials(configure func(host string) *tls.Config) credentials.TransportCredentials {
 	return client{configure: configure}
 }
@@ -69,15 +69,16 @@ func (c client) ClientHandshake(ctx context.Context, authority string, conn net.
 	if c.configure == nil {
 		return &plainConn{Conn: conn}, InfoOf(conn), nil
 	}
+
 	host, _, err := net.SplitHostPort(authority)
 	if err != nil {
 		host = authority // without a port
 	}
-	made, err := secure.HandshakeAsClient(ctx, conn, c.configure(host))
+	secured, err := secure.HandshakeAsClient(ctx, conn, c.configure(host))
 	if err != nil {
 		return nil, nil, err
 	}
-	return newTLSConn(made), InfoOf(made), nil
+	return newTLSConn(secured), InfoOf(secured), nil
 }
 
 func (c client) Info() credentials.ProtocolInfo {
@@ -98,23 +99,24 @@ type server struct {
 // ServerHandshake implements credentials.TransportCredentials. It needs no timeout, because the gRPC server has set a
 // deadline.
 func (s server) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	made, err := s.port.Accept(context.Background(), conn)
+	accepted, err := s.port.Accept(context.Background(), conn)
 	if errors.Is(err, io.EOF) {
-		err = io.EOF // gRPC does not log an io.EOF, which health checks cause
+		// Health checks cause an EOF. Unwrap it, so that gRPC does not log it.
+		err = io.EOF
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	return newTLSConn(made), InfoOf(made), nil
+	return newTLSConn(accepted), InfoOf(accepted), nil
 }
 
 func (s server) Info() credentials.ProtocolInfo {
-	return credentials.ProtocolInfo{SecurityProtocol: protocol(true)}
+	return credentials.ProtocolInfo{SecurityProtocol: protocol(true /* secured */)}
 }
 
 func (s server) Clone() credentials.TransportCredentials { return s }
 
-// oneSided implements the methods for the other end of a connection, which fail.
+// oneSided provides failing stubs for the methods that belong to the other side of a connection.
 type oneSided struct{}
 
 var errWrongSide = errors.New("grpctls: these credentials are for the other end")
@@ -132,7 +134,10 @@ func (oneSided) OverrideServerName(string) error { return errWrongSide }
 
 // InfoOf returns the Info of a connection, after its handshake.
 func InfoOf(conn net.Conn) Info {
-	info := Info{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity}, Peer: secure.PeerOf(conn)}
+	info := Info{
+		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity},
+		Peer:           secure.PeerOf(conn),
+	}
 	if secured, ok := conn.(interface{ ConnectionState() tls.ConnectionState }); ok {
 		info.SecurityLevel = credentials.PrivacyAndIntegrity
 		if chain := secured.ConnectionState().PeerCertificates; len(chain) > 0 {

@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// plainConn is a client connection without TLS. It checks by the first response whether the port requires TLS.
+// plainConn is a client connection without TLS. It inspects the first response to detect a port that requires TLS.
 type plainConn struct {
 	net.Conn
 	responded bool // needs no lock, because gRPC has one reader

@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// firstBytes is large enough for most small messages.
+// firstBytes is the size of the buffer that an idle connection reads into. It fits most small messages.
 const firstBytes = 512
 
 // tlsConn is a TLS connection with the method ReadOnReady, which gRPC uses if it exists. Otherwise, gRPC keeps a buffer of
@@ -33,11 +33,13 @@ func (c *tlsConn) ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, erro
 	if n == 0 {
 		return nil, 0, err
 	}
+
 	buf := pool.Get(size)
 	copy(*buf, c.first[:n])
 	if n == firstBytes {
+		// Add the data that is already buffered. A permanent error is returned again by the next read.
 		c.raw.SetNonblocking(true)
-		more, _ := c.Read((*buf)[n:]) // a permanent error is returned again by the next read
+		more, _ := c.Read((*buf)[n:])
 		c.raw.SetNonblocking(false)
 		n += more
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// Consul has an agent on each machine, which knows the services there. The paths below /v1/agent describe the machine that
-// sent the request.
+// Consul runs an agent on each machine, which manages the local services. kvd has no agents, so the /v1/agent endpoints
+// apply to the machine that sent the request.
 
 // listOwnServices handles /v1/agent/services.
 func (c *call) listOwnServices() (any, error) {
@@ -68,14 +68,16 @@ func (c *call) listOwnChecks() (any, error) {
 	return checksByID, nil
 }
 
-// readCallerService reads the service with an ID on the caller's machine; nil: there is none.
+// readCallerService reads a service on the caller's machine by ID. It returns nil if there is no such service.
 func (c *call) readCallerService(id string) (*catalog, *instance, error) {
 	location, err := c.findCallerService(id)
 	if location == nil || err != nil {
 		return nil, nil, err
 	}
 
-	current, err := c.readKeys(c.keyLayout.subtreeSpan(location.recordPath).union(c.keyLayout.subtreeSpan(recordPath{machine: location.machine})))
+	serviceKeys := c.keyLayout.subtreeSpan(location.recordPath)
+	machineKeys := c.keyLayout.subtreeSpan(recordPath{machine: location.machine})
+	current, err := c.readKeys(serviceKeys.union(machineKeys))
 	if err != nil {
 		return nil, nil, err
 	}
@@ -88,9 +90,10 @@ func (c *call) readCallerService(id string) (*catalog, *instance, error) {
 	return cat, cat.services[0], nil
 }
 
-// showService handles /v1/agent/service/ID. With ?hash= it waits until the service has another hash.
+// showService handles /v1/agent/service/ID. With ?hash= it blocks until the service's hash changes.
 func (c *call) showService() (any, error) {
-	for deadline := time.Now().Add(c.waitTimeout); ; c.waitTimeout = time.Until(deadline) {
+	deadline := time.Now().Add(c.waitTimeout)
+	for {
 		location, err := c.findCallerService(c.pathSuffix)
 		if err != nil {
 			return nil, err
@@ -111,16 +114,17 @@ func (c *call) showService() (any, error) {
 		}
 		c.setIndex(current.revision)
 
-		s := services[0]
-		s.Datacenter = c.datacenter
-		s.CreateIndex = 0
-		s.ModifyIndex = 0
+		svc := services[0]
+		svc.Datacenter = c.datacenter
+		svc.CreateIndex = 0
+		svc.ModifyIndex = 0
+
 		sum := fnv.New64a()
-		_, _ = sum.Write(encodeJSON(s.service)) // it never fails
-		s.ContentHash = strconv.FormatUint(sum.Sum64(), 16)
-		if c.params.Get("hash") != s.ContentHash {
-			c.responseWriter.Header().Set("X-Consul-ContentHash", s.ContentHash)
-			return s.service, nil
+		_, _ = sum.Write(encodeJSON(svc.service)) // it never fails
+		svc.ContentHash = strconv.FormatUint(sum.Sum64(), 16)
+		if c.params.Get("hash") != svc.ContentHash {
+			c.responseWriter.Header().Set("X-Consul-ContentHash", svc.ContentHash)
+			return svc.service, nil
 		}
 
 		_, changed, err := c.waitForChange(record, current.revision)
@@ -128,9 +132,10 @@ func (c *call) showService() (any, error) {
 			return nil, err
 		}
 		if !changed {
-			c.responseWriter.Header().Set("X-Consul-ContentHash", s.ContentHash)
-			return s.service, nil
+			c.responseWriter.Header().Set("X-Consul-ContentHash", svc.ContentHash)
+			return svc.service, nil
 		}
+		c.waitTimeout = time.Until(deadline)
 	}
 }
 
@@ -146,8 +151,8 @@ func (c *call) deregisterService() (any, error) {
 	return nil, c.deleteSpans(c.keyLayout.subtreeSpan(s.recordPath))
 }
 
-// errUnknownService and errUnknownCheck begin with Consul's texts. They name the machine, because its address may have
-// changed since the registration.
+// The messages of errUnknownService and errUnknownCheck begin with Consul's wording. They also name the machine, because
+// its address may have changed since the registration.
 func (c *call) errUnknownService() error {
 	return notFound("Unknown service ID %q. Ensure that the service ID is passed, not the service name. The request came from host %s.",
 		c.pathSuffix, c.callerMachine().name)
@@ -160,14 +165,14 @@ func (c *call) errUnknownCheck() error {
 
 // deregisterCheck executes PUT /v1/agent/check/deregister/ID.
 func (c *call) deregisterCheck() (any, error) {
-	k, err := c.findCallerCheck(c.pathSuffix)
+	stored, err := c.findCallerCheck(c.pathSuffix)
 	if err != nil {
 		return nil, err
 	}
-	if k == nil {
+	if stored == nil {
 		return nil, c.errUnknownCheck()
 	}
-	return nil, c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(k.recordPath)))
+	return nil, c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(stored.recordPath)))
 }
 
 func (c *call) deleteSpans(spans ...span) error { return c.deleteSpansAs(c.ctx, c.client, spans...) }
@@ -226,7 +231,8 @@ func (c *call) maintainMachine() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, c.setMaintenance(recordPath{machine: c.callerMachine().name, checkID: machineMaintenance}, enable, "Node Maintenance Mode", "node")
+	path := recordPath{machine: c.callerMachine().name, checkID: machineMaintenance}
+	return nil, c.setMaintenance(path, enable, "Node Maintenance Mode", "node")
 }
 
 func (c *call) enableParam() (bool, error) {
@@ -240,27 +246,34 @@ func (c *call) enableParam() (bool, error) {
 	return enable, nil
 }
 
-func (c *call) setMaintenance(p recordPath, enable bool, name, kind string) error {
+func (c *call) setMaintenance(path recordPath, enable bool, name, kind string) error {
 	if !enable {
-		return c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(p)))
+		return c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(path)))
 	}
+
 	notes := c.params.Get("reason")
 	if notes == "" {
 		notes = fmt.Sprintf(defaultMaintenanceNote, kind)
 	}
-	record := &checkRecord{check: check{CheckID: p.checkID, Name: name, Notes: notes, Status: probe.Critical, Type: "maintenance"}}
+	record := &checkRecord{check: check{
+		CheckID: path.checkID,
+		Name:    name,
+		Notes:   notes,
+		Status:  probe.Critical,
+		Type:    "maintenance",
+	}}
 
-	owner := servicePath(p.service, p.machine, p.id)
-	r, err := c.newRegistration(owner)
+	owner := servicePath(path.service, path.machine, path.id)
+	reg, err := c.newRegistration(owner)
 	if err != nil {
 		return err
 	}
-	r.pendingOps = []client.Op{client.OpPut(c.keyLayout.recordKey(p), encodeJSON(record))}
-	if p.id != "" {
-		r.conditions = []client.Compare{client.IfExists(c.keyLayout.recordKey(owner))}
+	reg.pendingOps = []client.Op{client.OpPut(c.keyLayout.recordKey(path), encodeJSON(record))}
+	if path.id != "" {
+		reg.conditions = []client.Compare{client.IfExists(c.keyLayout.recordKey(owner))}
 	}
 
-	err = r.commit()
+	err = reg.commit()
 	if errors.Is(err, errOutdatedRecord) {
 		return c.errUnknownService()
 	}
@@ -277,7 +290,9 @@ type agentServiceHealth struct {
 // healthAndStatus returns the health of a service, and the HTTP status with which Consul reports it.
 func (c *call) healthAndStatus(cat *catalog, s *instance) (agentServiceHealth, int) {
 	s.Datacenter = c.datacenter
-	out := agentServiceHealth{Service: s.service, Checks: slices.DeleteFunc(c.serviceChecks(cat, s), func(k *check) bool { return k.CheckID == gossipCheckID })}
+	checks := slices.DeleteFunc(c.serviceChecks(cat, s), func(k *check) bool { return k.CheckID == gossipCheckID })
+	out := agentServiceHealth{Service: s.service, Checks: checks}
+
 	status := string(worstStatus(out.Checks))
 	for _, k := range out.Checks {
 		if k.CheckID == machineMaintenance || strings.HasPrefix(k.CheckID, serviceMaintenance) {
@@ -285,6 +300,7 @@ func (c *call) healthAndStatus(cat *catalog, s *instance) (agentServiceHealth, i
 		}
 	}
 	out.AggregatedStatus = status
+
 	switch status {
 	case string(probe.Passing):
 		return out, http.StatusOK
@@ -303,6 +319,7 @@ func (c *call) showHealthByID() (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if s == nil {
 		text := fmt.Sprintf("ServiceId %s not found", c.pathSuffix)
 		return c.respondWithHealth(http.StatusNotFound, text, agentServiceHealth{AggregatedStatus: string(probe.Critical)})
@@ -332,7 +349,8 @@ func (c *call) showHealthByName() (any, error) {
 		out, instanceStatus := c.healthAndStatus(cat, s)
 		instances = append(instances, out)
 		if status == http.StatusNotFound || instanceStatus > status {
-			status, text = instanceStatus, out.AggregatedStatus
+			status = instanceStatus
+			text = out.AggregatedStatus
 		}
 	}
 	return c.respondWithHealth(status, text, instances)

@@ -8,30 +8,32 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// aliasTarget names the service whose status an alias check copies. Without an ID it is the machine.
+// aliasTarget identifies the service whose status an alias check mirrors, or the machine itself if ID is empty.
 type aliasTarget struct{ Machine, ID string }
 
 // statusFrom returns the status of an alias check, and a text that explains it.
 func (a aliasTarget) statusFrom(health map[aliasTarget]probe.Status) (status probe.Status, output string) {
-	status = worseStatus(probe.Passing, cmp.Or(health[aliasTarget{Machine: a.Machine}], probe.Passing))
+	machineStatus := cmp.Or(health[aliasTarget{Machine: a.Machine}], probe.Passing)
+	status = worseStatus(probe.Passing, machineStatus)
 	if a.ID == "" {
 		return status, fmt.Sprintf("node %s is %s", a.Machine, status)
 	}
-	its, ok := health[a]
+
+	serviceStatus, ok := health[a]
 	if !ok {
 		return probe.Critical, fmt.Sprintf("service %s is not registered on %s", a.ID, a.Machine)
 	}
-	status = worseStatus(status, its)
+	status = worseStatus(status, serviceStatus)
 	return status, fmt.Sprintf("service %s on %s is %s", a.ID, a.Machine, status)
 }
 
 // updateAlias saves the new status of an alias check.
-func (k *checkRunner) updateAlias(l *directoryCheck, c *checkState, status probe.Status, output string) {
+func (k *checkRunner) updateAlias(chk *directoryCheck, state *checkState, status probe.Status, output string) {
 	k.mu.Lock()
-	c.dueTime = time.Now().Add(minInterval)
+	state.dueTime = time.Now().Add(minInterval)
 	k.mu.Unlock()
-	if login, ok := k.authorize(l, c); ok {
-		k.saveStatus(login, l, status, output)
+	if login, ok := k.authorize(chk, state); ok {
+		k.saveStatus(login, chk, status, output)
 	}
 }
 
@@ -48,12 +50,13 @@ func (d *directory) worstStatuses() map[aliasTarget]probe.Status {
 	}
 
 	for machine, checks := range d.checks.byMachine {
-		for _, l := range checks {
-			if l.id == "" && l.Alias != nil { // it may copy a service on this machine, and would then depend on itself
+		for _, chk := range checks {
+			// Skip machine-level aliases. One that mirrors a service on the same machine would depend on itself.
+			if chk.id == "" && chk.Alias != nil {
 				continue
 			}
-			target := aliasTarget{machine, l.id}
-			statuses[target] = worseStatus(statuses[target], l.currentStatus())
+			target := aliasTarget{machine, chk.id}
+			statuses[target] = worseStatus(statuses[target], chk.currentStatus())
 		}
 	}
 	return statuses

@@ -39,26 +39,26 @@ type call struct {
 	request        *http.Request
 	ctx            context.Context //nolint:containedctx // ends when the caller disconnects, and after the call's timeout
 	login          gateway.Login
-	client         *client.Client // has the caller's login
+	client         *client.Client // authenticated as the caller
 	recheckLogin   func() error   // fails once the caller's certificate is no longer valid
 	pathSuffix     string         // the end of the path: see route
 	params         url.Values
 	filterMemory   memory.Reservation // memory for the parsed ?filter=, which a blocking query keeps
 
 	waitIndex        uint64        // ?index= of a blocking query; 0 if the request does not block
-	maxIndexRounding uint64        // largest difference between index and the one that the caller has received: see parseIndex
-	waitTimeout      time.Duration // the longest time for which a blocking query waits
+	maxIndexRounding uint64        // possible rounding error in waitIndex; see parseIndex
+	waitTimeout      time.Duration // how long a blocking query may wait
 
 	lastWait    waitOutcome
-	replaysWait bool // the request is being repeated after a wait for memory, and must not block again
+	replaysWait bool // the request is retried after a wait for memory, and must not block again
 }
 
 func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
-	began := time.Now()
+	start := time.Now()
 	err := s.execute(w, r)
-	s.metrics.Record(outcomeOf(r.Context(), err), began, isTimed(r.URL))
+	s.metrics.Record(outcomeOf(r.Context(), err), start, isTimed(r.URL))
 	if errors.Is(err, errTruncated) {
-		// Close the connection, so that the client does not take the response for complete.
+		// Abort the connection, so that the client does not mistake the response for a complete one.
 		panic(http.ErrAbortHandler)
 	}
 	if err != nil {
@@ -66,9 +66,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// isTimed reports whether a request counts toward the latency metric: it neither scans nor waits, also not for other nodes.
+// isTimed reports whether a request counts toward the latency metric. Scans, blocking queries and requests that wait for
+// other nodes do not.
 func isTimed(u *url.URL) bool {
-	return !slices.ContainsFunc([]string{"index", "hash", "recurse", "keys"}, u.Query().Has) && u.Path != "/v1/agent/members"
+	blocksOrScans := slices.ContainsFunc([]string{"index", "hash", "recurse", "keys"}, u.Query().Has)
+	return !blocksOrScans && u.Path != "/v1/agent/members"
 }
 
 // checkReady returns an error if this node is not a member of a cluster, or if the cluster's feature level is too low for
@@ -83,8 +85,9 @@ func (s *Server) checkReady() error {
 	return nil
 }
 
+// execute routes, authenticates and runs a request. If it returns an error, the caller sends the response.
 func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
-	found, name, err := findRoutes(r.URL.Path)
+	candidates, name, err := findRoutes(r.URL.Path)
 	if err != nil {
 		return err
 	}
@@ -94,7 +97,7 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	route, allowed := routeForMethod(found, r.Method)
+	route, allowed := routeForMethod(candidates, r.Method)
 	if route == nil {
 		w.Header().Set("Allow", allowed)
 		if r.Method == http.MethodOptions { // HAProxy's default health check
@@ -103,7 +106,12 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 		return &httpError{http.StatusMethodNotAllowed, "method " + r.Method + " not allowed: use one of " + allowed}
 	}
 
-	c := &call{Server: s, responseWriter: s.memory.NewExchange(w, r, s.workerSlots), request: r, pathSuffix: name}
+	c := &call{
+		Server:         s,
+		responseWriter: s.memory.NewExchange(w, r, s.workerSlots),
+		request:        r,
+		pathSuffix:     name,
+	}
 	defer c.responseWriter.Release()
 	c.filterMemory = s.memory.Watches.For(c.responseWriter.Host)
 	defer c.filterMemory.Release()
@@ -112,7 +120,8 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	caller := c.credentials()
-	if caller.Token != "" && r.TLS == nil && !isLoopback(r.RemoteAddr) {
+	tokenInClear := caller.Token != "" && r.TLS == nil
+	if tokenInClear && !isLoopback(r.RemoteAddr) {
 		return errTokenWithoutTLS
 	}
 	if publicPaths[route.path] {
@@ -176,6 +185,7 @@ func (c *call) respond(status int, v any) error {
 	if err := c.responseWriter.ChargeEncoded(body); err != nil {
 		return err
 	}
+
 	h := c.responseWriter.Header()
 	h.Set("Content-Type", "application/json")
 	h.Set("Content-Length", strconv.Itoa(len(body)))
@@ -237,7 +247,7 @@ func (c *call) parseParams() (err error) {
 	return nil
 }
 
-// uintParam returns a numeric parameter; 0: it is missing.
+// uintParam returns a numeric query parameter, or 0 if it is absent.
 func (c *call) uintParam(param string) (uint64, error) {
 	if !c.params.Has(param) {
 		return 0, nil
@@ -312,7 +322,8 @@ func (c *call) readBody(limit int) ([]byte, error) {
 		return nil, err
 	}
 	if errors.As(err, new(*http.MaxBytesError)) {
-		return nil, &httpError{http.StatusRequestEntityTooLarge, "Request body is too large, max size: " + strconv.Itoa(limit) + " bytes"}
+		text := "Request body is too large, max size: " + strconv.Itoa(limit) + " bytes"
+		return nil, &httpError{http.StatusRequestEntityTooLarge, text}
 	}
 	if err != nil {
 		return nil, badRequest("Request decode failed: %v", err)

@@ -29,62 +29,81 @@ type instance struct {
 
 // decodeCatalog decodes records, which are sorted by key.
 func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
-	out := &catalog{nodes: make(map[string]*catalogNode), checks: make(map[string][]*checkRecord)}
-	var last *checkRecord // the next record may be its key with the aliveSuffix
+	out := &catalog{
+		nodes:  make(map[string]*catalogNode),
+		checks: make(map[string][]*checkRecord),
+	}
+	// Remember the last check, because its alive key may follow it.
+	var last *checkRecord
 	var lastPath recordPath
 
 	for _, kv := range kvs {
-		p, alive, ok := l.parseRecordKey(kv.Key)
+		path, alive, ok := l.parseRecordKey(kv.Key)
 		switch {
 		case !ok:
 		case alive:
-			if kv.Lease != 0 && last != nil && lastPath == p && last.expired() {
-				last.Status, last.Output = last.storedCheck.Status, last.storedCheck.Output
+			followsCheck := last != nil && lastPath == path
+			if followsCheck && kv.Lease != 0 && last.expired() {
+				last.Status = last.storedCheck.Status
+				last.Output = last.storedCheck.Output
 			}
 
-		case p.checkID != "":
-			last, lastPath = new(checkRecord), p
-			_ = json.Unmarshal(kv.Value, last) // an invalid record, written without this API, is shown without its fields
-			last.setFieldsFromKey(p, kv)
-			if n := len(out.services); p.id == "" {
-				out.checks[p.machine] = append(out.checks[p.machine], last)
-			} else if n > 0 && out.services[n-1].path.id == p.id && out.services[n-1].path.machine == p.machine {
-				s := out.services[n-1]
+		case path.checkID != "":
+			last = new(checkRecord)
+			lastPath = path
+			// An invalid record, written without this API, is shown with empty fields.
+			_ = json.Unmarshal(kv.Value, last)
+			last.setFieldsFromKey(path, kv)
+			if path.id == "" {
+				out.checks[path.machine] = append(out.checks[path.machine], last)
+				continue
+			}
+			if len(out.services) == 0 {
+				continue
+			}
+
+			// A service's checks sort directly after it.
+			s := out.services[len(out.services)-1]
+			if s.path.id == path.id && s.path.machine == path.machine {
 				last.ServiceID = s.ID
 				last.ServiceName = s.Service
 				last.ServiceTags = s.Tags
 				s.checks = append(s.checks, last)
 			}
 
-		case p.id != "":
+		case path.id != "":
 			s := new(service)
 			_ = json.Unmarshal(kv.Value, s) // as above
 			s.Tags = nonNil(s.Tags)
 			s.Meta = nonNilMap(s.Meta)
 			s.CreateIndex = kv.CreateRevision
 			s.ModifyIndex = kv.ModRevision
-			out.services = append(out.services, &instance{service: s, path: p})
+			out.services = append(out.services, &instance{service: s, path: path})
 
 		default:
 			node := new(catalogNode)
 			_ = json.Unmarshal(kv.Value, node) // as above
-			node.CreateIndex, node.ModifyIndex = kv.CreateRevision, kv.ModRevision
-			out.nodes[p.machine] = node
+			node.CreateIndex = kv.CreateRevision
+			node.ModifyIndex = kv.ModRevision
+			out.nodes[path.machine] = node
 		}
 	}
 	return out
 }
 
-// setFieldsFromKey sets the fields that follow from the record's key. If the check needs a lease, setFieldsFromKey also
-// makes it critical; decodeCatalog restores the stored status when it finds the key with the aliveSuffix.
+// setFieldsFromKey sets the fields that are derived from the record's key. It also marks a check that needs a lease as
+// critical; decodeCatalog restores the stored status if it finds the check's alive key.
 func (r *checkRecord) setFieldsFromKey(p recordPath, kv client.KeyValue) {
 	r.Node = p.machine
 	r.CheckID = p.checkID
 	r.ServiceTags = nonNil(r.ServiceTags)
-	r.CreateIndex, r.ModifyIndex = kv.CreateRevision, kv.ModRevision
+	r.CreateIndex = kv.CreateRevision
+	r.ModifyIndex = kv.ModRevision
 	r.storedCheck = r.check
+
 	if r.needsLease() && r.Status != probe.Critical {
-		r.Status, r.Output = probe.Critical, "TTL expired"
+		r.Status = probe.Critical
+		r.Output = "TTL expired"
 		if r.storedCheck.Output != "" {
 			r.Output += " (last output before timeout follows): " + r.storedCheck.Output
 		}
@@ -94,13 +113,13 @@ func (r *checkRecord) setFieldsFromKey(p recordPath, kv client.KeyValue) {
 // expired reports whether setFieldsFromKey has made the check critical.
 func (r *checkRecord) expired() bool { return r.Status != r.storedCheck.Status }
 
-// catalogNode returns a machine in the form of Consul's API, even if it was not registered itself.
+// catalogNode returns a machine as a Consul node. It synthesizes one if the machine was not explicitly registered.
 func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 	if node := cat.nodes[name]; node != nil {
 		return node
 	}
 
-	m := machine{name, name}
+	m := machine{name: name, addr: name}
 	for _, n := range s.node.Map().GetNodes() {
 		if n.Id == name {
 			m = machineOfNode(n)
@@ -113,7 +132,8 @@ func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 		if ip.To4() != nil {
 			kind = "ipv4"
 		}
-		tagged["lan_"+kind], tagged["wan_"+kind] = m.addr, m.addr
+		tagged["lan_"+kind] = m.addr
+		tagged["wan_"+kind] = m.addr
 	}
 
 	return &catalogNode{
@@ -128,16 +148,18 @@ func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 	}
 }
 
-// machineChecks returns the checks of a machine itself. Machines that were not registered, and nodes, also have
-// Consul's gossip check, which passes unless a record says otherwise: see nodehealth.go.
+// machineChecks returns the machine-level checks. Unregistered machines and kvd nodes also get Consul's gossip check,
+// which passes unless a record overrides it; see nodehealth.go.
 func (s *Server) machineChecks(cat *catalog, name string) []*check {
-	checks, hasGossipCheck := []*check{}, cat.nodes[name] != nil && !s.isNode(name)
+	checks := []*check{}
+	hasGossipCheck := cat.nodes[name] != nil && !s.isNode(name)
 	for _, r := range cat.checks[name] {
 		checks = append(checks, &r.check)
 		hasGossipCheck = hasGossipCheck || r.CheckID == gossipCheckID
 	}
+
 	if !hasGossipCheck {
-		checks = append([]*check{{
+		gossip := &check{
 			Node:        name,
 			CheckID:     gossipCheckID,
 			Name:        gossipCheckName,
@@ -146,12 +168,13 @@ func (s *Server) machineChecks(cat *catalog, name string) []*check {
 			ServiceTags: []string{},
 			CreateIndex: 1,
 			ModifyIndex: 1,
-		}}, checks...)
+		}
+		checks = append([]*check{gossip}, checks...)
 	}
 	return checks
 }
 
-// serviceChecks returns the checks that count for a service: its own and its machine's.
+// serviceChecks returns the checks that determine a service's health: its own and its machine's.
 func (s *Server) serviceChecks(cat *catalog, i *instance) []*check {
 	checks := s.machineChecks(cat, i.path.machine)
 	for _, r := range i.checks {
@@ -187,49 +210,53 @@ const consulService = "consul"
 
 func (s *Server) addConsulService(cat *catalog) {
 	for _, n := range s.node.Map().GetNodes() {
-		cat.services = append(cat.services, &instance{path: servicePath(consulService, n.Id, consulService), service: &service{
+		svc := &service{
 			ID:          consulService,
 			Service:     consulService,
 			Tags:        []string{},
 			Meta:        map[string]string{},
 			Port:        serverPort,
-			Weights:     weights{1, 1},
+			Weights:     weights{Passing: 1, Warning: 1},
 			CreateIndex: 1,
 			ModifyIndex: 1,
-		}})
+		}
+		path := servicePath(consulService, n.Id, consulService)
+		cat.services = append(cat.services, &instance{path: path, service: svc})
 	}
 }
 
-// respondForService returns the response that show makes from the service in the path and its machines. It is a blocking
-// query if the caller wants one.
-func (c *call) respondForService(show func(*catalog) any) (any, error) {
+// respondForService reads the service named in the path and its machines, and builds the response with render. It supports
+// blocking queries.
+func (c *call) respondForService(render func(*catalog) any) (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing service name")
 	}
-	now, err := c.blockingRead(prefixSpan(c.keyLayout.servicePrefix(c.pathSuffix)).union(c.keyLayout.machinesSpan()))
+	serviceKeys := prefixSpan(c.keyLayout.servicePrefix(c.pathSuffix))
+	snap, err := c.blockingRead(serviceKeys.union(c.keyLayout.machinesSpan()))
 	if err != nil {
 		return nil, err
 	}
-	return c.shareResponse(now, func() any {
-		cat := c.keyLayout.decodeCatalog(now.kvs)
+
+	return c.shareResponse(snap, func() any {
+		cat := c.keyLayout.decodeCatalog(snap.kvs)
 		if strings.EqualFold(c.pathSuffix, consulService) {
 			c.addConsulService(cat)
 		}
-		return show(cat)
+		return render(cat)
 	}), nil
 }
 
 // respondFromCatalog is like respondForService, for the whole catalog.
-func (c *call) respondFromCatalog(show func(*catalog) any) (any, error) {
-	now, err := c.blockingRead(c.keyLayout.catalogSpan())
+func (c *call) respondFromCatalog(render func(*catalog) any) (any, error) {
+	snap, err := c.blockingRead(c.keyLayout.catalogSpan())
 	if err != nil {
 		return nil, err
 	}
-	return c.shareResponse(now, func() any { return show(c.wholeCatalog(now)) }), nil
+	return c.shareResponse(snap, func() any { return render(c.wholeCatalog(snap)) }), nil
 }
 
-func (c *call) wholeCatalog(now snapshot) *catalog {
-	cat := c.keyLayout.decodeCatalog(now.kvs)
+func (c *call) wholeCatalog(snap snapshot) *catalog {
+	cat := c.keyLayout.decodeCatalog(snap.kvs)
 	c.addConsulService(cat)
 	return cat
 }
@@ -237,7 +264,7 @@ func (c *call) wholeCatalog(now snapshot) *catalog {
 // machineCatalog reads the machine with its services and checks. It takes their keys from the directory, so it has to
 // read them at the revision of the directory.
 func (c *call) machineCatalog(name string) (*catalog, error) {
-	// The directory may be ahead of the last write. With its revision as the index, later indexes could seem to go back.
+	// The directory may be ahead of the last write. Using its revision as the index could make later indexes go backwards.
 	index, err := c.client.GetWithInfo(c.ctx, c.keyLayout.catalogSpan().from, client.Instant())
 	if err != nil {
 		return nil, err
@@ -252,8 +279,9 @@ func (c *call) machineCatalog(name string) (*catalog, error) {
 	for _, p := range services {
 		keys = append(keys, c.keyLayout.recordKey(p))
 	}
-	for _, l := range checks {
-		keys = append(keys, c.keyLayout.recordKey(l.recordPath), c.keyLayout.recordKey(l.recordPath)+aliveSuffix)
+	for _, chk := range checks {
+		key := c.keyLayout.recordKey(chk.recordPath)
+		keys = append(keys, key, key+aliveSuffix)
 	}
 
 	var kvs []client.KeyValue
@@ -264,6 +292,7 @@ func (c *call) machineCatalog(name string) (*catalog, error) {
 		}
 		kvs = slices.AppendSeq(kvs, maps.Values(res.KVs))
 	}
+
 	slices.SortFunc(kvs, func(a, b client.KeyValue) int { return strings.Compare(a.Key, b.Key) })
 	c.setIndex(index.Revision)
 	return c.keyLayout.decodeCatalog(kvs), nil
@@ -396,28 +425,28 @@ func (c *call) listNodes() (any, error) {
 
 // showNode handles /v1/catalog/node/NAME.
 func (c *call) showNode() (any, error) {
-	a, services, err := c.nodeWithServices()
-	if a == nil || err != nil {
+	node, services, err := c.nodeWithServices()
+	if node == nil || err != nil {
 		return nil, err
 	}
 	byID := map[string]*service{}
 	for _, s := range services {
 		byID[s.ID] = s
 	}
-	return map[string]any{"Node": a, "Services": byID}, nil
+	return map[string]any{"Node": node, "Services": byID}, nil
 }
 
 // showNodeServices handles /v1/catalog/node-services/NAME.
 func (c *call) showNodeServices() (any, error) {
-	a, services, err := c.nodeWithServices()
-	if a == nil || err != nil {
+	node, services, err := c.nodeWithServices()
+	if node == nil || err != nil {
 		return nil, err
 	}
-	return map[string]any{"Node": a, "Services": services}, nil
+	return map[string]any{"Node": node, "Services": services}, nil
 }
 
-// nodeWithServices returns the machine in the path and its services. If there is no such machine, it has sent the
-// response and returns nil.
+// nodeWithServices returns the machine named in the path, and its services. If there is no such machine, it sends the
+// response itself and returns nil.
 func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 	if c.pathSuffix == "" {
 		return nil, nil, badRequest("Missing node name")
@@ -445,8 +474,8 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 	return c.catalogNode(cat, c.pathSuffix), services, nil
 }
 
-// readMachine reads a machine with its services and checks. A blocking query returns after any change of the catalog,
-// also on other machines.
+// readMachine reads a machine with its services and checks. A blocking query returns after any catalog change, even on
+// another machine.
 func (c *call) readMachine(name string) (*catalog, error) {
 	if c.waitIndex == 0 {
 		cat, err := c.machineCatalog(name)
@@ -456,11 +485,12 @@ func (c *call) readMachine(name string) (*catalog, error) {
 		}
 		return cat, err
 	}
-	now, err := c.blockingRead(c.keyLayout.catalogSpan())
+
+	snap, err := c.blockingRead(c.keyLayout.catalogSpan())
 	if err != nil {
 		return nil, err
 	}
-	cat := c.wholeCatalog(now)
+	cat := c.wholeCatalog(snap)
 	cat.keepOnlyMachine(name)
 	return cat, nil
 }

@@ -37,7 +37,7 @@ func (m *directoryMemory) apply(events []*client.Event) {
 	m.reservation.ForceResize(total)
 }
 
-// checkCatalogSpace returns an error if the catalog must not get a new record.
+// checkCatalogSpace returns an error if the catalog is too large to accept a new record.
 func (s *Server) checkCatalogSpace() error {
 	limit := s.memory.Budget.Limit() / catalogDivisor
 	if s.catalogMemory.Used() < limit {

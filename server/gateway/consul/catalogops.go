@@ -13,7 +13,7 @@ type catalogOperation interface {
 	// describe returns the verb, the kind and name of the object for error messages, and the index that the caller
 	// expects.
 	describe() (verb, kind, name string, index uint64)
-	// readCurrent returns the present state of the object; nil: it does not exist.
+	// readCurrent returns the current state of the object, or nil if it does not exist.
 	readCurrent(t *catalogTx) (*txnResult, error)
 	put(t *catalogTx) error
 	remove(t *catalogTx) error
@@ -21,17 +21,17 @@ type catalogOperation interface {
 
 // executeOperation executes an operation and returns its result, or nil if it has none. An httpError rejects the
 // operation.
-func (t *catalogTx) executeOperation(o catalogOperation) (*txnResult, error) {
+func (t *catalogTx) executeOperation(op catalogOperation) (*txnResult, error) {
 	if err := t.loadDirectory(); err != nil {
 		return nil, err
 	}
 
-	verb, kind, name, index := o.describe()
-	old, err := o.readCurrent(t)
+	verb, kind, name, index := op.describe()
+	old, err := op.readCurrent(t)
 	if err != nil {
 		return nil, err
 	}
-	modified, created := uint64(0), uint64(0)
+	var modified, created uint64
 	if old != nil {
 		modified, created = *old.modified, *old.created
 	}
@@ -44,10 +44,10 @@ func (t *catalogTx) executeOperation(o catalogOperation) (*txnResult, error) {
 	case verb == "cas" && !matchesIndex(index, old != nil, modified):
 		return nil, serverError("failed to set %s, index is stale", name)
 	case verb == "set", verb == "cas":
-		if err := o.put(t); err != nil {
+		if err := op.put(t); err != nil {
 			return nil, err
 		}
-		result, err := o.readCurrent(t)
+		result, err := op.readCurrent(t)
 		if err == nil {
 			*result.created = created
 		}
@@ -57,7 +57,7 @@ func (t *catalogTx) executeOperation(o catalogOperation) (*txnResult, error) {
 	case verb == "delete" && old == nil:
 		return nil, nil
 	case verb == "delete", verb == "delete-cas":
-		return nil, o.remove(t)
+		return nil, op.remove(t)
 	}
 	return nil, serverError("unknown %s operation: %s", kind, verb)
 }
@@ -77,11 +77,15 @@ func (o *nodeOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 	if err != nil {
 		return nil, err
 	}
-	if services, checks, _ := t.dir.recordsOnMachine(name); cat.nodes[name] == nil && !t.isNode(name) && len(services)+len(checks) == 0 {
+
+	services, checks, _ := t.dir.recordsOnMachine(name)
+	isKnown := cat.nodes[name] != nil || t.isNode(name)
+	hasRecords := len(services)+len(checks) > 0
+	if !isKnown && !hasRecords {
 		return nil, nil
 	}
-	a := t.catalogNode(cat, name)
-	return &txnResult{Node: a, created: &a.CreateIndex, modified: &a.ModifyIndex}, nil
+	node := t.catalogNode(cat, name)
+	return &txnResult{Node: node, created: &node.CreateIndex, modified: &node.ModifyIndex}, nil
 }
 
 func (o *nodeOperation) put(t *catalogTx) error {
@@ -122,8 +126,9 @@ func (o *nodeOperation) remove(t *catalogTx) error {
 }
 
 type serviceOperation struct {
-	Verb, Node string
-	Service    serviceDefinition
+	Verb    string
+	Node    string
+	Service serviceDefinition
 }
 
 func (o *serviceOperation) id() idOnMachine {
@@ -139,8 +144,8 @@ func (o *serviceOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 	if s == nil || err != nil {
 		return nil, err
 	}
-	now := &healthService{service: *s.service}
-	return &txnResult{Service: now, created: &now.CreateIndex, modified: &now.ModifyIndex}, nil
+	current := &healthService{service: *s.service}
+	return &txnResult{Service: current, created: &current.CreateIndex, modified: &current.ModifyIndex}, nil
 }
 
 func (o *serviceOperation) put(t *catalogTx) error {
@@ -155,11 +160,14 @@ func (o *serviceOperation) put(t *catalogTx) error {
 
 	p := servicePath(s.Service, o.Node, s.ID)
 	old, oldPath, err := t.readService(o.id(), o.Service.Service)
-	if err == nil && old != nil && oldPath != p { // ids are unique on a machine
-		err = t.delete(t.keyLayout.subtreeSpan(oldPath))
-	}
 	if err != nil {
 		return err
+	}
+	// IDs are unique on a machine, so replace a service that has the same ID under another name.
+	if old != nil && oldPath != p {
+		if err := t.delete(t.keyLayout.subtreeSpan(oldPath)); err != nil {
+			return err
+		}
 	}
 
 	t.services[o.id()] = p
@@ -199,50 +207,50 @@ func (o *checkOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 }
 
 func (o *checkOperation) put(t *catalogTx) error {
-	k := o.Check
-	k.CheckID = o.id().id
-	k.Status = cmp.Or(k.Status, probe.Critical)
-	k.CreateIndex = 0
-	k.ModifyIndex = 0
+	chk := o.Check
+	chk.CheckID = o.id().id
+	chk.Status = cmp.Or(chk.Status, probe.Critical)
+	chk.CreateIndex = 0
+	chk.ModifyIndex = 0
 	switch {
-	case k.CheckID == "":
+	case chk.CheckID == "":
 		return serverError("Must provide a name or an ID for a check")
-	case !isValidStatus(k.Status):
-		return serverError("Invalid check status: '%s'", k.Status)
-	case !t.hasNode(k.Node):
+	case !isValidStatus(chk.Status):
+		return serverError("Invalid check status: '%s'", chk.Status)
+	case !t.hasNode(chk.Node):
 		return serverError("Missing node registration")
 	}
 
-	p := recordPath{machine: k.Node}
-	if k.ServiceID != "" {
-		s, ownerPath, err := t.readService(idOnMachine{k.Node, k.ServiceID}, "")
+	path := recordPath{machine: chk.Node}
+	if chk.ServiceID != "" {
+		s, ownerPath, err := t.readService(idOnMachine{chk.Node, chk.ServiceID}, "" /* name */)
 		if err != nil {
 			return err
 		}
 		if s == nil {
 			return serverError("Missing service registration")
 		}
-		p = ownerPath
+		path = ownerPath
 	}
-	p.checkID = k.CheckID
+	path.checkID = chk.CheckID
 
-	r, oldPath, err := t.readCheck(o.id(), o.Check.ServiceID)
+	record, oldPath, err := t.readCheck(o.id(), o.Check.ServiceID)
 	switch {
 	case err != nil:
 		return err
-	case r == nil:
-		r = new(checkRecord)
-	case oldPath != p:
+	case record == nil:
+		record = new(checkRecord)
+	case oldPath != path:
 		if err := o.remove(t); err != nil {
 			return err
 		}
-		r = new(checkRecord)
+		record = new(checkRecord)
 	}
 
-	k.Type = cmp.Or(k.Type, typeOf(k.Definition), r.Type)
-	r.check = k // Target, TTL and the other stored fields do not change
-	t.checks[o.id()] = p
-	return t.put(p, r)
+	chk.Type = cmp.Or(chk.Type, typeOf(chk.Definition), record.Type)
+	record.check = chk // Target, TTL and the other stored fields do not change
+	t.checks[o.id()] = path
+	return t.put(path, record)
 }
 
 func (o *checkOperation) remove(t *catalogTx) error {
@@ -253,16 +261,22 @@ func (o *checkOperation) remove(t *catalogTx) error {
 	return t.delete(suffixedKeySpan(t.keyLayout.recordKey(p)))
 }
 
-// typeOf returns the type of a check with this definition; empty: unknown.
+// typeOf returns the check type that a definition implies, or "" if it is unknown.
 func typeOf(definition rawObject) string {
 	var targets struct{ HTTP, TCP, UDP, GRPC, OSService string }
 	_ = json.Unmarshal(definition, &targets) // the definition may be any object
-	for _, kind := range []struct{ target, name string }{
-		{targets.HTTP, "http"}, {targets.TCP, "tcp"}, {targets.UDP, "udp"}, {targets.GRPC, "grpc"}, {targets.OSService, "os_service"},
-	} {
-		if kind.target != "" {
-			return kind.name
-		}
+
+	switch {
+	case targets.HTTP != "":
+		return "http"
+	case targets.TCP != "":
+		return "tcp"
+	case targets.UDP != "":
+		return "udp"
+	case targets.GRPC != "":
+		return "grpc"
+	case targets.OSService != "":
+		return "os_service"
 	}
 	return ""
 }

@@ -4,8 +4,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// catalogRegistration is the request to register a machine, with a service and checks. Unlike registrations at an
-// agent, it is for any machine. Applications use it to copy other catalogs, and to report the health of external services.
+// catalogRegistration is a request to register a machine, with a service and checks. Unlike an agent registration, it can
+// target any machine. Applications use it to sync other catalogs, and to report the health of external services.
 type catalogRegistration struct {
 	catalogNode // only ID, Node, Address and TaggedAddresses are in the request
 
@@ -39,9 +39,9 @@ func (c *call) registerInCatalog() (any, error) {
 	if req.Check != nil {
 		req.Checks = append(req.Checks, *req.Check)
 	}
-	for _, k := range req.Checks {
-		k.Node = req.Node
-		ops = append(ops, &checkOperation{Verb: "set", Check: k})
+	for _, chk := range req.Checks {
+		chk.Node = req.Node
+		ops = append(ops, &checkOperation{Verb: "set", Check: chk})
 	}
 
 	revision, err := c.client.Transact(c.ctx, func(tx *client.Tx) error {
@@ -54,8 +54,8 @@ func (c *call) registerInCatalog() (any, error) {
 		if req.SkipNodeUpdate && catalog.hasNode(req.Node) {
 			pending = ops[1:]
 		}
-		for _, o := range pending {
-			if _, err := catalog.executeOperation(o); err != nil {
+		for _, op := range pending {
+			if _, err := catalog.executeOperation(op); err != nil {
 				return err
 			}
 		}
@@ -80,7 +80,7 @@ func (c *call) deregisterFromCatalog() (any, error) {
 		return nil, serverError("Must provide node")
 	}
 
-	d, err := c.freshDirectory()
+	dir, err := c.freshDirectory()
 	if err != nil {
 		return nil, err
 	}
@@ -88,15 +88,15 @@ func (c *call) deregisterFromCatalog() (any, error) {
 	var spans []span
 	switch {
 	case req.ServiceID != "":
-		if s, ok := d.exactService(recordPath{machine: req.Node, id: req.ServiceID}); ok {
+		if s, ok := dir.exactService(recordPath{machine: req.Node, id: req.ServiceID}); ok {
 			spans = append(spans, c.keyLayout.subtreeSpan(s.recordPath))
 		}
 	case req.CheckID != "":
-		if k, ok := d.exactCheck(recordPath{machine: req.Node, checkID: req.CheckID}); ok {
-			spans = append(spans, suffixedKeySpan(c.keyLayout.recordKey(k.recordPath)))
+		if chk, ok := dir.exactCheck(recordPath{machine: req.Node, checkID: req.CheckID}); ok {
+			spans = append(spans, suffixedKeySpan(c.keyLayout.recordKey(chk.recordPath)))
 		}
 	default:
-		spans = d.machineSpans(req.Node)
+		spans = dir.machineSpans(req.Node)
 	}
 	return true, c.deleteSpans(spans...)
 }

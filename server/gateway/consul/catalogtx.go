@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// catalogTx changes the catalog in a transaction. It finds the keys of objects with the directory, and then reads them
-// in the transaction. So if others change them meanwhile, the transaction is retried.
+// catalogTx changes the catalog in a transaction. It looks up the keys of objects in the directory, and then reads them in
+// the transaction, so a concurrent change causes a retry.
 type catalogTx struct {
 	*call
 	tx       rangeTxn
@@ -19,7 +19,13 @@ type catalogTx struct {
 }
 
 func (c *call) catalogIn(tx rangeTxn) *catalogTx {
-	return &catalogTx{call: c, tx: tx, nodes: make(map[string]bool), services: make(map[idOnMachine]recordPath), checks: make(map[idOnMachine]recordPath)}
+	return &catalogTx{
+		call:     c,
+		tx:       tx,
+		nodes:    make(map[string]bool),
+		services: make(map[idOnMachine]recordPath),
+		checks:   make(map[idOnMachine]recordPath),
+	}
 }
 
 // loadDirectory sets dir. Transactions without operations on the catalog do not need it.
@@ -40,9 +46,8 @@ func (t *catalogTx) hasNode(name string) bool {
 	return err == nil || t.isNode(name) || t.dir.hasNode(name)
 }
 
-// readService reads a service, and returns its path. The service is nil if it does not exist. If the request has the
-// service's name, readService also reads the key for that name, so that the transaction conflicts with a creation that the
-// directory lacks.
+// readService returns a service and its path. The service is nil if it does not exist. If name is set, readService also
+// reads the key for that name, so that the transaction conflicts with a registration that the directory has not seen yet.
 func (t *catalogTx) readService(ref idOnMachine, name string) (*instance, recordPath, error) {
 	p, ok := t.services[ref]
 	if !ok {
@@ -67,28 +72,28 @@ func (t *catalogTx) readServiceAt(p recordPath) (*instance, recordPath, error) {
 	return cat.services[0], p, nil
 }
 
-// readCheck is like readService, for a check. serviceID is the one in the request.
+// readCheck is like readService, for a check. serviceID comes from the request.
 func (t *catalogTx) readCheck(ref idOnMachine, serviceID string) (*checkRecord, recordPath, error) {
-	p, written := t.checks[ref]
-	if l, ok := t.dir.exactCheck(recordPath{machine: ref.machine, checkID: ref.id}); ok && !written {
-		p = l.recordPath
+	path, written := t.checks[ref]
+	if stored, ok := t.dir.exactCheck(recordPath{machine: ref.machine, checkID: ref.id}); ok && !written {
+		path = stored.recordPath
 	}
-	r, p, err := t.readCheckAt(p)
-	if r != nil || err != nil {
-		return r, p, err
+	record, path, err := t.readCheckAt(path)
+	if record != nil || err != nil {
+		return record, path, err
 	}
 
 	// Read the key at which the request would create the check.
-	p = recordPath{machine: ref.machine}
+	path = recordPath{machine: ref.machine}
 	if serviceID != "" {
 		var s *instance
-		s, p, err = t.readService(idOnMachine{ref.machine, serviceID}, "")
+		s, path, err = t.readService(idOnMachine{ref.machine, serviceID}, "" /* name */)
 		if s == nil {
-			return nil, p, err
+			return nil, path, err
 		}
 	}
-	p.checkID = ref.id
-	return t.readCheckAt(p)
+	path.checkID = ref.id
+	return t.readCheckAt(path)
 }
 
 func (t *catalogTx) readCheckAt(p recordPath) (*checkRecord, recordPath, error) {
@@ -98,7 +103,8 @@ func (t *catalogTx) readCheckAt(p recordPath) (*checkRecord, recordPath, error) 
 
 	owner := p
 	owner.checkID = ""
-	cat, err := t.readCatalog(t.keyLayout.recordKey(owner), t.keyLayout.recordKey(p), t.keyLayout.recordKey(p)+aliveSuffix)
+	key := t.keyLayout.recordKey(p)
+	cat, err := t.readCatalog(t.keyLayout.recordKey(owner), key, key+aliveSuffix)
 	if err != nil {
 		return nil, p, err
 	}
@@ -127,17 +133,21 @@ func (t *catalogTx) readCatalog(keys ...string) (*catalog, error) {
 	return t.keyLayout.decodeCatalog(kvs), nil
 }
 
-// put writes a record, unless the record is already the same: many applications repeat their registration.
+// put writes a record unless it is unchanged, because many applications re-register periodically.
 func (t *catalogTx) put(p recordPath, v any) error {
-	key, value := t.keyLayout.recordKey(p), encodeJSON(v)
+	key := t.keyLayout.recordKey(p)
+	value := encodeJSON(v)
 	old, err := t.tx.Get(key)
 	if err != nil && !errors.Is(err, client.ErrNotFound) {
 		return err
 	}
-	if full := t.checkCatalogSpace(); full != nil && err != nil {
-		return full
+	exists := err == nil
+
+	if err := t.checkCatalogSpace(); err != nil && !exists {
+		return err
 	}
-	if err == nil && string(old.Value) == string(value) {
+	if exists && string(old.Value) == string(value) {
+		// Skip the write only for a caller who is allowed to make it.
 		if allowed, err := t.mayWrite(key); allowed || err != nil {
 			return err
 		}
@@ -147,10 +157,13 @@ func (t *catalogTx) put(p recordPath, v any) error {
 
 func (t *catalogTx) delete(keys span) error {
 	kvs, err := readRangeIn(t.tx, keys)
+	if err != nil {
+		return err
+	}
 	for _, kv := range kvs {
-		if err == nil {
-			err = t.tx.Delete(kv.Key)
+		if err := t.tx.Delete(kv.Key); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }

@@ -22,18 +22,18 @@ const (
 	tickInterval = 250 * time.Millisecond
 	// eligibilityInterval is how often the runner updates checkRunner.eligible and the health of nodes.
 	eligibilityInterval = time.Second
-	// maxNodeChecks bounds the checks of a datacenter that nodes make.
+	// maxNodeChecks bounds the number of checks that nodes run for a datacenter.
 	maxNodeChecks = 10_000
-	// maxFastCalls bounds the concurrent calls. A call that takes longer than slowCallTime, or did so the last time,
-	// counts against maxSlowCalls instead, so that services that hang do not delay the checks of others. maxConcurrentWrites
-	// bounds the concurrent jobs that call no service.
+	// maxFastCalls bounds concurrent probes. A probe that exceeds slowCallTime, or did so last time, counts against
+	// maxSlowCalls instead, so that hung services do not delay other checks. maxConcurrentWrites bounds the concurrent jobs
+	// that only write to the cluster.
 	maxFastCalls        = 256
 	maxSlowCalls        = 2048
 	slowCallTime        = 500 * time.Millisecond
 	maxConcurrentWrites = 64
 	// lateWarningInterval bounds how often the log warns of late checks.
 	lateWarningInterval = time.Minute
-	// writeTimeout bounds an access to the cluster for a check.
+	// writeTimeout bounds each cluster request that the runner makes.
 	writeTimeout = 5 * time.Second
 )
 
@@ -47,18 +47,20 @@ type checkRunner struct {
 	*Server
 	ctx context.Context //nolint:containedctx // canceled when the node stops or loses leadership
 
-	saveStatus func(login gateway.Login, l *directoryCheck, status probe.Status, output string) // writeStatus, except in tests
+	// saveStatus is writeStatus, except in tests.
+	saveStatus func(login gateway.Login, chk *directoryCheck, status probe.Status, output string)
 	jobs       sync.WaitGroup
 	lateLog    loglimit.Limiter // rate-limits warnings about late checks
 
-	eligibilityChecked time.Time // only tick uses it and eligible
-	eligible           bool      // result of isEligible
+	// Only tick accesses these fields.
+	eligibilityChecked time.Time
+	eligible           bool // result of isEligible
 
 	mu        sync.Mutex // guards the following fields
 	states    map[idOnMachine]*checkState
 	fastCalls workQueue
 	slowCalls workQueue // see maxFastCalls
-	writes    workQueue // jobs that call no service
+	writes    workQueue // jobs that do not probe a service
 }
 
 func newCheckRunner(s *Server) *checkRunner {
@@ -77,19 +79,19 @@ func newCheckRunner(s *Server) *checkRunner {
 // idOnMachine identifies a service or a check: IDs are unique on a machine.
 type idOnMachine struct{ machine, id string }
 
-// checkState is what the runner remembers of a check.
+// checkState is the runner's scheduling state for one check.
 type checkState struct {
 	path            recordPath
 	interval        time.Duration
 	dueTime         time.Time
-	queue           *workQueue // queue of the running job; nil: no job runs
+	queue           *workQueue // queue of the running job, or nil if idle
 	started         time.Time  // start of the last job
 	ended           time.Time  // end of the last job
 	lastCallWasSlow bool       // the last call took longer than slowCallTime
 	rejectionLogged bool       // a warning was logged that no user is authorized to run the check
 	successes       int        // successful calls since the last failure
 	failures        int        // failed calls since the last success
-	criticalSince   time.Time  // when this node first saw the check critical; zero: it is not critical
+	criticalSince   time.Time  // when this node first saw the check critical; zero otherwise
 	resetRevision   uint64     // the directoryCheck.resetRevision to which criticalSince applies
 }
 
@@ -97,7 +99,7 @@ type checkState struct {
 // cancels the runner's probes and writes: a partitioned node would otherwise store its timeouts when it returns. The runner
 // cannot detect this itself, because a partition blocks its tick.
 func (s *Server) runChecksWhileLeader() {
-	for s.awaitLeadership(true) {
+	for s.awaitLeadership(true /* want */) {
 		s.runChecksUntilDeposed()
 	}
 }
@@ -109,7 +111,7 @@ func (s *Server) runChecksUntilDeposed() {
 	k := newCheckRunner(s)
 	k.ctx = ctx
 	s.background.Go(k.run)
-	s.awaitLeadership(false)
+	s.awaitLeadership(false /* want */)
 }
 
 // awaitLeadership waits until isLeader returns want. It returns false if the server stops first.
@@ -122,7 +124,7 @@ func (s *Server) awaitLeadership(want bool) bool {
 	return false
 }
 
-// run makes checks until ctx is canceled.
+// run executes checks until ctx is canceled.
 func (k *checkRunner) run() {
 	ticker := time.NewTicker(tickInterval)
 	defer ticker.Stop()
@@ -141,25 +143,26 @@ func (k *checkRunner) run() {
 func (k *checkRunner) tick(now time.Time) {
 	ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
 	defer cancel()
-	d, err := k.directoryFor(ctx, k.nodeLogin(), 0)
+	dir, err := k.directoryFor(ctx, k.nodeLogin(), 0 /* revision */)
 	if err != nil {
 		return // the next tick tries again
 	}
 
-	if now.Sub(k.eligibilityChecked) >= eligibilityInterval && !d.isEmpty() {
-		k.eligibilityChecked, k.eligible = now, k.isEligible(ctx)
+	if now.Sub(k.eligibilityChecked) >= eligibilityInterval && !dir.isEmpty() {
+		k.eligibilityChecked = now
+		k.eligible = k.isEligible(ctx)
 		if k.eligible {
-			k.updateNodeHealth(ctx, d)
+			k.updateNodeHealth(ctx, dir)
 		}
 	}
 
 	var checks []*directoryCheck
 	if k.eligible {
-		checks = d.checksForNodes()
+		checks = dir.checksForNodes()
 	}
 	var health map[aliasTarget]probe.Status
-	if slices.ContainsFunc(checks, func(l *directoryCheck) bool { return l.Alias != nil }) {
-		health = d.worstStatuses()
+	if slices.ContainsFunc(checks, func(chk *directoryCheck) bool { return chk.Alias != nil }) {
+		health = dir.worstStatuses()
 	}
 	k.schedule(now, checks, health)
 }
@@ -176,35 +179,43 @@ func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health m
 
 	seen := make(map[idOnMachine]bool)
 	late := 0
-	for _, l := range checks {
-		id := idOnMachine{l.machine, l.checkID}
-		c := k.states[id]
-		if c == nil || c.path != l.recordPath || c.interval != l.Every {
-			c = &checkState{path: l.recordPath, interval: l.Every, dueTime: now, ended: now}
-			// An older registration means that this node is taking over from another, so spread out the checks.
-			if now.Sub(client.TimeOf(l.recordRevision)) > l.Every {
-				c.dueTime = now.Add(rand.N(l.Every + 1))
+	for _, chk := range checks {
+		id := idOnMachine{chk.machine, chk.checkID}
+		state := k.states[id]
+		if state == nil || state.path != chk.recordPath || state.interval != chk.Every {
+			state = &checkState{
+				path:     chk.recordPath,
+				interval: chk.Every,
+				dueTime:  now,
+				ended:    now,
 			}
-			k.states[id] = c
+			// An older registration means that this node is taking over from another, so spread out the checks.
+			if now.Sub(client.TimeOf(chk.recordRevision)) > chk.Every {
+				state.dueTime = now.Add(rand.N(chk.Every + 1))
+			}
+			k.states[id] = state
 		}
 
 		seen[id] = true
-		k.scheduleCheck(l, c, now, health)
-		if l.Target != nil && c.queue == nil && min(now.Sub(c.dueTime), now.Sub(c.ended)) > l.Every {
+		k.scheduleCheck(chk, state, now, health)
+		awaitsProbe := chk.Target != nil && state.queue == nil
+		overdueBy := min(now.Sub(state.dueTime), now.Sub(state.ended))
+		if awaitsProbe && overdueBy > chk.Every {
 			late++
 		}
 	}
 
-	for id, c := range k.states {
-		k.moveToSlowCalls(c, now)
-		if !seen[id] && c.queue == nil {
+	for id, state := range k.states {
+		k.moveToSlowCalls(state, now)
+		if !seen[id] && state.queue == nil {
 			delete(k.states, id)
 		}
 	}
 
 	if late > 0 {
 		if _, ok := k.lateLog.Allow(now, lateWarningInterval); ok {
-			k.log.Warn("health checks are overdue and keep their last status: use longer intervals, or shorter timeouts if services hang", "checks", late)
+			k.log.Warn("health checks are overdue and keep their last status: use longer intervals, or shorter timeouts if services hang",
+				"checks", late)
 		}
 	}
 	k.startAllJobs()
@@ -215,80 +226,94 @@ func (s *Server) isLeader() bool {
 }
 
 // scheduleCheck queues the job that is due for a check, if there is one. mu is held.
-func (k *checkRunner) scheduleCheck(l *directoryCheck, c *checkState, now time.Time, health map[aliasTarget]probe.Status) {
+func (k *checkRunner) scheduleCheck(chk *directoryCheck, state *checkState, now time.Time, health map[aliasTarget]probe.Status) {
 	switch {
-	case l.currentStatus() != probe.Critical:
-		c.criticalSince = time.Time{}
-	case c.criticalSince.IsZero(), c.resetRevision != l.resetRevision:
-		c.criticalSince = now
-		c.resetRevision = l.resetRevision
+	case chk.currentStatus() != probe.Critical:
+		state.criticalSince = time.Time{}
+	case state.criticalSince.IsZero(), state.resetRevision != chk.resetRevision:
+		state.criticalSince = now
+		state.resetRevision = chk.resetRevision
 	}
 
+	autoDeregisters := chk.DeregisterAfter != 0 && chk.id != ""
+	criticalTooLong := !state.criticalSince.IsZero() && now.Sub(state.criticalSince) >= chk.DeregisterAfter
 	switch {
-	case c.queue != nil:
-	case l.DeregisterAfter != 0 && l.id != "" && !c.criticalSince.IsZero() && now.Sub(c.criticalSince) >= l.DeregisterAfter:
-		k.writes.add(c.criticalSince, c, func() { k.deregister(l, c) })
+	case state.queue != nil:
+	// A job is already running.
 
-	case l.Target != nil && !now.Before(c.dueTime):
+	case autoDeregisters && criticalTooLong:
+		k.writes.add(state.criticalSince, state, func() { k.deregister(chk, state) })
+
+	case chk.Target != nil && !now.Before(state.dueTime):
 		calls := &k.fastCalls
-		if c.lastCallWasSlow {
+		if state.lastCallWasSlow {
 			calls = &k.slowCalls
 		}
-		calls.add(c.dueTime, c, func() { k.runCheck(l, c) })
-		if l.aliveLease != 0 && now.Sub(c.ended) >= 2*l.Every { // the status expires soon: see statusValidIntervals
-			k.writes.add(c.dueTime, c, func() { k.renewStatus(l, c) })
+		calls.add(state.dueTime, state, func() { k.runCheck(chk, state) })
+		// Renew a status that would expire before the probe runs; see statusValidIntervals.
+		if chk.aliveLease != 0 && now.Sub(state.ended) >= 2*chk.Every {
+			k.writes.add(state.dueTime, state, func() { k.renewStatus(chk, state) })
 		}
 
-	case l.Alias != nil && !now.Before(c.dueTime):
-		if status, output := l.Alias.statusFrom(health); status != l.Status || l.Output == "" {
-			k.writes.add(c.dueTime, c, func() { k.updateAlias(l, c, status, output) })
+	case chk.Alias != nil && !now.Before(state.dueTime):
+		if status, output := chk.Alias.statusFrom(health); status != chk.Status || chk.Output == "" {
+			k.writes.add(state.dueTime, state, func() { k.updateAlias(chk, state, status, output) })
 		}
 	}
 }
 
 // deregister removes the service of a check, if the check is still critical.
-func (k *checkRunner) deregister(l *directoryCheck, c *checkState) {
+func (k *checkRunner) deregister(chk *directoryCheck, state *checkState) {
 	k.mu.Lock()
-	c.criticalSince = time.Now() // if this attempt fails, wait as long again before the next one
+	// Restart the countdown, as a backoff in case this attempt fails.
+	state.criticalSince = time.Now()
 	k.mu.Unlock()
 
-	login, ok := k.authorize(l, c)
+	login, ok := k.authorize(chk, state)
 	if !ok {
 		return
 	}
 
-	key, subtree := k.keyLayout.recordKey(l.recordPath), k.keyLayout.subtreeSpan(l.recordPath)
-	k.log.Info("removing a service that has been critical for too long", "service", l.service, "id", l.id, "host", l.machine, "check", l.checkID)
-	k.writeAs(login, l, func(ctx context.Context, kvc *client.Client) (uint64, error) {
+	key := k.keyLayout.recordKey(chk.recordPath)
+	subtree := k.keyLayout.subtreeSpan(chk.recordPath)
+	k.log.Info("removing a service that has been critical for too long",
+		"service", chk.service, "id", chk.id, "host", chk.machine, "check", chk.checkID)
+	k.writeAs(login, chk, func(ctx context.Context, kvc *client.Client) (uint64, error) {
 		res, err := kvc.Txn(ctx, client.Txn{
-			If:   []client.Compare{client.IfModRevision(key, client.Equal, l.recordRevision), client.IfLease(key+aliveSuffix, client.Equal, 0)},
+			If: []client.Compare{
+				client.IfModRevision(key, client.Equal, chk.recordRevision),
+				client.IfLease(key+aliveSuffix, client.Equal, 0),
+			},
 			Then: []client.Op{client.OpDeleteRange(client.From(subtree.from), client.To(subtree.to))},
 		})
 		return res.Revision, err
 	})
 }
 
-// authorize returns the login with which the runner works for a check. ok is false if the check's registration does not
-// authorize that: see loginFor.
-func (k *checkRunner) authorize(l *directoryCheck, c *checkState) (login gateway.Login, ok bool) {
+// authorize returns the login that the runner uses on behalf of a check. ok is false if the check's owner cannot be
+// verified; see loginFor.
+func (k *checkRunner) authorize(chk *directoryCheck, state *checkState) (login gateway.Login, ok bool) {
 	ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
 	defer cancel()
-	login, ok, err := k.loginFor(ctx, l)
+	login, ok, err := k.loginFor(ctx, chk)
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if !ok && !c.rejectionLogged && k.ctx.Err() == nil {
+	if !ok && !state.rejectionLogged && k.ctx.Err() == nil {
 		k.log.Warn("skipping a health check whose owner cannot be verified: register it again through a node with a certificate",
-			"service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
+			"service", chk.service, "id", chk.id, "host", chk.machine, "check", chk.checkID, "error", err)
 	}
-	c.rejectionLogged = !ok
+	state.rejectionLogged = !ok
 	return login, ok
 }
 
-// writeAs calls write with the client for a login, and logs an error.
-func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func(ctx context.Context, kvc *client.Client) (revision uint64, err error)) {
+// writeAs calls write with the client for a login, and logs any error.
+func (k *checkRunner) writeAs(
+	login gateway.Login, chk *directoryCheck, write func(ctx context.Context, kvc *client.Client) (revision uint64, err error),
+) {
 	kvc, release, err := k.clients.Acquire(login)
 	if err == nil {
-		defer release(false)
+		defer release(false /* rejected */)
 		ctx, cancel := context.WithTimeout(k.ctx, writeTimeout)
 		defer cancel()
 		var revision uint64
@@ -296,7 +321,8 @@ func (k *checkRunner) writeAs(login gateway.Login, l *directoryCheck, write func
 		k.recordWrite(revision)
 	}
 	if err != nil && k.ctx.Err() == nil {
-		k.log.Warn("failed to store the status of a health check", "service", l.service, "id", l.id, "host", l.machine, "check", l.checkID, "error", err)
+		k.log.Warn("failed to store the status of a health check",
+			"service", chk.service, "id", chk.id, "host", chk.machine, "check", chk.checkID, "error", err)
 	}
 }
 
@@ -311,12 +337,15 @@ func (k *checkRunner) isEligible(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
-	defer release(false)
+	defer release(false /* rejected */)
 
 	kv, err := kvc.Get(ctx, string(k.keyLayout)+kvdpb.MirrorCursorKey)
 	if err != nil {
 		return errors.Is(err, client.ErrNotFound)
 	}
 	var cursor struct{ State string }
-	return json.Unmarshal(kv.Value, &cursor) == nil && cursor.State == kvdpb.MirrorPromotedState
+	if err := json.Unmarshal(kv.Value, &cursor); err != nil {
+		return false
+	}
+	return cursor.State == kvdpb.MirrorPromotedState
 }

@@ -18,7 +18,7 @@ import (
 const (
 	// minDeregisterAfter is the shortest time after which a critical service is removed, as in Consul.
 	minDeregisterAfter = time.Minute
-	// minInterval is the shortest interval between two calls for a check.
+	// minInterval is the shortest interval between two probes of a check.
 	minInterval = time.Second
 	maxPort     = 65_535
 	// maxServiceChecks bounds the checks of a service.
@@ -27,7 +27,8 @@ const (
 
 // serviceDefinition is the request to register a service.
 type serviceDefinition struct {
-	ID, Name          string
+	ID                string
+	Name              string
 	Service           string // the name, in requests that change the catalog
 	ModifyIndex       uint64 // condition of the verbs cas and delete-cas in a transaction
 	Tags              []string
@@ -56,23 +57,32 @@ type meshDefinition struct{ SidecarService rawObject }
 
 // ignoredFields are accepted for compatibility, and have no effect.
 type ignoredFields struct {
-	Token, PeerName, Datacenter, ContentHash string // the token of the call counts
-	Proxy                                    rawObject
-	CreateIndex                              uint64
+	Token       string // the request's token applies instead
+	PeerName    string
+	Datacenter  string
+	ContentHash string
+	Proxy       rawObject
+	CreateIndex uint64
 }
 
 // checkDefinition is the request to register a check.
 type checkDefinition struct {
-	CheckID, ID, Name, Notes       string
+	CheckID, ID                    string
+	Name                           string
+	Notes                          string
 	Status                         probe.Status
 	ServiceID                      string
-	TTL, Interval, Timeout         duration
+	TTL                            duration
+	Interval                       duration
+	Timeout                        duration
 	DeregisterCriticalServiceAfter duration
 	SuccessBeforePassing           int
 	FailuresBeforeWarning          int
 	FailuresBeforeCritical         int
 
-	HTTP, Method, Body       string
+	HTTP                     string
+	Method                   string
+	Body                     string
 	Header                   map[string][]string
 	TCP, GRPC                string
 	TCPUseTLS, GRPCUseTLS    bool
@@ -89,12 +99,12 @@ type checkDefinition struct {
 	ProxyHTTP, ProxyGRPC     string
 }
 
-// duration is a text such as "10s", or a number of nanoseconds.
+// duration decodes from a string such as "10s", or from a number of nanoseconds.
 type duration time.Duration
 
 func (d *duration) UnmarshalJSON(data []byte) error {
 	var text string
-	if json.Unmarshal(data, &text) != nil {
+	if err := json.Unmarshal(data, &text); err != nil {
 		return json.Unmarshal(data, (*int64)(d))
 	}
 	if text == "" {
@@ -152,8 +162,8 @@ func withoutUnderscores[T any](data []byte) ([]byte, error) {
 	return encodeJSON(object), nil
 }
 
-// decodeStrict decodes JSON and returns an error for unknown fields. If a misspelt field were ignored, a service could be
-// without its check.
+// decodeStrict decodes JSON and rejects unknown fields. Ignoring a misspelled field could leave a service without its
+// check.
 func decodeStrict(data []byte, out any) error {
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
@@ -176,11 +186,14 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 	if err != nil {
 		return nil, nil, badRequest("Validation failed: %v", err)
 	}
-	w := weights{1, 1}
+	w := weights{Passing: 1, Warning: 1}
 	if d.Weights != nil && *d.Weights != (weights{}) {
 		w = *d.Weights
 	}
-	if w.Passing < 1 || w.Warning < 0 || w.Passing > 65535 || w.Warning > 65535 {
+	const maxWeight = 65535
+	validPassing := w.Passing >= 1 && w.Passing <= maxWeight
+	validWarning := w.Warning >= 0 && w.Warning <= maxWeight
+	if !validPassing || !validWarning {
 		return nil, nil, badRequest("Invalid Weights: Passing must be from 1 to 65535, and Warning from 0 to 65535")
 	}
 	if err := checkMeta(d.Meta); err != nil {
@@ -205,7 +218,8 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 		s.ID = s.Service
 	}
 
-	checks := slices.DeleteFunc(append(slices.Clone(d.Checks), d.Check), func(c *checkDefinition) bool { return c == nil })
+	checks := append(slices.Clone(d.Checks), d.Check)
+	checks = slices.DeleteFunc(checks, func(c *checkDefinition) bool { return c == nil })
 	if len(checks) > maxServiceChecks {
 		return nil, nil, badRequest("Invalid check: a service can have at most %d checks", maxServiceChecks)
 	}
@@ -215,7 +229,8 @@ func (d *serviceDefinition) toService() (*service, []*checkDefinition, error) {
 // port returns the port of a service. If the service has several, it is the default one, for applications that expect a
 // single port.
 func (d *serviceDefinition) port() (int, error) {
-	port, names := d.Port, make(map[string]bool)
+	port := d.Port
+	names := make(map[string]bool)
 	for _, p := range d.Ports {
 		switch {
 		case strings.TrimSpace(p.Name) == "":
@@ -242,13 +257,16 @@ func (d *serviceDefinition) port() (int, error) {
 	return port, nil
 }
 
-// Consul's bounds of metadata.
+// Consul's limits on metadata.
 const (
 	maxMeta      = 64
 	maxMetaKey   = 128
 	maxMetaValue = 512
 )
 
+// checkMeta validates the metadata of a service or a machine.
+//
+//nolint:staticcheck // the capitalized messages are Consul's
 func checkMeta(meta map[string]string) error {
 	if len(meta) > maxMeta {
 		return fmt.Errorf("Node metadata cannot contain more than %d key/value pairs", maxMeta)
@@ -256,18 +274,20 @@ func checkMeta(meta map[string]string) error {
 
 	for key, value := range meta {
 		valid := !strings.ContainsFunc(key, func(r rune) bool {
-			return r != '-' && r != '_' && (r < '0' || r > '9') && (r < 'A' || r > 'Z') && (r < 'a' || r > 'z')
+			isLetter := (r >= 'A' && r <= 'Z') || (r >= 'a' && r <= 'z')
+			isDigit := r >= '0' && r <= '9'
+			return !isLetter && !isDigit && r != '-' && r != '_'
 		})
 		switch {
 		case key == "":
-			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Key cannot be blank", key, value) //nolint:staticcheck // Consul's text
+			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Key cannot be blank", key, value)
 		case !valid:
-			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Key contains invalid characters", key, value) //nolint:staticcheck // Consul's text
+			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Key contains invalid characters", key, value)
 		case len(key) > maxMetaKey:
-			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Key is too long (limit: %d characters)", //nolint:staticcheck // Consul's text
+			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Key is too long (limit: %d characters)",
 				key, value, maxMetaKey)
 		case len(value) > maxMetaValue:
-			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Value is too long (limit: %d characters)", //nolint:staticcheck // Consul's text
+			return fmt.Errorf("Couldn't load metadata pair ('%s', '%s'): Value is too long (limit: %d characters)",
 				key, value, maxMetaValue)
 		}
 	}
@@ -325,34 +345,41 @@ func (d *checkDefinition) toRecord() (*checkRecord, error) {
 		return nil, badRequest("Invalid check: SuccessBeforePassing and FailuresBeforeCritical must not be negative")
 	}
 
-	r := &checkRecord{
-		check:     check{CheckID: d.CheckID, Name: d.Name, Status: d.Status, Notes: d.Notes, ServiceTags: []string{}},
+	record := &checkRecord{
+		check: check{
+			CheckID:     d.CheckID,
+			Name:        d.Name,
+			Status:      d.Status,
+			Notes:       d.Notes,
+			ServiceTags: []string{},
+		},
 		TTL:       time.Duration(d.TTL),
 		Successes: d.SuccessBeforePassing,
 		Failures:  d.FailuresBeforeCritical,
 	}
-	if r.CheckID == "" {
-		r.CheckID = d.ID
+	if record.CheckID == "" {
+		record.CheckID = d.ID
 	}
-	if r.Status == "" {
-		r.Status = probe.Critical
+	if record.Status == "" {
+		record.Status = probe.Critical
 	}
 	if d.DeregisterCriticalServiceAfter > 0 {
-		r.DeregisterAfter = max(time.Duration(d.DeregisterCriticalServiceAfter), minDeregisterAfter)
+		record.DeregisterAfter = max(time.Duration(d.DeregisterCriticalServiceAfter), minDeregisterAfter)
 	}
 
 	if targets > 0 {
-		return r, d.setTarget(r)
+		return record, d.setTarget(record)
 	}
-	r.Type = "ttl"
+	record.Type = "ttl"
 	if aliased {
-		r.Type, r.Alias = "alias", &aliasTarget{d.AliasNode, d.AliasService}
+		record.Type = "alias"
+		record.Alias = &aliasTarget{d.AliasNode, d.AliasService}
 	}
-	return r, nil
+	return record, nil
 }
 
-// statusValidIntervals is for how many intervals a status stays valid without a new call. This covers the time until a
-// new leader of the shard runs the checks.
+// statusValidIntervals is the number of intervals that a status stays valid without a new probe. It gives a new shard
+// leader time to take over the checks.
 const statusValidIntervals = 3
 
 // setTarget sets what a node probes, how often, and how long the result is valid.
@@ -387,7 +414,8 @@ func (d *checkDefinition) setTarget(r *checkRecord) error {
 	if d.Timeout > 0 {
 		r.Timeout = time.Duration(d.Timeout).String()
 	}
-	r.TTL = (statusValidIntervals+1)*r.Every + min(max(r.Target.Timeout, probe.DefaultTimeout), probe.MaxTimeout)
+	probeTimeout := min(max(r.Target.Timeout, probe.DefaultTimeout), probe.MaxTimeout)
+	r.TTL = (statusValidIntervals+1)*r.Every + probeTimeout
 	return nil
 }
 

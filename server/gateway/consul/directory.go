@@ -25,7 +25,7 @@ type directory struct {
 	progressRequest client.ProgressRequester
 
 	mu       sync.Mutex // guards the following fields
-	revision uint64     // the copy has all changes up to it; 0: the catalog is still being read
+	revision uint64     // last revision applied; 0 during the initial load
 	services machineIndex[directoryService]
 	checks   machineIndex[*directoryCheck]
 	nodes    map[string]*catalogNode // registered machines, by name
@@ -46,7 +46,7 @@ type directoryCheck struct {
 	checkRecord
 
 	recordRevision uint64
-	aliveLease     uint64 // lease of the check's key with the aliveSuffix; 0 if it has expired
+	aliveLease     uint64 // lease of the check's alive key; 0 if it has expired
 	// resetRevision is the revision of the last registration or recovery, which restarts the DeregisterAfter countdown.
 	resetRevision uint64
 }
@@ -59,14 +59,16 @@ func (l *directoryCheck) currentStatus() probe.Status {
 	return l.Status
 }
 
-// followCatalog keeps the directory up to date until ctx ends or the watch fails.
+// followCatalog keeps the directory up to date until ctx is done or the watch fails.
 func (d *directory) followCatalog(ctx context.Context, c *client.Client, consumer *memory.Consumer) {
 	charged := directoryMemory{consumer.For(""), make(map[string]int)}
 	defer charged.reservation.Release()
 
 	keys := d.keyLayout.catalogSpan()
 	err := client.ErrClosed
-	for u, watchErr := range c.Watch(ctx, client.From(keys.from), client.To(keys.to), client.Initial(), client.WithProgressRequester(&d.progressRequest)) {
+	updates := c.Watch(ctx, client.From(keys.from), client.To(keys.to),
+		client.Initial(), client.WithProgressRequester(&d.progressRequest))
+	for u, watchErr := range updates {
 		if watchErr != nil {
 			err = watchErr
 			break
@@ -86,7 +88,8 @@ func (d *directory) applyChanges(u client.Update) {
 	defer d.mu.Unlock()
 
 	for _, e := range u.Events {
-		switch p, alive, ok := d.keyLayout.parseRecordKey(e.KV.Key); {
+		p, alive, ok := d.keyLayout.parseRecordKey(e.KV.Key)
+		switch {
 		case !ok:
 		case p.checkID != "":
 			d.changeCheck(p, alive, e)
@@ -107,45 +110,51 @@ func (d *directory) applyChanges(u client.Update) {
 
 // changeService applies a change of a service's key. mu is held.
 func (d *directory) changeService(p recordPath, e *client.Event) {
-	if !e.Deleted {
-		var s struct{ Address string }
-		_ = json.Unmarshal(e.KV.Value, &s) // as above
-		addr, _ := netip.ParseAddr(cmp.Or(s.Address, p.machine))
-		d.services.set(p.machine, p.id, directoryService{p, string(e.KV.Value), addr.Unmap()})
-	} else if old, _ := d.services.get(p.machine, p.id); old.recordPath == p { // otherwise another service has the ID now
-		d.services.remove(p.machine, p.id)
+	if e.Deleted {
+		// Another service may have taken over the ID.
+		if old, _ := d.services.get(p.machine, p.id); old.recordPath == p {
+			d.services.remove(p.machine, p.id)
+		}
+		return
 	}
+
+	var s struct{ Address string }
+	_ = json.Unmarshal(e.KV.Value, &s) // an invalid record counts as empty
+	addr, _ := netip.ParseAddr(cmp.Or(s.Address, p.machine))
+	d.services.set(p.machine, p.id, directoryService{recordPath: p, value: string(e.KV.Value), addr: addr.Unmap()})
 }
 
-// changeCheck applies a change of a check's record, or of its key with the aliveSuffix. mu is held.
+// changeCheck applies a change to a check's record or alive key. mu is held.
 func (d *directory) changeCheck(p recordPath, alive bool, e *client.Event) {
-	now := &directoryCheck{recordPath: p}
+	updated := &directoryCheck{recordPath: p}
 	if old, ok := d.checks.get(p.machine, p.checkID); ok && old.recordPath == p {
-		*now = *old
+		*updated = *old
 	} else if e.Deleted { // the ID belongs to a check of another service now
 		return
 	}
+
 	switch {
 	case alive:
-		now.aliveLease = e.KV.Lease
+		updated.aliveLease = e.KV.Lease
 		if e.Deleted {
-			now.aliveLease = 0
+			updated.aliveLease = 0
 		}
 	case e.Deleted:
 		d.checks.remove(p.machine, p.checkID)
 		return
 	default:
-		old := now.check
-		now.checkRecord, now.recordRevision = checkRecord{}, e.KV.ModRevision
-		_ = json.Unmarshal(e.KV.Value, &now.checkRecord) // as above
+		old := updated.check
+		updated.checkRecord = checkRecord{}
+		updated.recordRevision = e.KV.ModRevision
+		_ = json.Unmarshal(e.KV.Value, &updated.checkRecord) // an invalid record counts as empty
 
 		// A registration keeps the output or clears it, so a new output comes from a probe or a heartbeat.
-		reportsFailure := now.Status == probe.Critical && now.Output != "" && now.Output != old.Output
+		reportsFailure := updated.Status == probe.Critical && updated.Output != "" && updated.Output != old.Output
 		if !reportsFailure {
-			now.resetRevision = e.KV.ModRevision
+			updated.resetRevision = e.KV.ModRevision
 		}
 	}
-	d.checks.set(p.machine, p.checkID, now)
+	d.checks.set(p.machine, p.checkID, updated)
 }
 
 // awaitRevision waits until the directory has all changes up to a revision.
@@ -153,7 +162,8 @@ func (d *directory) awaitRevision(ctx context.Context, revision uint64) error {
 	for {
 		changed := d.changed.Wait()
 		d.mu.Lock()
-		known, err := d.revision, d.err
+		known := d.revision
+		err := d.err
 		d.mu.Unlock()
 
 		switch {
@@ -183,6 +193,7 @@ func (d *directory) hasEnded() bool {
 func (d *directory) recordsOnMachine(machine string) (services []recordPath, checks []*directoryCheck, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	servicesByID := d.services.byMachine[machine]
 	for _, id := range slices.Sorted(maps.Keys(servicesByID)) {
 		services = append(services, servicesByID[id].recordPath)
@@ -194,7 +205,7 @@ func (d *directory) recordsOnMachine(machine string) (services []recordPath, che
 	return services, checks, d.revision
 }
 
-// directoryCache has the directory that all calls share.
+// directoryCache holds the directory that all requests share.
 type directoryCache struct {
 	mu                sync.Mutex // guards current and lastWriteRevision
 	current           *directory
@@ -203,11 +214,13 @@ type directoryCache struct {
 }
 
 // currentDirectory returns the directory with all changes that were made through this node.
-func (c *call) currentDirectory() (*directory, error) { return c.directoryFor(c.ctx, c.login, 0) }
+func (c *call) currentDirectory() (*directory, error) {
+	return c.directoryFor(c.ctx, c.login, 0 /* revision */)
+}
 
-// directoryFor returns the directory with all changes that were made through this node, and all up to a revision. If
-// there is none, it starts one that reads with the given login, and that later callers share. When that login's
-// permissions are revoked, the next caller starts another one.
+// directoryFor returns the directory once it has caught up with revision and with all writes through this node. If none is
+// running, it starts one that reads with the given login, and that later callers share. If that login loses its
+// permissions, the next caller starts a new directory.
 func (s *Server) directoryFor(ctx context.Context, login gateway.Login, revision uint64) (*directory, error) {
 	for {
 		s.directories.mu.Lock()
@@ -221,7 +234,8 @@ func (s *Server) directoryFor(ctx context.Context, login gateway.Login, revision
 				s.directories.mu.Unlock()
 				return nil, err
 			}
-			s.directories.current, started = d, true
+			s.directories.current = d
+			started = true
 		}
 		s.directories.mu.Unlock()
 
@@ -241,7 +255,7 @@ func (s *Server) newDirectory(login gateway.Login) (*directory, error) {
 
 	d := &directory{keyLayout: s.keyLayout, nodes: make(map[string]*catalogNode)}
 	s.directories.goroutines.Go(func() {
-		defer release(false)
+		defer release(false /* rejected */)
 		d.followCatalog(s.stopCtx, kvc, s.catalogMemory)
 	})
 	return d, nil
@@ -256,8 +270,8 @@ func (c *call) freshDirectory() (*directory, error) {
 	return c.directoryFor(c.ctx, c.login, res.Revision)
 }
 
-// latestDirectory is like freshDirectory. But if the caller may not read the catalog, the directory may lack changes that
-// were made through other nodes: complete is false then.
+// latestDirectory is like freshDirectory, but falls back to currentDirectory if the caller may not read the catalog. In
+// that case complete is false, because changes made through other nodes may be missing.
 func (c *call) latestDirectory() (d *directory, complete bool, err error) {
 	d, err = c.freshDirectory()
 	if errors.Is(err, client.ErrDenied) {
@@ -267,7 +281,7 @@ func (c *call) latestDirectory() (d *directory, complete bool, err error) {
 	return d, true, err
 }
 
-// recordWrite makes later calls at this node see a change of the catalog.
+// recordWrite ensures that later requests to this node observe a catalog change.
 func (s *Server) recordWrite(revision uint64) {
 	s.directories.mu.Lock()
 	defer s.directories.mu.Unlock()
@@ -309,12 +323,14 @@ func (d *directory) machineSpans(machine string) (spans []span) {
 func (d *directory) namedMachines() (registered map[string]bool, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	registered = make(map[string]bool)
 	add := func(name string) {
 		if _, err := netip.ParseAddr(name); err != nil {
 			registered[name] = d.nodes[name] != nil
 		}
 	}
+
 	for name := range d.services.byMachine {
 		add(name)
 	}
@@ -329,6 +345,7 @@ func (d *directory) namedMachines() (registered map[string]bool, revision uint64
 func (d *directory) addressesByMachine() map[string]string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	addrs := make(map[string]string)
 	for name := range d.services.byMachine {
 		addrs[name] = name
@@ -342,13 +359,14 @@ func (d *directory) addressesByMachine() map[string]string {
 	return addrs
 }
 
-// serviceAt returns the name of a service with an address, the alphabetically first one; empty: there is none.
+// serviceAt returns the alphabetically first service name at an address, or "" if there is none.
 func (d *directory) serviceAt(addr netip.Addr) (name string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, services := range d.services.byMachine {
 		for _, s := range services {
-			if s.addr == addr && (name == "" || s.service < name) {
+			sortsFirst := name == "" || s.service < name
+			if s.addr == addr && sortsFirst {
 				name = s.service
 			}
 		}
@@ -364,12 +382,12 @@ func (d *directory) hasNode(name string) bool {
 	return ok
 }
 
-// nodeWithID returns the name of the registered machine with an ID; empty: there is none.
+// nodeWithID returns the name of the registered machine with an ID, or "" if there is none.
 func (d *directory) nodeWithID(id string) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for name, a := range d.nodes {
-		if a.ID == id && id != "" {
+	for name, node := range d.nodes {
+		if node.ID == id && id != "" {
 			return name
 		}
 	}
@@ -381,9 +399,9 @@ func (d *directory) checksForNodes() (runnable []*directoryCheck) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, checks := range d.checks.byMachine {
-		for _, l := range checks {
-			if l.needsCheckRunner() {
-				runnable = append(runnable, l)
+		for _, chk := range checks {
+			if chk.needsCheckRunner() {
+				runnable = append(runnable, chk)
 			}
 		}
 	}

@@ -29,16 +29,18 @@ func (s *Server) ServeDNS(addr string) error {
 	if err != nil {
 		return errors.Join(err, tcp.Close())
 	}
+
 	d := dns.New(s.datacenter, publicCatalog{s})
 	d.Metrics = s.dnsMetrics
 	d.Serve(udp.(*net.UDPConn), tcp)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.dnsServers = append(s.dnsServers, d)
 	return nil
 }
 
-// publicCatalog is the catalog as unauthenticated callers may read it. DNS has no logins.
+// publicCatalog is the unauthenticated view of the catalog, because DNS queries carry no credentials.
 type publicCatalog struct{ *Server }
 
 // acquireClient returns an unauthenticated client.
@@ -63,13 +65,14 @@ func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Ins
 	if err != nil {
 		return nil, err
 	}
-	defer release(false)
+	defer release(false /* rejected */)
 
 	response := p.memory.NewResponse("dns")
 	defer response.Release()
 	var current snapshot
 	err = response.Collect(ctx, func() (err error) {
-		current, err = readKeys(ctx, kvc, prefixSpan(p.keyLayout.servicePrefix(name)).union(p.keyLayout.machinesSpan()), response.Add)
+		serviceKeys := prefixSpan(p.keyLayout.servicePrefix(name))
+		current, err = readKeys(ctx, kvc, serviceKeys.union(p.keyLayout.machinesSpan()), response.Add)
 		return err
 	})
 	if err != nil {
@@ -82,16 +85,23 @@ func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Ins
 	}
 
 	var instances []dns.Instance
-	for _, i := range cat.services {
-		status := worstStatus(p.serviceChecks(cat, i))
-		if status == probe.Critical || (tag != "" && !slices.ContainsFunc(i.Tags, func(t string) bool { return strings.EqualFold(t, tag) })) {
+	for _, svc := range cat.services {
+		status := worstStatus(p.serviceChecks(cat, svc))
+		hasTag := tag == "" || slices.ContainsFunc(svc.Tags, func(t string) bool { return strings.EqualFold(t, tag) })
+		if status == probe.Critical || !hasTag {
 			continue
 		}
-		machine := p.catalogNode(cat, i.path.machine).Address
+
+		machine := p.catalogNode(cat, svc.path.machine).Address
 		//nolint:gosec // toService checks the range
-		inst := dns.Instance{Host: cmp.Or(i.Address, machine), Machine: machine, Port: uint16(i.Port), Weight: uint16(i.Weights.Passing)}
+		inst := dns.Instance{
+			Host:    cmp.Or(svc.Address, machine),
+			Machine: machine,
+			Port:    uint16(svc.Port),
+			Weight:  uint16(svc.Weights.Passing),
+		}
 		if status == probe.Warning {
-			inst.Weight = uint16(i.Weights.Warning) //nolint:gosec // as above
+			inst.Weight = uint16(svc.Weights.Warning) //nolint:gosec // as above
 		}
 		instances = append(instances, inst)
 	}
@@ -105,7 +115,7 @@ func (p publicCatalog) directory(ctx context.Context) (*directory, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer release(false)
+	defer release(false /* rejected */)
 
 	revision, err := clusterRevision(ctx, kvc, p.keyLayout.catalogSpan())
 	if err != nil {
@@ -147,8 +157,12 @@ func (p publicCatalog) LookupAddr(ctx context.Context, addr netip.Addr) (string,
 	if err != nil {
 		return "", err
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(addrs)) {
-		if machineAddr, err := netip.ParseAddr(addrs[name]); err == nil && machineAddr.Unmap() == addr && name != addrs[name] {
+		if name == addrs[name] {
+			continue
+		}
+		if machineAddr, err := netip.ParseAddr(addrs[name]); err == nil && machineAddr.Unmap() == addr {
 			return name + ".node", nil
 		}
 	}
@@ -158,18 +172,18 @@ func (p publicCatalog) LookupAddr(ctx context.Context, addr netip.Addr) (string,
 	return "", nil
 }
 
-// ParseCheckNetworks parses the networks that health checks may call: comma-separated networks or addresses, or "off".
-// With an empty text, checks may call only the machine that has registered them.
+// ParseCheckNetworks parses the networks that health checks may probe: a comma-separated list of networks or addresses, or
+// "off". If text is empty, a check may probe only the machine that registered it.
 func ParseCheckNetworks(text string) (networks []netip.Prefix, off bool, err error) {
 	if text == "off" {
 		return nil, true, nil
 	}
+	if text == "" {
+		return nil, false, nil
+	}
 
 	for part := range strings.SplitSeq(text, ",") {
 		part = strings.TrimSpace(part)
-		if part == "" && text == "" {
-			break
-		}
 		n, err := netip.ParsePrefix(part)
 		if addr, addrErr := netip.ParseAddr(part); addrErr == nil {
 			n, err = netip.PrefixFrom(addr, addr.BitLen()), nil

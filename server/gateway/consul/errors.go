@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// httpError is an error with its HTTP status. Applications depend on some of Consul's texts, so these are used word for
-// word.
+// httpError is an error with an HTTP status. Applications match on some of Consul's messages, so those are reproduced
+// verbatim.
 type httpError struct {
 	status int
 	text   string
@@ -36,8 +36,11 @@ func notFound(format string, args ...any) error {
 // errTokenWithoutTLS rejects tokens that others on the network could read.
 var errTokenWithoutTLS = &httpError{http.StatusForbidden, "Permission denied: tokens are only accepted over TLS"}
 
-// errNoCluster shows that this node still bootstraps or joins its cluster, or has left it.
-var errNoCluster = &httpError{http.StatusInternalServerError, "No cluster leader: the node has not joined a cluster yet, or was removed from it"}
+// errNoCluster means that this node is still bootstrapping or joining its cluster, or has left it.
+var errNoCluster = &httpError{
+	http.StatusInternalServerError,
+	"No cluster leader: the node has not joined a cluster yet, or was removed from it",
+}
 
 // errUpgradeUnfinished is returned during an upgrade, while nodes of an earlier release may still run.
 var errUpgradeUnfinished = &httpError{
@@ -45,11 +48,11 @@ var errUpgradeUnfinished = &httpError{
 	"the cluster is still at the feature level of an earlier release: run 'kvctl upgrade finish' to enable this port",
 }
 
-// errTruncated shows that a streamed response failed after it had started.
+// errTruncated means that a streamed response failed after it had started.
 var errTruncated = errors.New("the response is truncated")
 
-// errorResponses maps errors of the cluster to responses; the first match counts. Consul's clients retry only after
-// status 500, so temporary errors have that status.
+// errorResponses maps cluster errors to responses; the first match wins. Transient errors map to status 500, because that
+// is the only one that Consul clients retry.
 var errorResponses = []struct {
 	err    error
 	status int
@@ -77,6 +80,7 @@ func toHTTPError(err error) *httpError {
 	if httpErr := new(httpError); errors.As(err, &httpErr) {
 		return httpErr
 	}
+
 	for _, r := range errorResponses {
 		if !errors.Is(err, r.err) {
 			continue
@@ -89,7 +93,8 @@ func toHTTPError(err error) *httpError {
 	return &httpError{http.StatusInternalServerError, err.Error()}
 }
 
-// outcomeOf returns the outcome of a request for the metrics. The status alone would not do: see serverError.
+// outcomeOf classifies a request for the metrics. The status is not enough, because some rejections use 500; see
+// serverError.
 func outcomeOf(ctx context.Context, err error) gateway.Outcome {
 	switch {
 	case err == nil:
@@ -104,5 +109,5 @@ func writeError(w http.ResponseWriter, err error) {
 	e := toHTTPError(err)
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	w.WriteHeader(e.status)
-	_, _ = w.Write([]byte(gateway.TruncateError(e.text))) // the caller may have gone
+	_, _ = w.Write([]byte(gateway.TruncateError(e.text))) // the client may have disconnected
 }

@@ -31,7 +31,7 @@ func (c *call) showHealth() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	passing, err := c.boolParam("passing")
+	onlyPassing, err := c.boolParam("passing")
 	if err != nil {
 		return nil, badRequest("Invalid value for ?passing")
 	}
@@ -39,8 +39,15 @@ func (c *call) showHealth() (any, error) {
 	return c.respondForService(func(cat *catalog) any {
 		entries := []*healthEntry{}
 		for _, s := range cat.services {
-			e := &healthEntry{Node: c.catalogNode(cat, s.path.machine), Service: &healthService{service: *s.service}, Checks: c.serviceChecks(cat, s)}
-			if c.matchesService(s.service, e.Node) && (!passing || worstStatus(e.Checks) == probe.Passing) && matches(e) {
+			e := &healthEntry{
+				Node:    c.catalogNode(cat, s.path.machine),
+				Service: &healthService{service: *s.service},
+				Checks:  c.serviceChecks(cat, s),
+			}
+			if onlyPassing && worstStatus(e.Checks) != probe.Passing {
+				continue
+			}
+			if c.matchesService(s.service, e.Node) && matches(e) {
 				entries = append(entries, e)
 			}
 		}
@@ -50,11 +57,11 @@ func (c *call) showHealth() (any, error) {
 
 // worstStatus returns the worst status of checks.
 func worstStatus(checks []*check) probe.Status {
-	out := probe.Passing
+	worst := probe.Passing
 	for _, k := range checks {
-		out = worseStatus(out, k.Status)
+		worst = worseStatus(worst, k.Status)
 	}
-	return out
+	return worst
 }
 
 // worseStatus returns the worse of two statuses. An empty a is ignored, and an unknown b counts as critical.
@@ -70,12 +77,12 @@ func worseStatus(a, b probe.Status) probe.Status {
 
 // listChecks handles /v1/health/checks/NAME: the checks of a service, without its machines' checks.
 func (c *call) listChecks() (any, error) {
-	wanted, err := parseFilter[check](c)
+	matches, err := parseFilter[check](c)
 	if err != nil {
 		return nil, err
 	}
 	return c.respondForService(func(cat *catalog) any {
-		return c.checksIn(cat, func(k *check) bool { return k.ServiceID != "" && wanted(k) })
+		return c.checksIn(cat, func(k *check) bool { return k.ServiceID != "" && matches(k) })
 	})
 }
 
@@ -85,12 +92,16 @@ func (c *call) listState() (any, error) {
 	if state == "" {
 		return nil, badRequest("Missing check state")
 	}
-	wanted, err := parseFilter[check](c)
+	matches, err := parseFilter[check](c)
 	if err != nil {
 		return nil, err
 	}
+
 	return c.respondFromCatalog(func(cat *catalog) any {
-		return c.checksIn(cat, func(k *check) bool { return (state == "any" || k.Status == state) && wanted(k) })
+		return c.checksIn(cat, func(k *check) bool {
+			inState := state == "any" || k.Status == state
+			return inState && matches(k)
+		})
 	})
 }
 
@@ -99,10 +110,11 @@ func (c *call) listNodeChecks() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing node name")
 	}
-	wanted, err := parseFilter[check](c)
+	matches, err := parseFilter[check](c)
 	if err != nil {
 		return nil, err
 	}
+
 	cat, err := c.readMachine(c.pathSuffix)
 	if err != nil {
 		return nil, err
@@ -110,7 +122,7 @@ func (c *call) listNodeChecks() (any, error) {
 	if len(cat.services)+len(cat.nodes)+len(cat.checks) == 0 {
 		return []*check{}, nil
 	}
-	return c.checksIn(cat, wanted), nil
+	return c.checksIn(cat, matches), nil
 }
 
 // checksIn returns the matching checks, sorted by machine.
@@ -149,17 +161,19 @@ func parseFilter[T any](c *call) (func(*T) bool, error) {
 	if text == "" {
 		return func(*T) bool { return true }, nil
 	}
+
 	f, err := filter.Parse[T](text)
 	if err != nil {
 		return nil, badRequest("Failed to create boolean expression evaluator: %v", err)
 	}
-	if !c.filterMemory.TryResize(max(f.Bytes()-memory.FreeBytes, 0)) {
+	chargedBytes := max(f.Bytes()-memory.FreeBytes, 0)
+	if !c.filterMemory.TryResize(chargedBytes) {
 		return nil, memory.ErrOverloaded
 	}
 	return f.Match, nil
 }
 
-// boolParam returns a parameter that is true or false. "?passing" stands for "?passing=true".
+// boolParam parses a boolean query parameter. A bare "?passing" means "?passing=true".
 func (c *call) boolParam(name string) (bool, error) {
 	if !c.params.Has(name) {
 		return false, nil

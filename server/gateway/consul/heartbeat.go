@@ -39,9 +39,10 @@ func (c *call) updateCheck() (any, error) {
 func (c *call) heartbeat(status probe.Status, output string) error {
 	p := recordPath{machine: c.callerMachine().name, checkID: c.pathSuffix}
 
-	// The current directory has nearly every check, and heartbeats are too many to wait for the latest one each time.
+	// Try the local directory first. It almost always has the check, and catching up on every heartbeat would be too costly.
 	d, err := c.currentDirectory()
-	for isLatest := false; err == nil; isLatest = true {
+	isLatest := false
+	for err == nil {
 		stored, ok := d.exactCheck(p)
 		switch {
 		case ok && stored.Type == "ttl":
@@ -58,6 +59,7 @@ func (c *call) heartbeat(status probe.Status, output string) error {
 		}
 
 		d, _, err = c.latestDirectory()
+		isLatest = true
 	}
 	return err
 }
@@ -65,15 +67,19 @@ func (c *call) heartbeat(status probe.Status, output string) error {
 // errOutdatedRecord is returned if a record has changed since the directory read it.
 var errOutdatedRecord = errors.New("the record was modified concurrently")
 
-// setStatus stores the status of a check. While the status stays the same, it only renews the check's lease, which
-// writes no key. It returns the revision of its write; 0: there was none. After errOutdatedRecord, nothing was written,
-// and the revision is one at which the record had changed.
-func setStatus(ctx context.Context, c *client.Client, keys layout, stored *directoryCheck, status probe.Status, output string) (uint64, error) {
+// setStatus stores the status of a check. If the status is unchanged, it only renews the check's lease, which writes no
+// key. It returns the revision of its write, or 0 if there was none. With errOutdatedRecord, nothing was written, and it
+// returns a revision at which the conflicting change is visible.
+func setStatus(
+	ctx context.Context, c *client.Client, keys layout, stored *directoryCheck, status probe.Status, output string,
+) (uint64, error) {
 	output = output[:min(len(output), probe.MaxOutput)]
 	expires := stored.needsLease() && status != probe.Critical
 	firstOutput := status == probe.Critical && stored.Output == ""
-	keepsOutput := output == stored.Output || (!firstOutput && time.Since(client.TimeOf(stored.recordRevision)) < outputUpdateInterval)
-	unchanged := status == stored.Status && expires == (stored.aliveLease != 0) && keepsOutput
+	outputCanWait := !firstOutput && time.Since(client.TimeOf(stored.recordRevision)) < outputUpdateInterval
+	keepsOutput := output == stored.Output || outputCanWait
+	hasLease := stored.aliveLease != 0
+	unchanged := status == stored.Status && expires == hasLease && keepsOutput
 	key := keys.recordKey(stored.recordPath)
 
 	// There will be no conditional write to detect a changed record, so read it.
@@ -91,8 +97,9 @@ func setStatus(ctx context.Context, c *client.Client, keys layout, stored *direc
 		}
 	}
 
+	// Renew the current lease if the status stays the same.
 	lease := stored.aliveLease
-	if lease != 0 && expires && status == stored.Status {
+	if hasLease && expires && status == stored.Status {
 		_, err := c.KeepAlive(ctx, lease)
 		switch {
 		case errors.Is(err, client.ErrLeaseNotFound): // the lease has expired, or belongs to another user
@@ -105,8 +112,12 @@ func setStatus(ctx context.Context, c *client.Client, keys layout, stored *direc
 	}
 
 	record := stored.checkRecord
-	record.Status, record.Output = status, output
-	t := client.Txn{If: []client.Compare{client.IfModRevision(key, client.Equal, stored.recordRevision)}, Then: []client.Op{client.OpPut(key, encodeJSON(record))}}
+	record.Status = status
+	record.Output = output
+	t := client.Txn{
+		If:   []client.Compare{client.IfModRevision(key, client.Equal, stored.recordRevision)},
+		Then: []client.Op{client.OpPut(key, encodeJSON(record))},
+	}
 	switch {
 	case expires && lease == 0:
 		// A new status gets a new lease. Otherwise a node whose directory still has the old status could renew it.
@@ -125,11 +136,13 @@ func setStatus(ctx context.Context, c *client.Client, keys layout, stored *direc
 		err = errOutdatedRecord
 	}
 
+	// Revoke the lease that is no longer needed: the old one after a commit, or the new one after a failure.
 	unused := stored.aliveLease
 	if err != nil {
 		unused = lease
 	}
-	if unused != 0 && lease != stored.aliveLease && !errors.Is(err, client.ErrOutcomeUnknown) {
+	hasUnusedLease := unused != 0 && lease != stored.aliveLease
+	if hasUnusedLease && !errors.Is(err, client.ErrOutcomeUnknown) {
 		_ = c.Revoke(ctx, unused) // if this fails, the lease expires
 	}
 	return res.Revision, err

@@ -13,14 +13,13 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// luaNumber matches an index in the format of applications in Lua: 9.0191969684275e+14. In a URL, "+" can stand for a
-// space.
+// luaNumber matches an index as Lua formats it: 9.0191969684275e+14. An unescaped "+" in a URL decodes to a space.
 var luaNumber = regexp.MustCompile(`^[0-9](\.[0-9]+)?e[+ ]([0-9]{2})$`)
 
 // parseIndex parses ?index=, the index that the caller received last.
 func (c *call) parseIndex(text string) (err error) {
-	found := luaNumber.FindStringSubmatch(text)
-	if found == nil {
+	match := luaNumber.FindStringSubmatch(text)
+	if match == nil {
 		c.waitIndex, err = strconv.ParseUint(text, 10, 64)
 	} else {
 		var n float64
@@ -28,17 +27,19 @@ func (c *call) parseIndex(text string) (err error) {
 		if n != math.Trunc(n) || n >= 1<<63 {
 			err = strconv.ErrRange
 		}
-		exponent, _ := strconv.Atoi(found[2]) // two digits
-		c.waitIndex, c.maxIndexRounding = uint64(n), gateway.MaxLuaRoundingError(exponent)
+		exponent, _ := strconv.Atoi(match[2]) // two digits
+		c.waitIndex = uint64(n)
+		c.maxIndexRounding = gateway.MaxLuaRoundingError(exponent)
 	}
+
 	if err != nil {
 		return badRequest("Invalid index")
 	}
 	return nil
 }
 
-// hasUnknownIndex reports whether the index in the request may not be one that this cluster has sent: applications in
-// Lua round it, and one from another cluster can be too high.
+// hasUnknownIndex reports whether the request's index may differ from any that this cluster has sent. Lua applications
+// round it, and an index from another cluster can be too high.
 func (c *call) hasUnknownIndex() bool {
 	return c.maxIndexRounding > 0 || c.waitIndex > revision.FromTime(time.Now())
 }
@@ -53,19 +54,26 @@ func (c *call) hasUnknownIndex() bool {
 //     another cluster. Then the caller waits for changes from now on. The response has a lower index, and Consul's
 //     clients start over when they receive one.
 func (c *call) replaceUnknownIndex(current, clusterRev uint64) {
+	if !c.hasUnknownIndex() {
+		return
+	}
+
+	distance := max(current, c.waitIndex) - min(current, c.waitIndex)
 	switch {
-	case !c.hasUnknownIndex():
-	case max(current, c.waitIndex)-min(current, c.waitIndex) <= c.maxIndexRounding:
-		c.waitIndex, c.maxIndexRounding = current, 0
+	case distance <= c.maxIndexRounding:
+		c.waitIndex = current
+		c.maxIndexRounding = 0
 	case c.waitIndex > clusterRev:
-		c.waitIndex, c.maxIndexRounding = clusterRev, 0
+		c.waitIndex = clusterRev
+		c.maxIndexRounding = 0
 	}
 }
 
 // clusterRevision returns the revision of the cluster. It fails if the caller may not read the span.
 func clusterRevision(ctx context.Context, kvc *client.Client, keys span) (uint64, error) {
 	var info client.RangeInfo
-	for _, err := range kvc.Range(ctx, client.From(keys.from), client.To(keys.to), client.Limit(1), client.KeysOnly(), client.Info(&info)) {
+	results := kvc.Range(ctx, client.From(keys.from), client.To(keys.to), client.Limit(1), client.KeysOnly(), client.Info(&info))
+	for _, err := range results {
 		if err != nil {
 			return 0, err
 		}

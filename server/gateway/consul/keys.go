@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// entry is a key in the form of Consul's API.
+// entry is a key-value pair as the Consul API represents it.
 type entry struct {
 	LockIndex   uint64
 	Key         string
@@ -23,11 +23,10 @@ type entry struct {
 	lockLost bool // the session that held the key has ended since the last write
 }
 
-// keyMeta is stored alongside the value of a key. Both are always written together, so the value's revisions count for the
-// metadata, too.
+// keyMeta is stored alongside a key's value. Both are always written together, so they share their revisions.
 type keyMeta struct {
 	Flags     uint64 `json:"f,omitempty"`
-	LockIndex uint64 `json:"l,omitempty"` // how often the key was locked
+	LockIndex uint64 `json:"l,omitempty"` // number of times the key was locked
 	Session   string `json:"s,omitempty"` // the key's holder at the time of the write
 }
 
@@ -43,11 +42,17 @@ func decodeEntries(prefix string, kvs []client.KeyValue) []*entry {
 			if len(value) == 0 {
 				value = nil // Consul sends null for an empty value
 			}
-			entries = append(entries, &entry{Key: name, Value: value, CreateIndex: kv.CreateRevision, ModifyIndex: kv.ModRevision})
+			entries = append(entries, &entry{
+				Key:         name,
+				Value:       value,
+				CreateIndex: kv.CreateRevision,
+				ModifyIndex: kv.ModRevision,
+			})
 			continue
 		}
 
-		if len(entries) == 0 || entries[len(entries)-1].Key != name { // the lock delay outlives a deleted key
+		// A lock delay can outlive its deleted key.
+		if len(entries) == 0 || entries[len(entries)-1].Key != name {
 			continue
 		}
 		e := entries[len(entries)-1]
@@ -58,8 +63,10 @@ func decodeEntries(prefix string, kvs []client.KeyValue) []*entry {
 			}
 		case metadataSuffix:
 			_ = json.Unmarshal(kv.Value, &meta) // written by this package alone
-			e.Flags, e.LockIndex = meta.Flags, meta.LockIndex
-			e.lockLost = meta.Session != "" && e.Session == "" && kv.ModRevision == e.ModifyIndex
+			e.Flags = meta.Flags
+			e.LockIndex = meta.LockIndex
+			holderGone := meta.Session != "" && e.Session == ""
+			e.lockLost = holderGone && kv.ModRevision == e.ModifyIndex
 		}
 	}
 	return entries
@@ -91,13 +98,13 @@ func (c *call) getKeys() (any, error) {
 		h.Set("Content-Length", strconv.Itoa(len(e.Value)))
 		h.Set("X-Content-Type-Options", "nosniff") // keep browsers from running scripts in a value
 		h.Set("Content-Security-Policy", "sandbox")
-		_, _ = c.responseWriter.Write(e.Value) // the caller may have gone
+		_, _ = c.responseWriter.Write(e.Value) // the client may have disconnected
 		return nil, nil
 	}
 	return []*entry{e}, nil
 }
 
-// errOrNotFound returns err, or if that is nil a status 404 without a text, which is Consul's response for a missing
+// errOrNotFound returns err if it is not nil. Otherwise it returns an empty 404, which is Consul's response for a missing
 // key.
 func errOrNotFound(err error) error {
 	if err == nil {
@@ -126,12 +133,14 @@ func (c *call) readEntry() (*entry, error) {
 	}
 
 	since := c.waitIndex - c.maxIndexRounding
-	if e != nil && !e.lockLost { // its ModifyIndex shows that it has not changed since c.waitIndex
+	// ModifyIndex proves that the entry has not changed since c.waitIndex, so that part of the history can be skipped.
+	if e != nil && !e.lockLost {
 		since = max(since, before.revision)
 	}
 	after, changed, err := c.waitForChange(keys, since)
 	if errors.Is(err, errHistoryUnavailable) {
-		changed, err = true, nil
+		changed = true
+		err = nil
 	}
 	if err != nil {
 		return nil, err

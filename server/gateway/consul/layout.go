@@ -9,7 +9,7 @@ import (
 )
 
 // layout builds the names of a datacenter's keys. All begin with the datacenter's {tag}, which keeps them on one shard.
-// Behind the tag follow:
+// The tag is followed by one of:
 //
 //	k KEY                  the value of Consul's key
 //	k KEY 0 m              its flags and its lock index: see keyMeta
@@ -20,17 +20,17 @@ import (
 //	... CHECK              a check of the instance, or of the machine
 //	... CHECK 0 t          attached to the lease that heartbeats renew; without this key the check is critical
 //
-// 'kvctl backup restore --with-leased' restores keys without their leases. What should be attached to a lease counts as
-// missing then, because it would never end.
+// 'kvctl backup restore --with-leased' restores keys without their leases. A key that should have a lease but has none is
+// treated as missing, because it would never expire.
 //
-// 0 is a zero byte, which no key of Consul has. So a key is directly followed by the same key with each suffix, and one
-// range reads them all.
+// 0 is a NUL byte, which Consul keys cannot contain. A key's suffixed variants therefore sort directly after it, and one
+// range read returns them all.
 type layout string
 
 func layoutOf(datacenter string) layout { return layout(kvdpb.ConsulKeyPrefix + datacenter + "}") }
 
 const (
-	// What belongs to a key is stored under the same key with one of these suffixes.
+	// A key's auxiliary records are stored under the key plus one of these suffixes.
 	metadataSuffix   = "\x00m"
 	lockHolderSuffix = kvdpb.ConsulHolderSuffix
 	lockDelaySuffix  = kvdpb.ConsulLockDelaySuffix
@@ -38,13 +38,13 @@ const (
 	endSuffix = "\x01"
 )
 
-// isLockDelay reports whether a key stores a lock delay. Consul's clients do not see changes of it.
+// isLockDelay reports whether a key stores a lock delay. Changes to such keys are invisible to Consul clients.
 func isLockDelay(key string) bool { return strings.HasSuffix(key, lockDelaySuffix) }
 
 func (l layout) kvKey(name string) string    { return string(l) + "k" + name }
 func (l layout) sessionKey(id string) string { return string(l) + kvdpb.ConsulSessionPrefix + id }
 
-// servicePrefix returns the prefix of all instances of a service. Consul's names of services are not case-sensitive.
+// servicePrefix returns the prefix of all instances of a service. Service names are case-insensitive.
 func (l layout) servicePrefix(name string) string {
 	return string(l) + kvdpb.ConsulCatalogPrefix + escapeKeyPart(strings.ToLower(name)) + "/"
 }
@@ -53,20 +53,25 @@ func (l layout) instancePrefix(name, machine, id string) string {
 	return l.servicePrefix(name) + escapeKeyPart(machine) + "/" + escapeKeyPart(id) + "/"
 }
 
-// span is a range of keys: `from` is its first key, and `to` is the first key after it. It may have a second range,
-// before or after the first one.
+// span is the key range [from, to), and optionally a second range before or after it.
 type span struct {
-	from, to, secondFrom, secondTo string
+	from, to             string
+	secondFrom, secondTo string
 
 	// How readKeys reads the span.
 	keysOnly bool
 	paged    bool   // stop after gateway.PageBytes; only without a second range
-	revision uint64 // 0: the present
+	revision uint64 // 0 reads the latest revision
 }
 
 // union returns a span with the ranges of both.
 func (s span) union(second span) span {
-	return span{from: s.from, to: s.to, secondFrom: second.from, secondTo: second.to}
+	return span{
+		from:       s.from,
+		to:         s.to,
+		secondFrom: second.from,
+		secondTo:   second.to,
+	}
 }
 
 // split returns each range as a span of its own.
@@ -82,7 +87,7 @@ func prefixSpan(prefix string) span {
 	return span{from: prefix, to: string(slot.EndOfPrefix([]byte(prefix)))}
 }
 
-// suffixedKeySpan returns the span of a key, without and with all suffixes.
+// suffixedKeySpan returns the span that covers a key and its suffixed variants.
 func suffixedKeySpan(key string) span { return span{from: key, to: key + endSuffix} }
 
 var escaper = strings.NewReplacer("%", "%25", "/", "%2F", "\x00", "%00")
@@ -90,8 +95,8 @@ var escaper = strings.NewReplacer("%", "%25", "/", "%2F", "\x00", "%00")
 // escapeKeyPart replaces the characters that separate parts of a key. url.PathUnescape reverses it.
 func escapeKeyPart(name string) string { return escaper.Replace(name) }
 
-// aliveSuffix is the suffix of the key without which a check is critical. The key is attached to the lease that
-// heartbeats renew.
+// aliveSuffix marks a check's alive key, which is attached to the lease that heartbeats renew. If the key is missing, the
+// check is critical.
 const aliveSuffix = kvdpb.ConsulAliveSuffix
 
 // recordPath identifies a record of the catalog: an instance of a service, a machine, or a check of either. Machines
@@ -117,6 +122,7 @@ func (l layout) parseRecordKey(key string) (p recordPath, alive, ok bool) {
 	if !found || len(parts) != 4 {
 		return p, false, false
 	}
+
 	for i := range parts {
 		name, err := url.PathUnescape(parts[i])
 		if err != nil {
@@ -127,7 +133,7 @@ func (l layout) parseRecordKey(key string) (p recordPath, alive, ok bool) {
 	return recordPath{parts[0], parts[1], parts[2], parts[3]}, alive, true
 }
 
-// catalogSpan has the whole catalog, machinesSpan only machines and their own checks.
+// catalogSpan covers the whole catalog. machinesSpan covers only machines and their own checks.
 func (l layout) catalogSpan() span  { return prefixSpan(string(l) + kvdpb.ConsulCatalogPrefix) }
 func (l layout) machinesSpan() span { return prefixSpan(l.servicePrefix("")) }
 

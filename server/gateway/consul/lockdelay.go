@@ -22,38 +22,48 @@ func (c *call) startLockDelays(ctx context.Context, s *storedSession) error {
 		return nil
 	}
 	state, err := c.client.LeaseState(ctx, s.Delay)
-	if errors.Is(err, client.ErrLeaseNotFound) || (err == nil && len(state.Keys) == 0) {
+	if errors.Is(err, client.ErrLeaseNotFound) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
+	if len(state.Keys) == 0 {
+		return nil
+	}
 
-	short, err := c.client.Grant(ctx, min(s.LockDelay, maxLockDelay), client.ForLock(string(c.keyLayout)))
+	shortLease, err := c.client.Grant(ctx, min(s.LockDelay, maxLockDelay), client.ForLock(string(c.keyLayout)))
 	if err != nil {
 		return err
 	}
-	_, err = c.client.Transact(ctx, func(tx *client.Tx) error { return c.moveLockDelays(tx, s, state.Keys, short) })
+	_, err = c.client.Transact(ctx, func(tx *client.Tx) error {
+		return c.moveLockDelays(tx, s, state.Keys, shortLease)
+	})
 	if err != nil {
 		return err
 	}
 
 	// Count the delay from the commit. If this fails, it counts from the grant.
-	_, _ = c.client.KeepAlive(ctx, short)
+	_, _ = c.client.KeepAlive(ctx, shortLease)
 	return nil
 }
 
 // moveLockDelays is the transaction of startLockDelays.
 func (c *call) moveLockDelays(tx *client.Tx, s *storedSession, delayKeys []string, lease uint64) error {
 	live, err := c.readSession(tx.Get, s.ID)
-	if err != nil || (live != nil && len(delayKeys) > maxAtomicLocks) {
+	if err != nil {
 		return err
+	}
+	if live != nil && len(delayKeys) > maxAtomicLocks {
+		return nil
 	}
 
 	attached := []string{c.keyLayout.sessionKey(s.ID)} // keys attached to the session's lease
 	for _, delayKey := range delayKeys {
 		kv, err := tx.Get(delayKey)
-		if errors.Is(err, client.ErrNotFound) || (err == nil && kv.Lease != s.Delay) { // the lock was released meanwhile
+		released := errors.Is(err, client.ErrNotFound)
+		heldByAnother := err == nil && kv.Lease != s.Delay
+		if released || heldByAnother {
 			continue
 		}
 		if err != nil {

@@ -14,14 +14,16 @@ import (
 // caller's machine.
 type machine struct{ name, addr string }
 
-// callerMachine returns the machine from which the call comes. On the machine of a node, that is the node's name and
-// address. If several nodes share the machine, this one is preferred.
+// callerMachine returns the machine that sent the request. If a node runs there, it returns that node's name and address,
+// and prefers this node if there are several.
 func (c *call) callerMachine() machine {
 	host, _, _ := net.SplitHostPort(c.request.RemoteAddr)
-	caller := machine{host, host}
+	caller := machine{name: host, addr: host}
 	for _, n := range c.node.Map().GetNodes() {
-		switch m := machineOfNode(n); {
-		case n.Id == c.node.Name() && (m.addr == host || isLoopback(c.request.RemoteAddr)):
+		m := machineOfNode(n)
+		isThisNode := n.Id == c.node.Name()
+		switch {
+		case isThisNode && (m.addr == host || isLoopback(c.request.RemoteAddr)):
 			return m
 		case m.addr == host:
 			caller = m
@@ -37,7 +39,7 @@ func (s *Server) isNode(name string) bool {
 
 func machineOfNode(n *kvdpb.Node) machine {
 	host, _, _ := net.SplitHostPort(n.ClientAddr)
-	return machine{n.Id, host}
+	return machine{name: n.Id, addr: host}
 }
 
 // id returns a UUID that depends only on the name.
@@ -54,6 +56,7 @@ func newUUID() string {
 }
 
 func uuid(b [16]byte) string {
-	b[6], b[8] = b[6]&0x0f|0x40, b[8]&0x3f|0x80 // version 4
+	b[6] = b[6]&0x0f | 0x40 // version 4
+	b[8] = b[8]&0x3f | 0x80 // RFC 4122 variant
 	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }

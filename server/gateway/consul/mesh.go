@@ -1,7 +1,7 @@
 package consul
 
-// kvd has no service mesh, partitions or peers. But programs name their fields in filters, such as Service.Kind == "", so
-// these fields exist and are always empty.
+// kvd has no service mesh, partitions or peering. Applications still refer to these fields in filters, such as
+// Service.Kind == "", so the fields exist and are always empty.
 
 type meshConnect struct {
 	Native bool `json:",omitempty"`
@@ -28,11 +28,15 @@ type (
 	}
 	meshPath struct {
 		ListenerPort, LocalPathPort int
-		Path, Protocol              string
+		Path                        string
+		Protocol                    string
 		ParsedFromCheck             bool
 	}
 	meshUpstream struct {
-		Datacenter, DestinationName, DestinationNamespace, DestinationType string
+		Datacenter           string
+		DestinationName      string
+		DestinationNamespace string
+		DestinationType      string
 
 		LocalBindAddress string
 		LocalBindPort    int

@@ -20,8 +20,8 @@ const (
 	nodeDeadAfter = 10 * time.Second
 )
 
-// updateNodeHealth updates the checks of the nodes on whose machines something is registered. If a node was removed
-// from the cluster, it removes the registrations on its machine.
+// updateNodeHealth updates the gossip check of each node that has registrations on its machine. It deletes the
+// registrations of nodes that were removed from the cluster.
 func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 	// Read the machines before the cluster's nodes. Otherwise a node that has just joined could look like a removed one.
 	machines, revision := d.namedMachines()
@@ -39,9 +39,9 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 	}
 
 	for name, registered := range machines {
-		p := recordPath{machine: name, checkID: gossipCheckID}
+		path := recordPath{machine: name, checkID: gossipCheckID}
 		n, isNode := nodes[name]
-		_, markedDown := d.exactCheck(p)
+		_, markedDown := d.exactCheck(path)
 		switch {
 		case !isNode && registered: // an external machine
 		case !isNode:
@@ -50,17 +50,18 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 
 		case markedDown && !k.isDown(n, markedDown):
 			k.writeAsNode(name, func(kvc *client.Client) error {
-				return k.deleteSpansAs(ctx, kvc, suffixedKeySpan(k.keyLayout.recordKey(p)))
+				return k.deleteSpansAs(ctx, kvc, suffixedKeySpan(k.keyLayout.recordKey(path)))
 			})
 
 		case !markedDown && k.isDown(n, markedDown):
 			k.writeAsNode(name, func(kvc *client.Client) error {
-				res, err := kvc.Put(ctx, k.keyLayout.recordKey(p), encodeJSON(&checkRecord{check: check{
+				record := &checkRecord{check: check{
 					CheckID: gossipCheckID,
 					Name:    gossipCheckName,
 					Status:  probe.Critical,
 					Output:  "Agent not live or unreachable",
-				}}))
+				}}
+				res, err := kvc.Put(ctx, k.keyLayout.recordKey(path), encodeJSON(record))
 				k.recordWrite(res.Revision)
 				return err
 			})
@@ -80,7 +81,8 @@ func (k *checkRunner) isDown(n *kvdpb.NodeState, markedDown bool) bool {
 	return n.HeardMs >= uint64(nodeDeadAfter/time.Millisecond)
 }
 
-// removeMachine deletes the services and checks of a machine, unless it or they were written after the revision.
+// removeMachine deletes the services and checks of a machine, unless the machine is registered or they were modified after
+// revision.
 func (k *checkRunner) removeMachine(ctx context.Context, kvc *client.Client, d *directory, name string, revision uint64) error {
 	for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {
 		t := client.Txn{If: []client.Compare{client.IfMissing(k.keyLayout.recordKey(recordPath{machine: name}))}}
@@ -103,7 +105,7 @@ func (k *checkRunner) removeMachine(ctx context.Context, kvc *client.Client, d *
 func (k *checkRunner) writeAsNode(machine string, write func(kvc *client.Client) error) {
 	kvc, release, err := k.clients.Acquire(k.nodeLogin())
 	if err == nil {
-		defer release(false)
+		defer release(false /* rejected */)
 		err = write(kvc)
 	}
 	if err != nil && k.ctx.Err() == nil {

@@ -12,7 +12,7 @@ import (
 // Consul's Go client panics if they are null. Fields with the tag filter:"empty" are always empty and are not sent.
 // They exist because applications name them in filters: see mesh.go.
 
-// catalogNode is a machine in the form of Consul's API, which calls it a node.
+// catalogNode is a machine as the Consul API represents it. Consul calls it a node.
 type catalogNode struct {
 	ID              string
 	Node            string
@@ -104,21 +104,21 @@ func (o *rawObject) UnmarshalJSON(data []byte) error {
 	return nil
 }
 
-// checkRecord is a check as it is stored.
+// checkRecord is the stored form of a check.
 type checkRecord struct {
 	check
 
-	// TTL is how long a status other than critical is valid without renewal; 0: until it changes.
+	// TTL is how long a non-critical status is valid without renewal. If it is 0, the status never expires.
 	TTL time.Duration `json:",omitempty"`
-	// Target is what a node calls at the interval Every; nil: no node calls anything.
+	// Target is what a node probes, at the interval Every. It is nil for checks that are not probed.
 	Target *probe.Target `json:",omitempty"`
 	Every  time.Duration `json:",omitempty"`
-	// Alias is the service or machine whose status the check copies; nil: the check is no alias.
+	// Alias is the service or machine whose status an alias check mirrors. It is nil for other checks.
 	Alias *aliasTarget `json:",omitempty"`
-	// Successes and Failures are how many successful or failed calls in a row change the status.
+	// Successes and Failures are the numbers of consecutive probe results that it takes to change the status.
 	Successes int `json:",omitempty"`
 	Failures  int `json:",omitempty"`
-	// DeregisterAfter is how long the check may be critical before its service is removed; 0: it is never removed.
+	// DeregisterAfter is how long the check may be critical before its service is removed. Zero disables removal.
 	DeregisterAfter time.Duration `json:",omitempty"`
 	// Machine is the address of the machine that has registered the check.
 	Machine string `json:",omitempty"`

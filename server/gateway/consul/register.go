@@ -15,12 +15,12 @@ import (
 type registration struct {
 	*call
 	path         recordPath       // the service or machine being registered
-	dir          *directory       // nil: the caller may not read the catalog
+	dir          *directory       // nil if the caller may not read the catalog
 	dirComplete  bool             // see latestDirectory
-	conditions   []client.Compare // that the records which the registration keeps are still as in dir
+	conditions   []client.Compare // verify that the kept records still match dir
 	replaced     recordPath       // another service with the same ID, which is removed
 	pendingOps   []client.Op
-	unchangedOps []client.Op // writes without an effect, if dirComplete is set
+	unchangedOps []client.Op // no-op writes, skipped if dirComplete is set
 	leases       []uint64    // granted for this registration, and revoked if it fails
 	addsRecords  bool        // the catalog grows
 	user         string      // see sealCheck; empty until it is looked up
@@ -29,11 +29,16 @@ type registration struct {
 // newRegistration returns an empty registration. Callers that may write a service but not read the catalog can
 // register, too. Their registration replaces the present state without comparing it.
 func (c *call) newRegistration(p recordPath) (*registration, error) {
-	known, complete, err := c.latestDirectory()
+	dir, complete, err := c.latestDirectory()
 	if errors.Is(err, client.ErrDenied) {
-		known, err = nil, nil
+		dir, err = nil, nil
 	}
-	return &registration{call: c, path: p, dir: known, dirComplete: complete}, err
+	return &registration{
+		call:        c,
+		path:        p,
+		dir:         dir,
+		dirComplete: complete,
+	}, err
 }
 
 // putService adds the service. As in Consul, it replaces a service with the same ID on the machine.
@@ -47,7 +52,10 @@ func (r *registration) putService(s *service) {
 			subtree := r.keyLayout.subtreeSpan(r.replaced)
 			r.pendingOps = append(r.pendingOps, client.OpDeleteRange(client.From(subtree.from), client.To(subtree.to)))
 		}
-		if ok && old.recordPath == r.path && old.value == string(encodeJSON(s)) { // many applications repeat their registration
+
+		// Many applications re-register periodically, so avoid rewriting an identical record.
+		samePath := ok && old.recordPath == r.path
+		if samePath && old.value == string(encodeJSON(s)) {
 			r.unchangedOps = append(r.unchangedOps, write)
 			r.conditions = append(r.conditions, client.IfValue(r.keyLayout.recordKey(r.path), client.Equal, encodeJSON(s)))
 			return
@@ -59,50 +67,54 @@ func (r *registration) putService(s *service) {
 // putCheck adds a check. If the check exists already, it keeps its status, so an application that repeats its registration
 // stays healthy.
 func (r *registration) putCheck(record *checkRecord) error {
-	p := r.path
-	p.checkID = record.CheckID
-	if record.Alias != nil && *record.Alias == (aliasTarget{p.machine, p.id}) {
+	path := r.path
+	path.checkID = record.CheckID
+	if record.Alias != nil && *record.Alias == (aliasTarget{path.machine, path.id}) {
 		return badRequest("Invalid check: a check cannot be an alias of its own service or node")
 	}
 
 	var old *directoryCheck
 	if r.dir != nil {
-		if existing, ok := r.dir.exactCheck(p); ok && existing.recordPath == p {
+		if existing, ok := r.dir.exactCheck(path); ok && existing.recordPath == path {
 			old = existing
 		} else if ok { // the ID moves here from another service
 			r.dropCheck(existing.recordPath)
 		}
 	}
 
+	key := r.keyLayout.recordKey(path)
 	r.addsRecords = r.addsRecords || old == nil
 	if old != nil {
-		record.Status, record.Output = old.Status, old.Output
-		r.conditions = append(r.conditions, client.IfModRevision(r.keyLayout.recordKey(p), client.Equal, old.recordRevision))
+		record.Status = old.Status
+		record.Output = old.Output
+		r.conditions = append(r.conditions, client.IfModRevision(key, client.Equal, old.recordRevision))
 	} else if record.runsOnNodes() && r.dir != nil && r.dir.countNodeChecks() >= maxNodeChecks {
 		return badRequest("Invalid check: the limit of %d active checks is reached: remove some, or use TTL checks", maxNodeChecks)
 	}
 
-	if err := r.sealCheck(r.keyLayout.recordKey(p), record); err != nil {
+	if err := r.sealCheck(key, record); err != nil {
 		return err
 	}
 
-	write := client.OpPut(r.keyLayout.recordKey(p), encodeJSON(record))
+	write := client.OpPut(key, encodeJSON(record))
+	oldLacksLease := old != nil && old.aliveLease == 0
 	healthy := record.needsLease() && record.Status != probe.Critical
 	switch {
-	case old != nil && old.TTL == record.TTL: // it keeps its lease, if that has not expired
+	case old != nil && old.TTL == record.TTL:
+		// The check keeps its lease, unless that has expired.
 		restartsCountdown := record.DeregisterAfter != 0 && old.currentStatus() == probe.Critical // see resetRevision
 		if !restartsCountdown && string(encodeJSON(old.checkRecord)) == string(encodeJSON(record)) {
 			r.unchangedOps = append(r.unchangedOps, write)
 			return nil
 		}
-	case healthy && (old == nil || old.aliveLease != 0):
+	case healthy && !oldLacksLease:
 		lease, err := r.grantLease(record.TTL)
 		if err != nil {
 			return err
 		}
-		r.pendingOps = append(r.pendingOps, client.OpPut(r.keyLayout.recordKey(p)+aliveSuffix, nil, client.WithLease(lease)))
+		r.pendingOps = append(r.pendingOps, client.OpPut(key+aliveSuffix, nil /* value */, client.WithLease(lease)))
 	case old != nil && old.aliveLease != 0:
-		r.pendingOps = append(r.pendingOps, client.OpDelete(r.keyLayout.recordKey(p)+aliveSuffix))
+		r.pendingOps = append(r.pendingOps, client.OpDelete(key+aliveSuffix))
 	}
 
 	r.pendingOps = append(r.pendingOps, write)
@@ -117,12 +129,13 @@ func (r *registration) grantLease(ttl time.Duration) (uint64, error) {
 	return lease, err
 }
 
-// dropCheck removes a check, unless that happens already because its service is replaced.
+// dropCheck removes a check, unless it is already deleted along with the replaced service.
 func (r *registration) dropCheck(p recordPath) {
 	if p.id != "" && r.replaced == servicePath(p.service, p.machine, p.id) {
 		return
 	}
-	r.pendingOps = append(r.pendingOps, client.OpDelete(r.keyLayout.recordKey(p)), client.OpDelete(r.keyLayout.recordKey(p)+aliveSuffix))
+	key := r.keyLayout.recordKey(p)
+	r.pendingOps = append(r.pendingOps, client.OpDelete(key), client.OpDelete(key+aliveSuffix))
 }
 
 // dropOtherChecks removes the service's checks whose IDs are not in keep.
@@ -132,7 +145,8 @@ func (r *registration) dropOtherChecks(keep map[string]bool) {
 	}
 	_, checks, _ := r.dir.recordsOnMachine(r.path.machine)
 	for _, existing := range checks {
-		if existing.service == r.path.service && existing.id == r.path.id && !keep[existing.checkID] {
+		sameService := existing.service == r.path.service && existing.id == r.path.id
+		if sameService && !keep[existing.checkID] {
 			r.dropCheck(existing.recordPath)
 		}
 	}
@@ -146,8 +160,10 @@ func (r *registration) commit() error {
 		return err
 	}
 
-	if !r.dirComplete { // the caller may not compare records either
-		r.pendingOps, r.conditions = append(r.pendingOps, r.unchangedOps...), nil
+	// A caller without read permission cannot compare records either, so write them all unconditionally.
+	if !r.dirComplete {
+		r.pendingOps = append(r.pendingOps, r.unchangedOps...)
+		r.conditions = nil
 	}
 	if len(r.pendingOps) == 0 {
 		if allowed, err := r.mayWrite(r.keyLayout.recordKey(r.path)); allowed || err != nil {
@@ -181,11 +197,11 @@ func (c *call) registerService() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return nil, repeatWhileOutdated(func() error { return c.tryRegisterService(s, checks) })
+	return nil, retryWhileOutdated(func() error { return c.tryRegisterService(s, checks) })
 }
 
-// repeatWhileOutdated calls write again while others change the records first that it was going to change.
-func repeatWhileOutdated(write func() error) error {
+// retryWhileOutdated retries write for as long as it fails with errOutdatedRecord.
+func retryWhileOutdated(write func() error) error {
 	for {
 		if err := write(); !errors.Is(err, errOutdatedRecord) {
 			return err
@@ -194,20 +210,20 @@ func repeatWhileOutdated(write func() error) error {
 }
 
 func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
-	m := c.callerMachine()
-	r, err := c.newRegistration(servicePath(s.Service, m.name, s.ID))
+	caller := c.callerMachine()
+	reg, err := c.newRegistration(servicePath(s.Service, caller.name, s.ID))
 	if err != nil {
 		return err
 	}
-	r.putService(s)
+	reg.putService(s)
 
 	keep := map[string]bool{}
-	for i, d := range checks {
-		if d.isEmpty() {
-			c.log.Warn("ignoring an empty health check in a service registration", "service", s.Service, "id", s.ID, "host", m.name)
+	for i, def := range checks {
+		if def.isEmpty() {
+			c.log.Warn("ignoring an empty health check in a service registration", "service", s.Service, "id", s.ID, "host", caller.name)
 			continue
 		}
-		record, err := d.toRecord()
+		record, err := def.toRecord()
 		if err != nil {
 			return err
 		}
@@ -223,21 +239,22 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 		}
 
 		keep[record.CheckID] = true
-		err = c.authorizeCheck(record, m)
-		if err == nil {
-			err = r.putCheck(record)
+		if err := c.authorizeCheck(record, caller); err != nil {
+			return err
 		}
-		if err != nil {
+		if err := reg.putCheck(record); err != nil {
 			return err
 		}
 	}
 
-	if replace, err := c.boolParam("replace-existing-checks"); err != nil {
+	replace, err := c.boolParam("replace-existing-checks")
+	if err != nil {
 		return err
-	} else if replace {
-		r.dropOtherChecks(keep)
 	}
-	return r.commit()
+	if replace {
+		reg.dropOtherChecks(keep)
+	}
+	return reg.commit()
 }
 
 // registerCheck executes PUT /v1/agent/check/register.
@@ -252,45 +269,45 @@ func (c *call) registerCheck() (any, error) {
 	case d.Status != "" && !isValidStatus(d.Status):
 		return nil, badRequest("Bad check status")
 	}
-	return nil, repeatWhileOutdated(func() error { return c.tryRegisterCheck(&d) })
+	return nil, retryWhileOutdated(func() error { return c.tryRegisterCheck(&d) })
 }
 
-func (c *call) tryRegisterCheck(d *checkDefinition) error {
-	record, err := d.toRecord()
+func (c *call) tryRegisterCheck(def *checkDefinition) error {
+	record, err := def.toRecord()
 	if err != nil {
 		return err
 	}
 	if record.CheckID == "" {
-		record.CheckID = d.Name
+		record.CheckID = def.Name
 	}
 
-	m := c.callerMachine()
-	p := recordPath{machine: m.name}
-	if d.ServiceID != "" {
-		s, err := c.findCallerService(d.ServiceID)
+	caller := c.callerMachine()
+	path := recordPath{machine: caller.name}
+	if def.ServiceID != "" {
+		s, err := c.findCallerService(def.ServiceID)
 		if err != nil {
 			return err
 		}
 		if s == nil {
-			return notFound("ServiceID %q does not exist", d.ServiceID)
+			return notFound("ServiceID %q does not exist", def.ServiceID)
 		}
-		p = s.recordPath
+		path = s.recordPath
 	}
-	if err := c.authorizeCheck(record, m); err != nil {
+	if err := c.authorizeCheck(record, caller); err != nil {
 		return err
 	}
 
-	r, err := c.newRegistration(p)
+	reg, err := c.newRegistration(path)
 	if err != nil {
 		return err
 	}
-	if p.id != "" {
-		r.conditions = append(r.conditions, client.IfExists(c.keyLayout.recordKey(p)))
+	if path.id != "" {
+		reg.conditions = append(reg.conditions, client.IfExists(c.keyLayout.recordKey(path)))
 	}
-	if err := r.putCheck(record); err != nil {
+	if err := reg.putCheck(record); err != nil {
 		return err
 	}
-	return r.commit()
+	return reg.commit()
 }
 
 // findCallerService returns the service with an ID on the caller's machine, or nil.
@@ -316,11 +333,12 @@ func (c *call) findCallerCheck(id string) (*directoryCheck, error) {
 	return existing, nil
 }
 
-// authorizeCheck returns an error if nodes must not run a check for this caller. Otherwise it adds the machine to r.
-func (c *call) authorizeCheck(r *checkRecord, m machine) error {
-	if r.Alias != nil {
-		if r.Alias.Machine == "" {
-			r.Alias.Machine = m.name
+// authorizeCheck returns an error if nodes must not run a check for this caller. Otherwise it records the caller's machine
+// in the check.
+func (c *call) authorizeCheck(record *checkRecord, m machine) error {
+	if record.Alias != nil {
+		if record.Alias.Machine == "" {
+			record.Alias.Machine = m.name
 		}
 		// An alias shows the health of another service, which only readers of the catalog may see.
 		if _, err := c.freshDirectory(); err != nil {
@@ -329,21 +347,22 @@ func (c *call) authorizeCheck(r *checkRecord, m machine) error {
 	}
 
 	switch {
-	case r.Target == nil && r.Alias == nil:
+	case record.Target == nil && record.Alias == nil:
 		return nil
 	case c.node.Rights() == kvdpb.AccessState_RIGHTS_ON && !c.node.Vouches():
 		// The nodes would have to write as the caller, and only certificates let them act for users.
-		return badRequest("Invalid check: if authentication is enabled, only nodes with certificates can run %s checks: use a TTL check", r.Type)
-	case r.Alias != nil:
+		return badRequest("Invalid check: if authentication is enabled, only nodes with certificates can run %s checks: "+
+			"use a TTL check", record.Type)
+	case record.Alias != nil:
 		return nil
 	case c.prober == nil:
-		return badRequest("Invalid check: %s", nodeChecksOffText(r.Type))
+		return badRequest("Invalid check: %s", nodeChecksOffText(record.Type))
 	case c.request.Header.Get("X-Forwarded-For") != "":
 		// The proxy may run on the node's host. Then any client behind it could make the node probe its own ports.
 		return badRequest("Invalid check: the request came through a proxy, which hides the client's address: use a TTL check")
 	}
 
-	r.Machine = m.addr
+	record.Machine = m.addr
 	return nil
 }
 
@@ -355,8 +374,12 @@ func (c *call) mayWrite(key string) (allowed bool, err error) {
 	}
 
 	caller, err := c.client.Admin().WhoAmI(c.ctx)
-	for _, r := range caller.Rights {
-		if r.Kind == "write" && (r.Prefix == key || (!r.Exact && strings.HasPrefix(key, r.Prefix))) {
+	for _, grant := range caller.Rights {
+		covers := strings.HasPrefix(key, grant.Prefix)
+		if grant.Exact {
+			covers = key == grant.Prefix
+		}
+		if grant.Kind == "write" && covers {
 			return true, err
 		}
 	}

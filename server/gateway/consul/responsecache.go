@@ -11,25 +11,27 @@ const maxSharedResponses = 16
 // jsonBody is an encoded response.
 type jsonBody []byte
 
-// responseCache has the responses that were made from a snapshot. If a thousand callers wait for the same change, only
-// one of them encodes the response.
+// responseCache holds the responses rendered from a snapshot. If a thousand callers wait for the same change, only one of
+// them encodes the response.
 type responseCache struct {
 	mu        sync.Mutex                 // guards responses
 	responses map[string]func() jsonBody // by call.cacheKey
 }
 
-func (rc *responseCache) getOrCreate(key string, show func() jsonBody) jsonBody {
+func (rc *responseCache) getOrCreate(key string, render func() jsonBody) jsonBody {
 	rc.mu.Lock()
-	known := rc.responses[key]
-	if known == nil {
-		known = show
+	get := rc.responses[key]
+	if get == nil {
+		get = render
 		if len(rc.responses) < maxSharedResponses {
-			known = sync.OnceValue(show)
-			rc.responses[key] = known
+			get = sync.OnceValue(render)
+			rc.responses[key] = get
 		}
 	}
 	rc.mu.Unlock()
-	return known()
+
+	// Render outside the lock.
+	return get()
 }
 
 // shareResponse returns the response that render builds from a snapshot. Calls that share the snapshot and have the same
@@ -44,8 +46,8 @@ func (c *call) shareResponse(snap snapshot, render func() any) any {
 // cacheKey returns the parts of the request on which the response depends.
 func (c *call) cacheKey() string {
 	params := maps.Clone(c.params)
-	for _, other := range []string{"index", "wait", "token"} {
-		delete(params, other)
+	for _, name := range []string{"index", "wait", "token"} {
+		delete(params, name)
 	}
 	return c.request.URL.Path + "?" + params.Encode()
 }

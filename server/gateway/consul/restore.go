@@ -29,12 +29,15 @@ func MergeMetadata(restored, current []byte) []byte {
 	return encodeJSON(merged)
 }
 
-// RestoreMetadata atomically applies MergeMetadata to a key, unless it is to be deleted with a live session.
+// RestoreMetadata atomically applies MergeMetadata to a key. It skips a key that is attached to a live session.
 func RestoreMetadata(ctx context.Context, c *client.Client, key string, restored []byte) error {
 	_, err := c.Transact(ctx, func(tx *client.Tx) error {
 		current, err := tx.Get(key)
-		if current.Lease != 0 || (err != nil && !errors.Is(err, client.ErrNotFound)) {
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			return err
+		}
+		if current.Lease != 0 {
+			return nil
 		}
 		return tx.Put(key, MergeMetadata(restored, current.Value))
 	})

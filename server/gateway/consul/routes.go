@@ -5,15 +5,17 @@ import (
 	"strings"
 )
 
-// route is a method on a path of the API. If the path ends with "/", a name follows, which becomes call.pathSuffix. serve
-// returns the value to send as JSON. If that is nil, it has sent the response itself, or the response is empty.
+// route maps a method and a path of the API to a handler.
 type route struct {
-	method, path string
-	serve        func(c *call) (any, error)
+	method string
+	// If path ends with "/", a name follows it, which becomes call.pathSuffix.
+	path string
+	// serve returns the value to send as JSON, or nil if the response is empty or already sent.
+	serve func(c *call) (any, error)
 }
 
-// publicPaths has the paths that need no login, as in Consul, because load balancers use them to check a node. Their
-// handlers have no call.client.
+// publicPaths require no authentication, as in Consul, because load balancers use them as health checks. Their handlers
+// must not use call.client.
 var publicPaths = map[string]bool{"": true, "status/leader": true, "status/peers": true}
 
 // routes are the supported paths.
@@ -87,11 +89,12 @@ var unsupportedPaths = []struct{ path, text string }{
 
 const apiPath = "/v1/"
 
-// findRoutes returns the routes of a path, one for each method, and the name at the end of the path. It gets the path
-// as it was sent, because a key may contain "//" or "..". Only slashes at the start of a key are dropped, as by
-// Consul's own client: applications join "/v1/kv/" and "/config/app".
+// findRoutes returns the routes for a path, one per method, and the name at the end of the path. The path must not be
+// cleaned, because a key may contain "//" or "..". Like Consul's client, findRoutes drops only a key's leading slashes,
+// because applications join "/v1/kv/" and "/config/app".
 func findRoutes(path string) (found []*route, name string, err error) {
-	path = "/" + strings.TrimLeft(path, "/") // some applications configure an address that ends with a slash
+	// Some applications configure an address that ends with a slash.
+	path = "/" + strings.TrimLeft(path, "/")
 	relative, ok := strings.CutPrefix(path, apiPath)
 	if path == "/" {
 		relative = ""
@@ -102,34 +105,39 @@ func findRoutes(path string) (found []*route, name string, err error) {
 	for i := range routes {
 		r := &routes[i]
 		// Without a name, the slash before it may be missing, too: /v1/kv?recurse lists all keys.
-		matches := relative == r.path || (strings.HasSuffix(r.path, "/") && strings.HasPrefix(relative+"/", r.path))
+		matchesPrefix := strings.HasSuffix(r.path, "/") && strings.HasPrefix(relative+"/", r.path)
+		if relative != r.path && !matchesPrefix {
+			continue
+		}
+
+		// The longest matching path wins.
 		switch {
-		case !matches || (len(found) > 0 && len(r.path) < len(found[0].path)):
-		case len(found) > 0 && len(r.path) == len(found[0].path):
+		case len(found) == 0 || len(r.path) > len(found[0].path):
+			found = []*route{r}
+		case len(r.path) == len(found[0].path):
 			found = append(found, r)
-		default:
-			found = []*route{r} // a longer path is more specific
 		}
 	}
 
 	if len(found) > 0 {
-		name = relative[min(len(found[0].path), len(relative)):]
+		prefixLen := min(len(found[0].path), len(relative))
+		name = relative[prefixLen:]
 		if found[0].path == "kv/" {
 			name = strings.TrimLeft(name, "/")
 		}
 		return found, name, nil
 	}
 
-	for _, n := range unsupportedPaths {
-		if strings.HasPrefix(relative, n.path) {
-			return nil, "", notFound("kvd does not serve %s: %s", path, n.text)
+	for _, unsupported := range unsupportedPaths {
+		if strings.HasPrefix(relative, unsupported.path) {
+			return nil, "", notFound("kvd does not serve %s: %s", path, unsupported.text)
 		}
 	}
 	return nil, "", notFound("Invalid URL path: kvd does not serve %s", path)
 }
 
-// routeForMethod returns the route for a method; nil: the path does not support it. allowed is the value for the Allow
-// header.
+// routeForMethod returns the route for a method, or nil if the path does not support it. allowed is the value for the
+// Allow header.
 func routeForMethod(found []*route, method string) (chosen *route, allowed string) {
 	if method == http.MethodHead {
 		method = http.MethodGet

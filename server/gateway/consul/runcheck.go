@@ -12,26 +12,26 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// prober calls the target of a check. It is a *probe.Caller, except in tests.
+// prober probes the target of a check. It is a *probe.Caller, except in tests.
 type prober interface {
 	Call(ctx context.Context, machine string, t *probe.Target) (status probe.Status, output string)
 }
 
-// nodeChecksOffText explains why a check of a type cannot be made.
+// nodeChecksOffText returns the message for a check that cannot run because probing is disabled.
 func nodeChecksOffText(kind string) string {
 	return fmt.Sprintf("%s checks are disabled (--consul-checks off): use a TTL check instead", kind)
 }
 
-// runsOnNodes reports whether nodes find out the check's status.
+// runsOnNodes reports whether nodes determine the check's status, rather than the application.
 func (r *checkRecord) runsOnNodes() bool { return r.Target != nil || r.Alias != nil }
 
-// countNodeChecks returns the number of checks whose status nodes find out.
+// countNodeChecks returns the number of checks that run on nodes.
 func (d *directory) countNodeChecks() (n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, checks := range d.checks.byMachine {
-		for _, l := range checks {
-			if l.runsOnNodes() {
+		for _, chk := range checks {
+			if chk.runsOnNodes() {
 				n++
 			}
 		}
@@ -39,78 +39,83 @@ func (d *directory) countNodeChecks() (n int) {
 	return n
 }
 
-// runCheck calls a service and saves the resulting status.
-func (k *checkRunner) runCheck(l *directoryCheck, c *checkState) {
+// runCheck probes a service and saves the resulting status.
+func (k *checkRunner) runCheck(chk *directoryCheck, state *checkState) {
 	k.mu.Lock()
-	c.scheduleNext(l.Every)
+	state.scheduleNext(chk.Every)
 	k.mu.Unlock()
 
-	login, ok := k.authorize(l, c)
+	login, ok := k.authorize(chk, state)
 	if !ok {
 		return
 	}
 	if k.prober == nil {
-		// Leave a healthy status alone. It came from a node that calls services, and expires unless that node renews it.
-		if l.currentStatus() == probe.Critical {
-			k.saveStatus(login, l, probe.Critical, nodeChecksOffText(l.Type))
+		// Leave a healthy status alone. It came from a node with probing enabled, and expires unless that node renews it.
+		if chk.currentStatus() == probe.Critical {
+			k.saveStatus(login, chk, probe.Critical, nodeChecksOffText(chk.Type))
 		}
 		return
 	}
 
-	status, output := k.prober.Call(k.ctx, l.Machine, l.Target)
+	status, output := k.prober.Call(k.ctx, chk.Machine, chk.Target)
 	if k.ctx.Err() != nil {
 		return
 	}
 
 	k.mu.Lock()
-	c.lastCallWasSlow = time.Since(c.started) >= slowCallTime
+	state.lastCallWasSlow = time.Since(state.started) >= slowCallTime
+	var belowThreshold bool
 	if status == probe.Critical {
-		c.successes, c.failures = 0, c.failures+1
+		state.successes = 0
+		state.failures++
+		belowThreshold = state.failures < chk.Failures
 	} else {
-		c.successes, c.failures = c.successes+1, 0
+		state.failures = 0
+		state.successes++
+		belowThreshold = state.successes < chk.Successes
 	}
-	belowThreshold := (status == probe.Critical && c.failures < l.Failures) || (status != probe.Critical && c.successes < l.Successes)
 	k.mu.Unlock()
 
 	if belowThreshold {
-		if l.currentStatus() == probe.Critical {
-			return // saving the stored status would restore one that has expired
+		if chk.currentStatus() == probe.Critical {
+			// Saving the stored status could revive one that has expired.
+			return
 		}
-		status, output = l.Status, l.Output
+		status, output = chk.Status, chk.Output
 	}
-	k.saveStatus(login, l, status, output)
+	k.saveStatus(login, chk, status, output)
 }
 
-// scheduleNext sets when the next call is due. The second call of a check comes at a random time within its interval,
-// to spread checks that were registered together.
-func (c *checkState) scheduleNext(every time.Duration) {
+// scheduleNext sets when the next probe is due. The second probe is jittered across the interval, to spread out checks
+// that were registered together.
+func (c *checkState) scheduleNext(interval time.Duration) {
 	now := time.Now()
-	c.dueTime = c.dueTime.Add(every)
+	c.dueTime = c.dueTime.Add(interval)
 	switch {
 	case c.successes+c.failures == 0:
-		c.dueTime = now.Add(rand.N(every + 1))
+		c.dueTime = now.Add(rand.N(interval + 1))
 	case c.dueTime.Before(now):
 		c.dueTime = now
 	}
 }
 
-// renewStatus saves the present status again, before it expires. It is for checks whose call is late because the node
-// is busy.
-func (k *checkRunner) renewStatus(l *directoryCheck, c *checkState) {
-	if login, ok := k.authorize(l, c); ok {
-		k.saveStatus(login, l, l.Status, l.Output)
+// renewStatus saves the current status again before it expires. It is used when a probe is late because the node is busy.
+func (k *checkRunner) renewStatus(chk *directoryCheck, state *checkState) {
+	if login, ok := k.authorize(chk, state); ok {
+		k.saveStatus(login, chk, chk.Status, chk.Output)
 	}
 }
 
-// writeStatus writes the status of a check, unless the check was registered again since the call started.
-func (k *checkRunner) writeStatus(login gateway.Login, l *directoryCheck, status probe.Status, output string) {
-	k.writeAs(login, l, func(ctx context.Context, kvc *client.Client) (uint64, error) {
-		d, err := k.directoryFor(ctx, k.nodeLogin(), 0)
+// writeStatus writes the status of a check, unless its record has changed since the probe started.
+func (k *checkRunner) writeStatus(login gateway.Login, chk *directoryCheck, status probe.Status, output string) {
+	k.writeAs(login, chk, func(ctx context.Context, kvc *client.Client) (uint64, error) {
+		d, err := k.directoryFor(ctx, k.nodeLogin(), 0 /* revision */)
 		if err != nil {
 			return 0, err
 		}
-		current, ok := d.exactCheck(l.recordPath)
-		if !ok || current.recordPath != l.recordPath || current.recordRevision != l.recordRevision {
+		current, ok := d.exactCheck(chk.recordPath)
+		unchanged := ok && current.recordPath == chk.recordPath && current.recordRevision == chk.recordRevision
+		if !unchanged {
 			return 0, nil
 		}
 

@@ -21,7 +21,7 @@ import (
 // secretCacheTime is how long a node uses the secret without reading it again.
 const secretCacheTime = time.Minute
 
-// sealSecret is the secret, and when it was read.
+// sealSecret is a cached copy of the secret.
 type sealSecret struct {
 	key    []byte
 	readAt time.Time
@@ -45,14 +45,15 @@ func (s *Server) readOrCreateSealSecret(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer release(false)
+	defer release(false /* rejected */)
 
 	res, err := kvc.GetWithInfo(ctx, kvdpb.ConsulSecretKey)
 	if err == nil && !res.Found {
 		secret := make([]byte, sha256.Size)
 		_, _ = rand.Read(secret) // it never fails
 		_, err = kvc.Txn(ctx, client.Txn{
-			If: []client.Compare{client.IfMissing(kvdpb.ConsulSecretKey)}, Then: []client.Op{client.OpPut(kvdpb.ConsulSecretKey, secret)},
+			If:   []client.Compare{client.IfMissing(kvdpb.ConsulSecretKey)},
+			Then: []client.Op{client.OpPut(kvdpb.ConsulSecretKey, secret)},
 		})
 		if err == nil {
 			res, err = kvc.GetWithInfo(ctx, kvdpb.ConsulSecretKey) // another node may have created it first
@@ -66,13 +67,14 @@ func (s *Server) readOrCreateSealSecret(ctx context.Context) ([]byte, error) {
 	return res.KV.Value, nil
 }
 
-// computeSeal returns the seal of a check that is stored at key. It covers what the check calls and for whom, but not its
-// status, which changes.
+// computeSeal returns the seal of the check stored at key. It covers the check's target and owner, but not its mutable
+// status.
 func (r *checkRecord) computeSeal(key string, secret []byte) []byte {
-	lasting := *r
-	lasting.check, lasting.Seal = check{}, nil
+	sealed := *r
+	sealed.check = check{}
+	sealed.Seal = nil
 	mac := hmac.New(sha256.New, secret)
-	fmt.Fprintf(mac, "%d %s%s", len(key), key, encodeJSON(lasting))
+	fmt.Fprintf(mac, "%d %s%s", len(key), key, encodeJSON(sealed))
 	return mac.Sum(nil)
 }
 
@@ -101,11 +103,11 @@ func (r *registration) sealCheck(key string, record *checkRecord) error {
 
 // loginFor returns the login with which the runner executes a check. ok is false if authentication is enabled and the
 // check has no valid seal.
-func (k *checkRunner) loginFor(ctx context.Context, l *directoryCheck) (login gateway.Login, ok bool, err error) {
+func (k *checkRunner) loginFor(ctx context.Context, chk *directoryCheck) (login gateway.Login, ok bool, err error) {
 	switch mode := k.node.Rights(); {
 	case mode == kvdpb.AccessState_RIGHTS_OFF:
 		return gateway.Login{}, true, nil
-	case l.User == "" || !k.node.Vouches():
+	case chk.User == "" || !k.node.Vouches():
 		return gateway.Login{}, mode != kvdpb.AccessState_RIGHTS_ON, nil
 	}
 
@@ -113,5 +115,6 @@ func (k *checkRunner) loginFor(ctx context.Context, l *directoryCheck) (login ga
 	if err != nil {
 		return gateway.Login{}, false, err
 	}
-	return gateway.Login{User: l.User}, hmac.Equal(l.Seal, l.computeSeal(k.keyLayout.recordKey(l.recordPath), secret)), nil
+	want := chk.computeSeal(k.keyLayout.recordKey(chk.recordPath), secret)
+	return gateway.Login{User: chk.User}, hmac.Equal(chk.Seal, want), nil
 }

@@ -34,8 +34,9 @@ import (
 )
 
 const (
-	// DefaultPort is Consul's port, and DefaultDatacenter is the name of the datacenter unless Config has another.
-	DefaultPort       = 8500
+	// DefaultPort is Consul's standard HTTP port.
+	DefaultPort = 8500
+	// DefaultDatacenter is the default for Config.Datacenter.
 	DefaultDatacenter = "dc1"
 )
 
@@ -43,13 +44,13 @@ const (
 	// maxCalls bounds the requests that execute concurrently, because a response is charged only once it has been read.
 	// Others queue. No host can use all slots.
 	maxCalls = 256
-	// callTimeout bounds a call. For a blocking query its wait is added.
+	// callTimeout bounds a request. A blocking query gets its wait time on top.
 	callTimeout = 10 * time.Second
 	// headerTimeout bounds reading the headers of a request, and idleTimeout the time between two requests of a
 	// connection.
 	headerTimeout = 5 * time.Second
 	idleTimeout   = 2 * time.Minute
-	// closeTimeout bounds how long Close waits for calls.
+	// closeTimeout bounds how long Close waits for in-flight requests.
 	closeTimeout = 5 * time.Second
 )
 
@@ -61,17 +62,17 @@ type Config struct {
 	Node Node
 	// Datacenter is the name of the datacenter: letters, digits, '_' and '-'. The default is DefaultDatacenter.
 	Datacenter string
-	// Checks are networks that health checks may call, besides the machine that has registered the check. With
-	// NoChecks, nodes make no checks that call anything. See ParseCheckNetworks.
+	// Checks lists the networks that health checks may probe, in addition to the machine that registered the check. NoChecks
+	// disables probing. See ParseCheckNetworks.
 	Checks   []netip.Prefix
 	NoChecks bool
-	// Clients is the pool that the gateways of the node share; nil: the server has one of its own.
+	// Clients is the pool shared by the node's gateways. If it is nil, the server creates its own.
 	Clients *gateway.ClientPool
-	// Budget is the node's memory budget; nil: the server has one of its own.
+	// Budget is the node's memory budget. If it is nil, the server creates its own.
 	Budget *memory.Budget
 	// Metrics is optional.
 	Metrics gateway.Metrics
-	// Site has the host names under which browsers may use the port. It is optional.
+	// Site lists the host names under which browsers may use the port. It is optional.
 	Site secure.Site
 }
 
@@ -81,11 +82,11 @@ type Node interface {
 	gateway.Authenticator
 	// Name returns the node's ID.
 	Name() string
-	// Map returns the cluster map that clients get; nil: the node has not joined a cluster yet.
+	// Map returns the cluster map as sent to clients, or nil if the node has not joined a cluster yet.
 	Map() *kvdpb.ClusterMap
-	// Replica returns the state of this node's replica of the shard with a key; nil: it has none.
+	// Replica returns the state of the local replica of the key's shard, or nil if there is none.
 	Replica(key string) *kvdpb.ReplicaStatus
-	// Leader returns the leader of the shard with a key, as far as this node knows; empty: there is none.
+	// Leader returns the last known leader of the key's shard, or "" if there is none.
 	Leader(key string) string
 	// ReadOnly reports whether only administrators may write.
 	ReadOnly() bool
@@ -104,10 +105,10 @@ type Server struct {
 	clients       *gateway.ClientPool
 	watcherGroups watcherGroups
 	directories   directoryCache
-	prober        prober         // nil: nodes make no checks that call anything
+	prober        prober         // nil if probing is disabled
 	background    sync.WaitGroup // the checkRunner
 	secret        atomic.Pointer[sealSecret]
-	workerSlots   *share.Pool // limits calls that are executed
+	workerSlots   *share.Pool // limits concurrent requests
 	memory        *gateway.Memory
 	catalogMemory *memory.Consumer
 	metrics       gateway.Recorder
@@ -121,7 +122,7 @@ type Server struct {
 	dnsServers  []*dns.Server
 }
 
-// Open starts a server. Close has to be called.
+// Open starts a server. The caller must close it.
 func Open(cfg Config) (*Server, error) {
 	if err := cfg.Client.Validate(); err != nil {
 		return nil, fmt.Errorf("consul: %w", err)
@@ -157,28 +158,28 @@ func Open(cfg Config) (*Server, error) {
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) { s.handler.ServeHTTP(w, r) }
 
-// Serve handles the requests that arrive at a listener, until Close. A port on loopback accepts only the host names of its
-// machine and those in Config.Site. Otherwise a web page could let its own host name point to 127.0.0.1, and register
-// services from the user's browser.
+// Serve handles requests on a listener until Close. A loopback port accepts only local host names and those in
+// Config.Site. Otherwise a web page could use DNS rebinding to register services from the user's browser.
 func (s *Server) Serve(l net.Listener) error {
 	var handler http.Handler = s
 	if addr, ok := l.Addr().(*net.TCPAddr); ok && addr.IP.IsLoopback() {
 		handler = s.site.RequireLocalHost(s, addr)
 	}
-	port := &http.Server{
+	srv := &http.Server{
 		Handler:           drain.Handler(handler),
 		ReadHeaderTimeout: headerTimeout,
 		IdleTimeout:       idleTimeout,
 		ErrorLog:          slog.NewLogLogger(s.log.Handler(), slog.LevelDebug),
 	}
+
 	s.mu.Lock()
-	s.httpServers = append(s.httpServers, port)
+	s.httpServers = append(s.httpServers, srv)
 	closed := s.stopCtx.Err() != nil
 	s.mu.Unlock()
 	if closed {
 		return errors.Join(http.ErrServerClosed, l.Close())
 	}
-	return httpmem.Serve(port, l, s.memory.Budget)
+	return httpmem.Serve(srv, l, s.memory.Budget)
 }
 
 // Close ends blocking queries as if they had timed out, so that their callers continue at another node. Then it waits for
@@ -195,15 +196,15 @@ func (s *Server) Close() {
 
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	var closing sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, srv := range httpServers {
-		closing.Go(func() {
-			if srv.Shutdown(ctx) != nil {
-				_ = srv.Close() // calls that did not end in time
+		wg.Go(func() {
+			if err := srv.Shutdown(ctx); err != nil {
+				_ = srv.Close() // abort the remaining requests
 			}
 		})
 	}
-	closing.Wait()
+	wg.Wait()
 
 	s.watcherGroups.close()
 	s.background.Wait()

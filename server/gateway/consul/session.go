@@ -16,7 +16,7 @@ const (
 	// minTTL and maxTTL bound the TTL of a session. Consul's minimum is 10 s.
 	minTTL = time.Second
 	maxTTL = 24 * time.Hour
-	// unlimitedTTL is the TTL of the lease for a session without one.
+	// unlimitedTTL is the lease TTL for a session that has no TTL.
 	unlimitedTTL = client.MaxLeaseTTL / 2
 
 	defaultLockDelay = 15 * time.Second
@@ -26,7 +26,7 @@ const (
 	behaviorDelete  = "delete"
 )
 
-// session is a session in the form of Consul's API.
+// session is a session as the Consul API represents it.
 type session struct {
 	ID            string
 	Name          string
@@ -43,7 +43,7 @@ type session struct {
 // storedSession is the record of a session. It is attached to the session's lease, so both end together.
 type storedSession struct {
 	session
-	Delay uint64 `json:",omitempty"` // lease to which lock delays are attached; 0: the session has no lock delay
+	Delay uint64 `json:",omitempty"` // lease of the session's lock delays; 0 without a lock delay
 	lease uint64
 }
 
@@ -64,11 +64,15 @@ type getKeyFunc func(key string) (client.KeyValue, error)
 // readSession returns a session, or nil if it does not exist.
 func (c *call) readSession(get getKeyFunc, id string) (*storedSession, error) {
 	kv, err := get(c.keyLayout.sessionKey(id))
-	if errors.Is(err, client.ErrNotFound) || (err == nil && kv.Lease == 0) {
+	if errors.Is(err, client.ErrNotFound) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, err
+	}
+	if kv.Lease == 0 {
+		// The session was restored without its lease; see layout.
+		return nil, nil
 	}
 	return decodeSession(kv)
 }
@@ -77,10 +81,13 @@ func (c *call) get(key string) (client.KeyValue, error) { return c.client.Get(c.
 
 // sessionRequest is the body of session/create.
 type sessionRequest struct {
-	Name, Node, Behavior, TTL string
-	LockDelay                 lockDelay
-	Checks, NodeChecks        []string
-	ServiceChecks             []struct{ ID string }
+	Name               string
+	Node               string
+	Behavior           string
+	TTL                string
+	LockDelay          lockDelay
+	Checks, NodeChecks []string
+	ServiceChecks      []struct{ ID string }
 }
 
 // lockDelay is a duration such as "15s", or a number of nanoseconds. As in Consul, numbers below 1000 are seconds.
@@ -101,6 +108,7 @@ func (d *lockDelay) UnmarshalJSON(data []byte) error {
 	} else {
 		err = json.Unmarshal(data, &d.Duration)
 	}
+
 	if n := d.Nanoseconds(); n < 1000 {
 		d.Duration = time.Duration(n) * time.Second
 	}
@@ -119,10 +127,10 @@ func (c *call) createSession() (any, error) {
 		return nil, err
 	}
 
-	atOwner := client.ForLock(string(c.keyLayout))
-	lease, err := c.client.Grant(c.ctx, leaseTTL, atOwner)
+	onKeyShard := client.ForLock(string(c.keyLayout))
+	lease, err := c.client.Grant(c.ctx, leaseTTL, onKeyShard)
 	if err == nil && s.LockDelay >= client.MinLeaseTTL {
-		s.Delay, err = c.client.Grant(c.ctx, leaseTTL+min(s.LockDelay, maxLockDelay), atOwner)
+		s.Delay, err = c.client.Grant(c.ctx, leaseTTL+min(s.LockDelay, maxLockDelay), onKeyShard)
 	}
 	if err == nil {
 		_, err = c.client.Put(c.ctx, c.keyLayout.sessionKey(s.ID), encodeJSON(s), client.WithLease(lease))
@@ -135,8 +143,8 @@ func (c *call) createSession() (any, error) {
 	return map[string]string{"ID": s.ID}, nil
 }
 
-// revokeLeases revokes the leases that were granted for a failed call, even if the call has been cancelled. Those that it
-// cannot revoke within a second expire later. 0 stands for no lease.
+// revokeLeases revokes the leases granted for a failed request, even if the request was canceled. Any that it cannot
+// revoke within a second are left to expire. It skips IDs that are 0.
 func (c *call) revokeLeases(leases ...uint64) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), time.Second)
 	defer cancel()
@@ -157,8 +165,11 @@ func (c *call) newSession(req *sessionRequest) (*storedSession, time.Duration, e
 		LockDelay:  defaultLockDelay,
 		Behavior:   req.Behavior,
 		TTL:        req.TTL,
-		NodeChecks: append(append([]string{}, req.Checks...), req.NodeChecks...), // never null in JSON
+		NodeChecks: []string{}, // never null in JSON
 	}}
+	s.NodeChecks = append(s.NodeChecks, req.Checks...)
+	s.NodeChecks = append(s.NodeChecks, req.NodeChecks...)
+
 	if s.Node == "" {
 		s.Node = c.callerMachine().name
 	}
@@ -177,7 +188,8 @@ func (c *call) newSession(req *sessionRequest) (*storedSession, time.Duration, e
 	}
 	for _, check := range s.NodeChecks {
 		if check != gossipCheckID {
-			return nil, 0, serverError("Missing check '%s' registration: kvd sessions expire only by TTL, and support no check except %s", check, gossipCheckID)
+			return nil, 0, serverError("Missing check '%s' registration: kvd sessions expire only by TTL, "+
+				"and support no check except %s", check, gossipCheckID)
 		}
 	}
 	if len(req.ServiceChecks) > 0 {
@@ -197,11 +209,15 @@ func (c *call) newSession(req *sessionRequest) (*storedSession, time.Duration, e
 	case ttl < minTTL || ttl > maxTTL:
 		return nil, 0, serverError("Invalid Session TTL '%d', must be between [%v=%v]", ttl, minTTL, maxTTL)
 	}
-	// If the lease of the lock delays keeps running across leader changes, the session's must too, or it could outlive them.
-	if 2*ttl+min(s.LockDelay, maxLockDelay) >= timing.MinCheckpointTTL {
-		return s, max(2*ttl, timing.MinCheckpointTTL), nil
+
+	// If the lock delay's lease is long enough to be checkpointed, the session's lease must be too. Otherwise a leader change
+	// would restart only the session's TTL, and the session could outlive its lock delays.
+	leaseTTL := 2 * ttl
+	delayTTL := leaseTTL + min(s.LockDelay, maxLockDelay)
+	if delayTTL >= timing.MinCheckpointTTL {
+		leaseTTL = max(leaseTTL, timing.MinCheckpointTTL)
 	}
-	return s, 2 * ttl, nil
+	return s, leaseTTL, nil
 }
 
 // destroySession revokes the leases of a session. That ends the session, and frees its locks after their lock delay.
@@ -210,8 +226,11 @@ func (c *call) destroySession() (any, error) {
 		return nil, badRequest("Missing session")
 	}
 	s, err := c.readSession(c.get, c.pathSuffix)
-	if err != nil || s == nil {
-		return err == nil, err
+	if err != nil {
+		return false, err
+	}
+	if s == nil {
+		return true, nil
 	}
 
 	// Finish even if the caller disconnects, because a retry may no longer find the session and its leases.
@@ -246,11 +265,13 @@ func (c *call) renewSession() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing session")
 	}
+
 	s, err := c.readSession(c.get, c.pathSuffix)
 	if err == nil && s != nil {
 		err = c.renewLeases(s)
 	}
-	if errors.Is(err, client.ErrLeaseNotFound) || (err == nil && s == nil) {
+	missing := err == nil && s == nil
+	if missing || errors.Is(err, client.ErrLeaseNotFound) {
 		return nil, notFound("Session id '%s' not found", c.pathSuffix)
 	}
 	if err != nil {
@@ -277,7 +298,8 @@ func (c *call) showSession() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing session")
 	}
-	return c.readSessions(suffixedKeySpan(c.keyLayout.sessionKey(c.pathSuffix)), "")
+	keys := suffixedKeySpan(c.keyLayout.sessionKey(c.pathSuffix))
+	return c.readSessions(keys, "" /* node */)
 }
 
 // listSessions lists all sessions, or only the sessions of the machine in the path.
@@ -297,7 +319,8 @@ func (c *call) readSessions(keys span, node string) (any, error) {
 		if err != nil {
 			return nil, err
 		}
-		if s.lease != 0 && (node == "" || s.Node == node) {
+		matchesNode := node == "" || s.Node == node
+		if s.lease != 0 && matchesNode {
 			sessions = append(sessions, s.session)
 		}
 	}

@@ -17,7 +17,7 @@ const (
 	memberAlive = 1
 )
 
-// serveRoot handles GET /, with which load balancers and new users try a port.
+// serveRoot handles GET /, which load balancers and new users request to test the port.
 func (c *call) serveRoot() (any, error) {
 	return nil, &httpError{http.StatusOK, "kvd serves the Consul API under /v1/. The dashboard is on the node's HTTP port."}
 }
@@ -46,8 +46,13 @@ func (c *call) showSelf() (any, error) {
 	m := c.callerMachine()
 	return map[string]any{
 		"Config": map[string]any{
-			"Datacenter": c.datacenter, "PrimaryDatacenter": c.datacenter, "NodeName": m.name, "NodeID": m.id(), "Server": true,
-			"Version": consulVersion, "SessionTTLMin": minTTL,
+			"Datacenter":        c.datacenter,
+			"PrimaryDatacenter": c.datacenter,
+			"NodeName":          m.name,
+			"NodeID":            m.id(),
+			"Server":            true,
+			"Version":           consulVersion,
+			"SessionTTLMin":     minTTL,
 		},
 		"Member": c.member(m),
 		"Meta":   map[string]string{},
@@ -55,11 +60,14 @@ func (c *call) showSelf() (any, error) {
 	}, nil
 }
 
-// member returns a machine as a member of Consul's gossip.
+// member describes a machine as a member of Consul's gossip pool.
 func (c *call) member(m machine) map[string]any {
 	return map[string]any{
-		"Name": m.name, "Addr": m.addr, "Port": gossipPort, "Status": memberAlive,
-		"Tags": map[string]string{"dc": c.datacenter, "role": "consul", "id": m.id()},
+		"Name":   m.name,
+		"Addr":   m.addr,
+		"Port":   gossipPort,
+		"Status": memberAlive,
+		"Tags":   map[string]string{"dc": c.datacenter, "role": "consul", "id": m.id()},
 	}
 }
 

@@ -11,18 +11,21 @@ import (
 
 // listEntries executes GET /v1/kv/PREFIX?recurse.
 func (c *call) listEntries() error {
-	return c.streamTree(false, func(e *entry) any { return e })
+	return c.streamTree(false /* keysOnly */, func(e *entry) any { return e })
 }
 
 // listKeyNames executes GET /v1/kv/PREFIX?keys, and reads no values. With ?separator=, keys that are equal up to the next
 // separator are listed as one.
 func (c *call) listKeyNames() error {
-	separator := cmp.Or(c.params.Get("separator"), c.params.Get("seperator")) //nolint:misspell // the spelling of Consul's first releases
+	//nolint:misspell // the spelling of Consul's first releases
+	separator := cmp.Or(c.params.Get("separator"), c.params.Get("seperator"))
+	prefixLen := len(c.pathSuffix)
+
 	previous := ""
-	return c.streamTree(true, func(e *entry) any {
+	return c.streamTree(true /* keysOnly */, func(e *entry) any {
 		name := e.Key
-		if i := strings.Index(name[len(c.pathSuffix):], separator); i >= 0 && separator != "" {
-			name = name[:len(c.pathSuffix)+i+len(separator)]
+		if i := strings.Index(name[prefixLen:], separator); i >= 0 && separator != "" {
+			name = name[:prefixLen+i+len(separator)]
 		}
 		if name == previous {
 			return nil
@@ -36,7 +39,8 @@ func (c *call) listKeyNames() error {
 // read at the same revision. element returns what to send for an entry, or nil to skip it.
 func (c *call) streamTree(keysOnly bool, element func(*entry) any) error {
 	tree := prefixSpan(c.keyLayout.kvKey(c.pathSuffix))
-	tree.paged, tree.keysOnly = true, keysOnly
+	tree.paged = true
+	tree.keysOnly = keysOnly
 	page, err := c.blockingRead(tree)
 	if err != nil {
 		return err
@@ -47,7 +51,7 @@ func (c *call) streamTree(keysOnly bool, element func(*entry) any) error {
 	}
 
 	c.responseWriter.Header().Set("Content-Type", "application/json")
-	array := gateway.NewJSONArray(c.responseWriter, c.indent(), true)
+	array := gateway.NewJSONArray(c.responseWriter, c.indent(), true /* escapeHTML */)
 	if err := c.sendPages(array, page, element); err != nil {
 		// Do not wrap the cause, because the request must not be retried.
 		return fmt.Errorf("%w: %s", errTruncated, err.Error())

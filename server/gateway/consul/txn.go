@@ -15,7 +15,7 @@ import (
 // maxOperations is Consul's limit for a transaction.
 const maxOperations = 128
 
-// rejectedOperation names an operation of a transaction whose condition does not hold, and explains it.
+// rejectedOperation reports which operation of a transaction failed its condition, and why.
 type rejectedOperation struct {
 	OpIndex int
 	What    string
@@ -35,8 +35,9 @@ type txnOperation struct {
 		}
 	}
 	Service *struct {
-		Verb, Node string
-		Service    txnService
+		Verb    string
+		Node    string
+		Service txnService
 	}
 	Check *struct {
 		Verb  string
@@ -47,7 +48,7 @@ type txnOperation struct {
 	}
 }
 
-// ignoredOwner has fields that operations may contain. As in Consul's free edition, they have no effect.
+// ignoredOwner holds tenancy fields that operations may contain. As in Consul's community edition, they have no effect.
 type ignoredOwner struct{ Namespace, Partition, PeerName string }
 
 // txnService is a service in a transaction. Unlike PUT /v1/agent/service/register, Consul accepts the fields of
@@ -69,7 +70,9 @@ type txnResult struct {
 	Service *healthService `json:",omitempty"`
 	Check   *check         `json:",omitempty"`
 
-	created, modified *uint64 // point to the indexes in the result; those that are 0 become the revision of this transaction
+	// created and modified point to the result's indexes. After the commit, any that is still 0 is set to the transaction's
+	// revision.
+	created, modified *uint64
 }
 
 var errOperationRejected = errors.New("an operation was rejected")
@@ -82,16 +85,19 @@ func (c *call) txn() (any, error) {
 	}
 
 	if len(ops) > maxOperations {
-		return nil, &httpError{http.StatusRequestEntityTooLarge, fmt.Sprintf("Transaction contains too many operations (%d > %d)", len(ops), maxOperations)}
+		text := fmt.Sprintf("Transaction contains too many operations (%d > %d)", len(ops), maxOperations)
+		return nil, &httpError{http.StatusRequestEntityTooLarge, text}
 	}
-	for _, o := range ops {
-		if o.KV == nil {
+	for _, op := range ops {
+		if op.KV == nil {
 			continue
 		}
-		if n := len(o.KV.Value); n > maxValueBytes {
-			return nil, &httpError{http.StatusRequestEntityTooLarge, fmt.Sprintf("Value for key %q is too large (%d > %d bytes)", o.KV.Key, n, maxValueBytes)}
+		if n := len(op.KV.Value); n > maxValueBytes {
+			text := fmt.Sprintf("Value for key %q is too large (%d > %d bytes)", op.KV.Key, n, maxValueBytes)
+			return nil, &httpError{http.StatusRequestEntityTooLarge, text}
 		}
-		if err := checkKey(o.KV.Key); err != nil && o.KV.Key != "" { // an empty prefix stands for all keys
+		// An empty key is allowed as a prefix, which matches all keys.
+		if err := checkKey(op.KV.Key); err != nil && op.KV.Key != "" {
 			return nil, err
 		}
 	}
@@ -110,6 +116,7 @@ func (c *call) executeTxn(ops []txnOperation) (any, error) {
 	results := []*txnResult{}
 	var catalog *catalogTx
 	revision, err := c.transact(ops, func(tx rangeTxn) error {
+		// The transaction may be retried, so discard the state of any earlier attempt.
 		c.responseWriter.Response.Restart()
 		rejected = nil
 		results = results[:0]
@@ -153,13 +160,16 @@ type rangeTxn interface {
 	Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error]
 }
 
-// transact calls execute in a transaction that is suitable for the operations, and returns its revision.
-func (c *call) transact(in []txnOperation, execute func(rangeTxn) error) (uint64, error) {
-	if len(in) < 2 || slices.ContainsFunc(in, func(o txnOperation) bool { return o.KV == nil || !slices.Contains(readOnlyVerbs, o.KV.Verb) }) {
+// transact calls execute in a transaction, and returns its revision. Several read-only key operations run on a snapshot
+// instead, so that concurrent writes cannot starve them.
+func (c *call) transact(ops []txnOperation, execute func(rangeTxn) error) (uint64, error) {
+	needsTxn := func(op txnOperation) bool { return op.KV == nil || !slices.Contains(readOnlyVerbs, op.KV.Verb) }
+	if len(ops) < 2 || slices.ContainsFunc(ops, needsTxn) {
 		return c.client.Transact(c.ctx, func(tx *client.Tx) error { return execute(tx) })
 	}
 
-	revision, err := clusterRevision(c.ctx, c.client, suffixedKeySpan(c.keyLayout.kvKey(in[0].KV.Key)))
+	firstKey := c.keyLayout.kvKey(ops[0].KV.Key)
+	revision, err := clusterRevision(c.ctx, c.client, suffixedKeySpan(firstKey))
 	if err != nil {
 		return 0, err
 	}
@@ -170,11 +180,11 @@ var readOnlyVerbs = []string{"get", "get-tree", "get-or-empty", "check-index", "
 
 // executeTxnOperation executes an operation and returns its results. An httpError rejects the operation; any other
 // error ends the transaction.
-func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (results []*txnResult, err error) {
+func (c *call) executeTxnOperation(catalog *catalogTx, req *txnOperation) (results []*txnResult, err error) {
 	var op catalogOperation
 	switch {
-	case o.KV != nil:
-		entries, rejection, err := c.executeKV(catalog.tx, &o.KV.kvOperation)
+	case req.KV != nil:
+		entries, rejection, err := c.executeKV(catalog.tx, &req.KV.kvOperation)
 		if rejection != "" {
 			err = serverError("%s", rejection)
 		}
@@ -182,12 +192,12 @@ func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (results
 			results = append(results, &txnResult{KV: e, created: &e.CreateIndex, modified: &e.ModifyIndex})
 		}
 		return results, err
-	case o.Node != nil:
-		op = &nodeOperation{o.Node.Verb, o.Node.Node.catalogNode}
-	case o.Service != nil:
-		op = &serviceOperation{o.Service.Verb, o.Service.Node, o.Service.Service.serviceDefinition}
-	case o.Check != nil:
-		op = &checkOperation{o.Check.Verb, o.Check.Check.check}
+	case req.Node != nil:
+		op = &nodeOperation{req.Node.Verb, req.Node.Node.catalogNode}
+	case req.Service != nil:
+		op = &serviceOperation{req.Service.Verb, req.Service.Node, req.Service.Service.serviceDefinition}
+	case req.Check != nil:
+		op = &checkOperation{req.Check.Verb, req.Check.Check.check}
 	default:
 		return nil, serverError("unknown operation type")
 	}
@@ -199,36 +209,39 @@ func (c *call) executeTxnOperation(catalog *catalogTx, o *txnOperation) (results
 	return []*txnResult{r}, nil
 }
 
-// executeKV executes an operation on keys and returns the entries to show. Like Consul, it leaves out their values
-// unless the operation is a read.
-func (c *call) executeKV(tx rangeTxn, o *kvOperation) (results []*entry, rejection string, err error) {
-	switch o.Verb {
+// executeKV executes a key operation and returns the entries for the response. Like Consul, it omits their values unless
+// the operation is a read.
+func (c *call) executeKV(tx rangeTxn, op *kvOperation) (results []*entry, rejection string, err error) {
+	switch op.Verb {
 	case "get-tree":
-		results, err = c.readTreeIn(tx, o.Key)
+		results, err = c.readTreeIn(tx, op.Key)
 		return results, "", err
 	case "delete-tree":
-		entries, err := c.readTreeIn(tx, o.Key)
+		entries, err := c.readTreeIn(tx, op.Key)
+		if err != nil {
+			return nil, "", err
+		}
 		for _, e := range entries {
-			if err == nil {
-				_, _, err = c.executeKV(tx, &kvOperation{Verb: "delete", Key: e.Key})
+			if _, _, err := c.executeKV(tx, &kvOperation{Verb: "delete", Key: e.Key}); err != nil {
+				return nil, "", err
 			}
 		}
-		return nil, "", err
+		return nil, "", nil
 	}
 
-	if err := checkKey(o.Key); err != nil {
+	if err := checkKey(op.Key); err != nil {
 		return nil, "", err
 	}
-	kvs, err := c.readChargedIn(tx, suffixedKeySpan(c.keyLayout.kvKey(o.Key)))
+	kvs, err := c.readChargedIn(tx, suffixedKeySpan(c.keyLayout.kvKey(op.Key)))
 	if err != nil {
 		return nil, "", err
 	}
 
-	e, rejection, err := c.newTxnKey(tx, o.Key, kvs).execute(o)
+	e, rejection, err := c.newTxnKey(tx, op.Key, kvs).execute(op)
 	if e == nil || rejection != "" || err != nil {
 		return nil, rejection, err
 	}
-	if o.Verb != "get" && o.Verb != "get-or-empty" {
+	if op.Verb != "get" && op.Verb != "get-or-empty" {
 		e.Value = nil
 	}
 	return []*entry{e}, "", nil

@@ -11,20 +11,20 @@ import (
 )
 
 const (
-	// keyCopies is how often a key is in memory: as read, and decoded or encoded.
+	// keyCopies is the number of copies of a key in memory: as read, and decoded or encoded.
 	keyCopies = 2
 	// blockingQueryBytes is the cost of a waiting query, in addition to its connection.
 	blockingQueryBytes = 16 << 10
 )
 
-// snapshot has the keys of a span at a revision. Calls share it, so it is never changed.
+// snapshot holds the keys of a span at a revision. It is immutable, because requests share it.
 type snapshot struct {
 	kvs        []client.KeyValue
-	bytes      int            // the memory that kvs are charged with
+	bytes      int            // memory charged for kvs
 	rest       *span          // remainder of a paged span; nil if this is the last page
-	revision   uint64         // 0: nothing was read
-	readNumber uint64         // counts the reads of a watcherGroup; 0: the call itself has read
-	responses  *responseCache // nil: the snapshot is not shared
+	revision   uint64         // 0 if nothing was read
+	readNumber uint64         // sequence number of the watcherGroup's read; 0 for a direct read
+	responses  *responseCache // nil unless the snapshot is shared
 }
 
 // readKeys reads a span for the request. A write reads only single entries, briefly, and is not charged for them.
@@ -40,7 +40,12 @@ func readKeys(ctx context.Context, kvc *client.Client, keys span, charge func(by
 	var out snapshot
 	for _, part := range keys.split() {
 		var info client.RangeInfo
-		opts := []client.RangeOption{client.From(part.from), client.To(part.to), client.AtRevision(keys.revision), client.Info(&info)}
+		opts := []client.RangeOption{
+			client.From(part.from),
+			client.To(part.to),
+			client.AtRevision(keys.revision),
+			client.Info(&info),
+		}
 		if keys.keysOnly {
 			opts = append(opts, client.KeysOnly())
 		}
@@ -50,7 +55,8 @@ func readKeys(ctx context.Context, kvc *client.Client, keys span, charge func(by
 				return snapshot{}, err
 			}
 			// A page must not end between a value and its suffixed keys.
-			if keys.paged && out.bytes >= keyCopies*gateway.PageBytes && !strings.Contains(kv.Key, "\x00") {
+			pageFull := keys.paged && out.bytes >= keyCopies*gateway.PageBytes
+			if pageFull && !strings.Contains(kv.Key, "\x00") {
 				out.rest = new(keys)
 				out.rest.from = strings.Clone(kv.Key)
 				break
@@ -91,7 +97,8 @@ func (c *call) blockingRead(keys span) (snapshot, error) {
 	if c.waitIndex > 0 {
 		snap, changed, err = c.waitForChange(keys, c.waitIndex-c.maxIndexRounding)
 		if errors.Is(err, errHistoryUnavailable) {
-			changed, err = true, nil
+			changed = true
+			err = nil
 		}
 	}
 	if err == nil && snap.revision == 0 {
@@ -101,18 +108,19 @@ func (c *call) blockingRead(keys span) (snapshot, error) {
 		return snapshot{}, err
 	}
 
-	if !changed { // keep the old index, so that the next call notices all changes since
+	// Keep the old index, so that the next query sees every change since then.
+	if !changed {
 		snap.revision = c.waitIndex
 	}
 	c.setIndex(snap.revision)
 	return snap, nil
 }
 
-// errHistoryUnavailable shows that kvd cannot tell whether the keys have changed since a revision: it is older than the
-// history, or comes from another cluster.
+// errHistoryUnavailable means that kvd cannot tell whether keys have changed since a revision, because the revision was
+// compacted or comes from another cluster.
 var errHistoryUnavailable = errors.New("there is no history since this revision")
 
-// waitOutcome is how a blocking query has ended its wait.
+// waitOutcome records how a blocking query's wait ended.
 type waitOutcome uint8
 
 const (
@@ -121,20 +129,21 @@ const (
 	waitSawChange
 )
 
-// waitForChange waits until a key in a span has changed after a revision, or until the call's wait times out. snap has the
-// keys after the change. If its revision is 0, the caller has to read them.
+// waitForChange waits until a key in a span changes after the revision since, or until the wait times out. snap holds the
+// keys after the change. If its revision is 0, the caller must read them itself.
 func (c *call) waitForChange(keys span, since uint64) (snap snapshot, changed bool, err error) {
 	if c.replaysWait {
 		c.replaysWait = false
 		return snapshot{}, c.lastWait == waitSawChange, c.recheckLogin()
 	}
 
-	state := c.memory.Watches.For(c.responseWriter.Host)
-	if err := state.Resize(c.ctx, blockingQueryBytes); err != nil {
+	reservation := c.memory.Watches.For(c.responseWriter.Host)
+	if err := reservation.Resize(c.ctx, blockingQueryBytes); err != nil {
 		return snapshot{}, false, err
 	}
-	defer state.Release()
+	defer reservation.Release()
 
+	// Hold neither a concurrency slot nor response memory while blocked.
 	c.responseWriter.Release()
 	changed, snap, err = c.waitInGroup(keys, since)
 	c.lastWait = waitTimedOut
@@ -152,22 +161,24 @@ func (c *call) waitForChange(keys span, since uint64) (snap snapshot, changed bo
 }
 
 func (c *call) waitInGroup(keys span, since uint64) (changed bool, snap snapshot, err error) {
-	g, leave := c.watcherGroups.join(c, keys, since)
+	group, leave := c.watcherGroups.join(c, keys, since)
 	defer leave()
 	timeout := time.NewTimer(c.waitTimeout)
 	defer timeout.Stop()
 
-	for before := g.readsStarted(); ; {
-		last, snap, next, err := g.state()
+	// Only a read that starts after this point is guaranteed not to be stale.
+	readsAtJoin := group.readsStarted()
+	for {
+		lastChange, snap, next, err := group.state()
 		switch {
 		case errors.Is(err, client.ErrCompacted), errors.Is(err, client.ErrRevisionAhead), errors.Is(err, client.ErrSlowWatch):
 			return false, snapshot{}, errHistoryUnavailable
 		case err != nil:
 			return false, snapshot{}, err
-		case last > since && snap.readNumber > before:
+		case lastChange > since && snap.readNumber > readsAtJoin:
 			return true, snap, nil
-		case last > since: // the snapshot may be older than this call
-			g.requestRead()
+		case lastChange > since: // the snapshot may be older than this call
+			group.requestRead()
 		}
 
 		select {

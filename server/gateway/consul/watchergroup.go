@@ -10,16 +10,16 @@ import (
 )
 
 const (
-	// idleGroupTimeout is how long a group without callers goes on. Most callers send their next query as soon as they
-	// have a response.
+	// idleGroupTimeout is how long a group outlives its last caller. Most callers send their next query as soon as they have a
+	// response.
 	idleGroupTimeout = time.Minute
-	// If there are maxGroups groups or more, those without callers stop immediately.
+	// Beyond maxGroups, a group stops as soon as its last caller leaves.
 	maxGroups = 1024
 	// groupBytes is the cost of a group without its snapshot: its goroutines and watches.
 	groupBytes = 24 << 10
 )
 
-// watcherGroups has a watcherGroup for each client and span that blocking queries wait for.
+// watcherGroups holds one watcherGroup for each client and span that blocking queries wait on.
 type watcherGroups struct {
 	mu         sync.Mutex // guards groups and closed, and the fields waiting and idleTimer of each group
 	groups     map[groupKey]*watcherGroup
@@ -36,25 +36,25 @@ type groupKey struct {
 // once for all of them.
 type watcherGroup struct {
 	groupKey
-	since  uint64 // all changes after this revision are noticed
+	since  uint64 // the watch covers all changes after this revision
 	cancel context.CancelFunc
 	caches *memory.Consumer
 
 	waiting   map[*call]uint64 // the revision after which each call waits for a change
 	idleTimer *time.Timer      // ends a group without callers
 
-	readRequested chan struct{} // has an element if readLoop has to read
+	readRequested chan struct{} // wakes readLoop
 
 	mu                 sync.Mutex // guards the following fields
-	lastChangeRevision uint64     // 0: none
+	lastChangeRevision uint64     // 0 until the first change
 	readCount          uint64     // number of reads that have started
-	latest             snapshot   // result of the last read; revision 0: none
+	latest             snapshot   // result of the last read, if any
 	latestMemory       memory.Reservation
 	err                error         // why the watch has ended
 	updated            chan struct{} // closed when latest or err changes
 }
 
-// join adds a call to a group that notices each change after since. leave has to be called.
+// join adds a request to a group that observes every change after since. The caller must call leave.
 func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup, leave func()) {
 	gs.mu.Lock()
 	defer gs.mu.Unlock()
@@ -63,7 +63,8 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 	g = gs.groups[key]
 	if g == nil || since < g.since {
 		if g != nil && len(g.waiting) == 0 {
-			gs.stop(g) // no caller is left that would end it
+			// The old group has no caller left to stop it.
+			gs.stop(g)
 		}
 		g = gs.start(c, key, since)
 	}
@@ -77,6 +78,7 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 		if len(g.waiting) > 0 {
 			return
 		}
+
 		g.dropSnapshot()
 		if gs.groups[key] != g || len(gs.groups) > maxGroups {
 			gs.stop(g)
@@ -115,10 +117,10 @@ func (gs *watcherGroups) start(c *call, key groupKey, since uint64) *watcherGrou
 	}
 
 	// The query is admitted already. This charge limits the next ones.
-	state := c.memory.Watches.For(c.responseWriter.Host)
-	state.ForceResize(groupBytes)
+	reservation := c.memory.Watches.For(c.responseWriter.Host)
+	reservation.ForceResize(groupBytes)
 	gs.background.Go(func() {
-		defer state.Release()
+		defer reservation.Release()
 		err := g.run(ctx, gs)
 
 		gs.mu.Lock()
@@ -138,16 +140,17 @@ func (gs *watcherGroups) stop(g *watcherGroup) {
 	}
 }
 
-// run watches the span until ctx ends or the watch fails.
+// run watches the span until ctx is done or the watch fails.
 func (g *watcherGroup) run(ctx context.Context, gs *watcherGroups) error {
-	ctx, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	var parts sync.WaitGroup
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+
+	var watches sync.WaitGroup
 	for _, part := range g.keys.split() {
-		parts.Go(func() { end(g.watch(ctx, part)) })
+		watches.Go(func() { cancel(g.watch(ctx, part)) })
 	}
 	g.readLoop(ctx, gs)
-	parts.Wait()
+	watches.Wait()
 	return context.Cause(ctx)
 }
 
@@ -156,15 +159,16 @@ func (g *watcherGroup) watch(ctx context.Context, part span) error {
 		if err != nil {
 			return err
 		}
-		last := uint64(0)
+
+		lastChange := uint64(0)
 		for _, e := range u.Events {
 			if !isLockDelay(e.KV.Key) {
-				last = e.KV.ModRevision
+				lastChange = e.KV.ModRevision
 			}
 		}
-		if last > 0 {
+		if lastChange > 0 {
 			g.mu.Lock()
-			g.lastChangeRevision = max(g.lastChangeRevision, last)
+			g.lastChangeRevision = max(g.lastChangeRevision, lastChange)
 			g.mu.Unlock()
 			g.requestRead()
 		}
@@ -180,8 +184,8 @@ func (g *watcherGroup) requestRead() {
 	}
 }
 
-// readLoop reads the keys when requestRead was called, until ctx ends. Requests that arrive before a read starts share
-// it.
+// readLoop reads the keys whenever requestRead is called, until ctx is done. Requests that arrive before a read starts are
+// coalesced.
 func (g *watcherGroup) readLoop(ctx context.Context, gs *watcherGroups) {
 	for {
 		select {
@@ -192,19 +196,24 @@ func (g *watcherGroup) readLoop(ctx context.Context, gs *watcherGroups) {
 
 		g.mu.Lock()
 		g.readCount++
-		last, read := g.lastChangeRevision, g.readCount
+		lastChange := g.lastChangeRevision
+		readNumber := g.readCount
 		g.mu.Unlock()
-
-		if gs.hasWaiter(g, last) {
-			reservation := g.caches.For("")
-			snap, err := readKeys(ctx, g.client, g.keys, func(bytes int) error { return reservation.Resize(ctx, reservation.Bytes()+bytes) })
-			if err != nil {
-				// Each query reads for itself, and returns its own error.
-				reservation.Release()
-			}
-			snap.readNumber, snap.responses = read, &responseCache{responses: make(map[string]func() jsonBody)}
-			g.publish(snap, reservation, nil)
+		if !gs.hasWaiter(g, lastChange) {
+			continue
 		}
+
+		reservation := g.caches.For("")
+		charge := func(bytes int) error { return reservation.Resize(ctx, reservation.Bytes()+bytes) }
+		snap, err := readKeys(ctx, g.client, g.keys, charge)
+		if err != nil {
+			// Publish the empty snapshot. Each query then reads for itself, and returns its own error.
+			reservation.Release()
+		}
+
+		snap.readNumber = readNumber
+		snap.responses = &responseCache{responses: make(map[string]func() jsonBody)}
+		g.publish(snap, reservation, nil /* err */)
 	}
 }
 
@@ -249,7 +258,7 @@ func (g *watcherGroup) dropSnapshot() {
 
 // state returns the revision of the last change, the last snapshot, and a channel that is closed when there is a newer
 // one.
-func (g *watcherGroup) state() (last uint64, now snapshot, next <-chan struct{}, err error) {
+func (g *watcherGroup) state() (lastChange uint64, latest snapshot, next <-chan struct{}, err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.lastChangeRevision, g.latest, g.updated, g.err

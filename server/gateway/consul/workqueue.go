@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// workQueue runs a bounded number of jobs of one kind, the longest due first.
+// workQueue runs jobs of one kind with bounded concurrency, most overdue first.
 type workQueue struct {
 	freeWorkers int   // how many more jobs may run; negative after moveToSlowCalls
 	pending     []job // sorted by dueTime
 }
 
-// job is work for a check.
+// job is a unit of work for one check.
 type job struct {
 	dueTime time.Time
 	check   *checkState
@@ -27,32 +27,36 @@ func (q *workQueue) add(due time.Time, c *checkState, do func()) {
 // held.
 func (k *checkRunner) startJobs(q *workQueue) {
 	for q.freeWorkers > 0 && len(q.pending) > 0 && k.ctx.Err() == nil {
-		t := q.pending[0]
+		next := q.pending[0]
 		q.pending = q.pending[1:]
-		c := t.check
-		if c.queue != nil { // another job for the check has started since the tick
+		state := next.check
+		// Another job for this check may have started since the tick.
+		if state.queue != nil {
 			continue
 		}
 
 		q.freeWorkers--
-		c.queue, c.started = q, time.Now()
+		state.queue = q
+		state.started = time.Now()
 		k.jobs.Go(func() {
-			t.run()
+			next.run()
 
 			k.mu.Lock()
 			defer k.mu.Unlock()
-			queue := c.queue // moveToSlowCalls may have changed it
-			c.queue, c.ended = nil, time.Now()
+			queue := state.queue // moveToSlowCalls may have changed it
+			state.queue = nil
+			state.ended = time.Now()
 			queue.freeWorkers++
 			k.startJobs(queue)
 		})
 	}
 }
 
-// moveToSlowCalls moves a long-running call to slowCalls, even if that exceeds their limit. This immediately frees a slot
-// for fast calls. mu is held.
+// moveToSlowCalls moves a long-running probe to slowCalls, which immediately frees a slot for fast probes. It may exceed
+// the limit of slowCalls by up to maxFastCalls. mu is held.
 func (k *checkRunner) moveToSlowCalls(c *checkState, now time.Time) {
-	if c.queue == &k.fastCalls && now.Sub(c.started) >= slowCallTime && k.slowCalls.freeWorkers > -maxFastCalls {
+	turnedSlow := c.queue == &k.fastCalls && now.Sub(c.started) >= slowCallTime
+	if turnedSlow && k.slowCalls.freeWorkers > -maxFastCalls {
 		c.queue = &k.slowCalls
 		k.slowCalls.freeWorkers--
 		k.fastCalls.freeWorkers++

@@ -27,11 +27,16 @@ func (c *call) putKey() (any, error) {
 		return nil, err
 	}
 
-	o := kvOperation{Verb: "set", Key: c.pathSuffix}
+	op := kvOperation{Verb: "set", Key: c.pathSuffix}
 	verbs := 0
-	for _, p := range []struct{ name, verb string }{{"cas", "cas"}, {"acquire", "lock"}, {"release", "unlock"}} {
+	verbParams := []struct{ name, verb string }{
+		{"cas", "cas"},
+		{"acquire", "lock"},
+		{"release", "unlock"},
+	}
+	for _, p := range verbParams {
 		if c.params.Has(p.name) {
-			o.Verb = p.verb
+			op.Verb = p.verb
 			verbs++
 		}
 	}
@@ -40,24 +45,24 @@ func (c *call) putKey() (any, error) {
 	}
 
 	var err error
-	o.Flags, err = c.uintParam("flags")
+	op.Flags, err = c.uintParam("flags")
 	if err != nil {
 		return nil, err
 	}
-	o.Index, err = c.uintParam("cas")
+	op.Index, err = c.uintParam("cas")
 	if err != nil {
 		return nil, err
 	}
-	o.Session = c.params.Get("acquire") + c.params.Get("release")
-	o.Value, err = c.readBody(maxValueBytes)
+	op.Session = c.params.Get("acquire") + c.params.Get("release")
+	op.Value, err = c.readBody(maxValueBytes)
 	if err != nil {
 		return nil, err
 	}
 
-	if o.Verb == "set" {
-		return true, c.set(&o)
+	if op.Verb == "set" {
+		return true, c.set(&op)
 	}
-	return c.executeSingle(&o)
+	return c.executeSingle(&op)
 }
 
 // checkKey returns an error for names that cannot be keys. It accepts more than Consul's current release does, because
@@ -74,43 +79,49 @@ func checkKey(name string) error {
 
 // tryPutWithoutFlags puts a key with a single transaction. It does nothing and returns false if the key has flags or
 // has ever been locked.
-func (c *call) tryPutWithoutFlags(o *kvOperation) (done bool, err error) {
-	key := c.keyLayout.kvKey(o.Key)
-	res, err := c.client.Txn(c.ctx, client.Txn{If: []client.Compare{client.IfMissing(key + metadataSuffix)}, Then: PutOps(key, o.Value, o.Flags)})
+func (c *call) tryPutWithoutFlags(op *kvOperation) (done bool, err error) {
+	key := c.keyLayout.kvKey(op.Key)
+	res, err := c.client.Txn(c.ctx, client.Txn{
+		If:   []client.Compare{client.IfMissing(key + metadataSuffix)},
+		Then: PutOps(key, op.Value, op.Flags),
+	})
 	return res.Succeeded, err
 }
 
 // deleteKeys executes DELETE /v1/kv/KEY.
 func (c *call) deleteKeys() (any, error) {
-	if c.params.Has("recurse") && c.params.Has("cas") {
+	recurse := c.params.Has("recurse")
+	if recurse && c.params.Has("cas") {
 		return nil, badRequest("Conflicting flags: %s", c.params.Encode())
 	}
-	// An application that joins "/v1/kv/" and "/FOLDER" sends this path if FOLDER is empty by mistake. Consul redirects it,
-	// clients do not follow, and so nothing is deleted there either.
-	if c.params.Has("recurse") && c.pathSuffix == "" && strings.TrimLeft(c.request.URL.Path, "/") != "v1/kv/" {
+
+	// An application that joins "/v1/kv/" and "/FOLDER" sends "/v1/kv//" if FOLDER is empty by mistake. Consul responds with
+	// a redirect that clients do not follow, so it deletes nothing either.
+	deletesAll := recurse && c.pathSuffix == ""
+	if deletesAll && strings.TrimLeft(c.request.URL.Path, "/") != "v1/kv/" {
 		return nil, badRequest("This would delete all keys. To do so, use the path /v1/kv/")
 	}
-	if c.params.Has("recurse") && !strings.Contains(c.pathSuffix, "\x00") {
+	if recurse && !strings.Contains(c.pathSuffix, "\x00") {
 		return true, c.deletePrefix(c.pathSuffix)
 	}
 
 	if err := checkKey(c.pathSuffix); err != nil {
 		return nil, err
 	}
-	o := kvOperation{Verb: "delete", Key: c.pathSuffix}
+	op := kvOperation{Verb: "delete", Key: c.pathSuffix}
 	if c.params.Has("cas") {
-		o.Verb = "delete-cas"
+		op.Verb = "delete-cas"
 		var err error
-		o.Index, err = c.uintParam("cas")
+		op.Index, err = c.uintParam("cas")
 		if err != nil {
 			return nil, err
 		}
 	}
-	return c.executeSingle(&o)
+	return c.executeSingle(&op)
 }
 
-// deletePrefix deletes all keys with a prefix: in one transaction, or in several if they are too many for one. As when a
-// single key is deleted, the lock delays of lost locks go on.
+// deletePrefix deletes all keys with a prefix, atomically if they fit in one transaction. As with a single delete, the
+// lock delays of lost locks stay in effect.
 func (c *call) deletePrefix(name string) error {
 	for {
 		parts, held, err := c.spansWithoutLockDelays(prefixSpan(c.keyLayout.kvKey(name)))
@@ -118,13 +129,13 @@ func (c *call) deletePrefix(name string) error {
 			return err
 		}
 
-		t := client.Txn{If: held}
+		txn := client.Txn{If: held}
 		for _, part := range parts {
-			t.Then = append(t.Then, client.OpDeleteRange(client.From(part.from), client.To(part.to)))
+			txn.Then = append(txn.Then, client.OpDeleteRange(client.From(part.from), client.To(part.to)))
 		}
 		tooMany := len(parts) > client.MaxTxnRanges || len(held) > client.MaxTxnOps
 		if !tooMany {
-			res, err := c.client.Txn(c.ctx, t)
+			res, err := c.client.Txn(c.ctx, txn)
 			if err == nil && !res.Succeeded { // a lock was lost meanwhile
 				continue
 			}
@@ -142,10 +153,11 @@ func (c *call) deletePrefix(name string) error {
 	}
 }
 
-// spansWithoutLockDelays returns the parts of a tree between the lock delays of lost locks. held are the conditions that
-// the other locks still have their holders. Otherwise their lock delays have begun.
+// spansWithoutLockDelays splits a tree into spans that exclude the lock delays of lost locks. held asserts that the other
+// locks still have their holders, because losing one starts its lock delay.
 func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Compare, err error) {
-	fullTree, holder := tree, ""
+	fullTree := tree
+	holder := ""
 	for kv, err := range c.client.Range(c.ctx, client.From(tree.from), client.To(tree.to), client.KeysOnly()) {
 		if errors.Is(err, client.ErrDenied) { // the caller may delete the keys, but not read them
 			return []span{fullTree}, nil, nil
@@ -153,7 +165,9 @@ func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Co
 		if err != nil {
 			return nil, nil, err
 		}
-		switch key, isDelay := strings.CutSuffix(kv.Key, lockDelaySuffix); {
+
+		key, isDelay := strings.CutSuffix(kv.Key, lockDelaySuffix)
+		switch {
 		case strings.HasSuffix(key, lockHolderSuffix):
 			holder = key // sorts before the lock delay
 			held = append(held, client.IfExists(key))
@@ -171,18 +185,23 @@ func (c *call) spansWithoutLockDelays(tree span) (parts []span, held []client.Co
 // The transaction fails if others have written the key since it was read. It then returns the present state of the key,
 // from which the next attempt starts. So if many callers compete for a lock, the losers need no further read to learn
 // that it is held.
-func (c *call) executeSingle(o *kvOperation) (any, error) {
-	keys := suffixedKeySpan(c.keyLayout.kvKey(o.Key))
+func (c *call) executeSingle(op *kvOperation) (any, error) {
+	keys := suffixedKeySpan(c.keyLayout.kvKey(op.Key))
 	from, to := client.From(keys.from), client.To(keys.to)
 	snap, err := c.readKeys(keys)
 	for err == nil {
-		tx := &optimisticTxn{call: c, If: []client.Compare{client.IfNoneNewer(snap.revision, from, to).Exactly(uint64(len(snap.kvs)))}}
-		_, rejection, opErr := c.newTxnKey(tx, o.Key, snap.kvs).execute(o)
+		unchanged := client.IfNoneNewer(snap.revision, from, to).Exactly(uint64(len(snap.kvs)))
+		tx := &optimisticTxn{call: c, If: []client.Compare{unchanged}}
+		_, rejection, opErr := c.newTxnKey(tx, op.Key, snap.kvs).execute(op)
 		if opErr != nil || rejection != "" || len(tx.Then) == 0 {
 			return rejection == "", opErr
 		}
 
-		res, opErr := c.client.Txn(c.ctx, client.Txn{If: tx.If, Then: tx.Then, Else: []client.Op{client.OpRange(from, to)}})
+		res, opErr := c.client.Txn(c.ctx, client.Txn{
+			If:   tx.If,
+			Then: tx.Then,
+			Else: []client.Op{client.OpRange(from, to)},
+		})
 		switch {
 		case errors.Is(opErr, client.ErrLeaseNotFound): // the session ended after it was read
 			snap, err = c.readKeys(keys)
@@ -233,14 +252,15 @@ func (t *optimisticTxn) Delete(key string) error {
 // txnKey is a key in a transaction, with its metadata and its lock.
 type txnKey struct {
 	*call
-	tx             kvTxn
-	name           string
-	entry          *entry // nil: the key does not exist
-	lease          uint64 // lease of the holder's session, if the key is deleted when the session ends
-	delayedSession string // the session that lost the lock; until the lock delay is over, no other one gets it
+	tx    kvTxn
+	name  string
+	entry *entry // nil if the key does not exist
+	lease uint64 // lease of the holder's session, if the key is deleted when the session ends
+	// delayedSession is the session that lost the lock. No other session can acquire it until the lock delay expires.
+	delayedSession string
 }
 
-// newTxnKey returns a key with the state in kvs, which are the key without and with its suffixes.
+// newTxnKey builds a txnKey from kvs, which holds the key and its suffixed variants.
 func (c *call) newTxnKey(tx kvTxn, name string, kvs []client.KeyValue) *txnKey {
 	k := &txnKey{call: c, tx: tx, name: name}
 	key := c.keyLayout.kvKey(name)
@@ -254,6 +274,7 @@ func (c *call) newTxnKey(tx kvTxn, name string, kvs []client.KeyValue) *txnKey {
 			}
 		}
 	}
+
 	if entries := decodeEntries(c.keyLayout.kvKey(""), kvs); len(entries) > 0 {
 		k.entry = entries[0]
 	}
@@ -262,41 +283,42 @@ func (c *call) newTxnKey(tx kvTxn, name string, kvs []client.KeyValue) *txnKey {
 
 // execute executes an operation. It returns the entry for the response. If rejection is not empty, it explains why the
 // operation's condition does not hold, and nothing was written.
-func (k *txnKey) execute(o *kvOperation) (result *entry, rejection string, err error) {
-	old := entry{Key: o.Key}
+func (k *txnKey) execute(op *kvOperation) (result *entry, rejection string, err error) {
+	old := entry{Key: op.Key}
 	if k.entry != nil {
 		old = *k.entry
 	}
 
-	switch o.Verb {
+	switch op.Verb {
 	case "set":
-		result, err = k.put(o, old)
+		result, err = k.put(op, old)
 
 	case "cas":
-		if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) {
-			return nil, fmt.Sprintf("failed to set key %q, index is stale", o.Key), nil
+		if !matchesIndex(op.Index, k.entry != nil, old.ModifyIndex) {
+			return nil, fmt.Sprintf("failed to set key %q, index is stale", op.Key), nil
 		}
-		result, err = k.put(o, old)
+		result, err = k.put(op, old)
 
 	case "lock":
-		return k.lock(o, old)
+		return k.lock(op, old)
 
 	case "unlock":
-		if o.Session == "" {
+		if op.Session == "" {
 			return nil, "", serverError("missing session")
 		}
-		if old.Session != o.Session {
-			return nil, fmt.Sprintf("failed to unlock key %q, lock isn't held, or is held by another session", o.Key), nil
+		if old.Session != op.Session {
+			return nil, fmt.Sprintf("failed to unlock key %q, lock isn't held, or is held by another session", op.Key), nil
 		}
-		old.Session, k.lease = "", 0
+		old.Session = ""
+		k.lease = 0
 		err = k.deleteWithSuffixes(lockHolderSuffix, lockDelaySuffix)
 		if err == nil {
-			result, err = k.put(o, old)
+			result, err = k.put(op, old)
 		}
 
 	case "delete-cas":
-		if k.entry != nil && !matchesIndex(o.Index, true, old.ModifyIndex) {
-			return nil, fmt.Sprintf("failed to delete key %q, index is stale", o.Key), nil
+		if k.entry != nil && !matchesIndex(op.Index, true /* exists */, old.ModifyIndex) {
+			return nil, fmt.Sprintf("failed to delete key %q, index is stale", op.Key), nil
 		}
 		err = k.delete()
 
@@ -304,7 +326,7 @@ func (k *txnKey) execute(o *kvOperation) (result *entry, rejection string, err e
 		err = k.delete()
 
 	default:
-		return k.executeReadOnly(o, old)
+		return k.executeReadOnly(op, old)
 	}
 	return result, "", err
 }
@@ -319,95 +341,97 @@ func matchesIndex(want uint64, exists bool, modifyIndex uint64) bool {
 }
 
 // executeReadOnly executes the operations that write nothing.
-func (k *txnKey) executeReadOnly(o *kvOperation, old entry) (result *entry, rejection string, err error) {
+func (k *txnKey) executeReadOnly(op *kvOperation, old entry) (result *entry, rejection string, err error) {
 	missing := k.entry == nil
-	switch o.Verb {
+	switch op.Verb {
 	case "get":
 		if missing {
-			rejection = fmt.Sprintf("key %q doesn't exist", o.Key)
+			rejection = fmt.Sprintf("key %q doesn't exist", op.Key)
 		}
 	case "get-or-empty":
 	case "check-not-exists":
 		if missing {
 			return nil, "", nil
 		}
-		rejection = fmt.Sprintf("key %q exists", o.Key)
+		rejection = fmt.Sprintf("key %q exists", op.Key)
 	case "check-index":
-		if missing || !matchesIndex(o.Index, true, old.ModifyIndex) {
-			rejection = fmt.Sprintf("failed index check for key %q, current modify index %d != %d", o.Key, old.ModifyIndex, o.Index)
+		if missing || !matchesIndex(op.Index, true /* exists */, old.ModifyIndex) {
+			rejection = fmt.Sprintf("failed index check for key %q, current modify index %d != %d", op.Key, old.ModifyIndex, op.Index)
 		}
 	case "check-session":
-		if missing || old.Session != o.Session {
-			rejection = fmt.Sprintf("failed session check for key %q, current session %q != %q", o.Key, old.Session, o.Session)
+		if missing || old.Session != op.Session {
+			rejection = fmt.Sprintf("failed session check for key %q, current session %q != %q", op.Key, old.Session, op.Session)
 		}
 	default:
-		rejection = fmt.Sprintf("unknown KV verb %.100q", o.Verb)
+		rejection = fmt.Sprintf("unknown KV verb %.100q", op.Verb)
 	}
 	return &old, rejection, nil
 }
 
 // lock makes a session the key's holder, unless another one holds the key, or has lost it and its lock delay is not
 // over.
-func (k *txnKey) lock(o *kvOperation, old entry) (result *entry, rejection string, err error) {
-	if o.Session == "" {
+func (k *txnKey) lock(op *kvOperation, old entry) (result *entry, rejection string, err error) {
+	if op.Session == "" {
 		return nil, "", serverError("missing session")
 	}
-	s, err := k.readSession(k.tx.Get, o.Session)
+	sess, err := k.readSession(k.tx.Get, op.Session)
 	if err != nil {
 		return nil, "", err
 	}
-	if s == nil {
-		return nil, "", serverError("invalid session %q", o.Session)
+	if sess == nil {
+		return nil, "", serverError("invalid session %q", op.Session)
 	}
 
-	if old.Session == o.Session { // the session holds the key already
-		result, err = k.put(o, old)
+	if old.Session == op.Session { // the session holds the key already
+		result, err = k.put(op, old)
 		return result, "", err
 	}
-	if old.Session != "" || (k.delayedSession != "" && k.delayedSession != o.Session) {
-		return nil, fmt.Sprintf("failed to lock key %q, lock is already held", o.Key), nil
+	if old.Session != "" || (k.delayedSession != "" && k.delayedSession != op.Session) {
+		return nil, fmt.Sprintf("failed to lock key %q, lock is already held", op.Key), nil
 	}
 
-	old.Session = o.Session
+	old.Session = op.Session
 	old.LockIndex++
 	k.lease = 0
-	if s.Behavior == behaviorDelete {
-		k.lease = s.lease
+	if sess.Behavior == behaviorDelete {
+		k.lease = sess.lease
 	}
 
 	key := k.keyLayout.kvKey(k.name)
-	err = k.tx.Put(key+lockHolderSuffix, []byte(o.Session), client.WithLease(s.lease))
-	if err == nil && s.Delay != 0 {
-		err = k.tx.Put(key+lockDelaySuffix, []byte(o.Session), client.WithLease(s.Delay))
+	if err := k.tx.Put(key+lockHolderSuffix, []byte(op.Session), client.WithLease(sess.lease)); err != nil {
+		return nil, "", err
 	}
-	if err == nil {
-		result, err = k.put(o, old)
+	if sess.Delay != 0 {
+		if err := k.tx.Put(key+lockDelaySuffix, []byte(op.Session), client.WithLease(sess.Delay)); err != nil {
+			return nil, "", err
+		}
 	}
+	result, err = k.put(op, old)
 	return result, "", err
 }
 
 // put writes the value with its flags and the lock that old describes. A plain put does not change the holder.
-func (k *txnKey) put(o *kvOperation, old entry) (*entry, error) {
+func (k *txnKey) put(op *kvOperation, old entry) (*entry, error) {
 	var opts []client.PutOption
 	if k.lease != 0 {
 		opts = append(opts, client.WithLease(k.lease))
 	}
 	key := k.keyLayout.kvKey(k.name)
-	if err := k.tx.Put(key, o.Value, opts...); err != nil {
+	if err := k.tx.Put(key, op.Value, opts...); err != nil {
 		return nil, err
 	}
 
-	old.Value = o.Value
-	old.Flags = o.Flags
+	old.Value = op.Value
+	old.Flags = op.Flags
 	old.ModifyIndex = 0 // the revision is known after the commit
-	meta := keyMeta{Flags: o.Flags, LockIndex: old.LockIndex, Session: old.Session}
+	meta := keyMeta{Flags: op.Flags, LockIndex: old.LockIndex, Session: old.Session}
 	if meta == (keyMeta{}) {
 		return &old, k.deleteWithSuffixes(metadataSuffix)
 	}
 	return &old, k.tx.Put(key+metadataSuffix, encodeJSON(meta), opts...)
 }
 
-// delete deletes the key and its lock. If the lock was lost, its lock delay goes on.
+// delete deletes the key and its lock. The lock delay of a lost lock stays in effect.
 func (k *txnKey) delete() error {
 	if k.entry == nil {
 		return nil
@@ -433,7 +457,7 @@ func (c *call) respondWithConflict(errs []rejectedOperation) (any, error) {
 	return nil, c.respond(http.StatusConflict, map[string]any{"Results": nil, "Errors": errs})
 }
 
-// keyRE matches the keys of Consul's API in the form in which kvd's own clients see them: see layout.
+// keyRE matches Consul keys as native kvd clients see them; see layout.
 var keyRE = regexp.MustCompile(`^\{consul/[^}]*\}k[^\x00]+$`)
 
 // HasFlags reports whether a key belongs to Consul's API, as {consul/dc1}kNAME does. Only such keys have flags.
@@ -441,15 +465,21 @@ func HasFlags(key string) bool { return keyRE.MatchString(key) }
 
 // SetWithFlags puts a key of Consul's API like PUT /v1/kv: it stores the flags, and does not change the lock.
 func SetWithFlags(ctx context.Context, kvc *client.Client, key string, value []byte, flags uint64) error {
-	end := strings.IndexByte(key, '}') + 1
-	c := &call{Server: &Server{keyLayout: layout(key[:end])}, ctx: ctx, client: kvc}
-	return c.set(&kvOperation{Verb: "set", Key: key[end+1:], Value: value, Flags: flags})
+	tagEnd := strings.IndexByte(key, '}') + 1
+	server := &Server{keyLayout: layout(key[:tagEnd])}
+	c := &call{Server: server, ctx: ctx, client: kvc}
+	return c.set(&kvOperation{
+		Verb:  "set",
+		Key:   key[tagEnd+len("k"):],
+		Value: value,
+		Flags: flags,
+	})
 }
 
-func (c *call) set(o *kvOperation) error {
-	done, err := c.tryPutWithoutFlags(o)
+func (c *call) set(op *kvOperation) error {
+	done, err := c.tryPutWithoutFlags(op)
 	if !done && err == nil {
-		_, err = c.executeSingle(o)
+		_, err = c.executeSingle(op)
 	}
 	return err
 }

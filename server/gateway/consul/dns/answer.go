@@ -12,42 +12,50 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// Sizes of messages by UDP.
+// UDP message sizes.
 const (
-	// maxQueryBytes is the largest query that this server takes.
+	// maxQueryBytes is the largest query that this server accepts.
 	maxQueryBytes = 1232
 	// maxPlainResponseBytes is the largest response for clients that do not announce a size with EDNS.
 	maxPlainResponseBytes = 512
-	// maxResponseBytes is the largest response for all others: what IPv4 can carry.
+	// maxResponseBytes is the largest response for EDNS clients: the maximum UDP payload over IPv4.
 	maxResponseBytes = 65507
 	// minRecordBytes is the size of the smallest record, which is an IPv4 address.
 	minRecordBytes = 16
 )
 
-// respond returns the response to a message, or nil if the message is not a query. size is the largest response by TCP.
-// By UDP it is 0: the client announces how much it accepts.
+// respond returns the response to a message, or nil if the message is not a query. size limits the response over TCP. It
+// is 0 for UDP, where the client announces its own limit.
 func (s *Server) respond(ctx context.Context, message []byte, size int) []byte {
 	var p dnsmessage.Parser
-	asked, err := p.Start(message)
-	if err != nil || asked.Response {
+	query, err := p.Start(message)
+	if err != nil || query.Response {
 		return nil
 	}
-	r := &reply{header: dnsmessage.Header{ID: asked.ID, Response: true, OpCode: asked.OpCode, RecursionDesired: asked.RecursionDesired}}
-	defer func(began time.Time) { s.Metrics.Record(outcomeOf(r.header.RCode), began, true) }(time.Now())
+
+	r := &reply{header: dnsmessage.Header{
+		ID:               query.ID,
+		Response:         true,
+		OpCode:           query.OpCode,
+		RecursionDesired: query.RecursionDesired,
+	}}
+	start := time.Now()
+	defer func() { s.Metrics.Record(outcomeOf(r.header.RCode), start, true /* timed */) }()
 
 	// Further questions are not decoded, because each takes 50 times its size.
 	first, err := p.Question()
 	if err != nil || !errors.Is(p.SkipQuestion(), dnsmessage.ErrSectionDone) {
 		r.header.RCode = dnsmessage.RCodeFormatError
-		return r.pack(0, 0)
+		return r.pack(0 /* answers */, 0 /* additional */)
 	}
 	r.questions = []dnsmessage.Question{first}
-	if asked.OpCode != 0 {
+	if query.OpCode != 0 {
 		r.header.RCode = dnsmessage.RCodeNotImplemented
-		return r.pack(0, 0)
+		return r.pack(0 /* answers */, 0 /* additional */)
 	}
-	announced, extended := announcedSize(&p)
-	r.supportsEDNS = extended
+
+	announced, hasEDNS := announcedSize(&p)
+	r.supportsEDNS = hasEDNS
 	if size == 0 {
 		size = min(max(announced, maxPlainResponseBytes), maxResponseBytes)
 	}
@@ -67,16 +75,18 @@ func outcomeOf(code dnsmessage.RCode) gateway.Outcome {
 }
 
 // announcedSize returns the size of UDP responses that a client accepts, and whether it supports EDNS at all.
-func announcedSize(p *dnsmessage.Parser) (size int, extended bool) {
+func announcedSize(p *dnsmessage.Parser) (size int, hasEDNS bool) {
 	if p.SkipAllAnswers() != nil || p.SkipAllAuthorities() != nil {
 		return 0, false
 	}
+
 	for {
 		h, err := p.AdditionalHeader()
 		if err != nil {
 			return 0, false
 		}
 		if h.Type == dnsmessage.TypeOPT {
+			// An OPT record stores the payload size in its class field.
 			return int(h.Class), true
 		}
 		if p.SkipAdditional() != nil {
@@ -101,7 +111,8 @@ func (r *reply) packWithin(size int) []byte {
 	answers, additional := r.countFitting(size)
 	// A truncated response makes clients retry over TCP. Some cannot, and forwarders drop its records. That is worse than a
 	// subset of the addresses, because any of them will do. SRV records are for load balancers, which need them all.
-	r.header.Truncated = answers < total && (answers == 0 || !isAddress(r.answers[answers-1]))
+	endsWithAddress := answers > 0 && isAddress(r.answers[answers-1])
+	r.header.Truncated = answers < total && !endsWithAddress
 	if r.questions[0].Type == dnsmessage.TypeSRV {
 		shuffle(r.answers[:answers])
 	}
@@ -110,11 +121,13 @@ func (r *reply) packWithin(size int) []byte {
 
 // countFitting returns how many answers and additional records fit into size.
 func (r *reply) countFitting(size int) (answers, additional int) {
-	answers, additional = min(len(r.answers), size/minRecordBytes), min(len(r.additional), size/minRecordBytes)
+	answers = min(len(r.answers), size/minRecordBytes)
+	additional = min(len(r.additional), size/minRecordBytes)
 	fits := func(answers, additional int) bool { return len(r.pack(answers, additional)) <= size }
 	if fits(answers, additional) {
 		return answers, additional
 	}
+
 	// Clients can query the additional addresses themselves, so leave those out first.
 	additional = largestFitting(additional, func(n int) bool { return fits(answers, n) })
 	if additional == 0 {
@@ -138,7 +151,7 @@ func isAddress(r dnsmessage.Resource) bool {
 	return r.Header.Type == dnsmessage.TypeA || r.Header.Type == dnsmessage.TypeAAAA
 }
 
-// pack returns the message with the first of its answers and additional records.
+// pack encodes the reply with the given numbers of answers and additional records.
 func (r *reply) pack(answers, additional int) []byte {
 	m := dnsmessage.Message{
 		Header:      r.header,
@@ -149,7 +162,7 @@ func (r *reply) pack(answers, additional int) []byte {
 	}
 	if r.supportsEDNS {
 		var opt dnsmessage.ResourceHeader
-		_ = opt.SetEDNS0(maxQueryBytes, dnsmessage.RCodeSuccess, false) // the root is a valid name
+		_ = opt.SetEDNS0(maxQueryBytes, dnsmessage.RCodeSuccess, false /* dnssecOK */) // the root is a valid name
 		m.Additionals = append(m.Additionals, dnsmessage.Resource{Header: opt, Body: &dnsmessage.OPTResource{}})
 	}
 	out, _ := m.Pack() // all names come from a message, or have been checked

@@ -9,9 +9,8 @@ import (
 	"golang.org/x/net/ipv6"
 )
 
-// packetPort receives queries by UDP. It sends each response from the address at which the query arrived. If the port
-// is open at all addresses of a machine, the kernel would choose the source by its routes, and clients drop responses
-// from an unexpected address.
+// packetPort receives UDP queries, and sends each response from the address that the query was sent to. On a wildcard
+// socket the kernel would otherwise choose the source by route, and clients drop responses from an unexpected address.
 type packetPort struct {
 	conn    *net.UDPConn
 	message []byte // buffers for read
@@ -20,25 +19,33 @@ type packetPort struct {
 
 // querySender is the sender of a query.
 type querySender struct {
-	addr        netip.AddrPort
-	replySource []byte // control message that sets the source address of the response; empty: the kernel chooses it
+	addr netip.AddrPort
+	// replySource is the control message that sets the response's source address. If it is empty, the kernel chooses one.
+	replySource []byte
 }
 
 func openPacketPort(conn *net.UDPConn) *packetPort {
-	// One socket can serve both IPv6 and IPv4. The options fail for what it does not serve, and on systems without them.
-	_ = ipv6.NewPacketConn(conn).SetControlMessage(ipv6.FlagDst, true)
-	_ = ipv4.NewPacketConn(conn).SetControlMessage(ipv4.FlagDst, true)
-	control := len(ipv6.NewControlMessage(ipv6.FlagDst)) + len(ipv4.NewControlMessage(ipv4.FlagDst))
-	return &packetPort{conn: conn, message: make([]byte, maxQueryBytes), control: make([]byte, control)}
+	// One socket can serve both IPv6 and IPv4. Errors are expected for a family that it does not serve, and on systems without
+	// these options.
+	_ = ipv6.NewPacketConn(conn).SetControlMessage(ipv6.FlagDst, true /* on */)
+	_ = ipv4.NewPacketConn(conn).SetControlMessage(ipv4.FlagDst, true /* on */)
+
+	controlBytes := len(ipv6.NewControlMessage(ipv6.FlagDst)) + len(ipv4.NewControlMessage(ipv4.FlagDst))
+	return &packetPort{
+		conn:    conn,
+		message: make([]byte, maxQueryBytes),
+		control: make([]byte, controlBytes),
+	}
 }
 
-// read returns the next query. One goroutine calls it.
+// read returns the next query. It is not safe for concurrent use.
 func (p *packetPort) read() (message []byte, from querySender, err error) {
-	n, controls, _, addr, err := p.conn.ReadMsgUDPAddrPort(p.message, p.control)
+	n, controlBytes, _, addr, err := p.conn.ReadMsgUDPAddrPort(p.message, p.control)
 	if err != nil {
 		return nil, querySender{}, err
 	}
-	return bytes.Clone(p.message[:n]), querySender{addr, replySourceControl(p.control[:controls])}, nil
+	from = querySender{addr: addr, replySource: replySourceControl(p.control[:controlBytes])}
+	return bytes.Clone(p.message[:n]), from, nil
 }
 
 // reply sends a response. If it is lost, the client retries.
@@ -47,14 +54,14 @@ func (p *packetPort) reply(message []byte, to querySender) {
 }
 
 // replySourceControl returns the control message that makes a response leave from the address at which the query arrived.
-func replySourceControl(arrived []byte) []byte {
-	var four ipv4.ControlMessage
-	if four.Parse(arrived) == nil && four.Dst != nil {
-		return (&ipv4.ControlMessage{Src: four.Dst}).Marshal()
+func replySourceControl(queryControl []byte) []byte {
+	var v4 ipv4.ControlMessage
+	if err := v4.Parse(queryControl); err == nil && v4.Dst != nil {
+		return (&ipv4.ControlMessage{Src: v4.Dst}).Marshal()
 	}
-	var six ipv6.ControlMessage
-	if six.Parse(arrived) == nil && six.Dst != nil {
-		return (&ipv6.ControlMessage{Src: six.Dst}).Marshal()
+	var v6 ipv6.ControlMessage
+	if err := v6.Parse(queryControl); err == nil && v6.Dst != nil {
+		return (&ipv6.ControlMessage{Src: v6.Dst}).Marshal()
 	}
 	return nil
 }

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// consulZone has Consul's names. The other zones are for reverse lookups: their names are made of addresses.
+// The zones of this server: consulZone for services and machines, and the others for reverse lookups.
 const (
 	consulZone = "consul"
 	ipv4Zone   = "in-addr.arpa"
@@ -17,12 +17,13 @@ const (
 // question is a parsed query name. At most one of service, machine, addr and reverseAddr is set. If none is, the name
 // exists, but has no records of its own.
 type question struct {
-	zone         string     // empty: the name is not in a zone of this server
-	isZoneApex   bool       // the name is the zone itself
-	service, tag string     // instances of a service, all of them or those with a tag
-	machine      string     // the address of a machine
-	addr         netip.Addr // the address that the name spells, as 0a000007.addr.dc1.consul does
-	reverseAddr  netip.Addr // the name of the machine or service at this address
+	zone        string     // empty if the name is outside this server's zones
+	isZoneApex  bool       // the name is the zone itself
+	service     string     // service to look up
+	tag         string     // optional filter for service
+	machine     string     // machine to look up
+	addr        netip.Addr // address encoded in the name, as in 0a000007.addr.dc1.consul
+	reverseAddr netip.Addr // address of a reverse lookup
 }
 
 // parseName parses a query name. known is false if the zone cannot have such a name. The names in the zone
@@ -66,7 +67,8 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 
 	kind, names := labels[last], labels[:last]
 	if strings.HasPrefix(kind, "_") { // the RFC 2782 form, without .service
-		kind, names = "service", labels
+		kind = "service"
+		names = labels
 	}
 
 	switch n := len(names); kind {
@@ -80,7 +82,8 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 			}
 			return q, q.service != ""
 		default:
-			q.service, q.tag = names[n-1], strings.Join(names[:n-1], ".")
+			q.service = names[n-1]
+			q.tag = strings.Join(names[:n-1], ".")
 		}
 		return q, true
 
@@ -99,7 +102,7 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 	return q, false
 }
 
-// cutDatacenter returns the labels in front of the datacenter, if it is this server's.
+// cutDatacenter strips the trailing datacenter labels if they name this server's datacenter.
 func (s *Server) cutDatacenter(labels []string) []string {
 	datacenter := strings.ToLower(s.datacenter)
 	last := len(labels) - 1

@@ -11,10 +11,10 @@ import (
 )
 
 const (
-	// maxLookups bounds the services and machines that are looked up for one reply, besides the one in the question:
-	// the host of a service can be the name of another one. Clients can query the rest themselves.
+	// maxLookups bounds the follow-up lookups for one reply, which occur when a service's host is the name of another service
+	// or machine. Clients can resolve the rest themselves.
 	maxLookups = 8
-	// maxNameServers is how many name servers an answer has, as in Consul.
+	// maxNameServers is the maximum number of NS records in an answer, as in Consul.
 	maxNameServers = 3
 	// nameServerService is the service whose instances are the nodes of the cluster.
 	nameServerService = "consul"
@@ -84,7 +84,8 @@ func (l *lookup) addAnswers(q question) dnsmessage.RCode {
 	case err != nil:
 		return dnsmessage.RCodeServerFailure
 	case len(hosts) == 0 && strings.HasPrefix(q.service, "_"):
-		return dnsmessage.RCodeSuccess // _tcp.service exists, because _web._tcp.service lies below it
+		// _tcp.service exists as an empty non-terminal above _web._tcp.service.
+		return dnsmessage.RCodeSuccess
 	case len(hosts) == 0 && q.service+q.machine != "":
 		return dnsmessage.RCodeNameError
 	case q.isZoneApex:
@@ -107,7 +108,7 @@ func (l *lookup) wants(kind dnsmessage.Type) bool {
 	return l.recordType == kind || l.recordType == dnsmessage.TypeALL
 }
 
-// findHosts returns where the service, the machine or the address in a question is; none: there is no such thing.
+// findHosts returns the hosts of the service, machine or address in a question. The result is empty if it does not exist.
 func (l *lookup) findHosts(q question) ([]Instance, error) {
 	switch {
 	case q.addr.IsValid():
@@ -133,14 +134,20 @@ func (l *lookup) addPTR(addr netip.Addr) dnsmessage.RCode {
 	case err != nil:
 		return dnsmessage.RCodeServerFailure
 	}
+
 	target, ok := toDNSName(name + "." + l.datacenter + "." + consulZone)
 	if name == "" || !ok {
 		return dnsmessage.RCodeNameError
 	}
 	if l.wants(dnsmessage.TypePTR) {
-		l.answers = append(l.answers, dnsmessage.Resource{Header: recordHeader(l.name, dnsmessage.TypePTR), Body: &dnsmessage.PTRResource{PTR: target}})
+		l.addAnswer(dnsmessage.TypePTR, &dnsmessage.PTRResource{PTR: target})
 	}
 	return dnsmessage.RCodeSuccess
+}
+
+// addAnswer adds a record for the queried name.
+func (l *lookup) addAnswer(kind dnsmessage.Type, body dnsmessage.ResourceBody) {
+	l.answers = append(l.answers, dnsmessage.Resource{Header: recordHeader(l.name, kind), Body: body})
 }
 
 // addNameServers adds the nodes of the cluster as the name servers of the zone.
@@ -148,7 +155,7 @@ func (l *lookup) addNameServers(nodes []Instance) {
 	shuffle(nodes)
 	for _, n := range nodes[:min(len(nodes), maxNameServers)] {
 		if target, ok := l.addTarget(n); ok {
-			l.answers = append(l.answers, dnsmessage.Resource{Header: recordHeader(l.name, dnsmessage.TypeNS), Body: &dnsmessage.NSResource{NS: target}})
+			l.addAnswer(dnsmessage.TypeNS, &dnsmessage.NSResource{NS: target})
 		}
 	}
 }
@@ -158,28 +165,34 @@ func (l *lookup) addNameServers(nodes []Instance) {
 // some of the records takes all other servers out of service, and with a random order it would choose different ones
 // each time.
 func (l *lookup) addInstances(instances []Instance) {
-	type place struct {
+	type hostPort struct {
 		target string
 		port   uint16
 	}
 
-	seen := make(map[place]*dnsmessage.SRVResource)
-	for _, i := range instances {
-		target, ok := l.addTarget(i)
+	seen := make(map[hostPort]*dnsmessage.SRVResource)
+	for _, inst := range instances {
+		target, ok := l.addTarget(inst)
 		if !ok {
 			continue
 		}
-		endpoint := place{strings.ToLower(target.String()), i.Port}
+		endpoint := hostPort{strings.ToLower(target.String()), inst.Port}
 		if old := seen[endpoint]; old != nil {
-			old.Weight = max(old.Weight, i.Weight)
+			old.Weight = max(old.Weight, inst.Weight)
 			continue
 		}
-		seen[endpoint] = &dnsmessage.SRVResource{Priority: 1, Weight: i.Weight, Port: i.Port, Target: target}
-		l.answers = append(l.answers, dnsmessage.Resource{Header: recordHeader(l.name, dnsmessage.TypeSRV), Body: seen[endpoint]})
+
+		seen[endpoint] = &dnsmessage.SRVResource{
+			Priority: 1,
+			Weight:   inst.Weight,
+			Port:     inst.Port,
+			Target:   target,
+		}
+		l.addAnswer(dnsmessage.TypeSRV, seen[endpoint])
 	}
 }
 
-// addTarget returns the name of a host for other records, and adds its addresses to the reply.
+// addTarget returns the name to use as an instance's SRV or NS target, and adds its addresses to the additional section.
 func (l *lookup) addTarget(i Instance) (dnsmessage.Name, bool) {
 	host := i.hostFor(l.name)
 	if addr, err := netip.ParseAddr(host); err == nil {
@@ -200,12 +213,14 @@ func (l *lookup) lookUpAddresses(name dnsmessage.Name, kind dnsmessage.Type) []d
 		return nil
 	}
 	l.resolvedNames[text] = true
+
 	if q.service+q.machine != "" {
 		if l.lookupCount == maxLookups {
 			return nil
 		}
 		l.lookupCount++
 	}
+
 	hosts, err := l.findHosts(q)
 	if err != nil && !errors.Is(err, ErrRefused) {
 		l.targetFailed = true
@@ -229,7 +244,9 @@ func (l *lookup) toAddressRecords(name dnsmessage.Name, hosts []Instance, kind d
 		host := h.hostFor(name)
 		if addr, err := netip.ParseAddr(host); err == nil {
 			addr = addr.Unmap().WithZone("")
-			if r := addressRecord(name, addr); (kind == r.Header.Type || kind == dnsmessage.TypeALL) && !seen[addr] {
+			r := addressRecord(name, addr)
+			wanted := kind == r.Header.Type || kind == dnsmessage.TypeALL
+			if wanted && !seen[addr] {
 				seen[addr] = true
 				records = append(records, r)
 			}
@@ -241,7 +258,10 @@ func (l *lookup) toAddressRecords(name dnsmessage.Name, hosts []Instance, kind d
 		return records
 	}
 
-	cname := dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeCNAME), Body: &dnsmessage.CNAMEResource{CNAME: alias}}
+	cname := dnsmessage.Resource{
+		Header: recordHeader(name, dnsmessage.TypeCNAME),
+		Body:   &dnsmessage.CNAMEResource{CNAME: alias},
+	}
 	return append([]dnsmessage.Resource{cname}, l.lookUpAddresses(alias, kind)...)
 }
 
@@ -263,15 +283,24 @@ func toDNSName(host string) (dnsmessage.Name, bool) {
 	if err != nil || name.Length == 1 {
 		return name, false
 	}
-	_, err = (&dnsmessage.Message{Questions: []dnsmessage.Question{{Name: name}}}).Pack()
+
+	// Labels are validated only when a message is packed.
+	message := dnsmessage.Message{Questions: []dnsmessage.Question{{Name: name}}}
+	_, err = message.Pack()
 	return name, err == nil
 }
 
 func addressRecord(name dnsmessage.Name, addr netip.Addr) dnsmessage.Resource {
 	if addr.Is4() {
-		return dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeA), Body: &dnsmessage.AResource{A: addr.As4()}}
+		return dnsmessage.Resource{
+			Header: recordHeader(name, dnsmessage.TypeA),
+			Body:   &dnsmessage.AResource{A: addr.As4()},
+		}
 	}
-	return dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeAAAA), Body: &dnsmessage.AAAAResource{AAAA: addr.As16()}}
+	return dnsmessage.Resource{
+		Header: recordHeader(name, dnsmessage.TypeAAAA),
+		Body:   &dnsmessage.AAAAResource{AAAA: addr.As16()},
+	}
 }
 
 // recordHeader returns the header of a record with a TTL of 0: resolvers must not cache it, because the next answer can
@@ -280,7 +309,7 @@ func recordHeader(name dnsmessage.Name, kind dnsmessage.Type) dnsmessage.Resourc
 	return dnsmessage.ResourceHeader{Name: name, Type: kind, Class: dnsmessage.ClassINET}
 }
 
-// soaRecord returns the record that keeps clients from caching that a name does not exist.
+// soaRecord returns the SOA record of a zone. Its TTLs are 0, which disables negative caching.
 func soaRecord(zone string) dnsmessage.Resource {
 	name := dnsmessage.MustNewName(zone + ".")
 	return dnsmessage.Resource{Header: recordHeader(name, dnsmessage.TypeSOA), Body: &dnsmessage.SOAResource{

@@ -25,28 +25,29 @@ const (
 	idleTimeout    = 10 * time.Second
 	// responseTimeout bounds the work for a response. Clients retry a query after some seconds.
 	responseTimeout = 2 * time.Second
-	// maxMessageBytes is the largest response by TCP, and maxTCPQueryBytes the largest query.
+	// maxMessageBytes is the largest response over TCP, and maxTCPQueryBytes the largest query.
 	maxMessageBytes  = 65535
 	maxTCPQueryBytes = 4 << 10
 )
 
 // Instance is an instance of a service.
 type Instance struct {
-	Host         string // an address or a name
-	Machine      string // the address or the name of the machine
-	Port, Weight uint16
+	Host    string // an address or a name
+	Machine string // the address or the name of the machine
+	Port    uint16
+	Weight  uint16
 }
 
-// Catalog has the services and machines of a datacenter. Its methods return ErrRefused for what only authenticated callers
-// may read.
+// Catalog provides the services and machines of a datacenter. Its methods return ErrRefused for data that requires
+// authentication.
 type Catalog interface {
 	// Service returns the instances of a service that are not critical, always in the same order. If tag is not empty,
 	// it returns only those with this tag.
 	Service(ctx context.Context, name, tag string) ([]Instance, error)
-	// Machine returns the address or the host name of a machine; empty: there is no such machine.
+	// Machine returns the address or host name of a machine, or "" if there is no such machine.
 	Machine(ctx context.Context, name string) (string, error)
 	// LookupAddr returns the name of the machine at an address, such as n1.node, or else of a service there, such as
-	// web.service; empty: there is neither.
+	// web.service. It returns "" if there is neither.
 	LookupAddr(ctx context.Context, addr netip.Addr) (string, error)
 }
 
@@ -105,19 +106,19 @@ func (s *Server) servePackets(conn *net.UDPConn) {
 		select {
 		case s.querySlots <- struct{}{}:
 		default:
-			s.Metrics.Record(gateway.Failed, time.Now(), false)
+			s.Metrics.Record(gateway.Failed, time.Now(), false /* timed */)
 			continue
 		}
 		s.goroutines.Go(func() {
 			defer func() { <-s.querySlots }()
-			if out := s.respondInTime(message, 0); out != nil {
+			if out := s.respondWithTimeout(message, 0 /* size */); out != nil {
 				port.reply(out, from)
 			}
 		})
 	}
 }
 
-func (s *Server) respondInTime(message []byte, size int) []byte {
+func (s *Server) respondWithTimeout(message []byte, size int) []byte {
 	ctx, cancel := context.WithTimeout(s.ctx, responseTimeout)
 	defer cancel()
 	return s.respond(ctx, message, size)
@@ -163,7 +164,9 @@ func (s *Server) serveConnection(conn net.Conn) {
 	defer func() { _ = conn.Close() }() // nothing is left to send
 
 	for {
-		_ = conn.SetDeadline(time.Now().Add(idleTimeout)) // it fails only when the connection has ended
+		_ = conn.SetDeadline(time.Now().Add(idleTimeout)) // fails only if the connection is closed
+
+		// Over TCP, each message has a two-byte length prefix.
 		var size [2]byte
 		if _, err := io.ReadFull(conn, size[:]); err != nil {
 			return
@@ -177,11 +180,12 @@ func (s *Server) serveConnection(conn net.Conn) {
 			return
 		}
 
-		out := s.respondInTime(message, maxMessageBytes)
+		out := s.respondWithTimeout(message, maxMessageBytes)
 		if out == nil {
 			return
 		}
-		if _, err := conn.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(out))), out...)); err != nil { //nolint:gosec // see maxMessageBytes
+		prefix := binary.BigEndian.AppendUint16(nil, uint16(len(out))) //nolint:gosec // see maxMessageBytes
+		if _, err := conn.Write(append(prefix, out...)); err != nil {
 			return
 		}
 	}
