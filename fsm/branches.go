@@ -6,16 +6,19 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
-// Rejections has the reason why a participant cannot execute each branch of a transaction, or 0 if it can. Only the anchor
-// knows which branch is executed, so it decides whether a rejection matters.
+// Rejections holds, for each branch of a transaction, the reason why a participant cannot execute it, or 0 if it can. Only
+// the anchor (the coordinating shard) knows which branch runs, so it decides whether a rejection matters.
 type Rejections struct{ Then, Otherwise Code }
 
-// RejectionsOf converts a message, which may be nil.
+// RejectionsOf converts pb, which may be nil, from its protobuf form.
 func RejectionsOf(pb *logpb.BranchRejections) Rejections {
-	return Rejections{rejectionCode(pb.GetThen()), rejectionCode(pb.GetOtherwise())}
+	return Rejections{
+		Then:      rejectionCode(pb.GetThen()),
+		Otherwise: rejectionCode(pb.GetOtherwise()),
+	}
 }
 
-// rejectionCode converts a code of a message, so that a rejection can never pass for a success.
+// rejectionCode converts a wire code. Unexpected codes become Invalid, so that a rejection is never mistaken for success.
 func rejectionCode(code uint32) Code {
 	switch code {
 	case 0, uint32(LeaseNotFound), uint32(LimitReached), uint32(TooManyKeys), uint32(WrongShard):
@@ -24,7 +27,7 @@ func rejectionCode(code uint32) Code {
 	return Invalid
 }
 
-// PB returns the message, or nil if no branch is rejected.
+// PB returns the protobuf form of r, or nil if neither branch is rejected.
 func (r Rejections) PB() *logpb.BranchRejections {
 	if r == (Rejections{}) {
 		return nil
@@ -34,7 +37,10 @@ func (r Rejections) PB() *logpb.BranchRejections {
 
 // Merge combines the rejections of two participants.
 func (r Rejections) Merge(other Rejections) Rejections {
-	return Rejections{cmp.Or(r.Then, other.Then), cmp.Or(r.Otherwise, other.Otherwise)}
+	return Rejections{
+		Then:      cmp.Or(r.Then, other.Then),
+		Otherwise: cmp.Or(r.Otherwise, other.Otherwise),
+	}
 }
 
 func (r Rejections) ofBranch(comparesHold bool) Code {
@@ -44,15 +50,15 @@ func (r Rejections) ofBranch(comparesHold bool) Code {
 	return r.Otherwise
 }
 
-// checkBranches checks each branch of a part as applyTxn would if it executed that branch. keysLeft is what the compares
-// have left of MaxTxnKeys.
+// checkBranches runs the checks of applyTxn on both branches of this shard's part. keysLeft is the MaxTxnKeys budget that
+// remains after the compares.
 func (r *applier) checkBranches(op *logpb.Txn, keysLeft int) (*logpb.BranchRejections, error) {
 	thenRejection, err := r.checkBranch(op.Then, keysLeft)
 	if err != nil {
 		return nil, err
 	}
 	elseRejection, err := r.checkBranch(op.Otherwise, keysLeft)
-	return Rejections{thenRejection, elseRejection}.PB(), err
+	return Rejections{Then: thenRejection, Otherwise: elseRejection}.PB(), err
 }
 
 func (r *applier) checkBranch(writes []*logpb.Write, keysLeft int) (Code, error) {

@@ -129,7 +129,7 @@ func checkCommand(c *logpb.Command) error {
 	return nil
 }
 
-// leaseOpMessage returns the message of an operation on leases, or nil if this version does not know the operation.
+// leaseOpMessage returns the payload of a lease operation, or nil if this version does not recognize it.
 func leaseOpMessage(op *logpb.LeaseOp) protoreflect.ProtoMessage {
 	if hasUnknownFields(op) {
 		return nil
@@ -166,11 +166,12 @@ func leaseOpMessage(op *logpb.LeaseOp) protoreflect.ProtoMessage {
 	return nil
 }
 
-// lockOpMessage returns the message of an operation on a lock, or nil if this version does not know the operation.
+// lockOpMessage returns the payload of a lock operation, or nil if this version does not recognize it.
 func lockOpMessage(op *logpb.LockOp) protoreflect.ProtoMessage {
 	if hasUnknownFields(op) {
 		return nil
 	}
+
 	switch o := op.Op.(type) {
 	case *logpb.LockOp_Acquire:
 		return o.Acquire
@@ -236,12 +237,14 @@ func checkTxnIDs(ids ...*logpb.TxnID) error {
 }
 
 func checkTxn(txn *logpb.Txn) error {
-	if hasIncrement(txn.Otherwise) || (len(txn.Then) > 0 && hasIncrement(txn.Then[1:])) {
+	laterIncrement := len(txn.Then) > 0 && hasIncrement(txn.Then[1:])
+	if laterIncrement || hasIncrement(txn.Otherwise) {
 		return fmt.Errorf("%w: increment that is not the first write", ErrMalformed)
 	}
 
 	if d := txn.Decide; d != nil {
-		if hasUnknownFields(d) || (d.Rejections != nil && hasUnknownFields(d.Rejections)) {
+		unknownInRejections := d.Rejections != nil && hasUnknownFields(d.Rejections)
+		if hasUnknownFields(d) || unknownInRejections {
 			return fmt.Errorf("%w: unknown field in decide", ErrNewerVersion)
 		}
 		if err := checkTxnIDs(d.Id); err != nil {
@@ -267,13 +270,16 @@ func checkTxn(txn *logpb.Txn) error {
 		}
 	}
 	for _, r := range txn.Reads {
-		if hasUnknownFields(r) || (r.Range != nil && hasUnknownFields(r.Range)) {
+		unknownInRange := r.Range != nil && hasUnknownFields(r.Range)
+		if hasUnknownFields(r) || unknownInRange {
 			return fmt.Errorf("%w: unknown field in read", ErrNewerVersion)
 		}
 	}
 
 	for _, c := range txn.Compares {
-		if u := c.GetUnchanged(); hasUnknownFields(c) || (u != nil && hasUnknownFields(u)) {
+		unchanged := c.GetUnchanged()
+		unknownInTarget := unchanged != nil && hasUnknownFields(unchanged)
+		if hasUnknownFields(c) || unknownInTarget {
 			return fmt.Errorf("%w: unknown field in compare", ErrNewerVersion)
 		}
 		if c.Target == nil {
@@ -296,7 +302,8 @@ func checkTxn(txn *logpb.Txn) error {
 				op = o.DeleteRange
 			}
 
-			if hasUnknownFields(w) || hasUnknownTTL(w.GetPut()) || (op != nil && hasUnknownFields(op)) {
+			unknownInOp := op != nil && hasUnknownFields(op)
+			if hasUnknownFields(w) || hasUnknownTTL(w.GetPut()) || unknownInOp {
 				return fmt.Errorf("%w: unknown operation or field in write", ErrNewerVersion)
 			}
 			if op == nil {

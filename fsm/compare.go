@@ -38,20 +38,20 @@ func (f *FSM) AwaitRevision(ctx context.Context, rev uint64) error {
 	}
 }
 
-// ReplicaDigest computes the digest at a revision above 0. The error is ErrReplicaBehind if the replica has not applied the
-// revision. It is a *store.CompactedError if the history does not reach back to the revision, or if the shard has received
-// or lost slots since. Entries are applied meanwhile, except while the dedupe records are read, which takes tens of
-// milliseconds if there are many.
+// ReplicaDigest computes the digest at rev, which must be nonzero. It returns ErrReplicaBehind if the replica has not
+// applied rev, and a *store.CompactedError if rev has been compacted or the shard has gained or lost slots since. Entries
+// continue to be applied, except while the dedupe records are hashed, which can take tens of milliseconds.
 func (f *FSM) ReplicaDigest(ctx context.Context, rev uint64, pages PageReader) (ReplicaDigest, error) {
-	if have, _ := f.intents.CompleteRevision(f.store.Revision()); rev == 0 || have < rev {
-		return ReplicaDigest{}, fmt.Errorf("%w: it is at %d, not %d", ErrReplicaBehind, have, rev)
+	complete, _ := f.intents.CompleteRevision(f.store.Revision())
+	if rev == 0 || complete < rev {
+		return ReplicaDigest{}, fmt.Errorf("%w: it is at %d, not %d", ErrReplicaBehind, complete, rev)
 	}
-	var d ReplicaDigest
-	var state Digest
-	d.Index, state = f.unversionedDigest()
-	d.StateHash = state.hash()
+
+	index, state := f.unversionedDigest()
+	d := ReplicaDigest{Index: index, StateHash: state.hash()}
+
 	var err error
-	d.Keys, d.DataHash, err = DataHash(ctx, pages, rev, nil)
+	d.Keys, d.DataHash, err = DataHash(ctx, pages, rev, nil /* slots */)
 	// Until all replicas have applied a change of slots, they have different keys.
 	if layout := f.store.LayoutRevision(); err == nil && layout > rev {
 		err = &store.CompactedError{OldestRevision: layout}
@@ -59,29 +59,35 @@ func (f *FSM) ReplicaDigest(ctx context.Context, rev uint64, pages PageReader) (
 	return d, err
 }
 
-// SlotsDigest returns the number of keys in some slots at a revision above 0, and a hash of their versions. The shard must
-// own the slots, or still have the data from when they left. It returns the same errors as ReplicaDigest.
+// SlotsDigest returns the number of keys in slots at rev, which must be nonzero, and a hash of their versions. The shard
+// must own the slots, or still hold their data from before they moved. It returns the same errors as ReplicaDigest.
 func (f *FSM) SlotsDigest(ctx context.Context, rev uint64, slots *slot.Set, pages PageReader) (keys, hash uint64, err error) {
-	if have, _ := f.intents.CompleteRevision(f.store.Revision()); rev == 0 || have < rev || !f.hasSlotDataAt(slots, rev) {
-		return 0, 0, fmt.Errorf("%w: it is at %d, not %d, or lacks slots", ErrReplicaBehind, have, rev)
+	complete, _ := f.intents.CompleteRevision(f.store.Revision())
+	behind := rev == 0 || complete < rev
+	if behind || !f.hasSlotDataAt(slots, rev) {
+		return 0, 0, fmt.Errorf("%w: it is at %d, not %d, or lacks slots", ErrReplicaBehind, complete, rev)
 	}
 	return DataHash(ctx, pages, rev, slots)
 }
 
-// hasSlotDataAt reports whether the shard has the data of some slots at a revision.
+// hasSlotDataAt reports whether the shard holds the data of all the given slots as of rev.
 func (f *FSM) hasSlotDataAt(slots *slot.Set, rev uint64) bool {
-	owned, unowned := f.store.State().Slots, f.UnownedSlots()
-	if owned == nil || (owned.Len() == 0 && len(unowned) == 0) {
-		// If owned is nil, the shard has never owned slots. Otherwise the cluster is closed for a restore: the shard owns no slots
-		// for now, and has the imported keys.
-		return owned != nil
+	owned := f.store.State().Slots
+	unowned := f.UnownedSlots()
+	if owned == nil {
+		return false // the shard has never owned slots
+	}
+	if owned.Len() == 0 && len(unowned) == 0 {
+		// The cluster is closed for a restore: the shard holds the imported keys but owns no slots yet.
+		return true
 	}
 
 	missing := *slots
 	missing.Subtract(owned)
-	for _, x := range unowned {
-		if x.Move == 0 && x.PurgedBelow == nil && x.UpTo >= rev {
-			missing.Subtract((*slot.Set)(x.Slots))
+	for _, record := range unowned {
+		intact := record.Move == 0 && record.PurgedBelow == nil
+		if intact && record.UpTo >= rev {
+			missing.Subtract((*slot.Set)(record.Slots))
 		}
 	}
 	return missing.Len() == 0
@@ -89,9 +95,12 @@ func (f *FSM) hasSlotDataAt(slots *slot.Set, rev uint64) bool {
 
 // hash returns a hash of the digest.
 func (d *Digest) hash() uint64 {
+	fields := [...]uint64{
+		d.Revision, d.MaxClosedRevision, d.DedupeFloor, d.CompactedRevision,
+		d.SlotsHash, d.DedupeHash, d.TxnsHash, d.LocksHash, d.Keys, d.DataHash, d.ConfigurationIndex,
+	}
 	var b []byte
-	for _, n := range [...]uint64{d.Revision, d.MaxClosedRevision, d.DedupeFloor, d.CompactedRevision,
-		d.SlotsHash, d.DedupeHash, d.TxnsHash, d.LocksHash, d.Keys, d.DataHash, d.ConfigurationIndex} {
+	for _, n := range fields {
 		b = binary.LittleEndian.AppendUint64(b, n)
 	}
 	return xxhash.Sum64(b)

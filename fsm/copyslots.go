@@ -25,8 +25,8 @@ const MaxPurgeKeys = 10_000
 // The outcome is AttemptEnded if this is not the next piece. It is Blocked if the move cannot begin, because the shard
 // has data in these slots from an earlier move, and can neither continue from there nor overwrite it.
 func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
-	x := &r.fsm.unowned
-	f := x.recordOfMove(op.Move)
+	unowned := &r.fsm.unowned
+	f := unowned.recordOfMove(op.Move)
 	slots := new(slot.Set)
 	code := OK
 	switch {
@@ -48,15 +48,15 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 
 	switch {
 	case f == nil && op.Overwrite:
-		f = x.beginOverwrite(op.Move, slots)
+		f = unowned.beginOverwrite(op.Move, slots)
 	case f == nil:
-		f = x.beginMove(op.Move, slots)
+		f = unowned.beginMove(op.Move, slots)
 	}
 
 	pb := proto.CloneOf(f.pb)
 	for _, v := range op.Versions {
-		// Skip what the shard already had when the slots left. It may have forgotten that a key was deleted at that time,
-		// and would write it again.
+		// Skip versions that the shard already held when the slots moved away. It may have dropped a key's tombstone since, and
+		// would resurrect the key.
 		if v.ModRevision <= f.pb.UpTo {
 			continue
 		}
@@ -77,14 +77,15 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 	pb.Pieces = op.Piece
 	pb.Cursor = bytes.Clone(op.Cursor)
 	pb.UpTo = max(pb.UpTo, op.UpTo)
-	pb.DedupeFloor, pb.CompactedRevision = max(pb.DedupeFloor, op.DedupeFloor), max(pb.CompactedRevision, op.CompactedRevision)
-	x.updateRecord(f, pb)
+	pb.DedupeFloor = max(pb.DedupeFloor, op.DedupeFloor)
+	pb.CompactedRevision = max(pb.CompactedRevision, op.CompactedRevision)
+	unowned.updateRecord(f, pb)
 	if op.ReplaceRecords {
-		x.takeStagedPieces(op.Move)
+		unowned.takeStagedPieces(op.Move)
 	}
 
 	o.Revision = r.rev
-	return x.stageRecords(op.Move, op.Piece, op.Records)
+	return unowned.stageRecords(op.Move, op.Piece, op.Records)
 }
 
 // checkNewMove returns the slots of a new move. If the move cannot begin, the code is not OK.
@@ -127,15 +128,18 @@ func (x *unownedSlots) beginMove(move uint64, slots *slot.Set) *unownedRecord {
 	return x.addRecord(slots, pb)
 }
 
-// validPiece reports whether all data in a piece belongs to its slots, and is older than the entry. Readers and checkpoints
-// rely on the store having everything up to its revision.
+// validPiece reports whether all data in a piece belongs to its slots and predates the entry. Readers and checkpoints rely
+// on the store being complete up to its revision.
 func (r *applier) validPiece(op *logpb.CopySlots, slots *slot.Set) bool {
 	for _, v := range op.Versions {
-		wellFormed := v.Deleted || (v.CreateRevision > 0 && v.CreateRevision <= v.ModRevision && v.Version > 0)
+		validCreate := v.CreateRevision > 0 && v.CreateRevision <= v.ModRevision
+		validPut := validCreate && v.Version > 0
+		wellFormed := v.Deleted || validPut
 		if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !wellFormed {
 			return false
 		}
 	}
+
 	for _, rec := range op.Records {
 		if rec.Kind == logpb.SlotRecord_KIND_CLIENT {
 			if len(rec.Key) != 8 || dedupe.CheckBlob(rec.Value) != nil {
@@ -148,13 +152,15 @@ func (r *applier) validPiece(op *logpb.CopySlots, slots *slot.Set) bool {
 	return op.UpTo < r.rev
 }
 
-// checkTakeSlots returns OK if the shard has all data of a move and may own the slots now. It may not while a
-// transaction with a range is prepared, because the range was divided according to the old slots. Nor may it while a
-// prepared transaction needs history that the moved slots do not have.
+// checkTakeSlots returns OK if the shard has received all of a move's data and can take ownership now. It must wait while
+// a prepared transaction accesses a range, because that range was partitioned under the old slot layout. It must also wait
+// while a prepared transaction needs history that the moved slots lack.
 func (r *applier) checkTakeSlots(op *logpb.TakeSlots) Code {
-	f, x := r.fsm.unowned.recordOfMove(op.Move), &r.fsm.intents
+	f := r.fsm.unowned.recordOfMove(op.Move)
+	x := &r.fsm.intents
+	copyComplete := f != nil && f.pb.Pieces == op.Pieces && f.pb.UpTo != 0
 	switch {
-	case f == nil || f.pb.Pieces != op.Pieces || f.pb.UpTo == 0 || !containsAll(f.slots(), f.slotsToTake(op)):
+	case !copyComplete || !containsAll(f.slots(), f.slotsToTake(op)):
 		return AttemptEnded
 	case x.hasRangeAccess() || x.lowestRevision(f.pb.CompactedRevision) < f.pb.CompactedRevision:
 		return Blocked
@@ -162,7 +168,7 @@ func (r *applier) checkTakeSlots(op *logpb.TakeSlots) Code {
 	return OK
 }
 
-// slotsToTake returns the slots of the move that an operation takes.
+// slotsToTake returns the slots that op takes, which default to all slots in the move.
 func (f *unownedRecord) slotsToTake(op *logpb.TakeSlots) *slot.Set {
 	if len(op.Slots) == 0 {
 		return f.slots()
@@ -170,20 +176,21 @@ func (f *unownedRecord) slotsToTake(op *logpb.TakeSlots) *slot.Set {
 	return (*slot.Set)(op.Slots)
 }
 
-// takeSlots makes the shard the owner of some slots of a move, after checkTakeSlots. The other slots of the move follow
-// later.
+// takeSlots makes the shard the owner of the slots in op, which must have passed checkTakeSlots. Any other slots in the
+// move are taken later.
 func (r *applier) takeSlots(op *logpb.TakeSlots) error {
-	x, slots := &r.fsm.unowned, *r.fsm.slots
-	f := x.recordOfMove(op.Move)
+	unowned := &r.fsm.unowned
+	slots := *r.fsm.slots
+	f := unowned.recordOfMove(op.Move)
 	taken := f.slotsToTake(op)
 
 	slots.Union(taken)
 	r.setSlots(slots, r.rev)
 	r.raiseDedupeFloor(f.pb.DedupeFloor)
 	r.raiseCompactedRevision(f.pb.CompactedRevision)
-	x.removeSlots(f, taken)
+	unowned.removeSlots(f, taken)
 
-	for _, s := range x.takeStagedPieces(op.Move) {
+	for _, s := range unowned.takeStagedPieces(op.Move) {
 		var piece logpb.CopySlots
 		if err := proto.Unmarshal(s.data, &piece); err != nil {
 			return fmt.Errorf("records of slots: %w", err)
@@ -209,17 +216,18 @@ func (r *applier) importRecord(rec *logpb.SlotRecord) error {
 	return r.fsm.leases.Import(rec)
 }
 
-// ExportSlots returns the leases, locks and dedupe records in some slots, for CopySlots in the shard that gets them, and
-// the watermarks of this shard. They are ordered by kind and key, so that another leader can continue after any of them.
-// The shard must have given up the slots, because the records could change otherwise. If it gets the slots back meanwhile,
-// the attempt to move them has failed, and the result must not be used.
+// ExportSlots returns the lease, lock and dedupe records of the given slots, along with this shard's watermarks, for a
+// CopySlots on the destination shard. The records are sorted by kind and key so that a new leader can resume after any of
+// them. The shard must have given up the slots, or the records could still change. If it regains the slots in the
+// meantime, the move has failed and the result must be discarded.
 //
-// The shard may have a million leases. So entries are applied while they are exported.
+// A shard can hold a million leases, so entries continue to be applied during the export.
 func (f *FSM) ExportSlots(slots *slot.Set) (records []*logpb.SlotRecord, dedupeFloor, compactedRevision uint64, err error) {
 	clients, dedupeFloor, compactedRevision, err := f.exportClients(slots)
 	if err != nil {
 		return nil, 0, 0, err
 	}
+
 	records = append(f.leases.Export(slots), f.locks.Export(slots)...)
 	for _, b := range clients {
 		records = append(records, clientRecord(b))
@@ -242,8 +250,8 @@ func (f *FSM) exportClients(slots *slot.Set) (clients []dedupe.Blob, dedupeFloor
 	return f.store.Dedupe().Export(slots), f.dedupeFloor, f.compactedRevision, nil
 }
 
-// HasSlots reports whether this shard owns some slots, or has given them up in a move that is not resolved. The data of
-// slots that have left may be outdated.
+// HasSlots reports whether this shard owns the given slots, or has given them up in a move that is still unresolved. Its
+// data for slots that have moved away may be stale.
 func (f *FSM) HasSlots(slots *slot.Set) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -257,27 +265,32 @@ func (f *FSM) HasSlots(slots *slot.Set) bool {
 
 // clientRecord returns a client's dedupe records as a slot record.
 func clientRecord(b dedupe.Blob) *logpb.SlotRecord {
-	return &logpb.SlotRecord{Kind: logpb.SlotRecord_KIND_CLIENT, Key: binary.BigEndian.AppendUint64(nil, b.Client), Value: b.Data}
+	return &logpb.SlotRecord{
+		Kind:  logpb.SlotRecord_KIND_CLIENT,
+		Key:   binary.BigEndian.AppendUint64(nil, b.Client),
+		Value: b.Data,
+	}
 }
 
-// purgeSlots deletes some keys in slots that have left. If op has a move, it aborts that move instead. The outcome's More
-// says whether there are more keys to delete.
+// purgeSlots deletes a batch of keys in slots that have moved away, and sets o.More if more remain. If op names a move, it
+// aborts that move instead.
 func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
-	x := &r.fsm.unowned
-	o.Code, o.Revision = OK, r.rev
+	unowned := &r.fsm.unowned
+	o.Code = OK
+	o.Revision = r.rev
 	if op.Move != 0 && r.fsm.slots != nil && r.fsm.slots.Len() == 0 {
 		// Record the aborted move as a change of the shard's slots, because the shard can be removed only some time
 		// after the last change.
 		r.setSlots(*r.fsm.slots, r.rev)
 	}
 
-	if f := x.recordOfMove(op.Move); f != nil {
-		x.takeStagedPieces(op.Move)
+	if f := unowned.recordOfMove(op.Move); f != nil {
+		unowned.takeStagedPieces(op.Move)
 		pb := proto.CloneOf(f.pb)
 		pb.Move = 0
 		pb.Pieces = 0
 		pb.Cursor = nil
-		x.updateRecord(f, pb)
+		unowned.updateRecord(f, pb)
 	}
 
 	purgeable := r.purgeableRecords()
@@ -294,7 +307,7 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 		slots.Union(f.slots())
 	}
 
-	versions, more, err := r.batch.Versions(purgeable[0].pb.PurgedBelow, nil, limit)
+	versions, more, err := r.batch.Versions(purgeable[0].pb.PurgedBelow, nil /* end */, limit)
 	if err != nil {
 		return err
 	}
@@ -308,25 +321,27 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 		o.DeletedCount++
 	}
 
+	// Drop the records if the scan is complete. Otherwise, save where it resumes.
 	for _, f := range purgeable {
 		if !more {
-			x.removeSlots(f, f.slots())
+			unowned.removeSlots(f, f.slots())
 			continue
 		}
 		pb := proto.CloneOf(f.pb)
 		pb.PurgedBelow = append(versions[len(versions)-1].Key, 0)
-		x.updateRecord(f, pb)
+		unowned.updateRecord(f, pb)
 	}
 
 	o.More = len(r.purgeableRecords()) > 0
 	return nil
 }
 
-// purgeableRecords returns the records whose keys are no longer needed for any readable history. Keys are deleted in
-// one pass over all keys of the shard, so the result only has records that are at the same position in that pass.
+// purgeableRecords returns the records whose keys no readable revision still needs. Purging is a single scan over the
+// shard's keys, so the result only includes records that are at the same scan position.
 func (r *applier) purgeableRecords() (due []*unownedRecord) {
 	for _, f := range r.fsm.unowned.unownedRecords {
-		if f.pb.Move != 0 || (f.pb.NewestRevision > 0 && !store.HistoryDropped(f.pb.NewestRevision, r.fsm.compactedRevision)) {
+		inHistory := f.pb.NewestRevision > 0 && !store.HistoryDropped(f.pb.NewestRevision, r.fsm.compactedRevision)
+		if f.pb.Move != 0 || inHistory {
 			continue
 		}
 		if len(due) == 0 || bytes.Equal(due[0].pb.PurgedBelow, f.pb.PurgedBelow) {

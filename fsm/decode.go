@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
-// decoder decodes one entry after the other into the same memory. Generated code allocates five times for each put, on
-// every replica. With this decoder, applying a put takes 2.9 us of CPU instead of 3.8 (BenchmarkApply).
+// decoder decodes successive entries into reused memory. The generated code allocates five times per put on every replica.
+// With this decoder, applying a put takes 2.9 us of CPU instead of 3.8 (BenchmarkApply).
 //
 // The pools of vtprotobuf are about as fast, but unsafe here: a pooled Put keeps its slices of the log entry, and the next
 // UnmarshalVT would overwrite them.
@@ -19,12 +19,12 @@ type decoder struct {
 	groups   slab[logpb.Group]
 	commands slab[putCommand]
 
-	// The arrays for Entry.Groups, and for the Group.Commands of all groups.
+	// Backing arrays for Entry.Groups and for every group's Commands.
 	groupList   []*logpb.Group
 	commandList []*logpb.Command
 }
 
-// putCommand is a command together with the memory for a put.
+// putCommand is a command with inline storage for a put.
 type putCommand struct {
 	command logpb.Command
 	op      logpb.Command_Put
@@ -46,7 +46,8 @@ func (d *decoder) decode(data []byte) (*logpb.Entry, error) {
 		return &d.entry, nil
 	}
 
-	// Such entries are rare: they have revision ages, or are very large. The generated code decides whether they are valid.
+	// Fall back to the generated code, which also decides whether the entry is valid. This is rare: it happens for entries
+	// that carry revision ages or are very large.
 	d.release()
 	e := new(logpb.Entry)
 	if err := unmarshal(body, e); err != nil {
@@ -70,7 +71,8 @@ func (d *decoder) release() {
 	d.commands.reset()
 	clear(d.groupList)
 	clear(d.commandList)
-	d.groupList, d.commandList = d.groupList[:0], d.commandList[:0]
+	d.groupList = d.groupList[:0]
+	d.commandList = d.commandList[:0]
 }
 
 // The first byte of each field: its number and wire type.
@@ -96,7 +98,8 @@ const (
 // readEntry decodes an entry. It returns false if the generated code must decode it.
 func (d *decoder) readEntry(body []byte) bool {
 	e := &d.entry
-	for r := (fieldReader{rest: body}); r.next(); {
+	r := fieldReader{rest: body}
+	for r.next() {
 		switch r.tag {
 		case entryTermTag:
 			e.Term = r.varint()
@@ -129,10 +132,11 @@ func (d *decoder) readEntry(body []byte) bool {
 	return true
 }
 
-// readGroup is readEntry for a group.
+// readGroup decodes a group. Like readEntry, it returns false to request the fallback.
 func (d *decoder) readGroup(g *logpb.Group, body []byte) bool {
 	first := len(d.commandList)
-	for r := (fieldReader{rest: body}); r.next(); {
+	r := fieldReader{rest: body}
+	for r.next() {
 		switch r.tag {
 		case groupClientTag:
 			g.ClientId = r.fixed64()
@@ -155,13 +159,15 @@ func (d *decoder) readGroup(g *logpb.Group, body []byte) bool {
 		}
 	}
 
-	g.Commands = d.commandList[first:len(d.commandList):len(d.commandList)]
+	end := len(d.commandList)
+	g.Commands = d.commandList[first:end:end]
 	return true
 }
 
-// read is readEntry for a command. Only puts are decoded here.
+// read decodes a command, and returns false to request the fallback. Only puts use the inline storage.
 func (c *putCommand) read(body []byte) bool {
-	for r := (fieldReader{rest: body}); r.next(); {
+	r := fieldReader{rest: body}
+	for r.next() {
 		switch {
 		case r.tag == commandSeqTag:
 			c.command.Seq = r.varint()
@@ -173,7 +179,7 @@ func (c *putCommand) read(body []byte) bool {
 			c.command.Op = &c.op
 		case c.command.Op == nil: // any other operation
 			if r.tag == commandPrepareTag {
-				body = bytes.Clone(body)
+				body = bytes.Clone(body) // the intent outlives the log entry
 			}
 			c.command.Reset()
 			return c.command.UnmarshalVTUnsafe(body) == nil
@@ -188,7 +194,7 @@ func (c *putCommand) read(body []byte) bool {
 	return true
 }
 
-// fieldReader reads the fields of a message, whose tags must all have one byte.
+// fieldReader iterates over the fields of a protobuf message. It only supports one-byte tags.
 type fieldReader struct {
 	rest   []byte
 	tag    byte
@@ -199,7 +205,8 @@ func (r *fieldReader) next() bool {
 	if len(r.rest) == 0 {
 		return false
 	}
-	r.tag, r.rest = r.rest[0], r.rest[1:]
+	r.tag = r.rest[0]
+	r.rest = r.rest[1:]
 	return true
 }
 
@@ -224,7 +231,8 @@ func (r *fieldReader) bytes() []byte {
 // skip skips n bytes. A negative n means that the field could not be decoded.
 func (r *fieldReader) skip(n int) {
 	if n < 0 {
-		r.rest, r.failed = nil, true
+		r.rest = nil
+		r.failed = true
 		return
 	}
 	r.rest = r.rest[n:]
@@ -240,7 +248,8 @@ type slab[T any] struct {
 }
 
 func (s *slab[T]) allocate() *T {
-	chunk, offset := s.used/slabChunkLength, s.used%slabChunkLength
+	chunk := s.used / slabChunkLength
+	offset := s.used % slabChunkLength
 	if chunk == len(s.chunks) {
 		s.chunks = append(s.chunks, make([]T, slabChunkLength))
 	}
@@ -250,7 +259,8 @@ func (s *slab[T]) allocate() *T {
 
 func (s *slab[T]) reset() {
 	for i := 0; i*slabChunkLength < s.used; i++ {
-		clear(s.chunks[i][:min(slabChunkLength, s.used-i*slabChunkLength)])
+		usedInChunk := min(slabChunkLength, s.used-i*slabChunkLength)
+		clear(s.chunks[i][:usedInChunk])
 	}
 	s.used = 0
 }

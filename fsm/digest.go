@@ -22,7 +22,7 @@ type Digest struct {
 	MaxClosedRevision uint64
 	DedupeFloor       uint64
 	CompactedRevision uint64
-	SlotsHash         uint64 // hash of the owned slots and their layout; 0: the shard has never owned any
+	SlotsHash         uint64 // hash of the owned slots and their layout, or 0 if the shard has never owned any
 	DedupeHash        uint64 // hash of the dedupe records
 	TxnsHash          uint64 // hash of the intents, anchors and decisions of transactions
 	LocksHash         uint64 // hash of leases, locks, history holds and other records
@@ -64,40 +64,41 @@ func slotsHash(set *slot.Set) uint64 {
 	return xxhash.Sum64(set[:])
 }
 
-// PageReader reads keys page by page. It is implemented by a store, and by readers that limit their own speed.
+// PageReader reads keys one page at a time. It is implemented by the store and by rate-limited readers.
 type PageReader interface {
 	Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error)
 }
 
-// DataHash returns the number of keys in some slots at a revision, and a hash of their versions. If slots is nil, it uses
-// the slots that the shard owns. Entries may be applied meanwhile.
+// DataHash returns the number of keys in slots at rev, and a hash of their versions. If slots is nil, it uses the slots
+// that the shard owns. Entries may be applied concurrently.
 func DataHash(ctx context.Context, data PageReader, rev uint64, slots *slot.Set) (keys, hash uint64, err error) {
-	h := xxhash.New()
+	hasher := xxhash.New()
 	var head []byte
-	o := store.RangeOptions{Revision: rev, MaxBytes: digestPageBytes, Slots: slots}
+	opts := store.RangeOptions{Revision: rev, MaxBytes: digestPageBytes, Slots: slots}
 
 	for {
-		page, err := data.Range(ctx, o)
+		page, err := data.Range(ctx, opts)
 		if err != nil {
 			return 0, 0, fmt.Errorf("hash data at %d: %w", rev, err)
 		}
 
 		for i := range page.Versions {
 			v := &page.Versions[i]
+			// Hashing the lengths makes the boundary between key and value unambiguous.
+			fields := [...]uint64{uint64(len(v.Key)), uint64(len(v.Value)), v.CreateRevision, v.ModRevision, v.Version, v.Lease}
 			head = head[:0]
-			for _, n := range [...]uint64{uint64(len(v.Key)), uint64(len(v.Value)),
-				v.CreateRevision, v.ModRevision, v.Version, v.Lease} {
+			for _, n := range fields {
 				head = binary.LittleEndian.AppendUint64(head, n)
 			}
 			for _, part := range [...][]byte{head, v.Key, v.Value} {
-				_, _ = h.Write(part) // a hash never fails
+				_, _ = hasher.Write(part) // a hash never fails
 			}
 		}
 
 		keys += uint64(len(page.Versions))
 		if !page.More {
-			return keys, h.Sum64(), nil
+			return keys, hasher.Sum64(), nil
 		}
-		o.Start = page.Next
+		opts.Start = page.Next
 	}
 }

@@ -12,7 +12,7 @@ var (
 	// ErrNewerVersion means that a log entry has an operation or a field that this version does not know.
 	ErrNewerVersion = errors.New("log entry needs a newer version of kvd")
 
-	// ErrMalformed means that a log entry has content that no proposer creates.
+	// ErrMalformed means that a log entry contains something that no correct proposer would write.
 	ErrMalformed = errors.New("log entry is malformed")
 
 	// ErrInvalidKey means that the key of a write is empty or too long.
@@ -40,7 +40,7 @@ var (
 	// ErrNoSnapshot means that there is no snapshot with the requested id.
 	ErrNoSnapshot = errors.New("no such snapshot")
 
-	// ErrOldSnapshot is returned by Restore if the state already includes the snapshot. If Raft got no error, it would go
-	// back to the snapshot's index, and then need entries that the log may no longer have.
+	// ErrOldSnapshot is returned by Restore if the state already includes the snapshot. Without an error, Raft would rewind to
+	// the snapshot's index and then need entries that may have been truncated from the log.
 	ErrOldSnapshot = errors.New("the state already includes the snapshot")
 )

@@ -16,8 +16,8 @@ import (
 	"github.com/kvd-io/kvd/store/dedupe"
 )
 
-// DefaultDedupeRecords is the default of Config.DedupeRecords. So many records use about 15 MiB, or 45 MiB if each
-// has its own client ID, as with idempotency keys.
+// DefaultDedupeRecords is the default for Config.DedupeRecords. That many records use about 15 MiB, or 45 MiB if each has
+// its own client ID, as with idempotency keys.
 const DefaultDedupeRecords = 256 << 10
 
 // Config configures a state machine.
@@ -55,14 +55,14 @@ type Config struct {
 	OnHistoryHold func()
 	// DedupeRecords is the number of dedupe records above which FSM.DedupeFloor returns a higher floor.
 	DedupeRecords int
-	Metrics       *Metrics // nil: none
+	Metrics       *Metrics // may be nil
 }
 
 // FSM is the state machine of one shard. Raft calls the methods of its interfaces. All other methods are safe for
 // concurrent use.
 //
-// FSM must not have a method StoreConfiguration. Without it, Raft passes configurations to ApplyBatch, where they come with
-// their term.
+// FSM must not implement StoreConfiguration. Without that method, Raft passes configuration changes to ApplyBatch, which
+// also receives their term.
 type FSM struct {
 	cfg     Config
 	store   *store.Store
@@ -71,13 +71,13 @@ type FSM struct {
 	// mu guards the fields below. It is held while a batch is applied, and briefly for a snapshot.
 	mu                 sync.Mutex
 	failure            error
-	slots              *slot.Set // slots that the shard owns; nil: it has never owned any
+	slots              *slot.Set // slots that the shard owns, or nil if it has never owned any
 	layoutRevision     uint64    // revision at which slots last changed
 	unowned            unownedSlots
 	maxClosedRevision  uint64
 	dedupeFloor        uint64
 	compactedRevision  uint64
-	recordsAtLastFloor int // number of dedupe records when wantedDedupeFloor was computed; 0: it is not needed
+	recordsAtLastFloor int // number of dedupe records when wantedDedupeFloor was computed, or 0 if no floor is needed
 	decoder            decoder
 	intents            Intents
 	leases             *lock.Leases
@@ -87,8 +87,8 @@ type FSM struct {
 	revisionAges       revisionAges
 	prefetchKeys       [][]byte // reused by prefetch
 
-	// recentAborts has the latest intents that were dropped, to tell a commit of one from a duplicate commit. It is not
-	// replicated state, so it must affect only logs and metrics.
+	// recentAborts holds the most recently aborted intents, to distinguish a commit after an abort from a duplicate commit. It
+	// is not replicated state, so it must only affect logs and metrics.
 	recentAborts []TxnID
 
 	dedupeRecords     atomic.Int64  // number of dedupe records
@@ -155,17 +155,17 @@ func (f *FSM) Leases() *lock.Leases { return f.leases }
 // Locks returns the shard's locks. Call only methods that are safe for concurrent use.
 func (f *FSM) Locks() *lock.Locks { return f.locks }
 
-// load loads the state from the store, at the start and after a snapshot was installed. The caller must have frozen the
-// intents.
+// load reads the state from the store, at startup and after a snapshot is installed. The caller must have called
+// f.intents.blockReaders.
 func (f *FSM) load() {
-	s := f.store.State()
-	f.slots = s.Slots
-	f.layoutRevision = s.LayoutRevision
-	f.maxClosedRevision = s.MaxClosedRevision
-	f.dedupeFloor = s.DedupeFloor
-	f.compactedRevision = s.CompactedRevision
+	state := f.store.State()
+	f.slots = state.Slots
+	f.layoutRevision = state.LayoutRevision
+	f.maxClosedRevision = state.MaxClosedRevision
+	f.dedupeFloor = state.DedupeFloor
+	f.compactedRevision = state.CompactedRevision
 
-	f.store.Dedupe().RaiseFloor(s.DedupeFloor)
+	f.store.Dedupe().RaiseFloor(state.DedupeFloor)
 	f.recordsAtLastFloor = 0
 	f.wantedDedupeFloor.Store(0)
 	f.dedupeRecords.Store(int64(f.store.Dedupe().Len()))
@@ -195,7 +195,7 @@ func (f *FSM) load() {
 	}
 	f.leases.Publish()
 	f.locks.Publish()
-	f.cfg.OnApplied(s.Revision)
+	f.cfg.OnApplied(state.Revision)
 	if f.layoutRevision != 0 {
 		f.cfg.OnLayoutChange()
 	}
@@ -243,7 +243,7 @@ func (f *FSM) apply(log *raft.Log, result *Result, stats *batchStats) {
 	case raft.LogConfiguration:
 		f.store.SetConfiguration(log.Index, log.Term, log.Data)
 	default:
-		f.store.Begin(log.Index, log.Term).Commit(0)
+		f.store.Begin(log.Index, log.Term).Commit(0 /* lastRevision */)
 	}
 
 	if err == nil && f.store.AppliedIndex() != log.Index {
@@ -278,7 +278,8 @@ func (f *FSM) applyCommand(log *raft.Log, result *Result, stats *batchStats) err
 	}
 
 	stats.voidEntries[result.Void-1]++
-	f.store.Begin(log.Index, log.Term).Commit(0)
+	// A void entry only advances the applied index.
+	f.store.Begin(log.Index, log.Term).Commit(0 /* lastRevision */)
 	return nil
 }
 
@@ -294,22 +295,25 @@ func (f *FSM) fail(err error) {
 	}
 }
 
-// updateDedupeFloor computes the result of DedupeFloor if there are more dedupe records than there should be.
+// updateDedupeFloor recomputes the result of DedupeFloor when the dedupe table exceeds its limit.
 func (f *FSM) updateDedupeFloor() {
 	table := f.store.Dedupe()
 	size := table.Len()
 	f.dedupeRecords.Store(int64(size))
+
 	limit := f.cfg.DedupeRecords
 	if size <= limit {
 		f.recordsAtLastFloor = 0
 		f.wantedDedupeFloor.Store(0)
 		return
 	}
+
 	// FloorForLimit reads all records, so call it again only after their number has grown.
 	if f.recordsAtLastFloor != 0 && size < f.recordsAtLastFloor+limit/16 {
 		return
 	}
 	f.recordsAtLastFloor = size
+	// Aim an eighth below the limit, to leave headroom for new records.
 	f.wantedDedupeFloor.Store(table.FloorForLimit(limit - limit/8))
 }
 
@@ -322,7 +326,7 @@ func (f *FSM) RecordedOutcome(clientID, seq uint64) (Outcome, bool) {
 	return f.RecordedOutcomeOf(clientID, &logpb.Command{Seq: seq})
 }
 
-// RecordedOutcomeOf is like RecordedOutcome, but returns exactly those fields that belong to an outcome of the command.
+// RecordedOutcomeOf is like RecordedOutcome, but only sets the outcome fields that apply to c.
 func (f *FSM) RecordedOutcomeOf(clientID uint64, c *logpb.Command) (Outcome, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

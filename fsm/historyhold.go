@@ -16,11 +16,11 @@ import (
 // longer if the leader changes often, because each leader restarts the timer.
 const MaxHistoryHolds = 1024
 
-// holdKeyPrefix is the first byte of the keys of holds in store.System.
+// holdKeyPrefix starts the key of each hold in store.System. The hold's 8-byte ID follows.
 const holdKeyPrefix = 'h'
 
-// historyHolds protect the history that backups still need. They are replicated, so they remain valid under a new leader.
-// The leader ends holds that are not renewed.
+// historyHolds keep history that backups still need from being compacted. They are replicated, so they survive leader
+// changes. The leader expires holds that are not renewed.
 type historyHolds struct {
 	records *store.Records
 
@@ -31,7 +31,9 @@ type historyHolds struct {
 func (h *historyHolds) load(records *store.Records) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.records, h.holdsByID = records, make(map[uint64]*logpb.HistoryHold)
+	h.records = records
+	h.holdsByID = make(map[uint64]*logpb.HistoryHold)
+
 	return records.Each(func(key string, value []byte) error {
 		if key[0] != holdKeyPrefix {
 			return nil
@@ -40,7 +42,8 @@ func (h *historyHolds) load(records *store.Records) error {
 		if proto.Unmarshal(value, pb) != nil || len(key) != 9 {
 			return fmt.Errorf("%w: record %q", ErrMalformed, key)
 		}
-		h.holdsByID[binary.BigEndian.Uint64([]byte(key[1:]))] = pb
+		id := binary.BigEndian.Uint64([]byte(key[1:]))
+		h.holdsByID[id] = pb
 		return nil
 	})
 }
@@ -66,19 +69,21 @@ func (f *FSM) HistoryHolds() map[uint64]*logpb.HistoryHold {
 // maxRev.
 func (f *FSM) OldestHeldRevision(maxRev uint64) uint64 { return f.historyHolds.lowestRevision(maxRev) }
 
-// holdHistory begins, moves or ends a hold.
+// holdHistory creates or updates a hold, or releases it if the TTL is 0.
 func (r *applier) holdHistory(op *logpb.HoldHistory, o *Outcome) {
-	h := &r.fsm.historyHolds
+	holds := &r.fsm.historyHolds
 	key := string(binary.BigEndian.AppendUint64([]byte{holdKeyPrefix}, op.Id))
-	o.Code, o.Revision = OK, r.rev
+	o.Code = OK
+	o.Revision = r.rev
 
-	h.mu.Lock()
-	defer h.mu.Unlock()
+	holds.mu.Lock()
+	defer holds.mu.Unlock()
 
 	if op.TtlMs == 0 {
+		// A release that carries a term only applies in that term.
 		if op.Term == 0 || op.Term == r.term {
-			delete(h.holdsByID, op.Id)
-			h.records.Delete(key)
+			delete(holds.holdsByID, op.Id)
+			holds.records.Delete(key)
 		}
 		return
 	}
@@ -87,14 +92,16 @@ func (r *applier) holdHistory(op *logpb.HoldHistory, o *Outcome) {
 	if since == 0 {
 		since = r.rev
 	}
-	switch _, known := h.holdsByID[op.Id]; {
+	_, known := holds.holdsByID[op.Id]
+	switch {
 	case since < r.fsm.compactedRevision:
 		o.Code = HistoryGone
 		o.Revision = 0
 		o.PrevRevision = r.fsm.compactedRevision
 		return
-	case !known && len(h.holdsByID) >= MaxHistoryHolds:
-		o.Code, o.Revision = LimitReached, 0
+	case !known && len(holds.holdsByID) >= MaxHistoryHolds:
+		o.Code = LimitReached
+		o.Revision = 0
 		return
 	}
 
@@ -103,7 +110,7 @@ func (r *applier) holdHistory(op *logpb.HoldHistory, o *Outcome) {
 	if err != nil {
 		panic(err) // cannot happen: the message has only numbers
 	}
-	h.holdsByID[op.Id] = hold
-	h.records.Put(key, data)
+	holds.holdsByID[op.Id] = hold
+	holds.records.Put(key, data)
 	r.fsm.cfg.OnHistoryHold()
 }

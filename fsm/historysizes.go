@@ -9,15 +9,18 @@ const (
 	maxSamples        = 512
 )
 
-// historySizes records samples of how many bytes were replaced up to a revision, to estimate the size of the history since
-// any revision. It begins when the process starts.
+// historySizes samples the cumulative number of replaced bytes by revision, to estimate the size of the history since any
+// revision. It only covers the lifetime of this process.
 type historySizes struct {
 	mu             sync.Mutex    // guards the fields below
 	sampleDistance uint64        // current distance between samples, in bytes
 	samples        []historySize // ordered by revision
 }
 
-type historySize struct{ revision, bytes uint64 }
+type historySize struct {
+	revision uint64
+	bytes    uint64 // total replaced up to revision
+}
 
 // add records the total number of bytes that were replaced up to a revision.
 func (t *historySizes) add(revision, bytes uint64) {
@@ -33,6 +36,7 @@ func (t *historySizes) add(revision, bytes uint64) {
 		return
 	}
 
+	// Halve the resolution to bound memory.
 	t.sampleDistance *= 2
 	kept := t.samples[:0]
 	for i := 0; i < len(t.samples); i += 2 {
@@ -41,16 +45,17 @@ func (t *historySizes) add(revision, bytes uint64) {
 	t.samples = kept
 }
 
-// bytesSince returns how many of the total bytes were replaced after a revision, with an error of up to one step.
+// bytesSince returns how many of the total bytes were replaced after revision, accurate to one sample interval.
 func (t *historySizes) bytesSince(revision, total uint64) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	before := uint64(0)
-	for _, m := range t.samples {
-		if m.revision > revision {
+	for _, sample := range t.samples {
+		if sample.revision > revision {
 			break
 		}
-		before = m.bytes
+		before = sample.bytes
 	}
 	return total - min(before, total)
 }

@@ -15,7 +15,8 @@ func (r *applier) increment(op *logpb.Put, o *Outcome) error {
 		return err
 	}
 
-	o.Code, o.Revision = OK, r.rev
+	o.Code = OK
+	o.Revision = r.rev
 	_, _, err = r.putKey(r.rev, put)
 	return err
 }
@@ -23,16 +24,20 @@ func (r *applier) increment(op *logpb.Put, o *Outcome) error {
 // evaluateIncrement returns the put that writes the sum, and sets o.Sum. If the increment is rejected, it returns nil and
 // sets o.Code.
 //
-// An existing key keeps its lease even if that has ended: readers see the key until it is deleted, and so does an increment.
+// An existing key keeps its lease even if the lease has ended. Like a read, an increment sees the key until it is deleted.
 func (r *applier) evaluateIncrement(op *logpb.Put, o *Outcome) (*logpb.Put, error) {
 	old, exists, err := r.batch.GetMeta(op.Key)
 	if err != nil {
 		return nil, err
 	}
 
+	// A missing key is treated as 0, so the sum defaults to the delta.
 	sum := op.GetAdd()
 	var rejection error
-	if _, err := r.batch.ViewValue(op.Key, func(value []byte) { sum, rejection = counter.Add(value, sum) }); err != nil {
+	_, err = r.batch.ViewValue(op.Key, func(value []byte) {
+		sum, rejection = counter.Add(value, sum)
+	})
+	if err != nil {
 		return nil, err
 	}
 
@@ -43,6 +48,7 @@ func (r *applier) evaluateIncrement(op *logpb.Put, o *Outcome) (*logpb.Put, erro
 			return nil, err
 		}
 	}
+
 	switch {
 	case errors.Is(rejection, counter.ErrNotInteger):
 		o.Code = NotInteger
@@ -55,7 +61,8 @@ func (r *applier) evaluateIncrement(op *logpb.Put, o *Outcome) (*logpb.Put, erro
 	return nil, nil
 }
 
-// evaluateBranch is evaluateIncrement for a transaction's branch, which may start with an increment.
+// evaluateBranch replaces a leading increment in a transaction branch with the equivalent put. ok is false if the
+// increment fails.
 func (r *applier) evaluateBranch(writes []*logpb.Write, o *Outcome) (evaluated []*logpb.Write, ok bool, err error) {
 	if len(writes) == 0 || !isIncrement(writes[0].GetPut()) {
 		return writes, true, nil

@@ -37,25 +37,26 @@ type intent struct {
 	id       TxnID
 	pb       *logpb.Intent
 	accesses []conflict.Access
-	slots    *slot.Set // slots that the shard gives up with it; nil: none
+	slots    *slot.Set // slots that the shard gives up in this transaction, or nil
 	bytes    int
 	done     chan struct{} // closed when the intent is resolved and its writes are readable
-	resolved bool          // by the entry that is being applied; used by the applying goroutine only
+	resolved bool          // set by the entry being applied; only the applying goroutine uses it
 }
 
-// anchor has what this shard knows about another shard that decides transactions, their anchor.
+// anchor tracks the finished attempts of an anchor, which is the shard that coordinates and decides a transaction.
 type anchor struct {
-	term, floor uint64          // all attempts of the term below the floor are finished
-	finished    map[uint64]bool // finished attempts above the floor
+	term     uint64
+	floor    uint64          // all attempts in term below floor are finished
+	finished map[uint64]bool // finished attempts above the floor
 }
 
-// Intents has a shard's state of transactions with several shards: the parts it has prepared, the transactions it has
-// decided, and the attempts that are finished.
+// Intents holds a shard's cross-shard transaction state: the parts it has prepared, the transactions it has decided, and
+// the attempts that are finished.
 //
 // Only the goroutine that applies entries changes it. The exported methods are safe for concurrent use.
 type Intents struct {
 	count       atomic.Int64  // number of intents; if it is 0, readers do not need the lock
-	anyResolved notify.Signal // some intents were resolved, and their writes are readable
+	anyResolved notify.Signal // signaled once resolved intents' writes are readable
 
 	mu               sync.RWMutex // guards the fields below; the applying goroutine reads them without it
 	intentsByID      map[TxnID]*intent
@@ -66,8 +67,8 @@ type Intents struct {
 	// The fields below belong to the applying goroutine.
 	anchors        map[uint32]*anchor
 	intentBytes    int
-	newlyResolved  []*intent // by the entry that is being applied
-	changedAnchors []uint32  // whose records the entry has to write
+	newlyResolved  []*intent // resolved by the entry being applied
+	changedAnchors []uint32  // anchors whose records the entry must rewrite
 }
 
 // blockReaders blocks all readers until unblockReaders is called, while the state is replaced.
@@ -82,8 +83,8 @@ func (x *Intents) unblockReaders() {
 	x.anyResolved.Notify()
 }
 
-// load replaces everything with the records in the store, between blockReaders and unblockReaders. If an intent still
-// exists in the new state, the callers that wait for it continue to wait.
+// load replaces the in-memory state with the records in the store. It must run between blockReaders and unblockReaders.
+// Waiters keep waiting if their intent still exists in the new state.
 func (x *Intents) load(st *store.Store) error {
 	previous := x.intentsByID
 	x.intentsByID = make(map[TxnID]*intent)
@@ -162,39 +163,40 @@ func newIntent(pb *logpb.Intent, bytes int) *intent {
 
 // AccessesOf returns the keys, ranges, locks and leases that a transaction reads or writes.
 func AccessesOf(op *logpb.Txn) []conflict.Access {
-	return AppendTxnAccesses(make([]conflict.Access, 0, len(op.Compares)+len(op.Then)+len(op.Otherwise)+len(op.Reads)), op)
+	capacity := len(op.Compares) + len(op.Then) + len(op.Otherwise) + len(op.Reads)
+	return AppendTxnAccesses(make([]conflict.Access, 0, capacity), op)
 }
 
 // AppendTxnAccesses appends AccessesOf(op) to dst.
 func AppendTxnAccesses(dst []conflict.Access, op *logpb.Txn) []conflict.Access {
 	for _, c := range op.Compares {
 		if u, ok := c.Target.(*logpb.Compare_Unchanged); ok {
-			dst = append(dst, conflict.Range(c.Key, u.Unchanged.GetEnd(), false))
+			dst = append(dst, conflict.Range(c.Key, u.Unchanged.GetEnd(), false /* write */))
 		} else {
-			dst = append(dst, conflict.Key(c.Key, false))
+			dst = append(dst, conflict.Key(c.Key, false /* write */))
 		}
 	}
 	for _, f := range op.Fences {
-		dst = append(dst, conflict.Lock(f.Name, false))
+		dst = append(dst, conflict.Lock(f.Name, false /* write */))
 	}
 
 	for _, r := range op.Reads {
 		if r.Range != nil {
-			dst = append(dst, conflict.Range(r.Range.Start, r.Range.End, false))
+			dst = append(dst, conflict.Range(r.Range.Start, r.Range.End, false /* write */))
 		} else {
-			dst = append(dst, conflict.Key(r.Key, false))
+			dst = append(dst, conflict.Key(r.Key, false /* write */))
 		}
 	}
 
 	for _, writes := range [][]*logpb.Write{op.Then, op.Otherwise} {
 		for _, w := range writes {
 			if d, ok := w.Op.(*logpb.Write_DeleteRange); ok {
-				dst = append(dst, conflict.Range(d.DeleteRange.GetStart(), d.DeleteRange.GetEnd(), true))
+				dst = append(dst, conflict.Range(d.DeleteRange.GetStart(), d.DeleteRange.GetEnd(), true /* write */))
 			} else {
-				dst = append(dst, conflict.Key(writtenKey(w), true))
+				dst = append(dst, conflict.Key(writtenKey(w), true /* write */))
 			}
 			if lease := w.GetPut().GetLease(); lease != 0 {
-				dst = append(dst, conflict.Lease(lease, false))
+				dst = append(dst, conflict.Lease(lease, false /* write */))
 			}
 		}
 	}
@@ -205,16 +207,16 @@ func AppendTxnAccesses(dst []conflict.Access, op *logpb.Txn) []conflict.Access {
 func AppendAccesses(dst []conflict.Access, c *logpb.Command) []conflict.Access {
 	switch op := c.Op.(type) {
 	case *logpb.Command_Put:
-		return append(dst, conflict.Key(op.Put.Key, true))
+		return append(dst, conflict.Key(op.Put.Key, true /* write */))
 	case *logpb.Command_Delete:
-		return append(dst, conflict.Key(op.Delete.Key, true))
+		return append(dst, conflict.Key(op.Delete.Key, true /* write */))
 	case *logpb.Command_DeleteRange:
-		return append(dst, conflict.Range(op.DeleteRange.Start, op.DeleteRange.End, true))
+		return append(dst, conflict.Range(op.DeleteRange.Start, op.DeleteRange.End, true /* write */))
 	case *logpb.Command_Txn:
 		return AppendTxnAccesses(dst, op.Txn)
 	case *logpb.Command_Lock:
 		if op.Lock.GetRelease() != nil {
-			return append(dst, conflict.Lock(op.Lock.Name, true))
+			return append(dst, conflict.Lock(op.Lock.Name, true /* write */))
 		}
 	}
 	return dst
@@ -288,15 +290,15 @@ func (x *Intents) updateFinished(pb *logpb.Anchor) {
 // Last is the highest.
 type FinishedAttempts struct{ Term, Floor, Last uint64 }
 
-// FinishedByAnchor returns the finished attempts by anchor. Anchors without finished attempts above their floor are
-// left out.
+// FinishedByAnchor returns the finished attempts of each anchor. It omits anchors that have no finished attempts above
+// their floor.
 func (x *Intents) FinishedByAnchor() map[uint32]FinishedAttempts {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	return maps.Clone(x.finishedByAnchor)
 }
 
-// exceedsLimits reports whether there would be too many intents with in.
+// exceedsLimits reports whether adding the intent would exceed a limit on prepared transactions.
 func (x *Intents) exceedsLimits(in *intent) bool {
 	ranges := 0
 	for i := range in.accesses {
@@ -304,7 +306,9 @@ func (x *Intents) exceedsLimits(in *intent) bool {
 			ranges++
 		}
 	}
-	return len(x.intentsByID) >= MaxIntents || x.intentBytes+in.bytes > MaxIntentBytes || x.accesses.RangeCount()+ranges > maxIntentRanges
+	return len(x.intentsByID) >= MaxIntents ||
+		x.intentBytes+in.bytes > MaxIntentBytes ||
+		x.accesses.RangeCount()+ranges > maxIntentRanges
 }
 
 // conflicts reports whether an intent conflicts with one of the accesses (ARCHITECTURE, invariant 14).
@@ -313,7 +317,8 @@ func (x *Intents) conflicts(accesses ...conflict.Access) bool {
 		return false
 	}
 	for _, access := range accesses {
-		if !x.accesses.Conflicts(access, func(in *intent) bool { return in.resolved }) {
+		allResolved := x.accesses.Conflicts(access, func(in *intent) bool { return in.resolved })
+		if !allResolved {
 			return true
 		}
 	}
@@ -322,8 +327,12 @@ func (x *Intents) conflicts(accesses ...conflict.Access) bool {
 
 // blocks reports whether an intent conflicts with a transaction.
 func (x *Intents) blocks(op *logpb.Txn) bool {
+	if len(x.intentsByID) == 0 {
+		return false
+	}
 	// The constant capacity keeps the accesses of small transactions on the stack.
-	return x.nonEmpty() && x.conflicts(AppendTxnAccesses(make([]conflict.Access, 0, 4), op)...)
+	accesses := AppendTxnAccesses(make([]conflict.Access, 0, 4), op)
+	return x.conflicts(accesses...)
 }
 
 // publish removes the intents that the entry has resolved, and wakes the callers that wait for them. It runs after the
@@ -332,6 +341,7 @@ func (x *Intents) publish(onResolved func(TxnID)) {
 	if len(x.newlyResolved) == 0 {
 		return
 	}
+
 	x.mu.Lock()
 	for _, in := range x.newlyResolved {
 		delete(x.intentsByID, in.id)
@@ -341,6 +351,7 @@ func (x *Intents) publish(onResolved func(TxnID)) {
 		close(in.done)
 	}
 	x.mu.Unlock()
+
 	x.anyResolved.Notify()
 	for _, in := range x.newlyResolved {
 		onResolved(in.id)
@@ -388,6 +399,7 @@ func (x *Intents) finishAttempt(id TxnID, floor uint64) (first bool) {
 	if !x.admitAttempt(id, floor) {
 		return false
 	}
+
 	x.markAnchorChanged(id.AnchorShard)
 	a := x.anchors[id.AnchorShard]
 	a.finished[id.Seq] = true
@@ -401,7 +413,12 @@ func (x *Intents) finishAttempt(id TxnID, floor uint64) (first bool) {
 // anchorPB returns the record of an anchor.
 func (x *Intents) anchorPB(shard uint32) *logpb.Anchor {
 	a := x.anchors[shard]
-	return &logpb.Anchor{Shard: shard, Term: a.term, Floor: a.floor, Finished: slices.Sorted(maps.Keys(a.finished))}
+	return &logpb.Anchor{
+		Shard:    shard,
+		Term:     a.term,
+		Floor:    a.floor,
+		Finished: slices.Sorted(maps.Keys(a.finished)),
+	}
 }
 
 // IntentInfo describes an intent to callers that wait until it is resolved.
@@ -431,6 +448,7 @@ func (x *Intents) Conflicting(accesses []conflict.Access, upTo uint64) []IntentI
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
+
 	found := make(map[TxnID]*intent)
 	for _, access := range accesses {
 		x.accesses.Conflicts(access, func(in *intent) bool {
@@ -450,8 +468,12 @@ func (x *Intents) HasConflict(accesses []conflict.Access, upTo uint64) bool {
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
+
 	preparedLater := func(in *intent) bool { return upTo != 0 && in.pb.Revision > upTo }
-	return slices.ContainsFunc(accesses, func(a conflict.Access) bool { return !x.accesses.Conflicts(a, preparedLater) })
+	return slices.ContainsFunc(accesses, func(a conflict.Access) bool {
+		allPreparedLater := x.accesses.Conflicts(a, preparedLater)
+		return !allPreparedLater
+	})
 }
 
 // All returns all intents.
@@ -466,7 +488,8 @@ func (x *Intents) All() []IntentInfo {
 
 // Unresolved returns all intents, and a channel that is closed when one of them is resolved.
 func (x *Intents) Unresolved() (intents []IntentInfo, resolved <-chan struct{}) {
-	resolved = x.anyResolved.Wait() // get the channel first, to miss no notification
+	// Get the channel first, so that no notification is missed.
+	resolved = x.anyResolved.Wait()
 	return x.All(), resolved
 }
 
@@ -480,19 +503,21 @@ func sortedByRevision[K comparable](intents map[K]*intent) []IntentInfo {
 	return sorted
 }
 
-// CompleteRevision returns the revision up to which all writes are applied, including the writes of prepared transactions.
-// The caller must know that all other writes up to revision `applied` are applied. If an intent makes the result lower
-// than that, more is closed when the intent is resolved.
+// CompleteRevision returns the revision up to which all writes are applied, including those of prepared transactions. The
+// caller guarantees that all other writes are applied up to the given revision. If an intent holds the result back, the
+// returned channel is closed when that intent is resolved.
 func (x *Intents) CompleteRevision(applied uint64) (rev uint64, more <-chan struct{}) {
 	if x.count.Load() == 0 {
 		return applied, nil
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
+
 	rev = applied
 	for _, in := range x.intentsByID { // any order: the result is the minimum
 		if in.slots == nil && in.pb.Revision < rev {
-			rev, more = in.pb.Revision, in.done
+			rev = in.pb.Revision
+			more = in.done
 		}
 	}
 	return rev, more
@@ -512,7 +537,7 @@ func (x *Intents) lowestRevision(limit uint64) uint64 {
 	return low
 }
 
-// AwaitConflicting waits until the intents that Conflicting returns now are resolved. It returns an error if ctx ends first.
+// AwaitConflicting waits until the currently conflicting intents are resolved, or until ctx is done.
 func (x *Intents) AwaitConflicting(ctx context.Context, accesses []conflict.Access, upTo uint64) error {
 	for _, p := range x.Conflicting(accesses, upTo) {
 		select {

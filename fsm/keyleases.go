@@ -10,8 +10,8 @@ import (
 // A key lease implements the TTL of one key. It lives in the key's slot, so the two move together, and the command that
 // writes the key can grant and remove it. It expires like any other lease.
 
-// mayGrantKeyLease reports whether the shard and the owner stay within their limits. The key's current key lease does not
-// count, or a key could not be refreshed at the limit and would expire.
+// mayGrantKeyLease reports whether granting a key lease keeps the shard and the owner within their limits. The key's
+// current key lease is excluded. Otherwise, a key could not be refreshed at the limit and would expire.
 func (r *applier) mayGrantKeyLease(key []byte, ttl *logpb.KeyTTL) (bool, error) {
 	leases := r.fsm.leases
 	free := lock.MaxLeases - leases.Len()
@@ -25,10 +25,15 @@ func (r *applier) mayGrantKeyLease(key []byte, ttl *logpb.KeyTTL) (bool, error) 
 		return true, nil
 	}
 
+	// Exactly at the limit, the new lease may only replace an existing one.
 	current, _, err := r.batch.GetMeta(key)
+	if err != nil {
+		return false, err
+	}
 	lease, _ := leases.Get(current.Lease)
 	owner, _ := leases.Owner(current.Lease)
-	return err == nil && lease.ForKey && owner == ttl.Owner && slot.OfLease(current.Lease) == slot.Of(key), err
+	isOwnKeyLease := lease.ForKey && slot.OfLease(current.Lease) == slot.Of(key)
+	return isOwnKeyLease && owner == ttl.Owner, nil
 }
 
 // grantKeyLease grants a lease to which the key can be attached. It applies no limit, because a committed transaction must
@@ -60,14 +65,15 @@ func (r *applier) removeUnusedKeyLeases() {
 			continue
 		}
 
-		_, hasKeys := leases.KeysInSlot(id, slot.OfLease(id), 0)
-		if hasKeys || len(r.fsm.locks.NamesOfLease(id)) > 0 || r.fsm.intents.conflicts(conflict.Lease(id, true)) {
+		_, hasKeys := leases.KeysInSlot(id, slot.OfLease(id), 0 /* limit */)
+		inUse := hasKeys || len(r.fsm.locks.NamesOfLease(id)) > 0
+		if inUse || r.fsm.intents.conflicts(conflict.Lease(id, true /* write */)) {
 			continue
 		}
 
 		leases.DropAttachment(id, slot.OfLease(id))
 		leases.Remove(id)
-		r.fsm.cfg.OnLeaseEnd(id, false)
+		r.fsm.cfg.OnLeaseEnd(id, false /* attached */)
 	}
 	r.detachedLeases = r.detachedLeases[:0]
 }

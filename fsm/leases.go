@@ -11,7 +11,7 @@ import (
 // MaxLeaseDropKeys is the maximum number of keys that one LeaseDrop deletes.
 const MaxLeaseDropKeys = 1000
 
-// LeaseRevoke ends a lease at the request of a client. Like other commands of clients, it is executed exactly once.
+// LeaseRevoke ends a lease at a client's request. Like other client commands, it is executed exactly once.
 type LeaseRevoke struct{ Lease uint64 }
 
 // LeaseExpire ends leases that were not renewed in time, as measured by the leader of a term. In another term it has no
@@ -19,17 +19,19 @@ type LeaseRevoke struct{ Lease uint64 }
 type LeaseExpire struct {
 	Leases         []uint64
 	Term           uint64
-	LayoutRevision uint64 // layout of the shard while the leader measured
+	LayoutRevision uint64 // the shard's layout while the leader's timers were running
 }
 
 // Op returns the command for the log: a LeaseEnd without a term.
 func (e LeaseRevoke) Op() *logpb.LeaseOp {
-	return &logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: &logpb.LeaseEnd{Leases: []uint64{e.Lease}}}}
+	end := &logpb.LeaseEnd{Leases: []uint64{e.Lease}}
+	return &logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: end}}
 }
 
 // Op returns the command for the log: a LeaseEnd with a term.
 func (e LeaseExpire) Op() *logpb.LeaseOp {
-	return &logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: &logpb.LeaseEnd{Leases: e.Leases, Term: e.Term, Layout: e.LayoutRevision}}}
+	end := &logpb.LeaseEnd{Leases: e.Leases, Term: e.Term, Layout: e.LayoutRevision}
+	return &logpb.LeaseOp{Op: &logpb.LeaseOp_End{End: end}}
 }
 
 // revokeOf returns a LeaseEnd from the log as a LeaseRevoke. ok is false if it is a LeaseExpire, or if it has several
@@ -55,10 +57,11 @@ func clientLeaseSlot(op *logpb.LeaseOp) (recordSlot uint16, fromClient bool) {
 	return 0, false
 }
 
-// applyLeaseOp executes a command on leases.
+// applyLeaseOp executes a lease command.
 func (r *applier) applyLeaseOp(op *logpb.LeaseOp, o *Outcome) error {
 	leases := r.fsm.leases
-	o.Code, o.Revision = OK, r.rev
+	o.Code = OK
+	o.Revision = r.rev
 
 	switch op := op.Op.(type) {
 	case *logpb.LeaseOp_Grant:
@@ -114,11 +117,13 @@ func (r *applier) checkpointLeases(op *logpb.LeaseCheckpoint, o *Outcome) {
 		o.Code = AttemptEnded // the leases may have been renewed since, and the clock was restarted
 		return
 	}
+
 	leases := r.fsm.leases
 	leases.AdvanceClock(op.ClockMs)
 	for _, id := range op.Clear {
 		leases.ClearCheckpoint(id)
 	}
+
 	if op.Layout != r.fsm.layoutRevision {
 		return // the leases may have been renewed in another shard since
 	}
@@ -129,13 +134,20 @@ func (r *applier) checkpointLeases(op *logpb.LeaseCheckpoint, o *Outcome) {
 
 func (r *applier) ownsSlot(s uint16) bool { return r.fsm.slots.Has(s) }
 
-// grantLease grants a lease.
+// grantLease grants a lease and returns its ID in o.Lease.
 func (r *applier) grantLease(op *logpb.LeaseGrant, o *Outcome) {
 	if op.Slot >= slot.Count || op.TtlMs == 0 {
 		o.Code = Invalid
 		return
 	}
-	id, ok := r.fsm.leases.Grant(uint16(op.Slot), &logpb.Lease{TtlMs: op.TtlMs, Revision: r.rev, Owner: op.Owner, Copy: op.Copy}, r.term)
+
+	lease := &logpb.Lease{
+		TtlMs:    op.TtlMs,
+		Revision: r.rev,
+		Owner:    op.Owner,
+		Copy:     op.Copy,
+	}
+	id, ok := r.fsm.leases.Grant(uint16(op.Slot), lease, r.term)
 	if !ok {
 		o.Code = LimitReached
 		return
@@ -144,8 +156,8 @@ func (r *applier) grantLease(op *logpb.LeaseGrant, o *Outcome) {
 	r.fsm.cfg.OnLeaseGranted(id, op.TtlMs)
 }
 
-// endLeases ends leases. It leaves out those that hold a lock which a prepared transaction requires, and the
-// outcome is then Blocked.
+// endLeases ends the given leases. It skips any lease holding a lock that fences a prepared transaction, and reports
+// Blocked in that case.
 func (r *applier) endLeases(leases []uint64, expired bool, o *Outcome) {
 	found := false
 	for _, id := range leases {
@@ -159,6 +171,7 @@ func (r *applier) endLeases(leases []uint64, expired bool, o *Outcome) {
 		}
 		r.endLease(id, expired)
 	}
+
 	if !found {
 		o.Code = LeaseNotFound
 	}
@@ -170,8 +183,8 @@ func (r *applier) endLease(id uint64, expired bool) {
 	for _, d := range r.fsm.locks.EndLease(id, expired, r.rev) {
 		r.fsm.cfg.OnLockDelay(d)
 	}
-	_, left := r.fsm.leases.Get(id)
-	r.fsm.cfg.OnLeaseEnd(id, left)
+	_, attached := r.fsm.leases.Get(id)
+	r.fsm.cfg.OnLeaseEnd(id, attached)
 }
 
 // holdsFencedLock reports whether the lease holds a lock that a prepared transaction requires.
@@ -199,8 +212,8 @@ func (r *applier) closeEndedAttachments() {
 	}
 }
 
-// dropLeases deletes the keys in some slots that are attached to ended leases, and then the attachments of these slots.
-// Keys that a prepared transaction accesses remain, and the outcome has More set.
+// dropLeases deletes the keys attached to ended leases in the given slots, then drops those attachments. It skips keys
+// that a prepared transaction accesses, and sets o.More so that the command is retried.
 func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {
 	limit := int(op.Limit)
 	if limit == 0 || limit > MaxLeaseDropKeys {
@@ -214,14 +227,14 @@ func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {
 		}
 
 		r.fsm.leases.CloseAttachment(attachment.Lease, s)
-		if r.fsm.intents.conflicts(conflict.Lease(attachment.Lease, true)) {
+		if r.fsm.intents.conflicts(conflict.Lease(attachment.Lease, true /* write */)) {
 			o.More = true // the transaction may attach a key
 			continue
 		}
 
 		keys, more := r.fsm.leases.KeysInSlot(attachment.Lease, s, limit-int(o.DeletedCount))
 		for _, key := range keys {
-			if r.fsm.intents.conflicts(conflict.Key(key, true)) {
+			if r.fsm.intents.conflicts(conflict.Key(key, true /* write */)) {
 				more = true
 				continue
 			}
@@ -252,7 +265,7 @@ func (r *applier) checkLeases(writes []*logpb.Write, o *Outcome) (bool, error) {
 	return true, nil
 }
 
-// checkLease is checkLeases for one put.
+// checkLease performs the checks of checkLeases for a single put.
 func (r *applier) checkLease(op *logpb.Put, o *Outcome) (bool, error) {
 	if op.Ttl != nil && !isIncrement(op) {
 		if ok, err := r.mayGrantKeyLease(op.Key, op.Ttl); !ok {
@@ -261,12 +274,16 @@ func (r *applier) checkLease(op *logpb.Put, o *Outcome) (bool, error) {
 		}
 	}
 
-	switch {
-	case op.Lease == 0:
+	if op.Lease == 0 {
 		return true, nil
-	case !r.fsm.leases.PrepareAttach(op.Lease, slot.Of(op.Key), r.ownsSlot(slot.OfLease(op.Lease))):
+	}
+
+	keySlot := slot.Of(op.Key)
+	ownsLease := r.ownsSlot(slot.OfLease(op.Lease))
+	switch {
+	case !r.fsm.leases.PrepareAttach(op.Lease, keySlot, ownsLease):
 		o.Code = LeaseNotFound
-	case r.fsm.leases.AttachmentsFull() && !r.fsm.leases.HasKey(op.Lease, slot.Of(op.Key), op.Key):
+	case r.fsm.leases.AttachmentsFull() && !r.fsm.leases.HasKey(op.Lease, keySlot, op.Key):
 		o.Code = LimitReached
 	default:
 		return true, nil
@@ -305,8 +322,10 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 		return
 	}
 
-	locks, name := r.fsm.locks, string(op.Name)
-	o.Code, o.Revision = OK, r.rev
+	locks := r.fsm.locks
+	name := string(op.Name)
+	o.Code = OK
+	o.Revision = r.rev
 	found := true
 	switch op := op.Op.(type) {
 	case *logpb.LockOp_Acquire:
@@ -334,18 +353,22 @@ func (r *applier) releaseLock(name string, op *logpb.LockRelease, o *Outcome) (f
 	ticketLease := r.fsm.locks.LeaseGrantedWithTicket(name, op.Token)
 	found, released := r.fsm.locks.Release(name, op)
 	o.DeletedCount = uint32(released)
-	kept := op.Force || r.fsm.locks.LeaseGrantedWithTicket(name, op.Token) != 0 // the lock may be held several times with this lease
-	if ticketLease != 0 && !kept && !r.holdsFencedLock(ticketLease) {
-		r.endLease(ticketLease, false)
+
+	// The ticket can outlive a release, because a lease may hold the same lock several times.
+	keepLease := op.Force || r.fsm.locks.LeaseGrantedWithTicket(name, op.Token) != 0
+	if ticketLease != 0 && !keepLease && !r.holdsFencedLock(ticketLease) {
+		r.endLease(ticketLease, false /* expired */)
 	}
 	return found
 }
 
 // acquireLock adds a ticket to the queue of a lock. If the command has a TTL, it first grants a lease for the ticket.
 func (r *applier) acquireLock(name string, op *logpb.LockAcquire, o *Outcome) {
-	ownerSlot, grantsLease := slot.Of([]byte(name)), op.TtlMs != 0
+	ownerSlot := slot.Of([]byte(name))
+	grantsLease := op.TtlMs != 0
 	if grantsLease {
-		id, ok := r.fsm.leases.Grant(ownerSlot, &logpb.Lease{TtlMs: op.TtlMs, Revision: r.rev, Owner: op.LeaseOwner}, r.term)
+		lease := &logpb.Lease{TtlMs: op.TtlMs, Revision: r.rev, Owner: op.LeaseOwner}
+		id, ok := r.fsm.leases.Grant(ownerSlot, lease, r.term)
 		if !ok {
 			o.Code = LimitReached
 			return
@@ -363,6 +386,7 @@ func (r *applier) acquireLock(name string, op *logpb.LockAcquire, o *Outcome) {
 	switch {
 	case !grantsLease:
 	case token == 0:
+		// No ticket was issued, so the new lease is not needed.
 		r.fsm.leases.End(op.Lease)
 	default:
 		o.Lease = op.Lease

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// Leftovers are the keys that a shard still has in slots that have left, or whose copy was canceled. A new copy of all
-// keys as of a revision can overwrite them, provided that they are real versions and none is newer than that revision:
+// Leftovers are keys that a shard still holds in slots that have moved away, or whose copy was canceled. A new full copy
+// as of some revision can overwrite them, provided that they are real versions and none is newer than that revision:
 //   - store.Batch.CopyVersion skips the versions that are still current, and replaces the others.
 //   - The copy deletes the leftovers that no longer exist; see DeleteLeftovers.
 //
@@ -37,17 +37,17 @@ func (x *unownedSlots) beginOverwrite(move uint64, slots *slot.Set) *unownedReco
 	return x.addRecord(slots, pb)
 }
 
-// KeyPage has all keys of some slots in [Start, Next) as of revision Since, in ascending order. An empty Next is the end of
-// the key space.
+// KeyPage holds the keys of a set of slots in [Start, Next) as of revision Since, in ascending order. An empty Next means
+// the end of the keyspace.
 type KeyPage struct {
 	Start, Next []byte
 	Since       uint64
 	Versions    []*logpb.Version
 }
 
-// DeleteLeftovers returns a page of the copy with the record state, followed by a deletion for each leftover in its range
-// that the page lacks. It reads at most limit leftovers and maxBytes of their keys. If there are more, the result ends
-// before page.Next.
+// DeleteLeftovers extends page with a tombstone for each leftover that is in the page's range but not in the page. state
+// is the record of the copy. It reads at most limit leftovers and maxBytes of their keys. If there are more, the returned
+// page ends before page.Next.
 func (f *FSM) DeleteLeftovers(ctx context.Context, state *logpb.ForeignSlots, page KeyPage, limit, maxBytes int) (KeyPage, error) {
 	if !state.Leftovers {
 		return page, nil
@@ -68,14 +68,16 @@ func (f *FSM) DeleteLeftovers(ctx context.Context, state *logpb.ForeignSlots, pa
 	byKey := func(v *logpb.Version, key []byte) int { return bytes.Compare(v.Key, key) }
 	if leftovers.More {
 		n, _ := slices.BinarySearchFunc(page.Versions, leftovers.Next, byKey)
-		page.Versions, page.Next = page.Versions[:n], leftovers.Next
+		page.Versions = page.Versions[:n]
+		page.Next = leftovers.Next
 	}
 
 	var deletions []*logpb.Version
 	for _, old := range leftovers.Versions {
 		if _, exists := slices.BinarySearchFunc(page.Versions, old.Key, byKey); !exists {
 			// The history at Since is readable, so stay below it. That is impossible only if the key was really deleted at Since.
-			deletions = append(deletions, &logpb.Version{Key: old.Key, ModRevision: max(old.ModRevision+1, page.Since-1), Deleted: true})
+			rev := max(old.ModRevision+1, page.Since-1)
+			deletions = append(deletions, &logpb.Version{Key: old.Key, ModRevision: rev, Deleted: true})
 		}
 	}
 	page.Versions = slices.Concat(page.Versions, deletions)

@@ -17,9 +17,9 @@ const (
 	MemoWords = 2
 )
 
-// settleMemo returns a memo, after storing it if it is new. The outcome has the value in Lease and Token, and the revision
-// at which it was stored. Its code is AttemptVoid if there is no memo, and AttemptExpired if a memo that was stored after
-// op.FirstRev may have been dropped.
+// settleMemo looks up a memo, storing it first if it is new. The outcome carries the value in Lease and Token, and the
+// revision at which it was stored in Revision. The code is AttemptVoid if there is no memo, or AttemptExpired if a memo
+// stored after op.FirstRev may have been dropped.
 func (r *applier) settleMemo(op *logpb.Settle, o *Outcome) {
 	table := r.fsm.store.Dedupe()
 	record, verdict := table.Lookup(op.ClientId, MemoSeq)
@@ -47,7 +47,12 @@ func (r *applier) settleMemo(op *logpb.Settle, o *Outcome) {
 		table.Put(op.ClientId, record)
 	}
 
-	*o = Outcome{Code: OK, Revision: record.FirstRev, Lease: record.Revision, Token: record.PrevLeaseOrToken}
+	*o = Outcome{
+		Code:     OK,
+		Revision: record.FirstRev,
+		Lease:    record.Revision,
+		Token:    record.PrevLeaseOrToken,
+	}
 }
 
 // DedupeIsCrowded reports whether there are so many dedupe records that some may have been dropped early.

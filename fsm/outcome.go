@@ -15,7 +15,7 @@ type Result struct {
 	Err error
 	// Void is set if the whole entry has no effect, on all replicas. Its commands can be proposed again.
 	Void VoidReason
-	// GroupOutcomes has an outcome for each command of each group of the entry.
+	// GroupOutcomes holds the outcome of each command, indexed by group and then by command.
 	GroupOutcomes [][]Outcome
 }
 
@@ -50,8 +50,7 @@ type Code uint8
 const (
 	// OK: the command was executed. Deleting a key that does not exist is OK, too.
 	OK Code = 1
-	// ConditionFailed: the key does not have the mod revision that the condition requires. Outcome.PrevRevision is the one
-	// it has.
+	// ConditionFailed: the key's mod revision does not match the condition. Outcome.PrevRevision is its actual mod revision.
 	ConditionFailed Code = 2
 	// WrongShard: the shard does not own the slot. This is not recorded, because the same attempt may succeed in another
 	// shard.
@@ -127,9 +126,9 @@ func (c Code) String() string {
 type Outcome struct {
 	// Revision is the revision of an executed command, or 0.
 	Revision uint64
-	// PrevRevision is the mod revision of the version that a put or delete has replaced, or that a failed condition has
-	// found; 0: the key did not exist. An outcome has no value, so that a record of it is small. The previous value can be
-	// read just below Revision.
+	// PrevRevision is the mod revision of the version that a put or delete replaced, or that a failed condition found. It is 0
+	// if the key did not exist. Outcomes omit the value to keep dedupe records small. The previous value can be read just
+	// below Revision.
 	PrevRevision uint64
 	// Lease is the id of a granted lease. Acquiring a lock may also grant one.
 	Lease uint64
@@ -137,8 +136,8 @@ type Outcome struct {
 	Token uint64
 	// Sum is the number that an increment has written. An increment does not set PrevRevision unless its condition fails.
 	Sum int64
-	// NextKey is the key at which a DeleteRange with More continues. It is nil in a repeated outcome: the client then starts
-	// again, and finds the same remaining keys.
+	// NextKey is where a DeleteRange with More set resumes. It is nil in a replayed outcome, in which case the client restarts
+	// from the beginning and finds the same remaining keys.
 	NextKey []byte
 	// RangeCounts are the results of a Prepare: for each range with a cross-shard count comparison, the number of keys in this
 	// shard.
@@ -156,8 +155,8 @@ type Outcome struct {
 
 // CorrectForLayout changes LeaseNotFound to WrongShard if the layout has changed since the leases of a write were attached.
 // The lease may have moved to another shard in the meantime.
-func (o *Outcome) CorrectForLayout(layout, now uint64) {
-	if layout == now {
+func (o *Outcome) CorrectForLayout(layout, currentLayout uint64) {
+	if layout == currentLayout {
 		return
 	}
 	for _, code := range []*Code{&o.Code, &o.Rejections.Then, &o.Rejections.Otherwise} {
@@ -167,14 +166,14 @@ func (o *Outcome) CorrectForLayout(layout, now uint64) {
 	}
 }
 
-// moreFlag in the code of a record stands for Outcome.More.
+// moreFlag is the bit in a dedupe record's code that stores Outcome.More.
 const moreFlag = 0x80
 
 // toRecord returns the dedupe record of the outcome. It has no NextKey: if a DeleteRange is repeated from its start, it
 // finds the same remaining keys.
 //
-// A record has only one number, PrevLeaseOrToken, for the fields PrevRevision, Lease, Token and Sum of an outcome. That is
-// enough: only acquiring a lock with its own lease sets two of them, and then the token is equal to the revision.
+// A single record field, PrevLeaseOrToken, stores whichever of PrevRevision, Lease, Token and Sum is set. Only acquiring a
+// lock with its own lease sets two of them, and in that case the token equals the revision.
 func (o *Outcome) toRecord(seq, firstRev uint64, slot uint16) dedupe.Record {
 	r := dedupe.Record{
 		Seq:              seq,
@@ -204,38 +203,39 @@ func (o *Outcome) mustRecord() bool {
 // outcomeOf returns the outcome in a dedupe record. The command c determines the meaning of the record's
 // PrevLeaseOrToken. If c is nil, it is copied to PrevRevision, Lease, Token and Sum, and the caller must use the one that
 // fits.
-func outcomeOf(r dedupe.Record, c *logpb.Command) Outcome {
+func outcomeOf(record dedupe.Record, c *logpb.Command) Outcome {
 	o := Outcome{
-		Code:         Code(r.Code &^ moreFlag),
-		Revision:     r.Revision,
-		DeletedCount: r.Count,
-		More:         r.Code&moreFlag != 0,
+		Code:         Code(record.Code &^ moreFlag),
+		Revision:     record.Revision,
+		DeletedCount: record.Count,
+		More:         record.Code&moreFlag != 0,
 		Repeated:     true,
 	}
 
 	switch op := c.GetOp().(type) {
 	case nil:
-		o.PrevRevision = r.PrevLeaseOrToken
-		o.Lease = r.PrevLeaseOrToken
-		o.Token = r.PrevLeaseOrToken
-		o.Sum = int64(r.PrevLeaseOrToken)
+		o.PrevRevision = record.PrevLeaseOrToken
+		o.Lease = record.PrevLeaseOrToken
+		o.Token = record.PrevLeaseOrToken
+		o.Sum = int64(record.PrevLeaseOrToken)
 	case *logpb.Command_Txn:
-		o.Sum = int64(r.PrevLeaseOrToken)
+		o.Sum = int64(record.PrevLeaseOrToken)
 	case *logpb.Command_Lease:
-		o.Lease = r.PrevLeaseOrToken
+		o.Lease = record.PrevLeaseOrToken
 	case *logpb.Command_Lock:
 		switch {
-		case r.PrevLeaseOrToken == 0: // no ticket
+		case record.PrevLeaseOrToken == 0: // no ticket
 		case op.Lock.GetAcquire().GetTtlMs() != 0:
-			o.Lease, o.Token = r.PrevLeaseOrToken, r.Revision
+			o.Lease = record.PrevLeaseOrToken
+			o.Token = record.Revision
 		default:
-			o.Token = r.PrevLeaseOrToken
+			o.Token = record.PrevLeaseOrToken
 		}
 	default:
 		if o.Code == OK && isIncrement(c.GetPut()) {
-			o.Sum = int64(r.PrevLeaseOrToken)
+			o.Sum = int64(record.PrevLeaseOrToken)
 		} else {
-			o.PrevRevision = r.PrevLeaseOrToken
+			o.PrevRevision = record.PrevLeaseOrToken
 		}
 	}
 	return o

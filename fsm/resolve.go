@@ -15,22 +15,27 @@ const maxRecentAborts = 1024
 // resolve is the second phase: it executes one branch of a prepared part, or drops the part. After that, the attempt can no
 // longer be prepared here.
 func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
-	x, id := &r.fsm.intents, TxnIDOf(op.Id)
-	in := x.intentsByID[id]
+	intents := &r.fsm.intents
+	id := TxnIDOf(op.Id)
+	in := intents.intentsByID[id]
 	if in != nil && in.resolved {
 		in = nil
 	}
 
 	// The part is written at the revision of the transaction. That must be above the revision of the prepare, and below
 	// this entry.
-	if op.Committed && (op.Revision >= r.rev || (in != nil && op.Revision <= in.pb.Revision)) {
+	tooNew := op.Revision >= r.rev
+	tooOld := in != nil && op.Revision <= in.pb.Revision
+	outOfOrder := tooNew || tooOld
+	if op.Committed && outOfOrder {
 		r.reportViolation(op, "the commit revision is out of order")
 		o.Code = Invalid
 		return nil
 	}
 
-	first := x.finishAttempt(id, op.Floor)
-	o.Code, o.Revision = OK, r.rev
+	first := intents.finishAttempt(id, op.Floor)
+	o.Code = OK
+	o.Revision = r.rev
 	if in == nil {
 		switch {
 		case op.Committed && first:
@@ -54,7 +59,7 @@ func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 	}
 
 	in.resolved = true
-	x.newlyResolved = append(x.newlyResolved, in)
+	intents.newlyResolved = append(intents.newlyResolved, in)
 	r.fsm.store.Records(store.Intents).Delete(id.recordKey(intentKeyPrefix))
 	return nil
 }
@@ -65,15 +70,16 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 	if op.Otherwise {
 		writes = in.pb.Prepare.Txn.Otherwise
 	}
-	if RejectionsOf(in.pb.Rejections).ofBranch(!op.Otherwise) != 0 {
+	rejection := RejectionsOf(in.pb.Rejections).ofBranch(!op.Otherwise)
+	if rejection != 0 {
 		r.reportViolation(op, "this shard had rejected the committed branch")
 		return nil
 	}
 
 	if !in.pb.Prepare.PerBranch {
 		// Older releases apply the key limits again, and all replicas must agree. An incoming slot copy can exceed them.
-		left := MaxTxnKeys
-		done, err := r.applyWrites(writes, op.Revision, &left)
+		keysLeft := MaxTxnKeys
+		done, err := r.applyWrites(writes, op.Revision, &keysLeft)
 		if err == nil && !done {
 			r.reportViolation(op, "a range exceeded its key limit after the commit")
 		}
@@ -103,7 +109,8 @@ func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
 			return rangeDelete{}, err
 		}
 		if more {
-			start = append(slices.Clip(page[len(page)-1].Key), 0)
+			lastKey := page[len(page)-1].Key
+			start = append(slices.Clip(lastKey), 0)
 		}
 
 		owned := slices.DeleteFunc(page, func(v store.Version) bool { return !r.fsm.slots.Has(slot.Of(v.Key)) })
@@ -122,8 +129,12 @@ func (f *FSM) ResolvedRevision(accesses []conflict.Access) (rev uint64, resolved
 	x := &f.intents
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	hasIntent := func(a conflict.Access) bool { return !x.accesses.Conflicts(a, func(*intent) bool { return false }) }
-	return f.store.Revision(), !x.nonEmpty() || !slices.ContainsFunc(accesses, hasIntent)
+
+	stopAtFirst := func(*intent) bool { return false }
+	hasIntent := func(a conflict.Access) bool { return !x.accesses.Conflicts(a, stopAtFirst) }
+	rev = f.store.Revision()
+	blocked := x.nonEmpty() && slices.ContainsFunc(accesses, hasIntent)
+	return rev, !blocked
 }
 
 // rememberAbort adds a dropped intent to recentAborts.

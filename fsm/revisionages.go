@@ -13,7 +13,7 @@ import (
 // revisionAgesKey is the key of the revision ages in store.System.
 const revisionAgesKey = "a"
 
-// revisionAges stores the last logpb.RevisionAges of the log. Only leaders interpret them.
+// revisionAges stores the most recent logpb.RevisionAges in the log. Only leaders interpret them.
 type revisionAges struct {
 	records *store.Records
 	last    atomic.Pointer[logpb.RevisionAges]
@@ -25,6 +25,7 @@ func (f *FSM) RevisionAges() *logpb.RevisionAges { return f.revisionAges.last.Lo
 func (a *revisionAges) load(records *store.Records) error {
 	a.records = records
 	a.last.Store(nil)
+
 	return records.Each(func(key string, value []byte) error {
 		if key != revisionAgesKey {
 			return nil
@@ -38,7 +39,7 @@ func (a *revisionAges) load(records *store.Records) error {
 	})
 }
 
-// set replaces the ages with an entry's, if the entry has any.
+// set replaces the stored ages with pb, unless pb is empty.
 func (a *revisionAges) set(pb *logpb.RevisionAges) {
 	if len(pb.GetSamples()) == 0 {
 		return

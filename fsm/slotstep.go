@@ -12,7 +12,8 @@ import (
 func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 	slots := *(*slot.Set)(op.Slots) // checkSlotStep has checked the length
 	owned := r.fsm.slots
-	o.Code, o.Revision = OK, r.rev
+	o.Code = OK
+	o.Revision = r.rev
 
 	switch op.Kind {
 	case logpb.SlotStep_KIND_INIT:
@@ -20,11 +21,13 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 		case owned == nil:
 			r.setSlots(slots, op.Layout)
 		case *owned != slots:
-			o.Code, o.Revision = Invalid, 0
+			o.Code = Invalid
+			o.Revision = 0
 		}
 
 	case logpb.SlotStep_KIND_CLOSE:
-		if owned != nil && owned.Len() == 0 && len(r.fsm.unowned.unownedRecords) == 0 {
+		alreadyClosed := owned != nil && owned.Len() == 0 && len(r.fsm.unowned.unownedRecords) == 0
+		if alreadyClosed {
 			return nil
 		}
 		empty, err := r.isEmpty()
@@ -32,7 +35,8 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 			return err
 		}
 		if !empty {
-			o.Code, o.Revision = ShardNotEmpty, 0
+			o.Code = ShardNotEmpty
+			o.Revision = 0
 			return nil
 		}
 
@@ -45,9 +49,11 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 		r.raiseCompactedRevision(r.rev)
 
 	case logpb.SlotStep_KIND_OPEN:
+		ownsOtherSlots := owned != nil && owned.Len() != 0 && *owned != slots
 		switch {
-		case owned == nil || (owned.Len() != 0 && *owned != slots):
-			o.Code, o.Revision = Invalid, 0
+		case owned == nil || ownsOtherSlots:
+			o.Code = Invalid
+			o.Revision = 0
 		case owned.Len() == 0:
 			r.setSlots(slots, op.Layout)
 			// Reject the revisions and attempts of clients that were connected to the original cluster.
@@ -58,9 +64,11 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 	case logpb.SlotStep_KIND_ADOPT:
 		switch {
 		case owned == nil || r.fsm.layoutRevision > op.Layout:
-			o.Code, o.Revision = Invalid, 0
+			o.Code = Invalid
+			o.Revision = 0
 		case r.fsm.intents.nonEmpty():
-			o.Code, o.Revision = Blocked, 0
+			o.Code = Blocked
+			o.Revision = 0
 		case *owned != slots || r.fsm.layoutRevision < op.Layout:
 			r.fsm.leases.SkipNumbers(op.Epoch)
 			return r.adoptSlots(&slots)
@@ -69,33 +77,34 @@ func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 	return nil
 }
 
-// adoptSlots makes the shard the owner of exactly these slots, with the data that it has. It repairs a cluster in which a
-// slot transfer was lost, because a shard had to continue with an older replica.
+// adoptSlots makes the shard the owner of exactly these slots, using whatever data it holds. It repairs a cluster that
+// lost a slot transfer because a shard was recovered from a stale replica.
 func (r *applier) adoptSlots(slots *slot.Set) error {
-	x := &r.fsm.unowned
+	unowned := &r.fsm.unowned
 	lost := *r.fsm.slots
 	gained := *slots
 	lost.Subtract(slots)
 	gained.Subtract(r.fsm.slots)
 
-	for _, f := range slices.Clone(x.unownedRecords) {
-		if f.pb.Move != 0 && containsAll(&gained, f.slots()) {
-			if err := r.takeSlots(&logpb.TakeSlots{Move: f.pb.Move}); err != nil {
+	for _, record := range slices.Clone(unowned.unownedRecords) {
+		if record.pb.Move != 0 && containsAll(&gained, record.slots()) {
+			if err := r.takeSlots(&logpb.TakeSlots{Move: record.pb.Move}); err != nil {
 				return err
 			}
-		} else if f.slots().Intersects(&gained) {
-			x.removeSlots(f, &gained)
+		} else if record.slots().Intersects(&gained) {
+			unowned.removeSlots(record, &gained)
 		}
 	}
 
 	// The data of the lost slots is stale, and must be purged before they can come back.
 	if lost.Len() > 0 {
-		x.addRecord(&lost, &logpb.ForeignSlots{NewestRevision: r.rev})
+		unowned.addRecord(&lost, &logpb.ForeignSlots{NewestRevision: r.rev})
 		r.fsm.leases.DropSlots(&lost)
 		r.fsm.locks.DropSlots(&lost)
 	}
 
-	r.fsm.leases.ClearCheckpoints(&gained) // the shard that had the slots in between may have renewed their leases
+	// The interim owner of the slots may have renewed their leases.
+	r.fsm.leases.ClearCheckpoints(&gained)
 	r.setSlots(*slots, r.rev)
 	// Clients may have seen data that is lost, so they must not continue from earlier revisions.
 	r.raiseCompactedRevision(r.rev)
@@ -104,39 +113,49 @@ func (r *applier) adoptSlots(slots *slot.Set) error {
 
 // setSlots changes the slots that the shard owns, and their layout.
 func (r *applier) setSlots(slots slot.Set, layout uint64) {
-	r.fsm.slots, r.fsm.layoutRevision = &slots, layout
+	r.fsm.slots = &slots
+	r.fsm.layoutRevision = layout
 	r.batch.SetSlots(slots, layout)
 }
 
-// isEmpty reports whether the shard has no keys, leases, locks or prepared transactions, and no move brings slots.
+// isEmpty reports whether the shard has no keys, leases, locks, prepared transactions or incoming moves.
 func (r *applier) isEmpty() (bool, error) {
 	f := r.fsm
 	receiving := slices.ContainsFunc(f.unowned.unownedRecords, func(record *unownedRecord) bool { return record.pb.Move != 0 })
 	if f.intents.nonEmpty() || receiving || f.leases.Len() > 0 || f.locks.Len() > 0 {
 		return false, nil
 	}
-	keys, _, err := r.batch.Versions(nil, nil, 1)
+	keys, _, err := r.batch.Versions(nil /* start */, nil /* end */, 1 /* limit */)
 	return len(keys) == 0, err
 }
 
 // importVersions writes restored versions. The shard owns no slots at that point, so no client can read them yet.
 func (r *applier) importVersions(op *logpb.Import, o *Outcome) error {
 	for _, v := range op.Versions {
+		validRevisions := 0 < v.CreateRevision && v.CreateRevision <= v.ModRevision && v.ModRevision < r.rev
 		switch {
 		case r.fsm.slots == nil || r.fsm.slots.Has(slot.Of(v.Key)):
 			o.Code = WrongShard
 			return nil
-		case !validKey(v.Key) || v.CreateRevision == 0 || v.CreateRevision > v.ModRevision || v.ModRevision >= r.rev || v.Version == 0:
+		case !validKey(v.Key) || !validRevisions || v.Version == 0:
 			o.Code = Invalid
 			return nil
 		}
 	}
+
 	for _, v := range op.Versions {
-		err := r.batch.CopyVersion(store.Version{Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version}, false)
-		if err != nil {
+		version := store.Version{
+			Key:            v.Key,
+			Value:          v.Value,
+			CreateRevision: v.CreateRevision,
+			ModRevision:    v.ModRevision,
+			Version:        v.Version,
+		}
+		if err := r.batch.CopyVersion(version, false /* deleted */); err != nil {
 			return err
 		}
 	}
-	o.Code, o.Revision = OK, r.rev
+	o.Code = OK
+	o.Revision = r.rev
 	return nil
 }

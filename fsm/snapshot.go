@@ -17,6 +17,7 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 // Restore implements raft.FSM. It replaces the store's data file with the file that the SnapshotStore has received, without
 // copying it.
 func (f *FSM) Restore(source io.ReadCloser) error {
+	// Raft wraps the reader that SnapshotStore.Open returned.
 	for {
 		wrapper, ok := source.(raft.ReadCloserWrapper)
 		if !ok {
@@ -28,6 +29,7 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	if !ok {
 		return ErrForeignSnapshot
 	}
+
 	if err := f.checkRunning(); err != nil {
 		return err
 	}
@@ -46,13 +48,13 @@ func (f *FSM) checkRunning() error {
 
 // install replaces the state with a received snapshot. It holds mu only while it replaces the state in memory, because the
 // disk may be slow, and client requests wait for mu.
-func (f *FSM) install(r *receivedSnapshot) error {
-	if applied := f.store.AppliedIndex(); r.meta.Index <= applied {
-		return fmt.Errorf("install snapshot %d at index %d: %w", r.meta.Index, applied, ErrOldSnapshot)
+func (f *FSM) install(snapshot *receivedSnapshot) error {
+	if applied := f.store.AppliedIndex(); snapshot.meta.Index <= applied {
+		return fmt.Errorf("install snapshot %d at index %d: %w", snapshot.meta.Index, applied, ErrOldSnapshot)
 	}
-	file := r.takeSnapshotFile()
+	file := snapshot.takeSnapshotFile()
 	if file == nil {
-		return fmt.Errorf("install snapshot %d: %w", r.meta.Index, ErrNoSnapshot)
+		return fmt.Errorf("install snapshot %d: %w", snapshot.meta.Index, ErrNoSnapshot)
 	}
 
 	replaced := false
@@ -71,22 +73,23 @@ func (f *FSM) install(r *receivedSnapshot) error {
 		return nil
 	})
 	if err == nil && !replaced {
-		return fmt.Errorf("install snapshot %d: %w", r.meta.Index, ErrOldSnapshot) // the store has applied more meanwhile
+		// The store caught up with the snapshot in the meantime.
+		return fmt.Errorf("install snapshot %d: %w", snapshot.meta.Index, ErrOldSnapshot)
 	}
 
-	if applied := f.store.AppliedIndex(); err == nil && applied != r.meta.Index {
+	if applied := f.store.AppliedIndex(); err == nil && applied != snapshot.meta.Index {
 		err = fmt.Errorf("its data is from index %d", applied)
 	}
 	if err == nil && f.cfg.OnRestore != nil {
-		err = f.cfg.OnRestore(r.meta.Index, r.meta.Term)
+		err = f.cfg.OnRestore(snapshot.meta.Index, snapshot.meta.Term)
 	}
 	if err != nil {
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		f.fail(fmt.Errorf("install snapshot %d: %w", r.meta.Index, err))
+		f.fail(fmt.Errorf("install snapshot %d: %w", snapshot.meta.Index, err))
 		return f.failure
 	}
 
-	f.cfg.Logger.Info("snapshot installed", "index", r.meta.Index, "term", r.meta.Term, "bytes", r.meta.Size)
+	f.cfg.Logger.Info("snapshot installed", "index", snapshot.meta.Index, "term", snapshot.meta.Term, "bytes", snapshot.meta.Size)
 	return nil
 }

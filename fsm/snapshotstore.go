@@ -29,8 +29,8 @@ type SnapshotStore struct {
 
 var _ raft.SnapshotStore = (*SnapshotStore)(nil)
 
-// NewSnapshotStore returns the snapshot store for st, which Raft's FSM must use, too. Close it after Raft has shut down.
-// When ctx ends, the check of a received snapshot stops, because Raft would wait for it when it shuts down.
+// NewSnapshotStore returns the snapshot store for st, which must be the FSM's store. Close it after Raft has shut down.
+// Canceling ctx aborts the verification of a received snapshot, which would otherwise delay Raft's shutdown.
 func NewSnapshotStore(ctx context.Context, st *store.Store, logger *slog.Logger) *SnapshotStore {
 	if logger == nil {
 		logger = slog.Default()
@@ -73,8 +73,8 @@ func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	return []*raft.SnapshotMeta{listed}, nil
 }
 
-// Open implements raft.SnapshotStore. For the id of any checkpoint it opens the newest one, which the returned metadata
-// describes.
+// Open implements raft.SnapshotStore. Given any checkpoint ID, it opens the newest checkpoint and returns that
+// checkpoint's metadata.
 func (s *SnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	s.mu.Lock()
 	r := s.received
@@ -114,6 +114,7 @@ func (s *SnapshotStore) setReceived(r *receivedSnapshot) {
 		r.meta.ID = fmt.Sprintf("received-%d-%s", s.receivedCount, r.meta.ID)
 	}
 	s.mu.Unlock()
+
 	if old != nil {
 		old.drop()
 	}
@@ -140,8 +141,8 @@ func snapshotMeta(m store.SnapshotMeta) (*raft.SnapshotMeta, error) {
 	}, nil
 }
 
-// decodeConfiguration is like raft.DecodeConfiguration, but returns an error if the data is corrupt. That function would
-// panic, or allocate too much memory.
+// decodeConfiguration is like raft.DecodeConfiguration, but returns an error for corrupt data instead of panicking or
+// allocating excessively.
 func decodeConfiguration(data []byte) (c raft.Configuration, err error) {
 	if len(data) == 0 {
 		return c, nil
@@ -149,6 +150,7 @@ func decodeConfiguration(data []byte) (c raft.Configuration, err error) {
 	if err := msgpack.Check(data); err != nil {
 		return c, fmt.Errorf("decode raft configuration: %w", err)
 	}
+
 	defer func() {
 		if r := recover(); r != nil {
 			err = fmt.Errorf("decode raft configuration: %v", r)
@@ -170,13 +172,15 @@ func (s *snapshotSink) ID() string { return s.meta.ID }
 // Write implements raft.SnapshotSink.
 func (s *snapshotSink) Write(p []byte) (int, error) {
 	if s.install == nil {
-		s.store.setReceived(nil) // free the disk space of an earlier one that was not installed
+		// Free the disk space of any earlier snapshot that was never installed.
+		s.store.setReceived(nil)
 		install, err := s.store.store.NewInstall()
 		if err != nil {
 			return 0, fmt.Errorf("receive snapshot %d: %w", s.meta.Index, err)
 		}
 		s.install = install
 	}
+
 	n, err := s.install.Write(p)
 	s.meta.Size += int64(n)
 	return n, err
@@ -187,6 +191,7 @@ func (s *snapshotSink) Close() error {
 	if s.install == nil {
 		return fmt.Errorf("close snapshot %d: nothing was written", s.meta.Index)
 	}
+
 	install := s.install
 	s.install = nil
 	if err := install.Finish(s.store.ctx); err != nil {
@@ -198,6 +203,7 @@ func (s *snapshotSink) Close() error {
 		return fmt.Errorf("receive snapshot %d of term %d: its data is from index %d, term %d",
 			s.meta.Index, s.meta.Term, have.Index, have.Term)
 	}
+
 	r := &receivedSnapshot{meta: s.meta, install: install}
 	s.store.setReceived(r)
 	s.meta.ID = r.meta.ID
@@ -222,7 +228,7 @@ type receivedSnapshot struct {
 	install *store.Install // guarded by mu; nil after takeSnapshotFile
 }
 
-// takeSnapshotFile returns the install on the first call, and then nil.
+// takeSnapshotFile transfers ownership of the received file to the caller. Later calls return nil.
 func (r *receivedSnapshot) takeSnapshotFile() *store.Install {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -12,15 +12,16 @@ import (
 // prepare is the first phase of a cross-shard transaction. It evaluates this shard's part, and blocks conflicting writes
 // until resolve. A retried prepare returns the first outcome.
 func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
-	x, id := &r.fsm.intents, TxnIDOf(op.Id)
-	if in := x.intentsByID[id]; in != nil && !in.resolved {
+	intents := &r.fsm.intents
+	id := TxnIDOf(op.Id)
+	if in := intents.intentsByID[id]; in != nil && !in.resolved {
 		*o = in.outcome()
 		o.Repeated = true
 		return nil
 	}
 
 	switch {
-	case !x.admitAttempt(id, op.Floor):
+	case !intents.admitAttempt(id, op.Floor):
 		o.Code = AttemptEnded
 		return nil
 	case len(op.Slots) > 0:
@@ -36,7 +37,7 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	case hasIncrement(op.Txn.Then):
 		o.Code = WrongShard
 		return nil
-	case x.blocks(op.Txn):
+	case intents.blocks(op.Txn):
 		// An earlier attempt of the same transaction may be the one that conflicts, and may still be executed. So check
 		// this before anything that rejects the transaction permanently.
 		o.Code = Blocked
@@ -67,37 +68,40 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 
 // addIntent stores an intent until it is resolved.
 func (r *applier) addIntent(pb *logpb.Intent, o *Outcome) {
-	x, id := &r.fsm.intents, TxnIDOf(pb.Prepare.Id)
+	intents := &r.fsm.intents
+	id := TxnIDOf(pb.Prepare.Id)
 	in := newIntent(pb, pb.SizeVT())
-	if x.exceedsLimits(in) {
+	if intents.exceedsLimits(in) {
 		o.Code = LimitReached
 		return
 	}
+
 	r.fsm.store.Records(store.Intents).PutMessage(id.recordKey(intentKeyPrefix), pb)
-	x.mu.Lock()
-	x.add(in)
-	x.mu.Unlock()
+	intents.mu.Lock()
+	intents.add(in)
+	intents.mu.Unlock()
 	r.fsm.cfg.OnPrepared()
 	*o = in.outcome()
 }
 
-// evaluatePart evaluates the compares of this shard's part, and stores the results in `in`. Cross-shard counts are
+// evaluatePart evaluates the compares of this shard's part and records the results in the intent. Cross-shard counts are
 // compared by the anchor. ok is false if the part accesses too many keys.
 func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err error) {
-	left := MaxTxnKeys
+	keysLeft := MaxTxnKeys
 	for _, c := range op.Compares {
 		u := c.GetUnchanged()
-		if u == nil || !u.Partial || u.Count == nil {
-			held, err := ComparesHold(r.batch, r.fsm.slots.Has, []*logpb.Compare{c}, &left)
-			if err != nil || left < 0 {
+		isCrossShardCount := u != nil && u.Partial && u.Count != nil
+		if !isCrossShardCount {
+			held, err := ComparesHold(r.batch, r.fsm.slots.Has, []*logpb.Compare{c}, &keysLeft)
+			if err != nil || keysLeft < 0 {
 				return false, err
 			}
 			in.CompareFailed = in.CompareFailed || !held
 			continue
 		}
 
-		versions, _, err := ownedVersions(r.batch, r.fsm.slots.Has, c.Key, u.End, &left)
-		if err != nil || left < 0 {
+		versions, _, err := ownedVersions(r.batch, r.fsm.slots.Has, c.Key, u.End, &keysLeft)
+		if err != nil || keysLeft < 0 {
 			return false, err
 		}
 		for i := range versions {
@@ -107,11 +111,11 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 	}
 
 	if in.Prepare.PerBranch {
-		in.Rejections, err = r.checkBranches(op, left)
+		in.Rejections, err = r.checkBranches(op, keysLeft)
 		return true, err
 	}
 	for _, writes := range [][]*logpb.Write{op.Then, op.Otherwise} {
-		if _, err := r.findRangeDeletes(writes, &left); err != nil || left < 0 {
+		if _, err := r.findRangeDeletes(writes, &keysLeft); err != nil || keysLeft < 0 {
 			return false, err
 		}
 	}
@@ -120,7 +124,12 @@ func (r *applier) evaluatePart(op *logpb.Txn, in *logpb.Intent) (ok bool, err er
 
 // outcome returns the outcome of the prepare.
 func (in *intent) outcome() Outcome {
-	o := Outcome{Code: OK, Revision: in.pb.Revision, RangeCounts: in.pb.RangeCounts, Rejections: RejectionsOf(in.pb.Rejections)}
+	o := Outcome{
+		Code:        OK,
+		Revision:    in.pb.Revision,
+		RangeCounts: in.pb.RangeCounts,
+		Rejections:  RejectionsOf(in.pb.Rejections),
+	}
 	if in.pb.CompareFailed {
 		o.Code = ElseExecuted
 	}
@@ -133,12 +142,18 @@ func (r *applier) recordDecision(d *logpb.Decide, code Code) {
 		return
 	}
 	id := TxnIDOf(d.Id)
-	pb := &logpb.Decision{Id: d.Id, Otherwise: code == ElseExecuted, Revision: r.rev, Participants: d.Participants}
+	pb := &logpb.Decision{
+		Id:           d.Id,
+		Otherwise:    code == ElseExecuted,
+		Revision:     r.rev,
+		Participants: d.Participants,
+	}
 	r.fsm.store.Records(store.Decisions).PutMessage(id.recordKey(decisionKeyPrefix), pb)
-	x := &r.fsm.intents
-	x.mu.Lock()
-	x.decisions[id] = pb
-	x.mu.Unlock()
+
+	intents := &r.fsm.intents
+	intents.mu.Lock()
+	intents.decisions[id] = pb
+	intents.mu.Unlock()
 }
 
 // giveUpSlots prepares the part of a transaction that moves slots away from this shard. From then on the shard does not own
@@ -176,7 +191,7 @@ func (r *applier) giveUpSlots(op *logpb.Prepare, o *Outcome) {
 	r.fsm.leases.PauseCheckpoints(slots) // the leases cannot be renewed now, and the next shard has another clock
 }
 
-// resolveSlots completes giveUpSlots: the slots have left, or the shard owns them again.
+// resolveSlots completes giveUpSlots. On commit the slots have moved away, and otherwise the shard regains them.
 func (r *applier) resolveSlots(in *intent, op *logpb.Resolve) {
 	if !op.Committed || op.Otherwise {
 		slots := *r.fsm.slots
@@ -188,6 +203,7 @@ func (r *applier) resolveSlots(in *intent, op *logpb.Resolve) {
 		}
 		return
 	}
+
 	// Up to the revision of the transaction, the other shard has changed nothing in these slots.
 	r.fsm.unowned.addRecord(in.slots, &logpb.ForeignSlots{UpTo: op.Revision, NewestRevision: in.pb.Revision})
 	r.fsm.leases.DropSlots(in.slots)
@@ -203,40 +219,42 @@ func containsAll(set, subset *slot.Set) bool {
 	return rest.Len() == 0
 }
 
-// layoutChanged reports whether the ranges of a command were divided according to another layout than the current one.
-// layout is nil for commands of earlier releases, which could not move slots.
+// layoutChanged reports whether a command's ranges were partitioned under a different slot layout than the current one.
+// layout is nil for commands from earlier releases, which could not move slots.
 func (r *applier) layoutChanged(layout *uint64) bool {
 	return layout != nil && *layout != r.fsm.layoutRevision
 }
 
 // saveAnchors writes the records of the anchors that the entry has changed.
 func (r *applier) saveAnchors() error {
-	x := &r.fsm.intents
-	for _, shard := range x.changedAnchors {
-		pb := x.anchorPB(shard)
+	intents := &r.fsm.intents
+	for _, shard := range intents.changedAnchors {
+		pb := intents.anchorPB(shard)
 		record, err := pb.MarshalVT()
 		if err != nil {
 			return fmt.Errorf("encode anchor: %w", err)
 		}
 		r.fsm.store.Records(store.Intents).Put(anchorKey(shard), record)
-		x.mu.Lock()
-		x.updateFinished(pb)
-		x.mu.Unlock()
+
+		intents.mu.Lock()
+		intents.updateFinished(pb)
+		intents.mu.Unlock()
 		r.fsm.cfg.OnPrepared()
 	}
-	x.changedAnchors = x.changedAnchors[:0]
+	intents.changedAnchors = intents.changedAnchors[:0]
 	return nil
 }
 
 // forget drops decisions that all participants have received.
 func (r *applier) forget(op *logpb.Forget, o *Outcome) {
-	x := &r.fsm.intents
-	x.mu.Lock()
-	defer x.mu.Unlock()
+	intents := &r.fsm.intents
+	intents.mu.Lock()
+	defer intents.mu.Unlock()
 	for _, pb := range op.Ids {
 		id := TxnIDOf(pb)
-		delete(x.decisions, id)
+		delete(intents.decisions, id)
 		r.fsm.store.Records(store.Decisions).Delete(id.recordKey(decisionKeyPrefix))
 	}
-	o.Code, o.Revision = OK, r.rev
+	o.Code = OK
+	o.Revision = r.rev
 }

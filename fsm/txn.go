@@ -12,14 +12,13 @@ import (
 )
 
 const (
-	// MaxTxnKeys is the maximum number of keys in a shard that the deletes and compares of ranges in one transaction may
-	// read together.
+	// MaxTxnKeys limits the total number of keys that a transaction's range deletes and range compares may read on one shard.
 	MaxTxnKeys = limits.MaxTxnKeys
-	// maxUnownedKeys is the maximum number of additional keys in a range that belong to slots which the shard does not own.
+	// maxUnownedKeys limits how many keys in unowned slots a range scan may skip, on top of MaxTxnKeys.
 	maxUnownedKeys = 10 * MaxTxnKeys
 )
 
-// View is the state at one revision, for which compares are evaluated.
+// View is the state at one revision, against which compares are evaluated.
 type View interface {
 	// GetMeta returns the live version of a key, possibly without its value.
 	GetMeta(key []byte) (store.Version, bool, error)
@@ -30,25 +29,25 @@ type View interface {
 	Versions(start, end []byte, limit int) ([]store.Version, bool, error)
 }
 
-// ComparesHold reports whether all compares are true, for the keys in owned slots. It subtracts the number of keys that it
-// reads in ranges from *left. If *left is negative afterwards, there were too many keys, and the result is invalid.
-func ComparesHold(v View, owns func(uint16) bool, compares []*logpb.Compare, left *int) (bool, error) {
+// ComparesHold reports whether all compares are true for the keys in owned slots. Keys read by range compares are deducted
+// from *keysLeft. If it ends up negative, there were too many keys and the result is invalid.
+func ComparesHold(v View, owns func(uint16) bool, compares []*logpb.Compare, keysLeft *int) (bool, error) {
 	for _, c := range compares {
 		var ok bool
 		var err error
 		if u, isRange := c.Target.(*logpb.Compare_Unchanged); isRange {
-			ok, err = rangeCompareHolds(v, owns, c.Key, u.Unchanged, left)
+			ok, err = rangeCompareHolds(v, owns, c.Key, u.Unchanged, keysLeft)
 		} else {
 			ok, err = keyCompareHolds(v, c)
 		}
-		if !ok || err != nil || *left < 0 {
+		if !ok || err != nil || *keysLeft < 0 {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// keyCompareHolds evaluates the compare of one key.
+// keyCompareHolds evaluates a single-key compare.
 func keyCompareHolds(v View, c *logpb.Compare) (bool, error) {
 	if t, ok := c.Target.(*logpb.Compare_Value); ok {
 		order, found, err := v.CompareValue(c.Key, t.Value)
@@ -87,9 +86,10 @@ func satisfies(order int, r logpb.Relation) bool {
 	return order == 0
 }
 
-// rangeCompareHolds evaluates the compare of a range.
-func rangeCompareHolds(v View, owns func(uint16) bool, start []byte, u *logpb.Unchanged, left *int) (bool, error) {
-	versions, _, err := ownedVersions(v, owns, start, u.End, left)
+// rangeCompareHolds reports whether no key in the range is newer than u.Since, and whether the key count matches u.Count
+// if that is set.
+func rangeCompareHolds(v View, owns func(uint16) bool, start []byte, u *logpb.Unchanged, keysLeft *int) (bool, error) {
+	versions, _, err := ownedVersions(v, owns, start, u.End, keysLeft)
 	if err != nil {
 		return false, err
 	}
@@ -101,14 +101,17 @@ func rangeCompareHolds(v View, owns func(uint16) bool, start []byte, u *logpb.Un
 	return u.Count == nil || uint64(len(versions))+u.RemoteCount == *u.Count, nil
 }
 
-// ownedVersions returns the live versions in a range that are in owned slots, and the number of other keys in the range.
-func ownedVersions(v View, owns func(uint16) bool, start, end []byte, left *int) (owned []store.Version, others int, err error) {
-	if *left < 0 {
+// ownedVersions returns the live versions in [start, end) that are in owned slots, and the number of other keys in the
+// range. It deducts the owned keys from *keysLeft, or sets it to -1 if there are too many keys.
+func ownedVersions(v View, owns func(uint16) bool, start, end []byte, keysLeft *int) (owned []store.Version, unowned int, err error) {
+	if *keysLeft < 0 {
 		return nil, 0, nil
 	}
 
-	for others <= maxUnownedKeys {
-		versions, more, err := v.Versions(start, end, *left+1-len(owned))
+	for unowned <= maxUnownedKeys {
+		// Read one key beyond the budget, to detect when it is exceeded.
+		limit := *keysLeft + 1 - len(owned)
+		versions, more, err := v.Versions(start, end, limit)
 		if err != nil {
 			return nil, 0, err
 		}
@@ -117,19 +120,19 @@ func ownedVersions(v View, owns func(uint16) bool, start, end []byte, left *int)
 		}
 
 		ownedPage := slices.DeleteFunc(versions, func(v store.Version) bool { return !owns(slot.Of(v.Key)) })
-		others += len(versions) - len(ownedPage)
+		unowned += len(versions) - len(ownedPage)
 		owned = append(owned, ownedPage...)
 		switch {
-		case len(owned) > *left:
-			*left = -1
+		case len(owned) > *keysLeft:
+			*keysLeft = -1
 			return nil, 0, nil
 		case !more:
-			*left -= len(owned)
-			return owned, others, nil
+			*keysLeft -= len(owned)
+			return owned, unowned, nil
 		}
 	}
 
-	*left = -1
+	*keysLeft = -1
 	return nil, 0, nil
 }
 
@@ -160,7 +163,8 @@ func CheckWrites(writes []*logpb.Write) error {
 
 	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	for i := 1; i < len(spans); i++ {
-		prev, start := &spans[i-1], spans[i].start
+		prev := &spans[i-1]
+		start := spans[i].start
 		startsInRange := !prev.singleKey && (len(prev.end) == 0 || bytes.Compare(start, prev.end) < 0)
 		if bytes.Equal(prev.start, start) || startsInRange {
 			return ErrOverlappingWrites
@@ -215,15 +219,17 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		return nil
 	}
 
-	left := MaxTxnKeys
-	held, err := ComparesHold(r.batch, r.fsm.slots.Has, op.Compares, &left)
+	keysLeft := MaxTxnKeys
+	held, err := ComparesHold(r.batch, r.fsm.slots.Has, op.Compares, &keysLeft)
 	if err != nil {
 		return err
 	}
 	held = held && !op.Decide.GetCompareFailed()
-	code, writes := OK, op.Then
+	code := OK
+	writes := op.Then
 	if !held {
-		code, writes = ElseExecuted, op.Otherwise
+		code = ElseExecuted
+		writes = op.Otherwise
 	}
 
 	if rejection := RejectionsOf(op.Decide.GetRejections()).ofBranch(held); rejection != 0 {
@@ -249,7 +255,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		return err
 	}
 
-	done, err := r.applyWrites(writes, r.rev, &left)
+	done, err := r.applyWrites(writes, r.rev, &keysLeft)
 	if err != nil {
 		return err
 	}
@@ -257,6 +263,7 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 		o.Code = TooManyKeys
 		return nil
 	}
+
 	if op.Decide != nil {
 		r.recordDecision(op.Decide, code)
 	}
@@ -265,23 +272,25 @@ func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 			return err
 		}
 	}
+
 	r.fsm.metrics.countTxn(held)
-	o.Code, o.Revision = code, r.rev
+	o.Code = code
+	o.Revision = r.rev
 	return nil
 }
 
 // applyWrites executes the writes of a branch at revision rev. It returns false, and writes nothing, if they affect too many
 // keys.
-func (r *applier) applyWrites(writes []*logpb.Write, rev uint64, left *int) (bool, error) {
+func (r *applier) applyWrites(writes []*logpb.Write, rev uint64, keysLeft *int) (bool, error) {
 	// Read all ranges before the first write, because they may contain too many keys.
-	ranges, err := r.findRangeDeletes(writes, left)
-	if err != nil || *left < 0 {
+	ranges, err := r.findRangeDeletes(writes, keysLeft)
+	if err != nil || *keysLeft < 0 {
 		return false, err
 	}
 	return true, r.executeWrites(writes, ranges, rev)
 }
 
-// executeWrites executes the writes of a branch at revision rev. ranges has the keys of its range deletes.
+// executeWrites executes the writes of a branch at revision rev. ranges holds the keys matched by its range deletes.
 func (r *applier) executeWrites(writes []*logpb.Write, ranges []rangeDelete, rev uint64) (err error) {
 	for _, w := range writes {
 		switch op := w.Op.(type) {
@@ -294,6 +303,7 @@ func (r *applier) executeWrites(writes []*logpb.Write, ranges []rangeDelete, rev
 			return err
 		}
 	}
+
 	for _, d := range ranges {
 		if err := r.deleteAll(rev, d); err != nil {
 			return err
@@ -302,13 +312,13 @@ func (r *applier) executeWrites(writes []*logpb.Write, ranges []rangeDelete, rev
 	return nil
 }
 
-// rangeDelete has the keys that the deletion of a range deletes.
+// rangeDelete holds the keys matched by a range delete.
 type rangeDelete struct {
 	keys        []store.Version
-	noOtherKeys bool // the range has no other keys
+	noOtherKeys bool // the range contains no keys in unowned slots
 }
 
-// deleteAll deletes the keys.
+// deleteAll deletes the keys in d at revision rev.
 func (r *applier) deleteAll(rev uint64, d rangeDelete) error {
 	for i := range d.keys {
 		if _, _, err := r.deleteKey(rev, d.keys[i].Key); err != nil {
@@ -322,23 +332,24 @@ func (r *applier) deleteAll(rev uint64, d rangeDelete) error {
 }
 
 // findRangeDeletes returns the keys that the range deletions in a branch delete.
-func (r *applier) findRangeDeletes(writes []*logpb.Write, left *int) (deletes []rangeDelete, err error) {
+func (r *applier) findRangeDeletes(writes []*logpb.Write, keysLeft *int) (deletes []rangeDelete, err error) {
 	for _, w := range writes {
 		d, ok := w.Op.(*logpb.Write_DeleteRange)
 		if !ok {
 			continue
 		}
-		keys, others, err := ownedVersions(r.batch, r.fsm.slots.Has, d.DeleteRange.Start, d.DeleteRange.End, left)
+		keys, unowned, err := ownedVersions(r.batch, r.fsm.slots.Has, d.DeleteRange.Start, d.DeleteRange.End, keysLeft)
 		if err != nil {
 			return nil, err
 		}
-		deletes = append(deletes, rangeDelete{keys, others == 0})
+		deletes = append(deletes, rangeDelete{keys: keys, noOtherKeys: unowned == 0})
 	}
 	return deletes, nil
 }
 
-// ownsAll reports whether the shard owns the slots of all single keys and locks in the transaction. ReadSlots has those
-// of its single-slot ranges. Of any other range, each shard executes its own part, and layoutChanged checks the division.
+// ownsAll reports whether the shard owns the slot of every single key and lock in the transaction, and of every
+// single-slot range (listed in ReadSlots). For other ranges, each shard executes its own part, and layoutChanged validates
+// the partitioning.
 func (r *applier) ownsAll(op *logpb.Txn) bool {
 	owns := r.fsm.slots.Has
 	if op.Slot != nil && !owns(uint16(*op.Slot)) {

@@ -7,8 +7,7 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
-// TxnID identifies one attempt of a transaction with several shards. It is valid only in the term in which the anchor has
-// created it.
+// TxnID identifies one attempt of a cross-shard transaction. It is only valid in the term in which the anchor created it.
 type TxnID struct {
 	AnchorSlot  uint32 // any slot of the anchor
 	AnchorShard uint32 // the anchor, which is the shard that decides
@@ -16,14 +15,24 @@ type TxnID struct {
 	Seq         uint64
 }
 
-// TxnIDOf converts the id from a message.
+// TxnIDOf converts an ID from its protobuf form.
 func TxnIDOf(pb *logpb.TxnID) TxnID {
-	return TxnID{AnchorSlot: pb.GetSlot(), AnchorShard: pb.GetShard(), Term: pb.GetTerm(), Seq: pb.GetSeq()}
+	return TxnID{
+		AnchorSlot:  pb.GetSlot(),
+		AnchorShard: pb.GetShard(),
+		Term:        pb.GetTerm(),
+		Seq:         pb.GetSeq(),
+	}
 }
 
-// PB converts the id to a message.
+// PB returns the protobuf form of the ID.
 func (id TxnID) PB() *logpb.TxnID {
-	return &logpb.TxnID{Slot: id.AnchorSlot, Shard: id.AnchorShard, Term: id.Term, Seq: id.Seq}
+	return &logpb.TxnID{
+		Slot:  id.AnchorSlot,
+		Shard: id.AnchorShard,
+		Term:  id.Term,
+		Seq:   id.Seq,
+	}
 }
 
 // String returns the id in the format of the API and of kvctl.
@@ -49,11 +58,14 @@ const (
 
 // recordKey returns the key of a record for the transaction.
 func (id TxnID) recordKey(kind byte) string {
-	b := append(make([]byte, 0, 25), kind)
+	const keyBytes = 1 + 4 + 8 + 8 + 4
+	b := make([]byte, 0, keyBytes)
+	b = append(b, kind)
 	b = binary.BigEndian.AppendUint32(b, id.AnchorShard)
 	b = binary.BigEndian.AppendUint64(b, id.Term)
 	b = binary.BigEndian.AppendUint64(b, id.Seq)
-	return string(binary.BigEndian.AppendUint32(b, id.AnchorSlot))
+	b = binary.BigEndian.AppendUint32(b, id.AnchorSlot)
+	return string(b)
 }
 
 // anchorKey returns the key of an anchor's record.
@@ -61,28 +73,30 @@ func anchorKey(shard uint32) string {
 	return string(binary.BigEndian.AppendUint32([]byte{anchorKeyPrefix}, shard))
 }
 
-// Age is the age of a transaction: when its first attempt was made, and by whom.
+// Age orders transactions by the revision of their first attempt. ClientID and Seq break ties.
 type Age struct {
-	Revision, ClientID, Seq uint64
+	Revision uint64
+	ClientID uint64
+	Seq      uint64
 }
 
-// AgeOf converts the age from a message.
+// AgeOf converts an age from its protobuf form.
 func AgeOf(pb *logpb.Age) Age {
 	return Age{Revision: pb.GetRevision(), ClientID: pb.GetClientId(), Seq: pb.GetSeq()}
 }
 
-// PB converts the age to a message.
+// PB returns the protobuf form of the age.
 func (a Age) PB() *logpb.Age {
 	return &logpb.Age{Revision: a.Revision, ClientId: a.ClientID, Seq: a.Seq}
 }
 
-// Older reports whether the transaction is older than another one.
-func (a Age) Older(than Age) bool {
+// Older reports whether a is older than other.
+func (a Age) Older(other Age) bool {
 	switch {
-	case a.Revision != than.Revision:
-		return a.Revision < than.Revision
-	case a.ClientID != than.ClientID:
-		return a.ClientID < than.ClientID
+	case a.Revision != other.Revision:
+		return a.Revision < other.Revision
+	case a.ClientID != other.ClientID:
+		return a.ClientID < other.ClientID
 	}
-	return a.Seq < than.Seq
+	return a.Seq < other.Seq
 }

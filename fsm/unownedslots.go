@@ -20,19 +20,25 @@ const (
 	stagedKeyPrefix  = 's' // a stagedPiece; followed by the numbers of the move and the piece
 )
 
-// unownedSlots records for which slots the shard has data without owning them: they have left, or are being moved here. A
-// slot is in at most one record, and in none while the shard owns it.
+// Key lengths: the prefix, followed by big-endian uint64s.
+const (
+	unownedKeyBytes = 1 + 8
+	stagedKeyBytes  = 1 + 8 + 8
+)
+
+// unownedSlots tracks the slots for which the shard holds data without owning them, because they have moved away or are
+// being moved here. A slot appears in at most one record, and in none while the shard owns it.
 //
 // Only the goroutine that applies entries uses it, except for published.
 type unownedSlots struct {
 	records        *store.Records
 	unownedRecords []*unownedRecord // ordered by number
 	stagedPieces   []stagedPiece    // ordered by key
-	changed        bool             // since published was set
+	changed        bool             // published is out of date
 	published      atomic.Pointer[[]*logpb.ForeignSlots]
 }
 
-// unownedRecord is the record of some slots that are all in the same state.
+// unownedRecord describes a set of unowned slots that are all in the same state.
 type unownedRecord struct {
 	number uint64
 	pb     *logpb.ForeignSlots // replaced on each change and never modified, because readers share it
@@ -44,12 +50,12 @@ func (f *unownedRecord) key() string {
 	return string(binary.BigEndian.AppendUint64([]byte{unownedKeyPrefix}, f.number))
 }
 
-// stagedPiece has leases, locks and dedupe records from one piece of a move. They take effect when the shard becomes the
-// owner of the slots.
+// stagedPiece holds the lease, lock and dedupe records from one piece of a move. They take effect when the shard takes
+// ownership of the slots.
 type stagedPiece struct {
 	key    string
 	moveID uint64
-	data   []byte // an encoded CopySlots that only has records
+	data   []byte // an encoded CopySlots with only Records set
 }
 
 // UnownedSlots returns the records of slots that the shard does not own, but for which it has data. They must not be
@@ -67,15 +73,19 @@ func (x *unownedSlots) load(records *store.Records) error {
 		switch key[0] {
 		case unownedKeyPrefix:
 			pb := new(logpb.ForeignSlots)
-			if proto.Unmarshal(value, pb) != nil || len(key) != 9 || len(pb.Slots) != slot.SetBytes {
+			err := proto.Unmarshal(value, pb)
+			if err != nil || len(key) != unownedKeyBytes || len(pb.Slots) != slot.SetBytes {
 				return fmt.Errorf("%w: record %q", ErrMalformed, key)
 			}
-			x.unownedRecords = append(x.unownedRecords, &unownedRecord{binary.BigEndian.Uint64([]byte(key[1:])), pb})
+			number := binary.BigEndian.Uint64([]byte(key[1:]))
+			x.unownedRecords = append(x.unownedRecords, &unownedRecord{number: number, pb: pb})
+
 		case stagedKeyPrefix:
-			if len(key) != 17 {
+			if len(key) != stagedKeyBytes {
 				return fmt.Errorf("%w: record %q", ErrMalformed, key)
 			}
-			x.stagedPieces = append(x.stagedPieces, stagedPiece{key, binary.BigEndian.Uint64([]byte(key[1:])), value})
+			moveID := binary.BigEndian.Uint64([]byte(key[1:]))
+			x.stagedPieces = append(x.stagedPieces, stagedPiece{key: key, moveID: moveID, data: value})
 		}
 		return nil
 	})
@@ -105,38 +115,39 @@ func (x *unownedSlots) recordOfMove(move uint64) *unownedRecord {
 }
 
 // updateRecord replaces the content of a record, and deletes the record if it has no slots left.
-func (x *unownedSlots) updateRecord(f *unownedRecord, pb *logpb.ForeignSlots) {
+func (x *unownedSlots) updateRecord(record *unownedRecord, pb *logpb.ForeignSlots) {
 	x.changed = true
-	f.pb = pb
-	if f.slots().Len() == 0 {
-		x.records.Delete(f.key())
-		x.unownedRecords = slices.DeleteFunc(x.unownedRecords, func(other *unownedRecord) bool { return other == f })
+	record.pb = pb
+	if record.slots().Len() == 0 {
+		x.records.Delete(record.key())
+		x.unownedRecords = slices.DeleteFunc(x.unownedRecords, func(other *unownedRecord) bool { return other == record })
 		return
 	}
+
 	data, err := pb.MarshalVT()
 	if err != nil {
 		panic(err) // cannot happen: the message has only numbers and bytes
 	}
-	x.records.Put(f.key(), data)
+	x.records.Put(record.key(), data)
 }
 
 // addRecord creates a record.
 func (x *unownedSlots) addRecord(slots *slot.Set, pb *logpb.ForeignSlots) *unownedRecord {
-	f := &unownedRecord{number: 1}
+	record := &unownedRecord{number: 1}
 	if n := len(x.unownedRecords); n > 0 {
-		f.number = x.unownedRecords[n-1].number + 1
+		record.number = x.unownedRecords[n-1].number + 1
 	}
-	x.unownedRecords = append(x.unownedRecords, f)
+	x.unownedRecords = append(x.unownedRecords, record)
 	pb.Slots = slices.Clone(slots[:])
-	x.updateRecord(f, pb)
-	return f
+	x.updateRecord(record, pb)
+	return record
 }
 
 // removeSlots removes slots from a record.
-func (x *unownedSlots) removeSlots(f *unownedRecord, slots *slot.Set) {
-	pb := proto.CloneOf(f.pb)
+func (x *unownedSlots) removeSlots(record *unownedRecord, slots *slot.Set) {
+	pb := proto.CloneOf(record.pb)
 	(*slot.Set)(pb.Slots).Subtract(slots)
-	x.updateRecord(f, pb)
+	x.updateRecord(record, pb)
 }
 
 // stageRecords stores the records in a piece of a move until the shard owns the slots.
@@ -150,8 +161,11 @@ func (x *unownedSlots) stageRecords(move, piece uint64, records []*logpb.SlotRec
 	}
 
 	key := binary.BigEndian.AppendUint64([]byte{stagedKeyPrefix}, move)
-	s := stagedPiece{string(binary.BigEndian.AppendUint64(key, piece)), move, data}
-	i, _ := slices.BinarySearchFunc(x.stagedPieces, s.key, func(s stagedPiece, key string) int { return strings.Compare(s.key, key) })
+	key = binary.BigEndian.AppendUint64(key, piece)
+	s := stagedPiece{key: string(key), moveID: move, data: data}
+
+	byKey := func(s stagedPiece, key string) int { return strings.Compare(s.key, key) }
+	i, _ := slices.BinarySearchFunc(x.stagedPieces, s.key, byKey)
 	x.stagedPieces = slices.Insert(x.stagedPieces, i, s)
 	x.records.Put(s.key, data)
 	return nil
@@ -170,29 +184,31 @@ func (x *unownedSlots) takeStagedPieces(move uint64) (pieces []stagedPiece) {
 	return pieces
 }
 
-// HeldSlots says for which slots a shard has data.
+// HeldSlots describes the slots for which a shard holds data.
 type HeldSlots struct {
 	Slots          slot.Set // slots that it owns, or has given up in a move that is not resolved
 	LayoutRevision uint64
-	UnresolvedMove bool                  // there is such a move
+	UnresolvedMove bool                  // some of Slots were given up in an unresolved move
 	FormerSlots    []*logpb.ForeignSlots // slots that it no longer owns, with all their data up to UpTo; must not be modified
 }
 
-// HeldSlots returns for which slots the shard has data. The result is consistent.
-func (f *FSM) HeldSlots() (h HeldSlots) {
+// HeldSlots returns a consistent view of the slots for which the shard holds data.
+func (f *FSM) HeldSlots() (held HeldSlots) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	given := f.intents.slotsGivenUp()
-	h.Slots = *given
-	h.LayoutRevision = f.layoutRevision
-	h.UnresolvedMove = given.Len() > 0
+
+	givenUp := f.intents.slotsGivenUp()
+	held.Slots = *givenUp
+	held.LayoutRevision = f.layoutRevision
+	held.UnresolvedMove = givenUp.Len() > 0
 	if f.slots != nil {
-		h.Slots.Union(f.slots)
+		held.Slots.Union(f.slots)
 	}
+
 	for _, record := range f.unowned.unownedRecords {
 		if record.pb.UpTo != 0 && len(record.pb.PurgedBelow) == 0 {
-			h.FormerSlots = append(h.FormerSlots, record.pb)
+			held.FormerSlots = append(held.FormerSlots, record.pb)
 		}
 	}
-	return h
+	return held
 }

@@ -14,8 +14,11 @@ import (
 	"github.com/kvd-io/kvd/internal/suggest"
 )
 
-// fileValue is the value of a setting in the configuration file, with its position for errors.
-type fileValue struct{ text, origin string }
+// fileValue is the value of a setting in the configuration file.
+type fileValue struct {
+	text   string
+	origin string // file, line and setting name, for error messages
+}
 
 // parseFile parses the configuration file, a YAML mapping from settings to scalars. initial-cluster may also be a mapping
 // from names to addresses.
@@ -38,12 +41,14 @@ func parseFile(path string, data []byte) (map[string]fileValue, error) {
 
 	values := map[string]fileValue{}
 	var errs []error
+	// A mapping node's content alternates between keys and values.
 	for i := 0; i < len(root.Content); i += 2 {
 		key, node := root.Content[i], root.Content[i+1]
 		origin := fmt.Sprintf("%s:%d: %s", path, key.Line, key.Value)
 		if !known[key.Value] {
 			err := fmt.Errorf("%s: unknown setting", origin)
-			errs = append(errs, suggest.AddSimilarName(err, key.Value, slices.Sorted(maps.Keys(known))))
+			names := slices.Sorted(maps.Keys(known))
+			errs = append(errs, suggest.AddSimilarName(err, key.Value, names))
 			continue
 		}
 		if _, duplicate := values[key.Value]; duplicate {
@@ -61,9 +66,9 @@ func parseFile(path string, data []byte) (map[string]fileValue, error) {
 	return values, errors.Join(errs...)
 }
 
-// singleDocument returns the only YAML document of a file, or nil if there is none. Tools that join files leave empty
-// documents between lines of "---", which are ignored. Several documents with settings are an error, because they may
-// contradict each other.
+// singleDocument returns the file's only YAML document, or nil if there is none. It ignores empty documents, which tools
+// leave between "---" separators when they concatenate files. Multiple non-empty documents are an error, because they
+// could contradict each other.
 func singleDocument(path string, data []byte) (*yaml.Node, error) {
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	var only *yaml.Node
@@ -75,14 +80,17 @@ func singleDocument(path string, data []byte) (*yaml.Node, error) {
 		case err != nil:
 			return nil, fmt.Errorf("%s: %w", path, err)
 		case doc.Content[0].Tag == "!!null":
+			// Skip the empty document.
 		case only != nil:
-			return nil, fmt.Errorf("%s:%d: unexpected second document: put all settings in one YAML document, without a --- separator", path, doc.Content[0].Line)
+			return nil, fmt.Errorf("%s:%d: unexpected second document: put all settings in one YAML document, without a --- separator",
+				path, doc.Content[0].Line)
 		default:
 			only = doc.Content[0]
 		}
 	}
 }
 
+// nodeText converts a YAML value to the text that the setting's flag would take.
 func nodeText(name string, node *yaml.Node) (string, error) {
 	switch {
 	case node.Kind == yaml.ScalarNode && node.Tag != "!!null":

@@ -24,29 +24,29 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// portsPerNode is the distance between the ports of two nodes.
+// portsPerNode is the port offset between consecutive nodes.
 const portsPerNode = 10
 
-// gatewayPort is a port of kvd dev for clients of etcd, Consul or ZooKeeper. If the default port is in use, kvd dev
-// starts without it.
+// gatewayPort is the port on which kvd dev serves the etcd, Consul or ZooKeeper API. If the default port is in use, kvd
+// dev starts without that API.
 type gatewayPort struct {
 	api       string // etcd, consul or zookeeper, for the name of the flag
-	port      int    // port of the first node; 0: none
+	port      int    // port of the first node, or 0 if the API is disabled
 	setByUser bool   // the user gave the port, so kvd dev fails if it is in use
 }
 
 const (
-	// These are the ports at which clients of etcd, Consul and ZooKeeper expect a server.
+	// The standard etcd, Consul and ZooKeeper client ports.
 	defaultEtcdPort      = 2379
 	defaultConsulPort    = consul.DefaultPort
 	defaultZooKeeperPort = zookeeper.DefaultPort
 )
 
-// devElectionTimeout is the election timeout of kvd dev. It is short, so that a new cluster is available immediately. Within
-// one machine, messages are neither lost nor late.
+// devElectionTimeout is short so that a new development cluster is available immediately. Messages on a single host are
+// neither lost nor delayed.
 const devElectionTimeout = 150 * time.Millisecond
 
-// devFlags has the flags of kvd dev.
+// devFlags holds the flags of kvd dev.
 type devFlags struct {
 	dataDir                 string
 	nodes                   int
@@ -54,11 +54,16 @@ type devFlags struct {
 	port                    int
 	etcd, consul, zookeeper gatewayPort
 	allowedHosts            []string
-	logLevel, logFormat     string
+	logLevel                string
+	logFormat               string
 }
 
 func newDev(logs *logWriter) *cobra.Command {
-	d := devFlags{etcd: gatewayPort{api: "etcd"}, consul: gatewayPort{api: "consul"}, zookeeper: gatewayPort{api: "zookeeper"}}
+	d := devFlags{
+		etcd:      gatewayPort{api: "etcd"},
+		consul:    gatewayPort{api: "consul"},
+		zookeeper: gatewayPort{api: "zookeeper"},
+	}
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a local development cluster in a single process",
@@ -74,10 +79,10 @@ func newDev(logs *logWriter) *cobra.Command {
 				return &usageError{err}
 			}
 
-			given := map[string]string{}
-			cmd.Flags().Visit(func(f *pflag.Flag) { given[f.Name] = f.Value.String() })
+			setFlags := map[string]string{}
+			cmd.Flags().Visit(func(f *pflag.Flag) { setFlags[f.Name] = f.Value.String() })
 			for i := range configs {
-				configs[i].Settings = given
+				configs[i].Settings = setFlags
 			}
 
 			err = serve(cmd.Context(), configs, func(nodes []*server.Node) {
@@ -87,10 +92,13 @@ func newDev(logs *logWriter) *cobra.Command {
 			if errors.As(err, &portErr) {
 				// The field in the error is a setting of kvd start. Name the flag of kvd dev instead.
 				flag := "--port"
-				if api, ok := strings.CutPrefix(portErr.Field, "listen-"); ok && (api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api) {
+				api, ok := strings.CutPrefix(portErr.Field, "listen-")
+				isGateway := api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api
+				if ok && isGateway {
 					flag = "--" + api + "-port"
 				}
-				return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s", portErr.Addr, portErr.Err, flag)
+				return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s",
+					portErr.Addr, portErr.Err, flag)
 			}
 			return err
 		},
@@ -122,11 +130,15 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 	if d.nodes != 1 && d.nodes != 3 {
 		return nil, fmt.Errorf("--nodes: must be 1 or 3, not %d; for other cluster sizes, see 'kvd start --help'", d.nodes)
 	}
-	if last := d.port + (d.nodes-1)*portsPerNode + 2; d.port < 1 || last > 65535 {
-		return nil, fmt.Errorf("--port: invalid port range %d to %d", d.port, last)
+
+	lastNodeOffset := (d.nodes - 1) * portsPerNode
+	lastHTTPPort := d.port + lastNodeOffset + 2
+	if d.port < 1 || lastHTTPPort > 65535 {
+		return nil, fmt.Errorf("--port: invalid port range %d to %d", d.port, lastHTTPPort)
 	}
 	for _, p := range d.gatewayPorts() {
-		if last := p.port + (d.nodes-1)*portsPerNode; p.port < 0 || last > 65535 {
+		last := p.port + lastNodeOffset
+		if p.port < 0 || last > 65535 {
 			return nil, fmt.Errorf("--%s: invalid port range %d to %d", p.flagName(), p.port, last)
 		}
 	}
@@ -143,7 +155,8 @@ func (d *devFlags) newConfigs(logs *logWriter) ([]server.Config, error) {
 	cluster := map[string]string{}
 	configs := make([]server.Config, d.nodes)
 	for i := range configs {
-		name, port := "n"+strconv.Itoa(i+1), d.port+i*portsPerNode
+		name := "n" + strconv.Itoa(i+1)
+		port := d.port + i*portsPerNode
 		cluster[name] = loopbackAddr(port + 1)
 		dir := filepath.Join(d.clusterDir(), name)
 		configs[i] = server.Config{
@@ -195,6 +208,7 @@ func (p *gatewayPort) addr(i int) string {
 	if p.setByUser {
 		return addr
 	}
+
 	l, err := new(net.ListenConfig).Listen(context.Background(), "tcp", addr)
 	if err != nil {
 		return ""
@@ -203,8 +217,9 @@ func (p *gatewayPort) addr(i int) string {
 	return addr
 }
 
-func (p *gatewayPort) printInUse(w io.Writer, whose string) {
-	fmt.Fprintf(w, "the %s API is disabled because port %d is in use: choose another port with --%s\n", whose, p.port, p.flagName())
+func (p *gatewayPort) printInUse(w io.Writer, apiName string) {
+	fmt.Fprintf(w, "the %s API is disabled because port %d is in use: choose another port with --%s\n",
+		apiName, p.port, p.flagName())
 }
 
 func loopbackAddr(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
@@ -238,7 +253,8 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 		d.zookeeper.printInUse(w, "ZooKeeper")
 	}
 
-	kvctl, flag := siblingCommand("kvctl"), ""
+	kvctl := siblingCommand("kvctl")
+	flag := ""
 	if list := strings.Join(endpoints, ","); list != server.DefaultListenClient {
 		flag = " --endpoints " + list
 	}
@@ -259,7 +275,7 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 	fmt.Fprintf(w, "  %s%s put hello world\n  %s%s get hello\n\n", kvctl, flag, kvctl, flag)
 }
 
-// siblingCommand returns how to call a program in the same directory as this one.
+// siblingCommand returns the command that runs the named binary from the same directory as this one.
 func siblingCommand(name string) string {
 	dir := filepath.Dir(os.Args[0])
 	if dir == "." && !strings.HasPrefix(os.Args[0], ".") {

@@ -25,11 +25,11 @@ import (
 	"github.com/kvd-io/kvd/test/harness/faultfs"
 )
 
-// Environment variables with which test/harness/cluster configures the faults. Their names do not begin with KVD_, because kvd
-// would take them for settings.
+// Environment variables that test/harness/cluster sets to configure faults. They avoid the KVD_ prefix so that kvd does
+// not mistake them for settings.
 const (
 	envDial       = "FAULTS_DIAL"        // ADDR=PROXY,...: proxies to dial instead of the addresses of peers
-	envClock      = "FAULTS_CLOCK"       // file with the offset of the wall clock in ns, 8 bytes in native order
+	envClock      = "FAULTS_CLOCK"       // file holding the wall clock offset in ns, as a native-endian int64
 	envLogEntries = "FAULTS_LOG_ENTRIES" // number of log entries that leaders keep for lagging followers
 	envControl    = "FAULTS_CONTROL"     // HOST:PORT that accepts commands, one per connection
 )
@@ -40,7 +40,7 @@ const commandTimeout = 5 * time.Second
 // faults are the faults that tests can inject into the nodes of this process.
 type faults struct {
 	disk       *faultfs.FS
-	listen     net.Listener // nil: commands are disabled
+	listen     net.Listener // nil if commands are disabled
 	nodes      atomic.Pointer[[]*server.Node]
 	pauseStep  atomic.Pointer[shard.TxnStep] // next step at which this process pauses
 	cancel     context.CancelFunc
@@ -83,26 +83,33 @@ func injectFaults(configs []server.Config) (*faults, error) {
 
 // pauseAt pauses the process with SIGSTOP if a test has requested that for this step, and returns after SIGCONT.
 func (f *faults) pauseAt(current shard.TxnStep) {
-	if step := f.pauseStep.Load(); step != nil && *step == current && f.pauseStep.CompareAndSwap(step, nil) {
-		resumed := make(chan os.Signal, 1)
-		signal.Notify(resumed, unix.SIGCONT)
-		defer signal.Stop(resumed)
-		if unix.Kill(os.Getpid(), unix.SIGSTOP) == nil {
-			<-resumed // SIGSTOP may not take effect immediately
-		}
+	step := f.pauseStep.Load()
+	if step == nil || *step != current {
+		return
+	}
+	// Claim the request, so that it pauses the process only once.
+	if !f.pauseStep.CompareAndSwap(step, nil) {
+		return
+	}
+
+	resumed := make(chan os.Signal, 1)
+	signal.Notify(resumed, unix.SIGCONT)
+	defer signal.Stop(resumed)
+	if unix.Kill(os.Getpid(), unix.SIGSTOP) == nil {
+		<-resumed // SIGSTOP may not take effect immediately
 	}
 }
 
 // newProxyDialer returns a dialer that redirects addresses to their proxies.
 func newProxyDialer(list string) func(context.Context, string) (net.Conn, error) {
-	instead := map[string]string{}
+	proxies := map[string]string{}
 	for pair := range strings.SplitSeq(list, ",") {
 		if addr, proxy, ok := strings.Cut(pair, "="); ok {
-			instead[addr] = proxy
+			proxies[addr] = proxy
 		}
 	}
 	return func(ctx context.Context, addr string) (net.Conn, error) {
-		if proxy := instead[addr]; proxy != "" {
+		if proxy := proxies[addr]; proxy != "" {
 			addr = proxy
 		}
 		return new(net.Dialer).DialContext(ctx, "tcp", addr)
@@ -120,16 +127,21 @@ func skewedClock(path string) (func() time.Time, error) {
 		return nil, fmt.Errorf("open clock: %w", err)
 	}
 	defer file.Close()
+
 	var skew int64
 	word, err := unix.Mmap(int(file.Fd()), 0, int(unsafe.Sizeof(skew)), unix.PROT_READ, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("map clock %s: %w", path, err)
 	}
 	offset := (*int64)(unsafe.Pointer(&word[0]))
-	return func() time.Time { return time.Now().Add(time.Duration(atomic.LoadInt64(offset))) }, nil
+
+	return func() time.Time {
+		return time.Now().Add(time.Duration(atomic.LoadInt64(offset)))
+	}, nil
 }
 
-// parseRetention returns a retention with a short log, so that a follower needs a snapshot after an absence of seconds.
+// parseRetention returns retention settings with a short Raft log, so that a follower needs a snapshot after only seconds
+// of downtime.
 func parseRetention(entries string) (shard.Retention, error) {
 	if entries == "" {
 		return shard.Retention{}, nil
@@ -138,6 +150,7 @@ func parseRetention(entries string) (shard.Retention, error) {
 	if err != nil {
 		return shard.Retention{}, fmt.Errorf("parse %s: %w", envLogEntries, err)
 	}
+
 	r := shard.DefaultRetention
 	r.LogEntries = n
 	r.LogMinEntries = n / 2
@@ -176,7 +189,8 @@ func (f *faults) serve(ctx context.Context) {
 func (f *faults) execute(ctx context.Context, conn net.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	stop := context.AfterFunc(ctx, func() { conn.Close() })
+	defer stop()
 
 	line, err := bufio.NewReader(conn).ReadString('\n')
 	if err != nil {

@@ -18,13 +18,13 @@ import (
 const (
 	// maxUnwrittenBytes bounds how many bytes are buffered for a slow reader.
 	maxUnwrittenBytes = 1 << 20
-	// lastLinesTimeout bounds how long Close waits until the reader has taken the last lines.
+	// lastLinesTimeout bounds how long Close waits for the reader to consume the remaining lines.
 	lastLinesTimeout = 2 * time.Second
 )
 
-// logWriter writes the log to a pipe, a terminal or a file. The reader of a pipe may be slow, pause or exit. Write never
-// waits for it, because Raft's goroutines log, too. If the buffer is full, lines are dropped, and a later line of the log
-// says how many.
+// logWriter writes the log to a pipe, terminal or file. A pipe's reader may be slow, stall or exit. Write never blocks on
+// it, because the Raft goroutines also log. When the buffer is full, lines are dropped and a later log line reports how
+// many.
 type logWriter struct {
 	out     io.Writer
 	dropped atomic.Uint64 // total number of dropped lines, for metrics
@@ -40,22 +40,27 @@ type logWriter struct {
 }
 
 func newLogWriter(out io.Writer) *logWriter {
-	w := &logWriter{out: out, wake: make(chan struct{}, 1), done: make(chan struct{})}
-	go w.run() // ends after Close
+	w := &logWriter{
+		out:  out,
+		wake: make(chan struct{}, 1),
+		done: make(chan struct{}),
+	}
+	go w.run() // exits after Close
 	return w
 }
 
-// Write implements io.Writer: p is whole lines. It never fails.
+// Write implements io.Writer. p must consist of whole lines. Write never fails.
 func (w *logWriter) Write(p []byte) (int, error) {
 	w.mu.Lock()
-	// After the first dropped line, drop all others until run has taken unwritten. The log then has a single gap, at the
-	// position of the line that mentions it.
+	// Once a line is dropped, keep dropping until run takes the buffer. That leaves a single gap in the log, right where the
+	// warning about it appears.
 	if w.missingLines > 0 || len(w.unwritten)+len(p) > maxUnwrittenBytes {
 		w.missingLines += w.drop(p)
 	} else {
 		w.unwritten = append(w.unwritten, p...)
 	}
 	w.mu.Unlock()
+
 	notify.Wake(w.wake)
 	// Let run write immediately, so that a line logged just before a panic is not lost.
 	runtime.Gosched()
@@ -72,12 +77,17 @@ func (w *logWriter) drop(p []byte) int {
 // run writes the log until Close.
 func (w *logWriter) run() {
 	defer close(w.done)
+
 	var spare []byte
-	missing := 0 // dropped lines that the log has not mentioned yet
-	for closed := false; !closed; {
+	missing := 0 // dropped lines that have not been reported yet
+	closed := false
+	for !closed {
 		<-w.wake
+
+		// Swap buffers, so that the write below does not hold the lock.
 		w.mu.Lock()
-		lines, droppedAfter := w.unwritten, w.missingLines
+		lines := w.unwritten
+		droppedAfter := w.missingLines
 		w.unwritten = spare[:0]
 		w.missingLines = 0
 		closed = w.closed
@@ -92,12 +102,13 @@ func (w *logWriter) run() {
 	}
 }
 
-// logMissing logs how many lines are missing. It returns 0, or missing if that could not be written.
+// logMissing logs a warning about dropped lines. It returns how many remain unreported: 0 on success, or missing if the
+// write fails.
 func (w *logWriter) logMissing(missing int) int {
 	if missing == 0 {
 		return 0
 	}
-	r := slog.NewRecord(time.Now(), slog.LevelWarn, "dropped log lines because stderr was blocked or closed", 0)
+	r := slog.NewRecord(time.Now(), slog.LevelWarn, "dropped log lines because stderr was blocked or closed", 0 /* pc */)
 	r.Add("lines", missing)
 	if w.handler(w.out, slog.LevelWarn).Handle(context.Background(), r) != nil {
 		return missing
@@ -111,19 +122,24 @@ func (w *logWriter) Close() {
 	w.closed = true
 	w.mu.Unlock()
 	notify.Wake(w.wake)
-	late := time.NewTimer(lastLinesTimeout)
-	defer late.Stop()
+
+	timeout := time.NewTimer(lastLinesTimeout)
+	defer timeout.Stop()
 	select {
 	case <-w.done:
-	case <-late.C:
+	case <-timeout.C:
 	}
 }
 
-// registry returns a new registry for the metrics of a node, with the number of dropped lines.
+// registry returns a new metrics registry for a node, with the dropped-lines counter already registered.
 func (w *logWriter) registry() *prometheus.Registry {
+	opts := prometheus.CounterOpts{
+		Name: "kvd_stderr_dropped_lines_total",
+		Help: "Log lines dropped because stderr was blocked or closed.",
+	}
+	dropped := prometheus.NewCounterFunc(opts, func() float64 { return float64(w.dropped.Load()) })
+
 	reg := prometheus.NewRegistry()
-	reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "kvd_stderr_dropped_lines_total", Help: "Log lines dropped because stderr was blocked or closed.",
-	}, func() float64 { return float64(w.dropped.Load()) }))
+	reg.MustRegister(dropped)
 	return reg
 }

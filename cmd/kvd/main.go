@@ -25,7 +25,7 @@ const (
 	exitUsage  = 2
 )
 
-// usageError is a mistake in the arguments or settings of kvd.
+// usageError reports invalid arguments or settings.
 type usageError struct{ err error }
 
 func (e *usageError) Error() string { return e.err.Error() }
@@ -42,7 +42,8 @@ func run(ctx context.Context, args []string) int {
 	defer logs.Close()
 	log.SetOutput(libraryLog{logs})
 	if os.Getenv("GRPC_GO_LOG_SEVERITY_LEVEL") == "" {
-		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, libraryLog{logs})) // gRPC's default, but written to logs
+		// Log only errors, as gRPC does by default, but route them through logs.
+		grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, libraryLog{logs}))
 	}
 
 	root := newRoot(logs)
@@ -53,11 +54,11 @@ func run(ctx context.Context, args []string) int {
 	}
 
 	var (
-		usage  *usageError
-		config *server.ConfigError // an invalid setting that is only detected with the data directory
+		usageErr  *usageError
+		configErr *server.ConfigError // an invalid setting that is only detected when the data directory is opened
 	)
-	if !errors.As(err, &usage) && !errors.As(err, &config) {
-		logs.logExit(err, "")
+	if !errors.As(err, &usageErr) && !errors.As(err, &configErr) {
+		logs.logExit(err, "" /* helpCommand */)
 		return exitFailed
 	}
 	logs.logExit(err, cmd.CommandPath()+" --help")
@@ -80,7 +81,9 @@ func newRoot(logs *logWriter) *cobra.Command {
 		},
 	}
 
-	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error { return &usageError{otherToolWords.SuggestFlag(err, cmd)} })
+	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		return &usageError{otherToolWords.SuggestFlag(err, cmd)}
+	})
 	root.SetVersionTemplate(versionLine())
 	root.SetHelpCommand(newHelp())
 	root.SetErr(logs)
@@ -105,12 +108,12 @@ func newHelp() *cobra.Command {
 		Use:   "help [command]",
 		Short: "Help about any command",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			about, rest, err := cmd.Root().Find(args)
+			target, rest, err := cmd.Root().Find(args)
 			if err != nil || len(rest) > 0 {
 				err := fmt.Errorf("unknown command %q: run 'kvd help' for a list", strings.Join(args, " "))
-				return &usageError{otherToolWords.SuggestCommand(err, about, rest)}
+				return &usageError{otherToolWords.SuggestCommand(err, target, rest)}
 			}
-			return about.Help()
+			return target.Help()
 		},
 	}
 }

@@ -20,8 +20,8 @@ import (
 const (
 	// gcPercent applies unless GOGC is set. The live heap is bounded, so the collector can run rarely below its soft limit.
 	gcPercent = 300
-	// Watches do not count toward that growth, down to minGCPercent of the live heap. They are long-lived and mostly idle, and
-	// gcPercent would quadruple their cost.
+	// minGCPercent is the floor when the percentage is reduced to exclude watches from heap growth. Watches are long-lived and
+	// mostly idle, and gcPercent would quadruple their cost.
 	minGCPercent = 40
 	// Every softLimitInterval, the soft limit is raised by heapPerClientByte for each byte that clients use: one for the
 	// data, and one for garbage.
@@ -33,7 +33,8 @@ const (
 
 // setMaxMemory parses --max-memory.
 func setMaxMemory(o *options, text string) error {
-	if err := sizeSetting(func(o *options) *int64 { return &o.MaxMemory })(o, text); err != nil {
+	set := sizeSetting(func(o *options) *int64 { return &o.MaxMemory })
+	if err := set(o, text); err != nil {
 		return err
 	}
 	if o.MaxMemory < memory.MinTotal {
@@ -60,7 +61,7 @@ func setMemoryBudgets(configs []server.Config, available int64) (normalHeap int6
 	return normalHeap
 }
 
-// tuneCollector configures the garbage collector with a soft limit and a growth percentage, unless GOGC and GOMEMLIMIT do.
+// tuneCollector sets the garbage collector's soft limit and growth percentage. GOMEMLIMIT and GOGC take precedence.
 func tuneCollector(heap int64, percent int) {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(percent)
@@ -70,14 +71,15 @@ func tuneCollector(heap int64, percent int) {
 	}
 }
 
-// adjustCollector makes the collector follow the memory that clients use, until stop is called. With a constant limit at
-// the maximum, garbage would displace the page cache.
+// adjustCollector retunes the garbage collector as client memory usage changes, until stop is called. If the soft limit
+// stayed at its maximum, garbage would displace the page cache.
 func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() { followContainerLimit(ctx, nodes) })
-	running.Go(func() {
-		limit, percent := normalHeap, gcPercent
+	var wg sync.WaitGroup
+	wg.Go(func() { followContainerLimit(ctx, nodes) })
+	wg.Go(func() {
+		limit := normalHeap
+		percent := gcPercent
 		for notify.Pause(ctx, softLimitInterval) == nil {
 			var used, watches, maxHeap int64
 			for _, n := range nodes {
@@ -86,9 +88,11 @@ func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 				maxHeap += n.HeapLimit()
 			}
 
-			nextLimit, nextPercent := softLimit(normalHeap, maxHeap, used), growthPercent(liveHeap(), watches)
+			nextLimit := softLimit(normalHeap, maxHeap, used)
+			nextPercent := growthPercent(liveHeap(), watches)
 			if nextLimit != limit || nextPercent != percent {
-				limit, percent = nextLimit, nextPercent
+				limit = nextLimit
+				percent = nextPercent
 				tuneCollector(limit, percent)
 			}
 		}
@@ -96,13 +100,14 @@ func adjustCollector(nodes []*server.Node, normalHeap int64) (stop func()) {
 
 	return func() {
 		cancel()
-		running.Wait()
+		wg.Wait()
 	}
 }
 
 // followContainerLimit divides each new memory limit among the nodes, until ctx is done.
 func followContainerLimit(ctx context.Context, nodes []*server.Node) {
-	for last := cgroup.MemoryLimit(); notify.Pause(ctx, containerLimitInterval) == nil; {
+	last := cgroup.MemoryLimit()
+	for notify.Pause(ctx, containerLimitInterval) == nil {
 		limit := cgroup.MemoryLimit()
 		if limit == last {
 			continue
@@ -114,16 +119,21 @@ func followContainerLimit(ctx context.Context, nodes []*server.Node) {
 	}
 }
 
-// softLimit returns the soft limit while clients use some bytes. It changes in steps, because each change stops the world.
+// softLimit returns the soft limit for the given client memory usage. It changes in coarse steps, because each change
+// stops the world.
 func softLimit(normalHeap, maxHeap, used int64) int64 {
 	const step = 64 << 20
-	return min(normalHeap+heapPerClientByte*(used/step*step), maxHeap)
+	roundedDown := used / step * step
+	return min(normalHeap+heapPerClientByte*roundedDown, maxHeap)
 }
 
-// growthPercent returns the collector's percentage for a live heap that includes some bytes of watches. Like the soft limit, it
-// changes in steps. Below minWatchBytes, the saving would not be worth more frequent collections.
+// growthPercent returns the GC percentage, reduced by the share of the live heap that watches occupy. Like the soft limit,
+// it changes in steps. Below minWatchBytes, the saving would not justify more frequent collections.
 func growthPercent(live, watches int64) int {
-	const step, minWatchBytes = 20, 16 << 20
+	const (
+		step          = 20
+		minWatchBytes = 16 << 20
+	)
 	if watches < minWatchBytes {
 		return gcPercent
 	}
@@ -131,7 +141,7 @@ func growthPercent(live, watches int64) int {
 	return max(percent/step*step, minGCPercent)
 }
 
-// watchBytes returns the memory of the watches on all ports.
+// watchBytes returns the memory used by watches across all ports.
 func watchBytes(budget *memory.Budget) (bytes int64) {
 	for _, u := range budget.Usage() {
 		if strings.HasSuffix(u.Name, "_watches") {

@@ -23,20 +23,25 @@ func newMigrateLog() *cobra.Command {
 		Example: "  kvd migrate-log --data-dir /var/lib/kvd --to node",
 		Args:    usageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			switch kind := raftlog.Kind(to); {
-			case to == "":
+			if to == "" {
 				return &usageError{errors.New("--to is required: use node or boltdb")}
-			case !slices.Contains(raftlog.Kinds, kind):
+			}
+			kind := raftlog.Kind(to)
+			if !slices.Contains(raftlog.Kinds, kind) {
 				return &usageError{fmt.Errorf("--to: unknown log store %q: use one of %q", to, raftlog.Kinds)}
-			default:
-				copied, err := shard.MigrateLog(dir, kind)
-				if err == nil && copied == 0 {
-					fmt.Fprintf(cmd.OutOrStdout(), "the logs in %s already use the %s store\n", dir, kind)
-				} else if err == nil {
-					fmt.Fprintf(cmd.OutOrStdout(), "migrated the logs of %d shards in %s to the %s store\n", copied, dir, kind)
-				}
+			}
+
+			copied, err := shard.MigrateLog(dir, kind)
+			if err != nil {
 				return err
 			}
+
+			if copied == 0 {
+				fmt.Fprintf(cmd.OutOrStdout(), "the logs in %s already use the %s store\n", dir, kind)
+			} else {
+				fmt.Fprintf(cmd.OutOrStdout(), "migrated the logs of %d shards in %s to the %s store\n", copied, dir, kind)
+			}
+			return nil
 		},
 	}
 

@@ -4,8 +4,7 @@ package main
 
 import "github.com/kvd-io/kvd/server"
 
-// faults does nothing in this build. With the build tag faults, tests use it to inject faults of disks, clocks and
-// connections.
+// faults is a no-op in this build. With the "faults" build tag, tests use it to inject disk, clock and network faults.
 type faults struct{}
 
 func injectFaults([]server.Config) (faults, error) { return faults{}, nil }

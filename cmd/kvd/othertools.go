@@ -11,7 +11,7 @@ var otherToolWords = suggest.Words{
 	{Theirs: "agent", Ours: "kvd start"},
 	{Theirs: "--dev", Ours: "kvd dev"},
 
-	// etcd has no commands.
+	// etcd has no subcommands, so its users may pass flags directly to kvd.
 	{Theirs: "--name", Ours: "kvd start --name"},
 	{Theirs: "--data-dir", Ours: "kvd start --data-dir"},
 	{Theirs: "--config", Ours: "kvd start --config"},
@@ -27,7 +27,7 @@ var otherToolWords = suggest.Words{
 	{Theirs: "start --retry-join", Ours: "--initial-cluster"},
 	{Theirs: "start --node", Ours: "--name"},
 
-	// The other program
+	// Commands that belong to kvctl.
 	{Theirs: "put", Ours: "kvctl put"},
 	{Theirs: "get", Ours: "kvctl get"},
 	{Theirs: "del", Ours: "kvctl del"},

@@ -13,40 +13,38 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// The data files are mapped into memory. A goroutine that accesses a page which is not in memory occupies one of the Go
-// runtime's processors (GOMAXPROCS) until the disk has read the page. With one processor per core, a few such page faults
-// would block all other goroutines. So there are diskProcs processors while the process has page faults, and for
-// quietPeriod after that.
+// The data files are memory-mapped. A goroutine that takes a major page fault holds one of the Go runtime's processors
+// (GOMAXPROCS) until the disk read completes. With one processor per core, a few such faults would block all other
+// goroutines, so the process runs with diskProcs processors while it is faulting and for quietPeriod afterward.
 //
 // Otherwise there is one processor per core, plus one that may block on writes to the log. More would cost a sixth of the
 // CPU time of reads from memory, because the runtime often wakes idle processors in vain.
 //
-// An idle process, which only exchanges heartbeats, has idleProcs. With a single one, a page fault on a stalled disk would
-// block the heartbeats, and the detection of such disks.
+// An idle process, which only exchanges heartbeats, runs with idleProcs. With a single processor, a page fault on a
+// stalled disk would block both the heartbeats and stall detection.
 //
-// In a container with a quota of CPU time, the number is left to Go, which follows the quota. With more threads, the
-// process could use up its quota early in a period. Then it would be stopped until the end of the period, including its
-// heartbeats.
+// In a container with a CPU quota, GOMAXPROCS is left to the Go runtime, which follows the quota. With more threads, the
+// process could exhaust its quota early in a period and be throttled, heartbeats included, until the period ends.
 const (
 	diskProcs = 8
 	idleProcs = 2
-	// The process counts as reading from the disk if it has at least minPageFaults page faults within usageInterval.
+	// The process is considered to be reading from disk if it takes at least minPageFaults faults within usageInterval.
 	usageInterval = 100 * time.Millisecond
 	minPageFaults = 4
 	quietPeriod   = 10 * time.Second
-	// The process is not idle if it has used minBusyCPUTime of CPU time within usageInterval, even without new requests: it
-	// may still work on an old one.
+	// The process is considered busy if it uses minBusyCPUTime within usageInterval, even without new requests, because it may
+	// still be serving an earlier one.
 	minBusyCPUTime = usageInterval / 4
 )
 
-// processors adjusts the number of the Go runtime's processors.
+// processors adapts GOMAXPROCS to the workload.
 type processors struct {
-	normalProcs int           // their number without page faults
+	normalProcs int           // GOMAXPROCS when busy without page faults
 	readUsage   func() usage  // resource usage of the process so far
 	activity    func() uint64 // a number that grows with each request
-	hasQuota    func() bool   // whether the process has a quota of CPU time
+	hasQuota    func() bool   // reports whether the process has a CPU quota
 	setProcs    func(n int)
-	occupy      func(ctx context.Context, d time.Duration) // see the function occupy
+	occupy      func(ctx context.Context, d time.Duration) // see occupyProcessor
 }
 
 // usage is the resource usage of a process.
@@ -56,9 +54,9 @@ type usage struct {
 }
 
 // adjustProcessors adjusts the number of processors until stop is called, unless GOMAXPROCS is set or there is a quota.
-func adjustProcessors(quota func() bool, activity func() uint64) (stop func()) {
+func adjustProcessors(hasQuota func() bool, activity func() uint64) (stop func()) {
 	normalProcs := runtime.GOMAXPROCS(0) + 1
-	if os.Getenv("GOMAXPROCS") != "" || quota() {
+	if os.Getenv("GOMAXPROCS") != "" || hasQuota() {
 		return func() {}
 	}
 
@@ -66,18 +64,26 @@ func adjustProcessors(quota func() bool, activity func() uint64) (stop func()) {
 	if normalProcs > diskProcs {
 		set = func(int) {} // this many cores always provide enough processors
 	}
-	p := processors{normalProcs: normalProcs, readUsage: processUsage, activity: activity, hasQuota: quota, setProcs: set, occupy: occupyProcessor}
-	p.setProcs(diskProcs) // starting a node reads files, and sizes pools by this number
+	p := processors{
+		normalProcs: normalProcs,
+		readUsage:   processUsage,
+		activity:    activity,
+		hasQuota:    hasQuota,
+		setProcs:    set,
+		occupy:      occupyProcessor,
+	}
+	// A starting node reads files and sizes its pools from GOMAXPROCS.
+	p.setProcs(diskProcs)
 
 	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	running.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		p.run(ctx)
 		runtime.SetDefaultGOMAXPROCS()
 	})
 	return func() {
 		cancel()
-		running.Wait()
+		wg.Wait()
 	}
 }
 
@@ -89,13 +95,13 @@ func processUsage() usage {
 	return usage{pageFaults: u.Majflt, cpuTime: time.Duration(u.Utime.Nano() + u.Stime.Nano())}
 }
 
-// run adjusts the number of processors until ctx ends or there is a quota. It assumes that the number is diskProcs at first.
+// run adjusts GOMAXPROCS until ctx is done or a CPU quota appears. It assumes an initial value of diskProcs.
 func (p processors) run(ctx context.Context) {
 	procs := diskProcs
 	lastPageFaults := time.Now()
 	lastBusy := time.Now()
 	lastQuotaCheck := time.Now()
-	used, active := p.readUsage(), p.activity()
+	used, activity := p.readUsage(), p.activity()
 
 	for {
 		wait := p.occupy
@@ -114,24 +120,24 @@ func (p processors) run(ctx context.Context) {
 			lastQuotaCheck = time.Now()
 		}
 
-		before, activeBefore := used, active
-		used, active = p.readUsage(), p.activity()
-		if used.pageFaults-before.pageFaults >= minPageFaults {
+		prevUsage, prevActivity := used, activity
+		used, activity = p.readUsage(), p.activity()
+		if used.pageFaults-prevUsage.pageFaults >= minPageFaults {
 			lastPageFaults = time.Now()
 		}
-		if active != activeBefore || used.cpuTime-before.cpuTime >= minBusyCPUTime {
+		if activity != prevActivity || used.cpuTime-prevUsage.cpuTime >= minBusyCPUTime {
 			lastBusy = time.Now()
 		}
 
-		need := idleProcs
+		wanted := idleProcs
 		switch {
 		case time.Since(lastPageFaults) < quietPeriod:
-			need = diskProcs
+			wanted = diskProcs
 		case time.Since(lastBusy) < quietPeriod:
-			need = p.normalProcs
+			wanted = p.normalProcs
 		}
-		if need != procs {
-			procs = need
+		if wanted != procs {
+			procs = wanted
 			p.setProcs(procs)
 		}
 	}
@@ -141,17 +147,20 @@ func sleep(ctx context.Context, d time.Duration) {
 	_ = notify.Pause(ctx, d)
 }
 
-// occupySyscallTime is the length of a system call in occupy. After 10 ms, the runtime would take the processor away.
+// occupySyscallTime is the duration of each system call in occupyProcessor. After 10 ms, the runtime would retake the
+// processor.
 const occupySyscallTime = 8 * time.Millisecond
 
-// occupyProcessor is like sleep, but keeps one of the runtime's processors in system calls. This saves CPU time in
-// processes with few writes (see docs/internals/benchmarks.md): whenever all processors have been idle, the runtime's monitor thread
-// checks them every 20 us for a while, but with one in a system call it stays at every 10 ms. If there is work for the
-// occupied processor and no other one is free, the monitor takes it away.
+// occupyProcessor is like sleep, but keeps one of the runtime's processors in system calls. This saves CPU time under a
+// light write load (see docs/internals/benchmarks.md). After all processors have been idle, the runtime's monitor thread
+// (sysmon) polls every 20 us for a while, whereas with one in a system call it keeps polling every 10 ms. If there is work
+// and no other processor is free, the monitor retakes the occupied one.
 func occupyProcessor(ctx context.Context, d time.Duration) {
-	for end := time.Now().Add(d); ctx.Err() == nil && time.Now().Before(end); {
+	end := time.Now().Add(d)
+	for ctx.Err() == nil && time.Now().Before(end) {
 		wait := unix.NsecToTimeval(int64(occupySyscallTime))
-		_, _ = unix.Select(0, nil, nil, nil, &wait) // a signal may interrupt it
-		runtime.Gosched()                           // lets the monitor see that the processor has made progress
+		// With no file descriptors, select just sleeps. It is harmless if a signal interrupts it.
+		_, _ = unix.Select(0, nil, nil, nil, &wait)
+		runtime.Gosched() // lets the monitor see that the processor has made progress
 	}
 }

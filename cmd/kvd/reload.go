@@ -13,21 +13,22 @@ import (
 // reloader makes nodes reload their certificates after SIGHUP. If the signal comes from a terminal that was closed, the
 // nodes stop instead, because the user could no longer stop them with Ctrl-C.
 type reloader struct {
-	nodes      atomic.Pointer[[]*server.Node] // nil: no node is open yet
+	nodes      atomic.Pointer[[]*server.Node] // nil until the nodes are open
 	stop       func()
 	signal     chan os.Signal
 	goroutines sync.WaitGroup
 }
 
-// reloadOnHangup starts to handle SIGHUP. stop has to stop the process.
+// reloadOnHangup installs the SIGHUP handler. stop must shut down the process.
 func reloadOnHangup(stop func()) *reloader {
 	// Under nohup, the process is meant to outlive its terminal.
-	ofTerminal := !signal.Ignored(syscall.SIGHUP) && hasTerminal()
+	tiedToTerminal := !signal.Ignored(syscall.SIGHUP) && hasTerminal()
 	r := &reloader{stop: stop, signal: make(chan os.Signal, 1)}
 	signal.Notify(r.signal, syscall.SIGHUP)
+
 	r.goroutines.Go(func() {
 		for range r.signal {
-			if ofTerminal && !hasTerminal() {
+			if tiedToTerminal && !hasTerminal() {
 				r.stop()
 				return
 			}

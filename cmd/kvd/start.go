@@ -27,25 +27,28 @@ func newStart(logs *logWriter) *cobra.Command {
 			"    --initial-cluster n1=10.0.0.1:7401,n2=10.0.0.2:7401,n3=10.0.0.3:7401",
 		Args: usageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			o, err := resolveSettings(cmd.Flags(), os.Environ())
+			opts, err := resolveSettings(cmd.Flags(), os.Environ())
 			if err != nil {
 				return &usageError{err}
 			}
 
-			o.Logger = logs.newLogger(o.LogFormat, o.LogLevel)
-			for _, name := range o.ignoredEnv {
-				o.Logger.Warn("ignoring unknown environment variable: see 'kvd start --help'", "variable", name)
+			opts.Logger = logs.newLogger(opts.LogFormat, opts.LogLevel)
+			for _, name := range opts.ignoredEnv {
+				opts.Logger.Warn("ignoring unknown environment variable: see 'kvd start --help'", "variable", name)
 			}
-			if len(o.emptyEnv) > 0 {
-				o.Logger.Warn("ignoring empty environment variables", "variables", strings.Join(o.emptyEnv, " "))
+			if len(opts.emptyEnv) > 0 {
+				opts.Logger.Warn("ignoring empty environment variables", "variables", strings.Join(opts.emptyEnv, " "))
 			}
 
-			o.Registry = logs.registry()
-			o.Version = server.Version
-			err = serve(cmd.Context(), []server.Config{o.Config}, nil)
-			devDir := filepath.Join(o.DataDir, server.DefaultName)
-			if _, statErr := os.Stat(filepath.Join(devDir, "node.json")); errors.Is(err, shard.ErrForeignDir) && statErr == nil {
-				err = fmt.Errorf("%w: the data is in %s", err, devDir) // the data directory of 'kvd dev'
+			opts.Registry = logs.registry()
+			opts.Version = server.Version
+			err = serve(cmd.Context(), []server.Config{opts.Config}, nil /* onReady */)
+
+			// 'kvd dev' keeps each node in a subdirectory. Point to it if --data-dir names its parent.
+			devDir := filepath.Join(opts.DataDir, server.DefaultName)
+			_, statErr := os.Stat(filepath.Join(devDir, "node.json"))
+			if errors.Is(err, shard.ErrForeignDir) && statErr == nil {
+				err = fmt.Errorf("%w: the data is in %s", err, devDir)
 			}
 			return err
 		},

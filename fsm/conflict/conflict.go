@@ -1,11 +1,8 @@
-// Package conflict reports which accesses to keys, and to ranges of keys, exclude each
-// other.
+// Package conflict detects conflicting accesses to keys and key ranges.
 //
-// Two accesses conflict if they have a key in common and at least one of them writes.
-// A Table holds the accesses of many owners and reports the owners that conflict with
-// another access. The table neither grants nor waits. Package fsm uses it to reject a
-// write to the keys of a prepared transaction, package shard to make later transactions
-// wait.
+// Two accesses conflict if they share a key and at least one of them is a write. A Table holds the accesses of many owners
+// and reports which owners conflict with a given access. It does not grant locks or block. Package fsm uses it to reject
+// writes to the keys of a prepared transaction, and package shard uses it to make later transactions wait.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package conflict
@@ -18,11 +15,10 @@ import (
 	"github.com/tidwall/btree"
 )
 
-// Kind is the kind of thing that an Access reads or writes. Accesses of different kinds never
-// conflict.
+// Kind is the kind of resource that an Access reads or writes. Accesses of different kinds never conflict.
 type Kind uint8
 
-// Kinds of things.
+// Resource kinds.
 const (
 	Keys   Kind = iota
 	Locks       // locks that clients take, by name
@@ -30,12 +26,11 @@ const (
 	kindCount
 )
 
-// Access is the reading or writing of one key, one range of keys, one client's lock or
-// one lease.
+// Access is a read or write of a key, a key range, a client lock or a lease.
 type Access struct {
 	Kind    Kind
 	Start   []byte // the key, or the first key of the range
-	End     []byte // the first key after the range; empty: the end of the key space
+	End     []byte // exclusive end of the range, or empty if it is unbounded
 	IsRange bool
 	IsWrite bool
 }
@@ -51,27 +46,37 @@ func Lease(id uint64, write bool) Access {
 	return Access{Kind: Leases, Start: binary.BigEndian.AppendUint64(nil, id), IsWrite: write}
 }
 
-// Range returns the access to the keys from start on and before end. An empty end is the
-// end of the key space.
+// Range returns an access to the keys in [start, end). An empty end means that the range is unbounded.
 func Range(start, end []byte, write bool) Access {
 	return Access{Start: start, End: end, IsRange: true, IsWrite: write}
 }
 
 // Everything returns accesses that conflict with every transaction: writes to all keys and to all locks.
 func Everything() []Access {
-	return []Access{Range(nil, nil, true), {Kind: Locks, IsRange: true, IsWrite: true}}
+	return []Access{
+		{Kind: Keys, IsRange: true, IsWrite: true},
+		{Kind: Locks, IsRange: true, IsWrite: true},
+	}
 }
 
-// contains reports whether the range a contains the key of the access single.
+// endsAfter reports whether key sorts before the end of the range.
+func (a *Access) endsAfter(key []byte) bool {
+	return len(a.End) == 0 || bytes.Compare(key, a.End) < 0
+}
+
+// contains reports whether the range includes the key of a single-key access.
 func (a *Access) contains(single *Access) bool {
 	key := single.Start
-	return single.Kind == a.Kind && bytes.Compare(key, a.Start) >= 0 && (len(a.End) == 0 || bytes.Compare(key, a.End) < 0)
+	return single.Kind == a.Kind && bytes.Compare(key, a.Start) >= 0 && a.endsAfter(key)
 }
 
 // overlaps reports whether two ranges have a key in common.
 func (a *Access) overlaps(other *Access) bool {
-	return a.Kind == other.Kind && (len(other.End) == 0 || bytes.Compare(a.Start, other.End) < 0) &&
-		(len(a.End) == 0 || bytes.Compare(other.Start, a.End) < 0) && !a.isEmptyRange() && !other.isEmptyRange()
+	if a.Kind != other.Kind {
+		return false
+	}
+	boundsOverlap := other.endsAfter(a.Start) && a.endsAfter(other.Start)
+	return boundsOverlap && !a.isEmptyRange() && !other.isEmptyRange()
 }
 
 func (a *Access) isEmptyRange() bool { return len(a.End) > 0 && bytes.Compare(a.Start, a.End) >= 0 }
@@ -88,8 +93,8 @@ type rangeAccess[T comparable] struct {
 	access Access
 }
 
-// Table holds accesses and their owners. The zero value is empty. Calls of Conflicts may
-// run concurrently with each other; all else needs the caller's lock.
+// Table holds accesses and their owners. The zero value is an empty table. Concurrent calls to Conflicts are safe, but all
+// other use requires external locking.
 type Table[T comparable] struct {
 	accessesByKey [kindCount]btree.Map[string, []keyAccess[T]] // by key, name or id
 	ranges        []rangeAccess[T]
@@ -106,50 +111,58 @@ func (t *Table[T]) Add(owner T, accesses []Access) {
 			continue
 		}
 		// Most keys have a single access, for which Add and Remove search the tree only once.
-		key, added := string(a.Start), keyAccess[T]{owner, a.IsWrite}
-		if same, ok := t.accessesByKey[a.Kind].Set(key, []keyAccess[T]{added}); ok {
-			t.accessesByKey[a.Kind].Set(key, append(same, added))
+		key := string(a.Start)
+		added := keyAccess[T]{owner: owner, isWrite: a.IsWrite}
+		existing, replaced := t.accessesByKey[a.Kind].Set(key, []keyAccess[T]{added})
+		if replaced {
+			t.accessesByKey[a.Kind].Set(key, append(existing, added))
 		}
 	}
 }
 
-// Remove removes what Add has added for an owner. The accesses must be the same.
+// Remove removes an owner's accesses, which must be the ones passed to Add.
 func (t *Table[T]) Remove(owner T, accesses []Access) {
 	hasRanges := false
 	for _, a := range accesses {
-		hasRanges = hasRanges || a.IsRange
 		if a.IsRange {
+			hasRanges = true
 			continue
 		}
-		same, _ := t.accessesByKey[a.Kind].Delete(string(a.Start))
-		same = slices.DeleteFunc(same, func(k keyAccess[T]) bool { return k.owner == owner })
-		if len(same) > 0 {
-			t.accessesByKey[a.Kind].Set(string(a.Start), same)
+		holders, _ := t.accessesByKey[a.Kind].Delete(string(a.Start))
+		holders = slices.DeleteFunc(holders, func(k keyAccess[T]) bool { return k.owner == owner })
+		if len(holders) > 0 {
+			t.accessesByKey[a.Kind].Set(string(a.Start), holders)
 		}
 	}
+
 	if hasRanges {
 		t.ranges = slices.DeleteFunc(t.ranges, func(r rangeAccess[T]) bool { return r.owner == owner })
 	}
 }
 
-// Conflicts calls yield for the owners whose accesses conflict with a, until yield returns
-// false. It returns false in that case alone. yield may be called more than once for an
-// owner.
+// Conflicts calls yield for each owner whose accesses conflict with a, possibly more than once per owner. It returns false
+// if and only if yield stopped the iteration by returning false.
 func (t *Table[T]) Conflicts(a Access, yield func(owner T) bool) bool {
 	for i := range t.ranges {
 		r := &t.ranges[i]
 		if !a.IsWrite && !r.access.IsWrite {
 			continue
 		}
-		sharesKeys := (a.IsRange && r.access.overlaps(&a)) || (!a.IsRange && r.access.contains(&a))
+		var sharesKeys bool
+		if a.IsRange {
+			sharesKeys = r.access.overlaps(&a)
+		} else {
+			sharesKeys = r.access.contains(&a)
+		}
 		if sharesKeys && !yield(r.owner) {
 			return false
 		}
 	}
 
-	yieldOwners := func(same []keyAccess[T]) bool {
-		for _, k := range same {
-			if (a.IsWrite || k.isWrite) && !yield(k.owner) {
+	yieldOwners := func(holders []keyAccess[T]) bool {
+		for _, k := range holders {
+			eitherWrites := a.IsWrite || k.isWrite
+			if eitherWrites && !yield(k.owner) {
 				return false
 			}
 		}
@@ -157,16 +170,16 @@ func (t *Table[T]) Conflicts(a Access, yield func(owner T) bool) bool {
 	}
 
 	if !a.IsRange {
-		same, _ := t.accessesByKey[a.Kind].Get(string(a.Start))
-		return yieldOwners(same)
+		holders, _ := t.accessesByKey[a.Kind].Get(string(a.Start))
+		return yieldOwners(holders)
 	}
 
 	more := true
-	t.accessesByKey[a.Kind].Ascend(string(a.Start), func(key string, same []keyAccess[T]) bool {
+	t.accessesByKey[a.Kind].Ascend(string(a.Start), func(key string, holders []keyAccess[T]) bool {
 		if len(a.End) > 0 && key >= string(a.End) {
 			return false
 		}
-		more = yieldOwners(same)
+		more = yieldOwners(holders)
 		return more
 	})
 	return more

@@ -1,4 +1,4 @@
-// Package bytesize formats sizes in bytes for people, and parses their usual spellings.
+// Package bytesize formats and parses human-readable byte sizes.
 package bytesize
 
 import (
@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// units are the names of the powers of 1024: the first one has none.
+// units[i] is the prefix letter for 1024^i. The leading space is a placeholder for plain bytes.
 const units = " KMGTPE"
 
 // Format returns a size in the largest unit in which it is at least 1, such as "1.4 GiB".
@@ -18,9 +18,11 @@ func Format(n uint64) string {
 	if n < unit {
 		return fmt.Sprintf("%d B", n)
 	}
-	v, names := float64(n)/unit, units[1:]
+	v := float64(n) / unit
+	names := units[1:]
 	for v >= unit && len(names) > 1 {
-		v, names = v/unit, names[1:]
+		v = v / unit
+		names = names[1:]
 	}
 	return fmt.Sprintf("%.1f %ciB", v, names[0])
 }
@@ -31,8 +33,9 @@ var sizeRE = regexp.MustCompile(`(?i)^([0-9]+(?:\.[0-9]+)?)\s*(?:([KMGTPE])i?)?B
 func Parse(text string) (int64, error) {
 	parts := sizeRE.FindStringSubmatch(strings.TrimSpace(text))
 	if parts != nil {
-		power := strings.Index(units, strings.ToUpper(parts[2]))
-		n, err := strconv.ParseFloat(parts[1], 64)
+		number, unit := parts[1], parts[2]
+		power := strings.Index(units, strings.ToUpper(unit)) // 0 if there is no unit
+		n, err := strconv.ParseFloat(number, 64)
 		n = math.Round(n * math.Pow(1024, float64(power)))
 		if err == nil && n >= 1 && n <= 1<<62 {
 			return int64(n), nil

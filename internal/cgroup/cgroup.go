@@ -20,9 +20,8 @@ func HasCPUQuota() bool { return hostFS{os.DirFS("/")}.hasCPUQuota() }
 // hostFS is the root of the host's file system.
 type hostFS struct{ root fs.FS }
 
-// cgroupLimits returns the limits that control groups set for the process, as the first word of each existing file in names.
-// A limit may come from the process's own group or from any group around it, in version 1 or 2 of control groups. This is
-// how containers are limited.
+// cgroupLimits returns the first word of each named control file that exists in the process's cgroup or any of its
+// ancestors. It supports both cgroup v1 and v2.
 func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 	groups, err := fs.ReadFile(s.root, "proc/self/cgroup")
 	if err != nil {
@@ -30,22 +29,23 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 	}
 
 	var limits []string
-	for text := range strings.Lines(string(groups)) {
-		fields := strings.SplitN(strings.TrimSpace(text), ":", 3) // hierarchy:controllers:path
+	for line := range strings.Lines(string(groups)) {
+		fields := strings.SplitN(strings.TrimSpace(line), ":", 3) // hierarchy:controllers:path
 		if len(fields) < 3 {
 			continue
 		}
 
+		controllers, cgroupPath := fields[1], fields[2]
 		mount := "sys/fs/cgroup"
-		if fields[1] != "" { // version 1
-			if !slices.Contains(strings.Split(fields[1], ","), controller) {
+		if controllers != "" { // cgroup v1
+			if !slices.Contains(strings.Split(controllers, ","), controller) {
 				continue
 			}
 			mount = path.Join(mount, controller)
 		}
 
-		// Inside a container, the path may be the host's, which does not exist here.
-		for dir := path.Clean("/" + fields[2]); ; dir = path.Dir(dir) {
+		// Walk up to the root. Inside a container, the path may be the host's, which does not exist here.
+		for dir := path.Clean("/" + cgroupPath); ; dir = path.Dir(dir) {
 			for _, name := range names {
 				text, err := fs.ReadFile(s.root, path.Join(mount, dir, name))
 				// In cgroup v1, memory.stat includes the limits of groups that the container cannot see.
@@ -64,30 +64,30 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 	return limits
 }
 
-// memoryLimit returns how many bytes the process may use: the smallest limit of its containers, or the memory of the
-// machine.
+// memoryLimit returns the smallest cgroup memory limit, capped at the host's physical memory.
 func (s hostFS) memoryLimit() int64 {
-	most := int64(math.MaxInt64)
+	limit := int64(math.MaxInt64)
 	for _, text := range s.cgroupLimits("memory", "memory.max", "memory.high", "memory.limit_in_bytes", "memory.stat") {
 		if n, err := strconv.ParseInt(text, 10, 64); err == nil && n > 0 {
-			most = min(most, n)
+			limit = min(limit, n)
 		}
 	}
+
 	info, err := fs.ReadFile(s.root, "proc/meminfo")
 	if err != nil {
-		return most
+		return limit
 	}
 	_, total, _ := strings.Cut(string(info), "MemTotal:")
 	if words := strings.Fields(total); len(words) > 0 {
 		if kib, err := strconv.ParseInt(words[0], 10, 64); err == nil && kib > 0 {
-			most = min(most, kib<<10)
+			limit = min(limit, kib<<10)
 		}
 	}
-	return most
+	return limit
 }
 
 func (s hostFS) hasCPUQuota() bool {
-	return slices.ContainsFunc(s.cgroupLimits("cpu", "cpu.max", "cpu.cfs_quota_us"), func(text string) bool {
-		return text != "max" && text != "-1"
-	})
+	quotas := s.cgroupLimits("cpu", "cpu.max", "cpu.cfs_quota_us")
+	// An unlimited quota is "max" in cgroup v2 and "-1" in v1.
+	return slices.ContainsFunc(quotas, func(quota string) bool { return quota != "max" && quota != "-1" })
 }

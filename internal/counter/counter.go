@@ -7,14 +7,17 @@ import (
 	"strconv"
 )
 
-// Add returns the sum of delta and the decimal integer in value. Errors: ErrNotInteger and ErrOverflow.
+// Add returns the sum of delta and the decimal integer in value. It fails with ErrNotInteger or ErrOverflow.
 func Add(value []byte, delta int64) (int64, error) {
 	// A value that was written by a shell may end with a newline.
 	n, err := strconv.ParseInt(string(bytes.TrimSpace(value)), 10, 64)
-	switch {
-	case err != nil:
+	if err != nil {
 		return 0, ErrNotInteger
-	case delta > 0 && n > math.MaxInt64-delta, delta < 0 && n < math.MinInt64-delta:
+	}
+
+	overflows := delta > 0 && n > math.MaxInt64-delta
+	underflows := delta < 0 && n < math.MinInt64-delta
+	if overflows || underflows {
 		return 0, ErrOverflow
 	}
 	return n + delta, nil

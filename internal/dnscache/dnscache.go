@@ -22,29 +22,33 @@ const (
 	maxNames = 4096
 )
 
-// Dialer runs at most one lookup per name, and keeps the last addresses if it fails. Another host may have taken over such an
-// address, so callers must verify whom they reach. It is safe for concurrent use.
+// Dialer runs at most one lookup per name at a time, and falls back to the last known addresses if it fails. A stale
+// address may belong to another host by now, so callers must verify the peer's identity. It is safe for concurrent use.
 type Dialer struct {
 	lookupHost func(ctx context.Context, host string) ([]string, error)
 	dialIP     func(ctx context.Context, addr string) (net.Conn, error)
 
 	mu      sync.Mutex
-	lookups map[string]*lookup // the latest one of each name
+	lookups map[string]*lookup // the latest lookup for each name
 }
 
+// lookup is one DNS resolution of a name, either in flight or complete.
 type lookup struct {
 	started  time.Time
 	previous []string
 	done     chan struct{} // closed once the fields below are set
 
-	ips      []string
-	err      error
-	backoff  time.Duration // 0 after a success
-	repeatAt time.Time
+	ips       []string
+	err       error
+	backoff   time.Duration // 0 after a success
+	refreshAt time.Time
 }
 
 // New returns a dialer that resolves names with lookupHost, and connects to IP:PORT with dialIP.
-func New(lookupHost func(context.Context, string) ([]string, error), dialIP func(context.Context, string) (net.Conn, error)) *Dialer {
+func New(
+	lookupHost func(context.Context, string) ([]string, error),
+	dialIP func(context.Context, string) (net.Conn, error),
+) *Dialer {
 	return &Dialer{lookupHost: lookupHost, dialIP: dialIP, lookups: make(map[string]*lookup)}
 }
 
@@ -90,7 +94,12 @@ func (d *Dialer) resolve(ctx context.Context, host string) ([]string, error) {
 	case <-slow:
 		return l.previous, nil
 	case <-ctx.Done():
-		return nil, &net.DNSError{Name: host, Err: "no response from DNS yet", UnwrapErr: ctx.Err(), IsTimeout: true}
+		return nil, &net.DNSError{
+			Name:      host,
+			Err:       "no response from DNS yet",
+			UnwrapErr: ctx.Err(),
+			IsTimeout: true,
+		}
 	}
 }
 
@@ -98,11 +107,12 @@ func (d *Dialer) resolve(ctx context.Context, host string) ([]string, error) {
 func (d *Dialer) currentLookup(ctx context.Context, host string) *lookup {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	last := d.lookups[host]
 	switch {
 	case last == nil:
 		last = new(lookup)
-	case !last.isDone() || time.Now().Before(last.repeatAt):
+	case !last.isDone() || time.Now().Before(last.refreshAt):
 		return last
 	}
 	if len(d.lookups) >= maxNames {
@@ -122,7 +132,7 @@ func (d *Dialer) currentLookup(ctx context.Context, host string) *lookup {
 			l.err = cmp.Or[error](l.err, &net.DNSError{Name: host, Err: "no addresses", IsNotFound: true})
 			l.backoff = min(max(2*last.backoff, minInterval), maxInterval)
 		}
-		l.repeatAt = time.Now().Add(max(l.backoff, minInterval))
+		l.refreshAt = time.Now().Add(max(l.backoff, minInterval))
 	}()
 	return l
 }

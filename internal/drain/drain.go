@@ -24,22 +24,29 @@ func Handler(next http.Handler) http.Handler {
 		req.Body = body
 		next.ServeHTTP(w, &req)
 
-		if body.ended || (r.ContentLength >= 0 && r.ContentLength-body.read <= serverDrainBytes) {
+		serverDrainsRest := r.ContentLength >= 0 && r.ContentLength-body.read <= serverDrainBytes
+		if body.ended || serverDrainsRest {
 			return
 		}
 		// With an Expect header, the client sends the body only if the server requests it.
-		if control := http.NewResponseController(w); r.Header.Get("Expect") == "" && control.Flush() == nil {
-			_ = control.SetReadDeadline(time.Now().Add(maxDrainTime)) // some writers do not support deadlines
-			_, _ = io.Copy(io.Discard, r.Body)                        // the client may have closed the connection
+		if r.Header.Get("Expect") != "" {
+			return
 		}
+
+		control := http.NewResponseController(w)
+		if err := control.Flush(); err != nil {
+			return
+		}
+		_ = control.SetReadDeadline(time.Now().Add(maxDrainTime)) // some writers do not support deadlines
+		_, _ = io.Copy(io.Discard, r.Body)                        // the client may have closed the connection
 	})
 }
 
-// countedBody is the body of a request, and counts how much of it was read.
+// countedBody wraps a request body and counts the bytes read from it.
 type countedBody struct {
 	io.ReadCloser
 	read  int64
-	ended bool // or nothing more can be read
+	ended bool // a read returned EOF or another error
 }
 
 func (b *countedBody) Read(p []byte) (int, error) {

@@ -1,4 +1,4 @@
-// Package duration parses durations that users have typed.
+// Package duration parses user-supplied durations.
 package duration
 
 import (
@@ -14,7 +14,7 @@ const day = 24 * time.Hour
 
 var errInvalid = errors.New("expected a duration such as 30s, 10m or 7d")
 
-// Parse parses a duration such as 1h30m, 7d or 1d12h. A number without a unit means seconds. No duration is negative.
+// Parse parses a duration such as 1h30m, 7d or 1d12h. A bare number means seconds. Negative durations are rejected.
 func Parse(text string) (time.Duration, error) {
 	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
 		return time.Duration(seconds) * time.Second, nil
@@ -22,9 +22,10 @@ func Parse(text string) (time.Duration, error) {
 	return ParseWithUnit(text)
 }
 
-// ParseWithUnit is Parse for places where a number without a unit is ambiguous, and therefore an error.
+// ParseWithUnit is like Parse, but rejects a bare number. Use it where the unit would be ambiguous.
 func ParseWithUnit(text string) (time.Duration, error) {
-	days, rest := uint64(0), text
+	days := uint64(0)
+	rest := text
 	if before, after, ok := strings.Cut(text, "d"); ok {
 		var err error
 		days, err = strconv.ParseUint(before, 10, 16)
@@ -33,9 +34,15 @@ func ParseWithUnit(text string) (time.Duration, error) {
 		}
 		rest = cmp.Or(after, "0s")
 	}
+
 	d, err := time.ParseDuration(rest)
-	sum := time.Duration(days)*day + d // less than d after an overflow
-	if err != nil || d < 0 || sum < d || text == "0" {
+	missingUnit := text == "0" // time.ParseDuration would accept it
+	if err != nil || d < 0 || missingUnit {
+		return 0, errInvalid
+	}
+
+	sum := time.Duration(days)*day + d
+	if sum < d { // overflow
 		return 0, errInvalid
 	}
 	return sum, nil

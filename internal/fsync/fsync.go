@@ -1,5 +1,5 @@
-// Package fsync syncs files and directories, and replaces files atomically. Some network shares and memory cards do not
-// support syncs. Files are written there without one.
+// Package fsync syncs files and directories, and replaces files atomically. It skips the sync on file systems that do not
+// support it, such as some network shares and memory cards.
 package fsync
 
 import (
@@ -19,7 +19,9 @@ func SyncIfSupported(f *os.File) error { return ignoreUnsupported(f.Sync()) }
 
 func ignoreUnsupported(err error) error {
 	unsupported := slices.ContainsFunc(unsupportedErrors, func(target error) bool { return errors.Is(err, target) })
-	if unsupported || (runtime.GOOS == "windows" && errors.Is(err, fs.ErrPermission)) { // Windows requires write access
+	// Windows can only sync a handle that was opened for writing.
+	readOnlyHandle := runtime.GOOS == "windows" && errors.Is(err, fs.ErrPermission)
+	if unsupported || readOnlyHandle {
 		return nil
 	}
 	return err

@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 )
 
-// TempPrefix begins the names of files that ReplaceFiles has not completed. A process that is killed leaves them behind.
+// TempPrefix is the name prefix of the temporary files that ReplaceFiles creates. A killed process may leave them behind.
 const TempPrefix = ".new-"
 
 // File is a file to write.
@@ -21,17 +21,18 @@ type File struct {
 // even after a crash. All files are completely written under temporary names before the first one is renamed, so readers
 // of several files are unlikely to see a mixture.
 func ReplaceFiles(dir string, files ...File) error {
-	complete := make([]string, len(files))
+	tempPaths := make([]string, len(files))
 	for i, f := range files {
 		path, err := writeTemp(dir, f)
 		if err != nil {
 			return err
 		}
 		defer func() { _ = os.Remove(path) }() // after a successful rename, there is nothing to remove
-		complete[i] = path
+		tempPaths[i] = path
 	}
+
 	for i, f := range files {
-		if err := os.Rename(complete[i], filepath.Join(dir, f.Name)); err != nil {
+		if err := os.Rename(tempPaths[i], filepath.Join(dir, f.Name)); err != nil {
 			return err
 		}
 	}
@@ -45,6 +46,7 @@ func writeTemp(dir string, f File) (path string, err error) {
 	if err != nil {
 		return "", err
 	}
+
 	_, err = tmp.Write(f.Data)
 	if f.Mode != initialMode { // some file systems do not support modes
 		err = errors.Join(err, tmp.Chmod(f.Mode))

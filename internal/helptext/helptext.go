@@ -25,7 +25,8 @@ const (
 	flagGroupKey = "helptext.group"
 )
 
-// Width returns the width of help written to w. A valid columns, the value of $COLUMNS, overrides the terminal size.
+// Width returns the width to which help written to w is wrapped. columns is the value of $COLUMNS, which overrides the
+// terminal size if it is valid.
 func Width(w io.Writer, columns string) int {
 	width, _ := strconv.Atoi(columns)
 	if f, ok := w.(*os.File); ok && width <= 0 {
@@ -39,7 +40,9 @@ func Width(w io.Writer, columns string) int {
 
 // Install makes root and its subcommands print their help with Render.
 func Install(root *cobra.Command, width int) {
-	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) { fmt.Fprint(cmd.OutOrStdout(), Render(cmd, width)) })
+	root.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
+		fmt.Fprint(cmd.OutOrStdout(), Render(cmd, width))
+	})
 }
 
 // GroupFlags lists the named flags of cmd under a title. Groups appear in the order of their first call.
@@ -50,6 +53,7 @@ func GroupFlags(cmd *cobra.Command, title string, names ...string) {
 			panic(err)
 		}
 	}
+
 	if cmd.Annotations == nil {
 		cmd.Annotations = map[string]string{}
 	}
@@ -114,12 +118,16 @@ func Commands(cmd *cobra.Command, width int) string {
 	if len(cmd.Groups()) > 0 {
 		ungrouped.Title = "Other Commands"
 	}
+	groups := append(slices.Clone(cmd.Groups()), ungrouped)
+
 	var list strings.Builder
-	for _, group := range append(slices.Clone(cmd.Groups()), ungrouped) {
+	for _, group := range groups {
 		var rows strings.Builder
 		for _, c := range cmd.Commands() {
-			if c.GroupID == group.ID && (c.IsAvailableCommand() || c.Name() == "help") {
-				rows.WriteString(fill(fmt.Sprintf("  %-*s  ", c.NamePadding(), c.Name()), c.Short, width))
+			listed := c.IsAvailableCommand() || c.Name() == "help"
+			if c.GroupID == group.ID && listed {
+				nameColumn := fmt.Sprintf("  %-*s  ", c.NamePadding(), c.Name())
+				rows.WriteString(fill(nameColumn, c.Short, width))
 			}
 		}
 		list.WriteString(section(group.Title, rows.String()))

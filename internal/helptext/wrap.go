@@ -20,13 +20,18 @@ func Wrap(text string, width int) string {
 	for len(lines) > 0 {
 		line := lines[0]
 		lines = lines[1:]
+
 		term := definitionTerm.FindString(line)
 		body := line[len(term):]
-		if body == "" || body[0] == ' ' || body[0] == '#' {
+		verbatim := body == "" || body[0] == ' ' || body[0] == '#'
+		if verbatim {
 			out.WriteString(line + "\n")
 			continue
 		}
-		for len(lines) > 0 && lines[0] != "" && indentation(lines[0]) == utf8.RuneCountInString(term) {
+
+		// Join the continuation lines, which are aligned with the body.
+		bodyColumn := utf8.RuneCountInString(term)
+		for len(lines) > 0 && lines[0] != "" && indentation(lines[0]) == bodyColumn {
 			body += " " + lines[0]
 			lines = lines[1:]
 		}

@@ -13,8 +13,8 @@ const maxKeys = 256
 // and it is safe for concurrent use.
 type Limiter struct {
 	mu         sync.Mutex // guards the fields below
-	last       time.Time  // when a line was last allowed; zero: never
-	suppressed int        // lines since then
+	last       time.Time  // when a line was last allowed, or zero if none was
+	suppressed int        // lines suppressed since then
 }
 
 // Allow reports whether to log a line now. If so, it also returns how many lines it has suppressed since the last one.
@@ -26,7 +26,8 @@ func (l *Limiter) Allow(now time.Time, interval time.Duration) (suppressed int, 
 		return 0, false
 	}
 	suppressed = l.suppressed
-	l.last, l.suppressed = now, 0
+	l.last = now
+	l.suppressed = 0
 	return suppressed, true
 }
 
@@ -37,14 +38,14 @@ func (l *Limiter) Reset() {
 	l.last = time.Time{}
 }
 
-// Keyed has a Limiter for each key, such as a message or a host. The zero value is ready for use, and it is safe for
-// concurrent use.
+// Keyed maintains a separate Limiter for each key, such as a message or a host. The zero value is ready for use, and it is
+// safe for concurrent use.
 type Keyed struct {
 	mu    sync.Mutex // guards byKey
 	byKey map[string]*Limiter
 }
 
-// Allow is Limiter.Allow for the lines with one key.
+// Allow calls Allow on the Limiter for key.
 func (k *Keyed) Allow(key string, now time.Time, interval time.Duration) (suppressed int, ok bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()

@@ -43,11 +43,15 @@ func generate(version, reference, dir string) error {
 	if len(commands) == 0 {
 		return fmt.Errorf("%s contains no commands: run 'make docs'", reference)
 	}
+
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	for _, c := range commands {
-		if err := os.WriteFile(filepath.Join(dir, pageName(c[1])+".1"), []byte(render(version, c[1], c[2])), 0o644); err != nil {
+	for _, match := range commands {
+		command, help := match[1], match[2]
+		path := filepath.Join(dir, pageName(command)+".1")
+		page := render(version, command, help)
+		if err := os.WriteFile(path, []byte(page), 0o644); err != nil {
 			return err
 		}
 	}
@@ -60,12 +64,14 @@ func pageName(command string) string { return strings.ReplaceAll(command, " ", "
 func render(version, command, help string) string {
 	description, rest, _ := strings.Cut(help, "\n\nUsage:\n")
 	usage, sections, _ := strings.Cut(rest, "\n\n")
-	summary, _, _ := strings.Cut(strings.Join(strings.Fields(description), " ")+" ", ". ")
+	oneLine := strings.Join(strings.Fields(description), " ")
+	summary, _, _ := strings.Cut(oneLine+" ", ". ") // the first sentence
 
 	page := fmt.Sprintf(".TH %s 1 \"\" \"kvd %s\" \"kvd Manual\"\n.nh\n.ad l\n", strings.ToUpper(pageName(command)), version)
 	page += ".SH NAME\n" + pageName(command) + ` \- ` + escaper.Replace(summary) + "\n"
-	page += ".SH SYNOPSIS\n" + renderText(usage, false)
-	page += ".SH DESCRIPTION\n" + renderText(description, false)
+	page += ".SH SYNOPSIS\n" + renderText(usage, false /* isList */)
+	page += ".SH DESCRIPTION\n" + renderText(description, false /* isList */)
+
 	isList := false
 	for block := range strings.SplitSeq(sections, "\n\n") {
 		if title, body, _ := strings.Cut(block, "\n"); sectionPattern.MatchString(title) {
@@ -75,6 +81,7 @@ func render(version, command, help string) string {
 			page += ".PP\n" + renderText(block, isList)
 		}
 	}
+
 	page += ".SH SEE ALSO\n"
 	if binary, _, ok := strings.Cut(command, " "); ok {
 		page += ".BR " + binary + " (1)\n.PP\n"

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// Class is a partition of a budget. A request may wait for memory of one class while it holds memory of earlier classes
-// only. That order prevents deadlocks, also for gateways, whose requests pass through a client port.
+// Class is a partition of a budget. A request may wait for memory in a class only while everything it holds is in earlier
+// classes. This ordering prevents deadlocks, including for gateways, whose requests pass through a client port.
 type Class int
 
 // The classes, in the order in which a request acquires them.
@@ -22,8 +22,8 @@ const (
 	classCount
 )
 
-// classEighths is the capacity of each class, in eighths: of the budget for State, and of what State leaves for the others.
-// Gateway responses get the most, because an etcd list is a single message.
+// classEighths is the capacity of each class in eighths. For State it is a share of the whole budget, and for the other
+// classes a share of what State is not using. Gateway responses get the most, because an etcd list is a single message.
 var classEighths = [classCount]int{State: 6, GatewayRequests: 1, GatewayResponses: 4, Requests: 1, Responses: 2}
 
 const (
@@ -36,7 +36,7 @@ const (
 	MaxDecodedBytes = 32 << 20
 	// The reserve is 1/reserveDivisor of a class.
 	reserveDivisor = 5
-	// Each consumer of State can always use 1/guaranteeDivisor of the budget, so a full cache locks no client out.
+	// Each State consumer is guaranteed 1/guaranteeDivisor of the budget, so that a full cache cannot lock clients out.
 	guaranteeDivisor = 32
 	// minMaxBytes is the lowest Consumer.Max: two copies of the largest message of the native API.
 	minMaxBytes = 32 << 20
@@ -46,7 +46,7 @@ const (
 type Budget struct {
 	limit   atomic.Int64
 	created time.Time
-	waiting *Consumer // is charged for the requests that wait
+	waiting *Consumer // charged for the overhead of waiting requests
 
 	mu           sync.Mutex // guards the fields below, and the mutable fields of pools, consumers and connections
 	large, small [classCount]pool
@@ -60,7 +60,7 @@ func NewBudget(limit int) *Budget {
 	b.SetLimit(limit)
 	for class := range classCount {
 		b.large[class] = newPool(b, class, reserveDivisor-1)
-		b.small[class] = newPool(b, class, 1)
+		b.small[class] = newPool(b, class, 1 /* parts */)
 	}
 	b.waiting = b.Consumer("waiting_requests", State)
 	return b
@@ -87,7 +87,7 @@ func (b *Budget) Used() int {
 type Usage struct {
 	Name     string
 	Bytes    int
-	Waiting  int // requests that wait for memory now
+	Waiting  int // requests currently waiting for memory
 	Rejected int // requests, connections and watches that were rejected so far
 }
 
@@ -111,7 +111,7 @@ type Consumer struct {
 	overflow atomic.Pointer[Consumer] // see SetOverflow
 }
 
-// Consumer returns the consumer with a name, and creates it if necessary. The name is a metric label.
+// Consumer returns the named consumer, creating it if necessary. The name is used as a metric label.
 func (b *Budget) Consumer(name string, class Class) *Consumer {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -128,7 +128,7 @@ func (c *Consumer) Budget() *Budget { return c.budget }
 
 // Max returns the size of the largest reservation that can ever be granted.
 func (c *Consumer) Max() int {
-	return max(c.budget.large[c.class].capacityBeside(0), minMaxBytes)
+	return max(c.budget.large[c.class].capacityGivenState(0 /* stateBytes */), minMaxBytes)
 }
 
 // Used returns the bytes that are charged to the consumer.

@@ -26,7 +26,7 @@ type Conn struct {
 	transfers    map[*Transfer]struct{} // nil once the connection is closed
 }
 
-// tcpSocket is what other packages use of a TCP connection in addition to net.Conn.
+// tcpSocket lists the TCP connection methods, beyond net.Conn, that other packages rely on.
 type tcpSocket interface {
 	syscall.Conn
 	CloseWrite() error
@@ -51,7 +51,13 @@ func (c *Consumer) Admit(conn net.Conn) (net.Conn, bool) {
 		return nil, false
 	}
 
-	charged := &Conn{Conn: conn, budget: c.budget, isOverflow: r.consumer != c, reservation: r, transfers: make(map[*Transfer]struct{})}
+	charged := &Conn{
+		Conn:        conn,
+		budget:      c.budget,
+		isOverflow:  r.consumer != c,
+		reservation: r,
+		transfers:   make(map[*Transfer]struct{}),
+	}
 	if socket, ok := conn.(tcpSocket); ok {
 		return tcpConn{charged, socket}, true
 	}
@@ -75,7 +81,7 @@ type connAddr struct {
 // LocalAddr implements net.Conn.
 func (c *Conn) LocalAddr() net.Addr { return connAddr{c.Conn.LocalAddr(), c} }
 
-// ConnOf returns the connection with a local address, or nil if Admit did not return that connection.
+// ConnOf returns the Conn whose LocalAddr is local, or nil if the connection did not come from Admit.
 func ConnOf(local net.Addr) *Conn {
 	addr, _ := local.(connAddr)
 	return addr.conn

@@ -4,5 +4,5 @@
 // budget belongs to a [Class], and charges bytes to a user with a [Reservation]. A [Conn] is closed if its client keeps
 // memory from others by not reading.
 //
-// The package only counts. It allocates nothing on behalf of its callers.
+// The package only does accounting. It allocates nothing on behalf of its callers.
 package memory

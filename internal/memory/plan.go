@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// MinTotal is the least memory in which a node stays within its limit under load.
+	// MinTotal is the smallest memory limit that a node can stay within under load.
 	MinTotal = 256 << 20
 	// assumedTotal is the memory of a host that does not report it.
 	assumedTotal = 16 << 30
@@ -35,35 +35,45 @@ const (
 
 // Plan divides the memory of a node. All sizes are in bytes.
 type Plan struct {
-	Heap          int64 // the limit, which includes all other sizes
-	NormalHeap    int64 // suffices while clients use little of their budget
+	Heap          int64 // the heap limit, which covers all other sizes
+	NormalHeap    int64 // the heap needed while clients use little of their budget
 	DefaultWrites int64 // limit for uncheckpointed writes, unless one is configured
 	LogCache      int64
 	Clients       int64 // the limit of the Budget
-	Tight         bool  // the configured or else the normal limit of uncheckpointed writes needs over half of the heap
+	// Tight is set if the configured limit on uncheckpointed writes, or else the normal one, needs over half of the heap.
+	Tight bool
 }
 
 // NewPlan divides total bytes. writes is the configured limit of uncheckpointed writes, or 0.
 //
-// More uncheckpointed writes make checkpoints cheaper, because more keys share a page. So their default grows with the
-// memory, as long as NormalHeap leaves three quarters of it to the page cache.
+// Buffering more writes makes checkpoints cheaper, because more keys share a page. The default limit therefore grows with
+// total, as long as NormalHeap leaves three quarters of the memory to the page cache.
 func NewPlan(total, writes int64) Plan {
 	p := Plan{Heap: total / 4 * heapQuarters}
-	p.DefaultWrites = min(max((total/4-baseHeap)/heapPerWriteByte, normalWriteBytes), MaxWriteBytes)
+
+	scaledWrites := (total/4 - baseHeap) / heapPerWriteByte
+	p.DefaultWrites = min(max(scaledWrites, normalWriteBytes), MaxWriteBytes)
 	// Writes get at most half of the heap by default.
-	p.DefaultWrites = max(min(p.DefaultWrites, p.Heap/2/heapPerWriteByte), MinWriteBytes)
-	p.NormalHeap = min(baseHeap+heapPerWriteByte*cmp.Or(writes, p.DefaultWrites), p.Heap)
+	halfHeapWrites := p.Heap / 2 / heapPerWriteByte
+	p.DefaultWrites = max(min(p.DefaultWrites, halfHeapWrites), MinWriteBytes)
+
+	writeHeap := heapPerWriteByte * cmp.Or(writes, p.DefaultWrites)
+	p.NormalHeap = min(baseHeap+writeHeap, p.Heap)
 	p.Tight = heapPerWriteByte*cmp.Or(writes, normalWriteBytes) > p.Heap/2
+
 	p.LogCache = p.Heap / logCacheDivisor
-	left := p.Heap - p.LogCache - heapPerWriteByte*cmp.Or(writes, p.DefaultWrites)
-	p.Clients = min(max(left, p.Heap/minClientsDivisor), math.MaxInt)
+	remaining := p.Heap - p.LogCache - writeHeap
+	p.Clients = min(max(remaining, p.Heap/minClientsDivisor), math.MaxInt)
 	return p
 }
 
 // Available returns the memory that the process may use, according to GOMEMLIMIT, its container and its host.
-func Available() int64 { return available(debug.SetMemoryLimit(-1), cgroup.MemoryLimit()) }
+func Available() int64 {
+	heapLimit := debug.SetMemoryLimit(-1) // a negative value only reads the limit
+	return available(heapLimit, cgroup.MemoryLimit())
+}
 
-// available returns the memory for a heap limit and a limit of the process. math.MaxInt64 means no limit.
+// available derives the total memory from the stricter of the two limits. math.MaxInt64 means no limit.
 func available(heapLimit, processLimit int64) int64 {
 	switch {
 	case heapLimit < processLimit/4*heapQuarters:

@@ -6,7 +6,7 @@ import (
 	"github.com/kvd-io/kvd/internal/share"
 )
 
-// Up to 1/negligibleDivisor of a pool's capacity counts as almost nothing.
+// Usage of up to 1/negligibleDivisor of a pool's capacity is considered negligible.
 const negligibleDivisor = 8
 
 // account identifies who gets a fair share of a pool.
@@ -16,21 +16,21 @@ type account struct {
 }
 
 // pool is the memory of a class for either small or large reservations. Budget.mu must be held for all methods except
-// capacityBeside.
+// capacityGivenState.
 type pool struct {
 	budget *Budget
 	class  Class
 	parts  int // the pool's share of its class is parts/reserveDivisor
 
 	used           int
-	byAccount      map[account]int // without zeros
+	byAccount      map[account]int // accounts with a zero balance are omitted
 	queues         []*waitQueue    // served round-robin; none is empty
 	transfers      map[*Transfer]struct{}
-	denied         Reservation // the latest one that did not fit, since the last call of Budget.closeStalled
+	denied         Reservation // the latest reservation that did not fit since Budget.closeStalled last ran
 	checkScheduled bool        // a call of Budget.closeStalled is pending
 }
 
-// waitQueue has the waiters of one account, in order of arrival.
+// waitQueue holds one account's waiters in FIFO order.
 type waitQueue struct {
 	account
 	waiters []*waiter
@@ -42,19 +42,26 @@ type waiter struct {
 }
 
 func newPool(b *Budget, class Class, parts int) pool {
-	return pool{budget: b, class: class, parts: parts, byAccount: make(map[account]int), transfers: make(map[*Transfer]struct{})}
+	return pool{
+		budget:    b,
+		class:     class,
+		parts:     parts,
+		byAccount: make(map[account]int),
+		transfers: make(map[*Transfer]struct{}),
+	}
 }
 
-func (p *pool) capacity() int { return p.capacityBeside(p.budget.large[State].used) }
+func (p *pool) capacity() int { return p.capacityGivenState(p.budget.large[State].used) }
 
-// capacityBeside returns the pool's capacity while stateBytes are charged to the class State.
-func (p *pool) capacityBeside(stateBytes int) int {
+// capacityGivenState returns the pool's capacity while stateBytes are charged to the class State.
+func (p *pool) capacityGivenState(stateBytes int) int {
 	maxState := p.budget.Limit() / 8 * classEighths[State]
 	if p.class == State {
 		return maxState
 	}
-	left := p.budget.Limit() - min(stateBytes, maxState)
-	return left / 8 * classEighths[p.class] / reserveDivisor * p.parts
+	remaining := p.budget.Limit() - min(stateBytes, maxState)
+	classCapacity := remaining / 8 * classEighths[p.class]
+	return classCapacity / reserveDivisor * p.parts
 }
 
 // charge adds n bytes, which may be negative, to an account. It does nothing for a nil pool.
@@ -140,6 +147,8 @@ func (p *pool) serveWaiters() {
 		p.charge(q.account, w.bytes)
 		close(w.granted)
 		q.waiters = q.waiters[1:]
+
+		// Move the queue to the back. Index i now refers to the next queue.
 		p.queues = slices.Delete(p.queues, i, i+1)
 		if len(q.waiters) > 0 {
 			p.queues = append(p.queues, q)

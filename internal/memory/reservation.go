@@ -9,8 +9,8 @@ import (
 const (
 	// waiterBytes is the cost of a waiting request: its goroutine, stream and contexts.
 	waiterBytes = 16 << 10
-	// A wait ends deadlineMargin before its deadline, or a tenth of the time if that is less, so that the client receives
-	// ErrOverloaded and does not time out first.
+	// A wait gives up deadlineMargin before its deadline, or a tenth of the remaining time if that is shorter, so that the
+	// client receives ErrOverloaded instead of timing out.
 	deadlineMargin = 100 * time.Millisecond
 )
 
@@ -22,14 +22,16 @@ type Reservation struct {
 }
 
 // For returns an empty reservation for a user. Each user gets a fair share: see share.WithinFairShare.
-func (c *Consumer) For(user string) Reservation { return Reservation{account: account{c, user}} }
+func (c *Consumer) For(user string) Reservation {
+	return Reservation{account: account{consumer: c, user: user}}
+}
 
 // Bytes returns the size of the reservation.
 func (r *Reservation) Bytes() int { return r.bytes }
 
 // TryResize sets the size to n bytes if that is possible without waiting, and reports whether it was. Shrinking always
 // succeeds.
-func (r *Reservation) TryResize(n int) bool { return r.resize(n, n <= r.bytes) }
+func (r *Reservation) TryResize(n int) bool { return r.resize(n, n <= r.bytes /* force */) }
 
 // TryReadAhead is like TryResize, for data that the client may not read soon. It leaves half of the pool to data that clients
 // are waiting for.
@@ -39,20 +41,22 @@ func (r *Reservation) TryReadAhead(n int) bool {
 		return r.TryResize(n)
 	}
 	p.budget.mu.Lock()
-	spare := p.used+n-r.bytes <= p.capacity()/2
+	withinHalf := p.used+n-r.bytes <= p.capacity()/2
 	p.budget.mu.Unlock()
-	return spare && r.TryResize(n)
+	return withinHalf && r.TryResize(n)
 }
 
 // ForceResize sets the size to n bytes even if that exceeds the budget. It is for memory that is allocated already.
-func (r *Reservation) ForceResize(n int) { r.resize(n, true) }
+func (r *Reservation) ForceResize(n int) { r.resize(n, true /* force */) }
 
 // Release sets the size to 0. The reservation can be used again.
-func (r *Reservation) Release() { r.resize(0, true) }
+func (r *Reservation) Release() { r.resize(0, true /* force */) }
 
 func (r *Reservation) resize(n int, force bool) bool {
-	from, to := r.consumer.poolFor(r.bytes), r.consumer.poolFor(n)
-	if n == r.bytes || (from == nil && to == nil) {
+	from := r.consumer.poolFor(r.bytes)
+	to := r.consumer.poolFor(n)
+	uncharged := from == nil && to == nil
+	if n == r.bytes || uncharged {
 		r.bytes = n
 		return true
 	}
@@ -62,14 +66,17 @@ func (r *Reservation) resize(n int, force bool) bool {
 	defer b.mu.Unlock()
 
 	from.charge(r.account, -r.bytes)
-	// A reservation that grows within its pool overtakes the waiters, because they wait for it to finish.
-	granted := force || (to.fits(r.account, n) && (from == to || !to.mustQueue(r.account)))
+	granted := force
+	if !force && to.fits(r.account, n) {
+		// A reservation that grows within its pool overtakes the waiters, because they are waiting for it to finish.
+		granted = from == to || !to.mustQueue(r.account)
+	}
 	if !granted {
 		from.charge(r.account, r.bytes)
 		if to.class == State {
 			r.consumer.usage.Rejected++
 		} else {
-			to.denied = Reservation{r.account, n}
+			to.denied = Reservation{account: r.account, bytes: n}
 			b.recordShortage(to)
 		}
 		return false
@@ -81,9 +88,9 @@ func (r *Reservation) resize(n int, force bool) bool {
 	return true
 }
 
-// Resize sets the size to n bytes, and waits for them if necessary. It releases the reservation before it waits, so that
-// growing reservations cannot deadlock: the caller must have dropped the data. It returns ErrTooLarge or ErrOverloaded, and
-// the reservation is empty then.
+// Resize sets the size to n bytes, waiting if necessary. To keep growing reservations from deadlocking, it releases the
+// reservation before it waits, so the caller must have dropped the data. On ErrTooLarge or ErrOverloaded, the reservation
+// is left empty.
 func (r *Reservation) Resize(ctx context.Context, n int) error {
 	if r.TryResize(n) {
 		return nil
@@ -108,8 +115,9 @@ func (r *Reservation) Resize(ctx context.Context, n int) error {
 	defer overhead.Release()
 
 	if deadline, ok := ctx.Deadline(); ok {
+		margin := min(time.Until(deadline)/10, deadlineMargin)
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, deadlineMargin)))
+		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-margin))
 		defer cancel()
 	}
 	return r.wait(ctx, n)
@@ -143,28 +151,28 @@ func WithDecoded(encoded, decoded int) int {
 
 // wait queues an empty reservation until it is granted n bytes.
 func (r *Reservation) wait(ctx context.Context, n int) error {
-	c := r.consumer
-	b := r.consumer.budget
+	consumer := r.consumer
+	budget := r.consumer.budget
 	p := r.consumer.poolFor(n)
 	w := &waiter{bytes: n, granted: make(chan struct{})}
 
-	b.mu.Lock()
-	c.usage.Waiting++
+	budget.mu.Lock()
+	consumer.usage.Waiting++
 	q := p.enqueue(r.account, w)
 	p.serveWaiters()
-	b.recordShortage(p)
-	b.mu.Unlock()
+	budget.recordShortage(p)
+	budget.mu.Unlock()
 
 	select {
 	case <-w.granted:
 	case <-ctx.Done():
 	}
 
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	c.usage.Waiting--
+	budget.mu.Lock()
+	defer budget.mu.Unlock()
+	consumer.usage.Waiting--
 	if p.dequeue(q, w) {
-		c.usage.Rejected++
+		consumer.usage.Rejected++
 		p.serveWaiters()
 		return ErrOverloaded
 	}
@@ -172,8 +180,8 @@ func (r *Reservation) wait(ctx context.Context, n int) error {
 	return nil
 }
 
-// Load reads a value of unknown size, and resizes r to that size. If the value does not fit, Load drops it, waits for the
-// memory, and calls read again. The caller releases r, also after an error.
+// Load reads a value of unknown size and resizes r to fit it. If the value does not fit, Load drops it, waits for the
+// memory, and calls read again. The caller must release r, even after an error.
 func Load[T any](ctx context.Context, r *Reservation, read func() (value T, bytes int, err error)) (T, error) {
 	for {
 		value, n, err := read()
@@ -181,8 +189,8 @@ func Load[T any](ctx context.Context, r *Reservation, read func() (value T, byte
 			return value, err
 		}
 		if err := r.Resize(ctx, n); err != nil {
-			var none T
-			return none, err
+			var zero T
+			return zero, err
 		}
 	}
 }

@@ -18,10 +18,12 @@ func sendQueueIdleTime(conn net.Conn) (idle time.Duration, ok bool) {
 	if err != nil {
 		return 0, false
 	}
+
 	// Control fails only if the connection is closed.
 	_ = raw.Control(func(fd uintptr) {
 		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
-			idle, ok = time.Duration(info.Last_data_sent)*time.Millisecond, info.Notsent_bytes > 0
+			idle = time.Duration(info.Last_data_sent) * time.Millisecond
+			ok = info.Notsent_bytes > 0
 		}
 	})
 	return idle, ok

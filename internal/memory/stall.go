@@ -19,9 +19,14 @@ func (t *Transfer) isStalled(now time.Duration) bool {
 	if now-t.began >= maxTransferTime {
 		return true
 	}
-	if t.receiving || now-max(t.began, time.Duration(t.conn.lastProgress.Load())) < stallTimeout {
+	if t.receiving {
 		return false
 	}
+	lastActive := max(t.began, time.Duration(t.conn.lastProgress.Load()))
+	if now-lastActive < stallTimeout {
+		return false
+	}
+
 	// A write to a slow client can block for much longer than stallTimeout, so only the kernel sees its progress.
 	if idle, ok := sendQueueIdleTime(t.conn.Conn); ok && idle < stallTimeout {
 		t.conn.lastProgress.Store(int64(now - idle))
@@ -38,7 +43,8 @@ func (b *Budget) recordShortage(p *pool) {
 	}
 }
 
-// closeStalled closes as many stalled connections as the shortage of a pool requires. It repeats while the shortage lasts.
+// closeStalled closes just enough stalled connections to relieve a pool's shortage. It reschedules itself while the
+// shortage lasts.
 func (b *Budget) closeStalled(p *pool) {
 	b.mu.Lock()
 	// The pool's capacity has grown if State has shrunk.
@@ -51,6 +57,7 @@ func (b *Budget) closeStalled(p *pool) {
 		b.recordShortage(p)
 	}
 	b.mu.Unlock()
+
 	for _, conn := range victims {
 		_ = conn.Close()
 	}
@@ -61,13 +68,16 @@ func (p *pool) isOverdrawn() bool { return len(p.transfers) > 1 && p.used > p.ca
 
 // isShort reports whether the pool lacks memory for its waiters, which need waitingBytes in total, or for a denied reservation.
 func (p *pool) isShort(waitingBytes int) bool {
-	if p.isOverdrawn() || (p.denied.bytes > 0 && !p.fits(p.denied.account, p.denied.bytes)) {
+	if p.isOverdrawn() {
+		return true
+	}
+	if p.denied.bytes > 0 && !p.fits(p.denied.account, p.denied.bytes) {
 		return true
 	}
 	return slices.ContainsFunc(p.queues, func(q *waitQueue) bool { return !p.fits(q.account, waitingBytes) })
 }
 
-// chooseVictims returns the stalled connections whose memory ends the shortage, starting with the one that holds the most.
+// chooseVictims returns the stalled connections to close in order to relieve the shortage, largest first.
 func (p *pool) chooseVictims(now time.Duration) []*Conn {
 	stalledBytes := make(map[*Conn]int)
 	for t := range p.transfers {
@@ -83,7 +93,8 @@ func (p *pool) chooseVictims(now time.Duration) []*Conn {
 		}
 	}
 
-	stalled := slices.SortedFunc(maps.Keys(stalledBytes), func(a, b *Conn) int { return cmp.Compare(stalledBytes[b], stalledBytes[a]) })
+	largestFirst := func(a, b *Conn) int { return cmp.Compare(stalledBytes[b], stalledBytes[a]) }
+	stalled := slices.SortedFunc(maps.Keys(stalledBytes), largestFirst)
 	for i, conn := range stalled {
 		if !p.isShort(waitingBytes) {
 			return stalled[:i]

@@ -2,20 +2,20 @@ package memory
 
 import "time"
 
-// Transfer is a period in which reserved memory waits for a client. A nil Transfer is valid.
+// Transfer tracks reserved memory that is pinned until a client reads or sends data. A nil Transfer is valid.
 type Transfer struct {
 	conn      *Conn
 	pool      *pool
 	receiving bool
 	began     time.Duration // see Budget.now
 	held      Reservation
-	owned     bool // held is released at the end
+	owned     bool // ending the transfer releases held
 }
 
-// BeginSend records that r cannot be released until the client reads. The caller ends the transfer, and releases r.
+// BeginSend records that r is pinned until the client reads. The caller must end the transfer and release r.
 func (c *Conn) BeginSend(r *Reservation) *Transfer { return c.begin(r, Transfer{}) }
 
-// BeginReceive is BeginSend for memory that waits for the client to send.
+// BeginReceive is like BeginSend, for memory that is pinned until the client sends.
 func (c *Conn) BeginReceive(r *Reservation) *Transfer { return c.begin(r, Transfer{receiving: true}) }
 
 // Adopt is like BeginSend, but moves the memory from r to the transfer. It is released when the transfer ends, at the latest
@@ -43,7 +43,7 @@ func (c *Conn) begin(r *Reservation, template Transfer) *Transfer {
 
 	p.budget.mu.Lock()
 	defer p.budget.mu.Unlock()
-	if c.transfers == nil {
+	if c.transfers == nil { // the connection is closed
 		t.endLocked()
 		return nil
 	}

@@ -23,22 +23,24 @@ func pauseHint(a *cli.App) string {
 	return fmt.Sprintf("pause it with `%s plan pause`", a.CommandPrefix)
 }
 
-// awaitTask shows the remaining work until a task is done. If ctx ends first, the cluster continues with the task.
-func awaitTask(ctx context.Context, a *cli.App, t clusterTask) error {
-	p := cli.NewProgress(a.Stderr)
-	defer p.Clear()
+// awaitTask shows the remaining work until the task is done. Canceling ctx stops the wait, but not the task.
+func awaitTask(ctx context.Context, a *cli.App, task clusterTask) error {
+	progress := cli.NewProgress(a.Stderr)
+	defer progress.Clear()
+
 	for {
-		left, done, err := t.poll(ctx)
+		remaining, done, err := task.poll(ctx)
 		switch {
 		case done || cli.IsErrorType[*revertedError](err):
 			return err
 		case err == nil:
-			p.Show(left)
+			progress.Show(remaining)
 		case ctx.Err() == nil:
-			p.ShowMessage("waiting: the cluster is unreachable: " + cli.OneLine(err.Error()))
+			progress.ShowMessage("waiting: the cluster is unreachable: " + cli.OneLine(err.Error()))
 		}
+
 		if waitForNextPoll(ctx) != nil {
-			return &unfinishedError{t, ctx.Err()}
+			return &unfinishedError{task: task, err: ctx.Err()}
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/duration"
 )
 
+// HealthJSON is the JSON output of 'kvctl check health'.
 type HealthJSON struct {
 	Healthy  bool     `json:"healthy"`
 	Serving  bool     `json:"serving"` // every shard has a leader
@@ -19,6 +20,7 @@ type HealthJSON struct {
 	Warnings []string `json:"warnings"` // do not make the cluster unhealthy
 }
 
+// DiskJSON is the JSON output of 'kvctl check disk'.
 type DiskJSON struct {
 	Healthy bool           `json:"healthy"`
 	Nodes   []diskNodeJSON `json:"nodes"`
@@ -41,7 +43,13 @@ type diskReplicaJSON struct {
 }
 
 func newCheck(a *cli.App) *cobra.Command {
-	const consistency, disk, healthy, ready = "consistency", "disk", "health", "ready"
+	const (
+		consistency = "consistency"
+		disk        = "disk"
+		healthy     = "health"
+		ready       = "ready"
+	)
+
 	var maxAge, wait time.Duration
 	cmd := &cobra.Command{
 		Use:   "check consistency|disk|health|ready",
@@ -69,9 +77,13 @@ func newCheck(a *cli.App) *cobra.Command {
 
 			switch args[0] {
 			case consistency:
-				return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error { return checkConsistency(ctx, a, c) })
+				return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+					return checkConsistency(ctx, a, c)
+				})
 			case disk:
-				return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error { return checkDisk(ctx, a, c) })
+				return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
+					return checkDisk(ctx, a, c)
+				})
 			case ready:
 				return checkReady(a, cmd)
 			default:
@@ -79,9 +91,13 @@ func newCheck(a *cli.App) *cobra.Command {
 					if a.Timeout > 0 {
 						wait = min(wait, a.Timeout)
 					}
-					return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error { return checkHealth(ctx, a, c, maxAge, wait) })
+					return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+						return checkHealth(ctx, a, c, maxAge, wait)
+					})
 				}
-				return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error { return checkHealth(ctx, a, c, maxAge, 0) })
+				return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
+					return checkHealth(ctx, a, c, maxAge, 0 /* wait */)
+				})
 			}
 		},
 	}
@@ -92,8 +108,8 @@ func newCheck(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// checkWaitValue explains the mistake in 'check health --wait 60s'. The value of --wait is optional, so it has to follow
-// after "=".
+// checkWaitValue explains the mistake in 'check health --wait 60s'. The value of --wait is optional, so it must be
+// attached with "=".
 func checkWaitValue(cmd *cobra.Command, args []string) error {
 	if len(args) == 2 && cmd.Flags().Changed(waitFlag) {
 		if _, err := duration.Parse(args[1]); err == nil {
@@ -108,38 +124,42 @@ const maxBackupAgeFlag = "max-backup-age"
 
 func checkHealth(ctx context.Context, a *cli.App, c *client.Client, maxAge, wait time.Duration) error {
 	check := func(ctx context.Context) (client.Health, error) { return getHealth(ctx, c, maxAge) }
-	var h client.Health
+	var health client.Health
 	var err error
 	if wait > 0 {
-		h, err = awaitHealth(ctx, a, wait, check)
+		health, err = awaitHealth(ctx, a, wait, check)
 	} else {
-		h, err = check(ctx)
+		health, err = check(ctx)
 	}
 	if err != nil {
 		return err
 	}
-	if err := printHealth(a, h, serviceWarnings(ctx, c, h)); err != nil {
+
+	if err := printHealth(a, health, serviceWarnings(ctx, c, health)); err != nil {
 		return err
 	}
-	if !h.Healthy {
-		return fmt.Errorf("%w: %s", errUnhealthy, cli.CountText(len(h.Problems), "problem"))
+	if !health.Healthy {
+		return fmt.Errorf("%w: %s", errUnhealthy, cli.CountText(len(health.Problems), "problem"))
 	}
 	return nil
 }
 
-// backupAgeTimeout bounds the wait for the ages of the backups. It is below cli.DefaultTimeout, so that 'check health' can still
-// print which nodes are down if the meta shard has no majority.
+// backupAgeTimeout bounds the query for backup ages. It is below cli.DefaultTimeout so that 'check health' can still list
+// the unreachable nodes when the meta shard has no quorum.
 const backupAgeTimeout = 2 * time.Second
 
-// getHealth returns the health of the cluster. If maxAge is not 0, older backups are a problem, and so are unknown ages.
+// getHealth returns the cluster's health. If maxAge is nonzero, it also reports backups that are older than maxAge or
+// whose age is unknown.
 func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (client.Health, error) {
-	h, err := c.Admin().Health(ctx)
+	health, err := c.Admin().Health(ctx)
 	if err != nil || maxAge == 0 {
-		return h, err
+		return health, err
 	}
-	limited, cancel := context.WithTimeout(ctx, backupAgeTimeout)
+
+	archivesCtx, cancel := context.WithTimeout(ctx, backupAgeTimeout)
 	defer cancel()
-	archives, err := c.Admin().Archives(limited)
+	archives, err := c.Admin().Archives(archivesCtx)
+
 	var old []string
 	switch {
 	case err == nil:
@@ -147,10 +167,12 @@ func getHealth(ctx context.Context, c *client.Client, maxAge time.Duration) (cli
 	case cli.IsAnyError(err, client.ErrUnavailable, context.DeadlineExceeded):
 		old = []string{"cannot determine backup age: " + err.Error()}
 	default:
-		return h, err
+		return health, err
 	}
-	h.Problems, h.Healthy = append(h.Problems, old...), h.Healthy && len(old) == 0
-	return h, nil
+
+	health.Problems = append(health.Problems, old...)
+	health.Healthy = health.Healthy && len(old) == 0
+	return health, nil
 }
 
 // maxWarningAge is how long the warning of a one-off backup is shown. It covers weekly jobs.
@@ -161,30 +183,38 @@ func serviceWarnings(ctx context.Context, c *client.Client, h client.Health) (wa
 	if !h.Serving {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, backupAgeTimeout)
 	defer cancel()
 	reports, _ := c.Admin().Archives(ctx) // h already shows an unavailable meta shard
 	for _, report := range reports {
-		if report.Warning != "" && (report.Follows || report.Age() < maxWarningAge) {
+		current := report.Follows || report.Age() < maxWarningAge
+		if report.Warning != "" && current {
 			warnings = append(warnings, cli.OneLine("warning: "+report.Archive+": "+report.Warning))
 		}
 	}
 	return warnings
 }
 
-func printHealth(a *cli.App, h client.Health, serviceWarnings []string) error {
-	warnings := append(warningsOf(h.Status), serviceWarnings...)
+func printHealth(a *cli.App, health client.Health, serviceWarnings []string) error {
+	warnings := append(warningsOf(health.Status), serviceWarnings...)
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(HealthJSON{Healthy: h.Healthy, Serving: h.Serving, Problems: append([]string{}, h.Problems...), Warnings: append([]string{}, warnings...)})
+		return a.PrintJSON(HealthJSON{
+			Healthy:  health.Healthy,
+			Serving:  health.Serving,
+			Problems: append([]string{}, health.Problems...),
+			Warnings: append([]string{}, warnings...),
+		})
 	}
-	if h.Healthy {
+
+	if health.Healthy {
 		a.PrintState(cli.State(fmt.Sprintf("healthy: %s ready, %s available",
-			cli.CountText(len(h.Status.Nodes), "node"), cli.CountText(len(h.Status.Shards), "shard"))))
+			cli.CountText(len(health.Status.Nodes), "node"), cli.CountText(len(health.Status.Shards), "shard"))))
 	}
-	for _, p := range h.Problems {
+	for _, p := range health.Problems {
 		fmt.Fprintln(a.Stdout, cli.OneLine(p))
 	}
-	if h.Serving && !h.Healthy {
+	if health.Serving && !health.Healthy {
 		fmt.Fprintln(a.Stdout, "all shards have a reachable leader")
 	}
 	for _, w := range warnings {
@@ -210,40 +240,41 @@ func checkDisk(ctx context.Context, a *cli.App, c *client.Client) error {
 
 func newDiskJSON(checks []client.DiskCheck) DiskJSON {
 	out := DiskJSON{Healthy: true, Nodes: make([]diskNodeJSON, 0, len(checks))}
-	for _, d := range checks {
-		out.Healthy = out.Healthy && d.OK()
-		n := diskNodeJSON{
-			Node:      d.Node,
-			Path:      d.Path,
-			SyncP50US: d.SyncP50.Microseconds(),
-			SyncP99US: d.SyncP99.Microseconds(),
-			Replicas:  make([]diskReplicaJSON, 0, len(d.Replicas)),
+	for _, check := range checks {
+		out.Healthy = out.Healthy && check.OK()
+		node := diskNodeJSON{
+			Node:      check.Node,
+			Path:      check.Path,
+			SyncP50US: check.SyncP50.Microseconds(),
+			SyncP99US: check.SyncP99.Microseconds(),
+			Replicas:  make([]diskReplicaJSON, 0, len(check.Replicas)),
 		}
-		if d.Err != nil {
-			n.Error = cli.OneLine(d.Err.Error())
+		if check.Err != nil {
+			node.Error = cli.OneLine(check.Err.Error())
 		}
 
-		for _, r := range d.Replicas {
-			n.Replicas = append(n.Replicas, diskReplicaJSON{
+		for _, r := range check.Replicas {
+			node.Replicas = append(node.Replicas, diskReplicaJSON{
 				Shard:   r.Shard,
 				Records: r.Records,
 				Faults:  append([]string{}, r.Faults...),
 				Path:    r.Path,
 			})
 		}
-		out.Nodes = append(out.Nodes, n)
+		out.Nodes = append(out.Nodes, node)
 	}
 	return out
 }
 
-func printDisk(a *cli.App, d DiskJSON) error {
+func printDisk(a *cli.App, disks DiskJSON) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(d)
+		return a.PrintJSON(disks)
 	}
 
 	t := a.NewTable("NODE", "SHARD", "RECORDS", "SYNC P50", "SYNC P99", "RESULT")
-	for _, n := range d.Nodes {
-		sync50, sync99 := fmt.Sprintf("%d us", n.SyncP50US), fmt.Sprintf("%d us", n.SyncP99US)
+	for _, n := range disks.Nodes {
+		sync50 := fmt.Sprintf("%d us", n.SyncP50US)
+		sync99 := fmt.Sprintf("%d us", n.SyncP99US)
 		if n.Error != "" {
 			t.AddRow(n.Node, "-", "-", "-", "-", n.Error)
 		}
@@ -259,7 +290,7 @@ func printDisk(a *cli.App, d DiskJSON) error {
 		return err
 	}
 
-	for _, n := range d.Nodes {
+	for _, n := range disks.Nodes {
 		for _, r := range n.Replicas {
 			for _, f := range r.Faults {
 				fmt.Fprintf(a.Stdout, "%s shard %d: %s\n", n.Node, r.Shard, cli.OneLine(f))
@@ -269,8 +300,8 @@ func printDisk(a *cli.App, d DiskJSON) error {
 	return nil
 }
 
-// oldBackups describes the backups that are older than maxAge. Archives that are continuously updated are checked one by
-// one. Of all others, only the newest backup counts.
+// oldBackups describes the backups that are older than maxAge. Each continuous backup is checked individually. Among
+// one-off backups, only the newest matters.
 func oldBackups(reports []client.ArchiveReport, maxAge time.Duration) (old []string) {
 	var newest *client.ArchiveReport
 	for i, report := range reports {
@@ -294,7 +325,7 @@ func oldBackups(reports []client.ArchiveReport, maxAge time.Duration) (old []str
 	return old
 }
 
-func oldBackupText(n *client.ArchiveReport) string {
+func oldBackupText(report *client.ArchiveReport) string {
 	return fmt.Sprintf("the latest backup in %s is %s old (as of %s)",
-		n.Archive, n.Age().Round(time.Second), client.TimeOf(n.Revision).UTC().Format(cli.TimeFormat))
+		report.Archive, report.Age().Round(time.Second), client.TimeOf(report.Revision).UTC().Format(cli.TimeFormat))
 }

@@ -11,15 +11,17 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
+// ConsistencyJSON is the JSON output of 'kvctl check consistency'.
 type ConsistencyJSON struct {
-	// Consistent is true if all replicas were compared and are the same.
+	// Consistent is true if all replicas were compared and are identical.
 	Consistent bool                   `json:"consistent"`
 	Shards     []shardConsistencyJSON `json:"shards"`
 }
 
 type shardConsistencyJSON struct {
-	Shard    uint32                   `json:"shard"`
-	Revision uint64                   `json:"revision"` // the revision at which the replicas were compared; 0: not compared
+	Shard uint32 `json:"shard"`
+	// Revision is the revision at which the replicas were compared, or 0 if they were not.
+	Revision uint64                   `json:"revision"`
 	Verdict  string                   `json:"verdict"`
 	Error    string                   `json:"error,omitempty"`
 	Replicas []replicaConsistencyJSON `json:"replicas"`
@@ -117,13 +119,13 @@ func hashText(hash uint64) string {
 	return fmt.Sprintf("%016x", hash)
 }
 
-func printConsistency(a *cli.App, c ConsistencyJSON) error {
+func printConsistency(a *cli.App, report ConsistencyJSON) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(c)
+		return a.PrintJSON(report)
 	}
 
 	t := a.NewTable("SHARD", "REVISION", "NODE", "KEYS", "DATA HASH", "STATE HASH", "APPLIED INDEX", "RESULT")
-	for _, s := range c.Shards {
+	for _, s := range report.Shards {
 		for _, r := range s.Replicas {
 			if r.DataHash == "" {
 				t.AddRow(s.Shard, s.Revision, r.Node, "-", "-", "-", "-", cli.State(r.Verdict))
@@ -137,7 +139,7 @@ func printConsistency(a *cli.App, c ConsistencyJSON) error {
 	}
 
 	var nonVoters []string
-	for _, s := range c.Shards {
+	for _, s := range report.Shards {
 		nonVoters = append(nonVoters, s.Copies...)
 	}
 	slices.Sort(nonVoters)
@@ -145,7 +147,7 @@ func printConsistency(a *cli.App, c ConsistencyJSON) error {
 		fmt.Fprintf(a.Stdout, "skipped non-voting replicas on %s\n", strings.Join(slices.Compact(nonVoters), " "))
 	}
 
-	for _, s := range c.Shards {
+	for _, s := range report.Shards {
 		if s.Error != "" {
 			fmt.Fprintf(a.Stdout, "shard %d: %s\n", s.Shard, s.Error)
 		}

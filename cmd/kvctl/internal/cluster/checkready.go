@@ -18,6 +18,7 @@ import (
 // readyTimeout is short, because a node responds without contacting its peers.
 const readyTimeout = time.Second
 
+// ReadyJSON is the JSON output of 'kvctl check ready'.
 type ReadyJSON struct {
 	Ready    bool     `json:"ready"`
 	Problems []string `json:"problems"`
@@ -56,6 +57,7 @@ func printReady(a *cli.App, problems []string) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(ReadyJSON{Ready: len(problems) == 0, Problems: problems})
 	}
+
 	if len(problems) == 0 {
 		problems = []string{"ready"}
 	}
@@ -67,13 +69,13 @@ func printReady(a *cli.App, problems []string) error {
 	return nil
 }
 
-// checkEndpoint returns nil if the node at an address is ready.
+// checkEndpoint returns nil if the node at addr is ready.
 func checkEndpoint(ctx context.Context, a *cli.App, addr string) error {
-	creds, done, err := a.Credentials()
+	creds, release, err := a.Credentials()
 	if err != nil {
 		return err
 	}
-	defer done()
+	defer release()
 
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(creds), grpc.WithNoProxy())
 	if err != nil {

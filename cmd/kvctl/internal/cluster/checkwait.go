@@ -17,18 +17,20 @@ const (
 	defaultWait = 10 * time.Minute
 )
 
-// awaitHealth repeats a check until the cluster is healthy, or timeout has passed, and returns the last result. Meanwhile it
-// shows the problems.
-func awaitHealth(ctx context.Context, a *cli.App, timeout time.Duration, check func(context.Context) (client.Health, error)) (h client.Health, err error) {
+// awaitHealth retries check until the cluster is healthy or the timeout expires, and returns the last result. It shows the
+// outstanding problems while it waits.
+func awaitHealth(
+	ctx context.Context, a *cli.App, timeout time.Duration, check func(context.Context) (client.Health, error),
+) (h client.Health, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	p := cli.NewProgress(a.Stderr)
-	defer p.Clear()
+	progress := cli.NewProgress(a.Stderr)
+	defer progress.Clear()
 
 	for first := true; ; first = false {
-		attempt, done := context.WithTimeout(ctx, cli.DefaultTimeout)
-		next, checkErr := check(attempt)
-		done()
+		attemptCtx, cancelAttempt := context.WithTimeout(ctx, cli.DefaultTimeout)
+		next, checkErr := check(attemptCtx)
+		cancelAttempt()
 
 		// A check that was cut short is less accurate than the previous one. gRPC can see the deadline before ctx reports it.
 		deadline, _ := ctx.Deadline()
@@ -37,17 +39,20 @@ func awaitHealth(ctx context.Context, a *cli.App, timeout time.Duration, check f
 		}
 
 		timedOut := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
+		retryable := timedOut && !secure.IsPermanent(err) && !errors.Is(err, client.ErrMixedClusters)
 		switch {
-		case err == nil && h.Healthy, err != nil && (!timedOut || secure.IsPermanent(err) || errors.Is(err, client.ErrMixedClusters)):
+		case err == nil && h.Healthy:
+			return h, nil
+		case err != nil && !retryable:
 			return h, err
 		case err != nil:
-			p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
+			progress.ShowMessage("waiting: " + cli.OneLine(err.Error()))
 		default:
 			lines := make([]cli.ProgressLine, len(h.Problems))
 			for i, problem := range h.Problems {
 				lines[i] = cli.ProgressLine{Text: "waiting: " + cli.OneLine(problem), State: problem}
 			}
-			p.Show(lines)
+			progress.Show(lines)
 		}
 
 		if waitForNextPoll(ctx) != nil {

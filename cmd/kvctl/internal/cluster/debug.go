@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// zipTimeout bounds the collection by default. After that, the archive is written with what was collected.
+// zipTimeout is the default time limit for collecting data. When it expires, a partial archive is written.
 const zipTimeout = 2 * time.Minute
 
 func newDebug(a *cli.App) *cobra.Command {
@@ -76,9 +76,11 @@ func debugZip(ctx context.Context, a *cli.App, name string, m *client.Map) error
 	if len(unreachable) > 0 {
 		text += "; unreachable: " + strings.Join(unreachable, " ")
 	}
-	return a.PrintRow(struct {
+
+	result := struct {
 		File   string   `json:"file"`
 		Bytes  int64    `json:"bytes"`
 		Silent []string `json:"silent_nodes"`
-	}{name, size, unreachable}, []string{"FILE", "BYTES", "NODES"}, []any{name, size, nodes}, text)
+	}{name, size, unreachable}
+	return a.PrintRow(result, []string{"FILE", "BYTES", "NODES"}, []any{name, size, nodes}, text)
 }

@@ -17,9 +17,11 @@ import (
 )
 
 // reportCommands are the kvctl commands whose output goes into the archive. Only plan can print keys: see hideKeys.
-var reportCommands = []string{"version", "status", "ring", "check health", "node list", "shard list", "plan", "policy", "upgrade status"}
+var reportCommands = []string{
+	"version", "status", "ring", "check health", "node list", "shard list", "plan", "policy", "upgrade status",
+}
 
-// nodePages are read from each node's HTTP port. If the first one fails, the node counts as unreachable.
+// nodePages are fetched from each node's HTTP port. If the first one fails, the node is considered unreachable.
 var nodePages = []struct{ file, path string }{
 	{"version.json", "/version"},
 	{"live.txt", "/livez"},
@@ -53,27 +55,27 @@ func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) 
 		return nil, err
 	}
 	defer pages.Close()
-	z := &debugArchive{zip: zip.NewWriter(w), nodePages: pages}
+	archive := &debugArchive{zip: zip.NewWriter(w), nodePages: pages}
 
-	steps := cli.NewProgress(a.Stderr)
-	defer steps.Clear()
-	step := func(source string) {
+	progress := cli.NewProgress(a.Stderr)
+	defer progress.Clear()
+	showSource := func(source string) {
 		if cli.IsTerminal(a.Stderr) {
-			steps.ShowMessage("collecting from " + source)
+			progress.ShowMessage("collecting from " + source)
 		}
 	}
 
-	step("the cluster")
+	showSource("the cluster")
 	for _, command := range reportCommands {
-		if err := addCommandOutput(ctx, a, z, command); err != nil {
+		if err := addCommandOutput(ctx, a, archive, command); err != nil {
 			return nil, err
 		}
 	}
 
 	unreachable = []string{}
 	for i, n := range m.Nodes {
-		step(fmt.Sprintf("node %s (%d of %d)", n.ID, i+1, len(m.Nodes)))
-		reachable, err := z.addNode(ctx, n)
+		showSource(fmt.Sprintf("node %s (%d of %d)", n.ID, i+1, len(m.Nodes)))
+		reachable, err := archive.addNode(ctx, n)
 		if err != nil {
 			return nil, err
 		}
@@ -81,25 +83,27 @@ func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) 
 			unreachable = append(unreachable, n.ID)
 		}
 	}
-	if errors.Is(ctx.Err(), context.Canceled) { // after a timeout, the archive keeps what was read until then
+	// Cancellation aborts the archive, but a timeout keeps what has been collected so far.
+	if errors.Is(ctx.Err(), context.Canceled) {
 		return nil, ctx.Err()
 	}
 
 	text := debugReadme
-	if len(z.missing) > 0 {
-		text += "\nMissing:\n" + strings.Join(z.missing, "")
+	if len(archive.missing) > 0 {
+		text += "\nMissing:\n" + strings.Join(archive.missing, "")
 	}
-	if err := z.add("README.txt", []byte(text)); err != nil {
+	if err := archive.add("README.txt", []byte(text)); err != nil {
 		return nil, err
 	}
-	return unreachable, z.zip.Close()
+	return unreachable, archive.zip.Close()
 }
 
 func (z *debugArchive) add(name string, content []byte) error {
 	w, err := z.zip.CreateHeader(&zip.FileHeader{Name: name, Method: zip.Deflate, Modified: time.Now()})
-	if err == nil {
-		_, err = w.Write(content)
+	if err != nil {
+		return err
 	}
+	_, err = w.Write(content)
 	return err
 }
 
@@ -111,29 +115,32 @@ func (z *debugArchive) addMissing(item, reason string) {
 func addCommandOutput(ctx context.Context, a *cli.App, z *debugArchive, command string) error {
 	name := "cluster/" + strings.ReplaceAll(command, " ", "-") + ".json"
 	args := append(strings.Fields(command), "-o", cli.OutputJSON, "--timeout", pageTimeout.String())
-	var out, failure bytes.Buffer
-	if a.Program.Run(ctx, args, nil, &out, &failure, a.SubprocessEnv("KVD_")) != cli.ExitOK {
-		z.addMissing(name, failure.String())
+	var stdout, stderr bytes.Buffer
+	exitStatus := a.Program.Run(ctx, args, nil /* stdin */, &stdout, &stderr, a.SubprocessEnv("KVD_"))
+	if exitStatus != cli.ExitOK {
+		z.addMissing(name, stderr.String())
 	}
-	content := out.Bytes()
+
+	content := stdout.Bytes()
 	if command == "plan" {
 		content = hideKeys(content)
 	}
 	return z.add(name, content)
 }
 
-// hideKeys removes the reasons why shards stay too busy from the output of 'kvctl plan', because they contain keys.
+// hideKeys redacts the output of 'kvctl plan', whose explanations of overloaded shards contain keys.
 func hideKeys(plan []byte) []byte {
 	var p view.Plan
 	if json.Unmarshal(plan, &p) != nil {
-		return nil // the command has failed
+		return nil // the command failed
 	}
+
 	for i := range p.Open {
 		if m := &p.Open[i]; m.Slots > 0 && m.ToShard == 0 {
 			m.Why = "a single key or {tag} accounts for most of its load"
 		}
 	}
-	hidden, _ := json.MarshalIndent(p, "", "  ") // it was JSON before
+	hidden, _ := json.MarshalIndent(p, "", "  ") // cannot fail: p was decoded from JSON
 	return append(hidden, '\n')
 }
 
@@ -150,6 +157,7 @@ func (z *debugArchive) addNode(ctx context.Context, n client.MapNode) (reachable
 			z.addMissing(name, err.Error())
 			continue
 		}
+
 		if err := z.add(name, content); err != nil {
 			return true, err
 		}

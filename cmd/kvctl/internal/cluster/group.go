@@ -1,4 +1,4 @@
-// Package cluster has the kvctl commands that inspect and operate a cluster and its gateways.
+// Package cluster implements the kvctl commands that inspect and operate a cluster and its gateways.
 package cluster
 
 import (
@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// Group has the commands of this package.
+// Group lists the commands in this package.
 var Group = cli.Group{
 	Title: "Cluster Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
@@ -23,16 +23,21 @@ var Group = cli.Group{
 	Outcomes: outcomes,
 }
 
-// outcomes has the exit status and advice for the errors of these commands.
+// outcomes maps the errors of these commands to an exit status and advice.
 var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*unfinishedError], Advice: "track progress with %s", AdviceArg: unfinishedHints},
 	{Matches: cli.IsErrorType[*revertedError], Advice: "see '%s'", AdviceArg: revertedCommand},
 	{Matches: cli.MatchesAny(errNoPlan), Status: cli.ExitNotFound, Advice: "see 'kvctl check health'"},
 	{Matches: cli.MatchesAny(errUnhealthy), Advice: "check 'kvctl status' and the logs of the nodes listed above"},
-	{Matches: cli.MatchesAny(errDifferent), Advice: "repair one node at a time: see 'Replicas differ' in docs/operations/troubleshooting.md"},
+	{
+		Matches: cli.MatchesAny(errDifferent),
+		Advice:  "repair one node at a time: see 'Replicas differ' in docs/operations/troubleshooting.md",
+	},
 	{Matches: cli.MatchesAny(errNotCompared), Advice: "check 'kvctl status' and retry once all nodes are ready"},
-	{Matches: cli.MatchesAny(errCountersTooLow),
-		Advice: "retry with a higher --max-replay; if an ACL without ADMIN denies the writes, delete that znode from the destination first"},
+	{
+		Matches: cli.MatchesAny(errCountersTooLow),
+		Advice:  "retry with a higher --max-replay; if an ACL without ADMIN denies the writes, delete that znode from the destination first",
+	},
 	{Matches: cli.MatchesAny(zk.ErrNoAuth, zk.ErrAuthFailed), Advice: "provide credentials with --from-logins and --to-logins"},
 }
 

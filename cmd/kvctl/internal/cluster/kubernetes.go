@@ -34,8 +34,9 @@ func newKubernetes(a *cli.App) *cobra.Command {
 // statefulSet observes pods through DNS and their readiness probes, which need no credentials.
 type statefulSet struct {
 	service string
-	lookup  func(ctx context.Context, host string) ([]string, error) // no addresses and no error if the name does not exist
-	probe   func(ctx context.Context, host string) error
+	// lookup resolves host. It returns no addresses and no error if the name does not exist.
+	lookup func(ctx context.Context, host string) ([]string, error)
+	probe  func(ctx context.Context, host string) error
 }
 
 func newStatefulSet(service string) (statefulSet, error) {
@@ -52,7 +53,8 @@ func (s statefulSet) pod(ordinal int) string {
 
 // ordinal returns the number of a node's pod. ok is false if the node runs outside the StatefulSet.
 func (s statefulSet) ordinal(node string) (ordinal int, ok bool) {
-	ordinal, err := strconv.Atoi(node[strings.LastIndex(node, "-")+1:])
+	suffix := node[strings.LastIndex(node, "-")+1:]
+	ordinal, err := strconv.Atoi(suffix)
 	return ordinal, err == nil && s.pod(ordinal) == node
 }
 
@@ -171,7 +173,9 @@ func checkQuorumsWithout(node string, clusterMap *client.Map, nodes []client.Nod
 
 		ready := 0
 		for _, other := range nodes {
-			if other.ID != node && other.Alive && other.NotReady == "" && slices.Contains(shard.Replicas, other.ID) {
+			isOtherVoter := other.ID != node && slices.Contains(shard.Replicas, other.ID)
+			isReady := other.Alive && other.NotReady == ""
+			if isOtherVoter && isReady {
 				ready++
 			}
 		}
@@ -190,7 +194,9 @@ func newKubernetesFinalize(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-				return awaitCondition(ctx, a, func(ctx context.Context) error { return finalizeIfRolledOut(ctx, c.Admin()) })
+				return awaitCondition(ctx, a, func(ctx context.Context) error {
+					return finalizeIfRolledOut(ctx, c.Admin())
+				})
 			})
 		},
 	}

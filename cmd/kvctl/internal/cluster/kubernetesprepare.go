@@ -63,7 +63,8 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&r.requireReady, "require-ready", false, "fail if a rolling update would stop a pod while another is not ready")
+	cmd.Flags().BoolVar(&r.requireReady, "require-ready", false,
+		"fail if a rolling update would stop a pod while another is not ready")
 	return cmd
 }
 
@@ -75,7 +76,9 @@ func (r *rollout) prepare(ctx context.Context) error {
 			return r.prepareWithoutCluster(ctx, err)
 		}
 		// An operator can set the same policy as startDecommission, so it cannot be reset automatically.
-		if policy := members.Policy; policy.Paused && policy.Replicas > 0 && policy.Replicas < defaultReplicationFactor {
+		policy := members.Policy
+		factorLowered := policy.Replicas > 0 && policy.Replicas < defaultReplicationFactor
+		if policy.Paused && factorLowered {
 			return fmt.Errorf("replica placement is paused with a replication factor of %d, as after an interrupted scale-down: %s "+
 				"(only the latter to keep that factor)", policy.Replicas, resetPolicyHint)
 		}
@@ -94,8 +97,11 @@ func (r *rollout) prepare(ctx context.Context) error {
 		if err := r.awaitReady(ctx, staying); err != nil {
 			return err
 		}
-		if err := r.readmitAllExcept(ctx, staying); err != nil || len(surplus) == 0 {
+		if err := r.readmitAllExcept(ctx, staying); err != nil {
 			return err
+		}
+		if len(surplus) == 0 {
+			return nil
 		}
 		if err := r.startDecommission(ctx, members, surplus); err != nil {
 			return err
@@ -173,7 +179,7 @@ func (r *rollout) readmitAllExcept(ctx context.Context, staying []int) error {
 			continue
 		}
 		// The cluster rejects a name that it has never seen. Such a pod joins by itself.
-		_, err := r.client.Admin().SetNodeState(ctx, client.NodeActive, false, r.pod(ordinal))
+		_, err := r.client.Admin().SetNodeState(ctx, client.NodeActive, false /* dryRun */, r.pod(ordinal))
 		if err != nil && !errors.Is(err, client.ErrRefused) {
 			return err
 		}
@@ -189,18 +195,21 @@ func (r *rollout) readmitAllExcept(ctx context.Context, staying []int) error {
 func (r *rollout) startDecommission(ctx context.Context, members client.Members, nodes []string) (err error) {
 	admin := r.client.Admin()
 	remaining := len(members.Nodes) - len(nodes)
-	if members.Policy.Replicas == 0 && remaining < defaultReplicationFactor && remaining >= r.replicas {
+	belowDefaultFactor := members.Policy.Replicas == 0 && remaining < defaultReplicationFactor
+	if belowDefaultFactor && remaining >= r.replicas {
 		defer func() {
 			reset := client.PolicyChange{Replicas: new(0), Paused: &members.Policy.Paused}
-			if _, _, resetErr := admin.SetPolicy(context.WithoutCancel(ctx), reset, false); resetErr != nil {
+			if _, _, resetErr := admin.SetPolicy(context.WithoutCancel(ctx), reset, false /* dryRun */); resetErr != nil {
 				err = errors.Join(err, fmt.Errorf("restore the replication factor (%s): %w", resetPolicyHint, resetErr))
 			}
 		}()
-		if _, _, err := admin.SetPolicy(ctx, client.PolicyChange{Replicas: &remaining, Paused: new(true)}, false); err != nil {
+
+		lower := client.PolicyChange{Replicas: &remaining, Paused: new(true)}
+		if _, _, err := admin.SetPolicy(ctx, lower, false /* dryRun */); err != nil {
 			return err
 		}
 	}
 
-	_, err = admin.SetNodeState(ctx, client.NodeDecommissioned, false, nodes...)
+	_, err = admin.SetNodeState(ctx, client.NodeDecommissioned, false /* dryRun */, nodes...)
 	return err
 }

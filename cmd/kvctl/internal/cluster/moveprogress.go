@@ -13,14 +13,20 @@ import (
 // pollInterval is how often a waiting command polls the cluster for progress.
 const pollInterval = 500 * time.Millisecond
 
-// moveLines returns the lines for moves.
+// moveLines returns the progress lines for the pending moves.
 func moveLines(open []client.Move) []cli.ProgressLine {
 	var lines []cli.ProgressLine
 	for _, m := range mergeWaitingMoves(open) {
-		l := cli.ProgressLine{Text: moveText(m), State: moveRoute(m) + m.Doing + m.Why, DoneText: moveDoneText(m)}
-		l.Subject = shardText(m.Shard)
+		l := cli.ProgressLine{
+			Text:     moveText(m),
+			State:    moveRoute(m) + m.Doing + m.Why,
+			DoneText: moveDoneText(m),
+			Subject:  shardText(m.Shard),
+		}
+
 		// During an election, the plan has only a placeholder for the shard.
-		l.Unknown = m.From == "" && m.To == "" && m.ToShard == 0 && m.Slots == 0 && m.Of == 0
+		noRoute := m.From == "" && m.To == "" && m.ToShard == 0
+		l.Unknown = noRoute && m.Slots == 0 && m.Of == 0
 		if m.ToShard == severalShards || l.Unknown {
 			l.DoneText = ""
 		}
@@ -29,7 +35,9 @@ func moveLines(open []client.Move) []cli.ProgressLine {
 		}
 		lines = append(lines, l)
 	}
-	for _, m := range slotMoves(open) { // moves that were merged into another line are still running
+
+	// Moves that were merged into another line are still running.
+	for _, m := range slotMoves(open) {
 		lines = append(lines, cli.ProgressLine{DoneText: moveDoneText(m)})
 	}
 	return lines
@@ -39,10 +47,11 @@ func moveDoneText(m client.Move) string {
 	if m.ToShard != 0 {
 		return moveRoute(m) + "  done"
 	}
-	return shardText(m.Shard) + "  " + cmp.Or(m.From, m.To) + "  done" // without the new node, which may change during the move
+	// Prefer the source node, because the destination may change during the move.
+	return shardText(m.Shard) + "  " + cmp.Or(m.From, m.To) + "  done"
 }
 
-// unreachableLines returns the lines for unreachable nodes.
+// unreachableLines returns a progress line for each unreachable node.
 func unreachableLines(nodes []client.Member) []cli.ProgressLine {
 	lines := make([]cli.ProgressLine, len(nodes))
 	for i, n := range nodes {
@@ -51,5 +60,5 @@ func unreachableLines(nodes []client.Member) []cli.ProgressLine {
 	return lines
 }
 
-// waitForNextPoll waits for pollInterval, or returns the error of ctx if that ends first.
+// waitForNextPoll sleeps for pollInterval. It returns an error if ctx is done first.
 func waitForNextPoll(ctx context.Context) error { return notify.Pause(ctx, pollInterval) }

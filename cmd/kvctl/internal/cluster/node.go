@@ -70,7 +70,11 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 		if n.DataReplicas < n.WantedDataReplicas {
 			replicas = fmt.Sprintf("%d of %d", n.DataReplicas, n.WantedDataReplicas)
 		}
-		cells := []any{n.ID, cli.StateOf(n.State), cli.OrDash(n.Zone), replicas, n.LedDataShards, cli.BytesText(n.Bytes), lastHeardText(member.Heard)}
+
+		cells := []any{
+			n.ID, cli.StateOf(n.State), cli.OrDash(n.Zone), replicas, n.LedDataShards,
+			cli.BytesText(n.Bytes), lastHeardText(member.Heard),
+		}
 		if n.Note != "" {
 			cells = append(cells, cli.OneLine(n.Note))
 		}
@@ -79,11 +83,11 @@ func printMembers(a *cli.App, nodes []client.Member) error {
 	return t.Flush()
 }
 
-// maxJustHeard is the maximum time since the last message of a node that counts as just heard: idle nodes send seldom.
-const maxJustHeard = 2 * time.Second
+// justSeenThreshold is how old a node's last message can be and still show as "now". Idle nodes send messages infrequently.
+const justSeenThreshold = 2 * time.Second
 
 func lastHeardText(d time.Duration) string {
-	if d < maxJustHeard {
+	if d < justSeenThreshold {
 		return "now"
 	}
 	return cli.ShortDurationText(d) + " ago"

@@ -247,7 +247,7 @@ func TestPlanNamesUnreachableNodes(t *testing.T) {
 			interrupt()
 		}
 	})
-	if status, out, _ := f.kvctl(ctx, "plan", "--watch"); status != cli.ExitOK || out != line+"n3 is reachable again\n"+nothingOpen+"\n" {
+	if status, out, _ := f.kvctl(ctx, "plan", "--watch"); status != cli.ExitOK || out != line+"n3 is reachable again\n"+noPendingMoves+"\n" {
 		t.Errorf("--watch: status %d, it prints\n%s", status, out)
 	}
 }

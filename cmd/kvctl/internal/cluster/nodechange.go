@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/suggest"
 )
 
-// nodeChange has the flags and texts of a command that drains, removes or keeps nodes.
+// nodeChange holds the flags and messages of a command that drains, removes or keeps nodes.
 type nodeChange struct {
 	change client.NodeState
 	nodes  []string
@@ -27,28 +27,35 @@ type nodeChange struct {
 	// Without isDone, the change takes effect immediately.
 	runningState string
 	isDone       func(client.Member) bool
-	// runningText and finishedText describe the change, and statusHint is how to see its progress.
-	runningText, finishedText, statusHint string
+
+	runningText  string // printed if the change is still in progress
+	finishedText string // printed once it is complete
+	statusHint   string // how to track its progress
 }
 
-// newNodeChange completes a command that changes nodes.
-func newNodeChange(a *cli.App, w nodeChange, cmd *cobra.Command) *cobra.Command {
+// newNodeChange adds the shared arguments, flags and implementation to cmd, and returns cmd.
+func newNodeChange(a *cli.App, req nodeChange, cmd *cobra.Command) *cobra.Command {
 	cmd.Args = cli.UsageArgs(cobra.MinimumNArgs(1))
 	cmd.ValidArgsFunction = completeNodes(a)
 	cmd.RunE = func(cmd *cobra.Command, nodes []string) error {
-		w.nodes = nodes
-		if w.dryRun && w.wait {
+		req.nodes = nodes
+		if req.dryRun && req.wait {
 			return cli.Usagef("--wait and --dry-run are mutually exclusive")
 		}
+
 		timeout := cli.DefaultTimeout
-		if w.wait {
+		if req.wait {
 			timeout = 0
 		}
-		return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error { return changeNodes(ctx, a, c, w) })
+		return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
+			return changeNodes(ctx, a, c, req)
+		})
 	}
-	cmd.Flags().BoolVar(&w.dryRun, "dry-run", false, "preview the changes without applying them")
-	if w.isDone != nil {
-		cmd.Flags().BoolVar(&w.wait, "wait", false, "wait for completion; if interrupted, the operation continues in the background")
+
+	cmd.Flags().BoolVar(&req.dryRun, "dry-run", false, "preview the changes without applying them")
+	if req.isDone != nil {
+		cmd.Flags().BoolVar(&req.wait, "wait", false,
+			"wait for completion; if interrupted, the operation continues in the background")
 	}
 	return cmd
 }
@@ -95,7 +102,8 @@ func newNodeRemove(a *cli.App) *cobra.Command {
 }
 
 func newNodeKeep(a *cli.App) *cobra.Command {
-	return newNodeChange(a, nodeChange{change: client.NodeActive, finishedText: "allowed to remain in or join the cluster"}, &cobra.Command{
+	keep := nodeChange{change: client.NodeActive, finishedText: "allowed to remain in or join the cluster"}
+	return newNodeChange(a, keep, &cobra.Command{
 		Use:     "keep ID...",
 		Aliases: []string{"uncordon", "recommission"},
 		Short:   "Cancel a drain or removal, or admit a node",
@@ -106,37 +114,37 @@ func newNodeKeep(a *cli.App) *cobra.Command {
 	})
 }
 
-// changeNodes requests a change of nodes, and with --wait waits until it is done.
-func changeNodes(ctx context.Context, a *cli.App, c *client.Client, w nodeChange) error {
-	moves, err := c.Admin().SetNodeState(ctx, w.change, w.dryRun, w.nodes...)
+// changeNodes requests the state change. With --wait, it blocks until the change is complete.
+func changeNodes(ctx context.Context, a *cli.App, c *client.Client, req nodeChange) error {
+	moves, err := c.Admin().SetNodeState(ctx, req.change, req.dryRun, req.nodes...)
 	if errors.Is(err, client.ErrRefused) {
-		return suggestNodes(ctx, c, w.nodes, err)
+		return suggestNodes(ctx, c, req.nodes, err)
 	}
 	if err != nil {
 		return err
 	}
 
 	moves = withoutProgress(moves)
-	names := strings.Join(w.nodes, " ")
-	summary := names + ": " + w.finishedText
+	names := strings.Join(req.nodes, " ")
+	summary := names + ": " + req.finishedText
 	switch {
-	case w.dryRun:
+	case req.dryRun:
 		summary = "dry run: nothing was changed"
-	case w.wait:
-		if err := awaitTask(ctx, a, newNodeTask(a, c, w)); err != nil {
+	case req.wait:
+		if err := awaitTask(ctx, a, newNodeTask(a, c, req)); err != nil {
 			return err
 		}
 		moves = nil
-	case w.isDone != nil:
+	case req.isDone != nil:
 		summary = fmt.Sprintf("%s: %s. Track progress with %s, or cancel with `%s`",
-			names, w.runningText, w.statusHint, shell.Command(a.CommandPrefix+" node keep", w.nodes...))
+			names, req.runningText, req.statusHint, shell.Command(a.CommandPrefix+" node keep", req.nodes...))
 	}
 
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Nodes []string    `json:"nodes"`
 			Open  []view.Move `json:"open"`
-		}{w.nodes, view.NewMoves(moves)})
+		}{req.nodes, view.NewMoves(moves)})
 	}
 	if err := printMoves(a, moves); err != nil {
 		return err
@@ -145,8 +153,8 @@ func changeNodes(ctx context.Context, a *cli.App, c *client.Client, w nodeChange
 	return err
 }
 
-// withoutProgress removes the current step from moves that have just been requested, which would be meaningless. Reasons to
-// wait are kept.
+// withoutProgress clears the current step of newly requested moves, where it would be meaningless. Moves that are waiting
+// keep their step and reason.
 func withoutProgress(work []client.Move) []client.Move {
 	for i := range work {
 		if work[i].Why == "" {
@@ -157,12 +165,12 @@ func withoutProgress(work []client.Move) []client.Move {
 }
 
 // newNodeTask returns the task that is done when the change is complete for all nodes.
-func newNodeTask(a *cli.App, c *client.Client, w nodeChange) clusterTask {
-	names := strings.Join(w.nodes, " ")
+func newNodeTask(a *cli.App, c *client.Client, req nodeChange) clusterTask {
+	names := strings.Join(req.nodes, " ")
 	return clusterTask{
 		subject:    names,
-		statusHint: w.statusHint,
-		cancelHint: fmt.Sprintf("cancel it with `%s`", shell.Command(a.CommandPrefix+" node keep", w.nodes...)),
+		statusHint: req.statusHint,
+		cancelHint: fmt.Sprintf("cancel it with `%s`", shell.Command(a.CommandPrefix+" node keep", req.nodes...)),
 		poll: func(ctx context.Context) ([]cli.ProgressLine, bool, error) {
 			members, err := c.Admin().Members(ctx)
 			if err != nil {
@@ -173,11 +181,12 @@ func newNodeTask(a *cli.App, c *client.Client, w nodeChange) clusterTask {
 				return nil, false, err
 			}
 
-			pending, err := w.isPending(members.Nodes)
-			if w.change == client.NodeDrained {
-				return w.leaderLines(m), !pending && err == nil, err
+			pending, err := req.isPending(members.Nodes)
+			done := !pending && err == nil
+			if req.change == client.NodeDrained {
+				return req.leaderLines(m), done, err
 			}
-			return moveLines(w.blockingMoves(members.Open, m)), !pending && err == nil, err
+			return moveLines(req.blockingMoves(members.Open, m)), done, err
 		},
 	}
 }
@@ -196,27 +205,31 @@ func (w *nodeChange) leaderLines(m *client.Map) (lines []cli.ProgressLine) {
 // blockingMoves returns the moves that take replicas away from the nodes, and those that have to finish before them in the
 // same shards.
 func (w *nodeChange) blockingMoves(open []client.Move, m *client.Map) []client.Move {
+	isAffected := func(node string) bool { return slices.Contains(w.nodes, node) }
 	hosted := make(map[uint32]bool) // shards with a replica on the nodes
 	for _, s := range m.Shards {
-		hosted[s.ID] = slices.ContainsFunc(append(s.Copies, s.Replicas...), func(node string) bool { return slices.Contains(w.nodes, node) })
+		hosted[s.ID] = slices.ContainsFunc(append(s.Copies, s.Replicas...), isAffected)
 	}
-	return slices.DeleteFunc(open, func(m client.Move) bool {
-		return !slices.Contains(w.nodes, m.From) && (m.From != "" || m.Slots > 0 || !hosted[m.Shard])
+
+	return slices.DeleteFunc(open, func(move client.Move) bool {
+		mustFinishFirst := move.From == "" && move.Slots <= 0 && hosted[move.Shard]
+		return !isAffected(move.From) && !mustFinishFirst
 	})
 }
 
-// isPending reports whether the change is still incomplete for a node.
-func (w *nodeChange) isPending(nodes []client.Member) (open bool, err error) {
+// isPending reports whether the change is still incomplete on any of its nodes.
+func (w *nodeChange) isPending(nodes []client.Member) (pending bool, err error) {
 	for _, n := range nodes {
 		switch {
 		case !slices.Contains(w.nodes, n.ID):
 		case n.State != w.runningState && n.State != view.StateUnreachable:
-			return false, &revertedError{fmt.Sprintf("node %s is %s", n.ID, cli.StateOf(n.State)), "kvctl node list"}
+			state := fmt.Sprintf("node %s is %s", n.ID, cli.StateOf(n.State))
+			return false, &revertedError{state: state, command: "kvctl node list"}
 		case !w.isDone(n):
-			open = true
+			pending = true
 		}
 	}
-	return open, nil
+	return pending, nil
 }
 
 // suggestNodes adds a suggestion to a rejection if one of names is not a known node.
@@ -242,7 +255,7 @@ func suggestNodes(ctx context.Context, c *client.Client, names []string, rejecti
 	return rejection
 }
 
-// completeNodes returns a function that completes all arguments, the ids of nodes.
+// completeNodes returns a shell completion function for node IDs. It omits IDs that are already on the command line.
 func completeNodes(a *cli.App) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		return a.CompleteNames(cmd, start, func(ctx context.Context, c *client.Client) (names []string, err error) {

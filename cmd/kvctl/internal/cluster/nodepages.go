@@ -24,19 +24,21 @@ const (
 
 var errNoCA = errors.New("the node's HTTP port requires TLS: pass --ca FILE or --tls-dir DIR")
 
-// pageReader reads pages from the HTTP ports of nodes, with the credentials of kvctl.
+// pageReader fetches pages from the nodes' HTTP ports using kvctl's credentials.
 type pageReader struct {
-	http   *http.Client
-	source *secure.Source // nil: no CA was given, so only ports without TLS can be read
+	http *http.Client
+	// source is nil if no CA was given, in which case only plaintext ports can be read.
+	source *secure.Source
 	token  string
 }
 
-// openPages returns a pageReader, which has to be closed.
+// openPages returns a pageReader. The caller must close it.
 func openPages(a *cli.App) (*pageReader, error) {
 	token, err := a.ReadToken()
 	if err != nil {
 		return nil, err
 	}
+
 	p := &pageReader{token: token}
 	if dir := a.TLSDir + a.CA; dir != "" {
 		p.source, err = secure.Open(secure.Config{Read: secure.DirReader(dir)})
@@ -44,9 +46,11 @@ func openPages(a *cli.App) (*pageReader, error) {
 			return nil, &cli.TargetError{Err: err}
 		}
 	}
+
 	dialer := &net.Dialer{Timeout: dialTimeout}
 	p.http = &http.Client{
-		Transport:     &http.Transport{DialContext: dialer.DialContext, DialTLSContext: p.dialTLS}, // without a proxy
+		// Unlike the default transport, this one ignores proxy settings.
+		Transport:     &http.Transport{DialContext: dialer.DialContext, DialTLSContext: p.dialTLS},
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		Timeout:       pageTimeout,
 	}
@@ -58,6 +62,7 @@ func (p *pageReader) dialTLS(ctx context.Context, network, addr string) (net.Con
 	if err != nil {
 		return nil, err
 	}
+
 	host, _, _ := net.SplitHostPort(addr) // valid, because the dial succeeded
 	cfg := p.source.ConfigToServer(host)
 	cfg.NextProtos = []string{secure.ProtoHTTP1}
@@ -72,7 +77,7 @@ func (p *pageReader) Close() {
 	}
 }
 
-// page returns a page of a node. Status 503 is accepted, because it comes with the reason why a node is not ready.
+// page fetches path from a node. It accepts status 503, whose body explains why the node is not ready.
 func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([]byte, error) {
 	scheme := "http"
 	if n.TLS {
@@ -86,7 +91,9 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 	if err != nil {
 		return nil, err
 	}
-	if p.token != "" && (n.TLS || secure.IsLoopback(n.HTTPAddr)) { // never send the token in plaintext over a network
+	// Never send the token in plaintext over a network.
+	confidential := n.TLS || secure.IsLoopback(n.HTTPAddr)
+	if p.token != "" && confidential {
 		req.Header.Set("Authorization", "Bearer "+p.token)
 	}
 

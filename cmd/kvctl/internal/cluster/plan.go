@@ -40,12 +40,16 @@ func newPlan(a *cli.App) *cobra.Command {
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if !watch {
-			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error { return printPlan(ctx, a, c) })
+			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
+				return printPlan(ctx, a, c)
+			})
 		}
 		if a.Output == cli.OutputTable {
 			return cli.Usagef("--watch does not support table output: use -o text or json")
 		}
-		return a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) error { return watchPlan(ctx, a, c) })
+		return a.WithClient(cmd, 0 /* timeout */, func(ctx context.Context, c *client.Client) error {
+			return watchPlan(ctx, a, c)
+		})
 	}
 
 	cmd.Flags().BoolVar(&watch, "watch", false, "stream updates until interrupted (one object per line with -o json)")
@@ -62,7 +66,7 @@ func newPlanPause(a *cli.App) *cobra.Command {
 		Example: "  kvctl plan pause",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return pausePlan(a, cmd, true, "paused: no new moves until 'kvctl plan resume'")
+			return pausePlan(a, cmd, true /* paused */, "paused: no new moves until 'kvctl plan resume'")
 		},
 	}
 }
@@ -75,14 +79,14 @@ func newPlanResume(a *cli.App) *cobra.Command {
 		Example: "  kvctl plan resume",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return pausePlan(a, cmd, false, "resumed: track progress with 'kvctl plan'")
+			return pausePlan(a, cmd, false /* paused */, "resumed: track progress with 'kvctl plan'")
 		},
 	}
 }
 
 func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, summary string) error {
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-		policy, _, err := c.Admin().SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false)
+		policy, _, err := c.Admin().SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false /* dryRun */)
 		if err != nil {
 			return err
 		}
@@ -90,32 +94,34 @@ func pausePlan(a *cli.App, cmd *cobra.Command, paused bool, summary string) erro
 	})
 }
 
-const nothingOpen = "no pending moves: all replicas and slots are in place"
+const noPendingMoves = "no pending moves: all replicas and slots are in place"
 
 func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
-	m, err := c.Admin().Members(ctx)
+	members, err := c.Admin().Members(ctx)
 	if err != nil {
 		return err
 	}
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(view.NewPlan(m))
+		return a.PrintJSON(view.NewPlan(members))
 	}
 
 	var lines []string
-	if a.Output == cli.OutputText && m.Policy.Paused {
-		lines = append(lines, pausedText(m.Policy))
+	if a.Output == cli.OutputText && members.Policy.Paused {
+		lines = append(lines, pausedText(members.Policy))
 	}
-	unreachable := view.UnreachableNodes(m)
-	if a.Output == cli.OutputText || len(m.Open) == 0 {
+	unreachable := view.UnreachableNodes(members)
+	// Keep notes out of table output, unless there is no table to print.
+	showNotes := a.Output == cli.OutputText || len(members.Open) == 0
+	if showNotes {
 		for _, n := range unreachable {
 			lines = append(lines, unreachableText(n))
 		}
 	}
-	if len(m.Open) == 0 && len(unreachable) == 0 {
-		lines = append(lines, nothingOpen)
+	if len(members.Open) == 0 && len(unreachable) == 0 {
+		lines = append(lines, noPendingMoves)
 	}
-	if m.ShardAdvice != "" && (a.Output == cli.OutputText || len(m.Open) == 0) {
-		lines = append(lines, cli.OneLine(m.ShardAdvice))
+	if members.ShardAdvice != "" && showNotes {
+		lines = append(lines, cli.OneLine(members.ShardAdvice))
 	}
 
 	for _, line := range lines {
@@ -124,13 +130,13 @@ func printPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 		}
 	}
 
-	if len(m.Open) == 0 {
+	if len(members.Open) == 0 {
 		return nil
 	}
-	if err := printMoves(a, m.Open); err != nil {
+	if err := printMoves(a, members.Open); err != nil {
 		return err
 	}
-	if left := remainingSlotsText(m.Open); left != "" {
+	if left := remainingSlotsText(members.Open); left != "" {
 		_, err = fmt.Fprintln(a.Stdout, left)
 	}
 	return err
@@ -151,6 +157,7 @@ func printMoves(a *cli.App, moves []client.Move) error {
 		}
 		return t.Flush()
 	}
+
 	for _, m := range mergeWaitingMoves(moves) {
 		if _, err := fmt.Fprintln(a.Stdout, moveText(m)); err != nil {
 			return err
@@ -161,36 +168,37 @@ func printMoves(a *cli.App, moves []client.Move) error {
 
 // watchPlan shows unreachable nodes and moves until it is interrupted, or until --timeout.
 func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
-	p := cli.NewProgress(a.RawStdout)
-	last := ""
+	progress := cli.NewProgress(a.RawStdout)
+	lastJSON := ""
 	for first := true; ctx.Err() == nil; first = false {
-		m, err := c.Admin().Members(ctx)
+		members, err := c.Admin().Members(ctx)
+		retryable := !first && errors.Is(err, client.ErrUnavailable)
 		switch {
 		case ctx.Err() != nil: // interrupted or timed out
-		case err != nil && (first || !errors.Is(err, client.ErrUnavailable)):
+		case err != nil && !retryable:
 			return err
 
 		case err != nil:
 			fmt.Fprintln(a.Stderr, "kvctl: the cluster is unreachable: "+cli.OneLine(err.Error()))
 
 		case a.Output == cli.OutputJSON:
-			plan := view.NewPlan(m)
+			plan := view.NewPlan(members)
 			line, err := cli.MarshalJSON(plan)
 			if err != nil {
 				return err
 			}
-			if string(line) != last {
-				last = string(line)
+			if string(line) != lastJSON {
+				lastJSON = string(line)
 				if err := errors.Join(a.PrintJSON(plan), a.Stdout.Flush()); err != nil {
 					return err
 				}
 			}
 
 		default:
-			lines := append(unreachableLines(view.UnreachableNodes(m)), moveLines(m.Open)...)
-			p.Show(lines)
+			lines := append(unreachableLines(view.UnreachableNodes(members)), moveLines(members.Open)...)
+			progress.Show(lines)
 			if len(lines) == 0 {
-				p.ShowMessage(nothingOpen)
+				progress.ShowMessage(noPendingMoves)
 			}
 		}
 
@@ -247,19 +255,21 @@ func moveRoute(m client.Move) string {
 // stepLabels maps the JSON values of Move.Doing to the terms that text output uses.
 var stepLabels = map[string]string{"begins": "starting", "copies": "copying", "changes": "reconfiguring", "waits": "waiting"}
 
-// moveStatus describes the current step of a move with its progress, or why it waits.
+// moveStatus describes a move's current step and progress, or why it is waiting.
 func moveStatus(m client.Move) string {
 	text := cmp.Or(stepLabels[m.Doing], m.Doing)
 	switch {
 	case m.Copied > 0 && m.Copied < m.Of:
 		text += fmt.Sprintf(" %s of %s", cli.BytesText(m.Copied), cli.BytesText(m.Of))
-		if rate := float64(m.Copied) / m.Since.Seconds(); m.Since >= time.Second {
+		if m.Since >= time.Second {
+			rate := float64(m.Copied) / m.Since.Seconds()
 			left := time.Duration(float64(m.Of-m.Copied) / rate * float64(time.Second))
 			text += fmt.Sprintf(", %s/s, %s left", cli.BytesText(uint64(rate)), cli.ShortDurationText(left))
 		}
 	case m.Since >= time.Second:
 		text += " " + cli.ShortDurationText(m.Since)
 	}
+
 	if m.Why != "" {
 		text += ": " + cli.OneLine(m.Why)
 	}

@@ -27,8 +27,12 @@ func newPolicy(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if err := printPolicy(a, m.Policy, view.NewPolicy(m.Policy)); err != nil || a.Output != cli.OutputText || len(m.Open) > 0 {
+			if err := printPolicy(a, m.Policy, view.NewPolicy(m.Policy)); err != nil {
 				return err
+			}
+
+			if a.Output != cli.OutputText || len(m.Open) > 0 {
+				return nil
 			}
 			return explainVotes(ctx, a, c)
 		})
@@ -43,8 +47,10 @@ func explainVotes(ctx context.Context, a *cli.App, c *client.Client) error {
 		return err
 	}
 	for _, s := range m.Shards {
-		if votes := len(s.Replicas); len(s.Copies) > 0 {
-			_, err := fmt.Fprintf(a.Stdout, "voters: %d of %d replicas (an even number of voters adds no fault tolerance)\n", votes, votes+len(s.Copies))
+		if len(s.Copies) > 0 {
+			voters := len(s.Replicas)
+			_, err := fmt.Fprintf(a.Stdout, "voters: %d of %d replicas (an even number of voters adds no fault tolerance)\n",
+				voters, voters+len(s.Copies))
 			return err
 		}
 	}
@@ -56,6 +62,9 @@ func newPolicySet(a *cli.App) *cobra.Command {
 	var healAfter healAfterFlag
 	var dryRun bool
 	var join, autoShards string
+	joinAsk := view.FormatJoinPolicy(true /* askToJoin */)
+	joinOpen := view.FormatJoinPolicy(false /* askToJoin */)
+
 	cmd := &cobra.Command{
 		Use:   "set",
 		Short: "Change the replication policy",
@@ -68,16 +77,21 @@ func newPolicySet(a *cli.App) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var change client.PolicyChange
-			for name, set := range map[string]func(){
-				"replicas":    func() { change.Replicas = &replicas },
-				"heal-after":  func() { change.HealAfter = (*time.Duration)(&healAfter) },
-				"steps":       func() { change.Steps = &steps },
-				"join":        func() { change.AskToJoin = new(join == view.FormatJoinPolicy(true)) },
-				"auto-shards": func() { change.AutoShards = new(autoShards == "on") },
-			} {
-				if cmd.Flags().Changed(name) {
-					set()
-				}
+			flags := cmd.Flags()
+			if flags.Changed("replicas") {
+				change.Replicas = &replicas
+			}
+			if flags.Changed("heal-after") {
+				change.HealAfter = (*time.Duration)(&healAfter)
+			}
+			if flags.Changed("steps") {
+				change.Steps = &steps
+			}
+			if flags.Changed("join") {
+				change.AskToJoin = new(join == joinAsk)
+			}
+			if flags.Changed("auto-shards") {
+				change.AutoShards = new(autoShards == "on")
 			}
 
 			switch {
@@ -85,7 +99,7 @@ func newPolicySet(a *cli.App) *cobra.Command {
 				return cli.Usagef("nothing to set: specify --replicas, --heal-after, --steps, --auto-shards or --join")
 			case change.AutoShards != nil && autoShards != "on" && autoShards != "off":
 				return cli.Usagef("invalid --auto-shards %q: must be on or off", autoShards)
-			case join != view.FormatJoinPolicy(true) && join != view.FormatJoinPolicy(false):
+			case join != joinAsk && join != joinOpen:
 				return cli.Usagef("invalid --join %q: must be open or ask", join)
 			case replicas < 0 || steps < 0:
 				return cli.Usagef("--replicas and --steps must not be negative")
@@ -97,11 +111,13 @@ func newPolicySet(a *cli.App) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().IntVar(&replicas, "replicas", 0, "number of replicas per shard (0 for the default: 3, or one per node in smaller clusters)")
+	cmd.Flags().IntVar(&replicas, "replicas", 0,
+		"number of replicas per shard (0 for the default: 3, or one per node in smaller clusters)")
 	cmd.Flags().Var(&healAfter, "heal-after",
 		"how long a node can be unreachable before its replicas are replaced: at least 10s, or never; 0 restores the default")
-	cmd.Flags().IntVar(&steps, "steps", 0, "maximum number of concurrent replica moves and of concurrent slot moves (0 applies only the per-node limit)")
-	cmd.Flags().StringVar(&join, "join", view.FormatJoinPolicy(false),
+	cmd.Flags().IntVar(&steps, "steps", 0,
+		"maximum number of concurrent replica moves and of concurrent slot moves (0 applies only the per-node limit)")
+	cmd.Flags().StringVar(&join, "join", joinOpen,
 		"join policy: open (any node with a cluster certificate) or ask (only nodes admitted with 'kvctl node keep ID')")
 	cmd.Flags().StringVar(&autoShards, "auto-shards", "", "automatically add shards until there is one per node: on or off")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the changes without applying them")
@@ -138,6 +154,8 @@ func healAfterText(d time.Duration) string {
 	case 0:
 		return "10m"
 	}
+
+	// Trim trailing zero units, so that "1h0m0s" becomes "1h".
 	text := d.String()
 	for _, zero := range []string{"m0s", "h0m"} {
 		if strings.HasSuffix(text, zero) {
@@ -147,17 +165,22 @@ func healAfterText(d time.Duration) string {
 	return text
 }
 
-// setPolicy changes the policy, and prints the new policy with the moves that follow from it.
+// setPolicy changes the policy, then prints the new policy and the resulting moves.
 func setPolicy(ctx context.Context, a *cli.App, c *client.Client, change client.PolicyChange, dryRun bool) error {
 	policy, moves, err := c.Admin().SetPolicy(ctx, change, dryRun)
 	if err != nil {
 		return err
 	}
-	if err := printPolicy(a, policy, struct {
+
+	result := struct {
 		view.Policy
 		Open []view.Move `json:"open"`
-	}{view.NewPolicy(policy), view.NewMoves(moves)}); err != nil || a.Output != cli.OutputText {
+	}{view.NewPolicy(policy), view.NewMoves(moves)}
+	if err := printPolicy(a, policy, result); err != nil {
 		return err
+	}
+	if a.Output != cli.OutputText {
+		return nil
 	}
 
 	summary := "track progress with 'kvctl plan'"
@@ -194,7 +217,8 @@ func printPolicy(a *cli.App, p client.Policy, asJSON any) error {
 		autoShards = "on"
 	}
 
-	return a.PrintRow(asJSON, []string{"REPLICAS", "HEAL AFTER", "STEPS", "PAUSED", "JOIN", "AUTO SHARDS"},
-		[]any{replicas, healAfter, steps, paused, join, autoShards},
-		fmt.Sprintf("replicas: %s\nheal after: %s\nsteps: %s\npaused: %s\njoin: %s\nauto shards: %s", replicas, healAfter, steps, paused, join, autoShards))
+	headers := []string{"REPLICAS", "HEAL AFTER", "STEPS", "PAUSED", "JOIN", "AUTO SHARDS"}
+	cells := []any{replicas, healAfter, steps, paused, join, autoShards}
+	text := fmt.Sprintf("replicas: %s\nheal after: %s\nsteps: %s\npaused: %s\njoin: %s\nauto shards: %s", cells...)
+	return a.PrintRow(asJSON, headers, cells, text)
 }

@@ -103,15 +103,17 @@ func printQuotas(a *cli.App, quotas []client.Quota) error {
 			Quotas []view.Quota `json:"quotas"`
 		}{view.NewQuotas(quotas)})
 	}
+
 	t := a.NewTable("PREFIX", "KEYS", "KEY LIMIT", "BYTES", "BYTE LIMIT", "USAGE")
 	for _, q := range quotas {
-		t.AddRow(cli.FormatCell(q.Prefix), q.UsedKeys, limitText(q.Keys, strconv.FormatUint(q.Keys, 10)),
-			cli.BytesText(q.UsedBytes), limitText(q.Bytes, cli.BytesText(q.Bytes)), fullText(q))
+		keyLimit := limitText(q.Keys, strconv.FormatUint(q.Keys, 10))
+		byteLimit := limitText(q.Bytes, cli.BytesText(q.Bytes))
+		t.AddRow(cli.FormatCell(q.Prefix), q.UsedKeys, keyLimit, cli.BytesText(q.UsedBytes), byteLimit, quotaUsageText(q))
 	}
 	return t.Flush()
 }
 
-// limitText returns the text of a limit for tables, or "-" if there is none.
+// limitText returns text, or "-" if limit is 0 (unlimited).
 func limitText(limit uint64, text string) string {
 	if limit == 0 {
 		return "-"
@@ -119,15 +121,17 @@ func limitText(limit uint64, text string) string {
 	return text
 }
 
-// fullText returns the usage of a quota in percent, with its state.
-func fullText(q client.Quota) string {
+// quotaUsageText formats a quota's usage as a percentage, followed by its state.
+func quotaUsageText(q client.Quota) string {
 	percent := func(used, limit uint64) float64 {
 		if limit == 0 {
 			return 0
 		}
 		return 100 * float64(used) / float64(limit)
 	}
-	text := fmt.Sprintf("%.0f%%", max(percent(q.UsedKeys, q.Keys), percent(q.UsedBytes, q.Bytes)))
+	usage := max(percent(q.UsedKeys, q.Keys), percent(q.UsedBytes, q.Bytes))
+
+	text := fmt.Sprintf("%.0f%%", usage)
 	if q.Full {
 		text += ", rejecting puts"
 	}

@@ -13,7 +13,7 @@ import (
 )
 
 func newRebalance(a *cli.App) *cobra.Command {
-	dryRun, wait := false, false
+	var dryRun, wait bool
 	cmd := &cobra.Command{
 		Use:   "rebalance",
 		Short: "Rebalance slots across shards",
@@ -37,7 +37,8 @@ func newRebalance(a *cli.App) *cobra.Command {
 			return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
 				_, moves, err := c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, dryRun)
 				if wait {
-					moves, err = nil, awaitRebalance(ctx, a, c, err)
+					moves = nil
+					err = awaitRebalance(ctx, a, c, err)
 				}
 				if err != nil {
 					return err
@@ -55,12 +56,14 @@ func newRebalance(a *cli.App) *cobra.Command {
 // awaitRebalance retries the request while the cluster rejects it, and then waits until no slots are moving. err is the
 // result of the first attempt.
 func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error) error {
-	for p := cli.NewProgress(a.Stderr); errors.Is(err, client.ErrRefused); _, _, err = c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, false) {
-		p.ShowMessage("waiting: " + cli.OneLine(err.Error()))
+	progress := cli.NewProgress(a.Stderr)
+	for errors.Is(err, client.ErrRefused) {
+		progress.ShowMessage("waiting: " + cli.OneLine(err.Error()))
 		if waitForNextPoll(ctx) != nil {
 			return err
 		}
-		p.Clear()
+		progress.Clear()
+		_, _, err = c.Admin().Reshard(ctx, client.ShardChange{Rebalance: true}, false /* dryRun */)
 	}
 	if err != nil {
 		return err
@@ -73,7 +76,8 @@ func awaitRebalance(ctx context.Context, a *cli.App, c *client.Client, err error
 		poll: func(ctx context.Context) ([]cli.ProgressLine, bool, error) {
 			m, err := c.Admin().Members(ctx)
 			open := slotMoves(m.Open)
-			return moveLines(open), err == nil && len(open) == 0, err
+			done := err == nil && len(open) == 0
+			return moveLines(open), done, err
 		},
 	})
 }

@@ -20,7 +20,7 @@ import (
 )
 
 func newRecover(a *cli.App) *cobra.Command {
-	file, apply := "", ""
+	var file, apply string
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Recover from a permanent loss of quorum",
@@ -59,16 +59,18 @@ func newRecover(a *cli.App) *cobra.Command {
 // recoverTimeout leaves time for several consecutive elections.
 const recoverTimeout = time.Minute
 
-// applyRecovery carries out the plan in a file.
+// applyRecovery executes the recovery plan in file.
 func applyRecovery(a *cli.App, cmd *cobra.Command, file string) error {
 	plan, err := readPlan(a, file)
 	if err != nil {
 		return err
 	}
+
 	return a.WithClient(cmd, recoverTimeout, func(ctx context.Context, c *client.Client) error {
 		if err := c.Admin().Recover(ctx, plan); err != nil {
 			return err
 		}
+
 		if a.Output == cli.OutputJSON {
 			return a.PrintJSON(plan)
 		}
@@ -104,20 +106,22 @@ func readPlan(a *cli.App, file string) (*client.RecoveryPlan, error) {
 	return plan, nil
 }
 
-// showRecovery prints a plan, and writes it to file if there is one.
+// showRecovery prints the plan and, if file is set, saves it there.
 func showRecovery(a *cli.App, plan *client.RecoveryPlan, file string) error {
-	var failed error
+	var saveErr error
 	switch {
 	case file == "-":
 		a.Output = cli.OutputJSON
 	case file != "" && len(plan.Shards) > 0:
-		failed = savePlan(file, plan)
-		if failed != nil {
-			file = "" // do not suggest to apply file, which may contain an older plan
+		saveErr = savePlan(file, plan)
+		if saveErr != nil {
+			// Do not suggest applying the file, which may contain an older plan.
+			file = ""
 		}
 	}
-	if err := printRecovery(a, plan, file); err != nil || failed != nil {
-		return errors.Join(failed, err)
+
+	if err := printRecovery(a, plan, file); err != nil || saveErr != nil {
+		return errors.Join(saveErr, err)
 	}
 	if file != "" && len(plan.Shards) == 0 {
 		return fmt.Errorf("%w: %s was not written", errNoPlan, file)
@@ -131,43 +135,46 @@ func savePlan(file string, plan *client.RecoveryPlan) error {
 	if err != nil {
 		return fmt.Errorf("encode the plan: %w", err)
 	}
-	if _, err := cli.WriteNewFile(file, func(f *os.File) error {
+
+	_, err = cli.WriteNewFile(file, func(f *os.File) error {
 		_, err := f.Write(append(data, '\n'))
 		return err
-	}); err != nil {
+	})
+	if err != nil {
 		return fmt.Errorf("write the plan: %w", err)
 	}
 	return nil
 }
 
-func printRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
+func printRecovery(a *cli.App, plan *client.RecoveryPlan, file string) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(p)
+		return a.PrintJSON(plan)
 	}
-	if len(p.Shards) == 0 {
+	if len(plan.Shards) == 0 {
 		_, err := fmt.Fprintln(a.Stdout, "nothing to recover: every shard has a quorum")
 		return err
 	}
 
 	t := a.NewTable("SHARD", "RECOVER FROM", "COMPLETE THROUGH", "LAST ENTRY", "LOST")
-	for _, s := range p.Shards {
+	for _, s := range plan.Shards {
 		name := fmt.Sprint(s.ID)
 		if s.ID == 0 {
 			name = "meta"
 		}
+		lost := cli.OrDash(strings.Join(s.Lost, " "))
 		if s.Empty {
-			t.AddRow(name, s.Node, "all keys lost; shard restarts empty", "-", cli.OrDash(strings.Join(s.Lost, " ")))
+			t.AddRow(name, s.Node, "all keys lost; shard restarts empty", "-", lost)
 			continue
 		}
-		t.AddRow(name, s.Node, clockText(s.Complete), clockText(s.Written), cli.OrDash(strings.Join(s.Lost, " ")))
+		t.AddRow(name, s.Node, clockText(s.Complete), clockText(s.Written), lost)
 	}
 	if err := t.Flush(); err != nil || a.Output == cli.OutputTable {
 		return err
 	}
-	return explainRecovery(a, p, file)
+	return explainRecovery(a, plan, file)
 }
 
-// clockText formats a time in milliseconds.
+// clockText formats t in UTC with millisecond precision.
 func clockText(t time.Time) string {
 	if t.IsZero() {
 		return "unknown"
@@ -176,27 +183,28 @@ func clockText(t time.Time) string {
 }
 
 // explainRecovery explains the consequences of a plan, and the next step.
-func explainRecovery(a *cli.App, p *client.RecoveryPlan, file string) error {
+func explainRecovery(a *cli.App, plan *client.RecoveryPlan, file string) error {
 	fmt.Fprintln(a.Stdout, "\nLater writes to these shards may be lost, even if they were acknowledged.\nCross-shard transactions may be partially committed.")
-	if len(p.Torn) > 0 {
+	if len(plan.Torn) > 0 {
 		fmt.Fprintln(a.Stdout, "The following transactions may be affected:")
-		for _, t := range p.Torn {
-			fmt.Fprintf(a.Stdout, "  %s  %s\n", t.ID, cli.OrDash(strings.Join(view.PrintableNames(t.Keys), " ")))
+		for _, t := range plan.Torn {
+			keys := strings.Join(view.PrintableNames(t.Keys), " ")
+			fmt.Fprintf(a.Stdout, "  %s  %s\n", t.ID, cli.OrDash(keys))
 		}
-		if p.MoreTorn > 0 {
-			fmt.Fprintf(a.Stdout, "  and up to %d more\n", p.MoreTorn)
+		if plan.MoreTorn > 0 {
+			fmt.Fprintf(a.Stdout, "  and up to %d more\n", plan.MoreTorn)
 		}
 	}
 
 	fmt.Fprintln(a.Stdout, "\nA standby or backup may have the lost writes. To refill from it, see \"Loss of quorum\" in docs/operations/troubleshooting.md.")
-	for _, c := range p.Copies {
+	for _, c := range plan.Copies {
 		fmt.Fprintf(a.Stdout, "  %s %s: complete through %s or later\n", c.Kind, cli.FormatCell(c.Name), clockText(c.Reported))
 	}
 
 	fmt.Fprintf(a.Stdout,
 		"\nThis plan abandons these nodes: %s. If you can repair them or their disks, do that instead to avoid data loss.\n"+
 			"Otherwise, never restart them with their old data. The cluster would reject a single stale node, but several\n"+
-			"could form their own quorum and serve stale data.\n", lostNames(p))
+			"could form their own quorum and serve stale data.\n", lostNames(plan))
 	if file == "" {
 		file = "FILE"
 	}

@@ -37,7 +37,8 @@ func newRing(a *cli.App) *cobra.Command {
 				if len(args) == 1 {
 					ring.KeepShardOf(m, args[0])
 				}
-				if slices.ContainsFunc(ring.Shards, func(s view.RingShard) bool { return s.Leader == "" }) {
+				missingLeader := slices.ContainsFunc(ring.Shards, func(s view.RingShard) bool { return s.Leader == "" })
+				if missingLeader {
 					findLeaders(ctx, c, ring.Shards)
 				}
 				return printRing(a, ring)
@@ -62,29 +63,31 @@ func findLeaders(ctx context.Context, c *client.Client, shards []view.RingShard)
 	}
 }
 
-func printRing(a *cli.App, r view.Ring) error {
+func printRing(a *cli.App, ring view.Ring) error {
 	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(r)
+		return a.PrintJSON(ring)
 	}
 
-	if r.Slot != nil {
-		fmt.Fprintf(a.Stdout, "epoch %d, slot %d\n\n", r.Epoch, *r.Slot)
+	if ring.Slot != nil {
+		fmt.Fprintf(a.Stdout, "epoch %d, slot %d\n\n", ring.Epoch, *ring.Slot)
 	} else {
 		maxSlots := 0
-		for _, s := range r.Shards {
+		for _, s := range ring.Shards {
 			maxSlots = max(maxSlots, s.Slots)
 		}
+		maxToMean := float64(maxSlots*len(ring.Shards)) / float64(ring.Slots)
 		fmt.Fprintf(a.Stdout, "epoch %d, %d slots on %d shards, max/mean ratio %.3f\n\n",
-			r.Epoch, r.Slots, len(r.Shards), float64(maxSlots*len(r.Shards))/float64(r.Slots))
+			ring.Epoch, ring.Slots, len(ring.Shards), maxToMean)
 	}
 
 	t := a.NewTable("SHARD", "SLOTS", "SHARE", "WEIGHT", "LEADER", "REPLICAS")
-	for _, s := range r.Shards {
+	for _, s := range ring.Shards {
 		replicas := slices.Clone(s.Replicas)
 		for _, node := range s.Copies {
 			replicas = append(replicas, learnerText(node))
 		}
-		t.AddRow(s.ID, s.Slots, fmt.Sprintf("%.2f%%", s.Share*100), s.Weight, cli.OrDash(s.Leader), strings.Join(replicas, " "))
+		share := fmt.Sprintf("%.2f%%", s.Share*100)
+		t.AddRow(s.ID, s.Slots, share, s.Weight, cli.OrDash(s.Leader), strings.Join(replicas, " "))
 	}
 	return t.Flush()
 }

@@ -36,21 +36,21 @@ func newShardList(a *cli.App) *cobra.Command {
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				m, err := c.Admin().Members(ctx)
+				members, err := c.Admin().Members(ctx)
 				if err != nil {
 					return err
 				}
-				st, err := c.Admin().Status(ctx)
+				status, err := c.Admin().Status(ctx)
 				if err != nil {
 					return err
 				}
-				return printShards(a, st.Shards, m.Open)
+				return printShards(a, status.Shards, members.Open)
 			})
 		},
 	}
 }
 
-func printShards(a *cli.App, shards []client.ShardStatus, open []client.Move) error {
+func printShards(a *cli.App, shards []client.ShardStatus, moves []client.Move) error {
 	if a.Output == cli.OutputJSON {
 		out := make([]view.MemberShard, len(shards))
 		for i, s := range shards {
@@ -58,7 +58,7 @@ func printShards(a *cli.App, shards []client.ShardStatus, open []client.Move) er
 				ID:          s.ID,
 				State:       view.ShardState(s),
 				Slots:       s.Slots,
-				WantedSlots: view.WantedSlots(s, open),
+				WantedSlots: view.WantedSlots(s, moves),
 				Share:       view.ShareOfSlots(s.Slots),
 				Keys:        s.Keys,
 				Bytes:       s.BytesInUse,
@@ -75,11 +75,12 @@ func printShards(a *cli.App, shards []client.ShardStatus, open []client.Move) er
 	t := a.NewTable("SHARD", "STATE", "SLOTS", "SHARE", "KEYS", "DATA", "LEADER", "REPLICAS")
 	for _, s := range shards {
 		slots := fmt.Sprint(s.Slots)
-		if wanted := view.WantedSlots(s, open); wanted != s.Slots {
+		if wanted := view.WantedSlots(s, moves); wanted != s.Slots {
 			slots = fmt.Sprintf("%d -> %d", s.Slots, wanted)
 		}
-		t.AddRow(s.ID, cli.StateOf(view.ShardState(s)), slots, fmt.Sprintf("%.2f%%", view.ShareOfSlots(s.Slots)*100),
-			s.Keys, cli.BytesText(s.BytesInUse), cli.OrDash(s.Leader), replicasText(s))
+		state := cli.StateOf(view.ShardState(s))
+		share := fmt.Sprintf("%.2f%%", view.ShareOfSlots(s.Slots)*100)
+		t.AddRow(s.ID, state, slots, share, s.Keys, cli.BytesText(s.BytesInUse), cli.OrDash(s.Leader), replicasText(s))
 	}
 	return t.Flush()
 }

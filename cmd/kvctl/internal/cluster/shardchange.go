@@ -15,45 +15,46 @@ import (
 	"github.com/kvd-io/kvd/internal/shell"
 )
 
-// shardChange has the flags of 'shard add' and 'shard remove'.
+// shardChange holds the flags of 'shard add' and 'shard remove'.
 type shardChange struct {
 	client.ShardChange
-	dryRun, wait bool
+	dryRun bool
+	wait   bool
 }
 
-// changeShards requests a change of shards, and with --wait waits until it is done.
-func changeShards(a *cli.App, cmd *cobra.Command, w shardChange) error {
-	if w.dryRun && w.wait {
+// changeShards adds or removes shards. With --wait, it blocks until the change is complete.
+func changeShards(a *cli.App, cmd *cobra.Command, change shardChange) error {
+	if change.dryRun && change.wait {
 		return cli.Usagef("--wait and --dry-run are mutually exclusive")
 	}
 	timeout := cli.DefaultTimeout
-	if w.wait {
+	if change.wait {
 		timeout = 0
 	}
 
 	return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) error {
-		added, moves, err := c.Admin().Reshard(ctx, w.ShardChange, w.dryRun)
+		added, moves, err := c.Admin().Reshard(ctx, change.ShardChange, change.dryRun)
 		if err != nil {
 			return err
 		}
 
-		ids := w.Remove
-		if w.Add > 0 {
+		ids := change.Remove
+		if change.Add > 0 {
 			ids = added
 		}
-		moves = w.movesOf(ids, moves)
-		if w.wait {
-			if err := awaitTask(ctx, a, newShardTask(a, c, w, ids, moves)); err != nil {
+		moves = change.movesOf(ids, moves)
+		if change.wait {
+			if err := awaitTask(ctx, a, newShardTask(a, c, change, ids, moves)); err != nil {
 				return err
 			}
 			moves = nil
 		}
-		return printShardChange(a, w, ids, moves)
+		return printShardChange(a, change, ids, moves)
 	})
 }
 
 func newShardAdd(a *cli.App) *cobra.Command {
-	w := shardChange{ShardChange: client.ShardChange{Add: 1}}
+	change := shardChange{ShardChange: client.ShardChange{Add: 1}}
 	cmd := &cobra.Command{
 		Use:   "add",
 		Short: "Add shards and rebalance keys onto them",
@@ -69,20 +70,20 @@ func newShardAdd(a *cli.App) *cobra.Command {
 			return nil
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if w.Add < 1 {
-				return cli.Usagef("invalid --count %d: must be at least 1", w.Add)
+			if change.Add < 1 {
+				return cli.Usagef("invalid --count %d: must be at least 1", change.Add)
 			}
-			return changeShards(a, cmd, w)
+			return changeShards(a, cmd, change)
 		},
 	}
 
-	cmd.Flags().IntVar(&w.Add, "count", w.Add, "number of shards to add")
-	w.addFlags(cmd)
+	cmd.Flags().IntVar(&change.Add, "count", change.Add, "number of shards to add")
+	change.addFlags(cmd)
 	return cmd
 }
 
 func newShardRemove(a *cli.App) *cobra.Command {
-	var w shardChange
+	var change shardChange
 	cmd := &cobra.Command{
 		Use:     "remove ID...",
 		Aliases: []string{"rm"},
@@ -94,21 +95,21 @@ func newShardRemove(a *cli.App) *cobra.Command {
 		Example: "  kvctl shard remove 3 --dry-run\n  kvctl shard remove 3 --wait",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			w.Remove = nil
+			change.Remove = nil
 			for _, arg := range args {
 				id, err := strconv.ParseUint(arg, 10, 32)
 				if err != nil {
 					return cli.Usagef("invalid shard ID %q: expected a number from 'kvctl shard list'", arg)
 				}
-				if !slices.Contains(w.Remove, uint32(id)) {
-					w.Remove = append(w.Remove, uint32(id))
+				if !slices.Contains(change.Remove, uint32(id)) {
+					change.Remove = append(change.Remove, uint32(id))
 				}
 			}
-			return changeShards(a, cmd, w)
+			return changeShards(a, cmd, change)
 		},
 	}
 
-	w.addFlags(cmd)
+	change.addFlags(cmd)
 	return cmd
 }
 
@@ -131,7 +132,7 @@ func shardNames(ids []uint32) string {
 }
 
 // printShardChange prints the result of a change, with the moves that are still running.
-func printShardChange(a *cli.App, w shardChange, ids []uint32, moves []client.Move) error {
+func printShardChange(a *cli.App, change shardChange, ids []uint32, moves []client.Move) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			Shards []uint32    `json:"shards"`
@@ -144,15 +145,17 @@ func printShardChange(a *cli.App, w shardChange, ids []uint32, moves []client.Mo
 		}
 	}
 
-	direction, summary := "off", "emptied and scheduled for removal"
-	if w.Add > 0 {
-		direction, summary = "to", "added and rebalanced"
+	direction := "off"
+	summary := "emptied and scheduled for removal"
+	if change.Add > 0 {
+		direction = "to"
+		summary = "added and rebalanced"
 	}
 	names := shardNames(ids)
 	switch {
-	case w.wait:
+	case change.wait:
 		summary = fmt.Sprintf("%s: %s", names, summary)
-	case w.dryRun:
+	case change.dryRun:
 		summary = fmt.Sprintf("would move %s %s %s. Dry run: nothing was changed", slotsText(moves), direction, names)
 	default:
 		summary = fmt.Sprintf("moving %s %s %s. Track progress with 'kvctl plan'", slotsText(moves), direction, names)
@@ -165,14 +168,17 @@ func printShardChange(a *cli.App, w shardChange, ids []uint32, moves []client.Mo
 // already running, because the slots have to leave again afterwards.
 func (w *shardChange) movesOf(ids []uint32, open []client.Move) []client.Move {
 	return slices.DeleteFunc(slotMoves(open), func(m client.Move) bool {
-		return !slices.Contains(ids, m.ToShard) && (w.Add > 0 || !slices.Contains(ids, m.Shard))
+		inbound := slices.Contains(ids, m.ToShard)
+		draining := w.Add <= 0 && slices.Contains(ids, m.Shard)
+		return !inbound && !draining
 	})
 }
 
-// newShardTask returns the task that is done when new shards have their share of the slots, or removed ones have none.
-// started are the first moves of the change: a new shard that is in none of them gets no slots.
-func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, started []client.Move) clusterTask {
-	wait := shardWait{isAdd: w.Add > 0, ids: ids, seen: make(map[uint32]bool)}
+// newShardTask returns a task that completes when the new shards own their share of the slots, or the removed shards own
+// none. started holds the initial moves. A new shard that none of them targets receives no slots, so the task does not
+// wait for it.
+func newShardTask(a *cli.App, c *client.Client, change shardChange, ids []uint32, started []client.Move) clusterTask {
+	wait := shardWait{isAdd: change.Add > 0, ids: ids, seen: make(map[uint32]bool)}
 	if wait.isAdd {
 		wait.ids = slices.DeleteFunc(slices.Clone(ids), func(id uint32) bool {
 			return !slices.ContainsFunc(started, func(m client.Move) bool { return m.ToShard == id })
@@ -180,8 +186,9 @@ func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, sta
 	}
 
 	cancelHint := pauseHint(a)
-	if w.Add > 0 {
-		cancelHint = fmt.Sprintf("undo it with `%s`", shell.Command(a.CommandPrefix+" shard remove", strings.Fields(idsText(ids))...))
+	if change.Add > 0 {
+		undo := shell.Command(a.CommandPrefix+" shard remove", strings.Fields(idsText(ids))...)
+		cancelHint = fmt.Sprintf("undo it with `%s`", undo)
 	}
 
 	return clusterTask{
@@ -198,14 +205,14 @@ func newShardTask(a *cli.App, c *client.Client, w shardChange, ids []uint32, sta
 				return nil, false, err
 			}
 
-			open := w.movesOf(ids, members.Open)
+			open := change.movesOf(ids, members.Open)
 			done, err := wait.isDone(m)
 			return moveLines(open), done && len(open) == 0, err
 		},
 	}
 }
 
-// shardWait decides by the cluster map whether a change of shards is done.
+// shardWait tracks successive cluster maps to detect when a shard change is complete.
 type shardWait struct {
 	isAdd bool
 	ids   []uint32
@@ -228,12 +235,13 @@ func (w *shardWait) isDone(m *client.Map) (bool, error) {
 			continue
 		}
 		if w.isAdd && s.Leaving {
-			return false, &revertedError{fmt.Sprintf("shard %d is leaving", s.ID), "kvctl shard list"}
+			return false, &revertedError{state: fmt.Sprintf("shard %d is leaving", s.ID), command: "kvctl shard list"}
 		}
 		if s.Slots > 0 {
 			withSlots++
 		}
-		inMap[s.ID], w.seen[s.ID] = true, true
+		inMap[s.ID] = true
+		w.seen[s.ID] = true
 	}
 
 	if !w.isAdd {
@@ -241,7 +249,7 @@ func (w *shardWait) isDone(m *client.Map) (bool, error) {
 	}
 	for _, id := range w.ids {
 		if w.seen[id] && !inMap[id] {
-			return false, &revertedError{fmt.Sprintf("shard %d was removed", id), "kvctl shard list"}
+			return false, &revertedError{state: fmt.Sprintf("shard %d was removed", id), command: "kvctl shard list"}
 		}
 	}
 	return withSlots == len(w.ids), nil

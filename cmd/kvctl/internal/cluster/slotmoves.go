@@ -18,16 +18,20 @@ func slotMoves(open []client.Move) []client.Move {
 // severalShards is the ToShard of a merged move to different shards.
 const severalShards = math.MaxUint32
 
-// mergeWaitingMoves merges moves of slots that wait for the same reason into one line. A new shard gets slots from all
-// others, so there may be many such moves.
+// mergeWaitingMoves merges slot moves that are waiting for the same reason into one line. There can be many, because a new
+// shard receives slots from every other shard.
 func mergeWaitingMoves(open []client.Move) (merged []client.Move) {
 	index := make(map[string]int) // reason to index in merged
 	for _, m := range open {
+		isWaitingSlotMove := m.ToShard != 0 && m.Why != ""
+		if !isWaitingSlotMove {
+			merged = append(merged, m)
+			continue
+		}
+
 		i, ok := index[m.Why]
-		if m.ToShard == 0 || m.Why == "" || !ok {
-			if m.ToShard != 0 && m.Why != "" {
-				index[m.Why] = len(merged)
-			}
+		if !ok {
+			index[m.Why] = len(merged)
 			merged = append(merged, m)
 			continue
 		}
@@ -42,11 +46,13 @@ func mergeWaitingMoves(open []client.Move) (merged []client.Move) {
 	return merged
 }
 
-// slotsText sums up moves of slots, as in "5461 slots with 1.4 GiB".
+// slotsText summarizes slot moves, as in "5461 slots (1.4 GiB)".
 func slotsText(moves []client.Move) string {
-	slots, bytes := 0, uint64(0)
+	var slots int
+	var bytes uint64
 	for _, m := range moves {
-		slots, bytes = slots+m.Slots, bytes+m.Of
+		slots += m.Slots
+		bytes += m.Of
 	}
 	if bytes == 0 {
 		return cli.CountText(slots, "slot")
@@ -54,13 +60,14 @@ func slotsText(moves []client.Move) string {
 	return fmt.Sprintf("%s (%s)", cli.CountText(slots, "slot"), cli.BytesText(bytes))
 }
 
-// remainingSlotsText sums up the moves of slots with the estimated remaining time, as in "in all 5461 slots with 1.4
-// GiB, 4m left". It is empty if no slots move.
+// remainingSlotsText summarizes the slot moves and estimates the remaining time, as in "total: 5461 slots (1.4 GiB), 4m
+// left". It returns "" if no slots are moving.
 func remainingSlotsText(open []client.Move) string {
 	moves := slotMoves(open)
 	if len(moves) == 0 {
 		return ""
 	}
+
 	text := "total: " + slotsText(moves)
 	var bytesPerSecond, bytesLeft float64
 	for _, m := range moves {
@@ -69,8 +76,10 @@ func remainingSlotsText(open []client.Move) string {
 		}
 		bytesLeft += float64(m.Of - min(m.Copied, m.Of))
 	}
+
 	if bytesPerSecond > 0 && bytesLeft > 0 {
-		text += fmt.Sprintf(", %s left", cli.ShortDurationText(time.Duration(bytesLeft/bytesPerSecond*float64(time.Second))))
+		timeLeft := time.Duration(bytesLeft / bytesPerSecond * float64(time.Second))
+		text += fmt.Sprintf(", %s left", cli.ShortDurationText(timeLeft))
 	}
 	return text
 }

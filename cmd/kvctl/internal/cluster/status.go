@@ -52,7 +52,8 @@ func printStatus(a *cli.App, st client.Status) error {
 	fmt.Fprintln(a.Stdout)
 	shards := a.NewTable("SHARD", "LEADER", "TERM", "APPLIED", "KEYS", "SIZE", "IN USE", "SLOTS", "REPLICAS")
 	for _, s := range st.Shards {
-		shards.AddRow(s.ID, cli.OrDash(s.Leader), s.Term, s.Applied, s.Keys, cli.BytesText(s.Bytes), cli.BytesText(s.BytesInUse), s.Slots, replicasText(s))
+		shards.AddRow(s.ID, cli.OrDash(s.Leader), s.Term, s.Applied, s.Keys,
+			cli.BytesText(s.Bytes), cli.BytesText(s.BytesInUse), s.Slots, replicasText(s))
 	}
 	if err := shards.Flush(); err != nil {
 		return err
@@ -70,7 +71,7 @@ func printStatus(a *cli.App, st client.Status) error {
 	return nil
 }
 
-// zookeeperText returns which nodes have how many connections of ZooKeeper's clients, or "" if there are none.
+// zookeeperText lists the number of ZooKeeper client connections per node. It returns "" if there are none.
 func zookeeperText(nodes []client.NodeStatus) string {
 	var parts []string
 	for _, n := range nodes {
@@ -110,7 +111,8 @@ func warningsOf(st client.Status) []string {
 			texts = append(texts, fmt.Sprintf("%s: %d requests failed in the last 10 seconds", shard, s.FailedCalls))
 		}
 		if s.SlowestCall > 0 {
-			texts = append(texts, fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, s.SlowestCall.Round(100*time.Millisecond)))
+			slowest := s.SlowestCall.Round(100 * time.Millisecond)
+			texts = append(texts, fmt.Sprintf("%s: the slowest request in the last 10 seconds took %v", shard, slowest))
 		}
 	}
 	return texts
@@ -127,28 +129,27 @@ func nodeState(n client.NodeStatus) string {
 	}
 }
 
-// replicasText formats the replicas of a shard with their states: the leader, unreachable ones, and how many entries the
-// others are behind.
-func replicasText(s client.ShardStatus) string {
+// replicasText lists a shard's replicas, each annotated with its role or its lag in log entries.
+func replicasText(shard client.ShardStatus) string {
 	var parts []string
-	for _, r := range s.Replicas {
+	for _, r := range shard.Replicas {
 		switch {
 		case r.Role == "":
 			parts = append(parts, r.Node+"(unreachable)")
-		case r.Node == s.Leader:
+		case r.Node == shard.Leader:
 			parts = append(parts, r.Node+"(leader)")
 		case r.Role != "follower":
 			parts = append(parts, r.Node+"("+r.Role+")")
-		case r.Applied < s.Applied:
-			parts = append(parts, fmt.Sprintf("%s(-%d)", r.Node, s.Applied-r.Applied))
+		case r.Applied < shard.Applied:
+			parts = append(parts, fmt.Sprintf("%s(-%d)", r.Node, shard.Applied-r.Applied))
 		default:
 			parts = append(parts, r.Node)
 		}
 	}
 
-	for _, r := range s.Copies {
-		if r.Applied < s.Applied {
-			parts = append(parts, fmt.Sprintf("%s(learner, -%d)", r.Node, s.Applied-r.Applied))
+	for _, r := range shard.Copies {
+		if r.Applied < shard.Applied {
+			parts = append(parts, fmt.Sprintf("%s(learner, -%d)", r.Node, shard.Applied-r.Applied))
 		} else {
 			parts = append(parts, learnerText(r.Node))
 		}

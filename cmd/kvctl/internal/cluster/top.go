@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// maxLoadRows and maxCallRows are the maximum numbers of rows in the tables for load and for running calls.
+// Row limits for the load tables and the table of in-flight requests.
 const (
 	maxLoadRows = 10
 	maxCallRows = 10
@@ -60,20 +60,27 @@ func printTop(a *cli.App, top view.Top) error {
 
 		fmt.Fprintln(a.Stdout)
 		t := a.NewTable(append([]string{title, "REQUESTS/S", "SHARE", "BYTES/S"}, extraHeaders...)...)
-		for _, b := range entries[:min(len(entries), maxLoadRows)] {
-			cells := []any{name(b), fmt.Sprintf("%.0f", b.CallsPerSecond), fmt.Sprintf("%.0f%%", 100*b.Share), cli.BytesText(uint64(b.BytesPerSecond))}
+		for _, entry := range entries[:min(len(entries), maxLoadRows)] {
+			cells := []any{
+				name(entry),
+				fmt.Sprintf("%.0f", entry.CallsPerSecond),
+				fmt.Sprintf("%.0f%%", 100*entry.Share),
+				cli.BytesText(uint64(entry.BytesPerSecond)),
+			}
 			if len(extraHeaders) > 0 {
-				cells = append(cells, cli.OrDash(b.User))
+				cells = append(cells, cli.OrDash(entry.User))
 			}
 			t.AddRow(cells...)
 		}
 		return t.Flush()
 	}
 
-	if err := printLoads("PREFIX", top.Prefixes, func(b view.LoadEntry) string { return cmp.Or(cli.FormatCell(b.Prefix), "(others)") }, "USER"); err != nil {
+	prefixOf := func(e view.LoadEntry) string { return cmp.Or(cli.FormatCell(e.Prefix), "(others)") }
+	if err := printLoads("PREFIX", top.Prefixes, prefixOf, "USER"); err != nil {
 		return err
 	}
-	if err := printLoads("USER", top.Users, func(b view.LoadEntry) string { return cli.OrDash(b.User) }); err != nil {
+	userOf := func(e view.LoadEntry) string { return cli.OrDash(e.User) }
+	if err := printLoads("USER", top.Users, userOf); err != nil {
 		return err
 	}
 	if err := printAllShardLoads(a, top.AllShards); err != nil {
@@ -85,9 +92,9 @@ func printTop(a *cli.App, top view.Top) error {
 	}
 	fmt.Fprintln(a.Stdout)
 	t := a.NewTable("ELAPSED", "OP", "KEY", "REQUESTS", "USER", "NODE", "WAITING FOR")
-	for _, w := range top.UnderWay[:min(len(top.UnderWay), maxCallRows)] {
-		age := time.Duration(w.Milliseconds * float64(time.Millisecond)).Round(100 * time.Microsecond)
-		t.AddRow(age, w.Op, cli.OrDash(cli.FormatCell(w.Key)), w.Calls, cli.OrDash(w.User), w.Node, w.WaitsFor())
+	for _, req := range top.UnderWay[:min(len(top.UnderWay), maxCallRows)] {
+		age := time.Duration(req.Milliseconds * float64(time.Millisecond)).Round(100 * time.Microsecond)
+		t.AddRow(age, req.Op, cli.OrDash(cli.FormatCell(req.Key)), req.Calls, cli.OrDash(req.User), req.Node, req.WaitsFor())
 	}
 	return t.Flush()
 }
@@ -96,6 +103,7 @@ func printAllShardLoads(a *cli.App, loads []view.AllShardLoad) error {
 	if len(loads) == 0 {
 		return nil
 	}
+
 	fmt.Fprintln(a.Stdout)
 	t := a.NewTable("SCATTER-GATHER", "REQUESTS/S", "WATCHES")
 	for _, l := range loads[:min(len(loads), maxLoadRows)] {

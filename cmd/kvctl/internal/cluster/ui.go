@@ -46,7 +46,10 @@ func newUI(a *cli.App) *cobra.Command {
 const uiHeaderTimeout = 5 * time.Second
 
 func serveUI(ctx context.Context, a *cli.App, port int) error {
-	cfg := web.Config{Client: client.Config{Timeout: cli.DefaultTimeout, ConnectTimeout: cli.DefaultTimeout}, Secret: rand.Text()}
+	cfg := web.Config{
+		Client: client.Config{Timeout: cli.DefaultTimeout, ConnectTimeout: cli.DefaultTimeout},
+		Secret: rand.Text(),
+	}
 	if err := a.Configure(&cfg.Client); err != nil {
 		return err
 	}
@@ -56,15 +59,19 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 	}
 	defer pages.Close()
 
-	l, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(port)))
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(port)))
 	if err != nil {
 		return fmt.Errorf("start dashboard listener: %w", err)
 	}
 	var site secure.Site
-	server := &http.Server{Handler: drain.Handler(site.RequireLocalHost(site.BlockCrossOrigin(pages), l.Addr())), ReadHeaderTimeout: uiHeaderTimeout}
-	defer context.AfterFunc(ctx, func() { _ = server.Close() })() // running requests of the browser may be aborted
+	handler := site.RequireLocalHost(site.BlockCrossOrigin(pages), listener.Addr())
+	server := &http.Server{Handler: drain.Handler(handler), ReadHeaderTimeout: uiHeaderTimeout}
 
-	if _, err := fmt.Fprintf(a.Stdout, "http://%s/ui/#secret=%s\n", l.Addr(), cfg.Secret); err != nil {
+	// In-flight browser requests are safe to abort, so there is no graceful shutdown.
+	stop := context.AfterFunc(ctx, func() { _ = server.Close() })
+	defer stop()
+
+	if _, err := fmt.Fprintf(a.Stdout, "http://%s/ui/#secret=%s\n", listener.Addr(), cfg.Secret); err != nil {
 		return err
 	}
 	if err := a.Stdout.Flush(); err != nil {
@@ -72,7 +79,7 @@ func serveUI(ctx context.Context, a *cli.App, port int) error {
 	}
 	a.PrintHint("open this URL in a browser; press Ctrl-C to stop")
 
-	if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
 	return nil

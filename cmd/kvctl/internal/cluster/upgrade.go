@@ -41,7 +41,7 @@ var levelFeatures = []string{
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",
 }
 
-const noWayBack = "downgrading is no longer possible"
+const noDowngradeNotice = "downgrading is no longer possible"
 
 func newUpgrade(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
@@ -75,7 +75,14 @@ func newUpgradeStatus(a *cli.App) *cobra.Command {
 func newUpgradeJSON(st client.Status) UpgradeJSON {
 	out := UpgradeJSON{Level: st.FeatureLevel, Nodes: make([]upgradeNodeJSON, len(st.Nodes))}
 	for i, n := range st.Nodes {
-		out.Nodes[i] = upgradeNodeJSON{n.ID, n.Version, n.FeatureLevel, n.Alive, nodeState(n)}
+		out.Nodes[i] = upgradeNodeJSON{
+			ID:      n.ID,
+			Version: n.Version,
+			Level:   n.FeatureLevel,
+			Alive:   n.Alive,
+			state:   nodeState(n),
+		}
+		// The cluster can only advance to a level that every node supports.
 		if i == 0 || n.FeatureLevel < out.Next {
 			out.Next = n.FeatureLevel
 		}
@@ -88,6 +95,7 @@ func printUpgrade(a *cli.App, u UpgradeJSON) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(u)
 	}
+
 	t := a.NewTable("NODE", "VERSION", "LEVEL", "STATE")
 	for _, n := range u.Nodes {
 		t.AddRow(n.ID, cli.OrDash(n.Version), n.Level, cli.State(n.state))
@@ -99,29 +107,35 @@ func printUpgrade(a *cli.App, u UpgradeJSON) error {
 	return err
 }
 
-// describeNextStep describes the next step of the upgrade.
+// describeNextStep tells the operator how to proceed with the upgrade.
 func (u *UpgradeJSON) describeNextStep() string {
-	highest, behind := u.Level, []string(nil)
+	highest := u.Level
 	for _, n := range u.Nodes {
 		highest = max(highest, n.Level)
 	}
-	if highest == u.Level { // kvctl itself may be the first program of the new release
+	// kvctl itself may be the first binary to have been upgraded.
+	if highest == u.Level {
 		highest = max(highest, level.Newest)
 	}
 
+	var behind []string
 	for _, n := range u.Nodes {
-		if n.Level < highest && u.Level < highest { // nodes that were excluded with finish --without are not behind
+		// Nodes that were excluded with 'finish --without' are not considered behind.
+		if n.Level < highest && u.Level < highest {
 			behind = append(behind, n.ID)
 		}
 	}
 
 	switch {
 	case u.Next > u.Level:
-		features := levelFeatures[min(u.Level+1, len(levelFeatures)):min(u.Next+1, len(levelFeatures))]
-		if len(features) == 0 { // the nodes are newer than this program
+		start := min(u.Level+1, len(levelFeatures))
+		end := min(u.Next+1, len(levelFeatures))
+		features := levelFeatures[start:end]
+		if len(features) == 0 { // the nodes are newer than this kvctl
 			features = []string{"the features described in that release's manual"}
 		}
-		return fmt.Sprintf("'kvctl upgrade finish' raises it to %d, which enables:\n%s.\nAfter that, %s.", u.Next, strings.Join(features, ";\n"), noWayBack)
+		return fmt.Sprintf("'kvctl upgrade finish' raises it to %d, which enables:\n%s.\nAfter that, %s.",
+			u.Next, strings.Join(features, ";\n"), noDowngradeNotice)
 	case len(behind) > 0:
 		return fmt.Sprintf(
 			"Upgrade these nodes before finalizing: %s.\n"+
@@ -138,7 +152,7 @@ func newUpgradeFinish(a *cli.App) *cobra.Command {
 		Use:     "finish",
 		Aliases: []string{"finalize"},
 		Short:   "Finalize an upgrade and enable new features (irreversible)",
-		Long: "Finalize an upgrade by enabling the features that all nodes support. After that, " + noWayBack + ",\n" +
+		Long: "Finalize an upgrade by enabling the features that all nodes support. After that, " + noDowngradeNotice + ",\n" +
 			"even for nodes that are currently unreachable. Run 'kvctl upgrade status' to preview the change.\n\n" +
 			"If any node is still running an older release, the command makes no changes and exits with status 3.\n" +
 			"If that node is permanently lost, exclude it with --without, then replace or remove it.",
@@ -149,9 +163,12 @@ func newUpgradeFinish(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(struct {
+
+				result := struct {
 					Level int `json:"level"`
-				}{reached}, []string{"LEVEL"}, []any{reached}, fmt.Sprintf("the cluster is at feature level %d: %s", reached, noWayBack))
+				}{reached}
+				text := fmt.Sprintf("the cluster is at feature level %d: %s", reached, noDowngradeNotice)
+				return a.PrintRow(result, []string{"LEVEL"}, []any{reached}, text)
 			})
 		},
 	}

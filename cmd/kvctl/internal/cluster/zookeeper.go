@@ -67,19 +67,22 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 			}
 			defer to.Close()
 
-			c := newTreeCopy(from, to, maxReplay)
+			copier := newTreeCopy(from, to, maxReplay)
 			bar := cli.NewProgressBar(a.Stderr, "copying")
-			err = c.run(ctx, func() { bar.Show(-1, cli.CountText(c.copiedZnodes(), "znode")) })
+			err = copier.run(ctx, func() {
+				bar.Show(-1 /* unknown total */, cli.CountText(copier.copiedZnodes(), "znode"))
+			})
 			bar.Clear()
 
 			err = cmp.Or(ctx.Err(), err)
-			if err != nil && c.result.Znodes > 0 {
-				err = fmt.Errorf("stopped after copying %s; rerun the command to resume: %w", cli.CountText(c.result.Znodes, "znode"), err)
+			if err != nil && copier.result.Znodes > 0 {
+				err = fmt.Errorf("stopped after copying %s; rerun the command to resume: %w",
+					cli.CountText(copier.result.Znodes, "znode"), err)
 			}
 			if err != nil {
 				return err
 			}
-			return printCopyResult(a, c.result)
+			return printCopyResult(a, copier.result)
 		},
 	}
 
@@ -91,16 +94,16 @@ func newZooKeeperCopy(a *cli.App) *cobra.Command {
 }
 
 // printCopyResult prints the result of a copy. It returns errCountersTooLow if applications should not use the copy.
-func printCopyResult(a *cli.App, r copyResult) error {
+func printCopyResult(a *cli.App, result copyResult) error {
 	var text strings.Builder
-	fmt.Fprintf(&text, "copied %s", cli.CountText(r.Znodes, "znode"))
-	if r.Ephemeral > 0 {
-		fmt.Fprintf(&text, "; skipped %s", cli.CountText(r.Ephemeral, "ephemeral znode"))
+	fmt.Fprintf(&text, "copied %s", cli.CountText(result.Znodes, "znode"))
+	if result.Ephemeral > 0 {
+		fmt.Fprintf(&text, "; skipped %s", cli.CountText(result.Ephemeral, "ephemeral znode"))
 	}
 
-	// Only count ACL version mismatches: in ZooKeeper, nearly every znode with an ACL has one.
+	// Summarize ACL version mismatches instead of listing them: in ZooKeeper, nearly every znode with an ACL has one.
 	aclVersions := 0
-	for _, m := range r.NotPreserved {
+	for _, m := range result.NotPreserved {
 		if m.Counter == counterACLVersion {
 			aclVersions++
 			continue
@@ -111,28 +114,30 @@ func printCopyResult(a *cli.App, r copyResult) error {
 		fmt.Fprintf(&text, "\nnot preserved: ACL versions of %s", cli.CountText(aclVersions, "znode"))
 	}
 
-	err := a.PrintRow(r, []string{"ZNODES", "EPHEMERAL", "NOT PRESERVED"}, []any{r.Znodes, r.Ephemeral, len(r.NotPreserved)}, text.String())
-	if err == nil && slices.ContainsFunc(r.NotPreserved, counterMismatch.allowsReuse) {
+	cells := []any{result.Znodes, result.Ephemeral, len(result.NotPreserved)}
+	err := a.PrintRow(result, []string{"ZNODES", "EPHEMERAL", "NOT PRESERVED"}, cells, text.String())
+	if err == nil && slices.ContainsFunc(result.NotPreserved, counterMismatch.allowsReuse) {
 		return errCountersTooLow
 	}
 	return err
 }
 
-// zkTree is a tree in ZooKeeper, or in kvd.
+// zkTree is a connection to a znode tree in either ZooKeeper or kvd.
 type zkTree struct {
 	*zk.Conn
-	root     string // "" is the whole tree
+	root     string // empty for the whole tree
 	loggedIn bool
 	close    func()
 }
 
 func (t *zkTree) Close() { t.close() }
 
-// openTree connects to the servers of an address, until ctx ends. logins is a file, or empty.
+// openTree connects to the servers in address. The connection closes when ctx is done. logins optionally names a
+// credentials file.
 func openTree(ctx context.Context, a *cli.App, address, logins string) (*zkTree, error) {
 	const sessionTimeout = 30 * time.Second
 	servers, root, _ := strings.Cut(address, "/")
-	t := &zkTree{root: strings.TrimSuffix("/"+root, "/")}
+	tree := &zkTree{root: strings.TrimSuffix("/"+root, "/")}
 
 	dial := net.DialTimeout
 	closeTLS := func() {}
@@ -141,38 +146,40 @@ func openTree(ctx context.Context, a *cli.App, address, logins string) (*zkTree,
 		if err != nil {
 			return nil, &cli.TargetError{Err: err}
 		}
-		servers, closeTLS = plain, certificates.Close
+		servers = plain
+		closeTLS = certificates.Close
 		dial = func(network, addr string, timeout time.Duration) (net.Conn, error) {
 			host, _, _ := net.SplitHostPort(addr) // the library has added a port if there was none
 			cfg := certificates.ConfigToServer(host)
 			cfg.NextProtos = nil
-			return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: timeout}, Config: cfg}).DialContext(ctx, network, addr)
+			dialer := &tls.Dialer{NetDialer: &net.Dialer{Timeout: timeout}, Config: cfg}
+			return dialer.DialContext(ctx, network, addr)
 		}
 	}
 
 	var err error
-	t.Conn, _, err = zk.Connect(strings.Split(servers, ","), sessionTimeout, zk.WithDialer(dial), zk.WithLogger(noZooKeeperLog{}))
+	tree.Conn, _, err = zk.Connect(strings.Split(servers, ","), sessionTimeout, zk.WithDialer(dial), zk.WithLogger(noZooKeeperLog{}))
 	if err != nil {
 		closeTLS()
 		return nil, &cli.UsageError{Err: err}
 	}
-	stop := context.AfterFunc(ctx, t.Conn.Close) // aborts in-flight requests, which take no context
-	t.close = func() {
+	stop := context.AfterFunc(ctx, tree.Conn.Close) // aborts in-flight requests, which take no context
+	tree.close = func() {
 		if stop() {
-			t.Conn.Close()
+			tree.Conn.Close()
 		}
 		closeTLS()
 	}
 
-	if err := t.logIn(logins); err != nil {
-		t.Close()
+	if err := tree.logIn(logins); err != nil {
+		tree.Close()
 		return nil, err
 	}
-	if _, _, err := t.Exists(rootedPath(t, "")); err != nil {
-		t.Close()
+	if _, _, err := tree.Exists(rootedPath(tree, "")); err != nil {
+		tree.Close()
 		return nil, fmt.Errorf("connect to %s: %w", address, cmp.Or(ctx.Err(), err))
 	}
-	return t, nil
+	return tree, nil
 }
 
 func (t *zkTree) logIn(file string) error {
@@ -183,6 +190,7 @@ func (t *zkTree) logIn(file string) error {
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
+
 	for _, login := range logins {
 		t.loggedIn = true
 		if err := t.AddAuth("digest", []byte(login)); err != nil {
@@ -193,15 +201,16 @@ func (t *zkTree) logIn(file string) error {
 	return nil
 }
 
-// maxLoginsFileBytes bounds a file with logins.
+// maxLoginsFileBytes is the maximum size of a credentials file.
 const maxLoginsFileBytes = 1 << 20
 
-// readLogins returns the lines of a file that are not blank, whichever line ends and byte-order mark it has.
+// readLogins returns the non-blank lines of file. It accepts any line ending and byte-order mark.
 func readLogins(file string) ([]string, error) {
 	data, err := textfile.ReadText(file, maxLoginsFileBytes)
 	if err != nil {
 		return nil, err
 	}
+
 	var logins []string
 	for line := range strings.Lines(strings.ReplaceAll(string(data), "\r", "\n")) {
 		if login := strings.TrimSpace(line); login != "" {
@@ -214,7 +223,7 @@ func readLogins(file string) ([]string, error) {
 	return logins, nil
 }
 
-// noZooKeeperLog discards the library's messages: calls return errors.
+// noZooKeeperLog discards the client library's log messages, since failed requests also return errors.
 type noZooKeeperLog struct{}
 
 func (noZooKeeperLog) Printf(string, ...any) {}

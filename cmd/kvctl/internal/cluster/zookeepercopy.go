@@ -18,6 +18,9 @@ import (
 // maxConcurrentCopies is how many znodes are copied at a time.
 const maxConcurrentCopies = 64
 
+// anyZnodeVersion makes a ZooKeeper write unconditional.
+const anyZnodeVersion = -1
+
 // treeCopy copies a tree of znodes. It first creates all znodes with an ACL that lets it create their children. Then it sets
 // their counters and their real ACLs.
 type treeCopy struct {
@@ -39,29 +42,38 @@ type copyResult struct {
 	NotPreserved []counterMismatch `json:"not_preserved,omitempty"`
 }
 
-// followUp is what remains to be done for a znode when its children exist.
+// followUp is the work that remains for a znode once its children exist.
 type followUp struct {
 	path     string
 	counters znodeCounters
 	acl      []zk.ACL
-	hasACL   bool // the copy has acl already
+	hasACL   bool // the destination znode already has acl
 }
 
 func newTreeCopy(from, to *zkTree, maxReplay uint32) *treeCopy {
-	c := &treeCopy{from: from, to: to, openACL: zk.WorldACL(zk.PermAll), maxReplay: maxReplay}
+	c := &treeCopy{
+		from:      from,
+		to:        to,
+		openACL:   zk.WorldACL(zk.PermAll),
+		maxReplay: maxReplay,
+	}
 	if to.loggedIn {
 		c.openACL = zk.AuthACL(zk.PermAll)
 	}
 	return c
 }
 
-// run copies the tree, and calls progress from time to time.
+// run copies the tree breadth-first, calling progress periodically.
 func (c *treeCopy) run(ctx context.Context, progress func()) error {
-	for level := []string{""}; len(level) > 0; level, c.nextLevel = c.nextLevel, nil {
+	level := []string{""} // the root
+	for len(level) > 0 {
 		if err := forEachConcurrently(ctx, level, progress, c.copyZnode); err != nil {
 			return err
 		}
+		level = c.nextLevel
+		c.nextLevel = nil
 	}
+
 	err := forEachConcurrently(ctx, c.followUps, progress, c.finishZnode)
 	slices.SortStableFunc(c.result.NotPreserved, func(a, b counterMismatch) int { return strings.Compare(a.Path, b.Path) })
 	return err
@@ -78,15 +90,16 @@ func (c *treeCopy) copiedZnodes() int {
 func forEachConcurrently[T any](ctx context.Context, items []T, progress func(), do func(T) error) error {
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentCopies)
-	for i, e := range items {
+	for i, item := range items {
 		if groupCtx.Err() != nil {
 			break
 		}
-		group.Go(func() error { return do(e) })
+		group.Go(func() error { return do(item) })
 		if (i+1)%maxConcurrentCopies == 0 {
 			progress()
 		}
 	}
+
 	if err := cmp.Or(group.Wait(), ctx.Err()); err != nil {
 		return err
 	}
@@ -96,7 +109,8 @@ func forEachConcurrently[T any](ctx context.Context, items []T, progress func(),
 
 // copyZnode copies a znode without its children. The path is relative to the roots of the trees.
 func (c *treeCopy) copyZnode(path string) error {
-	source, target := rootedPath(c.from, path), rootedPath(c.to, path)
+	source := rootedPath(c.from, path)
+	target := rootedPath(c.to, path)
 	data, stat, err := c.from.Get(source)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", source, err)
@@ -112,7 +126,9 @@ func (c *treeCopy) copyZnode(path string) error {
 	if err != nil {
 		return fmt.Errorf("read the ACL of %s: %w", source, err)
 	}
-	if slices.ContainsFunc(acl, func(a zk.ACL) bool { return a.Scheme == "digest" && strings.HasSuffix(a.ID, ":x") }) {
+	// Servers replace digest hashes with "x" for clients that lack the ADMIN permission.
+	isRedacted := func(a zk.ACL) bool { return a.Scheme == "digest" && strings.HasSuffix(a.ID, ":x") }
+	if slices.ContainsFunc(acl, isRedacted) {
 		return fmt.Errorf("read the ACL of %s: %w: reading digest hashes requires the ADMIN permission", source, zk.ErrNoAuth)
 	}
 	children, stat, err := c.from.Children(source)
@@ -120,7 +136,12 @@ func (c *treeCopy) copyZnode(path string) error {
 		return fmt.Errorf("list %s: %w", source, err)
 	}
 
-	pending := followUp{path: target, counters: countersOf(stat), acl: acl, hasACL: slices.Equal(acl, c.openACL)}
+	pending := followUp{
+		path:     target,
+		counters: countersOf(stat),
+		acl:      acl,
+		hasACL:   slices.Equal(acl, c.openACL),
+	}
 	_, err = c.to.Create(target, data, zk.FlagPersistent, c.openACL)
 	existed := errors.Is(err, zk.ErrNodeExists)
 	if existed {
@@ -133,7 +154,8 @@ func (c *treeCopy) copyZnode(path string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.result.Znodes++
-	if existed || !pending.hasACL || pending.counters != (znodeCounters{}) {
+	needsFollowUp := existed || !pending.hasACL || pending.counters != (znodeCounters{})
+	if needsFollowUp {
 		c.followUps = append(c.followUps, pending)
 	}
 	for _, name := range children {
@@ -153,7 +175,7 @@ func (c *treeCopy) overwrite(path string, data []byte, acl []zk.ACL) (hasACL boo
 		return false, err
 	}
 	if !slices.Equal(current, c.openACL) {
-		_, err := c.to.SetACL(path, c.openACL, -1)
+		_, err := c.to.SetACL(path, c.openACL, anyZnodeVersion)
 		lacksAdmin := errors.Is(err, zk.ErrNoAuth) && slices.Equal(current, acl) // an earlier copy has set acl
 		if err != nil && !lacksAdmin {
 			return false, err
@@ -165,7 +187,7 @@ func (c *treeCopy) overwrite(path string, data []byte, acl []zk.ACL) (hasACL boo
 
 	old, _, err := c.to.Get(path)
 	if err == nil && !bytes.Equal(old, data) {
-		_, err = c.to.Set(path, data, -1)
+		_, err = c.to.Set(path, data, anyZnodeVersion)
 	}
 	return slices.Equal(current, acl), err
 }

@@ -30,14 +30,14 @@ const (
 // errCountersTooLow is the result of a copy after which applications could reuse versions or sequence numbers.
 var errCountersTooLow = errors.New("versions or sequence counters at the destination are too low, so applications may reuse IDs")
 
-// znodeCounters are the numbers of a znode that applications use as data. They are unsigned, because they wrap around.
+// znodeCounters holds the znode counters that applications rely on. They are unsigned because they wrap around.
 type znodeCounters struct {
 	version, aclVersion uint32
 	sequence            uint32 // number of the next sequential child
 }
 
 func countersOf(stat *zk.Stat) znodeCounters {
-	// Servers report twice the sequence counter minus the children as Cversion, which is negative from 2^30 on.
+	// Servers report Cversion as 2*sequence - NumChildren, which overflows int32 once sequence reaches 2^30.
 	sequence := uint32(stat.Cversion+stat.NumChildren) / 2
 	return znodeCounters{version: uint32(stat.Version), aclVersion: uint32(stat.Aversion), sequence: sequence}
 }
@@ -50,7 +50,7 @@ type counterMismatch struct {
 	Copy    uint32 `json:"copy"`
 }
 
-// allowsReuse reports whether the copy would hand out a number again that the source has already used.
+// allowsReuse reports whether the destination would reissue a number that the source has already used.
 func (m counterMismatch) allowsReuse() bool {
 	return m.Counter != counterACLVersion && m.Copy < m.Source
 }
@@ -64,7 +64,7 @@ func compareCounters(path string, source, copied znodeCounters) []counterMismatc
 	return slices.DeleteFunc(counters, func(m counterMismatch) bool { return m.Source == m.Copy })
 }
 
-// finishZnode gives a znode its counters and its ACL, and records the counters that still differ from the source.
+// finishZnode sets a znode's counters and ACL, and records any counters that still differ from the source.
 func (c *treeCopy) finishZnode(f followUp) error {
 	stat, err := c.setCounters(f)
 	if errors.Is(err, errors.ErrUnsupported) {
@@ -73,20 +73,25 @@ func (c *treeCopy) finishZnode(f followUp) error {
 	if err != nil {
 		return fmt.Errorf("set the ACL and the counters of %s: %w", f.path, err)
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.result.NotPreserved = append(c.result.NotPreserved, compareCounters(f.path, f.counters, countersOf(stat))...)
 	return nil
 }
 
-// setCounters is finishZnode in one write. It returns errors.ErrUnsupported if the target is ZooKeeper or an earlier
-// release of kvd, or if the ACL of the znode cannot be changed.
+// setCounters sets a znode's counters and ACL in a single write. It returns errors.ErrUnsupported if the target is
+// ZooKeeper or an earlier kvd release, or if the znode's ACL cannot be changed.
 func (c *treeCopy) setCounters(f followUp) (*zk.Stat, error) {
 	if c.mustReplay.Load() {
 		return nil, errors.ErrUnsupported
 	}
-	counters := zk.ACL{Scheme: countersScheme, ID: fmt.Sprintf("%d,%d,%d", f.counters.version, f.counters.aclVersion, f.counters.sequence)}
-	stat, err := c.to.SetACL(f.path, append(slices.Clip(f.acl), counters), -1)
+
+	counters := zk.ACL{
+		Scheme: countersScheme,
+		ID:     fmt.Sprintf("%d,%d,%d", f.counters.version, f.counters.aclVersion, f.counters.sequence),
+	}
+	stat, err := c.to.SetACL(f.path, append(slices.Clip(f.acl), counters), anyZnodeVersion)
 	switch {
 	case errors.Is(err, zk.ErrInvalidACL): // if f.acl itself is invalid, replayCounters reports that
 		c.mustReplay.Store(true)
@@ -97,8 +102,8 @@ func (c *treeCopy) setCounters(f followUp) (*zk.Stat, error) {
 	return stat, err
 }
 
-// replayCounters is finishZnode with one write for each step of a counter. It leaves a counter as it is if that takes more
-// than maxReplay steps, or if an ACL from an earlier copy denies the writes.
+// replayCounters is the fallback for setCounters, and issues one write per counter increment. It skips a counter that
+// needs more than maxReplay increments, or whose writes are denied by an ACL from an earlier copy.
 func (c *treeCopy) replayCounters(f followUp) (*zk.Stat, error) {
 	data, stat, err := c.to.Get(f.path)
 	if err != nil {
@@ -111,21 +116,23 @@ func (c *treeCopy) replayCounters(f followUp) (*zk.Stat, error) {
 		return nil, err
 	}
 
+	// Creating and deleting a child advances the sequence counter by one.
 	child := strings.TrimSuffix(f.path, "/") + "/kvctl-sequence"
-	err = c.replay(c.replaySteps(current.sequence, f.counters.sequence), 2*len(child),
-		&zk.CreateRequest{Path: child, Acl: c.openACL}, &zk.DeleteRequest{Path: child, Version: -1})
+	create := &zk.CreateRequest{Path: child, Acl: c.openACL}
+	remove := &zk.DeleteRequest{Path: child, Version: anyZnodeVersion}
+	err = c.replay(c.replaySteps(current.sequence, f.counters.sequence), 2*len(child), create, remove)
 	if err != nil && !errors.Is(err, zk.ErrNoAuth) {
 		return nil, err
 	}
 
 	if !f.hasACL {
-		return c.to.SetACL(f.path, f.acl, -1)
+		return c.to.SetACL(f.path, f.acl, anyZnodeVersion)
 	}
 	_, stat, err = c.to.Exists(f.path)
 	return stat, err
 }
 
-// replaySteps returns by how much to raise a counter.
+// replaySteps returns the number of increments from current to want, or 0 if want is out of reach.
 func (c *treeCopy) replaySteps(current, want uint32) uint32 {
 	if want < current || want-current > c.maxReplay {
 		return 0
@@ -133,19 +140,19 @@ func (c *treeCopy) replaySteps(current, want uint32) uint32 {
 	return want - current
 }
 
-// replayVersions writes the data of a znode a number of times. Only the last write carries the data, which may be large.
+// replayVersions raises a znode's version by steps. Only the last write carries the data, which may be large.
 func (c *treeCopy) replayVersions(path string, data []byte, steps uint32) error {
 	if steps == 0 {
 		return nil
 	}
-	if err := c.replay(steps-1, len(path), &zk.SetDataRequest{Path: path, Version: -1}); err != nil {
+	if err := c.replay(steps-1, len(path), &zk.SetDataRequest{Path: path, Version: anyZnodeVersion}); err != nil {
 		return err
 	}
-	_, err := c.to.Set(path, data, -1)
+	_, err := c.to.Set(path, data, anyZnodeVersion)
 	return err
 }
 
-// replay executes the operations of step a number of times. Their paths have pathBytes together.
+// replay repeats the operations in step the given number of times. pathBytes is the combined length of their paths.
 func (c *treeCopy) replay(steps uint32, pathBytes int, step ...any) error {
 	perRequest := uint32(max(1, maxReplayRequestBytes/(pathBytes+replayOverheadBytes)))
 	for steps > 0 {

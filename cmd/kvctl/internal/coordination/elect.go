@@ -43,7 +43,8 @@ func newElect(a *cli.App) *cobra.Command {
 		ValidArgsFunction: completeLocks(a),
 		Args: cli.UsageArgs(func(cmd *cobra.Command, args []string) error {
 			if followedByCommand(cmd, args) {
-				return fmt.Errorf("elect does not run commands: use `%s -- COMMAND` to run one while holding the lock", "kvctl lock --name "+shell.Quote(args[0]))
+				return fmt.Errorf("elect does not run commands: use `%s -- COMMAND` to run one while holding the lock",
+					"kvctl lock --name "+shell.Quote(args[0]))
 			}
 			return cli.CheckKeyAndValueArgs(cmd, args)
 		}),
@@ -64,7 +65,9 @@ func newElect(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error { return elect(ctx, a, s, &f) })
+			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error {
+				return elect(ctx, a, s, &f)
+			})
 		},
 	}
 
@@ -73,8 +76,8 @@ func newElect(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// followedByCommand reports whether args contain a command after "--", as kvctl lock accepts it. VALUE may be there, too, so
-// a single word counts as a command only if it is the path of a program.
+// followedByCommand reports whether args contain a command after "--", in the form that kvctl lock accepts. VALUE can also
+// follow "--", so a single word is treated as a command only if it is the path of an executable.
 func followedByCommand(cmd *cobra.Command, args []string) bool {
 	dash := cmd.ArgsLenAtDash()
 	if dash != 1 || len(args) != 2 {
@@ -85,11 +88,12 @@ func followedByCommand(cmd *cobra.Command, args []string) bool {
 }
 
 func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlags) error {
-	e := s.Election(f.name)
+	election := s.Election(f.name)
 	if !f.observe {
-		return f.lead(ctx, e, func(token uint64) error { return printToken(a, f.name, token) })
+		return f.lead(ctx, election, func(token uint64) error { return printToken(a, f.name, token) })
 	}
-	if _, err := s.Client().Admin().ClusterMap(ctx); err != nil { // without a cluster, Observe would wait forever
+	// Fail fast if the cluster is unreachable, because Observe would wait forever.
+	if _, err := s.Client().Admin().ClusterMap(ctx); err != nil {
 		return err
 	}
 
@@ -99,21 +103,22 @@ func elect(ctx context.Context, a *cli.App, s *concurrency.Session, f *electFlag
 	go func() {
 		var err error
 		if f.isCandidate {
-			err = f.lead(ctx, e, func(uint64) error { return nil })
-			if ctx.Err() != nil { // observe prints the leader
-				err = nil // an interrupt is the normal end
+			// There is nothing to do once elected, because observe prints the leader.
+			err = f.lead(ctx, election, func(uint64) error { return nil })
+			if ctx.Err() != nil {
+				err = nil // an interrupt is a normal exit
 			}
 			stop()
 		}
 		campaignErr <- err
 	}()
 
-	err := observe(ctx, a, e)
+	err := observe(ctx, a, election)
 	stop()
 	return errors.Join(<-campaignErr, err)
 }
 
-// lead campaigns until it is elected, calls elected, and leads until ctx ends.
+// lead campaigns until it wins, calls elected, and then holds leadership until ctx is done.
 func (f *electFlags) lead(ctx context.Context, e concurrency.Election, elected func(token uint64) error) error {
 	leadership, err := e.Campaign(ctx, []byte(f.value))
 	if err != nil {
@@ -128,16 +133,16 @@ func (f *electFlags) lead(ctx context.Context, e concurrency.Election, elected f
 	})
 }
 
-// observe prints the leader, and each new one, until ctx ends, which is not an error.
+// observe prints the current leader and every leader change. It returns nil when ctx is done.
 func observe(ctx context.Context, a *cli.App, e concurrency.Election) error {
 	for leader, err := range e.Observe(ctx) {
 		if ctx.Err() != nil {
 			return nil
 		}
-		if err == nil {
-			err = printLeader(a, &leader)
-		}
 		if err != nil {
+			return err
+		}
+		if err := printLeader(a, &leader); err != nil {
 			return err
 		}
 	}
@@ -156,11 +161,18 @@ func printLeader(a *cli.App, l *concurrency.Leader) error {
 	var out *leaderJSON
 	text := "nobody"
 	if l.Token != 0 {
-		out = &leaderJSON{l.Token, view.PrintableName(l.Owner), base64.StdEncoding.EncodeToString(l.Value), view.TextOrNil(l.Value)}
+		out = &leaderJSON{
+			Token: l.Token,
+			Owner: view.PrintableName(l.Owner),
+			Value: base64.StdEncoding.EncodeToString(l.Value),
+			Text:  view.TextOrNil(l.Value),
+		}
 		text = fmt.Sprintf("%d\t%s\t%s", l.Token, l.Owner, l.Value)
 	}
-	err := a.PrintRow(struct {
+
+	result := struct {
 		Leader *leaderJSON `json:"leader"`
-	}{out}, nil, nil, text)
+	}{out}
+	err := a.PrintRow(result, nil /* headers */, nil /* cells */, text)
 	return errors.Join(err, a.Stdout.Flush())
 }

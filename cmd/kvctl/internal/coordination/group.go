@@ -1,4 +1,4 @@
-// Package coordination has the kvctl commands that work with leases, locks, elections and queues.
+// Package coordination implements the kvctl commands for leases, locks, elections and queues.
 package coordination
 
 import (
@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// Group has the commands of this package.
+// Group lists the commands in this package.
 var Group = cli.Group{
 	Title: "Coordination Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
@@ -21,15 +21,32 @@ var Group = cli.Group{
 	Outcomes: outcomes,
 }
 
-// outcomes has the exit status and advice for the errors of these commands.
+// outcomes maps the errors of these commands to an exit status and advice.
 var outcomes = []cli.Outcome{
-	{Matches: cli.MatchesAny(errLockFree), Status: cli.ExitNotFound, Advice: "list held locks with 'kvctl lock list'"},
-	{Matches: cli.MatchesAny(concurrency.ErrQueueEmpty), Status: cli.ExitNotFound,
-		Advice: "use --wait to wait for a message, or check 'kvctl queue depth'"},
-	{Matches: cli.MatchesAny(concurrency.ErrNotTaken), Status: cli.ExitConditionFailed,
-		Advice: "nothing was changed: the message was already acknowledged, requeued or delivered to another consumer"},
-	{Matches: cli.MatchesAny(errNoDeadLetter), Status: cli.ExitNotFound, Advice: "see 'kvctl queue dead list'"},
-	{Matches: cli.MatchesAny(errMessageLost), Advice: "increase --visibility and run 'kvctl check health'"},
+	{
+		Matches: cli.MatchesAny(errLockFree),
+		Status:  cli.ExitNotFound,
+		Advice:  "list held locks with 'kvctl lock list'",
+	},
+	{
+		Matches: cli.MatchesAny(concurrency.ErrQueueEmpty),
+		Status:  cli.ExitNotFound,
+		Advice:  "use --wait to wait for a message, or check 'kvctl queue depth'",
+	},
+	{
+		Matches: cli.MatchesAny(concurrency.ErrNotTaken),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed: the message was already acknowledged, requeued or delivered to another consumer",
+	},
+	{
+		Matches: cli.MatchesAny(errNoDeadLetter),
+		Status:  cli.ExitNotFound,
+		Advice:  "see 'kvctl queue dead list'",
+	},
+	{
+		Matches: cli.MatchesAny(errMessageLost),
+		Advice:  "increase --visibility and run 'kvctl check health'",
+	},
 }
 
 // errNoDeadLetter sets the exit status after an empty result has been printed.

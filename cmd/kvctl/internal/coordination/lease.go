@@ -49,13 +49,14 @@ func newLeaseGrant(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.NewLease(id, ttl), []string{"LEASE", "TTL"}, []any{view.LeaseID(id), ttl}, view.LeaseID(id))
+				idText := view.LeaseID(id)
+				return a.PrintRow(view.NewLease(id, ttl), []string{"LEASE", "TTL"}, []any{idText, ttl}, idText)
 			})
 		},
 	}
 }
 
-// leaseCommand completes a command whose only argument is a lease ID.
+// leaseCommand sets up cmd to parse its only argument as a lease ID and pass it to run.
 func leaseCommand(cmd cobra.Command, run func(cmd *cobra.Command, id uint64) error) *cobra.Command {
 	cmd.Args = cli.UsageArgs(cobra.ExactArgs(1))
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -77,7 +78,8 @@ func newLeaseRevoke(a *cli.App) *cobra.Command {
 			if err := c.Revoke(ctx, id); err != nil {
 				return err
 			}
-			return a.PrintRow(view.RevokeResponse{Lease: view.LeaseID(id)}, []string{"REVOKED"}, []any{view.LeaseID(id)}, "revoked "+view.LeaseID(id))
+			idText := view.LeaseID(id)
+			return a.PrintRow(view.RevokeResponse{Lease: idText}, []string{"REVOKED"}, []any{idText}, "revoked "+idText)
 		})
 	})
 }
@@ -119,15 +121,18 @@ func renewLease(ctx context.Context, a *cli.App, c *client.Client, id uint64) (t
 // keepAlive renews a lease until ctx is done or the lease is gone. It keeps trying while the cluster is unreachable,
 // because time without a leader does not count against the TTL.
 func keepAlive(ctx context.Context, a *cli.App, c *client.Client, id uint64, ttl time.Duration) error {
-	const perTTL = 3
-	for pause := ttl / perTTL; notify.Pause(ctx, pause) == nil; {
+	const renewalsPerTTL = 3
+	interval := ttl / renewalsPerTTL
+
+	delay := interval
+	for notify.Pause(ctx, delay) == nil {
 		_, err := renewLease(ctx, a, c, id)
-		pause = ttl / perTTL
+		delay = interval
 		switch {
 		case ctx.Err() != nil: // the loop ends without an error
 		case cli.IsAnyError(err, client.ErrUnavailable, client.ErrOverloaded, context.DeadlineExceeded):
 			fmt.Fprintf(a.Stderr, "kvctl: %s - retrying\n", cli.OneLine(err.Error()))
-			pause = 0 // the failed request has taken long enough
+			delay = 0 // the failed request already served as the backoff
 		case err != nil:
 			return err
 		}
@@ -153,7 +158,9 @@ func newLeaseTTL(a *cli.App) *cobra.Command {
 }
 
 func printLease(a *cli.App, l *client.LeaseInfo) error {
-	keys, locks := view.PrintableNames(l.Keys), view.PrintableNames(l.Locks)
+	keys := view.PrintableNames(l.Keys)
+	locks := view.PrintableNames(l.Locks)
+
 	var text strings.Builder
 	fmt.Fprintf(&text, "%v left of %v", l.Left, l.TTL)
 	for _, key := range keys {
@@ -162,9 +169,12 @@ func printLease(a *cli.App, l *client.LeaseInfo) error {
 	for _, name := range locks {
 		fmt.Fprintf(&text, "\nlock\t%s", name)
 	}
-	return a.PrintRow(view.LeaseDetails{LeaseState: view.NewLeaseState(l), Keys: keys, Locks: locks},
-		[]string{"LEASE", "TTL", "LEFT", "KEYS", "LOCKS"},
-		[]any{view.LeaseID(l.ID), l.TTL, l.Left, cli.FormatCell(strings.Join(keys, " ")), cli.FormatCell(strings.Join(locks, " "))}, text.String())
+
+	details := view.LeaseDetails{LeaseState: view.NewLeaseState(l), Keys: keys, Locks: locks}
+	keysCell := cli.FormatCell(strings.Join(keys, " "))
+	locksCell := cli.FormatCell(strings.Join(locks, " "))
+	cells := []any{view.LeaseID(l.ID), l.TTL, l.Left, keysCell, locksCell}
+	return a.PrintRow(details, []string{"LEASE", "TTL", "LEFT", "KEYS", "LOCKS"}, cells, text.String())
 }
 
 func newLeaseList(a *cli.App) *cobra.Command {
@@ -192,6 +202,7 @@ func printLeases(a *cli.App, leases []client.LeaseInfo) error {
 		_, err := fmt.Fprintln(a.Stdout, "there are no leases")
 		return err
 	}
+
 	t := a.NewTable("LEASE", "TTL", "LEFT")
 	for _, l := range leases {
 		t.AddRow(view.LeaseID(l.ID), l.TTL, l.Left)

@@ -49,7 +49,9 @@ func newLock(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args); err != nil {
 				return err
 			}
-			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error { return lock(ctx, a, s, &f) })
+			return withSession(a, cmd, f.ttl, func(ctx context.Context, s *concurrency.Session) error {
+				return lock(ctx, a, s, &f)
+			})
 		},
 	}
 
@@ -98,6 +100,7 @@ func lock(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags)
 	if len(f.command) > 0 {
 		return runLocked(ctx, a, held, f)
 	}
+
 	return held.Do(ctx, func(ctx context.Context, token uint64) error {
 		if err := printToken(a, f.name, token); err != nil {
 			return err
@@ -108,18 +111,19 @@ func lock(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags)
 	})
 }
 
-// acquire acquires the lock. If it is held, it waits as long as the flags allow.
+// acquire takes the lock, waiting for its current holder as long as --try and --wait allow.
 func acquire(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFlags) (*concurrency.Held, error) {
-	m := s.RWMutex(f.name)
-	try, lock := m.TryLock, m.Lock
+	mutex := s.RWMutex(f.name)
+	tryLock, lock := mutex.TryLock, mutex.Lock
 	if f.shared {
-		try, lock = m.TryRLock, m.RLock
+		tryLock, lock = mutex.TryRLock, mutex.RLock
 	}
 
-	held, err := try(ctx)
+	held, err := tryLock(ctx)
 	if !errors.Is(err, client.ErrLockHeld) {
 		return held, err
 	}
+	// Looking up the holders costs a request, so do it only if they will be shown.
 	if f.try || a.Terminal {
 		err = lockHeldError(ctx, s.Client(), f.name)
 	}
@@ -135,18 +139,20 @@ func acquire(ctx context.Context, a *cli.App, s *concurrency.Session, f *lockFla
 		defer cancel()
 	}
 	held, err = lock(waitCtx)
-	if err != nil && waitCtx.Err() != nil && ctx.Err() == nil {
+	waitExpired := waitCtx.Err() != nil && ctx.Err() == nil
+	if err != nil && waitExpired {
 		err = lockHeldError(ctx, s.Client(), f.name)
 	}
 	return held, err
 }
 
-// lockHeldError returns the error for a lock that is held, with the names of its holders.
+// lockHeldError returns an ErrLockHeld that names the lock's current holders.
 func lockHeldError(ctx context.Context, c *client.Client, name string) error {
 	state, err := c.LockState(ctx, name)
 	if err != nil {
 		return err
 	}
+
 	err = fmt.Errorf("lock %q: %w", name, client.ErrLockHeld)
 	var owners []string
 	for _, h := range state.Holders() {
@@ -154,6 +160,7 @@ func lockHeldError(ctx context.Context, c *client.Client, name string) error {
 			owners = append(owners, h.Owner)
 		}
 	}
+
 	switch {
 	case len(owners) > 0:
 		err = fmt.Errorf("%w: %s", err, cli.FormatCell(strings.Join(owners, " ")))
@@ -163,35 +170,37 @@ func lockHeldError(ctx context.Context, c *client.Client, name string) error {
 	return err
 }
 
-// printToken prints the token of a lock, and flushes the output.
+// printToken prints a lock's fencing token and flushes the output.
 func printToken(a *cli.App, name string, token uint64) error {
-	err := a.PrintRow(struct {
+	result := struct {
 		Lock  string `json:"lock"`
 		Token uint64 `json:"token"`
-	}{view.PrintableName(name), token}, []string{"LOCK", "TOKEN"}, []any{cli.FormatCell(name), token}, fmt.Sprint(token))
+	}{view.PrintableName(name), token}
+	err := a.PrintRow(result, []string{"LOCK", "TOKEN"}, []any{cli.FormatCell(name), token}, fmt.Sprint(token))
 	return errors.Join(err, a.Stdout.Flush())
 }
 
-// After a lock is lost, the program gets SIGTERM, and SIGKILL when TTL/graceDivisor has passed. A disconnected session
-// reports the loss TTL/10 before the cluster grants the lock to another client, so the program has ended by then.
+// When the lock is lost, the child process receives SIGTERM, followed by SIGKILL after TTL/graceDivisor. A disconnected
+// session reports the loss TTL/10 before the cluster grants the lock to another client, so the process has exited by then.
 const graceDivisor = 20
 
 // runLocked runs the command while the lock is held, and releases the lock afterwards. Interrupts are forwarded to the
 // command, which decides when to exit.
 func runLocked(ctx context.Context, a *cli.App, held *concurrency.Held, f *lockFlags) error {
 	var runErr error
-	err := held.Do(context.WithoutCancel(ctx), func(holding context.Context, token uint64) error {
+	err := held.Do(context.WithoutCancel(ctx), func(lockCtx context.Context, token uint64) error {
 		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 		cmd.Env = append(a.SubprocessEnv("KVD_LOCK_"), "KVD_LOCK_NAME="+f.name, "KVD_LOCK_TOKEN="+strconv.FormatUint(token, 10))
 		cmd.Stdin = a.Stdin
 		cmd.Stdout = a.RawStdout
 		cmd.Stderr = a.RawStderr
-		runErr = cli.RunWhile(ctx, holding, cmd, f.ttl/graceDivisor)
+		runErr = cli.RunWhile(ctx, lockCtx, cmd, f.ttl/graceDivisor)
 		return nil
 	})
 
 	if cli.IsAnyError(err, concurrency.ErrLockLost, concurrency.ErrSessionLost) {
 		return err
 	}
-	return runErr // if the release failed, closing the session tries again, and reports the error
+	// If the release failed, closing the session retries it and reports any error.
+	return runErr
 }

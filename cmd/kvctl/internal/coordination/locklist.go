@@ -37,10 +37,11 @@ func newLockList(a *cli.App) *cobra.Command {
 	}
 }
 
-// rejectLockArgs rejects arguments, and explains how to acquire a lock that has the name of the subcommand.
+// rejectLockArgs rejects any arguments, and explains how to acquire a lock whose name collides with the subcommand.
 func rejectLockArgs(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
-		return cli.Usagef("accepts no arguments (to hold a lock with this name, use %s -- COMMAND)", "kvctl lock --name "+shell.Quote(cmd.Name()))
+		return cli.Usagef("accepts no arguments (to hold a lock with this name, use %s -- COMMAND)",
+			"kvctl lock --name "+shell.Quote(cmd.Name()))
 	}
 	return nil
 }
@@ -54,18 +55,18 @@ func newLockShow(a *cli.App) *cobra.Command {
 		ValidArgsFunction: completeLocks(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				l, err := c.LockState(ctx, args[0])
+				state, err := c.LockState(ctx, args[0])
 				if err != nil {
 					return err
 				}
 
-				l.Name = args[0]
-				if len(l.Queue) > 0 || a.Output == cli.OutputJSON {
-					if err := printLocks(a, view.NewLock(&l), []client.LockState{l}); err != nil {
+				state.Name = args[0]
+				if len(state.Queue) > 0 || a.Output == cli.OutputJSON {
+					if err := printLocks(a, view.NewLock(&state), []client.LockState{state}); err != nil {
 						return err
 					}
 				}
-				if len(l.Queue) == 0 {
+				if len(state.Queue) == 0 {
 					return errLockFree
 				}
 				return nil
@@ -79,6 +80,7 @@ func printLocks(a *cli.App, asJSON any, locks []client.LockState) error {
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(asJSON)
 	}
+
 	t := a.NewTable("LOCK", "TOKEN", "STATE", "OWNER", "LEASE", "VALUE")
 	for _, l := range locks {
 		for _, h := range l.Queue {
@@ -89,14 +91,16 @@ func printLocks(a *cli.App, asJSON any, locks []client.LockState) error {
 			if h.Shared {
 				state += " (shared)"
 			}
-			t.AddRow(cli.FormatCell(l.Name), h.Token, state, cli.FormatCell(h.Owner), view.LeaseID(h.Lease), cli.FormatCell(string(h.Value)))
+			t.AddRow(cli.FormatCell(l.Name), h.Token, state, cli.FormatCell(h.Owner),
+				view.LeaseID(h.Lease), cli.FormatCell(string(h.Value)))
 		}
 	}
 	return t.Flush()
 }
 
 func newLockRelease(a *cli.App) *cobra.Command {
-	token, force := "", false
+	tokenFlag := ""
+	force := false
 	cmd := &cobra.Command{
 		Use:   "release NAME --token T | --force",
 		Short: "Release a lock, optionally by force",
@@ -108,10 +112,10 @@ func newLockRelease(a *cli.App) *cobra.Command {
 		Args:              cli.UsageArgs(cobra.ExactArgs(1)),
 		ValidArgsFunction: completeLocks(a),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var number uint64
+			var token uint64
 			if cmd.Flags().Changed("token") {
 				var err error
-				number, err = cli.ParseFencingToken(token)
+				token, err = cli.ParseFencingToken(tokenFlag)
 				if err != nil {
 					return err
 				}
@@ -122,24 +126,26 @@ func newLockRelease(a *cli.App) *cobra.Command {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) (err error) {
 				released := 1
 				if force {
-					released, err = c.ForceReleaseLock(ctx, args[0], number)
+					released, err = c.ForceReleaseLock(ctx, args[0], token)
 				} else {
-					err = c.ReleaseLock(ctx, args[0], number)
+					err = c.ReleaseLock(ctx, args[0], token)
 				}
 				if err != nil {
 					return err
 				}
-				return a.PrintRow(view.ReleaseResponse{Released: released}, []string{"RELEASED"}, []any{released}, fmt.Sprintf("released %d", released))
+
+				text := fmt.Sprintf("released %d", released)
+				return a.PrintRow(view.ReleaseResponse{Released: released}, []string{"RELEASED"}, []any{released}, text)
 			})
 		},
 	}
 
-	cmd.Flags().StringVar(&token, "token", "", "the holder's fencing `token`")
+	cmd.Flags().StringVar(&tokenFlag, "token", "", "the holder's fencing `token`")
 	cmd.Flags().BoolVar(&force, "force", false, "release the lock even if another client holds it")
 	return cmd
 }
 
-// completeLocks returns a function that completes the first argument, the name of a lock.
+// completeLocks returns a shell completion function that offers lock names for the first argument.
 func completeLocks(a *cli.App) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		if len(args) > 0 {

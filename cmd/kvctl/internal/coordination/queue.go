@@ -29,19 +29,25 @@ func newQueue(a *cli.App) *cobra.Command {
 			"  kvctl queue pop jobs --visibility 5m\n" +
 			"  kvctl queue ack jobs ID",
 	}
-	cli.AddCommands(cmd, newQueuePush(a), newQueuePop(a), newQueueAck(a), newQueueNack(a), newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueDead(a))
+	cli.AddCommands(cmd,
+		newQueuePush(a), newQueuePop(a), newQueueAck(a), newQueueNack(a),
+		newQueueRenew(a), newQueueList(a), newQueueDepth(a), newQueueDead(a))
 	return cmd
 }
 
-// withQueue runs do with a queue. Messages that do takes remain taken when kvctl exits.
-func withQueue(a *cli.App, cmd *cobra.Command, name string, opts []concurrency.QueueOption, do func(context.Context, concurrency.PriorityQueue) error) error {
+// withQueue runs do with the named queue. Messages that do pops stay in flight after kvctl exits.
+func withQueue(
+	a *cli.App, cmd *cobra.Command, name string, opts []concurrency.QueueOption,
+	do func(context.Context, concurrency.PriorityQueue) error,
+) error {
 	return withSession(a, cmd, concurrency.DefaultTTL, func(ctx context.Context, s *concurrency.Session) error {
 		return do(ctx, s.PriorityQueue(name, opts...))
 	})
 }
 
 func newQueuePush(a *cli.App) *cobra.Command {
-	fromFile, priority := "", 0
+	fromFile := ""
+	priority := 0
 	var delay time.Duration
 	cmd := &cobra.Command{
 		Use:   "push NAME [VALUE]",
@@ -58,7 +64,7 @@ func newQueuePush(a *cli.App) *cobra.Command {
 				return err
 			}
 
-			return withQueue(a, cmd, args[0], nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				err := q.PushWith(ctx, value, concurrency.Priority(priority), concurrency.PushDelay(delay))
 				err = cli.SettleOutcome(ctx, err, func(client.Settled) error { return nil })
 				if err != nil {
@@ -76,11 +82,13 @@ func newQueuePush(a *cli.App) *cobra.Command {
 }
 
 type popFlags struct {
-	name                string
-	visibility, wait    time.Duration
-	backoff, maxBackoff time.Duration
-	maxAttempts         int
-	command             []string
+	name        string
+	visibility  time.Duration
+	wait        time.Duration
+	backoff     time.Duration
+	maxBackoff  time.Duration
+	maxAttempts int
+	command     []string
 }
 
 func newQueuePop(a *cli.App) *cobra.Command {
@@ -122,7 +130,8 @@ func newQueuePop(a *cli.App) *cobra.Command {
 
 	addVisibilityFlag(cmd, &f.visibility)
 	cli.DurationVar(cmd.Flags(), &f.wait, "wait", 0, "how long to wait for a message if the queue is empty")
-	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0, "dead-letter the message after `N` unacknowledged deliveries (0 for no limit)")
+	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0,
+		"dead-letter the message after `N` unacknowledged deliveries (0 for no limit)")
 	cli.DurationVar(cmd.Flags(), &f.backoff, "backoff", concurrency.DefaultBackoff,
 		"how long to delay the message if COMMAND fails; doubles with each attempt (0 requeues it immediately)")
 	cli.DurationVar(cmd.Flags(), &f.maxBackoff, "max-backoff", concurrency.DefaultMaxBackoff, "upper limit for the backoff")
@@ -151,6 +160,7 @@ func (f *popFlags) check(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	f.command = command
+
 	switch {
 	case len(args) != 1:
 		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
@@ -159,25 +169,28 @@ func (f *popFlags) check(cmd *cobra.Command, args []string) error {
 	case f.backoff > f.maxBackoff:
 		return cli.Usagef("invalid --backoff %v: must not exceed --max-backoff (%v)", f.backoff, f.maxBackoff)
 	}
+
 	f.name = args[0]
 	return checkVisibility(f.visibility)
 }
 
-// popMessage takes the next message. If the queue is empty, it waits for one. The first attempt has no deadline of its
-// own: if wait ended it, the message might have been taken without anybody knowing.
+// popMessage pops the next message, waiting up to wait if the queue is empty. The first attempt is exempt from that
+// deadline: if it were cut short, it could claim a message that kvctl never receives.
 func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Duration) (concurrency.Message, error) {
 	m, err := q.TryPop(ctx)
 	if wait == 0 || !errors.Is(err, concurrency.ErrQueueEmpty) {
 		return m, err
 	}
-	waiting, cancel := context.WithTimeout(ctx, wait)
+
+	waitCtx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
-	m, err = q.Pop(waiting)
+	m, err = q.Pop(waitCtx)
 	switch {
 	case err != nil && ctx.Err() != nil:
 		err = ctx.Err()
 	case errors.Is(err, concurrency.ErrQueueEmpty):
-		err = concurrency.ErrQueueEmpty // without the wrapped deadline error, which would count as a failure
+		// Drop the wrapped deadline error, which would be reported as a failure.
+		err = concurrency.ErrQueueEmpty
 	}
 	return m, err
 }
@@ -188,14 +201,14 @@ var errMessageLost = errors.New("failed to extend the visibility timeout: the me
 // runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
 func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *popFlags) error {
 	var runErr error
-	err := q.Do(context.WithoutCancel(ctx), m, func(holding context.Context) error {
+	err := q.Do(context.WithoutCancel(ctx), m, func(deliveryCtx context.Context) error {
 		cmd := exec.Command(f.command[0], f.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
 		cmd.Env = append(a.SubprocessEnv("KVD_QUEUE_"), "KVD_QUEUE_ID="+m.ID, "KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts))
 		cmd.Env = cli.AppendVariable(cmd.Env, "KVD_QUEUE_VALUE", string(m.Value))
 		cmd.Stdin = bytes.NewReader(m.Value)
 		cmd.Stdout = a.RawStdout
 		cmd.Stderr = a.RawStderr
-		runErr = cli.RunWhile(ctx, holding, cmd, f.visibility/graceDivisor)
+		runErr = cli.RunWhile(ctx, deliveryCtx, cmd, f.visibility/graceDivisor)
 		return runErr
 	})
 
@@ -209,8 +222,9 @@ func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue,
 }
 
 func printMessage(a *cli.App, m *concurrency.Message) error {
-	return a.PrintRow(view.NewMessage(m), []string{"ID", "ATTEMPTS", "VALUE"}, []any{m.ID, m.Attempts, cli.FormatCell(string(m.Value))},
-		fmt.Sprintf("%s\t%s", m.ID, m.Value))
+	cells := []any{m.ID, m.Attempts, cli.FormatCell(string(m.Value))}
+	text := fmt.Sprintf("%s\t%s", m.ID, m.Value)
+	return a.PrintRow(view.NewMessage(m), []string{"ID", "ATTEMPTS", "VALUE"}, cells, text)
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {
@@ -227,28 +241,28 @@ func newQueueNack(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// messageAction is a method of a queue for a message that was taken.
+// messageAction is a queue method, such as Ack, that acts on an in-flight message by ID.
 type messageAction func(concurrency.PriorityQueue, context.Context, string) error
 
-// newMessageEndCommand returns a command that ends the delivery of a message.
-func newMessageEndCommand(a *cli.App, use, short, done string, end messageAction) *cobra.Command {
+// newMessageEndCommand returns a command that acknowledges or requeues an in-flight message.
+func newMessageEndCommand(a *cli.App, use, short, doneText string, end messageAction) *cobra.Command {
 	return &cobra.Command{
 		Use:   use,
 		Short: short,
 		Long:  short + ".\nExits with status 3 if the message has already been acknowledged, requeued or taken by another consumer.",
 		Args:  cli.UsageArgs(cobra.ExactArgs(2)),
-		RunE:  func(cmd *cobra.Command, args []string) error { return withMessage(a, cmd, args, done, end) },
+		RunE:  func(cmd *cobra.Command, args []string) error { return withMessage(a, cmd, args, doneText, end) },
 	}
 }
 
 // withMessage calls do for the queue args[0] and the message ID args[1].
-func withMessage(a *cli.App, cmd *cobra.Command, args []string, done string, do messageAction, opts ...concurrency.QueueOption) error {
+func withMessage(a *cli.App, cmd *cobra.Command, args []string, doneText string, do messageAction, opts ...concurrency.QueueOption) error {
 	return withQueue(a, cmd, args[0], opts, func(ctx context.Context, q concurrency.PriorityQueue) error {
 		id := args[1]
 		if err := do(q, ctx, id); err != nil {
 			return err
 		}
-		return a.PrintRow(view.MessageID{ID: id}, []string{"ID"}, []any{id}, done+" "+id)
+		return a.PrintRow(view.MessageID{ID: id}, []string{"ID"}, []any{id}, doneText+" "+id)
 	})
 }
 
@@ -283,29 +297,32 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 			"  dead     dead-lettered after --max-attempts deliveries",
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return withQueue(a, cmd, args[0], nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
-				d, err := q.Depth(ctx)
+			return withQueue(a, cmd, args[0], nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+				depth, err := q.Depth(ctx)
 				if err != nil {
 					return err
 				}
 
-				headers, cells := []string{"WAITING", "TAKEN", "DEAD"}, []any{d.Waiting, d.Taken, d.Dead}
+				headers := []string{"WAITING", "TAKEN", "DEAD"}
+				cells := []any{depth.Waiting, depth.Taken, depth.Dead}
 				text := fmt.Sprintf("%d waiting, %d taken, %d dead", cells...)
-				if d.Delayed > 0 {
-					headers, cells = append(headers, "DELAYED"), append(cells, d.Delayed)
-					text += fmt.Sprintf(", %d delayed", d.Delayed)
+				if depth.Delayed > 0 {
+					headers = append(headers, "DELAYED")
+					cells = append(cells, depth.Delayed)
+					text += fmt.Sprintf(", %d delayed", depth.Delayed)
 				}
-				return a.PrintRow(view.Depth(d), headers, cells, text)
+				return a.PrintRow(view.Depth(depth), headers, cells, text)
 			})
 		},
 	}
 }
 
-// defaultMessages is the default --limit of lists.
+// defaultMessages is the default --limit of the list commands.
 const defaultMessages = 100
 
 func newQueueList(a *cli.App) *cobra.Command {
-	dead, limit := false, 0
+	dead := false
+	limit := 0
 	cmd := &cobra.Command{
 		Use:   "list [NAME]",
 		Short: "List queues, or a queue's waiting messages without consuming them",
@@ -319,9 +336,9 @@ func newQueueList(a *cli.App) *cobra.Command {
 			case len(args) == 0:
 				return listQueueNames(a, cmd, limit)
 			case dead:
-				return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, false)
+				return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, false /* withIDs */)
 			}
-			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Waiting, limit, false)
+			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Waiting, limit, false /* withIDs */)
 		},
 	}
 
@@ -338,12 +355,17 @@ func listQueue(
 	if limit < 1 {
 		return cli.Usagef("invalid --limit %d: must be positive", limit)
 	}
-	return withQueue(a, cmd, name, nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
+	return withQueue(a, cmd, name, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
+		// Request one extra message to detect truncation.
 		messages, err := list(q, ctx, limit+1)
 		if err != nil {
 			return err
 		}
-		return printMessages(a, messages[:min(len(messages), limit)], len(messages) > limit, withIDs)
+		more := len(messages) > limit
+		if more {
+			messages = messages[:limit]
+		}
+		return printMessages(a, messages, more, withIDs)
 	})
 }
 

@@ -32,7 +32,7 @@ func newQueueDeadList(a *cli.App) *cobra.Command {
 		Short: "List a queue's dead letters and their IDs",
 		Args:  cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, true)
+			return listQueue(a, cmd, args[0], concurrency.PriorityQueue.Dead, limit, true /* withIDs */)
 		},
 	}
 	cmd.Flags().IntVar(&limit, "limit", defaultMessages, "list at most `N` messages")
@@ -41,7 +41,7 @@ func newQueueDeadList(a *cli.App) *cobra.Command {
 
 // newDeadLetterCommand returns a command that applies action to dead letters.
 func newDeadLetterCommand(
-	a *cli.App, name, short, done string, action func(concurrency.PriorityQueue, context.Context, ...string) (int, error),
+	a *cli.App, name, short, doneText string, action func(concurrency.PriorityQueue, context.Context, ...string) (int, error),
 ) *cobra.Command {
 	selectAll := false
 	cmd := &cobra.Command{
@@ -52,11 +52,12 @@ func newDeadLetterCommand(
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			queue, ids := args[0], args[1:]
-			if selectAll == (len(ids) > 0) {
+			hasIDs := len(ids) > 0
+			if selectAll == hasIDs {
 				return cli.Usagef("specify either dead letter IDs or --all")
 			}
 
-			return withQueue(a, cmd, queue, nil, func(ctx context.Context, q concurrency.PriorityQueue) error {
+			return withQueue(a, cmd, queue, nil /* opts */, func(ctx context.Context, q concurrency.PriorityQueue) error {
 				if selectAll {
 					for m, err := range q.DeadLetters(ctx) {
 						if err != nil {
@@ -70,10 +71,16 @@ func newDeadLetterCommand(
 				if err != nil {
 					return err
 				}
-				if err := a.PrintRow(struct {
+
+				result := struct {
 					Count int `json:"count"`
-				}{n}, []string{"COUNT"}, []any{n}, fmt.Sprintf("%s %d", done, n)); err != nil || n > 0 {
+				}{n}
+				text := fmt.Sprintf("%s %d", doneText, n)
+				if err := a.PrintRow(result, []string{"COUNT"}, []any{n}, text); err != nil {
 					return err
+				}
+				if n > 0 {
+					return nil
 				}
 				return errNoDeadLetter
 			})

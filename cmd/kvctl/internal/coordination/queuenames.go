@@ -13,18 +13,20 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// listQueueNames prints the queues that have messages, with their depths.
+// listQueueNames prints the name and depth of each non-empty queue.
 func listQueueNames(a *cli.App, cmd *cobra.Command, limit int) error {
 	return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
 		names, more, err := concurrency.Queues(ctx, c, limit)
 		if err != nil {
 			return err
 		}
+
 		session, err := concurrency.NewSession(c)
 		if err != nil {
 			return err
 		}
-		defer func() { _ = session.Close(ctx) }() // it has no lease
+		// The session never acquires a lease, so a failed Close leaks nothing.
+		defer func() { _ = session.Close(ctx) }()
 
 		list := view.Queues{Queues: make([]view.Queue, len(names)), More: more}
 		for i, name := range names {

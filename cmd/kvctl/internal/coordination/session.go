@@ -15,15 +15,18 @@ import (
 // withSession runs do with a session, and then releases the locks that the session still holds.
 func withSession(a *cli.App, cmd *cobra.Command, ttl time.Duration, do func(context.Context, *concurrency.Session) error) error {
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-		s, err := concurrency.NewSession(c, concurrency.TTL(ttl))
+		session, err := concurrency.NewSession(c, concurrency.TTL(ttl))
 		if err != nil {
 			return err
 		}
-		err = do(ctx, s)
-		closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.DefaultTimeout)
+		err = do(ctx, session)
+
+		// Release the locks even if ctx was canceled by an interrupt.
+		closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cli.DefaultTimeout)
 		defer cancel()
-		if closeErr := s.Close(closing); closeErr != nil {
-			fmt.Fprintf(a.Stderr, "kvctl: failed to release locks; they will expire within %v: %s\n", ttl, cli.OneLine(closeErr.Error()))
+		if closeErr := session.Close(closeCtx); closeErr != nil {
+			fmt.Fprintf(a.Stderr, "kvctl: failed to release locks; they will expire within %v: %s\n",
+				ttl, cli.OneLine(closeErr.Error()))
 		}
 		return err
 	})

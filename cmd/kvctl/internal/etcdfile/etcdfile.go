@@ -1,4 +1,4 @@
-// Package etcdfile reads the keys in a snapshot of etcd, as written by `etcdctl snapshot save`.
+// Package etcdfile reads keys from an etcd snapshot, as written by `etcdctl snapshot save`.
 package etcdfile
 
 import (
@@ -25,10 +25,10 @@ const (
 	magicOffset = 16
 	// HeadBytes is how many bytes of a file IsSnapshot needs.
 	HeadBytes = magicOffset + 4
-	// A snapshot ends with a SHA-256 hash of everything before it. The size of the pages is a multiple of pageSizeUnit.
+	// pageSizeUnit divides every page size. Any remainder of the file size is the snapshot's trailing SHA-256 hash.
 	pageSizeUnit = 512
-	// revisionBytes is the length of a revision, which is the bbolt key of each version. Versions that delete a key have an
-	// additional byte.
+	// revisionBytes is the length of an encoded revision, which is the bbolt key of each version. Tombstones have one extra
+	// byte.
 	revisionBytes = 17
 )
 
@@ -42,36 +42,42 @@ func IsSnapshot(head []byte) bool {
 	return len(head) >= HeadBytes && binary.LittleEndian.Uint32(head[magicOffset:]) == bboltMagic
 }
 
-// Read calls yield for the keys of a snapshot of the given size, most recently changed first, until it returns false.
+// Read calls yield for each key in a snapshot of the given size, most recently modified first, until yield returns false.
 func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
-	t, err := openTree(file)
+	db, err := openTree(file)
 	if err != nil {
 		return err
 	}
-	if err := verifyFile(file, size, t.pageCount*t.pageSize); err != nil {
+	if err := verifyFile(file, size, db.pageCount*db.pageSize); err != nil {
 		return err
 	}
 
 	seen := make(map[string]struct{})
-	found, err := t.eachInBucket("key", func(revision, data []byte) error {
+	found, err := db.eachInBucket("key", func(revision, data []byte) error {
 		k, err := parseKeyValue(data)
 		if err != nil {
 			return err
 		}
-		if _, newer := seen[k.Name]; newer {
+		if _, superseded := seen[k.Name]; superseded {
 			return nil
 		}
 		seen[k.Name] = struct{}{}
-		if deleted := len(revision) > revisionBytes; !deleted && !yield(k) {
+
+		if isTombstone := len(revision) > revisionBytes; isTombstone {
+			return nil
+		}
+		if !yield(k) {
 			return errStopped
 		}
 		return nil
 	})
 
-	switch reopened, reopenErr := openTree(file); {
+	// Reread the meta pages to detect a concurrent writer.
+	reopened, reopenErr := openTree(file)
+	switch {
 	case errors.Is(err, errStopped):
 		return nil
-	case reopenErr == nil && reopened.txid != t.txid:
+	case reopenErr == nil && reopened.txid != db.txid:
 		return errors.New("another process is writing to the file: use 'etcdctl snapshot save'")
 	case err == nil && !found:
 		return errors.New(`not an etcd snapshot: the bbolt file has no "key" bucket`)
@@ -79,17 +85,20 @@ func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 	return err
 }
 
-// verifyFile returns an error if the file is shorter than its pages, or if the hash after them is wrong. pages is the total
-// size of the pages. A copy of etcd's database file has no hash.
-func verifyFile(file io.ReaderAt, size, pages int64) error {
-	rest := size % pageSizeUnit
+// verifyFile checks that the file holds pageBytes of pages and that its trailing hash matches. A plain copy of an etcd
+// database file has no hash.
+func verifyFile(file io.ReaderAt, size, pageBytes int64) error {
+	trailerBytes := size % pageSizeUnit
+	partialHash := trailerBytes != 0 && trailerBytes != sha256.Size
 	switch {
-	case size < pages, rest != 0 && rest != sha256.Size:
-		return fmt.Errorf("the snapshot is truncated: got %d of %d bytes", size, pages+sha256.Size)
-	case rest == 0:
+	case size < pageBytes || partialHash:
+		return fmt.Errorf("the snapshot is truncated: got %d of %d bytes", size, pageBytes+sha256.Size)
+	case trailerBytes == 0:
 		return nil
 	}
-	sum, want := sha256.New(), make([]byte, sha256.Size)
+
+	sum := sha256.New()
+	want := make([]byte, sha256.Size)
 	if _, err := io.Copy(sum, io.NewSectionReader(file, 0, size-sha256.Size)); err != nil {
 		return err
 	}
@@ -102,7 +111,7 @@ func verifyFile(file io.ReaderAt, size, pages int64) error {
 	return nil
 }
 
-// Field numbers of etcd's message KeyValue.
+// Field numbers of etcd's KeyValue protobuf message.
 const (
 	fieldKey   = 1
 	fieldValue = 5

@@ -15,42 +15,50 @@ import (
 const (
 	headerBytes    = 16 // header of a page: page number, flags, number of elements, number of overflow pages
 	elementBytes   = 16 // elements follow the header, one for each key
-	metaBytes      = 64 // meta data, after the header of the first two pages
-	checksumOffset = 56 // offset in the meta data
+	metaBytes      = 64 // metadata, which follows the header on each of the first two pages
+	checksumOffset = 56 // offset of the checksum within the metadata
 	bucketBytes    = 16 // value of a bucket: the number of its root page, and a sequence number
 	minPageSize    = 512
 	maxPageSize    = 64 << 10
 )
 
-// Flags of pages and of elements.
+// Page and element flags.
 const (
 	branchPage = 1
 	leafPage   = 2
 	bucketFlag = 1
 )
 
-// tree is an open file, as of its last transaction.
+// tree is an open bbolt file, as of its last committed transaction.
 type tree struct {
-	file        io.ReaderAt
-	pageSize    int64
-	pageCount   int64
-	unreadPages int64  // pages that may still be read: each is in the tree once, so a cycle exhausts them
+	file      io.ReaderAt
+	pageSize  int64
+	pageCount int64
+	// unreadPages is the remaining read budget. Each page appears in the tree once, so only a cycle can exhaust it.
+	unreadPages int64
 	root        uint64 // root page of the bucket that contains all buckets
 	txid        uint64
 }
 
-// openTree reads the first two pages, to which transactions write their meta data in turn, and uses the newest valid one.
+// openTree reads the two meta pages, which transactions write alternately, and uses the newest valid one.
 func openTree(file io.ReaderAt) (*tree, error) {
 	var newest *tree
-	for offset := int64(0); offset <= maxPageSize; offset = max(minPageSize, 2*offset) { // the second page follows a first one of unknown size
+	// The page size is not known yet, so look for the second meta page at every possible offset.
+	for offset := int64(0); offset <= maxPageSize; offset = max(minPageSize, 2*offset) {
 		meta := make([]byte, metaBytes)
 		if _, err := file.ReadAt(meta, offset+headerBytes); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
 			return nil, err
 		}
+
 		t := parseMeta(meta)
-		if t != nil && (offset == 0 || offset == t.pageSize) && (newest == nil || t.txid > newest.txid) {
+		if t == nil {
+			continue
+		}
+		isMetaPage := offset == 0 || offset == t.pageSize
+		isNewer := newest == nil || t.txid > newest.txid
+		if isMetaPage && isNewer {
 			newest = t
 		}
 	}
@@ -62,17 +70,25 @@ func openTree(file io.ReaderAt) (*tree, error) {
 	return newest, nil
 }
 
-// parseMeta returns the tree described by meta data, or nil if they are invalid.
+// parseMeta returns the tree that meta describes, or nil if meta is invalid.
 func parseMeta(meta []byte) *tree {
 	sum := fnv.New64a()
 	_, _ = sum.Write(meta[:checksumOffset]) // never fails
-	if binary.LittleEndian.Uint32(meta) != bboltMagic || binary.LittleEndian.Uint64(meta[checksumOffset:]) != sum.Sum64() {
+	magic := binary.LittleEndian.Uint32(meta)
+	checksum := binary.LittleEndian.Uint64(meta[checksumOffset:])
+	if magic != bboltMagic || checksum != sum.Sum64() {
 		return nil
 	}
-	pageSize, pages := int64(binary.LittleEndian.Uint32(meta[8:])), int64(binary.LittleEndian.Uint64(meta[40:]))
-	if pageSize < minPageSize || pageSize > maxPageSize || pages < 0 || pages > math.MaxInt64/maxPageSize {
+
+	pageSize := int64(binary.LittleEndian.Uint32(meta[8:]))
+	if pageSize < minPageSize || pageSize > maxPageSize {
 		return nil
 	}
+	pages := int64(binary.LittleEndian.Uint64(meta[40:]))
+	if pages < 0 || pages > math.MaxInt64/maxPageSize {
+		return nil
+	}
+
 	return &tree{
 		pageSize:    pageSize,
 		pageCount:   pages,
@@ -91,6 +107,7 @@ func (t *tree) page(number uint64) ([]byte, error) {
 	if _, err := t.file.ReadAt(page, int64(number)*t.pageSize); err != nil {
 		return nil, err
 	}
+
 	overflow := int64(binary.LittleEndian.Uint32(page[12:]))
 	t.unreadPages -= 1 + overflow
 	if t.unreadPages < 0 {
@@ -99,13 +116,14 @@ func (t *tree) page(number uint64) ([]byte, error) {
 	if overflow == 0 {
 		return page, nil
 	}
+
 	page = make([]byte, t.pageSize*(1+overflow))
 	_, err := t.file.ReadAt(page, int64(number)*t.pageSize)
 	return page, err
 }
 
-// eachInBucket calls yield for the keys of a bucket, last key first, until it returns an error. It reports whether the bucket
-// exists.
+// eachInBucket calls yield for each key in a bucket, in descending order, until yield returns an error. It reports whether
+// the bucket exists.
 func (t *tree) eachInBucket(name string, yield func(key, value []byte) error) (found bool, err error) {
 	buckets, err := t.page(t.root)
 	if err != nil {
@@ -134,13 +152,15 @@ func (t *tree) eachInBucket(name string, yield func(key, value []byte) error) (f
 	return found, err
 }
 
-// walk calls yield for the elements of the leaves below a page, last element first, until it returns an error.
+// walk calls yield for each leaf element under page, in descending order, until yield returns an error.
 func (t *tree) walk(page []byte, yield func(flags uint32, key, value []byte) error) error {
 	if len(page) < headerBytes {
 		return errCorrupt
 	}
-	kind, count := binary.LittleEndian.Uint16(page[8:]), int(binary.LittleEndian.Uint16(page[10:]))
-	if (kind != branchPage && kind != leafPage) || len(page) < headerBytes+count*elementBytes {
+	kind := binary.LittleEndian.Uint16(page[8:])
+	count := int(binary.LittleEndian.Uint16(page[10:]))
+	isTreePage := kind == branchPage || kind == leafPage
+	if !isTreePage || len(page) < headerBytes+count*elementBytes {
 		return errCorrupt
 	}
 
@@ -148,22 +168,24 @@ func (t *tree) walk(page []byte, yield func(flags uint32, key, value []byte) err
 		element := page[headerBytes+i*elementBytes:]
 		if kind == branchPage {
 			child, err := t.page(binary.LittleEndian.Uint64(element[8:]))
-			if err == nil {
-				err = t.walk(child, yield)
-			}
 			if err != nil {
+				return err
+			}
+			if err := t.walk(child, yield); err != nil {
 				return err
 			}
 			continue
 		}
 
-		key := uint64(binary.LittleEndian.Uint32(element[4:]))
-		value := key + uint64(binary.LittleEndian.Uint32(element[8:]))
-		end := value + uint64(binary.LittleEndian.Uint32(element[12:]))
+		// A leaf element holds flags, the key's relative offset, the key size and the value size.
+		flags := binary.LittleEndian.Uint32(element)
+		keyStart := uint64(binary.LittleEndian.Uint32(element[4:]))
+		valueStart := keyStart + uint64(binary.LittleEndian.Uint32(element[8:]))
+		end := valueStart + uint64(binary.LittleEndian.Uint32(element[12:]))
 		if end > uint64(len(element)) {
 			return errCorrupt
 		}
-		if err := yield(binary.LittleEndian.Uint32(element), element[key:value], element[value:end]); err != nil {
+		if err := yield(flags, element[keyStart:valueStart], element[valueStart:end]); err != nil {
 			return err
 		}
 	}

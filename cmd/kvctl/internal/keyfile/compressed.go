@@ -14,23 +14,30 @@ import (
 // maxWindowBytes bounds the memory that decompressing a zstd file can take.
 const maxWindowBytes = 128 << 20
 
-// decompress returns the content of a file that may be compressed.
+// Magic numbers at the start of compressed files.
+var (
+	gzipMagic = []byte{0x1f, 0x8b}
+	zstdMagic = []byte{0x28, 0xb5, 0x2f, 0xfd}
+	zipMagic  = []byte("PK\x03\x04")
+)
+
+// decompress returns a reader for the uncompressed content of r. It detects compression by magic number.
 func decompress(r *bufio.Reader) (io.ReadCloser, error) {
 	head, _ := r.Peek(4) // shorter files cannot be compressed
 	switch {
-	case bytes.HasPrefix(head, []byte{0x1f, 0x8b}):
+	case bytes.HasPrefix(head, gzipMagic):
 		z, err := gzip.NewReader(r)
 		if err != nil {
 			return nil, fmt.Errorf("the gzip file is corrupt or truncated: %w", err)
 		}
 		return z, nil
-	case bytes.Equal(head, []byte{0x28, 0xb5, 0x2f, 0xfd}):
+	case bytes.Equal(head, zstdMagic):
 		z, err := zstd.NewReader(r, zstd.WithDecoderMaxWindow(maxWindowBytes))
 		if err != nil {
 			return nil, fmt.Errorf("the zstd file is corrupt or truncated: %w", err)
 		}
 		return z.IOReadCloser(), nil
-	case bytes.HasPrefix(head, []byte("PK\x03\x04")):
+	case bytes.HasPrefix(head, zipMagic):
 		return nil, fmt.Errorf("ZIP archives and spreadsheet workbooks are not supported: extract the archive, or save the sheet as CSV")
 	}
 	return io.NopCloser(r), nil

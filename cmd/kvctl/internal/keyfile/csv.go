@@ -11,22 +11,29 @@ import (
 	"unicode"
 )
 
-// columns are the columns of a CSV file. The column base64 lists which of the other two are encoded in base64.
+// columns names the columns of a CSV file. The base64 column lists which of the other two are base64-encoded.
 var columns = []string{"key", "value", "base64"}
 
-// maxTitleRows is how many rows of a spreadsheet may precede the header.
+// Indexes into columns and columnIndexes.
+const (
+	keyColumn = iota
+	valueColumn
+	base64Column
+)
+
+// maxTitleRows is how many rows are searched for the header, which spreadsheets may precede with titles.
 const maxTitleRows = 5
 
-// readCSV reads rows with a key and a value. The columns are found by their names.
+// readCSV yields an entry for each row. It locates the columns by their names in the header.
 func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 	if head, _ := t.Peek(4 << 10); hasMacLineEnds(head) {
 		return errors.New(`bare carriage return line endings are not supported: save the file as "CSV UTF-8", or with LF or CRLF line endings`)
 	}
 
 	comma, skipped := detectSeparator(t)
-	r := rowReader{csv.NewReader(t.Reader), t, skipped}
+	r := rowReader{Reader: csv.NewReader(t.Reader), text: t, skipped: skipped}
 	r.Comma = comma
-	r.FieldsPerRecord = -1
+	r.FieldsPerRecord = -1 // rows may vary in length
 	r.ReuseRecord = true
 	indexes, header, err := f.readHeader(r)
 	if err != nil {
@@ -34,9 +41,11 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 	}
 
 	width := len(header)
-	paddedHeader := isPadded(header[indexes[0]]) || isPadded(header[indexes[1]])
-	exportHeader, warned := slices.Equal(header, columns), false
-	for keys := 0; ; {
+	paddedHeader := isPadded(header[indexes[keyColumn]]) || isPadded(header[indexes[valueColumn]])
+	exportHeader := slices.Equal(header, columns)
+	warned := false
+	keys := 0
+	for {
 		row, err := r.Read()
 		if errors.Is(err, io.EOF) {
 			return nil
@@ -48,17 +57,18 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 			continue
 		}
 
-		n, _ := r.FieldPos(0)
-		n += skipped
+		lineNumber, _ := r.FieldPos(0)
+		lineNumber += skipped
 		if len(row) > width && !isEmptyRow(row[width:]) {
-			return fmt.Errorf("line %d has more fields than the header: quote values that contain %q", n, string(comma))
+			return fmt.Errorf("line %d has more fields than the header: quote values that contain %q", lineNumber, string(comma))
 		}
-		e, err := indexes.parseEntry(row)
+		entry, err := indexes.parseEntry(row)
 		if keys == 0 && err == nil && f.options.Format == "" {
 			err = indexes.rejectEncodedHeader(row)
 		}
 
-		exported := exportHeader && r.looksExported(row) // then its spaces are data
+		// In a row written by Writer, leading and trailing spaces are data.
+		exported := exportHeader && r.looksExported(row)
 		if err == nil && !exported && !warned {
 			name, cell := indexes.firstPadded(row)
 			switch {
@@ -67,7 +77,7 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 				err = fmt.Errorf("the %s %.40q is padded with spaces, as is the header: remove the padding from all lines, "+
 					"or only from the header if the spaces are data", name, cell)
 			default:
-				f.addNote("line %d: the %s %.40q has leading or trailing spaces, which are preserved on all lines", n, name, cell)
+				f.addNote("line %d: the %s %.40q has leading or trailing spaces, which are preserved on all lines", lineNumber, name, cell)
 				warned = true
 			}
 		}
@@ -76,20 +86,21 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 			err = f.checkLastRow(indexes, row, width, t.lines.unterminated)
 		}
 		if err != nil {
-			return fmt.Errorf("line %d: %w", n, err)
+			return fmt.Errorf("line %d: %w", lineNumber, err)
 		}
 
 		keys++
-		e.Line = n
-		if !yield(e) {
+		entry.Line = lineNumber
+		if !yield(entry) {
 			return errStopped
 		}
 	}
 }
 
-// firstPadded returns the column name and the content of the key or value if it is padded, or else empty strings.
+// firstPadded returns the column name and content of the first padded key or value cell, or empty strings if neither is
+// padded.
 func (p columnIndexes) firstPadded(row []string) (name, cell string) {
-	for i, name := range columns[:2] {
+	for i, name := range columns[:base64Column] {
 		if isPadded(row[p[i]]) {
 			return name, row[p[i]]
 		}
@@ -97,41 +108,49 @@ func (p columnIndexes) firstPadded(row []string) (name, cell string) {
 	return "", ""
 }
 
-// isPadded reports whether a cell begins or ends with a space. Line ends do not count: they occur only within quotes.
+// isPadded reports whether a cell begins or ends with whitespace. It ignores newlines, which only occur within quotes.
 func isPadded(cell string) bool {
-	return cell != strings.TrimFunc(cell, func(r rune) bool { return unicode.IsSpace(r) && r != '\n' && r != '\r' })
+	isPadding := func(r rune) bool { return unicode.IsSpace(r) && r != '\n' && r != '\r' }
+	return cell != strings.TrimFunc(cell, isPadding)
 }
 
 // rejectEncodedHeader rejects a first row in which key and value are most likely both base64, as in the output of
 // etcdctl processed by jq.
 func (p columnIndexes) rejectEncodedHeader(row []string) error {
-	key, value := row[p[0]], row[p[1]]
-	if _, err := decodeBase64(columns[1], value); err != nil || value == "" || p[2] >= 0 || !looksLikeBase64(key) {
-		return nil //nolint:nilerr // etcdctl would have encoded the value
+	key, value := row[p[keyColumn]], row[p[valueColumn]]
+	_, err := decodeBase64(columns[valueColumn], value)
+	valueIsBase64 := err == nil && value != ""
+	hasBase64Column := p[base64Column] >= 0
+	if !valueIsBase64 || hasBase64Column || !looksLikeBase64(key) {
+		return nil
 	}
 	return fmt.Errorf("the key %.60q could be plain text or base64: for plain text, pass --format %s; for base64, add a column named base64 containing %q",
 		key, CSV, "key value")
 }
 
-// checkLastRow returns an error if the last row may be truncated. unterminated means that it has no line end, which many
-// programs omit.
+// checkLastRow returns an error if the last row may be truncated. unterminated means that the row lacks a trailing
+// newline, which many tools omit.
 func (f *File) checkLastRow(indexes columnIndexes, row []string, width int, unterminated bool) error {
-	completeCells, encodedColumns := len(row), ""
+	completeCells := len(row)
+	encodedColumns := ""
 	if unterminated {
 		completeCells--
 	}
-	if indexes[2] >= 0 && indexes[2] < len(row) {
-		encodedColumns = row[indexes[2]]
+	if indexes[base64Column] >= 0 && indexes[base64Column] < len(row) {
+		encodedColumns = row[indexes[base64Column]]
 	}
 
-	for i, name := range columns[:2] {
+	for i, name := range columns[:base64Column] {
 		cell := row[indexes[i]]
 		_, err := decodeBase64(name, cell)
+		maybeBase64 := cell != "" && err == nil
+		markerMayBeLost := indexes[base64Column] >= completeCells
 		switch {
 		case unterminated && len(row) < width:
 			return errors.New("the file is truncated")
-		case indexes[2] >= completeCells && cell != "" && err == nil && !slices.Contains(strings.Fields(encodedColumns), name):
-			return fmt.Errorf("the file may be truncated: cannot tell whether the %s %.40q is base64; if the file is complete, append an empty line", name, cell)
+		case markerMayBeLost && maybeBase64 && !slices.Contains(strings.Fields(encodedColumns), name):
+			return fmt.Errorf("the file may be truncated: cannot tell whether the %s %.40q is base64; if the file is complete, append an empty line",
+				name, cell)
 		case indexes[i] == completeCells:
 			f.addNote("no newline at end of file: the %s %.40q may be truncated", name, cell)
 		}
@@ -139,7 +158,7 @@ func (f *File) checkLastRow(indexes columnIndexes, row []string, width int, unte
 	return nil
 }
 
-// rowReader reads the rows after some skipped lines.
+// rowReader is a csv.Reader whose errors account for the lines skipped before it started.
 type rowReader struct {
 	*csv.Reader
 	text    *textReader
@@ -172,7 +191,7 @@ func (r rowReader) looksExported(row []string) bool {
 	if len(row) != len(columns) {
 		return false
 	}
-	for i, cell := range row[:2] {
+	for i, cell := range row[:base64Column] {
 		line, start := r.FieldPos(i)
 		nextLine, nextStart := r.FieldPos(i + 1)
 		quoted := nextLine > line || nextStart-start > len(cell)+1
@@ -183,7 +202,7 @@ func (r rowReader) looksExported(row []string) bool {
 	return true
 }
 
-// hasMacLineEnds reports whether lines end with a carriage return only, as in the format "CSV (Macintosh)" of spreadsheets.
+// hasMacLineEnds reports whether lines end in a bare carriage return, as in the "CSV (Macintosh)" spreadsheet format.
 func hasMacLineEnds(text []byte) bool {
 	end := bytes.IndexByte(text, '\r')
 	return end >= 0 && end < len(text)-1 && bytes.IndexByte(text, '\n') < 0
@@ -198,13 +217,18 @@ func isEmptyRow(row []string) bool {
 func detectSeparator(t *textReader) (c rune, skipped int) {
 	head, _ := t.Peek(4 << 10)
 	if separator, ok := strings.CutPrefix(string(head), "sep="); ok && separator != "" {
-		_, _ = t.ReadString('\n') // it was in head
+		_, _ = t.ReadString('\n') // skip the "sep=" line
 		return rune(separator[0]), 1
 	}
+
 	for line := range strings.Lines(string(head)) {
 		for _, c := range ",;\t|" {
-			names := strings.Split(strings.ToLower(strings.ReplaceAll(line, `"`, "")), string(c))
-			if slices.ContainsFunc(names, func(name string) bool { return strings.TrimSpace(name) == columns[0] }) && len(names) > 1 {
+			unquoted := strings.ReplaceAll(line, `"`, "")
+			names := strings.Split(strings.ToLower(unquoted), string(c))
+			hasKeyColumn := slices.ContainsFunc(names, func(name string) bool {
+				return strings.TrimSpace(name) == columns[keyColumn]
+			})
+			if hasKeyColumn && len(names) > 1 {
 				return c, 0
 			}
 		}
@@ -212,7 +236,7 @@ func detectSeparator(t *textReader) (c rune, skipped int) {
 	return ',', 0
 }
 
-// columnIndexes are the positions of the columns key, value and base64; -1: the column is missing.
+// columnIndexes holds the positions of the key, value and base64 columns, or -1 for a missing column.
 type columnIndexes [3]int
 
 // readHeader finds the header row, and returns the positions of the columns and the cells of that row.
@@ -231,9 +255,11 @@ func (f *File) readHeader(r rowReader) (indexes columnIndexes, header []string, 
 		}
 
 		for i, name := range columns {
-			indexes[i] = slices.IndexFunc(row, func(cell string) bool { return strings.EqualFold(strings.TrimSpace(cell), name) })
+			indexes[i] = slices.IndexFunc(row, func(cell string) bool {
+				return strings.EqualFold(strings.TrimSpace(cell), name)
+			})
 		}
-		if indexes[0] < 0 || indexes[1] < 0 {
+		if indexes[keyColumn] < 0 || indexes[valueColumn] < 0 {
 			continue
 		}
 
@@ -256,13 +282,14 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 		switch {
 		case column >= 0 && column < len(row):
 			cells[i] = row[column]
-		case i < 2: // spreadsheets omit empty cells at the end, but key and value must exist
+		case i != base64Column:
+			// Spreadsheets omit trailing empty cells, but the key and value are required.
 			return Entry{}, fmt.Errorf("the row has fewer fields than the header: the %s is missing", columns[i])
 		}
 	}
 
-	encoded := strings.Fields(cells[2])
-	for i := range 2 {
+	encoded := strings.Fields(cells[base64Column])
+	for i := range columns[:base64Column] {
 		if !slices.Contains(encoded, columns[i]) {
 			continue
 		}
@@ -274,12 +301,12 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 	}
 
 	for _, name := range encoded {
-		if !slices.Contains(columns[:2], name) {
-			return Entry{}, fmt.Errorf("invalid base64 column %q: must list key, value, both or neither", cells[2])
+		if !slices.Contains(columns[:base64Column], name) {
+			return Entry{}, fmt.Errorf("invalid base64 column %q: must list key, value, both or neither", cells[base64Column])
 		}
 	}
-	if cells[0] == "" {
+	if cells[keyColumn] == "" {
 		return Entry{}, errors.New("the key is empty")
 	}
-	return Entry{Key: cells[0], Value: []byte(cells[1])}, nil
+	return Entry{Key: cells[keyColumn], Value: []byte(cells[valueColumn])}, nil
 }

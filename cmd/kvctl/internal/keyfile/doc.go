@@ -1,7 +1,7 @@
-// Package keyfile reads and writes files with keys, in the formats of kvd, etcd and Consul.
+// Package keyfile reads and writes key-value dumps in the kvd, etcd and Consul formats.
 //
-// [Open] detects the format by the content: JSON lines, the output of "kvctl range -o json", CSV, the array of
-// "consul kv export", or a snapshot of etcd. All files except snapshots may be compressed. Text files may come from any
-// editor or spreadsheet: with a byte-order mark, in UTF-16 or a given code page, with semicolons or tabs as separators.
-// If the content is ambiguous, the error names the line.
+// [Open] detects the format from the content: JSON lines, the output of "kvctl range -o json" or "consul kv export", CSV,
+// or an etcd snapshot. All but snapshots may be compressed. Text files may come from any editor or spreadsheet, so they
+// can have a byte-order mark, use UTF-16 or a specified code page, and separate fields with semicolons or tabs. Ambiguous
+// content is rejected with an error that includes the line number.
 package keyfile

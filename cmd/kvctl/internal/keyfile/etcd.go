@@ -18,6 +18,7 @@ func (f *File) readEtcdSnapshot(yield func(Entry) bool) error {
 		return err
 	}
 	defer file.Close()
+
 	stopped := false
 	err = etcdfile.Read(file, f.size, func(k etcdfile.Key) bool {
 		stopped = !yield(Entry{Key: k.Name, Value: k.Value, Leased: k.Leased})

@@ -27,20 +27,20 @@ const (
 // Formats are the formats that Open accepts.
 var Formats = []string{JSONLines, CSV, Consul, Etcd}
 
-// Entry is a key in a file.
+// Entry is a key-value pair read from a file.
 type Entry struct {
 	Key      string
 	Value    []byte
 	Flags    uint64        // flags of a Consul key
-	HasFlags bool          // the file has flags for the key, which may be 0
+	HasFlags bool          // distinguishes zero flags from absent flags
 	Leased   bool          // the key was attached to a lease, which is not in the file
-	TTL      time.Duration // remaining, in a backup; 0: none
-	Line     int           // line number; 0: not a text file
+	TTL      time.Duration // remaining TTL in a backup, or 0 if the key has none
+	Line     int           // line number, or 0 for binary files
 }
 
 // Options describe a file whose content is ambiguous.
 type Options struct {
-	Format  string // one of Formats; empty: detect it
+	Format  string // one of Formats, or empty to detect the format
 	Charset string // code page of a text that is neither UTF-8 nor UTF-16 with a byte-order mark
 }
 
@@ -56,16 +56,16 @@ type File struct {
 }
 
 // Open opens a file. The name "-" is stdin.
-func Open(name string, stdin io.Reader, o Options) (*File, error) {
-	if o.Format != "" && !slices.Contains(Formats, o.Format) {
-		return nil, fmt.Errorf("invalid format %q: must be one of %s", o.Format, strings.Join(Formats, ", "))
+func Open(name string, stdin io.Reader, opts Options) (*File, error) {
+	if opts.Format != "" && !slices.Contains(Formats, opts.Format) {
+		return nil, fmt.Errorf("invalid format %q: must be one of %s", opts.Format, strings.Join(Formats, ", "))
 	}
-	if _, err := decoderForCharset(o.Charset); err != nil {
+	if _, err := decoderForCharset(opts.Charset); err != nil {
 		return nil, err
 	}
 
 	if name == "-" {
-		return &File{name: "stdin", options: o, pipe: stdin}, nil
+		return &File{name: "stdin", options: opts, pipe: stdin}, nil
 	}
 	info, err := os.Stat(name)
 	if err != nil {
@@ -76,9 +76,14 @@ func Open(name string, stdin io.Reader, o Options) (*File, error) {
 	}
 	if !info.Mode().IsRegular() {
 		f, err := os.Open(name) //nolint:gosec // the user names it
-		return &File{name: name, options: o, pipe: f}, err
+		return &File{name: name, options: opts, pipe: f}, err
 	}
-	return &File{name: name, options: o, path: name, size: info.Size()}, nil
+	return &File{
+		name:    name,
+		options: opts,
+		path:    name,
+		size:    info.Size(),
+	}, nil
 }
 
 // Rereadable reports whether Entries can be called more than once.
@@ -88,7 +93,7 @@ func (f *File) Rereadable() bool { return f.path != "" }
 // concurrent use.
 func (f *File) Progress() (read, size int64) { return f.readBytes.Load(), f.size }
 
-// Notes returns messages about content that the last call of Entries has skipped.
+// Notes returns warnings from the last call to Entries, such as about skipped content.
 func (f *File) Notes() []string { return f.notes }
 
 func (f *File) addNote(format string, args ...any) {
@@ -97,7 +102,7 @@ func (f *File) addNote(format string, args ...any) {
 	}
 }
 
-// Entries yields the keys in the order of the file. An error is the last element, and names the line.
+// Entries yields the keys in file order. Iteration stops after the first error.
 func (f *File) Entries() iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		f.notes = nil
@@ -123,7 +128,7 @@ func (f *File) readEntries(yield func(Entry) bool) error {
 		source = file
 	}
 
-	raw := bufio.NewReaderSize(&countingReader{source, &f.readBytes}, 64<<10)
+	raw := bufio.NewReaderSize(&countingReader{from: source, n: &f.readBytes}, 64<<10)
 	if isEtcd(raw) {
 		if f.path == "" {
 			return errors.New("an etcd snapshot must be read from a file, not a pipe")
@@ -163,21 +168,24 @@ func (f *File) format(t *textReader) (string, error) {
 	if head, _ := t.Peek(t.Size()); fencedJSONRE.Match(head) && f.options.Format != CSV {
 		return "", textfile.PasteError(head)
 	}
+
 	first, err := t.firstByte()
-	if (first == '#' || first == '/') && f.options.Format != CSV && t.skipCommentsBeforeJSON() {
+	maybeComment := first == '#' || first == '/'
+	if maybeComment && f.options.Format != CSV && t.skipCommentsBeforeJSON() {
 		first, err = t.firstByte()
 	}
 
+	isJSON := first == '{' || first == '['
 	switch {
 	case errors.Is(err, io.EOF):
 		return "", errors.New("the file is empty")
 	case err != nil:
 		return "", err
-	case f.options.Format == Etcd && first != '{' && first != '[':
+	case f.options.Format == Etcd && !isJSON:
 		return "", errors.New("expected the output of 'etcdctl snapshot save' or 'etcdctl get -w json'")
 	case f.options.Format != "":
 		return f.options.Format, nil
-	case first == '{' || first == '[':
+	case isJSON:
 		return JSONLines, nil
 	default:
 		return CSV, nil

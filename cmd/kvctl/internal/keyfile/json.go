@@ -9,7 +9,8 @@ import (
 	"regexp"
 )
 
-// responseRE matches the beginning of the output of "kvctl range -o json" or "etcdctl get -w json", also after jq -S.
+// responseRE matches the start of "kvctl range -o json" or "etcdctl get -w json" output, even if jq -S has sorted its
+// fields.
 var responseRE = regexp.MustCompile(`^\s*\{\s*"(header|kvs|more|count|revision)"\s*:`)
 
 // objectReader reads JSON objects, each of which is a key.
@@ -20,14 +21,21 @@ type objectReader struct {
 	beginOffset int64 // offset at which the decoder starts to read the text
 	yield       func(Entry) bool
 
-	format   string // format of the objects: JSONLines, Consul or Etcd; empty: detect it by the first object
+	// format is JSONLines, Consul or Etcd. If it is empty, it is detected from the first object.
+	format   string
 	keyCount int64
 	hasValue bool // at least one etcd key has a value
 }
 
 // readJSON reads JSON lines, an array of the same objects, or a response that contains such an array.
 func (f *File) readJSON(t *textReader, yield func(Entry) bool) error {
-	o := &objectReader{file: f, text: t, beginOffset: t.lines.offset - int64(t.Buffered()), yield: yield, format: f.options.Format}
+	o := &objectReader{
+		file:        f,
+		text:        t,
+		beginOffset: t.lines.offset - int64(t.Buffered()),
+		yield:       yield,
+		format:      f.options.Format,
+	}
 	o.Decoder = json.NewDecoder(t)
 
 	head, _ := t.Peek(64)
@@ -50,7 +58,8 @@ func (f *File) readJSON(t *textReader, yield func(Entry) bool) error {
 	}
 
 	if _, err := o.Token(); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("line %d: unexpected data after the keys: import one file at a time", o.text.lines.lineAt(o.beginOffset+o.InputOffset()))
+		lineNumber := o.text.lines.lineAt(o.beginOffset + o.InputOffset())
+		return fmt.Errorf("line %d: unexpected data after the keys: import one file at a time", lineNumber)
 	}
 	return o.checkValues()
 }
@@ -68,7 +77,7 @@ func (o *objectReader) readResponse() error {
 			return err
 		}
 
-		var other json.RawMessage
+		var ignored json.RawMessage
 		switch name {
 		case "kvs":
 			err = o.readArray()
@@ -78,7 +87,7 @@ func (o *objectReader) readResponse() error {
 			o.format = Etcd
 			fallthrough
 		default:
-			err = o.Decode(&other)
+			err = o.Decode(&ignored)
 		}
 		if err != nil {
 			return err
@@ -88,7 +97,7 @@ func (o *objectReader) readResponse() error {
 	if total, err := count.Int64(); err == nil && total > o.keyCount {
 		o.file.addNote("the file contains only %d of %d keys: it was exported with a limit", o.keyCount, total)
 	}
-	_, err := o.Token()
+	_, err := o.Token() // the closing brace
 	return err
 }
 
@@ -105,14 +114,15 @@ func (o *objectReader) readArray() error {
 	return err
 }
 
-// readObject reads a key. It returns io.EOF at the end.
+// readObject reads and yields one key. It returns io.EOF at the end of the input.
 func (o *objectReader) readObject() error {
 	var raw json.RawMessage
 	if err := o.Decode(&raw); err != nil {
 		return err
 	}
-	lineNumber := o.text.lines.lineAt(o.beginOffset + o.InputOffset() - int64(len(raw)))
-	e, err := o.parseEntry(raw)
+	start := o.beginOffset + o.InputOffset() - int64(len(raw))
+	lineNumber := o.text.lines.lineAt(start)
+	entry, err := o.parseEntry(raw)
 	if err != nil {
 		return &lineError{lineNumber, err}
 	}
@@ -124,14 +134,14 @@ func (o *objectReader) readObject() error {
 		}
 	}
 
-	e.Line = lineNumber
-	if !o.yield(e) {
+	entry.Line = lineNumber
+	if !o.yield(entry) {
 		return errStopped
 	}
 	return nil
 }
 
-// lineError is an error in a line.
+// lineError annotates an error with a line number.
 type lineError struct {
 	line int
 	err  error
@@ -140,7 +150,7 @@ type lineError struct {
 func (e *lineError) Error() string { return fmt.Sprintf("line %d: %v", e.line, e.err) }
 func (e *lineError) Unwrap() error { return e.err }
 
-// withLine adds the line to errors of the JSON decoder.
+// withLine adds a line number to JSON decoder errors.
 func (o *objectReader) withLine(err error) error {
 	var syntax *json.SyntaxError
 	switch {

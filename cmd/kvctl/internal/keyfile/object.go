@@ -20,7 +20,8 @@ import (
 
 var (
 	flagsRE = regexp.MustCompile(`(?i)"flags"\s*:`)
-	// etcdRE matches the order of fields that etcd writes, also after jq -S. kvctl writes the value before the revisions.
+	// etcdRE matches etcd's field order, even after sorting by jq -S. In contrast, kvctl writes the value before the
+	// revisions.
 	etcdRE = regexp.MustCompile(`^\{\s*("key"\s*:\s*"[^"]*"\s*,\s*)?"create_revision"\s*:`)
 	// plainWordRE matches plain words that are valid base64 by chance.
 	plainWordRE = regexp.MustCompile(`^([A-Z]?[a-z]+|[A-Z]+|[0-9]+)$`)
@@ -47,19 +48,19 @@ func (o *objectReader) parseEntry(raw json.RawMessage) (Entry, error) {
 		return o.parseConsulKey(raw)
 	}
 
-	l, err := line.Decode(raw)
+	kv, err := line.Decode(raw)
 	switch {
 	case err != nil && flagsRE.Match(raw):
 		return o.parseConsulKey(raw)
 	case err != nil:
 		return Entry{}, err
-	case l.Deleted:
-		return Entry{}, fmt.Errorf("%.40q is a deletion: this file contains incremental backup changes; use 'kvctl backup restore --prefix'", l.Key)
+	case kv.Deleted:
+		return Entry{}, fmt.Errorf("%.40q is a deletion: this file contains incremental backup changes; use 'kvctl backup restore --prefix'", kv.Key)
 	}
-	return Entry{Key: l.Key, Value: l.Value, Leased: l.Lease != 0}, nil
+	return Entry{Key: kv.Key, Value: kv.Value, Leased: kv.Lease != 0}, nil
 }
 
-// detectFormat returns Etcd for a key of etcd, and JSONLines for others. An ambiguous key is an error.
+// detectFormat returns Etcd if raw was written by etcd, and JSONLines otherwise. It fails if the format is ambiguous.
 func detectFormat(raw json.RawMessage) (string, error) {
 	var object map[string]any
 	_ = json.Unmarshal(raw, &object) // line.Decode returns the same error
@@ -70,12 +71,16 @@ func detectFormat(raw json.RawMessage) (string, error) {
 	}
 
 	name, err := base64.StdEncoding.DecodeString(key)
-	encoded, byEtcd := looksLikeBase64(key), err == nil && key != "" && etcdRE.Match(raw)
-	switch data, err := base64.StdEncoding.DecodeString(value); {
-	case encoded && byEtcd:
+	encoded := looksLikeBase64(key)
+	hasEtcdLayout := err == nil && key != "" && etcdRE.Match(raw)
+
+	data, err := base64.StdEncoding.DecodeString(value)
+	switch {
+	case encoded && hasEtcdLayout:
 		return Etcd, nil
-	case encoded || byEtcd:
-		return "", fmt.Errorf("the key %.60q could be plain text or etcd's base64 encoding of %.60q: pass --format %s or --format %s", key, name, JSONLines, Etcd)
+	case encoded || hasEtcdLayout:
+		return "", fmt.Errorf("the key %.60q could be plain text or etcd's base64 encoding of %.60q: pass --format %s or --format %s",
+			key, name, JSONLines, Etcd)
 	case err == nil && !utf8.Valid(data) && plainWordRE.MatchString(value):
 		return "", fmt.Errorf(`the value %q could be plain text or base64: for plain text, rename the field to "text"; for base64, pass --format %s`,
 			value, JSONLines)
@@ -86,14 +91,22 @@ func detectFormat(raw json.RawMessage) (string, error) {
 // isExported reports whether an object was written by 'kvctl export'.
 func isExported(raw json.RawMessage) bool {
 	l, err := line.Decode(raw)
-	return err == nil && l.ModRevision != 0 && bytes.Equal(line.Encode(l), append(bytes.Clone(raw), '\n'))
+	if err != nil || l.ModRevision == 0 {
+		return false
+	}
+	// An exported line survives a round trip byte for byte.
+	original := append(bytes.Clone(raw), '\n')
+	return bytes.Equal(line.Encode(l), original)
 }
 
 // looksLikeBase64 reports whether a name is most likely encoded in base64.
 func looksLikeBase64(name string) bool {
 	data, err := base64.StdEncoding.DecodeString(name)
+	if err != nil || name == "" {
+		return false
+	}
 	unreadable := func(r rune) bool { return r == utf8.RuneError || !unicode.IsPrint(r) }
-	return err == nil && name != "" && (strings.HasSuffix(name, "=") || !strings.ContainsFunc(string(data), unreadable))
+	return strings.HasSuffix(name, "=") || !strings.ContainsFunc(string(data), unreadable)
 }
 
 // parseEtcdKey parses a key from "etcdctl get -w json" or etcd's HTTP API, which omit empty values.
@@ -105,6 +118,7 @@ func (o *objectReader) parseEtcdKey(raw json.RawMessage) (Entry, error) {
 	if json.Unmarshal(raw, &k) != nil {
 		return Entry{}, errNotStrings
 	}
+
 	name, err := decodeBase64("key", k.Key)
 	if err != nil {
 		return Entry{}, err
@@ -112,9 +126,11 @@ func (o *objectReader) parseEtcdKey(raw json.RawMessage) (Entry, error) {
 	if len(name) == 0 {
 		return Entry{}, errors.New("invalid etcd entry: missing key")
 	}
+
 	value, err := decodeBase64("value", k.Value)
 	o.hasValue = o.hasValue || len(value) > 0
-	return Entry{Key: string(name), Value: value, Leased: k.Lease != "" && k.Lease != "0"}, err
+	leased := k.Lease != "" && k.Lease != "0"
+	return Entry{Key: string(name), Value: value, Leased: leased}, err
 }
 
 // parseConsulKey parses a key from "consul kv export" or Consul's HTTP API.
@@ -129,6 +145,7 @@ func (o *objectReader) parseConsulKey(raw json.RawMessage) (Entry, error) {
 	if k.Key == "" || k.Flags == nil {
 		return Entry{}, errors.New("invalid Consul entry: missing key or flags")
 	}
+
 	flags, err := strconv.ParseUint(k.Flags.String(), 10, 64)
 	if err != nil {
 		return Entry{}, fmt.Errorf("invalid flags %.40q: must be an integer between 0 and 18446744073709551615", k.Flags.String())
@@ -145,12 +162,14 @@ func decodeBase64(field, text string) ([]byte, error) {
 	return data, nil
 }
 
-// maxKeysWithoutValue is the number of keys after which the absence of values cannot be an accident.
+// maxKeysWithoutValue is how many keys are read before concluding that the export omitted the values.
 const maxKeysWithoutValue = 1000
 
-// checkValues returns an error if no key of etcd has a value, because the values were most likely omitted.
+// checkValues rejects an etcd export in which no key has a value, unless the user specified the format.
 func (o *objectReader) checkValues() error {
-	if o.format != Etcd || o.file.options.Format == Etcd || o.hasValue || o.keyCount == 0 {
+	detectedEtcd := o.format == Etcd && o.file.options.Format != Etcd
+	allEmpty := o.keyCount != 0 && !o.hasValue
+	if !detectedEtcd || !allEmpty {
 		return nil
 	}
 	return fmt.Errorf("no key has a value: export again without etcdctl's --keys-only, or pass --format %s if the values really are empty", Etcd)

@@ -17,22 +17,22 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// textReader is a text file converted to UTF-8, with line numbers.
+// textReader reads a text file as UTF-8 and tracks line numbers.
 type textReader struct {
 	*bufio.Reader
 	lines *lineCounter
 }
 
 func newTextReader(r io.Reader, charset string) (*textReader, error) {
-	from, err := decoderForCharset(charset)
+	decoder, err := decoderForCharset(charset)
 	if err != nil {
 		return nil, err
 	}
-	lines := &lineCounter{from: transform.NewReader(r, utf.BOMOverride(from)), charset: charset}
-	return &textReader{bufio.NewReaderSize(lines, 64<<10), lines}, nil
+	lines := &lineCounter{from: transform.NewReader(r, utf.BOMOverride(decoder)), charset: charset}
+	return &textReader{Reader: bufio.NewReaderSize(lines, 64<<10), lines: lines}, nil
 }
 
-// firstByte returns the first byte that is not a space, without consuming it.
+// firstByte skips leading whitespace and peeks at the next byte. It stops at a tab, which may be a CSV separator.
 func (t *textReader) firstByte() (byte, error) {
 	if head, _ := t.Peek(4); bytes.IndexByte(head, 0) >= 0 {
 		return 0, errors.New("the file contains NUL bytes: if it is UTF-16, pass --charset utf-16le or convert it to UTF-8")
@@ -48,11 +48,11 @@ func (t *textReader) firstByte() (byte, error) {
 	}
 }
 
-// commentsBeforeJSONRE matches comments, in its first group, that are followed by a JSON object or an array of objects.
+// commentsBeforeJSONRE matches comments followed by a JSON object or an array of objects. Group 1 captures the comments.
 var commentsBeforeJSONRE = regexp.MustCompile(`^((?:\s|(?:#|//).*\n|/\*(?:[^*]|\*+[^*/])*\*+/)+)(?:\{\s*"|\[\s*[{\]])`)
 
-// skipCommentsBeforeJSON skips the comments at the beginning of the text if JSON follows, and reports whether it does. In a
-// CSV file, comments remain, and count as title rows.
+// skipCommentsBeforeJSON skips leading comments if JSON follows them, and reports whether it did. In a CSV file, comments
+// are left in place and treated as title rows.
 func (t *textReader) skipCommentsBeforeJSON() bool {
 	head, _ := t.Peek(t.Size())
 	match := commentsBeforeJSONRE.FindSubmatch(head)
@@ -73,6 +73,7 @@ func decoderForCharset(name string) (transform.Transformer, error) {
 	case "utf16be":
 		return utf.UTF16(utf.BigEndian, utf.IgnoreBOM).NewDecoder(), nil
 	}
+
 	for _, e := range charmap.All {
 		if page, ok := e.(*charmap.Charmap); ok && normalizeCharset(page.String()) == normalizeCharset(name) {
 			return page.NewDecoder(), nil
@@ -95,14 +96,14 @@ func normalizeCharset(name string) string {
 	return plain
 }
 
-// lineCounter finds the line numbers of a text that is read ahead by its users.
+// lineCounter maps byte offsets to line numbers. It records each newline because its consumers read ahead.
 type lineCounter struct {
 	from         io.Reader
 	charset      string
 	offset       int64
-	unterminated bool    // the text so far does not end with a line end
+	unterminated bool    // the text read so far does not end in a newline
 	linesBefore  int     // number of lines that end before those in lineEnds
-	lineEnds     []int64 // offsets after the line ends
+	lineEnds     []int64 // the offset just past each newline
 }
 
 func (l *lineCounter) Read(p []byte) (int, error) {
@@ -124,7 +125,8 @@ func (l *lineCounter) Read(p []byte) (int, error) {
 	switch {
 	case err == nil, errors.Is(err, io.EOF):
 	case errors.Is(err, encoding.ErrInvalidUTF8):
-		err = fmt.Errorf("line %d is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252", lineNumber)
+		err = fmt.Errorf("line %d is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252",
+			lineNumber)
 	case errors.Is(err, io.ErrUnexpectedEOF): // returned for compressed files
 		err = fmt.Errorf("line %d: the file is truncated", lineNumber)
 	default:
@@ -135,7 +137,8 @@ func (l *lineCounter) Read(p []byte) (int, error) {
 
 var errPartialCharacter = errors.New("incomplete character at end of file: the file is truncated or is not UTF-8")
 
-// utf8Validator is a transformer that rejects invalid UTF-8. If the text ends within a character, the error says so.
+// utf8Validator is a transformer that rejects invalid UTF-8. It returns errPartialCharacter if the input ends
+// mid-character.
 type utf8Validator struct{ transform.Transformer }
 
 func (t utf8Validator) Transform(dst, src []byte, atEOF bool) (nDst, nSrc int, err error) {

@@ -17,11 +17,11 @@ import (
 type Writer struct {
 	compress io.WriteCloser
 	out      *bufio.Writer
-	table    *csv.Writer // nil: JSON lines
+	table    *csv.Writer // nil when writing JSON lines
 }
 
-// NewWriter returns a writer for the format given by the extension of name: .jsonl or .csv, followed by .gz or .zst for a
-// compressed file. If the name has no such extension, format is used.
+// NewWriter returns a Writer for format. If format is empty, it is inferred from the .jsonl or .csv extension of name. A
+// further .gz or .zst extension enables compression.
 func NewWriter(w io.Writer, name, format string) (*Writer, error) {
 	compress, plain, err := newCompressor(w, strings.ToLower(name))
 	if err != nil {
@@ -51,15 +51,17 @@ func (w *Writer) Add(l *line.KeyVersion) error {
 		_, err := w.out.Write(line.Encode(l))
 		return err
 	}
-	row, encoded := [3]string{l.Key, string(l.Value)}, []string(nil)
-	for i, cell := range row[:2] {
-		// Encode what CSV readers would change: they replace \r\n by \n, and drop a byte-order mark at the beginning.
+
+	row := [3]string{l.Key, string(l.Value)}
+	var encoded []string
+	for i, cell := range row[:base64Column] {
+		// Encode cells that CSV readers would alter: they convert \r\n to \n and drop a leading byte-order mark.
 		if !utf8.ValidString(cell) || strings.ContainsAny(cell, "\r\x00\ufeff") {
 			row[i] = base64.StdEncoding.EncodeToString([]byte(cell))
 			encoded = append(encoded, columns[i])
 		}
 	}
-	row[2] = strings.Join(encoded, " ")
+	row[base64Column] = strings.Join(encoded, " ")
 	return w.table.Write(row[:])
 }
 

@@ -69,7 +69,7 @@ func newBench(a *cli.App) *cobra.Command {
 					if err != nil {
 						return err
 					}
-					return printDel(a, res, false)
+					return printDel(a, res, false /* withPrev */)
 				})
 			}
 
@@ -77,7 +77,8 @@ func newBench(a *cli.App) *cobra.Command {
 			if err := validateBench(a, cmd, &f); err != nil {
 				return err
 			}
-			return a.Connect(cmd.Context(), cmd, client.Config{Unary: f.mode == modeUnary}, func(ctx context.Context, c *client.Client) error {
+			cfg := client.Config{Unary: f.mode == modeUnary}
+			return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error {
 				return benchmark(ctx, a, c, f)
 			})
 		},
@@ -88,7 +89,8 @@ func newBench(a *cli.App) *cobra.Command {
 	flags.Int64Var(&f.Total, "total", 0, "total number of operations (0 runs for --duration)")
 	cli.DurationVar(flags, &f.Duration, "duration", 0, "how long to run (default 10s unless --total is set)")
 	flags.IntVar(&f.Keys, "keys", bench.DefaultKeys, "number of distinct keys")
-	f.KeySize, f.ValueSize = bench.DefaultKeySize, bench.DefaultValueSize
+	f.KeySize = bench.DefaultKeySize
+	f.ValueSize = bench.DefaultValueSize
 	flags.Var((*cli.SizeFlag)(&f.KeySize), "key-size", "key size in bytes, including the prefix")
 	flags.Var((*cli.SizeFlag)(&f.ValueSize), "value-size", "value size, such as 4KiB")
 	flags.StringVar(&f.Prefix, "prefix", bench.DefaultPrefix, "key `prefix`")
@@ -104,10 +106,11 @@ func newBench(a *cli.App) *cobra.Command {
 	flags.BoolVar(&f.clean, "clean", false, "delete keys written by this run and by earlier runs with the same --prefix")
 	flags.Uint64Var(&f.Seed, "seed", 1, "random seed for key order and values")
 
-	for flag, values := range map[string][]string{
+	completions := map[string][]string{
 		"distribution": {bench.Uniform, bench.Zipf},
 		"mode":         {modeGrouped, modeUnary},
-	} {
+	}
+	for flag, values := range completions {
 		_ = cmd.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 	}
 	return cmd
@@ -121,6 +124,7 @@ func validateBench(a *cli.App, cmd *cobra.Command, f *benchFlags) error {
 			return cli.Usagef("invalid --%s %d: must be positive", name, v)
 		}
 	}
+
 	switch {
 	case changed("duration") && f.Duration == 0:
 		return cli.Usagef("invalid --duration %s: must be positive", f.Duration)
@@ -204,15 +208,17 @@ func benchmark(ctx context.Context, a *cli.App, c *client.Client, f benchFlags) 
 // cleanTimeout bounds the deletion of keys after an interrupted run.
 const cleanTimeout = time.Minute
 
-// cleanUp deletes the keys of a run. If the run was interrupted, it may take cleanTimeout.
+// cleanUp deletes a run's keys. If ctx is already canceled, it proceeds for up to cleanTimeout.
 func cleanUp(ctx context.Context, a *cli.App, c bench.Client, prefix string) error {
 	if ctx.Err() != nil {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), cleanTimeout)
 		defer cancel()
 	}
+
+	// The second pass deletes keys whose writes were in flight during the first.
 	var errs [2]error
-	for pass := range errs { // the second pass deletes keys whose writes were in flight during the first one
+	for pass := range errs {
 		_, errs[pass] = c.DeleteKeys(ctx, prefix)
 	}
 	if err := errors.Join(errs[:]...); err != nil {
@@ -240,7 +246,8 @@ func checkReachable(ctx context.Context, target bench.Target, timeout time.Durat
 }
 
 func loadKeys(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Config) error {
-	cfg.Operation, cfg.Distribution = bench.Put, bench.EachKeyOnce
+	cfg.Operation = bench.Put
+	cfg.Distribution = bench.EachKeyOnce
 	cfg.Total = int64(cfg.Keys)
 	cfg.Duration = 0
 	cfg.Rate = 0
@@ -255,7 +262,7 @@ func loadKeys(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Co
 	return nil
 }
 
-// measure runs the benchmark. The operation queue needs a target with a queue.
+// measure runs the benchmark, first setting up a queue if the workload needs one.
 func measure(ctx context.Context, a *cli.App, c bench.Client, cfg bench.Config) (res bench.Result, err error) {
 	if cfg.Operation != bench.Queue {
 		return runBench(ctx, a, c, cfg, cfg.Operation)
@@ -272,7 +279,8 @@ func runBench(ctx context.Context, a *cli.App, target bench.Target, cfg bench.Co
 	if cli.IsTerminal(a.Stderr) {
 		bar := cli.NewProgressBar(a.Stderr, label)
 		cfg.Progress = func(p bench.Progress) {
-			text := fmt.Sprintf("%.0f ops/s", float64(p.Done)/max(p.Elapsed.Seconds(), 1e-9))
+			seconds := max(p.Elapsed.Seconds(), 1e-9) // avoid dividing by zero
+			text := fmt.Sprintf("%.0f ops/s", float64(p.Done)/seconds)
 			if p.Errors > 0 {
 				text += fmt.Sprintf("  %d errors", p.Errors)
 			}
@@ -289,10 +297,13 @@ func printBench(a *cli.App, res bench.Result, f benchFlags) error {
 		return a.PrintJSON(res)
 	case cli.OutputTable:
 		l := res.Latency
-		t := a.NewTable("OPERATION", "CLIENTS", "OPS", "ERRORS", "SECONDS", "OPS/S", "MEAN US", "P50 US", "P90 US", "P99 US", "P99.9 US", "MAX US")
-		t.AddRow(res.Operation, res.Clients, res.Ops, res.Errors, res.Seconds, res.OpsPerSecond, l.Mean, l.P50, l.P90, l.P99, l.P999, l.Max)
+		t := a.NewTable("OPERATION", "CLIENTS", "OPS", "ERRORS", "SECONDS", "OPS/S",
+			"MEAN US", "P50 US", "P90 US", "P99 US", "P99.9 US", "MAX US")
+		t.AddRow(res.Operation, res.Clients, res.Ops, res.Errors, res.Seconds, res.OpsPerSecond,
+			l.Mean, l.P50, l.P90, l.P99, l.P999, l.Max)
 		return t.Flush()
 	}
+
 	if _, err := a.Stdout.WriteString(res.String()); err != nil {
 		return err
 	}

@@ -63,7 +63,8 @@ func newDel(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// rejectSecondKey rejects a second argument. Other tools take it for another key, or for the end of a range.
+// rejectSecondKey rejects a second argument as ambiguous: other tools treat it as either another key or the end of a
+// range.
 func rejectSecondKey(cmd *cobra.Command, args []string) error {
 	if len(args) > 1 {
 		return fmt.Errorf("%s accepts one key, received %d: delete them individually, atomically with 'kvctl txn', or as a range with --start and --end",
@@ -75,25 +76,31 @@ func rejectSecondKey(cmd *cobra.Command, args []string) error {
 // check verifies that the arguments select keys in exactly one way.
 func (f *delFlags) check(cmd *cobra.Command, args []string) error {
 	changed := cmd.Flags().Changed
+	hasBounds := changed("start") || changed("end")
 	selectors := 0
-	for _, given := range []bool{len(args) > 0, changed("prefix"), changed("start") || changed("end"), f.allKeys} {
+	for _, given := range []bool{len(args) > 0, changed("prefix"), hasBounds, f.allKeys} {
 		if given {
 			selectors++
 		}
 	}
 
+	emptyPrefix := changed("prefix") && f.prefix == ""
+	unbounded := changed("start") && f.start == "" && f.end == ""
+	hasName := len(args) > 0 && args[0] != ""
+	singleKey := len(args) > 0 && !f.folder
+	needsSingleKey := changed("if-revision") || f.prev || len(f.fences) > 0
 	switch {
 	case selectors != 1:
 		return cli.Usagef("specify exactly one of KEY, -r DIR, --prefix, --start/--end or --all")
-	case changed("prefix") && f.prefix == "", changed("start") && f.start == "" && f.end == "":
+	case emptyPrefix || unbounded:
 		return cli.Usagef("an empty --prefix or --start would delete all keys: use --all if that is intended")
 	case changed("end") && f.end == "":
 		return cli.Usagef("--end is empty: omit it to delete through the last key")
 	case f.end != "" && f.end <= f.start:
 		return cli.Usagef("the range is empty: end %q must sort after start %q", f.end, f.start)
-	case f.folder && (len(args) == 0 || args[0] == ""):
+	case f.folder && !hasName:
 		return cli.Usagef("specify a directory, or use --all to delete all keys")
-	case (len(args) == 0 || f.folder) && (changed("if-revision") || f.prev || len(f.fences) > 0):
+	case needsSingleKey && !singleKey:
 		return cli.Usagef("--if-revision, --prev and --fence require a single KEY (for multiple keys, use 'kvctl txn')")
 	}
 	return nil
@@ -154,7 +161,7 @@ func delMany(a *cli.App, cmd *cobra.Command, args []string, f delFlags) error {
 		if err != nil {
 			return fmt.Errorf("%w (%d keys were already deleted)", err, res.Deleted)
 		}
-		return printDel(a, res, false)
+		return printDel(a, res, false /* withPrev */)
 	})
 }
 

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// fenceFlags has the values of --fence: the write fails unless all these locks are held.
+// fenceFlags collects the --fence values. The write fails unless all of these locks are held.
 type fenceFlags []client.Fence
 
 func (f *fenceFlags) addFlags(cmd *cobra.Command) {
@@ -33,7 +33,7 @@ func (f *fenceFlags) String() string {
 
 // Set implements pflag.Value.
 func (f *fenceFlags) Set(text string) error {
-	sep := strings.LastIndexByte(text, '=') // the name may contain '=', too
+	sep := strings.LastIndexByte(text, '=') // the lock name may itself contain '='
 	if sep < 1 {
 		return errors.New("expected NAME=TOKEN")
 	}

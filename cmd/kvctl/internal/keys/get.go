@@ -37,11 +37,12 @@ func newGet(a *cli.App) *cobra.Command {
 }
 
 func get(a *cli.App, cmd *cobra.Command, space *keyspace, key string, f cli.ReadFlags) error {
-	reads := f.Options()
-	opts := make([]client.GetOption, len(reads))
-	for i, o := range reads {
+	readOpts := f.Options()
+	opts := make([]client.GetOption, len(readOpts))
+	for i, o := range readOpts {
 		opts[i] = o
 	}
+
 	return space.withClient(a, cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 		res, err := c.GetWithInfo(ctx, space.storedKey(key), opts...)
 		if err != nil {
@@ -50,14 +51,14 @@ func get(a *cli.App, cmd *cobra.Command, space *keyspace, key string, f cli.Read
 		if !res.Found {
 			return f.WithStaleness(fmt.Errorf("get %q: %w", key, client.ErrNotFound), res.Staleness)
 		}
+
 		res.KV = space.plain(res.KV)
 		printGetStaleness(a, res, f.Stale)
 		return printGet(a, res, f.Stale)
 	})
 }
 
-// printGetStaleness prints to stderr how old the result of a stale read may be. With -o json, the result itself
-// includes that.
+// printGetStaleness prints the staleness bound of a stale read to stderr. JSON output includes it in the result instead.
 func printGetStaleness(a *cli.App, res client.GetResult, stale bool) {
 	if stale && a.Output != cli.OutputJSON {
 		printStaleness(a, res.Staleness)
@@ -67,14 +68,14 @@ func printGetStaleness(a *cli.App, res client.GetResult, stale bool) {
 func printGet(a *cli.App, res client.GetResult, stale bool) error {
 	switch a.Output {
 	case cli.OutputJSON:
-		out := view.NewKeyValue(res.KV, true)
+		out := view.NewKeyValue(res.KV, true /* withValue */)
 		if stale {
 			out.StalenessMS = view.MillisecondsPtr(res.Staleness)
 		}
 		return a.PrintJSON(out)
 	case cli.OutputTable:
-		t := a.NewTable(keyHeaders(true)...)
-		t.AddRow(keyCells(res.KV, true)...)
+		t := a.NewTable(keyHeaders(true /* withValue */)...)
+		t.AddRow(keyCells(res.KV, true /* withValue */)...)
 		return t.Flush()
 	default:
 		return a.PrintValue(res.KV.Value)

@@ -1,4 +1,4 @@
-// Package keys has the kvctl commands that read, write and watch keys, and the benchmark.
+// Package keys implements the kvctl commands that read, write and watch keys, as well as the benchmark.
 package keys
 
 import (
@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// Group has the commands of this package.
+// Group lists the commands in this package.
 var Group = cli.Group{
 	Title: "Key-Value Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
@@ -22,23 +22,56 @@ var Group = cli.Group{
 	RewriteArgs: rewriteNegativeBy,
 }
 
-// outcomes has the exit status and advice for the errors of these commands.
+// outcomes maps the errors of these commands to an exit status and advice.
 var outcomes = []cli.Outcome{
-	{Matches: cli.IsErrorType[*existsError], Status: cli.ExitConditionFailed,
-		Advice: "the key already exists: choose another key, or overwrite it by passing its mod_revision to --if-revision"},
-	{Matches: cli.MatchesAny(errElseExecuted), Status: cli.ExitConditionFailed,
-		Advice: "reread the compared keys and retry the transaction with their current values"},
-	{Matches: cli.IsErrorType[*internalKeysError], Status: cli.ExitConditionFailed,
-		Advice: "nothing was deleted: pass --internal to include them, or narrow the range"},
-	{Matches: cli.MatchesAny(errNoTxn), Status: cli.ExitNotFound, Advice: "list in-flight transactions with 'kvctl txn list'"},
-	{Matches: cli.MatchesAny(errNoKeyspace), Status: cli.ExitNotFound, Advice: "list keyspaces with 'kvctl etcd list'"},
-	{Matches: cli.MatchesAny(errNoKeys), Status: cli.ExitNotFound, Advice: "list keys with 'kvctl range --keys-only --limit 10'"},
-	{Matches: cli.MatchesAny(errEmptyFolder), Status: cli.ExitNotFound,
-		Advice: "list directories with 'kvctl ls', or create a key with 'kvctl put'"},
-	{Matches: cli.MatchesAny(errNoVersions), Status: cli.ExitNotFound,
-		Advice: "list keys with 'kvctl range --keys-only --prefix P'"},
-	{Matches: cli.MatchesAny(errNoneSucceeded, errNotLoaded), Advice: "see 'kvctl check health', or try fewer --clients"},
-	{Matches: cli.MatchesAny(errWatchNotStarted), Advice: "see 'kvctl check health'"},
+	{
+		Matches: cli.IsErrorType[*existsError],
+		Status:  cli.ExitConditionFailed,
+		Advice:  "the key already exists: choose another key, or overwrite it by passing its mod_revision to --if-revision",
+	},
+	{
+		Matches: cli.MatchesAny(errElseExecuted),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "reread the compared keys and retry the transaction with their current values",
+	},
+	{
+		Matches: cli.IsErrorType[*internalKeysError],
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was deleted: pass --internal to include them, or narrow the range",
+	},
+	{
+		Matches: cli.MatchesAny(errNoTxn),
+		Status:  cli.ExitNotFound,
+		Advice:  "list in-flight transactions with 'kvctl txn list'",
+	},
+	{
+		Matches: cli.MatchesAny(errNoKeyspace),
+		Status:  cli.ExitNotFound,
+		Advice:  "list keyspaces with 'kvctl etcd list'",
+	},
+	{
+		Matches: cli.MatchesAny(errNoKeys),
+		Status:  cli.ExitNotFound,
+		Advice:  "list keys with 'kvctl range --keys-only --limit 10'",
+	},
+	{
+		Matches: cli.MatchesAny(errEmptyFolder),
+		Status:  cli.ExitNotFound,
+		Advice:  "list directories with 'kvctl ls', or create a key with 'kvctl put'",
+	},
+	{
+		Matches: cli.MatchesAny(errNoVersions),
+		Status:  cli.ExitNotFound,
+		Advice:  "list keys with 'kvctl range --keys-only --prefix P'",
+	},
+	{
+		Matches: cli.MatchesAny(errNoneSucceeded, errNotLoaded),
+		Advice:  "see 'kvctl check health', or try fewer --clients",
+	},
+	{
+		Matches: cli.MatchesAny(errWatchNotStarted),
+		Advice:  "see 'kvctl check health'",
+	},
 	{
 		Matches: cli.IsErrorType[*commandError],
 		Advice:  "resume with --from-revision %d",
@@ -47,9 +80,11 @@ var outcomes = []cli.Outcome{
 			return e.revision
 		},
 	},
-	{Matches: cli.IsErrorType[*historyLostError],
+	{
+		Matches:   cli.IsErrorType[*historyLostError],
 		Advice:    "earlier changes have been compacted: resume with --from-revision %d, or start from the current state with --initial",
-		AdviceArg: cli.OldestReadableRevision},
+		AdviceArg: cli.OldestReadableRevision,
+	},
 }
 
 var (
@@ -57,11 +92,11 @@ var (
 	errNoKeys     = errors.New("no keys in this range")
 	errNoVersions = errors.New("no history for this key")
 	errNoTxn      = errors.New("the transaction is not prepared on any shard: it has already finished or does not exist")
-	// errWatchNotStarted ends a watch that timed out before all leaders had accepted it.
+	// errWatchNotStarted is returned if a watch times out before all shard leaders have accepted it.
 	errWatchNotStarted = errors.New("the watch did not start within --timeout")
 )
 
-// existsError is returned if a write that may only create a key finds an existing one.
+// existsError is returned if a create-only write finds that the key already exists.
 type existsError struct{ err error }
 
 func (e *existsError) Error() string { return e.err.Error() }

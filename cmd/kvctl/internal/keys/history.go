@@ -38,7 +38,8 @@ func newHistory(a *cli.App) *cobra.Command {
 }
 
 func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, key string, limit int) error {
-	versions, more := []view.Version{}, false
+	versions := []view.Version{}
+	more := false
 	for v, err := range c.History(ctx, space.storedKey(key)) {
 		if err != nil {
 			return err
@@ -49,9 +50,10 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 		}
 
 		v.KeyValue = space.plain(v.KeyValue)
-		versions = append(versions, view.NewVersion(v))
+		version := view.NewVersion(v)
+		versions = append(versions, version)
 		if a.Output == cli.OutputText {
-			if err := printVersion(a, v, versions[len(versions)-1].Type); err != nil {
+			if err := printVersion(a, v, version.Type); err != nil {
 				return err
 			}
 		}
@@ -67,14 +69,20 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 }
 
 func printVersion(a *cli.App, v client.KeyVersion, kind string) error {
-	line := append(v.Time().AppendFormat(nil, view.TimeFormat), '\t')
-	line = append(strconv.AppendUint(line, v.ModRevision, 10), '\t')
-	line = append(append(line, kind...), '\t')
-	line = append(append(line, cli.ValueField(v.Value)...), '\n')
+	line := v.Time().AppendFormat(nil, view.TimeFormat)
+	line = append(line, '\t')
+	line = strconv.AppendUint(line, v.ModRevision, 10)
+	line = append(line, '\t')
+	line = append(line, kind...)
+	line = append(line, '\t')
+	line = append(line, cli.ValueField(v.Value)...)
+	line = append(line, '\n')
+
 	_, err := a.Stdout.Write(line)
 	return err
 }
 
+// endHistory prints the collected versions as JSON or a table. Text output has already been streamed.
 func endHistory(a *cli.App, versions []view.Version, more bool) error {
 	switch a.Output {
 	case cli.OutputJSON:

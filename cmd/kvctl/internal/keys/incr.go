@@ -47,7 +47,10 @@ func newIncr(a *cli.App) *cobra.Command {
 
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 				sum, err := c.IncrementWith(ctx, args[0], delta, f.options(cmd)...)
-				err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error { sum = s.Sum; return nil })
+				err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
+					sum = s.Sum
+					return nil
+				})
 				if err != nil {
 					return err
 				}
@@ -66,13 +69,21 @@ func newIncr(a *cli.App) *cobra.Command {
 
 var negativeNumberRE = regexp.MustCompile(`^-[0-9]+$`)
 
-// rewriteNegativeBy replaces a negative argument of "kvctl incr KEY -5" by the hidden flag --by=-5, because pflag would take
-// -5 for a flag.
+// rewriteNegativeBy rewrites the negative delta in "kvctl incr KEY -5" as the hidden flag --by=-5, because pflag would
+// parse -5 as a flag.
 func rewriteNegativeBy(root *cobra.Command, args []string) []string {
 	i := slices.IndexFunc(args, negativeNumberRE.MatchString)
-	if cmd, _, _ := root.Find(args); cmd.Name() != incr || i < 0 || slices.Contains(args[:i], "--") || (i > 0 && args[i-1] == "--ttl") {
+	cmd, _, _ := root.Find(args)
+	if cmd.Name() != incr || i < 0 {
 		return args
 	}
+
+	afterDashes := slices.Contains(args[:i], "--")
+	isTTLValue := i > 0 && args[i-1] == "--ttl"
+	if afterDashes || isTTLValue {
+		return args
+	}
+
 	args = slices.Clone(args)
 	args[i] = "--by=" + args[i]
 	return args

@@ -19,14 +19,15 @@ func (e *internalKeysError) Error() string {
 	return fmt.Sprintf("the range includes internal kvd keys, such as %q", e.key)
 }
 
-// rejectInternalKeys returns an error if there are internal keys at or after start and before end. If start is itself the
-// beginning of an internal key, the user means them, and there is no error.
+// rejectInternalKeys returns an error if [start, end) contains internal keys. A range that starts within an internal
+// prefix is allowed, because the user is targeting those keys deliberately.
 func rejectInternalKeys(ctx context.Context, c *client.Client, start, end string) error {
 	if internalkeys.Match(start) {
 		return nil
 	}
-	for _, folder := range internalkeys.Directories {
-		for kv, err := range c.Range(ctx, client.Prefix(folder), client.From(start), client.To(end), client.KeysOnly()) {
+
+	for _, dir := range internalkeys.Directories {
+		for kv, err := range c.Range(ctx, client.Prefix(dir), client.From(start), client.To(end), client.KeysOnly()) {
 			if errors.Is(err, client.ErrDenied) {
 				break // the user may write these keys, but not read them
 			}

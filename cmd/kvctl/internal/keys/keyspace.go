@@ -21,7 +21,7 @@ const (
 	etcdAPI      = "etcd"
 	consulAPI    = "consul"
 	zooKeeperAPI = "zookeeper"
-	// maxListedKeyspaces bounds the keyspaces of one API that ls names. Each costs a read.
+	// maxListedKeyspaces limits how many keyspaces ls reports per API, because each one costs a read.
 	maxListedKeyspaces = 20
 )
 
@@ -32,8 +32,9 @@ var errNoKeyspace = errors.New("no such keyspace")
 // keyspace is the value of --keyspace. It translates between stored keys and what the clients of another API see. The zero
 // value translates nothing.
 type keyspace struct {
-	api, name string
-	prefix    string // the prefix of the stored keys; set by withClient
+	api    string
+	name   string
+	prefix string // the prefix of the stored keys; set by withClient
 }
 
 func (k *keyspace) addFlag(cmd *cobra.Command) {
@@ -56,7 +57,7 @@ func (k *keyspace) Set(text string) error {
 	return nil
 }
 
-// withClient is App.WithClient, and looks up the keyspace first.
+// withClient is like App.WithClient, but resolves the keyspace's prefix before calling do.
 func (k *keyspace) withClient(a *cli.App, cmd *cobra.Command, timeout time.Duration, do func(context.Context, *client.Client) error) error {
 	return a.WithClient(cmd, timeout, func(ctx context.Context, c *client.Client) (err error) {
 		k.prefix, err = k.findPrefix(ctx, c)
@@ -89,7 +90,7 @@ func (k *keyspace) findPrefix(ctx context.Context, c *client.Client) (string, er
 	return "", fmt.Errorf("%w: %s", errNoKeyspace, k)
 }
 
-// completeKeys is App.CompleteKeys within the keyspace.
+// completeKeys is like App.CompleteKeys, but is restricted to the keyspace.
 func (k *keyspace) completeKeys(a *cli.App) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		return a.CompleteKeysBelow(cmd, args, start, k.findPrefix)
@@ -104,7 +105,7 @@ func (k *keyspace) storedKey(name string) string {
 	return k.prefix + name
 }
 
-// hasMetadata reports whether the gateway stores records of its own between the keys.
+// hasMetadata reports whether the gateway interleaves its own metadata records with the user's keys.
 func (k *keyspace) hasMetadata() bool { return k.api == consulAPI || k.api == zooKeeperAPI }
 
 func (k *keyspace) isMetadata(key string) bool {
@@ -136,7 +137,8 @@ func (k *keyspace) plainEvents(stored []*client.Event) (events []*client.Event) 
 
 // printKeyspaces names the keyspaces in a hidden directory, such as "{etcd/", so that their data does not look lost.
 func printKeyspaces(ctx context.Context, a *cli.App, c *client.Client, directory string) error {
-	api, from := strings.Trim(directory, "{/"), directory
+	api := strings.Trim(directory, "{/")
+	from := directory
 	if defaultKeyspaces[api] == "" {
 		return nil
 	}
@@ -146,10 +148,12 @@ func printKeyspaces(ctx context.Context, a *cli.App, c *client.Client, directory
 		if err != nil || len(page.KVs) == 0 {
 			return err
 		}
+
+		// Skip the remaining keys with this tag.
 		tag, _, _ := strings.Cut(page.KVs[0].Key, "}")
 		from = string(slot.EndOfPrefix([]byte(tag + "}")))
 
-		// The leases of an etcd keyspace have tags of their own, with more parts.
+		// Tags with more than three parts hold the leases of an etcd keyspace.
 		if parts := strings.Split(tag, "/"); parts[1] != "" && len(parts) <= 3 {
 			fmt.Fprintf(a.Stderr, "kvctl: more keys are in --keyspace %s\n", cli.KeyField(api+"/"+parts[1]))
 		}

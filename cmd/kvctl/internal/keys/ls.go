@@ -20,7 +20,8 @@ var errEmptyFolder = errors.New("no keys found")
 
 func newLs(a *cli.App) *cobra.Command {
 	var space keyspace
-	limit, internal := 0, false
+	limit := 0
+	internal := false
 	cmd := &cobra.Command{
 		Use:   "ls [DIR]",
 		Short: "List keys as a directory tree, one level at a time",
@@ -50,24 +51,26 @@ func newLs(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, internal bool) error {
-	var found []client.Entry // nil for text, which is printed immediately
+func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name string, limit int, showInternal bool) error {
+	var found []client.Entry // unused for text output, which is streamed
 	var hidden []string
-	count, more := 0, false
-	internal = internal || internalkeys.Match(space.storedKey(name))
-	for e, err := range listFolder(ctx, c, space, name) {
+	count := 0
+	more := false
+	showInternal = showInternal || internalkeys.Match(space.storedKey(name))
+
+	for entry, err := range listFolder(ctx, c, space, name) {
 		if err != nil {
 			return err
 		}
 
-		if !internal {
-			isInternal, err := internalkeys.MatchEntry(ctx, c, e)
+		if !showInternal {
+			isInternal, err := internalkeys.MatchEntry(ctx, c, entry)
 			if err != nil {
 				return err
 			}
 			if isInternal {
 				if len(hidden) < len(internalkeys.Directories) {
-					hidden = append(hidden, e.Name)
+					hidden = append(hidden, entry.Name)
 				}
 				continue
 			}
@@ -79,8 +82,8 @@ func ls(ctx context.Context, a *cli.App, c *client.Client, space *keyspace, name
 		}
 		count++
 		if a.Output != cli.OutputText {
-			found = append(found, e)
-		} else if _, err := fmt.Fprintln(a.Stdout, cli.KeyField(e.Name)); err != nil {
+			found = append(found, entry)
+		} else if _, err := fmt.Fprintln(a.Stdout, cli.KeyField(entry.Name)); err != nil {
 			return err
 		}
 	}
@@ -125,7 +128,7 @@ func printEntries(a *cli.App, found []client.Entry, more bool) error {
 	return nil
 }
 
-// folderOf returns the prefix of the keys in a folder, whose name may lack the final separator.
+// folderOf returns the key prefix for a directory name, adding the trailing slash if it is missing.
 func folderOf(name string) string {
 	if name == "" || strings.HasSuffix(name, "/") {
 		return name
@@ -133,22 +136,27 @@ func folderOf(name string) string {
 	return name + "/"
 }
 
-// listFolder yields the entries of a folder in order. If name does not end with a separator, the key of this name comes
-// first.
+// listFolder yields the entries of a directory in order. If name has no trailing slash and is itself a key, that key is
+// yielded first.
 func listFolder(ctx context.Context, c *client.Client, space *keyspace, name string) iter.Seq2[client.Entry, error] {
 	return func(yield func(client.Entry, error) bool) {
 		folder := folderOf(name)
 		if folder != name {
 			key := space.storedKey(name)
 			for kv, err := range c.Range(ctx, client.From(key), client.To(key+"\x00"), client.KeysOnly()) {
-				if !yield(client.Entry{Name: space.plain(kv).Key}, err) || err != nil {
+				entry := client.Entry{Name: space.plain(kv).Key}
+				if !yield(entry, err) || err != nil {
 					return
 				}
 			}
 		}
+
 		for e, err := range c.List(ctx, space.storedKey(folder), "") {
 			e.Name = strings.TrimPrefix(e.Name, space.prefix)
-			if !space.isMetadata(e.Name) && !yield(e, err) {
+			if space.isMetadata(e.Name) {
+				continue
+			}
+			if !yield(e, err) {
 				return
 			}
 		}

@@ -31,7 +31,7 @@ func printWriteTable(a *cli.App, headers []string, cells []any, withPrev bool, p
 	return t.Flush()
 }
 
-// printStaleness prints the age of a stale read to stderr, so that stdout has only values.
+// printStaleness prints the age of a stale read to stderr, so that stdout contains only values.
 func printStaleness(a *cli.App, age time.Duration) {
 	fmt.Fprintf(a.Stderr, "kvctl: stale read, at most %d ms old\n", age.Milliseconds())
 }

@@ -64,9 +64,11 @@ func newPut(a *cli.App) *cobra.Command {
 
 	cmd.Flags().StringVar(&f.fromFile, "from-file", "", "read the value from this `file` (- for stdin)")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "write only if the key does not exist")
-	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0, "compare-and-swap: write only if the key's mod revision is `R` (0 means the key must not exist)")
+	cmd.Flags().Uint64Var(&f.ifRevision, "if-revision", 0,
+		"compare-and-swap: write only if the key's mod revision is `R` (0 means the key must not exist)")
 	cmd.Flags().BoolVar(&f.prev, "prev", false, "print the previous value (including metadata with -o json)")
-	cmd.Flags().Var(&f.lease, "lease", "attach the key to lease `ID`, so it is deleted when the lease expires or is revoked (see 'kvctl lease')")
+	cmd.Flags().Var(&f.lease, "lease",
+		"attach the key to lease `ID`, so it is deleted when the lease expires or is revoked (see 'kvctl lease')")
 	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "expire the key after this duration, such as 30s")
 	f.fences.addFlags(cmd)
 	a.AddTraceFlag(cmd)
@@ -96,7 +98,10 @@ func (f *putFlags) options(cmd *cobra.Command) (opts []client.PutOption) {
 }
 
 func put(a *cli.App, cmd *cobra.Command, key string, value []byte, f putFlags) error {
-	onlyCreate := f.createOnly || (cmd.Flags().Changed("if-revision") && f.ifRevision == 0)
+	// --if-revision 0 is equivalent to --create-only.
+	ifRevisionZero := cmd.Flags().Changed("if-revision") && f.ifRevision == 0
+	onlyCreate := f.createOnly || ifRevisionZero
+
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
 		res, err := c.Put(ctx, key, value, f.options(cmd)...)
 		err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {

@@ -80,15 +80,16 @@ func (f *rangeFlags) check(cmd *cobra.Command, args []string) error {
 		f.end = args[1]
 	}
 
+	hasListingFlag := changed("limit") || f.keysOnly || f.reverse || f.token != ""
+	hasReadMode := f.Stale || f.Revision != 0 || changed("as-of")
 	switch {
 	case f.limit < 0:
 		return cli.Usagef("invalid --limit %d: must not be negative", f.limit)
 	case f.end != "" && f.end <= f.start:
 		return cli.Usagef("the range is empty: end %q must sort after start %q", f.end, f.start)
-	case f.countOnly && (changed("limit") || f.keysOnly || f.reverse || f.token != ""):
+	case f.countOnly && hasListingFlag:
 		return cli.Usagef("--count-only cannot be used with --limit, --keys-only, --reverse or --token")
-	}
-	if f.snapshot && (f.Stale || f.Revision != 0 || changed("as-of")) {
+	case f.snapshot && hasReadMode:
 		return cli.Usagef("--snapshot cannot be used with --stale, --revision or --as-of")
 	}
 	return f.Check(cmd)
@@ -122,14 +123,15 @@ func (f *rangeFlags) options() []client.RangeOption {
 	return opts
 }
 
-// countKeys is Client.Count without the metadata in a keyspace.
+// countKeys is like Client.Count, but excludes a keyspace's metadata records.
 func countKeys(ctx context.Context, c *client.Client, f rangeFlags) (res client.CountResult, _ error) {
 	if !f.space.hasMetadata() {
 		return c.Count(ctx, f.options()...)
 	}
 
 	var info client.RangeInfo
-	for kv, err := range c.Range(ctx, append(f.options(), client.KeysOnly(), client.Info(&info))...) {
+	opts := append(f.options(), client.KeysOnly(), client.Info(&info))
+	for kv, err := range c.Range(ctx, opts...) {
 		if err != nil {
 			return res, err
 		}
@@ -137,7 +139,8 @@ func countKeys(ctx context.Context, c *client.Client, f rangeFlags) (res client.
 			res.Count++
 		}
 	}
-	res.Revision, res.Staleness = info.Revision, info.Staleness
+	res.Revision = info.Revision
+	res.Staleness = info.Staleness
 	return res, nil
 }
 
@@ -185,6 +188,7 @@ func printKeys(ctx context.Context, a *cli.App, c *client.Client, f rangeFlags) 
 	if err != nil {
 		return err
 	}
+
 	if err := out.printSummary(info, token); err != nil {
 		return err
 	}
@@ -210,12 +214,14 @@ func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWri
 
 	// Only RangePage supports tokens.
 	token = f.token
-	for left := f.limit; ; {
-		n := cli.KeysPerPage
+	remaining := f.limit
+	for {
+		pageSize := cli.KeysPerPage
 		if f.limit > 0 {
-			n = min(n, left)
+			pageSize = min(pageSize, remaining)
 		}
-		page, err := c.RangePage(ctx, append(opts[:len(opts):len(opts)], client.Limit(n), client.PageToken(token))...)
+		pageOpts := append(slices.Clip(opts), client.Limit(pageSize), client.PageToken(token))
+		page, err := c.RangePage(ctx, pageOpts...)
 		if err != nil {
 			return info, "", err
 		}
@@ -228,9 +234,10 @@ func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWri
 
 		info.Revision = max(info.Revision, page.Revision)
 		info.Staleness = max(info.Staleness, page.Staleness)
-		left = f.limit - int(out.count)
+		remaining = f.limit - int(out.count)
 		token = page.NextToken
-		if token == "" || (f.limit > 0 && left <= 0) {
+		limitReached := f.limit > 0 && remaining <= 0
+		if token == "" || limitReached {
 			token, err = f.tokenIfKeysFollow(ctx, c, token)
 			return info, token, err
 		}
@@ -246,9 +253,12 @@ func (f *rangeFlags) tokenIfKeysFollow(ctx context.Context, c *client.Client, to
 		return token, nil
 	}
 
-	for next := token; next != ""; {
-		page, err := c.RangePage(ctx, append(f.options(), client.Limit(metadataPageSize), client.PageToken(next))...)
-		if err != nil || slices.ContainsFunc(page.KVs, func(kv client.KeyValue) bool { return !f.space.isMetadata(kv.Key) }) {
+	isUserKey := func(kv client.KeyValue) bool { return !f.space.isMetadata(kv.Key) }
+	next := token
+	for next != "" {
+		opts := append(f.options(), client.Limit(metadataPageSize), client.PageToken(next))
+		page, err := c.RangePage(ctx, opts...)
+		if err != nil || slices.ContainsFunc(page.KVs, isUserKey) {
 			return token, err
 		}
 		next = page.NextToken
@@ -284,11 +294,13 @@ func (w *rangeWriter) add(kv client.KeyValue) error {
 		return w.addJSON(kv)
 	case cli.OutputTable:
 		w.table.AddRow(keyCells(kv, !w.flags.keysOnly)...)
-		if w.count%cli.KeysPerPage == 0 { // align each page separately, because tabwriter buffers everything until a flush
+		// Align each page separately, because tabwriter buffers everything until it is flushed.
+		if w.count%cli.KeysPerPage == 0 {
 			return w.table.Flush()
 		}
 		return nil
 	}
+
 	line := cli.KeyField(kv.Key)
 	if !w.flags.keysOnly {
 		line += "\t" + cli.ValueField(kv.Value)
@@ -305,6 +317,7 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 	if _, err := w.Stdout.WriteString(before); err != nil {
 		return err
 	}
+
 	// Scripts edit this output and pass it to 'kvctl import', whose earlier releases reject unknown fields.
 	object := view.NewKeyValue(kv, !w.flags.keysOnly)
 	object.ValueBase64 = nil
@@ -347,7 +360,7 @@ func (w *rangeWriter) printSummary(info client.RangeInfo, token string) error {
 	return nil
 }
 
-// printNotes prints the staleness and the token to stderr, so that stdout has only keys.
+// printNotes prints the staleness and continuation token to stderr, so that stdout contains only keys.
 func (w *rangeWriter) printNotes(staleness time.Duration, token string) {
 	if w.flags.Stale && w.count > 0 { // without keys, the error includes the staleness
 		printStaleness(w.App, staleness)

@@ -61,7 +61,7 @@ func readTxn(a *cli.App, hasFile bool, file string) (*view.Txn, error) {
 	if !hasFile {
 		return readTxnText(a)
 	}
-	data, err := a.ReadValue(nil, true, file)
+	data, err := a.ReadValue(nil /* args */, true /* hasFile */, file)
 	if err != nil {
 		return nil, err
 	}
@@ -75,23 +75,26 @@ func readTxn(a *cli.App, hasFile bool, file string) (*view.Txn, error) {
 // errElseExecuted sets the exit status after the else branch was executed and its results were printed.
 var errElseExecuted = errors.New("comparison failed: the else branch was executed")
 
-func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) error {
-	txn, err := file.ToClient()
+func runTxn(a *cli.App, cmd *cobra.Command, spec *view.Txn, fences fenceFlags) error {
+	txn, err := spec.ToClient()
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
 	txn.Fences = append(txn.Fences, fences...)
 
 	return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-		if err := file.ResolveQueueOps(ctx, c, &txn); err != nil {
+		if err := spec.ResolveQueueOps(ctx, c, &txn); err != nil {
 			return err
 		}
 
 		res, err := c.Txn(ctx, txn)
 		err = cli.SettleOutcome(cmd.Context(), err, func(s client.Settled) error {
 			res = client.TxnResult{Succeeded: s.Succeeded, Revision: s.Revision}
-			for _, op := range file.ExecutedOps(s.Succeeded) {
-				if op.Push == nil && op.Ack == nil && (op.Put == nil || op.Put.Prev) {
+			for _, op := range spec.ExecutedOps(s.Succeeded) {
+				// A settled outcome has no per-operation results, so it only suffices for operations that return no data.
+				isQueueOp := op.Push != nil || op.Ack != nil
+				isPlainPut := op.Put != nil && !op.Put.Prev
+				if !isQueueOp && !isPlainPut {
 					return client.ErrAnswerLost
 				}
 				res.Results = append(res.Results, client.OpResult{})
@@ -102,7 +105,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) e
 			return err
 		}
 
-		ops := file.ExecutedOps(res.Succeeded)
+		ops := spec.ExecutedOps(res.Succeeded)
 		if a.Output != cli.OutputJSON {
 			printTxn(a, res, ops)
 		} else if err := a.PrintJSON(view.NewTxnResult(res, ops)); err != nil {
@@ -115,7 +118,8 @@ func runTxn(a *cli.App, cmd *cobra.Command, file *view.Txn, fences fenceFlags) e
 	})
 }
 
-// printTxn prints the result of each operation, in the format of range. Write errors are reported by the flush in run.
+// printTxn prints the result of each operation in the same format as 'kvctl range'. Write errors surface when stdout is
+// flushed.
 func printTxn(a *cli.App, res client.TxnResult, ops []view.Op) {
 	verdict := "succeeded"
 	if !res.Succeeded {
@@ -127,7 +131,7 @@ func printTxn(a *cli.App, res client.TxnResult, ops []view.Op) {
 	}
 }
 
-func printResult(a *cli.App, r *client.OpResult, op view.Op) {
+func printResult(a *cli.App, result *client.OpResult, op view.Op) {
 	show := func(kv *client.KeyValue) {
 		if kv != nil {
 			fmt.Fprintf(a.Stdout, "%s\t%s\n", cli.KeyField(kv.Key), cli.ValueField(kv.Value))
@@ -139,29 +143,29 @@ func printResult(a *cli.App, r *client.OpResult, op view.Op) {
 		fmt.Fprintln(a.Stdout, "pushed 1")
 	case op.Ack != nil:
 		fmt.Fprintln(a.Stdout, "acknowledged", op.Ack.ID)
-	case r.Err != nil:
-		fmt.Fprintf(a.Stdout, "%v\n", r.Err)
+	case result.Err != nil:
+		fmt.Fprintf(a.Stdout, "%v\n", result.Err)
 	case op.Put != nil:
 		fmt.Fprintln(a.Stdout, "put", cli.KeyField(keyOfPut(op.Put)))
-		show(r.KV)
+		show(result.KV)
 	case op.Delete != nil:
-		fmt.Fprintf(a.Stdout, "deleted %d\n", r.Count)
-		show(r.KV)
-	case op.Get != nil && r.KV == nil:
+		fmt.Fprintf(a.Stdout, "deleted %d\n", result.Count)
+		show(result.KV)
+	case op.Get != nil && result.KV == nil:
 		fmt.Fprintln(a.Stdout, "no such key")
 	case op.Get != nil:
-		show(r.KV)
+		show(result.KV)
 	case op.Range != nil && op.Range.CountOnly:
-		fmt.Fprintf(a.Stdout, "count %d\n", r.Count)
+		fmt.Fprintf(a.Stdout, "count %d\n", result.Count)
 	default:
-		for _, kv := range r.KVs {
+		for _, kv := range result.KVs {
 			if op.Range.KeysOnly {
 				fmt.Fprintln(a.Stdout, cli.KeyField(kv.Key))
 			} else {
 				show(&kv)
 			}
 		}
-		if r.More {
+		if result.More {
 			fmt.Fprintln(a.Stdout, "there are more keys")
 		}
 	}

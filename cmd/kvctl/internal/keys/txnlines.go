@@ -13,14 +13,21 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// This file parses the input of "kvctl txn" without -f: lines in the syntax of etcdctl. The result is a view.Txn, as from
-// JSON and YAML in package view.
+// This file parses the line-based etcdctl syntax that "kvctl txn" reads without -f. Like the JSON and YAML parsers in
+// package view, it produces a view.Txn.
 
-// txnPrompts has the prompts for the three parts of a transaction.
+// The parts of a transaction, in input order.
+const (
+	partIf = iota
+	partThen
+	partElse
+)
+
+// txnPrompts holds the prompt for each part of a transaction.
 var txnPrompts = [...]string{
-	`comparisons, such as mod("key") > "0" (end with a blank line):`,
-	"success operations, such as put key value:",
-	"failure operations:",
+	partIf:   `comparisons, such as mod("key") > "0" (end with a blank line):`,
+	partThen: "success operations, such as put key value:",
+	partElse: "failure operations:",
 }
 
 // readTxnText reads a transaction from stdin, line by line.
@@ -39,7 +46,8 @@ func readTxnText(a *cli.App) (*view.Txn, error) {
 			if err != nil {
 				return nil, fmt.Errorf("read transaction: %w", err)
 			}
-			if !more && part == 0 && len(txn.If) > 0 {
+			inComparisons := part == partIf && len(txn.If) > 0
+			if !more && inComparisons {
 				return nil, cli.Usagef("unexpected end of input after the comparisons: expected a blank line followed by operations")
 			}
 			if !more || line == "" {
@@ -74,15 +82,16 @@ func (l *lineReader) next() (line string, ok bool, err error) {
 	return strings.TrimSpace(l.scanner.Text()), true, nil
 }
 
-// addLine adds a line to a part of the transaction: 0 for if, 1 for then, 2 for else.
+// addLine parses line and appends it to the given part of the transaction.
 func addLine(t *view.Txn, part int, line string) error {
-	if part == 0 {
+	if part == partIf {
 		c, err := parseCompare(line)
 		t.If = append(t.If, c)
 		return err
 	}
+
 	op, err := parseOp(line)
-	if part == 1 {
+	if part == partThen {
 		t.Then = append(t.Then, op)
 	} else {
 		t.Else = append(t.Else, op)
@@ -94,36 +103,37 @@ var errCompareForm = errors.New(`invalid comparison: expected TARGET("KEY") OP "
 	`where TARGET is value, version, create, mod or lease, and OP is =, !=, < or >`)
 
 // parseCompare parses a compare such as mod("key") > "0".
-func parseCompare(line string) (c view.Compare, err error) {
+func parseCompare(line string) (compare view.Compare, err error) {
 	target, rest, ok := strings.Cut(line, "(")
 	if !ok {
-		return c, errCompareForm
+		return compare, errCompareForm
 	}
 	key, rest, err := cutWord(rest, ")")
 	if err != nil {
-		return c, err
+		return compare, err
 	}
 	rest, ok = strings.CutPrefix(strings.TrimSpace(rest), ")")
 	if !ok {
-		return c, errCompareForm
+		return compare, errCompareForm
 	}
 
 	rest = strings.TrimSpace(rest)
 	for _, op := range []string{"!=", "=", "<", ">"} {
 		if after, ok := strings.CutPrefix(rest, op); ok {
-			c.Op, rest = op, strings.TrimSpace(after)
+			compare.Op = op
+			rest = strings.TrimSpace(after)
 			break
 		}
 	}
-	want, trailing, err := cutWord(rest, "")
+	want, trailing, err := cutWord(rest, "" /* delimiters */)
 	if err != nil {
-		return c, err
+		return compare, err
 	}
-	if c.Op == "" || strings.TrimSpace(trailing) != "" || rest == "" {
-		return c, errCompareForm
+	if compare.Op == "" || strings.TrimSpace(trailing) != "" || rest == "" {
+		return compare, errCompareForm
 	}
 
-	c.Key = &key
+	compare.Key = &key
 	parseNumber := func(to **uint64) error {
 		n, err := strconv.ParseUint(want, 10, 64)
 		if err != nil {
@@ -135,19 +145,19 @@ func parseCompare(line string) (c view.Compare, err error) {
 
 	switch strings.TrimSpace(target) {
 	case "value", "val":
-		c.Value = &want
+		compare.Value = &want
 	case "version", "ver":
-		return c, parseNumber(&c.Version)
+		return compare, parseNumber(&compare.Version)
 	case "create", "c":
-		return c, parseNumber(&c.CreateRevision)
+		return compare, parseNumber(&compare.CreateRevision)
 	case "mod", "m":
-		return c, parseNumber(&c.ModRevision)
+		return compare, parseNumber(&compare.ModRevision)
 	case "lease":
-		c.Lease = &want
+		compare.Lease = &want
 	default:
-		return c, errCompareForm
+		return compare, errCompareForm
 	}
-	return c, nil
+	return compare, nil
 }
 
 var errOpForm = errors.New("invalid operation: expected put KEY VALUE, get KEY, get --prefix P, del KEY or del --prefix P")
@@ -157,14 +167,14 @@ func parseOp(line string) (op view.Op, err error) {
 	var words []string
 	for rest := strings.TrimSpace(line); rest != ""; rest = strings.TrimSpace(rest) {
 		var word string
-		word, rest, err = cutWord(rest, "")
+		word, rest, err = cutWord(rest, "" /* delimiters */)
 		if err != nil {
 			return op, err
 		}
 		words = append(words, word)
 	}
 
-	keys := func() (k keyOrPrefix, err error) {
+	parseKeys := func() (k keyOrPrefix, err error) {
 		switch {
 		case len(words) == 2 && words[1] != "--prefix":
 			k.Key = &words[1]
@@ -186,7 +196,7 @@ func parseOp(line string) (op view.Op, err error) {
 		op.Put = &view.Put{Key: &words[1], Value: &words[2]}
 
 	case "get":
-		k, err := keys()
+		k, err := parseKeys()
 		if err != nil {
 			return op, err
 		}
@@ -197,7 +207,7 @@ func parseOp(line string) (op view.Op, err error) {
 		}
 
 	case "del", "delete":
-		k, err := keys()
+		k, err := parseKeys()
 		if err != nil {
 			return op, err
 		}
@@ -209,11 +219,11 @@ func parseOp(line string) (op view.Op, err error) {
 	return op, nil
 }
 
-// keyOrPrefix has either a key or a prefix.
+// keyOrPrefix holds either a key or a prefix.
 type keyOrPrefix struct{ Key, Prefix *string }
 
-// cutWord returns the first word of a text, and the rest. A word is quoted as in Go, or ends before a space or a character
-// of delimiters.
+// cutWord splits text after its first word. A word is either a Go string literal, or extends to the next space or
+// character in delimiters.
 func cutWord(text, delimiters string) (word, rest string, err error) {
 	text = strings.TrimLeftFunc(text, unicode.IsSpace)
 	if strings.HasPrefix(text, `"`) || strings.HasPrefix(text, "`") {
@@ -224,6 +234,7 @@ func cutWord(text, delimiters string) (word, rest string, err error) {
 		word, err = strconv.Unquote(quoted)
 		return word, text[len(quoted):], err
 	}
+
 	i := strings.IndexFunc(text, func(r rune) bool { return unicode.IsSpace(r) || strings.ContainsRune(delimiters, r) })
 	if i < 0 {
 		i = len(text)

@@ -39,16 +39,16 @@ func newTxnList(a *cli.App) *cobra.Command {
 
 func printTxns(a *cli.App, txns []client.TxnInfo) error {
 	out := make([]view.TxnInfo, len(txns))
-	for i, t := range txns {
+	for i, txn := range txns {
 		out[i] = view.TxnInfo{
-			ID:       t.ID,
-			Shard:    t.Shard,
-			State:    t.State.String(),
-			Anchor:   t.Anchor,
-			Others:   append([]uint32{}, t.Others...),
-			Revision: t.Revision,
-			SinceMS:  t.Since.Milliseconds(),
-			Keys:     view.PrintableNames(t.Keys),
+			ID:       txn.ID,
+			Shard:    txn.Shard,
+			State:    txn.State.String(),
+			Anchor:   txn.Anchor,
+			Others:   append([]uint32{}, txn.Others...),
+			Revision: txn.Revision,
+			SinceMS:  txn.Since.Milliseconds(),
+			Keys:     view.PrintableNames(txn.Keys),
 		}
 	}
 
@@ -63,8 +63,8 @@ func printTxns(a *cli.App, txns []client.TxnInfo) error {
 	}
 
 	t := a.NewTable("ID", "SHARD", "STATE", "AGE", "COORDINATOR", "KEYS")
-	for i, x := range txns {
-		t.AddRow(x.ID, x.Shard, x.State, x.Since.Round(time.Millisecond), x.Anchor, strings.Join(out[i].Keys, " "))
+	for i, txn := range txns {
+		t.AddRow(txn.ID, txn.Shard, txn.State, txn.Since.Round(time.Millisecond), txn.Anchor, strings.Join(out[i].Keys, " "))
 	}
 	return t.Flush()
 }
@@ -104,7 +104,7 @@ type resolvedJSON struct {
 func printResolved(a *cli.App, resolved []client.ResolvedTxn) error {
 	out := make([]resolvedJSON, len(resolved))
 	for i, t := range resolved {
-		out[i] = resolvedJSON{ID: t.ID, Shard: t.Shard, Outcome: "aborted", Revision: t.Revision}
+		out[i] = resolvedJSON{ID: t.ID, Shard: t.Shard, Revision: t.Revision}
 		switch {
 		case t.Silent:
 			out[i].Outcome = "silent"
@@ -112,6 +112,8 @@ func printResolved(a *cli.App, resolved []client.ResolvedTxn) error {
 			out[i].Outcome = "running"
 		case t.Committed:
 			out[i].Outcome = "committed"
+		default:
+			out[i].Outcome = "aborted"
 		}
 	}
 
@@ -126,11 +128,11 @@ func printResolved(a *cli.App, resolved []client.ResolvedTxn) error {
 	}
 
 	t := a.NewTable("ID", "SHARD", "OUTCOME", "REVISION")
-	for i, x := range out {
+	for i, txn := range out {
 		if resolved[i].Silent {
-			x.Outcome = "unreachable"
+			txn.Outcome = "unreachable"
 		}
-		t.AddRow(x.ID, x.Shard, x.Outcome, x.Revision)
+		t.AddRow(txn.ID, txn.Shard, txn.Outcome, txn.Revision)
 	}
 	return t.Flush()
 }

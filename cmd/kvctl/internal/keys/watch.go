@@ -52,7 +52,9 @@ func newWatch(a *cli.App) *cobra.Command {
 			if err := f.check(cmd, args, a.Output); err != nil {
 				return err
 			}
-			return f.space.withClient(a, cmd, 0, func(ctx context.Context, c *client.Client) error { return watch(ctx, a, c, &f) })
+			return f.space.withClient(a, cmd, 0 /* timeout */, func(ctx context.Context, c *client.Client) error {
+				return watch(ctx, a, c, &f)
+			})
 		},
 	}
 
@@ -83,11 +85,17 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 		return cli.Usagef("accepts at most one key, received %d: use -- before the command", len(args))
 	}
 	if len(args) == 1 {
-		f.key, f.oneKey = args[0], true
+		f.key = args[0]
+		f.oneKey = true
 	}
 
+	hasRange := changed("prefix") || changed("start") || changed("end")
+	endsBeforeStart := f.end != "" && f.end <= max(f.start, f.prefix)
+	startsAfterPrefix := f.prefix != "" && f.start > f.prefix && !strings.HasPrefix(f.start, f.prefix)
+	needsJSON := f.prev || f.progressInterval > 0
+	emitsJSON := output == cli.OutputJSON || len(f.command) > 0
 	switch {
-	case f.oneKey && (changed("prefix") || changed("start") || changed("end")):
+	case f.oneKey && hasRange:
 		return cli.Usagef("KEY cannot be used with --prefix, --start or --end")
 	case f.initial && changed("from-revision"):
 		return cli.Usagef("--initial and --from-revision are mutually exclusive")
@@ -95,11 +103,11 @@ func (f *watchFlags) check(cmd *cobra.Command, args []string, output string) err
 		return cli.Usagef("--puts-only and --deletes-only are mutually exclusive")
 	case f.limit < 0:
 		return cli.Usagef("invalid --limit %d: must not be negative", f.limit)
-	case f.end != "" && f.end <= max(f.start, f.prefix), f.prefix != "" && f.start > f.prefix && !strings.HasPrefix(f.start, f.prefix):
+	case endsBeforeStart || startsAfterPrefix:
 		return cli.Usagef("the range is empty: no key can match --prefix %q, --start %q and --end %q", f.prefix, f.start, f.end)
 	case output == cli.OutputTable:
 		return cli.Usagef("watch does not support table output: use -o text or json")
-	case output != cli.OutputJSON && (f.prev || f.progressInterval > 0) && len(f.command) == 0:
+	case needsJSON && !emitsJSON:
 		return cli.Usagef("--prev and --progress require -o json")
 	}
 	return nil
@@ -127,8 +135,8 @@ func (f *watchFlags) options() []client.WatchOption {
 	return opts
 }
 
-// watch prints changes until it is interrupted or --timeout has passed, neither of which is an error once the watch has
-// started. If the output or the program cannot keep up, the client ends the watch. Then watch starts a new one at the next
+// watch prints changes until it is interrupted or --timeout expires, neither of which is an error once the watch has
+// started. If the output or the command cannot keep up, the client cancels the watch, and watch resumes it from the next
 // revision.
 func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) error {
 	if _, err := c.Admin().ClusterMap(ctx); err != nil {
@@ -138,16 +146,19 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 	w := &watchWriter{App: a, flags: f}
 	for {
 		err := w.printAll(ctx, c)
+		interrupted := ctx.Err() != nil && errors.Is(err, ctx.Err())
 		var slow *client.SlowWatchError
 		switch {
 		case errors.As(err, &slow):
-			f.initial, f.fromRevision = false, slow.Revision+1
+			f.initial = false
+			f.fromRevision = slow.Revision + 1
 			continue
 		case !w.started && errors.Is(ctx.Err(), context.DeadlineExceeded):
 			return errWatchNotStarted
-		case err == nil, ctx.Err() != nil && errors.Is(err, ctx.Err()):
+		case err == nil || interrupted:
 			if w.printedUpTo != 0 {
-				fmt.Fprintf(a.Stderr, "kvctl: caught up to revision %d: resume with --from-revision %d\n", w.printedUpTo, w.printedUpTo+1)
+				fmt.Fprintf(a.Stderr, "kvctl: caught up to revision %d: resume with --from-revision %d\n",
+					w.printedUpTo, w.printedUpTo+1)
 			}
 			return nil
 		}
@@ -159,13 +170,13 @@ func watch(ctx context.Context, a *cli.App, c *client.Client, f *watchFlags) err
 	}
 }
 
-// historyLostError ends a watch whose next changes have been compacted.
+// historyLostError is returned if the changes that a watch needs next have been compacted.
 type historyLostError struct{ err error }
 
 func (e *historyLostError) Error() string { return e.err.Error() }
 func (e *historyLostError) Unwrap() error { return e.err }
 
-// watchWriter prints the events of a watch, or runs a program for each.
+// watchWriter prints watch events, or runs a command for each one.
 type watchWriter struct {
 	*cli.App
 	flags       *watchFlags
@@ -179,27 +190,30 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
 	var requester client.ProgressRequester
 	// Request an update as soon as all leaders have accepted the watch, even if no key changes.
 	requester.UpTo(max(w.flags.fromRevision, 1))
-	for u, err := range c.Watch(ctx, append(w.flags.options(), client.WithProgressRequester(&requester))...) {
+	opts := append(w.flags.options(), client.WithProgressRequester(&requester))
+
+	for update, err := range c.Watch(ctx, opts...) {
 		if err != nil {
 			return err
 		}
 
-		w.started = u.Revision != 0
-		u.Events = w.flags.space.plainEvents(u.Events)
-		for i, e := range u.Events {
-			if err := w.handle(ctx, e, u.Initial); err != nil {
+		w.started = update.Revision != 0
+		update.Events = w.flags.space.plainEvents(update.Events)
+		for i, e := range update.Events {
+			if err := w.handle(ctx, e, update.Initial); err != nil {
 				return err
 			}
 			w.count++
 			if w.count == w.flags.limit {
-				w.setPrinted(u, i+1)
+				w.setPrinted(update, i+1)
 				return nil
 			}
 		}
 
-		w.printedUpTo = u.Revision
-		if len(u.Events) == 0 && len(w.flags.command) == 0 && w.flags.progressInterval > 0 {
-			if err := w.PrintJSON(view.Progress{Type: "progress", Revision: u.Revision}); err != nil {
+		w.printedUpTo = update.Revision
+		printsProgress := len(w.flags.command) == 0 && w.flags.progressInterval > 0
+		if len(update.Events) == 0 && printsProgress {
+			if err := w.PrintJSON(view.Progress{Type: "progress", Revision: update.Revision}); err != nil {
 				return err
 			}
 		}
@@ -221,36 +235,41 @@ func (w *watchWriter) setPrinted(u client.Update, n int) {
 	}
 }
 
-// handle prints an event, or runs the program for it.
+// handle prints an event, or runs the user's command for it.
 func (w *watchWriter) handle(ctx context.Context, e *client.Event, initial bool) error {
-	j := view.NewEvent(e, initial)
+	event := view.NewEvent(e, initial)
 	switch {
 	case len(w.flags.command) > 0:
-		return w.runProgram(ctx, e, j)
+		return w.runProgram(ctx, e, event)
 	case w.Output == cli.OutputJSON:
-		return w.PrintJSON(j)
+		return w.PrintJSON(event)
 	}
-	line := append(strconv.AppendUint(nil, e.KV.ModRevision, 10), '\t')
-	line = append(append(line, j.Type...), '\t')
-	line = append(append(line, cli.KeyField(e.KV.Key)...), '\t')
-	line = append(append(line, cli.ValueField(e.KV.Value)...), '\n')
+
+	line := strconv.AppendUint(nil, e.KV.ModRevision, 10)
+	for _, field := range [...]string{event.Type, cli.KeyField(e.KV.Key), cli.ValueField(e.KV.Value)} {
+		line = append(line, '\t')
+		line = append(line, field...)
+	}
+	line = append(line, '\n')
 	_, err := w.Stdout.Write(line)
 	return err
 }
 
-// handlerGrace is how long the program may continue after the watch was interrupted, and again after SIGTERM.
+// handlerGrace is how long the command may keep running after the watch is interrupted, and again after SIGTERM.
 const handlerGrace = 5 * time.Second
 
-// runProgram runs the program for an event.
-func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, j view.Event) error {
-	input, err := cli.MarshalJSON(j)
+// runProgram runs the user's command, passing the event on stdin and in the environment.
+func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, event view.Event) error {
+	input, err := cli.MarshalJSON(event)
 	if err != nil {
 		return err
 	}
 
 	cmd := exec.Command(w.flags.command[0], w.flags.command[1:]...) //nolint:noctx // cli.RunWhile ends it gracefully
-	cmd.Env = append(w.SubprocessEnv("KVD_WATCH_"), "KVD_WATCH_TYPE="+j.Type, "KVD_WATCH_REVISION="+strconv.FormatUint(e.KV.ModRevision, 10))
-	cmd.Env = cli.AppendVariable(cli.AppendVariable(cmd.Env, "KVD_WATCH_KEY", e.KV.Key), "KVD_WATCH_VALUE", string(e.KV.Value))
+	revision := strconv.FormatUint(e.KV.ModRevision, 10)
+	cmd.Env = append(w.SubprocessEnv("KVD_WATCH_"), "KVD_WATCH_TYPE="+event.Type, "KVD_WATCH_REVISION="+revision)
+	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_WATCH_KEY", e.KV.Key)
+	cmd.Env = cli.AppendVariable(cmd.Env, "KVD_WATCH_VALUE", string(e.KV.Value))
 	cmd.Stdin = bytes.NewReader(append(input, '\n'))
 	cmd.Stdout = w.RawStdout
 	cmd.Stderr = w.RawStderr
@@ -266,8 +285,8 @@ func (w *watchWriter) runProgram(ctx context.Context, e *client.Event, j view.Ev
 	return nil
 }
 
-// commandError is returned if the program of a watch has failed. It does not wrap the program's exit status, because kvctl
-// exits with its own.
+// commandError is returned if a watch's command fails. It does not wrap the command's exit status, because kvctl exits
+// with its own.
 type commandError struct {
 	command  string
 	revision uint64

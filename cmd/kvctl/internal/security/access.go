@@ -31,16 +31,18 @@ func (f *tokenFlags) toNewToken() client.NewToken {
 	return t
 }
 
-// expiresFlag is a cli.DurationFlag that rejects 0, because client.NewToken takes 0 for a token that never expires.
+// expiresFlag is a cli.DurationFlag that rejects 0, which would create a token that never expires.
 type expiresFlag struct{ cli.DurationFlag }
 
 // Set implements pflag.Value.
 func (f *expiresFlag) Set(text string) error {
-	err := f.DurationFlag.Set(text)
-	if err == nil && f.DurationFlag == 0 {
-		err = errors.New("must be a duration such as 90d or 12h")
+	if err := f.DurationFlag.Set(text); err != nil {
+		return err
 	}
-	return err
+	if f.DurationFlag == 0 {
+		return errors.New("must be a duration such as 90d or 12h")
+	}
+	return nil
 }
 
 // dateText formats a time for tables. The zero time is "-".

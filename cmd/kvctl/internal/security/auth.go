@@ -60,7 +60,8 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 				summary = "only administrators can write"
 			}
 
-			return a.ChangeAccess(cmd, cli.AccessChange{ReadOnly: &readOnly}, summary, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+			change := cli.AccessChange{ReadOnly: &readOnly}
+			return a.ChangeAccess(cmd, change, summary, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				if demote {
 					return c.Admin().Demote(ctx)
 				}
@@ -69,7 +70,8 @@ func newAuthReadOnly(a *cli.App) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().BoolVar(&demote, "demote", false, "deny writes by administrators too, except for a mirror; use this on a former source after a failover")
+	cmd.Flags().BoolVar(&demote, "demote", false,
+		"deny writes by administrators too, except for a mirror; use this on a former source after a failover")
 	return cmd
 }
 
@@ -80,7 +82,7 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				me, err := c.Admin().WhoAmI(ctx)
+				identity, err := c.Admin().WhoAmI(ctx)
 				if err != nil {
 					return err
 				}
@@ -88,7 +90,7 @@ func newAuthStatus(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return printAuth(a, me, callers)
+				return printAuth(a, identity, callers)
 			})
 		},
 	}
@@ -104,7 +106,13 @@ func printAuth(a *cli.App, identity client.Identity, callers client.Callers) err
 			Refused  []view.Caller `json:"refused"`
 			Since    *string       `json:"since"`  // start of the period that all nodes cover, at most an hour ago
 			Silent   []string      `json:"silent"` // unreachable nodes
-		}{string(mode), identity.ReadOnly, view.NewCallers(denied), view.TimeOrNil(callers.Since), append([]string{}, callers.Silent...)})
+		}{
+			Mode:     string(mode),
+			ReadOnly: identity.ReadOnly,
+			Refused:  view.NewCallers(denied),
+			Since:    view.TimeOrNil(callers.Since),
+			Silent:   append([]string{}, callers.Silent...),
+		})
 	}
 
 	printUnreachable(a, callers.Silent)
@@ -137,8 +145,8 @@ func printAuth(a *cli.App, identity client.Identity, callers client.Callers) err
 	return printRejected(a, denied)
 }
 
-// newAuthMode returns the command that sets a mode. done is its confirmation.
-func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, aliases ...string) *cobra.Command {
+// newAuthMode returns the command that switches to mode and prints summary on success.
+func newAuthMode(a *cli.App, mode client.AccessMode, summary, short, long string, aliases ...string) *cobra.Command {
 	return &cobra.Command{
 		Use:     string(mode),
 		Aliases: aliases,
@@ -146,7 +154,8 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 		Long:    long,
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.ChangeAccess(cmd, cli.AccessChange{Rights: string(mode)}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+			change := cli.AccessChange{Rights: string(mode)}
+			return a.ChangeAccess(cmd, change, summary, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				if mode == client.AccessOn && !a.UsesSocket() { // 'auth on' is rejected over the socket
 					printWouldBeRejected(ctx, a, c)
 				}
@@ -160,7 +169,7 @@ func newAuthMode(a *cli.App, mode client.AccessMode, done, short, long string, a
 func printWouldBeRejected(ctx context.Context, a *cli.App, c *client.Client) {
 	callers, err := c.Admin().NoncompliantClients(ctx)
 	if err != nil {
-		return // SetAccess reports the same error
+		return // SetAccessMode reports the same error
 	}
 	for _, caller := range filterCallers(callers.All, isRejected) {
 		fmt.Fprintf(a.Stderr, "kvctl: in the last hour, %d requests by %s from %s would have been denied, such as %s\n",

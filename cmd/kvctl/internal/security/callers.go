@@ -24,8 +24,9 @@ const callerRetention = time.Hour
 // callerPeriod describes the period that the records of all nodes cover. It is shorter than callerRetention after a restart,
 // because nodes keep the records in memory.
 func callerPeriod(since time.Time) string {
-	if known := time.Since(since); known < callerRetention {
-		return fmt.Sprintf("in the last hour (a node restarted, so data is complete only for the last %s)", cli.ShortDurationText(max(0, known)))
+	if covered := time.Since(since); covered < callerRetention {
+		return fmt.Sprintf("in the last hour (a node restarted, so data is complete only for the last %s)",
+			cli.ShortDurationText(max(0, covered)))
 	}
 	return "in the last hour"
 }
@@ -37,7 +38,8 @@ func isPlaintext(c client.Caller) bool { return c.Plaintext }
 func printRejected(a *cli.App, callers []client.Caller) error {
 	t := a.NewTable("USER", "ADDRESS", "NODE", "DENIED", "LAST SEEN", "EXAMPLE")
 	for _, c := range callers {
-		t.AddRow(c.User, c.Addr, c.Node, c.Refused, cli.ShortDurationText(time.Since(c.Last))+" ago", cli.FormatCell(c.Example))
+		lastSeen := cli.ShortDurationText(time.Since(c.Last)) + " ago"
+		t.AddRow(c.User, c.Addr, c.Node, c.Refused, lastSeen, cli.FormatCell(c.Example))
 	}
 	return t.Flush()
 }
@@ -46,7 +48,8 @@ func printRejected(a *cli.App, callers []client.Caller) error {
 func printPlaintext(a *cli.App, callers []client.Caller) error {
 	t := a.NewTable("ADDRESS", "USER", "VERSION", "NODE", "LAST SEEN")
 	for _, c := range callers {
-		t.AddRow(c.Addr, c.User, cli.OrDash(c.Version), c.Node, cli.ShortDurationText(time.Since(c.Last))+" ago")
+		lastSeen := cli.ShortDurationText(time.Since(c.Last)) + " ago"
+		t.AddRow(c.Addr, c.User, cli.OrDash(c.Version), c.Node, lastSeen)
 	}
 	return t.Flush()
 }

@@ -20,8 +20,7 @@ import (
 // caKeyFile is the private key of the CA, in the same directory as its certificate.
 const caKeyFile = "ca.key"
 
-// certCommand has the flags of the cert commands. dir is the directory of the CA, with a subdirectory for each node and
-// user.
+// certCommand holds the flags of the cert commands. dir contains the CA and a subdirectory for each node and user.
 type certCommand struct {
 	app     *cli.App
 	dir     string
@@ -85,8 +84,10 @@ func (c *certCommand) newCreateCA() *cobra.Command {
 				return err
 			}
 
-			if err := c.write(c.dir, fsync.File{Name: secure.CAFile, Data: authority.TrustedPEM(), Mode: 0o644},
-				fsync.File{Name: caKeyFile, Data: key, Mode: 0o600}); err != nil {
+			err = c.write(c.dir,
+				fsync.File{Name: secure.CAFile, Data: authority.TrustedPEM(), Mode: 0o644},
+				fsync.File{Name: caKeyFile, Data: key, Mode: 0o600})
+			if err != nil {
 				return err
 			}
 
@@ -106,7 +107,10 @@ func (c *certCommand) newCreateNode() *cobra.Command {
 		Example: "  kvctl cert create-node n1 10.0.0.1 db1.example.com",
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(2)),
 		RunE: func(_ *cobra.Command, args []string) error {
-			return c.issueCertificate(args[0], func(a *ca.Authority, now time.Time) (secure.Files, error) { return a.IssueNode(args[0], args[1:], now) })
+			name, hosts := args[0], args[1:]
+			return c.issueCertificate(name, func(authority *ca.Authority, now time.Time) (secure.Files, error) {
+				return authority.IssueNode(name, hosts, now)
+			})
 		},
 	})
 }
@@ -119,7 +123,9 @@ func (c *certCommand) newCreateClient() *cobra.Command {
 		Example: "  kvctl cert create-client alice",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
-			return c.issueCertificate(args[0], func(a *ca.Authority, now time.Time) (secure.Files, error) { return a.IssueUser(args[0], now) })
+			return c.issueCertificate(args[0], func(authority *ca.Authority, now time.Time) (secure.Files, error) {
+				return authority.IssueUser(args[0], now)
+			})
 		},
 	}))
 }
@@ -133,7 +139,7 @@ func (c *certCommand) newRenew() *cobra.Command {
 		Example: "  kvctl cert renew certs/n1",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(_ *cobra.Command, args []string) error {
-			a, err := c.loadCA()
+			authority, err := c.loadCA()
 			if err != nil {
 				return err
 			}
@@ -151,12 +157,12 @@ func (c *certCommand) newRenew() *cobra.Command {
 			if err != nil {
 				return fmt.Errorf("%s: %w", filepath.Join(args[0], secure.CertificateFile), err)
 			}
-			if !a.Trusts(old[0]) {
+			if !authority.Trusts(old[0]) {
 				return &cli.FileError{Text: fmt.Sprintf("the certificate in %s was signed by %q, which is not in %s: point --certs at the issuing CA's directory",
 					args[0], old[0].Issuer.CommonName, filepath.Join(c.dir, secure.CAFile))}
 			}
 
-			files, err := a.Renew(old[0], time.Now())
+			files, err := authority.Renew(old[0], time.Now())
 			if err != nil {
 				return err
 			}
@@ -166,7 +172,7 @@ func (c *certCommand) newRenew() *cobra.Command {
 	}))
 }
 
-// issueCertificate writes the certificate of a node or user to a directory of its name.
+// issueCertificate issues a node or user certificate and writes it to the subdirectory called name.
 func (c *certCommand) issueCertificate(name string, sign func(*ca.Authority, time.Time) (secure.Files, error)) error {
 	if err := secure.CheckName(name); err != nil {
 		return &cli.UsageError{Err: err}
@@ -174,18 +180,19 @@ func (c *certCommand) issueCertificate(name string, sign func(*ca.Authority, tim
 	if name == secure.CAFile || name == caKeyFile {
 		return cli.Usagef("%q is reserved for the CA: choose another name", name)
 	}
-	a, err := c.loadCA()
+
+	authority, err := c.loadCA()
 	if err != nil {
 		return err
 	}
-	files, err := sign(a, time.Now())
+	files, err := sign(authority, time.Now())
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
 	return c.writeCertificate(filepath.Join(c.dir, name), files)
 }
 
-// loadCA returns the CA that signs.
+// loadCA loads the signing CA from the cluster key if one was given, and from c.dir otherwise.
 func (c *certCommand) loadCA() (*ca.Authority, error) {
 	if c.keyFile != "" {
 		return c.loadClusterKey()
@@ -197,17 +204,18 @@ func (c *certCommand) loadCA() (*ca.Authority, error) {
 		key, err = secure.ReadPEM(filepath.Join(c.dir, caKeyFile))
 	}
 	if missing, ok := errors.AsType[*fs.PathError](err); ok && errors.Is(err, fs.ErrNotExist) {
-		return nil, &cli.FileError{Text: fmt.Sprintf("%s is missing: create a CA with 'kvctl cert create-ca', or point --certs at an existing one", missing.Path)}
+		return nil, &cli.FileError{Text: fmt.Sprintf("%s is missing: create a CA with 'kvctl cert create-ca', or point --certs at an existing one",
+			missing.Path)}
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	a, err := ca.Load(crt, key)
+	authority, err := ca.Load(crt, key)
 	if err != nil {
 		return nil, fmt.Errorf("CA in %s: %w", c.dir, err)
 	}
-	return a, nil
+	return authority, nil
 }
 
 func (c *certCommand) writeCertificate(dir string, f secure.Files) error {
@@ -230,15 +238,16 @@ func (c *certCommand) writeCertificate(dir string, f secure.Files) error {
 
 	name := identity.Node + identity.User
 	if name == "" {
-		name = identity.String() // a certificate that was not made for kvd
+		name = identity.String() // the certificate was not issued for kvd
 	}
 	return c.print(name, dir, certs[0].NotAfter)
 }
 
 func (c *certCommand) print(name, dir string, expires time.Time) error {
 	until := expires.UTC().Format(time.DateOnly)
-	return c.app.PrintRow(writtenCertJSON{name, dir, expires.UTC().Format(time.RFC3339)},
-		[]string{"NAME", "DIRECTORY", "EXPIRES"}, []any{name, dir, until}, fmt.Sprintf("%s: wrote %s, valid until %s", name, dir, until))
+	result := writtenCertJSON{Name: name, Dir: dir, Expires: expires.UTC().Format(time.RFC3339)}
+	text := fmt.Sprintf("%s: wrote %s, valid until %s", name, dir, until)
+	return c.app.PrintRow(result, []string{"NAME", "DIRECTORY", "EXPIRES"}, []any{name, dir, until}, text)
 }
 
 // write writes files to a directory. Unless c.replace is set, it fails if one of them exists.
@@ -246,17 +255,18 @@ func (c *certCommand) write(dir string, files ...fsync.File) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	var exist []string
+
+	var existing []string
 	for _, f := range files {
 		if _, err := os.Lstat(filepath.Join(dir, f.Name)); err == nil {
-			exist = append(exist, f.Name)
+			existing = append(existing, f.Name)
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
-	if len(exist) > 0 && !c.replace {
+	if len(existing) > 0 && !c.replace {
 		return &cli.FileError{Text: fmt.Sprintf("%s already contains %s: use --replace to overwrite, or choose another name or directory",
-			dir, strings.Join(exist, ", "))}
+			dir, strings.Join(existing, ", "))}
 	}
 	return fsync.ReplaceFiles(dir, files...)
 }

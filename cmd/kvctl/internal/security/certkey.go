@@ -36,8 +36,8 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 				return cli.Usagef("%q is a directory: specify a file", args[0])
 			}
 
-			crt := strings.TrimSuffix(name, ".key") + ".crt"
-			result := clusterKeyJSON{args[0], dir + crt}
+			certName := strings.TrimSuffix(name, ".key") + ".crt"
+			result := clusterKeyJSON{File: args[0], CA: dir + certName}
 			report := func(text string) error {
 				return c.app.PrintRow(result, []string{"FILE", "CA"}, []any{result.File, result.CA}, text)
 			}
@@ -51,10 +51,14 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 			}
 
 			// Write the certificate first: if the second write fails, there is no key without its certificate.
-			if err := c.write(filepath.Clean(dir), fsync.File{Name: crt, Data: certificate, Mode: 0o644}, fsync.File{Name: name, Data: key, Mode: 0o600}); err != nil {
+			err = c.write(filepath.Clean(dir),
+				fsync.File{Name: certName, Data: certificate, Mode: 0o644},
+				fsync.File{Name: name, Data: key, Mode: 0o600})
+			if err != nil {
 				return err
 			}
-			return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients", result.File, result.CA))
+			return report(fmt.Sprintf("wrote %s: copy it to all nodes and keep it secret; distribute %s to clients",
+				result.File, result.CA))
 		},
 	}
 
@@ -63,17 +67,18 @@ func (c *certCommand) newCreateKey() *cobra.Command {
 	return cmd
 }
 
-// addClusterKeyFlag adds the flag for clusters that use a cluster key instead of a CA in files.
+// addClusterKeyFlag adds --cluster-key-file, for clusters that derive their CA from a cluster key.
 func (c *certCommand) addClusterKeyFlag(cmd *cobra.Command) *cobra.Command {
-	cmd.Flags().StringVar(&c.keyFile, "cluster-key-file", "", "sign with the cluster key in this `file` instead of the CA in --certs")
+	cmd.Flags().StringVar(&c.keyFile, "cluster-key-file", "",
+		"sign with the cluster key in this `file` instead of the CA in --certs")
 	return cmd
 }
 
 // loadClusterKey returns the CA that is derived from the cluster key.
 func (c *certCommand) loadClusterKey() (*ca.Authority, error) {
-	a, err := ca.LoadClusterKey(c.keyFile)
-	if err == nil && a.Hint != "" {
-		fmt.Fprintf(c.app.Stderr, "kvctl: %s: %s\n", c.keyFile, a.Hint)
+	authority, err := ca.LoadClusterKey(c.keyFile)
+	if err == nil && authority.Hint != "" {
+		fmt.Fprintf(c.app.Stderr, "kvctl: %s: %s\n", c.keyFile, authority.Hint)
 	}
-	return a, err
+	return authority, err
 }

@@ -43,7 +43,8 @@ func newCertShow(a *cli.App) *cobra.Command {
 			var errs error
 			for _, arg := range args {
 				found, err := certificatesIn(arg, time.Now())
-				shown, errs = append(shown, found...), errors.Join(errs, err)
+				shown = append(shown, found...)
+				errs = errors.Join(errs, err)
 			}
 
 			if len(shown) == 0 {
@@ -54,8 +55,8 @@ func newCertShow(a *cli.App) *cobra.Command {
 	}
 }
 
-// certificatesIn returns the certificates in a file or directory. If the files of a directory do not belong together or have
-// expired, it returns them with an error that says so.
+// certificatesIn returns the certificates in a file or directory. If a directory's files are mismatched or expired, it
+// returns both the certificates and an error.
 func certificatesIn(path string, now time.Time) ([]certJSON, error) {
 	if info, err := os.Stat(path); err != nil || !info.IsDir() {
 		data, err := secure.ReadPEM(path)
@@ -65,21 +66,24 @@ func certificatesIn(path string, now time.Time) ([]certJSON, error) {
 		return parseCertificates(path, data)
 	}
 
-	files, err := secure.DirReader(path)()
+	readFiles := secure.DirReader(path)
+	files, err := readFiles()
 	if err != nil {
 		return nil, err
 	}
 
 	shown, err := parseCertificates(filepath.Join(path, secure.CAFile), files.CA)
-	if err == nil && len(files.Certificate) > 0 {
-		var leafCerts []certJSON
-		leafCerts, err = parseCertificates(filepath.Join(path, secure.CertificateFile), files.Certificate)
+	if err != nil {
+		return nil, err
+	}
+	if len(files.Certificate) > 0 {
+		leafCerts, err := parseCertificates(filepath.Join(path, secure.CertificateFile), files.Certificate)
+		if err != nil {
+			return shown, err
+		}
 		shown = append(shown, leafCerts...)
 	}
-	if err == nil {
-		err = files.Check(now)
-	}
-	return shown, err
+	return shown, files.Check(now)
 }
 
 func parseCertificates(file string, data []byte) ([]certJSON, error) {
@@ -124,10 +128,13 @@ func printCertificates(a *cli.App, shown []certJSON) error {
 			Certificates []certJSON `json:"certificates"`
 		}{shown})
 	}
+
 	t := a.NewTable("FILE", "SUBJECT", "ISSUER", "EXPIRES", "FINGERPRINT", "HOSTS")
 	for _, c := range shown {
 		day, _, _ := strings.Cut(c.Expires, "T")
-		t.AddRow(c.File, cli.FormatCell(c.Owner), cli.FormatCell(c.SignedBy), day, c.SHA256[:16], cli.FormatCell(cli.OrDash(strings.Join(c.Hosts, " "))))
+		fingerprint := c.SHA256[:16]
+		hosts := cli.OrDash(strings.Join(c.Hosts, " "))
+		t.AddRow(c.File, cli.FormatCell(c.Owner), cli.FormatCell(c.SignedBy), day, fingerprint, cli.FormatCell(hosts))
 	}
 	return t.Flush()
 }

@@ -1,4 +1,4 @@
-// Package security has the kvctl commands that manage users, roles, tokens, authentication, TLS and certificates.
+// Package security implements the kvctl commands that manage users, roles, tokens, authentication, TLS and certificates.
 package security
 
 import (
@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// Group has the commands of this package.
+// Group lists the commands in this package.
 var Group = cli.Group{
 	Title: "Security Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
@@ -20,12 +20,16 @@ var Group = cli.Group{
 	Outcomes: outcomes,
 }
 
-// outcomes has the exit status and advice for the errors of these commands.
+// outcomes maps the errors of these commands to an exit status and advice.
 var outcomes = []cli.Outcome{
 	{Matches: cli.MatchesAny(errNoUser), Status: cli.ExitNotFound, Advice: "see 'kvctl user list'"},
 	{Matches: cli.MatchesAny(errNoRole), Status: cli.ExitNotFound, Advice: "see 'kvctl role list'"},
-	// A row with a Command leaves the exit status to the cause.
-	{Matches: cli.MatchesAny(errRoleOnly), Command: "kvctl role grant", Advice: "check the role's permissions and users with 'kvctl role show'"},
+	// Because Command is set, the underlying error determines the exit status.
+	{
+		Matches: cli.MatchesAny(errRoleOnly),
+		Command: "kvctl role grant",
+		Advice:  "check the role's permissions and users with 'kvctl role show'",
+	},
 }
 
 var (

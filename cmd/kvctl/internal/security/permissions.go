@@ -31,15 +31,24 @@ const permissionsHelp = "Key permissions apply to a prefix P. Use =KEY for a sin
 var queuePermissions = map[string]func(name string) []client.Permission{
 	"queue": func(name string) []client.Permission {
 		keys := concurrency.QueuePrefix(name)
-		return []client.Permission{{Kind: "read", Prefix: keys}, {Kind: "write", Prefix: keys}}
+		return []client.Permission{
+			{Kind: "read", Prefix: keys},
+			{Kind: "write", Prefix: keys},
+		}
 	},
 	"queue-delay": func(name string) []client.Permission {
 		messages, timers := concurrency.DelayKeys(name)
-		return []client.Permission{{Kind: "create", Prefix: messages}, {Kind: "create", Prefix: timers}}
+		return []client.Permission{
+			{Kind: "create", Prefix: messages},
+			{Kind: "create", Prefix: timers},
+		}
 	},
 	"queue-push": func(name string) []client.Permission {
 		writes, reads := concurrency.PushKeys(name)
-		return []client.Permission{{Kind: "read", Prefix: reads}, {Kind: "create", Prefix: writes}}
+		return []client.Permission{
+			{Kind: "read", Prefix: reads},
+			{Kind: "create", Prefix: writes},
+		}
 	},
 }
 
@@ -56,7 +65,8 @@ func parsePermissions(words []string) (permissions []client.Permission, err erro
 			case queuePermissions[kind] == nil && !(client.Permission{Kind: kind}).Known():
 				return nil, unknownPermission(kind)
 			case takesName(kind) != takesName(kinds[0]):
-				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments", strings.Join(kinds, ","), kind, kinds[0])
+				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments",
+					strings.Join(kinds, ","), kind, kinds[0])
 			}
 		}
 
@@ -69,11 +79,11 @@ func parsePermissions(words []string) (permissions []client.Permission, err erro
 		}
 
 		for _, kind := range kinds {
-			if queue := queuePermissions[kind]; queue != nil {
+			if expand := queuePermissions[kind]; expand != nil {
 				if name == "" {
 					return nil, cli.Usagef("%s requires a queue name", kind)
 				}
-				permissions = append(permissions, queue(name)...)
+				permissions = append(permissions, expand(name)...)
 				continue
 			}
 			key, exact := strings.CutPrefix(name, "=")
@@ -89,28 +99,34 @@ var znodeKey = regexp.MustCompile(`^` + regexp.QuoteMeta(kvdpb.ZooKeeperKeyPrefi
 
 const znodeChildrenSuffix = "\x00c"
 
-// expandSubtrees replaces each permission on the key of a znode with those on exactly its subtree. They are ordinary grants,
-// which nodes of all releases enforce.
+// expandSubtrees replaces each permission on a znode key with permissions that cover exactly its subtree: the znode, its
+// children record and its descendants. These are ordinary grants, so nodes of any release enforce them.
 func expandSubtrees(permissions []client.Permission) ([]client.Permission, error) {
 	var expanded []client.Permission
-	for _, r := range permissions {
-		if r.Exact || !znodeKey.MatchString(r.Prefix) {
-			return nil, cli.Usagef("--subtree requires a znode key without a trailing slash, such as '{zookeeper/default}n/app': got %s", r)
+	for _, p := range permissions {
+		if p.Exact || !znodeKey.MatchString(p.Prefix) {
+			return nil, cli.Usagef("--subtree requires a znode key without a trailing slash, such as '{zookeeper/default}n/app': got %s", p)
 		}
-		if strings.HasSuffix(r.Prefix, "/") { // the root has no siblings
-			expanded = append(expanded, r)
+		if strings.HasSuffix(p.Prefix, "/") { // the root has no siblings
+			expanded = append(expanded, p)
 			continue
 		}
-		expanded = append(expanded, client.Permission{Kind: r.Kind, Prefix: r.Prefix, Exact: true},
-			client.Permission{Kind: r.Kind, Prefix: r.Prefix + znodeChildrenSuffix, Exact: true}, client.Permission{Kind: r.Kind, Prefix: r.Prefix + "/"})
+		expanded = append(expanded,
+			client.Permission{Kind: p.Kind, Prefix: p.Prefix, Exact: true},
+			client.Permission{Kind: p.Kind, Prefix: p.Prefix + znodeChildrenSuffix, Exact: true},
+			client.Permission{Kind: p.Kind, Prefix: p.Prefix + "/"})
 	}
 	return expanded, nil
 }
 
 func unknownPermission(kind string) error {
-	names := []string{"read", "write", "create", "lock", "audit", "queue", "queue-push", "queue-delay", "view", "operate", "admin", "backup"}
+	names := []string{
+		"read", "write", "create", "lock", "audit", "queue", "queue-push", "queue-delay",
+		"view", "operate", "admin", "backup",
+	}
 	if slices.Contains([]string{"readwrite", "rw"}, kind) { // as in etcdctl
 		return cli.Usagef("unknown permission %q: use read,write", kind)
 	}
-	return &cli.UsageError{Err: suggest.AddSimilarName(cli.Usagef("unknown permission %q: must be one of %s", kind, strings.Join(names, ", ")), kind, names)}
+	err := cli.Usagef("unknown permission %q: must be one of %s", kind, strings.Join(names, ", "))
+	return &cli.UsageError{Err: suggest.AddSimilarName(err, kind, names)}
 }

@@ -25,7 +25,7 @@ func newRole(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// newRoleChange returns the command grant or revoke.
+// newRoleChange returns the grant or revoke command, depending on verb.
 func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 	var users []string
 	var subtree bool
@@ -48,27 +48,36 @@ func newRoleChange(a *cli.App, verb, short string) *cobra.Command {
 				}
 			}
 
-			change, effect := client.RoleChange{Name: args[0], Grant: permissions}, " allows "
+			change := client.RoleChange{Name: args[0], Grant: permissions}
+			effect := " allows "
 			if verb == "revoke" {
-				change, effect = client.RoleChange{Name: args[0], Revoke: permissions}, " no longer allows "
+				change = client.RoleChange{Name: args[0], Revoke: permissions}
+				effect = " no longer allows "
 			}
-			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, args[0]+effect+strings.Join(view.FormatPermissions(permissions), ", "),
+			summary := args[0] + effect + strings.Join(view.FormatPermissions(permissions), ", ")
+
+			return a.ChangeAccess(cmd, cli.AccessChange{Role: args[0]}, summary,
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 					changed, err := c.Admin().UpdateRole(ctx, change)
-					for i := 0; i < len(users) && err == nil; i++ {
+					if err != nil {
+						return changed, err
+					}
+
+					for _, user := range users {
 						notes := changed.Notes
-						changed, err = c.Admin().UpdateUser(ctx, client.UserChange{Name: users[i], AddRoles: args[:1]})
+						changed, err = c.Admin().UpdateUser(ctx, client.UserChange{Name: user, AddRoles: args[:1]})
 						changed.Notes = append(notes, changed.Notes...)
 						if err != nil {
-							err = fmt.Errorf("%w: %w", errRoleOnly, err)
+							return changed, fmt.Errorf("%w: %w", errRoleOnly, err)
 						}
 					}
-					return changed, err
+					return changed, nil
 				})
 		},
 	}
 
-	cmd.Flags().BoolVar(&subtree, "subtree", false, "treat each P as a ZooKeeper znode and its descendants: /app matches /app/a but not /app-billing")
+	cmd.Flags().BoolVar(&subtree, "subtree", false,
+		"treat each P as a ZooKeeper znode and its descendants: /app matches /app/a but not /app-billing")
 	if verb == "grant" {
 		cmd.Flags().StringArrayVar(&users, "user", nil, "also grant the role to user `NAME`")
 	}
@@ -100,6 +109,7 @@ func newRoleList(a *cli.App) *cobra.Command {
 				Roles []view.Role `json:"roles"`
 			}{out})
 		}
+
 		t := a.NewTable("ROLE", "PERMISSIONS", "USERS")
 		for _, r := range out {
 			t.AddRow(r.Role, cli.FormatCell(strings.Join(r.Rights, ", ")), len(r.Users))
@@ -120,9 +130,11 @@ func newRoleShow(a *cli.App) *cobra.Command {
 				if i < 0 {
 					return errNoRole
 				}
+
 				r := view.NewRole(roles[i], access.Users)
-				return a.PrintRow(r, []string{"ROLE", "PERMISSIONS", "USERS"}, []any{r.Role, strings.Join(r.Rights, ", "), cli.OrDash(strings.Join(r.Users, " "))},
-					fmt.Sprintf("%s\nusers: %s", strings.Join(r.Rights, "\n"), cli.OrDash(strings.Join(r.Users, ", "))))
+				cells := []any{r.Role, strings.Join(r.Rights, ", "), cli.OrDash(strings.Join(r.Users, " "))}
+				text := fmt.Sprintf("%s\nusers: %s", strings.Join(r.Rights, "\n"), cli.OrDash(strings.Join(r.Users, ", ")))
+				return a.PrintRow(r, []string{"ROLE", "PERMISSIONS", "USERS"}, cells, text)
 			})
 		},
 	}

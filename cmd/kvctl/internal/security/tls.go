@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// tlsNodeJSON has whether a node has certificates, in JSON output.
+// tlsNodeJSON is a node's TLS status in JSON output.
 type tlsNodeJSON struct {
 	ID  string `json:"id"`
 	TLS bool   `json:"tls"`
@@ -38,7 +38,7 @@ func newTLS(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.ChangeAccess(cmd, cli.AccessChange{TLS: "allow"}, "plaintext is allowed",
 				func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-					return c.Admin().RequireTLS(ctx, false)
+					return c.Admin().RequireTLS(ctx, false /* require */)
 				})
 		},
 	})
@@ -82,14 +82,20 @@ func tlsNodes(ctx context.Context, c *client.Client) ([]tlsNodeJSON, error) {
 	}
 	nodes := make([]tlsNodeJSON, len(m.Nodes))
 	for i, n := range m.Nodes {
-		nodes[i] = tlsNodeJSON{n.ID, n.TLS}
+		nodes[i] = tlsNodeJSON{ID: n.ID, TLS: n.TLS}
 	}
 	return nodes, nil
 }
 
 func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Callers) error {
 	plaintext := filterCallers(callers.All, isPlaintext)
-	state := map[bool]string{true: "require", false: "allow"}[required]
+	state := "allow"
+	summary := "plaintext is allowed"
+	if required {
+		state = "require"
+		summary = "TLS is required"
+	}
+
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(struct {
 			TLS       string        `json:"tls"` // allow or require
@@ -97,7 +103,13 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 			Plaintext []view.Caller `json:"plaintext"`
 			Since     *string       `json:"since"`  // start of the period that all nodes cover, at most an hour ago
 			Silent    []string      `json:"silent"` // unreachable nodes
-		}{state, append([]tlsNodeJSON{}, nodes...), view.NewCallers(plaintext), view.TimeOrNil(callers.Since), append([]string{}, callers.Silent...)})
+		}{
+			TLS:       state,
+			Nodes:     append([]tlsNodeJSON{}, nodes...),
+			Plaintext: view.NewCallers(plaintext),
+			Since:     view.TimeOrNil(callers.Since),
+			Silent:    append([]string{}, callers.Silent...),
+		})
 	}
 
 	printUnreachable(a, callers.Silent)
@@ -105,7 +117,7 @@ func printTLS(a *cli.App, required bool, nodes []tlsNodeJSON, callers client.Cal
 		return printPlaintext(a, plaintext)
 	}
 
-	fmt.Fprintln(a.Stdout, map[bool]string{true: "TLS is required", false: "plaintext is allowed"}[required])
+	fmt.Fprintln(a.Stdout, summary)
 	if without := withoutTLS(nodes); len(without) > 0 {
 		fmt.Fprintf(a.Stdout, "nodes without certificates: %s\n", strings.Join(without, ", "))
 	}
@@ -142,14 +154,15 @@ func newTLSRequire(a *cli.App) *cobra.Command {
 			"To undo this, run 'kvctl tls allow', using the Unix socket in a node's data directory if necessary.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.ChangeAccess(cmd, cli.AccessChange{TLS: "require"}, "TLS is required", func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+			require := func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 				if !force {
 					if err := checkPlaintext(ctx, a, c); err != nil {
 						return client.AccessChanged{}, err
 					}
 				}
-				return c.Admin().RequireTLS(ctx, true)
-			})
+				return c.Admin().RequireTLS(ctx, true /* require */)
+			}
+			return a.ChangeAccess(cmd, cli.AccessChange{TLS: "require"}, "TLS is required", require)
 		},
 	}
 
@@ -179,7 +192,8 @@ func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	}
 	var clients []string
 	for _, caller := range filterCallers(callers.All, isPlaintext) {
-		clients = append(clients, fmt.Sprintf("%s (%s, at %s)", caller.Addr, strings.TrimSuffix(caller.User+", "+caller.Version, ", "), caller.Node))
+		userAndVersion := strings.TrimSuffix(caller.User+", "+caller.Version, ", ")
+		clients = append(clients, fmt.Sprintf("%s (%s, at %s)", caller.Addr, userAndVersion, caller.Node))
 	}
 	if len(clients) > 0 {
 		return &plaintextError{
@@ -189,7 +203,8 @@ func checkPlaintext(ctx context.Context, a *cli.App, c *client.Client) error {
 	}
 
 	if len(callers.Silent) > 0 {
-		return &plaintextError{strings.Join(callers.Silent, ", ") + " is unreachable, so its clients cannot be checked: start it, or use --force to proceed"}
+		unreachable := strings.Join(callers.Silent, ", ")
+		return &plaintextError{unreachable + " is unreachable, so its clients cannot be checked: start it, or use --force to proceed"}
 	}
 	if time.Since(callers.Since) < callerRetention {
 		fmt.Fprintf(a.Stderr, "kvctl: all clients used TLS %s. If an infrequent client gets locked out, run 'kvctl tls allow'\n",

@@ -80,6 +80,7 @@ func newTokenList(a *cli.App) *cobra.Command {
 			_, err := fmt.Fprintln(a.Stdout, "no tokens found: create one with 'kvctl token add'")
 			return err
 		}
+
 		t := a.NewTable("TOKEN", "USER", "CREATED", "EXPIRES", "NOTE")
 		for _, token := range access.Tokens {
 			t.AddRow(token.ID, token.User, dateText(token.Created), dateText(token.Ends), cli.FormatCell(token.Note))
@@ -102,6 +103,7 @@ func newTokenRevoke(a *cli.App) *cobra.Command {
 			"have applied the change, and lists any unreachable nodes along with the shards they may still be serving.",
 		Args: cli.UsageArgs(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// Reduce full tokens to their IDs, so that their secrets are neither sent nor printed.
 			for i, arg := range args {
 				if body, isFullToken := strings.CutPrefix(arg, tokenPrefix); isFullToken && len(body) > tokenIDSize {
 					args[i] = body[:tokenIDSize]
@@ -109,10 +111,10 @@ func newTokenRevoke(a *cli.App) *cobra.Command {
 			}
 
 			for _, id := range args {
-				if err := a.ChangeAccess(cmd, cli.AccessChange{Revoked: id}, "token "+id+" revoked",
-					func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
-						return c.Admin().RevokeToken(ctx, id)
-					}); err != nil {
+				revoke := func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+					return c.Admin().RevokeToken(ctx, id)
+				}
+				if err := a.ChangeAccess(cmd, cli.AccessChange{Revoked: id}, "token "+id+" revoked", revoke); err != nil {
 					return err
 				}
 			}

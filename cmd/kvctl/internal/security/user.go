@@ -25,8 +25,9 @@ func newUser(a *cli.App) *cobra.Command {
 			"  kvctl --endpoints unix:DATA_DIR/admin.sock user add root --role admin --token",
 	}
 	cli.AddCommands(cmd, newUserAdd(a), newUserList(a), newUserShow(a), newUserGrant(a), newUserRevoke(a),
-		newUserSwitch(a, "disable", "Disable a user and abort their in-flight requests", true),
-		newUserSwitch(a, "enable", "Re-enable a disabled user", false), newUserDelete(a))
+		newUserSwitch(a, "disable", "Disable a user and abort their in-flight requests", true /* disabled */),
+		newUserSwitch(a, "enable", "Re-enable a disabled user", false /* disabled */),
+		newUserDelete(a))
 	return cmd
 }
 
@@ -45,7 +46,13 @@ func newUserAdd(a *cli.App) *cobra.Command {
 		Example: "  kvctl user add cart --role shop --token --expires 90d\n  kvctl user add apiserver --role k8s --certificate cn:kube-apiserver-etcd-client",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			change := client.UserChange{Name: args[0], Create: true, AddRoles: roles, AddCertificates: certificates}
+			change := client.UserChange{
+				Name:            args[0],
+				Create:          true,
+				AddRoles:        roles,
+				AddCertificates: certificates,
+			}
+			// --expires and --note imply --token.
 			if withToken || token != (tokenFlags{}) {
 				change.Token = new(token.toNewToken())
 			}
@@ -54,16 +61,18 @@ func newUserAdd(a *cli.App) *cobra.Command {
 	}
 
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`roles` to grant to the user")
-	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "map these certificate `names` from external CAs to the user: cn:NAME, dns:HOST or a URI")
+	cmd.Flags().StringSliceVar(&certificates, "certificate", nil,
+		"map these certificate `names` from external CAs to the user: cn:NAME, dns:HOST or a URI")
 	cmd.Flags().BoolVar(&withToken, "token", false, "generate and print a token for the user")
 	token.addFlags(cmd.Flags())
 	return cmd
 }
 
-func changeUser(a *cli.App, cmd *cobra.Command, change client.UserChange, done string) error {
-	return a.ChangeAccess(cmd, cli.AccessChange{User: change.Name}, done, func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
+func changeUser(a *cli.App, cmd *cobra.Command, change client.UserChange, summary string) error {
+	update := func(ctx context.Context, c *client.Client) (client.AccessChanged, error) {
 		return c.Admin().UpdateUser(ctx, change)
-	})
+	}
+	return a.ChangeAccess(cmd, cli.AccessChange{User: change.Name}, summary, update)
 }
 
 func newUserGrant(a *cli.App) *cobra.Command {
@@ -77,11 +86,13 @@ func newUserGrant(a *cli.App) *cobra.Command {
 			if len(args) == 1 && len(certificates) == 0 {
 				return cli.Usagef("specify the roles to grant: see 'kvctl role list'")
 			}
-			return changeUser(a, cmd, client.UserChange{Name: args[0], AddRoles: args[1:], AddCertificates: certificates},
-				args[0]+" now has "+strings.Join(append(args[1:], certificates...), ", "))
+			change := client.UserChange{Name: args[0], AddRoles: args[1:], AddCertificates: certificates}
+			granted := strings.Join(append(args[1:], certificates...), ", ")
+			return changeUser(a, cmd, change, args[0]+" now has "+granted)
 		},
 	}
-	cmd.Flags().StringSliceVar(&certificates, "certificate", nil, "also map these certificate `names` from external CAs to the user")
+	cmd.Flags().StringSliceVar(&certificates, "certificate", nil,
+		"also map these certificate `names` from external CAs to the user")
 	return cmd
 }
 
@@ -104,8 +115,14 @@ func newUserRevoke(a *cli.App) *cobra.Command {
 			if len(revoked) == 0 {
 				return cli.Usagef("specify the roles to revoke: see `%s`", shell.Command("kvctl user show", args[0]))
 			}
-			return changeUser(a, cmd, client.UserChange{Name: args[0], RemoveRoles: args[1:], RemoveCertificates: certificates, RefuseOldCertificates: oldCertificates},
-				args[0]+" no longer has "+strings.Join(revoked, ", "))
+
+			change := client.UserChange{
+				Name:                  args[0],
+				RemoveRoles:           args[1:],
+				RemoveCertificates:    certificates,
+				RefuseOldCertificates: oldCertificates,
+			}
+			return changeUser(a, cmd, change, args[0]+" no longer has "+strings.Join(revoked, ", "))
 		},
 	}
 
@@ -114,7 +131,7 @@ func newUserRevoke(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// newUserSwitch returns the command disable or enable.
+// newUserSwitch returns the disable or enable command, depending on disabled.
 func newUserSwitch(a *cli.App, verb, short string, disabled bool) *cobra.Command {
 	return &cobra.Command{
 		Use:   verb + " NAME",
@@ -161,7 +178,9 @@ func newUserList(a *cli.App) *cobra.Command {
 		}
 		t := a.NewTable("USER", "ROLES", "TOKENS", "STATE")
 		for _, u := range access.Users {
-			t.AddRow(u.Name, cli.OrDash(strings.Join(u.Roles, " ")), len(view.TokensOf(access.Tokens, u.Name)), cli.State(userState(u)))
+			roles := cli.OrDash(strings.Join(u.Roles, " "))
+			tokens := view.TokensOf(access.Tokens, u.Name)
+			t.AddRow(u.Name, roles, len(tokens), cli.State(userState(u)))
 		}
 		return t.Flush()
 	})
@@ -191,37 +210,41 @@ func newUserShow(a *cli.App) *cobra.Command {
 	}
 }
 
-func printUser(a *cli.App, u client.User, access client.Access) error {
+func printUser(a *cli.App, user client.User, access client.Access) error {
 	var permissions []string
 	for _, r := range access.Roles {
-		if slices.Contains(u.Roles, r.Name) {
+		if slices.Contains(user.Roles, r.Name) {
 			permissions = append(permissions, view.FormatPermissions(r.Rights)...)
 		}
 	}
-	for _, name := range u.Roles {
-		if r := (client.Permission{Kind: name}); r.Known() && !r.OnKeys() { // a predefined role
+	for _, name := range user.Roles {
+		// Each built-in role grants the cluster-wide permission of the same name.
+		permission := client.Permission{Kind: name}
+		if permission.Known() && !permission.OnKeys() {
 			permissions = append(permissions, name)
 		}
 	}
 
-	text := fmt.Sprintf("user: %s (%s)\n"+
-		"roles: %s\n"+
-		"permissions: %s", u.Name, userState(u), cli.OrDash(strings.Join(u.Roles, ", ")), cli.OrDash(strings.Join(permissions, ", ")))
-	if len(u.Certificates) > 0 {
-		text += "\ncertificates: " + strings.Join(u.Certificates, ", ")
+	permissionList := strings.Join(permissions, ", ")
+	text := fmt.Sprintf("user: %s (%s)\nroles: %s\npermissions: %s",
+		user.Name, userState(user), cli.OrDash(strings.Join(user.Roles, ", ")), cli.OrDash(permissionList))
+	if len(user.Certificates) > 0 {
+		text += "\ncertificates: " + strings.Join(user.Certificates, ", ")
 	}
-	if !u.CertificatesSince.IsZero() {
-		text += "\nrejected: certificates issued before " + dateText(u.CertificatesSince)
+	if !user.CertificatesSince.IsZero() {
+		text += "\nrejected: certificates issued before " + dateText(user.CertificatesSince)
 	}
-	for _, t := range view.TokensOf(access.Tokens, u.Name) {
+	for _, t := range view.TokensOf(access.Tokens, user.Name) {
 		text += "\ntoken: " + tokenText(t)
 	}
 
-	return a.PrintRow(struct {
+	result := struct {
 		view.User
 		Rights []string `json:"rights"`
-	}{view.NewUser(u, access.Tokens), append([]string{}, permissions...)},
-		[]string{"USER", "ROLES", "PERMISSIONS", "STATE"}, []any{
-			u.Name, cli.OrDash(strings.Join(u.Roles, " ")), cli.FormatCell(strings.Join(permissions, ", ")), userState(u),
-		}, text)
+	}{
+		User:   view.NewUser(user, access.Tokens),
+		Rights: append([]string{}, permissions...),
+	}
+	cells := []any{user.Name, cli.OrDash(strings.Join(user.Roles, " ")), cli.FormatCell(permissionList), userState(user)}
+	return a.PrintRow(result, []string{"USER", "ROLES", "PERMISSIONS", "STATE"}, cells, text)
 }

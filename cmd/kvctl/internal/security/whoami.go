@@ -19,18 +19,20 @@ func newWhoAmI(a *cli.App) *cobra.Command {
 		Args:  cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				me, err := c.Admin().WhoAmI(ctx)
+				identity, err := c.Admin().WhoAmI(ctx)
 				if err != nil {
 					return err
 				}
-				return printLogin(a, me)
+				return printLogin(a, identity)
 			})
 		},
 	}
 }
 
 func printLogin(a *cli.App, identity client.Identity) error {
-	permissions := view.FormatPermissions(identity.Rights)
+	roles := strings.Join(identity.Roles, ", ")
+	permissions := strings.Join(view.FormatPermissions(identity.Rights), ", ")
+
 	text := identity.User
 	if identity.Credential != "" {
 		text += " via " + identity.Credential
@@ -41,15 +43,18 @@ func printLogin(a *cli.App, identity client.Identity) error {
 	if !identity.TLS && identity.Credential != "socket" {
 		text += " without TLS"
 	}
-	text += fmt.Sprintf("\nroles: %s\npermissions: %s", cli.OrDash(strings.Join(identity.Roles, ", ")), cli.OrDash(strings.Join(permissions, ", ")))
+	text += fmt.Sprintf("\nroles: %s\npermissions: %s", cli.OrDash(roles), cli.OrDash(permissions))
 	if identity.Mode != client.AccessOn {
 		text += fmt.Sprintf("\npermissions are not enforced (mode: %s): all clients have full access", identity.Mode)
 	}
 
-	return a.PrintRow(view.NewLogin(identity),
-		[]string{"USER", "CREDENTIAL", "ROLES", "PERMISSIONS", "MODE"},
-		[]any{
-			identity.User, cli.OrDash(identity.Credential), cli.OrDash(strings.Join(identity.Roles, " ")),
-			cli.FormatCell(strings.Join(permissions, ", ")), identity.Mode,
-		}, text)
+	headers := []string{"USER", "CREDENTIAL", "ROLES", "PERMISSIONS", "MODE"}
+	cells := []any{
+		identity.User,
+		cli.OrDash(identity.Credential),
+		cli.OrDash(strings.Join(identity.Roles, " ")),
+		cli.FormatCell(permissions),
+		identity.Mode,
+	}
+	return a.PrintRow(view.NewLogin(identity), headers, cells, text)
 }
