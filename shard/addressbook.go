@@ -9,20 +9,25 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 )
 
-// addressBook has the peer addresses of other nodes from three sources: the address that the node sent when it
-// connected, the initial cluster of this start, and the cluster map. Any of them can be the newest: all nodes may have
-// moved while the cluster was down, or this node's flags may be outdated. If the sources differ, each dial tries the
-// next address. A wrong one only costs an attempt, because the handshake verifies the peer's identity.
+// addressBook holds the peer addresses of other nodes from three sources: the address that a node reported when it
+// connected, the configured initial cluster, and the cluster map. Any of them can be the newest: all nodes may have moved
+// while the cluster was down, or this node's flags may be outdated. If the sources differ, dials rotate through the
+// addresses. A wrong one only costs an attempt, because the handshake verifies the peer's identity.
 type addressBook struct {
-	mu            sync.Mutex // guards what follows
+	mu            sync.Mutex // guards the fields below
 	initialAddrs  map[string]string
 	mapAddrs      map[string]string
 	reportedAddrs map[string]string
-	lookups       map[string]int // number of look-ups of each node
+	lookups       map[string]int // per-node counter for the rotation
 }
 
 func newAddressBook(initial map[string]string) *addressBook {
-	return &addressBook{initialAddrs: initial, mapAddrs: map[string]string{}, reportedAddrs: map[string]string{}, lookups: map[string]int{}}
+	return &addressBook{
+		initialAddrs:  initial,
+		mapAddrs:      map[string]string{},
+		reportedAddrs: map[string]string{},
+		lookups:       map[string]int{},
+	}
 }
 
 func (b *addressBook) update(m *kvdpb.ClusterMap) {
@@ -68,8 +73,9 @@ func (b *addressBook) nextAddress(node string) (string, bool) {
 	if len(known) == 0 {
 		return "", false
 	}
+	i := b.lookups[node] % len(known)
 	b.lookups[node]++
-	return known[(b.lookups[node]-1)%len(known)], true
+	return known[i], true
 }
 
 // addresses returns all known addresses of a node.

@@ -12,22 +12,23 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// entryCopies is roughly how many copies of an entry the disk has at worst: in the log and, during a checkpoint, in the
-// data file.
+// entryCopies is the approximate worst-case space amplification of an entry: it is in the log and, during a checkpoint, in
+// the data file.
 const entryCopies = 4
 
-// stallTimeout is how long a shard commits nothing before it counts as stalled.
+// stallTimeout is how long a shard must go without a commit to be considered stalled.
 const stallTimeout = time.Second
 
-// maxCleanupEntryBytes is the size up to which an entry of a shard that accepts no new data is taken for cleanup writes, and
-// admitted without waiting for the shard to stall. The leader bounds these writes: see AdmitCleanup.
+// maxCleanupEntryBytes applies to shards that accept no new data. Entries up to this size are assumed to be cleanup
+// writes, and are admitted without waiting for the shard to stall. The leader bounds these writes: see AdmitCleanup.
 const maxCleanupEntryBytes = 8 << 10
 
-// CountWrite records that a replica here is about to write an entry of this size, after others of the same request that
-// are not written yet. The disk may fill up between two periodic checks, so CountWrite checks it when it could be
-// nearly full.
+// CountWrite records that a local replica is about to write an entry of the given size. before is the size of the
+// unwritten entries that precede it in the same request. The disk may fill up between two periodic checks, so CountWrite
+// triggers a check when it could be nearly full.
 func (d *disk) CountWrite(bytes, before int) {
-	if d.bytesUntilCheck.Add(-int64(bytes*entryCopies)) <= 0 && d.fullReason() == "" {
+	remaining := d.bytesUntilCheck.Add(-int64(bytes * entryCopies))
+	if remaining <= 0 && d.fullReason() == "" {
 		d.checkFreeSpace(before + bytes)
 		notify.Wake(d.notifySoon)
 	}
@@ -63,15 +64,22 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 	minFree := min(raftThreshold.bytes(reserve), maxRaftReserve) / 2
 	r, hosted := d.replicas.get(shard)
 	stalled := hosted && r.SinceCommit() >= stallTimeout
+	uncommitted := pending > 0
+	rejectsNewData := limits.newDataErrs[shard] != nil
+	isCleanup := rejectsNewData && len(entry) <= maxCleanupEntryBytes
+	needsThisReplica := shard == MetaShard || rejectsNewData
+	stalledOnThisReplica := stalled && needsThisReplica
+
 	switch {
 	case !slices.ContainsFunc(e.Groups, replica.AddsData):
-	case pending > 0 && limits.newDataErrs[shard] != nil && len(entry) <= maxCleanupEntryBytes:
+	// Entries that add no data get the lowest threshold.
+	case uncommitted && isCleanup:
 		minFree *= 2
-	case pending > 0 && ((stalled && (shard == MetaShard || limits.newDataErrs[shard] != nil)) || d.stalledByRejection(shard, pending)):
+	case uncommitted && (stalledOnThisReplica || d.stalledByRejection(shard, pending)):
 		minFree *= 2 // the shard waits for this entry, and perhaps for deletes behind it
 	default:
 		minFree = blockedThresholdWorst.bytes(reserve)
-		if shard != MetaShard && limits.newDataErrs[shard] == nil {
+		if !needsThisReplica {
 			if hosted && !stalled {
 				d.recordRejection(shard, pending)
 				return fmt.Errorf("%w: %s; shard %d continues without its replica on that node", ErrNoSpace, reason, shard)
@@ -79,6 +87,7 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 			minFree = stalledThresholdWorst.bytes(reserve)
 		}
 
+		// Leave space for the expected growth of the data files.
 		for _, r := range d.replicas.all() {
 			growth, _ := r.Store().EstimateGrowth()
 			if r.ID() == shard {
@@ -106,7 +115,7 @@ func (d *disk) recordRejection(shard uint32, index uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.rejected[shard].index != index {
-		d.rejected[shard] = rejectedEntry{index, time.Now()}
+		d.rejected[shard] = rejectedEntry{index: index, since: time.Now()}
 	}
 }
 
@@ -114,6 +123,6 @@ func (d *disk) recordRejection(shard uint32, index uint64) {
 func (d *disk) stalledByRejection(shard uint32, index uint64) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	h := d.rejected[shard]
-	return h.index == index && time.Since(h.since) >= stallTimeout
+	rejected := d.rejected[shard]
+	return rejected.index == index && time.Since(rejected.since) >= stallTimeout
 }

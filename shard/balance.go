@@ -21,7 +21,7 @@ const (
 	methodLogEnd uint8 = 2
 
 	balanceInterval = time.Second
-	// minLeadershipDuration is how long a new leader keeps a shard before it may hand it over.
+	// minLeadershipDuration is how long a new leader waits before it may transfer leadership.
 	minLeadershipDuration = 3 * time.Second
 	// A node that takes a shard back and loses it again within repeatedLossWindow has a problem, even if it seems to be
 	// alive. It then declines the shard for a while: see declineBackoff.
@@ -37,9 +37,8 @@ var (
 	declineBackoff = backoff.Policy{Min: 30 * time.Second, Max: 10 * time.Minute}
 )
 
-// balancer spreads the leaders over the nodes. The cluster map has a preferred leader for each shard, so that all nodes
-// have about the same load. Any other leader hands the shard over as soon as the preferred one is alive and has caught
-// up.
+// balancer spreads leadership across the nodes. The cluster map assigns each shard a preferred leader, so that all nodes
+// have about the same load. Any other leader transfers leadership as soon as the preferred one is alive and has caught up.
 type balancer struct {
 	declineLead *declineReasons
 	node        string
@@ -59,7 +58,7 @@ type balancer struct {
 // leadershipLoss records when this node last lost the leadership of a shard.
 type leadershipLoss struct {
 	leads  bool          // the node leads the shard again
-	lostAt time.Time     // zero: never
+	lostAt time.Time     // zero if it was never lost
 	pause  time.Duration // how long the node then declines the shard
 }
 
@@ -78,20 +77,24 @@ func newBalancer(n *Node) *balancer {
 	}
 }
 
-// recordLosses updates losses.
+// recordLosses detects the leaderships lost since the last call, and backs off after a repeated loss.
 func (b *balancer) recordLosses(now time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, r := range b.replicas.all() {
-		l, leads := b.losses[r.ID()], r.IsLeader()
+		l := b.losses[r.ID()]
+		leads := r.IsLeader()
 		switch {
 		case leads == l.leads:
 			continue
 		case leads:
+			// Leadership was gained, so there is no loss to record.
 		case l.lostAt.IsZero() || now.Sub(l.lostAt) > repeatedLossWindow:
-			l.lostAt, l.pause = now, 0
+			l.lostAt = now
+			l.pause = 0
 		default:
-			l.lostAt, l.pause = now, declineBackoff.Next(l.pause)
+			l.lostAt = now
+			l.pause = declineBackoff.Next(l.pause)
 			b.logger.Warn("lost leadership again shortly after regaining it; backing off", "shard", r.ID(), "for", l.pause)
 		}
 		l.leads = leads
@@ -99,7 +102,7 @@ func (b *balancer) recordLosses(now time.Time) {
 	}
 }
 
-// recordHandOver records that this node has handed a shard over. That does not count as a loss.
+// recordHandOver records a voluntary leadership transfer, so that it is not mistaken for a loss.
 func (b *balancer) recordHandOver(shard uint32) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -114,7 +117,8 @@ func (b *balancer) checkRepeatedLoss(shard uint32) error {
 	defer b.mu.Unlock()
 	l := b.losses[shard]
 	if left := l.pause - time.Since(l.lostAt); left > 0 && !l.leads {
-		return fmt.Errorf("node %s has repeatedly lost leadership of shard %d and will take it back in %v", b.node, shard, left.Round(time.Second))
+		return fmt.Errorf("node %s has repeatedly lost leadership of shard %d and will take it back in %v",
+			b.node, shard, left.Round(time.Second))
 	}
 	return nil
 }
@@ -171,7 +175,10 @@ func (b *balancer) successors(m *Map, shard uint32, draining bool) []string {
 // tryTransfer transfers leadership to the first candidate that can accept it, unless a transfer has failed recently.
 func (b *balancer) tryTransfer(ctx context.Context, r *Replica, candidates []string) {
 	l := r.Leadership()
-	if l == nil || time.Since(l.Began()) < minLeadershipDuration || time.Now().Before(b.nextAttemptAt[r.ID()]) {
+	if l == nil || time.Since(l.Began()) < minLeadershipDuration {
+		return
+	}
+	if time.Now().Before(b.nextAttemptAt[r.ID()]) {
 		return
 	}
 
@@ -195,14 +202,15 @@ func (b *balancer) tryTransfer(ctx context.Context, r *Replica, candidates []str
 		"next", b.backoff[r.ID()], "error", errs)
 }
 
-// transferTo hands a shard to its preferred leader, or returns why that cannot lead yet.
+// transferTo transfers leadership to the preferred leader. It returns an error if that node cannot lead yet.
 func (b *balancer) transferTo(ctx context.Context, r *Replica, preferred string) error {
 	term, last, err := b.queryLogEnd(ctx, preferred, r.ID()) // fails if that node declines leadership
 	if err != nil {
 		return err
 	}
 	if ours := r.Group().Status(); term != ours.Term || !r.IsCaughtUp(last) {
-		return fmt.Errorf("the replica is at term %d, index %d; the leader is at term %d, index %d", term, last, ours.Term, ours.LastIndex)
+		return fmt.Errorf("the replica is at term %d, index %d; the leader is at term %d, index %d",
+			term, last, ours.Term, ours.LastIndex)
 	}
 	r.CheckpointTimers(ctx)
 	return r.Group().TransferToNode(ctx, preferred)
@@ -257,8 +265,8 @@ const (
 )
 
 // set adds or removes a reason.
-func (r *declineReasons) set(reason uint32, holds bool) {
-	if holds {
+func (r *declineReasons) set(reason uint32, active bool) {
+	if active {
 		r.reasons.Or(reason)
 	} else {
 		r.reasons.And(^reason)
@@ -268,9 +276,10 @@ func (r *declineReasons) set(reason uint32, holds bool) {
 // any reports whether there is a reason.
 func (r *declineReasons) any() bool { return r.reasons.Load() != 0 }
 
-// describe returns the most pressing reason in words, or "" if there is none.
+// describe returns a description of the most important reason, or "" if there is none.
 func (r *declineReasons) describe() string {
-	switch reasons := r.reasons.Load(); {
+	reasons := r.reasons.Load()
+	switch {
 	case reasons&declineStopping != 0:
 		return "the node is stopping"
 	case reasons&declineDiskFull != 0:

@@ -23,7 +23,7 @@ import (
 type nodeResponse struct {
 	meta.Founder
 	unreachableReason string // empty if the node responded
-	clusterID         string // the cluster that it belongs to; empty: none
+	clusterID         string // the cluster that it belongs to, if any
 	founders          []meta.Founder
 	outsideCluster    bool   // it has no cluster and is searching, too
 	nameTakenReason   string // set if the node reports that another process uses the requester's name
@@ -36,8 +36,8 @@ type nodeResponse struct {
 type bootstrapDecision struct {
 	action    bootstrapAction
 	clusterID string             // cluster to join
-	founders  []meta.Founder     // all nodes that found the cluster
-	plan      meta.BootstrapPlan // layout of the cluster to found
+	founders  []meta.Founder     // all nodes that bootstrap the cluster
+	plan      meta.BootstrapPlan // layout of the new cluster
 	reason    string             // why it waits, for operators
 	nameTaken bool               // it waits because another process has its name
 }
@@ -69,6 +69,7 @@ func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeRespo
 	if d.action == actionProposeFounding && slices.Equal(d.founders, s.newNodes) {
 		d.action = actionFoundCluster
 	}
+
 	s.newNodes = nil
 	if d.action == actionProposeFounding {
 		s.newNodes = d.founders
@@ -85,8 +86,9 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 	var unreachable, clusters []string
 	for _, resp := range others {
 		if resp.nameTakenReason != "" {
-			return bootstrapDecision{nameTaken: true, reason: resp.nameTakenReason + ", so this process will wait until it is restarted: use " +
-				"a different --name, or stop the other process first"}
+			reason := resp.nameTakenReason + ", so this process will wait until it is restarted: use " +
+				"a different --name, or stop the other process first"
+			return bootstrapDecision{nameTaken: true, reason: reason}
 		}
 		if resp.unreachableReason != "" {
 			unreachable = append(unreachable, resp.unreachableReason)
@@ -105,15 +107,18 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 	case len(clusters) == 1:
 		return bootstrapDecision{action: actionJoinCluster, clusterID: clusters[0]}
 	case len(clusters) > 1:
-		return bootstrapDecision{reason: "the nodes in --initial-cluster belong to different clusters, " + strings.Join(clusters, " and ") + ": fix the flag"}
+		reason := "the nodes in --initial-cluster belong to different clusters, " + strings.Join(clusters, " and ") + ": fix the flag"
+		return bootstrapDecision{reason: reason}
 	}
 
 	// Take part in a bootstrap that another node has proposed.
+	isSelf := func(f meta.Founder) bool {
+		incarnationMatches := f.Incarnation == self.Incarnation || f.Incarnation == 0
+		return f.Node == self.Node && incarnationMatches
+	}
 	founder := ""
 	for _, resp := range others {
-		if slices.ContainsFunc(resp.founders, func(f meta.Founder) bool {
-			return f.Node == self.Node && (f.Incarnation == self.Incarnation || f.Incarnation == 0)
-		}) {
+		if slices.ContainsFunc(resp.founders, isSelf) {
 			return bootstrapDecision{action: actionFoundCluster, founders: resp.founders, plan: resp.plan}
 		}
 		if len(resp.founders) > 0 {
@@ -132,13 +137,15 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 		return bootstrapDecision{reason: "bootstrapping a cluster requires all of its nodes" + describeUnreachable(unreachable)}
 	}
 
+	// All nodes are new. Check that their configurations agree.
 	nodes := append([]nodeResponse{self}, others...)
 	slices.SortFunc(nodes, func(a, b nodeResponse) int { return strings.Compare(a.Node, b.Node) })
 	founders := make([]meta.Founder, 0, len(nodes))
 	for _, resp := range nodes {
 		if resp.outsideCluster && !resp.plan.Equal(self.plan) {
-			return bootstrapDecision{reason: fmt.Sprintf("node %s is configured for a cluster of %s, but this node for %s: start all nodes with the same flags",
-				resp.Node, resp.plan, self.plan)}
+			reason := fmt.Sprintf("node %s is configured for a cluster of %s, but this node for %s: start all nodes with the same flags",
+				resp.Node, resp.plan, self.plan)
+			return bootstrapDecision{reason: reason}
 		}
 		if self.plan.Access != "" && resp.FeatureLevel < level.InitialAccess {
 			return bootstrapDecision{reason: fmt.Sprintf("node %s does not support --initial-users: upgrade it", resp.Node)}
@@ -146,13 +153,15 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 		founders = append(founders, resp.Founder)
 	}
 
-	if first := nodes[slices.IndexFunc(nodes, func(a nodeResponse) bool { return a.outsideCluster })]; first.Node != self.Node {
+	// The first searching node by name proposes the cluster.
+	proposer := slices.IndexFunc(nodes, func(a nodeResponse) bool { return a.outsideCluster })
+	if first := nodes[proposer]; first.Node != self.Node {
 		return bootstrapDecision{reason: fmt.Sprintf("node %s is about to bootstrap the cluster", first.Node)}
 	}
 	return bootstrapDecision{action: actionProposeFounding, founders: founders, plan: planWithZones(self.plan, nodes)}
 }
 
-// planWithZones adds the zones of the members to a plan, if each has one and can bootstrap by such a plan.
+// planWithZones adds the members' zones to a plan, provided that every member has a zone and supports such plans.
 func planWithZones(plan meta.BootstrapPlan, responses []nodeResponse) meta.BootstrapPlan {
 	var zones []string
 	for _, node := range plan.Members {

@@ -24,16 +24,45 @@ type collector struct {
 	clock      *hlc.Clock
 	wall       func() time.Time
 
-	leader, term, applied, committed, revision  *prometheus.Desc
-	queueGroups, queueBytes, staleness          *prometheus.Desc
-	epoch, shards, mapNodes, unfinalized        *prometheus.Desc
-	hasLeader                                   *prometheus.Desc
-	prepared, decided, latches, waiting         *prometheus.Desc
-	inDoubt                                     *prometheus.Desc
-	leases, expired, locks                      *prometheus.Desc
-	spareVoters, bytesBehind, load              *prometheus.Desc
-	planOpen, planOldest, nodes, fullQuotas     *prometheus.Desc
-	archiveAge, drillAge, mirrorBehind, history *prometheus.Desc
+	// Replicas.
+	leader      *prometheus.Desc
+	hasLeader   *prometheus.Desc
+	term        *prometheus.Desc
+	applied     *prometheus.Desc
+	committed   *prometheus.Desc
+	revision    *prometheus.Desc
+	queueGroups *prometheus.Desc
+	queueBytes  *prometheus.Desc
+	staleness   *prometheus.Desc
+	history     *prometheus.Desc
+	spareVoters *prometheus.Desc
+	bytesBehind *prometheus.Desc
+	load        *prometheus.Desc
+
+	// Transactions, leases and locks.
+	prepared *prometheus.Desc
+	decided  *prometheus.Desc
+	latches  *prometheus.Desc
+	waiting  *prometheus.Desc
+	inDoubt  *prometheus.Desc
+	leases   *prometheus.Desc
+	expired  *prometheus.Desc
+	locks    *prometheus.Desc
+
+	// The cluster.
+	epoch       *prometheus.Desc
+	shards      *prometheus.Desc
+	mapNodes    *prometheus.Desc
+	unfinalized *prometheus.Desc
+	planOpen    *prometheus.Desc
+	planOldest  *prometheus.Desc
+	nodes       *prometheus.Desc
+	fullQuotas  *prometheus.Desc
+
+	// Backups and mirrors.
+	archiveAge   *prometheus.Desc
+	drillAge     *prometheus.Desc
+	mirrorBehind *prometheus.Desc
 }
 
 var _ prometheus.Collector = (*collector)(nil)
@@ -61,40 +90,48 @@ func newCollector(n *Node) *collector {
 		queueBytes:  desc("kvd_shard_queue_bytes", "Bytes of commands waiting to be proposed."),
 		staleness:   desc("kvd_shard_staleness_seconds", "Upper bound on the staleness of the replica's data."),
 		prepared:    desc("kvd_txn_prepared", "Prepared intents of transactions coordinated by other shards."),
-		inDoubt:     desc("kvd_txn_in_doubt_seconds", "Age of the oldest prepared intent, or 0 if there is none. Reported by the shard's leader."),
-		decided:     desc("kvd_txn_decided", "Transactions that this shard has decided but some participants have not yet executed."),
-		latches:     desc("kvd_txn_latches", "Latches held or awaited on the shard's leader."),
-		waiting:     desc("kvd_txn_waiting", "Latches awaited on the shard's leader."),
-		leases:      desc("kvd_leases", "Leases whose owner slot belongs to the shard."),
-		expired:     desc("kvd_leases_expired_total", "Leases and sessions, of any API, that this node expired as the shard's leader."),
-		locks:       desc("kvd_lock_tickets", "Holders and waiters of the shard's locks."),
-		epoch:       labelled("kvd_map_epoch", "Epoch of the cluster map."),
-		shards:      labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
-		mapNodes:    labelled("kvd_map_nodes", "Nodes in the cluster map."),
-		unfinalized: labelled("kvd_upgrade_unfinalized", "1 if all nodes run a new release, but the upgrade has not been finalized."),
+		inDoubt: desc("kvd_txn_in_doubt_seconds",
+			"Age of the oldest prepared intent, or 0 if there is none. Reported by the shard's leader."),
+		decided: desc("kvd_txn_decided",
+			"Transactions that this shard has decided but some participants have not yet executed."),
+		latches: desc("kvd_txn_latches", "Latches held or awaited on the shard's leader."),
+		waiting: desc("kvd_txn_waiting", "Latches awaited on the shard's leader."),
+		leases:  desc("kvd_leases", "Leases whose owner slot belongs to the shard."),
+		expired: desc("kvd_leases_expired_total",
+			"Leases and sessions, of any API, that this node expired as the shard's leader."),
+		locks:    desc("kvd_lock_tickets", "Holders and waiters of the shard's locks."),
+		epoch:    labelled("kvd_map_epoch", "Epoch of the cluster map."),
+		shards:   labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
+		mapNodes: labelled("kvd_map_nodes", "Nodes in the cluster map."),
+		unfinalized: labelled("kvd_upgrade_unfinalized",
+			"1 if all nodes run a new release, but the upgrade has not been finalized."),
 		spareVoters: desc("kvd_shard_spare",
 			"Additional voter failures that the shard can tolerate. Reported by its leader, except for shards configured with one or two voters."),
 		load: desc("kvd_shard_load",
 			"Commands and reads per second, averaged over a minute. Reported by the shard's leader; 0 during its first minute."),
 		bytesBehind: labelled("kvd_member_behind_bytes",
 			"Estimated bytes that a node's replica needs to catch up. Reported by the shard's leader.", "shard", "node"),
-		planOpen:   labelled("kvd_plan_open", "Pending replica changes by current step. Reported by the meta shard's leader.", "kind"),
-		planOldest: labelled("kvd_plan_oldest_seconds", "Time that the oldest pending replica change has spent in its current step, or 0 if there is none."),
+		planOpen: labelled("kvd_plan_open",
+			"Pending replica changes by current step. Reported by the meta shard's leader.", "kind"),
+		planOldest: labelled("kvd_plan_oldest_seconds",
+			"Time that the oldest pending replica change has spent in its current step, or 0 if there is none."),
 		nodes:      labelled("kvd_nodes", "Nodes in the cluster by state. Reported by the meta shard's leader.", "state"),
 		fullQuotas: labelled("kvd_quotas_full", "Quotas that are full. Reported by the meta shard's leader."),
 		archiveAge: labelled("kvd_backup_age_seconds",
 			"Age of the latest restore point in an archive. Reported by nodes with a meta shard replica. The by label is follow or create.",
 			"archive", "by"),
-		history: desc("kvd_history_kept_bytes", "Bytes of overwritten and deleted versions that are still readable, counted since the node started."),
+		history: desc("kvd_history_kept_bytes",
+			"Bytes of overwritten and deleted versions that are still readable, counted since the node started."),
 		mirrorBehind: labelled("kvd_mirror_behind_seconds",
-			"Age of the latest change replicated to a mirror of this cluster. Reported by nodes with a meta shard replica.", "mirror"),
+			"Age of the latest change replicated to a mirror of this cluster. Reported by nodes with a meta shard replica.",
+			"mirror"),
 		drillAge: labelled("kvd_backup_drill_age_seconds",
 			"Time since an archive's last test restore. Reported by nodes with a meta shard replica.", "archive"),
 	}
 }
 
 // Describe implements prometheus.Collector.
-func (c *collector) Describe(to chan<- *prometheus.Desc) {
+func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		c.leader, c.hasLeader, c.term, c.applied, c.committed, c.revision, c.queueGroups, c.queueBytes, c.staleness,
 		c.epoch, c.shards, c.mapNodes, c.unfinalized,
@@ -102,15 +139,16 @@ func (c *collector) Describe(to chan<- *prometheus.Desc) {
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
 	} {
-		to <- d
+		ch <- d
 	}
 }
 
 // Collect implements prometheus.Collector.
-func (c *collector) Collect(to chan<- prometheus.Metric) {
+func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
-		to <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
+		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
+
 	m, _ := c.clusterMap.Get()
 	gauge(c.epoch, float64(m.Epoch))
 	gauge(c.shards, float64(len(m.Shards)+1))
@@ -123,7 +161,8 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 
 	for _, r := range c.replicas.all() {
 		c.collectReplica(r, gauge)
-		to <- prometheus.MustNewConstMetric(c.expired, prometheus.CounterValue, float64(r.Lessor().Expired()), strconv.FormatUint(uint64(r.ID()), 10))
+		label := strconv.FormatUint(uint64(r.ID()), 10)
+		ch <- prometheus.MustNewConstMetric(c.expired, prometheus.CounterValue, float64(r.Lessor().Expired()), label)
 		if r.ID() == MetaShard {
 			c.collectArchives(r, gauge)
 		}
@@ -143,7 +182,8 @@ func (c *collector) collectReplica(r *Replica, gauge gaugeFunc) {
 	leads, known := 0.0, 0.0
 	leader, _ := r.Leader()
 	if r.IsLeader() {
-		leads, known = 1, 1
+		leads = 1
+		known = 1
 	} else if leader != "" && leader != r.Member().Node {
 		known = 1
 	}
@@ -183,14 +223,15 @@ func (c *collector) collectGroup(r *Replica, l *replica.Leadership, m *Map, gaug
 	}
 	gauge(c.load, r.Load(), label)
 
-	// Only from the leader: after a restart, a follower may have yet to apply the end of an old transaction.
+	// Only the leader reports this: after a restart, a follower may not have applied the resolution of an old transaction yet.
 	inDoubt := time.Duration(0)
 	for _, p := range r.FSM().Intents().All() {
 		inDoubt = max(inDoubt, c.clock.Since(p.Revision))
 	}
 	gauge(c.inDoubt, inDoubt.Seconds(), label)
 
-	newest := make(map[string]planner.Member, len(group.Members)) // a node that has lost its disk may have two members
+	// A node that has lost its disk may have two members. Report the newer one.
+	newest := make(map[string]planner.Member, len(group.Members))
 	for _, member := range group.Members {
 		if member.ID.Number >= newest[member.ID.Node].ID.Number {
 			newest[member.ID.Node] = member
@@ -209,6 +250,7 @@ func (c *collector) collectCluster(m *Map, gauge gaugeFunc) {
 	if !complete {
 		return
 	}
+
 	states := map[string]int{"in": 0, "joining": 0, "drained": 0, "leaving": 0, "silent": 0}
 	for _, n := range c.controller.NodeStates(facts) {
 		states[n.State]++
@@ -216,6 +258,7 @@ func (c *collector) collectCluster(m *Map, gauge gaugeFunc) {
 	for state, n := range states {
 		gauge(c.nodes, float64(n), state)
 	}
+
 	kinds, oldest := c.controller.OpenWork()
 	for kind, n := range kinds {
 		gauge(c.planOpen, float64(n), kind)
@@ -248,7 +291,8 @@ func (c *collector) collectArchives(r *Replica, gauge gaugeFunc) {
 			gauge(c.archiveAge, c.clock.Since(a.Revision).Seconds(), a.Archive, method)
 		}
 		if a.DrilledMs > 0 {
-			gauge(c.drillAge, c.wall().Sub(time.UnixMilli(int64(a.DrilledMs))).Seconds(), a.Archive)
+			drilledAt := time.UnixMilli(int64(a.DrilledMs))
+			gauge(c.drillAge, c.wall().Sub(drilledAt).Seconds(), a.Archive)
 		}
 	}
 }

@@ -44,19 +44,19 @@ type Config struct {
 	Listener net.Listener
 	// Dial connects to a peer; default TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// WallClock returns the time of day; default time.Now. A wrong time cannot cause wrong results.
+	// WallClock returns the wall time; default time.Now. Correctness does not depend on it.
 	WallClock func() time.Time
 
-	// Certificates has the node's certificates. Without it, peer connections have no TLS.
+	// Certificates provides the node's certificates. If nil, peer connections do not use TLS.
 	Certificates *secure.Source
 
 	// Addresses at which others reach this node.
 	AdvertiseClient, AdvertisePeer, AdvertiseHTTP string
-	// AdvertiseEtcd has the addresses for etcd clients, in the format of Node.etcd_addr in the cluster map.
+	// AdvertiseEtcd lists the addresses for etcd clients, in the format of Node.etcd_addr in the cluster map.
 	AdvertiseEtcd string
 	// Zone names the failure domain: nodes of one zone may fail at the same time. It may be empty.
 	Zone string
-	// Version of the program, shown to operators.
+	// Version is the version of the binary, shown to operators.
 	Version string
 
 	// InitialCluster maps node IDs to peer addresses. If it includes this node, its nodes may bootstrap a cluster at their
@@ -65,13 +65,14 @@ type Config struct {
 	InitialCluster map[string]string
 	// Shards and Replicas are the layout of a new cluster; an existing one keeps its own. Defaults: DefaultShards, and
 	// DefaultReplicas or the number of nodes if that is smaller.
-	Shards, Replicas int
-	// AutoShards turns on the policy of that name in a new cluster.
+	Shards   int
+	Replicas int
+	// AutoShards enables adding shards automatically in a new cluster.
 	AutoShards bool
 	// InitialUsers are the users of a new cluster.
 	InitialUsers access.Initial
 
-	// LogStore is the kind of the Raft logs. Default: the kind that Dir has already, or raftlog.Node.
+	// LogStore selects the Raft log implementation. Default: the one already used in Dir, or raftlog.Node.
 	LogStore raftlog.Kind
 
 	Timing    Timing
@@ -89,14 +90,15 @@ type Config struct {
 	HandleQueryLeader QueryLeaderHandler
 
 	// MemtableBytes and UncheckpointedBytes limit memory, per node; defaults as in package store.
-	MemtableBytes, UncheckpointedBytes int64
+	MemtableBytes       int64
+	UncheckpointedBytes int64
 	// DefaultUncheckpointedBytes is the default of UncheckpointedBytes on a large disk; a small disk lowers it. Default: as
 	// in package store.
 	DefaultUncheckpointedBytes int64
 	// LogCacheBytes limits the caches of all Raft logs together; default: only the limit of each log applies.
 	LogCacheBytes int64
 
-	// foundAsFirstRelease makes the node found clusters as a node of the first release does. For tests.
+	// foundAsFirstRelease makes the node bootstrap clusters as the first release does. For tests.
 	foundAsFirstRelease bool
 
 	Logger   *slog.Logger          // default: discards
@@ -134,10 +136,11 @@ func (c Config) WithDefaults() Config {
 		c.FS = vfs.OS
 	}
 	if c.Dial == nil {
-		c.Dial = dnscache.New(net.DefaultResolver.LookupHost, func(ctx context.Context, addr string) (net.Conn, error) {
+		dialTCP := func(ctx context.Context, addr string) (net.Conn, error) {
 			var d net.Dialer
 			return d.DialContext(ctx, "tcp", addr)
-		}).Dial
+		}
+		c.Dial = dnscache.New(net.DefaultResolver.LookupHost, dialTCP).Dial
 	}
 	if c.WallClock == nil {
 		c.WallClock = time.Now
@@ -178,7 +181,7 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// featureLevel returns the highest feature level that the node supports when it founds a cluster.
+// featureLevel returns the highest feature level that the node supports when it bootstraps a cluster.
 func (c Config) featureLevel() uint32 {
 	if c.foundAsFirstRelease {
 		return 0
@@ -222,7 +225,7 @@ func (c Config) Validate() error {
 }
 
 func validateTiming(t Timing) error {
-	if slices.Min([]time.Duration{t.Silence, t.Heartbeat, t.Election, t.LeaderLease, t.Commit}) < timing.MinRaftTimeout {
+	if min(t.Silence, t.Heartbeat, t.Election, t.LeaderLease, t.Commit) < timing.MinRaftTimeout {
 		return fmt.Errorf("%w: timeouts must be at least 5 ms", meta.ErrConfig)
 	}
 	if !slices.IsSorted([]time.Duration{t.LeaderLease, t.Silence, t.Heartbeat, t.Election}) {

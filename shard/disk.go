@@ -25,15 +25,15 @@ const (
 	// methodDiskLow notifies another node that the caller's disk will soon be nearly full.
 	methodDiskLow uint8 = 11
 
-	// The node checks its disk again before writes at maxDiskSpeed could fill it, after diskCheckIntervalMin to
-	// diskCheckIntervalMax.
+	// The node checks its disk again before writes at maxDiskSpeed could fill it. The interval is clamped to
+	// [diskCheckIntervalMin, diskCheckIntervalMax].
 	diskCheckIntervalMax  = time.Second
 	diskCheckIntervalMin  = 20 * time.Millisecond
 	fullDiskCheckInterval = 250 * time.Millisecond // while the disk is nearly full
 	freeSpaceLogDelay     = 10 * time.Second       // how long the disk must have had space before that is logged
 	maxDiskSpeed          = 1 << 30                // bytes per second
-	// noticeTimeout limits a call with a notice, noticeInterval is the pause between two equal notices, and noticeTTL
-	// is how long a notice is valid. It is long because a busy machine may delay many of them.
+	// noticeTimeout bounds sending a notice, and noticeInterval is the time between two identical notices. noticeTTL is how
+	// long a notice is valid. It is long because a busy host may delay many notices.
 	noticeTimeout  = 300 * time.Millisecond
 	noticeInterval = 250 * time.Millisecond
 	noticeTTL      = 10 * time.Second
@@ -45,7 +45,7 @@ const (
 	// maxBytesUntilCheck is how much this node may write before it checks the disk again. Other processes may use up
 	// the rest at any time.
 	maxBytesUntilCheck reserveMultiple = 1.0 / 2
-	// unusablePages is how much of the free pages in the data files does not count as space, because they are scattered.
+	// unusablePages is the amount of free pages in the data files that is written off as fragmentation.
 	unusablePages reserveMultiple = 1.0 / 2
 )
 
@@ -60,7 +60,7 @@ type disk struct {
 	clusterMap     *mapView
 	budget         *store.MemoryBudget
 	catchUpBytes   int64  // Retention.CatchUpBytes
-	farBehindBytes uint64 // a replica that lacks more is far behind; see spaceLimits
+	farBehindBytes uint64 // lag beyond which a replica is far behind; see spaceLimits
 	clock          *hlc.Clock
 	transport      *transport.Transport
 	alive          func(node string) bool
@@ -69,7 +69,7 @@ type disk struct {
 	freeGauge      prometheus.Gauge
 	fullGauge      prometheus.Gauge
 
-	mu            sync.Mutex               // guards what follows
+	mu            sync.Mutex               // guards the fields below
 	ownNotice     diskNotice               // state of this node's disk
 	freeDataBytes uint64                   // free for slots and replicas that move here; see planner.Node
 	notices       map[string]diskNotice    // last notice of each other node
@@ -85,7 +85,7 @@ type disk struct {
 	bytesUntilCheck atomic.Int64  // bytes that may be written before the next check; see CountWrite
 	notifySoon      chan struct{} // signalled by CountWrite, so that watch notifies the other nodes
 
-	limits      atomic.Pointer[spaceLimits] // nil: all disks have space
+	limits      atomic.Pointer[spaceLimits] // nil while all disks have space
 	reclaimSoon chan struct{}               // signalled while limits is set, and once after that
 
 	// Used by watch only:
@@ -121,9 +121,14 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 		lagging:        make(map[laggingReplica]lagProgress),
 		reclaimSoon:    make(chan struct{}, 1),
 		notifySoon:     make(chan struct{}, 1),
-		freeGauge:      prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_free_bytes", Help: "Free bytes on the data directory's disk."}),
-		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_disk_nearly_full", Help: "1 while the data directory's disk is " +
-			"too full to accept new data."}),
+		freeGauge: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "kvd_disk_free_bytes",
+			Help: "Free bytes on the data directory's disk.",
+		}),
+		fullGauge: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "kvd_disk_nearly_full",
+			Help: "1 while the data directory's disk is too full to accept new data.",
+		}),
 	}
 
 	n.cfg.Registry.MustRegister(d.freeGauge, d.fullGauge)
@@ -150,7 +155,10 @@ func (d *disk) reserveTouched() bool { return d.fullReason() != "" || d.hasLessT
 
 // MustTrimLog implements replica.DiskSpace.
 func (d *disk) MustTrimLog(alone bool) bool {
-	return d.hasLessThan(trimLogsThreshold) || (alone && d.reserveTouched())
+	if d.hasLessThan(trimLogsThreshold) {
+		return true
+	}
+	return alone && d.reserveTouched()
 }
 
 // hasLessThan reports whether the disk has less free space than the threshold.
@@ -188,14 +196,16 @@ func (d *disk) watch(ctx context.Context) {
 		case <-next.C:
 		case <-d.notifySoon:
 		}
-		next.Reset(d.checkFreeSpace(0))
+
+		delay := d.checkFreeSpace(0 /* entryBytes */)
+		next.Reset(delay)
 		d.notifyPeers(ctx)
 	}
 }
 
-// checkFreeSpace updates the limits from the free space, and returns after what time to check again. entries is the
+// checkFreeSpace updates the limits from the free space, and returns the delay until the next check. entryBytes is the
 // size of the entries that are about to be written.
-func (d *disk) checkFreeSpace(entries int) time.Duration {
+func (d *disk) checkFreeSpace(entryBytes int) time.Duration {
 	d.checkMu.Lock()
 	defer d.checkMu.Unlock()
 
@@ -211,23 +221,27 @@ func (d *disk) checkFreeSpace(entries int) time.Duration {
 	reserve := reserveOf(total)
 	space := freeSpace{now: free, later: free, worst: free}
 	growth := int64(0)
-	// minFreePages is the smallest number of bytes in free pages that any of the dataShards has.
-	minFreePages, dataShards := int64(math.MaxInt64), int64(0)
+	// minFreePages is the minimum, over all data shards, of the bytes in free pages.
+	minFreePages := int64(math.MaxInt64)
+	dataShards := int64(0)
 	for _, r := range d.replicas.all() {
 		maxGrowth, likelyGrowth := r.Store().EstimateGrowth()
 		if r.ID() != MetaShard {
-			minFreePages, dataShards = min(minFreePages, max(-maxGrowth, 0)), dataShards+1
+			freePages := max(-maxGrowth, 0)
+			minFreePages = min(minFreePages, freePages)
+			dataShards++
 		}
 		space.worst -= max(maxGrowth, 0)
 		space.later -= likelyGrowth
 		growth += max(likelyGrowth, 0) // other shards cannot use free pages
 	}
 
-	if dataShards > 0 && free > freePagesThreshold.bytes(reserve) { // assumes that new data is spread evenly over the shards
+	// Count free pages as space, assuming that new data is spread evenly across the shards.
+	if dataShards > 0 && free > freePagesThreshold.bytes(reserve) {
 		space.worst += max(minFreePages*dataShards-unusablePages.bytes(reserve), 0)
 	}
-	space.worst -= int64(entries * entryCopies)
-	space.later -= int64(entries * entryCopies)
+	space.worst -= int64(entryBytes * entryCopies)
+	space.later -= int64(entryBytes * entryCopies)
 	d.budget.LimitToSpace(free - checkpointThreshold.bytes(reserve))
 
 	d.mu.Lock()
@@ -235,10 +249,13 @@ func (d *disk) checkFreeSpace(entries int) time.Duration {
 	if notice.level > spaceEnough {
 		notice.reason = fmt.Sprintf("node %s has %d of %d MiB left for %s", d.node, free>>20, total>>20, d.dir)
 	}
-	d.ownNotice, d.freeDataBytes = notice, uint64(max(free-growth-lowThresholdLater.bytes(reserve), planner.NoFreeBytes))
+	d.ownNotice = notice
+	freeForData := free - growth - lowThresholdLater.bytes(reserve)
+	d.freeDataBytes = uint64(max(freeForData, planner.NoFreeBytes))
 	d.mu.Unlock()
 
-	full, reserveTouched := notice.level >= diskFull, free < touchedThreshold.bytes(reserve)
+	full := notice.level >= diskFull
+	reserveTouched := free < touchedThreshold.bytes(reserve)
 	d.budget.SetLowSpace(reserveTouched)
 	d.bytesUntilCheck.Store(min(space.bytesUntilFull(reserve), maxBytesUntilCheck.bytes(reserve)))
 	d.updateLimits()
@@ -254,7 +271,9 @@ func (d *disk) checkFreeSpace(entries int) time.Duration {
 	if full || reserveTouched {
 		return fullDiskCheckInterval
 	}
-	return min(max(time.Duration(float64(min(space.worst, free)-reserve)/maxDiskSpeed*float64(time.Second)), diskCheckIntervalMin), diskCheckIntervalMax)
+	headroom := min(space.worst, free) - reserve
+	timeToFill := time.Duration(float64(headroom) / maxDiskSpeed * float64(time.Second))
+	return min(max(timeToFill, diskCheckIntervalMin), diskCheckIntervalMax)
 }
 
 // reportFull reports to operators whether the disk is nearly full. During writes that may change with each checkpoint.
@@ -266,17 +285,19 @@ func (d *disk) reportFull(full bool, free, total int64) {
 	} else {
 		d.fullGauge.Set(0)
 	}
+
 	switch {
 	case full && !d.loggedFull:
 		d.loggedFull = true
-		d.logger.Warn("disk is nearly full; rejecting new data until keys are deleted or space is added", "dir", d.dir, "free", free, "size", total)
+		d.logger.Warn("disk is nearly full; rejecting new data until keys are deleted or space is added",
+			"dir", d.dir, "free", free, "size", total)
 	case d.loggedFull && time.Since(d.lastFull) > freeSpaceLogDelay:
 		d.loggedFull = false
 		d.logger.Info("disk has enough free space again; accepting new data", "dir", d.dir, "free", free, "size", total)
 	}
 }
 
-// freeForData returns how many bytes of new data fit on the disk; 0: unknown.
+// freeForData returns how many bytes of new data fit on the disk, or 0 if that is unknown.
 func (d *disk) freeForData() uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -304,7 +325,7 @@ func (d *disk) notifyPeers(ctx context.Context) {
 	if notice.reason == "" && now.Sub(d.lastNotice.reportedAt) > noticeTTL {
 		return // the last notice with a reason has expired on the other nodes
 	}
-	notice.level = min(notice.level, diskFull) // the other nodes treat both alike
+	notice.level = min(notice.level, diskFull) // peers treat reserveExhausted like diskFull
 	changed := notice.level != d.lastNotice.level
 	if !changed && now.Sub(d.lastSent) < noticeInterval {
 		return
@@ -314,7 +335,8 @@ func (d *disk) notifyPeers(ctx context.Context) {
 	if notice.reason != "" {
 		notice.reportedAt = now
 	}
-	d.lastNotice, d.lastSent = notice, now
+	d.lastNotice = notice
+	d.lastSent = now
 	method := methodDiskFull
 	if notice.level == spaceLow {
 		method = methodDiskLow
@@ -338,6 +360,7 @@ func (d *disk) noticeHandler(level spaceLevel) transport.Handler {
 		if len(reason) > maxNoticeBytes {
 			return nil, fmt.Errorf("malformed disk notice from node %s (%d bytes)", from, len(reason))
 		}
+
 		d.mu.Lock()
 		if len(reason) == 0 {
 			delete(d.notices, from)

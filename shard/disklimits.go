@@ -7,17 +7,18 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// diskLimits are the parts of the disk that a node uses for itself. They are smaller on a small disk, so that most of it is
-// left for data.
+// diskLimits bounds the disk space that a node uses for logs and uncheckpointed data. The limits scale down on a small
+// disk, so that most of it is left for data.
 type diskLimits struct {
-	retention                          Retention
-	memtableBytes, uncheckpointedBytes int64
-	minFileBytesToRewrite              int64 // 0: default of the store
+	retention             Retention
+	memtableBytes         int64
+	uncheckpointedBytes   int64
+	minFileBytesToRewrite int64 // 0 selects the store's default
 }
 
 const (
-	// logDiskDivisor is the part (1/n) of a disk that the logs of all shards may keep for followers that were away. Data
-	// that is applied and not checkpointed may take as much, because it is in the logs, too.
+	// logDiskDivisor limits the logs that all shards retain for lagging followers to 1/n of the disk. Applied but
+	// uncheckpointed data may take as much, because it is in the logs too.
 	logDiskDivisor = 8
 	// minLogBytes and minLogEntries are what a shard's log keeps on the smallest disk: minLogEntries of any size, and
 	// more up to minLogBytes.
@@ -25,31 +26,31 @@ const (
 	minLogEntries = 8
 )
 
-// diskLimitsFor returns the sizes for a configuration with this number of shards, on its disk.
-func diskLimitsFor(c Config, shards int) diskLimits {
-	s := diskLimits{
-		retention:           c.Retention,
-		memtableBytes:       c.MemtableBytes,
-		uncheckpointedBytes: cmp.Or(c.UncheckpointedBytes, c.DefaultUncheckpointedBytes, store.DefaultNodeBytes),
+// diskLimitsFor computes the limits for a configuration and shard count from the size of the disk.
+func diskLimitsFor(cfg Config, shards int) diskLimits {
+	limits := diskLimits{
+		retention:           cfg.Retention,
+		memtableBytes:       cfg.MemtableBytes,
+		uncheckpointedBytes: cmp.Or(cfg.UncheckpointedBytes, cfg.DefaultUncheckpointedBytes, store.DefaultNodeBytes),
 	}
-	_, total, known := vfs.Space(c.FS, c.Dir)
+	_, total, known := vfs.Space(cfg.FS, cfg.Dir)
 	if !known {
-		return s
+		return limits
 	}
 
 	share := total / logDiskDivisor
-	if log := max(share/int64(shards), minLogBytes); log < s.retention.LogBytes {
-		s.retention.LogBytes = log
-		s.retention.LogMinEntries = min(s.retention.LogMinEntries, minLogEntries)
-		s.minFileBytesToRewrite = log
+	if logBytes := max(share/int64(shards), minLogBytes); logBytes < limits.retention.LogBytes {
+		limits.retention.LogBytes = logBytes
+		limits.retention.LogMinEntries = min(limits.retention.LogMinEntries, minLogEntries)
+		limits.minFileBytesToRewrite = logBytes
 	}
-	s.retention.CatchUpBytes = min(s.retention.CatchUpBytes, share)
+	limits.retention.CatchUpBytes = min(limits.retention.CatchUpBytes, share)
 
-	if c.UncheckpointedBytes == 0 {
-		s.uncheckpointedBytes = min(s.uncheckpointedBytes, share)
+	if cfg.UncheckpointedBytes == 0 {
+		limits.uncheckpointedBytes = min(limits.uncheckpointedBytes, share)
 	}
-	if s.memtableBytes == 0 && share/2 < store.DefaultMemtableBytes {
-		s.memtableBytes = share / 2
+	if limits.memtableBytes == 0 && share/2 < store.DefaultMemtableBytes {
+		limits.memtableBytes = share / 2
 	}
-	return s
+	return limits
 }

@@ -1,6 +1,6 @@
-// Package shard is a node: which replicas it has, its disk, and its place in the cluster. It has one replica for each
-// shard that the cluster map places there, and one of the meta shard (shard 0), which stores the map. Package replica
-// describes how a replica reads and writes.
+// Package shard implements a node: its replicas, its disk, and its cluster membership. A node hosts a replica of each
+// shard that the cluster map assigns to it, and a replica of the meta shard (shard 0), which stores the map. Package
+// replica describes how a replica reads and writes.
 //
 // failover.go makes followers agree on the next leader of a shard, and balance.go spreads the leaders over the nodes.
 //

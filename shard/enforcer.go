@@ -29,7 +29,7 @@ const (
 	permissionsFetchTimeout = time.Second
 	// maxAwaitAccess limits how long AwaitAccess waits for a node that is alive.
 	maxAwaitAccess = 10 * time.Second
-	// awaitAccessTimeout limits one request, and awaitAccessPause is the pause before the next.
+	// awaitAccessTimeout bounds one request, and awaitAccessPause is the backoff before a retry.
 	awaitAccessTimeout = time.Second
 	awaitAccessPause   = 50 * time.Millisecond
 )
@@ -40,7 +40,7 @@ type enforcer struct {
 	enforcedChanged notify.Signal
 
 	mu            sync.Mutex    // guards enforcedRules
-	enforcedRules *access.Rules // the permissions that all requests and streams comply with; nil: none yet
+	enforcedRules *access.Rules // the permissions that all requests and streams comply with; initially nil
 }
 
 // endUnauthorized ends all connections and streams that the node's newest permissions do not allow.
@@ -53,6 +53,7 @@ func (e *enforcer) endUnauthorized(ctx context.Context) {
 	if ctx.Err() != nil {
 		return
 	}
+
 	e.mu.Lock()
 	e.enforcedRules = rules
 	e.mu.Unlock()
@@ -71,13 +72,14 @@ func (e *enforcer) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		changed := e.node.permissions.changed.Wait()
 		e.endUnauthorized(ctx)
-		var ask <-chan time.Time
+
+		var fetchDue <-chan time.Time
 		if revision, _ := e.node.permissions.missingRevision(); revision > 0 {
-			ask = time.After(permissionsFetchDelay)
+			fetchDue = time.After(permissionsFetchDelay)
 		}
 		select {
 		case <-changed:
-		case <-ask:
+		case <-fetchDue:
 			if err := e.fetchPermissions(ctx); err != nil && ctx.Err() == nil {
 				e.node.logger.Debug("updated permissions have not arrived yet", "error", err)
 			}
@@ -90,7 +92,8 @@ func (e *enforcer) run(ctx context.Context) {
 func (e *enforcer) fetchPermissions(ctx context.Context) error {
 	revision, source := e.node.permissions.missingRevision()
 	if source == "" || source == e.node.cfg.Node {
-		return nil // the permissions have arrived, or only this node's own identity has their revision
+		// The permissions have arrived, or their revision is known only from this node's identity file.
+		return nil
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, permissionsFetchTimeout)
@@ -126,7 +129,13 @@ func (e *enforcer) fetchPermissions(ctx context.Context) error {
 // serveAccess handles methodAccess.
 func (e *enforcer) serveAccess(context.Context, string, []byte) ([]byte, error) {
 	r := e.node.permissions.current().Records()
-	return proto.Marshal(&peerpb.AccessRecords{Revision: r.Revision, State: r.State, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens})
+	return proto.Marshal(&peerpb.AccessRecords{
+		Revision: r.Revision,
+		State:    r.State,
+		Roles:    r.Roles,
+		Users:    r.Users,
+		Tokens:   r.Tokens,
+	})
 }
 
 // serveAccessAwait handles methodAccessAwait.
@@ -138,13 +147,13 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 
 	e.node.permissions.ObserveRevision(from, req.Revision)
 	for {
-		swept := e.enforcedChanged.Wait()
+		enforced := e.enforcedChanged.Wait()
 		if e.hasEnforced(req.Revision) {
 			return nil, e.node.awaitWritesInFlight(ctx)
 		}
 
 		select {
-		case <-swept:
+		case <-enforced:
 		case <-ctx.Done():
 			if e.node.permissions.Revision() < req.Revision {
 				return nil, errors.New("it has not received the change")
@@ -154,9 +163,9 @@ func (e *enforcer) serveAccessAwait(ctx context.Context, from string, body []byt
 	}
 }
 
-// AwaitAccess makes all nodes use the permissions of a revision. It returns the nodes that do, and why each of the
-// others does not. A late node that is partitioned may continue with older permissions, but only in the shards that late
-// names, and for reads that need no leader. The error is the cause of ctx; then the outcome is unknown.
+// AwaitAccess waits until all nodes enforce the permissions of a revision. It returns the nodes that do, and a reason for
+// each late one. A partitioned late node may keep using older permissions, but only on the shards listed in late, and for
+// reads that need no leader. If ctx is done, the error wraps its cause and the outcome is unknown.
 //
 // An unreachable node may lead shards whose other voters have responded. AwaitAccess waits until such a leader
 // can no longer use the older permissions: either it receives messages of these voters, and so learns of the change, or
@@ -168,10 +177,11 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 		return nil, nil, fmt.Errorf("encode request: %w", err)
 	}
 
-	errs, old := make([]error, len(m.Nodes)), meta.NodesIgnoringPermissions(m.ClusterMap)
+	errs := make([]error, len(m.Nodes))
+	outdatedNodes := meta.NodesIgnoringPermissions(m.ClusterMap)
 	var wg sync.WaitGroup
 	for i, node := range m.Nodes {
-		if slices.Contains(old, node.Id) {
+		if slices.Contains(outdatedNodes, node.Id) {
 			errs[i] = errors.New("its release does not support permissions: upgrade it")
 			continue
 		}
@@ -179,7 +189,8 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 	}
 	wg.Wait()
 	if ctx.Err() != nil {
-		return nil, nil, fmt.Errorf("the permissions have changed, but not all nodes have confirmed the change: %w", context.Cause(ctx))
+		return nil, nil, fmt.Errorf("the permissions have changed, but not all nodes have confirmed the change: %w",
+			context.Cause(ctx))
 	}
 
 	for i, node := range m.Nodes {
@@ -199,14 +210,25 @@ func (n *Node) AwaitAccess(ctx context.Context, revision uint64) (nodes []string
 // process was itself paused, it has missed messages and responses, and healthy nodes seem to be late. So it always tries
 // once more before it gives up.
 func (n *Node) awaitAccess(ctx context.Context, node *kvdpb.Node, body []byte) error {
-	for began, lastAttempt := time.Now(), false; ; {
+	start := time.Now()
+	lastAttempt := false
+	for {
 		attemptCtx, cancel := context.WithTimeout(ctx, awaitAccessTimeout)
 		_, err := n.transport.Call(attemptCtx, node.Id, methodAccessAwait, body)
 		cancel()
-		// By then, a leader that receives no message of another node has stepped down.
-		elapsed, minWait := time.Since(began), 2*n.cfg.Timing.Heartbeat
-		late := elapsed >= maxAwaitAccess || (elapsed >= minWait && !n.alive(node.Id))
-		if err == nil || (late && lastAttempt) {
+
+		if err == nil {
+			return nil
+		}
+
+		// After minWait, a leader that hears from no other node has stepped down.
+		minWait := 2 * n.cfg.Timing.Heartbeat
+		elapsed := time.Since(start)
+		late := elapsed >= maxAwaitAccess
+		if !late && elapsed >= minWait {
+			late = !n.alive(node.Id)
+		}
+		if late && lastAttempt {
 			return err
 		}
 		lastAttempt = late
@@ -216,8 +238,8 @@ func (n *Node) awaitAccess(ctx context.Context, node *kvdpb.Node, body []byte) e
 	}
 }
 
-// servableShards returns the shards that a node could still lead if it were partitioned from some others, because those
-// have too few of the votes to replace it.
+// servableShards returns the shards that node could still lead while partitioned from others, because others lack the
+// quorum to replace it.
 func servableShards(m *Map, node string, others []string) (shards []uint32) {
 	for _, s := range m.Shards {
 		voters := 0

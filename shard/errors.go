@@ -20,8 +20,7 @@ var (
 	ErrStopping = replica.ErrStopping
 	// ErrFailed means that the node's disk can no longer be trusted.
 	ErrFailed = errors.New("disk has failed")
-	// ErrReplaced means that the node has stopped because another one leads a shard without writes that were
-	// acknowledged.
+	// ErrReplaced means that the node has stopped because a shard's leader is missing acknowledged writes.
 	ErrReplaced = raftlog.ErrReplaced
 	// ErrOutcomeUnknown means that a write may have been executed, or may still be executed.
 	ErrOutcomeUnknown = consensus.ErrOutcomeUnknown
@@ -40,7 +39,7 @@ var (
 	ErrEmptyGroup = replica.ErrEmptyGroup
 	// ErrDirInUse means that another process uses the data directory.
 	ErrDirInUse = errors.New("data directory is in use")
-	// ErrForeignDir means that the data directory belongs to another node, cluster or program.
+	// ErrForeignDir means that the data directory belongs to another node, cluster or application.
 	ErrForeignDir = meta.ErrForeignDir
 	// ErrCorruptDir means that the identity in the data directory cannot be read, or that files are missing.
 	ErrCorruptDir = errors.New("data directory is corrupt")
@@ -48,7 +47,7 @@ var (
 	ErrTwin = errors.New("node is already running elsewhere")
 	// ErrRejected means that the cluster cannot currently carry out an operator's request. Nothing was started.
 	ErrRejected = meta.ErrRejected
-	// ErrTooOld means that the cluster uses features that this program does not support.
+	// ErrTooOld means that the cluster uses features that this binary does not support.
 	ErrTooOld = meta.ErrTooOld
 )
 

@@ -104,9 +104,11 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 		voters := r.Group().VoterNodes()
 		p := &pendingCandidacy{candidacy: c, replica: r, missingEndorsements: len(voters) / 2}
 		pending = append(pending, p)
-		lost, _ := r.Leader()
+		lostLeader, _ := r.Leader()
 		for i, node := range voters {
-			if node != r.Member().Node && node != lost && !slices.Contains(voters[:i], node) {
+			isDuplicate := slices.Contains(voters[:i], node)
+			isPeer := node != r.Member().Node && node != lostLeader
+			if isPeer && !isDuplicate {
 				requests[node] = append(requests[node], p)
 			}
 		}
@@ -123,7 +125,11 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 	}
 	responses := make(chan response, len(requests))
 	for node, pending := range requests {
-		go func() { responses <- response{pending, f.requestEndorsements(ctx, node, pending)} }() // ends with ctx
+		// The goroutine exits when ctx is done, at the latest.
+		go func() {
+			agreed := f.requestEndorsements(ctx, node, pending)
+			responses <- response{pending: pending, agreed: agreed}
+		}()
 	}
 
 	// Campaign for each shard as soon as it has enough endorsements.
@@ -168,10 +174,16 @@ func (f *failover) requestEndorsements(ctx context.Context, node string, pending
 
 // campaign makes a replica stand for election, unless its candidacy is outdated.
 func (f *failover) campaign(p *pendingCandidacy) {
-	if now, ok := p.replica.Group().Candidacy(f.declineLead.any()); !ok || now != p.candidacy || !f.reserveEndorsement(p.replica, f.node, p.candidacy.Term) {
+	current, ok := p.replica.Group().Candidacy(f.declineLead.any())
+	if !ok || current != p.candidacy {
 		return
 	}
-	f.logger.Info("a quorum agrees that the shard has no leader; starting an election", "shard", p.candidacy.Shard, "term", p.candidacy.Term+1)
+	if reserved := f.reserveEndorsement(p.replica, f.node, p.candidacy.Term); !reserved {
+		return
+	}
+
+	f.logger.Info("a quorum agrees that the shard has no leader; starting an election",
+		"shard", p.candidacy.Shard, "term", p.candidacy.Term+1)
 	if err := p.replica.Group().Campaign(); err != nil {
 		f.logger.Warn("failed to start an election", "shard", p.candidacy.Shard, "error", err)
 		f.mu.Lock()
@@ -185,6 +197,7 @@ func (f *failover) serveEndorse(_ context.Context, from string, req []byte) ([]b
 	if len(req)%consensus.CandidacyBytes != 0 {
 		return nil, fmt.Errorf("malformed candidacy request (%d bytes)", len(req))
 	}
+
 	resp := make([]byte, 0, len(req)/consensus.CandidacyBytes)
 	for ; len(req) > 0; req = req[consensus.CandidacyBytes:] {
 		if f.endorse(from, consensus.DecodeCandidacy(req)) {
@@ -199,12 +212,15 @@ func (f *failover) serveEndorse(_ context.Context, from string, req []byte) ([]b
 // endorse reports whether this node endorses a candidacy.
 func (f *failover) endorse(from string, c consensus.Candidacy) bool {
 	r, ok := f.replicas.get(c.Shard)
-	return ok && r.Group().Endorses(from, c, f.declineLead.any()) && f.reserveEndorsement(r, from, c.Term)
+	if !ok || !r.Group().Endorses(from, c, f.declineLead.any()) {
+		return false
+	}
+	return f.reserveEndorsement(r, from, c.Term)
 }
 
 // reserveEndorsement gives this node's endorsement for a shard to a node. It returns false while another node has it.
 func (f *failover) reserveEndorsement(r *Replica, to string, term uint64) bool {
-	return f.reserve(r.ID(), endorsement{to, term, f.endorsementEnd(r)})
+	return f.reserve(r.ID(), endorsement{node: to, term: term, until: f.endorsementEnd(r)})
 }
 
 // endorsementEnd returns when an endorsement that is given now expires.
@@ -222,17 +238,22 @@ func (f *failover) reserve(shard uint32, e endorsement) bool {
 	return true
 }
 
-// expireEndorsements drops the endorsements for shards that have a new leader since, because this one may be lost soon, too.
-// It shortens those that wait for slow disks, once a faster majority is available.
+// expireEndorsements drops the endorsements for shards that have elected a leader since, because that leader may be lost
+// soon too. It shortens endorsements that allow for slow disks once a faster quorum is available.
 func (f *failover) expireEndorsements() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for shard, e := range f.endorsed {
-		if r, ok := f.replicas.get(shard); !ok {
+		r, ok := f.replicas.get(shard)
+		if !ok {
 			delete(f.endorsed, shard)
-		} else if leader, term := r.Leader(); leader != "" && term > e.term {
+			continue
+		}
+		if leader, term := r.Leader(); leader != "" && term > e.term {
 			delete(f.endorsed, shard)
-		} else if end := f.endorsementEnd(r); end.Before(e.until) {
+			continue
+		}
+		if end := f.endorsementEnd(r); end.Before(e.until) {
 			e.until = end
 			f.endorsed[shard] = e
 		}

@@ -15,15 +15,18 @@ type failure struct {
 	err  error         // set before done is closed
 	done chan struct{} // closed when the node has failed
 
-	stuckStore atomic.Pointer[error] // why a store currently makes no progress; nil: all stores do
+	stuckStore atomic.Pointer[error] // non-nil while a store makes no progress
 }
 
-// fail makes the node stop serving. It does not wait, because the failed part calls it.
+// fail makes the node stop serving. It must not block, because the failed component calls it.
 func (n *Node) fail(err error) {
 	n.failure.once.Do(func() {
 		n.logger.Error("node has failed and stopped serving", "error", err)
-		// These errors do not indicate a disk failure.
-		if !errors.Is(err, ErrForeignDir) && !errors.Is(err, ErrReplaced) && !errors.Is(err, ErrTwin) && !errors.Is(err, ErrTooOld) {
+		unrelatedToDisk := errors.Is(err, ErrForeignDir) ||
+			errors.Is(err, ErrReplaced) ||
+			errors.Is(err, ErrTwin) ||
+			errors.Is(err, ErrTooOld)
+		if !unrelatedToDisk {
 			err = fmt.Errorf("%w: %w", ErrFailed, err)
 		}
 		n.failure.err = err
@@ -61,13 +64,14 @@ func (n *Node) watchFiles(ctx context.Context) {
 			return
 		case <-check.C:
 		}
+
 		for _, r := range n.replicas.all() {
 			r.Store().CheckPath()
 		}
 	}
 }
 
-// StuckStore returns an error while a store is busy without making progress. Only a restart helps then.
+// StuckStore returns an error while a store is busy without making progress. Recovering from that takes a restart.
 func (n *Node) StuckStore() error {
 	if err := n.failure.stuckStore.Load(); err != nil {
 		return *err
@@ -79,7 +83,10 @@ func (n *Node) StuckStore() error {
 func (n *Node) setStuckStore(err error) {
 	if err == nil {
 		n.failure.stuckStore.Store(nil)
-	} else if n.failure.stuckStore.Swap(&err) == nil {
+		return
+	}
+	previous := n.failure.stuckStore.Swap(&err)
+	if previous == nil {
 		n.logger.Error("a store is stuck", "error", err)
 	}
 }
@@ -95,6 +102,7 @@ func (n *Node) watchStalls(ctx context.Context) {
 			return
 		case <-check.C:
 		}
+
 		var stuck error
 		for _, r := range n.replicas.all() {
 			if r.Group().MayBeDeposed() {
@@ -106,8 +114,8 @@ func (n *Node) watchStalls(ctx context.Context) {
 	}
 }
 
-// watchFailure removes the replicas from their groups once the node has failed. Then other nodes lead, and this one
-// returns nothing that may be wrong.
+// watchFailure takes the replicas out of their Raft groups once the node has failed, so that other nodes take over and
+// this one serves no suspect data.
 func (n *Node) watchFailure(ctx context.Context) {
 	select {
 	case <-ctx.Done():

@@ -14,7 +14,9 @@ const methodZooKeeper uint8 = 13
 
 // HandleZooKeeper sets the handler for CallZooKeeper.
 func (n *Node) HandleZooKeeper(handle func(ctx context.Context, req []byte) ([]byte, error)) {
-	n.transport.Handle(methodZooKeeper, func(ctx context.Context, _ string, req []byte) ([]byte, error) { return handle(ctx, req) })
+	n.transport.Handle(methodZooKeeper, func(ctx context.Context, _ string, req []byte) ([]byte, error) {
+		return handle(ctx, req)
+	})
 }
 
 // CallZooKeeper sends a request to the ZooKeeper gateway of a peer, without retries. It returns no response and no error if
@@ -28,7 +30,9 @@ const methodQuietRange uint8 = 14
 
 // HandleQuietRange sets the handler for CallQuietRange.
 func (n *Node) HandleQuietRange(handle func(ctx context.Context, req []byte) ([]byte, error)) {
-	n.transport.Handle(methodQuietRange, func(ctx context.Context, _ string, req []byte) ([]byte, error) { return handle(ctx, req) })
+	n.transport.Handle(methodQuietRange, func(ctx context.Context, _ string, req []byte) ([]byte, error) {
+		return handle(ctx, req)
+	})
 }
 
 // CallQuietRange is like CallZooKeeper, for the watches of a peer. Earlier releases return no response.
@@ -43,7 +47,9 @@ func (n *Node) callIfReachable(ctx context.Context, node string, method uint8, r
 		}
 		return nil
 	}
-	if reachable := node != "" && node != n.cfg.Node && checkPeer() == nil && n.transport.Connected(node); !reachable {
+	isPeer := node != "" && node != n.cfg.Node
+	reachable := isPeer && checkPeer() == nil && n.transport.Connected(node)
+	if !reachable {
 		return nil, nil
 	}
 

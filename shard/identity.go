@@ -27,20 +27,20 @@ const (
 	identityFile     = "node.json"
 	identityTemp     = "node.json.tmp"
 	lockFile         = "LOCK"
-	maxIdentityBytes = 1 << 20 // bytes
+	maxIdentityBytes = 1 << 20
 
-	// identityFormat is the newest format that this program reads. A directory keeps the first one as long as a program
-	// of the first release may open it; see identity.format.
+	// identityFormat is the newest format that this binary reads. A directory stays at format 1 for as long as the first
+	// release can safely open it; see identity.format.
 	identityFormat = 2
 )
 
-// identity is the content of node.json. Programs of the first release ignore the fields after Plan, and drop them when
-// they write the file.
+// identity is the content of node.json. First-release binaries ignore the fields after Plan, and drop them when they write
+// the file.
 type identity struct {
 	Format int    `json:"format"`
 	Node   string `json:"node"`
-	// Incarnation is a random number of this directory. It changes when a node has lost its disk and started with a new
-	// one, so that others notice that.
+	// Incarnation is a random ID of this directory. It lets peers detect that a node has lost its disk and restarted with a
+	// new one.
 	Incarnation uint64 `json:"incarnation,string"`
 	// ClusterID is empty until the cluster map is known.
 	ClusterID string `json:"cluster_id,omitempty"`
@@ -49,29 +49,30 @@ type identity struct {
 
 	// OutsideCluster is set while the node is in no cluster: it is new, or was removed from ClusterID.
 	OutsideCluster bool `json:"outside,omitempty"`
-	// FirstReplica is the number of the first replica that the node was given when it joined. Replicas with lower numbers
-	// belong to an earlier directory. 0: the node bootstrapped the cluster.
+	// FirstReplica is the number of the first replica that the node was assigned when it joined, or 0 if it bootstrapped the
+	// cluster. Replicas with lower numbers belong to an earlier directory.
 	FirstReplica uint64 `json:"joined,omitempty"`
 	// Late is set if the others bootstrapped the cluster with this node before it could take part. Its replicas have number
 	// 0, and get their data from their leaders.
 	Late bool `json:"late,omitempty"`
-	// Founders are the nodes that bootstrapped the cluster together, including this one. Empty: the node joined later, or is
-	// of the first release.
+	// Founders are the nodes that bootstrapped the cluster together, including this one. It is empty if the node joined later,
+	// or was created by the first release.
 	Founders []meta.Founder `json:"founders,omitempty"`
-	// ReplicaNumbers has the number of the newest replica of each shard that the node had. If a replica has a number
-	// here but no directory, it is lost.
+	// ReplicaNumbers maps each shard to the number of the node's newest replica. A replica that is listed here but has no
+	// directory is lost.
 	ReplicaNumbers map[uint32]uint64 `json:"replicas,omitempty"`
-	// DeletedUpTo has, for each shard, the number up to which replicas were deleted or are being deleted.
+	// DeletedUpTo maps each shard to the highest replica number that was deleted or is being deleted.
 	DeletedUpTo map[uint32]uint64 `json:"deleted,omitempty"`
 	// Generation is taken from the last cluster map that included this node. The node ignores maps of earlier generations.
 	Generation uint64 `json:"generation,omitempty"`
 	// PermissionsRevision is the revision of permissions that the node has used, in case its replica of the meta shard does
 	// not have them. The node authorizes no request before it has them again.
 	PermissionsRevision uint64 `json:"rights,omitempty"`
-	// Recovery is set while the meta shard continues with the replica here alone, until the cluster map has the recovery.
+	// Recovery is set while the meta shard is being recovered from the local replica, until the cluster map records the
+	// recovery.
 	Recovery *recovery `json:"recovery,omitempty"`
-	// If the node bootstrapped a cluster alone although it belongs to another one, WrongClusterReason has the explanation for
-	// operators, and the data directory is not used any more.
+	// WrongClusterReason is set if the node bootstrapped a cluster alone although it belongs to another one. It holds the
+	// explanation for operators, and makes the data directory unusable.
 	WrongClusterReason string `json:"beside,omitempty"`
 }
 
@@ -85,7 +86,7 @@ type directory struct {
 	mu       sync.Mutex               // guards changes of identity
 	identity atomic.Pointer[identity] // must not be modified
 
-	foundedAloneAt time.Time // when the node bootstrapped a cluster alone since this start; zero: it did not
+	foundedAloneAt time.Time // when this process bootstrapped a single-node cluster, if it did
 }
 
 // openDirectory locks the data directory and reads its identity, or creates it. It rejects a directory that is in use, is
@@ -94,6 +95,7 @@ func openDirectory(cfg Config) (*directory, error) {
 	if err := makeDirectory(cfg.FS, cfg.Dir); err != nil {
 		return nil, fmt.Errorf("create data directory: %w", err)
 	}
+
 	d := &directory{fs: cfg.FS, path: cfg.Dir}
 	if err := d.checkForeign(); err != nil {
 		return nil, err
@@ -142,11 +144,12 @@ func lockExclusive(f *os.File) error {
 	return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 }
 
-// explainLockError explains why a directory could not be locked. A file system without locks, such as some network file
-// systems, returns other errors than one on which another process has the lock.
+// explainLockError explains why a directory could not be locked. It distinguishes a lock held by another process from a
+// file system without lock support, such as some network file systems.
 func explainLockError(path string, err error) error {
 	if errors.Is(err, syscall.EWOULDBLOCK) {
-		return fmt.Errorf("%w: another process holds %s: stop that process, or choose another directory with --data-dir (%w)", ErrDirInUse, path, err)
+		return fmt.Errorf("%w: another process holds %s: stop that process, or choose another directory with --data-dir (%w)",
+			ErrDirInUse, path, err)
 	}
 	return fmt.Errorf("lock %s: %w: the file system must support locking: put the data directory on a local disk", path, err)
 }
@@ -160,18 +163,21 @@ func (d *directory) checkForeign() error {
 	if err != nil {
 		return fmt.Errorf("read data directory: %w", err)
 	}
-	stranger := ""
+
+	foreignFile := ""
 	for _, e := range entries {
 		switch e.Name() {
 		case identityFile:
 			return nil
 		case identityTemp, lockFile, "lost+found":
+			// These may exist in a new directory.
 		default:
-			stranger = e.Name()
+			foreignFile = e.Name()
 		}
 	}
-	if stranger != "" {
-		return fmt.Errorf("%w: %s contains %q but no %s; choose an empty directory", ErrForeignDir, d.path, stranger, identityFile)
+	if foreignFile != "" {
+		return fmt.Errorf("%w: %s contains %q but no %s; choose an empty directory",
+			ErrForeignDir, d.path, foreignFile, identityFile)
 	}
 	return nil
 }
@@ -227,22 +233,24 @@ func (d *directory) readIdentity() ([]byte, error) {
 }
 
 func (d *directory) createIdentity(cfg Config) error {
-	var draw [8]byte
-	rand.Read(draw[:]) // never fails
+	var random [8]byte
+	rand.Read(random[:]) // never fails
 	d.identityAtStart = identity{
 		Node:           cfg.Node,
-		Incarnation:    binary.LittleEndian.Uint64(draw[:]) | 1, // never 0
+		Incarnation:    binary.LittleEndian.Uint64(random[:]) | 1, // never 0
 		Plan:           planOf(cfg),
 		OutsideCluster: true,
 	}
-	if alone := d.identityAtStart.Plan.Members; len(alone) == 1 && alone[0] == cfg.Node {
+	if members := d.identityAtStart.Plan.Members; len(members) == 1 && members[0] == cfg.Node {
 		d.identityAtStart.OutsideCluster = false
 		d.identityAtStart.Founders = []meta.Founder{
 			{Node: cfg.Node, Incarnation: d.identityAtStart.Incarnation, FeatureLevel: cfg.featureLevel()},
 		}
 		d.foundedAloneAt = time.Now()
 	}
+
 	d.identity.Store(&d.identityAtStart)
+	// The empty edit persists the identity.
 	return d.changeIdentity(func(*identity) {})
 }
 
@@ -250,8 +258,8 @@ func (d *directory) createIdentity(cfg Config) error {
 // Nodes of its earlier cluster dial it every second.
 const foundedAloneWindow = time.Minute
 
-// justFoundedAlone reports whether the node has just bootstrapped a cluster alone. If another cluster then has it as one of
-// its nodes, it has lost its disk.
+// justFoundedAlone reports whether the node has just bootstrapped a single-node cluster. If another cluster then lists it
+// as a member, the node must have lost its disk.
 func (d *directory) justFoundedAlone() bool {
 	return !d.foundedAloneAt.IsZero() && time.Since(d.foundedAloneAt) < foundedAloneWindow
 }
@@ -265,10 +273,15 @@ func otherClusterError(path, reason string) error {
 // planOf returns the layout of a new cluster.
 func planOf(cfg Config) meta.BootstrapPlan {
 	members := slices.Sorted(maps.Keys(cfg.InitialCluster))
-	return meta.BootstrapPlan{Members: members, Shards: cfg.Shards, Replicas: min(cfg.Replicas, len(members)), Access: cfg.InitialUsers.ID}
+	return meta.BootstrapPlan{
+		Members:  members,
+		Shards:   cfg.Shards,
+		Replicas: min(cfg.Replicas, len(members)),
+		Access:   cfg.InitialUsers.ID,
+	}
 }
 
-// clusterID returns the id of the cluster that the directory belongs to; empty: unknown.
+// clusterID returns the ID of the directory's cluster, or "" if it is not known yet.
 func (d *directory) clusterID() string { return d.identity.Load().ClusterID }
 
 // recordClusterID records the cluster that the directory belongs to.
@@ -301,7 +314,10 @@ func (d *directory) recordPermissionsRevision(revision uint64) error {
 func (id *identity) isRemoved() bool { return id.OutsideCluster && id.ClusterID != "" }
 
 // needsMap reports whether the node needs the cluster map to determine its replicas. Otherwise its plan is enough.
-func (id *identity) needsMap() bool { return id.FirstReplica > 0 || (id.Late && id.ClusterID != "") }
+func (id *identity) needsMap() bool {
+	isLateFounder := id.Late && id.ClusterID != ""
+	return id.FirstReplica > 0 || isLateFounder
+}
 
 // format returns the lowest format that can represent the identity. Binaries from the first release reject the second
 // format. Otherwise they would bootstrap a cluster where the node has joined one, or start without a replica that is lost.
@@ -318,6 +334,7 @@ func (d *directory) saveIdentity(id identity) error {
 	if err != nil {
 		return fmt.Errorf("encode identity: %w", err)
 	}
+
 	temp := filepath.Join(d.path, identityTemp)
 	if err := d.write(temp, append(data, '\n')); err != nil {
 		return fmt.Errorf("write identity: %w", err)
@@ -358,6 +375,7 @@ func MigrateLog(dir string, to raftlog.Kind) (copied int, err error) {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, d.close()) }()
+
 	shards, err := raftlog.Migrate(raftlog.Config{Dir: dir, SegmentBytes: DefaultRetention.LogBytes / segmentsPerLog}, to)
 	if err != nil {
 		return 0, fmt.Errorf("migrate logs: %w", err)

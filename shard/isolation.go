@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// isolatedAfter is how long a node must miss most of its cluster before it reports that. After a start of the
-	// cluster, the others may come up a little later.
+	// isolatedAfter is how long most of the cluster must be unreachable before a node reports it. This allows for peers that
+	// start a little later.
 	isolatedAfter     = 5 * time.Second
 	isolationInterval = time.Second
 )
@@ -26,7 +26,7 @@ type isolationMonitor struct {
 	alive              func(node string) bool
 	certificateProblem func(node string) error // see Transport.CertificateProblem
 	logger             *slog.Logger
-	problem            atomic.Pointer[string] // nil: the node reaches most of the others
+	problem            atomic.Pointer[string] // nil unless the node is isolated
 }
 
 // watch checks the other nodes until ctx is done.
@@ -43,8 +43,9 @@ func (im *isolationMonitor) watch(ctx context.Context) {
 		}
 
 		unreachable, total := im.unreachable()
+		reachesMajority := 2*len(unreachable) < total
 		// Nodes without a common shard exchange no messages, so a new node may hear only from the meta shard's leader.
-		if 2*len(unreachable) < total || !im.inCluster() || im.knowsMetaLeader() {
+		if reachesMajority || !im.inCluster() || im.knowsMetaLeader() {
 			lastConnected = time.Now()
 			im.problem.Store(nil)
 			continue
@@ -54,13 +55,14 @@ func (im *isolationMonitor) watch(ctx context.Context) {
 		}
 
 		problem := im.explain(unreachable)
-		if im.problem.Swap(&problem) == nil {
+		previous := im.problem.Swap(&problem)
+		if previous == nil {
 			im.logger.Warn("most of the cluster is unreachable: " + problem)
 		}
 	}
 }
 
-// explain describes which nodes are unreachable at which addresses, and what helps.
+// explain lists the unreachable nodes with their addresses, and suggests a fix.
 func (im *isolationMonitor) explain(unreachable []string) string {
 	endpoints := make([]string, len(unreachable))
 	for i, node := range unreachable {

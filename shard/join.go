@@ -17,7 +17,9 @@ import (
 )
 
 // joinCluster sends a join request to each node of a cluster in turn. It returns the reason if they reject it.
-func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeResponse) (reason string, err error) {
+func (j *joiner) joinCluster(
+	ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeResponse,
+) (reason string, err error) {
 	reason = "none of the reachable nodes belongs to a cluster"
 	for _, peer := range nodes {
 		if peer.clusterID != cluster || peer.outsideCluster {
@@ -40,10 +42,12 @@ func (j *joiner) joinCluster(ctx context.Context, search *bootstrapSearch, clust
 			reason = fmt.Sprintf("node %s uses a cluster map from before the last recovery", peer.Node)
 		case reply.Removed:
 			search.removedBy = &peer
-			return j.rejoinAdvice(from.Generation, meta.NodeByID(reply.Map, j.self.Id) != nil), nil
+			replaced := meta.NodeByID(reply.Map, j.self.Id) != nil
+			return j.rejoinAdvice(from.Generation, replaced), nil
 		case reply.Map != nil:
 			if reply.Plaintext {
-				j.permissions.hasClusterPermissions.Store(true) // allows plaintext, over which the permissions may have to arrive
+				// This allows plaintext connections, over which the permissions may have to arrive.
+				j.permissions.hasClusterPermissions.Store(true)
 			}
 			return "", j.enterCluster(reply.Map, reply.PermissionsRevision)
 		default:
@@ -79,10 +83,12 @@ func (j *joiner) checkKnownTo(ctx context.Context, node string) string {
 // rejectionReason returns why a node has rejected a request, or "" if the request has reached its handler. A node accepts
 // requests only from nodes that it knows.
 func rejectionReason(node string, err error) string {
-	if remote := new(transport.RemoteError); err == nil || errors.As(err, &remote) {
+	var remote *transport.RemoteError
+	if err == nil || errors.As(err, &remote) {
 		return ""
 	}
-	if down := new(transport.PeerDownError); errors.As(err, &down) {
+	var down *transport.PeerDownError
+	if errors.As(err, &down) {
 		err = down.Err
 	}
 	return fmt.Sprintf("node %s rejected the join request: %v", node, err)
@@ -150,7 +156,11 @@ func (j *joiner) serveJoin(ctx context.Context, from string, body []byte) ([]byt
 		},
 	}
 	for _, f := range id.Founders {
-		reply.Founders = append(reply.Founders, &peerpb.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})
+		reply.Founders = append(reply.Founders, &peerpb.Founder{
+			Node:         f.Node,
+			Incarnation:  f.Incarnation,
+			FeatureLevel: f.FeatureLevel,
+		})
 	}
 
 	m, _ := j.clusterMap.Get()
@@ -173,7 +183,8 @@ func (j *joiner) forwardToMetaLeader(ctx context.Context, node *kvdpb.Node, repl
 		return
 	}
 
-	if m.FeatureLevel == 0 { // the leader may be of the first release, and this node's map is enough to decide
+	// At level 0 the leader may run the first release, and this node's map is enough to decide.
+	if m.FeatureLevel == 0 {
 		if err := meta.AddNode(proto.CloneOf(m.ClusterMap), node, nil); err != nil {
 			reply.Rejection = err.Error()
 			return
@@ -192,12 +203,13 @@ func (j *joiner) forwardToMetaLeader(ctx context.Context, node *kvdpb.Node, repl
 	reply.PermissionsRevision = resp.Access.GetRevision()
 }
 
-// wakeForNewPeer ends the pause before the next round if node has just started.
+// wakeForNewPeer cuts the search backoff short if node has just started.
 func (j *joiner) wakeForNewPeer(node *kvdpb.Node) {
 	if !slices.Contains(j.otherNodes(), node.Id) {
 		return
 	}
-	if last, ok := j.requesters.Swap(node.Id, node.Incarnation); !ok || last != node.Incarnation {
+	last, seen := j.requesters.Swap(node.Id, node.Incarnation)
+	if !seen || last != node.Incarnation {
 		notify.Wake(j.peerStarted)
 	}
 }

@@ -34,7 +34,7 @@ const (
 // queryBackoff is the delay between two rounds of the search.
 var queryBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: time.Second}
 
-// joiner finds a cluster for this node while it is in none; see decideBootstrap.
+// joiner searches for a cluster while this node does not belong to one; see decideBootstrap.
 type joiner struct {
 	self            *kvdpb.Node
 	featureLevel    uint32 // see Config.featureLevel
@@ -49,12 +49,12 @@ type joiner struct {
 	logger          *slog.Logger
 
 	requesters  sync.Map      // incarnation of each node that has queried this one
-	peerStarted chan struct{} // capacity 1: another node has started
-	recheckMap  chan struct{} // capacity 1: the cluster map of this node may be outdated
+	peerStarted chan struct{} // capacity 1; signaled when another node has started
+	recheckMap  chan struct{} // capacity 1; signaled when the local cluster map may be stale
 	// otherClusterReason has capacity 1. It receives the reason if this node has bootstrapped a cluster alone although it belongs to
 	// another one.
 	otherClusterReason chan string
-	waitReason         atomic.Pointer[string] // why the node is in no cluster; nil: it is in one
+	waitReason         atomic.Pointer[string] // why the node has not joined a cluster; nil once it has
 }
 
 func newJoiner(n *Node) *joiner {
@@ -81,7 +81,8 @@ func newJoiner(n *Node) *joiner {
 func (j *joiner) needsCluster() bool {
 	id := j.dir.identity.Load()
 	m, _ := j.clusterMap.Get()
-	return id.OutsideCluster || (m.Epoch == 0 && id.needsMap())
+	lacksMap := m.Epoch == 0 && id.needsMap()
+	return id.OutsideCluster || lacksMap
 }
 
 // run searches for a cluster whenever the node is in none, until ctx is done. It also fetches a newer cluster map when
@@ -136,7 +137,12 @@ func (j *joiner) knowsMetaLeader() bool {
 // nodes that have joined since, or not notice that it was removed itself.
 func (j *joiner) refreshMap(ctx context.Context) error {
 	known, _ := j.clusterMap.Get()
-	req := &peerpb.JoinRequest{Node: j.self, ClusterId: j.dir.clusterID(), Generation: known.Generation, Epoch: known.Epoch}
+	req := &peerpb.JoinRequest{
+		Node:       j.self,
+		ClusterId:  j.dir.clusterID(),
+		Generation: known.Generation,
+		Epoch:      known.Epoch,
+	}
 	nodes := j.otherNodes()
 	errs := make([]error, len(nodes))
 
@@ -154,9 +160,9 @@ func (j *joiner) refreshMap(ctx context.Context) error {
 
 // findCluster repeats runSearchRound until the node is in a cluster or ctx is done.
 func (j *joiner) findCluster(ctx context.Context) {
-	began := time.Now()
+	start := time.Now()
 	logged := ""
-	backoff := queryBackoff.Min
+	delay := queryBackoff.Min
 	var search bootstrapSearch
 
 	for j.needsCluster() {
@@ -172,19 +178,19 @@ func (j *joiner) findCluster(ctx context.Context) {
 		}
 
 		j.waitReason.Store(&reason)
-		if reason != logged && time.Since(began) >= queryLogAfter {
+		if reason != logged && time.Since(start) >= queryLogAfter {
 			j.logger.Warn("the node has not joined a cluster: " + reason)
 			logged = reason
 		}
 
 		if search.removedBy != nil {
-			backoff = readmissionInterval
+			delay = readmissionInterval
 		}
 		select {
 		case <-j.peerStarted:
-			backoff = queryBackoff.Min
-		case <-time.After(backoff):
-			backoff = queryBackoff.Next(backoff)
+			delay = queryBackoff.Min
+		case <-time.After(delay):
+			delay = queryBackoff.Next(delay)
 		case <-ctx.Done():
 		}
 	}
@@ -273,7 +279,10 @@ func (j *joiner) otherNodes() []string {
 
 func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 	reply, from, err := j.sendJoinRequest(ctx, node, &peerpb.JoinRequest{Node: j.self})
-	resp := nodeResponse{Founder: meta.Founder{Node: node, Incarnation: from.Incarnation}, clusterID: from.ClusterID}
+	resp := nodeResponse{
+		Founder:   meta.Founder{Node: node, Incarnation: from.Incarnation},
+		clusterID: from.ClusterID,
+	}
 	if err == nil {
 		resp.FeatureLevel = reply.FeatureLevel
 		resp.outsideCluster = reply.OutsideCluster
@@ -286,12 +295,17 @@ func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 			Access:   reply.BootstrapPlan.GetAccess(),
 		}
 		for _, f := range reply.Founders {
-			resp.founders = append(resp.founders, meta.Founder{Node: f.Node, Incarnation: f.Incarnation, FeatureLevel: f.FeatureLevel})
+			resp.founders = append(resp.founders, meta.Founder{
+				Node:         f.Node,
+				Incarnation:  f.Incarnation,
+				FeatureLevel: f.FeatureLevel,
+			})
 		}
 		return resp
 	}
 
-	if rejection := new(transport.RejectedError); errors.As(err, &rejection) {
+	var rejection *transport.RejectedError
+	if errors.As(err, &rejection) {
 		switch rejection.Reason {
 		case peerpb.Refusal_REFUSAL_LANE:
 			resp.isFirstRelease = true // it does not know this request
@@ -302,17 +316,25 @@ func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 		}
 	}
 
+	// Shorten dial errors for operators. Addr is nil if the host name did not resolve.
 	var dial *net.OpError
-	if errors.As(err, &dial) && dial.Op == "dial" && dial.Addr != nil { // nil: the host name did not resolve
-		err = fmt.Errorf("%v: %w", dial.Addr, dial.Err) // without the address and operation, which err would repeat
+	isDialError := errors.As(err, &dial) && dial.Op == "dial"
+	if isDialError && dial.Addr != nil {
+		err = fmt.Errorf("%v: %w", dial.Addr, dial.Err)
 	}
-	return nodeResponse{Founder: meta.Founder{Node: node}, unreachableReason: fmt.Sprintf("%s (%v)", node, err)}
+	return nodeResponse{
+		Founder:           meta.Founder{Node: node},
+		unreachableReason: fmt.Sprintf("%s (%v)", node, err),
+	}
 }
 
 // sendJoinRequest sends a JoinRequest to one node.
-func (j *joiner) sendJoinRequest(ctx context.Context, node string, req *peerpb.JoinRequest) (*peerpb.JoinReply, transport.Peer, error) {
+func (j *joiner) sendJoinRequest(
+	ctx context.Context, node string, req *peerpb.JoinRequest,
+) (*peerpb.JoinReply, transport.Peer, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, transport.Peer{}, fmt.Errorf("encode request: %w", err)
@@ -321,6 +343,7 @@ func (j *joiner) sendJoinRequest(ctx context.Context, node string, req *peerpb.J
 	if err != nil {
 		return nil, from, err
 	}
+
 	reply := new(peerpb.JoinReply)
 	if err := proto.Unmarshal(data, reply); err != nil {
 		return nil, from, fmt.Errorf("decode response from node %s: %w", node, err)

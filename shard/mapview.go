@@ -15,7 +15,7 @@ const MetaShard = meta.ShardID
 // Map is a version of the cluster map. It is immutable.
 type Map = meta.Map
 
-// mapView has the newest cluster map that this node has received, and checks new ones.
+// mapView holds the newest cluster map that this node has received, and validates updates.
 type mapView struct {
 	*meta.LatestMap
 	dir         *directory
@@ -27,10 +27,15 @@ type mapView struct {
 
 // newMapView starts with the map that the node planned at its first start. Its epoch is 0, which no replicated map has.
 func newMapView(dir *directory, book *addressBook, initial *Map, logger *slog.Logger) *mapView {
-	return &mapView{dir: dir, addressBook: book, logger: logger, LatestMap: meta.NewLatestMap(initial)}
+	return &mapView{
+		dir:         dir,
+		addressBook: book,
+		logger:      logger,
+		LatestMap:   meta.NewLatestMap(initial),
+	}
 }
 
-// publish is update, but ignores maps of an earlier generation than one that the node has used.
+// publish is like update, but ignores maps from a generation older than the node's.
 func (v *mapView) publish(m *kvdpb.ClusterMap) error {
 	if m.Generation < v.dir.identity.Load().Generation {
 		return nil
@@ -38,7 +43,7 @@ func (v *mapView) publish(m *kvdpb.ClusterMap) error {
 	return v.update(m)
 }
 
-// update replaces this node's map by m, if m is newer and of the node's cluster. If m does not have the node any more,
+// update installs m if it is newer than the current map and belongs to the node's cluster. If m no longer lists the node,
 // the node gives up its replicas.
 func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	v.updating.Lock()
@@ -49,7 +54,8 @@ func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	}
 	id := v.dir.identity.Load()
 	if id.ClusterID != "" && id.ClusterID != m.ClusterId {
-		return fmt.Errorf("%w: %s belongs to cluster %s, but the map is for cluster %s", ErrForeignDir, v.dir.path, id.ClusterID, m.ClusterId)
+		return fmt.Errorf("%w: %s belongs to cluster %s, but the map is for cluster %s",
+			ErrForeignDir, v.dir.path, id.ClusterID, m.ClusterId)
 	}
 	if current, _ := v.Get(); !meta.IsNewer(m, current) || m.LastReplica < id.FirstReplica {
 		return nil // a replica that replays its log from the beginning passes through all maps
@@ -75,8 +81,8 @@ func (v *mapView) update(m *kvdpb.ClusterMap) error {
 	return nil
 }
 
-// recordMembership updates the node's identity if the map no longer has this node, or is of a new generation. Below feature
-// level 1 no node can leave.
+// recordMembership updates the node's identity if the map no longer lists this node, or starts a new generation. Below
+// feature level 1 no node can leave.
 func (v *mapView) recordMembership(m *kvdpb.ClusterMap) error {
 	id := v.dir.identity.Load()
 	err := meta.CheckIncarnation(m, id.Node, id.Incarnation)
@@ -96,6 +102,7 @@ func (v *mapView) setPlan(plan meta.BootstrapPlan) {
 	v.updating.Lock()
 	defer v.updating.Unlock()
 	if m, _ := v.Get(); m.Epoch == 0 {
-		v.Set(meta.NewMap(plan.ClusterMap(v.addressBook.initialAddrs)))
+		planned := plan.ClusterMap(v.addressBook.initialAddrs)
+		v.Set(meta.NewMap(planned))
 	}
 }

@@ -24,11 +24,14 @@ type metaFollower struct {
 // loadStored publishes the map and the permissions in the meta shard's store, if there is one. It is called before the
 // shard's replica runs, so that the permissions apply to the first connections already.
 func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err error) {
-	if file, err := cfg.FS.OpenFile(cfg.Path, os.O_RDONLY, 0); errors.Is(err, fs.ErrNotExist) {
+	file, err := cfg.FS.OpenFile(cfg.Path, os.O_RDONLY, 0)
+	if errors.Is(err, fs.ErrNotExist) {
 		return nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return err
-	} else if err := file.Close(); err != nil {
+	}
+	if err := file.Close(); err != nil {
 		return err
 	}
 
@@ -49,7 +52,8 @@ func (f *metaFollower) loadStored(ctx context.Context, cfg store.Config) (err er
 		return err
 	}
 	f.markClusterPermissions(m)
-	return f.clusterMap.update(m) // even one of an earlier generation, because it has the addresses of the others
+	// Accept even a map from an earlier generation, because it contains the peers' addresses.
+	return f.clusterMap.update(m)
 }
 
 // follow publishes each version of the map and of the permissions that the local replica applies, until ctx is done.
@@ -76,9 +80,8 @@ func (f *metaFollower) follow(ctx context.Context) {
 	}
 }
 
-// followReplica is follow for one replica. It returns when the replica is closed or has failed; the replica reports its
-// failure itself. New versions are checkpointed before they are published. So the node has them again right after a
-// restart, and never uses older permissions.
+// followReplica follows one replica until it is closed or fails; the replica reports its own failure. New versions are
+// checkpointed before they are published, so that the node never falls back to older permissions after a restart.
 func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 	var mapRevision, accessRevision uint64 // last published revisions
 	for {
@@ -88,7 +91,7 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 			return err
 		}
 
-		state, _, err := r.Store().Get(ctx, []byte(access.StateKey), 0)
+		state, _, err := r.Store().Get(ctx, []byte(access.StateKey), 0 /* rev */)
 		if err != nil {
 			return err
 		}
@@ -132,10 +135,13 @@ func (f *metaFollower) followReplica(ctx context.Context, r *Replica) error {
 // markClusterPermissions records that the node has the cluster's permissions, unless the map that came with them is from before
 // the node joined.
 func (f *metaFollower) markClusterPermissions(m *kvdpb.ClusterMap) {
-	if m.LastReplica >= f.clusterMap.dir.identity.Load().FirstReplica {
-		f.permissions.hasClusterPermissions.Store(true)
-		if f.permissions.rules.CompareAndSwap(access.Pending, noRules) { // the cluster was bootstrapped without users
-			f.permissions.changed.Notify()
-		}
+	if m.LastReplica < f.clusterMap.dir.identity.Load().FirstReplica {
+		return
+	}
+	f.permissions.hasClusterPermissions.Store(true)
+
+	// If the rules are still pending, the cluster was bootstrapped without users.
+	if f.permissions.rules.CompareAndSwap(access.Pending, noRules) {
+		f.permissions.changed.Notify()
 	}
 }

@@ -86,7 +86,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	}
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, n.closeParts(context.Background(), false))
+			err = errors.Join(err, n.closeParts(context.Background(), false /* checkpoint */))
 		}
 	}()
 
@@ -96,24 +96,28 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	}
 
 	n.addressBook = newAddressBook(cfg.InitialCluster)
-	n.clusterMap = newMapView(n.dir, n.addressBook, meta.NewMap(n.dir.identityAtStart.Plan.ClusterMap(cfg.InitialCluster)), n.logger)
-	if err := (&starter{Node: n}).start(ctx); err != nil {
+	planned := n.dir.identityAtStart.Plan.ClusterMap(cfg.InitialCluster)
+	n.clusterMap = newMapView(n.dir, n.addressBook, meta.NewMap(planned), n.logger)
+
+	s := &starter{Node: n}
+	if err := s.start(ctx); err != nil {
 		return nil, err
 	}
 	return n, nil
 }
 
 // openReplica opens this node's replica of a shard.
-func (n *Node) openReplica(w replica.Assignment) error {
-	n.clock.ObserveIssued(w.Recovery.Revision)
+func (n *Node) openReplica(assignment replica.Assignment) error {
+	n.clock.ObserveIssued(assignment.Recovery.Revision)
 	cfg := n.replicaConfig
-	cfg.Assignment = w
+	cfg.Assignment = assignment
 	r, err := replica.Open(cfg)
 	if err != nil {
 		return err
 	}
+
 	if !n.replicas.add(r) {
-		return errors.Join(ErrStopping, r.Close(context.Background(), false))
+		return errors.Join(ErrStopping, r.Close(context.Background(), false /* checkpoint */))
 	}
 	// Check after add: when the node fails, watchFailure only fails the replicas that are in the set already.
 	if err := n.Err(); err != nil {
@@ -178,17 +182,18 @@ func (n *Node) dropUnwantedPeers(ctx context.Context) {
 	}
 }
 
-// Close hands leadership over, stops the replicas, and writes checkpoints so that the next start is quick. ctx limits
-// the hand-over and the checkpoints. Without a checkpoint, the next start replays the logs.
+// Close transfers leadership, stops the replicas, and writes checkpoints so that the next start is quick. ctx bounds the
+// transfers and the checkpoints. Without a checkpoint, the next start replays the logs.
 func (n *Node) Close(ctx context.Context) error {
 	n.closed.Do(func() {
 		n.stop()
 		n.background.Wait()
+
 		healthy := n.Err() == nil
 		if healthy {
-			hurried, cancel := context.WithTimeout(ctx, handOverTimeout)
+			transferCtx, cancel := context.WithTimeout(ctx, handOverTimeout)
 			defer cancel()
-			if err := n.HandOverBeforeClose(hurried); err != nil {
+			if err := n.HandOverBeforeClose(transferCtx); err != nil {
 				n.logger.Info("failed to transfer leadership", "error", err)
 			}
 		}
@@ -206,7 +211,8 @@ func (n *Node) HandOverLeadership(ctx context.Context) error {
 
 // handOver transfers the leadership of a shard to another replica, preferably on a node that does not decline it.
 func (n *Node) handOver(ctx context.Context, r *Replica) error {
-	r.CheckpointTimers(ctx) // also on a sole replica, which continues from the checkpoint after its restart
+	// Even a sole replica needs this, because it resumes from the checkpoint after a restart.
+	r.CheckpointTimers(ctx)
 	return r.Group().TransferToSuccessor(ctx, func(node string) bool {
 		_, last, err := n.queryLogEnd(ctx, node, r.ID()) // fails if that node declines leadership
 		return err == nil && r.IsCaughtUp(last)
@@ -288,7 +294,10 @@ func (n *Node) IsMember() bool {
 	// Read the map first: a joining node records the revision of the permissions before it publishes the map.
 	hasMap := n.Map().Epoch > 0
 	id := n.dir.identity.Load()
-	return hasMap && !id.OutsideCluster && n.permissions.Revision() >= id.PermissionsRevision && n.permissions.current() != access.Pending
+	if !hasMap || id.OutsideCluster {
+		return false
+	}
+	return n.permissions.Revision() >= id.PermissionsRevision && n.permissions.current() != access.Pending
 }
 
 // AwaitBootstrap waits until ctx is done or the cluster that this node is bootstrapping has its first map. It does not wait for
@@ -331,7 +340,7 @@ func (n *Node) Replica(shard uint32) (*Replica, bool) { return n.replicas.get(sh
 // Replicas returns this node's replicas by shard id. The slice must not be modified.
 func (n *Node) Replicas() []*Replica { return n.replicas.all() }
 
-// AppliedIndexSum returns a counter that rises with each entry that a replica here applies.
+// AppliedIndexSum returns a counter that increases with each entry that a local replica applies.
 func (n *Node) AppliedIndexSum() (sum uint64) {
 	for _, r := range n.replicas.all() {
 		sum += r.Store().AppliedIndex()

@@ -16,14 +16,16 @@ import (
 
 // ClusterState returns the state of all nodes, and the work in progress.
 func (n *Node) ClusterState(ctx context.Context) (*kvdpb.ClusterState, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_State{State: true}})
+	op := &peerpb.MetaRequest_State{State: true}
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: op})
 	return reply.GetState(), err
 }
 
-// NewestMap returns a cluster map that includes all changes from before the call. Map may lack the last ones. So may
-// this one while a node of an earlier release leads the meta shard, because its reply has no epoch.
+// NewestMap returns a cluster map that includes all changes made before the call, whereas Map may be stale. The guarantee
+// does not hold while an earlier release leads the meta shard, because its reply carries no epoch.
 func (n *Node) NewestMap(ctx context.Context) (*Map, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Members{Members: MetaShard}})
+	op := &peerpb.MetaRequest_Members{Members: MetaShard}
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: op})
 	if err != nil {
 		return nil, err
 	}
@@ -33,7 +35,9 @@ func (n *Node) NewestMap(ctx context.Context) (*Map, error) {
 // SetDesiredState sets the desired state of nodes: drained, removed, or (unspecified) staying in the cluster. It
 // returns the work that the cluster will do. It fails with ErrRejected if the cluster could not do it; then nothing is
 // started. A dry run changes nothing.
-func (n *Node) SetDesiredState(ctx context.Context, nodes []string, state kvdpb.Wish_State, dryRun bool) ([]*kvdpb.OpenWork, error) {
+func (n *Node) SetDesiredState(
+	ctx context.Context, nodes []string, state kvdpb.Wish_State, dryRun bool,
+) ([]*kvdpb.OpenWork, error) {
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{
 		NodeChange: &peerpb.NodeChange{Nodes: nodes, State: state, DryRun: dryRun},
 	}})
@@ -77,30 +81,35 @@ func (n *Node) SetPolicy(ctx context.Context, edit func(p *kvdpb.Policy), dryRun
 	}
 }
 
-// SetShards adds and removes shards, or spreads slots again. It returns the new shards and the work that the cluster
-// will do. It fails with ErrRejected if the cluster could not do it; then nothing is started. A dry run changes nothing.
+// SetShards adds and removes shards, or rebalances slots. It returns the new shards and the planned work. If the change is
+// not feasible, it fails with ErrRejected and starts nothing. A dry run changes nothing.
 func (n *Node) SetShards(ctx context.Context, change *peerpb.ShardChange) (added []uint32, work []*kvdpb.OpenWork, err error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: change}})
+	op := &peerpb.MetaRequest_Shards{Shards: change}
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: op})
 	return reply.GetShards(), reply.GetState().GetOpen(), err
 }
 
-// CreateKeyspace creates a keyspace of the etcd API on a shard; 0: on any. If the keyspace exists on that shard already,
+// CreateKeyspace creates an etcd keyspace on a shard, or on any shard if shard is 0. If the keyspace already exists there,
 // it is returned. It fails with ErrRejected if it exists on another shard, or cannot be created.
 func (n *Node) CreateKeyspace(ctx context.Context, name string, shard uint32) (*kvdpb.Space, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name, Shard: shard}}})
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{
+		Space: &peerpb.CreateKeyspace{Name: name, Shard: shard},
+	}})
 	if err != nil {
 		return nil, err
 	}
 	return reply.Space, n.awaitKeyspace(ctx, reply.Space)
 }
 
-// awaitKeyspace returns once this node has a cluster map with a keyspace.
-func (n *Node) awaitKeyspace(ctx context.Context, made *kvdpb.Space) error {
+// awaitKeyspace waits until this node's cluster map contains a keyspace.
+func (n *Node) awaitKeyspace(ctx context.Context, keyspace *kvdpb.Space) error {
 	_, err := n.clusterMap.Await(ctx, func(m *Map) bool {
-		return slices.ContainsFunc(kvdpb.AllSpaces(m.ClusterMap), func(s *kvdpb.Space) bool { return s.Tag == made.GetTag() })
+		return slices.ContainsFunc(kvdpb.AllSpaces(m.ClusterMap), func(s *kvdpb.Space) bool {
+			return s.Tag == keyspace.GetTag()
+		})
 	})
 	if err != nil {
-		return fmt.Errorf("wait for the cluster map with keyspace %s: %w", made.GetName(), err)
+		return fmt.Errorf("wait for the cluster map with keyspace %s: %w", keyspace.GetName(), err)
 	}
 	return nil
 }
@@ -111,14 +120,24 @@ func (n *Node) awaitKeyspace(ctx context.Context, made *kvdpb.Space) error {
 func (n *Node) isKeyspaceEmpty(ctx context.Context, tag string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, shardCallTimeout)
 	defer cancel()
-	keys := &kvdpb.RangeOp{Start: []byte(tag + kvdpb.SpaceKeyPrefix), End: []byte(tag + kvdpb.SpaceKeyEnd), Limit: 1, KeysOnly: true}
+
+	keys := &kvdpb.RangeOp{
+		Start:    []byte(tag + kvdpb.SpaceKeyPrefix),
+		End:      []byte(tag + kvdpb.SpaceKeyEnd),
+		Limit:    1,
+		KeysOnly: true,
+	}
 	reply, err := n.QueryLeader(ctx, n.Map().ShardOfKey([]byte(tag)), &peerpb.TxnResultsRequest{
 		Ops: []*kvdpb.TxnOp{{Op: &kvdpb.TxnOp_Range{Range: keys}}},
 	})
 	if err != nil {
 		return false, err
 	}
-	return len(reply.Results) == 1 && reply.Results[0].Error == nil && len(reply.Results[0].Kvs) == 0, nil
+	if len(reply.Results) != 1 {
+		return false, nil
+	}
+	result := reply.Results[0]
+	return result.Error == nil && len(result.Kvs) == 0, nil
 }
 
 // NoteArchive updates or removes the cluster's note about an archive, and returns all notes. Without a note it changes
@@ -135,9 +154,10 @@ func (n *Node) NoteArchive(ctx context.Context, note *kvdpb.ArchiveNote, forget 
 // the new permissions.
 func (n *Node) ChangeAccess(ctx context.Context, user string, c *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
 	// This node's map is enough to reject the change. A leader of the first release could not handle the request.
-	if old := meta.NodesIgnoringPermissions(n.Map().ClusterMap); len(old) > 0 {
-		return nil, meta.Reject("permissions require a newer release: upgrade " + strings.Join(old, ", ") + ", then run `kvctl upgrade finish`")
+	if outdated := meta.NodesIgnoringPermissions(n.Map().ClusterMap); len(outdated) > 0 {
+		return nil, meta.Reject("permissions require a newer release: upgrade " + strings.Join(outdated, ", ") + ", then run `kvctl upgrade finish`")
 	}
+
 	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{
 		Access: &peerpb.AccessRequest{Change: c, User: user},
 	}})

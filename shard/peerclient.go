@@ -86,14 +86,16 @@ func newPeerClient(n *Node) *peerClient {
 // callLeader finds the leader of a shard and sends it a request. It retries until the leader responds or ctx is done. It
 // fails with slot.ErrWrongShard if the shard does not own the slots of the request.
 func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
-	req.Shard, req.Revision = shard, c.clock.HighestApplied()
+	req.Shard = shard
+	req.Revision = c.clock.HighestApplied()
 	req.User = []byte(replica.CallOf(ctx).User)
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, fmt.Errorf("encode request: %w", err)
 	}
 
-	method, timeout := methodShard, shardCallTimeout
+	method := methodShard
+	timeout := shardCallTimeout
 	switch req.Op.(type) {
 	case *peerpb.ShardRequest_TxnResults:
 		method = methodShardResults
@@ -107,10 +109,11 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 	case *peerpb.ShardRequest_Meta:
 		method = methodShardMeta
 	case *peerpb.ShardRequest_Copy:
-		method, timeout = methodShardCopy, replica.CopyTimeout
+		method = methodShardCopy
+		timeout = replica.CopyTimeout
 	}
 
-	pause := shardCallBackoff.Min
+	delay := shardCallBackoff.Min
 	for tries := 0; ; tries++ {
 		if m, _ := c.clusterMap.Get(); m.IsRemoved(shard) {
 			return responseOfRemovedShard(shard, req)
@@ -127,7 +130,9 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 			return reply, nil
 		case err == nil:
 			c.rememberLeader(shard, reply.Leader)
-			if tries == 0 && reply.Leader != "" && reply.Leader != node {
+			// Follow the first redirect without backoff.
+			redirected := reply.Leader != "" && reply.Leader != node
+			if tries == 0 && redirected {
 				continue
 			}
 			err = &NotLeaderError{Shard: shard, Leader: reply.Leader}
@@ -135,26 +140,32 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 			c.rememberLeader(shard, "")
 		}
 
-		if notify.Pause(ctx, pause) != nil {
+		if notify.Pause(ctx, delay) != nil {
 			cause := context.Cause(ctx)
-			if errors.Is(cause, ErrLocked) && (errors.As(err, new(*NotLeaderError)) || c.checkLeads(shard, node) != nil) {
-				cause = ErrNoQuorum // the request has not waited for other transactions, but for a leader
+			if errors.Is(cause, ErrLocked) {
+				_, notLeader := errors.AsType[*NotLeaderError](err)
+				if notLeader || c.checkLeads(shard, node) != nil {
+					cause = ErrNoQuorum // the request was waiting for a leader, not for other transactions
+				}
 			}
-			// Only the text of err: callers must not take a NotLeaderError of that shard for one of their own.
+			// Do not wrap err: callers must not mistake that shard's NotLeaderError for their own.
 			return nil, fmt.Errorf("request to the leader of shard %d: %w: %v", shard, cause, err) //nolint:errorlint // see above
 		}
-		pause = shardCallBackoff.Next(pause)
+		delay = shardCallBackoff.Next(delay)
 	}
 }
 
 // callNode sends an encoded request to one node, and gives up once the node is unreachable or does not lead the shard.
-func (c *peerClient) callNode(ctx context.Context, shard uint32, node string, method uint8, timeout time.Duration, body []byte) (*peerpb.ShardReply, error) {
+func (c *peerClient) callNode(
+	ctx context.Context, shard uint32, node string, method uint8, timeout time.Duration, body []byte,
+) (*peerpb.ShardReply, error) {
 	ctx, stop := cancelWhen(ctx, timeout, func() error { return c.checkLeads(shard, node) })
 	defer stop()
 	data, err := c.sendToNode(ctx, node, method, body)
 	if err != nil {
 		return nil, err
 	}
+
 	reply := new(peerpb.ShardReply)
 	if err := proto.Unmarshal(data, reply); err != nil {
 		return nil, fmt.Errorf("decode response from node %s: %w", node, err)
@@ -178,8 +189,8 @@ func (c *peerClient) checkLeads(shard uint32, node string) error {
 	return nil
 }
 
-// cancelWhen returns a context that ends once check returns an error, which becomes the cause. first is the time until
-// the first check; later checks follow every slowCallCheck.
+// cancelWhen returns a context that is canceled once check returns an error, which becomes the cause. first is the delay
+// until the first check; later checks follow every slowCallCheck.
 func cancelWhen(ctx context.Context, first time.Duration, check func() error) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var timer *time.Timer
@@ -190,7 +201,8 @@ func cancelWhen(ctx context.Context, first time.Duration, check func() error) (_
 			timer.Reset(slowCallCheck)
 		}
 	})
-	timer.Reset(first) // only now, because the function above uses the variable timer
+	// Set the real delay only after timer is assigned, because the callback reads that variable.
+	timer.Reset(first)
 	return ctx, func() {
 		cancel(nil)
 		timer.Stop()
@@ -222,19 +234,22 @@ func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, 
 	}
 }
 
-// likelyLeader returns the node to try: the leader if it is known, otherwise one replica after another.
+// likelyLeader returns the node to try: the leader if it is known, otherwise each replica in turn. The local replica's
+// view may be stale, so it is used only on every other try.
 func (c *peerClient) likelyLeader(shard uint32, tries int) string {
 	if r, ok := c.replicas.get(shard); ok {
 		if leader, _ := r.Leader(); leader != "" && tries%2 == 0 {
 			return leader
 		}
 	}
+
 	c.mu.Lock()
 	leader := c.leaders[shard]
 	c.mu.Unlock()
 	if leader != "" {
 		return leader
 	}
+
 	m, _ := c.clusterMap.Get()
 	members := m.Members(shard) // replicas that are being removed may still lead
 	if len(members) == 0 {
@@ -268,8 +283,8 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 		return proto.Marshal(&peerpb.ShardReply{NotLeader: true})
 	}
 
-	// The request is the cluster's own, even if it comes from this node. With the permissions of the original caller, it would be
-	// rejected at each attempt once they have changed. They are checked with the entry that executes the caller's write.
+	// Treat the request as internal, even if it comes from this node. Under the original caller's permissions, every retry
+	// would be rejected once they have changed. They are checked with the entry that executes the caller's write.
 	ctx = replica.WithCall(ctx, &replica.Call{User: string(req.User), PermissionsRevision: replica.InternalPermissionsRevision})
 
 	// The client waits as long as this node is alive, so tell it when another node may lead.
@@ -283,11 +298,17 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 
 	reply, err := c.serveShard(ctx, from, r, req)
 	var notLeader *NotLeaderError
-	if errors.As(err, &notLeader) || (err != nil && errors.As(context.Cause(ctx), &notLeader)) {
-		reply, err = &peerpb.ShardReply{NotLeader: true, Leader: notLeader.Leader}, nil
+	deposed := errors.As(err, &notLeader)
+	if !deposed && err != nil {
+		deposed = errors.As(context.Cause(ctx), &notLeader)
+	}
+	if deposed {
+		reply = &peerpb.ShardReply{NotLeader: true, Leader: notLeader.Leader}
+		err = nil
 	}
 	if errors.Is(err, slot.ErrWrongShard) {
-		reply, err = &peerpb.ShardReply{WrongShard: true}, nil
+		reply = &peerpb.ShardReply{WrongShard: true}
+		err = nil
 	}
 	if err != nil {
 		return nil, err
@@ -297,7 +318,9 @@ func (c *peerClient) serve(ctx context.Context, from string, body []byte) ([]byt
 	return proto.Marshal(reply)
 }
 
-func (c *peerClient) serveShard(ctx context.Context, from string, r *Replica, req *peerpb.ShardRequest) (*peerpb.ShardReply, error) {
+func (c *peerClient) serveShard(
+	ctx context.Context, from string, r *Replica, req *peerpb.ShardRequest,
+) (*peerpb.ShardReply, error) {
 	if !r.Recovered() { // some of its slots may belong to another shard
 		switch op := req.Op.(type) {
 		case *peerpb.ShardRequest_Round:
@@ -357,7 +380,8 @@ func responseOfRemovedShard(shard uint32, req *peerpb.ShardRequest) (*peerpb.Sha
 	switch op := req.Op.(type) {
 	case *peerpb.ShardRequest_Inquire:
 		verdicts := slices.Repeat([]*peerpb.Verdict{{}}, len(op.Inquire.Ids))
-		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: &peerpb.InquireReply{Verdicts: verdicts, Term: math.MaxUint64, Floor: 1}}}, nil
+		reply := &peerpb.InquireReply{Verdicts: verdicts, Term: math.MaxUint64, Floor: 1}
+		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Inquire{Inquire: reply}}, nil
 	case *peerpb.ShardRequest_Resolve:
 		return &peerpb.ShardReply{Result: &peerpb.ShardReply_Resolve{Resolve: &peerpb.ResolveReply{}}}, nil
 	case *peerpb.ShardRequest_Round:

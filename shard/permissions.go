@@ -18,10 +18,10 @@ const permissionsTimeout = 2 * time.Second
 // noRules are the permissions of a cluster in which they have never been changed.
 var noRules = access.NewRules(access.Records{})
 
-// permissions has the node's permissions, and the newest revision of them that other nodes have. The zero value is ready for
-// use.
+// permissions holds the node's access rules, and tracks the newest revision seen on other nodes. The zero value is ready
+// for use.
 type permissions struct {
-	rules   atomic.Pointer[access.Rules] // the newest that the node has; nil: noRules
+	rules   atomic.Pointer[access.Rules] // newest local rules; nil means noRules
 	heard   atomic.Uint64                // newest revision that another node uses
 	changed notify.Signal                // signals a change of rules or heard
 	// hasClusterPermissions is set once the node has the cluster's permissions. Before that, their absence means nothing.
@@ -74,6 +74,7 @@ func (r *permissions) ObserveRevision(node string, revision uint64) {
 	if revision <= r.Revision() {
 		return
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.source = node
@@ -83,8 +84,8 @@ func (r *permissions) ObserveRevision(node string, revision uint64) {
 	}
 }
 
-// missingRevision returns the revision of permissions that the node still has to get, and a node that has them; 0: it has the
-// newest.
+// missingRevision returns the revision of the permissions that the node still needs, and a node to fetch them from. The
+// revision is 0 if the node is up to date.
 func (r *permissions) missingRevision() (revision uint64, source string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -100,6 +101,7 @@ func (n *Node) Access(ctx context.Context) (*access.Rules, error) {
 	if rules := n.permissions.currentIfNewest(); rules != nil {
 		return rules, nil
 	}
+
 	ctx, cancel := context.WithTimeoutCause(ctx, permissionsTimeout, ErrOldAccess)
 	defer cancel()
 	for {
@@ -132,5 +134,8 @@ func (n *Node) AccessChanged() <-chan struct{} { return n.permissions.changed.Wa
 // does. A node with certificates does while the cluster allows it, as recorded in the meta shard or reported by the
 // node that has let this one in.
 func (n *Node) AllowsPlaintext() bool {
-	return n.cfg.Certificates == nil || (n.permissions.hasClusterPermissions.Load() && n.permissions.current().TLS() == kvdpb.AccessState_TLS_ALLOW)
+	if n.cfg.Certificates == nil {
+		return true
+	}
+	return n.permissions.hasClusterPermissions.Load() && n.permissions.current().TLS() == kvdpb.AccessState_TLS_ALLOW
 }

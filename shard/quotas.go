@@ -24,7 +24,8 @@ type quotas struct {
 
 // quotaSums are the last sums that this node has received.
 type quotaSums struct {
-	uses, full []*kvdpb.QuotaUse
+	uses []*kvdpb.QuotaUse
+	full []*kvdpb.QuotaUse // the subset of uses that are full
 }
 
 func newQuotas(n *Node) *quotas {
@@ -43,9 +44,10 @@ func (q *quotas) update(uses []*kvdpb.QuotaUse) {
 	q.sums.Store(sums)
 }
 
-// run counts until ctx is done: the usage of quotas, and the owned keys of shards whose slots have moved.
+// run periodically counts quota usage, and the owned keys of shards whose slots have moved, until ctx is done.
 func (q *quotas) run(ctx context.Context) {
-	for pause := meta.ReportInterval; ; {
+	pause := meta.ReportInterval
+	for {
 		if notify.Pause(ctx, pause) != nil {
 			return
 		}
@@ -55,17 +57,23 @@ func (q *quotas) run(ctx context.Context) {
 			prefixes = append(prefixes, quota.Prefix)
 		}
 
-		began, counting := time.Now(), false
+		start := time.Now()
+		counting := false
 		for _, r := range q.replicas.all() {
-			if r.ID() != MetaShard {
-				owned, _ := r.CountOwnedKeys(ctx)
-				counting = r.CountUses(ctx, prefixes) || owned.Estimated || counting
+			if r.ID() == MetaShard {
+				continue
+			}
+			owned, _ := r.CountOwnedKeys(ctx)
+			usageIncomplete := r.CountUses(ctx, prefixes)
+			if usageIncomplete || owned.Estimated {
+				counting = true
 			}
 		}
 
 		pause = meta.ReportInterval
-		if counting { // pause for as long as counting took, to leave half of the time to others
-			pause = min(pause, time.Since(began))
+		if counting {
+			// Pause for as long as counting took, to leave half of the time for other work.
+			pause = min(pause, time.Since(start))
 		}
 	}
 }
@@ -85,11 +93,11 @@ func (n *Node) Quotas() []*kvdpb.QuotaUse {
 	return uses
 }
 
-// FullQuota returns a full quota that the function counts accepts, or nil if there is none. A quota that was changed
-// does not count as full until its usage is known again, so that raising it takes effect immediately.
-func (n *Node) FullQuota(counts func(*kvdpb.QuotaUse) bool) *kvdpb.QuotaUse {
+// FullQuota returns a full quota for which match returns true, or nil. A changed quota is not considered full until its
+// usage is known again, so that raising it takes effect immediately.
+func (n *Node) FullQuota(match func(*kvdpb.QuotaUse) bool) *kvdpb.QuotaUse {
 	for _, use := range n.quotas.sums.Load().full {
-		if !counts(use) {
+		if !match(use) {
 			continue
 		}
 		configured := n.permissions.current().Quotas()

@@ -22,7 +22,7 @@ func PlanRecovery(inspections []*kvdpb.Inspection, now time.Time) (*kvdpb.Recove
 // Inspect returns the state of this node's replicas, for a recovery. It needs no leader. plan is the preliminary plan,
 // if one is being made; otherwise nil.
 func (n *Node) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Inspection {
-	in := &kvdpb.Inspection{
+	inspection := &kvdpb.Inspection{
 		Node:         n.cfg.Node,
 		Incarnation:  n.dir.identityAtStart.Incarnation,
 		FeatureLevel: FeatureLevel,
@@ -30,22 +30,22 @@ func (n *Node) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Inspection {
 		Hears:        n.AlivePeers(),
 	}
 	if m := n.Map(); m.Epoch > 0 && !n.dir.identity.Load().OutsideCluster {
-		in.Map = m.ClusterMap
+		inspection.Map = m.ClusterMap
 	}
 
 	replicas := n.replicas.all()
-	in.Replicas = make([]*kvdpb.Remains, len(replicas))
+	inspection.Replicas = make([]*kvdpb.Remains, len(replicas))
 	var wg sync.WaitGroup
 	for i, r := range replicas {
-		wg.Go(func() { in.Replicas[i] = r.Inspect(plan) })
+		wg.Go(func() { inspection.Replicas[i] = r.Inspect(plan) })
 	}
 	wg.Wait()
-	return in
+	return inspection
 }
 
 // recovery is stored in the data directory of the node on which a recovery of the meta shard starts.
 type recovery struct {
-	ReplicaNumber uint64 `json:"replica"`  // number of the replica with which the meta shard goes on
+	ReplicaNumber uint64 `json:"replica"`  // number of the replica that the meta shard continues with
 	Term          uint64 `json:"term"`     // first Raft term after the recovery
 	Revision      uint64 `json:"revision"` // revisions after the recovery are higher
 	Plan          []byte `json:"plan"`     // a kvdpb.RecoveryPlan
@@ -91,12 +91,15 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 
 	var rejection error
 	err = n.dir.changeIdentity(func(id *identity) {
-		// Read the directory before the map: the map has a recovery before the directory forgets it.
-		begun, m := id.Recovery, n.Map()
-		if (begun != nil && begun.Revision == plan.Revision) || m.Generation == plan.Revision {
+		// Read the identity before the map: a recovery is added to the map before it is cleared from the identity.
+		pending := id.Recovery
+		m := n.Map()
+		inProgress := pending != nil && pending.Revision == plan.Revision
+		completed := m.Generation == plan.Revision
+		if inProgress || completed {
 			return
 		}
-		if begun != nil || m.Generation != plan.Generation {
+		if pending != nil || m.Generation != plan.Generation {
 			rejection = meta.Reject("the cluster is already recovering with a different plan: create a new plan if one is still needed")
 			return
 		}
@@ -105,7 +108,12 @@ func (n *Node) beginRecovery(plan *kvdpb.RecoveryPlan) error {
 			return
 		}
 
-		id.Recovery = &recovery{ReplicaNumber: m.LastReplica + meta.RecoveryNumberGap, Term: plan.Epoch, Revision: plan.Revision, Plan: data}
+		id.Recovery = &recovery{
+			ReplicaNumber: m.LastReplica + meta.RecoveryNumberGap,
+			Term:          plan.Epoch,
+			Revision:      plan.Revision,
+			Plan:          data,
+		}
 		n.logger.Warn("the meta shard has lost quorum; recovering from the local replica")
 	})
 	if err != nil {
@@ -126,30 +134,35 @@ func planToStore(plan *kvdpb.RecoveryPlan) *kvdpb.RecoveryPlan {
 		Lost:       plan.Lost,
 	}
 	for _, s := range plan.Shards {
-		out.Shards = append(out.Shards, &kvdpb.LostShard{Shard: s.Shard, Node: s.Node, Empty: s.Empty, Number: s.Number})
+		out.Shards = append(out.Shards, &kvdpb.LostShard{
+			Shard:  s.Shard,
+			Node:   s.Node,
+			Empty:  s.Empty,
+			Number: s.Number,
+		})
 	}
 	return out
 }
 
-// resumePause is the pause between two attempts to add a recovery to the cluster map.
+// resumePause is the backoff between attempts to add a recovery to the cluster map.
 const resumePause = time.Second
 
-// resumeRecovery adds a recovery that started on this node to the cluster map. This node leads the meta shard until ctx
-// ends.
+// resumeRecovery adds a recovery that started on this node to the cluster map. ctx is canceled when this node stops
+// leading the meta shard.
 func (n *Node) resumeRecovery(ctx context.Context) {
 	for ctx.Err() == nil {
-		begun := n.dir.identity.Load().Recovery
-		if begun == nil {
+		pending := n.dir.identity.Load().Recovery
+		if pending == nil {
 			return
 		}
 
 		plan := new(kvdpb.RecoveryPlan)
-		err := proto.Unmarshal(begun.Plan, plan)
+		err := proto.Unmarshal(pending.Plan, plan)
 		if err == nil {
-			err = n.clusterRecords.ApplyRecovery(ctx, plan, begun.ReplicaNumber)
+			err = n.clusterRecords.ApplyRecovery(ctx, plan, pending.ReplicaNumber)
 		}
 		m, changed := n.clusterMap.Get()
-		if err == nil && m.Generation >= begun.Revision {
+		if err == nil && m.Generation >= pending.Revision {
 			err = n.dir.changeIdentity(func(id *identity) { id.Recovery = nil })
 		}
 		if err != nil && ctx.Err() == nil {

@@ -25,10 +25,10 @@ const (
 	registerTimeout = 3 * time.Second
 )
 
-// registerBackoff is the pause before a node registers again.
+// registerBackoff is the backoff between registration attempts.
 var registerBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: 2 * time.Second}
 
-// errUnregistered means that this node's map has no up-to-date entry of the node. A newer map may be on its way.
+// errUnregistered means that this node's entry in its own cluster map is missing or stale. A newer map may be on its way.
 var errUnregistered = errors.New("this node's entry in the cluster map is out of date")
 
 // registrar creates the first cluster map, and keeps this node's entry in the map up to date: addresses, version,
@@ -59,19 +59,19 @@ func (g *registrar) run(ctx context.Context) {
 	})
 }
 
-// registerOnce registers this node once. first is set if there is no map yet.
-func (g *registrar) registerOnce(ctx context.Context, first bool) error {
+// registerOnce makes one attempt to register this node. needsFirstMap is set if no cluster map exists yet.
+func (g *registrar) registerOnce(ctx context.Context, needsFirstMap bool) error {
 	ctx, cancel := context.WithTimeout(ctx, registerTimeout)
 	defer cancel()
 
-	meta, ok := g.replicas.get(MetaShard)
+	metaReplica, ok := g.replicas.get(MetaShard)
 	if !ok {
 		return &NotLeaderError{Shard: MetaShard}
 	}
 
-	leads := meta.IsLeader()
+	leads := metaReplica.IsLeader()
 	switch {
-	case first && leads:
+	case needsFirstMap && leads:
 		id := g.dir.identity.Load()
 		if id.Plan.Access != g.initialUsers.ID {
 			g.logger.Error("--initial-users or --await-restore changed during the bootstrap: revert the change, or start over with empty data directories")
@@ -86,14 +86,14 @@ func (g *registrar) registerOnce(ctx context.Context, first bool) error {
 	if err != nil {
 		return fmt.Errorf("encode registration: %w", err)
 	}
-	leader, _ := meta.Leader()
+	leader, _ := metaReplica.Leader()
 	if leader != "" && leader != g.self.Id {
 		_, err = g.transport.Call(ctx, leader, methodRegister, req)
 		return err
 	}
 
-	// This node knows no leader. The leader may have an old address of this node, and so cannot reach it. Send the request to
-	// all nodes, and concurrently, because some may be unreachable.
+	// No leader is known, possibly because the leader has a stale address for this node. Send the request to all nodes,
+	// concurrently because some may be unreachable.
 	m, _ := g.clusterMap.Get()
 	errs := make(chan error, len(m.Nodes))
 	var wg sync.WaitGroup

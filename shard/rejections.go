@@ -2,7 +2,6 @@ package shard
 
 import (
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -10,11 +9,11 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 )
 
-// rejectionWindow is how recent rejections must be to count together. Nodes dial each other several times in it.
+// rejectionWindow is the period over which rejections are counted. Nodes dial each other several times within it.
 const rejectionWindow = 10 * time.Second
 
-// twinExitTimeout is how long peers may report that this node already runs elsewhere before the node fails. An earlier
-// process may just be ending.
+// twinExitTimeout is how long peers may report that this node already runs elsewhere before the node fails. It gives the
+// previous process time to exit.
 const twinExitTimeout = 2 * time.Second
 
 // rejectionMonitor detects that this node's data directory does not belong to its cluster, because most nodes of the
@@ -29,9 +28,9 @@ type rejectionMonitor struct {
 	clusterMap *mapView
 	fail       func(error)
 
-	mu              sync.Mutex           // guards what follows
+	mu              sync.Mutex           // guards the fields below
 	rejectedAt      map[string]time.Time // when each peer last rejected this node
-	firstTwinReport time.Time            // since when peers report that this node runs elsewhere
+	firstTwinReport time.Time            // when peers began to report that this node runs elsewhere
 	lastTwinReport  time.Time            // the last such report
 }
 
@@ -46,12 +45,13 @@ func newRejectionMonitor(n *Node) *rejectionMonitor {
 	}
 }
 
-// rejectionQuorum reports whether a peer's rejection counts, and how many peers must reject this node before it fails.
-// --initial-cluster may have only some of the cluster's nodes.
-func (r *rejectionMonitor) rejectionQuorum(peer string) (counts bool, needed int) {
+// rejectionQuorum reports whether peer is a member of this node's cluster, and how many members must reject this node
+// before it fails. --initial-cluster may list only some of the members.
+func (r *rejectionMonitor) rejectionQuorum(peer string) (isMember bool, needed int) {
 	m, _ := r.clusterMap.Get()
-	counts = peer != r.node && (r.initial[peer] != "" || m.NodeByID(peer) != nil)
-	return counts, max(len(r.initial), len(m.Nodes))/2 + 1
+	known := r.initial[peer] != "" || m.NodeByID(peer) != nil
+	clusterSize := max(len(r.initial), len(m.Nodes))
+	return known && peer != r.node, clusterSize/2 + 1
 }
 
 // record handles a rejected connection: the peer has rejected this node, or this node the peer; see err.By.
@@ -64,12 +64,17 @@ func (r *rejectionMonitor) record(peer string, err *transport.RejectedError) {
 			"process first to run this one instead", ErrTwin, peer, err.Message, r.dir))
 		return
 	}
-	byPeer := err.By == peer && (err.Reason == peerpb.Refusal_REFUSAL_REJECTED || unknownToPeer(err))
-	counts, needed := r.rejectionQuorum(peer)
-	if !counts || (!byPeer && err.Reason != peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER) {
+
+	aboutIdentity := err.Reason == peerpb.Refusal_REFUSAL_REJECTED || unknownToPeer(err)
+	byPeer := err.By == peer && aboutIdentity
+	suggestsWrongDir := byPeer || err.Reason == peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER
+	isMember, needed := r.rejectionQuorum(peer)
+	if !isMember || !suggestsWrongDir {
 		return
 	}
-	if n := r.addRejectingPeer(peer); n >= needed {
+
+	n := r.addRejectingPeer(peer)
+	if n >= needed {
 		r.fail(fmt.Errorf("%w: using %s, this node was rejected by %d nodes of its cluster (%s reported %q); fix the data directory "+
 			"or --initial-cluster", ErrForeignDir, r.dir, n, peer, err.Message))
 	}
@@ -78,13 +83,16 @@ func (r *rejectionMonitor) record(peer string, err *transport.RejectedError) {
 // unknownToPeer reports whether a connection was rejected because the rejecting node knows another node, or none, under
 // the rejected node's name.
 func unknownToPeer(err *transport.RejectedError) bool {
-	return slices.Contains([]peerpb.Refusal{
-		peerpb.Refusal_REFUSAL_UNKNOWN, peerpb.Refusal_REFUSAL_REMOVED, peerpb.Refusal_REFUSAL_REPLACED,
-	}, err.Reason)
+	switch err.Reason {
+	case peerpb.Refusal_REFUSAL_UNKNOWN, peerpb.Refusal_REFUSAL_REMOVED, peerpb.Refusal_REFUSAL_REPLACED:
+		return true
+	default:
+		return false
+	}
 }
 
-// awaitsTwinExit records a report that this node runs elsewhere, and returns whether to wait, because the other process may
-// be ending.
+// awaitsTwinExit records a report that this node runs elsewhere, and reports whether to keep waiting for the other process
+// to exit.
 func (r *rejectionMonitor) awaitsTwinExit() bool {
 	now := time.Now()
 	r.mu.Lock()
@@ -102,6 +110,7 @@ func (r *rejectionMonitor) addRejectingPeer(peer string) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.rejectedAt[peer] = now
+
 	n := 0
 	for _, rejectedAt := range r.rejectedAt {
 		if now.Sub(rejectedAt) <= rejectionWindow {

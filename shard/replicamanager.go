@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// replicaManagerBackoff is the pause after a replica could not be opened or deleted.
+// replicaManagerBackoff is the backoff after a replica could not be opened or deleted.
 var replicaManagerBackoff = backoff.Policy{Min: 100 * time.Millisecond, Max: 10 * time.Second}
 
 // replicaManager opens the replicas that the cluster map assigns to this node, and deletes all others. Only the map
@@ -29,10 +29,10 @@ var replicaManagerBackoff = backoff.Policy{Min: 100 * time.Millisecond, Max: 10 
 // directory must exist.
 type replicaManager struct {
 	node    *Node
-	problem atomic.Pointer[error] // why the replicas differ from those in the map; nil: they do not
+	problem atomic.Pointer[error] // the last reconciliation error, or nil
 }
 
-// run keeps the replicas in line with the cluster map, until ctx ends.
+// run reconciles the replicas with the cluster map until ctx is done.
 func (rm *replicaManager) run(ctx context.Context) {
 	rm.node.clusterMap.Follow(ctx, replicaManagerBackoff, func(ctx context.Context, _ *Map) error {
 		err := rm.reconcile(ctx)
@@ -48,18 +48,20 @@ func (rm *replicaManager) run(ctx context.Context) {
 	})
 }
 
-// reconcile opens and closes replicas until they are the assigned ones. A replica that cannot be opened does not
-// prevent the others from being opened. The error is errOldMap only if there is no other.
+// reconcile opens and closes replicas to match the cluster map. A replica that fails to open does not block the others. It
+// returns errOldMap only if there is no other error.
 func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
-	id, m := rm.node.dir.identity.Load(), rm.node.Map()
+	id := rm.node.dir.identity.Load()
+	m := rm.node.Map()
 	want, known := assignedReplicas(id, m)
 	if !known {
 		return nil
 	}
 
 	for _, r := range rm.node.replicas.all() {
-		if !slices.ContainsFunc(want, func(w replica.Assignment) bool { return w.Shard == r.ID() && w.Number == r.Member().Number }) {
-			err = errors.Join(err, rm.node.closeReplica(ctx, r, false))
+		matches := func(w replica.Assignment) bool { return w.Shard == r.ID() && w.Number == r.Member().Number }
+		if !slices.ContainsFunc(want, matches) {
+			err = errors.Join(err, rm.node.closeReplica(ctx, r, false /* checkpoint */))
 		}
 	}
 	if err != nil {
@@ -67,15 +69,15 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 	}
 
 	for _, r := range rm.node.stuckReplicas.all() {
-		err = errors.Join(err, rm.node.closeReplica(ctx, r, false))
+		err = errors.Join(err, rm.node.closeReplica(ctx, r, false /* checkpoint */))
 	}
 	err = errors.Join(err, rm.deleteUnassigned(m, want))
 
-	want, oldMap := rm.dropDeleted(want)
+	want, oldMapErr := rm.dropDeleted(want)
 	want, prepareErr := rm.prepare(want)
 	err = errors.Join(err, prepareErr)
 	for _, w := range want {
-		if _, runs := rm.node.replicas.get(w.Shard); runs {
+		if _, isOpen := rm.node.replicas.get(w.Shard); isOpen {
 			continue
 		}
 		if ctx.Err() != nil {
@@ -90,7 +92,7 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	return oldMap
+	return oldMapErr
 }
 
 // errOldMap means that the map assigns replicas to this node that it has deleted already. This happens when the node
@@ -98,21 +100,24 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 var errOldMap = errors.New("the cluster map is stale")
 
 // dropDeleted returns want without the replicas that this node has deleted already, and an error if there were any.
-func (rm *replicaManager) dropDeleted(want []replica.Assignment) (left []replica.Assignment, err error) {
+func (rm *replicaManager) dropDeleted(want []replica.Assignment) (remaining []replica.Assignment, err error) {
 	id := rm.node.dir.identity.Load()
 	for _, w := range want {
-		last, deleted := id.DeletedUpTo[w.Shard]
-		if (deleted && w.Number <= last) || w.Number < id.ReplicaNumbers[w.Shard] {
-			err = errors.Join(err, fmt.Errorf("%w: it assigns replica %d of shard %d to this node, which has deleted it", errOldMap, w.Number, w.Shard))
+		deletedUpTo, ok := id.DeletedUpTo[w.Shard]
+		deleted := ok && w.Number <= deletedUpTo
+		superseded := w.Number < id.ReplicaNumbers[w.Shard]
+		if deleted || superseded {
+			err = errors.Join(err, fmt.Errorf("%w: it assigns replica %d of shard %d to this node, which has deleted it",
+				errOldMap, w.Number, w.Shard))
 			continue
 		}
-		left = append(left, w)
+		remaining = append(remaining, w)
 	}
-	return left, err
+	return remaining, err
 }
 
-// assignedReplicas returns the replicas that this node should have, beginning with that of the meta shard. known is false if
-// the node has joined a cluster and has not received its map yet.
+// assignedReplicas returns the replicas that this node should host, the meta shard's first. known is false if the node has
+// joined a cluster but has not received its map yet.
 func assignedReplicas(id *identity, m *Map) (want []replica.Assignment, known bool) {
 	if id.OutsideCluster {
 		return nil, true
@@ -132,7 +137,8 @@ func assignedReplicas(id *identity, m *Map) (want []replica.Assignment, known bo
 		for _, r := range m.Members(shard) {
 			// Lower numbers belong to a data directory that this node has lost.
 			if r.Node == id.Node && r.Number >= max(id.FirstReplica, w.Number) {
-				w.Number, found = r.Number, true
+				w.Number = r.Number
+				found = true
 				w.Recovery = replica.Recovery{}
 				if r.Alone > 0 {
 					w.Recovery = replica.Recovery{Term: r.Alone, Revision: m.Generation, KeepsData: r.HeirOf != nil}
@@ -140,8 +146,11 @@ func assignedReplicas(id *identity, m *Map) (want []replica.Assignment, known bo
 			}
 		}
 
-		if shard == MetaShard && found && id.Recovery != nil && id.Recovery.ReplicaNumber > w.Number {
-			w.Number, w.Recovery = id.Recovery.ReplicaNumber, replica.Recovery{Term: id.Recovery.Term, Revision: id.Recovery.Revision, KeepsData: true}
+		// A recovery of the meta shard that started here takes precedence until the map records it.
+		recovering := id.Recovery != nil && id.Recovery.ReplicaNumber > w.Number
+		if shard == MetaShard && found && recovering {
+			w.Number = id.Recovery.ReplicaNumber
+			w.Recovery = replica.Recovery{Term: id.Recovery.Term, Revision: id.Recovery.Revision, KeepsData: true}
 		}
 		if found && w.Number == 0 && !id.Late {
 			w.Founders = id.Plan.Founders(shard)
@@ -171,12 +180,13 @@ func (rm *replicaManager) deleteUnassigned(m *Map, want []replica.Assignment) er
 	for _, e := range entries {
 		var shard uint32
 		_, err := fmt.Sscanf(e.Name(), "shard-%d", &shard)
-		ours := err == nil && e.IsDir() && e.Name() == filepath.Base(replica.Dir(n.cfg.Dir, shard)) // not a copy like "shard-3.bak"
+		// The name must match exactly, so that a copy such as "shard-3.bak" is left alone.
+		ours := err == nil && e.IsDir() && e.Name() == filepath.Base(replica.Dir(n.cfg.Dir, shard))
 		if !ours || id.ReplicaNumbers[shard] > m.LastReplica {
 			continue
 		}
-		_, runs := n.replicas.get(shard)
-		if runs || slices.ContainsFunc(want, func(w replica.Assignment) bool { return w.Shard == shard }) {
+		_, isOpen := n.replicas.get(shard)
+		if isOpen || slices.ContainsFunc(want, func(w replica.Assignment) bool { return w.Shard == shard }) {
 			continue
 		}
 
@@ -194,7 +204,9 @@ func (rm *replicaManager) deleteUnassigned(m *Map, want []replica.Assignment) er
 func (rm *replicaManager) prepare(want []replica.Assignment) (ready []replica.Assignment, err error) {
 	d := rm.node.dir
 	id := d.identity.Load()
-	if rm.node.Map().FeatureLevel == 0 && meta.CommonLevel(id.Founders) == 0 && len(id.ReplicaNumbers) == 0 && id.Recovery == nil {
+	atLevelZero := rm.node.Map().FeatureLevel == 0 && meta.CommonLevel(id.Founders) == 0
+	usesNumbers := len(id.ReplicaNumbers) > 0 || id.Recovery != nil
+	if atLevelZero && !usesNumbers {
 		return want, nil // replicas have no numbers yet, and node.json alone is enough to rebuild a node
 	}
 
@@ -205,9 +217,11 @@ func (rm *replicaManager) prepare(want []replica.Assignment) (ready []replica.As
 			continue
 		}
 		ready = append(ready, w)
-		_, runs := rm.node.replicas.get(w.Shard)
-		// A running replica may predate the feature level that introduced numbers.
-		if stored, ok := id.ReplicaNumbers[w.Shard]; !ok || (!runs && stored != w.Number) {
+		_, isOpen := rm.node.replicas.get(w.Shard)
+		stored, hasNumber := id.ReplicaNumbers[w.Shard]
+		renumbered := !isOpen && stored != w.Number
+		// Even an open replica may lack a number, if it predates the feature level that introduced them.
+		if !hasNumber || renumbered {
 			numbers[w.Shard] = w.Number
 		}
 	}
@@ -233,45 +247,47 @@ func (rm *replicaManager) prepare(want []replica.Assignment) (ready []replica.As
 
 // prepareDir creates the directory of a replica that is not open yet. If the replica's number is stored already, the
 // directory must exist.
-func (rm *replicaManager) prepareDir(w replica.Assignment) error {
-	if _, runs := rm.node.replicas.get(w.Shard); runs {
+func (rm *replicaManager) prepareDir(assignment replica.Assignment) error {
+	if _, isOpen := rm.node.replicas.get(assignment.Shard); isOpen {
 		return nil
 	}
 
 	d := rm.node.dir
-	_, err := d.fs.Stat(replica.Dir(d.path, w.Shard))
+	_, err := d.fs.Stat(replica.Dir(d.path, assignment.Shard))
 	exists := err == nil
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("find the replica of shard %d: %w", w.Shard, err)
+		return fmt.Errorf("find the replica of shard %d: %w", assignment.Shard, err)
 	}
 
-	switch stored, ok := d.identity.Load().ReplicaNumbers[w.Shard]; {
-	case ok && stored == w.Number && !exists:
-		return fmt.Errorf("%w: %s is missing, along with votes and writes that this node acknowledged: restore it, or delete all of %s "+
-			"to rebuild the node from its peers", ErrCorruptDir, replica.Dir(d.path, w.Shard), d.path)
-	case ok && stored == w.Number:
+	if stored, ok := d.identity.Load().ReplicaNumbers[assignment.Shard]; ok && stored == assignment.Number {
+		if !exists {
+			return fmt.Errorf("%w: %s is missing, along with votes and writes that this node acknowledged: restore it, or delete all of %s "+
+				"to rebuild the node from its peers", ErrCorruptDir, replica.Dir(d.path, assignment.Shard), d.path)
+		}
 		return nil
 	}
 
-	keepsData := w.Recovery.Term > 0 && w.Recovery.KeepsData
+	keepsData := assignment.Recovery.Term > 0 && assignment.Recovery.KeepsData
 	if keepsData && !exists {
 		return fmt.Errorf("%w: %s is missing, but shard %d must be recovered from it: restore it, or see `kvctl recover`",
-			ErrCorruptDir, replica.Dir(d.path, w.Shard), w.Shard)
+			ErrCorruptDir, replica.Dir(d.path, assignment.Shard), assignment.Shard)
 	}
-	if w.Number > 0 && exists && !keepsData { // data of an earlier replica, or of one that was never opened
-		if err := rm.deleteReplica(w.Shard, w.Number-1); err != nil {
+	// Leftover files come from an earlier replica, or from one that was never opened.
+	hasLeftovers := exists && !keepsData
+	if assignment.Number > 0 && hasLeftovers {
+		if err := rm.deleteReplica(assignment.Shard, assignment.Number-1); err != nil {
 			return err
 		}
 	}
 
-	if err := d.fs.MkdirAll(replica.Dir(d.path, w.Shard), 0o755); err != nil {
-		return fmt.Errorf("create the directory of shard %d: %w", w.Shard, err)
+	if err := d.fs.MkdirAll(replica.Dir(d.path, assignment.Shard), 0o755); err != nil {
+		return fmt.Errorf("create the directory of shard %d: %w", assignment.Shard, err)
 	}
 	return nil
 }
 
-// deleteReplica deletes the log and the files of a replica. Before that it stores that replicas up to this number are
-// deleted. Otherwise a node that stops halfway, and starts again with an older map, could open the replica empty.
+// deleteReplica deletes the log and the files of a replica. It first records the deletion durably. Otherwise a node that
+// crashes halfway, and restarts with an older map, could open the replica empty.
 func (rm *replicaManager) deleteReplica(shard uint32, number uint64) error {
 	d := rm.node.dir
 	err := d.changeIdentity(func(id *identity) {

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// Replica is this node's copy of a shard.
+// Replica is this node's replica of a shard.
 type Replica = replica.Replica
 
 // replicas is the set of a node's open replicas. Replicas are added and removed while the node runs; one that is being
@@ -18,7 +18,7 @@ type Replica = replica.Replica
 type replicas struct {
 	mu      sync.Mutex                 // guards changes of set, and closed
 	closed  bool                       // the node is closing, so no replica may be added
-	set     atomic.Pointer[[]*Replica] // sorted by shard id, and replaced at each change; nil: empty
+	set     atomic.Pointer[[]*Replica] // copy-on-write, sorted by shard ID; initially nil
 	changes notify.Signal
 }
 
@@ -48,6 +48,7 @@ func (s *replicas) add(r *Replica) bool {
 	if s.closed {
 		return false
 	}
+
 	s.change(func(sorted []*Replica) []*Replica {
 		i, ok := findReplica(sorted, r.ID())
 		if ok {
@@ -75,7 +76,7 @@ func (s *replicas) remove(shard uint32) {
 	})
 }
 
-// change replaces the set by the result of edit, which gets a copy. The caller holds mu.
+// change calls edit on a copy of the set, and publishes the result. The caller holds mu.
 func (s *replicas) change(edit func([]*Replica) []*Replica) {
 	edited := edit(slices.Clone(s.all()))
 	s.set.Store(&edited)
@@ -87,5 +88,7 @@ func (s *replicas) changed() <-chan struct{} { return s.changes.Wait() }
 
 // findReplica returns the index of a shard's replica, or the index at which it would have to be inserted.
 func findReplica(sorted []*Replica, shard uint32) (int, bool) {
-	return slices.BinarySearchFunc(sorted, shard, func(r *Replica, shard uint32) int { return cmp.Compare(r.ID(), shard) })
+	return slices.BinarySearchFunc(sorted, shard, func(r *Replica, shard uint32) int {
+		return cmp.Compare(r.ID(), shard)
+	})
 }

@@ -14,9 +14,8 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-const (
-	reportTimeout = 2 * time.Second
-)
+// reportTimeout bounds sending one report.
+const reportTimeout = 2 * time.Second
 
 // reporter sends the state of this node's replicas to the leader of the meta shard. After the first report it only
 // sends changes, so thousands of idle shards cost next to nothing.
@@ -25,15 +24,15 @@ type reporter struct {
 	clusterMap       *mapView
 	unreachablePeers func() []string // nodes that this one does not hear from
 	diskProblem      func() string   // why the disk accepts no new data
-	freeForData      func() uint64   // bytes that the disk has for new data; 0: unknown
+	freeForData      func() uint64   // bytes available for new data, or 0 if unknown
 	quotas           *quotas
 	callMeta         func(context.Context, *peerpb.MetaRequest) (*peerpb.MetaReply, error)
 	logger           *slog.Logger
 	wake             chan struct{} // signalled after changes that others wait for
 
 	// Used by run only:
-	stamp       uint64                         // stamp of the last report; 0: the leader needs a complete one
-	lastReports map[uint32]*replica.LastReport // what the leader has of each shard
+	stamp       uint64                         // stamp of the last report, or 0 if the leader needs a full one
+	lastReports map[uint32]*replica.LastReport // the leader's current view of each shard
 }
 
 func newReporter(n *Node) *reporter {
@@ -53,7 +52,7 @@ func newReporter(n *Node) *reporter {
 // reportSoon makes run send the next report immediately.
 func (r *reporter) reportSoon() { notify.Wake(r.wake) }
 
-// run sends reports until ctx ends, once no node is of the first release, which does not accept them.
+// run sends reports until ctx is done. It sends none while any node runs the first release, which does not accept them.
 func (r *reporter) run(ctx context.Context) {
 	tick := time.NewTicker(meta.ReportInterval)
 	defer tick.Stop()
@@ -66,8 +65,12 @@ func (r *reporter) run(ctx context.Context) {
 		case <-r.wake:
 		}
 
-		released := func(n *kvdpb.Node) bool { return n.FeatureLevel < level.Replicas }
-		if m, _ := r.clusterMap.Get(); m.Epoch == 0 || (m.FeatureLevel < level.Replicas && slices.ContainsFunc(m.Nodes, released)) {
+		m, _ := r.clusterMap.Get()
+		if m.Epoch == 0 {
+			continue
+		}
+		isFirstRelease := func(n *kvdpb.Node) bool { return n.FeatureLevel < level.Replicas }
+		if m.FeatureLevel < level.Replicas && slices.ContainsFunc(m.Nodes, isFirstRelease) {
 			continue
 		}
 
@@ -81,13 +84,18 @@ func (r *reporter) run(ctx context.Context) {
 	}
 }
 
-// report sends what has changed since the last report. It returns false if the leader does not have that one; then the
-// next report is complete.
+// report sends the changes since the previous report. It returns false if the leader does not know the previous report, in
+// which case the next one contains the full state.
 func (r *reporter) report(ctx context.Context) (known bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
 
-	req := &peerpb.NodeReport{BaseStamp: r.stamp, DiskFullReason: r.diskProblem(), FreeBytes: r.freeForData(), UnreachablePeers: r.unreachablePeers()}
+	req := &peerpb.NodeReport{
+		BaseStamp:        r.stamp,
+		DiskFullReason:   r.diskProblem(),
+		FreeBytes:        r.freeForData(),
+		UnreachablePeers: r.unreachablePeers(),
+	}
 	current := make(map[uint32]*replica.LastReport)
 	m, _ := r.clusterMap.Get()
 	for _, rep := range r.replicas.all() {
@@ -114,7 +122,8 @@ func (r *reporter) report(ctx context.Context) (known bool, err error) {
 	if reply.Quotas != nil {
 		r.quotas.update(reply.Quotas.Quotas)
 	}
-	r.stamp, r.lastReports = reply.Stamp, current
+	r.stamp = reply.Stamp
+	r.lastReports = current
 	if r.stamp == 0 {
 		r.lastReports = nil
 	}

@@ -39,7 +39,7 @@ const (
 	CleanupRecord
 	// CleanupRewrite moves or replaces values that exist.
 	CleanupRewrite
-	// CleanupOtherBranch has new data only in the branch that its compares do not select at present.
+	// CleanupOtherBranch adds data only in the branch that its compares do not currently select.
 	CleanupOtherBranch
 	cleanupKinds
 )
@@ -51,10 +51,10 @@ type Cleanup struct {
 	Grows bool // it adds to the live keys and values
 }
 
-// reserveUse has what cleanup writes have taken from the reserve. Its zero value is ready for use.
+// reserveUse tracks how much of the reserve cleanup writes have used. Its zero value is ready for use.
 type reserveUse struct {
-	mu     sync.Mutex              // guards what follows
-	paidAt [cleanupKinds]time.Time // when the rate limit will have paid for all writes so far
+	mu     sync.Mutex              // guards the fields below
+	paidAt [cleanupKinds]time.Time // when each kind's leaky bucket will have drained
 	shards map[uint32]*shardGrowth // shards with cleanup writes since they stopped accepting new data
 }
 
@@ -83,20 +83,21 @@ func (d *disk) reserveLeft() int64 {
 		return minReserve
 	}
 	reserve := reserveOf(total)
-	left := min(reserve, free-min(raftThreshold.bytes(reserve), maxRaftReserve))
+	raftReserve := min(raftThreshold.bytes(reserve), maxRaftReserve)
+	left := min(reserve, free-raftReserve)
 	if d.fullReason() == "" {
 		return min(left, minReserve)
 	}
 	return left
 }
 
-// take counts a cleanup write to a shard, unless that exceeds a bound. left is what is left of the reserve, and liveBytes has
-// the size of each shard on this node.
+// take accounts for a cleanup write to a shard, or rejects it if it exceeds a bound. left is the remaining reserve, and
+// liveBytes holds the size of each local shard.
 func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uint32]uint64) error {
 	bytes := int64(c.Bytes + cleanupOverheadBytes)
 	maxGrowth := left / cleanupGrowthDivisor
 	if !c.Grows {
-		// The write may grow the shard all the same, if another one changes its keys first.
+		// Keep a looser bound: the write may still grow the shard if another one changes its keys first.
 		maxGrowth *= 2
 	}
 
@@ -108,7 +109,8 @@ func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uin
 	}
 
 	if c.Kind != CleanupShrink {
-		now, paidAt := time.Now(), u.paidAt[c.Kind]
+		now := time.Now()
+		paidAt := u.paidAt[c.Kind]
 		if paidAt.Before(now) {
 			paidAt = now
 		}
@@ -123,8 +125,8 @@ func (u *reserveUse) take(shard uint32, c Cleanup, left int64, liveBytes map[uin
 	return nil
 }
 
-// growth returns by how much cleanup writes have grown the shards since they accept no new data. It begins to count for the
-// given shard. The caller holds mu.
+// growth returns how much cleanup writes have added to the shards since they stopped accepting new data. It starts
+// tracking shard if necessary. The caller holds mu.
 func (u *reserveUse) growth(shard uint32, liveBytes map[uint32]uint64) (bytes int64) {
 	if u.shards == nil {
 		u.shards = make(map[uint32]*shardGrowth)
@@ -132,10 +134,11 @@ func (u *reserveUse) growth(shard uint32, liveBytes map[uint32]uint64) (bytes in
 	if u.shards[shard] == nil {
 		u.shards[shard] = new(shardGrowth)
 	}
+
 	for id, g := range u.shards {
 		live := int64(liveBytes[id])
-		// The rest is older data, or comes from entries that were in flight when the disks became full. If these counted,
-		// they could use up the bound before the first cleanup write.
+		// Growth beyond admittedBytes is older data, or comes from entries that were in flight when the disks filled up. Counting
+		// it could exhaust the bound before the first cleanup write.
 		g.baseBytes = max(g.baseBytes, live-g.admittedBytes)
 		bytes += max(live-g.baseBytes, 0)
 	}
@@ -147,6 +150,9 @@ func (u *reserveUse) forgetUnblocked(limits *spaceLimits) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	maps.DeleteFunc(u.shards, func(shard uint32, _ *shardGrowth) bool {
-		return limits == nil || (limits.newDataErrs[shard] == nil && limits.newDataErrAsLeader == nil)
+		if limits == nil {
+			return true
+		}
+		return limits.newDataErrs[shard] == nil && limits.newDataErrAsLeader == nil
 	})
 }

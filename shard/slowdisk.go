@@ -53,11 +53,11 @@ type slowDisk struct {
 	queryLogEnd  func(ctx context.Context, node string, shard uint32) (term, last uint64, err error)
 	logger       *slog.Logger
 
-	problem atomic.Pointer[string] // nil: none
+	problem atomic.Pointer[string] // see Node.SlowDiskProblem
 
 	// Used by run only:
-	lastSlow          time.Time     // when the disk was slow last
-	probation         time.Duration // 0: the node may lead
+	lastSlow          time.Time     // when the disk was last slow
+	probation         time.Duration // 0 while the node may lead
 	probationEnd      time.Time     // end of the previous probation
 	previousProbation time.Duration // length of the previous probation
 
@@ -79,7 +79,8 @@ func newSlowDisk(n *Node) *slowDisk {
 	}
 
 	n.cfg.Registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "kvd_disk_slow", Help: "1 while the node's log writes are slow, and until the disk has been fast again for long enough to lead.",
+		Name: "kvd_disk_slow",
+		Help: "1 while the node's log writes are slow, and until the disk has been fast again for long enough to lead.",
 	}, func() float64 {
 		if s.problem.Load() == nil {
 			return 0
@@ -94,7 +95,7 @@ func newSlowDisk(n *Node) *slowDisk {
 	return s
 }
 
-// run checks the disk until ctx ends.
+// run monitors the disk until ctx is done.
 func (s *slowDisk) run(ctx context.Context) {
 	var transfers sync.WaitGroup
 	defer transfers.Wait()
@@ -130,7 +131,8 @@ func (s *slowDisk) run(ctx context.Context) {
 	}
 }
 
-// chooseTransfers updates the state, and returns the leaderships that should move, with the nodes that should get them.
+// chooseTransfers updates the probation state, and returns the replicas whose leadership should move, each with its
+// candidates.
 func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 	var running, onDisk time.Duration
 	for _, r := range s.replicas.all() {
@@ -142,7 +144,8 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 
 	peers := map[string]latency.Summary{s.node: local}
 	longestWrite := func(node string) time.Duration { return peers[node].Longest }
-	faster, leads := make(map[*Replica][]string), false
+	faster := make(map[*Replica][]string)
+	leads := false
 	for _, r := range s.replicas.all() {
 		for _, node := range r.Group().VoterNodes() {
 			if _, known := peers[node]; !known {
@@ -198,14 +201,16 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 			now.Sub(s.lastSlow).Round(time.Second), s.probation))
 		return nil
 	}
-	s.setProblem(fmt.Sprintf("the disk is slow: %s. This node avoids leadership until the disk has been fast for %v", describeWrites(local), s.probation))
+	s.setProblem(fmt.Sprintf("the disk is slow: %s. This node avoids leadership until the disk has been fast for %v",
+		describeWrites(local), s.probation))
 	return faster
 }
 
 // describeWrites summarizes the recent writes.
 func describeWrites(sum latency.Summary) string {
+	average := sum.SlowTime / time.Duration(max(sum.SlowWrites, 1))
 	return fmt.Sprintf("%d of the last %d log writes took %v on average",
-		sum.SlowWrites, sum.Writes, (sum.SlowTime / time.Duration(max(sum.SlowWrites, 1))).Round(time.Millisecond))
+		sum.SlowWrites, sum.Writes, average.Round(time.Millisecond))
 }
 
 // fasterLeaders returns the nodes with much faster disks, fastest first, if they are a majority of all voters.
@@ -225,11 +230,14 @@ func (s *slowDisk) fasterLeaders(r *Replica, local latency.Summary, peers map[st
 func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	defer s.electing.Delete(r.ID())
 
-	successor, longest := "", uint64(0)
+	var successor string
+	var longest uint64
 	followers, _ := r.Group().FastFollowers()
 	for _, node := range followers {
-		if _, last, err := s.queryLogEnd(ctx, node, r.ID()); err == nil && last > longest { // fails if that node declines leadership
-			successor, longest = node, last
+		_, last, err := s.queryLogEnd(ctx, node, r.ID()) // fails if that node declines leadership
+		if err == nil && last > longest {
+			successor = node
+			longest = last
 		}
 	}
 	if successor == "" {
@@ -239,25 +247,29 @@ func (s *slowDisk) electSuccessor(ctx context.Context, r *Replica) {
 	// The queries may have been slow. If the write has completed, the leader can stay. If the follower has a higher term,
 	// there is an election already, and a new leader would step down.
 	term, _, err := s.queryLogEnd(ctx, successor, r.ID())
-	if _, localTerm := r.Leader(); err != nil || term > localTerm || !r.Group().MustStepDown() {
+	_, localTerm := r.Leader()
+	electionStarted := term > localTerm
+	if err != nil || electionStarted || !r.Group().MustStepDown() {
 		return
 	}
 
 	err = r.Group().RequestCampaign(successor)
-	s.logger.Info("a log write is stalled; asked another node to start an election", "shard", r.ID(), "peer", successor, "error", err)
+	s.logger.Info("a log write is stalled; asked another node to start an election",
+		"shard", r.ID(), "peer", successor, "error", err)
 	_ = notify.Pause(ctx, electionRequestInterval) // the election may fail; back off before the next request
 }
 
-// transfer hands a shard to the first of some nodes that takes it. If none does, it backs off before it returns.
-func (s *slowDisk) transfer(ctx context.Context, r *Replica, to []string) {
+// transfer transfers leadership to the first candidate that accepts it. If none does, it backs off before returning.
+func (s *slowDisk) transfer(ctx context.Context, r *Replica, candidates []string) {
 	defer s.transferring.Delete(r.ID())
-	attempt, cancel := context.WithTimeout(ctx, slowTransferTimeout)
+	attemptCtx, cancel := context.WithTimeout(ctx, slowTransferTimeout)
 	defer cancel()
+
 	var errs error
-	for _, node := range to {
-		_, _, err := s.queryLogEnd(attempt, node, r.ID()) // fails if that node declines leadership
+	for _, node := range candidates {
+		_, _, err := s.queryLogEnd(attemptCtx, node, r.ID()) // fails if that node declines leadership
 		if err == nil {
-			err = r.Group().TransferToNode(attempt, node)
+			err = r.Group().TransferToNode(attemptCtx, node)
 		}
 		if err == nil || !r.Group().Leading() {
 			return
@@ -266,10 +278,12 @@ func (s *slowDisk) transfer(ctx context.Context, r *Replica, to []string) {
 	}
 
 	if suppressed, ok := s.transferLog.Allow(time.Now(), transferLogInterval); ok {
-		s.logger.Info("could not move leadership off the slow disk yet", "shard", r.ID(), "to", to, "attempts", suppressed+1, "error", errs)
+		s.logger.Info("could not move leadership off the slow disk yet",
+			"shard", r.ID(), "to", candidates, "attempts", suppressed+1, "error", errs)
 	}
 	previous, _ := s.backoffs.LoadOrStore(r.ID(), time.Duration(0))
-	pause := backoff.Policy{Min: slowDiskInterval / 2, Max: maxTransferBackoff}.Next(previous.(time.Duration))
+	policy := backoff.Policy{Min: slowDiskInterval / 2, Max: maxTransferBackoff}
+	pause := policy.Next(previous.(time.Duration))
 	s.backoffs.Store(r.ID(), pause)
 	_ = notify.Pause(ctx, pause)
 }

@@ -51,8 +51,8 @@ const (
 	lowThresholdLater reserveMultiple = 2
 	lowThresholdWorst reserveMultiple = 3.0 / 2
 
-	// A full disk takes new data again above refillThresholdLater and refillThresholdWorst. They are higher than
-	// fullThresholdLater and fullThresholdWorst, so that the level does not change with each checkpoint.
+	// A full disk accepts new data again above refillThresholdLater and refillThresholdWorst. They are higher than
+	// fullThresholdLater and fullThresholdWorst for hysteresis, so that the level does not flap with each checkpoint.
 	refillThresholdLater reserveMultiple = 5.0 / 4
 	// Below fullThresholdLater, the level is diskFull: more data would use up the reserve.
 	fullThresholdLater reserveMultiple = 1
@@ -64,8 +64,8 @@ const (
 	fullThresholdWorst reserveMultiple = 1.0 / 2
 	// Below trimLogsThreshold, the logs drop entries that followers need, too. These followers then get a snapshot.
 	trimLogsThreshold reserveMultiple = 1.0 / 2
-	// Below stalledThresholdWorst, a full disk takes no data of a shard that has space on a majority of its disks, even if
-	// the shard is stalled. What is left is for a snapshot, by which the replica can catch up.
+	// Below stalledThresholdWorst, a full disk rejects data for a shard that has space on a majority of its disks, even if the
+	// shard is stalled. The remainder is kept for a snapshot, from which the replica can catch up.
 	stalledThresholdWorst reserveMultiple = 1.0 / 2
 
 	// Below freePagesThreshold, free pages in the data files do not count as space any more, because the log cannot use
@@ -76,9 +76,9 @@ const (
 	exhaustedThresholdWorst reserveMultiple = 1.0 / 4
 	// Checkpoints and snapshots leave checkpointThreshold to the log, because deletes have to be in the log first.
 	checkpointThreshold reserveMultiple = 1.0 / 4
-	// Below blockedThresholdWorst, a full disk takes no data of any shard. This is less than exhaustedThresholdWorst,
-	// because data that a leader has accepted just before would otherwise block its shard. An entry without which a stalled
-	// shard cannot go on is accepted even below stalledThresholdWorst and blockedThresholdWorst; see AdmitEntry.
+	// Below blockedThresholdWorst, a full disk rejects data for all shards. It is lower than exhaustedThresholdWorst, because
+	// data that a leader has just accepted would otherwise block its shard. An entry that a stalled shard needs to make
+	// progress is accepted even below stalledThresholdWorst and blockedThresholdWorst; see AdmitEntry.
 	blockedThresholdWorst reserveMultiple = 3.0 / 16
 
 	// The last space is never for data: half of it is for deletes, the other half for Raft's terms, votes and
@@ -87,19 +87,26 @@ const (
 	maxRaftReserve int64           = 4 << 20 // bytes
 )
 
-// freeSpace has the figures that are compared with the thresholds, in bytes.
-type freeSpace struct{ now, later, worst int64 }
+// freeSpace holds the values that are compared with the thresholds, in bytes.
+type freeSpace struct {
+	now   int64
+	later int64 // after the next checkpoints
+	worst int64 // minimum while they are being written
+}
 
 // level returns the level of a disk with this reserve. prev is its previous level.
 func (f freeSpace) level(reserve int64, prev spaceLevel) spaceLevel {
+	belowRefill := f.worst < refillThresholdWorst.bytes(reserve) || f.later < refillThresholdLater.bytes(reserve)
 	switch {
 	case f.worst < exhaustedThresholdWorst.bytes(reserve):
 		return reserveExhausted
 	case f.worst < fullThresholdWorst.bytes(reserve), f.later < fullThresholdLater.bytes(reserve):
 		return diskFull
-	case prev >= diskFull && (f.worst < refillThresholdWorst.bytes(reserve) || f.later < refillThresholdLater.bytes(reserve)):
+	case prev >= diskFull && belowRefill:
 		return diskFull
-	case f.now < touchedThreshold.bytes(reserve), f.worst < lowThresholdWorst.bytes(reserve), f.later < lowThresholdLater.bytes(reserve):
+	case f.now < touchedThreshold.bytes(reserve),
+		f.worst < lowThresholdWorst.bytes(reserve),
+		f.later < lowThresholdLater.bytes(reserve):
 		return spaceLow
 	}
 	return spaceEnough
@@ -107,5 +114,9 @@ func (f freeSpace) level(reserve int64, prev spaceLevel) spaceLevel {
 
 // bytesUntilFull returns how many bytes can be written before the level may become diskFull.
 func (f freeSpace) bytesUntilFull(reserve int64) int64 {
-	return min(f.worst-fullThresholdWorst.bytes(reserve), f.later-fullThresholdLater.bytes(reserve), f.now-freePagesThreshold.bytes(reserve))
+	return min(
+		f.worst-fullThresholdWorst.bytes(reserve),
+		f.later-fullThresholdLater.bytes(reserve),
+		f.now-freePagesThreshold.bytes(reserve),
+	)
 }

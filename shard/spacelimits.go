@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// spaceLimits has the restrictions that nearly full disks put on the shards.
+// spaceLimits holds the restrictions that nearly full disks impose on the shards.
 //
 // A shard accepts new data while a majority of its replicas has space and has caught up. Otherwise it rejects new data as
 // soon as the first of its disks is nearly full: the other disks would be full soon after, and the first one would use up
@@ -24,9 +24,9 @@ import (
 type spaceLimits struct {
 	newDataErrs        map[uint32]error // why a shard accepts no new data
 	full               map[uint32]bool  // shards that accept no new data until keys are deleted or space is added
-	newSlotsErrs       map[uint32]error // why a shard accepts no slots of other shards, which it rejects earlier than new data
-	newDataErrAsLeader error            // why the shards that this node leads accept no new data; nil: they accept it
-	shortHistory       map[uint32]bool  // shards that keep only a short history, so that replicas on full disks can go on
+	newSlotsErrs       map[uint32]error // why a shard accepts no incoming slots; set before newDataErrs
+	newDataErrAsLeader error            // if set, all shards that this node leads reject new data
+	shortHistory       map[uint32]bool  // shards that keep only a short history to relieve full disks
 }
 
 const (
@@ -44,13 +44,16 @@ type laggingReplica struct {
 
 // lagProgress records whether a lagging replica catches up.
 type lagProgress struct {
-	minBytes uint64    // fewest bytes that it has been behind
+	minBytes uint64    // smallest lag seen so far
 	since    time.Time // when it reached minBytes
 }
 
 // blockedEverywhere reports whether the shard would accept no new data on any other leader either.
 func (s *spaceLimits) blockedEverywhere(shard uint32) bool {
-	return s == nil || s.newDataErrs[shard] != nil || (shard == MetaShard && len(s.newDataErrs) > 0)
+	if s == nil || s.newDataErrs[shard] != nil {
+		return true
+	}
+	return shard == MetaShard && len(s.newDataErrs) > 0
 }
 
 // updateLimits recomputes the limits from the free space on all nodes' disks.
@@ -59,12 +62,12 @@ func (d *disk) updateLimits() {
 	defer d.mu.Unlock()
 
 	low := make(map[string]diskNotice)
-	for node, n := range d.notices {
-		if time.Since(n.reportedAt) > noticeTTL {
+	for node, notice := range d.notices {
+		if time.Since(notice.reportedAt) > noticeTTL {
 			delete(d.notices, node)
 			continue
 		}
-		low[node] = n
+		low[node] = notice
 	}
 	if d.ownNotice.level > spaceEnough {
 		low[d.node] = d.ownNotice
@@ -90,7 +93,8 @@ func (d *disk) updateLimits() {
 	}
 
 	d.reserveUse.forgetUnblocked(limits)
-	if d.limits.Swap(limits) != nil || limits != nil {
+	previous := d.limits.Swap(limits)
+	if previous != nil || limits != nil {
 		notify.Wake(d.reclaimSoon)
 	}
 	if limits != nil {
@@ -102,35 +106,43 @@ func (d *disk) updateLimits() {
 	}
 }
 
-// limitShard adds the limits of a shard to limits. low has the nodes whose disks have little space. The caller holds mu.
+// limitShard adds a shard's restrictions to limits. low contains the nodes that are low on space. The caller holds mu.
 func (d *disk) limitShard(s *kvdpb.Shard, low map[string]diskNotice, limits *spaceLimits) {
 	lagging, awaited := d.laggingNodes(s.Id)
 	withSpace := 0
 	var fullReason, lowReason string
 	for _, node := range s.Replicas {
-		switch n, isLow := low[node]; {
-		case isLow && n.level >= diskFull:
-			fullReason = n.reason
+		notice, isLow := low[node]
+		switch {
+		case isLow && notice.level >= diskFull:
+			fullReason = notice.reason
 		case isLow:
-			lowReason = n.reason
+			lowReason = notice.reason
 		case d.alive(node) && !lagging[node]:
 			withSpace++
 		}
 	}
 
 	r, isLocal := d.replicas.get(s.Id)
-	limits.shortHistory[s.Id] = fullReason != "" || (isLocal && leadsFullFollowers(r))
+	anyDiskFull := fullReason != ""
+	if !anyDiskFull && isLocal {
+		anyDiskFull = leadsFullFollowers(r)
+	}
+	limits.shortHistory[s.Id] = anyDiskFull
 	if reason := cmp.Or(fullReason, lowReason); reason != "" {
 		limits.newSlotsErrs[s.Id] = fmt.Errorf("slots are waiting for disk space: %s", reason)
 	}
 
 	switch {
 	case withSpace > len(s.Replicas)/2:
+		// A quorum has space, so the shard accepts new data.
 	case fullReason != "":
 		limits.full[s.Id] = true
-		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space", ErrNoSpace, fullReason)
+		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space",
+			ErrNoSpace, fullReason)
 	case lowReason != "" && awaited != "":
-		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s; new data is blocked until node %s has caught up", ErrNoSpace, lowReason, awaited)
+		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s; new data is blocked until node %s has caught up",
+			ErrNoSpace, lowReason, awaited)
 	}
 }
 
@@ -161,10 +173,12 @@ func (d *disk) laggingNodes(shard uint32) (nodes map[string]bool, awaited string
 		nodes[m.ID.Node] = true
 		progress, known := d.lagging[key]
 		if !known || m.BehindBytes < progress.minBytes {
-			progress = lagProgress{m.BehindBytes, time.Now()}
+			progress = lagProgress{minBytes: m.BehindBytes, since: time.Now()}
 			d.lagging[key] = progress
 		}
-		if m.UnreachableFor < replica.AliveWithin && m.BehindBytes <= maxAwaitedLag && time.Since(progress.since) < maxLagWait {
+		reachable := m.UnreachableFor < replica.AliveWithin
+		catchingUp := m.BehindBytes <= maxAwaitedLag && time.Since(progress.since) < maxLagWait
+		if reachable && catchingUp {
 			awaited = m.ID.Node
 		}
 	}
@@ -180,11 +194,15 @@ func (d *disk) CheckSpace(shard uint32) error {
 	if limits == nil {
 		return nil
 	}
-	if err := limits.newDataErrs[shard]; err != nil || limits.newDataErrAsLeader == nil {
+	if err := limits.newDataErrs[shard]; err != nil {
 		return err
 	}
+
+	if limits.newDataErrAsLeader == nil {
+		return nil
+	}
 	if r, isLocal := d.replicas.get(shard); isLocal && r.IsLeader() {
-		return limits.newDataErrAsLeader // until the spaceReclaimer has handed the shard over
+		return limits.newDataErrAsLeader // until the spaceReclaimer has transferred leadership
 	}
 	return nil
 }

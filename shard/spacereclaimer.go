@@ -22,7 +22,7 @@ type spaceReclaimer struct {
 	reserveWasTouched bool              // value of reserveTouched at the last step
 }
 
-// runReclaimer frees disk space whenever it is needed, until ctx ends.
+// runReclaimer frees disk space on demand until ctx is done.
 func (d *disk) runReclaimer(ctx context.Context) {
 	r := spaceReclaimer{disk: d, advancedTo: make(map[uint32]uint64), lastWrite: make(map[uint32]uint64)}
 	for {
@@ -36,11 +36,14 @@ func (d *disk) runReclaimer(ctx context.Context) {
 	}
 }
 
+// reclaimOnce moves leadership off a full disk, and trims logs and history.
 func (r *spaceReclaimer) reclaimOnce(ctx context.Context) {
 	limits := r.limits.Load()
 	var movable []*Replica // shards that other nodes have the space to lead
 	if r.fullReason() != "" {
-		movable = slices.DeleteFunc(slices.Clone(r.replicas.all()), func(rep *Replica) bool { return limits.blockedEverywhere(rep.ID()) })
+		movable = slices.DeleteFunc(slices.Clone(r.replicas.all()), func(rep *Replica) bool {
+			return limits.blockedEverywhere(rep.ID())
+		})
 	}
 
 	r.declineLead.set(declineDiskFull, len(movable) > 0)
@@ -57,15 +60,16 @@ func (r *spaceReclaimer) reclaimOnce(ctx context.Context) {
 		}
 		shortHistory := limits != nil && limits.shortHistory[rep.ID()]
 		rep.Store().ShrinkEagerly(shortHistory)
-		if (shortHistory || touched) && rep.IsLeader() {
+		needsSpace := shortHistory || touched
+		if needsSpace && rep.IsLeader() {
 			r.dropHistory(ctx, rep, shortHistory)
 		}
 	}
 	r.reserveWasTouched = touched
 }
 
-// dropHistory compacts all but the last seconds of a shard that this node leads. Otherwise deleted keys would still
-// take up space. If a disk is full, it also ends the holds of backups: they matter less than a working cluster.
+// dropHistory compacts a shard that this node leads down to fullDiskHistory, so that deleted keys stop taking up space. If
+// a disk is full, it also drops the history holds of backups, which matter less than a working cluster.
 func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full bool) {
 	ctx, cancel := context.WithTimeout(ctx, diskCheckIntervalMax)
 	defer cancel()

@@ -21,7 +21,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// segmentsPerLog is how many segments of the node's log hold the entries that one shard keeps.
+// segmentsPerLog is the number of log segments that one shard's retained entries span.
 const segmentsPerLog = 4
 
 // starter opens the parts of a node. Its own fields are only needed while the node starts.
@@ -39,14 +39,17 @@ type starter struct {
 
 // start opens the parts in stages. Each stage needs those before it.
 func (s *starter) start(ctx context.Context) error {
-	s.metrics, s.logLimiter = replica.NewMetrics(s.cfg.Registry), consensus.NewLogLimiter(s.logger)
+	s.metrics = replica.NewMetrics(s.cfg.Registry)
+	s.logLimiter = consensus.NewLogLimiter(s.logger)
 	s.diskLimits = diskLimitsFor(s.cfg, len(s.Map().Shards))
-	for _, stage := range []func(context.Context) error{
+
+	stages := []func(context.Context) error{
 		s.loadStored,        // the cluster map and the permissions from before the restart
 		s.listen,            // other nodes can connect
 		s.openReplicas,      // they vote and follow
 		s.runBackgroundWork, // background work until Close: the node can lead
-	} {
+	}
+	for _, stage := range stages {
 		if err := stage(ctx); err != nil {
 			return err
 		}
@@ -54,8 +57,8 @@ func (s *starter) start(ctx context.Context) error {
 	return nil
 }
 
-// loadStored opens the logs, and loads the cluster map and the permissions that the node had last, so that they apply
-// to the first connections already.
+// loadStored opens the logs, and loads the persisted cluster map and permissions, so that they apply from the first
+// connection.
 func (s *starter) loadStored(ctx context.Context) (err error) {
 	if s.cfg.InitialUsers.ID != "" {
 		s.permissions.rules.Store(access.Pending)
@@ -77,8 +80,18 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	}
 
 	s.clusterRecords = meta.NewRecords(s.metaReplica)
-	s.metaFollower = &metaFollower{replicas: &s.replicas, clusterMap: s.clusterMap, permissions: &s.permissions, fail: s.fail}
-	err = s.metaFollower.loadStored(ctx, store.Config{Path: replica.StorePath(s.cfg.Dir, MetaShard), FS: s.cfg.FS, Logger: s.logger, Shard: MetaShard})
+	s.metaFollower = &metaFollower{
+		replicas:    &s.replicas,
+		clusterMap:  s.clusterMap,
+		permissions: &s.permissions,
+		fail:        s.fail,
+	}
+	err = s.metaFollower.loadStored(ctx, store.Config{
+		Path:   replica.StorePath(s.cfg.Dir, MetaShard),
+		FS:     s.cfg.FS,
+		Logger: s.logger,
+		Shard:  MetaShard,
+	})
 	if err != nil {
 		return fmt.Errorf("load the cluster map: %w", err)
 	}
@@ -95,12 +108,20 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 // listen starts everything that serves requests of other nodes.
 func (s *starter) listen(context.Context) error {
 	n := s.Node
-	n.clock = hlc.New(hlc.Config{WallClock: n.cfg.WallClock, Nodes: len(n.Map().Nodes), Logger: n.logger, Metrics: hlc.NewMetrics(s.cfg.Registry)})
+	n.clock = hlc.New(hlc.Config{
+		WallClock: n.cfg.WallClock,
+		Nodes:     len(n.Map().Nodes),
+		Logger:    n.logger,
+		Metrics:   hlc.NewMetrics(s.cfg.Registry),
+	})
 	if err := s.openTransport(); err != nil {
 		return err
 	}
 
-	s.budget = store.NewMemoryBudget(store.BudgetConfig{MemtableBytes: n.diskLimits.memtableBytes, NodeBytes: n.diskLimits.uncheckpointedBytes})
+	s.budget = store.NewMemoryBudget(store.BudgetConfig{
+		MemtableBytes: n.diskLimits.memtableBytes,
+		NodeBytes:     n.diskLimits.uncheckpointedBytes,
+	})
 	n.disk = newDisk(n, s.budget)
 	n.controller = meta.New(n.clusterRecords, meta.Config{
 		Node:                  n.cfg.Node,
@@ -123,7 +144,7 @@ func (s *starter) listen(context.Context) error {
 	n.joiner = newJoiner(n)
 	n.slowDisk = newSlowDisk(n)
 
-	for method, serve := range map[uint8]transport.Handler{
+	handlers := map[uint8]transport.Handler{
 		methodEndorse:      s.failover.serveEndorse,
 		methodShard:        n.peerClient.serve,
 		methodShardEnd:     n.peerClient.serve,
@@ -134,7 +155,8 @@ func (s *starter) listen(context.Context) error {
 		methodDiskLow:      n.disk.noticeHandler(spaceLow),
 		methodAccess:       s.enforcer.serveAccess,
 		methodAccessAwait:  s.enforcer.serveAccessAwait,
-	} {
+	}
+	for method, serve := range handlers {
 		n.transport.Handle(method, serve)
 	}
 	n.transport.HandleAsk(n.joiner.serveJoin)
@@ -147,7 +169,7 @@ func (s *starter) openReplicas(ctx context.Context) error {
 	n := s.Node
 	n.replicaConfig = replica.Config{
 		Node:                  n.cfg.Node,
-		Host:                  host{n.disk, n, s.reporter},
+		Host:                  host{disk: n.disk, node: n, reporter: s.reporter},
 		Dir:                   n.cfg.Dir,
 		FS:                    n.cfg.FS,
 		Logs:                  n.logs,
@@ -172,7 +194,7 @@ func (s *starter) openReplicas(ctx context.Context) error {
 	return nil
 }
 
-// runBackgroundWork lets the node lead, and starts the background work that goes on until Close.
+// runBackgroundWork makes the node eligible for leadership, and starts the goroutines that run until Close.
 func (s *starter) runBackgroundWork(context.Context) error {
 	n := s.Node
 	// Register this handler only now: peers transfer leadership only to a node that serves methodLogEnd, and clients could not
@@ -204,13 +226,29 @@ func (s *starter) runBackgroundWork(context.Context) error {
 		logger:             n.logger,
 	}
 
-	running, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(context.Background())
 	n.stop = cancel
-	for _, run := range []func(context.Context){
-		s.logLimiter.Run, s.metaFollower.follow, n.joiner.run, n.manager.run, register.run, s.reporter.run, s.balance.run, s.failover.run, n.quotas.run,
-		n.disk.run, n.slowDisk.run, s.enforcer.run, n.watchStalls, n.watchFiles, n.watchFailure, n.isolation.watch, n.dropUnwantedPeers,
-	} {
-		n.background.Go(func() { run(running) })
+	loops := []func(context.Context){
+		s.logLimiter.Run,
+		s.metaFollower.follow,
+		n.joiner.run,
+		n.manager.run,
+		register.run,
+		s.reporter.run,
+		s.balance.run,
+		s.failover.run,
+		n.quotas.run,
+		n.disk.run,
+		n.slowDisk.run,
+		s.enforcer.run,
+		n.watchStalls,
+		n.watchFiles,
+		n.watchFailure,
+		n.isolation.watch,
+		n.dropUnwantedPeers,
+	}
+	for _, run := range loops {
+		n.background.Go(func() { run(ctx) })
 	}
 
 	n.collector = newCollector(n)
@@ -263,6 +301,7 @@ func (n *Node) rejectionHandler() func(transport.Peer, *transport.RejectedError)
 			rejections.record(peer.Node, err)
 
 		case id.OutsideCluster:
+			// Rejections are expected while the joiner searches for a cluster.
 
 		case err.Reason == peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER && err.By == n.cfg.Node && n.dir.justFoundedAlone():
 			select {
@@ -275,14 +314,18 @@ func (n *Node) rejectionHandler() func(transport.Peer, *transport.RejectedError)
 
 		// The peer may have joined while this node was away, and may be the only node that is left with a newer map.
 		case err.Reason == peerpb.Refusal_REFUSAL_GENERATION, err.By == n.cfg.Node && unknownToPeer(err):
-			if peer.ClusterID != "" && peer.ClusterID == id.ClusterID && peer.Generation >= id.Generation {
+			sameCluster := peer.ClusterID != "" && peer.ClusterID == id.ClusterID
+			if sameCluster && peer.Generation >= id.Generation {
 				n.addressBook.recordPeer(peer)
 				notify.Wake(n.joiner.recheckMap)
 			}
 
+		case unknownToPeer(err) && n.Map().FeatureLevel > 0:
+			notify.Wake(n.joiner.recheckMap)
+
 		// At feature level 0, clusters do not remove nodes, so a rejected node has lost its disk. It rejoins, and until it has the
 		// map, the others still know its previous incarnation.
-		case unknownToPeer(err) && (n.Map().FeatureLevel > 0 || (n.Map().Epoch == 0 && id.needsMap())):
+		case unknownToPeer(err) && n.Map().Epoch == 0 && id.needsMap():
 			notify.Wake(n.joiner.recheckMap)
 
 		default:

@@ -13,13 +13,13 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// lostQuorumAfter is how long a majority must be unreachable before it may be permanently lost. A restart takes less.
+// lostQuorumAfter is how long a quorum must be unreachable before it is suspected to be lost. It is longer than a restart.
 const lostQuorumAfter = time.Minute
 
 // Leader is the leader of a shard as known to one node.
 type Leader struct {
 	Shard uint32
-	Node  string // empty: none is known
+	Node  string // empty if no leader is known
 	Term  uint64
 }
 
@@ -34,10 +34,11 @@ func (n *Node) Ready() error {
 		return nil
 	}
 
-	if reason := n.disk.spaceProblem(); reason != "" { // first, because it may be why replicas here lag behind
+	// Disk problems go first in the message, because they may be the root cause.
+	if reason := n.disk.spaceProblem(); reason != "" {
 		err = fmt.Errorf("%w: %s; %w", ErrNoSpace, reason, err)
 	}
-	if problem := n.SlowDiskProblem(); problem != "" { // first, because Raft waits for the disk, which causes the rest
+	if problem := n.SlowDiskProblem(); problem != "" {
 		return fmt.Errorf("%s; %w", problem, err)
 	}
 	if isolationProblem := n.isolation.problem.Load(); isolationProblem != nil {
@@ -59,7 +60,8 @@ func (n *Node) checkReady() error {
 		return *managerErr
 	}
 
-	m, self := n.Map(), n.ownMapEntry()
+	m := n.Map()
+	self := n.ownMapEntry()
 	if m.Epoch == 0 {
 		return errors.New("cluster map is not known yet")
 	}
@@ -82,8 +84,11 @@ func (n *Node) checkReady() error {
 		if err == nil {
 			continue
 		}
-		if n.wasReady.Load() && r.ID() != MetaShard && (!r.Votes() || r.Store().State().Slots.Len() == 0) {
-			continue // the replica is new and the others do not need it yet, or the shard is empty
+		if n.wasReady.Load() && r.ID() != MetaShard {
+			// A node that has been ready stays ready despite a new replica that does not vote yet, or a shard without slots.
+			if !r.Votes() || r.Store().State().Slots.Len() == 0 {
+				continue
+			}
 		}
 		return err
 	}
@@ -92,15 +97,17 @@ func (n *Node) checkReady() error {
 	return nil
 }
 
-// lostQuorumHint returns advice if a shard here has been without a majority for long, or "".
+// lostQuorumHint returns advice if a local shard has had no quorum for lostQuorumAfter, or "".
 func (n *Node) lostQuorumHint() string {
 	for _, r := range n.replicas.all() {
 		voters := r.Group().VoterNodes()
 		unreachable := slices.DeleteFunc(slices.Clone(voters), func(node string) bool {
 			return node == n.cfg.Node || min(n.sinceHeard(node), time.Since(n.openedAt)) < lostQuorumAfter
 		})
-		isBarred := func(node string) bool { return n.transport.CertificateProblem(node) != nil }
-		if leader, _ := r.Leader(); leader == "" && len(unreachable) > 0 && 2*len(unreachable) >= len(voters) && !slices.ContainsFunc(unreachable, isBarred) {
+		hasCertificateProblem := func(node string) bool { return n.transport.CertificateProblem(node) != nil }
+		leader, _ := r.Leader()
+		quorumUnreachable := len(unreachable) > 0 && 2*len(unreachable) >= len(voters)
+		if leader == "" && quorumUnreachable && !slices.ContainsFunc(unreachable, hasCertificateProblem) {
 			slices.Sort(unreachable)
 			return fmt.Sprintf("if %s are permanently lost, see `kvctl recover`", strings.Join(unreachable, " and "))
 		}
@@ -108,22 +115,26 @@ func (n *Node) lostQuorumHint() string {
 	return ""
 }
 
-// wrongAddressHint returns advice if this node reaches most voters of the meta shard, but no leader reaches this node,
-// or "". The others may have an old address of it.
+// wrongAddressHint returns advice if this node reaches most voters of the meta shard but hears from no leader, which
+// suggests that its peers have a stale address for it. Otherwise it returns "".
 func (n *Node) wrongAddressHint() string {
 	r, ok := n.replicas.get(MetaShard)
 	if !ok || time.Since(n.openedAt) < isolatedAfter {
 		return ""
 	}
+
 	voters := r.Group().VoterNodes()
 	heard := slices.DeleteFunc(slices.Clone(voters), func(node string) bool { return !n.alive(node) })
 	others := slices.DeleteFunc(slices.Clone(heard), func(node string) bool { return node == n.cfg.Node })
 	leader, _ := r.Leader()
 	age, led := r.FollowerAge()
 	recentlyLed := led && age < isolatedAfter
-	if leader != "" || recentlyLed || len(others) == 0 || 2*len(heard) <= len(voters) {
+	hasLeader := leader != "" || recentlyLed
+	reachesQuorum := len(others) > 0 && 2*len(heard) > len(voters)
+	if hasLeader || !reachesQuorum {
 		return ""
 	}
+
 	slices.Sort(others)
 	return fmt.Sprintf("this node can reach %s, but no leader can reach it at %s: if its address has changed, update its entry in "+
 		"--initial-cluster, or --advertise-peer", strings.Join(others, " and "), n.cfg.AdvertisePeer)
@@ -145,11 +156,17 @@ func (n *Node) unfinishedReplica(m *Map) error {
 			if !member.Leaving && !member.Learner {
 				votes++
 			}
-			switch isLocal := r != nil && r.Member().Number == member.Number; {
-			case member.Node != n.cfg.Node:
-			case member.Leaving && !isLocal:
+			if member.Node != n.cfg.Node {
+				continue
+			}
+
+			isOpen := r != nil && r.Member().Number == member.Number
+			switch {
+			case member.Leaving && !isOpen:
 				return fmt.Errorf("shard %d: this node lost its replica, which is being rebuilt", shard)
-			case !member.Leaving && (!isLocal || (!member.Learner && !r.Votes())):
+			case member.Leaving:
+			// A departing replica does not have to vote.
+			case !isOpen, !member.Learner && !r.Votes():
 				return fmt.Errorf("shard %d: the local replica is new and not a voter yet", shard)
 			}
 		}

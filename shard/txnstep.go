@@ -22,12 +22,12 @@ const (
 	StepForgotten TxnStep = twophase.StepForgotten
 )
 
-// StepCopied is passed to Config.OnTxnStep when a part of the slots that move to a shard has arrived.
+// StepCopied is passed to Config.OnTxnStep when a shard has received part of the data of incoming slots.
 //
 // Deprecated: Use replica.StepCopied.
 const StepCopied = replica.StepCopied
 
-// TxnSteps has all steps of a cross-shard transaction, in order.
+// TxnSteps lists all steps of a cross-shard transaction, in order.
 //
 // Deprecated: Use twophase.Steps.
 var TxnSteps = []TxnStep{

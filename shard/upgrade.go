@@ -9,13 +9,13 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// FeatureLevel is the highest feature level that this program supports. The cluster map has the level in use, and no
-// node writes anything that needs a higher one.
+// FeatureLevel is the highest feature level that this binary supports. The cluster map records the level in use, and no
+// node writes anything that requires a higher one.
 const FeatureLevel uint32 = level.Newest
 
-// FinishUpgrade raises the cluster to the newest feature level of this binary. From then on no node can go back to an
-// earlier release. It fails with ErrRejected if a node does not support the level yet, even if that node is unreachable.
-// Only the nodes in the list without are ignored, because they are lost.
+// FinishUpgrade raises the cluster to the newest feature level of this binary, after which no node can be downgraded. It
+// fails with ErrRejected if a node does not support the level yet, even if that node is unreachable. The argument without
+// lists lost nodes, which are exempt from that check.
 func (n *Node) FinishUpgrade(ctx context.Context, without ...string) error {
 	m := n.Map()
 	var rejection error
@@ -25,7 +25,8 @@ func (n *Node) FinishUpgrade(ctx context.Context, without ...string) error {
 	if rejection != nil {
 		// This node's map may lack a version that a node has just reported. The leader has it, but a leader of the first
 		// release could not serve the request.
-		if m.NodeByID(n.peerClient.likelyLeader(MetaShard, 0)).GetFeatureLevel() < FeatureLevel {
+		leader := n.peerClient.likelyLeader(MetaShard, 0 /* tries */)
+		if m.NodeByID(leader).GetFeatureLevel() < FeatureLevel {
 			return rejection
 		}
 		var cancel context.CancelFunc
@@ -34,9 +35,11 @@ func (n *Node) FinishUpgrade(ctx context.Context, without ...string) error {
 	}
 
 	_, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{
-		Op: &peerpb.MetaRequest_FinishUpgrade{FinishUpgrade: FeatureLevel}, LostNodes: without,
+		Op:        &peerpb.MetaRequest_FinishUpgrade{FinishUpgrade: FeatureLevel},
+		LostNodes: without,
 	})
-	if rejection != nil && err != nil && !errors.Is(err, ErrRejected) {
+	inconclusive := err != nil && !errors.Is(err, ErrRejected)
+	if rejection != nil && inconclusive {
 		return rejection
 	}
 	return err

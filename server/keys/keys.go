@@ -1,4 +1,4 @@
-// Package keys has what the services of a node and its watches both do with ranges and versions of keys.
+// Package keys provides helpers for key ranges and versions, shared by the gRPC services and the watches.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package keys
@@ -11,24 +11,24 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// IsSingleKey reports whether a range only has the key start.
+// IsSingleKey reports whether [start, end) contains only the key start.
 func IsSingleKey(start, end []byte) bool {
 	return len(end) == len(start)+1 && end[len(start)] == 0 && bytes.HasPrefix(end, start)
 }
 
-// IsPrefix reports whether a range has exactly the keys that begin with start.
+// IsPrefix reports whether [start, end) contains exactly the keys with the prefix start.
 func IsPrefix(start, end []byte) bool {
 	return bytes.Equal(end, slot.EndOfPrefix(start))
 }
 
-// ToKeyValue returns a version of a key as clients get it.
+// ToKeyValue converts a stored version to its API form.
 func ToKeyValue(v store.Version) *kvdpb.KeyValue {
 	kv := new(kvdpb.KeyValue)
 	FillKeyValue(kv, &v)
 	return kv
 }
 
-// FillKeyValue is ToKeyValue for messages that are allocated together.
+// FillKeyValue is like ToKeyValue, but fills in a preallocated message.
 func FillKeyValue(kv *kvdpb.KeyValue, v *store.Version) {
 	kv.Key = v.Key
 	kv.Value = v.Value

@@ -37,8 +37,9 @@ const (
 type Option func(*options)
 
 type options struct {
-	nodes, shards int
-	gateways      bool
+	nodes    int
+	shards   int
+	gateways bool
 }
 
 // Nodes sets the number of nodes. The default is 1.
@@ -114,10 +115,10 @@ func Open(ctx context.Context, opts ...Option) (*Cluster, error) {
 	return c, nil
 }
 
-func (c *Cluster) start(ctx context.Context, o options) (err error) {
+func (c *Cluster) start(ctx context.Context, opts options) (err error) {
 	// Each node needs all peer addresses up front. The listeners stay open, so that no other process can take the ports.
 	peers := make(map[string]string)
-	for i := range o.nodes {
+	for i := range opts.nodes {
 		l, err := new(net.ListenConfig).Listen(ctx, "tcp", anyLoopbackPort)
 		if err != nil {
 			return err
@@ -132,7 +133,7 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 			Name:           name,
 			DataDir:        filepath.Join(c.dir, name),
 			InitialCluster: peers,
-			Shards:         o.shards,
+			Shards:         opts.shards,
 			ListenClient:   anyLoopbackPort,
 			ListenHTTP:     anyLoopbackPort,
 			ListenPeer:     peers[name],
@@ -143,7 +144,7 @@ func (c *Cluster) start(ctx context.Context, o options) (err error) {
 				return new(net.ListenConfig).Listen(ctx, network, addr)
 			},
 		}
-		if o.gateways {
+		if opts.gateways {
 			cfg.ListenEtcd = anyLoopbackPort
 			cfg.ListenConsul = anyLoopbackPort
 			cfg.ListenZooKeeper = anyLoopbackPort

@@ -8,7 +8,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 )
 
-// metricKind says how the series of a figure become one number.
+// metricKind determines how the series of a metric are aggregated.
 type metricKind int
 
 const (
@@ -26,38 +26,58 @@ type series struct {
 	labelValues []string
 }
 
-// recordedMetric is a number that a node records. Most figures have the name of the only metric that they use.
+// recordedMetric describes a metric that a node samples. Most are named after their only source metric.
 type recordedMetric struct {
 	name        string
 	kind        metricKind
-	series      []series  // nil: the metric with the figure's name
-	api         string    // if set, only series with this api label count
+	series      []series  // if nil, the Prometheus metric called name
+	api         string    // if set, selects only series with this api label
 	upperBounds []float64 // bucket bounds, except for the last bucket, which is unbounded
 }
 
 const requestMetric = "kvd_request_duration_seconds"
 
-// recordedMetrics are all that a node records. TestSamplesFitInMemory bounds their size.
+// recordedMetrics lists everything that a node samples. TestSamplesFitInMemory bounds their size.
 var recordedMetrics = []recordedMetric{
 	{
-		name:   "reads",
-		kind:   kindIncrease,
-		series: []series{{metric: "kvd_batch_gets_sum"}, {requestMetric + "_count", "method", []string{"Get", "Range", "History"}}},
+		name: "reads",
+		kind: kindIncrease,
+		series: []series{
+			{metric: "kvd_batch_gets_sum"},
+			{requestMetric + "_count", "method", []string{"Get", "Range", "History"}},
+		},
 	},
 	{
-		name:   "writes",
-		kind:   kindIncrease,
-		series: []series{{metric: "kvd_batch_writes_sum"}, {requestMetric + "_count", "method", []string{"Put", "Delete", "DeleteRange", "Txn"}}},
+		name: "writes",
+		kind: kindIncrease,
+		series: []series{
+			{metric: "kvd_batch_writes_sum"},
+			{requestMetric + "_count", "method", []string{"Put", "Delete", "DeleteRange", "Txn"}},
+		},
 	},
 	{
 		name:        "seconds",
 		kind:        kindBuckets,
 		upperBounds: doublingBounds(50e-6, 18),
-		series:      []series{{requestMetric, "method", []string{"Batch", "Get", "Range", "History", "Put", "Delete", "DeleteRange", "Txn"}}},
+		series: []series{
+			{requestMetric, "method", []string{"Batch", "Get", "Range", "History", "Put", "Delete", "DeleteRange", "Txn"}},
+		},
 	},
-	// clients repeat these
-	{name: "refused", kind: kindIncrease, series: []series{{requestMetric + "_count", "code", []string{"Unavailable", "ResourceExhausted", "Aborted"}}}},
-	{name: "failed", kind: kindIncrease, series: []series{{requestMetric + "_count", "code", []string{"DeadlineExceeded", "Unknown", "Internal", "DataLoss"}}}},
+	{
+		// Clients retry these requests.
+		name: "refused",
+		kind: kindIncrease,
+		series: []series{
+			{requestMetric + "_count", "code", []string{"Unavailable", "ResourceExhausted", "Aborted"}},
+		},
+	},
+	{
+		name: "failed",
+		kind: kindIncrease,
+		series: []series{
+			{requestMetric + "_count", "code", []string{"DeadlineExceeded", "Unknown", "Internal", "DataLoss"}},
+		},
+	},
 	gatewayFailures("http"),
 	gatewayFailures("etcd"),
 	gatewayFailures("consul"),
@@ -130,7 +150,7 @@ func doublingBounds(first float64, n int) []float64 {
 	return out
 }
 
-// valueCount returns how many numbers a figure has in a sample.
+// valueCount returns the number of values that the metric occupies in a sample.
 func (f *recordedMetric) valueCount() int {
 	if f.kind == kindBuckets {
 		return len(f.upperBounds) + 1
@@ -138,11 +158,11 @@ func (f *recordedMetric) valueCount() int {
 	return 1
 }
 
-// isIncrease reports whether a sample has the increase since the previous one.
+// isIncrease reports whether samples store the delta from the previous sample.
 func (f *recordedMetric) isIncrease() bool { return f.kind == kindIncrease || f.kind == kindBuckets }
 
-// addValues adds the current values of a figure to out, which has valueCount elements. For increases, these are the totals
-// since the start of the node.
+// addValues adds the metric's current values to out, which has valueCount elements. For increases, these are the totals
+// since the node started.
 func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []float64) {
 	sources := f.series
 	if sources == nil {
@@ -152,11 +172,15 @@ func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []
 	for _, s := range sources {
 		name := strings.TrimSuffix(strings.TrimSuffix(s.metric, "_sum"), "_count")
 		for _, m := range families[name].GetMetric() {
-			if (s.labelName != "" && !hasLabel(m, s.labelName, s.labelValues...)) || (f.api != "" && !hasLabel(m, "api", f.api)) {
+			if s.labelName != "" && !hasLabel(m, s.labelName, s.labelValues...) {
+				continue
+			}
+			if f.api != "" && !hasLabel(m, "api", f.api) {
 				continue
 			}
 
-			switch h := m.Histogram; {
+			h := m.Histogram
+			switch {
 			case f.kind == kindBuckets:
 				f.addHistogram(h, out)
 			case h != nil && strings.HasSuffix(s.metric, "_sum"):
@@ -176,7 +200,9 @@ func (f *recordedMetric) addValues(families map[string]*dto.MetricFamily, out []
 }
 
 func hasLabel(m *dto.Metric, name string, values ...string) bool {
-	return slices.ContainsFunc(m.Label, func(l *dto.LabelPair) bool { return l.GetName() == name && slices.Contains(values, l.GetValue()) })
+	return slices.ContainsFunc(m.Label, func(l *dto.LabelPair) bool {
+		return l.GetName() == name && slices.Contains(values, l.GetValue())
+	})
 }
 
 // addHistogram adds the observations in each bucket of a histogram. Prometheus buckets are cumulative, and the recorded
@@ -185,6 +211,7 @@ func (f *recordedMetric) addHistogram(h *dto.Histogram, out []float64) {
 	below := uint64(0)
 	for i, le := range f.upperBounds {
 		for _, b := range h.GetBucket() {
+			// Allow for floating-point error when matching bounds.
 			if math.Abs(b.GetUpperBound()-le) < le/1e6 {
 				out[i] += float64(b.GetCumulativeCount() - below)
 				below = b.GetCumulativeCount()

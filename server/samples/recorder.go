@@ -26,23 +26,30 @@ type Recorder struct {
 	start            time.Time
 
 	mu             sync.Mutex // guards the fields below
-	lastNumber     int        // number of the last sample since start; -1: there is none
+	lastNumber     int        // sequence number of the last sample, or -1 before the first
 	lastTime       time.Time  // time of the last sample
 	sampleRing     [MaxSamples][]float32
-	previousTotals []float64 // totals at the last sample; nil: unknown
+	previousTotals []float64 // totals at the last sample, or nil if unknown
 	silences       silences
 }
 
 // New returns a recorder of metrics. unreachable returns the nodes from which this one receives nothing.
 func New(metrics prometheus.Gatherer, unreachable func() []string) *Recorder {
-	return &Recorder{metrics: metrics, unreachableNodes: unreachable, start: time.Now(), lastNumber: -1}
+	return &Recorder{
+		metrics:          metrics,
+		unreachableNodes: unreachable,
+		start:            time.Now(),
+		lastNumber:       -1,
+	}
 }
 
 // Run takes samples until stop is closed.
 func (r *Recorder) Run(stop <-chan struct{}) {
 	tick := time.NewTicker(silenceCheckInterval)
 	defer tick.Stop()
-	for r.sample(); ; {
+
+	r.sample()
+	for {
 		select {
 		case <-tick.C:
 			r.checkSilences()
@@ -65,17 +72,19 @@ func (r *Recorder) checkSilences() {
 
 // sample takes a sample. If the process was stopped for a while, the samples of that time are missing.
 func (r *Recorder) sample() {
-	families, _ := r.metrics.Gather() // even with an error, it returns all metrics that it could get
+	// Gather returns as many metrics as it can, even on error.
+	families, _ := r.metrics.Gather()
 	byName := make(map[string]*dto.MetricFamily, len(families))
 	for _, f := range families {
 		byName[f.GetName()] = f
 	}
 
 	values := make([]float64, valuesPerSample)
-	for i, offset := 0, 0; i < len(recordedMetrics); i++ {
-		f := &recordedMetrics[i]
-		f.addValues(byName, values[offset:offset+f.valueCount()])
-		offset += f.valueCount()
+	offset := 0
+	for i := range recordedMetrics {
+		metric := &recordedMetrics[i]
+		metric.addValues(byName, values[offset:offset+metric.valueCount()])
+		offset += metric.valueCount()
 	}
 
 	r.mu.Lock()
@@ -83,6 +92,7 @@ func (r *Recorder) sample() {
 
 	r.lastTime = time.Now()
 	number := int(r.lastTime.Sub(r.start) / Interval)
+	// After a gap, increases are unknown, and the skipped ring entries are stale.
 	if number != r.lastNumber+1 {
 		r.previousTotals = nil
 	}
@@ -94,8 +104,9 @@ func (r *Recorder) sample() {
 	if row == nil {
 		row = make([]float32, valuesPerSample)
 	}
-	for i, offset := 0, 0; i < len(recordedMetrics); i++ {
-		for end := offset + recordedMetrics[i].valueCount(); offset < end; offset++ {
+	offset = 0
+	for i := range recordedMetrics {
+		for range recordedMetrics[i].valueCount() {
 			switch {
 			case !recordedMetrics[i].isIncrease():
 				row[offset] = float32(values[offset])
@@ -104,6 +115,7 @@ func (r *Recorder) sample() {
 			default:
 				row[offset] = float32(values[offset] - r.previousTotals[offset])
 			}
+			offset++
 		}
 	}
 
@@ -112,7 +124,7 @@ func (r *Recorder) sample() {
 	r.lastNumber = number
 }
 
-// valuesPerSample is how many numbers a sample has.
+// valuesPerSample is the number of values in a sample.
 var valuesPerSample = func() (n int) {
 	for i := range recordedMetrics {
 		n += recordedMetrics[i].valueCount()
@@ -135,19 +147,20 @@ func (r *Recorder) Read(names []string) *kvdpb.GetSamplesResponse {
 	}
 
 	out.AgeMs = uint64(time.Since(r.lastTime).Milliseconds())
-	for i, offset := 0, 0; i < len(recordedMetrics); i++ {
-		f := &recordedMetrics[i]
-		if len(names) > 0 && !wanted[f.name] {
-			offset += f.valueCount()
+	offset := 0
+	for i := range recordedMetrics {
+		metric := &recordedMetrics[i]
+		if len(names) > 0 && !wanted[metric.name] {
+			offset += metric.valueCount()
 			continue
 		}
 
-		for b := range f.valueCount() {
-			s := &kvdpb.Samples{Figure: f.name, Values: r.valuesAt(offset)}
+		for bucket := range metric.valueCount() {
+			s := &kvdpb.Samples{Figure: metric.name, Values: r.valuesAt(offset)}
 			offset++
-			if b < len(f.upperBounds) {
-				s.Le = f.upperBounds[b]
-			} else if f.kind == kindBuckets {
+			if bucket < len(metric.upperBounds) {
+				s.Le = metric.upperBounds[bucket]
+			} else if metric.kind == kindBuckets {
 				s.Le = math.Inf(1)
 			}
 			out.Samples = append(out.Samples, s)

@@ -7,26 +7,28 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// maxSilences bounds the silences that have ended. The oldest ones are dropped first.
+// maxSilences bounds the number of past outages that are kept. The oldest are dropped first.
 const maxSilences = 100
 
 // silences records when other nodes were unreachable.
 type silences struct {
-	ongoingSince map[string]time.Time // start of the silences that have not ended
+	ongoingSince map[string]time.Time // start time of each ongoing outage
 	ended        []silence            // outages of the last hour, ordered by end time
 	neverReached map[string]bool      // nodes that have not been reachable since this one was started
 }
 
-// silence is a time in which a node was unreachable.
+// silence is a period during which a node was unreachable.
 type silence struct {
 	node       string
 	began, end time.Time
 }
 
-// update records which nodes are unreachable at a time.
+// update records which nodes are currently unreachable.
 func (s *silences) update(unreachable []string, now time.Time) {
+	// A node that has been unreachable since the first update is not reported as an outage.
 	if s.neverReached == nil {
-		s.ongoingSince, s.neverReached = map[string]time.Time{}, map[string]bool{}
+		s.ongoingSince = map[string]time.Time{}
+		s.neverReached = map[string]bool{}
 		for _, node := range unreachable {
 			s.neverReached[node] = true
 		}
@@ -45,7 +47,7 @@ func (s *silences) update(unreachable []string, now time.Time) {
 	for node, began := range s.ongoingSince {
 		if !slices.Contains(unreachable, node) {
 			delete(s.ongoingSince, node)
-			s.ended = append(s.ended, silence{node, began, now})
+			s.ended = append(s.ended, silence{node: node, began: began, end: now})
 		}
 	}
 
@@ -53,6 +55,7 @@ func (s *silences) update(unreachable []string, now time.Time) {
 	s.ended = s.ended[max(0, len(s.ended)-maxSilences):]
 }
 
+// read returns all outages, with times in milliseconds before now. EndedMs is 0 only for an ongoing outage.
 func (s *silences) read(now time.Time) (out []*kvdpb.Silence) {
 	for _, old := range s.ended {
 		out = append(out, &kvdpb.Silence{

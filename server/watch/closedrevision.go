@@ -8,33 +8,32 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// closedRevisionTracker closes a revision on all watched shards of a node, after a change that a watch with keys on several
-// shards wants. The client shows such a change only once all its shards are complete up to the change's revision, and an
-// idle shard does not get there by itself. One tracker serves all streams, so a write costs the same however many clients
-// watch.
+// closedRevisionTracker closes a revision on all watched shards of a node after an event for a cross-shard watch. The
+// client delivers such an event only once all its shards are complete up to the event's revision, and an idle shard does
+// not advance by itself. One tracker serves all streams, so the cost of a write is independent of the number of watchers.
 type closedRevisionTracker struct {
 	dispatchers *Dispatchers
 
 	mu                sync.Mutex    // guards the fields below
 	requestedRevision uint64        // highest revision that was requested
 	closedRevision    uint64        // all shards are closed up to here, except for those that took too long
-	running           bool          // run is running
-	stopped           bool          // peers may still send probes, which must start no goroutine
-	advanced          notify.Signal // closedRevision has risen
+	running           bool          // the run goroutine is active
+	stopped           bool          // keeps late probes from peers from starting a goroutine
+	advanced          notify.Signal // notified when closedRevision advances
 }
 
 // closeTimeout is how long the tracker waits for a shard. A shard without a quorum, or with an unresolved intent, stays
 // behind.
 const closeTimeout = 200 * time.Millisecond
 
-// requestClose starts to close the shards up to a revision, and does not wait.
-func (t *closedRevisionTracker) requestClose(to uint64) {
+// requestClose asynchronously closes the shards up to a revision.
+func (t *closedRevisionTracker) requestClose(rev uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.stopped {
 		return
 	}
-	t.requestedRevision = max(t.requestedRevision, to)
+	t.requestedRevision = max(t.requestedRevision, rev)
 	if !t.running && t.requestedRevision > t.closedRevision {
 		t.running = true
 		t.dispatchers.goroutines.Go(t.run)
@@ -45,31 +44,36 @@ func (t *closedRevisionTracker) requestClose(to uint64) {
 func (t *closedRevisionTracker) run() {
 	for {
 		t.mu.Lock()
-		to := t.requestedRevision
-		t.running = to > t.closedRevision
+		rev := t.requestedRevision
+		t.running = rev > t.closedRevision
 		if !t.running {
 			t.mu.Unlock()
 			return
 		}
 		t.mu.Unlock()
-		t.closeShards(to)
+
+		t.closeShards(rev)
+
 		t.mu.Lock()
-		t.closedRevision = to
+		t.closedRevision = rev
 		t.advanced.Notify()
 		t.mu.Unlock()
 	}
 }
 
 // closeShards closes all watched shards up to a revision, for at most closeTimeout.
-func (t *closedRevisionTracker) closeShards(to uint64) {
+func (t *closedRevisionTracker) closeShards(rev uint64) {
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
+
 	var wg sync.WaitGroup
 	for _, d := range t.dispatchers.list() {
 		wg.Go(func() {
-			if d.closeRevisionsUpTo(ctx, to) == nil {
-				_ = d.waitUntil(ctx, func() bool { return d.intents.maxMultiShardRevision(d.cursor) >= to }) // a shard that fails stays behind
+			// Errors are ignored: a shard that fails stays behind.
+			if err := d.closeRevisionsUpTo(ctx, rev); err != nil {
+				return
 			}
+			_ = d.waitUntil(ctx, func() bool { return d.intents.maxMultiShardRevision(d.cursor) >= rev })
 		})
 	}
 	wg.Wait()
@@ -95,7 +99,12 @@ func (t *closedRevisionTracker) closeAndWait(ctx context.Context, rev uint64) {
 	t.requestClose(rev)
 	timeout := time.NewTimer(awaitTrackerTimeout)
 	defer timeout.Stop()
-	for progress := t.pendingClose(rev); progress != nil; progress = t.pendingClose(rev) {
+
+	for {
+		progress := t.pendingClose(rev)
+		if progress == nil {
+			return
+		}
 		select {
 		case <-progress:
 		case <-timeout.C:

@@ -21,7 +21,7 @@ type dispatcher struct {
 	shard          Shard
 	layoutRevision uint64 // the shard's layout at the start; the dispatcher ends when it changes
 	cancel         context.CancelFunc
-	wake           chan struct{} // capacity 1: a revision was closed
+	wake           chan struct{} // capacity 1; signaled when a revision is closed
 	closeSemaphore chan struct{} // capacity 1, full while a goroutine closes a revision
 	newestChange   newestChange
 
@@ -39,20 +39,20 @@ type dispatcher struct {
 	noProbeUntil         time.Time
 	reportsRequestedUpTo uint64
 	pendingReports       int           // feeds that have not reported up to reportsRequestedUpTo yet
-	stateChanged         notify.Signal // any of these fields has changed
+	stateChanged         notify.Signal // notified when the fields above change
 	err                  error         // why the dispatcher has ended
 }
 
 // feedProgress is the state of a feed that its dispatcher needs.
 type feedProgress struct {
-	firstUnreadRevision  uint64 // revision of the first change that the feed wants and has not read; 0: none
+	firstUnreadRevision  uint64 // revision of the first unread change that the feed wants, or 0
 	hasUnsentChanges     bool   // the feed has read changes that it has not sent yet
 	reportedUpTo         uint64 // the client was told that its watches are complete up to this revision
 	reportDueUpTo        uint64 // the client has to be told once they are complete up to this revision
-	blockedAboveRevision uint64 // an unresolved intent may write for a watch above this revision; 0: none
+	blockedAboveRevision uint64 // if nonzero, an unresolved intent may write a watched key above it
 }
 
-// maxCompleteRevision returns up to which revision the feed can be complete while the dispatcher is at rev.
+// maxCompleteRevision returns the highest revision at which the feed can be complete while the dispatcher is at rev.
 func (p *feedProgress) maxCompleteRevision(rev uint64) uint64 {
 	if p.blockedAboveRevision != 0 {
 		return min(rev, p.blockedAboveRevision)
@@ -60,17 +60,18 @@ func (p *feedProgress) maxCompleteRevision(rev uint64) uint64 {
 	return rev
 }
 
-// needsReport reports whether the client has to be told how far its watches are complete.
+// needsReport reports whether a progress report to the client is due.
 func (p *feedProgress) needsReport() bool { return p.reportedUpTo < p.reportDueUpTo }
 
 // addFeed adds a feed, unless the dispatcher has failed.
 func (d *dispatcher) addFeed(f *feed) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.err == nil {
-		d.feeds[f] = struct{}{}
+	if d.err != nil {
+		return false
 	}
-	return d.err == nil
+	d.feeds[f] = struct{}{}
+	return true
 }
 
 // removeFeed removes a feed and its watches. The dispatcher ends with its last feed.
@@ -118,7 +119,9 @@ func (d *dispatcher) addSynced(w *watch) (until uint64) {
 func (d *dispatcher) addUnsynced(s *sender, w *watch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if s.cursor >= s.pendingUpTo { // another feed may have reported to the client how far this one is
+
+	// Catch up the cursor first, because another feed may already have reported this feed's progress to the client.
+	if s.cursor >= s.pendingUpTo {
 		upTo := s.progress.maxCompleteRevision(d.cursor)
 		if s.progress.firstUnreadRevision != 0 {
 			upTo = min(upTo, s.progress.firstUnreadRevision-1)
@@ -126,11 +129,12 @@ func (d *dispatcher) addUnsynced(s *sender, w *watch) {
 		s.cursor = max(s.cursor, upTo)
 		s.pendingUpTo = max(s.pendingUpTo, s.cursor)
 	}
+
 	d.unsyncedWatches.add(w)
 	d.intents.blockFeedOf(w)
 }
 
-// removeWatches removes watches, if they are there. If intents blocked the feed because of these alone, the feed goes on.
+// removeWatches removes watches from the indexes, and unblocks the feed if intents blocked it only because of them.
 func (d *dispatcher) removeWatches(s *sender, removed []*watch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -139,11 +143,12 @@ func (d *dispatcher) removeWatches(s *sender, removed []*watch) {
 		d.unsyncedWatches.remove(w)
 	}
 	s.progress.hasUnsentChanges = true // as in removeFeed, until findChanges or finishSending
+
 	blockedAbove := s.progress.blockedAboveRevision
 	if blockedAbove != 0 && slices.ContainsFunc(removed, d.intents.mayWrite) {
 		d.intents.removeFeed(s.feed)
-		for _, x := range []*watchIndex{s.syncedWatches, s.unsyncedWatches} {
-			for other := range x.all {
+		for _, index := range []*watchIndex{s.syncedWatches, s.unsyncedWatches} {
+			for other := range index.all {
 				d.intents.blockFeedOf(other)
 			}
 		}
@@ -173,8 +178,8 @@ func (d *dispatcher) run(ctx context.Context) {
 
 // waitForChanges waits until the entry after index applied was applied, a revision was closed, or an intent was resolved.
 func (d *dispatcher) waitForChanges(ctx context.Context, applied uint64, resolved <-chan struct{}) {
-	more, end := d.shard.Store().NotifyApplied(applied + 1)
-	defer end()
+	more, stop := d.shard.Store().NotifyApplied(applied + 1)
+	defer stop()
 	select {
 	case <-more:
 	case <-resolved:
@@ -268,29 +273,33 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 	var (
 		lists, prevLists [][]*watch
 		woken            []*feed
-		multiShard       uint64 // latest change that a watch with keys on several shards wants
-		wantedBy         *watch // one such watch
+		multiShardRev    uint64 // latest change that a cross-shard watch wants
+		multiShardWatch  *watch // one such watch
 	)
 	for i := range page.Changes {
-		c := &page.Changes[i]
-		lists, prevLists = d.syncedWatches.appendMatchingLists(prevLists[:0], c.Key), lists
-		if i > 0 && c.Deleted == page.Changes[i-1].Deleted && slices.EqualFunc(lists, prevLists, sameList) {
-			if multiShard > 0 {
-				multiShard = c.ModRevision
+		change := &page.Changes[i]
+		// Swap the buffers, so that prevLists holds the matches of the previous change.
+		lists, prevLists = prevLists, lists
+		lists = d.syncedWatches.appendMatchingLists(lists[:0], change.Key)
+		sameType := i > 0 && change.Deleted == page.Changes[i-1].Deleted
+		if sameType && slices.EqualFunc(lists, prevLists, sameList) {
+			if multiShardRev > 0 {
+				multiShardRev = change.ModRevision
 			}
 			continue // the same feeds want it, and are in woken already
 		}
 
 		for _, list := range lists {
 			for _, w := range list {
-				if !w.wants(c.Deleted) {
+				if !w.wants(change.Deleted) {
 					continue
 				}
 				if w.spansShards {
-					multiShard, wantedBy = c.ModRevision, w
+					multiShardRev = change.ModRevision
+					multiShardWatch = w
 				}
 				if w.feed.progress.firstUnreadRevision == 0 {
-					w.feed.progress.firstUnreadRevision = c.ModRevision
+					w.feed.progress.firstUnreadRevision = change.ModRevision
 					woken = append(woken, w.feed)
 				}
 			}
@@ -298,9 +307,9 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 	}
 
 	d.cursor = page.UpToRevision
-	if multiShard > 0 {
-		d.dispatchers.closedRevisions.requestClose(multiShard)
-		d.probeIfUseful(wantedBy, multiShard, woken)
+	if multiShardRev > 0 {
+		d.dispatchers.closedRevisions.requestClose(multiShardRev)
+		d.probeIfUseful(multiShardWatch, multiShardRev, woken)
 	}
 
 	d.reportIfOld()
@@ -310,7 +319,7 @@ func (d *dispatcher) wakeFeeds(page store.Changes) {
 	}
 }
 
-// wakeAllFeeds wakes all feeds, which then read the changes from a revision on themselves.
+// wakeAllFeeds makes every feed read the changes starting at from by itself, and moves the cursor to upTo.
 func (d *dispatcher) wakeAllFeeds(from, upTo uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -328,7 +337,8 @@ func (d *dispatcher) wakeAllFeeds(from, upTo uint64) {
 // another node then still finds the history since its last report. The caller holds mu.
 func (d *dispatcher) reportIfOld() {
 	oldest := min(d.shard.Store().State().CompactedRevision, d.cursor)
-	if d.reportsRequestedUpTo < oldest+(d.cursor-oldest)/2 {
+	midpoint := oldest + (d.cursor-oldest)/2
+	if d.reportsRequestedUpTo < midpoint {
 		d.requestReports(d.cursor)
 	}
 }
@@ -373,6 +383,7 @@ func (d *dispatcher) waitUntil(ctx context.Context, cond func() bool) error {
 		}
 		changed := d.stateChanged.Wait()
 		d.mu.Unlock()
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -381,8 +392,8 @@ func (d *dispatcher) waitUntil(ctx context.Context, cond func() bool) error {
 	}
 }
 
-// notifyProgressBeyond returns a channel that is closed at the next change of the dispatcher. It is closed already if a
-// feed can go beyond a revision.
+// notifyProgressBeyond returns a channel that is closed at the dispatcher's next state change. It is already closed if f
+// can advance beyond rev.
 func (d *dispatcher) notifyProgressBeyond(f *feed, rev uint64) <-chan struct{} {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -393,7 +404,11 @@ func (d *dispatcher) notifyProgressBeyond(f *feed, rev uint64) <-chan struct{} {
 }
 
 // closedChan is a closed channel.
-var closedChan = func() chan struct{} { c := make(chan struct{}); close(c); return c }()
+var closedChan = func() chan struct{} {
+	c := make(chan struct{})
+	close(c)
+	return c
+}()
 
 // closeRevisionsUpTo closes the shard up to a revision: no later write gets that revision or a lower one. Feeds that
 // want the same revision at the same time share one call of CloseRevision.
@@ -412,7 +427,7 @@ func (d *dispatcher) closeRevisionsUpTo(ctx context.Context, rev uint64) error {
 	if d.isRevisionClosed(rev) {
 		return nil
 	}
-	if _, err := d.shard.CloseRevision(ctx, rev, nil); err != nil {
+	if _, err := d.shard.CloseRevision(ctx, rev, nil /* accesses */); err != nil {
 		return err
 	}
 	d.setClosedRevision(rev)

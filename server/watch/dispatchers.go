@@ -13,8 +13,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// Shard is a shard with a replica on this node, as its watches need it. shard.Replica implements the methods of the first
-// group.
+// Shard is the view of a local replica that watches need. shard.Replica implements the first group of methods.
 type Shard interface {
 	ID() uint32
 	Store() *store.Store
@@ -24,30 +23,30 @@ type Shard interface {
 	Linearize(ctx context.Context) error
 	// CloseRevision closes the shard up to rev, or up to the present if rev is 0, and returns the closed revision.
 	CloseRevision(ctx context.Context, rev uint64, accesses []conflict.Access) (uint64, error)
-	// CompleteRevision returns up to which revision the store has everything that was or will be written, but at most limit.
-	// If a prepared transaction makes the result lower, the channel is closed when that may have changed.
+	// CompleteRevision returns the highest revision, at most limit, up to which the store's contents are final. If a prepared
+	// transaction holds the result back, the channel is closed when that may have changed.
 	CompleteRevision(limit uint64) (rev uint64, more <-chan struct{})
 	// Unresolved returns the prepared transactions. The channel is closed when one of them is resolved.
 	Unresolved() (intents []fsm.IntentInfo, resolved <-chan struct{})
-	// AwaitIntents waits for the prepared transactions that conflict with accesses, up to a revision (0: any). It returns
-	// latch.ErrLocked if that takes too long.
+	// AwaitIntents waits for the transactions that conflict with accesses and were prepared up to upTo, or at any revision if
+	// upTo is 0. It returns latch.ErrLocked on timeout.
 	AwaitIntents(ctx context.Context, accesses []conflict.Access, upTo uint64) error
 	// HasConflict reports whether AwaitIntents would have to wait.
 	HasConflict(upTo uint64, accesses ...conflict.Access) bool
 
-	// AdvanceClock advances the node's clock to a revision that a client has. It fails if the revision is too far ahead.
+	// AdvanceClock advances the node's clock to a revision that a client has seen. It fails if the revision is too far ahead.
 	AdvanceClock(rev uint64) error
 	// CheckLayout returns an error unless the shard has all keys of a watch that the client expects it to have.
 	CheckLayout(h *kvdpb.Header, create *kvdpb.WatchCreate) error
-	// LayoutChangedError returns the error for watches that began when the shard had a layout that it no longer has.
+	// LayoutChangedError returns the error for watches that were created under an outdated layout.
 	LayoutChangedError(layout uint64) error
 	// Header returns the header of a message about the shard.
 	Header() *kvdpb.ResponseHeader
-	// APIError returns an error in the form in which clients get it.
+	// APIError converts an error to its wire form.
 	APIError(err error) *kvdpb.Error
 }
 
-// Dispatchers has the dispatchers of a node, one for each shard that is watched.
+// Dispatchers manages a node's dispatchers, one per watched shard.
 type Dispatchers struct {
 	// ProbePeers calls QuietShards on the other nodes. It is optional, and must be set before the first stream.
 	ProbePeers func(context.Context, *kvdpb.QuietRange) []*kvdpb.QuietShard
@@ -55,40 +54,42 @@ type Dispatchers struct {
 	metrics         *Metrics
 	closedRevisions closedRevisionTracker
 	goroutines      sync.WaitGroup // goroutines of dispatchers, feeds and the tracker
-	readSlots       chan struct{}  // has an element for each page that is being read
+	readSlots       chan struct{}  // semaphore for concurrent page reads
 
 	mu      sync.Mutex // guards byShard
 	byShard map[uint32]*dispatcher
 }
 
-// Metrics are a node's instruments for watches.
+// Metrics holds a node's watch metrics.
 type Metrics struct {
 	watches prometheus.Gauge
 	events  prometheus.Counter
 }
 
-// NewMetrics registers the instruments.
+// NewMetrics creates and registers the watch metrics.
 func NewMetrics(reg prometheus.Registerer) *Metrics {
 	m := &Metrics{
 		watches: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "kvd_watches", Help: "Open watches on shards that this node leads.",
+			Name: "kvd_watches",
+			Help: "Open watches on shards that this node leads.",
 		}),
 		events: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_watch_events_total", Help: "Watch events sent to clients. An event counts once per stream, however many watches it matches.",
+			Name: "kvd_watch_events_total",
+			Help: "Watch events sent to clients. An event counts once per stream, however many watches it matches.",
 		}),
 	}
 	reg.MustRegister(m.watches, m.events)
 	return m
 }
 
-// NewDispatchers returns the dispatchers of a node without watches.
+// NewDispatchers returns an empty set of dispatchers.
 func NewDispatchers(m *Metrics) *Dispatchers {
 	ds := &Dispatchers{metrics: m, readSlots: make(chan struct{}, maxConcurrentReads), byShard: make(map[uint32]*dispatcher)}
 	ds.closedRevisions.dispatchers = ds
 	return ds
 }
 
-// Wait waits until all watches have ended, which they do with their streams.
+// Wait blocks until all watch goroutines have exited, which they do when their streams end.
 func (ds *Dispatchers) Wait() {
 	ds.closedRevisions.mu.Lock()
 	ds.closedRevisions.stopped = true
@@ -96,32 +97,36 @@ func (ds *Dispatchers) Wait() {
 	ds.goroutines.Wait()
 }
 
-// subscribe adds a feed to the dispatcher of its shard, which it starts if there is none. The feed calls removeFeed at its
-// end.
+// subscribe adds a feed to the dispatcher of its shard, starting one if necessary. The feed must call removeFeed when it
+// exits.
 func (ds *Dispatchers) subscribe(f *feed) *dispatcher {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
 
-	d := ds.byShard[f.shard.ID()]
-	if d == nil || !d.addFeed(f) {
-		d = &dispatcher{
-			dispatchers:     ds,
-			shard:           f.shard,
-			layoutRevision:  f.shard.Store().LayoutRevision(),
-			wake:            make(chan struct{}, 1),
-			closeSemaphore:  make(chan struct{}, 1),
-			feeds:           map[*feed]struct{}{f: {}},
-			syncedWatches:   newWatchIndex(),
-			unsyncedWatches: newWatchIndex(),
+	if d := ds.byShard[f.shard.ID()]; d != nil {
+		if added := d.addFeed(f); added {
+			return d
 		}
-		d.cursor, _ = f.shard.CompleteRevision(f.shard.Store().Revision())
-		d.readUpTo, d.reportsRequestedUpTo = d.cursor, d.cursor
-		ds.byShard[f.shard.ID()] = d
-
-		var ctx context.Context
-		ctx, d.cancel = context.WithCancel(context.Background())
-		ds.goroutines.Go(func() { d.run(ctx) })
 	}
+
+	d := &dispatcher{
+		dispatchers:     ds,
+		shard:           f.shard,
+		layoutRevision:  f.shard.Store().LayoutRevision(),
+		wake:            make(chan struct{}, 1),
+		closeSemaphore:  make(chan struct{}, 1),
+		feeds:           map[*feed]struct{}{f: {}},
+		syncedWatches:   newWatchIndex(),
+		unsyncedWatches: newWatchIndex(),
+	}
+	d.cursor, _ = f.shard.CompleteRevision(f.shard.Store().Revision())
+	d.readUpTo = d.cursor
+	d.reportsRequestedUpTo = d.cursor
+	ds.byShard[f.shard.ID()] = d
+
+	var ctx context.Context
+	ctx, d.cancel = context.WithCancel(context.Background())
+	ds.goroutines.Go(func() { d.run(ctx) })
 	return d
 }
 

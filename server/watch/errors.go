@@ -5,14 +5,15 @@ import (
 	"fmt"
 )
 
-// Errors of [Stream.CreateWatch]. The watch was not started.
+// Errors that [Stream.CreateWatch] returns when it rejects a watch.
 var (
-	// ErrDuplicateWatchID means that the stream already watches the shard with the same id.
+	// ErrDuplicateWatchID means that the stream already has a watch with this ID on the shard.
 	ErrDuplicateWatchID = errors.New("a watch with this ID already exists")
 	// ErrTooManyWatches means that the stream has reached its limit.
 	ErrTooManyWatches = fmt.Errorf("the stream has reached the limit of %d watches: cancel some", maxStreamWatches)
 	// ErrClientNotReading means that too many watches were created or cancelled since the client last read a message.
-	ErrClientNotReading = fmt.Errorf("the client has created or canceled %d watches without reading the responses", 2*maxStreamWatches)
+	ErrClientNotReading = fmt.Errorf("the client has created or canceled %d watches without reading the responses",
+		2*maxStreamWatches)
 )
 
 // ErrRolledBack ends the watches of a shard that lacks a change which their client has seen.

@@ -19,8 +19,8 @@ import (
 // up to the cursor, so one read of the store serves them all. The shard's dispatcher wakes the feed when there is a change
 // for a synced watch.
 //
-// A feed has two goroutines. The sender sends messages. prepare waits for the shard where a new watch or a progress request
-// needs that, so that synced watches do not have to wait, too.
+// A feed has two goroutines. The sender sends messages. prepare does the blocking work for new watches and progress
+// requests, so that it does not delay synced watches.
 type feed struct {
 	stream         *Stream
 	shard          Shard
@@ -49,18 +49,22 @@ func newFeed(stream *Stream, shard Shard, layout uint64) *feed {
 // end, and the client creates them again.
 const shardTimeout = 10 * time.Second
 
-// prepareRetryDelay is the pause before prepare retries what was not possible yet.
+// prepareRetryDelay is the backoff before prepare retries blocked work.
 const prepareRetryDelay = 50 * time.Millisecond
 
-// awaitIntentsTimeout is how long a watch that begins at the present waits for prepared transactions before it tries again.
+// awaitIntentsTimeout is how long a watch from the current revision waits for prepared transactions before it retries.
 const awaitIntentsTimeout = 500 * time.Millisecond
 
 // run sends changes until the stream ends or another node leads the shard.
 func (f *feed) run(ctx context.Context) {
-	inner, cancel := context.WithCancel(ctx)
+	feedCtx, cancel := context.WithCancel(ctx)
 	var preparing sync.WaitGroup
 	s := &sender{feed: f, syncedWatches: newWatchIndex(), unsyncedWatches: newWatchIndex()}
-	err := s.runUntilError(inner, func() { preparing.Go(func() { f.prepare(inner) }) })
+	startPrepare := func() {
+		preparing.Go(func() { f.prepare(feedCtx) })
+	}
+	err := s.runUntilError(feedCtx, startPrepare)
+
 	cancel()
 	preparing.Wait()
 	s.reportEnd(ctx, err)
@@ -79,16 +83,18 @@ func (f *feed) prepare(ctx context.Context) {
 		if f.shard.AdvanceClock(todo.request.revision) != nil {
 			// The revision is too far ahead of this node's clock. The client got it from another node, from which this
 			// one will soon receive it, too. So try again.
-			retry.request, todo.request = todo.request, progressRequest{}
+			retry.request = todo.request
+			todo.request = progressRequest{}
 		}
 
 		err := f.prepareBatch(ctx, todo)
-		if errors.Is(err, latch.ErrLocked) { // a transaction takes long, and only new watches of its keys have to wait for it
+		if errors.Is(err, latch.ErrLocked) {
+			// A transaction is slow. Only the new watches on its keys have to wait for it.
 			retry.watches, todo.watches = f.splitBlocked(todo.watches)
 			err = f.prepareBatch(ctx, todo)
 		}
 		switch {
-		case errors.Is(err, latch.ErrLocked): // so does another one
+		case errors.Is(err, latch.ErrLocked): // blocked again: retry everything later
 			retry.watches = append(retry.watches, todo.watches...)
 			retry.request.merge(todo.request)
 		case err != nil:
@@ -109,7 +115,7 @@ func (f *feed) prepare(ctx context.Context) {
 // splitBlocked separates the watches that have to wait for a prepared transaction from the others.
 func (f *feed) splitBlocked(watches []*watch) (blocked, others []*watch) {
 	for _, w := range watches {
-		if w.fromNow && f.shard.HasConflict(0, conflict.Range(w.start, w.end, false)) {
+		if w.fromNow && f.shard.HasConflict(0 /* upTo */, conflict.Range(w.start, w.end, false /* write */)) {
 			blocked = append(blocked, w)
 		} else {
 			others = append(others, w)
@@ -144,7 +150,7 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 
 	if todo.request.upToNow {
 		intents, _ := f.shard.Unresolved()
-		present, err := f.shard.CloseRevision(ctx, 0, nil)
+		present, err := f.shard.CloseRevision(ctx, 0 /* rev */, nil /* accesses */)
 		if err != nil {
 			return err
 		}
@@ -183,7 +189,7 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	return nil
 }
 
-// startRevision returns the present revision. New watches with fromNow set begin after it.
+// startRevision returns the current revision. New watches with fromNow set start after it.
 func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, awaitIntentsTimeout)
 	defer cancel()
@@ -193,10 +199,10 @@ func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, err
 	var accesses []conflict.Access
 	for _, w := range created {
 		if w.fromNow {
-			accesses = append(accesses, conflict.Range(w.start, w.end, false))
+			accesses = append(accesses, conflict.Range(w.start, w.end, false /* write */))
 		}
 	}
-	if err := f.shard.AwaitIntents(ctx, accesses, 0); err != nil {
+	if err := f.shard.AwaitIntents(ctx, accesses, 0 /* upTo */); err != nil {
 		return 0, err
 	}
 
@@ -204,10 +210,13 @@ func (f *feed) startRevision(ctx context.Context, created []*watch) (uint64, err
 	return rev, f.shard.AwaitIntents(ctx, accesses, rev)
 }
 
-// requestProgress takes a progress request of the client.
+// requestProgress queues a progress request from the client.
 func (f *feed) requestProgress(r progressRequest) {
-	// usually the revision is closed already
-	closed := r.revision > 0 && f.dispatcher.isRevisionClosed(r.revision) && (!r.allShards || f.stream.dispatchers.closedRevisions.pendingClose(r.revision) == nil)
+	// Usually the revision is already closed, and the request can bypass prepare.
+	closed := r.revision > 0 && f.dispatcher.isRevisionClosed(r.revision)
+	if closed && r.allShards {
+		closed = f.stream.dispatchers.closedRevisions.pendingClose(r.revision) == nil
+	}
 	f.inbox.addRequest(r, closed)
 }
 
@@ -216,8 +225,12 @@ func (f *feed) isCompleteUpTo(rev uint64) bool {
 	d := f.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return !f.progress.hasUnsentChanges && (f.progress.firstUnreadRevision == 0 || f.progress.firstUnreadRevision > rev) &&
-		f.progress.maxCompleteRevision(d.cursor) >= rev && d.err == nil
+
+	hasUnread := f.progress.firstUnreadRevision != 0 && f.progress.firstUnreadRevision <= rev
+	if f.progress.hasUnsentChanges || hasUnread {
+		return false
+	}
+	return f.progress.maxCompleteRevision(d.cursor) >= rev && d.err == nil
 }
 
 // checkLayout returns an error if the shard's slots have changed since the feed began. What was read meanwhile may lack

@@ -10,22 +10,22 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// inbox has the watches of a feed, and the work that waits for the feed's goroutines. New watches and progress requests go
-// through prepare to the sender. Cancelled and denied watches go to the sender directly. It is safe for concurrent use.
+// inbox holds the watches of a feed, and the pending work for its goroutines. New watches and progress requests reach the
+// sender through prepare. Canceled and denied watches go to the sender directly. It is safe for concurrent use.
 type inbox struct {
-	wake chan struct{} // capacity 1: the sender has something to do
+	wake chan struct{} // capacity 1; signaled when the sender has work
 
 	mu               sync.Mutex        // guards the fields below, and the fields deniedErr and reservation of the watches
-	watches          map[uint64]*watch // all watches by id; nil: the feed has ended
+	watches          map[uint64]*watch // all watches by ID; nil once the feed has ended
 	unpreparedWork   feedWork          // input of prepare
 	preparing        bool              // prepare is running
 	preparedWork     feedWork          // output of prepare, consumed by the sender
 	prepareErr       error             // why prepare has failed
 	cancelledWatches []*watch          // consumed by the sender
-	deniedErr        error             // why the caller may no longer have some of the watches, for the sender
+	deniedErr        error             // set if some watches lost authorization; consumed by the sender
 }
 
-// feedWork has watches and a progress request.
+// feedWork is a batch of new watches and an optional progress request.
 type feedWork struct {
 	watches []*watch
 	request progressRequest
@@ -53,28 +53,31 @@ func (r *progressRequest) merge(other progressRequest) {
 	r.coversIntents = r.coversIntents || other.coversIntents
 }
 
-// errFeedEnded means that a feed takes no more watches, and that the shard needs another feed.
+// errFeedEnded means that a feed accepts no more watches, so the shard needs a new feed.
 var errFeedEnded = errors.New("the feed is closed")
 
 // add adds a new watch.
 func (in *inbox) add(w *watch) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
+	backlog := len(in.unpreparedWork.watches) + len(in.preparedWork.watches) + len(in.cancelledWatches)
 	switch {
 	case in.watches == nil:
 		return errFeedEnded
 	case in.watches[w.id] != nil:
 		return ErrDuplicateWatchID
-	case len(in.unpreparedWork.watches)+len(in.preparedWork.watches)+len(in.cancelledWatches) >= 2*maxStreamWatches:
+	case backlog >= 2*maxStreamWatches:
 		return ErrClientNotReading
 	}
+
 	in.watches[w.id] = w
 	in.unpreparedWork.watches = append(in.unpreparedWork.watches, w)
 	notify.Wake(in.wake)
 	return nil
 }
 
-// cancel ends a watch, and reports whether there was one with the id.
+// cancel removes a watch, and reports whether it existed.
 func (in *inbox) cancel(id uint64) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -82,6 +85,7 @@ func (in *inbox) cancel(id uint64) bool {
 	if w == nil {
 		return false
 	}
+
 	delete(in.watches, id)
 	w.reservation.Release()
 	in.cancelledWatches = append(in.cancelledWatches, w)
@@ -89,7 +93,7 @@ func (in *inbox) cancel(id uint64) bool {
 	return true
 }
 
-// reauthorize marks the watches that the caller may no longer have, so that the sender ends them.
+// reauthorize marks the watches that are no longer authorized, so that the sender ends them.
 func (in *inbox) reauthorize(mayRead func(start, end []byte) error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -102,7 +106,7 @@ func (in *inbox) reauthorize(mayRead func(start, end []byte) error) {
 	}
 }
 
-// takeDeniedErr returns why reauthorize has marked watches since the last call, or nil if it has not.
+// takeDeniedErr returns and clears the error set by reauthorize, if any.
 func (in *inbox) takeDeniedErr() error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -123,7 +127,7 @@ func (in *inbox) addRequest(r progressRequest, ready bool) {
 	notify.Wake(in.wake)
 }
 
-// beginPreparing reports whether prepare has to be started.
+// beginPreparing reports whether the caller must start prepare, and if so marks it as running.
 func (in *inbox) beginPreparing() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -138,12 +142,13 @@ func (in *inbox) beginPreparing() bool {
 func (in *inbox) takeUnprepared() (todo feedWork, ok bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	todo, in.unpreparedWork = in.unpreparedWork, feedWork{}
+	todo = in.unpreparedWork
+	in.unpreparedWork = feedWork{}
 	in.preparing = !todo.isEmpty()
 	return todo, in.preparing
 }
 
-// returnUnprepared returns work to prepare, to be done with what has come in meanwhile.
+// returnUnprepared requeues work for prepare, ahead of anything that has arrived meanwhile.
 func (in *inbox) returnUnprepared(w feedWork) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -172,12 +177,18 @@ func (in *inbox) setPrepareError(err error) {
 func (in *inbox) takePrepared() (ready feedWork, cancelled []*watch, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	ready, in.preparedWork = in.preparedWork, feedWork{}
+
+	ready = in.preparedWork
+	in.preparedWork = feedWork{}
+	// Drop the watches that were canceled while they were being prepared.
 	ready.watches = slices.DeleteFunc(ready.watches, func(w *watch) bool { return in.watches[w.id] != w })
 	for _, w := range ready.watches {
-		in.deniedErr = cmp.Or(in.deniedErr, w.deniedErr) // takeDeniedErr may have been called while it was in prepare
+		// takeDeniedErr may have been called while the watch was being prepared.
+		in.deniedErr = cmp.Or(in.deniedErr, w.deniedErr)
 	}
-	cancelled, in.cancelledWatches = in.cancelledWatches, nil
+
+	cancelled = in.cancelledWatches
+	in.cancelledWatches = nil
 	return ready, cancelled, in.prepareErr
 }
 
@@ -201,7 +212,7 @@ func (in *inbox) endMatching(candidates map[*watch]int, match func(*watch) bool)
 	return ended, ids
 }
 
-// endAllWatches ends all watches, and returns their ids. No more are added.
+// endAllWatches ends all watches and returns their IDs. Later calls to add fail.
 func (in *inbox) endAllWatches() (ids []uint64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()

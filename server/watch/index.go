@@ -11,20 +11,21 @@ import (
 
 // watch is one watch of a client, in one shard.
 type watch struct {
-	id                      uint64
-	start, end              []byte // [start, end); an empty end is the end of the key space
-	afterRevision           uint64 // changes above it are sent; it rises while the watch is unsynced
-	seenChange              uint64 // the shard must have a change at this revision; 0: no check
-	fromNow                 bool   // begin at the present: prepare sets afterRevision
-	wantsPuts, wantsDeletes bool
-	withPrev                bool // send the previous versions, too
-	spansShards             bool // the range has keys on several shards
-	feed                    *feed
-	deniedErr               error              // why the caller may no longer have the watch; guarded by the inbox's mu
-	reservation             memory.Reservation // released when the watch leaves the inbox; guarded by the inbox's mu
+	id            uint64
+	start, end    []byte // [start, end); an empty end is the end of the key space
+	afterRevision uint64 // changes above it are sent; it rises while the watch is unsynced
+	seenChange    uint64 // if nonzero, the shard must have a change at this revision
+	fromNow       bool   // start at the current revision; prepare sets afterRevision
+	wantsPuts     bool
+	wantsDeletes  bool
+	withPrev      bool // send the previous versions, too
+	spansShards   bool // the range has keys on several shards
+	feed          *feed
+	deniedErr     error              // set if the watch lost authorization; guarded by the inbox's mu
+	reservation   memory.Reservation // released when the watch leaves the inbox; guarded by the inbox's mu
 }
 
-// wants reports whether the watch wants deletions, or puts.
+// wants reports whether the watch accepts a change of this type: a delete if deleted is set, and otherwise a put.
 func (w *watch) wants(deleted bool) bool {
 	if deleted {
 		return w.wantsDeletes
@@ -56,10 +57,10 @@ func (x *watchIndex) add(w *watch) {
 	case keys.IsSingleKey(w.start, w.end):
 		x.byKey[string(w.start)] = x.appendTo(x.byKey[string(w.start)], w)
 	case keys.IsPrefix(w.start, w.end):
-		p := string(w.start)
-		x.byPrefix[p] = x.appendTo(x.byPrefix[p], w)
-		if i, found := slices.BinarySearch(x.prefixLengths, len(p)); !found {
-			x.prefixLengths = slices.Insert(x.prefixLengths, i, len(p))
+		prefix := string(w.start)
+		x.byPrefix[prefix] = x.appendTo(x.byPrefix[prefix], w)
+		if i, found := slices.BinarySearch(x.prefixLengths, len(prefix)); !found {
+			x.prefixLengths = slices.Insert(x.prefixLengths, i, len(prefix))
 		}
 	default:
 		x.rangeWatches = x.appendTo(x.rangeWatches, w)
@@ -99,7 +100,8 @@ func (x *watchIndex) removeFrom(m map[string][]*watch, w *watch) {
 
 // removeUnordered removes a watch from its list. It does not keep the order of the others.
 func (x *watchIndex) removeUnordered(list []*watch, w *watch) []*watch {
-	i, last := x.all[w], len(list)-1
+	i := x.all[w]
+	last := len(list) - 1
 	list[i] = list[last]
 	x.all[list[i]] = i
 	list[last] = nil
@@ -112,18 +114,21 @@ func (x *watchIndex) wants(key []byte, deleted bool) (want, prev bool) {
 	var buf [4][]*watch
 	for _, list := range x.appendMatchingLists(buf[:0], key) {
 		for _, w := range list {
-			if w.wants(deleted) {
-				want, prev = true, prev || w.withPrev
-				if prev || x.withPrevCount == 0 {
-					return want, prev
-				}
+			if !w.wants(deleted) {
+				continue
+			}
+			want = true
+			prev = prev || w.withPrev
+			// Stop once no other watch can change the result.
+			if prev || x.withPrevCount == 0 {
+				return want, prev
 			}
 		}
 	}
 	return want, prev
 }
 
-// appendMatchingLists appends the lists of watches whose range has the key to a slice.
+// appendMatchingLists appends to dst the lists of watches whose range contains key.
 func (x *watchIndex) appendMatchingLists(dst [][]*watch, key []byte) [][]*watch {
 	add := func(list []*watch) {
 		if len(list) > 0 {
@@ -141,29 +146,35 @@ func (x *watchIndex) appendMatchingLists(dst [][]*watch, key []byte) [][]*watch 
 		add(x.byPrefix[string(key[:n])])
 	}
 	for i, w := range x.rangeWatches {
-		if bytes.Compare(key, w.start) >= 0 && (len(w.end) == 0 || bytes.Compare(key, w.end) < 0) {
+		if bytes.Compare(key, w.start) < 0 {
+			continue
+		}
+		if len(w.end) == 0 || bytes.Compare(key, w.end) < 0 {
 			add(x.rangeWatches[i : i+1])
 		}
 	}
 	return dst
 }
 
-// watcherGroup has the watches that get a change. Successive changes often go to the same group, which setForChange
-// then reuses.
+// watcherGroup is the set of watches that receive a change. Successive changes often go to the same group, which
+// setForChange then reuses.
 type watcherGroup struct {
 	watchIDs []uint64
 	withPrev bool // one of them wants the previous version
 
-	matchingLists, lastMatchingLists [][]*watch // lists of the index for this change, and for the one before
-	deleted                          bool
-	reusable                         bool // the next change has the same group if it has the same lists
+	matchingLists     [][]*watch // index lists that match this change
+	lastMatchingLists [][]*watch // index lists that matched the previous change
+	deleted           bool
+	reusable          bool // the next change has the same group if it has the same lists
 }
 
 // setForChange sets the group for a change. After a reset, the index must not change, and changes have to come in the
 // order of their revisions.
 func (g *watcherGroup) setForChange(x *watchIndex, c *store.Change) {
-	g.matchingLists, g.lastMatchingLists = x.appendMatchingLists(g.lastMatchingLists[:0], c.Key), g.matchingLists
-	if g.reusable && g.deleted == c.Deleted && slices.EqualFunc(g.matchingLists, g.lastMatchingLists, sameList) {
+	g.matchingLists, g.lastMatchingLists = g.lastMatchingLists, g.matchingLists
+	g.matchingLists = x.appendMatchingLists(g.matchingLists[:0], c.Key)
+	mayReuse := g.reusable && g.deleted == c.Deleted
+	if mayReuse && slices.EqualFunc(g.matchingLists, g.lastMatchingLists, sameList) {
 		return
 	}
 

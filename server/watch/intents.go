@@ -9,30 +9,30 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// unresolvedIntents are the prepared transactions of a shard, and the feeds that they block. When such a transaction is
-// executed, it may write at revisions that the dispatcher has passed already. So a feed with a watch for its keys stops at
-// the revision at which the transaction was prepared. All other feeds go on.
+// unresolvedIntents are the prepared transactions of a shard, and the feeds that they block. When such a transaction
+// commits, it may write at a revision that the dispatcher has already passed. So a feed that watches its keys stops at the
+// prepare revision. Other feeds are unaffected.
 type unresolvedIntents map[fsm.TxnID]*unresolvedIntent
 
 type unresolvedIntent struct {
 	fsm.IntentInfo
-	blockedFeeds          map[*feed]struct{} // that wait for it
-	blocksMultiShardWatch bool               // one of the blocked watches has keys on other shards, too
+	blockedFeeds          map[*feed]struct{} // feeds that wait for this intent
+	blocksMultiShardWatch bool               // one of the blocked watches is cross-shard
 }
 
 // blockFeedOf blocks the feed of a watch if an intent may write into the watch's range.
 func (u unresolvedIntents) blockFeedOf(w *watch) {
-	for _, in := range u {
-		if in.mayWrite(w) {
-			in.blockFeedOf(w)
+	for _, intent := range u {
+		if intent.mayWrite(w) {
+			intent.blockFeedOf(w)
 		}
 	}
 }
 
 // mayWrite reports whether an intent may write into the range of a watch.
 func (u unresolvedIntents) mayWrite(w *watch) bool {
-	for _, in := range u {
-		if in.mayWrite(w) {
+	for _, intent := range u {
+		if intent.mayWrite(w) {
 			return true
 		}
 	}
@@ -48,25 +48,30 @@ func (in *unresolvedIntent) mayWrite(w *watch) bool {
 func (in *unresolvedIntent) blockFeedOf(w *watch) {
 	in.blockedFeeds[w.feed] = struct{}{}
 	in.blocksMultiShardWatch = in.blocksMultiShardWatch || w.spansShards
-	if s := &w.feed.progress; s.blockedAboveRevision == 0 || in.Revision < s.blockedAboveRevision {
-		s.blockedAboveRevision = in.Revision
+	w.feed.progress.blockAbove(in.Revision)
+}
+
+// blockAbove blocks the feed above rev, unless it is already blocked at a lower revision.
+func (p *feedProgress) blockAbove(rev uint64) {
+	if p.blockedAboveRevision == 0 || rev < p.blockedAboveRevision {
+		p.blockedAboveRevision = rev
 	}
 }
 
 // removeFeed removes a feed from all intents.
 func (u unresolvedIntents) removeFeed(f *feed) {
 	f.progress.blockedAboveRevision = 0
-	for _, in := range u {
-		delete(in.blockedFeeds, f)
+	for _, intent := range u {
+		delete(intent.blockedFeeds, f)
 	}
 }
 
-// maxMultiShardRevision returns up to which revision watches with keys on several shards can be complete while the
-// dispatcher is at rev.
+// maxMultiShardRevision returns the highest revision at which cross-shard watches can be complete while the dispatcher is
+// at rev.
 func (u unresolvedIntents) maxMultiShardRevision(rev uint64) uint64 {
-	for _, in := range u {
-		if in.blocksMultiShardWatch {
-			rev = min(rev, in.Revision)
+	for _, intent := range u {
+		if intent.blocksMultiShardWatch {
+			rev = min(rev, intent.Revision)
 		}
 	}
 	return rev
@@ -75,7 +80,7 @@ func (u unresolvedIntents) maxMultiShardRevision(rev uint64) uint64 {
 // writesKeys reports whether an access may write keys.
 func writesKeys(a *conflict.Access) bool { return a.IsWrite && a.Kind == conflict.Keys }
 
-// overlaps reports whether an access has keys of the watch.
+// overlaps reports whether an access overlaps the watch's range.
 func (w *watch) overlaps(a *conflict.Access) bool {
 	if len(w.end) > 0 && bytes.Compare(a.Start, w.end) >= 0 {
 		return false
@@ -93,19 +98,20 @@ func (d *dispatcher) updateIntents(unresolved []fsm.IntentInfo) {
 
 	before := d.intents
 	d.intents = make(unresolvedIntents, len(unresolved))
-	for _, p := range unresolved {
-		in := before[p.ID]
-		if in == nil {
-			in = &unresolvedIntent{IntentInfo: p, blockedFeeds: make(map[*feed]struct{})}
-			d.blockFeeds(in)
+	for _, info := range unresolved {
+		intent := before[info.ID]
+		if intent == nil {
+			intent = &unresolvedIntent{IntentInfo: info, blockedFeeds: make(map[*feed]struct{})}
+			d.blockFeeds(intent)
 		}
-		d.intents[p.ID] = in
-		delete(before, p.ID)
+		d.intents[info.ID] = intent
+		delete(before, info.ID)
 	}
 
-	for _, in := range before {
-		for f := range in.blockedFeeds {
-			d.unblockFeed(f, in.Revision)
+	// The intents that remain in before have been resolved.
+	for _, intent := range before {
+		for f := range intent.blockedFeeds {
+			d.unblockFeed(f, intent.Revision)
 		}
 	}
 	if len(before) > 0 {
@@ -114,40 +120,41 @@ func (d *dispatcher) updateIntents(unresolved []fsm.IntentInfo) {
 }
 
 // blockFeeds blocks the feeds with a watch that the transaction may write to. The caller holds mu.
-func (d *dispatcher) blockFeeds(in *unresolvedIntent) {
-	for i := range in.Accesses {
-		a := &in.Accesses[i]
-		if !writesKeys(a) {
+func (d *dispatcher) blockFeeds(intent *unresolvedIntent) {
+	for i := range intent.Accesses {
+		access := &intent.Accesses[i]
+		if !writesKeys(access) {
 			continue
 		}
 
-		for _, x := range []*watchIndex{d.syncedWatches, d.unsyncedWatches} {
-			if !a.IsRange {
-				for _, list := range x.appendMatchingLists(nil, a.Start) {
+		for _, index := range []*watchIndex{d.syncedWatches, d.unsyncedWatches} {
+			if !access.IsRange {
+				for _, list := range index.appendMatchingLists(nil, access.Start) {
 					for _, w := range list {
-						in.blockFeedOf(w)
+						intent.blockFeedOf(w)
 					}
 				}
 				continue
 			}
-			for w := range x.all {
-				if w.overlaps(a) {
-					in.blockFeedOf(w)
+			for w := range index.all {
+				if w.overlaps(access) {
+					intent.blockFeedOf(w)
 				}
 			}
 		}
 	}
 }
 
-// unblockFeed lets a feed go on after an intent was resolved. If the dispatcher is past the revision at which the
-// transaction was prepared, the feed has to read what was written since. The caller holds mu.
+// unblockFeed resumes a feed after an intent was resolved. If the dispatcher is past the prepare revision, the feed has to
+// read what was written since. The caller holds mu.
 func (d *dispatcher) unblockFeed(f *feed, prepared uint64) {
 	f.progress.blockedAboveRevision = 0
-	for _, in := range d.intents {
-		if _, blocked := in.blockedFeeds[f]; blocked && (f.progress.blockedAboveRevision == 0 || in.Revision < f.progress.blockedAboveRevision) {
-			f.progress.blockedAboveRevision = in.Revision
+	for _, intent := range d.intents {
+		if _, blocked := intent.blockedFeeds[f]; blocked {
+			f.progress.blockAbove(intent.Revision)
 		}
 	}
+
 	if prepared < d.cursor {
 		if f.progress.firstUnreadRevision == 0 || f.progress.firstUnreadRevision > prepared {
 			f.progress.firstUnreadRevision = prepared + 1

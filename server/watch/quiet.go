@@ -16,7 +16,7 @@ const (
 	minProbeFeeds = 4
 	// minProbeGap is the time without cross-shard events that must precede a probe. Busy shards report progress by themselves.
 	minProbeGap = 5 * time.Millisecond
-	// After a probe has delayed events for probeTimeout, there is none for probeBackoff.
+	// If a probe delays events for probeTimeout, probing is suspended for probeBackoff.
 	probeTimeout = 50 * time.Millisecond
 	probeBackoff = time.Second
 	// These bound the work of a probe on each shard, and on each feed.
@@ -32,17 +32,24 @@ type probe struct {
 
 // probeIfUseful starts a probe for the range of a watch, whose event at rev has woken feeds. The caller holds mu.
 func (d *dispatcher) probeIfUseful(w *watch, rev uint64, woken []*feed) {
-	ds, now := d.dispatchers, time.Now()
+	ds := d.dispatchers
+	now := time.Now()
 	wasIdle := now.Sub(d.lastMultiShardEvent) >= minProbeGap
 	d.lastMultiShardEvent = now
-	if ds.ProbePeers == nil || len(woken) < minProbeFeeds || !wasIdle || now.Before(d.noProbeUntil) {
+	useful := len(woken) >= minProbeFeeds && wasIdle
+	available := ds.ProbePeers != nil && !now.Before(d.noProbeUntil)
+	if !useful || !available {
 		return
 	}
 
-	p := &probe{quiet: &kvdpb.QuietRange{Start: w.start, End: w.end, Revision: rev}, done: make(chan struct{})}
+	p := &probe{
+		quiet: &kvdpb.QuietRange{Start: w.start, End: w.end, Revision: rev},
+		done:  make(chan struct{}),
+	}
 	for _, f := range woken {
 		f.pendingProbe.Store(p)
 	}
+
 	ds.goroutines.Go(func() {
 		defer close(p.done)
 		ctx, cancel := context.WithTimeout(context.Background(), probeTimeout)
@@ -62,13 +69,14 @@ func (ds *Dispatchers) QuietShards(ctx context.Context, q *kvdpb.QuietRange) (qu
 	ds.closedRevisions.closeAndWait(ctx, q.Revision)
 	for _, d := range ds.list() {
 		// Check these before reading the store: with the revision closed and no intent, the store has every change up to it.
-		if !d.isRevisionClosed(q.Revision) || d.shard.HasConflict(q.Revision, conflict.Range(q.Start, q.End, false)) {
+		if !d.isRevisionClosed(q.Revision) || d.shard.HasConflict(q.Revision, conflict.Range(q.Start, q.End, false /* write */)) {
 			continue
 		}
 
 		// A client has to hear from this dispatcher directly first, which is how it detects a rollback.
 		d.firstProbedRevision.CompareAndSwap(0, q.Revision)
-		since := max(d.shard.Store().UnchangedAbove(q.Start, q.End, maxProbedKeys), d.firstProbedRevision.Load())
+		unchangedAbove := d.shard.Store().UnchangedAbove(q.Start, q.End, maxProbedKeys)
+		since := max(unchangedAbove, d.firstProbedRevision.Load())
 		if since < q.Revision && d.shard.Store().LayoutRevision() == d.layoutRevision {
 			quiet = append(quiet, &kvdpb.QuietShard{Shard: d.shard.ID(), Layout: d.layoutRevision, Since: since})
 		}
@@ -86,8 +94,8 @@ func (s *sender) awaitProbe() *kvdpb.QuietRange {
 	return p.quiet
 }
 
-// wantsProbe reports whether the feed watches exactly a range, and so may learn about it. It must have no single-slot
-// watch, which would wait for nothing.
+// wantsProbe reports whether the feed watches exactly the probed range, and so may see the result. It is false if the feed
+// has a single-slot watch, which the probe would delay needlessly.
 func (s *sender) wantsProbe(q *kvdpb.QuietRange) (found bool) {
 	if len(s.syncedWatches.all) > maxProbedWatches {
 		return false
@@ -96,7 +104,9 @@ func (s *sender) wantsProbe(q *kvdpb.QuietRange) (found bool) {
 		if !w.spansShards {
 			return false
 		}
-		found = found || (bytes.Equal(w.start, q.Start) && bytes.Equal(w.end, q.End))
+		if !found {
+			found = bytes.Equal(w.start, q.Start) && bytes.Equal(w.end, q.End)
+		}
 	}
 	return found
 }

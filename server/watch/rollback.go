@@ -74,7 +74,8 @@ type newestChange struct{ last atomic.Uint64 }
 func (n *newestChange) find(ctx context.Context, s *store.Store) (uint64, error) {
 	for {
 		state := s.State()
-		rev, err := searchNewestChange(ctx, s, max(n.last.Load(), state.CompactedRevision), state.Revision)
+		floor := max(n.last.Load(), state.CompactedRevision)
+		rev, err := searchNewestChange(ctx, s, floor, state.Revision)
 		if errors.Is(err, store.ErrCompacted) {
 			continue // compacted during the search
 		}
@@ -90,7 +91,8 @@ func (n *newestChange) find(ctx context.Context, s *store.Store) (uint64, error)
 func searchNewestChange(ctx context.Context, s *store.Store, floor, limit uint64) (uint64, error) {
 	newest := floor
 	// Probe right above floor first: usually nothing has changed since the last search.
-	for after := floor; newest < limit; after = newest + (limit-newest)/2 {
+	after := floor
+	for newest < limit {
 		selected := false // one change is enough, and a revision may have very many
 		selectFirst := func(key []byte, _ bool) (want, prev bool) {
 			want = !selected && s.OwnsSlot(slot.Of(key))
@@ -98,7 +100,12 @@ func searchNewestChange(ctx context.Context, s *store.Store, floor, limit uint64
 			return want, false
 		}
 
-		page, err := s.Changes(ctx, store.ChangesOptions{AfterRevision: after, UpToRevision: limit, Limit: 1, Select: selectFirst})
+		page, err := s.Changes(ctx, store.ChangesOptions{
+			AfterRevision: after,
+			UpToRevision:  limit,
+			Limit:         1,
+			Select:        selectFirst,
+		})
 		if err != nil {
 			return 0, err
 		}
@@ -107,6 +114,7 @@ func searchNewestChange(ctx context.Context, s *store.Store, floor, limit uint64
 		} else {
 			newest = page.Changes[0].ModRevision
 		}
+		after = newest + (limit-newest)/2
 	}
 	return newest, nil
 }

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// A message of events is cut at maxMessageEvents or maxMessageEventBytes, but not between events of one revision.
+	// A message is limited to maxMessageEvents and maxMessageEventBytes, but these limits never split a revision.
 	maxMessageEvents     = 1000
 	maxMessageEventBytes = 256 << 10
 
@@ -33,11 +33,13 @@ func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
 	if err != nil {
 		return false, err
 	}
+
 	// Check the permissions after findChanges: what is sent now is older than the check, so no change is sent that was made
 	// after read access was revoked.
 	if err := s.endDenied(ctx); err != nil {
 		return false, err
 	}
+
 	if err := s.sendToSynced(ctx, reportDue, quiet); err != nil {
 		return false, err
 	}
@@ -46,22 +48,27 @@ func (s *sender) sendChanges(ctx context.Context) (busy bool, err error) {
 	return s.cursor < s.pendingUpTo || more, err
 }
 
-// findChanges sets pendingUpTo to the revision up to which synced watches may want changes, and moves the cursor over
-// revisions without any. reportDue is true if the client has to be told how far its watches are complete.
+// findChanges sets pendingUpTo to the revision up to which synced watches may have changes, and advances the cursor past
+// revisions without any. reportDue is true if a progress report to the client is due.
 func (s *sender) findChanges() (reportDue bool, err error) {
 	d := s.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if s.cursor >= s.pendingUpTo {
 		upTo := s.progress.maxCompleteRevision(d.cursor)
-		if s.progress.firstUnreadRevision == 0 || s.progress.firstUnreadRevision > upTo { // unread changes above upTo wait for an unresolved intent
+		// Unread changes above upTo have to wait for an unresolved intent.
+		if s.progress.firstUnreadRevision == 0 || s.progress.firstUnreadRevision > upTo {
 			s.cursor = max(s.cursor, upTo)
 		} else {
-			s.cursor, s.progress.firstUnreadRevision = max(s.cursor, s.progress.firstUnreadRevision-1), 0
-			upTo = s.progress.maxCompleteRevision(d.readUpTo) // the dispatcher may not have looked for changes that a new watch wants
+			s.cursor = max(s.cursor, s.progress.firstUnreadRevision-1)
+			s.progress.firstUnreadRevision = 0
+			// The dispatcher may not have looked for changes that a new watch wants.
+			upTo = s.progress.maxCompleteRevision(d.readUpTo)
 		}
 		s.pendingUpTo = max(s.cursor, upTo)
 	}
+
 	s.progress.hasUnsentChanges = s.cursor < s.pendingUpTo || len(s.unsyncedWatches.all) > 0
 	return s.progress.needsReport(), d.err
 }
@@ -79,7 +86,8 @@ func (s *sender) finishSending() {
 func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.QuietRange) error {
 	defer s.pageMemory.Release()
 
-	resp, more := &kvdpb.WatchResponse{}, false
+	resp := &kvdpb.WatchResponse{}
+	more := false
 	if s.cursor < s.pendingUpTo && len(s.syncedWatches.all) > 0 {
 		upTo, further, err := s.readSynced(ctx, resp)
 		if errors.Is(err, store.ErrCompacted) {
@@ -89,7 +97,8 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.
 		if err != nil {
 			return err
 		}
-		s.cursor, more = upTo, further
+		s.cursor = upTo
+		more = further
 	}
 	if !more {
 		s.cursor = max(s.cursor, s.pendingUpTo)
@@ -99,6 +108,7 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.
 	}
 
 	servesRequest := resp.Advanced > s.servedRequestID
+	tracker := &s.stream.dispatchers.closedRevisions
 	if n := len(resp.Events); n > 0 {
 		s.addOtherShards(resp, resp.Events[n-1].Kv.ModRevision)
 		if quiet != nil && s.wantsProbe(quiet) { // its watch may have been denied meanwhile
@@ -106,10 +116,13 @@ func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.
 		}
 	} else if servesRequest && s.pendingRequest.allShards {
 		s.addOtherShards(resp, s.pendingRequest.revision)
-	} else if s.otherShardsReportRevision > 0 && s.stream.dispatchers.closedRevisions.pendingClose(s.otherShardsReportRevision) == nil {
+	} else if s.otherShardsReportRevision > 0 && tracker.pendingClose(s.otherShardsReportRevision) == nil {
 		s.addOtherShards(resp, s.otherShardsReportRevision)
 	}
-	if len(resp.Events) == 0 && len(resp.Also) == 0 && !servesRequest && !reportDue {
+
+	isEmpty := len(resp.Events) == 0 && len(resp.Also) == 0
+	mustReport := servesRequest || reportDue
+	if isEmpty && !mustReport {
 		return nil
 	}
 
@@ -132,8 +145,8 @@ func (s *sender) advanceRequest() bool {
 	return s.cursor >= r.revision
 }
 
-// addOtherShards adds to a message which shards of the stream are complete up to a revision. If some are not, the client is
-// told of them once the tracker has closed the revision there.
+// addOtherShards lists in resp the stream's shards that are complete up to rev. The remaining shards are reported later,
+// once the tracker has closed rev on them.
 func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, rev uint64) {
 	// Check this first, because the tracker may reach the revision meanwhile.
 	pending := s.stream.dispatchers.closedRevisions.pendingClose(rev) != nil
@@ -147,10 +160,10 @@ func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, rev uint64) {
 }
 
 // readChanges reads a page of changes, and waits for its memory if necessary. The caller releases s.pageMemory.
-func (s *sender) readChanges(ctx context.Context, o store.ChangesOptions) (store.Changes, error) {
+func (s *sender) readChanges(ctx context.Context, opts store.ChangesOptions) (store.Changes, error) {
 	s.pageMemory = s.stream.account.Events.For(s.stream.account.User)
 	for {
-		page, size, fits, err := s.tryReadChanges(ctx, o)
+		page, size, fits, err := s.tryReadChanges(ctx, opts)
 		if err != nil || fits {
 			return page, err
 		}
@@ -161,7 +174,9 @@ func (s *sender) readChanges(ctx context.Context, o store.ChangesOptions) (store
 }
 
 // tryReadChanges reads and charges a page of changes. If the page does not fit, it returns only its size.
-func (s *sender) tryReadChanges(ctx context.Context, o store.ChangesOptions) (page store.Changes, size int, fits bool, err error) {
+func (s *sender) tryReadChanges(
+	ctx context.Context, opts store.ChangesOptions,
+) (page store.Changes, size int, fits bool, err error) {
 	slots := s.stream.dispatchers.readSlots
 	select {
 	case slots <- struct{}{}:
@@ -170,7 +185,7 @@ func (s *sender) tryReadChanges(ctx context.Context, o store.ChangesOptions) (pa
 		return page, 0, false, ctx.Err()
 	}
 
-	page, err = s.shard.Store().Changes(ctx, o)
+	page, err = s.shard.Store().Changes(ctx, opts)
 	if err != nil {
 		return page, 0, false, err
 	}
@@ -184,11 +199,11 @@ func (s *sender) tryReadChanges(ctx context.Context, o store.ChangesOptions) (pa
 	}
 
 	// The buffer would keep the values alive during the wait.
-	clear(o.Buffer[:cap(o.Buffer)])
+	clear(opts.Buffer[:cap(opts.Buffer)])
 	return store.Changes{}, size, false, nil
 }
 
-// changeBuffers has memory for pages of changes.
+// changeBuffers pools the slices for pages of changes.
 var changeBuffers = sync.Pool{New: func() any { return new([]store.Change) }}
 
 // readSynced reads a page of changes above the cursor, and adds the events for the synced watches to a message. It returns
@@ -207,6 +222,7 @@ func (s *sender) readSynced(ctx context.Context, resp *kvdpb.WatchResponse) (upT
 	if err != nil {
 		return 0, false, err
 	}
+
 	err = s.appendEvents(ctx, s.syncedWatches, page.Changes, resp)
 	clear(page.Changes)
 	*buf = page.Changes[:0]
@@ -220,7 +236,8 @@ func (s *sender) sendToUnsynced(ctx context.Context) (more bool, err error) {
 		return false, nil
 	}
 
-	low, upTo := s.cursor, s.catchUpLimit()
+	low := s.cursor
+	upTo := s.catchUpLimit()
 	for w := range s.unsyncedWatches.all {
 		low = min(low, w.afterRevision)
 	}
@@ -242,7 +259,8 @@ func (s *sender) sendToUnsynced(ctx context.Context) (more bool, err error) {
 			s.unsyncedWatches.remove(w)
 			s.syncedWatches.add(w)
 			resp.Joined = append(resp.Joined, w.id)
-			s.pendingUpTo = max(s.pendingUpTo, s.dispatcher.addSynced(w))
+			readUpTo := s.dispatcher.addSynced(w)
+			s.pendingUpTo = max(s.pendingUpTo, readUpTo)
 		}
 	}
 	if len(resp.Joined) == 0 {
@@ -278,7 +296,8 @@ func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, er
 	})
 	var compacted *store.CompactedError
 	if errors.As(err, &compacted) {
-		return true, s.endWatches(ctx, s.unsyncedWatches, func(w *watch) bool { return w.afterRevision+1 < compacted.OldestRevision }, err)
+		needsCompacted := func(w *watch) bool { return w.afterRevision+1 < compacted.OldestRevision }
+		return true, s.endWatches(ctx, s.unsyncedWatches, needsCompacted, err)
 	}
 	if err != nil {
 		return false, err
@@ -309,7 +328,7 @@ func (s *sender) sendMissed(ctx context.Context, low, end uint64) (more bool, er
 // appendEvents appends the events of changes for the watches of an index to resp, which the caller sends. If resp gets too
 // long, appendEvents sends a part of it first. That part may end within a revision, so it reports the watches as complete
 // only below that revision.
-func (s *sender) appendEvents(ctx context.Context, x *watchIndex, changes []store.Change, resp *kvdpb.WatchResponse) error {
+func (s *sender) appendEvents(ctx context.Context, index *watchIndex, changes []store.Change, resp *kvdpb.WatchResponse) error {
 	var (
 		slab    = make([]kvdpb.WatchEvent, len(changes))
 		kvs     = make([]kvdpb.KeyValue, len(changes))
@@ -321,14 +340,15 @@ func (s *sender) appendEvents(ctx context.Context, x *watchIndex, changes []stor
 	defer func() { s.stream.dispatchers.metrics.events.Add(float64(len(resp.Events))) }()
 
 	for i := range changes {
-		c, e := &changes[i], &slab[i]
-		group.setForChange(x, c)
+		change := &changes[i]
+		event := &slab[i]
+		group.setForChange(index, change)
 		if len(group.watchIDs) == 0 {
 			continue
 		}
 
 		if size > maxMessageBytes {
-			part := &kvdpb.WatchResponse{Events: resp.Events, Complete: c.ModRevision - 1, CatchingUp: resp.CatchingUp}
+			part := &kvdpb.WatchResponse{Events: resp.Events, Complete: change.ModRevision - 1, CatchingUp: resp.CatchingUp}
 			s.stream.dispatchers.metrics.events.Add(float64(len(part.Events)))
 			if err := s.send(ctx, part); err != nil {
 				return err
@@ -338,19 +358,21 @@ func (s *sender) appendEvents(ctx context.Context, x *watchIndex, changes []stor
 			size = 0
 		}
 
+		// An event omits its watch IDs if they equal those of the previous event.
 		if !slices.Equal(group.watchIDs, prevIDs) {
-			e.Watches = slices.Clone(group.watchIDs)
-			prevIDs = e.Watches
+			event.Watches = slices.Clone(group.watchIDs)
+			prevIDs = event.Watches
 			size += len(prevIDs) * maxWatchIDBytes
 		}
 
-		e.Kv, e.Deleted = &kvs[i], c.Deleted
-		keys.FillKeyValue(e.Kv, &c.Version)
-		if group.withPrev && c.PrevVersion.ModRevision != 0 {
-			e.Prev = keys.ToKeyValue(c.PrevVersion)
+		event.Kv = &kvs[i]
+		event.Deleted = change.Deleted
+		keys.FillKeyValue(event.Kv, &change.Version)
+		if group.withPrev && change.PrevVersion.ModRevision != 0 {
+			event.Prev = keys.ToKeyValue(change.PrevVersion)
 		}
-		size += len(c.Key) + len(c.Value) + len(c.PrevVersion.Value)
-		resp.Events = append(resp.Events, e)
+		size += len(change.Key) + len(change.Value) + len(change.PrevVersion.Value)
+		resp.Events = append(resp.Events, event)
 	}
 	return nil
 }

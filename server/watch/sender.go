@@ -16,23 +16,23 @@ type sender struct {
 	unsyncedWatches           *watchIndex     // watches that have missed changes
 	pendingRequest            progressRequest // the client waits until this is reached
 	servedRequestID           uint64          // ID of the latest progress request that was served
-	otherShardsReportRevision uint64          // revision to report for the other shards once it is closed there; 0: none
+	otherShardsReportRevision uint64          // if nonzero, report this revision once the other shards have closed it
 	group                     watcherGroup
 	pageMemory                memory.Reservation // covers the page of changes being sent
 }
 
 // runUntilError sends changes until ctx is done or an error occurs.
-func (s *sender) runUntilError(ctx context.Context, prepare func()) error {
+func (s *sender) runUntilError(ctx context.Context, startPrepare func()) error {
 	for ctx.Err() == nil {
-		lost, err := s.requireLeader(ctx)
-		if err == nil {
-			err = s.checkLayout()
-		}
+		leadershipLost, err := s.requireLeader(ctx)
 		if err != nil {
 			return err
 		}
+		if err := s.checkLayout(); err != nil {
+			return err
+		}
 
-		if err := s.takeInputs(prepare); err != nil {
+		if err := s.takeInputs(startPrepare); err != nil {
 			return err
 		}
 
@@ -41,7 +41,7 @@ func (s *sender) runUntilError(ctx context.Context, prepare func()) error {
 			return err
 		}
 		if !busy {
-			s.waitForWork(ctx, lost)
+			s.waitForWork(ctx, leadershipLost)
 		}
 	}
 	return ctx.Err()
@@ -54,11 +54,12 @@ func (s *sender) requireLeader(ctx context.Context) (<-chan struct{}, error) {
 	return s.shard.AwaitLeadership(ctx)
 }
 
-// takeInputs takes the work in the inbox, and starts prepare if there is some for it.
+// takeInputs drains the inbox, and starts prepare if there is unprepared work.
 func (s *sender) takeInputs(startPrepare func()) error {
 	if s.inbox.beginPreparing() {
 		startPrepare()
 	}
+
 	ready, cancelled, err := s.inbox.takePrepared()
 	for _, w := range ready.watches {
 		s.unsyncedWatches.add(w)
@@ -81,10 +82,10 @@ func (s *sender) removeWatches(removed []*watch) {
 }
 
 // waitForWork waits until there is something to do, or until another node may lead the shard.
-func (s *sender) waitForWork(ctx context.Context, lost <-chan struct{}) {
-	var beyond, othersClosed <-chan struct{} // nil: not waited for
+func (s *sender) waitForWork(ctx context.Context, leadershipLost <-chan struct{}) {
+	var progressed, othersClosed <-chan struct{} // left nil unless needed
 	if len(s.unsyncedWatches.all) > 0 || s.pendingRequest.id > s.servedRequestID {
-		beyond = s.dispatcher.notifyProgressBeyond(s.feed, s.cursor)
+		progressed = s.dispatcher.notifyProgressBeyond(s.feed, s.cursor)
 	}
 	if s.otherShardsReportRevision > 0 {
 		othersClosed = s.stream.dispatchers.closedRevisions.pendingClose(s.otherShardsReportRevision)
@@ -92,17 +93,18 @@ func (s *sender) waitForWork(ctx context.Context, lost <-chan struct{}) {
 			return // the revision was closed since the last check
 		}
 	}
+
 	select {
 	case <-s.inbox.wake:
-	case <-beyond:
+	case <-progressed:
 	case <-othersClosed:
-	case <-lost:
+	case <-leadershipLost:
 	case <-ctx.Done():
 	}
 }
 
-// endDenied ends the watches that the caller may no longer have. Those that are still in prepare are ended later, before
-// they get any change.
+// endDenied ends the watches that are no longer authorized. Those that are still being prepared are ended later, before
+// they receive any change.
 func (s *sender) endDenied(ctx context.Context) error {
 	deniedErr := s.inbox.takeDeniedErr()
 	if deniedErr == nil {
@@ -133,6 +135,7 @@ func (s *sender) reportEnd(ctx context.Context, cause error) {
 	if s.checkLayout() != nil {
 		s.reportFinalProgress(ctx)
 	}
+
 	s.dispatcher.removeFeed(s)
 	ids := s.inbox.endAllWatches()
 	s.stream.countEnded(len(ids))
@@ -151,7 +154,8 @@ func (s *sender) reportFinalProgress(ctx context.Context) {
 	d.mu.Unlock()
 
 	if caughtUp {
-		_ = s.stream.send(ctx, &kvdpb.WatchResponse{Header: s.shard.Header(), Complete: complete}) // fails only if the stream has ended
+		// This fails only if the stream has ended.
+		_ = s.stream.send(ctx, &kvdpb.WatchResponse{Header: s.shard.Header(), Complete: complete})
 	}
 }
 
@@ -162,8 +166,10 @@ func (s *sender) send(ctx context.Context, resp *kvdpb.WatchResponse) error {
 			return err
 		}
 	}
+
 	resp.Header = s.shard.Header()
-	defer s.stream.account.Conn.BeginSend(&s.pageMemory).End()
+	transfer := s.stream.account.Conn.BeginSend(&s.pageMemory)
+	defer transfer.End()
 	if err := s.stream.send(ctx, resp); err != nil {
 		return err
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// maxStreamWatches is the most watches of one stream.
+// maxStreamWatches bounds the number of watches on one stream.
 const maxStreamWatches = 100_000
 
 const (
@@ -20,7 +20,7 @@ const (
 	feedBytes = 12 << 10
 )
 
-// Account says where the memory of a stream is charged.
+// Account identifies where the memory of a stream is charged.
 type Account struct {
 	Watches *memory.Consumer // has class memory.State
 	Events  *memory.Consumer
@@ -28,8 +28,8 @@ type Account struct {
 	Conn    *memory.Conn
 }
 
-// Stream has the watches of one client, with a feed for each shard that it watches. For a slow client the node keeps only
-// the message that is being sent: the feeds wait, and resume in the store where they stopped.
+// Stream holds the watches of one client, with one feed per watched shard. For a slow client, the node buffers only the
+// message being sent: the feeds block, and later resume reading the store where they stopped.
 type Stream struct {
 	dispatchers *Dispatchers
 	send        func(context.Context, *kvdpb.WatchResponse) error
@@ -43,11 +43,16 @@ type Stream struct {
 // NewStream returns a stream without watches. send sends a message to the client. It blocks while the client does not read,
 // until its context ends, and may be called by several goroutines.
 func (ds *Dispatchers) NewStream(send func(context.Context, *kvdpb.WatchResponse) error, account Account) *Stream {
-	return &Stream{dispatchers: ds, send: send, account: account, feeds: make(map[uint32]*feed)}
+	return &Stream{
+		dispatchers: ds,
+		send:        send,
+		account:     account,
+		feeds:       make(map[uint32]*feed),
+	}
 }
 
-// CreateWatch starts a watch. The caller must have checked that the client may read the watch's range. The header has the
-// layout that the client expects of the shard. ctx is the stream's context, and the watch ends with it.
+// CreateWatch starts a watch. The caller must have checked that the client may read its range. h carries the shard layout
+// that the client expects. ctx is the stream's context, and bounds the lifetime of the watch.
 func (s *Stream) CreateWatch(ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate) error {
 	for {
 		ending, err := s.addToFeed(ctx, shard, h, create)
@@ -55,7 +60,7 @@ func (s *Stream) CreateWatch(ctx context.Context, shard Shard, h *kvdpb.Header, 
 			return err
 		}
 		select {
-		case <-ending: // the next feed begins after it
+		case <-ending: // a new feed can start now
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -64,7 +69,9 @@ func (s *Stream) CreateWatch(ctx context.Context, shard Shard, h *kvdpb.Header, 
 
 // addToFeed adds a watch to the shard's feed. If that feed is ending, it returns a channel that is closed at the end, and
 // the caller tries again then.
-func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate) (ending <-chan struct{}, err error) {
+func (s *Stream) addToFeed(
+	ctx context.Context, shard Shard, h *kvdpb.Header, create *kvdpb.WatchCreate,
+) (ending <-chan struct{}, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -91,7 +98,7 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 		f = newFeed(s, shard, layout)
 	}
 
-	_, narrow := slot.OfKeyOrRange(create.Start, create.End)
+	_, singleSlot := slot.OfKeyOrRange(create.Start, create.End)
 	err = f.inbox.add(&watch{
 		id:            create.Watch,
 		start:         create.Start,
@@ -102,17 +109,15 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 		wantsPuts:     !create.NoPuts,
 		wantsDeletes:  !create.NoDeletes,
 		withPrev:      create.Prev,
-		spansShards:   !narrow,
+		spansShards:   !singleSlot,
 		feed:          f,
 		reservation:   reservation,
 	})
 	if err != nil {
 		reservation.Release()
-	}
-	switch {
-	case errors.Is(err, errFeedEnded):
-		return f.endSent, nil
-	case err != nil:
+		if errors.Is(err, errFeedEnded) {
+			return f.endSent, nil
+		}
 		return nil, err
 	}
 
@@ -131,9 +136,13 @@ func (s *Stream) addToFeed(ctx context.Context, shard Shard, h *kvdpb.Header, cr
 	return nil, nil
 }
 
-// CancelWatch ends a watch of a shard, if there is one with the id.
+// CancelWatch cancels a watch on a shard. It does nothing if the watch does not exist.
 func (s *Stream) CancelWatch(shard uint32, id uint64) {
-	if f := s.feedOf(shard); f != nil && f.inbox.cancel(id) {
+	f := s.feedOf(shard)
+	if f == nil {
+		return
+	}
+	if existed := f.inbox.cancel(id); existed {
 		s.countEnded(1)
 	}
 }
@@ -141,7 +150,12 @@ func (s *Stream) CancelWatch(shard uint32, id uint64) {
 // RequestProgress makes the stream report once its watches of a shard are complete up to a revision.
 func (s *Stream) RequestProgress(shard uint32, a *kvdpb.WatchAdvance) {
 	if f := s.feedOf(shard); f != nil { // otherwise the feed has ended, and has reported that
-		f.requestProgress(progressRequest{id: a.Id, revision: a.Revision, upToNow: a.Revision == 0, allShards: a.All && a.Revision != 0})
+		f.requestProgress(progressRequest{
+			id:        a.Id,
+			revision:  a.Revision,
+			upToNow:   a.Revision == 0,
+			allShards: a.All && a.Revision != 0,
+		})
 	}
 }
 
@@ -181,7 +195,8 @@ func (s *Stream) removeFeed(id uint32) {
 func (s *Stream) completeShards(f *feed, revision uint64) (shards []uint32, allComplete bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	shards, allComplete = make([]uint32, 0, len(s.feeds)), true
+	shards = make([]uint32, 0, len(s.feeds))
+	allComplete = true
 	for id, other := range s.feeds {
 		if other == f || other.isCompleteUpTo(revision) {
 			shards = append(shards, id)

@@ -17,7 +17,7 @@ const (
 	MaxTokens = 65_536
 	MaxUsers  = 4096
 	MaxRoles  = 4096
-	// MaxRecordBytes is the limit for a single record. Values in the store may have twice as much, 1 MiB.
+	// MaxRecordBytes is the limit for a single record. It is half of the store's value limit of 1 MiB.
 	MaxRecordBytes = 512 << 10
 	// MaxTotalBytes is the limit for all records together, so that one message between nodes can hold them.
 	MaxTotalBytes = 12 << 20
@@ -33,43 +33,45 @@ type RecordWrite struct {
 	Value []byte
 }
 
-// PrepareChange validates a change to the given records, and returns the writes that carry it out, the one to StateKey
-// first. notes are hints for the operator who made the change. There are no writes if the change is a retry of one that
-// the records already contain.
-func PrepareChange(r Records, c *kvdpb.AccessChange, now time.Time) (writes []RecordWrite, notes []string, err error) {
+// PrepareChange validates a change to the given records, and returns the writes that apply it, starting with StateKey.
+// notes are hints for the operator. There are no writes if the change is a retry that has already been applied.
+func PrepareChange(current Records, change *kvdpb.AccessChange, now time.Time) (writes []RecordWrite, notes []string, err error) {
 	state := new(kvdpb.AccessState)
-	if r.State != nil {
-		state = proto.CloneOf(r.State)
+	if current.State != nil {
+		state = proto.CloneOf(current.State)
 	}
-	if c.Id != 0 && slices.Contains(state.Recent, c.Id) {
+	if change.Id != 0 && slices.Contains(state.Recent, change.Id) {
 		return nil, nil, nil
 	}
 
 	d := &draft{now: now, updated: Records{
 		State:  state,
-		Roles:  slices.Clone(r.Roles),
-		Users:  slices.Clone(r.Users),
-		Tokens: slices.Clone(r.Tokens),
+		Roles:  slices.Clone(current.Roles),
+		Users:  slices.Clone(current.Users),
+		Tokens: slices.Clone(current.Tokens),
 	}}
-	if err := d.apply(c); err != nil {
+	if err := d.apply(change); err != nil {
 		return nil, nil, err
 	}
-	if err := d.check(r); err != nil {
+	if err := d.check(current); err != nil {
 		return nil, nil, err
 	}
 
-	if d.updated.State.Rights == kvdpb.AccessState_RIGHTS_ON && r.adminHasToken(now) && !d.updated.adminHasToken(now) {
+	authEnabled := d.updated.State.Rights == kvdpb.AccessState_RIGHTS_ON
+	if authEnabled && current.adminHasToken(now) && !d.updated.adminHasToken(now) {
+		command := shell.Command("kvctl token add", d.updated.administrators()[0])
 		d.notes = append(d.notes, "no administrator has a valid token left. To change permissions, use an administrator's certificate "+
-			"or the admin socket in a node's data directory. Run `"+shell.Command("kvctl token add", d.updated.administrators()[0])+"` to create a token")
+			"or the admin socket in a node's data directory. Run `"+command+"` to create a token")
 	}
 
 	state.Changes++
-	if c.Id != 0 {
-		state.Recent = append(state.Recent, c.Id)
+	if change.Id != 0 {
+		state.Recent = append(state.Recent, change.Id)
 		state.Recent = state.Recent[max(0, len(state.Recent)-maxRecentChanges):]
 	}
 	value, err := encode(StateKey, state)
-	return append([]RecordWrite{{StateKey, value}}, d.writes...), d.notes, err
+	writes = append([]RecordWrite{{Key: StateKey, Value: value}}, d.writes...)
+	return writes, d.notes, err
 }
 
 // draft collects what a change does. The lists in updated are copies, but share their elements with the current
@@ -77,7 +79,7 @@ func PrepareChange(r Records, c *kvdpb.AccessChange, now time.Time) (writes []Re
 type draft struct {
 	updated Records
 	now     time.Time
-	writes  []RecordWrite // all but the one to StateKey
+	writes  []RecordWrite // excludes the write to StateKey
 	notes   []string
 }
 
@@ -127,7 +129,8 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 
 	case *kvdpb.AccessChange_CompleteRestore:
 		if change.CompleteRestore {
-			d.updated.State.AwaitingRestore, d.updated.State.UsersRestored = false, false
+			d.updated.State.AwaitingRestore = false
+			d.updated.State.UsersRestored = false
 		}
 		return nil
 
@@ -150,11 +153,17 @@ func (d *draft) setReadOnly(readOnly bool) error {
 
 // check rejects a change that exceeds a limit, or that leaves no administrator while authentication is enabled.
 func (d *draft) check(before Records) error {
-	for _, list := range []struct {
-		name       string
-		len, limit int
-	}{{"roles", len(d.updated.Roles), MaxRoles}, {"users", len(d.updated.Users), MaxUsers}, {"tokens", len(d.updated.Tokens), MaxTokens}} {
-		if list.len > list.limit {
+	lists := []struct {
+		name  string
+		count int
+		limit int
+	}{
+		{"roles", len(d.updated.Roles), MaxRoles},
+		{"users", len(d.updated.Users), MaxUsers},
+		{"tokens", len(d.updated.Tokens), MaxTokens},
+	}
+	for _, list := range lists {
+		if list.count > list.limit {
 			return fmt.Errorf("the limit of %d %s has been reached: delete some that are no longer needed", list.limit, list.name)
 		}
 	}
@@ -168,7 +177,8 @@ func (d *draft) check(before Records) error {
 		return nil
 	}
 	if admins := before.administrators(); len(admins) > 0 {
-		return fmt.Errorf("%s is the last administrator, and authentication is enabled: make another user an administrator first", admins[0])
+		return fmt.Errorf("%s is the last administrator, and authentication is enabled: make another user an administrator first",
+			admins[0])
 	}
 	if before.State.GetRights() != kvdpb.AccessState_RIGHTS_ON {
 		return errors.New("there is no administrator, so authentication could never be disabled again: create one with `kvctl user add " +
@@ -179,15 +189,19 @@ func (d *draft) check(before Records) error {
 
 // administrators returns the names of all enabled users who have a role with the grant admin.
 func (r Records) administrators() []string {
-	roles := map[string]bool{"admin": true}
+	adminRoles := map[string]bool{"admin": true}
 	for _, role := range r.Roles {
 		if slices.ContainsFunc(role.Grants, func(g *kvdpb.Grant) bool { return g.Kind == kvdpb.Grant_KIND_ADMIN }) {
-			roles[role.Name] = true
+			adminRoles[role.Name] = true
 		}
 	}
+
 	var names []string
 	for _, u := range r.Users {
-		if !u.Disabled && u.Name != Anonymous && slices.ContainsFunc(u.Roles, func(role string) bool { return roles[role] }) {
+		if u.Disabled || u.Name == Anonymous {
+			continue
+		}
+		if slices.ContainsFunc(u.Roles, func(role string) bool { return adminRoles[role] }) {
 			names = append(names, u.Name)
 		}
 	}
@@ -197,7 +211,9 @@ func (r Records) administrators() []string {
 // adminHasToken reports whether an administrator can log in with a token.
 func (r Records) adminHasToken(now time.Time) bool {
 	admins := r.administrators()
-	return slices.ContainsFunc(r.Tokens, func(t *kvdpb.Token) bool { return !expired(t, now) && slices.Contains(admins, t.User) })
+	return slices.ContainsFunc(r.Tokens, func(t *kvdpb.Token) bool {
+		return !expired(t, now) && slices.Contains(admins, t.User)
+	})
 }
 
 // size returns the encoded size of all records but State, in bytes.
@@ -232,6 +248,7 @@ func putRecord[T proto.Message](d *draft, key string, list *[]T, name func(T) st
 	if err != nil {
 		return err
 	}
+
 	i, found := search(*list, name, name(r))
 	if found {
 		(*list)[i] = r
@@ -255,10 +272,11 @@ func findByName[T any](list []*T, name func(*T) string, want string) *T {
 	return nil
 }
 
-// listNames joins names for an error message, and only counts those after the fifth.
+// listNames joins up to five names for an error message, followed by the number of omitted ones.
 func listNames(names []string) string {
 	const limit = 5
-	switch n := len(names); {
+	n := len(names)
+	switch {
 	case n == 0:
 		return "none"
 	case n > limit:

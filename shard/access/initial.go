@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Initial has the users and roles with which a cluster is bootstrapped. The zero value leaves authentication disabled.
+// Initial holds the users and roles with which a cluster is bootstrapped. The zero value leaves authentication disabled.
 type Initial struct {
 	// ID is equal on nodes that have the same users, roles and tokens, and agree on whether to await a restore.
 	ID string
@@ -44,7 +44,13 @@ func NewInitial(changes []*kvdpb.AccessChange, awaitRestore bool, now time.Time)
 	if awaitRestore {
 		id += ", awaiting a restore"
 	}
-	return Initial{ID: id, awaitRestore: awaitRestore, writes: d.writes, lastUser: d.updated.State.LastUser}, d.check(Records{})
+	initial := Initial{
+		ID:           id,
+		awaitRestore: awaitRestore,
+		writes:       d.writes,
+		lastUser:     d.updated.State.LastUser,
+	}
+	return initial, d.check(Records{})
 }
 
 // Writes returns the first records of a cluster. There are none if it has neither users nor TLS.
@@ -64,6 +70,6 @@ func (i Initial) Writes(requireTLS bool) ([]RecordWrite, error) {
 	return append(slices.Clone(i.writes), RecordWrite{StateKey, value}), err
 }
 
-// Pending are the rules of a node that was started with initial users or has lost its rules, until it has its cluster's.
-// They allow nothing.
+// Pending are rules that deny everything. A node that was started with initial users, or has lost its rules, uses them
+// until it receives the cluster's rules.
 var Pending = NewRules(Records{State: &kvdpb.AccessState{Rights: kvdpb.AccessState_RIGHTS_ON}})

@@ -14,9 +14,9 @@ import (
 // is immutable.
 type permissions struct {
 	grants []*kvdpb.Grant // sorted, without duplicates
-	// clusterGrants has, by kind, the grants that apply to the cluster as a whole, such as view.
+	// clusterGrants holds the cluster-wide grants, such as view, indexed by kind.
 	clusterGrants [kvdpb.Grant_KIND_BACKUP + 1]bool
-	// keysByKind has, by kind, the keys to which the other grants apply.
+	// keysByKind holds the key ranges of the other grants, indexed by kind.
 	keysByKind [kvdpb.Grant_KIND_CREATE + 1]keyRanges
 	// writesOrLocks is set if a grant allows writes or locks on any key. A read-only cluster does not clear it.
 	writesOrLocks bool
@@ -26,7 +26,11 @@ type permissions struct {
 // write, create and lock.
 func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 	slices.SortFunc(grants, func(a, b *kvdpb.Grant) int {
-		return cmp.Or(cmp.Compare(a.Kind, b.Kind), strings.Compare(string(a.Prefix), string(b.Prefix)), compareBools(a.Exact, b.Exact))
+		return cmp.Or(
+			cmp.Compare(a.Kind, b.Kind),
+			strings.Compare(string(a.Prefix), string(b.Prefix)),
+			compareBools(a.Exact, b.Exact),
+		)
 	})
 	grants = slices.CompactFunc(grants, sameGrant)
 
@@ -43,21 +47,27 @@ func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 
 	// admin includes operate and backup, operate includes view, and backup reads all keys.
 	admin := p.clusterGrants[kvdpb.Grant_KIND_ADMIN]
-	p.clusterGrants[kvdpb.Grant_KIND_OPERATE] = p.clusterGrants[kvdpb.Grant_KIND_OPERATE] || admin
-	p.clusterGrants[kvdpb.Grant_KIND_VIEW] = p.clusterGrants[kvdpb.Grant_KIND_VIEW] || p.clusterGrants[kvdpb.Grant_KIND_OPERATE]
-	p.clusterGrants[kvdpb.Grant_KIND_BACKUP] = p.clusterGrants[kvdpb.Grant_KIND_BACKUP] || admin
+	if admin {
+		p.clusterGrants[kvdpb.Grant_KIND_OPERATE] = true
+		p.clusterGrants[kvdpb.Grant_KIND_BACKUP] = true
+	}
+	if p.clusterGrants[kvdpb.Grant_KIND_OPERATE] {
+		p.clusterGrants[kvdpb.Grant_KIND_VIEW] = true
+	}
 	if p.clusterGrants[kvdpb.Grant_KIND_BACKUP] {
 		ranges[kvdpb.Grant_KIND_READ] = allKeys()
 	}
 
-	p.writesOrLocks = admin || len(ranges[kvdpb.Grant_KIND_WRITE])+len(ranges[kvdpb.Grant_KIND_CREATE])+len(ranges[kvdpb.Grant_KIND_LOCK]) > 0
+	mutatingGrants := len(ranges[kvdpb.Grant_KIND_WRITE]) + len(ranges[kvdpb.Grant_KIND_CREATE]) + len(ranges[kvdpb.Grant_KIND_LOCK])
+	p.writesOrLocks = admin || mutatingGrants > 0
 	if readOnly {
 		ranges[kvdpb.Grant_KIND_WRITE] = nil
 		ranges[kvdpb.Grant_KIND_CREATE] = nil
 		ranges[kvdpb.Grant_KIND_LOCK] = nil
 	}
 	if admin {
-		ranges[kvdpb.Grant_KIND_WRITE], ranges[kvdpb.Grant_KIND_LOCK] = allKeys(), allKeys()
+		ranges[kvdpb.Grant_KIND_WRITE] = allKeys()
+		ranges[kvdpb.Grant_KIND_LOCK] = allKeys()
 	}
 
 	for kind, list := range ranges {
@@ -77,7 +87,7 @@ func compareBools(a, b bool) int {
 	}
 }
 
-// keysFor returns the keys on which a kind of grant is held: none if the kind applies to the cluster as a whole.
+// keysFor returns the key ranges covered by a kind of grant, or nil for a cluster-wide kind.
 func (p *permissions) keysFor(kind kvdpb.Grant_Kind) keyRanges {
 	if uint(kind) < uint(len(p.keysByKind)) {
 		return p.keysByKind[kind]
@@ -85,7 +95,7 @@ func (p *permissions) keysFor(kind kvdpb.Grant_Kind) keyRanges {
 	return nil
 }
 
-// keyRange is the keys from start up to but not including end. An empty end stands for the end of the key space.
+// keyRange is the half-open range [start, end). An empty end means no upper bound.
 type keyRange struct{ start, end string }
 
 func keyRangeOf(g *kvdpb.Grant) keyRange {
@@ -104,19 +114,19 @@ func allKeys() keyRanges { return keyRanges{{}} }
 func mergeKeyRanges(list []keyRange) keyRanges {
 	slices.SortFunc(list, func(a, b keyRange) int { return strings.Compare(a.start, b.start) })
 	merged := list[:0]
-	for _, s := range list {
+	for _, next := range list {
 		if len(merged) == 0 {
-			merged = append(merged, s)
+			merged = append(merged, next)
 			continue
 		}
 		last := &merged[len(merged)-1]
 		switch {
 		case last.end == "": // it contains all the others
 			return slices.Clip(merged)
-		case s.start > last.end:
-			merged = append(merged, s)
-		case s.end == "" || s.end > last.end:
-			last.end = s.end
+		case next.start > last.end:
+			merged = append(merged, next)
+		case next.end == "" || next.end > last.end:
+			last.end = next.end
 		}
 	}
 	return slices.Clip(merged)
@@ -126,7 +136,8 @@ func mergeKeyRanges(list []keyRange) keyRanges {
 func (s keyRanges) candidate(key []byte) (keyRange, bool) {
 	low, high := 0, len(s)
 	for low < high {
-		if middle := int(uint(low+high) / 2); s[middle].start <= string(key) {
+		middle := int(uint(low+high) / 2)
+		if s[middle].start <= string(key) {
 			low = middle + 1
 		} else {
 			high = middle
@@ -139,19 +150,31 @@ func (s keyRanges) candidate(key []byte) (keyRange, bool) {
 }
 
 func (s keyRanges) covers(key []byte) bool {
-	in, ok := s.candidate(key)
-	return ok && (in.end == "" || string(key) < in.end)
+	r, ok := s.candidate(key)
+	if !ok {
+		return false
+	}
+	return r.end == "" || string(key) < r.end
 }
 
 func (s keyRanges) coversRange(start, end []byte) bool {
-	in, ok := s.candidate(start)
-	return ok && (in.end == "" || (len(end) > 0 && string(end) <= in.end))
+	r, ok := s.candidate(start)
+	if !ok {
+		return false
+	}
+	if r.end == "" {
+		return true
+	}
+	return len(end) > 0 && string(end) <= r.end
 }
 
-// overlaps reports whether any of the ranges has a key in common with the one from start to end.
+// overlaps reports whether any of the ranges intersects [start, end).
 func (s keyRanges) overlaps(start, end []byte) bool {
-	i := slices.IndexFunc(s, func(in keyRange) bool { return in.end == "" || in.end > string(start) })
-	return i >= 0 && (len(end) == 0 || s[i].start < string(end))
+	i := slices.IndexFunc(s, func(r keyRange) bool { return r.end == "" || r.end > string(start) })
+	if i < 0 {
+		return false
+	}
+	return len(end) == 0 || s[i].start < string(end)
 }
 
 // maxDescribedGrants is how many grants an error message lists.
@@ -172,7 +195,10 @@ func (p *permissions) describe(kind kvdpb.Grant_Kind, start, end []byte) string 
 		if g.Exact {
 			text = "=" + text
 		}
-		if s := keyRangeOf(g); (len(end) == 0 || s.start < string(end)) && (s.end == "" || string(start) < s.end) {
+		granted := keyRangeOf(g)
+		startsBeforeEnd := len(end) == 0 || granted.start < string(end)
+		endsAfterStart := granted.end == "" || string(start) < granted.end
+		if startsBeforeEnd && endsAfterStart {
 			inRange = append(inRange, text)
 		} else {
 			others = append(others, text)

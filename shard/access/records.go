@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// KeyPrefix begins the keys of all records in the meta shard.
+	// KeyPrefix is the key prefix of all access records in the meta shard.
 	KeyPrefix = "sec/"
 	// StateKey is the key of the AccessState. Every change writes this record, so its revision is the rules' revision.
 	StateKey = KeyPrefix + "state"
@@ -24,7 +24,7 @@ const (
 	tokenKeyPrefix = KeyPrefix + "token/"
 )
 
-// Records are the records of the meta shard from which Rules are made. They must not be modified.
+// Records are the meta shard records from which Rules are built. They must not be modified.
 type Records struct {
 	Revision uint64 // revision of the last change; 0 if there are no records
 	State    *kvdpb.AccessState
@@ -81,7 +81,7 @@ func (r *Records) add(key string, value []byte) error {
 	return errors.New("this release does not support this record type")
 }
 
-// decode decodes a record, which must have the name that is in its key.
+// decode unmarshals a record, and checks that its name matches its key.
 func decode(value []byte, record proto.Message, nameInKey string, name func() string) error {
 	if err := proto.Unmarshal(value, record); err != nil {
 		return err
@@ -97,15 +97,20 @@ func (r *Records) check() error {
 	if r.State == nil && len(r.Roles)+len(r.Users)+len(r.Tokens) > 0 {
 		return fmt.Errorf("meta shard record %q is missing", StateKey)
 	}
+
 	ids := make(map[uint64]bool, len(r.Users))
 	for _, u := range r.Users {
-		if u.Id == 0 || u.Id > r.State.LastUser || ids[u.Id] {
+		inRange := u.Id > 0 && u.Id <= r.State.LastUser
+		if !inRange || ids[u.Id] {
 			return fmt.Errorf("meta shard record %q is corrupt: user ID %d is invalid or a duplicate", userKeyPrefix+u.Name, u.Id)
 		}
 		ids[u.Id] = true
 	}
-	if i := slices.IndexFunc(r.Tokens, func(t *kvdpb.Token) bool { return len(t.Hash) != sha256.Size }); i >= 0 {
-		return fmt.Errorf("meta shard record %q is corrupt: it has no hash", tokenKeyPrefix+r.Tokens[i].Id)
+
+	for _, t := range r.Tokens {
+		if len(t.Hash) != sha256.Size {
+			return fmt.Errorf("meta shard record %q is corrupt: it has no hash", tokenKeyPrefix+t.Id)
+		}
 	}
 	return checkQuotas(r.State.GetQuotas())
 }

@@ -19,23 +19,30 @@ func (r Records) Backup() *kvdpb.AccessRecords {
 		state = proto.CloneOf(state)
 		state.Demoted = false
 	}
-	return &kvdpb.AccessRecords{State: state, Roles: r.Roles, Users: r.Users, Tokens: r.Tokens}
+	return &kvdpb.AccessRecords{
+		State:  state,
+		Roles:  r.Roles,
+		Users:  r.Users,
+		Tokens: r.Tokens,
+	}
 }
 
 // restore adopts the records of a backup. It fails if the cluster already has users or roles, unless it awaits a restore.
 func (d *draft) restore(from *kvdpb.AccessRecords) error {
 	if d.updated.State.AwaitingRestore {
-		if d.updated.State.UsersRestored { // by an interrupted attempt
+		if d.updated.State.UsersRestored { // an interrupted attempt already restored them
 			return nil
 		}
 		d.updated.State.UsersRestored = true
 		d.updated.State.Quotas = from.GetState().GetQuotas()
 		return d.adoptUsers(withInitialUsers(from, d.updated, d.now))
 	}
+
 	if len(d.updated.Users)+len(d.updated.Roles) > 0 {
 		return errors.New("the cluster already has users or roles, and a restore does not replace them")
 	}
-	d.updated.State.Rights, d.updated.State.Quotas = from.GetState().GetRights(), from.GetState().GetQuotas()
+	d.updated.State.Rights = from.GetState().GetRights()
+	d.updated.State.Quotas = from.GetState().GetQuotas()
 	return d.adoptUsers(from)
 }
 
@@ -98,7 +105,8 @@ func (d *draft) replace(from *kvdpb.AccessRecords) error {
 	if from.GetState().GetChanges() != d.updated.State.Changes {
 		return errors.New("permissions were changed concurrently: retry the request")
 	}
-	d.updated.State.Rights = max(d.updated.State.Rights, min(from.GetState().GetRights(), kvdpb.AccessState_RIGHTS_ON))
+	sourceMode := min(from.GetState().GetRights(), kvdpb.AccessState_RIGHTS_ON)
+	d.updated.State.Rights = max(d.updated.State.Rights, sourceMode)
 	return d.adoptUsers(from)
 }
 
@@ -138,7 +146,8 @@ func replaceRecords[T proto.Message](d *draft, keyPrefix string, list *[]T, name
 
 	for i, record := range *list {
 		key := keyPrefix + name(record)
-		if name(record) == "" || (i > 0 && name((*list)[i-1]) == name(record)) {
+		isDuplicate := i > 0 && name((*list)[i-1]) == name(record)
+		if name(record) == "" || isDuplicate {
 			return fmt.Errorf("the backup of users and roles is corrupt: record %q is unnamed or a duplicate", key)
 		}
 		if k, found := search(previous, name, name(record)); found && proto.Equal(previous[k], record) {

@@ -17,33 +17,35 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// maxPrefixBytes is the limit for keys, because no key begins with a longer prefix.
+// maxPrefixBytes equals the key size limit, because a longer prefix could match no key.
 const maxPrefixBytes = limits.MaxKeyBytes
 
 // builtInRoles exist in every cluster and have one grant each.
 var builtInRoles = map[string]kvdpb.Grant_Kind{
-	"view": kvdpb.Grant_KIND_VIEW, "operate": kvdpb.Grant_KIND_OPERATE,
-	"admin": kvdpb.Grant_KIND_ADMIN, "backup": kvdpb.Grant_KIND_BACKUP,
+	"view":    kvdpb.Grant_KIND_VIEW,
+	"operate": kvdpb.Grant_KIND_OPERATE,
+	"admin":   kvdpb.Grant_KIND_ADMIN,
+	"backup":  kvdpb.Grant_KIND_BACKUP,
 }
 
 // IsBuiltInRole reports whether a role exists in every cluster and cannot be changed.
 func IsBuiltInRole(role string) bool { return builtInRoles[role] != 0 }
 
-func (d *draft) changeRole(c *kvdpb.RoleChange) error {
-	if err := checkRoleName(c.GetName()); err != nil {
+func (d *draft) changeRole(change *kvdpb.RoleChange) error {
+	if err := checkRoleName(change.GetName()); err != nil {
 		return err
 	}
 
-	role := &kvdpb.Role{Name: c.Name}
-	if old := findByName(d.updated.Roles, (*kvdpb.Role).GetName, c.Name); old != nil {
+	role := &kvdpb.Role{Name: change.Name}
+	if old := findByName(d.updated.Roles, (*kvdpb.Role).GetName, change.Name); old != nil {
 		role = proto.CloneOf(old)
-	} else if len(c.Revoke) > 0 {
-		return errNoRole(c.Name)
-	} else if err := checkNewName(c.Name); err != nil {
+	} else if len(change.Revoke) > 0 {
+		return errNoRole(change.Name)
+	} else if err := checkNewName(change.Name); err != nil {
 		return fmt.Errorf("role: %w", err)
 	}
 
-	for _, g := range c.Revoke {
+	for _, g := range change.Revoke {
 		i := slices.IndexFunc(role.Grants, func(existing *kvdpb.Grant) bool { return sameGrant(existing, g) })
 		// In roles from earlier releases, a write grant also represents the create grant.
 		if i < 0 && g.Kind == kvdpb.Grant_KIND_CREATE {
@@ -52,12 +54,13 @@ func (d *draft) changeRole(c *kvdpb.RoleChange) error {
 			})
 		}
 		if i < 0 {
-			return fmt.Errorf("role %s has no grant %s: it has %s", c.Name, g.DisplayText(), listNames(grantTexts(role.Grants)))
+			return fmt.Errorf("role %s has no grant %s: it has %s",
+				change.Name, g.DisplayText(), listNames(grantTexts(role.Grants)))
 		}
 		role.Grants = slices.Delete(role.Grants, i, i+1)
 	}
 
-	for _, g := range c.Grant {
+	for _, g := range change.Grant {
 		if err := checkGrant(g); err != nil {
 			return err
 		}
@@ -70,12 +73,13 @@ func (d *draft) changeRole(c *kvdpb.RoleChange) error {
 		if bytes.HasPrefix(g.Prefix, []byte(kvdpb.ZooKeeperKeyPrefix)) { // a slash would exclude the znode itself
 			remedy = "revoke it and grant it with --subtree"
 		}
-		if note := prefixHint(g.DisplayText(), g.Prefix, remedy); note != "" && g.Kind.AppliesToKeys() && !g.Exact {
+		isPrefixGrant := g.Kind.AppliesToKeys() && !g.Exact
+		if note := prefixHint(g.DisplayText(), g.Prefix, remedy); note != "" && isPrefixGrant {
 			d.notes = append(d.notes, note)
 		}
 	}
 
-	return putRecord(d, roleKeyPrefix+c.Name, &d.updated.Roles, (*kvdpb.Role).GetName, role)
+	return putRecord(d, roleKeyPrefix+change.Name, &d.updated.Roles, (*kvdpb.Role).GetName, role)
 }
 
 func (d *draft) deleteRole(name string) error {
@@ -129,10 +133,11 @@ func errNoRole(name string) error {
 }
 
 func checkGrant(g *kvdpb.Grant) error {
+	namesKeys := len(g.Prefix) > 0 || g.Exact
 	switch {
 	case g.Kind == kvdpb.Grant_KIND_UNSPECIFIED || kvdpb.Grant_Kind_name[int32(g.Kind)] == "":
 		return fmt.Errorf("this release does not support grants of kind %d", g.Kind)
-	case !g.Kind.AppliesToKeys() && (len(g.Prefix) > 0 || g.Exact):
+	case !g.Kind.AppliesToKeys() && namesKeys:
 		return fmt.Errorf("%s applies to the whole cluster and takes no prefix", g.Kind.DisplayName())
 	case len(g.Prefix) > maxPrefixBytes:
 		return fmt.Errorf("the prefix is %d bytes long, but keys are limited to %d", len(g.Prefix), maxPrefixBytes)
@@ -176,12 +181,14 @@ func prefixHint(subject string, prefix []byte, remedy string) string {
 		return ""
 	}
 
-	longer := "s/"
-	switch last, _ := utf8.DecodeLastRune(prefix); {
+	suffix := "s/"
+	last, _ := utf8.DecodeLastRune(prefix)
+	switch {
 	case unicode.IsDigit(last):
-		longer = "0/"
+		suffix = "0/"
 	case !unicode.IsLetter(last):
 		return ""
 	}
-	return fmt.Sprintf("%s also applies to %s: %s if that is not intended", subject, kvdpb.KeyText(append(slices.Clip(prefix), longer...)), remedy)
+	example := append(slices.Clip(prefix), suffix...)
+	return fmt.Sprintf("%s also applies to %s: %s if that is not intended", subject, kvdpb.KeyText(example), remedy)
 }

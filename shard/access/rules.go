@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// Anonymous is the user of callers that do not log in. It has no permissions, unless an administrator adds a user with
+// Anonymous is the user name of unauthenticated callers. It has no permissions unless an administrator adds a user with
 // this name.
 const Anonymous = "anonymous"
 
@@ -29,10 +29,15 @@ type Rules struct {
 
 // NewRules returns the rules that the records define.
 func NewRules(r Records) *Rules {
-	rules := &Rules{records: r, users: make(map[string]*User, len(r.Users)), byCertificateName: make(map[string]*User)}
-	rules.namesByID = make(map[uint64]string, len(r.Users))
+	rules := &Rules{
+		records:           r,
+		users:             make(map[string]*User, len(r.Users)),
+		byCertificateName: make(map[string]*User),
+		namesByID:         make(map[uint64]string, len(r.Users)),
+	}
 
-	compiled := make(map[string]*permissions) // by sorted roles: users with the same roles share their permissions
+	// Users with the same set of roles share their compiled permissions.
+	compiled := make(map[string]*permissions)
 	for _, record := range r.Users {
 		u := &User{Name: record.Name, ID: record.Id, record: record}
 		roles := strings.Join(slices.Sorted(slices.Values(record.Roles)), "/")
@@ -55,19 +60,25 @@ func NewRules(r Records) *Rules {
 
 	rules.anonymous = rules.users[Anonymous]
 	if rules.anonymous == nil || rules.anonymous.record.Disabled {
-		rules.anonymous = &User{Name: Anonymous, record: new(kvdpb.User), permissions: compilePermissions(nil, false)}
+		rules.anonymous = &User{
+			Name:        Anonymous,
+			record:      new(kvdpb.User),
+			permissions: compilePermissions(nil /* grants */, false /* readOnly */),
+		}
 	}
 
 	rules.builtIn = make(map[string]*User)
-	for _, u := range []struct {
-		name, prefix string
-		id           uint64 // stored in leases, so it must never change
-		readOnly     bool
+	builtInUsers := []struct {
+		name     string
+		prefix   string
+		id       uint64 // stored in leases, so it must never change
+		readOnly bool
 	}{
 		{kvdpb.ConsulNodesUser, kvdpb.ConsulKeyPrefix, math.MaxUint64, r.State.GetReadOnly()},
 		// ZooKeeper clients need a session even to read, and a session is a key.
 		{kvdpb.ZooKeeperNodesUser, kvdpb.ZooKeeperKeyPrefix, math.MaxUint64 - 1, false},
-	} {
+	}
+	for _, u := range builtInUsers {
 		rules.builtIn[u.name] = &User{
 			Name:   u.name,
 			ID:     u.id,
@@ -120,22 +131,26 @@ func (r *Rules) TLS() kvdpb.AccessState_TLS { return r.records.State.GetTls() }
 // HasAdministrator reports whether there is an enabled user who may change the rules.
 func (r *Rules) HasAdministrator() bool { return len(r.records.administrators()) > 0 }
 
-// Anonymous returns the user of callers that do not log in.
+// Anonymous returns the user for unauthenticated callers.
 func (r *Rules) Anonymous() *User { return r.anonymous }
 
-// UserByToken returns the user who may log in with a token, and the token's record. The error wraps ErrLogin.
+// UserByToken authenticates a token, and returns its user and its record. The error wraps ErrLogin.
 func (r *Rules) UserByToken(text string, now time.Time) (*User, *kvdpb.Token, error) {
 	id, err := parseToken(text)
 	if err != nil {
 		return nil, nil, err
 	}
-	t, hash := findByName(r.records.Tokens, (*kvdpb.Token).GetId, id), sha256.Sum256([]byte(text))
+
+	t := findByName(r.records.Tokens, (*kvdpb.Token).GetId, id)
+	hash := sha256.Sum256([]byte(text))
 	if t == nil || subtle.ConstantTimeCompare(t.Hash, hash[:]) != 1 {
 		return nil, nil, fmt.Errorf("%w: token %s is unknown: it was revoked, or belongs to another cluster", ErrLogin, id)
 	}
 	if expired(t, now) {
-		return nil, nil, fmt.Errorf("%w: token %s expired on %s", ErrLogin, id, time.UnixMilli(int64(t.EndsMs)).UTC().Format(time.DateTime))
+		expiry := time.UnixMilli(int64(t.EndsMs)).UTC()
+		return nil, nil, fmt.Errorf("%w: token %s expired on %s", ErrLogin, id, expiry.Format(time.DateTime))
 	}
+
 	u := r.users[t.User]
 	if u == nil || u.ID != t.UserId {
 		return nil, nil, fmt.Errorf("%w: the owner of token %s was deleted", ErrLogin, id)
@@ -144,19 +159,20 @@ func (r *Rules) UserByToken(text string, now time.Time) (*User, *kvdpb.Token, er
 	return u, t, err
 }
 
-// UserByCertificate returns the user who may log in with a certificate that was issued at the given time. The error
-// wraps ErrLogin.
+// UserByCertificate returns the user identified by a certificate that was issued at the given time. The error wraps
+// ErrLogin.
 func (r *Rules) UserByCertificate(identity secure.Identity, issued time.Time) (*User, error) {
 	u := r.users[identity.User]
 	for _, name := range identity.Names {
-		switch other := r.byCertificateName[name]; {
-		case other == nil || other == u:
-		case u != nil:
+		other := r.byCertificateName[name]
+		if other == nil || other == u {
+			continue
+		}
+		if u != nil {
 			return nil, fmt.Errorf("%w: the certificate of %v is valid for two users, %s and %s: remove the certificate name from one of them",
 				ErrLogin, identity, u.Name, other.Name)
-		default:
-			u = other
 		}
+		u = other
 	}
 
 	switch {

@@ -18,8 +18,8 @@ import (
 // The error that wraps it says which.
 var ErrLogin = errors.New("authentication failed")
 
-// A token consists of the prefix kvd_, a public id, a secret and a checksum. By the prefix, scanners find leaked tokens
-// in source code. The checksum tells a mistyped token from a revoked one.
+// A token consists of the prefix kvd_, a public ID, a secret and a checksum. The prefix lets secret scanners find leaked
+// tokens. The checksum distinguishes a mistyped token from a revoked one.
 const (
 	tokenPrefix = "kvd_"
 	idLength    = 10
@@ -40,10 +40,11 @@ const (
 func NewToken() (text, id string, hash []byte) {
 	text = secure.NewToken()
 	sum := sha256.Sum256([]byte(text))
-	return text, text[len(tokenPrefix):][:idLength], sum[:]
+	id = text[len(tokenPrefix) : len(tokenPrefix)+idLength]
+	return text, id, sum[:]
 }
 
-// TokenRecord returns what the cluster stores of a token that was generated elsewhere.
+// TokenRecord returns the record to store for an externally generated token.
 func TokenRecord(text string) (*kvdpb.Token, error) {
 	id, err := parseToken(text)
 	if err != nil {
@@ -53,11 +54,13 @@ func TokenRecord(text string) (*kvdpb.Token, error) {
 	return &kvdpb.Token{Id: id, Hash: sum[:]}, nil
 }
 
-// parseToken checks the form of a token, and returns its public id.
+// parseToken validates the format of a token, and returns its public ID.
 func parseToken(text string) (string, error) {
 	body, ok := strings.CutPrefix(text, tokenPrefix)
-	if !ok || len(body) != tokenLength || secure.TokenChecksum(body[:secretEnd]) != body[secretEnd:] {
-		return "", fmt.Errorf("%w: malformed token: a token begins with %s and has %d characters", ErrLogin, tokenPrefix, len(tokenPrefix)+tokenLength)
+	wellFormed := ok && len(body) == tokenLength
+	if !wellFormed || secure.TokenChecksum(body[:secretEnd]) != body[secretEnd:] {
+		return "", fmt.Errorf("%w: malformed token: a token begins with %s and has %d characters",
+			ErrLogin, tokenPrefix, len(tokenPrefix)+tokenLength)
 	}
 	return body[:idLength], nil
 }
@@ -93,7 +96,7 @@ func findToken(text string) (i int, id string) {
 	return 0, ""
 }
 
-// expired reports whether a token is past its end.
+// expired reports whether a token has expired. A token with an EndsMs of 0 never does.
 func expired(t *kvdpb.Token, now time.Time) bool {
 	return t.EndsMs != 0 && uint64(now.UnixMilli()) >= t.EndsMs
 }
@@ -103,44 +106,44 @@ func isTokenID(text string) bool {
 	return len(text) == idLength && strings.Trim(text, digits) == ""
 }
 
-func (d *draft) addToken(user string, t *kvdpb.Token) error {
-	u := findByName(d.updated.Users, (*kvdpb.User).GetName, user)
+func (d *draft) addToken(user string, token *kvdpb.Token) error {
+	owner := findByName(d.updated.Users, (*kvdpb.User).GetName, user)
 	now := uint64(d.now.UnixMilli())
 	switch {
-	case u == nil:
+	case owner == nil:
 		return errNoUser(user)
 	case user == Anonymous:
 		return fmt.Errorf("user %s represents unauthenticated clients and cannot have a token", Anonymous)
-	case t.User != "" && t.User != user:
+	case token.User != "" && token.User != user:
 		return fmt.Errorf("the token for user %s names another user", user)
-	case !isTokenID(t.Id) || len(t.Hash) != sha256.Size:
+	case !isTokenID(token.Id) || len(token.Hash) != sha256.Size:
 		return errors.New("the token has no id and hash, which the node should have added")
-	case findByName(d.updated.Tokens, (*kvdpb.Token).GetId, t.Id) != nil:
-		return fmt.Errorf("token %s already exists: try again", t.Id)
-	case t.EndsMs != 0 && t.EndsMs <= now:
+	case findByName(d.updated.Tokens, (*kvdpb.Token).GetId, token.Id) != nil:
+		return fmt.Errorf("token %s already exists: try again", token.Id)
+	case token.EndsMs != 0 && token.EndsMs <= now:
 		return errors.New("the token's expiry is in the past: choose a later one, and check the nodes' clocks")
-	case t.EndsMs > maxEndsMs:
+	case token.EndsMs > maxEndsMs:
 		return errors.New("the token would expire after the year 9999: omit the expiry")
-	case len(t.Note) > MaxNoteBytes:
-		return fmt.Errorf("the note is %d bytes, more than the limit of %d", len(t.Note), MaxNoteBytes)
-	case !utf8.ValidString(t.Note) || strings.ContainsFunc(t.Note, func(r rune) bool { return !unicode.IsPrint(r) }):
+	case len(token.Note) > MaxNoteBytes:
+		return fmt.Errorf("the note is %d bytes, more than the limit of %d", len(token.Note), MaxNoteBytes)
+	case !utf8.ValidString(token.Note) || strings.ContainsFunc(token.Note, func(r rune) bool { return !unicode.IsPrint(r) }):
 		return errors.New("the note contains unprintable characters")
 	}
 
-	if u.Disabled {
+	if owner.Disabled {
 		d.notes = append(d.notes, fmt.Sprintf("user %s is disabled, so none of its tokens work", user))
 	}
 
 	// Prune expired tokens, or an application that creates a short-lived token every hour would reach MaxTokens.
 	d.deleteTokens(func(t *kvdpb.Token) bool { return t.EndsMs != 0 && t.EndsMs+expiredTokenRetentionMs < now })
 
-	return putRecord(d, tokenKeyPrefix+t.Id, &d.updated.Tokens, (*kvdpb.Token).GetId, &kvdpb.Token{
-		Id:        t.Id,
-		User:      u.Name,
-		UserId:    u.Id,
-		Hash:      t.Hash,
-		EndsMs:    t.EndsMs,
-		Note:      t.Note,
+	return putRecord(d, tokenKeyPrefix+token.Id, &d.updated.Tokens, (*kvdpb.Token).GetId, &kvdpb.Token{
+		Id:        token.Id,
+		User:      owner.Name,
+		UserId:    owner.Id,
+		Hash:      token.Hash,
+		EndsMs:    token.EndsMs,
+		Note:      token.Note,
 		CreatedMs: now,
 	})
 }
@@ -163,6 +166,7 @@ func (d *draft) revokeToken(id string) error {
 	if !isTokenID(id) {
 		return fmt.Errorf("to revoke a token, specify its ID (%d letters and digits): see `kvctl token list`", idLength)
 	}
+
 	i, ok := search(d.updated.Tokens, (*kvdpb.Token).GetId, id)
 	if !ok {
 		return fmt.Errorf("there is no token %s: see `kvctl token list`", id)

@@ -43,24 +43,23 @@ func (u *User) MayAccess(kind kvdpb.Grant_Kind, key []byte) bool {
 	return u.permissions.keysFor(kind).covers(key)
 }
 
-// MayAccessRange reports whether the user may read or write every key from start up to but not including end. An empty end
-// stands for the end of the key space. It does not allocate.
+// MayAccessRange reports whether the user may read or write every key in [start, end). An empty end means no upper bound.
+// It does not allocate.
 func (u *User) MayAccessRange(kind kvdpb.Grant_Kind, start, end []byte) bool {
 	return u.permissions.keysFor(kind).coversRange(start, end)
 }
 
-// MayUseLeases reports whether the user may have leases: it has a grant to write or lock any key. This does not change
-// when the cluster becomes read-only, so that programs keep their leases during maintenance.
+// MayUseLeases reports whether the user may hold leases, which requires a grant to write or lock some key. Read-only mode
+// does not affect it, so that applications keep their leases during maintenance.
 func (u *User) MayUseLeases() bool { return u.permissions.writesOrLocks }
 
-// IsAudited reports whether the audit log must have all calls of the user for a key. Only explicit grants of the kind
-// audit count: administrators do not have them by default. It does not allocate.
+// IsAudited reports whether all of the user's requests for a key must be audited. That takes an explicit audit grant,
+// which administrators do not have by default. It does not allocate.
 func (u *User) IsAudited(key []byte) bool {
 	return u.permissions.keysFor(kvdpb.Grant_KIND_AUDIT).covers(key)
 }
 
-// IsAnyAudited reports whether IsAudited holds for any key from start up to but not including end. An empty end stands
-// for the end of the key space.
+// IsAnyAudited reports whether IsAudited holds for any key in [start, end). An empty end means no upper bound.
 func (u *User) IsAnyAudited(start, end []byte) bool {
 	return u.permissions.keysFor(kvdpb.Grant_KIND_AUDIT).overlaps(start, end)
 }
@@ -71,47 +70,51 @@ func (u *User) DescribeGrants(kind kvdpb.Grant_Kind, start, end []byte) string {
 	return u.permissions.describe(kind, start, end)
 }
 
-func (d *draft) changeUser(c *kvdpb.UserChange) error {
-	u, err := d.findOrCreateUser(c)
+func (d *draft) changeUser(change *kvdpb.UserChange) error {
+	user, err := d.findOrCreateUser(change)
 	if err != nil {
 		return err
 	}
 
-	for _, role := range c.RemoveRoles {
-		i := slices.Index(u.Roles, role)
+	for _, role := range change.RemoveRoles {
+		i := slices.Index(user.Roles, role)
 		if i < 0 {
-			return fmt.Errorf("user %s has no role %.100q: the roles are %s", u.Name, role, listNames(u.Roles))
+			return fmt.Errorf("user %s has no role %.100q: the roles are %s", user.Name, role, listNames(user.Roles))
 		}
-		u.Roles = slices.Delete(u.Roles, i, i+1)
+		user.Roles = slices.Delete(user.Roles, i, i+1)
 	}
-	for _, role := range c.AddRoles {
+	for _, role := range change.AddRoles {
 		if !d.roleExists(role) {
 			return errNoRole(role)
 		}
-		if !slices.Contains(u.Roles, role) {
-			u.Roles = append(u.Roles, role)
+		if !slices.Contains(user.Roles, role) {
+			user.Roles = append(user.Roles, role)
 		}
 	}
 
-	if err := d.changeCertificateNames(u, c); err != nil {
+	if err := d.changeCertificateNames(user, change); err != nil {
 		return err
 	}
-	if c.Disabled != nil {
-		u.Disabled = *c.Disabled
+	if change.Disabled != nil {
+		user.Disabled = *change.Disabled
 	}
-	if c.RefuseOldCertificates {
+	if change.RefuseOldCertificates {
 		// A certificate's issue time has a resolution of one second, so reject the entire current second.
-		u.CertificatesSinceMs = uint64(d.now.Truncate(time.Second).Add(time.Second).UnixMilli())
+		nextSecond := d.now.Truncate(time.Second).Add(time.Second)
+		user.CertificatesSinceMs = uint64(nextSecond.UnixMilli())
 	}
 
-	if u.Name == Anonymous && len(u.Roles) > 0 && !u.Disabled {
+	if user.Name == Anonymous && len(user.Roles) > 0 && !user.Disabled {
 		d.notes = append(d.notes, "anyone who can connect to a node now has the permissions of user "+Anonymous+", without authenticating")
 	}
 
-	if err := putRecord(d, userKeyPrefix+u.Name, &d.updated.Users, (*kvdpb.User).GetName, u); err != nil || c.Token == nil {
+	if err := putRecord(d, userKeyPrefix+user.Name, &d.updated.Users, (*kvdpb.User).GetName, user); err != nil {
 		return err
 	}
-	return d.addToken(u.Name, c.Token)
+	if change.Token == nil {
+		return nil
+	}
+	return d.addToken(user.Name, change.Token)
 }
 
 // findOrCreateUser returns a record that may be modified: a copy of the user's record, or a new one if the change
@@ -120,6 +123,7 @@ func (d *draft) findOrCreateUser(c *kvdpb.UserChange) (*kvdpb.User, error) {
 	if err := secure.CheckName(c.GetName()); err != nil {
 		return nil, fmt.Errorf("user: %w", err)
 	}
+
 	old := findByName(d.updated.Users, (*kvdpb.User).GetName, c.Name)
 	switch {
 	case old == nil && !c.Create:
@@ -136,7 +140,7 @@ func (d *draft) findOrCreateUser(c *kvdpb.UserChange) (*kvdpb.User, error) {
 	return proto.CloneOf(old), nil
 }
 
-// changeCertificateNames adds and removes names by which certificates of other CAs log in as the user.
+// changeCertificateNames adds and removes the names that map certificates from external CAs to the user.
 func (d *draft) changeCertificateNames(u *kvdpb.User, c *kvdpb.UserChange) error {
 	for _, name := range c.RemoveCertificates {
 		i := slices.Index(u.Certificates, name)
@@ -172,6 +176,7 @@ func (d *draft) deleteUser(name string) error {
 	if !ok {
 		return errNoUser(name)
 	}
+
 	d.updated.Users = slices.Delete(d.updated.Users, i, i+1)
 	d.writes = append(d.writes, RecordWrite{Key: userKeyPrefix + name})
 	n := d.deleteTokens(func(t *kvdpb.Token) bool { return t.User == name })

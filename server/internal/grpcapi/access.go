@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// accessService implements the gRPC service Access: who may do what.
+// accessService implements the Access gRPC service, which manages users, roles and tokens.
 type accessService struct {
 	kvdpb.UnimplementedAccessServer
 	*service
@@ -21,7 +21,7 @@ var _ kvdpb.AccessServer = (*accessService)(nil)
 // WhoAmI implements kvdpb.AccessServer. If authentication is enabled, an unauthenticated caller gets no information about
 // the node or the cluster, and does not advance the node's clock.
 func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*kvdpb.WhoAmIResponse, error) {
-	resp, nodeInfo, err := s.auth.WhoAmI(ctx)
+	resp, nodeInfoPerm, err := s.auth.WhoAmI(ctx)
 	if err != nil && !s.shardNode.IsMember() {
 		// A node that is still joining knows no users, so the client has to try another one.
 		err = shard.ErrOldAccess
@@ -29,11 +29,13 @@ func (s *accessService) WhoAmI(ctx context.Context, req *kvdpb.WhoAmIRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	if nodeInfo.Err() == nil {
-		if err := s.admitRequest(nodeInfo, req.Header); err != nil {
+
+	if nodeInfoPerm.Err() == nil {
+		if err := s.admitRequest(nodeInfoPerm, req.Header); err != nil {
 			return nil, s.statusError(err, nil)
 		}
-		resp.Header, resp.Node = s.responseHeader(0), s.nodeName
+		resp.Header = s.responseHeader(0 /* shardID */)
+		resp.Node = s.nodeName
 	}
 	return resp, nil
 }
@@ -44,21 +46,29 @@ func (s *accessService) GetAccess(ctx context.Context, req *kvdpb.GetAccessReque
 		return nil, s.statusError(err, nil)
 	}
 
-	r := s.shardNode.KnownAccess().Records()
+	records := s.shardNode.KnownAccess().Records()
 	resp := &kvdpb.GetAccessResponse{
-		Header: s.responseHeader(0),
+		Header: s.responseHeader(0 /* shardID */),
 		State: &kvdpb.AccessState{
-			Rights:   r.State.GetRights(),
-			Tls:      r.State.GetTls(),
-			Changes:  r.State.GetChanges(),
-			ReadOnly: r.State.GetReadOnly(),
+			Rights:   records.State.GetRights(),
+			Tls:      records.State.GetTls(),
+			Changes:  records.State.GetChanges(),
+			ReadOnly: records.State.GetReadOnly(),
 		},
-		Roles:  r.Roles,
-		Users:  r.Users,
-		Tokens: make([]*kvdpb.Token, len(r.Tokens)),
+		Roles:  records.Roles,
+		Users:  records.Users,
+		Tokens: make([]*kvdpb.Token, len(records.Tokens)),
 	}
-	for i, t := range r.Tokens { // copy everything except the hash
-		resp.Tokens[i] = &kvdpb.Token{Id: t.Id, User: t.User, UserId: t.UserId, EndsMs: t.EndsMs, Note: t.Note, CreatedMs: t.CreatedMs}
+	// Copy every token field except the hash.
+	for i, t := range records.Tokens {
+		resp.Tokens[i] = &kvdpb.Token{
+			Id:        t.Id,
+			User:      t.User,
+			UserId:    t.UserId,
+			EndsMs:    t.EndsMs,
+			Note:      t.Note,
+			CreatedMs: t.CreatedMs,
+		}
 	}
 	return resp, nil
 }
@@ -71,14 +81,18 @@ func (s *accessService) GetAccessRecords(ctx context.Context, req *kvdpb.GetAcce
 	if err := s.admitRequest(s.caller(ctx).RequireBackup(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	records := s.shardNode.KnownAccess().Records().Backup()
 	ctx, cancel := context.WithTimeout(ctx, newestMapTimeout)
 	defer cancel()
 	m, err := s.shardNode.NewestMap(ctx)
-	if err != nil { // the meta shard may have lost its majority, and the other shards still need a backup
+	if err != nil {
+		// The meta shard may have lost its quorum, but the other shards still need a backup.
 		m = s.shardNode.Map()
 	}
-	records.Policy, records.Spaces = meta.PolicyForBackup(m.Policy), m.Spaces
+
+	records.Policy = meta.PolicyForBackup(m.Policy)
+	records.Spaces = m.Spaces
 	return records, nil
 }
 
@@ -91,14 +105,15 @@ func (s *accessService) GetCallers(ctx context.Context, req *kvdpb.GetCallersReq
 
 	callers, since := s.auth.RecentCallers()
 	resp := &kvdpb.GetCallersResponse{
-		Header:  s.responseHeader(0),
+		Header:  s.responseHeader(0 /* shardID */),
 		Node:    s.nodeName,
 		Callers: callers,
 		SinceMs: uint64(since.UnixMilli()),
 	}
 	if !c.OnlyCountsDenials() && !c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
 		for _, caller := range resp.Callers {
-			caller.Example = "" // it names keys, which users with the role view may not know
+			// The example contains key names, which the view role must not see.
+			caller.Example = ""
 		}
 	}
 	return resp, nil

@@ -21,11 +21,11 @@ import (
 )
 
 const (
-	// metaLeaderTimeout is how long a change waits for a leader of the meta shard. An election takes less.
+	// metaLeaderTimeout is how long a change waits for the meta shard to have a leader. It is longer than an election.
 	metaLeaderTimeout = 3 * time.Second
 	// changeAttemptTimeout is how long a change may take before it is sent again.
 	changeAttemptTimeout = 3 * time.Second
-	// awaitAccessTimeout bounds how long a change waits, after it was made, for nodes that do not apply it yet.
+	// awaitAccessTimeout bounds the wait for all nodes to apply a committed change.
 	awaitAccessTimeout = 20 * time.Second
 	// maxShownLocks is how many locks of a disabled user the response lists.
 	maxShownLocks = 5
@@ -39,7 +39,7 @@ func (s *accessService) ChangeAccess(ctx context.Context, req *kvdpb.ChangeAcces
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	resp.Header = s.responseHeader(0)
+	resp.Header = s.responseHeader(0 /* shardID */)
 	return resp, nil
 }
 
@@ -82,19 +82,20 @@ func (s *accessService) changeAccess(ctx context.Context, req *kvdpb.ChangeAcces
 // createdToken is a new token. Its text appears only in the response to the caller.
 type createdToken struct{ text, id string }
 
-// prepareChange returns a change as it is sent to the cluster: with an id, by which the cluster recognizes it if it is sent
-// again, and with the hash of a new token. A change with a token always gets a new id, because its token is generated here.
+// prepareChange returns the change to send to the cluster. It adds an ID, which deduplicates retries, and the hash of any
+// new token. A change that creates a token always gets a fresh ID, because the token is generated here.
 func prepareChange(requested *kvdpb.AccessChange) (*kvdpb.AccessChange, createdToken, error) {
 	change := proto.CloneOf(requested)
-	if change.Id == 0 || change.GetAddToken() != nil || change.GetUser().GetToken() != nil {
+	createsToken := change.GetAddToken() != nil || change.GetUser().GetToken() != nil
+	if change.Id == 0 || createsToken {
 		change.Id = rand.Uint64()
 	}
 	if id, ok := access.FindTokenID([]byte(change.GetRevokeToken())); ok {
 		change.What = &kvdpb.AccessChange_RevokeToken{RevokeToken: id}
 	}
 
-	// Search for tokens only now that the one to revoke is replaced by its id: whatever is left in the change gets into
-	// the cluster's log, and into messages.
+	// The token to revoke has been replaced by its ID. Any token still in the change would leak into the Raft log and into
+	// messages.
 	encoded, err := proto.Marshal(change)
 	if err != nil {
 		return nil, createdToken{}, fmt.Errorf("encode the change: %w", err)
@@ -104,29 +105,31 @@ func prepareChange(requested *kvdpb.AccessChange) (*kvdpb.AccessChange, createdT
 			"the request exposes token %s in a field that other users can read: revoke that token", id)
 	}
 
-	t := change.GetAddToken()
+	record := change.GetAddToken()
 	if u := change.GetUser(); u != nil {
-		t = u.Token
+		record = u.Token
 	}
-	if t == nil {
+	if record == nil {
 		return change, createdToken{}, nil
 	}
 
 	var token createdToken
-	token.text, token.id, t.Hash = access.NewToken()
-	t.Id = token.id
+	token.text, token.id, record.Hash = access.NewToken()
+	record.Id = token.id
 	return change, token, nil
 }
 
 // sendChange sends a change to the leader of the meta shard, retrying until it gets a response. The cluster applies the
 // change only once, because all attempts have the same ID.
 func (s *accessService) sendChange(ctx context.Context, actor string, change *kvdpb.AccessChange) (*peerpb.AccessReply, error) {
-	for sent := false; ; sent = true {
+	sent := false
+	for {
 		if !s.awaitMetaLeader(ctx) {
 			reason := fmt.Sprintf("managing users and permissions requires a quorum, and %s cannot find a leader: start the other nodes, or "+
 				"see `kvctl recover` if they are permanently lost", s.nodeName)
 			if sent {
-				return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %s", reason)
+				return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN,
+					"the change may have been applied, or may still be applied: %s", reason)
 			}
 			return nil, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "nothing was changed: %s", reason)
 		}
@@ -139,8 +142,10 @@ func (s *accessService) sendChange(ctx context.Context, actor string, change *kv
 		case err == nil, errors.Is(err, shard.ErrRejected), !timedOut:
 			return reply, err
 		case ctx.Err() != nil:
-			return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN, "the change may have been applied, or may still be applied: %v", err)
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN,
+				"the change may have been applied, or may still be applied: %v", err)
 		}
+		sent = true
 	}
 }
 
@@ -151,10 +156,12 @@ func (s *accessService) awaitMetaLeader(ctx context.Context) bool {
 	if !ok {
 		return true // without a replica, this node queries its peers for the leader
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, metaLeaderTimeout)
 	defer cancel()
 	tick := time.NewTicker(metaLeaderTimeout / 100)
 	defer tick.Stop()
+
 	for {
 		if leader, _ := r.Leader(); leader != "" {
 			return true
@@ -185,8 +192,8 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 	if u := change.GetUser(); u.GetDisabled() {
 		name = u.Name
 	}
-	u, err := rules.UserByName(name)
-	if err != nil || u.ID == 0 {
+	user, err := rules.UserByName(name)
+	if err != nil || user.ID == 0 {
 		return nil
 	}
 
@@ -205,7 +212,7 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 	var longest lock.LeaseInfo
 	for _, r := range s.shardNode.Replicas() {
 		for _, l := range r.Leases().All() {
-			if l.Owner == u.ID {
+			if l.Owner == user.ID {
 				leases = append(leases, l)
 				if l.TTLMs > longest.TTLMs {
 					longest = l
@@ -226,12 +233,14 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 		}
 	}
 
-	note := fmt.Sprintf("leases held by %s, expiring within %s: %d", name, time.Duration(longest.TTLMs)*time.Millisecond, len(leases))
+	note := fmt.Sprintf("leases held by %s, expiring within %s: %d",
+		name, time.Duration(longest.TTLMs)*time.Millisecond, len(leases))
 	if more := len(locks) - maxShownLocks; more > 0 {
 		locks = append(locks[:maxShownLocks], fmt.Sprintf("%d more", more))
 	}
 	if len(locks) > 0 {
 		note += ", with the locks " + strings.Join(locks, ", ")
 	}
-	return append([]string{note + fmt.Sprintf(". Run `kvctl lease revoke %x` to revoke the longest one now", longest.ID)}, notes...)
+	note += fmt.Sprintf(". Run `kvctl lease revoke %x` to revoke the longest one now", longest.ID)
+	return append([]string{note}, notes...)
 }

@@ -12,13 +12,13 @@ import (
 // admitWrite returns an error if a write of the message must not enter the log. Otherwise it returns the size of the write's
 // keys and values, and the transaction if it is one. It checks in this order:
 //
-//  1. The form of the write, on which the other steps rely.
+//  1. That the write is well-formed, which the other steps rely on.
 //  2. The caller's permissions, before any key is read: neither an error nor its timing may reveal anything about keys.
-//  3. The slot, because only its owner has the present values, with which the quota compares the new ones, and knows
-//     which user holds a lock.
-//  4. The quota, before the space: a full quota is final, but clients retry a write that finds no space.
+//  3. Slot ownership, because only the owner knows the current values, which the quota check compares with the new ones,
+//     and which user holds a lock.
+//  4. The quota. It precedes disk space because clients treat an exceeded quota as final but retry on a full disk.
 //     The retry of an executed write is exempt, because that write may have filled the quota.
-//  5. The space on the disks of the shards that would get new data.
+//  5. Disk space on the shards that would receive new data.
 func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) (t *txn, size int, err error) {
 	if op.HasUnknown() {
 		return nil, 0, m.errUnknownFields(m.ctx)
@@ -28,7 +28,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	}
 
 	if w, ok := op.Op.(*kvdpb.WriteOp_Txn); ok {
-		t, err = m.decodeTxn(w.Txn) // checks the form and the permissions
+		t, err = m.decodeTxn(w.Txn) // also validates and authorizes
 		if err != nil {
 			return nil, 0, err
 		}
@@ -51,7 +51,7 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	}
 
 	if put := op.GetPut(); put != nil {
-		if err := m.checkQuota(m.ctx, m.replica, put, nil); err != nil && !m.replica.HasOutcome(m.attempt.clientID, op.Seq) {
+		if err := m.checkQuota(m.ctx, m.replica, put, nil /* txn */); err != nil && !m.replica.HasOutcome(m.attempt.clientID, op.Seq) {
 			return nil, 0, err
 		}
 		return nil, size, m.checkSpaceForPut(m.ctx, m.replica, put)
@@ -60,7 +60,9 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 	if err := m.authorizeLockOwner(op.GetLock()); err != nil {
 		return nil, 0, err
 	}
-	if l := op.GetLock(); len(l.GetAcquire().GetValue())+len(l.GetUpdate().GetValue()) > replica.MaxLockValueWhenFull {
+	lockOp := op.GetLock()
+	valueSize := len(lockOp.GetAcquire().GetValue()) + len(lockOp.GetUpdate().GetValue())
+	if valueSize > replica.MaxLockValueWhenFull {
 		return nil, size, m.shardNode.CheckSpace(m.replica.ID())
 	}
 	return nil, size, nil
@@ -68,16 +70,23 @@ func (m *message) admitWrite(op *kvdpb.WriteOp, deadline *slotHandOverDeadline) 
 
 // admitTxn does steps 3 to 5 of admitWrite for a transaction that newTxn has checked and authorized. It also divides
 // the transaction among its shards.
-func (s *service) admitTxn(ctx context.Context, r *shard.Replica, t *txn, clientID, seq uint64, deadline *slotHandOverDeadline) error {
+func (s *service) admitTxn(
+	ctx context.Context, r *shard.Replica, t *txn, clientID, seq uint64, deadline *slotHandOverDeadline,
+) error {
 	if err := s.admitTxnPuts(ctx, t); err != nil {
 		return err
 	}
-	if err := s.splitTxn(ctx, r, t, deadline); err != nil || !t.mayPut() {
+	if err := s.splitTxn(ctx, r, t, deadline); err != nil {
 		return err
 	}
-	if err := s.checkQuota(ctx, r, nil, t); err != nil && !r.HasOutcome(clientID, seq) {
+	if !t.mayPut() {
+		return nil
+	}
+
+	if err := s.checkQuota(ctx, r, nil /* put */, t); err != nil && !r.HasOutcome(clientID, seq) {
 		return err
 	}
+
 	if len(t.partByShard) == 1 {
 		return s.checkSpace(ctx, r, t.command)
 	}

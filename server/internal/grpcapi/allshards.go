@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	// countingSlot: only the shard that owns this slot counts a request to all shards, so the cluster counts it once.
+	// countingSlot selects the one shard that counts an all-shard request, so that the cluster counts it only once.
 	countingSlot = 0
 	// A node tracks at most maxAllShardPrefixes prefixes. The first half may have two path segments, and the rest only one.
 	maxAllShardPrefixes    = 64
 	maxAllShardPrefixBytes = 64
-	// allShardPrefixTTL is how long an unused prefix keeps its entry while others need one.
+	// allShardPrefixTTL is how long a prefix must be idle before it can be evicted.
 	allShardPrefixTTL = 10 * time.Minute
 	// allShardWindowSeconds is the time over which `kvctl top` shows the rate.
 	allShardWindowSeconds = int64(sampleRetention / time.Second)
@@ -34,9 +34,10 @@ type allShardLoad struct {
 	others   prefixCounts // totals for prefixes without an entry
 }
 
+// prefixCounts holds the request counters of one prefix.
 type prefixCounts struct {
 	totalByOp map[string]uint64
-	recent    [allShardWindowSeconds]requestsOfSecond // a ring
+	recent    [allShardWindowSeconds]requestsOfSecond // ring buffer, indexed by second
 	lastUsed  time.Time
 }
 
@@ -45,7 +46,7 @@ type requestsOfSecond struct {
 	requests uint64
 }
 
-// count counts a request about a range at a shard, unless the range is within one slot.
+// count records a range request on a shard, unless the range lies within a single slot.
 func (l *allShardLoad) count(r *shard.Replica, op string, start, end []byte) {
 	if _, singleSlot := slot.OfKeyOrRange(start, end); !singleSlot && r.Store().OwnsSlot(countingSlot) {
 		l.add(op, start, end, time.Now())
@@ -55,11 +56,13 @@ func (l *allShardLoad) count(r *shard.Replica, op string, start, end []byte) {
 func (l *allShardLoad) add(op string, start, end []byte, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	c := l.countsOf(start, end, now)
 	if c.totalByOp == nil {
 		c.totalByOp = make(map[string]uint64)
 	}
 	c.totalByOp[op]++
+
 	bucket := &c.recent[uint64(now.Unix())%uint64(allShardWindowSeconds)]
 	if bucket.second != now.Unix() {
 		*bucket = requestsOfSecond{second: now.Unix()}
@@ -72,11 +75,16 @@ func (l *allShardLoad) countsOf(start, end []byte, now time.Time) *prefixCounts 
 	if l.byPrefix == nil {
 		l.byPrefix = make(map[string]*prefixCounts)
 	}
+
 	common := prefixOfRange(start, end)
+	// Prefer a prefix of two segments, and fall back to one if the table is too full.
 	for segments := 2; segments > 0; segments-- {
-		prefix, limit := firstSegments(common, segments), maxAllShardPrefixes/segments
+		prefix := firstSegments(common, segments)
+		limit := maxAllShardPrefixes / segments
 		if l.byPrefix[prefix] == nil && len(l.byPrefix) >= limit {
-			maps.DeleteFunc(l.byPrefix, func(_ string, c *prefixCounts) bool { return now.Sub(c.lastUsed) > allShardPrefixTTL })
+			maps.DeleteFunc(l.byPrefix, func(_ string, c *prefixCounts) bool {
+				return now.Sub(c.lastUsed) > allShardPrefixTTL
+			})
 		}
 		if l.byPrefix[prefix] == nil && len(l.byPrefix) < limit {
 			l.byPrefix[prefix] = new(prefixCounts)
@@ -95,13 +103,17 @@ func prefixOfRange(start, end []byte) []byte {
 	for n < min(len(start), len(end)) && start[n] == end[n] {
 		n++
 	}
-	if n < len(start) && len(end) > 0 && bytes.Equal(slot.EndOfPrefix(start[:n+1]), end) {
+
+	// The bounds of a prefix range differ in the last byte of the prefix.
+	isPrefixRange := n < len(start) && len(end) > 0 && bytes.Equal(slot.EndOfPrefix(start[:n+1]), end)
+	if isPrefixRange {
 		n++
 	}
 	return start[:n]
 }
 
-// firstSegments cuts a prefix after n path segments, and to maxAllShardPrefixBytes. A leading '/' ends no segment.
+// firstSegments truncates a prefix to n path segments and at most maxAllShardPrefixBytes. A leading '/' is not a
+// separator.
 func firstSegments(prefix []byte, n int) string {
 	prefix = prefix[:min(len(prefix), maxAllShardPrefixBytes)]
 	for i := 1; i < len(prefix); i++ {
@@ -124,8 +136,9 @@ type prefixName struct {
 
 // prefixLoad is the load of a prefix, as it is reported.
 type prefixLoad struct {
-	totalByOp               map[string]uint64
-	recentRequests, watches uint64
+	totalByOp      map[string]uint64
+	recentRequests uint64
+	watches        uint64
 }
 
 // report returns the load by prefix, including the watches of the given ranges.
@@ -158,7 +171,7 @@ func (l *allShardLoad) report(watched [][2][]byte, mayRead func(prefix []byte) b
 	add(prefixName{}, &l.others)
 	for prefix, c := range l.byPrefix {
 		if mayRead([]byte(prefix)) {
-			add(prefixName{strings.ToValidUTF8(prefix, "\uFFFD"), true}, c)
+			add(prefixName{prefix: strings.ToValidUTF8(prefix, "\uFFFD"), shown: true}, c)
 		} else {
 			add(prefixName{}, c)
 		}
@@ -191,11 +204,13 @@ func (s *service) allShardLoadForTop(c *authz.Caller) (loads []*kvdpb.AllShardLo
 // permissions of the caller.
 func (s *service) allShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 	requests := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_all_shard_requests_total", Help: "Range reads and deletes sent to all shards because their prefix has no tag. Sum " +
+		Name: "kvd_all_shard_requests_total",
+		Help: "Range reads and deletes sent to all shards because their prefix has no tag. Sum " +
 			"across nodes for the cluster total.",
 	}, []string{"op", "prefix"})
 	watches := prometheus.NewGaugeVec(prometheus.GaugeOpts{
-		Name: "kvd_all_shard_watches", Help: "Open watches that span all shards because their prefix has no tag. Sum across nodes " +
+		Name: "kvd_all_shard_watches",
+		Help: "Open watches that span all shards because their prefix has no tag. Sum across nodes " +
 			"for the cluster total.",
 	}, []string{"prefix"})
 

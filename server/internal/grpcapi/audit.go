@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// Auditor writes lines into the audit log, one for each call or message. Its interceptors run before the
-// authenticator's, because denied calls have lines, too. It is nil on a node without an audit log.
+// Auditor writes an audit log entry for each request or stream message. Its interceptors run before the authenticator's so
+// that denied requests are logged too. It is nil on a node without an audit log.
 type Auditor struct {
 	log           *audit.Log
 	auth          *authz.Authenticator
@@ -27,7 +27,7 @@ type Auditor struct {
 	repeatedCalls repeatedCalls
 }
 
-// NewAuditor returns the auditor of a log; nil: there is none.
+// NewAuditor returns an Auditor that writes to log, or nil if log is nil.
 func NewAuditor(log *audit.Log, auth *authz.Authenticator, now func() time.Time) *Auditor {
 	if log == nil {
 		return nil
@@ -39,20 +39,22 @@ func NewAuditor(log *audit.Log, auth *authz.Authenticator, now func() time.Time)
 const permissionChangeLogTimeout = 5 * time.Second
 
 func (a *Auditor) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	began := time.Now()
+	start := time.Now()
 	ctx = a.auth.WithLogin(ctx) // the authenticator reuses this login
 	resp, err := handler(ctx, req)
-	e := a.entryForCall(ctx, info.FullMethod, req, err, began)
-	if e == nil {
+
+	entry := a.entryForCall(ctx, info.FullMethod, req, err, start)
+	if entry == nil {
 		return resp, err
 	}
+
 	if r, ok := resp.(interface{ GetRevision() uint64 }); ok && err == nil {
-		e.Revision = r.GetRevision()
+		entry.Revision = r.GetRevision()
 	}
 	if changed, ok := resp.(*kvdpb.ChangeAccessResponse); ok && err == nil {
-		a.logChange(ctx, e, changed)
+		a.logChange(ctx, entry, changed)
 	} else {
-		a.log.Add(e)
+		a.log.Add(entry)
 	}
 	return resp, err
 }
@@ -77,7 +79,7 @@ func (a *Auditor) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Stre
 		auditor:      a,
 		method:       info.FullMethod,
 		startTime:    time.Now(),
-		lineWritten:  info.IsClientStream, // its messages have lines of their own
+		lineWritten:  info.IsClientStream, // each message is logged separately
 	}
 	err := handler(srv, s)
 	if !s.lineWritten || isDenial(auditResultOf(err)) {
@@ -123,45 +125,46 @@ func (s *auditedStream) writeLine(err error) {
 }
 
 // entryForCall returns the audit entry for a request, or nil if it needs none.
-func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err error, began time.Time) *audit.Entry {
+func (a *Auditor) entryForCall(ctx context.Context, method string, req any, err error, start time.Time) *audit.Entry {
 	level, known := authz.AuditLevel(method)
 	if lock, ok := req.(*kvdpb.LockRequest); ok && isForcedRelease(lock.Op) {
 		level = audit.LevelAdmin
 	}
-	c, result := a.caller(ctx), auditResultOf(err)
-	if a.repeatedCalls.isRepetition(method, c, req, result, a.now()) {
+	caller := a.caller(ctx)
+	result := auditResultOf(err)
+	if a.repeatedCalls.isRepetition(method, caller, req, result, a.now()) {
 		level = audit.LevelAll
 	}
 
 	wanted := (known && a.log.Enabled(level)) || isDenial(result)
-	if !wanted && !hasAuditedKeys(c.User()) {
+	if !wanted && !hasAuditedKeys(caller.User()) {
 		return nil
 	}
 	target := targetOfRequest(req)
-	if !wanted && !target.isAudited(c.User()) {
+	if !wanted && !target.isAudited(caller.User()) {
 		return nil
 	}
 
-	skipped := ""
+	skippedNote := ""
 	if result == resultUnauthenticated {
-		note, ok := a.failedLogins.allow(c.Addr(), a.now())
+		note, ok := a.failedLogins.allow(caller.Addr(), a.now())
 		if !ok {
 			return nil
 		}
-		skipped = note
+		skippedNote = note
 	}
 
-	e := a.newEntry(c, authz.CallName(method), target.op, result, began)
+	e := a.newEntry(caller, authz.CallName(method), target.op, result, start)
 	e.Description = target.description
 	if result == resultUnauthenticated {
-		e.Description = status.Convert(err).Message() + skipped // says why the login failed
+		e.Description = status.Convert(err).Message() + skippedNote // says why the login failed
 	}
 	e.AddKeys(target.keys, target.ranges)
 	return e
 }
 
 // newEntry returns an entry without keys.
-func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, began time.Time) *audit.Entry {
+func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, start time.Time) *audit.Entry {
 	return &audit.Entry{
 		Time:       a.now(),
 		User:       c.Name(),
@@ -171,7 +174,7 @@ func (a *Auditor) newEntry(c *authz.Caller, call, op, result string, began time.
 		Op:         op,
 		Result:     result,
 		AllKeys:    a.log.Enabled(audit.LevelWrite),
-		Duration:   time.Since(began),
+		Duration:   time.Since(start),
 	}
 }
 
@@ -181,28 +184,28 @@ func (a *Auditor) caller(ctx context.Context) *authz.Caller {
 }
 
 // logWatch writes the entry for a new watch, which the node may have rejected.
-func (a *Auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *kvdpb.Error, began time.Time) {
+func (a *Auditor) logWatch(ctx context.Context, create *kvdpb.WatchCreate, err *kvdpb.Error, start time.Time) {
 	if a == nil {
 		return
 	}
-	var failed error
+	var statusErr error
 	if err != nil {
-		failed = apierr.StatusOf(err)
+		statusErr = apierr.StatusOf(err)
 	}
-	if e := a.entryForCall(ctx, kvdpb.KV_Watch_FullMethodName, create, failed, began); e != nil {
+	if e := a.entryForCall(ctx, kvdpb.KV_Watch_FullMethodName, create, statusErr, start); e != nil {
 		a.log.Add(e)
 	}
 }
 
-// logBatch writes the entries for a message: one for all operations of the same kind with the same result.
-func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, began time.Time) {
+// logBatch logs a Batch message. Operations of the same kind with the same result share one entry.
+func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, start time.Time) {
 	if a == nil {
 		return
 	}
 
 	c := a.caller(ctx)
 	var entries []*audit.Entry
-	add := func(level audit.Level, opErr *kvdpb.Error, rev uint64, op func() callTarget) {
+	add := func(level audit.Level, opErr *kvdpb.Error, rev uint64, getTarget func() callTarget) {
 		if resp.Error != nil {
 			opErr = resp.Error
 		}
@@ -211,14 +214,15 @@ func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 		if !wanted && !hasAuditedKeys(c.User()) {
 			return
 		}
-		target := op()
+		target := getTarget()
 		if !wanted && !target.isAudited(c.User()) {
 			return
 		}
 
 		i := slices.IndexFunc(entries, func(e *audit.Entry) bool { return e.Op == target.op && e.Result == result })
 		if i < 0 {
-			i, entries = len(entries), append(entries, a.newEntry(c, "Batch", target.op, result, began))
+			i = len(entries)
+			entries = append(entries, a.newEntry(c, "Batch", target.op, result, start))
 		}
 		entries[i].AddKeys(target.keys, target.ranges)
 		entries[i].Revision = max(entries[i].Revision, rev)
@@ -265,7 +269,7 @@ func (a *Auditor) logBatch(ctx context.Context, req *kvdpb.BatchRequest, resp *k
 	}
 }
 
-// Results of calls whose caller lacks a permission.
+// Audit results of requests that were denied.
 const (
 	resultDenied          = "denied"
 	resultUnauthenticated = "unauthenticated"
@@ -273,7 +277,7 @@ const (
 
 func isDenial(result string) bool { return result == resultDenied || result == resultUnauthenticated }
 
-// auditResultOf returns the result of a call in the audit log: ok, or the reason of its error.
+// auditResultOf returns the audit result of a request: "ok", or the reason of its error.
 func auditResultOf(err error) string {
 	if err == nil {
 		return "ok"
@@ -291,11 +295,16 @@ func auditResultOfError(e *kvdpb.Error) string {
 	return strings.ToLower(strings.TrimPrefix(e.Reason.String(), "REASON_"))
 }
 
-// hasAuditedKeys reports whether there are keys for which all calls of a user have a line.
-func hasAuditedKeys(u *access.User) bool { return u != nil && u.IsAnyAudited(nil, nil) }
+// hasAuditedKeys reports whether there are keys for which every request by u is logged.
+func hasAuditedKeys(u *access.User) bool {
+	return u != nil && u.IsAnyAudited(nil /* start */, nil /* end */)
+}
 
-// isAudited reports whether all calls of a user for one of these keys have a line.
+// isAudited reports whether the target includes a key for which every request by u is logged.
 func (t *callTarget) isAudited(u *access.User) bool {
-	return u != nil && (slices.ContainsFunc(t.keys, u.IsAudited) ||
-		slices.ContainsFunc(t.ranges, func(r [2][]byte) bool { return u.IsAnyAudited(r[0], r[1]) }))
+	if u == nil {
+		return false
+	}
+	isRangeAudited := func(r [2][]byte) bool { return u.IsAnyAudited(r[0], r[1]) }
+	return slices.ContainsFunc(t.keys, u.IsAudited) || slices.ContainsFunc(t.ranges, isRangeAudited)
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
-// callTarget describes what a request, or one of its operations, is about. It only has names: no values, no lock
-// owners, and no ids with which a reader could act as a client.
+// callTarget describes what a request, or one of its operations, acts on. It contains only names: no values, no lock
+// owners, and no IDs that would let a reader of the log impersonate a client.
 type callTarget struct {
 	op          string
 	keys        [][]byte
@@ -20,58 +20,58 @@ type callTarget struct {
 func (t *callTarget) addKeys(keys ...[]byte)     { t.keys = append(t.keys, keys...) }
 func (t *callTarget) addRange(start, end []byte) { t.ranges = append(t.ranges, [2][]byte{start, end}) }
 
-// targetOfRequest returns what a request is about.
-func targetOfRequest(req any) (t callTarget) {
+// targetOfRequest returns the keys and ranges that a request acts on.
+func targetOfRequest(req any) (target callTarget) {
 	switch r := req.(type) {
 	case *kvdpb.PutRequest:
 		if isIncrement(r.Op) {
-			t.op = "increment"
+			target.op = "increment"
 		}
-		t.addKeys(r.Op.GetKey())
+		target.addKeys(r.Op.GetKey())
 	case *kvdpb.DeleteRequest:
-		t.addKeys(r.Op.GetKey())
+		target.addKeys(r.Op.GetKey())
 	case *kvdpb.GetRequest:
-		t.addKeys(r.Op.GetKey())
+		target.addKeys(r.Op.GetKey())
 	case *kvdpb.HistoryRequest:
-		t.addKeys(r.Key)
+		target.addKeys(r.Key)
 	case *kvdpb.SettleRequest:
-		t.addKeys(r.Key)
+		target.addKeys(r.Key)
 	case *kvdpb.MemoRequest:
-		t.addKeys(r.Name)
+		target.addKeys(r.Name)
 	case *kvdpb.DeleteRangeRequest:
-		t.addRange(r.Start, r.End)
+		target.addRange(r.Start, r.End)
 	case *kvdpb.RangeRequest:
-		t.addRange(r.Start, r.End)
+		target.addRange(r.Start, r.End)
 	case *kvdpb.WatchCreate:
-		t.addRange(r.Start, r.End)
+		target.addRange(r.Start, r.End)
 	case *kvdpb.ConfirmRequest:
-		t.addKeys(r.Keys...)
+		target.addKeys(r.Keys...)
 		if len(r.Keys) == 0 {
-			t.addRange(r.Start, r.End)
+			target.addRange(r.Start, r.End)
 		}
 	case *kvdpb.HoldRequest:
-		t.addKeys(r.Keys...)
+		target.addKeys(r.Keys...)
 		for _, k := range r.Ranges {
-			t.addRange(k.Start, k.End)
+			target.addRange(k.Start, k.End)
 		}
 	case *kvdpb.TxnRequest:
-		t.addTxn(r)
+		target.addTxn(r)
 	case *kvdpb.ImportRequest:
 		for _, v := range r.Versions {
-			t.addKeys(v.Key)
+			target.addKeys(v.Key)
 		}
 	case *kvdpb.LockRequest:
-		t = targetOfLock(r.Op)
+		target = targetOfLock(r.Op)
 	case *kvdpb.LockAwaitRequest:
-		t.addKeys(r.Name)
+		target.addKeys(r.Name)
 	case *kvdpb.LockObserveRequest:
-		t.addKeys(r.Name)
+		target.addKeys(r.Name)
 	case *kvdpb.LockGetRequest:
-		t.addKeys(r.Name)
+		target.addKeys(r.Name)
 	default:
-		t.description = describeRequest(req)
+		target.description = describeRequest(req)
 	}
-	return t
+	return target
 }
 
 // describeRequest describes a request without keys.
@@ -80,11 +80,11 @@ func describeRequest(req any) string {
 	case *kvdpb.LeaseRevokeRequest:
 		return fmt.Sprintf("lease %x", r.Lease)
 	case *kvdpb.SetWishRequest:
-		wish := "keep"
+		desiredState := "keep"
 		if r.State != kvdpb.Wish_STATE_UNSPECIFIED {
-			wish = strings.ToLower(strings.TrimPrefix(r.State.String(), "STATE_"))
+			desiredState = strings.ToLower(strings.TrimPrefix(r.State.String(), "STATE_"))
 		}
-		return markDryRun(r.DryRun, wish+" "+strings.Join(r.Nodes, ", "))
+		return markDryRun(r.DryRun, desiredState+" "+strings.Join(r.Nodes, ", "))
 	case *kvdpb.HoldHistoryRequest:
 		return "history of all shards" // the requests to the other shards are not logged
 	case *kvdpb.NoteArchiveRequest:
@@ -108,41 +108,41 @@ func describeRequest(req any) string {
 	return ""
 }
 
-func markDryRun(dry bool, words string) string {
-	if dry {
-		return "dry run: " + words
-	}
-	return words
-}
-
-func describePolicyChange(c *kvdpb.PolicyChange) string {
-	description := "policy"
-	if c == nil {
-		return description
-	}
-
-	if c.Replicas != nil {
-		description += fmt.Sprintf(", replicas %d", *c.Replicas)
-	}
-	if c.HealAfterMs != nil {
-		description += fmt.Sprintf(", heal after %d ms", *c.HealAfterMs)
-	}
-	if c.Steps != nil {
-		description += fmt.Sprintf(", steps %d", *c.Steps)
-	}
-	if c.Paused != nil {
-		description += fmt.Sprintf(", paused %t", *c.Paused)
-	}
-	if c.AskToJoin != nil {
-		description += fmt.Sprintf(", ask to join %t", *c.AskToJoin)
-	}
-	if c.AutoShards != nil {
-		description += fmt.Sprintf(", auto shards %t", *c.AutoShards)
+func markDryRun(dryRun bool, description string) string {
+	if dryRun {
+		return "dry run: " + description
 	}
 	return description
 }
 
-// addTxn adds the keys of a transaction, first those that it writes.
+func describePolicyChange(change *kvdpb.PolicyChange) string {
+	description := "policy"
+	if change == nil {
+		return description
+	}
+
+	if change.Replicas != nil {
+		description += fmt.Sprintf(", replicas %d", *change.Replicas)
+	}
+	if change.HealAfterMs != nil {
+		description += fmt.Sprintf(", heal after %d ms", *change.HealAfterMs)
+	}
+	if change.Steps != nil {
+		description += fmt.Sprintf(", steps %d", *change.Steps)
+	}
+	if change.Paused != nil {
+		description += fmt.Sprintf(", paused %t", *change.Paused)
+	}
+	if change.AskToJoin != nil {
+		description += fmt.Sprintf(", ask to join %t", *change.AskToJoin)
+	}
+	if change.AutoShards != nil {
+		description += fmt.Sprintf(", auto shards %t", *change.AutoShards)
+	}
+	return description
+}
+
+// addTxn adds the keys of a transaction, written keys first.
 func (t *callTarget) addTxn(r *kvdpb.TxnRequest) {
 	var reads [][]byte
 	for _, ops := range [][]*kvdpb.TxnOp{r.Then, r.Otherwise} {
@@ -173,28 +173,28 @@ func (t *callTarget) addTxn(r *kvdpb.TxnRequest) {
 	}
 }
 
-// targetOfWrite returns what a write of a Batch message is about.
-func targetOfWrite(w *kvdpb.WriteOp) (t callTarget) {
+// targetOfWrite returns the target of a write in a Batch message.
+func targetOfWrite(w *kvdpb.WriteOp) (target callTarget) {
 	switch o := w.Op.(type) {
 	case *kvdpb.WriteOp_Put:
-		t.op = "put"
+		target.op = "put"
 		if isIncrement(o.Put) {
-			t.op = "increment"
+			target.op = "increment"
 		}
-		t.addKeys(o.Put.GetKey())
+		target.addKeys(o.Put.GetKey())
 	case *kvdpb.WriteOp_Delete:
-		t.op = "delete"
-		t.addKeys(o.Delete.GetKey())
+		target.op = "delete"
+		target.addKeys(o.Delete.GetKey())
 	case *kvdpb.WriteOp_Lock:
-		t = targetOfLock(o.Lock)
+		target = targetOfLock(o.Lock)
 	case *kvdpb.WriteOp_Txn:
 		r := new(kvdpb.TxnRequest)
-		t.op = "txn"
+		target.op = "txn"
 		if r.UnmarshalVTUnsafe(o.Txn) == nil { // otherwise the response reports a malformed transaction
-			t.addTxn(r)
+			target.addTxn(r)
 		}
 	}
-	return t
+	return target
 }
 
 func targetOfLock(op *kvdpb.LockOp) (t callTarget) {
@@ -252,11 +252,11 @@ func describeAccessChange(c *kvdpb.AccessChange) string {
 }
 
 func describeGrants(verb string, grants []*kvdpb.Grant) string {
-	var words strings.Builder
+	var description strings.Builder
 	for _, g := range grants {
-		words.WriteString(", " + verb + " " + g.DisplayText())
+		description.WriteString(", " + verb + " " + g.DisplayText())
 	}
-	return words.String()
+	return description.String()
 }
 
 func describeUserChange(u *kvdpb.UserChange) string {
@@ -269,8 +269,10 @@ func describeUserChange(u *kvdpb.UserChange) string {
 		verb  string
 		names []string
 	}{
-		{"add role", u.GetAddRoles()}, {"remove role", u.GetRemoveRoles()},
-		{"add certificate", u.GetAddCertificates()}, {"remove certificate", u.GetRemoveCertificates()},
+		{"add role", u.GetAddRoles()},
+		{"remove role", u.GetRemoveRoles()},
+		{"add certificate", u.GetAddCertificates()},
+		{"remove certificate", u.GetRemoveCertificates()},
 	} {
 		for _, name := range part.names {
 			description += ", " + part.verb + " " + name
@@ -278,7 +280,11 @@ func describeUserChange(u *kvdpb.UserChange) string {
 	}
 
 	if u != nil && u.Disabled != nil {
-		description += map[bool]string{true: ", disable", false: ", enable"}[*u.Disabled]
+		if *u.Disabled {
+			description += ", disable"
+		} else {
+			description += ", enable"
+		}
 	}
 	if u.GetRefuseOldCertificates() {
 		description += ", refuse old certificates"

@@ -11,20 +11,29 @@ import (
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
-// This file audits the requests that a node serves without its gRPC services.
+// This file audits the requests that a node serves outside its gRPC services.
 
-// LogPage writes the line for a page of the HTTP port that requires a grant. denial is nil if the caller has the grant.
-// The line names the pattern of the page, because its path may be anything.
+// LogPage logs a request for an HTTP page that requires a grant. denial is nil if the caller holds the grant. The entry
+// records the route pattern, because the path is arbitrary client input.
 func (a *Auditor) LogPage(r *http.Request, grant kvdpb.Grant_Kind, denial error) {
-	level, result := audit.LevelAll, auditResultOf(denial)
+	level := audit.LevelAll
+	result := auditResultOf(denial)
 	if grant == kvdpb.Grant_KIND_OPERATE {
 		level = audit.LevelAdmin
 	}
-	if a == nil || (!a.log.Enabled(level) && !isDenial(result)) {
+	if a == nil {
+		return
+	}
+	if !a.log.Enabled(level) && !isDenial(result) {
 		return
 	}
 
-	e := &audit.Entry{Time: a.now(), CallerAddr: r.RemoteAddr, Call: r.Pattern, Result: result}
+	e := &audit.Entry{
+		Time:       a.now(),
+		CallerAddr: r.RemoteAddr,
+		Call:       r.Pattern,
+		Result:     result,
+	}
 	if denial != nil {
 		note, ok := a.failedLogins.allow(r.RemoteAddr, e.Time)
 		if !ok {
@@ -33,15 +42,17 @@ func (a *Auditor) LogPage(r *http.Request, grant kvdpb.Grant_Kind, denial error)
 		e.Description = strings.TrimSpace(note)
 	}
 	if c := a.auth.HTTPCaller(r); c != nil {
-		e.User, e.Credential = c.Name(), c.AuditCredential()
+		e.User = c.Name()
+		e.Credential = c.AuditCredential()
 	}
 	a.log.Add(e)
 }
 
-// LogGatewayRead writes the line for a read that a gateway serves from its own memory.
+// LogGatewayRead logs a read that a gateway serves from its own memory.
 func (a *Auditor) LogGatewayRead(c *authz.Caller, call, op string, denied bool, keys []string) {
 	isAudited := func(key string) bool { return c.User() != nil && c.User().IsAudited([]byte(key)) }
-	if !denied && !a.log.Enabled(audit.LevelAll) && !slices.ContainsFunc(keys, isAudited) {
+	wanted := denied || a.log.Enabled(audit.LevelAll) || slices.ContainsFunc(keys, isAudited)
+	if !wanted {
 		return
 	}
 
@@ -50,12 +61,14 @@ func (a *Auditor) LogGatewayRead(c *authz.Caller, call, op string, denied bool, 
 	if denied {
 		e.Result = resultDenied
 	}
-	if denied && !c.OnlyCountsDenials() && !c.HasLogin() {
+	unauthenticated := denied && !c.OnlyCountsDenials() && !c.HasLogin()
+	if unauthenticated {
 		note, ok := a.failedLogins.allow(c.Addr(), e.Time)
 		if !ok {
 			return
 		}
-		e.Result, e.Description = resultUnauthenticated, strings.TrimSpace(note)
+		e.Result = resultUnauthenticated
+		e.Description = strings.TrimSpace(note)
 	}
 	a.log.Add(e)
 }

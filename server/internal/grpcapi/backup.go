@@ -16,7 +16,7 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// backupService implements the gRPC service Backup.
+// backupService implements the Backup gRPC service.
 type backupService struct {
 	kvdpb.UnimplementedBackupServer
 	*service
@@ -24,7 +24,7 @@ type backupService struct {
 
 var _ kvdpb.BackupServer = (*backupService)(nil)
 
-// maxHistoryHold is the longest TTL of a hold, so that a client that has died does not fill the disks.
+// maxHistoryHold caps the TTL of a history hold, so that a crashed client cannot fill the disks.
 const maxHistoryHold = 24 * time.Hour
 
 // maxRestoreAhead is how far ahead of this cluster's clock the revisions in a backup may be. The clocks of the
@@ -34,12 +34,13 @@ const maxRestoreAhead = 24 * time.Hour
 // maxClockSkew is how far ahead the clock of the node that issued a revision may be.
 const maxClockSkew = time.Minute
 
-var errUpgradeUnfinished = apierr.Errorf(kvdpb.Reason_REASON_REFUSED, "some nodes may not support this operation: run `kvctl upgrade finish` first")
+var errUpgradeUnfinished = apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+	"some nodes may not support this operation: run `kvctl upgrade finish` first")
 
 // routeRequest returns the replica for a request of this service. It rejects the request if the cluster's feature level is
 // below level.Backups, because not all nodes may understand it.
 func (s *backupService) routeRequest(perm authz.Permission, h *kvdpb.Header) (*shard.Replica, error) {
-	r, err := s.route(perm, h, nil)
+	r, err := s.route(perm, h, nil /* key */)
 	if err == nil && s.shardNode.Map().FeatureLevel < level.Backups {
 		err = errUpgradeUnfinished
 	}
@@ -60,12 +61,16 @@ func (s *backupService) checkOutcome(r *shard.Replica, out *fsm.Outcome, err err
 // HoldHistory implements kvdpb.BackupServer.
 func (s *backupService) HoldHistory(ctx context.Context, req *kvdpb.HoldHistoryRequest) (*kvdpb.HoldHistoryResponse, error) {
 	r, err := s.routeRequest(s.caller(ctx).RequireBackup(), req.Header)
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+
 	switch {
-	case err != nil:
 	case req.Id == 0:
 		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a history hold requires an ID")
 	case req.TtlMs > uint64(maxHistoryHold.Milliseconds()):
-		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "history can be held for at most %v at a time: renew the hold to keep it longer",
+		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"history can be held for at most %v at a time: renew the hold to keep it longer",
 			maxHistoryHold)
 	}
 	if err != nil {
@@ -84,20 +89,22 @@ func (s *backupService) HoldHistory(ctx context.Context, req *kvdpb.HoldHistoryR
 // CloseShard implements kvdpb.BackupServer.
 func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardRequest) (*kvdpb.CloseShardResponse, error) {
 	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
-	if err == nil {
-		err = s.linearize(ctx, r) // a follower may lack the latest data
+	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	// A follower may lack the latest data.
+	if err := s.linearize(ctx, r); err != nil {
+		return nil, s.statusError(err, r)
 	}
 
-	// Check for data and for a wrong revision before the proposal: its log entry would advance the clocks of all shards to
-	// the revision, even if the state machine rejected it.
-	switch {
-	case err != nil:
-	case (r.Store().Stats().Keys > 0 || r.Leases().Len() > 0) && r.Store().State().Slots.Len() > 0: // a closed shard owns no slots
+	// Validate before proposing: the log entry would advance the clocks of all shards to the revision even if the state
+	// machine rejected it. A shard that is already closed owns no slots.
+	hasData := r.Store().Stats().Keys > 0 || r.Leases().Len() > 0
+	if hasData && r.Store().State().Slots.Len() > 0 {
 		err = apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.ShardNotEmpty})
-	default:
-		err = s.checkAdvance(req.Above)
+		return nil, s.statusError(err, r)
 	}
-	if err != nil {
+	if err := s.checkAdvance(req.Above); err != nil {
 		return nil, s.statusError(err, r)
 	}
 
@@ -110,21 +117,24 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	return &kvdpb.CloseShardResponse{Header: s.responseHeader(r.ID())}, nil
 }
 
-// checkAdvance returns an error if the cluster must not advance to a revision, which cannot be undone.
+// checkAdvance rejects a revision that is too far in the future. Advancing the cluster's revision cannot be undone.
 func (s *backupService) checkAdvance(above uint64) error {
 	if above > s.shardNode.Clock().Now()+revision.FromDuration(maxRestoreAhead) {
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "revision %d is more than %v in the future: check the clocks", above, maxRestoreAhead)
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"revision %d is more than %v in the future: check the clocks", above, maxRestoreAhead)
 	}
 	return nil
 }
 
 // AdvanceRevision implements kvdpb.BackupServer.
-func (s *backupService) AdvanceRevision(ctx context.Context, req *kvdpb.AdvanceRevisionRequest) (*kvdpb.AdvanceRevisionResponse, error) {
+func (s *backupService) AdvanceRevision(
+	ctx context.Context, req *kvdpb.AdvanceRevisionRequest,
+) (*kvdpb.AdvanceRevisionResponse, error) {
 	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
-	if err == nil {
-		err = s.checkAdvance(req.Above)
-	}
 	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	if err := s.checkAdvance(req.Above); err != nil {
 		return nil, s.statusError(err, r)
 	}
 
@@ -140,10 +150,10 @@ func (s *backupService) AdvanceRevision(ctx context.Context, req *kvdpb.AdvanceR
 // Import implements kvdpb.BackupServer.
 func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*kvdpb.ImportResponse, error) {
 	r, err := s.routeRequest(s.caller(ctx).RequireAdmin(), req.Header)
-	if err == nil {
-		err = s.shardNode.CheckSpace(r.ID())
-	}
 	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	if err := s.shardNode.CheckSpace(r.ID()); err != nil {
 		return nil, s.statusError(err, r)
 	}
 
@@ -152,7 +162,13 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 		if err := checkValue(v.Key, v.Value, s.featureLevel()); err != nil {
 			return nil, s.statusError(apierr.AddContext(err, "%.60q", v.Key), r)
 		}
-		versions[i] = &logpb.Version{Key: v.Key, Value: v.Value, CreateRevision: v.CreateRevision, ModRevision: v.ModRevision, Version: v.Version}
+		versions[i] = &logpb.Version{
+			Key:            v.Key,
+			Value:          v.Value,
+			CreateRevision: v.CreateRevision,
+			ModRevision:    v.ModRevision,
+			Version:        v.Version,
+		}
 	}
 
 	ctx, cancel := withRequestTimeout(ctx)
@@ -179,9 +195,11 @@ func (s *backupService) OpenShard(ctx context.Context, req *kvdpb.OpenShardReque
 
 	// This node's map may still list slots that the shard has handed over. Opening the shard would give it these slots back,
 	// although another shard owns them now.
-	held, listed := r.FSM().HeldSlots(), s.shardNode.Map().SlotsOf(r.ID())
+	held := r.FSM().HeldSlots()
+	listed := s.shardNode.Map().SlotsOf(r.ID())
 	handedOver := func(f *logpb.ForeignSlots) bool { return listed.Intersects((*slot.Set)(f.Slots)) }
-	if held.Slots.Len() > 0 || slices.ContainsFunc(r.FSM().UnownedSlots(), handedOver) { // it is open
+	alreadyOpen := held.Slots.Len() > 0 || slices.ContainsFunc(r.FSM().UnownedSlots(), handedOver)
+	if alreadyOpen {
 		return &kvdpb.OpenShardResponse{Header: s.responseHeader(r.ID())}, nil
 	}
 
@@ -197,8 +215,11 @@ func (s *backupService) NoteArchive(ctx context.Context, req *kvdpb.NoteArchiveR
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	err := s.admitRequest(s.caller(ctx).RequireBackup(), req.Header)
+	if err != nil {
+		return nil, s.statusError(err, nil)
+	}
+
 	switch {
-	case err != nil:
 	case req.Note == nil:
 		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no note")
 	case s.shardNode.Map().FeatureLevel < level.Backups:
@@ -211,7 +232,7 @@ func (s *backupService) NoteArchive(ctx context.Context, req *kvdpb.NoteArchiveR
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	return &kvdpb.NoteArchiveResponse{Header: s.responseHeader(0)}, nil
+	return &kvdpb.NoteArchiveResponse{Header: s.responseHeader(0 /* shardID */)}, nil
 }
 
 // ListArchives implements kvdpb.BackupServer.
@@ -219,12 +240,17 @@ func (s *backupService) ListArchives(ctx context.Context, req *kvdpb.ListArchive
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	err := s.admitRequest(s.caller(ctx).RequireView(), req.Header)
-	var archives []*kvdpb.ArchiveNote
-	if err == nil && s.shardNode.Map().FeatureLevel >= level.Backups { // otherwise there are none
-		archives, err = s.shardNode.NoteArchive(ctx, nil, false)
-	}
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	return &kvdpb.ListArchivesResponse{Header: s.responseHeader(0), Archives: archives}, nil
+
+	// No archives can exist below level.Backups.
+	var archives []*kvdpb.ArchiveNote
+	if s.shardNode.Map().FeatureLevel >= level.Backups {
+		archives, err = s.shardNode.NoteArchive(ctx, nil /* note */, false /* forget */)
+		if err != nil {
+			return nil, s.statusError(err, nil)
+		}
+	}
+	return &kvdpb.ListArchivesResponse{Header: s.responseHeader(0 /* shardID */), Archives: archives}, nil
 }

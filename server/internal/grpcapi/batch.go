@@ -23,17 +23,17 @@ type batchStream struct {
 	*service
 	stream kvdpb.KV_BatchServer
 	conn   *memory.Conn
-	user   string // is charged for the requests
-	// messageWindow has an element for each further message that may be read. Reading a message takes one, and writing its
-	// response returns it. So the node stops reading from a client that does not read its responses.
+	user   string // the user charged for the stream's memory
+	// messageWindow holds a token for each further message that may be read. Reading a message takes one, and writing its
+	// response returns it. This applies backpressure to a client that does not read its responses.
 	messageWindow chan struct{}
 	// responses has capacity for the whole window, so that no worker blocks on it.
 	responses chan queuedResponse
-	// rejections has an element for each queued response of rejectOverloaded.
+	// rejections holds a token for each response that rejectOverloaded has queued.
 	rejections chan struct{}
-	// requestsEnded is closed when the client has sent all its messages, or is gone.
+	// requestsEnded is closed when the client has closed its side of the stream or disconnected.
 	requestsEnded chan struct{}
-	// rejectionReason receives the reason why the caller may no longer send anything, once.
+	// rejectionReason receives the error that ends the stream when the caller's credentials become invalid.
 	rejectionReason chan error
 	// inFlightMessages counts messages that were read and still await a response.
 	inFlightMessages atomic.Int32
@@ -43,16 +43,16 @@ type batchStream struct {
 	writerDone atomic.Bool
 
 	mu sync.Mutex // guards cancelByID
-	// cancelByID has the function that cancels the work on a message, by the message's id. A message is removed after its
-	// response is queued for the writer.
+	// cancelByID maps the ID of each in-flight message to its cancel function. An entry is removed after the response is
+	// queued for the writer.
 	cancelByID map[uint64]context.CancelFunc
 }
 
 // queuedResponse is a response that waits to be sent.
 type queuedResponse struct {
 	message   *kvdpb.BatchResponse
-	memory    *memory.Transfer // nil: the message is not charged
-	rejection bool             // it has an element in batchStream.rejections
+	memory    *memory.Transfer // nil if the message is not charged
+	rejection bool             // holds a token in batchStream.rejections
 }
 
 // Batch implements kvdpb.KVServer.
@@ -70,7 +70,8 @@ func (s *kvService) Batch(stream kvdpb.KV_BatchServer) error {
 		cancelByID:      make(map[uint64]context.CancelFunc),
 	}
 
-	done, err := s.auth.AuthorizeWhileOpen(stream.Context(), func(c *authz.Caller) error { return c.RequireLoginUnlessObserving().Err() }, b.endStream)
+	authorize := func(c *authz.Caller) error { return c.RequireLoginUnlessObserving().Err() }
+	done, err := s.auth.AuthorizeWhileOpen(stream.Context(), authorize, b.endStream)
 	if err != nil {
 		return s.statusError(err, nil)
 	}
@@ -131,12 +132,12 @@ func (b *batchStream) read() {
 		}
 		select {
 		case <-b.closing: // reject immediately, because earlier messages may take a long time
-			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: apierr.ErrStreamClosing.Proto}}
+			b.reject(req.Id, apierr.ErrStreamClosing.Proto)
 			continue
 		default:
 		}
 		if final := b.finalError.Load(); final != nil {
-			b.responses <- queuedResponse{message: &kvdpb.BatchResponse{Id: req.Id, Header: b.responseHeader(0), Error: final}}
+			b.reject(req.Id, final)
 			continue
 		}
 
@@ -165,13 +166,23 @@ func (b *batchStream) read() {
 	}
 }
 
+// reject queues an error response for a message without executing it.
+func (b *batchStream) reject(id uint64, e *kvdpb.Error) {
+	resp := &kvdpb.BatchResponse{Id: id, Header: b.responseHeader(0 /* shardID */), Error: e}
+	b.responses <- queuedResponse{message: resp}
+}
+
 // usesLeases reports whether a message shows that its client renews leases.
 func usesLeases(req *kvdpb.BatchRequest) bool {
-	return len(req.KeepAlive) > 0 || slices.ContainsFunc(req.Writes, func(op *kvdpb.WriteOp) bool { return op.GetLock() != nil })
+	return len(req.KeepAlive) > 0 || slices.ContainsFunc(req.Writes, func(op *kvdpb.WriteOp) bool {
+		return op.GetLock() != nil
+	})
 }
 
 // startWorker handles a message on a pooled goroutine, which then releases the message's context and memory.
-func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation, limit *responseLimit) {
+func (b *batchStream) startWorker(
+	ctx context.Context, cancel context.CancelFunc, req *kvdpb.BatchRequest, request memory.Reservation, limit *responseLimit,
+) {
 	b.workers.start(func() {
 		defer cancel()
 		// The copy keeps the reservation off the heap.
@@ -186,11 +197,15 @@ func (b *batchStream) startWorker(ctx context.Context, cancel context.CancelFunc
 // receives it first.
 func (b *batchStream) cancelUnawaited(awaited []uint64) *kvdpb.BatchResponse {
 	if len(awaited) > MaxBatchOps {
-		return b.errorResponse(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the client is waiting for %d messages: the limit is %d", len(awaited), MaxBatchOps), 0)
+		err := apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the client is waiting for %d messages: the limit is %d", len(awaited), MaxBatchOps)
+		return b.errorResponse(err, 0 /* shardID */)
 	}
-	resp := &kvdpb.BatchResponse{Header: b.responseHeader(0)}
+
+	resp := &kvdpb.BatchResponse{Header: b.responseHeader(0 /* shardID */)}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	for _, id := range awaited {
 		if b.cancelByID[id] == nil {
 			resp.Lost = append(resp.Lost, id)
@@ -222,7 +237,8 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 
 	now := time.Now()
 	elapsed := now.Sub(start)
-	b.endCall(active, now, countCalls(ctx, resp, active.callCount), func(i int) int { return sizeInBatch(req, resp, i) })
+	sizeOfCall := func(i int) int { return sizeInBatch(req, resp, i) }
+	b.endCall(active, now, countCalls(ctx, resp, active.callCount), sizeOfCall)
 	resp.Header.Took = stepTimes(call, elapsed)
 	b.metrics.observeBatch(ctx, req, resp, elapsed)
 	b.slowCalls.logIfSlow(active, resp.Header, elapsed)
@@ -241,7 +257,8 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 // write sends responses until the client has closed the stream and every message has a response.
 func (b *batchStream) write() error {
 	var sendErr error
-	ended, closing := b.requestsEnded, b.closing
+	ended := b.requestsEnded
+	closing := b.closing
 	for ended != nil || b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
@@ -276,7 +293,7 @@ func (b *batchStream) countResponse() {
 func (b *batchStream) endStream(cause error) {
 	select {
 	case b.rejectionReason <- cause:
-	default: // it is ending already
+	default: // the stream is already ending
 	}
 }
 
@@ -288,7 +305,7 @@ func (b *batchStream) writeRemainingResponses(cause error) error {
 
 	// Set finalError first: read counts a message before it checks finalError, so each message is either awaited here or
 	// rejected.
-	b.finalError.Store(b.apiErrorOf(cause, 0))
+	b.finalError.Store(b.apiErrorOf(cause, 0 /* shardID */))
 	for b.inFlightMessages.Load() > 0 {
 		select {
 		case resp := <-b.responses:
@@ -304,30 +321,29 @@ func (b *batchStream) writeRemainingResponses(cause error) error {
 	return b.statusError(cause, nil)
 }
 
-// execute executes the operations of one message: first the writes, then the gets, then the renewals of leases.
+// execute runs the operations of one message: writes first, then gets, then lease renewals.
 func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
-	err := checkBatch(req)
-	if err == nil && len(req.Writes) > 0 && req.HasUnknown() {
-		err = b.errUnknownFields(ctx)
+	if err := checkBatch(req); err != nil {
+		return b.errorResponse(err, 0 /* shardID */)
 	}
-	if err != nil {
-		return b.errorResponse(err, 0)
+	if len(req.Writes) > 0 && req.HasUnknown() {
+		return b.errorResponse(b.errUnknownFields(ctx), 0 /* shardID */)
 	}
 	if len(req.Reads) > 0 {
 		return b.executeReads(ctx, req, limit)
 	}
 
-	c := b.caller(ctx)
-	r, err := b.route(c.RequireLoginUnlessObserving(), req.Header, firstKey(req))
+	caller := b.caller(ctx)
+	r, err := b.route(caller.RequireLoginUnlessObserving(), req.Header, firstKey(req))
 	if err != nil {
-		return b.errorResponse(err, 0)
+		return b.errorResponse(err, 0 /* shardID */)
 	}
 
 	resp := new(kvdpb.BatchResponse)
-	m := &message{
+	msg := &message{
 		service:       b.service,
 		ctx:           ctx,
-		caller:        c,
+		caller:        caller,
 		replica:       r,
 		header:        req.Header,
 		waitForTxns:   req.Wait,
@@ -337,7 +353,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 
 	if len(req.Writes) > 0 {
 		resp.Writes = make([]*kvdpb.WriteResult, len(req.Writes))
-		if err := m.executeWrites(req.Writes, resp.Writes); err != nil {
+		if err := msg.executeWrites(req.Writes, resp.Writes); err != nil {
 			if len(req.Gets) == 0 {
 				return b.errorResponse(err, r.ID())
 			}
@@ -348,8 +364,9 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 	var age time.Duration
 	if len(req.Gets) > 0 {
 		resp.Gets = make([]*kvdpb.GetResult, len(req.Gets))
-		age, err = m.executeGets(req.Gets, req.Stale, resp.Gets)
-		if current := b.caller(ctx); current != c && err == nil { // see authenticator.InterceptUnary
+		age, err = msg.executeGets(req.Gets, req.Stale, resp.Gets)
+		// Authorize again if permissions changed during the read, as Authenticator.InterceptUnary does.
+		if current := b.caller(ctx); current != caller && err == nil {
 			current.AuthorizeGets(req.Gets, resp.Gets)
 		}
 		if err != nil {
@@ -364,7 +381,7 @@ func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limi
 	}
 
 	if len(req.KeepAlive) > 0 {
-		resp.Kept, err = m.keepAlive(req.KeepAlive)
+		resp.Kept, err = msg.keepAlive(req.KeepAlive)
 		if err != nil {
 			if len(req.Writes)+len(req.Gets) == 0 {
 				return b.errorResponse(err, r.ID())
@@ -419,8 +436,8 @@ func keyOfWrite(op *kvdpb.WriteOp) []byte {
 	return nil
 }
 
-// messageTimeout returns how long a message may take. maxTimeout does not apply, because the work ends in any case once the
-// client has gone or no longer waits.
+// messageTimeout returns how long a message may take. maxTimeout does not apply, because the work is canceled anyway once
+// the client disconnects or stops waiting.
 func messageTimeout(ms uint32) time.Duration {
 	if ms == 0 {
 		return defaultTimeout

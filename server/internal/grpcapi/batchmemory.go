@@ -10,10 +10,10 @@ import (
 const (
 	// freeInFlightMessages is how many messages of a Batch stream may be in flight without a reservation.
 	freeInFlightMessages = 8
-	// Each further one reserves inFlightMessageBytes for its goroutine and small values, and resultBytes for each operation.
+	// Each further message reserves inFlightMessageBytes for its goroutine and small values, plus resultBytes per operation.
 	inFlightMessageBytes = 8 << 10
 	resultBytes          = 96
-	// maxQueuedRejections bounds the rejections for a client that does not read. They are not charged.
+	// maxQueuedRejections bounds the rejections queued for a client that does not read. Their memory is not accounted for.
 	maxQueuedRejections = 32
 )
 
@@ -24,13 +24,16 @@ func (b *batchStream) reserveResponse(req *kvdpb.BatchRequest) (*responseLimit, 
 	if b.inFlightMessages.Load() <= freeInFlightMessages {
 		return limit, true
 	}
+
 	ops := len(req.Writes) + len(req.Gets) + len(req.Reads)
 	bytes := min(inFlightMessageBytes+ops*resultBytes, memory.SmallBytes)
 	if limit.reservation.TryResize(bytes) {
 		return limit, true
 	}
-	// Renewals must not fail, and large writes should not be sent twice.
-	if (ops == 0 && len(req.KeepAlive) > 0) || req.SizeVT() > memory.SmallBytes {
+
+	// Lease renewals must not fail, and large writes should not be sent twice, so both may exceed the budget.
+	onlyRenewals := ops == 0 && len(req.KeepAlive) > 0
+	if onlyRenewals || req.SizeVT() > memory.SmallBytes {
 		limit.reservation.ForceResize(bytes)
 		return limit, true
 	}
@@ -39,8 +42,9 @@ func (b *batchStream) reserveResponse(req *kvdpb.BatchRequest) (*responseLimit, 
 
 // rejectOverloaded rejects a message for lack of memory. It blocks while maxQueuedRejections are queued.
 func (b *batchStream) rejectOverloaded(id uint64, retryAfter time.Duration) {
-	resp := queuedResponse{message: b.errorResponse(memory.ErrOverloaded, 0)}
-	resp.message.Id, resp.message.Error.RetryAfterMs = id, uint32(retryAfter/time.Millisecond)
+	resp := queuedResponse{message: b.errorResponse(memory.ErrOverloaded, 0 /* shardID */)}
+	resp.message.Id = id
+	resp.message.Error.RetryAfterMs = uint32(retryAfter / time.Millisecond)
 	select {
 	case b.rejections <- struct{}{}:
 		resp.rejection = true
@@ -49,7 +53,7 @@ func (b *batchStream) rejectOverloaded(id uint64, retryAfter time.Duration) {
 	b.responses <- resp
 }
 
-// release is called when a response leaves the queue.
+// release frees the memory and the rejection token of a dequeued response.
 func (b *batchStream) release(resp queuedResponse) {
 	resp.memory.End()
 	if resp.rejection {

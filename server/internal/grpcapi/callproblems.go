@@ -12,17 +12,18 @@ import (
 )
 
 const (
-	// callProblemSeconds is for how many seconds a node remembers calls that failed or were slow.
+	// callProblemSeconds is how long a node remembers failed and slow requests.
 	callProblemSeconds = 10
-	// slowCallTime is how long a call takes before it counts as slow. By then, its user has noticed.
+	// slowCallTime is the latency from which a request is considered slow, because users notice it.
 	slowCallTime = time.Second
 )
 
-// callProblems remembers which calls of each shard have failed or were slow lately. Its zero value is ready for use.
+// callProblems tracks recent failed and slow requests per shard. Its zero value is ready for use.
 type callProblems struct {
 	mu            sync.Mutex // guards the fields below
 	firstCallTime time.Time
-	shards        map[uint32]*[callProblemSeconds]problemsOfSecond // a ring for each shard, by the second in which the calls ended
+	// shards holds a ring buffer per shard, indexed by the second in which requests completed.
+	shards map[uint32]*[callProblemSeconds]problemsOfSecond
 }
 
 type problemsOfSecond struct {
@@ -35,7 +36,8 @@ func (b *callProblems) addCalls(shard uint32, now time.Time, failed int, elapsed
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.shards == nil {
-		b.firstCallTime, b.shards = now, make(map[uint32]*[callProblemSeconds]problemsOfSecond)
+		b.firstCallTime = now
+		b.shards = make(map[uint32]*[callProblemSeconds]problemsOfSecond)
 	}
 	if b.shards[shard] == nil {
 		b.shards[shard] = new([callProblemSeconds]problemsOfSecond)
@@ -52,7 +54,8 @@ func (b *callProblems) addCalls(shard uint32, now time.Time, failed int, elapsed
 	}
 }
 
-// recentProblems returns how many calls for a shard have failed lately, and how long the slowest one took; 0: none was slow.
+// recentProblems returns the number of recently failed requests for a shard, and the highest latency, or 0 if none was
+// slow.
 func (b *callProblems) recentProblems(shard uint32, now time.Time) (failed int, slowest time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -71,7 +74,10 @@ func (b *callProblems) recentProblems(shard uint32, now time.Time) (failed int, 
 }
 
 // callCounts counts completed and failed requests. Requests that clients retry count as neither.
-type callCounts struct{ responded, failed int }
+type callCounts struct {
+	responded int
+	failed    int
+}
 
 // add classifies requests by the same codes as the "refused" and "failed" metrics of package samples.
 func (c *callCounts) add(code codes.Code, calls int) {
@@ -79,24 +85,25 @@ func (c *callCounts) add(code codes.Code, calls int) {
 	case codes.DeadlineExceeded, codes.Unknown, codes.Internal, codes.DataLoss:
 		c.failed += calls
 	case codes.Unavailable, codes.ResourceExhausted, codes.Aborted:
+		// Clients retry these.
 	default:
 		c.responded += calls
 	}
 }
 
 // countCalls counts the operations of a message by the errors in its response.
-func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (c callCounts) {
+func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (counts callCounts) {
 	add := func(e *kvdpb.Error, calls int) {
 		code := codes.OK
 		if e != nil {
 			code = countedCode(ctx, apierr.CodeOfReason(e.Reason))
 		}
-		c.add(code, calls)
+		counts.add(code, calls)
 	}
 
 	if resp.Error != nil {
 		add(resp.Error, calls)
-		return c
+		return counts
 	}
 
 	for _, r := range resp.Writes {
@@ -111,10 +118,10 @@ func countCalls(ctx context.Context, resp *kvdpb.BatchResponse, calls int) (c ca
 	for _, r := range resp.Kept {
 		add(r.Error, 1)
 	}
-	return c
+	return counts
 }
 
-// endCall records that a call or message has ended, and how. size returns the bytes of the i-th call.
+// endCall records the outcome of a request or Batch message. size returns the size of the i-th operation in bytes.
 func (s *service) endCall(active *activeCall, now time.Time, c callCounts, size func(i int) int) {
 	s.traffic.removeCall(active, now, c.responded, size)
 	if c.failed > 0 || active.isSlow(now) {
@@ -122,12 +129,12 @@ func (s *service) endCall(active *activeCall, now time.Time, c callCounts, size 
 	}
 }
 
-// isSlow reports whether the call takes long for its kind. Reads of ranges never do, because they may be large.
+// isSlow reports whether the request is slow. Range reads are exempt, because they may be large.
 func (c *activeCall) isSlow(now time.Time) bool {
 	return now.Sub(c.startTime) >= slowCallTime && len(c.targetOfCall(0).keys) > 0
 }
 
-// shardOfCall returns the shard that a call is for.
+// shardOfCall returns the shard that a request targets.
 func (s *service) shardOfCall(active *activeCall) uint32 {
 	if active.shard != 0 {
 		return active.shard

@@ -19,7 +19,7 @@ const finalResponsesTimeout = time.Second
 // ownServicePrefix is the prefix of kvd's services. A stopping node drains their requests, but not health checks.
 const ownServicePrefix = "/kvd."
 
-// inFlightCalls counts the calls in flight. A stopping node waits for them, but not for connections without a call.
+// inFlightCalls counts in-flight requests. A stopping node waits for them, but not for idle connections.
 type inFlightCalls struct {
 	notify.ActiveCount
 	stopCtx context.Context //nolint:containedctx // ends when the node begins to stop
@@ -32,14 +32,18 @@ func newInFlightCalls() *inFlightCalls {
 	return c
 }
 
-func (c *inFlightCalls) interceptUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (c *inFlightCalls) interceptUnary(
+	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	defer c.Begin()()
 	return handler(ctx, req)
 }
 
-// InterceptStream also ends the streams of other services when the node stops, such as those that watch the node's
-// health. Nothing else would end them.
-func (c *inFlightCalls) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+// interceptStream counts the streams of kvd's own services. It cancels other streams, such as health watches, when the
+// node stops, because nothing else would end them.
+func (c *inFlightCalls) interceptStream(
+	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
 	if info.FullMethod == relaypb.Relay_Connect_FullMethodName { // a connection rather than a call
 		return handler(srv, ss)
 	}
@@ -47,8 +51,10 @@ func (c *inFlightCalls) interceptStream(srv any, ss grpc.ServerStream, info *grp
 		defer c.Begin()()
 		return handler(srv, ss)
 	}
+
 	ctx, cancel := context.WithCancel(ss.Context())
 	defer cancel()
-	defer context.AfterFunc(c.stopCtx, cancel)()
+	unregister := context.AfterFunc(c.stopCtx, cancel)
+	defer unregister()
 	return handler(srv, authz.StreamWithContext{ServerStream: ss, Ctx: ctx})
 }

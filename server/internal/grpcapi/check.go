@@ -20,7 +20,7 @@ func checkKey(key []byte) error {
 	}
 }
 
-// tooLargeError returns the error for something with more bytes than its limit.
+// tooLargeError returns the error for a subject that exceeds its size limit.
 func tooLargeError(reason kvdpb.Reason, subject string, size, limit int) error {
 	e := apierr.Errorf(reason, "the %s is %d bytes: the limit is %d bytes", subject, size, limit)
 	e.Proto.Limit = uint64(limit)
@@ -87,7 +87,7 @@ func checkAttempt(clientID, seq, firstRev uint64) error {
 
 // checkRangeBounds rejects a range with a bound that is too long, or that ends before it starts.
 func checkRangeBounds(start, end []byte) error {
-	// A range may end with the first key after the longest one, which is a byte longer.
+	// The exclusive end may be the successor of a maximum-length key, which is one byte longer.
 	const limit = MaxKeyBytes + 1
 	if len(start) > limit {
 		return tooLargeError(kvdpb.Reason_REASON_KEY_TOO_LARGE, "start of the range", len(start), limit)
@@ -103,42 +103,44 @@ func checkRangeBounds(start, end []byte) error {
 
 // checkBatch rejects messages that are invalid as a whole. Invalid operations are rejected later, one by one.
 func checkBatch(req *kvdpb.BatchRequest) error {
-	others := len(req.Writes) + len(req.Gets) + len(req.KeepAlive)
-	if len(req.Reads) > 0 && (others > 0 || req.Stale) {
+	otherOps := len(req.Writes) + len(req.Gets) + len(req.KeepAlive)
+	allowsReads := otherOps == 0 && !req.Stale
+	if len(req.Reads) > 0 && !allowsReads {
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "shard reads cannot be stale or share a message with other operations")
 	}
-	if n := others + len(req.Reads); n == 0 || n > MaxBatchOps {
+	if n := otherOps + len(req.Reads); n == 0 || n > MaxBatchOps {
 		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the message has %d operations: send 1 to %d", n, MaxBatchOps)
 		e.Proto.Limit = MaxBatchOps
 		return e
 	}
 
-	bytes := 0
+	size := 0
 	for _, op := range req.Writes {
 		switch w := op.Op.(type) {
 		case *kvdpb.WriteOp_Put:
-			bytes += len(w.Put.GetKey()) + len(w.Put.GetValue())
+			size += len(w.Put.GetKey()) + len(w.Put.GetValue())
 		case *kvdpb.WriteOp_Delete:
-			bytes += len(w.Delete.GetKey())
+			size += len(w.Delete.GetKey())
 		case *kvdpb.WriteOp_Txn:
-			bytes += len(w.Txn)
+			size += len(w.Txn)
 		case *kvdpb.WriteOp_Lock:
 			if w.Lock.GetRelease().GetForce() {
-				return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a lock can only be force-released through Lock.Write, which logs the caller")
+				return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+					"a lock can only be force-released through Lock.Write, which logs the caller")
 			}
-			a := w.Lock.GetAcquire()
-			bytes += len(w.Lock.GetName()) + len(a.GetOwner()) + len(a.GetValue()) + len(w.Lock.GetUpdate().GetValue())
+			acquire := w.Lock.GetAcquire()
+			size += len(w.Lock.GetName()) + len(acquire.GetOwner()) + len(acquire.GetValue()) + len(w.Lock.GetUpdate().GetValue())
 		}
 	}
 	for _, op := range req.Gets {
-		bytes += len(op.Key)
+		size += len(op.Key)
 	}
 	for _, op := range req.Reads {
-		bytes += op.SizeVT()
+		size += op.SizeVT()
 	}
 
-	if bytes > MaxBatchBytes {
-		return tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", bytes, MaxBatchBytes)
+	if size > MaxBatchBytes {
+		return tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, "message", size, MaxBatchBytes)
 	}
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// clusterService implements the gRPC service Cluster: the cluster map, and the state of this node.
+// clusterService implements the Cluster gRPC service, which serves the cluster map and the state of this node.
 type clusterService struct {
 	kvdpb.UnimplementedClusterServer
 	*service
@@ -33,6 +33,8 @@ func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (
 	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireLogin(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
+	// A client that already has the current map is polling for leaders.
 	if !req.Newest && req.Header.GetEpoch() == s.epoch() {
 		if err := s.mapPacer.wait(ctx); err != nil {
 			return nil, s.statusError(err, nil)
@@ -55,18 +57,26 @@ func (s *clusterService) GetMap(ctx context.Context, req *kvdpb.GetMapRequest) (
 		if err := s.cfg.Ready(); err != nil {
 			reason = err.Error()
 		}
-		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s has no cluster map yet: %s", s.cfg.Name, reason), nil)
+		err := apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "node %s has no cluster map yet: %s", s.cfg.Name, reason)
+		return nil, s.statusError(err, nil)
 	}
 	return s.mapResponse(m, req), nil
 }
 
-// LocalMap returns what GetMap would to a new client.
+// LocalMap returns the response that GetMap would send to a new client.
 func (s *Server) LocalMap() *kvdpb.GetMapResponse {
 	return s.cluster.mapResponse(s.svc.shardNode.Map(), new(kvdpb.GetMapRequest))
 }
 
 func (s *clusterService) mapResponse(m *shard.Map, req *kvdpb.GetMapRequest) *kvdpb.GetMapResponse {
-	resp := &kvdpb.GetMapResponse{Header: s.responseHeader(0), Map: m.ForClients(), Node: s.cfg.Name, Layouts: m.LayoutRevisionSum}
+	resp := &kvdpb.GetMapResponse{
+		Header:  s.responseHeader(0 /* shardID */),
+		Map:     m.ForClients(),
+		Node:    s.cfg.Name,
+		Layouts: m.LayoutRevisionSum,
+	}
+
+	// Omit what the client already has.
 	hasMap := req.Header.GetEpoch() == m.Epoch
 	switch {
 	case req.OnlyLeaders, hasMap && req.OnlyChanges:
@@ -77,6 +87,7 @@ func (s *clusterService) mapResponse(m *shard.Map, req *kvdpb.GetMapRequest) *kv
 			resp.SlotOwners = m.Owners[:]
 		}
 	}
+
 	// The client sends this revision with its first writes, where 0 is not allowed. 1 is correct, because the map itself was
 	// written.
 	resp.Header.Revision = max(resp.Header.Revision, 1)
@@ -93,7 +104,7 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 	}
 
 	resp := &kvdpb.NodeStatusResponse{
-		Header:        s.responseHeader(0),
+		Header:        s.responseHeader(0 /* shardID */),
 		Node:          s.cfg.Name,
 		Version:       s.cfg.Version,
 		AlivePeers:    s.shardNode.AlivePeers(),
@@ -104,7 +115,8 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 	}
 
 	err := s.cfg.Ready()
-	if err == nil { // a ready node reports its disk here, because clients of all releases show this field
+	if err == nil {
+		// A ready node reports disk warnings in NotReady, because clients of all releases display that field.
 		err = s.shardNode.DiskWarning()
 	}
 	if err != nil {
@@ -122,7 +134,8 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 			}
 		}
 		failed, slowest := s.callProblems.recentProblems(r.Shard, now)
-		pb.FailedCalls, pb.SlowestCallMs = uint32(failed), uint32(max(slowest, longest[r.Shard]).Milliseconds())
+		pb.FailedCalls = uint32(failed)
+		pb.SlowestCallMs = uint32(max(slowest, longest[r.Shard]).Milliseconds())
 		resp.Replicas = append(resp.Replicas, pb)
 	}
 	return resp, nil
@@ -134,7 +147,8 @@ func (s *clusterService) GetSamples(ctx context.Context, req *kvdpb.GetSamplesRe
 		return nil, s.statusError(err, nil)
 	}
 	resp := s.cfg.Samples.Read(req.Figures)
-	resp.Header, resp.Node = s.responseHeader(0), s.cfg.Name
+	resp.Header = s.responseHeader(0 /* shardID */)
+	resp.Node = s.cfg.Name
 	return resp, nil
 }
 
@@ -143,9 +157,11 @@ func (s *clusterService) GetTop(ctx context.Context, req *kvdpb.GetTopRequest) (
 	if err := s.admitRequest(s.auth.LocalCaller(ctx).RequireOperate(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	resp := s.traffic.report(time.Now(), func(active *activeCall, pb *kvdpb.CallUnderWay) {
 		id := s.shardOfCall(active)
-		step, follower := active.call.CurrentStep(), active.call.AwaitedFollower()
+		step := active.call.CurrentStep()
+		follower := active.call.AwaitedFollower()
 		if r, ok := s.shardNode.Replica(id); ok {
 			step, follower = r.StepOf(active.call)
 		}
@@ -154,11 +170,14 @@ func (s *clusterService) GetTop(ctx context.Context, req *kvdpb.GetTopRequest) (
 		pb.Follower = follower.Node
 		pb.FollowerAt = follower.SlowPart
 	})
+
 	resp.AllShards = s.allShardLoadForTop(s.auth.LocalCaller(ctx))
-	resp.Header, resp.Node = s.responseHeader(0), s.cfg.Name
+	resp.Header = s.responseHeader(0 /* shardID */)
+	resp.Node = s.cfg.Name
 	return resp, nil
 }
 
+// ReplicaStatus converts the status of a replica to its API form.
 func ReplicaStatus(r replica.Status) *kvdpb.ReplicaStatus {
 	return &kvdpb.ReplicaStatus{
 		Shard:              r.Shard,
@@ -194,7 +213,8 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 		case err != nil:
 			resp.Faults = []string{err.Error()}
 		default:
-			resp.Records, resp.Faults = result.Records, result.Faults
+			resp.Records = result.Records
+			resp.Faults = result.Faults
 		}
 		if err := stream.Send(resp); err != nil {
 			return err
@@ -206,7 +226,8 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 	if err != nil {
 		resp.Faults = []string{err.Error()}
 	}
-	resp.SyncP50Us, resp.SyncP99Us = uint64(p50.Microseconds()), uint64(p99.Microseconds())
+	resp.SyncP50Us = uint64(p50.Microseconds())
+	resp.SyncP99Us = uint64(p99.Microseconds())
 	return stream.Send(resp)
 }
 
@@ -231,7 +252,7 @@ func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Dura
 	}()
 
 	block := bytes.Repeat([]byte{0x5a}, syncProbeBytes)
-	times := make([]time.Duration, 0, syncProbeCount)
+	latencies := make([]time.Duration, 0, syncProbeCount)
 	for range syncProbeCount {
 		if err := ctx.Err(); err != nil {
 			return 0, 0, fmt.Errorf("measure sync: %w", err)
@@ -243,9 +264,9 @@ func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Dura
 		if err := f.Sync(); err != nil {
 			return 0, 0, fmt.Errorf("measure sync: %w", err)
 		}
-		times = append(times, time.Since(start))
+		latencies = append(latencies, time.Since(start))
 	}
 
-	slices.Sort(times)
-	return times[len(times)/2], times[len(times)*99/100], nil
+	slices.Sort(latencies)
+	return latencies[len(latencies)/2], latencies[len(latencies)*99/100], nil
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// maxKeepTime is longer than any history.
+// maxKeepTime caps the requested retention so that it fits a time.Duration. It is longer than any history.
 const maxKeepTime = 100 * 365 * 24 * time.Hour
 
 // Compact implements kvdpb.KVServer.
@@ -29,7 +29,7 @@ func (s *service) compact(ctx context.Context, req *kvdpb.CompactRequest) (*shar
 	if req.Revision != 0 && req.KeepMs != 0 {
 		return nil, 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "specify either a revision or a retention period, not both")
 	}
-	r, err := s.route(s.caller(ctx).RequireOperate(), req.Header, nil)
+	r, err := s.route(s.caller(ctx).RequireOperate(), req.Header, nil /* key */)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -40,13 +40,14 @@ func (s *service) compact(ctx context.Context, req *kvdpb.CompactRequest) (*shar
 	dropBelow := req.Revision
 	if dropBelow == 0 {
 		now := s.shardNode.Clock().Now()
-		keep := time.Duration(min(req.KeepMs, uint64(maxKeepTime.Milliseconds()))) * time.Millisecond
+		keepMs := min(req.KeepMs, uint64(maxKeepTime.Milliseconds()))
+		keep := time.Duration(keepMs) * time.Millisecond
 		dropBelow = now - min(now, revision.FromDuration(keep))
 	}
 
-	// The store keeps the segment of history that has the shard's last revision, so an idle shard needs a later revision.
+	// The store keeps the history segment that contains the shard's last revision, so an idle shard must advance first.
 	if store.HistoryDropped(r.Store().Revision(), min(dropBelow, s.shardNode.Clock().Now())) {
-		// An unknown outcome means that the leadership or ctx has ended, which Compact reports as an error that clients retry.
+		// An unknown outcome means that leadership was lost or ctx is done. Compact reports both as retryable errors.
 		if err := r.AdvanceRevision(ctx); err != nil && !errors.Is(err, shard.ErrOutcomeUnknown) {
 			return r, 0, err
 		}

@@ -22,19 +22,25 @@ func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.Ho
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	return &kvdpb.HoldResponse{Header: s.responseHeader(r.ID()), Present: s.shardNode.Clock().Now(), Applied: r.Store().Revision()}, nil
+	return &kvdpb.HoldResponse{
+		Header:  s.responseHeader(r.ID()),
+		Present: s.shardNode.Clock().Now(),
+		Applied: r.Store().Revision(),
+	}, nil
 }
 
-// takeLatch takes a client latch on keys, or ends it if the request names no keys.
+// takeLatch acquires a client latch on keys, or releases it if the request lists no keys or ranges.
 func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard.Replica, error) {
-	n := len(req.Keys) + len(req.Ranges)
+	count := len(req.Keys) + len(req.Ranges)
 	switch {
 	case req.Hold == 0:
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a Hold request requires a nonzero number")
-	case n > 2*MaxTxnOps: // up to MaxTxnOps keys are read, and as many are written
-		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d keys and ranges: the limit is %d", n, 2*MaxTxnOps)
+	case count > 2*MaxTxnOps: // up to MaxTxnOps keys are read, and as many are written
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the Hold request has %d keys and ranges: the limit is %d", count, 2*MaxTxnOps)
 	case len(req.Ranges) > MaxTxnRanges:
-		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the Hold request has %d ranges: the limit is %d", len(req.Ranges), MaxTxnRanges)
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the Hold request has %d ranges: the limit is %d", len(req.Ranges), MaxTxnRanges)
 	}
 	for _, key := range req.Keys {
 		if err := checkKey(key); err != nil {
@@ -47,13 +53,13 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		}
 	}
 
-	c := s.caller(ctx)
-	accesses, readOnly, perm := c.AuthorizeLatch(req)
-	r, err := s.route(perm, req.Header, nil)
+	caller := s.caller(ctx)
+	accesses, readOnly, perm := caller.AuthorizeLatch(req)
+	r, err := s.route(perm, req.Header, nil /* key */)
 	if err != nil {
 		return nil, err
 	}
-	if n == 0 {
+	if count == 0 {
 		r.ReleaseLatch(req.Hold)
 		return r, nil
 	}
@@ -76,9 +82,15 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 		return r, err
 	}
 
-	l := &readLatch{shard: r.ID(), duration: latch.Duration, readOnly: readOnly, forTxn: req.Exclusive, failsIfBusy: !req.Patient}
-	if c.User() != nil {
-		l.user = c.User().ID
+	l := &readLatch{
+		shard:       r.ID(),
+		duration:    latch.Duration,
+		readOnly:    readOnly,
+		forTxn:      req.Exclusive,
+		failsIfBusy: !req.Patient,
+	}
+	if caller.User() != nil {
+		l.user = caller.User().ID
 	}
 	return r, s.latchForRead(ctx, r, latch, l)
 }
@@ -108,7 +120,7 @@ func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *sh
 		return nil, false, err
 	}
 
-	r, err = s.route(s.caller(ctx).AuthorizeConfirm(req), req.Header, nil)
+	r, err = s.route(s.caller(ctx).AuthorizeConfirm(req), req.Header, nil /* key */)
 	if err != nil {
 		return nil, false, err
 	}
@@ -119,9 +131,10 @@ func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *sh
 	if err := r.Linearize(ctx); err != nil {
 		return r, false, err
 	}
+
 	// Wait for transactions that were decided before the call. In this shard they may still be only prepared, and then
 	// their writes are not in the store yet.
-	if err := r.AwaitIntents(ctx, accessesOfConfirm(req), 0); err != nil {
+	if err := r.AwaitIntents(ctx, accessesOfConfirm(req), 0 /* upTo */); err != nil {
 		return r, false, err
 	}
 
@@ -158,11 +171,11 @@ func (s *service) checkScopeOwner(r *shard.Replica, req *kvdpb.ConfirmRequest, s
 // accessesOfConfirm returns the keys that the client has read.
 func accessesOfConfirm(req *kvdpb.ConfirmRequest) []conflict.Access {
 	if len(req.Keys) == 0 {
-		return []conflict.Access{conflict.Range(req.Start, req.End, false)}
+		return []conflict.Access{conflict.Range(req.Start, req.End, false /* write */)}
 	}
 	accesses := make([]conflict.Access, len(req.Keys))
 	for i, key := range req.Keys {
-		accesses[i] = conflict.Key(key, false)
+		accesses[i] = conflict.Key(key, false /* write */)
 	}
 	return accesses
 }
@@ -188,9 +201,13 @@ func checkScope(req *kvdpb.ConfirmRequest) error {
 func readKeyFilter(req *kvdpb.ConfirmRequest) func(key []byte) bool {
 	if len(req.Keys) == 0 {
 		return func(key []byte) bool {
-			return bytes.Compare(key, req.Start) >= 0 && (len(req.End) == 0 || bytes.Compare(key, req.End) < 0)
+			if bytes.Compare(key, req.Start) < 0 {
+				return false
+			}
+			return len(req.End) == 0 || bytes.Compare(key, req.End) < 0
 		}
 	}
+
 	keys := make(map[string]bool, len(req.Keys))
 	for _, key := range req.Keys {
 		keys[string(key)] = true

@@ -24,15 +24,17 @@ func (s *clusterService) ShardRevision(ctx context.Context, req *kvdpb.ShardRevi
 	if err := r.Linearize(ctx); err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	rev := r.Store().Revision()
 	if rev == 0 {
-		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "shard %d has applied nothing yet: try again", r.ID()), r)
+		err := apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "shard %d has applied nothing yet: try again", r.ID())
+		return nil, s.statusError(err, r)
 	}
 	return &kvdpb.ShardRevisionResponse{Header: s.responseHeader(r.ID()), Revision: rev}, nil
 }
 
-// Digest implements kvdpb.ClusterServer. It counts as a range, because it reads all data, one page at a time. If the replica
-// has not reached the revision in time, the response says so; that is not an error.
+// Digest implements kvdpb.ClusterServer. It counts against the limit on concurrent ranges, because it scans all data. If
+// the replica does not reach the revision in time, the response has Behind set; that is not an error.
 func (s *clusterService) Digest(ctx context.Context, req *kvdpb.DigestRequest) (*kvdpb.DigestResponse, error) {
 	r, err := s.routeReplica(s.caller(ctx).RequireCompare(), req.Header, req.Shard)
 	if err != nil {
@@ -42,20 +44,26 @@ func (s *clusterService) Digest(ctx context.Context, req *kvdpb.DigestRequest) (
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	resp.Header, resp.AppliedRevision = s.responseHeader(r.ID()), r.Store().Revision()
+	resp.Header = s.responseHeader(r.ID())
+	resp.AppliedRevision = r.Store().Revision()
 	return resp, nil
 }
 
 func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdpb.DigestRequest) (*kvdpb.DigestResponse, error) {
 	if req.Revision == 0 {
-		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no revision: pass the one returned by ShardRevision")
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the request has no revision: pass the one returned by ShardRevision")
 	}
 
-	waitCtx, cancel := context.WithTimeout(ctx, min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout))
+	timeout := min(time.Duration(req.WaitMs)*time.Millisecond, maxTimeout)
+	waitCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	err := r.AwaitRevision(waitCtx, req.Revision)
-	if err != nil && (waitCtx.Err() == nil || ctx.Err() != nil) {
-		return nil, err
+	if err := r.AwaitRevision(waitCtx, req.Revision); err != nil {
+		// If only the wait timed out, the digest below reports that the replica is behind.
+		waitTimedOut := waitCtx.Err() != nil && ctx.Err() == nil
+		if !waitTimedOut {
+			return nil, err
+		}
 	}
 
 	end, err := s.beginRange(ctx)
@@ -67,9 +75,11 @@ func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdp
 	var d fsm.ReplicaDigest
 	if len(req.Slots) == 0 {
 		d, err = r.Digest(ctx, req.Revision, s.longReads.throttle(r.Store()))
-	} else if slots, parseErr := slot.ParseSet(req.Slots); parseErr != nil {
-		err = apierr.Errorf(kvdpb.Reason_REASON_INVALID, "slots: %v", parseErr)
 	} else {
+		slots, parseErr := slot.ParseSet(req.Slots)
+		if parseErr != nil {
+			return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "slots: %v", parseErr)
+		}
 		d.Keys, d.DataHash, err = r.SlotsDigest(ctx, req.Revision, slots, s.longReads.throttle(r.Store()))
 	}
 
@@ -79,10 +89,15 @@ func (s *clusterService) digest(ctx context.Context, r *shard.Replica, req *kvdp
 	case err != nil:
 		return nil, err
 	}
-	return &kvdpb.DigestResponse{Keys: d.Keys, DataHash: d.DataHash, Applied: d.Index, StateHash: d.StateHash}, nil
+	return &kvdpb.DigestResponse{
+		Keys:      d.Keys,
+		DataHash:  d.DataHash,
+		Applied:   d.Index,
+		StateHash: d.StateHash,
+	}, nil
 }
 
-// routeReplica is route for requests in which shard 0 is the meta shard.
+// routeReplica is like route, for requests in which shard 0 means the meta shard.
 func (s *clusterService) routeReplica(perm authz.Permission, h *kvdpb.Header, id uint32) (*shard.Replica, error) {
 	if err := s.admitRequest(perm, h); err != nil {
 		return nil, err

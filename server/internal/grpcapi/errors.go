@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// apiErrorOf returns an error in the form in which the client gets it.
+// apiErrorOf converts an error to its wire form.
 func (s *service) apiErrorOf(err error, shardID uint32) *kvdpb.Error {
 	if apiErr := apierr.Find(err); apiErr != nil {
 		return apiErr.Proto
@@ -31,6 +31,7 @@ func (s *service) outcomeError(r *shard.Replica, out *fsm.Outcome) *kvdpb.Error 
 		return authz.ErrLeaseNotFound.Proto // the same error as for another user's lease
 	}
 	e := apierr.OutcomeErrorWithoutShard(out)
-	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()
+	e.Proto.Shard = r.ID()
+	e.Proto.Epoch = s.epoch()
 	return e.Proto
 }

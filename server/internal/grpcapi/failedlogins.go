@@ -8,23 +8,23 @@ import (
 )
 
 const (
-	// failedLoginInterval is how often failed logins and denied pages from one address get a line in the audit log.
-	// Otherwise a loop of them would soon push everything else out of the log.
+	// failedLoginInterval is the minimum interval between audit entries for failed logins and denied pages from one address.
+	// Without it, a retry loop would soon push everything else out of the log.
 	failedLoginInterval = time.Second
-	// maxFailedLoginAddrs bounds the addresses that are told apart. All others share one entry. If there are more, those
-	// without failed logins for failedLoginMemory are forgotten.
+	// maxFailedLoginAddrs bounds the addresses that are tracked individually. All others share one entry. At the limit,
+	// addresses that have been idle for failedLoginMemory are evicted.
 	maxFailedLoginAddrs = 1024
 	failedLoginMemory   = time.Minute
 )
 
-// failedLoginLimiter limits the lines about failed logins in the audit log, by address. It is safe for concurrent use.
+// failedLoginLimiter rate-limits audit entries for failed logins, per address. It is safe for concurrent use.
 type failedLoginLimiter struct {
 	mu     sync.Mutex // guards byAddr
 	byAddr map[string]*failedLogins
 }
 
 type failedLogins struct {
-	lastLogged    time.Time // time of the latest line
+	lastLogged    time.Time // time of the latest audit entry
 	unloggedCount int       // failed logins since then
 }
 
@@ -43,12 +43,14 @@ func (l *failedLoginLimiter) allow(addr string, now time.Time) (note string, ok 
 	entry := l.byAddr[addr]
 	if entry == nil && len(l.byAddr) >= maxFailedLoginAddrs {
 		for addr, old := range l.byAddr {
-			if idle := now.Sub(old.lastLogged); idle >= failedLoginMemory || (idle >= failedLoginInterval && old.unloggedCount == 0) {
+			idle := now.Sub(old.lastLogged)
+			nothingPending := idle >= failedLoginInterval && old.unloggedCount == 0
+			if idle >= failedLoginMemory || nothingPending {
 				delete(l.byAddr, addr)
 			}
 		}
 		if len(l.byAddr) >= maxFailedLoginAddrs {
-			addr = ""
+			addr = "" // the shared entry
 			entry = l.byAddr[addr]
 		}
 	}
@@ -64,6 +66,7 @@ func (l *failedLoginLimiter) allow(addr string, now time.Time) (note string, ok 
 	if entry.unloggedCount > 0 {
 		note = fmt.Sprintf(" (and %d earlier failures from the same source)", entry.unloggedCount)
 	}
-	entry.lastLogged, entry.unloggedCount = now, 0
+	entry.lastLogged = now
+	entry.unloggedCount = 0
 	return note, true
 }

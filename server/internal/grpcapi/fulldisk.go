@@ -49,7 +49,7 @@ func (s *service) checkSpace(ctx context.Context, r *shard.Replica, t *logpb.Txn
 	return nil
 }
 
-// checkSpaceForPut is checkSpace for a put.
+// checkSpaceForPut is like checkSpace, for a single put.
 func (s *service) checkSpaceForPut(ctx context.Context, r *shard.Replica, put *kvdpb.PutOp) error {
 	if s.shardNode.CheckSpace(r.ID()) == nil { // saves the allocations below
 		return nil
@@ -63,32 +63,36 @@ func (s *service) checkSpaceForPut(ctx context.Context, r *shard.Replica, put *k
 }
 
 // asCleanup describes a transaction as a cleanup write. ok is false if it would add new data.
-func (s *service) asCleanup(ctx context.Context, r *shard.Replica, t *logpb.Txn) (c shard.Cleanup, ok bool, err error) {
+func (s *service) asCleanup(ctx context.Context, r *shard.Replica, t *logpb.Txn) (cleanup shard.Cleanup, ok bool, err error) {
 	thenEffect, err := s.effectOf(ctx, r, t.Then)
 	if err != nil {
-		return c, false, err
+		return cleanup, false, err
 	}
 	elseEffect, err := s.effectOf(ctx, r, t.Otherwise)
 	if err != nil {
-		return c, false, err
+		return cleanup, false, err
 	}
 
-	c.Bytes = thenEffect.putBytes + elseEffect.putBytes
+	cleanup.Bytes = thenEffect.putBytes + elseEffect.putBytes
 	if thenEffect.isCleanup() && elseEffect.isCleanup() {
-		c.Kind, c.Grows = max(thenEffect.kind(), elseEffect.kind()), thenEffect.growth > 0 || elseEffect.growth > 0
-		return c, true, nil
+		cleanup.Kind = max(thenEffect.kind(), elseEffect.kind())
+		cleanup.Grows = thenEffect.growth > 0 || elseEffect.growth > 0
+		return cleanup, true, nil
 	}
 
-	// If another client has been faster, or this is a retry, the keys that the transaction would delete are gone and it looks
-	// like new data. Its client has to get the outcome, instead of waiting for disk space.
-	st, keysLeft := r.Store(), fsm.MaxTxnKeys
-	succeeds, err := fsm.ComparesHold(storeView{ctx, st, s.shardNode.Clock().Now()}, st.OwnsSlot, t.Compares, &keysLeft)
+	// If another client won the race, or this is a retry, the keys that the transaction would delete are gone and it looks
+	// like new data. The client must get the outcome rather than wait for disk space, so judge only the branch that would run.
+	st := r.Store()
+	view := storeView{ctx, st, s.shardNode.Clock().Now()}
+	keysLeft := fsm.MaxTxnKeys
+	succeeds, err := fsm.ComparesHold(view, st.OwnsSlot, t.Compares, &keysLeft)
 	selected := elseEffect
 	if succeeds {
 		selected = thenEffect
 	}
-	c.Kind, c.Grows = shard.CleanupOtherBranch, selected.growth > 0
-	return c, selected.isCleanup(), err
+	cleanup.Kind = shard.CleanupOtherBranch
+	cleanup.Grows = selected.growth > 0
+	return cleanup, selected.isCleanup(), err
 }
 
 // branchEffect is what a branch of a transaction would do to the keys that exist now.
@@ -103,7 +107,10 @@ type branchEffect struct {
 // isCleanup reports whether the branch may be executed on a full disk. A put that replaces a value with one of the same size
 // may not: nothing would bound how often clients repeat it.
 func (e branchEffect) isCleanup() bool {
-	return e.putBytes == 0 || e.growth < 0 || (e.allowedGrowth > 0 && e.growth <= e.allowedGrowth)
+	if e.putBytes == 0 || e.growth < 0 {
+		return true
+	}
+	return e.allowedGrowth > 0 && e.growth <= e.allowedGrowth
 }
 
 func (e branchEffect) kind() shard.CleanupKind {
@@ -130,7 +137,8 @@ func (s *service) effectOf(ctx context.Context, r *shard.Replica, branch []*logp
 		case *logpb.Write_Delete:
 			reads[i] = newGetOp(op.Delete.Key)
 		case *logpb.Write_DeleteRange:
-			reads[i] = &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: op.DeleteRange.Start, End: op.DeleteRange.End}}}
+			deleted := &kvdpb.RangeOp{Start: op.DeleteRange.Start, End: op.DeleteRange.End}
+			reads[i] = &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: deleted}}
 		}
 	}
 
@@ -141,18 +149,18 @@ func (s *service) effectOf(ctx context.Context, r *shard.Replica, branch []*logp
 	return newBranchEffect(branch, existing), nil
 }
 
-// newBranchEffect returns the effect of a branch. existing has the present keys for each of its writes.
+// newBranchEffect returns the effect of a branch. existing[i] holds the keys that branch[i] would replace or delete.
 func newBranchEffect(branch []*logpb.Write, existing []*kvdpb.TxnResult) branchEffect {
-	e := branchEffect{onlyRecords: true}
+	effect := branchEffect{onlyRecords: true}
 	for i, w := range branch {
 		put := w.GetPut()
 		for _, old := range append(existing[i].Kvs, existing[i].Kv) {
 			if old == nil {
 				continue
 			}
-			e.growth -= len(old.Key) + len(old.Value)
+			effect.growth -= len(old.Key) + len(old.Value)
 			if put == nil {
-				e.allowedGrowth += growthAllowedByDeleting(string(old.Key))
+				effect.allowedGrowth += growthAllowedByDeleting(string(old.Key))
 			}
 		}
 
@@ -160,16 +168,16 @@ func newBranchEffect(branch []*logpb.Write, existing []*kvdpb.TxnResult) branchE
 			continue
 		}
 		size := sizeAfterPut(put, existing[i].Kv)
-		e.putBytes += size
-		e.growth += size
-		e.hasLargeValue = e.hasLargeValue || len(put.Value) > maxSmallValueBytes
+		effect.putBytes += size
+		effect.growth += size
+		effect.hasLargeValue = effect.hasLargeValue || len(put.Value) > maxSmallValueBytes
 		if isCleanupRecord(put) {
-			e.allowedGrowth += size
+			effect.allowedGrowth += size
 		} else {
-			e.onlyRecords = false
+			effect.onlyRecords = false
 		}
 	}
-	return e
+	return effect
 }
 
 // growthAllowedByDeleting returns how many bytes a write may add if it deletes this key.
@@ -177,7 +185,8 @@ func growthAllowedByDeleting(key string) int {
 	switch {
 	case authz.QueueName(key) != "": // a message moves to a longer key when a consumer takes it
 		return takenMessageExtraBytes
-	case strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) && strings.HasSuffix(key, kvdpb.ConsulHolderSuffix): // a release sets a value, too
+	case strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) && strings.HasSuffix(key, kvdpb.ConsulHolderSuffix):
+		// Releasing a Consul lock also sets a value.
 		return maxSmallValueBytes
 	}
 	return 0
@@ -186,8 +195,12 @@ func growthAllowedByDeleting(key string) int {
 // isDelayTimer reports whether a put starts the delay of a queue message, which consumers need to back off from a failing one.
 // See concurrency.DelayKeys.
 func isDelayTimer(put *logpb.Put) bool {
+	expires := put.Lease != 0 || put.Ttl != nil
+	if !expires || len(put.Value) != 0 {
+		return false
+	}
 	key := string(put.Key)
-	return (put.Lease != 0 || put.Ttl != nil) && len(put.Value) == 0 && authz.QueueName(key) != "" && strings.Contains(key, "/t/ffffffffffffffff")
+	return authz.QueueName(key) != "" && strings.Contains(key, "/t/ffffffffffffffff")
 }
 
 // isCleanupRecord reports whether a put writes a small record without which clients cannot free space or end ownership:
@@ -200,6 +213,7 @@ func isCleanupRecord(put *logpb.Put) bool {
 	if len(put.Value) > maxRecordValueBytes {
 		return false
 	}
+
 	key := string(put.Key)
 	tag, name, _ := strings.Cut(key, "}")
 	switch {

@@ -16,15 +16,15 @@ import (
 )
 
 const (
-	// Large enough for few system calls, small enough for many idle connections.
+	// grpcBufferBytes is large enough to save system calls, and small enough to allow many idle connections.
 	grpcBufferBytes = 64 << 10
-	// A client may ping as often as this, also without calls in flight.
+	// minClientPingInterval is how often a client may ping, even with no request in flight.
 	minClientPingInterval = 5 * time.Second
 	// The server pings a connection that has been idle for serverPingInterval, and closes it if there is no response within
 	// serverPingTimeout.
 	serverPingInterval = 30 * time.Second
 	serverPingTimeout  = 10 * time.Second
-	// Workers serve one unary call after the other, and so need not grow a new stack each time.
+	// workersPerProc sizes gRPC's worker pool. Reusing workers avoids growing a new stack for each request.
 	workersPerProc = 16
 )
 
@@ -33,10 +33,13 @@ func newGRPCServer(s *service, calls *inFlightCalls, credentials credentials.Tra
 	unary := []grpc.UnaryServerInterceptor{calls.interceptUnary, s.metrics.interceptUnary}
 	stream := []grpc.StreamServerInterceptor{calls.interceptStream, s.metrics.interceptStream}
 	if a := s.auditor; a != nil {
-		unary, stream = append(unary, a.interceptUnary), append(stream, a.interceptStream)
+		unary = append(unary, a.interceptUnary)
+		stream = append(stream, a.interceptStream)
 	}
+	unary = append(unary, s.auth.InterceptUnary, s.measureCall, s.rejectUnknownFields, s.awaitResponseMemory)
+	stream = append(stream, s.auth.InterceptStream)
 
-	return grpc.NewServer(append(s.memory.ServerOptions(),
+	opts := append(s.memory.ServerOptions(),
 		grpc.Creds(credentials),
 		grpc.MaxSendMsgSize(MaxMessageBytes),
 		grpc.MaxConcurrentStreams(maxConcurrentStreams),
@@ -47,20 +50,23 @@ func newGRPCServer(s *service, calls *inFlightCalls, credentials credentials.Tra
 		grpc.WaitForHandlers(true),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minClientPingInterval, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
-		grpc.ChainUnaryInterceptor(append(unary, s.auth.InterceptUnary, s.measureCall, s.rejectUnknownFields, s.awaitResponseMemory)...),
-		grpc.ChainStreamInterceptor(append(stream, s.auth.InterceptStream)...),
-	)...)
+		grpc.ChainUnaryInterceptor(unary...),
+		grpc.ChainStreamInterceptor(stream...),
+	)
+	return grpc.NewServer(opts...)
 }
 
 // registerReflection lets tools like grpcurl list the services.
 func registerReflection(s *grpc.Server) { reflection.Register(s) }
 
-// newAdminGRPCServer returns the server for the administrator's socket. It only has the service Access.
+// newAdminGRPCServer returns the server for the admin socket, which exposes only the Access service.
 func newAdminGRPCServer(service *accessService, calls *inFlightCalls) *grpc.Server {
 	unary := []grpc.UnaryServerInterceptor{calls.interceptUnary, service.metrics.interceptUnary, service.auth.InterceptSocketCall}
 	if service.auditor != nil {
 		unary = append(unary, service.auditor.interceptUnary)
 	}
+	unary = append(unary, service.auth.InterceptUnary, service.rejectUnknownFields)
+
 	s := grpc.NewServer(
 		grpc.Creds(authz.SocketCredentials()),
 		grpc.ForceServerCodecV2(wire.Codec{}),
@@ -68,7 +74,7 @@ func newAdminGRPCServer(service *accessService, calls *inFlightCalls) *grpc.Serv
 		grpc.MaxSendMsgSize(MaxMessageBytes),
 		grpc.ConnectionTimeout(connlimit.HandshakeTimeout),
 		grpc.WaitForHandlers(true),
-		grpc.ChainUnaryInterceptor(append(unary, service.auth.InterceptUnary, service.rejectUnknownFields)...),
+		grpc.ChainUnaryInterceptor(unary...),
 	)
 	kvdpb.RegisterAccessServer(s, service)
 	return s

@@ -23,6 +23,7 @@ func (s *kvService) History(ctx context.Context, req *kvdpb.HistoryRequest) (*kv
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	resp, err := s.history(ctx, r, req)
 	if err != nil {
 		return nil, s.statusError(err, r)
@@ -34,12 +35,12 @@ func (s *service) history(ctx context.Context, r *shard.Replica, req *kvdpb.Hist
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 
-	read := []conflict.Access{conflict.Key(req.Key, false)}
+	accesses := []conflict.Access{conflict.Key(req.Key, false /* write */)}
 	var err error
 	if req.Revision != 0 {
-		err = s.prepareReadAt(ctx, r, req.Revision, read)
+		err = s.prepareReadAt(ctx, r, req.Revision, accesses)
 	} else {
-		err = prepareRead(ctx, r, read)
+		err = prepareRead(ctx, r, accesses)
 	}
 	if err != nil {
 		return nil, err

@@ -11,8 +11,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// kvService implements the gRPC service KV. This file has the calls with one operation, which
-// run as a message with one operation would. Streams of messages are in batch.go.
+// kvService implements the KV gRPC service. This file contains the unary RPCs, which run like a Batch message with a
+// single operation. See batch.go for the streaming RPC.
 type kvService struct {
 	kvdpb.UnimplementedKVServer
 	*service
@@ -25,12 +25,18 @@ func (s *kvService) Put(ctx context.Context, req *kvdpb.PutRequest) (*kvdpb.PutR
 	if req.Op == nil {
 		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no operation"), nil)
 	}
+
 	op := &kvdpb.WriteOp{Seq: req.Attempt.GetSeq(), Op: &kvdpb.WriteOp_Put{Put: req.Op}}
 	r, res, err := s.executeSingleWrite(ctx, req.Header, req.Attempt, req.Op.Key, op)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	return &kvdpb.PutResponse{Header: s.responseHeader(r.ID()), Revision: res.Revision, Prev: res.Prev, Sum: res.Sum}, nil
+	return &kvdpb.PutResponse{
+		Header:   s.responseHeader(r.ID()),
+		Revision: res.Revision,
+		Prev:     res.Prev,
+		Sum:      res.Sum,
+	}, nil
 }
 
 // Delete implements kvdpb.KVServer.
@@ -38,12 +44,18 @@ func (s *kvService) Delete(ctx context.Context, req *kvdpb.DeleteRequest) (*kvdp
 	if req.Op == nil {
 		return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the request has no operation"), nil)
 	}
+
 	op := &kvdpb.WriteOp{Seq: req.Attempt.GetSeq(), Op: &kvdpb.WriteOp_Delete{Delete: req.Op}}
 	r, res, err := s.executeSingleWrite(ctx, req.Header, req.Attempt, req.Op.Key, op)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	return &kvdpb.DeleteResponse{Header: s.responseHeader(r.ID()), Revision: res.Revision, Deleted: res.Deleted, Prev: res.Prev}, nil
+	return &kvdpb.DeleteResponse{
+		Header:   s.responseHeader(r.ID()),
+		Revision: res.Revision,
+		Deleted:  res.Deleted,
+		Prev:     res.Prev,
+	}, nil
 }
 
 // executeSingleWrite executes one write. The key routes it, if the header names no shard.
@@ -70,7 +82,16 @@ func (s *kvService) executeSingleWrite(
 	limit := s.newResponseLimit(ctx)
 	defer limit.release()
 
-	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, header: h, attempt: attemptOf(attemptPB), waitForTxns: true, responseLimit: limit}
+	m := &message{
+		service:       s.service,
+		ctx:           ctx,
+		caller:        c,
+		replica:       r,
+		header:        h,
+		attempt:       attemptOf(attemptPB),
+		waitForTxns:   true,
+		responseLimit: limit,
+	}
 	if err := m.executeWrites(ops[:], results[:]); err != nil {
 		return r, nil, err
 	}
@@ -105,7 +126,14 @@ func (s *kvService) Get(ctx context.Context, req *kvdpb.GetRequest) (*kvdpb.GetR
 	limit := s.newResponseLimit(ctx)
 	defer limit.release()
 
-	m := &message{service: s.service, ctx: ctx, caller: c, replica: r, waitForTxns: true, responseLimit: limit}
+	m := &message{
+		service:       s.service,
+		ctx:           ctx,
+		caller:        c,
+		replica:       r,
+		waitForTxns:   true,
+		responseLimit: limit,
+	}
 	age, err := m.executeGets(ops[:], req.Stale, results[:])
 	if err != nil {
 		return nil, s.statusError(err, r)
@@ -137,7 +165,8 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 	}
 	limit := cmp.Or(req.Limit, MaxDeleteRange)
 	if limit > MaxDeleteRange {
-		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "limit %d is too large: a request can delete at most %d keys", req.Limit, MaxDeleteRange)
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"limit %d is too large: a request can delete at most %d keys", req.Limit, MaxDeleteRange)
 		e.Proto.Limit = MaxDeleteRange
 		return nil, nil, e
 	}
@@ -146,7 +175,7 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 		return nil, nil, err
 	}
 
-	r, err := s.route(s.caller(ctx).RequireWriteRange(req.Start, req.End), req.Header, nil)
+	r, err := s.route(s.caller(ctx).RequireWriteRange(req.Start, req.End), req.Header, nil /* key */)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -159,9 +188,15 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 	}
 
 	s.allShards.count(r, "delete", req.Start, req.End)
+	op := &logpb.DeleteRange{
+		Start:  req.Start,
+		End:    req.End,
+		Limit:  limit,
+		Layout: layout,
+	}
 	out, err := s.proposeCommand(ctx, r, a, &logpb.Command{
 		Seq: req.Attempt.GetSeq(),
-		Op:  &logpb.Command_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: req.Start, End: req.End, Limit: limit, Layout: layout}},
+		Op:  &logpb.Command_DeleteRange{DeleteRange: op},
 	})
 	if err != nil {
 		return r, nil, err
@@ -176,5 +211,5 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 func (s *service) proposeCommand(ctx context.Context, r *shard.Replica, a attempt, cmd *logpb.Command) (*fsm.Outcome, error) {
 	g := a.newGroup()
 	g.Commands = []*logpb.Command{cmd}
-	return r.ProposeInTurn(ctx, g, 0)
+	return r.ProposeInTurn(ctx, g, 0 /* pass */)
 }

@@ -16,23 +16,24 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// A shard's layout is the revision since which it has had its present slots. A request for a range over several slots
-// carries the layout that the client expects. Without it, a client that reads one shard before a slot moves there, and
-// another shard after the slot has left it, would miss the keys of that slot. So a shard with another layout rejects the
-// request, and the client restarts with a newer map. A range within one slot only needs the shard that owns the slot, so
-// its request carries kvdpb.SingleSlotLayout instead.
+// A shard's layout is the revision at which its set of slots last changed. A request for a multi-slot range carries the
+// layout that the client expects. Without it, a client that reads one shard before a slot moves there, and another shard
+// after the slot has left it, would miss the keys of that slot. So a shard with a different layout rejects the request,
+// and the client restarts with a newer map. A range within one slot only needs the shard that owns the slot, so its
+// request carries kvdpb.SingleSlotLayout instead.
 //
-// Reads and watches need not wait for that map. The error has the slots that the shard owns, and the client continues with
-// requests that list their slots, which the shard accepts as long as it owns all of them.
+// Reads and watches need not wait for that map. The error lists the slots that the shard owns, and the client continues
+// with requests for explicit slots, which the shard accepts as long as it owns all of them.
 //
-// A transaction with ranges is divided among the shards by the node that decides it. If client and node know different
-// layouts, one of them has an old map, and nothing is executed. The client sends the same attempt again, with a newer map,
-// to the shard that has the record of earlier attempts by then.
+// A transaction with ranges is split among the shards by its coordinator. If the client and the coordinator disagree on
+// the layouts, one of them has a stale map, and nothing is executed. The client retries the same attempt with a newer map,
+// on the shard that holds the record of earlier attempts by then.
 //
-// Slots may move between these checks and the log entry. So the entry has the layout, too, and the state machine checks it.
+// Slots may move between these checks and the log entry, so the entry carries the layout and the state machine checks it
+// again.
 
-// checkLayout returns an error unless the shard has all keys of a range that the client expects it to have. It is called
-// after the proof of leadership and after the read, whose result is worthless if there is an error.
+// checkLayout returns an error unless the shard owns the part of a range that the client expects. It is called after
+// leadership is confirmed and after the read, whose result must be discarded on error.
 func (s *service) checkLayout(r *shard.Replica, h *kvdpb.Header, start, end []byte) error {
 	slotID, singleSlot := slot.OfKeyOrRange(start, end)
 	switch {
@@ -54,7 +55,8 @@ func parseSlots(encoded []byte) (*slot.Set, error) {
 	}
 	slots, err := slot.ParseSet(encoded)
 	if err != nil {
-		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the slots field is %d bytes: it must be %d bytes or empty", len(encoded), slot.SetBytes)
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the slots field is %d bytes: it must be %d bytes or empty", len(encoded), slot.SetBytes)
 	}
 	return slots, nil
 }
@@ -91,8 +93,8 @@ func withOwnedSlots(err error, r *shard.Replica) error {
 	return &apierr.Error{Proto: pb}
 }
 
-// isFirstReleaseClient reports whether a client is of the first release, which knows no layouts. Such a client reads a range
-// within one slot from the shard that owns the slot.
+// isFirstReleaseClient reports whether the request comes from a first-release client, which predates layouts. Such a
+// client reads a single-slot range from the shard that owns the slot.
 func isFirstReleaseClient(h *kvdpb.Header) bool { return h.GetLayout() == 0 && h.GetCluster() == 0 }
 
 // errClientTooOld returns the error for clients of the first release, which cannot continue once slots have moved.
@@ -106,14 +108,18 @@ func (s *service) layoutChangedError(r *shard.Replica, h *kvdpb.Header) error {
 	if isFirstReleaseClient(h) {
 		return errClientTooOld()
 	}
-	e := apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD, "the slots of shard %d do not match layout %d: refresh the cluster map", r.ID(), h.GetLayout())
-	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()
+	e := apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD,
+		"the slots of shard %d do not match layout %d: refresh the cluster map", r.ID(), h.GetLayout())
+	e.Proto.Shard = r.ID()
+	e.Proto.Epoch = s.epoch()
 	return e
 }
 
 // layoutForDelete is checkLayout for a deletion. It returns the layout for the log entry, so that the state machine can
 // check it again.
-func (s *service) layoutForDelete(ctx context.Context, r *shard.Replica, h *kvdpb.Header, start, end []byte) (layout *uint64, err error) {
+func (s *service) layoutForDelete(
+	ctx context.Context, r *shard.Replica, h *kvdpb.Header, start, end []byte,
+) (layout *uint64, err error) {
 	if _, err := r.AwaitLeadership(ctx); err != nil {
 		return nil, err
 	}
@@ -128,8 +134,8 @@ func (s *service) layoutForDelete(ctx context.Context, r *shard.Replica, h *kvdp
 // client tries the old owner, which owns the slots again if the transfer has failed.
 const slotHandOverTimeout = 200 * time.Millisecond
 
-// slotHandOverDeadline is when the writes of a message stop waiting for their slots. The time begins with the first call of
-// remaining.
+// slotHandOverDeadline is when the writes of a message stop waiting for their slots. The first call to remaining starts
+// the timeout.
 type slotHandOverDeadline struct{ expiry time.Time }
 
 func (p *slotHandOverDeadline) remaining() time.Duration {
@@ -147,14 +153,16 @@ func (s *service) awaitSlot(ctx context.Context, r *shard.Replica, slotID uint16
 	if st.OwnsSlot(slotID) || !r.IsLeader() {
 		return nil
 	}
-	if !slices.ContainsFunc(s.shardNode.Map().Moves, func(m *kvdpb.Move) bool { return m.To == r.ID() && movesSlot(m, slotID) }) {
+	bringsSlot := func(m *kvdpb.Move) bool { return m.To == r.ID() && movesSlot(m, slotID) }
+	if !slices.ContainsFunc(s.shardNode.Map().Moves, bringsSlot) {
 		return s.wrongShardError(r)
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, deadline.remaining())
 	defer cancel()
 	for {
-		applied, stop := st.NotifyApplied(st.AppliedIndex() + 1) // before the check, because an entry may be applied at any time
+		// Subscribe before the check, because an entry may be applied at any time.
+		applied, stop := st.NotifyApplied(st.AppliedIndex() + 1)
 		if st.OwnsSlot(slotID) {
 			stop()
 			return nil
@@ -174,8 +182,8 @@ func movesSlot(m *kvdpb.Move, slotID uint16) bool {
 	return len(m.Slots) == slot.SetBytes && (*slot.Set)(m.Slots).Has(slotID)
 }
 
-// checkLayouts returns an error unless a transaction with ranges can be divided among the shards by map m. For that, the
-// client must know the same layouts of all shards, and this shard must have the one in the map.
+// checkLayouts returns an error unless m can be used to split a transaction with ranges. The client must agree with m on
+// the layouts of all shards, and this shard's layout must match m.
 func (s *service) checkLayouts(ctx context.Context, r *shard.Replica, m *shard.Map, h *kvdpb.Header) error {
 	if _, err := r.AwaitLeadership(ctx); err != nil {
 		return err
@@ -198,11 +206,10 @@ func (s *service) slotOwners(r *shard.Replica) slotOwners {
 	return newSlotOwners(s.shardNode.Map(), r.ID(), r.Store())
 }
 
-// newSlotOwners returns the owners by a map, and by the slots that the store of a shard has now. Later changes of the
-// store's slots have no effect: otherwise a slot could leave between the look-ups of two of its keys, and a transaction
-// of one shard would seem to span several.
+// newSlotOwners combines a cluster map with a snapshot of the slots in a shard's store. Without the snapshot, a slot could
+// leave between the lookups of two of its keys, and a single-shard transaction would appear to be cross-shard.
 func newSlotOwners(m *shard.Map, ownShard uint32, st *store.Store) slotOwners {
-	return slotOwners{m, ownShard, st.State().Slots.Has}
+	return slotOwners{Map: m, ownShard: ownShard, ownsSlot: st.State().Slots.Has}
 }
 
 func (o slotOwners) ownerOfSlot(slotID uint16) uint32 {
@@ -213,7 +220,9 @@ func (o slotOwners) ownerOfSlot(slotID uint16) uint32 {
 	case owner != o.ownShard:
 		return owner
 	}
-	for _, m := range o.Moves { // the slot has left ownShard
+
+	// The slot has left ownShard, but the map does not reflect that yet.
+	for _, m := range o.Moves {
 		if m.From == o.ownShard && movesSlot(m, slotID) {
 			return m.To
 		}
@@ -240,8 +249,8 @@ func (o slotOwners) layoutOf(id uint32) *uint64 {
 	return new(o.LayoutRevision(id))
 }
 
-// setLayouts adds to the parts of a transaction the layouts by which its ranges were divided. ownLayout is the layout
-// that the deciding shard had before the ranges were divided.
+// setLayouts records in each part of a transaction the layout that was used to split its ranges. ownLayout is the
+// coordinator shard's layout from before the split.
 func (o slotOwners) setLayouts(t *txn, ownLayout uint64) {
 	if t.rangeCount == 0 || o.FeatureLevel < level.Layout {
 		return
@@ -261,7 +270,8 @@ func (o slotOwners) setLayouts(t *txn, ownLayout uint64) {
 		}
 		part.Layout = o.layoutOf(id)
 		if id == o.ownShard {
-			part.Layout, t.command.Layout = &ownLayout, &ownLayout
+			part.Layout = &ownLayout
+			t.command.Layout = &ownLayout
 		}
 	}
 }

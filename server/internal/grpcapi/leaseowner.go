@@ -22,8 +22,10 @@ func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
 	return s.shardNode.LeaseOwner(c.User().ID)
 }
 
-// authorizeRemoteLease is AuthorizeLease for a shard that may have to query another shard for the lease's owner.
-func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule) (uint64, error) {
+// authorizeRemoteLease is like AuthorizeLease, but may query another shard for the lease's owner.
+func (s *service) authorizeRemoteLease(
+	ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule,
+) (uint64, error) {
 	if c.Unrestricted() || id == 0 {
 		return id, nil
 	}
@@ -39,8 +41,8 @@ func (s *service) authorizeRemoteLease(ctx context.Context, c *authz.Caller, r *
 	return lock.UnusedID(id), nil
 }
 
-// linearizeIfUnknown linearizes the replica, at most once per message, if it does not know one of the leases. A lease that is
-// still unknown afterwards has ended, or was not granted before the message arrived.
+// linearizeIfUnknown linearizes the replica, at most once per message, if it does not know one of the leases. A lease that
+// is still unknown afterwards has expired, was revoked, or was not granted before the message arrived.
 func (m *message) linearizeIfUnknown(leases ...uint64) error {
 	if m.caller.Unrestricted() || m.linearized {
 		return nil
@@ -57,7 +59,11 @@ func (m *message) linearizeIfUnknown(leases ...uint64) error {
 
 // authorizeLockOwner calls AuthorizeLockOwner once the replica's state is recent enough. op may be nil.
 func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
-	if op == nil || m.caller.Unrestricted() || op.GetAcquire().GetTtlMs() != 0 || op.GetRelease().GetForce() {
+	if op == nil || m.caller.Unrestricted() {
+		return nil
+	}
+	createsLease := op.GetAcquire().GetTtlMs() != 0
+	if createsLease || op.GetRelease().GetForce() {
 		return nil
 	}
 
@@ -65,7 +71,8 @@ func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
 	layout := r.Store().LayoutRevision()
 	lease := op.GetAcquire().GetLease()
 	if op.GetAcquire() == nil {
-		lease = r.Locks().LeaseOfTicket(string(op.Name), cmp.Or(op.GetRelease().GetToken(), op.GetUpdate().GetToken()))
+		token := cmp.Or(op.GetRelease().GetToken(), op.GetUpdate().GetToken())
+		lease = r.Locks().LeaseOfTicket(string(op.Name), token)
 	}
 	if err := m.linearizeIfUnknown(lease); err != nil {
 		return err
@@ -76,13 +83,13 @@ func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
 	return cmp.Or(m.checkSlotOwner(r, slot.Of(op.Name), layout), denial)
 }
 
-// authorizeTxnLeases is authorizeRemoteLease for the leases to which a transaction attaches keys.
+// authorizeTxnLeases calls authorizeRemoteLease once for each lease to which a transaction attaches keys.
 func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *shard.Replica, t *txn) error {
 	if c.Unrestricted() || !t.attachesLeases {
 		return nil
 	}
 
-	ids := make(map[uint64]uint64)
+	authorizedIDs := make(map[uint64]uint64)
 	for _, writes := range [][]*logpb.Write{t.command.Then, t.command.Otherwise} {
 		for _, w := range writes {
 			put := w.GetPut()
@@ -90,14 +97,14 @@ func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *sh
 				continue
 			}
 
-			id, known := ids[put.Lease]
+			id, known := authorizedIDs[put.Lease]
 			if !known {
 				var err error
 				id, err = s.authorizeRemoteLease(ctx, c, r, put.Lease, authz.KeepLeaseRule)
 				if err != nil {
 					return err
 				}
-				ids[put.Lease] = id
+				authorizedIDs[put.Lease] = id
 			}
 			put.Lease = id
 		}

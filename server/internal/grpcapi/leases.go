@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/shard/leases"
 )
 
-// leaseService implements the gRPC service Lease. Leases are renewed by messages of KV.Batch.
+// leaseService implements the Lease gRPC service. Renewals go through KV.Batch instead.
 type leaseService struct {
 	kvdpb.UnimplementedLeaseServer
 	*service
@@ -33,9 +33,14 @@ func (s *service) routeSlot(perm authz.Permission, h *kvdpb.Header, slotID uint3
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "invalid slot %d: must be 0 to %d", slotID, slot.Count-1)
 	}
 	if h.GetShard() != 0 {
-		return s.route(perm, h, nil)
+		return s.route(perm, h, nil /* key */)
 	}
-	return s.route(perm, &kvdpb.Header{Shard: s.shardNode.Map().Owners[slotID], Epoch: h.GetEpoch(), Revision: h.GetRevision()}, nil)
+	routed := &kvdpb.Header{
+		Shard:    s.shardNode.Map().Owners[slotID],
+		Epoch:    h.GetEpoch(),
+		Revision: h.GetRevision(),
+	}
+	return s.route(perm, routed, nil /* key */)
 }
 
 // routeLease is routeSlot for the slot in which a lease is stored. Only that shard knows the lease's owner, so the caller is
@@ -59,12 +64,17 @@ func (s *leaseService) Grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 
 // checkTTL rejects a TTL outside the range allowed for leases.
 func checkTTL(ms uint64) error {
-	const least, most = uint64(MinLeaseTTL / time.Millisecond), uint64(MaxLeaseTTL / time.Millisecond)
-	if ms >= least && ms <= most {
+	const (
+		minMs = uint64(MinLeaseTTL / time.Millisecond)
+		maxMs = uint64(MaxLeaseTTL / time.Millisecond)
+	)
+	if ms >= minMs && ms <= maxMs {
 		return nil
 	}
-	e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "invalid lease TTL of %d ms: must be %d ms (1 second) to %d ms (10 years)", ms, least, most)
-	e.Proto.Limit = most
+
+	e := apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+		"invalid lease TTL of %d ms: must be %d ms (1 second) to %d ms (10 years)", ms, minMs, maxMs)
+	e.Proto.Limit = maxMs
 	return e
 }
 
@@ -72,8 +82,8 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	if err := checkTTL(req.TtlMs); err != nil {
 		return nil, nil, err
 	}
-	c := s.caller(ctx)
-	r, err := s.routeSlot(c.RequireLeases(), req.Header, req.Slot)
+	caller := s.caller(ctx)
+	r, err := s.routeSlot(caller.RequireLeases(), req.Header, req.Slot)
 	if err != nil {
 		return r, nil, err
 	}
@@ -82,17 +92,17 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	switch {
 	case !grant.Copy:
 		grant.Owner = s.ownerOfNewLease(ctx)
-		err = c.CheckLeaseLimit(r)
+		err = caller.CheckLeaseLimit(r)
 	case s.featureLevel() < level.Succession:
 		err = errUpgradeUnfinished
 	default:
 		// If the user is unknown here, the lease goes to the caller: without an owner, any user could renew it.
-		if user, unknown := s.shardNode.KnownAccess().UserByName(*req.CopyFor); unknown == nil {
+		if user, lookupErr := s.shardNode.KnownAccess().UserByName(*req.CopyFor); lookupErr == nil {
 			grant.Owner = user.ID
 		} else if *req.CopyFor != "" {
 			grant.Owner = s.ownerOfNewLease(ctx)
 		}
-		err = c.RequireAdmin().Err()
+		err = caller.RequireAdmin().Err()
 	}
 	if err != nil {
 		return r, nil, err
@@ -103,7 +113,9 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 }
 
 // proposeLease proposes one command on a lease.
-func (s *leaseService) proposeLease(ctx context.Context, r *shard.Replica, attemptPB *kvdpb.Attempt, op *logpb.LeaseOp) (*fsm.Outcome, error) {
+func (s *leaseService) proposeLease(
+	ctx context.Context, r *shard.Replica, attemptPB *kvdpb.Attempt, op *logpb.LeaseOp,
+) (*fsm.Outcome, error) {
 	a := attemptOf(attemptPB)
 	if err := checkAttempt(a.clientID, attemptPB.GetSeq(), a.revisionAtFirstTry); err != nil {
 		return nil, err
@@ -113,7 +125,7 @@ func (s *leaseService) proposeLease(ctx context.Context, r *shard.Replica, attem
 	defer cancel()
 	g := a.newGroup()
 	g.Commands = []*logpb.Command{{Seq: attemptPB.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
-	out, err := r.ProposeInTurn(ctx, g, 0)
+	out, err := r.ProposeInTurn(ctx, g, 0 /* pass */)
 	if err == nil && out.Code != fsm.OK {
 		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
@@ -152,9 +164,10 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 	}
 
 	g := a.newGroup()
-	g.Commands = []*logpb.Command{{Seq: req.Attempt.GetSeq(), Op: &logpb.Command_Lease{
-		Lease: fsm.LeaseRevoke{Lease: lease}.Op(),
-	}}}
+	g.Commands = []*logpb.Command{{
+		Seq: req.Attempt.GetSeq(),
+		Op:  &logpb.Command_Lease{Lease: fsm.LeaseRevoke{Lease: lease}.Op()},
+	}}
 	out, err := r.Lessor().Revoke(ctx, g, lease)
 	if err == nil && out.Code != fsm.OK {
 		err = &apierr.Error{Proto: s.outcomeError(r, out)}
@@ -166,15 +179,16 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kvdpb.LeaseGetResponse, error) {
 	c := s.caller(ctx)
 	r, err := s.routeLease(c, req.Header, req.Lease)
-	if err == nil {
-		err = s.linearize(ctx, r)
-	}
 	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	if err := s.linearize(ctx, r); err != nil {
 		return nil, s.statusError(err, r)
 	}
 
 	layout := r.Store().LayoutRevision()
-	info, ok := r.Leases().Get(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule))
+	id := c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule)
+	info, ok := r.Leases().Get(id)
 	if err := s.checkSlotOwner(r, slot.OfLease(req.Lease), layout); err != nil {
 		return nil, s.statusError(err, r)
 	}
@@ -191,7 +205,7 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	return &kvdpb.LeaseGetResponse{Header: s.responseHeader(r.ID()), Lease: pb}, nil
 }
 
-// linearize waits until the replica has all writes that were acknowledged before the call.
+// linearize waits until the replica has applied all writes that were acknowledged before the call.
 func (s *service) linearize(ctx context.Context, r *shard.Replica) error {
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
@@ -214,15 +228,17 @@ func (s *leaseService) leaseInfo(r *shard.Replica, info lock.LeaseInfo) *kvdpb.L
 // Keys implements kvdpb.LeaseServer.
 func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*kvdpb.LeaseKeysResponse, error) {
 	c := s.caller(ctx)
-	r, err := s.route(c.RequireLogin(), req.Header, nil)
-	if err == nil {
-		err = s.linearize(ctx, r)
-	}
+	r, err := s.route(c.RequireLogin(), req.Header, nil /* key */)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-	keys, more := r.Leases().Keys(c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule), maxLeaseKeys)
-	if err := s.checkLayout(r, req.Header, nil, nil); err != nil {
+	if err := s.linearize(ctx, r); err != nil {
+		return nil, s.statusError(err, r)
+	}
+
+	id := c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule)
+	keys, more := r.Leases().Keys(id, maxLeaseKeys)
+	if err := s.checkLayout(r, req.Header, nil /* start */, nil /* end */); err != nil {
 		return nil, s.statusError(err, r)
 	}
 	n := countFitting(keys)
@@ -244,21 +260,22 @@ func countFitting(names [][]byte) int {
 // List implements kvdpb.LeaseServer.
 func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*kvdpb.LeaseListResponse, error) {
 	c := s.caller(ctx)
-	r, err := s.route(c.RequireLogin(), req.Header, nil)
-	if err == nil {
-		err = s.linearize(ctx, r)
-	}
+	r, err := s.route(c.RequireLogin(), req.Header, nil /* key */)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-
-	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), func(info lock.LeaseInfo) (id uint64, visible bool) {
-		return info.ID, c.OnlyCountsDenials() || authz.ReadLeaseRule(c, info.Owner)
-	})
-	if err == nil {
-		err = s.checkLayout(r, req.Header, nil, nil)
+	if err := s.linearize(ctx, r); err != nil {
+		return nil, s.statusError(err, r)
 	}
+
+	filter := func(info lock.LeaseInfo) (id uint64, visible bool) {
+		return info.ID, c.OnlyCountsDenials() || authz.ReadLeaseRule(c, info.Owner)
+	}
+	infos, more, err := listVisible(ctx, r.Leases().List, req.After, pageSize(req.Limit), filter)
 	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	if err := s.checkLayout(r, req.Header, nil /* start */, nil /* end */); err != nil {
 		return nil, s.statusError(err, r)
 	}
 
@@ -272,9 +289,9 @@ func (s *leaseService) List(ctx context.Context, req *kvdpb.LeaseListRequest) (*
 // listVisible returns a page of the elements that the caller may see. more is true if the page is not the last one. visible
 // reports whether the caller may see an element, and returns the cursor after it.
 //
-// The caller may see few of many elements, so listVisible reads many at a time.
-func listVisible[T, At any](
-	ctx context.Context, list func(after At, limit int) ([]T, bool), after At, limit int, visible func(T) (At, bool),
+// Most elements may be hidden from the caller, so listVisible reads large batches even for a small limit.
+func listVisible[T, Cursor any](
+	ctx context.Context, list func(after Cursor, limit int) ([]T, bool), after Cursor, limit int, visible func(T) (Cursor, bool),
 ) (page []T, more bool, err error) {
 	for {
 		if err := ctx.Err(); err != nil {
@@ -299,7 +316,7 @@ func listVisible[T, At any](
 	}
 }
 
-// pageSize returns how many elements a page of a list has.
+// pageSize returns the page size for a requested limit. A limit of 0 selects the maximum.
 func pageSize(limit uint32) int {
 	if limit == 0 {
 		return maxListedItems
@@ -336,7 +353,8 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 		case 0:
 			slab[i].Error = authz.ErrLeaseNotFound.Proto
 		case leases.Unconfirmed:
-			slab[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it", ids[i], r.ID()).Proto
+			slab[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it",
+				ids[i], r.ID()).Proto
 		default:
 			slab[i].TtlMs = uint64(ttl / time.Millisecond)
 		}

@@ -27,26 +27,25 @@ const (
 	MaxMessageBytes    = limits.MaxMessageBytes
 )
 
-// Limits of what a node works on at a time.
+// Limits on concurrency and on response sizes.
 const (
 	// maxInFlightMessages is how many messages of one Batch stream are in flight at a time. The node does not read the next
 	// one until it has responded to one of them. A client sends up to 16 messages with transactions to each shard without
 	// waiting. If their shards wait for a slow disk, reads must still get through.
 	maxInFlightMessages = 384
-	// maxConcurrentStreams is the most calls in flight on one connection.
+	// maxConcurrentStreams bounds the in-flight requests on one connection.
 	maxConcurrentStreams = 16384
-	// maxConcurrentRanges is how many reads of ranges run at a time: first pages of Range, reads of Digest, and ranges in
-	// transactions.
+	// maxConcurrentRanges bounds concurrent range reads: first pages of Range, digests, and ranges in transactions.
 	maxConcurrentRanges = 64
-	// maxRangePageBytes is the size at which a page of a range is cut.
+	// maxRangePageBytes bounds a page of a range.
 	maxRangePageBytes = 512 << 10
 	// maxFirstPageKeys and maxFirstPageBytes bound the first page of a range. They are low because that page does not give
 	// way to small operations (see longReads), and because first pages are frequent: a client that reads several shards
 	// restarts until it has a consistent snapshot of all of them.
 	maxFirstPageKeys  = 2000
 	maxFirstPageBytes = 128 << 10
-	// One response has at most maxListedItems leases or locks, maxLeaseKeys keys of a lease, and
-	// maxListedLockClients holders of a lock and clients that wait for it.
+	// One response lists at most maxListedItems leases or locks, maxLeaseKeys keys of a lease, and maxListedLockClients
+	// holders and waiters of a lock.
 	maxListedItems       = 1000
 	maxLeaseKeys         = 10_000
 	maxListedLockClients = 1000
@@ -54,12 +53,12 @@ const (
 	// names and values.
 	maxListedBytes          = 4 << 20
 	listedItemOverheadBytes = 64
-	// maxGroupBytes is where the writes of one message are cut into several log entries. Larger
-	// entries would delay the small ones behind them.
+	// maxGroupBytes is the size at which the writes of one message are split across log entries. Larger entries would delay
+	// the small ones behind them.
 	maxGroupBytes = 256 << 10
 )
 
-// Times that a request may take.
+// Request timeouts.
 const (
 	// defaultTimeout is for requests without a deadline of their own.
 	defaultTimeout = timing.ClientRequest

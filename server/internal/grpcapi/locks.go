@@ -18,8 +18,7 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// lockService implements the gRPC service Lock. Clients mostly acquire and release locks with
-// the writes of KV.Batch.
+// lockService implements the Lock gRPC service. Clients usually acquire and release locks through KV.Batch instead.
 type lockService struct {
 	kvdpb.UnimplementedLockServer
 	*service
@@ -33,40 +32,41 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 		return 0, err
 	}
 
-	bytes := len(op.Name)
+	size := len(op.Name)
 	switch o := op.Op.(type) {
 	case *kvdpb.LockOp_Acquire:
-		a := o.Acquire
-		bytes += len(a.GetOwner()) + len(a.GetValue())
+		acquire := o.Acquire
+		size += len(acquire.GetOwner()) + len(acquire.GetValue())
 		switch {
-		case (a.GetLease() == 0) == (a.GetTtlMs() == 0):
+		case (acquire.GetLease() == 0) == (acquire.GetTtlMs() == 0):
 			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 				"acquiring a lock requires either a lease in the lock's slot or a TTL for a new lease: specify exactly one")
-		case a.TtlMs != 0 && a.Reentrant:
-			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a lock can only be reacquired with the lease that holds it: specify that lease and no TTL")
-		case len(a.Owner) > MaxLockOwnerBytes:
-			return 0, tooLargeError(kvdpb.Reason_REASON_INVALID, "owner", len(a.Owner), MaxLockOwnerBytes)
-		case a.Limit > 0 && !a.Shared:
+		case acquire.TtlMs != 0 && acquire.Reentrant:
+			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+				"a lock can only be reacquired with the lease that holds it: specify that lease and no TTL")
+		case len(acquire.Owner) > MaxLockOwnerBytes:
+			return 0, tooLargeError(kvdpb.Reason_REASON_INVALID, "owner", len(acquire.Owner), MaxLockOwnerBytes)
+		case acquire.Limit > 0 && !acquire.Shared:
 			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a limit applies only to shared locks")
-		case a.DelayMs > uint64(MaxLockDelay/time.Millisecond):
+		case acquire.DelayMs > uint64(MaxLockDelay/time.Millisecond):
 			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "lock delay of %d ms is too long: the limit is %d ms (1 hour)",
-				a.DelayMs, MaxLockDelay/time.Millisecond)
+				acquire.DelayMs, MaxLockDelay/time.Millisecond)
 		}
-		if a.TtlMs != 0 {
-			if err := checkTTL(a.TtlMs); err != nil {
+		if acquire.TtlMs != 0 {
+			if err := checkTTL(acquire.TtlMs); err != nil {
 				return 0, err
 			}
 		}
-		return bytes, checkLockValue(a.Value)
+		return size, checkLockValue(acquire.Value)
 
 	case *kvdpb.LockOp_Release:
 		if o.Release.GetToken() == 0 && !o.Release.GetForce() {
 			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "releasing a lock requires either its token or force")
 		}
-		return bytes, nil
+		return size, nil
 
 	case *kvdpb.LockOp_Update:
-		return bytes + len(o.Update.GetValue()), checkLockValue(o.Update.GetValue())
+		return size + len(o.Update.GetValue()), checkLockValue(o.Update.GetValue())
 	}
 	return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support the requested operation on lock %q", op.Name)
 }
@@ -121,14 +121,22 @@ func lockCommand(op *kvdpb.LockOp) *logpb.LockOp {
 }
 
 // fillLockResult sets the result of an operation on a lock.
-func (s *service) fillLockResult(ctx context.Context, r *shard.Replica, op *kvdpb.LockOp, out *fsm.Outcome, res *kvdpb.WriteResult) {
+func (s *service) fillLockResult(
+	ctx context.Context, r *shard.Replica, op *kvdpb.LockOp, out *fsm.Outcome, res *kvdpb.WriteResult,
+) {
 	if release := op.GetRelease(); release.GetForce() && out.Code == fsm.OK {
-		s.log.Warn("lock was force-released", "lock", string(op.Name), "token", release.Token, "held", out.DeletedCount, "by", callerAddr(ctx))
+		s.log.Warn("lock was force-released",
+			"lock", string(op.Name), "token", release.Token, "held", out.DeletedCount, "by", callerAddr(ctx))
 	}
 	switch out.Code {
 	case fsm.OK, fsm.TicketWaiting:
 		res.Revision = out.Revision
-		res.Lock = &kvdpb.LockResult{Token: out.Token, Lease: out.Lease, Granted: out.Code == fsm.OK, Released: out.DeletedCount}
+		res.Lock = &kvdpb.LockResult{
+			Token:    out.Token,
+			Lease:    out.Lease,
+			Granted:  out.Code == fsm.OK,
+			Released: out.DeletedCount,
+		}
 	case fsm.ConditionFailed:
 		res.Error = apierr.Errorf(kvdpb.Reason_REASON_CONDITION_FAILED, "lock %q is held by another client", op.Name).Proto
 	default:
@@ -141,6 +149,7 @@ func (s *lockService) Write(ctx context.Context, req *kvdpb.LockRequest) (*kvdpb
 	if _, err := checkLock(req.Op); err != nil {
 		return nil, s.statusError(err, nil)
 	}
+
 	kv := &kvService{service: s.service}
 	op := &kvdpb.WriteOp{Seq: req.Attempt.GetSeq(), Op: &kvdpb.WriteOp_Lock{Lock: req.Op}}
 	r, res, err := kv.executeSingleWrite(ctx, req.Header, req.Attempt, req.Op.Name, op)
@@ -164,11 +173,13 @@ func (s *lockService) Await(ctx context.Context, req *kvdpb.LockAwaitRequest) (*
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+
 	ctx, done, err := s.contextWhileMayLock(ctx, req.Name)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
 	defer done()
+
 	granted, err := s.awaitLock(ctx, r, req)
 	if err != nil {
 		return nil, s.statusError(err, r)
@@ -176,20 +187,24 @@ func (s *lockService) Await(ctx context.Context, req *kvdpb.LockAwaitRequest) (*
 	return &kvdpb.LockAwaitResponse{Header: s.responseHeader(r.ID()), Granted: granted}, nil
 }
 
-// contextWhileMayLock returns a context that ends when the caller may no longer use a lock. done has to be called at
-// the end.
+// contextWhileMayLock returns a context that is canceled when the caller loses permission to use a lock. Call done to
+// release it.
 func (s *lockService) contextWhileMayLock(ctx context.Context, name []byte) (_ context.Context, done func(), err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
-	remove, err := s.auth.AuthorizeWhileOpen(ctx, func(c *authz.Caller) error { return c.RequireLock(name).Err() }, cancel)
+	authorize := func(c *authz.Caller) error { return c.RequireLock(name).Err() }
+	remove, err := s.auth.AuthorizeWhileOpen(ctx, authorize, cancel)
 	if err != nil {
 		cancel(err)
 		return ctx, nil, err
 	}
-	return ctx, func() { remove(); cancel(nil) }, nil
+	return ctx, func() {
+		remove()
+		cancel(nil)
+	}, nil
 }
 
-// awaitLock waits until the request with the token has got the lock, or no longer exists. If req.End is set, it waits
-// until the request neither holds the lock nor waits for it.
+// awaitLock waits until the ticket with req.Token is granted or no longer exists. If req.End is set, it waits until the
+// ticket neither holds the lock nor waits for it.
 func (s *lockService) awaitLock(ctx context.Context, r *shard.Replica, req *kvdpb.LockAwaitRequest) (granted bool, err error) {
 	if err := s.linearize(ctx, r); err != nil {
 		return false, err
@@ -200,8 +215,11 @@ func (s *lockService) awaitLock(ctx context.Context, r *shard.Replica, req *kvdp
 		if err := s.checkSlotOwner(r, slot.Of(req.Name), layout); err != nil {
 			return false, err
 		}
-		if (!held && !waits) || (held && !req.End) {
-			return held, nil
+		if !held && !waits {
+			return false, nil
+		}
+		if held && !req.End {
+			return true, nil
 		}
 		if err := s.awaitChange(ctx, r, changed); err != nil {
 			return false, err
@@ -213,14 +231,14 @@ func (s *lockService) awaitLock(ctx context.Context, r *shard.Replica, req *kvdp
 // the shard.
 func (s *lockService) awaitChange(ctx context.Context, r *shard.Replica, changed <-chan struct{}) error {
 	for {
-		ended, err := r.AwaitLeadership(ctx)
+		leadershipLost, err := r.AwaitLeadership(ctx)
 		if err != nil {
 			return err
 		}
 		select {
 		case <-changed:
 			return nil
-		case <-ended:
+		case <-leadershipLost:
 		case <-s.closing:
 			return apierr.ErrStreamClosing
 		case <-ctx.Done():
@@ -239,10 +257,10 @@ func (s *lockService) routeLock(c *authz.Caller, h *kvdpb.Header, name []byte) (
 // Observe implements kvdpb.LockServer.
 func (s *lockService) Observe(req *kvdpb.LockObserveRequest, stream kvdpb.Lock_ObserveServer) error {
 	r, err := s.routeLock(s.caller(stream.Context()), req.Header, req.Name)
-	if err == nil {
-		err = s.observeLock(r, req.Name, stream)
-	}
 	if err != nil {
+		return s.statusError(err, r)
+	}
+	if err := s.observeLock(r, req.Name, stream); err != nil {
 		return s.statusError(err, r)
 	}
 	return nil
@@ -280,10 +298,15 @@ func (s *lockService) observeLock(r *shard.Replica, name []byte, stream kvdpb.Lo
 	}
 }
 
-// lockState converts the state of a lock, with as many of the first tickets (the holders, and then the clients that
-// wait) as fit into a message, and at least one.
+// lockState converts the state of a lock to its API form. It includes as many tickets as fit into a message, holders
+// before waiters, and at least one.
 func (s *lockService) lockState(r *shard.Replica, state lock.State) *kvdpb.LockState {
-	pb := &kvdpb.LockState{Header: s.responseHeader(r.ID()), Name: []byte(state.Name), Waiting: uint64(state.WaitingCount), Delayed: state.Delayed}
+	pb := &kvdpb.LockState{
+		Header:  s.responseHeader(r.ID()),
+		Name:    []byte(state.Name),
+		Waiting: uint64(state.WaitingCount),
+		Delayed: state.Delayed,
+	}
 	bytesLeft := maxListedBytes
 	for _, t := range state.Tickets {
 		bytesLeft -= len(t.Owner) + len(t.Value) + listedItemOverheadBytes
@@ -306,12 +329,13 @@ func (s *lockService) lockState(r *shard.Replica, state lock.State) *kvdpb.LockS
 // Get implements kvdpb.LockServer.
 func (s *lockService) Get(ctx context.Context, req *kvdpb.LockGetRequest) (*kvdpb.LockState, error) {
 	r, err := s.routeLock(s.caller(ctx), req.Header, req.Name)
-	if err == nil {
-		err = s.linearize(ctx, r)
-	}
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
+	if err := s.linearize(ctx, r); err != nil {
+		return nil, s.statusError(err, r)
+	}
+
 	layout := r.Store().LayoutRevision()
 	state := r.Locks().Get(string(req.Name), maxListedLockClients)
 	if err := s.checkSlotOwner(r, slot.Of(req.Name), layout); err != nil {
@@ -323,27 +347,29 @@ func (s *lockService) Get(ctx context.Context, req *kvdpb.LockGetRequest) (*kvdp
 // List implements kvdpb.LockServer.
 func (s *lockService) List(ctx context.Context, req *kvdpb.LockListRequest) (*kvdpb.LockListResponse, error) {
 	c := s.caller(ctx)
-	r, err := s.route(c.RequireLogin(), req.Header, nil)
-	if err == nil {
-		err = s.linearize(ctx, r)
-	}
+	r, err := s.route(c.RequireLogin(), req.Header, nil /* key */)
 	if err != nil {
 		return nil, s.statusError(err, r)
 	}
-
-	states, more, err := listVisible(ctx, r.Locks().List, string(req.After), pageSize(req.Limit), func(state lock.State) (name string, visible bool) {
-		return state.Name, c.OnlyCountsDenials() || c.MayAccessKey(authz.LockGrant, []byte(state.Name))
-	})
-	if err == nil {
-		err = s.checkLayout(r, req.Header, nil, nil)
+	if err := s.linearize(ctx, r); err != nil {
+		return nil, s.statusError(err, r)
 	}
+
+	filter := func(state lock.State) (name string, visible bool) {
+		return state.Name, c.OnlyCountsDenials() || c.MayAccessKey(authz.LockGrant, []byte(state.Name))
+	}
+	states, more, err := listVisible(ctx, r.Locks().List, string(req.After), pageSize(req.Limit), filter)
 	if err != nil {
+		return nil, s.statusError(err, r)
+	}
+	if err := s.checkLayout(r, req.Header, nil /* start */, nil /* end */); err != nil {
 		return nil, s.statusError(err, r)
 	}
 
 	resp := &kvdpb.LockListResponse{Header: s.responseHeader(r.ID()), More: more}
-	for bytesLeft, i := maxListedBytes, 0; i < len(states); i++ {
-		pb := s.lockState(r, states[i])
+	bytesLeft := maxListedBytes
+	for i, state := range states {
+		pb := s.lockState(r, state)
 		bytesLeft -= proto.Size(pb)
 		if bytesLeft < 0 && i > 0 {
 			resp.More = true

@@ -24,14 +24,14 @@ const (
 	maxLongReadPause = 250 * time.Millisecond
 )
 
-// longReads makes large reads, such as ranges and digests, yield to small operations. One page is read at a time on the
-// whole node. After it, all long reads pause: the more puts and gets were served meanwhile, the longer. If there were
-// none, they continue immediately.
+// longReads makes large reads, such as ranges and digests, yield to small operations. The node reads one page at a time.
+// After each page, all long reads pause in proportion to the number of puts and gets served meanwhile. On an otherwise
+// idle node they continue immediately.
 type longReads struct {
-	readSemaphore  chan struct{} // capacity 1, full while a long read pauses or reads
+	readSemaphore  chan struct{} // capacity 1; held while a long read pauses or reads
 	smallOpsServed atomic.Int64  // small operations so far
 
-	// Only the long read that has filled readSemaphore uses the fields below.
+	// The fields below are guarded by readSemaphore.
 	smallOpsAtLastPage int64     // smallOpsServed at the end of the last page
 	pauseEnd           time.Time // end of the pause
 }
@@ -49,7 +49,7 @@ type throttledPages struct {
 }
 
 // Range implements fsm.PageReader. It waits for other long reads and for the end of the pause.
-func (l throttledPages) Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error) {
+func (l throttledPages) Range(ctx context.Context, opts store.RangeOptions) (store.RangePage, error) {
 	select {
 	case l.readSemaphore <- struct{}{}:
 		defer func() { <-l.readSemaphore }()
@@ -58,8 +58,8 @@ func (l throttledPages) Range(ctx context.Context, o store.RangeOptions) (store.
 	}
 
 	if pause := time.Until(l.pauseEnd); pause > 0 {
-		o.MaxBytes = min(cmp.Or(o.MaxBytes, maxLongReadPageBytes), maxLongReadPageBytes)
-		o.Limit = min(cmp.Or(o.Limit, maxLongReadPageKeys), maxLongReadPageKeys)
+		opts.MaxBytes = min(cmp.Or(opts.MaxBytes, maxLongReadPageBytes), maxLongReadPageBytes)
+		opts.Limit = min(cmp.Or(opts.Limit, maxLongReadPageKeys), maxLongReadPageKeys)
 		timer := time.NewTimer(pause)
 		defer timer.Stop()
 		select {
@@ -70,11 +70,13 @@ func (l throttledPages) Range(ctx context.Context, o store.RangeOptions) (store.
 	}
 
 	start := time.Now()
-	page, err := l.data.Range(ctx, o)
+	page, err := l.data.Range(ctx, opts)
 	end := time.Now()
 
 	served := l.smallOpsServed.Load()
 	pause := time.Duration(served-l.smallOpsAtLastPage) * pausePerOp
-	l.smallOpsAtLastPage, l.pauseEnd = served, end.Add(min(pause, maxPauseRatio*end.Sub(start), maxLongReadPause))
+	pause = min(pause, maxPauseRatio*end.Sub(start), maxLongReadPause)
+	l.smallOpsAtLastPage = served
+	l.pauseEnd = end.Add(pause)
 	return page, err
 }

@@ -14,8 +14,8 @@ const (
 	// A connection gets freePolls immediate responses in each pollWindow, which is enough for a failover.
 	freePolls  = 24
 	pollWindow = 10 * time.Second
-	// Further polls wait for maxPollDelay, but at most for 1/pollDelayDivisor of their timeout. With more, a client could take the
-	// connection for dead.
+	// Further polls are delayed by maxPollDelay, capped at 1/pollDelayDivisor of their timeout. With a longer delay, a client
+	// could consider the connection dead.
 	maxPollDelay     = 200 * time.Millisecond
 	pollDelayDivisor = 5
 )

@@ -23,11 +23,16 @@ func (s *kvService) Memo(ctx context.Context, req *kvdpb.MemoRequest) (*kvdpb.Me
 
 	switch out.Code {
 	case fsm.OK:
-		return &kvdpb.MemoResponse{Header: s.responseHeader(r.ID()), Value: []uint64{out.Lease, out.Token}, Revision: out.Revision}, nil
+		return &kvdpb.MemoResponse{
+			Header:   s.responseHeader(r.ID()),
+			Value:    []uint64{out.Lease, out.Token},
+			Revision: out.Revision,
+		}, nil
 	case fsm.AttemptVoid:
 		return &kvdpb.MemoResponse{Header: s.responseHeader(r.ID())}, nil
 	case fsm.AttemptExpired:
-		err = apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED, "shard %d has too many recent idempotency keys: retry later, or add shards", r.ID())
+		err = apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED,
+			"shard %d has too many recent idempotency keys: retry later, or add shards", r.ID())
 	default:
 		err = &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
@@ -39,8 +44,10 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 		return nil, nil, err
 	}
 	if len(req.Value) != 0 && len(req.Value) != fsm.MemoWords {
-		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the value has %d numbers: must have %d, or none", len(req.Value), fsm.MemoWords)
+		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the value has %d numbers: must have %d, or none", len(req.Value), fsm.MemoWords)
 	}
+
 	c := s.caller(ctx)
 	r, err := s.route(c.RequireLoginUnlessObserving(), req.Header, req.Name)
 	if err != nil {
@@ -65,12 +72,15 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: memo}})
+	cmd := &logpb.Command{Op: &logpb.Command_Settle{Settle: memo}}
+	out, err := s.proposeCommand(ctx, r, attempt{}, cmd)
 	return r, out, err
 }
 
 // memoID returns the client ID under which a user's memo is recorded. All releases must compute the same ID.
 func memoID(userID uint64, name []byte) uint64 {
-	sum := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, userID), name...))
+	prefix := binary.BigEndian.AppendUint64(nil, userID)
+	sum := sha256.Sum256(append(prefix, name...))
+	// Client ID 0 means that there is no client.
 	return max(binary.BigEndian.Uint64(sum[:]), 1)
 }

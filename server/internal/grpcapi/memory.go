@@ -20,13 +20,14 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// newPortMemory returns the accounting for the client port.
+// newPortMemory sets up memory accounting for the client port.
 func newPortMemory(cfg Config) *grpcmem.Port {
-	b, auth := cfg.Budget, cfg.Auth
+	budget := cfg.Budget
+	auth := cfg.Auth
 	return &grpcmem.Port{
-		Requests:        b.Consumer("client_requests", memory.Requests),
-		Responses:       b.Consumer("client_responses", memory.Responses),
-		Streams:         b.Consumer("client_streams", memory.State),
+		Requests:        budget.Consumer("client_requests", memory.Requests),
+		Responses:       budget.Consumer("client_responses", memory.Responses),
+		Streams:         budget.Consumer("client_streams", memory.State),
 		Codec:           wire.Codec{},
 		MaxRequestBytes: MaxMessageBytes,
 		Logger:          cfg.Logger,
@@ -54,10 +55,10 @@ func newPortMemory(cfg Config) *grpcmem.Port {
 // Authenticate checks the credentials of a request that has not been read yet, and returns a gRPC status. A rejected request
 // reaches no interceptor, so it is audited here. auditor may be nil.
 func Authenticate(ctx context.Context, login *authz.Login, auditor *Auditor, method string) error {
-	began := time.Now()
+	start := time.Now()
 	ctx, err := login.Verify(ctx)
 	if err != nil && auditor != nil {
-		if entry := auditor.entryForCall(ctx, method, nil, err, began); entry != nil {
+		if entry := auditor.entryForCall(ctx, method, nil /* req */, err, start); entry != nil {
 			auditor.log.Add(entry)
 		}
 	}
@@ -67,7 +68,7 @@ func Authenticate(ctx context.Context, login *authz.Login, auditor *Auditor, met
 // memoryUser returns who is charged for a request that has passed the authenticator.
 func memoryUser(ctx context.Context) string { return withoutPort(replica.CallOf(ctx).User) }
 
-// withoutPort returns the user or host of a fair share key. Opening more connections gets a host no more memory.
+// withoutPort returns the user or host of a fair share key, so that a host cannot gain memory by opening more connections.
 func withoutPort(key string) string {
 	if !strings.Contains(key, ":") {
 		return key
@@ -77,12 +78,16 @@ func withoutPort(key string) string {
 
 // awaitResponseMemory is an interceptor for reads whose response does not fit into the budget. It drops the response, waits
 // for memory, and executes the read again. Get does that itself: see responseLimit.
-func (s *service) awaitResponseMemory(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *service) awaitResponseMemory(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	if info.FullMethod == kvdpb.KV_Get_FullMethodName || !authz.ReadsOnly(info.FullMethod) {
 		return handler(ctx, req)
 	}
+
 	reservation := s.memory.Responses.For(memoryUser(ctx))
 	defer reservation.Release()
+
 	var handlerErr error
 	resp, err := memory.Load(ctx, &reservation, func() (resp any, size int, _ error) {
 		resp, handlerErr = handler(ctx, req)

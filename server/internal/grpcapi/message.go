@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// message has what is common to all operations that a client has sent together.
+// message holds the state shared by the operations that a client sent together.
 type message struct {
 	*service
 	ctx     context.Context //nolint:containedctx // scoped to the request
@@ -29,21 +29,21 @@ type message struct {
 	linearized    bool // see linearizeIfUnknown
 }
 
-// writeGroup has those writes of a message that become one group in one log entry.
+// writeGroup is a subset of a message's writes that is proposed as one group in one log entry.
 type writeGroup struct {
 	logGroup      *logpb.Group
 	writeIndexes  []int        // each command's index among the message's writes
-	txns          map[int]*txn // transactions among the writes, by index; nil: none
-	ownTxn        *txn         // a transaction that makes its own commands; nil: none
-	leaseToAttach uint64       // a put attaches its key to this lease first; 0: none
-	batch         *txnBatch    // cross-shard transactions that are coordinated together; nil: none
+	txns          map[int]*txn // transactions among the writes, by index
+	ownTxn        *txn         // a transaction that proposes its own commands, if any
+	leaseToAttach uint64       // lease to attach to the slot of the group's put first, or 0
+	batch         *txnBatch    // cross-shard transactions that are coordinated together, if any
 }
 
-// isClosed reports whether the group takes no further writes.
+// isClosed reports whether no more writes may be added to the group.
 func (g *writeGroup) isClosed() bool { return g.ownTxn != nil || g.leaseToAttach != 0 }
 
-// executeWrites proposes writes, and sets a result for each. If it returns an error, that applies to all of them, and
-// results is undefined.
+// executeWrites proposes writes and sets a result for each. A returned error applies to all writes, and leaves results
+// undefined.
 func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) error {
 	if len(ops) > 0 && ops[0].GetTxn() != nil {
 		stack.Grow()
@@ -81,9 +81,10 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 	return nil
 }
 
-// groupWrites divides the writes that are admitted into groups, and sets the results of the others.
+// groupWrites partitions the admitted writes into groups, and sets the results of the rejected ones.
 func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) []writeGroup {
-	r, slab := m.replica, newCommandSlab(len(ops))
+	r := m.replica
+	slab := newCommandSlab(len(ops))
 	var groups, batches []writeGroup
 	var deadline slotHandOverDeadline
 	groupBytes := 0 // size of the last group
@@ -103,9 +104,18 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		case t != nil && t.needsOwnEntry():
 			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: []int{i}, ownTxn: t})
 			continue
-		case len(groups) == 0 || groups[len(groups)-1].isClosed() || groupBytes+size > maxGroupBytes || unattached != 0:
-			groups = append(groups, writeGroup{logGroup: m.attempt.newGroup(), writeIndexes: make([]int, 0, len(ops)-i), leaseToAttach: unattached})
-			groups[len(groups)-1].logGroup.Commands = make([]*logpb.Command, 0, len(ops)-i)
+		}
+
+		hasOpenGroup := len(groups) > 0 && !groups[len(groups)-1].isClosed()
+		fits := hasOpenGroup && groupBytes+size <= maxGroupBytes
+		if !fits || unattached != 0 {
+			logGroup := m.attempt.newGroup()
+			logGroup.Commands = make([]*logpb.Command, 0, len(ops)-i)
+			groups = append(groups, writeGroup{
+				logGroup:      logGroup,
+				writeIndexes:  make([]int, 0, len(ops)-i),
+				leaseToAttach: unattached,
+			})
 			groupBytes = 0
 		}
 
@@ -141,15 +151,16 @@ func (m *message) unattachedLease(op *kvdpb.WriteOp) uint64 {
 }
 
 // proposeGroup executes a group of writes, and sets their results.
-func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) error {
-	ctx, r := m.ctx, m.replica
-	if g.batch != nil {
-		m.executeTxnBatch(g, ops, results)
+func (m *message) proposeGroup(group writeGroup, ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) error {
+	ctx := m.ctx
+	r := m.replica
+	if group.batch != nil {
+		m.executeTxnBatch(group, ops, results)
 		return nil
 	}
-	if t := g.ownTxn; t != nil {
-		i := g.writeIndexes[0]
-		out, err := m.executeTxn(ctx, m.caller, r, g.logGroup, ops[i].Seq, t)
+	if t := group.ownTxn; t != nil {
+		i := group.writeIndexes[0]
+		out, err := m.executeTxn(ctx, m.caller, r, group.logGroup, ops[i].Seq, t)
 		if err != nil {
 			return err
 		}
@@ -159,8 +170,8 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 	}
 
 	layout := r.Store().LayoutRevision()
-	if g.leaseToAttach != 0 {
-		put := g.logGroup.Commands[0].GetPut()
+	if group.leaseToAttach != 0 {
+		put := group.logGroup.Commands[0].GetPut()
 		var err error
 		put.Lease, err = m.authorizeRemoteLease(ctx, m.caller, r, put.Lease, authz.KeepLeaseRule)
 		if err != nil {
@@ -171,7 +182,7 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 		}
 	}
 
-	outcomes, err := r.Propose(ctx, g.logGroup)
+	outcomes, err := r.Propose(ctx, group.logGroup)
 	if err != nil {
 		return err
 	}
@@ -181,10 +192,15 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 		if !m.waitForTxns || outcomes[i].Code != fsm.Blocked {
 			continue
 		}
-		alone := &logpb.Group{ClientId: g.logGroup.ClientId, Acked: g.logGroup.Acked, FirstRev: g.logGroup.FirstRev, Commands: g.logGroup.Commands[i : i+1]}
-		out, err := r.ProposeInTurn(ctx, alone, 0)
+		retry := &logpb.Group{
+			ClientId: group.logGroup.ClientId,
+			Acked:    group.logGroup.Acked,
+			FirstRev: group.logGroup.FirstRev,
+			Commands: group.logGroup.Commands[i : i+1],
+		}
+		out, err := r.ProposeInTurn(ctx, retry, 0 /* pass */)
 		if err != nil {
-			results[g.writeIndexes[i]] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
+			results[group.writeIndexes[i]] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
 			continue
 		}
 		outcomes[i] = *out
@@ -192,12 +208,12 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 
 	filled := make([]kvdpb.WriteResult, len(outcomes))
 	currentLayout := r.Store().LayoutRevision()
-	for k, i := range g.writeIndexes {
+	for k, i := range group.writeIndexes {
 		outcomes[k].CorrectForLayout(layout, currentLayout)
 		if results[i] != nil {
 			continue // the retry above has failed
 		}
-		if t := g.txns[i]; t != nil {
+		if t := group.txns[i]; t != nil {
 			m.fillTxnResult(ctx, r, t, &outcomes[k], &filled[k], m.responseLimit)
 		} else {
 			m.fillResult(ops[i], &outcomes[k], &filled[k])
@@ -207,7 +223,7 @@ func (m *message) proposeGroup(g writeGroup, ops []*kvdpb.WriteOp, results []*kv
 	return nil
 }
 
-// fillResult sets the result of a write by its outcome.
+// fillResult converts the outcome of a write to its result.
 func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.WriteResult) {
 	if lock := op.GetLock(); lock != nil {
 		m.fillLockResult(m.ctx, m.replica, lock, out, res)
@@ -222,6 +238,7 @@ func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.Wri
 	res.Deleted = uint64(out.DeletedCount)
 	res.Sum = out.Sum
 
+	// Add the previous version if the client requested it.
 	var key []byte
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:

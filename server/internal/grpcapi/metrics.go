@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/watch"
 )
 
-// metrics has the metrics of the client port.
+// metrics holds the Prometheus collectors of the client port.
 type metrics struct {
 	latency            *prometheus.HistogramVec   // per request, and per Batch message
 	histogramsByMethod map[string]*codeHistograms // by full method name
@@ -54,10 +54,12 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Buckets: sizes,
 		}),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "kvd_requests_in_flight", Help: "Unary requests in flight.",
+			Name: "kvd_requests_in_flight",
+			Help: "Unary requests in flight.",
 		}),
 		streams: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "kvd_batch_streams", Help: "Open Batch streams.",
+			Name: "kvd_batch_streams",
+			Help: "Open Batch streams.",
 		}),
 		histogramsByMethod: map[string]*codeHistograms{},
 		watches:            watch.NewMetrics(reg),
@@ -65,14 +67,19 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	reg.MustRegister(m.latency, m.writesPerMessage, m.getsPerMessage, m.inFlight, m.streams)
 
 	m.batchHistograms = &codeHistograms{method: "Batch"}
-	for _, s := range []struct {
+	services := []struct {
 		desc   grpc.ServiceDesc
 		prefix string // qualifies the method label, because several services have a Get
 	}{
-		{kvdpb.KV_ServiceDesc, ""}, {kvdpb.Cluster_ServiceDesc, ""},
-		{kvdpb.Lease_ServiceDesc, "Lease."}, {kvdpb.Lock_ServiceDesc, "Lock."}, {kvdpb.Recovery_ServiceDesc, "Recovery."},
-		{kvdpb.Access_ServiceDesc, "Access."}, {kvdpb.Backup_ServiceDesc, "Backup."},
-	} {
+		{kvdpb.KV_ServiceDesc, ""},
+		{kvdpb.Cluster_ServiceDesc, ""},
+		{kvdpb.Lease_ServiceDesc, "Lease."},
+		{kvdpb.Lock_ServiceDesc, "Lock."},
+		{kvdpb.Recovery_ServiceDesc, "Recovery."},
+		{kvdpb.Access_ServiceDesc, "Access."},
+		{kvdpb.Backup_ServiceDesc, "Backup."},
+	}
+	for _, s := range services {
 		for _, d := range s.desc.Methods {
 			m.histogramsByMethod["/"+s.desc.ServiceName+"/"+d.MethodName] = &codeHistograms{method: s.prefix + d.MethodName}
 		}
@@ -85,7 +92,10 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	// clients, and a wait for a lock depends on its holder. The messages of Batch are measured
 	// one by one.
 	for _, name := range []string{
-		kvdpb.KV_Batch_FullMethodName, kvdpb.KV_Watch_FullMethodName, kvdpb.Lock_Await_FullMethodName, kvdpb.Lock_Observe_FullMethodName,
+		kvdpb.KV_Batch_FullMethodName,
+		kvdpb.KV_Watch_FullMethodName,
+		kvdpb.Lock_Await_FullMethodName,
+		kvdpb.Lock_Observe_FullMethodName,
 	} {
 		delete(m.histogramsByMethod, name)
 	}
@@ -94,8 +104,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	return m
 }
 
-// codeHistograms has the histograms of a method, by gRPC code. They are created when they are first needed, and kept,
-// because a look-up by labels costs more than the observation.
+// codeHistograms holds the histograms of a method, by gRPC code. They are created lazily and cached, because a lookup by
+// labels costs more than the observation.
 type codeHistograms struct {
 	method string
 	byCode [numCodes]atomic.Pointer[prometheus.Observer]
@@ -107,8 +117,8 @@ func (b *codeHistograms) observe(vec *prometheus.HistogramVec, code codes.Code, 
 	}
 	obs := b.byCode[code].Load()
 	if obs == nil {
-		made := vec.WithLabelValues(b.method, code.String())
-		obs = &made
+		created := vec.WithLabelValues(b.method, code.String())
+		obs = &created
 		b.byCode[code].Store(obs)
 	}
 	(*obs).Observe(elapsed.Seconds())
@@ -120,8 +130,8 @@ func (m *metrics) observe(ctx context.Context, fullMethod string, err error, ela
 	}
 }
 
-// countedCode returns the code under which a request counts. A request that fails after its client has cancelled it counts
-// as Canceled, because that says nothing about the node.
+// countedCode returns the code to record for a request. A failure after the client has canceled is recorded as Canceled,
+// because it says nothing about the node's health.
 func countedCode(ctx context.Context, code codes.Code) codes.Code {
 	if code != codes.OK && errors.Is(ctx.Err(), context.Canceled) {
 		return codes.Canceled
@@ -129,7 +139,7 @@ func countedCode(ctx context.Context, code codes.Code) codes.Code {
 	return code
 }
 
-// InterceptUnary measures calls.
+// interceptUnary records the count and latency of unary requests.
 func (m *metrics) interceptUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	start := time.Now()
 	m.requestCount.Add(1)
@@ -140,7 +150,7 @@ func (m *metrics) interceptUnary(ctx context.Context, req any, info *grpc.UnaryS
 	return resp, err
 }
 
-// InterceptStream measures streaming calls from their start to their end.
+// interceptStream records the count and total duration of streaming requests.
 func (m *metrics) interceptStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	start := time.Now()
 	m.requestCount.Add(1)
@@ -157,9 +167,11 @@ func (m *metrics) observeBatch(ctx context.Context, req *kvdpb.BatchRequest, res
 		code = apierr.CodeOfReason(resp.Error.Reason)
 	}
 	m.batchHistograms.observe(m.latency, countedCode(ctx, code), elapsed)
+
 	if n := len(req.Writes); n > 0 {
 		m.writesPerMessage.Observe(float64(n))
 	}
+
 	gets := len(req.Gets)
 	for _, op := range req.Reads {
 		if !op.CheckOnly {
@@ -171,10 +183,10 @@ func (m *metrics) observeBatch(ctx context.Context, req *kvdpb.BatchRequest, res
 	}
 }
 
-// blockingMethods are the calls of etcd's API that last as long as their clients want.
+// blockingMethods are the etcd API methods that block indefinitely, so their latency is not recorded.
 var blockingMethods = map[string]bool{"Lock": true, "Campaign": true}
 
-// addEtcdMethods adds the methods of etcd's API, with labels such as etcd.Put.
+// addEtcdMethods registers the methods of the etcd API, with labels such as etcd.Put.
 func (m *metrics) addEtcdMethods() {
 	for _, s := range etcdpb.Services() {
 		for _, d := range s.Methods {
@@ -185,8 +197,8 @@ func (m *metrics) addEtcdMethods() {
 	}
 }
 
-// measureEtcdCall measures a call of etcd's clients. The calls that package server/gateway/etcd makes for it are
-// counted on their own, perhaps on other nodes.
+// measureEtcdCall measures an etcd API request. The native requests that package server/gateway/etcd issues for it are
+// counted separately, possibly on other nodes.
 func (m *metrics) measureEtcdCall(ctx context.Context, method string) (done func(error)) {
 	start := time.Now()
 	m.requestCount.Add(1)

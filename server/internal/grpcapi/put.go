@@ -10,10 +10,11 @@ import (
 	"github.com/kvd-io/kvd/server/internal/apierr"
 )
 
-// checkPutOptions rejects an invalid TTL, and options that exclude each other.
+// checkPutOptions rejects an invalid TTL and mutually exclusive options.
 func checkPutOptions(op *kvdpb.PutOp) error {
+	conflictsWithAdd := len(op.Value) > 0 || op.Lease != 0 || op.Prev
 	switch {
-	case op.Add != nil && (len(op.Value) > 0 || op.Lease != 0 || op.Prev):
+	case op.Add != nil && conflictsWithAdd:
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "add cannot be combined with value, lease or prev")
 	case op.TtlMs == 0:
 		return nil
@@ -38,7 +39,8 @@ func (s *service) requireLevel(h *kvdpb.Header, featureLevel uint32, feature str
 	case m.FeatureLevel >= featureLevel:
 		return nil
 	case h.GetEpoch() > m.Epoch:
-		return apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "this node has not received the latest feature level yet: retry the request")
+		return apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE,
+			"this node has not received the latest feature level yet: retry the request")
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 		"the cluster's feature level does not support %s: run `kvctl upgrade finish` first", feature)
@@ -48,8 +50,10 @@ func (s *service) requireLevel(h *kvdpb.Header, featureLevel uint32, feature str
 func (s *service) admitTxnPuts(ctx context.Context, t *txn) error {
 	for branch, ops := range [][]*kvdpb.TxnOp{t.req.Then, t.req.Otherwise} {
 		for i, op := range ops {
-			if isIncrement(op.GetPut()) && (branch > 0 || i > 0) {
-				return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "an increment must be the first operation of the transaction's then branch")
+			isFirstThenOp := branch == 0 && i == 0
+			if isIncrement(op.GetPut()) && !isFirstThenOp {
+				return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+					"an increment must be the first operation of the transaction's then branch")
 			}
 			if err := s.checkPutLevel(t.req.Header, op.GetPut()); err != nil {
 				return err
@@ -91,7 +95,7 @@ func convertPut(put *logpb.Put, op *kvdpb.PutOp) {
 	}
 }
 
-// newPutWrite is convertPut for a write of a transaction.
+// newPutWrite converts a put to a write of a transaction. See convertPut.
 func newPutWrite(op *kvdpb.PutOp) *logpb.Write {
 	put := new(logpb.Put)
 	convertPut(put, op)

@@ -24,7 +24,7 @@ func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.P
 		return nil // the source has enforced its quotas
 	}
 
-	var failed error
+	var readErr error
 	full := s.shardNode.FullQuota(func(use *kvdpb.QuotaUse) bool {
 		var branches [][]*logpb.Write
 		if t != nil {
@@ -34,12 +34,12 @@ func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.P
 		}
 		return slices.ContainsFunc(branches, func(branch []*logpb.Write) bool {
 			adds, err := s.addsToQuota(ctx, r, branch, use)
-			failed = cmp.Or(failed, err)
-			return adds && failed == nil
+			readErr = cmp.Or(readErr, err)
+			return adds && readErr == nil
 		})
 	})
-	if full == nil || failed != nil {
-		return failed
+	if full == nil || readErr != nil {
+		return readErr
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_QUOTA, "%s", quotaFullText(full))
 }
@@ -48,11 +48,16 @@ func (s *service) checkQuota(ctx context.Context, r *shard.Replica, put *kvdpb.P
 func quotaFullText(use *kvdpb.QuotaUse) string {
 	q := use.Quota
 	usage := fmt.Sprintf("%d of %d keys", use.Keys, q.Keys)
-	raise := "kvctl quota set --keys=" + shell.Quote(strconv.FormatUint(2*max(q.Keys, use.Keys), 10))
-	if q.Keys == 0 || (q.Bytes > 0 && float64(use.Bytes)/float64(q.Bytes) > float64(use.Keys)/float64(q.Keys)) {
+	doubledKeys := strconv.FormatUint(2*max(q.Keys, use.Keys), 10)
+	raise := "kvctl quota set --keys=" + shell.Quote(doubledKeys)
+
+	// Report the byte limit instead if it is the only limit, or the tighter one.
+	bytesAreTighter := q.Bytes > 0 && float64(use.Bytes)/float64(q.Bytes) > float64(use.Keys)/float64(q.Keys)
+	if q.Keys == 0 || bytesAreTighter {
 		size := func(n uint64) string { return strings.Replace(bytesize.Format(n), ".0 ", " ", 1) }
 		usage = size(use.Bytes) + " of " + size(q.Bytes)
-		raise = "kvctl quota set --bytes=" + shell.Quote(strings.ReplaceAll(size(2*max(q.Bytes, use.Bytes)), " ", ""))
+		doubledBytes := size(2 * max(q.Bytes, use.Bytes))
+		raise = "kvctl quota set --bytes=" + shell.Quote(strings.ReplaceAll(doubledBytes, " ", ""))
 	}
 
 	return fmt.Sprintf("%s is full (%s): delete keys until 5%% of the quota is free, or raise it with `%s`",
@@ -64,29 +69,30 @@ func (s *accessService) GetQuotas(ctx context.Context, req *kvdpb.GetQuotasReque
 	if err := s.admitRequest(s.caller(ctx).RequireView(), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	return &kvdpb.GetQuotasResponse{Header: s.responseHeader(0), Quotas: s.shardNode.Quotas()}, nil
+	return &kvdpb.GetQuotasResponse{Header: s.responseHeader(0 /* shardID */), Quotas: s.shardNode.Quotas()}, nil
 }
 
-// checkQuotaLevel returns an error if a change has quotas, and the cluster's feature level is so low that some nodes may
-// ignore them.
+// checkQuotaLevel rejects a change that involves quotas below level.Quotas, where some nodes may ignore them.
 func checkQuotaLevel(change *kvdpb.AccessChange, featureLevel uint32) error {
-	if featureLevel >= level.Quotas || (change.GetQuota() == nil && len(change.GetRestore().GetState().GetQuotas()) == 0) {
+	hasQuotas := change.GetQuota() != nil || len(change.GetRestore().GetState().GetQuotas()) > 0
+	if featureLevel >= level.Quotas || !hasQuotas {
 		return nil
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED, "the cluster's feature level does not support quotas: run `kvctl upgrade finish` first")
+	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+		"the cluster's feature level does not support quotas: run `kvctl upgrade finish` first")
 }
 
-// describeQuotaChange returns a change of a quota in words.
+// describeQuotaChange describes a quota change for the audit log.
 func describeQuotaChange(c *kvdpb.QuotaChange) string {
-	words := "quota of " + kvdpb.KeyText(c.GetPrefix())
+	description := "quota of " + kvdpb.KeyText(c.GetPrefix())
 	if c.GetRemove() {
-		return "remove " + words
+		return "remove " + description
 	}
 	if c != nil && c.Keys != nil {
-		words += fmt.Sprintf(", keys %d", *c.Keys)
+		description += fmt.Sprintf(", keys %d", *c.Keys)
 	}
 	if c != nil && c.Bytes != nil {
-		words += fmt.Sprintf(", bytes %d", *c.Bytes)
+		description += fmt.Sprintf(", bytes %d", *c.Bytes)
 	}
-	return words
+	return description
 }

@@ -19,16 +19,16 @@ const (
 	// When a client takes a message from a queue, the message's key gets up to takenMessageExtraBytes longer, because it
 	// then names the client's lease.
 	takenMessageExtraBytes = 32
-	// The value of a key with a lease may grow up to maxLeasedValueBytes, and a record of Consul's catalog, which has the
-	// output of a health check, up to maxCatalogValueBytes.
+	// The value of a leased key may grow to maxLeasedValueBytes. A Consul catalog record, which contains health check output,
+	// may grow to maxCatalogValueBytes.
 	maxLeasedValueBytes  = 1 << 10
 	maxCatalogValueBytes = 32 << 10
 	// minLeaseDigits is the length of the shortest name that onlyShowsLiveness treats as the id of a lease.
 	minLeaseDigits = 10
 )
 
-// addsToQuota reports whether a branch of a transaction would add to a full quota. It compares the branch with the keys that
-// exist now. If others write meanwhile, the next count of the quota includes that.
+// addsToQuota reports whether a branch of a transaction would add to a full quota. It compares the branch with the current
+// keys. Concurrent writes are picked up by the next usage count.
 func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*logpb.Write, use *kvdpb.QuotaUse) (bool, error) {
 	covered := keyRange{use.Quota.Prefix, slot.EndOfPrefix(use.Quota.Prefix)}
 	var ops []*kvdpb.TxnOp // reads of the keys that the branch would change
@@ -48,8 +48,10 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 				puts = append(puts, nil)
 			}
 		case *logpb.Write_DeleteRange:
-			if part := covered.intersect(keyRange{op.DeleteRange.Start, op.DeleteRange.End}); part.contains(part.start) {
-				ops = append(ops, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: &kvdpb.RangeOp{Start: part.start, End: part.end}}})
+			part := covered.intersect(keyRange{op.DeleteRange.Start, op.DeleteRange.End})
+			if overlaps := part.contains(part.start); overlaps {
+				read := &kvdpb.RangeOp{Start: part.start, End: part.end}
+				ops = append(ops, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Range{Range: read}})
 				puts = append(puts, nil)
 			}
 		}
@@ -67,12 +69,13 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 	}
 
 	// Compute the net change in keys and bytes.
-	var keys, size, receipts int
+	var keys, size, queuePuts int
 	for i, old := range existing {
 		oldSize := 0
 		for _, kv := range append(old.Kvs, old.Kv) {
 			if kv != nil {
-				keys, oldSize = keys-1, oldSize+len(kv.Key)+len(kv.Value)
+				keys--
+				oldSize += len(kv.Key) + len(kv.Value)
 			}
 		}
 		if old.Error != nil { // the old value does not fit into a response, so it is larger than the new one
@@ -85,17 +88,19 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 			continue
 		}
 		keys++
-		if newSize := sizeAfterPut(put, old.Kv); old.Kv == nil || newSize < oldSize || !updatesState(put, old.Kv) {
-			size += newSize
-		} else {
+		newSize := sizeAfterPut(put, old.Kv)
+		growthIsExempt := old.Kv != nil && newSize >= oldSize && updatesState(put, old.Kv)
+		if growthIsExempt {
 			size += oldSize
+		} else {
+			size += newSize
 		}
 		if authz.QueueName(string(put.Key)) != "" {
-			receipts++
+			queuePuts++
 		}
 	}
 	if keys <= 0 {
-		size -= receipts * takenMessageExtraBytes
+		size -= queuePuts * takenMessageExtraBytes
 	}
 
 	fullKeys, fullBytes := reachedQuotaLimits(use)
@@ -106,31 +111,34 @@ func newGetOp(key []byte) *kvdpb.TxnOp {
 	return &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Get{Get: &kvdpb.GetOp{Key: key}}}
 }
 
-// reachedQuotaLimits reports which limits of a full quota are in force: keys, bytes, or both. A quota remains full until
-// 5 % of it are free, so the prefix may be below both limits by now. Then only the limit to which it is closer is in force.
+// reachedQuotaLimits reports which limits of a full quota apply: keys, bytes, or both. A quota stays full until 5% of it
+// is free, so usage may be below both limits by now. In that case only the nearer limit applies.
 func reachedQuotaLimits(use *kvdpb.QuotaUse) (keys, size bool) {
-	usage := func(n, most uint64) float64 { return float64(n) / float64(max(most, 1)) }
-	k, b := usage(use.Keys, use.Quota.Keys), usage(use.Bytes, use.Quota.Bytes)
+	usage := func(n, limit uint64) float64 { return float64(n) / float64(max(limit, 1)) }
+	keyUsage := usage(use.Keys, use.Quota.Keys)
+	byteUsage := usage(use.Bytes, use.Quota.Bytes)
+
+	// An unset limit is never reached.
 	if use.Quota.Keys == 0 {
-		k = -1
+		keyUsage = -1
 	}
 	if use.Quota.Bytes == 0 {
-		b = -1
+		byteUsage = -1
 	}
-	reached := min(1, max(k, b))
-	return k >= reached, b >= reached
+	reached := min(1, max(keyUsage, byteUsage))
+	return keyUsage >= reached, byteUsage >= reached
 }
 
 // onlyShowsLiveness reports whether a put only shows that a client or a service is alive, with a small key that is
 // attached to a lease. Without such keys a full prefix could not be emptied, and no health check could pass:
 //
-//	.../LEASE            a client takes messages from a queue, or waits for a lock of etcd's clients
-//	{consul/...}...\x00t a check of Consul's API passes
-//	{zookeeper/...}s...  a session of ZooKeeper's clients, which need one to delete anything
+//	.../LEASE            a queue consumer, or an etcd client that waits for a lock
+//	{consul/...}...\x00t a passing Consul health check
+//	{zookeeper/...}s...  a ZooKeeper session, which a client needs to delete anything
 //
-// It also returns true for the record that says how far a keyspace of etcd's API was compacted.
+// It also returns true for the compaction record of an etcd keyspace.
 //
-// Only the key shows this. The clients of etcd write the keys of their locks themselves, and cannot mark them for kvd.
+// These puts can only be recognized by their keys: etcd clients write their lock keys themselves, and cannot mark them.
 func onlyShowsLiveness(put *logpb.Put) bool {
 	if len(put.Value) > maxLeasedValueBytes {
 		return false
@@ -155,10 +163,10 @@ func onlyShowsLiveness(put *logpb.Put) bool {
 	return err == nil && len(lease) >= minLeaseDigits
 }
 
-// updatesState reports whether a put updates the state of something that exists, such as who leads, or how healthy a service
-// is.
+// updatesState reports whether a put updates existing state, such as the current leader or the health of a service.
 func updatesState(put *logpb.Put, old *kvdpb.KeyValue) bool {
-	if tag, name, _ := strings.Cut(string(put.Key), "}"); strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) && strings.HasPrefix(name, kvdpb.ConsulCatalogPrefix) {
+	tag, name, _ := strings.Cut(string(put.Key), "}")
+	if strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) && strings.HasPrefix(name, kvdpb.ConsulCatalogPrefix) {
 		return len(put.Value) <= maxCatalogValueBytes
 	}
 	staysLeased := put.Lease != 0 || put.Ttl != nil || put.Add != nil

@@ -17,8 +17,8 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// Range implements kvdpb.KVServer. It has one page in memory at a time. The stream's flow
-// control makes it wait for a slow client.
+// Range implements kvdpb.KVServer. It keeps one page in memory at a time, and relies on the stream's flow control for
+// backpressure.
 func (s *kvService) Range(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
 	r, err := s.sendRange(req, stream)
 	if err != nil {
@@ -27,7 +27,7 @@ func (s *kvService) Range(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) 
 	return nil
 }
 
-// sendRange makes the replica ready for the range, and sends its pages.
+// sendRange prepares the replica for the read, and streams the pages.
 func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) (*shard.Replica, error) {
 	if err := checkRangeBounds(req.Start, req.End); err != nil {
 		return nil, err
@@ -38,20 +38,22 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	}
 
 	ctx := stream.Context()
-	r, err := s.route(s.caller(ctx).RequireReadRange(req.Start, req.End), req.Header, nil)
+	r, err := s.route(s.caller(ctx).RequireReadRange(req.Start, req.End), req.Header, nil /* key */)
 	if err != nil {
 		return nil, err
 	}
 
-	layout := r.Store().LayoutRevision() // before the revision is chosen: see pager
-	if slots != nil && req.Header.GetLayout() == layout && *slots == *ownedSlots(r) {
+	// Read the layout before choosing the revision: see pager.layoutRevision.
+	layout := r.Store().LayoutRevision()
+	coversShard := slots != nil && req.Header.GetLayout() == layout && *slots == *ownedSlots(r)
+	if coversShard {
 		slots = nil // a range of the whole shard needs no filter, and can use cached counts
 	}
 
-	firstCtx, cancel := withRequestTimeout(ctx)
+	prepareCtx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	var (
-		keys = []conflict.Access{conflict.Range(req.Start, req.End, false)}
+		keys = []conflict.Access{conflict.Range(req.Start, req.End, false /* write */)}
 		rev  = req.Revision
 		age  time.Duration
 	)
@@ -61,11 +63,11 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		age, err = staleness(r, rev, keys)
 		rev = staleRevision(r, keys)
 	case rev != 0:
-		err = s.prepareReadAt(firstCtx, r, rev, keys)
+		err = s.prepareReadAt(prepareCtx, r, rev, keys)
 	default:
-		err = prepareRead(firstCtx, r, keys)
+		err = prepareRead(prepareCtx, r, keys)
 		if err == nil {
-			rev, err = currentRevision(firstCtx, r, keys)
+			rev, err = currentRevision(prepareCtx, r, keys)
 		}
 	}
 	if err != nil {
@@ -120,20 +122,26 @@ type pager struct {
 	options        store.RangeOptions // options for the next page
 	count          uint64             // keys that were read or counted
 	reservation    memory.Reservation // memory for the page that was read but not yet sent
-	sentPageBytes  int                // size of the latest page that was sent; 0: none
+	sentPageBytes  int                // size of the last page sent, or 0 before the first
 }
 
 // sendKeys sends each page in a message of its own.
 func (p *pager) sendKeys() error {
 	var pages fsm.PageReader = firstPageReader{p.service, p.replica.Store()}
-	for maxKeys := maxFirstPageKeys; ; maxKeys = math.MaxInt32 {
+	maxKeys := maxFirstPageKeys
+	for {
 		page, last, err := p.readPage(pages, maxKeys)
 		if err != nil {
 			return err
 		}
 
 		if last || len(page.Versions) > 0 {
-			resp := &kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, Kvs: keyValues(page.Versions), More: last && page.More}
+			resp := &kvdpb.RangeResponse{
+				Header:   p.header,
+				Revision: page.Revision,
+				Kvs:      keyValues(page.Versions),
+				More:     last && page.More,
+			}
 			// Send charges the encoded page.
 			p.sentPageBytes = p.reservation.Bytes()
 			p.reservation.Release()
@@ -144,9 +152,9 @@ func (p *pager) sendKeys() error {
 
 		if maxKeys == maxFirstPageKeys {
 			pages = p.longReads.throttle(p.replica.Store())
+			maxKeys = math.MaxInt32
 		}
-		// If other slots have arrived or left, a range within one slot can go on. For other ranges, readPage returns an
-		// error.
+		// A single-slot range can continue after other slots have moved. For other ranges, readPage returns an error.
 		p.layoutRevision = p.replica.Store().LayoutRevision()
 	}
 }
@@ -175,14 +183,22 @@ func (p *pager) sendCount() error {
 		data = pageCounter{p.replica.Store()}
 	}
 	pages := data
-	for maxKeys := maxFirstPageKeys; ; maxKeys = math.MaxInt32 {
+	maxKeys := maxFirstPageKeys
+	for {
 		page, last, err := p.readPage(pages, maxKeys)
 		if err != nil {
 			return err
 		}
 		if last {
-			return p.stream.Send(&kvdpb.RangeResponse{Header: p.header, Revision: page.Revision, More: page.More, Count: p.count})
+			return p.stream.Send(&kvdpb.RangeResponse{
+				Header:   p.header,
+				Revision: page.Revision,
+				More:     page.More,
+				Count:    p.count,
+			})
 		}
+
+		maxKeys = math.MaxInt32
 		pages = p.longReads.throttle(data)
 		p.layoutRevision = p.replica.Store().LayoutRevision()
 	}
@@ -203,7 +219,8 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	if p.replica.Store().LayoutRevision() != p.layoutRevision {
 		return page, false, p.wrongShardError(p.replica)
 	}
-	if errors.Is(err, store.ErrCompacted) && p.req.Revision == 0 && p.count == 0 {
+	revisionUnseen := p.req.Revision == 0 && p.count == 0
+	if errors.Is(err, store.ErrCompacted) && revisionUnseen {
 		return page, false, errCompactedAtStart
 	}
 	if err != nil {
@@ -220,14 +237,16 @@ func (p *pager) readPage(pages fsm.PageReader, maxKeys int) (page store.RangePag
 	}
 	p.options = nextPageOptions(p.options, page)
 	p.options.MaxBytes = maxRangePageBytes
-	return page, !page.More || (p.req.Limit > 0 && p.count >= p.req.Limit), nil
+	limitReached := p.req.Limit > 0 && p.count >= p.req.Limit
+	return page, !page.More || limitReached, nil
 }
 
 // errCompactedAtStart makes the client retry. It has neither requested nor seen the revision that was compacted.
 var errCompactedAtStart = apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the shard was compacted as the range began: try again")
 
 // errRangeInterrupted suggests no backoff, because the next request waits for memory.
-var errRangeInterrupted = apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED, "the node is short of memory: resume the range after its last key")
+var errRangeInterrupted = apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED,
+	"the node is short of memory: resume the range after its last key")
 
 // loadPage reads the next page, and reserves its memory.
 //
@@ -241,6 +260,7 @@ func (p *pager) loadPage(pages fsm.PageReader) (store.RangePage, error) {
 			return page, pageBytes(page), err
 		})
 	}
+
 	if !p.reservation.TryReadAhead(p.sentPageBytes) {
 		return store.RangePage{}, errRangeInterrupted
 	}
@@ -259,9 +279,9 @@ func pageBytes(page store.RangePage) (bytes int) {
 	return bytes
 }
 
-// firstPageReader reads the first page of a range. It waits for one of maxConcurrentRanges places, but not for small
-// operations, because the range may be small itself. It gives the place back before the page is sent, because the
-// client may be slow.
+// firstPageReader reads the first page of a range. It acquires the range semaphore, but does not yield to small
+// operations, because the range may be small itself. It releases the semaphore before the page is sent, because the client
+// may be slow.
 type firstPageReader struct {
 	*service
 	data fsm.PageReader
@@ -285,7 +305,7 @@ func (c pageCounter) Range(ctx context.Context, o store.RangeOptions) (store.Ran
 	return c.CountPage(ctx, o)
 }
 
-// nextPageOptions returns the options for the page after another one, at the same revision.
+// nextPageOptions returns the options for the page that follows page, at the same revision.
 func nextPageOptions(o store.RangeOptions, page store.RangePage) store.RangeOptions {
 	o.Revision = page.Revision
 	if o.Reverse {

@@ -17,26 +17,24 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// A replica has to be made ready before its store is read. There are three kinds of reads, each with a function of its own:
+// A replica must be prepared before its store is read. There is one function for each kind of read:
 //
 //   - prepareRead: the read sees every write that was acknowledged before the call.
 //   - prepareReadAt: the read sees the keys as they were at a revision.
-//   - staleness: the read sees what the replica has, whoever leads the shard.
+//   - staleness: the read sees the replica's local state, whether or not it is the leader.
 //
 // The first two wait for prepared transactions that may write the keys.
 
-// prepareRead makes the replica ready for a linearizable read of keys.
+// prepareRead prepares the replica for a linearizable read of keys.
 func prepareRead(ctx context.Context, r *shard.Replica, keys []conflict.Access) error {
 	if err := r.Linearize(ctx); err != nil {
 		return err
 	}
-	// Wait for intents only now that every write that was acknowledged before the call is either applied or prepared in
-	// this shard.
-	return r.AwaitIntents(ctx, keys, 0)
+	// The order matters: only after Linearize is every previously acknowledged write either applied or prepared in this shard.
+	return r.AwaitIntents(ctx, keys, 0 /* upTo */)
 }
 
-// prepareReadAt makes the replica ready for reads of keys at revisions up to rev. From now on, such a read always gives the
-// same result.
+// prepareReadAt prepares the replica for reads of keys at revisions up to rev. Afterwards, such reads are repeatable.
 func (s *service) prepareReadAt(ctx context.Context, r *shard.Replica, rev uint64, keys []conflict.Access) error {
 	if err := s.closeRevisionsUpTo(ctx, r, rev, keys); err != nil {
 		return err
@@ -99,7 +97,7 @@ func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Acce
 		if waits >= waitsBeforeLatch {
 			latchID = tryLatch(ctx, r, keys)
 		}
-		err := r.AwaitIntents(ctx, keys, 0)
+		err := r.AwaitIntents(ctx, keys, 0 /* upTo */)
 		rev, resolved = r.FSM().ResolvedRevision(keys)
 		r.ReleaseLatch(latchID)
 		if err != nil {
@@ -109,26 +107,27 @@ func currentRevision(ctx context.Context, r *shard.Replica, keys []conflict.Acce
 	return rev, nil
 }
 
-// tryLatch keeps new transactions away from keys, and returns the ID of the latch, or 0 if it is not granted in time. It
-// needs no time slice, because writers have just had their turn, and the read releases it once earlier ones are done.
+// tryLatch blocks new transactions on keys. It returns the latch ID, or 0 if the latch is not granted in time. No time
+// slice is needed, because writers have just had their turn, and the read releases the latch once earlier transactions
+// finish.
 func tryLatch(ctx context.Context, r *shard.Replica, keys []conflict.Access) uint64 {
 	ctx, cancel := context.WithTimeout(ctx, replica.MaxClientLatchTime)
 	defer cancel()
-	h := replica.ClientLatch{
-		ID:          rand.Uint64() | 1,
+	clientLatch := replica.ClientLatch{
+		ID:          rand.Uint64() | 1, // never 0
 		Age:         latch.YoungestAge,
 		Accesses:    keys,
 		AlwaysWaits: true,
 		Duration:    replica.MaxClientLatchTime,
 	}
-	if _, err := r.LatchKeys(ctx, h); err != nil {
+	if _, err := r.LatchKeys(ctx, clientLatch); err != nil {
 		return 0
 	}
-	return h.ID
+	return clientLatch.ID
 }
 
-// prepareGets makes the replica ready for the gets of one message, which may be of different kinds. If wait is false,
-// it does not wait for prepared transactions, and the caller has to check for each get whether one is in the way.
+// prepareGets prepares the replica for the gets of one message, which may be of different kinds. If wait is false, it does
+// not wait for prepared transactions, and the caller must check each get for conflicts.
 func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdpb.GetOp, wait bool) error {
 	var (
 		rev          uint64 // highest revision at which a get reads
@@ -139,8 +138,11 @@ func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdp
 	)
 	for _, op := range ops {
 		rev = max(rev, op.GetRevision())
-		unproven = unproven || op.GetUnproven()
-		linearizable = linearizable || (op.GetRevision() == 0 && !op.GetUnproven())
+		if op.GetUnproven() {
+			unproven = true
+		} else if op.GetRevision() == 0 {
+			linearizable = true
+		}
 	}
 	if wait || rev != 0 {
 		keys = keysOfGets(ops)
@@ -162,7 +164,7 @@ func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdp
 	}
 
 	if linearizable || unproven {
-		if err := r.AwaitIntents(ctx, keys, 0); err != nil {
+		if err := r.AwaitIntents(ctx, keys, 0 /* upTo */); err != nil {
 			return err
 		}
 	}
@@ -172,11 +174,11 @@ func (s *service) prepareGets(ctx context.Context, r *shard.Replica, ops []*kvdp
 	return r.AwaitIntents(ctx, keys, rev)
 }
 
-// keysOfGets returns the keys of gets.
+// keysOfGets returns a read access for each get.
 func keysOfGets(ops []*kvdpb.GetOp) []conflict.Access {
 	keys := make([]conflict.Access, len(ops))
 	for i, op := range ops {
-		keys[i] = conflict.Key(op.GetKey(), false)
+		keys[i] = conflict.Key(op.GetKey(), false /* write */)
 	}
 	return keys
 }
@@ -197,7 +199,7 @@ func (s *service) responseHeaderWithAge(shardID uint32, age time.Duration) *kvdp
 	return h
 }
 
-// executeGets authorizes and executes gets, and sets a result for each. If it returns an error, that applies to all of them.
+// executeGets authorizes and executes gets, and sets a result for each. A returned error applies to all of them.
 func (m *message) executeGets(ops []*kvdpb.GetOp, stale bool, results []*kvdpb.GetResult) (age time.Duration, err error) {
 	m.longReads.countSmallOps(len(ops))
 	allowed, indexes := m.caller.AuthorizeGets(ops, results)
@@ -207,6 +209,8 @@ func (m *message) executeGets(ops []*kvdpb.GetOp, stale bool, results []*kvdpb.G
 	if len(allowed) == 0 {
 		return 0, nil
 	}
+
+	// Some gets were denied. Execute the others, and copy their results to the original positions.
 	partial := make([]*kvdpb.GetResult, len(allowed))
 	age, err = m.executeAllowedGets(allowed, stale, partial)
 	for k, i := range indexes {
@@ -215,7 +219,7 @@ func (m *message) executeGets(ops []*kvdpb.GetOp, stale bool, results []*kvdpb.G
 	return age, err
 }
 
-// executeAllowedGets is executeGets for gets that the caller may execute.
+// executeAllowedGets executes gets that have been authorized.
 func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*kvdpb.GetResult) (age time.Duration, err error) {
 	r := m.replica
 	if stale {
@@ -235,7 +239,8 @@ func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*
 			results[i].Error = errGetDoesNotFit.Proto
 			continue
 		}
-		if !stale && !m.waitForTxns && r.HasConflict(op.GetRevision(), conflict.Key(op.GetKey(), false)) {
+		failOnConflict := !stale && !m.waitForTxns
+		if failOnConflict && r.HasConflict(op.GetRevision(), conflict.Key(op.GetKey(), false /* write */)) {
 			// Fail now, so that the other gets need not wait for the transaction.
 			results[i].Error = apierr.ErrLocked().Proto
 			continue
@@ -246,7 +251,7 @@ func (m *message) executeAllowedGets(ops []*kvdpb.GetOp, stale bool, results []*
 }
 
 // allKeys is a read of a whole shard.
-var allKeys = []conflict.Access{conflict.Range(nil, nil, false)}
+var allKeys = []conflict.Access{conflict.Range(nil, nil, false /* write */)}
 
 // executeGet sets the result of a get. The replica has to be ready for the read.
 func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
@@ -274,13 +279,15 @@ func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
 
 // getAtCurrentRevision reads a key at the current revision, and returns that revision. From now on, a read of the key at
 // that revision always returns the same result.
-func (s *service) getAtCurrentRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, wait bool) (*kvdpb.KeyValue, uint64, error) {
+func (s *service) getAtCurrentRevision(
+	ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, wait bool,
+) (*kvdpb.KeyValue, uint64, error) {
 	if op.Revision != 0 {
 		return nil, 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 			"the get specifies a revision and also requests the current one: use one or the other")
 	}
 
-	read := []conflict.Access{conflict.Key(op.GetKey(), false)}
+	read := []conflict.Access{conflict.Key(op.GetKey(), false /* write */)}
 	for {
 		// Read the layout before choosing the revision, which could be older than the last writes to a slot that arrives in
 		// between.
@@ -303,9 +310,11 @@ func (s *service) getAtCurrentRevision(ctx context.Context, r *shard.Replica, op
 	}
 }
 
-// getAtRevision reads a key at a revision (0: the latest). It returns nil if there is no such key. The replica has to
-// be ready for the read. layout is the layout that the shard had before the read: see checkSlotOwner.
-func (s *service) getAtRevision(ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, rev, layout uint64) (*kvdpb.KeyValue, error) {
+// getAtRevision reads a key at rev, or at the latest revision if rev is 0. It returns nil if the key does not exist. The
+// replica must be prepared for the read. layout is the shard's layout from before the read: see checkSlotOwner.
+func (s *service) getAtRevision(
+	ctx context.Context, r *shard.Replica, op *kvdpb.GetOp, rev, layout uint64,
+) (*kvdpb.KeyValue, error) {
 	if err := checkKey(op.GetKey()); err != nil {
 		return nil, err
 	}
@@ -320,10 +329,10 @@ func (s *service) getAtRevision(ctx context.Context, r *shard.Replica, op *kvdpb
 	return keys.ToKeyValue(v), nil
 }
 
-// checkSlotOwner returns an error if another shard owns a slot, or if slots have arrived or left since the shard had the
-// given layout. What was read of the slot is worthless then, because the other shard may have newer writes.
+// checkSlotOwner returns an error if another shard owns a slot, or if the shard's layout has changed. Anything read from
+// the slot must then be discarded, because the other shard may have newer writes.
 //
-// A read has to prove the leadership, get the layout, read the store, and call checkSlotOwner, in this order.
+// A read must confirm leadership, get the layout, read the store, and call checkSlotOwner, in that order.
 func (s *service) checkSlotOwner(r *shard.Replica, slotID uint16, layout uint64) error {
 	if !r.Store().OwnsSlot(slotID) || r.Store().LayoutRevision() != layout {
 		return s.wrongShardError(r)
@@ -334,6 +343,7 @@ func (s *service) checkSlotOwner(r *shard.Replica, slotID uint16, layout uint64)
 // wrongShardError returns the error for a key in a slot of another shard.
 func (s *service) wrongShardError(r *shard.Replica) error {
 	e := apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d does not own the key's slot: refresh the cluster map", r.ID())
-	e.Proto.Shard, e.Proto.Epoch = r.ID(), s.epoch()
+	e.Proto.Shard = r.ID()
+	e.Proto.Epoch = s.epoch()
 	return e
 }

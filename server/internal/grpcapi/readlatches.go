@@ -40,17 +40,17 @@ type readLatch struct {
 	duration time.Duration
 	readOnly bool // the user may not write all of the keys
 	forTxn   bool // the latch needs its whole duration, because another attempt would run the application's function again
-	// failsIfBusy: the latch must not wait for a running slice to end, because the holders of that slice may wait for the
-	// client's latches in other shards.
+	// failsIfBusy makes the latch fail instead of waiting for a running slice, whose holders may be waiting for this client's
+	// latches in other shards.
 	failsIfBusy bool
 
 	slice    *timeSlice // set by admit
 	active   bool       // the latch is counted in slice.active
-	sliceEnd time.Time  // when the latch expires at the latest; only if readOnly
+	sliceEnd time.Time  // latest expiry of the latch; set only if readOnly
 }
 
 // latchForRead takes a read latch in the shard's next time slice.
-func (s *service) latchForRead(ctx context.Context, r *shard.Replica, h replica.ClientLatch, l *readLatch) error {
+func (s *service) latchForRead(ctx context.Context, r *shard.Replica, clientLatch replica.ClientLatch, l *readLatch) error {
 	if err := s.timeSlices.admit(ctx, l); err != nil {
 		return err
 	}
@@ -60,7 +60,7 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, h replica.
 		ctx, cancel = context.WithDeadline(ctx, l.sliceEnd)
 		defer cancel()
 	}
-	released, err := r.LatchKeys(ctx, h)
+	released, err := r.LatchKeys(ctx, clientLatch)
 	if err != nil {
 		s.timeSlices.release(l)
 		return err
@@ -71,21 +71,21 @@ func (s *service) latchForRead(ctx context.Context, r *shard.Replica, h replica.
 		select {
 		case <-released:
 		case <-time.After(time.Until(end)):
-			r.ReleaseLatch(h.ID)
+			r.ReleaseLatch(clientLatch.ID)
 		}
 		s.timeSlices.release(l)
 	})
 	return nil
 }
 
-// timeSlices has the time slices of all shards. Its zero value is ready for use.
+// timeSlices holds the time slices of all shards. Its zero value is ready for use.
 type timeSlices struct {
 	mu         sync.Mutex // guards byShard and its values
 	byShard    map[uint32]*timeSlice
 	sliceEnded notify.Signal
 }
 
-// timeSlice is the running or the last slice of a shard.
+// timeSlice is the current or most recent slice of a shard.
 type timeSlice struct {
 	latchesByUser map[uint64]int // latches that are held or waited for
 	active        int            // latches that keep the slice running
@@ -105,16 +105,19 @@ func (s *timeSlice) admits(now, arrival time.Time, needs time.Duration) bool {
 		// The latch has waited for this slice, and another one woke up first. If it insisted on a whole slice, it could starve.
 		needs = min(needs, minSliceTimeToJoin)
 	}
-	return !s.start.Before(s.pauseEnd) && now.Sub(s.start)+needs <= readTimeSlice
+	startedInPause := s.start.Before(s.pauseEnd)
+	return !startedInPause && now.Sub(s.start)+needs <= readTimeSlice
 }
 
 // activate makes a latch keep the slice running, and returns when the latch expires.
 func (s *timeSlice) activate(l *readLatch, now time.Time) time.Time {
 	if s.active == 0 {
-		s.start, s.expiry = now, now
+		s.start = now
+		s.expiry = now
 	}
 	s.active++
 	l.active = true
+
 	end := now.Add(min(l.duration, replica.MaxClientLatchTime))
 	if l.readOnly {
 		end = s.start.Add(readTimeSlice)
@@ -127,7 +130,8 @@ func (s *timeSlice) activate(l *readLatch, now time.Time) time.Time {
 
 // admit waits until the shard's time slice admits a latch. Unless it fails, the caller must call release.
 func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
-	needs, limit := min(l.duration, minSliceTimeToJoin), maxUserReadLatches
+	needs := min(l.duration, minSliceTimeToJoin)
+	limit := maxUserReadLatches
 	if l.forTxn {
 		needs = min(l.duration, readTimeSlice)
 	}
@@ -137,28 +141,29 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.sliceOf(l.shard)
-	if s.latchesByUser[l.user] >= limit {
-		return apierr.OverloadedErrorf("this user already has %d reads holding or waiting for latches on shard %d: try again", limit, l.shard)
+	slice := t.sliceOf(l.shard)
+	if slice.latchesByUser[l.user] >= limit {
+		return apierr.OverloadedErrorf("this user already has %d reads holding or waiting for latches on shard %d: try again",
+			limit, l.shard)
 	}
-	s.latchesByUser[l.user]++
-	l.slice = s
+	slice.latchesByUser[l.user]++
+	l.slice = slice
 
 	// Read the clock once per iteration. If the pause ended between two readings, nothing would wake this request.
 	arrival := time.Now()
-	for now := arrival; !s.admits(now, arrival, needs); now = time.Now() {
-		if l.failsIfBusy && s.active > 0 {
-			s.forget(l)
+	for now := arrival; !slice.admits(now, arrival, needs); now = time.Now() {
+		if l.failsIfBusy && slice.active > 0 {
+			slice.forget(l)
 			return shard.ErrLocked
 		}
-		if err := t.awaitSlice(ctx, s.pauseEnd.Sub(now)); err != nil {
-			s.forget(l)
+		if err := t.awaitSlice(ctx, slice.pauseEnd.Sub(now)); err != nil {
+			slice.forget(l)
 			return err
 		}
 	}
 
 	if l.readOnly { // its wait for the latch is part of the slice
-		l.sliceEnd = s.activate(l, time.Now())
+		l.sliceEnd = slice.activate(l, time.Now())
 	}
 	return nil
 }
@@ -166,7 +171,10 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 // sliceOf returns the slice of a shard, and drops the slices of idle shards. The caller holds mu.
 func (t *timeSlices) sliceOf(shard uint32) *timeSlice {
 	now := time.Now()
-	maps.DeleteFunc(t.byShard, func(_ uint32, s *timeSlice) bool { return len(s.latchesByUser) == 0 && !now.Before(s.pauseEnd) })
+	maps.DeleteFunc(t.byShard, func(_ uint32, s *timeSlice) bool {
+		return len(s.latchesByUser) == 0 && !now.Before(s.pauseEnd)
+	})
+
 	if t.byShard == nil {
 		t.byShard = make(map[uint32]*timeSlice)
 	}
@@ -176,11 +184,13 @@ func (t *timeSlices) sliceOf(shard uint32) *timeSlice {
 	return t.byShard[shard]
 }
 
-// awaitSlice waits until a slice has ended, or for at most d if that is positive. The caller holds mu.
+// awaitSlice waits until a slice ends, or for at most d if d is positive. The caller holds mu, which is released during
+// the wait.
 func (t *timeSlices) awaitSlice(ctx context.Context, d time.Duration) error {
 	ended := t.sliceEnded.Wait()
 	t.mu.Unlock()
 	defer t.mu.Lock()
+
 	var timeout <-chan time.Time
 	if d > 0 {
 		timeout = time.After(d)
@@ -214,10 +224,12 @@ func (t *timeSlices) release(l *readLatch) {
 	if !l.active {
 		return
 	}
+
 	s.active--
 	if s.active > 0 {
 		return
 	}
+
 	// A slice only outlasts its latches if the process was frozen, and that time needs no pause.
 	now := time.Now()
 	used := min(now.Sub(s.start), s.expiry.Sub(s.start))

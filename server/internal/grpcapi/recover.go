@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 )
 
-// recoveryService implements the gRPC service Recovery.
+// recoveryService implements the Recovery gRPC service.
 type recoveryService struct {
 	kvdpb.UnimplementedRecoveryServer
 	*service
@@ -18,8 +18,8 @@ type recoveryService struct {
 
 var _ kvdpb.RecoveryServer = (*recoveryService)(nil)
 
-// RequireOperate is for operators by the rules that this node has. A cluster that needs a recovery may have no majority that
-// could confirm newer ones.
+// requireOperate checks for the operate grant against this node's local rules. A cluster that needs recovery may have no
+// quorum to confirm that they are current.
 func (s *recoveryService) requireOperate(ctx context.Context) authz.Permission {
 	return s.auth.LocalCaller(ctx).RequireOperate()
 }
@@ -29,38 +29,37 @@ func (s *recoveryService) Inspect(ctx context.Context, req *kvdpb.InspectRequest
 	if err := s.admitRequest(s.requireOperate(ctx), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	in := s.shardNode.Inspect(req.Plan)
+
+	inspection := s.shardNode.Inspect(req.Plan)
 	if r, ok := s.shardNode.Replica(shard.MetaShard); ok {
 		// The notes are only advice, so a replica that cannot read them must not prevent the recovery.
-		in.Archives, _ = meta.Archives(ctx, r.Store())
+		inspection.Archives, _ = meta.Archives(ctx, r.Store())
 	}
-	in.Header = s.responseHeader(0)
-	return in, nil
+	inspection.Header = s.responseHeader(0 /* shardID */)
+	return inspection, nil
 }
 
 // Recover implements kvdpb.RecoveryServer.
 func (s *recoveryService) Recover(ctx context.Context, req *kvdpb.RecoverRequest) (*kvdpb.RecoverResponse, error) {
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	err := s.admitRequest(s.requireOperate(ctx), req.Header)
-	if err == nil {
-		err = s.shardNode.Recover(ctx, req.Plan, req.Nodes)
-	}
-	if err != nil {
+	if err := s.admitRequest(s.requireOperate(ctx), req.Header); err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	return &kvdpb.RecoverResponse{Header: s.responseHeader(0)}, nil
+	if err := s.shardNode.Recover(ctx, req.Plan, req.Nodes); err != nil {
+		return nil, s.statusError(err, nil)
+	}
+	return &kvdpb.RecoverResponse{Header: s.responseHeader(0 /* shardID */)}, nil
 }
 
 // Plan implements kvdpb.RecoveryServer.
 func (s *recoveryService) Plan(ctx context.Context, req *kvdpb.PlanRequest) (*kvdpb.PlanResponse, error) {
-	err := s.admitRequest(s.requireOperate(ctx), req.Header)
-	var plan *kvdpb.RecoveryPlan
-	if err == nil {
-		plan, err = shard.PlanRecovery(req.Nodes, time.Now())
+	if err := s.admitRequest(s.requireOperate(ctx), req.Header); err != nil {
+		return nil, s.statusError(err, nil)
 	}
+	plan, err := shard.PlanRecovery(req.Nodes, time.Now())
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
-	return &kvdpb.PlanResponse{Header: s.responseHeader(0), Plan: plan}, nil
+	return &kvdpb.PlanResponse{Header: s.responseHeader(0 /* shardID */), Plan: plan}, nil
 }

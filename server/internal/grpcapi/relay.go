@@ -62,9 +62,11 @@ func (s *relayService) relay(stream relaypb.Relay_ConnectServer) error {
 	defer reservation.Release()
 	open := s.openRelays.Add(1)
 	defer s.openRelays.Add(-1)
-	hasFiles := open*relayFileDivisor*int64(len(s.shardNode.Map().Nodes)) <= connlimit.OpenFilesLimit()
+	nodeCount := int64(len(s.shardNode.Map().Nodes))
+	hasFiles := open*relayFileDivisor*nodeCount <= connlimit.OpenFilesLimit()
 	if !hasFiles || !reservation.TryResize(RelayBytes+s.memory.WindowBytes()) {
-		return apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED, "node %s relays too many connections: raise its --max-memory or open file limit", s.cfg.Name)
+		return apierr.Errorf(kvdpb.Reason_REASON_OVERLOADED,
+			"node %s relays too many connections: raise its --max-memory or open file limit", s.cfg.Name)
 	}
 
 	conn, err := s.dialTarget(ctx, target)
@@ -72,6 +74,7 @@ func (s *relayService) relay(stream relaypb.Relay_ConnectServer) error {
 		return err
 	}
 	defer conn.Close()
+	// An empty chunk tells the client that the target is connected.
 	if err := stream.Send(new(relaypb.Chunk)); err != nil {
 		return err
 	}
@@ -86,9 +89,11 @@ func (s *relayService) checkTarget(ctx context.Context, target *relaypb.Chunk) e
 	case s.cfg.NoRelay:
 		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED, "node %s does not relay connections (--no-relay)", s.cfg.Name)
 	case s.clientAddr(target.Node) == "" || s.shardNode.IsRemoved():
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "node %s knows no member %.100q: refresh the cluster map", s.cfg.Name, target.Node)
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"node %s knows no member %.100q: refresh the cluster map", s.cfg.Name, target.Node)
 	case s.auth.Login(ctx).OverTLS() && !target.Tls:
-		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED, "a relayed connection needs TLS too: set Config.TLS or TLSDir instead of establishing TLS in Config.Dial")
+		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+			"a relayed connection needs TLS too: set Config.TLS or TLSDir instead of establishing TLS in Config.Dial")
 	}
 	return nil
 }
@@ -107,7 +112,7 @@ func (s *relayService) dialTarget(ctx context.Context, target *relaypb.Chunk) (n
 	return conn, nil
 }
 
-// copyUntilDone returns when the relay has to end. Its goroutines follow once the stream and conn are closed.
+// copyUntilDone copies in both directions until the relay must end. Its goroutines exit once stream and conn are closed.
 func (s *relayService) copyUntilDone(ctx context.Context, stream relaypb.Stream, conn net.Conn, target string) error {
 	copied := make(chan struct{})
 	s.goroutines.Go(func() { relaypb.CopyToConn(conn, stream) })

@@ -9,17 +9,19 @@ import (
 )
 
 const (
-	// repeatInterval is how soon a call has to follow a similar one to count as its repetition.
+	// repeatInterval is the window within which a similar request is considered a repetition.
 	repeatInterval = 15 * time.Minute
-	// maxRememberedCalls bounds the calls that are remembered. When there are more, all are forgotten, and get a line again.
+	// maxRememberedCalls bounds the tracked requests. On overflow the table is reset, so each request is logged once more.
 	maxRememberedCalls = 1024
 )
 
-// repeatedCall identifies a call that a backup or a mirror makes again and again while it follows the cluster's changes.
+// repeatedCall identifies a request that a backup or mirror sends periodically while it follows the cluster's changes.
 type repeatedCall struct {
-	call, user, result string
-	callerAddr         string // address with the port, which distinguishes processes
-	holdID             uint64
+	call       string
+	user       string
+	result     string
+	callerAddr string // address with the port, which distinguishes processes
+	holdID     uint64
 }
 
 // repeatedCalls remembers the calls that backups and mirrors repeat, so that only the first one is in the audit log. It
@@ -32,7 +34,12 @@ type repeatedCalls struct {
 // isRepetition reports whether a call repeats an earlier one: it renews or moves a hold on history, or polls the users and
 // permissions.
 func (c *repeatedCalls) isRepetition(method string, caller *authz.Caller, req any, result string, now time.Time) bool {
-	call := repeatedCall{call: method, user: caller.Name(), result: result, callerAddr: caller.Addr()}
+	call := repeatedCall{
+		call:       method,
+		user:       caller.Name(),
+		result:     result,
+		callerAddr: caller.Addr(),
+	}
 	switch r := req.(type) {
 	case *kvdpb.HoldHistoryRequest:
 		call.holdID = r.Id
@@ -40,10 +47,12 @@ func (c *repeatedCalls) isRepetition(method string, caller *authz.Caller, req an
 	default:
 		return false
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	last, found := c.lastCallTimes[call]
-	if c.lastCallTimes == nil || (!found && len(c.lastCallTimes) >= maxRememberedCalls) {
+	overflows := !found && len(c.lastCallTimes) >= maxRememberedCalls
+	if c.lastCallTimes == nil || overflows {
 		c.lastCallTimes = make(map[repeatedCall]time.Time)
 	}
 	c.lastCallTimes[call] = now

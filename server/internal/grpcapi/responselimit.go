@@ -19,7 +19,7 @@ var (
 	// attempt returns the result without executing the write again.
 	errResponseFull = apierr.Errorf(kvdpb.Reason_REASON_OUTCOME_UNKNOWN,
 		"the write was executed, but the response is full: retry the attempt to get its result")
-	// errGetDoesNotFit is the same for a get.
+	// errGetDoesNotFit is the equivalent of errResponseFull for a get.
 	errGetDoesNotFit = apierr.OverloadedErrorf("the response is full: retry this get")
 	// errExceedsGrant stops a read that needs a larger reservation: see addResult.
 	errExceedsGrant = errors.New("the result exceeds its reservation")
@@ -51,27 +51,29 @@ func (l *responseLimit) release() { l.reservation.Release() }
 //
 // read may return errExceedsGrant with a size, to have that reserved before its next call.
 func addResult[T any](ctx context.Context, l *responseLimit, read func() (result T, size int, err error)) (T, error) {
-	var none T
-	for granted := 0; ; {
+	var zero T
+	granted := 0
+	for {
 		result, size, err := read()
 		if err != nil && !errors.Is(err, errExceedsGrant) {
 			l.resizeResult(granted, 0)
-			return none, err
+			return zero, err
 		}
+
 		fits := l.resizeResult(granted, size)
 		if fits && err == nil {
 			return result, nil
 		}
 		if !fits {
 			if err := l.awaitMemory(ctx, size); err != nil {
-				return none, err
+				return zero, err
 			}
 		}
 		granted = size
 	}
 }
 
-// reached reports whether the response takes no further values.
+// reached reports whether the response is full.
 func (l *responseLimit) reached() bool {
 	return l.usedBytes.Load() > MaxBatchBytes || l.outOfMemory.Load()
 }
@@ -83,7 +85,8 @@ func (l *responseLimit) resizeResult(from, to int) bool {
 	if to <= from {
 		return true
 	}
-	if total-int64(to) <= MaxBatchBytes && l.tryReserve(total) {
+	otherBytes := total - int64(to)
+	if otherBytes <= MaxBatchBytes && l.tryReserve(total) {
 		return true
 	}
 	l.usedBytes.Add(int64(-to))
@@ -95,9 +98,14 @@ func (l *responseLimit) tryReserve(total int64) bool {
 	if total <= max(l.reservedBytes.Load(), memory.FreeBytes) {
 		return true
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.waiting || !l.reservation.TryResize(max(roundToStep(total), l.reservation.Bytes())) {
+	if l.waiting {
+		return false
+	}
+	size := max(roundToStep(total), l.reservation.Bytes())
+	if !l.reservation.TryResize(size) {
 		return false
 	}
 	l.reservedBytes.Store(int64(l.reservation.Bytes()))
@@ -113,7 +121,8 @@ func (l *responseLimit) trim() {
 	}
 	// Reset reservedBytes first, so that a concurrent result is either included in usedBytes or waits for mu.
 	l.reservedBytes.Store(0)
-	l.reservation.ForceResize(min(roundToStep(l.usedBytes.Load()), l.reservation.Bytes()))
+	needed := roundToStep(l.usedBytes.Load())
+	l.reservation.ForceResize(min(needed, l.reservation.Bytes()))
 	l.reservedBytes.Store(int64(l.reservation.Bytes()))
 }
 

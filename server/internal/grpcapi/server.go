@@ -23,7 +23,7 @@ import (
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
-// Config is everything that the gRPC services use of their node.
+// Config holds the settings and node components that the gRPC services depend on.
 type Config struct {
 	Name     string
 	Version  string
@@ -63,7 +63,11 @@ func New(cfg Config) *Server {
 	svc := newService(cfg)
 	access := &accessService{service: svc, nodeName: cfg.Name}
 
-	s := &Server{svc: svc, cluster: &clusterService{service: svc, cfg: cfg}, inFlightCalls: newInFlightCalls()}
+	s := &Server{
+		svc:           svc,
+		cluster:       &clusterService{service: svc, cfg: cfg},
+		inFlightCalls: newInFlightCalls(),
+	}
 	s.Client = newGRPCServer(svc, s.inFlightCalls, cfg.Credentials)
 	s.Admin = newAdminGRPCServer(access, s.inFlightCalls)
 
@@ -75,7 +79,11 @@ func New(cfg Config) *Server {
 	kvdpb.RegisterBackupServer(registrar, &backupService{service: svc})
 	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: svc})
 	kvdpb.RegisterAccessServer(registrar, access)
-	relaypb.RegisterRelayServer(registrar, &relayService{service: svc, cfg: cfg, buffers: cfg.Budget.Consumer("client_relays", memory.State)})
+	relaypb.RegisterRelayServer(registrar, &relayService{
+		service: svc,
+		cfg:     cfg,
+		buffers: cfg.Budget.Consumer("client_relays", memory.State),
+	})
 	grpc_health_v1.RegisterHealthServer(registrar, cfg.Health)
 	registerReflection(s.Client)
 	return s
@@ -112,7 +120,9 @@ func (s *Server) Drain(ctx context.Context, closeUnusedConns func()) {
 }
 
 // ReadTxnResults returns this shard's results of a transaction that another node coordinates.
-func (s *Server) ReadTxnResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
+func (s *Server) ReadTxnResults(
+	ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest,
+) (*peerpb.TxnResultsReply, error) {
 	return s.svc.readTxnPartResults(ctx, r, req)
 }
 
@@ -130,8 +140,11 @@ func (s *Server) AllShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 }
 
 // NewWatchStream returns a watch stream without gRPC, and the node's shards for it. It is for tests.
-func (s *Server) NewWatchStream(send func(context.Context, *kvdpb.WatchResponse) error) (*watch.Stream, func(id uint32) watch.Shard) {
-	return s.svc.watchDispatchers.NewStream(send, s.svc.watchAccount(context.Background())), func(id uint32) watch.Shard {
+func (s *Server) NewWatchStream(
+	send func(context.Context, *kvdpb.WatchResponse) error,
+) (*watch.Stream, func(id uint32) watch.Shard) {
+	stream := s.svc.watchDispatchers.NewStream(send, s.svc.watchAccount(context.Background()))
+	return stream, func(id uint32) watch.Shard {
 		r, _ := s.svc.shardNode.Replica(id)
 		return watchedShard{r, s.svc}
 	}

@@ -18,14 +18,14 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// service is what all gRPC services of the node share. It is safe for concurrent use.
+// service holds the state shared by all gRPC services of the node. It is safe for concurrent use.
 type service struct {
 	version      string
 	shardNode    *shard.Node
 	log          *slog.Logger
 	metrics      *metrics
 	auth         *authz.Authenticator
-	auditor      *Auditor // nil: there is no audit log
+	auditor      *Auditor // nil without an audit log
 	slowCalls    *slowCalls
 	traffic      traffic
 	allShards    allShardLoad
@@ -40,7 +40,7 @@ type service struct {
 	longReads         *longReads
 	timeSlices        timeSlices
 
-	closing    chan struct{}  // closed when Batch streams are to end
+	closing    chan struct{}  // closed when the node starts draining
 	goroutines sync.WaitGroup // goroutines that read and work for Batch streams
 	workers    *workerPool    // handles the messages of Batch streams
 }
@@ -74,7 +74,7 @@ func (s *service) featureLevel() uint32 { return s.shardNode.Map().FeatureLevel 
 
 func (s *service) epoch() uint64 { return s.shardNode.Map().Epoch }
 
-// clientAddr returns the address at which clients reach a node; empty if it is unknown.
+// clientAddr returns the client address of a node, or "" if the node is unknown.
 func (s *service) clientAddr(node string) string {
 	if n := s.shardNode.Map().NodeByID(node); n != nil {
 		return n.ClientAddr
@@ -96,9 +96,10 @@ func (s *service) admitRequest(perm authz.Permission, h *kvdpb.Header) error {
 	}
 
 	if requested := h.GetCluster(); requested != 0 {
-		// Check the cluster before advancing the clock to a revision of another one.
+		// Check the cluster ID first, so that another cluster's revision cannot advance the clock.
 		if local := s.clusterHash(); local != 0 && local != requested {
-			return apierr.Errorf(kvdpb.Reason_REASON_OTHER_CLUSTER, "cluster ID mismatch: this node belongs to cluster %s: refresh the cluster map",
+			return apierr.Errorf(kvdpb.Reason_REASON_OTHER_CLUSTER,
+				"cluster ID mismatch: this node belongs to cluster %s: refresh the cluster map",
 				s.shardNode.Map().ClusterId)
 		}
 	}
@@ -109,8 +110,8 @@ func (s *service) admitRequest(perm authz.Permission, h *kvdpb.Header) error {
 	return s.shardNode.Clock().Observe(h.Revision)
 }
 
-// clusterHash returns the hash of the cluster's id; 0: the node does not know it yet. The id never changes, so it is hashed
-// once.
+// clusterHash returns the hash of the cluster ID, or 0 if the node does not know the ID yet. The ID never changes, so the
+// hash is cached.
 func (s *service) clusterHash() uint64 {
 	hash := s.cachedClusterHash.Load()
 	if hash == 0 {
@@ -156,7 +157,8 @@ func (s *service) noReplicaError(m *shard.Map, id uint32) error {
 	if m.IsRemoved(id) {
 		e = apierr.Errorf(kvdpb.Reason_REASON_WRONG_SHARD, "shard %d was removed: refresh the cluster map", id)
 	}
-	e.Proto.Shard, e.Proto.Epoch = id, m.Epoch
+	e.Proto.Shard = id
+	e.Proto.Epoch = m.Epoch
 	return e
 }
 
@@ -170,7 +172,7 @@ func (s *service) statusError(err error, r *shard.Replica) error {
 	return apierr.StatusWithCode(apierr.CodeOfError(pb, err), pb)
 }
 
-// withRequestTimeout returns ctx with a deadline: its own, but at most maxTimeout from now.
+// withRequestTimeout caps the deadline of ctx at maxTimeout, and applies defaultTimeout if ctx has no deadline.
 func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -182,16 +184,17 @@ func withRequestTimeout(ctx context.Context) (context.Context, context.CancelFun
 	return ctx, func() {}
 }
 
-// beginRange waits until one more read of ranges may run on this node. The caller calls end when it is done.
+// beginRange acquires the node's range semaphore. Call end to release it.
 func (s *service) beginRange(ctx context.Context) (end func(), err error) {
-	waiting, cancel := withRequestTimeout(ctx)
+	waitCtx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	user := replica.CallOf(ctx).User
-	if s.rangeSemaphore.WaitAndTake(waiting, user, 1) != nil {
-		return nil, apierr.OverloadedErrorf("too many concurrent range reads: you have used your share of the node's %d; retry later", s.rangeSemaphore.Limit())
+	if s.rangeSemaphore.WaitAndTake(waitCtx, user, 1) != nil {
+		return nil, apierr.OverloadedErrorf("too many concurrent range reads: you have used your share of the node's %d; retry later",
+			s.rangeSemaphore.Limit())
 	}
 	return func() { s.rangeSemaphore.Return(user, 1) }, nil
 }
 
-// caller returns who makes a call, by the newest rules.
+// caller returns the identity behind a request, with its current permissions.
 func (s *service) caller(ctx context.Context) *authz.Caller { return s.auth.Caller(ctx) }

@@ -14,8 +14,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// Settle finds out whether an earlier attempt to write was executed. If it was not, Settle makes sure that it never
-// will be, even if its message arrives later.
+// Settle reports whether an earlier write attempt was executed. If it was not, Settle ensures that it never will be, even
+// if its message arrives later.
 func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdpb.SettleResponse, error) {
 	c := s.caller(ctx)
 	r, out, err := s.proposeSettle(ctx, c, req)
@@ -30,9 +30,12 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 	}
 
 	resp.Result = &kvdpb.WriteResult{Revision: out.Revision, Deleted: uint64(out.DeletedCount)}
-	resp.Otherwise, resp.Token = out.Code == fsm.ElseExecuted, out.Token
-	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted && out.Code != fsm.TicketWaiting {
-		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, s.keyIfWritten(ctx, r, req.Key, out.PrevRevision)))
+	resp.Otherwise = out.Code == fsm.ElseExecuted
+	resp.Token = out.Token
+	succeeded := out.Code == fsm.OK || out.Code == fsm.ElseExecuted || out.Code == fsm.TicketWaiting
+	if !succeeded {
+		key := s.keyIfWritten(ctx, r, req.Key, out.PrevRevision)
+		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, key))
 	} else if out.PrevRevision != 0 && len(c.ReadableKeys([][]byte{req.Key})) > 0 {
 		// The request does not say whether the write requested the previous version, so return it if the history still has it.
 		if prev, err := previousVersion(ctx, r.Store(), req.Key, out); err == nil {
@@ -45,13 +48,16 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 // keyIfWritten returns key if it was written at the revision, and nil otherwise: a settle request may name another key
 // of the slot than the write did. For nil, HideRevision shows the revision only to callers who may read all keys.
 func (s *kvService) keyIfWritten(ctx context.Context, r *shard.Replica, key []byte, revision uint64) []byte {
-	if v, ok, err := r.Store().Get(ctx, key, revision); err == nil && ok && v.ModRevision == revision {
-		return key
+	v, ok, err := r.Store().Get(ctx, key, revision)
+	if err != nil || !ok || v.ModRevision != revision {
+		return nil
 	}
-	return nil
+	return key
 }
 
-func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvdpb.SettleRequest) (*shard.Replica, *fsm.Outcome, error) {
+func (s *kvService) proposeSettle(
+	ctx context.Context, c *authz.Caller, req *kvdpb.SettleRequest,
+) (*shard.Replica, *fsm.Outcome, error) {
 	if err := checkKey(req.Key); err != nil {
 		return nil, nil, err
 	}
@@ -70,8 +76,10 @@ func (s *kvService) proposeSettle(ctx context.Context, c *authz.Caller, req *kvd
 	// Authentication is enough, because only the client that made the attempt knows its ID. The key only identifies the slot,
 	// so the client needs no permission for it.
 	r, err := s.route(c.RequireLogin(), req.Header, req.Key)
-	if e := (*apierr.Error)(nil); errors.As(err, &e) && e.Proto.Reason == kvdpb.Reason_REASON_WRONG_SHARD {
-		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_REQUEST_EXPIRED, "shard %d was removed, along with its deduplication records", e.Proto.Shard)
+	var apiErr *apierr.Error
+	if errors.As(err, &apiErr) && apiErr.Proto.Reason == kvdpb.Reason_REASON_WRONG_SHARD {
+		return nil, nil, apierr.Errorf(kvdpb.Reason_REASON_REQUEST_EXPIRED,
+			"shard %d was removed, along with its deduplication records", apiErr.Proto.Shard)
 	}
 	if err != nil {
 		return nil, nil, err

@@ -27,16 +27,16 @@ const (
 
 // executeReads executes the shard reads of a message. Shards run concurrently, so that their waits for a quorum overlap.
 func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
-	c := b.caller(ctx)
-	if err := c.RequireLoginUnlessObserving().Err(); err != nil {
-		return b.errorResponse(err, 0)
+	caller := b.caller(ctx)
+	if err := caller.RequireLoginUnlessObserving().Err(); err != nil {
+		return b.errorResponse(err, 0 /* shardID */)
 	}
 
 	results := make([]*kvdpb.ShardReadResult, len(req.Reads))
 	readsByReplica := make(map[*shard.Replica][]int)
 	for i, op := range req.Reads {
 		results[i] = new(kvdpb.ShardReadResult)
-		r, err := b.route(c.AuthorizeConfirm(scopeOfRead(op)), op.Header, nil)
+		r, err := b.route(caller.AuthorizeConfirm(scopeOfRead(op)), op.Header, nil /* key */)
 		if err != nil {
 			results[i].Error = b.apiErrorOf(err, op.Header.GetShard())
 			continue
@@ -44,13 +44,18 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 		readsByReplica[r] = append(readsByReplica[r], i)
 	}
 
-	var running sync.WaitGroup
+	var wg sync.WaitGroup
 	remaining := len(readsByReplica)
-	running.Add(remaining)
+	wg.Add(remaining)
 	for r, indexes := range readsByReplica {
 		run := func() {
-			defer running.Done()
-			reader := shardReader{service: b.service, replica: r, waitForTxns: req.Wait, responseLimit: limit}
+			defer wg.Done()
+			reader := shardReader{
+				service:       b.service,
+				replica:       r,
+				waitForTxns:   req.Wait,
+				responseLimit: limit,
+			}
 			for _, i := range indexes {
 				if err := reader.execute(ctx, req.Reads[i], results[i]); err != nil {
 					results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, r.ID())}
@@ -58,6 +63,7 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 			}
 		}
 
+		// The last shard runs on this goroutine.
 		remaining--
 		if remaining > 0 {
 			b.workers.start(run)
@@ -65,13 +71,13 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 			run()
 		}
 	}
-	running.Wait()
+	wg.Wait()
 
-	// A proof of leadership can bring newer permissions.
-	if current := b.caller(ctx); current != c {
+	// Confirming leadership may have delivered newer permissions.
+	if current := b.caller(ctx); current != caller {
 		for i, op := range req.Reads {
 			if err := current.AuthorizeConfirm(scopeOfRead(op)).Err(); err != nil {
-				results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, 0)}
+				results[i] = &kvdpb.ShardReadResult{Error: b.apiErrorOf(err, 0 /* shardID */)}
 			}
 		}
 	}
@@ -80,10 +86,15 @@ func (b *batchStream) executeReads(ctx context.Context, req *kvdpb.BatchRequest,
 
 // scopeOfRead returns the keys or the range of a read, for the checks that it shares with Confirm.
 func scopeOfRead(op *kvdpb.ShardRead) *kvdpb.ConfirmRequest {
-	return &kvdpb.ConfirmRequest{Header: op.Header, Keys: op.Keys, Start: op.Start, End: op.End}
+	return &kvdpb.ConfirmRequest{
+		Header: op.Header,
+		Keys:   op.Keys,
+		Start:  op.Start,
+		End:    op.End,
+	}
 }
 
-// targetOfRead returns what a shard read is about.
+// targetOfRead returns the keys or the range that a shard read acts on.
 func targetOfRead(op *kvdpb.ShardRead) callTarget {
 	t := targetOfRequest(scopeOfRead(op))
 	switch {
@@ -109,9 +120,11 @@ type shardReader struct {
 
 // execute fills the result of a read. test/model/reads.pml models its steps.
 func (s *shardReader) execute(ctx context.Context, op *kvdpb.ShardRead, res *kvdpb.ShardReadResult) error {
-	r, scope := s.replica, scopeOfRead(op)
+	r := s.replica
+	scope := scopeOfRead(op)
 	if len(op.Keys) > limits.MaxShardReadKeys {
-		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the read has %d keys: the limit is %d", len(op.Keys), limits.MaxShardReadKeys)
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the read has %d keys: the limit is %d", len(op.Keys), limits.MaxShardReadKeys)
 	}
 	if err := checkScope(scope); err != nil {
 		return err
@@ -131,25 +144,29 @@ func (s *shardReader) execute(ctx context.Context, op *kvdpb.ShardRead, res *kvd
 		}
 	}
 
-	layout := r.Store().LayoutRevision() // before the revision is chosen: see pager
+	// Read the layout before choosing the revision: see pager.layoutRevision.
+	layout := r.Store().LayoutRevision()
 	if err := s.chooseRevisions(ctx, op, res); err != nil {
 		return err
 	}
 	if op.Since != nil {
 		err = s.validate(ctx, op, res)
 	}
-	if err == nil && !op.CheckOnly && (!res.Changed || len(res.FirstChange) > 0) {
+	unlocatedChange := res.Changed && len(res.FirstChange) == 0
+	needsKeys := !op.CheckOnly && !unlocatedChange
+	if err == nil && needsKeys {
 		err = s.read(ctx, op, slots, res)
 	}
-	if moved := s.checkScopeOwner(r, scope, slots, layout); moved != nil {
-		return moved
+	if movedErr := s.checkScopeOwner(r, scope, slots, layout); movedErr != nil {
+		return movedErr
 	}
 
 	switch {
 	case errors.Is(err, errResponseFull):
 		return errGetDoesNotFit
 	case errors.Is(err, store.ErrCompacted) && op.Since != nil:
-		res.Changed, res.FirstChange = true, nil
+		res.Changed = true
+		res.FirstChange = nil
 		return nil
 	case errors.Is(err, store.ErrCompacted) && op.Revision == 0:
 		return errCompactedAtStart
@@ -157,9 +174,11 @@ func (s *shardReader) execute(ctx context.Context, op *kvdpb.ShardRead, res *kvd
 	return err
 }
 
-// chooseRevisions sets the revision of a read, and the one up to which its keys are resolved. Both are repeatable afterwards.
+// chooseRevisions sets res.Revision, at which the keys are read, and res.Resolved, up to which they have no intents. Reads
+// at both revisions are repeatable afterwards.
 func (s *shardReader) chooseRevisions(ctx context.Context, op *kvdpb.ShardRead, res *kvdpb.ShardReadResult) (err error) {
-	r, keys := s.replica, accessesOfConfirm(scopeOfRead(op))
+	r := s.replica
+	keys := accessesOfConfirm(scopeOfRead(op))
 	if op.Revision == 0 {
 		var resolved bool
 		res.Revision, resolved = r.FSM().ResolvedRevision(keys)
@@ -182,7 +201,7 @@ func (s *shardReader) chooseRevisions(ctx context.Context, op *kvdpb.ShardRead, 
 	}
 
 	// Any prepared transaction may be acknowledged already. Waiting twice makes Resolved include their writes, which saves a round.
-	if err := s.awaitIntents(ctx, keys, 0); err != nil {
+	if err := s.awaitIntents(ctx, keys, 0 /* upTo */); err != nil {
 		return err
 	}
 	res.Resolved = r.Store().Revision()
@@ -212,13 +231,28 @@ func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kv
 	res.Tenure = leadership.Nonce + data.LayoutRevision()
 	res.Complete, _ = r.CompleteRevision(res.Resolved)
 
-	keyMayHaveChanged := func(key []byte) bool { return data.MayHaveChanged(since, key, append(slices.Clip(key), 0)) }
-	if !slices.ContainsFunc(op.Keys, keyMayHaveChanged) && (len(op.Keys) > 0 || !data.MayHaveChanged(since, op.Start, op.End)) {
+	// Skip the search if the store can rule out a change.
+	var mayHaveChanged bool
+	if len(op.Keys) > 0 {
+		mayHaveChanged = slices.ContainsFunc(op.Keys, func(key []byte) bool {
+			end := append(slices.Clip(key), 0)
+			return data.MayHaveChanged(since, key, end)
+		})
+	} else {
+		mayHaveChanged = data.MayHaveChanged(since, op.Start, op.End)
+	}
+	if !mayHaveChanged {
 		return nil
 	}
 
+	// first is the first changed key in the order of the read.
 	var first []byte
-	wasRead, searched := readKeyFilter(scopeOfRead(op)), 0
+	precedesFirst := func(key []byte) bool {
+		less := bytes.Compare(key, first) < 0
+		return first == nil || less != op.Reverse
+	}
+	wasRead := readKeyFilter(scopeOfRead(op))
+	searched := 0
 	mayGiveUp := !op.CheckOnly && since+revision.FromDuration(recentChangesAge) < res.Resolved
 	stopped, err := data.AnyChanged(ctx, since, func(key []byte) (stop bool) {
 		searched++
@@ -227,7 +261,7 @@ func (s *shardReader) validate(ctx context.Context, op *kvdpb.ShardRead, res *kv
 			return true
 		case !op.LocateChange:
 			return wasRead(key)
-		case wasRead(key) && (first == nil || (bytes.Compare(key, first) < 0) != op.Reverse) && data.OwnsSlot(slot.Of(key)):
+		case wasRead(key) && precedesFirst(key) && data.OwnsSlot(slot.Of(key)):
 			first = append(first[:0], key...)
 		}
 		return false
@@ -245,7 +279,8 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 	if s.responseLimit.reached() {
 		return errResponseFull
 	}
-	o := store.RangeOptions{
+
+	opts := store.RangeOptions{
 		Start:    op.Start,
 		End:      op.End,
 		Revision: res.Revision,
@@ -256,21 +291,23 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 		Slots:    slots,
 	}
 	if op.Limit > 0 {
-		o.Limit = int(min(op.Limit, maxFirstPageKeys))
+		opts.Limit = int(min(op.Limit, maxFirstPageKeys))
 	}
 
 	page, err := addResult(ctx, s.responseLimit, func() (page store.RangePage, size int, err error) {
 		if len(op.Keys) > 0 {
 			page, err = s.getKeys(ctx, op.Keys, res.Revision)
 		} else {
-			page, err = firstPageReader{s.service, s.replica.Store()}.Range(ctx, o)
+			page, err = firstPageReader{s.service, s.replica.Store()}.Range(ctx, opts)
 		}
 		return page, pageBytes(page) + len(res.FirstChange), err
 	})
-	res.Kvs, res.More = keyValues(page.Versions), page.More
+	res.Kvs = keyValues(page.Versions)
+	res.More = page.More
 
 	// A longer range is counted when its stream begins.
-	if err == nil && len(op.Keys) == 0 && (!page.More || uint64(page.Count) == op.Limit) {
+	complete := !page.More || uint64(page.Count) == op.Limit
+	if err == nil && len(op.Keys) == 0 && complete {
 		s.allShards.count(s.replica, "range", op.Start, op.End)
 	}
 	return err

@@ -16,18 +16,18 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
-// slowLogInterval is how often a slow call is logged. Those in between are counted.
+// slowLogInterval is the minimum interval between slow-request log lines. Suppressed requests are counted.
 const slowLogInterval = time.Second
 
-// slowCalls logs slow calls, with the steps that took their time. The lines have no keys, so that the log can be attached to
-// a report of a bug.
+// slowCalls logs slow requests with a latency breakdown. The lines contain no keys, so that the log can be attached to a
+// bug report.
 type slowCalls struct {
 	threshold time.Duration // calls that take this long are slow
 	log       *slog.Logger
 	limiter   loglimit.Limiter
 }
 
-// stepFields has all steps of a call except replica.StepNode, each with its field in kvdpb.Took.
+// stepFields maps each step of a request, except replica.StepNode, to its field in kvdpb.Took.
 var stepFields = []struct {
 	step  replica.Step
 	field func(*kvdpb.Took) *uint64
@@ -42,10 +42,12 @@ var stepFields = []struct {
 
 // stepTimes returns how long each step of a call took. elapsed is the duration of the whole call.
 func stepTimes(c *replica.Call, elapsed time.Duration) *kvdpb.Took {
-	t := &kvdpb.Took{Node: uint64(elapsed.Microseconds())}
-	t.Entry, t.Commands = c.Entry()
-	f := c.AwaitedFollower()
-	t.Follower, t.FollowerAt = f.Node, f.SlowPart
+	times := &kvdpb.Took{Node: uint64(elapsed.Microseconds())}
+	times.Entry, times.Commands = c.Entry()
+	follower := c.AwaitedFollower()
+	times.Follower = follower.Node
+	times.FollowerAt = follower.SlowPart
+
 	var sum time.Duration
 	for _, s := range stepFields {
 		sum += c.StepTime(s.step)
@@ -55,9 +57,9 @@ func stepTimes(c *replica.Call, elapsed time.Duration) *kvdpb.Took {
 		if sum > elapsed { // steps that overlapped share the time
 			took = time.Duration(float64(took) * float64(elapsed) / float64(sum))
 		}
-		*s.field(t) = uint64(took.Microseconds())
+		*s.field(times) = uint64(took.Microseconds())
 	}
-	return t
+	return times
 }
 
 // logIfSlow logs a call if it was slow.
@@ -75,29 +77,34 @@ func (s *slowCalls) logIfSlow(c *activeCall, header *kvdpb.ResponseHeader, elaps
 		times = stepTimes(c.call, elapsed)
 	}
 
-	rest := times.Node
-	longestStep, longest := replica.StepNode, uint64(0)
+	unattributed := times.Node
+	longestStep := replica.StepNode
+	longest := uint64(0)
 	var fields []any
 	for _, step := range stepFields {
-		n := *step.field(times)
-		rest -= min(n, rest)
-		if n > longest {
-			longestStep, longest = step.step, n
+		micros := *step.field(times)
+		unattributed -= min(micros, unattributed)
+		if micros > longest {
+			longestStep = step.step
+			longest = micros
 		}
-		if n >= 1000 {
-			fields = append(fields, step.step.String(), roundToMillis(n))
+		if micros >= 1000 { // omit steps below one millisecond
+			fields = append(fields, step.step.String(), roundToMillis(micros))
 			if step.step == replica.StepFollowers && times.Follower != "" {
 				fields = append(fields, "follower", times.Follower, "follower_at", times.FollowerAt)
 			}
 		}
 	}
-	if rest > longest {
+	if unattributed > longest {
 		longestStep = replica.StepNode
 	}
 
 	line := append([]any{
-		"op", c.targetOfCall(0).op, "user", c.call.User, "shard", header.GetShard(),
-		"took", roundToMillis(times.Node), "most", longestStep.String(),
+		"op", c.targetOfCall(0).op,
+		"user", c.call.User,
+		"shard", header.GetShard(),
+		"took", roundToMillis(times.Node),
+		"most", longestStep.String(),
 	}, fields...)
 	s.log.Warn("slow request", append(line, "others", skipped)...)
 }
@@ -152,10 +159,15 @@ func sizeOf(message any) int {
 	return 0
 }
 
-// isMeasured reports whether the duration of a call says something about the node. A wait for a lock depends on the lock's
-// holder.
+// isMeasured reports whether the latency of a method reflects the node's performance. Lock.Await does not, because it
+// depends on the lock's holder.
 func isMeasured(method string) bool {
-	for _, service := range []string{kvdpb.KV_ServiceDesc.ServiceName, kvdpb.Lease_ServiceDesc.ServiceName, kvdpb.Lock_ServiceDesc.ServiceName} {
+	services := []string{
+		kvdpb.KV_ServiceDesc.ServiceName,
+		kvdpb.Lease_ServiceDesc.ServiceName,
+		kvdpb.Lock_ServiceDesc.ServiceName,
+	}
+	for _, service := range services {
 		if strings.HasPrefix(method, "/"+service+"/") {
 			return method != kvdpb.Lock_Await_FullMethodName
 		}

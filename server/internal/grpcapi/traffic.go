@@ -17,13 +17,13 @@ const (
 	minSampleInterval = 2500 * time.Microsecond
 	sampleRetention   = 10 * time.Second
 	maxSamples        = int(sampleRetention / minSampleInterval)
-	// maxSampleKeyBytes is the length to which keys are cut.
+	// maxSampleKeyBytes is the length to which sampled keys are truncated.
 	maxSampleKeyBytes = 256
 	// maxActiveCalls is how many calls in progress are reported.
 	maxActiveCalls = 100
 )
 
-// traffic has the calls in progress, and samples of those that have ended, for `kvctl top`. Its zero value is ready for use.
+// traffic tracks in-flight requests and samples completed ones for `kvctl top`. Its zero value is ready for use.
 type traffic struct {
 	mu          sync.Mutex // guards the fields below
 	startTime   time.Time  // start of the first call
@@ -38,13 +38,14 @@ type callSample struct {
 	*kvdpb.CallSample
 }
 
-// activeCall is a call or a message on which the node works.
+// activeCall is an in-flight request or Batch message.
 type activeCall struct {
 	call      *replica.Call
-	shard     uint32 // 0: the shard of the first key
+	shard     uint32 // 0 means the shard of the first key
 	startTime time.Time
 	callCount int // calls in the message, or 1
-	// targetOfCall returns what the i-th call is about. It reads the request, so it must not be called after the end.
+	// targetOfCall returns the target of the i-th operation. It reads the request, so it is invalid once the request
+	// completes.
 	targetOfCall func(i int) callTarget
 }
 
@@ -58,8 +59,8 @@ func (t *traffic) addCall(c *activeCall) {
 	t.activeCalls[c] = struct{}{}
 }
 
-// removeCall removes a finished request or message. completed is how many of its operations count: clients retry the
-// others. size returns the bytes of the i-th operation.
+// removeCall removes a finished request or message. completed is the number of its operations to record; clients retry the
+// others. size returns the size of the i-th operation in bytes.
 func (t *traffic) removeCall(c *activeCall, now time.Time, completed int, size func(i int) int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -74,7 +75,8 @@ func (t *traffic) removeCall(c *activeCall, now time.Time, completed int, size f
 	}
 	s := t.nextSample.CallSample
 	s.Calls += uint64(completed)
-	if rand.Uint64N(s.Calls) < uint64(completed) { // each call is chosen with the same probability
+	// Reservoir sampling: each operation is chosen with the same probability.
+	if rand.Uint64N(s.Calls) < uint64(completed) {
 		i := rand.IntN(c.callCount)
 		target := c.targetOfCall(i)
 		s.Op = target.op
@@ -95,11 +97,14 @@ func (t *traffic) addSample(now time.Time) {
 		t.samples = append(t.samples, t.nextSample)
 		t.nextSample = callSample{}
 	}
-	old := 0
-	for old < len(t.samples) && (len(t.samples)-old > maxSamples || now.Sub(t.samples[old].takenAt) > sampleRetention) {
-		old++
+
+	for len(t.samples) > 0 {
+		expired := now.Sub(t.samples[0].takenAt) > sampleRetention
+		if !expired && len(t.samples) <= maxSamples {
+			break
+		}
+		t.samples = t.samples[1:]
 	}
-	t.samples = t.samples[old:]
 }
 
 // longestByShard returns for each shard how long the oldest slow call has been in progress.
@@ -116,13 +121,14 @@ func (t *traffic) longestByShard(now time.Time, shardOf func(*activeCall) uint32
 	return out
 }
 
-// report returns the samples and the calls in progress. addStep adds to a call its shard, and what it waits for.
+// report returns the samples and the in-flight requests. addStep fills in a request's shard and current step.
 func (t *traffic) report(now time.Time, addStep func(c *activeCall, pb *kvdpb.CallUnderWay)) *kvdpb.GetTopResponse {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	t.addSample(now)
-	out := &kvdpb.GetTopResponse{WindowMs: uint64(min(now.Sub(t.startTime), sampleRetention).Milliseconds())}
+	window := min(now.Sub(t.startTime), sampleRetention)
+	out := &kvdpb.GetTopResponse{WindowMs: uint64(window.Milliseconds())}
 	for _, s := range t.samples {
 		out.Samples = append(out.Samples, s.CallSample)
 	}
@@ -159,14 +165,15 @@ func (t callTarget) firstKey() []byte {
 	return bytes.Clone(key[:min(len(key), maxSampleKeyBytes)])
 }
 
-// targetInBatch returns what the i-th call of a message is about.
+// targetInBatch returns the target of the i-th operation of a message. Shard reads never share a message with other
+// operations.
 func targetInBatch(req *kvdpb.BatchRequest, i int) callTarget {
 	if i < len(req.Reads) {
 		return targetOfRead(req.Reads[i])
 	}
 	if i < len(req.Writes) {
 		t := targetOfWrite(req.Writes[i])
-		t.op = cmp.Or(t.op, "write") // it is malformed
+		t.op = cmp.Or(t.op, "write") // op is empty for a malformed write
 		return t
 	}
 	i -= len(req.Writes)
@@ -188,6 +195,7 @@ func sizeInBatch(req *kvdpb.BatchRequest, resp *kvdpb.BatchResponse, i int) (siz
 		}
 		return size
 	}
+
 	i -= len(req.Writes)
 	if i < len(req.Gets) {
 		size = req.Gets[i].SizeVT()

@@ -34,12 +34,12 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 		return nil, nil, err
 	}
 
-	c := s.caller(ctx)
-	t, err := newTxn(c, req, s.featureLevel())
+	caller := s.caller(ctx)
+	t, err := newTxn(caller, req, s.featureLevel())
 	if err != nil {
 		return nil, nil, err
 	}
-	r, err := s.route(c.RequireLoginUnlessObserving(), req.Header, t.outcomeKey)
+	r, err := s.route(caller.RequireLoginUnlessObserving(), req.Header, t.outcomeKey)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -55,13 +55,14 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if len(t.partByShard) == 1 && !t.mayWrite() {
 		defer r.ReleaseLatch(req.Hold)
 		resp, err := s.executeReadOnlyTxn(ctx, r, t, limit)
-		if current := s.caller(ctx); current != c && err == nil { // see authenticator.InterceptUnary
+		// Authorize again if permissions changed during the read, as Authenticator.InterceptUnary does.
+		if current := s.caller(ctx); current != caller && err == nil {
 			err = current.AuthorizeTxn(req)
 		}
 		return r, resp, err
 	}
 
-	out, err := s.executeTxn(ctx, c, r, a.newGroup(), req.Attempt.GetSeq(), t)
+	out, err := s.executeTxn(ctx, caller, r, a.newGroup(), req.Attempt.GetSeq(), t)
 	if err != nil {
 		return r, nil, err
 	}
@@ -78,6 +79,7 @@ func (m *message) decodeTxn(data []byte) (*txn, error) {
 	if req.HasUnknown() {
 		return nil, m.errUnknownFields(m.ctx)
 	}
+
 	req.Header = m.header
 	t, err := newTxn(m.caller, req, m.featureLevel())
 	if err == nil && !t.mayWrite() {
@@ -86,7 +88,7 @@ func (m *message) decodeTxn(data []byte) (*txn, error) {
 	return t, err
 }
 
-// splitTxn divides a transaction into parts, one for each shard. The shard of r decides the transaction, and remembers its
+// splitTxn splits a transaction into one part per shard. The shard of r coordinates the transaction and records its
 // outcome.
 func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadline *slotHandOverDeadline) error {
 	if t.outcomeKey != nil {
@@ -96,26 +98,27 @@ func (s *service) splitTxn(ctx context.Context, r *shard.Replica, t *txn, deadli
 	}
 
 	// Read the layout first: if slots move afterwards, the state machine rejects the entry.
-	layout, m := r.Store().LayoutRevision(), s.slotOwners(r)
+	layout := r.Store().LayoutRevision()
+	owners := s.slotOwners(r)
 	if t.hasMultiSlotRange {
-		if err := s.checkLayouts(ctx, r, m.Map, t.req.Header); err != nil {
+		if err := s.checkLayouts(ctx, r, owners.Map, t.req.Header); err != nil {
 			return err
 		}
 	}
 
 	if t.outcomeKey == nil {
-		outcomeSlot, ok := outcomeSlotOfRanges(m, t.req)
+		outcomeSlot, ok := outcomeSlotOfRanges(owners, t.req)
 		if !ok {
 			return s.wrongShardError(r)
 		}
 		t.command.Slot = &outcomeSlot
 	}
 
-	t.partByShard = twophase.Split(m, t.command)
+	t.partByShard = twophase.Split(owners, t.command)
 	if t.partByShard[r.ID()] == nil {
 		return s.wrongShardError(r) // the shard has no part of the transaction
 	}
-	m.setLayouts(t, layout)
+	owners.setLayouts(t, layout)
 	if len(t.partByShard) > 1 && t.singleShardOnly {
 		return errSingleShardOnly
 	}
@@ -129,21 +132,25 @@ var errSingleShardOnly = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 	"a cross-shard transaction cannot write etcd, Consul or ZooKeeper keys ({etcd/...}, {consul/...}, {zookeeper/...}): these can "+
 		"only be written together with keys on the same shard")
 
-// outcomeSlotOfRanges returns the slot that remembers the outcome of a transaction that has only ranges. ok is false if the
-// deciding shard does not own it.
+// outcomeSlotOfRanges returns the slot that records the outcome of a transaction with only ranges. ok is false if the
+// coordinating shard does not own it.
 //
-// Clients of the first release choose the deciding shard by another rule. For them, it is any slot of that shard, as long as
-// no slots have moved.
+// First-release clients choose the coordinator by a different rule. For them any slot of that shard will do, as long as no
+// slots have moved.
 func outcomeSlotOfRanges(m slotOwners, req *kvdpb.TxnRequest) (outcomeSlot uint32, ok bool) {
 	slotID := slot.OfRanges(req.Ranges())
 	if m.ownerOfSlot(slotID) == m.ownShard {
 		return uint32(slotID), true
 	}
-	return m.AnySlotOf(m.ownShard), req.Header.GetCluster() == 0 && m.LayoutRevisionSum == 0
+	isFirstRelease := req.Header.GetCluster() == 0
+	slotsMoved := m.LayoutRevisionSum != 0
+	return m.AnySlotOf(m.ownShard), isFirstRelease && !slotsMoved
 }
 
-// executeTxn executes a transaction. The group g has the attempt, and no commands yet.
-func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Replica, g *logpb.Group, seq uint64, t *txn) (out *fsm.Outcome, err error) {
+// executeTxn executes a transaction. g identifies the attempt, and contains no commands yet.
+func (s *service) executeTxn(
+	ctx context.Context, c *authz.Caller, r *shard.Replica, g *logpb.Group, seq uint64, t *txn,
+) (out *fsm.Outcome, err error) {
 	if err := s.authorizeTxnLeases(ctx, c, r, t); err != nil {
 		return nil, err
 	}
@@ -161,7 +168,8 @@ func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Repl
 		}
 
 	case t.roundParticipant != 0:
-		res := r.Txns().ExecuteBatch(ctx, t.roundParticipant, []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)})[0]
+		batch := []*twophase.Txn{t.forCoordinator(r.ID(), g, seq)}
+		res := r.Txns().ExecuteBatch(ctx, t.roundParticipant, batch)[0]
 		out, err = res.Outcome, res.Err
 
 	default:
@@ -172,15 +180,24 @@ func (s *service) executeTxn(ctx context.Context, c *authz.Caller, r *shard.Repl
 	}
 
 	r.ReleaseLatch(t.req.Hold)
-	if out.Code == fsm.LeaseNotFound && g.ClientId != 0 && len(t.command.Then) > 0 && len(t.command.Otherwise) > 0 {
-		return s.makeRejectionFinal(ctx, r, &logpb.Settle{ClientId: g.ClientId, Seq: seq, FirstRev: g.FirstRev, Slot: t.command.GetSlot()}, out)
+	bothBranchesWrite := len(t.command.Then) > 0 && len(t.command.Otherwise) > 0
+	if out.Code == fsm.LeaseNotFound && g.ClientId != 0 && bothBranchesWrite {
+		settle := &logpb.Settle{
+			ClientId: g.ClientId,
+			Seq:      seq,
+			FirstRev: g.FirstRev,
+			Slot:     t.command.GetSlot(),
+		}
+		return s.makeRejectionFinal(ctx, r, settle, out)
 	}
 	return out, nil
 }
 
 // makeRejectionFinal voids a transaction whose chosen branch was rejected, because a delayed duplicate could still execute
 // the other branch. If one already has, it returns that outcome instead of the rejection.
-func (s *service) makeRejectionFinal(ctx context.Context, r *shard.Replica, settle *logpb.Settle, rejection *fsm.Outcome) (*fsm.Outcome, error) {
+func (s *service) makeRejectionFinal(
+	ctx context.Context, r *shard.Replica, settle *logpb.Settle, rejection *fsm.Outcome,
+) (*fsm.Outcome, error) {
 	out, err := s.proposeCommand(ctx, r, attempt{}, &logpb.Command{Op: &logpb.Command_Settle{Settle: settle}})
 	if err == nil && out.Code == fsm.AttemptVoid {
 		return rejection, nil
@@ -188,7 +205,7 @@ func (s *service) makeRejectionFinal(ctx context.Context, r *shard.Replica, sett
 	return out, err
 }
 
-// forCoordinator returns a cross-shard transaction as the leader of its anchor executes it.
+// forCoordinator converts a cross-shard transaction for its coordinator, the leader of the anchor shard.
 func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophase.Txn {
 	t.partByShard[anchor].Slot = t.command.Slot
 	return &twophase.Txn{
@@ -203,19 +220,24 @@ func (t *txn) forCoordinator(anchor uint32, g *logpb.Group, seq uint64) *twophas
 }
 
 // txnResponse builds the response for a transaction's outcome.
-func (s *service) txnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
+func (s *service) txnResponse(
+	ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit,
+) (*kvdpb.TxnResponse, error) {
 	if out.Code != fsm.OK && out.Code != fsm.ElseExecuted {
 		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
 	resp, err := s.readTxnResponse(ctx, r, t, out, limit)
 	if err != nil {
-		return nil, fmt.Errorf("%w: the transaction was executed, but reading its results timed out: %w", shard.ErrOutcomeUnknown, err)
+		return nil, fmt.Errorf("%w: the transaction was executed, but reading its results timed out: %w",
+			shard.ErrOutcomeUnknown, err)
 	}
 	return resp, nil
 }
 
 // fillTxnResult fills in the result of a transaction among the writes of a message.
-func (s *service) fillTxnResult(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, res *kvdpb.WriteResult, limit *responseLimit) {
+func (s *service) fillTxnResult(
+	ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, res *kvdpb.WriteResult, limit *responseLimit,
+) {
 	var err error
 	res.Txn, err = s.txnResponse(ctx, r, t, out, limit)
 	if err != nil {
@@ -226,10 +248,13 @@ func (s *service) fillTxnResult(ctx context.Context, r *shard.Replica, t *txn, o
 }
 
 // executeReadOnlyTxn executes a transaction that reads one shard and writes nothing. It needs no log entry.
-func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t *txn, limit *responseLimit) (*kvdpb.TxnResponse, error) {
-	st, read := r.Store(), fsm.AccessesOf(t.command)
+func (s *kvService) executeReadOnlyTxn(
+	ctx context.Context, r *shard.Replica, t *txn, limit *responseLimit,
+) (*kvdpb.TxnResponse, error) {
+	st := r.Store()
+	accesses := fsm.AccessesOf(t.command)
 	for {
-		if err := prepareRead(ctx, r, read); err != nil {
+		if err := prepareRead(ctx, r, accesses); err != nil {
 			return nil, err
 		}
 
@@ -239,7 +264,7 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		if err := s.checkSlotsAndFences(r, t); err != nil {
 			return nil, err
 		}
-		rev, err := currentRevision(ctx, r, read)
+		rev, err := currentRevision(ctx, r, accesses)
 		if err != nil {
 			return nil, err
 		}
@@ -256,15 +281,21 @@ func (s *kvService) executeReadOnlyTxn(ctx context.Context, r *shard.Replica, t 
 		}
 
 		// If this revision was compacted meanwhile, the response may be incomplete, so retry.
-		if !errors.Is(err, store.ErrCompacted) && (err != nil || st.State().CompactedRevision <= rev) {
+		compacted := errors.Is(err, store.ErrCompacted)
+		if err == nil {
+			compacted = st.State().CompactedRevision > rev
+		}
+		if !compacted {
 			return resp, err
 		}
 		limit.resizeResult(resp.SizeVT(), 0)
 	}
 }
 
-// executeReadOnlyTxnAt is executeReadOnlyTxn at a revision for which currentRevision has made the replica ready.
-func (s *kvService) executeReadOnlyTxnAt(ctx context.Context, r *shard.Replica, t *txn, rev uint64, maxBytes int) (*kvdpb.TxnResponse, error) {
+// executeReadOnlyTxnAt executes a read-only transaction at a revision returned by currentRevision.
+func (s *kvService) executeReadOnlyTxnAt(
+	ctx context.Context, r *shard.Replica, t *txn, rev uint64, maxBytes int,
+) (*kvdpb.TxnResponse, error) {
 	st := r.Store()
 	if t.rangeCount > 0 {
 		end, err := s.beginRange(ctx)
@@ -303,7 +334,7 @@ func (s *service) checkSlotsAndFences(r *shard.Replica, t *txn) error {
 	return nil
 }
 
-// storeView is a store at a revision, as package fsm reads it.
+// storeView adapts a store at a fixed revision to the read interface of package fsm.
 type storeView struct {
 	ctx      context.Context //nolint:containedctx // scoped to the request
 	store    *store.Store
@@ -315,13 +346,19 @@ func (v storeView) GetMeta(key []byte) (store.Version, bool, error) {
 }
 
 func (v storeView) CompareValue(key, value []byte) (order int, found bool, err error) {
-	have, found, err := v.GetMeta(key)
-	return bytes.Compare(have.Value, value), found, err
+	current, found, err := v.GetMeta(key)
+	return bytes.Compare(current.Value, value), found, err
 }
 
 func (v storeView) Versions(start, end []byte, limit int) (versions []store.Version, more bool, err error) {
 	for {
-		page, err := v.store.Range(v.ctx, store.RangeOptions{Start: start, End: end, Revision: v.revision, Limit: limit + 1 - len(versions), KeysOnly: true})
+		page, err := v.store.Range(v.ctx, store.RangeOptions{
+			Start:    start,
+			End:      end,
+			Revision: v.revision,
+			Limit:    limit + 1 - len(versions),
+			KeysOnly: true,
+		})
 		if err != nil {
 			return nil, false, err
 		}

@@ -8,21 +8,24 @@ import (
 	"github.com/kvd-io/kvd/shard/twophase"
 )
 
-// txnBatch has transactions of one message that span the same two shards.
+// txnBatch holds transactions of one message that span the same two shards.
 type txnBatch struct {
 	participant uint32
 	txns        []*txn // parallel to writeGroup.writeIndexes
 	sizeBytes   int    // at most maxGroupBytes, unless there is only one transaction
 }
 
-// addToTxnBatch adds the transaction at an index of the message to a batch for its participant.
+// addToTxnBatch adds t, the message's write at index, to a batch for its participant.
 func (m *message) addToTxnBatch(batches []writeGroup, index int, t *txn) []writeGroup {
 	i := slices.IndexFunc(batches, func(g writeGroup) bool {
 		return g.batch.participant == t.roundParticipant && g.batch.sizeBytes+t.sizeBytes <= maxGroupBytes
 	})
 	if i < 0 {
 		i = len(batches)
-		batches = append(batches, writeGroup{logGroup: m.attempt.newGroup(), batch: &txnBatch{participant: t.roundParticipant}})
+		batches = append(batches, writeGroup{
+			logGroup: m.attempt.newGroup(),
+			batch:    &txnBatch{participant: t.roundParticipant},
+		})
 	}
 
 	g := &batches[i]
@@ -41,13 +44,15 @@ func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []
 	}
 
 	var readers sync.WaitGroup
-	for k, res := range r.Txns().ExecuteBatch(m.ctx, g.batch.participant, txns) {
-		t, result := g.batch.txns[k], new(kvdpb.WriteResult)
+	outcomes := r.Txns().ExecuteBatch(m.ctx, g.batch.participant, txns)
+	for k, res := range outcomes {
+		t := g.batch.txns[k]
+		result := new(kvdpb.WriteResult)
 		results[g.writeIndexes[k]] = result
 		switch {
 		case res.Err != nil:
 			result.Error = m.apiErrorOf(res.Err, r.ID())
-		case !t.req.Brief && (anyHasResult(t.req.Then) || anyHasResult(t.req.Otherwise)):
+		case t.mayReturnResults():
 			// Reading the results may take a request to the participant.
 			readers.Go(func() { m.fillTxnResult(m.ctx, r, t, res.Outcome, result, m.responseLimit) })
 		default:
@@ -55,4 +60,12 @@ func (m *message) executeTxnBatch(g writeGroup, ops []*kvdpb.WriteOp, results []
 		}
 	}
 	readers.Wait()
+}
+
+// mayReturnResults reports whether the response to a transaction may include results of its operations.
+func (t *txn) mayReturnResults() bool {
+	if t.req.Brief {
+		return false
+	}
+	return anyHasResult(t.req.Then) || anyHasResult(t.req.Otherwise)
 }

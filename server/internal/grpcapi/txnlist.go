@@ -12,7 +12,7 @@ import (
 // ListTxns implements kvdpb.KVServer.
 func (s *kvService) ListTxns(ctx context.Context, req *kvdpb.ListTxnsRequest) (*kvdpb.ListTxnsResponse, error) {
 	c := s.caller(ctx)
-	r, err := s.route(c.RequireLogin(), req.Header, nil)
+	r, err := s.route(c.RequireLogin(), req.Header, nil /* key */)
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
@@ -26,6 +26,7 @@ func (s *kvService) ListTxns(ctx context.Context, req *kvdpb.ListTxnsRequest) (*
 
 	resp := &kvdpb.ListTxnsResponse{Header: s.responseHeader(r.ID())}
 	for _, t := range txns {
+		// Only operators see transactions on keys that they may not read, and those keys are omitted.
 		keys := c.ReadableKeys(t.Keys)
 		if len(keys) < len(t.Keys) && !c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE) {
 			continue
@@ -60,7 +61,7 @@ func (s *kvService) ResolveTxns(ctx context.Context, req *kvdpb.ResolveTxnsReque
 		}
 	}
 
-	r, err := s.route(s.caller(ctx).RequireOperate(), req.Header, nil)
+	r, err := s.route(s.caller(ctx).RequireOperate(), req.Header, nil /* key */)
 	if err != nil {
 		return nil, s.statusError(err, nil)
 	}
@@ -74,7 +75,13 @@ func (s *kvService) ResolveTxns(ctx context.Context, req *kvdpb.ResolveTxnsReque
 
 	resp := &kvdpb.ResolveTxnsResponse{Header: s.responseHeader(r.ID())}
 	for _, v := range verdicts {
-		resp.Txns = append(resp.Txns, &kvdpb.ResolvedTxn{Id: v.ID.String(), Running: v.Running, Committed: v.Committed, Silent: v.Unreachable, Revision: v.Revision})
+		resp.Txns = append(resp.Txns, &kvdpb.ResolvedTxn{
+			Id:        v.ID.String(),
+			Running:   v.Running,
+			Committed: v.Committed,
+			Silent:    v.Unreachable,
+			Revision:  v.Revision,
+		})
 	}
 	return resp, nil
 }

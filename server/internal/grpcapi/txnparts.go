@@ -20,8 +20,8 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// anyHasResult reports whether an operation has a result. Only a put without its previous version
-// has none.
+// anyHasResult reports whether any operation returns a result. All do, except puts that do not request the previous
+// version.
 func anyHasResult(ops []*kvdpb.TxnOp) bool {
 	return slices.ContainsFunc(ops, func(op *kvdpb.TxnOp) bool {
 		put, ok := op.Op.(*kvdpb.TxnOp_Put)
@@ -29,7 +29,7 @@ func anyHasResult(ops []*kvdpb.TxnOp) bool {
 	})
 }
 
-// shardOps has the operations of a branch that concern one shard.
+// shardOps holds the operations of a branch that target one shard.
 type shardOps struct {
 	ops       []*kvdpb.TxnOp
 	opIndexes []int // each operation's index in the branch
@@ -45,12 +45,14 @@ func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, loc
 			p = &shardOps{}
 			parts[shard] = p
 		}
-		p.ops, p.opIndexes = append(p.ops, op), append(p.opIndexes, i)
+		p.ops = append(p.ops, op)
+		p.opIndexes = append(p.opIndexes, i)
 	}
 
 	for i, op := range ops {
 		switch o := op.Op.(type) {
-		case *kvdpb.TxnOp_Put: // without the value, which the shard has
+		case *kvdpb.TxnOp_Put:
+			// Omit the value, which the shard already has.
 			slim := &kvdpb.PutOp{Key: o.Put.Key, Prev: o.Put.Prev}
 			add(m.Owner(o.Put.Key), i, &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: slim}})
 		case *kvdpb.TxnOp_Delete:
@@ -67,7 +69,9 @@ func splitOps(m slotOwners, ops []*kvdpb.TxnOp) (parts map[uint32]*shardOps, loc
 			}
 		}
 	}
-	return parts, len(parts) == 0 || (len(parts) == 1 && parts[m.ownShard] != nil)
+
+	onlyOwnShard := len(parts) == 1 && parts[m.ownShard] != nil
+	return parts, len(parts) == 0 || onlyOwnShard
 }
 
 // partsExceedGrantError is errExceedsGrant for a cross-shard transaction.
@@ -135,8 +139,15 @@ func (s *service) collectResults(
 }
 
 // requestResults gets the results of a part from the leader of its shard.
-func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p *shardOps, rev uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
-	reply, err := s.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{Revision: rev, Ops: p.ops, Layout: m.layoutOf(id), MaxBytes: uint32(maxBytes)})
+func (s *service) requestResults(
+	ctx context.Context, m slotOwners, id uint32, p *shardOps, rev uint64, maxBytes int,
+) ([]*kvdpb.TxnResult, error) {
+	reply, err := s.shardNode.QueryLeader(ctx, id, &peerpb.TxnResultsRequest{
+		Revision: rev,
+		Ops:      p.ops,
+		Layout:   m.layoutOf(id),
+		MaxBytes: uint32(maxBytes),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +162,9 @@ func (s *service) requestResults(ctx context.Context, m slotOwners, id uint32, p
 
 // readTxnPartResults returns this shard's results for an executed transaction. The node that responds to the client
 // requests them from the shard's leader. Without a revision, it returns what the operations read now.
-func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest) (*peerpb.TxnResultsReply, error) {
+func (s *service) readTxnPartResults(
+	ctx context.Context, r *shard.Replica, req *peerpb.TxnResultsRequest,
+) (*peerpb.TxnResultsReply, error) {
 	var before uint64 // the revision just before the transaction
 	var err error
 	if req.Revision == 0 {
@@ -173,7 +186,8 @@ func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req 
 	defer end()
 
 	layout := r.Store().LayoutRevision()
-	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)))
+	maxBytes := min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)
+	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(maxBytes))
 	if errors.Is(err, errExceedsGrant) {
 		return &peerpb.TxnResultsReply{ExceedsMaxBytes: true}, nil
 	}
@@ -183,52 +197,56 @@ func (s *service) readTxnPartResults(ctx context.Context, r *shard.Replica, req 
 	return &peerpb.TxnResultsReply{Results: results}, err
 }
 
-// ownedAllKeys reports whether a shard has owned all keys of some operations while their results were read. `before` is
-// the shard's layout from before the read, and `layout` is the one by which ranges were divided among the shards; nil:
-// slots cannot have moved.
-func ownedAllKeys(st *store.Store, before uint64, ops []*kvdpb.TxnOp, layout *uint64) bool {
+// ownedAllKeys reports whether a shard owned all keys of ops while their results were read. layoutBefore is the shard's
+// layout from before the read. splitLayout is the layout that was used to split ranges, or nil if slots cannot move.
+func ownedAllKeys(st *store.Store, layoutBefore uint64, ops []*kvdpb.TxnOp, splitLayout *uint64) bool {
 	for _, a := range opAccesses(ops) {
-		slotID, singleSlot := slot.Of(a.Start), true
+		slotID := slot.Of(a.Start)
+		singleSlot := true
 		if a.IsRange {
 			slotID, singleSlot = slot.OfRange(a.Start, a.End)
 		}
-		if (singleSlot && !st.OwnsSlot(slotID)) || (!singleSlot && layout != nil && *layout != st.LayoutRevision()) {
+		if singleSlot {
+			if !st.OwnsSlot(slotID) {
+				return false
+			}
+		} else if splitLayout != nil && *splitLayout != st.LayoutRevision() {
 			return false
 		}
 	}
-	return st.LayoutRevision() == before
+	return st.LayoutRevision() == layoutBefore
 }
 
-// opAccesses returns the keys that the results of operations need.
+// opAccesses returns the keys and ranges that must be read for the results of ops.
 func opAccesses(ops []*kvdpb.TxnOp) []conflict.Access {
 	accesses := make([]conflict.Access, 0, len(ops))
 	for _, op := range ops {
 		switch o := op.Op.(type) {
 		case *kvdpb.TxnOp_Put:
-			accesses = append(accesses, conflict.Key(o.Put.Key, false))
+			accesses = append(accesses, conflict.Key(o.Put.Key, false /* write */))
 		case *kvdpb.TxnOp_Delete:
-			accesses = append(accesses, conflict.Key(o.Delete.Key, false))
+			accesses = append(accesses, conflict.Key(o.Delete.Key, false /* write */))
 		case *kvdpb.TxnOp_Get:
-			accesses = append(accesses, conflict.Key(o.Get.Key, false))
+			accesses = append(accesses, conflict.Key(o.Get.Key, false /* write */))
 		case *kvdpb.TxnOp_DeleteRange:
-			accesses = append(accesses, conflict.Range(o.DeleteRange.Start, o.DeleteRange.End, false))
+			accesses = append(accesses, conflict.Range(o.DeleteRange.Start, o.DeleteRange.End, false /* write */))
 		case *kvdpb.TxnOp_Range:
-			accesses = append(accesses, conflict.Range(o.Range.Start, o.Range.End, false))
+			accesses = append(accesses, conflict.Range(o.Range.Start, o.Range.End, false /* write */))
 		}
 	}
 	return accesses
 }
 
-// mergeResults merges the results that the shards have for one operation.
+// mergeResults merges the per-shard results of one operation, and subtracts their size from *bytesLeft.
 func mergeResults(op *kvdpb.TxnOp, shardResults []*kvdpb.TxnResult, bytesLeft *int, rev uint64) *kvdpb.TxnResult {
-	out := new(kvdpb.TxnResult)
+	merged := new(kvdpb.TxnResult)
 	for _, res := range shardResults {
 		if res.Error != nil {
 			return &kvdpb.TxnResult{Error: res.Error}
 		}
-		out.Count += res.Count
-		out.More = out.More || res.More
-		out.Kvs = append(out.Kvs, res.Kvs...)
+		merged.Count += res.Count
+		merged.More = merged.More || res.More
+		merged.Kvs = append(merged.Kvs, res.Kvs...)
 
 		if res.Kv == nil {
 			continue
@@ -238,36 +256,40 @@ func mergeResults(op *kvdpb.TxnOp, shardResults []*kvdpb.TxnResult, bytesLeft *i
 			if res.Kv.ModRevision < rev {
 				rev-- // the transaction may have replaced this version
 			}
-			out.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
+			merged.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
 				"the transaction was executed, but this result does not fit in the response: read it at revision %d", rev).Proto
-			return out
+			return merged
 		}
-		out.Kv = res.Kv
+		merged.Kv = res.Kv
 	}
 
-	rng := op.GetRange()
-	if rng == nil {
-		return out
+	rangeOp := op.GetRange()
+	if rangeOp == nil {
+		return merged
 	}
-	if rng.Limit > 0 && out.Count > rng.Limit {
-		out.Count, out.More = rng.Limit, true
+	if rangeOp.Limit > 0 && merged.Count > rangeOp.Limit {
+		merged.Count = rangeOp.Limit
+		merged.More = true
 	}
-	slices.SortFunc(out.Kvs, func(a, b *kvdpb.KeyValue) int {
-		if rng.Reverse {
+	slices.SortFunc(merged.Kvs, func(a, b *kvdpb.KeyValue) int {
+		if rangeOp.Reverse {
 			a, b = b, a
 		}
 		return bytes.Compare(a.Key, b.Key)
 	})
 
 	// A shard whose response was full may have more keys after its last one, so the result ends at the first such key.
-	for i, kv := range out.Kvs {
+	for i, kv := range merged.Kvs {
 		*bytesLeft -= versionOverheadBytes + len(kv.Key) + len(kv.Value)
-		if *bytesLeft < 0 || (rng.Limit > 0 && uint64(i) >= rng.Limit) || isBeyondReturnedKeys(kv.Key, shardResults, rng.Reverse) {
-			out.Kvs, out.More = out.Kvs[:i], true
+		limitReached := rangeOp.Limit > 0 && uint64(i) >= rangeOp.Limit
+		full := *bytesLeft < 0 || limitReached
+		if full || isBeyondReturnedKeys(kv.Key, shardResults, rangeOp.Reverse) {
+			merged.Kvs = merged.Kvs[:i]
+			merged.More = true
 			break
 		}
 	}
-	return out
+	return merged
 }
 
 // isBeyondReturnedKeys reports whether a key sorts after the last key of a shard that has more keys than it has returned.

@@ -17,7 +17,7 @@ import (
 type txn struct {
 	req               *kvdpb.TxnRequest
 	command           *logpb.Txn
-	outcomeKey        []byte // its slot remembers the outcome; nil: there are only ranges
+	outcomeKey        []byte // its slot records the outcome; nil if there are only ranges
 	sizeBytes         int    // size of keys and values
 	keys              [][]byte
 	rangeCount        int                   // number of ranges in compares and operations
@@ -28,20 +28,27 @@ type txn struct {
 	fromMirror        bool                  // see authz.Caller.IsMirror
 	featureLevel      uint32                // the cluster's feature level
 	partByShard       map[uint32]*logpb.Txn // set by splitTxn
-	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by split
+	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by splitTxn
 }
 
 // newTxn checks and authorizes a transaction, and converts it for the log.
 func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, error) {
-	compares, ops := len(req.Compares), len(req.Then)+len(req.Otherwise)
+	compares := len(req.Compares)
+	ops := len(req.Then) + len(req.Otherwise)
 	if n := max(compares, ops); n == 0 || n > MaxTxnOps {
-		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d compares and %d operations: send at least one, and up to %d of each",
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the transaction has %d compares and %d operations: send at least one, and up to %d of each",
 			compares, ops, MaxTxnOps)
 		e.Proto.Limit = MaxTxnOps
 		return nil, e
 	}
 
-	t := &txn{req: req, command: &logpb.Txn{}, featureLevel: featureLevel, fromMirror: c.IsMirror(req)}
+	t := &txn{
+		req:          req,
+		command:      &logpb.Txn{},
+		featureLevel: featureLevel,
+		fromMirror:   c.IsMirror(req),
+	}
 	var err error
 	t.command.Compares, err = t.convertCompares(req.Compares)
 	if err != nil {
@@ -51,18 +58,21 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 		return nil, err
 	}
 
+	// Set the compared keys aside, because setOutcomeKey prefers the keys of operations.
 	compared := t.keys
 	t.keys = nil
 	t.command.Then, err = t.convertBranch("then", req.Then)
-	if err == nil {
-		t.command.Otherwise, err = t.convertBranch("else", req.Otherwise)
+	if err != nil {
+		return nil, err
 	}
+	t.command.Otherwise, err = t.convertBranch("else", req.Otherwise)
 	if err != nil {
 		return nil, err
 	}
 
 	if t.rangeCount > MaxTxnRanges {
-		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID, "the transaction has %d ranges in its compares and operations: the limit is %d", t.rangeCount, MaxTxnRanges)
+		e := apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"the transaction has %d ranges in its compares and operations: the limit is %d", t.rangeCount, MaxTxnRanges)
 		e.Proto.Limit = MaxTxnRanges
 		return nil, e
 	}
@@ -113,8 +123,8 @@ func (t *txn) mayWrite() bool { return len(t.command.Then)+len(t.command.Otherwi
 
 // mayPut reports whether the transaction may put a key.
 func (t *txn) mayPut() bool {
-	put := func(w *logpb.Write) bool { return w.GetPut() != nil }
-	return slices.ContainsFunc(t.command.Then, put) || slices.ContainsFunc(t.command.Otherwise, put)
+	isPut := func(w *logpb.Write) bool { return w.GetPut() != nil }
+	return slices.ContainsFunc(t.command.Then, isPut) || slices.ContainsFunc(t.command.Otherwise, isPut)
 }
 
 // needsOwnEntry reports whether the transaction cannot be one of several commands in a log entry.
@@ -155,6 +165,7 @@ func (t *txn) convertFences(list []*kvdpb.Fence) error {
 		e.Proto.Limit = MaxTxnFences
 		return e
 	}
+
 	for i, f := range list {
 		if err := checkFence(f); err != nil {
 			return apierr.AddContext(err, "fence %d", i+1)
@@ -172,7 +183,9 @@ func (t *txn) convertCompare(c *kvdpb.Compare) (*logpb.Compare, error) {
 		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support relation %d", c.Relation)
 	}
 
-	out := &logpb.Compare{Key: c.Key, Relation: logpb.Relation(max(c.Relation, kvdpb.Relation_RELATION_EQUAL))}
+	// An unspecified relation means equality.
+	relation := max(c.Relation, kvdpb.Relation_RELATION_EQUAL)
+	out := &logpb.Compare{Key: c.Key, Relation: logpb.Relation(relation)}
 	switch target := c.Target.(type) {
 	case *kvdpb.Compare_Unchanged:
 		u := target.Unchanged
@@ -225,8 +238,10 @@ func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Wr
 			writes = append(writes, w)
 		}
 	}
+
 	if fsm.CheckWrites(writes) != nil { // the keys are valid, so two of them are equal
-		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "two operations of %s write the same key: a transaction can write each key only once",
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"two operations of %s write the same key: a transaction can write each key only once",
 			name)
 	}
 	return writes, nil
@@ -249,7 +264,7 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 	switch o := op.Op.(type) {
 	case *kvdpb.TxnOp_Put:
 		put := o.Put
-		if put.GetIfRevision() != 0 || (put != nil && put.IfRevision != nil) {
+		if put != nil && put.IfRevision != nil {
 			return nil, errConditionInOp
 		}
 		t.addKey(put.GetKey(), len(put.GetValue()))
@@ -262,35 +277,38 @@ func (t *txn) convertOp(op *kvdpb.TxnOp) (*logpb.Write, error) {
 		if del != nil && del.IfRevision != nil {
 			return nil, errConditionInOp
 		}
-		t.addKey(del.GetKey(), 0)
+		t.addKey(del.GetKey(), 0 /* valueSize */)
 		t.singleShardOnly = t.singleShardOnly || slot.RequiresOneShard(del.GetKey(), t.featureLevel)
-		return &logpb.Write{Op: &logpb.Write_Delete{Delete: &logpb.Delete{Key: del.GetKey()}}}, checkKey(del.GetKey())
+		write := &logpb.Write_Delete{Delete: &logpb.Delete{Key: del.GetKey()}}
+		return &logpb.Write{Op: write}, checkKey(del.GetKey())
 
 	case *kvdpb.TxnOp_DeleteRange:
 		start, end := o.DeleteRange.GetStart(), o.DeleteRange.GetEnd()
 		t.addRange(start, end)
 		t.sizeBytes += len(start) + len(end)
 		t.singleShardOnly = t.singleShardOnly || slot.RangeRequiresOneShard(start, end, t.featureLevel)
-		return &logpb.Write{Op: &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: start, End: end}}}, checkRangeBounds(start, end)
+		write := &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: start, End: end}}
+		return &logpb.Write{Op: write}, checkRangeBounds(start, end)
 
 	case *kvdpb.TxnOp_Get:
 		if o.Get.GetRevision() != 0 || o.Get.GetInstant() || o.Get.GetUnproven() {
 			return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a get in a transaction cannot specify a revision")
 		}
-		t.addKey(o.Get.GetKey(), 0)
+		t.addKey(o.Get.GetKey(), 0 /* valueSize */)
 		t.command.Reads = append(t.command.Reads, &logpb.Read{Key: o.Get.GetKey()})
 		return nil, checkKey(o.Get.GetKey())
 
 	case *kvdpb.TxnOp_Range:
-		t.sizeBytes += len(o.Range.GetStart()) + len(o.Range.GetEnd())
-		t.command.Reads = append(t.command.Reads, &logpb.Read{Range: &logpb.Range{Start: o.Range.GetStart(), End: o.Range.GetEnd()}})
-		t.addRange(o.Range.GetStart(), o.Range.GetEnd())
-		return nil, checkRangeBounds(o.Range.GetStart(), o.Range.GetEnd())
+		start, end := o.Range.GetStart(), o.Range.GetEnd()
+		t.sizeBytes += len(start) + len(end)
+		t.command.Reads = append(t.command.Reads, &logpb.Read{Range: &logpb.Range{Start: start, End: end}})
+		t.addRange(start, end)
+		return nil, checkRangeBounds(start, end)
 	}
 	return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support the operation")
 }
 
-// addRange adds a range to those that the transaction concerns.
+// addRange records a range that the transaction accesses.
 func (t *txn) addRange(start, end []byte) {
 	t.rangeCount++
 	if slotID, singleSlot := slot.OfRange(start, end); singleSlot {
@@ -304,8 +322,8 @@ func (t *txn) addRange(start, end []byte) {
 var errConditionInOp = apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 	"if_revision is not allowed in a transaction: compare the key's mod revision instead")
 
-// addKey adds a key to those that the transaction concerns, and the size of its value.
-func (t *txn) addKey(key []byte, value int) {
+// addKey records a key that the transaction accesses, and accounts for its size and its value's.
+func (t *txn) addKey(key []byte, valueSize int) {
 	t.keys = append(t.keys, key)
-	t.sizeBytes += len(key) + value
+	t.sizeBytes += len(key) + valueSize
 }

@@ -18,7 +18,9 @@ import (
 
 // readTxnResponse returns the response to an executed transaction. It reads the history just before and just after the
 // transaction's revision, so that a retry gets the same response.
-func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit) (*kvdpb.TxnResponse, error) {
+func (s *service) readTxnResponse(
+	ctx context.Context, r *shard.Replica, t *txn, out *fsm.Outcome, limit *responseLimit,
+) (*kvdpb.TxnResponse, error) {
 	resp := &kvdpb.TxnResponse{Succeeded: out.Code == fsm.OK, Revision: out.Revision, Sum: out.Sum}
 	ops := t.executedBranch(resp.Succeeded)
 	switch {
@@ -37,7 +39,12 @@ func (s *service) readTxnResponse(ctx context.Context, r *shard.Replica, t *txn,
 
 	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
-		return &kvdpb.TxnResponse{Succeeded: resp.Succeeded, Revision: resp.Revision, Sum: resp.Sum, Results: results}, err
+		return &kvdpb.TxnResponse{
+			Succeeded: resp.Succeeded,
+			Revision:  resp.Revision,
+			Sum:       resp.Sum,
+			Results:   results,
+		}, err
 	})
 	if errors.Is(err, memory.ErrOverloaded) {
 		// "Overloaded" would claim that the transaction was not executed.
@@ -54,7 +61,9 @@ const maxTxnGrantBytes = 3 * MaxTxnBytes
 
 // addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
 // returns errExceedsGrant if the results from any one shard exceed maxBytes.
-func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error)) (*kvdpb.TxnResponse, error) {
+func addTxnResponse(
+	ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error),
+) (*kvdpb.TxnResponse, error) {
 	maxBytes := memory.SmallBytes
 	defer limit.trim()
 	return addResult(ctx, limit, func() (*kvdpb.TxnResponse, int, error) {
@@ -72,32 +81,44 @@ func addTxnResponse(ctx context.Context, limit *responseLimit, read func(maxByte
 }
 
 // txnResults returns the results of the operations of a transaction that was executed at a revision.
-func (s *service) txnResults(ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, rev uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
-	m := s.slotOwners(r)
-	parts, local := splitOps(m, ops)
-	if local {
-		end, err := s.beginRange(ctx)
-		if err != nil {
-			return nil, err
-		}
-		defer end()
-
-		layout := r.Store().LayoutRevision()
-		results, err := readResults(ctx, r.Store(), ops, rev-1, rev, maxBytes)
-		if err == nil && !ownedAllKeys(r.Store(), layout, ops, m.layoutOf(r.ID())) {
-			err = s.wrongShardError(r) // the next attempt finds out who has the keys now
-		}
-		return results, err
+func (s *service) txnResults(
+	ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, rev uint64, maxBytes int,
+) ([]*kvdpb.TxnResult, error) {
+	owners := s.slotOwners(r)
+	parts, local := splitOps(owners, ops)
+	if !local {
+		return s.collectResults(ctx, owners, ops, parts, rev, maxBytes)
 	}
-	return s.collectResults(ctx, m, ops, parts, rev, maxBytes)
+
+	end, err := s.beginRange(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer end()
+
+	layout := r.Store().LayoutRevision()
+	results, err := readResults(ctx, r.Store(), ops, rev-1, rev, maxBytes)
+	if err == nil && !ownedAllKeys(r.Store(), layout, ops, owners.layoutOf(r.ID())) {
+		err = s.wrongShardError(r) // the retry looks up the new owner
+	}
+	return results, err
 }
 
 // readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions
 // just before and just after the transaction. Results are truncated at MaxTxnBytes. If they exceed a lower maxBytes, it
 // returns errExceedsGrant.
-func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, before, after uint64, maxBytes int) ([]*kvdpb.TxnResult, error) {
+func readResults(
+	ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, before, after uint64, maxBytes int,
+) ([]*kvdpb.TxnResult, error) {
 	results := make([]*kvdpb.TxnResult, len(ops))
-	r := resultReader{ctx: ctx, store: st, beforeRevision: before, afterRevision: after, bytesLeft: maxBytes, writtenKeys: make(map[string]bool)}
+	reader := resultReader{
+		ctx:            ctx,
+		store:          st,
+		beforeRevision: before,
+		afterRevision:  after,
+		bytesLeft:      maxBytes,
+		writtenKeys:    make(map[string]bool),
+	}
 	for i, op := range ops {
 		res := new(kvdpb.TxnResult)
 		results[i] = res
@@ -105,12 +126,13 @@ func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, befor
 			return nil, err
 		}
 
-		err := r.read(op, res)
+		err := reader.read(op, res)
 		switch {
-		case r.truncated && maxBytes < MaxTxnBytes:
+		case reader.truncated && maxBytes < MaxTxnBytes:
 			return nil, errExceedsGrant
 		case errors.Is(err, store.ErrCompacted):
-			res.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST, "the transaction was executed, but the result of this operation has since been compacted").Proto
+			res.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
+				"the transaction was executed, but the result of this operation has since been compacted").Proto
 		case err != nil:
 			return nil, err
 		}
@@ -121,26 +143,30 @@ func readResults(ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, befor
 // resultReader reads the results of the operations of a branch, in their order. Each operation sees the writes of those
 // before it.
 type resultReader struct {
-	ctx                           context.Context //nolint:containedctx // scoped to the request
-	store                         *store.Store
-	beforeRevision, afterRevision uint64
-	bytesLeft                     int  // space left in the response
-	truncated                     bool // a value or a part of a range did not fit
-	responseFull                  bool // a value did not fit, so no more values are read
+	ctx            context.Context //nolint:containedctx // scoped to the request
+	store          *store.Store
+	beforeRevision uint64
+	afterRevision  uint64
+	bytesLeft      int  // space left in the response
+	truncated      bool // a value or a part of a range did not fit
+	responseFull   bool // a value did not fit, so no more values are read
 
 	pageKeys      int              // number of keys in the last page read from the store
 	freeKeyValues []kvdpb.KeyValue // see appendKeyValue
 
 	// What the operations so far have written. No two of them write the same key.
-	writtenKeys   map[string]bool // true: the key was put; false: it was deleted
+	writtenKeys   map[string]bool // true for a put, false for a delete
 	deletedRanges []keyRange      // sorted by their starts
 }
 
-// keyRange has the keys from start on and before end. An empty end is the end of all keys.
+// keyRange is the half-open range [start, end). An empty end means no upper bound.
 type keyRange struct{ start, end []byte }
 
 func (d keyRange) contains(key []byte) bool {
-	return bytes.Compare(key, d.start) >= 0 && (len(d.end) == 0 || bytes.Compare(key, d.end) < 0)
+	if bytes.Compare(key, d.start) < 0 {
+		return false
+	}
+	return len(d.end) == 0 || bytes.Compare(key, d.end) < 0
 }
 
 // intersect returns the keys that are in both ranges.
@@ -148,7 +174,8 @@ func (d keyRange) intersect(e keyRange) keyRange {
 	if bytes.Compare(d.start, e.start) < 0 {
 		d.start = e.start
 	}
-	if len(d.end) == 0 || (len(e.end) > 0 && bytes.Compare(e.end, d.end) < 0) {
+	endsEarlier := len(e.end) > 0 && bytes.Compare(e.end, d.end) < 0
+	if len(d.end) == 0 || endsEarlier {
 		d.end = e.end
 	}
 	return d
@@ -175,14 +202,14 @@ func (r *resultReader) read(op *kvdpb.TxnOp, res *kvdpb.TxnResult) error {
 		return r.readKey(o.Delete.Key, r.beforeRevision, res)
 
 	case *kvdpb.TxnOp_DeleteRange:
-		d := keyRange{o.DeleteRange.Start, o.DeleteRange.End}
-		if !d.contains(d.start) {
+		deleted := keyRange{o.DeleteRange.Start, o.DeleteRange.End}
+		if !deleted.contains(deleted.start) {
 			return nil // the range is empty
 		}
 		var err error
-		i, _ := r.searchDeleted(d.start)
-		r.deletedRanges = slices.Insert(r.deletedRanges, i, d)
-		res.Count, err = r.store.Count(r.ctx, d.start, d.end, r.beforeRevision)
+		i, _ := r.searchDeleted(deleted.start)
+		r.deletedRanges = slices.Insert(r.deletedRanges, i, deleted)
+		res.Count, err = r.store.Count(r.ctx, deleted.start, deleted.end, r.beforeRevision)
 		return err
 
 	case *kvdpb.TxnOp_Get:
@@ -204,15 +231,20 @@ func (r *resultReader) isWritten(key []byte) bool {
 		return true
 	}
 	i, exact := r.searchDeleted(key)
-	return exact || (i > 0 && r.deletedRanges[i-1].contains(key))
+	if exact {
+		return true
+	}
+	return i > 0 && r.deletedRanges[i-1].contains(key)
 }
 
 // searchDeleted returns the index in deletedRanges of the range that starts at a key, or where it would be.
 func (r *resultReader) searchDeleted(key []byte) (int, bool) {
-	return slices.BinarySearchFunc(r.deletedRanges, key, func(d keyRange, key []byte) int { return bytes.Compare(d.start, key) })
+	return slices.BinarySearchFunc(r.deletedRanges, key, func(d keyRange, key []byte) int {
+		return bytes.Compare(d.start, key)
+	})
 }
 
-// readKey sets a result to a key at a revision.
+// readKey reads a key at a revision into res.
 func (r *resultReader) readKey(key []byte, rev uint64, res *kvdpb.TxnResult) error {
 	var v store.Version
 	if !r.responseFull {
@@ -224,6 +256,7 @@ func (r *resultReader) readKey(key []byte, rev uint64, res *kvdpb.TxnResult) err
 		}
 		r.responseFull = !r.reserve(v)
 	}
+
 	if r.responseFull {
 		res.Error = apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
 			"the transaction was executed, but this result does not fit in the response: read it at revision %d", rev).Proto
@@ -233,7 +266,7 @@ func (r *resultReader) readKey(key []byte, rev uint64, res *kvdpb.TxnResult) err
 	return nil
 }
 
-// versionOverheadBytes is the most that a version takes in a message besides its key and value.
+// versionOverheadBytes is an upper bound on the encoded size of a version, excluding its key and value.
 const versionOverheadBytes = 64
 
 // reserve reports whether a version fits into the response, and reserves the space.
@@ -247,16 +280,21 @@ func (r *resultReader) reserve(v store.Version) bool {
 	return true
 }
 
-// readRange sets a result to the keys of a range: those from before the transaction, without what it has deleted so
-// far, merged with what it has put.
+// readRange reads a range into res. It merges the keys from before the transaction with the transaction's earlier puts and
+// deletes.
 func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error {
 	if op.CountOnly && op.Limit == 0 {
 		return r.countRange(keyRange{op.Start, op.End}, res)
 	}
 
-	o := store.RangeOptions{Start: op.Start, End: op.End, Reverse: op.Reverse, KeysOnly: op.KeysOnly || op.CountOnly}
+	opts := store.RangeOptions{
+		Start:    op.Start,
+		End:      op.End,
+		Reverse:  op.Reverse,
+		KeysOnly: op.KeysOnly || op.CountOnly,
+	}
 	if op.Limit > 0 && op.Limit < maxFirstPageKeys {
-		o.Limit = int(op.Limit) + 1 // so that take sees whether there are more
+		opts.Limit = int(op.Limit) + 1 // so that take sees whether there are more
 	}
 
 	// Collect the keys that the transaction has put in the range, in result order.
@@ -273,9 +311,13 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 	}
 	slices.SortFunc(putKeys, order)
 
+	// take adds a version to res. It returns false if the limit is reached or the response is full.
 	take := func(v store.Version) bool {
 		full := op.Limit > 0 && max(res.Count, uint64(len(res.Kvs))) >= op.Limit
-		if full || (!op.CountOnly && !r.reserve(v)) {
+		if !full && !op.CountOnly {
+			full = !r.reserve(v)
+		}
+		if full {
 			res.More = true
 			return false
 		}
@@ -289,7 +331,10 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 
 	// putBefore takes the keys that were put and sort before key, or all if key is nil.
 	putBefore := func(key []byte) (bool, error) {
-		for len(putKeys) > 0 && (key == nil || order(putKeys[0], key) < 0) {
+		for len(putKeys) > 0 {
+			if key != nil && order(putKeys[0], key) >= 0 {
+				break
+			}
 			v, _, err := r.store.Get(r.ctx, putKeys[0], r.afterRevision)
 			if err != nil {
 				return false, err
@@ -307,7 +352,7 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 
 	var putErr error
 	fits := true
-	err := r.eachKeyBeforeTxn(o, func(v store.Version) bool {
+	err := r.eachKeyBeforeTxn(opts, func(v store.Version) bool {
 		if r.isWritten(v.Key) {
 			return true
 		}
@@ -326,7 +371,8 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 // appendKeyValue appends a version to the result of a range. The messages for one page of the store are allocated together.
 func (r *resultReader) appendKeyValue(kvs []*kvdpb.KeyValue, v *store.Version) []*kvdpb.KeyValue {
 	if len(r.freeKeyValues) == 0 {
-		r.freeKeyValues = make([]kvdpb.KeyValue, max(min(r.pageKeys, r.bytesLeft/versionOverheadBytes), 1))
+		count := min(r.pageKeys, r.bytesLeft/versionOverheadBytes)
+		r.freeKeyValues = make([]kvdpb.KeyValue, max(count, 1))
 		kvs = slices.Grow(kvs, len(r.freeKeyValues))
 	}
 	kv := &r.freeKeyValues[0]
@@ -346,7 +392,8 @@ func (r *resultReader) countRange(within keyRange, res *kvdpb.TxnResult) (err er
 		if !within.contains([]byte(key)) {
 			continue
 		}
-		switch _, existed, err := r.store.Get(r.ctx, []byte(key), r.beforeRevision); {
+		_, existed, err := r.store.Get(r.ctx, []byte(key), r.beforeRevision)
+		switch {
 		case err != nil:
 			return err
 		case exists && !existed:
@@ -371,14 +418,15 @@ func (r *resultReader) countRange(within keyRange, res *kvdpb.TxnResult) (err er
 }
 
 // eachKeyBeforeTxn calls yield for the keys that a range had before the transaction, until yield returns false.
-func (r *resultReader) eachKeyBeforeTxn(o store.RangeOptions, yield func(store.Version) bool) error {
-	o.Revision, o.MaxBytes = r.beforeRevision, maxRangePageBytes
-	if len(o.End) == 0 {
-		o.End = nil
+func (r *resultReader) eachKeyBeforeTxn(opts store.RangeOptions, yield func(store.Version) bool) error {
+	opts.Revision = r.beforeRevision
+	opts.MaxBytes = maxRangePageBytes
+	if len(opts.End) == 0 {
+		opts.End = nil
 	}
 
 	for {
-		page, err := r.store.Range(r.ctx, o)
+		page, err := r.store.Range(r.ctx, opts)
 		if err != nil {
 			return err
 		}
@@ -392,6 +440,6 @@ func (r *resultReader) eachKeyBeforeTxn(o store.RangeOptions, yield func(store.V
 		if !page.More {
 			return nil
 		}
-		o = nextPageOptions(o, page)
+		opts = nextPageOptions(opts, page)
 	}
 }

@@ -13,9 +13,11 @@ import (
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
-// rejectUnknownFields rejects calls that change something and have fields of a later release. The messages of Batch are
-// checked by their methods HasUnknown.
-func (s *service) rejectUnknownFields(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+// rejectUnknownFields rejects mutating requests that contain fields from a later release. Batch messages are checked
+// separately, with their HasUnknown methods.
+func (s *service) rejectUnknownFields(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
 	unknown := false
 	switch r := req.(type) {
 	case *kvdpb.PutRequest:
@@ -27,18 +29,20 @@ func (s *service) rejectUnknownFields(ctx context.Context, req any, info *grpc.U
 			unknown = kvdpb.HasUnknown(req.(proto.Message).ProtoReflect())
 		}
 	}
+
 	if unknown {
 		return nil, apierr.StatusOf(s.errUnknownFields(ctx).Proto)
 	}
 	return handler(ctx, req)
 }
 
-// errUnknownFields returns the error for a write with fields of a later release. If the node ignored them, it might do
-// something else than the client wants.
+// errUnknownFields returns the error for a write with fields from a later release. Ignoring them could change the meaning
+// of the write.
 func (s *service) errUnknownFields(ctx context.Context) *apierr.Error {
 	install := "the client's release"
-	if md, _ := metadata.FromIncomingContext(ctx); len(md.Get(authz.ClientVersionKey)) > 0 {
-		install = fmt.Sprintf("%s (the client's release)", md.Get(authz.ClientVersionKey)[0])
+	md, _ := metadata.FromIncomingContext(ctx)
+	if versions := md.Get(authz.ClientVersionKey); len(versions) > 0 {
+		install = fmt.Sprintf("%s (the client's release)", versions[0])
 	}
 	return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 		"this node (kvd %s) does not recognize some fields of the request: install %s or later on all nodes", s.version, install)

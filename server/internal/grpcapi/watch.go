@@ -19,8 +19,8 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
-// watchStream is one client's stream of watches, which are in package watch. One goroutine reads requests. The
-// goroutine that gRPC gave the stream sends messages.
+// watchStream connects one client's gRPC stream to a watch.Stream. One goroutine reads requests, and the gRPC handler
+// goroutine sends responses.
 type watchStream struct {
 	*service
 	stream    kvdpb.KV_WatchServer
@@ -32,6 +32,7 @@ type watchStream struct {
 func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
 	w := &watchStream{service: s.service, stream: stream, responses: make(chan *kvdpb.WatchResponse)}
 	w.watches = s.watchDispatchers.NewStream(w.send, s.watchAccount(stream.Context()))
+
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	done, err := s.auth.AuthorizeWhileOpen(ctx, w.reauthorize, cancel)
 	if err != nil {
@@ -39,6 +40,7 @@ func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
 		return s.statusError(err, nil)
 	}
 	defer done()
+
 	// The reader and the watches briefly outlive this handler; the node waits for them.
 	s.goroutines.Go(func() { cancel(w.read(ctx)) })
 	err = w.write(ctx)
@@ -48,11 +50,16 @@ func (s *kvService) Watch(stream kvdpb.KV_WatchServer) error {
 
 // watchAccount returns where the memory of a stream's watches is charged.
 func (s *service) watchAccount(ctx context.Context) watch.Account {
-	return watch.Account{Watches: s.watchMemory, Events: s.memory.Responses, User: memoryUser(ctx), Conn: grpcmem.ConnOf(ctx)}
+	return watch.Account{
+		Watches: s.watchMemory,
+		Events:  s.memory.Responses,
+		User:    memoryUser(ctx),
+		Conn:    grpcmem.ConnOf(ctx),
+	}
 }
 
-// reauthorize ends the watches that the caller may no longer have. If the caller has no login any more, it returns an error,
-// which ends the stream.
+// reauthorize cancels the watches that the caller is no longer authorized for. If the caller's credentials have become
+// invalid, it returns an error, which ends the stream.
 func (w *watchStream) reauthorize(c *authz.Caller) error {
 	if err := c.RequireLoginUnlessObserving().Err(); err != nil {
 		return err
@@ -74,7 +81,8 @@ func (w *watchStream) write(ctx context.Context) error {
 			}
 
 		case <-ctx.Done():
-			switch err := context.Cause(ctx); {
+			err := context.Cause(ctx)
+			switch {
 			case errors.Is(err, io.EOF): // the client has closed the stream
 				return nil
 			case w.stream.Context().Err() != nil:
@@ -109,7 +117,7 @@ func (w *watchStream) handOff(ctx context.Context, resp *kvdpb.WatchResponse) er
 	}
 }
 
-// read handles requests until the stream ends, and returns the reason for its end.
+// read handles requests until the stream ends, and returns the cause.
 func (w *watchStream) read(ctx context.Context) error {
 	for {
 		req, err := w.stream.Recv()
@@ -122,24 +130,29 @@ func (w *watchStream) read(ctx context.Context) error {
 	}
 }
 
-// handle handles a request. An error ends the stream. A mistake in a watch ends that watch alone, and is reported to the
-// client.
+// handle processes one request. A returned error ends the stream. An invalid watch is reported to the client, and does not
+// affect other watches.
 func (w *watchStream) handle(ctx context.Context, req *kvdpb.WatchRequest) error {
-	id := req.Header.GetShard()
+	shardID := req.Header.GetShard()
 	switch {
 	case req.GetCancel() != nil:
-		w.watches.CancelWatch(id, req.GetCancel().Watch)
+		w.watches.CancelWatch(shardID, req.GetCancel().Watch)
 	case req.GetAdvance() != nil:
-		w.watches.RequestProgress(id, req.GetAdvance())
+		w.watches.RequestProgress(shardID, req.GetAdvance())
 	case req.GetCreate() != nil:
-		began, create := time.Now(), req.GetCreate()
-		var failed *kvdpb.Error
+		start := time.Now()
+		create := req.GetCreate()
+		var createErr *kvdpb.Error
 		if err := w.create(ctx, req.Header, create); err != nil {
-			failed = w.apiErrorOf(err, id)
+			createErr = w.apiErrorOf(err, shardID)
 		}
-		w.auditor.logWatch(ctx, create, failed, began)
-		if failed != nil {
-			return w.send(ctx, &kvdpb.WatchResponse{Header: w.responseHeader(id), Ended: []uint64{create.Watch}, Error: failed})
+		w.auditor.logWatch(ctx, create, createErr, start)
+		if createErr != nil {
+			return w.send(ctx, &kvdpb.WatchResponse{
+				Header: w.responseHeader(shardID),
+				Ended:  []uint64{create.Watch},
+				Error:  createErr,
+			})
 		}
 	}
 	return nil
@@ -155,7 +168,7 @@ func (w *watchStream) create(ctx context.Context, h *kvdpb.Header, create *kvdpb
 	}
 
 	c := w.caller(ctx)
-	r, err := w.route(c.RequireReadRange(create.Start, create.End), h, nil)
+	r, err := w.route(c.RequireReadRange(create.Start, create.End), h, nil /* key */)
 	if err != nil {
 		return err
 	}
@@ -187,8 +200,12 @@ func (s *service) probePeers(ctx context.Context, q *kvdpb.QuietRange) []*kvdpb.
 	var calls sync.WaitGroup
 	for i, node := range nodes {
 		calls.Go(func() {
+			data, err := s.shardNode.CallQuietRange(ctx, node.Id, req)
+			if err != nil {
+				return
+			}
 			var resp kvdpb.QuietRange
-			if data, err := s.shardNode.CallQuietRange(ctx, node.Id, req); err == nil && resp.UnmarshalVTUnsafe(data) == nil {
+			if err := resp.UnmarshalVTUnsafe(data); err == nil {
 				shardsByNode[i] = resp.Shards
 			}
 		})
@@ -202,10 +219,11 @@ func (s *service) serveProbe(ctx context.Context, req []byte) ([]byte, error) {
 	if err := q.UnmarshalVTUnsafe(req); err != nil {
 		return nil, err
 	}
-	return (&kvdpb.QuietRange{Shards: s.watchDispatchers.QuietShards(ctx, &q)}).MarshalVT()
+	resp := &kvdpb.QuietRange{Shards: s.watchDispatchers.QuietShards(ctx, &q)}
+	return resp.MarshalVT()
 }
 
-// watchedShard is a shard as package watch sees it.
+// watchedShard adapts a replica to watch.Shard.
 type watchedShard struct {
 	*shard.Replica
 	service *service
@@ -226,6 +244,7 @@ func (w watchedShard) CheckLayout(h *kvdpb.Header, create *kvdpb.WatchCreate) er
 	if err == nil {
 		return nil
 	}
+
 	if leader, _ := w.Leader(); !w.IsLeader() {
 		return &shard.NotLeaderError{Shard: w.ID(), Leader: leader}
 	}

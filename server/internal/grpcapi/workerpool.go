@@ -39,8 +39,9 @@ func (p *workerPool) start(task func()) {
 
 // nextTask waits for a task. It returns nil if the worker should exit.
 func (p *workerPool) nextTask() func() {
+	idle := p.idle.Add(1)
 	defer p.idle.Add(-1)
-	if p.idle.Add(1) > maxIdleWorkers {
+	if idle > maxIdleWorkers {
 		return nil
 	}
 	select {

@@ -14,10 +14,14 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// attempt is what a message says about its client, so that a write is executed only once even if the client repeats it.
-// The client will not repeat writes with sequence numbers up to ackedSeq. revisionAtFirstTry is the latest revision that it
-// knew when it first sent the message.
-type attempt struct{ clientID, ackedSeq, revisionAtFirstTry uint64 }
+// attempt holds the deduplication fields of a message, which make a retried write execute only once.
+type attempt struct {
+	clientID uint64
+	// ackedSeq is the sequence number up to which the client will not retry writes.
+	ackedSeq uint64
+	// revisionAtFirstTry is the latest revision that the client knew when it first sent the message.
+	revisionAtFirstTry uint64
+}
 
 // newGroup returns a log group for the attempt, without commands.
 func (a attempt) newGroup() *logpb.Group {
@@ -32,7 +36,11 @@ type commandSlab struct {
 }
 
 func newCommandSlab(n int) *commandSlab {
-	return &commandSlab{make([]logpb.Command, 0, n), make([]logpb.Put, 0, n), make([]logpb.Command_Put, 0, n)}
+	return &commandSlab{
+		commands: make([]logpb.Command, 0, n),
+		puts:     make([]logpb.Put, 0, n),
+		putOps:   make([]logpb.Command_Put, 0, n),
+	}
 }
 
 // add converts a write that checkWrite has accepted.
@@ -40,6 +48,7 @@ func (c *commandSlab) add(op *kvdpb.WriteOp) *logpb.Command {
 	c.commands = c.commands[:len(c.commands)+1]
 	cmd := &c.commands[len(c.commands)-1]
 	cmd.Seq = op.Seq
+
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:
 		c.puts = c.puts[:len(c.puts)+1]
@@ -60,11 +69,17 @@ func (c *commandSlab) add(op *kvdpb.WriteOp) *logpb.Command {
 // values, so that a shard can remember many of them for retries.
 func previousVersion(ctx context.Context, st *store.Store, key []byte, out *fsm.Outcome) (*kvdpb.KeyValue, error) {
 	v, ok, err := st.Get(ctx, key, out.Revision-1)
-	if errors.Is(err, store.ErrCompacted) || (err == nil && (!ok || v.ModRevision != out.PrevRevision)) {
-		return nil, apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST, "the write was executed, but the previous value has since been compacted")
+	compacted := errors.Is(err, store.ErrCompacted)
+	if err == nil {
+		compacted = !ok || v.ModRevision != out.PrevRevision
+	}
+	if compacted {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_ANSWER_LOST,
+			"the write was executed, but the previous value has since been compacted")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: the write was executed, but the previous value could not be read: %w", shard.ErrOutcomeUnknown, err)
+		return nil, fmt.Errorf("%w: the write was executed, but the previous value could not be read: %w",
+			shard.ErrOutcomeUnknown, err)
 	}
 	return keys.ToKeyValue(v), nil
 }

@@ -1,4 +1,4 @@
-// Package usersfile reads the file of 'kvd start --initial-users'.
+// Package usersfile parses the file passed to 'kvd start --initial-users'.
 package usersfile
 
 import (
@@ -25,7 +25,7 @@ const maxFileBytes = 256 << 10
 
 type document struct {
 	Users map[string]user `yaml:"users"`
-	// Roles has the prefixes of each role, by permission.
+	// Roles maps each role to its key prefixes, by permission.
 	Roles map[string]map[string][]string `yaml:"roles"`
 }
 
@@ -41,12 +41,14 @@ func Read(path string, awaitRestore bool, now time.Time) (access.Initial, error)
 	if err != nil {
 		return access.Initial{}, err
 	}
-	changes, err := parse(text, func(name string) (string, error) {
+
+	readToken := func(name string) (string, error) {
 		if !filepath.IsAbs(name) {
 			name = filepath.Join(filepath.Dir(path), name)
 		}
 		return secure.ReadToken(name)
-	})
+	}
+	changes, err := parse(text, readToken)
 	if err != nil {
 		return access.Initial{}, fmt.Errorf("%s: %w", path, err)
 	}
@@ -65,12 +67,18 @@ func parse(text []byte, readToken func(file string) (string, error)) (changes []
 		if err != nil {
 			return nil, fmt.Errorf("role %q: %w", name, err)
 		}
-		changes = append(changes, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: &kvdpb.RoleChange{Name: name, Grant: grants}}})
+		role := &kvdpb.RoleChange{Name: name, Grant: grants}
+		changes = append(changes, &kvdpb.AccessChange{What: &kvdpb.AccessChange_Role{Role: role}})
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(doc.Users)) {
 		u := doc.Users[name]
-		change := &kvdpb.UserChange{Name: name, Create: true, AddRoles: u.Roles, AddCertificates: u.Certificates}
+		change := &kvdpb.UserChange{
+			Name:            name,
+			Create:          true,
+			AddRoles:        u.Roles,
+			AddCertificates: u.Certificates,
+		}
 		if u.TokenFile != "" {
 			token, err := readToken(u.TokenFile)
 			if err != nil {
@@ -80,7 +88,8 @@ func parse(text []byte, readToken func(file string) (string, error)) (changes []
 			if err != nil {
 				return nil, fmt.Errorf("user %q: %s: %w", name, u.TokenFile, err)
 			}
-			if slices.ContainsFunc(changes, func(c *kvdpb.AccessChange) bool { return c.GetUser().GetToken().GetId() == change.Token.Id }) {
+			hasSameToken := func(c *kvdpb.AccessChange) bool { return c.GetUser().GetToken().GetId() == change.Token.Id }
+			if slices.ContainsFunc(changes, hasSameToken) {
 				return nil, fmt.Errorf("user %q has the token of another user: generate one for each", name)
 			}
 		}
@@ -100,12 +109,14 @@ func decode(text []byte) (doc document, _ error) {
 	decoder.KnownFields(true)
 	for {
 		var next *document
-		switch err := decoder.Decode(&next); {
+		err := decoder.Decode(&next)
+		switch {
 		case errors.Is(err, io.EOF):
 			return doc, nil
 		case err != nil:
 			return doc, fmt.Errorf("%w: see docs/operations/security.md#initial-users", err)
 		case next == nil:
+			// Skip empty documents.
 		case len(doc.Users)+len(doc.Roles) > 0:
 			return doc, errors.New("unexpected second document: put all users and roles in one YAML document")
 		default:
@@ -114,6 +125,7 @@ func decode(text []byte) (doc document, _ error) {
 	}
 }
 
+// parseGrants converts the prefixes of a role to grants. A leading "=" selects one exact key.
 func parseGrants(prefixes map[string][]string) (grants []*kvdpb.Grant, _ error) {
 	for _, permission := range slices.Sorted(maps.Keys(prefixes)) {
 		kind := kvdpb.Grant_Kind(kvdpb.Grant_Kind_value["KIND_"+strings.ToUpper(permission)])
