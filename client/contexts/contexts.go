@@ -1,5 +1,5 @@
-// Package contexts reads and writes the configuration file of kvctl. A context in it has the endpoints of a cluster, and the
-// credentials for it. Programs use contexts through client.FromContext.
+// Package contexts reads and writes kvctl's configuration file. Each context in the file holds a cluster's endpoints and
+// credentials. Applications use contexts through client.FromContext.
 //
 // Users write the file with 'kvctl context add', or by hand:
 //
@@ -34,8 +34,7 @@ const (
 // DefaultPort is the port of endpoints that do not name one.
 const DefaultPort = "7400"
 
-// Context has the endpoints of a cluster, and the credentials for it. Paths are absolute if the path of the
-// configuration file is absolute.
+// Context holds a cluster's endpoints and credentials. Its paths are absolute if the configuration file's path is.
 type Context struct {
 	Endpoints []string `json:"endpoints"`
 	// CA is a file with the cluster's CA. TLSDir is a directory with the CA and a client certificate. At most one of them is
@@ -46,13 +45,13 @@ type Context struct {
 }
 
 var (
-	// ErrUnknown means that no context has the name, or that none is in use.
+	// ErrUnknown means that the named context does not exist, or that no context is selected.
 	ErrUnknown = errors.New("no such context")
 	// ErrNoHome means that the environment does not say where the configuration file is.
 	ErrNoHome = errors.New("cannot determine the home directory: specify the file with " + fileEnv)
 )
 
-// Path returns the path of the configuration file. getenv returns the value of an environment variable, as os.Getenv.
+// Path returns the path of the configuration file. getenv is usually os.Getenv.
 func Path(getenv func(string) string) (string, error) {
 	if path := getenv(fileEnv); path != "" {
 		if err := shell.CheckPath(path); err != nil {
@@ -60,6 +59,7 @@ func Path(getenv func(string) string) (string, error) {
 		}
 		return path, nil
 	}
+
 	dir := getenv(folderEnv)
 	if !filepath.IsAbs(dir) { // the XDG specification says to ignore relative paths
 		home := homeDirectory(getenv)
@@ -90,6 +90,7 @@ func ParseEndpoint(text string) (string, error) {
 	if ip := net.ParseIP(text); ip != nil && ip.To4() == nil {
 		return "", fmt.Errorf("endpoint %q: enclose an IPv6 address in brackets: [%s]", text, text)
 	}
+
 	_, _, err := net.SplitHostPort(text)
 	if missing, ok := errors.AsType[*net.AddrError](err); ok && missing.Err == "missing port in address" {
 		return net.JoinHostPort(strings.Trim(text, "[]"), DefaultPort), nil
@@ -106,7 +107,11 @@ func ReadableByOthers(path string, c Context) []string {
 	var exposed []string
 	for _, name := range []string{path, c.TokenFile} {
 		info, err := os.Stat(name)
-		if name != "" && err == nil && runtime.GOOS != "windows" && info.Mode().Perm()&0o077 != 0 {
+		if name == "" || err != nil {
+			continue
+		}
+		// Windows has no permission bits for group and others.
+		if runtime.GOOS != "windows" && info.Mode().Perm()&0o077 != 0 {
 			exposed = append(exposed, name)
 		}
 	}

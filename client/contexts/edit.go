@@ -15,27 +15,32 @@ import (
 	"github.com/kvd-io/kvd/internal/fsync"
 )
 
-// Set adds a context, or replaces the one of that name.
+// Set adds or replaces the named context.
 func (f *File) Set(name string, c Context) error {
 	if name == "" || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		return fmt.Errorf("invalid context name %q", name)
 	}
+
 	node := &yaml.Node{Kind: yaml.MappingNode}
 	endpoints := findOrAddValue(node, endpointsKey)
 	*endpoints = yaml.Node{Kind: yaml.SequenceNode}
 	for _, e := range c.Endpoints {
 		endpoints.Content = append(endpoints.Content, scalar(e))
 	}
-	for _, part := range [][2]string{{caKey, c.CA}, {tlsDirKey, c.TLSDir}, {tokenFileKey, c.TokenFile}} {
-		if part[1] != "" {
-			*findOrAddValue(node, part[0]) = *scalar(part[1])
+	setPath := func(key, path string) {
+		if path != "" {
+			*findOrAddValue(node, key) = *scalar(path)
 		}
 	}
+	setPath(caKey, c.CA)
+	setPath(tlsDirKey, c.TLSDir)
+	setPath(tokenFileKey, c.TokenFile)
+
 	*findOrAddValue(f.contextsNode(), name) = *node
 	return f.reparse()
 }
 
-// SetCurrent makes a context the current one, which is used where no other is named.
+// SetCurrent selects the context that is used by default.
 func (f *File) SetCurrent(name string) error {
 	if _, err := f.Context(name); err != nil {
 		return err
@@ -44,14 +49,14 @@ func (f *File) SetCurrent(name string) error {
 	return f.reparse()
 }
 
-// Remove removes a context. If it was the current one, there is no current one any more.
+// Remove removes a context. Removing the current context leaves none selected.
 func (f *File) Remove(name string) error {
 	if _, err := f.Context(name); err != nil {
 		return err
 	}
 	contexts := f.contextsNode()
 	i := indexOf(contexts, name)
-	contexts.Content = slices.Delete(contexts.Content, i, i+2)
+	contexts.Content = slices.Delete(contexts.Content, i, i+2) // key and value
 	if f.Current == name {
 		findOrAddValue(f.root, currentKey).SetString("")
 	}
@@ -79,12 +84,13 @@ func (f *File) encode() ([]byte, error) {
 	return out.Bytes(), errors.Join(err, enc.Close())
 }
 
-// Save writes the file, so that only its owner can read it.
+// Save writes the file with owner-only permissions.
 func (f *File) Save() error {
 	data, err := f.encode()
 	if err != nil {
 		return err
 	}
+
 	path := f.Path
 	if target, err := filepath.EvalSymlinks(path); err == nil {
 		path = target // replace the file, not a link to it

@@ -31,10 +31,10 @@ const (
 // maxFileBytes is the maximum size of a configuration file.
 const maxFileBytes = 1 << 20
 
-// File is a configuration file. Changes keep the comments that users have written into it.
+// File is a configuration file. Edits preserve the user's comments.
 type File struct {
 	Path    string
-	Current string // name of the context that is used where no other is named; may be empty
+	Current string // name of the default context; may be empty
 
 	doc      *yaml.Node
 	root     *yaml.Node // the mapping in doc
@@ -63,7 +63,13 @@ var tabIndentRE = regexp.MustCompile(`(?m)^ *\t`)
 
 func parse(path, home string, data []byte) (*File, error) {
 	root := &yaml.Node{Kind: yaml.MappingNode}
-	f := &File{Path: path, home: home, doc: &yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{root}}, root: root, contexts: map[string]Context{}}
+	f := &File{
+		Path:     path,
+		home:     home,
+		doc:      &yaml.Node{Kind: yaml.DocumentNode, Content: []*yaml.Node{root}},
+		root:     root,
+		contexts: map[string]Context{},
+	}
 
 	var doc yaml.Node
 	dec := yaml.NewDecoder(bytes.NewReader(data))
@@ -83,16 +89,18 @@ func parse(path, home string, data []byte) (*File, error) {
 		return f, nil
 	}
 
-	f.doc, f.root = &doc, doc.Content[0]
-	err := f.eachKey(f.root, "", []string{currentKey, contextsKey}, func(key string, value *yaml.Node) (err error) {
+	f.doc = &doc
+	f.root = doc.Content[0]
+	knownKeys := []string{currentKey, contextsKey}
+	err := f.eachKey(f.root, "" /* yamlPath */, knownKeys, func(key string, value *yaml.Node) (err error) {
 		if key == currentKey {
-			if isNull(value) || (value.Value == "" && value.Kind == yaml.ScalarNode) {
+			if isEmpty(value) {
 				return nil // there is no current context
 			}
 			f.Current, err = f.readText(value, key)
 			return err
 		}
-		return f.eachKey(value, key, nil, f.readContext)
+		return f.eachKey(value, key, nil /* known */, f.readContext)
 	})
 	if err != nil {
 		return nil, err
@@ -122,7 +130,8 @@ func (f *File) eachKey(n *yaml.Node, yamlPath string, known []string, fn func(st
 		case known != nil && !slices.Contains(known, key.Value):
 			return f.errorAt(key, keyPath, "unknown key: "+suggestKey(key.Value, known))
 		}
-		if value.Kind == yaml.AliasNode { // otherwise a change of one context would change others, too
+		// With aliases, editing one context would also change others.
+		if value.Kind == yaml.AliasNode {
 			return f.errorAt(value, keyPath, "YAML aliases are not supported: replace *"+value.Value+" with its value")
 		}
 
@@ -151,7 +160,8 @@ func suggestKey(typed string, known []string) string {
 func (f *File) readContext(name string, n *yaml.Node) error {
 	c := Context{Endpoints: []string{}}
 	yamlPath := contextsKey + "." + name
-	err := f.eachKey(n, yamlPath, []string{endpointsKey, caKey, tlsDirKey, tokenFileKey}, func(key string, value *yaml.Node) (err error) {
+	knownKeys := []string{endpointsKey, caKey, tlsDirKey, tokenFileKey}
+	err := f.eachKey(n, yamlPath, knownKeys, func(key string, value *yaml.Node) (err error) {
 		keyPath := yamlPath + "." + key
 		switch key {
 		case endpointsKey:
@@ -209,7 +219,10 @@ func (f *File) readPath(n *yaml.Node, yamlPath string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if rest, ok := strings.CutPrefix(text, "~"); ok && f.home != "" && (rest == "" || os.IsPathSeparator(rest[0])) {
+
+	rest, hasTilde := strings.CutPrefix(text, "~")
+	inHome := hasTilde && (rest == "" || os.IsPathSeparator(rest[0]))
+	if inHome && f.home != "" {
 		return filepath.Join(f.home, rest), nil
 	}
 	if filepath.IsAbs(text) {
@@ -221,7 +234,7 @@ func (f *File) readPath(n *yaml.Node, yamlPath string) (string, error) {
 // readText parses a value that must be one line of text.
 func (f *File) readText(n *yaml.Node, yamlPath string) (string, error) {
 	switch {
-	case isNull(n) || (n.Kind == yaml.ScalarNode && n.Value == ""):
+	case isEmpty(n):
 		return "", f.errorAt(n, yamlPath, "missing value")
 	case n.Kind != yaml.ScalarNode || strings.ContainsFunc(n.Value, unicode.IsControl):
 		return "", f.errorAt(n, yamlPath, "expected a single-line string")
@@ -231,6 +244,9 @@ func (f *File) readText(n *yaml.Node, yamlPath string) (string, error) {
 
 func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
 
+// isEmpty reports whether n is null or the empty string.
+func isEmpty(n *yaml.Node) bool { return isNull(n) || (n.Kind == yaml.ScalarNode && n.Value == "") }
+
 func (f *File) errorAt(n *yaml.Node, yamlPath, message string) error {
 	if yamlPath == "" {
 		return fmt.Errorf("%s:%d: %s", f.Path, n.Line, message)
@@ -238,10 +254,10 @@ func (f *File) errorAt(n *yaml.Node, yamlPath, message string) error {
 	return fmt.Errorf("%s:%d: %s: %s", f.Path, n.Line, yamlPath, message)
 }
 
-// Names returns the names of all contexts, in the order of the file.
+// Names returns the names of all contexts in file order.
 func (f *File) Names() []string { return slices.Clone(f.names) }
 
-// Context returns the context with a name, or with "" the current one.
+// Context returns the named context, or the current context if name is empty.
 func (f *File) Context(name string) (Context, error) {
 	if name == "" {
 		name = f.Current

@@ -1,7 +1,7 @@
 // Package follow copies every change of a cluster to a [Sink], such as an archive or another cluster.
 //
-// [Run] watches the cluster, has it keep the history that the sink still needs, and retries after failures. If the
-// cluster no longer has that history, or was rolled back to an earlier state, the sink starts over.
+// [Run] watches the cluster, keeps the history that the sink still needs from being compacted, and retries after failures.
+// If that history is lost, or the cluster was rolled back to an earlier state, the sink starts over.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package follow
@@ -18,11 +18,11 @@ import (
 )
 
 const (
-	// RetryInterval is the pause after a failure.
+	// RetryInterval is the backoff after a failure.
 	RetryInterval = 5 * time.Second
-	// maxStall is how long a watch may make no progress until the cluster counts as unavailable.
+	// maxStall is how long a watch may stall before the cluster is considered unavailable.
 	maxStall = 30 * time.Second
-	// maxQueuedUpdates is how many updates may wait for the sink. Further ones wait in the watch.
+	// maxQueuedUpdates bounds the queue between the watch and the sink.
 	maxQueuedUpdates = 16
 )
 
@@ -30,8 +30,8 @@ var errStalled = fmt.Errorf("%w: its watch is stalled", client.ErrUnavailable)
 
 // Sink stores the changes of a cluster. Run calls one method at a time.
 type Sink interface {
-	// Resume returns the revision up to which the sink has all changes, and the last of them. An empty sink first
-	// copies all keys, after a call of Follower.HoldHistory.
+	// Resume returns the revision up to which the sink is complete, and its most recent changes. An empty sink first calls
+	// Follower.HoldHistory and copies all keys.
 	Resume(ctx context.Context, f *Follower) (end uint64, last LastChanges, err error)
 	// Write receives the next changes and passes them to Follower.RecordReceived. It may store them immediately or buffer
 	// them, but always stores through Follower.Store. more reports whether further updates are waiting.
@@ -48,14 +48,14 @@ type Options struct {
 	Owner string
 	// HistoryHold is how long the cluster keeps its history after this process has died.
 	HistoryHold time.Duration
-	// ProgressInterval is the longest time between two updates, also when nothing changes.
+	// ProgressInterval is the maximum time between updates, even if the cluster is idle.
 	ProgressInterval time.Duration
 	// Reportf passes a message to the operator.
 	Reportf func(format string, args ...any)
 	// IsFatal reports whether Run should return an error instead of retrying.
 	IsFatal func(error) bool
-	// OutageErrors are errors of the sink that mean that it is unavailable. Reportf gets one message for an outage, even
-	// if each attempt fails with another text.
+	// OutageErrors are the errors that indicate an unavailable sink. An outage is reported once, even if each attempt fails
+	// with a different message.
 	OutageErrors []error
 }
 
@@ -74,7 +74,7 @@ type Follower struct {
 	lastFailure error // the last failure; nil once changes are stored again
 }
 
-// Run copies all changes of a cluster to a sink, until ctx ends or Options.IsFatal stops it.
+// Run copies all changes of a cluster to a sink until ctx is done or a fatal error occurs (see Options.IsFatal).
 func Run(ctx context.Context, c *client.Client, sink Sink, opts Options) error {
 	f := &Follower{client: c, opts: opts, started: time.Now()}
 	defer func() {
@@ -85,12 +85,14 @@ func Run(ctx context.Context, c *client.Client, sink Sink, opts Options) error {
 
 	for {
 		err := f.copyChanges(ctx, sink)
+		// storedUpTo is 0 if Resume failed.
+		compacted := errors.Is(err, client.ErrCompacted) && f.storedUpTo > 0
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case opts.IsFatal(err):
 			return err
-		case errors.Is(err, client.ErrCompacted) && f.storedUpTo > 0, errors.Is(err, errRolledBack): // storedUpTo is 0 if Resume has failed
+		case compacted, errors.Is(err, errRolledBack):
 			sink.HistoryLost(ctx, f.lossCause(err))
 		case errors.Is(err, client.ErrSlowWatch): // start a new watch immediately
 		default:
@@ -103,9 +105,9 @@ func Run(ctx context.Context, c *client.Client, sink Sink, opts Options) error {
 	}
 }
 
-// SameFailure reports whether two errors are one failure to an operator: they have the same text, or both mean that the
-// cluster, or one of outages, is unavailable, or that the cluster has dropped its history. During an outage each attempt may
-// fail at another node, with another text.
+// SameFailure reports whether two errors should be reported as one failure: their messages are equal, or both match
+// client.ErrUnavailable, client.ErrCompacted or the same element of outages. Comparing messages is not enough, because
+// during an outage each attempt may fail on a different node.
 func SameFailure(a, b error, outages ...error) bool {
 	for _, outage := range append(outages, client.ErrUnavailable, client.ErrCompacted) {
 		if errors.Is(a, outage) && errors.Is(b, outage) {
@@ -126,7 +128,8 @@ func (f *Follower) copyChanges(ctx context.Context, sink Sink) (err error) {
 		return err
 	}
 
-	progressAt, progress := time.Now(), f.storedUpTo
+	progressAt := time.Now()
+	progress := f.storedUpTo
 	updates, stop := f.watch(ctx)
 	defer stop()
 	for u := range updates {
@@ -134,7 +137,8 @@ func (f *Follower) copyChanges(ctx context.Context, sink Sink) (err error) {
 		case u.err != nil:
 			return u.err
 		case u.Revision > progress:
-			progressAt, progress = time.Now(), u.Revision
+			progressAt = time.Now()
+			progress = u.Revision
 		case time.Since(progressAt) > maxStall+2*f.opts.ProgressInterval:
 			return errStalled
 		}
@@ -165,6 +169,7 @@ func (f *Follower) watch(ctx context.Context) (updates chan updateOrError, stop 
 			}
 		}
 	}()
+
 	return updates, func() {
 		cancel()
 		for range updates { //nolint:revive // waits for the watch to end
@@ -197,15 +202,15 @@ func (f *Follower) lossCause(err error) string {
 	return "the cluster dropped its history"
 }
 
-// HoldHistory has the cluster keep its history from now on. If f holds older history already, that is kept, too.
+// HoldHistory makes the cluster retain its history from now on, in addition to any history that f already holds.
 func (f *Follower) HoldHistory(ctx context.Context) error { return f.holdHistory(ctx, 0) }
 
-// holdHistory has the cluster keep its history from a revision on. With the revision 0, it does the same as
-// HoldHistory. All attempts share one hold, because a shard accepts a bounded number of them.
+// holdHistory makes the cluster retain its history starting at revision since. If since is 0, it behaves like HoldHistory.
+// All attempts share one hold, because shards limit the number of holds.
 func (f *Follower) holdHistory(ctx context.Context, since uint64) (err error) {
 	if f.hold != nil {
 		select {
-		case <-f.hold.Lost():
+		case <-f.hold.Lost(): // acquire a new hold below
 		default:
 			if since == 0 {
 				return nil
@@ -238,9 +243,8 @@ func (f *Follower) LastReceived() LastChanges { return f.lastReceived }
 // Failing reports whether the last attempt failed, and nothing was stored since.
 func (f *Follower) Failing() bool { return f.lastFailure != nil }
 
-// Store calls store, which must store all changes that the sink has received. The sink then has all changes up to the
-// revision to. Before that, it checks that the cluster was not rolled back, because changes after a rollback do not
-// continue those before it.
+// Store calls store, which must persist all received changes and so complete the sink up to revision to. Store first
+// checks for a rollback, because a rolled-back cluster's history diverges from the stored changes.
 func (f *Follower) Store(ctx context.Context, to uint64, store func() error) error {
 	if err := f.checkRollback(ctx, to); err != nil {
 		return err
@@ -271,8 +275,8 @@ func ReleaseHold(ctx context.Context, c *client.Client, owner string) error {
 	return hold.Close(ctx)
 }
 
-// HistoryID identifies the history of a cluster. It is the cluster's id, and changes with each recovery from a lost quorum,
-// because some of the last changes may be lost then.
+// HistoryID identifies a cluster's history. It is derived from the cluster ID and changes with each recovery from quorum
+// loss, which may lose recent writes.
 func HistoryID(m *client.Map) string {
 	if m.Generation > 0 {
 		return fmt.Sprintf("%s-%d", m.ClusterID, m.Generation)

@@ -18,23 +18,24 @@ import (
 )
 
 const (
-	// Leases with a TTL up to maxSessionTTL count as sessions. In the slot of their key, the limit is maxLocalSessionTTL,
-	// because that is where etcd clients and 'kvctl put --ttl' below level.KeyTTL keep the TTLs of keys.
+	// A lease with a TTL of up to maxSessionTTL is treated as a session. If the lease is in the same slot as its key, the
+	// limit is maxLocalSessionTTL instead: etcd clients, and 'kvctl put --ttl' below level.KeyTTL, use such leases to
+	// implement key TTLs.
 	maxSessionTTL      = time.Hour
 	maxLocalSessionTTL = time.Minute
-	// maxConcurrentRequests bounds the requests of ForEach.
+	// maxConcurrentRequests is the concurrency limit of ForEach.
 	maxConcurrentRequests = 128
 	// maxLeaseLookups bounds how often Resolve follows a key to its next lease.
 	maxLeaseLookups = 8
 )
 
-// Lease says when a lease expires, which the changes of keys do not show. Archives store it as JSON.
+// Lease records a lease's expiry, which watch events do not include. Archives store it as JSON.
 type Lease struct {
 	ID      uint64        `json:"id,string"`
 	TTL     time.Duration `json:"ttl_ns"`
-	Expires time.Time     `json:"expires"` // unless it is renewed; by the clock of this host
+	Expires time.Time     `json:"expires"` // by the local clock, unless renewed
 	Owner   string        `json:"owner,omitempty"`
-	KeyTTL  bool          `json:"key_ttl,omitempty"` // it is known not to be a session
+	KeyTTL  bool          `json:"key_ttl,omitempty"` // known not to be a session
 }
 
 func newLease(info client.LeaseInfo) Lease {
@@ -50,8 +51,8 @@ func newLease(info client.LeaseInfo) Lease {
 // IsSession reports whether IsTTLOf is false for all keys. That includes the zero Lease.
 func (l Lease) IsSession() bool { return !l.KeyTTL && l.TTL <= maxLocalSessionTTL }
 
-// IsTTLOf reports whether an attached key should keep its remaining TTL in another cluster. Otherwise the key shows that a
-// client is alive, and ends with the client's session.
+// IsTTLOf reports whether an attached key should keep its remaining TTL in another cluster. If not, the key is ephemeral:
+// it signals a client's liveness and expires with that client's session.
 func (l Lease) IsTTLOf(key string) bool {
 	switch {
 	case l.IsSession(), kvdpb.IsKeyspaceRecord([]byte(key)):
@@ -66,19 +67,22 @@ func (l Lease) IsTTLOf(key string) bool {
 
 // GrantCopy grants a lease that expires grace after l, in another cluster with the given feature level. The copy is in the
 // slot of key, as the etcd API requires.
-func (l Lease) GrantCopy(ctx context.Context, c *client.Client, featureLevel int, key string, grace time.Duration) (_ Lease, err error) {
+func (l Lease) GrantCopy(
+	ctx context.Context, c *client.Client, featureLevel int, key string, grace time.Duration,
+) (_ Lease, err error) {
 	opts := []client.GrantOption{client.ForLock(key)}
 	if featureLevel >= level.Succession {
 		opts = append(opts, client.CopyFor(l.Owner))
 	}
 
-	l.TTL = min(max(time.Until(l.Expires)+grace, grace, client.MinLeaseTTL), client.MaxLeaseTTL)
+	ttl := max(time.Until(l.Expires)+grace, grace, client.MinLeaseTTL)
+	l.TTL = min(ttl, client.MaxLeaseTTL)
 	l.Expires = time.Now().Add(l.TTL)
 	l.ID, err = c.Grant(ctx, l.TTL, opts...)
 	return l, err
 }
 
-// Leases are leases by ID.
+// Leases indexes leases by ID.
 type Leases map[uint64]Lease
 
 // ListLeases returns the leases of a cluster, including those whose keys are being deleted. Nodes before 1.1.0 show other
@@ -92,9 +96,10 @@ func ListLeases(ctx context.Context, c *client.Client) (Leases, error) {
 	return leases, err
 }
 
-// Resolve adds the missing leases among keyByLease, which has one attached key for each.
+// Resolve looks up and adds the leases that are missing from ls. keyByLease maps each lease ID to one attached key.
 func (ls Leases) Resolve(ctx context.Context, c *client.Client, keyByLease map[uint64]string) error {
-	missing := slices.DeleteFunc(slices.Collect(maps.Keys(keyByLease)), func(id uint64) bool { return ls[id].ID != 0 })
+	ids := slices.Collect(maps.Keys(keyByLease))
+	missing := slices.DeleteFunc(ids, func(id uint64) bool { return ls[id].ID != 0 })
 	found := make([]Lease, len(missing))
 	err := ForEach(missing, func(i int, id uint64) (err error) {
 		found[i], err = lookUpLease(ctx, c, id, keyByLease[id])
@@ -111,8 +116,8 @@ func (ls Leases) Resolve(ctx context.Context, c *client.Client, keyByLease map[u
 	return nil
 }
 
-// lookUpLease returns a key's lease, or the zero Lease if it has ended. Rewriting a key with a TTL ends its lease, so the key's
-// next lease then stands in.
+// lookUpLease returns a key's lease, or the zero Lease if it no longer exists. Rewriting a key with a TTL replaces its
+// lease, in which case the replacement is returned.
 func lookUpLease(ctx context.Context, c *client.Client, id uint64, key string) (Lease, error) {
 	for range maxLeaseLookups {
 		info, err := c.Admin().LeaseTTL(ctx, id)

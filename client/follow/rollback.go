@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// errRolledBack means that the cluster lacks changes that it had before.
+// errRolledBack means that the cluster has lost changes that it previously reported.
 var errRolledBack = errors.New("the cluster was rolled back to an earlier state, for example by restoring VM or disk snapshots")
 
 // IsRollback reports whether an error means that the cluster has lost changes, and not just their history.
@@ -19,14 +19,14 @@ func IsRollback(err error) bool {
 
 const maxLastChanges = 16
 
-// LastChanges are the last changes of a cluster, the newest at the end, with one change for each key. If the cluster no
-// longer has them, it was rolled back.
+// LastChanges holds a cluster's most recent changes, oldest first and at most one per key. If any of them disappears from
+// the cluster, it was rolled back.
 type LastChanges []LastChange
 
 // LastChange is the last change of a key.
 type LastChange struct {
 	Key      string
-	Revision uint64 // 0: the key was deleted
+	Revision uint64 // 0 if the key was deleted
 }
 
 // NewLastChange returns a change of a key.
@@ -37,22 +37,23 @@ func NewLastChange(key string, revision uint64, deleted bool) LastChange {
 	return LastChange{key, revision}
 }
 
-// Add appends a change, in place of an earlier one of the same key. If there are too many, it drops the oldest.
+// Add appends a change, replacing any earlier change to the same key. A full list evicts an old entry.
 func (l *LastChanges) Add(next LastChange) {
-	changes := slices.DeleteFunc(*l, func(o LastChange) bool { return o.Key == next.Key })
+	changes := slices.DeleteFunc(*l, func(c LastChange) bool { return c.Key == next.Key })
 	for len(changes) >= maxLastChanges {
 		// Drop deletions first. They prove little: a cluster that was rolled back may lack the key, too.
-		i := max(slices.IndexFunc(changes, func(o LastChange) bool { return o.Revision == 0 }), 0)
+		firstDeletion := slices.IndexFunc(changes, func(c LastChange) bool { return c.Revision == 0 })
+		i := max(firstDeletion, 0)
 		changes = slices.Delete(changes, i, i+1)
 	}
 	*l = append(changes, next)
 }
 
-// FollowedBy returns l with later changes appended. It leaves out the keys of l that were changed again in between.
+// FollowedBy returns l with later appended, omitting the keys in l that were modified in between.
 func (l LastChanges) FollowedBy(later LastChanges, changedAgain map[string]bool) LastChanges {
-	l = slices.DeleteFunc(l, func(o LastChange) bool { return changedAgain[o.Key] })
-	for _, o := range later {
-		l.Add(o)
+	l = slices.DeleteFunc(l, func(c LastChange) bool { return changedAgain[c.Key] })
+	for _, change := range later {
+		l.Add(change)
 	}
 	return l
 }
@@ -65,8 +66,8 @@ func (l LastChanges) checkPresent(ctx context.Context, c *client.Client, rev uin
 	}
 
 	keys := make([]string, len(l))
-	for i, o := range l {
-		keys[i] = o.Key
+	for i, change := range l {
+		keys[i] = change.Key
 	}
 	found, err := c.GetMany(ctx, keys, client.AtRevision(rev))
 	if errors.Is(err, client.ErrCompacted) {
@@ -76,8 +77,8 @@ func (l LastChanges) checkPresent(ctx context.Context, c *client.Client, rev uin
 		return err
 	}
 
-	for _, o := range l {
-		if found.KVs[o.Key].ModRevision != o.Revision {
+	for _, change := range l {
+		if found.KVs[change.Key].ModRevision != change.Revision {
 			return errRolledBack
 		}
 	}
@@ -89,5 +90,7 @@ func (l LastChanges) clone() LastChanges { return slices.Clone(l) }
 // checkRollback returns errRolledBack if the cluster lacks changes that the sink has stored, or has received up to a
 // revision. New changes may have pushed all stored ones out of lastReceived, so it checks both.
 func (f *Follower) checkRollback(ctx context.Context, to uint64) error {
-	return cmp.Or(f.lastStored.checkPresent(ctx, f.client, f.storedUpTo), f.lastReceived.checkPresent(ctx, f.client, to))
+	storedErr := f.lastStored.checkPresent(ctx, f.client, f.storedUpTo)
+	receivedErr := f.lastReceived.checkPresent(ctx, f.client, to)
+	return cmp.Or(storedErr, receivedErr)
 }

@@ -18,9 +18,9 @@ import (
 )
 
 const (
-	// accessInterval is how often the mirror copies users, roles, tokens and quotas. Promote does so a last time.
+	// accessInterval is how often the mirror copies users, roles, tokens and quotas. Promote makes a final copy.
 	accessInterval = 10 * time.Second
-	// accessTimeout bounds that, because no changes are written meanwhile.
+	// accessTimeout bounds each copy, which blocks the replication of keys.
 	accessTimeout = 5 * time.Second
 )
 
@@ -30,17 +30,19 @@ var errHistoryChanged = errors.New("the source was recovered from a loss of quor
 // errTargetUpgraded makes Follow start over, which repairs the versions of keys.
 var errTargetUpgraded = errors.New("the feature level of the target has changed")
 
-// accessPair has the access records of both clusters.
+// accessPair holds the access records of both clusters.
 type accessPair struct{ source, target *kvdpb.AccessRecords }
 
 // readAccess reads the access records of both clusters.
 func readAccess(ctx context.Context, source, target *client.Client) (accessPair, error) {
 	read := func(c *client.Client, into *kvdpb.AccessRecords) error {
 		data, err := c.Admin().BackupAccess(ctx)
-		return cmp.Or(err, protojson.Unmarshal(data, into))
+		decodeErr := protojson.Unmarshal(data, into)
+		return cmp.Or(err, decodeErr)
 	}
 
-	// The order matters: if another process copies newer records in between, the target's change count makes it reject these.
+	// Read the target first. If another process then copies newer records, the target's change count advances and it rejects
+	// our stale ones.
 	pair := accessPair{new(kvdpb.AccessRecords), new(kvdpb.AccessRecords)}
 	if err := read(target, pair.target); err != nil {
 		return pair, err
@@ -53,10 +55,12 @@ func sameRecords[T proto.Message](a, b []T) bool {
 }
 
 func (p accessPair) sameUsers() bool {
-	return sameRecords(p.source.Users, p.target.Users) && sameRecords(p.source.Roles, p.target.Roles) && sameRecords(p.source.Tokens, p.target.Tokens)
+	return sameRecords(p.source.Users, p.target.Users) &&
+		sameRecords(p.source.Roles, p.target.Roles) &&
+		sameRecords(p.source.Tokens, p.target.Tokens)
 }
 
-// differences names what differs, for an operator.
+// differences returns human-readable names for the kinds of records that differ.
 func (p accessPair) differences() (names []string) {
 	if !p.sameUsers() {
 		names = append(names, "users, roles or tokens")
@@ -76,7 +80,11 @@ func (p accessPair) copyTo(ctx context.Context, target *client.Admin) (err error
 	if !p.sameUsers() || p.source.State.GetRights() > p.target.State.GetRights() {
 		var data []byte
 		data, err = protojson.Marshal(&kvdpb.AccessRecords{
-			State:  &kvdpb.AccessState{Rights: p.source.State.GetRights(), LastUser: p.source.State.GetLastUser(), Changes: p.target.State.GetChanges()},
+			State: &kvdpb.AccessState{
+				Rights:   p.source.State.GetRights(),
+				LastUser: p.source.State.GetLastUser(),
+				Changes:  p.target.State.GetChanges(),
+			},
 			Roles:  p.source.Roles,
 			Users:  p.source.Users,
 			Tokens: p.source.Tokens,
@@ -89,54 +97,65 @@ func (p accessPair) copyTo(ctx context.Context, target *client.Admin) (err error
 	want, have := p.source.State.GetQuotas(), p.target.State.GetQuotas()
 	for _, quota := range have {
 		if !slices.ContainsFunc(want, func(q *kvdpb.Quota) bool { return bytes.Equal(q.Prefix, quota.Prefix) }) {
-			_, failed := target.RemoveQuota(ctx, string(quota.Prefix))
-			err = cmp.Or(err, failed)
+			_, removeErr := target.RemoveQuota(ctx, string(quota.Prefix))
+			err = cmp.Or(err, removeErr)
 		}
 	}
 	for _, quota := range want {
 		if !slices.ContainsFunc(have, func(q *kvdpb.Quota) bool { return proto.Equal(q, quota) }) {
-			_, failed := target.SetQuota(ctx, client.QuotaChange{Prefix: string(quota.Prefix), Keys: &quota.Keys, Bytes: &quota.Bytes})
-			err = cmp.Or(err, failed)
+			_, setErr := target.SetQuota(ctx, client.QuotaChange{
+				Prefix: string(quota.Prefix),
+				Keys:   &quota.Keys,
+				Bytes:  &quota.Bytes,
+			})
+			err = cmp.Or(err, setErr)
 		}
 	}
 	return err
 }
 
-// syncAccess copies the access records if c.Access is set, and notes in c what still differs. rejection is the target's reason
-// for that, if it has given one.
-func syncAccess(ctx context.Context, source, target *client.Client, c *Cursor) (rejection, err error) {
+// syncAccess copies the access records if cursor.Access is set, and records any remaining differences in cursor. rejection
+// is set if the target rejected the copy.
+func syncAccess(ctx context.Context, source, target *client.Client, cursor *Cursor) (rejection, err error) {
 	pair, err := readAccess(ctx, source, target)
 	if err != nil {
 		return nil, err
 	}
-	c.AccessDiffers = pair.differences()
+	cursor.AccessDiffers = pair.differences()
 
-	// The order matters: the records must predate a recovery of the source and a promotion of the target.
+	// Check for a source recovery or target promotion after reading the records, so that the records predate both.
 	sourceMap, err := source.Admin().ClusterMap(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if follow.HistoryID(sourceMap) != c.SourceID {
+	if follow.HistoryID(sourceMap) != cursor.SourceID {
 		return nil, errHistoryChanged
 	}
 	stored, _, err := readCursor(ctx, target, CursorKey)
-	changes := pair.source.State.GetChanges()
-	if err != nil || !c.Access || stored.State == StatePromoted || changes < c.AccessChanges {
+	if err != nil {
 		return nil, err
 	}
-	c.AccessChanges = changes
-	if len(c.AccessDiffers) == 0 {
+	changes := pair.source.State.GetChanges()
+	staleRead := changes < cursor.AccessChanges
+	if !cursor.Access || stored.State == StatePromoted || staleRead {
+		return nil, nil
+	}
+	cursor.AccessChanges = changes
+	if len(cursor.AccessDiffers) == 0 {
 		return nil, nil
 	}
 
 	rejection = pair.copyTo(ctx, target.Admin())
-	isFinal := errors.Is(rejection, client.ErrRefused) || errors.Is(rejection, client.ErrDenied) || errors.Is(rejection, client.ErrUnauthenticated)
+	isFinal := errors.Is(rejection, client.ErrRefused) ||
+		errors.Is(rejection, client.ErrDenied) ||
+		errors.Is(rejection, client.ErrUnauthenticated)
 	if rejection != nil && !isFinal {
 		return nil, rejection
 	}
+
 	pair, err = readAccess(ctx, source, target)
 	if err == nil {
-		c.AccessDiffers = pair.differences()
+		cursor.AccessDiffers = pair.differences()
 	}
 	return rejection, err
 }
@@ -164,8 +183,10 @@ func (m *mirror) pollAccess(ctx context.Context) error {
 	m.partitions[0].cursor = next // stored with the next write
 
 	err = cmp.Or(err, rejection)
-	if err != nil && next.Access && !follow.SameFailure(err, m.accessFailure, context.DeadlineExceeded) {
-		m.opts.reportf("cannot mirror %s (see docs/operations/standby-cluster.md): %v", cmp.Or(strings.Join(next.AccessDiffers, " and "), "users"), err)
+	newFailure := err != nil && !follow.SameFailure(err, m.accessFailure, context.DeadlineExceeded)
+	if newFailure && next.Access {
+		records := cmp.Or(strings.Join(next.AccessDiffers, " and "), "users")
+		m.opts.reportf("cannot mirror %s (see docs/operations/standby-cluster.md): %v", records, err)
 	}
 	m.accessFailure = err
 	return nil

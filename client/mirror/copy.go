@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 )
 
-// Differences counts the keys that a copy changes in the target, and those that are the same already.
+// Differences counts keys by how a copy affects them in the target.
 type Differences struct {
 	Added, Changed, Deleted, Same uint64
 
@@ -29,7 +29,7 @@ var ErrWouldReplace = errors.New("refusing to continue: the target may be the wr
 const (
 	// targetHoldTime is how long the target keeps its history for a copy whose process has died.
 	targetHoldTime = 5 * time.Minute
-	// closeTimeout bounds the request that lets the target drop its history again.
+	// closeTimeout bounds the request that releases the target's history hold.
 	closeTimeout = 5 * time.Second
 	// flushAtOps and flushAtBytes are the size at which pending changes are written, even if more are waiting.
 	flushAtOps   = 5000
@@ -39,14 +39,14 @@ const (
 	cursorKeepAliveInterval = takeoverDelay / 5
 )
 
-// Compare returns what a copy would change, and changes nothing.
+// Compare is a dry run: it returns what a copy would change.
 func Compare(ctx context.Context, source, target *client.Client) (Differences, error) {
 	m := &mirror{source: source, target: target}
 	rev, err := follow.CurrentRevision(ctx, source)
 	if err != nil {
 		return Differences{}, fmt.Errorf("query the source: %w", err)
 	}
-	if err := m.readClusters(ctx, rev, false); err != nil {
+	if err := m.readClusters(ctx, rev, false /* createSpaces */); err != nil {
 		return Differences{}, err
 	}
 	m.lease.Store(m.partitions[0].cursor.leaseID())
@@ -54,13 +54,15 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 		return Differences{}, err
 	}
 
-	d, _, err := m.compareKeys(ctx, rev, nil)
-	return d, err
+	diff, _, err := m.compareKeys(ctx, rev, nil /* onDifference */)
+	return diff, err
 }
 
-// copyKeys copies all present keys of the source to the target, deletes the others there, and returns the source's revision.
-// With checkLoss, it fails with ErrWouldReplace instead of destroying what may be the last copy of data.
-func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss bool) (rev uint64, last follow.LastChanges, err error) {
+// copyKeys makes the target's keys match the source's current keys, and returns the source revision that it copied. If
+// checkLoss is set, it fails with ErrWouldReplace rather than destroy what may be the only copy of some data.
+func (m *mirror) copyKeys(
+	ctx context.Context, f *follow.Follower, checkLoss bool,
+) (rev uint64, last follow.LastChanges, err error) {
 	if err := f.HoldHistory(ctx); err != nil {
 		return 0, nil, fmt.Errorf("hold history on the source: %w", err)
 	}
@@ -78,7 +80,7 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 	if err != nil {
 		return 0, nil, err
 	}
-	// Following starts after this revision, so the copy needs the partitions of all keys until then.
+	// The watch starts after rev, so the copy must cover every partition that existed at rev.
 	if err := m.readClusters(ctx, rev, true); err != nil {
 		return 0, nil, err
 	}
@@ -95,15 +97,21 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 		return 0, nil, err
 	}
 
-	copying := Cursor{SourceID: m.sourceID, SourceName: m.opts.SourceName, TargetName: m.opts.TargetName, State: StateCopying, Lease: formatLease(m.lease.Load())}
-	copying.Access = m.mirrorsAccess()
-	copying.Versions = m.copiesVersions()
-	copying.RenewalsUpTo = rev
+	copying := Cursor{
+		SourceID:     m.sourceID,
+		SourceName:   m.opts.SourceName,
+		TargetName:   m.opts.TargetName,
+		State:        StateCopying,
+		Lease:        formatLease(m.lease.Load()),
+		Access:       m.mirrorsAccess(),
+		Versions:     m.copiesVersions(),
+		RenewalsUpTo: rev,
+	}
 
 	// Readers use the first partition's cursor to tell whether the whole target is consistent. So change this cursor first
 	// when the copy begins, and last when it ends.
 	for _, p := range m.partitions {
-		if err := p.writeWithCursor(ctx, m.target, nil, copying); err != nil {
+		if err := p.writeWithCursor(ctx, m.target, nil /* ops */, copying); err != nil {
 			return 0, nil, err
 		}
 		m.started = true
@@ -116,7 +124,7 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 		return 0, nil, err
 	}
 
-	d, last, err := m.compareKeys(ctx, rev, m.copyChange)
+	diff, last, err := m.compareKeys(ctx, rev, m.copyChange)
 	if err == nil {
 		err = m.grantLeases(ctx)
 	}
@@ -133,11 +141,11 @@ func (m *mirror) copyKeys(ctx context.Context, f *follow.Follower, checkLoss boo
 	}
 
 	m.ttls.complete = true
-	m.opts.reportf("copied %d keys and deleted %d; %d were unchanged", d.Added+d.Changed, d.Deleted, d.Same)
+	m.opts.reportf("copied %d keys and deleted %d; %d were unchanged", diff.Added+diff.Changed, diff.Deleted, diff.Same)
 	return rev, last, nil
 }
 
-// copyChange adds a difference to the pending changes, and writes these once they are a batch.
+// copyChange buffers a change, and flushes the partition when the batch is full.
 func (m *mirror) copyChange(ctx context.Context, p *partition, e *client.Event) error {
 	p.setPending(e)
 	if len(p.pending) < flushAtOps && p.pendingBytes < flushAtBytes {
@@ -146,20 +154,21 @@ func (m *mirror) copyChange(ctx context.Context, p *partition, e *client.Event) 
 	return m.writePending(ctx, p)
 }
 
-// compareKeys compares the target's keys with those that the source had at a revision. For each difference, it calls
-// onDifference, if there is one, with the change that the target needs. last is the last change before the revision.
+// compareKeys compares the target's keys with the source's keys at rev. For each difference, it calls onDifference, if not
+// nil, with the change that the target needs. last holds the most recently modified source key.
 func (m *mirror) compareKeys(
 	ctx context.Context, rev uint64, onDifference func(context.Context, *partition, *client.Event) error,
-) (d Differences, last follow.LastChanges, err error) {
+) (diff Differences, last follow.LastChanges, err error) {
 	var newest client.KeyValue
 	for _, p := range m.partitions {
-		for pair, err := range PairKeys(m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.AtRevision(rev)),
-			m.readPartitionKeys(ctx, m.target, p, p.targetTag)) {
+		sourceKeys := m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.AtRevision(rev))
+		targetKeys := m.readPartitionKeys(ctx, m.target, p, p.targetTag)
+		for pair, err := range PairKeys(sourceKeys, targetKeys) {
 			if err == nil && onDifference != nil {
 				err = m.keepCursorAlive(ctx)
 			}
 			if err != nil {
-				return d, nil, err
+				return diff, nil, err
 			}
 
 			key := p.sourceTag + pair.Key
@@ -169,38 +178,38 @@ func (m *mirror) compareKeys(
 			if pair.Want != nil {
 				pair.Want.Key = key
 			}
-			m.countLoss(&d, p, pair)
+			m.countLoss(&diff, p, pair)
 
-			e := &client.Event{}
+			event := &client.Event{}
 			switch {
 			case pair.Want == nil:
-				d.Deleted++
-				e.Deleted = true
+				diff.Deleted++
+				event.Deleted = true
 			case pair.Have == nil:
-				d.Added++
-				e.KV = *pair.Want
+				diff.Added++
+				event.KV = *pair.Want
 			case m.hasMetadata(pair.Want, pair.Have) && bytes.Equal(pair.Want.Value, pair.Have.Value):
-				d.Same++
+				diff.Same++
 				continue
 			default:
-				d.Changed++
-				e.KV = *pair.Want
+				diff.Changed++
+				event.KV = *pair.Want
 			}
 
 			if onDifference == nil {
 				continue
 			}
-			e.KV.Key = key
-			if err := onDifference(ctx, p, e); err != nil {
-				return d, nil, err
+			event.KV.Key = key
+			if err := onDifference(ctx, p, event); err != nil {
+				return diff, nil, err
 			}
 		}
 	}
 
 	if newest.ModRevision > 0 {
-		last.Add(follow.NewLastChange(newest.Key, newest.ModRevision, false))
+		last.Add(follow.NewLastChange(newest.Key, newest.ModRevision, false /* deleted */))
 	}
-	return d, last, nil
+	return diff, last, nil
 }
 
 // keepCursorAlive writes the unchanged cursor once per cursorKeepAliveInterval.
@@ -209,22 +218,27 @@ func (m *mirror) keepCursorAlive(ctx context.Context) error {
 		return nil
 	}
 	m.lastWrite = time.Now()
-	return m.partitions[0].writeWithCursor(ctx, m.target, nil, m.partitions[0].cursor)
+	return m.partitions[0].writeWithCursor(ctx, m.target, nil /* ops */, m.partitions[0].cursor)
 }
 
-// readPartitionKeys returns the keys of a partition in a cluster, without the tag that the partition has there.
+// readPartitionKeys iterates over a partition's keys in one cluster, with the tag stripped.
 func (m *mirror) readPartitionKeys(
 	ctx context.Context, c *client.Client, p *partition, tag string, opts ...client.RangeOption,
 ) iter.Seq2[client.KeyValue, error] {
 	return func(yield func(client.KeyValue, error) bool) {
 		for _, r := range p.ranges(tag) {
 			for kv, err := range c.Range(ctx, append(r, opts...)...) {
+				if err != nil {
+					yield(kv, err)
+					return
+				}
 				skippedLease := p.skipLeased && kv.Lease != 0 && c == m.source
-				if err == nil && (!p.copiesKey(kv.Key, tag) || skippedLease) {
+				if !p.copiesKey(kv.Key, tag) || skippedLease {
 					continue
 				}
+
 				kv.Key = strings.TrimPrefix(kv.Key, tag)
-				if !yield(kv, err) || err != nil {
+				if !yield(kv, nil) {
 					return
 				}
 			}

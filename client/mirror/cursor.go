@@ -16,26 +16,26 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// CursorKey is the key of the target that has the Cursor. Such a key of the source is not copied.
+// CursorKey is the key under which the target stores the Cursor. It is never copied from the source.
 const CursorKey = kvdpb.MainMirrorCursorKey
 
-// cursorSuffix follows the tag in the names of the cursors of other partitions. Clients of etcd's and Consul's APIs do
-// not see these keys.
+// cursorSuffix is appended to a partition's tag to form its cursor key. These keys are hidden from etcd and Consul
+// clients.
 const cursorSuffix = kvdpb.MirrorCursorKey
 
-// State is what a target does.
+// State is a target's replication state.
 type State string
 
 const (
 	// StateCopying means that differences are being copied, so that some keys are older than others.
 	StateCopying State = "copies"
-	// StateFollowing means that the target gets the changes of the source.
+	// StateFollowing means that the target is applying the source's changes.
 	StateFollowing State = "follows"
-	// StatePromoted means that the target takes writes of its own, and follows no cluster any more.
+	// StatePromoted means that the target has stopped following and accepts its own writes.
 	StatePromoted State = kvdpb.MirrorPromotedState
 )
 
-// Cursor says how far a target has followed its source. The target stores it as JSON, which applications may read, too.
+// Cursor records a target's replication progress. The target stores it as JSON, which applications may also read.
 type Cursor struct {
 	SourceID   string `json:"from"` // follow.HistoryID
 	SourceName string `json:"name"` // Options.SourceName
@@ -52,7 +52,7 @@ type Cursor struct {
 	PartialTo uint64 `json:"torn_to,omitempty"`
 	// Lease is the target's lease for the keys of the source's sessions.
 	Lease string `json:"lease,omitempty"`
-	// LastRevisions has some of the last changes up to Revision, for follow.LastChanges.
+	// LastRevisions samples the most recent changes up to Revision, to detect rollbacks (see follow.LastChanges).
 	LastRevisions map[string]uint64 `json:"last,omitempty"`
 	// LostWrites is set by a promotion without the source. ZooKeeper trees then skip sequence numbers.
 	LostWrites bool `json:"lost_writes,omitempty"`
@@ -86,7 +86,8 @@ func (c Cursor) movedTo(revision uint64, last follow.LastChanges) Cursor {
 	c.RevisionTime = client.TimeOf(revision).UTC().Format(timeLayout)
 	c.LastRevisions = nil
 	for _, change := range slices.Backward(last) {
-		if len(c.LastRevisions) < maxLastChanges && len(change.Key) <= maxLastKeyBytes && utf8.ValidString(change.Key) {
+		storable := len(change.Key) <= maxLastKeyBytes && utf8.ValidString(change.Key)
+		if storable && len(c.LastRevisions) < maxLastChanges {
 			if c.LastRevisions == nil {
 				c.LastRevisions = make(map[string]uint64)
 			}
@@ -115,7 +116,7 @@ func formatLease(id uint64) string {
 	return fmt.Sprintf("%016x", id)
 }
 
-// leaseID returns the id of c.Lease, or 0.
+// leaseID parses c.Lease. It returns 0 if there is no lease.
 func (c Cursor) leaseID() (id uint64) {
 	_, _ = fmt.Sscanf(c.Lease, "%x", &id)
 	return id
@@ -141,22 +142,26 @@ func ReadStatus(ctx context.Context, target *client.Client) (Status, error) {
 	if c.State == "" {
 		return Status{}, ErrNotFollowing
 	}
+
 	now, err := follow.CurrentRevision(ctx, target)
 	if err != nil {
 		return Status{}, err
 	}
-	st := Status{Cursor: c, Behind: max(client.TimeOf(now).Sub(client.TimeOf(c.Revision)), time.Since(client.TimeOf(c.Revision)), 0)}
+	cursorTime := client.TimeOf(c.Revision)
+	lagByTargetClock := client.TimeOf(now).Sub(cursorTime)
+	lagByLocalClock := time.Since(cursorTime)
+	st := Status{Cursor: c, Behind: max(lagByTargetClock, lagByLocalClock, 0)}
 	st.Consistent, err = c.isConsistent(ctx, target)
 	return st, err
 }
 
-// isConsistent is c.Consistent, unless the keys of sessions have expired while the mirror was down.
+// isConsistent returns c.Consistent, or false if the session keys expired while the mirror was down.
 func (c Cursor) isConsistent(ctx context.Context, target *client.Client) (bool, error) {
 	if !c.Consistent || c.Lease == "" {
 		return c.Consistent, nil
 	}
 	info, err := target.Admin().LeaseTTL(ctx, c.leaseID())
-	return err == nil && !info.Ending, ignoreEnded(err)
+	return err == nil && !info.Ending, ignoreLeaseNotFound(err)
 }
 
 // readCursor returns a cursor, and the ModRevision of its key. Both are zero if there is none.
@@ -168,9 +173,11 @@ func readCursor(ctx context.Context, target *client.Client, key string) (c Curso
 	if err != nil {
 		return Cursor{}, 0, err
 	}
+
 	d := json.NewDecoder(strings.NewReader(string(kv.Value)))
 	if err := d.Decode(&c); err != nil || c.State == "" {
-		return Cursor{}, 0, fmt.Errorf("key %s is reserved for the mirror's cursor, but holds a different value: delete the key, or use another one", key)
+		return Cursor{}, 0, fmt.Errorf(
+			"key %s is reserved for the mirror's cursor, but holds a different value: delete the key, or use another one", key)
 	}
 	return c, kv.ModRevision, nil
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// switchoverMargin is how far the target continues above the revision of a source that it can query.
+// switchoverMargin is how far the target's revision is advanced beyond a reachable source's.
 const switchoverMargin = time.Second
 
 // Promotion is the result of Promote.
@@ -21,59 +21,61 @@ type Promotion struct {
 	NotCarried []string `json:"not_carried,omitempty"`
 }
 
-// handover is the state of one call of Promote.
+// handover holds the state of one Promote call.
 type handover struct {
 	source, target *client.Client // source is nil if it is lost
 	notCarried     []string
 }
 
-func (h *handover) missf(format string, args ...any) {
+// notCarriedf adds an entry to Promotion.NotCarried.
+func (h *handover) notCarriedf(format string, args ...any) {
 	h.notCarried = append(h.notCarried, fmt.Sprintf(format, args...))
 }
 
-// prepare hands over the state around the keys, and lists what it cannot. The target remains a valid standby.
+// prepare transfers the state other than keys, and records what it cannot transfer. The target remains a valid standby.
 func (h *handover) prepare(ctx context.Context) error {
-	c, writtenAt, err := readCursor(ctx, h.target, CursorKey)
-	if err != nil || c.State == StatePromoted {
+	cursor, writtenAt, err := readCursor(ctx, h.target, CursorKey)
+	if err != nil || cursor.State == StatePromoted {
 		return err
 	}
 
 	if h.source != nil {
-		// The differences are listed whatever the target's reason for them.
-		if _, err := syncAccess(ctx, h.source, h.target, &c); err != nil {
+		// A rejection needs no handling: the remaining differences are listed below.
+		if _, err := syncAccess(ctx, h.source, h.target, &cursor); err != nil {
 			return fmt.Errorf("copy users and quotas: %w", err)
 		}
-	} else if c.RenewalsUpTo == 0 {
-		h.missf("changes to users, roles, tokens and quotas: the mirror ran an earlier release")
+	} else if cursor.RenewalsUpTo == 0 {
+		h.notCarriedf("changes to users, roles, tokens and quotas: the mirror ran an earlier release")
 	}
-	for _, name := range c.AccessDiffers {
-		h.missf("%s: the clusters differ", name)
+	for _, name := range cursor.AccessDiffers {
+		h.notCarriedf("%s: the clusters differ", name)
 	}
-	if !c.Versions {
-		h.missf("key versions: they require a mirror of 1.1.0 or later, and a standby at feature level %d", level.Succession)
+	if !cursor.Versions {
+		h.notCarriedf("key versions: they require a mirror of 1.1.0 or later, and a standby at feature level %d", level.Succession)
 	}
 
-	if err := h.listSessions(ctx, c); err != nil {
+	if err := h.listSessions(ctx, cursor); err != nil {
 		return fmt.Errorf("list sessions: %w", err)
 	}
-	return h.advanceRevision(ctx, c, writtenAt)
+	return h.advanceRevision(ctx, cursor, writtenAt)
 }
 
-// listSessions lists the sessions that end with the promotion.
+// listSessions records the sessions that do not survive the promotion.
 func (h *handover) listSessions(ctx context.Context, c Cursor) error {
 	if c.Lease != "" {
 		shared, err := h.target.LeaseState(ctx, c.leaseID())
 		switch {
-		case ignoreEnded(err) != nil:
+		case ignoreLeaseNotFound(err) != nil:
 			return err
 		case err != nil:
-			h.missf("keys of sessions, which expired while the mirror was down")
+			h.notCarriedf("keys of sessions, which expired while the mirror was down")
 		case len(shared.Keys) > 0:
-			h.missf("keys of sessions or with an unknown TTL, which expire within a minute: at least %d, such as %q", len(shared.Keys), shared.Keys[0])
+			h.notCarriedf("keys of sessions or with an unknown TTL, which expire within a minute: at least %d, such as %q",
+				len(shared.Keys), shared.Keys[0])
 		}
 	}
 	if h.source == nil {
-		h.missf("any sessions and locks")
+		h.notCarriedf("any sessions and locks")
 		return nil
 	}
 
@@ -85,20 +87,21 @@ func (h *handover) listSessions(ctx context.Context, c Cursor) error {
 		}
 	}
 	if renewable > 0 {
-		h.missf("sessions and leases, which their holders cannot renew, with their locks and ephemeral znodes: %d", renewable)
+		h.notCarriedf("sessions and leases, which their holders cannot renew, with their locks and ephemeral znodes: %d", renewable)
 	}
 	return err
 }
 
 // advanceRevision moves the target past the source's revisions, and thereby its fencing tokens and lease IDs. writtenAt is the
 // target's revision of the cursor.
-func (h *handover) advanceRevision(ctx context.Context, c Cursor, writtenAt uint64) error {
+func (h *handover) advanceRevision(ctx context.Context, cursor Cursor, writtenAt uint64) error {
 	targetMap, err := h.target.Admin().LatestClusterMap(ctx)
 	if err != nil {
 		return err
 	}
 	if targetMap.FeatureLevel < level.Succession {
-		h.missf("the order of fencing tokens under clock skew, and unique lease IDs: the standby is below feature level %d", level.Succession)
+		h.notCarriedf("the order of fencing tokens under clock skew, and unique lease IDs: the standby is below feature level %d",
+			level.Succession)
 		return nil
 	}
 
@@ -115,6 +118,7 @@ func (h *handover) advanceRevision(ctx context.Context, c Cursor, writtenAt uint
 	if err != nil {
 		return err
 	}
-	ahead := max(c.Revision, writtenAt) - writtenAt
-	return h.target.Admin().AdvanceRevision(ctx, max(now+ahead, revision.FromTime(time.Now()))+revision.FromDuration(revision.SuccessorMargin))
+	ahead := max(cursor.Revision, writtenAt) - writtenAt
+	estimate := max(now+ahead, revision.FromTime(time.Now()))
+	return h.target.Admin().AdvanceRevision(ctx, estimate+revision.FromDuration(revision.SuccessorMargin))
 }

@@ -12,7 +12,7 @@ import (
 // The keys of the source's sessions all share one lease in the target, which the mirror renews until a promotion. When a
 // session expires in the source, its keys are deleted there, and the mirror copies these deletions. For other leases, see ttl.go.
 
-// errLeaseExpired makes Follow copy the keys of sessions again.
+// errLeaseExpired makes Follow copy the session keys again.
 var errLeaseExpired = errors.New("the mirror's lease in the target has expired, for example after a long pause of this process")
 
 // renewalsPerTTL is how often the lease is renewed within its TTL.
@@ -27,10 +27,11 @@ func (m *mirror) ensureSessionLease(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("grant a lease in the target: %w", err)
 	}
+
 	// The cursor must record the lease before a key is attached, or the next process would not renew it.
 	next := m.partitions[0].cursor
 	next.Lease = formatLease(id)
-	if err := m.partitions[0].writeWithCursor(ctx, m.target, nil, next); err != nil {
+	if err := m.partitions[0].writeWithCursor(ctx, m.target, nil /* ops */, next); err != nil {
 		return err
 	}
 	m.lease.Store(id)
@@ -52,20 +53,24 @@ func (m *mirror) adoptLease(ctx context.Context, id uint64) (expired bool, err e
 	return false, nil
 }
 
-// renewLease renews the lease until ctx ends, even while the source is unavailable. After a promotion it stops, so that
-// the keys expire unless their owners write them again.
+// renewLease renews the lease until ctx is done, even while the source is unavailable. It stops renewing after a
+// promotion, so that the keys expire unless their owners rewrite them.
 func (m *mirror) renewLease(ctx context.Context) {
 	for {
 		if notify.Pause(ctx, leaseTTL/renewalsPerTTL) != nil {
 			return
 		}
-		if id := m.lease.Load(); id != 0 {
-			if c, _, err := readCursor(ctx, m.target, CursorKey); err == nil && c.State == StatePromoted {
-				continue
-			}
-			if _, err := m.target.KeepAlive(ctx, id); errors.Is(err, client.ErrLeaseNotFound) {
-				m.expiredLease.Store(id)
-			}
+		id := m.lease.Load()
+		if id == 0 {
+			continue
+		}
+
+		cursor, _, err := readCursor(ctx, m.target, CursorKey)
+		if err == nil && cursor.State == StatePromoted {
+			continue
+		}
+		if _, err := m.target.KeepAlive(ctx, id); errors.Is(err, client.ErrLeaseNotFound) {
+			m.expiredLease.Store(id)
 		}
 	}
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operations/troubleshooting.md), then pass --replace to proceed"
+const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operations/troubleshooting.md), " +
+	"then pass --replace to proceed"
 
 // checkLoss returns ErrWouldReplace if a copy of the source at a revision might destroy data that only the target has:
 //
@@ -18,15 +19,16 @@ const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operati
 //   - most keys. Changed keys count only if the clusters have never been copies of each other.
 func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	first := m.partitions[0]
-	c := first.cursor
-	if m.rolledBack && !c.RolledBack && c.State != "" {
-		c.RolledBack = true
-		if err := first.writeWithCursor(ctx, m.target, nil, c); err != nil {
+	cursor := first.cursor
+	hasCursor := cursor.State != ""
+	if hasCursor && m.rolledBack && !cursor.RolledBack {
+		cursor.RolledBack = true
+		if err := first.writeWithCursor(ctx, m.target, nil /* ops */, cursor); err != nil {
 			return err
 		}
 	}
-	historyChanged := c.State != "" && (c.SourceID != m.sourceID || c.RolledBack)
-	if c.State == StateCopying && !historyChanged {
+	historyChanged := hasCursor && (cursor.SourceID != m.sourceID || cursor.RolledBack)
+	if cursor.State == StateCopying && !historyChanged {
 		return nil // the interrupted copy has passed this check
 	}
 
@@ -34,21 +36,25 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	if err != nil || len(page.KVs) == 0 {
 		return err
 	}
-	d, _, err := m.compareKeys(ctx, rev, nil)
+	diff, _, err := m.compareKeys(ctx, rev, nil /* onDifference */)
 	if err != nil {
 		return err
 	}
 
-	lost, verb := d.Deleted, "delete"
-	if c.State == "" && m.reversed == nil {
-		lost, verb = d.Deleted+d.overwritten, "delete or change"
+	lost := diff.Deleted
+	verb := "delete"
+	if !hasCursor && m.reversed == nil {
+		lost += diff.overwritten
+		verb = "delete or change"
 	}
-	switch keys := d.Deleted + d.Changed + d.Same; {
-	case d.reverted > 0, historyChanged && d.Deleted+d.overwritten > 0:
+	keys := diff.Deleted + diff.Changed + diff.Same
+	switch {
+	case diff.reverted > 0, historyChanged && diff.Deleted+diff.overwritten > 0:
 		return fmt.Errorf("%w: the source's history has changed, and a copy would delete %d keys and overwrite %d; %s",
-			ErrWouldReplace, d.Deleted, d.overwritten, refillAdvice)
-	case d.unmirrored > 0:
-		return fmt.Errorf("%w: a copy would discard %d keys written after the last change that was mirrored; %s", ErrWouldReplace, d.unmirrored, refillAdvice)
+			ErrWouldReplace, diff.Deleted, diff.overwritten, refillAdvice)
+	case diff.unmirrored > 0:
+		return fmt.Errorf("%w: a copy would discard %d keys written after the last change that was mirrored; %s",
+			ErrWouldReplace, diff.unmirrored, refillAdvice)
 	case lost > keys-lost:
 		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, verb, lost, keys)
 	case !historyChanged || !m.mirrorsAccess():
@@ -60,8 +66,9 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 		return err
 	}
 	for _, name := range pair.differences() {
-		if !slices.Contains(c.AccessDiffers, name) {
-			return fmt.Errorf("%w: the source's history has changed, and a copy would overwrite %s; %s", ErrWouldReplace, name, refillAdvice)
+		if !slices.Contains(cursor.AccessDiffers, name) {
+			return fmt.Errorf("%w: the source's history has changed, and a copy would overwrite %s; %s",
+				ErrWouldReplace, name, refillAdvice)
 		}
 	}
 	return nil
@@ -69,7 +76,12 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 
 // countLoss counts a key whose value a copy would destroy.
 func (m *mirror) countLoss(d *Differences, p *partition, pair Pair) {
-	if pair.Have == nil || (p.skipLeased && pair.Have.Lease != 0) || (pair.Want != nil && bytes.Equal(pair.Want.Value, pair.Have.Value)) {
+	if pair.Have == nil {
+		return
+	}
+	skipped := p.skipLeased && pair.Have.Lease != 0
+	sameValue := pair.Want != nil && bytes.Equal(pair.Want.Value, pair.Have.Value)
+	if skipped || sameValue {
 		return
 	}
 
@@ -82,7 +94,8 @@ func (m *mirror) countLoss(d *Differences, p *partition, pair Pair) {
 	}
 
 	// A cursor has no revision if it was promoted during a copy.
-	if c.State == "" && m.reversed != nil && m.reversed.Revision > 0 && pair.Have.ModRevision > m.reversed.Revision {
+	isFormerSource := c.State == "" && m.reversed != nil && m.reversed.Revision > 0
+	if isFormerSource && pair.Have.ModRevision > m.reversed.Revision {
 		d.unmirrored++
 	}
 }

@@ -1,12 +1,11 @@
-// Package mirror makes one cluster, the target, follow another one, the source. It only uses the client API.
+// Package mirror asynchronously replicates a source cluster to a target cluster, using only the client API.
 //
-// [Follow] first compares the keys of both clusters, and copies those that differ. Then it writes the source's changes
-// to the target in their order. Each transaction also writes the [Cursor], which has the source's revision. So the
-// target always has the keys as they were at one revision of the source, even if processes die in between. [Promote]
-// ends this, and lets the target take writes.
+// [Follow] first compares both clusters and copies the keys that differ. It then applies the source's changes to the
+// target in order. Each transaction also writes the [Cursor], which records the source revision, so the target reflects a
+// single source revision even after a crash. [Promote] stops replication and makes the target writable.
 //
-// One transaction cannot write both the keys of other APIs, etcd's or Consul's, and ordinary keys. So these keys are
-// partitions, each with transactions and a cursor of its own.
+// A transaction cannot mix ordinary keys with the keys of other APIs, such as etcd or Consul. The keys are therefore split
+// into partitions, each with its own transactions and cursor.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package mirror
@@ -32,9 +31,9 @@ const (
 	cursorInterval = time.Second
 	// writeTimeout bounds the time to write the pending changes to the target.
 	writeTimeout = time.Minute
-	// leaseTTL is how long the keys of sessions stay in the target once nothing renews the mirror's lease.
+	// leaseTTL is how long session keys survive in the target after the mirror stops renewing its lease.
 	leaseTTL = time.Minute
-	// takeoverDelay is how long the cursor must stand still until another process takes over.
+	// takeoverDelay is how long the cursor must remain unchanged before another process takes over.
 	takeoverDelay = 15 * time.Second
 )
 
@@ -62,22 +61,26 @@ func (o *Options) reportf(format string, args ...any) {
 }
 
 var (
-	// ErrPromoted means that the target was promoted, and follows no cluster any more.
-	ErrPromoted = errors.New("the cluster was promoted and accepts its own writes: run 'kvctl mirror follow --replace' to discard them and resume mirroring")
+	// ErrPromoted means that the target was promoted and no longer follows a source.
+	ErrPromoted = errors.New("the cluster was promoted and accepts its own writes: " +
+		"run 'kvctl mirror follow --replace' to discard them and resume mirroring")
 	// ErrSameCluster means that source and target are one cluster.
 	ErrSameCluster = errors.New("source and target are the same cluster")
 	// ErrCycle means that the source follows the target already. If both followed each other, neither would take writes.
 	ErrCycle = errors.New("the other cluster is a mirror of this one")
 )
 
-// mirror is the follow.Sink of one call of Follow.
+// fatalErrors make Follow return instead of retrying.
+var fatalErrors = []error{ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace, client.ErrDenied, client.ErrUnauthenticated}
+
+// mirror holds the state of one Follow call. It implements follow.Sink.
 type mirror struct {
 	source, target *client.Client
 	opts           Options
 	sourceID       string       // follow.HistoryID of the source
 	targetID       string       // cluster ID of the target
 	targetLevel    int          // feature level of the target
-	partitions     []*partition // the first one has the ordinary keys
+	partitions     []*partition // the first holds the ordinary keys
 
 	receivedUpTo      uint64    // all changes of the source up to this revision are written or pending
 	lastWrite         time.Time // when a cursor was last written
@@ -93,7 +96,7 @@ type mirror struct {
 	// reversed is the source's own cursor, if it followed the target before.
 	reversed *Cursor
 
-	lease        atomic.Uint64 // the target's lease for the keys of sessions; 0: none was needed yet
+	lease        atomic.Uint64 // the target's lease for session keys; 0 until needed
 	expiredLease atomic.Uint64 // the last value of lease that has expired
 	ttls         ttlCopies
 
@@ -109,15 +112,20 @@ type mirror struct {
 //
 // Errors: ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace and ErrDenied; and ErrUnavailable if the target is
 // unreachable at startup.
-func Follow(ctx context.Context, source, target *client.Client, o Options) error {
-	if o.HistoryHold == 0 {
-		o.HistoryHold = DefaultHistoryHold
+func Follow(ctx context.Context, source, target *client.Client, opts Options) error {
+	if opts.HistoryHold == 0 {
+		opts.HistoryHold = DefaultHistoryHold
 	}
 	targetMap, err := target.Admin().ClusterMap(ctx)
 	if err != nil {
 		return err
 	}
-	m := &mirror{source: source, target: target, opts: o, targetID: targetMap.ClusterID}
+	m := &mirror{
+		source:   source,
+		target:   target,
+		opts:     opts,
+		targetID: targetMap.ClusterID,
+	}
 
 	ctx, cancel := context.WithCancel(ctx)
 	var background sync.WaitGroup
@@ -127,13 +135,13 @@ func Follow(ctx context.Context, source, target *client.Client, o Options) error
 
 	return follow.Run(ctx, source, m, follow.Options{
 		Owner:            holdOwner(m.targetID),
-		HistoryHold:      o.HistoryHold,
+		HistoryHold:      opts.HistoryHold,
 		ProgressInterval: cursorInterval,
-		Reportf:          o.reportf,
+		Reportf:          opts.reportf,
 		OutageErrors:     []error{client.ErrUnavailable},
 		IsFatal: func(err error) bool {
 			m.noteFailure(err)
-			for _, fatal := range []error{ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace, client.ErrDenied, client.ErrUnauthenticated} {
+			for _, fatal := range fatalErrors {
 				if errors.Is(err, fatal) {
 					return true
 				}
@@ -152,15 +160,14 @@ func (m *mirror) noteFailure(err error) {
 	}
 }
 
-// readClusters reads the maps of both clusters, and adds missing partitions to m.partitions. Then every key that the source
-// had at the revision has a partition. 0 is the present. With createSpaces it creates keyspaces of the source that the
-// target lacks.
+// readClusters reads both cluster maps and extends m.partitions to cover every source key at rev, where 0 means the latest
+// revision. If createSpaces is set, it creates missing keyspaces in the target.
 func (m *mirror) readClusters(ctx context.Context, rev uint64, createSpaces bool) error {
 	sourceTags, err := m.listTags(ctx, m.source, rev)
 	if err != nil {
 		return fmt.Errorf("query the source: %w", err)
 	}
-	targetTags, err := m.listTags(ctx, m.target, 0)
+	targetTags, err := m.listTags(ctx, m.target, 0 /* rev */)
 	if err != nil {
 		return fmt.Errorf("query the target: %w", err)
 	}
@@ -207,7 +214,7 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 		m.ownCursorRevision = m.partitions[0].cursorRevision
 	}
 	m.partitions = nil // read all cursors again
-	err := m.readClusters(ctx, 0, true)
+	err := m.readClusters(ctx, 0 /* rev */, true /* createSpaces */)
 	if len(m.partitions) > 0 && m.partitions[0].cursorRevision != m.ownCursorRevision {
 		m.ttls.complete = false // another process may have granted copies
 	}
@@ -215,26 +222,28 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 		return 0, nil, err
 	}
 
-	c := m.partitions[0].cursor
+	cursor := m.partitions[0].cursor
 	replace := m.opts.AllowReplace && !m.started
-	if c.State == StatePromoted && !replace {
+	if cursor.State == StatePromoted && !replace {
 		return 0, nil, ErrPromoted
 	}
-	expired, err := m.adoptLease(ctx, c.leaseID())
+	expired, err := m.adoptLease(ctx, cursor.leaseID())
 	if err != nil {
 		return 0, nil, err
 	}
 
-	if c.SourceID == m.sourceID && c.State == StateFollowing && !c.RolledBack && !m.historyLost {
+	sameHistory := cursor.SourceID == m.sourceID && !cursor.RolledBack
+	if sameHistory && cursor.State == StateFollowing && !m.historyLost {
 		if err := m.protectTarget(ctx); err != nil {
 			return 0, nil, err
 		}
-		m.receivedUpTo, m.started = c.Revision, true
+		m.receivedUpTo = cursor.Revision
+		m.started = true
 		m.partitions[0].cursor.Access = m.mirrorsAccess()
 
 		err := m.repairOnResume(ctx, expired)
 		if err == nil {
-			return c.Revision, c.lastChanges(), nil
+			return cursor.Revision, cursor.lastChanges(), nil
 		}
 		if errors.Is(err, client.ErrCompacted) {
 			m.HistoryLost(ctx, err.Error())
@@ -242,7 +251,7 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 		return 0, nil, err
 	}
 
-	rev, last, err := m.copyKeys(ctx, f, !replace)
+	rev, last, err := m.copyKeys(ctx, f, !replace /* checkLoss */)
 	if err != nil {
 		return 0, nil, err
 	}
@@ -254,19 +263,23 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 
 // mirrorsAccess resolves Options.Access.
 func (m *mirror) mirrorsAccess() bool {
-	switch c := m.partitions[0].cursor; {
+	c := m.partitions[0].cursor
+	inactive := c.State == "" || c.State == StatePromoted
+	switch {
 	case m.opts.Access != nil:
 		return *m.opts.Access
-	case m.reversed != nil && (c.State == "" || c.State == StatePromoted):
+	case m.reversed != nil && inactive:
 		return m.reversed.Access
 	default:
 		return c.Access || c.State == ""
 	}
 }
 
-// awaitTakeover waits until the cursor stands still for takeoverDelay, because the other process has died or stopped.
+// awaitTakeover waits until the cursor has not changed for takeoverDelay, which indicates that the active process has
+// stopped.
 func (m *mirror) awaitTakeover(ctx context.Context) error {
-	for last := uint64(0); ; {
+	var last uint64
+	for {
 		c, rev, err := readCursor(ctx, m.target, CursorKey)
 		if err != nil {
 			return err
@@ -287,6 +300,7 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 	if m.started {
 		return nil
 	}
+
 	me, err := m.target.Admin().WhoAmI(ctx)
 	if err != nil || me.ReadOnly {
 		return err
@@ -295,6 +309,7 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 		m.opts.reportf("authentication is disabled on the target, so any client can write to it; such writes will be lost")
 		return nil
 	}
+
 	_, err = m.target.Admin().SetReadOnly(ctx, true)
 	if errors.Is(err, client.ErrRefused) {
 		m.opts.reportf("other clients can write to the target, and such writes will be lost: %v", err)
@@ -305,14 +320,15 @@ func (m *mirror) protectTarget(ctx context.Context) error {
 
 // HistoryLost implements follow.Sink.
 func (m *mirror) HistoryLost(_ context.Context, cause string) {
-	m.opts.reportf("the source no longer has the changes after %s; comparing all keys: %s", client.TimeOf(m.receivedUpTo).UTC().Format(time.RFC3339), cause)
+	since := client.TimeOf(m.receivedUpTo).UTC().Format(time.RFC3339)
+	m.opts.reportf("the source no longer has the changes after %s; comparing all keys: %s", since, cause)
 	m.historyLost = true
 }
 
-// Write implements follow.Sink. It collects changes for as long as more are waiting, and then writes them with few
-// transactions.
-func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update, more bool) error {
-	for events := u.Events; len(events) > 0; {
+// Write implements follow.Sink. It batches changes while more are queued, to minimize the number of transactions.
+func (m *mirror) Write(ctx context.Context, f *follow.Follower, update client.Update, more bool) error {
+	events := update.Events
+	for len(events) > 0 {
 		n := 1 // events of the first revision, which must be written together
 		for n < len(events) && events[n].KV.ModRevision == events[0].KV.ModRevision {
 			n++
@@ -325,7 +341,7 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 			}
 		}
 		if newPartition {
-			if err := m.readClusters(ctx, events[0].KV.ModRevision, true); err != nil {
+			if err := m.readClusters(ctx, events[0].KV.ModRevision, true /* createSpaces */); err != nil {
 				return err
 			}
 		}
@@ -337,13 +353,15 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 		m.receivedUpTo = events[0].KV.ModRevision
 		events = events[n:]
 	}
-	m.receivedUpTo = max(m.receivedUpTo, u.Revision)
+	m.receivedUpTo = max(m.receivedUpTo, update.Revision)
 
 	ops, bytes := m.pendingSize()
-	if more && ops < flushAtOps && bytes < flushAtBytes {
+	batchFull := ops >= flushAtOps || bytes >= flushAtBytes
+	if more && !batchFull {
 		return nil
 	}
-	if ops == 0 && time.Since(m.lastWrite) < cursorInterval && !f.Failing() {
+	cursorDue := time.Since(m.lastWrite) >= cursorInterval || f.Failing()
+	if ops == 0 && !cursorDue {
 		return nil
 	}
 	return m.flush(ctx, f)
@@ -352,13 +370,14 @@ func (m *mirror) Write(ctx context.Context, f *follow.Follower, u client.Update,
 // pendingSize returns the number and size of the changes that wait to be written.
 func (m *mirror) pendingSize() (ops, bytes int) {
 	for _, p := range m.partitions {
-		ops, bytes = ops+len(p.pending), bytes+p.pendingBytes
+		ops += len(p.pending)
+		bytes += p.pendingBytes
 	}
 	return ops, bytes
 }
 
-// fitsInTxn reports whether one transaction can write some changes together with the pending ones. It also accepts changes
-// that are too large for a transaction if nothing is pending.
+// fitsInTxn reports whether events fit in one transaction with the pending changes. It is always true if nothing is
+// pending.
 func (m *mirror) fitsInTxn(events []*client.Event) bool {
 	ops, bytes := m.pendingSize()
 	if ops == 0 {
@@ -370,8 +389,8 @@ func (m *mirror) fitsInTxn(events []*client.Event) bool {
 	return ops+len(events) <= maxTxnOps && bytes <= maxTxnBytes
 }
 
-// addChange adds a change to the pending ones, unless its partition has it already. That happens after an interrupted
-// flush, in which some partitions were written and others not.
+// addChange buffers a change unless its partition has already applied it, which happens if a flush was interrupted between
+// partitions.
 func (m *mirror) addChange(e *client.Event) {
 	p := m.partitionOf(e.KV.Key)
 	if p == nil || !p.copiesKey(e.KV.Key, p.sourceTag) || e.KV.ModRevision <= p.cursor.Revision {
@@ -400,7 +419,7 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 
 		// Readers and Promote rely on the first partition's cursor for the consistency of all partitions.
 		if slices.ContainsFunc(m.partitions[1:], (*partition).needsSeveralTxns) {
-			if err := m.partitions[0].writePartial(ctx, m.target, nil, Cursor{Revision: m.receivedUpTo}); err != nil {
+			if err := m.partitions[0].writePartial(ctx, m.target, nil /* ops */, Cursor{Revision: m.receivedUpTo}); err != nil {
 				return err
 			}
 		}

@@ -6,14 +6,14 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// Pair compares a key as it should be with the key as it is. At least one of the two exists.
+// Pair holds the desired and actual state of a key. At least one of them is not nil.
 type Pair struct {
 	Key  string
-	Want *client.KeyValue // nil: the key should not exist
-	Have *client.KeyValue // nil: the key does not exist
+	Want *client.KeyValue // nil if the key should not exist
+	Have *client.KeyValue // nil if the key does not exist
 }
 
-// PairKeys joins two sequences of keys, both in byte order. An error of either ends the iteration, with the last pair.
+// PairKeys merge-joins two sequences that are sorted by key. An error from either is yielded and ends the iteration.
 func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, error] {
 	return func(yield func(Pair, error) bool) {
 		pull, stop := iter.Pull2(have)
@@ -21,9 +21,13 @@ func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, erro
 		current, err, more := pull()
 		next := func() { current, err, more = pull() }
 
-		// yieldOnlyHave yields the keys before end that are not wanted, or all remaining ones.
+		// yieldOnlyHave yields the unmatched keys of have that sort before end, or all of them if unbounded is set. It reports
+		// whether to continue.
 		yieldOnlyHave := func(end string, unbounded bool) bool {
-			for more && err == nil && (unbounded || current.Key < end) {
+			for more && err == nil {
+				if !unbounded && current.Key >= end {
+					break
+				}
 				kv := current
 				if !yield(Pair{Key: kv.Key, Have: &kv}, nil) {
 					return false
@@ -41,7 +45,7 @@ func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, erro
 				yield(Pair{}, wantErr)
 				return
 			}
-			if !yieldOnlyHave(kv.Key, false) {
+			if !yieldOnlyHave(kv.Key, false /* unbounded */) {
 				return
 			}
 
@@ -55,6 +59,6 @@ func PairKeys(want, have iter.Seq2[client.KeyValue, error]) iter.Seq2[Pair, erro
 				return
 			}
 		}
-		yieldOnlyHave("", true)
+		yieldOnlyHave("" /* end */, true /* unbounded */)
 	}
 }

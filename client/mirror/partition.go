@@ -15,9 +15,9 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// partition is a part of the keys that is written in transactions of its own. There is one for each keyspace of etcd's
-// API, one for each datacenter of Consul's, one for each of ZooKeeper's trees, and one for the ordinary keys. Keys of
-// other APIs begin with a tag, such as {consul/dc1}.
+// partition is a subset of the keys that is written in separate transactions. There is one per etcd keyspace, Consul
+// datacenter and ZooKeeper tree, and one for the ordinary keys. The keys of other APIs begin with a tag, such as
+// {consul/dc1}.
 type partition struct {
 	sourceTag, targetTag string // a keyspace may have different tags in the two clusters; ordinary keys have none
 	copiedPrefix         string // only keys that begin with this after the tag are copied
@@ -27,14 +27,14 @@ type partition struct {
 	cursor         Cursor
 	cursorRevision uint64 // ModRevision of cursorKey
 
-	pending      map[string]*client.Event // the last change of each key that is not written yet
+	pending      map[string]*client.Event // latest unwritten change, by key
 	pendingBytes int
 }
 
 var errOtherMirror = errors.New("another process is mirroring to this cluster; standing by until it stops")
 
-// findPartitions adds the partitions of two clusters that m.partitions lacks. tags are from listTags. With createSpaces it
-// creates keyspaces of the source that the target lacks.
+// findPartitions adds any missing partitions of the two clusters to m.partitions. tags comes from listTags. If
+// createSpaces is set, it creates missing keyspaces in the target.
 func (m *mirror) findPartitions(ctx context.Context, tags []string, source, target *client.Map, createSpaces bool) error {
 	if err := m.addPartition(ctx, &partition{cursorKey: CursorKey}); err != nil {
 		return err
@@ -47,13 +47,20 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 	for _, s := range source.Spaces {
 		tag := cmp.Or(targetTags[s.Name], s.Tag) // without the keyspace, the target has no keys with either tag
 		if createSpaces && targetTags[s.Name] == "" {
-			created, err := m.target.Admin().CreateKeyspace(ctx, s.Name, 0)
+			created, err := m.target.Admin().CreateKeyspace(ctx, s.Name, 0 /* shard */)
 			if err != nil {
 				return fmt.Errorf("create the keyspace %s in the target: %w", s.Name, err)
 			}
 			tag = created.Tag
 		}
-		if err := m.addPartition(ctx, &partition{sourceTag: s.Tag, targetTag: tag, copiedPrefix: kvdpb.SpaceKeyPrefix, cursorKey: tag + cursorSuffix}); err != nil {
+
+		p := &partition{
+			sourceTag:    s.Tag,
+			targetTag:    tag,
+			copiedPrefix: kvdpb.SpaceKeyPrefix,
+			cursorKey:    tag + cursorSuffix,
+		}
+		if err := m.addPartition(ctx, p); err != nil {
 			return err
 		}
 	}
@@ -62,13 +69,14 @@ func (m *mirror) findPartitions(ctx context.Context, tags []string, source, targ
 		if slices.ContainsFunc(m.partitions, func(p *partition) bool { return tag == p.sourceTag || tag == p.targetTag }) {
 			continue
 		}
-		if err := m.addPartition(ctx, &partition{
+		p := &partition{
 			sourceTag: tag,
 			targetTag: tag,
 			cursorKey: tag + cursorSuffix,
 			// Consul and ZooKeeper sessions do not outlive their cluster.
 			skipLeased: strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) || strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix),
-		}); err != nil {
+		}
+		if err := m.addPartition(ctx, p); err != nil {
 			return err
 		}
 	}
@@ -88,13 +96,16 @@ func (m *mirror) addPartition(ctx context.Context, p *partition) (err error) {
 	return err
 }
 
-// listTags returns the tags of other APIs that occur in a cluster's keys at a revision; 0: now. Keyspaces may have different
-// tags in the two clusters, and all other tags are the same. Read the cluster map afterwards, so that it has the keyspaces
-// of all these tags.
+// listTags returns the tags of other APIs in a cluster's keys at rev, where 0 means the latest revision. Only keyspace
+// tags can differ between the two clusters. Callers must read the cluster map afterwards, so that it covers all returned
+// tags.
 func (m *mirror) listTags(ctx context.Context, c *client.Client, rev uint64) (tags []string, err error) {
 	for _, keys := range slot.OtherAPIRanges() {
-		for start := keys[0]; ; { // read one key for each tag, and then skip to the next tag
-			page, err := c.RangePage(ctx, client.From(start), client.To(keys[1]), client.KeysOnly(), client.Limit(1), client.AtRevision(rev))
+		// Read one key per tag, then seek to the next tag.
+		start, end := keys[0], keys[1]
+		for {
+			page, err := c.RangePage(ctx,
+				client.From(start), client.To(end), client.KeysOnly(), client.Limit(1), client.AtRevision(rev))
 			if err != nil {
 				return nil, err
 			}
@@ -110,13 +121,13 @@ func (m *mirror) listTags(ctx context.Context, c *client.Client, rev uint64) (ta
 				continue
 			}
 			tags = append(tags, name+"}")
-			start = name + "~" // the first string after all that begin with the tag
+			start = name + "~" // '~' is the successor of '}'
 		}
 	}
 	return tags, nil
 }
 
-// partitionOf returns the partition of a key of the source, or nil if that is not known yet.
+// partitionOf returns the partition of a source key, or nil if it has not been discovered yet.
 func (m *mirror) partitionOf(key string) *partition {
 	for _, p := range m.partitions[1:] {
 		if strings.HasPrefix(key, p.sourceTag) {
@@ -129,10 +140,11 @@ func (m *mirror) partitionOf(key string) *partition {
 	return m.partitions[0]
 }
 
-// copiesKey reports whether a key of the source or the target belongs to the copy. tag is the partition's tag in that
-// cluster. Cursors do not belong to the copy, and neither do the records that a keyspace keeps about itself.
+// copiesKey reports whether a source or target key is mirrored. tag is the partition's tag in that cluster. Cursors and
+// keyspace metadata are not mirrored.
 func (p *partition) copiesKey(key, tag string) bool {
-	return key != CursorKey && key != tag+cursorSuffix && strings.HasPrefix(key[len(tag):], p.copiedPrefix)
+	isCursor := key == CursorKey || key == tag+cursorSuffix
+	return !isCursor && strings.HasPrefix(key[len(tag):], p.copiedPrefix)
 }
 
 // ranges returns the ranges of the partition's keys in the source or the target. tag is the partition's tag in that
@@ -172,11 +184,12 @@ func (p *partition) writeWithCursor(ctx context.Context, target *client.Client, 
 		return cmp.Or(err, errOtherMirror)
 	}
 
-	p.cursor, p.cursorRevision = next, res.Revision
+	p.cursor = next
+	p.cursorRevision = res.Revision
 	return nil
 }
 
-// setPending adds a change to the pending ones, in place of an earlier change of the same key.
+// setPending buffers a change, replacing any pending change to the same key.
 func (p *partition) setPending(e *client.Event) {
 	if p.pending == nil {
 		p.pending = make(map[string]*client.Event)
@@ -194,11 +207,11 @@ const (
 	maxTxnBytes = client.MaxTxnBytes - 64<<10
 )
 
-// changeSize returns how much of maxTxnBytes a change needs.
+// changeSize estimates a change's size in a transaction, including 64 bytes of overhead.
 func changeSize(e *client.Event) int { return len(e.KV.Key) + len(e.KV.Value) + 64 }
 
-// flushPartition writes the pending changes, and next as the cursor. If the changes do not fit into one transaction, it needs
-// several. Between these, the cursor says that the target has only some of the changes. Call grantLeases first.
+// flushPartition writes the pending changes and advances the cursor to next. If that takes several transactions, the
+// intermediate ones mark the cursor as partial. The caller must call grantLeases first.
 func (m *mirror) flushPartition(ctx context.Context, p *partition, next Cursor) error {
 	var ops []client.Op
 	bytes := 0
@@ -207,11 +220,14 @@ func (m *mirror) flushPartition(ctx context.Context, p *partition, next Cursor) 
 			if err := p.writePartial(ctx, m.target, ops, next); err != nil {
 				return err
 			}
-			ops, bytes = nil, 0
+			ops = nil
+			bytes = 0
 		}
-		ops, bytes = append(ops, m.opForEvent(p, e)), bytes+changeSize(e)
+		ops = append(ops, m.opForEvent(p, e))
+		bytes += changeSize(e)
 		delete(p.pending, key)
 	}
+
 	p.pendingBytes = 0
 	return p.writeWithCursor(ctx, m.target, ops, next)
 }
@@ -237,13 +253,14 @@ func (p *partition) needsSeveralTxns() bool {
 	return len(p.pending) > maxTxnOps || p.pendingBytes > maxTxnBytes
 }
 
-// targetKey returns the name that a key of the source has in the target.
+// targetKey maps a source key to the corresponding target key.
 func (p *partition) targetKey(key string) string { return p.targetTag + key[len(p.sourceTag):] }
 
 // opForEvent returns the operation that makes a change in the target.
 func (m *mirror) opForEvent(p *partition, e *client.Event) client.Op {
 	kv := client.KeyValue{Key: p.targetKey(e.KV.Key), Value: e.KV.Value, Lease: m.targetLease(&e.KV)}
-	if e.Deleted || (p.skipLeased && e.KV.Lease != 0) {
+	skipped := p.skipLeased && e.KV.Lease != 0
+	if e.Deleted || skipped {
 		return client.OpDelete(kv.Key)
 	}
 	if m.copiesVersions() {

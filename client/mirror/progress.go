@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// progressInterval is how often the mirror reports to the source how far the target is.
+	// progressInterval is how often the mirror reports its progress to the source.
 	progressInterval = 10 * time.Second
 	// progressTimeout bounds a report, because no changes are written meanwhile.
 	progressTimeout = 3 * time.Second
@@ -24,9 +24,8 @@ type progressReports struct {
 	lastReportFailed   bool
 }
 
-// reportProgress reports to the source how far the target is, at most every progressInterval, and lets it drop the
-// history before that. The source's nodes export the delay as a metric, so that alerts fire even if this process is
-// dead.
+// reportProgress reports the target's progress to the source, at most once per progressInterval, and releases older
+// history. The source's nodes export the lag as a metric, so that alerts fire even if this process dies.
 func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 	if time.Since(m.progress.lastReport) < progressInterval {
 		return nil
@@ -43,7 +42,8 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 			Warning:   m.target.Admin().CertificateWarning(),
 			StandbyID: m.targetID,
 		})
-		if err != nil && !m.progress.lastReportFailed && ctx.Err() == nil {
+		newFailure := err != nil && !m.progress.lastReportFailed
+		if newFailure && ctx.Err() == nil {
 			m.opts.reportf("report mirror progress to the source: %v", err)
 		}
 		m.progress.lastReportFailed = err != nil

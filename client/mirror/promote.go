@@ -17,21 +17,21 @@ var (
 	// ErrInconsistent means that the keys of a target are from different revisions of the source, because a copy is not
 	// finished.
 	ErrInconsistent = errors.New("the cluster is inconsistent: some of its keys are older than others")
-	// ErrStalled means that a target does not get the last changes of its source.
+	// ErrStalled means that the target is not receiving the source's final changes.
 	ErrStalled = errors.New("the final changes have not arrived: check that 'kvctl mirror follow' is running")
 	// ErrSourceUnavailable means that the source is unreachable.
 	ErrSourceUnavailable = errors.New("the other cluster is unreachable")
 
-	// errNoUndo marks errors after which Promote leaves the source as it is, and does not allow writes there again.
-	// Either Promote has not made the source read-only, or another call has promoted the target.
+	// errNoUndo marks errors after which Promote must not make the source writable: either this call did not make it
+	// read-only, or a concurrent call has promoted the target.
 	errNoUndo = errors.New("the source was left unchanged")
 )
 
 const (
-	// stallTimeout is how long the cursor may stand still until Promote gives up.
+	// stallTimeout is how long Promote waits for the cursor to advance.
 	stallTimeout = 30 * time.Second
 	pollInterval = 100 * time.Millisecond
-	// undoTimeout bounds the attempt to let the source take writes again.
+	// undoTimeout bounds the attempt to make the source writable again.
 	undoTimeout = 30 * time.Second
 )
 
@@ -68,20 +68,20 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Prom
 
 func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error) {
 	target := h.target
-	c, _, err := readCursor(ctx, target, CursorKey)
+	cursor, _, err := readCursor(ctx, target, CursorKey)
 	if err == nil {
-		c.Consistent, err = c.isConsistent(ctx, target)
+		cursor.Consistent, err = cursor.isConsistent(ctx, target)
 	}
 	switch {
 	case err != nil:
 		return Cursor{}, err
-	case c.State == "":
+	case cursor.State == "":
 		return Cursor{}, ErrNotFollowing
-	case c.State != StatePromoted && !c.Consistent && !o.AllowInconsistent:
-		return c, ErrInconsistent
+	case cursor.State != StatePromoted && !cursor.Consistent && !o.AllowInconsistent:
+		return cursor, ErrInconsistent
 	case o.Source == nil:
 		if err := h.prepare(ctx); err != nil {
-			return c, err
+			return cursor, err
 		}
 		return promoteTarget(ctx, target, o)
 	}
@@ -89,18 +89,19 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 	source, err := o.Source.Admin().ClusterMap(ctx)
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, client.ErrUnavailable):
-		return c, fmt.Errorf("%w: %w", ErrSourceUnavailable, err)
+		return cursor, fmt.Errorf("%w: %w", ErrSourceUnavailable, err)
 	case err != nil:
-		return c, fmt.Errorf("query the source: %w", err)
+		return cursor, fmt.Errorf("query the source: %w", err)
 	}
-	if id := follow.HistoryID(source); id != c.SourceID {
-		return c, fmt.Errorf("%w: the source is cluster %s, but the target mirrors %s; after a recovery, let the mirror catch up first",
-			client.ErrRefused, id, c.SourceID)
+	if id := follow.HistoryID(source); id != cursor.SourceID {
+		return cursor, fmt.Errorf(
+			"%w: the source is cluster %s, but the target mirrors %s; after a recovery, let the mirror catch up first",
+			client.ErrRefused, id, cursor.SourceID)
 	}
 
-	if c.State == StatePromoted { // finish an earlier call, which may have been interrupted
+	if cursor.State == StatePromoted { // finish an earlier call, which may have been interrupted
 		if err := checkReadOnly(ctx, o); err != nil {
-			return c, err
+			return cursor, err
 		}
 		return promoteTarget(ctx, target, o)
 	}
@@ -130,10 +131,10 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 	// This call has not promoted the target, so undo the demotion.
 	if !o.WritersStopped && !errors.Is(err, errNoUndo) {
 		if undoErr := h.undoDemotion(ctx, source.FeatureLevel); undoErr != nil {
-			return c, fmt.Errorf("%w; %w", err, undoErr)
+			return cursor, fmt.Errorf("%w; %w", err, undoErr)
 		}
 	}
-	return c, err
+	return cursor, err
 }
 
 // undoDemotion makes the source writable again, unless another call may have promoted the target.
@@ -163,7 +164,8 @@ func (h *handover) undoDemotion(ctx context.Context, featureLevel int) error {
 	if err := h.demoteSource(ctx, featureLevel); err != nil {
 		return fmt.Errorf("both clusters may accept writes (%w; %w): run 'kvctl auth read-only on' on the source", raceErr, err)
 	}
-	return fmt.Errorf("the source is read-only again (%w), but may have accepted writes that the target lacks: %s", raceErr, nextStep)
+	return fmt.Errorf("the source is read-only again (%w), but may have accepted writes that the target lacks: %s",
+		raceErr, nextStep)
 }
 
 // checkNotPromoted returns an error if the target is promoted or cannot be queried.
@@ -200,12 +202,13 @@ func (h *handover) demoteSource(ctx context.Context, featureLevel int) (err erro
 	if featureLevel >= level.Succession {
 		changed, err = h.source.Admin().Demote(ctx)
 	} else {
-		h.missf("later writes by administrators, which the source accepts below feature level %d", level.Succession)
+		h.notCarriedf("later writes by administrators, which the source accepts below feature level %d", level.Succession)
 		changed, err = h.source.Admin().SetReadOnly(ctx, true)
 	}
 	switch {
 	case errors.Is(err, client.ErrDenied):
-		return fmt.Errorf("%w: %w; if authentication is disabled on it, stop all writers and pass --writers-stopped", errNoUndo, err)
+		return fmt.Errorf("%w: %w; if authentication is disabled on it, stop all writers and pass --writers-stopped",
+			errNoUndo, err)
 	case errors.Is(err, client.ErrRefused), errors.Is(err, client.ErrUnauthenticated):
 		return fmt.Errorf("%w: %w", errNoUndo, err)
 	case err != nil:
@@ -231,8 +234,14 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 		return fmt.Errorf("query the source: %w", err)
 	}
 
-	for last, progressAt := uint64(0), time.Now(); ; {
+	var last uint64
+	progressAt := time.Now()
+	for {
 		c, _, err := readCursor(ctx, target, CursorKey)
+		hasChanges := c.Consistent && c.Revision >= rev
+		hasRenewals := len(leases) == 0 || c.RenewalsUpTo == 0 || c.RenewalsUpTo >= rev
+		// The cursor also advances while idle, so movement beyond the goal is not progress.
+		goal := max(rev, c.PartialTo)
 		switch {
 		case ctx.Err() != nil, errors.Is(err, context.DeadlineExceeded): // the client may notice the deadline before ctx does
 			return fmt.Errorf("%w: %w", ErrStalled, cmp.Or(ctx.Err(), err))
@@ -240,10 +249,11 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 			return err
 		case c.State == StatePromoted:
 			return fmt.Errorf("%w: a concurrent request has already promoted the cluster", errNoUndo)
-		case c.Consistent && c.Revision >= rev && (len(leases) == 0 || c.RenewalsUpTo == 0 || c.RenewalsUpTo >= rev):
+		case hasChanges && hasRenewals:
 			return nil
-		case min(c.Revision, max(rev, c.PartialTo)) > last:
-			last, progressAt = c.Revision, time.Now()
+		case min(c.Revision, goal) > last:
+			last = c.Revision
+			progressAt = time.Now()
 		case time.Since(progressAt) > stallTimeout:
 			return ErrStalled
 		}
@@ -255,7 +265,7 @@ func awaitLastChange(ctx context.Context, source, target *client.Client) error {
 // runs cannot write, because its transactions check the cursor. It is idempotent.
 func promoteTarget(ctx context.Context, target *client.Client, o PromoteOptions) (Cursor, error) {
 	m := &mirror{source: target, target: target} // only the partitions of the target matter here
-	tags, err := m.listTags(ctx, target, 0)
+	tags, err := m.listTags(ctx, target, 0 /* rev */)
 	if err != nil {
 		return Cursor{}, err
 	}
@@ -263,7 +273,7 @@ func promoteTarget(ctx context.Context, target *client.Client, o PromoteOptions)
 	if err != nil {
 		return Cursor{}, err
 	}
-	if err := m.findPartitions(ctx, tags, clusterMap, clusterMap, false); err != nil {
+	if err := m.findPartitions(ctx, tags, clusterMap, clusterMap, false /* createSpaces */); err != nil {
 		return Cursor{}, err
 	}
 
@@ -290,9 +300,10 @@ func (p *partition) promote(ctx context.Context, target *client.Client, o Promot
 		}
 
 		next := p.cursor
-		next.State, next.Consistent = StatePromoted, false
+		next.State = StatePromoted
+		next.Consistent = false
 		next.LostWrites = o.Source == nil
-		err := p.writeWithCursor(ctx, target, nil, next)
+		err := p.writeWithCursor(ctx, target, nil /* ops */, next)
 		if errors.Is(err, errOtherMirror) || errors.Is(err, ErrPromoted) || errors.Is(err, client.ErrOutcomeUnknown) {
 			p.cursor, p.cursorRevision, err = readCursor(ctx, target, p.cursorKey)
 		}

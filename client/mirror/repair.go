@@ -14,18 +14,19 @@ import (
 const (
 	// repairBatchKeys is how many keys a repair reads from both clusters at a time.
 	repairBatchKeys = 256
-	// maxListedKeys is the length from which LeaseState may have truncated its keys, if they have the maximum size.
+	// maxListedKeys is the smallest length at which LeaseState may truncate its key list, reached with maximum-size keys.
 	maxListedKeys = 1000
 )
 
-// repairOnResume repairs the target unless this process knows it to be right. sessionsExpired is from adoptLease.
+// repairOnResume repairs the target unless it is known to be correct. sessionsExpired is the result of adoptLease.
 func (m *mirror) repairOnResume(ctx context.Context, sessionsExpired bool) error {
 	first := m.partitions[0]
 	if sessionsExpired {
 		m.ttls.complete = false
 		next := first.cursor
-		next.Lease, next.Consistent = "", false
-		if err := first.writeWithCursor(ctx, m.target, nil, next); err != nil {
+		next.Lease = ""
+		next.Consistent = false
+		if err := first.writeWithCursor(ctx, m.target, nil /* ops */, next); err != nil {
 			return err
 		}
 	}
@@ -36,7 +37,8 @@ func (m *mirror) repairOnResume(ctx context.Context, sessionsExpired bool) error
 	if err := m.loadLeases(ctx, first.cursor.Revision); err != nil {
 		return err
 	}
-	if len(m.ttls.source)+len(m.ttls.unclaimed) > 0 || !first.cursor.Consistent || m.lacksVersions() {
+	hasLeases := len(m.ttls.source)+len(m.ttls.unclaimed) > 0
+	if hasLeases || !first.cursor.Consistent || m.lacksVersions() {
 		if err := m.repairAll(ctx); err != nil {
 			return err
 		}
@@ -49,11 +51,12 @@ func (m *mirror) repairOnResume(ctx context.Context, sessionsExpired bool) error
 // lacksVersions reports whether the target's keys were written without their versions, which it now supports.
 func (m *mirror) lacksVersions() bool { return m.copiesVersions() && !m.partitions[0].cursor.Versions }
 
-// repairAll scans the names of the source's keys, and repairs those with leases, or all if the target lacks versions.
+// repairAll scans the source and repairs all leased keys, or every key if the target lacks versions.
 func (m *mirror) repairAll(ctx context.Context) error {
 	for _, p := range m.partitions {
 		var keys []string
-		for kv, err := range m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.KeysOnly(), client.AtRevision(m.revisionOf(p))) {
+		sourceKeys := m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.KeysOnly(), client.AtRevision(m.revisionOf(p)))
+		for kv, err := range sourceKeys {
 			if err == nil {
 				err = m.keepCursorAlive(ctx)
 			}
@@ -121,11 +124,15 @@ func (m *mirror) repairBatch(ctx context.Context, p *partition, keys []string) e
 
 	for key, want := range source.KVs {
 		have, exists := target.KVs[p.targetKey(key)]
-		if exists && m.ttls.source[want.Lease].ID == 0 && m.ttls.unclaimed[have.Lease].ID != 0 && want.Lease != 0 {
-			// The lease has ended after the cursor's revision. Keep its copy until the mirror gets there.
+		leaseGone := want.Lease != 0 && m.ttls.source[want.Lease].ID == 0
+		hasUnclaimedCopy := exists && m.ttls.unclaimed[have.Lease].ID != 0
+		if leaseGone && hasUnclaimedCopy {
+			// The lease expired after the cursor's revision. Keep its copy until the mirror catches up.
 			m.ttls.adoptEnded(want.Lease, have.Lease)
 		}
-		if !exists || (!m.hasMetadata(&want, &have) && bytes.Equal(want.Value, have.Value)) {
+
+		onlyMetadataDiffers := exists && !m.hasMetadata(&want, &have) && bytes.Equal(want.Value, have.Value)
+		if !exists || onlyMetadataDiffers {
 			p.setPending(&client.Event{KV: want})
 		}
 	}

@@ -11,19 +11,20 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 )
 
-// Each lease that is the TTL of keys has a copy in the target, which expires a little later. These keys therefore depend neither
-// on a running mirror nor on the promotion. Renewals are not in the change feed, so the mirror polls for them.
+// Each lease that implements a key TTL has a copy in the target, which expires slightly later. Such keys therefore expire
+// correctly without a running mirror, and after a promotion. Renewals are not in the change feed, so the mirror polls for
+// them.
 
 const (
 	// A new copy outlives its lease by ttlGrace, so that the mirror has time to notice a renewal. It is kept while that
 	// margin is between minTTLGrace and leaseTTL.
 	ttlGrace    = 30 * time.Second
 	minTTLGrace = 15 * time.Second
-	// The pause between two polls is leasePollBackoff times as long as a poll, but at most minTTLGrace.
+	// The delay between polls is leasePollBackoff times the duration of a poll, capped at minTTLGrace.
 	leasePollBackoff = 10
 )
 
-// ttlCopies is what this process knows about the leases of both clusters.
+// ttlCopies tracks the source's leases and their copies in the target.
 type ttlCopies struct {
 	source    follow.Leases
 	copies    follow.Leases     // target leases, by source lease ID
@@ -37,10 +38,15 @@ type ttlCopies struct {
 // fits reports whether a copy with the given expiry can stand in for a lease.
 func fits(expires time.Time, lease follow.Lease) bool {
 	margin := expires.Sub(lease.Expires)
-	return margin <= leaseTTL && (margin >= minTTLGrace || time.Until(expires) > client.MaxLeaseTTL-leaseTTL)
+	if margin > leaseTTL {
+		return false
+	}
+	nearMaxTTL := time.Until(expires) > client.MaxLeaseTTL-leaseTTL
+	return margin >= minTTLGrace || nearMaxTTL
 }
 
-// loadLeases starts over with the leases that both clusters have now, when the target is at a revision.
+// loadLeases resets m.ttls from the current leases of both clusters. revision is the source revision that the target
+// reflects.
 func (m *mirror) loadLeases(ctx context.Context, revision uint64) (err error) {
 	m.ttls = ttlCopies{copies: make(follow.Leases), endedBy: make(map[uint64]uint64), polledAt: revision}
 	m.ttls.source, err = follow.ListLeases(ctx, m.source)
@@ -53,7 +59,7 @@ func (m *mirror) loadLeases(ctx context.Context, revision uint64) (err error) {
 	return err
 }
 
-// targetLease returns the lease that a key of the source needs in the target. It is 0 if none is needed or granted yet.
+// targetLease returns the target lease for a source key, or 0 if it needs none or none has been granted yet.
 func (m *mirror) targetLease(kv *client.KeyValue) uint64 {
 	switch {
 	case kv.Lease == 0:
@@ -67,14 +73,17 @@ func (m *mirror) targetLease(kv *client.KeyValue) uint64 {
 // hasMetadata reports whether the target's key has the right version and lease. It adopts the copy that an earlier process
 // has granted.
 func (m *mirror) hasMetadata(want, have *client.KeyValue) bool {
-	lease, candidate := m.ttls.source[want.Lease], m.ttls.unclaimed[have.Lease]
-	if lease.IsTTLOf(want.Key) && m.targetLease(want) == 0 && fits(candidate.Expires, lease) {
+	lease := m.ttls.source[want.Lease]
+	candidate := m.ttls.unclaimed[have.Lease]
+	needsCopy := lease.IsTTLOf(want.Key) && m.targetLease(want) == 0
+	if needsCopy && fits(candidate.Expires, lease) {
 		m.ttls.copies[want.Lease] = candidate
 		delete(m.ttls.unclaimed, have.Lease)
 	}
 
 	sameLease := have.Lease == m.targetLease(want) && (have.Lease == 0) == (want.Lease == 0)
-	return sameLease && (have.Version == want.Version || !m.copiesVersions())
+	sameVersion := have.Version == want.Version || !m.copiesVersions()
+	return sameLease && sameVersion
 }
 
 // grantLeases grants the leases that the pending changes need in the target. It may write the first partition's cursor.
@@ -132,7 +141,8 @@ func (m *mirror) pollLeases(ctx context.Context) error {
 			return err
 		}
 	}
-	m.ttls.nextPoll = time.Now().Add(min(max(leasePollBackoff*time.Since(began), cursorInterval/2), minTTLGrace))
+	delay := max(leasePollBackoff*time.Since(began), cursorInterval/2)
+	m.ttls.nextPoll = time.Now().Add(min(delay, minTTLGrace))
 
 	if err := m.copyRenewals(ctx); err != nil {
 		m.ttls.complete = false
@@ -148,7 +158,7 @@ func (m *mirror) refreshSourceLeases(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// The order matters: a lease is listed until all of its keys are gone.
+	// Read the revision after the list: a lease stays listed until all of its keys are gone.
 	revision, err := follow.CurrentRevision(ctx, m.source)
 	if err != nil {
 		return err
@@ -156,7 +166,8 @@ func (m *mirror) refreshSourceLeases(ctx context.Context) error {
 
 	t := &m.ttls
 	for id := range t.source {
-		switch endedBy, ended := t.endedBy[id]; {
+		endedBy, ended := t.endedBy[id]
+		switch {
 		case current[id].ID != 0:
 			t.source[id] = current[id]
 		case !ended:
@@ -173,7 +184,12 @@ func (m *mirror) refreshSourceLeases(ctx context.Context) error {
 // adoptEnded adopts the copy of a lease that the source no longer knows, and derives the lease's expiry from it.
 func (t *ttlCopies) adoptEnded(id, copyID uint64) {
 	granted := t.unclaimed[copyID]
-	t.source[id] = follow.Lease{ID: id, Expires: granted.Expires.Add(-ttlGrace), Owner: granted.Owner, KeyTTL: true}
+	t.source[id] = follow.Lease{
+		ID:      id,
+		Expires: granted.Expires.Add(-ttlGrace),
+		Owner:   granted.Owner,
+		KeyTTL:  true,
+	}
 	t.copies[id] = granted
 	delete(t.unclaimed, copyID)
 }
@@ -190,15 +206,19 @@ func (t *ttlCopies) release(id uint64) {
 func (m *mirror) copyRenewals(ctx context.Context) error {
 	var renewed []uint64
 	for id, granted := range m.ttls.copies {
-		// The maximum TTL cannot be extended by a margin.
+		minMargin := minTTLGrace
+		if granted.TTL >= client.MaxLeaseTTL {
+			minMargin = -minTTLGrace // the maximum TTL leaves no room for a grace period
+		}
 		margin := granted.Expires.Sub(m.ttls.source[id].Expires)
-		if margin < minTTLGrace && (granted.TTL < client.MaxLeaseTTL || margin < -minTTLGrace) {
+		if margin < minMargin {
 			renewed = append(renewed, id)
 		}
 	}
 
 	now := time.Now()
-	extended, keys := make([]bool, len(renewed)), make([][]string, len(renewed))
+	extended := make([]bool, len(renewed))
+	keys := make([][]string, len(renewed))
 	err := follow.ForEach(renewed, func(i int, id uint64) error {
 		if granted := m.ttls.copies[id]; fits(now.Add(granted.TTL), m.ttls.source[id]) {
 			_, err := m.target.KeepAlive(ctx, granted.ID)
@@ -209,7 +229,7 @@ func (m *mirror) copyRenewals(ctx context.Context) error {
 		}
 		info, err := m.source.LeaseState(ctx, id)
 		keys[i] = info.Keys
-		return ignoreEnded(err)
+		return ignoreLeaseNotFound(err)
 	})
 	if err != nil {
 		return err
@@ -224,7 +244,9 @@ func (m *mirror) copyRenewals(ctx context.Context) error {
 			m.ttls.release(id)
 		}
 	}
-	if slices.ContainsFunc(keys, func(list []string) bool { return len(list) >= maxListedKeys }) {
+
+	maybeTruncated := func(list []string) bool { return len(list) >= maxListedKeys }
+	if slices.ContainsFunc(keys, maybeTruncated) {
 		return m.repairAll(ctx)
 	}
 	return m.repairKeys(ctx, slices.Concat(keys...))
@@ -232,12 +254,13 @@ func (m *mirror) copyRenewals(ctx context.Context) error {
 
 // revokeUnclaimed revokes the unclaimed leases that have neither keys nor locks, so that long TTLs do not pile up.
 func (m *mirror) revokeUnclaimed(ctx context.Context) error {
-	err := follow.ForEach(slices.Collect(maps.Keys(m.ttls.unclaimed)), func(_ int, id uint64) error {
+	ids := slices.Collect(maps.Keys(m.ttls.unclaimed))
+	err := follow.ForEach(ids, func(_ int, id uint64) error {
 		info, err := m.target.LeaseState(ctx, id)
 		if err == nil && len(info.Keys)+len(info.Locks) == 0 {
 			err = m.target.Revoke(ctx, id)
 		}
-		return ignoreEnded(err)
+		return ignoreLeaseNotFound(err)
 	})
 	if err == nil {
 		clear(m.ttls.unclaimed)
@@ -245,7 +268,7 @@ func (m *mirror) revokeUnclaimed(ctx context.Context) error {
 	return err
 }
 
-func ignoreEnded(err error) error {
+func ignoreLeaseNotFound(err error) error {
 	if errors.Is(err, client.ErrLeaseNotFound) {
 		return nil
 	}

@@ -11,13 +11,13 @@ import (
 type User struct {
 	User              string   `json:"user"`
 	Roles             []string `json:"roles"`
-	Certificates      []string `json:"certificates"`       // further names in certificates that belong to the user
-	CertificatesSince *string  `json:"certificates_since"` // older certificates are rejected; null: all are accepted
+	Certificates      []string `json:"certificates"`       // additional certificate names that map to the user
+	CertificatesSince *string  `json:"certificates_since"` // older certificates are rejected; null accepts all
 	Disabled          bool     `json:"disabled"`
 	Tokens            []Token  `json:"tokens"`
 }
 
-// NewUser returns a user with its own tokens out of all tokens.
+// NewUser converts a user, including the elements of tokens that belong to it.
 func NewUser(u client.User, tokens []client.UserToken) User {
 	return User{
 		User:              u.Name,
@@ -35,14 +35,20 @@ type Token struct {
 	User    string  `json:"user"`
 	Note    string  `json:"note"`
 	Created *string `json:"created"`
-	Expires *string `json:"expires"` // null: never
+	Expires *string `json:"expires"` // null if it never expires
 }
 
 // NewTokens converts tokens.
 func NewTokens(tokens []client.UserToken) []Token {
 	out := make([]Token, len(tokens))
 	for i, t := range tokens {
-		out[i] = Token{t.ID, t.User, t.Note, TimeOrNil(t.Created), TimeOrNil(t.Ends)}
+		out[i] = Token{
+			ID:      t.ID,
+			User:    t.User,
+			Note:    t.Note,
+			Created: TimeOrNil(t.Created),
+			Expires: TimeOrNil(t.Ends),
+		}
 	}
 	return out
 }
@@ -66,7 +72,7 @@ type Role struct {
 
 // NewRole returns a role with the users that have it.
 func NewRole(r client.Role, users []client.User) Role {
-	out := Role{r.Name, FormatPermissions(r.Rights), []string{}}
+	out := Role{Role: r.Name, Rights: FormatPermissions(r.Rights), Users: []string{}}
 	for _, u := range users {
 		if slices.Contains(u.Roles, r.Name) {
 			out.Users = append(out.Users, u.Name)
@@ -84,7 +90,7 @@ func AllRoles(access client.Access) []client.Role {
 	return roles
 }
 
-// Caller is a client that has called a node.
+// Caller is a client that has sent requests to a node.
 type Caller struct {
 	Node          string  `json:"node"`
 	User          string  `json:"user"`
@@ -100,7 +106,16 @@ type Caller struct {
 func NewCallers(callers []client.Caller) []Caller {
 	out := make([]Caller, len(callers))
 	for i, c := range callers {
-		out[i] = Caller{c.Node, c.User, c.Addr, c.Version, !c.Plaintext, c.Refused, c.Example, TimeOrNil(c.Last)}
+		out[i] = Caller{
+			Node:          c.Node,
+			User:          c.User,
+			Addr:          c.Addr,
+			Version:       c.Version,
+			TLS:           !c.Plaintext,
+			RejectedCalls: c.Refused,
+			Example:       c.Example,
+			LastCall:      TimeOrNil(c.Last),
+		}
 	}
 	return out
 }
@@ -128,17 +143,25 @@ type Login struct {
 	Credential string   `json:"credential"`
 	Roles      []string `json:"roles"`
 	Rights     []string `json:"rights"`
-	Mode       string   `json:"mode"` // off, observe or on; only on denies requests
+	Mode       string   `json:"mode"` // "off", "observe" or "on"; only "on" denies requests
 	Node       string   `json:"node"`
 	TLS        bool     `json:"tls"`
 }
 
-// NewLogin returns a login.
+// NewLogin converts the caller's identity.
 func NewLogin(me client.Identity) Login {
-	return Login{me.User, me.Credential, append([]string{}, me.Roles...), FormatPermissions(me.Rights), string(me.Mode), me.Node, me.TLS}
+	return Login{
+		User:       me.User,
+		Credential: me.Credential,
+		Roles:      append([]string{}, me.Roles...),
+		Rights:     FormatPermissions(me.Rights),
+		Mode:       string(me.Mode),
+		Node:       me.Node,
+		TLS:        me.TLS,
+	}
 }
 
-// Access has the users and roles of a cluster.
+// Access lists a cluster's users and roles.
 type Access struct {
 	Mode       string `json:"mode"`
 	RequireTLS bool   `json:"require_tls"`
@@ -148,7 +171,12 @@ type Access struct {
 
 // NewAccess converts all users with their tokens, and all roles.
 func NewAccess(access client.Access) Access {
-	out := Access{Mode: string(access.Mode), RequireTLS: access.RequireTLS, Users: []User{}, Roles: []Role{}}
+	out := Access{
+		Mode:       string(access.Mode),
+		RequireTLS: access.RequireTLS,
+		Users:      []User{},
+		Roles:      []Role{},
+	}
 	for _, u := range access.Users {
 		out.Users = append(out.Users, NewUser(u, access.Tokens))
 	}

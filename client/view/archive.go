@@ -2,7 +2,7 @@ package view
 
 import "github.com/kvd-io/kvd/client"
 
-// Archives has the backups that have reported their age to the cluster.
+// Archives lists the backup archives that report to the cluster.
 type Archives struct {
 	Archives []Archive `json:"archives"`
 }
@@ -10,10 +10,10 @@ type Archives struct {
 // Archive is a directory or bucket that holds backups.
 type Archive struct {
 	Archive       string  `json:"archive"`
-	CompleteUntil *string `json:"until"` // the latest restorable point in time; null: unknown
+	CompleteUntil *string `json:"until"` // latest restorable point in time; null if unknown
 	AgeMS         int64   `json:"age_ms"`
 	Follows       bool    `json:"follows"` // changes are stored continuously
-	DrilledAt     *string `json:"drilled"` // when a test restore last succeeded; null: never
+	DrilledAt     *string `json:"drilled"` // time of the last successful test restore, or null
 }
 
 // NewArchives converts backup reports, and skips mirror reports.
@@ -25,7 +25,8 @@ func NewArchives(reports []client.ArchiveReport) Archives {
 		}
 		a := Archive{Archive: report.Archive, Follows: report.Follows, DrilledAt: TimeOrNil(report.Drilled)}
 		if report.Revision != 0 {
-			a.CompleteUntil, a.AgeMS = TimeOrNil(client.TimeOf(report.Revision)), report.Age().Milliseconds()
+			a.CompleteUntil = TimeOrNil(client.TimeOf(report.Revision))
+			a.AgeMS = report.Age().Milliseconds()
 		}
 		out.Archives = append(out.Archives, a)
 	}

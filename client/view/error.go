@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// Error says why a call has failed.
+// Error describes a failed request.
 type Error struct {
 	HTTPStatus int    `json:"-"` // status of the HTTP response
 	Reason     string `json:"reason"`
@@ -19,7 +19,7 @@ type Error struct {
 	Revision uint64 `json:"revision,omitempty"`
 }
 
-// reasonsByError maps errors to HTTP statuses and reasons. The first match counts.
+// reasonsByError maps errors to HTTP statuses and reasons. The first match wins.
 var reasonsByError = []struct {
 	err    error
 	status int
@@ -61,15 +61,17 @@ var reasonsByError = []struct {
 	{context.Canceled, http.StatusServiceUnavailable, "canceled"},
 }
 
-// NewError converts an error of the client. other is the reason for errors that are not in reasons.
-func NewError(err error, other string) Error {
-	out := Error{HTTPStatus: http.StatusInternalServerError, Reason: other, Message: err.Error()}
+// NewError converts a client error. Errors that are not in reasonsByError get defaultReason.
+func NewError(err error, defaultReason string) Error {
+	out := Error{HTTPStatus: http.StatusInternalServerError, Reason: defaultReason, Message: err.Error()}
 	for _, r := range reasonsByError {
 		if errors.Is(err, r.err) {
-			out.HTTPStatus, out.Reason = r.status, r.reason
+			out.HTTPStatus = r.status
+			out.Reason = r.reason
 			break
 		}
 	}
+
 	if condition, ok := errors.AsType[*client.ConditionError](err); ok {
 		out.Revision = condition.Revision
 	}

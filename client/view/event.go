@@ -2,7 +2,7 @@ package view
 
 import "github.com/kvd-io/kvd/client"
 
-// Event is an event of a watch.
+// Event is a watch event.
 type Event struct {
 	Type string `json:"type"` // "put" or "delete"
 	KeyValue
@@ -16,13 +16,18 @@ type Progress struct {
 	Revision uint64 `json:"revision"`
 }
 
-// NewEvent converts an event. initial says that the key already existed when the watch began.
+// NewEvent converts an event. initial is true if the key already existed when the watch began.
 func NewEvent(e *client.Event, initial bool) Event {
 	kind := "put"
 	if e.Deleted {
 		kind = "delete"
 	}
-	return Event{Type: kind, KeyValue: NewKeyValue(e.KV, !e.Deleted), Prev: OptionalKeyValue(e.Prev), Initial: initial}
+	return Event{
+		Type:     kind,
+		KeyValue: NewKeyValue(e.KV, !e.Deleted /* withValue */),
+		Prev:     OptionalKeyValue(e.Prev),
+		Initial:  initial,
+	}
 }
 
 // Version is a version of a key.
@@ -35,7 +40,7 @@ type Version struct {
 // TimeFormat is RFC 3339 with milliseconds, the precision of revisions.
 const TimeFormat = "2006-01-02T15:04:05.000Z07:00"
 
-// History has the versions of a key, newest first.
+// History lists the versions of a key, newest first.
 type History struct {
 	Versions []Version `json:"versions"`
 	More     bool      `json:"more"` // there are older versions
@@ -47,5 +52,9 @@ func NewVersion(v client.KeyVersion) Version {
 	if v.Deleted {
 		kind = "delete"
 	}
-	return Version{Type: kind, KeyValue: NewKeyValue(v.KeyValue, !v.Deleted), Time: v.Time().Format(TimeFormat)}
+	return Version{
+		Type:     kind,
+		KeyValue: NewKeyValue(v.KeyValue, !v.Deleted /* withValue */),
+		Time:     v.Time().Format(TimeFormat),
+	}
 }

@@ -1,5 +1,5 @@
-// Package view has the JSON objects that kvctl and the HTTP API print, and parses the transactions that both accept.
-// Users' scripts rely on the names of the fields, so fields are added and never changed.
+// Package view defines the JSON output of kvctl and the HTTP API, and parses the transactions that both accept. Scripts
+// depend on the field names, so fields may be added but never changed.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package view
@@ -36,8 +36,10 @@ type KeyValue struct {
 // NewKeyValue converts a version of a key, with or without its value.
 func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 	out := KeyValue{
-		CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision,
-		Version: kv.Version, Lease: LeaseID(kv.Lease),
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+		Lease:          LeaseID(kv.Lease),
 	}
 	if utf8.ValidString(kv.Key) {
 		out.Key = &kv.Key
@@ -55,12 +57,12 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 	return out
 }
 
-// OptionalKeyValue converts a version that may be missing. The result is nil then.
+// OptionalKeyValue converts kv including its value, or returns nil if kv is nil.
 func OptionalKeyValue(kv *client.KeyValue) *KeyValue {
 	if kv == nil {
 		return nil
 	}
-	out := NewKeyValue(*kv, true)
+	out := NewKeyValue(*kv, true /* withValue */)
 	return &out
 }
 
@@ -109,7 +111,7 @@ func ParseLease(text string) (uint64, error) {
 	return id, nil
 }
 
-// MillisecondsPtr returns a duration for a field that may be absent.
+// MillisecondsPtr converts a duration to milliseconds for an optional field.
 func MillisecondsPtr(d time.Duration) *int64 {
 	ms := d.Milliseconds()
 	return &ms

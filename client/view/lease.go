@@ -20,15 +20,20 @@ type LeaseState struct {
 	Lease
 	SecondsLeft float64 `json:"left_s"`
 	Revision    uint64  `json:"revision"` // revision at which the lease was granted
-	Ending      bool    `json:"ending"`   // the lease has ended, and its keys are being deleted
+	Ending      bool    `json:"ending"`   // expired or revoked; its keys are being deleted
 }
 
 // NewLeaseState returns the state of a lease.
 func NewLeaseState(l *client.LeaseInfo) LeaseState {
-	return LeaseState{NewLease(l.ID, l.TTL), l.Left.Seconds(), l.Revision, l.Ending}
+	return LeaseState{
+		Lease:       NewLease(l.ID, l.TTL),
+		SecondsLeft: l.Left.Seconds(),
+		Revision:    l.Revision,
+		Ending:      l.Ending,
+	}
 }
 
-// Leases has all leases of a cluster.
+// Leases lists a cluster's leases.
 type Leases struct {
 	Leases []LeaseState `json:"leases"`
 }
@@ -49,7 +54,7 @@ type LeaseDetails struct {
 	Locks []string `json:"locks"` // locks that the lease holds or waits for
 }
 
-// RevokeResponse has the lease that was revoked.
+// RevokeResponse identifies the revoked lease.
 type RevokeResponse struct {
 	Lease string `json:"revoked"`
 }

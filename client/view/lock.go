@@ -11,13 +11,13 @@ type Lock struct {
 	Lock    string   `json:"lock"`  // quoted if it is not UTF-8
 	Queue   []Ticket `json:"queue"` // the first 1,000 tickets; 'kvctl lock list' includes only the holders
 	Waiting int      `json:"waiting"`
-	Delayed bool     `json:"delayed"` // a delay is running, because the lease of the last holder expired
+	Delayed bool     `json:"delayed"` // the last holder's lease expired, and the lock delay is in effect
 }
 
-// Ticket is a place in the queue of a lock.
+// Ticket is an entry in a lock's queue.
 type Ticket struct {
 	Token       uint64  `json:"token"`
-	Held        bool    `json:"held"` // false: the ticket waits
+	Held        bool    `json:"held"` // false while waiting
 	Shared      bool    `json:"shared"`
 	Owner       string  `json:"owner"`
 	Lease       string  `json:"lease"`
@@ -28,7 +28,13 @@ type Ticket struct {
 
 // NewLock converts the state of a lock.
 func NewLock(l *client.LockState) Lock {
-	out := Lock{Lock: PrintableName(l.Name), Queue: make([]Ticket, len(l.Queue)), Waiting: l.Waiting, Delayed: l.Delayed}
+	out := Lock{
+		Lock:    PrintableName(l.Name),
+		Queue:   make([]Ticket, len(l.Queue)),
+		Waiting: l.Waiting,
+		Delayed: l.Delayed,
+	}
+
 	for i, h := range l.Queue {
 		out.Queue[i] = Ticket{
 			Token:  h.Token,
@@ -44,7 +50,7 @@ func NewLock(l *client.LockState) Lock {
 	return out
 }
 
-// Locks has the locks that are held.
+// Locks lists the locks that are held.
 type Locks struct {
 	Locks []Lock `json:"locks"`
 }
@@ -58,7 +64,7 @@ func NewLocks(locks []client.LockState) Locks {
 	return out
 }
 
-// ReleaseResponse has the number of holders that have lost a lock.
+// ReleaseResponse reports how many holders were released.
 type ReleaseResponse struct {
 	Released int `json:"released"`
 }
@@ -67,5 +73,5 @@ type ReleaseResponse struct {
 type LockResponse struct {
 	Lock  string `json:"lock"`
 	Token uint64 `json:"token"`
-	Lease string `json:"lease"` // the lease that holds the lock, which has to be renewed
+	Lease string `json:"lease"` // must be renewed to keep the lock
 }

@@ -42,15 +42,15 @@ func NewMember(n client.Member) Member {
 	}
 }
 
-// StateUnreachable is the state of a node that is unreachable for the others. Text output says "unreachable".
+// StateUnreachable is the state of a node that its peers cannot reach. Text output shows it as "unreachable".
 const StateUnreachable = "silent"
 
 // Move is a change in progress: a replica moves to another node, or slots move to another shard.
 type Move struct {
-	Shard       uint32 `json:"shard"`    // 0: the meta shard
+	Shard       uint32 `json:"shard"`    // 0 is the meta shard
 	From        string `json:"from"`     // node that loses the replica; may be empty
 	To          string `json:"to"`       // node that gets the replica; may be empty
-	ToShard     uint32 `json:"to_shard"` // shard that gets the slots; 0: a replica moves
+	ToShard     uint32 `json:"to_shard"` // destination of the slots; 0 for a replica move
 	Slots       int    `json:"slots"`
 	Doing       string `json:"doing"`
 	SinceMS     int64  `json:"since_ms"`
@@ -63,7 +63,18 @@ type Move struct {
 func NewMoves(moves []client.Move) []Move {
 	out := make([]Move, len(moves))
 	for i, m := range moves {
-		out[i] = Move{m.Shard, m.From, m.To, m.ToShard, m.Slots, m.Doing, m.Since.Milliseconds(), m.Why, m.Copied, m.Of}
+		out[i] = Move{
+			Shard:       m.Shard,
+			From:        m.From,
+			To:          m.To,
+			ToShard:     m.ToShard,
+			Slots:       m.Slots,
+			Doing:       m.Doing,
+			SinceMS:     m.Since.Milliseconds(),
+			Why:         m.Why,
+			CopiedBytes: m.Copied,
+			TotalBytes:  m.Of,
+		}
 	}
 	return out
 }
@@ -82,7 +93,7 @@ type Silent struct {
 	Note string `json:"note"` // what happens to the node next; may be empty
 }
 
-// NewPlan returns the open moves, and the unreachable nodes.
+// NewPlan returns the pending moves and the unreachable nodes.
 func NewPlan(m client.Members) Plan {
 	out := Plan{Open: NewMoves(m.Open), Silent: []Silent{}, ShardAdvice: m.ShardAdvice}
 	for _, n := range UnreachableNodes(m) {
@@ -91,7 +102,7 @@ func NewPlan(m client.Members) Plan {
 	return out
 }
 
-// UnreachableNodes returns the nodes that are unreachable for the others.
+// UnreachableNodes returns the nodes that their peers cannot reach.
 func UnreachableNodes(m client.Members) []client.Member {
 	return slices.DeleteFunc(slices.Clone(m.Nodes), func(n client.Member) bool { return n.State != StateUnreachable })
 }
@@ -99,7 +110,7 @@ func UnreachableNodes(m client.Members) []client.Member {
 // Policy is the output of kvctl policy. Zero means the default.
 type Policy struct {
 	Replicas    int    `json:"replicas"`
-	HealAfterMS *int64 `json:"heal_after_ms"` // null: never
+	HealAfterMS *int64 `json:"heal_after_ms"` // null means never
 	Steps       int    `json:"steps"`
 	Paused      bool   `json:"paused"`
 	PausedMS    int64  `json:"paused_ms"`   // how long the plan has been paused
@@ -109,8 +120,14 @@ type Policy struct {
 
 // NewPolicy converts a policy.
 func NewPolicy(p client.Policy) Policy {
-	out := Policy{Replicas: p.Replicas, Steps: p.Steps, Paused: p.Paused, PausedMS: PausedFor(p).Milliseconds(), Join: FormatJoinPolicy(p.AskToJoin)}
-	out.AutoShards = p.AutoShards
+	out := Policy{
+		Replicas:   p.Replicas,
+		Steps:      p.Steps,
+		Paused:     p.Paused,
+		PausedMS:   PausedFor(p).Milliseconds(),
+		Join:       FormatJoinPolicy(p.AskToJoin),
+		AutoShards: p.AutoShards,
+	}
 	if p.HealAfter != client.Never {
 		out.HealAfterMS = MillisecondsPtr(p.HealAfter)
 	}
@@ -133,7 +150,7 @@ func PausedFor(p client.Policy) time.Duration {
 	return max(time.Since(p.PausedSince), 0)
 }
 
-// Members has the nodes of a cluster, the open moves, and the policy for replicas.
+// Members describes a cluster's nodes, pending moves and replication policy.
 type Members struct {
 	Nodes  []Member `json:"nodes"`
 	Open   []Move   `json:"open"`

@@ -18,14 +18,14 @@ type Entry struct {
 	Folder    bool    `json:"folder"`
 }
 
-// Folder has the contents of a folder.
+// Folder lists the contents of a folder.
 type Folder struct {
 	Entries   []Entry `json:"entries"`
 	More      bool    `json:"more"`
 	NextToken string  `json:"next_token,omitempty"`
 }
 
-// Matches has the keys whose names contain a text. Looked is the number of keys that were searched.
+// Matches lists the keys that contain a substring. Searched is the number of keys scanned.
 type Matches struct {
 	Entries   []Entry `json:"entries"`
 	Searched  int     `json:"looked"`
@@ -36,7 +36,7 @@ type Matches struct {
 func NewEntries(entries []client.Entry) []Entry {
 	out := make([]Entry, len(entries))
 	for i, e := range entries {
-		kv := NewKeyValue(client.KeyValue{Key: e.Name}, false)
+		kv := NewKeyValue(client.KeyValue{Key: e.Name}, false /* withValue */)
 		out[i] = Entry{kv.Key, kv.KeyBase64, e.Folder}
 	}
 	return out

@@ -6,19 +6,25 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 )
 
-// Message is a message that was taken.
+// Message is a message taken from a queue.
 type Message struct {
 	ID          string  `json:"id"`
 	Value       string  `json:"value"` // base64-encoded
 	ValueBase64 string  `json:"value_base64"`
 	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
-	Attempts    int     `json:"attempts"`       // how often the message was taken, including this time
+	Attempts    int     `json:"attempts"`       // number of deliveries, including this one
 }
 
 // NewMessage converts a message that was taken.
 func NewMessage(m *concurrency.Message) Message {
 	value := base64.StdEncoding.EncodeToString(m.Value)
-	return Message{m.ID, value, value, TextOrNil(m.Value), m.Attempts}
+	return Message{
+		ID:          m.ID,
+		Value:       value,
+		ValueBase64: value,
+		Text:        TextOrNil(m.Value),
+		Attempts:    m.Attempts,
+	}
 }
 
 // ListedMessage is a message in a list.
@@ -32,18 +38,18 @@ func NewListedMessage(m *concurrency.Message) ListedMessage {
 	return ListedMessage{NewMessage(m), m.Priority}
 }
 
-// Messages has the first messages of a queue.
+// Messages lists the messages at the head of a queue.
 type Messages struct {
 	Messages []ListedMessage `json:"messages"`
 	More     bool            `json:"more"`
 }
 
-// PushResponse has the number of pushed messages.
+// PushResponse reports the number of messages pushed.
 type PushResponse struct {
 	Pushed int `json:"pushed"`
 }
 
-// MessageID has the ID of a message that was taken.
+// MessageID identifies a taken message.
 type MessageID struct {
 	ID string `json:"id"`
 }
@@ -62,7 +68,7 @@ type Queue struct {
 	Depth
 }
 
-// Queues has the first queues with messages.
+// Queues lists non-empty queues. More is set if the list is truncated.
 type Queues struct {
 	Queues []Queue `json:"queues"`
 	More   bool    `json:"more"`

@@ -6,9 +6,9 @@ import "github.com/kvd-io/kvd/client"
 type Quota struct {
 	Prefix   string `json:"prefix"`
 	Keys     uint64 `json:"keys"`
-	MaxKeys  uint64 `json:"max_keys"` // 0: no limit
+	MaxKeys  uint64 `json:"max_keys"` // 0 means unlimited
 	Bytes    uint64 `json:"bytes"`
-	MaxBytes uint64 `json:"max_bytes"` // 0: no limit
+	MaxBytes uint64 `json:"max_bytes"` // 0 means unlimited
 	Full     bool   `json:"full"`      // puts with this prefix are rejected
 	Counting bool   `json:"counting"`  // the count is not finished, so keys and bytes may be too low
 }
@@ -17,7 +17,15 @@ type Quota struct {
 func NewQuotas(quotas []client.Quota) []Quota {
 	out := make([]Quota, len(quotas))
 	for i, q := range quotas {
-		out[i] = Quota{PrintableName(q.Prefix), q.UsedKeys, q.Keys, q.UsedBytes, q.Bytes, q.Full, q.Counting}
+		out[i] = Quota{
+			Prefix:   PrintableName(q.Prefix),
+			Keys:     q.UsedKeys,
+			MaxKeys:  q.Keys,
+			Bytes:    q.UsedBytes,
+			MaxBytes: q.Bytes,
+			Full:     q.Full,
+			Counting: q.Counting,
+		}
 	}
 	return out
 }

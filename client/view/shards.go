@@ -14,12 +14,12 @@ type MemberShard struct {
 	State       string    `json:"state"` // in, joining or leaving
 	Slots       int       `json:"slots"`
 	WantedSlots int       `json:"wanted"` // slots that the shard should have
-	Share       float64   `json:"share"`  // part of all slots, from 0 to 1
+	Share       float64   `json:"share"`  // fraction of all slots, from 0 to 1
 	Keys        uint64    `json:"keys"`
 	Bytes       uint64    `json:"bytes"` // bytes in use
 	Leader      string    `json:"leader"`
 	Replicas    []Replica `json:"replicas"`
-	Copies      []Replica `json:"copies"` // replicas without a vote
+	Copies      []Replica `json:"copies"` // non-voting replicas
 }
 
 // ShardState returns "in", "joining" or "leaving".
@@ -34,12 +34,12 @@ func ShardState(s client.ShardStatus) string {
 	}
 }
 
-// WantedSlots returns how many slots a shard will have after the open moves.
+// WantedSlots returns how many slots a shard will own once the pending moves finish.
 func WantedSlots(s client.ShardStatus, open []client.Move) int {
 	n := s.Slots
 	for _, m := range open {
 		switch {
-		case m.ToShard == 0:
+		case m.ToShard == 0: // a replica move
 		case m.ToShard == s.ID:
 			n += m.Slots
 		case m.Shard == s.ID:
@@ -53,7 +53,7 @@ func WantedSlots(s client.ShardStatus, open []client.Move) int {
 type Ring struct {
 	Epoch  uint64      `json:"epoch"`
 	Slots  int         `json:"slots"`
-	Slot   *uint16     `json:"slot,omitempty"` // slot of a key; only set if Shards has only the shard of this key
+	Slot   *uint16     `json:"slot,omitempty"` // the key's slot; set by KeepShardOf
 	Shards []RingShard `json:"shards"`
 }
 
@@ -61,11 +61,11 @@ type Ring struct {
 type RingShard struct {
 	ID       uint32   `json:"id"`
 	Slots    int      `json:"slots"`
-	Share    float64  `json:"share"` // part of all slots, from 0 to 1
+	Share    float64  `json:"share"` // fraction of all slots, from 0 to 1
 	Weight   uint32   `json:"weight"`
 	Leader   string   `json:"leader"`
 	Replicas []string `json:"replicas"`
-	Copies   []string `json:"copies"` // nodes whose replicas have no vote
+	Copies   []string `json:"copies"` // nodes with non-voting replicas
 }
 
 // NewRing returns the distribution in a cluster map.
@@ -92,7 +92,7 @@ func (r *Ring) KeepShardOf(m *client.Map, key string) {
 	r.Shards = slices.DeleteFunc(r.Shards, func(s RingShard) bool { return s.ID != m.Owners[keySlot] })
 }
 
-// ShareOfSlots returns slots as a part of all slots, rounded to four decimal places.
+// ShareOfSlots returns slots as a fraction of all slots, rounded to four decimal places.
 func ShareOfSlots(slots int) float64 {
 	return math.Round(float64(slots)/slot.Count*1e4) / 1e4
 }

@@ -28,19 +28,19 @@ type Node struct {
 	Version    string `json:"version"`
 	// Problem is the reason why the node is unreachable or not ready.
 	Problem string `json:"problem,omitempty"`
-	// Warnings are about a node that still serves.
+	// Warnings are problems that leave the node available.
 	Warnings      []string `json:"warnings,omitempty"`
-	SlowReason    string   `json:"slow,omitempty"` // why the node counts as slow; empty: it does not
+	SlowReason    string   `json:"slow,omitempty"` // why the node is considered slow, if it is
 	ClockOffsetMS int64    `json:"clock_offset_ms"`
-	FeatureLevel  int      `json:"feature_level"` // the highest level that the node's program supports
-	// ZooKeeperConnections is how many connections ZooKeeper's clients have to the node.
+	FeatureLevel  int      `json:"feature_level"` // highest level that the node's binary supports
+	// ZooKeeperConnections is the number of ZooKeeper client connections to the node.
 	ZooKeeperConnections int `json:"zookeeper_connections,omitempty"`
 }
 
 // Shard is a shard in a Status.
 type Shard struct {
 	ID           uint32    `json:"id"`
-	Leader       string    `json:"leader"` // empty: unknown
+	Leader       string    `json:"leader"` // empty if unknown
 	Term         uint64    `json:"term"`
 	AppliedIndex uint64    `json:"applied"`
 	Revision     uint64    `json:"revision"`
@@ -49,9 +49,8 @@ type Shard struct {
 	BytesInUse   uint64    `json:"bytes_in_use"`
 	Slots        int       `json:"slots"`
 	Replicas     []Replica `json:"replicas"`
-	Copies       []Replica `json:"copies"` // replicas without a vote
-	// FailedCalls and SlowestCallMS are about the last ten seconds. SlowestCallMS is 0 if no call took longer than a
-	// second.
+	Copies       []Replica `json:"copies"` // non-voting replicas
+	// FailedCalls and SlowestCallMS cover the last ten seconds. SlowestCallMS is 0 if no request took longer than a second.
 	FailedCalls   int   `json:"failed_calls,omitempty"`
 	SlowestCallMS int64 `json:"slowest_call_ms,omitempty"`
 }
@@ -59,7 +58,7 @@ type Shard struct {
 // Replica is one copy of a shard.
 type Replica struct {
 	Node         string `json:"node"`
-	Role         string `json:"role"` // empty: the node is unreachable
+	Role         string `json:"role"` // empty if the node is unreachable
 	AppliedIndex uint64 `json:"applied"`
 }
 
@@ -133,9 +132,10 @@ func DescribeProblem(n client.NodeStatus) string {
 	}
 }
 
-// OneLine joins the lines of a text by "; ".
+// OneLine joins the non-empty lines of s with "; ".
 func OneLine(s string) string {
-	return strings.Join(strings.FieldsFunc(s, func(r rune) bool { return r == '\n' || r == '\r' }), "; ")
+	lines := strings.FieldsFunc(s, func(r rune) bool { return r == '\n' || r == '\r' })
+	return strings.Join(lines, "; ")
 }
 
 // ClusterHealth is the health of a cluster, with its state.
@@ -149,7 +149,14 @@ type ClusterHealth struct {
 
 // NewClusterHealth converts the health of a cluster.
 func NewClusterHealth(h client.Health) ClusterHealth {
-	out := ClusterHealth{Healthy: h.Healthy, Serving: h.Serving, Problems: []string{}, Warnings: []string{}, Status: NewStatus(h.Status)}
+	out := ClusterHealth{
+		Healthy:  h.Healthy,
+		Serving:  h.Serving,
+		Problems: []string{},
+		Warnings: []string{},
+		Status:   NewStatus(h.Status),
+	}
+
 	for _, p := range h.Problems {
 		out.Problems = append(out.Problems, OneLine(p))
 	}

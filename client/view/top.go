@@ -15,17 +15,17 @@ import (
 // minShownShare is the share of all requests below which a key folder is merged into its parent.
 const minShownShare = 0.05
 
-// Top shows what keeps a cluster busy.
+// Top summarizes a cluster's current load.
 type Top struct {
 	CallsPerSecond float64 `json:"calls_per_second"`
 	// Nodes is the number of nodes that responded. Problems holds the errors of the others.
 	Nodes    int           `json:"nodes"`
 	Problems []NodeProblem `json:"problems,omitempty"`
-	// Prefixes and Users are sorted by their calls, busiest first.
+	// Prefixes and Users are sorted by request rate, highest first.
 	Prefixes []LoadEntry `json:"prefixes"`
 	Users    []LoadEntry `json:"users"`
 	UnderWay []UnderWay  `json:"under_way"` // oldest first
-	// AllShards has the prefixes whose requests go to all shards, busiest first.
+	// AllShards lists the prefixes whose requests fan out to all shards, busiest first.
 	AllShards []AllShardLoad `json:"all_shards,omitempty"`
 }
 
@@ -37,7 +37,7 @@ type AllShardLoad struct {
 	Watches           uint64  `json:"watches"`
 }
 
-// sumAllShardLoads adds up the loads that the nodes have counted.
+// sumAllShardLoads aggregates the nodes' fan-out loads by prefix.
 func sumAllShardLoads(nodes []client.NodeTop) (sums []AllShardLoad) {
 	for _, n := range nodes {
 		for _, l := range n.AllShards {
@@ -50,8 +50,13 @@ func sumAllShardLoads(nodes []client.NodeTop) (sums []AllShardLoad) {
 			sums[i].Watches += l.Watches
 		}
 	}
+
 	slices.SortFunc(sums, func(a, b AllShardLoad) int {
-		return cmp.Or(cmp.Compare(b.RequestsPerSecond, a.RequestsPerSecond), cmp.Compare(b.Watches, a.Watches), cmp.Compare(a.Prefix, b.Prefix))
+		return cmp.Or(
+			cmp.Compare(b.RequestsPerSecond, a.RequestsPerSecond),
+			cmp.Compare(b.Watches, a.Watches),
+			cmp.Compare(a.Prefix, b.Prefix),
+		)
 	})
 	return sums
 }
@@ -62,16 +67,16 @@ type NodeProblem struct {
 	Problem string `json:"problem"`
 }
 
-// LoadEntry is a user, or a prefix of keys together with the user who calls it most.
+// LoadEntry is the load of a user or a key prefix. For a prefix, User is its most active user.
 type LoadEntry struct {
 	Prefix         string  `json:"prefix,omitempty"`
 	User           string  `json:"user"`
 	CallsPerSecond float64 `json:"calls_per_second"`
 	BytesPerSecond float64 `json:"bytes_per_second"`
-	Share          float64 `json:"share"` // part of all calls, from 0 to 1
+	Share          float64 `json:"share"` // fraction of all requests, from 0 to 1
 }
 
-// UnderWay is a message with calls that a node is working on.
+// UnderWay is a batch of requests that a node is processing.
 type UnderWay struct {
 	Milliseconds float64 `json:"ms"`
 	Op           string  `json:"op"`
@@ -96,8 +101,9 @@ func (w UnderWay) WaitsFor() string {
 
 // load is the estimated load of a folder or user, per second.
 type load struct {
-	calls, bytes float64
-	users        map[string]float64 // calls by user
+	calls float64
+	bytes float64
+	users map[string]float64 // calls by user
 }
 
 func (l *load) add(user string, calls, bytes float64) {
@@ -111,8 +117,14 @@ func (l *load) add(user string, calls, bytes float64) {
 
 // NewTop adds up the samples of all nodes.
 func NewTop(nodes []client.NodeTop) Top {
-	out := Top{Prefixes: []LoadEntry{}, Users: []LoadEntry{}, UnderWay: []UnderWay{}, AllShards: sumAllShardLoads(nodes)}
-	folders, users := map[string]*load{}, map[string]*load{}
+	out := Top{
+		Prefixes:  []LoadEntry{},
+		Users:     []LoadEntry{},
+		UnderWay:  []UnderWay{},
+		AllShards: sumAllShardLoads(nodes),
+	}
+	folders := map[string]*load{}
+	users := map[string]*load{}
 	loadOf := func(loads map[string]*load, name string) *load {
 		if loads[name] == nil {
 			loads[name] = new(load)
@@ -120,31 +132,42 @@ func NewTop(nodes []client.NodeTop) Top {
 		return loads[name]
 	}
 
-	for _, n := range nodes {
-		if n.Err != nil {
-			out.Problems = append(out.Problems, NodeProblem{n.Node, n.Err.Error()})
+	for _, node := range nodes {
+		if node.Err != nil {
+			out.Problems = append(out.Problems, NodeProblem{node.Node, node.Err.Error()})
 			continue
 		}
 
 		out.Nodes++
-		seconds := max(n.Window, time.Second).Seconds()
-		for _, s := range n.Samples {
-			calls, bytes := float64(s.Calls)/seconds, float64(s.Calls*s.Bytes)/seconds
+		seconds := max(node.Window, time.Second).Seconds()
+		for _, s := range node.Samples {
+			calls := float64(s.Calls) / seconds
+			bytes := float64(s.Calls*s.Bytes) / seconds
 			out.CallsPerSecond += calls
 			user := hostOf(s.User)
 			loadOf(folders, parentFolder(s.Key)).add(user, calls, bytes)
 			loadOf(users, user).add(user, calls, bytes)
 		}
 
-		for _, w := range n.UnderWay {
+		for _, w := range node.UnderWay {
 			out.UnderWay = append(out.UnderWay, UnderWay{
-				float64(w.Age.Microseconds()) / 1000, w.Op, w.Key, w.Calls, w.User, n.Node, w.Shard, w.At, w.Follower, w.FollowerAt,
+				Milliseconds: float64(w.Age.Microseconds()) / 1000,
+				Op:           w.Op,
+				Key:          w.Key,
+				Calls:        w.Calls,
+				User:         w.User,
+				Node:         node.Node,
+				Shard:        w.Shard,
+				Step:         w.At,
+				Follower:     w.Follower,
+				FollowerStep: w.FollowerAt,
 			})
 		}
 	}
 
 	// Merge small folders into their parents, deepest first, so that several can add up to a large parent.
-	names := slices.SortedFunc(maps.Keys(folders), func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) })
+	deepestFirst := func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) }
+	names := slices.SortedFunc(maps.Keys(folders), deepestFirst)
 	for len(names) > 0 {
 		name := names[0]
 		names = names[1:]
@@ -156,7 +179,7 @@ func NewTop(nodes []client.NodeTop) Top {
 		delete(folders, name)
 		parent := parentFolder(strings.TrimSuffix(name, "/"))
 		if folders[parent] == nil {
-			pos, _ := slices.BinarySearchFunc(names, parent, func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) })
+			pos, _ := slices.BinarySearchFunc(names, parent, deepestFirst)
 			names = slices.Insert(names, pos, parent)
 		}
 		parentLoad := loadOf(folders, parent)
@@ -165,7 +188,8 @@ func NewTop(nodes []client.NodeTop) Top {
 		}
 	}
 
-	out.Prefixes, out.Users = sortByCalls(folders, out.CallsPerSecond), sortByCalls(users, out.CallsPerSecond)
+	out.Prefixes = sortByCalls(folders, out.CallsPerSecond)
+	out.Users = sortByCalls(users, out.CallsPerSecond)
 	for i := range out.Users {
 		out.Users[i].Prefix = ""
 	}
@@ -174,8 +198,8 @@ func NewTop(nodes []client.NodeTop) Top {
 	return out
 }
 
-// hostOf returns the host if the user is only known by an address, because a program has another port for each node.
-// Otherwise it returns the user unchanged.
+// hostOf strips the port from a user that is identified only by address, because a client uses a different port for each
+// node. Other users are returned unchanged.
 func hostOf(user string) string {
 	if addr, err := netip.ParseAddrPort(user); err == nil {
 		return addr.Addr().String()
@@ -189,11 +213,12 @@ func roundTo(n, parts float64) float64 { return math.Round(n*parts) / parts }
 // parentFolder returns the folder that contains a key or folder: everything up to the last '/'. It is empty at the top.
 func parentFolder(key string) string { return key[:strings.LastIndexByte(key, '/')+1] }
 
-// sortByCalls sorts loads by their calls, highest first.
+// sortByCalls converts loads to entries, sorted by descending request rate.
 func sortByCalls(loads map[string]*load, totalCalls float64) []LoadEntry {
 	out := make([]LoadEntry, 0, len(loads))
 	for name, l := range loads {
-		user := slices.MaxFunc(slices.Sorted(maps.Keys(l.users)), func(a, b string) int { return cmp.Compare(l.users[a], l.users[b]) })
+		users := slices.Sorted(maps.Keys(l.users)) // sorted to break ties deterministically
+		user := slices.MaxFunc(users, func(a, b string) int { return cmp.Compare(l.users[a], l.users[b]) })
 		out = append(out, LoadEntry{
 			Prefix:         name,
 			User:           user,
@@ -202,6 +227,7 @@ func sortByCalls(loads map[string]*load, totalCalls float64) []LoadEntry {
 			Share:          roundTo(l.calls/totalCalls, 1000),
 		})
 	}
+
 	slices.SortFunc(out, func(a, b LoadEntry) int {
 		return cmp.Or(cmp.Compare(b.CallsPerSecond, a.CallsPerSecond), cmp.Compare(a.Prefix, b.Prefix))
 	})

@@ -25,7 +25,7 @@ type Fence struct {
 	Token uint64 `json:"token" yaml:"token"`
 }
 
-// Keys selects the keys with a prefix, or those from start up to but without end.
+// Keys selects the keys with a prefix, or in the range [start, end).
 type Keys struct {
 	Prefix *string `json:"prefix" yaml:"prefix"`
 	Start  *string `json:"start"  yaml:"start"`
@@ -99,6 +99,7 @@ func ParseTxn(data []byte) (*Txn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot parse the transaction: %w", err)
 	}
+
 	t := new(Txn)
 	if bytes.HasPrefix(bytes.TrimSpace(data), []byte("{")) {
 		err = textfile.DecodeJSON(data, t)
@@ -132,11 +133,15 @@ func (t *Txn) ToClient() (client.Txn, error) {
 		txn.If = append(txn.If, c)
 	}
 
-	for _, branch := range []struct {
+	branches := []struct {
 		name string
 		from []Op
 		to   *[]client.Op
-	}{{"then", t.Then, &txn.Then}, {"else", t.Else, &txn.Else}} {
+	}{
+		{"then", t.Then, &txn.Then},
+		{"else", t.Else, &txn.Else},
+	}
+	for _, branch := range branches {
 		for i := range branch.from {
 			op, err := branch.from[i].toClient()
 			if branch.from[i].Ack != nil && branch.to == &txn.Else {
@@ -176,7 +181,7 @@ func decodeTextOrBase64(name string, text, encoded *string) (data []byte, ok boo
 	return nil, false, nil
 }
 
-// decodeValue is decodeTextOrBase64 for a value, whose plain text has two names.
+// decodeValue is like decodeTextOrBase64, but accepts "text" as an alias of "value".
 func decodeValue(text, value, encoded *string) (data []byte, ok bool, err error) {
 	switch {
 	case text == nil:
@@ -203,22 +208,28 @@ func parseOptionalLease(text *string) (uint64, error) {
 }
 
 // toSelectOptions returns the options that select the keys, or none if no field is set.
-func (s *Keys) toSelectOptions() (toSelectOptions []client.SelectOption) {
+func (s *Keys) toSelectOptions() (opts []client.SelectOption) {
 	if s.Prefix != nil {
-		toSelectOptions = append(toSelectOptions, client.Prefix(*s.Prefix))
+		opts = append(opts, client.Prefix(*s.Prefix))
 	}
 	if s.Start != nil {
-		toSelectOptions = append(toSelectOptions, client.From(*s.Start))
+		opts = append(opts, client.From(*s.Start))
 	}
 	if s.End != nil {
-		toSelectOptions = append(toSelectOptions, client.To(*s.End))
+		opts = append(opts, client.To(*s.End))
 	}
-	return toSelectOptions
+	return opts
 }
 
 var errNoKeys = errors.New(`no keys are selected: use prefix, or start and end; "prefix": "" selects all keys`)
 
-var relations = map[string]client.Relation{"": client.Equal, "=": client.Equal, "!=": client.NotEqual, "<": client.Less, ">": client.Greater}
+var relations = map[string]client.Relation{
+	"":   client.Equal,
+	"=":  client.Equal,
+	"!=": client.NotEqual,
+	"<":  client.Less,
+	">":  client.Greater,
+}
 
 func (c *Compare) toClient() (out client.Compare, err error) {
 	relation, ok := relations[c.Op]
@@ -239,34 +250,51 @@ func (c *Compare) toClient() (out client.Compare, err error) {
 	}
 
 	targets := 0
-	set := func(present bool, compare func() client.Compare) {
-		if present {
-			targets++
-			out = compare()
-		}
+	if hasValue {
+		out = client.IfValue(key, relation, value)
+		targets++
 	}
-	set(hasValue, func() client.Compare { return client.IfValue(key, relation, value) })
-	set(c.Version != nil, func() client.Compare { return client.IfVersion(key, relation, *c.Version) })
-	set(c.CreateRevision != nil, func() client.Compare { return client.IfCreateRevision(key, relation, *c.CreateRevision) })
-	set(c.ModRevision != nil, func() client.Compare { return client.IfModRevision(key, relation, *c.ModRevision) })
+	if c.Version != nil {
+		out = client.IfVersion(key, relation, *c.Version)
+		targets++
+	}
+	if c.CreateRevision != nil {
+		out = client.IfCreateRevision(key, relation, *c.CreateRevision)
+		targets++
+	}
+	if c.ModRevision != nil {
+		out = client.IfModRevision(key, relation, *c.ModRevision)
+		targets++
+	}
 	lease, err := parseOptionalLease(c.Lease)
-	set(c.Lease != nil, func() client.Compare { return client.IfLease(key, relation, lease) })
+	if c.Lease != nil {
+		out = client.IfLease(key, relation, lease)
+		targets++
+	}
+	if err != nil {
+		return out, err
+	}
 
-	if err == nil && (targets != 1 || len(c.toSelectOptions()) > 0 || c.Count != nil) {
-		err = errors.New("use either key with one of value, version, create_revision, mod_revision and lease, or none_newer with prefix, start and end")
+	hasRangeFields := len(c.toSelectOptions()) > 0 || c.Count != nil
+	if targets != 1 || hasRangeFields {
+		err = errors.New("use either key with one of value, version, create_revision, mod_revision and lease, " +
+			"or none_newer with prefix, start and end")
 	}
 	return out, err
 }
 
 func (c *Compare) compareRange() (out client.Compare, err error) {
 	keys := c.toSelectOptions()
+	hasKey := c.Key != nil || c.KeyBase64 != nil
+	hasValue := c.Text != nil || c.Value != nil || c.ValueBase64 != nil
+	hasMetadata := c.Version != nil || c.CreateRevision != nil || c.ModRevision != nil || c.Lease != nil
 	switch {
 	case len(keys) == 0:
 		return out, errNoKeys
-	case c.Op != "" || c.Key != nil || c.KeyBase64 != nil || c.Text != nil || c.Value != nil || c.ValueBase64 != nil ||
-		c.Version != nil || c.CreateRevision != nil || c.ModRevision != nil || c.Lease != nil:
+	case c.Op != "", hasKey, hasValue, hasMetadata:
 		return out, errors.New("none_newer can only be combined with prefix, start, end and count")
 	}
+
 	out = client.IfNoneNewer(*c.NoneNewer, keys...)
 	if c.Count != nil {
 		out = out.Exactly(*c.Count)
@@ -285,7 +313,7 @@ func (o *Op) toClient() (client.Op, error) {
 	switch {
 	case kinds != 1:
 		return client.Op{}, errors.New("an operation must be exactly one of put, get, delete, range, push or ack")
-	case o.Push != nil:
+	case o.Push != nil: // pushes and acks are placeholders until ResolveQueueOps
 		_, _, err := o.Push.decode()
 		return client.Op{}, err
 	case o.Ack != nil:
@@ -301,18 +329,19 @@ func (o *Op) toClient() (client.Op, error) {
 	return o.Range.toClient()
 }
 
-func (p *Put) toClient() (toClient client.Op, err error) {
+func (p *Put) toClient() (op client.Op, err error) {
 	key, err := decodeKey(p.Key, p.KeyBase64)
 	if err != nil {
-		return toClient, err
+		return op, err
 	}
 	value, ok, err := decodeValue(p.Text, p.Value, p.ValueBase64)
 	if err == nil && !ok {
 		err = errors.New("the value is missing")
 	}
 	if err != nil {
-		return toClient, err
+		return op, err
 	}
+
 	lease, err := parseOptionalLease(p.Lease)
 	opts := []client.PutOption{client.WithLease(lease)}
 	if p.Prev {
@@ -322,7 +351,8 @@ func (p *Put) toClient() (toClient client.Op, err error) {
 }
 
 func (d *Delete) toClient() (op client.Op, err error) {
-	keys, singleKey := d.toSelectOptions(), d.Key != nil || d.KeyBase64 != nil
+	keys := d.toSelectOptions()
+	singleKey := d.Key != nil || d.KeyBase64 != nil
 	switch {
 	case singleKey && len(keys) > 0:
 		return op, errors.New("key cannot be combined with prefix, start or end")
@@ -343,10 +373,11 @@ func (d *Delete) toClient() (op client.Op, err error) {
 
 func (r *Range) toClient() (op client.Op, err error) {
 	keys := r.toSelectOptions()
+	hasListOptions := r.Limit != 0 || r.Reverse || r.KeysOnly
 	switch {
 	case len(keys) == 0:
 		return op, errNoKeys
-	case r.CountOnly && (r.Limit != 0 || r.Reverse || r.KeysOnly):
+	case r.CountOnly && hasListOptions:
 		return op, errors.New("count_only cannot be combined with limit, reverse or keys_only")
 	case r.CountOnly:
 		return client.OpCount(keys...), nil

@@ -59,7 +59,7 @@ func (t *Txn) ResolveQueueOps(ctx context.Context, c *client.Client, txn *client
 	if err != nil {
 		return err
 	}
-	defer func() { _ = session.Close(ctx) }() // it has no lease
+	defer func() { _ = session.Close(ctx) }() // there is no lease to revoke
 
 	for i, op := range t.Then {
 		if op.Ack == nil {
@@ -94,6 +94,7 @@ func resolvePushes(ctx context.Context, session *concurrency.Session, branch []O
 		if err != nil {
 			return nil, err
 		}
+
 		ops[i] = writes[0]
 		ops = append(ops, writes[1:]...)
 	}

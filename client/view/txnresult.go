@@ -11,7 +11,7 @@ type TxnResult struct {
 	Results   []OpResult `json:"results"`
 }
 
-// OpResult is the result of one operation, in the field of its kind.
+// OpResult is the result of one operation. Only the field that matches the operation is set.
 type OpResult struct {
 	Put    *PutResult    `json:"put,omitempty"`
 	Get    *GetResult    `json:"get,omitempty"`
@@ -30,7 +30,7 @@ type PutResult struct {
 
 // GetResult is the result of a get.
 type GetResult struct {
-	KV *KeyValue `json:"kv"` // null: the key does not exist
+	KV *KeyValue `json:"kv"` // null if the key does not exist
 }
 
 // DeleteResult is the result of a delete.
@@ -39,7 +39,7 @@ type DeleteResult struct {
 	Prev    *KeyValue `json:"prev,omitempty"`
 }
 
-// RangeResult is a page of keys, or their number.
+// RangeResult is a page of keys, or a key count.
 type RangeResult struct {
 	KVs   []KeyValue `json:"kvs"`
 	Count uint64     `json:"count"`
@@ -48,28 +48,29 @@ type RangeResult struct {
 
 // NewTxnResult converts the response to a transaction. ops are the operations of the executed branch.
 func NewTxnResult(res client.TxnResult, ops []Op) TxnResult {
-	res.Results = res.Results[:min(len(res.Results), len(ops))] // see ResolveQueueOps
+	// Drop the results of the auxiliary operations that ResolveQueueOps appended.
+	res.Results = res.Results[:min(len(res.Results), len(ops))]
 
 	out := TxnResult{Succeeded: res.Succeeded, Revision: res.Revision, Results: make([]OpResult, len(res.Results))}
-	for i, r := range res.Results {
-		o := &out.Results[i]
+	for i, result := range res.Results {
+		converted := &out.Results[i]
 		switch op := ops[i]; {
 		case op.Push != nil:
-			o.Push = &PushResponse{Pushed: 1}
+			converted.Push = &PushResponse{Pushed: 1}
 		case op.Ack != nil:
-			o.Ack = &MessageID{ID: op.Ack.ID}
-		case r.Err != nil:
-			o.Error = r.Err.Error()
+			converted.Ack = &MessageID{ID: op.Ack.ID}
+		case result.Err != nil:
+			converted.Error = result.Err.Error()
 		case op.Put != nil:
-			o.Put = &PutResult{Prev: OptionalKeyValue(r.KV)}
+			converted.Put = &PutResult{Prev: OptionalKeyValue(result.KV)}
 		case op.Get != nil:
-			o.Get = &GetResult{KV: OptionalKeyValue(r.KV)}
+			converted.Get = &GetResult{KV: OptionalKeyValue(result.KV)}
 		case op.Delete != nil:
-			o.Delete = &DeleteResult{Deleted: r.Count, Prev: OptionalKeyValue(r.KV)}
+			converted.Delete = &DeleteResult{Deleted: result.Count, Prev: OptionalKeyValue(result.KV)}
 		case op.Range != nil:
-			o.Range = &RangeResult{KVs: []KeyValue{}, Count: max(r.Count, uint64(len(r.KVs))), More: r.More}
-			for _, kv := range r.KVs {
-				o.Range.KVs = append(o.Range.KVs, NewKeyValue(kv, !op.Range.KeysOnly))
+			converted.Range = &RangeResult{KVs: []KeyValue{}, Count: max(result.Count, uint64(len(result.KVs))), More: result.More}
+			for _, kv := range result.KVs {
+				converted.Range.KVs = append(converted.Range.KVs, NewKeyValue(kv, !op.Range.KeysOnly))
 			}
 		}
 	}

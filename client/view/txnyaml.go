@@ -27,7 +27,7 @@ func decodeYAML(data []byte, into *Txn) error {
 	return err
 }
 
-// The YAML library describes a value that does not fit only in these texts, which name Go types.
+// The YAML library reports type mismatches only as messages, which refer to Go types. These patterns parse them.
 var (
 	yamlWrongTypeRE = regexp.MustCompile(`(?s)^(line \d+): cannot unmarshal (\S+)(.*) into (\S+)$`)
 	yamlFieldRE     = regexp.MustCompile(`(?s)^(line \d+): field (.*) (not found|already set) in type \S+$`)
@@ -35,16 +35,20 @@ var (
 
 // yamlExpected describes the values for the scalar types in a Txn.
 var yamlExpected = map[string]string{
-	"string": "a string", "bool": "true or false", "int": "an integer", "uint64": "a non-negative 64-bit integer",
+	"string": "a string",
+	"bool":   "true or false",
+	"int":    "an integer",
+	"uint64": "a non-negative 64-bit integer",
 }
 
-// explainYAMLError rewrites one message of a yaml.TypeError in the terms of the text.
+// explainYAMLError rewrites a yaml.TypeError message in terms of the user's input rather than Go types.
 func explainYAMLError(message string) string {
 	if m := yamlFieldRE.FindStringSubmatch(message); m != nil {
-		if m[3] == "already set" {
-			return fmt.Sprintf("%s: duplicate field %q", m[1], m[2])
+		line, field, problem := m[1], m[2], m[3]
+		if problem == "already set" {
+			return fmt.Sprintf("%s: duplicate field %q", line, field)
 		}
-		return fmt.Sprintf("%s: unknown field %q", m[1], m[2])
+		return fmt.Sprintf("%s: unknown field %q", line, field)
 	}
 
 	m := yamlWrongTypeRE.FindStringSubmatch(message)

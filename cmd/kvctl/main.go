@@ -30,11 +30,15 @@ func main() {
 }
 
 func mainStatus() int {
-	signals, stop := signal.NotifyContext(context.Background(), cli.WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)...)
+	signals := cli.WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
+	signalCtx, stop := signal.NotifyContext(context.Background(), signals...)
 	defer stop()
-	// Copy the cancellation to a plain context. The cause of signals is an error with the name of the signal, which errors
-	// of calls would contain instead of context.Canceled.
+
+	// Forward the cancellation to a plain context. signalCtx's cause names the signal, and requests would return that
+	// instead of context.Canceled.
 	ctx, cancel := context.WithCancel(context.Background())
-	defer context.AfterFunc(signals, cancel)()
+	stopForwarding := context.AfterFunc(signalCtx, cancel)
+	defer stopForwarding()
+
 	return program.Run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr, os.Environ())
 }

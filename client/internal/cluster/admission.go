@@ -13,14 +13,15 @@ import (
 // order of arrival.
 type admission struct {
 	maxOps, maxBytes int64
-	parent           *admission // counts one operation while this one has any; may be nil
+	// parent, if set, is charged one operation for as long as this admission is busy.
+	parent *admission
 
 	ops, bytes  atomic.Int64
 	waiterCount atomic.Int64 // len(waiters), so that leave needs no lock when there are none
 
 	mu         sync.Mutex      // guards waiters
-	waiters    []chan struct{} // first come, first served; a channel is closed when its operation may try again
-	becameBusy chan struct{}   // capacity 1: an operation has begun while no other was in progress
+	waiters    []chan struct{} // FIFO; a channel is closed when its operation may retry
+	becameBusy chan struct{}   // signaled on the transition from idle to busy; capacity 1
 }
 
 func newAdmission(maxOps, maxBytes int) *admission {
@@ -30,8 +31,8 @@ func newAdmission(maxOps, maxBytes int) *admission {
 // idle reports whether no operation is in progress.
 func (p *admission) idle() bool { return p.ops.Load() == 0 }
 
-// enter admits an operation of size bytes. If that exceeds the bounds, it waits for other operations to leave, until
-// ctx ends or the deadline passes.
+// enter admits an operation of size bytes. If that would exceed the limits, it waits for other operations to leave, until
+// ctx is done or the deadline passes.
 func (p *admission) enter(ctx context.Context, size int, deadline time.Time) error {
 	if p.tryEnter(int64(size)) {
 		return nil
@@ -58,8 +59,11 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 
 		p.dequeue(turn)
 		return &DeadlineError{
-			CtxErr:  err,
-			LastErr: &ExplainedError{Kind: ErrOverloaded, Message: "too many pending operations in this client (Config.MaxPending, MaxPendingBytes)"},
+			CtxErr: err,
+			LastErr: &ExplainedError{
+				Kind:    ErrOverloaded,
+				Message: "too many pending operations in this client (Config.MaxPending, MaxPendingBytes)",
+			},
 		}
 	}
 }
@@ -68,7 +72,7 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 func (p *admission) addOp() (ops int64) {
 	ops = p.ops.Add(1)
 	switch {
-	case ops != 1:
+	case ops != 1: // already busy
 	case p.parent != nil:
 		p.parent.addOp()
 	default:
@@ -78,24 +82,28 @@ func (p *admission) addOp() (ops int64) {
 }
 
 func (p *admission) removeOp() {
-	if p.ops.Add(-1) == 0 && p.parent != nil {
+	remaining := p.ops.Add(-1)
+	if remaining == 0 && p.parent != nil {
 		p.parent.removeOp()
 	}
 }
 
-// tryEnter admits an operation if that keeps the bounds.
+// tryEnter admits an operation if it fits within the limits.
 func (p *admission) tryEnter(size int64) bool {
-	ops, bytes := p.addOp(), p.bytes.Add(size)
-	// A single operation is admitted whatever its size, or it would wait for ever.
-	if ops <= p.maxOps && (bytes <= p.maxBytes || ops == 1) {
+	ops := p.addOp()
+	bytes := p.bytes.Add(size)
+	// A lone operation is admitted regardless of its size. Otherwise it could wait forever.
+	sizeOK := bytes <= p.maxBytes || ops == 1
+	if ops <= p.maxOps && sizeOK {
 		return true
 	}
+
 	p.removeOp()
 	p.bytes.Add(-size)
 	return false
 }
 
-// leave ends an operation, and wakes the one that has waited longest.
+// leave releases an operation's capacity and wakes the oldest waiter.
 func (p *admission) leave(size int) {
 	p.bytes.Add(-int64(size))
 	p.removeOp()

@@ -35,11 +35,11 @@ func (c *Cluster) QueryAny(ctx context.Context, rpc nodeCall) error {
 // error per node. Only query uses the nodes, so some may be nil.
 func QueryAll(nodes []*Node, query func(i int, n *Node) error) []error {
 	errs := make([]error, len(nodes))
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, n := range nodes {
-		asking.Go(func() { errs[i] = query(i, n) })
+		wg.Go(func() { errs[i] = query(i, n) })
 	}
-	asking.Wait()
+	wg.Wait()
 	return errs
 }
 
@@ -52,13 +52,14 @@ const (
 	OneTimeChange               // if the node dies after the change, the response is lost
 )
 
-// ErrMaybeExecuted: a node may have executed an RPC that must not be repeated.
+// ErrMaybeExecuted means that a node may have executed an RPC that is not safe to retry.
 var ErrMaybeExecuted = errors.New("the request may have been executed")
 
 // queryInTurn tries the nodes in turn until one succeeds or returns a non-retryable error. If a node may have made a
 // change despite the error, the error also matches ErrMaybeExecuted. nodes is called before each round.
 func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(*Node) error) (err error) {
-	c, maybeExecuted := r.cluster, false
+	c := r.cluster
+	maybeExecuted := false
 	defer func() {
 		if err != nil && maybeExecuted {
 			err = errors.Join(ErrMaybeExecuted, err)
@@ -77,20 +78,20 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 				return nil
 			}
 
-			o := c.RPCOutcome(err)
-			r.LastErr = o.Err
-			unknownRPC := o.NodeErr == nil && status.Code(err) == codes.Unimplemented
+			outcome := c.RPCOutcome(err)
+			r.LastErr = outcome.Err
+			unknownRPC := outcome.NodeErr == nil && status.Code(err) == codes.Unimplemented
 			unimplemented = unimplemented || unknownRPC
 			switch {
-			case o.Decision == Final:
-				return o.Err
-			case o.Decision == MaybeExecutedFinal:
+			case outcome.Decision == Final:
+				return outcome.Err
+			case outcome.Decision == MaybeExecutedFinal:
 				maybeExecuted = kind != ReadOnly
-				return o.Err
-			case kind != ReadOnly && o.Decision == MaybeExecuted && !unknownRPC:
+				return outcome.Err
+			case kind != ReadOnly && outcome.Decision == MaybeExecuted && !unknownRPC:
 				maybeExecuted = true
 				if kind == OneTimeChange || r.Ctx.Err() != nil || r.TimeLeft() <= 0 {
-					return o.Err
+					return outcome.Err
 				}
 			case r.Ctx.Err() != nil || r.TimeLeft() <= 0:
 				return r.TimeoutError()
@@ -113,7 +114,8 @@ func (r *Retry) queryInTurn(nodes func() []*Node, kind ChangeKind, attempt func(
 // waiting for nodes is pointless.
 func (r *Retry) awaitNextRound() error {
 	r.cluster.requestRefresh() // so that failFast notices unreachable nodes
-	if notify.Pause(r.Ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
+	backoff := min(r.NextPause(), r.TimeLeft())
+	if err := notify.Pause(r.Ctx, backoff); err != nil || r.TimeLeft() <= 0 {
 		return r.TimeoutError()
 	}
 	return r.cluster.failFast(r.began)
@@ -132,13 +134,16 @@ func (r *Retry) Query(n *Node, rpc nodeCall) error {
 // A partitioned node may never respond. So the timeout starts short and doubles after each attempt without a response,
 // until it is long enough even for a slow cluster.
 func (r *Retry) attemptOn(n *Node, rpc nodeCall) error {
-	ctx, cancel := context.WithTimeout(r.Ctx, min(r.cluster.cfg.AttemptTimeout<<r.attemptsWithoutResponse, r.TimeLeft()))
+	timeout := min(r.cluster.cfg.AttemptTimeout<<r.attemptsWithoutResponse, r.TimeLeft())
+	ctx, cancel := context.WithTimeout(r.Ctx, timeout)
 	defer cancel()
+
 	conn, err := n.Conn(ctx)
 	if err == nil {
 		err = rpc(ctx, conn)
 	}
-	if err != nil && ctx.Err() != nil && r.Ctx.Err() == nil {
+	attemptTimedOut := err != nil && ctx.Err() != nil && r.Ctx.Err() == nil
+	if attemptTimedOut {
 		r.attemptsWithoutResponse++
 		n.avoid()
 	}
@@ -148,16 +153,18 @@ func (r *Retry) attemptOn(n *Node, rpc nodeCall) error {
 // QueryWithoutTimeout makes one attempt at an RPC that may take until the deadline of ctx. A Watchdog ends it early if
 // the node stops responding.
 func (c *Cluster) QueryWithoutTimeout(ctx context.Context, n *Node, rpc nodeCall) error {
-	connecting, stop := context.WithTimeout(ctx, c.MaxAttemptTimeout())
+	connectCtx, stop := context.WithTimeout(ctx, c.MaxAttemptTimeout())
 	defer stop()
-	conn, err := n.connWithoutBackoff(connecting)
+	conn, err := n.connWithoutBackoff(connectCtx)
 	if err != nil {
 		return c.RPCOutcome(err).Err
 	}
+
 	ctx, cancel := context.WithCancelCause(c.WithUser(ctx))
 	defer cancel(nil)
-	w := c.WatchNode(ctx, n, cancel)
-	defer w.Stop()
+	watchdog := c.WatchNode(ctx, n, cancel)
+	defer watchdog.Stop()
+
 	err = rpc(ctx, conn)
 	switch {
 	case err == nil:

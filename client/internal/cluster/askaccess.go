@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// accessCall is an RPC of the Access service: about users, roles and tokens.
+// accessCall makes an RPC to the Access service, which manages users, roles and tokens.
 type accessCall = func(context.Context, kvdpb.AccessClient) error
 
 // accessNodes returns the nodes for Access RPCs: the administrator sockets if there are any, else the nodes of the
@@ -35,11 +35,15 @@ func (c *Cluster) QueryAccess(ctx context.Context, kind ChangeKind, rpc accessCa
 	if len(c.adminSockets) == 0 {
 		// A node that denies the map to an unauthenticated client still serves the Access RPCs that log in.
 		_, err := c.WaitForTable(ctx, r.TimeLeft())
-		if err != nil && (kind != ReadOnly || errors.Is(err, ErrMixedClusters)) {
+		fatal := kind != ReadOnly || errors.Is(err, ErrMixedClusters)
+		if err != nil && fatal {
 			return err
 		}
 	}
-	return r.queryInTurn(c.accessNodes, kind, func(n *Node) error { return r.queryAccess(n, kind != ReadOnly, rpc) })
+
+	return r.queryInTurn(c.accessNodes, kind, func(n *Node) error {
+		return r.queryAccess(n, kind != ReadOnly, rpc)
+	})
 }
 
 // queryAccess makes one attempt at one node. A change may take until the operation's deadline, because the node waits
@@ -60,7 +64,8 @@ func (r *Retry) queryAccess(n *Node, change bool, rpc accessCall) error {
 	ctx, cancelCause := context.WithCancelCause(opCtx)
 	defer cancelCause(nil)
 	if n.adminSocket == "" {
-		defer r.cluster.WatchNode(ctx, n, cancelCause).Stop()
+		watchdog := r.cluster.WatchNode(ctx, n, cancelCause)
+		defer watchdog.Stop()
 	}
 	return rpc(ctx, kvdpb.NewAccessClient(l.conn))
 }
@@ -77,7 +82,7 @@ func (c *Cluster) QueryAllAccess(ctx context.Context, rpc accessCall) (failed []
 	nodes := c.accessNodes()
 	outcomes := make([]Outcome, len(nodes))
 	failures := QueryAll(nodes, func(i int, n *Node) error {
-		failure := c.NewRetry(ctx).queryAccess(n, false, rpc)
+		failure := c.NewRetry(ctx).queryAccess(n, false /* change */, rpc)
 		if failure != nil {
 			// Classify the error immediately: the outcome depends on how recently the credentials changed.
 			outcomes[i] = c.RPCOutcome(failure)

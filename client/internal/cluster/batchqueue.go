@@ -11,33 +11,33 @@ import (
 // queue has at most maxInFlightBatches messages in flight.
 const (
 	maxInFlightBatches = 4
-	maxInFlightTxns    = 16 // maxInFlightBatches of queueTxns
+	maxInFlightTxns    = 16 // replaces maxInFlightBatches for queueTxns
 	maxMessageOps      = 1024
 	maxMessageBytes    = 256 << 10 // exceeded only by a single large operation
 	// opOverheadBytes is the approximate size of an operation in a message without its key and value.
 	opOverheadBytes = 32
 )
 
-// queueKind says which calls a queue has.
+// queueKind identifies the type of calls in a queue.
 type queueKind uint8
 
 const (
 	queueWrites queueKind = iota
 	queueGets
 	queueStaleGets
-	// queueGetsAtRevision has reads at a revision. A node may have to write a log entry for them, so other gets must not
-	// wait for the same message.
+	// queueGetsAtRevision holds reads at a revision. They may require a log entry, so they would delay other gets in the same
+	// message.
 	queueGetsAtRevision
-	// queueReads has shard reads that wait only for their shard's proof of leadership. queueSlowReads has those that may also
+	// queueReads holds shard reads that wait only for leadership confirmation. queueSlowReads holds shard reads that may also
 	// wait for a log entry or another shard.
 	queueReads
 	queueSlowReads
 	queueKeepAlive
-	// queueTxns has transactions, which may wait for others, and puts that may wait for the shard of their lease. It
-	// sends up to maxInFlightTxns messages without waiting for responses, so that one slow call does not delay the rest.
+	// queueTxns holds transactions, which may wait for each other, and puts that may wait for their lease's shard. It
+	// pipelines up to maxInFlightTxns messages, so that one slow call does not delay the rest.
 	queueTxns
-	// Blocked calls are those whose keys are locked by a transaction. Each is sent in a message of its own, which waits
-	// at the node until the transaction has ended.
+	// These queues hold calls whose keys are locked by a transaction. Each call is sent in a separate message, which blocks on
+	// the node until the transaction finishes.
 	queueWritesBlockedByTxn
 	queueGetsBlockedByTxn
 )
@@ -46,8 +46,7 @@ const (
 // below the number of messages that a node processes concurrently from one stream, so that others still get through.
 const maxInFlightBlockedByTxn = 64
 
-// hasCallsBlockedByTxn reports whether the queue has calls that are blocked by transactions. Each of them is sent in a
-// message of its own.
+// hasCallsBlockedByTxn reports whether the queue is for calls that are blocked by transactions.
 func (k queueKind) hasCallsBlockedByTxn() bool {
 	return k == queueWritesBlockedByTxn || k == queueGetsBlockedByTxn
 }
@@ -62,7 +61,7 @@ type queueKey struct {
 	kind  queueKind
 }
 
-// batchQueue has the calls of one kind that wait to be sent to one node for one shard. The node's mutex guards it.
+// batchQueue holds pending calls of one kind for one shard on one node. It is guarded by the node's mutex.
 type batchQueue struct {
 	kind          queueKind
 	shard         *Shard
@@ -100,12 +99,12 @@ func (q *batchQueue) push(cl *call) {
 	q.tail = cl
 }
 
-// message is a BatchRequest with calls of one queue.
+// message is a BatchRequest together with the calls that it carries, all from the same queue.
 type message struct {
 	id         uint64
 	queue      *batchQueue
 	stream     *stream
-	calls      []*call   // nil if the call has timed out
+	calls      []*call   // an element is nil if its call timed out
 	liveCalls  int       // number of calls that are not nil
 	sentTick   uint32    // tick at which it was sent
 	inWindow   bool      // the message counts towards queue.inFlight
@@ -128,7 +127,8 @@ func (m *message) free() {
 	m.writes = m.writes[:0]
 	m.gets = m.gets[:0]
 	m.keepAlives = m.keepAlives[:0]
-	m.req.Reads, m.readEnds = nil, m.readEnds[:0]
+	m.req.Reads = nil
+	m.readEnds = m.readEnds[:0]
 
 	m.queue = nil
 	m.stream = nil
@@ -138,10 +138,10 @@ func (m *message) free() {
 	messagePool.Put(m)
 }
 
-// formMessage takes calls from the queue in order, and returns a message with them, or nil if all were abandoned. The
-// writes of a message share a sequence space and a first revision. A write that is sent for the first time gets both
-// here. A write that is sent again keeps its space and first revision, so it only shares a message with writes that
-// have the same ones.
+// formMessage dequeues calls in order and batches them into a message. It returns nil if all were abandoned.
+//
+// All writes in a message share a sequence space and a first revision. A new write is assigned both here. A retried write
+// keeps its original values, so it can only be batched with writes that have the same ones.
 func (q *batchQueue) formMessage(revision uint64) *message {
 	m := messagePool.Get().(*message)
 	m.queue = q
@@ -170,7 +170,8 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 		return nil
 	}
 
-	m.header.Shard, m.header.Revision = q.shard.ID, revision
+	m.header.Shard = q.shard.ID
+	m.header.Revision = revision
 	m.req.Header = &m.header
 	m.req.Writes = m.writes
 	m.req.Gets = m.gets
@@ -182,30 +183,32 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 
 // formWrites is formMessage for writes.
 func (q *batchQueue) formWrites(m *message, revision uint64) {
-	sp, firstRev := q.head.seqSpace, q.head.firstRev
-	if sp == nil {
-		sp, firstRev = q.shard.currentSeqSpace(), revision
+	space := q.head.seqSpace
+	firstRev := q.head.firstRev
+	if space == nil {
+		space = q.shard.currentSeqSpace()
+		firstRev = revision
 	}
-	sp.mu.Lock()
-	defer sp.mu.Unlock()
+	space.mu.Lock()
+	defer space.mu.Unlock()
 
 	q.takeCalls(m, func(cl *call) bool {
 		if cl.seqSpace != nil {
-			return cl.seqSpace == sp && cl.firstRev == firstRev
+			return cl.seqSpace == space && cl.firstRev == firstRev
 		}
-		if sp.full() {
+		if space.full() {
 			return false
 		}
-		cl.seqSpace = sp
-		cl.seq = sp.issue()
+		cl.seqSpace = space
+		cl.seq = space.issue()
 		cl.firstRev = firstRev
 		cl.write.Seq = cl.seq
 		return true
 	})
 
-	m.seqSpace = sp
-	m.req.ClientId = sp.clientID
-	m.req.Acked = sp.ackedUpTo()
+	m.seqSpace = space
+	m.req.ClientId = space.clientID
+	m.req.Acked = space.ackedUpTo()
 	m.req.FirstRev = firstRev
 	for _, cl := range m.calls {
 		m.writes = append(m.writes, &cl.write)
@@ -259,9 +262,8 @@ func (q *batchQueue) unlink(prev, cl *call) {
 	q.approxBytes -= cl.approxBytes
 }
 
-// removeFailed removes the queued calls whose attempts have failed, and returns them as a list, followed by the calls
-// in the list out.
-func (q *batchQueue) removeFailed(out *call, failed func(*call) bool) *call {
+// removeFailed removes the queued calls whose attempts have failed, prepends them to list, and returns the new head.
+func (q *batchQueue) removeFailed(list *call, failed func(*call) bool) *call {
 	var prev *call
 	for cl := q.head; cl != nil; {
 		next := cl.next
@@ -270,10 +272,11 @@ func (q *batchQueue) removeFailed(out *call, failed func(*call) bool) *call {
 			continue
 		}
 		q.unlink(prev, cl)
-		cl.next, out = out, cl
+		cl.next = list
+		list = cl
 		cl = next
 	}
-	return out
+	return list
 }
 
 // drain empties the queue, and returns the calls as a list.
@@ -286,8 +289,8 @@ func (q *batchQueue) drain() *call {
 	return out
 }
 
-// failCalls ends the attempts of a list of calls with an error of the client or the network. sent: the node may have
-// received them.
+// failCalls fails a linked list of calls with a client or network error. sent reports whether the node may have received
+// them.
 func failCalls(cl *call, err, cause error, sent bool) {
 	for cl != nil {
 		next := cl.next
@@ -297,7 +300,7 @@ func failCalls(cl *call, err, cause error, sent bool) {
 	}
 }
 
-// rejectCalls ends the attempts of a list of calls with an error that the node returned.
+// rejectCalls fails a linked list of calls with an error returned by the node.
 func rejectCalls(cl *call, e *kvdpb.Error) {
 	for cl != nil {
 		next := cl.next

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// opKind is the type of a call. Writes must precede opGet; see call.isWrite.
 type opKind uint8
 
 const (
@@ -23,8 +24,7 @@ const (
 	opReads
 )
 
-// States of a call. While it is queued or sent, it belongs to the node that it is queued at, else to the goroutine
-// that runs the operation.
+// Call states. A queued or sent call is owned by its Node. Otherwise it is owned by the goroutine that runs the operation.
 const (
 	callQueued    uint32 = iota
 	callSent             // the call is in a message; a write has been assigned its identity
@@ -32,7 +32,7 @@ const (
 	callAbandoned        // the operation has returned without waiting for the response
 )
 
-// maxPooledCall is the largest buffer that a call in the pool keeps.
+// maxPooledCall is the maximum buffer capacity that a pooled call retains.
 const maxPooledCall = 16 << 10
 
 // call is an operation on one key: its request, the identity that all its attempts share, and the response to the latest
@@ -41,20 +41,19 @@ type call struct {
 	kind          opKind
 	allowStale    bool
 	preferReplica bool // see Retry.PreferReplica
-	// blockedByTxn: a transaction held the key at the last attempt. The next one goes in a message of its own, which waits
-	// at the node.
+	// blockedByTxn is set if a transaction held the key during the last attempt. The next attempt is sent in a separate
+	// message, which blocks on the node.
 	blockedByTxn bool
-	// mayTakeLong: the call may take longer than others, so it waits in the queue for such calls. It is a transaction, or a
-	// put whose lease is on another shard.
+	// mayTakeLong routes the call to a queue for slow calls, such as transactions and puts whose lease is on another shard.
 	mayTakeLong bool
-	// failIfLocked: the call fails instead of waiting for a transaction that holds its keys.
+	// failIfLocked makes the call fail instead of waiting for a transaction that holds its keys.
 	failIfLocked bool
 	slot         uint16
-	shard        *Shard // that executes the call, whatever slots the shard has; nil: the owner of slot
+	shard        *Shard // if set, the target shard regardless of slot ownership
 	clusterEra   uint32 // Cluster.ReplacementCount when the operation began
 
-	// Messages point to these fields, so that an operation allocates nothing. buf has copies of key and value,
-	// because the caller may change its own as soon as the operation returns, even if the call is still queued.
+	// Messages point into these fields to avoid allocations. buf holds copies of the key and value, because the caller may
+	// reuse its buffers as soon as the operation returns, even if the call is still queued.
 	buf         []byte
 	write       kvdpb.WriteOp
 	putOp       kvdpb.WriteOp_Put
@@ -100,7 +99,7 @@ type response struct {
 
 // Result is the result of a call.
 type Result struct {
-	KV            *kvdpb.KeyValue // the key that a get found, or that a write replaced; nil: none
+	KV            *kvdpb.KeyValue // the pair that a get found or a write replaced, if any
 	Sum           int64           // result of an increment
 	Txn           *kvdpb.TxnResponse
 	Lock          *kvdpb.LockResult
@@ -115,11 +114,11 @@ type Result struct {
 // WriteOptions are the options of a put or delete.
 type WriteOptions struct {
 	Conditional bool   // fail unless the key is at IfRevision
-	IfRevision  uint64 // 0: the key must not exist
+	IfRevision  uint64 // 0 requires that the key does not exist
 	ReturnPrev  bool   // return the version that the write replaces
-	Lease       uint64 // lease to attach the key to; 0: none
+	Lease       uint64 // lease to attach the key to, or 0
 
-	TTL time.Duration // after which the key expires; 0: none
+	TTL time.Duration // 0 means that the key does not expire
 	Add *int64        // makes a put an increment; must not change afterwards
 }
 
@@ -127,21 +126,22 @@ type WriteOptions struct {
 type ReadOptions struct {
 	Stale           bool   // any replica may serve the read
 	PreferReplica   bool   // try the replica that Config.ReadFrom prefers before the leader; requires AtRevision
-	AtRevision      uint64 // revision to read at; 0: now
+	AtRevision      uint64 // revision to read at, or 0 for the latest
 	Instant         bool   // return a revision at which the key always reads the same
 	SkipLeaderProof bool   // the leader need not confirm its leadership, because the caller validates the result later
 }
 
-// newCalls returns a pool of calls. It is not global, because a channel that was made in a synctest bubble must not
+// newCallPool returns a pool of calls. It is not global, because a channel that was made in a synctest bubble must not
 // be used outside.
-func newCalls() *sync.Pool {
+func newCallPool() *sync.Pool {
 	return &sync.Pool{New: func() any { return &call{done: make(chan struct{}, 1)} }}
 }
 
-// newCall returns a call from the pool. Return it with free.
+// newCall returns a call from the pool. Release it with freeCall.
 func (c *Cluster) newCall(kind opKind) *call {
 	cl := c.callPool.Get().(*call)
-	cl.kind, cl.clusterEra = kind, c.ReplacementCount()
+	cl.kind = kind
+	cl.clusterEra = c.ReplacementCount()
 	return cl
 }
 
@@ -160,7 +160,8 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.mayTakeLong = false
 	cl.failIfLocked = false
 	cl.next = nil
-	cl.txnOp.Txn, cl.lockOp.Lock = nil, nil
+	cl.txnOp.Txn = nil
+	cl.lockOp.Lock = nil
 	cl.reads = nil
 	cl.response = response{}
 
@@ -169,7 +170,8 @@ func (c *Cluster) freeCall(cl *call) {
 
 // setKey copies key and value into buf, and returns the copies.
 func (cl *call) setKey(key string, value []byte) (k, v []byte) {
-	cl.buf = append(append(cl.buf[:0], key...), value...)
+	cl.buf = append(cl.buf[:0], key...)
+	cl.buf = append(cl.buf, value...)
 	cl.approxBytes = len(cl.buf) + opOverheadBytes
 	return cl.buf[:len(key):len(key)], cl.buf[len(key):]
 }
@@ -191,8 +193,9 @@ func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 }
 
 func (cl *call) setDelete(key string, o *WriteOptions) {
-	k, _ := cl.setKey(key, nil)
-	cl.del.Key, cl.del.Prev = k, o.ReturnPrev
+	k, _ := cl.setKey(key, nil /* value */)
+	cl.del.Key = k
+	cl.del.Prev = o.ReturnPrev
 	cl.del.IfRevision = cl.requiredRevision(o)
 	cl.delOp.Delete = &cl.del
 	cl.write.Op = &cl.delOp
@@ -212,25 +215,29 @@ func (cl *call) setTxn(home []byte, req *kvdpb.TxnRequest) error {
 }
 
 func (cl *call) setLock(op *kvdpb.LockOp) {
-	cl.approxBytes = len(op.Name) + len(op.GetAcquire().GetOwner()) + len(op.GetAcquire().GetValue()) + len(op.GetUpdate().GetValue()) + opOverheadBytes
+	acquire := op.GetAcquire()
+	payloadBytes := len(acquire.GetOwner()) + len(acquire.GetValue()) + len(op.GetUpdate().GetValue())
+	cl.approxBytes = len(op.Name) + payloadBytes + opOverheadBytes
 	cl.lockOp.Lock = op
 	cl.write.Op = &cl.lockOp
 }
 
 func (cl *call) setKeepAlive(lease uint64) {
-	cl.lease, cl.approxBytes = lease, opOverheadBytes
+	cl.lease = lease
+	cl.approxBytes = opOverheadBytes
 }
 
 func (cl *call) setGet(key string, o *ReadOptions) {
-	k, _ := cl.setKey(key, nil)
+	k, _ := cl.setKey(key, nil /* value */)
 	cl.get.Key = k
 	cl.get.Revision = o.AtRevision
 	cl.get.Instant = o.Instant
 	cl.get.Unproven = o.SkipLeaderProof
-	cl.allowStale, cl.preferReplica = o.Stale, o.PreferReplica
+	cl.allowStale = o.Stale
+	cl.preferReplica = o.PreferReplica
 }
 
-// requiredRevision returns the revision at which the key must be, or nil for any.
+// requiredRevision returns the revision that a conditional write expects, or nil if the write is unconditional.
 func (cl *call) requiredRevision(o *WriteOptions) *uint64 {
 	if !o.Conditional {
 		return nil
@@ -281,7 +288,12 @@ func (cl *call) assignIdentity(sh *Shard, revision uint64) {
 func (cl *call) identity() *kvdpb.Attempt {
 	cl.seqSpace.mu.Lock()
 	defer cl.seqSpace.mu.Unlock()
-	return &kvdpb.Attempt{ClientId: cl.seqSpace.clientID, Seq: cl.seq, Acked: cl.seqSpace.ackedUpTo(), FirstRev: cl.firstRev}
+	return &kvdpb.Attempt{
+		ClientId: cl.seqSpace.clientID,
+		Seq:      cl.seq,
+		Acked:    cl.seqSpace.ackedUpTo(),
+		FirstRev: cl.firstRev,
+	}
 }
 
 // startAttempt resets the call for an attempt.
@@ -331,6 +343,7 @@ func (cl *call) wait(ctx context.Context) (abandoned, sent bool) {
 	case <-ctxDone:
 	}
 
+	// Abandon the call, unless the node completes it first.
 	for {
 		state := cl.state.Load()
 		if state == callDone {

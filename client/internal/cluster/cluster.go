@@ -25,10 +25,10 @@ type Cluster struct {
 	endLifetime context.CancelFunc
 	closing     atomic.Bool
 
-	forwarded *forwardedUser // nil unless ForUser has returned this Cluster
+	forwarded *forwardedUser // set only on a Cluster returned by ForUser
 }
 
-// sharedState is what a proxy has in common with its users (see ForUser).
+// sharedState is the state that a proxy shares with its per-user Clusters (see ForUser).
 type sharedState struct {
 	root      *Cluster  // owns the nodes and the goroutines
 	proxyNode ProxyNode // nil unless root is a proxy
@@ -42,8 +42,10 @@ type sharedState struct {
 	logins         *logins
 	anonymousLogin *login // login without a token, for administrator sockets
 
-	oldestCertificate atomic.Pointer[tls.Certificate] // no connection has an older client certificate; nil: none
-	reconnectedAt     atomic.Int64                    // when oldestCertificate last changed, in nanoseconds since started; 0: never
+	// oldestCertificate is the oldest client certificate that a connection may still be using, or nil.
+	oldestCertificate atomic.Pointer[tls.Certificate]
+	// reconnectedAt is when oldestCertificate last changed, in nanoseconds since started, or 0 if it never has.
+	reconnectedAt atomic.Int64
 
 	started time.Time       // origin of all times below that are stored as durations
 	ctx     context.Context //nolint:containedctx // parent of all goroutines' contexts; Close cancels it
@@ -61,18 +63,23 @@ type sharedState struct {
 	mapErr           atomic.Pointer[error]        // error from the last failed request for the map
 	mapNodesDown     atomic.Bool                  // no node in the map responded to the last refresh
 
-	refreshFailed    notify.Signal         // a refresh has failed
-	gotReply         atomic.Bool           // a node has responded, if only with an error, since the last refresh began
-	unreachableSince atomic.Int64          // when all nodes became unreachable, in nanoseconds since started; 0: reachable
-	permanentErr     atomic.Pointer[error] // why the endpoints fail in a way that a retry does not fix (see isPermanent); nil if they do not
+	// refreshFailed is signaled after each failed refresh.
+	refreshFailed notify.Signal
+	// gotReply is set if any node has responded, even with an error, since the last refresh began.
+	gotReply atomic.Bool
+	// unreachableSince is when all nodes became unreachable, in nanoseconds since started, or 0 while any is reachable.
+	unreachableSince atomic.Int64
+	// permanentErr is set while the endpoints fail with a non-retryable error (see isPermanent).
+	permanentErr atomic.Pointer[error]
 
-	gotMap           atomic.Bool          // a node of the client's cluster has returned its map, even if too late for its refresh
-	gotNews          atomic.Bool          // a response had a new epoch or term since the last refresh
+	// gotMap is set when a node of the client's cluster returns its map, even after the refresh has timed out.
+	gotMap           atomic.Bool
+	sawChange        atomic.Bool          // a response had a new epoch or term since the last refresh
 	refreshRequested chan struct{}        // wakes refreshLoop; capacity 1
 	announcedEpoch   atomic.Uint64        // highest epoch that a node has reported since the last download ended
 	downloadBegan    atomic.Int64         // start of the current download, in nanoseconds since started; 0 if none
 	usedRelay        atomic.Bool          // some node was reached through a relay
-	homeNode         atomic.Pointer[Node] // the node that the client polls while it is idle; nil: choose one
+	homeNode         atomic.Pointer[Node] // the node that an idle client polls; nil until chosen
 
 	formerRevision   atomic.Uint64 // highest known revision of the clusters that this one replaced; 0 if there were none
 	eraRevision      atomic.Uint64 // see EraRevision
@@ -82,12 +89,12 @@ type sharedState struct {
 	closed       bool
 	endpoints    []*endpoint // client addresses in Config.Endpoints
 	adminSockets []*Node     // administrator sockets in Config.Endpoints
-	replacements uint32      // how often the cluster was replaced by another one
+	replacements uint32      // number of times the cluster was replaced
 	// Maps of other clusters, by the address that returned them. Cleared when a node of the client's own cluster
 	// responds.
 	foreignMaps map[string]*kvdpb.GetMapResponse
 	onReplaced  map[*func()]func()
-	// When nodes began to return only older maps than the client's; zero if the latest one was not older.
+	// onlyOlderMapsSince is when nodes began returning only maps older than the client's. It is zero otherwise.
 	onlyOlderMapsSince time.Time
 }
 
@@ -97,10 +104,12 @@ type sharedState struct {
 // A node sets user to send requests on behalf of that user, and from to the address of its own client.
 // lookupHost resolves the names in Config.Endpoints. If it is nil, Config.Dial gets them unresolved.
 func NewFor(user, from string, cfg Config, errs ErrorConstructors, lookupHost LookupFunc) (*Cluster, error) {
-	return open(user, from, cfg, errs, lookupHost, nil)
+	return open(user, from, cfg, errs, lookupHost, nil /* proxyNode */)
 }
 
-func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost LookupFunc, proxyNode ProxyNode) (*Cluster, error) {
+func open(
+	user, from string, cfg Config, errs ErrorConstructors, lookupHost LookupFunc, proxyNode ProxyNode,
+) (*Cluster, error) {
 	logins, err := openLogins(&cfg)
 	if err != nil {
 		return nil, err
@@ -119,12 +128,12 @@ func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost Look
 		proxyNode:        proxyNode,
 		certs:            source,
 		logins:           logins,
-		anonymousLogin:   newLogin(""),
+		anonymousLogin:   newLogin("" /* token */),
 		cfg:              cfg,
 		errs:             errs,
 		lookupHost:       lookupHost,
 		readOffset:       rand.Uint32N(1 << 16),
-		callPool:         newCalls(),
+		callPool:         newCallPool(),
 		started:          time.Now(),
 		firstMapReceived: make(chan struct{}),
 		refreshRequested: make(chan struct{}, 1),
@@ -136,11 +145,12 @@ func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost Look
 	}
 	c.tick.Store(1) // 0 means "never" where ticks are stored
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.lifetime, c.endLifetime = c.ctx, c.cancel
+	c.lifetime = c.ctx
+	c.endLifetime = c.cancel
 
 	for _, addr := range cfg.Endpoints {
 		if adminSocketPath(addr) != "" {
-			c.adminSockets = append(c.adminSockets, c.newNode("", addr))
+			c.adminSockets = append(c.adminSockets, c.newNode("" /* id */, addr))
 		} else {
 			c.endpoints = append(c.endpoints, c.newEndpoint(addr))
 		}
@@ -161,7 +171,7 @@ func open(user, from string, cfg Config, errs ErrorConstructors, lookupHost Look
 	return c, nil
 }
 
-// ErrOnlySocket is the reason for a missing map if no endpoint is a client address.
+// ErrOnlySocket means that the map is unavailable because all endpoints are admin sockets.
 var ErrOnlySocket = errors.New("the admin socket only manages users, roles and tokens: specify a node's client address (HOST:PORT)")
 
 // Close waits for at most Config.CloseTimeout until the calls in progress have returned. Then it cancels the rest and
@@ -173,9 +183,12 @@ func (c *Cluster) Close() {
 		}
 		return
 	}
+
 	deadline := time.Now().Add(c.cfg.CloseTimeout)
-	for wait := closeBackoff.Min; !c.admission.idle() && time.Now().Before(deadline); wait = closeBackoff.Next(wait) {
+	wait := closeBackoff.Min
+	for !c.admission.idle() && time.Now().Before(deadline) {
 		_ = notify.Pause(context.Background(), wait)
+		wait = closeBackoff.Next(wait)
 	}
 	if c.forwarded != nil {
 		c.closeUser()
@@ -195,10 +208,10 @@ func (c *Cluster) Close() {
 	}
 }
 
-// closeBackoff is the delay between two checks of Close whether calls are still in progress.
+// closeBackoff paces Close's polling for in-flight calls.
 var closeBackoff = backoff.Policy{Min: time.Millisecond, Max: 20 * time.Millisecond}
 
-// AllNodes returns the nodes of the map, and then those at the configured endpoints, which are mostly the same processes.
+// AllNodes returns the nodes in the map, followed by the nodes at the configured endpoints. The two usually overlap.
 func (c *Cluster) AllNodes() (nodes []*Node) {
 	if t := c.table.Load(); t != nil {
 		for _, n := range t.Nodes {
@@ -216,7 +229,7 @@ func (c *Cluster) epoch() uint64 {
 	return 0
 }
 
-// Header returns the header of a request to a shard, or with 0 of a request that is for no shard.
+// Header returns a request header for a shard. Pass 0 for a request that is not addressed to a shard.
 func (c *Cluster) Header(shard uint32) *kvdpb.Header {
 	h := &kvdpb.Header{Shard: shard, Revision: c.revision.Load()}
 	c.setRouting(h)
@@ -283,11 +296,11 @@ func (c *Cluster) Context() context.Context { return c.lifetime }
 // BeginOperation admits an operation. It waits within the deadline of ctx, or for Config.Timeout if ctx has none. Unless it
 // fails, the caller must call EndOperation.
 func (c *Cluster) BeginOperation(ctx context.Context) error {
-	return c.admission.enter(ctx, 0, c.Deadline(ctx))
+	return c.admission.enter(ctx, 0 /* size */, c.Deadline(ctx))
 }
 
 // EndOperation ends an operation that BeginOperation has admitted.
-func (c *Cluster) EndOperation() { c.admission.leave(0) }
+func (c *Cluster) EndOperation() { c.admission.leave(0 /* size */) }
 
 func (c *Cluster) observeRevision(rev uint64) { storeMax(&c.revision, rev) }
 
@@ -316,8 +329,8 @@ func (c *Cluster) HasLevel(ctx context.Context, featureLevel uint32) (bool, erro
 	return t.clusterMap.FeatureLevel >= featureLevel, nil
 }
 
-// WaitForTable returns the routing table. If there is none yet, it waits for the first map until ctx ends or the given
-// time has passed.
+// WaitForTable returns the routing table. If necessary, it waits for the first map until ctx is done or the timeout
+// expires.
 func (c *Cluster) WaitForTable(ctx context.Context, timeout time.Duration) (*RoutingTable, error) {
 	if t := c.table.Load(); t != nil {
 		return t, nil

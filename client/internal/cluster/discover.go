@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// otherEndpointsWait is how long a new client waits for the other endpoints after the first one has returned a map, in
-// addition to the time that the first one took. They may belong to another cluster. It is the cost of a hung endpoint.
+// otherEndpointsWait is how long a new client waits for the remaining endpoints, which may belong to another cluster,
+// after receiving the first map. The first response's latency is added to it. A hung endpoint delays startup by this much.
 const otherEndpointsWait = 80 * time.Millisecond
 
 // ErrMixedClusters is exported and documented by package client.
@@ -66,7 +66,8 @@ func collectMaps(responses <-chan nodeMap, start time.Time) (maps []nodeMap) {
 			}
 			maps = append(maps, m)
 			if timeout == nil {
-				timeout = time.After(otherEndpointsWait + min(time.Since(start), 4*otherEndpointsWait))
+				firstLatency := min(time.Since(start), 4*otherEndpointsWait)
+				timeout = time.After(otherEndpointsWait + firstLatency)
 			}
 		case <-timeout:
 			return maps
@@ -79,9 +80,10 @@ func collectMaps(responses <-chan nodeMap, start time.Time) (maps []nodeMap) {
 func (c *Cluster) queryEndpoints(ctx context.Context, timeout time.Duration, found func(nodeMap)) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var asking sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for _, e := range c.endpoints {
-		asking.Go(func() {
+		wg.Go(func() {
 			QueryAll(e.resolve(ctx), func(_ int, n *Node) error {
 				if resp := c.queryEndpoint(ctx, n); resp != nil {
 					found(nodeMap{n, resp})
@@ -90,13 +92,14 @@ func (c *Cluster) queryEndpoints(ctx context.Context, timeout time.Duration, fou
 			})
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 }
 
-// queryEndpoint returns the map of the node at an endpoint, without applying it, or nil.
+// queryEndpoint fetches the map from the node at an endpoint without applying it. It returns nil on failure.
 func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMapResponse) {
 	n.endpointRequests.Add(1)
 	defer n.endpointRequests.Add(-1)
+
 	ok := c.attemptGetMap(ctx, n, func(l *link) (err error) {
 		resp, err = l.requestMap(ctx, onlyLeaders)
 		return err
@@ -107,14 +110,14 @@ func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMa
 	return resp
 }
 
-// mixedEndpointsErr returns ErrMixedClusters if the endpoints have reported different clusters during discovery. An
-// endpoint's latest response counts, so that the client does not pick one cluster while the other is unreachable.
+// mixedEndpointsErr returns ErrMixedClusters if the endpoints reported different clusters during discovery. Each
+// endpoint's last response is remembered, so that the client does not pick one cluster while the other is unreachable.
 func (c *Cluster) mixedEndpointsErr() error {
 	var first *Node
 	for _, n := range c.endpointNodes() {
 		id := n.clusterID.Load()
 		switch {
-		case id == nil:
+		case id == nil: // no response yet
 		case first == nil:
 			first = n
 		case *id != *first.clusterID.Load():
@@ -124,9 +127,10 @@ func (c *Cluster) mixedEndpointsErr() error {
 	return nil
 }
 
-func mixedClustersError(a, clusterOfA, b, clusterOfB string) error {
+func mixedClustersError(nodeA, clusterA, nodeB, clusterB string) error {
 	return fmt.Errorf("%w: %s is in cluster %s, and %s is in cluster %s: list only the nodes of one cluster "+
-		"(a node that is started without --initial-cluster forms a cluster of its own)", ErrMixedClusters, a, clusterOfA, b, clusterOfB)
+		"(a node that is started without --initial-cluster forms a cluster of its own)",
+		ErrMixedClusters, nodeA, clusterA, nodeB, clusterB)
 }
 
 // CheckEndpoints returns ErrMixedClusters if an endpoint belongs to a different cluster than the node that returned
@@ -135,7 +139,9 @@ func (c *Cluster) CheckEndpoints(ctx context.Context, expected *kvdpb.GetMapResp
 	var once sync.Once
 	c.queryEndpoints(ctx, c.cfg.AttemptTimeout, func(m nodeMap) {
 		if id := m.resp.Map.ClusterId; id != expected.Map.ClusterId {
-			once.Do(func() { err = mixedClustersError("node "+expected.Node, expected.Map.ClusterId, m.node.String(), id) })
+			once.Do(func() {
+				err = mixedClustersError("node "+expected.Node, expected.Map.ClusterId, m.node.String(), id)
+			})
 		}
 	})
 	return err

@@ -18,13 +18,13 @@
 //
 // A connection opens on first use, and Cluster.idleLoop closes it when it is no longer needed.
 //
-// [Retry] decides after each failure whether, where and when to try again. Reads of ranges, watches and waits for locks have
-// their own loops in package client, and use Retry as well.
+// [Retry] decides after each failure whether, where and when to retry. Range reads, watches and lock waits have their own
+// loops in package client, which also use Retry.
 //
-// The cluster executes a write at most once, because all attempts carry the same identity: the client id of a sequence space,
-// and a number in it.
+// The cluster executes a write at most once, because all attempts carry the same identity: a sequence space's client ID
+// and a sequence number.
 //
-// Package client has the error types that callers see, and passes their constructors in [ErrorConstructors].
+// Package client defines the error types that callers see, and passes their constructors in [ErrorConstructors].
 //
 // # Connections
 //

@@ -21,6 +21,7 @@ func (n *Node) observeEpoch(epoch uint64) {
 		return
 	}
 	storeMax(&c.announcedEpoch, epoch)
+
 	if !n.downloading.CompareAndSwap(false, true) {
 		return
 	}
@@ -29,7 +30,8 @@ func (n *Node) observeEpoch(epoch uint64) {
 		n.downloading.Store(false)
 		return
 	}
-	if !n.Go(func() { n.download(began) }) {
+	started := n.Go(func() { n.download(began) })
+	if !started {
 		c.endDownload(began)
 	}
 }
@@ -37,24 +39,27 @@ func (n *Node) observeEpoch(epoch uint64) {
 // download fetches the node's map.
 func (n *Node) download(began int64) {
 	c := n.cluster
-	before := c.epoch()
+	oldEpoch := c.epoch()
 	c.fetchMap(n, changedMap, c.MaxAttemptTimeout())
-	if c.epoch() != before {
+	if c.epoch() != oldEpoch {
 		n.downloading.Store(false)
 		c.endDownload(began)
 		return
 	}
+
 	// Other nodes may take over immediately. This one backs off, or each of its responses would start another download.
 	c.endDownload(began)
 	_ = notify.Pause(c.ctx, minRefreshInterval)
 	n.downloading.Store(false)
 }
 
-// beginDownload reports whether a download may begin: none is in progress, or the latest one is slow, so that its node
-// may have failed. The caller passes began to endDownload.
+// beginDownload reports whether a download may start: either none is in progress, or the current one is slow enough that
+// its node may have failed. The caller must pass began to endDownload.
 func (c *Cluster) beginDownload() (began int64, ok bool) {
-	now, latest := max(int64(time.Since(c.started)), 1), c.downloadBegan.Load()
-	if latest != 0 && time.Duration(now-latest) < c.cfg.AttemptTimeout*slowTicks/ticksPerAttempt {
+	now := max(int64(time.Since(c.started)), 1) // 0 is reserved for "no download"
+	latest := c.downloadBegan.Load()
+	slowAfter := c.cfg.AttemptTimeout * slowTicks / ticksPerAttempt
+	if latest != 0 && time.Duration(now-latest) < slowAfter {
 		return 0, false
 	}
 	return now, c.downloadBegan.CompareAndSwap(latest, now)

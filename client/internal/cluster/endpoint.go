@@ -14,24 +14,26 @@ const maxAddressesPerName = 16
 // LookupFunc returns the IP addresses of a host, as net.Resolver.LookupHost does.
 type LookupFunc func(ctx context.Context, host string) ([]string, error)
 
-// endpoint is a client address in Config.Endpoints. A DNS name may stand for several nodes, some of which hang or have
-// not joined yet, so each of its addresses gets a Node.
+// endpoint is a client address in Config.Endpoints. A DNS name may resolve to several nodes, some of which may be hung or
+// not yet members, so each address gets its own Node.
 type endpoint struct {
 	cluster *Cluster
 	addr    string
 	isName  bool // the client resolves the host; otherwise Config.Dial gets addr as it is
 
-	// nodes has one Node for each address. Until a lookup succeeds, it has one that dials addr, and so reports why the
-	// name does not resolve. It changes under Cluster.mu.
-	nodes      atomic.Pointer[[]*Node]
-	lookupDone chan struct{} // closed when the running lookup ends; nil if none runs; guarded by Cluster.mu
+	// nodes holds one Node per address. Until a lookup succeeds, it holds a single Node that dials addr and thereby surfaces
+	// the DNS error. Writers hold Cluster.mu.
+	nodes atomic.Pointer[[]*Node]
+	// lookupDone is closed when the current lookup finishes. It is nil between lookups, and guarded by Cluster.mu.
+	lookupDone chan struct{}
 }
 
 func (c *Cluster) newEndpoint(addr string) *endpoint {
 	host, _, _ := net.SplitHostPort(addr)
-	_, notIP := netip.ParseAddr(host)
-	e := &endpoint{cluster: c, addr: addr, isName: c.lookupHost != nil && host != "" && notIP != nil}
-	e.nodes.Store(&[]*Node{c.newNode("", addr)})
+	_, parseErr := netip.ParseAddr(host)
+	isDNSName := host != "" && parseErr != nil
+	e := &endpoint{cluster: c, addr: addr, isName: isDNSName && c.lookupHost != nil}
+	e.nodes.Store(&[]*Node{c.newNode("" /* id */, addr)})
 	return e
 }
 
@@ -43,8 +45,8 @@ func (c *Cluster) endpointNodes() (nodes []*Node) {
 	return nodes
 }
 
-// endpointAddrs returns the addresses of all endpoints. If a name has IPv4 addresses, its IPv6 addresses are left out:
-// they most likely belong to the same nodes, which may not listen on them.
+// endpointAddrs returns the addresses of all endpoints. If a name has IPv4 addresses, its IPv6 addresses are omitted: they
+// most likely belong to the same nodes, which may not listen on them.
 func (c *Cluster) endpointAddrs() (addrs []string) {
 	for _, e := range c.endpoints {
 		var ipv4, others []string
@@ -113,7 +115,7 @@ func (e *endpoint) lookUp() {
 			nodes = append(nodes, old[i])
 			continue
 		}
-		n := c.newNode("", e.addr) // TLS verifies the name, not the address
+		n := c.newNode("" /* id */, e.addr) // TLS verifies the name, not the address
 		n.resolvedAddr = addr
 		nodes = append(nodes, n)
 	}
@@ -129,7 +131,8 @@ func (e *endpoint) lookUp() {
 // resolve looks up the name, and returns its nodes. If the name has resolved before, it waits for at most
 // otherEndpointsWait, so that a DNS outage does not hide the known addresses.
 func (e *endpoint) resolve(ctx context.Context) []*Node {
-	if (*e.nodes.Load())[0].resolvedAddr != "" {
+	known := *e.nodes.Load()
+	if known[0].resolvedAddr != "" {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, otherEndpointsWait)
 		defer cancel()
@@ -140,14 +143,14 @@ func (e *endpoint) resolve(ctx context.Context) []*Node {
 		case <-ctx.Done():
 		}
 	}
+
 	e.cluster.mu.Lock()
 	defer e.cluster.mu.Unlock()
 	return *e.nodes.Load()
 }
 
-// permanentErr returns why connecting to the endpoint fails until its configuration or the server changes, or nil. It
-// is enough that one address fails in this way while the others fail in any way: localhost has an IPv6 address, too,
-// on which the server may not listen.
+// permanentErr returns the endpoint's non-retryable connection error, if any. One such error suffices, provided that all
+// other addresses fail too: for example, localhost also has an IPv6 address on which the server may not listen.
 func (e *endpoint) permanentErr() (permanent error) {
 	for _, n := range *e.nodes.Load() {
 		err := n.connectError()

@@ -16,20 +16,20 @@ var (
 	ErrClosed          = errors.New("client is closed")
 )
 
-// ErrSlotsMoved: the slots of a shard have changed since the operation on many keys began, or the shard is gone. Nothing
-// was done. Retry.Restart waits for the next map, and then the operation starts again.
+// ErrSlotsMoved means that a shard's slots changed, or the shard was removed, after a multi-key operation began. The
+// operation had no effect. It can start over once Retry.Restart has waited for the next map.
 var ErrSlotsMoved = errors.New("slots have moved between shards")
 
-// errShardGone is the ErrSlotsMoved of a shard that left the cluster.
+// errShardGone wraps ErrSlotsMoved for a shard that was removed from the cluster.
 var errShardGone = fmt.Errorf("%w, and the shard was removed", ErrSlotsMoved)
 
 // IsErrSlotsMoved reports whether err is ErrSlotsMoved itself, and not a DeadlineError whose last attempt failed with it.
 func IsErrSlotsMoved(err error) bool {
-	var late *DeadlineError
-	return errors.Is(err, ErrSlotsMoved) && !errors.As(err, &late)
+	var deadlineErr *DeadlineError
+	return errors.Is(err, ErrSlotsMoved) && !errors.As(err, &deadlineErr)
 }
 
-// ErrorConstructors makes the errors whose types package client declares.
+// ErrorConstructors constructs the error types that package client defines.
 type ErrorConstructors struct {
 	// ClassifyNodeError returns what to do after a node's error, and the client's error for it.
 	ClassifyNodeError func(*kvdpb.Error) (Decision, error)
@@ -39,8 +39,7 @@ type ErrorConstructors struct {
 	NewOutcomeUnknownError func(w *UnsettledWrite, cause error) error
 }
 
-// Errors after which an operation is retried. Callers of package client see them only as the last error of an
-// operation that ran out of time.
+// Retryable errors. Callers of package client see them only as the last error of an operation that timed out.
 var (
 	ErrNoResponse        = errors.New("the node did not respond in time")
 	ErrNotSent           = errors.New("no connection to the node")
@@ -54,14 +53,15 @@ var (
 	errNotClientPort     = errors.New("the server is not a kvd node, or this is not its client port")
 )
 
-// ExplainedError is an error of a kind, such as ErrOverloaded, with an explanation.
+// ExplainedError adds an explanation to a sentinel error such as ErrOverloaded.
 type ExplainedError struct {
 	Kind    error
 	Message string
 }
 
 func (e *ExplainedError) Error() string {
-	if e.Message == "" || e.Message == e.Kind.Error() { // a node may have sent the text of the kind alone
+	// A node's message may merely repeat the sentinel's text.
+	if e.Message == "" || e.Message == e.Kind.Error() {
 		return e.Kind.Error()
 	}
 	return e.Kind.Error() + ": " + e.Message
@@ -69,7 +69,7 @@ func (e *ExplainedError) Error() string {
 
 func (e *ExplainedError) Unwrap() error { return e.Kind }
 
-// unreachableNodeError marks errors that Errors.NewUnreachableError has returned.
+// unreachableNodeError marks errors returned by ErrorConstructors.NewUnreachableError.
 type unreachableNodeError struct{ error }
 
 func (e unreachableNodeError) Unwrap() error { return e.error }
@@ -83,6 +83,7 @@ func withUnreachableNode(err *ExplainedError, cause error) error {
 	return err
 }
 
+// notReachedError is an ExplainedError that also wraps an unreachable node's error.
 type notReachedError struct {
 	*ExplainedError
 	node error
@@ -90,9 +91,9 @@ type notReachedError struct {
 
 func (e *notReachedError) Unwrap() []error { return []error{e.ExplainedError, e.node} }
 
-// DeadlineError is the error of an operation that ran out of time and has done nothing.
+// DeadlineError is returned by an operation that timed out without having any effect.
 type DeadlineError struct {
-	CtxErr  error  // the error of the context
+	CtxErr  error  // the context's error
 	Slowest string // the node for which the operation waited longest; empty if no wait was long
 	LastErr error  // error of the last attempt; may be nil
 }
@@ -102,7 +103,8 @@ func (e *DeadlineError) Error() string {
 	if e.Slowest != "" {
 		text += "; " + e.Slowest
 	}
-	if e.LastErr != nil && !errors.Is(e.CtxErr, context.Canceled) { // the caller has ended the call, whatever the last attempt met
+	// The last attempt's error is irrelevant if the caller canceled the operation.
+	if e.LastErr != nil && !errors.Is(e.CtxErr, context.Canceled) {
 		text += "; last attempt: " + e.LastErr.Error()
 	}
 	return text
@@ -116,7 +118,7 @@ func (e *DeadlineError) Unwrap() []error {
 	case e.Slowest == "":
 		return errs
 	}
-	// After all other errors, the caller needs to know only that the cluster was unavailable.
+	// Any cause other than overload also matches ErrUnavailable.
 	if !errors.Is(e.LastErr, ErrOverloaded) && !errors.Is(e.LastErr, ErrUnavailable) {
 		errs = append(errs, ErrUnavailable)
 	}

@@ -8,9 +8,8 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// recordFailedRefresh records whether the nodes are unreachable, and whether all endpoints fail permanently, after a
-// refresh that has failed. It wakes the operations that wait for the map, so that they check failFast. began is when
-// the refresh began, as the time since c.started.
+// recordFailedRefresh records whether the nodes are unreachable and whether all endpoints fail permanently. It wakes the
+// operations waiting for the map, so that they recheck failFast. began is the start of the refresh, relative to c.started.
 func (c *Cluster) recordFailedRefresh(began time.Duration) {
 	if c.gotReply.Load() {
 		c.unreachableSince.Store(0)
@@ -41,7 +40,10 @@ func (c *Cluster) permanentEndpointsErr() (err error) {
 
 // isPermanent reports whether connecting will keep failing until an operator reconfigures the client or the server.
 func isPermanent(err error) bool {
-	return errors.Is(err, errNotClientPort) || errors.Is(err, ErrOnlySocket) || secure.IsPermanent(err) || errors.As(err, new(*rejectedError))
+	return errors.Is(err, errNotClientPort) ||
+		errors.Is(err, ErrOnlySocket) ||
+		secure.IsPermanent(err) ||
+		errors.As(err, new(*rejectedError))
 }
 
 // rejectedError means that a node rejected this client's request for the map.
@@ -57,6 +59,7 @@ func (n *Node) connectError() error {
 	if l == nil {
 		return nil
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.connectErr == nil {
@@ -71,10 +74,17 @@ func (c *Cluster) failFast(began time.Time) error {
 	if err := c.permanentErr.Load(); err != nil && c.table.Load() == nil {
 		return permanentError(*err)
 	}
-	since, timeout := time.Duration(c.unreachableSince.Load()), c.cfg.ConnectTimeout
-	if timeout == 0 || since == 0 || time.Since(began) < timeout || time.Since(c.started)-since < timeout {
+
+	since := time.Duration(c.unreachableSince.Load())
+	timeout := c.cfg.ConnectTimeout
+	if timeout == 0 || since == 0 {
 		return nil
 	}
+	unreachableFor := time.Since(c.started) - since
+	if time.Since(began) < timeout || unreachableFor < timeout {
+		return nil
+	}
+
 	if err := c.mapErr.Load(); err != nil && isPermanent(*err) {
 		return permanentError(*err)
 	}

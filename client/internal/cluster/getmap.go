@@ -15,13 +15,12 @@ const hedgeDelay = 50 * time.Millisecond
 // errStaleMap means that the node was removed from the cluster, or is partitioned from the other nodes.
 var errStaleMap = errors.New("the node has a stale cluster map")
 
-// GetMap returns the whole map as a node has it. It tries nodes until one returns a map that is not older than the
-// client's.
+// GetMap fetches the full cluster map. It tries nodes until one returns a map at least as recent as the client's.
 func (c *Cluster) GetMap(ctx context.Context) (*kvdpb.GetMapResponse, error) {
 	return c.getMap(ctx, wholeMap)
 }
 
-// GetNewestMap is like GetMap, but the map includes all changes from before the call. The meta shard needs a majority.
+// GetNewestMap is like GetMap, but linearizable. It requires a quorum of the meta shard.
 func (c *Cluster) GetNewestMap(ctx context.Context) (*kvdpb.GetMapResponse, error) {
 	return c.getMap(ctx, newestMap)
 }
@@ -34,6 +33,7 @@ func (c *Cluster) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResp
 	if _, err := c.WaitForTable(ctx, r.TimeLeft()); err != nil {
 		return nil, err
 	}
+
 	for {
 		if resp, err := r.hedgedGetMap(query); resp != nil || err != nil {
 			return resp, err
@@ -65,7 +65,9 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 		if err == nil {
 			resp, err = l.getMap(ctx, query)
 		}
-		if t := c.table.Load(); err == nil && t != nil && resp.Map.GetClusterId() == t.clusterMap.ClusterId && resp.Map.Epoch < t.clusterMap.Epoch {
+		t := c.table.Load()
+		sameCluster := err == nil && t != nil && resp.Map.GetClusterId() == t.clusterMap.ClusterId
+		if sameCluster && resp.Map.Epoch < t.clusterMap.Epoch {
 			err = errStaleMap
 		}
 		responses <- response{resp, err}
@@ -73,8 +75,9 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 
 	var rejection error
 	timedOut := false // a node did not respond in time
-	for inFlight := 0; len(nodes) > 0 || inFlight > 0; {
-		var next <-chan time.Time
+	inFlight := 0
+	for len(nodes) > 0 || inFlight > 0 {
+		var hedge <-chan time.Time
 		if len(nodes) > 0 {
 			if n := nodes[0]; !n.avoided() {
 				inFlight++
@@ -82,7 +85,7 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 			}
 			nodes = nodes[1:]
 			if len(nodes) > 0 {
-				next = time.After(hedgeDelay)
+				hedge = time.After(hedgeDelay)
 			}
 		}
 		if inFlight == 0 {
@@ -96,14 +99,14 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 				return result.resp, nil
 			}
 			if r.Ctx.Err() == nil {
-				o := c.RPCOutcome(result.err)
-				r.LastErr = o.Err
-				if o.Decision == Final && o.NodeErr != nil {
-					rejection = o.Err
+				outcome := c.RPCOutcome(result.err)
+				r.LastErr = outcome.Err
+				if outcome.Decision == Final && outcome.NodeErr != nil {
+					rejection = outcome.Err
 				}
 			}
 			timedOut = timedOut || ctx.Err() != nil
-		case <-next:
+		case <-hedge:
 		}
 	}
 

@@ -12,8 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/grpctls"
 )
 
-// SocketPrefix is the prefix of endpoints that are paths of administrator sockets. They only serve RPCs about users,
-// roles and tokens.
+// SocketPrefix marks an endpoint as the path of an admin socket. Admin sockets only manage users, roles and tokens.
 const SocketPrefix = "unix:"
 
 // openCerts returns the certificates in Config.TLSDir, or nil if it is empty.
@@ -24,7 +23,7 @@ func openCerts(cfg *Config) (*secure.Source, error) {
 	return secure.Open(secure.Config{Read: secure.DirReader(cfg.TLSDir), Logger: cfg.Logger})
 }
 
-// tlsConfig returns a function with the TLS configuration for a host, or nil if the client uses plaintext.
+// tlsConfig returns a function that builds the TLS configuration for a host, or nil if the client uses plaintext.
 func (c *Cluster) tlsConfig() func(host string) *tls.Config {
 	switch {
 	case c.certs != nil:
@@ -44,7 +43,7 @@ type linkCredentials struct {
 
 func (l *link) credentials() credentials.TransportCredentials {
 	if l.node.adminSocket != "" {
-		return linkCredentials{grpctls.ClientCredentials(nil), l}
+		return linkCredentials{grpctls.ClientCredentials(nil), l} // plaintext
 	}
 	return linkCredentials{grpctls.ClientCredentials(l.node.cluster.tlsConfig()), l}
 }
@@ -53,13 +52,17 @@ func (l *link) credentials() credentials.TransportCredentials {
 func (h linkCredentials) Clone() credentials.TransportCredentials { return h }
 
 // ClientHandshake implements credentials.TransportCredentials.
-func (h linkCredentials) ClientHandshake(ctx context.Context, _ string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	made, info, err := h.TransportCredentials.ClientHandshake(ctx, h.link.node.addr, conn)
+func (h linkCredentials) ClientHandshake(
+	ctx context.Context, _ string, conn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	secured, info, err := h.TransportCredentials.ClientHandshake(ctx, h.link.node.addr, conn)
 	h.link.private.Store(err == nil && isPrivate(conn, info))
-	if err == nil && h.link.node.login().token != "" && !h.link.private.Load() {
+	exposesToken := err == nil && h.link.node.login().token != "" && !h.link.private.Load()
+	if exposesToken {
 		_ = conn.Close()
 		err = secure.ErrTokenInClear
 	}
+
 	if err != nil {
 		h.link.setConnectErr(err)
 		if source := h.link.node.cluster.certs; source != nil {
@@ -67,7 +70,7 @@ func (h linkCredentials) ClientHandshake(ctx context.Context, _ string, conn net
 		}
 		return nil, nil, err
 	}
-	return &greetingCheckConn{Conn: made, link: h.link}, info, nil
+	return &greetingCheckConn{Conn: secured, link: h.link}, info, nil
 }
 
 // isPrivate reports whether the connection is safe from eavesdropping on the network.

@@ -29,8 +29,7 @@ const (
 	pollInterval = 15 * time.Second
 	// A slow node gets only one in slowNodePollRatio polls of an active client. Its responses announce new maps anyway.
 	slowNodePollRatio = 4
-	// homeNodeLifetime is the longest time for which a client keeps its home node. So idle clients spread to new and
-	// restarted nodes.
+	// homeNodeLifetime bounds how long a client keeps its home node, so that idle clients spread to new and restarted nodes.
 	homeNodeLifetime = 5 * time.Minute
 )
 
@@ -44,7 +43,8 @@ func (c *Cluster) idleLoop() {
 
 	check := time.NewTicker(IdleCheckInterval)
 	defer check.Stop()
-	poll, moveHome := time.After(backoff.Jitter(pollInterval)), time.After(backoff.Jitter(homeNodeLifetime))
+	poll := time.After(backoff.Jitter(pollInterval))
+	moveHome := time.After(backoff.Jitter(homeNodeLifetime))
 	var inUse []*Node
 	var home *Node
 
@@ -66,7 +66,11 @@ func (c *Cluster) idleLoop() {
 			}
 			if len(inUse) == 0 {
 				home = c.pollHome(home)
-			} else if n := inUse[rand.IntN(len(inUse))]; n.recentLatency() == 0 || rand.IntN(slowNodePollRatio) == 0 {
+				continue
+			}
+			n := inUse[rand.IntN(len(inUse))]
+			isFast := n.recentLatency() == 0
+			if isFast || rand.IntN(slowNodePollRatio) == 0 {
 				n.poll()
 			}
 
@@ -80,8 +84,8 @@ func (c *Cluster) idleLoop() {
 	}
 }
 
-// pollHome polls the home node, and returns it. If the client has left the node that it polled last, or has none, it
-// chooses another one. If the map has no node with an address, it requests a refresh and returns nil.
+// pollHome polls and returns the home node. If there is no valid home node, it picks one, avoiding last if possible. If
+// the map contains no node with an address, it requests a refresh and returns nil.
 func (c *Cluster) pollHome(last *Node) *Node {
 	t := c.table.Load()
 	home := c.homeNode.Load()
@@ -97,6 +101,7 @@ func (c *Cluster) pollHome(last *Node) *Node {
 		home = nodes[rand.IntN(len(nodes))]
 		c.homeNode.Store(home)
 	}
+
 	home.poll()
 	home.Go(home.leaveIfNotReady)
 	return home
@@ -118,15 +123,15 @@ func (n *Node) leaveIfNotReady() {
 	}
 }
 
-// MarkUsed records a use of the shard. An operation without an end, such as a watch, calls it every IdleCheckInterval.
+// MarkUsed records a use of the shard. Long-lived operations such as watches call it every IdleCheckInterval.
 func (s *routing) MarkUsed() {
 	if !s.used.Load() { // a store for each request would make all cores contend for the cache line
 		s.used.Store(true)
 	}
 }
 
-// replicasInUse ends an interval between idle checks. It returns the nodes with a replica of a shard that was used in two
-// or more of the last eight intervals: a single burst of requests does not justify further connections.
+// replicasInUse advances each shard's usage history by one idle-check interval. It returns the nodes that host a shard
+// used in at least two of the last eight intervals: a single burst of requests does not justify further connections.
 func (t *RoutingTable) replicasInUse() []*Node {
 	nodes := make(map[*Node]bool)
 	for _, sh := range t.shards {
@@ -144,7 +149,7 @@ func (t *RoutingTable) replicasInUse() []*Node {
 	return slices.Collect(maps.Keys(nodes))
 }
 
-// keepConnected counts as a use of the node's connection, and opens it if necessary.
+// keepConnected resets the connection's idle time, and opens the connection if necessary.
 func (n *Node) keepConnected() {
 	ctx, cancel := context.WithTimeout(n.cluster.ctx, IdleCheckInterval)
 	defer cancel()
@@ -157,7 +162,9 @@ func (n *Node) closeIfIdle() {
 	n.mu.Lock()
 	busy := n.activeRPCs.Load() > 0
 	for _, s := range n.senders {
-		busy = s.checkIdle() || busy
+		if s.checkIdle() {
+			busy = true
+		}
 	}
 	if busy {
 		n.idleFor = 0
@@ -178,23 +185,29 @@ func (n *Node) closeIfIdle() {
 	former.close()
 }
 
-// countUnary counts a unary RPC in activeRPCs.
-func (n *Node) countUnary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+// countUnary is an interceptor that tracks unary RPCs in activeRPCs.
+func (n *Node) countUnary(
+	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
 	n.activeRPCs.Add(1)
 	defer n.activeRPCs.Add(-1)
 	return invoke(ctx, method, req, reply, conn, opts...)
 }
 
-// countStream counts a stream in activeRPCs. A Batch stream stays open between requests, so its messages count instead.
+// countStream is an interceptor that tracks streams in activeRPCs. Batch streams stay open between requests, so their
+// messages are tracked instead.
 func (n *Node) countStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
 	if method == kvdpb.KV_Batch_FullMethodName {
 		return open(ctx, desc, conn, method, opts...)
 	}
+
 	n.activeRPCs.Add(1)
 	finish := sync.OnceFunc(func() { n.activeRPCs.Add(-1) })
-	stream, err := open(ctx, desc, conn, method, append(slices.Clip(opts), grpc.OnFinish(func(error) { finish() }))...)
+	onFinish := grpc.OnFinish(func(error) { finish() })
+	opts = append(slices.Clip(opts), onFinish)
+	stream, err := open(ctx, desc, conn, method, opts...)
 	if err != nil {
 		finish()
 	}

@@ -10,12 +10,12 @@ const (
 	latencyLifetime = idleTimeout
 	// maxLatencyAttempts bounds the estimate, in units of Config.AttemptTimeout.
 	maxLatencyAttempts = 10
-	// waitDivisor spaces out the probes and retries of an operation: the interval is the time that it has waited so far, divided
-	// by this. So backoff extends an outage by at most a fifth.
+	// waitDivisor spaces out an operation's probes and retries: the interval is the elapsed wait divided by waitDivisor.
+	// Backoff therefore extends an outage by at most a fifth.
 	waitDivisor = 5
 )
 
-// notableLatency returns the lowest latency that affects timeouts. Distance alone rarely explains so much.
+// notableLatency returns the lowest latency that affects timeouts. Network round trips alone rarely take this long.
 func (c *Cluster) notableLatency() time.Duration {
 	return c.cfg.AttemptTimeout * slowTicks / ticksPerAttempt
 }
@@ -24,7 +24,10 @@ func (c *Cluster) notableLatency() time.Duration {
 // or faster if the node has clearly recovered.
 func (n *Node) observeLatency(latency time.Duration) {
 	c := n.cluster
-	estimate := min(max(latency, min(n.recentLatency()/2, 8*latency)), maxLatencyAttempts*c.cfg.AttemptTimeout)
+	decayed := min(n.recentLatency()/2, 8*latency)
+	estimate := max(latency, decayed)
+	estimate = min(estimate, maxLatencyAttempts*c.cfg.AttemptTimeout)
+
 	switch {
 	case estimate >= c.notableLatency():
 		n.latencyAt.Store(int64(time.Since(c.started)))
@@ -37,8 +40,11 @@ func (n *Node) observeLatency(latency time.Duration) {
 // observeResponse is observeLatency for a request that was sent at a tick.
 func (n *Node) observeResponse(sentTick uint32) {
 	c := n.cluster
-	n.observeLatency(time.Duration(c.tick.Load()-sentTick) * c.cfg.AttemptTimeout / ticksPerAttempt)
-	if slow := n.latencyEstimate.Load() != 0; n.slowRequests.Load() != slow {
+	elapsedTicks := c.tick.Load() - sentTick
+	n.observeLatency(time.Duration(elapsedTicks) * c.cfg.AttemptTimeout / ticksPerAttempt)
+
+	slow := n.latencyEstimate.Load() != 0
+	if n.slowRequests.Load() != slow {
 		n.slowRequests.Store(slow)
 	}
 }
@@ -46,7 +52,11 @@ func (n *Node) observeResponse(sentTick uint32) {
 // recentLatency returns the latency estimate, or 0 if the node is fast enough for the configured timeouts.
 func (n *Node) recentLatency() time.Duration {
 	latency := time.Duration(n.latencyEstimate.Load())
-	if latency == 0 || time.Since(n.cluster.started)-time.Duration(n.latencyAt.Load()) > latencyLifetime {
+	if latency == 0 {
+		return 0
+	}
+	age := time.Since(n.cluster.started) - time.Duration(n.latencyAt.Load())
+	if age > latencyLifetime {
 		return 0
 	}
 	return latency
@@ -60,22 +70,24 @@ func (n *Node) probeTimeout() time.Duration {
 	return max(n.cluster.cfg.AttemptTimeout, 3*n.recentLatency())
 }
 
-// observeMapLatency is observeLatency for a map request. That needs no disk or quorum, so a slow one indicates a busy CPU.
+// observeMapLatency is observeLatency for map requests. They need neither disk nor quorum, so high latency indicates a
+// busy CPU.
 func (n *Node) observeMapLatency(latency time.Duration) {
 	c := n.cluster
-	// A fast one does not show that requests which need the disk have recovered.
+	// A fast map response does not imply that disk-bound requests have recovered.
 	if !n.slowRequests.Load() || latency > n.recentLatency() {
 		n.observeLatency(latency)
 	}
 	if latency >= c.notableLatency() {
-		n.busyUntil.Store(int64(time.Since(c.started) + min(3*latency, c.MaxAttemptTimeout())))
+		busyFor := min(3*latency, c.MaxAttemptTimeout())
+		n.busyUntil.Store(int64(time.Since(c.started) + busyFor))
 	}
 }
 
-// isBusy reports whether the node has returned the map so slowly and so recently that another request is not worth the load.
+// isBusy reports whether a recent map request to the node was slow, in which case another would only add load.
 func (n *Node) isBusy() bool { return int64(time.Since(n.cluster.started)) < n.busyUntil.Load() }
 
-// hasReplicaFasterThan reports whether a replica usually responds within so many ticks.
+// hasReplicaFasterThan reports whether any replica usually responds within the given number of ticks.
 func (s *routing) hasReplicaFasterThan(ticks uint32) bool {
 	for _, r := range *s.replicas.Load() {
 		if r.Node.overdueTicks() <= ticks {

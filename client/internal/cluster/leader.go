@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// ShardConn is what an RPC to a shard's leader needs.
+// ShardConn holds the connection and request header for an RPC to a shard's leader.
 type ShardConn struct {
 	KV     kvdpb.KVClient
 	Conn   *grpc.ClientConn
@@ -23,47 +23,53 @@ type ShardConn struct {
 // leaderCall makes an RPC to a leader, and returns the header of the response.
 type leaderCall func(context.Context, ShardConn) (*kvdpb.ResponseHeader, error)
 
-// RunOnLeader admits an operation that consists of one RPC, and retries the RPC until the leader of a shard has executed
-// it. The cluster may execute it several times. The argument pinned is the shard to call; if it is nil, RunOnLeader calls
-// the owner of slot s. RunOnLeader fails with ErrClusterReplaced if the client's cluster was replaced after the given era
-// (see ReplacementCount).
-func (c *Cluster) RunOnLeader(ctx context.Context, era uint32, s uint16, pinned *Shard, rpc leaderCall) error {
+// RunOnLeader admits a single-RPC operation and retries it until a shard's leader has executed it, possibly more than
+// once. The target is pinned or, if that is nil, the owner of slotID. RunOnLeader fails with ErrClusterReplaced if the
+// cluster was replaced after the given era (see ReplacementCount).
+func (c *Cluster) RunOnLeader(ctx context.Context, era uint32, slotID uint16, pinned *Shard, rpc leaderCall) error {
 	if c.closing.Load() {
 		return ErrClosed
 	}
 	r := c.NewRetry(ctx)
 	r.ClusterEra = era
-	if err := c.admission.enter(ctx, 0, r.Deadline); err != nil {
+	if err := c.admission.enter(ctx, 0 /* size */, r.Deadline); err != nil {
 		return err
 	}
-	defer c.admission.leave(0)
-	return r.runOnLeader(s, pinned, rpc)
+	defer c.admission.leave(0 /* size */)
+	return r.runOnLeader(slotID, pinned, rpc)
 }
 
 // QueryLeader is RunOnLeader for one RPC of an operation that was admitted before.
 func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
-	c.admission.addOp() // so that sweepLoop runs, which ends attempts that have failed
-	defer c.admission.leave(0)
-	return c.NewRetry(ctx).runOnLeader(0, sh, rpc)
+	c.admission.addOp() // keeps sweepLoop running, so that attempts time out
+	defer c.admission.leave(0 /* size */)
+	return c.NewRetry(ctx).runOnLeader(0 /* slotID */, sh, rpc)
 }
 
 // Operation is a write, or a read-only transaction, that is sent in an RPC of its own.
 type Operation struct {
-	Key          []byte // a key of the write; if empty, any key of Slot serves to find out what became of the write
-	Slot         uint16 // its owner executes the operation
-	Shard        *Shard // the shard that executes the operation, whatever slots it has; nil: the owner of Slot
+	Key          []byte // used to resolve an unknown outcome; defaults to any key in Slot
+	Slot         uint16 // routes the operation to the slot's owner
+	Shard        *Shard // if set, the target shard regardless of slot ownership
 	ClusterEra   uint32 // Cluster.ReplacementCount when the operation began
 	DataBytes    int    // size of keys and values
 	ReadOnly     bool   // the operation needs no identity
 	FailIfLocked bool   // fail instead of waiting for a transaction that holds the keys
 }
 
-// Execute executes w on the leader of its shard. All attempts share one identity, so the cluster executes a write at
-// most once. rpc has to send this identity.
-func (c *Cluster) Execute(ctx context.Context, w Operation, rpc func(context.Context, ShardConn, *kvdpb.Attempt) (*kvdpb.ResponseHeader, error)) error {
-	cl := &call{kind: opDelete, slot: w.Slot, shard: w.Shard, clusterEra: w.ClusterEra, approxBytes: w.DataBytes + opOverheadBytes, failIfLocked: w.FailIfLocked}
-	cl.del.Key = w.Key
-	if w.ReadOnly {
+// Execute executes op on the leader of its shard. All attempts share one identity, which rpc must send, so the cluster
+// executes a write at most once.
+func (c *Cluster) Execute(ctx context.Context, op Operation, rpc attemptFunc) error {
+	cl := &call{
+		kind:         opDelete, // stands in for any write: rpc builds the actual request
+		slot:         op.Slot,
+		shard:        op.Shard,
+		clusterEra:   op.ClusterEra,
+		approxBytes:  op.DataBytes + opOverheadBytes,
+		failIfLocked: op.FailIfLocked,
+	}
+	cl.del.Key = op.Key
+	if op.ReadOnly {
 		cl.kind = opGet
 	}
 	return c.executeCall(ctx, cl, rpc)
@@ -85,7 +91,7 @@ func (c *Cluster) executeCall(ctx context.Context, cl *call, rpc attemptFunc) er
 	return r.execute(rpc)
 }
 
-// execute sends the call of r in RPCs of its own.
+// execute sends r.call without batching, using one RPC per attempt.
 func (r *Retry) execute(rpc attemptFunc) error {
 	c := r.cluster
 	ctx := r.Ctx
@@ -98,12 +104,12 @@ func (r *Retry) execute(rpc attemptFunc) error {
 		return r.TimeoutError() // a write that is sent now could only end with an unknown outcome
 	}
 
-	err := r.runOnLeader(cl.slot, cl.shard, func(ctx context.Context, t ShardConn) (*kvdpb.ResponseHeader, error) {
+	err := r.runOnLeader(cl.slot, cl.shard, func(ctx context.Context, conn ShardConn) (*kvdpb.ResponseHeader, error) {
 		if !cl.isWrite() {
-			return rpc(ctx, t, nil)
+			return rpc(ctx, conn, nil /* attempt */)
 		}
-		cl.assignIdentity(t.shard, c.revision.Load())
-		header, err := rpc(ctx, t, cl.identity())
+		cl.assignIdentity(conn.shard, c.revision.Load())
+		header, err := rpc(ctx, conn, cl.identity())
 		if err == nil {
 			cl.seqSpace.lockAndFinish(cl.seq)
 		}
@@ -115,11 +121,11 @@ func (r *Retry) execute(rpc attemptFunc) error {
 	return nil
 }
 
-// runOnLeader calls rpc on the leader of pinned or, if that is nil, of the shard that owns slot s. It retries until rpc
+// runOnLeader calls rpc on the leader of pinned or, if that is nil, of the shard that owns slotID. It retries until rpc
 // succeeds or fails permanently.
-func (r *Retry) runOnLeader(s uint16, pinned *Shard, rpc leaderCall) error {
+func (r *Retry) runOnLeader(slotID uint16, pinned *Shard, rpc leaderCall) error {
 	for {
-		sh, rep, err := r.Route(s, pinned)
+		sh, rep, err := r.Route(slotID, pinned)
 		if err != nil {
 			return err
 		}
@@ -129,26 +135,26 @@ func (r *Retry) runOnLeader(s uint16, pinned *Shard, rpc leaderCall) error {
 			return nil
 		}
 
-		o := r.cluster.RPCOutcome(err)
-		if o.NodeErr.GetReason() == kvdpb.Reason_REASON_CONDITION_FAILED {
-			// Errors have no header with the current revision. But this one has the revision of the write that has
-			// broken the condition, and later reads must not be older.
-			r.cluster.observeRevision(o.NodeErr.Revision)
+		outcome := r.cluster.RPCOutcome(err)
+		if outcome.NodeErr.GetReason() == kvdpb.Reason_REASON_CONDITION_FAILED {
+			// Errors carry no response header, but this error includes the revision of the conflicting write. Later reads must observe
+			// at least that revision.
+			r.cluster.observeRevision(outcome.NodeErr.Revision)
 		}
-		if err := r.BackOff(sh, rep, r.adjustOutcome(o)); err != nil {
+		if err := r.BackOff(sh, rep, r.adjustOutcome(outcome)); err != nil {
 			return err
 		}
 	}
 }
 
-// Route returns the shard and the replica for the next attempt. The argument pinned is the shard to use; if it is nil,
-// Route uses the owner of slot s. Route waits until a node with a replica of the shard is known.
-func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
+// Route returns the shard and replica for the next attempt. The shard is pinned or, if that is nil, the owner of slotID.
+// Route blocks until a replica of the shard is known.
+func (r *Retry) Route(slotID uint16, pinned *Shard) (*Shard, *Replica, error) {
 	for {
-		t := r.cluster.table.Load()
-		if t == nil {
+		table := r.cluster.table.Load()
+		if table == nil {
 			var err error
-			t, err = r.cluster.WaitForTable(r.Ctx, r.TimeLeft())
+			table, err = r.cluster.WaitForTable(r.Ctx, r.TimeLeft())
 			if err != nil {
 				return nil, nil, err
 			}
@@ -156,13 +162,14 @@ func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
 
 		sh := pinned
 		if sh == nil {
-			sh = r.ShardFor(t, s)
+			sh = r.ShardFor(table, slotID)
 		}
-		if t.ClusterEra != r.ClusterEra || (sh != nil && sh.ClusterEra != t.ClusterEra) {
+		shardIsStale := sh != nil && sh.ClusterEra != table.ClusterEra
+		if table.ClusterEra != r.ClusterEra || shardIsStale {
 			return nil, nil, ErrClusterReplaced
 		}
 		r.forWholeShard = pinned != nil
-		if r.forWholeShard && t.shards[sh.ID] == nil {
+		if r.forWholeShard && table.shards[sh.ID] == nil {
 			return nil, nil, errShardGone
 		}
 
@@ -175,7 +182,8 @@ func (r *Retry) Route(s uint16, pinned *Shard) (*Shard, *Replica, error) {
 
 		r.LastErr = &ExplainedError{Kind: ErrUnavailable, Message: "no known node hosts the shard"}
 		r.cluster.requestRefresh()
-		if notify.Pause(r.Ctx, min(r.NextPause(), r.TimeLeft())) != nil || r.TimeLeft() <= 0 {
+		backoff := min(r.NextPause(), r.TimeLeft())
+		if err := notify.Pause(r.Ctx, backoff); err != nil || r.TimeLeft() <= 0 {
 			return nil, nil, r.TimeoutError()
 		}
 	}
@@ -193,7 +201,12 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 		return nil, err
 	}
 
-	conn := ShardConn{KV: kvdpb.NewKVClient(userConn{l.conn, r.cluster}), Conn: l.conn, shard: sh, Header: r.cluster.HeaderFor(sh)}
+	conn := ShardConn{
+		KV:     kvdpb.NewKVClient(userConn{l.conn, r.cluster}),
+		Conn:   l.conn,
+		shard:  sh,
+		Header: r.cluster.HeaderFor(sh),
+	}
 	if r.AllowStale || r.PreferReplica { // use the short timeout, because another replica may respond sooner
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)
@@ -202,14 +215,22 @@ func (r *Retry) attemptAt(rep *Replica, sh *Shard, rpc leaderCall) (header *kvdp
 
 	ctx, cancel := context.WithDeadline(r.Ctx, r.Deadline)
 	defer cancel()
-	a := &rpcAttempt{shard: sh, link: l, attemptTiming: r.newAttemptTiming(), cancel: cancel}
-	defer rep.Node.trackRPC(a)()
+	attempt := &rpcAttempt{
+		shard:         sh,
+		link:          l,
+		attemptTiming: r.newAttemptTiming(),
+		cancel:        cancel,
+	}
+	untrack := rep.Node.trackRPC(attempt)
+	defer untrack()
 
 	header, err = rpc(ctx, conn)
 	if err == nil {
-		rep.Node.observeResponse(a.beganTick)
+		rep.Node.observeResponse(attempt.beganTick)
 	}
-	if detail, _ := NodeErrorFromStatus(err); err != nil && detail == nil && a.failed.Load() {
+	nodeErr, _ := NodeErrorFromStatus(err)
+	canceledBySweep := err != nil && nodeErr == nil && attempt.failed.Load()
+	if canceledBySweep {
 		err = status.Error(codes.DeadlineExceeded, ErrNoResponse.Error())
 	}
 	return header, err
@@ -220,11 +241,12 @@ type rpcAttempt struct {
 	shard *Shard
 	link  *link
 	attemptTiming
-	cancel context.CancelFunc // ends the RPC
-	failed atomic.Bool        // sweep has ended the RPC
+	cancel context.CancelFunc // cancels the RPC
+	failed atomic.Bool        // set when sweep cancels the RPC
 }
 
-// trackRPC makes sweep end the RPC when its attempt has failed. The caller must call done when the RPC has returned.
+// trackRPC registers an RPC so that sweep can cancel it if the attempt fails. The caller must call done when the RPC
+// returns.
 func (n *Node) trackRPC(a *rpcAttempt) (done func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -18,35 +18,35 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// link is a gRPC connection to one process of a node. After a connection has ended, gRPC would reconnect by itself, but
-// the process that has the address by now may belong to another cluster. So once the process of a link is known to
-// belong to the client's cluster, the link does not reconnect. The node opens a new link instead.
+// link is a gRPC connection to one process of a node. gRPC normally reconnects transparently, but the address may since
+// have been taken over by a process of another cluster. A link therefore never reconnects once its process is verified to
+// belong to the client's cluster. The Node opens a new link instead.
 type link struct {
 	node       *Node
 	conn       *grpc.ClientConn
 	directOnly bool // never use a relay
 
 	private          atomic.Bool   // tokens may be sent; see isPrivate
-	lastReceivedTick atomic.Uint32 // tick at which bytes last arrived; 0: none have
-	readCount        atomic.Uint64 // number of reads that returned bytes; unlike ticks, it also rises while no operation runs
-	deadAfterTicks   atomic.Uint32 // number of ticks without any bytes after which the connection counts as dead
+	lastReceivedTick atomic.Uint32 // tick at which bytes last arrived, or 0
+	readCount        atomic.Uint64 // number of non-empty reads; unlike ticks, advances while the client is idle
+	deadAfterTicks   atomic.Uint32 // ticks without traffic after which the connection is considered dead
 
 	// probedTick is the tick of the first probe after lastReceivedTick, or else of an earlier probe. Only sweepLoop accesses
 	// it.
 	probedTick uint32
 
 	mu         sync.Mutex    // guards the fields below
-	netConn    net.Conn      // the latest that was dialed; nil: none
+	netConn    net.Conn      // the most recently dialed connection, or nil
 	dialCount  int           // number of dials
 	lastDial   time.Time     // when the latest dial began
 	verified   bool          // the process belongs to the client's cluster
 	relayed    bool          // netConn goes through another node
 	wrongNode  bool          // the process is another node of the cluster
-	verifying  *verification // nil: none is in progress
+	verifying  *verification // the verification in progress, or nil
 	connectErr error         // why the latest dial failed, or why the server is not a kvd node
 }
 
-// errLinkEnded is what gRPC gets when it tries to reconnect.
+// errLinkEnded is returned to gRPC when it tries to reconnect.
 var errLinkEnded = errors.New("the connection is closed")
 
 // dial opens a connection for gRPC.
@@ -78,7 +78,9 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 		return nil, err
 	}
 
-	if _, relayed := conn.(relayedConn); !relayed && !l.directOnly && l.node.canBeRelayed() && !l.node.addrHasResponded() {
+	_, relayed := conn.(relayedConn)
+	mayFallBackToRelay := !relayed && !l.directOnly && l.node.canBeRelayed()
+	if mayFallBackToRelay && !l.node.addrHasResponded() {
 		l.node.Go(func() { l.abandonIfUnreachable(ctx) })
 	}
 
@@ -99,9 +101,9 @@ func (l *link) setConnectErr(err error) {
 	l.connectErr = err
 }
 
-// greetingCheckConn checks the first bytes from the server: one that does not speak HTTP/2 is not the client port of a
-// node. All later bytes show that the node is alive, even the flow control frames with which HTTP/2 requests more of
-// a large message.
+// greetingCheckConn inspects the server's first bytes: a server that does not speak HTTP/2 cannot be a node's client port.
+// It treats all later bytes as proof of liveness, including the flow control frames that arrive while a large message is
+// being sent.
 type greetingCheckConn struct {
 	net.Conn
 	link            *link
@@ -111,7 +113,8 @@ type greetingCheckConn struct {
 // Read implements net.Conn.
 func (c *greetingCheckConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if !c.greetingChecked && (n > 0 || err != nil) {
+	gotResult := n > 0 || err != nil
+	if gotResult && !c.greetingChecked {
 		c.greetingChecked = true
 		c.link.checkGreeting(b[:n], err)
 	}
@@ -133,23 +136,26 @@ func (l *link) markReceived() {
 	}
 }
 
-// isDead reports whether the connection counts as dead: an attempt has waited for longer than deadAfterTicks, and the node
-// has sent no bytes for that time, either. left is the tick at which the attempt was sent.
-func (l *link) isDead(tick, left uint32) bool {
-	return min(tick-l.lastReceivedTick.Load(), tick-left) > max(ticksPerAttempt, l.deadAfterTicks.Load())
+// isDead reports whether an attempt sent at sentTick has waited for more than deadAfterTicks without any bytes arriving
+// from the node.
+func (l *link) isDead(tick, sentTick uint32) bool {
+	return min(tick-l.lastReceivedTick.Load(), tick-sentTick) > max(ticksPerAttempt, l.deadAfterTicks.Load())
 }
 
 // settingsFrame is the type of the first frame of an HTTP/2 server, which is the fourth byte that it sends.
 const settingsFrame = 4
 
-// checkGreeting checks the first bytes that the server has sent, or the error instead of them.
+// checkGreeting checks the result of the first read from the server.
 func (l *link) checkGreeting(first []byte, err error) {
 	// A probe takes one round trip, and opening the connection took longer than that. So a node that has not responded
 	// within twice the time for opening the connection is most likely dead.
 	l.mu.Lock()
-	opening := time.Since(l.lastDial)
+	connectTime := time.Since(l.lastDial)
 	l.mu.Unlock()
-	l.deadAfterTicks.Store(l.node.cluster.ticks(min(2*opening, l.node.cluster.MaxAttemptTimeout())))
+	c := l.node.cluster
+	deadAfter := min(2*connectTime, c.MaxAttemptTimeout())
+	l.deadAfterTicks.Store(c.ticks(deadAfter))
+
 	switch {
 	case isPermanent(err):
 		l.setConnectErr(err)
@@ -174,7 +180,10 @@ func (l *link) isVerified() bool {
 func (l *link) isOpening() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.lastReceivedTick.Load() == 0 || (!l.verified && time.Since(l.lastDial) < l.node.firstResponseTimeout())
+	if l.lastReceivedTick.Load() == 0 {
+		return true
+	}
+	return !l.verified && time.Since(l.lastDial) < l.node.firstResponseTimeout()
 }
 
 func (n *Node) firstResponseTimeout() time.Duration {
@@ -203,12 +212,17 @@ const (
 // owners that the node omits because they are unchanged are filled in.
 func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResponse, error) {
 	c := l.node.cluster
-	req := &kvdpb.GetMapRequest{Header: &kvdpb.Header{Revision: c.revision.Load()}, Newest: query == newestMap, OnlyChanges: true}
-	t := c.table.Load()
-	if t != nil {
-		req.OnlyLeaders, req.OwnersHash = query == onlyLeaders, t.ownersHash
+	req := &kvdpb.GetMapRequest{
+		Header:      &kvdpb.Header{Revision: c.revision.Load()},
+		Newest:      query == newestMap,
+		OnlyChanges: true,
+	}
+	table := c.table.Load()
+	if table != nil {
+		req.OnlyLeaders = query == onlyLeaders
+		req.OwnersHash = table.ownersHash
 		if query < wholeMap {
-			req.Header.Epoch = t.clusterMap.Epoch
+			req.Header.Epoch = table.clusterMap.Epoch
 		}
 	}
 
@@ -218,7 +232,8 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 		l.node.observeMapLatency(time.Since(start))
 	}
 	switch {
-	case status.Code(err) == codes.Unimplemented: // another gRPC service, such as the etcd port: all releases have GetMap
+	// Every release implements GetMap, so this is a different gRPC service, such as the etcd port.
+	case status.Code(err) == codes.Unimplemented:
 		l.setConnectErr(errNotClientPort)
 		return nil, l.newConnectError()
 	case err != nil:
@@ -228,13 +243,13 @@ func (l *link) requestMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRes
 	}
 
 	if req.OwnersHash != 0 && resp.OwnersHash == req.OwnersHash {
-		resp.SlotOwners = t.slotOwners[:]
+		resp.SlotOwners = table.slotOwners[:]
 	}
 	return resp, nil
 }
 
-// getMap is requestMap, and merges the response into the client's map. If the response only announces a newer map, that
-// is downloaded in the background.
+// getMap calls requestMap and merges the response into the client's map. If the response only announces a newer map, that
+// map is downloaded in the background.
 func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResponse, error) {
 	c := l.node.cluster
 	l.mu.Lock()
@@ -246,7 +261,8 @@ func (l *link) getMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapRespons
 		return nil, err
 	}
 	err = c.applyMap(l.node.dialAddr(), resp)
-	if errors.Is(err, ErrOtherCluster) && query < wholeMap && len(resp.SlotOwners) == 0 {
+	partial := query < wholeMap && len(resp.SlotOwners) == 0
+	if partial && errors.Is(err, ErrOtherCluster) {
 		return l.getMap(ctx, wholeMap) // checkReplaced needs the other cluster's map
 	}
 	if err != nil {
@@ -282,9 +298,12 @@ func (l *link) verify(ctx context.Context) error {
 		v := l.verifying
 		l.mu.Unlock()
 
-		if first && !l.node.Go(func() { l.runVerification(v) }) {
-			v.err = errLinkEnded
-			close(v.done)
+		if first {
+			started := l.node.Go(func() { l.runVerification(v) })
+			if !started {
+				v.err = errLinkEnded
+				close(v.done)
+			}
 		}
 		select {
 		case <-v.done:
@@ -306,7 +325,8 @@ func (l *link) runVerification(v *verification) {
 	close(v.done)
 }
 
-// probeMap is getMap in the background. If the node sends nothing at all, it closes the link, and the next one gets more time.
+// probeMap is getMap for background use. If the node sends nothing at all, probeMap closes the link, and the next link
+// gets a longer timeout.
 func (l *link) probeMap(query mapQuery, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(l.node.cluster.ctx, timeout)
 	defer cancel()
@@ -349,8 +369,8 @@ func (n *Node) currentOrNewLink() (*link, error) {
 	return l, nil
 }
 
-// close closes the connection, without a goodbye of gRPC: if the connection is dead, that would take 5 s. Meanwhile
-// sweepLoop could end no attempts.
+// close closes the socket first, to skip gRPC's graceful shutdown. On a dead connection that takes 5 s, during which
+// sweepLoop could not time out any attempts.
 func (l *link) close() {
 	if l == nil {
 		return
@@ -419,7 +439,10 @@ func (n *Node) verifiedLink(ctx context.Context) (*link, error) {
 	}
 
 	l, err := n.openAndVerify(ctx)
-	if ctx.Err() == nil && status.Code(err) != codes.DeadlineExceeded && first.abandonIfMisdirected(err != nil) {
+	if ctx.Err() != nil || status.Code(err) == codes.DeadlineExceeded {
+		return l, err
+	}
+	if abandoned := first.abandonIfMisdirected(err != nil); abandoned {
 		return n.openAndVerify(ctx)
 	}
 	return l, err
@@ -449,6 +472,7 @@ func (n *Node) connWithoutBackoff(ctx context.Context) (*grpc.ClientConn, error)
 	if err == nil || ctx.Err() != nil {
 		return conn, err
 	}
+
 	l, linkErr := n.currentOrNewLink()
 	if linkErr != nil {
 		return nil, err

@@ -21,7 +21,7 @@ const (
 	// tokenMetadataKey is the metadata key of the client's token.
 	tokenMetadataKey = "authorization"
 	loginScheme      = "Bearer "
-	// onBehalfOfKey is the metadata key with which a node names the user on whose behalf it calls.
+	// onBehalfOfKey is the metadata key for the user that a node impersonates.
 	onBehalfOfKey = "kvd-for"
 	// callerAddrKey is the metadata key for the address of that user.
 	callerAddrKey = "kvd-from"
@@ -33,24 +33,28 @@ const (
 	tokenFileInterval = 10 * time.Second
 )
 
-// login is the metadata with which the client identifies itself in each call and stream.
+// login holds the credentials that the client attaches to each RPC and stream.
 type login struct {
 	metadata    []string // alternating keys and values
 	token       string
-	activeSince time.Time     // when it replaced another login; zero: it is the first
+	activeSince time.Time     // when it replaced its predecessor; zero for the first login
 	replaced    chan struct{} // closed when another login has replaced this one
 }
 
 func newLogin(token string) *login {
-	l := &login{metadata: []string{versionMetadataKey, release.Version}, token: token, replaced: make(chan struct{})}
+	l := &login{
+		metadata: []string{versionMetadataKey, release.Version},
+		token:    token,
+		replaced: make(chan struct{}),
+	}
 	if token != "" {
 		l.metadata = append(l.metadata, tokenMetadataKey, loginScheme+token)
 	}
 	return l
 }
 
-// newLoginFor returns the login of a node that calls on behalf of a user, who is given by name or by token. from is the
-// user's address.
+// newLoginFor returns the login of a node that acts on behalf of a user, identified by name or token. from is the user's
+// address.
 func newLoginFor(user, from, token string) *login {
 	l := newLogin(token)
 	if user != "" {
@@ -62,13 +66,13 @@ func newLoginFor(user, from, token string) *login {
 	return l
 }
 
-// logins has the client's current login, and updates it from the token file.
+// logins holds the client's current login and refreshes it from the token file.
 type logins struct {
 	file    string // Config.TokenFile
 	current atomic.Pointer[login]
 
 	mu          sync.Mutex // guards lastErrText, and changes of current
-	lastErrText string     // error of the last attempt to read the file; empty if that succeeded
+	lastErrText string     // last error reading the file, to log each error only once
 }
 
 // openLogins returns the logins for the token in cfg or in its token file. An optional token file need not exist yet.
@@ -134,25 +138,31 @@ func (c *Cluster) watchTokenFile() {
 func (c *Cluster) loginJustChanged() bool {
 	c.logins.reload(c.cfg.Logger)
 	c.reconnectIfCertificateChanged()
-	reconnected := time.Duration(c.reconnectedAt.Load())
-	return time.Since(c.logins.current.Load().activeSince) < c.MaxAttemptTimeout() ||
-		(reconnected > 0 && time.Since(c.started)-reconnected < c.MaxAttemptTimeout())
+
+	window := c.MaxAttemptTimeout()
+	reconnectedAt := time.Duration(c.reconnectedAt.Load())
+	if time.Since(c.logins.current.Load().activeSince) < window {
+		return true
+	}
+	return reconnectedAt > 0 && time.Since(c.started)-reconnectedAt < window
 }
 
-// reconnectIfCertificateChanged closes the connections if they may have been opened with an earlier certificate. A
-// connection keeps the certificate of its handshake.
+// reconnectIfCertificateChanged closes all connections if they may use an outdated client certificate. A new certificate
+// takes effect only with a new handshake.
 func (c *Cluster) reconnectIfCertificateChanged() {
 	if c.certs == nil {
 		return
 	}
 	_ = c.certs.Reload() // it logs its own errors
-	before, now := c.oldestCertificate.Load(), c.certs.Certificate()
-	if before == now {
+	oldest := c.oldestCertificate.Load()
+	current := c.certs.Certificate()
+	if oldest == current {
 		return
 	}
+
 	// Store this first, so that other rejected calls also retry.
 	c.reconnectedAt.Store(int64(time.Since(c.started)))
-	if c.oldestCertificate.CompareAndSwap(before, now) {
+	if c.oldestCertificate.CompareAndSwap(oldest, current) {
 		for _, n := range c.AllNodes() {
 			n.resetConnection()
 		}
@@ -181,7 +191,7 @@ func (n *Node) login() *login {
 // LoginReplaced returns a channel that is closed when the current login is replaced.
 func (n *Node) LoginReplaced() <-chan struct{} { return n.login().replaced }
 
-// addLogin returns the context with the metadata of the client's login, or of the proxy's user who makes the request.
+// addLogin attaches the client's credentials to ctx or, in a proxy, the requesting user's credentials.
 func (l *link) addLogin(ctx context.Context) (context.Context, error) {
 	current := l.node.login()
 	if user, ok := ctx.Value(userKey{l.node.cluster}).(*login); ok {
@@ -196,8 +206,10 @@ func (l *link) addLogin(ctx context.Context) (context.Context, error) {
 	return metadata.AppendToOutgoingContext(ctx, current.metadata...), nil
 }
 
-// loginUnary adds the login to a unary call.
-func (l *link) loginUnary(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+// loginUnary is an interceptor that attaches credentials to unary RPCs.
+func (l *link) loginUnary(
+	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
 	ctx, err := l.addLogin(ctx)
 	if err != nil {
 		return err
@@ -205,7 +217,7 @@ func (l *link) loginUnary(ctx context.Context, method string, req, reply any, co
 	return invoke(ctx, method, req, reply, conn, opts...)
 }
 
-// loginStream adds the login to a stream.
+// loginStream is an interceptor that attaches credentials to streams.
 func (l *link) loginStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/wire"
 )
 
-// Settings of gRPC connections.
+// gRPC connection settings.
 const (
 	maxReceiveBytes   = 32 << 20
 	maxSendBytes      = 16 << 20
@@ -37,7 +37,7 @@ type Node struct {
 	adminSocket  string // path of an administrator socket; else empty
 	mapAddr      string // address in the cluster map; addr may be the same with an IPv6 zone, such as %eth0
 
-	avoidUntil  atomic.Int64 // other nodes are used until then, in nanoseconds since Cluster.started; 0: not avoided
+	avoidUntil  atomic.Int64 // see avoid; in nanoseconds since Cluster.started, or 0
 	fetchingMap atomic.Bool  // a GetMap is in progress
 	polledAt    atomic.Int64 // when the last poll began, in nanoseconds since Cluster.started
 	downloading atomic.Bool  // the map is being downloaded from this node
@@ -55,7 +55,7 @@ type Node struct {
 	relayFailures atomic.Int32 // consecutive relay requests without a response
 
 	zone       atomic.Pointer[string] // zone according to the cluster map; nil if unknown
-	staleReads atomic.Int64           // number in progress
+	staleReads atomic.Int64           // number of stale reads in flight
 	measuredAt atomic.Int64           // when roundTrip was last measured, in nanoseconds since Cluster.started
 	roundTrip  atomic.Int64           // nanoseconds; 0 if unknown
 	needsProbe atomic.Bool            // a stale read got no response, so read policies skip the node until a probe succeeds
@@ -64,7 +64,7 @@ type Node struct {
 	mu                sync.Mutex // guards the fields below
 	closed            bool
 	currentLink       *link // nil until needed
-	formerLink        *link // the one before currentLink, whose streams may still be ending
+	formerLink        *link // the previous link, whose streams may still be draining
 	rpcs              map[*rpcAttempt]struct{}
 	runningProbe      *nodeProbe           // nil if there is none
 	leaderCheckedTick uint32               // tick of the last probe
@@ -106,9 +106,9 @@ func (n *Node) newLink() (*link, error) {
 		grpc.WithTransportCredentials(l.credentials()),
 		grpc.WithContextDialer(l.dial),
 		grpc.WithNoProxy(),
-		grpc.WithDisableRetry(), // Retry does that
+		grpc.WithDisableRetry(), // handled by Retry
 		grpc.WithDisableServiceConfig(),
-		grpc.WithIdleTimeout(0), // closeIfIdle does that
+		grpc.WithIdleTimeout(0), // handled by closeIfIdle
 		grpc.WithChainUnaryInterceptor(n.countUnary, l.loginUnary),
 		grpc.WithChainStreamInterceptor(n.countStream, l.loginStream),
 		grpc.WithInitialWindowSize(streamWindowBytes),
@@ -116,7 +116,12 @@ func (n *Node) newLink() (*link, error) {
 		grpc.WithReadBufferSize(ioBufferBytes),
 		grpc.WithWriteBufferSize(ioBufferBytes),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: minReconnectDelay, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxReconnectDelay},
+			Backoff: backoff.Config{
+				BaseDelay:  minReconnectDelay,
+				Multiplier: 1.6,
+				Jitter:     0.2,
+				MaxDelay:   maxReconnectDelay,
+			},
 			MinConnectTimeout: connectTimeout,
 		}),
 		grpc.WithDefaultCallOptions(
@@ -130,9 +135,10 @@ func (n *Node) newLink() (*link, error) {
 	return l, nil
 }
 
-// avoid makes the next attempts use other nodes, for as long as one attempt may take.
+// avoid steers attempts to other nodes for one Config.AttemptTimeout.
 func (n *Node) avoid() {
-	n.avoidUntil.Store(int64(time.Since(n.cluster.started) + n.cluster.cfg.AttemptTimeout))
+	until := time.Since(n.cluster.started) + n.cluster.cfg.AttemptTimeout
+	n.avoidUntil.Store(int64(until))
 }
 
 // avoided reports whether attempts should use other nodes.
@@ -158,6 +164,7 @@ func (n *Node) resetConnection() {
 		s.cancelStream()
 	}
 	n.mu.Unlock()
+
 	current.close()
 	former.close()
 }
@@ -204,9 +211,10 @@ func (n *Node) Go(f func()) bool {
 	return !n.closed
 }
 
-// codec is wire.Codec, but passes on the data of an encodedMessage.
+// codec extends wire.Codec to pass an encodedMessage through unchanged.
 type codec struct{ wire.Codec }
 
+// encodedMessage is a message that has already been marshaled.
 type encodedMessage struct{ data mem.BufferSlice }
 
 // Marshal implements encoding.CodecV2.

@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// outageQueue has the watches and lock waits that wait for an unavailable shard. They have no deadline and may be very
-// many, so they take turns: one retries in each interval. If no attempt fails during an interval, the shard may be
-// back, and all retry.
+// outageQueue holds the watches and lock waits that are blocked on an unavailable shard. They have no deadline and may be
+// numerous, so only one retries per interval. If no attempt fails during an interval, the shard may have recovered, and
+// all of them retry.
 type outageQueue struct {
 	mu      sync.Mutex // guards the fields below
 	waiters []func()   // bounded by the number of watches and lock waits
@@ -36,7 +36,7 @@ func (q *outageQueue) add(wake func()) {
 	}
 }
 
-// tick wakes the next waiter, or all.
+// tick wakes one waiter if the outage persists, and all waiters otherwise.
 func (q *outageQueue) tick() {
 	q.mu.Lock()
 	woken := q.waiters
@@ -44,10 +44,12 @@ func (q *outageQueue) tick() {
 		woken, q.waiters = woken[:1], woken[1:]
 		time.AfterFunc(backoff.Jitter(maxPause), q.tick)
 	} else {
-		q.waiters, q.ticking = nil, false
+		q.waiters = nil
+		q.ticking = false
 	}
 	q.failed = false
 	q.mu.Unlock()
+
 	for _, wake := range woken {
 		wake()
 	}
@@ -56,15 +58,15 @@ func (q *outageQueue) tick() {
 // isOutage reports whether the attempt has failed for a reason that applies to all operations on its shard.
 func (o Outcome) isOutage() bool {
 	switch o.NodeErr.GetReason() {
-	case kvdpb.Reason_REASON_NOT_LEADER, kvdpb.Reason_REASON_UNAVAILABLE, kvdpb.Reason_REASON_STOPPING, kvdpb.Reason_REASON_DISK_FAILED:
+	case kvdpb.Reason_REASON_NOT_LEADER, kvdpb.Reason_REASON_UNAVAILABLE,
+		kvdpb.Reason_REASON_STOPPING, kvdpb.Reason_REASON_DISK_FAILED:
 		return true
 	}
 	return o.NodeErr == nil
 }
 
-// QueueForOutage is for operations without a deadline, after a failed attempt that is to be retried after a pause. If
-// the shard has been unavailable for a while, it returns true, and calls wake when it is time to retry. Otherwise the
-// caller pauses as usual.
+// QueueForOutage throttles the retries of operations without a deadline. If the shard has been unavailable for a while, it
+// returns true and later calls wake when it is time to retry. Otherwise the caller should back off as usual.
 func (r *Retry) QueueForOutage(sh *Shard, o Outcome, wake func()) bool {
 	if !o.isOutage() {
 		return false

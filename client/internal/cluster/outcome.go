@@ -15,19 +15,19 @@ import (
 type Decision uint8
 
 const (
-	// Final: return the error.
+	// Final means that the error is returned to the caller.
 	Final Decision = iota
-	// RetryLater: the attempt did nothing. Retry after a pause.
+	// RetryLater means that the attempt had no effect and can be retried after a backoff.
 	RetryLater
-	// Redirect: the attempt did nothing, because another node leads the shard. Retry there.
+	// Redirect means that the attempt had no effect and should be retried on the shard's actual leader.
 	Redirect
-	// RetryWithNewMap: the attempt did nothing, because the slot is on another shard. Retry with a newer map.
+	// RetryWithNewMap means that the attempt had no effect because another shard owns the slot.
 	RetryWithNewMap
-	// MaybeExecuted: a write may have been executed. Retry with the same identity.
+	// MaybeExecuted means that a write may have been executed, so retries must use the same identity.
 	MaybeExecuted
-	// MaybeExecutedFinal: a write may have been executed, but a retry would not help.
+	// MaybeExecutedFinal means that a write may have been executed, but a retry would not help.
 	MaybeExecutedFinal
-	// Expired: the attempt did nothing, but the cluster no longer knows what earlier attempts of the write did.
+	// Expired means that the attempt had no effect, but the cluster has forgotten the outcome of earlier attempts.
 	Expired
 )
 
@@ -47,7 +47,8 @@ func LocalOutcome(err, cause error, sent bool) Outcome {
 	if cause != nil {
 		message := cause.Error()
 		if errors.Is(cause, err) { // ExplainedError adds the text of err
-			message = strings.TrimPrefix(strings.TrimPrefix(message, err.Error()), ": ")
+			message = strings.TrimPrefix(message, err.Error())
+			message = strings.TrimPrefix(message, ": ")
 		}
 		o.Err = withUnreachableNode(&ExplainedError{Kind: err, Message: message}, cause)
 	}
@@ -77,7 +78,7 @@ func (c *Cluster) RPCOutcome(err error) Outcome {
 		return c.NodeOutcome(denial)
 	}
 	if errors.Is(err, ErrNotSent) {
-		return LocalOutcome(ErrNotSent, err, false)
+		return LocalOutcome(ErrNotSent, err, false /* sent */)
 	}
 
 	detail, cause := NodeErrorFromStatus(err)
@@ -85,9 +86,9 @@ func (c *Cluster) RPCOutcome(err error) Outcome {
 		return c.NodeOutcome(detail)
 	}
 	if code := status.Code(cause); code == codes.DeadlineExceeded {
-		return LocalOutcome(ErrNoResponse, nil, true)
+		return LocalOutcome(ErrNoResponse, nil /* cause */, true /* sent */)
 	}
-	return LocalOutcome(ErrConnBroken, cause, true)
+	return LocalOutcome(ErrConnBroken, cause, true /* sent */)
 }
 
 // NodeErrorFromStatus returns the kvd error in the details of a gRPC status. If err has none, because gRPC itself or the
@@ -97,6 +98,7 @@ func NodeErrorFromStatus(err error) (*kvdpb.Error, error) {
 	if !ok {
 		return nil, err
 	}
+
 	for _, d := range st.Details() {
 		if e, ok := d.(*kvdpb.Error); ok {
 			if e.Message == "" {
@@ -105,6 +107,7 @@ func NodeErrorFromStatus(err error) (*kvdpb.Error, error) {
 			return e, nil
 		}
 	}
+
 	if st.Code() == codes.Unimplemented {
 		return nil, fmt.Errorf("not a kvd node, or an incompatible version: %w", err)
 	}

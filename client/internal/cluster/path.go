@@ -18,15 +18,18 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// A direct connection gets a head start over a relay, as in Happy Eyeballs. It is short once another node has needed a relay.
+// A direct connection gets a head start over a relay, as in Happy Eyeballs. The short head start applies once any node has
+// needed a relay.
 const (
 	directHeadStart      = 200 * time.Millisecond
 	shortDirectHeadStart = 20 * time.Millisecond
 )
 
-// nodePath is what the client has learned about the way to a node.
+// nodePath tracks whether a node is reachable directly or needs a relay.
 type nodePath struct {
-	namedLeader atomic.Bool // by a response since the last search for a relay; older reports outlive a failed node
+	// namedLeader is set if a response has named the node as a leader since the last relay search. Older reports may predate
+	// the node's failure.
+	namedLeader atomic.Bool
 
 	mu           sync.Mutex // guards the fields below
 	wasReached   bool       // the client's cluster has responded at the advertised address
@@ -55,7 +58,8 @@ func (n *Node) connect(ctx context.Context) (net.Conn, error) {
 	if relayErr == nil {
 		return conn, nil
 	}
-	// Calls wait for this dial instead of trying other nodes. If it needs longer, retryDirect finds out.
+
+	// Calls block on this dial instead of trying other nodes, so keep it short. retryDirect detects slower direct paths.
 	if n.cluster.usedRelay.Load() {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, directHeadStart)
@@ -65,7 +69,7 @@ func (n *Node) connect(ctx context.Context) (net.Conn, error) {
 	return conn, withRelayError(err, relayErr)
 }
 
-// canBeRelayed is false for endpoints, and for gateways, whose node finds the way for them.
+// canBeRelayed is false for endpoints, and in gateways, which rely on their host node for routing.
 func (n *Node) canBeRelayed() bool { return n.id != "" && n.cluster.proxyNode == nil }
 
 func (n *Node) dialDirect(ctx context.Context) (net.Conn, error) {
@@ -79,14 +83,17 @@ func (n *Node) dialDirect(ctx context.Context) (net.Conn, error) {
 		p.failingSince = time.Time{}
 		return conn, nil
 	}
+
 	if p.failingSince.IsZero() {
 		p.failingSince = began
 	}
-	p.directWorks = p.directWorks && time.Since(p.failingSince) < connectTimeout
+	if p.directWorks && time.Since(p.failingSince) >= connectTimeout {
+		p.directWorks = false
+	}
 	return nil, err
 }
 
-// raceDials dials directly, and looks for a relay while that takes long or once it has failed.
+// raceDials dials the node directly, and searches for a relay if that dial is slow or fails.
 func (n *Node) raceDials(ctx context.Context) (net.Conn, error) {
 	race, endRace := context.WithCancel(ctx)
 	defer endRace()
@@ -104,7 +111,8 @@ func (n *Node) raceDials(ctx context.Context) (net.Conn, error) {
 	delay := n.cluster.headStart()
 	var relayed net.Conn
 	var relayErr error
-	for dialing := true; dialing && relayed == nil; delay = directHeadStart {
+	dialing := true
+	for dialing && relayed == nil {
 		select {
 		case <-dialed:
 			dialing = false
@@ -113,6 +121,7 @@ func (n *Node) raceDials(ctx context.Context) (net.Conn, error) {
 		if race.Err() == nil {
 			relayed, relayErr = n.dialRelayed(race)
 		}
+		delay = directHeadStart
 	}
 	endRace()
 	<-dialed
@@ -134,9 +143,9 @@ func (c *Cluster) headStart() time.Duration {
 	return directHeadStart
 }
 
-// abandonIfUnreachable gives up a direct link if a relay opens before its handshake ends. VPNs and transparent proxies accept
-// connections to any address, even if they cannot forward them. gRPC cancels connecting after the handshake.
-func (l *link) abandonIfUnreachable(connecting context.Context) {
+// abandonIfUnreachable drops a direct link if a relay connects before the link's handshake completes. VPNs and transparent
+// proxies accept connections to any address, even if they cannot forward them. gRPC cancels dialCtx after the handshake.
+func (l *link) abandonIfUnreachable(dialCtx context.Context) {
 	n := l.node
 	var latency time.Duration
 	for _, endpoint := range n.cluster.endpointNodes() {
@@ -144,15 +153,21 @@ func (l *link) abandonIfUnreachable(connecting context.Context) {
 	}
 
 	delay := n.cluster.headStart() + 2*latency
-	if !n.cluster.usedRelay.Load() && slices.ContainsFunc(n.cluster.AllNodes(), func(other *Node) bool { return other.id != "" && other.hasTrustedAddr() }) {
+	isTrustedMember := func(other *Node) bool { return other.id != "" && other.hasTrustedAddr() }
+	if !n.cluster.usedRelay.Load() && slices.ContainsFunc(n.cluster.AllNodes(), isTrustedMember) {
 		delay *= 2 // other advertised addresses work, so the node is more likely to be slow
 	}
 
-	for ; notify.Pause(connecting, delay) == nil && !n.addrHasResponded(); delay *= 2 {
-		relayed, err := n.dialRelayed(connecting)
+	for {
+		if err := notify.Pause(dialCtx, delay); err != nil || n.addrHasResponded() {
+			return
+		}
+		relayed, err := n.dialRelayed(dialCtx)
 		if err != nil {
+			delay *= 2
 			continue
 		}
+
 		relayed.Close()
 		if l.readCount.Load() == 0 {
 			n.dropLink(l)
@@ -175,7 +190,7 @@ func (n *Node) addrHasResponded() bool {
 	return n.path.wasReached
 }
 
-// withRelayError adds to the error of a direct dial, which may be nil, why a node has declined to relay.
+// withRelayError annotates a direct dial's error, if any, with the reason why a node declined to relay.
 func withRelayError(directErr, relayErr error) error {
 	detail, _ := NodeErrorFromStatus(relayErr)
 	switch reason := detail.GetReason(); {
@@ -204,14 +219,19 @@ func (l *link) recordResponder(id string) {
 	p.preferRelay = p.preferRelay && l.wrongNode
 }
 
-// abandonIfMisdirected gives up a direct link that leads to another process than its node, so that the next one is relayed.
-// failed means that the handshake or the verification did. It reports whether the link is abandoned.
+// abandonIfMisdirected drops a direct link that leads to the wrong process, so that the next link is relayed. It reports
+// whether it did so. failed is true if the handshake or verification failed.
 func (l *link) abandonIfMisdirected(failed bool) bool {
 	n := l.node
 	l.mu.Lock()
-	misdirected := l.netConn != nil && !l.relayed && (failed || l.wrongNode)
+	connectedDirectly := l.netConn != nil && !l.relayed
+	misdirected := connectedDirectly && (failed || l.wrongNode)
 	l.mu.Unlock()
-	if !misdirected || !n.canBeRelayed() || n.isDirect() || !n.isRelayDue() {
+	if !misdirected {
+		return false
+	}
+	mayRelay := n.canBeRelayed() && !n.isDirect() && n.isRelayDue()
+	if !mayRelay {
 		return false
 	}
 
@@ -232,8 +252,8 @@ func (n *Node) isDirect() bool {
 	return n.path.directWorks
 }
 
-// hasTrustedAddr reports whether another cluster at the node's address may have replaced the client's. An address that was only
-// advertised may never have led to the client's cluster, as with the loopback address of a remote host.
+// hasTrustedAddr reports whether finding another cluster at the node's address is evidence of a replacement. An address
+// that was merely advertised, such as a remote host's loopback address, may never have led to the client's cluster.
 func (n *Node) hasTrustedAddr() bool {
 	n.path.mu.Lock()
 	defer n.path.mu.Unlock()
@@ -250,7 +270,7 @@ func (n *Node) dropLink(l *link) {
 	l.close()
 }
 
-// retryDirect ends the use of a relay if the node has become reachable at its advertised address.
+// retryDirect stops using a relay if the node has become reachable at its advertised address.
 func (n *Node) retryDirect() {
 	n.path.mu.Lock()
 	preferRelay := n.path.preferRelay
@@ -268,9 +288,10 @@ func (n *Node) retryDirect() {
 	}
 	defer trial.close()
 	trial.directOnly = true
+
 	ctx, cancel := context.WithTimeout(n.cluster.ctx, n.cluster.MaxAttemptTimeout())
 	defer cancel()
-	if trial.verify(ctx) == nil && n.isDirect() {
+	if err := trial.verify(ctx); err == nil && n.isDirect() {
 		n.dropLink(current)
 	}
 }

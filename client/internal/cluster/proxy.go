@@ -20,8 +20,8 @@ import (
 // its user gains no permissions.
 
 const (
-	// proxyAddr is the client address of requests that have no other. Without one, nodes would take the proxy's certificate
-	// for the user's.
+	// proxyAddr is the default client address. Without a client address, nodes would mistake the proxy's certificate for the
+	// user's.
 	proxyAddr = "localhost"
 	// A user's gets are batched after maxOccasionalGets in a row, each within occasionalGetGap of the previous one.
 	maxOccasionalGets = 8
@@ -47,13 +47,13 @@ type forwardedUser struct {
 // userKey is the context key for the login of a proxy's user. It names the proxy, because a context may reach other clients.
 type userKey struct{ proxy *Cluster }
 
-// NewProxy returns a Cluster for ForUser.
+// NewProxy returns a proxy Cluster. Use ForUser to send requests through it.
 func NewProxy(node ProxyNode, cfg Config, errs ErrorConstructors) (*Cluster, error) {
-	return open("", proxyAddr, cfg, errs, nil, node)
+	return open("" /* user */, proxyAddr, cfg, errs, nil /* lookupHost */, node)
 }
 
-// ForUser returns a view of the proxy for a user, who is identified by name or by token, and connects from the address from.
-// It has its own streams and limits of pending operations.
+// ForUser returns a view of the proxy for a user, identified by name or token. from is the user's address. The view has
+// its own streams and admission limits.
 func (c *Cluster) ForUser(user, from, token string) *Cluster {
 	l := newLoginFor(user, cmp.Or(from, proxyAddr), token)
 	l.metadata = append(l.metadata, gatewayKey, "true")
@@ -68,7 +68,7 @@ func (c *Cluster) ForUser(user, from, token string) *Cluster {
 	return view
 }
 
-// WithUser returns a context whose RPCs have the identity of this Cluster's user. Context and Retry.Ctx have it already.
+// WithUser returns a context whose RPCs carry the identity of c's user. Context and Retry.Ctx already carry it.
 func (c *Cluster) WithUser(ctx context.Context) context.Context {
 	if c.forwarded == nil {
 		return ctx
@@ -126,7 +126,8 @@ func (l *link) sendGetMap(ctx context.Context, req *kvdpb.GetMapRequest, query m
 	}
 
 	user, ok := c.proxyNode.InternalUser()
-	ctx = context.WithValue(ctx, userKey{c}, newLoginFor(user, proxyAddr, ""))
+	internalLogin := newLoginFor(user, proxyAddr, "" /* token */)
+	ctx = context.WithValue(ctx, userKey{c}, internalLogin)
 	if ok || req.Newest {
 		resp, err := kvdpb.NewClusterClient(l.conn).GetMap(ctx, req)
 		if accessError(err) == nil || req.Newest {
@@ -140,8 +141,9 @@ func (l *link) sendGetMap(ctx context.Context, req *kvdpb.GetMapRequest, query m
 	return c.proxyNode.LocalMap(), nil
 }
 
-// tokenInClearError rejects a request like a node, so that it is not retried and the link stays open for other users.
+// tokenInClearError mimics a node's rejection, so that the request is not retried and the link stays open for other users.
 func tokenInClearError() error {
-	st, err := status.New(codes.Unauthenticated, secure.ErrTokenInClear.Error()).WithDetails(&kvdpb.Error{Reason: kvdpb.Reason_REASON_UNAUTHENTICATED})
+	detail := &kvdpb.Error{Reason: kvdpb.Reason_REASON_UNAUTHENTICATED}
+	st, err := status.New(codes.Unauthenticated, secure.ErrTokenInClear.Error()).WithDetails(detail)
 	return cmp.Or(err, st.Err())
 }

@@ -23,14 +23,15 @@ const (
 // has applied the revision returns the same result as the leader. Others reject the read, as if it were for the leader.
 func (c *Cluster) PrefersReplica() bool { return c.cfg.ReadFrom != ReadFromAny }
 
-// latencyMeasureInterval is how old the latency of a node may be before it is measured again.
+// latencyMeasureInterval is the age at which a node's latency is measured again.
 const latencyMeasureInterval = 10 * time.Second
 
 // pickReplica returns the replica for the next attempt, or nil if no replica has a known address. The first attempt
 // at a stale read, or at a read at a revision, goes to the replica that Config.ReadFrom prefers. After a failure the
 // other replicas are tried.
 func (r *Retry) pickReplica(sh *Shard) *Replica {
-	if r.attempts == 0 && !r.SkipPreferred && (r.AllowStale || r.PreferReplica) {
+	anyReplica := r.AllowStale || r.PreferReplica
+	if anyReplica && r.attempts == 0 && !r.SkipPreferred {
 		if rep := sh.preferredReplica(r.cluster); rep != nil {
 			return rep
 		}
@@ -59,22 +60,22 @@ func (s *routing) preferredReplica(c *Cluster) *Replica {
 	}
 }
 
-// noCost makes all nodes equal for cheapest.
+// noCost is a cost function for cheapestReplica that ranks all nodes equally.
 func noCost(*Node) int64 { return 0 }
 
-// cheapestReplica returns the usable replica with the lowest cost. Among equals it returns the first, counted from turn. A
+// cheapestReplica returns the usable replica with the lowest cost. Ties go to the first replica at or after index start. A
 // cost of math.MaxInt64 excludes a node.
-func (s *routing) cheapestReplica(turn uint32, cost func(*Node) int64) *Replica {
+func (s *routing) cheapestReplica(start uint32, cost func(*Node) int64) *Replica {
 	var best *Replica
-	least := int64(math.MaxInt64)
+	bestCost := int64(math.MaxInt64)
 	replicas := *s.replicas.Load()
 	for i := range replicas {
-		rep := replicas[(int(turn)+i)%len(replicas)]
+		rep := replicas[(int(start)+i)%len(replicas)]
 		if !rep.Node.usable() {
 			continue
 		}
-		if x := cost(rep.Node); x < least {
-			best, least = rep, x
+		if nodeCost := cost(rep.Node); nodeCost < bestCost {
+			best, bestCost = rep, nodeCost
 		}
 	}
 	return best
@@ -83,7 +84,7 @@ func (s *routing) cheapestReplica(turn uint32, cost func(*Node) int64) *Replica 
 // nearestReplica returns the replica with the lowest latency, if possible in Config.Zone.
 func (s *routing) nearestReplica(c *Cluster) *Replica {
 	if c.cfg.Zone != "" {
-		near := s.cheapestReplica(0, func(n *Node) int64 {
+		near := s.cheapestReplica(0 /* start */, func(n *Node) int64 {
 			if zone := n.zone.Load(); zone == nil || *zone != c.cfg.Zone {
 				return math.MaxInt64
 			}
@@ -96,7 +97,7 @@ func (s *routing) nearestReplica(c *Cluster) *Replica {
 	return s.cheapestReplica(rand.Uint32(), (*Node).latency)
 }
 
-// pickByWeight returns a random replica, with probabilities in proportion to the weights. A node without a weight has 1.
+// pickByWeight picks a random replica with probability proportional to its weight. The default weight is 1.
 func (s *routing) pickByWeight(weights map[string]int) *Replica {
 	weight := func(rep *Replica) int {
 		if !rep.Node.usable() {
@@ -108,7 +109,8 @@ func (s *routing) pickByWeight(weights map[string]int) *Replica {
 		return 1
 	}
 
-	replicas, total := *s.replicas.Load(), 0
+	replicas := *s.replicas.Load()
+	total := 0
 	for _, rep := range replicas {
 		total += weight(rep)
 	}
@@ -157,17 +159,22 @@ const unknownLatency = int64(time.Hour)
 // new measurement.
 func (n *Node) latency() int64 {
 	c := n.cluster
-	now := int64(time.Since(c.started)) + 1
-	if last := n.measuredAt.Load(); (last == 0 || now-last > int64(latencyMeasureInterval)) && n.measuredAt.CompareAndSwap(last, now) {
+	now := int64(time.Since(c.started)) + 1 // 0 is reserved for "never measured"
+	last := n.measuredAt.Load()
+	due := last == 0 || now-last > int64(latencyMeasureInterval)
+	if due && n.measuredAt.CompareAndSwap(last, now) {
 		n.Go(func() {
 			if !c.checkAlive(n) { // the first probe may include connecting
 				return
 			}
-			if begin := time.Now(); c.checkAlive(n) {
-				n.roundTrip.Store(max(int64(time.Since(begin)), 1))
+			start := time.Now()
+			if c.checkAlive(n) {
+				roundTrip := int64(time.Since(start))
+				n.roundTrip.Store(max(roundTrip, 1))
 			}
 		})
 	}
+
 	if d := n.roundTrip.Load(); d != 0 {
 		return d
 	}

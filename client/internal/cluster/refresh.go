@@ -21,12 +21,12 @@ import (
 const (
 	// refreshFanout is how many nodes are queried for the map concurrently.
 	refreshFanout = 5
-	// minRefreshInterval is the shortest pause between two refreshes.
+	// minRefreshInterval is the minimum delay between refreshes.
 	minRefreshInterval = 50 * time.Millisecond
 	// moreResponsesWait is how long a refresh waits for more responses after the first one, which may be the stale map of a
 	// partitioned node.
 	moreResponsesWait = 30 * time.Millisecond
-	// tickTolerance is how many ticks a timeout may end before as many ticks have passed.
+	// tickTolerance is the number of ticks by which the tick counter may lag behind a wall-clock timeout.
 	tickTolerance = 2
 )
 
@@ -42,6 +42,7 @@ func (n *Node) poll() {
 	if !n.fetchingMap.CompareAndSwap(false, true) {
 		return
 	}
+
 	n.polledAt.Store(int64(time.Since(c.started)))
 	started := n.Go(func() {
 		ok := c.fetchMap(n, onlyLeaders, c.MaxAttemptTimeout())
@@ -59,7 +60,9 @@ func (n *Node) poll() {
 // pollReplicas polls the nodes with a replica of the shard, each at most once per interval.
 func (s *routing) pollReplicas(interval time.Duration) {
 	for _, r := range *s.replicas.Load() {
-		if n := r.Node; time.Since(n.cluster.started)-time.Duration(n.polledAt.Load()) >= interval {
+		n := r.Node
+		sincePoll := time.Since(n.cluster.started) - time.Duration(n.polledAt.Load())
+		if sincePoll >= interval {
 			n.poll()
 		}
 	}
@@ -75,7 +78,10 @@ func (s *routing) pollOtherReplica(suspect *Node, polled []*Node) []*Node {
 		if slices.Contains(polled, n) {
 			return polled
 		}
-		if n != suspect && !n.fetchingMap.Load() && !n.isBusy() && (next == nil || n.polledAt.Load() < next.polledAt.Load()) {
+		if n == suspect || n.fetchingMap.Load() || n.isBusy() {
+			continue
+		}
+		if next == nil || n.polledAt.Load() < next.polledAt.Load() {
 			next = n
 		}
 	}
@@ -88,10 +94,10 @@ func (s *routing) pollOtherReplica(suspect *Node, polled []*Node) []*Node {
 }
 
 // refreshLoop refreshes the leaders and the map on request, until the client is closed. It backs off while refreshes fail
-// or bring no news.
+// or find no changes.
 func (c *Cluster) refreshLoop() {
-	unchanged := backoff.Policy{Min: minRefreshInterval, Max: max(3*c.cfg.AttemptTimeout, minRefreshInterval)}
-	retry := backoff.Policy{Min: minRefreshInterval, Max: c.cfg.AttemptTimeout}
+	unchangedBackoff := backoff.Policy{Min: minRefreshInterval, Max: max(3*c.cfg.AttemptTimeout, minRefreshInterval)}
+	failureBackoff := backoff.Policy{Min: minRefreshInterval, Max: c.cfg.AttemptTimeout}
 	var wait, outageStart time.Duration
 	failures := 0 // number of failed refreshes in a row
 	for {
@@ -107,26 +113,28 @@ func (c *Cluster) refreshLoop() {
 			outageStart = began
 			c.gotMap.Store(false)
 		}
-		if time.Since(idleSince) > unchanged.Max {
+		if time.Since(idleSince) > unchangedBackoff.Max {
 			wait = 0
 		}
 
 		// A busy cluster may take longer to respond, for example when all its clients start simultaneously.
 		timeout := c.cfg.AttemptTimeout << min(failures, maxTimeoutDoublings)
 		c.gotReply.Store(false)
-		if (failures > 0 && c.gotMap.Load()) || c.refreshOnce(timeout) || c.checkReplaced(outageStart) {
-			if c.gotNews.Swap(false) {
+		gotLateResponse := failures > 0 && c.gotMap.Load()
+		refreshed := gotLateResponse || c.refreshOnce(timeout) || c.checkReplaced(outageStart)
+		if refreshed {
+			if c.sawChange.Swap(false) {
 				wait = 0
 			}
 			failures = 0
 			c.mapNodesDown.Store(false)
 			c.unreachableSince.Store(0)
-			wait = unchanged.Next(wait)
+			wait = unchangedBackoff.Next(wait)
 		} else {
 			failures++
 			c.mapNodesDown.Store(true)
 			c.recordFailedRefresh(began)
-			wait = retry.Next(wait)
+			wait = failureBackoff.Next(wait)
 			c.resolveEndpoints()
 			c.requestRefresh()
 		}
@@ -147,7 +155,8 @@ func (c *Cluster) refreshOnce(timeout time.Duration) bool {
 	nodes := c.nodesToQuery()
 	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
 	results := make(chan bool, refreshFanout)
-	queried, refreshed := 0, false
+	queried := 0
+	refreshed := false
 	for _, n := range nodes {
 		if queried == refreshFanout {
 			break
@@ -188,20 +197,20 @@ func (c *Cluster) refreshOnce(timeout time.Duration) bool {
 // addresses.
 func (c *Cluster) nodesToQuery() []*Node {
 	t := c.table.Load()
-	out := make([]*Node, 0, len(t.Nodes))
+	nodes := make([]*Node, 0, len(t.Nodes))
 	for _, n := range t.Nodes {
-		out = append(out, n)
+		nodes = append(nodes, n)
 	}
 	if !c.mapNodesDown.Load() {
-		return out
+		return nodes
 	}
 
 	for _, endpoint := range c.endpointNodes() {
-		if !slices.ContainsFunc(out, func(n *Node) bool { return n.dialAddr() == endpoint.dialAddr() }) {
-			out = append(out, endpoint)
+		if !slices.ContainsFunc(nodes, func(n *Node) bool { return n.dialAddr() == endpoint.dialAddr() }) {
+			nodes = append(nodes, endpoint)
 		}
 	}
-	return out
+	return nodes
 }
 
 // fetchMap requests the map from one node, and reports whether it returned a map of the client's cluster. The timeout
@@ -223,7 +232,8 @@ func (c *Cluster) attemptGetMap(ctx context.Context, n *Node, getMap func(*link)
 	if err == nil {
 		began := c.tick.Load()
 		err = getMap(l)
-		if err != nil && ctx.Err() != nil && l.isDead(c.tick.Load()+tickTolerance, began) {
+		timedOut := err != nil && ctx.Err() != nil
+		if timedOut && l.isDead(c.tick.Load()+tickTolerance, began) {
 			n.closeDeadLink(l)
 		}
 	}
@@ -267,7 +277,8 @@ func (c *Cluster) applyMap(addr string, resp *kvdpb.GetMapResponse) error {
 		if len(resp.SlotOwners) == slot.Count {
 			c.foreignMaps[addr] = resp
 		}
-		return fmt.Errorf("%w: node %s belongs to cluster %s, not %s", ErrOtherCluster, resp.Node, m.ClusterId, t.clusterMap.ClusterId)
+		return fmt.Errorf("%w: node %s belongs to cluster %s, not %s",
+			ErrOtherCluster, resp.Node, m.ClusterId, t.clusterMap.ClusterId)
 	}
 
 	clear(c.foreignMaps)
@@ -276,18 +287,20 @@ func (c *Cluster) applyMap(addr string, resp *kvdpb.GetMapResponse) error {
 	return c.updateTable(t, addr, resp)
 }
 
-// updateTable replaces the table t, which may be nil, if the response from addr has a newer map. It always records
-// the leaders in the response. The caller holds mu.
-func (c *Cluster) updateTable(t *RoutingTable, addr string, resp *kvdpb.GetMapResponse) error {
+// updateTable replaces table, which may be nil, if the response from addr contains a newer map. It always records the
+// leaders in the response. The caller holds mu.
+func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetMapResponse) error {
 	m := resp.Map
+	leadersOnly := len(m.Nodes) == 0
+	keepTable := table != nil && (leadersOnly || m.Epoch <= table.clusterMap.Epoch)
 	switch {
-	case t != nil && (m.Epoch <= t.clusterMap.Epoch || len(m.Nodes) == 0): // no nodes: the response has only leaders
+	case keepTable:
 		c.observeRevision(resp.Header.GetRevision())
 	case len(resp.SlotOwners) != slot.Count:
 		return fmt.Errorf("%w: the node returned a cluster map without slot owners", ErrUnavailable)
 	default:
-		t = c.buildTable(t, addr, m, resp.SlotOwners)
-		t.ownersHash = resp.OwnersHash
+		table = c.buildTable(table, addr, m, resp.SlotOwners)
+		table.ownersHash = resp.OwnersHash
 		// Do this before publishing the table: operations that see it need a revision.
 		c.observeRevision(resp.Header.GetRevision())
 		for _, n := range c.endpointNodes() {
@@ -296,20 +309,24 @@ func (c *Cluster) updateTable(t *RoutingTable, addr string, resp *kvdpb.GetMapRe
 			}
 		}
 
-		first := c.table.Swap(t) == nil
-		c.cfg.Logger.Info("cluster map", "epoch", m.Epoch, "nodes", len(t.Nodes), "shards", len(t.shards))
+		first := c.table.Swap(table) == nil
+		c.cfg.Logger.Info("cluster map", "epoch", m.Epoch, "nodes", len(table.Nodes), "shards", len(table.shards))
 		if first {
 			close(c.firstMapReceived)
 		}
-		c.gotNews.Store(true)
+		c.sawChange.Store(true)
 		c.mapChanged.Notify()
 	}
 
 	tick := c.tick.Load()
 	for _, l := range resp.Leaders {
-		sh, n := t.shards[l.Shard], t.Nodes[l.Node]
-		if sh != nil && n != nil && sh.recordLeader(n, l.Term, tick) {
-			c.gotNews.Store(true)
+		sh := table.shards[l.Shard]
+		n := table.Nodes[l.Node]
+		if sh == nil || n == nil {
+			continue
+		}
+		if newTerm := sh.recordLeader(n, l.Term, tick); newTerm {
+			c.sawChange.Store(true)
 		}
 	}
 	return nil
@@ -330,38 +347,49 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		ShardBySlot: new([slot.Count]*Shard),
 	}
 
-	for _, mn := range m.Nodes {
-		if mn.ClientAddr == "" {
+	for _, member := range m.Nodes {
+		if member.ClientAddr == "" {
 			continue // the node has not joined yet
 		}
 		if old != nil {
-			if n := old.Nodes[mn.Id]; n != nil && n.mapAddr == mn.ClientAddr {
-				n.zone.Store(&mn.Zone)
-				t.Nodes[mn.Id] = n
+			if n := old.Nodes[member.Id]; n != nil && n.mapAddr == member.ClientAddr {
+				n.zone.Store(&member.Zone)
+				t.Nodes[member.Id] = n
 				continue
 			}
 		}
-		n := c.newNode(mn.Id, withIPv6Zone(addr, mn.ClientAddr))
-		n.mapAddr = mn.ClientAddr
-		n.zone.Store(&mn.Zone)
-		t.Nodes[mn.Id] = n
+		n := c.newNode(member.Id, withIPv6Zone(addr, member.ClientAddr))
+		n.mapAddr = member.ClientAddr
+		n.zone.Store(&member.Zone)
+		t.Nodes[member.Id] = n
 	}
 
-	for _, ms := range m.Shards {
+	for _, mapShard := range m.Shards {
 		var sh *Shard
 		if old != nil {
-			sh = old.shards[ms.Id]
+			sh = old.shards[mapShard.Id]
 		}
 		if sh == nil {
-			sh = &Shard{ID: ms.Id, ClusterEra: era, LayoutRevision: ms.Layout, routing: new(routing)}
-			sh.nextReadIndex.Store(c.readOffset + ms.Id)
+			sh = &Shard{
+				ID:             mapShard.Id,
+				ClusterEra:     era,
+				LayoutRevision: mapShard.Layout,
+				routing:        new(routing),
+			}
+			sh.nextReadIndex.Store(c.readOffset + mapShard.Id)
 		}
-		if sh.LayoutRevision != ms.Layout {
-			sh = &Shard{ID: ms.Id, ClusterEra: era, LayoutRevision: ms.Layout, routing: sh.routing}
+		if sh.LayoutRevision != mapShard.Layout {
+			// Running operations keep the old Shard, so that nodes can detect their outdated layout.
+			sh = &Shard{
+				ID:             mapShard.Id,
+				ClusterEra:     era,
+				LayoutRevision: mapShard.Layout,
+				routing:        sh.routing,
+			}
 		}
 
-		replicas := make([]*Replica, 0, len(ms.Replicas))
-		for _, id := range ms.Replicas {
+		replicas := make([]*Replica, 0, len(mapShard.Replicas))
+		for _, id := range mapShard.Replicas {
 			if n := t.Nodes[id]; n != nil {
 				replicas = append(replicas, n.newReplica(sh))
 			}
@@ -370,7 +398,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		if l := sh.leader.Load(); l != nil && t.Nodes[l.Node.id] != l.Node {
 			sh.leader.Store(nil)
 		}
-		t.shards[ms.Id] = sh
+		t.shards[mapShard.Id] = sh
 	}
 
 	t.SlotsByShard = make(map[*Shard]*slot.Set, len(t.shards))
@@ -389,9 +417,10 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		owned.Add(uint16(s))
 	}
 
-	for _, m := range m.Moves {
-		set, err := slot.ParseSet(m.Slots)
-		if from, to := t.shards[m.From], t.shards[m.To]; err == nil && from != nil && to != nil {
+	for _, move := range m.Moves {
+		set, err := slot.ParseSet(move.Slots)
+		from, to := t.shards[move.From], t.shards[move.To]
+		if err == nil && from != nil && to != nil {
 			t.slotMoves = append(t.slotMoves, slotMove{set, from, to})
 		}
 	}
@@ -412,9 +441,11 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 func withIPv6Zone(source, addr string) string {
 	host, port, err := net.SplitHostPort(addr)
 	ip, ipErr := netip.ParseAddr(host)
-	if err != nil || ipErr != nil || !ip.Is6() || !ip.IsLinkLocalUnicast() {
+	needsZone := ipErr == nil && ip.Is6() && ip.IsLinkLocalUnicast()
+	if err != nil || !needsZone {
 		return addr
 	}
+
 	host, _, _ = net.SplitHostPort(source)
 	from, err := netip.ParseAddr(host)
 	if err != nil || from.Zone() == "" {

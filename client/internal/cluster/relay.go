@@ -35,7 +35,8 @@ func (c relayedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// isRelayDue reports whether to look for a relay to the node. Calls may be waiting for a leader, so its backoff is shorter.
+// isRelayDue reports whether the backoff between relay searches has elapsed. It is shorter for a leader, which calls may
+// be waiting for.
 func (n *Node) isRelayDue() bool {
 	limit := relayBackoff.Max
 	if n.path.namedLeader.Load() || n.cluster.mapNodesDown.Load() {
@@ -79,13 +80,17 @@ func (n *Node) dialRelayed(ctx context.Context) (conn net.Conn, err error) {
 	return conn, nil
 }
 
-// relayCandidates returns a random choice of the directly reachable nodes and the endpoints, the most promising first.
+// relayCandidates returns a random sample of the endpoints and directly reachable nodes, ordered by fewest recent
+// failures.
 func (n *Node) relayCandidates() []*Node {
 	var candidates []*Node
 	failures := make(map[*Node]int32)
 	for _, via := range n.cluster.AllNodes() {
 		duplicate := slices.ContainsFunc(candidates, func(other *Node) bool { return other.dialAddr() == via.dialAddr() })
-		if duplicate || (via.id != "" && !via.isDirect()) {
+		if duplicate {
+			continue
+		}
+		if via.id != "" && !via.isDirect() {
 			continue
 		}
 		neverResponded := via.id == "" && via.clusterID.Load() == nil
@@ -119,13 +124,16 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 		n.endpointRequests.Add(-1)
 	})
 
-	failures, reads := n.relayFailures.Load(), l.readCount.Load()
-	opening, opened := context.WithTimeout(ctx, n.probeTimeout()<<min(failures, maxTimeoutDoublings))
-	defer opened()
-	stop := context.AfterFunc(opening, cancel)
+	// The timeout applies only to opening the stream, which outlives ctx.
+	failures := n.relayFailures.Load()
+	reads := l.readCount.Load()
+	timeout := n.probeTimeout() << min(failures, maxTimeoutDoublings)
+	openCtx, cancelOpen := context.WithTimeout(ctx, timeout)
+	defer cancelOpen()
+	stop := context.AfterFunc(openCtx, cancel)
 	stream, err := l.openRelay(lifetime, target)
-	if !stop() {
-		err = opening.Err()
+	if stopped := stop(); !stopped {
+		err = openCtx.Err()
 	}
 
 	switch {
@@ -142,18 +150,18 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 		return nil, err
 	}
 
-	near, far := net.Pipe()
+	clientEnd, streamEnd := net.Pipe()
 	started := target.Go(func() {
 		defer endStream()
-		c.running.Go(func() { relaypb.CopyToStream(stream, far) })
-		relaypb.CopyToConn(far, stream)
+		c.running.Go(func() { relaypb.CopyToStream(stream, streamEnd) })
+		relaypb.CopyToConn(streamEnd, stream)
 	})
 	if !started {
 		endStream()
 		return nil, ErrNotSent
 	}
 	c.cfg.Logger.Debug("connecting through a relay", "node", target.id, "addr", target.addr, "relay", n.String())
-	return relayedConn{near, endStream}, nil
+	return relayedConn{clientEnd, endStream}, nil
 }
 
 // openRelay returns a stream to the target, once the relay has connected to it.
@@ -163,7 +171,12 @@ func (l *link) openRelay(ctx context.Context, target *Node) (relaypb.Stream, err
 	if err != nil {
 		return nil, err
 	}
-	err = stream.Send(&relaypb.Chunk{Node: target.id, Cluster: c.table.Load().clusterHash, Tls: c.tlsConfig() != nil})
+
+	err = stream.Send(&relaypb.Chunk{
+		Node:    target.id,
+		Cluster: c.table.Load().clusterHash,
+		Tls:     c.tlsConfig() != nil,
+	})
 	if err != nil && !errors.Is(err, io.EOF) { // Recv returns the reason for io.EOF
 		return nil, err
 	}

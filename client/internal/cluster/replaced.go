@@ -27,8 +27,8 @@ func (c *Cluster) OnReplaced(f func()) (stop func()) {
 	}
 }
 
-// ReplacementCount returns how often the client's cluster was replaced by another one. An operation ends with
-// ErrClusterReplaced when the era in which it began is over.
+// ReplacementCount returns the number of times the client's cluster was replaced, also called the era. An operation fails
+// with ErrClusterReplaced if the era changes while it runs.
 func (c *Cluster) ReplacementCount() uint32 {
 	if t := c.table.Load(); t != nil {
 		return t.ClusterEra
@@ -47,10 +47,16 @@ func (c *Cluster) checkReplaced(outageStart time.Duration) bool {
 		clear(c.foreignMaps) // some may be outdated; ownClusterResponds collects them again
 	}
 	c.mu.Unlock()
+	if resp == nil {
+		return false
+	}
 
 	// If the nodes of the client's cluster have moved, another cluster may have their old addresses. Then the
 	// endpoints still lead to the client's own cluster.
-	return resp != nil && (c.ownClusterResponds() || c.switchCluster(byEndpoints))
+	if c.ownClusterResponds() {
+		return true
+	}
+	return c.switchCluster(byEndpoints)
 }
 
 // switchCluster switches to the cluster that findReplacementMap returns, and reports whether there was one.
@@ -89,8 +95,8 @@ func (c *Cluster) notifyReplaced() {
 	}
 }
 
-// beginEra forgets all that the client has learned about its cluster, and continues with a complete map that the node
-// at addr has returned. Operations in progress end with ErrClusterReplaced. The caller holds mu.
+// beginEra discards the client's cluster state and installs the complete map that the node at addr returned. In-flight
+// operations fail with ErrClusterReplaced. The caller holds mu.
 func (c *Cluster) beginEra(addr string, resp *kvdpb.GetMapResponse) {
 	storeMax(&c.eraRevision, max(c.revision.Load(), c.readRevision.Load()))
 	c.revision.Store(max(resp.Header.GetRevision(), 1))
@@ -98,11 +104,12 @@ func (c *Cluster) beginEra(addr string, resp *kvdpb.GetMapResponse) {
 	c.replacements++
 	c.onlyOlderMapsSince = time.Time{}
 	clear(c.foreignMaps)
+
 	for _, n := range c.table.Load().Nodes {
 		// Close the nodes first: with the new table, they would connect to the processes of the new cluster.
 		n.close()
 	}
-	_ = c.updateTable(nil, addr, resp) // it cannot fail for a complete map
+	_ = c.updateTable(nil /* table */, addr, resp) // cannot fail for a complete map
 }
 
 // ownClusterResponds requests the map from all nodes and endpoints, and reports whether a member of the client's own
@@ -118,9 +125,9 @@ func (c *Cluster) ownClusterResponds() bool {
 	return responded.Load()
 }
 
-// findReplacementMap returns the map of another cluster if that now has most addresses of the client's nodes, or with
-// byEndpoints, most addresses of the configured endpoints. Fewer than that may be a mistake in the configuration, and
-// the client must not write to another cluster because its own is down. The caller holds mu.
+// findReplacementMap returns the map of another cluster that occupies a majority of the node addresses or, if byEndpoints
+// is set, of the endpoint addresses. A minority may be a misconfiguration, and the client must not write to another
+// cluster just because its own is unreachable. The caller holds mu.
 func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb.GetMapResponse) {
 	t := c.table.Load()
 	if t == nil || len(c.foreignMaps) == 0 {
@@ -133,14 +140,16 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 			nodeAddrs = append(nodeAddrs, n.addr)
 		}
 	}
-	lists, totals := [][]string{nodeAddrs}, []int{len(t.Nodes)}
+	lists := [][]string{nodeAddrs}
+	totals := []int{len(t.Nodes)}
 	if byEndpoints {
 		lists = append(lists, c.endpointAddrs())
 		totals = append(totals, len(lists[1]))
 	}
 
 	for i, addrs := range lists {
-		count, newest := make(map[string]int), make(map[string]string)
+		count := make(map[string]int)     // number of addresses, by cluster ID
+		newest := make(map[string]string) // address with the newest map, by cluster ID
 		for _, addr := range addrs {
 			resp := c.foreignMaps[addr]
 			if resp == nil {

@@ -11,49 +11,53 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// Pauses between attempts.
+// Retry timing.
 const (
-	// Pauses between attempts double from minPause to maxPause.
+	// The backoff between attempts doubles from minPause to maxPause.
 	minPause = 5 * time.Millisecond
 	maxPause = 250 * time.Millisecond
-	// maxTimeoutDoublings is how often the timeout of attempts may be doubled.
+	// maxTimeoutDoublings limits how many times the attempt timeout doubles.
 	maxTimeoutDoublings = 2
 )
 
-// Retry decides after each failed attempt of an operation whether, where and when to try again. It is for one
-// operation on one shard.
+// Retry holds the retry state of one operation on one shard. After each failed attempt, it decides whether, where and when
+// to try again.
 type Retry struct {
-	cluster       *Cluster
-	ClusterEra    uint32          // Cluster.ReplacementCount when the operation began
-	Ctx           context.Context //nolint:containedctx // context of the operation
-	Deadline      time.Time       // when the operation must end: at the deadline of Ctx, or Config.Timeout after it began
-	began         time.Time
-	attemptBegan  time.Time // when the latest attempt began; zero during the first one
-	longestWait   nodeWait
+	cluster      *Cluster
+	ClusterEra   uint32          // Cluster.ReplacementCount when the operation began
+	Ctx          context.Context //nolint:containedctx // context of the operation
+	Deadline     time.Time       // Ctx's deadline, or else Config.Timeout after began
+	began        time.Time
+	attemptBegan time.Time // when the latest attempt began; zero during the first one
+	longestWait  nodeWait
+
 	call          *call // nil if the operation does not use a call
-	forWholeShard bool  // the operation is for one shard, whatever slots it has, and not for the owner of a slot
+	forWholeShard bool  // the operation targets a specific shard rather than a slot's owner
 	AllowStale    bool  // any replica may serve the read
 	// PreferReplica is set for reads at a revision. The replica that Config.ReadFrom prefers is tried before the leader.
 	PreferReplica bool
 	// SkipPreferred is set once the replica that Config.ReadFrom prefers has rejected the operation, so that all replicas are
 	// tried in turn.
-	SkipPreferred           bool
-	NoConnectTimeout        bool // Config.ConnectTimeout does not apply, as with watches and waits for locks
+	SkipPreferred    bool
+	NoConnectTimeout bool // Config.ConnectTimeout does not apply, as with watches and waits for locks
+
 	attempts                int
 	attemptsWithoutResponse int
 	redirectsInRow          int
-	redirectedTo            *Node         // by the latest redirect
-	justPaused              bool          // before the latest attempt
+	redirectedTo            *Node         // target of the latest redirect
+	justPaused              bool          // the latest attempt followed a backoff
 	outageTime              time.Duration // total time for which the shard has been unavailable
 	backoff                 time.Duration
-	slot                    uint16 // only with forSlotOwner
-	forSlotOwner            bool
-	misroutedCount          int          // how often a shard rejected the operation because of its slots; reset by Restart
-	misroutedSince          time.Time    // when that happened first
-	restartEpoch            uint64       // epoch of the map at the last Restart; 0 after RecordProgress
-	maybeExecuted           bool         // an attempt of a write may have been executed
-	LastErr                 error        // error of the latest attempt
-	lastReason              kvdpb.Reason // reason for LastErr, if a node returned it
+
+	slot           uint16 // valid if forSlotOwner is set
+	forSlotOwner   bool
+	misroutedCount int       // number of wrong-shard rejections; reset by Restart
+	misroutedSince time.Time // time of the first such rejection
+	restartEpoch   uint64    // epoch of the map at the last Restart; 0 after RecordProgress
+
+	maybeExecuted bool         // some attempt of the write may have been executed
+	LastErr       error        // error of the latest attempt
+	lastReason    kvdpb.Reason // reason for LastErr, if a node returned it
 }
 
 // Deadline returns the deadline of an operation that starts now: the context's deadline, or else Config.Timeout from now.
@@ -79,7 +83,13 @@ func (r *Retry) setCall(cl *call) {
 
 // NewRetryUntil is NewRetry for an operation with a deadline of its own.
 func (c *Cluster) NewRetryUntil(ctx context.Context, deadline time.Time) *Retry {
-	return &Retry{cluster: c, ClusterEra: c.ReplacementCount(), Ctx: c.WithUser(ctx), Deadline: deadline, began: time.Now()}
+	return &Retry{
+		cluster:    c,
+		ClusterEra: c.ReplacementCount(),
+		Ctx:        c.WithUser(ctx),
+		Deadline:   deadline,
+		began:      time.Now(),
+	}
 }
 
 // attemptTimeout returns the timeout of the next attempt.
@@ -91,6 +101,7 @@ func (r *Retry) attemptTimeout() time.Duration {
 	return t << maxTimeoutDoublings
 }
 
+// MaxAttemptTimeout returns the attempt timeout after all doublings.
 func (c *Cluster) MaxAttemptTimeout() time.Duration {
 	return c.cfg.AttemptTimeout << maxTimeoutDoublings
 }
@@ -98,7 +109,7 @@ func (c *Cluster) MaxAttemptTimeout() time.Duration {
 // TimeLeft returns the time until the deadline of the operation.
 func (r *Retry) TimeLeft() time.Duration { return time.Until(r.Deadline) }
 
-// AttemptContext returns the context for an RPC that is one attempt.
+// AttemptContext returns the context for a single attempt.
 func (r *Retry) AttemptContext() (context.Context, context.CancelFunc) {
 	d := time.Now().Add(r.attemptTimeout())
 	if r.Deadline.Before(d) {
@@ -107,7 +118,7 @@ func (r *Retry) AttemptContext() (context.Context, context.CancelFunc) {
 	return context.WithDeadline(r.Ctx, d)
 }
 
-// nodeWait describes the node for which an operation has waited longest, for the error at its deadline.
+// nodeWait describes the node that an operation waited longest for. It appears in deadline errors.
 type nodeWait struct {
 	total        time.Duration // over consecutive attempts at the node
 	shard        uint32
@@ -122,12 +133,19 @@ func (r *Retry) recordWait(sh *Shard, rep *Replica) (took time.Duration) {
 	if !r.attemptBegan.IsZero() {
 		took = time.Since(r.attemptBegan)
 	}
+
 	total := took
 	if r.longestWait.node == rep.Node {
 		total += r.longestWait.total
 	}
 	if total >= r.longestWait.total {
-		r.longestWait = nodeWait{total, sh.ID, rep.Node, r.AllowStale || r.PreferReplica, rep.Node.avoided()}
+		r.longestWait = nodeWait{
+			total:        total,
+			shard:        sh.ID,
+			node:         rep.Node,
+			stale:        r.AllowStale || r.PreferReplica,
+			unresponsive: rep.Node.avoided(),
+		}
 	}
 	return took
 }
@@ -144,11 +162,12 @@ func (w *nodeWait) String() string {
 	}
 }
 
-// BackOff handles a failed attempt at rep. It waits until it is time for the next attempt, and then returns nil. If
-// there will be none, it returns the error of the operation.
+// BackOff handles a failed attempt on rep. It returns nil once the next attempt is due, or the operation's error if it
+// should not be retried.
 func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 	elapsed := r.recordWait(sh, rep)
-	wait, err := time.Duration(0), error(nil)
+	var wait time.Duration
+	var err error
 	if r.PreferReplica {
 		r.fallBackToLeader(rep, o)
 	} else {
@@ -164,8 +183,10 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 	if o.isOutage() && !r.NoConnectTimeout {
 		wait = r.outagePause(o, elapsed, wait)
 	}
-	if wait > 0 && r.NoConnectTimeout && r.awaitTurn(sh, o) {
-		wait = 0
+	if wait > 0 && r.NoConnectTimeout {
+		if waited := r.awaitTurn(sh, o); waited {
+			wait = 0
+		}
 	}
 	if wait > 0 {
 		wait = min(wait, time.Until(r.Deadline))
@@ -174,7 +195,8 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 		}
 	}
 
-	if r.Ctx.Err() != nil || !time.Now().Before(r.Deadline) || r.isLastAttempt(o, elapsed) {
+	expired := r.Ctx.Err() != nil || !time.Now().Before(r.Deadline)
+	if expired || r.isLastAttempt(o, elapsed) {
 		return r.TimeoutError()
 	}
 	if r.cluster.lifetime.Err() != nil {
@@ -188,12 +210,13 @@ func (r *Retry) BackOff(sh *Shard, rep *Replica, o Outcome) error {
 	return r.cluster.failFast(r.began)
 }
 
-// outagePause returns the pause after an attempt that found the shard unavailable. It extends the planned one in a long outage.
+// outagePause returns the backoff after an attempt found the shard unavailable. It exceeds planned during long outages.
 func (r *Retry) outagePause(o Outcome, took, planned time.Duration) (pause time.Duration) {
-	// An attempt that reached no node has caused no load, so the last pause also counts for the next replica.
+	// An attempt that reached no node caused no load, so the next replica can be tried without another backoff.
 	costless := r.justPaused && errors.Is(o.Err, ErrNotSent)
 	if planned > 0 && !costless {
-		pause = max(planned, backoff.Jitter(min(r.outageTime/waitDivisor, r.cluster.cfg.AttemptTimeout)))
+		scaled := min(r.outageTime/waitDivisor, r.cluster.cfg.AttemptTimeout)
+		pause = max(planned, backoff.Jitter(scaled))
 	}
 
 	r.outageTime += took + pause
@@ -201,15 +224,17 @@ func (r *Retry) outagePause(o Outcome, took, planned time.Duration) (pause time.
 	return pause
 }
 
-// isLastAttempt reports whether there is too little time left for another attempt, after one with outcome o took so long.
+// isLastAttempt reports whether too little time remains for another attempt, given the last attempt's outcome and
+// duration.
 func (r *Retry) isLastAttempt(o Outcome, took time.Duration) bool {
 	left := r.TimeLeft()
+	isWrite := r.call != nil && r.call.isWrite()
 	switch {
 	case left > responseMargin:
 		return false
 	case o.Decision == MaybeExecuted:
 		return took > 8*left // the node had as much time as possible, and another attempt would need as much again
-	case o.Decision == RetryLater && o.NodeErr != nil && r.call != nil && r.call.isWrite():
+	case isWrite && o.Decision == RetryLater && o.NodeErr != nil:
 		// The write was not executed, but its outcome would become unknown if another attempt got no response.
 		return took > left
 	default:
@@ -220,7 +245,8 @@ func (r *Retry) isLastAttempt(o Outcome, took time.Duration) bool {
 // fallBackToLeader sends the next attempt to the leader, because the preferred replica did not serve the read.
 func (r *Retry) fallBackToLeader(rep *Replica, o Outcome) {
 	r.attempts++
-	r.LastErr, r.PreferReplica = o.Err, false
+	r.LastErr = o.Err
+	r.PreferReplica = false
 	if r.call != nil {
 		r.call.preferReplica = false
 	}
@@ -257,7 +283,8 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		return r.misroutedPause()
 	}
 
-	if r.misroutedCount%2 == 1 { // the slot may have stayed on its old shard
+	// An odd count selects the other shard of a moving slot (see ShardFor). Switch back, since the slot may not have moved.
+	if r.misroutedCount%2 == 1 {
 		r.misroutedCount++
 	}
 	switch {
@@ -287,6 +314,7 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_OVERLOADED,
 		o.NodeErr.Reason == kvdpb.Reason_REASON_REVISION_AHEAD,
 		o.NodeErr.Reason == kvdpb.Reason_REASON_LOCKED:
+		// Retry on the same replica.
 
 	case o.Decision == Expired:
 		c.requestRefresh() // the next identity needs a newer first revision
@@ -306,7 +334,8 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 // PlanRetry handles a failed attempt at rep like BackOff, but returns how long to wait instead of waiting.
 func (r *Retry) PlanRetry(sh *Shard, rep *Replica, o Outcome) (wait time.Duration, err error) {
 	r.attempts++
-	r.LastErr, r.lastReason = o.Err, o.NodeErr.GetReason()
+	r.LastErr = o.Err
+	r.lastReason = o.NodeErr.GetReason()
 	if r.lastReason == kvdpb.Reason_REASON_WRONG_SHARD {
 		rep.Node.observeEpoch(o.NodeErr.Epoch)
 	}
@@ -327,9 +356,9 @@ func (r *Retry) PlanRetry(sh *Shard, rep *Replica, o Outcome) (wait time.Duratio
 	return r.reroute(sh, rep, o), nil
 }
 
-// Restart waits until it makes sense to start an operation on many keys again, after it has failed with ErrSlotsMoved. It
-// returns the error of the operation if there is no time left. If the context has no deadline, the operation gets
-// another Config.Timeout for each new map, and after RecordProgress.
+// Restart waits until a multi-key operation that failed with ErrSlotsMoved can start over. It returns the operation's
+// error if no time is left. If the context has no deadline, each new map and each RecordProgress grants another
+// Config.Timeout.
 func (r *Retry) Restart(moved error) error {
 	r.LastErr = moved
 	epoch := r.cluster.epoch()
@@ -365,7 +394,7 @@ func (r *Retry) Restart(moved error) error {
 // it a new Config.Timeout even if the map has not changed since, because one map may announce several moves of slots.
 func (r *Retry) RecordProgress() { r.restartEpoch = 0 }
 
-// NextPause returns the next pause. Pauses double, and half of each is random.
+// NextPause returns the next exponential backoff. Half of it is jitter.
 func (r *Retry) NextPause() time.Duration {
 	r.backoff = backoff.Policy{Min: minPause, Max: maxPause}.Next(r.backoff)
 	return backoff.Jitter(r.backoff)
@@ -390,7 +419,7 @@ func (r *Retry) TimeoutErrorAt(sh *Shard, rep *Replica) error {
 	return r.TimeoutError()
 }
 
-// LeaderFromError returns the leader that a NOT_LEADER error names, or nil if the map does not have that node.
+// LeaderFromError returns the leader named in a NOT_LEADER error, or nil if that node is not in the map.
 func (c *Cluster) LeaderFromError(e *kvdpb.Error) *Node {
 	if e.GetLeader() == "" {
 		return nil
@@ -399,9 +428,11 @@ func (c *Cluster) LeaderFromError(e *kvdpb.Error) *Node {
 	if t == nil {
 		return nil
 	}
+
 	n := t.Nodes[e.Leader]
-	if n == nil || (e.LeaderAddr != "" && n.mapAddr != e.LeaderAddr) {
-		c.requestRefresh() // the node has another address now
+	addrChanged := n != nil && e.LeaderAddr != "" && n.mapAddr != e.LeaderAddr
+	if n == nil || addrChanged {
+		c.requestRefresh() // the client's map is outdated
 		return nil
 	}
 	return n

@@ -9,9 +9,9 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// A cluster whose nodes were all restored from a snapshot keeps its id, but not what the client has learned since the
-// snapshot. The client treats it as a replacement. There are two signs: a shard lacks a change that a watch has seen,
-// or the cluster's newest map is not the client's and not newer.
+// A cluster whose nodes were all restored from a snapshot keeps its ID but loses later state, so the client treats it as a
+// replacement. There are two symptoms: a shard is missing a change that a watch has seen, or the cluster's newest map
+// differs from the client's without being newer.
 
 // SeenChange returns the revision of the newest change of the shard that a watch has seen, or 0.
 func (s *routing) SeenChange() uint64 { return s.seenChange.Load() }
@@ -29,8 +29,8 @@ func (n *Node) ObserveChanges(resp *kvdpb.WatchResponse) {
 	}
 }
 
-// isSupersededBy reports whether a map, given by its epoch and sum of layouts, is the table's or a later one. Earlier
-// releases report no sum, which is 0 then.
+// isSupersededBy reports whether the map with the given epoch and layout sum is the same as the table's, or newer.
+// layoutSum is 0 for earlier releases, which do not report it.
 func (t *RoutingTable) isSupersededBy(epoch, layoutSum uint64) bool {
 	if epoch != t.clusterMap.Epoch {
 		return epoch > t.clusterMap.Epoch
@@ -49,11 +49,11 @@ func (c *Cluster) observeMapAge(t *RoutingTable, resp *kvdpb.GetMapResponse) {
 		c.homeNode.Store(nil) // an idle client gets its second opinion from another node
 	case time.Since(c.onlyOlderMapsSince) >= c.cfg.AttemptTimeout:
 		c.onlyOlderMapsSince = time.Time{}
-		c.startRollbackCheck(t, nil)
+		c.startRollbackCheck(t, nil /* proof */)
 	}
 }
 
-// reportRollback handles the error of a shard that lacks a change which the client has seen in the given era.
+// reportRollback handles a shard's report that it is missing a change that the client saw in the given era.
 func (c *Cluster) reportRollback(era uint32, proof error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -73,8 +73,8 @@ func (c *Cluster) startRollbackCheck(t *RoutingTable, proof error) {
 	})
 }
 
-// checkRollback queries all nodes for the newest map, and starts a new era with it if the cluster was rolled back to
-// before the table t. proof is the error of a shard that has shown the rollback already, or nil.
+// checkRollback queries all nodes for the newest map, and starts a new era with it if the cluster was rolled back to a
+// state older than t. proof, if not nil, is a shard error that already confirms the rollback.
 func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
 	newest, allResponded := c.fetchNewestMap(t)
 	if newest.resp == nil {
@@ -103,7 +103,7 @@ func (t *RoutingTable) isRolledBackTo(m *kvdpb.ClusterMap, allResponded bool) bo
 		return false
 	case m.FeatureLevel < level.LinearizableMap: // the nodes may lag behind, even all of them after a restart
 		return false
-	case m.Generation < t.clusterMap.Generation: // nodes that a recovery has given up may come back with a quorum of their own
+	case m.Generation < t.clusterMap.Generation: // nodes excluded by a recovery may return with their own quorum
 		return allResponded
 	}
 	return true
@@ -127,7 +127,8 @@ func (c *Cluster) fetchNewestMap(t *RoutingTable) (newest nodeMap, allResponded 
 
 	responded := 0
 	for i, resp := range responses {
-		if resp == nil || resp.Map.ClusterId != t.clusterMap.ClusterId || len(resp.SlotOwners) != slot.Count {
+		usable := resp != nil && resp.Map.ClusterId == t.clusterMap.ClusterId && len(resp.SlotOwners) == slot.Count
+		if !usable {
 			continue
 		}
 		if t.Nodes[nodes[i].id] == nodes[i] {

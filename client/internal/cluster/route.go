@@ -20,18 +20,18 @@ type RoutingTable struct {
 	shards          map[uint32]*Shard
 	Nodes           map[string]*Node
 	ShardBySlot     *[slot.Count]*Shard  // owner of each slot; nil if unknown
-	ShardsWithSlots []*Shard             // shards that own slots, by id
+	ShardsWithSlots []*Shard             // shards that own slots, sorted by ID
 	SlotsByShard    map[*Shard]*slot.Set // has an entry for each of ShardsWithSlots
 	slotMoves       []slotMove
 }
 
-// IsMoveSource reports whether slots are moving away from a shard. If so, the map may give the shard slots that arrived after
-// its LayoutRevision, which rises only when all of its slots match.
+// IsMoveSource reports whether slots are moving away from a shard. If so, the map may assign it slots that arrived after
+// its LayoutRevision, which advances only when all of its slots match.
 func (t *RoutingTable) IsMoveSource(sh *Shard) bool {
 	return slices.ContainsFunc(t.slotMoves, func(m slotMove) bool { return m.from.ID == sh.ID })
 }
 
-// LeaderOf returns the node that leads a shard, as far as the client knows, or "".
+// LeaderOf returns the ID of the shard's last known leader, or "" if there is none.
 func (c *Cluster) LeaderOf(shard uint32) string {
 	t := c.table.Load()
 	if t == nil || t.shards[shard] == nil {
@@ -56,7 +56,8 @@ type Replica struct {
 	reads          *batchQueue
 	slowReads      *batchQueue
 
-	writesBlockedByTxn, getsBlockedByTxn *batchQueue
+	writesBlockedByTxn *batchQueue
+	getsBlockedByTxn   *batchQueue
 }
 
 // queueFor returns the queue to which the call belongs.
@@ -66,9 +67,10 @@ func (s *Replica) queueFor(cl *call) *batchQueue {
 		return s.writesBlockedByTxn
 	case cl.blockedByTxn:
 		return s.getsBlockedByTxn
-	case cl.kind == opReads && (len(cl.reads) > 1 || cl.reads[0].Request.Revision != 0):
-		return s.slowReads
 	case cl.kind == opReads:
+		if len(cl.reads) > 1 || cl.reads[0].Request.Revision != 0 {
+			return s.slowReads
+		}
 		return s.reads
 	case cl.mayTakeLong:
 		return s.txns
@@ -85,8 +87,8 @@ func (s *Replica) queueFor(cl *call) *batchQueue {
 	}
 }
 
-// Shard is a shard with its slots as of one map. An operation on many keys uses the same Shard values until it ends.
-// If slots have moved since, nodes reject it (see ErrSlotsMoved).
+// Shard is a shard as of one cluster map. A multi-key operation uses the same Shard values throughout, and nodes reject it
+// if slots have moved in the meantime (see ErrSlotsMoved).
 type Shard struct {
 	ID             uint32
 	ClusterEra     uint32 // era of the tables that contain this shard
@@ -94,13 +96,17 @@ type Shard struct {
 	*routing
 }
 
-// ForSlot returns the shard for operations within one of its slots, which other slots do not affect.
+// ForSlot returns a copy of the shard for single-slot operations, which are unaffected by moves of other slots.
 func (s *Shard) ForSlot() *Shard {
-	return &Shard{ID: s.ID, ClusterEra: s.ClusterEra, LayoutRevision: kvdpb.SingleSlotLayout, routing: s.routing}
+	return &Shard{
+		ID:             s.ID,
+		ClusterEra:     s.ClusterEra,
+		LayoutRevision: kvdpb.SingleSlotLayout,
+		routing:        s.routing,
+	}
 }
 
-// routing is what the client has learned about the replicas of a shard. It outlives changes of the shard's slots and
-// of the table.
+// routing holds the client's mutable state for a shard. It survives changes to the shard's slots and to the routing table.
 type routing struct {
 	replicas        atomic.Pointer[[]*Replica]
 	leader          atomic.Pointer[Replica] // nil if unknown
@@ -135,8 +141,8 @@ func (s *routing) currentSeqSpace() *seqSpace {
 	return s.seqSpace
 }
 
-// PickReplica returns the replica for the next call: the leader, or if that is unknown or avoided, one replica after
-// another. It returns nil if no replica has a known address.
+// PickReplica returns the leader or, if it is unknown or avoided, the next replica in round-robin order. It returns nil if
+// no replica has a known address.
 func (s *routing) PickReplica() *Replica {
 	if l := s.leader.Load(); l != nil && !l.Node.avoided() {
 		return l
@@ -147,8 +153,8 @@ func (s *routing) PickReplica() *Replica {
 // pickForRead returns the replica for a stale read, or nil if no replica has a known address.
 func (s *routing) pickForRead() *Replica { return s.pickInTurn(s.nextReadIndex.Load()) }
 
-// pickInTurn returns the first replica that is not avoided, counted from turn. If all are avoided, it returns the replica
-// whose turn it is.
+// pickInTurn returns the first replica at or after index turn that is not avoided. If all are avoided, it returns the
+// replica at that index.
 func (s *routing) pickInTurn(turn uint32) *Replica {
 	replicas := *s.replicas.Load()
 	if len(replicas) == 0 {
@@ -165,17 +171,22 @@ func (s *routing) pickInTurn(turn uint32) *Replica {
 
 // forgetLeader records that rep did not respond as the leader.
 func (s *routing) forgetLeader(rep *Replica) {
-	if l := s.leader.Load(); l == nil || l.Node == rep.Node {
-		if next := s.pickInTurn(s.nextLeaderIndex.Add(1)); next != nil && next.Node == rep.Node {
-			s.nextLeaderIndex.Add(1)
-		}
-		if l != nil {
-			s.leader.CompareAndSwap(l, nil)
-		}
+	leader := s.leader.Load()
+	if leader != nil && leader.Node != rep.Node {
+		return
+	}
+
+	// Advance the round-robin index, skipping rep.
+	turn := s.nextLeaderIndex.Add(1)
+	if next := s.pickInTurn(turn); next != nil && next.Node == rep.Node {
+		s.nextLeaderIndex.Add(1)
+	}
+	if leader != nil {
+		s.leader.CompareAndSwap(leader, nil)
 	}
 }
 
-// recordLeader records the leader and its term that a node has reported at the given tick, and reports whether the term is new.
+// recordLeader records a report, received at tick, that n leads the shard in term. It reports whether the term is new.
 func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) bool {
 	s.mu.Lock()
 	if term < s.term {
@@ -188,14 +199,15 @@ func (s *Shard) recordLeader(n *Node, term uint64, tick uint32) bool {
 	s.reportedLeader.Store(n)
 	s.reportedTick.Store(tick)
 	s.mu.Unlock()
+
 	if newer || s.leader.Load() == nil {
-		s.setLeader(n) // not under mu: setLeader may lock a node's mutex, which is locked before mu elsewhere
+		// setLeader may acquire Node.mu, which precedes s.mu in the lock order.
+		s.setLeader(n)
 	}
 	return newer
 }
 
-// otherLeaderTick returns the last tick at which a node has reported that another node than n leads the shard, or 0 if
-// none has.
+// otherLeaderTick returns the tick of the latest leader report if it named a node other than n, and 0 otherwise.
 func (s *routing) otherLeaderTick(n *Node) uint32 {
 	tick := s.reportedTick.Load() // load this first, because recordLeader stores it last
 	if leader := s.reportedLeader.Load(); leader == nil || leader == n {

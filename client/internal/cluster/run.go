@@ -81,15 +81,16 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 	}
 
 	cl.slot = cl.targetSlot()
-	t := c.startTrace(ctx, cl)
-	defer func() { t.finish(err) }()
-	if (c.cfg.Unary && cl.kind != opKeepAlive) || (cl.kind == opGet && c.isOccasionalRead()) || (cl.isWrite() && SharedSequenceOf(ctx) != nil) {
-		return c.runUnary(ctx, cl, t)
+	trace := c.startTrace(ctx, cl)
+	defer func() { trace.finish(err) }()
+	if c.bypassesBatching(ctx, cl) {
+		return c.runUnary(ctx, cl, trace)
 	}
 
 	weight := cl.approxBytes
 	deadline := c.Deadline(ctx)
-	if cl.kind == opKeepAlive { // its lease could expire while it waits behind other operations
+	// Renewals bypass admission, because the lease could expire while they wait.
+	if cl.kind == opKeepAlive {
 		weight = 0
 		c.admission.addOp()
 	} else if err := c.admission.enter(ctx, weight, deadline); err != nil {
@@ -97,52 +98,79 @@ func (c *Cluster) runOrFree(ctx context.Context, cl *call) (err error) {
 		return err
 	}
 
-	err = c.runBatched(ctx, cl, deadline, t)
+	err = c.runBatched(ctx, cl, deadline, trace)
 	c.admission.leave(weight)
 	return err
 }
 
-// runBatched executes a call in messages with others. This is the hot path: most calls succeed in the first pass of
-// the loop, which allocates nothing.
-func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, t *traceRecorder) error {
-	r := Retry{cluster: c, Ctx: ctx, Deadline: deadline, began: time.Now()}
+// bypassesBatching reports whether a call must be sent as a unary RPC.
+func (c *Cluster) bypassesBatching(ctx context.Context, cl *call) bool {
+	switch {
+	case c.cfg.Unary && cl.kind != opKeepAlive:
+		return true
+	case cl.kind == opGet:
+		return c.isOccasionalRead()
+	default:
+		return cl.isWrite() && SharedSequenceOf(ctx) != nil
+	}
+}
+
+// runBatched executes a call over a Batch stream. This is the hot path: most calls succeed in the first iteration, which
+// does not allocate.
+func (c *Cluster) runBatched(ctx context.Context, cl *call, deadline time.Time, trace *traceRecorder) error {
+	r := Retry{
+		cluster:  c,
+		Ctx:      ctx,
+		Deadline: deadline,
+		began:    time.Now(),
+	}
 	r.setCall(cl)
+
 	for {
 		hadIdentity := cl.seqSpace != nil // an earlier attempt may have been sent
-		sh, rep, err := r.Route(cl.slot, nil)
+		sh, rep, err := r.Route(cl.slot, nil /* pinned */)
 		if err != nil {
 			return r.endFailedCall(err)
 		}
 		if err := r.attemptBatched(rep); err != nil {
 			sent := errors.Is(err, errAbandonedSent)
 			r.recordWait(sh, rep)
-			t.addAbandoned(sent)
+			trace.addAbandoned(sent)
 			return r.abandonedError(hadIdentity, sent)
 		}
 
 		resp := &cl.response
-		t.addAttempt(resp.sentAt, resp.header)
-		var o Outcome
+		trace.addAttempt(resp.sentAt, resp.header)
+		var outcome Outcome
 		switch {
 		case resp.nodeErr == nil && resp.localErr == nil:
 			return nil
 		case resp.nodeErr == nil:
-			o = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
-		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && !cl.blockedByTxn && !r.PreferReplica && (!cl.failIfLocked || r.maybeExecuted):
+			outcome = LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
+		case resp.nodeErr.Reason == kvdpb.Reason_REASON_LOCKED && r.shouldBlockOnTxn():
 			cl.blockedByTxn = true // later attempts wait at the node
 			continue
 		default:
-			o = c.NodeOutcome(resp.nodeErr)
+			outcome = c.NodeOutcome(resp.nodeErr)
 		}
 
-		if err := r.BackOff(sh, rep, r.adjustOutcome(o)); err != nil {
+		if err := r.BackOff(sh, rep, r.adjustOutcome(outcome)); err != nil {
 			return r.endFailedCall(err)
 		}
 	}
 }
 
-// Errors of attemptBatched if the context ended first. The call now belongs to the node. With errAbandonedSent it was
-// in a message by then, so it may be executed.
+// shouldBlockOnTxn reports whether a call that found its key locked should switch to waiting on the node.
+func (r *Retry) shouldBlockOnTxn() bool {
+	if r.call.blockedByTxn || r.PreferReplica {
+		return false
+	}
+	// A write that may have been executed has to learn its outcome, even with failIfLocked.
+	return !r.call.failIfLocked || r.maybeExecuted
+}
+
+// attemptBatched returns these errors if the context is done before the attempt completes. The node then owns the call.
+// After errAbandonedSent, the call may still be executed.
 var (
 	errAbandoned     = errors.New("abandoned")
 	errAbandonedSent = errors.New("abandoned after it was sent")
@@ -155,9 +183,11 @@ func (r *Retry) attemptBatched(rep *Replica) error {
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)
 	}
+
 	cl.startAttempt(r.newAttemptTiming())
 	rep.Node.enqueue(r.cluster, rep.queueFor(cl), cl)
 	abandoned, sent := cl.wait(r.Ctx)
+
 	switch {
 	case !abandoned:
 		return nil
@@ -176,11 +206,13 @@ func (r *Retry) adjustOutcome(o Outcome) Outcome {
 		o.FailIfRevisionAhead()
 	}
 
+	failIfLocked := cl != nil && cl.failIfLocked && !r.maybeExecuted
+	ownsIdentity := cl != nil && cl.seqSpace != nil && !cl.seqSpace.isShared
 	switch {
-	case cl != nil && cl.failIfLocked && !r.maybeExecuted && o.NodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED:
-		o.Decision = Final // no attempt has done anything
+	case failIfLocked && o.NodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED:
+		o.Decision = Final // no attempt had any effect
 	case o.Decision != Expired:
-	case r.maybeExecuted || cl == nil || cl.seqSpace == nil || cl.seqSpace.isShared:
+	case r.maybeExecuted || !ownsIdentity:
 		o.Decision = Final // an earlier attempt may have been executed, and the cluster no longer knows
 	default: // no attempt was executed, so the write can have a new identity
 		cl.seqSpace.lockAndFinish(cl.seq)
@@ -213,10 +245,11 @@ func (r *Retry) finalError(err error) error {
 	}
 }
 
-// abandonedError returns the error for the caller of an operation whose context ended during an attempt. hadIdentity:
-// the write got its identity in an earlier attempt. sent: the latest one was in a message.
+// abandonedError returns the error for an operation whose context was done during an attempt. hadIdentity is true if an
+// earlier attempt assigned the write's identity, and sent is true if the latest attempt was added to a message.
 func (r *Retry) abandonedError(hadIdentity, sent bool) error {
-	err, cl := r.TimeoutError(), r.call
+	err := r.TimeoutError()
+	cl := r.call
 	if !cl.isWrite() {
 		return err
 	}

@@ -7,18 +7,18 @@ import "github.com/kvd-io/kvd/internal/notify"
 type sender struct {
 	*Node
 	owner *Cluster
-	wake  chan struct{} // capacity 1: a queue may send, or the sender was stopped
+	wake  chan struct{} // signaled when a queue may send or the sender stops; capacity 1
 
 	stopped              bool
 	running              bool    // sendLoop has been started
 	used                 bool    // since the last idle check
 	stream               *stream // nil until needed
 	queues               map[queueKey]*batchQueue
-	readyQueues          []*batchQueue       // queues that may send, in the order of their turns
+	readyQueues          []*batchQueue       // queues that may send, in FIFO order
 	inFlight             map[uint64]*message // by message ID
 	nextID               uint64
 	inFlightBlockedByTxn int // in-flight messages with calls that wait for a transaction at the node
-	// needsReconcile tells sendLoop to compare the messages in flight with those that the node has.
+	// needsReconcile tells sendLoop to call reconcileMessages.
 	needsReconcile bool
 }
 
@@ -38,12 +38,13 @@ func (n *Node) senderFor(owner *Cluster) *sender {
 	return s
 }
 
-// enqueue adds a call to the owner's equivalent of q, which is a queue of the root, and wakes the sender if it may send.
+// enqueue queues a call and wakes the sender if it may send. q belongs to the root Cluster; for other owners, enqueue uses
+// their corresponding queue.
 func (n *Node) enqueue(owner *Cluster, q *batchQueue, cl *call) {
 	n.mu.Lock()
 	if n.closed {
 		n.mu.Unlock()
-		cl.fail(ErrNotSent, nil, false)
+		cl.fail(ErrNotSent, nil /* cause */, false /* sent */)
 		return
 	}
 
@@ -54,14 +55,14 @@ func (n *Node) enqueue(owner *Cluster, q *batchQueue, cl *call) {
 	n.idleFor = 0
 	s.used = true
 	q.push(cl)
-	signal := s.makeReady(q)
+	becameReady := s.makeReady(q)
 	if !s.running {
 		s.running = true
 		n.cluster.running.Go(s.sendLoop)
 	}
 	n.mu.Unlock()
 
-	if signal {
+	if becameReady {
 		s.wakeSender()
 	}
 }
@@ -80,12 +81,17 @@ func (s *sender) queueFor(sh *Shard, kind queueKind) *batchQueue {
 // makeReady adds q to readyQueues if it may send and is not there yet, and reports whether it was added. The caller
 // holds mu.
 func (s *sender) makeReady(q *batchQueue) bool {
-	if q.inReadyQueues || !q.maySend() || (q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
+	if q.inReadyQueues || !q.maySend() || s.atBlockedLimit(q) {
 		return false
 	}
 	q.inReadyQueues = true
 	s.readyQueues = append(s.readyQueues, q)
 	return true
+}
+
+// atBlockedLimit reports whether maxInFlightBlockedByTxn keeps q from sending. The caller holds mu.
+func (s *sender) atBlockedLimit(q *batchQueue) bool {
+	return q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn
 }
 
 func (s *sender) wakeSender() { notify.Wake(s.wake) }
@@ -109,7 +115,8 @@ func (s *sender) stop() {
 // node charges each stream to its memory budget. The caller holds mu.
 func (s *sender) checkIdle() (busy bool) {
 	busy = len(s.inFlight) > 0
-	if s.owner != s.cluster && !busy && !s.used && len(s.readyQueues) == 0 {
+	unused := !busy && !s.used && len(s.readyQueues) == 0
+	if unused && s.owner != s.cluster {
 		s.stop()
 	}
 	s.used = busy

@@ -7,12 +7,12 @@ import (
 	"sync"
 )
 
-// seqWindow is the greatest distance between the lowest outstanding sequence number and the next one. It bounds
-// what the cluster has to remember of a space. A space that has reached it is replaced by a new one.
+// seqWindow is the maximum distance between the lowest outstanding sequence number and the next one. It bounds the
+// cluster's deduplication state per sequence space. A full space is replaced by a new one.
 const seqWindow = 8192
 
-// seqSpace is a sequence space: a client id, and the sequence numbers that identify the writes of that id. Each shard
-// has one for writes that are sent for the first time.
+// seqSpace is a sequence space: a client ID and the sequence numbers that identify its writes. Each shard has a current
+// space, which numbers new writes.
 type seqSpace struct {
 	clientID uint64
 	isShared bool // other processes use the same numbers, so none is issued or acknowledged; see SharedSequence
@@ -20,7 +20,7 @@ type seqSpace struct {
 	mu               sync.Mutex // guards the fields below
 	next             uint64     // the next number; the first is 1
 	lowestUnfinished uint64     // the lowest number that may still be sent; equal to next if there is none
-	// finished has a bit for each number in [low, next), at the number modulo seqWindow.
+	// finished is a circular bitmap of the numbers in [lowestUnfinished, next), indexed modulo seqWindow.
 	finished [seqWindow / 64]uint64
 }
 
@@ -52,12 +52,13 @@ func (s *seqSpace) finish(seq uint64) {
 		return
 	}
 	s.finished[seq%seqWindow/64] |= 1 << (seq % 64)
+
+	// Advance lowestUnfinished past consecutive finished numbers, one word at a time.
 	for s.lowestUnfinished < s.next {
-		word := s.finished[s.lowestUnfinished%seqWindow/64] >> (s.lowestUnfinished % 64)
-		run := uint64(bits.TrailingZeros64(^word)) // number of finished ones from low on, within the word
-		if rest := 64 - s.lowestUnfinished%64; run > rest {
-			run = rest
-		}
+		offset := s.lowestUnfinished % 64
+		word := s.finished[s.lowestUnfinished%seqWindow/64] >> offset
+		trailingOnes := uint64(bits.TrailingZeros64(^word))
+		run := min(trailingOnes, 64-offset)
 		if run == 0 {
 			return
 		}

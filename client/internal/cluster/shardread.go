@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// These weights are added to the size of a ShardRead, to bound the work and the response of a message: it has at most 1,024
-// reads, or 64 pages of ranges.
+// These weights are added to a ShardRead's size to bound the work and response size per message, at 1,024 reads or 64
+// range pages.
 const (
 	readWeightBytes = maxMessageBytes / maxMessageOps
 	pageWeightBytes = maxMessageBytes / 64
@@ -29,7 +29,10 @@ type ShardRead struct {
 
 // ReadMark is a revision up to which a shard has reported all writes as applied. It holds only within its tenure, because
 // arriving slots, a recovery or a rollback can add writes below it.
-type ReadMark struct{ Revision, Tenure uint64 }
+type ReadMark struct {
+	Revision uint64
+	Tenure   uint64
+}
 
 // ReadMark returns the mark from the latest validated read of the shard, or nil if there was none.
 func (s *routing) ReadMark() *ReadMark { return s.readMark.Load() }
@@ -37,11 +40,13 @@ func (s *routing) ReadMark() *ReadMark { return s.readMark.Load() }
 // BatchesReads reports whether ReadShards should be used for the next read.
 func (c *Cluster) BatchesReads() bool {
 	t := c.table.Load()
-	return t != nil && t.clusterMap.FeatureLevel >= level.ShardReads && !c.cfg.Unary && !c.isOccasionalRead()
+	supported := t != nil && t.clusterMap.FeatureLevel >= level.ShardReads
+	return supported && !c.cfg.Unary && !c.isOccasionalRead()
 }
 
-// ReadShards executes reads on the leaders of their shards, in one message per node if they fit. It retries those that fail,
-// but does not follow slots: see ErrSlotsMoved. After any other error, the requests may still be queued, and must not be modified.
+// ReadShards executes reads on their shards' leaders, in one message per node if they fit. It retries failed reads, but
+// does not follow moved slots (see ErrSlotsMoved). After any other error, the requests may still be queued and must not be
+// modified.
 func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*ShardRead) (err error) {
 	if err := ctx.Err(); err != nil {
 		return &DeadlineError{CtxErr: err}
@@ -52,12 +57,14 @@ func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*S
 	defer c.EndOperation()
 
 	var trace *traceRecorder
-	if c.cfg.Trace != nil && len(reads) > 0 && len(reads[0].Request.Keys) > 0 && !reads[0].Request.CheckOnly {
+	isGet := len(reads) > 0 && len(reads[0].Request.Keys) > 0 && !reads[0].Request.CheckOnly
+	if isGet && c.cfg.Trace != nil {
 		trace = c.startTrace(ctx, &call{kind: opGet})
 		defer func() { trace.finish(err) }()
 	}
 
-	for r := c.NewRetryUntil(ctx, deadline); len(reads) > 0; {
+	r := c.NewRetryUntil(ctx, deadline)
+	for len(reads) > 0 {
 		calls, err := r.sendReads(reads)
 		if err != nil {
 			return err
@@ -74,7 +81,7 @@ func (c *Cluster) ReadShards(ctx context.Context, deadline time.Time, reads []*S
 func (r *Retry) sendReads(reads []*ShardRead) (calls []*call, err error) {
 	callByNode := make(map[*Node]*call)
 	for _, read := range reads {
-		_, read.replica, err = r.Route(0, read.Shard)
+		_, read.replica, err = r.Route(0 /* slotID */, read.Shard)
 		if err != nil {
 			return nil, err
 		}
@@ -110,13 +117,13 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 		failed   []*ShardRead // one for each shard
 		outcomes []Outcome
 	)
-	for n, cl := range calls {
+	for callIndex, cl := range calls {
 		if abandoned, _ := cl.wait(r.Ctx); abandoned {
 			err = cmp.Or(err, r.TimeoutErrorAt(cl.reads[0].Shard, cl.reads[0].replica))
 			continue
 		}
 		resp := &cl.response
-		if n == len(calls)-1 {
+		if callIndex == len(calls)-1 {
 			trace.addAttempt(resp.sentAt, resp.header)
 		}
 
@@ -127,6 +134,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 			}
 
 			nodeErr := cmp.Or(resp.nodeErr, read.Result.GetError())
+			sameShard := func(other *ShardRead) bool { return other.Shard.ID == read.Shard.ID }
 			switch {
 			case nodeErr == nil && resp.localErr == nil:
 				if read.Request.Since != nil {
@@ -135,7 +143,7 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 				continue
 			case nodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED && !read.blockedByTxn:
 				read.blockedByTxn = true
-			case !slices.ContainsFunc(failed, func(other *ShardRead) bool { return other.Shard.ID == read.Shard.ID }):
+			case !slices.ContainsFunc(failed, sameShard):
 				failed = append(failed, read)
 				outcomes = append(outcomes, r.cluster.readOutcome(read.Request, nodeErr, resp))
 			}
@@ -158,9 +166,9 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 }
 
 // readOutcome returns the outcome of a failed read.
-func (c *Cluster) readOutcome(req *kvdpb.ShardRead, nodeErr *kvdpb.Error, a *response) Outcome {
+func (c *Cluster) readOutcome(req *kvdpb.ShardRead, nodeErr *kvdpb.Error, resp *response) Outcome {
 	if nodeErr == nil {
-		return LocalOutcome(a.localErr, a.cause, a.maybeReceived)
+		return LocalOutcome(resp.localErr, resp.cause, resp.maybeReceived)
 	}
 	o := c.NodeOutcome(nodeErr)
 	if req.Since == nil && c.IsUnseenRevision(req.Revision) {

@@ -25,7 +25,12 @@ type SharedSequence struct {
 // NewSharedSequence returns the sequence for one run of a request.
 func NewSharedSequence(clientID, firstRev uint64, isRetry bool) *SharedSequence {
 	return &SharedSequence{
-		space:    seqSpace{clientID: clientID, isShared: true, next: 1, lowestUnfinished: 1},
+		space: seqSpace{
+			clientID:         clientID,
+			isShared:         true,
+			next:             1,
+			lowestUnfinished: 1,
+		},
 		firstRev: firstRev,
 		next:     1,
 		isRetry:  isRetry,
@@ -48,7 +53,7 @@ func SharedSequenceOf(ctx context.Context) *SharedSequence {
 // ClientID returns the random ID that all runs share.
 func (s *SharedSequence) ClientID() uint64 { return s.space.clientID }
 
-// execute sends the call of r as the next write.
+// execute sends r.call as the next write in the sequence.
 func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 	if s.failure != nil {
 		return s.failure
@@ -60,12 +65,18 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 
 	err := r.execute(rpc)
 	switch reason := r.lastReason; {
-	case err == nil, reason == kvdpb.Reason_REASON_CONDITION_FAILED, reason == kvdpb.Reason_REASON_NOT_NUMBER, reason == kvdpb.Reason_REASON_ANSWER_LOST:
+	case err == nil,
+		reason == kvdpb.Reason_REASON_CONDITION_FAILED,
+		reason == kvdpb.Reason_REASON_NOT_NUMBER,
+		reason == kvdpb.Reason_REASON_ANSWER_LOST:
+		// The cluster has recorded the outcome.
 		s.next++
 	case reason == kvdpb.Reason_REASON_ATTEMPT_VOID && s.isOwner:
-		return r.cluster.errorFor(kvdpb.Reason_REASON_UNAVAILABLE, "a retry with the same idempotency key has superseded this request")
-	case reason == kvdpb.Reason_REASON_ATTEMPT_VOID: // a node voids a transaction when it rejects a branch for this reason
-		return r.cluster.errorFor(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "")
+		return r.cluster.errorFor(kvdpb.Reason_REASON_UNAVAILABLE,
+			"a retry with the same idempotency key has superseded this request")
+	case reason == kvdpb.Reason_REASON_ATTEMPT_VOID:
+		// A node voids a transaction when it rejects a branch because of a missing lease.
+		return r.cluster.errorFor(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "" /* message */)
 	case decidesOutcome(reason):
 	case r.maybeExecuted:
 		s.failure = err
@@ -79,14 +90,15 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 // before they look for a recorded outcome.
 func (s *SharedSequence) confirmRejection(r *Retry, rejection error) error {
 	write := r.call.unsettled(r.cluster)
-	resp, err := s.settle(r.Ctx, r.cluster, write.Key, true)
+	resp, err := s.settle(r.Ctx, r.cluster, write.Key, true /* peek */)
 	switch {
 	case err != nil:
 		return r.cluster.errs.NewOutcomeUnknownError(write, rejection)
 	case resp.Void:
 		return rejection
 	}
-	return r.cluster.errorFor(kvdpb.Reason_REASON_ANSWER_LOST, fmt.Sprintf("the request was executed, but cannot be replayed: %v", rejection))
+	message := fmt.Sprintf("the request was executed, but cannot be replayed: %v", rejection)
+	return r.cluster.errorFor(kvdpb.Reason_REASON_ANSWER_LOST, message)
 }
 
 // TakeOver stops the earlier runs, and returns the revision of their last successful write in the key's slot, or 0. This run
@@ -97,11 +109,12 @@ func (s *SharedSequence) TakeOver(ctx context.Context, c *Cluster, key []byte) (
 	s.isRetry = s.isRetry || s.isOwner // another run may have started since the last call
 	s.isOwner = true
 	for s.isRetry {
-		resp, err := s.settle(ctx, c, key, false)
+		resp, err := s.settle(ctx, c, key, false /* peek */)
 		if err != nil {
 			return 0, err
 		}
-		if !resp.Void && !resp.Otherwise && resp.Result.GetError() == nil {
+		succeeded := !resp.Void && !resp.Otherwise && resp.Result.GetError() == nil
+		if succeeded {
 			revision = resp.Result.GetRevision()
 		}
 		s.next++
@@ -111,11 +124,21 @@ func (s *SharedSequence) TakeOver(ctx context.Context, c *Cluster, key []byte) (
 }
 
 // settle returns the outcome of the next write.
-func (s *SharedSequence) settle(ctx context.Context, c *Cluster, key []byte, peek bool) (resp *kvdpb.SettleResponse, err error) {
-	err = c.RunOnLeader(ctx, c.ReplacementCount(), slot.Of(key), nil, func(ctx context.Context, t ShardConn) (_ *kvdpb.ResponseHeader, err error) {
-		resp, err = t.KV.Settle(ctx, &kvdpb.SettleRequest{Header: t.Header, ClientId: s.ClientID(), Seq: s.next, FirstRev: s.firstRev, Key: key, Peek: peek})
+func (s *SharedSequence) settle(
+	ctx context.Context, c *Cluster, key []byte, peek bool,
+) (resp *kvdpb.SettleResponse, err error) {
+	rpc := func(ctx context.Context, conn ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+		resp, err = conn.KV.Settle(ctx, &kvdpb.SettleRequest{
+			Header:   conn.Header,
+			ClientId: s.ClientID(),
+			Seq:      s.next,
+			FirstRev: s.firstRev,
+			Key:      key,
+			Peek:     peek,
+		})
 		return resp.GetHeader(), err
-	})
+	}
+	err = c.RunOnLeader(ctx, c.ReplacementCount(), slot.Of(key), nil /* pinned */, rpc)
 	return resp, err
 }
 

@@ -17,7 +17,7 @@ type slotMove struct {
 	from, to *Shard
 }
 
-// IsSlotMoving reports whether the map has a move of the slot, which may be complete by now.
+// IsSlotMoving reports whether the map lists a move of the slot. The move may have completed since.
 func (t *RoutingTable) IsSlotMoving(s uint16) bool { return t.otherOwner(s) != nil }
 
 // otherOwner returns the shard that may own a moving slot instead of the one in ShardBySlot, or nil if the slot does not
@@ -44,7 +44,8 @@ func (t *RoutingTable) NextOwner(s uint16, rejectedBy uint32) *Shard {
 	return t.otherOwner(s)
 }
 
-// ForExplicitSlots returns the shard for requests that list their slots, which other slots do not affect.
+// ForExplicitSlots returns a copy of the shard for requests that list their slots, and so are unaffected by moves of other
+// slots.
 func (s *Shard) ForExplicitSlots() *Shard {
 	sh := s.ForSlot()
 	sh.LayoutRevision = kvdpb.ExplicitSlotsLayout
@@ -53,12 +54,14 @@ func (s *Shard) ForExplicitSlots() *Shard {
 
 // UnownedSlotPause returns the backoff for slots that have had no known owner since a point in time.
 func UnownedSlotPause(since time.Time) time.Duration {
-	return min(max(time.Since(since)/4, minMisroutedPause), maxPause)
+	pause := max(time.Since(since)/4, minMisroutedPause)
+	return min(pause, maxPause)
 }
 
 // ShardFor returns the shard to try next for a slot, or nil if no shard owns it.
 func (r *Retry) ShardFor(t *RoutingTable, s uint16) *Shard {
-	r.slot, r.forSlotOwner = s, true
+	r.slot = s
+	r.forSlotOwner = true
 	if r.misroutedCount%2 == 1 {
 		if sh := t.otherOwner(s); sh != nil {
 			return sh
@@ -78,26 +81,29 @@ func (r *Retry) misroutedPause() time.Duration {
 		r.misroutedSince = time.Now()
 	}
 	if r.call != nil && r.call.isWrite() {
-		r.call.mayTakeLong = true // the new owner may let it wait, which must not delay other writes
+		r.call.mayTakeLong = true // it may block on the new owner, which must not delay other writes
 	}
+
 	r.misroutedCount++
-	if t := r.cluster.table.Load(); r.misroutedCount%2 == 1 && t != nil && t.IsSlotMoving(r.slot) {
+	t := r.cluster.table.Load()
+	otherOwnerIsNext := r.misroutedCount%2 == 1
+	if otherOwnerIsNext && t != nil && t.IsSlotMoving(r.slot) {
 		return 0
 	}
 	return UnownedSlotPause(r.misroutedSince)
 }
 
-// pauseForMap waits until the map has another epoch than the given one, but no longer than d.
-func (c *Cluster) pauseForMap(ctx context.Context, epoch uint64, d time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, d)
+// pauseForMap waits until the map's epoch differs from epoch, or the timeout expires.
+func (c *Cluster) pauseForMap(ctx context.Context, epoch uint64, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
-		newer := c.mapChanged.Wait()
+		changed := c.mapChanged.Wait()
 		if c.epoch() != epoch {
 			return nil
 		}
 		select {
-		case <-newer:
+		case <-changed:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

@@ -31,7 +31,7 @@ func (s *sender) sendLoop() {
 		closed := s.stopped
 		s.mu.Unlock()
 		if closed {
-			s.failQueued(nil)
+			s.failQueued(nil /* cause */)
 			return
 		}
 	}
@@ -45,7 +45,8 @@ func (s *sender) sendNext() bool {
 	reconcile := s.needsReconcile && s.stream != nil
 	s.needsReconcile = false
 	s.mu.Unlock()
-	if (!waiting && !reconcile) || closed {
+	hasWork := waiting || reconcile
+	if closed || !hasWork {
 		return false
 	}
 
@@ -90,6 +91,7 @@ func (s *sender) sendNext() bool {
 func (s *sender) reconcileMessages(st *stream) {
 	req := &kvdpb.BatchRequest{Header: new(kvdpb.Header), Check: true}
 	s.cluster.setRouting(req.Header)
+
 	s.mu.Lock()
 	s.nextID++
 	req.Id = s.nextID
@@ -99,6 +101,7 @@ func (s *sender) reconcileMessages(st *stream) {
 		}
 	}
 	s.mu.Unlock()
+
 	if err := st.grpc.SendMsg(req); err != nil && !errors.Is(err, io.EOF) { // receiveLoop gets the error
 		st.cancel()
 	}
@@ -113,7 +116,7 @@ func (s *sender) formNext() *message {
 		q := s.readyQueues[0]
 		s.readyQueues = append(s.readyQueues[:0], s.readyQueues[1:]...)
 		q.inReadyQueues = false
-		if q.head == nil || (q.kind.hasCallsBlockedByTxn() && s.inFlightBlockedByTxn >= maxInFlightBlockedByTxn) {
+		if q.head == nil || s.atBlockedLimit(q) {
 			continue
 		}
 
@@ -128,7 +131,8 @@ func (s *sender) formNext() *message {
 			m.sentTick = s.cluster.tick.Load()
 			m.req.TimeoutMs = m.timeoutMillis()
 			s.nextID++
-			m.id, m.req.Id = s.nextID, s.nextID
+			m.id = s.nextID
+			m.req.Id = s.nextID
 			s.cluster.markSent(m)
 		}
 		s.makeReady(q)
@@ -141,8 +145,8 @@ const (
 	// The node must respond to a message responseMargin before the last deadline of its calls, so that the response, which
 	// says what the node waited for, still arrives in time. The margin is at most a tenth of the remaining time.
 	responseMargin = 100 * time.Millisecond
-	// lockedTimeout is how long a message may wait at the node for locked keys. Then its call is sent again, which is
-	// safe because the call has done nothing, and other calls that are blocked by transactions get their turn.
+	// lockedTimeout is how long a message may block on locked keys. Its call has had no effect by then and is resent, which
+	// gives other blocked calls a turn.
 	lockedTimeout = timing.LockedKeyWait
 	// maxTimeout is the longest timeout of a message.
 	maxTimeout = time.Hour
@@ -156,12 +160,14 @@ func (m *message) timeoutMillis() uint32 {
 			last = cl.deadline
 		}
 	}
+
 	left := time.Until(last)
 	left -= min(left/10, responseMargin)
 	if m.req.Wait {
 		left = min(left, lockedTimeout)
 	}
-	return uint32(min(max(left, time.Millisecond), maxTimeout) / time.Millisecond)
+	left = min(max(left, time.Millisecond), maxTimeout)
+	return uint32(left / time.Millisecond)
 }
 
 // addInFlight adds the message to those in flight, where receiveLoop and sweep find it. It returns false if the stream
@@ -182,7 +188,7 @@ func (s *sender) failUnsentMessage(m *message, cause error) {
 	s.leaveWindow(m)
 	s.mu.Unlock()
 	for _, cl := range m.calls {
-		cl.fail(ErrNotSent, cause, false)
+		cl.fail(ErrNotSent, cause, false /* sent */)
 	}
 	m.free()
 }
@@ -195,14 +201,19 @@ func (s *sender) leaveWindow(m *message) {
 	}
 	m.inWindow = false
 	m.queue.inFlight--
-	signal := false
+
+	othersReady := false
 	if m.queue.kind.hasCallsBlockedByTxn() {
 		s.inFlightBlockedByTxn--
-		for _, q := range s.queues { // other queues of calls blocked by transactions may have waited for this message
-			signal = (q.kind.hasCallsBlockedByTxn() && s.makeReady(q)) || signal
+		// Other queues may have been held back by maxInFlightBlockedByTxn.
+		for _, q := range s.queues {
+			if q.kind.hasCallsBlockedByTxn() && s.makeReady(q) {
+				othersReady = true
+			}
 		}
 	}
-	if s.makeReady(m.queue) || signal {
+	ready := s.makeReady(m.queue)
+	if ready || othersReady {
 		s.wakeSender()
 	}
 }
@@ -235,12 +246,17 @@ func (s *sender) openStream() (*stream, error) {
 	}
 
 	ctx, cancel := context.WithCancel(s.owner.lifetime)
-	g, err := kvdpb.NewKVClient(l.conn).Batch(ctx)
+	batch, err := kvdpb.NewKVClient(l.conn).Batch(ctx)
 	if err != nil {
 		cancel()
 		return nil, fmt.Errorf("open stream to %s: %w", s, err)
 	}
-	st = &stream{grpc: g, cancel: cancel, link: l, login: current}
+	st = &stream{
+		grpc:   batch,
+		cancel: cancel,
+		link:   l,
+		login:  current,
+	}
 
 	s.mu.Lock()
 	if s.stopped {
@@ -280,8 +296,7 @@ func (s *sender) receiveLoop(st *stream) {
 	}
 }
 
-// removeInFlight returns the message with the id, and removes it from those in flight. It returns nil if the message
-// has timed out.
+// removeInFlight removes and returns an in-flight message. It returns nil if the message has timed out.
 func (s *sender) removeInFlight(id uint64) *message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -308,6 +323,7 @@ func (s *sender) endStream(st *stream, cause error) {
 		}
 	}
 	s.mu.Unlock()
+
 	for _, m := range lost {
 		m.fail(cause)
 	}
@@ -322,7 +338,7 @@ func (m *message) fail(cause error) {
 		case denial != nil:
 			cl.reject(denial)
 		default:
-			cl.fail(ErrConnBroken, cause, true)
+			cl.fail(ErrConnBroken, cause, true /* sent */)
 		}
 	}
 	m.free()
@@ -344,20 +360,22 @@ func (s *sender) failQueued(cause error) {
 		if denial != nil {
 			rejectCalls(list, denial)
 		} else {
-			failCalls(list, ErrNotSent, cause, false)
+			failCalls(list, ErrNotSent, cause, false /* sent */)
 		}
 	}
 }
 
-// deliver gives each call of the message its result in the response.
+// deliver distributes a response's results to the message's calls.
 func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 	defer m.free()
 	readsMatch := len(resp.Gets) == len(m.gets) && len(resp.Reads) == len(m.req.Reads)
-	if resp.Error == nil && (len(resp.Writes) != len(m.writes) || !readsMatch || len(resp.Kept) != len(m.keepAlives)) {
+	countsMatch := readsMatch && len(resp.Writes) == len(m.writes) && len(resp.Kept) == len(m.keepAlives)
+	if resp.Error == nil && !countsMatch {
 		resp.Error = &kvdpb.Error{
 			Reason: kvdpb.Reason_REASON_INTERNAL,
 			Message: fmt.Sprintf("sent %d writes, %d gets and %d leases, but received %d, %d and %d results",
-				len(m.writes), len(m.gets)+len(m.req.Reads), len(m.keepAlives), len(resp.Writes), len(resp.Gets)+len(resp.Reads), len(resp.Kept)),
+				len(m.writes), len(m.gets)+len(m.req.Reads), len(m.keepAlives),
+				len(resp.Writes), len(resp.Gets)+len(resp.Reads), len(resp.Kept)),
 		}
 	}
 
@@ -386,7 +404,8 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 			out.reads = resp.Reads[m.readEnds[i]-len(cl.reads) : m.readEnds[i]]
 		case len(m.keepAlives) > 0:
 			r := resp.Kept[i]
-			out.nodeErr, out.TTL = r.Error, time.Duration(r.TtlMs)*time.Millisecond
+			out.nodeErr = r.Error
+			out.TTL = time.Duration(r.TtlMs) * time.Millisecond
 		default:
 			r := resp.Gets[i]
 			out.nodeErr = r.Error
@@ -399,7 +418,8 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 		out.Staleness = time.Duration(resp.Header.GetStalenessMs()) * time.Millisecond
 
 		finished := out.nodeErr == nil && m.seqSpace != nil
-		if !cl.endAttempt() {
+		callerWaiting := cl.endAttempt()
+		if !callerWaiting {
 			m.calls[i] = nil
 		} else if finished {
 			m.seqSpace.finish(cl.seq)

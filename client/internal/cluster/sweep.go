@@ -8,17 +8,18 @@ import (
 const (
 	// ticksPerAttempt is the number of ticks in Config.AttemptTimeout.
 	ticksPerAttempt = 10
-	// slowTicks is the age at which an in-flight attempt counts as slow. Then the client sends further messages
-	// without waiting for this one. Unless the node is known to be slow, it also probes whether it is alive and still leads.
+	// slowTicks is the age at which an in-flight attempt is considered slow, and stops holding up further messages. Unless the
+	// node is known to be slow, the client also probes whether it is alive and still the leader.
 	slowTicks = ticksPerAttempt / 2
-	// A lease renewal with less time than urgentRenewalTimeout looks for a new leader without backoff, or the lease could expire.
+	// urgentRenewalTimeout is the timeout below which a lease renewal looks for a new leader without backoff, because the
+	// lease is at risk of expiring.
 	urgentRenewalTimeout = 5 * time.Second
 	// maxInFlightPerNode is the number of in-flight messages at which slow ones delay others again. A node processes more than
 	// that concurrently from one stream. If it reached its own limit, it would stop reading and miss the client's checks.
 	maxInFlightPerNode = 96
 )
 
-// attemptTiming has the conditions under which an attempt fails.
+// attemptTiming holds an attempt's start and timeouts.
 type attemptTiming struct {
 	beganTick  uint32    // tick at which the attempt began
 	expireTick uint32    // from this tick on, the attempt fails if the connection is dead
@@ -28,7 +29,11 @@ type attemptTiming struct {
 // newAttemptTiming returns the timing of an attempt that begins now.
 func (r *Retry) newAttemptTiming() attemptTiming {
 	tick := r.cluster.tick.Load()
-	return attemptTiming{tick, tick + r.cluster.ticks(r.attemptTimeout()), r.Deadline}
+	return attemptTiming{
+		beganTick:  tick,
+		expireTick: tick + r.cluster.ticks(r.attemptTimeout()),
+		deadline:   r.Deadline,
+	}
 }
 
 // ticks returns the number of ticks after which at least d has passed.
@@ -36,8 +41,8 @@ func (c *Cluster) ticks(d time.Duration) uint32 {
 	return uint32(d*ticksPerAttempt/c.cfg.AttemptTimeout) + 1
 }
 
-// sweepLoop is the timer of all attempts. Each tick it ends those that have failed, because a timer for each operation
-// would cost more than the operation. It pauses while no operation is in progress.
+// sweepLoop times out failed attempts on each tick. It replaces per-operation timers, which would cost more than the
+// operations themselves. It sleeps while the client is idle.
 func (c *Cluster) sweepLoop() {
 	ticker := time.NewTicker(c.cfg.AttemptTimeout / ticksPerAttempt)
 	defer ticker.Stop()
@@ -67,10 +72,15 @@ func (c *Cluster) sweepLoop() {
 	}
 }
 
-// sweep ends the attempts at this node that have failed. An attempt that only takes long has not failed: another one
-// would take as long, and would put a write into the log twice.
+// sweep aborts the failed attempts on this node. A merely slow attempt is left alone: a retry would take just as long, and
+// would append a write to the log twice.
 func (n *Node) sweep(tick uint32) {
-	s := nodeSweep{node: n, tick: tick, now: time.Now(), overdueTicks: n.overdueTicks()}
+	s := nodeSweep{
+		node:         n,
+		tick:         tick,
+		now:          time.Now(),
+		overdueTicks: n.overdueTicks(),
+	}
 	n.mu.Lock()
 	s.checkRPCs()
 	for _, sender := range n.senders {
@@ -83,7 +93,9 @@ func (n *Node) sweep(tick uint32) {
 		s.beginProbe()
 	}
 	for _, sender := range n.senders {
-		sender.needsReconcile = sender.needsReconcile || (reconcile && len(sender.inFlight) > 0)
+		if reconcile && len(sender.inFlight) > 0 {
+			sender.needsReconcile = true
+		}
 		if sender.needsReconcile {
 			sender.wakeSender()
 		}
@@ -104,8 +116,8 @@ func (n *Node) sweep(tick uint32) {
 	if s.unresponsive {
 		n.markUnresponsive()
 	}
-	failCalls(s.failedUnsent, ErrNoResponse, nil, false)
-	failCalls(s.failedSent, ErrNoResponse, nil, true)
+	failCalls(s.failedUnsent, ErrNoResponse, nil /* cause */, false /* sent */)
+	failCalls(s.failedSent, ErrNoResponse, nil /* cause */, true /* sent */)
 }
 
 // nodeSweep is one pass over the attempts at a node. The caller of its methods holds the node's mutex.
@@ -131,22 +143,30 @@ type overdueAttempt struct {
 	link  *link
 }
 
-// checkSlowAttempt schedules probes for an attempt that is overdue, and reports whether its connection is dead. Probes back off,
-// so silence counts only after one.
+// checkSlowAttempt schedules probes for an overdue attempt, and reports whether its connection is dead. Because probes
+// back off, a quiet connection is considered dead only after an unanswered probe.
 func (s *nodeSweep) checkSlowAttempt(sh *Shard, l *link, sentTick uint32) (dead bool) {
 	age := s.tick - sentTick
 	if age < s.overdueTicks {
 		return false
 	}
 
-	if attempt := (overdueAttempt{sh, l}); !slices.Contains(s.overdue, attempt) {
+	attempt := overdueAttempt{sh, l}
+	if !slices.Contains(s.overdue, attempt) {
 		s.overdue = append(s.overdue, attempt)
 	}
-	interval := max(s.overdueTicks, min(age/waitDivisor, ticksPerAttempt<<maxTimeoutDoublings))
-	s.probeDue = s.probeDue || s.tick-s.node.leaderCheckedTick >= interval
-	s.wasOvertaken = s.wasOvertaken || (!l.awaitsProbe() && int32(l.probedTick-sentTick) > 0)
+	backoffTicks := min(age/waitDivisor, ticksPerAttempt<<maxTimeoutDoublings)
+	interval := max(s.overdueTicks, backoffTicks)
+	if s.tick-s.node.leaderCheckedTick >= interval {
+		s.probeDue = true
+	}
+	probedAfterSend := int32(l.probedTick-sentTick) > 0 // a signed difference tolerates wraparound
+	if probedAfterSend && !l.awaitsProbe() {
+		s.wasOvertaken = true
+	}
 
-	dead = l.awaitsProbe() && s.tick-l.probedTick > s.overdueTicks && l.isDead(s.tick, sentTick)
+	probeOverdue := l.awaitsProbe() && s.tick-l.probedTick > s.overdueTicks
+	dead = probeOverdue && l.isDead(s.tick, sentTick)
 	s.hasDeadConn = s.hasDeadConn || dead
 	return dead
 }
@@ -169,7 +189,8 @@ func (s *nodeSweep) hasFailed(t *attemptTiming, dead bool, otherLeader uint32) b
 		s.unresponsive = true
 		return true
 	}
-	return (otherLeader != 0 && int32(otherLeader-t.beganTick) > 0) || !s.now.Before(t.deadline)
+	leaderChanged := otherLeader != 0 && int32(otherLeader-t.beganTick) > 0
+	return leaderChanged || !s.now.Before(t.deadline)
 }
 
 // callHasFailed is hasFailed for a call. A read that any replica can serve does not wait for a slow node, unless all are
@@ -177,15 +198,19 @@ func (s *nodeSweep) hasFailed(t *attemptTiming, dead bool, otherLeader uint32) b
 func (s *nodeSweep) callHasFailed(cl *call, sh *Shard, dead bool, otherLeader uint32) bool {
 	anyReplica := cl.allowStale || cl.preferReplica
 	if s.tick-cl.beganTick >= slowTicks {
-		for _, read := range cl.reads { // they may be for other shards than the queue's
+		// The reads may target shards other than the queue's.
+		for _, read := range cl.reads {
 			otherLeader = max(otherLeader, read.Shard.otherLeaderTick(s.node))
 		}
 	}
 	if anyReplica {
 		otherLeader = 0
 	}
-	tryOther := anyReplica && int32(s.tick-cl.expireTick) >= 0 && sh.hasReplicaFasterThan(s.tick-cl.beganTick)
-	return s.hasFailed(&cl.attemptTiming, dead, otherLeader) || tryOther || cl.state.Load() == callAbandoned
+
+	expired := int32(s.tick-cl.expireTick) >= 0
+	tryOther := anyReplica && expired && sh.hasReplicaFasterThan(s.tick-cl.beganTick)
+	failed := s.hasFailed(&cl.attemptTiming, dead, otherLeader)
+	return failed || tryOther || cl.state.Load() == callAbandoned
 }
 
 // checkMessages ends the failed attempts in the messages in flight.
@@ -205,14 +230,16 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 
 		for i, cl := range m.calls {
 			if cl != nil && slow {
-				for _, read := range cl.reads { // their shards may have replicas on other nodes than the queue's
+				// The reads' shards may have different replicas than the queue's shard.
+				for _, read := range cl.reads {
 					s.checkSlowAttempt(read.Shard, m.stream.link, m.sentTick)
 				}
 			}
 			if cl != nil && s.callHasFailed(cl, m.queue.shard, dead, otherLeader) {
 				m.calls[i] = nil
 				m.liveCalls--
-				cl.next, s.failedSent = s.failedSent, cl
+				cl.next = s.failedSent
+				s.failedSent = cl
 			}
 		}
 
@@ -223,7 +250,8 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 			if dead {
 				m.stream.cancel() // markUnresponsive closes only the current link, and this may be the former one
 			}
-			queued := slow && int32(m.stream.link.lastReceivedTick.Load()-m.sentTick) <= 0 // a cancellation would arrive too late
+			// If the message is still queued on the way to the node, a cancellation would arrive too late.
+			queued := slow && int32(m.stream.link.lastReceivedTick.Load()-m.sentTick) <= 0
 			sender.needsReconcile = sender.needsReconcile || !queued
 			m.free()
 		case slow && m.inWindow && capacity > 0:
@@ -256,7 +284,9 @@ func (s *nodeSweep) checkQueues(sender *sender) {
 			continue
 		}
 		otherLeader := q.shard.otherLeaderTick(s.node)
-		s.failedUnsent = q.removeFailed(s.failedUnsent, func(cl *call) bool { return s.callHasFailed(cl, q.shard, dead, otherLeader) })
+		s.failedUnsent = q.removeFailed(s.failedUnsent, func(cl *call) bool {
+			return s.callHasFailed(cl, q.shard, dead, otherLeader)
+		})
 	}
 }
 
@@ -267,12 +297,12 @@ func (n *Node) markUnresponsive() {
 	n.mu.Lock()
 	l := n.currentLink
 	n.mu.Unlock()
-	if l != nil && l.isDead(n.cluster.tick.Load(), 0) {
+	if l != nil && l.isDead(n.cluster.tick.Load(), 0 /* sentTick */) {
 		n.closeDeadLink(l)
 	}
 }
 
-// closeDeadLink closes a link that counts as dead, unless it is still opening or the node has another one already.
+// closeDeadLink closes a dead link, unless it is still connecting or has already been replaced.
 func (n *Node) closeDeadLink(l *link) {
 	n.mu.Lock()
 	current := n.currentLink == l

@@ -22,9 +22,11 @@ type Trace struct {
 
 // TracePart has the same fields as client.TracePart, which documents them.
 type TracePart struct {
-	Name                 string
-	After, Took          time.Duration
-	Follower, FollowerAt string
+	Name       string
+	After      time.Duration
+	Took       time.Duration
+	Follower   string
+	FollowerAt string
 }
 
 // traceRecorder collects the Trace of an operation. It is nil without Config.Trace.
@@ -46,7 +48,15 @@ func (c *Cluster) startTrace(ctx context.Context, cl *call) *traceRecorder {
 }
 
 func (k opKind) String() string {
-	return [...]string{opPut: "put", opDelete: "delete", opTxn: "txn", opLock: "lock", opGet: "get", opKeepAlive: "keep-alive"}[k]
+	names := [...]string{
+		opPut:       "put",
+		opDelete:    "delete",
+		opTxn:       "txn",
+		opLock:      "lock",
+		opGet:       "get",
+		opKeepAlive: "keep-alive",
+	}
+	return names[k]
 }
 
 // markSent records that a message is being sent.
@@ -60,7 +70,7 @@ func (c *Cluster) markSent(m *message) {
 	}
 }
 
-// addPart adds a part that lasts from the end of the previous one until end, which counts from the beginning of the
+// addPart appends a part that spans from the end of the previous part to end, which is relative to the start of the
 // operation.
 func (t *traceRecorder) addPart(name string, end time.Duration) {
 	if took := end - t.lastPartEnd; took >= time.Microsecond {
@@ -96,20 +106,36 @@ func (t *traceRecorder) addAttempt(sent time.Time, h *kvdpb.ResponseHeader) {
 	t.Shard = h.Shard
 	t.Entry = took.Entry
 	t.Commands = took.Commands
-	t.addPart("network", now-min(time.Duration(took.Node)*time.Microsecond, now-t.lastPartEnd))
-	for _, p := range []struct {
+
+	// Time that the node does not account for is attributed to the network.
+	nodeTime := min(time.Duration(took.Node)*time.Microsecond, now-t.lastPartEnd)
+	t.addPart("network", now-nodeTime)
+
+	phases := []struct {
 		name   string
 		micros uint64
-	}{{"turn", took.Turn}, {"queue", took.Queue}, {"log", took.Log}, {"followers", took.Followers}, {"apply", took.Apply}, {"prepare", took.Prepare}} {
-		t.addPart(p.name, min(t.lastPartEnd+time.Duration(p.micros)*time.Microsecond, now))
-		if last := len(t.Parts) - 1; last >= 0 && p.name == "followers" && t.Parts[last].Name == p.name {
-			t.Parts[last].Follower, t.Parts[last].FollowerAt = strings.Clone(took.Follower), strings.Clone(took.FollowerAt)
+	}{
+		{"turn", took.Turn},
+		{"queue", took.Queue},
+		{"log", took.Log},
+		{"followers", took.Followers},
+		{"apply", took.Apply},
+		{"prepare", took.Prepare},
+	}
+	for _, phase := range phases {
+		end := t.lastPartEnd + time.Duration(phase.micros)*time.Microsecond
+		t.addPart(phase.name, min(end, now))
+		last := len(t.Parts) - 1
+		added := last >= 0 && t.Parts[last].Name == phase.name
+		if added && phase.name == "followers" {
+			t.Parts[last].Follower = strings.Clone(took.Follower)
+			t.Parts[last].FollowerAt = strings.Clone(took.FollowerAt)
 		}
 	}
 	t.addPart("node", now)
 }
 
-// addAbandoned adds the attempt during which the operation's context ended. sent: it was in a message.
+// addAbandoned adds an attempt that was interrupted by the operation's context. sent is true if it was added to a message.
 func (t *traceRecorder) addAbandoned(sent bool) {
 	switch {
 	case t == nil:
@@ -123,7 +149,8 @@ func (t *traceRecorder) addAbandoned(sent bool) {
 // finish reports the Trace to the user.
 func (t *traceRecorder) finish(err error) {
 	if t != nil {
-		t.Took, t.Err = time.Since(t.Began), err
+		t.Took = time.Since(t.Began)
+		t.Err = err
 		t.report(t.Trace)
 	}
 }

@@ -7,12 +7,12 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// runUnary executes a call in RPCs of its own instead of in messages with others, for Config.Unary.
-func (c *Cluster) runUnary(ctx context.Context, cl *call, traced *traceRecorder) error {
-	err := c.executeCall(ctx, cl, func(ctx context.Context, t ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
-		left := time.Now()
-		header, err := cl.sendUnary(ctx, t, a)
-		traced.addAttempt(left, header)
+// runUnary executes a call with unary RPCs instead of batching it. See bypassesBatching.
+func (c *Cluster) runUnary(ctx context.Context, cl *call, trace *traceRecorder) error {
+	err := c.executeCall(ctx, cl, func(ctx context.Context, conn ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
+		sentAt := time.Now()
+		header, err := cl.sendUnary(ctx, conn, a)
+		trace.addAttempt(sentAt, header)
 		return header, err
 	})
 	if err != nil {
@@ -22,12 +22,14 @@ func (c *Cluster) runUnary(ctx context.Context, cl *call, traced *traceRecorder)
 }
 
 // sendUnary makes an attempt, and stores the result in the call.
-func (cl *call) sendUnary(ctx context.Context, t ShardConn, attempt *kvdpb.Attempt) (header *kvdpb.ResponseHeader, err error) {
+func (cl *call) sendUnary(
+	ctx context.Context, conn ShardConn, attempt *kvdpb.Attempt,
+) (header *kvdpb.ResponseHeader, err error) {
 	out := &cl.response
 	switch cl.kind {
 	case opPut:
 		var resp *kvdpb.PutResponse
-		resp, err = t.KV.Put(ctx, &kvdpb.PutRequest{Header: t.Header, Attempt: attempt, Op: &cl.put})
+		resp, err = conn.KV.Put(ctx, &kvdpb.PutRequest{Header: conn.Header, Attempt: attempt, Op: &cl.put})
 		if err == nil {
 			header = resp.Header
 			out.Revision = resp.Revision
@@ -37,7 +39,7 @@ func (cl *call) sendUnary(ctx context.Context, t ShardConn, attempt *kvdpb.Attem
 
 	case opDelete:
 		var resp *kvdpb.DeleteResponse
-		resp, err = t.KV.Delete(ctx, &kvdpb.DeleteRequest{Header: t.Header, Attempt: attempt, Op: &cl.del})
+		resp, err = conn.KV.Delete(ctx, &kvdpb.DeleteRequest{Header: conn.Header, Attempt: attempt, Op: &cl.del})
 		if err == nil {
 			header = resp.Header
 			out.Revision = resp.Revision
@@ -47,14 +49,16 @@ func (cl *call) sendUnary(ctx context.Context, t ShardConn, attempt *kvdpb.Attem
 
 	case opLock:
 		var resp *kvdpb.LockResponse
-		resp, err = kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{Header: t.Header, Attempt: attempt, Op: cl.lockOp.Lock})
+		req := &kvdpb.LockRequest{Header: conn.Header, Attempt: attempt, Op: cl.lockOp.Lock}
+		resp, err = kvdpb.NewLockClient(conn.Conn).Write(ctx, req)
 		if err == nil {
-			header, out.Lock = resp.Header, resp.Result
+			header = resp.Header
+			out.Lock = resp.Result
 		}
 
 	default:
 		var resp *kvdpb.GetResponse
-		resp, err = t.KV.Get(ctx, &kvdpb.GetRequest{Header: t.Header, Op: &cl.get, Stale: cl.allowStale})
+		resp, err = conn.KV.Get(ctx, &kvdpb.GetRequest{Header: conn.Header, Op: &cl.get, Stale: cl.allowStale})
 		if err == nil {
 			header = resp.Header
 			out.KV = resp.Kv

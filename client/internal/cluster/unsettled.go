@@ -13,7 +13,7 @@ import (
 // UnsettledWrite is a write with an unknown outcome: an attempt may have reached the cluster, but no response arrived. Its
 // sequence number remains outstanding, so that the cluster retains the write's result.
 type UnsettledWrite struct {
-	Key             []byte // a key of the write or of its slot; empty for a write that is for a shard, whatever slots it has
+	Key             []byte // any key in the write's slot; empty if the write targets a whole shard
 	LockHasOwnLease bool   // the write acquires a lock together with a lease of its own
 
 	cluster    *Cluster
@@ -22,16 +22,19 @@ type UnsettledWrite struct {
 	firstRev   uint64
 	slot       uint16
 	clusterEra uint32
-	shard      *Shard // the shard that executes the write; nil: the owner of slot
-	returnPrev bool   // a put or delete has requested the version that it replaces
+	shard      *Shard // target shard, or nil for the owner of slot
+	returnPrev bool   // a put or delete requested the previous value
 }
 
-// unsettled returns the call as an Unsettled, whose Settle finds out what the call did.
+// unsettled converts the call to an UnsettledWrite.
 func (cl *call) unsettled(c *Cluster) *UnsettledWrite {
 	key := bytes.Clone(cl.key())
 	if len(key) == 0 && cl.shard == nil { // the cluster keeps the record by slot, so any key of the slot will do
 		key = keyInSlot(cl.slot)
 	}
+
+	putReturnsPrev := cl.kind == opPut && cl.put.Prev
+	deleteReturnsPrev := cl.kind == opDelete && cl.del.Prev
 	return &UnsettledWrite{
 		Key:             key,
 		LockHasOwnLease: cl.lockOp.Lock.GetAcquire().GetTtlMs() != 0,
@@ -42,27 +45,28 @@ func (cl *call) unsettled(c *Cluster) *UnsettledWrite {
 		slot:            cl.slot,
 		clusterEra:      cl.clusterEra,
 		shard:           cl.shard,
-		returnPrev:      (cl.kind == opPut && cl.put.Prev) || (cl.kind == opDelete && cl.del.Prev),
+		returnPrev:      putReturnsPrev || deleteReturnsPrev,
 	}
 }
 
-// Settle returns what the write did. If it was not executed, the cluster will never execute it.
+// Settle returns the write's outcome. If the write has not been executed, Settle ensures that it never will be.
 func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse, err error) {
 	key := u.Key
 	if len(key) == 0 {
 		key = u.cluster.keyOnShard(u.shard)
 	}
 
-	err = u.cluster.RunOnLeader(ctx, u.clusterEra, u.slot, u.shard, func(ctx context.Context, t ShardConn) (_ *kvdpb.ResponseHeader, err error) {
-		resp, err = t.KV.Settle(ctx, &kvdpb.SettleRequest{
-			Header:   t.Header,
+	rpc := func(ctx context.Context, conn ShardConn) (_ *kvdpb.ResponseHeader, err error) {
+		resp, err = conn.KV.Settle(ctx, &kvdpb.SettleRequest{
+			Header:   conn.Header,
 			ClientId: u.seqSpace.clientID,
 			Seq:      u.seq,
 			FirstRev: u.firstRev,
 			Key:      key,
 		})
 		return resp.GetHeader(), err
-	})
+	}
+	err = u.cluster.RunOnLeader(ctx, u.clusterEra, u.slot, u.shard, rpc)
 
 	switch {
 	case errors.Is(err, errShardGone):
@@ -75,7 +79,10 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 		// arrives.
 		resp, err = &kvdpb.SettleResponse{Void: true}, nil
 	case err == nil && u.returnPrev && lacksPrev(resp):
-		resp.Result.Error = &kvdpb.Error{Reason: kvdpb.Reason_REASON_ANSWER_LOST, Message: "the previous value can no longer be read"}
+		resp.Result.Error = &kvdpb.Error{
+			Reason:  kvdpb.Reason_REASON_ANSWER_LOST,
+			Message: "the previous value can no longer be read",
+		}
 	}
 
 	if err == nil {
@@ -87,7 +94,8 @@ func (u *UnsettledWrite) Settle(ctx context.Context) (resp *kvdpb.SettleResponse
 // lacksPrev reports whether a put or delete has replaced a version that the response omits. For these writes, Token is the
 // revision of that version.
 func lacksPrev(resp *kvdpb.SettleResponse) bool {
-	return resp.Token != 0 && resp.Result != nil && resp.Result.Error == nil && resp.Result.Prev == nil
+	succeeded := resp.Result != nil && resp.Result.Error == nil
+	return succeeded && resp.Token != 0 && resp.Result.Prev == nil
 }
 
 // keyOnShard returns a key in one of the shard's slots, because the cluster keeps the record of a write to a whole

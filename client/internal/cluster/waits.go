@@ -24,8 +24,8 @@ const (
 	waitPollInterval  = 5 * time.Second
 )
 
-// ErrWaitInterrupted means that a wait has to be repeated immediately, because the leader, the connection or the
-// client's credentials have changed.
+// ErrWaitInterrupted means that a wait should be retried immediately, because the leader, the connection or the client's
+// credentials have changed.
 var ErrWaitInterrupted = errors.New("the wait was interrupted")
 
 // Waits runs the RPCs that occupy a stream for an unlimited time, such as waits for locks. Any number of them can run
@@ -35,21 +35,21 @@ type Waits struct {
 	byLink map[*link]*nodeWaits // by the main link of the node
 }
 
-// nodeWaits has the waits at one node. They end with the node's main link, which is the only one that is checked for
-// liveness.
+// nodeWaits tracks the waits on one node. They are interrupted when the node's main link closes, since only that link is
+// checked for liveness.
 type nodeWaits struct {
 	main     waitLink
 	overflow []*waitLink
 	shards   map[*routing]*shardWaits
 }
 
-// waitLink is a link with the number of its waits.
+// waitLink is a link and the number of waits that use it.
 type waitLink struct {
 	*link
 	waits int
 }
 
-// shardWaits has the waits for one shard at a node.
+// shardWaits tracks the waits for one shard on one node.
 type shardWaits struct {
 	ctx       context.Context //nolint:containedctx // ends when the waits are interrupted
 	interrupt context.CancelFunc
@@ -71,9 +71,11 @@ func (w *Waits) Run(ctx context.Context, sh *Shard, rep *Replica, rpc func(conte
 		return err
 	}
 	defer w.end(l, shared)
+
 	ctx, cancel = context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(shared.ctx, cancel)()
+	stop := context.AfterFunc(shared.ctx, cancel)
+	defer stop()
 
 	err = l.connect(ctx)
 	if err == nil {
@@ -98,7 +100,7 @@ func (l *waitLink) connect(ctx context.Context) error {
 	return nil
 }
 
-// begin adds a wait for a shard at the node of main, and returns the link to use.
+// begin registers a wait for a shard, given the node's main link, and returns the link to use.
 func (w *Waits) begin(main *link, sh *routing) (*waitLink, *shardWaits, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -107,7 +109,8 @@ func (w *Waits) begin(main *link, sh *routing) (*waitLink, *shardWaits, error) {
 	if nw == nil {
 		nw = &nodeWaits{main: waitLink{link: main}, shards: make(map[*routing]*shardWaits)}
 		loginReplaced := main.node.LoginReplaced()
-		if !main.node.Go(func() { w.monitor(nw, loginReplaced) }) {
+		started := main.node.Go(func() { w.monitor(nw, loginReplaced) })
+		if !started {
 			return nil, nil, ErrNotSent
 		}
 		if w.byLink == nil {
@@ -149,6 +152,7 @@ func (nw *nodeWaits) linkWithCapacity() (*waitLink, error) {
 			return l, nil
 		}
 	}
+
 	n := nw.main.node
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -165,7 +169,7 @@ func (nw *nodeWaits) linkWithCapacity() (*waitLink, error) {
 // no CPU.
 func (w *Waits) monitor(nw *nodeWaits, loginReplaced <-chan struct{}) {
 	c := nw.main.node.cluster
-	for done := false; !done; {
+	for {
 		interruptAll := true
 		select {
 		case <-c.ctx.Done():
@@ -173,16 +177,19 @@ func (w *Waits) monitor(nw *nodeWaits, loginReplaced <-chan struct{}) {
 		case <-time.After(WaitCheckInterval):
 			interruptAll = nw.main.hasEnded()
 		}
-		var unused []*waitLink
-		unused, done = w.check(nw, interruptAll)
+
+		unused, done := w.check(nw, interruptAll)
 		for _, l := range unused {
 			l.close()
+		}
+		if done {
+			return
 		}
 	}
 }
 
-// check interrupts the waits of shards that have another leader, or all waits. It returns the overflow links to close.
-// If no wait is left, it removes nw, and done is true.
+// check interrupts the waits for shards whose leader has moved, or all waits if interruptAll is set. It returns the
+// overflow links to close. If no waits remain, it removes nw and sets done.
 func (w *Waits) check(nw *nodeWaits, interruptAll bool) (unused []*waitLink, done bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -210,8 +217,8 @@ func (w *Waits) check(nw *nodeWaits, interruptAll bool) (unused []*waitLink, don
 	return unused, false
 }
 
-// prefersOtherNode reports whether calls should go to another node than n. An unknown leader is not enough: one failed
-// call makes the client forget the leader, which must not restart all waits.
+// prefersOtherNode reports whether calls should go to a node other than n. An unknown leader is not sufficient: a single
+// failed call makes the client forget the leader, and that must not restart all waits.
 func (s *routing) prefersOtherNode(n *Node) bool {
 	if s.leader.Load() == nil && !n.avoided() {
 		return false

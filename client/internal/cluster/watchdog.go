@@ -28,7 +28,13 @@ type Watchdog struct {
 
 // WatchNode returns an armed Watchdog. It ends the attempt by calling cancel with ErrNoResponse.
 func (c *Cluster) WatchNode(ctx context.Context, n *Node, cancel context.CancelCauseFunc) *Watchdog {
-	w := &Watchdog{cluster: c, node: n, ctx: ctx, cancel: cancel}
+	w := &Watchdog{
+		cluster: c,
+		node:    n,
+		ctx:     ctx,
+		cancel:  cancel,
+	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.armed = true
@@ -52,7 +58,7 @@ func (w *Watchdog) Disarm() {
 	w.timer.Stop()
 }
 
-// Stop cancels the attempt's context, and waits until the probes have ended.
+// Stop cancels the attempt's context and waits for running probes.
 func (w *Watchdog) Stop() {
 	w.Disarm()
 	w.cancel(nil)
@@ -88,14 +94,14 @@ func (w *Watchdog) onTimeout() {
 	}
 }
 
-// nodeProbe is a health check of a node, which all watchdogs share that need one while it runs.
+// nodeProbe is an in-flight health check, shared by all of the node's watchdogs.
 type nodeProbe struct {
 	done  chan struct{}
 	alive bool // set before done is closed
 }
 
-// probe reports whether the node is alive. Thousands of attempts may be late together, because they keep the node busy.
-// A health check for each would only add to that.
+// probe reports whether the node is alive. Concurrent callers share one health check: thousands of attempts may be overdue
+// on a busy node, and a check for each would add to its load.
 func (c *Cluster) probe(ctx context.Context, n *Node) bool {
 	n.mu.Lock()
 	if n.closed {
@@ -139,6 +145,7 @@ func (c *Cluster) checkAlive(n *Node) bool {
 	if err != nil {
 		return false
 	}
+
 	reads := l.readCount.Load()
 	began := time.Now()
 	_, err = healthpb.NewHealthClient(l.conn).Check(ctx, &healthpb.HealthCheckRequest{})

@@ -27,7 +27,8 @@ func Match(key string) bool { return pattern.MatchString(key) }
 // restoring it would make another cluster behave like a standby.
 func IsMirrorCursor(key string) bool {
 	_, name, _ := strings.Cut(key, "}")
-	return key == "kvd/mirror" || (name == kvdpb.MirrorCursorKey && key[0] == '{' && Match(key))
+	isPartitionCursor := name == kvdpb.MirrorCursorKey && key[0] == '{' && Match(key)
+	return key == "kvd/mirror" || isPartitionCursor
 }
 
 // MatchEntry reports whether an entry is an internal key, or a directory with only internal keys. It checks only the
@@ -37,8 +38,11 @@ func MatchEntry(ctx context.Context, c *client.Client, e client.Entry) (bool, er
 	if !slices.Contains(Directories, e.Name) {
 		return Match(e.Name), nil
 	}
-	for _, order := range [][]client.RangeOption{nil, {client.Reverse()}} {
-		for kv, err := range c.Range(ctx, append(order, client.Prefix(e.Name), client.Limit(1), client.KeysOnly())...) {
+
+	directions := [][]client.RangeOption{nil, {client.Reverse()}}
+	for _, opts := range directions {
+		opts = append(opts, client.Prefix(e.Name), client.Limit(1), client.KeysOnly())
+		for kv, err := range c.Range(ctx, opts...) {
 			if err != nil || !Match(kv.Key) {
 				return false, err
 			}

@@ -17,7 +17,7 @@ import (
 const (
 	nodeKind       = "n"
 	childrenSuffix = "\x00c"
-	ownZxid        = 1 // stands for the zxid of the write that stores it
+	ownZxid        = 1 // placeholder for the zxid of the write that stores the record
 )
 
 // splitNodeKey splits the key of a znode, or of its children record, after nodeKind. path is empty for all other keys.
@@ -41,22 +41,26 @@ func IsEphemeral(kv client.KeyValue) bool {
 	if path == "" || IsCounter(kv.Key) {
 		return false
 	}
-	n, _ := DecodeZnode(kv.Value, nil)
+	n, _ := DecodeZnode(kv.Value, nil /* addACL */)
 	return n.Owner > 0
 }
 
 // Znode is the record of a znode, as the ZooKeeper gateway stores it.
 type Znode struct {
-	Czxid, Mzxid, Ctime, Mtime int64
-	Version, ACLVersion        int32
-	Owner                      int64
-	Data                       []byte // refers to the record
+	Czxid, Mzxid int64
+	Ctime, Mtime int64
+	Version      int32
+	ACLVersion   int32
+	Owner        int64
+	Data         []byte // aliases the record
 }
 
-// DecodeZnode decodes a record, and passes its ACL entries to addACL unless that is nil. If the value is no record, ok is
-// false, and all of it counts as data.
+// DecodeZnode decodes a record, and calls addACL, if not nil, for each ACL entry. If the record is malformed, ok is false
+// and the entire input is returned as data.
 func DecodeZnode(record []byte, addACL func(permissions int32, scheme, id string)) (n Znode, ok bool) {
-	rest, ok := record, true
+	rest := record
+	ok = true
+	// take consumes size bytes. After a short read it returns zeros, so that ok needs to be checked only once.
 	take := func(size int) []byte {
 		ok = ok && size <= len(rest)
 		if !ok {
@@ -68,7 +72,10 @@ func DecodeZnode(record []byte, addACL func(permissions int32, scheme, id string
 	}
 	readInt32 := func() int32 { return int32(binary.BigEndian.Uint32(take(4))) }
 	readInt64 := func() int64 { return int64(binary.BigEndian.Uint64(take(8))) }
-	readString := func() string { return string(take(int(max(readInt32(), 0)))) }
+	readString := func() string {
+		length := max(readInt32(), 0)
+		return string(take(int(length)))
+	}
 
 	n = Znode{
 		Czxid:      readInt64(),
@@ -100,7 +107,7 @@ func DecodeZnode(record []byte, addACL func(permissions int32, scheme, id string
 
 // ZnodeData returns the data in a znode's record.
 func ZnodeData(record []byte) []byte {
-	n, _ := DecodeZnode(record, nil)
+	n, _ := DecodeZnode(record, nil /* addACL */)
 	return n.Data
 }
 
@@ -112,7 +119,7 @@ func Counter(value []byte) uint32 {
 	return binary.BigEndian.Uint32(value)
 }
 
-// sequenceRE matches a sequence number. The leading zero tells it from a Unix time.
+// sequenceRE matches a sequence number. The leading zero distinguishes it from a Unix timestamp.
 var sequenceRE = regexp.MustCompile(`0[0-9]{9}$`)
 
 // ParentCounter returns the lowest counter that the parent of a sequential znode may have. ok is false for other keys.
@@ -122,19 +129,27 @@ func ParentCounter(key string) (counter client.KeyValue, ok bool) {
 	if err != nil {
 		return counter, false
 	}
-	parent := path[:max(1, strings.LastIndexByte(path, '/'))]
+
+	parentEnd := max(1, strings.LastIndexByte(path, '/')) // the root keeps its slash
+	parent := path[:parentEnd]
 	value := binary.BigEndian.AppendUint32(nil, uint32(number)+1)
-	return client.KeyValue{Key: prefix + parent + childrenSuffix, Value: binary.BigEndian.AppendUint64(value, ownZxid)}, true
+	value = binary.BigEndian.AppendUint64(value, ownZxid)
+	return client.KeyValue{Key: prefix + parent + childrenSuffix, Value: value}, true
 }
 
 // RaiseCounter writes a counter key only if that raises it, and reports whether it did. A lower counter would repeat
 // sequence numbers, and every sequential create would fail on the first child that still exists.
 func RaiseCounter(ctx context.Context, c *client.Client, key string, value []byte) (bool, error) {
-	for { // each conflict is another client's progress, and ctx bounds the requests
+	// Retry the compare-and-swap until ctx is done. Each conflict means that another client made progress.
+	for {
 		current, err := c.Get(ctx, key)
-		if !errors.Is(err, client.ErrNotFound) && (err != nil || Counter(current.Value) >= Counter(value)) {
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			return false, err
 		}
+		if err == nil && Counter(current.Value) >= Counter(value) {
+			return false, nil
+		}
+
 		res, err := c.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfModRevision(key, client.Equal, current.ModRevision)},
 			Then: []client.Op{client.OpPut(key, value)},

@@ -64,7 +64,7 @@ func (c Client) PutAll(ctx context.Context, keys []string, value []byte) error {
 	return err
 }
 
-// maxConcurrentDeletes is how many keys Clean deletes concurrently.
+// maxConcurrentDeletes is the concurrency limit of DeleteKeys.
 const maxConcurrentDeletes = 1024
 
 // DeleteKeys deletes the keys that earlier runs have written with a prefix. It keeps other keys with that prefix.
@@ -81,7 +81,9 @@ func (c Client) DeleteKeys(ctx context.Context, prefix string) (cleaned client.D
 
 	deletes, deleteCtx := errgroup.WithContext(ctx) // after one error, the other deletes would most likely fail, too
 	deletes.SetLimit(maxConcurrentDeletes)
-	for kv, err := range c.KV.Range(deleteCtx, client.From(prefix+"0"), client.To(prefix+":"), client.KeysOnly()) {
+	// Benchmark keys continue with a digit, and ':' is the successor of '9'.
+	candidates := c.KV.Range(deleteCtx, client.From(prefix+"0"), client.To(prefix+":"), client.KeysOnly())
+	for kv, err := range candidates {
 		if err != nil {
 			deletes.Go(func() error { return err })
 			break
@@ -93,7 +95,8 @@ func (c Client) DeleteKeys(ctx context.Context, prefix string) (cleaned client.D
 
 	err = deletes.Wait()
 	if err == nil {
-		err = record(c.KV.DeletePrefix(ctx, concurrency.QueuePrefix(QueueName(prefix))))
+		queuePrefix := concurrency.QueuePrefix(QueueName(prefix))
+		err = record(c.KV.DeletePrefix(ctx, queuePrefix))
 	}
 	return cleaned, err
 }
@@ -105,7 +108,7 @@ func isFound(_ client.KeyValue, err error) (bool, error) {
 	return err == nil, err
 }
 
-// Open implements Sessions.
+// Open implements SessionOpener.
 func (c Client) Open(context.Context) (Session, error) {
 	s, err := concurrency.NewSession(c.KV)
 	if err != nil {
@@ -154,7 +157,7 @@ var _ Queuer = (*ClientQueue)(nil)
 // QueueName returns the name of the queue for a key prefix.
 func QueueName(prefix string) string { return prefix + "queue" }
 
-// NewClientQueue returns a ClientQueue, which has to be closed.
+// NewClientQueue returns a ClientQueue. The caller must close it.
 func NewClientQueue(c Client, name string) (*ClientQueue, error) {
 	s, err := concurrency.NewSession(c.KV)
 	if err != nil {

@@ -9,17 +9,17 @@ import (
 	"github.com/kvd-io/kvd/proto/limits"
 )
 
-// Target is the store under load. Its methods are called by many goroutines at
-// once. Values must not be modified or kept after Put returns.
+// Target is the store under load. It must be safe for concurrent use, and must not modify values or retain them after Put
+// returns.
 type Target interface {
 	Put(ctx context.Context, key string, value []byte) error
-	// Get reads key, linearizably. A missing key is no error.
+	// Get performs a linearizable read. A missing key is not an error.
 	Get(ctx context.Context, key string) (found bool, err error)
 	// GetStale reads key from a replica that may lag behind.
 	GetStale(ctx context.Context, key string) (found bool, err error)
-	// Transact reads keys and writes the first of them, in one interactive transaction.
+	// Transact reads keys and writes keys[:writes] in one interactive transaction.
 	Transact(ctx context.Context, keys []string, writes int, value []byte) error
-	// PutAll puts keys in one transaction, in one call.
+	// PutAll writes keys in a single-request transaction.
 	PutAll(ctx context.Context, keys []string, value []byte) error
 }
 
@@ -31,9 +31,8 @@ const (
 	Txn    = "txn" // reads some keys and writes them
 	PutAll = "put-all"
 
-	// The next two need a Target with Sessions. Lock acquires a lock and releases it. In
-	// LockHandOver all clients want the same lock, and the latency is the time from one holder to
-	// the next.
+	// The next three require a SessionOpener. Lock acquires and releases a lock. In LockHandOver, all clients contend for one
+	// lock, and the latency is the time between consecutive holders.
 	Lock         = "lock"
 	LockHandOver = "hand-over"
 	KeepAlive    = "keep-alive"
@@ -45,12 +44,11 @@ const (
 const (
 	Uniform = "uniform"
 	Zipf    = "zipf"
-	// EachKeyOnce takes every key once before any key a second time, in a scattered
-	// order: for loading.
+	// EachKeyOnce visits every key in scattered order before repeating any. It is meant for loading data.
 	EachKeyOnce = "each"
 )
 
-// Defaults of a Config.
+// Config defaults.
 const (
 	DefaultPrefix      = "bench/"
 	DefaultClients     = 64
@@ -63,7 +61,7 @@ const (
 	DefaultDuration    = 10 * time.Second
 )
 
-// Bounds of a Config.
+// Config limits.
 const (
 	MaxClients   = 100_000
 	MaxKeys      = 100_000_000
@@ -83,8 +81,8 @@ type Config struct {
 	ReadPercent int    // percentage of gets in Mixed
 
 	Clients  int           // operations in flight
-	Total    int64         // operations to do; 0: as many as Duration allows
-	Duration time.Duration // how long to begin operations; 0: until Total is done
+	Total    int64         // number of operations, or 0 to run for Duration
+	Duration time.Duration // how long to keep starting operations, or 0 to run until Total
 	// Rate is the number of operations to start per second across all clients (open loop). If an operation has to wait for a
 	// client, its latency counts from its scheduled start. If Rate is 0, each client starts an operation when its previous one
 	// is done (closed loop).
@@ -92,18 +90,16 @@ type Config struct {
 
 	Keys         int
 	Prefix       string // common prefix of all keys
-	KeySize      int    // bytes, the prefix included
+	KeySize      int    // in bytes, including the prefix
 	ValueSize    int    // bytes; NoValue for empty values
 	Distribution string // Uniform, Zipf or EachKeyOnce
 
-	// TxnKeys is the number of keys of a transaction. TxnShards is the number of shards on which they are; 0: any
-	// number. ShardOf returns the shard of a key.
-	TxnKeys, TxnShards int
-	ShardOf            func(key string) uint32
-	// A Txn reads all its keys, and writes the first TxnWrites of them; 0: all.
-	TxnWrites int
+	TxnKeys   int                     // keys per transaction
+	TxnShards int                     // shards that each transaction spans, or 0 for any number
+	ShardOf   func(key string) uint32 // maps a key to its shard
+	TxnWrites int                     // how many of its keys a Txn writes after reading them, or 0 for all
 
-	// Timeout of an operation. An operation may have up to a second more.
+	// Timeout is the per-operation timeout. The actual deadline may be up to a second later.
 	Timeout time.Duration
 	Seed    uint64
 
@@ -114,28 +110,28 @@ type Config struct {
 // NoValue is the ValueSize that selects empty values.
 const NoValue = -1
 
-// Progress of a run.
+// Progress is a snapshot of a running benchmark.
 type Progress struct {
 	Done, Errors int64
 	Elapsed      time.Duration
-	// Fraction of the run that is over, from 0 to 1.
+	// Fraction is the completed fraction of the run, from 0 to 1.
 	Fraction float64
 }
 
 func (c Config) withDefaults() Config {
-	set := func(field *int, value int) {
+	setDefault := func(field *int, value int) {
 		if *field == 0 {
 			*field = value
 		}
 	}
 
-	set(&c.Clients, DefaultClients)
-	set(&c.Keys, DefaultKeys)
-	set(&c.KeySize, DefaultKeySize)
-	set(&c.ValueSize, DefaultValueSize)
-	set(&c.ReadPercent, DefaultReadPercent)
-	set(&c.TxnKeys, DefaultTxnKeys)
-	set(&c.TxnWrites, c.TxnKeys)
+	setDefault(&c.Clients, DefaultClients)
+	setDefault(&c.Keys, DefaultKeys)
+	setDefault(&c.KeySize, DefaultKeySize)
+	setDefault(&c.ValueSize, DefaultValueSize)
+	setDefault(&c.ReadPercent, DefaultReadPercent)
+	setDefault(&c.TxnKeys, DefaultTxnKeys)
+	setDefault(&c.TxnWrites, c.TxnKeys)
 
 	if c.Distribution == "" {
 		c.Distribution = Uniform
@@ -169,18 +165,21 @@ func (c Config) Validate() error {
 	if c.Operation == Txn || c.Operation == PutAll {
 		maxTxnKeys = min(maxTxnKeys, int64(c.Keys))
 	}
-	for _, err := range []error{
+	minKeySize := int64(len(c.Prefix) + digits(c.Keys))
+	maxKeySize := min(MaxKeySize, MaxKeyBytes/int64(c.Keys))
+	errs := []error{
 		oneOf("operation", c.Operation, Put, Get, Mixed, Txn, PutAll, Lock, LockHandOver, KeepAlive, Queue),
 		oneOf("distribution", c.Distribution, Uniform, Zipf, EachKeyOnce),
 		between("clients", int64(c.Clients), 1, MaxClients),
 		between("keys", int64(c.Keys), 1, MaxKeys),
-		between("key size", int64(c.KeySize), int64(len(c.Prefix)+digits(c.Keys)), min(MaxKeySize, MaxKeyBytes/int64(c.Keys))),
+		between("key size", int64(c.KeySize), minKeySize, maxKeySize),
 		between("value size", int64(c.ValueSize), 0, MaxValueSize),
 		between("reads", int64(c.ReadPercent), 0, 100),
 		between("keys per transaction", int64(c.TxnKeys), 1, maxTxnKeys),
 		between("writes per transaction", int64(c.TxnWrites), 1, int64(c.TxnKeys)),
 		between("shards per transaction", int64(c.TxnShards), 0, int64(c.TxnKeys)),
-	} {
+	}
+	for _, err := range errs {
 		if err != nil {
 			return err
 		}
@@ -204,7 +203,7 @@ func oneOf(name, value string, allowed ...string) error {
 	return nil
 }
 
-// digits returns how many decimal digits the numbers in the keys have.
+// digits returns the number of decimal digits in the largest key index.
 func digits(keys int) int {
 	return len(fmt.Sprint(keys - 1))
 }

@@ -8,12 +8,16 @@ import (
 // zipfExponent matches YCSB's zipfian workloads.
 const zipfExponent = 0.99
 
-// permutation maps 0..n-1 onto itself so that neighbours come to lie far apart:
-// multiplication by a number without a common factor with n.
-type permutation struct{ n, factor uint64 }
+// permutation shuffles 0..n-1 so that adjacent inputs end up far apart. It multiplies modulo n by a factor coprime to n.
+type permutation struct {
+	n      uint64
+	factor uint64
+}
 
 func newPermutation(n int) permutation {
-	s := permutation{n: uint64(n), factor: uint64(float64(n)*0.6180339887) | 1}
+	// The golden ratio spreads consecutive inputs evenly, as in Fibonacci hashing.
+	const inverseGoldenRatio = 0.6180339887
+	s := permutation{n: uint64(n), factor: uint64(float64(n)*inverseGoldenRatio) | 1}
 	for gcd(s.factor, s.n) != 1 {
 		s.factor += 2
 	}
@@ -33,7 +37,11 @@ func gcd(a, b uint64) uint64 {
 // 1/(rank+1)^zipfExponent, after Gray et al., "Quickly Generating
 // Billion-Record Synthetic Databases" (SIGMOD 1994). It is immutable.
 type zipfRanks struct {
-	n, zeta, alpha, eta, second float64
+	n      float64
+	zeta   float64 // total weight of all ranks
+	second float64 // total weight of the first two ranks
+
+	alpha, eta float64 // as defined in the paper
 }
 
 func newZipfRanks(n int) *zipfRanks {
@@ -41,8 +49,14 @@ func newZipfRanks(n int) *zipfRanks {
 	for i := 1; i <= n; i++ {
 		zeta += math.Pow(float64(i), -zipfExponent)
 	}
+
 	second := 1 + math.Pow(2, -zipfExponent)
-	z := &zipfRanks{n: float64(n), zeta: zeta, second: second, alpha: 1 / (1 - zipfExponent)}
+	z := &zipfRanks{
+		n:      float64(n),
+		zeta:   zeta,
+		second: second,
+		alpha:  1 / (1 - zipfExponent),
+	}
 	z.eta = (1 - math.Pow(2/z.n, 1-zipfExponent)) / (1 - second/zeta)
 	return z
 }
@@ -75,14 +89,13 @@ func newChooser(kind string, n int) *keyChooser {
 	return c
 }
 
-// choose returns the key of the operation with this number, counted over all
-// clients.
+// choose returns the key index for an operation. number is the operation's sequence number across all clients.
 func (c *keyChooser) choose(number int64, rng *rand.Rand) int {
 	switch c.kind {
 	case EachKeyOnce:
 		return c.scatter.at(uint64(number))
 	case Zipf:
-		// Scattered, else all of the hottest keys would be neighbours.
+		// Scatter the ranks, so that the hottest keys are not adjacent.
 		return c.scatter.at(c.zipf.rank(rng.Float64()))
 	default:
 		return rng.IntN(c.n)

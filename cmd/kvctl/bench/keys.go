@@ -6,12 +6,10 @@ import (
 	"strings"
 )
 
-// valueCount is how many different values there are. More would only push what
-// is measured out of the processor's cache.
+// valueCount is the number of distinct values. More would only compete with the system under test for CPU cache.
 const valueCount = 64
 
-// keySet holds all keys, end to end in one string: no allocation and no pointer
-// per key.
+// keySet concatenates all keys into one string, to avoid an allocation and a pointer per key.
 type keySet struct {
 	joinedKeys string
 	keySize    int
@@ -28,7 +26,7 @@ func newKeySet(prefix string, size, n int) *keySet {
 	return &keySet{joinedKeys: b.String(), keySize: size, keyCount: n}
 }
 
-// isKey reports whether a run with a prefix may have written a key: only digits follow the prefix.
+// isKey reports whether key has the form of a benchmark key: prefix followed by digits.
 func isKey(key, prefix string) bool {
 	number, ok := strings.CutPrefix(key, prefix)
 	return ok && number != "" && strings.Trim(number, "0123456789") == ""
@@ -38,7 +36,7 @@ func (k *keySet) key(i int) string {
 	return k.joinedKeys[i*k.keySize : (i+1)*k.keySize]
 }
 
-// newValues returns values of random bytes, which no compression makes smaller.
+// newValues returns valueCount random, incompressible values.
 func newValues(size int, seed uint64) [][]byte {
 	rng := rand.New(rand.NewPCG(seed, 0x76616c7565)) //nolint:gosec // load, not secrets
 	values := make([][]byte, valueCount)

@@ -16,27 +16,27 @@ const (
 	histogramDigits  = 3
 )
 
-// maxErrorKinds is how many different errors a Result has.
+// maxErrorKinds limits the number of distinct errors in a Result.
 const maxErrorKinds = 5
 
-// Result of a run.
+// Result summarizes a run.
 type Result struct {
 	Operation string `json:"operation"`
 	Clients   int    `json:"clients"`
-	// Ops that succeeded, and those that did not.
+	// Ops and Errors count the successful and failed operations.
 	Ops          int64   `json:"ops"`
 	Errors       int64   `json:"errors"`
 	Seconds      float64 `json:"seconds"`
 	OpsPerSecond float64 `json:"ops_per_second"`
-	// Latency of the operations that succeeded, in microseconds.
+	// Latency covers only successful operations.
 	Latency Latency `json:"latency_us"`
-	// Misses are gets of keys that do not exist; they are among Ops.
+	// Misses counts gets of nonexistent keys. They are included in Ops.
 	Misses int64 `json:"misses,omitempty"`
-	// ErrorSamples of the errors met, at most a few, each once.
+	// ErrorSamples holds up to maxErrorKinds distinct error messages.
 	ErrorSamples []string `json:"error_samples,omitempty"`
 }
 
-// Latency in microseconds.
+// Latency is a latency distribution in microseconds.
 type Latency struct {
 	Mean float64 `json:"mean"`
 	P50  float64 `json:"p50"`
@@ -65,8 +65,8 @@ func (r *recorder) add(latencies []time.Duration, misses int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, d := range latencies {
-		// Clamped, so it cannot fail.
-		_ = r.histogram.RecordValue(min(max(int64(d), minRecordedNanos), maxRecordedNanos))
+		nanos := min(max(int64(d), minRecordedNanos), maxRecordedNanos)
+		_ = r.histogram.RecordValue(nanos) // cannot fail for a value in range
 	}
 	r.ops += int64(len(latencies))
 	r.misses += misses
@@ -79,6 +79,7 @@ func (r *recorder) addError(err error) {
 	if len(r.samples) >= maxErrorKinds {
 		return
 	}
+
 	text := err.Error()
 	for _, s := range r.samples {
 		if s == text {
@@ -98,7 +99,9 @@ func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	latencyAt := func(percentile float64) float64 { return micros(float64(r.histogram.ValueAtPercentile(percentile))) }
+	latencyAt := func(percentile float64) float64 {
+		return micros(float64(r.histogram.ValueAtPercentile(percentile)))
+	}
 	res := Result{
 		Operation:    cfg.Operation,
 		Clients:      cfg.Clients,
@@ -125,7 +128,7 @@ func (r *recorder) summarize(cfg Config, elapsed time.Duration) Result {
 	return res
 }
 
-// micros turns nanoseconds into microseconds with one decimal.
+// micros converts nanoseconds to microseconds, rounded to one decimal place.
 func micros(ns float64) float64 { return math.Round(ns/100) / 10 }
 
 // String returns the result in a few lines of text.

@@ -24,15 +24,14 @@ const (
 	errorPause = 10 * time.Millisecond
 )
 
-// Run executes the benchmark, and returns the measurements. If ctx ends first, they cover the completed part, and the error
-// is nil.
+// Run executes the benchmark. If ctx is canceled early, it returns the measurements so far and a nil error.
 func Run(ctx context.Context, target Target, cfg Config) (Result, error) {
 	if err := cfg.Validate(); err != nil {
 		return Result{}, fmt.Errorf("bench: %w", err)
 	}
 
 	cfg = cfg.withDefaults()
-	r := &benchRun{
+	run := &benchRun{
 		cfg:      cfg,
 		target:   target,
 		keys:     newKeySet(cfg.Prefix, cfg.KeySize, cfg.Keys),
@@ -48,14 +47,14 @@ func Run(ctx context.Context, target Target, cfg Config) (Result, error) {
 		}
 	case Lock, LockHandOver, KeepAlive:
 		var err error
-		r.sessions, err = openSessions(ctx, target, cfg.Clients)
+		run.sessions, err = openSessions(ctx, target, cfg.Clients)
 		if err != nil {
 			return Result{}, fmt.Errorf("bench: %w", err)
 		}
-		res := r.execute(ctx)
-		return res, r.sessions.close()
+		res := run.execute(ctx)
+		return res, run.sessions.close()
 	}
-	return r.execute(ctx), nil
+	return run.execute(ctx), nil
 }
 
 // benchRun is one run in progress.
@@ -67,7 +66,7 @@ type benchRun struct {
 	chooser  *keyChooser
 	recorder *recorder
 
-	sessions *sessions // nil: the operation needs none
+	sessions *sessions // nil if the operation needs no sessions
 
 	start         time.Time
 	nextOperation atomic.Int64 // number of the next operation
@@ -79,11 +78,13 @@ func (r *benchRun) execute(ctx context.Context) Result {
 	for i := range r.cfg.Clients {
 		clients.Go(func() { newWorker(r, i).loop(ctx) })
 	}
+
 	done := make(chan struct{})
 	var reporter sync.WaitGroup
 	if r.cfg.Progress != nil {
 		reporter.Go(func() { r.report(done) })
 	}
+
 	clients.Wait()
 	elapsed := time.Since(r.start)
 	close(done)
@@ -121,7 +122,7 @@ func (r *benchRun) progress() Progress {
 type worker struct {
 	*benchRun
 	rng      *rand.Rand
-	session  Session       // nil: the operation needs none
+	session  Session       // nil if the operation needs no session
 	lockWait time.Duration // time spent waiting for the lock in the last LockHandOver
 
 	latencies []time.Duration
@@ -165,7 +166,8 @@ func (w *worker) loop(ctx context.Context) {
 
 		begin := now
 		if w.cfg.Rate > 0 {
-			begin = w.start.Add(time.Duration(float64(number) / w.cfg.Rate * float64(time.Second)))
+			offsetSeconds := float64(number) / w.cfg.Rate
+			begin = w.start.Add(time.Duration(offsetSeconds * float64(time.Second)))
 		}
 		if w.cfg.Duration > 0 && begin.Sub(w.start) >= w.cfg.Duration {
 			return
@@ -178,7 +180,7 @@ func (w *worker) loop(ctx context.Context) {
 	}
 }
 
-// runOperation executes one operation, and returns the time at its end.
+// runOperation executes one operation and returns its completion time.
 func (w *worker) runOperation(ctx context.Context, number int64, begin time.Time) time.Time {
 	found, err := w.callTarget(w.context(ctx, begin), number, begin)
 	now := time.Now()
@@ -220,7 +222,10 @@ func (w *worker) callTarget(ctx context.Context, number int64, begin time.Time) 
 	}
 
 	key := w.keys.key(w.chooser.choose(number, w.rng))
-	put := w.cfg.Operation == Put || (w.cfg.Operation == Mixed && w.rng.IntN(100) >= w.cfg.ReadPercent)
+	put := w.cfg.Operation == Put
+	if w.cfg.Operation == Mixed {
+		put = w.rng.IntN(100) >= w.cfg.ReadPercent
+	}
 	switch {
 	case w.cfg.Operation == Lock:
 		return true, w.session.Lock(ctx, key, func() {})
@@ -246,10 +251,10 @@ func (w *worker) transact(ctx context.Context, number int64) error {
 	return w.target.Transact(ctx, keys, w.cfg.TxnWrites, w.value())
 }
 
-// maxKeyDraws bounds how many keys are drawn to find those for a transaction.
+// maxKeyDraws bounds the rejection sampling in txnKeys.
 const maxKeyDraws = 10_000
 
-// txnKeys draws different keys for a transaction, on TxnShards shards.
+// txnKeys picks distinct keys for a transaction that spans TxnShards shards.
 func (w *worker) txnKeys(number int64) ([]string, error) {
 	keys := make([]string, 0, w.cfg.TxnKeys)
 	shards := make(map[uint32]bool)
@@ -261,8 +266,11 @@ func (w *worker) txnKeys(number int64) ([]string, error) {
 
 		if w.cfg.TxnShards > 0 {
 			shard := w.cfg.ShardOf(key)
-			if shards[shard] != (len(shards) == w.cfg.TxnShards) {
-				continue // the key is on the wrong shard
+			// Require a new shard until there are enough, and then one of the chosen shards.
+			isNew := !shards[shard]
+			needNew := len(shards) != w.cfg.TxnShards
+			if isNew != needNew {
+				continue
 			}
 			shards[shard] = true
 		}
@@ -275,15 +283,16 @@ func (w *worker) txnKeys(number int64) ([]string, error) {
 	return nil, fmt.Errorf("cannot pick %d keys spanning %d shards: use more keys or fewer shards", w.cfg.TxnKeys, w.cfg.TxnShards)
 }
 
-// context returns one with a deadline at least Timeout from now.
+// context returns a context whose deadline is at least Timeout from now.
 func (w *worker) context(parent context.Context, now time.Time) context.Context {
 	if w.cfg.Rate > 0 {
-		now = time.Now() // the intended beginning may be long past
+		now = time.Now() // the scheduled start may be long past
 	}
 	d := &w.deadline
 	if d.ctx != nil && now.Before(d.reuseUntil) {
 		return d.ctx
 	}
+
 	d.end()
 	d.reuseUntil = now.Add(contextLifetime)
 	d.ctx, d.cancel = context.WithDeadline(parent, d.reuseUntil.Add(w.cfg.Timeout))
@@ -298,10 +307,11 @@ func (d *deadline) end() {
 
 func (w *worker) flush() {
 	w.recorder.add(w.latencies, w.misses)
-	w.latencies, w.misses = w.latencies[:0], 0
+	w.latencies = w.latencies[:0]
+	w.misses = 0
 }
 
-// sleepUntil returns false if ctx ended first.
+// sleepUntil sleeps until wakeAt. It returns false if ctx is done first.
 func sleepUntil(ctx context.Context, wakeAt, now time.Time) bool {
 	wait := wakeAt.Sub(now)
 	return wait <= 0 || notify.Pause(ctx, wait) == nil

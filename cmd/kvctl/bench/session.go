@@ -16,7 +16,7 @@ type SessionOpener interface {
 
 // Session is the session of one client.
 type Session interface {
-	// Lock acquires the lock with a name, calls held, and releases the lock.
+	// Lock acquires the named lock, calls held, and releases the lock.
 	Lock(ctx context.Context, name string, held func()) error
 	// KeepAlive renews the session's lease.
 	KeepAlive(ctx context.Context) error
@@ -29,10 +29,10 @@ type Queuer interface {
 	PushAndPop(ctx context.Context, message []byte) error
 }
 
-// sessions has the sessions of all clients of a run.
+// sessions holds one session per client.
 type sessions struct {
 	byClient []Session
-	// lastRelease is when the lock of LockHandOver was last released; nil: never.
+	// lastRelease is when the LockHandOver lock was last released, or nil before the first release.
 	lastRelease atomic.Pointer[time.Time]
 }
 
@@ -42,13 +42,15 @@ func openSessions(ctx context.Context, target Target, clients int) (s *sessions,
 	if !ok {
 		return nil, errors.New("the target does not support sessions")
 	}
+
 	s = &sessions{byClient: make([]Session, clients)}
 	errs := make([]error, clients)
-	var opening sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range clients {
-		opening.Go(func() { s.byClient[i], errs[i] = opener.Open(ctx) })
+		wg.Go(func() { s.byClient[i], errs[i] = opener.Open(ctx) })
 	}
-	opening.Wait()
+	wg.Wait()
+
 	if err := errors.Join(errs...); err != nil {
 		return nil, errors.Join(fmt.Errorf("open sessions: %w", err), s.close())
 	}
@@ -57,13 +59,13 @@ func openSessions(ctx context.Context, target Target, clients int) (s *sessions,
 
 func (s *sessions) close() error {
 	errs := make([]error, len(s.byClient))
-	var closing sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, session := range s.byClient {
 		if session != nil {
-			closing.Go(func() { errs[i] = session.Close() })
+			wg.Go(func() { errs[i] = session.Close() })
 		}
 	}
-	closing.Wait()
+	wg.Wait()
 	return errors.Join(errs...)
 }
 

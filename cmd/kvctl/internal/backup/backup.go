@@ -46,7 +46,16 @@ type backupJSON struct {
 var backupHeaders = []string{"TIME", "KEYS", "BYTES", "STORED", "RESTORABLE TO", "CLUSTER", "REVISION"}
 
 func newBackupJSON(m *archive.Manifest) backupJSON {
-	return backupJSON{m.Cluster, m.Revision, m.Time.Format(cli.TimeFormat), m.KeyCount, m.LeasedKeys, m.Bytes, m.StoredBytes, m.Time.Format(cli.TimeFormat)}
+	return backupJSON{
+		Cluster:      m.Cluster,
+		Revision:     m.Revision,
+		Time:         m.Time.Format(cli.TimeFormat),
+		Keys:         m.KeyCount,
+		Leased:       m.LeasedKeys,
+		Bytes:        m.Bytes,
+		StoredBytes:  m.StoredBytes,
+		RestorableTo: m.Time.Format(cli.TimeFormat),
+	}
 }
 
 func (b *backupJSON) cells() []any {
@@ -67,6 +76,7 @@ func newBackup(a *cli.App) *cobra.Command {
 			"or the instance role. To use a provider other than AWS, set AWS_ENDPOINT_URL. AWS_REGION sets the region, and\n" +
 			"AWS_CA_BUNDLE the CA bundle.",
 	}
+
 	cmd.PersistentFlags().StringVar(&f.keyFile, "key-file", "",
 		"`file` containing the backup encryption key; generate one with 'openssl rand -hex 32' (env "+keyFileEnv+")")
 	cli.AddCommands(cmd, newBackupCreate(a, f), newBackupList(a, f), newBackupVerify(a, f),
@@ -79,7 +89,9 @@ func newBackup(a *cli.App) *cobra.Command {
 func (f *backupFlags) openArchive(location string) (*archive.Archive, error) {
 	// Metrics and alerts name a directory HOST:/DIR, which users may copy from there.
 	host, dir, hasHost := strings.Cut(location, ":/")
-	if hasHost && !strings.HasPrefix(dir, "/") && !strings.ContainsAny(host, `/\`) && filepath.VolumeName(location) == "" {
+	isURL := strings.HasPrefix(dir, "/")
+	isLocalPath := strings.ContainsAny(host, `/\`) || filepath.VolumeName(location) != ""
+	if hasHost && !isURL && !isLocalPath {
 		return nil, cli.Usagef("%s is a directory on host %s: run this command on that host with /%s", location, host, dir)
 	}
 
@@ -113,8 +125,8 @@ func (f *backupFlags) openArchive(location string) (*archive.Archive, error) {
 	return archive.New(store), nil
 }
 
-// listBackups returns the backups at a location. If --cluster is set, it leaves out other clusters. They are grouped by
-// cluster, and the cluster with the newest backup comes last. Within a cluster, they are sorted from old to new.
+// listBackups returns the backups at a location, filtered by --cluster if set. They are grouped by cluster, oldest first,
+// and the cluster with the newest backup comes last.
 func (f *backupFlags) listBackups(ctx context.Context, location string) (*archive.Archive, []*archive.Manifest, error) {
 	source, err := f.openArchive(location)
 	if err != nil {
@@ -148,7 +160,9 @@ func (f *backupFlags) listBackups(ctx context.Context, location string) (*archiv
 		}
 	}
 
-	slices.SortFunc(histories, func(a, b []*archive.Manifest) int { return cmp.Compare(a[len(a)-1].Revision, b[len(b)-1].Revision) })
+	slices.SortFunc(histories, func(a, b []*archive.Manifest) int {
+		return cmp.Compare(a[len(a)-1].Revision, b[len(b)-1].Revision)
+	})
 	backups := slices.Concat(histories...)
 	if len(backups) == 0 && listErr == nil {
 		listErr = fmt.Errorf("%w in %s", errNoBackup, location)
@@ -174,19 +188,21 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 				began := time.Now()
-				defer holdHistory(ctx, c, 0)() // otherwise, a compaction could make the count fail
-				count, err := c.Count(ctx)     // also fails fast if the cluster cannot be read
+				release := holdHistory(ctx, c, 0 /* since */) // otherwise, a compaction could make the count fail
+				defer release()
+				count, err := c.Count(ctx) // also fails fast if the cluster cannot be read
 				if err != nil {
 					return err
 				}
 
 				bar := cli.NewProgressBar(a.Stderr, "backing up")
-				m, err := dest.Create(ctx, archive.NewClusterSource(c), archive.CreateOptions{
+				manifest, err := dest.Create(ctx, archive.NewClusterSource(c), archive.CreateOptions{
 					Program:          "kvctl " + a.Version(),
 					SkipReplicaCheck: noCheck,
 					Report:           a.PrintNotice,
 					Progress: func(keys uint64, stored int64) {
-						bar.Show(float64(keys)/max(float64(count.Count), 1), backupProgressText(keys, stored))
+						fraction := float64(keys) / max(float64(count.Count), 1)
+						bar.Show(fraction, backupProgressText(keys, stored))
 					},
 				})
 				bar.Clear()
@@ -194,21 +210,24 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 					return err
 				}
 
-				_, until, err := segmentsAfter(ctx, dest, m) // if an earlier attempt was continued, the changes since then are included
+				// A resumed backup also includes the changes since the first attempt.
+				_, until, err := segmentsAfter(ctx, dest, manifest)
 				if err != nil {
 					return err
 				}
 				reportArchive(ctx, a, c, client.ArchiveReport{Archive: archive.GlobalName(args[0]), Revision: until})
 
-				row := newBackupJSON(m)
+				row := newBackupJSON(manifest)
 				row.RestorableTo = client.TimeOf(until).UTC().Format(cli.TimeFormat)
-				compared := "; verified against the cluster"
+				verification := "; verified against the cluster"
 				if noCheck {
-					compared = "; verification skipped"
+					verification = "; verification skipped"
 				}
-				return a.PrintRow(row, backupHeaders, row.cells(), fmt.Sprintf("created backup as of %s: %s, %s, %s stored, in %s%s",
-					row.RestorableTo, cli.CountText(m.KeyCount, "key"), cli.BytesText(m.Bytes), cli.BytesText(uint64(m.StoredBytes)),
-					time.Since(began).Round(100*time.Millisecond), compared))
+				summary := fmt.Sprintf("created backup as of %s: %s, %s, %s stored, in %s%s",
+					row.RestorableTo, cli.CountText(manifest.KeyCount, "key"),
+					cli.BytesText(manifest.Bytes), cli.BytesText(uint64(manifest.StoredBytes)),
+					time.Since(began).Round(100*time.Millisecond), verification)
+				return a.PrintRow(row, backupHeaders, row.cells(), summary)
 			})
 		},
 	}
@@ -217,7 +236,7 @@ func newBackupCreate(a *cli.App, f *backupFlags) *cobra.Command {
 	return cmd
 }
 
-// backupProgressText describes a running backup. The size is left out until the first object is stored: keys are buffered
+// backupProgressText describes a running backup. It omits the size until the first object is stored: keys are buffered
 // until then, and "0 B stored" would look like a failure.
 func backupProgressText(keys uint64, stored int64) string {
 	if stored == 0 {

@@ -20,16 +20,16 @@ const reportTimeout = 5 * time.Second
 
 // reportArchive reports a finished backup to the cluster, whose nodes export its age as a metric. If that fails, the backup
 // can still be restored, so kvctl only prints a message.
-func reportArchive(ctx context.Context, a *cli.App, c *client.Client, n client.ArchiveReport) {
+func reportArchive(ctx context.Context, a *cli.App, c *client.Client, report client.ArchiveReport) {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	if err := c.Admin().ReportArchive(ctx, n); err != nil {
+	if err := c.Admin().ReportArchive(ctx, report); err != nil {
 		a.PrintNotice("backup completed, but reporting its age to the cluster failed: " + err.Error())
 	}
 }
 
-// reportDrill reports a successful drill to the cluster of the backup, if it is still running.
-func reportDrill(a *cli.App, cmd *cobra.Command, m *archive.Manifest, place string) {
+// reportDrill reports a successful drill to the cluster that the backup was taken from, if it is still running.
+func reportDrill(a *cli.App, cmd *cobra.Command, m *archive.Manifest, location string) {
 	_ = a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 		defer cancel()
@@ -37,7 +37,7 @@ func reportDrill(a *cli.App, cmd *cobra.Command, m *archive.Manifest, place stri
 		if err != nil || !strings.HasPrefix(m.Cluster, clusterMap.ClusterID) {
 			return nil // the old cluster may be gone, or the endpoints may belong to another cluster
 		}
-		reportArchive(ctx, a, c, client.ArchiveReport{Archive: place, Drilled: time.Now()})
+		reportArchive(ctx, a, c, client.ArchiveReport{Archive: location, Drilled: time.Now()})
 		return nil
 	})
 }
@@ -68,17 +68,23 @@ func newBackupForget(a *cli.App) *cobra.Command {
 }
 
 func printForgotten(a *cli.App, name string) error {
-	return a.PrintRow(struct {
+	result := struct {
 		Forgotten string `json:"forgotten"`
-	}{name}, []string{"UNMONITORED"}, []any{cli.FormatCell(name)}, "stopped monitoring "+cli.FormatCell(name))
+	}{name}
+	cell := cli.FormatCell(name)
+	return a.PrintRow(result, []string{"UNMONITORED"}, []any{cell}, "stopped monitoring "+cell)
 }
 
-// backupName returns the name of a monitored backup. It returns false for notes that stand for something else.
-func backupName(n *client.ArchiveReport) (string, bool) { return n.Archive, n.OfBackups() }
+// backupName returns the name of a monitored backup, or false if the report is not about a backup.
+func backupName(report *client.ArchiveReport) (string, bool) {
+	return report.Archive, report.OfBackups()
+}
 
 // findMonitored returns the first of names that the cluster monitors, or a notMonitoredError. nameOf selects backups or
 // mirrors. Without the view permission it cannot check, and returns the last name.
-func findMonitored(ctx context.Context, c *client.Client, nameOf func(*client.ArchiveReport) (string, bool), names ...string) (string, error) {
+func findMonitored(
+	ctx context.Context, c *client.Client, nameOf func(*client.ArchiveReport) (string, bool), names ...string,
+) (string, error) {
 	reports, err := c.Admin().Archives(ctx)
 	if errors.Is(err, client.ErrDenied) {
 		return names[len(names)-1], nil
@@ -105,7 +111,7 @@ func findMonitored(ctx context.Context, c *client.Client, nameOf func(*client.Ar
 // notMonitoredError is returned if the cluster does not monitor a backup or mirror.
 type notMonitoredError struct {
 	name      string
-	monitored []string // the names of all others
+	monitored []string // the names that are monitored
 }
 
 func (e *notMonitoredError) Error() string { return "the cluster is not monitoring " + e.name }

@@ -47,40 +47,45 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			source, backups, err := f.listBackups(cmd.Context(), args[0])
-			if len(backups) == 0 || (err != nil && f.revision == 0 && f.asOf == "") {
+			wantsLatest := f.revision == 0 && f.asOf == ""
+			latestUnknown := wantsLatest && err != nil
+			if len(backups) == 0 || latestUnknown {
 				return suggestOlderBackup(backups, err)
 			}
-			newestCluster := backups[len(backups)-1].Cluster // earlier histories are from before a restore or 'kvctl recover'
-			m, err := chooseBackup(backups, f.revision, cmp.Or(f.cluster, newestCluster))
+			// Earlier histories predate a restore or 'kvctl recover'.
+			newestCluster := backups[len(backups)-1].Cluster
+			manifest, err := chooseBackup(backups, f.revision, cmp.Or(f.cluster, newestCluster))
 			if err != nil {
 				return err
 			}
 
 			// If this process is killed, 'kvctl backup restore' can finish the restore with any --as-of.
-			o := archive.RestoreOptions{WithLeased: true, RevisionIsDefault: true}
+			opts := archive.RestoreOptions{WithLeased: true, RevisionIsDefault: true}
 			if err := f.parseAsOf(); err != nil {
 				return err
 			}
 			switch {
 			case f.asOf != "":
-				m, err = f.planAsOf(cmd.Context(), source, m, &o)
+				manifest, err = f.planAsOf(cmd.Context(), source, manifest, &opts)
 				if err != nil {
 					return err
 				}
 			case f.revision == 0:
-				o.Segments, o.Revision, err = segmentsAfter(cmd.Context(), source, m)
+				opts.Segments, opts.Revision, err = segmentsAfter(cmd.Context(), source, manifest)
 				if err != nil {
 					return err
 				}
 			}
 
-			if err := source.VerifyBase(cmd.Context(), m, nil); err != nil {
+			if err := source.VerifyBase(cmd.Context(), manifest, nil /* progress */); err != nil {
 				return err
 			}
 
-			restore := func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, source, m, o) }
+			restore := func(ctx context.Context, c *client.Client) error {
+				return restoreCluster(ctx, a, c, source, manifest, opts)
+			}
 			if targetContext != "" {
-				err = withEmptyCluster(cmd.Context(), a, targetContext, m.Cluster, restore)
+				err = withEmptyCluster(cmd.Context(), a, targetContext, manifest.Cluster, restore)
 			} else {
 				err = withTemporaryCluster(cmd.Context(), a, restore)
 			}
@@ -88,7 +93,7 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 				return err
 			}
 
-			reportDrill(a, cmd, m, archive.GlobalName(args[0]))
+			reportDrill(a, cmd, manifest, archive.GlobalName(args[0]))
 			return nil
 		},
 	})
@@ -96,21 +101,24 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 	cmd.Flags().Uint64Var(&f.revision, "revision", 0, "restore the backup at revision `R` (see 'kvctl backup list')")
 	cmd.Flags().StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time` (see 'kvctl backup restore' for formats); with --revision, start from that backup")
-	cmd.Flags().StringVar(&targetContext, "in", "", "restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
+	cmd.Flags().StringVar(&targetContext, "in", "",
+		"restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
 	return cmd
 }
 
-// findKvd returns the path of kvd: the one in the directory of kvctl, or else the one in PATH.
+// findKvd looks for the kvd binary next to kvctl, and then in PATH.
 func findKvd() (string, error) {
 	name := "kvd"
 	if runtime.GOOS == "windows" {
 		name += ".exe"
 	}
+
 	if self, err := os.Executable(); err == nil {
-		if beside, err := exec.LookPath(filepath.Join(filepath.Dir(self), name)); err == nil {
-			return beside, nil
+		if sibling, err := exec.LookPath(filepath.Join(filepath.Dir(self), name)); err == nil {
+			return sibling, nil
 		}
 	}
+
 	path, err := exec.LookPath(name)
 	if err != nil {
 		return "", errors.New("kvd not found next to kvctl or in PATH: install it on this host")
@@ -130,7 +138,7 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 	}
 	defer func() { err = errors.Join(err, remove()) }()
 
-	ports, err := freePorts(3)
+	addrs, err := freePorts(3)
 	if err != nil {
 		return err
 	}
@@ -145,14 +153,20 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 	if err != nil {
 		return err
 	}
-	keyFile, caFile := filepath.Join(dir, "cluster.key"), filepath.Join(dir, "cluster.crt")
+	keyFile := filepath.Join(dir, "cluster.key")
+	caFile := filepath.Join(dir, "cluster.crt")
 	if err := errors.Join(os.WriteFile(keyFile, key, 0o600), os.WriteFile(caFile, certificate, 0o600)); err != nil {
 		return err
 	}
 
-	node := exec.Command(binary, "start", "--name", "drill", "--data-dir", filepath.Join(dir, "data"), //nolint:gosec,noctx // it is ended below
-		"--admin-socket", socket, "--cluster-key-file", keyFile,
-		"--listen-client", ports[0], "--listen-peer", ports[1], "--listen-http", ports[2])
+	node := exec.Command(binary, "start", //nolint:gosec,noctx // stopped below
+		"--name", "drill",
+		"--data-dir", filepath.Join(dir, "data"),
+		"--admin-socket", socket,
+		"--cluster-key-file", keyFile,
+		"--listen-client", addrs[0],
+		"--listen-peer", addrs[1],
+		"--listen-http", addrs[2])
 	// Drop the KVD_ variables, which configure kvd: with KVD_INITIAL_CLUSTER, the node would join another cluster.
 	node.Env = a.SubprocessEnv("KVD_")
 	node.Stdout, node.Stderr = log, log
@@ -162,7 +176,7 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 	}
 	defer stop()
 
-	c, err := connectExclusively(ctx, socket, ports[0], caFile)
+	c, err := connectExclusively(ctx, socket, addrs[0], caFile)
 	if err != nil {
 		output, _ := os.ReadFile(log.Name())
 		return fmt.Errorf("the temporary node did not become ready: %w; last log line: %s", err, lastLine(output))
@@ -173,8 +187,9 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 
 // startNode starts a node that also exits if this process is killed. stop terminates it.
 func startNode(node *exec.Cmd) (stop func(), err error) {
-	cli.NewProcessTree(node, true)
-	started, exited := make(chan error), make(chan struct{})
+	cli.NewProcessTree(node, true /* ownGroup */)
+	started := make(chan error)
+	exited := make(chan struct{})
 	go func() {
 		defer close(exited)
 		runtime.LockOSThread() // Pdeathsig kills the node when the thread that started it ends
@@ -205,33 +220,43 @@ func startNode(node *exec.Cmd) (stop func(), err error) {
 
 // connectExclusively returns a client with exclusive access to a new node, so that other users of this host cannot read
 // the backup. It creates an administrator through the Unix socket, and then enables authentication.
-func connectExclusively(ctx context.Context, socket, port, caFile string) (*client.Client, error) {
+func connectExclusively(ctx context.Context, socket, addr, caFile string) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(ctx, drillStartTimeout)
 	defer cancel()
 	connect := func(endpoint, token string) (*client.Client, error) {
-		return client.New(client.Config{Endpoints: []string{endpoint}, TLSDir: caFile, Timeout: cli.DefaultTimeout, Token: token})
+		return client.New(client.Config{
+			Endpoints: []string{endpoint},
+			TLSDir:    caFile,
+			Timeout:   cli.DefaultTimeout,
+			Token:     token,
+		})
 	}
 
-	first, err := connect(port, "")
+	anonymous, err := connect(addr, "" /* token */)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = first.Close() }()
-	if _, err := first.Count(ctx); err != nil { // waits until the node has started
+	defer func() { _ = anonymous.Close() }()
+	if _, err := anonymous.Count(ctx); err != nil { // waits until the node has started
 		return nil, err
 	}
 
-	local, err := connect("unix:"+socket, "")
+	local, err := connect("unix:"+socket, "" /* token */)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = local.Close() }()
-	created, err := local.Admin().UpdateUser(ctx, client.UserChange{Name: "drill", Create: true, AddRoles: []string{"admin"}, Token: new(client.NewToken)})
+	created, err := local.Admin().UpdateUser(ctx, client.UserChange{
+		Name:     "drill",
+		Create:   true,
+		AddRoles: []string{"admin"},
+		Token:    new(client.NewToken),
+	})
 	if err != nil {
 		return nil, err
 	}
 
-	c, err := connect(port, created.Token)
+	c, err := connect(addr, created.Token)
 	if err != nil {
 		return nil, err
 	}
@@ -248,7 +273,7 @@ func freePorts(n int) (addrs []string, err error) {
 		if err != nil {
 			return nil, err
 		}
-		defer l.Close()
+		defer l.Close() // held until return, so that the ports are distinct
 		addrs = append(addrs, l.Addr().String())
 	}
 	return addrs, nil

@@ -16,7 +16,9 @@ const drillCleanupTimeout = 10 * time.Minute
 
 // withEmptyCluster runs do with a client of the named context's cluster, and deletes the keys there afterwards. It rejects
 // a cluster that has keys, and the cluster that the backup was taken from.
-func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do func(context.Context, *client.Client) error) error {
+func withEmptyCluster(
+	ctx context.Context, a *cli.App, name, sourceCluster string, do func(context.Context, *client.Client) error,
+) error {
 	cfg, err := a.ContextConfig(name)
 	if err != nil {
 		return err
@@ -31,16 +33,18 @@ func withEmptyCluster(ctx context.Context, a *cli.App, name, backedUp string, do
 	if err != nil {
 		return err
 	}
-	if strings.HasPrefix(backedUp, clusterMap.ClusterID) {
+	if strings.HasPrefix(sourceCluster, clusterMap.ClusterID) {
 		return fmt.Errorf("%w: the backup was taken from %s: specify a different cluster", client.ErrRefused, name)
 	}
 
 	existing, err := c.Count(ctx)
 	if err != nil {
-		return fmt.Errorf("%w; if a restore or a drill in %s was interrupted, finish it with 'kvctl --context %s backup restore DIR --with-leased'", err, name, name)
+		return fmt.Errorf("%w; if a restore or a drill in %s was interrupted, "+
+			"finish it with 'kvctl --context %s backup restore DIR --with-leased'", err, name, name)
 	}
 	if existing.Count > 0 {
-		return fmt.Errorf("%w: %s has %s, but a drill requires an empty cluster", client.ErrRefused, name, cli.CountText(existing.Count, "key"))
+		return fmt.Errorf("%w: %s has %s, but a drill requires an empty cluster",
+			client.ErrRefused, name, cli.CountText(existing.Count, "key"))
 	}
 
 	err = do(ctx, c)

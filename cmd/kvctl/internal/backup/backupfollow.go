@@ -20,7 +20,7 @@ const maxHistoryHold = 24 * time.Hour
 const flushTimeout = 20 * time.Second
 
 func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
-	o := archive.FollowOptions{FlushTimeout: flushTimeout}
+	opts := archive.FollowOptions{FlushTimeout: flushTimeout}
 	cmd := &cobra.Command{
 		Use:     "follow DIR",
 		Aliases: []string{"continuous"},
@@ -33,7 +33,7 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 		Example: "  kvctl backup follow /backups/kvd --keep 7d",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if o.HistoryHold > maxHistoryHold {
+			if opts.HistoryHold > maxHistoryHold {
 				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
 			}
 			dest, err := f.openArchive(args[0])
@@ -41,30 +41,33 @@ func newBackupFollow(a *cli.App, f *backupFlags) *cobra.Command {
 				return err
 			}
 
-			o.Program, o.Location = "kvctl "+a.Version(), args[0]
-			o.Report = a.PrintNotice
+			opts.Program = "kvctl " + a.Version()
+			opts.Location = args[0]
+			opts.Report = a.PrintNotice
 			bar := cli.NewProgressBar(a.Stderr, "following")
 			defer bar.Clear()
-			o.Stored = func(revision uint64) {
-				bar.Show(-1, "restorable to "+client.TimeOf(revision).UTC().Format(cli.TimeFormat))
+			opts.Stored = func(revision uint64) {
+				bar.Show(-1 /* fraction */, "restorable to "+client.TimeOf(revision).UTC().Format(cli.TimeFormat))
 			}
 
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
-				err := dest.Follow(ctx, c, o)
+				err := dest.Follow(ctx, c, opts)
 				if errors.Is(err, context.Canceled) {
-					return nil // an interrupt is the normal end
+					return nil // an interrupt is the normal way to stop
 				}
 				return err
 			})
 		},
 	}
 
-	cli.DurationVar(cmd.Flags(), &o.StoreEvery, "every", archive.DefaultStoreEvery, "flush incremental changes at this `interval`")
-	cli.DurationVar(cmd.Flags(), &o.BaseEvery, "base", archive.DefaultBaseEvery,
+	cli.DurationVar(cmd.Flags(), &opts.StoreEvery, "every", archive.DefaultStoreEvery,
+		"flush incremental changes at this `interval`")
+	cli.DurationVar(cmd.Flags(), &opts.BaseEvery, "base", archive.DefaultBaseEvery,
 		"`interval` between base backups; a restore reads one base backup plus subsequent changes")
-	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", archive.DefaultHistoryHold,
+	cli.DurationVar(cmd.Flags(), &opts.HistoryHold, "hold", archive.DefaultHistoryHold,
 		"maximum `duration` to retain history while the backup is not running")
-	cli.DurationVar(cmd.Flags(), &o.Retention, "keep", 0, "prune backups and changes outside a recovery window of this `duration` (0 keeps everything)")
+	cli.DurationVar(cmd.Flags(), &opts.Retention, "keep", 0,
+		"prune backups and changes outside a recovery window of this `duration` (0 keeps everything)")
 	return cmd
 }
 
@@ -98,9 +101,11 @@ func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 			}
 
 			_, remaining, listErr := f.listBackups(cmd.Context(), args[0])
-			n := len(backups) - len(remaining)
-			return errors.Join(a.PrintRow(map[string]int{"deleted": n, "left": len(remaining)}, []string{"DELETED", "REMAINING"}, []any{n, len(remaining)},
-				fmt.Sprintf("deleted %s, %d remaining", cli.CountText(n, "backup"), len(remaining))), listErr)
+			deleted := len(backups) - len(remaining)
+			result := map[string]int{"deleted": deleted, "left": len(remaining)}
+			summary := fmt.Sprintf("deleted %s, %d remaining", cli.CountText(deleted, "backup"), len(remaining))
+			printErr := a.PrintRow(result, []string{"DELETED", "REMAINING"}, []any{deleted, len(remaining)}, summary)
+			return errors.Join(printErr, listErr)
 		},
 	})
 

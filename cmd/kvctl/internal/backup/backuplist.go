@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// ListJSON has all backups in JSON output.
+// ListJSON is the JSON output of 'kvctl backup list'.
 type ListJSON struct {
 	Backups []backupJSON `json:"backups"`
 	Gaps    []gapJSON    `json:"gaps"`
@@ -30,12 +31,19 @@ type gapJSON struct {
 
 func newGapJSON(cluster string, g archive.Gap) gapJSON {
 	after, before := client.TimeOf(g.AfterRevision), client.TimeOf(g.BeforeRevision)
-	return gapJSON{cluster, after.UTC().Format(cli.TimeFormat), before.UTC().Format(cli.TimeFormat), before.Sub(after).Seconds(), g.Cause}
+	return gapJSON{
+		Cluster: cluster,
+		After:   after.UTC().Format(cli.TimeFormat),
+		Before:  before.UTC().Format(cli.TimeFormat),
+		Seconds: before.Sub(after).Seconds(),
+		Cause:   g.Cause,
+	}
 }
 
 // text returns the length and cause of the gap, for the table row of the last backup before it.
 func (g *gapJSON) text() string {
-	return fmt.Sprintf("%s: %s", time.Duration(g.Seconds*float64(time.Second)).Round(time.Second), cli.OneLine(g.Cause))
+	length := time.Duration(g.Seconds * float64(time.Second))
+	return fmt.Sprintf("%s: %s", length.Round(time.Second), cli.OneLine(g.Cause))
 }
 
 func newBackupList(a *cli.App, f *backupFlags) *cobra.Command {
@@ -51,9 +59,11 @@ func newBackupList(a *cli.App, f *backupFlags) *cobra.Command {
 				return listErr
 			}
 
-			rows, gaps := []backupJSON{}, []gapJSON{}
-			t := a.NewTable(append(backupHeaders[:len(backupHeaders):len(backupHeaders)], "GAP")...)
+			rows := []backupJSON{}
+			gaps := []gapJSON{}
+			table := a.NewTable(append(slices.Clip(backupHeaders), "GAP")...)
 			for len(backups) > 0 {
+				// Each iteration consumes the backups of one cluster.
 				n := 1
 				for n < len(backups) && backups[n].Cluster == backups[0].Cluster {
 					n++
@@ -66,22 +76,25 @@ func newBackupList(a *cli.App, f *backupFlags) *cobra.Command {
 				for i, row := range clusterRows {
 					gap := "-"
 					if g := gapAfter[i]; g != nil {
-						gap, gaps = g.text(), append(gaps, *g)
+						gap = g.text()
+						gaps = append(gaps, *g)
 					}
-					t.AddRow(append(row.cells(), gap)...)
+					table.AddRow(append(row.cells(), gap)...)
 				}
-				rows, backups = append(rows, clusterRows...), backups[n:]
+				rows = append(rows, clusterRows...)
+				backups = backups[n:]
 			}
 
 			if a.Output == cli.OutputJSON {
 				return errors.Join(a.PrintJSON(ListJSON{rows, gaps}), listErr)
 			}
-			return errors.Join(t.Flush(), listErr)
+			return errors.Join(table.Flush(), listErr)
 		},
 	})
 }
 
-// listCluster returns the rows for the backups of one cluster, and for each the gap before the next backup, or nil.
+// listCluster returns a row for each of a cluster's backups, and a parallel slice with the gap that follows each backup,
+// or nil.
 func listCluster(ctx context.Context, source *archive.Archive, bases []*archive.Manifest) ([]backupJSON, []*gapJSON, error) {
 	cluster := bases[0].Cluster
 	segments, err := source.Segments(ctx, cluster)
@@ -93,7 +106,8 @@ func listCluster(ctx context.Context, source *archive.Archive, bases []*archive.
 		return nil, nil, err
 	}
 
-	rows, gapAfter := make([]backupJSON, len(bases)), make([]*gapJSON, len(bases))
+	rows := make([]backupJSON, len(bases))
+	gapAfter := make([]*gapJSON, len(bases))
 	for i, m := range bases {
 		rows[i] = newBackupJSON(m)
 		_, to := archive.ContiguousSegments(segments, m.Revision)

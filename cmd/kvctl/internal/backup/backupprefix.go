@@ -21,23 +21,23 @@ import (
 // prefixFlags select the keys to restore in a running cluster, and what to do with the keys that exist.
 type prefixFlags struct {
 	prefix      string
-	into        string // new prefix of the restored keys; empty: they keep theirs
+	into        string // replaces prefix in the restored keys, if set
 	onlyMissing bool   // restore only keys that do not exist
 	dryRun      bool
 	withDeletes bool
 	withLeased  bool
 
-	leases follow.Leases // the backup's leases; nil: use the cluster's, which are listed on demand
+	leases follow.Leases // the backup's leases; if nil, the cluster's are listed on demand
 }
 
-// prefixResult counts what the restore of a prefix has done, or with --dry-run would do.
+// prefixResult counts the changes that a prefix restore made, or would make with --dry-run.
 type prefixResult struct {
 	Added         uint64 `json:"added"`
 	Changed       uint64 `json:"changed"`
 	Same          uint64 `json:"same"`
 	Deleted       uint64 `json:"deleted"`
-	Newer         uint64 `json:"newer"`    // created since then, and not deleted
-	Kept          uint64 `json:"kept"`     // changed since then, and not restored because of --missing
+	Newer         uint64 `json:"newer"`    // created after the restore point, and kept
+	Kept          uint64 `json:"kept"`     // modified after the restore point, and kept because of --missing
 	SkippedLeased uint64 `json:"left_out"` // were attached to leases
 	Time          string `json:"time"`     // the keys are restored as of this time
 
@@ -59,7 +59,8 @@ func (f *prefixFlags) targetPrefix() string {
 // restorePrefix uses regular writes to restore the keys with a prefix to their state at revision. old yields all keys with
 // the prefix as of then, in byte order. resumeFlag is the flag that selects the same point in time in a later run.
 func restorePrefix(
-	ctx context.Context, a *cli.App, c *client.Client, f *prefixFlags, revision uint64, resumeFlag string, old iter.Seq2[*line.KeyVersion, error],
+	ctx context.Context, a *cli.App, c *client.Client, f *prefixFlags,
+	revision uint64, resumeFlag string, old iter.Seq2[*line.KeyVersion, error],
 ) error {
 	f.into = f.targetPrefix()
 	bar := cli.NewProgressBar(a.Stderr, "restoring "+f.prefix)
@@ -67,47 +68,54 @@ func restorePrefix(
 
 	result := prefixResult{Time: client.TimeOf(revision).UTC().Format(cli.TimeFormat)}
 	// Writes are create-only with --missing, in case another client creates a key concurrently.
-	l := &loader{app: a, client: c, flags: &importFlags{createOnly: f.onlyMissing}, result: new(importResult)}
+	writer := &loader{
+		app:    a,
+		client: c,
+		flags:  &importFlags{createOnly: f.onlyMissing},
+		result: new(importResult),
+	}
 	plan := restorePlan{App: a}
 	gateways := gatewayState{prefix: f.into}
 
-	for p, err := range mirror.PairKeys(f.withNewPrefix(old), c.Range(ctx, client.Prefix(f.into))) {
+	current := c.Range(ctx, client.Prefix(f.into))
+	for pair, err := range mirror.PairKeys(f.withNewPrefix(old), current) {
 		err = cmp.Or(err, ctx.Err())
-		if err == nil && f.leases == nil && p.Want != nil && p.Want.Lease != 0 {
+		wasLeased := err == nil && pair.Want != nil && pair.Want.Lease != 0
+		if wasLeased && f.leases == nil {
 			f.leases, err = follow.ListLeases(ctx, c)
 		}
 		if err != nil {
 			return err
 		}
 
-		if p.Want != nil {
-			gateways.noteRestored(p.Key)
+		if pair.Want != nil {
+			gateways.noteRestored(pair.Key)
 		}
-		if p.Want != nil || f.withDeletes {
-			p.Want = gateways.keepLockIndex(p.Want, p.Have)
+		if pair.Want != nil || f.withDeletes {
+			pair.Want = gateways.keepLockIndex(pair.Want, pair.Have)
 		}
 
-		ttl := f.remainingTTL(p.Want)
+		ttl := f.remainingTTL(pair.Want)
 		change := "add"
 		switch {
-		case gateways.mustKeep(p.Key, p.Want, p.Have):
+		case gateways.mustKeep(pair.Key, pair.Want, pair.Have):
 			continue
-		case p.Want == nil && !f.withDeletes:
+		case pair.Want == nil && !f.withDeletes:
 			result.Newer++
 			continue
-		case p.Want == nil:
+		case pair.Want == nil:
 			result.Deleted++
 			change = "delete"
-			gateways.lastDeleted = p.Key
-		case (p.Want.Lease != 0 || internalkeys.IsEphemeral(*p.Want)) && !f.withLeased && ttl == 0:
+			gateways.lastDeleted = pair.Key
+		case isLeased(pair.Want) && !f.withLeased && ttl == 0:
 			result.SkippedLeased++
 			continue
-		case p.Have == nil:
+		case pair.Have == nil:
 			result.Added++
-		case bytes.Equal(p.Want.Value, p.Have.Value) && (p.Have.Lease == 0 || p.Want.Lease != 0): // otherwise the key would expire with its lease
+		case isUnchanged(pair.Want, pair.Have):
 			result.Same++
 			continue
-		case f.onlyMissing && !internalkeys.IsCounter(p.Key):
+		case f.onlyMissing && !internalkeys.IsCounter(pair.Key):
 			result.Kept++
 			continue
 		default:
@@ -115,29 +123,30 @@ func restorePrefix(
 			change = "change"
 		}
 
-		if !f.dryRun && result.Added+result.Changed+result.Deleted == 1 {
+		isFirstChange := result.Added+result.Changed+result.Deleted == 1
+		if isFirstChange && !f.dryRun {
 			// Print this before the first write: a relative time resolves differently when the command is rerun.
 			a.PrintNotice("if interrupted, resume with " + resumeFlag)
 		}
 		// In a dry run on a terminal, the list of keys shows the progress.
 		if !f.dryRun || !a.Terminal {
-			bar.Show(-1, cli.CountText(result.Same+result.Changed+result.Added, "key"))
+			bar.Show(-1 /* fraction */, cli.CountText(result.Same+result.Changed+result.Added, "key"))
 		}
 
 		switch {
 		case f.dryRun:
-			err = plan.add(p.Key, change)
-		case p.Want == nil:
-			_, err = c.Delete(ctx, p.Key)
+			err = plan.add(pair.Key, change)
+		case pair.Want == nil:
+			_, err = c.Delete(ctx, pair.Key)
 		default:
-			err = l.add(ctx, keyfile.Entry{Key: p.Key, Value: p.Want.Value, TTL: ttl})
+			err = writer.add(ctx, keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, TTL: ttl})
 		}
 		if err != nil {
 			return err
 		}
 	}
 
-	if err := l.flush(ctx); err != nil {
+	if err := writer.flush(ctx); err != nil {
 		return err
 	}
 	if counter := gateways.parentCounter; counter.Key != "" && !f.dryRun {
@@ -146,28 +155,45 @@ func restorePrefix(
 		}
 	}
 
-	result.Added, result.Kept = result.Added-min(result.Added, l.result.Existing), result.Kept+l.result.Existing
+	// Keys that another client created concurrently were kept rather than added.
+	result.Added -= min(result.Added, writer.result.Existing)
+	result.Kept += writer.result.Existing
 	bar.Clear()
 	return printPrefix(a, &result, f, resumeFlag, &plan)
 }
 
+// isLeased reports whether a key is attached to a lease or a ZooKeeper session.
+func isLeased(kv *client.KeyValue) bool { return kv.Lease != 0 || internalkeys.IsEphemeral(*kv) }
+
+// isUnchanged reports whether a key needs no write. A key that has gained a lease must be rewritten, or it would expire.
+func isUnchanged(want, have *client.KeyValue) bool {
+	gainedLease := have.Lease != 0 && want.Lease == 0
+	return bytes.Equal(want.Value, have.Value) && !gainedLease
+}
+
 // remainingTTL returns the TTL with which a key is restored, or 0 if it has none, has expired or belongs to a session.
 func (f *prefixFlags) remainingTTL(kv *client.KeyValue) time.Duration {
-	if kv == nil || f.withLeased || !f.leases[kv.Lease].IsTTLOf(f.prefix+strings.TrimPrefix(kv.Key, f.into)) {
+	if kv == nil || f.withLeased {
 		return 0
 	}
-	return max(time.Until(f.leases[kv.Lease].Expires), 0)
+	lease := f.leases[kv.Lease]
+	originalKey := f.prefix + strings.TrimPrefix(kv.Key, f.into)
+	if !lease.IsTTLOf(originalKey) {
+		return 0
+	}
+	return max(time.Until(lease.Expires), 0)
 }
 
 // withNewPrefix yields the keys of a backup with f.into in place of f.prefix.
 func (f *prefixFlags) withNewPrefix(old iter.Seq2[*line.KeyVersion, error]) iter.Seq2[client.KeyValue, error] {
 	return func(yield func(client.KeyValue, error) bool) {
-		for old, err := range old {
+		for version, err := range old {
 			if err != nil {
 				yield(client.KeyValue{}, err)
 				return
 			}
-			if !yield(client.KeyValue{Key: f.into + strings.TrimPrefix(old.Key, f.prefix), Value: old.Value, Lease: old.Lease}, nil) {
+			key := f.into + strings.TrimPrefix(version.Key, f.prefix)
+			if !yield(client.KeyValue{Key: key, Value: version.Value, Lease: version.Lease}, nil) {
 				return
 			}
 		}
@@ -198,17 +224,20 @@ func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag st
 			return err
 		}
 	}
-	return a.PrintRow(result, []string{"ADDED", "CHANGED", "UNCHANGED", "DELETED", "NEWER", "SKIPPED", "TIME", "KEPT"},
-		[]any{result.Added, result.Changed, result.Same, result.Deleted, result.Newer, result.SkippedLeased, result.Time, result.Kept}, text)
+	headers := []string{"ADDED", "CHANGED", "UNCHANGED", "DELETED", "NEWER", "SKIPPED", "TIME", "KEPT"}
+	cells := []any{
+		result.Added, result.Changed, result.Same, result.Deleted, result.Newer, result.SkippedLeased, result.Time, result.Kept,
+	}
+	return a.PrintRow(result, headers, cells, text)
 }
 
-// holdHistory makes the cluster keep its history from a revision on (0: the current one) until release is called, so that a
-// long read at one revision can finish. It is best effort: without the right 'backup', or while a shard has no leader, the
-// read itself fails if its revision is compacted.
+// holdHistory blocks compaction of revisions from since onward until release is called, so that a long snapshot read can
+// finish. If since is 0, it uses the current revision. The hold is best effort: without the backup permission, or while a
+// shard has no leader, the read proceeds unprotected and fails if its revision is compacted.
 func holdHistory(ctx context.Context, c *client.Client, since uint64) (release func()) {
-	asking, cancel := context.WithTimeout(ctx, reportTimeout)
+	holdCtx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
-	hold, err := c.Admin().HoldHistory(asking, client.HoldSince(since))
+	hold, err := c.Admin().HoldHistory(holdCtx, client.HoldSince(since))
 	if err != nil {
 		return func() {}
 	}
@@ -223,7 +252,8 @@ func holdHistory(ctx context.Context, c *client.Client, since uint64) (release f
 func historicKeys(ctx context.Context, c *client.Client, prefix string, revision uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.AtRevision(revision)) {
-			if !yield(&line.KeyVersion{Key: kv.Key, Value: kv.Value, Lease: kv.Lease}, err) || err != nil {
+			version := &line.KeyVersion{Key: kv.Key, Value: kv.Value, Lease: kv.Lease}
+			if !yield(version, err) || err != nil {
 				return
 			}
 		}

@@ -23,7 +23,7 @@ type restoreFlags struct {
 	prefixFlags
 	revision     uint64
 	asOf         string
-	asOfRevision uint64 // the revision of AsOf
+	asOfRevision uint64 // asOf as a revision; see parseAsOf
 	fromHistory  string
 	withAccess   bool
 	initial      bool
@@ -70,47 +70,60 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			}
 			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
 				revision := client.RevisionAt(asOf)
-				defer holdHistory(ctx, c, revision)()
-				return restorePrefix(ctx, a, c, &f.prefixFlags, revision, "--from-history "+client.TimeOf(revision).UTC().Format(cli.TimeFormat),
-					historicKeys(ctx, c, f.prefix, revision))
+				release := holdHistory(ctx, c, revision)
+				defer release()
+
+				resumeFlag := "--from-history " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+				keys := historicKeys(ctx, c, f.prefix, revision)
+				return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
 			})
 		},
 	})
 
 	flags := cmd.Flags()
 	flags.Uint64Var(&f.revision, "revision", 0,
-		"restore the backup at revision `R` (see 'kvctl backup list'); with --as-of, also replay changes up to that time, even if later backups are corrupt")
+		"restore the backup at revision `R` (see 'kvctl backup list'); "+
+			"with --as-of, also replay changes up to that time, even if later backups are corrupt")
 	flags.StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time`, such as \"2026-12-20 14:03\" (local time) or 5m (five minutes ago); requires changes "+
 			"saved by 'kvctl backup follow' (default: the latest restorable time, or the latest backup with --prefix)")
 	flags.StringVar(&f.fromHistory, "from-history", "",
 		"with --prefix or --missing, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
 	flags.StringVar(&f.prefix, "prefix", "", "restore only keys with prefix `P` into a live cluster")
-	flags.StringVar(&f.into, "into", "", "with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
+	flags.StringVar(&f.into, "into", "",
+		"with --prefix, restore under prefix `Q` instead; for example, --into r/ restores item/2 as r/2")
 	flags.BoolVar(&f.dryRun, "dry-run", false, "with --prefix or --missing, list the changes without applying them")
 	flags.BoolVar(&f.onlyMissing, "missing", false, "restore only keys that no longer exist, into a live cluster")
 	flags.BoolVar(&f.withDeletes, "delete", false, "with --prefix, delete keys created after the restore point")
 	flags.BoolVar(&f.withAccess, "access", false,
 		"restore users, roles, tokens and the replication policy instead of keys; the cluster must have no users, and "+
 			"--endpoints unix:DATA_DIR/admin.sock is recommended")
-	flags.BoolVar(&f.initial, "initial", false, "restore keys and users into a cluster started with --await-restore, and open it")
-	flags.BoolVar(&f.withLeased, "with-leased", false, "restore all leased keys as permanent keys, including expired ones and those of sessions")
+	flags.BoolVar(&f.initial, "initial", false,
+		"restore keys and users into a cluster started with --await-restore, and open it")
+	flags.BoolVar(&f.withLeased, "with-leased", false,
+		"restore all leased keys as permanent keys, including expired ones and those of sessions")
 	return cmd
 }
 
 func (f *restoreFlags) check(args []string) error {
+	intoLiveCluster := f.prefix != "" || f.onlyMissing
+	needsLiveCluster := f.fromHistory != "" || f.dryRun
+	needsPrefix := f.into != "" || f.withDeletes
+	isPartial := f.withAccess || intoLiveCluster
+	selectsBackup := len(args) > 0 || f.revision != 0 || f.asOf != ""
+
 	switch {
-	case f.initial && (f.withAccess || f.onlyMissing || f.prefix != ""):
+	case f.initial && isPartial:
 		return cli.Usagef("--initial restores everything: omit --access, --missing and --prefix")
 	case f.withAccess && (f.onlyMissing || f.dryRun):
 		return cli.Usagef("--access does not support --missing or --dry-run")
-	case f.prefix == "" && (f.into != "" || f.withDeletes):
+	case needsPrefix && f.prefix == "":
 		return cli.Usagef("--into and --delete require --prefix")
-	case f.prefix == "" && !f.onlyMissing && (f.fromHistory != "" || f.dryRun):
+	case needsLiveCluster && !intoLiveCluster:
 		return cli.Usagef("--from-history and --dry-run require --prefix or --missing")
 	case f.onlyMissing && f.withDeletes:
 		return cli.Usagef("--missing and --delete are mutually exclusive: --missing never modifies existing keys")
-	case f.fromHistory != "" && (len(args) > 0 || f.revision != 0 || f.asOf != ""):
+	case f.fromHistory != "" && selectsBackup:
 		return cli.Usagef("--from-history does not use a backup: omit DIR, --revision and --as-of")
 	case f.fromHistory == "" && len(args) == 0:
 		return cli.Usagef("a backup directory is required")
@@ -118,11 +131,11 @@ func (f *restoreFlags) check(args []string) error {
 	return nil
 }
 
-// restoreInitial waits for a cluster, and restores it if it awaits that. Otherwise it does not read the archive, which may
-// have been deleted since, or contain the new cluster's backups too.
+// restoreInitial waits for the cluster, and restores it if it is awaiting a restore. Otherwise it does not read the
+// archive, which may since have been deleted or received the new cluster's backups.
 func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, location string) error {
 	var identity client.Identity
-	err := a.WithClient(cmd, 0, func(ctx context.Context, c *client.Client) (err error) {
+	err := a.WithClient(cmd, 0 /* timeout */, func(ctx context.Context, c *client.Client) (err error) {
 		for {
 			identity, err = c.Admin().WhoAmI(ctx)
 			if !errors.Is(err, client.ErrUnavailable) || secure.IsPermanent(err) {
@@ -139,9 +152,11 @@ func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, location st
 	case err != nil:
 		return err
 	case !identity.AwaitingRestore:
-		return a.PrintRow(map[string]int{"keys": 0}, []string{"KEYS"}, []any{0}, "nothing to do: the cluster is not awaiting a restore")
+		const summary = "nothing to do: the cluster is not awaiting a restore"
+		return a.PrintRow(map[string]int{"keys": 0}, []string{"KEYS"}, []any{0}, summary)
 	case !slices.ContainsFunc(identity.Rights, func(p client.Permission) bool { return p.Kind == "admin" }):
-		return fmt.Errorf("%w: %s may not restore the cluster: use an administrator from --initial-users", client.ErrDenied, identity.User)
+		return fmt.Errorf("%w: %s may not restore the cluster: use an administrator from --initial-users",
+			client.ErrDenied, identity.User)
 	}
 	return restoreFromArchive(a, cmd, f, location)
 }
@@ -149,10 +164,12 @@ func restoreInitial(a *cli.App, cmd *cobra.Command, f *restoreFlags, location st
 // restoreFromArchive restores keys, or users and roles, from an archive.
 func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, location string) error {
 	source, backups, err := f.listBackups(cmd.Context(), location)
-	if len(backups) == 0 || (err != nil && f.revision == 0 && f.asOf == "") {
+	wantsLatest := f.revision == 0 && f.asOf == ""
+	latestUnknown := wantsLatest && err != nil
+	if len(backups) == 0 || latestUnknown {
 		return suggestOlderBackup(backups, err)
 	}
-	m, err := chooseBackup(backups, f.revision, f.cluster)
+	manifest, err := chooseBackup(backups, f.revision, f.cluster)
 	if err != nil {
 		return err
 	}
@@ -161,46 +178,53 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, locatio
 		return err
 	}
 	if f.withAccess {
-		return restoreAccess(a, cmd, source, m.Cluster, cmp.Or(f.asOfRevision, f.revision))
+		return restoreAccess(a, cmd, source, manifest.Cluster, cmp.Or(f.asOfRevision, f.revision))
 	}
 
-	o := archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
+	opts := archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
 	switch {
 	case f.asOf != "":
-		m, err = f.planAsOf(cmd.Context(), source, m, &o)
+		manifest, err = f.planAsOf(cmd.Context(), source, manifest, &opts)
 		if err != nil {
 			return err
 		}
-	case f.revision == 0 && f.prefix == "": // a restore with --prefix is meant to bring back what was deleted since the backup
-		o.RevisionIsDefault = true
-		o.Segments, o.Revision, err = segmentsAfter(cmd.Context(), source, m)
+	case f.revision == 0 && f.prefix == "":
+		// Replay all later changes. A --prefix restore skips them, since it is meant to undo deletions after the backup.
+		opts.RevisionIsDefault = true
+		opts.Segments, opts.Revision, err = segmentsAfter(cmd.Context(), source, manifest)
 		if err != nil {
 			return err
 		}
-		if err := warnOfMissingChanges(cmd.Context(), a, source, m, o.Revision); err != nil {
+		if err := warnOfMissingChanges(cmd.Context(), a, source, manifest, opts.Revision); err != nil {
 			return err
 		}
 	}
 
 	if f.initial {
 		cfg := client.Config{Timeout: cmp.Or(a.Timeout, cli.LongTimeout), Restorer: true}
-		return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error { return restoreCluster(ctx, a, c, source, m, o) })
+		return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error {
+			return restoreCluster(ctx, a, c, source, manifest, opts)
+		})
 	}
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		if f.prefix != "" || f.onlyMissing {
-			f.leases, err = source.Leases(ctx, m, o.Segments)
+			f.leases, err = source.Leases(ctx, manifest, opts.Segments)
 			if err != nil {
 				return err
 			}
-			defer holdHistory(ctx, c, 0)() // the cluster's keys are read at one revision while the backup is read
+			// The cluster's keys are read at one revision for as long as reading the backup takes.
+			release := holdHistory(ctx, c, 0 /* since */)
+			defer release()
 
-			revision, resumeFlag := max(o.Revision, m.Revision), fmt.Sprintf("--revision %d", m.Revision)
-			if f.asOf != "" || revision > m.Revision {
+			revision := max(opts.Revision, manifest.Revision)
+			resumeFlag := fmt.Sprintf("--revision %d", manifest.Revision)
+			if f.asOf != "" || revision > manifest.Revision {
 				resumeFlag = "--as-of " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
 			}
-			return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, source.KeysWithPrefixAt(ctx, m, o.Segments, revision, f.prefix))
+			keys := source.KeysWithPrefixAt(ctx, manifest, opts.Segments, revision, f.prefix)
+			return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
 		}
-		return restoreCluster(ctx, a, c, source, m, o)
+		return restoreCluster(ctx, a, c, source, manifest, opts)
 	})
 }
 
@@ -215,7 +239,9 @@ func (f *restoreFlags) parseAsOf() error {
 }
 
 // planAsOf sets o to restore the keys as of --as-of. It returns the backup to start from, which is m if --revision is given.
-func (f *restoreFlags) planAsOf(ctx context.Context, stored *archive.Archive, m *archive.Manifest, o *archive.RestoreOptions) (_ *archive.Manifest, err error) {
+func (f *restoreFlags) planAsOf(
+	ctx context.Context, stored *archive.Archive, m *archive.Manifest, o *archive.RestoreOptions,
+) (_ *archive.Manifest, err error) {
 	if f.revision != 0 {
 		o.Segments, o.Revision, err = stored.PlanRestoreFrom(ctx, m, f.asOfRevision)
 		return m, err
@@ -225,7 +251,7 @@ func (f *restoreFlags) planAsOf(ctx context.Context, stored *archive.Archive, m 
 	return m, err
 }
 
-// restoreAccess restores the users and roles as of a revision, or the newest ones with 0.
+// restoreAccess restores users and roles as of revision, or their latest state if revision is 0.
 func restoreAccess(a *cli.App, cmd *cobra.Command, source *archive.Archive, cluster string, revision uint64) error {
 	users, since, err := source.UsersAndRolesAt(cmd.Context(), cluster, revision)
 	if err != nil {
@@ -244,10 +270,11 @@ func suggestOlderBackup(others []*archive.Manifest, err error) error {
 	if len(others) == 0 || err == nil {
 		return err
 	}
-	return fmt.Errorf("%w; to use another backup, pass its --revision and set --as-of to its RESTORABLE TO time from 'kvctl backup list'", err)
+	return fmt.Errorf("%w; to use another backup, pass its --revision "+
+		"and set --as-of to its RESTORABLE TO time from 'kvctl backup list'", err)
 }
 
-// segmentsAfter returns the changes that can be restored after a backup, and the revision up to which they reach.
+// segmentsAfter returns the contiguous segments that follow a backup, and the last revision that they cover.
 func segmentsAfter(ctx context.Context, source *archive.Archive, m *archive.Manifest) ([]archive.Segment, uint64, error) {
 	segments, err := source.Segments(ctx, m.Cluster)
 	if err != nil {
@@ -259,7 +286,9 @@ func segmentsAfter(ctx context.Context, source *archive.Archive, m *archive.Mani
 
 // warnOfMissingChanges prints a warning if the archive has changes after revision that cannot be restored because earlier
 // ones are missing.
-func warnOfMissingChanges(ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest, revision uint64) error {
+func warnOfMissingChanges(
+	ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest, revision uint64,
+) error {
 	segments, err := source.Segments(ctx, m.Cluster)
 	if orphans := archive.OrphanedSegments([]*archive.Manifest{m}, segments); len(orphans) > 0 {
 		a.PrintNotice(fmt.Sprintf("cannot restore past %s because the changes preceding %s are missing: run 'kvctl backup verify'",
@@ -269,13 +298,15 @@ func warnOfMissingChanges(ctx context.Context, a *cli.App, source *archive.Archi
 }
 
 // restoreCluster restores a backup into an empty cluster.
-func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, source *archive.Archive, m *archive.Manifest, o archive.RestoreOptions) error {
+func restoreCluster(
+	ctx context.Context, a *cli.App, c *client.Client, source *archive.Archive, m *archive.Manifest, opts archive.RestoreOptions,
+) error {
 	began := time.Now()
 	bar := cli.NewProgressBar(a.Stderr, "restoring")
-	o.Progress = func(keys uint64) {
+	opts.Progress = func(keys uint64) {
 		bar.Show(float64(keys)/max(float64(m.KeyCount), 1), cli.CountText(keys, "key"))
 	}
-	result, err := source.Restore(ctx, c, m, o)
+	result, err := source.Restore(ctx, c, m, opts)
 	bar.Clear()
 	if err != nil {
 		return err
@@ -283,11 +314,12 @@ func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, source *a
 
 	revision := result.Revision
 	asOf := client.TimeOf(revision).UTC().Format(cli.TimeFormat)
-	text := fmt.Sprintf("restored %s as of %s, in %s", cli.CountText(result.KeyCount, "key"), asOf, time.Since(began).Round(100*time.Millisecond))
+	elapsed := time.Since(began).Round(100 * time.Millisecond)
+	text := fmt.Sprintf("restored %s as of %s, in %s", cli.CountText(result.KeyCount, "key"), asOf, elapsed)
 	if result.Notice != "" {
 		a.PrintNotice(result.Notice)
 	}
-	if o.Initial {
+	if opts.Initial {
 		text += "; restored users and roles, and opened the cluster"
 	} else if result.Unchanged {
 		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(result.KeyCount, "key"), asOf)
@@ -296,17 +328,19 @@ func restoreCluster(ctx context.Context, a *cli.App, c *client.Client, source *a
 		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", result.SkippedLeased)
 	}
 
-	return a.PrintRow(struct {
+	row := struct {
 		Keys     uint64 `json:"keys"`
 		LeftOut  uint64 `json:"left_out"`
 		Time     string `json:"time"`
 		Revision uint64 `json:"revision"`
-	}{result.KeyCount, result.SkippedLeased, asOf, revision}, []string{"KEYS", "SKIPPED",
-		"TIME", "REVISION"}, []any{result.KeyCount, result.SkippedLeased, asOf, revision}, text)
+	}{result.KeyCount, result.SkippedLeased, asOf, revision}
+	headers := []string{"KEYS", "SKIPPED", "TIME", "REVISION"}
+	cells := []any{row.Keys, row.LeftOut, row.Time, row.Revision}
+	return a.PrintRow(row, headers, cells, text)
 }
 
-// chooseBackup returns the backup of a revision, or the newest one with 0. If there are backups of several clusters, the
-// user has to select one.
+// chooseBackup returns the backup at revision, or the newest if revision is 0. If the backups span several clusters, the
+// user must select one.
 func chooseBackup(backups []*archive.Manifest, revision uint64, cluster string) (*archive.Manifest, error) {
 	last := backups[len(backups)-1]
 	if revision == 0 {
@@ -315,6 +349,7 @@ func chooseBackup(backups []*archive.Manifest, revision uint64, cluster string) 
 		}
 		return last, nil
 	}
+
 	for _, m := range backups {
 		if m.Revision == revision {
 			return m, nil

@@ -19,11 +19,13 @@ func newBackupVerify(a *cli.App, f *backupFlags) *cobra.Command {
 		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			source, backups, verifyErr := f.listBackups(cmd.Context(), args[0])
-			verified, keys := 0, uint64(0)
+			verified := 0
+			var keys uint64
 			for _, m := range backups {
 				bar := cli.NewProgressBar(a.Stderr, "reading "+newBackupJSON(m).Time)
 				err := source.VerifyBase(cmd.Context(), m, func(keys uint64) {
-					bar.Show(float64(keys)/max(float64(m.KeyCount), 1), cli.CountText(keys, "key"))
+					fraction := float64(keys) / max(float64(m.KeyCount), 1)
+					bar.Show(fraction, cli.CountText(keys, "key"))
 				})
 				bar.Clear()
 				if err != nil {
@@ -34,17 +36,22 @@ func newBackupVerify(a *cli.App, f *backupFlags) *cobra.Command {
 				keys += m.KeyCount
 			}
 
-			for i, m := range backups { // listBackups groups them by cluster
+			// Verify each cluster's segments and records once. listBackups groups the backups by cluster.
+			for i, m := range backups {
 				if i == 0 || backups[i-1].Cluster != m.Cluster {
-					verifyErr = errors.Join(verifyErr, source.VerifySegments(cmd.Context(), m.Cluster), source.VerifyRecords(cmd.Context(), m.Cluster))
+					segmentsErr := source.VerifySegments(cmd.Context(), m.Cluster)
+					recordsErr := source.VerifyRecords(cmd.Context(), m.Cluster)
+					verifyErr = errors.Join(verifyErr, segmentsErr, recordsErr)
 				}
 			}
 			if verifyErr != nil {
 				return verifyErr
 			}
 
-			return a.PrintRow(map[string]any{"backups": verified, "keys": keys}, []string{"BACKUPS", "KEYS"}, []any{verified, keys},
-				fmt.Sprintf("verified %s with %s: no corruption found", cli.CountText(verified, "backup"), cli.CountText(keys, "key")))
+			result := map[string]any{"backups": verified, "keys": keys}
+			summary := fmt.Sprintf("verified %s with %s: no corruption found",
+				cli.CountText(verified, "backup"), cli.CountText(keys, "key"))
+			return a.PrintRow(result, []string{"BACKUPS", "KEYS"}, []any{verified, keys}, summary)
 		},
 	})
 }

@@ -21,13 +21,13 @@ import (
 // drillDirCommand is the name of the hidden command that createDrillDir runs.
 const drillDirCommand = "drill-folder"
 
-// maxSocketDir is the longest path of a directory for the Unix socket of the drill's node. Systems limit the path of a
-// socket to about 100 bytes.
+// maxSocketDir is the maximum path length of the directory that holds the admin socket. Unix socket paths are limited to
+// about 100 bytes.
 const maxSocketDir = 80
 
-// createDrillDir creates a directory for the data of a drill, and returns its path and the path for the Unix socket of the
-// drill's node. The directory may contain keys of an encrypted backup, so it has to be deleted even if this process is
-// killed. Therefore another kvctl process owns it, and deletes it when remove is called or this process ends.
+// createDrillDir creates a drill's data directory, and returns its path and a path for the node's admin socket. The
+// directory may hold decrypted backup data, so it must be deleted even if this process is killed. A helper kvctl process
+// therefore owns it, and deletes it when remove is called or this process exits.
 func createDrillDir(a *cli.App) (dir, socket string, remove func() error, err error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -35,7 +35,8 @@ func createDrillDir(a *cli.App) (dir, socket string, remove func() error, err er
 	}
 
 	owner := exec.Command(self, "backup", drillDirCommand) //nolint:gosec,noctx // it ends with its stdin
-	owner.Env, owner.Stderr = a.SubprocessEnv("KVD_"), a.RawStderr
+	owner.Env = a.SubprocessEnv("KVD_")
+	owner.Stderr = a.RawStderr
 	in, err := owner.StdinPipe()
 	if err != nil {
 		return "", "", nil, err
@@ -90,12 +91,16 @@ func newDrillDir(a *cli.App) *cobra.Command {
 				return errors.Join(err, remove())
 			}
 
-			_, _ = io.Copy(io.Discard, a.Stdin)
-			for deadline := time.Now().Add(drillStopTimeout); ; time.Sleep(cli.ExitCheckInterval) {
+			_, _ = io.Copy(io.Discard, a.Stdin) // wait for EOF
+
+			// Retry, because a killed node may briefly keep writing.
+			deadline := time.Now().Add(drillStopTimeout)
+			for {
 				err = remove()
-				if err == nil || time.Now().After(deadline) { // a killed node may briefly keep writing
+				if err == nil || time.Now().After(deadline) {
 					return err
 				}
+				time.Sleep(cli.ExitCheckInterval)
 			}
 		},
 	}

@@ -19,8 +19,9 @@ import (
 
 type exportFlags struct {
 	cli.ReadFlags
-	prefix, format string
-	withLeased     bool
+	prefix     string
+	format     string
+	withLeased bool
 }
 
 // exportResult is the result of an export in JSON output.
@@ -39,8 +40,10 @@ func newExport(a *cli.App) *cobra.Command {
 		Long: "Export a consistent snapshot of all keys to a new file that 'kvctl import' can read. The extension determines the\n" +
 			"format: .jsonl or .csv, optionally followed by .gz or .zst for compression. If FILE is -, write to stdout.\n\n" +
 			"Leased keys are counted but skipped, because they would lose their leases on import and never expire.",
-		Example: "  kvctl export users.csv --prefix users/\n  kvctl export before.jsonl.zst --as-of 5m\n  kvctl export - --format jsonl | jq .key",
-		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
+		Example: "  kvctl export users.csv --prefix users/\n" +
+			"  kvctl export before.jsonl.zst --as-of 5m\n" +
+			"  kvctl export - --format jsonl | jq .key",
+		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := cmp.Or(f.Check(cmd), cli.RejectEmptyPrefix(cmd)); err != nil {
 				return err
@@ -48,7 +51,9 @@ func newExport(a *cli.App) *cobra.Command {
 			if f.format != "" && !slices.Contains([]string{keyfile.JSONLines, keyfile.CSV}, f.format) {
 				return cli.Usagef("invalid --format %q: must be %s or %s", f.format, keyfile.JSONLines, keyfile.CSV)
 			}
-			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error { return export(ctx, a, c, args[0], &f) })
+			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
+				return export(ctx, a, c, args[0], &f)
+			})
 		},
 	}
 
@@ -60,23 +65,26 @@ func newExport(a *cli.App) *cobra.Command {
 }
 
 func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *exportFlags) error {
-	done := exportResult{File: name}
+	result := exportResult{File: name}
 	if name == "-" {
-		return exportTo(ctx, a, c, a.Stdout, f, &done) // no summary, which would follow the keys on stdout
+		return exportTo(ctx, a, c, a.Stdout, f, &result) // no summary, which would follow the keys on stdout
 	}
-	_, err := cli.WriteNewFile(name, func(file *os.File) error { return exportTo(ctx, a, c, file, f, &done) })
+	_, err := cli.WriteNewFile(name, func(file *os.File) error { return exportTo(ctx, a, c, file, f, &result) })
 	if err != nil {
 		return err
 	}
-	text := fmt.Sprintf("wrote %s to %s, as of revision %d", cli.CountText(done.Keys, "key"), name, done.Revision)
-	if done.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased exports them)", done.SkippedLeased)
+
+	text := fmt.Sprintf("wrote %s to %s, as of revision %d", cli.CountText(result.Keys, "key"), name, result.Revision)
+	if result.SkippedLeased > 0 {
+		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased exports them)", result.SkippedLeased)
 	}
-	return a.PrintRow(done, []string{"FILE", "KEYS", "SKIPPED", "REVISION"}, []any{name, done.Keys, done.SkippedLeased, done.Revision}, text)
+	headers := []string{"FILE", "KEYS", "SKIPPED", "REVISION"}
+	cells := []any{name, result.Keys, result.SkippedLeased, result.Revision}
+	return a.PrintRow(result, headers, cells, text)
 }
 
 func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, f *exportFlags, result *exportResult) error {
-	w, err := keyfile.NewWriter(out, result.File, f.format)
+	writer, err := keyfile.NewWriter(out, result.File, f.format)
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
@@ -85,8 +93,10 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 	if f.HasAsOf {
 		since = client.RevisionAt(time.Now().Add(-f.AsOf))
 	}
-	if !f.Stale { // stale reads have to work without leaders, which a hold needs
-		defer holdHistory(ctx, c, since)() // begins before the read chooses its revision
+	// Take the hold before the read picks its revision. Stale reads skip it, because they must work without leaders.
+	if !f.Stale {
+		release := holdHistory(ctx, c, since)
+		defer release()
 	}
 
 	var info client.RangeInfo
@@ -106,14 +116,20 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 			continue
 		}
 
-		err := w.Add(&line.KeyVersion{Key: kv.Key, Value: kv.Value, CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version})
+		err := writer.Add(&line.KeyVersion{
+			Key:            kv.Key,
+			Value:          kv.Value,
+			CreateRevision: kv.CreateRevision,
+			ModRevision:    kv.ModRevision,
+			Version:        kv.Version,
+		})
 		if err != nil {
 			return err
 		}
 		result.Keys++
-		bar.Show(-1, cli.CountText(result.Keys, "key"))
+		bar.Show(-1 /* fraction */, cli.CountText(result.Keys, "key"))
 	}
 
 	result.Revision = info.Revision
-	return w.Close()
+	return writer.Close()
 }

@@ -17,7 +17,7 @@ type gatewayState struct {
 	parentCounter client.KeyValue
 }
 
-// mustKeep reports whether a key describes the live cluster, and must not go back in time. want or have may be nil.
+// mustKeep reports whether a key holds live cluster state that must not be rolled back. want or have may be nil.
 func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
 	switch {
 	case internalkeys.IsMirrorCursor(key), kvdpb.IsKeyspaceRecord([]byte(key)):
@@ -30,7 +30,8 @@ func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
 	return have.Lease != 0 && strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) // sessions, lock holders and heartbeats
 }
 
-// ownerWasDeleted reports whether a record belongs to a deleted znode or Consul key, which it follows after a zero byte.
+// ownerWasDeleted reports whether a record belongs to the znode or Consul key that was just deleted. A record's key is its
+// owner's key, a zero byte and a suffix.
 func (g *gatewayState) ownerWasDeleted(key string) bool {
 	owner, _, _ := strings.Cut(key, "\x00")
 	deletedOwner, _, _ := strings.Cut(g.lastDeleted, "\x00")
@@ -39,8 +40,11 @@ func (g *gatewayState) ownerWasDeleted(key string) bool {
 
 // keepLockIndex returns what to restore instead of want, so that the lock index of a Consul key does not decrease.
 func (g *gatewayState) keepLockIndex(want, have *client.KeyValue) *client.KeyValue {
-	if have == nil || !consul.IsMetadata(have.Key) || (want == nil && g.ownerWasDeleted(have.Key)) {
+	if have == nil || !consul.IsMetadata(have.Key) {
 		return want
+	}
+	if want == nil && g.ownerWasDeleted(have.Key) {
+		return nil
 	}
 
 	merged := client.KeyValue{Key: have.Key}
@@ -57,7 +61,8 @@ func (g *gatewayState) keepLockIndex(want, have *client.KeyValue) *client.KeyVal
 // noteRestored updates parentCounter for a key of the backup.
 func (g *gatewayState) noteRestored(key string) {
 	counter, ok := internalkeys.ParentCounter(key)
-	if ok && !strings.HasPrefix(counter.Key, g.prefix) && internalkeys.Counter(counter.Value) > internalkeys.Counter(g.parentCounter.Value) {
+	outsidePrefix := ok && !strings.HasPrefix(counter.Key, g.prefix)
+	if outsidePrefix && internalkeys.Counter(counter.Value) > internalkeys.Counter(g.parentCounter.Value) {
 		g.parentCounter = counter
 	}
 }

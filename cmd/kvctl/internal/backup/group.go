@@ -1,4 +1,5 @@
-// Package backup has the kvctl commands that copy data into and out of a cluster: backups, mirrors, export and import.
+// Package backup implements the kvctl commands that copy data into and out of a cluster: backup, mirror, export and
+// import.
 package backup
 
 import (
@@ -10,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// Group has the commands of this package.
+// Group registers this package's commands.
 var Group = cli.Group{
 	Title: "Backup Commands",
 	Commands: func(a *cli.App) []*cobra.Command {
@@ -21,35 +22,73 @@ var Group = cli.Group{
 	Outcomes: outcomes,
 }
 
-// outcomes has the exit status and advice for the errors of these commands.
+// outcomes maps these commands' errors to exit statuses and advice.
 var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*badFileError], Advice: "fix the file and retry the import"},
-	{Matches: cli.MatchesAny(mirror.ErrWouldReplace, mirror.ErrPromoted), Status: cli.ExitConditionFailed,
-		Advice: "nothing was changed: use --dry-run to preview the changes"},
-	{Matches: cli.MatchesAny(mirror.ErrCycle), Status: cli.ExitConditionFailed,
-		Advice: "nothing was changed; to reverse the direction, first run 'kvctl mirror promote' on the other cluster"},
-	{Matches: cli.MatchesAny(mirror.ErrInconsistent), Status: cli.ExitConditionFailed,
-		Advice: "wait until 'kvctl mirror status' reports the standby as consistent, or pass --not-whole to accept a mix of old and new keys"},
-	{Matches: cli.MatchesAny(mirror.ErrStalled),
-		Advice: "nothing was changed, and the source cluster is writable again; if it is permanently lost, pass --source-lost"},
-	{Matches: cli.MatchesAny(mirror.ErrSourceUnavailable), Advice: "nothing was changed; if the source cluster is permanently lost, pass --source-lost"},
-	{Matches: cli.MatchesAny(mirror.ErrNotFollowing), Status: cli.ExitNotFound, Advice: "check which cluster is selected with 'kvctl context list'"},
-	{Matches: cli.MatchesAny(mirror.ErrSameCluster), Status: cli.ExitUsage,
-		Advice: "select the standby with --context, and pass the source cluster's context as the argument"},
+	{
+		Matches: cli.MatchesAny(mirror.ErrWouldReplace, mirror.ErrPromoted),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed: use --dry-run to preview the changes",
+	},
+	{
+		Matches: cli.MatchesAny(mirror.ErrCycle),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed; to reverse the direction, first run 'kvctl mirror promote' on the other cluster",
+	},
+	{
+		Matches: cli.MatchesAny(mirror.ErrInconsistent),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "wait until 'kvctl mirror status' reports the standby as consistent, or pass --not-whole to accept a mix of old and new keys",
+	},
+	{
+		Matches: cli.MatchesAny(mirror.ErrStalled),
+		Advice:  "nothing was changed, and the source cluster is writable again; if it is permanently lost, pass --source-lost",
+	},
+	{
+		Matches: cli.MatchesAny(mirror.ErrSourceUnavailable),
+		Advice:  "nothing was changed; if the source cluster is permanently lost, pass --source-lost",
+	},
+	{
+		Matches: cli.MatchesAny(mirror.ErrNotFollowing),
+		Status:  cli.ExitNotFound,
+		Advice:  "check which cluster is selected with 'kvctl context list'",
+	},
+	{
+		Matches: cli.MatchesAny(mirror.ErrSameCluster),
+		Status:  cli.ExitUsage,
+		Advice:  "select the standby with --context, and pass the source cluster's context as the argument",
+	},
 	{
 		Matches: cli.MatchesAny(client.ErrRefused),
 		Command: "kvctl mirror promote",
 		Status:  cli.ExitConditionFailed,
 		Advice:  "alternatively, stop all writes to the source cluster and pass --writers-stopped",
 	},
-	{Matches: cli.IsErrorType[*notMonitoredError], Status: cli.ExitNotFound, Advice: "currently monitored: %s", AdviceArg: monitoredNames},
-	{Matches: cli.MatchesAny(errNoBackup), Status: cli.ExitNotFound, Advice: "create one with 'kvctl backup create DIR'"},
-	{Matches: cli.MatchesAny(archive.ErrGap), Status: cli.ExitConditionFailed,
-		Advice: "set --as-of to a restorable time: see 'kvctl backup list'"},
-	{Matches: cli.IsErrorType[archive.KeyError], Advice: "check --key-file; if the key is correct, the file is corrupt: " + useOlderBackup},
+	{
+		Matches:   cli.IsErrorType[*notMonitoredError],
+		Status:    cli.ExitNotFound,
+		Advice:    "currently monitored: %s",
+		AdviceArg: monitoredNames,
+	},
+	{
+		Matches: cli.MatchesAny(errNoBackup),
+		Status:  cli.ExitNotFound,
+		Advice:  "create one with 'kvctl backup create DIR'",
+	},
+	{
+		Matches: cli.MatchesAny(archive.ErrGap),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "set --as-of to a restorable time: see 'kvctl backup list'",
+	},
+	{
+		Matches: cli.IsErrorType[archive.KeyError],
+		Advice:  "check --key-file; if the key is correct, the file is corrupt: " + useOlderBackup,
+	},
 	{Matches: cli.IsErrorType[*archive.CorruptError], Advice: useOlderBackup},
-	{Matches: cli.MatchesAny(archive.ErrStoreUnavailable),
-		Advice: "rerun the command once the object store is available; it resumes where it left off"},
+	{
+		Matches: cli.MatchesAny(archive.ErrStoreUnavailable),
+		Advice:  "rerun the command once the object store is available; it resumes where it left off",
+	},
 }
 
 // useOlderBackup is the advice for corrupt backup files.

@@ -21,7 +21,7 @@ type importFlags struct {
 	withLeased bool
 }
 
-// badFileError is a mistake in the file to import.
+// badFileError reports invalid content in the file being imported.
 type badFileError struct{ err error }
 
 func (e *badFileError) Error() string { return e.err.Error() }
@@ -52,18 +52,23 @@ func newImport(a *cli.App) *cobra.Command {
 			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
 			"once, the last value wins.",
-		Example: "  kvctl import users.csv --dry-run\n  kvctl import snapshot.db --into '{etcd/default/1}k'\n  consul kv export | kvctl import -",
-		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
+		Example: "  kvctl import users.csv --dry-run\n" +
+			"  kvctl import snapshot.db --into '{etcd/default/1}k'\n" +
+			"  consul kv export | kvctl import -",
+		Args: cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			file, err := keyfile.Open(args[0], a.Stdin, f.Options)
 			if err != nil {
 				return &cli.UsageError{Err: err}
 			}
-			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error { return importFile(ctx, a, c, args[0], file, &f) })
+			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
+				return importFile(ctx, a, c, args[0], file, &f)
+			})
 		},
 	}
 
-	cmd.Flags().StringVar(&f.Format, "format", "", "file `format`, if it cannot be detected: "+strings.Join(keyfile.Formats, ", "))
+	cmd.Flags().StringVar(&f.Format, "format", "",
+		"file `format`, if it cannot be detected: "+strings.Join(keyfile.Formats, ", "))
 	cmd.Flags().StringVar(&f.Charset, "charset", "", "character `encoding` of non-UTF-8 input, such as windows-1252")
 	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not overwrite existing keys")
@@ -74,9 +79,16 @@ func newImport(a *cli.App) *cobra.Command {
 
 func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, file *keyfile.File, f *importFlags) error {
 	result := importResult{File: name}
-	l := &loader{app: a, client: c, flags: f, result: &result}
+	writer := &loader{
+		app:    a,
+		client: c,
+		flags:  f,
+		result: &result,
+	}
+
+	// If possible, validate the whole file before writing anything.
 	if file.Rereadable() {
-		if err := eachEntry(ctx, a, file, "checking", f, l.checkSize); err != nil {
+		if err := eachEntry(ctx, a, file, "checking", f, writer.checkSize); err != nil {
 			return cmp.Or(ctx.Err(), result.withImportedCount(err))
 		}
 	}
@@ -87,18 +99,19 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	}
 	result.SkippedLeased = 0
 	err := eachEntry(ctx, a, file, label, f, func(e keyfile.Entry) error {
-		if err := l.checkSize(e); err != nil {
+		if err := writer.checkSize(e); err != nil {
 			return err
 		}
-		return l.add(ctx, e)
+		return writer.add(ctx, e)
 	})
 	if err == nil {
-		err = l.flush(ctx)
+		err = writer.flush(ctx)
 	}
 
 	result.Notes = file.Notes()
-	if l.droppedFlags {
-		result.Notes = append(result.Notes, "Consul key flags were dropped because they are only supported under '{consul/DATACENTER}k': see --into")
+	if writer.droppedFlags {
+		result.Notes = append(result.Notes,
+			"Consul key flags were dropped because they are only supported under '{consul/DATACENTER}k': see --into")
 	}
 	if err != nil {
 		return result.withImportedCount(err)
@@ -106,7 +119,7 @@ func importFile(ctx context.Context, a *cli.App, c *client.Client, name string, 
 	return printImported(a, &result, f)
 }
 
-// withImportedCount adds to an error how much was imported.
+// withImportedCount annotates err with the number of keys written so far.
 func (d *importResult) withImportedCount(err error) error {
 	switch {
 	case d.Keys > 0:
@@ -117,31 +130,36 @@ func (d *importResult) withImportedCount(err error) error {
 	return err
 }
 
-func printImported(a *cli.App, done *importResult, f *importFlags) error {
-	text := fmt.Sprintf("wrote %s", cli.CountText(done.Keys, "key"))
+func printImported(a *cli.App, result *importResult, f *importFlags) error {
+	text := fmt.Sprintf("wrote %s", cli.CountText(result.Keys, "key"))
 	if f.dryRun {
-		text = fmt.Sprintf("would add %s and change %d; %d are the same", cli.CountText(done.Added, "key"), done.Changed, done.Same)
+		text = fmt.Sprintf("would add %s and change %d; %d are the same",
+			cli.CountText(result.Added, "key"), result.Changed, result.Same)
 	}
-	if done.Existing > 0 {
-		text += fmt.Sprintf("; kept %d existing keys", done.Existing)
+	if result.Existing > 0 {
+		text += fmt.Sprintf("; kept %d existing keys", result.Existing)
 	}
-	if done.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased writes them)", done.SkippedLeased)
+	if result.SkippedLeased > 0 {
+		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased writes them)", result.SkippedLeased)
 	}
-	for _, note := range done.Notes {
+
+	for _, note := range result.Notes {
 		fmt.Fprintln(a.Stderr, "kvctl: "+note)
 	}
-	return a.PrintRow(done, []string{"FILE", "KEYS", "EXISTING", "SKIPPED", "ADDED", "CHANGED", "UNCHANGED"},
-		[]any{done.File, done.Keys, done.Existing, done.SkippedLeased, done.Added, done.Changed, done.Same}, text)
+	headers := []string{"FILE", "KEYS", "EXISTING", "SKIPPED", "ADDED", "CHANGED", "UNCHANGED"}
+	cells := []any{result.File, result.Keys, result.Existing, result.SkippedLeased, result.Added, result.Changed, result.Same}
+	return a.PrintRow(result, headers, cells, text)
 }
 
-// eachEntry calls do for each key of the file, with the prefix of --into, and shows the progress.
-func eachEntry(ctx context.Context, a *cli.App, file *keyfile.File, label string, f *importFlags, do func(keyfile.Entry) error) error {
+// eachEntry calls do for each entry in the file, with --into prepended to its key, and shows a progress bar.
+func eachEntry(
+	ctx context.Context, a *cli.App, file *keyfile.File, label string, f *importFlags, do func(keyfile.Entry) error,
+) error {
 	bar := cli.NewProgressBar(a.Stderr, label)
 	defer bar.Clear()
 
-	n := 0
-	for e, err := range file.Entries() {
+	count := 0
+	for entry, err := range file.Entries() {
 		if err != nil {
 			return &badFileError{err}
 		}
@@ -149,17 +167,17 @@ func eachEntry(ctx context.Context, a *cli.App, file *keyfile.File, label string
 			return err
 		}
 
-		e.Key = f.into + e.Key
-		if err := do(e); err != nil {
+		entry.Key = f.into + entry.Key
+		if err := do(entry); err != nil {
 			return err
 		}
 
-		n++
-		fraction := -1.0
+		count++
+		fraction := -1.0 // unknown
 		if read, size := file.Progress(); size > 0 {
 			fraction = float64(read) / float64(size)
 		}
-		bar.Show(fraction, cli.CountText(n, "key"))
+		bar.Show(fraction, cli.CountText(count, "key"))
 	}
 	return nil
 }

@@ -25,8 +25,8 @@ const (
 	maxBatchBytes = 8 << 20
 )
 
-// loader writes the keys of a file in batches, all keys of a batch concurrently. No batch contains a key twice, so the last
-// value in the file wins.
+// loader writes entries in batches, concurrently within each batch. A batch never contains a key twice, so the last value
+// in the file wins.
 type loader struct {
 	app    *cli.App
 	client *client.Client
@@ -39,7 +39,7 @@ type loader struct {
 	droppedFlags bool // a key had flags that were not written: see consul.HasFlags
 }
 
-// skipsLeased reports whether a key is not imported, because it has a lease.
+// skipsLeased reports whether an entry is skipped because it has a lease.
 func (l *loader) skipsLeased(e keyfile.Entry) bool { return e.Leased && !l.flags.withLeased }
 
 // checkSize returns an error for an entry that the cluster would reject as too large.
@@ -59,9 +59,11 @@ func (l *loader) checkSize(e keyfile.Entry) error {
 
 	switch {
 	case len(e.Key) > client.MaxKeySize:
-		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", location, client.ErrKeyTooLarge, len(e.Key), client.MaxKeySize)}
+		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d",
+			location, client.ErrKeyTooLarge, len(e.Key), client.MaxKeySize)}
 	case len(e.Value) > maxValueSize:
-		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d", location, client.ErrValueTooLarge, len(e.Value), maxValueSize)}
+		return &badFileError{fmt.Errorf("%s: %w: %d bytes exceeds the limit of %d",
+			location, client.ErrValueTooLarge, len(e.Value), maxValueSize)}
 	}
 	return nil
 }
@@ -72,7 +74,10 @@ func (l *loader) add(ctx context.Context, e keyfile.Entry) error {
 		l.result.SkippedLeased++
 		return nil
 	}
-	if _, duplicate := l.batch[e.Key]; duplicate || len(l.batch) >= maxBatchKeys || l.batchBytes >= maxBatchBytes {
+
+	_, duplicate := l.batch[e.Key]
+	full := len(l.batch) >= maxBatchKeys || l.batchBytes >= maxBatchBytes
+	if duplicate || full {
 		if err := l.flush(ctx); err != nil {
 			return err
 		}
@@ -81,7 +86,9 @@ func (l *loader) add(ctx context.Context, e keyfile.Entry) error {
 	if l.batch == nil {
 		l.batch = make(map[string]keyfile.Entry)
 	}
-	l.droppedFlags = l.droppedFlags || (e.Flags != 0 && !consul.HasFlags(e.Key))
+	if e.Flags != 0 && !consul.HasFlags(e.Key) {
+		l.droppedFlags = true
+	}
 	l.batch[e.Key] = e
 	l.batchBytes += len(e.Key) + len(e.Value)
 	return nil
@@ -92,7 +99,10 @@ func (l *loader) flush(ctx context.Context) error {
 	if len(l.batch) == 0 {
 		return nil
 	}
-	defer func() { l.batch, l.batchBytes = nil, 0 }()
+	defer func() {
+		l.batch = nil
+		l.batchBytes = 0
+	}()
 	if l.flags.dryRun {
 		return l.countChanges(ctx)
 	}
@@ -118,13 +128,13 @@ func (l *loader) flush(ctx context.Context) error {
 	return l.awaitWrites(writeCtx, writes)
 }
 
-// awaitWrites waits until all writes of a batch have ended. If that takes long, it shows which shards have no leader.
+// awaitWrites waits for a batch's writes. If they are slow, it shows which shards have no leader.
 func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error {
 	done := make(chan error, 1)
 	go func() { done <- writes.Wait() }()
 
-	p := cli.NewProgress(l.app.Stderr)
-	defer p.Clear()
+	progress := cli.NewProgress(l.app.Stderr)
+	defer progress.Clear()
 	for {
 		select {
 		case err := <-done:
@@ -143,29 +153,33 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 		}
 		if len(leaderless) > 0 {
 			cli.NewProgressBar(l.app.Stderr, "").Clear() // the message replaces the bar of the import
-			p.ShowMessage("waiting for shard " + strings.Join(leaderless, ", ") + " to elect a leader: see 'kvctl check health'")
+			progress.ShowMessage("waiting for shard " + strings.Join(leaderless, ", ") + " to elect a leader: see 'kvctl check health'")
 		}
 	}
 }
 
 // put writes a key. Only keys of the Consul gateway can have flags.
-func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
-	switch flagged := e.HasFlags && consul.HasFlags(e.Key); {
-	case internalkeys.IsCounter(e.Key):
-		raised, err := internalkeys.RaiseCounter(ctx, l.client, e.Key, e.Value)
+func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
+	flagged := entry.HasFlags && consul.HasFlags(entry.Key)
+	switch {
+	case internalkeys.IsCounter(entry.Key):
+		raised, err := internalkeys.RaiseCounter(ctx, l.client, entry.Key, entry.Value)
 		if err == nil && !raised && l.flags.createOnly {
 			err = client.ErrConditionFailed
 		}
 		return err
 
-	case consul.IsMetadata(e.Key) && !l.flags.createOnly:
-		return consul.RestoreMetadata(ctx, l.client, e.Key, e.Value)
+	case consul.IsMetadata(entry.Key) && !l.flags.createOnly:
+		return consul.RestoreMetadata(ctx, l.client, entry.Key, entry.Value)
 
 	case flagged && !l.flags.createOnly:
-		return consul.SetWithFlags(ctx, l.client, e.Key, e.Value, e.Flags)
+		return consul.SetWithFlags(ctx, l.client, entry.Key, entry.Value, entry.Flags)
 
 	case flagged:
-		res, err := l.client.Txn(ctx, client.Txn{If: []client.Compare{client.IfMissing(e.Key)}, Then: consul.PutOps(e.Key, e.Value, e.Flags)})
+		res, err := l.client.Txn(ctx, client.Txn{
+			If:   []client.Compare{client.IfMissing(entry.Key)},
+			Then: consul.PutOps(entry.Key, entry.Value, entry.Flags),
+		})
 		if err == nil && !res.Succeeded {
 			err = client.ErrConditionFailed
 		}
@@ -173,13 +187,14 @@ func (l *loader) put(ctx context.Context, e keyfile.Entry) error {
 	}
 
 	var opts []client.PutOption
-	if e.TTL > 0 {
-		opts = append(opts, client.WithTTL(min(max(e.TTL, client.MinLeaseTTL), client.MaxLeaseTTL)))
+	if entry.TTL > 0 {
+		ttl := min(max(entry.TTL, client.MinLeaseTTL), client.MaxLeaseTTL)
+		opts = append(opts, client.WithTTL(ttl))
 	}
 	if l.flags.createOnly {
 		opts = append(opts, client.CreateOnly())
 	}
-	_, err := l.client.Put(ctx, e.Key, e.Value, opts...)
+	_, err := l.client.Put(ctx, entry.Key, entry.Value, opts...)
 	return err
 }
 
@@ -195,7 +210,8 @@ func (l *loader) countChanges(ctx context.Context) error {
 	}
 
 	for key, e := range l.batch {
-		switch old, exists := current.KVs[key]; {
+		old, exists := current.KVs[key]
+		switch {
 		case !exists:
 			l.result.Added++
 		case l.flags.createOnly:

@@ -23,14 +23,18 @@ func newMirror(a *cli.App) *cobra.Command {
 		Long: "A mirror continuously replicates a source cluster to a standby cluster, with about one second of lag. If the\n" +
 			"source is lost, you can fail over to the standby. See docs/operations/standby-cluster.md.\n\n" +
 			"Run these commands against the standby, and identify the source by its context name.",
-		Example: "  kvctl --context west mirror follow east\n  kvctl --context west mirror status\n  kvctl --context west mirror promote",
+		Example: "  kvctl --context west mirror follow east\n" +
+			"  kvctl --context west mirror status\n" +
+			"  kvctl --context west mirror promote",
 	}
 	cli.AddCommands(cmd, newMirrorFollow(a), newMirrorStatus(a), newMirrorPromote(a), newMirrorForget(a))
 	return cmd
 }
 
-// withSource runs do with clients of this cluster (the target) and of the cluster in the context name (the source).
-func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context.Context, source, target *client.Client) error) error {
+// withSource calls do with clients for the named context (the source) and the current cluster (the target).
+func withSource(
+	a *cli.App, cmd *cobra.Command, name string, do func(ctx context.Context, source, target *client.Client) error,
+) error {
 	file, err := cli.LoadContexts(a.Env)
 	if err != nil {
 		return err
@@ -42,7 +46,7 @@ func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context
 
 	source, err := client.New(client.Config{
 		Endpoints: from.Endpoints,
-		TLSDir:    from.TLSDir + from.CA,
+		TLSDir:    from.TLSDir + from.CA, // at most one is set
 		TokenFile: from.TokenFile,
 		Timeout:   cmp.Or(a.Timeout, cli.DefaultTimeout),
 	})
@@ -50,7 +54,9 @@ func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context
 		return &cli.TargetError{Err: err}
 	}
 
-	err = a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error { return do(ctx, source, target) })
+	err = a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error {
+		return do(ctx, source, target)
+	})
 	if closeErr := source.Close(); err == nil && closeErr != nil {
 		err = fmt.Errorf("close client: %w", closeErr)
 	}
@@ -58,7 +64,7 @@ func withSource(a *cli.App, cmd *cobra.Command, name string, do func(ctx context
 }
 
 func newMirrorFollow(a *cli.App) *cobra.Command {
-	var o mirror.Options
+	var opts mirror.Options
 	var dryRun, access bool
 	cmd := &cobra.Command{
 		Use:     "follow CONTEXT",
@@ -75,11 +81,11 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 		Example: "  kvctl --context west mirror follow east --dry-run\n  kvctl --context west mirror follow east",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if o.HistoryHold > maxHistoryHold {
+			if opts.HistoryHold > maxHistoryHold {
 				return cli.Usagef("--hold must not exceed %v", maxHistoryHold)
 			}
 			if cmd.Flags().Changed("access") {
-				o.Access = &access
+				opts.Access = &access
 			}
 
 			return withSource(a, cmd, args[0], func(ctx context.Context, source, target *client.Client) error {
@@ -89,14 +95,14 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 
 				bar := cli.NewProgressBar(a.Stderr, "following "+args[0])
 				defer bar.Clear()
-				o.SourceName = args[0]
-				o.TargetName = a.TargetName()
-				o.Report = a.PrintNotice
-				o.OnStored = func(c mirror.Cursor) { bar.Show(-1, "up to "+c.RevisionTime) }
+				opts.SourceName = args[0]
+				opts.TargetName = a.TargetName()
+				opts.Report = a.PrintNotice
+				opts.OnStored = func(c mirror.Cursor) { bar.Show(-1 /* fraction */, "up to "+c.RevisionTime) }
 
-				err := mirror.Follow(ctx, source, target, o)
+				err := mirror.Follow(ctx, source, target, opts)
 				if errors.Is(err, context.Canceled) {
-					return nil // an interrupt is the normal end
+					return nil // an interrupt is the normal way to stop
 				}
 				return err
 			})
@@ -105,10 +111,12 @@ func newMirrorFollow(a *cli.App) *cobra.Command {
 
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "count the changes without applying them")
 	cmd.Flags().BoolVar(&access, "access", false,
-		"replace this cluster's users, roles, tokens and quotas with the source's; remembered, and on for a new mirror unless --access=false")
-	cmd.Flags().BoolVar(&o.AllowReplace, "replace", false,
-		"allow discarding data that only this cluster may have, such as after its promotion or a recovery of the source (do not use in a service)")
-	cli.DurationVar(cmd.Flags(), &o.HistoryHold, "hold", mirror.DefaultHistoryHold,
+		"replace this cluster's users, roles, tokens and quotas with the source's; "+
+			"remembered, and on for a new mirror unless --access=false")
+	cmd.Flags().BoolVar(&opts.AllowReplace, "replace", false,
+		"allow discarding data that only this cluster may have, "+
+			"such as after its promotion or a recovery of the source (do not use in a service)")
+	cli.DurationVar(cmd.Flags(), &opts.HistoryHold, "hold", mirror.DefaultHistoryHold,
 		"maximum `duration` to retain history on the source while the mirror is not running")
 	return cmd
 }
@@ -119,13 +127,18 @@ func compareMirror(ctx context.Context, a *cli.App, source, target *client.Clien
 	if err != nil {
 		return err
 	}
-	return a.PrintRow(struct {
+
+	result := struct {
 		Added   uint64 `json:"added"`
 		Changed uint64 `json:"changed"`
 		Deleted uint64 `json:"deleted"`
 		Same    uint64 `json:"same"`
-	}{d.Added, d.Changed, d.Deleted, d.Same}, []string{"ADDED", "CHANGED", "DELETED", "UNCHANGED"}, []any{d.Added, d.Changed, d.Deleted, d.Same},
-		fmt.Sprintf("would add %s, change %d and delete %d; %d unchanged", cli.CountText(d.Added, "key"), d.Changed, d.Deleted, d.Same))
+	}{d.Added, d.Changed, d.Deleted, d.Same}
+	headers := []string{"ADDED", "CHANGED", "DELETED", "UNCHANGED"}
+	cells := []any{d.Added, d.Changed, d.Deleted, d.Same}
+	summary := fmt.Sprintf("would add %s, change %d and delete %d; %d unchanged",
+		cli.CountText(d.Added, "key"), d.Changed, d.Deleted, d.Same)
+	return a.PrintRow(result, headers, cells, summary)
 }
 
 func newMirrorStatus(a *cli.App) *cobra.Command {
@@ -150,7 +163,8 @@ func newMirrorStatus(a *cli.App) *cobra.Command {
 					}{st.Cursor, st.Behind.Milliseconds()})
 				}
 
-				consistent, lag := "no", "-"
+				consistent := "no"
+				lag := "-"
 				if st.Consistent {
 					consistent = "yes"
 				}
@@ -159,7 +173,8 @@ func newMirrorStatus(a *cli.App) *cobra.Command {
 				}
 
 				t := a.NewTable("SOURCE", "STATE", "CONSISTENT", "REPLICATED TO", "LAG")
-				t.AddRow(cli.FormatCell(cmp.Or(st.SourceName, st.SourceID)), cli.StateOf(string(st.State)), consistent, cli.OrDash(st.RevisionTime), lag)
+				source := cmp.Or(st.SourceName, st.SourceID)
+				t.AddRow(cli.FormatCell(source), cli.StateOf(string(st.State)), consistent, cli.OrDash(st.RevisionTime), lag)
 				return t.Flush()
 			})
 		},
@@ -167,7 +182,7 @@ func newMirrorStatus(a *cli.App) *cobra.Command {
 }
 
 func newMirrorPromote(a *cli.App) *cobra.Command {
-	var o mirror.PromoteOptions
+	var opts mirror.PromoteOptions
 	var sourceLost bool
 	var sourceName string
 	cmd := &cobra.Command{
@@ -181,11 +196,14 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
 		Args:    cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if sourceLost && (o.WritersStopped || sourceName != "") {
+			hasSourceFlags := opts.WritersStopped || sourceName != ""
+			if sourceLost && hasSourceFlags {
 				return cli.Usagef("--source-lost does not contact the source cluster: omit --writers-stopped and --source")
 			}
 			if sourceLost {
-				return a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error { return promote(ctx, a, target, o, false) })
+				return a.WithClientUntilDone(cmd, func(ctx context.Context, target *client.Client) error {
+					return promote(ctx, a, target, opts, false /* complete */)
+				})
 			}
 
 			var standby mirror.Status
@@ -199,9 +217,10 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 
 			sourceName = cmp.Or(sourceName, standby.SourceName)
 			return withSource(a, cmd, sourceName, func(ctx context.Context, source, target *client.Client) error {
-				o.Source = source
+				opts.Source = source
 				// If the target was promoted before, this call cannot know whether changes were lost then.
-				if err := promote(ctx, a, target, o, standby.State != mirror.StatePromoted); err != nil {
+				complete := standby.State != mirror.StatePromoted
+				if err := promote(ctx, a, target, opts, complete); err != nil {
 					return err
 				}
 				forgetPromoted(ctx, a, source, sourceName, cmp.Or(standby.TargetName, a.TargetName()))
@@ -210,55 +229,61 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		},
 	}
 
-	cmd.Flags().BoolVar(&sourceLost, "source-lost", false, "promote without contacting the source; its most recent writes may be lost")
-	cmd.Flags().StringVar(&sourceName, "source", "", "`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
-	cmd.Flags().BoolVar(&o.WritersStopped, "writers-stopped", false,
+	cmd.Flags().BoolVar(&sourceLost, "source-lost", false,
+		"promote without contacting the source; its most recent writes may be lost")
+	cmd.Flags().StringVar(&sourceName, "source", "",
+		"`context` of the source cluster, if different from the one passed to 'kvctl mirror follow'")
+	cmd.Flags().BoolVar(&opts.WritersStopped, "writers-stopped", false,
 		"confirm that writes to the source have stopped, instead of making it read-only (for clusters without authentication)")
-	cmd.Flags().BoolVar(&o.AllowInconsistent, "not-whole", false, "promote even if the standby is not consistent")
+	cmd.Flags().BoolVar(&opts.AllowInconsistent, "not-whole", false, "promote even if the standby is not consistent")
 	return cmd
 }
 
-// forgetPromoted makes the source stop monitoring this cluster, which the service has reported to it as name.
-func forgetPromoted(ctx context.Context, a *cli.App, source *client.Client, from, name string) {
+// forgetPromoted makes the source stop monitoring this cluster, which the mirror registered under name.
+func forgetPromoted(ctx context.Context, a *cli.App, source *client.Client, sourceName, name string) {
 	_, err := findMonitored(ctx, source, (*client.ArchiveReport).Mirror, name)
 	if err == nil {
 		err = mirror.ForgetTarget(ctx, source, name)
 	}
+
 	if e, ok := errors.AsType[*notMonitoredError](err); ok {
-		if len(e.monitored) > 0 { // one of them may be this cluster, if an earlier release of kvctl follows
+		// A mirror from an earlier release may have registered this cluster under a different name.
+		if len(e.monitored) > 0 {
 			a.PrintNotice(fmt.Sprintf("%s is monitoring these mirrors: %s. If this cluster is one of them, run `%s`",
-				from, strings.Join(e.monitored, ", "), "kvctl --context "+shell.Quote(from)+" mirror forget NAME"))
+				sourceName, strings.Join(e.monitored, ", "), "kvctl --context "+shell.Quote(sourceName)+" mirror forget NAME"))
 		}
 		return
 	}
 	if err != nil {
-		a.PrintNotice("promoted this cluster, but failed to remove it from monitoring on " + from + ": " + err.Error())
+		a.PrintNotice("promoted this cluster, but failed to remove it from monitoring on " + sourceName + ": " + err.Error())
 	}
 }
 
-// promote promotes this cluster, and prints which changes it has. complete means that none is missing.
+// promote promotes this cluster and prints how current it is. complete is true if no writes can have been lost.
 func promote(ctx context.Context, a *cli.App, target *client.Client, o mirror.PromoteOptions, complete bool) error {
-	c, err := mirror.Promote(ctx, target, o)
+	promotion, err := mirror.Promote(ctx, target, o)
 	if err != nil {
 		return err
 	}
 
 	text := fmt.Sprintf("%s now accepts writes; no data was lost", a.TargetName())
-	if len(c.NotCarried) > 0 {
+	if len(promotion.NotCarried) > 0 {
 		text = a.TargetName() + " now accepts writes; it has caught up with the source"
 	}
 	if !complete {
 		text = fmt.Sprintf("%s now accepts writes; it is current as of %s, and any later writes to %s are missing",
-			a.TargetName(), cmp.Or(c.RevisionTime, "an unknown time"), cmp.Or(c.SourceName, c.SourceID))
+			a.TargetName(), cmp.Or(promotion.RevisionTime, "an unknown time"), cmp.Or(promotion.SourceName, promotion.SourceID))
 	}
 
-	for _, state := range c.NotCarried {
+	for _, state := range promotion.NotCarried {
 		a.PrintNotice("not carried over: " + state)
 	}
-	return a.PrintRow(struct {
+	result := struct {
 		mirror.Promotion
-		Missing bool `json:"missing"` // changes of the other cluster after UpTo may be missing
-	}{c, !complete}, []string{"STATE", "REPLICATED TO"}, []any{c.State, cli.OrDash(c.RevisionTime)}, text)
+		Missing bool `json:"missing"` // the source's writes after RevisionTime may be missing
+	}{promotion, !complete}
+	cells := []any{promotion.State, cli.OrDash(promotion.RevisionTime)}
+	return a.PrintRow(result, []string{"STATE", "REPLICATED TO"}, cells, text)
 }
 
 func newMirrorForget(a *cli.App) *cobra.Command {

@@ -18,7 +18,8 @@ var (
 
 // parsePastTime parses a time in the past, or a duration such as 5m, which means five minutes ago.
 func parsePastTime(text string, now time.Time) (time.Time, error) {
-	if ago, err := duration.ParseWithUnit(text); err == nil { // a plain number may be meant as a date
+	// Require a unit, because a bare number may be intended as a date.
+	if ago, err := duration.ParseWithUnit(text); err == nil {
 		return now.Add(-ago), nil
 	}
 
@@ -35,13 +36,21 @@ func parsePastTime(text string, now time.Time) (time.Time, error) {
 		case err != nil:
 			continue
 		case isZoneUnknown():
-			return now, cli.Usagef("unknown time zone TZ=%s makes %q ambiguous: include a UTC offset, as in 2026-12-20T14:03:00+01:00", os.Getenv("TZ"), text)
-		case formatClock(parsed.Add(time.Hour)) == formatClock(parsed), formatClock(parsed.Add(-time.Hour)) == formatClock(parsed):
-			return now, cli.Usagef("%q is ambiguous because of a daylight saving time change: include a UTC offset, as in %s", text, parsed.Format(time.RFC3339))
+			return now, cli.Usagef("unknown time zone TZ=%s makes %q ambiguous: include a UTC offset, as in 2026-12-20T14:03:00+01:00",
+				os.Getenv("TZ"), text)
+		case occursTwice(parsed):
+			return now, cli.Usagef("%q is ambiguous because of a daylight saving time change: include a UTC offset, as in %s",
+				text, parsed.Format(time.RFC3339))
 		}
 		return requirePast(text, parsed, now)
 	}
 	return now, cli.Usagef(`invalid time %q: use a timestamp such as "2026-12-20 14:03", or 5m for five minutes ago`, text)
+}
+
+// occursTwice reports whether t falls in the hour that repeats when daylight saving time ends.
+func occursTwice(t time.Time) bool {
+	clock := formatClock(t)
+	return formatClock(t.Add(time.Hour)) == clock || formatClock(t.Add(-time.Hour)) == clock
 }
 
 // formatClock returns what a wall clock shows, without the time zone.

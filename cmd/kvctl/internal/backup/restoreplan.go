@@ -8,8 +8,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// restorePlan prints what the restore of a prefix would do with each key. It prints keys immediately, because they may not
-// fit into memory.
+// restorePlan prints the changes of a dry-run prefix restore. It streams them, because they may not fit in memory.
 type restorePlan struct {
 	*cli.App
 	table *cli.Table
@@ -31,7 +30,7 @@ func (p *restorePlan) add(key, change string) error {
 		if p.keys == 1 {
 			separator = "{\"keys\":[\n"
 		}
-		kv := view.NewKeyValue(client.KeyValue{Key: key}, false)
+		kv := view.NewKeyValue(client.KeyValue{Key: key}, false /* withValue */)
 		line, err := cli.MarshalJSON(plannedKey{kv.Key, kv.KeyBase64, change})
 		if err == nil {
 			_, err = fmt.Fprintf(p.Stdout, "%s%s", separator, line)
@@ -43,7 +42,8 @@ func (p *restorePlan) add(key, change string) error {
 			p.table = p.NewTable("CHANGE", "KEY")
 		}
 		p.table.AddRow(change, cli.FormatCell(key))
-		if p.keys%cli.KeysPerPage == 0 { // align each page separately, because a table buffers everything until a flush
+		// Align each page separately, because a table buffers its rows until it is flushed.
+		if p.keys%cli.KeysPerPage == 0 {
 			return p.table.Flush()
 		}
 		return nil
@@ -54,15 +54,15 @@ func (p *restorePlan) add(key, change string) error {
 }
 
 // printSummary prints the summary after the keys. In JSON, both are one object.
-func (p *restorePlan) printSummary(done *prefixResult) error {
+func (p *restorePlan) printSummary(result *prefixResult) error {
 	switch {
 	case p.Output == cli.OutputJSON && p.keys == 0:
-		done.Keys = []plannedKey{}
-		return p.PrintJSON(done)
+		result.Keys = []plannedKey{}
+		return p.PrintJSON(result)
 	case p.Output == cli.OutputJSON:
-		line, err := cli.MarshalJSON(done)
+		line, err := cli.MarshalJSON(result)
 		if err == nil {
-			_, err = fmt.Fprintf(p.Stdout, "\n],%s\n", line[1:]) // the beginning of the object has been printed by add
+			_, err = fmt.Fprintf(p.Stdout, "\n],%s\n", line[1:]) // add has already printed the opening brace
 		}
 		return err
 	case p.table != nil:

@@ -42,7 +42,8 @@ const changeTimeout = 30 * time.Second
 
 // ChangeAccess runs change, and prints its result. summary describes the change, as in "cart is disabled".
 func (a *App) ChangeAccess(
-	cmd *cobra.Command, result AccessChange, summary string, change func(context.Context, *client.Client) (client.AccessChanged, error),
+	cmd *cobra.Command, result AccessChange, summary string,
+	change func(context.Context, *client.Client) (client.AccessChanged, error),
 ) error {
 	return a.WithClient(cmd, changeTimeout, func(ctx context.Context, c *client.Client) error {
 		changed, err := change(ctx, c)
@@ -59,9 +60,11 @@ func (a *App) printChanged(result AccessChange, summary string, changed client.A
 		a.WarnIfTokenExposed()
 	}
 
-	result.Token, result.Notes = changed.Token, changed.Notes
+	result.Token = changed.Token
+	result.Notes = changed.Notes
 	for _, l := range changed.Late {
-		result.Late = append(result.Late, staleNodeJSON{l.Node, l.Why, append([]uint32{}, l.Shards...)})
+		shards := append([]uint32{}, l.Shards...) // never null in JSON
+		result.Late = append(result.Late, staleNodeJSON{Node: l.Node, Why: l.Why, Shards: shards})
 	}
 	if a.Output == OutputJSON {
 		return a.PrintJSON(result)
@@ -80,10 +83,12 @@ func (a *App) printChanged(result AccessChange, summary string, changed client.A
 		return t.Flush()
 	}
 
-	if effect := effectText(changed.Nodes); changed.Token == "" {
+	effect := effectText(changed.Nodes)
+	if changed.Token == "" {
 		_, err := fmt.Fprintf(a.Stdout, "%s: %s\n", summary, effect)
 		return err
-	} else if a.Terminal {
+	}
+	if a.Terminal {
 		fmt.Fprintf(a.Stderr, "kvctl: %s: %s. Save this token; it will not be shown again:\n", summary, effect)
 	}
 	_, err := fmt.Fprintln(a.Stdout, changed.Token) // nothing else on stdout, so that scripts can read the token
@@ -93,7 +98,8 @@ func (a *App) printChanged(result AccessChange, summary string, changed client.A
 // WarnIfTokenExposed warns if a token is about to be printed to a file that other users can read.
 func (a *App) WarnIfTokenExposed() {
 	if isReadableByOthers(a.RawStdout) {
-		fmt.Fprintln(a.Stderr, "kvctl: the token file is readable by other users: restrict it with chmod 600, or set umask 077 before creating it")
+		fmt.Fprintln(a.Stderr,
+			"kvctl: the token file is readable by other users: restrict it with chmod 600, or set umask 077 before creating it")
 	}
 }
 
@@ -122,15 +128,16 @@ func effectText(nodes []string) string {
 func staleNodeTexts(late []client.LaggingNode) []string {
 	texts := make([]string, len(late))
 	for i, l := range late {
-		can := "it is not serving any shards"
+		impact := "it is not serving any shards"
 		if len(l.Shards) > 0 {
 			shards := make([]string, len(l.Shards))
 			for j, s := range l.Shards {
 				shards[j] = strconv.Itoa(int(s))
 			}
-			can = "until it reconnects, it may serve reads and writes for shards " + strings.Join(shards, ", ") + " with the old permissions"
+			impact = "until it reconnects, it may serve reads and writes for shards " + strings.Join(shards, ", ") +
+				" with the old permissions"
 		}
-		texts[i] = fmt.Sprintf("%s is still using the old permissions (%s): %s", l.Node, l.Why, can)
+		texts[i] = fmt.Sprintf("%s is still using the old permissions (%s): %s", l.Node, l.Why, impact)
 	}
 	return texts
 }

@@ -19,7 +19,7 @@ import (
 
 const (
 	defaultEndpoint = "127.0.0.1:7400"
-	// DefaultTimeout is for commands with little work, LongTimeout for those that may read all data.
+	// DefaultTimeout applies to quick commands, and LongTimeout to commands that may read all data.
 	DefaultTimeout = 5 * time.Second
 	LongTimeout    = 10 * time.Minute
 )
@@ -35,13 +35,13 @@ type Group struct {
 	Title string
 	// Commands returns the top-level commands of the group, in the order that help lists them.
 	Commands func(*App) []*cobra.Command
-	// Outcomes has a row for each error that only these commands return. The first matching row wins.
+	// Outcomes lists the errors that are specific to these commands. The first match wins.
 	Outcomes []Outcome
 	// RewriteArgs, if not nil, may change the command line before it is parsed.
 	RewriteArgs func(root *cobra.Command, args []string) []string
 }
 
-// Program is kvctl with a choice of command groups.
+// Program is a kvctl binary, assembled from command groups.
 type Program struct {
 	// Version is the kvctl version.
 	Version string
@@ -57,8 +57,7 @@ type App struct {
 	Stdout *bufio.Writer
 	Stderr io.Writer
 	Env    map[string]string
-	// RawStdout and RawStderr are for programs that kvctl runs: they neither buffer, nor escape control characters on a
-	// terminal.
+	// RawStdout and RawStderr are for subprocesses. They are unbuffered and do not escape control characters.
 	RawStdout, RawStderr io.Writer
 	// Terminal reports whether stdout is a terminal.
 	Terminal bool
@@ -73,7 +72,15 @@ type App struct {
 
 // Run executes kvctl with the arguments and environment, and returns its exit status.
 func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer, env []string) int {
-	a := &App{Program: p, Stdin: stdin, Stderr: stderr, Env: make(map[string]string), RawStdout: stdout, RawStderr: stderr, Terminal: IsTerminal(stdout)}
+	a := &App{
+		Program:   p,
+		Stdin:     stdin,
+		Stderr:    stderr,
+		Env:       make(map[string]string),
+		RawStdout: stdout,
+		RawStderr: stderr,
+		Terminal:  IsTerminal(stdout),
+	}
 	if a.Terminal {
 		stdout = &escapingWriter{w: stdout}
 	}
@@ -107,9 +114,10 @@ func (p Program) Run(ctx context.Context, args []string, stdin io.Reader, stdout
 
 	if err != nil {
 		if cmd.Name() == helpCommand {
-			cmd = root // suggest kvctl's help, because the help command's own does not list the commands
+			cmd = root // point to the root help, which lists the commands
 		}
-		if a.Output == OutputText { // pflag stops at the first invalid flag, perhaps before it has read -o
+		// pflag stops at the first invalid flag, possibly before -o. Parse it again to report the error in the right format.
+		if a.Output == OutputText {
 			flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 			flags.ParseErrorsAllowlist.UnknownFlags = true
 			flags.StringVarP(&a.Output, "output", "o", OutputText, "")
@@ -148,9 +156,10 @@ func (a *App) newRoot() *cobra.Command {
 		"command timeout (default 5s; 10m for range, multi-key del, check disk and check consistency; none for watch, import "+
 			"and export); applies per request for bench, lock, elect, queue and lease keep-alive")
 	flags.StringVarP(&a.Output, "output", "o", OutputText, "output `format`: text, json or table")
-	_ = root.RegisterFlagCompletionFunc("context", func(*cobra.Command, []string, string) ([]cobra.Completion, cobra.ShellCompDirective) {
+	completeContexts := func(*cobra.Command, []string, string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		return a.contextNames()
-	})
+	}
+	_ = root.RegisterFlagCompletionFunc("context", completeContexts)
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(Outputs, cobra.ShellCompDirectiveNoFileComp))
 
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
@@ -161,8 +170,11 @@ func (a *App) newRoot() *cobra.Command {
 			}
 			err = errors.New(text + want)
 		}
+
 		withHint := OtherToolWords.SuggestFlag(err, cmd)
-		if hint := flagHints[cmd.CommandPath()]; hint != "" && strings.Contains(err.Error(), "unknown") && withHint.Error() == err.Error() {
+		hasSuggestion := withHint.Error() != err.Error()
+		needsHint := strings.Contains(err.Error(), "unknown") && !hasSuggestion
+		if hint := flagHints[cmd.CommandPath()]; needsHint && hint != "" {
 			withHint = fmt.Errorf("%w (%s)", err, hint)
 		}
 		return &UsageError{withHint}
@@ -191,31 +203,35 @@ func checkHelp(root *cobra.Command) {
 	root.InitDefaultHelpCmd()
 	help, _, _ := root.Find([]string{helpCommand}) // InitDefaultHelpCmd has added it
 	help.Args = func(_ *cobra.Command, args []string) error {
-		about, rest, err := root.Find(args)
-		if err != nil || (len(rest) > 0 && about.HasSubCommands()) {
-			return &UsageError{OtherToolWords.SuggestCommand(fmt.Errorf("unknown command %q", strings.Join(args, " ")), about, rest)}
+		topic, rest, err := root.Find(args)
+		unknownSubcommand := err == nil && len(rest) > 0 && topic.HasSubCommands()
+		if err != nil || unknownSubcommand {
+			unknownErr := fmt.Errorf("unknown command %q", strings.Join(args, " "))
+			return &UsageError{OtherToolWords.SuggestCommand(unknownErr, topic, rest)}
 		}
 		return nil
 	}
 }
 
 // AddCommands adds subcommands to a command that cannot run by itself.
-func AddCommands(to *cobra.Command, commands ...*cobra.Command) {
-	to.Args = func(cmd *cobra.Command, args []string) error {
+func AddCommands(parent *cobra.Command, commands ...*cobra.Command) {
+	parent.Args = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 0 {
 			return &UsageError{OtherToolWords.SuggestCommand(fmt.Errorf("unknown command %q", args[0]), cmd, args)}
 		}
 		return nil
 	}
-	to.RunE = func(cmd *cobra.Command, _ []string) error {
+	parent.RunE = func(cmd *cobra.Command, _ []string) error {
 		stderr := cmd.ErrOrStderr()
-		fmt.Fprintln(stderr, strings.TrimPrefix(helptext.Commands(cmd, helptext.Width(unescaped(stderr), "")), "\n"))
+		width := helptext.Width(unescaped(stderr), "" /* columns */)
+		help := helptext.Commands(cmd, width)
+		fmt.Fprintln(stderr, strings.TrimPrefix(help, "\n"))
 		return Usagef("a command is required")
 	}
-	to.AddCommand(commands...)
+	parent.AddCommand(commands...)
 }
 
-// flagHints has advice for unknown flags, by command.
+// flagHints maps command paths to advice about unknown flags.
 var flagHints = map[string]string{
 	"kvctl put":        "use -- before a value that starts with '-': kvctl put KEY -- -5",
 	"kvctl queue push": "use -- before a value that starts with '-': kvctl queue push NAME -- -5",
@@ -245,22 +261,23 @@ func parseEndpoints(list []string) ([]string, error) {
 		}
 		endpoints = append(endpoints, e)
 	}
+
 	if len(endpoints) == 0 {
 		endpoints = []string{defaultEndpoint}
 	}
 	return endpoints, nil
 }
 
-// SubprocessEnv returns the environment for a program that kvctl runs. A kvctl in that program reaches the same cluster as the
-// same user. Variables that begin with exclude are left out, because an outer kvctl may have set them.
+// SubprocessEnv returns the environment for a subprocess, in which a nested kvctl reaches the same cluster as the same
+// user. Variables with the prefix exclude are dropped, because an outer kvctl may have set them.
 func (a *App) SubprocessEnv(exclude string) (env []string) {
-	same := a.environmentVariables()
+	overrides := a.environmentVariables()
 	for name, value := range a.Env {
-		if _, set := same[name]; !set && !strings.HasPrefix(name, exclude) {
+		if _, set := overrides[name]; !set && !strings.HasPrefix(name, exclude) {
 			env = append(env, name+"="+value)
 		}
 	}
-	for name, value := range same {
+	for name, value := range overrides {
 		if value != "" || name == contextEnv {
 			env = append(env, name+"="+value)
 		}
@@ -268,8 +285,8 @@ func (a *App) SubprocessEnv(exclude string) (env []string) {
 	return env
 }
 
-// UsageArgs wraps an argument check so that its errors are usage errors. Errors of cobra that only count the arguments are
-// replaced by the expected syntax.
+// UsageArgs wraps an argument check so that it returns usage errors. Cobra's argument count errors are replaced with the
+// command's syntax.
 func UsageArgs(check cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if err := check(cmd, args); err != nil {

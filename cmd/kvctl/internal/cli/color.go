@@ -17,16 +17,36 @@ const (
 )
 
 var stateColors = map[string]string{
-	"active": green, "enabled": green, "following": green, "healthy": green, "ok": green, "ready": green, "same": green,
+	"active":    green,
+	"enabled":   green,
+	"following": green,
+	"healthy":   green,
+	"ok":        green,
+	"ready":     green,
+	"same":      green,
 
-	"behind": yellow, "compacted": yellow, "disabled": yellow, "drained": yellow, "joining": yellow, "leaving": yellow,
-	"not ready": yellow, "syncing": yellow, "warning": yellow,
+	"behind":    yellow,
+	"compacted": yellow,
+	"disabled":  yellow,
+	"drained":   yellow,
+	"joining":   yellow,
+	"leaving":   yellow,
+	"not ready": yellow,
+	"syncing":   yellow,
+	"warning":   yellow,
 
-	"corrupt": red, "different": red, "unreachable": red,
+	"corrupt":     red,
+	"different":   red,
+	"unreachable": red,
 }
 
 // stateLabels maps states whose JSON values are frozen to the terms that text output uses.
-var stateLabels = map[string]State{"in": "active", "silent": "unreachable", "follows": "following", "copies": "syncing"}
+var stateLabels = map[string]State{
+	"in":      "active",
+	"silent":  "unreachable",
+	"follows": "following",
+	"copies":  "syncing",
+}
 
 // StateOf returns the State for the JSON value of a node, shard or mirror state.
 func StateOf(value string) State {
@@ -45,10 +65,12 @@ func (a *App) PrintState(s State) {
 func (a *App) writeState(s State) {
 	name, _, _ := strings.Cut(string(s), ":")
 	color := stateColors[name]
-	if color == "" || !a.Terminal || a.Env["NO_COLOR"] != "" || a.Env["TERM"] == "dumb" {
+	colorEnabled := a.Terminal && a.Env["NO_COLOR"] == "" && a.Env["TERM"] != "dumb"
+	if color == "" || !colorEnabled {
 		fmt.Fprint(a.Stdout, s)
 		return
 	}
+
 	// Stdout escapes control characters, so the colored name, which is a key of stateColors, bypasses it. A flush error is
 	// sticky, and Run reports it.
 	_ = a.Stdout.Flush()

@@ -15,8 +15,8 @@ import (
 const (
 	// completionTimeout bounds how long a shell waits after Tab.
 	completionTimeout = time.Second
-	// maxCompletions bounds how many names a shell gets. If there are more, it gets none: from an incomplete list, the shell
-	// would complete a common prefix that other names do not have.
+	// maxCompletions limits the number of candidates. Beyond it, none are returned: given a truncated list, the shell might
+	// complete a common prefix that the omitted names do not share.
 	maxCompletions = 1000
 )
 
@@ -35,11 +35,11 @@ func (a *App) newCompletion() *cobra.Command {
 			root := cmd.Root()
 			switch args[0] {
 			case "bash":
-				return root.GenBashCompletionV2(a.Stdout, true)
+				return root.GenBashCompletionV2(a.Stdout, true /* includeDesc */)
 			case "zsh":
 				return root.GenZshCompletion(a.Stdout)
 			case "fish":
-				return root.GenFishCompletion(a.Stdout, true)
+				return root.GenFishCompletion(a.Stdout, true /* includeDesc */)
 			default:
 				return root.GenPowerShellCompletionWithDesc(a.Stdout)
 			}
@@ -49,7 +49,8 @@ func (a *App) newCompletion() *cobra.Command {
 
 // CompleteKeys completes the first argument, a key, folder by folder.
 func (a *App) CompleteKeys(cmd *cobra.Command, args []string, start string) ([]cobra.Completion, cobra.ShellCompDirective) {
-	return a.CompleteKeysBelow(cmd, args, start, func(context.Context, *client.Client) (string, error) { return "", nil })
+	noPrefix := func(context.Context, *client.Client) (string, error) { return "", nil }
+	return a.CompleteKeysBelow(cmd, args, start, noPrefix)
 }
 
 // CompleteKeysBelow is CompleteKeys for keys that are stored under a prefix, which the user does not type.
@@ -64,7 +65,7 @@ func (a *App) CompleteKeysBelow(
 		if err != nil {
 			return nil, err
 		}
-		for e, err := range c.List(ctx, prefix+start, "") {
+		for e, err := range c.List(ctx, prefix+start, "" /* after */) {
 			if err != nil || len(names) > maxCompletions {
 				return names, err
 			}
@@ -74,8 +75,8 @@ func (a *App) CompleteKeysBelow(
 	})
 }
 
-// CompleteNames returns the names from find that begin with start. If find fails there are none, because a shell shows no
-// errors.
+// CompleteNames returns the names from find that begin with start. Errors yield no candidates, because the shell cannot
+// display them.
 func (a *App) CompleteNames(
 	cmd *cobra.Command, start string, find func(context.Context, *client.Client) ([]string, error),
 ) (names []cobra.Completion, _ cobra.ShellCompDirective) {
@@ -96,9 +97,12 @@ func (a *App) CompleteNames(
 
 	// Omit names that need quoting. Bash does not quote a common prefix, and other users may have chosen names that the
 	// shell would execute.
-	names = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, start) || shell.Quote(name) != name })
+	names = slices.DeleteFunc(names, func(name string) bool {
+		return !strings.HasPrefix(name, start) || shell.Quote(name) != name
+	})
 	if len(names) == 1 && strings.HasSuffix(names[0], "/") {
-		return names, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace // let the user continue in the folder
+		// Omit the trailing space, so that the user can continue inside the folder.
+		return names, cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
 	}
 	return names, cobra.ShellCompDirectiveNoFileComp
 }

@@ -13,18 +13,20 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// WithClient runs do with a client. If the user gives no --timeout, timeout bounds the whole call; 0 means no limit.
+// WithClient calls do with a client. timeout bounds the whole call unless --timeout overrides it; 0 means no limit.
 func (a *App) WithClient(cmd *cobra.Command, timeout time.Duration, do func(context.Context, *client.Client) error) error {
 	return a.withConfiguredClient(cmd, timeout, client.Config{}, do)
 }
 
-// WithClientForAllKeys is WithClient for work that has no limit and has to start again after an error. So each read
-// may wait long for a shard without a leader.
+// WithClientForAllKeys is WithClient for unbounded scans. An error would force them to start over, so each request waits
+// for up to LongTimeout for a leaderless shard.
 func (a *App) WithClientForAllKeys(cmd *cobra.Command, do func(context.Context, *client.Client) error) error {
-	return a.withConfiguredClient(cmd, 0, client.Config{Timeout: LongTimeout}, do)
+	return a.withConfiguredClient(cmd, 0 /* timeout */, client.Config{Timeout: LongTimeout}, do)
 }
 
-func (a *App) withConfiguredClient(cmd *cobra.Command, timeout time.Duration, cfg client.Config, do func(context.Context, *client.Client) error) error {
+func (a *App) withConfiguredClient(
+	cmd *cobra.Command, timeout time.Duration, cfg client.Config, do func(context.Context, *client.Client) error,
+) error {
 	if a.Timeout > 0 {
 		timeout = a.Timeout
 	}
@@ -34,13 +36,14 @@ func (a *App) withConfiguredClient(cmd *cobra.Command, timeout time.Duration, cf
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
 	}
+
 	if a.Timeout == 0 {
 		cfg.ConnectTimeout = DefaultTimeout // fail fast if no node responds, even if the work may take long
 	}
 	return a.Connect(ctx, cmd, cfg, do)
 }
 
-// WithClientUntilDone runs do with a client, without a limit for the whole call. The timeout applies to each request.
+// WithClientUntilDone calls do with a client and no overall deadline. --timeout applies to each request.
 func (a *App) WithClientUntilDone(cmd *cobra.Command, do func(context.Context, *client.Client) error) error {
 	cfg := client.Config{Timeout: DefaultTimeout}
 	if a.Timeout > 0 {
@@ -50,7 +53,9 @@ func (a *App) WithClientUntilDone(cmd *cobra.Command, do func(context.Context, *
 }
 
 // Connect runs do with a client for the target cluster. It annotates timeouts with whether any node is reachable.
-func (a *App) Connect(ctx context.Context, cmd *cobra.Command, cfg client.Config, do func(context.Context, *client.Client) error) error {
+func (a *App) Connect(
+	ctx context.Context, cmd *cobra.Command, cfg client.Config, do func(context.Context, *client.Client) error,
+) error {
 	if err := a.Configure(&cfg); err != nil {
 		return err
 	}
@@ -64,7 +69,8 @@ func (a *App) Connect(ctx context.Context, cmd *cobra.Command, cfg client.Config
 
 	err = do(ctx, c)
 	timedOut := errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
-	explained := secure.IsPermanent(err) || IsAnyError(err, client.ErrOnlySocket, client.ErrMixedClusters, client.ErrOutcomeUnknown)
+	explained := secure.IsPermanent(err) ||
+		IsAnyError(err, client.ErrOnlySocket, client.ErrMixedClusters, client.ErrOutcomeUnknown)
 	if timedOut && !explained && cmd.Context().Err() == nil {
 		err = a.diagnoseTimeout(cmd.Context(), c, err)
 	}
@@ -87,16 +93,20 @@ func (e *slowError) Unwrap() error { return e.err }
 
 // noResponseError reports that no endpoint responded. Its message includes only the last attempt's cause.
 type noResponseError struct {
-	endpoint   string
-	cause, err error
+	endpoint string
+	cause    error // why the last attempt failed
+	err      error // the request's error
 }
 
 func (e *noResponseError) Error() string {
 	return fmt.Sprintf("cannot reach %s: %s", e.endpoint, LastCause(e.cause.Error()))
 }
 
-// LastCause returns the last part of an error text, without the context that callers have added in front.
-func LastCause(text string) string { return strings.Trim(text[strings.LastIndex(text, ": ")+1:], ` "`) }
+// LastCause returns the innermost part of an error message, without the prefixes added by wrapping.
+func LastCause(text string) string {
+	start := strings.LastIndex(text, ": ") + 1
+	return strings.Trim(text[start:], ` "`)
+}
 
 func (e *noResponseError) Unwrap() error { return e.err }
 
@@ -107,6 +117,7 @@ func (a *App) diagnoseTimeout(ctx context.Context, c *client.Client, err error) 
 	if _, mapErr := c.Admin().ClusterMap(ctx); mapErr == nil {
 		return &slowError{err}
 	}
+
 	if e, ok := errors.AsType[*client.UnreachableError](err); ok && e.Cause != nil {
 		endpoint := a.Endpoints[0]
 		if len(a.Endpoints) > 1 {
@@ -128,16 +139,16 @@ func SettleOutcome(ctx context.Context, err error, onExecuted func(client.Settle
 
 	ctx, cancel := context.WithTimeout(ctx, DefaultTimeout)
 	defer cancel()
-	s, settleErr := unknown.Settle(ctx)
+	settled, settleErr := unknown.Settle(ctx)
 	switch {
 	case errors.Is(settleErr, client.ErrRequestExpired), errors.Is(settleErr, client.ErrClusterReplaced):
 		return settleErr
 	case settleErr != nil:
 		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, unknown.Cause)
-	case !s.Executed:
+	case !settled.Executed:
 		return fmt.Errorf("timed out: %w", client.ErrVoid)
-	case s.Err != nil:
-		return s.Err
+	case settled.Err != nil:
+		return settled.Err
 	}
-	return onExecuted(s)
+	return onExecuted(settled)
 }

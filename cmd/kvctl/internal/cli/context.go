@@ -52,7 +52,8 @@ func (a *App) newContextAdd() *cobra.Command {
 
 			return a.changeContexts(args[0], "added", func(f *contexts.File) error {
 				if _, err := f.Context(args[0]); err == nil && !replace {
-					return &FileError{fmt.Sprintf("%s already contains context %q: use --replace to overwrite it, or choose another name", f.Path, args[0])}
+					const format = "%s already contains context %q: use --replace to overwrite it, or choose another name"
+					return &FileError{fmt.Sprintf(format, f.Path, args[0])}
 				}
 				if err := f.Set(args[0], c); err != nil {
 					return &UsageError{err}
@@ -92,7 +93,8 @@ func validateContext(given contexts.Context) (contexts.Context, error) {
 	}
 
 	if dir := given.TLSDir + given.CA; dir != "" {
-		files, err := secure.DirReader(dir)()
+		readFiles := secure.DirReader(dir)
+		files, err := readFiles()
 		if err == nil {
 			err = files.Check(time.Now())
 		}
@@ -108,8 +110,9 @@ func validateContext(given contexts.Context) (contexts.Context, error) {
 	return given, nil
 }
 
-// changeContexts changes the contexts file, and prints the result for the context name. done describes the change.
-func (a *App) changeContexts(name, done string, change func(*contexts.File) error) error {
+// changeContexts applies change to the contexts file, and prints the result for the named context. action describes the
+// change, such as "added".
+func (a *App) changeContexts(name, action string, change func(*contexts.File) error) error {
 	file, err := LoadContexts(a.Env)
 	if err != nil {
 		return err
@@ -128,11 +131,13 @@ func (a *App) changeContexts(name, done string, change func(*contexts.File) erro
 	}
 
 	c, _ := file.Context(name) // empty after 'context remove'
-	if file.Current == name {
-		done += " (current context)"
+	isCurrent := file.Current == name
+	if isCurrent {
+		action += " (current context)"
 	}
-	return a.PrintRow(contextJSON{name, file.Current == name, c}, []string{"NAME", "CURRENT"}, []any{FormatCell(name), currentMark(file.Current == name)},
-		fmt.Sprintf("%s: %s", name, done))
+	result := contextJSON{Name: name, Current: isCurrent, Context: c}
+	cells := []any{FormatCell(name), currentMark(isCurrent)}
+	return a.PrintRow(result, []string{"NAME", "CURRENT"}, cells, fmt.Sprintf("%s: %s", name, action))
 }
 
 func (a *App) newContextUse() *cobra.Command {
@@ -178,7 +183,7 @@ func (a *App) newContextList() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				rows = append(rows, contextJSON{name, name == file.Current, c})
+				rows = append(rows, contextJSON{Name: name, Current: name == file.Current, Context: c})
 			}
 
 			if _, err := file.Context(""); err != nil && file.Current != "" {
@@ -208,7 +213,8 @@ func (a *App) newContextShow() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.printContexts([]contextJSON{{name, name == file.Current, c}})
+			row := contextJSON{Name: name, Current: name == file.Current, Context: c}
+			return a.printContexts([]contextJSON{row})
 		},
 	})
 }
@@ -219,14 +225,16 @@ func (a *App) printContexts(rows []contextJSON) error {
 			Contexts []contextJSON `json:"contexts"`
 		}{rows})
 	}
+
 	t := a.NewTable("NAME", "CURRENT", "ENDPOINTS", "TLS", "TOKEN FILE")
 	for _, c := range rows {
-		t.AddRow(FormatCell(c.Name), currentMark(c.Current), strings.Join(c.Endpoints, ","), OrDash(c.TLSDir+c.CA), OrDash(c.TokenFile))
+		endpoints := strings.Join(c.Endpoints, ",")
+		t.AddRow(FormatCell(c.Name), currentMark(c.Current), endpoints, OrDash(c.TLSDir+c.CA), OrDash(c.TokenFile))
 	}
 	return t.Flush()
 }
 
-// completeContexts makes the shell complete the names of contexts.
+// completeContexts adds shell completion of context names to cmd.
 func (a *App) completeContexts(cmd *cobra.Command) *cobra.Command {
 	cmd.ValidArgsFunction = func(_ *cobra.Command, args []string, _ string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		if len(args) > 0 {

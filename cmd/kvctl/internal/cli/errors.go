@@ -20,7 +20,7 @@ const (
 	ExitOutcomeUnknown  = 5
 )
 
-// UsageError is a mistake in the arguments or the environment of kvctl.
+// UsageError reports invalid arguments or environment variables.
 type UsageError struct{ Err error }
 
 func (e *UsageError) Error() string { return e.Err.Error() }
@@ -31,8 +31,7 @@ func Usagef(format string, args ...any) error {
 	return &UsageError{fmt.Errorf(format, args...)}
 }
 
-// reasonsByStatus has the value of the JSON field reason for errors of kvctl itself, by exit status. Errors of the
-// client have their own.
+// reasonsByStatus maps exit statuses to the JSON "reason" of kvctl's own errors. Client errors have more specific reasons.
 var reasonsByStatus = map[int]string{
 	ExitFailed:          "failed",
 	ExitUsage:           "invalid",
@@ -45,16 +44,18 @@ var reasonsByStatus = map[int]string{
 // Stdout may already hold results, such as the problems found by a check.
 func (a *App) reportError(command string, err error) {
 	if errors.As(err, new(*statusError)) {
-		return
+		return // the subprocess has printed its own error
 	}
 
-	stderr, advice := &escapingWriter{w: unescaped(a.Stderr)}, a.Program.Advice(command, err)
+	stderr := &escapingWriter{w: unescaped(a.Stderr)}
+	advice := a.Program.Advice(command, err)
 	message := strings.ReplaceAll(OneLine(err.Error()), context.Canceled.Error(), "interrupted")
 	if a.Output == OutputJSON {
+		defaultReason := reasonsByStatus[a.Program.ExitStatus(err)]
 		out := struct {
 			view.Error
 			Advice string `json:"advice,omitempty"`
-		}{view.NewError(err, reasonsByStatus[a.Program.ExitStatus(err)]), advice}
+		}{view.NewError(err, defaultReason), advice}
 		out.Message = message
 		_ = writeJSON(stderr, map[string]any{"error": out}) // stderr is the last resort
 		return
@@ -70,7 +71,7 @@ func (a *App) reportError(command string, err error) {
 // OneLine makes a message from a node or a file safe to print on one line.
 func OneLine(s string) string { return view.OneLine(s) }
 
-// FileError is returned if existing or missing files prevent a command. Nothing was written then.
+// FileError reports that an existing or missing file prevented a command from running. Nothing was written.
 type FileError struct{ Text string }
 
 func (e *FileError) Error() string { return e.Text }

@@ -14,16 +14,18 @@ import (
 	"github.com/kvd-io/kvd/internal/duration"
 )
 
-// mayBeEmpty are the flags for which an empty value means the same as no value. Scripts rely on that for flags of the first
-// release. An empty --context selects no context.
+// mayBeEmpty lists the flags for which an empty value means unset. Scripts rely on this for the flags of the first
+// release. An empty --context disables contexts.
 var mayBeEmpty = []string{"context", "endpoints", "prefix", "start", "end", "token", "from-file", "file", "name"}
 
 // rejectEmpty returns an error if a flag has an empty value, most likely from an unset shell variable. Without this check,
 // kvctl could restore to another time than intended, or write an unencrypted backup.
 func rejectEmpty(flags *pflag.FlagSet) (err error) {
-	none := map[string]string{"string": "", "stringSlice": "[]"} // by type; other types reject empty values themselves
+	emptyByType := map[string]string{"string": "", "stringSlice": "[]"} // other types reject empty values themselves
 	flags.Visit(func(f *pflag.Flag) {
-		if empty, text := none[f.Value.Type()]; text && f.Value.String() == empty && !slices.Contains(mayBeEmpty, f.Name) {
+		emptyValue, ok := emptyByType[f.Value.Type()]
+		isEmpty := ok && f.Value.String() == emptyValue
+		if isEmpty && !slices.Contains(mayBeEmpty, f.Name) {
 			err = Usagef("--%s is empty: specify a value or omit the flag", f.Name)
 		}
 	})
@@ -43,14 +45,15 @@ type ReadFlags struct {
 	Stale    bool
 	Revision uint64
 	AsOf     time.Duration
-	HasAsOf  bool // the user gave --as-of, which may be 0
+	HasAsOf  bool // --as-of is set, possibly to 0
 }
 
 // AddFlags adds the flags to cmd.
 func (f *ReadFlags) AddFlags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&f.Stale, "stale", false, "allow a stale read from any replica, and report the maximum staleness")
 	cmd.Flags().Uint64Var(&f.Revision, "revision", 0, "read at revision `R`")
-	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0, "read historical data from `DURATION` ago, such as 5m, according to the local clock")
+	DurationVar(cmd.Flags(), &f.AsOf, "as-of", 0,
+		"read historical data from `DURATION` ago, such as 5m, according to the local clock")
 }
 
 // Check rejects flags that contradict each other.
@@ -58,8 +61,10 @@ func (f *ReadFlags) Check(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("revision") && f.Revision == 0 {
 		return Usagef("invalid --revision 0: revisions start at 1")
 	}
+
 	f.HasAsOf = cmd.Flags().Changed("as-of")
-	if f.Stale && (f.HasAsOf || f.Revision != 0) {
+	historical := f.HasAsOf || f.Revision != 0
+	if f.Stale && historical {
 		return Usagef("--stale cannot be used with --revision or --as-of: historical reads are never stale")
 	}
 	if f.HasAsOf && f.Revision != 0 {
@@ -78,12 +83,13 @@ func (f *ReadFlags) Options() []client.ReadOption {
 	case f.Revision > 0:
 		opts = append(opts, client.AtRevision(f.Revision))
 	case f.HasAsOf:
-		opts = append(opts, client.AtRevision(client.RevisionAt(time.Now().Add(-f.AsOf))))
+		revision := client.RevisionAt(time.Now().Add(-f.AsOf))
+		opts = append(opts, client.AtRevision(revision))
 	}
 	return opts
 }
 
-// WithStaleness adds to the error of a stale read how old the result may be.
+// WithStaleness annotates a stale read's error with the maximum age of the data.
 func (f *ReadFlags) WithStaleness(err error, age time.Duration) error {
 	if !f.Stale {
 		return err
@@ -111,7 +117,7 @@ func (s *SizeFlag) String() string { return strconv.Itoa(int(*s)) }
 
 // Set implements pflag.Value.
 func (s *SizeFlag) Set(text string) error {
-	n, err := strconv.ParseInt(text, 0, 0)
+	n, err := strconv.ParseInt(text, 0 /* base */, 0 /* bitSize */)
 	if err != nil {
 		n, err = bytesize.Parse(text)
 	}
@@ -119,7 +125,7 @@ func (s *SizeFlag) Set(text string) error {
 	return err
 }
 
-// DurationFlag is a duration as duration.Parse accepts it.
+// DurationFlag is a duration in the syntax of duration.Parse.
 type DurationFlag time.Duration
 
 // DurationVar adds a DurationFlag.

@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// MaxInputBytes bounds the memory for an endless input. The server checks the actual limit for values.
+// MaxInputBytes limits memory use on unbounded input. The server enforces the actual value size limit.
 const MaxInputBytes = 64 << 20
 
 // CheckKeyAndValueArgs rejects more than two arguments, which are most likely a value with unquoted spaces.
@@ -28,13 +28,13 @@ func (a *App) ValueFromArgs(cmd *cobra.Command, args []string, file string) ([]b
 	dash := cmd.ArgsLenAtDash()
 	switch {
 	case len(args) < 2:
-		return a.ReadValue(nil, hasFile, file)
+		return a.ReadValue(nil /* args */, hasFile, file)
 	case hasFile:
 		return nil, Usagef("VALUE and --from-file are mutually exclusive")
 	case dash >= 0 && dash < len(args):
 		return []byte(args[1]), nil
 	}
-	return a.ReadValue(args[1:], false, "")
+	return a.ReadValue(args[1:], false /* hasFile */, "" /* file */)
 }
 
 // ReadValue returns the argument if there is one, or else the content of file or stdin.
@@ -64,13 +64,14 @@ func readBounded(r io.Reader, name string) ([]byte, error) {
 		return nil, fmt.Errorf("read value from %s: %w", name, err)
 	}
 	if len(value) > MaxInputBytes {
-		return nil, fmt.Errorf("%w: %s is larger than %d bytes (the limit is %d)", client.ErrValueTooLarge, name, MaxInputBytes, client.MaxValueSize)
+		return nil, fmt.Errorf("%w: %s is larger than %d bytes (the limit is %d)",
+			client.ErrValueTooLarge, name, MaxInputBytes, client.MaxValueSize)
 	}
 	return value, nil
 }
 
-// isPiped reports whether r is a pipe or a file. Without VALUE, kvctl must not read an empty value from a terminal or from
-// the /dev/null of a daemon's child by accident.
+// isPiped reports whether r is a pipe or a regular file. If VALUE is omitted, kvctl must not accidentally read an empty
+// value from a terminal, or from /dev/null when run by a daemon.
 func isPiped(r io.Reader) bool {
 	f, ok := r.(*os.File)
 	if !ok {

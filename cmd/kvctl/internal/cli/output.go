@@ -25,6 +25,7 @@ const (
 	OutputTable = "table"
 )
 
+// Outputs lists the valid values of --output.
 var Outputs = []string{OutputText, OutputJSON, OutputTable}
 
 // maxCellWidth is the maximum number of characters of a key or value in a table.
@@ -86,7 +87,7 @@ func (a *App) PrintRow(asJSON any, headers []string, cells []any, text string) e
 
 // FormatCell formats a key or value for a table: printable, on one line, and shortened to maxCellWidth.
 func FormatCell(s string) string {
-	// IsPrint accepts the replacement character for invalid UTF-8.
+	// Check UTF-8 separately: invalid bytes decode to the replacement character, which is printable.
 	if !utf8.ValidString(s) || strings.ContainsFunc(s, func(r rune) bool { return !strconv.IsPrint(r) }) {
 		s = strconv.Quote(s)
 	}
@@ -128,6 +129,7 @@ func WriteNewFile(name string, write func(*os.File) error) (size int64, err erro
 	if err != nil {
 		return 0, err
 	}
+
 	err = write(f)
 	size, sizeErr := f.Seek(0, io.SeekEnd)
 	err = errors.Join(err, sizeErr, fsync.SyncIfSupported(f), f.Close())

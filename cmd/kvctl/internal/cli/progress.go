@@ -16,25 +16,28 @@ const ReprintInterval = 10 * time.Second
 type Progress struct {
 	w          io.Writer
 	drawnLines int                    // number of lines on the terminal that the next draw replaces
-	printed    map[string]printedLine // last printed lines, by their DoneText, or else by their state
+	printed    map[string]printedLine // last printed lines, keyed by DoneText or, if that is empty, by State
 	message    string
 }
 
 // ProgressLine describes one operation, such as the move of a replica.
 type ProgressLine struct {
-	Text     string // empty: another line includes this operation
+	Text     string // empty if another line covers this operation
 	State    string // if this changes, the line is printed immediately
 	Amount   string // if this changes, the line is printed again after ReprintInterval
-	DoneText string // printed when the operation is no longer listed; empty: nothing is printed
+	DoneText string // if set, printed once the operation is no longer listed
 
 	Subject string
-	Unknown bool // the operations on Subject cannot be listed now, so none of them counts as done
+	Unknown bool // Subject's operations cannot be listed now, so none is reported as done
 }
 
 // printedLine is the state of a ProgressLine when it was last printed.
 type printedLine struct {
-	state, amount, doneText, subject string
-	printedAt                        time.Time
+	state     string
+	amount    string
+	doneText  string
+	subject   string
+	printedAt time.Time
 }
 
 // NewProgress returns a progress display that prints to w.
@@ -58,19 +61,27 @@ func (p *Progress) Show(lines []ProgressLine) {
 	}
 
 	current := map[string]printedLine{}
-	for _, l := range lines {
-		key := cmp.Or(l.DoneText, l.State)
+	for _, line := range lines {
+		key := cmp.Or(line.DoneText, line.State)
 		last, ok := p.printed[key]
-		if l.Text == "" {
+		if line.Text == "" {
 			if _, shown := current[key]; ok && !shown {
 				current[key] = last
 			}
 			continue
 		}
 
-		if !ok || last.state != l.State || (last.amount != l.Amount && time.Since(last.printedAt) >= ReprintInterval) {
-			fmt.Fprintln(p.w, l.Text)
-			last = printedLine{l.State, l.Amount, l.DoneText, l.Subject, time.Now()}
+		stateChanged := !ok || last.state != line.State
+		reprintDue := last.amount != line.Amount && time.Since(last.printedAt) >= ReprintInterval
+		if stateChanged || reprintDue {
+			fmt.Fprintln(p.w, line.Text)
+			last = printedLine{
+				state:     line.State,
+				amount:    line.Amount,
+				doneText:  line.DoneText,
+				subject:   line.Subject,
+				printedAt: time.Now(),
+			}
 		}
 		current[key] = last
 	}
@@ -114,6 +125,7 @@ func (p *Progress) draw(lines []string) {
 // Clear removes the lines from the terminal.
 func (p *Progress) Clear() {
 	if p.drawnLines > 0 {
+		// Move the cursor up, and erase to the end of the screen.
 		fmt.Fprintf(unescaped(p.w), "\x1b[%dA\x1b[J", p.drawnLines)
 	}
 	p.drawnLines = 0

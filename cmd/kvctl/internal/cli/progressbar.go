@@ -13,6 +13,8 @@ const (
 	maxBarWidth = 40
 	// redrawInterval is the minimum time between two updates on a terminal.
 	redrawInterval = 100 * time.Millisecond
+	// clearLine moves the cursor to the start of the line and erases the line.
+	clearLine = "\r\x1b[K"
 )
 
 // ProgressBar shows the progress of a long operation: as a bar on a terminal, elsewhere as a line every ReprintInterval.
@@ -27,37 +29,45 @@ func NewProgressBar(w io.Writer, label string) *ProgressBar {
 	return &ProgressBar{w: w, label: label, lastDrawn: time.Now()}
 }
 
-// Show shows a fraction, followed by a text. A negative fraction is unknown.
+// Show displays the completed fraction, followed by text. Pass a negative fraction if it is unknown.
 func (m *ProgressBar) Show(fraction float64, text string) {
-	onTerminal, every := IsTerminal(m.w), ReprintInterval
+	onTerminal := IsTerminal(m.w)
+	interval := ReprintInterval
 	if onTerminal {
-		every = redrawInterval
+		interval = redrawInterval
 	}
-	if time.Since(m.lastDrawn) < every {
+	if time.Since(m.lastDrawn) < interval {
 		return
 	}
 	m.lastDrawn = time.Now()
+
 	if !onTerminal {
 		fmt.Fprintf(m.w, "%s%s  %s\n", m.label, percentText(fraction), text)
 		return
 	}
+
 	w := unescaped(m.w)
 	// Leave the last column empty: some terminals wrap as soon as it is written.
-	fmt.Fprint(w, "\r\x1b[K"+barLine(m.label, fraction, text, terminalColumns(w)-1))
+	columns := terminalColumns(w) - 1
+	fmt.Fprint(w, clearLine+barLine(m.label, fraction, text, columns))
 }
 
-// barLine returns a line of at most the given columns, because a line that wraps cannot be redrawn. The bar shrinks first,
-// then it is left out, and then the line is truncated.
+// barLine renders a line at most columns wide, because a wrapped line cannot be redrawn. To fit, it first shrinks the bar,
+// then omits it, and finally truncates the line.
 func barLine(label string, fraction float64, text string, columns int) string {
 	oneLine := strings.NewReplacer("\n", " ", "\t", " ")
 	label = oneLine.Replace(escapeText(label))
-	figures := percentText(fraction) + "  " + oneLine.Replace(escapeText(text))
+	stats := percentText(fraction) + "  " + oneLine.Replace(escapeText(text))
+
 	bar := ""
-	if width := min(maxBarWidth, columns-textColumns(label+" []"+figures)); fraction >= 0 && width >= minBarWidth {
+	available := columns - textColumns(label+" []"+stats)
+	width := min(maxBarWidth, available)
+	if fraction >= 0 && width >= minBarWidth {
 		full := int(min(fraction, 1) * float64(width))
 		bar = " [" + strings.Repeat("#", full) + strings.Repeat("-", width-full) + "]"
 	}
-	line := label + bar + figures
+
+	line := label + bar + stats
 	used := 0
 	for i, r := range line {
 		used += textColumns(string(r))
@@ -78,6 +88,6 @@ func percentText(fraction float64) string {
 // Clear removes the bar from a terminal.
 func (m *ProgressBar) Clear() {
 	if IsTerminal(m.w) {
-		fmt.Fprint(unescaped(m.w), "\r\x1b[K")
+		fmt.Fprint(unescaped(m.w), clearLine)
 	}
 }

@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	// ExitCheckInterval is how often end checks whether all processes of a program have exited.
+	// ExitCheckInterval is the polling interval while waiting for a process tree to exit.
 	ExitCheckInterval = 10 * time.Millisecond
-	// pipeCloseDelay is how long kvctl keeps reading the output of a program after it has exited, if a background process
-	// still has the pipe open.
+	// pipeCloseDelay is how long kvctl keeps reading an exited subprocess's output if a background process still holds the
+	// pipe open.
 	pipeCloseDelay = 100 * time.Millisecond
 )
 
@@ -42,8 +42,8 @@ func SplitCommand(cmd *cobra.Command, args []string) (kvctlArgs, command []strin
 	return args[:dash], args[dash:], nil
 }
 
-// maxVariableBytes is the longest value that kvctl adds to a program's environment. Linux accepts 128 KiB for one variable,
-// and 2 MiB for all.
+// maxVariableBytes limits the values that kvctl adds to a subprocess's environment. Linux allows 128 KiB per variable and
+// 2 MiB in total.
 const maxVariableBytes = 64 << 10
 
 // AppendVariable adds a variable to an environment, unless it is too long or has a zero byte.
@@ -54,14 +54,13 @@ func AppendVariable(env []string, name, value string) []string {
 	return append(env, name+"="+value)
 }
 
-// startError is returned if a program cannot be started.
+// startError reports that a subprocess could not be started.
 type startError struct{ err error }
 
 func (e *startError) Error() string { return e.err.Error() }
 func (e *startError) Unwrap() error { return e.err }
 
-// statusError has the exit status of a program, which kvctl exits with, too. It prints no message, because the program has
-// printed its own.
+// statusError carries a subprocess's exit status, which becomes kvctl's own. kvctl prints no message for it.
 type statusError struct{ status int }
 
 func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.status) }
@@ -79,7 +78,7 @@ func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) 
 	// On a terminal, Ctrl-C also signals the subprocess directly.
 	terminal := hasTerminal()
 	cmd.WaitDelay = pipeCloseDelay
-	tree := NewProcessTree(cmd, !terminal)
+	tree := NewProcessTree(cmd, !terminal /* ownGroup */)
 	runtime.LockOSThread() // Pdeathsig kills the subprocess when the thread that started it exits
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {
@@ -103,7 +102,7 @@ func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) 
 	}
 }
 
-// waitForExit waits for the program itself, but not for background processes that keep its pipes open.
+// waitForExit waits for the subprocess, but not for background processes that hold its pipes open.
 func waitForExit(cmd *exec.Cmd) error {
 	if err := cmd.Wait(); !errors.Is(err, exec.ErrWaitDelay) {
 		return err
@@ -111,31 +110,37 @@ func waitForExit(cmd *exec.Cmd) error {
 	return nil
 }
 
-// WithoutIgnoredSignals returns the signals except those that kvctl was started to ignore, for example by nohup.
+// WithoutIgnoredSignals filters out the signals that were ignored when kvctl started, for example by nohup.
 func WithoutIgnoredSignals(signals ...os.Signal) []os.Signal {
 	return slices.DeleteFunc(signals, signal.Ignored)
 }
 
-// DelayCancellation returns a context that ends with ctx, but a grace period later if ctx was canceled by a signal. The
-// program gets the signal, too, and can use that time to clean up.
+// DelayCancellation returns a context that follows ctx, but delays cancellation by a signal for a grace period. The
+// subprocess receives the signal too, and can use that time to clean up.
 func DelayCancellation(ctx context.Context, grace time.Duration) (context.Context, context.CancelFunc) {
-	late, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	delayed, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() {
 		if errors.Is(ctx.Err(), context.Canceled) {
-			_ = notify.Pause(late, grace)
+			_ = notify.Pause(delayed, grace)
 		}
 		cancel()
 	})
-	return late, func() { stop(); cancel() }
+	return delayed, func() {
+		stop()
+		cancel()
+	}
 }
 
-// terminate terminates a program and all processes that it has started, by SIGTERM first.
+// terminate sends SIGTERM to the process tree, and SIGKILL if it is still running after grace.
 func (f *ProcessTree) terminate(grace time.Duration) {
 	f.signal(syscall.SIGTERM)
-	for deadline := time.Now().Add(grace); time.Now().Before(deadline); time.Sleep(ExitCheckInterval) {
-		if !f.signal(0) {
+	deadline := time.Now().Add(grace)
+	for time.Now().Before(deadline) {
+		// Signal 0 only checks whether the processes exist.
+		if alive := f.signal(0); !alive {
 			return
 		}
+		time.Sleep(ExitCheckInterval)
 	}
 	f.signal(syscall.SIGKILL)
 }
@@ -150,11 +155,10 @@ func hasTerminal() bool {
 	return true
 }
 
-// signalStatusOffset is what shells add to the number of a signal to get the exit status of a program that it has
-// terminated.
+// signalStatusOffset follows the shell convention that a process killed by signal N exits with status 128+N.
 const signalStatusOffset = 128
 
-// toStatusError converts the error of a program that has exited to a *statusError.
+// toStatusError converts an *exec.ExitError to a *statusError, and returns other errors unchanged.
 func toStatusError(err error) error {
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) {

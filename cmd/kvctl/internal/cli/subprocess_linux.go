@@ -11,16 +11,16 @@ import (
 	"syscall"
 )
 
-// ProcessTree is a program with the processes that it has started.
+// ProcessTree is a subprocess and its descendants.
 type ProcessTree struct {
 	cmd *exec.Cmd
-	// pids has the program and its descendants, if it has no process group of its own.
+	// pids tracks the tree's processes if it has no process group of its own.
 	pids []int
 }
 
-// NewProcessTree prepares a program that the system kills when the thread that starts it ends. With its own process group, a
-// signal reaches all its processes. On a terminal it cannot have one, because only the foreground process group may read
-// from the terminal.
+// NewProcessTree configures cmd to be killed when the thread that starts it exits. If ownGroup is set, cmd gets its own
+// process group, so that one signal reaches all descendants. That is not possible on a terminal, which only the foreground
+// process group may read.
 func NewProcessTree(cmd *exec.Cmd, ownGroup bool) *ProcessTree {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: ownGroup}
 	return &ProcessTree{cmd: cmd}
@@ -31,6 +31,8 @@ func (f *ProcessTree) signal(s syscall.Signal) (alive bool) {
 	if f.cmd.SysProcAttr.Setpgid {
 		return syscall.Kill(-f.cmd.Process.Pid, s) == nil
 	}
+
+	// Without a process group, find the descendants in /proc.
 	if len(f.pids) == 0 {
 		f.pids = []int{f.cmd.Process.Pid}
 	}
@@ -41,11 +43,16 @@ func (f *ProcessTree) signal(s syscall.Signal) (alive bool) {
 			}
 		}
 	}
-	f.pids = slices.DeleteFunc(f.pids, func(pid int) bool { return syscall.Kill(pid, s) != nil })
+
+	// Signal each process, and forget those that are gone.
+	f.pids = slices.DeleteFunc(f.pids, func(pid int) bool {
+		err := syscall.Kill(pid, s)
+		return err != nil
+	})
 	return len(f.pids) > 0
 }
 
-// childrenOf returns the processes that a process has started.
+// childrenOf returns the PIDs of a process's direct children.
 func childrenOf(pid int) (children []int) {
 	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", pid)) // the pattern is valid
 	for _, file := range files {

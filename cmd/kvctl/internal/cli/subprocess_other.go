@@ -7,11 +7,11 @@ import (
 	"syscall"
 )
 
-// ProcessTree is a program. On this system, kvctl does not track the processes that it starts.
+// ProcessTree is a subprocess. On this platform, its descendants are not tracked.
 type ProcessTree struct{ cmd *exec.Cmd }
 
-// NewProcessTree prepares a program.
+// NewProcessTree returns the ProcessTree for cmd.
 func NewProcessTree(cmd *exec.Cmd, _ bool) *ProcessTree { return &ProcessTree{cmd} }
 
-// signal sends a signal to the program, and reports whether it is running.
+// signal sends a signal to the subprocess, and reports whether it is running.
 func (f *ProcessTree) signal(s syscall.Signal) (alive bool) { return f.cmd.Process.Signal(s) == nil }

@@ -44,6 +44,7 @@ func cellWidth(cell any) int { return utf8.RuneCountInString(fmt.Sprint(cell)) }
 func (t *Table) Flush() error {
 	rows, widths := t.rows, t.widths
 	t.rows, t.widths = nil, nil
+
 	for _, row := range rows {
 		for i, cell := range row {
 			if state, ok := cell.(State); ok {
@@ -52,7 +53,8 @@ func (t *Table) Flush() error {
 				fmt.Fprint(t.app.Stdout, cell)
 			}
 			if i < len(row)-1 {
-				fmt.Fprint(t.app.Stdout, strings.Repeat(" ", widths[i]-cellWidth(cell)+columnGap))
+				padding := widths[i] - cellWidth(cell) + columnGap
+				fmt.Fprint(t.app.Stdout, strings.Repeat(" ", padding))
 			}
 		}
 		if err := t.app.Stdout.WriteByte('\n'); err != nil {

@@ -32,22 +32,24 @@ const (
 	tokenFileEnv = "KVCTL_TOKEN_FILE"
 )
 
-// target is the cluster to use, with the credentials for it.
+// target holds the endpoints and credentials of the selected cluster.
 type target struct {
 	contexts.Context
-	token string // only from the environment, because other users can see the arguments of a process
+	// token comes only from the environment, because command-line arguments are visible to other users.
+	token string
 }
 
 // targetFlags are the global flags for the target.
 type targetFlags struct {
-	fromFlags      contexts.Context
-	context        string
-	emptyEndpoints bool // --endpoints was given with an empty value, which must not select the cluster of a context
-	// contextErr is why the context could not be used. It is returned by configure, so that commands without a cluster still
-	// work.
+	fromFlags contexts.Context
+	context   string
+	// emptyEndpoints is set for an empty --endpoints, which must not fall back to a context's cluster.
+	emptyEndpoints bool
+	// contextErr is the error from loading the context. It is deferred until Configure, so that commands that need no cluster
+	// still work.
 	contextErr error
-	// contextsReadErr is why the contexts file could not be read, if the target is known without it. It is only mentioned if
-	// a login fails.
+	// contextsReadErr is the error from reading the contexts file when the endpoints are known without it. It is reported only
+	// if authentication fails.
 	contextsReadErr error
 	contextsFile    string   // contexts file, if one of its contexts is used
 	exposedFiles    []string // files with secrets that other users can read
@@ -67,8 +69,10 @@ func (f *targetFlags) addFlags(root *cobra.Command, warn io.Writer) {
 	flags.StringSliceVar(&f.fromFlags.Endpoints, "endpoints", nil,
 		"node client `addresses`; any one live node is sufficient (env "+endpointsEnv+", default "+defaultEndpoint+")")
 	flags.StringVar(&f.context, "context", "", "`name` of the context to use; see 'kvctl context' (env "+contextEnv+")")
-	flags.StringVar(&f.fromFlags.CA, "ca", "", "connect over TLS and verify nodes with this CA certificate `file` (env "+caEnv+")")
-	flags.StringVar(&f.fromFlags.TLSDir, "tls-dir", "", "`directory` containing ca.crt, tls.crt and tls.key for mutual TLS (env "+tlsDirEnv+")")
+	flags.StringVar(&f.fromFlags.CA, "ca", "",
+		"connect over TLS and verify nodes with this CA certificate `file` (env "+caEnv+")")
+	flags.StringVar(&f.fromFlags.TLSDir, "tls-dir", "",
+		"`directory` containing ca.crt, tls.crt and tls.key for mutual TLS (env "+tlsDirEnv+")")
 	flags.StringVar(&f.fromFlags.TokenFile, "token-file", "",
 		"`file` containing the authentication token (env "+tokenFileEnv+", or "+tokenEnv+" for the token itself)")
 }
@@ -113,14 +117,18 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 	}
 	f.fillFrom(fromEnv)
 
-	if name, set := env[contextEnv]; !flags.Changed("context") && (name != "" || !set) { // an empty variable selects no context
+	// An empty variable disables contexts, while an unset one selects the current context.
+	name, isSet := env[contextEnv]
+	disabled := isSet && name == ""
+	if !flags.Changed("context") && !disabled {
 		f.useContext(name, env)
 	}
 
 	f.tokenFileOptional = f.fromFlags.TokenFile == "" && f.TokenFile != "" && f.TokenFile == env[tokenFileEnv]
 	used := f.Context
 	if f.tokenFileOptional {
-		used.TokenFile = "" // do not warn about it: Kubernetes makes secrets readable for the group of a pod
+		// Skip the warning: Kubernetes makes secrets group-readable.
+		used.TokenFile = ""
 	}
 	f.exposedFiles = contexts.ReadableByOthers(f.contextsFile, used)
 
@@ -135,12 +143,13 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 	return err
 }
 
-// UsesSocket reports whether all endpoints are Unix sockets. Such a connection needs no login, but reaches only that node.
+// UsesSocket reports whether all endpoints are Unix sockets, which need no credentials but reach only their own node.
 func (t *target) UsesSocket() bool {
-	return len(t.Endpoints) > 0 && !slices.ContainsFunc(t.Endpoints, func(e string) bool { return !strings.HasPrefix(e, "unix:") })
+	isNetworkAddr := func(endpoint string) bool { return !strings.HasPrefix(endpoint, "unix:") }
+	return len(t.Endpoints) > 0 && !slices.ContainsFunc(t.Endpoints, isNetworkAddr)
 }
 
-// explainLogin adds to the error of a login, or of a connection without TLS, that the credentials could not be read.
+// explainLogin annotates an authentication or TLS error if its likely cause is an unreadable config or token file.
 func (f *targetFlags) explainLogin(err error) error {
 	if f.contextsReadErr != nil && IsAnyError(err, client.ErrUnauthenticated, secure.ErrTLSRequired, secure.ErrTokenInClear) {
 		return fmt.Errorf("%w (cannot read the config file, which may specify the CA and token: %s)", err, f.contextsReadErr.Error())
@@ -148,7 +157,7 @@ func (f *targetFlags) explainLogin(err error) error {
 	if !f.tokenFileOptional || !errors.Is(err, client.ErrUnauthenticated) {
 		return err
 	}
-	if _, missing := os.Stat(f.TokenFile); !errors.Is(missing, fs.ErrNotExist) {
+	if _, statErr := os.Stat(f.TokenFile); !errors.Is(statErr, fs.ErrNotExist) {
 		return err
 	}
 	return fmt.Errorf("%w: token file %s (from %s) does not exist", err, f.TokenFile, tokenFileEnv)
@@ -157,15 +166,18 @@ func (f *targetFlags) explainLogin(err error) error {
 // useContext adds the settings of a context to the target. An empty name selects the current context, if there is one.
 func (f *targetFlags) useContext(name string, env map[string]string) {
 	file, err := LoadContexts(env)
-	if name == "" && (errors.Is(err, contexts.ErrNoHome) || (err == nil && file.Current == "")) {
+	noCurrent := err == nil && file.Current == ""
+	noDefault := noCurrent || errors.Is(err, contexts.ErrNoHome)
+	if name == "" && noDefault {
 		return
 	}
 
-	var c contexts.Context
+	var settings contexts.Context
 	if err == nil {
-		c, err = file.Context(name)
+		settings, err = file.Context(name)
 	}
-	if name == "" && len(f.Endpoints) > 0 && IsErrorType[*unreadableContextsError](err) {
+	optional := name == "" && len(f.Endpoints) > 0
+	if optional && IsErrorType[*unreadableContextsError](err) {
 		f.contextsReadErr = err
 		return
 	}
@@ -174,18 +186,24 @@ func (f *targetFlags) useContext(name string, env map[string]string) {
 		return
 	}
 	if f.emptyEndpoints && len(f.Endpoints) == 0 {
-		f.contextErr = Usagef("--endpoints is empty: omit it to use the context's endpoints, %s", strings.Join(c.Endpoints, ","))
+		f.contextErr = Usagef("--endpoints is empty: omit it to use the context's endpoints, %s",
+			strings.Join(settings.Endpoints, ","))
 		return
 	}
 
-	if trusted, given := c.CA+c.TLSDir, f.CA+f.TLSDir; (given != "" && given != trusted) || (trusted == "" && len(f.Endpoints) > 0) {
-		c.TokenFile = "" // never send the token to a cluster other than the context's
+	// Never send the context's token to a different cluster.
+	contextCA := settings.CA + settings.TLSDir
+	givenCA := f.CA + f.TLSDir
+	overridesCA := givenCA != "" && givenCA != contextCA
+	unverifiedEndpoints := contextCA == "" && len(f.Endpoints) > 0
+	if overridesCA || unverifiedEndpoints {
+		settings.TokenFile = ""
 	}
 	f.contextsFile = file.Path
-	f.fillFrom(c)
+	f.fillFrom(settings)
 }
 
-// fillFrom sets the fields that the target lacks from c.
+// fillFrom copies settings from c into the target's unset fields.
 func (t *target) fillFrom(c contexts.Context) {
 	if len(t.Endpoints) == 0 {
 		t.Endpoints = c.Endpoints
@@ -219,7 +237,7 @@ type unreadableContextsError struct{ err error }
 func (e *unreadableContextsError) Error() string { return e.err.Error() }
 func (e *unreadableContextsError) Unwrap() error { return e.err }
 
-// TargetError is the error of a file that the target refers to.
+// TargetError reports a problem with one of the target's files, such as a certificate or token.
 type TargetError struct{ Err error }
 
 func (e *TargetError) Error() string { return e.Err.Error() }
@@ -260,7 +278,8 @@ func (f *targetFlags) ReadToken() (string, error) {
 		return f.token, nil
 	}
 	token, err := secure.ReadToken(f.TokenFile)
-	if err != nil && (!f.tokenFileOptional || !errors.Is(err, fs.ErrNotExist)) {
+	missingButOptional := f.tokenFileOptional && errors.Is(err, fs.ErrNotExist)
+	if err != nil && !missingButOptional {
 		return "", &TargetError{err}
 	}
 	return token, nil
@@ -268,15 +287,16 @@ func (f *targetFlags) ReadToken() (string, error) {
 
 // ContextConfig returns the client configuration for a context, regardless of the flags for the target.
 func (a *App) ContextConfig(name string) (client.Config, error) {
-	to := targetFlags{warnings: a.Stderr}
-	to.useContext(name, a.Env)
-	endpoints, err := parseEndpoints(to.Endpoints)
+	flags := targetFlags{warnings: a.Stderr}
+	flags.useContext(name, a.Env)
+	endpoints, err := parseEndpoints(flags.Endpoints)
 	if err != nil {
 		return client.Config{}, err
 	}
-	to.Endpoints = endpoints
+	flags.Endpoints = endpoints
+
 	cfg := client.Config{Timeout: DefaultTimeout}
-	err = to.Configure(&cfg)
+	err = flags.Configure(&cfg)
 	return cfg, err
 }
 
@@ -297,7 +317,10 @@ func (a *App) TargetName() string {
 	if name := cmp.Or(a.context, a.Env[contextEnv]); name != "" {
 		return name
 	}
-	if file, err := LoadContexts(a.Env); err == nil && file.Current != "" && a.Env[endpointsEnv] == "" && len(a.fromFlags.Endpoints) == 0 {
+	file, err := LoadContexts(a.Env)
+	hasCurrent := err == nil && file.Current != ""
+	overridden := a.Env[endpointsEnv] != "" || len(a.fromFlags.Endpoints) > 0
+	if hasCurrent && !overridden {
 		return file.Current
 	}
 	return a.Endpoints[0]

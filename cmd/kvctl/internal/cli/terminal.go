@@ -30,7 +30,7 @@ func (p *escapingWriter) Write(data []byte) (int, error) {
 
 	in := append(p.incompleteChar, data...)
 	p.out = p.out[:0]
-	for len(in) > 0 && (utf8.FullRune(in) || len(in) >= utf8.UTFMax) {
+	for utf8.FullRune(in) {
 		r, size := utf8.DecodeRune(in)
 		switch {
 		case r == '\n' || r == '\t':
@@ -53,7 +53,7 @@ func (p *escapingWriter) Write(data []byte) (int, error) {
 	return len(data), nil
 }
 
-// escapeText returns text as an escapingWriter writes it.
+// escapeText escapes text as an escapingWriter would.
 func escapeText(text string) string {
 	var b strings.Builder
 	_, _ = io.WriteString(&escapingWriter{w: &b}, text) // a Builder never fails
@@ -91,7 +91,7 @@ func terminalColumns(w io.Writer) int {
 	return defaultColumns
 }
 
-// textColumns returns how many columns a text needs on a terminal. East Asian characters need two.
+// textColumns returns the display width of text. Wide East Asian characters take two columns.
 func textColumns(text string) (columns int) {
 	for _, r := range text {
 		switch width.LookupRune(r).Kind() {

@@ -19,12 +19,11 @@ func (a *App) AddTraceFlag(cmd *cobra.Command) {
 			"requests' in docs/operations/troubleshooting.md")
 }
 
-// printTrace prints how long the parts of an operation took. Retries repeat most parts, so the times of each part are added
-// up.
-func (a *App) printTrace(_ context.Context, t client.Trace) {
+// printTrace prints an operation's latency breakdown. Retries repeat most phases, so durations are summed by phase.
+func (a *App) printTrace(_ context.Context, trace client.Trace) {
 	var names, parts []string
 	elapsed := make(map[string]time.Duration)
-	for _, p := range t.Parts {
+	for _, p := range trace.Parts {
 		name := strings.TrimSpace(fmt.Sprint(p.Name, " ", p.Follower, " ", p.FollowerAt))
 		elapsed[name] += p.Took
 		if !slices.Contains(names, name) {
@@ -36,8 +35,9 @@ func (a *App) printTrace(_ context.Context, t client.Trace) {
 	}
 
 	onShard := ""
-	if t.Shard != 0 {
-		onShard = fmt.Sprintf(" on shard %d", t.Shard)
+	if trace.Shard != 0 {
+		onShard = fmt.Sprintf(" on shard %d", trace.Shard)
 	}
-	fmt.Fprintf(a.Stderr, "kvctl: %s%s took %v: %s\n", t.Op, onShard, t.Took.Round(time.Microsecond), strings.Join(parts, ", "))
+	total := trace.Took.Round(time.Microsecond)
+	fmt.Fprintf(a.Stderr, "kvctl: %s%s took %v: %s\n", trace.Op, onShard, total, strings.Join(parts, ", "))
 }

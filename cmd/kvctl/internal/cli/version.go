@@ -19,25 +19,31 @@ func (a *App) newVersionCommand() *cobra.Command {
 	}
 }
 
-// addVersionFlag adds --version as an alternative to the command version.
+// addVersionFlag adds --version as an alias for the version command.
 func (a *App) addVersionFlag(root *cobra.Command) {
-	wanted := root.Flags().BoolP("version", "v", false, "print the kvctl version")
-	otherwise := root.RunE
+	showVersion := root.Flags().BoolP("version", "v", false, "print the kvctl version")
+	runRoot := root.RunE
 	root.RunE = func(cmd *cobra.Command, args []string) error {
-		if *wanted {
+		if *showVersion {
 			return a.printOwnVersion()
 		}
-		return otherwise(cmd, args)
+		return runRoot(cmd, args)
 	}
 }
 
 func (a *App) printOwnVersion() error {
-	version, platform := a.Version(), runtime.GOOS+"/"+runtime.GOARCH
-	return a.PrintRow(struct {
+	info := struct {
 		Version  string `json:"version"`
 		Go       string `json:"go"`
 		Platform string `json:"platform"`
-	}{version, runtime.Version(), platform},
-		[]string{"VERSION", "GO", "PLATFORM"}, []any{version, runtime.Version(), platform},
-		fmt.Sprintf("kvctl %s %s %s", version, runtime.Version(), platform))
+	}{
+		Version:  a.Version(),
+		Go:       runtime.Version(),
+		Platform: runtime.GOOS + "/" + runtime.GOARCH,
+	}
+
+	headers := []string{"VERSION", "GO", "PLATFORM"}
+	cells := []any{info.Version, info.Go, info.Platform}
+	text := fmt.Sprintf("kvctl %s %s %s", info.Version, info.Go, info.Platform)
+	return a.PrintRow(info, headers, cells, text)
 }

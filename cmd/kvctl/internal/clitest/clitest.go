@@ -20,12 +20,12 @@ import (
 func Run(t *testing.T, p cli.Program, args ...string) (status int, stdout, stderr string) {
 	t.Helper()
 	var out, errs strings.Builder
-	status = p.Run(t.Context(), args, nil, &out, &errs, nil)
+	status = p.Run(t.Context(), args, nil /* stdin */, &out, &errs, nil /* env */)
 	return status, out.String(), errs.String()
 }
 
-// StartNode starts the only node of a cluster with one shard, and returns its address. The node serves the cluster map, and
-// the services that register adds.
+// StartNode starts a fake single-node, single-shard cluster and returns its address. The node serves the cluster map and
+// any services that register adds.
 func StartNode(t *testing.T, register func(*grpc.Server)) string {
 	t.Helper()
 	return Serve(t, func(s *grpc.Server, addr string) {
@@ -43,11 +43,12 @@ func Serve(t *testing.T, register func(s *grpc.Server, addr string)) string {
 	}
 	s := grpc.NewServer(grpc.ForceServerCodecV2(wire.Codec{}))
 	register(s, l.Addr().String())
-	var serving sync.WaitGroup
-	serving.Go(func() { _ = s.Serve(l) }) // returns when the server is stopped
+
+	var wg sync.WaitGroup
+	wg.Go(func() { _ = s.Serve(l) }) // returns when the server is stopped
 	t.Cleanup(func() {
 		s.Stop()
-		serving.Wait()
+		wg.Wait()
 	})
 	return l.Addr().String()
 }
@@ -68,5 +69,11 @@ func (n singleNode) GetMap(context.Context, *kvdpb.GetMapRequest) (*kvdpb.GetMap
 	for i := range owners {
 		owners[i] = 1
 	}
-	return &kvdpb.GetMapResponse{Header: &kvdpb.ResponseHeader{Revision: 1, Epoch: 1}, Map: m, Node: "n1", SlotOwners: owners}, nil
+
+	return &kvdpb.GetMapResponse{
+		Header:     &kvdpb.ResponseHeader{Revision: 1, Epoch: 1},
+		Map:        m,
+		Node:       "n1",
+		SlotOwners: owners,
+	}, nil
 }
