@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"slices"
 	"sync"
 
@@ -45,12 +46,14 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 		return CheckResult{}, fmt.Errorf("check: %w", err)
 	}
 	s.mu.Lock()
+	leftovers = slices.DeleteFunc(leftovers, func(name string) bool { return slices.Contains(s.installFiles, name) })
+	s.mu.Unlock()
 	for _, name := range leftovers {
-		if !slices.Contains(s.installFiles, name) {
+		// An install may have been aborted since the directory was read.
+		if _, err := s.config.FS.Stat(name); !errors.Is(err, fs.ErrNotExist) {
 			c.addFault("unfinished file %s", name)
 		}
 	}
-	s.mu.Unlock()
 
 	err = catchFaults(func() error {
 		tx, err := file.beginReadTx()

@@ -2,10 +2,12 @@ package store
 
 import (
 	"context"
+	"os"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
@@ -48,4 +50,57 @@ func TestWritesDuringCheck(t *testing.T) {
 		t.Error("no checkpoint was written during the check")
 	}
 	mustBeIntact(t, s)
+}
+
+// interleavingFS runs a function once, in the next file operation: after an open or a listing, or before a removal.
+type interleavingFS struct {
+	vfs.FS
+	next func()
+}
+
+func (f *interleavingFS) runNext() {
+	if next := f.next; next != nil {
+		f.next = nil
+		next()
+	}
+}
+
+func (f *interleavingFS) OpenFile(name string, flag int, perm os.FileMode) (*os.File, error) {
+	defer f.runNext()
+	return f.FS.OpenFile(name, flag, perm)
+}
+
+func (f *interleavingFS) ReadDir(name string) ([]os.DirEntry, error) {
+	defer f.runNext()
+	return f.FS.ReadDir(name)
+}
+
+func (f *interleavingFS) Remove(name string) error {
+	f.runNext()
+	return f.FS.Remove(name)
+}
+
+// TestCheckDuringInstall: an install that begins or is aborted during a check is not a fault.
+func TestCheckDuringInstall(t *testing.T) {
+	files := &interleavingFS{FS: vfs.OS}
+	cfg := testConfig(t.TempDir())
+	cfg.FS = files
+	s := mustOpen(t, cfg)
+	defer s.Close()
+	check := func() { mustBeIntact(t, s) }
+
+	files.next = check
+	install, err := s.NewInstall()
+	if err != nil {
+		t.Fatal(err)
+	}
+	files.next = check
+	install.Abort()
+
+	install, err = s.NewInstall()
+	if err != nil {
+		t.Fatal(err)
+	}
+	files.next = install.Abort
+	check()
 }

@@ -1,6 +1,9 @@
 package store
 
-import "os"
+import (
+	"os"
+	"syscall"
+)
 
 // discardStepBytes is how much a replaced file is truncated at a time. While a file system frees hundreds of MiB in one
 // step, it blocks all syncs, and so the log: for 0.2 s with 650 MiB on ext4, and for 13 ms with 16 MiB.
@@ -64,6 +67,9 @@ func (s *Store) discard(discarded discardedFile) {
 		// A broken file may stay mapped, and reading its truncated pages would crash.
 		if err != nil || discarded.file.isBroken() {
 			return
+		}
+		if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink > 0 {
+			return // the file has another name, such as a hard link in a copy of the directory
 		}
 
 		p := s.newPacer(neverUrgent)

@@ -27,22 +27,23 @@ func (s *Store) NewInstall() (*Install, error) {
 
 	number := s.lastInstallNumber.Add(1)
 	path := s.config.Path + installSuffix + strconv.FormatUint(number, 10)
-	f, err := s.config.FS.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
-		return nil, fmt.Errorf("create install: %w", err)
-	}
+	install := &Install{store: s, path: path}
 
+	// The file is listed for as long as it exists, or Check would report it as a leftover.
 	s.mu.Lock()
 	s.installFiles = append(s.installFiles, path)
 	s.mu.Unlock()
+
+	f, err := s.config.FS.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
+	if err != nil {
+		install.removeFromList()
+		return nil, fmt.Errorf("create install: %w", err)
+	}
 	s.config.onStep("install:created")
 
-	return &Install{
-		store:      s,
-		path:       path,
-		file:       f,
-		diskWaiter: diskWaiter{wait: func() error { return waitForDisk(f) }},
-	}, nil
+	install.file = f
+	install.diskWaiter.wait = func() error { return waitForDisk(f) }
+	return install, nil
 }
 
 // Write appends p. It returns ErrNoSpace if the disk is nearly full. After an error the install has failed, but not the
@@ -108,7 +109,7 @@ func (i *Install) Abort() {
 
 // removeFile removes the file. If that fails, the next Open removes it.
 func (i *Install) removeFile() {
-	i.removeFromList()
+	defer i.removeFromList()
 	if err := i.store.config.FS.Remove(i.path); err != nil {
 		i.store.log.Warn("could not remove a snapshot that was not installed", "error", err)
 	}

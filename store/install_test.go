@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"os"
 	"testing"
 
 	"github.com/kvd-io/kvd/test/harness/seeded"
@@ -122,4 +123,45 @@ func receiveSnapshot(t *testing.T, s, source *Store) *Install {
 		t.Fatal(err)
 	}
 	return i
+}
+
+// TestReplacedFileKeepsHardLinks: a replaced data file is not truncated while it has another name.
+func TestReplacedFileKeepsHardLinks(t *testing.T) {
+	cfg, linked := testConfig(t.TempDir()), testConfig(t.TempDir())
+	s := mustOpen(t, cfg)
+	defer s.Close()
+	if err := os.Link(cfg.Path, linked.Path); err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := s.rewriteFile(); err != nil {
+		t.Fatal(err)
+	}
+	s.fileWork.Wait()
+
+	copied := mustOpen(t, linked)
+	defer copied.Close()
+	mustBeIntact(t, copied)
+}
+
+// TestCloseAbortsAllSnapshots: a leader may be closed while it sends snapshots to several followers.
+func TestCloseAbortsAllSnapshots(t *testing.T) {
+	s := mustOpen(t, testConfig(t.TempDir()))
+	var streams []io.Reader
+	for range 2 {
+		_, stream, err := s.OpenSnapshot()
+		if err != nil {
+			t.Fatal(err)
+		}
+		streams = append(streams, stream)
+	}
+
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+	for i, stream := range streams {
+		if _, err := io.ReadAll(stream); err == nil {
+			t.Errorf("stream %d was not aborted", i)
+		}
+	}
 }

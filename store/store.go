@@ -299,7 +299,7 @@ func (s *Store) Close() error {
 
 	s.mu.Lock()
 	s.dropBatchReader()
-	streams := s.snapshotStreams
+	streams := slices.Clone(s.snapshotStreams) // abort modifies the list
 	s.mu.Unlock()
 	for _, stream := range streams {
 		stream.abort(ErrClosed)
