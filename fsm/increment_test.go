@@ -148,3 +148,21 @@ func TestKeyLeaseRewriteAtLimit(t *testing.T) {
 	m.wantOutcome(prepareCommand(newTxnID(1, 1), 1, txn(nil, writesOf(withTTL(put("b", "2"))), nil)), OK)
 	m.wantLeaseCount(3)
 }
+
+// TestKeyLeaseRewriteAboveLimit: keys can be refreshed after a transaction has exceeded the limit, but an owner cannot gain
+// leases without bound by keeping the replaced ones in use.
+func TestKeyLeaseRewriteAboveLimit(t *testing.T) {
+	m := newMachine(t)
+	writes := writesOf(withTTL(put("a", "1")), withTTL(put("b", "1")), withTTL(put("c", "1")))
+	m.wantOutcome(txn(nil, writes, nil), OK)
+
+	m.wantOutcome(withTTL(put("a", "2")), OK)
+	m.wantOutcome(withTTL(put("d", "1")), LimitReached)
+	m.wantLeaseCount(3)
+
+	current, _ := m.get("a")
+	m.wantOutcome(leasedPut("shared", current.Lease), OK)
+	m.wantOutcome(withTTL(put("a", "3")), OK)
+	m.wantLeaseCount(4)
+	m.wantOutcome(withTTL(put("a", "4")), LimitReached)
+}

@@ -10,22 +10,26 @@ import (
 // A key lease implements the TTL of one key. It lives in the key's slot, so the two move together, and the command that
 // writes the key can grant and remove it. It expires like any other lease.
 
+// refreshLimitFactor multiplies the lease limits for a put that replaces a key lease, because transactions and slot moves can
+// exceed them. Such puts still need a limit: the replaced lease remains if it has other keys or locks.
+const refreshLimitFactor = 2
+
 // mayGrantKeyLease reports whether granting a key lease keeps the shard and the owner within their limits. The key's
 // current key lease is excluded. Otherwise, a key could not be refreshed at the limit and would expire.
 func (r *applier) mayGrantKeyLease(key []byte, ttl *logpb.KeyTTL) (bool, error) {
 	leases := r.fsm.leases
-	free := lock.MaxLeases - leases.Len()
-	if ttl.OwnerLimit != nil {
-		free = min(free, int(*ttl.OwnerLimit)-leases.CountOwnedBy(ttl.Owner))
+	belowLimits := func(factor int) bool {
+		ownerIsBelow := ttl.OwnerLimit == nil || leases.CountOwnedBy(ttl.Owner) < factor*int(*ttl.OwnerLimit)
+		return ownerIsBelow && leases.Len() < factor*lock.MaxLeases
 	}
 	switch {
-	case free < 0 || leases.AttachmentsFull():
-		return false, nil
-	case free > 0:
+	case belowLimits(1) && !leases.AttachmentsFull():
 		return true, nil
+	case !belowLimits(refreshLimitFactor):
+		return false, nil
 	}
 
-	// Exactly at the limit, the new lease may only replace an existing one.
+	// The new lease may only replace an existing one.
 	current, _, err := r.batch.GetMeta(key)
 	if err != nil {
 		return false, err
