@@ -178,6 +178,12 @@ func takeSnapshot(t *testing.T, r *replica, index, term uint64) {
 // must reject a snapshot that its state already includes.
 func transferSnapshot(t *testing.T, from, to *replica) {
 	t.Helper()
+	transferSnapshotWithError(t, from, to, nil /* want */)
+}
+
+// transferSnapshotWithError is like transferSnapshot, but expects the restore of a newer snapshot to return want.
+func transferSnapshotWithError(t *testing.T, from, to *replica, want error) {
+	t.Helper()
 	list, err := from.snapshots.List()
 	if err != nil || len(list) != 1 {
 		t.Fatalf("List = %v, %v", list, err)
@@ -204,7 +210,6 @@ func transferSnapshot(t *testing.T, from, to *replica) {
 		t.Fatal(err)
 	}
 	defer source.Close()
-	var want error
 	if meta.Index <= to.store.AppliedIndex() {
 		want = ErrOldSnapshot
 	}

@@ -77,6 +77,9 @@ func (f *FSM) install(snapshot *receivedSnapshot) error {
 		return fmt.Errorf("install snapshot %d: %w", snapshot.meta.Index, ErrOldSnapshot)
 	}
 
+	if err == nil {
+		err = f.checkRunning() // load stops the state machine if a record is malformed
+	}
 	if applied := f.store.AppliedIndex(); err == nil && applied != snapshot.meta.Index {
 		err = fmt.Errorf("its data is from index %d", applied)
 	}

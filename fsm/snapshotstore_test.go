@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvd-io/kvd/lock"
+	"github.com/kvd-io/kvd/store"
 )
 
 // TestCheckOfSnapshotEndsWithReplica: when a replica is closed, the check of a received snapshot stops. The snapshot is
@@ -81,4 +84,16 @@ func TestReadWhileLogIsCut(t *testing.T) {
 	if !cut {
 		t.Error("the log was not cut")
 	}
+}
+
+// TestSnapshotWithMalformedRecord: a snapshot that stops the state machine is not reported to Raft as installed.
+func TestSnapshotWithMalformedRecord(t *testing.T) {
+	source, r := newReplica(t, 1<<20), newReplica(t, 1<<20)
+	batch := source.store.Begin(1, 1)
+	source.store.Records(store.Leases).Put("malformed", []byte{1})
+	batch.Commit(0)
+	takeSnapshot(t, source, 1, 1)
+
+	r.fsm.cfg.OnFailure = nil
+	transferSnapshotWithError(t, source, r, lock.ErrMalformedRecord)
 }
