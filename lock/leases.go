@@ -446,6 +446,10 @@ func (l *Leases) Ending() []LeaseInfo {
 
 // List returns up to limit leases with ids above after, in order. Safe for concurrent use.
 func (l *Leases) List(after uint64, limit int) (leases []LeaseInfo, more bool) {
+	if after == math.MaxUint64 {
+		return nil, false
+	}
+
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 

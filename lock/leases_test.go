@@ -3,6 +3,7 @@ package lock
 import (
 	"bytes"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"reflect"
 	"slices"
@@ -277,4 +278,13 @@ func TestAttachmentHasOwner(t *testing.T) {
 	expect(mine, 42, true)
 	l.DropAttachment(mine, 3)
 	expect(mine, 0, false)
+}
+
+// TestListAfterHighestID: the cursor does not wrap around to the first lease.
+func TestListAfterHighestID(t *testing.T) {
+	l, _, _ := newLeases(t)
+	l.Grant(0, &logpb.Lease{TtlMs: 1, Revision: 1}, 1)
+	if leases, more := l.List(math.MaxUint64, 1); len(leases) > 0 || more {
+		t.Errorf("List = %v, %v, want no leases", leases, more)
+	}
 }
