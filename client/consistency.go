@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -106,22 +108,27 @@ func (s *ShardConsistency) wasRemoved() bool {
 		slices.ContainsFunc(s.Replicas, func(r ReplicaConsistency) bool { return errors.Is(r.Err, errWrongShard) })
 }
 
-// checkShard compares the replicas of a shard, and tries again if history was compacted or replicas have moved
-// meanwhile.
+// checkShard compares the replicas of a shard. It tries again if history was compacted, replicas have moved, or a
+// connection broke meanwhile. That also happens with healthy nodes, as when the client stops using a relay.
 func (a *Admin) checkShard(ctx context.Context, id uint32, replicas []string, unreachable map[string]error) ShardConsistency {
 	for attempt := 1; ; attempt++ {
 		s := a.compareShard(ctx, id, replicas, unreachable)
-		moved := false
+
+		worthRetrying := s.Verdict == VerdictCompacted
 		if s.Verdict == VerdictUnreachable {
 			current := a.currentReplicas(ctx, id)
-			moved = len(current) > 0 && !slices.Equal(current, replicas)
+			moved := !slices.Equal(current, replicas)
+			worthRetrying = len(current) > 0 && (moved || slices.ContainsFunc(s.Replicas, lostConnection))
 			replicas = current
 		}
-		worthRetrying := s.Verdict == VerdictCompacted || moved
 		if !worthRetrying || attempt == maxCompareAttempts || ctx.Err() != nil {
 			return s
 		}
 	}
+}
+
+func lostConnection(r ReplicaConsistency) bool {
+	return errors.Is(r.Err, cluster.ErrConnBroken) && status.Code(r.Err) != codes.Unimplemented
 }
 
 // currentReplicas fetches the list of nodes that have replicas of a shard. It returns nil on failure.

@@ -181,6 +181,16 @@ func TestCheckConsistency(t *testing.T) {
 				return healthy(ctx, revision)
 			}, want: VerdictSame, revision: 102,
 		},
+		"connection broken once": {
+			n3: func(ctx context.Context, revision uint64) (*kvdpb.DigestResponse, error) {
+				if revision == 101 {
+					return nil, status.Error(codes.Unavailable, "error reading from server")
+				}
+				return healthy(ctx, revision)
+			},
+			want:     VerdictSame,
+			revision: 102,
+		},
 		"compacted for ever": {
 			n3:   func(context.Context, uint64) (*kvdpb.DigestResponse, error) { return nil, compacted },
 			want: VerdictCompacted, revision: 100 + maxCompareAttempts,

@@ -8,8 +8,8 @@ var apiBugs = []bug{
 			+ case n == nil, w.expired != nil && w.expired.revision != n.revision && !BUG:`}}},
 	{"consul-old-critical-timer", "A service that registers again is removed by the timer of its earlier registration.",
 		testRun{pkg: "server/gateway/consul", pattern: "^TestCriticalTimerRestarts$"}, []edit{{"server/gateway/consul", `
-			- case c.criticalSince.IsZero(), c.resetRevision != l.resetRevision:
-			+ case c.criticalSince.IsZero(), c.resetRevision != l.resetRevision && !BUG:`}}},
+			- case state.criticalSince.IsZero(), state.resetRevision != chk.resetRevision:
+			+ case state.criticalSince.IsZero(), state.resetRevision != chk.resetRevision && !BUG:`}}},
 	{"consul-external-host-wiped", "An external host that registers again is deleted like a decommissioned node.",
 		testRun{pkg: "server/gateway/consul", pattern: "^TestReregisteredMachineStays$"}, []edit{{"server/gateway/consul", `
 			  n, isNode := nodes[name]

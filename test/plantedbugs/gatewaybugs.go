@@ -13,12 +13,12 @@ var gatewayBugs = append([]bug{
 			  resp, err = t.evaluateTxn(req)`}}},
 	{"consul-index-ignored", "A write of Consul's API with an index is executed although the key has changed since.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestCheckAndSet$"}, []edit{{"server/gateway/consul", `
-			- if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) {
-			+ if !matchesIndex(o.Index, k.entry != nil, old.ModifyIndex) && !BUG {`}}},
+			- if !matchesIndex(op.Index, k.entry != nil, old.ModifyIndex) {
+			+ if !matchesIndex(op.Index, k.entry != nil, old.ModifyIndex) && !BUG {`}}},
 	{"consul-lock-held-twice", "A session of Consul's API gets a lock that another one holds.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestLock$"}, []edit{{"server/gateway/consul", `
-			- if old.Session != "" || (k.delayedSession != "" && k.delayedSession != o.Session) {
-			+ if (old.Session != "" || k.delayedSession != "" && k.delayedSession != o.Session) && !BUG {`}}},
+			- if old.Session != "" || (k.delayedSession != "" && k.delayedSession != op.Session) {
+			+ if (old.Session != "" || k.delayedSession != "" && k.delayedSession != op.Session) && !BUG {`}}},
 	{"consul-service-of-others", "A call of Consul's API from one machine changes a service of another one.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestOtherMachine$"}, []edit{{"server/gateway/consul", `
 			  value, ok = s.byMachine[machine][id]

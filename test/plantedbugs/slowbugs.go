@@ -101,8 +101,8 @@ var slowNodeBugs = []bug{
 			+ if (dead || BUG) && int32(s.tick-t.expireTick) >= 0 {`}}},
 	{"dead-connection-unnoticed", "A client waits for an answer on a dead connection.",
 		testRun{pkg: "test/integration/client", pattern: "^TestDeadConnection$", wantMessage: "put 1 took"}, []edit{{"client/internal/cluster", `
-			- return min(tick-l.lastReceivedTick.Load(), tick-left) > max(ticksPerAttempt, l.deadAfterTicks.Load())
-			+ return min(tick-l.lastReceivedTick.Load(), tick-left) > max(ticksPerAttempt, l.deadAfterTicks.Load()) && !BUG`}}},
+			- return min(tick-l.lastReceivedTick.Load(), tick-sentTick) > max(ticksPerAttempt, l.deadAfterTicks.Load())
+			+ return min(tick-l.lastReceivedTick.Load(), tick-sentTick) > max(ticksPerAttempt, l.deadAfterTicks.Load()) && !BUG`}}},
 	{"closing-blocks-client", "While a client closes a dead connection, it ends no attempts.",
 		testRun{pkg: "test/integration/client", pattern: "^TestFullSendBuffer$", wantMessage: "a put took"}, []edit{{"client/internal/cluster", `
 			- if conn != nil {
