@@ -222,7 +222,7 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 	}
 
 	latchLocalPart := func() {
-		err := acquireLatch(ctx, latches, latch.Request{
+		err := t.acquireLatch(ctx, latches, latch.Request{
 			ID:             latch.ID{Txn: fsm.TxnIDOf(header.Id)},
 			Age:            fsm.AgeOf(header.Age),
 			Accesses:       accessesOf(txn.Parts[t.cfg.Shard], txn.Slots != nil),

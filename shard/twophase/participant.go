@@ -51,7 +51,7 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 		Accesses:       accessesOf(prep.Txn, movesSlots),
 		OwnClientLatch: clientLatch,
 	}
-	err = acquireLatch(ctx, latches, latchReq, movesSlots)
+	err = t.acquireLatch(ctx, latches, latchReq, movesSlots)
 	switch {
 	case errors.Is(err, latch.ErrDied):
 		return &peerpb.PrepareReply{LostConflict: true}, nil

@@ -7,6 +7,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
 )
@@ -23,15 +24,24 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 	return fsm.AccessesOf(part)
 }
 
-// slotsLatchTimeout is how long a slot move waits for its latch before it yields to other transactions.
-const slotsLatchTimeout = 200 * time.Millisecond
+// A slot move blocks all writes while it waits for its latch, so it soon yields and tries again. On a slow network,
+// transactions overlap and outlast any short wait, which would starve the move. So each wait lasts for a fraction of the
+// time since the first attempt, within these bounds.
+const (
+	minSlotsLatchWait     = 200 * time.Millisecond
+	maxSlotsLatchWait     = 3 * time.Second
+	slotsLatchWaitDivisor = 10
+)
 
-// acquireLatch acquires the latch for a part. A slot move gives up with latch.ErrDied after slotsLatchTimeout.
-func acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
+// acquireLatch acquires the latch for a part. A slot move that yields gets latch.ErrDied.
+func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch.Request, movesSlots bool) error {
 	if !movesSlots {
 		return latches.Acquire(ctx, req)
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, slotsLatchTimeout, latch.ErrDied)
+
+	sinceFirstAttempt := revision.Time(t.cfg.Clock.Now()).Sub(revision.Time(req.Age.Revision))
+	wait := min(max(sinceFirstAttempt/slotsLatchWaitDivisor, minSlotsLatchWait), maxSlotsLatchWait)
+	ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)
 	defer cancel()
 	req.WaitsForClients = true
 	return latches.Acquire(ctx, req)

@@ -82,6 +82,40 @@ func TestSlotsMoveUnderClientLatches(t *testing.T) {
 	})
 }
 
+// TestSlotsMoveUnderSlowTxns: slots move although slow transactions overlap all the time.
+func TestSlotsMoveUnderSlowTxns(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		term, err := s.Shard(2).AwaitLeadership(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		latches := s.Shard(2).Latches(term)
+
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		wg.Go(func() {
+			for seq := uint64(1); ctx.Err() == nil; seq++ {
+				req := latch.Request{
+					ID:       latch.ID{Txn: fsm.TxnID{Shard: 3, Term: 1, Seq: seq}},
+					Age:      fsm.Age{Revision: s.Shard(2).Clock().Now()},
+					Accesses: []conflict.Access{conflict.Key(fmt.Append(nil, seq), true)},
+				}
+				if latches.Acquire(ctx, req) == nil {
+					time.AfterFunc(time.Second, func() { latches.Release(req.ID) })
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+		})
+
+		time.Sleep(time.Second)
+		if _, err := s.coordinators[1].Execute(ctx, s.handOver(func() error { return nil })); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 // TestSlotsStayMeanwhile: the old owner is not told to give up its slots while the new one could not take them over.
 func TestSlotsStayMeanwhile(t *testing.T) {
 	withShards(t, func(t *testing.T, s *shards) {
