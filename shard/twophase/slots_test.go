@@ -98,7 +98,7 @@ func TestSlotsMoveUnderSlowTxns(t *testing.T) {
 		wg.Go(func() {
 			for seq := uint64(1); ctx.Err() == nil; seq++ {
 				req := latch.Request{
-					ID:       latch.ID{Txn: fsm.TxnID{Shard: 3, Term: 1, Seq: seq}},
+					ID:       latch.ID{Txn: fsm.TxnID{Term: 1, Seq: seq}},
 					Age:      fsm.Age{Revision: s.Shard(2).Clock().Now()},
 					Accesses: []conflict.Access{conflict.Key(fmt.Append(nil, seq), true)},
 				}
