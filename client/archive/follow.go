@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -214,6 +215,9 @@ func (f *archiveSink) findEnd(ctx context.Context, follower *follow.Follower) (l
 
 	f.storedUpTo = resumeRevision(bases, segments, f.gapStart)
 	if f.storedUpTo > 0 {
+		if err := f.checkNewerBases(ctx, bases); err != nil {
+			return nil, err
+		}
 		f.idleSince = f.storedUpTo
 		f.base = bases[len(bases)-1]
 		err := f.archive.checkFiles(ctx, f.base, accessObject)
@@ -243,6 +247,23 @@ func (f *archiveSink) findEnd(ctx context.Context, follower *follow.Follower) (l
 	f.idleSince = m.Revision
 	f.base = m
 	return m.lastChange(), nil
+}
+
+// checkNewerBases fails if a rollback has undone a base after f.storedUpTo. Segments must not continue past such a base,
+// because a restore would apply them to it.
+func (f *archiveSink) checkNewerBases(ctx context.Context, bases []*Manifest) error {
+	for _, m := range slices.Backward(bases) {
+		if m.Revision <= f.storedUpTo {
+			break
+		}
+		if err := m.lastChange().CheckPresent(ctx, f.client, m.Revision); err != nil {
+			if follow.IsRollback(err) {
+				f.storedUpTo = m.Revision // HistoryLost starts the gap here
+			}
+			return err
+		}
+	}
+	return nil
 }
 
 // resumeRevision returns the revision from which Follow should continue to store changes; 0 means that it needs a new base.

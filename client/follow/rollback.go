@@ -58,9 +58,9 @@ func (l LastChanges) FollowedBy(later LastChanges, changedAgain map[string]bool)
 	return l
 }
 
-// checkPresent returns errRolledBack if the cluster lacks one of the changes at a revision. Each must be the last
+// CheckPresent fails if the cluster lacks one of the changes at a revision (see IsRollback). Each must be the last
 // change of its key up to that revision.
-func (l LastChanges) checkPresent(ctx context.Context, c *client.Client, rev uint64) error {
+func (l LastChanges) CheckPresent(ctx context.Context, c *client.Client, rev uint64) error {
 	if len(l) == 0 {
 		return nil
 	}
@@ -90,7 +90,7 @@ func (l LastChanges) clone() LastChanges { return slices.Clone(l) }
 // checkRollback returns errRolledBack if the cluster lacks changes that the sink has stored, or has received up to a
 // revision. New changes may have pushed all stored ones out of lastReceived, so it checks both.
 func (f *Follower) checkRollback(ctx context.Context, to uint64) error {
-	storedErr := f.lastStored.checkPresent(ctx, f.client, f.storedUpTo)
-	receivedErr := f.lastReceived.checkPresent(ctx, f.client, to)
+	storedErr := f.lastStored.CheckPresent(ctx, f.client, f.storedUpTo)
+	receivedErr := f.lastReceived.CheckPresent(ctx, f.client, to)
 	return cmp.Or(storedErr, receivedErr)
 }

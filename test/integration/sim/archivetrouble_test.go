@@ -179,3 +179,31 @@ func TestRestoreDropsCursors(t *testing.T) {
 		}
 	})
 }
+
+// TestFollowPastRolledBackBase: a rollback undoes the writes in a base that is newer than the last segment. Restores of later
+// revisions must not bring them back.
+func TestFollowPastRolledBackBase(t *testing.T) {
+	store := archive.New(archive.FolderStore(t.TempDir()))
+	snapshot := t.TempDir()
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
+		f := startArchiveFollower(t, c.Connect("follower", client.Config{}), store)
+		defer func() { f.stop() }()
+		f.awaitStored(put(t, cl, "key", "kept"))
+		f.stop()
+
+		c.forEachStoppedNode(func(name string) error { return os.CopyFS(snapshot, os.DirFS(c.dataDir(name))) })
+		put(t, cl, "key", "rolled back")
+		backUp(t, cl, store)
+		c.forEachStoppedNode(func(name string) error {
+			noError(t, os.RemoveAll(c.dataDir(name)))
+			return os.CopyFS(c.dataDir(name), os.DirFS(snapshot))
+		})
+
+		cl = c.Connect("restarted", client.Config{})
+		f = startArchiveFollower(t, cl, store)
+		f.awaitStored(put(t, cl, "other", "1"))
+		last := put(t, cl, "other", "2")
+		f.awaitStored(last)
+		checkArchiveAtRevision(t, cl, store, m.ClusterID, last)
+	})
+}
