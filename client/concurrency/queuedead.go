@@ -46,7 +46,8 @@ func (q *Queue) messages(ctx context.Context, part string) iter.Seq2[Message, er
 }
 
 // RetryDead returns the dead letters with the given ids to their original positions in the queue and resets their
-// attempt counts. It returns the number of messages requeued. It returns the same errors as client.Transact.
+// attempt counts. Messages that were pushed together may change order among themselves. It returns the number of
+// messages requeued. It returns the same errors as client.Transact.
 func (q *Queue) RetryDead(ctx context.Context, ids ...string) (n int, err error) {
 	if err := q.checkDead(ids); err != nil {
 		return 0, err

@@ -2,6 +2,7 @@ package concurrency
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -72,7 +73,7 @@ func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, 
 			ops[i] = client.OpRange(client.From(from), client.To(q.prefix+waitingPart+to), client.Limit(limit))
 		}
 
-		res, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
+		res, err := q.readTxn(ctx, client.Txn{Then: ops})
 		if err != nil {
 			return nil, 0, err
 		}
@@ -94,6 +95,15 @@ func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, 
 		}
 	}
 	return found, rev, nil
+}
+
+// readTxn runs a read-only transaction. It fails if a concurrent compaction has lost a result, which would look empty.
+func (q *Queue) readTxn(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
+	res, err := q.session.client.Txn(ctx, txn)
+	if slices.ContainsFunc(res.Results, func(r client.OpResult) bool { return r.Err != nil }) {
+		return res, fmt.Errorf("%w: a compaction interrupted the read", client.ErrUnavailable)
+	}
+	return res, err
 }
 
 // parseMessages returns the messages among consecutive keys.
@@ -224,7 +234,7 @@ func (q *Queue) endedBuckets(ctx context.Context, from string) (bucketPage, erro
 		first := q.prefix + part
 		return client.OpRange(client.Prefix(first), client.From(first+from), client.Limit(expiredScanSize), client.KeysOnly())
 	}
-	res, err := q.session.client.Txn(ctx, client.Txn{Then: []client.Op{scan(takenPart), scan(leasePart)}})
+	res, err := q.readTxn(ctx, client.Txn{Then: []client.Op{scan(takenPart), scan(leasePart)}})
 	if err != nil {
 		return bucketPage{}, err
 	}

@@ -59,7 +59,7 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 	cl := q.session.client
 	renewedKey := q.takenKeys(id)[1]
 	timerKey := q.prefix + leasePart + renewedBucket(id)
-	res, err := cl.Txn(ctx, client.Txn{
+	res, err := q.readTxn(ctx, client.Txn{
 		If:   []client.Compare{client.IfExists(renewedKey), client.IfExists(timerKey)},
 		Then: []client.Op{client.OpGet(timerKey)},
 	})

@@ -346,13 +346,12 @@ func (q *Queue) takenKey(id string) string {
 
 // ackOrNackBatch acknowledges or requeues the messages of a batch.
 func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ackOrNackRequest]) {
-	var acks, nacks []*batchedRequest[*ackOrNackRequest]
+	var acks, nacks, duplicates []*batchedRequest[*ackOrNackRequest]
 	seen := make(map[string]bool)
 	for _, r := range batch {
 		switch {
 		case seen[r.op.id]: // a transaction can write a key only once
-			r.done <- fmt.Errorf("queue %q: message %q: %w", q.name, r.op.id, ErrNotTaken)
-			continue
+			duplicates = append(duplicates, r)
 		case r.op.requeue:
 			nacks = append(nacks, r)
 		default:
@@ -368,6 +367,9 @@ func (q *Queue) ackOrNackBatch(ctx context.Context, batch []*batchedRequest[*ack
 		r.done <- q.withTimer(ctx, r.op.delay, func(timer client.PutOption) error {
 			return q.nack(ctx, r.op.id, r.op.delay, timer)
 		})
+	}
+	if len(duplicates) > 0 {
+		q.ackOrNackBatch(ctx, duplicates)
 	}
 }
 

@@ -184,8 +184,9 @@ func (m *mirror) readClusters(ctx context.Context, rev uint64, createSpaces bool
 		return ErrSameCluster
 	}
 
+	// The source's cursor key may be unreadable for this user, or hold an unrelated value.
 	c, _, err := readCursor(ctx, m.source, CursorKey)
-	if errors.Is(err, client.ErrUnavailable) {
+	if errors.As(err, new(*client.Error)) && !errors.Is(err, client.ErrDenied) {
 		return fmt.Errorf("query the source: %w", err)
 	}
 	if c.SourceID == follow.HistoryID(target) {

@@ -96,6 +96,9 @@ func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
 
 // List implements archive.Store.
 func (b *bucket) List(ctx context.Context, dir string) ([]archive.Object, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+
 	prefix := path.Join(b.prefix, dir)
 	if prefix != "" {
 		prefix += "/"
@@ -111,10 +114,13 @@ func (b *bucket) List(ctx context.Context, dir string) ([]archive.Object, error)
 			objects = append(objects, archive.Object{Name: plain, Size: o.Size, IsFolder: plain != name})
 		}
 	}
-	return objects, nil
+	return objects, b.wrapError(ctx.Err()) // between pages, ListObjects stops silently if ctx is done
 }
 
 // Delete implements archive.Store.
 func (b *bucket) Delete(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+
 	return b.wrapError(b.client.RemoveObject(ctx, b.name, path.Join(b.prefix, name), minio.RemoveObjectOptions{}))
 }

@@ -70,7 +70,7 @@ func (s *routing) cheapestReplica(start uint32, cost func(*Node) int64) *Replica
 	bestCost := int64(math.MaxInt64)
 	replicas := *s.replicas.Load()
 	for i := range replicas {
-		rep := replicas[(int(start)+i)%len(replicas)]
+		rep := replicas[(uint64(start)+uint64(i))%uint64(len(replicas))]
 		if !rep.Node.usable() {
 			continue
 		}
