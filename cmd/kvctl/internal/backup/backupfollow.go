@@ -101,6 +101,9 @@ func newBackupPrune(a *cli.App, f *backupFlags) *cobra.Command {
 			}
 
 			_, remaining, listErr := f.listBackups(cmd.Context(), args[0])
+			if len(remaining) == 0 {
+				return listErr
+			}
 			deleted := len(backups) - len(remaining)
 			result := map[string]int{"deleted": deleted, "left": len(remaining)}
 			summary := fmt.Sprintf("deleted %s, %d remaining", cli.CountText(deleted, "backup"), len(remaining))

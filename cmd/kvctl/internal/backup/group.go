@@ -42,7 +42,7 @@ var outcomes = []cli.Outcome{
 	},
 	{
 		Matches: cli.MatchesAny(mirror.ErrStalled),
-		Advice:  "nothing was changed, and the source cluster is writable again; if it is permanently lost, pass --source-lost",
+		Advice:  "this command did not promote the standby; if the source cluster is permanently lost, pass --source-lost",
 	},
 	{
 		Matches: cli.MatchesAny(mirror.ErrSourceUnavailable),

@@ -107,7 +107,6 @@ var OtherToolWords = suggest.Words{
 	{Theirs: "config", Ours: "kvctl context"},
 
 	// Others
-	{Theirs: "login", Ours: "kvctl context add --token-file"},
 	{Theirs: "delete", Ours: "kvctl del"},
 	{Theirs: "remove", Ours: "kvctl del"},
 	{Theirs: "list", Ours: "kvctl ls"},

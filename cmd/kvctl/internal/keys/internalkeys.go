@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
@@ -20,13 +21,12 @@ func (e *internalKeysError) Error() string {
 }
 
 // rejectInternalKeys returns an error if [start, end) contains internal keys. A range that starts within an internal
-// prefix is allowed, because the user is targeting those keys deliberately.
+// prefix may include that prefix's keys, because the user is targeting them deliberately.
 func rejectInternalKeys(ctx context.Context, c *client.Client, start, end string) error {
-	if internalkeys.Match(start) {
-		return nil
-	}
-
 	for _, dir := range internalkeys.Directories {
+		if internalkeys.Match(start) && strings.HasPrefix(start, dir) {
+			continue
+		}
 		for kv, err := range c.Range(ctx, client.Prefix(dir), client.From(start), client.To(end), client.KeysOnly()) {
 			if errors.Is(err, client.ErrDenied) {
 				break // the user may write these keys, but not read them

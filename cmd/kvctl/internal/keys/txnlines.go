@@ -147,17 +147,17 @@ func parseCompare(line string) (compare view.Compare, err error) {
 	case "value", "val":
 		compare.Value = &want
 	case "version", "ver":
-		return compare, parseNumber(&compare.Version)
+		err = parseNumber(&compare.Version)
 	case "create", "c":
-		return compare, parseNumber(&compare.CreateRevision)
+		err = parseNumber(&compare.CreateRevision)
 	case "mod", "m":
-		return compare, parseNumber(&compare.ModRevision)
+		err = parseNumber(&compare.ModRevision)
 	case "lease":
 		compare.Lease = &want
 	default:
 		return compare, errCompareForm
 	}
-	return compare, nil
+	return compare, err
 }
 
 var errOpForm = errors.New("invalid operation: expected put KEY VALUE, get KEY, get --prefix P, del KEY or del --prefix P")
