@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"sync"
 	"testing"
 	"time"
 
@@ -90,6 +91,61 @@ func TestOldestHistoryHoldEnds(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			if left := c.leader(1).FSM().HistoryHolds(); left[id+1] == nil || left[1] == nil != (id == 1) {
 				t.Errorf("after %d MiB of history there are the holds %v", 6*(id+1), left)
+			}
+		}
+	})
+}
+
+// TestShortHistoryHold: a hold lasts for its TTL, even if that is no longer than a tick of the timers.
+func TestShortHistoryHold(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		c.start()
+		c.awaitReady()
+		for i := range 5 {
+			_, out, err := c.leader(1).HoldHistory(t.Context(), 7, 0, time.Second, i > 0)
+			if err != nil || out.Code != fsm.OK {
+				t.Errorf("request %d: got %+v, %v, want OK", i, out, err)
+			}
+			time.Sleep(900 * time.Millisecond)
+		}
+	})
+}
+
+// TestRenewalOfExpiringHold: the leader does not acknowledge the renewal of a hold that it is about to release.
+func TestRenewalOfExpiringHold(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
+		const holds, ttl = 8, 5 * time.Second
+		c.start()
+		c.awaitReady()
+		time.Sleep(10 * time.Second)
+		leader := c.leader(1)
+		holdAll := func(renew bool) (acknowledged [holds]bool) {
+			var requests sync.WaitGroup
+			for i := range uint64(holds) {
+				requests.Go(func() {
+					_, out, err := leader.HoldHistory(t.Context(), i+1, 0, ttl, renew)
+					if err != nil {
+						t.Error(err)
+					}
+					acknowledged[i] = err == nil && out.Code == fsm.OK
+				})
+			}
+			requests.Wait()
+			return acknowledged
+		}
+
+		holdAll(false)
+		holdAll(true) // all holds now expire on the same tick
+		net.SetDefaultLatency(10 * time.Millisecond)
+		for len(leader.FSM().HistoryHolds()) == holds {
+			time.Sleep(5 * time.Millisecond)
+		}
+
+		acknowledged := holdAll(true)
+		time.Sleep(time.Second)
+		for i, want := range acknowledged {
+			if got := leader.FSM().HistoryHolds()[uint64(i+1)] != nil; got != want {
+				t.Errorf("hold %d exists: got %t, want %t", i+1, got, want)
 			}
 		}
 	})

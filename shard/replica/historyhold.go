@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
@@ -20,6 +21,8 @@ const minHistoryBytes = 1 << 30
 // TTL.
 type holdTimers struct {
 	wake chan struct{} // capacity 1: there may be a new hold
+	// expiring is a lock (capacity 1) that is held from a tick until the holds that it has expired are released.
+	expiring chan struct{}
 
 	mu        sync.Mutex // guards what follows
 	remaining map[uint64]time.Duration
@@ -32,6 +35,22 @@ func (t *holdTimers) renew(id uint64, ttl time.Duration) {
 	if t.remaining != nil {
 		t.remaining[id] = ttl
 	}
+}
+
+// postponeExpiry waits until expired holds are released, and then restarts a hold's current TTL. If the hold still exists
+// afterwards, it is not about to expire.
+func (t *holdTimers) postponeExpiry(ctx context.Context, id uint64) error {
+	select {
+	case t.expiring <- struct{}{}:
+		defer func() { <-t.expiring }()
+	case <-ctx.Done():
+		return fmt.Errorf("wait for the release of expired history holds: %w", context.Cause(ctx))
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.remaining, id) // the next tick starts from the full TTL
+	return nil
 }
 
 // tick reduces the remaining time of all holds by a tick, and returns those that have expired.
@@ -49,10 +68,11 @@ func (t *holdTimers) tick(holds map[uint64]*logpb.HistoryHold) (expired []uint64
 		if _, counted := t.remaining[id]; !counted {
 			t.remaining[id] = time.Duration(hold.TtlMs) * time.Millisecond
 		}
-		t.remaining[id] -= holdTick
+		// Check before subtracting, because the first tick may come immediately after a renewal.
 		if t.remaining[id] <= 0 {
 			expired = append(expired, id)
 		}
+		t.remaining[id] -= holdTick
 	}
 	return expired
 }
@@ -68,14 +88,17 @@ func (r *Replica) HoldHistory(
 		return 0, nil, err
 	}
 
+	// Order matters: the TTL starts before the proof that no later leader has released the hold.
+	if err := r.holdTimers.postponeExpiry(ctx, id); err != nil {
+		return 0, nil, err
+	}
+
 	ttlMs := uint64(ttl.Milliseconds())
 	startMatches := func(hold *logpb.HistoryHold) bool { return since == 0 || since == hold.Since }
 
 	// Renewing an unchanged hold needs no log entry.
 	hold := r.fsm.HistoryHolds()[id]
 	if hold != nil && ttlMs == hold.TtlMs && startMatches(hold) {
-		// Order matters: the TTL starts before the proof that no later leader has released the hold.
-		r.holdTimers.renew(id, ttl)
 		if err := r.Linearize(ctx); err != nil {
 			return 0, nil, err
 		}
@@ -127,12 +150,14 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 	timers.mu.Unlock()
 
 	for ctx.Err() == nil {
+		timers.expiring <- struct{}{}
 		holds := r.fsm.HistoryHolds()
 		for _, id := range timers.tick(holds) {
 			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {
 				r.logger.Info("released a history hold because it was not renewed", "hold", id)
 			}
 		}
+		<-timers.expiring
 
 		if id, bytes, tooLarge := r.oversizedHold(holds); tooLarge {
 			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {

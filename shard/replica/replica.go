@@ -107,6 +107,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 	})
 	r.lessor = leases.New(r.id, view{r}, r.logger)
 	r.holdTimers.wake = make(chan struct{}, 1)
+	r.holdTimers.expiring = make(chan struct{}, 1)
 
 	if err := r.openFiles(ctx); err != nil {
 		return nil, err
