@@ -377,7 +377,7 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 	}
 
 	if class == classTunnel {
-		t.serveTunnel(tunnelConn{nc, reader})
+		t.serveTunnel(tunnelConn{nc, reader}, from.Node)
 		return
 	}
 

@@ -56,6 +56,8 @@ func (p *peer) link(class connClass) *link {
 // DropUnwantedPeers closes the connections to nodes that are not members of the cluster any more. It also closes those that
 // were made with a cluster map of another generation, and those in plaintext once the cluster requires TLS.
 func (t *Transport) DropUnwantedPeers() {
+	t.recheckTunnels.Notify()
+
 	t.mu.Lock()
 	var removed, members []*peer
 	for node, p := range t.peers { // the order does not matter

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
@@ -38,6 +39,7 @@ type Transport struct {
 
 	plainAddrs       plainAddrs
 	dialTunnelTarget atomic.Pointer[DialFunc] // see HandleTunnels
+	recheckTunnels   notify.Signal            // signaled by DropUnwantedPeers
 
 	handshakes chan struct{} // semaphore: connections that have not finished the handshake
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/proto/secure"
 )
 
 // tunnelHeaderTimeout limits the wait for a tunnel's first line, which holds the client's address.
@@ -55,8 +56,9 @@ func (c tunnelConn) Close() error {
 	return nil
 }
 
-// serveTunnel copies bytes in both directions, until either side closes its connection or the transport is closed.
-func (t *Transport) serveTunnel(tunnel tunnelConn) {
+// serveTunnel copies bytes in both directions, until either side closes its connection, the transport is closed, or the
+// tunnel becomes unwanted. node is the peer that has opened it.
+func (t *Transport) serveTunnel(tunnel tunnelConn, node string) {
 	defer hangUp(tunnel.Conn)
 	dial := t.dialTunnelTarget.Load()
 	if dial == nil {
@@ -80,9 +82,33 @@ func (t *Transport) serveTunnel(tunnel tunnelConn) {
 	defer stopClose()
 
 	var wg sync.WaitGroup
+	defer wg.Wait()
+	closed := make(chan struct{})
 	wg.Go(func() { copyAndClose(target, tunnel) })
-	wg.Go(func() { copyAndClose(tunnel, target) })
-	wg.Wait()
+	wg.Go(func() {
+		copyAndClose(tunnel, target)
+		close(closed)
+	})
+
+	t.awaitUnwantedTunnel(tunnel, node, closed)
+	tunnel.Close()
+	target.Close()
+}
+
+// awaitUnwantedTunnel waits until a tunnel is closed, its peer has left the cluster, or it lacks TLS that is now required.
+func (t *Transport) awaitUnwantedTunnel(tunnel tunnelConn, node string, closed <-chan struct{}) {
+	isPlaintextPeer := t.cfg.Certificates != nil && secure.RawConnOf(tunnel.Conn) == nil
+	for {
+		recheck := t.recheckTunnels.Wait()
+		if !t.cfg.IsMember(node) || (isPlaintextPeer && !t.cfg.AllowsPlaintext()) {
+			return
+		}
+		select {
+		case <-recheck:
+		case <-closed:
+			return
+		}
+	}
 }
 
 // copyAndClose copies src to dst and then closes dst, which is also how the endpoints learn of an error.
