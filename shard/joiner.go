@@ -94,7 +94,10 @@ func (j *joiner) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		_, changed := j.clusterMap.Get()
 		if j.needsCluster() {
-			j.findCluster(ctx)
+			if err := j.findCluster(ctx); err != nil && ctx.Err() == nil {
+				j.fail(err)
+				return
+			}
 			continue
 		}
 
@@ -158,8 +161,8 @@ func (j *joiner) refreshMap(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// findCluster repeats runSearchRound until the node is in a cluster or ctx is done.
-func (j *joiner) findCluster(ctx context.Context) {
+// findCluster repeats runSearchRound until the node is in a cluster or ctx is done. An error is fatal to the node.
+func (j *joiner) findCluster(ctx context.Context) error {
 	start := time.Now()
 	logged := ""
 	delay := queryBackoff.Min
@@ -167,11 +170,8 @@ func (j *joiner) findCluster(ctx context.Context) {
 
 	for j.needsCluster() {
 		reason, err := j.runSearchRound(ctx, &search)
-		if err != nil && ctx.Err() == nil {
-			j.fail(err)
-		}
 		if err != nil || ctx.Err() != nil {
-			return
+			return err
 		}
 		if reason == "" {
 			continue
@@ -194,6 +194,7 @@ func (j *joiner) findCluster(ctx context.Context) {
 		case <-ctx.Done():
 		}
 	}
+	return nil
 }
 
 // runSearchRound queries all other nodes once, and acts on their responses. It returns why the node has to wait, or "" if

@@ -171,3 +171,14 @@ func (c *cluster) sendRequest(ctx context.Context, n *Node, r *Replica, key []by
 	}
 	return b
 }
+
+// TestSourceOfPermissions: a node fetches permissions from a peer that has the newest ones.
+func TestSourceOfPermissions(t *testing.T) {
+	var p permissions
+	p.ObserveRevision("n1", 9)
+	p.ObserveRevision("n2", 9)
+	p.ObserveRevision("n3", 8)
+	if revision, source := p.missingRevision(); revision != 9 || source != "n2" {
+		t.Errorf("got revision %d from %s, want 9 from n2", revision, source)
+	}
+}

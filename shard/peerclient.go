@@ -238,8 +238,11 @@ func (c *peerClient) sendToNode(ctx context.Context, node string, method uint8, 
 // view may be stale, so it is used only on every other try.
 func (c *peerClient) likelyLeader(shard uint32, tries int) string {
 	if r, ok := c.replicas.get(shard); ok {
-		if leader, _ := r.Leader(); leader != "" && tries%2 == 0 {
-			return leader
+		if leader, _ := r.Leader(); leader != "" {
+			if tries%2 == 0 {
+				return leader
+			}
+			tries /= 2 // odd numbers alone would skip half of an even number of members
 		}
 	}
 

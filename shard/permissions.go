@@ -32,7 +32,7 @@ type permissions struct {
 	updating sync.Mutex // held by update
 
 	mu     sync.Mutex // guards source, and changes of heard
-	source string     // the last node that had newer permissions
+	source string     // the last node that had the newest permissions
 }
 
 // current returns the newest permissions that the node has.
@@ -77,7 +77,9 @@ func (r *permissions) ObserveRevision(node string, revision uint64) {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.source = node
+	if revision >= r.heard.Load() {
+		r.source = node
+	}
 	if revision > r.heard.Load() {
 		r.heard.Store(revision)
 		r.changed.Notify()

@@ -189,12 +189,12 @@ func (l *Lessor) awaitForgotten(ctx context.Context, lease uint64) error {
 		}
 
 		changed := l.replica.LeadershipChanged()
+		if _, err := l.replica.AwaitLeadership(ctx); err != nil {
+			return err
+		}
 		select {
 		case <-gone:
 		case <-changed:
-			if _, err := l.replica.AwaitLeadership(ctx); err != nil {
-				return err
-			}
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

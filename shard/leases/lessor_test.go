@@ -275,3 +275,30 @@ func TestOwnerOnAnotherShard(t *testing.T) {
 		}
 	})
 }
+
+// deposedAfterProposal is a replica that loses its leadership as soon as a command is applied.
+type deposedAfterProposal struct{ *noraft.Shard }
+
+func (r deposedAfterProposal) Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
+	defer r.Depose()
+	return r.Shard.Propose(ctx, g, above)
+}
+
+// TestRevokeOnDeposedLeader: Revoke fails immediately if leadership is lost just before it waits for the deletions.
+func TestRevokeOnDeposedLeader(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		lease := s.grant(time.Minute)
+		if err := s.lessors[2].EnsureAttachment(t.Context(), lease, slot.Of(s.KeyOnShard(2, 0))); err != nil {
+			t.Fatal(err)
+		}
+		s.Shard(2).Depose() // the attachment cannot be deleted
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		lessor := New(1, deposedAfterProposal{s.Shard(1)}, slog.New(slog.DiscardHandler))
+		_, err := lessor.Revoke(ctx, leaseCommand(fsm.LeaseRevoke{Lease: lease}.Op()), lease)
+		if err == nil || ctx.Err() != nil {
+			t.Errorf("got %v, want an error before the deadline", err)
+		}
+	})
+}

@@ -49,3 +49,21 @@ func TestFormerLeadersReport(t *testing.T) {
 		}
 	})
 }
+
+// TestFormerLeadersUsage: a deposed leader's late report does not replace the load and quota usage from its successor.
+func TestFormerLeadersUsage(t *testing.T) {
+	m := BootstrapPlan{Members: []string{"n1", "n2", "n3"}, Shards: 1, Replicas: 3}.ClusterMap(nil)
+	s := &reports{unreachableSinceStart: func(string) time.Duration { return 0 }}
+	s.startTerm(1)
+	report := func(node string, term, usage uint64) planner.Facts {
+		replica := &peerpb.ReplicaReport{Shard: 1, Term: term, Load: usage, QuotaUsage: []*peerpb.PrefixUsage{{Keys: usage}}}
+		s.accept(node, &peerpb.NodeReport{Replicas: []*peerpb.ReplicaReport{replica}})
+		return s.facts(m)
+	}
+
+	report("n2", 3, 10)
+	load := report("n1", 2, 100).Groups[1].Load
+	if keys := s.quotas.byShard[1][0].Keys; keys != 10 || load != 10 {
+		t.Errorf("got %d keys and load %d, want 10 for both", keys, load)
+	}
+}

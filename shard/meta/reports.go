@@ -70,6 +70,12 @@ type usedTerm struct {
 	usedAt time.Time
 }
 
+// isSuperseded reports whether the planner has recently used a report from a later leader. The caller holds mu.
+func (s *reports) isSuperseded(r *peerpb.ReplicaReport, now time.Time) bool {
+	used := s.usedTerms[r.Shard]
+	return r.Term < used.term && now.Sub(used.usedAt) < groupReportTTL
+}
+
 // startTerm discards all reports when a new term begins, because nodes may have sent newer ones to another leader
 // meanwhile.
 func (s *reports) startTerm(term uint64) {
@@ -115,6 +121,9 @@ func (s *reports) accept(from string, report *peerpb.NodeReport) (stamp uint64) 
 
 	for _, replica := range report.Replicas {
 		node.replicas[replica.Shard] = replicaReport{replica, now}
+		if s.isSuperseded(replica, now) {
+			continue
+		}
 		if replica.Load > 0 {
 			s.loads[replica.Shard] = replica
 		}
@@ -199,9 +208,7 @@ func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 		sizes := make(map[uint32]uint64, len(report.replicas))
 		for shard, r := range report.replicas { // any order: shards are independent
 			sizes[shard] = r.Bytes
-			used := s.usedTerms[shard]
-			superseded := r.Term < used.term && now.Sub(used.usedAt) < groupReportTTL
-			current := sinceReport < groupReportTTL && !superseded
+			current := sinceReport < groupReportTTL && !s.isSuperseded(r.ReplicaReport, now)
 			if current && r.Term > terms[shard] {
 				terms[shard] = r.Term
 				s.usedTerms[shard] = usedTerm{term: r.Term, usedAt: now}
