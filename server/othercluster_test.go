@@ -41,6 +41,12 @@ func TestRequestsForOtherClusterAreRejected(t *testing.T) {
 			w.send(&kvdpb.WatchRequest{Header: foreign, Request: &kvdpb.WatchRequest_Create{Create: &kvdpb.WatchCreate{Watch: 1, After: ahead}}})
 			return w.receiveUntil("the end of the watch", func(r *kvdpb.WatchResponse) bool { return len(r.Ended) > 0 }).Error
 		},
+		"lease without a shard": func() *kvdpb.Error {
+			leases := kvdpb.NewLeaseClient(dial(t, c.nodes["n1"].ClientAddr()))
+			header := &kvdpb.Header{Revision: ahead, Cluster: foreign.Cluster}
+			_, err := leases.Grant(ctx, &kvdpb.LeaseGrantRequest{Header: header, TtlMs: 60_000})
+			return errorDetail(err)
+		},
 		"status": func() *kvdpb.Error {
 			_, err := c.clusterClient("n1").NodeStatus(ctx, &kvdpb.NodeStatusRequest{Header: foreign})
 			return errorDetail(err)

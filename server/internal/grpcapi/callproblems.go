@@ -43,7 +43,8 @@ func (b *callProblems) addCalls(shard uint32, now time.Time, failed int, elapsed
 		b.shards[shard] = new([callProblemSeconds]problemsOfSecond)
 	}
 
-	second := int64(now.Sub(b.firstCallTime) / time.Second)
+	// Requests may get the lock out of order, so now can precede firstCallTime.
+	second := max(int64(now.Sub(b.firstCallTime)/time.Second), 0)
 	bucket := &b.shards[shard][second%callProblemSeconds]
 	if bucket.second != second {
 		*bucket = problemsOfSecond{second: second}

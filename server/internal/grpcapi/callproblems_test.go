@@ -64,3 +64,14 @@ func TestSamplesIgnoreRetries(t *testing.T) {
 		t.Errorf("%d calls, of which %d failed: want 3 that were answered, and 3 that failed", calls, failed)
 	}
 }
+
+// TestCallProblemsOutOfOrder: a request may be recorded after another one that completed later.
+func TestCallProblemsOutOfOrder(t *testing.T) {
+	var problems callProblems
+	now := time.Now()
+	problems.addCalls(1, now, 1, 0)
+	problems.addCalls(1, now.Add(-2*time.Second), 1, 0)
+	if failed, _ := problems.recentProblems(1, now); failed != 2 {
+		t.Errorf("got %d failed requests, want 2", failed)
+	}
+}

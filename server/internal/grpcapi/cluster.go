@@ -246,7 +246,8 @@ func measureSync(ctx context.Context, fs vfs.FS, dir string) (p50, p99 time.Dura
 	}
 	defer func() {
 		f.Close()
-		if e := fs.Remove(name); e != nil && err == nil {
+		// A concurrent check may have removed the file.
+		if e := fs.Remove(name); e != nil && !errors.Is(e, os.ErrNotExist) && err == nil {
 			err = fmt.Errorf("measure sync: %w", e)
 		}
 	}()

@@ -39,6 +39,7 @@ func (s *service) routeSlot(perm authz.Permission, h *kvdpb.Header, slotID uint3
 		Shard:    s.shardNode.Map().Owners[slotID],
 		Epoch:    h.GetEpoch(),
 		Revision: h.GetRevision(),
+		Cluster:  h.GetCluster(),
 	}
 	return s.route(perm, routed, nil /* key */)
 }
