@@ -7,7 +7,6 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
-	"github.com/kvd-io/kvd/proto/revision"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
 )
@@ -25,12 +24,11 @@ func accessesOf(part *logpb.Txn, movesSlots bool) []conflict.Access {
 }
 
 // A slot move blocks all writes while it waits for its latch, so it soon yields and tries again. On a slow network,
-// transactions overlap and outlast any short wait, which would starve the move. So each wait lasts for a fraction of the
-// time since the first attempt, within these bounds.
+// transactions overlap and outlast any short wait, which would starve the move. So each wait may last half as long again as
+// the shard's previous one, within these bounds.
 const (
-	minSlotsLatchWait     = 200 * time.Millisecond
-	maxSlotsLatchWait     = 3 * time.Second
-	slotsLatchWaitDivisor = 10
+	minSlotsLatchWait = 200 * time.Millisecond
+	maxSlotsLatchWait = 3 * time.Second
 )
 
 // acquireLatch acquires the latch for a part. A slot move that yields gets latch.ErrDied.
@@ -39,12 +37,20 @@ func (t *Txns) acquireLatch(ctx context.Context, latches *latch.Table, req latch
 		return latches.Acquire(ctx, req)
 	}
 
-	sinceFirstAttempt := revision.Time(t.cfg.Clock.Now()).Sub(revision.Time(req.Age.Revision))
-	wait := min(max(sinceFirstAttempt/slotsLatchWaitDivisor, minSlotsLatchWait), maxSlotsLatchWait)
-	ctx, cancel := context.WithTimeoutCause(ctx, wait, latch.ErrDied)
+	previous := time.Duration(t.lastSlotsLatchWait.Load())
+	timeout := min(max(previous+previous/2, minSlotsLatchWait), maxSlotsLatchWait)
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, latch.ErrDied)
 	defer cancel()
+
+	start := time.Now()
 	req.WaitsForClients = true
-	return latches.Acquire(ctx, req)
+	err := latches.Acquire(ctx, req)
+
+	// An immediate loss to an older transaction says nothing about how long transactions take.
+	if err == nil || ctx.Err() != nil {
+		t.lastSlotsLatchWait.Store(int64(time.Since(start)))
+	}
+	return err
 }
 
 // slotBytes returns the log encoding of s, or nil if s is nil.

@@ -98,9 +98,10 @@ func TestSlotsMoveUnderSlowTxns(t *testing.T) {
 		wg.Go(func() {
 			for seq := uint64(1); ctx.Err() == nil; seq++ {
 				req := latch.Request{
-					ID:       latch.ID{Txn: fsm.TxnID{Term: 1, Seq: seq}},
-					Age:      fsm.Age{Revision: s.Shard(2).Clock().Now()},
-					Accesses: []conflict.Access{conflict.Key(fmt.Append(nil, seq), true)},
+					ID:          latch.ID{Txn: fsm.TxnID{Term: 1, Seq: seq}},
+					Age:         latch.YoungestAge,
+					AlwaysWaits: true,
+					Accesses:    []conflict.Access{conflict.Key(fmt.Append(nil, seq), true)},
 				}
 				if latches.Acquire(ctx, req) == nil {
 					time.AfterFunc(time.Second, func() { latches.Release(req.ID) })
