@@ -23,8 +23,10 @@ func ReadPEM(file string) ([]byte, error) {
 		return nil, err
 	}
 
+	// Text before the first block, such as OpenSSL's "Private-Key:", can also parse as DER.
 	var der asn1.RawValue
-	if _, err := asn1.Unmarshal(data, &der); err == nil && der.Tag == asn1.TagSequence {
+	_, err = asn1.Unmarshal(data, &der)
+	if err == nil && der.Tag == asn1.TagSequence && !bytes.Contains(data, beginPEM) {
 		return nil, fmt.Errorf("%s is binary (DER), but must be PEM: convert it with 'openssl x509 -inform DER'", file)
 	}
 

@@ -25,6 +25,7 @@ func TestPastedCertificates(t *testing.T) {
 	}{
 		{"as it is", concat(old, next), ""},
 		{"with text between them", concat([]byte("old:\n"), old, []byte("\nnew: made today\n"), next), ""},
+		{"with a title that parses as DER", concat([]byte("Production CA\n"), old, next), ""},
 		{"without the last line end", concat(bytes.TrimSpace(old), next), ""},
 		{"indented", concat(old, []byte("    "), indented), "is indented"},
 		{"with the line ends of Windows", bytes.ReplaceAll(concat(old, next), []byte("\n"), []byte("\r\n")), ""},
