@@ -28,6 +28,9 @@ const (
 // errBufferFull is returned for a dropped line.
 var errBufferFull = errors.New("the audit log buffer is full")
 
+// errNotSynced is returned for a line whose write failed, if a later write has succeeded in the meantime.
+var errNotSynced = errors.New("the audit log could not be synced")
+
 // Config configures a Log.
 type Config struct {
 	Path    string
@@ -54,6 +57,7 @@ type Log struct {
 	syncNextWrite   bool       // a caller is waiting for the lines in buffer to reach the disk
 	addedBytes      uint64     // total bytes added
 	writtenBytes    uint64     // total bytes written
+	unsyncedUpTo    uint64     // writtenBytes after the last failed write; earlier lines may not be on disk
 	failure         error      // error of the last write, or nil
 
 	progress       notify.Signal // writtenBytes or failure has changed
@@ -154,10 +158,14 @@ func (l *Log) AddAndWait(ctx context.Context, e *Entry) error {
 		changed := l.progress.Wait()
 		l.mu.Lock()
 		written := l.writtenBytes
+		unsyncedUpTo := l.unsyncedUpTo
 		failure := l.failure
 		l.mu.Unlock()
 		if failure != nil {
 			return failure
+		}
+		if unsyncedUpTo >= end {
+			return errNotSynced
 		}
 		if written >= end {
 			return nil

@@ -2,6 +2,7 @@ package audit
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -22,9 +23,10 @@ import (
 
 // fullDisk is a file on a disk with limited space.
 type fullDisk struct {
-	mu   sync.Mutex
-	data []byte
-	room int
+	mu      sync.Mutex
+	data    []byte
+	room    int
+	syncErr error
 }
 
 func (d *fullDisk) Write(p []byte) (int, error) {
@@ -45,7 +47,7 @@ func (d *fullDisk) Truncate(size int64) error {
 	return nil
 }
 
-func (d *fullDisk) Sync() error  { return nil }
+func (d *fullDisk) Sync() error  { return d.syncErr }
 func (d *fullDisk) Close() error { return nil }
 
 func (d *fullDisk) logFile() *rotatingFile {
@@ -165,6 +167,52 @@ func TestWaitOnFullDisk(t *testing.T) {
 		l.Close()
 		if got := droppedLines(t, l); got != 2 || len(disk.data) > 0 {
 			t.Errorf("%v lines are lost, want 2, and the file has %q", got, disk.data)
+		}
+	})
+}
+
+func (d *fullDisk) openLog(t *testing.T) *Log {
+	t.Helper()
+	l, err := openWithFile(Config{Now: time.Now, Logger: slog.New(slog.DiscardHandler), Metrics: prometheus.NewRegistry()}, d.logFile())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
+// TestCloseOnFullDisk: each lost line is counted once.
+func TestCloseOnFullDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := new(fullDisk).openLog(t)
+		const lines = maxBufferBytes/maxDescriptionBytes + 10
+		for range lines {
+			l.Add(&Entry{Description: strings.Repeat("x", maxDescriptionBytes)})
+			synctest.Wait()
+		}
+		l.Close()
+		if got := droppedLines(t, l); got != lines {
+			t.Errorf("got %v dropped lines, want %d", got, lines)
+		}
+	})
+}
+
+// stalledContext stalls a goroutine that is about to wait for it.
+type stalledContext struct{ context.Context } //nolint:containedctx // it is a context
+
+func (c stalledContext) Done() <-chan struct{} {
+	time.Sleep(3 * retryInterval)
+	return c.Context.Done()
+}
+
+// TestFailedSync: AddAndWait reports a failed sync, even if a later write succeeds before the caller wakes up.
+func TestFailedSync(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := &fullDisk{room: maxFileBytes, syncErr: syscall.EIO}
+		l := disk.openLog(t)
+		defer l.Close()
+		defer time.AfterFunc(retryInterval/2, func() { l.Add(&Entry{}) }).Stop()
+		if err := l.AddAndWait(stalledContext{t.Context()}, &Entry{}); err == nil {
+			t.Error("got no error for a line that was never synced")
 		}
 	})
 }

@@ -81,6 +81,9 @@ func (w *writer) setResult(n int, err error) {
 	w.mu.Lock()
 	w.writingBytes = len(w.unwrittenLines)
 	w.writtenBytes += uint64(n)
+	if err != nil {
+		w.unsyncedUpTo = w.writtenBytes
+	}
 	w.failure = err
 	w.mu.Unlock()
 	w.progress.Notify()
@@ -131,7 +134,8 @@ func (w *writer) reportDropped() {
 func (w *writer) writeRemainingLines() {
 	w.flush()
 	w.mu.Lock()
-	lost := bytes.Count(w.unwrittenLines, []byte{'\n'}) + bytes.Count(w.buffer, []byte{'\n'}) + w.missingLines
+	lost := bytes.Count(w.unwrittenLines, []byte{'\n'}) + bytes.Count(w.buffer, []byte{'\n'})
+	w.unreportedDrops += w.missingLines // already in droppedCounter
 	w.mu.Unlock()
 
 	w.droppedCounter.Add(float64(lost))
