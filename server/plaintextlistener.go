@@ -6,8 +6,8 @@ import (
 	"net"
 	"slices"
 	"sync"
-	"time"
 
+	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/shard/access"
 )
 
@@ -51,9 +51,8 @@ func (l *plaintextListener) add(conn net.Conn) {
 	l.conns = append(l.conns, conn)
 }
 
-// hasEnded reports whether this end has closed a connection. Setting a write deadline fails then, and has no other effect,
-// because the servers set none.
-func hasEnded(conn net.Conn) bool { return conn.SetWriteDeadline(time.Time{}) != nil }
+// hasEnded reports whether this end has closed a connection. The port must charge its connections to a memory budget.
+func hasEnded(conn net.Conn) bool { return memory.ConnOf(conn.LocalAddr()).IsClosed() }
 
 // closeAll closes all connections without TLS.
 func (l *plaintextListener) closeAll() {

@@ -3,15 +3,20 @@ package server
 import (
 	"errors"
 	"io"
+	"log/slog"
 	"net"
+	"os"
 	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/kvd-io/kvd/server/gateway"
+	"github.com/kvd-io/kvd/server/internal/connlimit"
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
 // TestPlainConnectionsAreClosed: once a cluster requires TLS, all connections without it are closed, old and new. The list
-// of connections does not keep those that have ended.
+// of connections does not keep those that have ended, and pruning it does not affect the others.
 func TestPlainConnectionsAreClosed(t *testing.T) {
 	network := memnet.New()
 	inner, err := network.Host("n1").Listen("tcp", "n1:7400")
@@ -20,7 +25,9 @@ func TestPlainConnectionsAreClosed(t *testing.T) {
 	}
 	var allowed atomic.Bool
 	allowed.Store(true)
-	l := &plaintextListener{Listener: inner, acceptsPlaintext: allowed.Load}
+	limited := connlimit.New(inner, "client", connlimit.ClientFileSixteenths, nil /* counter */, slog.New(slog.DiscardHandler))
+	limited.Memory = gateway.NewMemory(nil, "test").Watches
+	l := &plaintextListener{Listener: limited, acceptsPlaintext: allowed.Load}
 	defer l.Close()
 
 	connect := func() (client, accepted net.Conn) {
@@ -36,13 +43,19 @@ func TestPlainConnectionsAreClosed(t *testing.T) {
 		return client, accepted
 	}
 
-	old, _ := connect()
+	old, stalled := connect()
+	if err := stalled.SetWriteDeadline(time.Now().Add(-time.Second)); err != nil {
+		t.Fatal(err)
+	}
 	for range 10 * minPruneConns {
 		_, gone := connect()
 		gone.Close()
 	}
 	if n := len(l.conns); n > 2*minPruneConns {
 		t.Errorf("%d connections are kept, and one is open", n)
+	}
+	if _, err := stalled.Write([]byte("x")); !errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Fatalf("write after the deadline: got %v, want a timeout", err)
 	}
 
 	allowed.Store(false)

@@ -105,6 +105,16 @@ func (c *Conn) AddRequests(delta int32) int32 {
 	return c.requests.Add(delta)
 }
 
+// IsClosed reports whether Close was called. It returns false for a nil Conn.
+func (c *Conn) IsClosed() bool {
+	if c == nil {
+		return false
+	}
+	c.budget.mu.Lock()
+	defer c.budget.mu.Unlock()
+	return c.transfers == nil
+}
+
 // Close implements net.Conn. It ends the connection's transfers.
 func (c *Conn) Close() error {
 	err := c.Conn.Close()
