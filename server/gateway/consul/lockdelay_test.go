@@ -140,3 +140,11 @@ func TestExecutedDestroyIsNotRejected(t *testing.T) {
 		c.Net.Heal()
 	})
 }
+
+// TestNullLockDelay: as in Consul, null selects the default lock delay.
+func TestNullLockDelay(t *testing.T) {
+	withSimCluster(t, sim.Config{Nodes: 1}, func(_ *testing.T, c *simCluster) {
+		holders := c.leader.createHolders(1, `{"TTL":"1s","LockDelay":null}`)
+		c.leader.wantLockDelays(holders, defaultLockDelay)
+	})
+}

@@ -217,10 +217,19 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 	}
 	reg.putService(s)
 
+	if err := reg.putServiceChecks(s, checks, caller); err != nil {
+		reg.revokeLeases(reg.leases...)
+		return err
+	}
+	return reg.commit()
+}
+
+// putServiceChecks adds the checks of a service. With ?replace-existing-checks, it removes the others.
+func (r *registration) putServiceChecks(s *service, checks []*checkDefinition, caller machine) error {
 	keep := map[string]bool{}
 	for i, def := range checks {
 		if def.isEmpty() {
-			c.log.Warn("ignoring an empty health check in a service registration", "service", s.Service, "id", s.ID, "host", caller.name)
+			r.log.Warn("ignoring an empty health check in a service registration", "service", s.Service, "id", s.ID, "host", caller.name)
 			continue
 		}
 		record, err := def.toRecord()
@@ -239,22 +248,22 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 		}
 
 		keep[record.CheckID] = true
-		if err := c.authorizeCheck(record, caller); err != nil {
+		if err := r.authorizeCheck(record, caller); err != nil {
 			return err
 		}
-		if err := reg.putCheck(record); err != nil {
+		if err := r.putCheck(record); err != nil {
 			return err
 		}
 	}
 
-	replace, err := c.boolParam("replace-existing-checks")
+	replace, err := r.boolParam("replace-existing-checks")
 	if err != nil {
 		return err
 	}
 	if replace {
-		reg.dropOtherChecks(keep)
+		r.dropOtherChecks(keep)
 	}
-	return reg.commit()
+	return nil
 }
 
 // registerCheck executes PUT /v1/agent/check/register.

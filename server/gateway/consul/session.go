@@ -97,6 +97,10 @@ type lockDelay struct {
 }
 
 func (d *lockDelay) UnmarshalJSON(data []byte) error {
+	if string(data) == "null" {
+		return nil
+	}
+
 	var err error
 	d.given = true
 	if bytes.HasPrefix(data, []byte(`"`)) {

@@ -1,6 +1,7 @@
 package consul
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -150,14 +151,15 @@ func (c *call) waitForChange(keys span, since uint64) (snap snapshot, changed bo
 	if changed || errors.Is(err, errHistoryUnavailable) {
 		c.lastWait = waitSawChange
 	}
-	if err != nil {
+	// Callers go on to read the keys after errHistoryUnavailable.
+	if err != nil && !errors.Is(err, errHistoryUnavailable) {
 		return snapshot{}, false, err
 	}
 
 	if err := c.responseWriter.AcquireSlot(c.ctx); err != nil {
 		return snapshot{}, false, err
 	}
-	return snap, changed, c.recheckLogin()
+	return snap, changed, cmp.Or(c.recheckLogin(), err)
 }
 
 func (c *call) waitInGroup(keys span, since uint64) (changed bool, snap snapshot, err error) {

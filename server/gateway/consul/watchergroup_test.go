@@ -1,11 +1,15 @@
 package consul
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -32,4 +36,22 @@ func TestQueryAfterGroupIsCanceled(t *testing.T) {
 		query()
 		query()
 	})
+}
+
+// A blocking query checks the caller's certificate again after its wait, even if a compaction ended the wait.
+func TestLoginIsRecheckedAfterCompaction(t *testing.T) {
+	group := &watcherGroup{err: client.ErrCompacted, waiting: make(map[*call]uint64), idleTimer: time.NewTimer(time.Hour)}
+	s := &Server{memory: gateway.NewMemory(nil, "consul")}
+	s.watcherGroups.groups = map[groupKey]*watcherGroup{{}: group}
+	request := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/v1/kv/k", nil)
+	c := &call{
+		Server:         s,
+		ctx:            t.Context(),
+		responseWriter: s.memory.NewExchange(httptest.NewRecorder(), request, nil /* slots */),
+		recheckLogin:   func() error { return gateway.ErrUnknownCertificate },
+	}
+
+	if _, _, err := c.waitForChange(span{}, 1); !errors.Is(err, gateway.ErrUnknownCertificate) {
+		t.Errorf("got %v, want %v", err, gateway.ErrUnknownCertificate)
+	}
 }
