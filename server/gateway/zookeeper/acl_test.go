@@ -54,3 +54,18 @@ func TestExistsChecksACL(t *testing.T) {
 		t.Errorf("the audit log has the allowed request: %s", log)
 	}
 }
+
+// TestWhoAmIWithIPv6: whoAmI returns the whole address, but no password hash.
+func TestWhoAmIWithIPv6(t *testing.T) {
+	c := &conn{identities: []identity{{scheme: "ip", id: "2001:db8::1"}, {scheme: "digest", id: "alice:hash"}}}
+	var got, want encoder
+	c.executeRead(opWhoAmI, nil /* d */, &got)
+
+	want.int32(2)
+	for _, text := range []string{"ip", "2001:db8::1", "digest", "alice"} {
+		want.string(text)
+	}
+	if string(got) != string(want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

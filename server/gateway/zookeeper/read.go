@@ -162,8 +162,12 @@ func (c *conn) executeRead(op int32, d *decoder, e *encoder) int32 {
 	if op == opWhoAmI {
 		e.int32(int32(len(c.identities)))
 		for _, i := range c.identities {
+			name := i.id
+			if i.scheme != "ip" {
+				name = userOf(i.id)
+			}
 			e.string(i.scheme)
-			e.string(userOf(i.id))
+			e.string(name)
 		}
 		return 0
 	}
