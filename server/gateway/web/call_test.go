@@ -1,6 +1,8 @@
 package web
 
 import (
+	"net/http"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -17,5 +19,21 @@ func TestAdviceNamesNoKeys(t *testing.T) {
 	hideBusiestKeys(open)
 	if strings.Contains(open[0].Why, "alice") || open[1].Why == "" || open[1].Why != open[2].Why {
 		t.Errorf("the plan says %+v", open)
+	}
+}
+
+// An event ID beyond all revisions is rejected. It must not wrap around to 0, which means the present.
+func TestLastEventIDOverflow(t *testing.T) {
+	c := &call{request: &http.Request{Header: http.Header{"Last-Event-Id": {"18446744073709551615"}}}}
+	if from, _, err := c.watchStart(); err == nil {
+		t.Errorf("got a watch from revision %d, want an error", from)
+	}
+}
+
+// A lock request with both a lease and a TTL is not told that its lease is missing.
+func TestLockWithLeaseAndTTL(t *testing.T) {
+	err := takeLock(t.Context(), &call{params: url.Values{"lease": {"0000000000000001"}, "ttl": {"30s"}}})
+	if want := "mutually exclusive"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want %q", err, want)
 	}
 }

@@ -46,8 +46,10 @@ func takeLock(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	// Exactly one of lease and ttl must be set.
-	if (req.Lease != 0) == (req.TTL != 0) {
+	if req.Lease != 0 && req.TTL != 0 {
+		return badRequest("lease and ttl are mutually exclusive")
+	}
+	if req.Lease == 0 && req.TTL == 0 {
 		return badRequest("missing lease: use lease=ID, or ttl=30s for a new one")
 	}
 

@@ -134,7 +134,7 @@ func (c *call) watchStart() (from uint64, initial bool, err error) {
 	}
 
 	if last := c.request.Header.Get("Last-Event-ID"); last != "" {
-		seen, err := strconv.ParseUint(last, 10, 64)
+		seen, err := strconv.ParseUint(last, 10, 63)
 		if err != nil {
 			return 0, false, badRequest("Last-Event-ID is %q: must be an event ID", last)
 		}

@@ -249,3 +249,14 @@ func TestSilences(t *testing.T) {
 		t.Errorf("the silences are %+v", got)
 	}
 }
+
+// Nodes may differ in their histogram bounds and in the length of their history.
+func TestPercentilesWithDifferentBounds(t *testing.T) {
+	median, _ := callDurationPercentiles([]client.NodeMetrics{
+		{Every: sampleInterval, Figures: []client.TimeSeries{{Name: "seconds", UpTo: 0.001, Values: []float32{1, 1}}}},
+		{Every: sampleInterval, Figures: []client.TimeSeries{{Name: "seconds", UpTo: 0.1, Values: []float32{100}}}},
+	})
+	if len(median) != 2 || median[0] >= median[1] {
+		t.Errorf("got medians %v, want two, with the slow requests in the second", median)
+	}
+}

@@ -192,8 +192,11 @@ func callDurationPercentiles(nodes []client.NodeMetrics) (median, p99 Values) {
 	for i := range length {
 		var b buckets
 		for _, bound := range bounds {
-			if count := countsByBound[bound][i]; !math.IsNaN(count) {
-				b = append(b, bucket{bound, count})
+			// The series all end now, but may differ in length.
+			counts := countsByBound[bound]
+			index := i - (length - len(counts))
+			if index >= 0 && !math.IsNaN(counts[index]) {
+				b = append(b, bucket{bound, counts[index]})
 			}
 		}
 		median = append(median, 1000*b.quantile(0.5))
