@@ -199,6 +199,10 @@ func (b *MemoryBudget) WriteDelay() (after time.Duration, freed <-chan struct{})
 
 // delayFor returns the time until requiredFreeShare has decayed to freeShare, the fraction of the memory above
 // pressureThreshold that is currently free. The caller holds b.mu.
+//
+// For example, with a limit of 256 MiB, throttling covers the 64 MiB above 192 MiB. If checkpoints take 2 s, the memory
+// that must stay free shrinks by a factor of e every 2 s: from about 64 MiB to 24 MiB, and then to 9 MiB. Writers that are
+// ahead of this curve wait for it. If 32 MiB must be free and only 24 MiB are, the delay is 2 s * ln(32/24), or 0.6 s.
 func (b *MemoryBudget) delayFor(freeShare float64) time.Duration {
 	freeShare = min(max(freeShare, minRequiredFree), 1)
 	if b.checkpointTime == 0 {

@@ -214,7 +214,17 @@ func (v *view) unordered() bool {
 	return v.frozen != nil && v.frozen.unordered.Load()
 }
 
-// changePager collects one page of changes.
+// changePager collects one page of changes. A watch resumes after the page's UpToRevision, so the page must have every
+// selected change up to that revision. It is built in four steps:
+//
+//  1. addFromFile reads the bucket `chg`, which is sorted by revision, if the memtables do not reach back far enough.
+//  2. addFromMemory reads the memtables, in the order of writing.
+//  3. sortAndTruncate sorts the changes, and cuts the page between two revisions.
+//  4. Store.addPrevs looks up the replaced versions, and may cut the page again.
+//
+// The order of writing can differ from that of revisions, because a cross-shard transaction is executed at the revision
+// at which another shard decided it. If the memtable holds the revisions 10, 12 and 11, a page of two changes must not stop
+// at 12, or the watch would miss 11. Such a memtable is marked as unordered, and is read to its end.
 type changePager struct {
 	options  ChangesOptions
 	filter   slotFilter

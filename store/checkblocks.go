@@ -7,7 +7,13 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// crossReferences holds the state that Check needs to compare `cur`, `hist` and `chg`.
+// crossReferences holds the state that Check needs to compare `cur`, `hist` and `chg`. These buckets describe the same
+// writes (see the package documentation), so each can be checked against the others:
+//
+//   - Each version in `cur` or `hist` has a change in `chg` (expectChange).
+//   - Each change has left the version that it replaced, and a deletion also its tombstone, in the same segment of `hist`
+//     (expectVersion).
+//   - `hist` has nothing else: the numbers of versions match for each segment (checkChanges).
 type crossReferences struct {
 	hist, chg     *bbolt.Bucket
 	changeCursors map[uint64]*changeCursor // cursors over `chg`, by segment
@@ -45,9 +51,12 @@ func (c *checker) expectChange(bucket string, key []byte, rev uint64, kind chang
 	}
 
 	ch, ok, err := changes.seek(rev, key)
+	if err != nil {
+		return // checkChanges reports this fault
+	}
+
 	found := ok && ch.rev == rev && bytes.Equal(ch.key, key)
 	switch {
-	case err != nil: // checkChanges reports this fault
 	case !found:
 		c.addFault("%s: key %q at %d: no change is recorded", bucket, key, rev)
 	case ch.kind != kind:

@@ -22,6 +22,21 @@ const (
 )
 
 // checkpointer is the state of Store.backgroundLoop, which writes checkpoints.
+//
+// A checkpoint moves the memtable into the data file while batches and reads continue. For example, if the file is at log
+// entry 100 and the store has applied 150, the entries are distributed as follows:
+//
+//	                          file    frozen    active
+//	before                    ..100             101..150
+//	after freeze              ..100   101..150  151..
+//	after writeCheckpoint     ..150   101..150  151..
+//	after publishCheckpoint   ..150             151..
+//
+// Readers find every entry at each step, because the frozen memtable is only dropped once new read transactions see the
+// commit. The freeze happens between two batches, so the file never holds part of an entry.
+//
+// A "token" is a lock made of a channel, so that waiting for it ends when the store is closed. A checkpoint takes the store's
+// fileToken first, and then the node's checkpointToken.
 type checkpointer struct {
 	wake      chan struct{} // wakes the goroutine; see notify.Wake
 	requested atomic.Bool

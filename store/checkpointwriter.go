@@ -37,6 +37,15 @@ func (a *arena) alloc(n int) []byte {
 }
 
 // checkpointWriter writes one frozenState in one transaction, bucket by bucket and in key order.
+//
+// For example, the file has key k at revision 10, and the memtable has a put of k at 20 and its deletion at 30:
+//
+//	cur    k is removed
+//	hist   gets version 10 in the segment of 20, and version 20 and the tombstone in the segment of 30
+//	chg    gets "put k at 20, replacing 10" and "delete k at 30, replacing 20"
+//
+// A version is filed under the revision that replaced it because only reads below that revision need it. Once a whole
+// segment is below the compacted revision, it can be dropped without looking at its keys.
 type checkpointWriter struct {
 	tx         *bbolt.Tx
 	frozen     *frozenState

@@ -89,6 +89,12 @@ func (c change) entrySize(last uint64) int {
 // in varints. The kind is in the lowest bits of its field. The last field is 0 if the key did not exist before.
 //
 // The block's bbolt key is the revision and key of its first change, so the first entry omits both.
+//
+// For example, a put that creates "a" at revision 100, and the deletion at 103 of "bc", last written at 90, are stored as
+//
+//	bbolt key   100 "a"
+//	entry 1     0 | 0, put    |      | 0
+//	entry 2     3 | 2, delete | "bc" | 13
 type changeBlock struct {
 	entryReader
 	first change // decoded from the block's key

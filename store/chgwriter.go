@@ -11,6 +11,10 @@ import (
 
 // changeWriter merges the changes of a memtable into `chg`. Nearly all of them come after the existing changes. A prepared
 // transaction's changes may belong between older ones.
+//
+// For example, a segment has blocks with the revisions [10 12 15] and [20 22], and the memtable has 13, 25 and 26. The
+// blocks are rewritten as [10 12 13 15] and [20 22 25 26]. If the last block overflows, it is filled completely and a new one
+// begins. An earlier block is split evenly instead. See changeBlock for the encoding.
 type changeWriter struct {
 	segmentWriter
 	arena *arena

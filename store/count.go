@@ -22,6 +22,14 @@ const (
 
 // countCache caches the number of live keys in ranges of the key space. A count sums the cached ranges and scans only the
 // gaps between them. Each count first updates the cache with the memtable writes since the previous count.
+//
+// For example, the cache has [a, f) with 1,000 keys and [m, t) with 800, and the caller counts [a, p):
+//
+//  1. [a, f) is taken from the cache.
+//  2. The gap [f, m) is scanned and cached. A page scans only once, so that other counts do not wait long, and ends at m.
+//  3. The next page scans [m, p), and finds 300 keys. This splits the cached range, and leaves 500 for [p, t).
+//
+// The cache describes the latest state. A count at an earlier revision undoes the creations and deletions since then.
 type countCache struct {
 	// semaphore has capacity 1 and guards the fields below. Unlike a mutex, it lets a caller give up at its deadline while the
 	// holder waits for the disk.
@@ -143,16 +151,17 @@ func (s *Store) sumRanges(ctx context.Context, state *appliedState, v *view, sta
 			cached = cache.ranges[i]
 		}
 
-		from, to := next, cached.start // the range that is not cached
+		var from, to []byte // the range to scan
 		switch {
 		case bytes.Compare(next, cached.start) < 0:
-		// Count the gap before the cached range.
+			// Count the gap before the cached range.
+			from, to = next, cached.start
 		case bytes.Compare(cached.start, next) < 0:
 			// The cached range starts too early: split it at next.
 			from, to = cached.start, next
 		case bytes.Compare(end, cached.end) < 0:
 			// The cached range ends too late: split it at end.
-			to = end
+			from, to = next, end
 		default:
 			next = cached.end
 			n += cached.keys

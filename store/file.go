@@ -21,6 +21,15 @@ const maxIdleReaders = 32
 
 // file is an open data file: a bbolt database and a pool of read transactions. When it is replaced, it is retired: it
 // accepts no new users, and the last user closes it.
+//
+//	open --retire--> retired --last removeUser--> closed
+//
+// Users are a reference count, which keeps the memory map valid while they read from it. A reader counts as a user from
+// acquireReader to releaseReader, but not while it is in the pool. A pooled reader still sees the commit at which it began,
+// so each checkpoint empties the pool (expireReaders).
+//
+// bbolt panics on corrupt pages, and a disk error in a memory map is a fault. catchFaults turns both into errors. If bbolt
+// held its locks at the time, the file is "broken": it begins no more transactions, and is closed without bbolt (abandon).
 type file struct {
 	db     *bbolt.DB
 	handle *os.File   // opened by bbolt; abandon closes it when bbolt cannot
@@ -144,14 +153,13 @@ func openFile(path string, opts fileOptions, create bool) (_ *file, err error) {
 func (f *file) syncMetaPages() error {
 	// Rewrite the pages to mark them dirty, so that the sync writes them out.
 	metas := make([]byte, metaPageCount*f.pageSize)
-	_, err := f.handle.ReadAt(metas, 0)
-	if err == nil {
-		_, err = f.handle.WriteAt(metas, 0)
+	if _, err := f.handle.ReadAt(metas, 0); err != nil {
+		return fmt.Errorf("make data file durable: %w", err)
 	}
-	if err == nil {
-		err = f.db.Sync()
+	if _, err := f.handle.WriteAt(metas, 0); err != nil {
+		return fmt.Errorf("make data file durable: %w", err)
 	}
-	if err != nil {
+	if err := f.db.Sync(); err != nil {
 		return fmt.Errorf("make data file durable: %w", err)
 	}
 	return nil

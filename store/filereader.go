@@ -11,6 +11,14 @@ import (
 
 // fileReader is a read transaction with the cursors that reads need. Only one goroutine may use it at a time. Its results
 // point into the memory map of the file, so copy them before the reader is released.
+//
+// The bucket `cur` has the live version of each key. `hist` has the older ones, each in the segment (a range of revisions)
+// in which it was replaced. Suppose that segments span 100 revisions, and a key was written at 50, 150 and 320:
+//
+//	hist/1: version 50    hist/3: version 150    cur: version 320
+//
+// A read at 400 is served by `cur`. A read at 200 finds that version too new, searches the segments from the last one down
+// to 2, and returns version 150. Segment 1 cannot matter, because all its versions were replaced before 200.
 type fileReader struct {
 	valueReader
 	generation        uint64 // generation of the file when the transaction began, or an earlier one
@@ -186,37 +194,9 @@ func (s *histSegment) find(histKey []byte, rev uint64) (record, error) {
 // several dozen.
 func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 	if first < r.lowestOpenSegment {
-		hist := r.tx.Bucket(histBucket)
-		c := hist.Cursor()
-		var older []histSegment
-		minNextID := uint64(0) // lowest valid id of the next segment
-
-		// Do not use Seek, which may loop forever in a corrupt file.
-		for name, _ := c.First(); name != nil; name, _ = c.Next() {
-			id, err := segmentID(name)
-			if err != nil {
-				return nil, err
-			}
-			if id < minNextID {
-				return nil, fmt.Errorf("hist: %w: segment %d after %d", ErrCorrupt, id, minNextID-1)
-			}
-			minNextID = id + 1
-
-			if id < first {
-				continue
-			}
-			if id >= r.lowestOpenSegment {
-				break
-			}
-
-			b := hist.Bucket(name)
-			if b == nil {
-				return nil, fmt.Errorf("hist: %w: %d is not a segment", ErrCorrupt, id)
-			}
-			older = append(older, histSegment{id: id, bucket: b, cursor: b.Cursor()})
+		if err := r.openSegmentsFrom(first); err != nil {
+			return nil, err
 		}
-		r.segments = append(older, r.segments...)
-		r.lowestOpenSegment = first
 	}
 
 	i := 0
@@ -224,6 +204,42 @@ func (r *fileReader) segmentsFrom(first uint64) ([]histSegment, error) {
 		i++
 	}
 	return r.segments[i:], nil
+}
+
+// openSegmentsFrom extends r.segments down to id first.
+func (r *fileReader) openSegmentsFrom(first uint64) error {
+	hist := r.tx.Bucket(histBucket)
+	c := hist.Cursor()
+	var older []histSegment
+	minNextID := uint64(0) // lowest valid id of the next segment
+
+	// Do not use Seek, which may loop forever in a corrupt file.
+	for name, _ := c.First(); name != nil; name, _ = c.Next() {
+		id, err := segmentID(name)
+		if err != nil {
+			return err
+		}
+		if id < minNextID {
+			return fmt.Errorf("hist: %w: segment %d after %d", ErrCorrupt, id, minNextID-1)
+		}
+		minNextID = id + 1
+
+		if id < first {
+			continue
+		}
+		if id >= r.lowestOpenSegment {
+			break
+		}
+
+		b := hist.Bucket(name)
+		if b == nil {
+			return fmt.Errorf("hist: %w: %d is not a segment", ErrCorrupt, id)
+		}
+		older = append(older, histSegment{id: id, bucket: b, cursor: b.Cursor()})
+	}
+	r.segments = append(older, r.segments...)
+	r.lowestOpenSegment = first
+	return nil
 }
 
 // segmentName returns the name of a segment's bucket.

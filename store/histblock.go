@@ -18,6 +18,9 @@ import (
 // The key of the block in bbolt consists of the escaped key and the inverted revision of the oldest version. So the
 // newest block of a key comes first. The blocks of a key never overlap. A search for a key and revision T finds the
 // newest block that has versions at or below T, and so the version that was live at T.
+//
+// For example, key k has the blocks (k, ^40) with the versions [55 40], and (k, ^10) with [30 20 10], in this order. A read
+// at 25 seeks (k, ^25), which sorts between them. It lands on the second block, skips 30, and returns 20.
 type histBlock struct {
 	entryReader
 	segment        uint64

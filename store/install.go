@@ -9,6 +9,15 @@ import (
 	"strconv"
 )
 
+// A snapshot is another replica's whole data file. It replaces this store's file in three steps:
+//
+//  1. NewInstall and Write receive it into a temporary file, while the store keeps serving.
+//  2. Finish syncs and verifies that file. Up to here, an error only aborts the install.
+//  3. Store.Install renames it over the data file, and then replaces the state in memory. An error in either fails the
+//     store, because disk and memory may disagree.
+//
+// A crash leaves the old file or the new one, both complete. Reads that have begun on the old file finish there.
+
 // Install is a received snapshot of another replica, which will replace the data file. Only one goroutine may use it.
 type Install struct {
 	store      *Store

@@ -13,6 +13,9 @@ import (
 // The first bytes of keys are often the same, so the heads begin after them. A node skips the prefix that all its possible
 // keys share: the common prefix of the two keys between which it lies in its parents. (Graefe, "Modern B-Tree Techniques",
 // 2011, calls these prefix truncation and poor man's normalized keys.)
+//
+// For example, all keys of a node between "users/1000" and "users/1999" begin with "users/1". If the node skips these seven
+// bytes, the head of "users/1234/email" is "234/emai". A search compares heads as integers, and reads a key only on a tie.
 type keyTree struct{ root *keyNode }
 
 // maxNodeEntries is the maximum number of entries in a node.

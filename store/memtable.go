@@ -70,6 +70,16 @@ type memtableBase struct {
 //
 // Only the state machine's goroutine writes to it, and it reads without a lock. Readers hold mu for one lookup, or for a
 // few keys of a range. The writer takes mu only to add a key or a slab. New versions of a key are linked atomically.
+//
+// Each version can be reached by its key, for reads, and in the order of writing, for watches. After puts of a at revision
+// 10, b at 11 and a at 12:
+//
+//	byHash, byKey:   a -> a@12 -> a@10
+//	                 b -> b@11
+//	versions:        a@10, b@11, a@12
+//
+// Versions are allocated in fixed-size arrays, called slabs, and are never moved or removed. A version is complete before
+// newestVersion or versionCount publishes it, so readers can use it after they have released mu.
 type memtable struct {
 	seed maphash.Seed
 	base memtableBase

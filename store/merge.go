@@ -41,6 +41,18 @@ type layer interface {
 
 // mergeIterator iterates over all keys of a view in order, and finds the version of each that is visible at a revision.
 // It also returns deleted keys, so that the caller can limit the number of steps.
+//
+// It is a k-way merge, as in an LSM tree. The layers are the memtables, the file's live keys (`cur`), and, for a read below
+// the file's revision, the segments of its history (`hist`). For each key, the first layer with a version at or below the
+// revision decides. A read at revision 25 returns the versions in brackets:
+//
+//	key   active   frozen   cur     hist
+//	a     50                [10]
+//	b              40       30      [20] 15
+//	c                               [deleted at 22] 12
+//	d     51
+//
+// The keys c and d did not exist at 25, so their results are not live.
 type mergeIterator struct {
 	span   span
 	layers []layerCursor // newest first
@@ -193,30 +205,32 @@ func (l *memLayer) next() (bool, error) {
 	if l.begun && l.pos < len(l.page) {
 		return true, nil
 	}
-
-	from := l.span.start
-	after := false
-	if l.span.reverse {
-		from = l.span.end
-		after = true
-		if len(from) == 0 {
-			from = nil
-		}
+	if l.begun && len(l.page) < memPageEntries {
+		return false, nil // the last page was not full, so there are no more entries
 	}
-	if l.begun {
-		if len(l.page) < memPageEntries {
-			return false, nil // the last page was not full, so there are no more entries
-		}
-		from = l.page[len(l.page)-1].key
-		after = true
-	} else {
+
+	from, after := l.nextPageStart()
+	if !l.begun {
 		l.page = make([]*keyEntry, 0, memPageEntries)
 	}
-
 	l.begun = true
 	l.pos = 0
 	l.page = l.memtable.appendEntries(l.page[:0], from, after, l.span.reverse)
 	return len(l.page) > 0, nil
+}
+
+// nextPageStart returns the key at which the next page begins, and whether that key is excluded.
+func (l *memLayer) nextPageStart() (from []byte, after bool) {
+	switch {
+	case l.begun:
+		return l.page[len(l.page)-1].key, true
+	case !l.span.reverse:
+		return l.span.start, false
+	case len(l.span.end) == 0:
+		return nil, true // from the last key
+	default:
+		return l.span.end, true
+	}
 }
 
 func (l *memLayer) key() []byte { return l.page[l.pos].key }

@@ -17,6 +17,14 @@ import (
 
 // The format of bbolt's pages. bbolt trusts the content of pages and may crash on corrupt ones. So kvd checks them itself,
 // before a file is mapped and before its tree is read. Integers are in native byte order, as bbolt writes them.
+//
+// Pages 0 and 1 are meta pages. The valid one with the higher transaction id points to the freelist, and to the root of
+// the directory, a B+tree whose values are the top-level buckets. Each bucket is a B+tree too. A tree's page looks like this:
+//
+//	header | element 0 | element 1 | ... | key 0 | value 0 | key 1 | value 1 | ...
+//
+// An element has the position of its key, relative to the element itself. On a branch page it has the id of a child page
+// instead of a value. A page that is too large continues on the following "overflow" pages.
 const (
 	boltMagic              = 0xED0CDAED
 	boltMetaOffset         = 16
@@ -43,6 +51,35 @@ func boltPageFlags(page []byte) uint16 { return binary.NativeEndian.Uint16(page[
 
 // boltElementCount returns the number of elements on a page.
 func boltElementCount(page []byte) int { return int(binary.NativeEndian.Uint16(page[10:])) }
+
+// leafElement is a decoded element of a leaf page. Its offsets are relative to the page, and may lie outside a corrupt one.
+type leafElement struct {
+	isBucket   bool
+	keyStart   int
+	valueStart int // also the end of the key
+	valueEnd   int
+}
+
+// leafElementAt decodes the element at a byte offset of a leaf page.
+func leafElementAt(page []byte, offset int) leafElement {
+	flags := binary.NativeEndian.Uint32(page[offset:])
+	keyStart := offset + int(binary.NativeEndian.Uint32(page[offset+4:]))
+	keySize := int(binary.NativeEndian.Uint32(page[offset+8:]))
+	valueSize := int(binary.NativeEndian.Uint32(page[offset+12:]))
+	return leafElement{
+		isBucket:   flags&boltBucketFlag != 0,
+		keyStart:   keyStart,
+		valueStart: keyStart + keySize,
+		valueEnd:   keyStart + keySize + valueSize,
+	}
+}
+
+// branchElementAt is leafElementAt for a branch page.
+func branchElementAt(page []byte, offset int) (keyStart, keyEnd int, child uint64) {
+	keyStart = offset + int(binary.NativeEndian.Uint32(page[offset:]))
+	keyEnd = keyStart + int(binary.NativeEndian.Uint32(page[offset+4:]))
+	return keyStart, keyEnd, binary.NativeEndian.Uint64(page[offset+8:])
+}
 
 // boltMeta is the content of a meta page.
 type boltMeta struct {
@@ -233,14 +270,12 @@ func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
 func appendRoots(dst []uint64, page []byte, buckets [][]byte) []uint64 {
 	end := boltHeaderSize + boltElementCount(page)*boltElementSize
 	for offset := boltHeaderSize; offset < end; offset += boltElementSize {
-		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
-		if u32(0)&boltBucketFlag == 0 {
+		e := leafElementAt(page, offset)
+		if !e.isBucket {
 			continue
 		}
-		key := offset + u32(1)
-		value := key + u32(2)
-		root := binary.NativeEndian.Uint64(page[value:])
-		matchesKey := func(name []byte) bool { return bytes.Equal(name, page[key:value]) }
+		root := binary.NativeEndian.Uint64(page[e.valueStart:])
+		matchesKey := func(name []byte) bool { return bytes.Equal(name, page[e.keyStart:e.valueStart]) }
 		if root != 0 && slices.ContainsFunc(buckets, matchesKey) {
 			dst = append(dst, root)
 		}
@@ -324,19 +359,16 @@ func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, lower, upper 
 	count := boltElementCount(page)
 	element := func(i int) (key []byte, child uint64) {
 		offset := boltHeaderSize + i*boltElementSize
-		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if branch {
-			keyStart := offset + u32(0)
-			keySize := u32(1)
-			return page[keyStart:][:keySize], binary.NativeEndian.Uint64(page[offset+8:])
+			keyStart, keyEnd, childPage := branchElementAt(page, offset)
+			return page[keyStart:keyEnd], childPage
 		}
 
-		keyStart := offset + u32(1)
-		keySize := u32(2)
-		if u32(0)&boltBucketFlag != 0 {
-			child = binary.NativeEndian.Uint64(page[keyStart+keySize:])
+		e := leafElementAt(page, offset)
+		if e.isBucket {
+			child = binary.NativeEndian.Uint64(page[e.valueStart:])
 		}
-		return page[keyStart:][:keySize], child
+		return page[e.keyStart:e.valueStart], child
 	}
 
 	last = lower
@@ -385,26 +417,25 @@ func appendChildren(dst []uint64, page []byte, canNest bool) ([]uint64, error) {
 	}
 
 	for offset := boltHeaderSize; offset < end; offset += boltElementSize {
-		u32 := func(i int) int { return int(binary.NativeEndian.Uint32(page[offset+4*i:])) }
 		if flags == boltBranch {
-			if key := offset + u32(0); key < end || key+u32(1) > len(page) {
+			keyStart, keyEnd, child := branchElementAt(page, offset)
+			if keyStart < end || keyEnd > len(page) {
 				return dst, fmt.Errorf("%w: a key lies outside of the page", ErrCorrupt)
 			}
-			dst = append(dst, binary.NativeEndian.Uint64(page[offset+8:]))
+			dst = append(dst, child)
 			continue
 		}
 
-		key := offset + u32(1)
-		value := key + u32(2)
-		if key < end || value+u32(3) > len(page) {
+		e := leafElementAt(page, offset)
+		if e.keyStart < end || e.valueEnd > len(page) {
 			return dst, fmt.Errorf("%w: a key or value lies outside of the page", ErrCorrupt)
 		}
-		if u32(0)&boltBucketFlag == 0 {
+		if !e.isBucket {
 			continue
 		}
 
 		var err error
-		dst, err = appendBucket(dst, page[value:value+u32(3)], canNest)
+		dst, err = appendBucket(dst, page[e.valueStart:e.valueEnd], canNest)
 		if err != nil {
 			return dst, err
 		}

@@ -12,6 +12,16 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// Reads run concurrently with batches and checkpoints. They rely on loading three things in this order:
+//
+//  1. The published state. Its applied index determines which versions in the memtables are visible.
+//  2. The view: the memtables and the data file.
+//  3. A read transaction on that file, if the memtables do not suffice.
+//
+// Data only moves from the memtables to the file, so this order misses nothing. If the transaction began first, a checkpoint
+// could commit and drop its memtable before the view is loaded, and its writes would be in neither. If a rewrite or a
+// snapshot replaces the file between steps 2 and 3, the read gets errFileReplaced, and starts again.
+
 // Version is one version of a key. Its slices stay valid and must not be modified.
 type Version struct {
 	Key            []byte
@@ -206,14 +216,13 @@ func (s *Store) Range(ctx context.Context, opts RangeOptions) (RangePage, error)
 		p := newRangePager(opts, state, rev)
 		_, err := s.fillPage(ctx, &p, state, s.view.Load())
 		latestWasCompacted := opts.Revision == 0 && errors.Is(err, ErrCompacted)
-		switch {
-		case errors.Is(err, errFileReplaced), latestWasCompacted:
-			// Retry with the newest state.
-		case err != nil:
-			return RangePage{}, err
-		default:
-			return p.page, nil
+		if errors.Is(err, errFileReplaced) || latestWasCompacted {
+			continue // retry with the newest state
 		}
+		if err != nil {
+			return RangePage{}, err
+		}
+		return p.page, nil
 	}
 }
 

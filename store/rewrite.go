@@ -10,7 +10,16 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// A bbolt file never shrinks. When most of it is free, its buckets are copied into a new file, which replaces it.
+// A bbolt file never shrinks. When most of it is free, it is rewritten:
+//
+//  1. considerRewrite marks the rewrite as due. The background goroutine waits until no other store of the node rewrites.
+//  2. rewriteFile takes the fileToken, which excludes checkpoints, so the file does not change. Writes go to the memtable.
+//  3. bucketCopier copies all buckets into a new file. Between transactions, it gives up if a checkpoint has become urgent.
+//  4. The synced copy is renamed over the data file, and new readers use it.
+//
+// Both files have the same content, so it does not matter which one a reader or a restart finds. The same steps restore a
+// data file that another process has removed, from its open descriptor (see pathState).
+
 const (
 	// rewriteTxBytes is the size of one transaction of a rewrite. The file is synced after each. On many file systems, the
 	// log's next sync also writes the unsynced data of other files, so there should be little.
@@ -115,22 +124,7 @@ func (s *Store) shrink() {
 	timer := startStopwatch()
 	after, err := s.rewriteFile()
 	if err != nil {
-		// The data file is unchanged. The copy has failed, in most cases because the disk is full. That is a reason to try
-		// again later, and not a failure of the store.
-		state.skipAfterFailure = min(max(2*state.skipAfterFailure, 1), maxSkippedCheckpoints)
-		state.skipCheckpoints = state.skipAfterFailure
-		switch {
-		case s.checkUsable() != nil:
-		case state.fileLost:
-			s.setPathErr(err)
-		case errors.Is(err, errRewriteStopped): // try again later
-			if state.skipAfterFailure >= loggedSkippedCheckpoints {
-				s.log.Warn("the data file is mostly free space, but higher-priority work or a full disk prevents shrinking it",
-					"size", before, "free", free)
-			}
-		default:
-			s.log.Warn("could not shrink the data file", "error", err)
-		}
+		s.recordFailedRewrite(err, before, free)
 		return
 	}
 
@@ -141,6 +135,29 @@ func (s *Store) shrink() {
 		return
 	}
 	s.log.Info("shrank the data file", "before", before, "after", after, "seconds", timer.elapsed().Seconds())
+}
+
+// recordFailedRewrite delays the next attempt, and reports the error. size and free describe the data file. A failed copy,
+// in most cases on a full disk, leaves that file unchanged, so it is not a failure of the store.
+func (s *Store) recordFailedRewrite(err error, size, free int64) {
+	state := &s.rewrite
+	state.skipAfterFailure = min(max(2*state.skipAfterFailure, 1), maxSkippedCheckpoints)
+	state.skipCheckpoints = state.skipAfterFailure
+	if s.checkUsable() != nil {
+		return
+	}
+
+	switch {
+	case state.fileLost:
+		s.setPathErr(err)
+	case errors.Is(err, errRewriteStopped):
+		if state.skipAfterFailure >= loggedSkippedCheckpoints {
+			s.log.Warn("the data file is mostly free space, but higher-priority work or a full disk prevents shrinking it",
+				"size", size, "free", free)
+		}
+	default:
+		s.log.Warn("could not shrink the data file", "error", err)
+	}
 }
 
 // rewriteFile replaces the data file with a copy that has no free pages.

@@ -8,6 +8,16 @@ import (
 	"time"
 )
 
+// A failed write would fail the store, so a checkpoint first estimates whether it fits on the disk (EstimateGrowth). It
+// needs space for three things, less the free pages in the file:
+//
+//   - the new versions in the memtable;
+//   - a copy of each page that it changes, because bbolt is copy-on-write;
+//   - the replaced versions, which it copies to the history in `hist`.
+//
+// So even deletes need space: deleting 1 GiB of small values copies 1 GiB to `hist`, unless that history is compacted before
+// the checkpoint. A checkpoint that does not fit waits (checkSpace), and its data stays in memory and in the log.
+
 // ErrNoSpace means that a checkpoint waits for free disk space, or that a snapshot was aborted because there was too
 // little. No data is lost, because everything in memory is also in the log.
 var ErrNoSpace = errors.New("disk has no space for a checkpoint")
@@ -121,27 +131,28 @@ func (s *Store) reclaimPages() error {
 		f.writer.setPacer(nil)
 		return f.writer.commit(tx)
 	})
-
-	if err == nil {
-		f.expireReaders()
-		s.mu.Lock()
-		meta := *s.durableMeta.Load()
-		meta.Size = f.writer.fileSize // the new freelist may have extended the file
-		s.durableMeta.Store(&meta)
-		if !s.batchOpen {
-			s.dropBatchReader()
-		}
-		s.mu.Unlock()
-
-		// Beginning a write transaction frees the pages. Nothing is written.
-		err = f.catchWriteFaults(func() error {
-			tx, err := f.beginTx(true /* writable */)
-			if err != nil {
-				return err
-			}
-			return tx.Rollback()
-		})
+	if err != nil {
+		return s.fail(fmt.Errorf("free replaced pages: %w", err))
 	}
+
+	f.expireReaders()
+	s.mu.Lock()
+	meta := *s.durableMeta.Load()
+	meta.Size = f.writer.fileSize // the new freelist may have extended the file
+	s.durableMeta.Store(&meta)
+	if !s.batchOpen {
+		s.dropBatchReader()
+	}
+	s.mu.Unlock()
+
+	// Beginning a write transaction frees the pages. Nothing is written.
+	err = f.catchWriteFaults(func() error {
+		tx, err := f.beginTx(true /* writable */)
+		if err != nil {
+			return err
+		}
+		return tx.Rollback()
+	})
 	if err != nil {
 		return s.fail(fmt.Errorf("free replaced pages: %w", err))
 	}

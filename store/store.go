@@ -144,18 +144,22 @@ func (s *Store) openOrCreate() (*file, error) {
 
 	// Remove leftovers only after openFile has locked the data file. Without the lock, they may belong to a process that
 	// still runs.
-	err = s.removeLeftovers()
-	if err == nil {
-		err = f.syncMetaPages()
-	}
-	if err == nil {
-		err = files.SyncDir(filepath.Dir(path))
-	}
-	if err != nil {
+	if err := s.recoverFiles(f); err != nil {
 		f.retire()
 		return nil, err
 	}
 	return f, nil
+}
+
+// recoverFiles cleans up after a possible crash. It removes unfinished files, and makes the data file and its name durable.
+func (s *Store) recoverFiles(f *file) error {
+	if err := s.removeLeftovers(); err != nil {
+		return err
+	}
+	if err := f.syncMetaPages(); err != nil {
+		return err
+	}
+	return s.config.FS.SyncDir(filepath.Dir(s.config.Path))
 }
 
 func (s *Store) fileOptions() fileOptions {

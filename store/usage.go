@@ -24,6 +24,10 @@ type PrefixUsage struct {
 
 // usageCounter scans the live keys under some prefixes once, and then keeps the counts current by applying the memtables'
 // writes in log order. A checkpoint calls updateUsage before it drops its memtable.
+//
+// The scan is spread over many calls, with writes in between. Suppose that the scan of "app/" has reached "app/m". A put of
+// "app/c" is added to the count, because the scan has passed it. A put of "app/x" is ignored, because the scan will find it.
+// Each step of the scan reads the same state up to which the writes were applied, so every key counts exactly once.
 type usageCounter struct {
 	mu       sync.Mutex // guards the fields below
 	prefixes Prefixes

@@ -36,6 +36,9 @@ const maxValuesReadAhead = 128
 
 // externalBytes returns how many bytes of an n-byte value are stored out of line. The result is 0 if two such values fit
 // on a page with their keys. A short tail that would need a page of its own stays inline.
+//
+// With pages of 4 KiB, a value of 1,000 bytes is inline, and one of 3,000 bytes is all out of line. Of 8,192 bytes, 8,156 fill
+// two pages, and the last 36 stay in the record.
 func externalBytes(n, pageSize int) int {
 	if n < pageSize/2-reservedKeyBytes {
 		return 0

@@ -78,29 +78,30 @@ func claimKind(files vfs.FS, dir string, want Kind) (Kind, error) {
 }
 
 // writeKind atomically replaces kindFile by writing a temporary file and renaming it.
-func writeKind(files vfs.FS, dir string, kind Kind) (err error) {
+func writeKind(files vfs.FS, dir string, kind Kind) error {
 	path := filepath.Join(dir, kindFile)
 	f, err := files.OpenFile(path+".new", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, filePerm)
 	if err != nil {
 		return err
 	}
 
-	_, err = fmt.Fprintf(f, kindFormat, kind)
-	if err == nil {
-		err = f.Sync()
+	if err := writeKindAndClose(f, kind); err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
 	}
-	if cerr := f.Close(); err == nil {
-		err = cerr
+	if err := files.Rename(path+".new", path); err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
 	}
-
-	if err == nil {
-		err = files.Rename(path+".new", path)
-	}
-	if err == nil {
-		err = files.SyncDir(dir)
-	}
-	if err != nil {
+	if err := files.SyncDir(dir); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	return nil
+}
+
+// writeKindAndClose writes and syncs the content of kindFile. It always closes f, and returns the first error.
+func writeKindAndClose(f *os.File, kind Kind) (err error) {
+	defer func() { err = cmp.Or(err, f.Close()) }()
+	if _, err := fmt.Fprintf(f, kindFormat, kind); err != nil {
+		return err
+	}
+	return f.Sync()
 }

@@ -24,6 +24,16 @@ const placeholder raft.LogType = 0xFF
 // Log is the Raft log and stable state of one shard. It implements raft.LogStore and
 // raft.StableStore. Reads are safe for concurrent use, also with a write. Writes come from
 // Raft's main goroutine alone, and deletions also from the goroutine that truncates the log.
+//
+// The log is always one contiguous range of entries. The backend has all of them, and the cache has the newest. The last
+// snapshot usually overlaps the log, because old entries are kept for followers that lag:
+//
+//	       first    snapshotIndex          last
+//	deleted  |-----------|--------[ cache ]--|
+//
+// Readers consult first and last before they go to disk. An append therefore updates the disk and then memory, and a
+// deletion does the reverse. After any failed write the content of the disk is unknown, so the log "fails": it rejects all
+// later writes and calls onFailure.
 type Log struct {
 	shard     uint32
 	path      string
@@ -231,7 +241,7 @@ func (l *Log) StoreLogs(entries []*raft.Log) error {
 	l.appendLock <- struct{}{}
 	defer func() { <-l.appendLock }()
 
-	bytes, err := l.checkEntries(entries)
+	bytes, err := l.prepareAppend(entries)
 	if err != nil {
 		return err
 	}
@@ -244,9 +254,9 @@ func (l *Log) StoreLogs(entries []*raft.Log) error {
 	return l.addToMemory(entries)
 }
 
-// checkEntries checks that the entries continue the log, and returns their size. The caller holds
-// appendLock.
-func (l *Log) checkEntries(entries []*raft.Log) (bytes int64, err error) {
+// prepareAppend checks that the entries may be appended, and returns their size. If they begin after a gap, it deletes
+// all existing entries. The caller holds appendLock.
+func (l *Log) prepareAppend(entries []*raft.Log) (bytes int64, err error) {
 	for i, e := range entries {
 		if e.Type == placeholder {
 			return 0, fmt.Errorf("store entry %d: %w", e.Index, errPlaceholder)

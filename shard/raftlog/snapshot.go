@@ -7,6 +7,15 @@ import (
 	"github.com/hashicorp/raft"
 )
 
+// This file reconciles the log with snapshots. Raft accepts an append only if the follower has the entry that precedes
+// it, with the same term, and a snapshot can remove that entry. Suppose that a follower has entries 1 to 120 of term 2, and
+// installs a snapshot that ends at entry 100 of term 3:
+//
+//   - SetSnapshot deletes entries 1 to 100. GetLog(100) now returns a placeholder of term 3, so an append that starts
+//     at 101 passes the check and replaces the stale entries 101 to 120.
+//   - If the leader sends entries 91 to 110 instead, SkipTrimmed shortens the append to 101 to 110.
+//   - If the process restarts before either append, ResetIfBehind deletes the stale entries.
+
 // SetSnapshot records that a snapshot covers the log up to index, where the entry has the given
 // term. From then on GetLog returns an entry with that index and term even if the log has none.
 // Otherwise a follower that had other entries there would reject all later ones, and the leader

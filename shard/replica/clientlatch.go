@@ -56,11 +56,13 @@ func (r *Replica) LatchKeys(ctx context.Context, h ClientLatch) (released <-chan
 	released = l.Latches.Done(id)
 	time.AfterFunc(min(h.Duration, MaxClientLatchTime), func() { l.Latches.Release(id) })
 
-	err = r.awaitQueuedWrites(ctx, h.Accesses, released)
-	if err == nil {
-		err = r.AwaitIntents(ctx, h.Accesses, 0 /* upTo */)
+	// The latch only holds back new requests. Wait for the writes that are ahead of it: first those in the queue, and then
+	// the intents, which are the pending writes of prepared cross-shard transactions.
+	if err := r.awaitQueuedWrites(ctx, h.Accesses, released); err != nil {
+		l.Latches.Release(id)
+		return nil, err
 	}
-	if err != nil {
+	if err := r.AwaitIntents(ctx, h.Accesses, 0 /* upTo */); err != nil {
 		l.Latches.Release(id)
 		return nil, err
 	}

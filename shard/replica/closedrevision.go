@@ -23,6 +23,13 @@ const closedRevisionLead = time.Second
 //   - Entries in flight may have lower revisions, so CloseRevision waits for those that may write the read's keys.
 //   - The next leader starts above the closed revision in the replicated state, so CloseRevision waits until that is at
 //     least T.
+//
+// For example, the store is at revision 90, a put of key a is in flight at revision 95, and a client reads a at 100.
+// Without closing, the read would miss the put, and a second read at 100 would see it. CloseRevision raises lastAssigned to
+// 100, waits for the put, and waits until an applied entry has recorded a closed revision of at least 100.
+//
+// The proposer numbers its entries from 1. These numbers are not log indexes: inFlightWrites[i] belongs to entry number
+// finishedEntries+i+1.
 type closedRevisions struct {
 	mu           sync.Mutex // guards what follows
 	lastAssigned uint64     // last assigned or closed revision; later entries get higher ones

@@ -16,6 +16,17 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// This file is the old owner's side of a slot move. The new owner (see mover) keeps the cursor, and requests pages of
+// three kinds, in this order:
+//
+//  1. Keys, as they were at the revision Since.
+//  2. Changes after that revision, if the request sets Changes.
+//  3. Records, if the request sets Records and no changes remain. Records are the state of the slots other than keys, such
+//     as leases and locks. They are only served after this shard has released the slots.
+//
+// Each request renews a history hold, which keeps compaction from dropping the versions from Since on. If they are gone
+// nevertheless, the response sets HistoryCompacted, and the copy restarts.
+
 const (
 	// copyPageBytes and copyPageKeys limit a page of keys. Each page becomes one entry in the log of the shard that
 	// gets the slots, and other writes to that shard wait for the entry.
@@ -116,7 +127,7 @@ func (r *Replica) copyKeys(ctx context.Context, req *peerpb.CopyRequest, slots *
 
 // copyChanges adds the changes after req.After, up to the revision at or below which no transaction can add any more;
 // see CompleteRevision. After the last changes it adds the records.
-func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slots *slot.Set, reply *peerpb.CopyReply) (err error) {
+func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slots *slot.Set, reply *peerpb.CopyReply) error {
 	state := r.store.State()
 	upTo, _ := r.CompleteRevision(state.Revision)
 	reply.UpTo = req.After
@@ -146,19 +157,23 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 		reply.Next = req.Next
 		return nil
 	}
+	return r.copyRecords(req, state.Slots, state.LayoutRevision, reply)
+}
 
-	slots, err = slot.ParseSet(req.Records)
+// copyRecords adds the next page of records. owned are the slots that the shard has had since layoutRevision.
+func (r *Replica) copyRecords(req *peerpb.CopyRequest, owned *slot.Set, layoutRevision uint64, reply *peerpb.CopyReply) error {
+	slots, err := slot.ParseSet(req.Records)
 	if err != nil {
 		return fmt.Errorf("decode the slots whose records move: %w", err)
 	}
-	if state.Slots.Intersects(slots) {
+	if owned.Intersects(slots) {
 		return fmt.Errorf("shard %d still owns slots whose records are to move", r.id)
 	}
 
 	export := r.exported.Load()
-	cached := export != nil && export.move == req.Move && export.layoutRevision == state.LayoutRevision
+	cached := export != nil && export.move == req.Move && export.layoutRevision == layoutRevision
 	if len(req.Next) == 0 || !cached {
-		export = &exportedSlots{move: req.Move, layoutRevision: state.LayoutRevision}
+		export = &exportedSlots{move: req.Move, layoutRevision: layoutRevision}
 		export.records, export.dedupeFloor, export.keepSince, err = r.fsm.ExportSlots(slots)
 		if err != nil {
 			return err

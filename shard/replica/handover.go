@@ -17,6 +17,16 @@ import (
 	"github.com/kvd-io/kvd/shard/twophase"
 )
 
+// A hand-over is the last phase of a slot move (see mover). It is a cross-shard transaction that the new owner coordinates:
+//
+//  1. The old owner prepares, which releases the slots. From now on no shard serves them.
+//  2. The new owner copies the last changes, and the slots' leases and locks (copyRest).
+//  3. The new owner commits, and owns the slots. If the transaction aborts instead, the old owner gets them back.
+//
+// Clients wait during step 2, so it has a short timeout, and the number of slots per hand-over adapts to it. For example,
+// if 1,000 slots time out, the next attempt takes 500. If that fails too and 250 succeed, the next one takes 313. A slot that
+// fails alone is set aside in failedSlots. Once only such slots remain, they are "stuck", and are retried one at a time.
+
 const (
 	// unownedSlotsTimeout limits how long slots have no owner, unless a node fails during that time.
 	unownedSlotsTimeout = 2 * time.Second
@@ -85,6 +95,24 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		v.report("takes over", reason)
 	}
 
+	released, err := v.executeHandOver(ctx, slots, first)
+	if err != nil {
+		return v.recordFailedHandOver(slots, first, released, err)
+	}
+
+	v.handOverErr = nil
+	v.retryPause = 0
+	v.batchSize += (v.batchSize + 3) / 4
+	delete(v.failedSlots, first)
+
+	v.replica.logger.Info("took ownership of slots", "slots", slots.Len(), "from", v.move.From)
+	v.replica.cfg.Host.ReportSoon()
+	return nil
+}
+
+// executeHandOver runs the transaction for a batch of slots, of which first is the lowest. Even after an error, released
+// reports whether the old owner had released them.
+func (v *mover) executeHandOver(ctx context.Context, slots *slot.Set, first uint16) (released bool, err error) {
 	limit := unownedSlotsTimeout
 	timeoutErr := fmt.Errorf("their leases, locks and latest changes were not copied within %v", unownedSlotsTimeout)
 	if slots.Len() == 1 {
@@ -115,18 +143,17 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 		err = fmt.Errorf("take over slots: %s", out.Code)
 	}
 
-	released := !releasedAt.IsZero()
+	released = !releasedAt.IsZero()
 	if released {
 		v.replica.cfg.Metrics.moveWait.Observe(time.Since(releasedAt).Seconds())
 	}
+	return released, err
+}
 
+// recordFailedHandOver returns the error to report. If the slots were released, clients have waited in vain, so it also
+// shrinks and delays the next attempt.
+func (v *mover) recordFailedHandOver(slots *slot.Set, first uint16, released bool, err error) error {
 	switch {
-	case err == nil:
-		v.handOverErr = nil
-		v.retryPause = 0
-		v.batchSize += (v.batchSize + 3) / 4
-		delete(v.failedSlots, first)
-
 	case released && !v.slowLogSince.IsZero():
 		// Fewer slots may need fewer log entries.
 		v.slowLogSince = time.Now()
@@ -150,10 +177,6 @@ func (v *mover) takeOverSlots(ctx context.Context) error {
 	default:
 		return err
 	}
-
-	v.replica.logger.Info("took ownership of slots", "slots", slots.Len(), "from", v.move.From)
-	v.replica.cfg.Host.ReportSoon()
-	return nil
 }
 
 // waitsForLog reports whether the slots are not handed over because the log is slow.

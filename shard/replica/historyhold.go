@@ -11,6 +11,13 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
+// A history hold keeps a shard from compacting the versions from some revision on, for a backup or a slot move. The hold
+// is replicated state, but its timer runs only in the leader's memory. So creating, changing and releasing a hold each take
+// a log entry, and a plain renewal takes none.
+//
+// A renewal must not succeed while the entry that releases the expired hold is in flight. The lock holdTimers.expiring
+// orders the two: either the renewal restarts the timer before the tick, or it waits for the release and finds no hold.
+
 // holdTick is the resolution of the timers. They count ticks, so that holds do not expire while the process is paused.
 const holdTick = time.Second
 
@@ -159,33 +166,46 @@ func (r *Replica) expireHistoryHolds(ctx context.Context, term uint64) {
 		}
 		<-timers.expiring
 
-		if id, bytes, tooLarge := r.oversizedHold(holds); tooLarge {
-			if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err == nil {
-				reason := "a backup is retaining too much history: see --history-limit"
-				if id == moveSourceHold || id == moveTargetHold {
-					reason = "a slot move is retaining too much history"
-				}
-				r.logger.Warn("released a history hold because "+reason, "hold", id, "bytes", bytes)
-			}
-		}
-
-		var tick <-chan time.Time
-		if len(holds) > 0 {
-			tick = time.After(holdTick)
-		}
-		select {
-		case <-tick:
-		case <-timers.wake:
-			// Wait out the current tick, so that existing holds do not age early.
-			if len(holds) > 0 {
-				select {
-				case <-tick:
-				case <-ctx.Done():
-				}
-			}
-		case <-ctx.Done():
-		}
+		r.releaseOversizedHold(ctx, term, holds)
+		timers.awaitTick(ctx, len(holds) > 0)
 	}
+}
+
+// awaitTick waits for the next tick, or for a new hold if there are none.
+func (t *holdTimers) awaitTick(ctx context.Context, hasHolds bool) {
+	var tick <-chan time.Time
+	if hasHolds {
+		tick = time.After(holdTick)
+	}
+	select {
+	case <-tick:
+	case <-t.wake:
+		// Wait out the current tick, so that existing holds do not age early.
+		if hasHolds {
+			select {
+			case <-tick:
+			case <-ctx.Done():
+			}
+		}
+	case <-ctx.Done():
+	}
+}
+
+// releaseOversizedHold releases the oldest hold if it retains too much history.
+func (r *Replica) releaseOversizedHold(ctx context.Context, term uint64, holds map[uint64]*logpb.HistoryHold) {
+	id, bytes, tooLarge := r.oversizedHold(holds)
+	if !tooLarge {
+		return
+	}
+	if _, err := r.proposeHold(ctx, &logpb.HoldHistory{Id: id, Term: term}); err != nil {
+		return // the next tick retries
+	}
+
+	reason := "a backup is retaining too much history: see --history-limit"
+	if id == moveSourceHold || id == moveTargetHold {
+		reason = "a slot move is retaining too much history"
+	}
+	r.logger.Warn("released a history hold because "+reason, "hold", id, "bytes", bytes)
 }
 
 // oversizedHold returns the oldest hold and how many bytes it retains beyond normal retention, and reports whether that

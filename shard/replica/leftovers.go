@@ -13,6 +13,15 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// Leftovers are keys that a shard still stores for slots that it does not own, because the slots have moved away or their
+// copy was canceled. They stay until purgeSlots deletes them. If a move brings such slots back earlier, it must not revive
+// keys that the owner has deleted in the meantime. It takes the first of these ways that is possible:
+//
+//  1. If the leftovers are complete up to a revision, and the owner still has the changes since then, only those are
+//     copied (openCopy).
+//  2. A full copy overwrites the leftovers, and deletes those that the owner does not have (beginFullCopy).
+//  3. The slots wait for the purge.
+
 // errLeftovers means that all remaining slots of a move have leftovers that cannot be overwritten.
 var errLeftovers = errors.New("the shard still has old data for the slots, which will be deleted once it falls out of history")
 

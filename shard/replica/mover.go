@@ -91,7 +91,16 @@ func findMove(m *kvdpb.ClusterMap, shard uint32) *kvdpb.Move {
 	return nil
 }
 
-// mover carries out one move.
+// mover carries out one move, on the leader of the new owner. For example:
+//
+//  1. openCopy logs that the copy has begun, or finds the copy that an earlier leader began.
+//  2. copyPage copies the keys as they were at the old owner's oldest readable revision, say 100.
+//  3. copyPage copies the changes after 100, until a response says that there are no more, say at 180.
+//  4. takeOverSlots has the old owner release the slots, say at 185, copies the changes up to 185, and commits (handover.go).
+//
+// Each page becomes a numbered command in this shard's log, a "piece", which also stores the request for the next page, the
+// "cursor". The state machine tracks the data of slots that the shard does not own in logpb.ForeignSlots records. Their field
+// Move is the id of the move that is copying them, or 0 for leftovers (leftovers.go).
 type mover struct {
 	replica      *Replica
 	move         *kvdpb.Move
@@ -479,26 +488,35 @@ func (r *Replica) purgeSlots(ctx context.Context, _ uint64) {
 
 		history.add(now, last)
 		keep := history.newestExpired(now)
-		switch m, _ := r.cfg.ClusterMap.Get(); {
-		case m.FeatureLevel < level.Replicas:
-		case r.countPurgeable(r.cfg.Clock.Now()) > r.countPurgeable(last):
-			// The store keeps the history around its last revision. So an idle shard needs a later one.
-			_ = r.AdvanceRevision(ctx)
-		default:
-			compactable := max(r.store.State().CompactedRevision, r.compactionLimit(keep))
-			if r.countPurgeable(compactable) == 0 || !r.mayPurge(ctx, confirmed) {
-				break
-			}
-			// Compact in the same entry, because an idle shard writes no other.
-			r.proposer.compactSoon(keep)
-			out, err := r.proposePurge(ctx, &logpb.PurgeSlots{Limit: purgeKeys})
-			if err == nil && out.More {
+		m, _ := r.cfg.ClusterMap.Get()
+		if m.FeatureLevel >= level.Replicas {
+			if more := r.purgeOnce(ctx, last, keep, confirmed); more {
 				pause = movePauseMin
 			}
 		}
 
 		_ = notify.Pause(ctx, pause)
 	}
+}
+
+// purgeOnce takes one step of a purge, and reports whether more keys are ready to be deleted. last is the store's revision,
+// and history below keep has expired. See mayPurge for confirmed.
+func (r *Replica) purgeOnce(ctx context.Context, last, keep uint64, confirmed *slot.Set) (more bool) {
+	if r.countPurgeable(r.cfg.Clock.Now()) > r.countPurgeable(last) {
+		// The store keeps the history around its last revision. So an idle shard needs a later one.
+		_ = r.AdvanceRevision(ctx)
+		return false
+	}
+
+	compactable := max(r.store.State().CompactedRevision, r.compactionLimit(keep))
+	if r.countPurgeable(compactable) == 0 || !r.mayPurge(ctx, confirmed) {
+		return false
+	}
+
+	// Compact in the same entry, because an idle shard writes no other.
+	r.proposer.compactSoon(keep)
+	out, err := r.proposePurge(ctx, &logpb.PurgeSlots{Limit: purgeKeys})
+	return err == nil && out.More
 }
 
 // countPurgeable returns how many sets of departed slots could be purged if the history were compacted to keepSince.

@@ -63,6 +63,16 @@ const partialTxnTimeout = 300 * time.Millisecond
 // partialTxns searches a log for transactions that a recovery from quorum loss leaves partially committed: this shard has
 // executed its part, but another shard has lost its own. Once all shards have executed a transaction, only their logs
 // record it, so the search misses transactions whose entries were trimmed.
+//
+// A committed cross-shard transaction leaves two commands in each shard's log (see package twophase):
+//
+//	                                has the keys      shows that it committed
+//	anchor (the deciding shard):    Txn with Decide   Forget
+//	participant:                    Prepare           Resolve
+//
+// The search runs backward, so it meets the second command first, notes the id in wanted, and fills in the keys when it
+// reaches the first. For example, a Resolve at revision 120 is reported if its anchor recovers from a replica whose log
+// ends at revision 100.
 type partialTxns struct {
 	recovering    map[uint32]*kvdpb.LostShard // shards that may lose entries in the recovery
 	executedByAll uint64                      // revision up to which all recovering shards have executed their parts
@@ -216,19 +226,23 @@ func (s *partialTxns) addPart(pb *logpb.TxnID, op *logpb.Txn, lost bool) {
 	t := s.wanted[id]
 	delete(s.wanted, id)
 
-	open := t.GetId() != ""
+	if alreadyReported := t.GetId() != ""; alreadyReported {
+		t.Keys = twophase.FirstKeys(op)
+		return
+	}
+
 	// A part without writes moves slots, or only reads on this shard.
 	hasWrites := len(op.GetThen())+len(op.GetOtherwise()) > 0
-	switch {
-	case open:
-		t.Keys = twophase.FirstKeys(op)
-	case t == nil, !lost, !hasWrites:
-	case len(s.found) == meta.MaxOpenTxns:
-		s.moreFound++
-	default:
-		t.Id = id.String()
-		t.Anchor = id.AnchorShard
-		t.Keys = twophase.FirstKeys(op)
-		s.found = append(s.found, t)
+	if t == nil || !lost || !hasWrites {
+		return
 	}
+	if len(s.found) == meta.MaxOpenTxns {
+		s.moreFound++
+		return
+	}
+
+	t.Id = id.String()
+	t.Anchor = id.AnchorShard
+	t.Keys = twophase.FirstKeys(op)
+	s.found = append(s.found, t)
 }

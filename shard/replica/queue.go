@@ -15,6 +15,15 @@ import (
 )
 
 // States of a proposal. Whoever moves it out of stateQueued owns the fields outcomes and err.
+//
+//	       takeBatch         respond
+//	queued --------> taken ----------> responded
+//	  |    <--------   |
+//	  |     putBack    |
+//	  +-> abandoned <--+
+//
+// A caller that gives up races with the proposer for a queued proposal, and a compare-and-swap decides. If the caller wins,
+// the group never executes. If the proposer wins, it may, so the caller has to report that the outcome is unknown.
 const (
 	stateQueued    uint32 = iota // still queued, so it has had no effect
 	stateTaken                   // included in a log entry
@@ -167,14 +176,14 @@ func (q *queue) takeBatch(permissionsRev uint64) []*proposal {
 	kept := batch[:0]
 	for _, p := range batch {
 		taken := p.state.CompareAndSwap(stateQueued, stateTaken)
-		switch {
-		case !taken:
-			// The caller has abandoned the group.
-		case p.call.PermissionsRevision < permissionsRev:
-			p.respond(nil, ErrPermissionsChanged)
-		default:
-			kept = append(kept, p)
+		if !taken {
+			continue // the caller has abandoned the group
 		}
+		if p.call.PermissionsRevision < permissionsRev {
+			p.respond(nil, ErrPermissionsChanged)
+			continue
+		}
+		kept = append(kept, p)
 	}
 	return kept
 }

@@ -30,6 +30,13 @@ import (
 //   - If two shards have the same slot, one of them is a recovered one that has missed that the slot has left.
 //
 // Until then slots without an owner cannot be used, because only an owner can hand them over.
+//
+// For example, slot 7 has moved from shard 1 to shard 2. If shard 2 is recovered from a replica that missed the move, no
+// shard claims the slot, and shard 1 takes it back with the keys that it still stores. If shard 1 is recovered from such a
+// replica instead, both claim the slot, and shard 2 keeps it.
+//
+// A shard's "layout" is the revision at which its slots last changed. The "generation" of the cluster map is the revision of
+// the last recovery.
 
 const (
 	// holdingTimeout limits the request to one shard.
@@ -197,39 +204,51 @@ func assignSlots(holdings []slotHolding, mapped *[slot.Count]uint32) *[slot.Coun
 	owners := new([slot.Count]uint32)
 	restoring := isRestoring(holdings)
 	for s := range uint16(slot.Count) {
-		var owner *slotHolding
-		newest := uint64(0)
-		for i := range holdings {
-			h := &holdings[i]
-			// If two shards claim the slot, a recovering one loses to a healthy one or to a later layout.
-			preferred := owner == nil
-			if owner != nil && owner.recovering {
-				preferred = !h.recovering || h.layoutRevision > owner.layoutRevision
-			}
-			if preferred && h.slots.Has(s) {
-				owner = h
-			}
-
-			// In case no shard claims it, fall back to the newest leftovers, or else to the map.
-			if h.shard == mapped[s] && newest == 0 {
-				closedForRestore := restoring && !h.recovering && h.slots.Len() == 0
-				if !closedForRestore {
-					owners[s] = h.shard
-				}
-			}
-			for _, departed := range h.departedSlots {
-				if departed.upTo > newest && departed.slots.Has(s) {
-					owners[s] = h.shard
-					newest = departed.upTo
-				}
-			}
-		}
-
-		if owner != nil {
-			owners[s] = owner.shard
+		if claimant := bestClaimant(holdings, s); claimant != nil {
+			owners[s] = claimant.shard
+		} else {
+			owners[s] = ownerOfUnclaimed(holdings, s, mapped[s], restoring)
 		}
 	}
 	return owners
+}
+
+// bestClaimant returns the shard that claims slot s, or nil. If several do, a recovering one loses to a healthy one or to a
+// later layout.
+func bestClaimant(holdings []slotHolding, s uint16) (owner *slotHolding) {
+	for i := range holdings {
+		h := &holdings[i]
+		preferred := owner == nil
+		if owner != nil && owner.recovering {
+			preferred = !h.recovering || h.layoutRevision > owner.layoutRevision
+		}
+		if preferred && h.slots.Has(s) {
+			owner = h
+		}
+	}
+	return owner
+}
+
+// ownerOfUnclaimed returns the shard with the newest leftovers of slot s, or else mapped, its owner in the cluster map. It
+// returns 0 if that shard is unknown or closed for a restore.
+func ownerOfUnclaimed(holdings []slotHolding, s uint16, mapped uint32, restoring bool) (owner uint32) {
+	newest := uint64(0)
+	for i := range holdings {
+		h := &holdings[i]
+		if h.shard == mapped && newest == 0 {
+			closedForRestore := restoring && !h.recovering && h.slots.Len() == 0
+			if !closedForRestore {
+				owner = h.shard
+			}
+		}
+		for _, departed := range h.departedSlots {
+			if departed.upTo > newest && departed.slots.Has(s) {
+				owner = h.shard
+				newest = departed.upTo
+			}
+		}
+	}
+	return owner
 }
 
 // isRestoring reports whether a restore has imported keys that clients must not see yet.
@@ -275,9 +294,8 @@ func (r *Replica) stayClosedForRestore(ctx context.Context, m *meta.Map, holding
 	return err == nil && out.Code == fsm.OK, err
 }
 
-// adoptSlots takes the slots that belong to this shard after a recovery. A layout is the revision at which a shard's
-// slots last changed. If the cluster map has a later layout than the shard, the shard has lost that one, and gets a new
-// one: no request may use a lost layout.
+// adoptSlots takes the slots that belong to this shard after a recovery. If the cluster map has a later layout than the
+// shard, the shard has lost that one, and gets a new one: no request may use a lost layout.
 func (r *Replica) adoptSlots(ctx context.Context) error {
 	m, _ := r.cfg.ClusterMap.Get()
 	state := r.store.State()
@@ -324,7 +342,11 @@ func (r *Replica) adoptSlots(ctx context.Context) error {
 	if *r.store.State().Slots == *owned && ownHolding.layoutRevision == layout {
 		return nil
 	}
+	return r.proposeAdoption(ctx, m, owned, layout)
+}
 
+// proposeAdoption replaces the shard's slots with owned, at a revision above layout.
+func (r *Replica) proposeAdoption(ctx context.Context, m *meta.Map, owned *slot.Set, layout uint64) error {
 	l, err := r.awaitLeadership(ctx)
 	if err != nil {
 		return err

@@ -29,6 +29,13 @@ const (
 
 // slotLoad counts a shard's commands and reads on its leader. Counting is lock-free, and allocates only to capture one
 // key's tag per second for sample. The per-slot counters take 64 KiB, so only busy shards have them.
+//
+// The detail grows in stages, each of which takes a loadWindow:
+//
+//  1. Only the total is counted. sample turns it into a moving average.
+//  2. From minBusyLoad on, each slot is counted too, and rankSlots finds the busiest ones.
+//  3. Each sample requests the tag (the part of a key that selects its slot) of the next key in the busiest slot. A majority
+//     vote over these tags shows which keys cause the load.
 type slotLoad struct {
 	total     atomic.Uint64
 	slots     atomic.Pointer[slotCounters]
@@ -188,6 +195,11 @@ func (l *slotLoad) findBusySlots(now time.Time, owns func(uint16) bool) {
 	}
 
 	l.halvedAt = now
+	l.rankSlots(slots, owns)
+}
+
+// rankSlots updates busySlots, and halves the counters so that old load fades. The caller holds mu.
+func (l *slotLoad) rankSlots(slots *slotCounters, owns func(uint16) bool) {
 	var sum float64
 	var busiest []*peerpb.SlotLoad
 	for slotID := range slots {

@@ -13,6 +13,13 @@ import (
 // staleness measures how old a follower's data may be. A heartbeat with the time asOf and the index commit means that
 // all commands committed by asOf have at most that index. Once the follower has applied the index, its data is complete
 // as of asOf.
+//
+// For example, a heartbeat with commit 50 as of 12:00:00 arrives while index 48 is applied, and becomes pending. Once 50 is
+// applied, a read at 12:00:03 sees data that is at most 3 s old.
+//
+// Keys with an intent, the pending write of a prepared cross-shard transaction, may be staler: the shard that decides the
+// transaction, its anchor, may have acknowledged it at any time since the prepare. The field times maps revisions to times,
+// so that maxPreparedAge can bound how long ago that was.
 type staleness struct {
 	store   *store.Store
 	intents *fsm.Intents

@@ -9,6 +9,12 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
+// The leader drops history and dedupe records (the outcomes that are kept for retries) by their age, which it measures in
+// memory with a revisionWindow. If each new leader started from zero, frequent elections would keep them forever. So entries
+// occasionally carry "revision ages", such as "revision 100 is 4 minutes old". With a retention of 5 minutes, the next leader
+// can drop the history below 100 after 1 minute. The time between the entry and the election is not counted, so data may
+// be dropped late, but never early.
+
 const (
 	// timerCheckpointTimeout limits how long a leadership transfer or a shutdown waits for CheckpointTimers.
 	timerCheckpointTimeout = 500 * time.Millisecond

@@ -10,6 +10,13 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
+// Two things can block a write. A latch is a lock on keys in the leader's memory; a client may hold one (see ClientLatch).
+// An intent is the replicated lock of a prepared cross-shard transaction. Most writes meet neither, so they are optimistic:
+//
+//  1. The write checks for client latches, and is proposed without a latch of its own.
+//  2. If the state machine finds a conflicting intent, the outcome is fsm.Blocked, and the write has no effect.
+//  3. ProposeInTurn then acquires a latch, which holds back new transactions, waits for the intents, and proposes again.
+
 // Propose executes a group of commands, together and in order, as a part of one log entry. All writes of clients use it
 // or ProposeInTurn. This replica must lead the shard.
 //
@@ -86,18 +93,17 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		return &out, nil
 	}
 
-	blocked := l.Latches.ConflictsWithClientLatch(ownLatch, accesses...)
-	for {
-		if !blocked {
-			outcomes, err := r.proposer.propose(ctx, g)
-			if err != nil {
-				return nil, err
-			}
-			if outcomes[0].Code != fsm.Blocked {
-				return &outcomes[0], nil
-			}
+	if !l.Latches.ConflictsWithClientLatch(ownLatch, accesses...) {
+		outcomes, err := r.proposer.propose(ctx, g)
+		if err != nil {
+			return nil, err
 		}
+		if outcomes[0].Code != fsm.Blocked {
+			return &outcomes[0], nil
+		}
+	}
 
+	for {
 		l, err = r.awaitLeadership(ctx)
 		if err != nil {
 			return nil, err
@@ -106,7 +112,6 @@ func (r *Replica) ProposeInTurn(ctx context.Context, g *logpb.Group, ownLatch ui
 		if err != nil || out.Code != fsm.Blocked {
 			return out, err
 		}
-		blocked = true
 	}
 }
 

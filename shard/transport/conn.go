@@ -17,6 +17,17 @@ import (
 
 // conn is one established connection. Only the side that has dialed sends requests, and both send responses and pings. One
 // goroutine writes and one reads; run owns both.
+//
+// Many requests share the connection. Each takes these steps:
+//
+//  1. reserveQueue waits for space in the send queue. This is the backpressure on senders; small frames may skip it.
+//  2. sendRequest numbers the request, registers its call in pending, and queues the frame.
+//  3. writeLoop writes all queued frames, frees them, and releases their space.
+//  4. readLoop reads the response with that number, and deliverResponse completes the call.
+//
+// A response, a broken connection (fail) and a caller that gives up (dropRequest) can race. Whichever removes the call from
+// pending wins, so call.done is signaled at most once. A call with onReply stays in pending while the callback runs, so
+// fail may invoke the callback concurrently.
 type conn struct {
 	transport    *Transport
 	netConn      net.Conn
@@ -312,21 +323,7 @@ func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 
 		// After a write error, the remaining frames are only freed.
 		if err == nil {
-			switch {
-			case c.raw != nil && size > maxJoinBytes:
-				err = c.raw.BatchWrites(func() error {
-					rest := bufs
-					_, err := rest.WriteTo(c.netConn)
-					return err
-				})
-			case n == 1:
-				_, err = c.netConn.Write(bufs[0])
-			case size <= maxJoinBytes:
-				_, err = c.netConn.Write(bytes.Join(bufs, nil))
-			default:
-				rest := bufs // WriteTo consumes it
-				_, err = rest.WriteTo(c.netConn)
-			}
+			err = c.writeBuffers(bufs, size)
 			c.metrics.writes.Inc()
 			c.metrics.sentFrames.Add(float64(n))
 			c.metrics.sentBytes.Add(float64(size))
@@ -340,6 +337,26 @@ func (c *conn) write(batch []*frame, bufs net.Buffers) (net.Buffers, error) {
 		batch = batch[n:]
 	}
 	return bufs, err
+}
+
+// writeBuffers writes bufs, which hold size bytes in total, in the cheapest way for their number and size.
+func (c *conn) writeBuffers(bufs net.Buffers, size int) (err error) {
+	switch {
+	case c.raw != nil && size > maxJoinBytes:
+		err = c.raw.BatchWrites(func() error {
+			rest := bufs
+			_, err := rest.WriteTo(c.netConn)
+			return err
+		})
+	case len(bufs) == 1:
+		_, err = c.netConn.Write(bufs[0])
+	case size <= maxJoinBytes:
+		_, err = c.netConn.Write(bytes.Join(bufs, nil))
+	default:
+		rest := bufs // WriteTo consumes it
+		_, err = rest.WriteTo(c.netConn)
+	}
+	return err
 }
 
 // readLoop reads frames until the connection fails.
@@ -389,7 +406,7 @@ func (c *conn) readLoop(r *bufio.Reader) error {
 		c.metrics.receivedFrames.Inc()
 		c.metrics.receivedBytes.Add(float64(headerBytes + hdr.bodySize))
 		switch hdr.kind {
-		case kindPing:
+		case kindPing: // only renews the deadline
 		case kindReply, kindFailure, kindProgress:
 			c.deliverResponse(hdr, body)
 		default:

@@ -16,6 +16,17 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
+// Every connection begins with a handshake of one round trip, after the TLS handshake if there is one:
+//
+//  1. The dialer sends a Hello with its identity, the name of the node that it expects, and the connection's class.
+//  2. The acceptor checks the Hello (checkHello), and responds with its own identity and any reason for a rejection.
+//  3. The dialer checks the acceptor in turn. To reject it, it closes the connection.
+//
+// Both sides run checkPeer. It keeps out nodes that must not take part in Raft: those of an incompatible release or another
+// cluster, those that have missed a recovery from quorum loss (checkGeneration), those that Config.Verify rejects, and
+// second processes of a running node (duplicate.go). Connections of classJoin carry no Raft messages and may come from
+// non-members, so they skip the generation check and Config.Verify.
+
 // Versions of the protocol: the format of the frames, and the meaning of the messages. A node supports the versions
 // from Config.OldestVersion to newestVersion. Two nodes use the higher one of their oldest versions. A cluster raises
 // Config.OldestVersion to exclude old programs.
@@ -211,9 +222,10 @@ func (t *Transport) checkHello(hello *peerpb.Hello, peer Peer, holder string) *R
 
 // checkVersion rejects a peer that has no protocol version in common with this node.
 func (t *Transport) checkVersion(peer Peer) *RejectedError {
-	outdatedNode := peer.Node
+	var outdatedNode string
 	switch {
 	case peer.newestVersion < t.cfg.OldestVersion():
+		outdatedNode = peer.Node
 	case peer.oldestVersion > newestVersion:
 		outdatedNode = t.cfg.Node
 	default:

@@ -10,6 +10,18 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
+// One message carries the heartbeats of many shards; heartbeatSender builds it. There are two kinds. Raft's own heartbeats
+// (Heartbeat.Raft is set) keep the follower from starting an election. Those of a read round (Replica.Confirm) only check
+// that the follower is still in the leader's term.
+//
+// Raft's main goroutine may be blocked on its disk, which must not delay the responses for other shards. So the receiver
+// involves it only if the heartbeat may change Raft's state:
+//
+//	older term                               rejected immediately
+//	newer term, or not a follower            passed to the main goroutine, with a separate response
+//	same term, from Raft                     Raft's fast path, unless the term is changing
+//	same term, read round                    acknowledged immediately
+
 // heartbeatCall is one Raft heartbeat that awaits its response.
 type heartbeatCall struct {
 	done chan heartbeatResult // capacity 1
@@ -109,6 +121,9 @@ func (t *Transport) stamp() uint64 { return uint64(time.Since(t.began)) + 1 }
 // The leader read its commit index after receiving the stamp that the message echoes. The result is therefore the time of
 // that stamp, minus the age of the leader's last leadership proof. A delayed message never looks fresh, even if it sat in
 // the buffers of a paused process.
+//
+// For example, this node responds at 10.0 s, and a message that echoes this stamp arrives at 15.0 s, with a proof that was
+// 0.1 s old. The result is 9.9 s. The clocks of the two nodes are never compared.
 func (t *Transport) asOf(msg *peerpb.Heartbeats, b *peerpb.Heartbeat) time.Time {
 	validEcho := msg.Echo != 0 && msg.Echo <= t.stamp()
 	if !validEcho || b.ProvedAgoNs > math.MaxInt64 {

@@ -26,13 +26,15 @@ const (
 //  1. Raft's heartbeats (Replica.sendHeartbeat) and read rounds (Replica.Confirm) call requestHeartbeat.
 //  2. requestHeartbeat puts a heartbeat into pending. Raft's heartbeats wait there up to Timing.HeartbeatDelay, so that
 //     others can join them. A read round is urgent: it is sent immediately, or after the response to the in-flight message.
-//  3. flush makes one message of all pending heartbeats, with this node's clock, each leader's commit index, and the age of
-//     its proof of leadership.
+//  3. flushAndUnlock makes one message of all pending heartbeats, with this node's clock, each leader's commit index,
+//     and the age of its proof of leadership.
 //  4. The follower responds in Transport.handleHeartbeats: to most heartbeats immediately, and later to those that Raft's
 //     main goroutine has to handle.
 //  5. onReply records the responses as proofs of leadership, and notifies the waiters.
 //
-// Read rounds rely on one rule: a heartbeat is sent after the call of requestHeartbeat, never before.
+// Read rounds rely on one rule: a heartbeat is sent after the call of requestHeartbeat, never before. If a read joined a
+// message that is in flight, the follower might have acknowledged it and then elected a new leader, all before the read
+// began. The read would miss that leader's writes.
 type heartbeatSender struct {
 	peer *peer
 	wake chan struct{} // capacity 1: run has to check the state again
@@ -128,7 +130,7 @@ func (p *heartbeatSender) requestHeartbeat(r *Replica, to remote, term uint64, f
 	}
 
 	if p.due(now) {
-		p.flush(now) // unlocks
+		p.flushAndUnlock(now)
 		return
 	}
 	p.mu.Unlock()
@@ -195,18 +197,10 @@ func (p *heartbeatSender) run() {
 
 		now := time.Now()
 		p.mu.Lock()
-		var overdue []outcome
-		for len(p.inFlight) > 0 && now.Sub(p.inFlight[0].sent) >= heartbeatTimeout {
-			m := p.inFlight[0]
-			if m.conn != nil {
-				m.conn.dropRequest(m.id)
-			}
-			err := fmt.Errorf("heartbeat to node %s: %w", p.peer.node, ErrTimeout)
-			overdue = append(overdue, p.abandon(m, err)...)
-		}
+		overdue := p.abandonOverdue(now, heartbeatTimeout)
 
 		if p.due(now) {
-			p.flush(now) // unlocks
+			p.flushAndUnlock(now)
 			p.mu.Lock()
 		}
 
@@ -221,6 +215,19 @@ func (p *heartbeatSender) run() {
 		p.notifyWaiters(overdue)
 		timer.Reset(time.Until(next))
 	}
+}
+
+// abandonOverdue abandons the messages that have been in flight for timeout. The caller holds mu.
+func (p *heartbeatSender) abandonOverdue(now time.Time, timeout time.Duration) (overdue []outcome) {
+	for len(p.inFlight) > 0 && now.Sub(p.inFlight[0].sent) >= timeout {
+		m := p.inFlight[0]
+		if m.conn != nil {
+			m.conn.dropRequest(m.id)
+		}
+		err := fmt.Errorf("heartbeat to node %s: %w", p.peer.node, ErrTimeout)
+		overdue = append(overdue, p.abandon(m, err)...)
+	}
+	return overdue
 }
 
 // close fails all pending and in-flight heartbeats.
@@ -254,8 +261,8 @@ func (p *heartbeatSender) takePending() []*heartbeat {
 	return beats
 }
 
-// flush sends the pending heartbeats in one message. The caller holds mu, which flush unlocks.
-func (p *heartbeatSender) flush(now time.Time) {
+// flushAndUnlock sends the pending heartbeats in one message. The caller holds mu.
+func (p *heartbeatSender) flushAndUnlock(now time.Time) {
 	// Keep a local reference, because abandon may clear m.heartbeats once mu is released.
 	beats := p.takePending()
 	m := &heartbeatMessage{sent: now, heartbeats: beats, outstandingHeartbeats: len(beats)}
@@ -337,14 +344,8 @@ func (p *heartbeatSender) encode(beats []*heartbeat, echo uint64) *peerpb.Heartb
 func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err error) (last bool) {
 	now := time.Now()
 	var reply peerpb.HeartbeatsReply
-	switch {
-	case err != nil:
-	case k == kindFailure:
-		err = decodeFailure(p.peer.node, body)
-	case k == kindReply:
-		err = reply.UnmarshalVTUnsafe(body)
-	default:
-		err = fmt.Errorf("%w: unexpected heartbeat response of kind %d", ErrCorruptFrame, k)
+	if err == nil {
+		err = p.decodeReply(k, body, &reply)
 	}
 
 	// Do this first: a node must know the permissions revision of its peers before it can prove its leadership.
@@ -367,7 +368,7 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 	last = m.removed
 
 	if p.urgent && p.due(now) {
-		p.flush(now) // unlocks
+		p.flushAndUnlock(now)
 	} else {
 		p.mu.Unlock()
 	}
@@ -377,6 +378,18 @@ func (p *heartbeatSender) onReply(m *heartbeatMessage, k kind, body []byte, err 
 	}
 	p.notifyWaiters(out)
 	return last
+}
+
+// decodeReply decodes a response into reply, or returns the failure that it reports.
+func (p *heartbeatSender) decodeReply(k kind, body []byte, reply *peerpb.HeartbeatsReply) error {
+	switch k {
+	case kindFailure:
+		return decodeFailure(p.peer.node, body)
+	case kindReply:
+		return reply.UnmarshalVTUnsafe(body)
+	default:
+		return fmt.Errorf("%w: unexpected heartbeat response of kind %d", ErrCorruptFrame, k)
+	}
 }
 
 // passClockOn passes the clock readings of a peer to this node's clock.

@@ -18,6 +18,13 @@ import (
 
 // link keeps one outgoing connection to a peer open. After a failure it redials, with exponential backoff and jitter.
 // While the peer is unreachable, requests fail immediately, so that they do not accumulate.
+//
+// The first use starts the goroutine run, which moves the link between three states:
+//
+//	state        conn   lastFailure   awaitConn         next state
+//	connecting   nil    nil           waits             connected or down
+//	connected    set    nil           returns conn      connecting, when the connection breaks
+//	down         nil    set           fails             connected, when a dial succeeds
 type link struct {
 	peer  *peer
 	class connClass
@@ -310,6 +317,7 @@ func (k *link) roundTrip(stop <-chan struct{}, timeout time.Duration, frameKind 
 	case <-cl.timer.C:
 		err = fmt.Errorf("node %s: %w", k.peer.node, ErrTimeout)
 	}
+	// If a response is being delivered right now, the call must not be reused, and is left to the garbage collector.
 	if c.dropRequest(id) {
 		t.freeCall(cl) // no response can reach it any more
 	}

@@ -225,6 +225,15 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 		return fast, r.sendHeartbeat(to, args, resp)
 	}
 
+	return bulk, r.replicate(to, bulk, c, args, resp)
+}
+
+// replicate sends an append, or awaits the copy that SendingLog has sent early, and records what the follower acknowledges.
+// c is the connection that the link bulk had before the append, or nil. Progress is only recorded if the connection is still
+// the same afterwards, because a new one may lead to a restarted process with a different log.
+func (r *Replica) replicate(
+	to remote, bulk *link, c *conn, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
 	sent := args
 	early := r.earlyAppends.takeMatching(to.id, args)
 	if len(args.Entries) > 0 {
@@ -243,7 +252,7 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 		slowPart, err = r.sendAppend(to, args, resp)
 	}
 	if err != nil {
-		return bulk, err
+		return err
 	}
 
 	if !resp.Success && resp.Term == args.Term {
@@ -265,7 +274,7 @@ func (r *Replica) tryAppend(to remote, args *raft.AppendEntriesRequest, resp *ra
 	if resp.Success { // before Raft counts the follower
 		r.cfg.OnConfirmed(to.id, args.Entries, slowPart)
 	}
-	return bulk, nil
+	return nil
 }
 
 // sendAppend sends entries and truncates args.Entries to those sent. slowPart tells whether the disk or the network

@@ -17,6 +17,10 @@ var errRedundantSnapshot = errors.New("the replica already has the snapshot's en
 
 // snapshotReceive is an incoming snapshot. The connection's reader queues its chunks, and Raft's main goroutine consumes
 // them through Read.
+//
+// See snapshotSend for the messages. A third goroutine runs install: it checks that the snapshot is needed and fits on the
+// disk, passes it to Raft, and waits for the result. The reader must never block, because other transfers share the
+// connection. It does not have to: chunks holds a whole window, and only Read lets the sender advance that window.
 type snapshotReceive struct {
 	replica *Replica
 	conn    *conn
@@ -152,7 +156,11 @@ func (s *snapshotReceive) install(req *peerpb.SnapshotBegin) (*peerpb.SnapshotRe
 	if err := s.replica.cfg.CheckSnapshotSpace(req.Size); err != nil {
 		return nil, err
 	}
+	return s.passToRaft(header, req)
+}
 
+// passToRaft makes Raft read and install the snapshot, and returns its response.
+func (s *snapshotReceive) passToRaft(header raft.RPCHeader, req *peerpb.SnapshotBegin) (*peerpb.SnapshotResponse, error) {
 	s.timer = time.NewTimer(snapshotStallTimeout)
 	defer s.timer.Stop()
 	respCh := make(chan raft.RPCResponse, 1)

@@ -31,7 +31,18 @@ const (
 // errAborted ends a transfer on the receiving side.
 var errAborted = errors.New("the sender aborted the snapshot")
 
-// snapshotSend is an outgoing snapshot transfer.
+// snapshotSend is an outgoing snapshot transfer. All of its frames have the same request id:
+//
+//	leader                follower
+//	kindSnapshot   ->
+//	kindChunk ...  ->                    at most snapshotWindow bytes beyond those consumed
+//	               <-     kindProgress   after each chunk that Raft has consumed
+//	kindChunkEnd   ->
+//	               <-     kindProgress   periodically, while Raft installs the snapshot
+//	               <-     kindReply or kindFailure
+//
+// The final response may come at any time, for example if the follower does not need the snapshot. A leader that gives up
+// before then sends kindChunkAbort.
 type snapshotSend struct {
 	node   string
 	term   uint64 // the sender's term

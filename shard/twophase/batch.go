@@ -23,6 +23,15 @@ type Result struct {
 }
 
 // batch coordinates the first attempts of transactions that have the same Group and the same single participant.
+//
+// It takes the steps in the package documentation for all of them together:
+//
+//  1. beginAttempt acquires each transaction's latch, the in-memory lock on its keys in this shard, without waiting.
+//  2. prepareAttempts sends all prepares to the participant in one message, a round.
+//  3. decideAttempts proposes all decisions in one log entry.
+//
+// A batch never waits for a conflict, which may be with one of its own transactions. For example, if A and C write the same
+// key on this shard, A and B continue in the batch, while C leaves it in step 1 and retries in a goroutine of its own.
 type batch struct {
 	*Txns
 	participants []uint32 // has one element

@@ -20,6 +20,16 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
+// This file is the coordinator's side of the protocol in the package documentation. For example, a transaction writes
+// key a on this shard and key b on shard 2, so it has two "parts":
+//
+//  1. prepareAll latches a, which locks it in this leader's memory. Shard 2 locks b by a log entry, say at revision 105.
+//  2. decide proposes an entry above 105, say at 106, which writes a and records the decision. The client gets its response.
+//  3. The resolver tells shard 2 to write b at 106.
+//
+// Deadlocks are avoided by wait-die: a transaction waits for younger ones, but its attempt "dies" if it conflicts with an
+// older one. Its retries keep their age, so it eventually is the oldest.
+
 // txnBackoff is the delay between two attempts at a transaction.
 var txnBackoff = backoff.Policy{Min: time.Millisecond, Max: 50 * time.Millisecond}
 
@@ -255,25 +265,17 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 			prepare := txn.prepareFor(header, part, featureLevel)
 			req := &peerpb.ShardRequest{ClientLatch: txn.ClientLatch, Op: &peerpb.ShardRequest_Prepare{Prepare: prepare}}
 			reply, err := t.cfg.Replica.Call(ctx, shard, req)
+			if err != nil {
+				fail(0 /* code */, err)
+				return
+			}
 
 			result := reply.GetPrepare()
-			switch {
-			case err != nil:
-				fail(0 /* code */, err)
-			case result == nil:
-				fail(0 /* code */, ErrUnexpectedResponse)
-			case result.LostConflict:
-				fail(0 /* code */, errDied)
-			default:
-				switch code := fsm.Code(result.Code); code {
-				case fsm.OK, fsm.ElseExecuted:
-					res.add(result)
-				case fsm.Blocked, fsm.AttemptEnded:
-					fail(0 /* code */, fmt.Errorf("%w: shard %d: %s", errRetry, shard, code))
-				default:
-					fail(code, fmt.Errorf("shard %d: %s", shard, code))
-				}
+			if code, err := checkPrepared(shard, result); err != nil {
+				fail(code, err)
+				return
 			}
+			res.add(result)
 		})
 	}
 
@@ -282,6 +284,25 @@ func (t *Txns) prepareAll(ctx context.Context, latches *latch.Table, txn *Txn, h
 	}
 	wg.Wait()
 	return res
+}
+
+// checkPrepared returns an error unless the shard's part is prepared. The code is only set for a permanent rejection.
+func checkPrepared(shard uint32, result *peerpb.PrepareReply) (fsm.Code, error) {
+	if result == nil {
+		return 0, ErrUnexpectedResponse
+	}
+	if result.LostConflict {
+		return 0, errDied
+	}
+
+	switch code := fsm.Code(result.Code); code {
+	case fsm.OK, fsm.ElseExecuted:
+		return 0, nil
+	case fsm.Blocked, fsm.AttemptEnded:
+		return 0, fmt.Errorf("%w: shard %d: %s", errRetry, shard, code)
+	default:
+		return code, fmt.Errorf("shard %d: %s", shard, code)
+	}
 }
 
 // prepareFor returns the Prepare of one part. attempt has the fields that identify the attempt.

@@ -98,7 +98,7 @@ func (m *shardMetrics) countPrepares(via string, n int) {
 
 // countAttempt counts an attempt by its result.
 func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
-	outcome := "failed"
+	var outcome string
 	switch {
 	case errors.Is(err, consensus.ErrOutcomeUnknown):
 		outcome = "unknown"
@@ -107,6 +107,7 @@ func (m *shardMetrics) countAttempt(out *fsm.Outcome, err error) {
 	case errors.Is(err, errRetry):
 		outcome = "again"
 	case err != nil:
+		outcome = "failed"
 	case out.Repeated:
 		outcome = "repeated"
 	case tookEffect(out.Code):

@@ -27,6 +27,19 @@ const (
 
 // resolver sends the decisions of this shard to the participants until they have executed them, and then removes the
 // decisions. Queued prepares travel in the same messages; see round.go.
+//
+// A commit takes these steps:
+//
+//  1. enqueue adds it to decisions, and to the queue of each participant.
+//  2. One goroutine per participant, drain, sends its queue in batches, and retries until they are confirmed.
+//  3. After the last participant's confirmation, the id is added to executed.
+//  4. forgetDecisions removes the decision from the replicated state.
+//
+// A participant that queries this shard and finds no decision aborts its part. That is why step 4 must wait for all of
+// them, and why aborts are not stored and may be dropped.
+//
+// The queues belong to one leadership. A goroutine whose context differs from the field ctx has outlived its leadership,
+// and leaves them alone.
 type resolver struct {
 	cfg     *Config
 	metrics *shardMetrics
@@ -274,24 +287,30 @@ func (v *resolver) forgetDecisions(ctx context.Context) {
 		group := &logpb.Group{Commands: []*logpb.Command{command}}
 		v.cfg.OnStep(StepForget)
 		_, err := v.cfg.Replica.Propose(ctx, group, 0 /* above */)
-
-		v.mu.Lock()
-		if v.ctx == ctx {
-			if err != nil {
-				v.executed = append(v.executed, ids...)
-			} else {
-				phase := v.metrics.phase(phaseForget)
-				now := time.Now()
-				for _, pb := range ids {
-					id := fsm.TxnIDOf(pb)
-					if res := v.decisions[id]; res != nil {
-						phase.Observe(now.Sub(res.decidedAt).Seconds())
-					}
-					delete(v.decisions, id)
-				}
-			}
-		}
-		v.mu.Unlock()
+		v.finishForget(ctx, ids, err)
 		v.cfg.OnStep(StepForgotten)
+	}
+}
+
+// finishForget drops decisions from memory, or queues them again if the proposal to remove them has failed with err.
+func (v *resolver) finishForget(ctx context.Context, ids []*logpb.TxnID, err error) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.ctx != ctx {
+		return
+	}
+	if err != nil {
+		v.executed = append(v.executed, ids...)
+		return
+	}
+
+	phase := v.metrics.phase(phaseForget)
+	now := time.Now()
+	for _, pb := range ids {
+		id := fsm.TxnIDOf(pb)
+		if res := v.decisions[id]; res != nil {
+			phase.Observe(now.Sub(res.decidedAt).Seconds())
+		}
+		delete(v.decisions, id)
 	}
 }

@@ -10,6 +10,16 @@ import (
 	"github.com/kvd-io/kvd/shard/latch"
 )
 
+// A round is one message to a participant with the prepares of several transactions, which then share a log entry. Under
+// load, the batches of different clients share rounds too, as in a group commit. Suppose that batches A, B, C and D arrive
+// in quick succession:
+//
+//   - A is alone, and sends a round of its own.
+//   - B finds A active, so it queues its prepares. The resolver's goroutine for the participant (drain) sends them.
+//   - C and D queue up meanwhile. They travel in that goroutine's next message, with any decisions that are waiting.
+//
+// If a shared round fails, its transactions are retried individually, so that each gets its own error.
+
 // maxSharedRoundBytes limits the encoded prepares that wait for a participant's next shared round. Shared rounds mix
 // users and count toward no user's share of the proposer's queue, so the limit is what that queue allows a light user.
 const maxSharedRoundBytes = 32 << 10

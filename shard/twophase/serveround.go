@@ -15,6 +15,10 @@ import (
 
 // serveRound proposes the resolves of a round, and those prepares whose latches are free, as one group. It never waits
 // for a latch, because the resolve that releases it may be in the next round. Repeating a round is harmless.
+//
+// This is the participant's side of round.go. For example, a round has the resolves R0 and R1 and the prepares P0, P1 and
+// P2, and another transaction has latched a key of P1. Then latched is [0, 2], and the group is [R0, R1, P0, P2]. All replies
+// start as fsm.Blocked, and those of P0 and P2 are replaced by the outcomes at positions 2 and 3.
 func (t *Txns) serveRound(ctx context.Context, req *peerpb.RoundRequest) (*peerpb.RoundReply, error) {
 	prepares, err := decodePrepares(req)
 	if err != nil {

@@ -12,6 +12,15 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 )
 
+// The sweep is a participant's fallback for messages that never arrive from an anchor, the shard that decides a
+// transaction. It cleans up two things:
+//
+//   - A prepared part keeps its keys locked until it is resolved. If that takes too long, the sweep queries the anchor, and
+//     commits, aborts or keeps waiting, as the anchor says. A timeout alone never aborts a part.
+//   - A participant remembers attempts that have ended, so that a delayed prepare cannot lock keys again. For example, with
+//     a floor of 5 it rejects attempts 1 to 4 outright, but has to remember that 7 has ended. Once the sweep learns that the
+//     floor is 8, it can forget 7.
+
 const (
 	// sweepInterval is how often a leader checks for overdue parts, while any are prepared.
 	sweepInterval = 100 * time.Millisecond

@@ -2,6 +2,16 @@ package dedupe
 
 import "slices"
 
+// A client numbers its operations, and the table keeps their outcomes, so that a retry is not executed again. Two things
+// bound its size. For example, a client has records for operations 5, 6 and 7, first attempted at revisions 100, 110 and 120:
+//
+//   - With operation 7, the client acknowledges all up to 6. One "ack" replaces both records, and a delayed duplicate of 5
+//     is reported as Acked.
+//   - The client disappears, and the floor rises to 121. Record 7 and the ack expire. A duplicate is now Absent, like a new
+//     operation, but the caller can tell them apart because its first revision is below the floor.
+//
+// Replicas may sweep expired records at different times, so lookups must treat them as if they were already gone.
+
 const (
 	// noRevision is above every revision.
 	noRevision = ^uint64(0)
