@@ -16,6 +16,18 @@ import (
 	"github.com/kvd-io/kvd/store/dedupe"
 )
 
+// A move transfers slots, the hash buckets of keys, from a source shard to a destination shard:
+//
+//  1. The destination receives the keys in numbered pieces (copySlots) while the source still serves them. It accepts
+//     only the next number, so a delayed or duplicate piece has no effect. An unownedRecord tracks the progress.
+//  2. The source stops serving the slots (giveUpSlots in twophase.go).
+//  3. The last pieces carry the remaining changes, and the lease, lock and dedupe records (ExportSlots). The destination
+//     stages these records: it stores them, but does not use them yet.
+//  4. The destination becomes the owner and imports the staged records in a single command (takeSlots).
+//  5. The source deletes its copy of the keys once no readable revision needs them (purgeSlots).
+//
+// If the move is aborted before step 4, the destination purges its copy instead.
+
 // MaxPurgeKeys is the maximum number of keys that one PurgeSlots reads.
 const MaxPurgeKeys = 10_000
 
@@ -284,14 +296,7 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 		r.setSlots(*r.fsm.slots, r.rev)
 	}
 
-	if f := unowned.recordOfMove(op.Move); f != nil {
-		unowned.takeStagedPieces(op.Move)
-		pb := proto.CloneOf(f.pb)
-		pb.Move = 0
-		pb.Pieces = 0
-		pb.Cursor = nil
-		unowned.updateRecord(f, pb)
-	}
+	unowned.abortMove(op.Move)
 
 	purgeable := r.purgeableRecords()
 	if op.Move != 0 || len(purgeable) == 0 {
@@ -334,6 +339,22 @@ func (r *applier) purgeSlots(op *logpb.PurgeSlots, o *Outcome) error {
 
 	o.More = len(r.purgeableRecords()) > 0
 	return nil
+}
+
+// abortMove drops the staged records and the progress of a move, if it has begun. The copied keys remain until they are
+// purged or another move reuses them.
+func (x *unownedSlots) abortMove(move uint64) {
+	record := x.recordOfMove(move)
+	if record == nil {
+		return
+	}
+
+	x.takeStagedPieces(move)
+	pb := proto.CloneOf(record.pb)
+	pb.Move = 0
+	pb.Pieces = 0
+	pb.Cursor = nil
+	x.updateRecord(record, pb)
 }
 
 // purgeableRecords returns the records whose keys no readable revision still needs. Purging is a single scan over the

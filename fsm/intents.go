@@ -32,7 +32,14 @@ const (
 	maxFinishedAttempts = 16 << 10
 )
 
-// intent is a prepared part of a transaction.
+// intent is a prepared part of a cross-shard transaction; see twophase.go for the protocol. It has three stages:
+//
+//  1. Prepared: conflicting commands are blocked, and readers wait on done.
+//  2. Resolved: the entry being applied has executed or dropped the part. Later commands in that entry ignore the intent.
+//     Readers still wait, because the entry's writes are not visible yet.
+//  3. Removed: the entry's writes are visible, and Intents.publish has closed done.
+//
+// A reader therefore finds the intent or its writes, and cannot miss a transaction that another shard has committed.
 type intent struct {
 	id       TxnID
 	pb       *logpb.Intent
@@ -43,7 +50,11 @@ type intent struct {
 	resolved bool          // set by the entry being applied; only the applying goroutine uses it
 }
 
-// anchor tracks the finished attempts of an anchor, which is the shard that coordinates and decides a transaction.
+// anchor tracks the finished attempts of an anchor, which is the shard that coordinates and decides a transaction. It
+// keeps a delayed prepare from creating an intent for an attempt that is already resolved.
+//
+// For example, with term 7, floor 40 and finished {42}, attempts 40, 41 and 43 of term 7 may still be prepared. Attempts
+// 39 and 42 may not, nor may any of term 6. The first attempt of term 8 replaces this state.
 type anchor struct {
 	term     uint64
 	floor    uint64          // all attempts in term below floor are finished

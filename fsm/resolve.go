@@ -12,8 +12,12 @@ import (
 // maxRecentAborts bounds FSM.recentAborts.
 const maxRecentAborts = 1024
 
-// resolve is the second phase: it executes one branch of a prepared part, or drops the part. After that, the attempt can no
-// longer be prepared here.
+// resolve is the second phase of two-phase commit (see twophase.go): it executes one branch of a prepared part, or drops
+// the part. After that, the attempt can no longer be prepared here.
+//
+// For example, a part is prepared at revision 100, the anchor commits at 105, and the resolve is applied at 110. The
+// writes get revision 105, as on all other shards of the transaction. They cannot land below a newer version of the same
+// key, because the intent has blocked other writes to their keys since revision 100.
 func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 	intents := &r.fsm.intents
 	id := TxnIDOf(op.Id)
@@ -33,12 +37,14 @@ func (r *applier) resolve(op *logpb.Resolve, o *Outcome) error {
 		return nil
 	}
 
-	first := intents.finishAttempt(id, op.Floor)
+	isFirstResolve := intents.finishAttempt(id, op.Floor)
 	o.Code = OK
 	o.Revision = r.rev
+
+	// It is normal to find no intent if the resolve is a retry, or if it aborts a part that was never prepared.
 	if in == nil {
 		switch {
-		case op.Committed && first:
+		case op.Committed && isFirstResolve:
 			r.reportViolation(op, "the part was never prepared")
 		case op.Committed && slices.Contains(r.fsm.recentAborts, id):
 			r.reportViolation(op, "the part was already aborted")

@@ -8,7 +8,13 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
-// slotStep changes which slots the shard owns. Repeating a step has no effect.
+// slotStep changes which slots the shard owns, other than by a slot move. Keys are hashed to slots, and the layout is the
+// version of the shard's set of slots. Repeating a step has no effect.
+//
+//   - INIT gives a new shard, whose FSM.slots is still nil, its first slots.
+//   - CLOSE takes all slots away from an empty shard, so that clients cannot see a partial restore (importVersions).
+//   - OPEN gives a closed shard its slots once the restore is complete.
+//   - ADOPT overrides the slots after a disaster recovery (adoptSlots).
 func (r *applier) slotStep(op *logpb.SlotStep, o *Outcome) error {
 	slots := *(*slot.Set)(op.Slots) // checkSlotStep has checked the length
 	owned := r.fsm.slots

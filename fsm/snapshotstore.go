@@ -13,6 +13,15 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// A follower installs a snapshot from its leader in these steps, which Raft drives:
+//
+//  1. SnapshotStore.Create returns a snapshotSink, which writes the stream to a new file.
+//  2. snapshotSink.Close verifies the file, and registers it as a receivedSnapshot under a unique ID.
+//  3. SnapshotStore.Open returns the receivedSnapshot for that ID.
+//  4. FSM.Restore takes over the file instead of reading it, which avoids a second copy of the shard's data.
+//
+// Only the first caller of takeSnapshotFile gets the file, so it is either installed or dropped, never both.
+
 // SnapshotStore presents the store's last durable checkpoint to Raft as its only snapshot. A snapshot is streamed directly
 // from the data file. A received snapshot is written once, to a file that then replaces the data file.
 //

@@ -9,6 +9,22 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// This file is the replicated side of two-phase commit. A cross-shard transaction is split into one part per shard. One
+// shard, the anchor, decides the outcome, and the others are participants. Each step is a command in a Raft log:
+//
+//  1. Each participant evaluates the compares of its part and stores the result as an intent (prepare). It writes no
+//     keys yet. The intent blocks conflicting writes, so the result is still true when the anchor acts on it.
+//  2. The anchor executes its own part, and stores the chosen branch and the revision (recordDecision). This is the
+//     commit point.
+//  3. Each participant executes that branch at that revision, and deletes its intent (resolve). If the transaction
+//     was aborted, it only deletes the intent.
+//  4. Once all participants have resolved their parts, the anchor deletes the decision (forget).
+//
+// A TxnID identifies one attempt at these steps. A prepare that arrives after its attempt was resolved is rejected.
+//
+// Keys are hashed to slots, and slots move between shards by the same protocol. The old owner is a participant that
+// stops serving the slots in step 1 (giveUpSlots), before the new owner starts, so they never have two owners.
+
 // prepare is the first phase of a cross-shard transaction. It evaluates this shard's part, and blocks conflicting writes
 // until resolve. A retried prepare returns the first outcome.
 func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {

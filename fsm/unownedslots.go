@@ -38,7 +38,14 @@ type unownedSlots struct {
 	published      atomic.Pointer[[]*logpb.ForeignSlots]
 }
 
-// unownedRecord describes a set of unowned slots that are all in the same state.
+// unownedRecord describes a set of unowned slots that are all in the same state. The fields of pb encode that state:
+//
+//   - Incoming: Move is not 0, and Pieces pieces of that move have arrived (see copyslots.go).
+//   - Left over: Move is 0, because the slots have moved away or their move was aborted. If UpTo is not 0, the data is
+//     complete up to that revision, and a later move to this shard can continue from there.
+//   - Being purged: PurgedBelow is set, and the keys below it are deleted.
+//
+// Slots leave the record when the shard takes ownership of them, a new move claims them, or the purge finishes.
 type unownedRecord struct {
 	number uint64
 	pb     *logpb.ForeignSlots // replaced on each change and never modified, because readers share it

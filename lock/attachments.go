@@ -23,8 +23,17 @@ const MaxAttachedBytes = 256 << 20
 // attachedOverhead is the approximate memory overhead of an attached key, in bytes.
 const attachedOverhead = 150
 
-// attachments holds the attachments in a shard's slots. The name of an attachment's record is its id, and the name of
-// an attached key's record is the id followed by the key.
+// attachments records which of a shard's keys must be deleted when a lease ends. The keys are grouped by lease and slot
+// (the hash bucket of a key), because slots move between shards independently. Each group is an attachment.
+//
+// The name of an attachment's record is its id, and the name of an attached key's record is the id followed by the key.
+// If lease 7 has the keys "a" and "b" in slot 3, the records are:
+//
+//	(7, 3)       the attachment
+//	(7, 3) "a"   an attached key
+//	(7, 3) "b"   an attached key
+//
+// An attachment thus sorts before its keys, and all attachments of a lease are adjacent.
 type attachments struct {
 	records Records
 

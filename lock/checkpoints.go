@@ -7,6 +7,10 @@ import "github.com/kvd-io/kvd/proto/slot"
 //
 // The clock counts milliseconds. Each leader continues it from the last replicated reading, so it never runs faster
 // than real time. Readings of different shards cannot be compared.
+//
+// Without checkpoints, each new leader would give a lease its full TTL again. For example, a lease with a TTL of 600 s
+// has a checkpoint of 200 s at reading 1,000,000. A leader that takes over at reading 1,100,000 knows that at least 300 s
+// have elapsed. A checkpoint whose reading is 0 is paused, and does not age.
 
 // Clock returns the last replicated reading of the lease clock, or 0 if there is none. Safe for concurrent use.
 func (l *Leases) Clock() uint64 {

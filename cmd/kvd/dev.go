@@ -90,15 +90,7 @@ func newDev(logs *logWriter) *cobra.Command {
 			})
 			var portErr *server.PortError
 			if errors.As(err, &portErr) {
-				// The field in the error is a setting of kvd start. Name the flag of kvd dev instead.
-				flag := "--port"
-				api, ok := strings.CutPrefix(portErr.Field, "listen-")
-				isGateway := api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api
-				if ok && isGateway {
-					flag = "--" + api + "-port"
-				}
-				return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s",
-					portErr.Addr, portErr.Err, flag)
+				return d.explainPortError(portErr)
 			}
 			return err
 		},
@@ -120,6 +112,18 @@ func newDev(logs *logWriter) *cobra.Command {
 	flags.StringVar(&d.logLevel, "log-level", "error", "log level: debug, info, warn or error")
 	flags.StringVar(&d.logFormat, "log-format", logFormatText, logFormatUsage)
 	return cmd
+}
+
+// explainPortError rewords an error that names a setting of kvd start, so that it names the flag of kvd dev instead.
+func (d *devFlags) explainPortError(portErr *server.PortError) error {
+	flag := "--port"
+	api, ok := strings.CutPrefix(portErr.Field, "listen-")
+	isGateway := api == d.etcd.api || api == d.consul.api || api == d.zookeeper.api
+	if ok && isGateway {
+		flag = "--" + api + "-port"
+	}
+	return fmt.Errorf("cannot listen on %s (%w): is kvd already running? Stop it, or choose other ports with %s",
+		portErr.Addr, portErr.Err, flag)
 }
 
 // newConfigs returns the configuration of each node.

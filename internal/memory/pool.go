@@ -15,8 +15,16 @@ type account struct {
 	user     string
 }
 
-// pool is the memory of a class for either small or large reservations. Budget.mu must be held for all methods except
-// capacityGivenState.
+// pool is the memory of a class for either small or large reservations. It divides that memory between accounts:
+//
+//   - An account may hold three times what remains free. In a pool of 80 MiB, the first account can take 60 MiB, and a
+//     second one can then take 15 MiB.
+//   - A reservation that does not fit waits in its account's queue. The queues are served round-robin, skipping those
+//     whose first waiter still does not fit.
+//   - A queue whose account holds almost nothing is starved, and is not skipped. A message of 70 MiB thus holds up new
+//     reservations until at most 10 MiB are in use. It is then admitted, although it exceeds a fair share.
+//
+// Reservations of the class State never wait. Budget.mu must be held for all methods except capacityGivenState.
 type pool struct {
 	budget *Budget
 	class  Class

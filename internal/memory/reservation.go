@@ -52,6 +52,11 @@ func (r *Reservation) ForceResize(n int) { r.resize(n, true /* force */) }
 // Release sets the size to 0. The reservation can be used again.
 func (r *Reservation) Release() { r.resize(0, true /* force */) }
 
+// resize sets the size to n bytes without waiting, and reports whether it did. With force, it ignores the budget.
+//
+// The size determines the pool, so the reservation may move from one pool to another. A nil pool means that the size is
+// not charged. resize removes the old charge, tests n like a new reservation, and restores the charge if n is denied.
+// It holds Budget.mu throughout, so no other reservation can take the old bytes in between.
 func (r *Reservation) resize(n int, force bool) bool {
 	from := r.consumer.poolFor(r.bytes)
 	to := r.consumer.poolFor(n)
@@ -171,6 +176,8 @@ func (r *Reservation) wait(ctx context.Context, n int) error {
 	budget.mu.Lock()
 	defer budget.mu.Unlock()
 	consumer.usage.Waiting--
+
+	// The grant can race with ctx. The queue decides: a waiter that is no longer in it has been charged.
 	if p.dequeue(q, w) {
 		consumer.usage.Rejected++
 		p.serveWaiters()

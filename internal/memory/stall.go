@@ -7,6 +7,16 @@ import (
 	"time"
 )
 
+// A transfer is a message that holds memory while it is sent to or received from a client. A client that stops reading or
+// sending could hold that memory forever, so it is disconnected, but only if the pool is short of memory:
+//
+//  1. A reservation that is denied or has to wait calls recordShortage, which schedules closeStalled.
+//  2. chooseVictims ranks the stalled connections by the memory that they hold, and picks as many as it takes.
+//  3. closeStalled closes them, and runs again after stallCheckInterval while the shortage lasts.
+//
+// For example, if stalled connections hold 30, 20 and 5 MiB, and the waiters fit once 40 MiB are released, the first two
+// are closed and the third stays open.
+
 // A transfer is stalled if its client has read nothing for stallTimeout, or if it has taken maxTransferTime. The second limit
 // is for senders, and for clients that read only some of their streams.
 const (

@@ -27,7 +27,17 @@ type transportStream interface {
 	WriteStatus(*status.Status) error
 }
 
-// receiver receives the requests of one RPC.
+// receiver receives the requests of one RPC. It replaces gRPC's RecvMsg, which buffers a whole message before the server
+// can check its memory budget. readMessage takes these steps instead:
+//
+//  1. Read the 5-byte prefix, which has the size of the message.
+//  2. Reserve that much memory, unless the message is small. While this waits, HTTP/2 flow control keeps the bulk of a
+//     large message at the client.
+//  3. Read the message as a memory.Transfer, so that a client that stops sending can be disconnected.
+//  4. For a large message, also reserve memory for the decoded structs. Then decode it.
+//
+// A message that gets no memory may be shed: it is rejected with ErrShed, but its stream stays open. The next call
+// discards its unread bytes. See admit.go.
 type receiver struct {
 	port        *Port
 	ctx         context.Context //nolint:containedctx // the RPC's context

@@ -43,6 +43,15 @@ const (
 //
 // Healthy checks are valid for several intervals, so their state does not change during a leadership transfer. If
 // authentication is enabled, the runner writes with the permissions of the user who registered the check.
+//
+// On each tick, the runner:
+//
+//  1. Lists the checks in the directory, this node's cache of the catalog.
+//  2. Rebuilds its three queues from the checks that are due and have no running job (scheduleCheck).
+//  3. Starts as many jobs as each queue has free workers. A job that has not started by the next tick is dropped, and
+//     queued again if it is still due.
+//
+// The schedule is only in memory, so a new leader restarts each DeregisterAfter countdown.
 type checkRunner struct {
 	*Server
 	ctx context.Context //nolint:containedctx // canceled when the node stops or loses leadership
@@ -93,6 +102,21 @@ type checkState struct {
 	failures        int        // failed calls since the last success
 	criticalSince   time.Time  // when this node first saw the check critical; zero otherwise
 	resetRevision   uint64     // the directoryCheck.resetRevision to which criticalSince applies
+}
+
+// newCheckState returns the state of a check that is new to the runner, or whose path or interval has changed.
+func newCheckState(chk *directoryCheck, now time.Time) *checkState {
+	state := &checkState{
+		path:     chk.recordPath,
+		interval: chk.Every,
+		dueTime:  now,
+		ended:    now,
+	}
+	// An older registration means that this node is taking over from another, so spread out the checks.
+	if now.Sub(client.TimeOf(chk.recordRevision)) > chk.Every {
+		state.dueTime = now.Add(rand.N(chk.Every + 1))
+	}
+	return state
 }
 
 // runChecksWhileLeader starts a checkRunner whenever this node becomes the leader, until the server stops. Losing leadership
@@ -158,7 +182,7 @@ func (k *checkRunner) tick(now time.Time) {
 
 	var checks []*directoryCheck
 	if k.eligible {
-		checks = dir.checksForNodes()
+		checks = dir.runnableChecks()
 	}
 	var health map[aliasTarget]probe.Status
 	if slices.ContainsFunc(checks, func(chk *directoryCheck) bool { return chk.Alias != nil }) {
@@ -183,16 +207,7 @@ func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health m
 		id := idOnMachine{chk.machine, chk.checkID}
 		state := k.states[id]
 		if state == nil || state.path != chk.recordPath || state.interval != chk.Every {
-			state = &checkState{
-				path:     chk.recordPath,
-				interval: chk.Every,
-				dueTime:  now,
-				ended:    now,
-			}
-			// An older registration means that this node is taking over from another, so spread out the checks.
-			if now.Sub(client.TimeOf(chk.recordRevision)) > chk.Every {
-				state.dueTime = now.Add(rand.N(chk.Every + 1))
-			}
+			state = newCheckState(chk, now)
 			k.states[id] = state
 		}
 
@@ -235,12 +250,13 @@ func (k *checkRunner) scheduleCheck(chk *directoryCheck, state *checkState, now 
 		state.resetRevision = chk.resetRevision
 	}
 
+	if state.queue != nil {
+		return // a job is already running
+	}
+
 	autoDeregisters := chk.DeregisterAfter != 0 && chk.id != ""
 	criticalTooLong := !state.criticalSince.IsZero() && now.Sub(state.criticalSince) >= chk.DeregisterAfter
 	switch {
-	case state.queue != nil:
-	// A job is already running.
-
 	case autoDeregisters && criticalTooLong:
 		k.writes.add(state.criticalSince, state, func() { k.deregister(chk, state) })
 

@@ -20,6 +20,15 @@ import (
 // directory is a copy of the catalog that a watch keeps up to date. The Consul agent API needs it, because its requests
 // name a check or a service only by ID, whereas the keys of the catalog begin with the service's name. Callers never
 // receive its contents: they read the records with their own permissions.
+//
+// The catalog holds services, health checks, and the machines (Consul's nodes) on which they run. The watch lags behind
+// it, so each caller chooses how far the directory must catch up:
+//
+//   - currentDirectory waits for the writes through this node, which recordWrite tracks.
+//   - freshDirectory reads the current revision and waits for that, so it includes the writes through other nodes.
+//   - latestDirectory is freshDirectory if the caller may read the catalog, and otherwise currentDirectory.
+//
+// A directory whose watch has failed is never resumed. The next caller of directoryFor loads a new one.
 type directory struct {
 	keyLayout       layout
 	progressRequest client.ProgressRequester
@@ -89,8 +98,11 @@ func (d *directory) applyChanges(u client.Update) {
 
 	for _, e := range u.Events {
 		p, alive, ok := d.keyLayout.parseRecordKey(e.KV.Key)
+		if !ok {
+			continue
+		}
+
 		switch {
-		case !ok:
 		case p.checkID != "":
 			d.changeCheck(p, alive, e)
 		case p.id != "":
@@ -239,6 +251,7 @@ func (s *Server) directoryFor(ctx context.Context, login gateway.Login, revision
 		}
 		s.directories.mu.Unlock()
 
+		// Retry only if another caller's directory has failed, because it may work with this caller's login.
 		err := d.awaitRevision(ctx, max(lastWrite, revision))
 		if err == nil || started || ctx.Err() != nil {
 			return d, err
@@ -394,8 +407,8 @@ func (d *directory) nodeWithID(id string) string {
 	return ""
 }
 
-// checksForNodes returns the checks for which the checkRunner has work.
-func (d *directory) checksForNodes() (runnable []*directoryCheck) {
+// runnableChecks returns the checks for which the checkRunner has work.
+func (d *directory) runnableChecks() (runnable []*directoryCheck) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, checks := range d.checks.byMachine {

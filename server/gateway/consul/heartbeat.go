@@ -9,6 +9,19 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
+// An application reports the status of a TTL check in heartbeats, and the check becomes critical if they stop. The status
+// and output are stored in the check's record. Unless the check is critical, it also has an alive key, attached to a lease
+// with the check's TTL. What a heartbeat does depends on what it changes:
+//
+//	change                  record     lease
+//	none                    unchanged  renewed
+//	output only             written    renewed
+//	to passing or warning   written    replaced by a new one
+//	to critical             written    revoked
+//
+// The previous state comes from the directory, this node's cache of the catalog, which may be stale. setStatus therefore
+// checks the record's revision. If that has changed, heartbeat lets the directory catch up and retries.
+
 // outputUpdateInterval is how old an unchanged status must be before a new output is written. Many applications put the
 // time into their output, so otherwise each heartbeat would be a write. The first output of a critical check is written
 // immediately, because it explains the problem.
@@ -41,13 +54,16 @@ func (c *call) heartbeat(status probe.Status, output string) error {
 
 	// Try the local directory first. It almost always has the check, and catching up on every heartbeat would be too costly.
 	d, err := c.currentDirectory()
+	if err != nil {
+		return err
+	}
+
 	isLatest := false
-	for err == nil {
+	for {
 		stored, ok := d.exactCheck(p)
 		switch {
 		case ok && stored.Type == "ttl":
-			var revision uint64
-			revision, err = setStatus(c.ctx, c.client, c.keyLayout, stored, status, output)
+			revision, err := setStatus(c.ctx, c.client, c.keyLayout, stored, status, output)
 			c.recordWrite(revision)
 			if !errors.Is(err, errOutdatedRecord) {
 				return err
@@ -59,9 +75,11 @@ func (c *call) heartbeat(status probe.Status, output string) error {
 		}
 
 		d, _, err = c.latestDirectory()
+		if err != nil {
+			return err
+		}
 		isLatest = true
 	}
-	return err
 }
 
 // errOutdatedRecord is returned if a record has changed since the directory read it.

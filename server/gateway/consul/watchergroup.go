@@ -32,8 +32,19 @@ type groupKey struct {
 	keys   span
 }
 
-// watcherGroup watches a span for all blocking queries that wait for a change there. After a change it reads the keys
-// once for all of them.
+// watcherGroup watches a span (a range of keys) for all blocking queries that wait for a change there. A blocking query
+// is Consul's long poll. The group lets any number of them share the watch, and one read after each change:
+//
+//  1. A query joins with the revision after which it wants to see changes.
+//  2. watch receives a change, records its revision and wakes readLoop.
+//  3. If any query waits for that change, readLoop reads the span and publishes the snapshot, which wakes the queries.
+//  4. The queries respond and leave. The group stays for idleGroupTimeout, ready for the next ones.
+//
+// A group that watches since revision 100 can serve a query since 120, but not one since 90, which would miss a change
+// at 95. That query starts a new group, which replaces the old one in watcherGroups. The old group keeps running until
+// its last query leaves.
+//
+// watcherGroups.mu is locked before watcherGroup.mu.
 type watcherGroup struct {
 	groupKey
 	since  uint64 // the watch covers all changes after this revision
@@ -71,21 +82,25 @@ func (gs *watcherGroups) join(c *call, keys span, since uint64) (g *watcherGroup
 	g.waiting[c] = since
 	g.idleTimer.Stop()
 
-	return g, func() {
-		gs.mu.Lock()
-		defer gs.mu.Unlock()
-		delete(g.waiting, c)
-		if len(g.waiting) > 0 {
-			return
-		}
+	return g, func() { gs.leave(g, c) }
+}
 
-		g.dropSnapshot()
-		if gs.groups[key] != g || len(gs.groups) > maxGroups {
-			gs.stop(g)
-			return
-		}
-		g.idleTimer.Reset(idleGroupTimeout)
+// leave removes a request from its group. After the last request, the group becomes idle, or stops if it has been replaced
+// or there are too many groups.
+func (gs *watcherGroups) leave(g *watcherGroup, c *call) {
+	gs.mu.Lock()
+	defer gs.mu.Unlock()
+	delete(g.waiting, c)
+	if len(g.waiting) > 0 {
+		return
 	}
+
+	g.dropSnapshot()
+	if gs.groups[g.groupKey] != g || len(gs.groups) > maxGroups {
+		gs.stop(g)
+		return
+	}
+	g.idleTimer.Reset(idleGroupTimeout)
 }
 
 // start starts a new group. mu is held.
