@@ -12,6 +12,14 @@ import (
 // The Lock and Election services use the same keys as etcd's clientv3/concurrency package, so the two interoperate. A
 // candidate is the key NAME/LEASE, with the lease ID in hex. The oldest candidate holds the lock or is the leader. Every
 // other candidate waits until its predecessors are deleted.
+//
+// For example, with the candidates A, B and C, created at revisions 10, 12 and 15, A is the leader, B watches A, and C
+// watches B. If B's lease expires, C has not won yet: it lists the candidates again, and now watches A. A candidate without
+// predecessors finally reads its own key, because its own lease may have expired while it waited.
+//
+// A failed request should delete its candidate, which would otherwise block its successors. However, requests with the same
+// name and lease share one key, so the deletion could release a lock that a retry has acquired. Each request therefore
+// writes the key, and leave deletes it only if that write is still the latest.
 
 const (
 	// defaultLeaseTTL is the TTL of the lease that is granted when a request does not specify one.
@@ -80,18 +88,7 @@ func (s *Server) createCandidate(ctx context.Context, c *client.Client, name []b
 func (s *Server) waitForTurn(
 	ctx context.Context, c *client.Client, name []byte, self candidate,
 ) (exists bool, revision uint64, err error) {
-	waiting := true
-	for waiting && err == nil {
-		waiting, err = s.waitForPredecessor(ctx, c, name, self)
-	}
-	if err == nil {
-		err = recheckLogin(ctx)
-	}
-
-	var res client.GetResult
-	if err == nil {
-		res, err = c.GetWithInfo(ctx, self.key, client.Instant())
-	}
+	res, err := s.readAfterPredecessors(ctx, c, name, self)
 	if err != nil {
 		created := self.writeRevision == self.createRevision
 		s.leave(ctx, c, name, self.key, self.writeRevision, created)
@@ -104,6 +101,25 @@ func (s *Server) waitForTurn(
 
 	exists = res.Found && res.KV.CreateRevision == self.createRevision
 	return exists, res.Revision, nil
+}
+
+// readAfterPredecessors waits until the candidate has no predecessors, rechecks the caller's credentials, and reads the
+// candidate's key.
+func (s *Server) readAfterPredecessors(ctx context.Context, c *client.Client, name []byte, self candidate) (client.GetResult, error) {
+	for {
+		waited, err := s.waitForPredecessor(ctx, c, name, self)
+		if err != nil {
+			return client.GetResult{}, err
+		}
+		if !waited {
+			break
+		}
+	}
+
+	if err := recheckLogin(ctx); err != nil {
+		return client.GetResult{}, err
+	}
+	return c.GetWithInfo(ctx, self.key, client.Instant())
 }
 
 // leave deletes a candidate after the request that wrote it at the given revision has failed. It keeps the candidate if a

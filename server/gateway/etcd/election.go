@@ -34,11 +34,11 @@ func (s *electionServer) Campaign(ctx context.Context, req *etcdpb.CampaignReque
 		return nil, err
 	}
 	exists, revision, err := s.waitForTurn(ctx, c, req.Name, self)
-	if err == nil && !exists {
-		err = errNotElected
-	}
 	if err != nil {
 		return nil, err
+	}
+	if !exists {
+		return nil, errNotElected
 	}
 
 	return &etcdpb.CampaignResponse{Header: s.header(revision), Leader: &etcdpb.LeaderKey{
@@ -85,10 +85,10 @@ func (s *electionServer) Proclaim(ctx context.Context, req *etcdpb.ProclaimReque
 	}
 
 	c, err := s.clientOf(ctx)
-	if err == nil {
-		err = s.proclaim(ctx, c, self, req.Value)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := s.proclaim(ctx, c, self, req.Value); err != nil {
 		return nil, err
 	}
 
@@ -104,10 +104,10 @@ func (s *electionServer) Resign(ctx context.Context, req *etcdpb.ResignRequest) 
 	}
 
 	c, err := s.clientOf(ctx)
-	if err == nil {
-		err = s.deleteCandidate(ctx, c, self)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := s.deleteCandidate(ctx, c, self); err != nil {
 		return nil, err
 	}
 
@@ -148,11 +148,11 @@ func (s *electionServer) Leader(ctx context.Context, req *etcdpb.LeaderRequest) 
 	}
 
 	kv, revision, err := s.currentLeader(ctx, c, req.Name)
-	if err == nil && kv == nil {
-		err = errNoElectionLeader
-	}
 	if err != nil {
 		return nil, err
+	}
+	if kv == nil {
+		return nil, errNoElectionLeader
 	}
 	return s.leaderResponse(ctx, c, kv, revision)
 }
@@ -181,10 +181,10 @@ func (s *electionServer) observeLeader(
 	if leader != nil {
 		selector = client.Key(leader.Key)
 		resp, err := s.leaderResponse(ctx, c, leader, revision)
-		if err == nil {
-			err = stream.Send(resp)
-		}
 		if err != nil {
+			return err
+		}
+		if err := stream.Send(resp); err != nil {
 			return err
 		}
 	}
@@ -199,10 +199,10 @@ func (s *electionServer) observeLeader(
 			}
 			// update.Revision may be ahead of the last write, which would make a later read appear to go back in time.
 			resp, err := s.leaderResponse(ctx, c, &ev.KV, ev.KV.ModRevision)
-			if err == nil {
-				err = stream.Send(resp)
-			}
 			if err != nil {
+				return err
+			}
+			if err := stream.Send(resp); err != nil {
 				return err
 			}
 		}

@@ -116,7 +116,16 @@ func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.T
 	return resp, nil
 }
 
-// interpreter evaluates one attempt at a transaction, including nested transactions, and buffers its writes.
+// interpreter evaluates one attempt at a transaction, including nested transactions, and buffers its writes:
+//
+//  1. evaluateTxn builds the response. Comparisons read the snapshot (readBefore). Operations read the snapshot with the
+//     buffered writes applied (readCurrent), unless they specify a revision.
+//  2. addWrites passes the writes to a client.Tx, which commits them only if the keys that it read are unchanged. After
+//     a conflict, a new interpreter starts over. evaluateAt skips this step.
+//  3. setRevision fills in the commit revision, which was unknown in step 1.
+//
+// For example, in "put a; get a" the get returns the buffered key, whose ModRevision is pendingRevision. If the transaction
+// commits at revision 42, step 3 replaces that placeholder with 42.
 type interpreter struct {
 	server         *Server
 	ctx            context.Context //nolint:containedctx // the request's context
@@ -296,10 +305,10 @@ func (t *interpreter) readBefore(key, end []byte, rangeOpts ...client.RangeOptio
 // collectKeys returns all keys of a range, and reserves memory for them.
 func (t *interpreter) collectKeys(keys iter.Seq2[client.KeyValue, error]) (kvs []*etcdpb.KeyValue, err error) {
 	for kv, err := range keys {
-		if err == nil {
-			err = responseOf(t.ctx).addKey(&kv)
-		}
 		if err != nil {
+			return nil, err
+		}
+		if err := responseOf(t.ctx).addKey(&kv); err != nil {
 			return nil, err
 		}
 		kvs = append(kvs, t.server.keyspace.toEtcdKeyValue(&kv))
@@ -343,13 +352,13 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 }
 
 func (t *interpreter) evaluateRange(r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
-	read := t.readAtRevision
+	var kvs []*etcdpb.KeyValue
+	var err error
 	if r.Revision <= 0 {
-		read = func(r *etcdpb.RangeRequest) ([]*etcdpb.KeyValue, error) {
-			return t.readCurrent(r.Key, r.RangeEnd)
-		}
+		kvs, err = t.readCurrent(r.Key, r.RangeEnd)
+	} else {
+		kvs, err = t.readAtRevision(r)
 	}
-	kvs, err := read(r)
 	if err != nil {
 		return nil, err
 	}

@@ -16,6 +16,12 @@ import (
 // records that translate between the IDs and are attached to the lease. The lease itself lives outside the keyspace's
 // slot. Leases inside the slot have the same ID in both APIs, so they need no lookup.
 //
+// A slot is a hash partition of the keys, and a kvd lease ID encodes its slot, so the ID alone shows whether it needs
+// translation. For example, if a client chooses the ID 0x2a and kvd assigns 0x9f01, the records are:
+//
+//	chosen/2a   = 9f01   translates requests (storedLeaseID)
+//	stored/9f01 = 2a     translates responses (chosenLeaseID)
+//
 // 'kvctl backup restore --with-leased' restores the records without the leases. Such records count as missing.
 const (
 	chosenToStoredPrefix = kvdpb.SpaceLeasePrefix + "chosen/" // + chosen ID; the value is the ID in kvd

@@ -33,23 +33,7 @@ func (w *watch) readMissingPrev(
 	var found map[replacedVersion]client.KeyValue
 	budget := maxPrevVersionBytes
 	for len(events) > 0 && budget > 0 {
-		// Collect a batch of keys that changed at the same revision.
-		var keys []string
-		var revision uint64
-		n := 0
-		for ; n < len(events) && len(keys) < maxPrevVersionsPerRead; n++ {
-			e := events[n]
-			isCreate := !e.Deleted && e.KV.Version <= 1
-			lacksPrev := e.Prev == nil && !isCreate
-			if !lacksPrev || e.KV.ModRevision < w.startRevision {
-				continue
-			}
-			if len(keys) > 0 && e.KV.ModRevision != revision {
-				break
-			}
-			keys = append(keys, e.KV.Key)
-			revision = e.KV.ModRevision
-		}
+		keys, revision, n := w.nextKeysWithoutPrev(events)
 		events = events[n:]
 		if len(keys) == 0 {
 			continue
@@ -75,4 +59,23 @@ func (w *watch) readMissingPrev(
 		}
 	}
 	return found, nil
+}
+
+// nextKeysWithoutPrev returns the next batch of keys whose events lack their previous version, and the number of events that
+// it has consumed. All of the keys changed at the returned revision, so one read just before it finds their previous versions.
+func (w *watch) nextKeysWithoutPrev(events []*client.Event) (keys []string, revision uint64, n int) {
+	for ; n < len(events) && len(keys) < maxPrevVersionsPerRead; n++ {
+		e := events[n]
+		isCreate := !e.Deleted && e.KV.Version <= 1
+		lacksPrev := e.Prev == nil && !isCreate
+		if !lacksPrev || e.KV.ModRevision < w.startRevision {
+			continue
+		}
+		if len(keys) > 0 && e.KV.ModRevision != revision {
+			break
+		}
+		keys = append(keys, e.KV.Key)
+		revision = e.KV.ModRevision
+	}
+	return keys, revision, n
 }

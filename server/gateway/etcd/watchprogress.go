@@ -7,6 +7,17 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
+// A progress message at revision R promises that the client has received all events up to R, so that it can resume at R+1.
+// Sending it too early would lose events after a reconnect. Each report therefore takes three steps:
+//
+//  1. The stream reads the current revision, and requestProgress stores it in the watch's progressDueRevision. Zero means
+//     that no report is due.
+//  2. The watch delivers events until its completeUpTo reaches that revision.
+//  3. The stream sends the message, for this watch (sendProgress) or for all of them (sendProgressOfAll).
+//
+// For example, a client requests progress at revision 20, while watch A is complete up to 20 and watch B up to 17. If B
+// reaches 20 within commonProgressTimeout, one message covers both. Otherwise A reports alone, and B once it has caught up.
+
 const (
 	// progressInterval is how often an idle watch with progress_notify sends its progress. etcd's default is 10
 	// minutes, which Kubernetes lowers to this value.

@@ -18,6 +18,13 @@ const grantTimeout = 3 * time.Second
 
 // memoryWaits queues the watches of a stream that are waiting for memory for their next update. They wait one at a time in
 // the background, so that other watches are not blocked. Only the delivery goroutine uses it.
+//
+// A wait proceeds as follows:
+//
+//  1. add pauses the watch and queues its request.
+//  2. startNext makes it the current wait. Its goroutine reserves the memory and resumes the watch.
+//  3. The delivery goroutine claims the reservation with finish. If that takes longer than grantTimeout, the wait
+//     releases the memory and expires, and startNext discards it.
 type memoryWaits struct {
 	current *memoryWait // nil if no wait is in progress
 	queue   []*memoryWait

@@ -13,6 +13,10 @@ import (
 // writes in the order of the writes. The zxids in the records usually imply that order: see impliedPosition. If they do not, the
 // batch appends an order record to the children record of one znode.
 //
+// For example, a batch sets the data of /b and then deletes /a. The mzxid of /b (the ID of its last data write) encodes its
+// position in the batch. The deletion leaves no record, so its implied position is 0, and it would be reported first. The
+// order record lists the events in their true order, as indexes into the sorted paths, and applyOrder restores that order.
+//
 // The order record has no key of its own, so it needs no extra permission. A delete rewrites the children record of its parent
 // anyway, and frees more bytes than its entry takes, so deletes still work on a full disk or quota. A batch that only
 // writes data may have to add a children record. If a quota or a grant rejects that, runWrites executes its writes one by one.

@@ -9,6 +9,16 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// Replies and watch events share one ordered stream. Both are appended to conn.output, which sendOutput writes to the socket.
+// Replies must keep the order of their requests, but a queued read (see pipeline.go) may execute before an earlier write has
+// its reply. For example, a client pipelines a write W and a read R that sets a watch:
+//
+//	step           output      held
+//	holdReply                  R
+//	sendEvent                  R event
+//	sendReply      W           R event
+//	releaseReply   W R event
+
 const (
 	// maxUnreadBytes is how much unsent output a connection may have before the next request is executed.
 	maxUnreadBytes = 48 << 10

@@ -12,6 +12,15 @@ import (
 // overlay is the tree with the changes of one batch. It records the revision of each record that it has read, so that
 // the cluster executes the batch only if all of them are unchanged. That includes those read by writes that fail: the
 // tree may lack a znode that another client has just created.
+//
+// The tree is the gateway's in-memory copy of the znodes, and may lag behind the cluster. A znode is stored as up to two keys:
+// a node record with its data and ACL, and a children record with its child counters. For example, to delete /a/b:
+//
+//  1. read and readWithChildren note the revisions of the records of /a/b and /a in readRevisions.
+//  2. deleteNode stores nil for /a/b in nodes, and a copy of /a with one child fewer. Later writes of the batch see these
+//     changes, but the tree is not modified.
+//  3. toTxn turns readRevisions into comparisons, and nodes into puts and deletes. If another gateway has created /a/b/c
+//     in the meantime, the children record of /a/b has changed, and nothing is written.
 type overlay struct {
 	tree              *tree    // its mu is held
 	below             *overlay // nil for the batch's base overlay: see newLayer

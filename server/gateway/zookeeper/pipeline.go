@@ -10,6 +10,13 @@ import (
 // A read must see its session's earlier writes and none of its later ones. If later writes waited for the read, each would
 // need its own commit. Instead, a read that follows an unfinished write joins the write queue. It is never sent to the
 // cluster: once the batch has committed, the tree applies it one write at a time and executes each read at its position.
+//
+// For example, a client pipelines "set /a 1; get /a; set /a 2", and all three requests join one batch:
+//
+//  1. Both writes commit in one transaction, so the cluster only ever stores the value 2.
+//  2. The tree, which is the gateway's in-memory copy of the znodes, receives that revision from its watch.
+//     awaitMixedBatch recognizes it, and waits for the result of the transaction.
+//  3. replay sets /a to 1 in the tree, executes the get, which returns 1, and sets /a to 2.
 
 // maxBacklogBytes bounds the expected replies to the queued reads of a connection, because they are produced whether or not
 // the client is reading. A read beyond it makes later writes wait.

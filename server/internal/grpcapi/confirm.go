@@ -16,6 +16,14 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// This file serves two requests with which clients keep their reads consistent. Confirm is optimistic: it reports afterwards
+// whether the keys have changed. Hold is pessimistic: it takes a client latch, a short-lived lock that delays the writers of
+// the keys. The client chooses the ID of the latch, and may pass it to Confirm, which releases it.
+//
+// For example, shard A, whose clock is ahead, acknowledges a write of x at revision 105. After that, shard B writes y at
+// revision 98. A read of both keys at revision 100 sees y but misses the earlier x. Confirm on A reports that x has changed
+// above 100, so the client retries.
+
 // Hold implements kvdpb.KVServer.
 func (s *kvService) Hold(ctx context.Context, req *kvdpb.HoldRequest) (*kvdpb.HoldResponse, error) {
 	r, err := s.takeLatch(ctx, req)

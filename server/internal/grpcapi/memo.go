@@ -14,6 +14,15 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// A memo is a pair of numbers that a user records under a name, to implement idempotency keys. It is not a key in the store.
+// It reuses the shard's deduplication records, which are indexed by client ID and sequence number: the client ID is a hash
+// of the user and the name, and the sequence number is fsm.MemoSeq. A memo is therefore proposed as a Settle command, and
+// its outcome uses the terms of write attempts:
+//
+//   - OK: the memo exists, and the fields Lease and Token hold its two numbers.
+//   - AttemptVoid: there is no such memo. A request without a value only looks the memo up.
+//   - AttemptExpired: the shard has too many recent memos.
+
 // Memo implements kvdpb.KVServer.
 func (s *kvService) Memo(ctx context.Context, req *kvdpb.MemoRequest) (*kvdpb.MemoResponse, error) {
 	r, out, err := s.proposeMemo(ctx, req)

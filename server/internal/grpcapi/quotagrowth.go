@@ -68,8 +68,16 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 		return false, err
 	}
 
-	// Compute the net change in keys and bytes.
-	var keys, size, queuePuts int
+	keys, size := netQuotaGrowth(existing, puts)
+	fullKeys, fullBytes := reachedQuotaLimits(use)
+	return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
+}
+
+// netQuotaGrowth returns the net change in keys and bytes if puts[i] replaces existing[i], not counting exempt growth. A nil
+// put is a delete. For example, taking a message from a queue deletes one key and puts a slightly longer one. The number of
+// keys stays the same, so takenMessageExtraBytes is deducted, and a full quota allows the write.
+func netQuotaGrowth(existing []*kvdpb.TxnResult, puts []*logpb.Put) (keys, size int) {
+	queuePuts := 0
 	for i, old := range existing {
 		oldSize := 0
 		for _, kv := range append(old.Kvs, old.Kv) {
@@ -102,9 +110,7 @@ func (s *service) addsToQuota(ctx context.Context, r *shard.Replica, branch []*l
 	if keys <= 0 {
 		size -= queuePuts * takenMessageExtraBytes
 	}
-
-	fullKeys, fullBytes := reachedQuotaLimits(use)
-	return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
+	return keys, size
 }
 
 func newGetOp(key []byte) *kvdpb.TxnOp {

@@ -16,6 +16,19 @@ import (
 // A read latch is a client latch that delays writers on behalf of a client that is not going to write. All read latches of
 // a shard share time slices, whichever users take them. A slice lasts while any of them is held, and admits more of them only
 // at its beginning. A pause as long as the slice follows, so that writers get at least half of the time.
+//
+// Without the pause, overlapping reads could block writers forever. Here, B joins A's slice, but C arrives too late:
+//
+//	A  |-------|
+//	B    |---------|
+//	C             ..... waits .|-------|
+//	   |-- slice --|-- pause --|-- next slice
+//
+// latchForRead takes each latch through three steps of timeSlices:
+//
+//  1. admit waits until the pause is over, or the running slice has enough time left.
+//  2. granted returns the latch's expiry, once the replica has latched the keys.
+//  3. release follows when the latch is released or expires. The last active latch starts the pause.
 
 const (
 	// readTimeSlice is how long a slice admits latches, and how long it lasts for users who may only read the keys. Users who
@@ -233,6 +246,7 @@ func (t *timeSlices) release(l *readLatch) {
 	// A slice only outlasts its latches if the process was frozen, and that time needs no pause.
 	now := time.Now()
 	used := min(now.Sub(s.start), s.expiry.Sub(s.start))
+	// If the slice began during a pause, writers are still owed the rest of that pause.
 	owed := max(s.pauseEnd.Sub(s.start), 0)
 	s.pauseEnd = now.Add(min(used+owed, maxReadLatchPause))
 	t.sliceEnded.Notify()

@@ -28,6 +28,13 @@ var (
 // responseLimit bounds the keys and values in the response to a message, and charges them to the memory budget. Results are
 // added until there are more than MaxBatchBytes. So the response has at most that and one more result, which is less than
 // MaxMessageBytes. It is safe for concurrent use.
+//
+// The size of a result is known only after it is read, so addResult reads first, and then has three cases:
+//
+//  1. The result fits into the response, and the reservation covers it or can grow without waiting. The result is kept.
+//  2. The budget is exhausted, and the response holds at most memory.FreeBytes, which need no reservation. The result is
+//     dropped, and read again after awaitMemory. Only one result of a response may wait at a time.
+//  3. Otherwise the result fails with errResponseFull, and the client retries that operation.
 type responseLimit struct {
 	usedBytes     atomic.Int64
 	reservedBytes atomic.Int64 // size of the reservation, so that results within it need no lock

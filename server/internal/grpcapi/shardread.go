@@ -109,6 +109,16 @@ func targetOfRead(op *kvdpb.ShardRead) callTarget {
 }
 
 // shardReader executes the reads of one message on one shard. They share a proof of leadership.
+//
+// A shard read is one shard's part of a read that the client coordinates. execute takes these steps:
+//
+//  1. Prove leadership, if the read needs the latest state: it has no revision yet, or it requests validation with Since.
+//  2. Choose the revision, and check for intents, which are the writes of prepared cross-shard transactions. Such a write
+//     may already be acknowledged although it is not in the store yet, so the read has to wait for it or fail.
+//  3. If Since is set, report whether the keys have changed above that revision.
+//  4. Read the keys, unless CheckOnly is set, or step 3 reported a change without locating the first changed key.
+//  5. Check that the shard has owned the keys throughout. This error takes precedence over those of steps 3 and 4, because
+//     their results are meaningless for keys that have moved.
 type shardReader struct {
 	*service
 	replica       *shard.Replica
