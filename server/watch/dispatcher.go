@@ -16,6 +16,16 @@ import (
 // dispatcher reads the changes of one shard for the feeds of all streams. It reads each change once, and wakes only the
 // feeds with a watch for its key. All other feeds are complete up to the dispatcher's cursor without any work, so an idle
 // watch costs a write nothing.
+//
+// A feed is complete up to a revision if its synced watches (see feed) have been sent every change up to it. For example,
+// the cursor is at 10, the store is at 15, and only the change at 12 is watched, by feed A:
+//
+//  1. dispatchPage sets readUpTo to 15 and reads the changes in (10, 15].
+//  2. wakeFeeds sets A's firstUnreadRevision to 12, moves the cursor to 15 and wakes A.
+//  3. A reads (11, 15] from the store and sends its events. The dispatcher buffers nothing for it.
+//
+// The read in step 1 may overlook a watch that becomes synced meanwhile. addSynced therefore returns readUpTo, and the
+// watch's feed reads up to there itself. Prepared transactions can hold a feed below the cursor: see unresolvedIntents.
 type dispatcher struct {
 	dispatchers    *Dispatchers
 	shard          Shard

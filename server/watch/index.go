@@ -184,14 +184,15 @@ func (g *watcherGroup) setForChange(x *watchIndex, c *store.Change) {
 	g.reusable = true
 	for _, list := range g.matchingLists {
 		for _, w := range list {
-			switch {
-			case !w.wants(c.Deleted):
-			case w.afterRevision < c.ModRevision:
-				g.watchIDs = append(g.watchIDs, w.id)
-				g.withPrev = g.withPrev || w.withPrev
-			default:
-				g.reusable = false // this watch may want the next change
+			if !w.wants(c.Deleted) {
+				continue
 			}
+			if w.afterRevision >= c.ModRevision {
+				g.reusable = false // this watch may want the next change
+				continue
+			}
+			g.watchIDs = append(g.watchIDs, w.id)
+			g.withPrev = g.withPrev || w.withPrev
 		}
 	}
 }

@@ -12,6 +12,13 @@ import (
 // unresolvedIntents are the prepared transactions of a shard, and the feeds that they block. When such a transaction
 // commits, it may write at a revision that the dispatcher has already passed. So a feed that watches its keys stops at the
 // prepare revision. Other feeds are unaffected.
+//
+// For example, a transaction that writes key k is prepared at revision 10:
+//
+//  1. updateIntents blocks the feeds that watch k above 10.
+//  2. Writes to other keys move the dispatcher's cursor to 15. The blocked feeds stay at 10.
+//  3. The transaction commits at 12, which the dispatcher does not read again.
+//  4. unblockFeed marks the changes from 11 on as unread, so each of these feeds finds the write itself.
 type unresolvedIntents map[fsm.TxnID]*unresolvedIntent
 
 type unresolvedIntent struct {
