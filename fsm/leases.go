@@ -8,6 +8,20 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// This file applies the commands for leases and locks; package lock describes their state. A lease lives in the shard that
+// owns the slot in its ID, but its keys may be in any shard. For a key in another shard, the commands are:
+//
+//	command        shard of    effect
+//	Grant          the lease   creates the lease
+//	RegisterSlot   the lease   records the key's slot, so that the cleanup will find it
+//	Attach         the key     creates the slot's attachment, which lets puts in that slot use the lease
+//	End            the lease   revokes or expires the lease, and releases its locks
+//	Drop           the key     deletes the keys in batches, and then the attachment
+//	Forget         the lease   removes the ended lease
+//
+// An expiry or an Attach rests on what a leader observed earlier. So it carries the Raft term and the layout (the version
+// of the shard's set of slots), and has no effect if either has changed.
+
 // MaxLeaseDropKeys is the maximum number of keys that one LeaseDrop deletes.
 const MaxLeaseDropKeys = 1000
 
@@ -383,14 +397,14 @@ func (r *applier) acquireLock(name string, op *logpb.LockAcquire, o *Outcome) {
 
 	token, verdict := r.fsm.locks.Acquire(name, op, r.rev)
 	o.Token = token
-	switch {
-	case !grantsLease:
-	case token == 0:
-		// No ticket was issued, so the new lease is not needed.
-		r.fsm.leases.End(op.Lease)
-	default:
-		o.Lease = op.Lease
-		r.fsm.cfg.OnLeaseGranted(op.Lease, op.TtlMs)
+	if grantsLease {
+		if token == 0 {
+			// No ticket was issued, so the new lease is not needed.
+			r.fsm.leases.End(op.Lease)
+		} else {
+			o.Lease = op.Lease
+			r.fsm.cfg.OnLeaseGranted(op.Lease, op.TtlMs)
+		}
 	}
 
 	switch verdict {

@@ -200,6 +200,14 @@ func appendKeys(keys [][]byte, op *logpb.Txn) [][]byte {
 }
 
 // applyTxn executes a transaction: the branch Then if all compares are true, and the branch Otherwise if not.
+// Every check that can reject it comes before the first key is written. A rejection is reported in o.Code, not as an error.
+//
+// Two optional fields make it the commit point of a larger operation:
+//
+//   - Decide marks the deciding part of a cross-shard transaction (see twophase.go), and carries the results of the other
+//     shards. A failed compare there selects Otherwise here, and their rejection of the chosen branch rejects the whole
+//     transaction.
+//   - Take completes a slot move, by making this shard the owner of the copied slots (see copyslots.go).
 func (r *applier) applyTxn(op *logpb.Txn, o *Outcome) error {
 	switch {
 	case !validWrites(op.Then) || !validWrites(op.Otherwise):

@@ -37,12 +37,19 @@ func (t *ticket) bytes(name string) int {
 }
 
 // lockQueue is a lock. Its tickets are granted in order (ARCHITECTURE, invariant 13).
+//
+// For example, with the tickets 10 (shared), 11 (shared), 12 (exclusive) and 13 (shared), the first two hold the lock.
+// Ticket 13 could share it with them, but waits behind 12. So exclusive requests do not starve, and each grant has a
+// higher token than the one before, which makes the token usable as a fencing token.
 type lockQueue struct {
 	name        string
 	tickets     []*ticket // sorted by token
 	holderCount int       // tickets[:holderCount] hold the lock
 	delay       Delay     // SinceRevision is 0 if there is none
 }
+
+// isDelayed reports whether a Delay keeps the lock from being granted.
+func (q *lockQueue) isDelayed() bool { return q.delay.SinceRevision != 0 }
 
 // Delay keeps a lock from being granted for some time after its holder's lease has expired. The old holder may not have
 // noticed yet, and still act as if it held the lock.
@@ -267,7 +274,7 @@ func (l *Locks) grantNext(q *lockQueue) {
 		l.wakes.add(&t.changed)
 	}
 
-	if len(q.tickets) == 0 && q.delay.SinceRevision == 0 {
+	if len(q.tickets) == 0 && !q.isDelayed() {
 		l.queuesByName.Delete(q.name)
 	}
 	l.wakeObservers(q.name)
@@ -283,7 +290,7 @@ func (l *Locks) wakeObservers(name string) {
 // canGrant reports whether the next ticket may hold the lock together with the present holders.
 func (q *lockQueue) canGrant(next *logpb.LockAcquire) bool {
 	switch {
-	case q.delay.SinceRevision != 0:
+	case q.isDelayed():
 		return false
 	case q.holderCount == 0:
 		return true
@@ -505,7 +512,7 @@ func (l *Locks) EndDelay(name string, op *logpb.LockEndDelay) bool {
 	defer l.mu.Unlock()
 
 	q, ok := l.queuesByName.Get(name)
-	if !ok || q.delay.SinceRevision == 0 || q.delay.SinceRevision != op.Since {
+	if !ok || !q.isDelayed() || q.delay.SinceRevision != op.Since {
 		return false
 	}
 

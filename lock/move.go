@@ -213,7 +213,7 @@ func (l *Locks) Export(slots *slot.Set) (records []*logpb.SlotRecord) {
 		for _, t := range q.tickets {
 			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, t.recordKey(q.name), t.value()))
 		}
-		if q.delay.SinceRevision != 0 {
+		if q.isDelayed() {
 			key := string(lockRecordKey(delayRecordPrefix, q.name))
 			records = append(records, recordFor(logpb.SlotRecord_KIND_LOCK, key, q.delay.value()))
 		}
@@ -246,7 +246,7 @@ func (l *Locks) DropSlots(slots *slot.Set) {
 		for n := len(q.tickets); n > 0; n-- {
 			l.remove(q, n-1)
 		}
-		if q.delay.SinceRevision != 0 {
+		if q.isDelayed() {
 			l.records.Delete(string(lockRecordKey(delayRecordPrefix, q.name)))
 		}
 		l.queuesByName.Delete(q.name)

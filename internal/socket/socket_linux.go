@@ -41,6 +41,11 @@ type tcpConn interface {
 }
 
 // optimizedConn reads and writes with raw system calls, which bypass the Go scheduler.
+// That is safe because the socket is non-blocking: a call that would block returns EAGAIN instead.
+//
+// syscall.RawConn runs a callback, and waits in the network poller for as long as that returns false. A new closure for
+// each read or write would allocate, so each direction has one permanent callback, whose argument and results are fields
+// of rawIO. The caller locks rawIO.mu, sets buf, passes call to RawConn, and then finds the results in n and err.
 type optimizedConn struct {
 	tcpConn
 	raw     syscall.RawConn

@@ -13,6 +13,14 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// A request that waits for memory blocks all later requests on its stream. If its client timed out, it could not tell
+// whether the request was executed. So the server sheds the request first: it reads just the head, which has the ID and
+// the timeout, and rejects that ID if no memory becomes available in time.
+//
+// The server cannot see how long a request has been queued in the stream, so it assumes the worst. For example, requests A
+// and B each have a timeout of 10 s. A may wait for 9 s, and gets its memory after 6 s. That wait is recorded as a delay.
+// If B is close enough behind A that the client can have sent it by then, B may wait for only 3 s.
+
 const (
 	// maxUrgentWait is how long a message may block a stream of an urgent connection: see memory.Conn.SetUrgent.
 	maxUrgentWait = 100 * time.Millisecond

@@ -12,6 +12,11 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// A small request can decode to a huge one. An empty message in a repeated field takes 2 bytes on the wire and about 128
+// in memory, so 1 MiB of them becomes 64 MiB. To charge that memory before it is allocated, a scanner walks the protobuf
+// wire format and adds up a fixed cost for each nested message and list element. The wire format does not distinguish a
+// message from a string, so the scanner follows a schema, which is built once for each request type.
+
 const (
 	// MessageBytes is the typical size of a decoded message, with the pointer to it. stringBytes and numberBytes are the
 	// sizes of other list elements, with the spare capacity of their slice.

@@ -13,6 +13,14 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// gRPC's SendMsg returns once a message is queued, but the message uses memory until it is written. This file keeps it
+// charged to the memory budget for that long:
+//
+//  1. wrapResponse charges the message and wraps it in a response.
+//  2. codec.Marshal encodes it, and splits the buffer into chunks.
+//  3. gRPC frees each chunk after writing it. That calls response.Put, which records that the client is not stalled.
+//  4. The last Put recycles the buffer and releases the charge.
+
 const (
 	// chunkBytes is the unit in which a client's progress is observed: one HTTP/2 frame.
 	chunkBytes = 16 << 10

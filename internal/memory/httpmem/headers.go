@@ -100,6 +100,11 @@ func (l listener) Accept() (net.Conn, error) {
 }
 
 // conn is a connection that is charged for the header of its current request.
+// The charge goes through three stages for each request:
+//
+//  1. While the header arrives, inHeader is set, and each Read adds an estimate for the bytes that it returns.
+//  2. Before the handler runs, the size of the parsed header replaces the estimate. Reads of the body are not charged.
+//  3. When the connection becomes idle, or is closed or hijacked, the charge is released.
 type conn struct {
 	net.Conn
 

@@ -9,6 +9,14 @@ import (
 
 // catalogTx changes the catalog in a transaction. It looks up the keys of objects in the directory, and then reads them in
 // the transaction, so a concurrent change causes a retry.
+//
+// A request identifies a service by its machine (Consul's node) and ID, but the key also contains the service's name.
+// readService finds the key as follows, and readCheck does the same for a check:
+//
+//  1. If this transaction has written the service, it uses that key.
+//  2. Otherwise it uses the key in the directory, this node's cache of the catalog.
+//  3. If that finds nothing, it reads the key that the request would create. Two transactions that create the same
+//     service then conflict, although the directory had it for neither.
 type catalogTx struct {
 	*call
 	tx       rangeTxn

@@ -11,6 +11,18 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// One Consul key is stored as up to four adjacent kvd keys, which a single range read returns:
+//
+//	key                      the value
+//	key + metadataSuffix     the flags and the lock index, if it has any
+//	key + lockHolderSuffix   the session that holds the lock; expires with that session
+//	key + lockDelaySuffix    the same session; outlives it by the session's lock delay
+//
+// A delay key without a holder key thus marks a lost lock, which no other session may acquire yet.
+//
+// Most writes are optimistic: they read these keys into a txnKey, compute the changes (txnKey.execute), and commit them
+// only if the keys are unchanged. A plain put of a key without metadata needs no read (tryPutWithoutFlags).
+
 // kvOperation is an operation on a key, with the fields of /v1/txn.
 type kvOperation struct {
 	Verb    string
@@ -144,6 +156,7 @@ func (c *call) deletePrefix(name string) error {
 			}
 		}
 
+		// The tree is too large for one transaction.
 		for _, part := range parts {
 			if _, err := c.client.DeleteRange(c.ctx, part.from, part.to); err != nil {
 				return err
@@ -303,18 +316,7 @@ func (k *txnKey) execute(op *kvOperation) (result *entry, rejection string, err 
 		return k.lock(op, old)
 
 	case "unlock":
-		if op.Session == "" {
-			return nil, "", serverError("missing session")
-		}
-		if old.Session != op.Session {
-			return nil, fmt.Sprintf("failed to unlock key %q, lock isn't held, or is held by another session", op.Key), nil
-		}
-		old.Session = ""
-		k.lease = 0
-		err = k.deleteWithSuffixes(lockHolderSuffix, lockDelaySuffix)
-		if err == nil {
-			result, err = k.put(op, old)
-		}
+		return k.unlock(op, old)
 
 	case "delete-cas":
 		if k.entry != nil && !matchesIndex(op.Index, true /* exists */, old.ModifyIndex) {
@@ -405,6 +407,24 @@ func (k *txnKey) lock(op *kvOperation, old entry) (result *entry, rejection stri
 		if err := k.tx.Put(key+lockDelaySuffix, []byte(op.Session), client.WithLease(sess.Delay)); err != nil {
 			return nil, "", err
 		}
+	}
+	result, err = k.put(op, old)
+	return result, "", err
+}
+
+// unlock releases the lock and writes the value, if the session holds the key. It starts no lock delay.
+func (k *txnKey) unlock(op *kvOperation, old entry) (result *entry, rejection string, err error) {
+	if op.Session == "" {
+		return nil, "", serverError("missing session")
+	}
+	if old.Session != op.Session {
+		return nil, fmt.Sprintf("failed to unlock key %q, lock isn't held, or is held by another session", op.Key), nil
+	}
+
+	old.Session = ""
+	k.lease = 0
+	if err := k.deleteWithSuffixes(lockHolderSuffix, lockDelaySuffix); err != nil {
+		return nil, "", err
 	}
 	result, err = k.put(op, old)
 	return result, "", err
