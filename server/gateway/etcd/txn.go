@@ -12,6 +12,17 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
+// An etcd transaction can express more than a native kvd transaction, so it takes the cheapest of three paths:
+//
+//  1. A transaction that consists of one read may run as a plain Range (asSingleRead).
+//  2. Most others are flattened into one native transaction (flattenTxn). Each etcd operation becomes one or two native
+//     operations and a decoder for their results. For example, a range delete with prev_kv becomes a range read and a
+//     range delete, and its decoder combines both results into one response.
+//  3. The rest, such as nested transactions, are evaluated in the gateway: see interpret.go.
+//
+// On the second path, the results may not fit into the native response. A read-only transaction then falls back to the third
+// path. One with writes has already committed and must not run again, so its response is reconstructed from the history.
+
 // Txn executes a transaction.
 func (s *kvServer) Txn(ctx context.Context, req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	if r := asSingleRead(req); r != nil {

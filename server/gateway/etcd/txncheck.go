@@ -155,13 +155,13 @@ func mergeIntervals(intervals []interval) []interval {
 	slices.SortFunc(intervals, func(a, b interval) int { return cmp.Compare(a.from, b.from) })
 	out := intervals[:0]
 	for _, next := range intervals {
+		if next.from >= next.to {
+			continue // empty interval
+		}
 		last := len(out) - 1
-		switch {
-		case next.from >= next.to:
-			// Drop empty intervals.
-		case last >= 0 && next.from < out[last].to:
+		if last >= 0 && next.from < out[last].to {
 			out[last].to = max(out[last].to, next.to)
-		default:
+		} else {
 			out = append(out, next)
 		}
 	}

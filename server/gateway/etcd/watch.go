@@ -37,7 +37,15 @@ var (
 	errStopped       = status.Error(codes.Unavailable, "etcdserver: server stopped")
 )
 
-// watchStream is the state of one Watch RPC, which multiplexes many watches. A delivery sends their events.
+// watchStream is the state of one Watch RPC, which multiplexes many watches. Three goroutines serve it:
+//
+//   - readRequests creates and cancels watches.
+//   - delivery.run sends their events, and frees canceled watches: see watchdelivery.go.
+//   - progressLoop sends progress notifications: see watchprogress.go.
+//
+// A watch's position is completeUpTo, the revision up to which the client needs no further events. For example, if the
+// current revision is 20, a watch from revision 15 begins with completeUpTo 14, and a watch without a start revision with 20.
+// A watch from the future revision 25 also begins with 20, and keeps 25 in startRevision.
 type watchStream struct {
 	*Server
 	stream            etcdpb.Watch_WatchServer

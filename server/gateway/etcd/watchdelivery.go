@@ -69,6 +69,11 @@ func (q *readyQueue) pop() *watch {
 
 // delivery sends the events of all watches of a stream on one goroutine, round-robin. A goroutine for each watch would
 // cost several times as much memory as the watch itself.
+//
+// Each watch reads from a source, which is a native kvd watch. In one turn, the delivery either opens that source or forwards
+// one of its updates. After any failure it closes the source. If the watch can continue, after a backoff or a wait for
+// memory, a later turn opens a new source at completeUpTo+1, just after the last revision that was delivered. An update
+// can therefore be dropped without losing events: the new source reads it again.
 type delivery struct {
 	*watchStream
 	waits       memoryWaits
@@ -144,7 +149,12 @@ func (d *delivery) serve(ctx context.Context, w *watch) error {
 	if err == nil {
 		return nil
 	}
+	return d.handleFailure(ctx, w, err)
+}
 
+// handleFailure closes the source of a watch whose turn has failed, and either arranges for the watch to resume or cancels
+// it. An error ends the stream.
+func (d *delivery) handleFailure(ctx context.Context, w *watch, err error) error {
 	w.closeSource()
 	w.schedule()
 	// A new watch that the node rejects must fail, or its client would wait for events that never arrive.

@@ -17,6 +17,16 @@ import (
 // This file implements the Idempotency-Key header. Responses are not stored: a retry runs its handler again, and the
 // shards return the recorded outcomes of its writes. Each execution of a request with the same key is called a run. Runs
 // may overlap.
+//
+// Some handlers choose their writes from what they read, so two runs could act differently. They use three operations:
+//
+//   - once marks the writes that a retry must not repeat.
+//   - TakeOver stops the other runs, and returns the revision at which one of them has committed, or 0 if none has.
+//   - Decide records a pair of numbers. The first proposal wins, and all runs receive it.
+//
+// For example, a pop takes a message at revision 42, but its response is lost. In the retry, TakeOver returns 42, so the
+// handler reads that message from the history instead of taking another. A pop that finds the queue empty commits no
+// transaction, so it records that result with Decide.
 
 const (
 	idempotencyHeader      = "Idempotency-Key"

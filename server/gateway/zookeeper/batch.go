@@ -11,6 +11,18 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// ZooKeeper writes use group commit with optimistic concurrency control. The tree, this node's in-memory copy of the znodes,
+// follows the cluster through a watch. Unless runWrites forwards the queued writes to another node, a batch takes these steps:
+//
+//  1. prepareBatch executes the writes on an overlay of the tree, and records the revisions of all records that they read.
+//  2. commit sends one transaction, which writes the changes only if those revisions are still current.
+//  3. After a success, runBatch waits until the tree has applied the transaction, and only then completes the requests.
+//     Reads are served from the tree, so a client could otherwise miss its own write.
+//  4. After a conflict, runBatch lets the tree catch up, and starts again at step 1.
+//
+// A turn is a latch with which contending nodes commit one after another: see awaitTurn. It only reduces conflicts, and may
+// be nil. Correctness rests on the comparisons of step 2.
+
 const (
 	// maxQueuedWrites bounds the write queue. When it is full, the node stops reading from connections that write.
 	maxQueuedWrites = 10_000
