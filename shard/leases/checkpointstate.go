@@ -25,6 +25,16 @@ const (
 
 // checkpointState is what the timers know about the checkpoints in the log. timers.mu guards it.
 //
+// A checkpoint records how much of a lease's TTL has elapsed, so that a new leader need not restart the TTL. It is "aging"
+// while it is current: logging the shard's lease clock then advances it without a write per lease. A long lease cycles
+// through these states:
+//
+//  1. Unlogged. After checkpointDelay, dueCheckpoints selects the lease.
+//  2. In flight. beginCheckpoint sets mayBeLogged first, because even a command that fails may have been applied.
+//  3. Aging, once endCheckpoint has seen the command succeed.
+//  4. Outdated, after a renewal in state 2 or 3. A new leader would expire the lease too early, so the renewal waits
+//     until a command has cleared the checkpoint. The lease is then back in state 1.
+//
 // Invariant: if the log has a checkpoint of a lease, or will have one from a command in flight, timer.mayBeLogged is set.
 type checkpointState struct {
 	// unlogged holds the long leases that have no aging checkpoint.

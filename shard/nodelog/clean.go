@@ -10,6 +10,16 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
+// All shards of a node append to the same segment files, and only the oldest segment can be removed. A few live entries of
+// an idle shard could therefore keep every later segment on disk. The cleaner relocates such entries:
+//
+//  1. runsToMove picks entries of one shard in the oldest segment.
+//  2. rewriteRuns reads them and appends a copy to the log, as a kindMoved frame.
+//  3. removeUnneeded removes the segment once no shard has live entries in it.
+//
+// The shard may drop or replace the entries between steps 1 and 2, and the copy must not bring them back. So the commit
+// checks that they are still where they were (see movable). If not, it skips the copy and the cleaner starts over.
+
 // maxUncleanedSegments is the number of segments up to which the log is never compacted (one if disk space is low). Beyond
 // that, if the log takes more than twice the space of its live entries, the cleaner relocates the entries in the oldest
 // segment. Writers do not wait for the cleaner.

@@ -55,17 +55,21 @@ func (s *segment) unreadable() error {
 // overwriteTornEnd zeroes whatever an interrupted write left after the last good frame. Otherwise an intact frame in that
 // region could later appear to follow newly written frames. If such a frame proves that the unreadable bytes had been
 // synced, the segment is corrupt rather than torn, and an error is returned.
+//
+// For example, replay stopped at offset 4096, and there is an intact frame at 8192. If its syncedUpTo is 4096, both belong
+// to the last write, which is treated as torn. If it is 8192, the bytes at 4096 were synced before that frame was written,
+// so they may hold acknowledged entries.
 func (l *Log) overwriteTornEnd(s *segment, data []byte) error {
 	tornEnd := s.lastFrameEnd
 	for offset := s.lastFrameEnd; offset+frameHeaderSize <= int64(len(data)); offset += frameAlign {
 		f, size, ok := readFrame(data[offset:], s.salt)
-		switch {
-		case !ok:
-		case f.syncedUpTo > s.lastFrameEnd:
-			return s.unreadable()
-		default:
-			tornEnd = offset + size
+		if !ok {
+			continue
 		}
+		if f.syncedUpTo > s.lastFrameEnd {
+			return s.unreadable()
+		}
+		tornEnd = offset + size
 	}
 	if tornEnd == s.lastFrameEnd {
 		return nil

@@ -245,6 +245,9 @@ func moveToFront[T comparable](list []T, first T) {
 }
 
 // leaderMove is a possible change of a shard's preferred leader.
+//
+// A chain is a list of moves in reverse order. If node A passes shard 1 to B, and B passes shard 2 to C, the chain is
+// [{2, B, C}, {1, A, B}]. So chain[0].to leads one more shard afterwards, and the nodes in between exchange one for another.
 type leaderMove struct {
 	shard    *shard
 	from, to *node
@@ -285,11 +288,10 @@ func (c *cluster) balanceLeaders() bool {
 	}
 
 	chain := c.findChainToIdleNode()
-	switch {
-	case chain != nil:
-	case best.shard != nil:
+	if chain == nil && best.shard != nil {
 		chain = []leaderMove{best}
-	default:
+	}
+	if chain == nil {
 		chain = c.findChainFromBusyNode(minLoad)
 	}
 
