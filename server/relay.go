@@ -13,6 +13,12 @@ import (
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 )
 
+// A client that can reach node A but not node B can use A as a relay:
+//
+//	client -> A's client port -> B's peer port -> in-memory pipe -> B's gRPC server
+//
+// A runs dialRelayed. B runs acceptTunnel, which creates the pipe and passes one end to its relayListener.
+
 var (
 	errNoRelay         = errors.New("relays are disabled")
 	errPeerUnreachable = errors.New("the node is unreachable")

@@ -89,6 +89,7 @@ func decodedJSONBytes(data []byte) (size, longestString int) {
 			itemCosts = append(itemCosts, jsonMemberBytes)
 			size += jsonMemberBytes
 		case len(itemCosts) == 0:
+			continue // outside any array or object
 		case c == ',':
 			size += int(itemCosts[len(itemCosts)-1])
 		case c == ']', c == '}':

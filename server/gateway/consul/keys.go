@@ -116,6 +116,9 @@ func errOrNotFound(err error) error {
 // readEntry returns an entry, or nil. A blocking query returns once the key has changed. The index of the response is
 // the entry's ModifyIndex, because applications compare the two. There is one exception: the end of a lock does not write
 // the key, so only the index rises.
+//
+// For example, a key is locked at revision 10, and the session expires at 15. A query with ?index=10 at revision 20
+// returns immediately, with ModifyIndex 10, no session, and index 20. The next query has ?index=20, and waits.
 func (c *call) readEntry() (*entry, error) {
 	keys := suffixedKeySpan(c.keyLayout.kvKey(c.pathSuffix))
 	before, err := c.readKeys(keys)

@@ -43,7 +43,9 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 		n, isNode := nodes[name]
 		_, markedDown := d.exactCheck(path)
 		switch {
-		case !isNode && registered: // an external machine
+		case !isNode && registered:
+			continue // an external machine
+
 		case !isNode:
 			k.log.Info("removing the services of a node that was removed from the cluster", "host", name)
 			k.writeAsNode(name, func(kvc *client.Client) error { return k.removeMachine(ctx, kvc, d, name, revision) })
@@ -54,19 +56,22 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 			})
 
 		case !markedDown && k.isDown(n, markedDown):
-			k.writeAsNode(name, func(kvc *client.Client) error {
-				record := &checkRecord{check: check{
-					CheckID: gossipCheckID,
-					Name:    gossipCheckName,
-					Status:  probe.Critical,
-					Output:  "Agent not live or unreachable",
-				}}
-				res, err := kvc.Put(ctx, k.keyLayout.recordKey(path), encodeJSON(record))
-				k.recordWrite(res.Revision)
-				return err
-			})
+			k.writeAsNode(name, func(kvc *client.Client) error { return k.markDown(ctx, kvc, path) })
 		}
 	}
+}
+
+// markDown stores a critical gossip check. The record exists only while its node is down.
+func (k *checkRunner) markDown(ctx context.Context, kvc *client.Client, path recordPath) error {
+	record := &checkRecord{check: check{
+		CheckID: gossipCheckID,
+		Name:    gossipCheckName,
+		Status:  probe.Critical,
+		Output:  "Agent not live or unreachable",
+	}}
+	res, err := kvc.Put(ctx, k.keyLayout.recordKey(path), encodeJSON(record))
+	k.recordWrite(res.Revision)
+	return err
 }
 
 // isDown reports whether the check of a node should be critical.
