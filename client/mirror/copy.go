@@ -60,6 +60,14 @@ func Compare(ctx context.Context, source, target *client.Client) (Differences, e
 
 // copyKeys makes the target's keys match the source's current keys, and returns the source revision that it copied. If
 // checkLoss is set, it fails with ErrWouldReplace rather than destroy what may be the only copy of some data.
+//
+// A copy has four steps:
+//
+//  1. Hold the history of both clusters, so that compaction cannot interrupt the scans, and choose the source revision.
+//  2. Set every partition's cursor to StateCopying. If the process dies now, the next one compares all keys again.
+//  3. Scan both clusters and write the differences. If the source has a=1, b=2 and the target has b=1, c=3, the copy
+//     adds a, changes b and deletes c.
+//  4. Set every cursor to StateFollowing at the chosen revision.
 func (m *mirror) copyKeys(
 	ctx context.Context, f *follow.Follower, checkLoss bool,
 ) (rev uint64, last follow.LastChanges, err error) {
@@ -125,10 +133,10 @@ func (m *mirror) copyKeys(
 	}
 
 	diff, last, err := m.compareKeys(ctx, rev, m.copyChange)
-	if err == nil {
-		err = m.grantLeases(ctx)
-	}
 	if err != nil {
+		return 0, nil, err
+	}
+	if err := m.grantLeases(ctx); err != nil {
 		return 0, nil, err
 	}
 

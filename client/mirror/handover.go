@@ -113,7 +113,9 @@ func (h *handover) advanceRevision(ctx context.Context, cursor Cursor, writtenAt
 		return h.target.Admin().AdvanceRevision(ctx, last+revision.FromDuration(switchoverMargin))
 	}
 
-	// The source may have run until now, with its clock as far ahead as when the cursor was written.
+	// The source may have run until now, with its clock as far ahead as when the cursor was written. Revisions are timestamps:
+	// if the target stored the source's revision of 12:00:07 at its own 12:00:05, the source was at least 2s ahead. At the
+	// target's 12:10:00, the source may therefore have reached 12:10:02.
 	now, err := follow.CurrentRevision(ctx, h.target)
 	if err != nil {
 		return err
