@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 	"github.com/kvd-io/kvd/test/harness/history"
@@ -47,7 +48,7 @@ func (w *Keyspace) Watch(ctx context.Context, nodes []*etcdclient.Conn, rng *ran
 		case err != nil && toClientError(err) == err: //nolint:errorlint // toClientError returns other errors unchanged
 			return fmt.Errorf("%v: %w", s, err)
 		case err != nil:
-			time.Sleep(retryPause)
+			_ = notify.Pause(ctx, retryPause) // the next attempt notices a cancellation
 		}
 	}
 }

@@ -254,6 +254,11 @@ func (s *swarm) awaitRecovery() {
 	awaitServed := func(limit time.Duration, except ...string) error {
 		return retryFor(quiet+s.scaled(limit)-s.recorder.Elapsed(), func() error { return s.recorder.CheckCalls(quiet, except...) })
 	}
+
+	// A client draws its next request at random, so it may need many before it has both read and written.
+	for s.recorder.Elapsed() < quiet+s.scaled(quietTime)-time.Second && s.recorder.CheckCalls(quiet, s.slowWork...) != nil {
+		s.shared.registers.RunBursts(time.Second)
+	}
 	err := awaitServed(quietTime, s.slowWork...)
 	if err == nil {
 		err = awaitServed(recoverTimeout)
