@@ -102,6 +102,9 @@ func (c *Cluster) queryEndpoint(ctx context.Context, n *Node) (resp *kvdpb.GetMa
 
 	ok := c.attemptGetMap(ctx, n, func(l *link) (err error) {
 		resp, err = l.requestMap(ctx, onlyLeaders)
+		if detail, _ := NodeErrorFromStatus(err); detail.GetReason() == kvdpb.Reason_REASON_UNAVAILABLE {
+			n.dropLink(l) // the node is not a member, and a load balancer may pick another one next time
+		}
 		return err
 	})
 	if !ok && c.table.Load() != nil {

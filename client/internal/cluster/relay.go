@@ -139,6 +139,9 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	switch {
 	case l.readCount.Load() > reads:
 		n.relayFailures.Store(0)
+		if n.id == "" && err != nil && ctx.Err() == nil && c.reachesNoMajority() {
+			n.dropLink(l) // the node responds, but may be partitioned or removed
+		}
 	case ctx.Err() == nil:
 		n.relayFailures.Store(failures + 1)
 		if n.id == "" {
@@ -162,6 +165,20 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	}
 	c.cfg.Logger.Debug("connecting through a relay", "node", target.id, "addr", target.addr, "relay", n.String())
 	return relayedConn{clientEnd, endStream}, nil
+}
+
+// reachesNoMajority reports whether at least half of the nodes are reachable neither directly nor through a relay.
+func (c *Cluster) reachesNoMajority() bool {
+	nodes := c.table.Load().Nodes
+	unreachable := 0
+	for _, n := range nodes {
+		n.path.mu.Lock()
+		if !n.path.directWorks && n.path.relayErr != nil {
+			unreachable++
+		}
+		n.path.mu.Unlock()
+	}
+	return 2*unreachable >= len(nodes)
 }
 
 // openRelay returns a stream to the target, once the relay has connected to it.

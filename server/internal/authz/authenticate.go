@@ -29,6 +29,8 @@ type RuleSource interface {
 	CurrentRules(ctx context.Context) (*access.Rules, error)
 	// CachedRules returns the newest rules that the node has.
 	CachedRules() *access.Rules
+	// IsRemoved reports whether the node has left its cluster, and so receives no more rules.
+	IsRemoved() bool
 	// MayForward reports whether the holder of a node certificate may act on behalf of users. gateway is set if it has
 	// identified itself as a gateway of that node.
 	MayForward(node string, gateway bool) bool
@@ -59,10 +61,17 @@ func (a *Authenticator) Caller(ctx context.Context) *Caller {
 // LocalCaller identifies the client of a request by the node's cached rules. It serves operators of a cluster that has
 // lost quorum and so cannot tell whether there are newer rules.
 func (a *Authenticator) LocalCaller(ctx context.Context) *Caller {
-	if rules := a.rules.CachedRules(); rules.AuthMode() != kvdpb.AccessState_RIGHTS_OFF {
-		return a.Login(ctx).callerByRules(rules)
+	rules := a.rules.CachedRules()
+	if rules.AuthMode() == kvdpb.AccessState_RIGHTS_OFF {
+		return unrestrictedCaller
 	}
-	return unrestrictedCaller
+
+	// A removed node cannot tell an invalid token from a new one. Caller then returns an error that clients retry elsewhere.
+	caller := a.Login(ctx).callerByRules(rules)
+	if caller.loginErr != nil && a.rules.IsRemoved() {
+		return a.Caller(ctx)
+	}
+	return caller
 }
 
 const (

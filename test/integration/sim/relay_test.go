@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -188,6 +189,67 @@ func TestRelayFailover(t *testing.T) {
 			c.Net.SetPaused(name, false)
 			settle()
 		}
+	})
+}
+
+// connectThroughSwitch returns a client behind a load balancer, which sends new connections to n4 until toN1 is called.
+func connectThroughSwitch(c *Cluster, token string) (cl *client.Client, toN1 func()) {
+	var switched atomic.Bool
+	c.cfg.ConfigureClient = func(_ string, cfg *client.Config) {
+		dial := cfg.Dial
+		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			if switched.Load() {
+				addr = "n1:7400"
+			}
+			return dial(ctx, addr)
+		}
+		restrictedPath{backends: []string{"n4:7400"}, blackHole: true}.apply(cfg)
+	}
+	defer func() { c.cfg.ConfigureClient = nil }()
+	return c.Connect("outside", client.Config{Token: token}), func() { switched.Store(true) }
+}
+
+// A client leaves a load balancer's backend that still responds, but cannot reach the rest of the cluster.
+func TestRelayLeavesUselessBackend(t *testing.T) {
+	for name, isolate := range map[string]func(*testing.T, *Cluster){
+		"partitioned": func(_ *testing.T, c *Cluster) { c.Net.Partition([]string{"n4"}, []string{"n1", "n2", "n3"}) },
+		"removed": func(t *testing.T, c *Cluster) {
+			_, err := c.Connect("admin", client.Config{}).Admin().SetNodeState(t.Context(), client.NodeDecommissioned, false, "n4")
+			noError(t, err)
+			time.Sleep(10 * time.Second)
+			c.Net.ResetConns("n4", "outside")
+			time.Sleep(20 * time.Second) // the client reconnects to n4
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRelayCluster(t, Config{Nodes: 4}, func(t *testing.T, c *Cluster) {
+				cl, toN1 := connectThroughSwitch(c, "")
+				putEverywhere(t, cl, 5*time.Second)
+
+				isolate(t, c)
+				toN1()
+				putEverywhere(t, cl, 20*time.Second)
+			})
+		})
+	}
+}
+
+// A removed node does not know newer tokens. It must not declare them invalid, and a new client must move on from it.
+func TestRelayPastRemovedNodeWithNewToken(t *testing.T) {
+	cfg := Config{Nodes: 4, ClusterKeyFile: filepath.Join(t.TempDir(), "cluster.key")}
+	noError(t, os.WriteFile(cfg.ClusterKeyFile, []byte(strings.Repeat("7", 64)), 0o600))
+	withRelayCluster(t, cfg, func(t *testing.T, c *Cluster) {
+		ctx := t.Context()
+		admin := c.EnableAccessControl(ctx).Admin()
+		_, err := admin.SetNodeState(ctx, client.NodeDecommissioned, false, "n4")
+		noError(t, err)
+		time.Sleep(10 * time.Second)
+		user, err := admin.UpdateUser(ctx, client.UserChange{Name: "alice", Create: true, AddRoles: []string{"admin"}, Token: &client.NewToken{}})
+		noError(t, err)
+
+		cl, toN1 := connectThroughSwitch(c, user.Token)
+		time.AfterFunc(time.Second, toN1)
+		putEverywhere(t, cl, 10*time.Second)
 	})
 }
 
