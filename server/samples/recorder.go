@@ -11,6 +11,15 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// A sample is a flat row with the values of all recordedMetrics, in their order: one per metric, or one per bucket of a
+// histogram. Sample n is the one taken n intervals after the start, and is stored at sampleRing[n%MaxSamples].
+//
+// Counters are stored as the increase since the previous sample, and NaN means unknown:
+//
+//	sample   0     1     2          3     4
+//	total    100   130   (missed)   190   200
+//	stored   NaN   30    no row     NaN   10
+
 const (
 	// Interval is the time between two samples, and MaxSamples is how many are kept, which is enough for an hour.
 	Interval   = 10 * time.Second
@@ -70,8 +79,8 @@ func (r *Recorder) checkSilences() {
 	r.silences.update(unreachable, time.Now())
 }
 
-// sample takes a sample. If the process was stopped for a while, the samples of that time are missing.
-func (r *Recorder) sample() {
+// gatherValues returns the current values of recordedMetrics as one row. Counters are totals, not yet increases.
+func (r *Recorder) gatherValues() []float64 {
 	// Gather returns as many metrics as it can, even on error.
 	families, _ := r.metrics.Gather()
 	byName := make(map[string]*dto.MetricFamily, len(families))
@@ -86,6 +95,12 @@ func (r *Recorder) sample() {
 		metric.addValues(byName, values[offset:offset+metric.valueCount()])
 		offset += metric.valueCount()
 	}
+	return values
+}
+
+// sample takes a sample. If the process was stopped for a while, the samples of that time are missing.
+func (r *Recorder) sample() {
+	values := r.gatherValues()
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -104,7 +119,7 @@ func (r *Recorder) sample() {
 	if row == nil {
 		row = make([]float32, valuesPerSample)
 	}
-	offset = 0
+	offset := 0
 	for i := range recordedMetrics {
 		for range recordedMetrics[i].valueCount() {
 			switch {

@@ -32,6 +32,10 @@ func (r keyRange) digest() rangeDigest {
 
 // remainingCounts caches the number of keys that follow each page of a paginated list, so that the list is counted once
 // rather than once per page.
+//
+// Each etcd range response reports the total count, regardless of its limit. For 1,000 keys in pages of 100, the first page
+// counts the 900 keys after it, and caches that number under the range that the client will request next. The second page
+// finds it, and caches 800. Entries never become stale, because each is for a fixed revision.
 type remainingCounts struct {
 	mu             sync.Mutex // guards counts and insertionOrder
 	counts         map[rangeDigest]uint64

@@ -50,17 +50,7 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 		return s.checkKeyspaceTag()
 	}
 
-	cluster, tag, err := s.lookUpKeyspace(ctx)
-	start := time.Now()
-	for err == nil && tag == "" {
-		if time.Since(start) >= newKeyspaceTimeout {
-			break
-		}
-		if err := notify.Pause(ctx, newKeyspacePollInterval); err != nil {
-			return toEtcdError(err)
-		}
-		cluster, tag, err = s.lookUpKeyspace(ctx)
-	}
+	cluster, tag, err := s.awaitKeyspace(ctx)
 	if err != nil {
 		return err
 	}
@@ -82,6 +72,22 @@ func (s *Server) loadIdentity(ctx context.Context) error {
 		s.identity.Store(id)
 	}
 	return nil
+}
+
+// awaitKeyspace is like lookUpKeyspace, but waits up to newKeyspaceTimeout for the keyspace to appear.
+func (s *Server) awaitKeyspace(ctx context.Context) (cluster, tag string, err error) {
+	cluster, tag, err = s.lookUpKeyspace(ctx)
+	start := time.Now()
+	for err == nil && tag == "" {
+		if time.Since(start) >= newKeyspaceTimeout {
+			break
+		}
+		if err := notify.Pause(ctx, newKeyspacePollInterval); err != nil {
+			return "", "", toEtcdError(err)
+		}
+		cluster, tag, err = s.lookUpKeyspace(ctx)
+	}
+	return cluster, tag, err
 }
 
 // checkKeyspaceTag fails if a restore from backup has changed the keyspace's tag. Open streams still use the old tag.

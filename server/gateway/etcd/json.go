@@ -25,6 +25,12 @@ import (
 
 // etcd's JSON API has the same methods and messages as its gRPC API, mapped by the rules of grpc-gateway. Both use the
 // same handlers.
+//
+// For example, POST /v3/kv/range with the body {"key":"YQ=="} calls KV.Range for the key "a". executeJSON converts the
+// headers to gRPC metadata, reads the whole body, and calls the generated gRPC handler with a JSON decoder.
+//
+// The body of a streaming request may hold several messages. It too is read in full first, so the client cannot send more
+// later. Each response is a line {"result":...}, and a failed stream ends with a line {"error":...}.
 
 const (
 	// maxBodyBytes bounds the body of a request: base64 makes it a third longer than MaxRequestBytes.

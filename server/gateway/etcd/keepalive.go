@@ -10,6 +10,15 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
+// An etcd client renews all its leases over one stream. So that a slow renewal does not make the other leases expire, they
+// run concurrently, and responses may be out of order:
+//
+//  1. readRequests receives a request, adds a token to pendingRenewals, and starts a goroutine.
+//  2. That goroutine renews the lease and sends to results.
+//  3. The handler, which alone writes to the stream, takes the result, removes a token, and sends the response.
+//
+// So len(pendingRenewals) is the number of results that the handler still has to receive.
+
 // maxConcurrentRenewals bounds the leases that a stream renews concurrently.
 const maxConcurrentRenewals = 64
 
@@ -63,11 +72,11 @@ func (s *leaseServer) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) e
 		select {
 		case result := <-renewals.results:
 			<-renewals.pendingRenewals
-			if result.err == nil {
-				result.err = stream.Send(result.resp)
-			}
 			if result.err != nil {
 				return result.err
+			}
+			if err := stream.Send(result.resp); err != nil {
+				return err
 			}
 
 		case err := <-renewals.readErr:

@@ -15,6 +15,17 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// This file translates etcd's Range to a native get, count or scan. The two APIs differ in three ways:
+//
+//   - An etcd header carries the current revision, even for a historical read. In that case, and for an empty interval,
+//     newRangeReader fetches it beforehand. Otherwise the read itself supplies it.
+//   - etcd can sort by other fields and filter by revision. The gateway then reads the whole range, and applies the limit
+//     last.
+//   - etcd's Count ignores the limit, so the keys after a page must be counted too: see remainingCounts.
+//
+// Each key is charged to the node's memory budget as it arrives. If memory runs short, Response.Collect waits for more and
+// runs the read again, so read and readKeys must be safe to repeat.
+
 const (
 	// A message of a RangeStream is complete when it has maxMessageKeys keys or maxMessageBytes bytes.
 	maxMessageKeys  = 1000
@@ -80,10 +91,10 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 			return err
 		})
 	})
-	if err == nil {
-		err = s.setClientLeaseIDs(ctx, r.client, resp.Kvs...)
-	}
 	if err != nil {
+		return nil, toEtcdError(err)
+	}
+	if err := s.setClientLeaseIDs(ctx, r.client, resp.Kvs...); err != nil {
 		return nil, toEtcdError(err)
 	}
 

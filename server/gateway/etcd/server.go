@@ -166,7 +166,20 @@ func Open(cfg Config) (*Server, error) {
 	s.streamsCtx, s.endStreams = context.WithCancel(context.Background())
 	s.clients = cfg.Clients.OrNew(s.node, s.config, cfg.Budget)
 	s.streamMemory = s.memory.Budget.Consumer("etcd_streams", memory.State)
+	s.setUpServices(cfg.Options)
 
+	s.setHealth()
+	s.background.Go(s.healthLoop)
+	s.listener = cfg.Listener
+	httpConns := newConnQueue(cfg.Listener)
+	s.http = s.newHTTP()
+	s.background.Go(func() { _ = httpmem.Serve(s.http, httpConns, s.memory.Budget) }) // it returns after Shutdown or Close
+	s.background.Go(func() { s.acceptLoop(httpConns) })
+	return s, nil
+}
+
+// setUpServices registers the services with the JSON API, and sets the constructor of the gRPC server.
+func (s *Server) setUpServices(extraOptions []grpc.ServerOption) {
 	port := &grpcmem.Port{
 		Requests:        s.memory.Requests,
 		Responses:       s.memory.Responses,
@@ -190,7 +203,7 @@ func Open(cfg Config) (*Server, error) {
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPingInterval, Timeout: serverPingTimeout}),
 		grpc.ChainUnaryInterceptor(s.interceptUnary),
 		grpc.ChainStreamInterceptor(s.interceptStream),
-	}, cfg.Options)
+	}, extraOptions)
 
 	services := []struct {
 		desc grpc.ServiceDesc
@@ -218,15 +231,6 @@ func Open(cfg Config) (*Server, error) {
 		grpc_health_v1.RegisterHealthServer(port.Registrar(server), refreshingHealthServer{s.health, s.setHealth})
 		return server
 	}
-
-	s.setHealth()
-	s.background.Go(s.healthLoop)
-	s.listener = cfg.Listener
-	httpConns := newConnQueue(cfg.Listener)
-	s.http = s.newHTTP()
-	s.background.Go(func() { _ = httpmem.Serve(s.http, httpConns, s.memory.Budget) }) // it returns after Shutdown or Close
-	s.background.Go(func() { s.acceptLoop(httpConns) })
-	return s, nil
 }
 
 // interceptUnary prepares the context of a call, and maps its error.
@@ -287,14 +291,7 @@ func (s *Server) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Strea
 	stop := context.AfterFunc(s.streamsCtx, cancel)
 	defer stop()
 
-	err = s.loadIdentity(ctx)
-	if err == nil {
-		err = s.verifyToken(ctx)
-	}
-	if err == nil {
-		err = handler(srv, &stream{ServerStream: ss, ctx: ctx, call: state})
-	}
-
+	err = s.serveStream(ctx, srv, ss, state, handler)
 	switch {
 	case s.streamsCtx.Err() != nil && ss.Context().Err() == nil:
 		return errStopped
@@ -306,6 +303,17 @@ func (s *Server) interceptStream(srv any, ss grpc.ServerStream, info *grpc.Strea
 		}
 	}
 	return state.mapLoginError(err)
+}
+
+// serveStream runs the handler of a stream, once the keyspace and the caller's token have been checked.
+func (s *Server) serveStream(ctx context.Context, srv any, ss grpc.ServerStream, state *callState, handler grpc.StreamHandler) error {
+	if err := s.loadIdentity(ctx); err != nil {
+		return err
+	}
+	if err := s.verifyToken(ctx); err != nil {
+		return err
+	}
+	return handler(srv, &stream{ServerStream: ss, ctx: ctx, call: state})
 }
 
 // stream wraps a grpc.ServerStream so that its context carries the callState.

@@ -17,6 +17,19 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
+// Each etcd watch is fed by a native watch, its source. The stream's delivery (watchdelivery.go) polls the source for
+// updates, converts them with toEtcdEvents, and passes them to sendUpdate.
+//
+// An update may advance the revision without any events, so the gateway can know more than it has told the client:
+//
+//	step                          completeUpTo   lastSentRevision
+//	event at revision 10          10             10
+//	update to 15 without events   15             10
+//	progress notification at 15   15             15
+//
+// A client that reconnects resumes after the last revision that it was sent. So a progress notification must never exceed
+// completeUpTo, or the client would skip events. One that is due at a later revision waits in progressDueRevision.
+
 // Bounds of the events that are buffered for a slow client. If a watch exceeds its share, it drops its buffer and reads
 // the events from history later.
 const (

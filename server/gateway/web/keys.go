@@ -15,6 +15,16 @@ import (
 	"github.com/kvd-io/kvd/client/view"
 )
 
+// The ETag of a key is its mod revision, so HTTP's conditional headers provide compare-and-swap for writes:
+//
+//	If-Match: "42"     the key must have revision 42
+//	If-None-Match: *   the key must not exist
+//	If-Match: *        the key must exist; writeIfExists emulates this by guessing the revision
+//
+// The cluster's response to a write may be lost. With an Idempotency-Key, c.once makes the caller's retry safe (see
+// idempotency.go). Without one, puts, deletes and increments call resolveOutcome, which tries to settle the write: the
+// cluster either returns its outcome, or guarantees that it will never be executed.
+
 // readParams choose the version that is read.
 var readParams = []string{"revision", "as-of", "stale"}
 
@@ -245,12 +255,11 @@ func putKey(ctx context.Context, c *call) error {
 		err = put()
 	}
 	if err != nil {
-		var outcome client.Settled
-		outcome, err = c.resolveOutcome(err)
+		outcome, err := c.resolveOutcome(err)
+		if err != nil {
+			return err
+		}
 		res = client.PutResult{Revision: outcome.Revision, Prev: outcome.Prev}
-	}
-	if err != nil {
-		return err
 	}
 
 	c.Header().Set("ETag", formatETag(res.Revision))

@@ -16,6 +16,17 @@ import (
 
 // A queue name is a single path segment, so a '/' in it must be sent as %2F. The queue routes therefore parse the escaped
 // path.
+//
+// The paths below /v1/queues/ are:
+//
+//	GET    NAME                          depth of the queue
+//	GET    NAME/waiting, NAME/dead       list waiting messages or dead letters
+//	POST   NAME                          push
+//	POST   NAME/pop                      take a message for the visibility timeout
+//	POST   NAME/ID/renew, NAME/ID/nack   extend that timeout, or return the message
+//	DELETE NAME/ID                       acknowledge
+//	POST   NAME/dead/ID/retry            requeue a dead letter
+//	DELETE NAME/dead/ID                  drop a dead letter
 
 // queueHandler handles a request for a queue. rest is the part of the path after the queue name.
 type queueHandler func(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error

@@ -9,6 +9,13 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// A page of a directory is measured in two passes. Suppose that it lists a/ with 10 keys, b/ with 20,000 and c/ with 10,
+// all of them small:
+//
+//  1. sampleEntries scans in key order. It covers a/ and stops after maxSampleKeys keys of b/. Another scan starts at c/.
+//     Now a/ and c/ are exact, and b/ is a lower bound.
+//  2. measure counts the keys of b/, and scales the sampled bytes by 20,000 / maxSampleKeys. Now b/ is estimated.
+
 // Shards keep no statistics per prefix, so sizes come from a scan. These limits keep browsing cheap on a large cluster.
 const (
 	// Beyond maxSampleKeys or maxSampleBytes, the size of a directory is extrapolated from its key count.

@@ -18,6 +18,17 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// A request must pass two independent checks: the cluster's permissions on the znode's key, and ZooKeeper's own ACL, which
+// is stored in the znode and enforced by this gateway. ACL entries are matched against the connection's identities:
+//
+//	scheme   id                 source
+//	ip       10.0.0.7           the client's address
+//	digest   alice:certificate  a client certificate of the cluster user alice
+//	digest   alice:HASH         an auth request with "alice:PASSWORD"
+//
+// If the password is a kvd token of alice, it also becomes the connection's credential for the cluster's permissions. The
+// entry world:anyone matches every connection.
+
 const (
 	// maxACLEntries bounds an ACL, which is searched for each event.
 	maxACLEntries = 1000
@@ -192,6 +203,8 @@ func (c *conn) rejectSASL(reply *encoder) int32 {
 
 // login handles an auth request. If authentication is enabled, the digest scheme requires the name and a token of a
 // cluster user. Otherwise it accepts any name and password, which only matter for ACLs.
+//
+// On success, the caller must call add to give the connection the new identity.
 func (c *conn) login(d *decoder) (add func(), code int32) {
 	d.int32() // the auth type, which is unused
 	scheme := d.string()
@@ -200,11 +213,10 @@ func (c *conn) login(d *decoder) (add func(), code int32) {
 		return nil, codeAuthFailed
 	}
 
-	switch scheme {
-	case "digest":
-	case "ip", "world":
+	if scheme == "ip" || scheme == "world" {
 		return func() {}, 0
-	default:
+	}
+	if scheme != "digest" {
 		return nil, codeAuthFailed
 	}
 

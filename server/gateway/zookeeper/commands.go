@@ -48,11 +48,14 @@ func (c *conn) executeCommand(command string) string {
 		// Commands are unauthenticated, and these would list paths regardless of their ACLs, reset counters, or expose internals.
 		return command + notExecutedSuffix
 	case "isro", "conf", "srvr", "stat", "mntr", "cons", "wchs":
-	// These need the tree, and are handled below.
+		return c.executeTreeCommand(command)
 	default:
 		return ""
 	}
+}
 
+// executeTreeCommand executes a command whose response depends on whether this node can serve the tree.
+func (c *conn) executeTreeCommand(command string) string {
 	s := c.server
 	t := s.servingTree(c.ctx)
 	switch {
@@ -69,7 +72,13 @@ func (c *conn) executeCommand(command string) string {
 		return fmt.Sprintf("clientPort=%s\nminSessionTimeout=%d\nmaxSessionTimeout=%d\n",
 			port, s.cfg.MinSessionTimeout.Milliseconds(), s.cfg.MaxSessionTimeout.Milliseconds())
 	}
+	return c.executeStatsCommand(command, t)
+}
 
+// executeStatsCommand executes srvr, stat, mntr, cons or wchs. Commands carry no token, so the caller is anonymous unless
+// it has a certificate. It sees activity only if it may read the root, and clients only if permissions are not enforced.
+func (c *conn) executeStatsCommand(command string, t *tree) string {
+	s := c.server
 	stats := s.newReport()
 	certificate, _ := certificateOf(c.netConn)
 	mayRead := s.cfg.Node.KeyReader("" /* token */, c.netConn.RemoteAddr().String(), certificate)

@@ -17,6 +17,20 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// A connection starts with a connect request, which opens or resumes a session (see serve and session.go). After that, the
+// client may pipeline requests, and ZooKeeper guarantees that they take effect and get their replies in order:
+//
+//	socket --> readCalls --> calls --> respondToCalls --> output --> sendOutput --> socket
+//	               |                         ^              ^
+//	               +--> tree.writes --(done)-+         watch events
+//
+// Every request passes through calls, which fixes the order of the replies. A write also enters the tree's write queue
+// right away, so that consecutive writes can share a commit.
+//
+// A write must not overtake an earlier read. If a client sends getData /a and then setData /a, the read has to return the
+// old data. So a read either joins the write queue too (see queueRead), or is counted in pendingReads, which enqueue waits
+// for before it submits the next write.
+
 const (
 	// maxFrameBytes bounds a request. It is ZooKeeper's default for jute.maxbuffer, with space for the other fields of
 	// a request that has 1 MiB of data. maxConnectBytes bounds the first request of a connection, which has a session's
@@ -245,12 +259,17 @@ func (c *conn) serve() {
 	}
 	outcome = gateway.OK
 	recordConnect()
+	c.serveSession()
+}
 
+// serveSession sends the reply to the connect request, and serves further requests unless the session has expired. It
+// returns when the connection can be closed.
+func (c *conn) serveSession() {
 	var sender sync.WaitGroup
 	sender.Go(c.sendOutput)
 	if c.sessionID != 0 {
 		c.readCalls()
-		t.unregister(c)
+		c.tree.unregister(c)
 	}
 	close(c.lastReplySent)
 	sender.Wait()
@@ -382,21 +401,7 @@ func (c *conn) readCalls() {
 	var responder sync.WaitGroup
 	defer responder.Wait()
 	defer close(calls)
-	responder.Go(func() {
-		for k := range calls {
-			c.respondToCall(k)
-			c.flushAudit()
-			c.traffic.countResponse(time.Since(k.arrived))
-			if k.op != opPing {
-				c.server.metrics.Record(c.outcomeOf(k), k.arrived, true /* timed */)
-			}
-			if k.blocksWrites() {
-				c.pendingReads.Done()
-			}
-			c.releaseCall(k)
-			notify.Wake(c.callFinished)
-		}
-	})
+	responder.Go(func() { c.respondToCalls(calls) })
 
 	lastRenewal := time.Now()
 	for !c.closeRequested.Load() && c.setReadDeadline(c.negotiatedTimeout) {
@@ -421,6 +426,23 @@ func (c *conn) readCalls() {
 		}
 		c.traffic.countReceived()
 		calls <- k // the goroutine above receives until calls is closed
+	}
+}
+
+// respondToCalls responds to requests in order and releases their memory, until calls is closed.
+func (c *conn) respondToCalls(calls <-chan *call) {
+	for k := range calls {
+		c.respondToCall(k)
+		c.flushAudit()
+		c.traffic.countResponse(time.Since(k.arrived))
+		if k.op != opPing {
+			c.server.metrics.Record(c.outcomeOf(k), k.arrived, true /* timed */)
+		}
+		if k.blocksWrites() {
+			c.pendingReads.Done()
+		}
+		c.releaseCall(k)
+		notify.Wake(c.callFinished)
 	}
 }
 

@@ -11,6 +11,19 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
+// This file manages the lifetime of the tree, the node's in-memory copy of all znodes:
+//
+//	node not ready --> loading --> serving --> failed
+//	                      ^                      |
+//	                      +--- reloadInterval ---+
+//
+// One watch delivers first the existing keys and then all changes. If it ends, the tree is discarded and its connections
+// are closed, because they could miss events. Their sessions are stored in the cluster and survive. A tree that does not
+// fit into memory is not reloaded: the port closes instead.
+//
+// A serving tree also deletes expired znodes. findExpired selects them from the local copy, which may be stale. So each
+// delete of a container or TTL znode applies only to the revision that was seen, and spares a znode that was rewritten.
+
 // expiryInterval is how often the gateway looks for empty containers and expired TTL znodes.
 const expiryInterval = 10 * time.Second
 

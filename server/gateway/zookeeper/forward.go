@@ -54,12 +54,8 @@ func (t *tree) forward(queue []*writeRequest) int {
 	}
 	t.lastCommitTime = time.Since(start)
 
-	var revision uint64
 	if err == nil {
-		revision, err = decodeForwardResponse(resp, batch)
-	}
-	if err == nil {
-		err = t.catchUp(t.ctx, revision) // clients must be able to read their own writes
+		err = t.acceptForwardResponse(resp, batch)
 	}
 	if err != nil {
 		// The writes may still be executed, but not after their client has reconnected: see resumeSession.
@@ -73,6 +69,16 @@ func (t *tree) forward(queue []*writeRequest) int {
 		close(w.done)
 	}
 	return len(batch)
+}
+
+// acceptForwardResponse stores the leader's results in the writes, and waits until the local tree contains them, so that
+// clients can read their own writes.
+func (t *tree) acceptForwardResponse(resp []byte, batch []*writeRequest) error {
+	revision, err := decodeForwardResponse(resp, batch)
+	if err != nil {
+		return err
+	}
+	return t.catchUp(t.ctx, revision)
 }
 
 // prepareForward encodes as many writes as fit into a request. It returns none if any of them needs a local batch, because

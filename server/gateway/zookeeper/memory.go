@@ -219,13 +219,15 @@ func (c *conn) resultBytes(op int32, path []byte) (size int) {
 	}
 
 	n := c.tree.nodes[string(path)]
-	switch {
-	case n == nil:
-	case op == opGetData:
+	if n == nil {
+		return 0
+	}
+	switch op {
+	case opGetData:
 		size = len(n.data)
-	case op == opGetChildren, op == opGetChildren2:
+	case opGetChildren, opGetChildren2:
 		size = 4*len(n.children) + int(n.nameBytes)
-	case op == opGetACL:
+	case opGetACL:
 		size = sizeOfACL(n.acl)
 	}
 

@@ -12,6 +12,18 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
+// A session outlives its connection, and can move between nodes. It is stored as a key that holds the hash of its password
+// and is attached to a lease. The connection that last wrote this key owns the session:
+//
+//  1. On node A, createSession writes the key at revision 10. Every write of that connection requires the key to still have
+//     this revision, and its requests renew the lease.
+//  2. The client reconnects to node B, where renewRequested checks the password and renews the lease.
+//  3. resumeSession rewrites the key at revision 20. A write that is still in flight on A now fails its compare, so it
+//     cannot take effect after those sent through B. A closes the old connection once its tree sees the change.
+//  4. When renewals stop, the lease expires and the key is deleted. tree.deleteExpired then removes the ephemeral znodes.
+//
+// A node that is still loading its tree cannot do step 3. It holds the session instead, that is, renews it for the client.
+
 // Limits of Config.MinSessionTimeout and Config.MaxSessionTimeout. The protocol has 31 bits for the milliseconds.
 const (
 	shortestSessionTimeout = client.MinLeaseTTL

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -13,6 +14,19 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
+
+// The cluster stores a znode as two keys: a record with its data and ACL, and a children record with counters (see
+// records.go). The names of its children are not stored; the tree derives them from the paths. One revision holds a whole
+// batch of writes, and applyRevision turns its key changes back into ZooKeeper's terms:
+//
+//  1. It puts and deletes the znodes, and derives events by comparing each with its predecessor. For example, a data
+//     version that rose from 3 to 5 yields two eventDataChanged.
+//  2. It links new znodes to their parents, which may have been created in the same revision.
+//  3. It applies the other records, such as children records and sessions.
+//  4. It sorts the events into the order of the original writes (see order.go), and queues them for the watchers.
+//
+// All four steps run under mu. So a read never sees half of a multi, and the events of a change are queued before any read
+// can return it.
 
 // session is the tree's state for one session.
 type session struct {
@@ -165,11 +179,14 @@ func (t *tree) changeChildren(path string, change func(p *znode)) {
 	change(p)
 	p.childCount = int32(len(p.children))
 
-	switch {
-	case t.nodes[path] != nil:
-	case p.childCount == 0 && p.childrenRevision == 0:
+	if t.nodes[path] != nil {
+		return
+	}
+
+	// Keep the placeholder only while it has something to remember.
+	if p.childCount == 0 && p.childrenRevision == 0 {
 		delete(t.missingParents, path)
-	default:
+	} else {
 		t.missingParents[path] = p
 	}
 }
@@ -237,11 +254,12 @@ func (t *tree) applyRevision(events []*client.Event) {
 			continue
 		}
 		path := key[len(nodeKind):]
-		switch {
-		case !isValidPath(path): // a native client wrote the key
-		case e.Deleted:
+		if !isValidPath(path) {
+			continue // a native client wrote the key
+		}
+		if e.Deleted {
 			changes = t.deleteNode(path, changes)
-		default:
+		} else {
 			changes = t.putNode(path, decodeNode(e.KV), changes)
 		}
 	}
@@ -252,8 +270,14 @@ func (t *tree) applyRevision(events []*client.Event) {
 		}
 	}
 
-	var order []byte
-	for _, e := range deferred {
+	order := t.applyOtherRecords(deferred)
+	t.sendEvents(changes, order)
+}
+
+// applyOtherRecords applies one revision's changes to keys other than znode records. It returns the revision's order
+// record, if it has one. mu is held.
+func (t *tree) applyOtherRecords(events []*client.Event) (order []byte) {
+	for _, e := range events {
 		key := e.KV.Key[len(t.server.prefix):]
 		switch {
 		case strings.HasPrefix(key, nodeKind):
@@ -279,8 +303,7 @@ func (t *tree) applyRevision(events []*client.Event) {
 			}
 		}
 	}
-
-	t.sendEvents(changes, order)
+	return order
 }
 
 // sendEvents sends the events of one revision in the order of its writes. order is its order record, if it has one. mu is held.
@@ -304,24 +327,23 @@ func (t *tree) sendEvents(events []pathEvent, order []byte) {
 	}
 }
 
+// deleteNode removes a znode, and appends its event to changes. mu is held.
 func (t *tree) deleteNode(path string, changes []pathEvent) []pathEvent {
 	old := t.nodes[path]
 	if old == nil {
 		return changes
 	}
 
-	for _, builtIn := range builtInNodes {
-		if path == builtIn { // only its record is gone
-			n := *old
-			resetContent(path, &n)
-			n.version = 0
-			n.aclVersion = 0
-			n.revision = 0
-			t.nodes[path] = &n
-			t.count(path, old, -1)
-			t.count(path, &n, 1)
-			return changes
-		}
+	if slices.Contains(builtInNodes, path) { // only its record is gone
+		n := *old
+		resetContent(path, &n)
+		n.version = 0
+		n.aclVersion = 0
+		n.revision = 0
+		t.nodes[path] = &n
+		t.count(path, old, -1)
+		t.count(path, &n, 1)
+		return changes
 	}
 
 	t.removeEphemeral(path, old.owner)
@@ -348,6 +370,7 @@ func (t *tree) removeEphemeral(path string, owner int64) {
 	}
 }
 
+// putNode adds or replaces a znode, and appends its events to changes. mu is held.
 func (t *tree) putNode(path string, n *znode, changes []pathEvent) []pathEvent {
 	if path == configPath { // earlier releases let clients write it
 		resetContent(path, n)

@@ -7,6 +7,16 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// This file implements the semantics of ZooKeeper's writes. The execute methods do not contact the cluster. They run on an
+// overlay, a copy-on-write view of the tree that includes the earlier writes of the same batch. tree.runBatch then commits
+// the overlay as one transaction, and executes the batch again if a record that it has read has changed. So a write may be
+// executed several times, and its result is final only when done is closed.
+//
+// A failed write must leave no changes, because the rest of its batch still commits. A single operation therefore makes all
+// its checks first, and a multi runs in a layer that is discarded on failure. The multi itself then still returns 0, and
+// the errors are in its parts. For example, if the second of three parts fails, their codes are 0, the actual error, and
+// codeRuntimeInconsistency.
+
 // writeRequest is a request that writes, a part of a multi, or a read in the write queue.
 type writeRequest struct {
 	op       int32
@@ -70,26 +80,7 @@ func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 		w.version = d.int32()
 
 	case opMulti:
-		for {
-			partOp, end := d.multiHeader()
-			if end {
-				return w
-			}
-			if partOp == opMulti || partOp == opCloseSession {
-				d.failed = true
-				return w
-			}
-
-			part := c.decodeWrite(partOp, d)
-			if part == nil {
-				d.failed = true
-				return w
-			}
-			// Keep one part too many, so that execute rejects the multi.
-			if len(w.parts) <= maxMultiParts {
-				w.parts = append(w.parts, part)
-			}
-		}
+		w.parts = c.decodeMultiParts(d)
 
 	case opCloseSession:
 		w.sessions = []int64{c.sessionID}
@@ -98,6 +89,30 @@ func (c *conn) decodeWrite(op int32, d *decoder) *writeRequest {
 		return nil
 	}
 	return w
+}
+
+// decodeMultiParts decodes the operations of a multi. It sets d.failed if one of them is not allowed there.
+func (c *conn) decodeMultiParts(d *decoder) (parts []*writeRequest) {
+	for {
+		partOp, end := d.multiHeader()
+		if end {
+			return parts
+		}
+		if partOp == opMulti || partOp == opCloseSession {
+			d.failed = true
+			return parts
+		}
+
+		part := c.decodeWrite(partOp, d)
+		if part == nil {
+			d.failed = true
+			return parts
+		}
+		// Keep one part too many, so that execute rejects the multi.
+		if len(parts) <= maxMultiParts {
+			parts = append(parts, part)
+		}
+	}
 }
 
 // execute executes a write on an overlay, and returns ZooKeeper's error code.

@@ -99,10 +99,24 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 			caller.user.Name)
 	}
 
+	if err := checkChangeIsSafe(change, caller, rules); err != nil {
+		return "", err
+	}
+
+	if caller.Credential() == "" {
+		return caller.Name(), nil
+	}
+	return caller.Name() + " by " + caller.Credential(), nil
+}
+
+// checkChangeIsSafe rejects an administrator's change if it would lock the caller out, or if it edits the users of a
+// demoted cluster, that is, one whose standby has taken over.
+func checkChangeIsSafe(change *kvdpb.AccessChange, caller *Caller, rules *access.Rules) error {
 	if rules.Demoted() && changesUsers(change) {
-		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"%s, or change this one alone through a node's admin socket: `kvctl --endpoints unix:DATA_DIR/admin.sock`", demotedReason)
 	}
+
 	if next := change.GetReplace(); next != nil {
 		nextRules := access.NewRules(access.Records{
 			State:  next.State,
@@ -110,20 +124,17 @@ func (a *Authenticator) authorizeChange(ctx context.Context, change *kvdpb.Acces
 			Users:  next.Users,
 			Tokens: next.Tokens,
 		})
-		if !login.identify(nextRules).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
-			return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+		if !caller.login.identify(nextRules).HasClusterGrant(kvdpb.Grant_KIND_ADMIN) {
+			return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 				"the new users would lock out %s: use credentials that belong to an administrator in both clusters", caller.Name())
 		}
 	}
+
 	if change.GetRights() == kvdpb.AccessState_RIGHTS_ON && caller.Credential() == "" {
-		return "", apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
+		return apierr.Errorf(kvdpb.Reason_REASON_REFUSED,
 			"to prevent a lockout, only an administrator can enable authentication: use an administrator's token or certificate")
 	}
-
-	if caller.Credential() == "" {
-		return caller.Name(), nil
-	}
-	return caller.Name() + " by " + caller.Credential(), nil
+	return nil
 }
 
 // changesUsers reports whether a change edits a single user, role or token. A mirror replaces them all instead.

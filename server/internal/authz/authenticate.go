@@ -14,6 +14,17 @@ import (
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
+// Each node checks requests against its own copy of the rules (users, roles and tokens). A permission may be revoked after
+// a request was authorized but before it takes effect. Each kind of request closes that gap in its own way:
+//
+//   - A write carries the revision of the rules, and is rejected before it enters the log if there are newer ones: see
+//     NewCallContext.
+//   - A unary read is authorized and executed again if the rules changed while it ran: see InterceptUnary.
+//   - A long-lived stream is reauthorized after each change: see longrequests.go.
+//
+// The methods for diagnosing and recovering a cluster without a quorum cannot wait for newer rules, and use the cached
+// ones.
+
 // Authenticator identifies the caller of a request before any handler sees it. A request is authorized only on the node
 // that receives it from the client. Other nodes and the state machine do not check it again.
 type Authenticator struct {

@@ -14,6 +14,15 @@ import (
 
 // This file defines the permissions that each operation requires. They are checked before the operation reads anything, so
 // that neither its error nor its latency reveals anything about the keys.
+//
+// A method named ...Denial only builds the error for a missing permission. enforce records that denial and returns it,
+// except in observe mode (onlyCountsDenials), in which operators try out permissions without failing any request.
+//
+// Some checks rewrite the operation instead of denying it, and leave the result to the state machine:
+//
+//   - A put by a caller who may only create the key gets the condition that the key does not exist.
+//   - Another user's lease, or an unknown lock token, is replaced by one that does not exist.
+//   - An operator's release of another user's lock becomes a forced release.
 
 // Kinds of permissions on keys.
 const (

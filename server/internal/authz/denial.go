@@ -63,19 +63,28 @@ func (c *Caller) newDenial(kind kvdpb.Grant_Kind, start, end []byte, description
 		return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s. Specify a prefix that an administrator can grant access to", description)
 	}
 
-	grantArgs := []string{kind.DisplayName(), grant}
-	if queue := QueueName(name); queue != "" && kind != kvdpb.Grant_KIND_LOCK {
-		grantArgs = []string{"queue", queue}
-		// This is the key that concurrency.PushKeys needs to read.
-		isPushKey := !isPrefix && strings.HasSuffix(grant, "}/t/")
-		if kind == ReadGrant && isPushKey {
-			grantArgs[0] = "queue-push"
-		}
-		if kind != ReadGrant && strings.Contains(name, "/p/ffffffffffffffff") { // see concurrency.DelayKeys
-			grantArgs[0] = "queue-delay"
-		}
+	command := c.grantCommand(suggestedGrantArgs(kind, grant))
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, command)
+}
+
+// suggestedGrantArgs returns the arguments of `kvctl role grant` for a grant. For the keys of a queue, it suggests a
+// permission on the queue instead, such as "queue jobs" for "queue/{jobs}/".
+func suggestedGrantArgs(kind kvdpb.Grant_Kind, grant string) (permission, target string) {
+	name, isExactKey := strings.CutPrefix(grant, "=")
+	queue := QueueName(name)
+	if queue == "" || kind == kvdpb.Grant_KIND_LOCK {
+		return kind.DisplayName(), grant
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, c.grantCommand(grantArgs...))
+
+	// This is the key that concurrency.PushKeys needs to read.
+	isPushKey := isExactKey && strings.HasSuffix(grant, "}/t/")
+	if kind == ReadGrant && isPushKey {
+		return "queue-push", queue
+	}
+	if kind != ReadGrant && strings.Contains(name, "/p/ffffffffffffffff") { // see concurrency.DelayKeys
+		return "queue-delay", queue
+	}
+	return "queue", queue
 }
 
 // QueueName returns the name of the queue that owns all keys with the given prefix, or "" if there is none. It is the
@@ -105,20 +114,20 @@ const nodeOnlyKeyPrefix = kvdpb.ConsulKeyPrefix + "}"
 // need a prefix, because they store several kvd keys per object or keep generating new names.
 func smallestGrant(key string) string {
 	tag, name, _ := strings.Cut(key, "}")
+	objectPrefix, _, _ := strings.Cut(key, "\x00") // shared by all records of a znode or a Consul key
 	switch {
 	case strings.HasPrefix(tag, "{etcd/") && strings.HasPrefix(name, kvdpb.SpaceLeasePrefix):
 		return tag + "}" + kvdpb.SpaceLeasePrefix
 	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix) && strings.HasPrefix(name, kvdpb.ZooKeeperSessionPrefix):
 		return tag + "}" + kvdpb.ZooKeeperSessionPrefix
 	case strings.HasPrefix(tag, kvdpb.ZooKeeperKeyPrefix): // a znode
+		return objectPrefix
 	case !strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) || strings.HasPrefix(key, nodeOnlyKeyPrefix):
 		return "=" + key
 	case strings.HasPrefix(name, kvdpb.ConsulSessionPrefix):
 		return tag + "}" + kvdpb.ConsulSessionPrefix
 	}
-
-	prefix, _, _ := strings.Cut(key, "\x00")
-	return prefix
+	return objectPrefix
 }
 
 func (c *Caller) newKeyDenial(kind kvdpb.Grant_Kind, key []byte) *apierr.Error {

@@ -21,6 +21,17 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
+// A request may carry several credentials. identify uses the first of these that is present, and does not fall back to a
+// later one if it is invalid:
+//
+//  1. The admin socket, whose callers are unrestricted.
+//  2. A user on whose behalf a node makes the request. A gateway cannot present its client's certificate, so it names the
+//     user, and vouches for that with the node's own certificate.
+//  3. A token.
+//  4. The client's certificate.
+//
+// A request with none of them belongs to the anonymous user.
+
 // Request metadata keys.
 const (
 	authorizationKey  = "authorization" // "Bearer TOKEN"

@@ -20,6 +20,15 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
+// Users, roles, tokens and quotas are stored in the meta shard, the Raft group for cluster metadata. Every node authorizes
+// requests against its own copy of them, and any node accepts a change:
+//
+//  1. prepareChange gives the change an ID and generates its token, if any. The other nodes get only the token's ID and
+//     hash.
+//  2. sendChange sends it to the leader of the meta shard, and retries attempts that time out.
+//  3. awaitNodesApply waits for the nodes to update their copies. The change is already committed, so a late node is listed
+//     in the response and does not fail the request.
+
 const (
 	// metaLeaderTimeout is how long a change waits for the meta shard to have a leader. It is longer than an election.
 	metaLeaderTimeout = 3 * time.Second
@@ -208,18 +217,7 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 			name, strings.Join(uncheckedShards, ", "), s.nodeName))
 	}
 
-	var leases []lock.LeaseInfo
-	var longest lock.LeaseInfo
-	for _, r := range s.shardNode.Replicas() {
-		for _, l := range r.Leases().All() {
-			if l.Owner == user.ID {
-				leases = append(leases, l)
-				if l.TTLMs > longest.TTLMs {
-					longest = l
-				}
-			}
-		}
-	}
+	leases, longest := s.localLeasesOf(user.ID)
 	if len(leases) == 0 {
 		return notes
 	}
@@ -243,4 +241,20 @@ func (s *accessService) remainingLeasesNotes(rules *access.Rules, change *kvdpb.
 	}
 	note += fmt.Sprintf(". Run `kvctl lease revoke %x` to revoke the longest one now", longest.ID)
 	return append([]string{note}, notes...)
+}
+
+// localLeasesOf returns a user's leases in this node's replicas, and the one with the longest TTL.
+func (s *accessService) localLeasesOf(userID uint64) (leases []lock.LeaseInfo, longest lock.LeaseInfo) {
+	for _, r := range s.shardNode.Replicas() {
+		for _, l := range r.Leases().All() {
+			if l.Owner != userID {
+				continue
+			}
+			leases = append(leases, l)
+			if l.TTLMs > longest.TTLMs {
+				longest = l
+			}
+		}
+	}
+	return leases, longest
 }

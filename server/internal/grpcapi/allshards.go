@@ -15,6 +15,17 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// Keys are hashed to slots, which are spread over the shards. A range lies within one slot only if its keys share a tag, as
+// in "{jobs}/". Other ranges are sent to all shards (scatter-gather), so adding shards does not reduce their load on each
+// one. This file counts such requests by prefix, for `kvctl top` and the metrics, so that operators can find them.
+//
+// The number of prefixes is bounded, so new entries get coarser as the table fills. A list of "/app/jobs/eu/" is counted
+// under:
+//
+//	"/app/jobs/"  if that entry exists, or the table is less than half full
+//	"/app/"       otherwise, if that entry exists or the table has space
+//	others        otherwise
+
 const (
 	// countingSlot selects the one shard that counts an all-shard request, so that the cluster counts it only once.
 	countingSlot = 0

@@ -17,6 +17,16 @@ import (
 	"github.com/kvd-io/kvd/shard/access"
 )
 
+// A request gets an audit entry in any of three cases:
+//
+//   - The log's level includes the request. A forced lock release counts as audit.LevelAdmin, and a repetition (see
+//     repeatedCalls) as audit.LevelAll.
+//   - The request was denied. Entries for failed logins are rate-limited per address.
+//   - It touches an audited key, that is, a key for which every request by this user is logged.
+//
+// The third case needs the request's keys (its callTarget). Collecting them allocates, so entryForCall and logBatch first
+// return early if the other cases do not apply and the user has no audited keys.
+
 // Auditor writes an audit log entry for each request or stream message. Its interceptors run before the authenticator's so
 // that denied requests are logged too. It is nil on a node without an audit log.
 type Auditor struct {

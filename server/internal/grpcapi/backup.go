@@ -16,6 +16,18 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// The client drives backups and restores; this service provides the individual steps.
+//
+// A backup reads at a fixed revision. HoldHistory keeps a shard from compacting the history that the backup needs, until
+// the hold's TTL expires. NoteArchive records in the cluster which revision an archive has reached.
+//
+// A restore takes each shard through three steps:
+//
+//  1. CloseShard makes an empty shard give up its slots (its share of the keys), so that clients cannot use it while it is
+//     partly restored. It also advances the shard's revision past those in the backup.
+//  2. Import writes keys with their original revisions and versions.
+//  3. OpenShard gives the shard its slots back. It does nothing if the shard is already open, so it is safe to retry.
+
 // backupService implements the Backup gRPC service.
 type backupService struct {
 	kvdpb.UnimplementedBackupServer

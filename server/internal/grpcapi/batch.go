@@ -17,6 +17,22 @@ import (
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
+// A Batch stream multiplexes a client's requests. Messages run concurrently, so responses may be out of order, and the
+// client matches them by ID:
+//
+//	client --> read --> worker (handle) --> responses --> write --> client
+//	            ^                                           |
+//	            +-------------- messageWindow <-------------+
+//
+// Each message that is read gets one response. read queues it directly if it rejects the message, or if the message only
+// checks on earlier ones (see cancelUnawaited).
+//
+// The stream ends in one of two ways:
+//
+//   - The client closes its side or disconnects. read exits, and write returns once no message is in flight.
+//   - The node drains, or the credentials become invalid. read rejects further messages, while writeRemainingResponses
+//     delivers the outcomes of those in flight. The client can then safely send the rest on another stream.
+
 // batchStream is one client's stream of messages, each with operations for one shard. One goroutine reads the stream, and
 // hands each message to a worker. The stream's gRPC handler goroutine writes the responses.
 type batchStream struct {
@@ -130,13 +146,7 @@ func (b *batchStream) read() {
 			b.rejectOverloaded(req.Id, apierr.ShedRetryDelay)
 			continue
 		}
-		select {
-		case <-b.closing: // reject immediately, because earlier messages may take a long time
-			b.reject(req.Id, apierr.ErrStreamClosing.Proto)
-			continue
-		default:
-		}
-		if final := b.finalError.Load(); final != nil {
+		if final := b.closingError(); final != nil {
 			b.reject(req.Id, final)
 			continue
 		}
@@ -163,6 +173,16 @@ func (b *batchStream) read() {
 		request := b.memory.Requests.For(b.user)
 		request.ForceResize(max(req.SizeVT(), grpcmem.ReceivedBytes(ctx)))
 		b.startWorker(workCtx, cancel, req, request, limit)
+	}
+}
+
+// closingError returns the error for new messages if the stream is ending, and nil otherwise.
+func (b *batchStream) closingError() *kvdpb.Error {
+	select {
+	case <-b.closing: // reject immediately, because earlier messages may take a long time
+		return apierr.ErrStreamClosing.Proto
+	default:
+		return b.finalError.Load()
 	}
 }
 
@@ -322,6 +342,9 @@ func (b *batchStream) writeRemainingResponses(cause error) error {
 }
 
 // execute runs the operations of one message: writes first, then gets, then lease renewals.
+//
+// If one of these phases fails, its error normally becomes that of the whole message. But if the message has both writes
+// and gets, or if renewals fail after either, only the operations of that phase fail, so that the other results survive.
 func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
 	if err := checkBatch(req); err != nil {
 		return b.errorResponse(err, 0 /* shardID */)

@@ -16,6 +16,18 @@ import (
 // While full disks keep a shard from accepting new data, it still accepts cleanup writes: puts that free space or end
 // ownership. This file recognizes them by their keys and by what they replace, because clients of earlier releases cannot mark
 // them. Package shard bounds how much of the reserve they use.
+//
+// A write is judged by its growth: the bytes that it puts, minus those that it replaces or deletes. For example:
+//
+//	write                                   growth  on a full disk
+//	replace a 100-byte value by 10 bytes    -90     cleanup
+//	replace a 100-byte value by 100 bytes   0       rejected
+//	create an ordinary key                  > 0     rejected
+//	take a queue message (rename its key)   > 0     cleanup: see growthAllowedByDeleting
+//	create a ZooKeeper session              > 0     cleanup: see isCleanupRecord
+//
+// A transaction is a cleanup write if both of its branches are, or else if the branch that would run now is.
+
 const (
 	// maxRecordValueBytes bounds the value of a cleanup record. The longest is the UUID of a Consul session.
 	maxRecordValueBytes = 64

@@ -12,6 +12,14 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// A lease belongs to the user who created it. The state machine does not check owners, so a request is authorized here,
+// before it is proposed. Lease checks return the ID to use in the command instead of a denial: the requested ID if the
+// caller may use the lease, and otherwise an ID that no lease has. The command then fails as it would for an expired lease.
+//
+// An unknown lease must not simply pass. This replica may lag behind its grant, and the command would then be applied to
+// another user's lease. So the checks first query the lease's shard (authorizeRemoteLease) or catch up with the log
+// (linearizeIfUnknown).
+
 // ownerOfNewLease returns the ID of the user who owns a lease that the request creates, or 0 for no owner. It identifies
 // the user even while authentication is disabled, so that the lease has an owner once it is enabled.
 func (s *service) ownerOfNewLease(ctx context.Context) uint64 {

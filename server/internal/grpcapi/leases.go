@@ -18,6 +18,13 @@ import (
 	"github.com/kvd-io/kvd/shard/leases"
 )
 
+// Like a key, a lease is stored in a slot, which its ID encodes (slot.OfLease). Grant, Revoke, Get and renewals go to the
+// shard that owns this slot. Attached keys may be on any shard, so Keys, like List, returns only one shard's part.
+//
+// Slots can move between shards during a request, and a lease that has just moved must not be reported as expired. So Get
+// and keepAlive note the shard's layout (the revision at which its slots last changed), look up the lease, and call
+// checkSlotOwner before they trust the result. Keys and List call checkLayout after reading, for the same reason.
+
 // leaseService implements the Lease gRPC service. Renewals go through KV.Batch instead.
 type leaseService struct {
 	kvdpb.UnimplementedLeaseServer
@@ -90,27 +97,34 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	}
 
 	grant := &logpb.LeaseGrant{Slot: req.Slot, TtlMs: req.TtlMs, Copy: req.CopyFor != nil}
-	switch {
-	case !grant.Copy:
-		grant.Owner = s.ownerOfNewLease(ctx)
-		err = caller.CheckLeaseLimit(r)
-	case s.featureLevel() < level.Succession:
-		err = errUpgradeUnfinished
-	default:
-		// If the user is unknown here, the lease goes to the caller: without an owner, any user could renew it.
-		if user, lookupErr := s.shardNode.KnownAccess().UserByName(*req.CopyFor); lookupErr == nil {
-			grant.Owner = user.ID
-		} else if *req.CopyFor != "" {
-			grant.Owner = s.ownerOfNewLease(ctx)
-		}
-		err = caller.RequireAdmin().Err()
-	}
-	if err != nil {
+	if err := s.admitAndSetOwner(ctx, caller, r, grant, req.CopyFor); err != nil {
 		return r, nil, err
 	}
 
 	out, err := s.proposeLease(ctx, r, req.Attempt, &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: grant}})
 	return r, out, err
+}
+
+// admitAndSetOwner checks that the caller may create a lease, and sets grant.Owner. If the lease is a copy, which only
+// admins may create, copyFor names the owner of the original.
+func (s *leaseService) admitAndSetOwner(
+	ctx context.Context, caller *authz.Caller, r *shard.Replica, grant *logpb.LeaseGrant, copyFor *string,
+) error {
+	if !grant.Copy {
+		grant.Owner = s.ownerOfNewLease(ctx)
+		return caller.CheckLeaseLimit(r)
+	}
+	if s.featureLevel() < level.Succession {
+		return errUpgradeUnfinished
+	}
+
+	// If the user is unknown here, the lease goes to the caller: without an owner, any user could renew it.
+	if user, err := s.shardNode.KnownAccess().UserByName(*copyFor); err == nil {
+		grant.Owner = user.ID
+	} else if *copyFor != "" {
+		grant.Owner = s.ownerOfNewLease(ctx)
+	}
+	return caller.RequireAdmin().Err()
 }
 
 // proposeLease proposes one command on a lease.

@@ -18,6 +18,16 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// A lock is a queue of tickets, one for each holder or waiter (see package lock). Acquiring a contended lock takes two
+// requests:
+//
+//  1. An acquire operation adds a ticket through the Raft log, and returns its fencing token with Granted set to false.
+//  2. Await blocks on the shard's leader until that ticket is granted. It writes nothing, so the client can retry it on a
+//     new leader without losing its position in the queue.
+//
+// A lock is stored in the slot of its name, which may move to another shard at any time. The lock would then look free
+// here. So reads call checkSlotOwner or checkLayout after they have read the state, and before they return it.
+
 // lockService implements the Lock gRPC service. Clients usually acquire and release locks through KV.Batch instead.
 type lockService struct {
 	kvdpb.UnimplementedLockServer
@@ -37,25 +47,8 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 	case *kvdpb.LockOp_Acquire:
 		acquire := o.Acquire
 		size += len(acquire.GetOwner()) + len(acquire.GetValue())
-		switch {
-		case (acquire.GetLease() == 0) == (acquire.GetTtlMs() == 0):
-			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
-				"acquiring a lock requires either a lease in the lock's slot or a TTL for a new lease: specify exactly one")
-		case acquire.TtlMs != 0 && acquire.Reentrant:
-			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID,
-				"a lock can only be reacquired with the lease that holds it: specify that lease and no TTL")
-		case len(acquire.Owner) > MaxLockOwnerBytes:
-			return 0, tooLargeError(kvdpb.Reason_REASON_INVALID, "owner", len(acquire.Owner), MaxLockOwnerBytes)
-		case acquire.Limit > 0 && !acquire.Shared:
-			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a limit applies only to shared locks")
-		case acquire.DelayMs > uint64(MaxLockDelay/time.Millisecond):
-			return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "lock delay of %d ms is too long: the limit is %d ms (1 hour)",
-				acquire.DelayMs, MaxLockDelay/time.Millisecond)
-		}
-		if acquire.TtlMs != 0 {
-			if err := checkTTL(acquire.TtlMs); err != nil {
-				return 0, err
-			}
+		if err := checkAcquireOptions(acquire); err != nil {
+			return 0, err
 		}
 		return size, checkLockValue(acquire.Value)
 
@@ -69,6 +62,29 @@ func checkLock(op *kvdpb.LockOp) (int, error) {
 		return size + len(o.Update.GetValue()), checkLockValue(o.Update.GetValue())
 	}
 	return 0, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "this server does not support the requested operation on lock %q", op.Name)
+}
+
+// checkAcquireOptions rejects options that are out of range or contradict each other.
+func checkAcquireOptions(acquire *kvdpb.LockAcquire) error {
+	switch {
+	case (acquire.GetLease() == 0) == (acquire.GetTtlMs() == 0):
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"acquiring a lock requires either a lease in the lock's slot or a TTL for a new lease: specify exactly one")
+	case acquire.TtlMs != 0 && acquire.Reentrant:
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
+			"a lock can only be reacquired with the lease that holds it: specify that lease and no TTL")
+	case len(acquire.Owner) > MaxLockOwnerBytes:
+		return tooLargeError(kvdpb.Reason_REASON_INVALID, "owner", len(acquire.Owner), MaxLockOwnerBytes)
+	case acquire.Limit > 0 && !acquire.Shared:
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a limit applies only to shared locks")
+	case acquire.DelayMs > uint64(MaxLockDelay/time.Millisecond):
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "lock delay of %d ms is too long: the limit is %d ms (1 hour)",
+			acquire.DelayMs, MaxLockDelay/time.Millisecond)
+	}
+	if acquire.TtlMs != 0 {
+		return checkTTL(acquire.TtlMs)
+	}
+	return nil
 }
 
 func checkLockName(name []byte) error {

@@ -15,6 +15,18 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// The writes of a message are independent of each other, and each gets its own result. groupWrites packs them into groups,
+// which executeWrites proposes concurrently, so writes of different groups may be applied in any order. There are four
+// kinds of writeGroup:
+//
+//   - An ordinary group holds consecutive writes, up to maxGroupBytes.
+//   - A group with leaseToAttach holds one put whose lease the key's slot does not know yet. Attaching the lease may
+//     involve another shard, and the other writes need not wait for that.
+//   - A group with ownTxn holds one transaction that cannot share a log entry: see txn.needsOwnEntry.
+//   - A group with batch holds cross-shard transactions that are coordinated together.
+//
+// For example, [put a, delete b, put c with an unattached lease, put d] becomes the groups [a b], [c] and [d].
+
 // message holds the state shared by the operations that a client sent together.
 type message struct {
 	*service
@@ -171,13 +183,7 @@ func (m *message) proposeGroup(group writeGroup, ops []*kvdpb.WriteOp, results [
 
 	layout := r.Store().LayoutRevision()
 	if group.leaseToAttach != 0 {
-		put := group.logGroup.Commands[0].GetPut()
-		var err error
-		put.Lease, err = m.authorizeRemoteLease(ctx, m.caller, r, put.Lease, authz.KeepLeaseRule)
-		if err != nil {
-			return err
-		}
-		if err := r.Lessor().EnsureAttachment(ctx, put.Lease, slot.Of(put.Key)); err != nil {
+		if err := m.attachLease(group.logGroup.Commands[0].GetPut()); err != nil {
 			return err
 		}
 	}
@@ -187,23 +193,8 @@ func (m *message) proposeGroup(group writeGroup, ops []*kvdpb.WriteOp, results [
 		return err
 	}
 
-	// Retry the writes that a prepared transaction has blocked, one at a time.
-	for i := range outcomes {
-		if !m.waitForTxns || outcomes[i].Code != fsm.Blocked {
-			continue
-		}
-		retry := &logpb.Group{
-			ClientId: group.logGroup.ClientId,
-			Acked:    group.logGroup.Acked,
-			FirstRev: group.logGroup.FirstRev,
-			Commands: group.logGroup.Commands[i : i+1],
-		}
-		out, err := r.ProposeInTurn(ctx, retry, 0 /* pass */)
-		if err != nil {
-			results[group.writeIndexes[i]] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
-			continue
-		}
-		outcomes[i] = *out
+	if m.waitForTxns {
+		m.retryBlockedWrites(group, outcomes, results)
 	}
 
 	filled := make([]kvdpb.WriteResult, len(outcomes))
@@ -223,6 +214,39 @@ func (m *message) proposeGroup(group writeGroup, ops []*kvdpb.WriteOp, results [
 	return nil
 }
 
+// attachLease makes the lease of a put known to the key's slot. It replaces put.Lease with the authorized ID.
+func (m *message) attachLease(put *logpb.Put) error {
+	var err error
+	put.Lease, err = m.authorizeRemoteLease(m.ctx, m.caller, m.replica, put.Lease, authz.KeepLeaseRule)
+	if err != nil {
+		return err
+	}
+	return m.replica.Lessor().EnsureAttachment(m.ctx, put.Lease, slot.Of(put.Key))
+}
+
+// retryBlockedWrites retries the writes that a prepared transaction has blocked, one at a time, and replaces their
+// outcomes. If a retry cannot be completed, it sets the write's result to the error instead.
+func (m *message) retryBlockedWrites(group writeGroup, outcomes []fsm.Outcome, results []*kvdpb.WriteResult) {
+	r := m.replica
+	for i := range outcomes {
+		if outcomes[i].Code != fsm.Blocked {
+			continue
+		}
+		retry := &logpb.Group{
+			ClientId: group.logGroup.ClientId,
+			Acked:    group.logGroup.Acked,
+			FirstRev: group.logGroup.FirstRev,
+			Commands: group.logGroup.Commands[i : i+1],
+		}
+		out, err := r.ProposeInTurn(m.ctx, retry, 0 /* pass */)
+		if err != nil {
+			results[group.writeIndexes[i]] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
+			continue
+		}
+		outcomes[i] = *out
+	}
+}
+
 // fillResult converts the outcome of a write to its result.
 func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.WriteResult) {
 	if lock := op.GetLock(); lock != nil {
@@ -237,8 +261,11 @@ func (m *message) fillResult(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.Wri
 	res.Revision = out.Revision
 	res.Deleted = uint64(out.DeletedCount)
 	res.Sum = out.Sum
+	m.fillPrevious(op, out, res)
+}
 
-	// Add the previous version if the client requested it.
+// fillPrevious adds the key's previous version to the result of a successful write, if the client requested it.
+func (m *message) fillPrevious(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.WriteResult) {
 	var key []byte
 	switch w := op.Op.(type) {
 	case *kvdpb.WriteOp_Put:

@@ -17,6 +17,15 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// A Range request reads one shard's part of a range. The client merges the parts.
+//
+//  1. sendRange notes the shard's layout, the revision at which its set of slots last changed (see layout.go).
+//  2. prepareRange chooses the revision. All pages are read at it, so they form a snapshot however slowly the client reads.
+//  3. The first page is small and is not throttled, so that short ranges stay fast. Later pages yield to puts and gets: see
+//     longReads.
+//  4. After reading each page, readPage checks the layout and the caller's permissions again. The check must follow the
+//     read, because a page silently lacks the keys of a slot that left just before it was read.
+
 // Range implements kvdpb.KVServer. It keeps one page in memory at a time, and relies on the stream's flow control for
 // backpressure.
 func (s *kvService) Range(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
@@ -52,24 +61,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 
 	prepareCtx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	var (
-		keys = []conflict.Access{conflict.Range(req.Start, req.End, false /* write */)}
-		rev  = req.Revision
-		age  time.Duration
-	)
-	switch {
-	case req.Stale:
-		// Compute the age first: it has to cover a transaction that is resolved in between.
-		age, err = staleness(r, rev, keys)
-		rev = staleRevision(r, keys)
-	case rev != 0:
-		err = s.prepareReadAt(prepareCtx, r, rev, keys)
-	default:
-		err = prepareRead(prepareCtx, r, keys)
-		if err == nil {
-			rev, err = currentRevision(prepareCtx, r, keys)
-		}
-	}
+	rev, age, err := s.prepareRange(prepareCtx, r, req)
 	if err != nil {
 		return r, err
 	}
@@ -106,6 +98,28 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		return r, p.sendCount()
 	}
 	return r, p.sendKeys()
+}
+
+// prepareRange prepares the replica for a stale, historical or linearizable read, and returns the revision to read at.
+// age is 0 unless the read is stale.
+func (s *kvService) prepareRange(
+	ctx context.Context, r *shard.Replica, req *kvdpb.RangeRequest,
+) (rev uint64, age time.Duration, err error) {
+	keys := []conflict.Access{conflict.Range(req.Start, req.End, false /* write */)}
+	if req.Stale {
+		// Compute the age first: it has to cover a transaction that is resolved in between.
+		age, err = staleness(r, req.Revision, keys)
+		return staleRevision(r, keys), age, err
+	}
+	if req.Revision != 0 {
+		return req.Revision, 0, s.prepareReadAt(ctx, r, req.Revision, keys)
+	}
+
+	if err := prepareRead(ctx, r, keys); err != nil {
+		return 0, 0, err
+	}
+	rev, err = currentRevision(ctx, r, keys)
+	return rev, 0, err
 }
 
 // pager reads a range page by page, all as of one revision.

@@ -23,7 +23,15 @@ import (
 //   - prepareReadAt: the read sees the keys as they were at a revision.
 //   - staleness: the read sees the replica's local state, whether or not it is the leader.
 //
-// The first two wait for prepared transactions that may write the keys.
+// The first two wait for intents. An intent is the part of a cross-shard transaction that is prepared in this shard but not
+// yet resolved, so its writes are not in the store. The transaction may nevertheless have committed:
+//
+//  1. A transaction that writes k is prepared in this shard at revision 10.
+//  2. Its coordinator, another shard, commits it at revision 12 and responds to the client.
+//  3. The client reads k here. The store has the old value until the intent is resolved, so the read must wait.
+//
+// A read at a revision must also close that revision, which means that later writes to its keys get higher ones. Otherwise
+// a shard at revision 10 could serve a read at 15, apply a write at 11, and return another result for the same read.
 
 // prepareRead prepares the replica for a linearizable read of keys.
 func prepareRead(ctx context.Context, r *shard.Replica, keys []conflict.Access) error {

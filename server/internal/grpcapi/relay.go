@@ -12,6 +12,15 @@ import (
 	"github.com/kvd-io/kvd/server/internal/connlimit"
 )
 
+// A client that reaches only some nodes, for example through a port forward, tunnels its other connections through one of
+// them:
+//
+//	client --(Connect stream)--> this node --(peer port)--> target node
+//
+//  1. The client's first chunk names the target, which must be a cluster member. It cannot name an arbitrary address.
+//  2. This node reserves memory, dials the target, and confirms with an empty chunk.
+//  3. All further chunks are the raw bytes of the client's connection to the target, including its TLS handshake, if any.
+
 const (
 	// RelayBytes is the cost of a relayed connection's buffers and goroutines, on the relay and again on the target.
 	RelayBytes = 192 << 10

@@ -14,6 +14,15 @@ import (
 	"github.com/kvd-io/kvd/shard"
 )
 
+// A client whose write timed out does not know whether it was executed. Reading the key cannot tell, because the write may
+// still be in transit. So the client settles the attempt, which it identifies by its client ID and sequence number. The
+// settle command goes through the same Raft log as the write, and one of the two is applied first:
+//
+//   - If the write is first, the shard has a deduplication record with its outcome, which Settle returns.
+//   - If the settle command is first, the shard records the attempt as void, and rejects the write if it arrives later.
+//
+// A request with Peek only looks up the record, and does not void the attempt.
+
 // Settle reports whether an earlier write attempt was executed. If it was not, Settle ensures that it never will be, even
 // if its message arrives later.
 func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdpb.SettleResponse, error) {

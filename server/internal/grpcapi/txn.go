@@ -17,6 +17,20 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// A transaction is sent to its anchor shard, which records the outcome so that a retry is not executed twice. newTxn
+// validates it, and splitTxn divides it into one part per shard. It then takes one of three paths:
+//
+//   - A read-only transaction on one shard is evaluated against a snapshot, without a log entry: see executeReadOnlyTxn.
+//   - Any other transaction on one shard is a single log command.
+//   - A cross-shard transaction uses two-phase commit, which this node coordinates: see package shard/twophase.
+//
+// The outcome of the last two says which branch ran and at which revision, but has no values. txnResponse reads those from
+// the history afterwards.
+//
+// Two request fields need explaining. A fence makes the transaction conditional on holding a lock with a given fencing
+// token. Hold is the ID of a latch that the client took earlier to keep other writers off its keys; the transaction may
+// pass that latch, and then releases it.
+
 // Txn implements kvdpb.KVServer.
 func (s *kvService) Txn(ctx context.Context, req *kvdpb.TxnRequest) (*kvdpb.TxnResponse, error) {
 	r, resp, err := s.executeTxnRequest(ctx, req)
@@ -272,12 +286,8 @@ func (s *kvService) executeReadOnlyTxn(
 		resp, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 			return s.executeReadOnlyTxnAt(ctx, r, t, rev, maxBytes)
 		})
-		switch {
-		case err != nil:
-		case t.hasMultiSlotRange:
-			err = s.checkLayouts(ctx, r, s.shardNode.Map(), t.req.Header)
-		case st.LayoutRevision() != layout: // checkSlotsAndFences has found that the shard had all slots before
-			err = s.wrongShardError(r)
+		if err == nil {
+			err = s.checkSlotsUnmoved(ctx, r, t, layout)
 		}
 
 		// If this revision was compacted meanwhile, the response may be incomplete, so retry.
@@ -290,6 +300,18 @@ func (s *kvService) executeReadOnlyTxn(
 		}
 		limit.resizeResult(resp.SizeVT(), 0)
 	}
+}
+
+// checkSlotsUnmoved returns an error if a read-only transaction may have missed keys because slots moved. layout is from
+// before checkSlotsAndFences found that the shard owned all slots of the transaction.
+func (s *service) checkSlotsUnmoved(ctx context.Context, r *shard.Replica, t *txn, layout uint64) error {
+	if t.hasMultiSlotRange {
+		return s.checkLayouts(ctx, r, s.shardNode.Map(), t.req.Header)
+	}
+	if r.Store().LayoutRevision() != layout {
+		return s.wrongShardError(r)
+	}
+	return nil
 }
 
 // executeReadOnlyTxnAt executes a read-only transaction at a revision returned by currentRevision.

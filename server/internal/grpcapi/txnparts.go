@@ -20,6 +20,18 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// This file gathers the results of an executed transaction from several shards:
+//
+//  1. splitOps assigns each operation of the executed branch to its shards. A range may have several.
+//  2. collectResults queries their leaders concurrently, and each reads its history in readTxnPartResults.
+//  3. mergeResults combines the replies into one result per operation.
+//
+// The grant (maxBytes) is how much each shard may return. If a shard has more, addTxnResponse reserves more memory and
+// starts over. At MaxTxnBytes, results are truncated instead.
+//
+// A truncated range must have no gaps, because the client continues after its last key. If one shard returns [a c] and has
+// more, and another returns [b e], the result is [a b c] with More set. e is dropped, because the first shard may have d.
+
 // anyHasResult reports whether any operation returns a result. All do, except puts that do not request the previous
 // version.
 func anyHasResult(ops []*kvdpb.TxnOp) bool {
@@ -263,10 +275,15 @@ func mergeResults(op *kvdpb.TxnOp, shardResults []*kvdpb.TxnResult, bytesLeft *i
 		merged.Kv = res.Kv
 	}
 
-	rangeOp := op.GetRange()
-	if rangeOp == nil {
-		return merged
+	if rangeOp := op.GetRange(); rangeOp != nil {
+		sortAndTruncateRange(merged, rangeOp, shardResults, bytesLeft)
 	}
+	return merged
+}
+
+// sortAndTruncateRange sorts the keys in merged, and truncates them at the range's limit, at the first possible gap, or
+// when *bytesLeft is used up.
+func sortAndTruncateRange(merged *kvdpb.TxnResult, rangeOp *kvdpb.RangeOp, shardResults []*kvdpb.TxnResult, bytesLeft *int) {
 	if rangeOp.Limit > 0 && merged.Count > rangeOp.Limit {
 		merged.Count = rangeOp.Limit
 		merged.More = true
@@ -289,7 +306,6 @@ func mergeResults(op *kvdpb.TxnOp, shardResults []*kvdpb.TxnResult, bytesLeft *i
 			break
 		}
 	}
-	return merged
 }
 
 // isBeyondReturnedKeys reports whether a key sorts after the last key of a shard that has more keys than it has returned.

@@ -13,6 +13,17 @@ import (
 	"github.com/kvd-io/kvd/server/internal/authz"
 )
 
+// newTxn converts a TxnRequest to a log command. Along the way, the convert methods validate each element, and record its
+// keys, ranges and size in the txn, for the limits and for routing.
+//
+// The command's branches contain only writes. The gets and ranges of both branches go to command.Reads, and their results
+// are read after execution: see txnresults.go. For example:
+//
+//	request   if a == 1 then [get b, put c] else [get d]
+//	command   Compares [a == 1], Then [put c], Otherwise [], Reads [b, d]
+//
+// Here c is the outcome key. The outcome is recorded in its slot, where a retry of the same request finds it.
+
 // txn is a transaction that has been checked and authorized.
 type txn struct {
 	req               *kvdpb.TxnRequest

@@ -16,6 +16,21 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// The state machine applies a transaction's writes, but returns no values. This file reconstructs what each operation would
+// have seen from two MVCC snapshots: just before the transaction, and just after it. For a transaction at revision 10:
+//
+//	operation      reads
+//	get a          a at 9, because it has not been written yet
+//	put a (prev)   a at 9
+//	get a          a at 10
+//	range [a, z)   a at 10, and all other keys at 9
+//	delete b       b at 9, to report whether it existed
+//
+// Two snapshots suffice because a branch writes each key at most once, so there are no intermediate values.
+//
+// The size of the results is unknown until they are read. So reading starts with a small memory allowance, the grant, and
+// starts over with a larger one after errExceedsGrant: see addTxnResponse.
+
 // readTxnResponse returns the response to an executed transaction. It reads the history just before and just after the
 // transaction's revision, so that a retry gets the same response.
 func (s *service) readTxnResponse(
@@ -329,8 +344,8 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 		return true
 	}
 
-	// putBefore takes the keys that were put and sort before key, or all if key is nil.
-	putBefore := func(key []byte) (bool, error) {
+	// takePutsBefore takes the keys that were put and sort before key, or all if key is nil. It reports whether they fit.
+	takePutsBefore := func(key []byte) (bool, error) {
 		for len(putKeys) > 0 {
 			if key != nil && order(putKeys[0], key) >= 0 {
 				break
@@ -356,14 +371,15 @@ func (r *resultReader) readRange(op *kvdpb.RangeOp, res *kvdpb.TxnResult) error 
 		if r.isWritten(v.Key) {
 			return true
 		}
-		fits, putErr = putBefore(v.Key)
-		if putErr == nil && fits {
-			fits = take(v)
+		fits, putErr = takePutsBefore(v.Key)
+		if putErr != nil || !fits {
+			return false
 		}
-		return putErr == nil && fits
+		fits = take(v)
+		return fits
 	})
 	if err == nil && putErr == nil && fits {
-		_, putErr = putBefore(nil)
+		_, putErr = takePutsBefore(nil)
 	}
 	return errors.Join(err, putErr)
 }
