@@ -44,6 +44,14 @@ func (d *disk) CountWrite(bytes, before int) {
 // The exception is a stalled shard, whose data may use the reserve. Either the other replicas cannot commit without
 // this one, and then the leader accepts no more new data. Or no more entries come, and deletes may be waiting behind
 // the data.
+//
+// The first matching row says how much space an entry must leave free (see spacelevels.go):
+//
+//	it adds no data                                         half of Raft's reserve
+//	it is uncommitted, and a cleanup or stalling its shard  Raft's reserve
+//	its shard is the meta shard, or rejects new data        blockedThresholdWorst, after the data files have grown
+//	its shard is committing without this replica            always rejected
+//	otherwise                                               stalledThresholdWorst, after the data files have grown
 func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64) error {
 	d.CountWrite(len(entry), before)
 	limits, reason := d.limits.Load(), d.fullReason()
@@ -86,15 +94,7 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 			}
 			minFree = stalledThresholdWorst.bytes(reserve)
 		}
-
-		// Leave space for the expected growth of the data files.
-		for _, r := range d.replicas.all() {
-			growth, _ := r.Store().EstimateGrowth()
-			if r.ID() == shard {
-				growth += int64((before + len(entry)) * entryCopies)
-			}
-			free -= max(growth, 0)
-		}
+		free -= d.maxFileGrowth(shard, before+len(entry))
 	}
 
 	if free-int64(before+len(entry)) < minFree {
@@ -102,6 +102,18 @@ func (d *disk) AdmitEntry(shard uint32, entry []byte, before int, pending uint64
 		return fmt.Errorf("%w: %s, which is reserved for checkpoints", ErrNoSpace, reason)
 	}
 	return nil
+}
+
+// maxFileGrowth returns how much all data files may grow if a shard gets entryBytes of further entries.
+func (d *disk) maxFileGrowth(shard uint32, entryBytes int) (total int64) {
+	for _, r := range d.replicas.all() {
+		growth, _ := r.Store().EstimateGrowth()
+		if r.ID() == shard {
+			growth += int64(entryBytes * entryCopies)
+		}
+		total += max(growth, 0)
+	}
+	return total
 }
 
 // rejectedEntry is an uncommitted entry that this node has rejected.

@@ -39,6 +39,14 @@ var (
 
 // balancer spreads leadership across the nodes. The cluster map assigns each shard a preferred leader, so that all nodes
 // have about the same load. Any other leader transfers leadership as soon as the preferred one is alive and has caught up.
+//
+// A transfer blocks writes while it runs, so both sides check first:
+//
+//  1. The leader, once it has led for minLeadershipDuration, queries the end of the preferred node's log.
+//  2. That node responds with an error if it declines to lead: see declineReasons and repeatedLossWindow.
+//  3. If the node is in the same term and has caught up, the leader checkpoints its timers and starts the transfer.
+//
+// After a failure in any step, the leader backs off for that shard.
 type balancer struct {
 	declineLead *declineReasons
 	node        string
@@ -84,18 +92,19 @@ func (b *balancer) recordLosses(now time.Time) {
 	for _, r := range b.replicas.all() {
 		l := b.losses[r.ID()]
 		leads := r.IsLeader()
-		switch {
-		case leads == l.leads:
+		if leads == l.leads {
 			continue
-		case leads:
-			// Leadership was gained, so there is no loss to record.
-		case l.lostAt.IsZero() || now.Sub(l.lostAt) > repeatedLossWindow:
+		}
+
+		if !leads {
+			repeated := !l.lostAt.IsZero() && now.Sub(l.lostAt) <= repeatedLossWindow
 			l.lostAt = now
-			l.pause = 0
-		default:
-			l.lostAt = now
-			l.pause = declineBackoff.Next(l.pause)
-			b.logger.Warn("lost leadership again shortly after regaining it; backing off", "shard", r.ID(), "for", l.pause)
+			if repeated {
+				l.pause = declineBackoff.Next(l.pause)
+				b.logger.Warn("lost leadership again shortly after regaining it; backing off", "shard", r.ID(), "for", l.pause)
+			} else {
+				l.pause = 0
+			}
 		}
 		l.leads = leads
 		b.losses[r.ID()] = l

@@ -18,6 +18,8 @@ import (
 //     incarnations of all founders durably before it takes part in an election.
 //   - The others adopt these founders, but only if their own incarnation is among them. A node that has lost its disk
 //     in the meantime has another incarnation, and joins later.
+//
+// The founders are the nodes that bootstrap the cluster, and an incarnation identifies a node's data directory.
 
 // nodeResponse is the state that a node reports to nodes that are searching for a cluster.
 type nodeResponse struct {
@@ -136,8 +138,12 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 	case len(unreachable) > 0:
 		return bootstrapDecision{reason: "bootstrapping a cluster requires all of its nodes" + describeUnreachable(unreachable)}
 	}
+	return decideAmongNewNodes(self, others)
+}
 
-	// All nodes are new. Check that their configurations agree.
+// decideAmongNewNodes returns what to do if all nodes have responded, and none has a cluster or is bootstrapping one.
+func decideAmongNewNodes(self nodeResponse, others []nodeResponse) bootstrapDecision {
+	// Check that their configurations agree.
 	nodes := append([]nodeResponse{self}, others...)
 	slices.SortFunc(nodes, func(a, b nodeResponse) int { return strings.Compare(a.Node, b.Node) })
 	founders := make([]meta.Founder, 0, len(nodes))

@@ -51,6 +51,16 @@ const (
 
 // disk tracks the free space of this node's disk. Other nodes send notices about theirs. From both, updateLimits
 // derives what the shards accept.
+//
+// Deleting keys needs disk space too, so new data has to be rejected while some is left: the reserve (see spacelevels.go).
+// The current free space is not enough to decide that, because applied writes reach the data files only with the next
+// checkpoint. Each check therefore has these steps:
+//
+//  1. projectSpace estimates the free space during and after the next checkpoints.
+//  2. freeSpace.level turns the estimates into a spaceLevel, which becomes this node's notice.
+//  3. updateLimits combines the notices of all nodes into limits for each shard.
+//
+// The next check is due after a delay that shrinks with the free space, or once bytesUntilCheck have been written.
 type disk struct {
 	node           string
 	dir            string
@@ -217,31 +227,8 @@ func (d *disk) checkFreeSpace(entryBytes int) time.Duration {
 	}
 	d.freeGauge.Set(float64(free))
 
-	// Project the free space after the stores have grown.
 	reserve := reserveOf(total)
-	space := freeSpace{now: free, later: free, worst: free}
-	growth := int64(0)
-	// minFreePages is the minimum, over all data shards, of the bytes in free pages.
-	minFreePages := int64(math.MaxInt64)
-	dataShards := int64(0)
-	for _, r := range d.replicas.all() {
-		maxGrowth, likelyGrowth := r.Store().EstimateGrowth()
-		if r.ID() != MetaShard {
-			freePages := max(-maxGrowth, 0)
-			minFreePages = min(minFreePages, freePages)
-			dataShards++
-		}
-		space.worst -= max(maxGrowth, 0)
-		space.later -= likelyGrowth
-		growth += max(likelyGrowth, 0) // other shards cannot use free pages
-	}
-
-	// Count free pages as space, assuming that new data is spread evenly across the shards.
-	if dataShards > 0 && free > freePagesThreshold.bytes(reserve) {
-		space.worst += max(minFreePages*dataShards-unusablePages.bytes(reserve), 0)
-	}
-	space.worst -= int64(entryBytes * entryCopies)
-	space.later -= int64(entryBytes * entryCopies)
+	space, growth := d.projectSpace(free, reserve, entryBytes)
 	d.budget.LimitToSpace(free - checkpointThreshold.bytes(reserve))
 
 	d.mu.Lock()
@@ -274,6 +261,34 @@ func (d *disk) checkFreeSpace(entryBytes int) time.Duration {
 	headroom := min(space.worst, free) - reserve
 	timeToFill := time.Duration(float64(headroom) / maxDiskSpeed * float64(time.Second))
 	return min(max(timeToFill, diskCheckIntervalMin), diskCheckIntervalMax)
+}
+
+// projectSpace estimates the free space during and after the next checkpoints, if entryBytes more are written. growth is
+// the number of bytes by which the data files are likely to grow.
+func (d *disk) projectSpace(free, reserve int64, entryBytes int) (space freeSpace, growth int64) {
+	space = freeSpace{now: free, later: free, worst: free}
+	// minFreePages is the minimum, over all data shards, of the bytes in free pages.
+	minFreePages := int64(math.MaxInt64)
+	dataShards := int64(0)
+	for _, r := range d.replicas.all() {
+		maxGrowth, likelyGrowth := r.Store().EstimateGrowth()
+		if r.ID() != MetaShard {
+			freePages := max(-maxGrowth, 0)
+			minFreePages = min(minFreePages, freePages)
+			dataShards++
+		}
+		space.worst -= max(maxGrowth, 0)
+		space.later -= likelyGrowth
+		growth += max(likelyGrowth, 0) // other shards cannot use free pages
+	}
+
+	// Count free pages as space, assuming that new data is spread evenly across the shards.
+	if dataShards > 0 && free > freePagesThreshold.bytes(reserve) {
+		space.worst += max(minFreePages*dataShards-unusablePages.bytes(reserve), 0)
+	}
+	space.worst -= int64(entryBytes * entryCopies)
+	space.later -= int64(entryBytes * entryCopies)
+	return space, growth
 }
 
 // reportFull reports to operators whether the disk is nearly full. During writes that may change with each checkpoint.

@@ -35,6 +35,14 @@ const (
 )
 
 // enforcer applies new permissions on this node, and reports to other nodes when they are in use.
+//
+// Committing a change to the meta shard does not revoke anything yet: nodes may still have the old permissions, and
+// streams and writes that these authorized. So Node.AwaitAccess sends the change's revision to every node, which responds
+// after three steps:
+//
+//  1. It gets the permissions from its replica of the meta shard, or fetches them after permissionsFetchDelay.
+//  2. It ends the connections and streams that are no longer allowed (endUnauthorized).
+//  3. It waits for the writes that it has already proposed (awaitWritesInFlight).
 type enforcer struct {
 	node            *Node
 	enforcedChanged notify.Signal

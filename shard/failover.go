@@ -113,10 +113,14 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 			}
 		}
 	}
-	if len(pending) == 0 {
-		return
+	if len(pending) > 0 {
+		f.campaignIfEndorsed(ctx, pending, requests)
 	}
+}
 
+// campaignIfEndorsed sends each node in requests its candidacies, concurrently, and campaigns for those that a quorum
+// endorses.
+func (f *failover) campaignIfEndorsed(ctx context.Context, pending []*pendingCandidacy, requests map[string][]*pendingCandidacy) {
 	ctx, cancel := context.WithTimeout(ctx, f.endorseTimeout)
 	defer cancel()
 	type response struct {

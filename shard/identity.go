@@ -36,6 +36,14 @@ const (
 
 // identity is the content of node.json. First-release binaries ignore the fields after Plan, and drop them when they write
 // the file.
+//
+// Its fields encode the node's membership:
+//
+//	new           OutsideCluster, without a ClusterID
+//	founder       not OutsideCluster, and FirstReplica is 0
+//	late founder  the same, with Late set
+//	joined later  not OutsideCluster, and FirstReplica is above 0
+//	removed       OutsideCluster, with a ClusterID
 type identity struct {
 	Format int    `json:"format"`
 	Node   string `json:"node"`

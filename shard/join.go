@@ -16,6 +16,16 @@ import (
 	"github.com/kvd-io/kvd/shard/transport"
 )
 
+// A node joins an existing cluster in three steps:
+//
+//  1. It sends a join request to a member (joinCluster).
+//  2. The member forwards it to the leader of the meta shard, and returns the cluster map that includes the node, or a
+//     rejection (forwardToMetaLeader).
+//  3. The node records its membership durably, and then publishes the map, which makes the replica manager open its
+//     replicas (enterCluster).
+//
+// A late founder is a node that the others included when they bootstrapped the cluster, before it could take part.
+
 // joinCluster sends a join request to each node of a cluster in turn. It returns the reason if they reject it.
 func (j *joiner) joinCluster(
 	ctx context.Context, search *bootstrapSearch, cluster string, nodes []nodeResponse,
@@ -102,32 +112,37 @@ func (j *joiner) enterCluster(m *kvdpb.ClusterMap, permissionsRevision uint64) e
 	}
 	j.permissions.ObserveRevision(j.self.Id, permissionsRevision)
 
-	first := meta.FirstReplicaNumber(m, j.self.Id)
-	id := j.dir.identity.Load()
-	switch {
-	case !id.OutsideCluster && first == id.FirstReplica: // it has joined before
-	case first == 0:
-		if err := j.enterAsLateFounder(m.ClusterId); err != nil {
-			return err
-		}
-	default:
-		err := j.dir.changeIdentity(func(id *identity) {
-			id.OutsideCluster = false
-			id.Late = false
-			id.FirstReplica = first
-			id.Founders = nil
-			id.ClusterID = m.ClusterId
-		})
-		if err != nil {
-			return fmt.Errorf("join the cluster: %w", err)
-		}
-		j.logger.Info("joined the cluster", "cluster", m.ClusterId, "epoch", m.Epoch)
+	if err := j.recordMembership(m); err != nil {
+		return err
 	}
-
 	if err := j.clusterMap.publish(m); err != nil {
 		return err
 	}
 	j.clusterMap.WakeWaiters() // wakes the replica manager even if the map has not changed
+	return nil
+}
+
+// recordMembership stores in the identity file how this node became a member of the cluster with map m.
+func (j *joiner) recordMembership(m *kvdpb.ClusterMap) error {
+	first := meta.FirstReplicaNumber(m, j.self.Id)
+	if id := j.dir.identity.Load(); !id.OutsideCluster && first == id.FirstReplica {
+		return nil // it has joined before
+	}
+	if first == 0 {
+		return j.enterAsLateFounder(m.ClusterId)
+	}
+
+	err := j.dir.changeIdentity(func(id *identity) {
+		id.OutsideCluster = false
+		id.Late = false
+		id.FirstReplica = first
+		id.Founders = nil
+		id.ClusterID = m.ClusterId
+	})
+	if err != nil {
+		return fmt.Errorf("join the cluster: %w", err)
+	}
+	j.logger.Info("joined the cluster", "cluster", m.ClusterId, "epoch", m.Epoch)
 	return nil
 }
 

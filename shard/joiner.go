@@ -35,6 +35,12 @@ const (
 var queryBackoff = backoff.Policy{Min: 50 * time.Millisecond, Max: time.Second}
 
 // joiner searches for a cluster while this node does not belong to one; see decideBootstrap.
+//
+// The search runs in rounds. Each queries all other nodes, and then joins their cluster, bootstraps one with them as one
+// of its founders, or waits and retries. A node that was removed polls until an operator readmits it.
+//
+// Once the node is a member, the joiner polls the others for a newer map while it knows no leader of the meta shard. That
+// is how a node that was offline learns about new members, or about its own removal.
 type joiner struct {
 	self            *kvdpb.Node
 	featureLevel    uint32 // see Config.featureLevel
@@ -284,27 +290,33 @@ func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 		Founder:   meta.Founder{Node: node, Incarnation: from.Incarnation},
 		clusterID: from.ClusterID,
 	}
-	if err == nil {
-		resp.FeatureLevel = reply.FeatureLevel
-		resp.outsideCluster = reply.OutsideCluster
-		resp.zone = reply.Zone
-		resp.plan = meta.BootstrapPlan{
-			Members:  reply.BootstrapPlan.GetNodes(),
-			Shards:   int(reply.BootstrapPlan.GetShards()),
-			Replicas: int(reply.BootstrapPlan.GetReplicas()),
-			Zones:    reply.BootstrapPlan.GetZones(),
-			Access:   reply.BootstrapPlan.GetAccess(),
-		}
-		for _, f := range reply.Founders {
-			resp.founders = append(resp.founders, meta.Founder{
-				Node:         f.Node,
-				Incarnation:  f.Incarnation,
-				FeatureLevel: f.FeatureLevel,
-			})
-		}
-		return resp
+	if err != nil {
+		return responseForError(resp, err)
 	}
 
+	resp.FeatureLevel = reply.FeatureLevel
+	resp.outsideCluster = reply.OutsideCluster
+	resp.zone = reply.Zone
+	resp.plan = meta.BootstrapPlan{
+		Members:  reply.BootstrapPlan.GetNodes(),
+		Shards:   int(reply.BootstrapPlan.GetShards()),
+		Replicas: int(reply.BootstrapPlan.GetReplicas()),
+		Zones:    reply.BootstrapPlan.GetZones(),
+		Access:   reply.BootstrapPlan.GetAccess(),
+	}
+	for _, f := range reply.Founders {
+		resp.founders = append(resp.founders, meta.Founder{
+			Node:         f.Node,
+			Incarnation:  f.Incarnation,
+			FeatureLevel: f.FeatureLevel,
+		})
+	}
+	return resp
+}
+
+// responseForError interprets a failed query. resp holds the node's identity, as far as it is known. Two kinds of rejection
+// count as responses, and any other error makes the node unreachable.
+func responseForError(resp nodeResponse, err error) nodeResponse {
 	var rejection *transport.RejectedError
 	if errors.As(err, &rejection) {
 		switch rejection.Reason {
@@ -324,8 +336,8 @@ func (j *joiner) queryOne(ctx context.Context, node string) nodeResponse {
 		err = fmt.Errorf("%v: %w", dial.Addr, dial.Err)
 	}
 	return nodeResponse{
-		Founder:           meta.Founder{Node: node},
-		unreachableReason: fmt.Sprintf("%s (%v)", node, err),
+		Founder:           meta.Founder{Node: resp.Node},
+		unreachableReason: fmt.Sprintf("%s (%v)", resp.Node, err),
 	}
 }
 

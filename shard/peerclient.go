@@ -54,6 +54,14 @@ type QueryLeaderHandler func(ctx context.Context, r *Replica, req *peerpb.TxnRes
 
 // peerClient sends requests to the leaders of shards, on whichever nodes they are. It also serves such requests for the
 // shards that this node leads.
+//
+// callLeader repeats three steps until a leader responds:
+//
+//  1. It guesses the leader from the local replica, an earlier response or the cluster map (likelyLeader).
+//  2. It sends the request, and waits for as long as that node is reachable and may still lead (callNode).
+//  3. After a redirect it remembers the named leader, and after an error it forgets its guess.
+//
+// A request whose response is lost is sent again, so a handler may receive it more than once.
 type peerClient struct {
 	node              string
 	replicas          *replicas
@@ -94,25 +102,7 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 		return nil, fmt.Errorf("encode request: %w", err)
 	}
 
-	method := methodShard
-	timeout := shardCallTimeout
-	switch req.Op.(type) {
-	case *peerpb.ShardRequest_TxnResults:
-		method = methodShardResults
-	case *peerpb.ShardRequest_Round:
-		if req.GetRound().Resolve != nil {
-			method = methodShardEnd
-		}
-	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire,
-		*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
-		method = methodShardEnd
-	case *peerpb.ShardRequest_Meta:
-		method = methodShardMeta
-	case *peerpb.ShardRequest_Copy:
-		method = methodShardCopy
-		timeout = replica.CopyTimeout
-	}
-
+	method, timeout := methodFor(req)
 	delay := shardCallBackoff.Min
 	for tries := 0; ; tries++ {
 		if m, _ := c.clusterMap.Get(); m.IsRemoved(shard) {
@@ -122,13 +112,15 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 		node := c.likelyLeader(shard, tries)
 		reply, err := c.callNode(ctx, shard, node, method, timeout, body)
 		switch {
-		case err == nil && reply.WrongShard:
+		case err != nil:
+			c.rememberLeader(shard, "")
+		case reply.WrongShard:
 			c.rememberLeader(shard, node)
 			return nil, fmt.Errorf("shard %d: %w", shard, slot.ErrWrongShard)
-		case err == nil && !reply.NotLeader:
+		case !reply.NotLeader:
 			c.rememberLeader(shard, node)
 			return reply, nil
-		case err == nil:
+		default:
 			c.rememberLeader(shard, reply.Leader)
 			// Follow the first redirect without backoff.
 			redirected := reply.Leader != "" && reply.Leader != node
@@ -136,8 +128,6 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 				continue
 			}
 			err = &NotLeaderError{Shard: shard, Leader: reply.Leader}
-		default:
-			c.rememberLeader(shard, "")
 		}
 
 		if notify.Pause(ctx, delay) != nil {
@@ -153,6 +143,26 @@ func (c *peerClient) callLeader(ctx context.Context, shard uint32, req *peerpb.S
 		}
 		delay = shardCallBackoff.Next(delay)
 	}
+}
+
+// methodFor returns the transport method of a request, and how long to wait before checking whether the node still leads.
+func methodFor(req *peerpb.ShardRequest) (method uint8, timeout time.Duration) {
+	switch req.Op.(type) {
+	case *peerpb.ShardRequest_TxnResults:
+		return methodShardResults, shardCallTimeout
+	case *peerpb.ShardRequest_Round:
+		if req.GetRound().Resolve != nil {
+			return methodShardEnd, shardCallTimeout
+		}
+	case *peerpb.ShardRequest_Resolve, *peerpb.ShardRequest_Inquire,
+		*peerpb.ShardRequest_LeaseRegisterSlot, *peerpb.ShardRequest_LeaseOwner, *peerpb.ShardRequest_Slots:
+		return methodShardEnd, shardCallTimeout
+	case *peerpb.ShardRequest_Meta:
+		return methodShardMeta, shardCallTimeout
+	case *peerpb.ShardRequest_Copy:
+		return methodShardCopy, replica.CopyTimeout
+	}
+	return methodShard, shardCallTimeout
 }
 
 // callNode sends an encoded request to one node, and gives up once the node is unreachable or does not lead the shard.

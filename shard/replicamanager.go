@@ -27,6 +27,14 @@ var replicaManagerBackoff = backoff.Policy{Min: 100 * time.Millisecond, Max: 10 
 // A replica without its files has forgotten its votes and the writes that it acknowledged, and must not start empty. So
 // the number of the shard's newest replica is stored before that replica is first opened, and from then on its
 // directory must exist.
+//
+// A replica's number distinguishes it from earlier replicas of the same shard on this node. If the map assigns number 7,
+// the node's identity file determines what happens:
+//
+//	identity file                  action
+//	no number, or a lower one      delete leftovers unless a recovery keeps them, create the directory, store 7, open
+//	number 7                       open the replica, or fail with ErrCorruptDir if its directory is missing
+//	a higher number, or 7 deleted  wait for a newer map (errOldMap)
 type replicaManager struct {
 	node    *Node
 	problem atomic.Pointer[error] // the last reconciliation error, or nil
@@ -36,15 +44,16 @@ type replicaManager struct {
 func (rm *replicaManager) run(ctx context.Context) {
 	rm.node.clusterMap.Follow(ctx, replicaManagerBackoff, func(ctx context.Context, _ *Map) error {
 		err := rm.reconcile(ctx)
-		switch {
-		case ctx.Err() != nil:
-		case err != nil:
+		if ctx.Err() != nil {
+			return err
+		}
+		if err != nil {
 			rm.problem.Store(&err)
 			rm.node.logger.Warn("failed to open or delete some replicas", "error", err)
-		default:
-			rm.problem.Store(nil)
+			return err
 		}
-		return err
+		rm.problem.Store(nil)
+		return nil
 	})
 }
 
@@ -308,19 +317,25 @@ func (rm *replicaManager) deleteReplica(shard uint32, number uint64) error {
 		return err
 	}
 
+	if err := d.removeReplicaDir(shard); err != nil {
+		return fmt.Errorf("delete the replica of shard %d: %w", shard, err)
+	}
+	return nil
+}
+
+// removeReplicaDir durably removes a replica's directory and the files in it.
+func (d *directory) removeReplicaDir(shard uint32) error {
 	dir := replica.Dir(d.path, shard)
 	entries, err := d.fs.ReadDir(dir)
 	for _, e := range entries {
 		err = errors.Join(err, d.fs.Remove(filepath.Join(dir, e.Name())))
 	}
-	if err == nil {
-		err = d.fs.Remove(dir)
-	}
-	if err == nil {
-		err = d.fs.SyncDir(d.path)
-	}
 	if err != nil {
-		return fmt.Errorf("delete the replica of shard %d: %w", shard, err)
+		return err
 	}
-	return nil
+
+	if err := d.fs.Remove(dir); err != nil {
+		return err
+	}
+	return d.fs.SyncDir(d.path)
 }

@@ -44,6 +44,13 @@ const (
 // slowDisk moves leaderships to other nodes while the disk of this node is much slower than theirs. As a follower the
 // node does no harm, because a majority is faster. If there is no faster majority, the node keeps its leaderships: any
 // leader would wait for the same disks.
+//
+// It handles two kinds of slowness:
+//
+//   - A single write stalls. Raft cannot transfer leadership while it waits, so electSuccessor has a follower campaign.
+//   - Recent writes were slow. The node goes on probation: it declines new leaderships, and transfers those that it has
+//     while the disk is slow. Probation ends once the disk has been fast for its full length, so that leadership does not
+//     flap with a disk that is slow in bursts.
 type slowDisk struct {
 	node         string
 	declineLead  *declineReasons
@@ -119,21 +126,19 @@ func (s *slowDisk) run(ctx context.Context) {
 					transfers.Go(func() { s.electSuccessor(ctx, r) })
 				}
 			}
-			continue
 		case <-tick.C:
-		}
-
-		for r, to := range s.chooseTransfers(time.Now()) {
-			if _, running := s.transferring.LoadOrStore(r.ID(), true); !running {
-				transfers.Go(func() { s.transfer(ctx, r, to) })
+			for r, to := range s.adaptToLatencies(time.Now()) {
+				if _, running := s.transferring.LoadOrStore(r.ID(), true); !running {
+					transfers.Go(func() { s.transfer(ctx, r, to) })
+				}
 			}
 		}
 	}
 }
 
-// chooseTransfers updates the probation state, and returns the replicas whose leadership should move, each with its
-// candidates.
-func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
+// adaptToLatencies adjusts the election timeouts and the probation state to the nodes' recent write latencies. It returns
+// the replicas whose leadership should move, each with its candidates.
+func (s *slowDisk) adaptToLatencies(now time.Time) map[*Replica][]string {
 	var running, onDisk time.Duration
 	for _, r := range s.replicas.all() {
 		running = max(running, r.Log().WriteElapsed())
@@ -161,22 +166,34 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 		}
 	}
 
+	irreplaceable := leads && len(faster) == 0
+	if shouldTransfer := s.updateProbation(now, local, irreplaceable); !shouldTransfer {
+		return nil
+	}
+	return faster
+}
+
+func (s *slowDisk) onProbation() bool { return s.probation != 0 }
+
+// updateProbation starts or ends the probation, and reports whether leaderships should move now. irreplaceable means that
+// the node leads shards, and none of them has a faster majority.
+func (s *slowDisk) updateProbation(now time.Time, local latency.Summary, irreplaceable bool) (shouldTransfer bool) {
 	slow := local.IsSlow()
 	if slow {
 		s.lastSlow = now
 	}
 
 	switch {
-	case s.probation == 0 && !slow:
+	case !s.onProbation() && !slow:
 		s.setProblem("")
-		return nil
+		return false
 
-	case s.probation == 0 && leads && len(faster) == 0:
+	case !s.onProbation() && irreplaceable:
 		s.setProblem(fmt.Sprintf("the disk is slow: %s. This node keeps its leaderships because there is no quorum of nodes with faster disks",
 			describeWrites(local)))
-		return nil
+		return false
 
-	case s.probation == 0:
+	case !s.onProbation():
 		s.backoffs.Clear()
 		s.probation = probationMin
 		if !s.probationEnd.IsZero() && now.Sub(s.probationEnd) < probationMax {
@@ -192,18 +209,18 @@ func (s *slowDisk) chooseTransfers(now time.Time) map[*Replica][]string {
 		s.probation = 0
 		s.declineLead.set(declineDiskSlow, false)
 		s.setProblem("")
-		return nil
+		return false
 	}
 
 	s.declineLead.set(declineDiskSlow, true)
 	if !slow {
 		s.setProblem(fmt.Sprintf("the disk was slow until %v ago. This node avoids leadership until the disk has been fast for %v",
 			now.Sub(s.lastSlow).Round(time.Second), s.probation))
-		return nil
+		return false
 	}
 	s.setProblem(fmt.Sprintf("the disk is slow: %s. This node avoids leadership until the disk has been fast for %v",
 		describeWrites(local), s.probation))
-	return faster
+	return true
 }
 
 // describeWrites summarizes the recent writes.

@@ -133,9 +133,10 @@ func (d *disk) limitShard(s *kvdpb.Shard, low map[string]diskNotice, limits *spa
 		limits.newSlotsErrs[s.Id] = fmt.Errorf("slots are waiting for disk space: %s", reason)
 	}
 
+	if withSpace > len(s.Replicas)/2 {
+		return // a quorum has space
+	}
 	switch {
-	case withSpace > len(s.Replicas)/2:
-		// A quorum has space, so the shard accepts new data.
 	case fullReason != "":
 		limits.full[s.Id] = true
 		limits.newDataErrs[s.Id] = fmt.Errorf("%w: %s: delete keys (deletes are always accepted), or add disk space",

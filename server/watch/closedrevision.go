@@ -11,6 +11,10 @@ import (
 // closedRevisionTracker closes a revision on all watched shards of a node after an event for a cross-shard watch. The
 // client delivers such an event only once all its shards are complete up to the event's revision, and an idle shard does
 // not advance by itself. One tracker serves all streams, so the cost of a write is independent of the number of watchers.
+//
+// A shard closes a revision by promising that no later write gets that revision or a lower one. For example, shard 1 has
+// an event at revision 120, and shard 2 was last written at 100. The client holds the event, because shard 2 might still
+// produce one at 110 that must come first. Closing 120 on shard 2 rules that out.
 type closedRevisionTracker struct {
 	dispatchers *Dispatchers
 

@@ -125,6 +125,9 @@ func (f *feed) splitBlocked(watches []*watch) (blocked, others []*watch) {
 }
 
 // prepareBatch closes the revisions that new watches and a progress request need, and passes both on to the sender.
+//
+// For example, a watch starts after revision 120, which the client got from another shard, while this shard's last write
+// has revision 100. Unless 120 is closed first, a later write could get revision 110, and the watch would skip it.
 func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	ctx, cancel := context.WithTimeout(ctx, shardTimeout)
 	defer cancel()
@@ -149,20 +152,9 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 	}
 
 	if todo.request.upToNow {
-		intents, _ := f.shard.Unresolved()
-		present, err := f.shard.CloseRevision(ctx, 0 /* rev */, nil /* accesses */)
-		if err != nil {
+		if err := f.extendToPresent(ctx, &todo.request); err != nil {
 			return err
 		}
-		f.dispatcher.setClosedRevision(present)
-
-		// A prepared transaction may already be acknowledged, at a revision above this node's clock. A feed that watches its
-		// keys passes the revision of the prepare only once it is resolved.
-		if len(intents) > 0 {
-			present++
-			todo.request.coversIntents = true
-		}
-		todo.request.revision = max(todo.request.revision, present)
 	}
 
 	rev = max(rev, todo.request.revision)
@@ -186,6 +178,25 @@ func (f *feed) prepareBatch(ctx context.Context, todo feedWork) error {
 		f.stream.dispatchers.closedRevisions.closeAndWait(ctx, todo.request.revision)
 	}
 	f.inbox.passToSender(todo)
+	return nil
+}
+
+// extendToPresent closes the shard's current revision, and raises a progress request's revision to cover it.
+func (f *feed) extendToPresent(ctx context.Context, request *progressRequest) error {
+	intents, _ := f.shard.Unresolved()
+	present, err := f.shard.CloseRevision(ctx, 0 /* rev */, nil /* accesses */)
+	if err != nil {
+		return err
+	}
+	f.dispatcher.setClosedRevision(present)
+
+	// A prepared transaction may already be acknowledged, at a revision above this node's clock. A feed that watches its
+	// keys passes the revision of the prepare only once it is resolved.
+	if len(intents) > 0 {
+		present++
+		request.coversIntents = true
+	}
+	request.revision = max(request.revision, present)
 	return nil
 }
 

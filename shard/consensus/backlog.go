@@ -69,6 +69,10 @@ const fullDiskFollowerTimeout = 2 * time.Minute
 
 // trimmableUpTo returns the highest index, at most index, up to which the log can be trimmed without losing an entry that
 // a follower needs. A follower whose entries do not fit in the Backlog gets another snapshot.
+//
+// For example, index is 900 and the followers' logs end at 300 and 700. If the log still has the entries from 300 on and
+// they fit in the Backlog, trimmableUpTo reserves their size and returns 299. Otherwise it gives up on that follower and
+// tries 699. If that fails too, it releases the group's reservation and returns 900.
 func (g *Group) trimmableUpTo(index uint64) uint64 {
 	for _, end := range g.followerEnds() {
 		if end > index {

@@ -12,6 +12,16 @@ import (
 	"github.com/kvd-io/kvd/shard/member"
 )
 
+// Followers that have lost their leader agree on one candidate before Raft holds an election, which avoids split votes.
+// The failover type of package shard exchanges the messages, and this file makes each replica's decisions:
+//
+//  1. A voter that has not heard from its leader for too long announces where its log ends (Group.Candidacy).
+//  2. Another voter endorses it if it has lost the leader too, and is not a better candidate itself (Group.Endorses).
+//  3. A candidate that a quorum endorses starts a Raft election (Group.Campaign).
+//
+// An endorsement is not a vote, so safety still rests on Raft's election alone. A replica is "reluctant" if its node would
+// rather not lead: it is stopping or being drained, or its disk is full or slow.
+
 const (
 	// CandidacyBytes is the size of an encoded Candidacy.
 	CandidacyBytes = 4 + 3*8

@@ -103,11 +103,12 @@ func (g *Group) AwaitedFollower() (waiting bool, follower Follower) {
 	lacking := make(map[string]time.Time) // last contact with each follower that lacks the entry
 	for _, id := range voters {
 		last, heard := e.peers.FollowerProgress(id, e.raft.CurrentTerm())
-		switch {
-		case id == g.id:
-		case last >= oldest:
+		if id == g.id {
+			continue
+		}
+		if last >= oldest {
 			needed--
-		default:
+		} else {
 			lacking[id] = heard
 		}
 	}

@@ -46,6 +46,9 @@ func (g *Group) trim(ctx context.Context) {
 
 // trimOnce truncates the log if it is long enough, at most up to the last checkpoint. It bypasses Raft, which truncates
 // only after a snapshot of the applied index: that would cost a second checkpoint right after the first.
+//
+// For example, the log has entries 1 to 2000 and the retention is 400 entries, which allows trimming up to 1600. A
+// checkpoint at 1500 lowers that to 1499, and a reachable follower whose log ends at 1200 to 1199 (see trimmableUpTo).
 func (g *Group) trimOnce() error {
 	g.trimLock <- struct{}{}
 	defer func() { <-g.trimLock }()
@@ -65,25 +68,7 @@ func (g *Group) trimOnce() error {
 		return err
 	}
 
-	// Decide how many trailing entries to retain.
-	keep := g.cfg.Retention
-	trailing := min(g.cfg.Log.EntriesWithinBytes(keep.Bytes), keep.Entries)
-	trailing = max(trailing, keep.MinEntries)
-	alone := len(g.Configuration().Members) == 1
-	g.diskFull.Store(g.cfg.MustTrimLog(alone))
-	if g.diskFull.Load() && !g.expectsFollower() {
-		reduced := g.cfg.Log.EntriesWithinBytes(keep.Bytes / fullDiskDivisor)
-		trailing = min(trailing, max(reduced, 1))
-	}
-	minExcess := trailing / trimDivisor
-
-	// If a follower with a full disk needs a snapshot, trim as much as possible so that Raft sends one.
-	l := g.leadership.Load()
-	needsSnapshot := func(id member.ID) bool { return g.needsSnapshot(l, id) }
-	if l != nil && slices.ContainsFunc(g.FullFollowers(), needsSnapshot) {
-		trailing = 1
-		minExcess = 0
-	}
+	trailing, minExcess := g.updateRetention()
 
 	wanted := last - min(last, trailing)
 	if g.diskFull.Load() && wanted >= meta.Index+minExcess {
@@ -97,4 +82,27 @@ func (g *Group) trimOnce() error {
 		return nil
 	}
 	return g.cfg.Log.DeleteRange(first, upTo)
+}
+
+// updateRetention refreshes g.diskFull. It returns how many trailing entries to retain, and how many more the log must have
+// for trimming to be worthwhile.
+func (g *Group) updateRetention() (trailing, minExcess uint64) {
+	keep := g.cfg.Retention
+	trailing = min(g.cfg.Log.EntriesWithinBytes(keep.Bytes), keep.Entries)
+	trailing = max(trailing, keep.MinEntries)
+
+	alone := len(g.Configuration().Members) == 1
+	g.diskFull.Store(g.cfg.MustTrimLog(alone))
+	if g.diskFull.Load() && !g.expectsFollower() {
+		reduced := g.cfg.Log.EntriesWithinBytes(keep.Bytes / fullDiskDivisor)
+		trailing = min(trailing, max(reduced, 1))
+	}
+
+	// If a follower with a full disk needs a snapshot, trim as much as possible so that Raft sends one.
+	l := g.leadership.Load()
+	needsSnapshot := func(id member.ID) bool { return g.needsSnapshot(l, id) }
+	if l != nil && slices.ContainsFunc(g.FullFollowers(), needsSnapshot) {
+		return 1, 0
+	}
+	return trailing, trailing / trimDivisor
 }

@@ -41,6 +41,15 @@ type reading struct {
 
 // bounds is the range of offsets in which the local clock is the cluster's median. The median of all clocks is therefore
 // the local offset clamped to the bounds, and need not be recomputed when the local clock moves.
+//
+// For example, two peers whose clocks read 100 s and 101 s set low and high to these values. With a tolerance of 2 s:
+//
+//	local clock  median   time that revisions follow
+//	100.5 s      100.5 s  100.5 s
+//	102 s        101 s    102 s, because the local clock is within the tolerance
+//	160 s        101 s    101 s, because the local clock is ignored
+//
+// So one wrong clock among three cannot push revisions far into the future.
 type bounds struct {
 	low, high     offset
 	peerMedian    offset        // median of the peers alone, if hasReadings

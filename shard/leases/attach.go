@@ -34,11 +34,18 @@ type attachment struct {
 
 // pendingAttachments tracks the attachments that this leader is about to create.
 //
-// The lease's shard has recorded each of these slots, or is doing so. After the lease ends, it has each recorded slot
-// delete its keys and its attachment, once. No attachment may be created after that, so deleteAttached cancels those that
-// are pending (ARCHITECTURE, invariant 12).
+// A key and its lease may be in different shards. An attachment is the record, in the key's shard, that allows the keys of
+// one slot to use the lease (see "The life of a lease" in doc.go). Creating one races with the end of the lease:
 //
-// They need not be replicated: an attachment has no effect if it is proposed in one term and applied in another.
+//  1. EnsureAttachment has the lease's shard record the slot.
+//  2. The lease ends, and its shard tells this one to delete the slot's attached keys. deleteAttached finds none and
+//     reports that the slot is done, so the request is not repeated.
+//  3. EnsureAttachment proposes the attachment. Keys that use it would never be deleted.
+//
+// To prevent that, EnsureAttachment registers an attempt here before step 1. In step 2, deleteAttached cancels the attempt,
+// or waits for its outcome if it is already proposed (ARCHITECTURE, invariant 12).
+//
+// Attempts need not be replicated: an attachment has no effect if it is proposed in one term and applied in another.
 type pendingAttachments struct {
 	mu       sync.Mutex // guards what follows
 	attempts map[attemptKey][]*attempt

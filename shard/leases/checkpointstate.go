@@ -31,9 +31,13 @@ const (
 //
 //  1. Unlogged. After checkpointDelay, dueCheckpoints selects the lease.
 //  2. In flight. beginCheckpoint sets mayBeLogged first, because even a command that fails may have been applied.
-//  3. Aging, once endCheckpoint has seen the command succeed.
-//  4. Outdated, after a renewal in state 2 or 3. A new leader would expire the lease too early, so the renewal waits
-//     until a command has cleared the checkpoint. The lease is then back in state 1.
+//  3. Aging, once endCheckpoint has seen the command succeed. If it failed, or the shard's slots changed meanwhile, the
+//     lease returns to state 1 with mayBeLogged still set.
+//  4. Outdated, after a renewal while mayBeLogged is set. A new leader would expire the lease too early, so the renewal
+//     waits until a command has cleared the checkpoint. The lease is then back in state 1.
+//
+// A lease that is inherited with a checkpoint starts with mayBeLogged set, in state 3 if the checkpoint is aging. The
+// unlogged set holds the leases of every state except 3.
 //
 // Invariant: if the log has a checkpoint of a lease, or will have one from a command in flight, timer.mayBeLogged is set.
 type checkpointState struct {

@@ -27,6 +27,18 @@ const (
 //
 // They use a clock of their own, which stops while the process is paused. So a leader that was paused does not expire
 // leases whose renewals it missed. The clock does not tick while there are no timers, so an idle shard uses no CPU.
+//
+// For example, a lease with a TTL of 10 s is granted at clock time 0 and renewed once:
+//
+//	clock  event        checkAt  expiresAt
+//	 0 s   onGrant      10 s     10 s
+//	 4 s   renew        10 s     14 s       the heap is not touched
+//	10 s   takeExpired  14 s     14 s       the timer is repositioned
+//	14 s   takeExpired                      the timer leaves the heap and is marked as expiring
+//
+// The leader then proposes the end of the lease. onEnd removes the timer once that entry is applied; if the lease still
+// exists after the proposal, retryExpired requeues it. An expiring timer ignores renewals, because even a proposal that
+// failed may still be applied, and would end a lease whose renewal was acknowledged.
 type timers struct {
 	state leaseState
 	wake  chan struct{} // signalled when a stopped clock has to tick again
@@ -222,7 +234,7 @@ func (t *timers) run(ctx context.Context) {
 	t.advanceClock()
 	for {
 		var next <-chan time.Time
-		if t.hasTimers() {
+		if t.keepTicking() {
 			next = time.After(tickInterval)
 		}
 
@@ -238,8 +250,8 @@ func (t *timers) run(ctx context.Context) {
 	}
 }
 
-// hasTimers reports whether there are any timers. If not, the clock stops until restartClock is called.
-func (t *timers) hasTimers() bool {
+// keepTicking reports whether there are any timers. If not, it marks the clock as stopped, so that restartClock wakes run.
+func (t *timers) keepTicking() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.stopped = len(t.due)+len(t.delays) == 0

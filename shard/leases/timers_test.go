@@ -61,7 +61,7 @@ func TestLeaseClock(t *testing.T) {
 		if ended := run(2 * time.Second); len(ended) != 1 || ended[0] != 1 {
 			t.Fatalf("ended %d, want lease 1", ended)
 		}
-		if k.hasTimers() {
+		if k.keepTicking() {
 			t.Error("the clock is wanted while the ends of all leases are proposed")
 		}
 
@@ -78,7 +78,7 @@ func TestLeaseClock(t *testing.T) {
 		k.onEnd(1)
 		k.onEnd(2)
 		k.retryExpired([]uint64{1, 2})
-		if ended := run(10 * time.Second); len(ended) > 0 || k.hasTimers() {
+		if ended := run(10 * time.Second); len(ended) > 0 || k.keepTicking() {
 			t.Fatalf("ended %d again", ended)
 		}
 	})
@@ -111,7 +111,7 @@ func TestSecondLockDelay(t *testing.T) {
 		}
 
 		k.removeDelays([]lock.Delay{second})
-		if k.hasTimers() {
+		if k.keepTicking() {
 			t.Error("the clock is wanted without anything to count")
 		}
 	})

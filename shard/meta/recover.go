@@ -39,13 +39,15 @@ func (s *Records) ApplyRecovery(ctx context.Context, plan *kvdpb.RecoveryPlan, m
 // applyRecoveryPlan changes a map according to a recovery plan: the lost nodes are removed, and each shard without a
 // majority continues with a single replica. It changes nothing if the map has the plan already. meta is the number of
 // the replica with which the meta shard was recovered, or 0 if it still had its majority.
+//
+// For example, a shard had replicas on n1, n2 and n3, and only n1 survives. It then continues as a replica on n1 with a
+// new number. HeirOf names the old replica whose data it keeps, and Alone is the Raft term at which it starts a group by
+// itself. The planner adds the missing replicas later.
 func applyRecoveryPlan(m *kvdpb.ClusterMap, plan *kvdpb.RecoveryPlan, meta uint64) error {
-	switch m.Generation {
-	case plan.Revision:
+	if m.Generation == plan.Revision {
 		return nil // already applied
-	case plan.Generation:
-		// The plan was made for this generation.
-	default:
+	}
+	if m.Generation != plan.Generation {
 		return Reject("the cluster has since been recovered with a different plan: create a new plan")
 	}
 

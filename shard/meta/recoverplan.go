@@ -13,6 +13,15 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
+// A shard that has permanently lost its quorum can continue only from a surviving replica, which may lack acknowledged
+// writes. Recovery is therefore planned first, so that an operator can see what would be lost:
+//
+//  1. Each reachable node describes its cluster map and its replicas in an inspection.
+//  2. PlanRecovery picks the newest surviving log of each shard without a quorum, and lists the nodes to give up.
+//  3. CheckRecoveryPlan compares the plan with fresh inspections, because a lost node may have returned since.
+//
+// The first revision after the recovery becomes the map's generation, which identifies the plan that was applied.
+
 // recoveryRevisionGap is added to the highest revision that any surviving node knows, to get the first revision after a
 // recovery. The lost nodes may have issued later revisions, but not by as much as a second, because nodes exchange
 // their revisions several times a second.
@@ -172,29 +181,34 @@ func (r *survivors) findTornTxns(plan *kvdpb.RecoveryPlan) {
 }
 
 // isTorn reports whether a recovered shard has lost its part of an open transaction, or the decision.
+//
+// The anchor is the shard that decides a cross-shard transaction. If t is a participant's prepared part, the anchor must
+// not have lost the decision. If t is the decision, no participant must have lost its part.
 func (r *survivors) isTorn(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn) bool {
-	hasLost := func(shard uint32, decided bool) bool {
-		i := slices.IndexFunc(lost, func(s *kvdpb.LostShard) bool { return s.Shard == shard })
-		if i < 0 {
-			return shard > highestShardID(r.clusterMap) // it was added by a lost map
-		}
-		replicas := r.replicasOf(shard)
-		executed := t.Revision > 0 && t.Revision <= lost[i].Executed
-		if !decided && executed {
-			return false // the recovered shard has executed its part, or will
-		}
-		isRecord := func(other *kvdpb.OpenTxn) bool {
-			isDecision := len(other.Participants) > 0
-			return other.Id == t.Id && isDecision == decided
-		}
-		return len(replicas) == 0 || !slices.ContainsFunc(replicas[0].Txns, isRecord)
+	if !isDecision(t) {
+		return r.hasLostRecord(lost, t, t.Anchor)
+	}
+	return slices.ContainsFunc(t.Participants, func(shard uint32) bool { return r.hasLostRecord(lost, t, shard) })
+}
+
+// isDecision reports whether t is the anchor's record of a transaction, the only one that lists participants.
+func isDecision(t *kvdpb.OpenTxn) bool { return len(t.Participants) > 0 }
+
+// hasLostRecord reports whether a shard may have lost the counterpart of t: its prepared part if t is the decision, and
+// otherwise the decision.
+func (r *survivors) hasLostRecord(lost []*kvdpb.LostShard, t *kvdpb.OpenTxn, shard uint32) bool {
+	i := slices.IndexFunc(lost, func(s *kvdpb.LostShard) bool { return s.Shard == shard })
+	if i < 0 {
+		return shard > highestShardID(r.clusterMap) // it was added by a lost map
 	}
 
-	// Only the anchor's record of a transaction has participants.
-	if len(t.Participants) == 0 {
-		return hasLost(t.Anchor, true /* decided */)
+	replicas := r.replicasOf(shard)
+	executed := t.Revision > 0 && t.Revision <= lost[i].Executed
+	if isDecision(t) && executed {
+		return false // the recovered shard has executed its part, or will
 	}
-	return slices.ContainsFunc(t.Participants, func(shard uint32) bool { return hasLost(shard, false /* decided */) })
+	isCounterpart := func(other *kvdpb.OpenTxn) bool { return other.Id == t.Id && isDecision(other) != isDecision(t) }
+	return len(replicas) == 0 || !slices.ContainsFunc(replicas[0].Txns, isCounterpart)
 }
 
 // checkGivenUp validates a plan that was already applied. It returns an error if the map still contains a node that the
@@ -232,11 +246,15 @@ func (r *survivors) whatChanged(plan *kvdpb.RecoveryPlan) string {
 			}
 		}
 
-		switch {
-		case i < 0 && current != nil:
+		planned := i >= 0
+		if !planned && current != nil {
 			return fmt.Sprintf("shard %d has since lost quorum", shard)
-		case i < 0, r.isRecovered(plan.Shards[i]):
-			// The shard needs no recovery.
+		}
+		if !planned || r.isRecovered(plan.Shards[i]) {
+			continue
+		}
+
+		switch {
 		case current == nil:
 			return fmt.Sprintf("shard %d has regained quorum", shard)
 		case current.Node != plan.Shards[i].Node, current.Number != plan.Shards[i].Number,

@@ -33,6 +33,14 @@ func (c *Controller) acceptReport(_ context.Context, req request, reply *peerpb.
 }
 
 // reports holds each node's latest report, for the term in which this node leads the meta shard.
+//
+// Reports are the planner's view of the cluster. They are kept only in memory, and are sent as deltas that are chained by
+// random stamps:
+//
+//  1. A node sends a full report, with base stamp 0. The reply has a new stamp, say 71.
+//  2. The node's next report has base stamp 71, and lists only the replicas that have changed.
+//  3. If the stored stamp is not 71, because a reply was lost or the leader has changed, the delta is dropped. The reply
+//     has stamp 0, and the node returns to step 1.
 type reports struct {
 	unreachableSinceStart func(node string) time.Duration // see Config
 
@@ -176,7 +184,8 @@ func (s *reports) trackActiveNodes(names []string) {
 	}
 }
 
-// facts returns the reports as input for the planner.
+// facts returns the reports as input for the planner. If several nodes claim to lead a shard, the highest term wins. facts
+// records that term, so that later calls do not fall back to an earlier leader (see usedTerm).
 func (s *reports) facts(m *kvdpb.ClusterMap) planner.Facts {
 	s.mu.Lock()
 	defer s.mu.Unlock()

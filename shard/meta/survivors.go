@@ -24,8 +24,10 @@ func newSurvivors(inspections []*kvdpb.Inspection) (*survivors, error) {
 	r := &survivors{nodes: make(map[string]*kvdpb.Inspection), emptyReplicas: make(map[string]int)}
 	for _, in := range inspections {
 		m := in.GetMap()
+		if m == nil {
+			continue
+		}
 		switch {
-		case m == nil:
 		case r.clusterMap != nil && r.clusterMap.ClusterId != m.ClusterId:
 			return nil, Reject(fmt.Sprintf("the reachable nodes belong to different clusters, %s and %s: list nodes from only one",
 				r.clusterMap.ClusterId, m.ClusterId))
@@ -79,7 +81,9 @@ func (r *survivors) replicasOf(shard uint32) (replicas []survivingReplica) {
 	return replicas
 }
 
-// planShard returns how a shard can be recovered, or nil if it still has a majority.
+// planShard returns how a shard can be recovered, or nil if it still has a majority. The shard continues from the
+// surviving replica with the newest log. If none has any entries, it restarts empty on the least loaded node, and
+// planShard counts it toward that node's load.
 func (r *survivors) planShard(shard uint32) *kvdpb.LostShard {
 	replicas := r.replicasOf(shard)
 	if slices.ContainsFunc(replicas, func(replica survivingReplica) bool { return replica.Leads }) {

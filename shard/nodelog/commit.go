@@ -41,6 +41,10 @@ type request struct {
 // submit returns when the request is on disk. It implements group commit: requests queue up while a write is in progress.
 // One caller commits at a time, for all waiting requests. When it is done it wakes them, and passes the turn to the first
 // request that arrived meanwhile.
+//
+// For example, A finds the log idle and commits alone. B and C arrive during A's sync and wait. A passes the turn to B,
+// which writes both requests with one sync, and wakes C with done set. The caller that has the turn is always first in the
+// queue, so its own request is always in its batch.
 func (l *Log) submit(req *request) error {
 	req.turn = make(chan struct{}, 1)
 	l.queueMu.Lock()
@@ -105,14 +109,7 @@ func (l *Log) takeBatch() []*request {
 
 // commit writes requests and applies them, and sets their errors.
 func (l *Log) commit(batch []*request) {
-	err := l.failure()
-	if err == nil {
-		err = l.commitOrRecover(batch)
-		if err != nil {
-			err = l.fail(err)
-		}
-	}
-
+	err := l.commitOrFail(batch)
 	for _, r := range batch {
 		if r.err == nil {
 			r.err = err
@@ -121,6 +118,17 @@ func (l *Log) commit(batch []*request) {
 			l.rejectLaterRequests()
 		}
 	}
+}
+
+// commitOrFail commits a batch, unless the log has failed or is closed. An error fails the log permanently.
+func (l *Log) commitOrFail(batch []*request) error {
+	if err := l.failure(); err != nil {
+		return err
+	}
+	if err := l.commitOrRecover(batch); err != nil {
+		return l.fail(err)
+	}
+	return nil
 }
 
 // rejectLaterRequests makes all later requests fail with ErrClosed.
@@ -214,8 +222,9 @@ func (l *Log) commitAll(batch []*request) error {
 	return nil
 }
 
-// movable reports whether the entries of a move are still where they were, and are not
-// dropped in the same write.
+// movable reports whether the entries of a move are still where they were, and are not dropped in the same write. A move
+// is the cleaner's copy of live entries from an old segment. If the shard has replaced these entries since the cleaner
+// read them, writing the copy would bring the old ones back.
 func (l *Log) movable(r *request, batch []*request) bool {
 	for _, other := range batch {
 		mayDropEntries := other.kind != kindEntries && other.kind != kindStableValue

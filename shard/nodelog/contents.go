@@ -9,6 +9,18 @@ import (
 
 // shardContents is the log's in-memory index of one shard: its stable state and the locations of its entries. It is
 // guarded by Log.mu.
+//
+// The index changes by applying frames, in the same way after a write and during recovery. For example:
+//
+//	frame              first  last  runs
+//	kindEntries 1-4    1      4     [1-4]
+//	kindEntries 5-9    1      9     [1-4] [5-9]
+//	kindDropPrefix 2   3      9     [1-4] [5-9]   the first run may start before first
+//	kindDropSuffix 8   3      7     [1-4] [5-7]   the frame on disk still has 8 and 9
+//	kindMoved 3-7      3      7     [3-7]         the cleaner has copied the entries to the current segment
+//
+// During recovery, the runs may have gaps where a segment was deleted. Later frames must move or drop these entries, which
+// checkGaps verifies at the end.
 type shardContents struct {
 	id          uint32
 	stableState map[string][]byte
@@ -81,7 +93,7 @@ func (l *Log) applyFrame(f frame, run entryRun) error {
 // The state of every other segment must agree with what was read so far.
 func (l *Log) applyState(payload []byte) error {
 	dec := decoder{data: payload}
-	known := len(l.segments) > 1
+	isOldestSegment := len(l.segments) <= 1
 	for len(dec.data) > 0 {
 		id := dec.uvarint()
 		first := dec.uvarint()
@@ -103,7 +115,7 @@ func (l *Log) applyState(payload []byte) error {
 
 		c := l.shards[uint32(id)]
 		switch {
-		case !known:
+		case isOldestSegment:
 			l.shards[uint32(id)] = &shardContents{
 				id:          uint32(id),
 				stableState: state,

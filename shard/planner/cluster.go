@@ -21,6 +21,15 @@ const (
 
 // cluster combines the cluster map with the reports of nodes and leaders. A plan modifies it, and toMap then returns
 // the new cluster map.
+//
+// The map says which replicas a shard should have, and its leader's report says which ones the Raft group has. The planner
+// changes only the map, and the leader follows it (see NextStep). So a voter passes through these states:
+//
+//  1. Joining: it is in the map, but the group lacks it or has not promoted it yet.
+//  2. Voting: the map and the group agree.
+//  3. Leaving: the map marks it for removal, but the group may still have it.
+//
+// A shard is settled if none of its members is joining or leaving.
 type cluster struct {
 	facts              Facts
 	nodes              []*node

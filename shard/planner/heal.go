@@ -32,8 +32,21 @@ func replaceAfter(m *kvdpb.ClusterMap) time.Duration {
 
 // findDead marks the dead replicas: the shard's leader has not heard from them for replaceAfter, and no other node
 // hears from their node either. The second condition protects nodes from a leader that is itself partitioned, be it the
-// leader of the shard or of the meta shard.
+// leader of the shard or of the meta shard. findDead also sets c.outage.
 func (c *cluster) findDead() {
+	c.outage = c.looksLikeOutage()
+
+	after := replaceAfter(c.facts.Map)
+	for _, s := range c.shards {
+		for i := range s.members {
+			r := &s.members[i]
+			r.dead = r.isVoter() && r.reported.UnreachableFor >= after && r.offline && !c.byName[r.Node].seenByPeers
+		}
+	}
+}
+
+// looksLikeOutage reports whether at least half of the nodes are missing; see outageReason.
+func (c *cluster) looksLikeOutage() bool {
 	newestReplica := uint64(0)
 	for _, s := range c.shards[1:] {
 		for _, r := range s.members {
@@ -52,15 +65,7 @@ func (c *cluster) findDead() {
 			missing++
 		}
 	}
-	c.outage = running <= missing
-
-	after := replaceAfter(c.facts.Map)
-	for _, s := range c.shards {
-		for i := range s.members {
-			r := &s.members[i]
-			r.dead = r.isVoter() && r.reported.UnreachableFor >= after && r.offline && !c.byName[r.Node].seenByPeers
-		}
-	}
+	return running <= missing
 }
 
 // isRepairing reports whether a shard's replica on an offline node is being replaced. Nodes that an operator removes do
@@ -96,6 +101,10 @@ func (c *cluster) replaceDeadFirst(s *shard) bool {
 // unblockPromotion handles a voter that dies while its shard is gaining replicas. With too few healthy voters to promote
 // them, the group would never settle, and replaceReplica would wait forever. One of the new replicas therefore replaces
 // the dead voter.
+//
+// For example, a shard grows from three replicas to five, and one of its three voters dies. A fourth voter would raise the
+// quorum to three while only two of the current voters are healthy, so NextStep does not promote it. Once the dead voter is
+// marked as leaving, NextStep removes it, and can then promote a learner.
 func (c *cluster) unblockPromotion(s *shard) bool {
 	voters := 0
 	hasSuccessor := false

@@ -78,6 +78,9 @@ func (c *cluster) estimateCosts() {
 
 // isWorthMoving reports whether moving a piece of load, or data, from one node to another is worth it: the larger of
 // the two sums falls by minGain, or further such moves can achieve that.
+//
+// For example, with from = 100 and to = 60, a piece of 20 qualifies because the maximum falls to 80. A piece of 5 qualifies
+// as one of several moves. A piece of 35 does not: it would leave the other node with 95.
 func isWorthMoving(from, to, piece float64) bool {
 	if max(from-piece, to+piece) < (1-minGain)*from {
 		return true
@@ -92,6 +95,10 @@ func hasMuchMore(from, to float64) bool { return to < (1-2*minGain)*from }
 // isChainWorthMoving reports whether changing the leaders of several shards together is worth it. As a measure of
 // imbalance it takes the sum of the squared loads. That must fall by at least 2*h*h, where h is the load of the
 // heaviest shard: as much as a single move of that shard must gain.
+//
+// In a chain, node A passes a leadership to B, B passes another to C, and so on. Adding d to a load x raises its square by
+// d*(2x+d), and removing d lowers it by d*(2x-d). With loads 3, 2 and 1 and two shards of load 1, all three nodes end up
+// with 2. The sum falls from 14 to 12, which is just enough.
 func isChainWorthMoving(chain []leaderMove) bool {
 	gain := 0.0
 	heaviest := 0.0
@@ -252,25 +259,36 @@ func (c *cluster) rebalance() error {
 	}
 
 	// Each round offloads the busiest shard that can be relieved.
-	tryOffload := func(s *shard) bool { return s.group != nil && c.offload(s) }
 	moved := false
 	for range shards {
-		offloaded := slices.ContainsFunc(shards, tryOffload)
-		if !offloaded {
+		if !c.offloadFirst(shards) {
 			break
 		}
 		moved = true
 		slices.SortStableFunc(shards, byLoad)
 	}
+	if moved {
+		return nil
+	}
 
 	for _, s := range shards {
-		if !moved && !c.isLoadSettled(s) {
+		if !c.isLoadSettled(s) {
 			remaining := loadSettleTime - c.facts.Now.Sub(revision.Time(s.layoutRevision))
 			return fmt.Errorf("slots of shard %d have just moved. Its load will be known in %v: try again then",
 				s.id, remaining.Round(time.Second))
 		}
 	}
 	return nil
+}
+
+// offloadFirst offloads the first of the shards that can be relieved, and reports whether there was one.
+func (c *cluster) offloadFirst(shards []*shard) bool {
+	for _, s := range shards {
+		if s.group != nil && c.offload(s) {
+			return true
+		}
+	}
+	return false
 }
 
 // loadAdvice returns advice for operators about hot shards that the cluster cannot relieve by itself.

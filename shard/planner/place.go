@@ -40,8 +40,11 @@ func (f nodeRating) compare(other nodeRating) int {
 func (s *shard) rateNode(n *node, moving *replica) (rating nodeRating) {
 	rating.nodeBytes = n.replicaBytes
 	for i := range s.members {
-		switch r := &s.members[i]; {
-		case r.leaving:
+		r := &s.members[i]
+		if r.leaving {
+			continue
+		}
+		switch {
 		case r != moving && r.zone == n.zone:
 			rating.sameZone++
 		case r == moving && r.Node == n.name:
@@ -229,23 +232,7 @@ func (c *cluster) balanceReplicas() bool {
 				continue
 			}
 
-			before := s.rateNode(from, r)
-			after := s.rateNode(to, r)
-			m := relocation{
-				shard:   s,
-				replica: r,
-				to:      to,
-				gain: nodeRating{
-					sameZone:  before.sameZone - after.sameZone,
-					nodeBytes: s.size * (before.nodeBytes - after.nodeBytes),
-				},
-			}
-			if from.zone == "" || to.zone == "" {
-				m.gain.sameZone = min(m.gain.sameZone, 0)
-			}
-			if !isWorthMoving(from.replicaBytes, to.replicaBytes, s.size) {
-				m.gain.nodeBytes = min(m.gain.nodeBytes, 0)
-			}
+			m := relocation{shard: s, replica: r, to: to, gain: s.relocationGain(r, from, to)}
 			if m.gain.compare(nodeRating{}) <= 0 {
 				continue
 			}
@@ -264,6 +251,26 @@ func (c *cluster) balanceReplicas() bool {
 	best.replica.leaving = true
 	c.addReplica(best.shard, best.to)
 	return true
+}
+
+// relocationGain returns how much moving a replica improves the placement, without the gains that justify no move. The
+// gain in bytes is weighted by the shard's size, which makes it proportional to the drop in the sum of the nodes' squared
+// sizes.
+func (s *shard) relocationGain(r *replica, from, to *node) nodeRating {
+	before := s.rateNode(from, r)
+	after := s.rateNode(to, r)
+	gain := nodeRating{
+		sameZone:  before.sameZone - after.sameZone,
+		nodeBytes: s.size * (before.nodeBytes - after.nodeBytes),
+	}
+
+	if from.zone == "" || to.zone == "" {
+		gain.sameZone = min(gain.sameZone, 0)
+	}
+	if !isWorthMoving(from.replicaBytes, to.replicaBytes, s.size) {
+		gain.nodeBytes = min(gain.nodeBytes, 0)
+	}
+	return gain
 }
 
 // mayRelocate reports whether the shard has all its replicas, and all are healthy.

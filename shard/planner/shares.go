@@ -18,6 +18,16 @@ const (
 )
 
 // share is the set of slots that a shard will own once all planned moves are done.
+//
+// Slots are redistributed in three steps:
+//
+//  1. currentShares lists each shard's slots, with those that are cheapest to give up last.
+//  2. The caller expresses its policy by narrowing minSlots and maxSlots.
+//  3. distribute chooses a count within these limits for each shard, and sets a target for each slot that has to move.
+//
+// For example, suppose that there were only 120 slots, 60 on each of two shards, and that a third shard is added. reshard
+// fixes the new share at 40 slots and caps the others at 44, the mean plus slotTolerance. distribute finds that 40 is the
+// highest common count that fits, so each old shard gives its last 20 slots to the new one.
 type share struct {
 	shard *shard
 	slots []uint16 // the shard gives up the last ones first

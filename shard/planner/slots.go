@@ -123,6 +123,12 @@ func (p *slotPlan) writeTo(m *kvdpb.ClusterMap) {
 //
 // The layout of a shard in the map rises only when the map gives the shard exactly the slots that it owns. Until then,
 // the shard rejects range requests, because they name its earlier layout, and clients retry.
+//
+// For example, shard 1 hands slot 7 to shard 2 at revision 500, and shard 2 reports first. The map then gives the slot to
+// shard 2 and raises that shard's layout to 500. Shard 1's last report still lists the slot, but is ignored because its
+// layout is no later than the one in the map. Its next report raises its layout too.
+//
+// syncSlots also removes finished moves, and reports whether owners, layouts or moves have changed.
 func (c *cluster) syncSlots() bool {
 	var newer []*shard // shards that report a later layout than the map has
 	for _, s := range c.shards[1:] {
@@ -140,6 +146,15 @@ func (c *cluster) syncSlots() bool {
 		return c.finishMoves()
 	}
 
+	changed := c.adoptReportedSlots(newer)
+	finished := c.finishMoves()
+	return finished || changed
+}
+
+// adoptReportedSlots updates owners and layouts from the shards that report a later layout than the map has. It reports
+// whether anything has changed.
+func (c *cluster) adoptReportedSlots(newer []*shard) bool {
+	// Apply the reports from oldest to newest, so that the latest claim to a slot wins.
 	slices.SortStableFunc(newer, func(a, b *shard) int { return cmp.Compare(a.group.LayoutRevision, b.group.LayoutRevision) })
 	layouts := make(map[uint32]uint64, len(c.shards))
 	for _, s := range c.shards {
@@ -176,8 +191,7 @@ func (c *cluster) syncSlots() bool {
 		c.slots.changed = true
 		c.redirectStrandedSlots()
 	}
-	finished := c.finishMoves()
-	return finished || changed
+	return changed
 }
 
 // finishMoves removes the moves from the map that are done, and those that cannot be completed.
@@ -440,8 +454,8 @@ func (c *cluster) estimateBytes(id uint32, n int) uint64 {
 	return bytesPerSlot * uint64(n)
 }
 
-// openMoves returns the open work on slots, and on shards that are being removed.
-func (c *cluster) openMoves() (open []*kvdpb.OpenWork) {
+// openRemovals returns the open work on shards that have no slots left and wait to be removed.
+func (c *cluster) openRemovals() (open []*kvdpb.OpenWork) {
 	for _, s := range c.shards {
 		if s.group != nil && c.isDrained(s) {
 			w := &kvdpb.OpenWork{
@@ -456,6 +470,12 @@ func (c *cluster) openMoves() (open []*kvdpb.OpenWork) {
 			open = append(open, w)
 		}
 	}
+	return open
+}
+
+// openMoves returns the open work on slots, and on shards that are being removed.
+func (c *cluster) openMoves() []*kvdpb.OpenWork {
+	open := c.openRemovals()
 	if len(c.slots.moves) == 0 && c.slots.targets == nil {
 		return open
 	}
