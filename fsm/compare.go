@@ -12,6 +12,13 @@ import (
 	"github.com/kvd-io/kvd/store"
 )
 
+// Replicas are compared by hashing their keys at the same revision. Having applied that revision is not enough, because a
+// cross-shard transaction writes at its commit revision only when it is resolved (see twophase.go).
+//
+// For example, a replica at revision 110 has a transaction that was prepared at 100 and is unresolved. It may still write
+// at 105, so a hash at 108 could differ from that of a replica that has resolved it. AwaitRevision waits for such
+// transactions, and the digests return ErrReplicaBehind until then.
+
 // ReplicaDigest is used to compare the replicas of a shard while entries are applied. The replicas need not have applied
 // the same entries.
 type ReplicaDigest struct {

@@ -26,7 +26,8 @@ import (
 //  4. The destination becomes the owner and imports the staged records in a single command (takeSlots).
 //  5. The source deletes its copy of the keys once no readable revision needs them (purgeSlots).
 //
-// If the move is aborted before step 4, the destination purges its copy instead.
+// Steps 2 to 4 may run several times, each for a batch of the slots. If a batch fails before step 4, the source serves it
+// again, and the destination keeps its copy for a retry. That copy can be purged only after abortMove.
 
 // MaxPurgeKeys is the maximum number of keys that one PurgeSlots reads.
 const MaxPurgeKeys = 10_000

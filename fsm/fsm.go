@@ -16,6 +16,18 @@ import (
 	"github.com/kvd-io/kvd/store/dedupe"
 )
 
+// Raft passes committed log entries to ApplyBatch. Each entry with commands goes through these steps:
+//
+//  1. It is decoded and checked as a whole (check.go). If this release does not understand it, the state machine stops,
+//     because skipping the entry would make the replica diverge.
+//  2. It is void if Raft logged it in a different term than it was proposed in, or if its first revision is not above the
+//     store's. All replicas skip a void entry, so its commands can be proposed again.
+//  3. Otherwise, applyEntry executes the commands (apply.go).
+//
+// The outcomes of client writes are kept in dedupe records, so that a retry is not executed twice. Records below a
+// revision, the dedupe floor, are dropped. Replicas must agree on that floor, so updateDedupeFloor only suggests a value,
+// which the leader puts into a later entry.
+
 // DefaultDedupeRecords is the default for Config.DedupeRecords. That many records use about 15 MiB, or 45 MiB if each has
 // its own client ID, as with idempotency keys.
 const DefaultDedupeRecords = 256 << 10

@@ -9,6 +9,9 @@ import (
 
 // A key lease implements the TTL of one key. It lives in the key's slot, so the two move together, and the command that
 // writes the key can grant and remove it. It expires like any other lease.
+//
+// For example, a put with a TTL grants lease A and attaches the key to it. A second such put grants lease B and moves the key
+// there. A is now unused, so removeUnusedKeyLeases removes it, and the number of leases stays the same.
 
 // refreshLimitFactor multiplies the lease limits for a put that replaces a key lease, because transactions and slot moves can
 // exceed them. Such puts still need a limit: the replaced lease remains if it has other keys or locks.

@@ -16,6 +16,9 @@ import (
 //   - store.Batch.CopyVersion skips the versions that are still current, and replaces the others.
 //   - The copy deletes the leftovers that no longer exist; see DeleteLeftovers.
 //
+// For example, the shard still holds a@10, b@20 and c@30 (key@revision), and the copy as of revision 100 contains a@10 and
+// b@70. The shard keeps a, replaces b, and deletes c at revision 99.
+//
 // The history between the leftovers and the copy is then incomplete. It cannot be read, because takeSlots raises the
 // compacted revision to the copy's revision.
 

@@ -223,12 +223,13 @@ func outcomeOf(record dedupe.Record, c *logpb.Command) Outcome {
 	case *logpb.Command_Lease:
 		o.Lease = record.PrevLeaseOrToken
 	case *logpb.Command_Lock:
-		switch {
-		case record.PrevLeaseOrToken == 0: // no ticket
-		case op.Lock.GetAcquire().GetTtlMs() != 0:
+		if record.PrevLeaseOrToken == 0 {
+			return o // the outcome has neither a token nor a lease
+		}
+		if op.Lock.GetAcquire().GetTtlMs() != 0 {
 			o.Lease = record.PrevLeaseOrToken
 			o.Token = record.Revision
-		default:
+		} else {
 			o.Token = record.PrevLeaseOrToken
 		}
 	default:

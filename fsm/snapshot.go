@@ -78,13 +78,7 @@ func (f *FSM) install(snapshot *receivedSnapshot) error {
 	}
 
 	if err == nil {
-		err = f.checkRunning() // load stops the state machine if a record is malformed
-	}
-	if applied := f.store.AppliedIndex(); err == nil && applied != snapshot.meta.Index {
-		err = fmt.Errorf("its data is from index %d", applied)
-	}
-	if err == nil && f.cfg.OnRestore != nil {
-		err = f.cfg.OnRestore(snapshot.meta.Index, snapshot.meta.Term)
+		err = f.finishInstall(snapshot)
 	}
 	if err != nil {
 		f.mu.Lock()
@@ -95,4 +89,20 @@ func (f *FSM) install(snapshot *receivedSnapshot) error {
 
 	f.cfg.Logger.Info("snapshot installed", "index", snapshot.meta.Index, "term", snapshot.meta.Term, "bytes", snapshot.meta.Size)
 	return nil
+}
+
+// finishInstall checks the state that was loaded from a snapshot, and then calls Config.OnRestore.
+func (f *FSM) finishInstall(snapshot *receivedSnapshot) error {
+	// load stops the state machine if a record is malformed.
+	if err := f.checkRunning(); err != nil {
+		return err
+	}
+	if applied := f.store.AppliedIndex(); applied != snapshot.meta.Index {
+		return fmt.Errorf("its data is from index %d", applied)
+	}
+
+	if f.cfg.OnRestore == nil {
+		return nil
+	}
+	return f.cfg.OnRestore(snapshot.meta.Index, snapshot.meta.Term)
 }

@@ -14,6 +14,18 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// A lease ID consists of a slot, the "owner slot", and a number. The shard that has the owner slot stores the lease. The
+// lease's keys may hash to any slot, and so live on other shards. An attachment lists the keys of one lease in one slot
+// (attachments.go).
+//
+//	Grant --> live --End--> ending --RemoveEnded--> gone
+//
+//  1. While the lease is live, RecordSlot adds a slot to its record before that slot gets an attachment.
+//  2. After End, RecordSlot fails. The record therefore lists every slot that needs to be cleaned up.
+//  3. Once the keys and attachments in those slots are deleted, RemoveEnded deletes the record.
+//
+// A lease without recorded slots has nothing to clean up, so End removes it immediately.
+
 const (
 	// MaxLeases bounds the leases of a shard.
 	MaxLeases = 1 << 20

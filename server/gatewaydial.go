@@ -59,7 +59,12 @@ func (n *Node) dialClientPort(ctx context.Context, addr string) (net.Conn, error
 	case addr != target.ClientAddr:
 		return n.cfg.Dial(ctx, addr)
 	}
+	return n.dialPeerClientPort(ctx, target, addr)
+}
 
+// dialPeerClientPort tries a peer's advertised address unless it is ambiguous, and then a tunnel. If the peer does not
+// support tunnels, it dials the address after all, without directDialTimeout.
+func (n *Node) dialPeerClientPort(ctx context.Context, target *kvdpb.Node, addr string) (net.Conn, error) {
 	var directErr error
 	if !n.hasAmbiguousAddr(target) {
 		directCtx, cancel := context.WithTimeout(ctx, directDialTimeout)

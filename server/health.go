@@ -84,13 +84,13 @@ func (n *Node) otherClusterWarning() error {
 	m := n.shardNode.Map()
 	var others []string
 	for name := range n.cfg.InitialCluster {
-		switch {
-		case name == n.cfg.Name:
-		case m.NodeByID(name) != nil:
-			return nil
-		default:
-			others = append(others, name)
+		if name == n.cfg.Name {
+			continue
 		}
+		if m.NodeByID(name) != nil {
+			return nil
+		}
+		others = append(others, name)
 	}
 	if m.Epoch == 0 || len(others) == 0 {
 		return nil

@@ -47,13 +47,8 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 		// Walk up to the root. Inside a container, the path may be the host's, which does not exist here.
 		for dir := path.Clean("/" + cgroupPath); ; dir = path.Dir(dir) {
 			for _, name := range names {
-				text, err := fs.ReadFile(s.root, path.Join(mount, dir, name))
-				// In cgroup v1, memory.stat includes the limits of groups that the container cannot see.
-				if name == "memory.stat" {
-					_, text, _ = bytes.Cut(text, []byte("hierarchical_memory_limit "))
-				}
-				if words := strings.Fields(string(text)); err == nil && len(words) > 0 {
-					limits = append(limits, words[0])
+				if limit, ok := s.readLimit(path.Join(mount, dir, name)); ok {
+					limits = append(limits, limit)
 				}
 			}
 			if dir == "/" {
@@ -62,6 +57,21 @@ func (s hostFS) cgroupLimits(controller string, names ...string) []string {
 		}
 	}
 	return limits
+}
+
+// readLimit returns the limit in a control file, such as "50000" for a cpu.max that contains "50000 100000".
+func (s hostFS) readLimit(file string) (limit string, ok bool) {
+	text, err := fs.ReadFile(s.root, file)
+	// In cgroup v1, memory.stat includes the limits of groups that the container cannot see.
+	if path.Base(file) == "memory.stat" {
+		_, text, _ = bytes.Cut(text, []byte("hierarchical_memory_limit "))
+	}
+
+	words := strings.Fields(string(text))
+	if err != nil || len(words) == 0 {
+		return "", false
+	}
+	return words[0], true
 }
 
 // memoryLimit returns the smallest cgroup memory limit, capped at the host's physical memory.

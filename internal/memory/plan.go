@@ -8,6 +8,16 @@ import (
 	"github.com/kvd-io/kvd/internal/cgroup"
 )
 
+// For example, NewPlan divides 4 GiB as follows by default:
+//
+//	page cache and socket buffers   1024 MiB
+//	Heap                            3072 MiB
+//	  uncheckpointed writes          768 MiB   DefaultWrites (256 MiB) times heapPerWriteByte
+//	  LogCache                       256 MiB
+//	  Clients                       2048 MiB   the rest
+//
+// Uncheckpointed writes have been applied in memory, but are not in the data files yet.
+
 const (
 	// MinTotal is the smallest memory limit that a node can stay within under load.
 	MinTotal = 256 << 20

@@ -2,6 +2,13 @@ package memory
 
 import "time"
 
+// A client that stops reading a response or sending a request pins the memory reserved for it. Such a reservation is
+// registered as a Transfer, both with its connection and with its pool, so that a pool that runs out of memory can find
+// the stalled connections (see stall.go).
+//
+// BeginSend and BeginReceive leave the reservation with the caller. Adopt takes it over, for a response that remains
+// queued after its sender has returned.
+
 // Transfer tracks reserved memory that is pinned until a client reads or sends data. A nil Transfer is valid.
 type Transfer struct {
 	conn      *Conn

@@ -10,13 +10,15 @@ import "google.golang.org/protobuf/reflect/protoreflect"
 func HasUnknown(m protoreflect.Message) bool {
 	found := len(m.GetUnknown()) > 0
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
-		switch {
-		case f.Message() == nil:
-		case f.IsList():
+		if f.Message() == nil {
+			return !found // a scalar has no fields
+		}
+
+		if f.IsList() {
 			for i := range v.List().Len() {
 				found = found || HasUnknown(v.List().Get(i).Message())
 			}
-		default:
+		} else {
 			found = found || HasUnknown(v.Message())
 		}
 		return !found

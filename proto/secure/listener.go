@@ -135,7 +135,8 @@ func (l *listener) handshake(conn net.Conn) {
 		if !l.deliver(acceptResult{conn: accepted}) {
 			_ = accepted.Close()
 		}
-	case l.ctx.Err() != nil: // the listener was closed
+	case l.ctx.Err() != nil:
+		return // the listener was closed
 	case errors.Is(err, io.EOF): // a health check that only connects
 		l.log.Debug("rejected connection", "error", err)
 	default:

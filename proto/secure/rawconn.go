@@ -136,7 +136,9 @@ func (c *RawConn) flush() error {
 // caChanges counts how often any Source in this process has changed its trusted CAs.
 var caChanges atomic.Uint64
 
-// peerTrust checks whether the peer of an open connection is still trusted.
+// peerTrust checks whether the peer of an open connection is still trusted. Each read and write compares verifiedAt with
+// caChanges, and verifies the peer again only if they differ. The counter is read before a verification, so a change
+// during the verification triggers another one.
 type peerTrust struct {
 	verify     func() error  // verifies the peer again; nil during the handshake
 	verifiedAt atomic.Uint64 // value of caChanges at the last successful verification

@@ -16,6 +16,16 @@ import (
 	"github.com/kvd-io/kvd/internal/shell"
 )
 
+// Nodes reload their certificates at different times, so each change must be compatible with the previous files.
+// Replacing CA A with CA B takes three steps, and each must reach all nodes before the next begins:
+//
+//  1. Trust A and B, and keep the certificate signed by A.
+//  2. Switch to a certificate signed by B.
+//  3. Trust only B.
+//
+// If an operator skips a step on a running node, checkMutualTrust rejects the new files, and the node keeps the old ones.
+// That check does not apply once the old certificate has expired.
+
 const (
 	// reloadInterval is how often a Source checks for new certificates. It compares the contents of files, because file
 	// notifications miss changes of mounted Kubernetes secrets.
@@ -107,20 +117,32 @@ func (s *Source) Reload() error {
 	prev := s.current.Load()
 	next, err := s.read(prev)
 	s.rejectedErr = err
-	if err == nil && next != prev {
-		s.current.Store(next)
+	if err != nil {
+		// On the first load, there are no certificates to keep, and Open fails.
 		if prev != nil {
-			if !bytes.Equal(prev.files.CA, next.files.CA) {
-				caChanges.Add(1)
-			}
-			s.cfg.Logger.Info("reloaded certificates", "from", next.files.Location)
+			s.logWarning()
 		}
+		return err
 	}
 
-	if prev != nil || err == nil {
-		s.logWarning()
+	if next != prev {
+		s.replace(prev, next)
 	}
-	return err
+	s.logWarning()
+	return nil
+}
+
+// replace makes next the current certificates. prev is nil on the first load. mu must be held.
+func (s *Source) replace(prev, next *credentials) {
+	s.current.Store(next)
+	if prev == nil {
+		return
+	}
+
+	if !bytes.Equal(prev.files.CA, next.files.CA) {
+		caChanges.Add(1) // open connections verify their peers again
+	}
+	s.cfg.Logger.Info("reloaded certificates", "from", next.files.Location)
 }
 
 // read returns the current certificates, or prev if they have not changed.

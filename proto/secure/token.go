@@ -67,14 +67,15 @@ func ReadToken(file string) (string, error) {
 
 	isSeparator := func(r rune) bool { return r != '_' && !strings.ContainsRune(TokenDigits, r) }
 	token := ""
-	for word := range bytes.FieldsFuncSeq(data, isSeparator) {
-		switch word := string(word); {
-		case !strings.HasPrefix(word, tokenPrefix):
-		case token != "" && token != word:
-			return "", fmt.Errorf("token file %s contains several tokens: keep only one", file)
-		default:
-			token = word
+	for field := range bytes.FieldsFuncSeq(data, isSeparator) {
+		word := string(field)
+		if !strings.HasPrefix(word, tokenPrefix) {
+			continue
 		}
+		if token != "" && token != word {
+			return "", fmt.Errorf("token file %s contains several tokens: keep only one", file)
+		}
+		token = word
 	}
 
 	if token == "" {

@@ -7,6 +7,16 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// Events queue up in a gateway while a client reads more slowly than its watches receive them. Whenever a queue changes
+// size, watchBacklog.resize decides whether it may:
+//
+//  1. A queue of up to freeBacklogBytes is always allowed.
+//  2. A larger queue is charged: its size is reserved in the node's memory budget.
+//  3. If that fails, an empty queue may still take one batch as an overdraft (see maxOverdraftBytes).
+//  4. Otherwise, the new size is rejected.
+//
+// A client that keeps up empties its queues, so step 3 lets it make progress while slow clients hold all the memory.
+
 const (
 	// The events that queue up for the watchers of a port may use 1/backlogDivisor of the budget. They can be read again, so
 	// they must not crowd out connections and watches.

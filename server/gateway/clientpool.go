@@ -11,6 +11,18 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// A gateway translates another API, such as etcd's, into requests of kvd's own client. It needs one client per Login (a
+// caller's credentials and host), so that the nodes authorize and audit each request as that caller's. A pooled client is
+// in one of two states:
+//
+//   - Active, from Acquire until its last caller releases it. It is closed only if the pool closes or the node leaves its
+//     cluster.
+//   - Idle, until the next Acquire for its login. It is also closed after idleTimeout, or when the pool needs space,
+//     least recently used first.
+//
+// If the last caller reports that the login was rejected, the client is closed instead of becoming idle. Invalid tokens
+// therefore do not accumulate in the pool.
+
 const (
 	// maxClients bounds the pool. Each client keeps up to two of the 16,384 streams of a connection open.
 	maxClients = 4096

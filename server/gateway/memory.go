@@ -9,6 +9,14 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// A gateway has to charge a response, that is, reserve its size in the node's memory budget, but learns the size only
+// while reading. If two lists each held half of the budget and waited for more, neither could finish. Response.Collect
+// therefore starts over instead of waiting with partial data. For example:
+//
+//  1. Add fails when a list reaches 3 MiB. The read drops its data, and Collect waits for 3 MiB.
+//  2. The second read fails at 4 MiB. From now on Collect doubles the size, so it waits for 8 MiB.
+//  3. The third read completes at 7 MiB, within the reservation.
+
 const (
 	// defaultBudgetBytes is the budget of a gateway that runs outside a node.
 	defaultBudgetBytes = 1 << 30

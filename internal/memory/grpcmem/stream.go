@@ -8,6 +8,14 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 )
 
+// To charge a message is to reserve its size in the node's memory budget. Messages of up to memory.FreeBytes are "free":
+// they are not charged individually. They still accumulate in gRPC's send queue if a client stops reading, so a stream
+// charges them in groups.
+//
+// For example, a message of 832 bytes costs 1 KiB with its overhead. The first 15 are sent uncharged. The 16th reaches
+// groupBytes, and carries a reservation for all 16 KiB. gRPC writes messages in order, so the whole group has left the
+// queue by the time that reservation is released.
+
 const (
 	// groupBytes is the size at which consecutive free messages of a stream are charged as a group.
 	groupBytes = 16 << 10

@@ -82,18 +82,7 @@ func LoadClusterKey(file string) (*Authority, error) {
 // Such a key is used byte for byte, even if it has a byte-order mark or lacks a newline, which Hint points out. Other keys
 // are converted to UTF-8 first.
 func DeriveFromKey(key []byte) (*Authority, error) {
-	secrets := strings.Fields(string(key))
-	err := checkSecrets(secrets)
-	hasBOM := textfile.HasByteOrderMark(key)
-	if err != nil && hasBOM {
-		text, convertErr := textfile.ToUTF8(key)
-		if convertErr != nil {
-			return nil, convertErr
-		}
-		secrets = strings.Fields(string(text))
-		hasBOM = false
-		err = checkSecrets(secrets)
-	}
+	secrets, hasBOM, err := parseSecrets(key)
 	if err != nil {
 		return nil, err
 	}
@@ -120,6 +109,23 @@ func DeriveFromKey(key []byte) (*Authority, error) {
 			"the other nodes have it too"
 	}
 	return first, nil
+}
+
+// parseSecrets splits a cluster key into secrets. hasBOM reports whether a byte-order mark remains part of the first one.
+func parseSecrets(key []byte) (secrets []string, hasBOM bool, err error) {
+	secrets = strings.Fields(string(key))
+	err = checkSecrets(secrets)
+	hasBOM = textfile.HasByteOrderMark(key)
+	if err == nil || !hasBOM {
+		return secrets, hasBOM, err
+	}
+
+	text, err := textfile.ToUTF8(key)
+	if err != nil {
+		return nil, false, err
+	}
+	secrets = strings.Fields(string(text))
+	return secrets, false, checkSecrets(secrets)
 }
 
 func checkSecrets(secrets []string) error {

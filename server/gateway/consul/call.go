@@ -22,6 +22,17 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// A request goes through these steps:
+//
+//  1. execute finds its route and parses the common parameters. The publicPaths are served at this point.
+//  2. serveAs identifies the caller, waits for a slot of the concurrency limit, and acquires a cluster client. The nodes
+//     check the caller's token and permissions when the handler uses that client.
+//  3. The route's handler returns a value, which respond sends as JSON.
+//
+// A blocking query is Consul's long poll: a read with ?index=N waits for a change after index N, which is a kvd revision.
+// If the response to a read does not fit into the memory budget, step 3 runs again once memory is available. replaysWait
+// then keeps a blocking query from waiting a second time.
+
 const (
 	// A blocking query lasts for defaultWait unless the caller gives a time, and for maxWait at most. Like Consul, the
 	// server adds a sixteenth.
@@ -127,21 +138,25 @@ func (s *Server) execute(w http.ResponseWriter, r *http.Request) error {
 	if publicPaths[route.path] {
 		return c.serveAndRespond(route)
 	}
+	return c.serveAs(caller, route)
+}
 
-	ctx, cancel := context.WithTimeout(r.Context(), callTimeout+c.waitTimeout)
+// serveAs runs a route's handler with a cluster client that has the caller's credentials.
+func (c *call) serveAs(caller gateway.Credentials, route *route) (err error) {
+	ctx, cancel := context.WithTimeout(c.request.Context(), callTimeout+c.waitTimeout)
 	defer cancel()
 	c.ctx = ctx
-	c.login, err = gateway.ResolveLogin(ctx, s.node, caller)
+	c.login, err = gateway.ResolveLogin(ctx, c.node, caller)
 	if err != nil {
 		return err
 	}
-	c.recheckLogin = func() error { return c.login.Recheck(ctx, s.node, caller) }
+	c.recheckLogin = func() error { return c.login.Recheck(ctx, c.node, caller) }
 
 	if err := c.responseWriter.AcquireSlot(ctx); err != nil {
 		return err
 	}
 	var release func(rejected bool)
-	c.client, release, err = s.clients.Acquire(c.login)
+	c.client, release, err = c.clients.Acquire(c.login)
 	if err != nil {
 		return err
 	}

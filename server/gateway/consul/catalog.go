@@ -27,7 +27,17 @@ type instance struct {
 	checks []*checkRecord
 }
 
-// decodeCatalog decodes records, which are sorted by key.
+// decodeCatalog decodes records, which are sorted by key. It relies on that order to link them in a single pass. For
+// example, for the instance web-1 of the service web on the machine m1 (see layout):
+//
+//	/m1//                    the machine, which Consul calls a node
+//	/m1//disk                a check of the machine
+//	web/m1/web-1/            the instance
+//	web/m1/web-1/ping        a check of the instance
+//	web/m1/web-1/ping\x00t   the check's alive key
+//
+// The alive key is attached to a lease, and disappears when the check's TTL expires. A check with a TTL is therefore
+// decoded as critical, and gets its stored status back only if its alive key follows.
 func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 	out := &catalog{
 		nodes:  make(map[string]*catalogNode),
@@ -39,8 +49,11 @@ func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 
 	for _, kv := range kvs {
 		path, alive, ok := l.parseRecordKey(kv.Key)
+		if !ok {
+			continue
+		}
+
 		switch {
-		case !ok:
 		case alive:
 			followsCheck := last != nil && lastPath == path
 			if followsCheck && kv.Lease != 0 && last.expired() {
@@ -54,22 +67,7 @@ func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 			// An invalid record, written without this API, is shown with empty fields.
 			_ = json.Unmarshal(kv.Value, last)
 			last.setFieldsFromKey(path, kv)
-			if path.id == "" {
-				out.checks[path.machine] = append(out.checks[path.machine], last)
-				continue
-			}
-			if len(out.services) == 0 {
-				continue
-			}
-
-			// A service's checks sort directly after it.
-			s := out.services[len(out.services)-1]
-			if s.path.id == path.id && s.path.machine == path.machine {
-				last.ServiceID = s.ID
-				last.ServiceName = s.Service
-				last.ServiceTags = s.Tags
-				s.checks = append(s.checks, last)
-			}
+			out.addCheck(path, last)
 
 		case path.id != "":
 			s := new(service)
@@ -89,6 +87,26 @@ func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 		}
 	}
 	return out
+}
+
+// addCheck adds a check to its machine or service. It drops the check of a service that is missing.
+func (cat *catalog) addCheck(path recordPath, record *checkRecord) {
+	if path.id == "" {
+		cat.checks[path.machine] = append(cat.checks[path.machine], record)
+		return
+	}
+	if len(cat.services) == 0 {
+		return
+	}
+
+	// A service's checks sort directly after it.
+	s := cat.services[len(cat.services)-1]
+	if s.path.id == path.id && s.path.machine == path.machine {
+		record.ServiceID = s.ID
+		record.ServiceName = s.Service
+		record.ServiceTags = s.Tags
+		s.checks = append(s.checks, record)
+	}
 }
 
 // setFieldsFromKey sets the fields that are derived from the record's key. It also marks a check that needs a lease as

@@ -36,14 +36,17 @@ func (t *catalogTx) executeOperation(op catalogOperation) (*txnResult, error) {
 		modified, created = *old.modified, *old.created
 	}
 
-	switch {
-	case verb == "get" && old == nil:
-		return nil, serverError("%s doesn't exist", name)
-	case verb == "get":
+	switch verb {
+	case "get":
+		if old == nil {
+			return nil, serverError("%s doesn't exist", name)
+		}
 		return old, nil
-	case verb == "cas" && !matchesIndex(index, old != nil, modified):
-		return nil, serverError("failed to set %s, index is stale", name)
-	case verb == "set", verb == "cas":
+
+	case "set", "cas":
+		if verb == "cas" && !matchesIndex(index, old != nil, modified) {
+			return nil, serverError("failed to set %s, index is stale", name)
+		}
 		if err := op.put(t); err != nil {
 			return nil, err
 		}
@@ -52,11 +55,17 @@ func (t *catalogTx) executeOperation(op catalogOperation) (*txnResult, error) {
 			*result.created = created
 		}
 		return result, err
-	case verb == "delete-cas" && (index != modified || modified == 0):
-		return nil, serverError("failed to delete %s, index is stale", name)
-	case verb == "delete" && old == nil:
-		return nil, nil
-	case verb == "delete", verb == "delete-cas":
+
+	case "delete-cas":
+		if index != modified || modified == 0 {
+			return nil, serverError("failed to delete %s, index is stale", name)
+		}
+		return nil, op.remove(t)
+
+	case "delete":
+		if old == nil {
+			return nil, nil
+		}
 		return nil, op.remove(t)
 	}
 	return nil, serverError("unknown %s operation: %s", kind, verb)

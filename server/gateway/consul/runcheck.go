@@ -64,16 +64,7 @@ func (k *checkRunner) runCheck(chk *directoryCheck, state *checkState) {
 
 	k.mu.Lock()
 	state.lastCallWasSlow = time.Since(state.started) >= slowCallTime
-	var belowThreshold bool
-	if status == probe.Critical {
-		state.successes = 0
-		state.failures++
-		belowThreshold = state.failures < chk.Failures
-	} else {
-		state.failures = 0
-		state.successes++
-		belowThreshold = state.successes < chk.Successes
-	}
+	belowThreshold := state.countResult(chk, status)
 	k.mu.Unlock()
 
 	if belowThreshold {
@@ -84,6 +75,20 @@ func (k *checkRunner) runCheck(chk *directoryCheck, state *checkState) {
 		status, output = chk.Status, chk.Output
 	}
 	k.saveStatus(login, chk, status, output)
+}
+
+// countResult counts a probe's result, and reports whether too few consecutive probes agree to change the status. For
+// example, with Failures set to 3, a passing check survives two failed probes and turns critical on the third. A success in
+// between restarts the count. checkRunner.mu is held.
+func (c *checkState) countResult(chk *directoryCheck, status probe.Status) (belowThreshold bool) {
+	if status == probe.Critical {
+		c.successes = 0
+		c.failures++
+		return c.failures < chk.Failures
+	}
+	c.failures = 0
+	c.successes++
+	return c.successes < chk.Successes
 }
 
 // scheduleNext sets when the next probe is due. The second probe is jittered across the interval, to spread out checks

@@ -12,6 +12,17 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// A Consul transaction is a list of operations on keys and on the catalog, which take effect together or not at all.
+// executeTxn runs them in order inside an optimistic kvd transaction, which starts over after a conflict. An operation
+// can fail in two ways:
+//
+//   - It is rejected with an httpError, for example because its index is stale. The remaining operations still run, so
+//     that the response lists every rejection, but nothing is committed.
+//   - Any other error ends the attempt immediately.
+//
+// Consul's indexes are kvd revisions. The revision of a write is unknown until the commit, so executeTxn fills it into
+// the results afterwards.
+
 // maxOperations is Consul's limit for a transaction.
 const maxOperations = 128
 

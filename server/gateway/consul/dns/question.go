@@ -40,20 +40,24 @@ func (s *Server) parseName(name string) (q question, known bool) {
 
 	for _, zone := range []string{consulZone, ipv4Zone, ipv6Zone} {
 		rest, ok := strings.CutSuffix(name, zone)
-		switch {
-		case !ok:
-		case rest == "":
-			return question{zone: zone, isZoneApex: true}, true
-		case !strings.HasSuffix(rest, "."): // myconsul is another domain
-		case zone == consulZone:
-			q, known = s.parseLabels(strings.Split(rest[:len(rest)-1], "."))
-			q.zone = zone
-			return q, known
-		default:
-			q, known = parseReverse(strings.Split(rest[:len(rest)-1], "."), zone)
-			q.zone = zone
-			return q, known
+		if !ok {
+			continue
 		}
+		if rest == "" {
+			return question{zone: zone, isZoneApex: true}, true
+		}
+		if !strings.HasSuffix(rest, ".") {
+			continue // myconsul is another domain
+		}
+
+		labels := strings.Split(rest[:len(rest)-1], ".")
+		if zone == consulZone {
+			q, known = s.parseLabels(labels)
+		} else {
+			q, known = parseReverse(labels, zone)
+		}
+		q.zone = zone
+		return q, known
 	}
 	return question{}, false
 }
@@ -73,19 +77,7 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 
 	switch n := len(names); kind {
 	case "service":
-		switch {
-		case n == 0:
-		case n == 2 && strings.HasPrefix(names[0], "_") && strings.HasPrefix(names[1], "_"):
-			q.service = names[0][1:]
-			if names[1] != "_tcp" {
-				q.tag = names[1][1:]
-			}
-			return q, q.service != ""
-		default:
-			q.service = names[n-1]
-			q.tag = strings.Join(names[:n-1], ".")
-		}
-		return q, true
+		return parseServiceLabels(names)
 
 	case "node":
 		q.machine = strings.Join(names, ".")
@@ -100,6 +92,26 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 		return q, known && err == nil && n == 1
 	}
 	return q, false
+}
+
+// parseServiceLabels parses the labels before ".service". Both v2.web and _web._v2 name the service web with the tag v2.
+func parseServiceLabels(names []string) (q question, known bool) {
+	n := len(names)
+	if n == 0 {
+		return q, true
+	}
+
+	if n == 2 && strings.HasPrefix(names[0], "_") && strings.HasPrefix(names[1], "_") {
+		q.service = names[0][1:]
+		if names[1] != "_tcp" {
+			q.tag = names[1][1:]
+		}
+		return q, q.service != ""
+	}
+
+	q.service = names[n-1]
+	q.tag = strings.Join(names[:n-1], ".")
+	return q, true
 }
 
 // cutDatacenter strips the trailing datacenter labels if they name this server's datacenter.

@@ -10,6 +10,19 @@ import (
 	"golang.org/x/net/dns/dnsmessage"
 )
 
+// For example, if the service web in the datacenter dc1 has one instance at 10.0.0.7:80, queries for web.service.consul
+// return:
+//
+//	query   answer section                             additional section
+//	A       A 10.0.0.7
+//	SRV     SRV port 80 at 0a000007.addr.dc1.consul    A 10.0.0.7
+//
+// The target of an SRV record must be a name, so addTarget encodes the address in one.
+//
+// An instance's host may itself be a name, such as db.service.consul. The A query then returns a CNAME, followed by the
+// addresses of db. toAddressRecords and lookUpAddresses call each other to follow such a chain. resolvedNames breaks
+// cycles, and maxLookups bounds its length.
+
 const (
 	// maxLookups bounds the follow-up lookups for one reply, which occur when a service's host is the name of another service
 	// or machine. Clients can resolve the rest themselves.

@@ -8,6 +8,13 @@ import (
 	"strings"
 )
 
+// A selector is a path into an entry. It is resolved once against the entry's type, and then evaluated for each entry.
+// For example, for Service.Meta.env == "prod":
+//
+//  1. resolveSelector turns the path into three steps: the field Service, the field Meta, and the map key "env".
+//  2. convert checks that the selected type supports ==, and converts "prod" to that type.
+//  3. holdsAt follows the steps through an entry, and compare tests the value that they lead to.
+
 // operator is the comparison in a condition, with Consul's name for error messages.
 type operator string
 
