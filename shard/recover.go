@@ -44,6 +44,13 @@ func (n *Node) Inspect(plan *kvdpb.RecoveryPlan) *kvdpb.Inspection {
 }
 
 // recovery is stored in the data directory of the node on which a recovery of the meta shard starts.
+//
+// A recovery normally takes effect through the cluster map, but the map cannot change while the meta shard has no quorum.
+// This record bridges the gap, even across a restart:
+//
+//  1. beginRecovery stores it in the identity file.
+//  2. The replica manager reopens the local replica of the meta shard as the only member, so it becomes the leader.
+//  3. resumeRecovery applies the plan to the map, and deletes the record once this node has that map.
 type recovery struct {
 	ReplicaNumber uint64 `json:"replica"`  // number of the replica that the meta shard continues with
 	Term          uint64 `json:"term"`     // first Raft term after the recovery
@@ -156,11 +163,7 @@ func (n *Node) resumeRecovery(ctx context.Context) {
 			return
 		}
 
-		plan := new(kvdpb.RecoveryPlan)
-		err := proto.Unmarshal(pending.Plan, plan)
-		if err == nil {
-			err = n.clusterRecords.ApplyRecovery(ctx, plan, pending.ReplicaNumber)
-		}
+		err := n.applyStoredPlan(ctx, pending)
 		m, changed := n.clusterMap.Get()
 		if err == nil && m.Generation >= pending.Revision {
 			err = n.dir.changeIdentity(func(id *identity) { id.Recovery = nil })
@@ -175,4 +178,13 @@ func (n *Node) resumeRecovery(ctx context.Context) {
 		case <-ctx.Done():
 		}
 	}
+}
+
+// applyStoredPlan applies the plan of a pending recovery to the cluster map.
+func (n *Node) applyStoredPlan(ctx context.Context, pending *recovery) error {
+	plan := new(kvdpb.RecoveryPlan)
+	if err := proto.Unmarshal(pending.Plan, plan); err != nil {
+		return err
+	}
+	return n.clusterRecords.ApplyRecovery(ctx, plan, pending.ReplicaNumber)
 }

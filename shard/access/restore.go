@@ -12,6 +12,13 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// Users, roles and tokens are adopted from another cluster in three situations:
+//
+//   - A backup is restored into a cluster without users or roles, which also adopts its authentication mode and quotas.
+//   - A backup is restored into a cluster that was bootstrapped with initial users to await it. These users are merged
+//     into the backup's, so that their credentials stay valid during the restore.
+//   - A mirror replaces the records of its standby cluster with those of its source.
+
 // Backup returns the records in the form in which backups store them.
 func (r Records) Backup() *kvdpb.AccessRecords {
 	state := r.State

@@ -52,6 +52,7 @@ func (h hooks) termAndRole() (term uint64, follower bool) {
 	return ra.CurrentTerm(), ra.State() == raft.Follower
 }
 
+// leads reports whether Raft leads in term, and the replica id is still a member.
 func (h hooks) leads(term uint64, id string) bool {
 	ra := h.raft.Load()
 	if ra == nil || ra.State() != raft.Leader || ra.CurrentTerm() != term {
@@ -72,6 +73,8 @@ func (h hooks) votes() bool { return slices.Contains(voters(h.raft.Load()), h.gr
 
 func (h hooks) healthy() bool { return !h.group.MustStepDown() }
 
+// commitIndex returns the index of the last committed command, and how long ago this replica certainly led. Heartbeats
+// use both to let a follower bound its staleness. The index is UnknownCommit unless this replica serves as the leader.
 func (h hooks) commitIndex() (index uint64, provedAgo time.Duration) {
 	// Until an entry of its own term is applied, a new leader's commit index may be lower than writes that were
 	// acknowledged already.
@@ -99,6 +102,8 @@ func (h hooks) candidateIDForVote(id string, lastTerm, last uint64) string {
 	return h.group.candidateIDForVote(voters(h.raft.Load()), id, lastTerm, last)
 }
 
+// checkLog validates a leader's append against the local log before Raft handles it. It may modify req, so that Raft does
+// not compare it with entries that the log no longer has.
 func (h hooks) checkLog(req *raft.AppendEntriesRequest, prevAt int64) error {
 	ra := h.raft.Load()
 	if ra == nil {
@@ -125,6 +130,7 @@ func (h hooks) hasEntry(index, term uint64) bool {
 	return h.group.cfg.Log.HasEntry(index, term) || index <= h.group.cfg.Store.AppliedIndex()
 }
 
+// checkEntrySpace returns how many leading entries of an append fit on the disk, and why the next one does not.
 func (h hooks) checkEntrySpace(req *raft.AppendEntriesRequest) (entries int, err error) {
 	precedingBytes := 0
 	for i, e := range req.Entries {

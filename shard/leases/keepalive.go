@@ -7,6 +7,14 @@ import (
 	"time"
 )
 
+// A renewal changes only the leader's in-memory timer, yet no later leader may expire the lease early. That holds for a
+// lease without a checkpoint in the log, because a new leader gives it its full TTL. So KeepAlive takes these steps:
+//
+//  1. Restart the timers.
+//  2. Wait until the leases' checkpoints, if any, are cleared (see checkpointState).
+//  3. Prove that this replica still leads.
+//  4. Check that the timers of step 1 belong to the current term. If not, start over.
+
 // maxSharedClearWait limits how long renewals that must clear a checkpoint delay the other renewals in the same request. A
 // slow log must not cause a client's short leases to expire.
 const maxSharedClearWait = 200 * time.Millisecond

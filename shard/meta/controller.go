@@ -94,23 +94,9 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 		m, mapChanged := c.cfg.CurrentMap()
 		canPlan := m.FeatureLevel >= level.Replicas && m.Epoch >= written && c.reports.complete(m.ClusterMap)
 		if canPlan {
-			facts := c.reports.facts(m.ClusterMap)
-			c.reports.trackActiveNodes(planner.ActiveNodes(facts))
-			next, open := planner.Plan(facts)
-			switch {
-			case next == nil && m.Policy.GetPaused():
-				c.trackOpenWork(planner.AllOpenWork(facts)) // including the work that waits for the end of the pause
-			case next == nil:
-				c.trackOpenWork(open)
-			default:
-				epoch, err := c.writePlan(ctx)
-				if err == nil {
-					written = epoch
-					continue
-				}
-				if ctx.Err() == nil {
-					c.cfg.Logger.Info("cannot change the cluster map yet; will retry", "error", err)
-				}
+			if epoch, wrote := c.planOnce(ctx, m); wrote {
+				written = epoch
+				continue
 			}
 		}
 
@@ -121,6 +107,27 @@ func (c *Controller) RunAsLeader(ctx context.Context, term uint64) {
 		case <-ctx.Done():
 		}
 	}
+}
+
+// planOnce runs the planner on m. If the map should change, it writes the plan and returns the resulting epoch. Otherwise
+// it records the open work: the changes that are in progress or blocked. A failed write is only logged.
+func (c *Controller) planOnce(ctx context.Context, m *Map) (epoch uint64, wrote bool) {
+	facts := c.reports.facts(m.ClusterMap)
+	c.reports.trackActiveNodes(planner.ActiveNodes(facts))
+	next, open := planner.Plan(facts)
+	if next == nil {
+		if m.Policy.GetPaused() {
+			open = planner.AllOpenWork(facts) // including the work that waits for the end of the pause
+		}
+		c.trackOpenWork(open)
+		return 0, false
+	}
+
+	epoch, err := c.writePlan(ctx)
+	if err != nil && ctx.Err() == nil {
+		c.cfg.Logger.Info("cannot change the cluster map yet; will retry", "error", err)
+	}
+	return epoch, err == nil
 }
 
 // trackOpenWork sets SinceMs on each open work item and updates the metrics.
