@@ -88,6 +88,9 @@ func goldenEntries() map[string]*logpb.Entry {
 	closing := &logpb.Prepare{Id: id, Age: &logpb.Age{Revision: 8}, Txn: &logpb.Txn{}, CloseAttachments: true}
 	entries["close-attachments"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_Prepare{Prepare: closing}})}}
 
+	bounded := &logpb.LockOp{Op: &logpb.LockOp_Update{Update: &logpb.LockUpdate{Token: 7, Bounded: true}}}
+	entries["bounded-lock-update"] = &logpb.Entry{Groups: []*logpb.Group{group(0, lockCommand("name", bounded))}}
+
 	copied := put("key", "value")
 	copied.GetPut().Version = 7
 	grantCopy := &logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{TtlMs: 1000, Copy: true}}}

@@ -351,6 +351,10 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 		}
 		found = r.releaseLock(name, op.Release, o)
 	case *logpb.LockOp_Update:
+		if op.Update.Bounded && !locks.UpdateFits(name, op.Update.Token, op.Update.Value) {
+			o.Code = LimitReached
+			return
+		}
 		found = locks.Update(name, op.Update)
 	case *logpb.LockOp_EndDelay:
 		found = locks.EndDelay(name, op.EndDelay)

@@ -3,6 +3,7 @@ package fsm
 import (
 	"testing"
 
+	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/logpb"
 )
 
@@ -78,4 +79,30 @@ func TestLockWithOwnLease(t *testing.T) {
 		}
 		leases(left...)
 	}
+}
+
+// TestLockUpdatesAreBounded: updates cannot grow tickets beyond their memory limit, except in entries of earlier releases.
+func TestLockUpdatesAreBounded(t *testing.T) {
+	m := newMachine(t)
+	do := func(op *logpb.LockOp) Outcome { return m.applyGroup(group(0, lockCommand("l", op)))[0] }
+	value := make([]byte, 1<<20)
+	wantUpdate := func(token uint64, bounded bool, want Code) {
+		t.Helper()
+		update := &logpb.LockUpdate{Token: token, Value: value, Bounded: bounded}
+		if got := do(&logpb.LockOp{Op: &logpb.LockOp_Update{Update: update}}).Code; got != want {
+			t.Fatalf("got %v, want %v", got, want)
+		}
+	}
+
+	tokens := make([]uint64, lock.MaxTicketBytes/len(value))
+	for i := range tokens {
+		tokens[i] = do(&logpb.LockOp{Op: &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 1000}}}).Token
+	}
+	for _, token := range tokens[1:] {
+		wantUpdate(token, true, OK)
+	}
+
+	wantUpdate(tokens[0], true, LimitReached)
+	wantUpdate(tokens[0], false, OK)
+	wantUpdate(tokens[0], true, OK) // it does not grow
 }

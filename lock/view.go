@@ -28,6 +28,19 @@ func (l *Locks) TicketStatus(name string, token uint64) (held, waits bool) {
 	return t != nil && t.pb.Granted, t != nil && !t.pb.Granted
 }
 
+// UpdateFits reports whether an update stays within MaxTicketBytes, or at least needs no more memory.
+func (l *Locks) UpdateFits(name string, token uint64, value []byte) bool {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+
+	t := l.ticket(name, token)
+	if t == nil {
+		return true
+	}
+	growth := len(value) - len(t.pb.Acquire.Value)
+	return growth <= 0 || l.ticketBytes+growth <= MaxTicketBytes
+}
+
 // ticket returns the ticket with a token or nil. The caller holds mu.
 func (l *Locks) ticket(name string, token uint64) *ticket {
 	q, ok := l.queuesByName.Get(name)

@@ -122,6 +122,8 @@ const (
 	Succession = 5
 	// InitialAccess lets a new cluster start with users, and closed until a restore. Earlier releases would serve its clients.
 	InitialAccess = 5
+	// BoundedLockUpdates applies the shard's memory limit for tickets to updates of their values.
+	BoundedLockUpdates = 5
 
 	// Newest is the highest level that this program knows. Levels 1 to 4 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 5.

@@ -4419,9 +4419,11 @@ func (x *LockRelease) GetForce() bool {
 
 // LockUpdate changes the value of the ticket with a token.
 type LockUpdate struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Token         uint64                 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
-	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Token uint64                 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
+	Value []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// From feature level 5 on: reject a longer value if it exceeds the shard's memory limit for tickets.
+	Bounded       bool `protobuf:"varint,3,opt,name=bounded,proto3" json:"bounded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4468,6 +4470,13 @@ func (x *LockUpdate) GetValue() []byte {
 		return x.Value
 	}
 	return nil
+}
+
+func (x *LockUpdate) GetBounded() bool {
+	if x != nil {
+		return x.Bounded
+	}
+	return false
 }
 
 // LockEndDelay ends the delay that began at a revision (see delay_ms).
@@ -4920,11 +4929,12 @@ const file_logpb_log_proto_rawDesc = "" +
 	"leaseOwner\"9\n" +
 	"\vLockRelease\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x14\n" +
-	"\x05force\x18\x02 \x01(\bR\x05force\"8\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"R\n" +
 	"\n" +
 	"LockUpdate\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"$\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
+	"\abounded\x18\x03 \x01(\bR\abounded\"$\n" +
 	"\fLockEndDelay\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x04R\x05since\"k\n" +
 	"\x06Ticket\x121\n" +

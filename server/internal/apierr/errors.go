@@ -218,7 +218,7 @@ func OutcomeErrorWithoutShard(out *fsm.Outcome) *Error {
 	case fsm.Fenced:
 		return Errorf(kvdpb.Reason_REASON_FENCED, "a lock is not held with the given fencing token: nothing was written")
 	case fsm.LimitReached:
-		return OverloadedErrorf("the shard has reached its limit of prepared transactions, leases, leased keys or lock waiters: try again")
+		return OverloadedErrorf("the shard has reached its limit of prepared transactions, leases, leased keys, or lock waiters and values: try again")
 	case fsm.HistoryGone:
 		e := Errorf(kvdpb.Reason_REASON_COMPACTED, "cannot hold history from that revision: the oldest available revision is %d",
 			out.PrevRevision)

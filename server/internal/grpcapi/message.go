@@ -9,6 +9,7 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server/internal/authz"
@@ -136,6 +137,9 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		m.setKeyLeaseOwner(m.ctx, cmd.GetPut().GetTtl())
 		if op.GetLock().GetAcquire().GetTtlMs() != 0 {
 			cmd.GetLock().GetAcquire().LeaseOwner = m.ownerOfNewLease(m.ctx)
+		}
+		if update := cmd.GetLock().GetUpdate(); update != nil {
+			update.Bounded = m.featureLevel() >= level.BoundedLockUpdates
 		}
 		if t != nil {
 			cmd.Op = &logpb.Command_Txn{Txn: t.command}
