@@ -17,6 +17,16 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// Access records are a cluster's users, roles, tokens, quotas and authentication mode. They are not in the change feed, so
+// the mirror periodically reads them from both clusters and overwrites the target's if they differ.
+//
+// Copying outdated records could bring back a revoked token. Each cluster counts its access changes, which guards against
+// that in two ways:
+//
+//   - The cursor remembers the source's count. If it holds 8 and a lagging source node reports 7, nothing is copied.
+//   - The request that replaces the users carries the target's count as it was read, so the target rejects the request if
+//     another process has changed its records since.
+
 const (
 	// accessInterval is how often the mirror copies users, roles, tokens and quotas. Promote makes a final copy.
 	accessInterval = 10 * time.Second
@@ -78,20 +88,7 @@ func (p accessPair) differences() (names []string) {
 // without an administrator.
 func (p accessPair) copyTo(ctx context.Context, target *client.Admin) (err error) {
 	if !p.sameUsers() || p.source.State.GetRights() > p.target.State.GetRights() {
-		var data []byte
-		data, err = protojson.Marshal(&kvdpb.AccessRecords{
-			State: &kvdpb.AccessState{
-				Rights:   p.source.State.GetRights(),
-				LastUser: p.source.State.GetLastUser(),
-				Changes:  p.target.State.GetChanges(),
-			},
-			Roles:  p.source.Roles,
-			Users:  p.source.Users,
-			Tokens: p.source.Tokens,
-		})
-		if err == nil {
-			_, err = target.ReplaceUsers(ctx, data)
-		}
+		err = p.replaceUsers(ctx, target)
 	}
 
 	want, have := p.source.State.GetQuotas(), p.target.State.GetQuotas()
@@ -111,6 +108,25 @@ func (p accessPair) copyTo(ctx context.Context, target *client.Admin) (err error
 			err = cmp.Or(err, setErr)
 		}
 	}
+	return err
+}
+
+// replaceUsers sends the source's users, roles, tokens and authentication mode to the target.
+func (p accessPair) replaceUsers(ctx context.Context, target *client.Admin) error {
+	data, err := protojson.Marshal(&kvdpb.AccessRecords{
+		State: &kvdpb.AccessState{
+			Rights:   p.source.State.GetRights(),
+			LastUser: p.source.State.GetLastUser(),
+			Changes:  p.target.State.GetChanges(),
+		},
+		Roles:  p.source.Roles,
+		Users:  p.source.Users,
+		Tokens: p.source.Tokens,
+	})
+	if err != nil {
+		return err
+	}
+	_, err = target.ReplaceUsers(ctx, data)
 	return err
 }
 
@@ -145,22 +161,29 @@ func syncAccess(ctx context.Context, source, target *client.Client, cursor *Curs
 		return nil, nil
 	}
 
-	rejection = pair.copyTo(ctx, target.Admin())
-	isFinal := errors.Is(rejection, client.ErrRefused) ||
-		errors.Is(rejection, client.ErrDenied) ||
-		errors.Is(rejection, client.ErrUnauthenticated)
-	if rejection != nil && !isFinal {
-		return nil, rejection
+	if err := pair.copyTo(ctx, target.Admin()); err != nil {
+		if !isRejection(err) {
+			return nil, err
+		}
+		rejection = err
 	}
 
+	// Even a rejected copy may have changed some records.
 	pair, err = readAccess(ctx, source, target)
-	if err == nil {
-		cursor.AccessDiffers = pair.differences()
+	if err != nil {
+		return rejection, err
 	}
-	return rejection, err
+	cursor.AccessDiffers = pair.differences()
+	return rejection, nil
+}
+
+// isRejection reports whether a cluster declined a request, as opposed to failing to process it.
+func isRejection(err error) bool {
+	return errors.Is(err, client.ErrRefused) || errors.Is(err, client.ErrDenied) || errors.Is(err, client.ErrUnauthenticated)
 }
 
 // pollAccess calls syncAccess once per accessInterval. Failures are only reported, because they must not hold up the keys.
+// The two errors that it returns, errTargetUpgraded and errHistoryChanged, make Follow start over.
 func (m *mirror) pollAccess(ctx context.Context) error {
 	if time.Since(m.accessPolledAt) < accessInterval {
 		return nil

@@ -36,6 +36,12 @@ const (
 )
 
 // Cursor records a target's replication progress. The target stores it as JSON, which applications may also read.
+//
+// The cursor is written in the same transaction as the changes that it covers. Suppose that it is at revision 100, and
+// that the changes up to 120 need two transactions. The first leaves Revision at 100, clears Consistent and sets PartialTo
+// to 120. The second moves Revision to 120, clears PartialTo and sets Consistent. A mirror that crashes in between resumes
+// at 100, and knows from PartialTo that reaching 110 does not make the target consistent: some keys may be newer than
+// that.
 type Cursor struct {
 	SourceID   string `json:"from"` // follow.HistoryID
 	SourceName string `json:"name"` // Options.SourceName

@@ -9,6 +9,14 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// A copy makes the target equal to the source, which is destructive if the target holds the better data. Before copying, the
+// mirror therefore compares both clusters without writing keys, and looks for evidence of that. For example:
+//
+//   - The cursor is at revision 100, and a key differs although the source last wrote it at revision 90. The target should
+//     have that write, so the source may have lost a later one. The key counts as reverted.
+//   - West followed east up to revision 100 and was then promoted. Now east is to follow west, but has a differing key that
+//     it wrote at revision 105. West never received that write. The key counts as unmirrored.
+
 const refillAdvice = "save what you need (see \"Loss of quorum\" in docs/operations/troubleshooting.md), " +
 	"then pass --replace to proceed"
 
@@ -57,10 +65,15 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 			ErrWouldReplace, diff.unmirrored, refillAdvice)
 	case lost > keys-lost:
 		return fmt.Errorf("%w: a copy would %s %d of its %d keys; pass --replace to proceed", ErrWouldReplace, verb, lost, keys)
-	case !historyChanged || !m.mirrorsAccess():
-		return nil
+	case historyChanged && m.mirrorsAccess():
+		return m.checkAccessLoss(ctx, cursor)
 	}
+	return nil
+}
 
+// checkAccessLoss returns ErrWouldReplace if the clusters differ in a kind of access record, such as quotas, that cursor
+// does not list as different already.
+func (m *mirror) checkAccessLoss(ctx context.Context, cursor Cursor) error {
 	pair, err := readAccess(ctx, m.source, m.target)
 	if err != nil {
 		return err
@@ -74,7 +87,7 @@ func (m *mirror) checkLoss(ctx context.Context, rev uint64) error {
 	return nil
 }
 
-// countLoss counts a key whose value a copy would destroy.
+// countLoss counts a key whose value a copy would destroy. pair.Want is the source's version and pair.Have the target's.
 func (m *mirror) countLoss(d *Differences, p *partition, pair Pair) {
 	if pair.Have == nil {
 		return

@@ -73,7 +73,17 @@ var (
 // fatalErrors make Follow return instead of retrying.
 var fatalErrors = []error{ErrPromoted, ErrSameCluster, ErrCycle, ErrWouldReplace, client.ErrDenied, client.ErrUnauthenticated}
 
-// mirror holds the state of one Follow call. It implements follow.Sink.
+// mirror holds the state of one Follow call. It implements follow.Sink, so follow.Run drives it:
+//
+//  1. Resume reads the target's cursors and returns the source revision after which to watch. If it cannot continue at the
+//     cursor, it first copies all keys that differ.
+//  2. Write receives the watched changes and buffers them by partition. It flushes only between source revisions.
+//  3. flush writes the buffered changes with the cursors. It then polls for what the watch does not deliver: users and
+//     quotas (access.go), and lease renewals (ttl.go).
+//  4. After an error that is not fatal, the cycle restarts at step 1, which discards the buffered changes.
+//
+// Several processes may mirror to one target without a lock, because every transaction is a compare-and-swap on a cursor.
+// The process that loses gets errOtherMirror, and stands by until the cursor stops moving.
 type mirror struct {
 	source, target *client.Client
 	opts           Options
@@ -235,21 +245,10 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 
 	sameHistory := cursor.SourceID == m.sourceID && !cursor.RolledBack
 	if sameHistory && cursor.State == StateFollowing && !m.historyLost {
-		if err := m.protectTarget(ctx); err != nil {
+		if err := m.resumeAt(ctx, cursor.Revision, expired); err != nil {
 			return 0, nil, err
 		}
-		m.receivedUpTo = cursor.Revision
-		m.started = true
-		m.partitions[0].cursor.Access = m.mirrorsAccess()
-
-		err := m.repairOnResume(ctx, expired)
-		if err == nil {
-			return cursor.Revision, cursor.lastChanges(), nil
-		}
-		if errors.Is(err, client.ErrCompacted) {
-			m.HistoryLost(ctx, err.Error())
-		}
-		return 0, nil, err
+		return cursor.Revision, cursor.lastChanges(), nil
 	}
 
 	rev, last, err := m.copyKeys(ctx, f, !replace /* checkLoss */)
@@ -260,6 +259,22 @@ func (m *mirror) Resume(ctx context.Context, f *follow.Follower) (uint64, follow
 	m.historyLost = false
 	m.started = true
 	return rev, last, nil
+}
+
+// resumeAt prepares to apply the source's changes after rev without a copy. sessionsExpired is the result of adoptLease.
+func (m *mirror) resumeAt(ctx context.Context, rev uint64, sessionsExpired bool) error {
+	if err := m.protectTarget(ctx); err != nil {
+		return err
+	}
+	m.receivedUpTo = rev
+	m.started = true
+	m.partitions[0].cursor.Access = m.mirrorsAccess()
+
+	err := m.repairOnResume(ctx, sessionsExpired)
+	if errors.Is(err, client.ErrCompacted) {
+		m.HistoryLost(ctx, err.Error())
+	}
+	return err
 }
 
 // mirrorsAccess resolves Options.Access.
@@ -400,7 +415,7 @@ func (m *mirror) addChange(e *client.Event) {
 	p.setPending(e)
 }
 
-// flush writes the pending changes and the cursors.
+// flush writes the pending changes and the cursors, and then runs the periodic tasks that are due.
 func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 	if id := m.lease.Load(); id != 0 && id == m.expiredLease.Load() {
 		return errLeaseExpired
@@ -409,38 +424,7 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 		return errHistoryChanged
 	}
 
-	err := f.Store(ctx, m.receivedUpTo, func() error {
-		ctx, cancel := context.WithTimeout(ctx, writeTimeout)
-		defer cancel()
-
-		if err := m.grantLeases(ctx); err != nil {
-			return err
-		}
-		m.partitions[0].cursor.RenewalsUpTo = m.ttls.polledAt
-
-		// Readers and Promote rely on the first partition's cursor for the consistency of all partitions.
-		if slices.ContainsFunc(m.partitions[1:], (*partition).needsSeveralTxns) {
-			if err := m.partitions[0].writePartial(ctx, m.target, nil /* ops */, Cursor{Revision: m.receivedUpTo}); err != nil {
-				return err
-			}
-		}
-
-		// The first partition's cursor records the progress of the whole target, so it is written last.
-		for i, p := range slices.Backward(m.partitions) {
-			if i > 0 && len(p.pending) == 0 {
-				continue
-			}
-			next := p.cursor
-			next.SourceID = m.sourceID
-			next.SourceName = m.opts.SourceName
-			next.TargetName = m.opts.TargetName
-			next.State = StateFollowing
-			if err := m.flushPartition(ctx, p, next.movedTo(m.receivedUpTo, f.LastReceived())); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+	err := f.Store(ctx, m.receivedUpTo, func() error { return m.writePartitions(ctx, f) })
 	if err != nil {
 		return err
 	}
@@ -456,4 +440,38 @@ func (m *mirror) flush(ctx context.Context, f *follow.Follower) error {
 		return err
 	}
 	return m.reportProgress(ctx, f)
+}
+
+// writePartitions writes the pending changes of all partitions, and moves the target to m.receivedUpTo.
+func (m *mirror) writePartitions(ctx context.Context, f *follow.Follower) error {
+	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+	defer cancel()
+
+	if err := m.grantLeases(ctx); err != nil {
+		return err
+	}
+	m.partitions[0].cursor.RenewalsUpTo = m.ttls.polledAt
+
+	// Readers and Promote rely on the first partition's cursor for the consistency of all partitions.
+	if slices.ContainsFunc(m.partitions[1:], (*partition).needsSeveralTxns) {
+		if err := m.partitions[0].writePartial(ctx, m.target, nil /* ops */, Cursor{Revision: m.receivedUpTo}); err != nil {
+			return err
+		}
+	}
+
+	// The first partition's cursor records the progress of the whole target, so it is written last.
+	for i, p := range slices.Backward(m.partitions) {
+		if i > 0 && len(p.pending) == 0 {
+			continue
+		}
+		next := p.cursor
+		next.SourceID = m.sourceID
+		next.SourceName = m.opts.SourceName
+		next.TargetName = m.opts.TargetName
+		next.State = StateFollowing
+		if err := m.flushPartition(ctx, p, next.movedTo(m.receivedUpTo, f.LastReceived())); err != nil {
+			return err
+		}
+	}
+	return nil
 }

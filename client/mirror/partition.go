@@ -18,6 +18,14 @@ import (
 // partition is a subset of the keys that is written in separate transactions. There is one per etcd keyspace, Consul
 // datacenter and ZooKeeper tree, and one for the ordinary keys. The keys of other APIs begin with a tag, such as
 // {consul/dc1}.
+//
+// Each partition has a cursor: a key in the target that records the source revision up to which its changes are applied.
+// Every transaction compares and rewrites that key (see writeWithCursor). So the changes and the progress are stored
+// atomically, and a process can no longer write once another mirror or a promotion has touched the cursor.
+//
+// The ordinary keys form the first partition, whose cursor is written last and determines where the mirror resumes. If the
+// mirror crashes with Consul's cursor at 120 and the first cursor at 100, it watches the source from 100 again, and skips
+// the Consul changes up to 120.
 type partition struct {
 	sourceTag, targetTag string // a keyspace may have different tags in the two clusters; ordinary keys have none
 	copiedPrefix         string // only keys that begin with this after the tag are copied
@@ -90,10 +98,11 @@ func (m *mirror) addPartition(ctx context.Context, p *partition) (err error) {
 		return nil
 	}
 	p.cursor, p.cursorRevision, err = readCursor(ctx, m.target, p.cursorKey)
-	if err == nil {
-		m.partitions = append(m.partitions, p)
+	if err != nil {
+		return err
 	}
-	return err
+	m.partitions = append(m.partitions, p)
+	return nil
 }
 
 // listTags returns the tags of other APIs in a cluster's keys at rev, where 0 means the latest revision. Only keyspace

@@ -13,6 +13,17 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
+// A promotion moves the role of the writable cluster from the source to the target. With a reachable source, the steps are:
+//
+//  1. Demote the source, which makes it read-only.
+//  2. Wait until the mirror, which runs separately, has moved the target's cursor past the source's last change.
+//  3. Transfer the state other than keys (see handover.prepare).
+//  4. Set the target's cursors to StatePromoted, which fences off the mirror. The first cursor is the commit point.
+//  5. Make the target writable.
+//
+// A failure in steps 1 to 3 undoes the demotion. From step 4 on, a failed write may still have committed, so the source stays
+// read-only and the caller must retry. If the source is lost, the promotion starts at step 3.
+
 var (
 	// ErrInconsistent means that the keys of a target are from different revisions of the source, because a copy is not
 	// finished.
@@ -66,12 +77,14 @@ func Promote(ctx context.Context, target *client.Client, o PromoteOptions) (Prom
 	return Promotion{Cursor: c, NotCarried: h.notCarried}, err
 }
 
+// promote checks the preconditions, and starts at the step that the state of the clusters calls for.
 func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error) {
 	target := h.target
 	cursor, _, err := readCursor(ctx, target, CursorKey)
-	if err == nil {
-		cursor.Consistent, err = cursor.isConsistent(ctx, target)
+	if err != nil {
+		return Cursor{}, err
 	}
+	cursor.Consistent, err = cursor.isConsistent(ctx, target)
 	switch {
 	case err != nil:
 		return Cursor{}, err
@@ -106,16 +119,7 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		return promoteTarget(ctx, target, o)
 	}
 
-	// Stop writes to the source, and wait for the target to catch up.
-	if !o.WritersStopped {
-		err = h.demoteSource(ctx, source.FeatureLevel)
-	}
-	if err == nil {
-		err = awaitLastChange(ctx, o.Source, target)
-	}
-	if err == nil {
-		err = h.prepare(ctx)
-	}
+	err = h.drainSource(ctx, o, source.FeatureLevel)
 	if err == nil {
 		// Another call may have given up meanwhile, and allowed writes to the source again.
 		err = checkReadOnly(ctx, o)
@@ -135,6 +139,19 @@ func (h *handover) promote(ctx context.Context, o PromoteOptions) (Cursor, error
 		}
 	}
 	return cursor, err
+}
+
+// drainSource stops writes to the source, and brings the target up to date with it (steps 1 to 3).
+func (h *handover) drainSource(ctx context.Context, o PromoteOptions, featureLevel int) error {
+	if !o.WritersStopped {
+		if err := h.demoteSource(ctx, featureLevel); err != nil {
+			return err
+		}
+	}
+	if err := awaitLastChange(ctx, o.Source, h.target); err != nil {
+		return err
+	}
+	return h.prepare(ctx)
 }
 
 // undoDemotion makes the source writable again, unless another call may have promoted the target.

@@ -10,6 +10,13 @@ import (
 
 // A repair corrects the leases and versions of keys, and brings back keys that have expired only in the target. It reads the
 // source at the cursor's revision, so the target stays consistent. It never changes a value or deletes a key.
+//
+// The source's change feed cannot fix such keys, because they have not changed there. A repair is needed when:
+//
+//   - The mirror resumes without knowing which target lease stands in for which source lease (see ttl.go). Leases may also
+//     have expired in the target while the mirror was down.
+//   - The source renewed a lease whose copy cannot be extended to match, so that its keys must move to a new copy.
+//   - The target was upgraded to a feature level at which it can store the source's key versions.
 
 const (
 	// repairBatchKeys is how many keys a repair reads from both clusters at a time.
@@ -57,15 +64,17 @@ func (m *mirror) repairAll(ctx context.Context) error {
 		var keys []string
 		sourceKeys := m.readPartitionKeys(ctx, m.source, p, p.sourceTag, client.KeysOnly(), client.AtRevision(m.revisionOf(p)))
 		for kv, err := range sourceKeys {
-			if err == nil {
-				err = m.keepCursorAlive(ctx)
-			}
-			if err == nil && len(keys) == repairBatchKeys {
-				err = m.repairBatch(ctx, p, keys)
-				keys = nil
-			}
 			if err != nil {
 				return err
+			}
+			if err := m.keepCursorAlive(ctx); err != nil {
+				return err
+			}
+			if len(keys) == repairBatchKeys {
+				if err := m.repairBatch(ctx, p, keys); err != nil {
+					return err
+				}
+				keys = nil
 			}
 
 			if kv.Lease != 0 || m.lacksVersions() {
@@ -104,6 +113,8 @@ func (m *mirror) repairKeys(ctx context.Context, keys []string) error {
 	return nil
 }
 
+// repairBatch reads keys from both clusters, and rewrites those that the target lacks or has with the wrong lease or version.
+// It skips a partition that has no cursor yet.
 func (m *mirror) repairBatch(ctx context.Context, p *partition, keys []string) error {
 	if len(keys) == 0 || p.cursor.State == "" {
 		return nil

@@ -14,6 +14,18 @@ import (
 // Each lease that implements a key TTL has a copy in the target, which expires slightly later. Such keys therefore expire
 // correctly without a running mirror, and after a promotion. Renewals are not in the change feed, so the mirror polls for
 // them.
+//
+// For example, take a key that is written at 12:00:00 with a TTL of 60 seconds:
+//
+//  1. grantLeases grants a copy that expires at 12:01:30, which is ttlGrace after the source's lease.
+//  2. At 12:00:40 the source's lease is renewed until 12:01:40. The next poll finds the margin below minTTLGrace, and
+//     copyRenewals renews the copy until about 12:02:10.
+//  3. The source's lease expires. refreshSourceLeases notes the source's revision in endedBy, but keeps the copy until the
+//     mirror has reached that revision, because changes that are still on their way may refer to the lease.
+//  4. The copy becomes unclaimed, and revokeUnclaimed revokes it if nothing is attached to it.
+//
+// The mapping from leases to copies is kept only in memory. After a restart all copies are unclaimed, and the mirror adopts
+// them again by comparing the leases that the same key has in both clusters.
 
 const (
 	// A new copy outlives its lease by ttlGrace, so that the mirror has time to notice a renewal. It is kept while that
@@ -89,44 +101,50 @@ func (m *mirror) hasMetadata(want, have *client.KeyValue) bool {
 // grantLeases grants the leases that the pending changes need in the target. It may write the first partition's cursor.
 func (m *mirror) grantLeases(ctx context.Context) error {
 	for _, p := range m.partitions {
-		keyByLease := make(map[uint64]string)
-		for key, e := range p.pending {
-			if !e.Deleted && e.KV.Lease != 0 && !p.skipLeased {
-				keyByLease[e.KV.Lease] = key
-			}
-		}
-		if err := m.ttls.source.Resolve(ctx, m.source, keyByLease); err != nil {
-			return err
-		}
-
-		uncopied := make(follow.Leases)
-		for key, e := range p.pending {
-			if keyByLease[e.KV.Lease] == "" || m.targetLease(&e.KV) != 0 {
-				continue
-			}
-			if lease := m.ttls.source[e.KV.Lease]; lease.IsTTLOf(key) {
-				uncopied[lease.ID] = lease
-			} else if err := m.ensureSessionLease(ctx); err != nil {
-				return err
-			}
-		}
-
-		leases := slices.Collect(maps.Values(uncopied))
-		copies := make([]follow.Lease, len(leases))
-		err := follow.ForEach(leases, func(i int, lease follow.Lease) (err error) {
-			copies[i], err = lease.GrantCopy(ctx, m.target, m.targetLevel, p.targetKey(keyByLease[lease.ID]), ttlGrace)
-			return err
-		})
-		for i, granted := range copies {
-			if granted.ID != 0 {
-				m.ttls.copies[leases[i].ID] = granted
-			}
-		}
-		if err != nil {
+		if err := m.grantPartitionLeases(ctx, p); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// grantPartitionLeases grants a copy for each TTL in p's pending changes that has none. Other leased keys share the session
+// lease.
+func (m *mirror) grantPartitionLeases(ctx context.Context, p *partition) error {
+	keyByLease := make(map[uint64]string)
+	for key, e := range p.pending {
+		if !e.Deleted && e.KV.Lease != 0 && !p.skipLeased {
+			keyByLease[e.KV.Lease] = key
+		}
+	}
+	if err := m.ttls.source.Resolve(ctx, m.source, keyByLease); err != nil {
+		return err
+	}
+
+	uncopied := make(follow.Leases)
+	for key, e := range p.pending {
+		if keyByLease[e.KV.Lease] == "" || m.targetLease(&e.KV) != 0 {
+			continue
+		}
+		if lease := m.ttls.source[e.KV.Lease]; lease.IsTTLOf(key) {
+			uncopied[lease.ID] = lease
+		} else if err := m.ensureSessionLease(ctx); err != nil {
+			return err
+		}
+	}
+
+	leases := slices.Collect(maps.Values(uncopied))
+	copies := make([]follow.Lease, len(leases))
+	err := follow.ForEach(leases, func(i int, lease follow.Lease) (err error) {
+		copies[i], err = lease.GrantCopy(ctx, m.target, m.targetLevel, p.targetKey(keyByLease[lease.ID]), ttlGrace)
+		return err
+	})
+	for i, granted := range copies {
+		if granted.ID != 0 {
+			m.ttls.copies[leases[i].ID] = granted
+		}
+	}
+	return err
 }
 
 // pollLeases copies renewals, and revokes copies that are no longer needed. No changes may be pending.
@@ -202,20 +220,26 @@ func (t *ttlCopies) release(id uint64) {
 	}
 }
 
-// copyRenewals renews the copies that would expire too early. If a copy's TTL does not fit, its keys move to a new one.
-func (m *mirror) copyRenewals(ctx context.Context) error {
-	var renewed []uint64
-	for id, granted := range m.ttls.copies {
+// expiringEarly returns the IDs of the source leases whose copies no longer outlive them by a sufficient margin.
+func (t *ttlCopies) expiringEarly() (ids []uint64) {
+	for id, granted := range t.copies {
 		minMargin := minTTLGrace
 		if granted.TTL >= client.MaxLeaseTTL {
 			minMargin = -minTTLGrace // the maximum TTL leaves no room for a grace period
 		}
-		margin := granted.Expires.Sub(m.ttls.source[id].Expires)
+		margin := granted.Expires.Sub(t.source[id].Expires)
 		if margin < minMargin {
-			renewed = append(renewed, id)
+			ids = append(ids, id)
 		}
 	}
+	return ids
+}
 
+// copyRenewals renews the copies that would expire too early. If a copy's TTL does not fit, its keys move to a new one.
+func (m *mirror) copyRenewals(ctx context.Context) error {
+	renewed := m.ttls.expiringEarly()
+
+	// Extend each copy, or else list the keys that have to move.
 	now := time.Now()
 	extended := make([]bool, len(renewed))
 	keys := make([][]string, len(renewed))

@@ -38,8 +38,10 @@ func ShardState(s client.ShardStatus) string {
 func WantedSlots(s client.ShardStatus, open []client.Move) int {
 	n := s.Slots
 	for _, m := range open {
+		if m.ToShard == 0 {
+			continue // a replica move
+		}
 		switch {
-		case m.ToShard == 0: // a replica move
 		case m.ToShard == s.ID:
 			n += m.Slots
 		case m.Shard == s.ID:

@@ -115,7 +115,8 @@ func (l *load) add(user string, calls, bytes float64) {
 	l.users[user] += calls
 }
 
-// NewTop adds up the samples of all nodes.
+// NewTop adds up the samples of all nodes. Each sample counts toward its user and toward its key's folder, which is the
+// key up to its last slash.
 func NewTop(nodes []client.NodeTop) Top {
 	out := Top{
 		Prefixes:  []LoadEntry{},
@@ -125,12 +126,6 @@ func NewTop(nodes []client.NodeTop) Top {
 	}
 	folders := map[string]*load{}
 	users := map[string]*load{}
-	loadOf := func(loads map[string]*load, name string) *load {
-		if loads[name] == nil {
-			loads[name] = new(load)
-		}
-		return loads[name]
-	}
 
 	for _, node := range nodes {
 		if node.Err != nil {
@@ -165,14 +160,37 @@ func NewTop(nodes []client.NodeTop) Top {
 		}
 	}
 
-	// Merge small folders into their parents, deepest first, so that several can add up to a large parent.
+	mergeSmallFolders(folders, minShownShare*out.CallsPerSecond)
+
+	out.Prefixes = sortByCalls(folders, out.CallsPerSecond)
+	out.Users = sortByCalls(users, out.CallsPerSecond)
+	for i := range out.Users {
+		out.Users[i].Prefix = ""
+	}
+	out.CallsPerSecond = roundTo(out.CallsPerSecond, 10)
+	slices.SortStableFunc(out.UnderWay, func(a, b UnderWay) int { return cmp.Compare(b.Milliseconds, a.Milliseconds) })
+	return out
+}
+
+// loadOf returns the entry for name, which it adds if necessary.
+func loadOf(loads map[string]*load, name string) *load {
+	if loads[name] == nil {
+		loads[name] = new(load)
+	}
+	return loads[name]
+}
+
+// mergeSmallFolders merges each folder with fewer than minCalls into its parent. It visits the deepest first, so that several
+// small folders can add up to a large parent. With a minimum of 5, users/1/ and users/2/ with 3 calls each become users/ with
+// 6, while logs/ with 2 calls ends up in the root, "".
+func mergeSmallFolders(folders map[string]*load, minCalls float64) {
 	deepestFirst := func(a, b string) int { return cmp.Compare(strings.Count(b, "/"), strings.Count(a, "/")) }
 	names := slices.SortedFunc(maps.Keys(folders), deepestFirst)
 	for len(names) > 0 {
 		name := names[0]
 		names = names[1:]
 		l := folders[name]
-		if name == "" || l.calls >= minShownShare*out.CallsPerSecond {
+		if name == "" || l.calls >= minCalls {
 			continue
 		}
 
@@ -187,15 +205,6 @@ func NewTop(nodes []client.NodeTop) Top {
 			parentLoad.add(user, calls, l.bytes*calls/l.calls)
 		}
 	}
-
-	out.Prefixes = sortByCalls(folders, out.CallsPerSecond)
-	out.Users = sortByCalls(users, out.CallsPerSecond)
-	for i := range out.Users {
-		out.Users[i].Prefix = ""
-	}
-	out.CallsPerSecond = roundTo(out.CallsPerSecond, 10)
-	slices.SortStableFunc(out.UnderWay, func(a, b UnderWay) int { return cmp.Compare(b.Milliseconds, a.Milliseconds) })
-	return out
 }
 
 // hostOf strips the port from a user that is identified only by address, because a client uses a different port for each

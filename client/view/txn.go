@@ -11,7 +11,14 @@ import (
 	"github.com/kvd-io/kvd/internal/textfile"
 )
 
-// Txn is a transaction in JSON or YAML, as users write it.
+// Txn is a transaction in JSON or YAML, as users write it. For example, this creates a key or else reads it:
+//
+//	if:   [{key: owner, version: 0}]
+//	then: [{put: {key: owner, value: alice}}]
+//	else: [{get: {key: owner}}]
+//
+// ParseTxn decodes the text, ToClient validates and converts it without contacting the cluster, and ResolveQueueOps fills in
+// the queue operations. Most nested fields are pointers, because an absent field differs from a zero such as the version above.
 type Txn struct {
 	Fences []Fence   `json:"fences" yaml:"fences"`
 	If     []Compare `json:"if"     yaml:"if"`
@@ -133,27 +140,29 @@ func (t *Txn) ToClient() (client.Txn, error) {
 		txn.If = append(txn.If, c)
 	}
 
-	branches := []struct {
-		name string
-		from []Op
-		to   *[]client.Op
-	}{
-		{"then", t.Then, &txn.Then},
-		{"else", t.Else, &txn.Else},
+	var err error
+	txn.Then, err = convertBranch("then", t.Then, true /* allowAck */)
+	if err != nil {
+		return txn, err
 	}
-	for _, branch := range branches {
-		for i := range branch.from {
-			op, err := branch.from[i].toClient()
-			if branch.from[i].Ack != nil && branch.to == &txn.Else {
-				err = errors.New("ack is only supported in then, because it implies a compare")
-			}
-			if err != nil {
-				return txn, fmt.Errorf("operation %d of %s: %w", i+1, branch.name, err)
-			}
-			*branch.to = append(*branch.to, op)
+	txn.Else, err = convertBranch("else", t.Else, false /* allowAck */)
+	return txn, err
+}
+
+// convertBranch converts the operations of one branch. name identifies the branch in errors.
+func convertBranch(name string, branch []Op, allowAck bool) ([]client.Op, error) {
+	var ops []client.Op
+	for i := range branch {
+		op, err := branch[i].toClient()
+		if branch[i].Ack != nil && !allowAck {
+			err = errors.New("ack is only supported in then, because it implies a compare")
 		}
+		if err != nil {
+			return ops, fmt.Errorf("operation %d of %s: %w", i+1, name, err)
+		}
+		ops = append(ops, op)
 	}
-	return txn, nil
+	return ops, nil
 }
 
 // ExecutedOps returns the operations of the branch that was executed.

@@ -14,6 +14,13 @@ import (
 )
 
 // The parts of the ZooKeeper gateway's permanent record format that kvctl needs to show and restore znodes.
+//
+// A znode has up to two keys, which begin with the tag of its tree. For /jobs, they are:
+//
+//	{TAG}n/jobs        the znode's record: metadata, ACL and data (see DecodeZnode)
+//	{TAG}n/jobs\x00c   its children record, or counter: the next sequence number (4 bytes) and a zxid (8 bytes)
+//
+// The counter numbers sequential children. After restoring /jobs/job-0000000007, it must therefore be at least 8.
 const (
 	nodeKind       = "n"
 	childrenSuffix = "\x00c"

@@ -57,7 +57,13 @@ func Run(ctx context.Context, target Target, cfg Config) (Result, error) {
 	return run.execute(ctx), nil
 }
 
-// benchRun is one run in progress.
+// benchRun is one run in progress. It has one worker goroutine per client, and the workers draw operation numbers from a
+// shared counter until the total or the duration is reached.
+//
+// Without Config.Rate, a worker starts an operation as soon as its previous one is done. With a rate, the number
+// determines the start: at 1000 operations per second, operation 500 is due after 500 ms. If all workers are busy until
+// 700 ms, the 200 ms of waiting count toward its latency. This avoids coordinated omission, where a stalled server hides
+// its own delay by slowing down the load.
 type benchRun struct {
 	cfg      Config
 	target   Target

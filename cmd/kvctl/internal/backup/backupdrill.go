@@ -22,6 +22,13 @@ import (
 	"github.com/kvd-io/kvd/proto/secure/ca"
 )
 
+// A drill proves that a backup is usable by restoring it. Unless the user provides an empty cluster, the drill starts a
+// single kvd node as a subprocess. That node holds the decrypted backup on a host that may have other users, so:
+//
+//   - Its directory belongs to a helper process, which deletes it even if kvctl is killed (see createDrillDir).
+//   - It gets a new cluster key, so that no other node can join it.
+//   - Authentication is enabled before the first key is restored, and only this process knows the token.
+
 const (
 	// drillStartTimeout bounds the start of the drill's temporary cluster.
 	drillStartTimeout = time.Minute
@@ -46,55 +53,7 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 		Example: "  kvctl backup drill /backups/kvd\n  kvctl backup drill s3://backups/kvd --in spare",
 		Args:    cli.UsageArgs(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			source, backups, err := f.listBackups(cmd.Context(), args[0])
-			wantsLatest := f.revision == 0 && f.asOf == ""
-			latestUnknown := wantsLatest && err != nil
-			if len(backups) == 0 || latestUnknown {
-				return suggestOlderBackup(backups, err)
-			}
-			// Earlier histories predate a restore or 'kvctl recover'.
-			newestCluster := backups[len(backups)-1].Cluster
-			manifest, err := chooseBackup(backups, f.revision, cmp.Or(f.cluster, newestCluster))
-			if err != nil {
-				return err
-			}
-
-			// If this process is killed, 'kvctl backup restore' can finish the restore with any --as-of.
-			opts := archive.RestoreOptions{WithLeased: true, RevisionIsDefault: true}
-			if err := f.parseAsOf(); err != nil {
-				return err
-			}
-			switch {
-			case f.asOf != "":
-				manifest, err = f.planAsOf(cmd.Context(), source, manifest, &opts)
-				if err != nil {
-					return err
-				}
-			case f.revision == 0:
-				opts.Segments, opts.Revision, err = segmentsAfter(cmd.Context(), source, manifest)
-				if err != nil {
-					return err
-				}
-			}
-
-			if err := source.VerifyBase(cmd.Context(), manifest, nil /* progress */); err != nil {
-				return err
-			}
-
-			restore := func(ctx context.Context, c *client.Client) error {
-				return restoreCluster(ctx, a, c, source, manifest, opts)
-			}
-			if targetContext != "" {
-				err = withEmptyCluster(cmd.Context(), a, targetContext, manifest.Cluster, restore)
-			} else {
-				err = withTemporaryCluster(cmd.Context(), a, restore)
-			}
-			if err != nil {
-				return err
-			}
-
-			reportDrill(a, cmd, manifest, archive.GlobalName(args[0]))
-			return nil
+			return runDrill(a, cmd, f, args[0], targetContext)
 		},
 	})
 
@@ -104,6 +63,59 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 	cmd.Flags().StringVar(&targetContext, "in", "",
 		"restore into the empty cluster specified by this `context` instead of a temporary node (see 'kvctl context')")
 	return cmd
+}
+
+// runDrill selects and verifies a backup, and restores it into targetContext, or into a temporary cluster if that is empty.
+func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetContext string) error {
+	source, backups, err := f.listBackups(cmd.Context(), location)
+	wantsLatest := f.revision == 0 && f.asOf == ""
+	latestUnknown := wantsLatest && err != nil
+	if len(backups) == 0 || latestUnknown {
+		return suggestOlderBackup(backups, err)
+	}
+	// Earlier histories predate a restore or 'kvctl recover'.
+	newestCluster := backups[len(backups)-1].Cluster
+	manifest, err := chooseBackup(backups, f.revision, cmp.Or(f.cluster, newestCluster))
+	if err != nil {
+		return err
+	}
+
+	// If this process is killed, 'kvctl backup restore' can finish the restore with any --as-of.
+	opts := archive.RestoreOptions{WithLeased: true, RevisionIsDefault: true}
+	if err := f.parseAsOf(); err != nil {
+		return err
+	}
+	switch {
+	case f.asOf != "":
+		manifest, err = f.planAsOf(cmd.Context(), source, manifest, &opts)
+		if err != nil {
+			return err
+		}
+	case f.revision == 0:
+		opts.Segments, opts.Revision, err = segmentsAfter(cmd.Context(), source, manifest)
+		if err != nil {
+			return err
+		}
+	}
+
+	if err := source.VerifyBase(cmd.Context(), manifest, nil /* progress */); err != nil {
+		return err
+	}
+
+	restore := func(ctx context.Context, c *client.Client) error {
+		return restoreCluster(ctx, a, c, source, manifest, opts)
+	}
+	if targetContext != "" {
+		err = withEmptyCluster(cmd.Context(), a, targetContext, manifest.Cluster, restore)
+	} else {
+		err = withTemporaryCluster(cmd.Context(), a, restore)
+	}
+	if err != nil {
+		return err
+	}
+
+	reportDrill(a, cmd, manifest, archive.GlobalName(location))
+	return nil
 }
 
 // findKvd looks for the kvd binary next to kvctl, and then in PATH.

@@ -18,6 +18,20 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
 )
 
+// A prefix restore rolls back part of a live cluster. It walks the old keys (Want) and the current keys (Have) side by side
+// in key order, and decides for each key:
+//
+//	old      current   action
+//	"a"      absent    add the key
+//	"a"      "a"       none
+//	"a"      "b"       write "a", unless --missing is set
+//	absent   "b"       keep the key, unless --delete is set
+//
+// An old key with a TTL gets the time that it has left. Other leased keys are skipped without --with-leased. gatewayState
+// makes exceptions for the bookkeeping of the Consul and ZooKeeper gateways.
+//
+// The restore is not atomic and stores no progress. A rerun for the same point in time finds the remaining differences.
+
 // prefixFlags select the keys to restore in a running cluster, and what to do with the keys that exist.
 type prefixFlags struct {
 	prefix      string
@@ -79,13 +93,15 @@ func restorePrefix(
 
 	current := c.Range(ctx, client.Prefix(f.into))
 	for pair, err := range mirror.PairKeys(f.withNewPrefix(old), current) {
-		err = cmp.Or(err, ctx.Err())
-		wasLeased := err == nil && pair.Want != nil && pair.Want.Lease != 0
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return err
+		}
+		wasLeased := pair.Want != nil && pair.Want.Lease != 0
 		if wasLeased && f.leases == nil {
 			f.leases, err = follow.ListLeases(ctx, c)
-		}
-		if err != nil {
-			return err
+			if err != nil {
+				return err
+			}
 		}
 
 		if pair.Want != nil {
@@ -96,31 +112,15 @@ func restorePrefix(
 		}
 
 		ttl := f.remainingTTL(pair.Want)
-		change := "add"
-		switch {
-		case gateways.mustKeep(pair.Key, pair.Want, pair.Have):
+		if gateways.mustKeep(pair.Key, pair.Want, pair.Have) {
 			continue
-		case pair.Want == nil && !f.withDeletes:
-			result.Newer++
+		}
+		change, needsWrite := result.countKey(f, pair, ttl)
+		if !needsWrite {
 			continue
-		case pair.Want == nil:
-			result.Deleted++
-			change = "delete"
+		}
+		if pair.Want == nil {
 			gateways.lastDeleted = pair.Key
-		case isLeased(pair.Want) && !f.withLeased && ttl == 0:
-			result.SkippedLeased++
-			continue
-		case pair.Have == nil:
-			result.Added++
-		case isUnchanged(pair.Want, pair.Have):
-			result.Same++
-			continue
-		case f.onlyMissing && !internalkeys.IsCounter(pair.Key):
-			result.Kept++
-			continue
-		default:
-			result.Changed++
-			change = "change"
 		}
 
 		isFirstChange := result.Added+result.Changed+result.Deleted == 1
@@ -160,6 +160,33 @@ func restorePrefix(
 	result.Kept += writer.result.Existing
 	bar.Clear()
 	return printPrefix(a, &result, f, resumeFlag, &plan)
+}
+
+// countKey decides what happens to a key and counts that outcome. change names the write for the output of a dry run.
+func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair, ttl time.Duration) (change string, needsWrite bool) {
+	switch {
+	case pair.Want == nil && !f.withDeletes:
+		r.Newer++
+		return "", false
+	case pair.Want == nil:
+		r.Deleted++
+		return "delete", true
+	case isLeased(pair.Want) && !f.withLeased && ttl == 0:
+		r.SkippedLeased++
+		return "", false
+	case pair.Have == nil:
+		r.Added++
+		return "add", true
+	case isUnchanged(pair.Want, pair.Have):
+		r.Same++
+		return "", false
+	case f.onlyMissing && !internalkeys.IsCounter(pair.Key):
+		r.Kept++
+		return "", false
+	default:
+		r.Changed++
+		return "change", true
+	}
 }
 
 // isLeased reports whether a key is attached to a lease or a ZooKeeper session.

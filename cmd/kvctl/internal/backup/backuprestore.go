@@ -17,6 +17,17 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
+// An archive holds base backups, which are snapshots described by a manifest, and segments, which hold later changes. A
+// restore loads one base backup and replays segments on top of it. The flags select both:
+//
+//	flags                    base backup    segments
+//	none                     the latest     all up to the first gap; none with --prefix
+//	--revision R             the one at R   none
+//	--as-of T                chosen for T   up to T
+//	--revision R --as-of T   the one at R   up to T
+//
+// The keys go into an empty cluster (restoreCluster), or with --prefix or --missing into a live one (restorePrefix).
+
 // restoreFlags are the flags of 'kvctl backup restore'.
 type restoreFlags struct {
 	*backupFlags
@@ -63,20 +74,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			if f.fromHistory == "" {
 				return restoreFromArchive(a, cmd, f, args[0])
 			}
-
-			asOf, err := parsePastTime(f.fromHistory, time.Now())
-			if err != nil {
-				return err
-			}
-			return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
-				revision := client.RevisionAt(asOf)
-				release := holdHistory(ctx, c, revision)
-				defer release()
-
-				resumeFlag := "--from-history " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
-				keys := historicKeys(ctx, c, f.prefix, revision)
-				return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
-			})
+			return restoreFromHistory(a, cmd, f)
 		},
 	})
 
@@ -129,6 +127,23 @@ func (f *restoreFlags) check(args []string) error {
 		return cli.Usagef("a backup directory is required")
 	}
 	return nil
+}
+
+// restoreFromHistory restores keys from the cluster's own MVCC history.
+func restoreFromHistory(a *cli.App, cmd *cobra.Command, f *restoreFlags) error {
+	asOf, err := parsePastTime(f.fromHistory, time.Now())
+	if err != nil {
+		return err
+	}
+	return a.WithClientForAllKeys(cmd, func(ctx context.Context, c *client.Client) error {
+		revision := client.RevisionAt(asOf)
+		release := holdHistory(ctx, c, revision)
+		defer release()
+
+		resumeFlag := "--from-history " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+		keys := historicKeys(ctx, c, f.prefix, revision)
+		return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
+	})
 }
 
 // restoreInitial waits for the cluster, and restores it if it is awaiting a restore. Otherwise it does not read the
@@ -208,24 +223,32 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, locatio
 	}
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		if f.prefix != "" || f.onlyMissing {
-			f.leases, err = source.Leases(ctx, manifest, opts.Segments)
-			if err != nil {
-				return err
-			}
-			// The cluster's keys are read at one revision for as long as reading the backup takes.
-			release := holdHistory(ctx, c, 0 /* since */)
-			defer release()
-
-			revision := max(opts.Revision, manifest.Revision)
-			resumeFlag := fmt.Sprintf("--revision %d", manifest.Revision)
-			if f.asOf != "" || revision > manifest.Revision {
-				resumeFlag = "--as-of " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
-			}
-			keys := source.KeysWithPrefixAt(ctx, manifest, opts.Segments, revision, f.prefix)
-			return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
+			return f.restoreLive(ctx, a, c, source, manifest, opts)
 		}
 		return restoreCluster(ctx, a, c, source, manifest, opts)
 	})
+}
+
+// restoreLive restores the selected keys of a backup into a live cluster.
+func (f *restoreFlags) restoreLive(
+	ctx context.Context, a *cli.App, c *client.Client,
+	source *archive.Archive, manifest *archive.Manifest, opts archive.RestoreOptions,
+) (err error) {
+	f.leases, err = source.Leases(ctx, manifest, opts.Segments)
+	if err != nil {
+		return err
+	}
+	// The cluster's keys are read at one revision for as long as reading the backup takes.
+	release := holdHistory(ctx, c, 0 /* since */)
+	defer release()
+
+	revision := max(opts.Revision, manifest.Revision)
+	resumeFlag := fmt.Sprintf("--revision %d", manifest.Revision)
+	if f.asOf != "" || revision > manifest.Revision {
+		resumeFlag = "--as-of " + client.TimeOf(revision).UTC().Format(cli.TimeFormat)
+	}
+	keys := source.KeysWithPrefixAt(ctx, manifest, opts.Segments, revision, f.prefix)
+	return restorePrefix(ctx, a, c, &f.prefixFlags, revision, resumeFlag, keys)
 }
 
 // parseAsOf sets f.asOfRevision from --as-of.

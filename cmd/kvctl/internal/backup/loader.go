@@ -158,7 +158,11 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 	}
 }
 
-// put writes a key. Only keys of the Consul gateway can have flags.
+// put writes a key. With createOnly, it returns ErrConditionFailed if it keeps an existing key. Some keys of the gateways
+// need more than a plain put:
+//
+//   - The sequence counter of a znode is only ever raised, so that no sequence number is issued twice.
+//   - Consul metadata, and Consul keys with flags, are written through package consul. Other keys cannot have flags.
 func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 	flagged := entry.HasFlags && consul.HasFlags(entry.Key)
 	switch {

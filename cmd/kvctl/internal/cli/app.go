@@ -162,23 +162,7 @@ func (a *App) newRoot() *cobra.Command {
 	_ = root.RegisterFlagCompletionFunc("context", completeContexts)
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(Outputs, cobra.ShellCompDirectiveNoFileComp))
 
-	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		if text, cause, isNumeric := strings.Cut(err.Error(), "strconv."); isNumeric {
-			want := "must be an integer"
-			if strings.Contains(cause, strconv.ErrRange.Error()) {
-				want = "value out of range"
-			}
-			err = errors.New(text + want)
-		}
-
-		withHint := OtherToolWords.SuggestFlag(err, cmd)
-		hasSuggestion := withHint.Error() != err.Error()
-		needsHint := strings.Contains(err.Error(), "unknown") && !hasSuggestion
-		if hint := flagHints[cmd.CommandPath()]; needsHint && hint != "" {
-			withHint = fmt.Errorf("%w (%s)", err, hint)
-		}
-		return &UsageError{withHint}
-	})
+	root.SetFlagErrorFunc(explainFlagError)
 
 	for _, g := range a.Program.Groups {
 		root.AddGroup(&cobra.Group{ID: g.Title, Title: g.Title})
@@ -193,6 +177,26 @@ func (a *App) newRoot() *cobra.Command {
 	checkHelp(root)
 	a.addVersionFlag(root)
 	return root
+}
+
+// explainFlagError turns a flag parsing error into a usage error. It replaces strconv's wording, and adds a suggestion or
+// a hint for an unknown flag.
+func explainFlagError(cmd *cobra.Command, err error) error {
+	if text, cause, isNumeric := strings.Cut(err.Error(), "strconv."); isNumeric {
+		want := "must be an integer"
+		if strings.Contains(cause, strconv.ErrRange.Error()) {
+			want = "value out of range"
+		}
+		err = errors.New(text + want)
+	}
+
+	withHint := OtherToolWords.SuggestFlag(err, cmd)
+	hasSuggestion := withHint.Error() != err.Error()
+	needsHint := strings.Contains(err.Error(), "unknown") && !hasSuggestion
+	if hint := flagHints[cmd.CommandPath()]; needsHint && hint != "" {
+		withHint = fmt.Errorf("%w (%s)", err, hint)
+	}
+	return &UsageError{withHint}
 }
 
 // helpCommand is the name of cobra's help command.

@@ -59,7 +59,18 @@ func (p *Progress) Show(lines []ProgressLine) {
 		p.draw(texts)
 		return
 	}
+	p.printChanges(lines)
+}
 
+// printChanges prints how lines differ from those of the previous call, for output that cannot be redrawn. Callers list only
+// running operations, so the end of one is inferred from its absence. For example, successive calls for one move print:
+//
+//	State      Amount   output
+//	starting            Text
+//	copying    1 MiB    Text, because the state has changed
+//	copying    2 MiB    nothing, unless ReprintInterval has passed
+//	(not listed)        DoneText
+func (p *Progress) printChanges(lines []ProgressLine) {
 	current := map[string]printedLine{}
 	for _, line := range lines {
 		key := cmp.Or(line.DoneText, line.State)
@@ -89,13 +100,15 @@ func (p *Progress) Show(lines []ProgressLine) {
 	// Report the operations that have finished since the last call.
 	for key, last := range p.printed {
 		_, listed := current[key]
-		switch {
-		case listed || last.doneText == "":
-		case slices.ContainsFunc(lines, func(l ProgressLine) bool { return l.Unknown && l.Subject == last.subject }):
-			current[key] = last
-		default:
-			fmt.Fprintln(p.w, last.doneText)
+		if listed || last.doneText == "" {
+			continue
 		}
+		mayBeRunning := slices.ContainsFunc(lines, func(l ProgressLine) bool { return l.Unknown && l.Subject == last.subject })
+		if mayBeRunning {
+			current[key] = last
+			continue
+		}
+		fmt.Fprintln(p.w, last.doneText)
 	}
 	p.printed = current
 }

@@ -77,8 +77,15 @@ func (f *targetFlags) addFlags(root *cobra.Command, warn io.Writer) {
 		"`file` containing the authentication token (env "+tokenFileEnv+", or "+tokenEnv+" for the token itself)")
 }
 
-// resolve determines the target. Flags take precedence over the environment, and the environment over the current context. A
-// context selected with --context counts as flags.
+// resolve determines the target. The endpoints, the TLS files and the token each come from the first source that sets them:
+//
+//  1. Flags such as --endpoints.
+//  2. The context that --context selects. A context is a named set of these settings in the user's contexts file.
+//  3. Environment variables such as KVCTL_ENDPOINTS.
+//  4. Without --context, the context that KVCTL_CONTEXT selects, or else the file's current context.
+//
+// So with only --endpoints, kvctl still uses the CA and token of the current context, and the CA verifies that the endpoints
+// belong to its cluster. If the context has no CA, or another CA is given, useContext withholds the token.
 func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error {
 	for _, name := range []string{endpointsEnv, contextEnv, tlsDirEnv, caEnv, tokenEnv, tokenFileEnv} {
 		if err := shell.CheckUnquoted(env[name]); err != nil {
@@ -89,33 +96,16 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 		return Usagef("--ca and --tls-dir are mutually exclusive: the directory includes its own ca.crt")
 	}
 
-	f.CommandPrefix = "kvctl"
-	flags.Visit(func(flag *pflag.Flag) {
-		switch flag.Name {
-		case "endpoints":
-			f.CommandPrefix += " --endpoints " + shell.Quote(strings.Join(f.fromFlags.Endpoints, ","))
-		case "context", "ca", "tls-dir", "token-file":
-			f.CommandPrefix += " --" + flag.Name + " " + shell.Quote(flag.Value.String())
-		}
-	})
-
+	f.setCommandPrefix(flags)
 	f.target = target{Context: f.fromFlags}
 	f.emptyEndpoints = flags.Changed("endpoints") && len(f.fromFlags.Endpoints) == 0
 	if f.context != "" {
 		f.useContext(f.context, env)
 	}
 
-	fromEnv := contexts.Context{CA: env[caEnv], TLSDir: env[tlsDirEnv], TokenFile: env[tokenFileEnv]}
-	if env[endpointsEnv] != "" {
-		fromEnv.Endpoints = strings.Split(env[endpointsEnv], ",")
+	if err := f.useEnvironment(env); err != nil {
+		return err
 	}
-	if fromEnv.CA != "" && fromEnv.TLSDir != "" {
-		return Usagef("%s and %s are mutually exclusive: the directory includes its own ca.crt", caEnv, tlsDirEnv)
-	}
-	if f.TokenFile == "" && env[tokenEnv] != "" {
-		f.token = env[tokenEnv]
-	}
-	f.fillFrom(fromEnv)
 
 	// An empty variable disables contexts, while an unset one selects the current context.
 	name, isSet := env[contextEnv]
@@ -141,6 +131,36 @@ func (f *targetFlags) resolve(flags *pflag.FlagSet, env map[string]string) error
 		f.tokenFileOptional = false
 	}
 	return err
+}
+
+// setCommandPrefix builds CommandPrefix from the flags that the user gave.
+func (f *targetFlags) setCommandPrefix(flags *pflag.FlagSet) {
+	f.CommandPrefix = "kvctl"
+	flags.Visit(func(flag *pflag.Flag) {
+		switch flag.Name {
+		case "endpoints":
+			f.CommandPrefix += " --endpoints " + shell.Quote(strings.Join(f.fromFlags.Endpoints, ","))
+		case "context", "ca", "tls-dir", "token-file":
+			f.CommandPrefix += " --" + flag.Name + " " + shell.Quote(flag.Value.String())
+		}
+	})
+}
+
+// useEnvironment fills the target's unset fields from environment variables.
+func (f *targetFlags) useEnvironment(env map[string]string) error {
+	fromEnv := contexts.Context{CA: env[caEnv], TLSDir: env[tlsDirEnv], TokenFile: env[tokenFileEnv]}
+	if env[endpointsEnv] != "" {
+		fromEnv.Endpoints = strings.Split(env[endpointsEnv], ",")
+	}
+	if fromEnv.CA != "" && fromEnv.TLSDir != "" {
+		return Usagef("%s and %s are mutually exclusive: the directory includes its own ca.crt", caEnv, tlsDirEnv)
+	}
+
+	if f.TokenFile == "" && env[tokenEnv] != "" {
+		f.token = env[tokenEnv]
+	}
+	f.fillFrom(fromEnv)
+	return nil
 }
 
 // UsesSocket reports whether all endpoints are Unix sockets, which need no credentials but reach only their own node.

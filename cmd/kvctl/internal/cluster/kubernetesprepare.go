@@ -25,7 +25,14 @@ const (
 	resetPolicyHint = "run `kvctl policy set --replicas 0`, then `kvctl plan resume`"
 )
 
-// rollout is a change to a StatefulSet that is about to be applied.
+// rollout is a change to a StatefulSet that is about to be applied. Kubernetes scales down by deleting the highest-numbered
+// pods, regardless of the quorums that depend on them, so their replicas have to move first. For a change from five pods to
+// three, prepare takes these steps:
+//
+//  1. Divide the members into the staying pods, kvd-0 to kvd-2, and the surplus ones, kvd-3 and kvd-4.
+//  2. With requireReady, wait until the staying pods can tolerate a rolling update.
+//  3. Readmit any of kvd-0 to kvd-2 that an earlier scale-down has removed or is still removing.
+//  4. Decommission the surplus pods, wait until they have left the cluster, and start over.
 type rollout struct {
 	statefulSet
 	app          *cli.App
@@ -83,17 +90,7 @@ func (r *rollout) prepare(ctx context.Context) error {
 				"(only the latter to keep that factor)", policy.Replicas, resetPolicyHint)
 		}
 
-		var staying []int
-		var surplus []string
-		for _, member := range members.Nodes {
-			switch ordinal, ok := r.ordinal(member.ID); {
-			case ok && ordinal >= r.replicas:
-				surplus = append(surplus, member.ID)
-			case ok && member.State != "leaving":
-				staying = append(staying, ordinal)
-			}
-		}
-
+		staying, surplus := r.classifyMembers(members.Nodes)
 		if err := r.awaitReady(ctx, staying); err != nil {
 			return err
 		}
@@ -120,8 +117,25 @@ func (r *rollout) prepare(ctx context.Context) error {
 	}
 }
 
+// classifyMembers returns the ordinals of the members that stay, and the IDs of those whose pods the change deletes. Nodes
+// outside the StatefulSet, and wanted pods that are leaving, are in neither list.
+func (r *rollout) classifyMembers(members []client.Member) (staying []int, surplus []string) {
+	for _, member := range members {
+		switch ordinal, ok := r.ordinal(member.ID); {
+		case ok && ordinal >= r.replicas:
+			surplus = append(surplus, member.ID)
+		case ok && member.State != "leaving":
+			staying = append(staying, ordinal)
+		}
+	}
+	return staying, surplus
+}
+
 // prepareWithoutCluster allows a change that removes no running pod. The change may repair the cluster, or the release
 // may have no token for its hooks.
+//
+// It relies on DNS alone: an address of the Service that belongs to none of the wanted pods is a pod that would be
+// removed.
 func (r *rollout) prepareWithoutCluster(ctx context.Context, cause error) error {
 	surplus, err := r.lookup(ctx, r.service)
 	if err != nil {
@@ -135,7 +149,7 @@ func (r *rollout) prepareWithoutCluster(ctx context.Context, cause error) error 
 			return err
 		}
 		surplus = slices.DeleteFunc(surplus, func(addr string) bool { return slices.Contains(addrs, addr) })
-		// Pods above the highest running one may not exist yet.
+		// A running pod implies that all lower ordinals should run too. Pods above the highest running one may not exist yet.
 		for len(addrs) > 0 && len(staying) <= ordinal {
 			staying = append(staying, len(staying))
 		}

@@ -18,6 +18,10 @@ import (
 )
 
 // nodeChange holds the flags and messages of a command that drains, removes or keeps nodes.
+//
+// The command only records the wanted state, and the cluster does the work in the background. With --wait, kvctl polls the
+// member list: a drain is complete when the nodes lead no shards, and a removal when they are no longer listed. If a
+// reachable node is not in runningState, another client has reverted the change, and the wait fails.
 type nodeChange struct {
 	change client.NodeState
 	nodes  []string
@@ -220,8 +224,10 @@ func (w *nodeChange) blockingMoves(open []client.Move, m *client.Map) []client.M
 // isPending reports whether the change is still incomplete on any of its nodes.
 func (w *nodeChange) isPending(nodes []client.Member) (pending bool, err error) {
 	for _, n := range nodes {
+		if !slices.Contains(w.nodes, n.ID) {
+			continue
+		}
 		switch {
-		case !slices.Contains(w.nodes, n.ID):
 		case n.State != w.runningState && n.State != view.StateUnreachable:
 			state := fmt.Sprintf("node %s is %s", n.ID, cli.StateOf(n.State))
 			return false, &revertedError{state: state, command: "kvctl node list"}

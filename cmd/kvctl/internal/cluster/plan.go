@@ -14,6 +14,17 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
+// The plan is the list of moves that the cluster has yet to complete. The fields of a client.Move determine its kind, and
+// how it is printed:
+//
+//	fields set     meaning                           printed as
+//	ToShard        slots move to another shard       12 slots  shard 3 -> shard 5
+//	From and To    a replica moves to another node   shard 3  n2 -> n4
+//	To             a replica is added                shard 3  -> n4
+//	From           a replica leaves a node           shard 3  n2 leaving
+//
+// Copied and Of are the bytes copied so far and in total. Why is the reason that a move is waiting.
+
 // unreachableText describes an unreachable node, as in "n1 is unreachable: replaced in 6m, on n4".
 func unreachableText(n client.Member) string {
 	text := n.ID + " is unreachable"
@@ -175,6 +186,8 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 		retryable := !first && errors.Is(err, client.ErrUnavailable)
 		switch {
 		case ctx.Err() != nil: // interrupted or timed out
+			return nil
+
 		case err != nil && !retryable:
 			return err
 

@@ -212,7 +212,12 @@ func newShardTask(a *cli.App, c *client.Client, change shardChange, ids []uint32
 	}
 }
 
-// shardWait tracks successive cluster maps to detect when a shard change is complete.
+// shardWait tracks successive cluster maps to detect when a shard change is complete. Keys belong to slots, which move
+// between shards in the background. Added shards must all own slots, and removed shards must own none.
+//
+// A new shard can be missing from a map for two reasons: the map predates it, or another client has removed it again. If
+// shard 5 was in the map of epoch 11 and is missing at epoch 12, it was removed, and the wait fails. If it has not been
+// seen yet, the wait continues.
 type shardWait struct {
 	isAdd bool
 	ids   []uint32

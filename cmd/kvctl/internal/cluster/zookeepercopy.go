@@ -21,8 +21,14 @@ const maxConcurrentCopies = 64
 // anyZnodeVersion makes a ZooKeeper write unconditional.
 const anyZnodeVersion = -1
 
-// treeCopy copies a tree of znodes. It first creates all znodes with an ACL that lets it create their children. Then it sets
-// their counters and their real ACLs.
+// treeCopy copies a tree of znodes through the ZooKeeper protocol, in two passes:
+//
+//  1. copyZnode creates the znodes level by level, so that parents exist before their children. Each gets openACL, because
+//     its real ACL might forbid creating the children.
+//  2. finishZnode sets the real ACLs, versions and sequence counters. The counters have to wait for this pass, because
+//     creating a child advances its parent's sequence counter.
+//
+// No progress is stored. A rerun visits the whole tree again, and overwrites the znodes that exist.
 type treeCopy struct {
 	from, to   *zkTree
 	openACL    []zk.ACL    // grants all permissions to the copying user
@@ -122,14 +128,9 @@ func (c *treeCopy) copyZnode(path string) error {
 		return nil
 	}
 
-	acl, _, err := c.from.GetACL(source)
+	acl, err := c.readSourceACL(source)
 	if err != nil {
-		return fmt.Errorf("read the ACL of %s: %w", source, err)
-	}
-	// Servers replace digest hashes with "x" for clients that lack the ADMIN permission.
-	isRedacted := func(a zk.ACL) bool { return a.Scheme == "digest" && strings.HasSuffix(a.ID, ":x") }
-	if slices.ContainsFunc(acl, isRedacted) {
-		return fmt.Errorf("read the ACL of %s: %w: reading digest hashes requires the ADMIN permission", source, zk.ErrNoAuth)
+		return err
 	}
 	children, stat, err := c.from.Children(source)
 	if err != nil {
@@ -164,6 +165,21 @@ func (c *treeCopy) copyZnode(path string) error {
 		}
 	}
 	return nil
+}
+
+// readSourceACL returns the ACL of a source znode. It fails if the server has redacted it.
+func (c *treeCopy) readSourceACL(path string) ([]zk.ACL, error) {
+	acl, _, err := c.from.GetACL(path)
+	if err != nil {
+		return nil, fmt.Errorf("read the ACL of %s: %w", path, err)
+	}
+
+	// Servers replace digest hashes with "x" for clients that lack the ADMIN permission.
+	isRedacted := func(a zk.ACL) bool { return a.Scheme == "digest" && strings.HasSuffix(a.ID, ":x") }
+	if slices.ContainsFunc(acl, isRedacted) {
+		return nil, fmt.Errorf("read the ACL of %s: %w: reading digest hashes requires the ADMIN permission", path, zk.ErrNoAuth)
+	}
+	return acl, nil
 }
 
 // overwrite sets the data of an existing znode. Before that, it opens the ACL, because an earlier copy may have set one that

@@ -9,6 +9,14 @@ import (
 	"github.com/go-zookeeper/zk"
 )
 
+// Applications derive IDs from a znode's version and from the numbers of its sequential children, so a copy must not reset
+// these counters. The ZooKeeper protocol has no request that sets them. To give a new, childless znode version 3, ACL
+// version 0 and sequence counter 7:
+//
+//   - kvd accepts a SetACL request with the extra entry kvd-counters:3,0,7.
+//   - ZooKeeper rejects that entry, so the increments are replayed: the data is written three times, and a child is created
+//     and deleted seven times. The ACL version is not replayed.
+
 const (
 	// countersScheme is the ACL scheme by which kvd sets the counters of a znode in one write: see docs/internals/formats.md.
 	countersScheme = "kvd-counters"

@@ -129,7 +129,8 @@ func keepAlive(ctx context.Context, a *cli.App, c *client.Client, id uint64, ttl
 		_, err := renewLease(ctx, a, c, id)
 		delay = interval
 		switch {
-		case ctx.Err() != nil: // the loop ends without an error
+		case ctx.Err() != nil:
+			return nil
 		case cli.IsAnyError(err, client.ErrUnavailable, client.ErrOverloaded, context.DeadlineExceeded):
 			fmt.Fprintf(a.Stderr, "kvctl: %s - retrying\n", cli.OneLine(err.Error()))
 			delay = 0 // the failed request already served as the backoff

@@ -43,6 +43,10 @@ func IsSnapshot(head []byte) bool {
 }
 
 // Read calls yield for each key in a snapshot of the given size, most recently modified first, until yield returns false.
+//
+// A snapshot is a bbolt file whose "key" bucket holds every retained version of every key, ordered by revision. Read walks
+// it backward, so the first version that it sees of a key is the current one. For the history "put a, put b, delete a", it
+// sees a's tombstone, yields b, and skips the put of a.
 func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 	db, err := openTree(file)
 	if err != nil {

@@ -10,6 +10,15 @@ import (
 
 // This file reads the bbolt format: pages that form a B+ tree with keys and values in its leaves. It does not use bbolt
 // itself, which trusts a file's pages, and may crash or hang on a corrupt or truncated file.
+//
+// A meta page points to the root tree, whose values are buckets. Each bucket points to a tree of its own. These are the
+// fields that are read, with their byte ranges:
+//
+//	page header      flags [8:10], element count [10:12], overflow page count [12:16]
+//	metadata         magic [0:4], page size [8:12], root page [16:24], page count [40:48], txid [48:56], checksum [56:64]
+//	branch element   child page [8:16]
+//	leaf element     flags [0:4], key offset from the element [4:8], key size [8:12], value size [12:16]
+//	bucket value     root page [0:8]; if that is 0, the bucket's only page follows inline at [16:]
 
 // Sizes and offsets in bytes. Numbers are little-endian.
 const (

@@ -11,6 +11,19 @@ import (
 	"unicode"
 )
 
+// A CSV file has a header and one row per key. In this example, the second value is binary:
+//
+//	key,value,base64
+//	greeting,hello,
+//	blob,AAEC,value
+//
+// Files also come from spreadsheets and editors, so the reader tolerates other separators, title rows, and reordered or extra
+// columns. Most of the checks below catch valid CSV that would silently import the wrong bytes:
+//
+//   - Spaces that align the columns would become part of the keys and values (checkPadding).
+//   - Without a base64 column, encoded keys would be taken literally (rejectUnmarkedBase64).
+//   - If the example were truncated after "AAEC,", its last value would be read as text (checkLastRow).
+
 // columns names the columns of a CSV file. The base64 column lists which of the other two are base64-encoded.
 var columns = []string{"key", "value", "base64"}
 
@@ -40,11 +53,14 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 		return err
 	}
 
-	width := len(header)
-	paddedHeader := isPadded(header[indexes[keyColumn]]) || isPadded(header[indexes[valueColumn]])
-	exportHeader := slices.Equal(header, columns)
-	warned := false
-	keys := 0
+	parser := rowParser{
+		file:         f,
+		reader:       r,
+		indexes:      indexes,
+		width:        len(header),
+		paddedHeader: isPadded(header[indexes[keyColumn]]) || isPadded(header[indexes[valueColumn]]),
+		exportHeader: slices.Equal(header, columns),
+	}
 	for {
 		row, err := r.Read()
 		if errors.Is(err, io.EOF) {
@@ -59,42 +75,78 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 
 		lineNumber, _ := r.FieldPos(0)
 		lineNumber += skipped
-		if len(row) > width && !isEmptyRow(row[width:]) {
+		if len(row) > parser.width && !isEmptyRow(row[parser.width:]) {
 			return fmt.Errorf("line %d has more fields than the header: quote values that contain %q", lineNumber, string(comma))
 		}
-		entry, err := indexes.parseEntry(row)
-		if keys == 0 && err == nil && f.options.Format == "" {
-			err = indexes.rejectEncodedHeader(row)
-		}
-
-		// In a row written by Writer, leading and trailing spaces are data.
-		exported := exportHeader && r.looksExported(row)
-		if err == nil && !exported && !warned {
-			name, cell := indexes.firstPadded(row)
-			switch {
-			case name == "":
-			case paddedHeader:
-				err = fmt.Errorf("the %s %.40q is padded with spaces, as is the header: remove the padding from all lines, "+
-					"or only from the header if the spaces are data", name, cell)
-			default:
-				f.addNote("line %d: the %s %.40q has leading or trailing spaces, which are preserved on all lines", lineNumber, name, cell)
-				warned = true
-			}
-		}
-
-		if err == nil && r.atEnd() {
-			err = f.checkLastRow(indexes, row, width, t.lines.unterminated)
-		}
+		entry, err := parser.parse(row, lineNumber)
 		if err != nil {
 			return fmt.Errorf("line %d: %w", lineNumber, err)
 		}
 
-		keys++
 		entry.Line = lineNumber
 		if !yield(entry) {
 			return errStopped
 		}
 	}
+}
+
+// rowParser converts and checks the rows that follow the header.
+type rowParser struct {
+	file         *File
+	reader       rowReader
+	indexes      columnIndexes
+	width        int  // number of cells in the header
+	paddedHeader bool // the header has spaces around "key" or "value"
+	exportHeader bool // the header is the one that Writer writes
+
+	keys            int // rows parsed so far
+	warnedOfPadding bool
+}
+
+// parse converts the row that was just read.
+func (p *rowParser) parse(row []string, lineNumber int) (Entry, error) {
+	entry, err := p.indexes.parseEntry(row)
+	if err != nil {
+		return Entry{}, err
+	}
+
+	if p.keys == 0 && p.file.options.Format == "" {
+		if err := p.indexes.rejectUnmarkedBase64(row); err != nil {
+			return Entry{}, err
+		}
+	}
+	if err := p.checkPadding(row, lineNumber); err != nil {
+		return Entry{}, err
+	}
+	if p.reader.atEnd() {
+		if err := p.file.checkLastRow(p.indexes, row, p.width, p.reader.text.lines.unterminated); err != nil {
+			return Entry{}, err
+		}
+	}
+
+	p.keys++
+	return entry, nil
+}
+
+// checkPadding rejects a padded key or value if the header is padded too. Otherwise it adds a note, once per file.
+func (p *rowParser) checkPadding(row []string, lineNumber int) error {
+	// In a row written by Writer, leading and trailing spaces are data.
+	exported := p.exportHeader && p.reader.looksExported(row)
+	if exported || p.warnedOfPadding {
+		return nil
+	}
+	name, cell := p.indexes.firstPadded(row)
+	if name == "" {
+		return nil
+	}
+
+	if p.paddedHeader {
+		return fmt.Errorf("the %s %.40q is padded with spaces, as is the header: remove the padding from all lines, "+
+			"or only from the header if the spaces are data", name, cell)
+	}
+	p.file.addNote("line %d: the %s %.40q has leading or trailing spaces, which are preserved on all lines", lineNumber, name, cell)
+	p.warnedOfPadding = true
+	return nil
 }
 
 // firstPadded returns the column name and content of the first padded key or value cell, or empty strings if neither is
@@ -114,9 +166,9 @@ func isPadded(cell string) bool {
 	return cell != strings.TrimFunc(cell, isPadding)
 }
 
-// rejectEncodedHeader rejects a first row in which key and value are most likely both base64, as in the output of
+// rejectUnmarkedBase64 rejects a first row in which key and value are most likely both base64, as in the output of
 // etcdctl processed by jq.
-func (p columnIndexes) rejectEncodedHeader(row []string) error {
+func (p columnIndexes) rejectUnmarkedBase64(row []string) error {
 	key, value := row[p[keyColumn]], row[p[valueColumn]]
 	_, err := decodeBase64(columns[valueColumn], value)
 	valueIsBase64 := err == nil && value != ""

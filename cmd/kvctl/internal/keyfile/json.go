@@ -27,7 +27,11 @@ type objectReader struct {
 	hasValue bool // at least one etcd key has a value
 }
 
-// readJSON reads JSON lines, an array of the same objects, or a response that contains such an array.
+// readJSON streams the keys from any of three layouts, which it tells apart by their first bytes:
+//
+//	{"key": ...} {"key": ...}     JSON lines, as from kvctl export
+//	[{"key": ...}, ...]           an array, as from consul kv export
+//	{"kvs": [{"key": ...}, ...]}  a response, as from kvctl range or etcdctl get
 func (f *File) readJSON(t *textReader, yield func(Entry) bool) error {
 	o := &objectReader{
 		file:        f,

@@ -16,7 +16,15 @@ import (
 )
 
 // This file parses JSON objects that hold a kvd, Consul or etcd key. "value" is base64-encoded in all three formats, but
-// "key" only in etcd's.
+// "key" only in etcd's. The key foo with the value bar looks like this:
+//
+//	kvd      {"key":"foo","value":"YmFy"} or {"key":"foo","text":"bar"}
+//	Consul   {"key":"foo","flags":0,"value":"YmFy"}
+//	etcd     {"key":"Zm9v","create_revision":2,"mod_revision":2,"version":1,"value":"YmFy"}
+//
+// Zm9v is also a valid plain key, so a wrong guess would silently import every key under the wrong name. detectFormat
+// therefore requires two signs of etcd in the first object: a key that looks encoded, and etcd's field order. With only one
+// of them, it asks for --format. A Consul object is recognized by its flags, once it has failed to parse as a kvd object.
 
 var (
 	flagsRE = regexp.MustCompile(`(?i)"flags"\s*:`)

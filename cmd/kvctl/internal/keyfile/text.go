@@ -17,7 +17,11 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// textReader reads a text file as UTF-8 and tracks line numbers.
+// textReader reads a text file as UTF-8 and tracks line numbers. The bytes pass through these stages:
+//
+//	file -> charset decoder -> lineCounter -> bufio.Reader -> CSV or JSON parser
+//
+// A byte-order mark overrides the given charset. All offsets refer to the decoded text.
 type textReader struct {
 	*bufio.Reader
 	lines *lineCounter
@@ -96,7 +100,8 @@ func normalizeCharset(name string) string {
 	return plain
 }
 
-// lineCounter maps byte offsets to line numbers. It records each newline because its consumers read ahead.
+// lineCounter maps byte offsets to line numbers. It records each newline because its consumers read ahead. After reading
+// "ab\ncd\n", lineEnds is [3, 6]. lineAt(4) then drops the 3, counts it in linesBefore, and returns line 2.
 type lineCounter struct {
 	from         io.Reader
 	charset      string
@@ -121,9 +126,12 @@ func (l *lineCounter) Read(p []byte) (int, error) {
 		l.unterminated = p[n-1] != '\n'
 	}
 
+	if err == nil || errors.Is(err, io.EOF) {
+		return n, err
+	}
+
 	lineNumber := l.linesBefore + len(l.lineEnds) + 1
 	switch {
-	case err == nil, errors.Is(err, io.EOF):
 	case errors.Is(err, encoding.ErrInvalidUTF8):
 		err = fmt.Errorf("line %d is not valid UTF-8: convert the file to UTF-8, or specify its encoding, such as --charset windows-1252",
 			lineNumber)

@@ -31,6 +31,15 @@ var errNoKeyspace = errors.New("no such keyspace")
 
 // keyspace is the value of --keyspace. It translates between stored keys and what the clients of another API see. The zero
 // value translates nothing.
+//
+// The gateways that serve those APIs store their data as kvd keys, behind a tag in braces and a letter for the record type:
+//
+//	--keyspace   clients see   stored key
+//	etcd         app/x         {etcd/default/1}kapp/x, with the tag from the cluster map
+//	consul       app/x         {consul/dc1}kapp/x
+//	zookeeper    /app/x        {zookeeper/default}n/app/x
+//
+// The Consul and ZooKeeper gateways keep metadata under the same prefix, in keys that contain a NUL byte. These are hidden.
 type keyspace struct {
 	api    string
 	name   string

@@ -198,21 +198,28 @@ func printKeys(ctx context.Context, a *cli.App, c *client.Client, f rangeFlags) 
 	return nil
 }
 
+// readKeys passes the selected keys to out. token is set if --limit ended the read and more keys may follow.
 func readKeys(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWriter) (info client.RangeInfo, token string, err error) {
-	opts := f.options()
-	if f.limit == 0 && f.token == "" {
-		for kv, err := range c.Range(ctx, append(opts, client.Info(&info))...) {
-			if err != nil {
-				return info, "", err
-			}
-			if err := out.add(kv); err != nil {
-				return info, "", err
-			}
-		}
-		return info, "", nil
+	if f.limit != 0 || f.token != "" {
+		return readPages(ctx, c, f, out)
 	}
 
-	// Only RangePage supports tokens.
+	for kv, err := range c.Range(ctx, append(f.options(), client.Info(&info))...) {
+		if err != nil {
+			return info, "", err
+		}
+		if err := out.add(kv); err != nil {
+			return info, "", err
+		}
+	}
+	return info, "", nil
+}
+
+// readPages implements readKeys with RangePage, which supports continuation tokens. A token resumes after a whole page, so
+// no page may extend past the limit: --limit 2500 requests 1000, 1000 and 500 keys. The hidden metadata records of a keyspace
+// fill pages but do not count toward the limit.
+func readPages(ctx context.Context, c *client.Client, f rangeFlags, out *rangeWriter) (info client.RangeInfo, token string, err error) {
+	opts := f.options()
 	token = f.token
 	remaining := f.limit
 	for {
@@ -266,7 +273,8 @@ func (f *rangeFlags) tokenIfKeysFollow(ctx context.Context, c *client.Client, to
 	return "", nil
 }
 
-// rangeWriter prints keys in the format of --output.
+// rangeWriter prints keys in the format of --output. JSON output is a single object that is streamed in pieces: the first
+// key opens the object and its "kvs" array, and printSummary closes the array and adds the remaining fields.
 type rangeWriter struct {
 	*cli.App
 	flags rangeFlags

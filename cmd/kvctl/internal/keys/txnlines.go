@@ -14,7 +14,14 @@ import (
 )
 
 // This file parses the line-based etcdctl syntax that "kvctl txn" reads without -f. Like the JSON and YAML parsers in
-// package view, it produces a view.Txn.
+// package view, it produces a view.Txn. Blank lines separate the comparisons, the success operations and the failure
+// operations:
+//
+//	version("owner") = "0"
+//
+//	put owner alice
+//
+//	get owner
 
 // The parts of a transaction, in input order.
 const (
@@ -174,20 +181,6 @@ func parseOp(line string) (op view.Op, err error) {
 		words = append(words, word)
 	}
 
-	parseKeys := func() (k keyOrPrefix, err error) {
-		switch {
-		case len(words) == 2 && words[1] != "--prefix":
-			k.Key = &words[1]
-		case len(words) == 3 && words[1] == "--prefix":
-			k.Prefix = &words[2]
-		case len(words) == 3 && words[2] == "--prefix": // etcdctl accepts this order, too
-			k.Prefix = &words[1]
-		default:
-			err = errOpForm
-		}
-		return k, err
-	}
-
 	switch words[0] {
 	case "put":
 		if len(words) != 3 {
@@ -196,7 +189,7 @@ func parseOp(line string) (op view.Op, err error) {
 		op.Put = &view.Put{Key: &words[1], Value: &words[2]}
 
 	case "get":
-		k, err := parseKeys()
+		k, err := parseKeyOrPrefix(words[1:])
 		if err != nil {
 			return op, err
 		}
@@ -207,7 +200,7 @@ func parseOp(line string) (op view.Op, err error) {
 		}
 
 	case "del", "delete":
-		k, err := parseKeys()
+		k, err := parseKeyOrPrefix(words[1:])
 		if err != nil {
 			return op, err
 		}
@@ -221,6 +214,19 @@ func parseOp(line string) (op view.Op, err error) {
 
 // keyOrPrefix holds either a key or a prefix.
 type keyOrPrefix struct{ Key, Prefix *string }
+
+// parseKeyOrPrefix parses the arguments of get and del.
+func parseKeyOrPrefix(args []string) (keyOrPrefix, error) {
+	switch {
+	case len(args) == 1 && args[0] != "--prefix":
+		return keyOrPrefix{Key: &args[0]}, nil
+	case len(args) == 2 && args[0] == "--prefix":
+		return keyOrPrefix{Prefix: &args[1]}, nil
+	case len(args) == 2 && args[1] == "--prefix": // etcdctl accepts this order, too
+		return keyOrPrefix{Prefix: &args[0]}, nil
+	}
+	return keyOrPrefix{}, errOpForm
+}
 
 // cutWord splits text after its first word. A word is either a Go string literal, or extends to the next space or
 // character in delimiters.

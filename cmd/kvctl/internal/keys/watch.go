@@ -224,13 +224,16 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client) error {
 	return nil
 }
 
-// setPrinted sets printedUpTo after the first n events of an update.
+// setPrinted sets printedUpTo after the first n events of an update. Only complete revisions count, because the user
+// resumes after printedUpTo. If the events have revisions 7, 9 and 9, and --limit stops after the second, printedUpTo is
+// 8: a resumed watch repeats one event rather than skipping one.
+//
+// A partly printed initial snapshot leaves printedUpTo unchanged, because its other events may have lower revisions.
 func (w *watchWriter) setPrinted(u client.Update, n int) {
 	switch {
 	case n == len(u.Events):
 		w.printedUpTo = u.Revision
-	case u.Initial: // the other events may have lower revisions
-	default:
+	case !u.Initial:
 		w.printedUpTo = u.Events[n].KV.ModRevision - 1
 	}
 }

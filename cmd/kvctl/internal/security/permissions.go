@@ -52,22 +52,33 @@ var queuePermissions = map[string]func(name string) []client.Permission{
 	},
 }
 
-// parsePermissions parses arguments such as "read,write shop/ lock shop/ view".
+// takesName reports whether a kind of permission is followed by a prefix, key or queue name.
+func takesName(kind string) bool {
+	return queuePermissions[kind] != nil || (client.Permission{Kind: kind}).OnKeys()
+}
+
+// checkKinds verifies that all kinds are known, and that either all or none of them take a name.
+func checkKinds(kinds []string) error {
+	for _, kind := range kinds {
+		switch {
+		case queuePermissions[kind] == nil && !(client.Permission{Kind: kind}).Known():
+			return unknownPermission(kind)
+		case takesName(kind) != takesName(kinds[0]):
+			return cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments",
+				strings.Join(kinds, ","), kind, kinds[0])
+		}
+	}
+	return nil
+}
+
+// parsePermissions parses groups of comma-separated kinds, each followed by a name if the kinds take one. For example,
+// "read,write shop/ view" yields three permissions: read shop/, write shop/ and view.
 func parsePermissions(words []string) (permissions []client.Permission, err error) {
 	for len(words) > 0 {
 		kinds := strings.Split(words[0], ",")
 		words = words[1:]
-		takesName := func(kind string) bool {
-			return queuePermissions[kind] != nil || (client.Permission{Kind: kind}).OnKeys()
-		}
-		for _, kind := range kinds {
-			switch {
-			case queuePermissions[kind] == nil && !(client.Permission{Kind: kind}).Known():
-				return nil, unknownPermission(kind)
-			case takesName(kind) != takesName(kinds[0]):
-				return nil, cli.Usagef("%s: only one of %s and %s takes a prefix: pass them as separate arguments",
-					strings.Join(kinds, ","), kind, kinds[0])
-			}
+		if err := checkKinds(kinds); err != nil {
+			return nil, err
 		}
 
 		name := ""
