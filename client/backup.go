@@ -22,6 +22,19 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// This file has the cluster operations from which package archive builds backups and restores.
+//
+// A backup reads all keys at one revision, which may take longer than the cluster retains history. A HistoryHold prevents
+// compaction meanwhile. Like a lease, it has a TTL on each shard, and a goroutine renews it. Afterwards, ShardDigests lets
+// the backup compare what it has read with the replicas.
+//
+// A restore has three steps:
+//
+//  1. BeginRestore closes every shard to clients. An open shard with data rejects this, so a cluster in use is never
+//     overwritten.
+//  2. Import writes the keys with their original revisions.
+//  3. FinishRestore reopens the shards.
+
 const (
 	// defaultHoldTTL is the default for HoldFor. The hold is renewed renewalsPerHold times within that time.
 	defaultHoldTTL  = 5 * time.Minute
@@ -169,13 +182,15 @@ func (h *HistoryHold) update(ctx context.Context, since uint64, ttl time.Duratio
 			h.mu.Unlock()
 
 			resp, err := b.HoldHistory(ctx, req)
-			if err == nil {
-				h.mu.Lock()
-				h.shardsWithHold[head.Shard] = true
-				h.heldSinceRevision = max(h.heldSinceRevision, resp.Since)
-				h.mu.Unlock()
+			if err != nil {
+				return resp.GetHeader(), err
 			}
-			return resp.GetHeader(), err
+
+			h.mu.Lock()
+			h.shardsWithHold[head.Shard] = true
+			h.heldSinceRevision = max(h.heldSinceRevision, resp.Since)
+			h.mu.Unlock()
+			return resp.GetHeader(), nil
 		})
 }
 
@@ -216,22 +231,24 @@ func (a *Admin) beginRestore(ctx context.Context, above uint64) error {
 	}
 
 	for _, sh := range nonEmpty {
-		closeErr := a.client.callBackupOnShard(ctx, sh, closeShard(above))
-		if closeErr == nil {
-			continue
+		if err := a.client.callBackupOnShard(ctx, sh, closeShard(above)); err != nil {
+			// A restore opens the shards only after populating all of them. If it crashed at that stage, some are still closed.
+			return a.reopenIfRejected(ctx, err)
 		}
-		// A restore opens the shards only after populating all of them. If it crashed at that stage, some are still closed.
-		if errors.Is(closeErr, ErrRefused) {
-			err = a.FinishRestore(ctx)
-		}
-		return cmp.Or(err, closeErr)
 	}
 
-	closeErr := a.client.callBackupOnAllShards(ctx, closeShard(above))
-	if errors.Is(closeErr, ErrRefused) { // a shard has just received data, or has a prepared transaction
-		err = a.FinishRestore(ctx)
+	// A shard still rejects this if it has just received data, or has a prepared transaction.
+	err = a.client.callBackupOnAllShards(ctx, closeShard(above))
+	return a.reopenIfRejected(ctx, err)
+}
+
+// reopenIfRejected reopens all shards if one of them has rejected the request to close, so that the cluster is not left
+// partially closed. It returns closeErr, unless reopening fails.
+func (a *Admin) reopenIfRejected(ctx context.Context, closeErr error) error {
+	if !errors.Is(closeErr, ErrRefused) {
+		return closeErr
 	}
-	return cmp.Or(err, closeErr)
+	return cmp.Or(a.FinishRestore(ctx), closeErr)
 }
 
 func closeShard(above uint64) backupCall {
@@ -265,16 +282,7 @@ func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, er
 	}
 
 	for _, sh := range a.client.cluster.RoutingTable().ShardsWithSlots {
-		// This revision is invalid, but shards with data reject the request before they validate the revision.
-		err := a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
-		hasData := errors.Is(err, ErrRefused)
-		if errors.Is(err, ErrInvalid) { // earlier releases check the revision before the leases
-			err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
-				resp, err := kvdpb.NewLeaseClient(conn.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: conn.Header, Limit: 1})
-				hasData = len(resp.GetLeases()) > 0
-				return resp.GetHeader(), err
-			})
-		}
+		hasData, err := a.probeForData(ctx, sh)
 		switch {
 		case hasData:
 			return []*cluster.Shard{sh}, nil
@@ -283,6 +291,24 @@ func (a *Admin) shardsWithData(ctx context.Context) (shards []*cluster.Shard, er
 		}
 	}
 	return shards, nil
+}
+
+// probeForData reports whether an open shard holds keys or leases. It sends a request to close the shard with an invalid
+// revision. That never succeeds, but a shard with data rejects it with ErrRefused before it validates the revision.
+func (a *Admin) probeForData(ctx context.Context, sh *cluster.Shard) (hasData bool, err error) {
+	err = a.client.callBackupOnShard(ctx, sh, closeShard(math.MaxUint64))
+	hasData = errors.Is(err, ErrRefused)
+	if !errors.Is(err, ErrInvalid) {
+		return hasData, err
+	}
+
+	// Earlier releases check the revision before the leases, so list those separately.
+	err = a.client.cluster.QueryLeader(ctx, sh, func(ctx context.Context, conn cluster.ShardConn) (*kvdpb.ResponseHeader, error) {
+		resp, err := kvdpb.NewLeaseClient(conn.Conn).List(ctx, &kvdpb.LeaseListRequest{Header: conn.Header, Limit: 1})
+		hasData = len(resp.GetLeases()) > 0
+		return resp.GetHeader(), err
+	})
+	return hasData, err
 }
 
 // awaitSlotMoves waits for running and planned slot moves to finish. It gives up after maxSlotMovesWait, because slots
@@ -411,9 +437,9 @@ func (a *Admin) ShardDigests(ctx context.Context, revision uint64, owners []uint
 }
 
 func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint64, slots []byte) (ShardData, error) {
-	written, lastErr := a.fetchShardRevision(ctx, s.Id, s.Replicas)
-	if lastErr != nil {
-		return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, lastErr)
+	written, err := a.fetchShardRevision(ctx, s.Id, s.Replicas)
+	if err != nil {
+		return ShardData{}, fmt.Errorf("shard %d: %w", s.Id, err)
 	}
 
 	// If the shard's last write is below the revision, hash the data as of that write. The result is the same, because nothing
@@ -422,6 +448,7 @@ func (a *Admin) readShardData(ctx context.Context, s *kvdpb.Shard, revision uint
 		revision = written
 	}
 
+	var lastErr error
 	t := a.client.cluster.RoutingTable()
 	for _, node := range s.Replicas {
 		r := ReplicaConsistency{Node: node, Verdict: VerdictUnreachable, Err: errNoAddress}

@@ -13,6 +13,30 @@ import (
 	"github.com/kvd-io/kvd/proto/limits"
 )
 
+// A batched read (cluster.ShardRead) fetches some keys, or the first page of a range, from one shard without opening a stream.
+// This file uses such reads to make a cross-shard read linearizable in one round trip. That needs validation, because each
+// shard assigns its own revisions, and may have acknowledged writes above any revision that the client knows.
+//
+// A shard's mark is a revision up to which it had applied all writes when it last responded. A mark holds only within its
+// tenure, which ends when the shard's leader or slots change. One round works as follows:
+//
+//  1. Choose a revision that is at least as high as all marks and everything else that the client has seen.
+//  2. Each shard reads at that revision, and reports whether the keys have changed above its own mark.
+//  3. If none has, the read is valid. Each shard reached its mark before the round began, and found the keys unchanged after it
+//     began. So all results were current at the start of the round.
+//  4. Otherwise, repeat with the marks from the responses. After maxValidatedRounds, the caller falls back to
+//     readAtOneInstant, which briefly blocks writers with a latch.
+//
+// It would not be enough to check for changes above the read's revision. Take a read at 100, with shard B's mark at 90:
+//
+//	shard A serves the read, and has no change above 100
+//	shard A acknowledges a put of x at 101
+//	shard B acknowledges a later put of y at 95, because its clock is behind
+//	shard B serves the read, and has no change above 100
+//
+// The result would have y but lack the earlier x. Checking against B's mark catches the write at 95. The protocol is modeled
+// in test/model/reads.pml.
+
 const (
 	// maxValidatedRounds limits the latch-free attempts of a batched read. The first round may only discover the read marks.
 	maxValidatedRounds = attemptsBeforeDelay + 1
@@ -23,15 +47,10 @@ const (
 // errContended means that writers have invalidated every round, so the read needs latches.
 var errContended = errors.New("the keys keep changing")
 
-// readValidated makes reads of several shards linearizable in one round trip, and returns their revision.
-//
-// Each shard reports whether its keys have changed above its mark, which it had reached before the round began. If none has,
-// all results were current when the round began. The read's revision cannot replace the marks: a shard may still write below
-// it during the round, after another one has acknowledged a write above it. See test/model/reads.pml.
-//
-// isValid decides from the results whether a round has succeeded.
+// readValidated runs rounds of reads until one is valid, and returns its revision. finishRound reports whether the results
+// of a round are valid. It may also adjust the requests for the next round.
 func (c *Client) readValidated(
-	ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, isValid func([]*cluster.ShardRead) bool,
+	ctx context.Context, deadline time.Time, reads []*cluster.ShardRead, finishRound func([]*cluster.ShardRead) (valid bool),
 ) (uint64, error) {
 	marks := make([]*cluster.ReadMark, len(reads))
 	for i, read := range reads {
@@ -46,6 +65,7 @@ func (c *Client) readValidated(
 			}
 		}
 
+		// Without all marks, the round only serves to learn them, so it fetches no keys.
 		lacksMark := slices.Contains(marks, nil)
 		for i, read := range reads {
 			read.Request.Revision = rev
@@ -59,20 +79,26 @@ func (c *Client) readValidated(
 			return 0, err
 		}
 
-		for i, read := range reads {
-			res := read.Result
-			if marks[i] == nil || marks[i].Tenure != res.Tenure {
-				res.Changed = true
-				res.FirstChange = nil
-			}
-			marks[i] = &cluster.ReadMark{Revision: res.Resolved, Tenure: res.Tenure}
-		}
-		if isValid(reads) {
+		advanceMarks(marks, reads)
+		if finishRound(reads) {
 			c.cluster.ObserveReadRevision(rev)
 			return rev, nil
 		}
 	}
 	return 0, errContended
+}
+
+// advanceMarks replaces the marks with those from the results. A result that was checked without a mark, or against the
+// mark of another tenure, proves nothing, so advanceMarks flags it as changed.
+func advanceMarks(marks []*cluster.ReadMark, reads []*cluster.ShardRead) {
+	for i, read := range reads {
+		res := read.Result
+		if marks[i] == nil || marks[i].Tenure != res.Tenure {
+			res.Changed = true
+			res.FirstChange = nil
+		}
+		marks[i] = &cluster.ReadMark{Revision: res.Resolved, Tenure: res.Tenure}
+	}
 }
 
 func noneChanged(reads []*cluster.ShardRead) bool {
@@ -82,7 +108,7 @@ func noneChanged(reads []*cluster.ShardRead) bool {
 // shardReads returns the batched reads that cover the set. Its groups must not have been split.
 func (set *readSet) shardReads() (reads []*cluster.ShardRead) {
 	for _, g := range set.groups {
-		if set.keysByShard == nil {
+		if set.isSpan() {
 			req := &kvdpb.ShardRead{Start: set.span.start, End: set.span.end}
 			reads = append(reads, &cluster.ShardRead{Shard: g.shard, Request: req})
 		}
@@ -93,31 +119,46 @@ func (set *readSet) shardReads() (reads []*cluster.ShardRead) {
 	return reads
 }
 
-// beginBatched fetches the first page of every group with batched reads, and starts streams only for groups with more
-// pages. revisionOf returns the revision at which to read a group, or 0 for the latest. If revisionOf is nil, the read is
-// validated.
-func (s *scan) beginBatched(groups []slotGroup, revisionOf func(slotGroup) uint64) (err error) {
-	c := s.client
+// beginBatchedAt starts a scan whose revisions need no validation. revisionOf returns the revision at which to read a group,
+// or 0 for the latest.
+func (s *scan) beginBatchedAt(groups []slotGroup, revisionOf func(slotGroup) uint64) error {
 	fetches := make([]*fetch, len(groups))
 	reads := make([]*cluster.ShardRead, len(groups))
 	for i, g := range groups {
-		fetches[i] = c.newFetch(g, &s.opts, s.span, 0 /* rev */, len(groups))
-		if revisionOf != nil {
-			fetches[i].revision = revisionOf(g)
-		}
-		reads[i] = &cluster.ShardRead{Shard: g.shard, Request: fetches[i].firstPageRequest(len(groups))}
+		fetches[i], reads[i] = s.newBatchedFetch(g, revisionOf(g), len(groups))
 	}
 
-	if revisionOf == nil {
-		_, err = c.readValidated(s.ctx, s.retry.Deadline, reads, s.checkFirstPages)
-	} else {
-		err = c.cluster.ReadShards(s.ctx, s.retry.Deadline, reads)
-	}
-	if err != nil {
+	if err := s.client.cluster.ReadShards(s.ctx, s.retry.Deadline, reads); err != nil {
 		return err
 	}
+	return s.continueAfterFirstPages(fetches, reads)
+}
 
-	if err := s.startFetches(nil /* groups */, nil /* revisionOf */); err != nil {
+// beginValidated starts a linearizable scan, at the revision that readValidated chooses.
+func (s *scan) beginValidated(groups []slotGroup) error {
+	fetches := make([]*fetch, len(groups))
+	reads := make([]*cluster.ShardRead, len(groups))
+	for i, g := range groups {
+		fetches[i], reads[i] = s.newBatchedFetch(g, 0 /* rev */, len(groups))
+	}
+
+	if _, err := s.client.readValidated(s.ctx, s.retry.Deadline, reads, s.acceptOrPrepareRetry); err != nil {
+		return err
+	}
+	return s.continueAfterFirstPages(fetches, reads)
+}
+
+// newBatchedFetch returns the fetch for a group, which is not running yet, and the batched read for its first page.
+func (s *scan) newBatchedFetch(g slotGroup, rev uint64, groups int) (*fetch, *cluster.ShardRead) {
+	f := s.client.newFetch(g, &s.opts, s.span, 0 /* rev */, groups)
+	f.revision = rev
+	return f, &cluster.ShardRead{Shard: g.shard, Request: f.firstPageRequest(groups)}
+}
+
+// continueAfterFirstPages passes the results of the batched reads to the scan, and starts streams only for groups with more
+// pages.
+func (s *scan) continueAfterFirstPages(fetches []*fetch, reads []*cluster.ShardRead) error {
+	if err := s.open(); err != nil {
 		return err
 	}
 	for i, f := range fetches {
@@ -167,8 +208,10 @@ func (s *scan) addSourceAfter(f *fetch, read *cluster.ShardRead) {
 	s.fetches.Go(func() { f.run(ctx) })
 }
 
-// checkFirstPages reports whether the keys that the scan will return are unchanged. If not, it prepares the next round.
-func (s *scan) checkFirstPages(reads []*cluster.ShardRead) bool {
+// acceptOrPrepareRetry reports whether the keys that the scan will return are unchanged. For example, if a scan with a limit
+// of 2 has found a, b and c, a change to c is harmless. After any change, it also prepares a retry: it updates s.neededSpan,
+// and raises the limits of truncated reads.
+func (s *scan) acceptOrPrepareRetry(reads []*cluster.ShardRead) bool {
 	if noneChanged(reads) {
 		return true
 	}

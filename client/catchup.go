@@ -8,9 +8,19 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// A watch can return an event only once all shards have reported that they are complete up to its revision. Busy shards do
-// so unprompted. Idle ones are queried after catchUpPause. Each response wakes all waiting watches, so the delay grows
-// with their number, up to maxCatchUpPause.
+// A watch returns events in revision order, so an event has to wait until all other shards are complete up to its revision,
+// that is, have sent all their events up to there. Busy shards report that along with their events. This file handles idle ones.
+//
+// Suppose that shard 1 sends an event at revision 107, while idle shard 2 is known to be complete only up to 104:
+//
+//  1. If the response also states that shard 2 has no changes for the watch up to 107, skipQuietShards advances it, and the
+//     event is returned immediately.
+//  2. Otherwise the watcher enters the client's catchUpBatch. During a short pause, shard 2 may advance by itself.
+//  3. If it is still behind, catchUp requests its progress up to 107 (see shardProgress). The response wakes the consumer,
+//     which is the goroutine that iterates over the watch.
+
+// Idle shards are queried after catchUpPause. Each response wakes all waiting watches, so the delay grows with their
+// number, up to maxCatchUpPause.
 const (
 	catchUpPause    = 2 * time.Millisecond
 	maxCatchUpPause = 4 * catchUpPause
@@ -77,7 +87,9 @@ func (w *watcher) catchUp() {
 	}
 }
 
-// skipQuietShards advances the other parts of a watch over revisions in which their shards have no changes for it.
+// skipQuietShards advances the other parts of a watch over revisions in which their shards have no changes for it. q
+// states that each listed shard has no changes in a key range between its Since and q.Revision. That helps only a part
+// that is already complete up to Since, and whose shard has the same slots (layout) as in the report.
 func (sub *subscription) skipQuietShards(q *kvdpb.QuietRange) {
 	w := sub.part.watcher
 	probed := span{start: q.Start, end: q.End}

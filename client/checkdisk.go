@@ -71,19 +71,20 @@ func (a *Admin) checkDisk(ctx context.Context, n *cluster.Node, d *DiskCheck) er
 		for err == nil {
 			var resp *kvdpb.CheckDiskResponse
 			resp, err = stream.Recv()
-			if err == nil {
-				d.add(resp)
+			if err != nil {
+				break
 			}
+			d.add(resp)
 		}
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
 		return err
 	})
-	if err == nil {
-		err = d.Err
+	if err != nil {
+		return err
 	}
-	return err
+	return d.Err
 }
 
 // add merges a response, which describes either one replica or the disk itself.

@@ -16,6 +16,14 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// The consistency check compares replicas while they keep applying writes. For each shard:
+//
+//  1. Get the revision that the leader has applied (fetchShardRevision).
+//  2. Have each voting replica wait for that revision and hash its keys as of it (fetchDigest). Later writes do not affect
+//     the hash, so healthy replicas agree even if some are further ahead.
+//  3. Let the replicas vote (setVerdicts). With the hashes A, A and B, the third replica is different. With A, B and an
+//     unreachable replica, there is no majority, and the first two are both different.
+
 const (
 	// maxCatchUpTime is how long a replica may take to catch up with its leader.
 	maxCatchUpTime = 10 * time.Second
@@ -193,9 +201,9 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 	defer cancel()
 
 	retry := a.client.cluster.NewRetry(ctx)
-	var next *cluster.Node
+	var leaderHint *cluster.Node
 	for turn := 0; ; turn++ {
-		n := next
+		n := leaderHint
 		if t := a.client.cluster.RoutingTable(); n == nil && len(replicas) > 0 {
 			n = t.Nodes[replicas[turn%len(replicas)]]
 		}
@@ -214,7 +222,7 @@ func (a *Admin) fetchShardRevision(ctx context.Context, id uint32, replicas []st
 			return 0, outcome.Err
 		}
 		retry.LastErr = outcome.Err
-		next = a.client.cluster.LeaderFromError(outcome.NodeErr)
+		leaderHint = a.client.cluster.LeaderFromError(outcome.NodeErr)
 		if notify.Pause(ctx, retry.NextPause()) != nil {
 			return 0, retry.TimeoutError()
 		}

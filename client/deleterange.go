@@ -11,6 +11,12 @@ import (
 	"github.com/kvd-io/kvd/proto/limits"
 )
 
+// Keys are hashed to slots, so a range generally has keys on every shard. deleteSpan works on several shards concurrently,
+// and deleteOn sends each a sequence of batches. Every batch is a separate write that is executed at most once. If slots move
+// to another shard meanwhile, the whole span is deleted again with a newer cluster map, and the counts add up.
+//
+// A span within one slot, such as a prefix with a {tag}, is not tied to a shard. Its batches follow the slot, as a put does.
+
 // maxKeysPerDelete is the maximum number of keys that one request deletes.
 const maxKeysPerDelete = limits.MaxDeleteRange
 

@@ -3,7 +3,6 @@ package client
 import (
 	"cmp"
 	"context"
-	"errors"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -37,10 +36,11 @@ func (c *Client) Latch(ctx context.Context, expected time.Duration, keys ...stri
 
 	l := new(Latch)
 	l.held, err = c.latchKeys(ctx, latchRequests(t, spans), latchOptions{duration: latchTime(expected), exclusive: true})
-	if err == nil && l.held.id == 0 {
-		err = &explainedError{Kind: ErrUnavailable, Message: "other clients have latched the keys for too long"}
-	}
 	if err != nil {
+		return nil, &Error{Op: "latch", Err: err}
+	}
+	if !l.held.granted() {
+		err := &explainedError{Kind: ErrUnavailable, Message: "other clients have latched the keys for too long"}
 		return nil, &Error{Op: "latch", Err: err}
 	}
 
@@ -93,7 +93,7 @@ func (c *Client) TxnWithLatch(ctx context.Context, t Txn, l *Latch) (TxnResult, 
 	}
 
 	l.Release(ctx)
-	if errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
+	if blockedWithoutEffect(err) {
 		return c.Txn(ctx, t)
 	}
 	return TxnResult{}, &Error{Op: "txn", Err: err}

@@ -19,7 +19,10 @@ type fencedResult struct {
 	prev     *KeyValue
 }
 
-// executeFenced executes a write with fences as a transaction.
+// executeFenced executes a put or delete with fences. Only transactions carry fences, so it converts the write to one:
+//
+// Then holds the write. The condition of a compare-and-swap becomes the If, and Else reads the key, so that the
+// ConditionError can report its actual revision. In both branches, Results[0] is the only result.
 func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOptions, op Op) (fencedResult, error) {
 	t := Txn{Fences: o.fences, Then: []Op{op}}
 	if o.Conditional {
@@ -39,20 +42,10 @@ func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOp
 		unknown.fenced = &fencedWrite{client: c, isDelete: op.pb.GetDelete() != nil, returnPrev: o.ReturnPrev}
 	}
 
-	switch {
-	case err != nil:
-	case !res.Succeeded && res.Results[0].Err != nil:
-		err = &explainedError{Kind: ErrConditionFailed, Message: "the key's revision could not be read"}
-	case !res.Succeeded:
-		condErr := new(ConditionError)
-		if kv := res.Results[0].KV; kv != nil {
-			condErr.Revision = kv.ModRevision
-		}
-		err = condErr
-	case len(res.Results) > 0 && res.Results[0].Err != nil:
-		err = res.Results[0].Err
-	}
 	if err != nil {
+		return fencedResult{}, &Error{Op: name, Key: key, Err: err}
+	}
+	if err := fencedWriteError(res); err != nil {
 		return fencedResult{}, &Error{Op: name, Key: key, Err: err}
 	}
 
@@ -62,6 +55,26 @@ func (c *Client) executeFenced(ctx context.Context, name, key string, o *writeOp
 		out.deleted = res.Results[0].Count
 	}
 	return out, nil
+}
+
+// fencedWriteError converts the result of executeFenced's transaction to the error of the write, or nil.
+func fencedWriteError(res TxnResult) error {
+	if res.Succeeded {
+		if len(res.Results) == 0 {
+			return nil
+		}
+		return res.Results[0].Err
+	}
+
+	get := res.Results[0]
+	if get.Err != nil {
+		return &explainedError{Kind: ErrConditionFailed, Message: "the key's revision could not be read"}
+	}
+	condErr := new(ConditionError)
+	if get.KV != nil {
+		condErr.Revision = get.KV.ModRevision
+	}
+	return condErr
 }
 
 // fencedWrite is a fenced write with an unknown outcome. The cluster runs it as a transaction, and records only whether it
@@ -156,7 +169,8 @@ func (tx *Tx) checkFences() error {
 		return nil
 	}
 
-	// Check the other locks before and after the last one. A token never regains its lock, so all were held together.
+	// For locks A, B and C, check A, B, C, A, B. A token never regains its lock, so if A and B were held before and after the
+	// check of C, all three were held at the same time.
 	for _, f := range slices.Concat(tx.fences, tx.fences[:len(tx.fences)-1]) {
 		if err := f.check(); err != nil {
 			return err

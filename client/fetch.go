@@ -19,11 +19,18 @@ import (
 // minBatchSize is the smallest number of keys to request from a shard.
 const minBatchSize = 16
 
-// fetch reads one slot group's part of a range, page by page. If a stream breaks, a new stream resumes after the last key,
-// at the same revision.
+// fetch reads the part of a range that one shard serves (a slotGroup). It runs on its own goroutine, and sends pages to its
+// consumer, the scan that merges all shards. A batch is the keys of one streaming request, and a page is one response of
+// that stream. If a stream breaks, a new one resumes after the last delivered key, at the same revision.
 //
-// With a limit, it is not known in advance how many of the keys each shard has. So the first request to each shard is for
-// its share, and the batch size doubles each time the consumer needs more. This keeps over-reading low.
+// Without a limit, one batch covers the whole range. With a limit, it is not known in advance how many of the keys each shard
+// has. To keep over-reading low, the first batch is the shard's share, and the size doubles each time the consumer needs
+// more. For a limit of 100 on four shards, the fetch of a shard that has all the keys proceeds as follows:
+//
+//	batchSize  remaining afterwards  truncated
+//	26         74                    true: wait until the consumer has used up the batch
+//	52         22                    true: wait again
+//	22         0                     false: done
 type fetch struct {
 	client *Client
 	group  slotGroup
@@ -91,27 +98,40 @@ type fetchedPage struct {
 // so that a partial range never looks complete.
 func (f *fetch) run(ctx context.Context) {
 	defer close(f.pages)
-	f.err = f.client.awaitGroup(ctx, f.group)
-	if f.err == nil && f.truncated { // a batched read has delivered the first page
-		f.err = f.waitForDemand(ctx)
+	f.err = f.fetchPages(ctx)
+}
+
+// fetchPages requests batch after batch, as the consumer needs them.
+func (f *fetch) fetchPages(ctx context.Context) error {
+	if err := f.client.awaitGroup(ctx, f.group); err != nil {
+		return err
 	}
-	if f.err != nil {
-		return
+	if f.truncated { // a batched read has delivered the first page
+		if err := f.waitForDemand(ctx); err != nil {
+			return err
+		}
 	}
 
+	for {
+		if err := f.fetchBatch(ctx); err != nil {
+			return err
+		}
+		if !f.truncated {
+			return nil
+		}
+		if err := f.waitForDemand(ctx); err != nil {
+			return err
+		}
+	}
+}
+
+// fetchBatch makes attempts until a stream runs to its end, or an error is final.
+func (f *fetch) fetchBatch(ctx context.Context) error {
 	retry := f.client.cluster.NewRetry(ctx)
 	for {
 		progress, err := f.attempt(ctx, retry)
-		if err == nil && !f.truncated {
-			return
-		}
 		if err == nil {
-			f.err = f.waitForDemand(ctx)
-			if f.err != nil {
-				return
-			}
-			retry = f.client.cluster.NewRetry(ctx)
-			continue
+			return nil
 		}
 
 		// An attempt that made progress resets the retry state.
@@ -120,9 +140,8 @@ func (f *fetch) run(ctx context.Context) {
 			retry = f.client.cluster.NewRetry(ctx)
 			retry.LastErr = lastErr
 		}
-		f.err = f.backOff(retry, err)
-		if f.err != nil {
-			return
+		if err := f.backOff(retry, err); err != nil {
+			return err
 		}
 	}
 }
@@ -214,9 +233,6 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 			resp.Kvs = nil
 		}
 		err = f.deliver(ctx, resp)
-		if err != nil {
-			break
-		}
 	}
 
 	if errors.Is(err, io.EOF) {
@@ -251,7 +267,8 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 	return req, false
 }
 
-// slotsToList returns the Slots field for the next request.
+// slotsToList returns the Slots field for the next request. If it is nil, the shard reads all its slots, after checking
+// that its layout (the version of its set of slots) is the one in the header.
 func (f *fetch) slotsToList(h *kvdpb.Header) []byte {
 	// The map can list the new owner of slots before it has the old owner's new layout. A lagging follower of the old owner
 	// would accept that layout, and return the same keys as the new owner. Any follower serves a revision that it has applied.

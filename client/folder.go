@@ -6,6 +6,10 @@ import (
 	"strings"
 )
 
+// The keyspace is flat, so List derives directories from pages of keys, all read at the revision of the first page. If a page
+// ends inside a directory, the next one starts behind that directory. For example, after the page a, users/1, users/2, it
+// starts at "users0", the first possible key after all those with the prefix "users/".
+
 const (
 	// folderSeparator ends a directory name, and afterFolderSeparator is the next byte value.
 	folderSeparator      = "/"

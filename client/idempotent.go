@@ -13,6 +13,15 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// Shards deduplicate writes by client ID and sequence number. That does not cover an HTTP request that is retried at another
+// gateway, which has its own client ID. So all runs (executions) of a request with one idempotency key agree on a shared ID,
+// through a memo: a write-once record in the cluster.
+//
+//  1. Run A claims the key, and proposes the random client ID 7. The memo stores it.
+//  2. Run A sends its first write as client 7, and the response is lost.
+//  3. Run B claims the same key, and proposes 9. The memo returns 7, so B knows that it is a retry.
+//  4. Run B sends its first write as client 7, too. The shard returns the recorded outcome instead of executing it again.
+
 // IdempotentRequest extends the deduplication of writes to retries that reach another process. It is intended for the HTTP
 // gateway, and is not safe for concurrent use.
 //

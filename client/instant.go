@@ -17,6 +17,20 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// Reading all shards at one revision gives a consistent snapshot, but not necessarily a current one. If the client has seen
+// revision 100, a shard may already have acknowledged another client's write at 105, which a linearizable read must return.
+// readAtOneInstant therefore works in two phases (batchedread.go has the fast path, which combines them):
+//
+//  1. Read: all shards read at the same revision, initially the highest that the client has seen. From then on, none of them
+//     writes at or below it.
+//  2. Confirm: each shard reports whether the keys have versions above that revision. If none has, the snapshot was current
+//     between the two phases. Otherwise the read is retried at the highest revision that the shards have reported.
+//
+// Frequent writes could fail every confirmation. So after attemptsBeforeDelay attempts, the client first takes a latch (see
+// keyLatch), which makes the shards delay writes to the keys until the confirmation. The delay has a limit, which grows if an
+// attempt takes longer, as over a slow network; otherwise such a read would never complete. The shards pause between such
+// delays, so that writers get half of the time.
+
 // attemptsBeforeDelay is the number of optimistic attempts at a cross-shard read before it takes a latch that delays
 // writes. A read-only transaction gets one more, because its first attempt uses the revision of a single shard, which may
 // be compacted or outdated on others.
@@ -44,6 +58,9 @@ type readSet struct {
 	span        span
 	keysByShard map[*cluster.Shard][][]byte // keyed by the shards of the groups' routing table; nil for a span
 }
+
+// isSpan reports whether the set covers a span rather than individual keys.
+func (set *readSet) isSpan() bool { return set.keysByShard == nil }
 
 // newKeyReadSet returns the read set of keys.
 func newKeyReadSet(t *cluster.RoutingTable, keys iter.Seq[string]) (readSet, error) {
@@ -85,9 +102,9 @@ func (set *readSet) regroupKeys(t *cluster.RoutingTable) {
 // confirmRequest returns a request that confirms the set's keys in group g, or nil if g contains none of them.
 func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	switch {
-	case set.keysByShard == nil:
+	case set.isSpan():
 		return &kvdpb.ConfirmRequest{Start: set.span.start, End: set.span.end, Slots: g.encodedSlots()}
-	case g.slots == nil:
+	case !g.isSplit():
 		return &kvdpb.ConfirmRequest{Keys: set.keysByShard[g.shard]}
 	}
 
@@ -105,13 +122,8 @@ func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	return &kvdpb.ConfirmRequest{Keys: keys}
 }
 
-// readAtOneInstant makes a cross-shard read observe a single point in time after the call. It reads all shards at the same
-// revision, and then checks with each shard whether the keys have newer versions. If so, these may be older than something
-// that the caller has seen elsewhere, and the read is retried at the newest revision of the shards.
-//
-// After attemptsBeforeDelay attempts, the shards first delay writes until the read is done. The delay has a limit, which
-// grows if an attempt takes longer, as over a slow network; otherwise such a read would never complete. The shards pause
-// between such delays, so that writers get half of the time.
+// readAtOneInstant makes a cross-shard read observe a single point in time after the call, with the protocol at the top of
+// this file.
 func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd multiShardRead) error {
 	retry := c.cluster.NewRetryUntil(ctx, deadline)
 	rev := max(c.cluster.Revision(), 1)
@@ -151,10 +163,8 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 		case errors.Is(err, ErrRevisionAhead): // the revision came from another node, and will arrive here soon
 			latch.release(ctx)
 			latch = keyLatch{}
-			retry.LastErr = err
-			pause := min(retry.NextPause(), retry.TimeLeft())
-			if notify.Pause(ctx, pause) != nil || retry.TimeLeft() <= 0 {
-				return retry.TimeoutError()
+			if err := pauseAfterError(ctx, retry, err); err != nil {
+				return err
 			}
 			continue
 		case err != nil && !errors.Is(err, ErrCompacted):
@@ -162,19 +172,21 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 			return err
 		}
 
-		// Confirm that none of the keys has a newer version.
+		hasResult := err == nil
+
+		// Confirm that none of the keys has a newer version. Without a result, this only finds the next revision to try.
 		groups := rd.readSet.groups
 		changed, present, confirmErr := c.queryIfChanged(ctx, &rd.readSet, rev, latch.id)
 		if confirmErr == nil {
 			latch.releaseUnconfirmed(ctx, groups)
 			latch = keyLatch{}
 		}
-		if err == nil && confirmErr == nil && !changed {
+		if hasResult && confirmErr == nil && !changed {
 			c.cluster.ObserveReadRevision(rev)
 			return nil
 		}
 
-		if err == nil {
+		if hasResult {
 			rd.endRead()
 		}
 		if confirmErr != nil {
@@ -193,6 +205,16 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 		}
 		rev = max(rev, present)
 	}
+}
+
+// pauseAfterError records the error of an attempt and waits for the backoff. It fails if no time is left for another attempt.
+func pauseAfterError(ctx context.Context, retry *cluster.Retry, err error) error {
+	retry.LastErr = err
+	pause := min(retry.NextPause(), retry.TimeLeft())
+	if notify.Pause(ctx, pause) != nil || retry.TimeLeft() <= 0 {
+		return retry.TimeoutError()
+	}
+	return nil
 }
 
 // releaseUnconfirmed releases the latch on shards that received no confirmation request because all their slots moved
@@ -215,7 +237,7 @@ func (set *readSet) latchRequests() map[*cluster.Shard]*kvdpb.HoldRequest {
 			reqs[g.shard] = req
 		}
 		req.Keys = append(req.Keys, set.confirmRequest(g).GetKeys()...)
-		if set.keysByShard == nil {
+		if set.isSpan() {
 			req.Ranges = []*kvdpb.KeyRange{{Start: set.span.start, End: set.span.end}}
 		}
 	}
@@ -243,11 +265,14 @@ func (c *Client) queryIfChanged(
 		req.Hold = latchID
 		resp, rejection, err := c.confirmGroup(ctx, g, req)
 		if cluster.IsErrSlotsMoved(err) {
-			for _, next := range c.splitGroup(g, rejection) {
-				confirms.Go(func() error { return confirm(next) })
-				err = nil
+			replacements := c.splitGroup(g, rejection)
+			if len(replacements) == 0 {
+				return err
 			}
-			return err
+			for _, next := range replacements {
+				confirms.Go(func() error { return confirm(next) })
+			}
+			return nil
 		}
 
 		g.unownedSince = time.Time{}

@@ -96,16 +96,15 @@ func (c *Client) GetWithInfo(ctx context.Context, key string, opts ...GetOption)
 	for _, opt := range opts {
 		opt.applyGet(&o)
 	}
-	err := checkKeyValue(key, nil /* value */)
-	if err == nil {
-		err = cmp.Or(o.check(), c.checkRevision(o.AtRevision))
+	if err := checkKeyValue(key, nil /* value */); err != nil {
+		return GetResult{}, &Error{Op: "get", Key: key, Err: err}
+	}
+	if err := cmp.Or(o.check(), c.checkRevision(o.AtRevision)); err != nil {
+		return GetResult{}, &Error{Op: "get", Key: key, Err: err}
 	}
 
-	var res GetResult
-	if err == nil {
-		o.PreferReplica = o.AtRevision != 0
-		res, err = c.get(ctx, key, &o.ReadOptions)
-	}
+	o.PreferReplica = o.AtRevision != 0
+	res, err := c.get(ctx, key, &o.ReadOptions)
 	if err != nil {
 		return GetResult{}, &Error{Op: "get", Key: key, Err: err}
 	}

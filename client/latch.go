@@ -29,8 +29,13 @@ const (
 	maxConcurrentLatchRounds = 4
 )
 
-// keyLatch excludes other clients from a set of keys for one attempt. Transactions and cross-shard reads take a latch
-// after repeated conflicts with writers, which gives them priority over newer requests.
+// keyLatch excludes other clients from a set of keys for one attempt. Transactions and cross-shard reads are optimistic,
+// so a stream of writers could starve them. After conflicts they take a latch, which gives them priority over newer
+// requests.
+//
+// A latch (a "hold" in the protocol) exists only at the leader of each shard. It expires, and is lost with the leader, so
+// correctness never depends on it: the attempt still validates its reads. The commit or confirmation that names the latch
+// releases it on the shards that it reaches, and the client releases the rest.
 type keyLatch struct {
 	// id is 0 if there is no latch.
 	id uint64
@@ -41,6 +46,9 @@ type keyLatch struct {
 	// appliedRevision is the revision of the last applied write, or 0 if the node's release does not report it.
 	appliedRevision uint64
 }
+
+// granted reports whether the latch was obtained. It may have expired or been released since.
+func (h *keyLatch) granted() bool { return h.id != 0 }
 
 // latchTarget is a shard's replica on one node.
 type latchTarget struct {
@@ -59,8 +67,13 @@ type latchOptions struct {
 // returns neither a latch nor an error.
 //
 // Clients cannot deadlock, because they only wait for other client latches in a shard while they hold none in shards with
-// higher ids. So latchKeys waits for the first shard, and then tries all others concurrently, without waiting. If one of
-// them is busy, it releases those after it, and continues with that one.
+// higher ids. To save round trips, latchKeys waits only for the first shard, and tries the others concurrently. For example,
+// with shards 1 to 5, of which 3 is busy:
+//
+//  1. Wait for shard 1.
+//  2. Try 2 to 5 without waiting. Shard 3 rejects the request.
+//  3. Keep 1 and 2, but release 4 and 5, because the holder of 3 may be waiting for them.
+//  4. Start the next round: wait for 3, then try 4 and 5.
 func (c *Client) latchKeys(ctx context.Context, reqs map[*cluster.Shard]*kvdpb.HoldRequest, o latchOptions) (keyLatch, error) {
 	latch := keyLatch{id: rand.Uint64() | 1, requested: make(map[latchTarget]cluster.ShardConn)}
 	for _, req := range reqs {
@@ -149,7 +162,7 @@ func latchTime(took time.Duration) time.Duration {
 // it on the others.
 func (h *keyLatch) releaseUnusedShards(ctx context.Context, c *Client, keys []span) {
 	t := c.cluster.RoutingTable()
-	if h.id == 0 || t == nil {
+	if !h.granted() || t == nil {
 		return
 	}
 	parts := latchRequests(t, keys)

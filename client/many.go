@@ -81,7 +81,9 @@ func (c *Client) getMany(ctx context.Context, keys []string, o getOptions) (res 
 	return res, err
 }
 
-// getAtOneInstant reads the keys at a single point in time.
+// getAtOneInstant reads the keys at a single point in time. It first tries a validated read (batchedread.go), which
+// usually takes one round trip. If writers keep invalidating that, slots have moved, or its revision is compacted, it
+// falls back to reading and confirming in separate steps (instant.go), which handles all three.
 func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOptions) (res GetManyResult, err error) {
 	r := c.cluster.NewRetry(ctx)
 	t, err := c.cluster.WaitForTable(ctx, r.TimeLeft())

@@ -89,6 +89,25 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	}
 	defer s.close()
 
+	page, err := s.readPageKeys(o, shards)
+	if err != nil {
+		return Page{}, err
+	}
+	more, err := s.hasMoreKeys()
+	if err != nil {
+		return Page{}, err
+	}
+
+	page.RangeInfo = s.info
+	page.More = more
+	if more && len(page.KVs) > 0 {
+		page.NextToken = s.encodePageToken(page.KVs[len(page.KVs)-1].Key, fingerprint, revisions)
+	}
+	return page, nil
+}
+
+// readPageKeys returns a page with only its keys, up to the limit or maxPageBytes. shards is passed to the PageQuota.
+func (s *scan) readPageKeys(o *rangeOptions, shards int) (Page, error) {
 	var page Page
 	size := 0
 	for s.returnedKeys < o.limit && size < maxPageBytes {
@@ -107,16 +126,6 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 				return Page{}, err
 			}
 		}
-	}
-
-	more, err := s.hasMoreKeys()
-	if err != nil {
-		return Page{}, err
-	}
-	page.RangeInfo = s.info
-	page.More = more
-	if more && len(page.KVs) > 0 {
-		page.NextToken = s.encodePageToken(page.KVs[len(page.KVs)-1].Key, fingerprint, revisions)
 	}
 	return page, nil
 }

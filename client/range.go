@@ -81,22 +81,27 @@ func (c *Client) Count(ctx context.Context, opts ...RangeOption) (CountResult, e
 	o.limit = 0
 	o.pageToken = ""
 
-	var res CountResult
+	wrap := func(err error) error {
+		return &Error{Op: "count", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
+	}
 	s, err := c.scan(ctx, &o, nil /* revisions */)
-	if err == nil {
-		defer s.close()
-		// Drain the scan. It returns keys only if it has fallen back to counting on the client.
-		var kv *kvdpb.KeyValue
-		kv, err = s.next()
-		for kv != nil && err == nil {
-			kv, err = s.next()
+	if err != nil {
+		return CountResult{}, wrap(err)
+	}
+	defer s.close()
+
+	// Drain the scan. It returns keys only if it has fallen back to counting on the client.
+	for {
+		kv, err := s.next()
+		if err != nil {
+			return CountResult{}, wrap(err)
+		}
+		if kv == nil {
+			break
 		}
 	}
-	if err != nil {
-		return res, &Error{Op: "count", Key: o.errorKey(), Err: c.clusterWideError(ctx, o.span(), err)}
-	}
 
-	res = CountResult{Count: uint64(s.returnedKeys), RangeInfo: s.info}
+	res := CountResult{Count: uint64(s.returnedKeys), RangeInfo: s.info}
 	for _, src := range s.sources {
 		res.Count += src.count
 	}
@@ -120,9 +125,22 @@ func (o *rangeOptions) errorKey() string {
 	return o.prefix
 }
 
-// scan reads a range of all shards, and merges their keys. Only one goroutine may use it. If slots move meanwhile, it
-// follows them at the same revision: see slotGroup. Where that is not possible, it restarts all shards with a newer map, after
-// the last key that it has returned.
+// scan reads a range from all shards, and merges their keys. Only one goroutine may use it.
+//
+// Keys are hashed to slots, and slots are assigned to shards, so every shard may have keys of a range. The scan has one
+// pipeline per slotGroup, which is initially one per shard:
+//
+//	shard 1 -> fetch -> shardSource [a d e] \
+//	                                          byNextKey (heap) -> next: a b c d e f
+//	shard 2 -> fetch -> shardSource [b c f] /
+//
+// Unless the range is stale, all fetches read at one revision. It is the caller's, the latest one of the only shard, or the
+// one that beginAtOneInstant finds. If slots move to another shard meanwhile, the scan recovers in one of two ways:
+//
+//   - followSlots replaces only the rejected source, with one for each owner of its slots. They resume at its position.
+//   - If that is not possible, restart discards all sources, and begins again with a newer map after the last returned key.
+//
+// Once a key has been returned, both keep the revision, so the caller still sees a single snapshot.
 type scan struct {
 	client     *Client
 	ctx        context.Context //nolint:containedctx // the caller's context
@@ -234,23 +252,25 @@ func (s *scan) begin() error {
 	anyReplica := o.Stale || (o.preferReplica && s.client.cluster.PrefersReplica())
 	batchable := !anyReplica && !o.countOnly && !s.restarted
 	if batchable && s.client.cluster.BatchesReads() {
-		if err := s.beginBatched(groups, s.readRevision); !cluster.IsErrSlotsMoved(err) {
+		if err := s.beginBatchedAt(groups, s.readRevision); !cluster.IsErrSlotsMoved(err) {
 			return err
 		}
 	}
 	return s.startFetches(groups, s.readRevision)
 }
 
-// beginAtOneInstant starts to read all groups at one recent revision. Batched reads neither follow slots nor latch.
+// beginAtOneInstant starts to read all groups at one recent revision. It tries batched reads first (batchedread.go). They
+// can neither follow moved slots nor latch contended keys, so the fallback is readAtOneInstant.
 func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 	c := s.client
 	s.neededSpan = s.span
 	if !s.restarted && c.cluster.BatchesReads() {
-		var revisionOf func(slotGroup) uint64
+		var err error
 		if seen := c.cluster.Revision(); s.opts.snapshot && seen > 1 {
-			revisionOf = func(slotGroup) uint64 { return seen }
+			err = s.beginBatchedAt(groups, func(slotGroup) uint64 { return seen })
+		} else {
+			err = s.beginValidated(groups)
 		}
-		err := s.beginBatched(groups, revisionOf)
 		s.contended = errors.Is(err, errContended)
 		needsFallback := s.contended || cluster.IsErrSlotsMoved(err) || errors.Is(err, ErrCompacted)
 		if !needsFallback {
@@ -302,8 +322,8 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 	return newest
 }
 
-// startFetches starts a fetch for each group at the revision returned by revisionOf, where 0 means the latest.
-func (s *scan) startFetches(groups []slotGroup, revisionOf func(slotGroup) uint64) error {
+// open registers the scan as a running operation of the client, and creates the context for its fetches. close undoes it.
+func (s *scan) open() error {
 	c := s.client
 	if err := c.cluster.BeginOperation(s.ctx); err != nil {
 		return err
@@ -314,13 +334,21 @@ func (s *scan) startFetches(groups []slotGroup, revisionOf func(slotGroup) uint6
 	}
 	s.fetchCtx, s.cancel = context.WithCancel(s.ctx)
 	s.detachFromClient = context.AfterFunc(c.cluster.Context(), s.cancel)
+	return nil
+}
+
+// startFetches opens the scan, and starts a fetch for each group at the revision returned by revisionOf (0 for the latest).
+func (s *scan) startFetches(groups []slotGroup, revisionOf func(slotGroup) uint64) error {
+	if err := s.open(); err != nil {
+		return err
+	}
 
 	shares := len(groups)
 	if s.contended && s.opts.onlyReturnedKeys { // spanOfLimit needs enough keys, and one shard may have all of them
 		shares = 1
 	}
 	for _, g := range groups {
-		s.addSource(c.newFetch(g, &s.opts, s.span, revisionOf(g), shares))
+		s.addSource(s.client.newFetch(g, &s.opts, s.span, revisionOf(g), shares))
 	}
 	return nil
 }
@@ -392,26 +420,34 @@ func (s *scan) restart(moved error) error {
 			return err
 		}
 
-		switch {
-		case s.lastKey == nil:
-		case s.opts.reverse:
-			s.span.end = s.lastKey
-		default:
-			s.span.start = keyAfter(s.lastKey)
-		}
+		s.skipReturnedKeys()
 		if s.opts.countOnly && time.Since(s.began) > maxServerCountTime {
 			s.opts.countOnly = false
 			s.opts.keysOnly = true
 		}
 		s.opts.skipPreferred = s.opts.Stale // the preferred replica may not have applied the move of the slots yet
-		if s.limit > 0 {
-			s.opts.limit = max(s.limit-s.returnedKeys, 1) // 1 to find out whether there are more keys
-		}
 
-		moved = s.begin()
-		if !cluster.IsErrSlotsMoved(moved) {
-			return moved
+		err := s.begin()
+		if !cluster.IsErrSlotsMoved(err) {
+			return err
 		}
+		moved = err
+	}
+}
+
+// skipReturnedKeys narrows the limit and the span to the keys that have not been returned yet.
+func (s *scan) skipReturnedKeys() {
+	if s.limit > 0 {
+		s.opts.limit = max(s.limit-s.returnedKeys, 1) // 1 to find out whether there are more keys
+	}
+	if s.lastKey == nil {
+		return
+	}
+
+	if s.opts.reverse {
+		s.span.end = s.lastKey
+	} else {
+		s.span.start = keyAfter(s.lastKey)
 	}
 }
 

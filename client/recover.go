@@ -18,6 +18,16 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// A shard that has permanently lost the majority of its replicas cannot repair itself through Raft. Recovery rebuilds it from
+// one surviving replica, which may lack acknowledged writes. It has two steps, so that an operator can review the loss:
+//
+//  1. PlanRecovery inspects the replicas of every reachable node (a survivor), and has one survivor compute a plan.
+//  2. Recover inspects the nodes again, and sends the results with the plan to one survivor, which rejects an outdated plan.
+//     It retries until the recovered shards have leaders.
+//
+// ErrRefused promises that nothing has changed. Once an attempt may have begun the recovery, Recover can no longer promise
+// that, so it reports a later rejection as ErrUnavailable.
+
 // RecoveryPlan describes how a cluster can recover from a permanent loss of quorum, and which data is lost.
 type RecoveryPlan struct {
 	ClusterID string    `json:"cluster_id"`

@@ -8,11 +8,20 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// shardProgress tracks the revision up to which one shard's watches on a stream are complete. It is created when the first
-// watch joins (see kvdpb.WatchResponse) and removed with the last.
+// shardProgress tracks the revision up to which one shard's watches on a stream are complete, that is, have received all
+// events. A watch joins it when it has caught up with the shard. It is created for the first watch and removed with the last.
 //
-// A node reports the progress of a shard with each event. A watch that waits for an idle shard has to request it. At
-// most one request per shard is outstanding, because the node may respond only to the latest.
+// A node reports the progress of a shard with each event. A watch that waits for an idle shard has to request it, with one of
+// three kinds of WatchAdvance:
+//
+//   - For a revision: the node responds once the shard is complete up to it.
+//   - For the present (revision 0): the node picks a revision that covers all writes acknowledged so far.
+//   - Combined (All): as for a revision, but the response also covers the stream's other shards. A stream has at most one
+//     such request outstanding.
+//
+// At most one request per shard is outstanding, because the node may respond only to the latest. Meanwhile, demand
+// accumulates in wantedRevision and wantsPresentRevision. If watches ask for 105 and 110 while a request for 100 is open,
+// finishRequest sends a single one for 110, unless the response has reached that already.
 type shardProgress struct {
 	shard            uint32
 	completeRevision atomic.Uint64 // the watches that have joined were sent all changes up to this revision

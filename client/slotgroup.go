@@ -10,11 +10,17 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// slotGroup is the share of a read or watch that one shard is expected to serve. Each slot is in exactly one group.
+// slotGroup is the share of a read or watch that one shard is expected to serve. Keys are hashed to slots, which can move
+// between shards. Each slot is in exactly one group of the operation, so no key is missed or returned twice.
 //
 // A group begins as all slots of a shard in the cluster map. If the shard's slots have changed, it rejects the request and
-// reports those that it owns. The client then splits the group, and follows the slots that have left, as it does for a single
-// key. So it neither repeats the work of other groups, nor waits for a new map, which only the meta shard can write.
+// reports those that it owns. The client then splits the group. For example, if slot 12 is moving from shard 1 to shard 2:
+//
+//	before:  {shard 1: 10 11 12}                {shard 2: 20 21}
+//	after:   {shard 1: 10 11}  {shard 2: 12}    {shard 2: 20 21}
+//
+// If shard 2 does not own slot 12 yet, it rejects the new group too, which is then retried with a backoff. So the client
+// neither repeats the work of other groups, nor waits for a new map, which only the meta shard can write.
 type slotGroup struct {
 	shard *cluster.Shard
 	table *cluster.RoutingTable // source of shard; nil for a single-slot group, which is never split
@@ -23,6 +29,9 @@ type slotGroup struct {
 	// owned them.
 	unownedSince time.Time
 }
+
+// isSplit reports whether the group results from a split, and so lists its slots explicitly.
+func (g slotGroup) isSplit() bool { return g.slots != nil }
 
 // groupsFor returns a group for each shard that has keys of the span, for the next attempt at an operation.
 func (c *Client) groupsFor(ctx context.Context, r *cluster.Retry, s span) ([]slotGroup, error) {
@@ -44,7 +53,7 @@ func (c *Client) groupsFor(ctx context.Context, r *cluster.Retry, s span) ([]slo
 
 // encodedSlots returns the Slots field for the group's requests.
 func (g slotGroup) encodedSlots() []byte {
-	if g.slots == nil {
+	if !g.isSplit() {
 		return nil
 	}
 	return g.slots[:]
@@ -97,10 +106,10 @@ func (c *Client) splitGroup(g slotGroup, rejection *kvdpb.Error) []slotGroup {
 
 // allSlots returns the slots of the group. They must not be modified.
 func (g slotGroup) allSlots() *slot.Set {
-	if g.slots != nil {
-		return g.slots
+	if !g.isSplit() {
+		return g.table.SlotsByShard[g.shard]
 	}
-	return g.table.SlotsByShard[g.shard]
+	return g.slots
 }
 
 // backoff returns how long to wait before the group's first request.

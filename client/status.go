@@ -244,14 +244,7 @@ func mergeShard(ms MapShard, leader string, responses []*kvdpb.NodeStatusRespons
 		}
 	}
 
-	for _, resp := range responses {
-		for _, r := range resp.GetReplicas() { // former leaders report failed calls, too
-			if r.Shard == ms.ID {
-				status.FailedCalls += int(r.FailedCalls)
-				status.SlowestCall = max(status.SlowestCall, time.Duration(r.SlowestCallMs)*time.Millisecond)
-			}
-		}
-	}
+	status.addRequestStats(responses)
 
 	named := cmp.Or(newest.GetLeader(), leader)
 	knownOnlyIndirectly := status.Leader == "" && named != ""
@@ -260,17 +253,34 @@ func mergeShard(ms MapShard, leader string, responses []*kvdpb.NodeStatusRespons
 	}
 
 	if best != nil {
-		status.Term = best.Term
-		status.Applied = best.Applied
-		status.Revision = best.Revision
-		status.Keys = best.Keys
-		if best.OwnedKeys != nil {
-			status.Keys = *best.OwnedKeys
-		}
-		status.Bytes = best.Bytes
-		status.BytesInUse = best.BytesInUse
+		status.copyStateFrom(best)
 	}
 	return status
+}
+
+// addRequestStats adds the failures and latencies from all replicas of the shard, because former leaders report them too.
+func (s *ShardStatus) addRequestStats(responses []*kvdpb.NodeStatusResponse) {
+	for _, resp := range responses {
+		for _, r := range resp.GetReplicas() {
+			if r.Shard == s.ID {
+				s.FailedCalls += int(r.FailedCalls)
+				s.SlowestCall = max(s.SlowestCall, time.Duration(r.SlowestCallMs)*time.Millisecond)
+			}
+		}
+	}
+}
+
+// copyStateFrom sets the shard's log position and sizes to those of a replica.
+func (s *ShardStatus) copyStateFrom(r *kvdpb.ReplicaStatus) {
+	s.Term = r.Term
+	s.Applied = r.Applied
+	s.Revision = r.Revision
+	s.Keys = r.Keys
+	if r.OwnedKeys != nil {
+		s.Keys = *r.OwnedKeys
+	}
+	s.Bytes = r.Bytes
+	s.BytesInUse = r.BytesInUse
 }
 
 const roleLeader = "leader"

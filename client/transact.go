@@ -9,6 +9,18 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
+// This file has the retry loop of Transact. A single attempt is a Tx (see tx.go).
+//
+// The first attempt is purely optimistic. To keep a transaction from starving, later ones get one of two protections. A latch
+// (keyLatch) briefly keeps other writers away from the keys. A snapshot (txSnapshot) delays no writer, and spares a read-only
+// attempt its validation, but works only on one shard and without fences. The choice depends on the attempt that conflicted:
+//
+//   - If it had writes, the next attempt gets an exclusive latch on everything that it read or wrote.
+//   - If it was read-only and among the first attemptsBeforeDelay, the next one reads at a newer revision, from a snapshot
+//     where that helps.
+//   - After that, it gets a snapshot or else a shared latch. Both are widened to nearby keys, in case the function reads
+//     different keys each time.
+
 // Transact runs fn as an optimistic transaction: it commits the writes of fn atomically, provided that nothing fn has
 // read has changed. Otherwise it retries fn after a backoff, so fn must have no side effects that are unsafe to repeat.
 // Transact returns the revision of the transaction.
@@ -60,8 +72,8 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 			return revision, nil
 		}
 
-		latched := next.latchAfterConflict(ctx, tx, attempt, time.Since(start))
-		if !latched {
+		retryNow := next.prepareRetry(ctx, tx, attempt, time.Since(start))
+		if !retryNow {
 			if err := notify.Pause(ctx, retry.NextPause()); err != nil {
 				return 0, tx.timeoutError(attempt)
 			}
@@ -77,7 +89,8 @@ func outranksConflict(err error) bool {
 	return mayHaveExecuted(err) || errors.Is(err, ErrClusterReplaced) || isOutage(err)
 }
 
-// mayHaveExecuted reports whether a write may have taken effect despite its error (invariant 7).
+// mayHaveExecuted reports whether a write may have taken effect despite its error. Such an error must not be replaced with
+// one that promises that nothing was written (invariant 7).
 func mayHaveExecuted(err error) bool {
 	return errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrRequestExpired) || errors.Is(err, ErrAnswerLost)
 }
@@ -121,10 +134,9 @@ func (n *nextTx) newAttempt(ctx context.Context, attempt int) *Tx {
 	}
 }
 
-// latchAfterConflict prepares the next attempt after tx, which ran for took, has hit a conflict. It latches the keys,
-// unless the transaction is read-only and has failed at most attemptsBeforeDelay times. If latching fails, it returns
-// false and the caller must back off.
-func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, took time.Duration) (latched bool) {
+// prepareRetry chooses the protection and the revision for the next attempt after tx, which ran for took, has hit a conflict.
+// It returns false if it has tried to get a latch and failed, in which case the caller must back off.
+func (n *nextTx) prepareRetry(ctx context.Context, tx *Tx, attempt int, took time.Duration) (retryNow bool) {
 	n.latch.release(ctx)
 	n.latch = keyLatch{}
 	n.snapshot = nil
@@ -132,15 +144,15 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 		n.seenRevision = n.client.cluster.Revision()
 	}
 
-	latched = true
+	retryNow = true
 	switch {
 	case len(tx.writes) > 0:
 		n.latch = n.client.latchForTxn(ctx, tx.spans(), true /* writes */, n.seenRevision, took)
-		latched = n.latch.id != 0
+		retryNow = n.latch.granted()
 	case attempt > attemptsBeforeDelay:
 		// The user may lack the permission to read the wider spans.
 		n.readSpans = n.readSpans.widenedBy(tx.spans())
-		latched = n.protectReads(tx, n.readSpans, took) || n.protectReads(tx, newSpanSet(tx.spans()), took)
+		retryNow = n.protectReads(tx, n.readSpans, took) || n.protectReads(tx, newSpanSet(tx.spans()), took)
 	default:
 		n.readSpans = newSpanSet(tx.spans())
 		snapshotHelps := tx.readsChanged && tx.readCount() > 1
@@ -152,7 +164,12 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 		n.readRevision = n.snapshot.revision
 		return true
 	}
+	n.chooseReadRevision(tx)
+	return retryNow
+}
 
+// chooseReadRevision sets the revision for the attempt after tx, if there is no snapshot.
+func (n *nextTx) chooseReadRevision(tx *Tx) {
 	// The first read of a transaction chooses the latest revision of its shard. If that shard is idle, other shards may
 	// have compacted this revision, or have newer writes. So the next attempt uses a revision that is valid for all
 	// shards.
@@ -166,7 +183,6 @@ func (n *nextTx) latchAfterConflict(ctx context.Context, tx *Tx, attempt int, to
 		// revision.
 		n.readRevision = 0
 	}
-	return latched
 }
 
 // protectReads gets a snapshot of spans for the next attempt, or else a latch, and reports whether it succeeded.
@@ -177,5 +193,5 @@ func (n *nextTx) protectReads(tx *Tx, spans spanSet, took time.Duration) bool {
 	if n.snapshot == nil {
 		n.latch = n.client.latchForTxn(tx.ctx, spans, false /* writes */, n.seenRevision, took)
 	}
-	return n.snapshot != nil || n.latch.id != 0
+	return n.snapshot != nil || n.latch.granted()
 }

@@ -15,6 +15,23 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// An attempt of a transaction uses optimistic concurrency control:
+//
+//  1. The first read chooses readRevision, unless the previous attempt has. All reads use that revision, and are recorded.
+//  2. Writes are buffered in the client, and overlay later reads.
+//  3. The commit sends the writes as one Txn, with a compare for each read. After reading a at ModRevision 90 and three keys
+//     under p/ at revision 100, it requires that a is still at 90, and that p/ has exactly three keys, none newer than 100.
+//     The count detects deletions.
+//
+// If there are no writes, or the function has failed, there is no commit to validate the reads, but they may be stale.
+// readRevision can miss a write that was acknowledged before the call: one on another shard, or a committed cross-shard
+// transaction that the same shard has only prepared so far. So checkReads queries the shards for changes since readRevision.
+// Without fences, three cases need no such check:
+//
+//   - There was only one read, and it came with a leadership proof: the node made sure that it still led the shard.
+//   - All reads are in the slot of such a first read, and its shard had no prepared writes (currentSlot).
+//   - A txSnapshot covers all reads.
+
 // Tx is one attempt of a transaction (see Client.Transact). It reads from a consistent snapshot and sees its own
 // writes, which become visible to other clients at commit. A Tx must be used by one goroutine at a time, and not after
 // its function has returned.
@@ -381,12 +398,12 @@ func (m *txMerge) reachedLimit() bool { return m.options.limit > 0 && m.yieldedK
 // readPart returns the range that was read: the whole one, or up to the last key.
 func (m *txMerge) readPart(complete bool) txRange {
 	sp := m.options.span()
-	switch {
-	case complete:
-	case m.options.reverse:
-		sp.start = []byte(m.lastKey)
-	default:
-		sp.end = keyAfter([]byte(m.lastKey))
+	if !complete {
+		if m.options.reverse {
+			sp.start = []byte(m.lastKey)
+		} else {
+			sp.end = keyAfter([]byte(m.lastKey))
+		}
 	}
 	return txRange{span: sp, count: m.clusterKeyCount}
 }
@@ -422,7 +439,7 @@ func (tx *Tx) commit() (uint64, error) {
 		Impatient: true,
 	}
 	res, err := tx.client.tryTxn(tx.ctx, tx.clusterEra, t, req)
-	if errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
+	if blockedWithoutEffect(err) {
 		tx.hasConflict = true // an older transaction has latched the keys
 		return 0, nil
 	}
@@ -434,10 +451,8 @@ func (tx *Tx) commit() (uint64, error) {
 	return res.Revision, err
 }
 
-// checkReads checks whether everything that was read was valid at one instant after the call, and otherwise sets
-// conflict. The first read is linearizable if it proved leadership. Later reads use its revision, and so can miss a write
-// that was acknowledged before the call: one on another shard, or a committed transaction that the same shard has not
-// resolved yet. With fences, the reads must always be valid now: see commit.
+// checkReads checks whether everything that was read was valid at one point in time after the call, and otherwise sets
+// hasConflict.
 func (tx *Tx) checkReads() error {
 	if !tx.needsValidation() {
 		return nil
@@ -445,6 +460,7 @@ func (tx *Tx) checkReads() error {
 	return tx.client.retryIfSlotsMoved(tx.ctx, tx.tryCheckReads)
 }
 
+// needsValidation reports whether the reads may be stale. With fences, they must always be valid now: see commit.
 func (tx *Tx) needsValidation() bool {
 	singleRead := tx.readCount() < 2 && !tx.readsMayBeOld
 	isCurrent := singleRead || tx.readsOnlyCurrentSlot() || tx.snapshot.covers(tx)
@@ -504,7 +520,8 @@ func (tx *Tx) tryCheckReads(r *cluster.Retry) error {
 	return nil
 }
 
-// checkBatched validates all sets in one round. The reads have closed the revision on their shards, so it needs no marks.
+// checkBatched validates all sets in one round. Unlike readValidated it needs no read marks: the earlier reads have closed
+// readRevision on their shards, which means that these no longer write at or below it.
 func (tx *Tx) checkBatched(sets []readSet) error {
 	var reads []*cluster.ShardRead
 	for i := range sets {

@@ -221,16 +221,19 @@ func OpDelete(key string, opts ...DeleteOption) Op {
 
 // checkUnconditional returns err, or if that is nil, an error if the options have a condition or a fence.
 func (o *writeOptions) checkUnconditional(err error) error {
-	if err == nil && len(o.fences) > 0 {
+	if err != nil {
+		return err
+	}
+	if len(o.fences) > 0 {
 		return &explainedError{Kind: ErrInvalid, Message: "an operation in a transaction cannot have its own fence: use Txn.Fences"}
 	}
-	if err == nil && o.Conditional {
+	if o.Conditional {
 		return &explainedError{
 			Kind:    ErrInvalid,
 			Message: "an operation in a transaction cannot have its own condition: use IfModRevision or IfMissing",
 		}
 	}
-	return err
+	return nil
 }
 
 // OpDeleteRange deletes the keys that the options select. Without options it deletes all keys of
@@ -268,16 +271,23 @@ func OpCount(keys ...SelectOption) Op {
 	return opRange(o, true /* count */)
 }
 
-func opRange(o rangeOptions, count bool) Op {
-	sp, err := o.txnSpan()
+// checkForTxn rejects the options that a range in a transaction does not support.
+func (o *rangeOptions) checkForTxn() error {
 	choosesRevision := o.Stale || o.snapshot || o.AtRevision != 0 || o.pageToken != ""
 	switch {
-	case err != nil:
 	case choosesRevision || o.info != nil:
-		err = &explainedError{Kind: ErrInvalid, Message: "a range in a transaction is read at the transaction's revision: omit Stale, " +
+		return &explainedError{Kind: ErrInvalid, Message: "a range in a transaction is read at the transaction's revision: omit Stale, " +
 			"Snapshot, AtRevision, PageToken and Info"}
 	case o.limit < 0:
-		err = &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("limit %d is negative", o.limit)}
+		return &explainedError{Kind: ErrInvalid, Message: fmt.Sprintf("limit %d is negative", o.limit)}
+	}
+	return nil
+}
+
+func opRange(o rangeOptions, count bool) Op {
+	sp, err := o.txnSpan()
+	if err == nil {
+		err = o.checkForTxn()
 	}
 
 	return Op{
@@ -320,8 +330,19 @@ func (t *Txn) hasTwoBranchesAndLease() bool {
 	return hasTwoBranches && slices.ContainsFunc(slices.Concat(t.Then, t.Else), hasLease)
 }
 
-// runTxn executes a transaction. If other transactions hold its keys, it latches the keys on all shards, and tries
-// again.
+// blockedWithoutEffect reports whether another transaction held the keys, and no attempt can have been executed. Only then is
+// it safe to send the transaction again as a new request.
+func blockedWithoutEffect(err error) bool {
+	return errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown)
+}
+
+// runTxn executes a transaction:
+//
+//  1. Send it as Impatient, so that it can fail with errKeysLocked if other transactions hold its keys. Without contention,
+//     this is the only step.
+//  2. Latch the keys on all shards (see keyLatch), or back off if that fails. Older requests have priority, so every retry
+//     presents the revision at which the transaction began (since).
+//  3. Send it again with the latch, and return to step 2 if it is still blocked.
 func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 	retry := c.cluster.NewRetry(ctx)
 	since := c.cluster.Revision()
@@ -334,14 +355,14 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 	ctx, cancel := context.WithDeadline(ctx, retry.Deadline)
 	defer cancel()
 	keys := t.spans()
-	for errors.Is(err, errKeysLocked) && !errors.Is(err, ErrOutcomeUnknown) {
+	for blockedWithoutEffect(err) {
 		retry.LastErr = err
 		if since == 0 { // the client had seen no revision before
 			since = c.cluster.Revision()
 		}
 		latch := c.latchForTxn(ctx, keys, t.mayWrite(), since, time.Since(start))
 		var backoffErr error
-		if latch.id == 0 {
+		if !latch.granted() {
 			backoffErr = notify.Pause(ctx, retry.NextPause())
 		}
 		if backoffErr != nil || retry.TimeLeft() <= 0 {
@@ -373,21 +394,21 @@ func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRe
 	operation.ClusterEra = era
 	operation.FailIfLocked = req.Impatient
 
-	var resp *kvdpb.TxnResponse
 	if c.canBatch(&operation) && !IsIdempotent(ctx) {
 		// A transaction on a single shard shares messages with puts. Like them, it is sent again if another
 		// transaction holds its keys.
 		mayWait := req.Hold != 0 || !c.onOneShard(&t, operation.Slot)
 		batched, err := c.cluster.Txn(ctx, era, operation.Key, req, mayWait)
-		if err == nil && batched.Txn == nil {
-			err = &explainedError{Kind: ErrInternal, Message: "the transaction response contains no result"}
-		}
 		if err != nil {
 			return res, err
+		}
+		if batched.Txn == nil {
+			return res, &explainedError{Kind: ErrInternal, Message: "the transaction response contains no result"}
 		}
 		return t.newResult(batched.Txn), nil
 	}
 
+	var resp *kvdpb.TxnResponse
 	err = c.cluster.Execute(ctx, operation,
 		func(ctx context.Context, leader cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {
 			req.Header = leader.Header
@@ -440,7 +461,9 @@ func (c *Client) onOneShard(t *Txn, s uint16) bool {
 	return true
 }
 
-// fillRequest adds the transaction to a request, and returns the Operation for it.
+// fillRequest validates the transaction, adds it to a request, and returns the Operation that routes it to its
+// coordinator. That is the shard of the first key that is written, or else read, compared or fenced, in this order of
+// preference. Ranges decide only if there is no single key.
 func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (operation cluster.Operation, err error) {
 	operation.ReadOnly = true
 	compares := len(t.If)
@@ -499,11 +522,12 @@ func (t *Txn) fillRequest(req *kvdpb.TxnRequest) (operation cluster.Operation, e
 			if op.isWrite {
 				operation.ReadOnly = false
 			}
-			switch {
-			case !op.isSingleKey():
-			case op.isWrite:
+			if !op.isSingleKey() {
+				continue
+			}
+			if op.isWrite {
 				keepFirst(&written, op.span.start)
-			default:
+			} else {
 				keepFirst(&read, op.span.start)
 			}
 		}

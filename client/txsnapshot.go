@@ -11,8 +11,12 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// txSnapshot is a revision at which some spans were current at one point in time during the call of Transact. Later writes
-// cannot invalidate an attempt that reads only these at that revision, however long it takes.
+// txSnapshot is a revision at which some spans were current at one point in time during the call of Transact.
+//
+// A read-only attempt is normally validated after its last read, so a slow one on frequently written keys would conflict
+// every time. A snapshot moves the proof to the start: one read-only Txn over the spans that the attempt is expected to
+// read returns a revision at which all of them were current. If the attempt reads only these spans at that revision, it is
+// linearized at that Txn, and later writes cannot invalidate it. If it reads anything else, it is validated as usual.
 type txSnapshot struct {
 	revision uint64
 	spans    spanSet
@@ -55,8 +59,9 @@ func (s *txSnapshot) covers(tx *Tx) bool {
 // spanSet is a sorted list of disjoint, non-empty spans.
 type spanSet []span
 
-// newSpanSet returns a set that covers non-empty spans, and fits into a Txn or a latch. If there are too many, it also covers
-// the smallest gaps between them.
+// newSpanSet returns a set that covers non-empty spans, and fits into a Txn or a latch. If there are too many, it also
+// covers the smallest gaps between them. For example, to reduce jobs/1, jobs/7 and users/3 to two spans, it would join the
+// first two.
 func newSpanSet(spans []span) spanSet {
 	sorted := slices.SortedFunc(slices.Values(spans), func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	set := mergeSpans(sorted, make([]bool, len(sorted)))
@@ -113,7 +118,8 @@ func (set spanSet) covers(sp span) bool {
 }
 
 // widenedBy returns the set extended by the reads of another attempt. A function that reads different keys each time
-// probably stays near them, so each new span is widened to the longest prefix that it shares with the set.
+// probably stays near them, so each new span is widened to the longest prefix that it shares with the set. For example, if
+// the set has jobs/17 and the attempt has read jobs/23, the result covers all of jobs/.
 func (set spanSet) widenedBy(reads []span) spanSet {
 	spans := slices.Concat(reads, set)
 	for _, sp := range reads {

@@ -17,6 +17,23 @@ import (
 // watcher merges the events of all shards that a Watch covers. It keeps one watchPart per shard, each with a subscription
 // at the shard's leader. All subscriptions at a node share a watchStream, which appends incoming events to the parts. All
 // other work happens in next, on the goroutine that consumes the Watch (the consumer).
+//
+// Shards send their events independently, but the consumer must get them in revision order. A part is complete up to a
+// revision once all its events up to there have arrived. An event stays pending until all parts are complete up to it:
+//
+//	part     pending events  complete up to
+//	shard 1  101, 107        107
+//	shard 2  103             104
+//
+// Here completeRevision is 104, so the next update has 101 and 103, and returnedUpTo becomes 104. Event 107 has to wait,
+// because shard 2 may still send 105. If shard 2 stays idle, the watcher requests its progress (see catchup.go).
+//
+// Update.AsOf relates revisions to local time, in three steps:
+//
+//  1. queryProgress records the time in progressRequestedAt, and queries each shard for its present revision, which covers
+//     all writes that the shard has acknowledged.
+//  2. The highest response becomes presentRevision.
+//  3. Once all shards have responded and returnedUpTo has reached presentRevision, the recorded time becomes asOfTime.
 type watcher struct {
 	client           *Client
 	ctx              context.Context //nolint:containedctx // bounds the lifetime of the watch
@@ -225,7 +242,7 @@ func (w *watcher) nextUpdate() (u Update, send bool, err error) {
 		w.resizeQuota(w.pendingBytes)
 	}
 	w.resumeParts()
-	w.consumerWaits = !w.checkReady()
+	w.consumerWaits = !w.readyOrCatchUp()
 	return u, send, nil
 }
 
@@ -372,14 +389,19 @@ func (w *watcher) subscribe() error {
 		}
 	}
 
-	switch {
-	case next.IsZero():
-	case w.retryTimer == nil:
-		w.retryTimer = time.AfterFunc(time.Until(next), w.resubscribe)
-	default:
-		w.retryTimer.Reset(time.Until(next))
+	if !next.IsZero() {
+		w.resubscribeAt(next)
 	}
 	return nil
+}
+
+// resubscribeAt schedules a call of resubscribe, in place of any that is already scheduled.
+func (w *watcher) resubscribeAt(due time.Time) {
+	if w.retryTimer == nil {
+		w.retryTimer = time.AfterFunc(time.Until(due), w.resubscribe)
+		return
+	}
+	w.retryTimer.Reset(time.Until(due))
 }
 
 // followSlots replaces a part that its shard has rejected by parts for the present owners of its slots, which continue at its
@@ -481,16 +503,16 @@ func (w *watcher) endError(err error) error {
 
 // unlockAndWake unlocks mu, and wakes the consumer if it has something to do.
 func (w *watcher) unlockAndWake() {
-	ready := w.checkReady()
+	ready := w.readyOrCatchUp()
 	w.mu.Unlock()
 	if ready {
 		w.wakeConsumer()
 	}
 }
 
-// checkReady reports whether the consumer has something to do. If events wait for other shards, checkReady adds the
-// watcher to the client's catchUps. The caller holds mu.
-func (w *watcher) checkReady() (ready bool) {
+// readyOrCatchUp reports whether the consumer has something to do. If not, it advances returnedUpTo over the revisions
+// without events and, if the watch is waiting for some shards, adds it to the client's catchUps. The caller holds mu.
+func (w *watcher) readyOrCatchUp() (ready bool) {
 	complete := w.completeRevision()
 	awaited := w.awaitedRevision()
 	if w.consumerTooSlow || complete >= awaited {

@@ -7,8 +7,21 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// watchPart is the part of a watcher for one slot group. The watcher's mu guards its fields, except those that only the
-// consumer uses.
+// watchPart receives and buffers a watcher's events from one slot group, which is usually a whole shard. It outlives its
+// subscriptions at the shard's leaders:
+//
+//	partUnsubscribed --subscribe--> partCatchingUp --markJoined--> partJoined
+//	  ^    ^                              |                            |
+//	  |    +------------ fail ------------+-------------+--------------+
+//	  |                                                 | push: the buffer is full
+//	  +--------------- resumeParts --------------- partPaused
+//
+// Each event is delivered exactly once across subscriptions. unsubscribe keeps the events up to receivedUpTo and drops any
+// later ones, and the next subscription starts after that revision. Late responses for an earlier subscription are ignored,
+// because it is no longer the part's sub.
+//
+// The stream's goroutines call the methods of subscription. The consumer, which is the goroutine that iterates over the Watch,
+// subscribes and takes events. The watcher's mu guards the fields, except those that only the consumer uses.
 type watchPart struct {
 	watcher *watcher
 	slotGroup
@@ -119,7 +132,7 @@ func (p *watchPart) subscribe() error {
 	w.mu.Unlock()
 
 	if failed != nil {
-		p.checkOverload(failed, begun)
+		p.escalateOverload(failed, begun)
 		wait, err := retry.PlanRetry(p.shard, p.replica, *failed)
 		if cluster.IsErrSlotsMoved(err) && w.followSlots(p, failed.NodeErr) {
 			return nil
@@ -133,6 +146,12 @@ func (p *watchPart) subscribe() error {
 		}
 	}
 
+	return p.subscribeAtLeader(retry)
+}
+
+// subscribeAtLeader makes one attempt to subscribe. It does not wait for the node's response.
+func (p *watchPart) subscribeAtLeader(retry *cluster.Retry) error {
+	w := p.watcher
 	_, rep, err := retry.Route(0 /* slot */, p.shard)
 	if err != nil {
 		return w.endError(err)
@@ -176,24 +195,30 @@ func (p *watchPart) scheduleRetry(retry *cluster.Retry, failed cluster.Outcome, 
 	}
 }
 
-// checkOverload handles an overloaded node that keeps rejecting the part for Config.Timeout. The client may have too many
+// escalateOverload handles an overloaded node that keeps rejecting the part for Config.Timeout. The client may have too many
 // watches there, in which case waiting does not help. So a new watch fails, and an established one logs a warning.
-func (p *watchPart) checkOverload(failed *cluster.Outcome, begun bool) {
+func (p *watchPart) escalateOverload(failed *cluster.Outcome, begun bool) {
 	cfg := &p.watcher.client.cfg
 	now := time.Now()
-	switch {
-	case failed.NodeErr.GetReason() != kvdpb.Reason_REASON_OVERLOADED:
+	if failed.NodeErr.GetReason() != kvdpb.Reason_REASON_OVERLOADED {
 		p.overloadedSince = time.Time{}
-	case p.overloadedSince.IsZero():
+		return
+	}
+	if p.overloadedSince.IsZero() {
 		p.overloadedSince = now
-	case now.Sub(p.overloadedSince) < cfg.Timeout:
-	case !begun:
+		return
+	}
+	if now.Sub(p.overloadedSince) < cfg.Timeout {
+		return
+	}
+
+	if !begun {
 		failed.Decision = cluster.Final
-	default:
-		if _, ok := p.watcher.client.streams.warnings.Allow(now, cfg.Timeout); ok {
-			cfg.Logger.Warn("watches are stalled because a node rejected the request to resume them",
-				"shard", p.shard.ID, "error", failed.Err)
-		}
+		return
+	}
+	if _, ok := p.watcher.client.streams.warnings.Allow(now, cfg.Timeout); ok {
+		cfg.Logger.Warn("watches are stalled because a node rejected the request to resume them",
+			"shard", p.shard.ID, "error", failed.Err)
 	}
 }
 
@@ -261,7 +286,7 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 		p.pending = p.pendingStorage[:0]
 	}
 	for _, seg := range events {
-		if p.slots != nil { // the node sends the events of all slots of its shard
+		if p.isSplit() { // the node sends the events of all slots of its shard
 			seg = seg.inSlots(p.slots)
 		}
 		if len(seg.events) == 0 {
@@ -276,7 +301,15 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 	p.receivedUpTo = max(p.receivedUpTo, complete)
 	p.markBegun()
 
-	// Apply backpressure by pausing the part, but only at a revision boundary.
+	p.applyBackpressure(late, receivedBefore)
+	w.unlockAndWake()
+}
+
+// applyBackpressure pauses the part if the watcher has exceeded its buffer or its quota, but only at a revision boundary.
+// late and receivedBefore are the results of consumerIsLate and completeUpTo before the latest events arrived. A full buffer
+// fails the watch only if the consumer is to blame, not if the events wait for another shard. The caller holds the watcher's mu.
+func (p *watchPart) applyBackpressure(late bool, receivedBefore uint64) {
+	w := p.watcher
 	full := w.pendingBytes > w.maxPendingBytes
 	overQuota := false
 	if w.opts.resizeQuota != nil && p.hasWholeRevisions() {
@@ -296,8 +329,6 @@ func (sub *subscription) push(events []eventSegment, complete uint64) {
 		p.unsubscribe(partPaused)
 		w.resubscribe() // if other parts are waiting for this one, it resumes immediately
 	}
-
-	w.unlockAndWake()
 }
 
 // markBegun records that the part has started. A watch from now on never gets the changes from before it began at the

@@ -17,7 +17,16 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// watchStream is the stream for all watches at one node. When it breaks, its watches continue on other streams.
+// watchStream multiplexes all of the client's watches at one node over one gRPC stream. Here, a watch is a subscription: one
+// shard's part of a Client.Watch, with an ID that is unique within the stream. Three kinds of goroutines use the stream:
+//
+//   - Watchers queue requests in outbox (add, cancel, awaitProgress), so they never block on the network.
+//   - run connects and sends the outbox. When the stream breaks, it ends all watches, whose watchers then resubscribe on
+//     other streams.
+//   - receive passes events and progress to the watches.
+//
+// Watchers call the stream with their own mutex held. So the stream collects subscriptions under mu, and calls their methods
+// only after unlocking it.
 type watchStream struct {
 	client *Client
 	node   *cluster.Node
@@ -61,7 +70,13 @@ func (c *Client) findOrOpenStream(n *cluster.Node) *watchStream {
 	defer c.streams.mu.Unlock()
 	s := c.streams.byNode[n]
 	if s == nil {
-		s = &watchStream{client: c, node: n, wake: make(chan struct{}, 1), subs: make(map[uint64]*subscription), progressByShard: make(map[uint32]*shardProgress)}
+		s = &watchStream{
+			client:          c,
+			node:            n,
+			wake:            make(chan struct{}, 1),
+			subs:            make(map[uint64]*subscription),
+			progressByShard: make(map[uint32]*shardProgress),
+		}
 		if !n.Go(s.run) {
 			return nil
 		}
@@ -220,7 +235,8 @@ func (s *watchStream) receive(
 	}
 }
 
-// handleResponse passes the events in a response to the watches, and then updates their progress.
+// handleResponse passes the events in a response to the watches, and then updates their progress. In the opposite order, a
+// watcher could report a revision as complete before it has that revision's events.
 func (s *watchStream) handleResponse(resp *kvdpb.WatchResponse) {
 	others := s.updateOtherShards(resp)
 	for _, d := range s.splitEvents(resp) {
@@ -302,7 +318,12 @@ func (s *watchStream) splitEvents(resp *kvdpb.WatchResponse) []delivery {
 		}
 		return deliveries
 	}
+	return s.splitIntoRuns(resp, events)
+}
 
+// splitIntoRuns makes a segment of each run of events for the same watches. If three events list the watches [1 2], [] and [2],
+// both watches share a segment with the first two events, and watch 2 gets another with the third. The caller holds mu.
+func (s *watchStream) splitIntoRuns(resp *kvdpb.WatchResponse, events []*Event) []delivery {
 	var deliveries []delivery
 	indexByID := make(map[uint64]int) // watch ID to index in deliveries
 	for start := 0; start < len(events); {

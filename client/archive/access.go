@@ -22,10 +22,13 @@ const accessDir = "access"
 func (a *Archive) UsersAndRoles(ctx context.Context, m *Manifest) ([]byte, error) {
 	name := basePath(m.Cluster, m.Revision, accessObject)
 	data, err := a.getExisting(ctx, name)
-	if err == nil && sha256Hex(data) != m.AccessSHA256 {
-		err = &CorruptError{name, errChecksum}
+	if err != nil {
+		return nil, err
 	}
-	return data, err
+	if sha256Hex(data) != m.AccessSHA256 {
+		return data, &CorruptError{name, errChecksum}
+	}
+	return data, nil
 }
 
 // UsersAndRolesAt returns the users and roles as of a revision, or the newest ones with 0, for client.RestoreAccess. since is
@@ -72,9 +75,10 @@ func (a *Archive) UsersAndRolesAt(ctx context.Context, cluster string, rev uint6
 		if errors.Is(err, fs.ErrNotExist) {
 			continue // the base is incomplete
 		}
-		if err == nil {
-			data, err = a.UsersAndRoles(ctx, m)
+		if err != nil {
+			return nil, v.since, err
 		}
+		data, err = a.UsersAndRoles(ctx, m)
 		return data, v.since, err
 	}
 

@@ -167,9 +167,11 @@ func (a *Archive) readManifest(ctx context.Context, cluster string, revision uin
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, ErrStoreUnavailable) {
 		return nil, err
 	}
-	if err == nil {
-		m, err = parseManifest(data)
+	if err != nil {
+		return nil, &CorruptError{name, err}
 	}
+
+	m, err = parseManifest(data)
 	if err != nil {
 		return nil, &CorruptError{name, err}
 	}

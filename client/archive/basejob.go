@@ -34,7 +34,7 @@ func (f *archiveSink) updateBase(ctx context.Context) {
 		}
 	}
 
-	if !f.baseIsDue() || f.flushUpTo > 0 {
+	if !f.baseIsDue() || f.isFlushing() {
 		return
 	}
 

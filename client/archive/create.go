@@ -16,6 +16,17 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
+// A base is a full backup at one revision (see the package documentation for the layout). Create writes it in these steps:
+//
+//  1. Choose the revision, and hold the cluster's history so that it stays readable (Source.Begin).
+//  2. Write the keys in byte order to numbered objects, and hash them per shard. Then store their leases.
+//  3. Compare the hashes with those of the cluster's replicas.
+//  4. Store the users and roles.
+//  5. Write the manifest. Until then, the base is incomplete and cannot be restored.
+//
+// The keys at a revision never change, so an interrupted base needs no checkpoint. If 00000.zst and 00001.zst exist, the next
+// call reads them back to rebuild the totals and hashes, and continues after their last key with 00002.zst.
+
 // CreateOptions configure Create.
 type CreateOptions struct {
 	// Program is the name and version of the calling program, for the manifest.
@@ -81,20 +92,17 @@ func (a *Archive) Create(ctx context.Context, source Source, opts CreateOptions)
 			break // a complete base supersedes all incomplete ones before it
 		}
 
-		var m *Manifest
-		err = source.KeepHistoryFrom(ctx, rev)
-		if err == nil {
-			m, err = a.writeBase(ctx, source, cluster, owners, rev, opts)
-		}
+		m, err := a.resumeBase(ctx, source, cluster, owners, rev, opts)
 		if err == nil && !opts.calledByFollow {
 			return m, a.storeChangesSince(ctx, source, m, now)
 		}
 		if errors.Is(err, client.ErrCompacted) {
 			break // the cluster does not have the history for older bases either
 		}
-		if !errors.As(err, new(*CorruptError)) {
-			return m, err
+		if errors.As(err, new(*CorruptError)) {
+			continue // try an older base
 		}
+		return m, err
 	}
 
 	m, err := a.writeBase(ctx, source, cluster, owners, now, opts)
@@ -106,6 +114,16 @@ func (a *Archive) Create(ctx context.Context, source Source, opts CreateOptions)
 		}
 	}
 	return m, err
+}
+
+// resumeBase extends the history hold back to the revision of an incomplete base, and finishes the base.
+func (a *Archive) resumeBase(
+	ctx context.Context, source Source, cluster string, owners []uint32, rev uint64, opts CreateOptions,
+) (*Manifest, error) {
+	if err := source.KeepHistoryFrom(ctx, rev); err != nil {
+		return nil, err
+	}
+	return a.writeBase(ctx, source, cluster, owners, rev, opts)
 }
 
 // storeChangesSince stores the changes after a base, at least up to a revision.
@@ -182,10 +200,10 @@ func (a *Archive) writeBase(
 		return nil, err
 	}
 	for kv, err := range source.Keys(ctx, start, rev) {
-		if err == nil {
-			err = writer.add(ctx, kv)
-		}
 		if err != nil {
+			return nil, err
+		}
+		if err := writer.add(ctx, kv); err != nil {
 			return nil, err
 		}
 	}
@@ -219,10 +237,10 @@ func (a *Archive) writeBase(
 
 	// Writing the manifest commits the base.
 	data, err := json.Marshal(manifest)
-	if err == nil {
-		err = a.store.Put(ctx, basePath(cluster, rev, manifestObject), data)
+	if err != nil {
+		return manifest, err
 	}
-	return manifest, err
+	return manifest, a.store.Put(ctx, basePath(cluster, rev, manifestObject), data)
 }
 
 // resume reads the objects that an earlier call has written, and returns the first key that they do not cover. It stops at
@@ -351,15 +369,9 @@ func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 		case layoutErr != nil:
 			return errors.Join(err, layoutErr)
 		case !slices.Equal(owners, m.Owners):
-			hasher := newShardHasher(owners)
-			for kv, err := range w.archive.Keys(ctx, m, "" /* start */, "" /* end */) {
-				if err != nil {
-					return err
-				}
-				hasher.add(kv)
+			if err := w.rehashFor(ctx, owners); err != nil {
+				return err
 			}
-			m.Owners = owners
-			m.Shards = hasher.shardHashes()
 			attempt = 0 // mismatches under the old layout do not count
 		case attempt == compareTries:
 			return err
@@ -369,4 +381,19 @@ func (w *baseWriter) compareWithReplicas(ctx context.Context, s Source) error {
 			return err
 		}
 	}
+}
+
+// rehashFor reads the stored keys back, and updates the manifest's per-shard hashes for another assignment of slots to shards.
+func (w *baseWriter) rehashFor(ctx context.Context, owners []uint32) error {
+	hasher := newShardHasher(owners)
+	for kv, err := range w.archive.Keys(ctx, w.manifest, "" /* start */, "" /* end */) {
+		if err != nil {
+			return err
+		}
+		hasher.add(kv)
+	}
+
+	w.manifest.Owners = owners
+	w.manifest.Shards = hasher.shardHashes()
+	return nil
 }

@@ -12,6 +12,21 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 )
 
+// A continuous backup extends a base (all keys at one revision) with a chain of segments (all changes between two revisions):
+//
+//	base 100, segments 100-130 and 130-170, a gap, base 250, segment 250-280
+//
+// This archive restores the revisions from 100 to 170, and from 250 to 280. follow.Run watches the cluster, retries after
+// failures, and calls the archiveSink in this file:
+//
+//  1. Resume finds the end of the chain in the archive (280), or creates a base. The process keeps no other durable state.
+//  2. Write collects the events after it, and stores them as a segment every StoreEvery. Only then may the cluster compact
+//     them, so a crash loses nothing if Follow is restarted within HistoryHold.
+//  3. HistoryLost records a gap if the cluster no longer has the next changes, as after 170. Resume then continues from a
+//     base after the gap.
+//
+// The periodic bases are created in the background (see baseJob), and do not interrupt the chain.
+
 const (
 	// DefaultStoreEvery is the default of FollowOptions.StoreEvery.
 	DefaultStoreEvery = 10 * time.Second
@@ -176,9 +191,12 @@ type archiveSink struct {
 	ageReports    ageReports
 }
 
+// isFlushing reports whether Follow is storing the last changes before it returns.
+func (f *archiveSink) isFlushing() bool { return f.flushUpTo > 0 }
+
 // Resume implements follow.Sink. It creates a base if the available changes do not continue any existing one.
 func (f *archiveSink) Resume(ctx context.Context, follower *follow.Follower) (end uint64, last follow.LastChanges, err error) {
-	last, err = f.findEnd(ctx, follower)
+	last, err = f.findEndOrCreateBase(ctx, follower)
 	if err != nil {
 		return 0, nil, err
 	}
@@ -195,8 +213,8 @@ func (f *archiveSink) Resume(ctx context.Context, follower *follow.Follower) (en
 	return f.storedUpTo, last, nil
 }
 
-// findEnd sets f.storedUpTo, and creates a base if the archive needs one.
-func (f *archiveSink) findEnd(ctx context.Context, follower *follow.Follower) (last follow.LastChanges, err error) {
+// findEndOrCreateBase sets f.storedUpTo, and creates a base if the archive needs one.
+func (f *archiveSink) findEndOrCreateBase(ctx context.Context, follower *follow.Follower) (last follow.LastChanges, err error) {
 	f.clusterID, _, err = NewClusterSource(f.client).HistoryIDAndOwners(ctx)
 	if err != nil {
 		return nil, err
@@ -221,14 +239,22 @@ func (f *archiveSink) findEnd(ctx context.Context, follower *follow.Follower) (l
 		f.idleSince = f.storedUpTo
 		f.base = bases[len(bases)-1]
 		err := f.archive.checkFiles(ctx, f.base, accessObject)
-		switch {
-		case err == nil:
+		if err == nil {
 			return f.archive.lastChanges(ctx, f.clusterID, bases, segments, f.storedUpTo)
-		case !errors.As(err, new(*CorruptError)):
+		}
+		if !errors.As(err, new(*CorruptError)) {
 			return nil, err
 		}
 	}
 
+	// There is no base to continue from, or the newest one is corrupt.
+	return f.startFromNewBase(ctx, follower, segments)
+}
+
+// startFromNewBase creates a base, and positions the sink at its revision.
+func (f *archiveSink) startFromNewBase(
+	ctx context.Context, follower *follow.Follower, segments []Segment,
+) (follow.LastChanges, error) {
 	f.stopBaseJob()
 	// Hold the history first: creating a base may take longer than the cluster keeps its history by default.
 	if err := follower.HoldHistory(ctx); err != nil {
@@ -313,7 +339,7 @@ func (f *archiveSink) Write(ctx context.Context, follower *follow.Follower, upda
 	f.hasChanges = f.hasChanges || len(update.Events) > 0
 
 	age := time.Since(f.storedAt)
-	isLast := f.flushUpTo > 0 && update.Revision >= f.flushUpTo
+	isLast := f.isFlushing() && update.Revision >= f.flushUpTo
 	due := f.nextSegment.full() || isLast
 	if !due && age >= f.opts.StoreEvery {
 		due = f.hasChanges || age >= idleStoreInterval || follower.Failing()

@@ -8,6 +8,13 @@ import (
 	"github.com/kvd-io/kvd/client/follow"
 )
 
+// If a cluster is rolled back to a disk snapshot, the archive has changes that the cluster has lost, and must not be continued
+// as if nothing had happened. Revisions do not reveal this, because they follow the clock. So before it resumes, Follow checks
+// that the cluster still has the last changes in the archive (follow.LastChanges). This file finds them.
+//
+// For example, if the last three segments contain "put a", "delete b" and nothing, lastChanges reads all three, newest first,
+// and stops at the put. If no segment has a usable put, it falls back to the newest key of the base.
+
 // maxSegmentsRead bounds how many segments lastChanges reads.
 const maxSegmentsRead = 32
 

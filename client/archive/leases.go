@@ -118,6 +118,7 @@ func (f *archiveSink) storeLeases(ctx context.Context, revision uint64) error {
 		return err
 	}
 
+	// For a lease that was not renewed, remember the stored expiry, so that small renewals add up until they are stored.
 	for id, lease := range current {
 		if stored := f.storedLeases[id]; lease.Expires.Sub(stored.Expires) < minRenewal {
 			current[id] = stored
