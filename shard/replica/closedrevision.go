@@ -59,13 +59,16 @@ func (r *Replica) CloseRevision(ctx context.Context, rev uint64, accesses []conf
 	rev, last := p.closeRevision(l, rev, accesses)
 	for {
 		progress, inFlight := p.entryProgress(last)
-		// Check leadership after reading the progress: when leadership ends, the proposer counts its entries as finished, though
-		// they may still be committed. A leader that has just been deposed may pass this check. The revision is closed all the
-		// same: the replicated state has it, and later leaders write above it.
+		replicated := r.store.State().MaxClosedRevision >= rev
+
+		// Check leadership last. When it ends, the proposer counts its entries as finished, though they may still be
+		// committed, and the store may get the closed revision of the next leader, which still writes below it.
+		// A leader that has just been deposed may pass this check. The revision is closed all the same: the replicated state
+		// has it, and later leaders write above it.
 		if !r.stillLeads(l) {
 			return 0, r.NotLeader()
 		}
-		if !inFlight && r.store.State().MaxClosedRevision >= rev {
+		if !inFlight && replicated {
 			return rev, nil
 		}
 

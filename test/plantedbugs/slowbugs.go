@@ -90,7 +90,7 @@ var slowDiskBugs = []bug{
 			+ if !r.stillLeads(l) && !BUG {
 			  return 0, r.NotLeader()
 			  }
-			  if !inFlight && r.store.State().MaxClosedRevision >= rev {`}}},
+			  if !inFlight && replicated {`}}},
 }
 
 // slowNodeBugs are bugs in how clients wait for slow nodes.
