@@ -14,6 +14,14 @@ import (
 	"github.com/kvd-io/kvd/client/archive/line"
 )
 
+// The keys at a revision are the keys of a base (a full backup), overlaid with the changes in the segments after it. A base
+// is sorted by key, but segments are in revision order. So readChanged first collects and sorts the last change of each key,
+// and the two sorted sequences are then merged:
+//
+//	base:     a=1  b=1        d=1
+//	changes:       b deleted  d=2  e=1
+//	result:   a=1             d=2  e=1
+
 // KeysAt returns all keys as of a revision, in byte order. m and segments come from PlanRestore. While it runs, the changed
 // keys are in memory, and their values in a temporary file.
 func (a *Archive) KeysAt(ctx context.Context, m *Manifest, segments []Segment, rev uint64) iter.Seq2[*line.KeyVersion, error] {
@@ -80,6 +88,8 @@ type changedKey struct {
 	length int
 }
 
+func (k changedKey) isDeleted() bool { return k.length == 0 }
+
 // readChanged reads the changes between a base and a revision, of keys with a prefix.
 func (a *Archive) readChanged(
 	ctx context.Context, m *Manifest, segments []Segment, rev uint64, prefix string,
@@ -144,21 +154,25 @@ func (c *changedKeys) yieldUpTo(key string, yield func(*line.KeyVersion, error) 
 		}
 		c.keys = c.keys[1:]
 		replaced = k.key == key
-		if k.length == 0 {
+		if k.isDeleted() {
 			continue
 		}
 
-		data := make([]byte, k.length)
-		_, err := c.file.ReadAt(data, k.offset)
-		var kv *line.KeyVersion
-		if err == nil || errors.Is(err, io.EOF) {
-			kv, err = line.Decode(data)
-		}
+		kv, err := c.readVersion(k)
 		if !yield(kv, err) || err != nil {
 			return replaced, false
 		}
 	}
 	return replaced, true
+}
+
+// readVersion reads the version of a key that was not deleted from the temporary file.
+func (c *changedKeys) readVersion(k changedKey) (*line.KeyVersion, error) {
+	data := make([]byte, k.length)
+	if _, err := c.file.ReadAt(data, k.offset); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	return line.Decode(data)
 }
 
 func (c *changedKeys) close() {

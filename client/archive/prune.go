@@ -14,6 +14,13 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
+// Restoring a revision needs a base (a full backup) at or before it, and the segments of changes in between. So pruning stops
+// at the last base before the retention window, not at the window itself. For example, with bases at revisions 100, 200 and
+// 300 and a window that starts at 250, it deletes base 100 and the segments up to 200.
+//
+// Each recovery from quorum loss starts a new history with its own directory: "ID", then "ID-1", and so on (see
+// follow.HistoryID). Prune visits them from newest to oldest.
+
 // Prune deletes the bases and segments that only cover points in time older than keep.
 //
 // Ages count from the last revision in the archive, or from now if that is earlier. Otherwise all bases would look old
@@ -30,8 +37,8 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 		return err
 	}
 
-	var start uint64 // the oldest revision to keep
-	covered := false // a later history restores start
+	var windowStart uint64 // the oldest revision to keep
+	covered := false       // a later history can restore windowStart
 	for _, id := range append([]string{cluster}, earlier...) {
 		bases, err := a.baseBackupsForWrite(ctx, id)
 		if id != cluster && errors.As(err, new(*CorruptError)) {
@@ -50,16 +57,16 @@ func (a *Archive) Prune(ctx context.Context, cluster string, keep time.Duration)
 		}
 
 		end := lastRevision(bases, segments)
-		if start == 0 {
-			start = min(end, revision.FromTime(time.Now()))
-			start -= min(start, revision.FromDuration(keep))
+		if windowStart == 0 {
+			windowStart = min(end, revision.FromTime(time.Now()))
+			windowStart -= min(windowStart, revision.FromDuration(keep))
 		}
-		before := a.baseRestoring(ctx, bases, start)
-		if covered && end <= start {
-			before = math.MaxUint64
+		keepFrom := a.baseRestoring(ctx, bases, windowStart)
+		if covered && end <= windowStart {
+			keepFrom = math.MaxUint64 // delete this whole history
 		}
-		covered = covered || before > 0
-		if err := a.deleteBefore(ctx, id, segments, before); err != nil {
+		covered = covered || keepFrom > 0
+		if err := a.deleteBefore(ctx, id, segments, keepFrom); err != nil {
 			return err
 		}
 	}

@@ -17,6 +17,22 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
+// A restore loads a base (a full backup), with the changes of later segments applied, into a new cluster:
+//
+//  1. Admin.BeginRestore closes the shards to other clients. A cluster that is in use rejects it.
+//  2. storeRestoreNote records the revision to restore in the new cluster. This record is called the note.
+//  3. importAll imports the keys without their leases, and verifies the hash of each shard.
+//  4. Admin.FinishRestore opens the shards.
+//  5. runPostImportSteps restores the TTLs and deletes the note. With RestoreOptions.Initial, it also restores the users,
+//     and ends the cluster's wait for a restore with Admin.CompleteRestore.
+//
+// The process may be killed at any step, so Restore infers from the cluster how far an earlier run got:
+//
+//	step 1    has keys  meaning                              action
+//	accepted  no        nothing was imported yet             steps 2 to 5
+//	accepted  yes       interrupted before step 4            steps 3 to 5, for the revision in the note
+//	rejected  either    past step 4, or otherwise in use     at most step 5; see restoreOpenCluster
+
 const (
 	// maxImportKeys and maxImportBytes limit the keys that one call imports.
 	maxImportKeys  = 10_000
@@ -72,37 +88,15 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 		return result, rejection
 	}
 
-	interrupted, err := hasKeys(ctx, c)
-	switch {
-	case err != nil:
-	case interrupted:
-		m, o, err = a.resumeRestore(ctx, c, m, o)
-	case rejection == nil:
-		storeRestoreNote(ctx, c, m, o)
-	}
-	if err == nil && !o.WithLeased {
-		o.leases, err = a.Leases(ctx, m, o.Segments)
-	}
+	m, o, err = a.prepareRestore(ctx, c, m, o, rejection == nil /* closed */)
 	if err != nil {
 		return result, cmp.Or(rejection, err)
 	}
 
 	result.Revision = max(o.Revision, m.Revision)
 	if rejection != nil {
-		// The cluster is in use. An earlier call may have been interrupted just after it had opened the cluster.
-		// Its keys must get their TTLs even if clients have written since.
-		result.Unchanged = a.isRestored(ctx, c, m, o, &result)
-		if result.Unchanged {
-			rejection = a.finish(ctx, c, m, o, &result)
-			return result, rejection
-		}
-
-		note, err := findRestoreNote(ctx, c, m)
-		unfinished := err == nil && note != nil
-		if unfinished && !o.Initial {
-			rejection = cmp.Or(a.finish(ctx, c, m, o, new(result)), rejection)
-		}
-		return result, rejection
+		err := a.restoreOpenCluster(ctx, c, m, o, &result, rejection)
+		return result, err
 	}
 
 	if err := a.importAll(ctx, c, m, o, &result); err != nil {
@@ -111,13 +105,61 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 	if err := c.Admin().FinishRestore(ctx); err != nil {
 		return result, err
 	}
-	err = a.finish(ctx, c, m, o, &result)
+	err = a.runPostImportSteps(ctx, c, m, o, &result)
 	return result, err
 }
 
-// finish completes a restore once the shards are open. The order matters: leases need their owners to exist, and a rerun
+// prepareRestore returns the base and options to use, with the backup's leases loaded. If the cluster has keys, the note of
+// the earlier run determines them. If it is empty and BeginRestore has closed it, prepareRestore stores a new note.
+func (a *Archive) prepareRestore(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, closed bool,
+) (*Manifest, RestoreOptions, error) {
+	interrupted, err := hasKeys(ctx, c)
+	if err != nil {
+		return m, o, err
+	}
+	if interrupted {
+		m, o, err = a.resumeRestore(ctx, c, m, o)
+		if err != nil {
+			return m, o, err
+		}
+	} else if closed {
+		storeRestoreNote(ctx, c, m, o)
+	}
+
+	if !o.WithLeased {
+		o.leases, err = a.Leases(ctx, m, o.Segments)
+	}
+	return m, o, err
+}
+
+// restoreOpenCluster handles a cluster that has rejected BeginRestore. An earlier run may have been interrupted just after it
+// had opened the shards, so the restore still succeeds if the cluster has exactly the expected keys.
+func (a *Archive) restoreOpenCluster(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult, rejection error,
+) error {
+	result.Unchanged = a.compareAndCountKeys(ctx, c, m, o, result)
+	if result.Unchanged {
+		return a.runPostImportSteps(ctx, c, m, o, result)
+	}
+
+	// The keys of an unfinished restore must get their TTLs even if clients have written since.
+	note, err := findRestoreNote(ctx, c, m)
+	unfinished := err == nil && note != nil
+	if unfinished && !o.Initial {
+		discardedResult := *result
+		if err := a.runPostImportSteps(ctx, c, m, o, &discardedResult); err != nil {
+			return err
+		}
+	}
+	return rejection
+}
+
+// runPostImportSteps does the work that needs open shards. The order matters: leases need their owners to exist, and a rerun
 // needs the note.
-func (a *Archive) finish(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+func (a *Archive) runPostImportSteps(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
+) error {
 	if o.Initial {
 		if err := a.restoreUsers(ctx, c, m, o, result); err != nil {
 			return err
@@ -236,8 +278,10 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 	return nil
 }
 
-// isRestored reports whether a cluster has exactly the keys that a restore would import, and counts them in result.
-func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) bool {
+// compareAndCountKeys reports whether a cluster has exactly the keys that a restore would import, and counts them in result.
+func (a *Archive) compareAndCountKeys(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
+) bool {
 	next, stop := iter.Pull2(withoutCursors(c.Range(ctx)))
 	defer stop()
 
@@ -257,12 +301,17 @@ func (a *Archive) isRestored(ctx context.Context, c *client.Client, m *Manifest,
 		result.KeyCount++
 		found := more && got.Key == want.Key && bytes.Equal(got.Value, want.Value)
 		revisionOK := got.ModRevision == want.ModRevision || o.hasTTL(want) // restoring a TTL rewrites the key
-		switch {
-		case readErr != nil:
+		if readErr != nil {
 			return false
-		case found && revisionOK:
+		}
+		if found && revisionOK {
 			got, readErr, more = next()
-		case !o.hasTTL(want) || time.Now().Before(o.leases[want.Lease].Expires):
+			continue
+		}
+
+		// A key may be missing only if its TTL has expired.
+		expired := o.hasTTL(want) && !time.Now().Before(o.leases[want.Lease].Expires)
+		if !expired {
 			return false
 		}
 	}

@@ -36,7 +36,9 @@ func (a *Archive) restoreTTLs(
 		return err
 	}
 
-	grants := make(map[uint64]func() (follow.Lease, error)) // by the ID in the backup
+	// grants has one function per unexpired lease, by its ID in the backup. The first key that calls it grants the new lease,
+	// and the others share that one.
+	grants := make(map[uint64]func() (follow.Lease, error))
 	var batch []*line.KeyVersion
 	size := 0
 	flush := func() error {
@@ -61,15 +63,15 @@ func (a *Archive) restoreTTLs(
 
 		lease := o.leases[kv.Lease]
 		key := kv.Key
-		switch {
-		case grants[kv.Lease] != nil: // an earlier key shares the lease
-		case time.Now().After(lease.Expires):
-			result.KeyCount--
-			result.SkippedLeased++
-		default:
-			grants[kv.Lease] = sync.OnceValues(func() (follow.Lease, error) {
-				return lease.GrantCopy(ctx, c, clusterMap.FeatureLevel, key, 0 /* grace */)
-			})
+		if grants[kv.Lease] == nil {
+			if time.Now().After(lease.Expires) {
+				result.KeyCount--
+				result.SkippedLeased++
+			} else {
+				grants[kv.Lease] = sync.OnceValues(func() (follow.Lease, error) {
+					return lease.GrantCopy(ctx, c, clusterMap.FeatureLevel, key, 0 /* grace */)
+				})
+			}
 		}
 
 		batch = append(batch, kv)

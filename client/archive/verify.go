@@ -111,14 +111,7 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 		corruptErr = errors.Join(corruptErr, &CorruptError{name, errors.New("the changes before it are missing")})
 	}
 	for _, s := range segments {
-		data, err := a.readSegment(ctx, cluster, s)
-		if err == nil {
-			for _, lineErr := range readLines(data) {
-				if lineErr != nil {
-					err = &CorruptError{path.Join(cluster, segmentDir, s.Name), lineErr}
-				}
-			}
-		}
+		err := a.verifySegment(ctx, cluster, s)
 		if err != nil && !errors.As(err, new(*CorruptError)) {
 			return err
 		}
@@ -131,6 +124,20 @@ func (a *Archive) VerifySegments(ctx context.Context, cluster string) error {
 	for i := 1; i < len(bases); i++ {
 		if err := a.verifySegmentsBetween(ctx, bases[i-1], bases[i], segments); err != nil {
 			return err
+		}
+	}
+	return nil
+}
+
+// verifySegment checks the checksum of a segment and decodes all its lines.
+func (a *Archive) verifySegment(ctx context.Context, cluster string, s Segment) error {
+	data, err := a.readSegment(ctx, cluster, s)
+	if err != nil {
+		return err
+	}
+	for _, err := range readLines(data) {
+		if err != nil {
+			return &CorruptError{path.Join(cluster, segmentDir, s.Name), err}
 		}
 	}
 	return nil

@@ -16,6 +16,18 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
+// Closing a session must not release a lock while code still relies on it. The first call of Close cancels Session.ctx, which
+// rejects new calls and cancels those in progress, and starts shutDown:
+//
+//  1. Wait for Session.calls: the calls that may acquire something, and the user functions that Do runs. Leases are still
+//     renewed meanwhile, because renewals use Session.background.
+//  2. Revoke all leases, which releases the locks and deletes the session's keys.
+//  3. Wait for Session.releases: unlocks, queue batches and clean-ups in progress.
+//  4. Cancel Session.background, and wait for the renewal loop to exit.
+//
+// Each call of Close only waits for these steps, with its own deadline. If all of them time out, the last one cancels
+// Session.background early, so that the remaining leases expire.
+
 // Close ends the session and releases its locks and keys. It may be called at any time, concurrently, and more than
 // once.
 //

@@ -12,6 +12,24 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// Enter writes the participant's key and lists the barrier's keys in one transaction. It then updates that count from watch
+// events until the barrier is full. Leave deletes the key, and waits in the same way for a count of zero. With two participants:
+//
+//	revision 10: A enters  count 1
+//	revision 11: B enters  count 2, so the barrier opens
+//	revision 12: B leaves  count 1
+//
+// If A polled the count at revision 12, it would wait forever. Replaying the events shows it revision 11.
+//
+// The same race affects an Enter that is canceled. If A gives up before it has seen revision 11, B has already counted it. So
+// undoEnter proceeds as follows:
+//
+//  1. If the outcome of the write is unknown, settle it: find out whether it was executed, and prevent a later execution.
+//  2. Replay the events up to the current revision. If the barrier was ever full, Enter succeeds after all.
+//  3. Otherwise delete the key, provided that the barrier's keys are unchanged. If they have changed, return to step 2.
+//
+// If a step fails, the session removes the key in the background.
+
 // DoubleBarrier synchronizes the start and the end of a computation among a fixed number of participants. Each participant
 // that has entered is represented by a key whose {tag} is the barrier's name.
 type DoubleBarrier struct {
@@ -143,6 +161,16 @@ func (c *participantCount) add(b DoubleBarrier, key string, n int) {
 	}
 }
 
+// apply adjusts the count for a watch event. Overwriting an existing key changes nothing.
+func (c *participantCount) apply(b DoubleBarrier, ev *client.Event) {
+	switch {
+	case ev.Deleted:
+		c.add(b, ev.KV.Key, -1)
+	case ev.KV.Version == 1:
+		c.add(b, ev.KV.Key, 1)
+	}
+}
+
 // advanceCount applies events to the count until enough returns true for a number of participants, or until the count has
 // reached the revision upTo. It reports whether there were enough.
 func (b DoubleBarrier) advanceCount(
@@ -164,12 +192,8 @@ func (b DoubleBarrier) advanceCount(
 			return false, fmt.Errorf("barrier: %w", errors.Join(context.Cause(ctx), err))
 		}
 		for _, ev := range update.Events {
-			switch {
-			case ev.KV.ModRevision > upTo:
-			case ev.Deleted:
-				count.add(b, ev.KV.Key, -1)
-			case ev.KV.Version == 1:
-				count.add(b, ev.KV.Key, 1)
+			if ev.KV.ModRevision <= upTo {
+				count.apply(b, ev)
 			}
 			reached = reached || enough(count.entered)
 		}

@@ -13,6 +13,18 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// Mutexes, read-write locks and semaphores are all the cluster's lock, with different fields of client.LockRequest set. An
+// acquisition goes through these steps:
+//
+//  1. AcquireLock queues the request and returns its fencing token. The request gets a dedicated lease, unless it is
+//     reentrant: then it uses the session's shared lease for the lock's slot.
+//  2. The session starts to renew the lease, and AwaitLock waits for the request's turn.
+//  3. Unlock stops renewing a dedicated lease, and calls ReleaseLock.
+//
+// AcquireLock and ReleaseLock can fail with an unknown outcome, for example on a timeout. Ignoring that could leave a lock held
+// that no caller knows about, and a blind retry could release a reentrant lock twice. So the session first settles such a
+// request, which reveals whether it was executed and prevents a later execution. See releaseUnknown and tryRelease.
+
 // LockOption is an option for any kind of lock.
 type LockOption func(*client.LockRequest)
 
@@ -349,18 +361,25 @@ func (h *Held) endOnce(ctx context.Context, end func(context.Context) error) err
 
 	err := end(ctx)
 	if err == nil || errors.Is(err, client.ErrNotHeld) {
-		h.released = true
-		h.releaseErr = err
-		h.session.dropHold(h)
-		switch {
-		case h.lossSignal == nil:
-		case err == nil:
-			h.session.freeLossSignal(h.lossSignal)
-		default:
-			h.lossSignal.report()
-		}
+		h.recordEnd(err)
 	}
 	return err
+}
+
+// recordEnd records that the lock was released (err is nil) or lost. The caller must hold releaseSemaphore.
+func (h *Held) recordEnd(err error) {
+	h.released = true
+	h.releaseErr = err
+	h.session.dropHold(h)
+
+	if h.lossSignal == nil {
+		return
+	}
+	if err == nil {
+		h.session.freeLossSignal(h.lossSignal)
+	} else {
+		h.lossSignal.report()
+	}
 }
 
 // tryRelease makes one attempt to release the lock.

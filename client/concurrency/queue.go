@@ -16,6 +16,21 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// A message changes state by moving to another key in a transaction (see Queue for the key layout). For a message at position
+// P, and a consumer whose current lease is 7f:
+//
+//	event                   key         message ID
+//	Push                    r/P         P
+//	Pop                     p/7f/P.1    7f-P.1
+//	lease 7f expires        unchanged, but the cluster deletes t/7f
+//	Pop with lease 9c       p/9c/P.2    9c-P.2
+//	Ack                     deleted
+//
+// The messages under p/7f/ form a bucket, and t/7f is its timer. Only the timer is attached to the lease, so an expiry deletes
+// no message. A late Ack of 7f-P.1 finds no key, and fails with ErrNotTaken.
+//
+// queuefind.go searches for available messages, and queuetake.go takes and acknowledges them.
+
 // Queue limits.
 const (
 	// MaxPriority is the highest priority of a message.

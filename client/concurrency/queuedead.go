@@ -30,15 +30,13 @@ func (q *Queue) messages(ctx context.Context, part string) iter.Seq2[Message, er
 		}
 
 		for kv, err := range q.session.client.Range(ctx, client.Prefix(q.prefix+part)) {
-			m := Message{}
-			ok := false
 			if err != nil {
-				err = fmt.Errorf("queue %q: %w", q.name, err)
-			} else {
-				m, ok = q.parseMessage(kv)
+				if !yield(Message{}, fmt.Errorf("queue %q: %w", q.name, err)) {
+					return
+				}
+				continue
 			}
-			unrelatedKey := !ok && err == nil
-			if !unrelatedKey && !yield(m, err) {
+			if m, ok := q.parseMessage(kv); ok && !yield(m, nil) {
 				return
 			}
 		}

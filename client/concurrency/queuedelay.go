@@ -13,8 +13,14 @@ import (
 	"github.com/kvd-io/kvd/internal/backoff"
 )
 
-// A delayed message is stored as a taken one, in a bucket of its own whose lease lasts for the delay. Consumers of all
-// releases therefore deliver it, and none does so early.
+// A delayed message is stored like a taken one (see queue.go), in a bucket of its own:
+//
+//	p/BUCKET/POSITION.0  the message
+//	t/BUCKET             its timer, a key whose lease lasts for the delay
+//
+// Once the timer has expired, a consumer's scan finds the bucket, and enqueueDue moves the message to the end of the queue. To
+// a release without delays, it looks like a message whose visibility timeout has expired. Consumers of all releases therefore
+// deliver it, and none does so early.
 
 // delayedBuckets is the prefix of such buckets, which sorts after all others. The due time follows, so that a scan can stop
 // early. It comes from the client's clock, and determines only the order.

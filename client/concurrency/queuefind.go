@@ -10,6 +10,19 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
+// A consumer finds available messages in two places (see queue.go for the key layout):
+//
+//   - Waiting messages are under r/. findWaiting reads each priority from its cursor, which is normally the key that this Queue
+//     took last. A Nack or a slow push can insert a message before a cursor, so the cursors are reset by each scan, and
+//     before the queue is reported as empty.
+//   - Taken messages are under p/BUCKET/, and become available again when the timer key t/BUCKET expires. findExpired reads
+//     both ranges in one transaction and compares them: given p/7f/..., p/9c/... and only t/9c, bucket 7f has ended.
+//
+// A search that includes findExpired is called a scan. It runs at most once per rescanInterval, unless forceScan requests it.
+//
+// A search reserves nothing. The transaction that takes the candidates checks that they are still available (see takeTxn).
+// Every range may also contain unrelated keys, such as those of a queue with a longer name, which the search skips.
+
 // candidate is a message that can be taken.
 type candidate struct {
 	kv              client.KeyValue
@@ -59,21 +72,7 @@ func (q *Queue) findMessages(ctx context.Context, limit int) (found []candidate,
 func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, rev uint64, err error) {
 	retry := true
 	for retry && len(found) == 0 {
-		// Read one range per priority, highest first.
-		ops := make([]client.Op, MaxPriority+1)
-		for i := range ops {
-			p := byte(MaxPriority - i)
-			from, to := priorityRange(p)
-			from = q.prefix + waitingPart + from
-			q.mu.Lock()
-			if cursor := q.cursors[p]; cursor != "" {
-				from = cursor
-			}
-			q.mu.Unlock()
-			ops[i] = client.OpRange(client.From(from), client.To(q.prefix+waitingPart+to), client.Limit(limit))
-		}
-
-		res, err := q.readTxn(ctx, client.Txn{Then: ops})
+		res, err := q.readTxn(ctx, client.Txn{Then: q.waitingRanges(limit)})
 		if err != nil {
 			return nil, 0, err
 		}
@@ -95,6 +94,23 @@ func (q *Queue) findWaiting(ctx context.Context, limit int) (found []candidate, 
 		}
 	}
 	return found, rev, nil
+}
+
+// waitingRanges returns one range read per priority, highest first. Each starts at the priority's cursor, if it has one.
+func (q *Queue) waitingRanges(limit int) []client.Op {
+	ops := make([]client.Op, MaxPriority+1)
+	for i := range ops {
+		p := byte(MaxPriority - i)
+		from, to := priorityRange(p)
+		from = q.prefix + waitingPart + from
+		q.mu.Lock()
+		if cursor := q.cursors[p]; cursor != "" {
+			from = cursor
+		}
+		q.mu.Unlock()
+		ops[i] = client.OpRange(client.From(from), client.To(q.prefix+waitingPart+to), client.Limit(limit))
+	}
+	return ops
 }
 
 // readTxn runs a read-only transaction. It fails if a concurrent compaction has lost a result, which would look empty.

@@ -14,8 +14,14 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// A taken message stays hidden while its bucket's lease exists, and many messages share a bucket. Renew therefore moves
-// the message to a dedicated bucket. That bucket's name is derived from the message ID, so the ID remains valid.
+// A taken message stays hidden while the lease of its bucket's timer key exists (see queue.go). Many messages share a bucket,
+// so renewing that lease would keep all of them hidden. The first Renew therefore moves the message to a dedicated bucket, and
+// later ones only renew that bucket's lease. For the message ID 7f-P.1, whose hash is H:
+//
+//	before: p/7f/P.1, with the shared timer t/7f
+//	after:  p/H/P.1, with its own timer t/H
+//
+// Both keys can be derived from the ID, so it remains valid: Ack and Nack try one key and then the other.
 
 // takenKeys returns the two possible keys of a taken message: in the bucket in which it was taken, and in its own
 // after Renew.
@@ -82,11 +88,13 @@ func (q *Queue) Renew(ctx context.Context, id string) error {
 	}
 	_, err = cl.Transact(ctx, func(tx *client.Tx) error {
 		kv, err := q.getTaken(tx, id)
-		if err == nil && kv.Key != renewedKey {
-			err = errors.Join(tx.Delete(kv.Key), tx.Put(renewedKey, kv.Value))
-		}
 		if err != nil {
 			return err
+		}
+		if kv.Key != renewedKey {
+			if err := errors.Join(tx.Delete(kv.Key), tx.Put(renewedKey, kv.Value)); err != nil {
+				return err
+			}
 		}
 		return tx.Put(timerKey, nil, client.WithLease(lease))
 	})
@@ -124,7 +132,7 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 	})
 
 	// Requeue the message unless fn succeeds. This also covers a panic in fn.
-	end := func(ctx context.Context, id string) error {
+	ackOrNack := func(ctx context.Context, id string) error {
 		if q.session.Err() != nil {
 			return q.Nack(ctx, id) // a shutdown is not the message's fault
 		}
@@ -135,14 +143,14 @@ func (q *Queue) Do(ctx context.Context, m Message, fn func(ctx context.Context) 
 		renewing.Wait()
 		cleanupCtx, done := context.WithTimeout(context.WithoutCancel(ctx), cleanUpTimeout)
 		defer done()
-		if endErr := end(cleanupCtx, m.ID); isFailure(endErr) {
+		if endErr := ackOrNack(cleanupCtx, m.ID); isFailure(endErr) {
 			err = errors.Join(err, endErr)
 		}
 	}()
 
 	err = fn(fnCtx)
 	if err == nil {
-		end = q.Ack
+		ackOrNack = q.Ack
 	}
 	return err
 }

@@ -14,6 +14,17 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
+// Consumers take messages optimistically, without a lock. Concurrent pops on one Queue form a batch, which popSome serves:
+//
+//  1. findMessages reads up to one candidate per caller.
+//  2. currentBucket provides a bucket: a key prefix whose messages are hidden until its lease expires (see queue.go).
+//  3. One transaction moves the candidates into the bucket, provided that they are unchanged and the bucket has not expired.
+//     If two consumers race for a message, the compare of one fails, and it starts over.
+//  4. extendBucket renews the lease if these steps took too long. Only then do the callers receive their messages.
+//
+// Buckets save a lease per message. With a visibility timeout of 40 s, a bucket's lease lasts 50 s and the bucket accepts
+// messages for the first 10 s, so each is hidden for 40 to 50 s.
+
 // popRequest is one caller's request for a message.
 type popRequest struct{ message Message }
 
@@ -37,20 +48,17 @@ func (q *Queue) Pop(ctx context.Context) (Message, error) {
 	for attempt := 0; ; attempt++ {
 		m, err := q.TryPop(ctx)
 		retryCanceled := attempt > 0 && ctx.Err() != nil && err != nil
-		switch {
-		case errors.Is(err, ErrQueueEmpty):
-		case retryCanceled && !errors.Is(err, client.ErrOutcomeUnknown):
-			return m, fmt.Errorf("%w: %w", ErrQueueEmpty, err) // it was empty at the last attempt
-		default:
+		if !errors.Is(err, ErrQueueEmpty) {
+			if retryCanceled && !errors.Is(err, client.ErrOutcomeUnknown) {
+				return m, fmt.Errorf("%w: %w", ErrQueueEmpty, err) // it was empty at the last attempt
+			}
 			return m, err
 		}
 
-		waitErr := q.Wait(ctx)
-		switch {
-		case waitErr == nil:
-		case q.session.Err() != nil:
-			return Message{}, waitErr
-		default:
+		if waitErr := q.Wait(ctx); waitErr != nil {
+			if q.session.Err() != nil {
+				return Message{}, waitErr
+			}
 			return Message{}, fmt.Errorf("%w: %w", err, waitErr)
 		}
 	}
@@ -431,8 +439,6 @@ func (q *Queue) nack(ctx context.Context, id string, delay time.Duration, timer 
 		return tx.Put(q.prefix+waitingPart+position, kv.Value)
 	})
 
-	q.mu.Lock()
-	clear(q.cursors)
-	q.mu.Unlock()
+	q.resetCursors()
 	return err
 }

@@ -15,6 +15,16 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// A session must report the loss of a lease before the cluster can give its lock to another client. It therefore measures each
+// lease from the time at which it sent the last successful grant or renewal. With a TTL of 30 s:
+//
+//	 0 s  The request is sent. The cluster's timer starts later, when the request arrives.
+//	10 s  renewLoop renews all leases of the session, and retries after failures.
+//	27 s  If no renewal has succeeded, the session is lost and Done is closed (validUntil).
+//	30 s  This is the earliest time at which the cluster can expire the lease.
+//
+// Renewals run in their own goroutine, so that a hanging request cannot delay the report. close.go describes the shutdown.
+
 // DefaultTTL is the default for TTL.
 const DefaultTTL = 10 * time.Second
 
@@ -275,18 +285,17 @@ func (s *Session) renewLoop() {
 			next = retryAt
 		}
 
-		switch {
-		case len(leases) == 0:
-		case !now.Before(validUntil):
-			s.endAsLost(errors.New("its leases were not renewed in time"))
-			return
-		case !renewing && !now.Before(next):
-			renewing = true
-			s.renewing.Go(func() { renewed <- s.renewAll(leases, validUntil.Sub(now)) })
-		}
-
-		var wake <-chan time.Time
+		var wake <-chan time.Time // nil while there are no leases
 		if len(leases) > 0 {
+			if !now.Before(validUntil) {
+				s.endAsLost(errors.New("its leases were not renewed in time"))
+				return
+			}
+			if !renewing && !now.Before(next) {
+				renewing = true
+				s.renewing.Go(func() { renewed <- s.renewAll(leases, validUntil.Sub(now)) })
+			}
+
 			wakeAt := validUntil
 			if !renewing && next.Before(wakeAt) {
 				wakeAt = next

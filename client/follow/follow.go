@@ -59,7 +59,15 @@ type Options struct {
 	OutageErrors []error
 }
 
-// Follower is the state of one Run.
+// Follower is the state of one Run. Each attempt of Run has these steps:
+//
+//  1. Sink.Resume returns the revision up to which the sink is complete.
+//  2. The follower places a history hold at that revision, which keeps the cluster from compacting later changes.
+//  3. It watches from the next revision, and passes each update to Sink.Write.
+//  4. The sink calls back: RecordReceived for each update, Store to persist what it has received, and ReleaseHistory to
+//     advance the hold.
+//
+// The hold advances only to what is stored, so changes that were buffered when an attempt failed are delivered again.
 type Follower struct {
 	client *client.Client
 	opts   Options

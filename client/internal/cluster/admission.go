@@ -9,8 +9,11 @@ import (
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
-// admission bounds the number and the total size of operations in progress. Operations beyond the bounds wait in
-// order of arrival.
+// admission bounds the number and the total size of operations in progress.
+//
+// The fast path takes no lock: tryEnter adds to the counters, and subtracts again if that exceeds a bound. The operation
+// then joins waiters and tries once more before it sleeps, so that it cannot miss a leave in between. Each leave wakes the
+// oldest waiter. Nothing is reserved for that waiter: if a new operation takes the capacity first, it queues again.
 type admission struct {
 	maxOps, maxBytes int64
 	// parent, if set, is charged one operation for as long as this admission is busy.
@@ -71,11 +74,13 @@ func (p *admission) enter(ctx context.Context, size int, deadline time.Time) err
 // addOp counts a lease renewal, or a call that belongs to an operation which was already admitted. It never waits.
 func (p *admission) addOp() (ops int64) {
 	ops = p.ops.Add(1)
-	switch {
-	case ops != 1: // already busy
-	case p.parent != nil:
+	if ops != 1 {
+		return ops // already busy
+	}
+
+	if p.parent != nil {
 		p.parent.addOp()
-	default:
+	} else {
 		notify.Wake(p.becameBusy)
 	}
 	return ops

@@ -117,6 +117,9 @@ type message struct {
 	readEnds   []int    // end offset in req.Reads of each call's reads
 }
 
+// hasWrites reports whether the calls are writes. A message never mixes writes with other calls.
+func (m *message) hasWrites() bool { return m.seqSpace != nil }
+
 var messagePool = sync.Pool{New: func() any { return new(message) }}
 
 func (m *message) free() {
@@ -148,20 +151,7 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 	if q.kind.hasWrites() {
 		q.formWrites(m, revision)
 	} else {
-		q.takeCalls(m, func(cl *call) bool { return true })
-		for _, cl := range m.calls {
-			switch cl.kind {
-			case opKeepAlive:
-				m.keepAlives = append(m.keepAlives, cl.lease)
-			case opReads:
-				for _, read := range cl.reads {
-					m.req.Reads = append(m.req.Reads, read.Request)
-				}
-				m.readEnds = append(m.readEnds, len(m.req.Reads))
-			default:
-				m.gets = append(m.gets, &cl.get)
-			}
-		}
+		q.formReads(m)
 	}
 
 	m.liveCalls = len(m.calls)
@@ -181,7 +171,31 @@ func (q *batchQueue) formMessage(revision uint64) *message {
 	return m
 }
 
-// formWrites is formMessage for writes.
+// formReads is formMessage for the calls that need no identity: gets, shard reads and lease renewals.
+func (q *batchQueue) formReads(m *message) {
+	q.takeCalls(m, func(cl *call) bool { return true })
+	for _, cl := range m.calls {
+		switch cl.kind {
+		case opKeepAlive:
+			m.keepAlives = append(m.keepAlives, cl.lease)
+		case opReads:
+			for _, read := range cl.reads {
+				m.req.Reads = append(m.req.Reads, read.Request)
+			}
+			m.readEnds = append(m.readEnds, len(m.req.Reads))
+		default:
+			m.gets = append(m.gets, &cl.get)
+		}
+	}
+}
+
+// formWrites is formMessage for writes. A write's identity (see seqSpace) has three parts, but a BatchRequest has only one
+// client ID and one first revision. The head of the queue determines both. For example:
+//
+//	queued write                      result
+//	retry (space A, seq 7, rev 100)   taken; the message gets space A and revision 100
+//	retry (space A, seq 9, rev 120)   left for a later message
+//	new                               taken, with space A, its next number, and revision 100
 func (q *batchQueue) formWrites(m *message, revision uint64) {
 	space := q.head.seqSpace
 	firstRev := q.head.firstRev
@@ -193,7 +207,7 @@ func (q *batchQueue) formWrites(m *message, revision uint64) {
 	defer space.mu.Unlock()
 
 	q.takeCalls(m, func(cl *call) bool {
-		if cl.seqSpace != nil {
+		if cl.hasIdentity() {
 			return cl.seqSpace == space && cl.firstRev == firstRev
 		}
 		if space.full() {
@@ -215,9 +229,9 @@ func (q *batchQueue) formWrites(m *message, revision uint64) {
 	}
 }
 
-// takeCalls moves the calls for which fits returns true from the queue to m, until m is full. It drops calls that
-// were abandoned while queued.
-func (q *batchQueue) takeCalls(m *message, fits func(*call) bool) {
+// takeCalls moves the calls for which claim returns true from the queue to m, until m is full. claim may assign an identity
+// to a call that it accepts. takeCalls drops calls that were abandoned while queued.
+func (q *batchQueue) takeCalls(m *message, claim func(*call) bool) {
 	var prev *call
 	size := 0
 	maxCalls := maxMessageOps
@@ -230,8 +244,8 @@ func (q *batchQueue) takeCalls(m *message, fits func(*call) bool) {
 		if size > 0 && size+cl.approxBytes > maxMessageBytes {
 			return
 		}
-		fresh := cl.seqSpace == nil
-		if !fits(cl) {
+		fresh := !cl.hasIdentity()
+		if !claim(cl) {
 			prev, cl = cl, next
 			continue
 		}

@@ -24,7 +24,18 @@ const (
 	opReads
 )
 
-// Call states. A queued or sent call is owned by its Node. Otherwise it is owned by the goroutine that runs the operation.
+// Call states. Each attempt passes a call from the goroutine that runs the operation (the caller) to a Node and back:
+//
+//	startAttempt        takeCalls          endAttempt
+//	-----------> queued ---------> sent -------------> done
+//	               |                 |
+//	               +--> abandoned <--+  (in wait, if the context is done)
+//
+// A queued call can also fail without being sent. The node owns a queued or sent call, and the caller owns it again once it is
+// done. An abandoned call never returns to the caller or to the pool, because a queue or message may still refer to it.
+//
+// takeCalls and wait both leave callQueued with a compare-and-swap, so only one of them wins. A canceled caller therefore knows
+// whether its attempt may have reached the node.
 const (
 	callQueued    uint32 = iota
 	callSent             // the call is in a message; a write has been assigned its identity
@@ -270,9 +281,21 @@ func (cl *call) key() []byte {
 	}
 }
 
+// hasIdentity reports whether the call is a write that has been assigned its identity (see seqSpace). A write without one
+// cannot have been executed.
+func (cl *call) hasIdentity() bool { return cl.seqSpace != nil }
+
+// discardIdentity makes the next attempt use a new identity. No attempt with the current one may have been executed.
+func (cl *call) discardIdentity() {
+	cl.seqSpace.lockAndFinish(cl.seq)
+	cl.seqSpace = nil
+	cl.seq = 0
+	cl.firstRev = 0
+}
+
 // assignIdentity gives the write its identity, unless it has one.
 func (cl *call) assignIdentity(sh *Shard, revision uint64) {
-	for cl.seqSpace == nil {
+	for !cl.hasIdentity() {
 		sp := sh.currentSeqSpace()
 		sp.mu.Lock()
 		if !sp.full() {

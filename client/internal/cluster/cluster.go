@@ -17,6 +17,14 @@ import (
 
 // Cluster is a client's view of its cluster: the nodes, the leader of each shard, and the calls in progress. It is
 // safe for concurrent use.
+//
+// Three background loops maintain it: refreshLoop updates the cluster map and the leaders, sweepLoop ends failed attempts, and
+// idleLoop opens and closes connections. Its state refers to these counters:
+//
+//   - The epoch is the version of the cluster map.
+//   - A shard's layout is the revision at which its set of slots last changed.
+//   - The era counts how often this client has seen its cluster replaced or rolled back (see replaced.go).
+//   - The tick is a coarse clock for attempts, which stops while the client is idle (see sweep.go).
 type Cluster struct {
 	*sharedState
 

@@ -119,8 +119,10 @@ func (c *Cluster) mixedEndpointsErr() error {
 	var first *Node
 	for _, n := range c.endpointNodes() {
 		id := n.clusterID.Load()
+		if id == nil {
+			continue // no response yet
+		}
 		switch {
-		case id == nil: // no response yet
 		case first == nil:
 			first = n
 		case *id != *first.clusterID.Load():

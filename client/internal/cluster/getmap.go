@@ -60,16 +60,7 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 	nodes := c.AllNodes()
 	responses := make(chan response, len(nodes))
 	queryNode := func(n *Node) {
-		l, err := n.openLink(ctx)
-		var resp *kvdpb.GetMapResponse
-		if err == nil {
-			resp, err = l.getMap(ctx, query)
-		}
-		t := c.table.Load()
-		sameCluster := err == nil && t != nil && resp.Map.GetClusterId() == t.clusterMap.ClusterId
-		if sameCluster && resp.Map.Epoch < t.clusterMap.Epoch {
-			err = errStaleMap
-		}
+		resp, err := n.getCurrentMap(ctx, query)
 		responses <- response{resp, err}
 	}
 
@@ -114,4 +105,23 @@ func (r *Retry) hedgedGetMap(query mapQuery) (*kvdpb.GetMapResponse, error) {
 		r.attemptsWithoutResponse++ // doubles the next timeout
 	}
 	return nil, rejection
+}
+
+// getCurrentMap fetches and applies the node's map. It fails with errStaleMap if that is older than the client's.
+func (n *Node) getCurrentMap(ctx context.Context, query mapQuery) (*kvdpb.GetMapResponse, error) {
+	l, err := n.openLink(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := l.getMap(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+
+	t := n.cluster.table.Load()
+	sameCluster := t != nil && resp.Map.GetClusterId() == t.clusterMap.ClusterId
+	if sameCluster && resp.Map.Epoch < t.clusterMap.Epoch {
+		return nil, errStaleMap
+	}
+	return resp, nil
 }

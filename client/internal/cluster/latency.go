@@ -2,8 +2,12 @@ package cluster
 
 import "time"
 
-// An overloaded node looks like a failed one, but probes and reconnects only add to its load. So, like TCP's retransmission
-// timeout, the client's timeouts for a node follow that node's recent latency.
+// An overloaded node looks like a failed one, but probes and reconnects only add to its load. So, like TCP's
+// retransmission timeout, the client's timeouts for a node follow that node's recent latency.
+//
+// For example, with a Config.AttemptTimeout of 1 s, latencies below 500 ms are ignored. A response after 2 s raises the
+// estimate to 2 s, so that requests are overdue only after about 6 s. Further responses after 200 ms each lower it to 1 s,
+// 500 ms and 0. A single response after 10 ms clears it immediately.
 
 const (
 	// latencyLifetime is how long a latency estimate applies without a further response.

@@ -12,6 +12,17 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// This file runs the operations that use one RPC per attempt; run.go has the batched ones. All entry points end in the loop of
+// Retry.runOnLeader:
+//
+//  1. Route picks the shard and the replica. An operation either follows a slot to its current owner, or is pinned to one
+//     shard, in which case it fails with ErrSlotsMoved if that shard's slots change.
+//  2. attemptAt makes the RPC. An RPC to a leader may take until the operation's deadline. The periodic sweep (sweep.go)
+//     cancels it earlier if the connection is dead or leadership has moved.
+//  3. After a failure, BackOff either waits for the next attempt or returns the operation's error.
+//
+// Execute also gives a write an identity (see seqSpace), by which the cluster deduplicates its attempts.
+
 // ShardConn holds the connection and request header for an RPC to a shard's leader.
 type ShardConn struct {
 	KV     kvdpb.KVClient

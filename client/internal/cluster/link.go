@@ -21,6 +21,18 @@ import (
 // link is a gRPC connection to one process of a node. gRPC normally reconnects transparently, but the address may since
 // have been taken over by a process of another cluster. A link therefore never reconnects once its process is verified to
 // belong to the client's cluster. The Node opens a new link instead.
+//
+// A link goes through these states:
+//
+//  1. Connecting (currentOrNewLink). gRPC calls dial, which connects directly or through a relay (see nodePath), and redials
+//     after failures.
+//  2. Open (openLink). The handshake is complete, but the process may belong to any cluster.
+//  3. Verified (verifiedLink). A GetMap response has shown the client's cluster ID, with no redial since the request. Reads
+//     and writes of keys require this state.
+//  4. Ended (hasEnded). The verified connection is lost, and dial rejects gRPC's attempts to replace it.
+//
+// A link also records when bytes last arrived, so that sweep.go can tell a dead connection from a slow request. That file
+// explains ticks and probes.
 type link struct {
 	node       *Node
 	conn       *grpc.ClientConn

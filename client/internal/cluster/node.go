@@ -95,6 +95,9 @@ func (n *Node) String() string {
 	return n.addr
 }
 
+// isEndpoint reports whether the node stands for an address in Config.Endpoints, rather than a member in the cluster map.
+func (n *Node) isEndpoint() bool { return n.id == "" }
+
 // dialAddr returns the address to connect to.
 func (n *Node) dialAddr() string { return cmp.Or(n.resolvedAddr, n.addr) }
 

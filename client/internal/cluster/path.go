@@ -25,7 +25,18 @@ const (
 	shortDirectHeadStart = 20 * time.Millisecond
 )
 
-// nodePath tracks whether a node is reachable directly or needs a relay.
+// nodePath tracks whether a node is reachable directly or needs a relay. The address that a node advertises in the cluster map
+// may be useless to a client, for example behind NAT. Another node can then relay the connection (see relay.go).
+//
+//	state        entered when                                   Node.connect
+//	neither      initially, or after direct dials have failed   races a direct dial against a relay
+//	             for connectTimeout
+//	directWorks  the node itself responds on a direct link      only dials directly
+//	preferRelay  a relay connects, or a direct link leads to    tries a relay, then a direct dial
+//	             the wrong process
+//
+// A successful TCP dial proves little: the handshake may hang (abandonIfUnreachable), or another process may respond
+// (abandonIfMisdirected). While a relay is preferred, idleLoop periodically calls retryDirect to return to the direct path.
 type nodePath struct {
 	// namedLeader is set if a response has named the node as a leader since the last relay search. Older reports may predate
 	// the node's failure.
@@ -70,7 +81,7 @@ func (n *Node) connect(ctx context.Context) (net.Conn, error) {
 }
 
 // canBeRelayed is false for endpoints, and in gateways, which rely on their host node for routing.
-func (n *Node) canBeRelayed() bool { return n.id != "" && n.cluster.proxyNode == nil }
+func (n *Node) canBeRelayed() bool { return !n.isEndpoint() && n.cluster.proxyNode == nil }
 
 func (n *Node) dialDirect(ctx context.Context) (net.Conn, error) {
 	began := time.Now()
@@ -153,7 +164,7 @@ func (l *link) abandonIfUnreachable(dialCtx context.Context) {
 	}
 
 	delay := n.cluster.headStart() + 2*latency
-	isTrustedMember := func(other *Node) bool { return other.id != "" && other.hasTrustedAddr() }
+	isTrustedMember := func(other *Node) bool { return !other.isEndpoint() && other.hasTrustedAddr() }
 	if !n.cluster.usedRelay.Load() && slices.ContainsFunc(n.cluster.AllNodes(), isTrustedMember) {
 		delay *= 2 // other advertised addresses work, so the node is more likely to be slow
 	}

@@ -17,6 +17,17 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
+// The cluster map lists the nodes, the replicas of each shard and the owner of each slot. Its version is the epoch. The client
+// keeps its copy, and the shards' leaders, up to date with three kinds of request:
+//
+//   - A poll requests the epoch and the leaders from one node. Polls are periodic, or prompted by an overdue response.
+//   - A refresh requests the same from several nodes, typically after a failed attempt or poll. refreshLoop runs one at a time,
+//     so any number of failing operations share it.
+//   - A download fetches the map from a node that has reported a newer epoch (see download.go).
+//
+// All responses go through applyMap. It installs a map only if its epoch is higher, and a leader only if its Raft term is not
+// lower, so a lagging node cannot set the client back. replaced.go and rollback.go handle the exceptions.
+
 // How the client keeps its cluster map up to date.
 const (
 	// refreshFanout is how many nodes are queried for the map concurrently.
@@ -303,19 +314,7 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 		table.ownersHash = resp.OwnersHash
 		// Do this before publishing the table: operations that see it need a revision.
 		c.observeRevision(resp.Header.GetRevision())
-		for _, n := range c.endpointNodes() {
-			if n.endpointRequests.Load() == 0 {
-				n.resetConnection() // the nodes in the map supersede the endpoints
-			}
-		}
-
-		first := c.table.Swap(table) == nil
-		c.cfg.Logger.Info("cluster map", "epoch", m.Epoch, "nodes", len(table.Nodes), "shards", len(table.shards))
-		if first {
-			close(c.firstMapReceived)
-		}
-		c.sawChange.Store(true)
-		c.mapChanged.Notify()
+		c.publishTable(table)
 	}
 
 	tick := c.tick.Load()
@@ -332,22 +331,54 @@ func (c *Cluster) updateTable(table *RoutingTable, addr string, resp *kvdpb.GetM
 	return nil
 }
 
+// publishTable makes operations use the table, and wakes those that wait for a map. The caller holds mu.
+func (c *Cluster) publishTable(table *RoutingTable) {
+	for _, n := range c.endpointNodes() {
+		if n.endpointRequests.Load() == 0 {
+			n.resetConnection() // the nodes in the map supersede the endpoints
+		}
+	}
+
+	first := c.table.Swap(table) == nil
+	c.cfg.Logger.Info("cluster map", "epoch", table.clusterMap.Epoch, "nodes", len(table.Nodes), "shards", len(table.shards))
+	if first {
+		close(c.firstMapReceived)
+	}
+	c.sawChange.Store(true)
+	c.mapChanged.Notify()
+}
+
 // buildTable returns the table for the map m, which the node at addr has returned. It keeps the nodes and shards of
 // the old table that are still in the map, and closes the other nodes. The caller holds mu.
 func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap, owners []uint32) *RoutingTable {
-	era := c.replacements
 	t := &RoutingTable{
 		clusterMap:  m,
 		clusterHash: kvdpb.ClusterHash(m.ClusterId),
 		layoutSum:   kvdpb.SumOfLayouts(m),
-		ClusterEra:  era,
+		ClusterEra:  c.replacements,
 		slotOwners:  (*[slot.Count]uint32)(owners),
 		shards:      make(map[uint32]*Shard, len(m.Shards)),
 		Nodes:       make(map[string]*Node, len(m.Nodes)),
 		ShardBySlot: new([slot.Count]*Shard),
 	}
 
-	for _, member := range m.Nodes {
+	c.fillNodes(t, old, addr)
+	c.fillShards(t, old)
+	t.indexSlots()
+
+	if old != nil {
+		for id, n := range old.Nodes {
+			if t.Nodes[id] != n {
+				n.close()
+			}
+		}
+	}
+	return t
+}
+
+// fillNodes fills t.Nodes. A node whose address is unchanged is taken from old, which may be nil, and so keeps its connection.
+func (c *Cluster) fillNodes(t, old *RoutingTable, addr string) {
+	for _, member := range t.clusterMap.Nodes {
 		if member.ClientAddr == "" {
 			continue // the node has not joined yet
 		}
@@ -363,8 +394,11 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		n.zone.Store(&member.Zone)
 		t.Nodes[member.Id] = n
 	}
+}
 
-	for _, mapShard := range m.Shards {
+// fillShards fills t.shards, after fillNodes. A shard that is also in old keeps its routing state, with updated replicas.
+func (c *Cluster) fillShards(t, old *RoutingTable) {
+	for _, mapShard := range t.clusterMap.Shards {
 		var sh *Shard
 		if old != nil {
 			sh = old.shards[mapShard.Id]
@@ -372,7 +406,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		if sh == nil {
 			sh = &Shard{
 				ID:             mapShard.Id,
-				ClusterEra:     era,
+				ClusterEra:     t.ClusterEra,
 				LayoutRevision: mapShard.Layout,
 				routing:        new(routing),
 			}
@@ -382,7 +416,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 			// Running operations keep the old Shard, so that nodes can detect their outdated layout.
 			sh = &Shard{
 				ID:             mapShard.Id,
-				ClusterEra:     era,
+				ClusterEra:     t.ClusterEra,
 				LayoutRevision: mapShard.Layout,
 				routing:        sh.routing,
 			}
@@ -400,7 +434,10 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		}
 		t.shards[mapShard.Id] = sh
 	}
+}
 
+// indexSlots builds the lookups between slots and shards, and the list of slot moves, after fillShards.
+func (t *RoutingTable) indexSlots() {
 	t.SlotsByShard = make(map[*Shard]*slot.Set, len(t.shards))
 	for s, id := range t.slotOwners {
 		sh := t.shards[id]
@@ -417,7 +454,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		owned.Add(uint16(s))
 	}
 
-	for _, move := range m.Moves {
+	for _, move := range t.clusterMap.Moves {
 		set, err := slot.ParseSet(move.Slots)
 		from, to := t.shards[move.From], t.shards[move.To]
 		if err == nil && from != nil && to != nil {
@@ -425,15 +462,6 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		}
 	}
 	slices.SortFunc(t.ShardsWithSlots, func(a, b *Shard) int { return cmp.Compare(a.ID, b.ID) })
-
-	if old != nil {
-		for id, n := range old.Nodes {
-			if t.Nodes[id] != n {
-				n.close()
-			}
-		}
-	}
-	return t
 }
 
 // withIPv6Zone returns addr with the IPv6 zone that a link-local address needs. A zone names a network interface of this

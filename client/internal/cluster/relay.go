@@ -15,6 +15,13 @@ import (
 	"github.com/kvd-io/kvd/proto/relaypb"
 )
 
+// A relay is a node that forwards the bytes of a connection to a target node that the client cannot reach directly:
+//
+//	target's link <-> net.Pipe <-> Relay.Connect stream <-> relay node <-> target node
+//
+// The target's link treats its end of the pipe like a socket, and runs its usual handshake over it. Relays are never chained:
+// only configured endpoints and directly reachable nodes are candidates. See nodePath for when a relay is used.
+
 // maxRelayCandidates is how many nodes are tried as relays for one connection.
 const maxRelayCandidates = 3
 
@@ -90,10 +97,10 @@ func (n *Node) relayCandidates() []*Node {
 		if duplicate {
 			continue
 		}
-		if via.id != "" && !via.isDirect() {
+		if !via.isEndpoint() && !via.isDirect() {
 			continue
 		}
-		neverResponded := via.id == "" && via.clusterID.Load() == nil
+		neverResponded := via.isEndpoint() && via.clusterID.Load() == nil
 		if neverResponded && via.dialAddr() == n.dialAddr() {
 			continue
 		}
@@ -139,12 +146,12 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	switch {
 	case l.readCount.Load() > reads:
 		n.relayFailures.Store(0)
-		if n.id == "" && err != nil && ctx.Err() == nil && c.reachesNoMajority() {
+		if n.isEndpoint() && err != nil && ctx.Err() == nil && c.reachesNoMajority() {
 			n.dropLink(l) // the node responds, but may be partitioned or removed
 		}
 	case ctx.Err() == nil:
 		n.relayFailures.Store(failures + 1)
-		if n.id == "" {
+		if n.isEndpoint() {
 			n.dropLink(l) // a load balancer may pick another node next time
 		}
 	}

@@ -9,6 +9,18 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// An operator may replace a cluster with a new one at the same addresses, for example to restore a backup. The client should
+// follow, but must not write to an unrelated cluster that has merely inherited an address. It switches as follows:
+//
+//  1. applyMap collects the maps with another cluster ID in foreignMaps. Any map of the client's own cluster clears them.
+//  2. After a failed refresh, checkReplaced looks for another cluster at a majority of the addresses.
+//  3. It discards that evidence and queries all nodes and endpoints again. If the own cluster responds, nothing changes.
+//  4. If the majority is confirmed, switchCluster runs the OnReplaced callbacks and begins a new era. The callbacks run
+//     without mu, so it checks the majority once more after them.
+//
+// Operations of an earlier era fail instead of retrying, because their revisions, lease IDs and deduplication records belong
+// to the old cluster.
+
 // minOutageForReplacement is how long the client's cluster must be unreachable before the client trusts its configured
 // endpoints alone. If most of them belong to another cluster then, that one has replaced the client's.
 const minOutageForReplacement = 10 * time.Second
@@ -140,29 +152,32 @@ func (c *Cluster) findReplacementMap(byEndpoints bool) (addr string, resp *kvdpb
 			nodeAddrs = append(nodeAddrs, n.addr)
 		}
 	}
-	lists := [][]string{nodeAddrs}
-	totals := []int{len(t.Nodes)}
-	if byEndpoints {
-		lists = append(lists, c.endpointAddrs())
-		totals = append(totals, len(lists[1]))
+	addr, resp = c.majorityMap(nodeAddrs, len(t.Nodes))
+	if resp != nil || !byEndpoints {
+		return addr, resp
 	}
 
-	for i, addrs := range lists {
-		count := make(map[string]int)     // number of addresses, by cluster ID
-		newest := make(map[string]string) // address with the newest map, by cluster ID
-		for _, addr := range addrs {
-			resp := c.foreignMaps[addr]
-			if resp == nil {
-				continue
-			}
-			id := resp.Map.ClusterId
-			count[id]++
-			if count[id] == 1 || c.foreignMaps[newest[id]].Map.Epoch < resp.Map.Epoch {
-				newest[id] = addr
-			}
-			if 2*count[id] > totals[i] {
-				return newest[id], c.foreignMaps[newest[id]]
-			}
+	endpointAddrs := c.endpointAddrs()
+	return c.majorityMap(endpointAddrs, len(endpointAddrs))
+}
+
+// majorityMap looks for another cluster that has responded at more than total/2 of addrs. It returns the newest map in that
+// majority and its address, or a nil map if there is no such cluster. The caller holds mu.
+func (c *Cluster) majorityMap(addrs []string, total int) (string, *kvdpb.GetMapResponse) {
+	count := make(map[string]int)     // number of addresses, by cluster ID
+	newest := make(map[string]string) // address with the newest map, by cluster ID
+	for _, addr := range addrs {
+		resp := c.foreignMaps[addr]
+		if resp == nil {
+			continue
+		}
+		id := resp.Map.ClusterId
+		count[id]++
+		if count[id] == 1 || c.foreignMaps[newest[id]].Map.Epoch < resp.Map.Epoch {
+			newest[id] = addr
+		}
+		if 2*count[id] > total {
+			return newest[id], c.foreignMaps[newest[id]]
 		}
 	}
 	return "", nil

@@ -22,6 +22,20 @@ const (
 
 // Retry holds the retry state of one operation on one shard. After each failed attempt, it decides whether, where and when
 // to try again.
+//
+// An operation loops over Route, an attempt, and BackOff. BackOff does not return the next target. It updates the shard's
+// routing state, which all operations share and the next Route reads. The common cases are:
+//
+//	failure                        next target                              when
+//	not leader, names the leader   that node                                immediately, unless redirects repeat
+//	not leader, names none         the next replica                         after a backoff
+//	timeout                        the next replica                         immediately
+//	connection failed              the next replica                         after a backoff
+//	overloaded, key locked         the same replica                         after a backoff
+//	wrong shard                    the slot's new owner (see slotmove.go)   see misroutedPause
+//
+// Retry also remembers whether any attempt may have been executed. If a write times out and its retry is rejected as
+// overloaded, the first attempt may still commit, so giving up then yields an unknown outcome (see finalError).
 type Retry struct {
 	cluster      *Cluster
 	ClusterEra   uint32          // Cluster.ReplacementCount when the operation began
@@ -259,19 +273,7 @@ func (r *Retry) fallBackToLeader(rep *Replica, o Outcome) {
 func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 	c := r.cluster
 	if o.Decision == Redirect {
-		r.redirectsInRow++
-		if n := c.LeaderFromError(o.NodeErr); n != nil && n != rep.Node {
-			sh.setLeader(n)
-			leaderChanged := r.justPaused && n != r.redirectedTo
-			r.redirectedTo = n
-			if r.redirectsInRow == 1 || leaderChanged {
-				return 0
-			}
-		} else {
-			sh.forgetLeader(rep)
-			c.requestRefresh()
-		}
-		return r.NextPause()
+		return r.followRedirect(sh, rep, o)
 	}
 
 	r.redirectsInRow = 0
@@ -283,8 +285,8 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		return r.misroutedPause()
 	}
 
-	// An odd count selects the other shard of a moving slot (see ShardFor). Switch back, since the slot may not have moved.
-	if r.misroutedCount%2 == 1 {
+	// Switch back to the owner in the map, since the slot may not have moved.
+	if r.targetsOtherOwner() {
 		r.misroutedCount++
 	}
 	switch {
@@ -293,9 +295,7 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		if r.AllowStale {
 			rep.Node.needsProbe.Store(true)
 		}
-		sh.forgetLeader(rep)
-		sh.nextReadIndex.Add(1)
-		c.requestRefresh()
+		c.skipReplica(sh, rep)
 		if errors.Is(o.Err, ErrNoResponse) {
 			return 0 // the attempt has waited long enough
 		}
@@ -307,9 +307,7 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		c.cfg.Logger.Warn("a node rejected an operation because it now belongs to another cluster; refreshing the cluster map",
 			"node", rep.Node.id, "addr", rep.Node.addr, "error", o.Err)
 		rep.Node.resetConnection() // a new link checks to which cluster the node belongs
-		sh.forgetLeader(rep)
-		sh.nextReadIndex.Add(1)
-		c.requestRefresh()
+		c.skipReplica(sh, rep)
 
 	case o.NodeErr.Reason == kvdpb.Reason_REASON_OVERLOADED,
 		o.NodeErr.Reason == kvdpb.Reason_REASON_REVISION_AHEAD,
@@ -320,15 +318,40 @@ func (r *Retry) reroute(sh *Shard, rep *Replica, o Outcome) time.Duration {
 		c.requestRefresh() // the next identity needs a newer first revision
 
 	default:
-		sh.forgetLeader(rep)
-		sh.nextReadIndex.Add(1)
-		c.requestRefresh()
+		c.skipReplica(sh, rep)
 	}
 
 	if hint := time.Duration(o.NodeErr.GetRetryAfterMs()) * time.Millisecond; hint > 0 {
 		return backoff.Jitter(hint) + r.NextPause()
 	}
 	return r.NextPause()
+}
+
+// followRedirect is reroute for a replica that is not the leader. Repeated redirects back off, because nodes may name each
+// other during an election.
+func (r *Retry) followRedirect(sh *Shard, rep *Replica, o Outcome) time.Duration {
+	r.redirectsInRow++
+	leader := r.cluster.LeaderFromError(o.NodeErr)
+	if leader == nil || leader == rep.Node {
+		sh.forgetLeader(rep)
+		r.cluster.requestRefresh()
+		return r.NextPause()
+	}
+
+	sh.setLeader(leader)
+	leaderChanged := r.justPaused && leader != r.redirectedTo
+	r.redirectedTo = leader
+	if r.redirectsInRow == 1 || leaderChanged {
+		return 0
+	}
+	return r.NextPause()
+}
+
+// skipReplica moves the shard's leader requests and stale reads on to the next replica, and requests a refresh.
+func (c *Cluster) skipReplica(sh *Shard, rep *Replica) {
+	sh.forgetLeader(rep)
+	sh.nextReadIndex.Add(1)
+	c.requestRefresh()
 }
 
 // PlanRetry handles a failed attempt at rep like BackOff, but returns how long to wait instead of waiting.

@@ -10,8 +10,15 @@ import (
 )
 
 // A cluster whose nodes were all restored from a snapshot keeps its ID but loses later state, so the client treats it as a
-// replacement. There are two symptoms: a shard is missing a change that a watch has seen, or the cluster's newest map
-// differs from the client's without being newer.
+// replacement and begins a new era (see replaced.go). There are two symptoms.
+//
+// First, a shard may report that it is missing a change that a watch has seen. That is proof of a rollback
+// (reportRollback).
+//
+// Second, nodes may keep returning a map that differs from the client's without being newer, such as epoch 7 when the
+// client has epoch 9 (observeMapAge). They could merely be lagging, so checkRollback reads the map linearizably. That read
+// begins after the client has seen epoch 9, so if it still returns epoch 7, the cluster has lost state. isRolledBackTo
+// lists the exceptions.
 
 // SeenChange returns the revision of the newest change of the shard that a watch has seen, or 0.
 func (s *routing) SeenChange() uint64 { return s.seenChange.Load() }

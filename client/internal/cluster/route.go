@@ -107,6 +107,10 @@ func (s *Shard) ForSlot() *Shard {
 }
 
 // routing holds the client's mutable state for a shard. It survives changes to the shard's slots and to the routing table.
+//
+// It tracks the leader twice. leader is a guess at where to send the next attempt: a redirect sets it, and a single failure
+// can clear it. reportedLeader comes only from GetMap responses, and never goes back to an earlier Raft term. Only that
+// stronger evidence makes the sweep abort attempts that are in flight at another node (see otherLeaderTick).
 type routing struct {
 	replicas        atomic.Pointer[[]*Replica]
 	leader          atomic.Pointer[Replica] // nil if unknown

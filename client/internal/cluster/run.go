@@ -8,6 +8,22 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// Each operation in this file takes a call from a pool, and makes attempts until one succeeds or Retry gives up. Who returns
+// the call to the pool depends on how the operation ends:
+//
+//   - After success, runCall does, once it has copied the result.
+//   - After a failure, the function that gives up does: runOrFree, runUnary or endFailedCall.
+//   - If the context is done during a batched attempt, the call is abandoned. A queue or message may still refer to it, so it
+//     is left to the garbage collector.
+//
+// A write gets an identity when it is first sent, by which the cluster deduplicates its attempts (see seqSpace). The error of
+// a failed write must account for all of them. Suppose that the first attempt got no response, and the last one is rejected:
+//
+//   - "Condition failed" is the outcome of the write, whichever attempt was executed (see decidesOutcome). The caller gets
+//     that error, and the sequence number is finished, which lets the cluster forget the write.
+//   - "Overloaded" says nothing about the first attempt. The caller gets an unknown outcome, and the sequence number stays
+//     outstanding, so that UnsettledWrite.Settle can still find out.
+
 // Put writes a key.
 func (c *Cluster) Put(ctx context.Context, key string, value []byte, o *WriteOptions) (Result, error) {
 	cl := c.newCall(opPut)
@@ -199,7 +215,7 @@ func (r *Retry) attemptBatched(rep *Replica) error {
 }
 
 // adjustOutcome adjusts the outcome of the latest attempt, because what to do next also depends on the operation, and on
-// whether an earlier attempt may have been executed.
+// whether an earlier attempt may have been executed. It also discards an expired identity if that is safe.
 func (r *Retry) adjustOutcome(o Outcome) Outcome {
 	cl := r.call
 	if cl != nil && cl.kind == opGet && r.cluster.IsUnseenRevision(cl.get.Revision) {
@@ -207,19 +223,22 @@ func (r *Retry) adjustOutcome(o Outcome) Outcome {
 	}
 
 	failIfLocked := cl != nil && cl.failIfLocked && !r.maybeExecuted
-	ownsIdentity := cl != nil && cl.seqSpace != nil && !cl.seqSpace.isShared
-	switch {
-	case failIfLocked && o.NodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED:
+	if failIfLocked && o.NodeErr.GetReason() == kvdpb.Reason_REASON_LOCKED {
 		o.Decision = Final // no attempt had any effect
-	case o.Decision != Expired:
-	case r.maybeExecuted || !ownsIdentity:
-		o.Decision = Final // an earlier attempt may have been executed, and the cluster no longer knows
-	default: // no attempt was executed, so the write can have a new identity
-		cl.seqSpace.lockAndFinish(cl.seq)
-		cl.seqSpace = nil
-		cl.seq = 0
-		cl.firstRev = 0
+		return o
 	}
+	if o.Decision != Expired {
+		return o
+	}
+
+	// The identity is too old for the cluster to deduplicate. A retry with a new one would apply the write twice if an earlier
+	// attempt was executed, by this process or by another that shares the identity.
+	ownsIdentity := cl != nil && cl.hasIdentity() && !cl.seqSpace.isShared
+	if r.maybeExecuted || !ownsIdentity {
+		o.Decision = Final
+		return o
+	}
+	cl.discardIdentity()
 	return o
 }
 
@@ -235,7 +254,7 @@ func (r *Retry) endFailedCall(err error) error {
 func (r *Retry) finalError(err error) error {
 	cl := r.call
 	switch {
-	case cl.seqSpace == nil:
+	case !cl.hasIdentity():
 		return err
 	case r.maybeExecuted && !decidesOutcome(r.lastReason):
 		return r.cluster.errs.NewOutcomeUnknownError(cl.unsettled(r.cluster), err)

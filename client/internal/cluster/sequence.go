@@ -13,6 +13,13 @@ const seqWindow = 8192
 
 // seqSpace is a sequence space: a client ID and the sequence numbers that identify its writes. Each shard has a current
 // space, which numbers new writes.
+//
+// All attempts of a write carry the same identity: the client ID, a sequence number, and a first revision, which the
+// client knew before the first attempt. The cluster records the outcome under the ID and number, and returns it to a retry
+// instead of executing the write again. The first revision tells it whether such a record may already have expired.
+//
+// Requests also carry ackedUpTo, so that the cluster can drop records. If 1 to 5 were issued and 1, 2 and 4 are finished,
+// it is 2. Once 3 finishes, it jumps to 4.
 type seqSpace struct {
 	clientID uint64
 	isShared bool // other processes use the same numbers, so none is issued or acknowledged; see SharedSequence

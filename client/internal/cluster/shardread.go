@@ -10,6 +10,15 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
+// A read of many shards would need one RPC per shard. ReadShards instead groups the reads by the node that leads their shard,
+// and proceeds in rounds. Suppose that node A leads shards 1 and 2, and node B leads shard 3:
+//
+//  1. sendReads queues one call with the reads of shards 1 and 2 at A, and one with the read of shard 3 at B.
+//  2. awaitReads waits for both. Each read has its own result, so if A no longer leads shard 2, only that read fails.
+//  3. The next round sends only the failed reads, grouped by their new leaders.
+//
+// This file only transports the reads. client/batchedread.go makes their results consistent across shards.
+
 // These weights are added to a ShardRead's size to bound the work and response size per message, at 1,024 reads or 64
 // range pages.
 const (
@@ -154,15 +163,22 @@ func (r *Retry) awaitReads(calls []*call, trace *traceRecorder) (retries []*Shar
 	if err != nil || len(failed) == 0 {
 		return retries, err
 	}
-
-	// The other shards are rerouted on a copy, so that the backoff grows once per attempt.
-	for i := 1; i < len(failed); i++ {
-		scratch := *r
-		if _, err := scratch.PlanRetry(failed[i].Shard, failed[i].replica, outcomes[i]); err != nil {
-			return nil, err
-		}
+	if err := r.rerouteOthers(failed[1:], outcomes[1:]); err != nil {
+		return nil, err
 	}
 	return retries, r.BackOff(failed[0].Shard, failed[0].replica, outcomes[0])
+}
+
+// rerouteOthers updates the routing of further shards whose reads have failed in the same round. It works on copies of r, so
+// that the backoff grows only once per round.
+func (r *Retry) rerouteOthers(failed []*ShardRead, outcomes []Outcome) error {
+	for i, read := range failed {
+		scratch := *r
+		if _, err := scratch.PlanRetry(read.Shard, read.replica, outcomes[i]); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // readOutcome returns the outcome of a failed read.

@@ -13,6 +13,13 @@ import (
 //
 // A run advances to the next number only if the outcome of its write is recorded, so all runs see the same outcomes in the
 // same order. The writes must go to one slot, one at a time.
+//
+// Suppose that run A executes writes 1 and 2 and then stalls. Run B, a retry of the request, can continue in two ways:
+//
+//   - It replays the request. Its writes 1 and 2 return A's recorded outcomes, and write 3 is executed once, for whichever run
+//     sends it first. This requires that both runs make the same writes.
+//   - It calls TakeOver, which settles 1, 2 and 3. Settling the unused number 3 voids it: the cluster will reject A's next
+//     write. B continues at 4.
 type SharedSequence struct {
 	space    seqSpace
 	firstRev uint64
@@ -78,6 +85,7 @@ func (s *SharedSequence) execute(r *Retry, rpc attemptFunc) error {
 		// A node voids a transaction when it rejects a branch because of a missing lease.
 		return r.cluster.errorFor(kvdpb.Reason_REASON_LEASE_NOT_FOUND, "" /* message */)
 	case decidesOutcome(reason):
+		return err
 	case r.maybeExecuted:
 		s.failure = err
 	case s.isRetry && reason != kvdpb.Reason_REASON_LOCKED:

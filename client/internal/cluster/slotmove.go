@@ -24,13 +24,13 @@ func (t *RoutingTable) IsSlotMoving(s uint16) bool { return t.otherOwner(s) != n
 // move.
 func (t *RoutingTable) otherOwner(s uint16) *Shard {
 	for _, m := range t.slotMoves {
-		switch {
-		case !m.slots.Has(s):
-		case t.ShardBySlot[s] == m.to:
-			return m.from
-		default:
-			return m.to
+		if !m.slots.Has(s) {
+			continue
 		}
+		if t.ShardBySlot[s] == m.to {
+			return m.from
+		}
+		return m.to
 	}
 	return nil
 }
@@ -58,11 +58,14 @@ func UnownedSlotPause(since time.Time) time.Duration {
 	return min(pause, maxPause)
 }
 
+// targetsOtherOwner reports whether it is the turn of a moving slot's otherOwner. Each wrong-shard rejection switches sides.
+func (r *Retry) targetsOtherOwner() bool { return r.misroutedCount%2 == 1 }
+
 // ShardFor returns the shard to try next for a slot, or nil if no shard owns it.
 func (r *Retry) ShardFor(t *RoutingTable, s uint16) *Shard {
 	r.slot = s
 	r.forSlotOwner = true
-	if r.misroutedCount%2 == 1 {
+	if r.targetsOtherOwner() {
 		if sh := t.otherOwner(s); sh != nil {
 			return sh
 		}
@@ -86,8 +89,7 @@ func (r *Retry) misroutedPause() time.Duration {
 
 	r.misroutedCount++
 	t := r.cluster.table.Load()
-	otherOwnerIsNext := r.misroutedCount%2 == 1
-	if otherOwnerIsNext && t != nil && t.IsSlotMoving(r.slot) {
+	if r.targetsOtherOwner() && t != nil && t.IsSlotMoving(r.slot) {
 		return 0
 	}
 	return UnownedSlotPause(r.misroutedSince)

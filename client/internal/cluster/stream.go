@@ -14,6 +14,18 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
+// A sender multiplexes calls to one node over a bidirectional Batch stream:
+//
+//  1. Node.enqueue adds a call to the batchQueue for its shard and kind. A queue is ready if it has calls and its window, the
+//     limit on its in-flight messages, allows another message.
+//  2. sendLoop forms a message from the first ready queue, encodes it, adds it to inFlight, and sends it.
+//  3. receiveLoop finds the message by the ID in the response, since responses may arrive in any order. It frees the message's
+//     slot in the window, and delivers the results to the calls by position.
+//
+// A response, the end of the stream and the periodic sweep (sweep.go) race to complete a call. Each first removes the message
+// from inFlight, or the call from its message, under the node's mutex, so only one of them does. A completed call may be reused
+// immediately. The message points into its calls' buffers, which is why it is encoded before it is added to inFlight.
+
 // stream is a Batch RPC to a node.
 type stream struct {
 	grpc   grpc.BidiStreamingClient[kvdpb.BatchRequest, kvdpb.BatchResponse]
@@ -229,11 +241,10 @@ func (s *sender) openStream() (*stream, error) {
 	}
 	s.mu.Unlock()
 
-	switch {
-	case st == nil:
-	case st.login == current:
-		return st, nil
-	default:
+	if st != nil {
+		if st.login == current {
+			return st, nil
+		}
 		_ = st.grpc.CloseSend() // it never fails
 	}
 
@@ -333,11 +344,12 @@ func (s *sender) endStream(st *stream, cause error) {
 func (m *message) fail(cause error) {
 	denial := accessError(cause)
 	for _, cl := range m.calls {
-		switch {
-		case cl == nil:
-		case denial != nil:
+		if cl == nil {
+			continue
+		}
+		if denial != nil {
 			cl.reject(denial)
-		default:
+		} else {
 			cl.fail(ErrConnBroken, cause, true /* sent */)
 		}
 	}
@@ -379,7 +391,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 		}
 	}
 
-	if m.seqSpace != nil {
+	if m.hasWrites() {
 		m.seqSpace.mu.Lock()
 	}
 	for i, cl := range m.calls {
@@ -387,37 +399,8 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 			continue
 		}
 
-		out := &cl.response
-		switch {
-		case resp.Error != nil:
-			out.nodeErr = resp.Error
-		case m.seqSpace != nil:
-			r := resp.Writes[i]
-			out.Sum = r.Sum
-			out.nodeErr = r.Error
-			out.KV = r.Prev
-			out.Revision = r.Revision
-			out.Deleted = r.Deleted
-			out.Txn = r.Txn
-			out.Lock = r.Lock
-		case cl.kind == opReads:
-			out.reads = resp.Reads[m.readEnds[i]-len(cl.reads) : m.readEnds[i]]
-		case len(m.keepAlives) > 0:
-			r := resp.Kept[i]
-			out.nodeErr = r.Error
-			out.TTL = time.Duration(r.TtlMs) * time.Millisecond
-		default:
-			r := resp.Gets[i]
-			out.nodeErr = r.Error
-			out.KV = r.Kv
-			out.Revision = r.Revision
-			out.Resolved = r.Resolved
-		}
-		out.header = resp.Header
-		out.KnownRevision = resp.Header.GetRevision()
-		out.Staleness = time.Duration(resp.Header.GetStalenessMs()) * time.Millisecond
-
-		finished := out.nodeErr == nil && m.seqSpace != nil
+		m.copyResult(i, resp)
+		finished := cl.response.nodeErr == nil && m.hasWrites()
 		callerWaiting := cl.endAttempt()
 		if !callerWaiting {
 			m.calls[i] = nil
@@ -425,7 +408,7 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 			m.seqSpace.finish(cl.seq)
 		}
 	}
-	if m.seqSpace != nil {
+	if m.hasWrites() {
 		m.seqSpace.mu.Unlock()
 	}
 
@@ -434,4 +417,39 @@ func (c *Cluster) deliver(m *message, resp *kvdpb.BatchResponse) {
 			cl.wakeCaller()
 		}
 	}
+}
+
+// copyResult copies the result of the message's i-th call from resp into that call.
+func (m *message) copyResult(i int, resp *kvdpb.BatchResponse) {
+	cl := m.calls[i]
+	out := &cl.response
+	switch {
+	case resp.Error != nil:
+		out.nodeErr = resp.Error
+	case m.hasWrites():
+		r := resp.Writes[i]
+		out.Sum = r.Sum
+		out.nodeErr = r.Error
+		out.KV = r.Prev
+		out.Revision = r.Revision
+		out.Deleted = r.Deleted
+		out.Txn = r.Txn
+		out.Lock = r.Lock
+	case cl.kind == opReads:
+		out.reads = resp.Reads[m.readEnds[i]-len(cl.reads) : m.readEnds[i]]
+	case len(m.keepAlives) > 0:
+		r := resp.Kept[i]
+		out.nodeErr = r.Error
+		out.TTL = time.Duration(r.TtlMs) * time.Millisecond
+	default:
+		r := resp.Gets[i]
+		out.nodeErr = r.Error
+		out.KV = r.Kv
+		out.Revision = r.Revision
+		out.Resolved = r.Resolved
+	}
+
+	out.header = resp.Header
+	out.KnownRevision = resp.Header.GetRevision()
+	out.Staleness = time.Duration(resp.Header.GetStalenessMs()) * time.Millisecond
 }

@@ -5,6 +5,21 @@ import (
 	"time"
 )
 
+// The sweep decides when to give up on an attempt that has no response yet. It visits all attempts once per tick, which is a
+// tenth of Config.AttemptTimeout. For a first attempt at a normally fast node, the timeline is:
+//
+//	tick 0   The request is sent.
+//	tick 5   It is slow, so its message stops holding up its queue. It is also overdue, so the client probes: it polls the
+//	         node, and another replica of the shard, for the current leader.
+//	tick 11  If not a single byte has arrived on the connection since tick 0, the connection is dead and the attempt fails.
+//
+// If a probe reports another leader, the attempt fails at the next tick. If the node responds and still leads, the attempt
+// waits until the operation's deadline. The probe has then overtaken the request, which may have been lost, so later probes also
+// reconcile: they send the node the list of awaited messages (see reconcileMessages).
+//
+// For a node that is known to be slow, requests become overdue later (see latency.go). Ticks wrap around, so int32(a-b) > 0
+// means that a is after b.
+
 const (
 	// ticksPerAttempt is the number of ticks in Config.AttemptTimeout.
 	ticksPerAttempt = 10
@@ -181,9 +196,9 @@ func (s *nodeSweep) beginProbe() {
 	}
 }
 
-// hasFailed reports whether an attempt has failed: its connection is dead, another node became the leader after it
-// began, or the operation has run out of time. otherLeader is the tick at which a node last reported another leader,
-// or 0.
+// hasFailed reports whether an attempt has failed: its connection is dead, another node became the leader after it began,
+// or the operation has run out of time. In the first case, it also sets s.unresponsive. otherLeader is the tick at which a
+// node last reported another leader, or 0.
 func (s *nodeSweep) hasFailed(t *attemptTiming, dead bool, otherLeader uint32) bool {
 	if dead && int32(s.tick-t.expireTick) >= 0 {
 		s.unresponsive = true
@@ -228,20 +243,7 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 			}
 		}
 
-		for i, cl := range m.calls {
-			if cl != nil && slow {
-				// The reads' shards may have different replicas than the queue's shard.
-				for _, read := range cl.reads {
-					s.checkSlowAttempt(read.Shard, m.stream.link, m.sentTick)
-				}
-			}
-			if cl != nil && s.callHasFailed(cl, m.queue.shard, dead, otherLeader) {
-				m.calls[i] = nil
-				m.liveCalls--
-				cl.next = s.failedSent
-				s.failedSent = cl
-			}
-		}
+		s.removeFailedCalls(m, slow, dead, otherLeader)
 
 		switch {
 		case m.liveCalls == 0:
@@ -257,6 +259,28 @@ func (s *nodeSweep) checkMessages(sender *sender) {
 		case slow && m.inWindow && capacity > 0:
 			capacity--
 			sender.leaveWindow(m)
+		}
+	}
+}
+
+// removeFailedCalls moves the failed calls of an in-flight message to failedSent. It leaves nil in their places, because
+// results are matched to calls by position.
+func (s *nodeSweep) removeFailedCalls(m *message, slow, dead bool, otherLeader uint32) {
+	for i, cl := range m.calls {
+		if cl == nil {
+			continue
+		}
+		if slow {
+			// The reads' shards may have different replicas than the queue's shard.
+			for _, read := range cl.reads {
+				s.checkSlowAttempt(read.Shard, m.stream.link, m.sentTick)
+			}
+		}
+		if s.callHasFailed(cl, m.queue.shard, dead, otherLeader) {
+			m.calls[i] = nil
+			m.liveCalls--
+			cl.next = s.failedSent
+			s.failedSent = cl
 		}
 	}
 }

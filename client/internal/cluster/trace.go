@@ -137,11 +137,12 @@ func (t *traceRecorder) addAttempt(sent time.Time, h *kvdpb.ResponseHeader) {
 
 // addAbandoned adds an attempt that was interrupted by the operation's context. sent is true if it was added to a message.
 func (t *traceRecorder) addAbandoned(sent bool) {
-	switch {
-	case t == nil:
-	case sent:
+	if t == nil {
+		return
+	}
+	if sent {
 		t.addPart("unanswered", time.Since(t.Began))
-	default:
+	} else {
 		t.addPart("client", time.Since(t.Began))
 	}
 }

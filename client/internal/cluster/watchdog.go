@@ -82,16 +82,18 @@ func (w *Watchdog) onTimeout() {
 
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	switch {
-	case !w.armed: // the response arrived during the probe
-	case alive:
-		w.timer.Reset(w.node.probeTimeout())
-	default:
-		if w.ctx.Err() == nil {
-			w.node.avoid()
-		}
-		w.cancel(ErrNoResponse)
+	if !w.armed {
+		return // the response arrived during the probe
 	}
+	if alive {
+		w.timer.Reset(w.node.probeTimeout())
+		return
+	}
+
+	if w.ctx.Err() == nil {
+		w.node.avoid()
+	}
+	w.cancel(ErrNoResponse)
 }
 
 // nodeProbe is an in-flight health check, shared by all of the node's watchdogs.
