@@ -49,8 +49,8 @@ func (r *applier) prepare(op *logpb.Prepare, o *Outcome) error {
 	case !r.ownsAll(op.Txn) || r.layoutChanged(op.Txn.Layout):
 		o.Code = WrongShard
 		return nil
-		// The key's slot has just left the anchor, so the client must send the transaction here.
 	case hasIncrement(op.Txn.Then):
+		// The key's slot has just left the anchor, so the client must send the transaction here.
 		o.Code = WrongShard
 		return nil
 	case intents.blocks(op.Txn):

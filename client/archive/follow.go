@@ -282,10 +282,15 @@ func (f *archiveSink) checkNewerBases(ctx context.Context, bases []*Manifest) er
 		if m.Revision <= f.storedUpTo {
 			break
 		}
-		if err := m.lastChange().CheckPresent(ctx, f.client, m.Revision); err != nil {
-			if follow.IsRollback(err) {
-				f.storedUpTo = m.Revision // HistoryLost starts the gap here
-			}
+
+		err := m.lastChange().CheckPresent(ctx, f.client, m.Revision)
+		if err == nil {
+			err = follow.CheckKeyCount(ctx, f.client, m.Revision, m.KeyCount)
+		}
+		if follow.IsRollback(err) {
+			f.storedUpTo = m.Revision // HistoryLost starts the gap here
+		}
+		if err != nil {
 			return err
 		}
 	}

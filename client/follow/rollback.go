@@ -85,6 +85,21 @@ func (l LastChanges) CheckPresent(ctx context.Context, c *client.Client, rev uin
 	return nil
 }
 
+// CheckKeyCount fails if the cluster has another number of keys at a revision than it once had (see IsRollback). Unlike
+// CheckPresent, it detects undone deletions without knowing their keys.
+func CheckKeyCount(ctx context.Context, c *client.Client, rev, want uint64) error {
+	counted, err := c.Count(ctx, client.AtRevision(rev))
+	switch {
+	case errors.Is(err, client.ErrCompacted):
+		return nil // the check is no longer possible
+	case err != nil:
+		return err
+	case counted.Count != want:
+		return errRolledBack
+	}
+	return nil
+}
+
 func (l LastChanges) clone() LastChanges { return slices.Clone(l) }
 
 // checkRollback returns errRolledBack if the cluster lacks changes that the sink has stored, or has received up to a

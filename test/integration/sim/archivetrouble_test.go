@@ -183,6 +183,11 @@ func TestRestoreDropsCursors(t *testing.T) {
 // TestFollowPastRolledBackBase: a rollback undoes the writes in a base that is newer than the last segment. Restores of later
 // revisions must not bring them back.
 func TestFollowPastRolledBackBase(t *testing.T) {
+	t.Run("put", func(t *testing.T) { followPastRolledBackBase(t, client.OpPut("key", []byte("rolled back"))) })
+	t.Run("delete", func(t *testing.T) { followPastRolledBackBase(t, client.OpDelete("key")) })
+}
+
+func followPastRolledBackBase(t *testing.T, undone client.Op) {
 	store := archive.New(archive.FolderStore(t.TempDir()))
 	snapshot := t.TempDir()
 	withSettledCluster(t, Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
@@ -192,7 +197,8 @@ func TestFollowPastRolledBackBase(t *testing.T) {
 		f.stop()
 
 		c.forEachStoppedNode(func(name string) error { return os.CopyFS(snapshot, os.DirFS(c.dataDir(name))) })
-		put(t, cl, "key", "rolled back")
+		_, err := cl.Txn(t.Context(), client.Txn{Then: []client.Op{undone}})
+		noError(t, err)
 		backUp(t, cl, store)
 		c.forEachStoppedNode(func(name string) error {
 			noError(t, os.RemoveAll(c.dataDir(name)))
