@@ -43,6 +43,9 @@ type link struct {
 	readCount        atomic.Uint64 // number of non-empty reads; unlike ticks, advances while the client is idle
 	deadAfterTicks   atomic.Uint32 // ticks without traffic after which the connection is considered dead
 
+	openRelays atomic.Int32 // relays that run over this link, or are being opened
+	retired    atomic.Bool  // the last relay closes the link; see retireLink
+
 	// probedTick is the tick of the first probe after lastReceivedTick, or else of an earlier probe. Only sweepLoop accesses
 	// it.
 	probedTick uint32

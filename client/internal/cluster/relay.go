@@ -25,6 +25,9 @@ import (
 // maxRelayCandidates is how many nodes are tried as relays for one connection.
 const maxRelayCandidates = 3
 
+// minRetireAge limits how often retireLink makes the client reconnect to an endpoint.
+const minRetireAge = 2 * time.Second
+
 // relayBackoff spaces out the searches for a relay, because the target may simply be down.
 var relayBackoff = backoff.Policy{Min: minReconnectDelay, Max: 8 * time.Second}
 
@@ -125,10 +128,14 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 		return nil, err
 	}
 	n.endpointRequests.Add(1)
+	l.openRelays.Add(1)
 	lifetime, cancel := context.WithCancel(c.ctx)
 	endStream := sync.OnceFunc(func() {
 		cancel()
 		n.endpointRequests.Add(-1)
+		if l.openRelays.Add(-1) == 0 && l.retired.Load() {
+			l.close()
+		}
 	})
 
 	// The timeout applies only to opening the stream, which outlives ctx.
@@ -147,7 +154,7 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	case l.readCount.Load() > reads:
 		n.relayFailures.Store(0)
 		if n.isEndpoint() && err != nil && ctx.Err() == nil && c.reachesNoMajority() {
-			n.dropLink(l) // the node responds, but may be partitioned or removed
+			n.retireLink(l) // the node responds, but may be partitioned or removed
 		}
 	case ctx.Err() == nil:
 		n.relayFailures.Store(failures + 1)
@@ -172,6 +179,25 @@ func (n *Node) relayTo(ctx context.Context, target *Node) (net.Conn, error) {
 	}
 	c.cfg.Logger.Debug("connecting through a relay", "node", target.id, "addr", target.addr, "relay", n.String())
 	return relayedConn{clientEnd, endStream}, nil
+}
+
+// retireLink makes the next use of an endpoint open a new link, for which a load balancer may pick another node. The old link
+// stays open until its last relay ends: if the majority is really lost, a recovery needs the relays to the survivors. The caller
+// must hold one of the link's relays.
+func (n *Node) retireLink(l *link) {
+	l.mu.Lock()
+	age := time.Since(l.lastDial)
+	l.mu.Unlock()
+	if age < minRetireAge {
+		return
+	}
+
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.currentLink == l {
+		n.currentLink = nil
+		l.retired.Store(true)
+	}
 }
 
 // reachesNoMajority reports whether at least half of the nodes are reachable neither directly nor through a relay.

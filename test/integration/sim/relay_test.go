@@ -234,6 +234,23 @@ func TestRelayLeavesUselessBackend(t *testing.T) {
 	}
 }
 
+// The search for a better backend must not cut the relay to the only survivor.
+func TestRelayedRecovery(t *testing.T) {
+	withRelayCluster(t, Config{}, func(t *testing.T, c *Cluster) {
+		c.Crash("n2")
+		c.Crash("n3")
+		c.Net.SetLatency("outside", "n1", 70*time.Millisecond)
+		c.Net.SetLatency("n1", "outside", 70*time.Millisecond)
+		time.Sleep(quietTime)
+
+		cl := restrictedPath{}.connect(c, "")
+		for range 10 {
+			_, err := cl.Admin().PlanRecovery(t.Context())
+			noError(t, err)
+		}
+	})
+}
+
 // A removed node does not know newer tokens. It must not declare them invalid, and a new client must move on from it.
 func TestRelayPastRemovedNodeWithNewToken(t *testing.T) {
 	cfg := Config{Nodes: 4, ClusterKeyFile: filepath.Join(t.TempDir(), "cluster.key")}
