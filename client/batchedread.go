@@ -17,8 +17,8 @@ import (
 // This file uses such reads to make a cross-shard read linearizable in one round trip. That needs validation, because each
 // shard assigns its own revisions, and may have acknowledged writes above any revision that the client knows.
 //
-// A shard's mark is a revision up to which it had applied all writes when it last responded. A mark holds only within its
-// tenure, which ends when the shard's leader or slots change. One round works as follows:
+// A shard's mark is a revision up to which it had applied all writes to the read's keys when it last responded. A mark holds
+// only within its tenure, which ends when the shard's leader or slots change. One round works as follows:
 //
 //  1. Choose a revision that is at least as high as all marks and everything else that the client has seen.
 //  2. Each shard reads at that revision, and reports whether the keys have changed above its own mark.

@@ -18,7 +18,7 @@ import (
 // at the last base before the retention window, not at the window itself. For example, with bases at revisions 100, 200 and
 // 300 and a window that starts at 250, it deletes base 100 and the segments up to 200.
 //
-// Each recovery from quorum loss starts a new history with its own directory: "ID", then "ID-1", and so on (see
+// Each recovery from quorum loss starts a new history with its own directory: "ID", then "ID-GENERATION" (see
 // follow.HistoryID). Prune visits them from newest to oldest.
 
 // Prune deletes the bases and segments that only cover points in time older than keep.

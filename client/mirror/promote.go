@@ -21,7 +21,8 @@ import (
 //  4. Set the target's cursors to StatePromoted, which fences off the mirror. The first cursor is the commit point.
 //  5. Make the target writable.
 //
-// A failure in steps 1 to 3 undoes the demotion. From step 4 on, a failed write may still have committed, so the source stays
+// A failure in steps 1 to 3 undoes the demotion, unless the target is unreachable or a concurrent call has promoted it.
+// From step 4 on, a failed write may still have committed, so the source stays
 // read-only and the caller must retry. If the source is lost, the promotion starts at step 3.
 
 var (

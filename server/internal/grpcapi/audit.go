@@ -21,7 +21,7 @@ import (
 //
 //   - The log's level includes the request. A forced lock release counts as audit.LevelAdmin, and a repetition (see
 //     repeatedCalls) as audit.LevelAll.
-//   - The request was denied. Entries for failed logins are rate-limited per address.
+//   - The request was denied. Entries for failed logins are rate-limited per address, except on an open Batch stream.
 //   - It touches an audited key, that is, a key for which every request by this user is logged.
 //
 // The third case needs the request's keys (its callTarget). Collecting them allocates, so entryForCall and logBatch first

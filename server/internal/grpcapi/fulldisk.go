@@ -26,7 +26,8 @@ import (
 //	take a queue message (rename its key)   > 0     cleanup: see growthAllowedByDeleting
 //	create a ZooKeeper session              > 0     cleanup: see isCleanupRecord
 //
-// A transaction is a cleanup write if both of its branches are, or else if the branch that would run now is.
+// A single-shard transaction is a cleanup write if both of its branches are, or else if the branch that would run now is.
+// A cross-shard transaction with puts never is.
 
 const (
 	// maxRecordValueBytes bounds the value of a cleanup record. The longest is the UUID of a Consul session.

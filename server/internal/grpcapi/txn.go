@@ -24,8 +24,8 @@ import (
 //   - Any other transaction on one shard is a single log command.
 //   - A cross-shard transaction uses two-phase commit, which this node coordinates: see package shard/twophase.
 //
-// The outcome of the last two says which branch ran and at which revision, but has no values. txnResponse reads those from
-// the history afterwards.
+// The outcome of the last two says which branch ran and at which revision, but has no values except an increment's sum.
+// txnResponse reads the others from the history afterwards.
 //
 // Two request fields need explaining. A fence makes the transaction conditional on holding a lock with a given fencing
 // token. Hold is the ID of a latch that the client took earlier to keep other writers off its keys; the transaction may

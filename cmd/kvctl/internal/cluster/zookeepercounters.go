@@ -14,7 +14,7 @@ import (
 // version 0 and sequence counter 7:
 //
 //   - kvd accepts a SetACL request with the extra entry kvd-counters:3,0,7.
-//   - ZooKeeper rejects that entry, so the increments are replayed: the data is written three times, and a child is created
+//   - ZooKeeper rejects that entry, so the increments are replayed: the znode is written three times, and a child is created
 //     and deleted seven times. The ACL version is not replayed.
 
 const (
