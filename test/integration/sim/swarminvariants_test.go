@@ -137,18 +137,35 @@ func (s *swarm) checkNoLeases() {
 
 // checkNoHolds checks that no history hold is left. Moves and stopped backups leave theirs to expire, which takes as much
 // CPU time to simulate as ten runs, so only runs with awaitsHolds wait for those.
+//
+// A new leader restarts the TTLs, and leaders are rebalanced when an emptied shard is removed, ten minutes after its last move.
+// So the timeout counts from the last change of the cluster map.
 func (s *swarm) checkNoHolds() {
-	s.report(retryFor(holdTimeout, func() error {
-		for _, leader := range s.nodes.leaders() {
-			for id, hold := range leader.FSM().HistoryHolds() {
-				leftToExpire := id>>48 == moveHoldPrefix || s.abandonsHolds
-				if s.awaitsHolds || !leftToExpire {
-					return fmt.Errorf("shard %d has the history hold %#x left: %v", leader.ID(), id, hold)
-				}
+	var epoch uint64
+	for deadline := time.Now(); ; time.Sleep(time.Second) {
+		for _, n := range s.nodes.list() {
+			if current := n.Map().Epoch; current > epoch {
+				epoch = current
+				deadline = time.Now().Add(holdTimeout)
 			}
 		}
-		return nil
-	}))
+		if err := s.findLeftoverHold(); err == nil || time.Now().After(deadline) {
+			s.report(err)
+			return
+		}
+	}
+}
+
+func (s *swarm) findLeftoverHold() error {
+	for _, leader := range s.nodes.leaders() {
+		for id, hold := range leader.FSM().HistoryHolds() {
+			leftToExpire := id>>48 == moveHoldPrefix || s.abandonsHolds
+			if s.awaitsHolds || !leftToExpire {
+				return fmt.Errorf("shard %d has the history hold %#x left: %v", leader.ID(), id, hold)
+			}
+		}
+	}
+	return nil
 }
 
 // checkNoReservations checks request and response memory. Connections and streams are checked when they are closed: see
