@@ -197,7 +197,7 @@ func TestCloseOnFullDisk(t *testing.T) {
 }
 
 // stalledContext stalls a goroutine that is about to wait for it.
-type stalledContext struct{ context.Context } //nolint:containedctx // it is a context
+type stalledContext struct{ context.Context }
 
 func (c stalledContext) Done() <-chan struct{} {
 	time.Sleep(3 * retryInterval)

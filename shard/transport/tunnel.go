@@ -91,7 +91,7 @@ func (t *Transport) serveTunnel(tunnel tunnelConn, node string) {
 	})
 
 	t.awaitUnwantedTunnel(tunnel, node, closed)
-	tunnel.Close()
+	_ = tunnel.Close()
 	target.Close()
 }
 

@@ -185,8 +185,8 @@ func watchPlan(ctx context.Context, a *cli.App, c *client.Client) error {
 		members, err := c.Admin().Members(ctx)
 		retryable := !first && errors.Is(err, client.ErrUnavailable)
 		switch {
-		case ctx.Err() != nil: // interrupted or timed out
-			return nil
+		case ctx.Err() != nil:
+			return nil //nolint:nilerr // an interrupt or timeout is the normal end
 
 		case err != nil && !retryable:
 			return err

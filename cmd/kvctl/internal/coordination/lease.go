@@ -130,7 +130,7 @@ func keepAlive(ctx context.Context, a *cli.App, c *client.Client, id uint64, ttl
 		delay = interval
 		switch {
 		case ctx.Err() != nil:
-			return nil
+			return nil //nolint:nilerr // an interrupt is the normal end
 		case cli.IsAnyError(err, client.ErrUnavailable, client.ErrOverloaded, context.DeadlineExceeded):
 			fmt.Fprintf(a.Stderr, "kvctl: %s - retrying\n", cli.OneLine(err.Error()))
 			delay = 0 // the failed request already served as the backoff
