@@ -135,9 +135,7 @@ func (a *Admin) checkShard(ctx context.Context, id uint32, replicas []string, un
 	}
 }
 
-func lostConnection(r ReplicaConsistency) bool {
-	return errors.Is(r.Err, cluster.ErrConnBroken) && status.Code(r.Err) != codes.Unimplemented
-}
+func lostConnection(r ReplicaConsistency) bool { return errors.Is(r.Err, cluster.ErrConnBroken) }
 
 // currentReplicas fetches the list of nodes that have replicas of a shard. It returns nil on failure.
 func (a *Admin) currentReplicas(ctx context.Context, id uint32) []string {
@@ -247,6 +245,8 @@ func (a *Admin) queryShardRevision(r *cluster.Retry, n *cluster.Node, id uint32)
 	return resp.Revision, cluster.Outcome{}
 }
 
+var errNoDigests = errors.New("not a kvd node, or an incompatible version: it cannot compute digests")
+
 // fetchDigest gets the digest of the replica at a revision, for the given slots, or for all if slots is nil.
 func (r *ReplicaConsistency) fetchDigest(
 	ctx context.Context, c *Client, n *cluster.Node, shard uint32, revision uint64, slots []byte,
@@ -257,6 +257,7 @@ func (r *ReplicaConsistency) fetchDigest(
 	}
 
 	var resp *kvdpb.DigestResponse
+	unimplemented := false
 	err := c.cluster.QueryWithoutTimeout(ctx, n, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		resp, err = kvdpb.NewClusterClient(conn).Digest(ctx, &kvdpb.DigestRequest{
 			Header:   c.cluster.Header(0),
@@ -265,6 +266,7 @@ func (r *ReplicaConsistency) fetchDigest(
 			WaitMs:   uint32(max(wait, 0).Milliseconds()),
 			Slots:    slots,
 		})
+		unimplemented = status.Code(err) == codes.Unimplemented
 		return err
 	})
 
@@ -272,6 +274,8 @@ func (r *ReplicaConsistency) fetchDigest(
 	case errors.Is(err, ErrCompacted):
 		r.Verdict = VerdictCompacted
 		r.Err = err
+	case unimplemented:
+		r.Err = errNoDigests
 	case err != nil:
 		r.Err = err
 	case resp.Behind:
