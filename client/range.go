@@ -315,6 +315,12 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 		return rev
 	}
 
+	// The last pages of a range may lie in a single slot, and must match the earlier ones. If the slot has left the shard,
+	// the scan restarts.
+	if ok && s.span.oneSlot && !s.restarted && rev >= g.shard.LayoutRevision {
+		return rev
+	}
+
 	newest := s.opts.AtRevision
 	for _, rev := range s.revisions {
 		newest = max(newest, rev)

@@ -91,6 +91,35 @@ func TestStalePagesShowWholeTransactions(t *testing.T) {
 	})
 }
 
+// TestStalePagesEndInOneSlot: a shard keeps its revision when the rest of the range narrows to one of its slots.
+func TestStalePagesEndInOneSlot(t *testing.T) {
+	cfg := Config{Shards: 2, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepResolve {
+			time.Sleep(2 * time.Second)
+		}
+	}}
+	withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, m *client.Map) {
+		tag, value := tagOnShard(m, 2), []byte("new")
+		put(t, cl, tag+"a", "old")
+		put(t, cl, tag+"z", "old")
+
+		// Shard 1 decides, so its revision includes the transaction before that of shard 2 does.
+		_, err := cl.Txn(t.Context(), client.Txn{Then: []client.Op{
+			client.OpPut("outside"+tagOnShard(m, 1), value), client.OpPut(tag+"a", value), client.OpPut(tag+"z", value),
+		}})
+		noError(t, err)
+		time.Sleep(time.Second)
+
+		opts := []client.RangeOption{client.From(tag), client.Reverse(), client.Stale(), client.Limit(1)}
+		first, err := cl.RangePage(t.Context(), opts...)
+		noError(t, err)
+		time.Sleep(5 * time.Second)
+		if got, want := valuesOfPages(t, cl, first, opts...), []string{"old", "old"}; !slices.Equal(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	})
+}
+
 // TestPageTokenOverridesAtRevision: AtRevision has no effect with a token, even on a shard that is newer than the token.
 func TestPageTokenOverridesAtRevision(t *testing.T) {
 	withSettledCluster(t, Config{Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
