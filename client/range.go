@@ -308,16 +308,17 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 		return s.info.Revision
 	}
 
+	// The last pages of a range may lie in a single slot. They must use the same revision as the pages that read its whole shard.
+	if t := s.client.cluster.RoutingTable(); s.span.oneSlot && t != nil {
+		if owner := t.ShardBySlot[s.span.slot]; owner != nil && owner.ID == g.shard.ID {
+			g = slotGroup{shard: owner, table: t}
+		}
+	}
+
 	wholeShard := g.table != nil && g.slots == nil
 	rev, ok := s.revisions[g.shard.ID]
 	sameLayout := ok && wholeShard && rev >= g.shard.LayoutRevision
 	if sameLayout && !g.table.IsMoveSource(g.shard) {
-		return rev
-	}
-
-	// The last pages of a range may lie in a single slot, and must match the earlier ones. If the slot has left the shard,
-	// the scan restarts.
-	if ok && s.span.oneSlot && !s.restarted && rev >= g.shard.LayoutRevision {
 		return rev
 	}
 
