@@ -118,8 +118,8 @@ func (a *Admin) SetAccessMode(ctx context.Context, mode AccessMode) (AccessChang
 			Err: &explainedError{Kind: ErrInvalid, Message: "the mode must be AccessOff, AccessObserve or AccessOn"}}
 	}
 
-	rights := &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(enumValue)}
-	return a.changeAccess(ctx, "set authentication to "+string(mode), &kvdpb.AccessChange{What: rights})
+	modeChange := &kvdpb.AccessChange_Rights{Rights: kvdpb.AccessState_Rights(enumValue)}
+	return a.changeAccess(ctx, "set authentication to "+string(mode), &kvdpb.AccessChange{What: modeChange})
 }
 
 // RequireTLS sets whether nodes reject plaintext connections.
