@@ -257,7 +257,12 @@ func TestNodesWithoutTLS(t *testing.T) {
 			{"restarted without", time.Second, nil, 1, 1},
 		} {
 			time.Sleep(step.after)
+
+			// a redials immediately. That dial must be refused, and not reach b while it stops or starts.
+			b.cfg.Listener.Close()
 			b.Close()
+			synctest.Wait()
+
 			counts.tls.Store(0)
 			counts.plain.Store(0)
 			b = start(step.source)
