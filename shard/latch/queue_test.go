@@ -1,7 +1,10 @@
 package latch
 
 import (
+	"runtime"
+	"slices"
 	"testing"
+	"weak"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
@@ -32,5 +35,47 @@ func TestCommitCostIsLinear(t *testing.T) {
 	add(Request{ID: commit, Accesses: append(hot, other), OwnClientLatch: 1, WaitsForClients: true})
 	if got := len(table.latches[commit].waiters); got != waiters-1 {
 		t.Errorf("got %d latches behind the commit, want %d", got, waiters-1)
+	}
+}
+
+// TestAbandonedWaitersAreFreed: a prepared transaction keeps its latch for as long as its anchor has no quorum. Requests
+// that stop waiting for it must not accumulate, nor keep their keys, which share memory with the whole message.
+func TestAbandonedWaitersAreFreed(t *testing.T) {
+	table := newTable()
+	prepared := ID{Txn: fsm.TxnID{Seq: 1}}
+	table.Grant(Request{ID: prepared, Accesses: conflict.Everything()})
+
+	const keyBytes = 64
+	addWrite := func(key []byte) *latch {
+		accesses := []conflict.Access{conflict.Key(key, true /* write */)}
+		l, err := table.addOrShare(Request{ID: table.NewWriteID(), Accesses: accesses, AlwaysWaits: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return l
+	}
+	patient := addWrite(make([]byte, keyBytes))
+
+	var keys []weak.Pointer[byte]
+	for range 1000 {
+		key := make([]byte, keyBytes)
+		keys = append(keys, weak.Make(&key[0]))
+		table.ReleaseShare(addWrite(key).ID)
+	}
+
+	runtime.GC()
+	retained := slices.DeleteFunc(keys, func(key weak.Pointer[byte]) bool { return key.Value() == nil })
+	if len(retained) > 0 {
+		t.Errorf("got %d keys of abandoned requests in memory, want none", len(retained))
+	}
+	if got := len(table.latches[prepared].waiters); got > 8 {
+		t.Errorf("got %d links for one waiter, want at most 8", got)
+	}
+
+	table.Release(prepared)
+	select {
+	case <-patient.granted:
+	default:
+		t.Error("the remaining waiter was not granted its latch")
 	}
 }
