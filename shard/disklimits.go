@@ -13,6 +13,7 @@ type diskLimits struct {
 	retention             Retention
 	memtableBytes         int64
 	uncheckpointedBytes   int64
+	memoryBytes           int64 // uncheckpointedBytes before scaling
 	minFileBytesToRewrite int64 // 0 selects the store's default
 }
 
@@ -28,10 +29,12 @@ const (
 
 // diskLimitsFor computes the limits for a configuration and shard count from the size of the disk.
 func diskLimitsFor(cfg Config, shards int) diskLimits {
+	memoryBytes := cmp.Or(cfg.UncheckpointedBytes, cfg.DefaultUncheckpointedBytes, store.DefaultNodeBytes)
 	limits := diskLimits{
 		retention:           cfg.Retention,
 		memtableBytes:       cfg.MemtableBytes,
-		uncheckpointedBytes: cmp.Or(cfg.UncheckpointedBytes, cfg.DefaultUncheckpointedBytes, store.DefaultNodeBytes),
+		uncheckpointedBytes: memoryBytes,
+		memoryBytes:         memoryBytes,
 	}
 	_, total, known := vfs.Space(cfg.FS, cfg.Dir)
 	if !known {

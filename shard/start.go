@@ -121,6 +121,7 @@ func (s *starter) listen(context.Context) error {
 	s.budget = store.NewMemoryBudget(store.BudgetConfig{
 		MemtableBytes: n.diskLimits.memtableBytes,
 		NodeBytes:     n.diskLimits.uncheckpointedBytes,
+		FullDiskBytes: n.diskLimits.memoryBytes,
 	})
 	n.disk = newDisk(n, s.budget)
 	n.controller = meta.New(n.clusterRecords, meta.Config{

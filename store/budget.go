@@ -15,6 +15,9 @@ import (
 type BudgetConfig struct {
 	MemtableBytes int64 // per store; 0 means 64 MiB, or more for scattered writes (see MemoryBudget.memtableLimit)
 	NodeBytes     int64 // total for all stores of a node; 0 means 256 MiB
+	// FullDiskBytes is the total that is always admitted while a checkpoint waits for disk space. Puts that were already
+	// proposed precede the deletes in the log, and may need more than a limit that was lowered to fit the disk.
+	FullDiskBytes int64
 }
 
 // Defaults of BudgetConfig.
@@ -162,7 +165,7 @@ func (b *MemoryBudget) maxMemoryUse() int64 {
 	limit := b.limit.Load()
 	if slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() }) {
 		reserve := max(b.config.NodeBytes/deleteReserveFraction, minDeleteReserveBytes)
-		limit = max(limit, min(b.usedWhenFull, 2*b.config.NodeBytes)+reserve)
+		limit = max(limit, b.config.FullDiskBytes, min(b.usedWhenFull, 2*b.config.NodeBytes)+reserve)
 	}
 	return limit
 }

@@ -275,6 +275,30 @@ func TestDeletionsOnFullDisk(t *testing.T) {
 	})
 }
 
+// TestPutsBeforeDeletesOnFullDisk: puts that are applied after a checkpoint began to wait for disk space do not block the
+// deletes behind them, while the node has memory.
+func TestPutsBeforeDeletesOnFullDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg := testConfig(t.TempDir())
+		cfg.FreeSpace = func() (int64, bool) { return 0, true }
+		cfg.Budget = NewMemoryBudget(BudgetConfig{NodeBytes: 8 << 20, FullDiskBytes: 16 << 20})
+		s := mustOpen(t, cfg)
+		defer s.Close()
+		cfg.Budget.LimitToSpace(0)
+		writeNumberedKeys(t, s, 0, keysPerEntry, 1<<20/keysPerEntry, func() {})
+		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
+			t.Fatalf("checkpoint on a full disk: %v", err)
+		}
+
+		for i, wantBlocked := range []bool{false, true} {
+			writeNumberedKeys(t, s, (i+1)*keysPerEntry, keysPerEntry, 10<<20/keysPerEntry, func() {})
+			if blocked := cfg.Budget.exceeded(); blocked != wantBlocked {
+				t.Errorf("blocked is %v with %d bytes in memory", blocked, cfg.Budget.UsedBytes())
+			}
+		}
+	})
+}
+
 // TestFailureDuringSpaceCheck: if the store fails as a checkpoint begins, the writes of the entry that was not committed
 // stay out of the data file. Otherwise the entry could not be replayed.
 func TestFailureDuringSpaceCheck(t *testing.T) {
