@@ -1,6 +1,7 @@
 package latch
 
 import (
+	"errors"
 	"runtime"
 	"slices"
 	"testing"
@@ -77,5 +78,37 @@ func TestAbandonedWaitersAreFreed(t *testing.T) {
 	case <-patient.granted:
 	default:
 		t.Error("the remaining waiter was not granted its latch")
+	}
+}
+
+// TestLinksAreBounded: the queue of a hot key stops growing before its links exhaust the memory. The key's holder can
+// still write, and requests for other keys can still wait.
+func TestLinksAreBounded(t *testing.T) {
+	table := newTable()
+	var ids []ID
+	add := func(key string, ownLatch uint64) error {
+		ids = append(ids, ID{ClientLatch: uint64(len(ids) + 1)})
+		accesses := []conflict.Access{conflict.Key([]byte(key), true /* write */)}
+		_, err := table.addOrShare(Request{ID: ids[len(ids)-1], Accesses: accesses, AlwaysWaits: true, OwnClientLatch: ownLatch})
+		return err
+	}
+
+	var err error
+	for err == nil && len(ids) < 3000 {
+		err = add("hot", 0)
+	}
+	if !errors.Is(err, ErrFull) || len(ids) < 2800 {
+		t.Fatalf("got %v after %d waiters, want ErrFull after about 2,900", err, len(ids))
+	}
+	if err := errors.Join(add("hot", 1), add("cold", 0), add("cold", 0)); err != nil {
+		t.Errorf("the holder or another key was rejected: %v", err)
+	}
+
+	slices.Reverse(ids[len(ids)/2:]) // these leave before their blockers
+	for _, id := range ids {
+		table.Release(id)
+	}
+	if table.links != 0 {
+		t.Errorf("got %d links in an empty table", table.links)
 	}
 }
