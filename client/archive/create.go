@@ -134,22 +134,25 @@ func (a *Archive) storeChangesSince(ctx context.Context, s Source, m *Manifest, 
 	}
 
 	from := m.Revision
+	storeIfDue := func(part client.Update) error {
+		segmentDue := part.Revision >= upTo || w.full()
+		if !segmentDue || part.Revision <= from {
+			return nil
+		}
+		if err := a.putSegment(ctx, m.Cluster, from, part.Revision, w); err != nil {
+			return err
+		}
+		from = part.Revision
+		return nil
+	}
+
 	for update, err := range s.Changes(ctx, from, upTo) {
 		if err != nil {
 			return fmt.Errorf("back up the changes since %s: %w", formatTime(from), err)
 		}
-		if err := w.addEvents(update.Events); err != nil {
+		if err := w.addUpdate(update, storeIfDue); err != nil {
 			return err
 		}
-
-		segmentDue := update.Revision >= upTo || w.full()
-		if !segmentDue || update.Revision <= from {
-			continue
-		}
-		if err := a.putSegment(ctx, m.Cluster, from, update.Revision, w); err != nil {
-			return err
-		}
-		from = update.Revision
 		if from >= upTo {
 			return nil
 		}

@@ -3,7 +3,6 @@ package archive
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -26,6 +25,10 @@ func (f FolderStore) path(name string) string {
 // Put implements Store. It writes a temporary file and renames it, so readers never see a partial object.
 func (f FolderStore) Put(_ context.Context, name string, data []byte) error {
 	path := f.path(name)
+	if err := CheckObjectSize(path, int64(len(data))); err != nil {
+		return err
+	}
+
 	dir := filepath.Dir(path)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
@@ -55,8 +58,8 @@ func (f FolderStore) Get(_ context.Context, name string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if info.Size() > MaxObjectBytes {
-		return nil, fmt.Errorf("%s is %d bytes, more than the maximum object size of %d", path, info.Size(), MaxObjectBytes)
+	if err := CheckObjectSize(path, info.Size()); err != nil {
+		return nil, err
 	}
 	return os.ReadFile(path)
 }

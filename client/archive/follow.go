@@ -334,9 +334,11 @@ func (f *archiveSink) checkClock(ctx context.Context, segments []Segment) error 
 
 // Write implements follow.Sink.
 func (f *archiveSink) Write(ctx context.Context, follower *follow.Follower, update client.Update, _ bool) error {
-	if err := f.nextSegment.addEvents(update.Events); err != nil {
-		return err
-	}
+	return f.nextSegment.addUpdate(update, func(part client.Update) error { return f.recordAndStore(ctx, follower, part) })
+}
+
+// recordAndStore records an update whose events are in nextSegment, and stores that segment if it is due.
+func (f *archiveSink) recordAndStore(ctx context.Context, follower *follow.Follower, update client.Update) error {
 	if err := f.lookUpLeases(ctx, update.Events); err != nil {
 		return err
 	}

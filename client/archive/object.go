@@ -16,7 +16,7 @@ import (
 
 const (
 	// defaultMaxTextBytes is the uncompressed size at which a new object is started. An object is also cut once its compressed
-	// size reaches half of this, so that none exceeds MaxObjectBytes.
+	// size reaches half of this, because earlier releases cannot read objects above 64 MiB.
 	defaultMaxTextBytes = 64 << 20
 	// maxLineBytes exceeds the longest possible line: a key plus a maximum-size value of 2 MiB, with every byte JSON-escaped.
 	maxLineBytes = 14 << 20
@@ -44,8 +44,20 @@ func (w *objectWriter) add(l *line.KeyVersion) error {
 	return err
 }
 
-func (w *objectWriter) addEvents(events []*client.Event) error {
-	for _, e := range events {
+// addUpdate adds the events of an update, which may exceed an object if they come from many shards. It splits the update
+// between revisions whenever the object is full, and calls added after each part. added must finish a full object.
+func (w *objectWriter) addUpdate(update client.Update, added func(part client.Update) error) error {
+	events := update.Events
+	start := 0
+	for i, e := range events {
+		beginsRevision := i > 0 && e.KV.ModRevision != events[i-1].KV.ModRevision
+		if beginsRevision && w.full() {
+			if err := added(client.Update{Events: events[start:i], Revision: events[i-1].KV.ModRevision}); err != nil {
+				return err
+			}
+			start = i
+		}
+
 		kv := &line.KeyVersion{Key: e.KV.Key, ModRevision: e.KV.ModRevision, Deleted: e.Deleted}
 		if !e.Deleted {
 			kv.Value = e.KV.Value
@@ -57,7 +69,7 @@ func (w *objectWriter) addEvents(events []*client.Event) error {
 			return err
 		}
 	}
-	return nil
+	return added(client.Update{Events: events[start:], Revision: update.Revision})
 }
 
 func (w *objectWriter) full() bool {

@@ -3,6 +3,7 @@ package archive
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/kvd-io/kvd/client/follow"
@@ -28,8 +29,17 @@ type Object struct {
 	IsFolder bool
 }
 
-// MaxObjectBytes bounds the size of an object, because objects are read into memory as a whole.
-const MaxObjectBytes = 64 << 20
+// MaxObjectBytes bounds the size of an object, because objects are read into memory as a whole. It is far above the usual
+// size: a revision is never split between segments, and earlier releases did not split watch updates either.
+const MaxObjectBytes = 1 << 30
+
+// CheckObjectSize fails if an object exceeds MaxObjectBytes. A Store must not accept an object that it cannot return.
+func CheckObjectSize(name string, size int64) error {
+	if size > MaxObjectBytes {
+		return fmt.Errorf("%s is %d bytes, more than the maximum object size of %d", name, size, MaxObjectBytes)
+	}
+	return nil
+}
 
 // ErrStoreUnavailable is returned by a Store for transient failures.
 var ErrStoreUnavailable = errors.New("the store is temporarily unavailable")

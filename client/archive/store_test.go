@@ -127,3 +127,19 @@ func TestFullDisk(t *testing.T) {
 		t.Errorf("with free space: %+v, %v", m, err)
 	}
 }
+
+// TestLargeObjects: a store returns the oversized segments of earlier releases, and rejects what it could not return.
+func TestLargeObjects(t *testing.T) {
+	store := FolderStore(t.TempDir())
+	if store.Put(t.Context(), "huge", make([]byte, MaxObjectBytes+1)) == nil {
+		t.Error("stored an object that is too large to read")
+	}
+
+	const size = 65 << 20
+	if err := store.Put(t.Context(), "large", make([]byte, size)); err != nil {
+		t.Fatal(err)
+	}
+	if data, err := store.Get(t.Context(), "large"); err != nil || len(data) != size {
+		t.Errorf("read %d of %d bytes: %v", len(data), size, err)
+	}
+}

@@ -65,6 +65,10 @@ const requestTimeout = 10 * time.Minute
 
 // Put implements archive.Store.
 func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
+	if err := archive.CheckObjectSize(name, int64(len(data))); err != nil {
+		return err
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
