@@ -33,6 +33,9 @@ func Value(value []byte) LockOption { return func(r *client.LockRequest) { r.Val
 
 // Reentrant lets the same owner acquire the lock again. Each acquisition needs its own Unlock. If the owner is "", the
 // session is the owner. Upgrading a shared lock to an exclusive one would deadlock, and fails with ErrShared.
+//
+// If the cluster forgets the outcome of a Lock or Unlock before the session learns it (client.ErrRequestExpired), the session
+// is lost, and the lock is released after the TTL.
 func Reentrant(owner string) LockOption {
 	return func(r *client.LockRequest) {
 		r.Reentrant = true
@@ -197,7 +200,7 @@ func (m *Mutex) requestAndWait(ctx context.Context, req client.LockRequest) (*He
 		return nil, err
 	}
 
-	held := newHeld(s, m.name, grant.Token, grant.Lease)
+	held := m.newHeld(grant.Token, grant.Lease)
 	if held.lease != 0 {
 		err = s.keepRenewed(ctx, held.lease, requestedAt, held.lossSignal)
 	}
@@ -222,14 +225,26 @@ func (m *Mutex) releaseUnknown(unknown *client.OutcomeUnknownError) func(context
 	var h *Held
 	return func(ctx context.Context) error {
 		if h == nil {
-			settled, err := unknown.Settle(ctx)
+			settled, err := m.session.settleLock(ctx, unknown, m.request.Reentrant)
 			if err != nil || !settled.Executed || settled.Err != nil {
 				return err
 			}
-			h = newHeld(m.session, m.name, settled.Token, 0 /* lease */)
+			h = m.newHeld(settled.Token, 0 /* lease */)
 		}
 		return h.release(ctx)
 	}
+}
+
+// settleLock settles a request to acquire or release a lock. If the outcome is forgotten, a dedicated lease expires by itself.
+// A reentrant lock's lease is still renewed, and another release could take the lock from an outer acquisition. So the session
+// ends, which warns all holders before its leases expire.
+func (s *Session) settleLock(ctx context.Context, unknown *client.OutcomeUnknownError, reentrant bool) (client.Settled, error) {
+	settled, err := unknown.Settle(ctx)
+	if reentrant && errors.Is(err, client.ErrRequestExpired) {
+		s.endAsLost(err)
+		return settled, client.ErrNotHeld
+	}
+	return settled, err
 }
 
 // forcedReleaseDelay is how long Held.Do waits before it starts to watch for a forced release. Most functions have
@@ -238,11 +253,12 @@ const forcedReleaseDelay = 100 * time.Millisecond
 
 // Held is a lock that was acquired. It is safe for concurrent use.
 type Held struct {
-	session *Session
-	name    string
-	token   uint64
-	lease   uint64 // the lock's dedicated lease, or 0
-	owner   string // owner of a reentrant lock, or empty
+	session   *Session
+	name      string
+	token     uint64
+	lease     uint64 // the lock's dedicated lease, or 0
+	reentrant bool
+	owner     string // owner of a reentrant lock, or empty
 
 	lossSignal *lossSignal // nil if the lock has no lease of its own
 
@@ -253,10 +269,12 @@ type Held struct {
 	unknownRelease   *client.OutcomeUnknownError // the last attempt to release the lock, if its outcome is unknown
 }
 
-func newHeld(s *Session, name string, token, lease uint64) *Held {
+func (m *Mutex) newHeld(token, lease uint64) *Held {
+	s := m.session
 	h := &Held{
 		session:          s,
-		name:             name,
+		name:             m.name,
+		reentrant:        m.request.Reentrant,
 		token:            token,
 		lease:            lease,
 		releaseSemaphore: make(chan struct{}, 1),
@@ -387,7 +405,7 @@ func (h *Held) tryRelease(ctx context.Context) error {
 	s := h.session
 	s.stopRenewing(h.lease)
 	if h.unknownRelease != nil {
-		settled, err := h.unknownRelease.Settle(ctx)
+		settled, err := s.settleLock(ctx, h.unknownRelease, h.reentrant)
 		if err != nil || settled.Executed {
 			return errors.Join(err, settled.Err)
 		}
