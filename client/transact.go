@@ -11,7 +11,7 @@ import (
 
 // This file has the retry loop of Transact. A single attempt is a Tx (see tx.go).
 //
-// The first attempt is purely optimistic. To keep a transaction from starving, later ones get one of two protections. A latch
+// The first attempt is purely optimistic. To keep a transaction from starving, retries may get one of two protections. A latch
 // (keyLatch) briefly keeps other writers away from the keys. A snapshot (txSnapshot) delays no writer, and spares a read-only
 // attempt its validation, but works only on one shard and without fences. The choice depends on the attempt that conflicted:
 //

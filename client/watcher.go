@@ -14,9 +14,10 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// watcher merges the events of all shards that a Watch covers. It keeps one watchPart per shard, each with a subscription
-// at the shard's leader. All subscriptions at a node share a watchStream, which appends incoming events to the parts. All
-// other work happens in next, on the goroutine that consumes the Watch (the consumer).
+// watcher merges the events of all shards that a Watch covers. It keeps one watchPart per slotGroup (initially one per
+// shard), each with a subscription at the shard's leader. All subscriptions at a node share a watchStream, which appends
+// incoming events to the parts. Subscribing and merging happen in poll, on the goroutine that consumes the Watch (the
+// consumer).
 //
 // Shards send their events independently, but the consumer must get them in revision order. A part is complete up to a
 // revision once all its events up to there have arrived. An event stays pending until all parts are complete up to it:

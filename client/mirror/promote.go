@@ -15,15 +15,15 @@ import (
 
 // A promotion moves the role of the writable cluster from the source to the target. With a reachable source, the steps are:
 //
-//  1. Demote the source, which makes it read-only.
+//  1. Demote the source, which makes it read-only. PromoteOptions.WritersStopped skips this step.
 //  2. Wait until the mirror, which runs separately, has moved the target's cursor past the source's last change.
 //  3. Transfer the state other than keys (see handover.prepare).
 //  4. Set the target's cursors to StatePromoted, which fences off the mirror. The first cursor is the commit point.
 //  5. Make the target writable.
 //
 // A failure in steps 1 to 3 undoes the demotion, unless the target is unreachable or a concurrent call has promoted it.
-// From step 4 on, a failed write may still have committed, so the source stays
-// read-only and the caller must retry. If the source is lost, the promotion starts at step 3.
+// From step 4 on, a failed write may still have committed, so the source stays read-only and the caller must retry.
+// If the source is lost, the promotion starts at step 3.
 
 var (
 	// ErrInconsistent means that the keys of a target are from different revisions of the source, because a copy is not

@@ -12,8 +12,8 @@ import (
 )
 
 // A gateway translates another API, such as etcd's, into requests of kvd's own client. It needs one client per Login (a
-// caller's credentials and host), so that the nodes authorize and audit each request as that caller's. A pooled client is
-// in one of two states:
+// caller's credentials and host), so that the nodes authorize and audit each request as that caller's. Once the pool has
+// maxSeparateHosts clients, further hosts with the same credentials share one. A pooled client is in one of two states:
 //
 //   - Active, from Acquire until its last caller releases it. It is closed only if the pool closes or the node leaves its
 //     cluster.

@@ -24,8 +24,8 @@ const (
 	maxProbedWatches = 16
 )
 
-// probe finds the shards that are quiet in a key range: they have no change in it between some revision and that of the
-// event, and will get none. For example, a probe for an event at revision 120 finds that shard 2 is quiet since 80. A
+// probe finds the shards that are quiet in a key range: they have no change in it between some revision and an event's
+// revision, and will get none. For example, a probe for an event at revision 120 finds that shard 2 is quiet since 80. A
 // client that has all of that shard's changes up to 80 then knows that it has them up to 120.
 type probe struct {
 	quiet *kvdpb.QuietRange // its shards are set before done is closed

@@ -19,6 +19,9 @@ import (
 //	to passing or warning   written    replaced by a new one
 //	to critical             written    revoked
 //
+// A change of only the output counts as none until the record is outputUpdateInterval old, unless the check is critical and
+// has no output yet.
+//
 // The previous state comes from the directory, this node's cache of the catalog, which may be stale. setStatus therefore
 // checks the record's revision. If that has changed, heartbeat lets the directory catch up and retries.
 

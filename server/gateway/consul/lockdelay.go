@@ -9,9 +9,9 @@ import (
 )
 
 // When a Consul session ends, its locks cannot be acquired again for the session's lock delay. That gives the old holder
-// time to notice the loss. Each held lock has a delay key for this purpose, which is attached to a second, longer lease
-// (storedSession.Delay), so it remains after the session's own lease has expired. If a session ends early, the second
-// lease has too much time left, so this file moves the delay keys to a shorter one.
+// time to notice the loss. Delays below client.MinLeaseTTL are ignored. Otherwise each held lock has a delay key, which is
+// attached to a second, longer lease (storedSession.Delay), so it remains after the session's own lease has expired. If a
+// session ends early, the second lease has too much time left, so this file moves the delay keys to a shorter one.
 
 // maxAtomicLocks is how many locks can end in one transaction with their session. Each takes a compare and up to four writes.
 const maxAtomicLocks = client.MaxTxnOps/5 - 1

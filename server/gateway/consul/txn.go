@@ -13,8 +13,8 @@ import (
 )
 
 // A Consul transaction is a list of operations on keys and on the catalog, which take effect together or not at all.
-// executeTxn runs them in order inside an optimistic kvd transaction, which starts over after a conflict. An operation
-// can fail in two ways:
+// executeTxn runs them in order inside an optimistic kvd transaction, which starts over after a conflict. Two or more
+// operations that all just read keys run on a snapshot instead (see transact). An operation can fail in two ways:
 //
 //   - It is rejected with an httpError, for example because its index is stale. The remaining operations still run, so
 //     that the response lists every rejection, but nothing is committed.

@@ -32,8 +32,9 @@ type groupKey struct {
 	keys   span
 }
 
-// watcherGroup watches a span (a range of keys) for all blocking queries that wait for a change there. A blocking query
-// is Consul's long poll. The group lets any number of them share the watch, and one read after each change:
+// watcherGroup watches a span (a range of keys) for the blocking queries that wait for a change there and use the same
+// cluster client. A blocking query is Consul's long poll. The group lets any number of them share the watch, and one read
+// after each change:
 //
 //  1. A query joins with the revision after which it wants to see changes.
 //  2. watch receives a change, records its revision and wakes readLoop.

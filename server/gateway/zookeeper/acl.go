@@ -26,8 +26,10 @@ import (
 //	digest   alice:certificate  a client certificate of the cluster user alice
 //	digest   alice:HASH         an auth request with "alice:PASSWORD"
 //
-// If the password is a kvd token of alice, it also becomes the connection's credential for the cluster's permissions. The
-// entry world:anyone matches every connection.
+// Unless authentication is disabled, a password that is a kvd token of alice also becomes the connection's credential for
+// the cluster's permissions. If permissions are enforced, any other password is rejected.
+//
+// The entry world:anyone matches every connection.
 
 const (
 	// maxACLEntries bounds an ACL, which is searched for each event.

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// The cluster stores a znode as two keys: a record with its data and ACL, and a children record with counters (see
+// The cluster stores a znode as up to two keys: a record with its data and ACL, and a children record with counters (see
 // records.go). The names of its children are not stored; the tree derives them from the paths. One revision holds a whole
 // batch of writes, and applyRevision turns its key changes back into ZooKeeper's terms:
 //

@@ -343,7 +343,7 @@ func (b *batchStream) writeRemainingResponses(cause error) error {
 
 // execute runs the operations of one message: writes first, then gets, then lease renewals.
 //
-// If one of these phases fails, its error normally becomes that of the whole message. But if the message has both writes
+// If one of these phases fails, the whole message normally fails with its error. But if the message has both writes
 // and gets, or if renewals fail after either, only the operations of that phase fail, so that the other results survive.
 func (b *batchStream) execute(ctx context.Context, req *kvdpb.BatchRequest, limit *responseLimit) *kvdpb.BatchResponse {
 	if err := checkBatch(req); err != nil {

@@ -117,7 +117,7 @@ func targetOfRead(op *kvdpb.ShardRead) callTarget {
 //     may already be acknowledged although it is not in the store yet, so the read has to wait for it or fail.
 //  3. If Since is set, report whether the keys have changed above that revision.
 //  4. Read the keys, unless CheckOnly is set, or step 3 reported a change without locating the first changed key.
-//  5. Check that the shard has owned the keys throughout. This error takes precedence over those of steps 3 and 4, because
+//  5. Check that the shard has owned the keys throughout. A failure here overrides any error from steps 3 and 4, because
 //     their results are meaningless for keys that have moved.
 type shardReader struct {
 	*service

@@ -162,7 +162,8 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 // need more than a plain put:
 //
 //   - The sequence counter of a znode is only ever raised, so that no sequence number is issued twice.
-//   - Consul metadata, and Consul keys with flags, are written through package consul. Other keys cannot have flags.
+//   - Consul keys with flags are written through package consul, as is Consul metadata without createOnly. Other keys cannot
+//     have flags.
 func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 	flagged := entry.HasFlags && consul.HasFlags(entry.Key)
 	switch {

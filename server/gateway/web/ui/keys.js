@@ -61,7 +61,7 @@ function version(v, now, newest) {
     h("summary", {}, h("code", {}, begin.length > 80 ? begin.slice(0, 80) + "…" : begin || "(empty)"), " ", when), body))
 }
 
-// decoded adds the bytes of its value to a version of a key. For a znode, they and the text are those of its data.
+// decoded adds the value's bytes to a version of a key. For a znode, the bytes and the text cover only the znode's data.
 function decoded(name, kv) {
   const stored = Uint8Array.from(atob(kv.value ?? ""), c => c.charCodeAt(0))
   if (!isZnode(name) || isMetadata(name)) return { ...kv, data: stored }
@@ -105,7 +105,7 @@ function lineEnding(text) {
 // editor changes or deletes a key, unless it was written after the page was loaded.
 function editor(name, kv) {
   if (isZnode(name)) return hint("Use a ZooKeeper client to change this znode, so that its versions and ACL stay intact.")
-  // Browsers turn each line ending in a text area into LF, so the editor restores that of the value.
+  // Browsers turn each line ending in a text area into LF, so the editor restores the value's original line ending.
   const ending = kv.text != null && lineEnding(kv.text)
   const editable = ending && kv.text.length <= maxShown
   const text = editable && h("textarea", { "aria-label": "New value", rows: Math.min(20, kv.text.split(ending).length + 1), spellcheck: "false" })
