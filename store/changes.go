@@ -222,7 +222,7 @@ func (v *view) unordered() bool {
 //  3. sortAndTruncate sorts the changes, and cuts the page between two revisions.
 //  4. Store.addPrevs looks up the replaced versions, and may cut the page again.
 //
-// The order of writing can differ from that of revisions, because a cross-shard transaction is executed at the revision
+// The order of writing can differ from revision order, because a cross-shard transaction is executed at the revision
 // at which another shard decided it. If the memtable holds the revisions 10, 12 and 11, a page of two changes must not stop
 // at 12, or the watch would miss 11. Such a memtable is marked as unordered, and is read to its end.
 type changePager struct {

@@ -69,7 +69,7 @@ func TestOverwrittenLargeValues(t *testing.T) {
 	}
 	mustBeIntact(t, s)
 	s.Close()
-	// The file has the live values, those of the round before, those that the next checkpoint drops, and free pages.
+	// The file has the live values, the previous round's values, the values that the next checkpoint drops, and free pages.
 	if used := usedBytes(t, cfg.Path); used > 6*keys*(size+4096) {
 		t.Errorf("%d keys of %d bytes take %d bytes after %d rounds", keys, size, used, rounds)
 	}
@@ -123,7 +123,7 @@ func TestReleasedLargeValues(t *testing.T) {
 			return segments.Bucket(name).ForEachBucket(func([]byte) error { old++; return nil })
 		})
 	})
-	if err != nil || old > 2*keys { // those of the last round, and those that the next checkpoint drops
+	if err != nil || old > 2*keys { // the last round's values, and the values that the next checkpoint drops
 		t.Errorf("%d values of old versions are left, %v", old, err)
 	}
 }

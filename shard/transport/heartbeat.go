@@ -11,7 +11,7 @@ import (
 )
 
 // One message carries the heartbeats of many shards; heartbeatSender builds it. There are two kinds. Raft's own heartbeats
-// (Heartbeat.Raft is set) keep the follower from starting an election. Those of a read round (Replica.Confirm) only check
+// (Heartbeat.Raft is set) keep the follower from starting an election. A read round's heartbeats (Replica.Confirm) only check
 // that the follower is still in the leader's term.
 //
 // Raft's main goroutine may be blocked on its disk, which must not delay the responses for other shards. So the receiver

@@ -34,7 +34,7 @@ type transportStream interface {
 //  2. Reserve that much memory, unless the message is small. While this waits, HTTP/2 flow control keeps the bulk of a
 //     large message at the client.
 //  3. Read the message as a memory.Transfer, so that a client that stops sending can be disconnected.
-//  4. For a large message, also reserve memory for the decoded structs. Then decode it.
+//  4. Reserve memory for the decoded structs too, if they exceed both the message and memory.SmallBytes. Then decode it.
 //
 // A message that gets no memory may be shed: it is rejected with ErrShed, but its stream stays open. The next call
 // discards its unread bytes. See admit.go.
