@@ -200,6 +200,10 @@ func (s *sender) tryReadChanges(
 	if err != nil {
 		return page, 0, false, err
 	}
+	// The store omits slots that have moved away, so after a move not even an empty page may advance the cursor.
+	if err := s.checkLayout(); err != nil {
+		return store.Changes{}, 0, false, err
+	}
 
 	for i := range page.Changes {
 		c := &page.Changes[i]

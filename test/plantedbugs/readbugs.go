@@ -23,6 +23,11 @@ var readBugs = []bug{
 		testRun{pkg: "store", pattern: "^TestModel$"}, []edit{{"store", `
 			+ if BUG { return s.CompactedRevision }
 			  return s.CompactedRevision + 1`}}},
+	{"watch-skips-moved-change", "A feed passes over a change whose slot moves away before the feed reads it.",
+		testRun{pkg: "server/watch", pattern: "^TestMovedChangeIsNotReportedComplete$"}, []edit{{"server/watch", `
+			- if err := s.checkLayout(); err != nil {
+			+ if err := s.checkLayout(); err != nil && !BUG {
+			  return store.Changes{}, 0, false, err`}}},
 	{"false-freshness", "Heartbeats omit the commands in a snapshot, so a lagging follower reports old data as fresh.",
 		testRun{pkg: "shard/consensus", pattern: "^TestHeartbeatsCoverTheSnapshot$"}, []edit{{"shard/consensus", `
 			+ if BUG { return index, time.Since(proved) }
