@@ -460,7 +460,9 @@ var bugs = append([]bug{
 	{"changes-stored-apart", "Changes are stored apart from the base that they follow, so they cannot be restored.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestFollowDuringRecovery$"}, []edit{{"client/archive", `
 			- f.clusterID = m.Cluster
-			+ if !BUG { f.clusterID = m.Cluster }`}}},
+			+ if !BUG { f.clusterID = m.Cluster }`}, {"client/archive", `
+			+ if BUG { return nil }
+			  if id != f.clusterID {`}}},
 	{"restored-without-floor", "A restored shard executes old attempts, and old watches continue without an error.",
 		testRun{pkg: "fsm", pattern: "^TestRestore$"}, []edit{{"fsm", `
 			- r.raiseDedupeFloor(r.rev)

@@ -191,9 +191,18 @@ func TestCanceledCopyRestarts(t *testing.T) {
 			put(fmt.Sprint("key", i+1), 3)
 		}
 
+		// Without the pause, the replica would leave the full node before the history is dropped.
+		setPaused := func(paused bool) {
+			if _, _, err := cl.Admin().SetPolicy(ctx, client.PolicyChange{Paused: &paused}, false); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setPaused(true)
 		c.Occupy("n4", diskSize-8<<20)
 		time.Sleep(fullFor)
 		c.Occupy("n4", 0)
+		setPaused(false)
+
 		before, err := cl.Put(ctx, "key1", make([]byte, want["key1"]))
 		if err != nil {
 			t.Fatal(err)
