@@ -31,6 +31,8 @@ type feed struct {
 	progress       feedProgress  // guarded by the dispatcher's mu
 	checkedChange  uint64        // the latest revision that checkSeenChanges has found; used only by prepare
 	endSent        chan struct{} // closed once the end of the feed was sent to the client
+
+	unsentReports sync.WaitGroup // messages of other feeds that list this one as complete
 }
 
 func newFeed(stream *Stream, shard Shard, layout uint64) *feed {
@@ -231,8 +233,9 @@ func (f *feed) requestProgress(r progressRequest) {
 	f.inbox.addRequest(r, closed)
 }
 
-// isCompleteUpTo reports whether the synced watches have been sent all changes up to a revision.
-func (f *feed) isCompleteUpTo(rev uint64) bool {
+// tryBeginReport reports whether the synced watches have been sent all changes up to a revision. If so, the caller may tell
+// the client, and must then call unsentReports.Done.
+func (f *feed) tryBeginReport(rev uint64) bool {
 	d := f.dispatcher
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -241,7 +244,11 @@ func (f *feed) isCompleteUpTo(rev uint64) bool {
 	if f.progress.hasUnsentChanges || hasUnread {
 		return false
 	}
-	return f.progress.maxCompleteRevision(d.cursor) >= rev && d.err == nil
+	if f.progress.maxCompleteRevision(d.cursor) < rev || d.err != nil {
+		return false
+	}
+	f.unsentReports.Add(1)
+	return true
 }
 
 // checkLayout returns an error if the shard's slots have changed since the feed began. What was read meanwhile may lack

@@ -96,6 +96,7 @@ func (s *sender) finishSending() {
 // complete, if the client waits for that.
 func (s *sender) sendToSynced(ctx context.Context, reportDue bool, quiet *kvdpb.QuietRange) error {
 	defer s.pageMemory.Release()
+	defer s.finishReports()
 
 	resp := &kvdpb.WatchResponse{}
 	more := false
@@ -161,13 +162,22 @@ func (s *sender) advanceRequest() bool {
 func (s *sender) addOtherShards(resp *kvdpb.WatchResponse, rev uint64) {
 	// Check this first, because the tracker may reach the revision meanwhile.
 	pending := s.stream.dispatchers.closedRevisions.pendingClose(rev) != nil
-	shards, allComplete := s.stream.completeShards(s.feed, rev)
+	shards, allComplete := s.stream.completeShards(s, rev)
 	resp.Also = shards
 	resp.AlsoComplete = rev
 	s.otherShardsReportRevision = 0
 	if !allComplete && pending {
 		s.otherShardsReportRevision = rev
 	}
+}
+
+// finishReports releases the feeds that addOtherShards has listed, once the message is sent or dropped.
+func (s *sender) finishReports() {
+	for _, f := range s.reportedFeeds {
+		f.unsentReports.Done()
+	}
+	clear(s.reportedFeeds)
+	s.reportedFeeds = s.reportedFeeds[:0]
 }
 
 // readChanges reads a page of changes, and waits for its memory if necessary. The caller releases s.pageMemory.

@@ -17,6 +17,7 @@ type sender struct {
 	pendingRequest            progressRequest // the client waits until this is reached
 	servedRequestID           uint64          // ID of the latest progress request that was served
 	otherShardsReportRevision uint64          // if nonzero, report this revision once the other shards have closed it
+	reportedFeeds             []*feed         // other feeds that the message being sent lists as complete
 	group                     watcherGroup
 	pageMemory                memory.Reservation // covers the page of changes being sent
 }
@@ -140,6 +141,9 @@ func (s *sender) reportEnd(ctx context.Context, cause error) {
 	ids := s.inbox.endAllWatches()
 	s.stream.countEnded(len(ids))
 	_ = s.send(ctx, &kvdpb.WatchResponse{Ended: ids, Error: s.shard.APIError(cause)})
+
+	// The client would apply a late report about this feed to the next one, which may start at a lower revision.
+	s.unsentReports.Wait()
 	s.stream.removeFeed(s.shard.ID())
 	close(s.endSent)
 }

@@ -191,18 +191,23 @@ func (s *Stream) removeFeed(id uint32) {
 }
 
 // completeShards returns the shards whose changes up to a revision have been sent, and whether these are all shards of the
-// stream. The shard of f counts as complete.
-func (s *Stream) completeShards(f *feed, revision uint64) (shards []uint32, allComplete bool) {
+// stream. The shard of from counts as complete. The caller must call from.finishReports.
+func (s *Stream) completeShards(from *sender, revision uint64) (shards []uint32, allComplete bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	shards = make([]uint32, 0, len(s.feeds))
 	allComplete = true
 	for id, other := range s.feeds {
-		if other == f || other.isCompleteUpTo(revision) {
+		if other == from.feed {
 			shards = append(shards, id)
-		} else {
-			allComplete = false
+			continue
 		}
+		if begun := other.tryBeginReport(revision); !begun {
+			allComplete = false
+			continue
+		}
+		shards = append(shards, id)
+		from.reportedFeeds = append(from.reportedFeeds, other)
 	}
 	return shards, allComplete
 }
