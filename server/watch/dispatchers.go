@@ -103,7 +103,8 @@ func (ds *Dispatchers) subscribe(f *feed) *dispatcher {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
 
-	if d := ds.byShard[f.shard.ID()]; d != nil {
+	// A client that does not read can keep the dispatcher of a removed replica alive, which sees no more changes.
+	if d := ds.byShard[f.shard.ID()]; d != nil && d.shard.Store() == f.shard.Store() {
 		if added := d.addFeed(f); added {
 			return d
 		}
