@@ -103,7 +103,7 @@ type Group struct {
 	diskFull atomic.Bool   // the disk is nearly full, so retention is divided by fullDiskDivisor
 
 	rejections     transferRejections
-	transferFailed atomic.Pointer[time.Time] // time of the last failed transfer
+	transferFailed atomic.Pointer[failedTransfer] // latest failure, or nil
 
 	retireReason atomic.Pointer[error] // nil until Retire is called
 	done         chan struct{}         // closed when Run has returned

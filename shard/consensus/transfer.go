@@ -18,6 +18,13 @@ import (
 // and all writes with it. After this time, the leader also knows again which nodes follow it; see successor.
 const transferPause = 15 * time.Second
 
+// failedTransfer records when a transfer failed. Its pause ends with the term, because Raft starts new replication
+// goroutines in each term.
+type failedTransfer struct {
+	term uint64
+	at   time.Time
+}
+
 // TransferToSuccessor transfers leadership to another node, if there is one that can take it, and preferably to one that
 // accepts it. It does nothing on a replica that does not lead.
 func (g *Group) TransferToSuccessor(ctx context.Context, accepts func(node string) bool) error {
@@ -88,11 +95,12 @@ func (g *Group) TransferToNode(ctx context.Context, node string) error {
 
 // transferToReplica transfers leadership to the given replica. If id is empty, Raft chooses one.
 func (g *Group) transferToReplica(ctx context.Context, id string) error {
-	if failed := g.transferFailed.Load(); failed != nil && time.Since(*failed) < transferPause {
+	e := g.engine.Load()
+	failed := g.transferFailed.Load()
+	if failed != nil && failed.term == e.raft.CurrentTerm() && time.Since(failed.at) < transferPause {
 		return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, errTransferPause)
 	}
 
-	e := g.engine.Load()
 	defer e.peers.BeginTransfer()()
 	var future raft.LeadershipTransferFuture
 	if id == "" {
@@ -107,8 +115,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 	}
 	// Raft reports success only after it has stored the next term and its vote, which may outlast the timeout on a slow disk.
 	if err != nil && e.raft.State() != raft.Follower {
-		now := time.Now()
-		g.transferFailed.Store(&now)
+		g.transferFailed.Store(&failedTransfer{term: e.raft.CurrentTerm(), at: time.Now()})
 		return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, err)
 	}
 	return nil
