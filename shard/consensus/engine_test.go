@@ -21,6 +21,7 @@ func TestStuckTransferIsDetected(t *testing.T) {
 		if f.add(now.Add(time.Duration(i)*2*timing.Election), timing.Election) {
 			t.Fatal("stuck after refusals far apart")
 		}
+		f.reset()
 	}
 	now = now.Add(time.Hour)
 	for took := time.Duration(0); ; took += 5 * time.Millisecond {

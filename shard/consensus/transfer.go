@@ -101,6 +101,7 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 		return fmt.Errorf("transfer leadership of shard %d: %w", g.cfg.Shard, errTransferPause)
 	}
 
+	g.rejections.reset()
 	defer e.peers.BeginTransfer()()
 	var future raft.LeadershipTransferFuture
 	if id == "" {
@@ -124,9 +125,15 @@ func (g *Group) transferToReplica(ctx context.Context, id string) error {
 // transferRejections detects that Raft is stuck in a leadership transfer. An interrupted transfer can make Raft reject
 // entries forever, even as the leader of later terms.
 type transferRejections struct {
-	mu    sync.Mutex // guards the fields below
-	since time.Time  // start of the current run of rejections
-	last  time.Time  // latest rejection
+	mu    sync.Mutex // guards since
+	since time.Time  // first rejection since the latest transfer was requested, or zero
+}
+
+// reset forgets the rejections that earlier transfers caused.
+func (f *transferRejections) reset() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.since = time.Time{}
 }
 
 // onRejectedEntry records that Raft rejected an entry because of a transfer, and requests a restart if Raft is stuck.
@@ -141,11 +148,9 @@ func (f *transferRejections) add(now time.Time, election time.Duration) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	if now.Sub(f.last) > election {
+	if f.since.IsZero() {
 		f.since = now
 	}
-	f.last = now
-
 	if now.Sub(f.since) <= 2*election+serveRetryPause {
 		return false
 	}
