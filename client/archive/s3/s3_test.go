@@ -183,3 +183,18 @@ func TestBadLocations(t *testing.T) {
 		t.Errorf("a wrong secret: %v", err)
 	}
 }
+
+// TestOversizedObject: Put rejects an object that Get could not return, without sending it.
+func TestOversizedObject(t *testing.T) {
+	startStore(t, func(http.Handler) http.Handler { return http.NotFoundHandler() })
+	s, err := s3.Open("s3://backups")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	const want = "maximum object size"
+	err = s.Put(t.Context(), "huge", make([]byte, archive.MaxObjectBytes+1))
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want an error with %q", err, want)
+	}
+}
