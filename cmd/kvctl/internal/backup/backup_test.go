@@ -102,3 +102,11 @@ func TestBackupProgress(t *testing.T) {
 		}
 	}
 }
+
+// TestAccessRejectsPrefix: users and roles cannot be restored by prefix, and neither flag is silently ignored.
+func TestAccessRejectsPrefix(t *testing.T) {
+	status, _, errs := clitest.Run(t, program, "backup", "restore", t.TempDir(), "--access", "--prefix=a/")
+	if status != cli.ExitUsage {
+		t.Errorf("got status %d and %q, want a usage error", status, errs)
+	}
+}

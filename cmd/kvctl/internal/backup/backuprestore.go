@@ -113,8 +113,8 @@ func (f *restoreFlags) check(args []string) error {
 	switch {
 	case f.initial && isPartial:
 		return cli.Usagef("--initial restores everything: omit --access, --missing and --prefix")
-	case f.withAccess && (f.onlyMissing || f.dryRun):
-		return cli.Usagef("--access does not support --missing or --dry-run")
+	case f.withAccess && (intoLiveCluster || f.dryRun):
+		return cli.Usagef("--access does not support --prefix, --missing or --dry-run")
 	case needsPrefix && f.prefix == "":
 		return cli.Usagef("--into and --delete require --prefix")
 	case needsLiveCluster && !intoLiveCluster:
