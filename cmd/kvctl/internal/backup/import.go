@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
 )
@@ -151,7 +152,8 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 	return a.PrintRow(result, headers, cells, text)
 }
 
-// eachEntry calls do for each entry in the file, with --into prepended to its key, and shows a progress bar.
+// eachEntry calls do for each entry in the file, with --into prepended to its key, and shows a progress bar. As in a
+// restore, mirror cursors are omitted and ephemeral znodes count as leased.
 func eachEntry(
 	ctx context.Context, a *cli.App, file *keyfile.File, label string, f *importFlags, do func(keyfile.Entry) error,
 ) error {
@@ -168,6 +170,10 @@ func eachEntry(
 		}
 
 		entry.Key = f.into + entry.Key
+		if internalkeys.IsMirrorCursor(entry.Key) {
+			continue
+		}
+		entry.Leased = entry.Leased || internalkeys.IsEphemeral(client.KeyValue{Key: entry.Key, Value: entry.Value})
 		if err := do(entry); err != nil {
 			return err
 		}
