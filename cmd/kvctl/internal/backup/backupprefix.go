@@ -104,6 +104,10 @@ func restorePrefix(
 			}
 		}
 
+		pair.Want = gateways.matchFlags(f, pair)
+		if pair.Want == nil && pair.Have == nil {
+			continue
+		}
 		if pair.Want != nil {
 			gateways.noteRestored(pair.Key)
 		}

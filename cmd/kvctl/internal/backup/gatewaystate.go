@@ -1,9 +1,11 @@
 package backup
 
 import (
+	"bytes"
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway/consul"
@@ -13,6 +15,8 @@ import (
 type gatewayState struct {
 	prefix      string
 	lastDeleted string
+	// consulKey is the most recent Consul key, which sorts before its metadata.
+	consulKey mirror.Pair
 	// parentCounter is the sequence counter that restored znodes require of a parent outside the prefix, if any.
 	parentCounter client.KeyValue
 }
@@ -21,6 +25,8 @@ type gatewayState struct {
 func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
 	switch {
 	case internalkeys.IsMirrorCursor(key), kvdpb.IsKeyspaceRecord([]byte(key)):
+		return true
+	case have != nil && have.Lease != 0 && g.lockDelayApplies(key):
 		return true
 	case have == nil, g.ownerWasDeleted(key) && want == nil:
 		return false
@@ -36,6 +42,41 @@ func (g *gatewayState) ownerWasDeleted(key string) bool {
 	owner, _, _ := strings.Cut(key, "\x00")
 	deletedOwner, _, _ := strings.Cut(g.lastDeleted, "\x00")
 	return owner == deletedOwner
+}
+
+// lockDelayApplies reports whether a key is a Consul lock delay that stays in effect. As in the gateway, a delay is deleted
+// only together with the lock's holder.
+func (g *gatewayState) lockDelayApplies(key string) bool {
+	owner, isDelay := strings.CutSuffix(key, kvdpb.ConsulLockDelaySuffix)
+	return isDelay && consul.HasFlags(owner) && g.lastDeleted != owner+kvdpb.ConsulHolderSuffix
+}
+
+// matchFlags returns what to restore instead of pair.Want, so that the flags of a Consul key are rolled back only together
+// with its value. A key without flags may have no metadata, so missing metadata is not a deleted or newer key.
+func (g *gatewayState) matchFlags(f *prefixFlags, pair mirror.Pair) *client.KeyValue {
+	if consul.HasFlags(pair.Key) {
+		g.consulKey = pair
+	}
+	owner := g.consulKey
+	isOwnMetadata := consul.IsMetadata(pair.Key) && strings.HasPrefix(pair.Key, owner.Key+"\x00")
+	if !isOwnMetadata || owner.Want == nil || owner.Have == nil {
+		return pair.Want
+	}
+
+	valueRestored := !f.onlyMissing && (owner.Want.Lease == 0 || f.withLeased)
+	// An equal value may come from an interrupted restore, which has yet to write the flags.
+	valueKept := f.onlyMissing && !bytes.Equal(owner.Want.Value, owner.Have.Value)
+	switch {
+	case valueRestored && pair.Want == nil && !f.withDeletes:
+		return &client.KeyValue{Key: pair.Key, Value: []byte("{}")}
+	case valueKept && pair.Have == nil:
+		lockState := consul.MergeMetadata(nil /* restored */, pair.Want.Value)
+		if lockState == nil {
+			return nil
+		}
+		return &client.KeyValue{Key: pair.Key, Value: lockState, Lease: pair.Want.Lease}
+	}
+	return pair.Want
 }
 
 // keepLockIndex returns what to restore instead of want, so that the lock index of a Consul key does not decrease.

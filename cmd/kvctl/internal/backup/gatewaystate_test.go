@@ -4,6 +4,8 @@ import (
 	"bufio"
 	"errors"
 	"io"
+	"maps"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -89,6 +91,67 @@ func TestPrefixKeepsGatewayState(t *testing.T) {
 			}
 			if string(got.Value) != test.want {
 				t.Errorf("%s: got %q, want %q", test.name, got.Value, test.want)
+			}
+		}
+	})
+}
+
+// TestPrefixRestoresConsulKey: flags are restored together with their value, and a lost lock keeps its lock delay.
+func TestPrefixRestoresConsulKey(t *testing.T) {
+	const meta, holder, delay = "\x00m", kvdpb.ConsulHolderSuffix, kvdpb.ConsulLockDelaySuffix
+	type records map[string]string // by suffix
+	missing, deletes := prefixFlags{onlyMissing: true}, prefixFlags{withDeletes: true}
+	flagged := records{"": "a", meta: `{"f":7}`}
+	tests := []struct {
+		name              string
+		flags             prefixFlags
+		old, before, want records
+	}{
+		{"newer flags", prefixFlags{}, records{"": "b"}, flagged, records{"": "b", meta: "{}"}},
+		{"newer lock", prefixFlags{}, records{"": "b"}, records{"": "a", meta: `{"f":7,"l":3}`}, records{"": "b", meta: `{"l":3}`}},
+		{"newer key", prefixFlags{}, nil, flagged, flagged},
+		{"kept flags", missing, records{"": "b"}, flagged, flagged},
+		{"kept value", missing, flagged, records{"": "b"}, records{"": "b"}},
+		{"lost index", missing, records{"": "a", meta: `{"f":7,"l":3}`}, records{"": "b"}, records{"": "b", meta: `{"l":3}`}},
+		{"resumed", missing, flagged, records{"": "a"}, flagged},
+		{"lost lock", deletes, nil, records{"": "a", delay: "s"}, records{delay: "s"}},
+		{"held lock", deletes, nil, records{"": "a", holder: "s", delay: "s"}, nil},
+	}
+
+	withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
+		for _, test := range tests {
+			key := "{consul/dc1}k" + test.name
+			for suffix, value := range test.before {
+				var opts []client.PutOption
+				if suffix == holder || suffix == delay {
+					opts = append(opts, client.WithTTL(time.Hour))
+				}
+				if _, err := c.Put(t.Context(), key+suffix, []byte(value), opts...); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			backup := func(yield func(*line.KeyVersion, error) bool) {
+				for _, suffix := range []string{"", meta} {
+					if value, ok := test.old[suffix]; ok && !yield(&line.KeyVersion{Key: key + suffix, Value: []byte(value)}, nil) {
+						return
+					}
+				}
+			}
+			test.flags.prefix = key
+			if err := restorePrefix(t.Context(), app, c, &test.flags, 1, "", backup); err != nil {
+				t.Fatalf("%s: %v", test.name, err)
+			}
+
+			got := records{}
+			for kv, err := range c.Range(t.Context(), client.Prefix(key)) {
+				if err != nil {
+					t.Fatal(err)
+				}
+				got[strings.TrimPrefix(kv.Key, key)] = string(kv.Value)
+			}
+			if !maps.Equal(got, test.want) {
+				t.Errorf("%s: got %q, want %q", test.name, got, test.want)
 			}
 		}
 	})
