@@ -45,7 +45,7 @@ func (d *disk) CountWrite(bytes, before int) {
 // this one, and then the leader accepts no more new data. Or no more entries come, and deletes may be waiting behind
 // the data.
 //
-// The first matching row says how much space an entry must leave free (see spacelevels.go):
+// On a nearly full disk, the first matching row says how much space an entry must leave free (see spacelevels.go):
 //
 //	it adds no data                                         half of Raft's reserve
 //	it is uncommitted, and a cleanup or stalling its shard  Raft's reserve

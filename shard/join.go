@@ -20,7 +20,7 @@ import (
 //
 //  1. It sends a join request to a member (joinCluster).
 //  2. The member forwards it to the leader of the meta shard, and returns the cluster map that includes the node, or a
-//     rejection (forwardToMetaLeader).
+//     rejection (forwardToMetaLeader). At feature level 0, the member decides from its own map instead.
 //  3. The node records its membership durably, and then publishes the map, which makes the replica manager open its
 //     replicas (enterCluster).
 //

@@ -27,9 +27,11 @@ const (
 //
 //  1. [a, f) is taken from the cache.
 //  2. The gap [f, m) is scanned and cached. A page scans only once, so that other counts do not wait long, and ends at m.
+//     A gap with more than Config.keysPerCountedRange keys takes several pages.
 //  3. The next page scans [m, p), and finds 300 keys. This splits the cached range, and leaves 500 for [p, t).
 //
-// The cache describes the latest state. A count at an earlier revision undoes the creations and deletions since then.
+// The cache describes the latest state. A count at an earlier revision undoes the creations and deletions since then, or
+// bypasses the cache if the memtables lack some of them or have too many (see countWithCache).
 type countCache struct {
 	// semaphore has capacity 1 and guards the fields below. Unlike a mutex, it lets a caller give up at its deadline while the
 	// holder waits for the disk.

@@ -16,7 +16,7 @@ import (
 //
 //  1. The published state. Its applied index determines which versions in the memtables are visible.
 //  2. The view: the memtables and the data file.
-//  3. A read transaction on that file, if the memtables do not suffice.
+//  3. A read transaction on that file. A point lookup skips it if a memtable has the version.
 //
 // Data only moves from the memtables to the file, so this order misses nothing. If the transaction began first, a checkpoint
 // could commit and drop its memtable before the view is loaded, and its writes would be in neither. If a rewrite or a

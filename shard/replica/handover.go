@@ -25,7 +25,8 @@ import (
 //
 // Clients wait during step 2, so it has a short timeout, and the number of slots per hand-over adapts to it. For example,
 // if 1,000 slots time out, the next attempt takes 500. If that fails too and 250 succeed, the next one takes 313. A slot that
-// fails alone is set aside in failedSlots. Once only such slots remain, they are "stuck", and are retried one at a time.
+// fails alone is set aside in failedSlots, unless the log was slow. Once only such slots remain, they are "stuck", and are
+// retried one at a time.
 
 const (
 	// unownedSlotsTimeout limits how long slots have no owner, unless a node fails during that time.

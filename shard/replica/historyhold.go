@@ -11,9 +11,9 @@ import (
 	"github.com/kvd-io/kvd/proto/revision"
 )
 
-// A history hold keeps a shard from compacting the versions from some revision on, for a backup or a slot move. The hold
-// is replicated state, but its timer runs only in the leader's memory. So creating, changing and releasing a hold each take
-// a log entry, and a plain renewal takes none.
+// A history hold keeps a shard from compacting the versions from some revision on, for a slot move or for a client such as
+// a backup, an archive or a mirror. The hold is replicated state, but its timer runs only in the leader's memory. So
+// creating, changing and releasing a hold each take a log entry, and a plain renewal takes none.
 //
 // A renewal must not succeed while the entry that releases the expired hold is in flight. The lock holdTimers.expiring
 // orders the two: either the renewal restarts the timer before the tick, or it waits for the release and finds no hold.

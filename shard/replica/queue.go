@@ -23,7 +23,8 @@ import (
 //	  +-> abandoned <--+
 //
 // A caller that gives up races with the proposer for a queued proposal, and a compare-and-swap decides. If the caller wins,
-// the group never executes. If the proposer wins, it may, so the caller has to report that the outcome is unknown.
+// the group never executes. If the proposer wins, it may, so the caller has to report that the outcome is unknown. An
+// uncancellable proposal keeps waiting for its outcome instead, until the replica stops.
 const (
 	stateQueued    uint32 = iota // still queued, so it has had no effect
 	stateTaken                   // included in a log entry

@@ -17,7 +17,7 @@ import (
 // Raft's main goroutine may be blocked on its disk, which must not delay the responses for other shards. So the receiver
 // involves it only if the heartbeat may change Raft's state:
 //
-//	older term                               rejected immediately
+//	older term                               rejected immediately, unless it is from Raft and the term is changing
 //	newer term, or not a follower            passed to the main goroutine, with a separate response
 //	same term, from Raft                     Raft's fast path, unless the term is changing
 //	same term, read round                    acknowledged immediately

@@ -25,7 +25,8 @@ const (
 //
 //  1. Raft's heartbeats (Replica.sendHeartbeat) and read rounds (Replica.Confirm) call requestHeartbeat.
 //  2. requestHeartbeat puts a heartbeat into pending. Raft's heartbeats wait there up to Timing.HeartbeatDelay, so that
-//     others can join them. A read round is urgent: it is sent immediately, or after the response to the in-flight message.
+//     others can join them. A read round is urgent: it is sent immediately, unless an earlier message has no response yet.
+//     It then waits for that response, but at most until roundDelay after the last message.
 //  3. flushAndUnlock makes one message of all pending heartbeats, with this node's clock, each leader's commit index,
 //     and the age of its proof of leadership.
 //  4. The follower responds in Transport.handleHeartbeats: to most heartbeats immediately, and later to those that Raft's
