@@ -3,9 +3,11 @@ package store
 import (
 	"context"
 	"math"
+	"runtime"
 	"testing"
 	"testing/synctest"
 	"time"
+	"weak"
 )
 
 // TestWriteDelay: above pressureThreshold, writes are admitted more slowly the less memory is left, and at full speed again
@@ -108,5 +110,26 @@ func TestLateCharge(t *testing.T) {
 	s.charge(m, m.bytes.Load())
 	if used := cfg.Budget.UsedBytes(); used != 0 {
 		t.Errorf("%d bytes are in use, of a memtable that is gone", used)
+	}
+}
+
+// TestIdleStoreFreesMemtable: a memtable that the budget no longer counts is garbage, even if no other batch follows.
+func TestIdleStoreFreesMemtable(t *testing.T) {
+	s := mustOpen(t, testConfig(t.TempDir()))
+	defer s.Close()
+	written := weak.Make(s.view.Load().active)
+	writeNumberedKeys(t, s, 0, keysPerEntry, 100, func() {})
+	mustCheckpoint(t, s)
+
+	// The background goroutine may still be finishing the checkpoint.
+	release, err := s.pauseCheckpoints(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	release()
+
+	runtime.GC()
+	if written.Value() != nil {
+		t.Error("the memtable is still reachable after its checkpoint, want it freed")
 	}
 }
