@@ -3,6 +3,8 @@ package fsm
 import (
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -80,6 +82,13 @@ func (r *applier) commitPart(in *intent, op *logpb.Resolve) error {
 	if rejection != 0 {
 		r.reportViolation(op, "this shard had rejected the committed branch")
 		return nil
+	}
+
+	// The store retains keys and values. Without a copy, they would pin the whole Prepare message, which the memory
+	// budget does not count.
+	writes = slices.Clone(writes)
+	for i, w := range writes {
+		writes[i] = proto.CloneOf(w)
 	}
 
 	if !in.pb.Prepare.PerBranch {

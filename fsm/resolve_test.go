@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -102,4 +103,33 @@ func TestViolationsAreLoud(t *testing.T) {
 	const belowPrepare = 1
 	wantCode(t, m.applyCommand(commitCommand(prepare(5, 0), belowPrepare)), Invalid)
 	wantViolations(4)
+}
+
+// TestResolveFreesPrepare: a small committed write does not retain the rest of a large Prepare message, which the
+// memory budget does not count.
+func TestResolveFreesPrepare(t *testing.T) {
+	const txns, unusedBytes = 48, 512 << 10
+	heapBytes := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.GC() // frees what earlier tests have left in pools
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	m := newMachine(t)
+	part := txn(nil, writesOf(put("a", "small")), writesOf(put("a", string(make([]byte, unusedBytes)))))
+
+	before := heapBytes()
+	for seq := range uint64(txns) {
+		id := newTxnID(1, seq+1)
+		wantCode(t, m.applyCommand(prepareCommand(id, 0, part)), OK)
+		wantCode(t, m.commit(id), OK)
+	}
+
+	m.logs = nil // the harness retains all entries
+	const limit = txns * unusedBytes / 4
+	if retained := heapBytes() - before; retained > limit {
+		t.Errorf("%d bytes are retained, want at most %d", retained, limit)
+	}
+	m.wantValue("a", "small")
 }
