@@ -227,10 +227,7 @@ func (n *Node) TransferLeadership(ctx context.Context, shard uint32, to string) 
 		return &NotLeaderError{Shard: shard}
 	}
 	r.CheckpointTimers(ctx)
-	if err := r.Group().TransferToNode(ctx, to); err != nil {
-		return fmt.Errorf("transfer leadership of shard %d: %w", shard, err)
-	}
-	return nil
+	return r.Group().TransferToNode(ctx, to)
 }
 
 // eachReplica calls do for all replicas concurrently, and joins the errors.
