@@ -43,6 +43,10 @@ const maxHistoryHold = 24 * time.Hour
 // backed-up cluster may have been wrong.
 const maxRestoreAhead = 24 * time.Hour
 
+// maxImportedVersion keeps later puts from wrapping a key's version to 0, which marks a tombstone. It exceeds the limit
+// of txn.setVersion, because puts can raise a version past that limit, and such a key must remain restorable.
+const maxImportedVersion = 1<<63 + 1<<62
+
 // maxClockSkew is how far ahead the clock of the node that issued a revision may be.
 const maxClockSkew = time.Minute
 
@@ -173,6 +177,9 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 	for i, v := range req.Versions {
 		if err := checkValue(v.Key, v.Value, s.featureLevel()); err != nil {
 			return nil, s.statusError(apierr.AddContext(err, "%.60q", v.Key), r)
+		}
+		if v.Version > maxImportedVersion {
+			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "%.60q: version %d is too high", v.Key, v.Version), r)
 		}
 		versions[i] = &logpb.Version{
 			Key:            v.Key,

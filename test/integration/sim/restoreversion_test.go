@@ -1,0 +1,32 @@
+package sim
+
+import (
+	"errors"
+	"math"
+	"testing"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Import rejects a version that later puts would wrap to 0, but accepts those that a backup can contain.
+func TestImportLimitsVersion(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		importKey := func(key string, version uint64) error {
+			return cl.Admin().Import(t.Context(), []client.KeyValue{{Key: key, CreateRevision: 1, ModRevision: 2, Version: version}})
+		}
+
+		noError(t, cl.Admin().BeginRestore(t.Context(), 2))
+		noError(t, importKey("high", math.MaxInt64+1))
+		if err := importKey("wraps", math.MaxUint64); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("import of version 2^64-1: got %v, want ErrInvalid", err)
+		}
+		noError(t, cl.Admin().FinishRestore(t.Context()))
+
+		for _, key := range []string{"high", "wraps"} {
+			put(t, cl, key, "v")
+			if _, err := cl.Get(t.Context(), key); err != nil {
+				t.Errorf("get after a put: got %v, want the key", err)
+			}
+		}
+	})
+}
