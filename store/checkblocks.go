@@ -10,7 +10,7 @@ import (
 // crossReferences holds the state that Check needs to compare `cur`, `hist` and `chg`. These buckets describe the same
 // writes (see the package documentation), so each can be checked against the others:
 //
-//   - Each version in `cur` or `hist` has a change in `chg` (expectChange).
+//   - Each version in `cur` or `hist` has a change in `chg`, unless its segment was compacted (expectChange).
 //   - Each change has left the version that it replaced, and a deletion also its tombstone, in the same segment of `hist`
 //     (expectVersion).
 //   - `hist` has nothing else: the numbers of versions match for each segment (checkChanges).

@@ -179,7 +179,7 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 			return nil, s.statusError(apierr.AddContext(err, "%.60q", v.Key), r)
 		}
 		if v.Version > maxImportedVersion {
-			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "%.60q: version %d is too high", v.Key, v.Version), r)
+			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_INVALID, "%.60q: the version exceeds %d", v.Key, uint64(maxImportedVersion)), r)
 		}
 		versions[i] = &logpb.Version{
 			Key:            v.Key,
