@@ -2,9 +2,13 @@ package shard
 
 import (
 	"errors"
+	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -106,6 +110,43 @@ func TestHoldChangesDuringRenewal(t *testing.T) {
 		time.Sleep(time.Millisecond)
 		if _, got := hold(0, time.Hour, true); got != fsm.HistoryGone {
 			t.Errorf("while the hold is canceled: got %v, want %v", got, fsm.HistoryGone)
+		}
+	})
+}
+
+// TestMoveLargeRevision: slots move although one revision in their history has more changes than fit into a peer message.
+func TestMoveLargeRevision(t *testing.T) {
+	const keys = 4200 // of 4 KiB each
+	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+		inner := c.configure
+		c.configure = func(cfg *Config) {
+			inner(cfg)
+			cfg.Replicas = 1
+		}
+		c.start()
+		c.awaitReady()
+		tag := c.keyInShard(2, 0)
+		execute := func(writes ...*logpb.Write) {
+			txn := &logpb.Txn{Slot: proto.Uint32(uint32(slot.Of(tag))), Then: writes}
+			c.mustExecute(2, &logpb.Command{Op: &logpb.Command_Txn{Txn: txn}})
+		}
+
+		var puts []*logpb.Write
+		for i := range keys {
+			key := fmt.Appendf(nil, "{%s}%04050d", tag, i)
+			puts = append(puts, &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: key}}})
+		}
+		for batch := range slices.Chunk(puts, 500) {
+			execute(batch...)
+		}
+		beforeDelete := c.leader(2).Store().Revision()
+		execute(&logpb.Write{Op: &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: []byte("{")}}})
+
+		c.moveAllSlotsToShard1()
+		selectAll := func([]byte, bool) (want, prev bool) { return true, false }
+		page, err := c.leader(1).Store().Changes(t.Context(), store.ChangesOptions{AfterRevision: beforeDelete, Select: selectAll})
+		if len(page.Changes) != keys {
+			t.Errorf("got %d deletions, %v, want %d", len(page.Changes), err, keys)
 		}
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -20,7 +21,7 @@ import (
 // three kinds, in this order:
 //
 //  1. Keys, as they were at the revision Since.
-//  2. Changes after that revision, if the request sets Changes.
+//  2. Changes after that revision, if the request sets Changes. A page may end within a revision; see splitChanges.
 //  3. Records, if the request sets Records and no changes remain. Records are the state of the slots other than keys, such
 //     as leases and locks. They are only served after this shard has released the slots.
 //
@@ -32,6 +33,8 @@ const (
 	// gets the slots, and other writes to that shard wait for the entry.
 	copyPageBytes = 256 << 10
 	copyPageKeys  = 2000
+	// maxChangePageBytes limits a page of changes that exceeds copyPageBytes because of one large revision.
+	maxChangePageBytes = 4 << 20
 	// recordPageBytes limits a page of records. The pages are few and large, because no shard owns the slots while they
 	// are copied.
 	recordPageBytes = 4 << 20
@@ -153,11 +156,42 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 		reply.UpTo = page.UpToRevision
 		reply.More = page.More
 	}
-	if len(req.Records) == 0 || reply.More {
+
+	if len(req.Records) == 0 {
+		if r.featureLevel() >= level.SplitRevisions {
+			splitChanges(req, reply)
+		}
+		return nil
+	}
+	// A hand-over uses Next for the records. If a revision is too large for it, it fails, and the normal copy continues.
+	if reply.More {
 		reply.Next = req.Next
 		return nil
 	}
 	return r.copyRecords(req, state.Slots, state.LayoutRevision, reply)
+}
+
+// splitChanges cuts a page of changes within a revision if it is too large: a range delete can exceed a peer message. The
+// page is then complete only below that revision, and Next is the key at which the revision continues. The new owner ignores
+// changes that it already has, so it is safe to send the whole revision again.
+func splitChanges(req *peerpb.CopyRequest, reply *peerpb.CopyReply) {
+	alreadySent := func(v *logpb.Version) bool { return v.ModRevision == req.After+1 && bytes.Compare(v.Key, req.Next) < 0 }
+	reply.Versions = slices.DeleteFunc(reply.Versions, alreadySent)
+	slices.SortFunc(reply.Versions, func(a, b *logpb.Version) int {
+		return cmp.Or(cmp.Compare(a.ModRevision, b.ModRevision), bytes.Compare(a.Key, b.Key))
+	})
+
+	size := 0
+	for i, v := range reply.Versions {
+		size += len(v.Key) + len(v.Value)
+		if i > 0 && size > maxChangePageBytes {
+			reply.Versions = reply.Versions[:i]
+			reply.UpTo = v.ModRevision - 1
+			reply.Next = v.Key
+			reply.More = true
+			return
+		}
+	}
 }
 
 // copyRecords adds the next page of records. owned are the slots that the shard has had since layoutRevision.

@@ -411,7 +411,7 @@ func (v *mover) copyPage(ctx context.Context) (changes, more bool, err error) {
 	}
 
 	if req.Changes {
-		next := &peerpb.CopyRequest{Since: page.Since, Changes: true, After: page.UpTo}
+		next := &peerpb.CopyRequest{Since: page.Since, Changes: true, After: page.UpTo, Next: page.Next}
 		return true, page.More, v.proposePiece(ctx, &logpb.CopySlots{Versions: page.Versions, UpTo: page.UpTo}, next)
 	}
 	return false, false, v.proposeKeys(ctx, fsm.KeyPage{
