@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client/view/internalkeys"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
 type importFlags struct {
@@ -153,7 +154,7 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 }
 
 // eachEntry calls do for each entry in the file, with --into prepended to its key, and shows a progress bar. As in a
-// restore, mirror cursors are omitted and ephemeral znodes count as leased.
+// restore, mirror cursors and the records of etcd keyspaces are omitted, and ephemeral znodes count as leased.
 func eachEntry(
 	ctx context.Context, a *cli.App, file *keyfile.File, label string, f *importFlags, do func(keyfile.Entry) error,
 ) error {
@@ -170,7 +171,7 @@ func eachEntry(
 		}
 
 		entry.Key = f.into + entry.Key
-		if internalkeys.IsMirrorCursor(entry.Key) {
+		if internalkeys.IsMirrorCursor(entry.Key) || kvdpb.IsKeyspaceRecord([]byte(entry.Key)) {
 			continue
 		}
 		entry.Leased = entry.Leased || internalkeys.IsEphemeral(client.KeyValue{Key: entry.Key, Value: entry.Value})

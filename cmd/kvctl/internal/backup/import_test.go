@@ -30,7 +30,8 @@ func withCluster(t *testing.T, test func(*testing.T, *cli.App, *client.Client)) 
 	})
 }
 
-// TestImportSkipsLiveState: an import neither turns the cluster into a standby nor gives a znode to a former session.
+// TestImportSkipsLiveState: an import never turns the cluster into a standby, changes the compacted revision of an etcd
+// keyspace, or gives a znode to a former session.
 func TestImportSkipsLiveState(t *testing.T) {
 	ephemeral := strings.Repeat(`\u0000`, 47) + `\u0001` + strings.Repeat(`\u0000`, 5)
 	withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
@@ -41,6 +42,9 @@ func TestImportSkipsLiveState(t *testing.T) {
 		}{
 			{"kvd/mirror", "{}", false, client.ErrNotFound},
 			{"{zookeeper/default}amirror", "{}", true, client.ErrNotFound},
+			{"{etcd/default/1}afloor", "1", false, client.ErrNotFound},
+			{"{etcd/default/1}alease/chosen/1", "1", true, client.ErrNotFound},
+			{"{etcd/default/1}kafloor", "1", false, nil},
 			{"{user}amirror", "{}", false, nil},
 			{"{zookeeper/default}n/leader", ephemeral, false, client.ErrNotFound},
 			{"{zookeeper/default}n/leader", ephemeral, true, nil},
