@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"strings"
@@ -51,7 +52,7 @@ type prefixResult struct {
 	Same          uint64 `json:"same"`
 	Deleted       uint64 `json:"deleted"`
 	Newer         uint64 `json:"newer"`    // created after the restore point, and kept
-	Kept          uint64 `json:"kept"`     // modified after the restore point, and kept because of --missing
+	Kept          uint64 `json:"kept"`     // modified after the restore point, and kept because of --missing or a concurrent write
 	SkippedLeased uint64 `json:"left_out"` // were attached to leases
 	Time          string `json:"time"`     // the keys are restored as of this time
 
@@ -123,9 +124,6 @@ func restorePrefix(
 		if !needsWrite {
 			continue
 		}
-		if pair.Want == nil {
-			gateways.lastDeleted = pair.Key
-		}
 
 		isFirstChange := result.Added+result.Changed+result.Deleted == 1
 		if isFirstChange && !f.dryRun {
@@ -140,13 +138,24 @@ func restorePrefix(
 		switch {
 		case f.dryRun:
 			err = plan.add(pair.Key, change)
+		case pair.Want == nil && isConsulKV(pair.Key):
+			// A session may have locked the key since it was read.
+			_, err = c.Delete(ctx, pair.Key, client.IfRevision(pair.Have.ModRevision))
+			if errors.Is(err, client.ErrConditionFailed) {
+				result.Deleted--
+				result.Kept++
+				continue
+			}
 		case pair.Want == nil:
 			_, err = c.Delete(ctx, pair.Key)
 		default:
-			err = writer.add(ctx, keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, TTL: ttl})
+			err = writer.add(ctx, keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, TTL: ttl, Replaces: pair.Have != nil})
 		}
 		if err != nil {
 			return err
+		}
+		if pair.Want == nil {
+			gateways.lastDeleted = pair.Key
 		}
 	}
 
@@ -159,8 +168,9 @@ func restorePrefix(
 		}
 	}
 
-	// Keys that another client created concurrently were kept rather than added.
-	result.Added -= min(result.Added, writer.result.Existing)
+	// Keys that another client created or locked concurrently were kept.
+	result.Added -= writer.result.Existing - writer.notReplaced
+	result.Changed -= writer.notReplaced
 	result.Kept += writer.result.Existing
 	bar.Clear()
 	return printPrefix(a, &result, f, resumeFlag, &plan)

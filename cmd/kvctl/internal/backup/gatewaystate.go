@@ -36,6 +36,12 @@ func (g *gatewayState) mustKeep(key string, want, have *client.KeyValue) bool {
 	return have.Lease != 0 && strings.HasPrefix(key, kvdpb.ConsulKeyPrefix) // sessions, lock holders and heartbeats
 }
 
+// isConsulKV reports whether a key stores the value, metadata or lock of a Consul key.
+func isConsulKV(key string) bool {
+	owner, _, _ := strings.Cut(key, "\x00")
+	return consul.HasFlags(owner)
+}
+
 // ownerWasDeleted reports whether a record belongs to the znode or Consul key that was just deleted. A record's key is its
 // owner's key, a zero byte and a suffix.
 func (g *gatewayState) ownerWasDeleted(key string) bool {

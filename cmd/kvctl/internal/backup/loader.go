@@ -36,7 +36,8 @@ type loader struct {
 	batch      map[string]keyfile.Entry
 	batchBytes int
 
-	droppedFlags bool // a key had flags that were not written: see consul.HasFlags
+	droppedFlags bool   // a key had flags that were not written: see consul.HasFlags
+	notReplaced  uint64 // entries in result.Existing that have Replaces set
 }
 
 // skipsLeased reports whether an entry is skipped because it has a lease.
@@ -117,8 +118,11 @@ func (l *loader) flush(ctx context.Context) error {
 			switch {
 			case err == nil:
 				l.result.Keys++
-			case l.flags.createOnly && errors.Is(err, client.ErrConditionFailed):
+			case errors.Is(err, client.ErrConditionFailed):
 				l.result.Existing++
+				if e.Replaces {
+					l.notReplaced++
+				}
 			default:
 				return err
 			}
@@ -158,12 +162,13 @@ func (l *loader) awaitWrites(ctx context.Context, writes *errgroup.Group) error 
 	}
 }
 
-// put writes a key. With createOnly, it returns ErrConditionFailed if it keeps an existing key. Some keys of the gateways
-// need more than a plain put:
+// put writes a key. It returns ErrConditionFailed if it keeps an existing key. Some keys of the gateways need more than a
+// plain put:
 //
 //   - The sequence counter of a znode is only ever raised, so that no sequence number is issued twice.
 //   - Consul keys with flags are written through package consul, as is Consul metadata without createOnly. Other keys cannot
 //     have flags.
+//   - Any other write of a Consul key or lock is skipped if it would detach the key from a live session.
 func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 	flagged := entry.HasFlags && consul.HasFlags(entry.Key)
 	switch {
@@ -184,6 +189,16 @@ func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 		res, err := l.client.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfMissing(entry.Key)},
 			Then: consul.PutOps(entry.Key, entry.Value, entry.Flags),
+		})
+		if err == nil && !res.Succeeded {
+			err = client.ErrConditionFailed
+		}
+		return err
+
+	case isConsulKV(entry.Key) && entry.TTL == 0 && !l.flags.createOnly:
+		res, err := l.client.Txn(ctx, client.Txn{
+			If:   []client.Compare{client.IfLease(entry.Key, client.Equal, 0)},
+			Then: []client.Op{client.OpPut(entry.Key, entry.Value)},
 		})
 		if err == nil && !res.Succeeded {
 			err = client.ErrConditionFailed
@@ -216,10 +231,11 @@ func (l *loader) countChanges(ctx context.Context) error {
 
 	for key, e := range l.batch {
 		old, exists := current.KVs[key]
+		keptForSession := old.Lease != 0 && isConsulKV(key) && !e.HasFlags
 		switch {
 		case !exists:
 			l.result.Added++
-		case l.flags.createOnly:
+		case l.flags.createOnly, keptForSession:
 			l.result.Existing++
 		case bytes.Equal(old.Value, e.Value):
 			l.result.Same++

@@ -35,6 +35,7 @@ type Entry struct {
 	HasFlags bool          // distinguishes zero flags from absent flags
 	Leased   bool          // the key was attached to a lease, which is not in the file
 	TTL      time.Duration // remaining TTL in a backup, or 0 if the key has none
+	Replaces bool          // a restore found the key in the cluster
 	Line     int           // line number, or 0 for binary files
 }
 
