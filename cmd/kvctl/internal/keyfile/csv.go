@@ -69,7 +69,9 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 		if err != nil {
 			return err
 		}
-		if isEmptyRow(row) {
+		// An exported key may consist of whitespace.
+		hasExportedKey := parser.exportHeader && r.looksExported(row) && row[keyColumn] != ""
+		if isEmptyRow(row) && !hasExportedKey {
 			continue
 		}
 

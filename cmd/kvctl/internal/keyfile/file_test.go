@@ -344,3 +344,21 @@ func TestMarkdownFence(t *testing.T) {
 		t.Errorf("got %v, want %q", err, want)
 	}
 }
+
+// TestBlankKey: an exported key that consists of whitespace is not mistaken for an empty row.
+func TestBlankKey(t *testing.T) {
+	const data = "key,value,base64\n\" \",,\n,,\n , ,\n"
+	if got, want := readKeys(t, data, keyfile.Options{}), "2: ="; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+// TestInvalidTextAfterBOM: a byte-order mark does not disable UTF-8 validation.
+func TestInvalidTextAfterBOM(t *testing.T) {
+	for _, data := range []string{"\n{\"key\":\"a\",\"text\":\"caf\xe9\"}\n", "key,value\na,caf\xe9s\n"} {
+		const want = "line 2 is not valid UTF-8"
+		if got := readKeys(t, "\ufeff"+data, keyfile.Options{}); !strings.Contains(got, want) {
+			t.Errorf("%q: got %q, want %q", data, got, want)
+		}
+	}
+}

@@ -19,7 +19,7 @@ import (
 
 // textReader reads a text file as UTF-8 and tracks line numbers. The bytes pass through these stages:
 //
-//	file -> charset decoder -> lineCounter -> bufio.Reader -> CSV or JSON parser
+//	file -> charset decoder -> utf8Validator -> lineCounter -> bufio.Reader -> CSV or JSON parser
 //
 // A byte-order mark overrides the given charset. All offsets refer to the decoded text.
 type textReader struct {
@@ -32,7 +32,10 @@ func newTextReader(r io.Reader, charset string) (*textReader, error) {
 	if err != nil {
 		return nil, err
 	}
-	lines := &lineCounter{from: transform.NewReader(r, utf.BOMOverride(decoder)), charset: charset}
+
+	// Validate after decoding, because BOMOverride passes text with a UTF-8 byte-order mark through unchecked.
+	decoded := transform.NewReader(r, utf.BOMOverride(decoder))
+	lines := &lineCounter{from: transform.NewReader(decoded, utf8Validator{encoding.UTF8Validator}), charset: charset}
 	return &textReader{Reader: bufio.NewReaderSize(lines, 64<<10), lines: lines}, nil
 }
 
@@ -71,7 +74,7 @@ func (t *textReader) skipCommentsBeforeJSON() bool {
 func decoderForCharset(name string) (transform.Transformer, error) {
 	switch normalizeCharset(name) {
 	case "", "utf8":
-		return utf8Validator{encoding.UTF8Validator}, nil
+		return transform.Nop, nil
 	case "utf16", "utf16le":
 		return utf.UTF16(utf.LittleEndian, utf.IgnoreBOM).NewDecoder(), nil
 	case "utf16be":
