@@ -101,6 +101,9 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 	if err := source.VerifyBase(cmd.Context(), manifest, nil /* progress */); err != nil {
 		return err
 	}
+	if err := verifyLaterRecords(cmd.Context(), source, manifest, opts, wantsLatest); err != nil {
+		return err
+	}
 
 	restore := func(ctx context.Context, c *client.Client) error {
 		return restoreCluster(ctx, a, c, source, manifest, opts)
@@ -116,6 +119,22 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 
 	reportDrill(a, cmd, manifest, archive.GlobalName(location))
 	return nil
+}
+
+// verifyLaterRecords reads the TTLs and users as of the restore point. A real restore needs them, but the drill's does not.
+func verifyLaterRecords(
+	ctx context.Context, source *archive.Archive, m *archive.Manifest, opts archive.RestoreOptions, wantsLatest bool,
+) error {
+	if _, err := source.Leases(ctx, m, opts.Segments); err != nil {
+		return err
+	}
+
+	asOf := max(opts.Revision, m.Revision)
+	if wantsLatest {
+		asOf = 0
+	}
+	_, _, err := source.UsersAndRolesAt(ctx, m.Cluster, asOf)
+	return err
 }
 
 // findKvd looks for the kvd binary next to kvctl, and then in PATH.
