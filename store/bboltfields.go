@@ -9,7 +9,7 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// bboltFields are private fields of a bbolt.DB that the store changes, because bbolt has no options for them. pageWriter
+// bboltFields are private fields of a bbolt.DB that the store accesses, because bbolt has no options for them. pageWriter
 // and fileMap explain why. The store uses them only with testedBboltVersions.
 type bboltFields struct {
 	writeAt  *func(b []byte, offset int64) (int, error) // ops.writeAt, which writes pages to the file
@@ -17,6 +17,7 @@ type bboltFields struct {
 	dataref  []byte                                     // the memory map of the file
 	data     *unsafe.Pointer                            // start of the memory map, where bbolt reads pages
 	datasz   *int                                       // length of the memory map: bbolt remaps a file that becomes longer
+	isFree   func(page uint64) bool                     // reports whether a page is free, or pending release
 }
 
 // errUnsupportedBbolt means that the binary was built with a bbolt version that lacks one of the fields.
@@ -36,7 +37,8 @@ func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {
 	datasz := dbValue.FieldByName("datasz")
 	hasWriteAt := hasType[func([]byte, int64) (int, error)](writeAt)
 	hasMmapFields := hasType[[]byte](dataref) && data.Kind() == reflect.Pointer && hasType[int](datasz)
-	if !hasWriteAt || !hasMmapFields {
+	isFree := freelistLookup(dbValue.FieldByName("freelist"), (*bbolt.Bucket).Root)
+	if !hasWriteAt || !hasMmapFields || isFree == nil {
 		return bboltFields{}, errUnsupportedBbolt
 	}
 
@@ -45,11 +47,26 @@ func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {
 		dataref: dataref.Bytes(),
 		data:    (*unsafe.Pointer)(unsafe.Pointer(data.UnsafeAddr())),
 		datasz:  (*int)(unsafe.Pointer(datasz.UnsafeAddr())),
+		isFree:  isFree,
 	}
 	if pool := dbValue.FieldByName("pagePool"); hasType[sync.Pool](pool) {
 		f.pagePool = (*sync.Pool)(unsafe.Pointer(pool.UnsafeAddr()))
 	}
 	return f, nil
+}
+
+// freelistLookup returns the Freed method of the freelist in field, or nil if there is none. Unlike Tx.Page, it does not read
+// the page. The second argument only lets the compiler infer bbolt's internal type for page IDs.
+func freelistLookup[PageID ~uint64](field reflect.Value, _ func(*bbolt.Bucket) PageID) func(page uint64) bool {
+	if !field.IsValid() {
+		return nil
+	}
+	value := reflect.NewAt(field.Type(), unsafe.Pointer(field.UnsafeAddr())).Elem().Interface()
+	freelist, ok := value.(interface{ Freed(PageID) bool })
+	if !ok {
+		return nil
+	}
+	return func(page uint64) bool { return freelist.Freed(PageID(page)) }
 }
 
 // hasType reports whether a field exists and has the type T.

@@ -127,3 +127,33 @@ func TestCorruptChangeKey(t *testing.T) {
 		})
 	}
 }
+
+// TestCheckpointOverCorruptKey: a corrupt key never makes a checkpoint lose the write of another key.
+func TestCheckpointOverCorruptKey(t *testing.T) {
+	var keys [][]byte
+	for i := range 6 {
+		keys = append(keys, fmt.Appendf(nil, "key-%d0", i))
+	}
+	data := fileWithPuts(t, keys, 1500)
+
+	overwrite := func(s *Store) error {
+		const rev = 1 << segmentBits
+		b := s.Begin(2, 1)
+		_, _, err := b.Put(rev, keys[3], []byte("new"), 0)
+		b.Commit(rev)
+		if err := errors.Join(err, s.Checkpoint(t.Context())); err != nil {
+			return err
+		}
+
+		v, _, err := s.Get(t.Context(), keys[3], 0)
+		if err == nil && v.ModRevision != rev {
+			return fmt.Errorf("got revision %d, want %d", v.ModRevision, rev)
+		}
+		return err
+	}
+
+	// Key 2 begins the page of key 3. Each replacement flips one bit.
+	for _, corrupt := range []string{"key-2 ", "key-21"} {
+		t.Run(corrupt, func(t *testing.T) { readWithCorruption(t, data, keys[2], []byte(corrupt), overwrite) })
+	}
+}

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"fmt"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -16,7 +17,7 @@ const (
 	metaPageCount = 2
 )
 
-// pageWriter intercepts bbolt's page writes in order to pace them.
+// pageWriter intercepts bbolt's page writes in order to pace and check them.
 //
 // bbolt writes all pages in one burst and then syncs. All other syncs, such as the log's, wait until the disk has written
 // them: 25 ms for 2,000 pages. If at most syncStepBytes is pending at a time, they wait for 4 ms, and the commit takes
@@ -27,6 +28,7 @@ const (
 // few files are written at a time.
 type pageWriter struct {
 	bboltWriteAt func(b []byte, offset int64) (int, error) // bbolt's original function
+	isFree       func(page uint64) bool                    // see bboltFields
 	diskWaiter   diskWaiter
 	dataOffset   int64    // offset of the first page after the meta pages
 	pacer        *pacer   // paces the current commit; nil means no pauses
@@ -62,6 +64,7 @@ var pageBuffers sync.Pool
 func (w *pageWriter) attach(db *bbolt.DB, fields bboltFields, handle *os.File, maps *fileMap) {
 	w.maps = maps
 	w.bboltWriteAt = *fields.writeAt
+	w.isFree = fields.isFree
 	w.dataOffset = metaPageCount * int64(db.Info().PageSize)
 	w.diskWaiter.wait = func() error { return waitForDisk(handle) }
 	*fields.writeAt = w.writeAt
@@ -131,8 +134,29 @@ func emptyPool(pool *sync.Pool, visit func(any)) {
 	}
 }
 
+// checkChildren returns an error if page is a branch page that points to a free page.
+//
+// bbolt finds the parent's pointer to a changed page by that page's first key. If either copy of the key is corrupt, it adds
+// a second pointer and keeps the old one. Reads would then return outdated records, whose checksums are valid.
+func (w *pageWriter) checkChildren(page []byte) error {
+	if boltPageFlags(page) != boltBranch {
+		return nil
+	}
+	for i := range boltElementCount(page) {
+		_, _, child := branchElementAt(page, boltHeaderSize+i*boltElementSize)
+		if w.isFree(child) {
+			return fmt.Errorf("page %d: %w: it is both in use and free", child, ErrCorrupt)
+		}
+	}
+	return nil
+}
+
 // writeAt replaces bbolt's write function.
 func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
+	if err := w.checkChildren(b); err != nil {
+		return 0, err
+	}
+
 	if offset < w.dataOffset {
 		// After this page is written, readers use the new size of the file.
 		if m, ok := parseMeta(b); ok {
