@@ -88,6 +88,9 @@ func HistoryDropped(rev, compactedRevision uint64) bool {
 	return segmentBelow(segmentOf(rev), compactedRevision)
 }
 
+// NextSegmentStart returns the lowest compacted revision at which [HistoryDropped] is true for rev.
+func NextSegmentStart(rev uint64) uint64 { return (segmentOf(rev) + 1) << segmentBits }
+
 // Forget removes a key as if it had never existed: no deletion appears in its history or in the changes. CopyVersion can
 // write the key again, with any revision. The history of the key's last write must be dropped; see [HistoryDropped].
 func (b *Batch) Forget(key []byte) error {

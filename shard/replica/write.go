@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/latch"
+	"github.com/kvd-io/kvd/store"
 )
 
 // Two things can block a write. A latch is a lock on keys in the leader's memory; a client may hold one (see ClientLatch).
@@ -148,6 +149,11 @@ func (r *Replica) proposeWithLatch(
 // fsm.ShardNotEmpty if the shard has data. CloseForRestore, OpenAfterRestore and Import fail with the same errors as
 // Propose.
 func (r *Replica) CloseForRestore(ctx context.Context, above uint64) (*fsm.Outcome, error) {
+	// Imported versions can be older than the history of deleted keys, so the entry must drop all of it. Compaction only
+	// drops whole segments.
+	if state := r.store.State(); state.Slots != nil && state.Slots.Len() > 0 {
+		above = max(above, store.NextSegmentStart(state.Revision))
+	}
 	return r.proposeSlotStep(ctx, &logpb.SlotStep{Kind: logpb.SlotStep_KIND_CLOSE, Slots: new(slot.Set)[:]}, above)
 }
 
