@@ -33,7 +33,7 @@ func (e *badFileError) Unwrap() error { return e.err }
 type importResult struct {
 	File          string   `json:"file"`
 	Keys          uint64   `json:"keys"`     // written
-	Existing      uint64   `json:"exist"`    // existed before, and not written because of --create-only
+	Existing      uint64   `json:"exist"`    // existed before, and not written because of --create-only or a Consul session
 	SkippedLeased uint64   `json:"left_out"` // skipped, because they are attached to leases
 	Added         uint64   `json:"added"`    // Added, Changed and Same are set only with --dry-run
 	Changed       uint64   `json:"changed"`
