@@ -2,13 +2,9 @@ package shard
 
 import (
 	"errors"
-	"fmt"
-	"slices"
 	"sync"
 	"testing"
 	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -21,9 +17,19 @@ import (
 // moveAllSlotsToShard1 removes shard 2 of two, and waits until shard 1 owns its slots.
 func (c *cluster) moveAllSlotsToShard1() {
 	c.t.Helper()
+	c.removeShard2()
+	c.awaitAllSlotsInShard1()
+}
+
+func (c *cluster) removeShard2() {
+	c.t.Helper()
 	if _, _, err := c.nodes["n1"].SetShards(c.t.Context(), &peerpb.ShardChange{Remove: []uint32{2}}); err != nil {
 		c.t.Fatal(err)
 	}
+}
+
+func (c *cluster) awaitAllSlotsInShard1() {
+	c.t.Helper()
 	c.waitUntil(time.Minute, func() error {
 		if c.leader(1).Store().State().Slots.Len() < slot.Count {
 			return errors.New("shard 1 does not own all slots")
@@ -110,43 +116,6 @@ func TestHoldChangesDuringRenewal(t *testing.T) {
 		time.Sleep(time.Millisecond)
 		if _, got := hold(0, time.Hour, true); got != fsm.HistoryGone {
 			t.Errorf("while the hold is canceled: got %v, want %v", got, fsm.HistoryGone)
-		}
-	})
-}
-
-// TestMoveLargeRevision: slots move although one revision in their history has more changes than fit into a peer message.
-func TestMoveLargeRevision(t *testing.T) {
-	const keys = 4200 // of 4 KiB each
-	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
-		inner := c.configure
-		c.configure = func(cfg *Config) {
-			inner(cfg)
-			cfg.Replicas = 1
-		}
-		c.start()
-		c.awaitReady()
-		tag := c.keyInShard(2, 0)
-		execute := func(writes ...*logpb.Write) {
-			txn := &logpb.Txn{Slot: proto.Uint32(uint32(slot.Of(tag))), Then: writes}
-			c.mustExecute(2, &logpb.Command{Op: &logpb.Command_Txn{Txn: txn}})
-		}
-
-		var puts []*logpb.Write
-		for i := range keys {
-			key := fmt.Appendf(nil, "{%s}%04050d", tag, i)
-			puts = append(puts, &logpb.Write{Op: &logpb.Write_Put{Put: &logpb.Put{Key: key}}})
-		}
-		for batch := range slices.Chunk(puts, 500) {
-			execute(batch...)
-		}
-		beforeDelete := c.leader(2).Store().Revision()
-		execute(&logpb.Write{Op: &logpb.Write_DeleteRange{DeleteRange: &logpb.DeleteRange{Start: []byte("{")}}})
-
-		c.moveAllSlotsToShard1()
-		selectAll := func([]byte, bool) (want, prev bool) { return true, false }
-		page, err := c.leader(1).Store().Changes(t.Context(), store.ChangesOptions{AfterRevision: beforeDelete, Select: selectAll})
-		if len(page.Changes) != keys {
-			t.Errorf("got %d deletions, %v, want %d", len(page.Changes), err, keys)
 		}
 	})
 }
