@@ -157,7 +157,7 @@ func (r *Replica) CloseForRestore(ctx context.Context, above uint64) (*fsm.Outco
 	return r.proposeSlotStep(ctx, &logpb.SlotStep{Kind: logpb.SlotStep_KIND_CLOSE, Slots: new(slot.Set)[:]}, above)
 }
 
-// OpenAfterRestore gives the shard its slots in the cluster map.
+// OpenAfterRestore gives the shard its slots in this node's cluster map. The caller must ensure that the map is current.
 func (r *Replica) OpenAfterRestore(ctx context.Context) (*fsm.Outcome, error) {
 	m, _ := r.cfg.ClusterMap.Get()
 	return r.proposeSlotStep(ctx, &logpb.SlotStep{

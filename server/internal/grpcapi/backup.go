@@ -123,6 +123,9 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	if err := s.checkAdvance(req.Above); err != nil {
 		return nil, s.statusError(err, r)
 	}
+	if err := s.checkSlotsInMap(r); err != nil {
+		return nil, s.statusError(err, r)
+	}
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
@@ -131,6 +134,33 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 		return nil, err
 	}
 	return &kvdpb.CloseShardResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+// checkSlotsInMap returns an error until the cluster map shows the shard's last slot move. A closed shard forgets its
+// slots, so the map must be right before then.
+func (s *backupService) checkSlotsInMap(r *shard.Replica) error {
+	// Check this first: incoming slots could arrive before the shard is closed.
+	if slices.ContainsFunc(r.FSM().UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move != 0 }) {
+		return apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.ShardNotEmpty})
+	}
+
+	held := r.FSM().HeldSlots()
+	stale := s.shardNode.Map().LayoutRevision(r.ID()) < held.LayoutRevision
+	if held.Slots.Len() == 0 {
+		stale = s.mapListsDepartedSlots(r) // the layout of a closed shard does not reach the map
+	}
+	if stale {
+		return apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the cluster map does not show the last slot move of shard %d yet", r.ID())
+	}
+	return nil
+}
+
+// mapListsDepartedSlots reports whether this node's map still assigns slots to the shard that it has handed over. Opening
+// the shard would give it these slots back, although another shard owns them now.
+func (s *backupService) mapListsDepartedSlots(r *shard.Replica) bool {
+	listed := s.shardNode.Map().SlotsOf(r.ID())
+	handedOver := func(f *logpb.ForeignSlots) bool { return listed.Intersects((*slot.Set)(f.Slots)) }
+	return slices.ContainsFunc(r.FSM().UnownedSlots(), handedOver)
 }
 
 // checkAdvance rejects a revision that is too far in the future. Advancing the cluster's revision cannot be undone.
@@ -212,12 +242,16 @@ func (s *backupService) OpenShard(ctx context.Context, req *kvdpb.OpenShardReque
 		return nil, s.statusError(err, r)
 	}
 
-	// This node's map may still list slots that the shard has handed over. Opening the shard would give it these slots back,
-	// although another shard owns them now.
+	// The shard gets its slots from this node's map, and the state machine cannot check them.
 	held := r.FSM().HeldSlots()
-	listed := s.shardNode.Map().SlotsOf(r.ID())
-	handedOver := func(f *logpb.ForeignSlots) bool { return listed.Intersects((*slot.Set)(f.Slots)) }
-	alreadyOpen := held.Slots.Len() > 0 || slices.ContainsFunc(r.FSM().UnownedSlots(), handedOver)
+	if held.Slots.Len() == 0 {
+		if _, err := s.shardNode.NewestMap(ctx); err != nil {
+			return nil, s.statusError(apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "read the newest cluster map: %v", err), r)
+		}
+		held = r.FSM().HeldSlots()
+	}
+
+	alreadyOpen := held.Slots.Len() > 0 || s.mapListsDepartedSlots(r)
 	if alreadyOpen {
 		return &kvdpb.OpenShardResponse{Header: s.responseHeader(r.ID())}, nil
 	}
