@@ -37,6 +37,8 @@ var (
 	ErrUnknownShard = errors.New("unknown shard")
 	// ErrEmptyGroup means that a proposal has no commands.
 	ErrEmptyGroup = replica.ErrEmptyGroup
+	// ErrGroupTooLarge means that the log entry for a proposal would not fit into a peer message. Nothing was done.
+	ErrGroupTooLarge = replica.ErrGroupTooLarge
 	// ErrDirInUse means that another process uses the data directory.
 	ErrDirInUse = errors.New("data directory is in use")
 	// ErrForeignDir means that the data directory belongs to another node, cluster or application.

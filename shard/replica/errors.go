@@ -16,4 +16,6 @@ var (
 	ErrPermissionsChanged = errors.New("permissions changed while the request waited: try again")
 	// ErrEmptyGroup means that a proposal has no commands.
 	ErrEmptyGroup = errors.New("group without commands")
+	// ErrGroupTooLarge means that the log entry for a proposal would not fit into a peer message. Nothing was done.
+	ErrGroupTooLarge = errors.New("write is too large to replicate")
 )

@@ -37,7 +37,7 @@ var Table = []errorRow{
 	{kvdpb.Reason_REASON_KEY_EMPTY, codes.InvalidArgument, nil},
 	{kvdpb.Reason_REASON_KEY_TOO_LARGE, codes.InvalidArgument, nil},
 	{kvdpb.Reason_REASON_VALUE_TOO_LARGE, codes.InvalidArgument, nil},
-	{kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, codes.InvalidArgument, nil},
+	{kvdpb.Reason_REASON_MESSAGE_TOO_LARGE, codes.InvalidArgument, []error{shard.ErrGroupTooLarge}},
 	{kvdpb.Reason_REASON_NOT_LEADER, codes.Unavailable, nil},
 	{kvdpb.Reason_REASON_WRONG_SHARD, codes.FailedPrecondition, []error{slot.ErrWrongShard}},
 	{kvdpb.Reason_REASON_UNKNOWN_SHARD, codes.NotFound, []error{shard.ErrUnknownShard}},

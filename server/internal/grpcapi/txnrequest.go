@@ -24,6 +24,10 @@ import (
 //
 // Here c is the outcome key. The outcome is recorded in its slot, where a retry of the same request finds it.
 
+// maxCreateOnlyTxnBytes limits an encoded transaction whose puts have implied compares. These repeat the keys, so
+// MaxTxnBytes alone does not ensure that each part fits into a peer message.
+const maxCreateOnlyTxnBytes = 15 << 20
+
 // txn is a transaction that has been checked and authorized.
 type txn struct {
 	req               *kvdpb.TxnRequest
@@ -94,7 +98,14 @@ func newTxn(c *authz.Caller, req *kvdpb.TxnRequest, featureLevel uint32) (*txn, 
 		return nil, err
 	}
 
-	t.command.Compares = append(t.command.Compares, c.ComparesForCreateOnlyPuts(req.Then)...)
+	if implied := c.ComparesForCreateOnlyPuts(req.Then); len(implied) > 0 {
+		t.command.Compares = append(t.command.Compares, implied...)
+		if size := t.command.SizeVT(); size > maxCreateOnlyTxnBytes {
+			return nil, tooLargeError(kvdpb.Reason_REASON_MESSAGE_TOO_LARGE,
+				"transaction with a compare for each create-only put", size, maxCreateOnlyTxnBytes)
+		}
+	}
+
 	t.setOutcomeKey(compared)
 	t.keys = append(t.keys, compared...)
 	return t, nil
