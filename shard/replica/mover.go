@@ -56,6 +56,10 @@ var errHistoryGone = errors.New("the source shard no longer has the required his
 // errPaused means that an operator has paused all moves.
 var errPaused = errors.New("changes are paused: see `kvctl plan resume`")
 
+// errClosedForRestore means that a move waits for a restore. A closed shard that took slots would count as open, and never
+// get its own slots back.
+var errClosedForRestore = errors.New("the shard is closed until a restore finishes")
+
 // takeSlots runs the moves that the cluster map directs to this shard, while the replica leads.
 func (r *Replica) takeSlots(ctx context.Context, _ uint64) {
 	defer r.moving.Store(nil)
@@ -154,8 +158,15 @@ func (v *mover) run(ctx context.Context) error {
 
 // moveSlots copies some of the slots that are left, and then takes them over.
 func (v *mover) moveSlots(ctx context.Context, remaining *slot.Set) error {
+	if v.replica.IsClosedForRestore() {
+		return errClosedForRestore
+	}
 	if err := v.openCopy(ctx, remaining); err != nil {
 		return err
+	}
+	// The shard may have been closed meanwhile. From now on, the record of the copy prevents that.
+	if v.replica.IsClosedForRestore() {
+		return errClosedForRestore
 	}
 
 	for {

@@ -100,6 +100,19 @@ func (r *Replica) isVacant() bool {
 	return held.Slots.Len() == 0 && len(r.fsm.UnownedSlots()) == 0
 }
 
+// IsClosedForRestore reports whether the shard has no slots, although this node's cluster map assigns it some that it has
+// not handed over.
+func (r *Replica) IsClosedForRestore() bool {
+	if held := r.fsm.HeldSlots(); held.Slots.Len() > 0 {
+		return false
+	}
+
+	m, _ := r.cfg.ClusterMap.Get()
+	listed := m.SlotsOf(r.id)
+	handedOver := func(f *logpb.ForeignSlots) bool { return listed.Intersects((*slot.Set)(f.Slots)) }
+	return listed.Len() > 0 && !slices.ContainsFunc(r.fsm.UnownedSlots(), handedOver)
+}
+
 // consistentHoldings returns a consistent snapshot of the slots of all shards. It queries them twice, and each shard must
 // give the same response in both rounds.
 func (r *Replica) consistentHoldings(ctx context.Context) ([]slotHolding, error) {

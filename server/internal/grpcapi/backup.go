@@ -130,6 +130,10 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
 	out, err := r.CloseForRestore(ctx, req.Above)
+	// The state machine rejects a closed shard with the record of a copy. The client would then open a partial restore.
+	if err == nil && out.Code == fsm.ShardNotEmpty && r.IsClosedForRestore() {
+		return &kvdpb.CloseShardResponse{Header: s.responseHeader(r.ID())}, nil
+	}
 	if err := s.checkOutcome(r, out, err); err != nil {
 		return nil, err
 	}
@@ -139,7 +143,11 @@ func (s *backupService) CloseShard(ctx context.Context, req *kvdpb.CloseShardReq
 // checkSlotsInMap returns an error until the cluster map shows the shard's last slot move. A closed shard forgets its
 // slots, so the map must be right before then.
 func (s *backupService) checkSlotsInMap(r *shard.Replica) error {
-	// Check this first: incoming slots could arrive before the shard is closed.
+	if r.IsClosedForRestore() {
+		return nil
+	}
+
+	// Check this before the layout: incoming slots could arrive before the shard is closed.
 	if slices.ContainsFunc(r.FSM().UnownedSlots(), func(f *logpb.ForeignSlots) bool { return f.Move != 0 }) {
 		return apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: fsm.ShardNotEmpty})
 	}
