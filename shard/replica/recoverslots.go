@@ -293,13 +293,13 @@ func (r *Replica) hasUnfinishedRestore(ctx context.Context, holdings []slotHoldi
 }
 
 // stayClosedForRestore reports whether the shard must remain without slots until a restore is resumed. It closes a shard
-// that the recovery has recreated empty.
+// that the recovery has recreated empty, or rolled back to before the restore. A shard with data rejects that.
 func (r *Replica) stayClosedForRestore(ctx context.Context, m *meta.Map, holdings []slotHolding, vacant bool) (bool, error) {
 	restoring, err := r.hasUnfinishedRestore(ctx, holdings)
 	if err != nil || !restoring || vacant {
 		return restoring, err
 	}
-	if r.Recovered() || r.cfg.Recovery.KeepsData {
+	if r.Recovered() {
 		return false, nil
 	}
 
