@@ -70,5 +70,14 @@ func parseManifest(data []byte) (*Manifest, error) {
 	case m.Format < 1 || m.Revision == 0 || len(m.Owners) != slot.Count:
 		return nil, errors.New("corrupt: the revision or slot owners are missing")
 	}
+
+	// A manifest has no checksum, and a corrupt field name reads as an empty field.
+	var keys uint64
+	for _, f := range m.Files {
+		keys += f.KeyCount
+	}
+	if keys != m.KeyCount {
+		return nil, fmt.Errorf("corrupt: its files have %d keys, expected %d", keys, m.KeyCount)
+	}
 	return m, nil
 }
