@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/proto/kvdpb"
-	"github.com/kvd-io/kvd/server/gateway/consul"
+	"github.com/kvd-io/kvd/server/embed"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -34,15 +34,10 @@ func TestPrefixKeepsNewConsulLock(t *testing.T) {
 	}
 
 	synctest.Test(t, func(t *testing.T) {
-		cluster := sim.Start(t, sim.Config{Nodes: 1, Shards: 1})
+		cluster := sim.Start(t, sim.Config{Nodes: 1, Shards: 1, Consul: true})
 		defer cluster.Close()
 		cluster.WaitReady(time.Minute, cluster.Names()...)
-		c, node := cluster.Connect("app", client.Config{}), cluster.Node("n1")
-		gateway, err := consul.Open(consul.Config{Node: node, NoChecks: true, Client: client.Config{Endpoints: []string{node.ClientAddr()}}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer gateway.Close()
+		c, gateway := cluster.Connect("app", client.Config{}), cluster.Embedded("n1").(*embed.Node).Consul()
 		time.Sleep(15 * time.Second)
 
 		request := func(method, path, body string) string {
