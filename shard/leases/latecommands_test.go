@@ -94,3 +94,23 @@ func TestExecutedRevokeIsNotRejected(t *testing.T) {
 		}
 	})
 }
+
+// TestDelayEndsWhileLeasesExpire: a lock delay ends even if more leases expire during every batch of expirations.
+func TestDelayEndsWhileLeasesExpire(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		s.slowDownLessor()
+		name := s.KeyOnShard(1, 0)
+		s.mustExecute(1, &logpb.Command{Op: &logpb.Command_Lock{Lock: &logpb.LockOp{
+			Name: name,
+			Op:   &logpb.LockOp_Acquire{Acquire: &logpb.LockAcquire{TtlMs: 1000, DelayMs: 5000}},
+		}}})
+
+		for range 60 {
+			s.grant(time.Second)
+			time.Sleep(time.Second)
+		}
+		if s.Shard(1).Locks().Get(string(name), 1).Delayed {
+			t.Error("got a delayed lock after a minute, want a free one")
+		}
+	})
+}

@@ -214,7 +214,8 @@ func (l *Lessor) endExpired(ctx context.Context, term uint64) {
 	}
 }
 
-// endLeases ends the leases that have expired, at most maxEndsPerCommand at a time.
+// endLeases ends the leases that have expired, at most maxEndsPerCommand at a time. It yields at the next tick, so that a
+// steady stream of expirations cannot starve endDelays.
 func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 	for ctx.Err() == nil {
 		ids, layout := l.timers.takeExpired()
@@ -237,6 +238,9 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 			return // retry on the next tick
 		}
 		_ = notify.Pause(ctx, pauseForWriters(time.Since(began)))
+		if len(l.timers.ticks) > 0 {
+			return // the pending tick resumes the work
+		}
 	}
 }
 
