@@ -3,7 +3,6 @@ package archive
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -239,7 +238,7 @@ func (a *Archive) writeBase(
 	}
 
 	// Writing the manifest commits the base.
-	data, err := json.Marshal(manifest)
+	data, err := encodeManifest(manifest)
 	if err != nil {
 		return manifest, err
 	}

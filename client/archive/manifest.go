@@ -54,6 +54,19 @@ type Shard struct {
 	Hash     string `json:"hash"` // hex-encoded
 }
 
+// checksumField starts the last field of a stored manifest, which is the SHA-256 of all bytes before it. Earlier releases
+// neither write nor read it.
+const checksumField = `,"manifest_sha256":`
+
+func encodeManifest(m *Manifest) ([]byte, error) {
+	data, err := json.Marshal(m)
+	if err != nil {
+		return nil, err
+	}
+	fields := bytes.TrimSuffix(data, []byte("}"))
+	return fmt.Appendf(fields, "%s%q}", checksumField, sha256Hex(fields)), nil
+}
+
 func parseManifest(data []byte) (*Manifest, error) {
 	if bytes.HasPrefix(data, encryptedHeader) {
 		return nil, errEncrypted
@@ -71,7 +84,12 @@ func parseManifest(data []byte) (*Manifest, error) {
 		return nil, errors.New("corrupt: the revision or slot owners are missing")
 	}
 
-	// A manifest has no checksum, and a corrupt field name reads as an empty field.
+	fields, checksum, found := bytes.Cut(data, []byte(checksumField))
+	if found && !bytes.Contains(checksum, []byte(sha256Hex(fields))) {
+		return nil, errChecksum
+	}
+
+	// Manifests of earlier releases have no checksum, and a corrupt field name reads as an empty field.
 	var keys uint64
 	for _, f := range m.Files {
 		keys += f.KeyCount

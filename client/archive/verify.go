@@ -32,6 +32,11 @@ func (a *Archive) Keys(ctx context.Context, m *Manifest, start, end string) iter
 					yield(nil, &CorruptError{basePath(m.Cluster, m.Revision, f.Name), err})
 					return
 				}
+				if kv.Key < string(f.FirstKey) || kv.Key > string(f.LastKey) {
+					err := fmt.Errorf("key %.60q is outside the range listed for %s", kv.Key, f.Name)
+					yield(nil, &CorruptError{basePath(m.Cluster, m.Revision, manifestObject), err})
+					return
+				}
 				afterEnd := end != "" && kv.Key >= end
 				if kv.Key < start || afterEnd {
 					continue
