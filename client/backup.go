@@ -49,6 +49,14 @@ const (
 	maxImportKeys  = 1000
 )
 
+// importNote names the ArchiveReport that exists from the end of BeginRestore to the start of FinishRestore, while closed
+// shards may lack keys.
+const importNote = RestoreNote + "keys in progress"
+
+// errPartialRestore does not match ErrRefused, which promises an open cluster.
+var errPartialRestore = errors.New("the cluster is partially restored and remains closed, except for a shard that has other data: " +
+	"delete that data and rerun the restore, or start over with a new cluster")
+
 // HistoryHold protects the history of all shards from compaction, so that reads at a revision can outlast the retention
 // period. If this process dies, the hold expires after a few minutes.
 type HistoryHold struct {
@@ -214,7 +222,8 @@ func (c *Client) callBackupOnShard(ctx context.Context, sh *cluster.Shard, rpc b
 // the backed-up cluster.
 //
 // BeginRestore is idempotent. Like FinishRestore and Import, it requires the admin permission. If the cluster
-// contains data, it fails with ErrRefused and leaves the cluster open.
+// contains data, it fails with ErrRefused and leaves the cluster open. It does not open a partially restored cluster,
+// and fails with a different error in that case.
 func (a *Admin) BeginRestore(ctx context.Context, above uint64) error {
 	if err := a.beginRestore(ctx, above); err != nil {
 		return &Error{Op: "close the cluster for a restore", Err: err}
@@ -238,17 +247,56 @@ func (a *Admin) beginRestore(ctx context.Context, above uint64) error {
 	}
 
 	// A shard still rejects this if it has just received data, or has a prepared transaction.
-	err = a.client.callBackupOnAllShards(ctx, closeShard(above))
-	return a.reopenIfRejected(ctx, err)
+	if err := a.client.callBackupOnAllShards(ctx, closeShard(above)); err != nil {
+		return a.reopenIfRejected(ctx, err)
+	}
+
+	err = a.ReportArchive(ctx, ArchiveReport{Archive: importNote})
+	if errors.Is(err, ErrRefused) {
+		return nil // the limit on reports must not prevent a restore
+	}
+	return err
 }
 
 // reopenIfRejected reopens all shards if one of them has rejected the request to close, so that the cluster is not left
-// partially closed. It returns closeErr, unless reopening fails.
+// partially closed. It returns closeErr, unless reopening fails or would expose a partial restore.
 func (a *Admin) reopenIfRejected(ctx context.Context, closeErr error) error {
 	if !errors.Is(closeErr, ErrRefused) {
 		return closeErr
 	}
-	return cmp.Or(a.FinishRestore(ctx), closeErr)
+	if err := a.checkNoPartialRestore(ctx); err != nil {
+		return err
+	}
+	return cmp.Or(a.openShards(ctx), closeErr)
+}
+
+// checkNoPartialRestore returns errPartialRestore if a shard is closed for an unfinished import. The note alone does not
+// prove that, because a client of an earlier release may have finished the restore.
+func (a *Admin) checkNoPartialRestore(ctx context.Context) error {
+	closed, err := a.hasClosedShard(ctx)
+	if err != nil || !closed {
+		return err
+	}
+
+	notes, err := a.Archives(ctx)
+	if slices.ContainsFunc(notes, func(n ArchiveReport) bool { return n.Archive == importNote }) {
+		return errPartialRestore
+	}
+	return err
+}
+
+// hasClosedShard reports whether a shard lacks the slots that the routing table assigns to it.
+func (a *Admin) hasClosedShard(ctx context.Context) (bool, error) {
+	for _, sh := range a.client.cluster.RoutingTable().ShardsWithSlots {
+		hasData, err := a.probeForData(ctx, sh)
+		if cluster.IsErrSlotsMoved(err) {
+			return true, nil
+		}
+		if err != nil && !hasData {
+			return false, err
+		}
+	}
+	return false, nil
 }
 
 func closeShard(above uint64) backupCall {
@@ -334,6 +382,13 @@ func (a *Admin) awaitSlotMoves(ctx context.Context) error {
 // FinishRestore reopens the cluster after a restore. Earlier history is not available: watches fail with a
 // *CompactedError, and retries of old writes are rejected.
 func (a *Admin) FinishRestore(ctx context.Context) error {
+	if err := a.UnregisterArchive(ctx, importNote); err != nil {
+		return &Error{Op: "open the restored cluster", Err: errors.Unwrap(err)}
+	}
+	return a.openShards(ctx)
+}
+
+func (a *Admin) openShards(ctx context.Context) error {
 	err := a.client.callBackupOnAllShards(ctx,
 		func(ctx context.Context, b kvdpb.BackupClient, h *kvdpb.Header) (*kvdpb.ResponseHeader, error) {
 			resp, err := b.OpenShard(ctx, &kvdpb.OpenShardRequest{Header: h})
