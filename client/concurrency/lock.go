@@ -416,7 +416,12 @@ func (h *Held) tryRelease(ctx context.Context) error {
 	errors.As(err, &h.unknownRelease) // the next attempt settles an unknown outcome
 	// A forced release leaves the lock's lease behind.
 	if errors.Is(err, client.ErrNotHeld) && h.lease != 0 {
-		_ = s.revokeLease(ctx, h.lease) // if this fails, the lease expires
+		select {
+		case <-h.Lost():
+			// The lease is gone or will expire. After a restore, its ID may identify another client's lease.
+		default:
+			_ = s.revokeLease(ctx, h.lease) // if this fails, the lease expires
+		}
 	}
 	return err
 }
