@@ -139,6 +139,8 @@ func (s *Session) beginCall() error {
 	if s.ctx.Err() != nil || !s.calls.enter() {
 		return s.Err()
 	}
+	// An idle renewLoop does not update the clock, and an earlier suspension must not count against a new lease.
+	s.suspendedTime.Store(int64(suspended()))
 	return nil
 }
 
