@@ -10,7 +10,7 @@ import (
 
 // pushRequest is a message to push.
 type pushRequest struct {
-	value    []byte
+	encoded  []byte // a copy, because a batch can outlive a canceled Push
 	priority int
 	delay    time.Duration
 }
@@ -59,7 +59,7 @@ func (q *Queue) PushWith(ctx context.Context, value []byte, opts ...PushOption) 
 }
 
 func (q *Queue) newPushRequest(value []byte, opts []PushOption) (*pushRequest, error) {
-	req := &pushRequest{value: value}
+	req := &pushRequest{}
 	for _, opt := range opts {
 		opt(req)
 	}
@@ -74,6 +74,8 @@ func (q *Queue) newPushRequest(value []byte, opts []PushOption) (*pushRequest, e
 		return nil, fmt.Errorf("queue %q: %w: the message is %d bytes, the limit is %d",
 			q.name, client.ErrValueTooLarge, len(value), MaxMessageSize)
 	}
+
+	req.encoded = encodeMessage(0 /* attempts */, value)
 	return req, q.checkDelay(req.delay)
 }
 
@@ -89,12 +91,12 @@ func (q *Queue) pushAll(ctx context.Context, batch []*batchedRequest[*pushReques
 		var ops []client.Op
 		size := 0
 		for i, r := range batch {
-			size += len(r.op.value)
+			size += len(r.op.encoded)
 			if i > 0 && size > maxBatchBytes {
 				break
 			}
 			key := q.prefix + waitingPart + q.newPosition(r.op.priority, revision)
-			ops = append(ops, client.OpPut(key, encodeMessage(0 /* attempts */, r.op.value)))
+			ops = append(ops, client.OpPut(key, r.op.encoded))
 		}
 
 		_, err := q.session.client.Txn(ctx, client.Txn{Then: ops})
@@ -123,9 +125,8 @@ func (q *Queue) newPosition(priority int, revision uint64) string {
 // pushPuts returns the writes of a push. timer applies only to a delayed one.
 func (q *Queue) pushPuts(req *pushRequest, revision uint64, timer client.PutOption) puts {
 	position := q.newPosition(req.priority, revision)
-	encoded := encodeMessage(0 /* attempts */, req.value)
 	if req.delay > 0 {
-		return q.delayedPuts(position, encoded, req.delay, timer)
+		return q.delayedPuts(position, req.encoded, req.delay, timer)
 	}
-	return puts{{key: q.prefix + waitingPart + position, value: encoded}}
+	return puts{{key: q.prefix + waitingPart + position, value: req.encoded}}
 }

@@ -225,3 +225,22 @@ func TestConcurrentConsumers(t *testing.T) {
 		expectLeases(t, observer, sessions)
 	})
 }
+
+// TestPushBufferReuse: the caller may reuse its buffer as soon as Push returns, even if the push is still in progress.
+func TestPushBufferReuse(t *testing.T) {
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 1, Latency: 10 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
+		s, done := newSession(t, c, "a")
+		defer done()
+		q := s.Queue("jobs")
+
+		buffer := []byte("pushed")
+		requireErrorIs(t, q.Push(timeoutContext(t, time.Millisecond), buffer), client.ErrOutcomeUnknown)
+		copy(buffer, "reused")
+
+		m, err := q.Pop(timeoutContext(t, time.Minute))
+		requireErrorIs(t, err, nil)
+		if string(m.Value) != "pushed" {
+			t.Errorf("got the message %q, want %q", m.Value, "pushed")
+		}
+	})
+}
