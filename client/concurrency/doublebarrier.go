@@ -98,9 +98,12 @@ func (b DoubleBarrier) Enter(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("barrier: %w", err)
 	}
-	count, err := b.executeAndWait(ctx, client.OpPut(b.key, nil, client.WithLease(lease)), b.isFull)
+
+	// The value identifies this call's write even after the cluster has forgotten its outcome.
+	enterID := fmt.Appendf(nil, "%016x", rand.Uint64())
+	count, err := b.executeAndWait(ctx, client.OpPut(b.key, enterID, client.WithLease(lease)), b.isFull)
 	if err != nil {
-		err = b.undoEnter(count, err)
+		err = b.undoEnter(enterID, count, err)
 	}
 	if err == nil {
 		s.recordEntered(b)
@@ -208,7 +211,7 @@ func (b DoubleBarrier) advanceCount(
 
 // undoEnter undoes an Enter that has failed, and returns the error for its caller, or nil if the participant has
 // entered together with the others. enterErr is the error with which Enter failed.
-func (b DoubleBarrier) undoEnter(count participantCount, enterErr error) error {
+func (b DoubleBarrier) undoEnter(enterID []byte, count participantCount, enterErr error) error {
 	s := b.session
 	var unknown *client.OutcomeUnknownError
 	errors.As(enterErr, &unknown)
@@ -220,7 +223,7 @@ func (b DoubleBarrier) undoEnter(count participantCount, enterErr error) error {
 	ctx, cancel := context.WithTimeout(s.background, enterUndoTimeout)
 	defer cancel()
 	undoLater := func(err error) error {
-		s.cleanUp(b.removeLater(count.startRevision, unknown))
+		s.cleanUp(b.removeLater(enterID, unknown))
 		return fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, errors.Join(enterErr, err))
 	}
 
@@ -292,26 +295,22 @@ func (b DoubleBarrier) removeUnlessEntered(ctx context.Context, count *participa
 	}
 }
 
-// removeLater returns a function for Session.cleanUp that removes the participant. Its key was written at revision rev, or
-// by a write with an unknown outcome. If the participant has entered again since, its new key remains.
-func (b DoubleBarrier) removeLater(rev uint64, unknown *client.OutcomeUnknownError) func(context.Context) error {
+// removeLater returns a function for Session.cleanUp that removes the key written by one call of Enter. unknown is set if
+// that write may still be executed. If the participant has entered again since, its new key remains.
+func (b DoubleBarrier) removeLater(enterID []byte, unknown *client.OutcomeUnknownError) func(context.Context) error {
 	return func(ctx context.Context) error {
 		if unknown != nil {
-			settled, err := unknown.Settle(ctx)
-			if err != nil {
+			// An expired write may have been executed, but cannot be executed later.
+			if _, err := unknown.Settle(ctx); err != nil && !errors.Is(err, client.ErrRequestExpired) {
 				return err
 			}
-			rev = settled.Revision
 			unknown = nil
 		}
-		if rev == 0 {
-			return nil
-		}
 
-		_, err := b.session.client.Delete(ctx, b.key, client.IfRevision(rev))
-		if errors.Is(err, client.ErrConditionFailed) {
-			return nil
-		}
+		_, err := b.session.client.Txn(ctx, client.Txn{
+			If:   []client.Compare{client.IfValue(b.key, client.Equal, enterID)},
+			Then: []client.Op{client.OpDelete(b.key)},
+		})
 		return err
 	}
 }

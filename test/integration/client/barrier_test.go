@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
@@ -125,4 +126,42 @@ func TestBarrierTimeoutWhileCutOff(t *testing.T) {
 			t.Errorf("entered together with a session that had timed out: %v", err)
 		}
 	})
+}
+
+// TestBarrierRequestExpired: a participant whose Enter has failed is removed even if the cluster has forgotten the outcome
+// of its write.
+func TestBarrierRequestExpired(t *testing.T) {
+	retention := shard.DefaultRetention
+	retention.Dedupe = 10 * time.Second
+
+	for name, timeout := range map[string]time.Duration{"settle": time.Second, "retry": 4 * time.Minute} {
+		t.Run(name, func(t *testing.T) {
+			runInCluster(t, sim.Config{Nodes: 1, Shards: 1, Retention: retention}, func(t *testing.T, c *sim.Cluster) {
+				s, done := newSession(t, c, "a", concurrency.TTL(time.Hour))
+				defer done()
+				other, otherDone := newSession(t, c, "b")
+				defer otherDone()
+				_, err := s.Lease(t.Context())
+				requireErrorIs(t, err, nil)
+
+				// Lose the response, and stay partitioned until the outcome is forgotten.
+				c.Net.Block("n1", "a")
+				entering := make(chan error, 1)
+				go func() { entering <- s.DoubleBarrier("b", 2).Enter(timeoutContext(t, timeout)) }()
+				time.Sleep(500 * time.Millisecond)
+				c.Net.ResetConns("a", "n1")
+				for range 30 {
+					time.Sleep(5 * time.Second)
+					putAll(t, other.Client(), "value", "key")
+				}
+				c.Net.Heal()
+				if err := <-entering; !errors.Is(err, client.ErrOutcomeUnknown) {
+					t.Errorf("got %v, want an unknown outcome", err)
+				}
+
+				time.Sleep(time.Minute)
+				requireErrorIs(t, other.DoubleBarrier("b", 2).Enter(timeoutContext(t, time.Second)), context.DeadlineExceeded)
+			})
+		})
+	}
 }
