@@ -346,9 +346,13 @@ func (s *kvService) executeReadOnlyTxnAt(
 
 // checkSlotsAndFences returns an error unless the shard owns all slots of a transaction, and all its fences hold.
 func (s *service) checkSlotsAndFences(r *shard.Replica, t *txn) error {
+	layout := r.Store().LayoutRevision()
 	code := fsm.CheckFences(r.Locks(), t.command.Fences)
 	switch {
 	case !t.allSlotsOwned(r.Store().OwnsSlot): // after the locks were read: see checkSlotOwner
+		return s.wrongShardError(r)
+	case code != fsm.OK && r.Store().LayoutRevision() != layout:
+		// The lock's slot may have arrived after the locks were read.
 		return s.wrongShardError(r)
 	case code != fsm.OK:
 		return apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: code})
