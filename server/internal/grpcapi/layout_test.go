@@ -7,6 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -97,5 +99,27 @@ func TestOwnersAtOneInstant(t *testing.T) {
 	setSlots(2, 2, 2)
 	if second, now := before.ownerOfSlot(1), newSlotOwners(m, 1, st).ownerOfSlot(1); first != 1 || second != first || now != 2 {
 		t.Errorf("shards %d and %d, and %d afterwards; want 1, 1 and 2", first, second, now)
+	}
+}
+
+// arrivingSlots is a shard that receives its slots just before the first check of their owner.
+type arrivingSlots struct{ layout uint64 }
+
+func (s *arrivingSlots) LayoutRevision() uint64 { return s.layout }
+
+func (s *arrivingSlots) OwnsSlot(uint16) bool {
+	s.layout = 1
+	return true
+}
+
+// TestFenceOfArrivingSlot: a lock that is missing because its slot has not arrived yet causes a retry, not ErrFenced.
+func TestFenceOfArrivingSlot(t *testing.T) {
+	name := []byte("lock")
+	fenced := &txn{keys: [][]byte{name}, command: &logpb.Txn{Fences: []*logpb.Fence{{Name: name, Token: 1}}}}
+	slots, locks := new(arrivingSlots), lock.NewLocks(nil)
+	for attempt, want := range []fsm.Code{fsm.WrongShard, fsm.Fenced} {
+		if got := fenced.checkFences(slots, locks); got != want {
+			t.Errorf("attempt %d: got %v, want %v", attempt, got, want)
+		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -346,18 +347,34 @@ func (s *kvService) executeReadOnlyTxnAt(
 
 // checkSlotsAndFences returns an error unless the shard owns all slots of a transaction, and all its fences hold.
 func (s *service) checkSlotsAndFences(r *shard.Replica, t *txn) error {
-	layout := r.Store().LayoutRevision()
-	code := fsm.CheckFences(r.Locks(), t.command.Fences)
-	switch {
-	case !t.allSlotsOwned(r.Store().OwnsSlot): // after the locks were read: see checkSlotOwner
+	switch code := t.checkFences(r.Store(), r.Locks()); code {
+	case fsm.OK:
+		return nil
+	case fsm.WrongShard:
 		return s.wrongShardError(r)
-	case code != fsm.OK && r.Store().LayoutRevision() != layout:
-		// The lock's slot may have arrived after the locks were read.
-		return s.wrongShardError(r)
-	case code != fsm.OK:
+	default:
 		return apierr.OutcomeErrorWithoutShard(&fsm.Outcome{Code: code})
 	}
-	return nil
+}
+
+// slotOwnership is the part of a store that tracks the shard's slots.
+type slotOwnership interface {
+	LayoutRevision() uint64
+	OwnsSlot(slot uint16) bool
+}
+
+// checkFences is like fsm.CheckFences, but returns fsm.WrongShard if a slot move has invalidated the result.
+func (t *txn) checkFences(slots slotOwnership, locks *lock.Locks) fsm.Code {
+	layout := slots.LayoutRevision()
+	code := fsm.CheckFences(locks, t.command.Fences)
+	if !t.allSlotsOwned(slots.OwnsSlot) { // after the locks were read: see checkSlotOwner
+		return fsm.WrongShard
+	}
+	// The lock's slot may have arrived after the locks were read.
+	if code != fsm.OK && slots.LayoutRevision() != layout {
+		return fsm.WrongShard
+	}
+	return code
 }
 
 // storeView adapts a store at a fixed revision to the read interface of package fsm.
