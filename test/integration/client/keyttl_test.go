@@ -164,6 +164,9 @@ func TestKeyTTLSurvivesMovesAndFailover(t *testing.T) {
 // TestKeyTTLOverHTTP: puts and increments with ?ttl= leave one lease per key, and increments honor ?fence=.
 func TestKeyTTLOverHTTP(t *testing.T) {
 	runWithHTTPAPI(t, seeded.Seed(t), func(t *testing.T, api httpAPI, cl *client.Client) {
+		// Let the preferred leader take over first, because a transfer resets short TTLs.
+		time.Sleep(10 * time.Second)
+
 		for range 3 {
 			for _, request := range []struct {
 				method, path string
