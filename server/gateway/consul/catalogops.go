@@ -163,8 +163,8 @@ func (o *serviceOperation) put(t *catalogTx) error {
 	if err != nil {
 		return err
 	}
-	if !t.hasNode(o.Node) {
-		return serverError("Missing node registration")
+	if err := t.requireNode(o.Node); err != nil {
+		return err
 	}
 
 	p := servicePath(s.Service, o.Node, s.ID)
@@ -226,8 +226,9 @@ func (o *checkOperation) put(t *catalogTx) error {
 		return serverError("Must provide a name or an ID for a check")
 	case !isValidStatus(chk.Status):
 		return serverError("Invalid check status: '%s'", chk.Status)
-	case !t.hasNode(chk.Node):
-		return serverError("Missing node registration")
+	}
+	if err := t.requireNode(chk.Node); err != nil {
+		return err
 	}
 
 	path := recordPath{machine: chk.Node}

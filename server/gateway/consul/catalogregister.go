@@ -51,8 +51,14 @@ func (c *call) registerInCatalog() (any, error) {
 		}
 
 		pending := ops
-		if req.SkipNodeUpdate && catalog.hasNode(req.Node) {
-			pending = ops[1:]
+		if req.SkipNodeUpdate {
+			exists, err := catalog.hasNode(req.Node)
+			if err != nil {
+				return err
+			}
+			if exists {
+				pending = ops[1:]
+			}
 		}
 		for _, op := range pending {
 			if _, err := catalog.executeOperation(op); err != nil {
@@ -96,7 +102,25 @@ func (c *call) deregisterFromCatalog() (any, error) {
 			spans = append(spans, suffixedKeySpan(c.keyLayout.recordKey(chk.recordPath)))
 		}
 	default:
-		spans = dir.machineSpans(req.Node)
+		return true, c.deregisterMachine(dir, req.Node)
 	}
 	return true, c.deleteSpans(spans...)
+}
+
+// deregisterMachine deletes a machine with its services and checks. Keys are ordered by service name, so no range covers a
+// service that was added to the machine after dir was read. A second pass deletes such services.
+func (c *call) deregisterMachine(dir *directory, name string) error {
+	if err := c.deleteSpans(dir.machineSpans(name)...); err != nil {
+		return err
+	}
+
+	dir, err := c.currentDirectory()
+	if err != nil {
+		return err
+	}
+	services, _, revision := dir.recordsOnMachine(name)
+	if len(services) == 0 {
+		return nil
+	}
+	return c.removeMachine(c.ctx, c.client, dir, name, revision)
 }

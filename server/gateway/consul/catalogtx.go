@@ -46,12 +46,29 @@ func (t *catalogTx) loadDirectory() (err error) {
 
 // hasNode reports whether services can be registered on a machine. A machine from which applications send requests needs
 // no registration: its name is its address, or the ID of its node.
-func (t *catalogTx) hasNode(name string) bool {
+func (t *catalogTx) hasNode(name string) (bool, error) {
 	if exists, known := t.nodes[name]; known {
-		return exists
+		return exists, nil
 	}
-	_, err := netip.ParseAddr(name)
-	return err == nil || t.isNode(name) || t.dir.hasNode(name)
+	if _, err := netip.ParseAddr(name); err == nil || t.isNode(name) {
+		return true, nil
+	}
+
+	// Read the record, not the directory, so that the transaction conflicts with a deregistration.
+	_, err := t.tx.Get(t.keyLayout.recordKey(recordPath{machine: name}))
+	if errors.Is(err, client.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// requireNode returns an error unless services can be registered on a machine.
+func (t *catalogTx) requireNode(name string) error {
+	exists, err := t.hasNode(name)
+	if err == nil && !exists {
+		return serverError("Missing node registration")
+	}
+	return err
 }
 
 // readService returns a service and its path. The service is nil if it does not exist. If name is set, readService also

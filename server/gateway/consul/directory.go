@@ -322,11 +322,16 @@ func (d *directory) isEmpty() bool {
 	return len(d.services.byMachine)+len(d.checks.byMachine) == 0
 }
 
-// machineSpans returns the keys of a machine with its services and checks.
+// machineSpans returns the keys of a machine with its services and checks. The spans also cover later instances of these
+// services on the machine.
 func (d *directory) machineSpans(machine string) (spans []span) {
 	services, _, _ := d.recordsOnMachine(machine)
+	seen := make(map[string]bool)
 	for _, p := range append(services, recordPath{machine: machine}) {
-		spans = append(spans, d.keyLayout.subtreeSpan(p))
+		if !seen[p.service] {
+			seen[p.service] = true
+			spans = append(spans, prefixSpan(d.keyLayout.servicePrefix(p.service)+escapeKeyPart(machine)+"/"))
+		}
 	}
 	return spans
 }

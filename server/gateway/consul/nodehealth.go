@@ -88,9 +88,9 @@ func (k *checkRunner) isDown(n *kvdpb.NodeState, markedDown bool) bool {
 
 // removeMachine deletes the services and checks of a machine, unless the machine is registered or they were modified after
 // revision.
-func (k *checkRunner) removeMachine(ctx context.Context, kvc *client.Client, d *directory, name string, revision uint64) error {
+func (s *Server) removeMachine(ctx context.Context, kvc *client.Client, d *directory, name string, revision uint64) error {
 	for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {
-		t := client.Txn{If: []client.Compare{client.IfMissing(k.keyLayout.recordKey(recordPath{machine: name}))}}
+		t := client.Txn{If: []client.Compare{client.IfMissing(s.keyLayout.recordKey(recordPath{machine: name}))}}
 		for _, keys := range spans {
 			from, to := client.From(keys.from), client.To(keys.to)
 			t.If = append(t.If, client.IfNoneNewer(revision, from, to))
@@ -98,7 +98,7 @@ func (k *checkRunner) removeMachine(ctx context.Context, kvc *client.Client, d *
 		}
 
 		res, err := kvc.Txn(ctx, t)
-		k.recordWrite(res.Revision)
+		s.recordWrite(res.Revision)
 		if err != nil || !res.Succeeded {
 			return err // the next update decides again
 		}
