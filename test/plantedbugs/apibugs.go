@@ -14,7 +14,7 @@ var apiBugs = []bug{
 		testRun{pkg: "server/gateway/consul", pattern: "^TestReregisteredMachineStays$"}, []edit{{"server/gateway/consul", `
 			  n, isNode := nodes[name]
 			+ if BUG { registered = d.hasNode(name) }`}, {"server/gateway/consul", `
-			+ if BUG { return s.deleteSpansAs(ctx, kvc, d.machineSpans(name)...) }
+			+ if BUG { _, err := s.deleteSpansAs(ctx, kvc, d.machineSpans(name)...); return err }
 			  for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {`}}},
 	{"consul-one-link-critical", "A node is critical although only the meta leader cannot reach it.",
 		testRun{pkg: "server/gateway/consul", pattern: "^TestNodeHealthFollowsPeers$", wantMessage: "one link"}, []edit{{"server/gateway/consul", `

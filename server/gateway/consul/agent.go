@@ -175,11 +175,14 @@ func (c *call) deregisterCheck() (any, error) {
 	return nil, c.deleteSpans(suffixedKeySpan(c.keyLayout.recordKey(stored.recordPath)))
 }
 
-func (c *call) deleteSpans(spans ...span) error { return c.deleteSpansAs(c.ctx, c.client, spans...) }
+func (c *call) deleteSpans(spans ...span) error {
+	_, err := c.deleteSpansAs(c.ctx, c.client, spans...)
+	return err
+}
 
 // deleteSpansAs deletes spans with the permissions of caller. It needs several transactions if there are more spans than
-// one can delete.
-func (s *Server) deleteSpansAs(ctx context.Context, caller *client.Client, spans ...span) error {
+// one can delete, and returns the revision of the last.
+func (s *Server) deleteSpansAs(ctx context.Context, caller *client.Client, spans ...span) (revision uint64, _ error) {
 	for part := range slices.Chunk(spans, client.MaxTxnRanges) {
 		var t client.Txn
 		for _, keys := range part {
@@ -187,11 +190,12 @@ func (s *Server) deleteSpansAs(ctx context.Context, caller *client.Client, spans
 		}
 		res, err := caller.Txn(ctx, t)
 		if err != nil {
-			return err
+			return 0, err
 		}
-		s.recordWrite(res.Revision)
+		revision = res.Revision
+		s.recordWrite(revision)
 	}
-	return nil
+	return revision, nil
 }
 
 const (

@@ -108,17 +108,19 @@ func (c *call) deregisterFromCatalog() (any, error) {
 }
 
 // deregisterMachine deletes a machine with its services and checks. Keys are ordered by service name, so no range covers a
-// service that was added to the machine after dir was read. A second pass deletes such services.
+// service that was added to the machine after dir was read. A second pass deletes such services, unless one of them was
+// written after the first pass.
 func (c *call) deregisterMachine(dir *directory, name string) error {
-	if err := c.deleteSpans(dir.machineSpans(name)...); err != nil {
-		return err
-	}
-
-	dir, err := c.currentDirectory()
+	revision, err := c.deleteSpansAs(c.ctx, c.client, dir.machineSpans(name)...)
 	if err != nil {
 		return err
 	}
-	services, _, revision := dir.recordsOnMachine(name)
+
+	dir, err = c.currentDirectory()
+	if err != nil {
+		return err
+	}
+	services, _, _ := dir.recordsOnMachine(name)
 	if len(services) == 0 {
 		return nil
 	}

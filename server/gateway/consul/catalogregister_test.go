@@ -3,7 +3,9 @@ package consul
 import (
 	"fmt"
 	"net/http"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
@@ -27,6 +29,30 @@ func TestDeregisterDuringRegistration(t *testing.T) {
 					}
 				}
 			})
+		}
+	})
+}
+
+// TestDeregisterKeepsLaterRegistration: an application sees that its service is gone, and registers it again before the
+// deregistration of its machine returns.
+func TestDeregisterKeepsLaterRegistration(t *testing.T) {
+	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
+		c.follower.receiveDelay.Store(int64(100 * time.Millisecond))
+		defer c.follower.receiveDelay.Store(0)
+
+		for round := range 40 {
+			c.leader.put("agent/service/register", `{"Name":"db"}`)
+			var deregistration sync.WaitGroup
+			deregistration.Go(func() { c.follower.put("catalog/deregister", `{"Node":"`+c.leader.Name()+`"}`) })
+			for c.leader.shows("catalog/service/db", "ServiceID") && !t.Failed() {
+				time.Sleep(10 * time.Millisecond)
+			}
+			c.leader.put("agent/service/register", `{"Name":"db"}`)
+			deregistration.Wait()
+
+			if !c.leader.shows("catalog/service/db", "ServiceID") {
+				t.Fatalf("round %d: got no service, want the acknowledged registration", round)
+			}
 		}
 	})
 }

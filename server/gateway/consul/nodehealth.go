@@ -52,7 +52,8 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 
 		case markedDown && !k.isDown(n, markedDown):
 			k.writeAsNode(name, func(kvc *client.Client) error {
-				return k.deleteSpansAs(ctx, kvc, suffixedKeySpan(k.keyLayout.recordKey(path)))
+				_, err := k.deleteSpansAs(ctx, kvc, suffixedKeySpan(k.keyLayout.recordKey(path)))
+				return err
 			})
 
 		case !markedDown && k.isDown(n, markedDown):

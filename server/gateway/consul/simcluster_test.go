@@ -32,6 +32,7 @@ type simGateway struct {
 	server *Server
 
 	sendDelay     atomic.Int64           // before each write to a client port, in nanoseconds
+	receiveDelay  atomic.Int64           // after each read from a client port, in nanoseconds
 	probesHang    atomic.Bool            // otherwise they pass, without opening a connection
 	duringCluster atomic.Pointer[func()] // runs once, in the next call of Cluster
 }
@@ -97,17 +98,23 @@ func (g *simGateway) DialClient(ctx context.Context, addr string, asNode bool) (
 	if err != nil {
 		return nil, err
 	}
-	return delayedConn{conn, &g.sendDelay}, nil
+	return delayedConn{conn, g}, nil
 }
 
 type delayedConn struct {
 	net.Conn
-	delay *atomic.Int64
+	gateway *simGateway
 }
 
 func (c delayedConn) Write(data []byte) (int, error) {
-	time.Sleep(time.Duration(c.delay.Load()))
+	time.Sleep(time.Duration(c.gateway.sendDelay.Load()))
 	return c.Conn.Write(data)
+}
+
+func (c delayedConn) Read(data []byte) (int, error) {
+	n, err := c.Conn.Read(data)
+	time.Sleep(time.Duration(c.gateway.receiveDelay.Load()))
+	return n, err
 }
 
 // request sends a request from the node's own host.
