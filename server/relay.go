@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"slices"
 	"sync"
 
 	"github.com/kvd-io/kvd/internal/memory"
@@ -54,7 +53,7 @@ func (n *Node) dialRelayed(ctx context.Context, node, from string) (net.Conn, er
 	switch {
 	case node == n.cfg.Name:
 		return n.acceptTunnel(ctx, from)
-	case !slices.Contains(n.shardNode.AlivePeers(), node):
+	case !n.shardNode.MayReach(node):
 		return nil, errPeerUnreachable
 	}
 	return n.shardNode.DialClientPort(ctx, node, from)

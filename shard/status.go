@@ -221,6 +221,10 @@ func (n *Node) UnreachablePeers() (unreachable []string) {
 	return unreachable
 }
 
+// MayReach reports whether a peer is alive, or is still being dialed. Nodes connect on demand, so two healthy members may
+// never have heard from each other.
+func (n *Node) MayReach(node string) bool { return n.alive(node) || n.transport.Connecting(node) }
+
 func (n *Node) alive(node string) bool { return n.sinceHeard(node) < replica.AliveWithin }
 
 // sinceHeard returns how long ago this node last heard from another one.

@@ -190,6 +190,13 @@ func (t *Transport) Connected(node string) bool {
 	return c != nil
 }
 
+// Connecting reports whether the first attempt to connect, or to reconnect, to a peer is in progress. It starts that attempt
+// if necessary.
+func (t *Transport) Connecting(node string) bool {
+	_, err := t.peer(node).link(classFast).currentConn()
+	return errors.Is(err, errConnecting)
+}
+
 // Call runs the handler of a method on another node, or on this one, and returns its
 // response of at most MaxFrameBytes. After an error other than a *RemoteError the handler may
 // or may not have run.

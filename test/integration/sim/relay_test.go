@@ -166,6 +166,31 @@ func TestRelayThroughOneAddress(t *testing.T) {
 	})
 }
 
+// A node also relays to members that it has had no reason to contact.
+func TestRelayBetweenUnconnectedNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := Start(t, Config{Nodes: 7, Joiners: 4, Shards: 1, Latency: time.Millisecond})
+		defer c.Close()
+		for _, name := range []string{"n4", "n5", "n6", "n7"} {
+			c.StartNode(name)
+		}
+		c.WaitReady(time.Minute, c.Names()...)
+		time.Sleep(10 * time.Second)
+
+		cl := restrictedPath{backends: []string{"n7:7400"}}.connect(c, "")
+		status, err := cl.Admin().Status(timeoutContext(t, 5*time.Second))
+		noError(t, err)
+		if len(status.Nodes) != 7 {
+			t.Fatalf("got %d nodes, want 7", len(status.Nodes))
+		}
+		for _, node := range status.Nodes {
+			if node.Err != nil {
+				t.Errorf("%s: got %v, want its status", node.ID, node.Err)
+			}
+		}
+	})
+}
+
 // A client behind a load balancer survives the failure of each node, as a relay and as a target.
 func TestRelayFailover(t *testing.T) {
 	withRelayCluster(t, Config{}, func(t *testing.T, c *Cluster) {
