@@ -155,6 +155,8 @@ func checkOut(ctx context.Context, commit, dir string, added []string) error {
 func run(ctx context.Context, dir, name string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Dir = dir
+	// Build as for a release. Otherwise "make race", which needs cgo, would compile every release again.
+	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0")
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("%v: %w\n%s", cmd, err, out)
