@@ -201,6 +201,10 @@ func (w *Backups) compareRandom(ctx context.Context, cl *client.Client, rng *ran
 		w.firstErr.set(fmt.Errorf("the archive reported all changes up to %d, but has none: %w", complete, err))
 		return nil
 	}
+	if len(last.KVs) == 0 {
+		return w.compare(ctx, cl, cluster, complete, gaps)
+	}
+
 	revision, first := complete, max(first, segments[0].From) // the follower may have started after the first backup
 	if kv := last.KVs[rng.IntN(len(last.KVs))]; kv.ModRevision > first {
 		revision = kv.ModRevision - rng.Uint64N(2)
