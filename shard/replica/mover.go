@@ -19,7 +19,6 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/meta"
-	"github.com/kvd-io/kvd/shard/transport"
 	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/store"
 )
@@ -42,9 +41,6 @@ const (
 	purgeInterval = 10 * time.Second
 	// purgeKeys is how many keys one entry of a purge examines.
 	purgeKeys = 1000
-	// maxPieceBytes leaves space in a peer message for the rest of a piece's log entry. An entry that cannot be replicated
-	// would block all later writes to the shard.
-	maxPieceBytes = transport.MaxFrameBytes - maxEntryBytes*2
 )
 
 // StepCopied is passed to Host.OnStep when the new owner of slots has stored a piece of the copy.
@@ -303,8 +299,9 @@ func (v *mover) proposePiece(ctx context.Context, op *logpb.CopySlots, next *pee
 	op.Move = v.move.Id
 	op.Piece = v.copyState.Pieces + 1
 	op.Cursor = cursor
-	if size := op.SizeVT(); size > maxPieceBytes {
-		return fmt.Errorf("copy slots: piece %d has %d bytes, and the limit is %d", op.Piece, size, maxPieceBytes)
+	// The proposer checks this too, but a rejected piece must not count as progress.
+	if size := op.SizeVT(); size > maxGroupBytes {
+		return fmt.Errorf("copy slots: piece %d has %d bytes, and the limit is %d", op.Piece, size, maxGroupBytes)
 	}
 
 	above := op.UpTo
