@@ -44,7 +44,7 @@ func (im *isolationMonitor) watch(ctx context.Context) {
 
 		unreachable, total := im.unreachable()
 		reachesMajority := 2*len(unreachable) < total
-		// Nodes without a common shard exchange no messages, so a new node may hear only from the meta shard's leader.
+		// A node that reaches the meta shard's leader learns the current addresses from it.
 		if reachesMajority || !im.inCluster() || im.knowsMetaLeader() {
 			lastConnected = time.Now()
 			im.problem.Store(nil)

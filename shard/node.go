@@ -167,21 +167,6 @@ func (n *Node) verifyPeer(p transport.Peer) (peerpb.Refusal, error) {
 	return peerpb.Refusal_REFUSAL_REPLACED, meta.CheckIncarnation(m.ClusterMap, p.Node, p.Incarnation)
 }
 
-// dropUnwantedPeers closes the connections to nodes that have left the cluster, and those without TLS once it is
-// required, until ctx is done.
-func (n *Node) dropUnwantedPeers(ctx context.Context) {
-	for ctx.Err() == nil {
-		_, changed := n.clusterMap.Get()
-		accessChanged := n.AccessChanged()
-		n.transport.DropUnwantedPeers()
-		select {
-		case <-changed:
-		case <-accessChanged: // TLS may be required now
-		case <-ctx.Done():
-		}
-	}
-}
-
 // Close transfers leadership, stops the replicas, and writes checkpoints so that the next start is quick. ctx bounds the
 // transfers and the checkpoints. Without a checkpoint, the next start replays the logs.
 func (n *Node) Close(ctx context.Context) error {

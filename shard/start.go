@@ -246,6 +246,7 @@ func (s *starter) runBackgroundWork(context.Context) error {
 		n.watchFiles,
 		n.watchFailure,
 		n.isolation.watch,
+		n.monitorPeers,
 		n.dropUnwantedPeers,
 	}
 	for _, run := range loops {

@@ -42,7 +42,7 @@ type Recorder struct {
 	silences       silences
 }
 
-// New returns a recorder of metrics. unreachable returns the nodes from which this one receives nothing.
+// New returns a recorder of metrics. unreachable returns the nodes that this one no longer hears from.
 func New(metrics prometheus.Gatherer, unreachable func() []string) *Recorder {
 	return &Recorder{
 		metrics:          metrics,

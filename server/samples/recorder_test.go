@@ -89,7 +89,7 @@ func TestRecordsLastHour(t *testing.T) {
 	})
 }
 
-// TestSilences: a recorder has the times in which other nodes were unreachable, but not for nodes that were never reachable.
+// TestSilences: a recorder has the times in which other nodes were unreachable.
 func TestSilences(t *testing.T) {
 	var s silences
 	now := time.Now()
@@ -98,11 +98,10 @@ func TestSilences(t *testing.T) {
 		now = now.Add(time.Minute)
 	}
 
-	note("n2", "n3") // the node has just been started
-	note("n3")
-	note("n2", "n3")
-	note("n3")
-	note("n2", "n3")
+	note()
+	note("n2")
+	note()
+	note("n2")
 	got := s.read(now)
 	if len(got) != 2 || got[0].Node != "n2" || got[0].BeganMs != 180_000 || got[0].EndedMs != 120_000 || got[1].BeganMs != 60_000 || got[1].EndedMs != 0 {
 		t.Errorf("the silences are %v", got)

@@ -14,7 +14,6 @@ const maxSilences = 100
 type silences struct {
 	ongoingSince map[string]time.Time // start time of each ongoing outage
 	ended        []silence            // outages of the last hour, ordered by end time
-	neverReached map[string]bool      // nodes that have not been reachable since this one was started
 }
 
 // silence is a period during which a node was unreachable.
@@ -25,22 +24,12 @@ type silence struct {
 
 // update records which nodes are currently unreachable.
 func (s *silences) update(unreachable []string, now time.Time) {
-	// A node that has been unreachable since the first update is not reported as an outage.
-	if s.neverReached == nil {
+	if s.ongoingSince == nil {
 		s.ongoingSince = map[string]time.Time{}
-		s.neverReached = map[string]bool{}
-		for _, node := range unreachable {
-			s.neverReached[node] = true
-		}
-	}
-	for node := range s.neverReached {
-		if !slices.Contains(unreachable, node) {
-			delete(s.neverReached, node)
-		}
 	}
 
 	for _, node := range unreachable {
-		if _, known := s.ongoingSince[node]; !known && !s.neverReached[node] {
+		if _, known := s.ongoingSince[node]; !known {
 			s.ongoingSince[node] = now
 		}
 	}

@@ -138,6 +138,9 @@ func (t *Transport) peer(node string) *peer {
 	return p
 }
 
+// Monitor starts exchanging heartbeats with a member, so that LastHeard stays current even without other traffic.
+func (t *Transport) Monitor(node string) { t.peer(node) }
+
 // LastHeard returns when the last message from a node arrived, to within a second, or the zero time if none has.
 func (t *Transport) LastHeard(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.lastHeard.Load() })

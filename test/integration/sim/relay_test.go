@@ -166,7 +166,7 @@ func TestRelayThroughOneAddress(t *testing.T) {
 	})
 }
 
-// A node also relays to members that it has had no reason to contact.
+// A node also relays to new members that it has not contacted yet.
 func TestRelayBetweenUnconnectedNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 7, Joiners: 4, Shards: 1, Latency: time.Millisecond})
@@ -175,7 +175,6 @@ func TestRelayBetweenUnconnectedNodes(t *testing.T) {
 			c.StartNode(name)
 		}
 		c.WaitReady(time.Minute, c.Names()...)
-		time.Sleep(10 * time.Second)
 
 		cl := restrictedPath{backends: []string{"n7:7400"}}.connect(c, "")
 		status, err := cl.Admin().Status(timeoutContext(t, 5*time.Second))

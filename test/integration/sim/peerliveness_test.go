@@ -1,0 +1,48 @@
+package sim
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+)
+
+// Nodes that share no shard monitor each other too. Neither a start nor a join is an outage, but a crash is.
+func TestPeerLivenessWithoutCommonShard(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := Start(t, Config{Nodes: 7, Joiners: 4, Shards: 1, Latency: time.Millisecond})
+		defer c.Close()
+		c.WaitReady(time.Minute, c.Names()[:3]...)
+		time.Sleep(10 * time.Second)
+		for _, name := range c.Names()[3:] {
+			c.StartNode(name)
+		}
+		c.WaitReady(time.Minute, c.Names()...)
+		time.Sleep(10 * time.Second)
+
+		admin := c.Connect("admin", client.Config{}).Admin()
+		status, err := admin.Status(timeoutContext(t, 5*time.Second))
+		noError(t, err)
+		if len(status.Nodes) != 7 {
+			t.Fatalf("got %d nodes, want 7", len(status.Nodes))
+		}
+		for _, node := range status.Nodes {
+			if len(node.AlivePeers) != 6 {
+				t.Errorf("%s hears from %v, want all 6 peers", node.ID, node.AlivePeers)
+			}
+		}
+
+		c.Crash("n7")
+		time.Sleep(10 * time.Second)
+		metrics, err := admin.Metrics(timeoutContext(t, 10*time.Second))
+		noError(t, err)
+		for _, node := range metrics {
+			outages := node.Silences
+			sawOnlyCrash := len(outages) == 1 && outages[0].Node == "n7" && outages[0].Began <= 10*time.Second
+			if node.Node != "n7" && !sawOnlyCrash {
+				t.Errorf("%s reports the outages %v, want only the crash of n7", node.Node, outages)
+			}
+		}
+	})
+}
