@@ -3,6 +3,7 @@ package consensus
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -12,6 +13,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
+
+	"github.com/kvd-io/kvd/shard/transport"
 )
 
 // raftLogger passes Raft's warnings and errors to slog, all as warnings: Raft logs an error when a peer is unreachable
@@ -46,7 +49,7 @@ func (l raftLogger) Log(level hclog.Level, msg string, args ...any) {
 }
 
 // isRoutine reports whether a warning is part of every replica move: the leader searches for the end of the new replica's log,
-// and the old replica stops receiving heartbeats.
+// the old replica stops receiving heartbeats, and requests in flight to a removed node are canceled.
 func isRoutine(msg string, args []any) bool {
 	switch msg {
 	case "appendEntries rejected, sending older logs",
@@ -56,7 +59,10 @@ func isRoutine(msg string, args []any) bool {
 	case "failed to get previous log":
 		return slices.Contains(args, any(raft.ErrLogNotFound))
 	}
-	return false
+	return slices.ContainsFunc(args, func(arg any) bool {
+		err, ok := arg.(error)
+		return ok && errors.Is(err, transport.ErrClosed)
+	})
 }
 
 // renamedKeys maps Raft's log keys to kvd's. Raft's "time" is a duration, and would shadow the record's timestamp.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/backoff"
 	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/internal/timing"
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/secure"
 )
@@ -139,30 +140,36 @@ func (k *link) run() {
 	t := k.peer.transport
 	log := t.cfg.Logger.With("peer", k.peer.node, "lane", k.class.String())
 	pause := backoffMin
-	wasDown := false
+	var failingSince time.Time // first failure since the last stable connection
+	warned := false
 
 	for t.ctx.Err() == nil && !k.peer.isRemoved() {
 		began := time.Now()
 		err := k.connectAndServe(func() {
 			if k.class == classFast {
-				log.Info("connected to node", "after_failures", wasDown)
+				log.Info("connected to node", "after_failures", !failingSince.IsZero())
 			}
-			wasDown = false
 		})
 		if t.ctx.Err() != nil || k.peer.isRemoved() {
 			break
 		}
 
-		if time.Since(began) > backoffMax && !errors.As(err, new(*dialError)) {
-			pause = backoffMin // the connection was up for a while: try again soon
+		wasStable := time.Since(began) > backoffMax && !errors.As(err, new(*dialError))
+		if wasStable || failingSince.IsZero() {
+			log.Info("reconnecting to node", "error", err)
+			pause = backoffMin
+			failingSince = time.Now()
+			warned = false
 		}
-		// Log this even if the link was already down, because an operator has to act.
+
+		// Brief failures are normal while a node joins or leaves. A permanent one is logged repeatedly, because an operator has
+		// to act.
 		if secure.IsPermanent(err) {
 			t.cfg.WarnRarely("connection to node failed", "peer", k.peer.node, "error", err)
-		} else if !wasDown {
+		} else if !warned && time.Since(failingSince) >= timing.NodeAlive {
 			log.Warn("connection to node failed", "error", err)
+			warned = true
 		}
-		wasDown = true
 
 		if isRemovedError(err) {
 			pause = backoffRemoved

@@ -1,6 +1,9 @@
 package sim
 
 import (
+	"os"
+	"regexp"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -43,6 +46,40 @@ func TestPeerLivenessWithoutCommonShard(t *testing.T) {
 			if node.Node != "n7" && !sawOnlyCrash {
 				t.Errorf("%s reports the outages %v, want only the crash of n7", node.Node, outages)
 			}
+		}
+	})
+}
+
+// A decommissioned node may learn of its removal before its peers do. They must not report that as a failure.
+func TestDecommissionLogsNoWarningOnPeers(t *testing.T) {
+	cfg := Config{Nodes: 7, Shards: 1, Latency: time.Millisecond}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		time.Sleep(10 * time.Second)
+		readLog := func(name string) string {
+			data, err := os.ReadFile(c.logs[name].Name())
+			noError(t, err)
+			return string(data)
+		}
+		offsets := make(map[string]int)
+		for _, name := range c.NamesExcept("n7") {
+			offsets[name] = len(readLog(name))
+		}
+
+		_, err := cl.Admin().SetNodeState(t.Context(), client.NodeDecommissioned, false, "n7")
+		noError(t, err)
+		time.Sleep(15 * time.Second)
+		for name, offset := range offsets {
+			for line := range strings.Lines(readLog(name)[offset:]) {
+				if !strings.Contains(line, "level=INFO") {
+					t.Errorf("%s logged %s", name, line)
+				}
+			}
+		}
+
+		c.Crash("n6")
+		time.Sleep(5 * time.Second)
+		if !regexp.MustCompile(`level=WARN msg="connection to node failed".* peer=n6`).MatchString(readLog("n5")) {
+			t.Error("n5 logged no warning about n6, which has crashed")
 		}
 	})
 }
