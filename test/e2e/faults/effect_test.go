@@ -141,8 +141,8 @@ func TestNetworkFaults(t *testing.T) {
 	}
 }
 
-// TestDiskFaults: a node exits if its disk fails or is full, and works again after the fault. (test/e2e/process tests
-// disks that hang.)
+// TestDiskFaults: a node exits if a write fails, and works again after the fault. If it notices a full disk before its next
+// write, it reports that and keeps running. (test/e2e/process tests disks that hang.)
 func TestDiskFaults(t *testing.T) {
 	t.Parallel()
 	x, cl := startTarget(t)
@@ -155,19 +155,21 @@ func TestDiskFaults(t *testing.T) {
 		put(t, cl, "key", 1)
 		victim := x.leaderOfKey(t, cl, "key")
 		end := x.beginFault(t, schedule.Event{Fault: fault, Node: victim})
-		i := 0
+		i, exited := 0, false
 		awaitSuccess(t, func(ctx context.Context) error {
 			i++
 			put(t, cl, fmt.Sprint("key", i), 16<<10)
-			if _, err := x.cluster.Metrics(ctx, victim); err == nil {
-				return fmt.Errorf("%s: the node still runs", fault)
+			full, err := x.metric(ctx, victim, "kvd_disk_nearly_full")
+			exited = err != nil && ctx.Err() == nil
+			if exited || (fault == schedule.FullDisk && full == 1) {
+				return nil
 			}
-			return nil
+			return fmt.Errorf("%s: the node has not noticed the fault", fault)
 		})
 
 		end() // end also checks how the node has ended
 		x.awaitRecovery(t)
-		if x.nodeStates[victim].diskFailed {
+		if exited && x.nodeStates[victim].diskFailed {
 			t.Errorf("%s has not been started again after %s", x.cluster.Node(victim).Name, fault)
 		}
 	}
