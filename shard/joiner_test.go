@@ -169,9 +169,7 @@ func TestUpgradedNodeIsNotMadeAnew(t *testing.T) {
 		c.useFeatureLevel0()
 		c.start()
 		c.awaitReady()
-		if err := c.nodes["n1"].FinishUpgrade(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		c.waitUntil(5*time.Second, func() error { return c.nodes["n1"].FinishUpgrade(t.Context()) }) // once all have reported their level
 		time.Sleep(time.Second)
 
 		c.close("n2")
