@@ -91,7 +91,7 @@ test-alerts: ## check that each fault fires the right alerts (installs promtool)
 # The simulator's tests take longest, so HALF splits them between two processes. The BULKY tests write hundreds of MiB and
 # take minutes each, so only SHORT= runs them. GOGC overrides the tests' high setting, because the detector multiplies memory use.
 .PHONY: race
-race: TEST_TIMEOUT = 35m
+race: TEST_TIMEOUT = 60m
 race: HALF = ^Test[F-M]
 race: BULKY = $(if $(SHORT),^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$$,^$$)
 race: ## run the short tests with the race detector (installs a C compiler if needed)
