@@ -47,6 +47,18 @@ func TestPeerLivenessWithoutCommonShard(t *testing.T) {
 				t.Errorf("%s reports the outages %v, want only the crash of n7", node.Node, outages)
 			}
 		}
+
+		// After a restart, n6 has never heard from n7.
+		c.Crash("n6")
+		c.StartNode("n6")
+		time.Sleep(20 * time.Second)
+		metrics, err = admin.Metrics(timeoutContext(t, 10*time.Second))
+		noError(t, err)
+		for _, node := range metrics {
+			if node.Node == "n6" && (node.Err != nil || len(node.Silences) > 0) {
+				t.Errorf("n6 reports the outages %v and the error %v, want neither", node.Silences, node.Err)
+			}
+		}
 	})
 }
 
