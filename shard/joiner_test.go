@@ -169,7 +169,11 @@ func TestUpgradedNodeIsNotMadeAnew(t *testing.T) {
 		c.useFeatureLevel0()
 		c.start()
 		c.awaitReady()
-		c.waitUntil(5*time.Second, func() error { return c.nodes["n1"].FinishUpgrade(t.Context()) }) // once all have reported their level
+		n1 := c.nodes["n1"]
+		c.waitUntil(5*time.Second, func() error { return meta.CheckUpgrade(n1.Map().ClusterMap, FeatureLevel, nil, n1.alive) })
+		if err := n1.FinishUpgrade(t.Context()); err != nil {
+			t.Fatal(err)
+		}
 		time.Sleep(time.Second)
 
 		c.close("n2")
