@@ -24,7 +24,7 @@ func reportArchive(ctx context.Context, a *cli.App, c *client.Client, report cli
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
 	if err := c.Admin().ReportArchive(ctx, report); err != nil {
-		a.PrintNotice("backup completed, but reporting its age to the cluster failed: " + err.Error())
+		a.PrintNotice("the command succeeded, but reporting it to the cluster failed: " + err.Error())
 	}
 }
 
