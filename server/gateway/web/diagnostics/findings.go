@@ -55,7 +55,7 @@ func FindProblems(c *Cluster) []Finding {
 	return found
 }
 
-// alertRules mirror the conditions in deploy/prometheus/kvd.rules.yaml, and return what is affected. They fire sooner than
+// alertRules mirror the conditions in deploy/prometheus/kvd.rules.yaml, and return what is affected. Most fire sooner than
 // the alerts, because an operator is already looking.
 var alertRules = map[string]func(c *Cluster) []string{
 	"KvdNoSpare":  shardsWithoutSpare,
