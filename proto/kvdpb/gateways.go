@@ -16,7 +16,7 @@ const (
 // missing permission.
 const (
 	ConsulSessionPrefix   = "e"     // follows the datacenter's tag in the keys of sessions
-	ConsulCatalogPrefix   = "s"     // follows the tag in the keys of services, machines and their checks
+	ConsulCatalogPrefix   = "s"     // follows the tag in the keys of services, catalog nodes and their checks
 	ConsulAliveSuffix     = "\x00t" // key that must exist, or the check is critical
 	ConsulHolderSuffix    = "\x00h" // key that names the holder of a lock
 	ConsulLockDelaySuffix = "\x00l" // key of a lock delay

@@ -11,11 +11,11 @@ var apiBugs = []bug{
 			- case state.criticalSince.IsZero(), state.resetRevision != chk.resetRevision:
 			+ case state.criticalSince.IsZero(), state.resetRevision != chk.resetRevision && !BUG:`}}},
 	{"consul-external-host-wiped", "An external host that registers again is deleted like a decommissioned node.",
-		testRun{pkg: "server/gateway/consul", pattern: "^TestReregisteredMachineStays$"}, []edit{{"server/gateway/consul", `
+		testRun{pkg: "server/gateway/consul", pattern: "^TestReregisteredNodeStays$"}, []edit{{"server/gateway/consul", `
 			  n, isNode := nodes[name]
 			+ if BUG { registered = d.hasNode(name) }`}, {"server/gateway/consul", `
-			+ if BUG { _, err := s.deleteSpansAs(ctx, kvc, d.machineSpans(name)...); return err }
-			  for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {`}}},
+			+ if BUG { _, err := s.deleteSpansAs(ctx, kvc, d.nodeSpans(name)...); return err }
+			  for spans := range slices.Chunk(d.nodeSpans(name), client.MaxTxnRanges/2) {`}}},
 	{"consul-one-link-critical", "A node is critical although only the meta leader cannot reach it.",
 		testRun{pkg: "server/gateway/consul", pattern: "^TestNodeHealthFollowsPeers$", wantMessage: "one link"}, []edit{{"server/gateway/consul", `
 			+ case BUG:

@@ -20,9 +20,9 @@ var gatewayBugs = append([]bug{
 			- if old.Session != "" || (k.delayedSession != "" && k.delayedSession != op.Session) {
 			+ if (old.Session != "" || k.delayedSession != "" && k.delayedSession != op.Session) && !BUG {`}}},
 	{"consul-service-of-others", "A call of Consul's API from one machine changes a service of another one.",
-		testRun{pkg: "test/integration/consulapi", pattern: "^TestOtherMachine$"}, []edit{{"server/gateway/consul", `
-			  value, ok = s.byMachine[machine][id]
-			+ if BUG && !ok { for _, others := range s.byMachine { value, ok = others[id] } }`}}},
+		testRun{pkg: "test/integration/consulapi", pattern: "^TestOtherHost$"}, []edit{{"server/gateway/consul", `
+			  value, ok = s.byNode[nodeName][id]
+			+ if BUG && !ok { for _, others := range s.byNode { value, ok = others[id] } }`}}},
 	{"consul-registration-dropped", "A service is not registered, because a node has not heard that it was deregistered.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestRegisterAfterDeregistration$"}, []edit{{"server/gateway/consul", `
 			+ if BUG { res.Revision = 0 }

@@ -15,8 +15,8 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// Consul runs an agent on each machine, which manages the local services. kvd has no agents, so the /v1/agent endpoints
-// apply to the machine that sent the request.
+// Consul runs an agent on each host, which manages the local services. kvd has no agents, so the /v1/agent endpoints
+// apply to the host that sent the request.
 
 // listOwnServices handles /v1/agent/services.
 func (c *call) listOwnServices() (any, error) {
@@ -24,7 +24,7 @@ func (c *call) listOwnServices() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	cat, err := c.machineCatalog(c.callerMachine().name)
+	cat, err := c.nodeCatalog(c.callerNode().name)
 	if err != nil {
 		return nil, err
 	}
@@ -47,8 +47,8 @@ func (c *call) listOwnChecks() (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	m := c.callerMachine()
-	cat, err := c.machineCatalog(m.name)
+	agent := c.callerNode()
+	cat, err := c.nodeCatalog(agent.name)
 	if err != nil {
 		return nil, err
 	}
@@ -61,14 +61,14 @@ func (c *call) listOwnChecks() (any, error) {
 			}
 		}
 	}
-	add(cat.checks[m.name])
+	add(cat.checks[agent.name])
 	for _, s := range cat.services {
 		add(s.checks)
 	}
 	return checksByID, nil
 }
 
-// readCallerService reads a service on the caller's machine by ID. It returns nil if there is no such service.
+// readCallerService reads a service on the caller's catalog node by ID. It returns nil if there is no such service.
 func (c *call) readCallerService(id string) (*catalog, *instance, error) {
 	location, err := c.findCallerService(id)
 	if location == nil || err != nil {
@@ -76,8 +76,8 @@ func (c *call) readCallerService(id string) (*catalog, *instance, error) {
 	}
 
 	serviceKeys := c.keyLayout.subtreeSpan(location.recordPath)
-	machineKeys := c.keyLayout.subtreeSpan(recordPath{machine: location.machine})
-	current, err := c.readKeys(serviceKeys.union(machineKeys))
+	nodeKeys := c.keyLayout.subtreeSpan(recordPath{nodeName: location.nodeName})
+	current, err := c.readKeys(serviceKeys.union(nodeKeys))
 	if err != nil {
 		return nil, nil, err
 	}
@@ -151,16 +151,16 @@ func (c *call) deregisterService() (any, error) {
 	return nil, c.deleteSpans(c.keyLayout.subtreeSpan(s.recordPath))
 }
 
-// The messages of errUnknownService and errUnknownCheck begin with Consul's wording. They also name the machine, because
+// The messages of errUnknownService and errUnknownCheck begin with Consul's wording. They also name the catalog node, because
 // its address may have changed since the registration.
 func (c *call) errUnknownService() error {
 	return notFound("Unknown service ID %q. Ensure that the service ID is passed, not the service name. The request came from host %s.",
-		c.pathSuffix, c.callerMachine().name)
+		c.pathSuffix, c.callerNode().name)
 }
 
 func (c *call) errUnknownCheck() error {
 	return notFound("Unknown check ID %q. Ensure that the check ID is passed, not the check name. The request came from host %s.",
-		c.pathSuffix, c.callerMachine().name)
+		c.pathSuffix, c.callerNode().name)
 }
 
 // deregisterCheck executes PUT /v1/agent/check/deregister/ID.
@@ -199,9 +199,9 @@ func (s *Server) deleteSpansAs(ctx context.Context, caller *client.Client, spans
 }
 
 const (
-	// In maintenance mode, services and machines have a critical check with one of these IDs. The IDs and texts are
+	// In maintenance mode, services and catalog nodes have a critical check with one of these IDs. The IDs and texts are
 	// Consul's.
-	machineMaintenance     = "_node_maintenance"
+	nodeMaintenance        = "_node_maintenance"
 	serviceMaintenance     = "_service_maintenance:"
 	defaultMaintenanceNote = "Maintenance mode is enabled for this %s, but no reason was provided. This is a default message."
 )
@@ -229,13 +229,13 @@ func (c *call) maintainService() (any, error) {
 	return nil, c.setMaintenance(p, enable, "Service Maintenance Mode", "service")
 }
 
-// maintainMachine executes PUT /v1/agent/maintenance.
-func (c *call) maintainMachine() (any, error) {
+// maintainNode executes PUT /v1/agent/maintenance.
+func (c *call) maintainNode() (any, error) {
 	enable, err := c.enableParam()
 	if err != nil {
 		return nil, err
 	}
-	path := recordPath{machine: c.callerMachine().name, checkID: machineMaintenance}
+	path := recordPath{nodeName: c.callerNode().name, checkID: nodeMaintenance}
 	return nil, c.setMaintenance(path, enable, "Node Maintenance Mode", "node")
 }
 
@@ -267,7 +267,7 @@ func (c *call) setMaintenance(path recordPath, enable bool, name, kind string) e
 		Type:    "maintenance",
 	}}
 
-	owner := servicePath(path.service, path.machine, path.id)
+	owner := servicePath(path.service, path.nodeName, path.id)
 	reg, err := c.newRegistration(owner)
 	if err != nil {
 		return err
@@ -299,7 +299,7 @@ func (c *call) healthAndStatus(cat *catalog, s *instance) (agentServiceHealth, i
 
 	status := string(worstStatus(out.Checks))
 	for _, k := range out.Checks {
-		if k.CheckID == machineMaintenance || strings.HasPrefix(k.CheckID, serviceMaintenance) {
+		if k.CheckID == nodeMaintenance || strings.HasPrefix(k.CheckID, serviceMaintenance) {
 			status = "maintenance"
 		}
 	}
@@ -333,12 +333,12 @@ func (c *call) showHealthByID() (any, error) {
 }
 
 // showHealthByName handles /v1/agent/health/service/name/NAME. The HTTP status depends on the worst instance on
-// the caller's machine.
+// the caller's catalog node.
 func (c *call) showHealthByName() (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing service Name")
 	}
-	cat, err := c.machineCatalog(c.callerMachine().name)
+	cat, err := c.nodeCatalog(c.callerNode().name)
 	if err != nil {
 		return nil, err
 	}

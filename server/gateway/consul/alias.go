@@ -8,13 +8,14 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// aliasTarget identifies the service whose status an alias check mirrors, or the machine itself if ID is empty.
+// aliasTarget identifies the service whose status an alias check mirrors, or the catalog node itself if ID is empty.
+// Machine is the name of the catalog node. The field names are stored as JSON keys.
 type aliasTarget struct{ Machine, ID string }
 
 // statusFrom returns the status of an alias check, and a text that explains it.
 func (a aliasTarget) statusFrom(health map[aliasTarget]probe.Status) (status probe.Status, output string) {
-	machineStatus := cmp.Or(health[aliasTarget{Machine: a.Machine}], probe.Passing)
-	status = worseStatus(probe.Passing, machineStatus)
+	nodeStatus := cmp.Or(health[aliasTarget{Machine: a.Machine}], probe.Passing)
+	status = worseStatus(probe.Passing, nodeStatus)
 	if a.ID == "" {
 		return status, fmt.Sprintf("node %s is %s", a.Machine, status)
 	}
@@ -37,25 +38,25 @@ func (k *checkRunner) updateAlias(chk *directoryCheck, state *checkState, status
 	}
 }
 
-// worstStatuses returns the worst status among the checks of each service, and of each machine.
+// worstStatuses returns the worst status among the checks of each service, and of each catalog node.
 func (d *directory) worstStatuses() map[aliasTarget]probe.Status {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	statuses := make(map[aliasTarget]probe.Status)
-	for machine, services := range d.services.byMachine {
+	for nodeName, services := range d.services.byNode {
 		for id := range services {
-			statuses[aliasTarget{machine, id}] = probe.Passing
+			statuses[aliasTarget{nodeName, id}] = probe.Passing
 		}
 	}
 
-	for machine, checks := range d.checks.byMachine {
+	for nodeName, checks := range d.checks.byNode {
 		for _, chk := range checks {
-			// Skip machine-level aliases. One that mirrors a service on the same machine would depend on itself.
+			// Skip node-level aliases. One that mirrors a service on the same catalog node would depend on itself.
 			if chk.id == "" && chk.Alias != nil {
 				continue
 			}
-			target := aliasTarget{machine, chk.id}
+			target := aliasTarget{nodeName, chk.id}
 			statuses[target] = worseStatus(statuses[target], chk.currentStatus())
 		}
 	}

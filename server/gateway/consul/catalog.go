@@ -11,15 +11,15 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// catalog is a part of the catalog, decoded for one response. Services are sorted by machine and then by ID in all
+// catalog is a part of the catalog, decoded for one response. Services are sorted by catalog node and then by ID in all
 // responses, because some applications match entries of two lists by position.
 type catalog struct {
 	services []*instance
-	nodes    map[string]*catalogNode   // registered machines, by name
-	checks   map[string][]*checkRecord // checks of machines, by name
+	nodes    map[string]*catalogNode   // registered catalog nodes, by name
+	checks   map[string][]*checkRecord // checks of catalog nodes, by name
 }
 
-// instance is a service on a machine.
+// instance is a service on a catalog node.
 type instance struct {
 	*service
 
@@ -28,10 +28,10 @@ type instance struct {
 }
 
 // decodeCatalog decodes records, which are sorted by key. It relies on that order to link them in a single pass. For
-// example, for the instance web-1 of the service web on the machine m1 (see layout):
+// example, for the instance web-1 of the service web on the catalog node m1 (see layout):
 //
-//	/m1//                    the machine, which Consul calls a node
-//	/m1//disk                a check of the machine
+//	/m1//                    the catalog node
+//	/m1//disk                a check of the catalog node
 //	web/m1/web-1/            the instance
 //	web/m1/web-1/ping        a check of the instance
 //	web/m1/web-1/ping\x00t   the check's alive key
@@ -83,16 +83,16 @@ func (l layout) decodeCatalog(kvs []client.KeyValue) *catalog {
 			_ = json.Unmarshal(kv.Value, node) // as above
 			node.CreateIndex = kv.CreateRevision
 			node.ModifyIndex = kv.ModRevision
-			out.nodes[path.machine] = node
+			out.nodes[path.nodeName] = node
 		}
 	}
 	return out
 }
 
-// addCheck adds a check to its machine or service. It drops the check of a service that is missing.
+// addCheck adds a check to its catalog node or service. It drops the check of a service that is missing.
 func (cat *catalog) addCheck(path recordPath, record *checkRecord) {
 	if path.id == "" {
-		cat.checks[path.machine] = append(cat.checks[path.machine], record)
+		cat.checks[path.nodeName] = append(cat.checks[path.nodeName], record)
 		return
 	}
 	if len(cat.services) == 0 {
@@ -101,7 +101,7 @@ func (cat *catalog) addCheck(path recordPath, record *checkRecord) {
 
 	// A service's checks sort directly after it.
 	s := cat.services[len(cat.services)-1]
-	if s.path.id == path.id && s.path.machine == path.machine {
+	if s.path.id == path.id && s.path.nodeName == path.nodeName {
 		record.ServiceID = s.ID
 		record.ServiceName = s.Service
 		record.ServiceTags = s.Tags
@@ -112,7 +112,7 @@ func (cat *catalog) addCheck(path recordPath, record *checkRecord) {
 // setFieldsFromKey sets the fields that are derived from the record's key. It also marks a check that needs a lease as
 // critical; decodeCatalog restores the stored status if it finds the check's alive key.
 func (r *checkRecord) setFieldsFromKey(p recordPath, kv client.KeyValue) {
-	r.Node = p.machine
+	r.Node = p.nodeName
 	r.CheckID = p.checkID
 	r.ServiceTags = nonNil(r.ServiceTags)
 	r.CreateIndex = kv.CreateRevision
@@ -131,33 +131,33 @@ func (r *checkRecord) setFieldsFromKey(p recordPath, kv client.KeyValue) {
 // expired reports whether setFieldsFromKey has made the check critical.
 func (r *checkRecord) expired() bool { return r.Status != r.storedCheck.Status }
 
-// catalogNode returns a machine as a Consul node. It synthesizes one if the machine was not explicitly registered.
+// catalogNode returns the record of a catalog node. It synthesizes one if the node was not explicitly registered.
 func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 	if node := cat.nodes[name]; node != nil {
 		return node
 	}
 
-	m := machine{name: name, addr: name}
+	identity := consulNode{name: name, addr: name}
 	for _, n := range s.node.Map().GetNodes() {
 		if n.Id == name {
-			m = machineOfNode(n)
+			identity = consulNodeOf(n)
 		}
 	}
 
-	tagged := map[string]string{"lan": m.addr, "wan": m.addr}
-	if ip := net.ParseIP(m.addr); ip != nil {
+	tagged := map[string]string{"lan": identity.addr, "wan": identity.addr}
+	if ip := net.ParseIP(identity.addr); ip != nil {
 		kind := "ipv6"
 		if ip.To4() != nil {
 			kind = "ipv4"
 		}
-		tagged["lan_"+kind] = m.addr
-		tagged["wan_"+kind] = m.addr
+		tagged["lan_"+kind] = identity.addr
+		tagged["wan_"+kind] = identity.addr
 	}
 
 	return &catalogNode{
-		ID:              m.id(),
-		Node:            m.name,
-		Address:         m.addr,
+		ID:              identity.id(),
+		Node:            identity.name,
+		Address:         identity.addr,
 		Datacenter:      s.datacenter,
 		TaggedAddresses: tagged,
 		Meta:            map[string]string{"consul-network-segment": "", "consul-version": consulVersion},
@@ -166,9 +166,9 @@ func (s *Server) catalogNode(cat *catalog, name string) *catalogNode {
 	}
 }
 
-// machineChecks returns the machine-level checks. Unregistered machines and kvd nodes also get Consul's gossip check,
+// nodeLevelChecks returns the node-level checks. Unregistered catalog nodes and kvd nodes also get Consul's gossip check,
 // which passes unless a record overrides it; see nodehealth.go.
-func (s *Server) machineChecks(cat *catalog, name string) []*check {
+func (s *Server) nodeLevelChecks(cat *catalog, name string) []*check {
 	checks := []*check{}
 	hasGossipCheck := cat.nodes[name] != nil && !s.isNode(name)
 	for _, r := range cat.checks[name] {
@@ -192,9 +192,9 @@ func (s *Server) machineChecks(cat *catalog, name string) []*check {
 	return checks
 }
 
-// serviceChecks returns the checks that determine a service's health: its own and its machine's.
+// serviceChecks returns the checks that determine a service's health: its own and its catalog node's.
 func (s *Server) serviceChecks(cat *catalog, i *instance) []*check {
-	checks := s.machineChecks(cat, i.path.machine)
+	checks := s.nodeLevelChecks(cat, i.path.nodeName)
 	for _, r := range i.checks {
 		checks = append(checks, &r.check)
 	}
@@ -211,7 +211,7 @@ func (c *call) matchesService(s *service, node *catalogNode) bool {
 	return c.matchesNodeMeta(node)
 }
 
-// matchesNodeMeta reports whether a machine matches all ?node-meta= parameters.
+// matchesNodeMeta reports whether a catalog node matches all ?node-meta= parameters.
 func (c *call) matchesNodeMeta(node *catalogNode) bool {
 	for _, pair := range c.params["node-meta"] {
 		key, value, _ := strings.Cut(pair, ":")
@@ -243,14 +243,14 @@ func (s *Server) addConsulService(cat *catalog) {
 	}
 }
 
-// respondForService reads the service named in the path and its machines, and builds the response with render. It supports
+// respondForService reads the service named in the path and its catalog nodes, and builds the response with render. It supports
 // blocking queries.
 func (c *call) respondForService(render func(*catalog) any) (any, error) {
 	if c.pathSuffix == "" {
 		return nil, badRequest("Missing service name")
 	}
 	serviceKeys := prefixSpan(c.keyLayout.servicePrefix(c.pathSuffix))
-	snap, err := c.blockingRead(serviceKeys.union(c.keyLayout.machinesSpan()))
+	snap, err := c.blockingRead(serviceKeys.union(c.keyLayout.nodesSpan()))
 	if err != nil {
 		return nil, err
 	}
@@ -279,9 +279,9 @@ func (c *call) wholeCatalog(snap snapshot) *catalog {
 	return cat
 }
 
-// machineCatalog reads the machine with its services and checks. It takes their keys from the directory, so it has to
+// nodeCatalog reads the catalog node with its services and checks. It takes their keys from the directory, so it has to
 // read them at the revision of the directory.
-func (c *call) machineCatalog(name string) (*catalog, error) {
+func (c *call) nodeCatalog(name string) (*catalog, error) {
 	// The directory may be ahead of the last write. Using its revision as the index could make later indexes go backwards.
 	index, err := c.client.GetWithInfo(c.ctx, c.keyLayout.catalogSpan().from, client.Instant())
 	if err != nil {
@@ -292,8 +292,8 @@ func (c *call) machineCatalog(name string) (*catalog, error) {
 		return nil, err
 	}
 
-	services, checks, revision := d.recordsOnMachine(name)
-	keys := []string{c.keyLayout.recordKey(recordPath{machine: name})}
+	services, checks, revision := d.recordsOnNode(name)
+	keys := []string{c.keyLayout.recordKey(recordPath{nodeName: name})}
 	for _, p := range services {
 		keys = append(keys, c.keyLayout.recordKey(p))
 	}
@@ -377,7 +377,7 @@ func (c *call) listService() (any, error) {
 	return c.respondForService(func(cat *catalog) any {
 		entries := []*catalogEntry{}
 		for _, s := range cat.services {
-			node := c.catalogNode(cat, s.path.machine)
+			node := c.catalogNode(cat, s.path.nodeName)
 			if e := newCatalogEntry(s, node); c.matchesService(s.service, node) && matches(e) {
 				entries = append(entries, e)
 			}
@@ -396,7 +396,7 @@ func (c *call) listServices() (any, error) {
 	return c.respondFromCatalog(func(cat *catalog) any {
 		tagsByService := map[string][]string{}
 		for _, s := range cat.services {
-			node := c.catalogNode(cat, s.path.machine)
+			node := c.catalogNode(cat, s.path.nodeName)
 			if !c.matchesNodeMeta(node) || !matches(newCatalogEntry(s, node)) {
 				continue
 			}
@@ -422,7 +422,7 @@ func (c *call) listNodes() (any, error) {
 	return c.respondFromCatalog(func(cat *catalog) any {
 		names := map[string]bool{}
 		for _, s := range cat.services {
-			names[s.path.machine] = true
+			names[s.path.nodeName] = true
 		}
 		for name := range cat.nodes {
 			names[name] = true
@@ -463,7 +463,7 @@ func (c *call) showNodeServices() (any, error) {
 	return map[string]any{"Node": node, "Services": services}, nil
 }
 
-// nodeWithServices returns the machine named in the path, and its services. If there is no such machine, it sends the
+// nodeWithServices returns the catalog node named in the path, and its services. If there is no such node, it sends the
 // response itself and returns nil.
 func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 	if c.pathSuffix == "" {
@@ -474,7 +474,7 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 		return nil, nil, err
 	}
 
-	cat, err := c.readMachine(c.pathSuffix)
+	cat, err := c.readCatalogNode(c.pathSuffix)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -492,14 +492,14 @@ func (c *call) nodeWithServices() (*catalogNode, []*service, error) {
 	return c.catalogNode(cat, c.pathSuffix), services, nil
 }
 
-// readMachine reads a machine with its services and checks. A blocking query returns after any catalog change, even on
-// another machine.
-func (c *call) readMachine(name string) (*catalog, error) {
+// readCatalogNode reads a catalog node with its services and checks. A blocking query returns after any catalog change, even on
+// another catalog node.
+func (c *call) readCatalogNode(name string) (*catalog, error) {
 	if c.waitIndex == 0 {
-		cat, err := c.machineCatalog(name)
+		cat, err := c.nodeCatalog(name)
 		if err == nil {
 			c.addConsulService(cat)
-			cat.keepOnlyMachine(name)
+			cat.keepOnlyNode(name)
 		}
 		return cat, err
 	}
@@ -509,14 +509,14 @@ func (c *call) readMachine(name string) (*catalog, error) {
 		return nil, err
 	}
 	cat := c.wholeCatalog(snap)
-	cat.keepOnlyMachine(name)
+	cat.keepOnlyNode(name)
 	return cat, nil
 }
 
-func (cat *catalog) keepOnlyMachine(machine string) {
-	cat.services = slices.DeleteFunc(cat.services, func(s *instance) bool { return s.path.machine != machine })
-	maps.DeleteFunc(cat.nodes, func(name string, _ *catalogNode) bool { return name != machine })
-	maps.DeleteFunc(cat.checks, func(name string, _ []*checkRecord) bool { return name != machine })
+func (cat *catalog) keepOnlyNode(nodeName string) {
+	cat.services = slices.DeleteFunc(cat.services, func(s *instance) bool { return s.path.nodeName != nodeName })
+	maps.DeleteFunc(cat.nodes, func(name string, _ *catalogNode) bool { return name != nodeName })
+	maps.DeleteFunc(cat.checks, func(name string, _ []*checkRecord) bool { return name != nodeName })
 }
 
 func (c *call) listDatacenters() (any, error) { return []string{c.datacenter}, nil }

@@ -8,7 +8,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// catalogOperation is an operation of /v1/txn on a machine, a service or a check. All three have the same verbs.
+// catalogOperation is an operation of /v1/txn on a catalog node, a service or a check. All three have the same verbs.
 type catalogOperation interface {
 	// describe returns the verb, the kind and name of the object for error messages, and the index that the caller
 	// expects.
@@ -82,12 +82,12 @@ func (o *nodeOperation) describe() (verb, kind, name string, index uint64) {
 
 func (o *nodeOperation) readCurrent(t *catalogTx) (*txnResult, error) {
 	name := cmp.Or(o.Node.Node, t.dir.nodeWithID(o.Node.ID))
-	cat, err := t.readCatalog(t.keyLayout.recordKey(recordPath{machine: name}))
+	cat, err := t.readCatalog(t.keyLayout.recordKey(recordPath{nodeName: name}))
 	if err != nil {
 		return nil, err
 	}
 
-	services, checks, _ := t.dir.recordsOnMachine(name)
+	services, checks, _ := t.dir.recordsOnNode(name)
 	isKnown := cat.nodes[name] != nil || t.isNode(name)
 	hasRecords := len(services)+len(checks) > 0
 	if !isKnown && !hasRecords {
@@ -112,15 +112,15 @@ func (o *nodeOperation) put(t *catalogTx) error {
 	node.CreateIndex = 0
 	node.ModifyIndex = 0
 	t.nodes[node.Node] = true
-	return t.put(recordPath{machine: node.Node}, node)
+	return t.put(recordPath{nodeName: node.Node}, node)
 }
 
-// remove deletes a machine with its services and checks.
+// remove deletes a catalog node with its services and checks.
 func (o *nodeOperation) remove(t *catalogTx) error {
 	name := o.Node.Node
-	spans := t.dir.machineSpans(name)
+	spans := t.dir.nodeSpans(name)
 	for id, p := range t.services {
-		if id.machine == name {
+		if id.nodeName == name {
 			spans = append(spans, t.keyLayout.subtreeSpan(p))
 		}
 	}
@@ -140,8 +140,8 @@ type serviceOperation struct {
 	Service serviceDefinition
 }
 
-func (o *serviceOperation) id() idOnMachine {
-	return idOnMachine{o.Node, cmp.Or(o.Service.ID, o.Service.Service)}
+func (o *serviceOperation) id() idOnNode {
+	return idOnNode{o.Node, cmp.Or(o.Service.ID, o.Service.Service)}
 }
 
 func (o *serviceOperation) describe() (verb, kind, name string, index uint64) {
@@ -172,7 +172,7 @@ func (o *serviceOperation) put(t *catalogTx) error {
 	if err != nil {
 		return err
 	}
-	// IDs are unique on a machine, so replace a service that has the same ID under another name.
+	// IDs are unique on a catalog node, so replace a service that has the same ID under another name.
 	if old != nil && oldPath != p {
 		if err := t.delete(t.keyLayout.subtreeSpan(oldPath)); err != nil {
 			return err
@@ -196,8 +196,8 @@ type checkOperation struct {
 	Check check
 }
 
-func (o *checkOperation) id() idOnMachine {
-	return idOnMachine{o.Check.Node, cmp.Or(o.Check.CheckID, o.Check.Name)}
+func (o *checkOperation) id() idOnNode {
+	return idOnNode{o.Check.Node, cmp.Or(o.Check.CheckID, o.Check.Name)}
 }
 
 func (o *checkOperation) describe() (verb, kind, name string, index uint64) {
@@ -231,9 +231,9 @@ func (o *checkOperation) put(t *catalogTx) error {
 		return err
 	}
 
-	path := recordPath{machine: chk.Node}
+	path := recordPath{nodeName: chk.Node}
 	if chk.ServiceID != "" {
-		s, ownerPath, err := t.readService(idOnMachine{chk.Node, chk.ServiceID}, "" /* name */)
+		s, ownerPath, err := t.readService(idOnNode{chk.Node, chk.ServiceID}, "" /* name */)
 		if err != nil {
 			return err
 		}

@@ -4,8 +4,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// catalogRegistration is a request to register a machine, with a service and checks. Unlike an agent registration, it can
-// target any machine. Applications use it to sync other catalogs, and to report the health of external services.
+// catalogRegistration is a request to register a catalog node, with a service and checks. Unlike an agent registration, it can
+// target any catalog node. Applications use it to sync other catalogs, and to report the health of external services.
 type catalogRegistration struct {
 	catalogNode // only ID, Node, Address and TaggedAddresses are in the request
 
@@ -71,7 +71,7 @@ func (c *call) registerInCatalog() (any, error) {
 	return true, err
 }
 
-// deregisterFromCatalog handles PUT /v1/catalog/deregister. It removes a check, a service, or else a machine with its
+// deregisterFromCatalog handles PUT /v1/catalog/deregister. It removes a check, a service, or else a catalog node with its
 // services and checks.
 func (c *call) deregisterFromCatalog() (any, error) {
 	var req struct {
@@ -94,24 +94,24 @@ func (c *call) deregisterFromCatalog() (any, error) {
 	var spans []span
 	switch {
 	case req.ServiceID != "":
-		if s, ok := dir.exactService(recordPath{machine: req.Node, id: req.ServiceID}); ok {
+		if s, ok := dir.exactService(recordPath{nodeName: req.Node, id: req.ServiceID}); ok {
 			spans = append(spans, c.keyLayout.subtreeSpan(s.recordPath))
 		}
 	case req.CheckID != "":
-		if chk, ok := dir.exactCheck(recordPath{machine: req.Node, checkID: req.CheckID}); ok {
+		if chk, ok := dir.exactCheck(recordPath{nodeName: req.Node, checkID: req.CheckID}); ok {
 			spans = append(spans, suffixedKeySpan(c.keyLayout.recordKey(chk.recordPath)))
 		}
 	default:
-		return true, c.deregisterMachine(dir, req.Node)
+		return true, c.deregisterNode(dir, req.Node)
 	}
 	return true, c.deleteSpans(spans...)
 }
 
-// deregisterMachine deletes a machine with its services and checks. Keys are ordered by service name, so no range covers a
-// service that was added to the machine after dir was read. A second pass deletes such services, unless one of them was
+// deregisterNode deletes a catalog node with its services and checks. Keys are ordered by service name, so no range covers a
+// service that was added to the catalog node after dir was read. A second pass deletes such services, unless one of them was
 // written after the first pass.
-func (c *call) deregisterMachine(dir *directory, name string) error {
-	revision, err := c.deleteSpansAs(c.ctx, c.client, dir.machineSpans(name)...)
+func (c *call) deregisterNode(dir *directory, name string) error {
+	revision, err := c.deleteSpansAs(c.ctx, c.client, dir.nodeSpans(name)...)
 	if err != nil {
 		return err
 	}
@@ -120,9 +120,9 @@ func (c *call) deregisterMachine(dir *directory, name string) error {
 	if err != nil {
 		return err
 	}
-	services, _, _ := dir.recordsOnMachine(name)
+	services, _, _ := dir.recordsOnNode(name)
 	if len(services) == 0 {
 		return nil
 	}
-	return c.removeMachine(c.ctx, c.client, dir, name, revision)
+	return c.removeCatalogNode(c.ctx, c.client, dir, name, revision)
 }

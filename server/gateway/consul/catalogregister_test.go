@@ -10,22 +10,22 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestDeregisterDuringRegistration: a service that is registered while its machine is deregistered is either rejected or
-// removed with the machine.
+// TestDeregisterDuringRegistration: a service that is registered while its catalog node is deregistered is either rejected or
+// removed with the catalog node.
 func TestDeregisterDuringRegistration(t *testing.T) {
 	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
 		for _, name := range []string{"db", "web"} {
 			interleave(func(round int) (register, deregister, check func()) {
-				machine := fmt.Sprintf(`"Node":"%s-%d"`, name, round)
-				c.leader.put("catalog/register", `{`+machine+`,"Address":"192.0.2.1","Service":{"Service":"db"}}`)
+				nodeJSON := fmt.Sprintf(`"Node":"%s-%d"`, name, round)
+				c.leader.put("catalog/register", `{`+nodeJSON+`,"Address":"192.0.2.1","Service":{"Service":"db"}}`)
 
 				register = func() {
-					c.leader.request(t.Context(), http.MethodPut, "txn", `[{"Service":{"Verb":"set",`+machine+`,"Service":{"ID":"new","Service":"`+name+`"}}}]`)
+					c.leader.request(t.Context(), http.MethodPut, "txn", `[{"Service":{"Verb":"set",`+nodeJSON+`,"Service":{"ID":"new","Service":"`+name+`"}}}]`)
 				}
-				deregister = func() { c.follower.put("catalog/deregister", `{`+machine+`}`) }
+				deregister = func() { c.follower.put("catalog/deregister", `{`+nodeJSON+`}`) }
 				return register, deregister, func() {
-					if c.leader.shows("catalog/service/"+name, machine) {
-						t.Errorf("got a service on %s, want none", machine)
+					if c.leader.shows("catalog/service/"+name, nodeJSON) {
+						t.Errorf("got a service on %s, want none", nodeJSON)
 					}
 				}
 			})
@@ -34,7 +34,7 @@ func TestDeregisterDuringRegistration(t *testing.T) {
 }
 
 // TestDeregisterKeepsLaterRegistration: an application sees that its service is gone, and registers it again before the
-// deregistration of its machine returns.
+// deregistration of its catalog node returns.
 func TestDeregisterKeepsLaterRegistration(t *testing.T) {
 	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
 		c.follower.receiveDelay.Store(int64(100 * time.Millisecond))

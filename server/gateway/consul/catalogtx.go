@@ -10,7 +10,7 @@ import (
 // catalogTx changes the catalog in a transaction. It looks up the keys of objects in the directory, and then reads them in
 // the transaction, so a concurrent change causes a retry.
 //
-// A request identifies a service by its machine (Consul's node) and ID, but the key also contains the service's name.
+// A request identifies a service by its catalog node and ID, but the key also contains the service's name.
 // readService finds the key as follows, and readCheck does the same for a check:
 //
 //  1. If this transaction has written the service, it uses that key.
@@ -20,10 +20,10 @@ import (
 type catalogTx struct {
 	*call
 	tx       rangeTxn
-	dir      *directory                 // see loadDirectory
-	nodes    map[string]bool            // machines that this transaction has registered (true) or deleted (false)
-	services map[idOnMachine]recordPath // written by this transaction
-	checks   map[idOnMachine]recordPath // written by this transaction
+	dir      *directory              // see loadDirectory
+	nodes    map[string]bool         // catalog nodes that this transaction has registered (true) or deleted (false)
+	services map[idOnNode]recordPath // written by this transaction
+	checks   map[idOnNode]recordPath // written by this transaction
 }
 
 func (c *call) catalogIn(tx rangeTxn) *catalogTx {
@@ -31,8 +31,8 @@ func (c *call) catalogIn(tx rangeTxn) *catalogTx {
 		call:     c,
 		tx:       tx,
 		nodes:    make(map[string]bool),
-		services: make(map[idOnMachine]recordPath),
-		checks:   make(map[idOnMachine]recordPath),
+		services: make(map[idOnNode]recordPath),
+		checks:   make(map[idOnNode]recordPath),
 	}
 }
 
@@ -44,7 +44,7 @@ func (t *catalogTx) loadDirectory() (err error) {
 	return err
 }
 
-// hasNode reports whether services can be registered on a machine. A machine from which applications send requests needs
+// hasNode reports whether services can be registered on a catalog node. A node from which applications send requests needs
 // no registration: its name is its address, or the ID of its node.
 func (t *catalogTx) hasNode(name string) (bool, error) {
 	if exists, known := t.nodes[name]; known {
@@ -55,14 +55,14 @@ func (t *catalogTx) hasNode(name string) (bool, error) {
 	}
 
 	// Read the record, not the directory, so that the transaction conflicts with a deregistration.
-	_, err := t.tx.Get(t.keyLayout.recordKey(recordPath{machine: name}))
+	_, err := t.tx.Get(t.keyLayout.recordKey(recordPath{nodeName: name}))
 	if errors.Is(err, client.ErrNotFound) {
 		return false, nil
 	}
 	return err == nil, err
 }
 
-// requireNode returns an error unless services can be registered on a machine.
+// requireNode returns an error unless services can be registered on a catalog node.
 func (t *catalogTx) requireNode(name string) error {
 	exists, err := t.hasNode(name)
 	if err == nil && !exists {
@@ -73,17 +73,17 @@ func (t *catalogTx) requireNode(name string) error {
 
 // readService returns a service and its path. The service is nil if it does not exist. If name is set, readService also
 // reads the key for that name, so that the transaction conflicts with a registration that the directory has not seen yet.
-func (t *catalogTx) readService(ref idOnMachine, name string) (*instance, recordPath, error) {
+func (t *catalogTx) readService(ref idOnNode, name string) (*instance, recordPath, error) {
 	p, ok := t.services[ref]
 	if !ok {
-		s, _ := t.dir.exactService(recordPath{machine: ref.machine, id: ref.id})
+		s, _ := t.dir.exactService(recordPath{nodeName: ref.nodeName, id: ref.id})
 		p = s.recordPath
 	}
 	s, p, err := t.readServiceAt(p)
 	if s != nil || err != nil || name == "" {
 		return s, p, err
 	}
-	return t.readServiceAt(servicePath(name, ref.machine, ref.id))
+	return t.readServiceAt(servicePath(name, ref.nodeName, ref.id))
 }
 
 func (t *catalogTx) readServiceAt(p recordPath) (*instance, recordPath, error) {
@@ -98,9 +98,9 @@ func (t *catalogTx) readServiceAt(p recordPath) (*instance, recordPath, error) {
 }
 
 // readCheck is like readService, for a check. serviceID comes from the request.
-func (t *catalogTx) readCheck(ref idOnMachine, serviceID string) (*checkRecord, recordPath, error) {
+func (t *catalogTx) readCheck(ref idOnNode, serviceID string) (*checkRecord, recordPath, error) {
 	path, written := t.checks[ref]
-	if stored, ok := t.dir.exactCheck(recordPath{machine: ref.machine, checkID: ref.id}); ok && !written {
+	if stored, ok := t.dir.exactCheck(recordPath{nodeName: ref.nodeName, checkID: ref.id}); ok && !written {
 		path = stored.recordPath
 	}
 	record, path, err := t.readCheckAt(path)
@@ -109,10 +109,10 @@ func (t *catalogTx) readCheck(ref idOnMachine, serviceID string) (*checkRecord, 
 	}
 
 	// Read the key at which the request would create the check.
-	path = recordPath{machine: ref.machine}
+	path = recordPath{nodeName: ref.nodeName}
 	if serviceID != "" {
 		var s *instance
-		s, path, err = t.readService(idOnMachine{ref.machine, serviceID}, "" /* name */)
+		s, path, err = t.readService(idOnNode{ref.nodeName, serviceID}, "" /* name */)
 		if s == nil {
 			return nil, path, err
 		}
@@ -134,7 +134,7 @@ func (t *catalogTx) readCheckAt(p recordPath) (*checkRecord, recordPath, error) 
 		return nil, p, err
 	}
 
-	checks := cat.checks[p.machine]
+	checks := cat.checks[p.nodeName]
 	if p.id != "" && len(cat.services) > 0 {
 		checks = cat.services[0].checks
 	}

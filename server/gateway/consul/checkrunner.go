@@ -66,7 +66,7 @@ type checkRunner struct {
 	eligible           bool // result of isEligible
 
 	mu        sync.Mutex // guards the following fields
-	states    map[idOnMachine]*checkState
+	states    map[idOnNode]*checkState
 	fastCalls workQueue
 	slowCalls workQueue // see maxFastCalls
 	writes    workQueue // jobs that do not probe a service
@@ -76,7 +76,7 @@ func newCheckRunner(s *Server) *checkRunner {
 	k := &checkRunner{
 		Server:    s,
 		ctx:       s.stopCtx,
-		states:    make(map[idOnMachine]*checkState),
+		states:    make(map[idOnNode]*checkState),
 		fastCalls: workQueue{freeWorkers: maxFastCalls},
 		slowCalls: workQueue{freeWorkers: maxSlowCalls},
 		writes:    workQueue{freeWorkers: maxConcurrentWrites},
@@ -85,8 +85,8 @@ func newCheckRunner(s *Server) *checkRunner {
 	return k
 }
 
-// idOnMachine identifies a service or a check: IDs are unique on a machine.
-type idOnMachine struct{ machine, id string }
+// idOnNode identifies a service or a check: IDs are unique on a catalog node.
+type idOnNode struct{ nodeName, id string }
 
 // checkState is the runner's scheduling state for one check.
 type checkState struct {
@@ -201,10 +201,10 @@ func (k *checkRunner) schedule(now time.Time, checks []*directoryCheck, health m
 	k.slowCalls.pending = nil
 	k.writes.pending = nil
 
-	seen := make(map[idOnMachine]bool)
+	seen := make(map[idOnNode]bool)
 	late := 0
 	for _, chk := range checks {
-		id := idOnMachine{chk.machine, chk.checkID}
+		id := idOnNode{chk.nodeName, chk.checkID}
 		state := k.states[id]
 		if state == nil || state.path != chk.recordPath || state.interval != chk.Every {
 			state = newCheckState(chk, now)
@@ -293,7 +293,7 @@ func (k *checkRunner) deregister(chk *directoryCheck, state *checkState) {
 	key := k.keyLayout.recordKey(chk.recordPath)
 	subtree := k.keyLayout.subtreeSpan(chk.recordPath)
 	k.log.Info("removing a service that has been critical for too long",
-		"service", chk.service, "id", chk.id, "host", chk.machine, "check", chk.checkID)
+		"service", chk.service, "id", chk.id, "host", chk.nodeName, "check", chk.checkID)
 	k.writeAs(login, chk, func(ctx context.Context, kvc *client.Client) (uint64, error) {
 		res, err := kvc.Txn(ctx, client.Txn{
 			If: []client.Compare{
@@ -317,7 +317,7 @@ func (k *checkRunner) authorize(chk *directoryCheck, state *checkState) (login g
 	defer k.mu.Unlock()
 	if !ok && !state.rejectionLogged && k.ctx.Err() == nil {
 		k.log.Warn("skipping a health check whose owner cannot be verified: register it again through a node with a certificate",
-			"service", chk.service, "id", chk.id, "host", chk.machine, "check", chk.checkID, "error", err)
+			"service", chk.service, "id", chk.id, "host", chk.nodeName, "check", chk.checkID, "error", err)
 	}
 	state.rejectionLogged = !ok
 	return login, ok
@@ -338,7 +338,7 @@ func (k *checkRunner) writeAs(
 	}
 	if err != nil && k.ctx.Err() == nil {
 		k.log.Warn("failed to store the status of a health check",
-			"service", chk.service, "id", chk.id, "host", chk.machine, "check", chk.checkID, "error", err)
+			"service", chk.service, "id", chk.id, "host", chk.nodeName, "check", chk.checkID, "error", err)
 	}
 }
 

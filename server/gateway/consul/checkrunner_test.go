@@ -73,15 +73,15 @@ func (w *checkSim) addChecks(t *testing.T, kind string, n int, interval, latency
 			t.Fatal(err)
 		}
 		r.Machine = d.CheckID
-		path := recordPath{service: d.CheckID, machine: "m", id: d.CheckID, checkID: d.CheckID}
+		path := recordPath{service: d.CheckID, nodeName: "m", id: d.CheckID, checkID: d.CheckID}
 		w.checks[d.CheckID] = &simCheck{directoryCheck: &directoryCheck{recordPath: path, checkRecord: *r, recordRevision: client.RevisionAt(time.Now())}}
 	}
 }
 
-// Call implements prober. machine is the ID of the check.
-func (w *checkSim) Call(ctx context.Context, machine string, target *probe.Target) (probe.Status, string) {
+// Call implements prober. ownHost is the ID of the check.
+func (w *checkSim) Call(ctx context.Context, ownHost string, target *probe.Target) (probe.Status, string) {
 	w.mu.Lock()
-	w.checks[machine].calls = append(w.checks[machine].calls, time.Now())
+	w.checks[ownHost].calls = append(w.checks[ownHost].calls, time.Now())
 	w.mu.Unlock()
 	takes, _ := time.ParseDuration(target.TCP[:len(target.TCP)-len(":1")])
 	select {

@@ -264,7 +264,7 @@ const (
 	maxMetaValue = 512
 )
 
-// checkMeta validates the metadata of a service or a machine.
+// checkMeta validates the metadata of a service or a catalog node.
 //
 //nolint:staticcheck // the capitalized messages are Consul's
 func checkMeta(meta map[string]string) error {
@@ -312,7 +312,7 @@ func (d *checkDefinition) isScript() bool {
 	return len(d.Args)+len(d.ScriptArgs) > 0 || d.DockerContainerID != "" || d.Shell != ""
 }
 
-// toRecord returns the record of the check. The caller adds the service and the machine.
+// toRecord returns the record of the check. The caller adds the service and the catalog node.
 func (d *checkDefinition) toRecord() (*checkRecord, error) {
 	aliased := d.AliasNode != "" || d.AliasService != ""
 	targets := 0

@@ -21,7 +21,7 @@ import (
 // name a check or a service only by ID, whereas the keys of the catalog begin with the service's name. Callers never
 // receive its contents: they read the records with their own permissions.
 //
-// The catalog holds services, health checks, and the machines (Consul's nodes) on which they run. The watch lags behind
+// The catalog holds services, health checks, and the Consul nodes on which they run. The watch lags behind
 // it, so each caller chooses how far the directory must catch up:
 //
 //   - currentDirectory waits for the writes through this node, which recordWrite tracks.
@@ -35,9 +35,9 @@ type directory struct {
 
 	mu       sync.Mutex // guards the following fields
 	revision uint64     // last revision applied; 0 during the initial load
-	services machineIndex[directoryService]
-	checks   machineIndex[*directoryCheck]
-	nodes    map[string]*catalogNode // registered machines, by name
+	services nodeIndex[directoryService]
+	checks   nodeIndex[*directoryCheck]
+	nodes    map[string]*catalogNode // registered catalog nodes, by name
 	changed  notify.Signal           // notifies of a new revision or err
 	err      error                   // why the watch has ended
 }
@@ -46,7 +46,7 @@ type directory struct {
 type directoryService struct {
 	recordPath
 	value string     // the record
-	addr  netip.Addr // invalid if the service or its machine has a host name
+	addr  netip.Addr // invalid if the service or its catalog node has a host name
 }
 
 // directoryCheck is a check in a directory. It is never changed, only replaced.
@@ -108,11 +108,11 @@ func (d *directory) applyChanges(u client.Update) {
 		case p.id != "":
 			d.changeService(p, e)
 		case e.Deleted:
-			delete(d.nodes, p.machine)
+			delete(d.nodes, p.nodeName)
 		default:
 			node := new(catalogNode)
 			_ = json.Unmarshal(e.KV.Value, node) // empty if the record was written without this API and is invalid
-			d.nodes[p.machine] = node
+			d.nodes[p.nodeName] = node
 		}
 	}
 
@@ -124,22 +124,22 @@ func (d *directory) applyChanges(u client.Update) {
 func (d *directory) changeService(p recordPath, e *client.Event) {
 	if e.Deleted {
 		// Another service may have taken over the ID.
-		if old, _ := d.services.get(p.machine, p.id); old.recordPath == p {
-			d.services.remove(p.machine, p.id)
+		if old, _ := d.services.get(p.nodeName, p.id); old.recordPath == p {
+			d.services.remove(p.nodeName, p.id)
 		}
 		return
 	}
 
 	var s struct{ Address string }
 	_ = json.Unmarshal(e.KV.Value, &s) // an invalid record counts as empty
-	addr, _ := netip.ParseAddr(cmp.Or(s.Address, p.machine))
-	d.services.set(p.machine, p.id, directoryService{recordPath: p, value: string(e.KV.Value), addr: addr.Unmap()})
+	addr, _ := netip.ParseAddr(cmp.Or(s.Address, p.nodeName))
+	d.services.set(p.nodeName, p.id, directoryService{recordPath: p, value: string(e.KV.Value), addr: addr.Unmap()})
 }
 
 // changeCheck applies a change to a check's record or alive key. mu is held.
 func (d *directory) changeCheck(p recordPath, alive bool, e *client.Event) {
 	updated := &directoryCheck{recordPath: p}
-	if old, ok := d.checks.get(p.machine, p.checkID); ok && old.recordPath == p {
+	if old, ok := d.checks.get(p.nodeName, p.checkID); ok && old.recordPath == p {
 		*updated = *old
 	} else if e.Deleted { // the ID belongs to a check of another service now
 		return
@@ -152,7 +152,7 @@ func (d *directory) changeCheck(p recordPath, alive bool, e *client.Event) {
 			updated.aliveLease = 0
 		}
 	case e.Deleted:
-		d.checks.remove(p.machine, p.checkID)
+		d.checks.remove(p.nodeName, p.checkID)
 		return
 	default:
 		old := updated.check
@@ -166,7 +166,7 @@ func (d *directory) changeCheck(p recordPath, alive bool, e *client.Event) {
 			updated.resetRevision = e.KV.ModRevision
 		}
 	}
-	d.checks.set(p.machine, p.checkID, updated)
+	d.checks.set(p.nodeName, p.checkID, updated)
 }
 
 // awaitRevision waits until the directory has all changes up to a revision.
@@ -201,16 +201,16 @@ func (d *directory) hasEnded() bool {
 	return d.err != nil
 }
 
-// recordsOnMachine returns the services and checks on a machine, sorted by ID, and the revision of this list.
-func (d *directory) recordsOnMachine(machine string) (services []recordPath, checks []*directoryCheck, revision uint64) {
+// recordsOnNode returns the services and checks on a catalog node, sorted by ID, and the revision of this list.
+func (d *directory) recordsOnNode(nodeName string) (services []recordPath, checks []*directoryCheck, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	servicesByID := d.services.byMachine[machine]
+	servicesByID := d.services.byNode[nodeName]
 	for _, id := range slices.Sorted(maps.Keys(servicesByID)) {
 		services = append(services, servicesByID[id].recordPath)
 	}
-	checksByID := d.checks.byMachine[machine]
+	checksByID := d.checks.byNode[nodeName]
 	for _, id := range slices.Sorted(maps.Keys(checksByID)) {
 		checks = append(checks, checksByID[id])
 	}
@@ -301,44 +301,44 @@ func (s *Server) recordWrite(revision uint64) {
 	s.directories.lastWriteRevision = max(s.directories.lastWriteRevision, revision)
 }
 
-// exactService returns the service with the machine and ID in p.
+// exactService returns the service with the catalog node and ID in p.
 func (d *directory) exactService(p recordPath) (directoryService, bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.services.get(p.machine, p.id)
+	return d.services.get(p.nodeName, p.id)
 }
 
-// exactCheck returns the check with the machine and checkID in p.
+// exactCheck returns the check with the catalog node and checkID in p.
 func (d *directory) exactCheck(p recordPath) (*directoryCheck, bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.checks.get(p.machine, p.checkID)
+	return d.checks.get(p.nodeName, p.checkID)
 }
 
 // isEmpty reports whether no service and no check is registered.
 func (d *directory) isEmpty() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return len(d.services.byMachine)+len(d.checks.byMachine) == 0
+	return len(d.services.byNode)+len(d.checks.byNode) == 0
 }
 
-// machineSpans returns the keys of a machine with its services and checks. The spans also cover later instances of these
-// services on the machine.
-func (d *directory) machineSpans(machine string) (spans []span) {
-	services, _, _ := d.recordsOnMachine(machine)
+// nodeSpans returns the keys of a catalog node with its services and checks. The spans also cover later instances of these
+// services on the catalog node.
+func (d *directory) nodeSpans(nodeName string) (spans []span) {
+	services, _, _ := d.recordsOnNode(nodeName)
 	seen := make(map[string]bool)
-	for _, p := range append(services, recordPath{machine: machine}) {
+	for _, p := range append(services, recordPath{nodeName: nodeName}) {
 		if !seen[p.service] {
 			seen[p.service] = true
-			spans = append(spans, prefixSpan(d.keyLayout.servicePrefix(p.service)+escapeKeyPart(machine)+"/"))
+			spans = append(spans, prefixSpan(d.keyLayout.servicePrefix(p.service)+escapeKeyPart(nodeName)+"/"))
 		}
 	}
 	return spans
 }
 
-// namedMachines returns the machines with services or checks, but only those that have a name instead of an address.
-// It reports for each whether the machine itself is registered at the revision.
-func (d *directory) namedMachines() (registered map[string]bool, revision uint64) {
+// namedNodes returns the catalog nodes with services or checks, but only those that have a name instead of an address.
+// It reports for each whether the catalog node itself is registered at the revision.
+func (d *directory) namedNodes() (registered map[string]bool, revision uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -349,26 +349,26 @@ func (d *directory) namedMachines() (registered map[string]bool, revision uint64
 		}
 	}
 
-	for name := range d.services.byMachine {
+	for name := range d.services.byNode {
 		add(name)
 	}
-	for name := range d.checks.byMachine {
+	for name := range d.checks.byNode {
 		add(name)
 	}
 	return registered, d.revision
 }
 
-// addressesByMachine returns the addresses of all machines by name. A machine that was not registered itself has its
+// addressesByNode returns the addresses of all catalog nodes by name. A node that was not registered itself has its
 // address as its name.
-func (d *directory) addressesByMachine() map[string]string {
+func (d *directory) addressesByNode() map[string]string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	addrs := make(map[string]string)
-	for name := range d.services.byMachine {
+	for name := range d.services.byNode {
 		addrs[name] = name
 	}
-	for name := range d.checks.byMachine {
+	for name := range d.checks.byNode {
 		addrs[name] = name
 	}
 	for name, node := range d.nodes {
@@ -381,7 +381,7 @@ func (d *directory) addressesByMachine() map[string]string {
 func (d *directory) serviceAt(addr netip.Addr) (name string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, services := range d.services.byMachine {
+	for _, services := range d.services.byNode {
 		for _, s := range services {
 			sortsFirst := name == "" || s.service < name
 			if s.addr == addr && sortsFirst {
@@ -392,7 +392,7 @@ func (d *directory) serviceAt(addr netip.Addr) (name string) {
 	return name
 }
 
-// hasNode reports whether a machine itself was registered, and not only its services or checks.
+// hasNode reports whether a catalog node itself was registered, and not only its services or checks.
 func (d *directory) hasNode(name string) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -400,7 +400,7 @@ func (d *directory) hasNode(name string) bool {
 	return ok
 }
 
-// nodeWithID returns the name of the registered machine with an ID, or "" if there is none.
+// nodeWithID returns the name of the registered catalog node with an ID, or "" if there is none.
 func (d *directory) nodeWithID(id string) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -416,7 +416,7 @@ func (d *directory) nodeWithID(id string) string {
 func (d *directory) runnableChecks() (runnable []*directoryCheck) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, checks := range d.checks.byMachine {
+	for _, checks := range d.checks.byNode {
 		for _, chk := range checks {
 			if chk.needsCheckRunner() {
 				runnable = append(runnable, chk)
@@ -426,29 +426,29 @@ func (d *directory) runnableChecks() (runnable []*directoryCheck) {
 	return runnable
 }
 
-// machineIndex finds values by machine and ID. IDs are unique on a machine only. The zero value is ready for use.
-type machineIndex[T any] struct {
-	byMachine map[string]map[string]T // machine -> ID -> value
+// nodeIndex finds values by catalog node and ID. IDs are unique on a catalog node only. The zero value is ready for use.
+type nodeIndex[T any] struct {
+	byNode map[string]map[string]T // catalog node -> ID -> value
 }
 
-func (s *machineIndex[T]) set(machine, id string, value T) {
-	if s.byMachine == nil {
-		s.byMachine = make(map[string]map[string]T)
+func (s *nodeIndex[T]) set(nodeName, id string, value T) {
+	if s.byNode == nil {
+		s.byNode = make(map[string]map[string]T)
 	}
-	if s.byMachine[machine] == nil {
-		s.byMachine[machine] = make(map[string]T)
+	if s.byNode[nodeName] == nil {
+		s.byNode[nodeName] = make(map[string]T)
 	}
-	s.byMachine[machine][id] = value
+	s.byNode[nodeName][id] = value
 }
 
-func (s *machineIndex[T]) remove(machine, id string) {
-	delete(s.byMachine[machine], id)
-	if len(s.byMachine[machine]) == 0 {
-		delete(s.byMachine, machine)
+func (s *nodeIndex[T]) remove(nodeName, id string) {
+	delete(s.byNode[nodeName], id)
+	if len(s.byNode[nodeName]) == 0 {
+		delete(s.byNode, nodeName)
 	}
 }
 
-func (s *machineIndex[T]) get(machine, id string) (value T, ok bool) {
-	value, ok = s.byMachine[machine][id]
+func (s *nodeIndex[T]) get(nodeName, id string) (value T, ok bool) {
+	value, ok = s.byNode[nodeName][id]
 	return value, ok
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// ServeDNS answers DNS queries for services and machines until Close, over UDP and TCP. With port 0, both get the same
+// ServeDNS answers DNS queries for services and catalog nodes until Close, over UDP and TCP. With port 0, both get the same
 // free port.
 func (s *Server) ServeDNS(addr string) error {
 	var l net.ListenConfig
@@ -72,7 +72,7 @@ func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Ins
 	var current snapshot
 	err = response.Collect(ctx, func() (err error) {
 		serviceKeys := prefixSpan(p.keyLayout.servicePrefix(name))
-		current, err = readKeys(ctx, kvc, serviceKeys.union(p.keyLayout.machinesSpan()), response.Add)
+		current, err = readKeys(ctx, kvc, serviceKeys.union(p.keyLayout.nodesSpan()), response.Add)
 		return err
 	})
 	if err != nil {
@@ -92,13 +92,13 @@ func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Ins
 			continue
 		}
 
-		machine := p.catalogNode(cat, svc.path.machine).Address
+		nodeAddr := p.catalogNode(cat, svc.path.nodeName).Address
 		//nolint:gosec // toService checks the range
 		inst := dns.Instance{
-			Host:    cmp.Or(svc.Address, machine),
-			Machine: machine,
-			Port:    uint16(svc.Port),
-			Weight:  uint16(svc.Weights.Passing),
+			Host:     cmp.Or(svc.Address, nodeAddr),
+			NodeAddr: nodeAddr,
+			Port:     uint16(svc.Port),
+			Weight:   uint16(svc.Weights.Passing),
 		}
 		if status == probe.Warning {
 			inst.Weight = uint16(svc.Weights.Warning) //nolint:gosec // as above
@@ -125,24 +125,24 @@ func (p publicCatalog) directory(ctx context.Context) (*directory, error) {
 	return d, toDNSError(err)
 }
 
-// machines returns the directory, and the addresses of all machines and nodes by name.
-func (p publicCatalog) machines(ctx context.Context) (*directory, map[string]string, error) {
+// nodeAddrs returns the directory, and the addresses of all catalog nodes and kvd nodes by name.
+func (p publicCatalog) nodeAddrs(ctx context.Context) (*directory, map[string]string, error) {
 	d, err := p.directory(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	addrs := d.addressesByMachine()
+	addrs := d.addressesByNode()
 	for _, n := range p.node.Map().GetNodes() {
 		if !d.hasNode(n.Id) {
-			addrs[n.Id] = machineOfNode(n).addr
+			addrs[n.Id] = consulNodeOf(n).addr
 		}
 	}
 	return d, addrs, nil
 }
 
-// Machine implements dns.Catalog.
-func (p publicCatalog) Machine(ctx context.Context, name string) (string, error) {
-	_, addrs, err := p.machines(ctx)
+// NodeAddr implements dns.Catalog.
+func (p publicCatalog) NodeAddr(ctx context.Context, name string) (string, error) {
+	_, addrs, err := p.nodeAddrs(ctx)
 	for known, addr := range addrs {
 		if strings.EqualFold(known, name) {
 			return addr, nil
@@ -151,9 +151,9 @@ func (p publicCatalog) Machine(ctx context.Context, name string) (string, error)
 	return "", err
 }
 
-// LookupAddr implements dns.Catalog. Machines that were not registered have only an address and no name.
+// LookupAddr implements dns.Catalog. Catalog nodes that were not registered have only an address and no name.
 func (p publicCatalog) LookupAddr(ctx context.Context, addr netip.Addr) (string, error) {
-	d, addrs, err := p.machines(ctx)
+	d, addrs, err := p.nodeAddrs(ctx)
 	if err != nil {
 		return "", err
 	}
@@ -162,7 +162,7 @@ func (p publicCatalog) LookupAddr(ctx context.Context, addr netip.Addr) (string,
 		if name == addrs[name] {
 			continue
 		}
-		if machineAddr, err := netip.ParseAddr(addrs[name]); err == nil && machineAddr.Unmap() == addr {
+		if nodeAddr, err := netip.ParseAddr(addrs[name]); err == nil && nodeAddr.Unmap() == addr {
 			return name + ".node", nil
 		}
 	}
@@ -173,7 +173,7 @@ func (p publicCatalog) LookupAddr(ctx context.Context, addr netip.Addr) (string,
 }
 
 // ParseCheckNetworks parses the networks that health checks may probe: a comma-separated list of networks or addresses, or
-// "off". If text is empty, a check may probe only the machine that registered it.
+// "off". If text is empty, a check may probe only the host that registered it.
 func ParseCheckNetworks(text string) (networks []netip.Prefix, off bool, err error) {
 	if text == "off" {
 		return nil, true, nil

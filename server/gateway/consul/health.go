@@ -40,7 +40,7 @@ func (c *call) showHealth() (any, error) {
 		entries := []*healthEntry{}
 		for _, s := range cat.services {
 			e := &healthEntry{
-				Node:    c.catalogNode(cat, s.path.machine),
+				Node:    c.catalogNode(cat, s.path.nodeName),
 				Service: &healthService{service: *s.service},
 				Checks:  c.serviceChecks(cat, s),
 			}
@@ -75,7 +75,7 @@ func worseStatus(a, b probe.Status) probe.Status {
 	return b
 }
 
-// listChecks handles /v1/health/checks/NAME: the checks of a service, without its machines' checks.
+// listChecks handles /v1/health/checks/NAME: the checks of a service, without its catalog nodes' checks.
 func (c *call) listChecks() (any, error) {
 	matches, err := parseFilter[check](c)
 	if err != nil {
@@ -115,7 +115,7 @@ func (c *call) listNodeChecks() (any, error) {
 		return nil, err
 	}
 
-	cat, err := c.readMachine(c.pathSuffix)
+	cat, err := c.readCatalogNode(c.pathSuffix)
 	if err != nil {
 		return nil, err
 	}
@@ -125,7 +125,7 @@ func (c *call) listNodeChecks() (any, error) {
 	return c.checksIn(cat, matches), nil
 }
 
-// checksIn returns the matching checks, sorted by machine.
+// checksIn returns the matching checks, sorted by catalog node.
 func (c *call) checksIn(cat *catalog, matches func(*check) bool) []*check {
 	matching := []*check{}
 	add := func(checks []*check) {
@@ -139,12 +139,12 @@ func (c *call) checksIn(cat *catalog, matches func(*check) bool) []*check {
 	seen := map[string]bool{}
 	for name := range cat.checks {
 		seen[name] = true
-		add(c.machineChecks(cat, name))
+		add(c.nodeLevelChecks(cat, name))
 	}
 	for _, s := range cat.services {
-		if name := s.path.machine; !seen[name] {
+		if name := s.path.nodeName; !seen[name] {
 			seen[name] = true
-			add(c.machineChecks(cat, name))
+			add(c.nodeLevelChecks(cat, name))
 		}
 		for _, r := range s.checks {
 			add([]*check{&r.check})

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestHealthReadsOneSnapshot: a service on a critical machine never looks healthy while the machine is deregistered.
+// TestHealthReadsOneSnapshot: a service on a critical catalog node never looks healthy while the node is deregistered.
 func TestHealthReadsOneSnapshot(t *testing.T) {
 	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
 		for api, isHealthy := range map[string]func() bool{
@@ -40,24 +40,24 @@ func TestHealthReadsOneSnapshot(t *testing.T) {
 	})
 }
 
-// TestNodeIndexCoversResponse: if the checks of a machine lack a concurrent registration, a blocking query with the index
+// TestNodeIndexCoversResponse: if the checks of a catalog node lack a concurrent registration, a blocking query with the index
 // of that response returns immediately.
 func TestNodeIndexCoversResponse(t *testing.T) {
 	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
 		interleave(func(round int) (register, read, check func()) {
-			machine := fmt.Sprint("ext", round)
+			nodeName := fmt.Sprint("ext", round)
 			var w *httptest.ResponseRecorder
 			register = func() {
-				c.leader.put("catalog/register", `{"Node":"`+machine+`","Address":"192.0.2.1","Check":{"Name":"down"}}`)
+				c.leader.put("catalog/register", `{"Node":"`+nodeName+`","Address":"192.0.2.1","Check":{"Name":"down"}}`)
 			}
-			read = func() { w = c.follower.request(t.Context(), http.MethodGet, "health/node/"+machine, "") }
+			read = func() { w = c.follower.request(t.Context(), http.MethodGet, "health/node/"+nodeName, "") }
 			return register, read, func() {
 				if strings.Contains(w.Body.String(), "down") {
 					return
 				}
 
 				start := time.Now()
-				c.follower.succeed(http.MethodGet, "health/node/"+machine+"?wait=2s&index="+w.Header().Get("X-Consul-Index"), "")
+				c.follower.succeed(http.MethodGet, "health/node/"+nodeName+"?wait=2s&index="+w.Header().Get("X-Consul-Index"), "")
 				if got := time.Since(start); got > time.Second {
 					t.Errorf("got the new check after %v, want it immediately", got)
 				}

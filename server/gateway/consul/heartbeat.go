@@ -53,7 +53,7 @@ func (c *call) updateCheck() (any, error) {
 }
 
 func (c *call) heartbeat(status probe.Status, output string) error {
-	p := recordPath{machine: c.callerMachine().name, checkID: c.pathSuffix}
+	p := recordPath{nodeName: c.callerNode().name, checkID: c.pathSuffix}
 
 	// Try the local directory first. It almost always has the check, and catching up on every heartbeat would be too costly.
 	d, err := c.currentDirectory()

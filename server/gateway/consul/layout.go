@@ -16,8 +16,8 @@ import (
 //	k KEY 0 h              the session that holds it, attached to the lease of that session
 //	k KEY 0 l              the same session, attached to a lease that outlives the first one by the lock delay
 //	e ID                   a session, attached to its lease
-//	s SERVICE/MACHINE/ID/  an instance of a service; without SERVICE and ID, the machine itself
-//	... CHECK              a check of the instance, or of the machine
+//	s SERVICE/NODE/ID/     an instance of a service; without SERVICE and ID, the catalog node itself
+//	... CHECK              a check of the instance, or of the catalog node
 //	... CHECK 0 t          attached to the lease that heartbeats renew; without this key the check is critical
 //
 // 'kvctl backup restore --with-leased' restores keys without their leases. A key that should have a lease but has none is
@@ -49,8 +49,8 @@ func (l layout) servicePrefix(name string) string {
 	return string(l) + kvdpb.ConsulCatalogPrefix + escapeKeyPart(strings.ToLower(name)) + "/"
 }
 
-func (l layout) instancePrefix(name, machine, id string) string {
-	return l.servicePrefix(name) + escapeKeyPart(machine) + "/" + escapeKeyPart(id) + "/"
+func (l layout) instancePrefix(name, nodeName, id string) string {
+	return l.servicePrefix(name) + escapeKeyPart(nodeName) + "/" + escapeKeyPart(id) + "/"
 }
 
 // span is the key range [from, to), and optionally a second range before or after it.
@@ -99,18 +99,18 @@ func escapeKeyPart(name string) string { return escaper.Replace(name) }
 // check is critical.
 const aliveSuffix = kvdpb.ConsulAliveSuffix
 
-// recordPath identifies a record of the catalog: an instance of a service, a machine, or a check of either. Machines
+// recordPath identifies a record of the catalog: an instance of a service, a node, or a check of either. Nodes
 // and their checks have neither service nor id.
 type recordPath struct {
-	service string // lowercase service name
-	machine string
-	id      string // service ID
-	checkID string // empty unless the record is a check
+	service  string // lowercase service name
+	nodeName string
+	id       string // service ID
+	checkID  string // empty unless the record is a check
 }
 
 // recordKey returns the key of a record.
 func (l layout) recordKey(p recordPath) string {
-	return l.instancePrefix(p.service, p.machine, p.id) + escapeKeyPart(p.checkID)
+	return l.instancePrefix(p.service, p.nodeName, p.id) + escapeKeyPart(p.checkID)
 }
 
 // parseRecordKey returns the path of a record. alive reports that key has the aliveSuffix. ok is false if key is not in
@@ -133,16 +133,16 @@ func (l layout) parseRecordKey(key string) (p recordPath, alive, ok bool) {
 	return recordPath{parts[0], parts[1], parts[2], parts[3]}, alive, true
 }
 
-// catalogSpan covers the whole catalog. machinesSpan covers only machines and their own checks.
-func (l layout) catalogSpan() span  { return prefixSpan(string(l) + kvdpb.ConsulCatalogPrefix) }
-func (l layout) machinesSpan() span { return prefixSpan(l.servicePrefix("")) }
+// catalogSpan covers the whole catalog. nodesSpan covers only catalog nodes and their own checks.
+func (l layout) catalogSpan() span { return prefixSpan(string(l) + kvdpb.ConsulCatalogPrefix) }
+func (l layout) nodesSpan() span   { return prefixSpan(l.servicePrefix("")) }
 
-// subtreeSpan returns the span of an instance with its checks, or of a machine with its own checks.
+// subtreeSpan returns the span of an instance with its checks, or of a catalog node with its own checks.
 func (l layout) subtreeSpan(p recordPath) span {
-	return prefixSpan(l.instancePrefix(p.service, p.machine, p.id))
+	return prefixSpan(l.instancePrefix(p.service, p.nodeName, p.id))
 }
 
 // servicePath returns the path of an instance of a service.
-func servicePath(name, machine, id string) recordPath {
-	return recordPath{service: strings.ToLower(name), machine: machine, id: id}
+func servicePath(name, nodeName, id string) recordPath {
+	return recordPath{service: strings.ToLower(name), nodeName: nodeName, id: id}
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
-// Consul's agents detect by gossip which machines are down, and each machine has a check with the result. kvd knows only
-// whether its own nodes are down. The check of any other machine always passes.
+// Consul's agents detect by gossip which catalog nodes are down, and each has a check with the result. kvd knows only
+// whether its own nodes are down. The check of any other catalog node always passes.
 
 const (
 	gossipCheckID   = "serfHealth"
@@ -20,12 +20,12 @@ const (
 	nodeDeadAfter = 10 * time.Second
 )
 
-// updateNodeHealth updates the gossip check of each node that has registrations on its machine. It deletes the
+// updateNodeHealth updates the gossip check of each kvd node that has registrations. It deletes the
 // registrations of nodes that were removed from the cluster.
 func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
-	// Read the machines before the cluster's nodes. Otherwise a node that has just joined could look like a removed one.
-	machines, revision := d.namedMachines()
-	if len(machines) == 0 {
+	// Read the catalog nodes before the cluster's nodes. Otherwise a node that has just joined could look like a removed one.
+	catalogNodes, revision := d.namedNodes()
+	if len(catalogNodes) == 0 {
 		return
 	}
 
@@ -38,17 +38,17 @@ func (k *checkRunner) updateNodeHealth(ctx context.Context, d *directory) {
 		nodes[n.Node] = n
 	}
 
-	for name, registered := range machines {
-		path := recordPath{machine: name, checkID: gossipCheckID}
+	for name, registered := range catalogNodes {
+		path := recordPath{nodeName: name, checkID: gossipCheckID}
 		n, isNode := nodes[name]
 		_, markedDown := d.exactCheck(path)
 		switch {
 		case !isNode && registered:
-			continue // an external machine
+			continue // an external catalog node
 
 		case !isNode:
 			k.log.Info("removing the services of a node that was removed from the cluster", "host", name)
-			k.writeAsNode(name, func(kvc *client.Client) error { return k.removeMachine(ctx, kvc, d, name, revision) })
+			k.writeAsNode(name, func(kvc *client.Client) error { return k.removeCatalogNode(ctx, kvc, d, name, revision) })
 
 		case markedDown && !k.isDown(n, markedDown):
 			k.writeAsNode(name, func(kvc *client.Client) error {
@@ -87,11 +87,11 @@ func (k *checkRunner) isDown(n *kvdpb.NodeState, markedDown bool) bool {
 	return n.HeardMs >= uint64(nodeDeadAfter/time.Millisecond)
 }
 
-// removeMachine deletes the services and checks of a machine, unless the machine is registered or they were modified after
+// removeCatalogNode deletes the services and checks of a catalog node, unless the node is registered or they were modified after
 // revision.
-func (s *Server) removeMachine(ctx context.Context, kvc *client.Client, d *directory, name string, revision uint64) error {
-	for spans := range slices.Chunk(d.machineSpans(name), client.MaxTxnRanges/2) {
-		t := client.Txn{If: []client.Compare{client.IfMissing(s.keyLayout.recordKey(recordPath{machine: name}))}}
+func (s *Server) removeCatalogNode(ctx context.Context, kvc *client.Client, d *directory, name string, revision uint64) error {
+	for spans := range slices.Chunk(d.nodeSpans(name), client.MaxTxnRanges/2) {
+		t := client.Txn{If: []client.Compare{client.IfMissing(s.keyLayout.recordKey(recordPath{nodeName: name}))}}
 		for _, keys := range spans {
 			from, to := client.From(keys.from), client.To(keys.to)
 			t.If = append(t.If, client.IfNoneNewer(revision, from, to))
@@ -108,13 +108,13 @@ func (s *Server) removeMachine(ctx context.Context, kvc *client.Client, d *direc
 }
 
 // writeAsNode calls write with this node's own permissions, and logs any error.
-func (k *checkRunner) writeAsNode(machine string, write func(kvc *client.Client) error) {
+func (k *checkRunner) writeAsNode(nodeName string, write func(kvc *client.Client) error) {
 	kvc, release, err := k.clients.Acquire(k.nodeLogin())
 	if err == nil {
 		defer release(false /* rejected */)
 		err = write(kvc)
 	}
 	if err != nil && k.ctx.Err() == nil {
-		k.log.Warn("failed to update the health of a catalog node", "host", machine, "error", err)
+		k.log.Warn("failed to update the health of a catalog node", "host", nodeName, "error", err)
 	}
 }

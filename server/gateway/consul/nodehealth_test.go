@@ -21,12 +21,12 @@ func (c *simCluster) metaLeader(t *testing.T) string {
 	return ""
 }
 
-// TestReregisteredMachineStays: the cleanup of decommissioned nodes does not delete an external machine that is registered
+// TestReregisteredNodeStays: the cleanup of decommissioned nodes does not delete an external catalog node that is registered
 // while the cleanup is in flight.
-func TestReregisteredMachineStays(t *testing.T) {
-	const machine = `{"Node":"ext","Address":"192.0.2.1","Service":{"Service":"db"}}`
+func TestReregisteredNodeStays(t *testing.T) {
+	const nodeJSON = `{"Node":"ext","Address":"192.0.2.1","Service":{"Service":"db"}}`
 	withSimCluster(t, sim.Config{}, func(t *testing.T, c *simCluster) {
-		c.follower.put("catalog/register", machine)
+		c.follower.put("catalog/register", nodeJSON)
 		time.Sleep(time.Second)
 
 		deregistered := make(chan struct{})
@@ -38,7 +38,7 @@ func TestReregisteredMachineStays(t *testing.T) {
 		}))
 		<-deregistered
 		time.Sleep(100 * time.Millisecond)
-		c.follower.put("catalog/register", machine)
+		c.follower.put("catalog/register", nodeJSON)
 		c.leader.sendDelay.Store(0)
 
 		time.Sleep(5 * time.Second)

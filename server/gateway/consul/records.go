@@ -12,7 +12,7 @@ import (
 // Consul's Go client panics if they are null. Fields with the tag filter:"empty" are always empty and are not sent.
 // They exist because applications name them in filters: see mesh.go.
 
-// catalogNode is a machine as the Consul API represents it. Consul calls it a node.
+// catalogNode is a host as the Consul API represents it. It need not be a kvd node.
 type catalogNode struct {
 	ID              string
 	Node            string
@@ -65,7 +65,7 @@ type servicePort struct {
 
 type weights struct{ Passing, Warning int }
 
-// check is the health of a service, or of a machine if ServiceID is empty.
+// check is the health of a service, or of a catalog node if ServiceID is empty.
 type check struct {
 	Node        string
 	CheckID     string
@@ -113,14 +113,14 @@ type checkRecord struct {
 	// Target is what a node probes, at the interval Every. It is nil for checks that are not probed.
 	Target *probe.Target `json:",omitempty"`
 	Every  time.Duration `json:",omitempty"`
-	// Alias is the service or machine whose status an alias check mirrors. It is nil for other checks.
+	// Alias is the service or catalog node whose status an alias check mirrors. It is nil for other checks.
 	Alias *aliasTarget `json:",omitempty"`
 	// Successes and Failures are the numbers of consecutive probe results that it takes to change the status.
 	Successes int `json:",omitempty"`
 	Failures  int `json:",omitempty"`
 	// DeregisterAfter is how long the check may be critical before its service is removed. Zero disables removal.
 	DeregisterAfter time.Duration `json:",omitempty"`
-	// Machine is the address of the machine that has registered the check.
+	// Machine is the address of the host that registered the check. The field name is stored as a JSON key.
 	Machine string `json:",omitempty"`
 	// If authentication is enabled, nodes run the check with the permissions of User. Seal proves that this user registered
 	// it: see seal.go.

@@ -14,7 +14,7 @@ import (
 // registration collects the writes that register a service or a check.
 type registration struct {
 	*call
-	path         recordPath       // the service or machine being registered
+	path         recordPath       // the service or catalog node being registered
 	dir          *directory       // nil if the caller may not read the catalog
 	dirComplete  bool             // see latestDirectory
 	conditions   []client.Compare // verify that the kept records still match dir
@@ -41,7 +41,7 @@ func (c *call) newRegistration(p recordPath) (*registration, error) {
 	}, err
 }
 
-// putService adds the service. As in Consul, it replaces a service with the same ID on the machine.
+// putService adds the service. As in Consul, it replaces a service with the same ID on the catalog node.
 func (r *registration) putService(s *service) {
 	write := client.OpPut(r.keyLayout.recordKey(r.path), encodeJSON(s))
 	if r.dir != nil {
@@ -69,7 +69,7 @@ func (r *registration) putService(s *service) {
 func (r *registration) putCheck(record *checkRecord) error {
 	path := r.path
 	path.checkID = record.CheckID
-	if record.Alias != nil && *record.Alias == (aliasTarget{path.machine, path.id}) {
+	if record.Alias != nil && *record.Alias == (aliasTarget{path.nodeName, path.id}) {
 		return badRequest("Invalid check: a check cannot be an alias of its own service or node")
 	}
 
@@ -131,7 +131,7 @@ func (r *registration) grantLease(ttl time.Duration) (uint64, error) {
 
 // dropCheck removes a check, unless it is already deleted along with the replaced service.
 func (r *registration) dropCheck(p recordPath) {
-	if p.id != "" && r.replaced == servicePath(p.service, p.machine, p.id) {
+	if p.id != "" && r.replaced == servicePath(p.service, p.nodeName, p.id) {
 		return
 	}
 	key := r.keyLayout.recordKey(p)
@@ -143,7 +143,7 @@ func (r *registration) dropOtherChecks(keep map[string]bool) {
 	if r.dir == nil {
 		return
 	}
-	_, checks, _ := r.dir.recordsOnMachine(r.path.machine)
+	_, checks, _ := r.dir.recordsOnNode(r.path.nodeName)
 	for _, existing := range checks {
 		sameService := existing.service == r.path.service && existing.id == r.path.id
 		if sameService && !keep[existing.checkID] {
@@ -210,7 +210,7 @@ func retryWhileOutdated(write func() error) error {
 }
 
 func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
-	caller := c.callerMachine()
+	caller := c.callerNode()
 	reg, err := c.newRegistration(servicePath(s.Service, caller.name, s.ID))
 	if err != nil {
 		return err
@@ -225,7 +225,7 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 }
 
 // putServiceChecks adds the checks of a service. With ?replace-existing-checks, it removes the others.
-func (r *registration) putServiceChecks(s *service, checks []*checkDefinition, caller machine) error {
+func (r *registration) putServiceChecks(s *service, checks []*checkDefinition, caller consulNode) error {
 	keep := map[string]bool{}
 	for i, def := range checks {
 		if def.isEmpty() {
@@ -290,8 +290,8 @@ func (c *call) tryRegisterCheck(def *checkDefinition) error {
 		record.CheckID = def.Name
 	}
 
-	caller := c.callerMachine()
-	path := recordPath{machine: caller.name}
+	caller := c.callerNode()
+	path := recordPath{nodeName: caller.name}
 	if def.ServiceID != "" {
 		s, err := c.findCallerService(def.ServiceID)
 		if err != nil {
@@ -319,35 +319,35 @@ func (c *call) tryRegisterCheck(def *checkDefinition) error {
 	return reg.commit()
 }
 
-// findCallerService returns the service with an ID on the caller's machine, or nil.
+// findCallerService returns the service with an ID on the caller's catalog node, or nil.
 func (c *call) findCallerService(id string) (*directoryService, error) {
 	d, _, err := c.latestDirectory()
 	if err != nil {
 		return nil, err
 	}
-	s, ok := d.exactService(recordPath{machine: c.callerMachine().name, id: id})
+	s, ok := d.exactService(recordPath{nodeName: c.callerNode().name, id: id})
 	if !ok {
 		return nil, nil
 	}
 	return &s, nil
 }
 
-// findCallerCheck returns the check with an ID on the caller's machine, or nil.
+// findCallerCheck returns the check with an ID on the caller's catalog node, or nil.
 func (c *call) findCallerCheck(id string) (*directoryCheck, error) {
 	d, _, err := c.latestDirectory()
 	if err != nil {
 		return nil, err
 	}
-	existing, _ := d.exactCheck(recordPath{machine: c.callerMachine().name, checkID: id})
+	existing, _ := d.exactCheck(recordPath{nodeName: c.callerNode().name, checkID: id})
 	return existing, nil
 }
 
-// authorizeCheck returns an error if nodes must not run a check for this caller. Otherwise it records the caller's machine
+// authorizeCheck returns an error if nodes must not run a check for this caller. Otherwise it records the caller's host
 // in the check.
-func (c *call) authorizeCheck(record *checkRecord, m machine) error {
+func (c *call) authorizeCheck(record *checkRecord, agent consulNode) error {
 	if record.Alias != nil {
 		if record.Alias.Machine == "" {
-			record.Alias.Machine = m.name
+			record.Alias.Machine = agent.name
 		}
 		// An alias shows the health of another service, which only readers of the catalog may see.
 		if _, err := c.freshDirectory(); err != nil {
@@ -371,7 +371,7 @@ func (c *call) authorizeCheck(record *checkRecord, m machine) error {
 		return badRequest("Invalid check: the request came through a proxy, which hides the client's address: use a TTL check")
 	}
 
-	record.Machine = m.addr
+	record.Machine = agent.addr
 	return nil
 }
 

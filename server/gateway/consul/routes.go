@@ -46,7 +46,7 @@ var routes = []route{
 	{http.MethodGet, "agent/services", (*call).listOwnServices},
 	{http.MethodGet, "agent/health/service/id/", (*call).showHealthByID},
 	{http.MethodGet, "agent/health/service/name/", (*call).showHealthByName},
-	{http.MethodPut, "agent/maintenance", (*call).maintainMachine},
+	{http.MethodPut, "agent/maintenance", (*call).maintainNode},
 	{http.MethodPut, "agent/check/register", (*call).registerCheck},
 	{http.MethodPut, "agent/check/deregister/", (*call).deregisterCheck},
 	{http.MethodPut, "agent/check/pass/", (*call).passCheck},

@@ -14,7 +14,7 @@ import (
 
 // prober probes the target of a check. It is a *probe.Caller, except in tests.
 type prober interface {
-	Call(ctx context.Context, machine string, t *probe.Target) (status probe.Status, output string)
+	Call(ctx context.Context, ownHost string, t *probe.Target) (status probe.Status, output string)
 }
 
 // nodeChecksOffText returns the message for a check that cannot run because probing is disabled.
@@ -29,7 +29,7 @@ func (r *checkRecord) runsOnNodes() bool { return r.Target != nil || r.Alias != 
 func (d *directory) countNodeChecks() (n int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, checks := range d.checks.byMachine {
+	for _, checks := range d.checks.byNode {
 		for _, chk := range checks {
 			if chk.runsOnNodes() {
 				n++

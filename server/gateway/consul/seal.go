@@ -15,7 +15,7 @@ import (
 
 // If authentication is enabled, nodes run a check with the permissions of the user who registered it. But a user who may
 // write the keys of a service could write a check without this API, with the name of another user and the address of
-// another machine. So the node that accepts a registration adds a seal, an HMAC with a secret that only nodes can read.
+// another host. So the node that accepts a registration adds a seal, an HMAC with a secret that only nodes can read.
 // The checkRunner rejects checks without a valid seal.
 
 // secretCacheTime is how long a node uses the secret without reading it again.

@@ -62,7 +62,7 @@ type Config struct {
 	Node Node
 	// Datacenter is the name of the datacenter: letters, digits, '_' and '-'. The default is DefaultDatacenter.
 	Datacenter string
-	// Checks lists the networks that health checks may probe, in addition to the machine that registered the check. NoChecks
+	// Checks lists the networks that health checks may probe, in addition to the host that registered the check. NoChecks
 	// disables probing. See ParseCheckNetworks.
 	Checks   []netip.Prefix
 	NoChecks bool

@@ -175,7 +175,7 @@ func (c *call) newSession(req *sessionRequest) (*storedSession, time.Duration, e
 	s.NodeChecks = append(s.NodeChecks, req.NodeChecks...)
 
 	if s.Node == "" {
-		s.Node = c.callerMachine().name
+		s.Node = c.callerNode().name
 	}
 	if req.LockDelay.given {
 		s.LockDelay = req.LockDelay.Duration
@@ -306,7 +306,7 @@ func (c *call) showSession() (any, error) {
 	return c.readSessions(keys, "" /* node */)
 }
 
-// listSessions lists all sessions, or only the sessions of the machine in the path.
+// listSessions lists all sessions, or only the sessions of the catalog node in the path.
 func (c *call) listSessions() (any, error) {
 	return c.readSessions(prefixSpan(c.keyLayout.sessionKey("")), c.pathSuffix)
 }

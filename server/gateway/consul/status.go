@@ -27,7 +27,7 @@ func (c *call) showLeader() (any, error) {
 	leader := c.node.Leader(string(c.keyLayout))
 	for _, n := range c.node.Map().GetNodes() {
 		if n.Id == leader {
-			return net.JoinHostPort(machineOfNode(n).addr, strconv.Itoa(serverPort)), nil
+			return net.JoinHostPort(consulNodeOf(n).addr, strconv.Itoa(serverPort)), nil
 		}
 	}
 	return "", nil
@@ -36,38 +36,38 @@ func (c *call) showLeader() (any, error) {
 func (c *call) showPeers() (any, error) {
 	peers := []string{}
 	for _, n := range c.node.Map().GetNodes() {
-		peers = append(peers, net.JoinHostPort(machineOfNode(n).addr, strconv.Itoa(serverPort)))
+		peers = append(peers, net.JoinHostPort(consulNodeOf(n).addr, strconv.Itoa(serverPort)))
 	}
 	return peers, nil
 }
 
-// showSelf describes the agent on the caller's machine.
+// showSelf describes the agent on the caller's catalog node.
 func (c *call) showSelf() (any, error) {
-	m := c.callerMachine()
+	agent := c.callerNode()
 	return map[string]any{
 		"Config": map[string]any{
 			"Datacenter":        c.datacenter,
 			"PrimaryDatacenter": c.datacenter,
-			"NodeName":          m.name,
-			"NodeID":            m.id(),
+			"NodeName":          agent.name,
+			"NodeID":            agent.id(),
 			"Server":            true,
 			"Version":           consulVersion,
 			"SessionTTLMin":     minTTL,
 		},
-		"Member": c.member(m),
+		"Member": c.member(agent),
 		"Meta":   map[string]string{},
 		"Stats":  map[string]any{},
 	}, nil
 }
 
-// member describes a machine as a member of Consul's gossip pool.
-func (c *call) member(m machine) map[string]any {
+// member describes a catalog node as a member of Consul's gossip pool.
+func (c *call) member(agent consulNode) map[string]any {
 	return map[string]any{
-		"Name":   m.name,
-		"Addr":   m.addr,
+		"Name":   agent.name,
+		"Addr":   agent.addr,
 		"Port":   gossipPort,
 		"Status": memberAlive,
-		"Tags":   map[string]string{"dc": c.datacenter, "role": "consul", "id": m.id()},
+		"Tags":   map[string]string{"dc": c.datacenter, "role": "consul", "id": agent.id()},
 	}
 }
 
@@ -75,7 +75,7 @@ func (c *call) member(m machine) map[string]any {
 func (c *call) listMembers() (any, error) {
 	members := []any{}
 	for _, n := range c.node.Map().GetNodes() {
-		members = append(members, c.member(machineOfNode(n)))
+		members = append(members, c.member(consulNodeOf(n)))
 	}
 	return members, nil
 }

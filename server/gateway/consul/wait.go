@@ -74,7 +74,7 @@ func readKeys(ctx context.Context, kvc *client.Client, keys span, charge func(by
 		if out.rest != nil {
 			out.rest.revision = info.Revision
 		}
-		// Read both parts at one revision. Otherwise a service could appear without the failing checks of its machine.
+		// Read both parts at one revision. Otherwise a service could appear without the failing checks of its catalog node.
 		keys.revision = info.Revision
 		out.revision = info.Revision
 	}

@@ -11,11 +11,11 @@ import (
 	"time"
 )
 
-// callFrom makes a call that seems to come from another machine.
-func (a *agent) callFrom(t *testing.T, machine, method, path, body string) response {
+// callFrom makes a call that seems to come from another host.
+func (a *agent) callFrom(t *testing.T, host, method, path, body string) response {
 	t.Helper()
 	r := httptest.NewRequestWithContext(t.Context(), method, "/v1"+path, strings.NewReader(body))
-	r.RemoteAddr = machine + ":50000"
+	r.RemoteAddr = host + ":50000"
 	w := httptest.NewRecorder()
 	a.consul.ServeHTTP(w, r)
 	got := response{w.Result(), w.Body.String()}
@@ -23,10 +23,10 @@ func (a *agent) callFrom(t *testing.T, machine, method, path, body string) respo
 	return got
 }
 
-// register registers a service from a machine.
-func (a *agent) register(t *testing.T, machine, body string) {
+// register registers a service from a host.
+func (a *agent) register(t *testing.T, host, body string) {
 	t.Helper()
-	a.callFrom(t, machine, http.MethodPut, "/agent/service/register", body).wantStatus(t, http.StatusOK)
+	a.callFrom(t, host, http.MethodPut, "/agent/service/register", body).wantStatus(t, http.StatusOK)
 }
 
 // decode returns the decoded response.
@@ -59,9 +59,9 @@ func TestCheckWithoutKind(t *testing.T) {
 	}
 }
 
-// TestServicesOfMachines: agent requests concern the services of the caller's host. The same ID on two hosts means two
+// TestServicesOfHosts: agent requests concern the services of the caller's host. The same ID on two hosts means two
 // services.
-func TestServicesOfMachines(t *testing.T) {
+func TestServicesOfHosts(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	a.register(t, "10.0.0.7", `{"Name":"web","Port":1}`)
@@ -76,9 +76,9 @@ func TestServicesOfMachines(t *testing.T) {
 	if len(entries) != 2 || entries[0].Node.Address != "10.0.0.7" || entries[1].Service.Port != 2 {
 		t.Fatalf("web is at %+v", entries)
 	}
-	for machine, want := range map[string]int{"10.0.0.7": 1, "10.0.0.8": 2, "10.0.0.9": 0, "127.0.0.1": 0} {
-		if services := decode[map[string]any](t, a.callFrom(t, machine, http.MethodGet, "/agent/services", "")); len(services) != want {
-			t.Errorf("%s has the services %v", machine, services)
+	for host, want := range map[string]int{"10.0.0.7": 1, "10.0.0.8": 2, "10.0.0.9": 0, "127.0.0.1": 0} {
+		if services := decode[map[string]any](t, a.callFrom(t, host, http.MethodGet, "/agent/services", "")); len(services) != want {
+			t.Errorf("%s has the services %v", host, services)
 		}
 	}
 
@@ -97,8 +97,8 @@ func TestOrderOfInstances(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	for _, instance := range []string{"10.0.0.9 b", "10.0.0.10 z", "10.0.0.9 a", "10.0.0.10 a/b", "10.0.0.10 a"} {
-		machine, id, _ := strings.Cut(instance, " ")
-		a.register(t, machine, fmt.Sprintf(`{"Name":"web","ID":%q,"Check":{"TTL":"1m"}}`, id))
+		host, id, _ := strings.Cut(instance, " ")
+		a.register(t, host, fmt.Sprintf(`{"Name":"web","ID":%q,"Check":{"TTL":"1m"}}`, id))
 	}
 
 	var catalog, health []string
@@ -263,7 +263,7 @@ func TestServiceWithSeveralPorts(t *testing.T) {
 		`"Port":80,"Ports":[{"Name":"admin","Port":81,"Default":false},{"Name":"http","Port":80,"Default":true}]`)
 }
 
-// TestMaintenance: services are not healthy while they, or their machine, are in maintenance.
+// TestMaintenance: services are not healthy while they, or their catalog node, are in maintenance.
 func TestMaintenance(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)

@@ -62,8 +62,8 @@ func TestDNS(t *testing.T) {
 	}
 }
 
-// TestMachineNames: DNS returns the addresses of machines, and the names of machines and services for an address.
-func TestMachineNames(t *testing.T) {
+// TestCatalogNodeNames: DNS returns the addresses of catalog nodes, and the names of catalog nodes and services for an address.
+func TestCatalogNodeNames(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
 	r := a.resolver(t)

@@ -36,7 +36,7 @@ func (a *agent) startLaggingAgent(t *testing.T) *laggingAgent {
 
 // callDuring makes a PUT call from a machine while the copy of the catalog lacks what change does. The copy catches up
 // once the call waits for that. The machine must not have called this agent before.
-func (a *laggingAgent) callDuring(t *testing.T, change func(), machine, path, body string) response {
+func (a *laggingAgent) callDuring(t *testing.T, change func(), host, path, body string) response {
 	t.Helper()
 	a.callFrom(t, "10.9.9.9", http.MethodPut, "/agent/service/deregister/none", "").wantStatus(t, http.StatusNotFound) // the copy is complete now
 	resume := a.node.pauseConns()
@@ -44,7 +44,7 @@ func (a *laggingAgent) callDuring(t *testing.T, change func(), machine, path, bo
 	change()
 
 	respCh := make(chan response, 1)
-	go func() { respCh <- a.callFrom(t, machine, http.MethodPut, path, body) }()
+	go func() { respCh <- a.callFrom(t, host, http.MethodPut, path, body) }()
 	select {
 	case got := <-respCh:
 		return got
@@ -109,11 +109,11 @@ func (n *pausableNode) pauseConns() (resume func()) {
 func TestRegisterAfterDeregistration(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	const machine, web = "10.0.0.7", `{"Name":"web","Check":{"TTL":"1m"}}`
-	a.register(t, machine, web)
+	const host, web = "10.0.0.7", `{"Name":"web","Check":{"TTL":"1m"}}`
+	a.register(t, host, web)
 	a.startLaggingAgent(t).callDuring(t, func() {
-		a.callFrom(t, machine, http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
-	}, machine, "/agent/service/register", web).wantStatus(t, http.StatusOK)
+		a.callFrom(t, host, http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
+	}, host, "/agent/service/register", web).wantStatus(t, http.StatusOK)
 	a.get(t, "/health/service/web").wantStatus(t, http.StatusOK, `"service:web"`)
 }
 
@@ -121,11 +121,11 @@ func TestRegisterAfterDeregistration(t *testing.T) {
 func TestDeregisterRenamed(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	const machine = "10.0.0.7"
-	a.register(t, machine, `{"ID":"web","Name":"old"}`)
+	const host = "10.0.0.7"
+	a.register(t, host, `{"ID":"web","Name":"old"}`)
 	a.startLaggingAgent(t).callDuring(t, func() {
-		a.register(t, machine, `{"ID":"web","Name":"new"}`)
-	}, machine, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
+		a.register(t, host, `{"ID":"web","Name":"new"}`)
+	}, host, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
 	if got := a.get(t, "/health/service/new"); got.body != "[]\n" {
 		t.Errorf("the service still exists: %s", got.body)
 	}
@@ -136,7 +136,7 @@ func TestDeregisterRenamed(t *testing.T) {
 func TestStatusAfterChange(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)
-	for _, c := range []struct{ name, machine, before, change, report, want string }{
+	for _, c := range []struct{ name, host, before, change, report, want string }{
 		{
 			"registration with other notes", "10.0.0.1", `register {"Name":"web","Check":{"TTL":"1m","Status":"passing","Notes":"old"}}`,
 			`register {"Name":"web","Check":{"TTL":"1m","Notes":"new"}}`, "warn", `"Status":"warning","Notes":"new"`,
@@ -150,20 +150,20 @@ func TestStatusAfterChange(t *testing.T) {
 		do := func(step string) {
 			verb, body, _ := strings.Cut(step, " ")
 			if verb == "deregister" {
-				a.callFrom(t, c.machine, http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
+				a.callFrom(t, c.host, http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)
 			}
 			if body != "" {
-				a.register(t, c.machine, body)
+				a.register(t, c.host, body)
 			}
 			if verb == "pass" || verb == "fail" {
-				a.callFrom(t, c.machine, http.MethodPut, "/agent/check/"+verb+"/service:web?note=why", "").wantStatus(t, http.StatusOK)
+				a.callFrom(t, c.host, http.MethodPut, "/agent/check/"+verb+"/service:web?note=why", "").wantStatus(t, http.StatusOK)
 			}
 		}
 
 		t.Run(c.name, func(t *testing.T) {
 			do(c.before)
-			a.startLaggingAgent(t).callDuring(t, func() { do(c.change) }, c.machine, "/agent/check/"+c.report+"/service:web?note=why", "").wantStatus(t, http.StatusOK)
-			if got := a.callFrom(t, c.machine, http.MethodGet, "/agent/checks", ""); !strings.Contains(got.body, c.want) {
+			a.startLaggingAgent(t).callDuring(t, func() { do(c.change) }, c.host, "/agent/check/"+c.report+"/service:web?note=why", "").wantStatus(t, http.StatusOK)
+			if got := a.callFrom(t, c.host, http.MethodGet, "/agent/checks", ""); !strings.Contains(got.body, c.want) {
 				t.Errorf("the check is %s, want %s", got.body, c.want)
 			}
 		})

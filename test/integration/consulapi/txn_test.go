@@ -37,7 +37,7 @@ func (a *agent) txn(t *testing.T, status int, operations ...string) txnResponse 
 	return decode[txnResponse](t, got)
 }
 
-// TestTxnCatalog: transactions can register and delete machines, services and checks, as consul-esm and Terraform do.
+// TestTxnCatalog: transactions can register and delete catalog nodes, services and checks, as consul-esm and Terraform do.
 func TestTxnCatalog(t *testing.T) {
 	t.Parallel()
 	a := startAgent(t)

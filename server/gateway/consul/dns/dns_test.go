@@ -19,8 +19,8 @@ import (
 
 // catalog is a Catalog for tests.
 type catalog struct {
-	services map[string][]Instance // by "NAME TAG"
-	machines map[string]string
+	services  map[string][]Instance // by "NAME TAG"
+	nodeAddrs map[string]string
 }
 
 func (c catalog) Service(_ context.Context, name, tag string) ([]Instance, error) {
@@ -33,11 +33,11 @@ func (c catalog) Service(_ context.Context, name, tag string) ([]Instance, error
 	return slices.Clone(c.services[name+" "+tag]), nil
 }
 
-func (c catalog) Machine(_ context.Context, name string) (string, error) {
+func (c catalog) NodeAddr(_ context.Context, name string) (string, error) {
 	if name == "secret" {
 		return "", ErrRefused
 	}
-	return c.machines[name], nil
+	return c.nodeAddrs[name], nil
 }
 
 func (c catalog) LookupAddr(_ context.Context, addr netip.Addr) (string, error) {
@@ -52,9 +52,9 @@ func (c catalog) LookupAddr(_ context.Context, addr netip.Addr) (string, error) 
 	return "", nil
 }
 
-// instanceAt returns an instance at a host, on the machine 10.9.9.9.
+// instanceAt returns an instance at a host, on the catalog node 10.9.9.9.
 func instanceAt(host string, port, weight uint16) Instance {
-	return Instance{Host: host, Machine: "10.9.9.9", Port: port, Weight: weight}
+	return Instance{Host: host, NodeAddr: "10.9.9.9", Port: port, Weight: weight}
 }
 
 // exampleCatalog has a service for each kind of host.
@@ -77,7 +77,7 @@ var exampleCatalog = catalog{
 		"consul ":  {instanceAt("10.0.0.1", 8300, 1)},
 		"many ":    manyInstances(100),
 	},
-	machines: map[string]string{"n1": "10.0.0.1", "a.b": "2001:db8::2", "named": "web.service.consul", "elsewhere": "host.example"},
+	nodeAddrs: map[string]string{"n1": "10.0.0.1", "a.b": "2001:db8::2", "named": "web.service.consul", "elsewhere": "host.example"},
 }
 
 func manyInstances(n int) (instances []Instance) {

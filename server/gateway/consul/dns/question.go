@@ -7,21 +7,21 @@ import (
 	"strings"
 )
 
-// The zones of this server: consulZone for services and machines, and the others for reverse lookups.
+// The zones of this server: consulZone for services and catalog nodes, and the others for reverse lookups.
 const (
 	consulZone = "consul"
 	ipv4Zone   = "in-addr.arpa"
 	ipv6Zone   = "ip6.arpa"
 )
 
-// question is a parsed query name. At most one of service, machine, addr and reverseAddr is set. If none is, the name
+// question is a parsed query name. At most one of service, nodeName, addr and reverseAddr is set. If none is, the name
 // exists, but has no records of its own.
 type question struct {
 	zone        string     // empty if the name is outside this server's zones
 	isZoneApex  bool       // the name is the zone itself
 	service     string     // service to look up
 	tag         string     // optional filter for service
-	machine     string     // machine to look up
+	nodeName    string     // catalog node to look up
 	addr        netip.Addr // address encoded in the name, as in 0a000007.addr.dc1.consul
 	reverseAddr netip.Addr // address of a reverse lookup
 }
@@ -31,7 +31,7 @@ type question struct {
 //
 //	[TAG.]SERVICE.service     TAG may have dots
 //	_SERVICE._TAG[.service]   as in RFC 2782; tcp is not a tag
-//	MACHINE.node              MACHINE may have dots
+//	NODE.node                 NODE may have dots
 //	ADDRESS.addr              in hexadecimal digits
 //
 // followed by .consul, .DATACENTER.consul or .DATACENTER.dc.consul.
@@ -80,7 +80,7 @@ func (s *Server) parseLabels(labels []string) (q question, known bool) {
 		return parseServiceLabels(names)
 
 	case "node":
-		q.machine = strings.Join(names, ".")
+		q.nodeName = strings.Join(names, ".")
 		return q, true
 
 	case "addr":

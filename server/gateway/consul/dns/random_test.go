@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// randomHost returns an address, or the name of a service, of a machine or of something else.
+// randomHost returns an address, or the name of a service, of a catalog node or of something else.
 func randomHost(rnd *rand.Rand) string {
 	switch rnd.IntN(8) {
 	case 0, 1:
@@ -28,9 +28,9 @@ func randomHost(rnd *rand.Rand) string {
 }
 
 func randomCatalog(rnd *rand.Rand) catalog {
-	c := catalog{services: make(map[string][]Instance), machines: make(map[string]string)}
+	c := catalog{services: make(map[string][]Instance), nodeAddrs: make(map[string]string)}
 	for i := range 4 {
-		c.machines[fmt.Sprint("m", i)] = randomHost(rnd)
+		c.nodeAddrs[fmt.Sprint("m", i)] = randomHost(rnd)
 	}
 	for i := range 6 {
 		key := fmt.Sprintf("s%d ", i)
@@ -41,7 +41,7 @@ func randomCatalog(rnd *rand.Rand) catalog {
 	return c
 }
 
-// TestRandomCatalogs makes random queries to random catalogs, whose services and machines refer to each other. A
+// TestRandomCatalogs makes random queries to random catalogs, whose services and catalog nodes refer to each other. A
 // response has no record twice, reaches each record from the name in the query, and leaves out records only if it is
 // full.
 func TestRandomCatalogs(t *testing.T) {

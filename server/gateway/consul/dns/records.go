@@ -25,7 +25,7 @@ import (
 
 const (
 	// maxLookups bounds the follow-up lookups for one reply, which occur when a service's host is the name of another service
-	// or machine. Clients can resolve the rest themselves.
+	// or catalog node. Clients can resolve the rest themselves.
 	maxLookups = 8
 	// maxNameServers is the maximum number of NS records in an answer, as in Consul.
 	maxNameServers = 3
@@ -99,7 +99,7 @@ func (l *lookup) addAnswers(q question) dnsmessage.RCode {
 	case len(hosts) == 0 && strings.HasPrefix(q.service, "_"):
 		// _tcp.service exists as an empty non-terminal above _web._tcp.service.
 		return dnsmessage.RCodeSuccess
-	case len(hosts) == 0 && q.service+q.machine != "":
+	case len(hosts) == 0 && q.service+q.nodeName != "":
 		return dnsmessage.RCodeNameError
 	case q.isZoneApex:
 		l.addNameServers(hosts)
@@ -121,13 +121,13 @@ func (l *lookup) wants(kind dnsmessage.Type) bool {
 	return l.recordType == kind || l.recordType == dnsmessage.TypeALL
 }
 
-// findHosts returns the hosts of the service, machine or address in a question. The result is empty if it does not exist.
+// findHosts returns the hosts of the service, catalog node or address in a question. The result is empty if it does not exist.
 func (l *lookup) findHosts(q question) ([]Instance, error) {
 	switch {
 	case q.addr.IsValid():
 		return []Instance{{Host: q.addr.String()}}, nil
-	case q.machine != "":
-		host, err := l.catalog.Machine(l.ctx, q.machine)
+	case q.nodeName != "":
+		host, err := l.catalog.NodeAddr(l.ctx, q.nodeName)
 		if host == "" || err != nil {
 			return nil, err
 		}
@@ -138,7 +138,7 @@ func (l *lookup) findHosts(q question) ([]Instance, error) {
 	return nil, nil
 }
 
-// addPTR adds the record with the name of the machine or service at an address.
+// addPTR adds the record with the name of the catalog node or service at an address.
 func (l *lookup) addPTR(addr netip.Addr) dnsmessage.RCode {
 	name, err := l.catalog.LookupAddr(l.ctx, addr)
 	switch {
@@ -227,7 +227,7 @@ func (l *lookup) lookUpAddresses(name dnsmessage.Name, kind dnsmessage.Type) []d
 	}
 	l.resolvedNames[text] = true
 
-	if q.service+q.machine != "" {
+	if q.service+q.nodeName != "" {
 		if l.lookupCount == maxLookups {
 			return nil
 		}
@@ -279,9 +279,9 @@ func (l *lookup) toAddressRecords(name dnsmessage.Name, hosts []Instance, kind d
 }
 
 // hostFor returns the host of an instance, for the records of a name. Some applications register a service with the
-// service's own DNS name as its host. The machine is used then, because a name must not lead to itself.
+// service's own DNS name as its host. The catalog node is used then, because a name must not lead to itself.
 func (i Instance) hostFor(name dnsmessage.Name) string {
-	for _, host := range []string{i.Host, i.Machine} {
+	for _, host := range []string{i.Host, i.NodeAddr} {
 		if !strings.EqualFold(strings.TrimSuffix(host, ".")+".", name.String()) {
 			return host
 		}

@@ -1,4 +1,4 @@
-// Package dns answers DNS queries for the services and machines in Consul's catalog.
+// Package dns answers DNS queries for the services and nodes in Consul's catalog.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package dns
@@ -32,21 +32,21 @@ const (
 
 // Instance is an instance of a service.
 type Instance struct {
-	Host    string // an address or a name
-	Machine string // the address or the name of the machine
-	Port    uint16
-	Weight  uint16
+	Host     string // an address or a name
+	NodeAddr string // the address or the name of the catalog node
+	Port     uint16
+	Weight   uint16
 }
 
-// Catalog provides the services and machines of a datacenter. Its methods return ErrRefused for data that requires
+// Catalog provides the services and catalog nodes of a datacenter. Its methods return ErrRefused for data that requires
 // authentication.
 type Catalog interface {
 	// Service returns the instances of a service that are not critical, always in the same order. If tag is not empty,
 	// it returns only those with this tag.
 	Service(ctx context.Context, name, tag string) ([]Instance, error)
-	// Machine returns the address or host name of a machine, or "" if there is no such machine.
-	Machine(ctx context.Context, name string) (string, error)
-	// LookupAddr returns the name of the machine at an address, such as n1.node, or else of a service there, such as
+	// NodeAddr returns the address or host name of a catalog node, or "" if there is no such node.
+	NodeAddr(ctx context.Context, name string) (string, error)
+	// LookupAddr returns the name of the catalog node at an address, such as n1.node, or else of a service there, such as
 	// web.service. It returns "" if there is neither.
 	LookupAddr(ctx context.Context, addr netip.Addr) (string, error)
 }
@@ -99,7 +99,7 @@ func (s *Server) servePackets(conn *net.UDPConn) {
 			return
 		}
 		if err != nil {
-			pauseAfterError(s.ctx)
+			backOffAfterError(s.ctx)
 			continue
 		}
 
@@ -124,8 +124,8 @@ func (s *Server) respondWithTimeout(message []byte, size int) []byte {
 	return s.respond(ctx, message, size)
 }
 
-// pauseAfterError avoids a busy loop while a port returns errors.
-func pauseAfterError(ctx context.Context) {
+// backOffAfterError avoids a busy loop while a port returns errors.
+func backOffAfterError(ctx context.Context) {
 	_ = notify.Pause(ctx, 100*time.Millisecond)
 }
 
@@ -140,7 +140,7 @@ func (s *Server) serveConnections(port net.Listener) {
 			return
 		}
 		if err != nil {
-			pauseAfterError(s.ctx)
+			backOffAfterError(s.ctx)
 			continue
 		}
 

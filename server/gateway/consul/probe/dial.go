@@ -10,10 +10,10 @@ import (
 	"syscall"
 )
 
-// dialer opens the connections of one check. machine is the host that registered the check.
+// dialer opens the connections of one check. ownHost is the host that registered the check.
 type dialer struct {
 	*Caller
-	machine string
+	ownHost string
 }
 
 // dial connects to addr if the check is allowed to reach it. Names such as localhost refer to the host that registered the
@@ -24,10 +24,10 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 		return nil, err
 	}
 	if isLocalHostName(host) {
-		host = d.machine
+		host = d.ownHost
 	}
 
-	machineAddrs, err := d.lookUp(ctx, d.machine)
+	ownAddrs, err := d.lookUp(ctx, d.ownHost)
 	if err != nil {
 		return nil, fmt.Errorf("resolve the host of the check: %w", err)
 	}
@@ -35,7 +35,7 @@ func (d *dialer) dial(ctx context.Context, network, addr string) (net.Conn, erro
 	// Control runs after name resolution, so it sees the address that is actually dialed.
 	checkTarget := func(_, addr string, _ syscall.RawConn) error {
 		target, err := netip.ParseAddrPort(addr)
-		if err == nil && !d.allows(target.Addr(), machineAddrs) {
+		if err == nil && !d.allows(target.Addr(), ownAddrs) {
 			err = fmt.Errorf("%s: %w", target.Addr(), rejectionReason(target.Addr()))
 		}
 		return err
@@ -68,17 +68,17 @@ func isNeverAllowed(addr netip.Addr) bool {
 	return addr.IsUnspecified() || addr.IsLinkLocalUnicast() || addr.IsMulticast()
 }
 
-// allows reports whether the check may connect to an address. machineAddrs belong to the machine that registered it.
-func (d *dialer) allows(addr netip.Addr, machineAddrs []netip.Addr) bool {
+// allows reports whether the check may connect to an address. ownAddrs belong to the host that registered it.
+func (d *dialer) allows(addr netip.Addr, ownAddrs []netip.Addr) bool {
 	addr = canonicalAddr(addr)
 	if isNeverAllowed(addr) {
 		return false
 	}
 	// Debian resolves a host's own name to 127.0.1.1.
-	if addr.IsLoopback() && slices.Contains(machineAddrs, localhost) {
+	if addr.IsLoopback() && slices.Contains(ownAddrs, localhost) {
 		return true
 	}
-	if slices.Contains(machineAddrs, addr) {
+	if slices.Contains(ownAddrs, addr) {
 		return true
 	}
 	return slices.ContainsFunc(d.Networks, func(n netip.Prefix) bool { return n.Contains(addr) })
@@ -99,7 +99,7 @@ func canonicalAddr(addr netip.Addr) netip.Addr {
 	return addr
 }
 
-// isLocalHostName reports whether a host is a name of the local machine. That includes the empty host, as in ":80", and
+// isLocalHostName reports whether a host is a name of the local host. That includes the empty host, as in ":80", and
 // 0.0.0.0: applications often register the address on which they listen.
 func isLocalHostName(host string) bool {
 	name := strings.TrimSuffix(strings.ToLower(host), ".")

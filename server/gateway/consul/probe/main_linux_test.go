@@ -15,7 +15,7 @@ import (
 // insideNamespaceEnv is set in the process that runs in the network namespace.
 const insideNamespaceEnv = "KVD_TEST_NETWORK"
 
-// TestMain runs the tests in a network namespace, where the machines and the cloud's credential service have real
+// TestMain runs the tests in a network namespace, where the hosts and the cloud's credential service have real
 // addresses, and nothing outside can be reached. If the system allows no namespaces, loopback addresses stand for them.
 func TestMain(m *testing.M) {
 	if os.Getenv(insideNamespaceEnv) == "" {
@@ -38,8 +38,8 @@ func TestMain(m *testing.M) {
 		os.Exit(m.Run())
 	}
 
-	machine, otherMachine = "10.0.0.7", "10.0.0.8"
-	for i, addr := range []string{"127.0.0.1", machine, otherMachine, cloudCredentials} {
+	ownHost, otherHost = "10.0.0.7", "10.0.0.8"
+	for i, addr := range []string{"127.0.0.1", ownHost, otherHost, cloudCredentials} {
 		if err := addAddress(i, netip.MustParseAddr(addr)); err != nil {
 			panic(err)
 		}

@@ -68,15 +68,15 @@ func (t *Target) Validate() error {
 
 // Caller calls the targets of checks. It is safe for concurrent use.
 type Caller struct {
-	// Networks are allowed for all checks, besides the machine that has registered the check.
+	// Networks are allowed for all checks, besides the host that has registered the check.
 	Networks []netip.Prefix
 	// Resolver looks up host names. If nil, the default resolver is used.
 	Resolver *net.Resolver
 }
 
-// Call probes the target once. machine is the address or name of the host that registered the check. The output is visible
+// Call probes the target once. ownHost is the address or name of the host that registered the check. The output is visible
 // to API users.
-func (c *Caller) Call(ctx context.Context, machine string, t *Target) (status Status, output string) {
+func (c *Caller) Call(ctx context.Context, ownHost string, t *Target) (status Status, output string) {
 	timeout := t.Timeout
 	if timeout <= 0 {
 		timeout = DefaultTimeout
@@ -84,7 +84,7 @@ func (c *Caller) Call(ctx context.Context, machine string, t *Target) (status St
 	ctx, cancel := context.WithTimeout(ctx, min(timeout, MaxTimeout))
 	defer cancel()
 
-	d := &dialer{Caller: c, machine: machine}
+	d := &dialer{Caller: c, ownHost: ownHost}
 	switch {
 	case t.HTTP != "":
 		status, output = d.callHTTP(ctx, t)

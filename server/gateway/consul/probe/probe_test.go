@@ -20,10 +20,10 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
-// machine has registered the checks, and otherMachine has not. TestMain may choose other addresses.
-var machine, otherMachine = "127.0.0.2", "127.0.0.3"
+// ownHost has registered the checks, and otherHost has not. TestMain may choose other addresses.
+var ownHost, otherHost = "127.0.0.2", "127.0.0.3"
 
-// cloudCredentials is the address at which machines in a cloud request credentials.
+// cloudCredentials is the address at which hosts in a cloud request credentials.
 const cloudCredentials = "169.254.169.254"
 
 // listen opens a port on a loopback address.
@@ -106,17 +106,17 @@ func resolverFor(t *testing.T, addrsByName map[string][]string) *net.Resolver {
 // TestHTTP: 2xx passes, 429 warns, and everything else is critical.
 func TestHTTP(t *testing.T) {
 	for status, want := range map[int]Status{200: Passing, 204: Passing, 429: Warning, 404: Critical, 500: Critical} {
-		port, _ := httpService(t, machine, respond(status, ""))
-		if got, output := new(Caller).Call(t.Context(), machine, &Target{HTTP: "http://localhost:" + port}); got != want {
+		port, _ := httpService(t, ownHost, respond(status, ""))
+		if got, output := new(Caller).Call(t.Context(), ownHost, &Target{HTTP: "http://localhost:" + port}); got != want {
 			t.Errorf("status %d: %s, %s", status, got, output)
 		}
 	}
 
-	port, _ := httpService(t, machine, func(w http.ResponseWriter, r *http.Request) {
+	port, _ := httpService(t, ownHost, func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		fmt.Fprint(w, r.Method, r.Host, r.Header.Get("X-A"), string(body), strings.Repeat("x", 2*MaxOutput))
 	})
-	_, output := new(Caller).Call(t.Context(), machine, &Target{
+	_, output := new(Caller).Call(t.Context(), ownHost, &Target{
 		HTTP:   "http://127.0.0.1:" + port,
 		Method: "POST",
 		Header: map[string][]string{"x-a": {"b"}, "host": {"example"}},
@@ -127,31 +127,31 @@ func TestHTTP(t *testing.T) {
 	}
 }
 
-// TestOnlyOwnMachine tries to make a check call another machine than the one that has registered it.
-func TestOnlyOwnMachine(t *testing.T) {
-	otherPort, reached := httpService(t, otherMachine, respond(200, "secret"))
-	ownPort, _ := httpService(t, machine, func(w http.ResponseWriter, r *http.Request) {
-		http.Redirect(w, r, "http://"+net.JoinHostPort(otherMachine, otherPort)+"/", http.StatusFound)
+// TestOnlyOwnHost tries to make a check call another host than the one that has registered it.
+func TestOnlyOwnHost(t *testing.T) {
+	otherPort, reached := httpService(t, otherHost, respond(200, "secret"))
+	ownPort, _ := httpService(t, ownHost, func(w http.ResponseWriter, r *http.Request) {
+		http.Redirect(w, r, "http://"+net.JoinHostPort(otherHost, otherPort)+"/", http.StatusFound)
 	})
 	resolver := resolverFor(t, map[string][]string{
-		"other.test":  {otherMachine},
-		"second.test": {machine, otherMachine},
-		"own.test":    {machine},
+		"other.test":  {otherHost},
+		"second.test": {ownHost, otherHost},
+		"own.test":    {ownHost},
 	})
 	c := &Caller{Resolver: resolver}
 	try := func(host string) (Status, string) {
-		return c.Call(t.Context(), machine, &Target{HTTP: "http://" + host + ":" + otherPort, Timeout: 2 * time.Second})
+		return c.Call(t.Context(), ownHost, &Target{HTTP: "http://" + host + ":" + otherPort, Timeout: 2 * time.Second})
 	}
 
-	b := netip.MustParseAddr(otherMachine).As4()
+	b := netip.MustParseAddr(otherHost).As4()
 	number := binary.BigEndian.Uint32(b[:])
-	if _, output := try(otherMachine); !strings.Contains(output, otherMachine+": health checks may only connect") || !strings.Contains(output, "--consul-checks") {
+	if _, output := try(otherHost); !strings.Contains(output, otherHost+": health checks may only connect") || !strings.Contains(output, "--consul-checks") {
 		t.Errorf("the output does not explain the refusal: %s", output)
 	}
 	for _, host := range []string{
-		otherMachine,
-		"other.test",                    // a name that resolves to it
-		"[::ffff:" + otherMachine + "]", // the address within one of IPv6
+		otherHost,
+		"other.test",                 // a name that resolves to it
+		"[::ffff:" + otherHost + "]", // the address within one of IPv6
 		fmt.Sprintf("[::ffff:%x:%x]", number>>16, number&0xffff),
 		fmt.Sprint(number), // other spellings, which some systems accept
 		fmt.Sprintf("0x%x.%d", b[0], number&0xffffff),
@@ -162,13 +162,13 @@ func TestOnlyOwnMachine(t *testing.T) {
 		}
 	}
 
-	if status, _ := c.Call(t.Context(), machine, &Target{HTTP: "http://own.test:" + ownPort}); status != Critical {
+	if status, _ := c.Call(t.Context(), ownHost, &Target{HTTP: "http://own.test:" + ownPort}); status != Critical {
 		t.Error("a redirect is no healthy service")
 	}
-	try("second.test") // the first answer is the machine's address, and the second is not
+	try("second.test") // the first answer is the host's address, and the second is not
 	try("second.test")
-	for _, target := range []Target{{TCP: otherMachine + ":" + otherPort}, {GRPC: otherMachine + ":" + otherPort}, {GRPC: "other.test:" + otherPort + "/x"}} {
-		if status, output := c.Call(t.Context(), machine, &target); status != Critical {
+	for _, target := range []Target{{TCP: otherHost + ":" + otherPort}, {GRPC: otherHost + ":" + otherPort}, {GRPC: "other.test:" + otherPort + "/x"}} {
+		if status, output := c.Call(t.Context(), ownHost, &target); status != Critical {
 			t.Errorf("%+v: %s", target, output)
 		}
 	}
@@ -176,7 +176,7 @@ func TestOnlyOwnMachine(t *testing.T) {
 		t.Fatalf("the other machine was called %d times", n)
 	}
 
-	c.Networks = []netip.Prefix{netip.MustParsePrefix(otherMachine + "/32")}
+	c.Networks = []netip.Prefix{netip.MustParsePrefix(otherHost + "/32")}
 	if status, output := try("other.test"); status != Passing {
 		t.Errorf("the operator allows it: %s", output)
 	}
@@ -190,7 +190,7 @@ func TestCloudCredentialsAreRejected(t *testing.T) {
 		Networks: []netip.Prefix{netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0")},
 		Resolver: resolverFor(t, map[string][]string{"cloud.test": {cloudCredentials}}),
 	}
-	for _, registrant := range []string{machine, cloudCredentials} {
+	for _, registrant := range []string{ownHost, cloudCredentials} {
 		for _, host := range []string{cloudCredentials, "[::ffff:" + cloudCredentials + "]", "cloud.test", "localhost"} {
 			if status, output := c.Call(t.Context(), registrant, &Target{HTTP: "http://" + host + ":" + port, Timeout: time.Second}); status != Critical {
 				t.Errorf("%s was called for %s: %s", host, registrant, output)
@@ -215,7 +215,7 @@ func TestAllowedAddresses(t *testing.T) {
 		"2001:db8::1":            {false, true},
 		"127.0.0.1":              {false, true},
 		"::1":                    {false, true},
-		"0.0.0.0":                {}, // the kernel connects to this machine
+		"0.0.0.0":                {}, // the kernel connects to this host
 		"::":                     {},
 		"169.254.169.254":        {},
 		"::ffff:169.254.169.254": {},
@@ -238,14 +238,14 @@ func TestAllowedAddresses(t *testing.T) {
 
 // TestProxyEnvironmentIsIgnored: checks do not use a proxy from the environment.
 func TestProxyEnvironmentIsIgnored(t *testing.T) {
-	port, calls := httpService(t, otherMachine, respond(200, ""))
-	proxy := "http://" + net.JoinHostPort(otherMachine, port)
+	port, calls := httpService(t, otherHost, respond(200, ""))
+	proxy := "http://" + net.JoinHostPort(otherHost, port)
 	for _, name := range []string{"HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"} {
 		t.Setenv(name, proxy)
 	}
-	ownPort, _ := httpService(t, machine, respond(200, ""))
+	ownPort, _ := httpService(t, ownHost, respond(200, ""))
 	for _, target := range []Target{{HTTP: "http://localhost:" + ownPort}, {GRPC: "localhost:" + ownPort}} {
-		new(Caller).Call(t.Context(), machine, &target)
+		new(Caller).Call(t.Context(), ownHost, &target)
 	}
 	if calls.Load() != 0 {
 		t.Error("the proxy was called")
@@ -253,21 +253,21 @@ func TestProxyEnvironmentIsIgnored(t *testing.T) {
 }
 
 func TestTCP(t *testing.T) {
-	l := listen(t, machine)
+	l := listen(t, ownHost)
 	_, port, _ := net.SplitHostPort(l.Addr().String())
-	for _, host := range []string{"localhost:", ":", "0.0.0.0:", "[::]:", machine + ":"} {
-		if status, output := new(Caller).Call(t.Context(), machine, &Target{TCP: host + port}); status != Passing {
+	for _, host := range []string{"localhost:", ":", "0.0.0.0:", "[::]:", ownHost + ":"} {
+		if status, output := new(Caller).Call(t.Context(), ownHost, &Target{TCP: host + port}); status != Passing {
 			t.Errorf("%s: %s", host, output)
 		}
 	}
 	l.Close()
-	if status, _ := new(Caller).Call(t.Context(), machine, &Target{TCP: "localhost:" + port}); status != Critical {
+	if status, _ := new(Caller).Call(t.Context(), ownHost, &Target{TCP: "localhost:" + port}); status != Critical {
 		t.Error("a closed port passes")
 	}
 }
 
 func TestGRPC(t *testing.T) {
-	l := listen(t, machine)
+	l := listen(t, ownHost)
 	s, states := grpc.NewServer(), health.NewServer()
 	grpc_health_v1.RegisterHealthServer(s, states)
 	states.SetServingStatus("ill", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
@@ -275,7 +275,7 @@ func TestGRPC(t *testing.T) {
 	defer s.Stop()
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	for service, want := range map[string]Status{"": Passing, "/ill": Critical, "/unknown": Critical} {
-		if status, output := new(Caller).Call(t.Context(), machine, &Target{GRPC: "localhost:" + port + service}); status != want {
+		if status, output := new(Caller).Call(t.Context(), ownHost, &Target{GRPC: "localhost:" + port + service}); status != want {
 			t.Errorf("%q: %s, %s", service, status, output)
 		}
 	}

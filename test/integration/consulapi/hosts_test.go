@@ -5,13 +5,13 @@ import (
 	"testing"
 )
 
-// TestOtherMachine: a call from one machine changes and shows no service of another one, not even if only the other one
+// TestOtherHost: a call from one machine changes and shows no service of another one, not even if only the other one
 // has a service or a check with the ID. So a program can deregister its service twice, or send a late heartbeat.
-func TestOtherMachine(t *testing.T) {
+func TestOtherHost(t *testing.T) {
 	a := startAgent(t)
 	const web = `{"Name":"web","Check":{"TTL":"1m"}}`
-	for _, machine := range []string{"10.0.0.7", "10.0.0.8"} {
-		a.register(t, machine, web)
+	for _, host := range []string{"10.0.0.7", "10.0.0.8"} {
+		a.register(t, host, web)
 	}
 	a.callFrom(t, "10.0.0.7", http.MethodPut, "/agent/check/pass/service:web", "").wantStatus(t, http.StatusOK)
 	a.callFrom(t, "10.0.0.8", http.MethodPut, "/agent/service/deregister/web", "").wantStatus(t, http.StatusOK)

@@ -10,41 +10,41 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// machine is a host on which callers run. Consul has an agent on each machine; in kvd, any node acts as the agent of the
-// caller's machine.
-type machine struct{ name, addr string }
+// consulNode identifies a catalog node: a host on which Consul clients run, which need not run kvd. Consul has an agent on
+// each host; in kvd, any cluster node acts as the agent of the caller's host.
+type consulNode struct{ name, addr string }
 
-// callerMachine returns the machine that sent the request. If a node runs there, it returns that node's name and address,
+// callerNode returns the host that sent the request. If a kvd node runs there, it returns that node's name and address,
 // and prefers this node if there are several.
-func (c *call) callerMachine() machine {
+func (c *call) callerNode() consulNode {
 	host, _, _ := net.SplitHostPort(c.request.RemoteAddr)
-	caller := machine{name: host, addr: host}
+	caller := consulNode{name: host, addr: host}
 	for _, n := range c.node.Map().GetNodes() {
-		m := machineOfNode(n)
+		candidate := consulNodeOf(n)
 		isThisNode := n.Id == c.node.Name()
 		switch {
-		case isThisNode && (m.addr == host || isLoopback(c.request.RemoteAddr)):
-			return m
-		case m.addr == host:
-			caller = m
+		case isThisNode && (candidate.addr == host || isLoopback(c.request.RemoteAddr)):
+			return candidate
+		case candidate.addr == host:
+			caller = candidate
 		}
 	}
 	return caller
 }
 
-// isNode reports whether a machine is a node of the cluster.
+// isNode reports whether a catalog node is a kvd node.
 func (s *Server) isNode(name string) bool {
 	return slices.ContainsFunc(s.node.Map().GetNodes(), func(n *kvdpb.Node) bool { return n.Id == name })
 }
 
-func machineOfNode(n *kvdpb.Node) machine {
+func consulNodeOf(n *kvdpb.Node) consulNode {
 	host, _, _ := net.SplitHostPort(n.ClientAddr)
-	return machine{name: n.Id, addr: host}
+	return consulNode{name: n.Id, addr: host}
 }
 
 // id returns a UUID that depends only on the name.
-func (m machine) id() string {
-	sum := sha256.Sum256([]byte(m.name))
+func (n consulNode) id() string {
+	sum := sha256.Sum256([]byte(n.name))
 	return uuid([16]byte(sum[:]))
 }
 
