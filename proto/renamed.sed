@@ -73,6 +73,9 @@ s/\([ .]\)LockOpen /\1LockEndDelay /
 /^message LeaseNoteReply /,/^}/s/ noted = / registered = /
 /^message LeaseDropReply /,/^}/s/ left = / remaining = /
 /^message PrepareReply /,/^}/s/ died = / lost_conflict = /
+/^message PrepareReply /,/^}/s/ counts = / range_counts = /
+/^message MetaRequest /,/^}/s/ space = / create_keyspace = /
+/^message MetaReply /,/^}/s/ space = / keyspace = /
 s/\([ .]\)AnswerRequest /\1TxnResultsRequest /
 s/\([ .]\)AnswerReply /\1TxnResultsReply /
 s/\([ .]\)LeaseNoteReply /\1LeaseRegisterSlotReply /

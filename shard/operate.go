@@ -92,13 +92,13 @@ func (n *Node) SetShards(ctx context.Context, change *peerpb.ShardChange) (added
 // CreateKeyspace creates an etcd keyspace on a shard, or on any shard if shard is 0. If the keyspace already exists there,
 // it is returned. It fails with ErrRejected if it exists on another shard, or cannot be created.
 func (n *Node) CreateKeyspace(ctx context.Context, name string, shard uint32) (*kvdpb.Space, error) {
-	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{
-		Space: &peerpb.CreateKeyspace{Name: name, Shard: shard},
+	reply, err := n.peerClient.callMeta(ctx, &peerpb.MetaRequest{Op: &peerpb.MetaRequest_CreateKeyspace{
+		CreateKeyspace: &peerpb.CreateKeyspace{Name: name, Shard: shard},
 	}})
 	if err != nil {
 		return nil, err
 	}
-	return reply.Space, n.awaitKeyspace(ctx, reply.Space)
+	return reply.Keyspace, n.awaitKeyspace(ctx, reply.Keyspace)
 }
 
 // awaitKeyspace waits until this node's cluster map contains a keyspace.

@@ -3307,7 +3307,7 @@ type MetaRequest struct {
 	//	*MetaRequest_Join
 	//	*MetaRequest_Recover
 	//	*MetaRequest_Access
-	//	*MetaRequest_Space
+	//	*MetaRequest_CreateKeyspace
 	//	*MetaRequest_Archive
 	//	*MetaRequest_Shards
 	Op            isMetaRequest_Op `protobuf_oneof:"op"`
@@ -3434,10 +3434,10 @@ func (x *MetaRequest) GetAccess() *AccessRequest {
 	return nil
 }
 
-func (x *MetaRequest) GetSpace() *CreateKeyspace {
+func (x *MetaRequest) GetCreateKeyspace() *CreateKeyspace {
 	if x != nil {
-		if x, ok := x.Op.(*MetaRequest_Space); ok {
-			return x.Space
+		if x, ok := x.Op.(*MetaRequest_CreateKeyspace); ok {
+			return x.CreateKeyspace
 		}
 	}
 	return nil
@@ -3508,8 +3508,8 @@ type MetaRequest_Access struct {
 	Access *AccessRequest `protobuf:"bytes,11,opt,name=access,proto3,oneof"`
 }
 
-type MetaRequest_Space struct {
-	Space *CreateKeyspace `protobuf:"bytes,12,opt,name=space,proto3,oneof"`
+type MetaRequest_CreateKeyspace struct {
+	CreateKeyspace *CreateKeyspace `protobuf:"bytes,12,opt,name=create_keyspace,json=createKeyspace,proto3,oneof"`
 }
 
 type MetaRequest_Archive struct {
@@ -3538,7 +3538,7 @@ func (*MetaRequest_Recover) isMetaRequest_Op() {}
 
 func (*MetaRequest_Access) isMetaRequest_Op() {}
 
-func (*MetaRequest_Space) isMetaRequest_Op() {}
+func (*MetaRequest_CreateKeyspace) isMetaRequest_Op() {}
 
 func (*MetaRequest_Archive) isMetaRequest_Op() {}
 
@@ -3805,7 +3805,7 @@ type MetaReply struct {
 	PolicyConflict bool                   `protobuf:"varint,5,opt,name=policy_conflict,json=policyConflict,proto3" json:"policy_conflict,omitempty"` // nothing was changed, because the policy is no longer PolicyChange.from
 	Map            *kvdpb.ClusterMap      `protobuf:"bytes,8,opt,name=map,proto3" json:"map,omitempty"`                                              // for a node that joins
 	Access         *AccessReply           `protobuf:"bytes,9,opt,name=access,proto3" json:"access,omitempty"`
-	Space          *kvdpb.Space           `protobuf:"bytes,10,opt,name=space,proto3" json:"space,omitempty"`
+	Keyspace       *kvdpb.Space           `protobuf:"bytes,10,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	Removed        bool                   `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`       // the node that wants to join was removed from the cluster
 	Archives       []*kvdpb.ArchiveNote   `protobuf:"bytes,11,rep,name=archives,proto3" json:"archives,omitempty"`     // all, in the order of their names
 	Shards         []uint32               `protobuf:"varint,12,rep,packed,name=shards,proto3" json:"shards,omitempty"` // the new ones
@@ -3901,9 +3901,9 @@ func (x *MetaReply) GetAccess() *AccessReply {
 	return nil
 }
 
-func (x *MetaReply) GetSpace() *kvdpb.Space {
+func (x *MetaReply) GetKeyspace() *kvdpb.Space {
 	if x != nil {
-		return x.Space
+		return x.Keyspace
 	}
 	return nil
 }
@@ -4314,10 +4314,10 @@ func (x *LeaseDropReply) GetRemaining() []*logpb.LeaseSlot {
 
 type PrepareReply struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
-	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`                                     // fsm.Code
-	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                             // the revision of the Prepare
-	Counts        []uint64                `protobuf:"varint,3,rep,packed,name=counts,proto3" json:"counts,omitempty"`                          // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
-	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"` // an older transaction holds the keys, so nothing was proposed
+	Code          uint32                  `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`                                         // fsm.Code
+	Revision      uint64                  `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                                 // the revision of the Prepare
+	RangeCounts   []uint64                `protobuf:"varint,3,rep,packed,name=range_counts,json=rangeCounts,proto3" json:"range_counts,omitempty"` // the number of keys in each compared range; see kvd.log.v1.Unchanged.partial
+	LostConflict  bool                    `protobuf:"varint,4,opt,name=lost_conflict,json=lostConflict,proto3" json:"lost_conflict,omitempty"`     // an older transaction holds the keys, so nothing was proposed
 	Rejections    *logpb.BranchRejections `protobuf:"bytes,5,opt,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4367,9 +4367,9 @@ func (x *PrepareReply) GetRevision() uint64 {
 	return 0
 }
 
-func (x *PrepareReply) GetCounts() []uint64 {
+func (x *PrepareReply) GetRangeCounts() []uint64 {
 	if x != nil {
-		return x.Counts
+		return x.RangeCounts
 	}
 	return nil
 }
@@ -5188,7 +5188,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x12compacted_revision\x18\b \x01(\x04R\x11compactedRevision\x12\x14\n" +
 	"\x05bytes\x18\t \x01(\x04R\x05bytes\x12+\n" +
 	"\x11history_compacted\x18\n" +
-	" \x01(\bR\x10historyCompacted\"\xe0\x04\n" +
+	" \x01(\bR\x10historyCompacted\"\xf3\x04\n" +
 	"\vMetaRequest\x12\x1a\n" +
 	"\amembers\x18\x01 \x01(\rH\x00R\amembers\x121\n" +
 	"\x06report\x18\x02 \x01(\v2\x17.kvd.peer.v1.NodeReportH\x00R\x06report\x12'\n" +
@@ -5200,8 +5200,8 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x04join\x18\b \x01(\v2\f.kvd.v1.NodeH\x00R\x04join\x120\n" +
 	"\arecover\x18\n" +
 	" \x01(\v2\x14.kvd.v1.RecoveryPlanH\x00R\arecover\x124\n" +
-	"\x06access\x18\v \x01(\v2\x1a.kvd.peer.v1.AccessRequestH\x00R\x06access\x123\n" +
-	"\x05space\x18\f \x01(\v2\x1b.kvd.peer.v1.CreateKeyspaceH\x00R\x05space\x126\n" +
+	"\x06access\x18\v \x01(\v2\x1a.kvd.peer.v1.AccessRequestH\x00R\x06access\x12F\n" +
+	"\x0fcreate_keyspace\x18\f \x01(\v2\x1b.kvd.peer.v1.CreateKeyspaceH\x00R\x0ecreateKeyspace\x126\n" +
 	"\aarchive\x18\r \x01(\v2\x1a.kvd.v1.NoteArchiveRequestH\x00R\aarchive\x122\n" +
 	"\x06shards\x18\x0e \x01(\v2\x18.kvd.peer.v1.ShardChangeH\x00R\x06shards\x12\x1d\n" +
 	"\n" +
@@ -5224,7 +5224,7 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\fPolicyChange\x12\"\n" +
 	"\x04from\x18\x01 \x01(\v2\x0e.kvd.v1.PolicyR\x04from\x12\x1e\n" +
 	"\x02to\x18\x02 \x01(\v2\x0e.kvd.v1.PolicyR\x02to\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xfd\x03\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x83\x04\n" +
 	"\tMetaReply\x12\x1c\n" +
 	"\trejection\x18\x01 \x01(\tR\trejection\x12(\n" +
 	"\amembers\x18\x02 \x03(\v2\x0e.kvd.v1.MemberR\amembers\x12\x16\n" +
@@ -5233,9 +5233,9 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x05stamp\x18\x04 \x01(\x06R\x05stamp\x12'\n" +
 	"\x0fpolicy_conflict\x18\x05 \x01(\bR\x0epolicyConflict\x12$\n" +
 	"\x03map\x18\b \x01(\v2\x12.kvd.v1.ClusterMapR\x03map\x120\n" +
-	"\x06access\x18\t \x01(\v2\x18.kvd.peer.v1.AccessReplyR\x06access\x12#\n" +
-	"\x05space\x18\n" +
-	" \x01(\v2\r.kvd.v1.SpaceR\x05space\x12\x18\n" +
+	"\x06access\x18\t \x01(\v2\x18.kvd.peer.v1.AccessReplyR\x06access\x12)\n" +
+	"\bkeyspace\x18\n" +
+	" \x01(\v2\r.kvd.v1.SpaceR\bkeyspace\x12\x18\n" +
 	"\aremoved\x18\a \x01(\bR\aremoved\x12/\n" +
 	"\barchives\x18\v \x03(\v2\x13.kvd.v1.ArchiveNoteR\barchives\x12\x16\n" +
 	"\x06shards\x18\f \x03(\rR\x06shards\x12/\n" +
@@ -5264,11 +5264,11 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"registered\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\x04R\x05owner\"E\n" +
 	"\x0eLeaseDropReply\x123\n" +
-	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xb9\x01\n" +
+	"\tremaining\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\tremaining\"\xc4\x01\n" +
 	"\fPrepareReply\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
-	"\x06counts\x18\x03 \x03(\x04R\x06counts\x12#\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\x12!\n" +
+	"\frange_counts\x18\x03 \x03(\x04R\vrangeCounts\x12#\n" +
 	"\rlost_conflict\x18\x04 \x01(\bR\flostConflict\x12<\n" +
 	"\n" +
 	"rejections\x18\x05 \x01(\v2\x1c.kvd.log.v1.BranchRejectionsR\n" +
@@ -5466,7 +5466,7 @@ var file_peerpb_peer_proto_depIdxs = []int32{
 	59, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
 	66, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
 	43, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
-	39, // 41: kvd.peer.v1.MetaRequest.space:type_name -> kvd.peer.v1.CreateKeyspace
+	39, // 41: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
 	67, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
 	38, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
 	68, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
@@ -5476,7 +5476,7 @@ var file_peerpb_peer_proto_depIdxs = []int32{
 	71, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
 	60, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
 	44, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	72, // 51: kvd.peer.v1.MetaReply.space:type_name -> kvd.v1.Space
+	72, // 51: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
 	73, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
 	42, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
 	74, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
@@ -5541,7 +5541,7 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Join)(nil),
 		(*MetaRequest_Recover)(nil),
 		(*MetaRequest_Access)(nil),
-		(*MetaRequest_Space)(nil),
+		(*MetaRequest_CreateKeyspace)(nil),
 		(*MetaRequest_Archive)(nil),
 		(*MetaRequest_Shards)(nil),
 	}

@@ -31,7 +31,7 @@ func TestConcurrentArchiveNotes(t *testing.T) {
 			name, reads := fmt.Sprint("archive", racingRead), 0
 			replica := observedReplica{c.meta, func() {
 				if reads == racingRead {
-					c.mustAsk(note(&kvdpb.ArchiveNote{Archive: name, Revision: 7}))
+					c.mustSend(note(&kvdpb.ArchiveNote{Archive: name, Revision: 7}))
 				}
 				reads++
 			}}

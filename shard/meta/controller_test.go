@@ -57,15 +57,15 @@ func (c *fakeCluster) quotasNow() []*kvdpb.Quota {
 	return records.State.GetQuotas()
 }
 
-// ask sends a request as node n2.
-func (c *fakeCluster) ask(req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
+// send sends a request as node n2.
+func (c *fakeCluster) send(req *peerpb.MetaRequest) (*peerpb.MetaReply, error) {
 	return c.Serve(c.t.Context(), "n2", req)
 }
 
-// mustAsk is like ask, and fails the test if the request is rejected.
-func (c *fakeCluster) mustAsk(req *peerpb.MetaRequest) *peerpb.MetaReply {
+// mustSend is like send, and fails the test if the request is rejected.
+func (c *fakeCluster) mustSend(req *peerpb.MetaRequest) *peerpb.MetaReply {
 	c.t.Helper()
-	reply, err := c.ask(req)
+	reply, err := c.send(req)
 	if err != nil || reply.Rejection != "" {
 		c.t.Fatal(err, reply.GetRejection())
 	}
@@ -175,13 +175,13 @@ func TestRunCluster(t *testing.T) {
 			change := &peerpb.PolicyChange{From: new(kvdpb.Policy), To: &kvdpb.Policy{Replicas: n}}
 			return &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Policy{Policy: change}}
 		}
-		if reply, err := c.ask(replicas(5)); err != nil || !strings.Contains(reply.Rejection, "the cluster has 4") {
+		if reply, err := c.send(replicas(5)); err != nil || !strings.Contains(reply.Rejection, "the cluster has 4") {
 			t.Errorf("five replicas on four nodes: %v, %v", reply, err)
 		}
 
-		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: &kvdpb.Node{Id: "n5", PeerAddr: "e:1", Incarnation: 5, FeatureLevel: level.Newest}}})
-		c.mustAsk(replicas(4))
-		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{NodeChange: &peerpb.NodeChange{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_LEAVING}}})
+		c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Join{Join: &kvdpb.Node{Id: "n5", PeerAddr: "e:1", Incarnation: 5, FeatureLevel: level.Newest}}})
+		c.mustSend(replicas(4))
+		c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_NodeChange{NodeChange: &peerpb.NodeChange{Nodes: []string{"n1"}, State: kvdpb.Wish_STATE_LEAVING}}})
 		m, _ := c.newest()
 		for began := time.Now(); m.NodeByID("n1") != nil || len(m.Replicas(1)) != 4; m, _ = c.newest() {
 			if time.Since(began) > time.Hour {
@@ -194,7 +194,7 @@ func TestRunCluster(t *testing.T) {
 			t.Errorf("shard 1 is on %v, and not on the new node", m.Replicas(1))
 		}
 
-		c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
+		c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
 			Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_User{User: &kvdpb.UserChange{Name: "ann", Create: true}}},
 		}}})
 		if records, err := ReadAccess(t.Context(), c.meta.Store()); err != nil || len(records.Users) != 1 || records.Users[0].Name != "ann" {
@@ -208,7 +208,7 @@ func TestRunCluster(t *testing.T) {
 func TestShardsAddedOnceByNewLeader(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		req := &peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardChange{Add: 1, Request: 7}}}
-		first := c.mustAsk(req)
+		first := c.mustSend(req)
 		c.meta.Elect()
 		ctx, cancel := context.WithTimeout(t.Context(), maxReportWait/10)
 		defer cancel()
@@ -225,7 +225,7 @@ func TestLateKeys(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		for _, late := range []bool{true, false} {
 			name := fmt.Sprintf("late-%t", late)
-			created := c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Space{Space: &peerpb.CreateKeyspace{Name: name}}}).Space
+			created := c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_CreateKeyspace{CreateKeyspace: &peerpb.CreateKeyspace{Name: name}}}).Keyspace
 			checks := 0
 			c.cfg.IsKeyspaceEmpty = func(context.Context, string) (bool, error) {
 				checks++

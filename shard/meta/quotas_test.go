@@ -13,7 +13,7 @@ func TestQuotaSums(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		set := func(keys uint64) {
 			t.Helper()
-			c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
+			c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Access{Access: &peerpb.AccessRequest{
 				Change: &kvdpb.AccessChange{What: &kvdpb.AccessChange_Quota{Quota: &kvdpb.QuotaChange{Prefix: []byte("a/"), Keys: &keys}}},
 			}}})
 		}
@@ -22,7 +22,7 @@ func TestQuotaSums(t *testing.T) {
 		report := func(shard uint32, uses ...*peerpb.PrefixUsage) *kvdpb.QuotaUse {
 			t.Helper()
 			time.Sleep(ReportInterval)
-			reply := c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: &peerpb.NodeReport{
+			reply := c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Report{Report: &peerpb.NodeReport{
 				Replicas: []*peerpb.ReplicaReport{{Shard: shard, Term: 1, QuotaUsage: uses}},
 			}}})
 			if len(reply.Quotas.GetQuotas()) != 1 {

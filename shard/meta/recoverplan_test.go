@@ -253,9 +253,9 @@ func TestRecoveryPlanWithoutEarlierReleases(t *testing.T) {
 	}
 }
 
-// TestNoRecoveryPlanBesideClosedReplicas: there is no plan while a node responds but has not opened its replica, which
+// TestNoRecoveryPlanWithClosedReplicas: there is no plan while a node responds but has not opened its replica, which
 // may have all data.
-func TestNoRecoveryPlanBesideClosedReplicas(t *testing.T) {
+func TestNoRecoveryPlanWithClosedReplicas(t *testing.T) {
 	resps := inspectionsOf("n1", "n2")
 	resps[0].Replicas = slices.DeleteFunc(resps[0].Replicas, func(r *kvdpb.Remains) bool { return r.Shard == 5 })
 	if p, err := PlanRecovery(resps, time.Now()); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), "n1 has not opened its replica of shard 5") {

@@ -44,9 +44,9 @@ func TestReportStamps(t *testing.T) {
 	}
 }
 
-// TestSilenceEndsWithItsReporter: after a shard's leader has stopped reporting, the silence of its followers is no
+// TestUnreachableTimeStopsWithReports: after a shard's leader has stopped reporting, the silence of its followers is no
 // longer counted.
-func TestSilenceEndsWithItsReporter(t *testing.T) {
+func TestUnreachableTimeStopsWithReports(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var s reports
 		s.startTerm(1)

@@ -16,18 +16,18 @@ type request struct {
 
 // handlers maps each request type to its handler, which fills in its part of the reply.
 var handlers = map[reflect.Type]func(c *Controller, ctx context.Context, req request, reply *peerpb.MetaReply) error{
-	reflect.TypeFor[*peerpb.MetaRequest_Access]():        (*Controller).changeAccess,
-	reflect.TypeFor[*peerpb.MetaRequest_Archive]():       (*Controller).noteArchive,
-	reflect.TypeFor[*peerpb.MetaRequest_FinishUpgrade](): (*Controller).finishUpgrade,
-	reflect.TypeFor[*peerpb.MetaRequest_Join]():          (*Controller).joinNode,
-	reflect.TypeFor[*peerpb.MetaRequest_Members]():       (*Controller).getMembers,
-	reflect.TypeFor[*peerpb.MetaRequest_Policy]():        (*Controller).setPolicy,
-	reflect.TypeFor[*peerpb.MetaRequest_Recover]():       (*Controller).applyRecovery,
-	reflect.TypeFor[*peerpb.MetaRequest_Report]():        (*Controller).acceptReport,
-	reflect.TypeFor[*peerpb.MetaRequest_Shards]():        (*Controller).setShards,
-	reflect.TypeFor[*peerpb.MetaRequest_Space]():         (*Controller).createKeyspace,
-	reflect.TypeFor[*peerpb.MetaRequest_State]():         (*Controller).getState,
-	reflect.TypeFor[*peerpb.MetaRequest_NodeChange]():    (*Controller).setNodeState,
+	reflect.TypeFor[*peerpb.MetaRequest_Access]():         (*Controller).changeAccess,
+	reflect.TypeFor[*peerpb.MetaRequest_Archive]():        (*Controller).noteArchive,
+	reflect.TypeFor[*peerpb.MetaRequest_FinishUpgrade]():  (*Controller).finishUpgrade,
+	reflect.TypeFor[*peerpb.MetaRequest_Join]():           (*Controller).joinNode,
+	reflect.TypeFor[*peerpb.MetaRequest_Members]():        (*Controller).getMembers,
+	reflect.TypeFor[*peerpb.MetaRequest_Policy]():         (*Controller).setPolicy,
+	reflect.TypeFor[*peerpb.MetaRequest_Recover]():        (*Controller).applyRecovery,
+	reflect.TypeFor[*peerpb.MetaRequest_Report]():         (*Controller).acceptReport,
+	reflect.TypeFor[*peerpb.MetaRequest_Shards]():         (*Controller).setShards,
+	reflect.TypeFor[*peerpb.MetaRequest_CreateKeyspace](): (*Controller).createKeyspace,
+	reflect.TypeFor[*peerpb.MetaRequest_State]():          (*Controller).getState,
+	reflect.TypeFor[*peerpb.MetaRequest_NodeChange]():     (*Controller).setNodeState,
 }
 
 // Serve handles a request from a node, possibly this one. It fails if this node does not lead the meta shard.

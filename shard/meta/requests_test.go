@@ -13,7 +13,7 @@ func TestAllRequestsHaveHandlers(t *testing.T) {
 		t.Errorf("%d of %d kinds of requests have an answer", len(handlers), kinds)
 	}
 	withFakeCluster(t, 1, func(t *testing.T, c *fakeCluster) {
-		reply, err := c.ask(new(peerpb.MetaRequest))
+		reply, err := c.send(new(peerpb.MetaRequest))
 		if err != nil || !strings.Contains(reply.Rejection, "node n2 sent a request that the release on node n1 does not support") {
 			t.Errorf("a request that is not known: %v, %v", reply, err)
 		}

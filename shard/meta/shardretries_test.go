@@ -12,7 +12,7 @@ import (
 func TestRetryAfterOtherAdditions(t *testing.T) {
 	withFakeCluster(t, 3, func(t *testing.T, c *fakeCluster) {
 		add := func(request uint64, count uint32) []uint32 {
-			return c.mustAsk(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardChange{Add: count, Request: request}}}).Shards
+			return c.mustSend(&peerpb.MetaRequest{Op: &peerpb.MetaRequest_Shards{Shards: &peerpb.ShardChange{Add: count, Request: request}}}).Shards
 		}
 		want := add(7, 2)
 		add(9, 1)

@@ -23,10 +23,10 @@ var validKeyspaceName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
 
 // createKeyspace creates a keyspace for the etcd API. It implements Node.CreateKeyspace of package shard.
 func (c *Controller) createKeyspace(ctx context.Context, req request, reply *peerpb.MetaReply) error {
-	requested := req.GetSpace()
+	requested := req.GetCreateKeyspace()
 	return c.records.ChangeMap(ctx, func(m *kvdpb.ClusterMap) error {
 		var err error
-		reply.Space, err = addKeyspace(m, requested.Name, requested.Shard)
+		reply.Keyspace, err = addKeyspace(m, requested.Name, requested.Shard)
 		return err
 	})
 }

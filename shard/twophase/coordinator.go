@@ -325,7 +325,7 @@ func (p *prepareResults) add(r *peerpb.PrepareReply) {
 	p.maxRevision = max(p.maxRevision, r.Revision)
 	p.compareFailed = p.compareFailed || fsm.Code(r.Code) == fsm.ElseExecuted
 	p.rejections = p.rejections.Merge(fsm.RejectionsOf(r.Rejections))
-	for i, n := range r.Counts {
+	for i, n := range r.RangeCounts {
 		if i == len(p.counts) {
 			p.counts = append(p.counts, 0)
 		}

@@ -82,10 +82,10 @@ func (t *Txns) prepare(ctx context.Context, prep *logpb.Prepare, clientLatch uin
 		latches.ReleaseShare(id)
 	}
 	return &peerpb.PrepareReply{
-		Code:       uint32(out.Code),
-		Revision:   out.Revision,
-		Counts:     out.RangeCounts,
-		Rejections: out.Rejections.PB(),
+		Code:        uint32(out.Code),
+		Revision:    out.Revision,
+		RangeCounts: out.RangeCounts,
+		Rejections:  out.Rejections.PB(),
 	}, nil
 }
 
