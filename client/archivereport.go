@@ -13,7 +13,7 @@ import (
 )
 
 // ArchiveReport is the state of a backup archive as reported to the cluster. The nodes export the archive's age as a
-// metric.
+// metric. The protocol calls a report a note.
 type ArchiveReport struct {
 	Archive string // directory or URL of the archive
 	// Revision is the latest one that can be restored; 0 if unknown.
@@ -29,19 +29,19 @@ type ArchiveReport struct {
 	StandbyID string
 }
 
-// RestoreNote is the name prefix of notes that track a running restore rather than an archive.
+// RestoreNote is the name prefix of reports that track a running restore rather than an archive.
 const RestoreNote = kvdpb.RestoreNotePrefix
 
-// OfBackups reports whether the note describes an archive rather than a restore or a mirror.
-func (n *ArchiveReport) OfBackups() bool { return kvdpb.IsBackupNote(n.Archive) }
+// OfBackups reports whether the report describes an archive rather than a restore or a mirror.
+func (r *ArchiveReport) OfBackups() bool { return kvdpb.IsBackupNote(r.Archive) }
 
-// Mirror returns the name of the cluster that mirrors this one, if the note describes a mirror.
-func (n *ArchiveReport) Mirror() (name string, ok bool) {
-	return strings.CutPrefix(n.Archive, kvdpb.MirrorNotePrefix)
+// Mirror returns the name of the cluster that mirrors this one, if the report describes a mirror.
+func (r *ArchiveReport) Mirror() (name string, ok bool) {
+	return strings.CutPrefix(r.Archive, kvdpb.MirrorNotePrefix)
 }
 
 // Age returns the age of the latest restorable revision according to the local clock.
-func (n *ArchiveReport) Age() time.Duration { return max(time.Since(TimeOf(n.Revision)), 0) }
+func (r *ArchiveReport) Age() time.Duration { return max(time.Since(TimeOf(r.Revision)), 0) }
 
 // CertificateWarning describes a problem with the files in Config.TLSDir, such as their imminent expiry, or returns "".
 //
@@ -53,19 +53,22 @@ func (a *Admin) CertificateWarning() string {
 	return ""
 }
 
-// ReportArchive reports the state of an archive to the cluster. Zero fields keep their current values, and no value ever
-// decreases. It requires the backup permission. See Members for other errors.
-func (a *Admin) ReportArchive(ctx context.Context, n ArchiveReport) error {
+// ReportArchive reports the state of an archive to the cluster. Revision and Drilled never decrease, Follows stays true once
+// set, and an empty StandbyID keeps the stored one. A report with a nonzero Revision replaces the stored warning, or clears it
+// if there is none; other reports leave it unchanged.
+//
+// It requires the backup permission. See Members for other errors.
+func (a *Admin) ReportArchive(ctx context.Context, r ArchiveReport) error {
 	note := &kvdpb.ArchiveNote{
-		Archive:   n.Archive,
-		Revision:  n.Revision,
-		Follows:   n.Follows,
-		StandbyId: n.StandbyID,
+		Archive:   r.Archive,
+		Revision:  r.Revision,
+		Follows:   r.Follows,
+		StandbyId: r.StandbyID,
 	}
-	warnings := strings.Trim(a.CertificateWarning()+"; "+n.Warning, "; ")
+	warnings := strings.Trim(a.CertificateWarning()+"; "+r.Warning, "; ")
 	note.Warning = strings.ToValidUTF8(warnings, "?")
-	if !n.Drilled.IsZero() {
-		note.DrilledMs = uint64(n.Drilled.UnixMilli())
+	if !r.Drilled.IsZero() {
+		note.DrilledMs = uint64(r.Drilled.UnixMilli())
 	}
 
 	req := &kvdpb.NoteArchiveRequest{Note: note}

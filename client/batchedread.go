@@ -25,7 +25,7 @@ import (
 //  3. If none has, the read is valid. Each shard reached its mark before the round began, and found the keys unchanged after it
 //     began. So all results were current at the start of the round.
 //  4. Otherwise, repeat with the marks from the responses. After maxValidatedRounds, the caller falls back to
-//     readAtOneInstant, which briefly blocks writers with a latch.
+//     readAtOneRevision, which briefly blocks writers with a latch.
 //
 // It would not be enough to check for changes above the read's revision. Take a read at 100, with shard B's mark at 90:
 //

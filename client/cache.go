@@ -25,7 +25,7 @@ type Cache struct {
 	mu           sync.RWMutex // guards the fields below
 	kvs          *btree.Map[string, KeyValue]
 	revision     uint64        // kvs reflects all writes up to this revision
-	clusterEra   uint32        // the client's ReplacementCount when it began to load kvs
+	clusterEra   uint32        // the client's Era when it began to load kvs
 	asOfTime     time.Time     // kvs reflects all writes acknowledged before this time
 	changed      notify.Signal // notified whenever a guarded field changes
 	watcher      *watcher      // nil between a watch failure and the next watch
@@ -118,7 +118,7 @@ func (x *Cache) Sync(ctx context.Context) error {
 		if x.revision < known && x.watcher != nil {
 			x.watcher.requestProgress(known)
 		}
-		return x.revision >= known && x.clusterEra == x.client.cluster.ReplacementCount()
+		return x.revision >= known && x.clusterEra == x.client.cluster.Era()
 	})
 	if err != nil {
 		return &Error{Op: "sync cache", Key: x.prefix, Err: err}
@@ -189,7 +189,7 @@ func (x *Cache) run(ctx context.Context) {
 // loadAndFollow loads all keys, and applies changes until the watch ends.
 func (x *Cache) loadAndFollow(ctx context.Context) error {
 	start := time.Now()
-	era := x.client.cluster.ReplacementCount()
+	era := x.client.cluster.Era()
 	o := watchOptions{
 		rangeOptions:     rangeOptions{prefix: x.prefix},
 		includePuts:      true,

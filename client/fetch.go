@@ -196,7 +196,7 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 	retry.PreferReplica = f.preferReplica
 	// The preferred replica may not have applied a slot move yet.
 	retry.SkipPreferred = f.opts.skipPreferred || f.group.slots != nil
-	_, rep, err := retry.Route(0 /* slot */, f.group.shard)
+	_, rep, err := retry.Route(0 /* slotID */, f.group.shard)
 	if err != nil {
 		return false, err
 	}

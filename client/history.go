@@ -41,7 +41,7 @@ func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyV
 		return ErrClosed
 	}
 
-	era := c.cluster.ReplacementCount()
+	era := c.cluster.Era()
 	var rev uint64 // start of the next page; 0 for the newest version
 	for {
 		resp, err := c.historyPage(ctx, era, key, rev)

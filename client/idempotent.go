@@ -113,7 +113,7 @@ func (c *Client) memo(ctx context.Context, name string, value ...uint64) (resp *
 		resp, err = t.KV.Memo(ctx, &kvdpb.MemoRequest{Header: t.Header, Name: []byte(name), Value: value})
 		return resp.GetHeader(), err
 	}
-	if err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil /* pinned */, send); err != nil {
+	if err := c.cluster.RunOnLeader(ctx, c.cluster.Era(), slot.Of([]byte(name)), nil /* pinned */, send); err != nil {
 		return nil, &Error{Op: "record idempotency key", Err: err}
 	}
 	if len(resp.Value) < len(value) {

@@ -78,7 +78,7 @@ func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOpti
 func (c *Client) executeLeaseWrite(
 	ctx context.Context, slotID uint16, rpc func(context.Context, cluster.ShardConn, *kvdpb.Attempt) (*kvdpb.ResponseHeader, error),
 ) error {
-	return c.cluster.Execute(ctx, cluster.Operation{Slot: slotID, ClusterEra: c.cluster.ReplacementCount()}, rpc)
+	return c.cluster.Execute(ctx, cluster.Operation{Slot: slotID, ClusterEra: c.cluster.Era()}, rpc)
 }
 
 // Revoke revokes a lease. When it returns, the attached keys are deleted and the locks released. Errors:
@@ -165,7 +165,7 @@ func (c *Client) getLease(ctx context.Context, lease uint64) (*kvdpb.LeaseInfo, 
 		pb = resp.GetLease()
 		return resp.GetHeader(), err
 	}
-	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.OfLease(lease), nil /* pinned */, query)
+	err := c.cluster.RunOnLeader(ctx, c.cluster.Era(), slot.OfLease(lease), nil /* pinned */, query)
 	if err == nil && pb == nil {
 		err = &explainedError{Kind: ErrInternal, Message: "the response contains no lease"}
 	}

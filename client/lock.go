@@ -150,7 +150,7 @@ func (c *Client) ForceReleaseLock(ctx context.Context, name string, token uint64
 		Key:        []byte(name),
 		Slot:       slot.Of([]byte(name)),
 		DataBytes:  len(name),
-		ClusterEra: c.cluster.ReplacementCount(),
+		ClusterEra: c.cluster.Era(),
 	}
 	err = c.cluster.Execute(ctx, op, func(ctx context.Context, t cluster.ShardConn, a *kvdpb.Attempt) (*kvdpb.ResponseHeader, error) {
 		resp, err := kvdpb.NewLockClient(t.Conn).Write(ctx, &kvdpb.LockRequest{
@@ -263,7 +263,7 @@ func (c *Client) LockState(ctx context.Context, name string) (LockState, error) 
 		state, err = kvdpb.NewLockClient(t.Conn).Get(ctx, &kvdpb.LockGetRequest{Header: t.Header, Name: []byte(name)})
 		return state.GetHeader(), err
 	}
-	err := c.cluster.RunOnLeader(ctx, c.cluster.ReplacementCount(), slot.Of([]byte(name)), nil /* pinned */, query)
+	err := c.cluster.RunOnLeader(ctx, c.cluster.Era(), slot.Of([]byte(name)), nil /* pinned */, query)
 	if err != nil {
 		return LockState{}, &Error{Op: "get lock", Key: name, Err: err}
 	}
@@ -285,7 +285,7 @@ func (c *Client) Locks(ctx context.Context) ([]LockState, error) {
 		locks []LockState
 	)
 	reset := func() { locks = nil }
-	err := c.listOnLeaders(ctx, nil /* home */, reset, func() pageFunc {
+	err := c.listOnLeaders(ctx, nil /* slotID */, reset, func() pageFunc {
 		var after []byte
 		return func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {
 			resp, err := kvdpb.NewLockClient(leader.Conn).List(ctx, &kvdpb.LockListRequest{Header: leader.Header, After: after})

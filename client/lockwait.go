@@ -31,7 +31,7 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 	defer detachFromClient()
 
 	var retry *cluster.Retry
-	era := c.cluster.ReplacementCount()
+	era := c.cluster.Era()
 	var attemptStart time.Time
 	for {
 		// Reset the backoff for the first attempt, and after a long-lived one.

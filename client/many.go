@@ -39,9 +39,9 @@ func (c *Client) GetMany(ctx context.Context, keys []string, opts ...GetOption) 
 		opt.applyGet(&o)
 	}
 
-	era := c.cluster.ReplacementCount()
+	era := c.cluster.Era()
 	res, err := c.getMany(ctx, keys, o)
-	if err == nil && c.cluster.ReplacementCount() != era { // the responses may come from both clusters
+	if err == nil && c.cluster.Era() != era { // the responses may come from both clusters
 		err = ErrClusterReplaced
 	}
 	if err != nil {
@@ -75,16 +75,16 @@ func (c *Client) getMany(ctx context.Context, keys []string, o getOptions) (res 
 		return c.getParallel(ctx, keys, o)
 	}
 	err = c.retryIfSlotsMoved(ctx, func(*cluster.Retry) (err error) {
-		res, err = c.getAtOneInstant(ctx, keys, o)
+		res, err = c.getAtOneRevision(ctx, keys, o)
 		return err
 	})
 	return res, err
 }
 
-// getAtOneInstant reads the keys at a single point in time. It first tries a validated read (batchedread.go), which
+// getAtOneRevision reads the keys at a single point in time. It first tries a validated read (batchedread.go), which
 // usually takes one round trip. If writers keep invalidating that, slots have moved, or its revision is compacted, it
-// falls back to reading and confirming in separate steps (instant.go), which handles all three.
-func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOptions) (res GetManyResult, err error) {
+// falls back to reading and confirming in separate steps (snapshotread.go), which handles all three.
+func (c *Client) getAtOneRevision(ctx context.Context, keys []string, o getOptions) (res GetManyResult, err error) {
 	r := c.cluster.NewRetry(ctx)
 	t, err := c.cluster.WaitForTable(ctx, r.TimeLeft())
 	if err != nil {
@@ -105,7 +105,7 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 		}
 	}
 
-	err = c.readAtOneInstant(ctx, r.Deadline, multiShardRead{
+	err = c.readAtOneRevision(ctx, r.Deadline, multiShardRead{
 		readAt: func(rev uint64, _ *readSet) (err error) {
 			o.AtRevision = rev
 			res, err = c.getParallel(ctx, keys, o)
@@ -119,7 +119,7 @@ func (c *Client) getAtOneInstant(ctx context.Context, keys []string, o getOption
 	return res, err
 }
 
-// getBatched is getAtOneInstant with batched reads. The keys of each shard must be sorted.
+// getBatched is getAtOneRevision with batched reads. The keys of each shard must be sorted.
 func (c *Client) getBatched(ctx context.Context, deadline time.Time, set *readSet) (GetManyResult, error) {
 	reads := set.shardReads()
 	rev, err := c.readValidated(ctx, deadline, reads, noneChanged)

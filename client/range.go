@@ -135,7 +135,7 @@ func (o *rangeOptions) errorKey() string {
 //	shard 2 -> fetch -> shardSource [b c f] /
 //
 // Unless the range is stale, all fetches read at one revision. It is the caller's, the latest one of the only shard, or the
-// one that beginAtOneInstant finds. If slots move to another shard meanwhile, the scan recovers in one of two ways:
+// one that beginAtOneRevision finds. If slots move to another shard meanwhile, the scan recovers in one of two ways:
 //
 //   - followSlots replaces only the rejected source, with one for each owner of its slots. They resume at its position.
 //   - If that is not possible, restart discards all sources, and begins again with a newer map after the last returned key.
@@ -246,7 +246,7 @@ func (s *scan) begin() error {
 	oneShard := len(groups) == 1 && (s.span.oneSlot || !s.restarted) && !o.recentRevision
 	hasRevision := s.lastKey != nil || o.AtRevision != 0 || len(s.revisions) > 0
 	if !hasRevision && !o.Stale && !oneShard {
-		return s.beginAtOneInstant(groups)
+		return s.beginAtOneRevision(groups)
 	}
 
 	anyReplica := o.Stale || (o.preferReplica && s.client.cluster.PrefersReplica())
@@ -259,9 +259,9 @@ func (s *scan) begin() error {
 	return s.startFetches(groups, s.readRevision)
 }
 
-// beginAtOneInstant starts to read all groups at one recent revision. It tries batched reads first (batchedread.go). They
-// can neither follow moved slots nor latch contended keys, so the fallback is readAtOneInstant.
-func (s *scan) beginAtOneInstant(groups []slotGroup) error {
+// beginAtOneRevision starts to read all groups at one recent revision. It tries batched reads first (batchedread.go). They
+// can neither follow moved slots nor latch contended keys, so the fallback is readAtOneRevision.
+func (s *scan) beginAtOneRevision(groups []slotGroup) error {
 	c := s.client
 	s.neededSpan = s.span
 	if !s.restarted && c.cluster.BatchesReads() {
@@ -278,7 +278,7 @@ func (s *scan) beginAtOneInstant(groups []slotGroup) error {
 		}
 	}
 
-	return c.readAtOneInstant(s.ctx, s.retry.Deadline, multiShardRead{
+	return c.readAtOneRevision(s.ctx, s.retry.Deadline, multiShardRead{
 		readAt: func(rev uint64, set *readSet) error {
 			if err := s.startFetches(set.groups, func(slotGroup) uint64 { return rev }); err != nil {
 				return err

@@ -20,7 +20,7 @@ import (
 //     such request outstanding.
 //
 // At most one request per shard is outstanding, because the node may respond only to the latest. Meanwhile, demand
-// accumulates in wantedRevision and wantsPresentRevision. If watches ask for 105 and 110 while a request for 100 is open,
+// accumulates in wantedRevision and wantsPresentRevision. If watches request 105 and 110 while a request for 100 is open,
 // finishRequest sends a single one for 110, unless the response has reached that already.
 type shardProgress struct {
 	shard            uint32

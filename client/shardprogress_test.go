@@ -65,9 +65,9 @@ func TestRequestAfterFailover(t *testing.T) {
 	s.respondWithProgress(t, w, asked)
 }
 
-// TestProgressStartsAnew: after the node has ended all watches of a shard, its progress does not apply to the next
+// TestProgressResets: after the node has ended all watches of a shard, its progress does not apply to the next
 // watch. The node may have reported it although an unresolved transaction can still write to the keys of that one.
-func TestProgressStartsAnew(t *testing.T) {
+func TestProgressResets(t *testing.T) {
 	s, w := newTestStream(t)
 	s.endWatch(w.parts[0])
 	if got := w.completeRevision(); got != 500 {

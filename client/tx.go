@@ -70,7 +70,7 @@ func (tx *Tx) run(fn func(*Tx) error) (uint64, error) {
 	err := fn(tx)
 	tx.fnReturned = true
 
-	if c.cluster.ReplacementCount() != tx.clusterEra { // fn may have read from both clusters
+	if c.cluster.Era() != tx.clusterEra { // fn may have read from both clusters
 		return 0, &Error{Op: "transact", Err: ErrClusterReplaced}
 	}
 	if err != nil && !tx.hasConflict {

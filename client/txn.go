@@ -381,7 +381,7 @@ func (c *Client) runTxn(ctx context.Context, t Txn) (TxnResult, error) {
 	return res, err
 }
 
-// tryTxn makes one attempt at a transaction that began in the given era (see Cluster.ReplacementCount). It adds the
+// tryTxn makes one attempt at a transaction that began in the given era (see Cluster.Era). It adds the
 // transaction to req, which has the options.
 func (c *Client) tryTxn(ctx context.Context, era uint32, t Txn, req *kvdpb.TxnRequest) (res TxnResult, err error) {
 	operation, err := t.fillRequest(req)

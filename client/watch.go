@@ -214,7 +214,7 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 		return err
 	}
 
-	replacements := c.cluster.ReplacementCount()
+	era := c.cluster.Era()
 	after := o.afterRevision()
 	if o.includeInitial {
 		var err error
@@ -234,7 +234,7 @@ func (c *Client) watch(ctx context.Context, o *watchOptions, yield func(Update) 
 	defer w.close()
 
 	// The cluster may have been replaced while the consumer handled the initial keys.
-	if c.cluster.ReplacementCount() != replacements {
+	if c.cluster.Era() != era {
 		return ErrClusterReplaced
 	}
 	if o.onStart != nil {

@@ -101,8 +101,8 @@ func TestWatchFromNowWaitsForAllShards(t *testing.T) {
 	}
 }
 
-// TestManyEventsAtOnceAreNotTooSlow: a consumer that has taken all events is not too slow, however many arrive together.
-func TestManyEventsAtOnceAreNotTooSlow(t *testing.T) {
+// TestEventBurstIsNotTooSlow: a consumer that has taken all events is not too slow, however many arrive together.
+func TestEventBurstIsNotTooSlow(t *testing.T) {
 	w := newTestWatcher(t, 1, 1000, 500)
 	w.parts[0].sub.push(newEventSegments(600, 5000), 600)
 	u, send, err := w.nextUpdate()

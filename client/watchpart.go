@@ -152,7 +152,7 @@ func (p *watchPart) subscribe() error {
 // subscribeAtLeader makes one attempt to subscribe. It does not wait for the node's response.
 func (p *watchPart) subscribeAtLeader(retry *cluster.Retry) error {
 	w := p.watcher
-	_, rep, err := retry.Route(0 /* slot */, p.shard)
+	_, rep, err := retry.Route(0 /* slotID */, p.shard)
 	if err != nil {
 		return w.endError(err)
 	}

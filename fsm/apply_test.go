@@ -117,7 +117,7 @@ func TestDeleteRange(t *testing.T) {
 	}
 }
 
-func TestOwnershipIsJudgedWhenTheEntryApplies(t *testing.T) {
+func TestOwnershipIsCheckedWhenTheEntryApplies(t *testing.T) {
 	m := newMachineWithoutSlots(t)
 	owned, other := "{a}mine", "{b}other"
 	if o := m.applyGroup(group(0, put(owned, "1")))[0]; o.Code != WrongShard {

@@ -77,13 +77,13 @@ func (d *decoder) release() {
 
 // The first byte of each field: its number and wire type.
 const (
-	entryTermTag        = 1<<3 | byte(protowire.VarintType)
-	entryBaseTag        = 2<<3 | byte(protowire.VarintType)
-	entryBoundTag       = 4<<3 | byte(protowire.VarintType)
-	entryDedupeFloorTag = 6<<3 | byte(protowire.VarintType)
-	entryKeepSinceTag   = 7<<3 | byte(protowire.VarintType)
-	entryGroupsTag      = 9<<3 | byte(protowire.BytesType)
-	entryLeaseIDsTag    = 11<<3 | byte(protowire.VarintType)
+	entryTermTag              = 1<<3 | byte(protowire.VarintType)
+	entryBaseTag              = 2<<3 | byte(protowire.VarintType)
+	entryBoundTag             = 4<<3 | byte(protowire.VarintType)
+	entryDedupeFloorTag       = 6<<3 | byte(protowire.VarintType)
+	entryCompactedRevisionTag = 7<<3 | byte(protowire.VarintType)
+	entryGroupsTag            = 9<<3 | byte(protowire.BytesType)
+	entryLeaseIDsTag          = 11<<3 | byte(protowire.VarintType)
 
 	groupClientTag   = 1<<3 | byte(protowire.Fixed64Type)
 	groupAckedTag    = 2<<3 | byte(protowire.VarintType)
@@ -109,7 +109,7 @@ func (d *decoder) readEntry(body []byte) bool {
 			e.MaxClosedRevision = r.varint()
 		case entryDedupeFloorTag:
 			e.DedupeFloor = r.varint()
-		case entryKeepSinceTag:
+		case entryCompactedRevisionTag:
 			e.CompactedRevision = r.varint()
 		case entryLeaseIDsTag:
 			e.LeaseIdsFromRevisions = r.varint() != 0

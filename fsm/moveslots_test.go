@@ -442,7 +442,7 @@ func TestLateAttachment(t *testing.T) {
 }
 
 // Keys in slots that the shard does not own do not count for the limit of keys in a transaction.
-func TestRangeBesideUnownedKeys(t *testing.T) {
+func TestRangeWithUnownedKeys(t *testing.T) {
 	from, to, v := newMove(t)
 	for batch := range 13 {
 		g := group(0)

@@ -137,7 +137,7 @@ func (r *applier) findAllOwnedKeys(start, end []byte) (rangeDelete, error) {
 	}
 }
 
-// ResolvedRevision returns the applied revision, and whether no intent conflicts with the accesses at that same instant.
+// ResolvedRevision returns the applied revision, and whether no intent conflicts with the accesses at that revision.
 // It is safe for concurrent use.
 func (f *FSM) ResolvedRevision(accesses []conflict.Access) (rev uint64, resolved bool) {
 	// An intent is added before its entry becomes visible, and removed after its writes are. Both need the lock.

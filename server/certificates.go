@@ -89,7 +89,7 @@ func (c Config) hosts() []string {
 	return hosts
 }
 
-// maxInterfaces bounds the addresses of network interfaces in a certificate, because some machines have thousands.
+// maxInterfaces bounds the addresses of network interfaces in a certificate, because some hosts have thousands.
 const maxInterfaces = 32
 
 // certificateHosts returns the names and addresses for a certificate that the node issues itself. Clients may use
@@ -269,7 +269,7 @@ var (
 		"then run 'kvctl auth on' with that token; or pass --insecure if the network is trusted")
 )
 
-// isReachableByOthers reports whether other machines may reach an address.
+// isReachableByOthers reports whether other hosts may reach an address.
 func isReachableByOthers(addr net.Addr) bool {
 	tcp, ok := addr.(*net.TCPAddr)
 	return ok && !tcp.IP.IsLoopback()

@@ -79,7 +79,7 @@ type Node struct {
 	quit           chan struct{}  // closed to stop the background goroutines
 	goroutines     sync.WaitGroup // background goroutines
 	closing        atomic.Bool
-	unreachableErr atomic.Pointer[error] // why other machines cannot reach the peer port, or nil
+	unreachableErr atomic.Pointer[error] // why other hosts cannot reach the peer port, or nil
 	closeOnce      sync.Once
 	closeErr       error // result of Close
 

@@ -91,7 +91,7 @@ func writeAPIError(w http.ResponseWriter, r *http.Request, status int, message s
 
 const authorizationHeader = "Authorization"
 
-// isLocal reports whether a request comes from this machine.
+// isLocal reports whether a request comes from this host.
 func (n *Node) isLocal(r *http.Request) bool {
 	host, _, _ := net.SplitHostPort(r.RemoteAddr)
 	ip := net.ParseIP(host)

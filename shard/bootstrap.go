@@ -50,8 +50,8 @@ type bootstrapAction int
 const (
 	actionWait bootstrapAction = iota // retry after a delay
 	actionJoinCluster
-	actionProposeFounding // all nodes are new: bootstrap a cluster if the next round confirms that
-	actionFoundCluster    // bootstrap a cluster together with the others
+	actionProposeBootstrap // all nodes are new: bootstrap a cluster if the next round confirms that
+	actionBootstrap        // bootstrap a cluster together with the others
 )
 
 // bootstrapSearch is the state of a node's search for a cluster. In each round the node queries all others.
@@ -68,12 +68,12 @@ type bootstrapSearch struct {
 // all nodes new. Then all were new at one point in time between the rounds, so no node has older data.
 func (s *bootstrapSearch) decideAfterRound(self nodeResponse, others []nodeResponse) bootstrapDecision {
 	d := decideBootstrap(self, others)
-	if d.action == actionProposeFounding && slices.Equal(d.founders, s.newNodes) {
-		d.action = actionFoundCluster
+	if d.action == actionProposeBootstrap && slices.Equal(d.founders, s.newNodes) {
+		d.action = actionBootstrap
 	}
 
 	s.newNodes = nil
-	if d.action == actionProposeFounding {
+	if d.action == actionProposeBootstrap {
 		s.newNodes = d.founders
 	}
 	if d.nameTaken {
@@ -121,7 +121,7 @@ func decideBootstrap(self nodeResponse, others []nodeResponse) bootstrapDecision
 	founder := ""
 	for _, resp := range others {
 		if slices.ContainsFunc(resp.founders, isSelf) {
-			return bootstrapDecision{action: actionFoundCluster, founders: resp.founders, plan: resp.plan}
+			return bootstrapDecision{action: actionBootstrap, founders: resp.founders, plan: resp.plan}
 		}
 		if len(resp.founders) > 0 {
 			founder = resp.Node
@@ -164,7 +164,7 @@ func decideAmongNewNodes(self nodeResponse, others []nodeResponse) bootstrapDeci
 	if first := nodes[proposer]; first.Node != self.Node {
 		return bootstrapDecision{reason: fmt.Sprintf("node %s is about to bootstrap the cluster", first.Node)}
 	}
-	return bootstrapDecision{action: actionProposeFounding, founders: founders, plan: planWithZones(self.plan, nodes)}
+	return bootstrapDecision{action: actionProposeBootstrap, founders: founders, plan: planWithZones(self.plan, nodes)}
 }
 
 // planWithZones adds the members' zones to a plan, provided that every member has a zone and supports such plans.

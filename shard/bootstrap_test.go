@@ -52,24 +52,24 @@ func TestDecideBootstrap(t *testing.T) {
 		cluster string // cluster to join
 		reason  string // why it waits
 	}{
-		{"all are new", fresh("n1", 1), []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionProposeFounding, "", ""},
+		{"all are new", fresh("n1", 1), []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionProposeBootstrap, "", ""},
 		{"another begins", fresh("n2", 2), []nodeResponse{fresh("n1", 1), fresh("n3", 3)}, actionWait, "", "n1 is about to"},
 		{"one is silent", fresh("n1", 1), []nodeResponse{fresh("n2", 2), unreachable("n3")}, actionWait, "", "n3 (refused)"},
 		{"another process has the name", fresh("n1", 1),
 			[]nodeResponse{unreachable("n2"), {nameTakenReason: "node n1 is already running at a:1"}}, actionWait, "", "a different --name"},
 		{"a cluster exists", fresh("n1", 1), []nodeResponse{unreachable("n2"), member("n3", "ours")}, actionJoinCluster, "ours", ""},
 		{"two clusters exist", fresh("n1", 1), []nodeResponse{member("n2", "a"), member("n3", "b")}, actionWait, "", "different clusters"},
-		{"one has begun", fresh("n1", 1), []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
-		{"one has begun, and the flags have changed", changed, []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionFoundCluster, "", ""},
+		{"one has begun", fresh("n1", 1), []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionBootstrap, "", ""},
+		{"one has begun, and the flags have changed", changed, []nodeResponse{unreachable("n2"), founding("n3", note...)}, actionBootstrap, "", ""},
 		{"one has begun without this disk", fresh("n1", 7), []nodeResponse{fresh("n2", 2), founding("n3", note...)}, actionWait, "", "different data directory"},
 		{"one was started for another layout", fresh("n1", 1), []nodeResponse{fresh("n2", 2), other}, actionWait, "", "8 shards"},
-		{"the first is of the first release", fresh("n2", 2), []nodeResponse{released("n1"), fresh("n3", 3)}, actionProposeFounding, "", ""},
+		{"the first is of the first release", fresh("n2", 2), []nodeResponse{released("n1"), fresh("n3", 3)}, actionProposeBootstrap, "", ""},
 		{"only the others may found", joiner, []nodeResponse{fresh("n1", 1), fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "could join"},
 		{"removed, and nobody answers", removed, []nodeResponse{unreachable("n2"), unreachable("n3")}, actionWait, "", "n2 (refused)"},
 		{"removed, and the others are new", removed, []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "its cluster"},
 	} {
 		got := decideBootstrap(tc.self, tc.others)
-		if got.action == actionFoundCluster && !got.plan.Equal(layout) {
+		if got.action == actionBootstrap && !got.plan.Equal(layout) {
 			t.Errorf("%s: it founds by %s", tc.name, got.plan)
 		}
 		if got.action != tc.do || got.clusterID != tc.cluster || (got.reason != "") != (tc.do == actionWait) || !strings.Contains(got.reason, tc.reason) {
@@ -90,7 +90,7 @@ func TestFoundingTakesTwoRounds(t *testing.T) {
 		response nodeResponse
 		founds   bool
 	}{{n2, false}, {emptied, false}, {nodeResponse{unreachableReason: "n2"}, false}, {emptied, false}, {emptied, true}} {
-		if c := s.decideAfterRound(n1, []nodeResponse{round.response}); (c.action == actionFoundCluster) != round.founds {
+		if c := s.decideAfterRound(n1, []nodeResponse{round.response}); (c.action == actionBootstrap) != round.founds {
 			t.Errorf("round %d: %+v", i, c)
 		}
 	}
@@ -165,7 +165,7 @@ func (m *firstStart) askNextNode(n *modelNode) {
 	next := n.search.decideAfterRound(m.responseOf(n), n.responses)
 	n.responses = nil
 	switch next.action {
-	case actionFoundCluster:
+	case actionBootstrap:
 		n.outside, n.storedFounders = false, next.founders
 		m.logEvent("%s founds with %v", n.name, next.founders)
 	case actionJoinCluster:

@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestDrainBesideSlowDisk drains a leader while the next node in line has a slow disk and declines leadership. The
+// TestDrainWithSlowDisk drains a leader while the next node in line has a slow disk and declines leadership. The
 // third node takes over.
-func TestDrainBesideSlowDisk(t *testing.T) {
+func TestDrainWithSlowDisk(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		disks := c.useTestDisks()
 		c.start()
@@ -78,9 +78,9 @@ func TestDrainAfterFailedHandOvers(t *testing.T) {
 	})
 }
 
-// TestCloseBesideSlowDisk closes a leader while one of its followers has a slow disk and declines leadership. Another
+// TestCloseWithSlowDisk closes a leader while one of its followers has a slow disk and declines leadership. Another
 // follower takes over, so writes continue immediately.
-func TestCloseBesideSlowDisk(t *testing.T) {
+func TestCloseWithSlowDisk(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		disks := c.useTestDisks()
 		c.start()

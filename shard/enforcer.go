@@ -229,7 +229,8 @@ func (n *Node) awaitAccess(ctx context.Context, node *kvdpb.Node, body []byte) e
 			return nil
 		}
 
-		// After minWait, a leader that hears from no other node has stepped down.
+		// After minWait, a leader that hears from no other node has stepped down. Despite its name, Timing.Heartbeat is
+		// an election timeout: followers campaign after one to two times this long.
 		minWait := 2 * n.cfg.Timing.Heartbeat
 		elapsed := time.Since(start)
 		late := elapsed >= maxAwaitAccess
@@ -246,12 +247,12 @@ func (n *Node) awaitAccess(ctx context.Context, node *kvdpb.Node, body []byte) e
 	}
 }
 
-// servableShards returns the shards that node could still lead while partitioned from others, because others lack the
-// quorum to replace it.
-func servableShards(m *Map, node string, others []string) (shards []uint32) {
+// servableShards returns the shards that node could still lead while partitioned from the nodes that confirmed a
+// change, because those lack the quorum to replace it.
+func servableShards(m *Map, node string, confirmed []string) (shards []uint32) {
 	for _, s := range m.Shards {
 		voters := 0
-		partitioned := 0
+		confirmedVoters := 0
 		isVoter := false
 		for _, r := range m.Members(s.Id) {
 			if r.Learner {
@@ -259,11 +260,11 @@ func servableShards(m *Map, node string, others []string) (shards []uint32) {
 			}
 			voters++
 			isVoter = isVoter || r.Node == node
-			if slices.Contains(others, r.Node) {
-				partitioned++
+			if slices.Contains(confirmed, r.Node) {
+				confirmedVoters++
 			}
 		}
-		if isVoter && partitioned <= voters/2 {
+		if isVoter && confirmedVoters <= voters/2 {
 			shards = append(shards, s.Id)
 		}
 	}
@@ -272,10 +273,10 @@ func servableShards(m *Map, node string, others []string) (shards []uint32) {
 
 // awaitWritesInFlight waits until all entries in flight are applied. From then on, no write takes effect that was
 // authorized by older permissions than the newest that this node knows of. A write that is still queued fails with
-// ErrPermissionsChanged, and is authorized again when its caller repeats it.
+// ErrPermissionsChanged, and is authorized again when its caller retries.
 //
 // The entries of a deposed leader are not waited for. The next leader may still commit them, but only before it serves.
-// So no later call can read the state before such a write.
+// So no later request can read the state before such a write.
 func (n *Node) awaitWritesInFlight(ctx context.Context) error {
 	for _, r := range n.Replicas() {
 		if err := r.AwaitWritesInFlight(ctx); err != nil {

@@ -88,9 +88,9 @@ func TestFailoverToReluctantNode(t *testing.T) {
 	})
 }
 
-// TestCutOffFollowerCausesNoElection: a follower that is partitioned from the leader does not cause an election, neither
+// TestPartitionedFollowerCausesNoElection: a follower that is partitioned from the leader does not cause an election, neither
 // alone nor with a connection to a follower that still has the leader.
-func TestCutOffFollowerCausesNoElection(t *testing.T) {
+func TestPartitionedFollowerCausesNoElection(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, net *memnet.Network) {
 		c.start()
 		c.awaitReady()

@@ -10,9 +10,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// TestSmallBesideLarge: a user who proposes one small group of commands waits for few log entries, however many groups
+// TestSmallAlongsideLarge: a user who proposes one small group of commands waits for few log entries, however many groups
 // another user has in the queue.
-func TestSmallBesideLarge(t *testing.T) {
+func TestSmallAlongsideLarge(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()

@@ -42,7 +42,7 @@ func (n *Node) CallQuietRange(ctx context.Context, node string, req []byte) ([]b
 
 func (n *Node) callIfReachable(ctx context.Context, node string, method uint8, req []byte) ([]byte, error) {
 	checkPeer := func() error {
-		if n.sinceHeard(node) > peerSilenceTimeout {
+		if n.sinceHeard(node) > peerTimeout {
 			return fmt.Errorf("node %s is not responding", node)
 		}
 		return nil

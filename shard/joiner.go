@@ -219,15 +219,15 @@ func (j *joiner) runSearchRound(ctx context.Context, search *bootstrapSearch) (r
 	switch next.action {
 	case actionJoinCluster:
 		return j.joinCluster(ctx, search, next.clusterID, responses)
-	case actionFoundCluster:
-		return "", j.foundCluster(next.founders, next.plan)
+	case actionBootstrap:
+		return "", j.bootstrapCluster(next.founders, next.plan)
 	}
 	return next.reason, nil
 }
 
-// foundCluster durably records that this node bootstraps a cluster with others, after which the replicas are opened. All
+// bootstrapCluster durably records that this node bootstraps a cluster with others, after which the replicas are opened. All
 // founders use the layout that the first one has proposed.
-func (j *joiner) foundCluster(founders []meta.Founder, plan meta.BootstrapPlan) error {
+func (j *joiner) bootstrapCluster(founders []meta.Founder, plan meta.BootstrapPlan) error {
 	err := j.dir.changeIdentity(func(id *identity) {
 		id.OutsideCluster = false
 		id.Founders = founders
@@ -352,7 +352,7 @@ func (j *joiner) sendJoinRequest(
 	if err != nil {
 		return nil, transport.Peer{}, fmt.Errorf("encode request: %w", err)
 	}
-	data, from, err := j.transport.Query(ctx, node, body)
+	data, from, err := j.transport.CallJoin(ctx, node, body)
 	if err != nil {
 		return nil, from, err
 	}

@@ -162,9 +162,9 @@ func TestLateFounder(t *testing.T) {
 	})
 }
 
-// TestUpgradedNodeIsNotMadeAnew: once replicas have numbers, a node with nothing but node.json does not start, because it has
+// TestUpgradedNodeIsNotRebuilt: once replicas have numbers, a node with nothing but node.json does not start, because it has
 // forgotten its votes. With an empty directory it joins again.
-func TestUpgradedNodeIsNotMadeAnew(t *testing.T) {
+func TestUpgradedNodeIsNotRebuilt(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.useFeatureLevel0()
 		c.start()

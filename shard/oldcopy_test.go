@@ -208,9 +208,9 @@ func entriesOf(t *testing.T, r *Replica) (first, last uint64) {
 	return first, last
 }
 
-// TestNodeIsMadeAnew: if everything but its identity is deleted, a node gets its data from the others again. This is
+// TestNodeIsRebuilt: if everything but its identity is deleted, a node gets its data from the others again. This is
 // for clusters that cannot replace the node yet.
-func TestNodeIsMadeAnew(t *testing.T) {
+func TestNodeIsRebuilt(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.useFeatureLevel0()
 		c.returnToOldCopy(func() {}, func(name string) { c.close(name) })

@@ -42,8 +42,8 @@ const (
 	shardCallTimeout = time.Second
 	// slowCallCheck is the interval of the checks after the first one.
 	slowCallCheck = 250 * time.Millisecond
-	// peerSilenceTimeout is the longest gap between messages from a live node. Idle nodes exchange their clocks every second.
-	peerSilenceTimeout = timing.PeerSilence
+	// peerTimeout is the longest gap between messages from a live node. Idle nodes exchange their clocks every second.
+	peerTimeout = timing.PeerTimeout
 )
 
 // shardCallBackoff is the delay between two requests to the leader of a shard.
@@ -188,7 +188,7 @@ func (c *peerClient) callNode(
 
 // checkLeads returns an error if, as far as this node knows, a node is unreachable or does not lead the shard.
 func (c *peerClient) checkLeads(shard uint32, node string) error {
-	if node != c.node && time.Since(c.transport.LastHeard(node)) > peerSilenceTimeout {
+	if node != c.node && time.Since(c.transport.LastHeard(node)) > peerTimeout {
 		return fmt.Errorf("node %s is unreachable: %w", node, context.DeadlineExceeded)
 	}
 	if r, ok := c.replicas.get(shard); ok {

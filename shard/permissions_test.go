@@ -289,9 +289,9 @@ func TestRecoveryKeepsPermissions(t *testing.T) {
 	})
 }
 
-// TestCutOffIsNamed: two of five nodes are partitioned when permissions change. The change reports them as late, with the
+// TestPartitionedNodesAreReported: two of five nodes are partitioned when permissions change. The change reports them as late, with the
 // shards that have most of their replicas on these two. Once connected again, they get the change.
-func TestCutOffIsNamed(t *testing.T) {
+func TestPartitionedNodesAreReported(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		inner := c.configure
 		c.configure = func(cfg *Config) { inner(cfg); cfg.Shards, cfg.Replicas = 5, 3 }

@@ -61,8 +61,8 @@ func testNodeReturns(t *testing.T, c *cluster, away time.Duration) {
 	t.Logf("ready after %s; leads after %s; the slowest write took %s", ready, time.Since(back), slowest)
 }
 
-// TestHandOverBesideADeadNode: a leader hands over to a live node, although a dead one has all entries, too.
-func TestHandOverBesideADeadNode(t *testing.T) {
+// TestHandOverWithADeadNode: a leader hands over to a live node, although a dead one has all entries, too.
+func TestHandOverWithADeadNode(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
 		c.awaitReady()

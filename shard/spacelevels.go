@@ -4,7 +4,7 @@ package shard
 // checkpoints of deletes, and for copies of data files that make them smaller.
 //
 // The reserve is only computed, and a checkpoint estimates its size before it writes. A ballast file, as in CockroachDB,
-// would be simpler. But deletes must also help if another program has filled the disk, and a prototype with such a file
+// would be simpler. But deletes must also help if another process has filled the disk, and a prototype with such a file
 // failed the test of that promise, TestDeletedInMemoryNeedsNoSpace in package store.
 const (
 	// The reserve is 1/reserveDivisor of the disk, but between minReserve and maxReserve, and at most 1/maxReserveDivisor.

@@ -73,7 +73,7 @@ func (r *spaceReclaimer) reclaimOnce(ctx context.Context) {
 func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full bool) {
 	ctx, cancel := context.WithTimeout(ctx, diskCheckIntervalMax)
 	defer cancel()
-	keepSince := r.clock.Now() - revision.FromDuration(fullDiskHistory)
+	compactedRevision := r.clock.Now() - revision.FromDuration(fullDiskHistory)
 
 	// The store drops history in whole segments, and keeps the one with the shard's last revision. An idle shard needs a new
 	// revision as soon as the rest can be dropped. After clocks were set back, revisions rise only with writes, so it needs
@@ -87,7 +87,7 @@ func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full boo
 	wall, issued := r.clock.Reading()
 	clockSetBack := revision.Time(issued).Sub(wall) > hlc.MaxAhead
 	needsNewRevision := clockSetBack
-	if store.HistoryDropped(r.lastWrite[rep.ID()], keepSince) {
+	if store.HistoryDropped(r.lastWrite[rep.ID()], compactedRevision) {
 		needsNewRevision = !idle
 	}
 
@@ -101,5 +101,5 @@ func (r *spaceReclaimer) dropHistory(ctx context.Context, rep *Replica, full boo
 	if full {
 		rep.DropHistoryHolds(ctx)
 	}
-	_, _ = rep.Compact(ctx, keepSince)
+	_, _ = rep.Compact(ctx, compactedRevision)
 }

@@ -160,7 +160,7 @@ func (s *starter) listen(context.Context) error {
 	for method, serve := range handlers {
 		n.transport.Handle(method, serve)
 	}
-	n.transport.HandleAsk(n.joiner.serveJoin)
+	n.transport.HandleJoin(n.joiner.serveJoin)
 	n.transport.Serve()
 	return nil
 }

@@ -24,7 +24,7 @@ func (s *Store) checkpointDue(v *view) bool {
 	dirtyPageBytes := s.estimateDirtyPageBytes(v.active)
 	limit := budget.memtableLimit(dirtyPageBytes)
 
-	// A new memtable is too small to judge, so it is presumed to be like the one that is being written.
+	// A new memtable is too small for an estimate, so it is presumed to be like the one that is being written.
 	frozenIsLarge := v.frozen != nil && v.frozen.bytes.Load() > DefaultMemtableBytes
 	scattered := min(dirtyPageBytes, limit) > DefaultMemtableBytes || frozenIsLarge
 	earlyAllowed := !scattered || v.active.age.elapsed() >= maxAmortizeTime

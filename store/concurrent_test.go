@@ -14,9 +14,9 @@ import (
 // keysWrittenTogether are always written together, with the same value.
 const keysWrittenTogether = 50
 
-// TestReadersBesideWriter reads while entries are applied, checkpoints are written, history is dropped and the file is
+// TestReadersAlongsideWriter reads while entries are applied, checkpoints are written, history is dropped and the file is
 // rewritten. Each read must be consistent, and no reader may see an older state than before.
-func TestReadersBesideWriter(t *testing.T) {
+func TestReadersAlongsideWriter(t *testing.T) {
 	t.Parallel()
 	const entries = 1500
 	cfg := testConfig(t.TempDir())

@@ -11,9 +11,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// TestCountBesideWriter counts while keys are put and deleted, and while checkpoints move them to the file. Each count must
+// TestCountAlongsideWriter counts while keys are put and deleted, and while checkpoints move them to the file. Each count must
 // be equal to the length of the range at the same revision. TestModel also counts while slots move.
-func TestCountBesideWriter(t *testing.T) {
+func TestCountAlongsideWriter(t *testing.T) {
 	t.Parallel()
 	const entries, keys = 3000, 500
 	seed := seeded.Seed(t)

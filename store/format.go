@@ -39,7 +39,7 @@ const (
 	largeValuesFormat  = 5 // stores large values out of line
 )
 
-// NewestFormat is the newest format of data files that this program reads and writes.
+// NewestFormat is the newest format of data files that this binary reads and writes.
 const NewestFormat = 5
 
 var formatKey = []byte("format")

@@ -3,7 +3,7 @@ package store
 import "time"
 
 const (
-	// maxWorkTime is how long background work runs without a pause. On a machine with few processors, a request may have to
+	// maxWorkTime is how long background work runs without a pause. On a host with few processors, a request may have to
 	// wait until the next pause.
 	maxWorkTime = 2 * time.Millisecond
 

@@ -11,9 +11,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// TestUsageBesideWriter: a key that is written while its prefix is being counted counts once, even if a checkpoint moves it
+// TestUsageAlongsideWriter: a key that is written while its prefix is being counted counts once, even if a checkpoint moves it
 // to the file meanwhile. TestModel checks the usage while slots move.
-func TestUsageBesideWriter(t *testing.T) {
+func TestUsageAlongsideWriter(t *testing.T) {
 	t.Parallel()
 	const entries, keys = 3000, 500
 	rng := rand.New(rand.NewPCG(seeded.Seed(t), 1))

@@ -197,8 +197,8 @@ func TestHistoryLostDuringCreate(t *testing.T) {
 	}
 }
 
-// TestHistoryLostBesideOtherProcess: another process completes the base while this one is still working on it.
-func TestHistoryLostBesideOtherProcess(t *testing.T) {
+// TestHistoryLostAlongsideOtherProcess: another process completes the base while this one is still working on it.
+func TestHistoryLostAlongsideOtherProcess(t *testing.T) {
 	a, _ := newTestArchive(t)
 	f := newFakeCluster(500)
 	if _, err := a.Create(t.Context(), &completedBaseSource{f, a}, CreateOptions{}); !errors.Is(err, client.ErrCompacted) {

@@ -28,7 +28,7 @@ import (
 
 // CreateOptions configure Create.
 type CreateOptions struct {
-	// Program is the name and version of the calling program, for the manifest.
+	// Program is the name and version of the calling binary, for the manifest.
 	Program string
 	// SkipReplicaCheck skips the comparison with the cluster's replicas.
 	SkipReplicaCheck bool

@@ -42,7 +42,7 @@ const (
 
 // FollowOptions configure Follow. Zero durations mean the defaults, except for Retention and FlushTimeout.
 type FollowOptions struct {
-	// Program is the name and version of the calling program, for the manifests.
+	// Program is the name and version of the calling binary, for the manifests.
 	Program string
 	// Location is the directory or URL of the archive. If it is set, Follow reports the age of the archive to the cluster
 	// under this name.

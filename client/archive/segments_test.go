@@ -36,9 +36,9 @@ func (a *Archive) storeSegment(t *testing.T, from, to uint64, lines []*line.KeyV
 	}
 }
 
-// TestAnyMoment: KeysAt returns the keys as they were at any revision, even if two processes have stored overlapping
+// TestAnyPointInTime: KeysAt returns the keys as they were at any revision, even if two processes have stored overlapping
 // segments.
-func TestAnyMoment(t *testing.T) {
+func TestAnyPointInTime(t *testing.T) {
 	rng := seeded.Rand(t)
 	a, _ := newTestArchive(t)
 	f := newFakeCluster(300)

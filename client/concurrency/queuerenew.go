@@ -174,7 +174,7 @@ func (q *Queue) keepHidden(ctx context.Context, id string) error {
 		case err == nil:
 			deadline = requestedAt.Add(validFor)
 			pause = q.visibility / renewalsPerTTL
-		case errors.Is(err, ErrNotTaken) || q.session.isPast(deadline):
+		case errors.Is(err, ErrNotTaken) || q.session.pollExpired(deadline):
 			return err
 		default:
 			pause = min(retryPause, q.visibility/marginFraction)

@@ -274,7 +274,7 @@ func (q *Queue) currentBucket(ctx context.Context) (bucket, error) {
 // or a suspended host may have cut short. An extended bucket is retired, because its messages now stay hidden for longer.
 // extendBucket returns false if the bucket has expired, which makes its messages available again.
 func (q *Queue) extendBucket(ctx context.Context, b bucket) (alive bool, err error) {
-	for q.session.isPast(b.usableUntil) {
+	for q.session.pollExpired(b.usableUntil) {
 		requestedAt := q.session.now()
 		_, err := q.session.client.KeepAlive(ctx, b.lease)
 		switch {

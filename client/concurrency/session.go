@@ -242,8 +242,8 @@ func (s *Session) stopRenewing(id uint64) {
 // time is updated before each check of the leases.
 func (s *Session) now() time.Time { return time.Now().Add(time.Duration(s.suspendedTime.Load())) }
 
-// isPast reports whether deadline has passed. It takes into account that the host may just have been suspended.
-func (s *Session) isPast(deadline time.Time) bool {
+// pollExpired updates suspendedTime, because the host may just have resumed, and reports whether deadline has passed.
+func (s *Session) pollExpired(deadline time.Time) bool {
 	s.suspendedTime.Store(int64(suspended()))
 	return !s.now().Before(deadline)
 }
@@ -254,8 +254,9 @@ func (s *Session) validUntil(sent time.Time) time.Time {
 	return sent.Add(s.ttl - s.ttl/marginFraction)
 }
 
-// leasesToRenew returns all leases to renew, and the earliest of their expiry times.
-func (s *Session) leasesToRenew() (leases []uint64, validUntil time.Time) {
+// collectLeasesOrMarkIdle returns all leases to renew, and the earliest of their expiry times. If there are none, it marks
+// the renew loop as idle, so that keepRenewed wakes it.
+func (s *Session) collectLeasesOrMarkIdle() (leases []uint64, validUntil time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	leases = make([]uint64, 0, len(s.renewedLeases))
@@ -276,7 +277,7 @@ func (s *Session) renewLoop() {
 	renewing := false
 	for {
 		s.suspendedTime.Store(int64(suspended()))
-		leases, validUntil := s.leasesToRenew()
+		leases, validUntil := s.collectLeasesOrMarkIdle()
 		now := s.now()
 		// Count from the oldest request, not from its response: a slow renewal must not leave less time for the next.
 		oldestRequestAt := validUntil.Add(s.ttl/marginFraction - s.ttl)
@@ -353,7 +354,7 @@ func (s *Session) renew(ctx context.Context, id uint64) error {
 		return nil
 	case err == nil:
 		s.renewedLeases[id] = renewedLease{s.validUntil(sent), lease.lock}
-	case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.isPast(lease.validUntil):
+	case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil):
 		// The lease has not expired. Another client has released the lock by its token, which also revokes the lease.
 		delete(s.renewedLeases, id)
 		lease.lock.report()

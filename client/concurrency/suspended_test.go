@@ -46,13 +46,13 @@ func TestSuspended(t *testing.T) {
 			t.Errorf("after a suspension of one minute, the error of the session is %v", s.Err())
 		}
 
-		if !s.isPast(s.now()) || s.isPast(s.now().Add(time.Second)) {
-			t.Error("isPast is wrong")
+		if !s.pollExpired(s.now()) || s.pollExpired(s.now().Add(time.Second)) {
+			t.Error("pollExpired is wrong")
 		}
 		end := s.now().Add(time.Hour)
 		slept.Add(int64(time.Hour))
-		if !s.isPast(end) {
-			t.Error("isPast does not notice that the machine was just suspended")
+		if !s.pollExpired(end) {
+			t.Error("pollExpired does not notice that the machine was just suspended")
 		}
 
 		if err := s.Close(t.Context()); err != nil {

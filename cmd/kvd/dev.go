@@ -283,7 +283,7 @@ func (d *devFlags) printGreeting(w io.Writer, configs []server.Config, featureLe
 func siblingCommand(name string) string {
 	dir := filepath.Dir(os.Args[0])
 	if dir == "." && !strings.HasPrefix(os.Args[0], ".") {
-		return name // found in PATH, like this program
+		return name // found in PATH, like this binary
 	}
 	if path := filepath.Join(dir, name); filepath.IsAbs(path) {
 		return path

@@ -80,7 +80,7 @@ func TestWake(t *testing.T) {
 	}
 }
 
-func BenchmarkNotifyNobody(b *testing.B) {
+func BenchmarkNotifyNoWaiters(b *testing.B) {
 	var s notify.Signal
 	for b.Loop() {
 		s.Notify()

@@ -55,9 +55,9 @@ func (r Raft) HeartbeatDelay() time.Duration { return min(r.LeaderLease/8, 50*ti
 // HeartbeatResponse returns how long a node waits for the response to a heartbeat.
 func (r Raft) HeartbeatResponse() time.Duration { return max(r.LeaderLease, time.Second) }
 
-// StoppedLeaderSilence replaces Silence if the leader's host refuses connections. A leader that is alive and has only
+// StoppedLeaderTimeout replaces Silence if the leader's host refuses connections. A leader that is alive and has only
 // changed its address sends a heartbeat in this time.
-func (r Raft) StoppedLeaderSilence() time.Duration { return r.Silence / 5 * 2 }
+func (r Raft) StoppedLeaderTimeout() time.Duration { return r.Silence / 5 * 2 }
 
 // Endorsement returns how long a replica that has lost its leader waits for the other voters to endorse it.
 func (r Raft) Endorsement() time.Duration {
@@ -105,8 +105,8 @@ const (
 	RecentContact = 500 * time.Millisecond
 	// IdleMessage is how often two nodes exchange a message if they have nothing else to send.
 	IdleMessage = time.Second
-	// PeerSilence is how long a node may be unresponsive before a request to it is sent to another node.
-	PeerSilence = 1500 * time.Millisecond
+	// PeerTimeout is how long a node may be unresponsive before a request to it is sent to another node.
+	PeerTimeout = 1500 * time.Millisecond
 	// NodeAlive is how long a node may be unresponsive before it counts as unreachable.
 	NodeAlive = 2 * time.Second
 )

@@ -161,9 +161,9 @@ func TestClientWithTLSOnPlaintextPort(t *testing.T) {
 	requireError(t, err, secure.ErrPlaintext, "does not use TLS")
 }
 
-// TestManyClientsAtOnce: after a restart, all clients that connect concurrently are accepted, although the number of
+// TestManyConcurrentClients: after a restart, all clients that connect concurrently are accepted, although the number of
 // concurrent handshakes is limited.
-func TestManyClientsAtOnce(t *testing.T) {
+func TestManyConcurrentClients(t *testing.T) {
 	a, now := newAuthority(t, caStart), newClock(caStart)
 	f, g := requireFiles(t)(a.IssueNode("n1", nil, caStart)), requireFiles(t)(a.IssueUser("alice", caStart))
 	synctest.Test(t, func(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 // Site holds the host names of an HTTP port, and protects the port against cross-site requests. Any web page can make a
 // browser send requests to every port that the browser can reach, including those on loopback.
 type Site struct {
-	// OwnHosts are names of the port, in addition to its address and the names of its machine.
+	// OwnHosts are names of the port, in addition to its address and the names of its host.
 	OwnHosts []string
 	// AllowedHosts are additional names, such as a proxy's. Pages from these hosts may also send requests to the port.
 	// AllowedHostsSetting names the setting that configures them, if any, for use in error messages.
@@ -57,7 +57,7 @@ func (s Site) isProxied(r *http.Request) bool {
 	return err == nil && hasHost(s.AllowedHosts, origin.Hostname()) && !hasHost(s.AllowedHosts, hostOf(r))
 }
 
-// RequireLocalHost rejects requests whose Host header is not a name of this machine. It is for ports on loopback, and addr
+// RequireLocalHost rejects requests whose Host header is not a name of this host. It is for ports on loopback, and addr
 // is their address. It prevents DNS rebinding: a web page that points its own host name to this address could otherwise read
 // the responses.
 func (s Site) RequireLocalHost(next http.Handler, addr net.Addr) http.Handler {

@@ -50,7 +50,7 @@ func TokenChecksum(body string) string {
 }
 
 // IsLoopback reports whether an address (HOST:PORT) is a loopback IP address, to which a token may be sent without TLS. Names
-// do not count, because they may resolve to another machine.
+// do not count, because they may resolve to another host.
 func IsLoopback(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)

@@ -72,7 +72,7 @@ func (s *credentials) verifyChain(chain []*x509.Certificate, now time.Time) ([][
 }
 
 // verifyOptions returns the options for verifying a chain. A certificate is accepted even before its validity begins: only
-// its CA can have issued it, and otherwise a machine whose clock is behind would be locked out.
+// its CA can have issued it, and otherwise a host whose clock is behind would be locked out.
 func (s *credentials) verifyOptions(chain []*x509.Certificate, now time.Time) x509.VerifyOptions {
 	if from := chain[0].NotBefore; now.Before(from) {
 		now = from
@@ -124,7 +124,7 @@ func checkNotExpired(cert *x509.Certificate, subject, hint string, now time.Time
 func ownerText(cert *x509.Certificate) string {
 	owner, err := IdentityOf(cert)
 	if err != nil {
-		return "somebody"
+		return "an unknown identity"
 	}
 	return owner.String()
 }

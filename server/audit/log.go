@@ -214,7 +214,7 @@ func (l *Log) Err() error {
 	return l.failure
 }
 
-// Reopen opens the file at the path again, after another program has renamed the old one. If that fails, the log keeps
+// Reopen opens the file at the path again, after another process has renamed the old one. If that fails, the log keeps
 // writing to the old one.
 func (l *Log) Reopen() error {
 	if l == nil {

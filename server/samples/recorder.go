@@ -24,8 +24,8 @@ const (
 	// Interval is the time between two samples, and MaxSamples is how many are kept, which is enough for an hour.
 	Interval   = 10 * time.Second
 	MaxSamples = 360
-	// silenceCheckInterval is how often a recorder checks which other nodes are unreachable.
-	silenceCheckInterval = time.Second
+	// outageCheckInterval is how often a recorder checks which other nodes are unreachable.
+	outageCheckInterval = time.Second
 )
 
 // Recorder records a node's own metrics.
@@ -39,7 +39,7 @@ type Recorder struct {
 	lastTime       time.Time  // time of the last sample
 	sampleRing     [MaxSamples][]float32
 	previousTotals []float64 // totals at the last sample, or nil if unknown
-	silences       silences
+	outages        outages
 }
 
 // New returns a recorder of metrics. unreachable returns the nodes that this one no longer hears from.
@@ -54,14 +54,14 @@ func New(metrics prometheus.Gatherer, unreachable func() []string) *Recorder {
 
 // Run takes samples until stop is closed.
 func (r *Recorder) Run(stop <-chan struct{}) {
-	tick := time.NewTicker(silenceCheckInterval)
+	tick := time.NewTicker(outageCheckInterval)
 	defer tick.Stop()
 
 	r.sample()
 	for {
 		select {
 		case <-tick.C:
-			r.checkSilences()
+			r.checkOutages()
 			// This needs no lock, because only sample changes lastNumber.
 			if time.Since(r.start) >= time.Duration(r.lastNumber+1)*Interval {
 				r.sample()
@@ -72,11 +72,11 @@ func (r *Recorder) Run(stop <-chan struct{}) {
 	}
 }
 
-func (r *Recorder) checkSilences() {
+func (r *Recorder) checkOutages() {
 	unreachable := r.unreachableNodes()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.silences.update(unreachable, time.Now())
+	r.outages.update(unreachable, time.Now())
 }
 
 // gatherValues returns the current values of recordedMetrics as one row. Counters are totals, not yet increases.
@@ -156,7 +156,7 @@ func (r *Recorder) Read(names []string) *kvdpb.GetSamplesResponse {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	out := &kvdpb.GetSamplesResponse{StepMs: uint64(Interval.Milliseconds()), Silences: r.silences.read(time.Now())}
+	out := &kvdpb.GetSamplesResponse{StepMs: uint64(Interval.Milliseconds()), Silences: r.outages.read(time.Now())}
 	if r.lastNumber < 0 {
 		return out
 	}

@@ -72,7 +72,7 @@ func TestRecordsLastHour(t *testing.T) {
 		}
 
 		stall.Store(int64(3 * Interval))
-		time.Sleep(Interval + silenceCheckInterval)
+		time.Sleep(Interval + outageCheckInterval)
 		stall.Store(0)
 		time.Sleep(4 * Interval)
 		synctest.Wait()
@@ -89,9 +89,9 @@ func TestRecordsLastHour(t *testing.T) {
 	})
 }
 
-// TestSilences: a recorder has the times in which other nodes were unreachable.
-func TestSilences(t *testing.T) {
-	var s silences
+// TestOutages: a recorder has the times in which other nodes were unreachable.
+func TestOutages(t *testing.T) {
+	var s outages
 	now := time.Now()
 	note := func(unreachable ...string) {
 		s.update(unreachable, now)
@@ -104,15 +104,15 @@ func TestSilences(t *testing.T) {
 	note("n2")
 	got := s.read(now)
 	if len(got) != 2 || got[0].Node != "n2" || got[0].BeganMs != 180_000 || got[0].EndedMs != 120_000 || got[1].BeganMs != 60_000 || got[1].EndedMs != 0 {
-		t.Errorf("the silences are %v", got)
+		t.Errorf("the outages are %v", got)
 	}
 
-	for range 10 * maxSilences {
+	for range 10 * maxOutages {
 		note("n2")
 		note()
 	}
-	if len(s.ended) > maxSilences {
-		t.Errorf("%d silences are kept", len(s.ended))
+	if len(s.ended) > maxOutages {
+		t.Errorf("%d outages are kept", len(s.ended))
 	}
 
 	now = now.Add(MaxSamples * Interval)

@@ -155,15 +155,15 @@ func (g *Group) lostLeaderFor(e *engine) time.Duration {
 	if e.started.After(heard) {
 		heard = e.started
 	}
-	silence := time.Since(heard)
+	sinceHeard := time.Since(heard)
 
 	timeout := g.cfg.Timing.Silence
 	_, leader := e.raft.LeaderWithID()
 	leaderNode := member.Parse(string(leader)).Node
-	if g.cfg.Transport.LastRejected(leaderNode).After(heard) {
-		timeout = timing.Raft(g.cfg.Timing).StoppedLeaderSilence()
+	if g.cfg.Transport.LastConnRefused(leaderNode).After(heard) {
+		timeout = timing.Raft(g.cfg.Timing).StoppedLeaderTimeout()
 	}
-	return silence - timeout
+	return sinceHeard - timeout
 }
 
 // Append encodes c, big endian.

@@ -103,8 +103,8 @@ func (g *Group) respondsWithoutLeader(e *engine, id string) bool {
 	if eitherIsLeader || e.peers.AwaitsVote(id) {
 		return false
 	}
-	silence := time.Since(g.cfg.Transport.LastHeard(member.Parse(id).Node))
-	return silence < min(g.lostLeaderFor(e), timing.NodeAlive)
+	sinceHeard := time.Since(g.cfg.Transport.LastHeard(member.Parse(id).Node))
+	return sinceHeard < min(g.lostLeaderFor(e), timing.NodeAlive)
 }
 
 // staleLeader returns the id of a lost leader that Raft remembers only because setTimeouts has extended its timeout, or "".

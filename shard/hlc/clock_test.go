@@ -157,8 +157,8 @@ func TestNothingIssuedBeforePeersAreHeard(t *testing.T) {
 	})
 }
 
-// TestNobodyIsHeardForLong: a node whose peers are all dead uses its own clock after a while.
-func TestNobodyIsHeardForLong(t *testing.T) {
+// TestAllPeersUnreachable: a node whose peers are all dead uses its own clock after a while.
+func TestAllPeersUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNodes(trueTime(), accurate, accurate, accurate)[0]
 		time.Sleep(PeerReadingTTL)

@@ -17,8 +17,8 @@ const (
 	checkpointTick = 5 * time.Second
 	// maxLeasesPerCheckpoint limits how many checkpoints one command sets, and how many it clears.
 	maxLeasesPerCheckpoint = 1000
-	// clearRetryPause is the backoff after a failed attempt to clear checkpoints.
-	clearRetryPause = 50 * time.Millisecond
+	// checkpointBackoff is the backoff after a failed attempt to set or clear checkpoints.
+	checkpointBackoff = 50 * time.Millisecond
 )
 
 var errCheckpointVoid = errors.New("the term has ended")
@@ -75,12 +75,13 @@ func (l *Lessor) writeCheckpoints(ctx context.Context, term uint64) {
 
 		if err != nil {
 			l.logger.Debug("failed to write a lease checkpoint", "error", err)
-			_ = notify.Pause(ctx, clearRetryPause)
+			_ = notify.Pause(ctx, checkpointBackoff)
 		}
 	}
 }
 
-// writeDue writes the checkpoints and the clock if they are due. If force is set, they are all due.
+// writeDue writes the checkpoints and the clock if they are due. force ignores the usual delays and intervals, and
+// skips the pauses between batches. Leases with an aging checkpoint are never due: logging the clock covers them.
 func (c checkpointer) writeDue(ctx context.Context, force bool) error {
 	if c.replica.FeatureLevel() < level.LeaseCheckpoints {
 		return nil

@@ -248,9 +248,9 @@ func (l *Lessor) endLeases(ctx context.Context, term uint64) {
 // shard's time, but at most maxPauseForWriters.
 func pauseForWriters(took time.Duration) time.Duration { return min(took, maxPauseForWriters) }
 
-// proposeEnd proposes the end of expired leases, and reports whether all have ended. A lease cannot end while a
-// prepared transaction has a fence on one of its locks. The first entry skips such leases, so that they do not delay
-// the others. The second one waits for the transactions.
+// proposeEnd proposes the end of expired leases, and reports whether its first log entry ended them all. That entry skips
+// leases with a lock that a prepared transaction has fenced, so that they do not delay the others. If there are any, a second
+// entry waits up to maxFenceWait for the transactions, and allEnded is false whatever its outcome.
 func (l *Lessor) proposeEnd(ctx context.Context, e fsm.LeaseExpire) (allEnded bool, err error) {
 	g := leaseCommand(e.Op())
 	outcomes, err := l.replica.Propose(ctx, g, 0 /* above */)
@@ -287,7 +287,8 @@ func (l *Lessor) endDelays(ctx context.Context) {
 			return
 		}
 
-		// A rejected command leaves its delay in place. If the slot has returned since, the delay needs its new timer.
+		// Remove only the timers of delays that are gone. A command that was rejected because the slot had moved away leaves its
+		// delay in place. If the slot has moved back since, the delay has a new timer, and would never end without it.
 		var ended []lock.Delay
 		for i, d := range batch {
 			if code := outcomes[i].Code; code == fsm.OK || code == fsm.LockNotHeld {

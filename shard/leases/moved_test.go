@@ -75,9 +75,9 @@ func TestLeaseMoves(t *testing.T) {
 	})
 }
 
-// TestLeaseWhileNobodyHasIt: a shard has given up the owner slot of a lease, and the new owner is down for an hour.
+// TestLeaseInUnownedSlot: a shard has given up the owner slot of a lease, and the new owner is down for an hour.
 // No client can renew the lease, and it does not end. When the first shard gets the slot back, the lease has its full TTL.
-func TestLeaseWhileNobodyHasIt(t *testing.T) {
+func TestLeaseInUnownedSlot(t *testing.T) {
 	for _, another := range []bool{false, true} {
 		withShards(t, func(t *testing.T, s *shards) {
 			lease := s.grant(2 * time.Second)

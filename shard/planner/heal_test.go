@@ -68,9 +68,9 @@ func TestNodeReturnsDuringReplacement(t *testing.T) {
 	}
 }
 
-// TestCutOffLeaderReplacesNothing: a node is not replaced if only the leaders of the meta shard and of one other shard
+// TestPartitionedLeaderReplacesNothing: a node is not replaced if only the leaders of the meta shard and of one other shard
 // cannot reach it. This also holds for a new leader that does not have all reports yet.
-func TestCutOffLeaderReplacesNothing(t *testing.T) {
+func TestPartitionedLeaderReplacesNothing(t *testing.T) {
 	for _, n2 := range []Node{{UnreachableFor: time.Hour, SeenByPeers: true}, {UnreachableFor: 5 * time.Second}} {
 		s := newSimulation(t, 5, 10, 3)
 		s.run(time.Minute)

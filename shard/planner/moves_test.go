@@ -434,8 +434,8 @@ func TestUndoAddAfterLoad(t *testing.T) {
 	}
 }
 
-// TestNoRoomForSlots: slots wait until the new owner's disks have enough space, and the open work names the disk.
-func TestNoRoomForSlots(t *testing.T) {
+// TestNoSpaceForSlots: slots wait until the new owner's disks have enough space, and the open work names the disk.
+func TestNoSpaceForSlots(t *testing.T) {
 	s := newSimulation(t, 3, 3, 3)
 	h := newSlotMover(s, seeded.Rand(t))
 	s.freeBytes = map[string]uint64{"n2": shardSize / 16}
@@ -461,8 +461,8 @@ func TestNoRoomForSlots(t *testing.T) {
 	}
 }
 
-// TestMovesShareRoom: space that one move still needs is not available to another.
-func TestMovesShareRoom(t *testing.T) {
+// TestMovesShareSpace: space that one move still needs is not available to another.
+func TestMovesShareSpace(t *testing.T) {
 	begun := func(room uint64) (sizes []uint64) {
 		s := newSimulation(t, 3, 4, 3)
 		newSlotMover(s, seeded.Rand(t)).stuck = true
@@ -498,9 +498,9 @@ func TestMovesShareRoom(t *testing.T) {
 	}
 }
 
-// TestMoveWithoutRoomGoes: a move that waits because a disk has become full is cancelled, which frees the space of its
+// TestMoveWithoutSpaceIsCanceled: a move that waits because a disk has become full is cancelled, which frees the space of its
 // copy.
-func TestMoveWithoutRoomGoes(t *testing.T) {
+func TestMoveWithoutSpaceIsCanceled(t *testing.T) {
 	s := newSimulation(t, 3, 3, 3)
 	newSlotMover(s, seeded.Rand(t)).stuck = true
 	next, added, err := SetShards(s.facts(), ShardChange{Add: 1})

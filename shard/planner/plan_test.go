@@ -186,9 +186,9 @@ func TestPausedPlanner(t *testing.T) {
 	s.expectSettled()
 }
 
-// TestNobodyLeads: the open work suggests a recovery only for shards whose majority is unreachable. The other shards soon
+// TestLeaderlessShards: the open work suggests a recovery only for shards whose majority is unreachable. The other shards soon
 // elect a leader.
-func TestNobodyLeads(t *testing.T) {
+func TestLeaderlessShards(t *testing.T) {
 	s := newSimulation(t, 3, 1, 3)
 	delete(s.groups, 1)
 	reason := func() string {

@@ -26,7 +26,7 @@ type ClientLatch struct {
 	// readers.
 	Accesses []conflict.Access
 	// AlwaysWaits makes the latch wait for any conflicting latch, instead of failing if that one is older. This cannot
-	// deadlock as long as the client's other latches are all in shards with lower ids.
+	// deadlock as long as the client's other latches are all in shards with lower ids. The protocol calls it HoldRequest.Patient.
 	AlwaysWaits bool
 	Duration    time.Duration // how long the latch lasts without ReleaseLatch; at most MaxClientLatchTime
 }

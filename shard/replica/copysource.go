@@ -51,11 +51,11 @@ var errRecovering = errors.New("the shard has lost quorum and is still recoverin
 
 // exportedSlots caches the records of slots that this shard has released. It is valid until the layout changes.
 type exportedSlots struct {
-	move           uint64
-	layoutRevision uint64
-	records        []*logpb.SlotRecord
-	dedupeFloor    uint64
-	keepSince      uint64
+	move              uint64
+	layoutRevision    uint64
+	records           []*logpb.SlotRecord
+	dedupeFloor       uint64
+	compactedRevision uint64
 }
 
 // ServeCopy returns the next page of the contents of some slots, for the shard that takes them over.
@@ -208,14 +208,14 @@ func (r *Replica) copyRecords(req *peerpb.CopyRequest, owned *slot.Set, layoutRe
 	cached := export != nil && export.move == req.Move && export.layoutRevision == layoutRevision
 	if len(req.Next) == 0 || !cached {
 		export = &exportedSlots{move: req.Move, layoutRevision: layoutRevision}
-		export.records, export.dedupeFloor, export.keepSince, err = r.fsm.ExportSlots(slots)
+		export.records, export.dedupeFloor, export.compactedRevision, err = r.fsm.ExportSlots(slots)
 		if err != nil {
 			return err
 		}
 	}
 
 	reply.DedupeFloor = export.dedupeFloor
-	reply.CompactedRevision = export.keepSince
+	reply.CompactedRevision = export.compactedRevision
 	reply.Records, reply.More = recordPage(recordsAfter(export.records, req.Next))
 	if reply.More {
 		reply.Next = recordName(reply.Records[len(reply.Records)-1])

@@ -534,13 +534,13 @@ func (r *Replica) purgeOnce(ctx context.Context, last, keep uint64, confirmed *s
 	return err == nil && out.More
 }
 
-// countPurgeable returns how many sets of departed slots could be purged if the history were compacted to keepSince.
-func (r *Replica) countPurgeable(keepSince uint64) (n int) {
+// countPurgeable returns how many sets of departed slots could be purged if the history were compacted to compactedRevision.
+func (r *Replica) countPurgeable(compactedRevision uint64) (n int) {
 	for _, f := range r.fsm.UnownedSlots() {
 		if f.Move != 0 {
 			continue // a copy in progress
 		}
-		if f.NewestRevision == 0 || store.HistoryDropped(f.NewestRevision, keepSince) {
+		if f.NewestRevision == 0 || store.HistoryDropped(f.NewestRevision, compactedRevision) {
 			n++
 		}
 	}

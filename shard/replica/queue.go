@@ -14,7 +14,7 @@ import (
 	"github.com/kvd-io/kvd/shard/consensus"
 )
 
-// States of a proposal. Whoever moves it out of stateQueued owns the fields outcomes and err.
+// States of a proposal. The goroutine that moves it out of stateQueued owns the fields outcomes and err.
 //
 //	       takeBatch         respond
 //	queued --------> taken ----------> responded

@@ -60,8 +60,8 @@ func (h distantShards) CallLeader(ctx context.Context, shard uint32, _ *peerpb.S
 	return &peerpb.ShardReply{Result: &peerpb.ShardReply_Slots{Slots: &peerpb.SlotsReply{Slots: new(slot.Set)[:]}}}, nil
 }
 
-// TestAskManyShardsForSlots: distant shards are queried concurrently. The error names an unreachable one.
-func TestAskManyShardsForSlots(t *testing.T) {
+// TestQueryManyShardsForSlots: distant shards are queried concurrently. The error names an unreachable one.
+func TestQueryManyShardsForSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := meta.NewMap(meta.BootstrapPlan{Members: []string{"n1"}, Shards: 40, Replicas: 1}.ClusterMap(nil))
 		r := &Replica{cfg: Config{ClusterMap: meta.NewLatestMap(m), Host: distantShards{}}}

@@ -131,7 +131,7 @@ type Config struct {
 	Address     string        // where others reach this node
 	ClusterID   func() string // empty while unknown; default: always unknown
 	// Generation returns the generation of this node's cluster map. Nodes with different generations reject each other, except
-	// for Query requests. After a change, call DropUnwantedPeers. Default: 0.
+	// for CallJoin requests. After a change, call DropUnwantedPeers. Default: 0.
 	Generation func() uint64
 	// OldestVersion returns the lowest version of the protocol that the cluster allows. Default: the first.
 	OldestVersion func() uint32

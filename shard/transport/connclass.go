@@ -11,7 +11,7 @@ const (
 	classFast connClass = 1
 	// classSnapshot is for snapshots, which are large and not urgent.
 	classSnapshot connClass = 2
-	// classJoin is for one request of a node that may not be in the cluster map; see Transport.Query.
+	// classJoin is for one request of a node that may not be in the cluster map; see Transport.CallJoin.
 	classJoin connClass = 3
 	// classTunnel carries raw bytes instead of frames; see DialTunnel.
 	classTunnel connClass = 4

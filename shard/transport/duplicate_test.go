@@ -62,9 +62,9 @@ func TestTwinIsRejected(t *testing.T) {
 	})
 }
 
-// TestNodeReturnsAtOnce: a restarted node is accepted immediately, although the connections
+// TestNodeReturnsImmediately: a restarted node is accepted immediately, although the connections
 // of its old process may look open.
-func TestNodeReturnsAtOnce(t *testing.T) {
+func TestNodeReturnsImmediately(t *testing.T) {
 	for _, tc := range []struct {
 		name   string
 		end    func(m memoryNetwork, first *Transport)
@@ -83,15 +83,15 @@ func TestNodeReturnsAtOnce(t *testing.T) {
 	}
 }
 
-// TestAskReplacesNoProcess lets the earlier of two processes of a node send a Query after the later one has replaced it.
+// TestCallJoinReplacesNoProcess lets the earlier of two processes of a node send a CallJoin after the later one has replaced it.
 // The connections of the later one stay open.
-func TestAskReplacesNoProcess(t *testing.T) {
+func TestCallJoinReplacesNoProcess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := memoryNetwork{memnet.New()}
 		c := stubCluster(t, m, "a", "b")
 		b := c.open("b", nil, nil)
 		defer b.Close()
-		b.HandleAsk(func(context.Context, string, []byte) ([]byte, error) { return nil, nil })
+		b.HandleJoin(func(context.Context, string, []byte) ([]byte, error) { return nil, nil })
 		open := func() *Transport {
 			return c.open("a", nil, func(cfg *Config) {
 				cfg.Listener.Close()
@@ -112,7 +112,7 @@ func TestAskReplacesNoProcess(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		_, _, err := earlier.Query(t.Context(), "b", nil)
+		_, _, err := earlier.CallJoin(t.Context(), "b", nil)
 		var rejection *RejectedError
 		if !errors.As(err, &rejection) || rejection.Reason != peerpb.Refusal_REFUSAL_TWIN {
 			t.Errorf("the earlier process is told: %v", err)

@@ -142,12 +142,12 @@ func readHeader(r io.Reader, scratch []byte, limit int) (header, error) {
 // message is much larger than the frame.
 func maxBodyBytes(fromStranger bool, k kind) int {
 	const (
-		maxAskBytes       = 64 << 10
+		maxJoinBytes      = 64 << 10
 		maxHeartbeatBytes = 256
 	)
 	switch {
 	case fromStranger:
-		return maxAskBytes
+		return maxJoinBytes
 	case k == kindHeartbeats:
 		return maxHeartbeats * maxHeartbeatBytes
 	}

@@ -29,7 +29,7 @@ import (
 
 // Versions of the protocol: the format of the frames, and the meaning of the messages. A node supports the versions
 // from Config.OldestVersion to newestVersion. Two nodes use the higher one of their oldest versions. A cluster raises
-// Config.OldestVersion to exclude old programs.
+// Config.OldestVersion to exclude old binaries.
 const (
 	firstVersion  = 1
 	newestVersion = 2 // introduced by feature level 1
@@ -394,7 +394,7 @@ func (t *Transport) serveInbound(accepted net.Conn) {
 	}
 
 	p := newPeer(t, from.Node)
-	handle := t.handleQuery
+	handle := t.serveJoin
 	if class != classJoin {
 		p = t.peer(from.Node)
 		handle = t.handleRequest

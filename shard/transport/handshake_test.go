@@ -147,7 +147,7 @@ func TestGenerations(t *testing.T) {
 		rejectedBy := make(chan Peer, 100)
 		b := c.open("b", nil, func(cfg *Config) { cfg.Generation = generationOfB.Load })
 		defer b.Close()
-		b.HandleAsk(func(context.Context, string, []byte) ([]byte, error) { return []byte("map"), nil })
+		b.HandleJoin(func(context.Context, string, []byte) ([]byte, error) { return []byte("map"), nil })
 		a := c.open("a", nil, func(cfg *Config) { cfg.OnRejected = func(p Peer, _ *RejectedError) { rejectedBy <- p } })
 		defer a.Close()
 		if err := callOnce(t, a, "b"); !errors.Is(err, ErrUnknownMethod) {
@@ -167,7 +167,7 @@ func TestGenerations(t *testing.T) {
 			t.Errorf("from a newer generation: %v", err)
 		}
 
-		if resp, _, err := a.Query(t.Context(), "b", nil); string(resp) != "map" {
+		if resp, _, err := a.CallJoin(t.Context(), "b", nil); string(resp) != "map" {
 			t.Errorf("asked for the map: %q, %v", resp, err)
 		}
 	})

@@ -26,8 +26,8 @@ type peer struct {
 
 	writeLatency latency.Window // latency of its appends and votes, excluding the network
 
-	lastHeard atomic.Int64 // nanoseconds since transport.began, or 0 if never
-	rejected  atomic.Int64 // time of the last "connection refused" (same unit), or 0 if none since the last connection
+	lastHeard   atomic.Int64 // nanoseconds since transport.began, or 0 if never
+	connRefused atomic.Int64 // time of the last "connection refused" (same unit), or 0 if none since the last connection
 }
 
 func newPeer(t *Transport, node string) *peer {
@@ -121,9 +121,9 @@ func (p *peer) recordHeard(now time.Time) {
 func (p *peer) recordDial(err error) {
 	switch {
 	case err == nil:
-		p.rejected.Store(0)
+		p.connRefused.Store(0)
 	case errors.Is(err, syscall.ECONNREFUSED):
-		p.rejected.Store(int64(time.Since(p.transport.began)) + 1)
+		p.connRefused.Store(int64(time.Since(p.transport.began)) + 1)
 	}
 }
 

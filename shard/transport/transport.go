@@ -28,9 +28,9 @@ type Transport struct {
 	// replicas is copy-on-write, so that the receive path can read it without a lock.
 	replicas atomic.Pointer[map[uint32]*Replica]
 	// handlers is indexed by method. Unregistered methods are nil.
-	handlers     [256]atomic.Pointer[Handler]
-	queryHandler atomic.Pointer[Handler] // serves Query requests
-	calls        sync.Pool               // *call; not shared between transports, because calls have timers
+	handlers    [256]atomic.Pointer[Handler]
+	joinHandler atomic.Pointer[Handler] // serves CallJoin requests
+	calls       sync.Pool               // *call; not shared between transports, because calls have timers
 
 	mu     sync.Mutex // guards peers, closed, writes to replicas, and wg.Add
 	peers  map[string]*peer
@@ -146,10 +146,10 @@ func (t *Transport) LastHeard(node string) time.Time {
 	return t.peerTime(node, func(p *peer) int64 { return p.lastHeard.Load() })
 }
 
-// LastRejected returns when dialing a node last failed with "connection refused", or the zero time if a dial has succeeded
+// LastConnRefused returns when dialing a node last failed with "connection refused", or the zero time if a dial has succeeded
 // since. This detects a dead process immediately, but cannot tell it from a node that has moved to another address.
-func (t *Transport) LastRejected(node string) time.Time {
-	return t.peerTime(node, func(p *peer) int64 { return p.rejected.Load() })
+func (t *Transport) LastConnRefused(node string) time.Time {
+	return t.peerTime(node, func(p *peer) int64 { return p.connRefused.Load() })
 }
 
 // CertificateProblem returns why this node cannot connect to another one because of their certificates, or nil.

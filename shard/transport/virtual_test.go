@@ -242,8 +242,8 @@ func TestDeposedLeadersRecords(t *testing.T) {
 	})
 }
 
-// TestSnapshotWithoutRoom: a node without space for a snapshot rejects it before it receives any of it.
-func TestSnapshotWithoutRoom(t *testing.T) {
+// TestSnapshotWithoutSpace: a node without space for a snapshot rejects it before it receives any of it.
+func TestSnapshotWithoutSpace(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, _ memoryNetwork, c *cluster) {
 		ld := c.leader(1)
 		other := c.nodes[c.others(ld.name)[0]]
@@ -263,9 +263,9 @@ func TestSnapshotWithoutRoom(t *testing.T) {
 	})
 }
 
-// TestRoomForSomeEntries: a follower takes the first entries of an append, and what is committed of them, if its disk
+// TestSpaceForSomeEntries: a follower takes the first entries of an append, and what is committed of them, if its disk
 // has no space for the others. Its leader sends these again.
-func TestRoomForSomeEntries(t *testing.T) {
+func TestSpaceForSomeEntries(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, _ memoryNetwork, c *cluster) {
 		ld := c.leader(1)
 		from, other := ld.groups[1], c.nodes[c.others(ld.name)[0]]

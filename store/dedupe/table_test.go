@@ -93,7 +93,7 @@ func TestFloorDropsByFirstRevision(t *testing.T) {
 
 // Records below the floor are ignored immediately, even if the floor has moved by less than a step and has not removed
 // them.
-func TestFloorCountsAtOnce(t *testing.T) {
+func TestFloorCountsImmediately(t *testing.T) {
 	table := New()
 	table.RaiseFloor(10 * revisionsPerStep)
 	put(table, 1, 1, 10*revisionsPerStep+5)

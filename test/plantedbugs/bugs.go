@@ -368,7 +368,7 @@ var bugs = append([]bug{
 			+ if err == nil && number > l.lastNumber && !BUG {
 			  l.setNumber(number)`}}},
 	{"given-up-leases-expire", "Leases expire in a shard that has given up their slot, while nobody can renew them.",
-		testRun{pkg: "shard/leases", pattern: "^TestLeaseWhileNobodyHasIt$"}, []edit{{"shard/leases", `
+		testRun{pkg: "shard/leases", pattern: "^TestLeaseInUnownedSlot$"}, []edit{{"shard/leases", `
 			- if !owned.Has(slot.OfLease(id)) {
 			+ if !owned.Has(slot.OfLease(id)) && !BUG {
 			  t.remove(l)`}}},
@@ -453,7 +453,7 @@ var bugs = append([]bug{
 			+ if BUG { return limit }
 			  h.mu.RLock()`}}},
 	{"gap-in-changes", "A restore succeeds although some changes are missing in the archive.",
-		testRun{pkg: "client/archive", pattern: "^TestAnyMoment$", wantMessage: "over a gap"}, []edit{{"client/archive", `
+		testRun{pkg: "client/archive", pattern: "^TestAnyPointInTime$", wantMessage: "over a gap"}, []edit{{"client/archive", `
 			- case s.From > end:
 			+ case s.From > end && !BUG:
 			  return run, end`}}},
@@ -536,7 +536,7 @@ var bugs = append([]bug{
 			  delete(d.feeds, s.feed)
 			+ if BUG { s.progress.hasUnsentChanges = false }`}}},
 	{"range-cut-off", "A range that was interrupted looks complete.",
-		testRun{pkg: "test/integration/client", pattern: "^TestRangeCutOff$"}, []edit{{"client", `
+		testRun{pkg: "test/integration/client", pattern: "^TestRangeInterrupted$"}, []edit{{"client", `
 			  f.skipDelivered(n, last)
 			  return nil
 			  case <-ctx.Done():

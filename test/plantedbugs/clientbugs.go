@@ -27,7 +27,7 @@ var clientBugs = []bug{
 			- if elapsed := time.Since(start); elapsed > delayLimit {
 			+ if elapsed := time.Since(start); elapsed > delayLimit && !BUG {`}}},
 	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again at once.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestWritesBesideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server/internal/grpcapi", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestWritesAlongsideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server/internal/grpcapi", `
 			  s.pauseEnd = now.Add(min(used+owed, maxReadLatchPause))
 			+ if BUG { s.pauseEnd = now }`}}},
 	{"failed-read-keeps-holds", "A read of several shards that fails does not release its latches.",
@@ -41,8 +41,8 @@ var clientBugs = []bug{
 			+ if BUG { return nil }`}}},
 	{"released-lock-ends-session", "A session loses all its locks when somebody else releases one of them.",
 		testRun{pkg: "test/integration/client", pattern: "^TestOneLockReleasedByOthers$", wantMessage: "session lost"}, []edit{{"client/concurrency", `
-			- case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.isPast(lease.validUntil):
-			+ case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.isPast(lease.validUntil) && !BUG:`}}},
+			- case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil):
+			+ case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil) && !BUG:`}}},
 	{"settled-without-deleted", "A delete with a fence is settled as if it had deleted nothing.",
 		testRun{pkg: "test/integration/client", pattern: "^TestSettleFencedWrites$", wantMessage: "delete settled as .*Deleted:0"}, []edit{{"client", `
 			- case e.fenced != nil:

@@ -74,7 +74,7 @@ var slowDiskBugs = []bug{
 	{"slow-shard-asked-again", "A request to the leader of another shard is sent again after a second, although the leader is alive.",
 		testRun{pkg: "shard", pattern: "^TestPrepareOnSlowDisks$", wantMessage: "has prepared its part"}, []edit{{"shard", `
 			+ if BUG { return context.DeadlineExceeded }
-			  if node != c.node && time.Since(c.transport.LastHeard(node)) > peerSilenceTimeout {`}}},
+			  if node != c.node && time.Since(c.transport.LastHeard(node)) > peerTimeout {`}}},
 	{"slow-verdict-cut-off", "The entry with an anchor's verdict has to be committed in the time that the anchor has to answer.",
 		testRun{pkg: "shard", pattern: "^TestVerdictOnSlowDisks$", wantMessage: "parts are left after"}, []edit{{"shard/twophase", `
 			- reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
@@ -108,11 +108,11 @@ var slowNodeBugs = []bug{
 			- if conn != nil {
 			+ if conn != nil && !BUG {`}}},
 	{"writes-delay-reads", "A node with a slow disk stops reading after 128 unanswered messages.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestReadsBesideSlowTxns$", wantMessage: "a read beside"}, []edit{{"server/internal/grpcapi", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestReadsAlongsideSlowTxns$", wantMessage: "a read beside"}, []edit{{"server/internal/grpcapi", `
 			  for range maxInFlightMessages {
 			+ if BUG && len(b.messageWindow) == 128 { break }`}}},
 	{"old-reads-delay-reads", "Reads of the latest state share messages with reads at a revision, which may need a log entry.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestReadsBesideSlowTxns$", wantMessage: "a read beside"}, []edit{{"client/internal/cluster", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestReadsAlongsideSlowTxns$", wantMessage: "a read beside"}, []edit{{"client/internal/cluster", `
 			- case cl.get.Revision != 0:
 			+ case cl.get.Revision != 0 && !BUG:`}}},
 	{"new-leader-unnoticed", "A client waits for a leader whose disk hangs, although another node leads now.",

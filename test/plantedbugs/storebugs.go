@@ -82,7 +82,7 @@ var storeBugs = []bug{
 			  return segmentBelow(segmentOf(rev), compactedRevision)`}}},
 
 	{"counted-twice", "A key counts twice if it is written while the keys of a quota are counted.",
-		testRun{pkg: "store", pattern: "^TestUsageBesideWriter$", wantMessage: "counted, .* recorded"}, []edit{{"store", `
+		testRun{pkg: "store", pattern: "^TestUsageAlongsideWriter$", wantMessage: "counted, .* recorded"}, []edit{{"store", `
 			- if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0) && filter.has(w.entry.key) {
 			+ if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0 || BUG) && filter.has(w.entry.key) {`}}},
 	{"quota-blocks-queue", "A full quota refuses to take messages from a queue, so nobody can empty it.",

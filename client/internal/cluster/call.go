@@ -61,7 +61,7 @@ type call struct {
 	failIfLocked bool
 	slot         uint16
 	shard        *Shard // if set, the target shard regardless of slot ownership
-	clusterEra   uint32 // Cluster.ReplacementCount when the operation began
+	clusterEra   uint32 // Cluster.Era when the operation began
 
 	// Messages point into these fields to avoid allocations. buf holds copies of the key and value, because the caller may
 	// reuse its buffers as soon as the operation returns, even if the call is still queued.
@@ -152,7 +152,7 @@ func newCallPool() *sync.Pool {
 func (c *Cluster) newCall(kind opKind) *call {
 	cl := c.callPool.Get().(*call)
 	cl.kind = kind
-	cl.clusterEra = c.ReplacementCount()
+	cl.clusterEra = c.Era()
 	return cl
 }
 

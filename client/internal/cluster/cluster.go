@@ -97,7 +97,7 @@ type sharedState struct {
 	closed       bool
 	endpoints    []*endpoint // client addresses in Config.Endpoints
 	adminSockets []*Node     // administrator sockets in Config.Endpoints
-	replacements uint32      // number of times the cluster was replaced
+	era          uint32      // number of times the cluster was replaced
 	// Maps of other clusters, by the address that returned them. Cleared when a node of the client's own cluster
 	// responds.
 	foreignMaps map[string]*kvdpb.GetMapResponse

@@ -213,7 +213,7 @@ func TestReplacementBehindName(t *testing.T) {
 		for want, ip := range []string{"10.0.0.2", "10.0.0.3"} {
 			t.serve(ip, other)
 			time.Sleep(3 * pollInterval)
-			if got := c.ReplacementCount(); got != uint32(want) {
+			if got := c.Era(); got != uint32(want) {
 				t.Fatalf("with %d of 3 addresses in another cluster: got %d replacements, want %d", want+1, got, want)
 			}
 		}

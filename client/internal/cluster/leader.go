@@ -36,7 +36,7 @@ type leaderCall func(context.Context, ShardConn) (*kvdpb.ResponseHeader, error)
 
 // RunOnLeader admits a single-RPC operation and retries it until a shard's leader has executed it, possibly more than
 // once. The target is pinned or, if that is nil, the owner of slotID. RunOnLeader fails with ErrClusterReplaced if the
-// cluster was replaced after the given era (see ReplacementCount).
+// cluster was replaced after the given era (see Era).
 func (c *Cluster) RunOnLeader(ctx context.Context, era uint32, slotID uint16, pinned *Shard, rpc leaderCall) error {
 	if c.closing.Load() {
 		return ErrClosed
@@ -62,7 +62,7 @@ type Operation struct {
 	Key          []byte // used to resolve an unknown outcome; defaults to any key in Slot
 	Slot         uint16 // routes the operation to the slot's owner
 	Shard        *Shard // if set, the target shard regardless of slot ownership
-	ClusterEra   uint32 // Cluster.ReplacementCount when the operation began
+	ClusterEra   uint32 // Cluster.Era when the operation began
 	DataBytes    int    // size of keys and values
 	ReadOnly     bool   // the operation needs no identity
 	FailIfLocked bool   // fail instead of waiting for a transaction that holds the keys

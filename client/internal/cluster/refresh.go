@@ -355,7 +355,7 @@ func (c *Cluster) buildTable(old *RoutingTable, addr string, m *kvdpb.ClusterMap
 		clusterMap:  m,
 		clusterHash: kvdpb.ClusterHash(m.ClusterId),
 		layoutSum:   kvdpb.SumOfLayouts(m),
-		ClusterEra:  c.replacements,
+		ClusterEra:  c.era,
 		slotOwners:  (*[slot.Count]uint32)(owners),
 		shards:      make(map[uint32]*Shard, len(m.Shards)),
 		Nodes:       make(map[string]*Node, len(m.Nodes)),

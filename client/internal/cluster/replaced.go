@@ -39,9 +39,9 @@ func (c *Cluster) OnReplaced(f func()) (stop func()) {
 	}
 }
 
-// ReplacementCount returns the number of times the client's cluster was replaced, also called the era. An operation fails
+// Era returns the number of times the client's cluster was replaced. An operation fails
 // with ErrClusterReplaced if the era changes while it runs.
-func (c *Cluster) ReplacementCount() uint32 {
+func (c *Cluster) Era() uint32 {
 	if t := c.table.Load(); t != nil {
 		return t.ClusterEra
 	}
@@ -113,7 +113,7 @@ func (c *Cluster) beginEra(addr string, resp *kvdpb.GetMapResponse) {
 	storeMax(&c.eraRevision, max(c.revision.Load(), c.readRevision.Load()))
 	c.revision.Store(max(resp.Header.GetRevision(), 1))
 	c.readRevision.Store(0)
-	c.replacements++
+	c.era++
 	c.onlyOlderMapsSince = time.Time{}
 	clear(c.foreignMaps)
 

@@ -38,7 +38,7 @@ const (
 // overloaded, the first attempt may still commit, so giving up then yields an unknown outcome (see finalError).
 type Retry struct {
 	cluster      *Cluster
-	ClusterEra   uint32          // Cluster.ReplacementCount when the operation began
+	ClusterEra   uint32          // Cluster.Era when the operation began
 	Ctx          context.Context //nolint:containedctx // context of the operation
 	Deadline     time.Time       // Ctx's deadline, or else Config.Timeout after began
 	began        time.Time
@@ -99,7 +99,7 @@ func (r *Retry) setCall(cl *call) {
 func (c *Cluster) NewRetryUntil(ctx context.Context, deadline time.Time) *Retry {
 	return &Retry{
 		cluster:    c,
-		ClusterEra: c.ReplacementCount(),
+		ClusterEra: c.Era(),
 		Ctx:        c.WithUser(ctx),
 		Deadline:   deadline,
 		began:      time.Now(),
@@ -407,7 +407,7 @@ func (r *Retry) Restart(moved error) error {
 	switch {
 	case r.cluster.lifetime.Err() != nil:
 		return ErrClosed
-	case r.cluster.ReplacementCount() != r.ClusterEra:
+	case r.cluster.Era() != r.ClusterEra:
 		return ErrClusterReplaced
 	}
 	return nil

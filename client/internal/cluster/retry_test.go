@@ -54,9 +54,9 @@ func TestExpiredWrites(t *testing.T) {
 	}
 }
 
-// TestAskInTurnBesideSocket: if the endpoints also have an administrator's socket, an RPC that goes to client addresses is
+// TestQueryInTurnWithSocket: if the endpoints also have an administrator's socket, an RPC that goes to client addresses is
 // still retried until a node responds.
-func TestAskInTurnBesideSocket(t *testing.T) {
+func TestQueryInTurnWithSocket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := unstartedCluster(&sharedState{
 			cfg:              Config{Timeout: time.Minute},

@@ -95,7 +95,7 @@ func (c *Cluster) checkRollback(t *RoutingTable, proof error) {
 	c.notifyReplaced()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.closed || c.ReplacementCount() != t.ClusterEra {
+	if c.closed || c.Era() != t.ClusterEra {
 		return
 	}
 	c.cfg.Logger.Warn("the cluster was rolled back to an earlier state; failing in-flight operations",

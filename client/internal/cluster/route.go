@@ -14,7 +14,7 @@ type RoutingTable struct {
 	clusterMap      *kvdpb.ClusterMap
 	clusterHash     uint64 // hash of the cluster id, for request headers
 	layoutSum       uint64 // sum of the layouts of all shards, for request headers
-	ClusterEra      uint32 // see Cluster.ReplacementCount
+	ClusterEra      uint32 // see Cluster.Era
 	slotOwners      *[slot.Count]uint32
 	ownersHash      uint64 // see kvdpb.GetMapResponse; 0 if unknown
 	shards          map[uint32]*Shard

@@ -60,7 +60,7 @@ func (c *Cluster) KeepAlive(ctx context.Context, lease uint64) (Result, error) {
 	return c.runCall(ctx, cl)
 }
 
-// Txn executes a transaction that began in the given era (see ReplacementCount), on the shard that owns the key home.
+// Txn executes a transaction that began in the given era (see Era), on the shard that owns the key home.
 // mayWait means that it may have to wait for other transactions, so it must not delay puts.
 func (c *Cluster) Txn(ctx context.Context, era uint32, home []byte, req *kvdpb.TxnRequest, mayWait bool) (Result, error) {
 	cl := c.newCall(opTxn)

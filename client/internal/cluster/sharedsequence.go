@@ -146,7 +146,7 @@ func (s *SharedSequence) settle(
 		})
 		return resp.GetHeader(), err
 	}
-	err = c.RunOnLeader(ctx, c.ReplacementCount(), slot.Of(key), nil /* pinned */, rpc)
+	err = c.RunOnLeader(ctx, c.Era(), slot.Of(key), nil /* pinned */, rpc)
 	return resp, err
 }
 

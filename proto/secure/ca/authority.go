@@ -25,7 +25,7 @@ const (
 	// Lifetime is how long a CA is valid. LeafLifetime applies to the certificates that it signs.
 	Lifetime     = 10 * 365 * 24 * time.Hour
 	LeafLifetime = 365 * 24 * time.Hour
-	// clockSlack is how far the clocks of other machines may be behind when they see a new certificate.
+	// clockSlack is how far the clocks of other hosts may be behind when they see a new certificate.
 	clockSlack = time.Hour
 )
 

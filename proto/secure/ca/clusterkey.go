@@ -32,7 +32,7 @@ const (
 var nodeValidFrom = time.Unix(0, 0)
 
 // ClusterKeyIssuer returns a function for secure.Config.Read. It issues a certificate for a node with a secret that all
-// nodes share. Whoever can read the file can impersonate any node and user. The certificate never expires, because the
+// nodes share. Any user who can read the file can impersonate any node and user. The certificate never expires, because the
 // secret does not expire, either. So TLS does not depend on any clock.
 func ClusterKeyIssuer(file, node string, hosts []string) func() (secure.Files, error) {
 	var cached secure.Files

@@ -34,7 +34,7 @@ func (s *clusterServer) MemberList(ctx context.Context, _ *etcdpb.MemberListRequ
 	return resp, nil
 }
 
-// Members cannot be changed with etcd's API: nodes join by themselves, and kvctl removes them.
+// Members cannot be changed with the etcd API: nodes join by themselves, and kvctl removes them.
 
 // MemberAdd implements etcdpb.ClusterServer.
 func (s *clusterServer) MemberAdd(context.Context, *etcdpb.MemberAddRequest) (*etcdpb.MemberAddResponse, error) {

@@ -9,7 +9,7 @@ import (
 // DefaultKeyspace is the name of the keyspace that exists in every cluster.
 const DefaultKeyspace = kvdpb.DefaultSpace
 
-// Keyspace is a keyspace of etcd's API. A client's key is stored with the prefix tag + keyPrefix. Records of the keyspace
+// Keyspace is a keyspace of the etcd API. A client's key is stored with the prefix tag + keyPrefix. Records of the keyspace
 // itself have other prefixes: see kvdpb.SpaceCompactedKey.
 type Keyspace struct {
 	Name string

@@ -219,7 +219,7 @@ func (w *watch) toEtcdEvents(ctx context.Context, changes []*client.Event, charg
 
 	events := make([]*etcdpb.Event, 0, len(changes))
 	kvs := make([]*etcdpb.KeyValue, 0, 2*len(changes))
-	// Allocate all messages at once.
+	// Allocate all messages together.
 	slab := make([]struct {
 		event etcdpb.Event
 		kv    etcdpb.KeyValue

@@ -44,7 +44,7 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 	case *kvdpb.WriteOp_Put:
 		if w.Put.Lease != 0 {
 			if owner, known := r.Leases().Owner(w.Put.Lease); known {
-				w.Put.Lease = c.AuthorizeLease(w.Put.Lease, owner, KeepLeaseRule)
+				w.Put.Lease = c.LeaseOrUnusedID(w.Put.Lease, owner, KeepLeaseRule)
 			}
 		}
 		if c.mayOnlyCreate(w.Put) && w.Put.GetIfRevision() == 0 {
@@ -108,13 +108,13 @@ const unusedToken = math.MaxUint64
 // AuthorizeLockOwner checks the owner of the lease or ticket that an operation on a lock names. Only operators may release or
 // change another user's lock, as with leases. Such a release counts as forced.
 //
-// It replaces an unknown lease or token, with the same precondition as AuthorizeLocalLease. It cannot reject these, because
+// It replaces an unknown lease or token, with the same precondition as LocalLeaseOrUnusedID. It cannot reject these, because
 // only the state machine knows whether an earlier attempt was executed.
 func (c *Caller) AuthorizeLockOwner(op *kvdpb.LockOp, r *shard.Replica) error {
 	var token *uint64
 	switch o := op.Op.(type) {
 	case *kvdpb.LockOp_Acquire:
-		o.Acquire.Lease = c.AuthorizeLocalLease(r.Leases(), o.Acquire.Lease, KeepLeaseRule)
+		o.Acquire.Lease = c.LocalLeaseOrUnusedID(r.Leases(), o.Acquire.Lease, KeepLeaseRule)
 		return nil
 	case *kvdpb.LockOp_Release:
 		token = &o.Release.Token

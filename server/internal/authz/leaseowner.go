@@ -88,8 +88,9 @@ func EndLeaseRule(c *Caller, owner uint64) bool { return c.MayEndLease(owner) }
 // lease, because its holder may have been unauthenticated when the lease was granted.
 func KeepLeaseRule(c *Caller, owner uint64) bool { return owner == 0 || c.MayEndLease(owner) }
 
-// AuthorizeLease returns id if the rule allows the caller to use the lease, and otherwise an ID that never existed.
-func (c *Caller) AuthorizeLease(id, owner uint64, rule LeaseRule) uint64 {
+// LeaseOrUnusedID returns id if the rule allows the caller to use the lease, and otherwise an ID that is never assigned.
+// The request proceeds with that ID, so another user's lease is indistinguishable from one that does not exist.
+func (c *Caller) LeaseOrUnusedID(id, owner uint64, rule LeaseRule) uint64 {
 	if rule(c, owner) {
 		return id
 	}
@@ -101,27 +102,27 @@ func (c *Caller) AuthorizeLease(id, owner uint64, rule LeaseRule) uint64 {
 	return lock.UnusedID(id)
 }
 
-// AuthorizeLocalLease is AuthorizeLease for a lease of this shard. It also replaces an unknown id, which may be granted to
-// another user before the request takes effect. So the replica must know the lease, or have linearized since the request
-// arrived.
-func (c *Caller) AuthorizeLocalLease(leases *lock.Leases, id uint64, rule LeaseRule) uint64 {
+// LocalLeaseOrUnusedID is LeaseOrUnusedID for a lease of this shard. It also returns the unused ID if id is not in leases,
+// because id may be granted to another user before the request takes effect. A lagging replica would thus hide a valid lease:
+// unless the replica knows the lease, it must have linearized since the request arrived.
+func (c *Caller) LocalLeaseOrUnusedID(leases *lock.Leases, id uint64, rule LeaseRule) uint64 {
 	if c.unrestricted || id == 0 {
 		return id
 	}
 	if owner, ok := leases.Owner(id); ok {
-		return c.AuthorizeLease(id, owner, rule)
+		return c.LeaseOrUnusedID(id, owner, rule)
 	}
 	return lock.UnusedID(id)
 }
 
-// AuthorizeRenewals is AuthorizeLocalLease for the leases that a message renews.
+// AuthorizeRenewals is LocalLeaseOrUnusedID for the leases that a message renews.
 func (c *Caller) AuthorizeRenewals(local *lock.Leases, leases []uint64) []uint64 {
 	if c.unrestricted {
 		return leases
 	}
 	ids := slices.Clone(leases)
 	for i, id := range leases {
-		ids[i] = c.AuthorizeLocalLease(local, id, KeepLeaseRule)
+		ids[i] = c.LocalLeaseOrUnusedID(local, id, KeepLeaseRule)
 	}
 	return ids
 }

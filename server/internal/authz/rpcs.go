@@ -26,7 +26,7 @@ const (
 // rpcs lists all methods of kvd's own services. Batch is treated as a read because the node checks each of its messages
 // separately, and Hold because it only delays writes.
 //
-// These settings are not options in kvd.proto, because each program with the Go client would then link the descriptors of
+// These settings are not options in kvd.proto, because each application with the Go client would then link the descriptors of
 // protobuf's own options. TestRPCsAreListed keeps the table complete.
 var rpcs = map[string]rpc{
 	kvdpb.KV_Put_FullMethodName:         {audit.LevelWrite, mayChange},

@@ -91,11 +91,11 @@ func (s *service) takeLatch(ctx context.Context, req *kvdpb.HoldRequest) (*shard
 	}
 
 	l := &readLatch{
-		shard:       r.ID(),
-		duration:    latch.Duration,
-		readOnly:    readOnly,
-		forTxn:      req.Exclusive,
-		failsIfBusy: !req.Patient,
+		shard:     r.ID(),
+		duration:  latch.Duration,
+		readOnly:  readOnly,
+		forTxn:    req.Exclusive,
+		impatient: !req.Patient,
 	}
 	if caller.User() != nil {
 		l.user = caller.User().ID
@@ -159,7 +159,8 @@ func (s *service) confirm(ctx context.Context, req *kvdpb.ConfirmRequest) (r *sh
 
 // checkScopeOwner returns an error unless the shard has owned the keys of a request since it had the given layout.
 func (s *service) checkScopeOwner(r *shard.Replica, req *kvdpb.ConfirmRequest, slots *slot.Set, layout uint64) error {
-	// The order matters: slots that arrive after the read must not pass the first check unnoticed.
+	// checkReadLayout sees the current slots, including any that arrived after the read. Compare the layout revision after it,
+	// so that such an arrival is always detected.
 	if len(req.Keys) == 0 {
 		if moved := s.checkReadLayout(r, req.Header, req.Start, req.End, slots); moved != nil {
 			return moved

@@ -17,7 +17,7 @@ import (
 // ownership. This file recognizes them by their keys and by what they replace, because clients of earlier releases cannot mark
 // them. Package shard bounds how much of the reserve they use.
 //
-// A write is judged by its growth: the bytes that it puts, minus those that it replaces or deletes. For example:
+// A write is measured by its growth: the bytes that it puts, minus those that it replaces or deletes. For example:
 //
 //	write                                   growth  on a full disk
 //	replace a 100-byte value by 10 bytes    -90     cleanup
@@ -94,7 +94,7 @@ func (s *service) asCleanup(ctx context.Context, r *shard.Replica, t *logpb.Txn)
 	}
 
 	// If another client won the race, or this is a retry, the keys that the transaction would delete are gone and it looks
-	// like new data. The client must get the outcome rather than wait for disk space, so judge only the branch that would run.
+	// like new data. The client must get the outcome rather than wait for disk space, so measure only the branch that would run.
 	st := r.Store()
 	view := storeView{ctx, st, s.shardNode.Clock().Now()}
 	keysLeft := fsm.MaxTxnKeys

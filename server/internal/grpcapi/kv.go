@@ -211,5 +211,5 @@ func (s *kvService) deleteRange(ctx context.Context, req *kvdpb.DeleteRangeReque
 func (s *service) proposeCommand(ctx context.Context, r *shard.Replica, a attempt, cmd *logpb.Command) (*fsm.Outcome, error) {
 	g := a.newGroup()
 	g.Commands = []*logpb.Command{cmd}
-	return r.ProposeInTurn(ctx, g, 0 /* pass */)
+	return r.ProposeInTurn(ctx, g, 0 /* ownLatch */)
 }

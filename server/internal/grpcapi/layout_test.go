@@ -70,8 +70,8 @@ func TestLayoutsInEntries(t *testing.T) {
 	}
 }
 
-// TestOwnersAtOneInstant: if a slot leaves while a transaction is divided, all its keys still get the same owner.
-func TestOwnersAtOneInstant(t *testing.T) {
+// TestOwnersFromOneSnapshot: if a slot leaves while a transaction is divided, all its keys still get the same owner.
+func TestOwnersFromOneSnapshot(t *testing.T) {
 	st, err := store.Open(store.Config{Path: filepath.Join(t.TempDir(), "data.db")})
 	if err != nil {
 		t.Fatal(err)

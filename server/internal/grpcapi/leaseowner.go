@@ -17,7 +17,7 @@ import (
 // caller may use the lease, and otherwise an ID that no lease has. The command then fails as it would for an expired lease.
 //
 // An unknown lease must not simply pass. This replica may lag behind its grant, and the command would then be applied to
-// another user's lease. So the checks first query the lease's shard (authorizeRemoteLease) or catch up with the log
+// another user's lease. So the checks first query the lease's shard (remoteLeaseOrUnusedID) or catch up with the log
 // (linearizeIfUnknown).
 
 // ownerOfNewLease returns the ID of the user who owns a lease that the request creates, or 0 for no owner. It identifies
@@ -30,8 +30,8 @@ func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
 	return s.shardNode.LeaseOwner(c.User().ID)
 }
 
-// authorizeRemoteLease is like AuthorizeLease, but may query another shard for the lease's owner.
-func (s *service) authorizeRemoteLease(
+// remoteLeaseOrUnusedID is like LeaseOrUnusedID, but may query another shard for the lease's owner.
+func (s *service) remoteLeaseOrUnusedID(
 	ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule,
 ) (uint64, error) {
 	if c.Unrestricted() || id == 0 {
@@ -43,7 +43,7 @@ func (s *service) authorizeRemoteLease(
 	case err != nil:
 		return id, err
 	case known:
-		return c.AuthorizeLease(id, owner, use), nil
+		return c.LeaseOrUnusedID(id, owner, use), nil
 	}
 	// The state machine does not check owners, and may grant this ID to another user before it applies the request.
 	return lock.UnusedID(id), nil
@@ -91,7 +91,7 @@ func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
 	return cmp.Or(m.checkSlotOwner(r, slot.Of(op.Name), layout), denial)
 }
 
-// authorizeTxnLeases calls authorizeRemoteLease once for each lease to which a transaction attaches keys.
+// authorizeTxnLeases calls remoteLeaseOrUnusedID once for each lease to which a transaction attaches keys.
 func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *shard.Replica, t *txn) error {
 	if c.Unrestricted() || !t.attachesLeases {
 		return nil
@@ -108,7 +108,7 @@ func (s *service) authorizeTxnLeases(ctx context.Context, c *authz.Caller, r *sh
 			id, known := authorizedIDs[put.Lease]
 			if !known {
 				var err error
-				id, err = s.authorizeRemoteLease(ctx, c, r, put.Lease, authz.KeepLeaseRule)
+				id, err = s.remoteLeaseOrUnusedID(ctx, c, r, put.Lease, authz.KeepLeaseRule)
 				if err != nil {
 					return err
 				}

@@ -140,7 +140,7 @@ func (s *leaseService) proposeLease(
 	defer cancel()
 	g := a.newGroup()
 	g.Commands = []*logpb.Command{{Seq: attemptPB.GetSeq(), Op: &logpb.Command_Lease{Lease: op}}}
-	out, err := r.ProposeInTurn(ctx, g, 0 /* pass */)
+	out, err := r.ProposeInTurn(ctx, g, 0 /* ownLatch */)
 	if err == nil && out.Code != fsm.OK {
 		return nil, &apierr.Error{Proto: s.outcomeError(r, out)}
 	}
@@ -173,7 +173,9 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
-	lease, err := s.authorizeRemoteLease(ctx, c, r, req.Lease, authz.EndLeaseRule)
+
+	// A denial is not an error here: revoking the unused ID has the same outcome as revoking a lease that does not exist.
+	lease, err := s.remoteLeaseOrUnusedID(ctx, c, r, req.Lease, authz.EndLeaseRule)
 	if err != nil {
 		return r, err
 	}
@@ -202,7 +204,7 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	}
 
 	layout := r.Store().LayoutRevision()
-	id := c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule)
+	id := c.LocalLeaseOrUnusedID(r.Leases(), req.Lease, authz.ReadLeaseRule)
 	info, ok := r.Leases().Get(id)
 	if err := s.checkSlotOwner(r, slot.OfLease(req.Lease), layout); err != nil {
 		return nil, s.statusError(err, r)
@@ -251,7 +253,7 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 		return nil, s.statusError(err, r)
 	}
 
-	id := c.AuthorizeLocalLease(r.Leases(), req.Lease, authz.ReadLeaseRule)
+	id := c.LocalLeaseOrUnusedID(r.Leases(), req.Lease, authz.ReadLeaseRule)
 	keys, more := r.Leases().Keys(id, maxLeaseKeys)
 	if err := s.checkLayout(r, req.Header, nil /* start */, nil /* end */); err != nil {
 		return nil, s.statusError(err, r)

@@ -221,7 +221,7 @@ func (m *message) proposeGroup(group writeGroup, ops []*kvdpb.WriteOp, results [
 // attachLease makes the lease of a put known to the key's slot. It replaces put.Lease with the authorized ID.
 func (m *message) attachLease(put *logpb.Put) error {
 	var err error
-	put.Lease, err = m.authorizeRemoteLease(m.ctx, m.caller, m.replica, put.Lease, authz.KeepLeaseRule)
+	put.Lease, err = m.remoteLeaseOrUnusedID(m.ctx, m.caller, m.replica, put.Lease, authz.KeepLeaseRule)
 	if err != nil {
 		return err
 	}
@@ -242,7 +242,7 @@ func (m *message) retryBlockedWrites(group writeGroup, outcomes []fsm.Outcome, r
 			FirstRev: group.logGroup.FirstRev,
 			Commands: group.logGroup.Commands[i : i+1],
 		}
-		out, err := r.ProposeInTurn(m.ctx, retry, 0 /* pass */)
+		out, err := r.ProposeInTurn(m.ctx, retry, 0 /* ownLatch */)
 		if err != nil {
 			results[group.writeIndexes[i]] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}
 			continue

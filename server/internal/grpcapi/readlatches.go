@@ -53,9 +53,9 @@ type readLatch struct {
 	duration time.Duration
 	readOnly bool // the user may not write all of the keys
 	forTxn   bool // the latch needs its whole duration, because another attempt would run the application's function again
-	// failsIfBusy makes the latch fail instead of waiting for a running slice, whose holders may be waiting for this client's
-	// latches in other shards.
-	failsIfBusy bool
+	// impatient makes the latch fail instead of waiting for a running slice, whose holders may be waiting for this client's
+	// latches in other shards. It is the negation of HoldRequest.Patient.
+	impatient bool
 
 	slice    *timeSlice // set by admit
 	active   bool       // the latch is counted in slice.active
@@ -165,7 +165,7 @@ func (t *timeSlices) admit(ctx context.Context, l *readLatch) error {
 	// Read the clock once per iteration. If the pause ended between two readings, nothing would wake this request.
 	arrival := time.Now()
 	for now := arrival; !slice.admits(now, arrival, needs); now = time.Now() {
-		if l.failsIfBusy && slice.active > 0 {
+		if l.impatient && slice.active > 0 {
 			slice.forget(l)
 			return shard.ErrLocked
 		}

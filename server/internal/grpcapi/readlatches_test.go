@@ -178,7 +178,7 @@ func TestConcurrentLatchSkipsClosedSlice(t *testing.T) {
 		time.Sleep(readTimeSlice)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		err := slices.admit(ctx, &readLatch{duration: time.Second, failsIfBusy: true})
+		err := slices.admit(ctx, &readLatch{duration: time.Second, impatient: true})
 		if !errors.Is(err, shard.ErrLocked) {
 			t.Errorf("the latch got %v, want ErrLocked", err)
 		}

@@ -43,9 +43,9 @@ func (x *faultTarget) checkRecovery(t *testing.T, target schedule.Target, next f
 	return nil
 }
 
-// TestLeaderRestartBesideSlowFollower: if one follower has a slow disk and the leader restarts, writes resume as soon as
+// TestLeaderRestartWithSlowFollower: if one follower has a slow disk and the leader restarts, writes resume as soon as
 // the leader is back.
-func TestLeaderRestartBesideSlowFollower(t *testing.T) {
+func TestLeaderRestartWithSlowFollower(t *testing.T) {
 	t.Parallel()
 	x, cl := startTarget(t)
 	put(t, cl, "key", 1)

@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// TestRestoreBesideContainers checks that a disk works after a power cut even if another mount namespace has it
+// TestRestoreWithContainers checks that a disk works after a power cut even if another mount namespace has it
 // mounted, as when a container starts meanwhile.
-func TestRestoreBesideContainers(t *testing.T) {
+func TestRestoreWithContainers(t *testing.T) {
 	d := newDisk(t)
 	other := exec.CommandContext(t.Context(), "cat")
 	other.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS}

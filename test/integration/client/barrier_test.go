@@ -105,9 +105,9 @@ func TestLeaveByNewBarrier(t *testing.T) {
 	})
 }
 
-// TestBarrierTimeoutWhileCutOff: a session times out while it is partitioned, so it cannot remove itself from the barrier.
+// TestBarrierTimeoutWhilePartitioned: a session times out while it is partitioned, so it cannot remove itself from the barrier.
 // The error says that it may still be counted. Once the network is back, it is removed.
-func TestBarrierTimeoutWhileCutOff(t *testing.T) {
+func TestBarrierTimeoutWhilePartitioned(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a", concurrency.TTL(time.Minute))
 		defer done()

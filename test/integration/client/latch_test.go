@@ -13,9 +13,9 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestLatchReleasedOnEveryAskedNode: a node may have granted a latch although its response was lost. So a client that gives up
+// TestLatchReleasedOnEveryContactedNode: a node may have granted a latch although its response was lost. So a client that gives up
 // releases the latch on all nodes that it has contacted.
-func TestLatchReleasedOnEveryAskedNode(t *testing.T) {
+func TestLatchReleasedOnEveryContactedNode(t *testing.T) {
 	withFakeNodes(t, func(t *testing.T, f *fakeNetwork) {
 		type latchOnNode struct {
 			node string

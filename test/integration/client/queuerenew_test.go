@@ -161,8 +161,8 @@ func TestQueueDo(t *testing.T) {
 	})
 }
 
-// TestQueueDoCutOff: a worker is partitioned. Its context is canceled before others get the message.
-func TestQueueDoCutOff(t *testing.T) {
+// TestQueueDoPartitioned: a worker is partitioned. Its context is canceled before others get the message.
+func TestQueueDoPartitioned(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
 		defer done()

@@ -14,9 +14,9 @@ import (
 	"github.com/kvd-io/kvd/test/integration/sim"
 )
 
-// TestRangeCutOff: a range whose context ends before all keys were read ends with an error, no matter whether the
+// TestRangeInterrupted: a range whose context ends before all keys were read ends with an error, no matter whether the
 // client waits for a shard or for its caller. Without an error, the caller would take the keys for all that exist.
-func TestRangeCutOff(t *testing.T) {
+func TestRangeInterrupted(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()

@@ -152,9 +152,9 @@ func TestSessionLost(t *testing.T) {
 	})
 }
 
-// TestCloseSessionWhileCutOff: a session can be closed while it is partitioned, even if it holds a lock. Close does not
+// TestCloseSessionWhilePartitioned: a session can be closed while it is partitioned, even if it holds a lock. Close does not
 // wait for the cluster, because the lease expires by itself.
-func TestCloseSessionWhileCutOff(t *testing.T) {
+func TestCloseSessionWhilePartitioned(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 4}, func(t *testing.T, c *sim.Cluster) {
 		const ttl = 5 * time.Second
 		s, done := newSession(t, c, "a", concurrency.TTL(ttl))
@@ -215,9 +215,9 @@ func TestForcedRelease(t *testing.T) {
 	})
 }
 
-// TestLockTimeoutWhileCutOff: a session stops waiting for a lock while it is partitioned, so it cannot remove its ticket
+// TestLockTimeoutWhilePartitioned: a session stops waiting for a lock while it is partitioned, so it cannot remove its ticket
 // immediately. When the network is back, the ticket is removed and blocks no other session.
-func TestLockTimeoutWhileCutOff(t *testing.T) {
+func TestLockTimeoutWhilePartitioned(t *testing.T) {
 	runInCluster(t, sim.Config{}, func(t *testing.T, c *sim.Cluster) {
 		a, doneA := newSession(t, c, "a", concurrency.TTL(time.Minute))
 		defer doneA()

@@ -71,8 +71,8 @@ func TestLock(t *testing.T) {
 	}
 }
 
-// TestLockBesideMutexes: a lock request waits for a key that a program with etcd's concurrency.Mutex has created.
-func TestLockBesideMutexes(t *testing.T) {
+// TestLockAlongsideMutexes: a lock request waits for a key that a program with etcd's concurrency.Mutex has created.
+func TestLockAlongsideMutexes(t *testing.T) {
 	n := Start(t, Options{})
 	putWithLease(t, n, "door/1234", 0)
 	putWithLease(t, n, "doors/1", 0) // a key of another lock

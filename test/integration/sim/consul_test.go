@@ -133,9 +133,9 @@ func testConsulNodeDies(t *testing.T, secret string, authEnabled bool) {
 	}
 }
 
-// TestConsulNodeCutOff checks that a partitioned node returns no leader, because load balancers then avoid it.
+// TestConsulNodePartitioned checks that a partitioned node returns no leader, because load balancers then avoid it.
 // One of the four nodes has no replica of the shard that stores the services, and must notice, too.
-func TestConsulNodeCutOff(t *testing.T) {
+func TestConsulNodePartitioned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 4, Consul: true})
 		defer c.Close()

@@ -68,9 +68,9 @@ func (s *slowDiskCluster) slowDown(node string, delay time.Duration) {
 	}
 }
 
-// TestBlipBesideSlowFollower: if a leader is partitioned or restarted for a second, it and the other fast node resume
+// TestBlipWithSlowFollower: if a leader is partitioned or restarted for a second, it and the other fast node resume
 // writes as soon as it is back. They do not wait for the third node, whose disk is slow.
-func TestBlipBesideSlowFollower(t *testing.T) {
+func TestBlipWithSlowFollower(t *testing.T) {
 	const blip, syncDelay = time.Second, 4 * time.Second
 	for name, fault := range map[string]func(c *Cluster, leader string){
 		"partition": func(c *Cluster, leader string) {
@@ -112,9 +112,9 @@ func TestBlipBesideSlowFollower(t *testing.T) {
 	}
 }
 
-// TestLeaderLostBesideSlowFollower: if the leader does not come back, the election needs the slow follower. It takes
+// TestLeaderLostWithSlowFollower: if the leader does not come back, the election needs the slow follower. It takes
 // only as long as the writes of that follower, whether or not the other one has measured them.
-func TestLeaderLostBesideSlowFollower(t *testing.T) {
+func TestLeaderLostWithSlowFollower(t *testing.T) {
 	const syncDelay = 1500 * time.Millisecond
 	for name, fault := range map[string]func(c *Cluster, leader string){
 		"crash":     func(c *Cluster, leader string) { c.Crash(leader) },

@@ -28,8 +28,8 @@ func wantHTTPWait(t *testing.T, wait <-chan keyedResponse, status int) keyedResp
 	return resp
 }
 
-// TestHTTPWaitsBlockNobody: more waiters than a host has concurrency slots do not block a push, which wakes the first consumer.
-func TestHTTPWaitsBlockNobody(t *testing.T) {
+// TestHTTPWaitsDoNotBlockPush: more waiters than a host has concurrency slots do not block a push, which wakes the first consumer.
+func TestHTTPWaitsDoNotBlockPush(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
 		keyedRequest{line: "POST locks/job?ttl=1m"}.want(t, c, "n1", http.StatusOK)
 		var consumers, contenders [200]<-chan keyedResponse

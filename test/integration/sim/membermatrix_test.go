@@ -63,7 +63,7 @@ func TestMemberMatrix(t *testing.T) {
 				for _, phase := range []string{"before", "after"} {
 					for _, victim := range []string{roleShardLeader, roleMovedNode, rolePlanLeader} {
 						cells = append(cells, memberCase{c, replica.MemberStep(id, phase, do), victim, faultCrash},
-							memberCase{c, replica.MemberStep(id, phase, do), victim, faultCutOff})
+							memberCase{c, replica.MemberStep(id, phase, do), victim, faultPartitioned})
 					}
 				}
 			}

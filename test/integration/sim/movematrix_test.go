@@ -47,7 +47,7 @@ func TestMoveMatrix(t *testing.T) {
 		for nth := range int64(2) {
 			cells = append(cells, moveCase{step, nth, "here", faultSlow})
 			for _, victim := range []string{"here", "n1", "n2", "n3"} {
-				cells = append(cells, moveCase{step, nth, victim, faultCrash}, moveCase{step, nth, victim, faultCutOff})
+				cells = append(cells, moveCase{step, nth, victim, faultCrash}, moveCase{step, nth, victim, faultPartitioned})
 			}
 		}
 	}

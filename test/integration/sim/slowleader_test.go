@@ -87,9 +87,9 @@ func TestSlowLeaderFails(t *testing.T) {
 	}
 }
 
-// TestReadsBesideSlowTxns: a node with a slow disk works on many transactions, on all of its shards. Reads do not wait for
+// TestReadsAlongsideSlowTxns: a node with a slow disk works on many transactions, on all of its shards. Reads do not wait for
 // them, and not for a read at a later revision than the shard's last write, which needs a log entry.
-func TestReadsBesideSlowTxns(t *testing.T) {
+func TestReadsAlongsideSlowTxns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Start(t, Config{Nodes: 1, Shards: 16, Latency: 100 * time.Microsecond})
 		defer c.Close()

@@ -30,7 +30,7 @@ type nodeFault string
 const (
 	faultClientLeaves    nodeFault = "client leaves"
 	faultCrash           nodeFault = "crash"
-	faultCutOff          nodeFault = "cut off"
+	faultPartitioned     nodeFault = "cut off"
 	faultReceivesNothing nodeFault = "receives nothing"
 	faultSendsNothing    nodeFault = "sends nothing"
 	faultSlow            nodeFault = "is slow"
@@ -73,7 +73,7 @@ func TestTxnMatrix(t *testing.T) {
 	var cells []txnCase
 	for i, step := range twophase.Steps {
 		faults := []txnCase{{step: step, fault: faultClientLeaves}, {step: step, fault: faultSlow}}
-		for k, fault := range []nodeFault{faultCrash, faultCutOff, faultReceivesNothing, faultSendsNothing} {
+		for k, fault := range []nodeFault{faultCrash, faultPartitioned, faultReceivesNothing, faultSendsNothing} {
 			variants := []txnCase{{step: step, fault: fault}, {step: step, onOtherNode: true, fault: fault}}
 			chosen := (i + k) % 2
 			faults = append(faults, unlessShort(variants, variants[chosen:chosen+1])...)

@@ -103,7 +103,7 @@ func (a *App) WarnIfTokenExposed() {
 	}
 }
 
-// isReadableByOthers reports whether out is a file that other users of the machine can read.
+// isReadableByOthers reports whether out is a file that other users of the host can read.
 func isReadableByOthers(out io.Writer) bool {
 	f, ok := out.(*os.File)
 	if !ok || runtime.GOOS == "windows" {

@@ -7,8 +7,8 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// TestRingAsksForLeaders: ring shows the leader of a shard although the node that sent the cluster map does not know it.
-func TestRingAsksForLeaders(t *testing.T) {
+// TestRingQueriesLeaders: ring shows the leader of a shard although the node that sent the cluster map does not know it.
+func TestRingQueriesLeaders(t *testing.T) {
 	t.Parallel()
 	f := startFakeCluster(t, &fakeCluster{nodeStatus: &kvdpb.NodeStatusResponse{
 		Node:     "n1",

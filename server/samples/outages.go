@@ -7,23 +7,23 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
-// maxSilences bounds the number of past outages that are kept. The oldest are dropped first.
-const maxSilences = 100
+// maxOutages bounds the number of past outages that are kept. The oldest are dropped first.
+const maxOutages = 100
 
-// silences records when other nodes were unreachable.
-type silences struct {
+// outages records when other nodes were unreachable.
+type outages struct {
 	ongoingSince map[string]time.Time // start time of each ongoing outage
-	ended        []silence            // outages of the last hour, ordered by end time
+	ended        []outage             // outages of the last hour, ordered by end time
 }
 
-// silence is a period during which a node was unreachable.
-type silence struct {
+// outage is a period during which a node was unreachable.
+type outage struct {
 	node       string
 	began, end time.Time
 }
 
 // update records which nodes are currently unreachable.
-func (s *silences) update(unreachable []string, now time.Time) {
+func (s *outages) update(unreachable []string, now time.Time) {
 	if s.ongoingSince == nil {
 		s.ongoingSince = map[string]time.Time{}
 	}
@@ -36,16 +36,16 @@ func (s *silences) update(unreachable []string, now time.Time) {
 	for node, began := range s.ongoingSince {
 		if !slices.Contains(unreachable, node) {
 			delete(s.ongoingSince, node)
-			s.ended = append(s.ended, silence{node: node, began: began, end: now})
+			s.ended = append(s.ended, outage{node: node, began: began, end: now})
 		}
 	}
 
-	s.ended = slices.DeleteFunc(s.ended, func(old silence) bool { return now.Sub(old.end) > MaxSamples*Interval })
-	s.ended = s.ended[max(0, len(s.ended)-maxSilences):]
+	s.ended = slices.DeleteFunc(s.ended, func(old outage) bool { return now.Sub(old.end) > MaxSamples*Interval })
+	s.ended = s.ended[max(0, len(s.ended)-maxOutages):]
 }
 
 // read returns all outages, with times in milliseconds before now. EndedMs is 0 only for an ongoing outage.
-func (s *silences) read(now time.Time) (out []*kvdpb.Silence) {
+func (s *outages) read(now time.Time) (out []*kvdpb.Silence) {
 	for _, old := range s.ended {
 		out = append(out, &kvdpb.Silence{
 			Node:    old.node,

@@ -19,7 +19,7 @@ import (
 
 // Reading all shards at one revision gives a consistent snapshot, but not necessarily a current one. If the client has seen
 // revision 100, a shard may already have acknowledged another client's write at 105, which a linearizable read must return.
-// readAtOneInstant therefore works in two phases (batchedread.go has the fast path, which combines them):
+// readAtOneRevision therefore works in two phases (batchedread.go has the fast path, which combines them):
 //
 //  1. Read: all shards read at the same revision, initially the highest that the client has seen. From then on, none of them
 //     writes at or below it.
@@ -122,9 +122,9 @@ func (set *readSet) confirmRequest(g slotGroup) *kvdpb.ConfirmRequest {
 	return &kvdpb.ConfirmRequest{Keys: keys}
 }
 
-// readAtOneInstant makes a cross-shard read observe a single point in time after the call, with the protocol at the top of
+// readAtOneRevision makes a cross-shard read observe a single point in time after the call, with the protocol at the top of
 // this file.
-func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd multiShardRead) error {
+func (c *Client) readAtOneRevision(ctx context.Context, deadline time.Time, rd multiShardRead) error {
 	retry := c.cluster.NewRetryUntil(ctx, deadline)
 	rev := max(c.cluster.Revision(), 1)
 	since := rev
@@ -163,7 +163,7 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 		case errors.Is(err, ErrRevisionAhead): // the revision came from another node, and will arrive here soon
 			latch.release(ctx)
 			latch = keyLatch{}
-			if err := pauseAfterError(ctx, retry, err); err != nil {
+			if err := backOffAfterError(ctx, retry, err); err != nil {
 				return err
 			}
 			continue
@@ -207,8 +207,8 @@ func (c *Client) readAtOneInstant(ctx context.Context, deadline time.Time, rd mu
 	}
 }
 
-// pauseAfterError records the error of an attempt and waits for the backoff. It fails if no time is left for another attempt.
-func pauseAfterError(ctx context.Context, retry *cluster.Retry, err error) error {
+// backOffAfterError records the error of an attempt and waits for the backoff. It fails if no time is left for another attempt.
+func backOffAfterError(ctx context.Context, retry *cluster.Retry, err error) error {
 	retry.LastErr = err
 	pause := min(retry.NextPause(), retry.TimeLeft())
 	if notify.Pause(ctx, pause) != nil || retry.TimeLeft() <= 0 {

@@ -138,8 +138,8 @@ func TestSlowReadsAmongWrites(t *testing.T) {
 	}
 }
 
-// TestWritesBesideTooSlowRead: a read that outlasts even the longest delay of writes leaves writers half of the time.
-func TestWritesBesideTooSlowRead(t *testing.T) {
+// TestWritesAlongsideTooSlowRead: a read that outlasts even the longest delay of writes leaves writers half of the time.
+func TestWritesAlongsideTooSlowRead(t *testing.T) {
 	withDistantReader(t, 400*time.Millisecond, func(t *testing.T, writer, reader *client.Client) {
 		const readTime = 30 * time.Second
 		ctx, cancel := context.WithTimeout(t.Context(), readTime)
@@ -168,14 +168,14 @@ func TestWritesBesideTooSlowRead(t *testing.T) {
 	})
 }
 
-// TestWritersBesideDistantReader: a distant application that lists a prefix in a loop leaves writers half of their puts,
+// TestWritersAlongsideDistantReader: a distant application that lists a prefix in a loop leaves writers half of their puts,
 // however many such loops it runs, and none of its reads fails.
-func TestWritersBesideDistantReader(t *testing.T) {
+func TestWritersAlongsideDistantReader(t *testing.T) {
 	for _, latency := range unlessShort([]time.Duration{20 * time.Millisecond, 75 * time.Millisecond}, []time.Duration{75 * time.Millisecond}) {
 		for _, loops := range unlessShort([]int{1, 8}, []int{8}) {
 			t.Run(fmt.Sprint("trip=", 2*latency, "/loops=", loops), func(t *testing.T) {
 				withDistantReader(t, latency, func(t *testing.T, writer, reader *client.Client) {
-					testWritersBesideReads(t, writer, loops, 3*latency, func(ctx context.Context) error {
+					testWritersAlongsideReads(t, writer, loops, 3*latency, func(ctx context.Context) error {
 						_, err := reader.RangePage(ctx, client.Prefix("hot/"), client.Limit(1))
 						return err
 					})
@@ -185,11 +185,11 @@ func TestWritersBesideDistantReader(t *testing.T) {
 	}
 }
 
-// TestWritersBesideDistantTransact: transactions that only read leave writers half of their puts, too.
-func TestWritersBesideDistantTransact(t *testing.T) {
+// TestWritersAlongsideDistantTransact: transactions that only read leave writers half of their puts, too.
+func TestWritersAlongsideDistantTransact(t *testing.T) {
 	const latency = 50 * time.Millisecond
 	withDistantReader(t, latency, func(t *testing.T, writer, reader *client.Client) {
-		testWritersBesideReads(t, writer, 8, 3*latency, func(ctx context.Context) error {
+		testWritersAlongsideReads(t, writer, 8, 3*latency, func(ctx context.Context) error {
 			_, err := reader.Transact(ctx, func(tx *client.Tx) error {
 				for _, err := range tx.Range(client.Prefix("hot/")) {
 					if err != nil {
@@ -203,9 +203,9 @@ func TestWritersBesideDistantTransact(t *testing.T) {
 	})
 }
 
-// testWritersBesideReads compares the throughput of writers to "hot/" with and without loops of reads, which start one stagger
+// testWritersAlongsideReads compares the throughput of writers to "hot/" with and without loops of reads, which start one stagger
 // after the other.
-func testWritersBesideReads(t *testing.T, writer *client.Client, loops int, stagger time.Duration, read func(context.Context) error) {
+func testWritersAlongsideReads(t *testing.T, writer *client.Client, loops int, stagger time.Duration, read func(context.Context) error) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	defer func() { cancel(); wg.Wait() }()

@@ -11,9 +11,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestStrangerMayOnlyAsk: a node that is not in the cluster gets a response to Query, and nothing else. LastHeard ignores
+// TestNonMemberMayOnlyJoin: a node that is not in the cluster gets a response to CallJoin, and nothing else. LastHeard ignores
 // its messages.
-func TestStrangerMayOnlyAsk(t *testing.T) {
+func TestNonMemberMayOnlyJoin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "new", "member")
 		member := c.open("member", nil, func(cfg *Config) {
@@ -24,7 +24,7 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 			cfg.OnConnected = func(p Peer) { t.Errorf("met %s", p.Node) }
 		})
 		defer member.Close()
-		member.HandleAsk(func(_ context.Context, from string, req []byte) ([]byte, error) {
+		member.HandleJoin(func(_ context.Context, from string, req []byte) ([]byte, error) {
 			return append([]byte(from+" asks "), req...), nil
 		})
 		member.Handle(1, func(context.Context, string, []byte) ([]byte, error) {
@@ -34,11 +34,11 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 		stranger := c.open("new", nil, func(cfg *Config) { cfg.ClusterID = nil })
 		defer stranger.Close()
 
-		resp, from, err := stranger.Query(t.Context(), "member", []byte("in?"))
+		resp, from, err := stranger.CallJoin(t.Context(), "member", []byte("in?"))
 		if err != nil || string(resp) != "new asks in?" || from.ClusterID != "ours" || from.Incarnation != 7 {
 			t.Errorf("answer %q of %+v, %v", resp, from, err)
 		}
-		if _, _, err := stranger.Query(t.Context(), "member", make([]byte, 1<<20)); err == nil {
+		if _, _, err := stranger.CallJoin(t.Context(), "member", make([]byte, 1<<20)); err == nil {
 			t.Error("a stranger's request of 1 MiB was read")
 		}
 		var rejection *RejectedError
@@ -51,8 +51,8 @@ func TestStrangerMayOnlyAsk(t *testing.T) {
 	})
 }
 
-// TestAskTellsWhoRejects: a node that rejects a Query still reports the cluster that it belongs to.
-func TestAskTellsWhoRejects(t *testing.T) {
+// TestCallJoinReportsRejectingNode: a node that rejects a CallJoin still reports the cluster that it belongs to.
+func TestCallJoinReportsRejectingNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
 		b := c.open("b", nil, func(cfg *Config) { cfg.ClusterID = func() string { return "theirs" } })
@@ -60,7 +60,7 @@ func TestAskTellsWhoRejects(t *testing.T) {
 		a := c.open("a", nil, func(cfg *Config) { cfg.ClusterID = func() string { return "ours" } })
 		defer a.Close()
 
-		_, from, err := a.Query(t.Context(), "b", nil)
+		_, from, err := a.CallJoin(t.Context(), "b", nil)
 		var rejection *RejectedError
 		if !errors.As(err, &rejection) || rejection.Reason != peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER || from.ClusterID != "theirs" {
 			t.Errorf("%+v, %v", from, err)
@@ -68,13 +68,13 @@ func TestAskTellsWhoRejects(t *testing.T) {
 	})
 }
 
-// TestAskEndsInTime: Query returns when its context is done.
-func TestAskEndsInTime(t *testing.T) {
+// TestCallJoinHonorsContext: CallJoin returns when its context is done.
+func TestCallJoinHonorsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := stubCluster(t, memoryNetwork{memnet.New()}, "a", "b")
 		b := c.open("b", nil, nil)
 		defer b.Close()
-		b.HandleAsk(func(ctx context.Context, _ string, _ []byte) ([]byte, error) {
+		b.HandleJoin(func(ctx context.Context, _ string, _ []byte) ([]byte, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
 		})
@@ -83,7 +83,7 @@ func TestAskEndsInTime(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		began := time.Now()
-		if _, _, err := a.Query(ctx, "b", nil); err == nil || time.Since(began) > 2*time.Second {
+		if _, _, err := a.CallJoin(ctx, "b", nil); err == nil || time.Since(began) > 2*time.Second {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 	})

@@ -11,12 +11,12 @@ import (
 // A node that is not in the cluster map can only send join requests. Each has a dedicated connection of classJoin, which
 // does not make the node a peer.
 
-// HandleAsk registers the handler for requests sent with Query. The handler gets the name that the sender claims to have.
-func (t *Transport) HandleAsk(h Handler) { t.queryHandler.Store(&h) }
+// HandleJoin registers the handler for requests sent with CallJoin. The handler gets the name that the sender claims to have.
+func (t *Transport) HandleJoin(h Handler) { t.joinHandler.Store(&h) }
 
-// Query sends a request to a node, even if this node is not in the cluster. from is what the other node reported in the
+// CallJoin sends a request to a node, even if this node is not in the cluster. from is what the other node reported in the
 // handshake, even if it rejected the connection.
-func (t *Transport) Query(ctx context.Context, node string, req []byte) (resp []byte, from Peer, err error) {
+func (t *Transport) CallJoin(ctx context.Context, node string, req []byte) (resp []byte, from Peer, err error) {
 	nc, r, from, err := t.connect(ctx, node, classJoin)
 	if err != nil {
 		return nil, from, err
@@ -45,11 +45,11 @@ func (t *Transport) Query(ctx context.Context, node string, req []byte) (resp []
 	return resp, from, err
 }
 
-// errResponded closes the connection of a completed Query.
+// errResponded closes the connection of a completed CallJoin.
 var errResponded = errors.New("the request is complete")
 
-// handleQuery handles a request on a connection of classJoin.
-func (t *Transport) handleQuery(c *conn, h header, body []byte) {
+// serveJoin handles a request on a connection of classJoin.
+func (t *Transport) serveJoin(c *conn, h header, body []byte) {
 	if h.kind != kindCall {
 		c.fail(fmt.Errorf("%w: request of kind %d from a node that is not a peer", ErrCorruptFrame, h.kind))
 		return
@@ -59,5 +59,5 @@ func (t *Transport) handleQuery(c *conn, h header, body []byte) {
 		c.fail(fmt.Errorf("request of kind %d: %w", h.kind, err))
 		return
 	}
-	c.serveCall(h.id, &m, t.queryHandler.Load())
+	c.serveCall(h.id, &m, t.joinHandler.Load())
 }
