@@ -117,7 +117,7 @@ func TestDeadlineInQueue(t *testing.T) {
 			Endpoints:  []string{"n1:1"},
 			Timeout:    time.Second,
 			MaxPending: 1,
-			Dial:       func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") },
+			Dial:       func(context.Context, string) (net.Conn, error) { return nil, errors.New("unreachable") },
 		})
 		if err != nil {
 			t.Fatal(err)

@@ -67,7 +67,7 @@ func TestForEachShardFailure(t *testing.T) {
 func TestDeleteRangeBounds(t *testing.T) {
 	c, err := New(Config{
 		Endpoints: []string{"n1:1"}, AttemptTimeout: minAttemptTimeout,
-		Dial: func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") },
+		Dial: func(context.Context, string) (net.Conn, error) { return nil, errors.New("unreachable") },
 	})
 	if err != nil {
 		t.Fatal(err)

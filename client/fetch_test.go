@@ -21,7 +21,7 @@ func TestUndeliveredPage(t *testing.T) {
 			t.Fatalf("accept: %v", err)
 		}
 		if string(f.start) != "a" || string(f.end) != "z" || f.remaining != 5 {
-			t.Errorf("reverse %v: the next attempt asks for [%s, %s), %d keys", reverse, f.start, f.end, f.remaining)
+			t.Errorf("reverse %v: the next attempt requests [%s, %s), %d keys", reverse, f.start, f.end, f.remaining)
 		}
 
 		f.pages = make(chan fetchedPage, 1)
@@ -29,7 +29,7 @@ func TestUndeliveredPage(t *testing.T) {
 			t.Fatal(err)
 		}
 		if (!reverse && string(f.start) != "k\x00") || (reverse && string(f.end) != "k") || f.remaining != 4 || f.revision != 7 {
-			t.Errorf("reverse %v: after a page the next attempt asks for [%q, %q), %d keys", reverse, f.start, f.end, f.remaining)
+			t.Errorf("reverse %v: after a page the next attempt requests [%q, %q), %d keys", reverse, f.start, f.end, f.remaining)
 		}
 	}
 }

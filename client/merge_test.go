@@ -130,7 +130,7 @@ func TestPageTokens(t *testing.T) {
 		corrupt := []byte(text)
 		corrupt[rng.IntN(len(corrupt)-1)] ^= 1 // some bits of the last character have no meaning
 		if _, err := parsePageToken(string(corrupt), sum); !errors.Is(err, ErrInvalid) {
-			t.Fatalf("damaged token: %v", err)
+			t.Fatalf("corrupt token: %v", err)
 		}
 		if _, err := parsePageToken(text[:rng.IntN(len(text))], sum); !errors.Is(err, ErrInvalid) {
 			t.Fatalf("cut token: %v", err)

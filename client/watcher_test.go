@@ -76,7 +76,7 @@ func TestSlowWatchFromNowCanContinue(t *testing.T) {
 	_, _, err := w.nextUpdate()
 	var slow *SlowWatchError
 	if !errors.As(err, &slow) || slow.Revision < 500 || slow.Revision >= 600 {
-		t.Errorf("cut off: %v; want to go on behind 500 and before 600", err)
+		t.Errorf("interrupted: %v; want to go on behind 500 and before 600", err)
 	}
 }
 
@@ -169,10 +169,10 @@ func TestResponseAfterEvents(t *testing.T) {
 
 	s.handleResponse(&kvdpb.WatchResponse{Header: &kvdpb.ResponseHeader{}, Complete: 600, Advanced: 1})
 	if u := take(); u.AsOf.Before(requestedAt) {
-		t.Errorf("%+v after the answer", u)
+		t.Errorf("%+v after the response", u)
 	}
 	if len(sub.progress.waitingSubs) != 0 {
-		t.Error("the watcher still waits for an answer")
+		t.Error("the watcher still waits for a response")
 	}
 }
 

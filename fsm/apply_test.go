@@ -346,10 +346,10 @@ func TestWhatIsNotUnderstoodStopsTheReplica(t *testing.T) {
 			after := m.nextLog(valid)
 			results := m.fsm.ApplyBatch([]*raft.Log{invalid, after})
 			if err := results[0].(*Result).Err; !errors.Is(err, c.want) {
-				t.Errorf("answer is %v, want %v", err, c.want)
+				t.Errorf("response is %v, want %v", err, c.want)
 			}
 			if err := results[1].(*Result).Err; !errors.Is(err, ErrStopped) {
-				t.Errorf("answer to the next entry is %v", err)
+				t.Errorf("response to the next entry is %v", err)
 			}
 			if len(m.failures) != 1 || !errors.Is(m.failures[0], c.want) {
 				t.Errorf("failures are %v", m.failures)

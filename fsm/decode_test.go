@@ -28,7 +28,7 @@ func requireSameDecoding(t *testing.T, d *decoder, data []byte) {
 	if err == nil {
 		n, err := checkEntry(got)
 		if wantN, wantErr := checkEntry(&want); n != wantN || (err == nil) != (wantErr == nil) {
-			t.Fatalf("%x is judged as %d, %v, want %d, %v", data, n, err, wantN, wantErr)
+			t.Fatalf("%x is classified as %d, %v, want %d, %v", data, n, err, wantN, wantErr)
 		}
 	}
 	d.release()
@@ -80,7 +80,7 @@ func TestDecoderOddEntries(t *testing.T) {
 		"empty group":         field(9, nil),
 		"long varint":         join([]byte{entryTermTag}, bytes.Repeat([]byte{0x80}, 9), []byte{0x7f}),
 		"endless varint":      join([]byte{entryTermTag}, bytes.Repeat([]byte{0x80}, 20)),
-		"cut off":             join(number(1, 7), field(9, field(4, field(2, putBody))))[:12],
+		"truncated":           join(number(1, 7), field(9, field(4, field(2, putBody))))[:12],
 		"of another type":     join([]byte{1<<3 | byte(protowire.Fixed64Type)}, make([]byte, 8)),
 		"bad put":             field(9, field(4, field(2, []byte{0x0a, 0xff}))),
 		"bad delete":          field(9, field(4, field(3, []byte{0x0a, 0xff}))),

@@ -231,7 +231,7 @@ func (r *replica) compareResults(t *testing.T, reference *replica) {
 	t.Helper()
 	for index, got := range r.resultsByIndex {
 		if want := reference.resultsByIndex[index]; !reflect.DeepEqual(got, want) {
-			t.Fatalf("answers to entry %d differ:\n got %+v\nwant %+v", index, got, want)
+			t.Fatalf("responses to entry %d differ:\n got %+v\nwant %+v", index, got, want)
 		}
 	}
 }

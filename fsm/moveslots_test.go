@@ -301,7 +301,7 @@ func TestSlotsComeBack(t *testing.T) {
 	back := &mover{from: to, to: from, moveID: 8, slots: slot.SetOf(slot.Of([]byte(keys[0])), slot.Of([]byte(keys[1])), slot.Of([]byte(keys[2])))}
 	for back.copyPiece() {
 		if parts := back.moveRecords(); len(parts) != 1 || parts[0].UpTo < left[0].UpTo {
-			t.Fatalf("the slots begin anew: %v", parts)
+			t.Fatalf("the slots start over: %v", parts)
 		}
 	}
 	back.moveSlots(2)

@@ -209,7 +209,7 @@ func (w *world) compareHistory(key string) {
 		}
 	}
 	if len(have) > len(want) {
-		w.t.Errorf("round %d: %s has versions that nobody wrote: %+v", w.round, key, have[len(want):])
+		w.t.Errorf("round %d: %s has versions that no client wrote: %+v", w.round, key, have[len(want):])
 	}
 }
 

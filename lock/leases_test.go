@@ -115,7 +115,7 @@ func TestLeasesModel(t *testing.T) {
 					}
 				default:
 					if m.leases[id] == nil {
-						t.Fatalf("lease %d is gone, and nobody is told", id)
+						t.Fatalf("lease %d is gone, without a notification", id)
 					}
 				}
 			}

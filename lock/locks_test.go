@@ -201,7 +201,7 @@ func TestLocksAreBounded(t *testing.T) {
 		}
 	}
 	if most := uint64(MaxTicketBytes >> 20); n != most {
-		t.Errorf("there is room for %d values of 1 MiB, want %d", n-1, most-1)
+		t.Errorf("there is space for %d values of 1 MiB, want %d", n-1, most-1)
 	}
 
 	l.EndLease(0, false, n)

@@ -120,7 +120,7 @@ func TestFirstAndLastAdministrator(t *testing.T) {
 	for _, h := range []*kvdpb.Header{nil, {Cluster: 1}, {Revision: 2 * known.Header.Revision}} {
 		stranger, err := port.WhoAmI(testContext(t), &kvdpb.WhoAmIRequest{Header: h})
 		if err != nil || stranger.User != "anonymous" || stranger.Header != nil || stranger.Node != "" {
-			t.Errorf("without a login, with %v: %v, error %v", h, stranger, err)
+			t.Errorf("without credentials, with %v: %v, error %v", h, stranger, err)
 		}
 	}
 

@@ -262,7 +262,7 @@ func TestPermissionsOfAllCalls(t *testing.T) {
 		for i := range methods.Len() {
 			full := fmt.Sprintf("/%s/%s", name, methods.Get(i).Name())
 			if len(requestSamples[full]) == 0 {
-				t.Errorf("%s: nobody has said what it takes: give it an entry in samples", full)
+				t.Errorf("%s: its required permissions are not declared: give it an entry in samples", full)
 			}
 			for _, s := range requestSamples[full] {
 				for _, g := range testCallers {
@@ -304,7 +304,7 @@ func (w *testNode) checkPermission(method protoreflect.MethodDescriptor, name st
 		w.t.Errorf("%s as %s: %v, want %v", name, g.name, e, want)
 	}
 	if want == kvdpb.Reason_REASON_DENIED && !strings.Contains(e.GetMessage(), g.name) {
-		w.t.Errorf("%s as %s: %q does not say who was refused", name, g.name, e.GetMessage())
+		w.t.Errorf("%s as %s: %q does not say who was rejected", name, g.name, e.GetMessage())
 	}
 }
 
@@ -323,7 +323,7 @@ func TestPermissionsOfAllPages(t *testing.T) {
 	for _, pattern := range server.Pages() {
 		needs, known := needsByPage[pattern]
 		if !known {
-			t.Errorf("%s: nobody has said what it takes: give it an entry in pages", pattern)
+			t.Errorf("%s: its required permissions are not declared: give it an entry in pages", pattern)
 		}
 
 		method, path, _ := strings.Cut(pattern, " ")

@@ -51,7 +51,7 @@ func (b *batchClient) call(req *kvdpb.BatchRequest) *kvdpb.BatchResponse {
 		b.t.Fatal(err)
 	}
 	if resp.Id != req.Id {
-		b.t.Fatalf("answer %d to message %d", resp.Id, req.Id)
+		b.t.Fatalf("response %d to message %d", resp.Id, req.Id)
 	}
 	return resp
 }
@@ -65,28 +65,28 @@ func TestBatch(t *testing.T) {
 		putOp("{t}a", "1"), putOp("", "x"), deleteOp("{t}b"), {}, putOp("{t}a", "2"),
 	}, Gets: getOps("{t}a", "", "{t}none")})
 	if resp.Error != nil || len(resp.Writes) != 5 || len(resp.Gets) != 3 {
-		t.Fatalf("answer %v", resp)
+		t.Fatalf("response %v", resp)
 	}
 	w := resp.Writes
 	if w[0].Revision == 0 || w[4].Revision <= w[2].Revision || w[2].Deleted != 0 || w[2].Error != nil {
-		t.Errorf("writes answered %v", w)
+		t.Errorf("writes returned %v", w)
 	}
 	if w[1].Error.GetReason() != kvdpb.Reason_REASON_KEY_EMPTY || w[3].Error.GetReason() != kvdpb.Reason_REASON_INVALID {
-		t.Errorf("bad writes answered %v, %v", w[1], w[3])
+		t.Errorf("bad writes returned %v, %v", w[1], w[3])
 	}
 	g := resp.Gets
 	if string(g[0].Kv.GetValue()) != "2" || g[1].Error.GetReason() != kvdpb.Reason_REASON_KEY_EMPTY || g[2].Kv != nil || g[2].Error != nil {
-		t.Errorf("gets answered %v", g)
+		t.Errorf("gets returned %v", g)
 	}
 
 	// Messages that are rejected as a whole.
 	if resp := b.call(&kvdpb.BatchRequest{Id: 2}); resp.Error.GetReason() != kvdpb.Reason_REASON_INVALID {
-		t.Errorf("an empty message answered %v", resp)
+		t.Errorf("an empty message returned %v", resp)
 	}
 	many := make([]string, server.MaxBatchOps+1)
 	if resp := b.call(&kvdpb.BatchRequest{Id: 3, Gets: getOps(many...)}); resp.Error.GetReason() != kvdpb.Reason_REASON_INVALID ||
 		resp.Error.Limit != server.MaxBatchOps {
-		t.Errorf("a message with too many operations answered %v", resp.Error)
+		t.Errorf("a message with too many operations returned %v", resp.Error)
 	}
 
 	large := &kvdpb.BatchRequest{Id: 4}
@@ -94,14 +94,14 @@ func TestBatch(t *testing.T) {
 		large.Writes = append(large.Writes, putOp(fmt.Sprintf("{t}large%d", i), string(bytes.Repeat([]byte("v"), server.MaxValueBytes))))
 	}
 	if resp := b.call(large); resp.Error.GetReason() != kvdpb.Reason_REASON_MESSAGE_TOO_LARGE {
-		t.Errorf("a message that is too large answered %v", resp.Error)
+		t.Errorf("a message that is too large returned %v", resp.Error)
 	}
 	if resp := b.call(&kvdpb.BatchRequest{
 		Id:     5,
 		Header: &kvdpb.Header{Shard: 9},
 		Gets:   getOps("a"),
 	}); resp.Error.GetReason() != kvdpb.Reason_REASON_UNKNOWN_SHARD {
-		t.Errorf("a message to no shard answered %v", resp.Error)
+		t.Errorf("a message to no shard returned %v", resp.Error)
 	}
 
 	// A message that needs several log entries, and a response that is too large.
@@ -114,7 +114,7 @@ func TestBatch(t *testing.T) {
 		resp = b.call(large)
 		for i, w := range resp.Writes {
 			if w.Error != nil || w.Revision == 0 {
-				t.Errorf("large write %d answered %v", i, w)
+				t.Errorf("large write %d returned %v", i, w)
 			}
 		}
 	}
@@ -130,11 +130,11 @@ func TestBatch(t *testing.T) {
 		case len(g.Kv.GetValue()) == server.MaxValueBytes:
 			returned++
 		default:
-			t.Errorf("large get %d answered %v", i, g.Error)
+			t.Errorf("large get %d returned %v", i, g.Error)
 		}
 	}
 	if returned < 3 || returned == 9 {
-		t.Errorf("%d large values in one answer", returned)
+		t.Errorf("%d large values in one response", returned)
 	}
 
 	// The client ends the stream.
@@ -168,7 +168,7 @@ func TestBatchPipeline(t *testing.T) {
 			t.Fatal(err)
 		}
 		if resp.Error != nil || resp.Writes[0].Error != nil || seen[resp.Id] {
-			t.Fatalf("answer %v", resp)
+			t.Fatalf("response %v", resp)
 		}
 		seen[resp.Id] = true
 	}
@@ -177,6 +177,6 @@ func TestBatchPipeline(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := b.stream.Recv(); err == nil {
-		t.Fatal("more answers than messages")
+		t.Fatal("more responses than messages")
 	}
 }

@@ -194,7 +194,7 @@ func (l allInterfacesListener) Addr() net.Addr {
 	return &addr
 }
 
-// TestUnprotectedNodeWarns: a node that other machines reach without TLS warns, unless --insecure is set.
+// TestUnprotectedNodeWarns: a node that other hosts reach without TLS warns, unless --insecure is set.
 func TestUnprotectedNodeWarns(t *testing.T) {
 	for _, c := range []struct {
 		name     string

@@ -57,6 +57,6 @@ func TestCertificateHosts(t *testing.T) {
 	}
 	c.ListenClient = "0.0.0.0:7400"
 	if hostIP := addrs[0].(*net.IPNet).IP.String(); !slices.Contains(c.certificateHosts(), hostIP) {
-		t.Errorf("%q lacks the machine's address %s", c.certificateHosts(), hostIP)
+		t.Errorf("%q lacks the host's address %s", c.certificateHosts(), hostIP)
 	}
 }

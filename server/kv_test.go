@@ -30,14 +30,14 @@ func TestUnary(t *testing.T) {
 		t.Fatal(err)
 	}
 	if first.Revision == 0 || first.Header.GetRevision() < first.Revision || first.Header.GetEpoch() == 0 || first.Header.GetShard() == 0 {
-		t.Fatalf("put answered %v", first)
+		t.Fatalf("put returned %v", first)
 	}
 	got, err := kv.Get(ctx, getReq("a"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if string(got.Kv.GetValue()) != "1" || got.Kv.ModRevision != first.Revision || got.Kv.CreateRevision != first.Revision || got.Kv.Version != 1 {
-		t.Fatalf("get answered %v", got)
+		t.Fatalf("get returned %v", got)
 	}
 
 	// Conditions.
@@ -53,7 +53,7 @@ func TestUnary(t *testing.T) {
 		t.Fatal(err)
 	}
 	if string(second.Prev.GetValue()) != "1" || second.Prev.ModRevision != first.Revision || second.Revision <= first.Revision {
-		t.Fatalf("put answered %v", second)
+		t.Fatalf("put returned %v", second)
 	}
 
 	// Reading the past.
@@ -61,7 +61,7 @@ func TestUnary(t *testing.T) {
 	past.Op.Revision = first.Revision
 	got, err = kv.Get(ctx, past)
 	if err != nil || string(got.Kv.GetValue()) != "1" {
-		t.Fatalf("get of the past answered %v, %v", got, err)
+		t.Fatalf("get of the past returned %v, %v", got, err)
 	}
 	past.Op.Revision = 1 << 52
 	_, err = kv.Get(ctx, past)
@@ -75,15 +75,15 @@ func TestUnary(t *testing.T) {
 	del := &kvdpb.DeleteRequest{Op: &kvdpb.DeleteOp{Key: []byte("a"), Prev: true}}
 	gone, err := kv.Delete(ctx, del)
 	if err != nil || gone.Deleted != 1 || string(gone.Prev.GetValue()) != "2" {
-		t.Fatalf("delete answered %v, %v", gone, err)
+		t.Fatalf("delete returned %v, %v", gone, err)
 	}
 	gone, err = kv.Delete(ctx, del)
 	if err != nil || gone.Deleted != 0 || gone.Prev != nil || gone.Revision == 0 {
-		t.Fatalf("delete of nothing answered %v, %v", gone, err)
+		t.Fatalf("delete of nothing returned %v, %v", gone, err)
 	}
 	got, err = kv.Get(ctx, getReq("a"))
 	if err != nil || got.Kv != nil {
-		t.Fatalf("get of nothing answered %v, %v", got, err)
+		t.Fatalf("get of nothing returned %v, %v", got, err)
 	}
 
 	stale := getReq("a")
@@ -123,7 +123,7 @@ func TestExactlyOnce(t *testing.T) {
 
 	retried, err := kv.Put(ctx, put)
 	if err != nil || retried.Revision != first.Revision {
-		t.Fatalf("the second attempt answered %v, %v; the first had revision %d", retried, err, first.Revision)
+		t.Fatalf("the second attempt returned %v, %v; the first had revision %d", retried, err, first.Revision)
 	}
 	if got, err := kv.Get(ctx, getReq("k")); err != nil || string(got.Kv.GetValue()) != "2" {
 		t.Fatalf("the second attempt was executed: %v, %v", got, err)
@@ -132,13 +132,13 @@ func TestExactlyOnce(t *testing.T) {
 	settle := &kvdpb.SettleRequest{ClientId: 77, Seq: 1, FirstRev: known, Key: []byte("k")}
 	done, err := kv.Settle(ctx, settle)
 	if err != nil || done.Void || done.Result.GetRevision() != first.Revision {
-		t.Fatalf("settle of a done write answered %v, %v", done, err)
+		t.Fatalf("settle of a done write returned %v, %v", done, err)
 	}
 	settle.Seq = 2
 	for range 2 {
 		void, err := kv.Settle(ctx, settle)
 		if err != nil || !void.Void {
-			t.Fatalf("settle of a write that never came answered %v, %v", void, err)
+			t.Fatalf("settle of a write that never came returned %v, %v", void, err)
 		}
 	}
 
@@ -319,7 +319,7 @@ func TestRange(t *testing.T) {
 	}
 	_, last = scanShard(t, kv, &kvdpb.RangeRequest{Header: h0, Start: []byte("x")})
 	if last == nil || last.Revision == 0 || last.More {
-		t.Fatalf("an empty range answered %v", last)
+		t.Fatalf("an empty range returned %v", last)
 	}
 
 	var deleted uint64
@@ -330,7 +330,7 @@ func TestRange(t *testing.T) {
 			t.Fatal(err)
 		}
 		if resp.Deleted > server.MaxDeleteRange {
-			t.Fatalf("%d keys at once", resp.Deleted)
+			t.Fatalf("%d keys in one response", resp.Deleted)
 		}
 		deleted += resp.Deleted
 		if !resp.More {

@@ -40,7 +40,7 @@ func TestRetryAfterLeaseEnds(t *testing.T) {
 	}
 	for i, revision := range first {
 		if retried, err := kv.Put(ctx, request(i)); err != nil || retried.Revision != revision {
-			t.Errorf("%d: the second attempt answered %v, %v; the first had revision %d", i, retried, err, revision)
+			t.Errorf("%d: the second attempt returned %v, %v; the first had revision %d", i, retried, err, revision)
 		}
 		if got, err := kv.Get(ctx, getReq(fmt.Sprint("k", i))); err != nil || got.Kv != nil {
 			t.Errorf("%d: after the end of the lease there is %v, %v", i, got, err)

@@ -85,7 +85,7 @@ func TestThreeNodes(t *testing.T) {
 		t.Error("a write without a quorum was acknowledged")
 	}
 	if _, err := c.kvClient("n3").Get(ctx, getReq("k1")); err == nil {
-		t.Error("a linearizable read without a quorum was answered")
+		t.Error("a linearizable read without a quorum got a response")
 	}
 	eventually(t, func() error {
 		if c.nodes["n3"].Ready() == nil {
@@ -172,12 +172,12 @@ func TestHandOver(t *testing.T) {
 			}
 			_, err := kv.Get(testContext(t), getReq("k"))
 			if err == nil {
-				return fmt.Errorf("%s leads after it has handed over: %w", name, errNotYet)
+				return fmt.Errorf("%s leads after it has transferred leadership: %w", name, errNotYet)
 			}
 			_, err = wantNotLeader(t, err)
 			return err
 		}
-		return fmt.Errorf("nobody leads the key's shard: %w", errNotYet)
+		return fmt.Errorf("no node leads the key's shard: %w", errNotYet)
 	})
 	c.putAnywhere("k", "w")
 }
@@ -304,7 +304,7 @@ func TestHTTPPages(t *testing.T) {
 	base := "http://" + c.nodes["n1"].HTTPAddr()
 	for _, p := range []string{"/livez", "/readyz"} {
 		if code, body := fetchPage(t, base+p); code != http.StatusOK || body != "ok\n" {
-			t.Errorf("%s answered %d %q", p, code, body)
+			t.Errorf("%s returned %d %q", p, code, body)
 		}
 	}
 
@@ -322,10 +322,10 @@ func TestHTTPPages(t *testing.T) {
 	_, body = fetchPage(t, base+"/version")
 	var version map[string]string
 	if err := json.Unmarshal([]byte(body), &version); err != nil || version["version"] != "test" || version["node"] != "n1" {
-		t.Errorf("/version answered %s", body)
+		t.Errorf("/version returned %s", body)
 	}
 	if code, _ := fetchPage(t, base+"/debug/pprof/goroutine?debug=1"); code != http.StatusOK {
-		t.Errorf("/debug/pprof/goroutine answered %d", code)
+		t.Errorf("/debug/pprof/goroutine returned %d", code)
 	}
 
 	health := grpc_health_v1.NewHealthClient(dial(t, c.nodes["n1"].ClientAddr()))
@@ -356,10 +356,10 @@ func TestNotReady(t *testing.T) {
 	n := openNode(t, cfg)
 	code, body := fetchPage(t, "http://"+n.HTTPAddr()+"/readyz")
 	if code != http.StatusServiceUnavailable || len(body) < 10 {
-		t.Errorf("/readyz answered %d %q", code, body)
+		t.Errorf("/readyz returned %d %q", code, body)
 	}
 	if code, _ := fetchPage(t, "http://"+n.HTTPAddr()+"/livez"); code != http.StatusOK {
-		t.Errorf("/livez answered %d", code)
+		t.Errorf("/livez returned %d", code)
 	}
 }
 
@@ -418,7 +418,7 @@ func TestRejectedStarts(t *testing.T) {
 		{"HTTP port in use", func(c *server.Config) { c.ListenHTTP = busy.Addr().String() }, nil, []string{"in use", "--listen-http"}},
 		{"directory in use", func(c *server.Config) { c.DataDir = filepath.Join(dir, "running") }, shard.ErrDirInUse, nil},
 		{"foreign directory", func(c *server.Config) { c.DataDir = foreign }, shard.ErrForeignDir, []string{"thesis.txt"}},
-		{"damaged directory", func(c *server.Config) { c.DataDir = corrupt }, shard.ErrCorruptDir, []string{"node.json"}},
+		{"corrupt directory", func(c *server.Config) { c.DataDir = corrupt }, shard.ErrCorruptDir, []string{"node.json"}},
 		{"directory of another node", func(c *server.Config) { c.DataDir, c.Name = initialized, "n9" }, shard.ErrForeignDir, []string{"n9"}},
 		{"other shards", func(c *server.Config) { c.DataDir, c.Shards = initialized, 5 }, nil, []string{"--shards", "4"}},
 		{"directory is a file", func(c *server.Config) { c.DataDir = filepath.Join(foreign, "thesis.txt") }, nil, []string{"thesis.txt"}},

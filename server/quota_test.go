@@ -111,7 +111,7 @@ func TestFullQuota(t *testing.T) {
 	}
 
 	if _, err := kv.Put(testContext(t), putReq("shop", "1")); err != nil {
-		t.Errorf("beside the prefix: %v", err)
+		t.Errorf("outside the prefix: %v", err)
 	}
 
 	if _, err := cluster.ChangeAccess(testContext(t), setQuotaRequest("shop/", 6)); err != nil {

@@ -57,18 +57,18 @@ func TestLargePreviousValues(t *testing.T) {
 			switch {
 			case w.Error.GetReason() == kvdpb.Reason_REASON_OUTCOME_UNKNOWN:
 			case w.Error != nil || len(prev.GetValue()) != len(value):
-				t.Fatalf("write %d answered %v with %d bytes", req.Writes[i].Seq, w.Error, len(prev.GetValue()))
+				t.Fatalf("write %d returned %v with %d bytes", req.Writes[i].Seq, w.Error, len(prev.GetValue()))
 			default:
 				completed++
 				delete(pending, req.Writes[i].Seq)
 			}
 		}
 		if completed == 0 {
-			t.Fatalf("none of %d writes has got its answer: %v, %v", len(req.Writes), resp.Error, resp.Writes)
+			t.Fatalf("none of %d writes has got its response: %v, %v", len(req.Writes), resp.Error, resp.Writes)
 		}
 	}
 
 	if rounds < 2 {
-		t.Error("all values had room in one answer")
+		t.Error("all values fit in one response")
 	}
 }

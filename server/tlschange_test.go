@@ -88,7 +88,7 @@ func TestPlaintextAPICallersAreListed(t *testing.T) {
 		t.Fatal(err)
 	}
 	if !slices.ContainsFunc(list.Callers, func(c *kvdpb.Caller) bool { return c.Plaintext && c.Version == "script" }) {
-		t.Errorf("%s is answered without TLS, and the callers are %v", resp.Status, list.Callers)
+		t.Errorf("%s got a response without TLS, and the callers are %v", resp.Status, list.Callers)
 	}
 }
 

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// TestPeerPortOnLoopbackWarns: a node whose peer port listens on loopback warns while it misses nodes on other machines.
+// TestPeerPortOnLoopbackWarns: a node whose peer port listens on loopback warns while it misses nodes on other hosts.
 func TestPeerPortOnLoopbackWarns(t *testing.T) {
 	for _, c := range []struct {
 		name, other, advertised string

@@ -248,7 +248,7 @@ func TestWatchEventsAreSplitIntoMessages(t *testing.T) {
 			}
 			delivered += ids
 			if ids == 0 {
-				t.Fatal("an event is for nobody")
+				t.Fatal("an event has no watch")
 			}
 		}
 		if rest := delivered < all*keys+keys/2; rest != (r.Complete < resp.Revision) {

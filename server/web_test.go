@@ -26,6 +26,6 @@ func TestAPIWhileOpening(t *testing.T) {
 	w = httptest.NewRecorder()
 	new(Node).guardAPI(nil).ServeHTTP(w, browser)
 	if w.Code != http.StatusOK || w.Body.String() != "retry: 1000\n\n" {
-		t.Errorf("a browser that watches does not connect anew: status %d, %q", w.Code, w.Body)
+		t.Errorf("a browser that watches does not reconnect: status %d, %q", w.Code, w.Body)
 	}
 }

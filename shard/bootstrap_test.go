@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
-// founder returns a node that founds a cluster with the current release.
+// founder returns a node that bootstraps a cluster with the current release.
 func founder(node string, incarnation uint64) meta.Founder {
 	return meta.Founder{Node: node, Incarnation: incarnation, FeatureLevel: FeatureLevel}
 }
@@ -54,7 +54,7 @@ func TestDecideBootstrap(t *testing.T) {
 	}{
 		{"all are new", fresh("n1", 1), []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionProposeBootstrap, "", ""},
 		{"another begins", fresh("n2", 2), []nodeResponse{fresh("n1", 1), fresh("n3", 3)}, actionWait, "", "n1 is about to"},
-		{"one is silent", fresh("n1", 1), []nodeResponse{fresh("n2", 2), unreachable("n3")}, actionWait, "", "n3 (refused)"},
+		{"one is unreachable", fresh("n1", 1), []nodeResponse{fresh("n2", 2), unreachable("n3")}, actionWait, "", "n3 (refused)"},
 		{"another process has the name", fresh("n1", 1),
 			[]nodeResponse{unreachable("n2"), {nameTakenReason: "node n1 is already running at a:1"}}, actionWait, "", "a different --name"},
 		{"a cluster exists", fresh("n1", 1), []nodeResponse{unreachable("n2"), member("n3", "ours")}, actionJoinCluster, "ours", ""},
@@ -65,12 +65,12 @@ func TestDecideBootstrap(t *testing.T) {
 		{"one was started for another layout", fresh("n1", 1), []nodeResponse{fresh("n2", 2), other}, actionWait, "", "8 shards"},
 		{"the first is of the first release", fresh("n2", 2), []nodeResponse{released("n1"), fresh("n3", 3)}, actionProposeBootstrap, "", ""},
 		{"only the others may found", joiner, []nodeResponse{fresh("n1", 1), fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "could join"},
-		{"removed, and nobody answers", removed, []nodeResponse{unreachable("n2"), unreachable("n3")}, actionWait, "", "n2 (refused)"},
+		{"removed, and no node responds", removed, []nodeResponse{unreachable("n2"), unreachable("n3")}, actionWait, "", "n2 (refused)"},
 		{"removed, and the others are new", removed, []nodeResponse{fresh("n2", 2), fresh("n3", 3)}, actionWait, "", "its cluster"},
 	} {
 		got := decideBootstrap(tc.self, tc.others)
 		if got.action == actionBootstrap && !got.plan.Equal(layout) {
-			t.Errorf("%s: it founds by %s", tc.name, got.plan)
+			t.Errorf("%s: it bootstraps by %s", tc.name, got.plan)
 		}
 		if got.action != tc.do || got.clusterID != tc.cluster || (got.reason != "") != (tc.do == actionWait) || !strings.Contains(got.reason, tc.reason) {
 			t.Errorf("%s: %+v", tc.name, got)
@@ -167,7 +167,7 @@ func (m *firstStart) askNextNode(n *modelNode) {
 	switch next.action {
 	case actionBootstrap:
 		n.outside, n.storedFounders = false, next.founders
-		m.logEvent("%s founds with %v", n.name, next.founders)
+		m.logEvent("%s bootstraps with %v", n.name, next.founders)
 	case actionJoinCluster:
 		var cluster int
 		fmt.Sscan(next.clusterID, &cluster)
@@ -223,7 +223,7 @@ func (m *firstStart) elect() error {
 
 	for _, n := range m.nodes {
 		if n.cluster > 0 && n.cluster < m.clusters {
-			return fmt.Errorf("cluster %d was founded beside the data of cluster %d", m.clusters, n.cluster)
+			return fmt.Errorf("cluster %d was bootstrapped alongside the data of cluster %d", m.clusters, n.cluster)
 		}
 	}
 	return nil

@@ -52,7 +52,7 @@ func TestFailover(t *testing.T) {
 			took := c.awaitNewLeader(1, old)
 			cutOff = max(cutOff, took)
 			if took > DefaultTiming.Silence+electionTime {
-				t.Errorf("a leader that is cut off is replaced after %v", took)
+				t.Errorf("a leader that is partitioned is replaced after %v", took)
 			}
 			net.Heal()
 			c.awaitReady()
@@ -66,7 +66,7 @@ func TestFailover(t *testing.T) {
 			}
 			c.start(old)
 		}
-		t.Logf("the longest: %v when cut off, %v when dead", cutOff, dead)
+		t.Logf("the longest: %v when partitioned, %v when dead", cutOff, dead)
 	})
 }
 
@@ -174,7 +174,7 @@ func FuzzCandidacies(f *testing.F) {
 		s := failover{declineLead: new(declineReasons), replicas: new(replicas), logger: slog.New(slog.DiscardHandler), endorsed: map[uint32]endorsement{}}
 		resp, err := s.serveEndorse(t.Context(), "n1", data)
 		if (err != nil) != (len(data)%consensus.CandidacyBytes != 0) || (err == nil && len(resp) != len(data)/consensus.CandidacyBytes) {
-			t.Fatalf("%d bytes: %d answers, %v", len(data), len(resp), err)
+			t.Fatalf("%d bytes: %d responses, %v", len(data), len(resp), err)
 		}
 		for i, endorsed := range resp {
 			if endorsed != 0 {

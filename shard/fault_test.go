@@ -59,7 +59,7 @@ func TestHandOverOnClose(t *testing.T) {
 		c.close(old)
 		c.put(1, c.keyInShard(1, 0), []byte("v2"))
 		if took := time.Since(began); took >= DefaultTiming.Silence {
-			t.Errorf("no writes for %v: leadership was not handed over", took)
+			t.Errorf("no writes for %v: leadership was not transferred", took)
 		}
 		c.start(old)
 		c.awaitReady()
@@ -92,14 +92,14 @@ func TestHandOverOnRequest(t *testing.T) {
 
 		c.put(1, c.keyInShard(1, 0), []byte("v2"))
 		if took := time.Since(began); took >= DefaultTiming.Silence {
-			t.Errorf("no writes for %v: leadership was not handed over", took)
+			t.Errorf("no writes for %v: leadership was not transferred", took)
 		}
 
 		gone, cancel := context.WithCancel(ctx)
 		cancel()
 		r := c.leader(1)
 		if err := c.nodes[r.Member().Node].handOver(gone, r); !errors.Is(err, context.Canceled) {
-			t.Errorf("without time to hand over: %v", err)
+			t.Errorf("without time to transfer leadership: %v", err)
 		}
 	})
 }
@@ -138,7 +138,7 @@ func TestStuckRaftIsReplaced(t *testing.T) {
 				defer cancel()
 				_, err := r.Propose(ctx, newPutGroup(key, []byte("during")))
 				if errors.Is(err, context.DeadlineExceeded) {
-					t.Error("a write was never answered")
+					t.Error("a write never got a response")
 				}
 			})
 		}
@@ -369,7 +369,7 @@ func TestFollowersMemoryIsBounded(t *testing.T) {
 	}
 }
 
-// TestHandOverRightAfterElection: a leader that has no acknowledgements yet does not hand over to a dead node.
+// TestHandOverRightAfterElection: a leader that has no acknowledgements yet does not transfer leadership to a dead node.
 func TestHandOverRightAfterElection(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()

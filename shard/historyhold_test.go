@@ -9,7 +9,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestHistoryHold: while a backup holds history, it stays on all replicas, whoever leads and whatever is compacted. A
+// TestHistoryHold: while a backup holds history, it stays on all replicas, whichever node leads and whatever is compacted. A
 // hold that is not renewed expires after its TTL, and not earlier.
 func TestHistoryHold(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -60,7 +60,7 @@ func TestHistoryHold(t *testing.T) {
 		hold()
 		time.Sleep(ttl + 3*time.Second)
 		if oldest := compact(); oldest <= since {
-			t.Errorf("nobody has renewed the hold, and history is kept from %d on", oldest)
+			t.Errorf("the hold was not renewed, and history is kept from %d on", oldest)
 		}
 		if _, out, err := c.leader(1).HoldHistory(t.Context(), 8, since, ttl, false); err != nil || out.Code != fsm.HistoryGone {
 			t.Errorf("history that is gone is held: %+v, %v", out, err)

@@ -148,7 +148,7 @@ func TestRemovedNode(t *testing.T) {
 	}
 }
 
-// TestReplacedNode: a machine returns after its node was rebuilt elsewhere under the same name. It finds out that it
+// TestReplacedNode: a host returns after its node was rebuilt elsewhere under the same name. It finds out that it
 // was removed, although the other node is running. An operator can take it back once the name is free.
 func TestReplacedNode(t *testing.T) {
 	withFourNodesDuringWrites(t, func(*Config) {}, func(t *testing.T, c *cluster) {

@@ -128,7 +128,7 @@ func TestOldMapSaysRemoved(t *testing.T) {
 	})
 }
 
-// TestLateFounder: the others have founded the cluster with this node as a founder while it was away. It joins as one,
+// TestLateFounder: the others have bootstrapped the cluster with this node as a founder while it was away. It joins as one,
 // whatever flags it has by then.
 func TestLateFounder(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -136,7 +136,7 @@ func TestLateFounder(t *testing.T) {
 		c.configure = func(cfg *Config) {
 			configure(cfg)
 			if cfg.Node == "n3" { // it responds, but cannot query the others
-				cfg.Dial = func(context.Context, string) (net.Conn, error) { return nil, errors.New("cut off") }
+				cfg.Dial = func(context.Context, string) (net.Conn, error) { return nil, errors.New("partitioned") }
 			}
 		}
 
@@ -190,8 +190,8 @@ func TestUpgradedNodeIsNotRebuilt(t *testing.T) {
 	})
 }
 
-// TestTakenName: a machine is started by mistake under the name of a running node. It does not take over the name when that
-// node restarts. If the name was intended, a restart of the machine is enough.
+// TestTakenName: a host is started by mistake under the name of a running node. It does not take over the name when that
+// node restarts. If the name was intended, a restart of the host is enough.
 func TestTakenName(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()
@@ -246,7 +246,7 @@ func TestWrongFlags(t *testing.T) {
 		{"address of another node", "n4", func(c *cluster) map[string]string {
 			return map[string]string{"n2": c.initialCluster["n1"]}
 		}, []string{"n2 (", `this is node "n1"`, "list current cluster members in --initial-cluster"}},
-		{"nobody there", "n4", func(*cluster) map[string]string {
+		{"no node listens", "n4", func(*cluster) map[string]string {
 			return map[string]string{"n2": "n2:1"}
 		}, []string{"n2 (n2:1: ", "list current cluster members in --initial-cluster"}},
 		{"client port", "n4", func(c *cluster) map[string]string {

@@ -109,7 +109,7 @@ func TestReplaceAllReplicas(t *testing.T) {
 			t.Error("the learner does not know its slots")
 		}
 		if last, unreachableFor := c.leader(1).Leadership().FollowerProgress(id); last == 0 || unreachableFor > time.Second {
-			t.Errorf("the learner is known to have %d entries, and silent for %v", last, unreachableFor)
+			t.Errorf("the learner is known to have %d entries, and unreachable for %v", last, unreachableFor)
 		}
 
 		c.changeMember((*consensus.Leadership).Promote, "n4", 57)
@@ -218,7 +218,7 @@ func TestElectionAcrossChanges(t *testing.T) {
 	})
 }
 
-// TestLearnersDoNotLead: a leader that tries to hand over to a learner keeps leading.
+// TestLearnersDoNotLead: a leader that tries to transfer leadership to a learner keeps leading.
 func TestLearnersDoNotLead(t *testing.T) {
 	withManualMembership(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		n4 := c.openReplica("n4", 57)
@@ -251,7 +251,7 @@ func TestChangesByOldViews(t *testing.T) {
 		}
 		first, second := <-results, <-results
 		if errors.Is(second, consensus.ErrNotAppended) == errors.Is(first, consensus.ErrNotAppended) || (first != nil && second != nil) {
-			t.Errorf("two changes at once: %v, %v", first, second)
+			t.Errorf("two concurrent changes: %v, %v", first, second)
 		}
 		if err := l.Remove(t.Context(), member.ID{Node: "n3"}, after); !errors.Is(err, consensus.ErrMembersChanged) {
 			t.Errorf("a change by an old view: %v", err)

@@ -68,18 +68,18 @@ func TestMoveStopsBeforePuts(t *testing.T) {
 		})
 
 		if n := c.leader(3).Store().State().Slots.Len(); n > 0 {
-			t.Errorf("%d slots have come to disks without room", n)
+			t.Errorf("%d slots have come to disks without space", n)
 		}
 		for _, n := range c.runningNodes() {
 			if err := errors.Join(n.CheckSpace(1), n.CheckSpace(2), n.CheckSpace(3)); err != nil {
-				t.Errorf("clients are refused: %v", err)
+				t.Errorf("clients are rejected: %v", err)
 			}
 		}
 
 		space(total / 2)
 		c.waitUntil(10*time.Minute, c.checkSettled)
 		if n := c.leader(3).Store().State().Slots.Len(); n == 0 {
-			t.Error("no slots have come with room again")
+			t.Error("no slots have come with space again")
 		}
 	})
 }

@@ -65,7 +65,7 @@ func TestFullDisk(t *testing.T) {
 		c.awaitReady()
 		r, _ := c.nodes["n2"].Replica(1)
 		if err := r.CheckSnapshotSpace(1 << 60); !errors.Is(err, ErrNoSpace) {
-			t.Fatalf("room for an exbibyte: %v", err)
+			t.Fatalf("space for an exbibyte: %v", err)
 		}
 
 		note := func() (note string) {

@@ -190,7 +190,7 @@ func TestOldCopyInTheSameTerm(t *testing.T) {
 					return nil
 				}
 			}
-			return errors.New("nobody has noticed")
+			return errors.New("no node has noticed")
 		})
 	})
 }

@@ -76,7 +76,7 @@ func TestNoRequestByOldPermissions(t *testing.T) {
 
 		cancel()
 		wg.Wait()
-		t.Logf("%d changes; calls by shard %v, of which by older rights %v", len(made.list()), served, byOld)
+		t.Logf("%d changes; calls by shard %v, of which by older permissions %v", len(made.list()), served, byOld)
 		if len(made.list()) == 0 || slices.Min(served) == 0 {
 			t.Error("there is a shard that was not used, or no change at all")
 		}

@@ -175,7 +175,7 @@ func TestChangeNeedsUpgrade(t *testing.T) {
 		expectRejected := func(change *kvdpb.AccessChange, reason string) {
 			t.Helper()
 			if _, err := n1.ChangeAccess(t.Context(), "a test", change); !errors.Is(err, ErrRejected) || !strings.Contains(err.Error(), reason) {
-				t.Errorf("%v is not refused because of %q, but: %v", change, reason, err)
+				t.Errorf("%v is not rejected because of %q, but: %v", change, reason, err)
 			}
 		}
 		for _, change := range demands {
@@ -244,7 +244,7 @@ func TestNewcomerHasPermissions(t *testing.T) {
 		net.Partition([]string{"n4"}, c.otherNodes("n4")) // before it has anything but the map
 		for range 2 {
 			if b, err := c.nodes["n4"].Access(t.Context()); !errors.Is(err, ErrOldAccess) {
-				t.Errorf("n4 has joined, and judges calls by rights of revision %d: %v", b.Revision(), err)
+				t.Errorf("n4 has joined, and authorizes requests with permissions of revision %d: %v", b.Revision(), err)
 			}
 			c.crash("n4")
 			c.start("n4")
@@ -273,7 +273,7 @@ func TestRecoveryKeepsPermissions(t *testing.T) {
 		c.crash("n2")
 		c.crash("n3")
 		if _, err := n1.Access(t.Context()); !errors.Is(err, ErrOldAccess) {
-			t.Errorf("n1 has heard of newer rights, and judges calls by its own: %v", err)
+			t.Errorf("n1 has heard of newer permissions, and authorizes requests with its own: %v", err)
 		}
 		if _, err := n1.KnownAccess().UserByName("ann"); err != nil {
 			t.Error(err)
@@ -289,8 +289,8 @@ func TestRecoveryKeepsPermissions(t *testing.T) {
 	})
 }
 
-// TestPartitionedNodesAreReported: two of five nodes are partitioned when permissions change. The change reports them as late, with the
-// shards that have most of their replicas on these two. Once connected again, they get the change.
+// TestPartitionedNodesAreReported: two of five nodes are partitioned when permissions change. The change reports them as
+// late, with the shards that have most of their replicas on these two. Once connected again, they get the change.
 func TestPartitionedNodesAreReported(t *testing.T) {
 	inVirtualTimeOn(t, []string{"n1", "n2", "n3", "n4", "n5"}, func(t *testing.T, c *cluster, net *memnet.Network) {
 		inner := c.configure

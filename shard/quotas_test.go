@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/memnet"
 )
 
-// TestQuotas: all nodes find out that a quota is full, whichever shards have the keys, and whoever leads them now or
+// TestQuotas: all nodes find out that a quota is full, whichever shards have the keys, and whichever node leads them now or
 // later.
 func TestQuotas(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {

@@ -31,7 +31,7 @@ func TestInspectSurvivor(t *testing.T) {
 		time.Sleep(time.Second)
 		inspect := func() []*kvdpb.Inspection { return []*kvdpb.Inspection{c.nodes["n1"].Inspect(nil)} }
 		if p, err := PlanRecovery(inspect(), time.Now()); !errors.Is(err, ErrRejected) {
-			t.Errorf("only one node of a cluster in good health is asked, and the plan is %v: %v", p, err)
+			t.Errorf("only one node of a cluster in good health is queried, and the plan is %v: %v", p, err)
 		}
 
 		lost := time.Now()
@@ -363,7 +363,7 @@ func TestRecoveryNamesTornTransactions(t *testing.T) {
 		for _, in := range c.inspect("n1", "n4", "n5") {
 			for _, r := range c.nodes[in.Node].Inspect(plan).Replicas {
 				if len(r.Torn) > 0 {
-					t.Errorf("node %s names %d transactions of shard %d, though nobody knows what the others have", in.Node, len(r.Torn), r.Shard)
+					t.Errorf("node %s names %d transactions of shard %d, though no node knows what the others have", in.Node, len(r.Torn), r.Shard)
 				}
 			}
 		}

@@ -183,7 +183,7 @@ func TestLeaseDuringRecovery(t *testing.T) {
 		net.SetDefaultLatency(100 * time.Millisecond) // the shards need some time to find out who owns the slots
 		c.recoverWith(left...)
 		if err := <-result; !errors.Is(err, slot.ErrWrongShard) {
-			t.Errorf("the shard answers %v", err)
+			t.Errorf("the shard returns %v", err)
 		}
 	})
 }

@@ -82,7 +82,7 @@ func TestOneReplicaCorrupt(t *testing.T) {
 				t.Errorf("%d replicas are open, that of shard 2: %v", len(n.Replicas()), ok)
 			}
 			if err := n.Ready(); err == nil || !strings.Contains(err.Error(), wantErr) {
-				t.Errorf("the node does not say which replica is damaged: %v", err)
+				t.Errorf("the node does not say which replica is corrupt: %v", err)
 			}
 
 			if err := os.Rename(aside, path); err != nil {

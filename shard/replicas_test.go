@@ -27,7 +27,7 @@ func TestReplicaSet(t *testing.T) {
 	select {
 	case <-changed:
 	default:
-		t.Error("nobody is told of a change")
+		t.Error("no waiter is notified of a change")
 	}
 
 	before := s.all()

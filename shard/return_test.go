@@ -61,7 +61,7 @@ func testNodeReturns(t *testing.T, c *cluster, away time.Duration) {
 	t.Logf("ready after %s; leads after %s; the slowest write took %s", ready, time.Since(back), slowest)
 }
 
-// TestHandOverWithADeadNode: a leader hands over to a live node, although a dead one has all entries, too.
+// TestHandOverWithADeadNode: a leader transfers leadership to a live node, although a dead one has all entries, too.
 func TestHandOverWithADeadNode(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
 		c.start()

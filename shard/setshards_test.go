@@ -122,7 +122,7 @@ func TestFounderDies(t *testing.T) {
 		}
 		founder := next.Shards[2].Replicas[0]
 		if founder == meta.Member().Node {
-			t.Fatalf("%s founds the shard, and leads the meta shard", founder)
+			t.Fatalf("%s bootstraps the shard, and leads the meta shard", founder)
 		}
 
 		net.Partition([]string{founder}, c.otherNodes(founder))

@@ -37,7 +37,7 @@ func TestSpaceLevels(t *testing.T) {
 	}
 }
 
-// TestThresholdsFall: the thresholds of each figure are in the order in which a disk that fills up falls below them.
+// TestThresholdsFall: the thresholds of each metric are in the order in which a disk that fills up falls below them.
 func TestThresholdsFall(t *testing.T) {
 	for figure, thresholds := range map[string][]reserveMultiple{
 		"now":   {touchedThreshold, trimLogsThreshold, freePagesThreshold, checkpointThreshold, raftThreshold},

@@ -113,7 +113,7 @@ func TestUnknownIsNotAborted(t *testing.T) {
 					return nil
 				}
 			}
-			return errors.New("nobody leads")
+			return errors.New("no leader")
 		})
 		if d == nil {
 			t.Error("the next leader does not have the decision: the test shows nothing")

@@ -90,7 +90,7 @@ func TestBudgetLimit(t *testing.T) {
 				release()
 				start := time.Now()
 				if err := <-done; err != nil || time.Since(start) != 0 {
-					t.Errorf("admitted %v after there was room: %v", time.Since(start), err)
+					t.Errorf("admitted %v after there was space: %v", time.Since(start), err)
 				}
 			})
 		})

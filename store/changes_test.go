@@ -168,7 +168,7 @@ func TestLateChangesInPages(t *testing.T) {
 	for want := uint64(1); want <= keys; {
 		page, err := s.Changes(t.Context(), o)
 		if err != nil || len(page.Changes) != limit || cap(page.Changes) > 10*limit {
-			t.Fatalf("%d changes above %d, with room for %d: %v", len(page.Changes), o.AfterRevision, cap(page.Changes), err)
+			t.Fatalf("%d changes above %d, with space for %d: %v", len(page.Changes), o.AfterRevision, cap(page.Changes), err)
 		}
 		for _, c := range page.Changes {
 			if c.ModRevision != want {

@@ -89,7 +89,7 @@ func testFlippedBytes(t *testing.T, listless bool) {
 	}
 
 	if reported == 0 {
-		t.Error("no damage was ever found")
+		t.Error("no corruption was ever found")
 	}
 	t.Logf("%d of 150 were told of, the rest were in free pages or in what is still right", reported)
 }
@@ -117,7 +117,7 @@ func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, offset int) bo
 	defer s.Close()
 	if s.AppliedIndex() != w.model.index {
 		if offset >= 2*os.Getpagesize() {
-			t.Errorf("damage at %d took the store to entry %d", offset, s.AppliedIndex())
+			t.Errorf("corruption at %d took the store to entry %d", offset, s.AppliedIndex())
 		}
 		return true
 	}
@@ -134,10 +134,10 @@ func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, offset int) bo
 			// If the corruption has removed the key from its page, Get cannot find the record. Only Check, which reads everything,
 			// reports this.
 			if !reported {
-				t.Errorf("damage at %d: Get(%x) = %+v, %v, and Check finds nothing", offset, key, got, ok)
+				t.Errorf("corruption at %d: Get(%x) = %+v, %v, and Check finds nothing", offset, key, got, ok)
 			}
 			if ok {
-				t.Errorf("damage at %d: Get(%x) = %+v, want %+v", offset, key, got, want)
+				t.Errorf("corruption at %d: Get(%x) = %+v, want %+v", offset, key, got, want)
 			}
 		}
 	}

@@ -294,7 +294,7 @@ func TestCrashAtSteps(t *testing.T) {
 	}
 }
 
-// TestCrashAnywhere kills a store repeatedly at random moments.
+// TestCrashAnywhere kills a store repeatedly at random times.
 func TestCrashAnywhere(t *testing.T) {
 	t.Parallel()
 	seed := seeded.Seed(t)

@@ -221,7 +221,7 @@ func FuzzInstall(f *testing.F) {
 		if err := i.Finish(context.Background()); err != nil {
 			i.Abort()
 			if s.Err() != nil {
-				t.Fatalf("a stream that was refused made the store fail: %v", s.Err())
+				t.Fatalf("a stream that was rejected made the store fail: %v", s.Err())
 			}
 			return
 		}

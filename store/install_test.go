@@ -103,7 +103,7 @@ func TestInstallIsWrittenInSteps(t *testing.T) {
 		}
 	}
 	if !errors.Is(err, diskErr) {
-		t.Errorf("the disk has refused a step: %v", err)
+		t.Errorf("the disk has rejected a step: %v", err)
 	}
 }
 

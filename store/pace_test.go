@@ -80,25 +80,25 @@ func TestCheckpointsPause(t *testing.T) {
 		ask, meanwhile func(s *Store)
 		want           time.Duration
 	}{
-		"nobody waits": {ask: (*Store).requestCheckpoint, want: workTime * (1 + pauseFactor)},
-		"somebody waits": {ask: func(s *Store) {
+		"no caller waits": {ask: (*Store).requestCheckpoint, want: workTime * (1 + pauseFactor)},
+		"a caller waits": {ask: func(s *Store) {
 			go func() { _ = s.Checkpoint(context.Background()) }()
 		}, want: workTime},
-		"somebody begins to wait": {ask: (*Store).requestCheckpoint, meanwhile: func(s *Store) {
+		"a caller begins to wait": {ask: (*Store).requestCheckpoint, meanwhile: func(s *Store) {
 			time.AfterFunc(2*workTime, func() { other(s.config.Budget) })
 		}, want: 2*workTime + urgencyCheckInterval},
 		"for another store": {ask: (*Store).requestCheckpoint, meanwhile: func(s *Store) { other(s.config.Budget) }, want: workTime},
 		"memory runs short": {ask: (*Store).requestCheckpoint, meanwhile: func(s *Store) {
 			s.config.Budget.usedBytes.Store(s.config.Budget.pressureThreshold())
 		}, want: workTime},
-		"it is asked for again before": {ask: func(s *Store) {
+		"it is requested again before": {ask: func(s *Store) {
 			<-s.config.Budget.checkpointToken
 			s.requestCheckpoint()
 			time.Sleep(10 * time.Second)
 			s.requestCheckpoint()
 			s.config.Budget.checkpointToken <- struct{}{}
 		}, want: workTime * (1 + pauseFactor)},
-		"it is asked for again meanwhile": {ask: (*Store).requestCheckpoint, meanwhile: (*Store).requestCheckpoint, want: workTime},
+		"it is requested again meanwhile": {ask: (*Store).requestCheckpoint, meanwhile: (*Store).requestCheckpoint, want: workTime},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()

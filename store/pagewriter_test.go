@@ -78,7 +78,7 @@ func TestWriteErrorOfDisk(t *testing.T) {
 
 	writeNumberedKeys(t, s, 0, 10*keysPerEntry, 1<<10, func() {})
 	if err := s.Checkpoint(t.Context()); !errors.Is(err, diskErr) || !errors.Is(err, ErrFailed) {
-		t.Errorf("a checkpoint that the disk has refused pages of: %v", err)
+		t.Errorf("a checkpoint that the disk has rejected pages of: %v", err)
 	}
 	if waits != 2 {
 		t.Errorf("it has waited %d times", waits)

@@ -37,7 +37,7 @@ func TestCheckpointWaitsForSpace(t *testing.T) {
 		room.Store(1 << 20)
 		writeNumberedKeys(t, s, 0, keysPerEntry, 100<<10, func() {})
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
-			t.Fatalf("a checkpoint without room: %v", err)
+			t.Fatalf("a checkpoint without space: %v", err)
 		}
 		if v, ok, err := s.Get(t.Context(), numberedKey(1), 0); err != nil || !ok || len(v.Value) != 100<<10 {
 			t.Errorf("read while it waits: %d bytes, %v, %v", len(v.Value), ok, err)
@@ -45,7 +45,7 @@ func TestCheckpointWaitsForSpace(t *testing.T) {
 		room.Store(1 << 30)
 		time.Sleep(2 * spaceCheckInterval)
 		if err := s.Checkpoint(t.Context()); err != nil {
-			t.Errorf("with room again: %v", err)
+			t.Errorf("with space again: %v", err)
 		}
 	})
 }
@@ -196,7 +196,7 @@ func TestDeletedInMemoryNeedsNoSpace(t *testing.T) {
 		room.Store(1 << 20)
 		writeNumberedKeys(t, s, 0, keysPerEntry, 100<<10, func() {})
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
-			t.Fatalf("a checkpoint without room: %v", err)
+			t.Fatalf("a checkpoint without space: %v", err)
 		}
 		deleteAndCompact(t, s)
 		time.Sleep(2 * spaceCheckInterval)
@@ -253,7 +253,7 @@ func TestDeletionsOnFullDisk(t *testing.T) {
 		cfg.Budget.LimitToSpace(0)
 		writeNumberedKeys(t, s, 0, keysPerEntry, 100<<10, func() {})
 		if err := s.Checkpoint(t.Context()); !errors.Is(err, ErrNoSpace) {
-			t.Fatalf("a checkpoint without room: %v", err)
+			t.Fatalf("a checkpoint without space: %v", err)
 		}
 
 		admitted := func() error {

@@ -75,7 +75,7 @@ func TestOverwrittenLargeValues(t *testing.T) {
 	}
 }
 
-// TestLargeValuesInLargerPages: on a machine with larger pages, a rewrite gives them to the file, and external values may
+// TestLargeValuesInLargerPages: on a host with larger pages, a rewrite gives them to the file, and external values may
 // then be so small that bbolt stores them in another way.
 func TestLargeValuesInLargerPages(t *testing.T) {
 	page := os.Getpagesize()

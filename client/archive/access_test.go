@@ -53,7 +53,7 @@ func TestUsersAndRolesAt(t *testing.T) {
 		t.Fatal(files, err)
 	}
 	if _, _, err := a.UsersAndRolesAt(t.Context(), "c1", first+3*minute); !errors.As(err, new(*CorruptError)) {
-		t.Errorf("a damaged object: %v", err)
+		t.Errorf("a corrupt object: %v", err)
 	}
 
 	if err := a.Prune(t.Context(), "c1", 0); err != nil {

@@ -316,7 +316,7 @@ func TestVerifyNamesTheFile(t *testing.T) {
 
 		changed := bytes.Clone(intact)
 		changed[len(changed)/3] ^= 0x10
-		for fault, data := range map[string][]byte{"changed": changed, "cut off": intact[:len(intact)/2], "empty": {}, "gone": nil} {
+		for fault, data := range map[string][]byte{"changed": changed, "truncated": intact[:len(intact)/2], "empty": {}, "gone": nil} {
 			if filepath.Base(file) == manifestObject && fault == "gone" {
 				continue // the base counts as incomplete then
 			}
@@ -388,7 +388,7 @@ func TestEncryptedArchiveWithoutKey(t *testing.T) {
 	}
 
 	if err := errors.Join(create(sealed), sealed.Prune(t.Context(), "c1", 1)); err != nil {
-		t.Errorf("beside a plain backup: %v", err)
+		t.Errorf("alongside a plain backup: %v", err)
 	}
 	if bases, err := sealed.BaseBackups(t.Context(), "c1"); err != nil || len(bases) != 1 {
 		t.Errorf("%d bases are left, %v", len(bases), err)

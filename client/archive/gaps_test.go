@@ -49,7 +49,7 @@ func TestCorruptRecords(t *testing.T) {
 			t.Fatalf("%q, %v", files, err)
 		}
 		if err := a.VerifyRecords(t.Context(), "c1"); err == nil || !strings.Contains(err.Error(), filepath.Base(files[0])) {
-			t.Errorf("%s is damaged: %v", files[0], err)
+			t.Errorf("%s is corrupt: %v", files[0], err)
 		}
 	}
 	if cause() != causeUnreadable {

@@ -200,7 +200,7 @@ func TestPrune(t *testing.T) {
 		t.Errorf("left are %v of %v, %v", left, revs, err)
 	}
 	if _, _, err := a.PlanRestore(t.Context(), "c1", revision.FromTime(time.Now().Add(-47*time.Hour))); err != nil {
-		t.Errorf("a moment that is to be kept: %v", err)
+		t.Errorf("a point in time within the retention period: %v", err)
 	}
 
 	if err := a.Prune(t.Context(), "c1", time.Nanosecond); err != nil {
@@ -384,6 +384,6 @@ func TestPruneUnreadableOldest(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, _, err := a.PlanRestore(t.Context(), "c1", revision.FromTime(time.Now().Add(-47*time.Hour))); err != nil {
-		t.Errorf("a moment that is to be kept: %v", err)
+		t.Errorf("a point in time within the retention period: %v", err)
 	}
 }

@@ -144,10 +144,10 @@ func TestRestoreNamesTheFile(t *testing.T) {
 		}
 
 		if err := read(); err == nil || !strings.Contains(err.Error(), filepath.Base(file)) {
-			t.Errorf("%s is cut off: %v", filepath.Base(file), err)
+			t.Errorf("%s is truncated: %v", filepath.Base(file), err)
 		}
 		if err := a.VerifySegments(t.Context(), "c1"); slices.Contains(changes, file) && (err == nil || !strings.Contains(err.Error(), filepath.Base(file))) {
-			t.Errorf("%s is cut off, and VerifySegments returns %v", filepath.Base(file), err)
+			t.Errorf("%s is truncated, and VerifySegments returns %v", filepath.Base(file), err)
 		}
 
 		if err := os.WriteFile(file, intact, 0o600); err != nil {

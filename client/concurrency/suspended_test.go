@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// TestSuspended: leases also expire while the machine is suspended.
+// TestSuspended: leases also expire while the host is suspended.
 func TestSuspended(t *testing.T) {
 	var slept atomic.Int64
 	old := suspended
@@ -20,7 +20,7 @@ func TestSuspended(t *testing.T) {
 	suspended = func() time.Duration { return time.Duration(slept.Load()) }
 
 	synctest.Test(t, func(t *testing.T) {
-		failDial := func(context.Context, string) (net.Conn, error) { return nil, errors.New("nobody there") }
+		failDial := func(context.Context, string) (net.Conn, error) { return nil, errors.New("unreachable") }
 		c, err := client.New(client.Config{Endpoints: []string{"a:1"}, Dial: failDial})
 		if err != nil {
 			t.Fatal(err)
@@ -52,7 +52,7 @@ func TestSuspended(t *testing.T) {
 		end := s.now().Add(time.Hour)
 		slept.Add(int64(time.Hour))
 		if !s.pollExpired(end) {
-			t.Error("pollExpired does not notice that the machine was just suspended")
+			t.Error("pollExpired does not notice that the host was just suspended")
 		}
 
 		if err := s.Close(t.Context()); err != nil {

@@ -53,7 +53,7 @@ func TestStartOnDataOfDev(t *testing.T) {
 	}
 }
 
-// TestDevServesOthers: kvd dev serves clients of etcd, Consul and ZooKeeper if the default ports are free. A port given
+// TestDevServesOthers: kvd dev serves etcd, Consul and ZooKeeper clients if the default ports are free. A port given
 // by the user must be free.
 func TestDevServesOthers(t *testing.T) {
 	logs := newLogWriter(io.Discard)
@@ -105,7 +105,7 @@ func TestDevServesOthers(t *testing.T) {
 			var greeting strings.Builder
 			d.printGreeting(&greeting, configs, level.Newest)
 			if listenAddr(configs[0]) != c.want || !strings.Contains(greeting.String(), c.says) {
-				t.Errorf("%s, free: %t, asked for: %t: it serves %q and says\n%s", api, c.free, c.explicit, listenAddr(configs[0]), &greeting)
+				t.Errorf("%s, free: %t, requested: %t: it serves %q and says\n%s", api, c.free, c.explicit, listenAddr(configs[0]), &greeting)
 			}
 		}
 	}

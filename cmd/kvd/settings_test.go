@@ -197,7 +197,7 @@ func TestSettingErrors(t *testing.T) {
 		{"quoted file of settings", nil, []string{`KVD_CONFIG="kvd.yaml"`}, "", []string{"KVD_CONFIG:", "quote"}},
 		{"line ending of Windows", nil, []string{"KVD_DATA_DIR=/var/lib/kvd\r"}, "", []string{"KVD_DATA_DIR:", "trailing whitespace"}},
 		{"two documents", nil, nil, "shards: 4\n---\n# TLS\ncluster-key-file: /a\n", []string{"kvd.yaml:4:", "second document"}},
-		{"damaged second document", nil, nil, "shards: 4\n---\n{", []string{"kvd.yaml"}},
+		{"corrupt second document", nil, nil, "shards: 4\n---\n{", []string{"kvd.yaml"}},
 		{"two mistakes", []string{"--shards", "x", "--log-level", "y"}, nil, "", []string{"--shards", "--log-level"}},
 		{"name not in cluster", []string{"--name", "n4", "--listen-peer", "b:7401", "--initial-cluster", three},
 			nil, "", []string{"--initial-cluster", "n4", "the name n2"}},

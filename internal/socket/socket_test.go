@@ -121,7 +121,7 @@ func TestSameErrorsAsPackageNet(t *testing.T) {
 	}
 	var op *net.OpError
 	if !errors.As(err, &op) || op.Op != "write" || op.Timeout() {
-		t.Errorf("write to nobody: %v", err)
+		t.Errorf("write without a receiver: %v", err)
 	}
 }
 

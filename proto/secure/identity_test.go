@@ -110,7 +110,7 @@ func FuzzNames(f *testing.F) {
 		identity, err := secure.IdentityOf(cert)
 		if err != nil {
 			if !reflect.DeepEqual(identity, secure.Identity{}) {
-				t.Fatalf("%+v beside the error %v", identity, err)
+				t.Fatalf("%+v alongside the error %v", identity, err)
 			}
 			return
 		}

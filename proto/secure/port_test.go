@@ -67,7 +67,7 @@ func TestBothOnOnePort(t *testing.T) {
 	sendText(t, idle, "GET / HTTP/1.1\r\n\r\n")
 	response, err := io.ReadAll(idle)
 	if err != nil || !strings.Contains(string(response), "This port requires TLS") {
-		t.Errorf("plaintext is answered with %q: %v", response, err)
+		t.Errorf("plaintext got the response %q: %v", response, err)
 	}
 	requireError(t, secure.CheckTLSRequired(response), secure.ErrPlaintext, "requires TLS", "specify the cluster's CA")
 }
@@ -243,7 +243,7 @@ func TestIdleConnections(t *testing.T) {
 		}
 		for range most {
 			if after := <-closed; after < 10*time.Second || after > 11*time.Second {
-				t.Fatalf("a silent connection is closed after %v", after)
+				t.Fatalf("an idle connection is closed after %v", after)
 			}
 		}
 

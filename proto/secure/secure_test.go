@@ -20,7 +20,7 @@ import (
 // caStart is when the CAs of these tests are created.
 var caStart = time.Date(2030, 6, 1, 12, 0, 0, 0, time.UTC)
 
-// clock is the wall clock of one machine.
+// clock is the wall clock of one host.
 type clock struct{ unixSeconds atomic.Int64 }
 
 func newClock(t time.Time) *clock { c := new(clock); c.set(t); return c }
@@ -119,7 +119,7 @@ func exchangeByte(conn net.Conn) error {
 func (m connectResult) requireSuccess(t *testing.T) connectResult {
 	t.Helper()
 	if m.dialerErr != nil || m.acceptorErr != nil {
-		t.Errorf("refused: %v; %v", m.dialerErr, m.acceptorErr)
+		t.Errorf("rejected: %v; %v", m.dialerErr, m.acceptorErr)
 	}
 	return m
 }
@@ -155,7 +155,7 @@ func TestPeersOfEachRole(t *testing.T) {
 		t.Errorf("client and node see %v and %v: the address does not count", m.serverIdentity, m.clientIdentity)
 	}
 	if m := connectOnce(t, nobody.ConfigToServer("n1"), n1.ConfigFromClients("h2")).requireSuccess(t); m.clientIdentity.String() != "an unnamed client" {
-		t.Errorf("the node takes nobody for %v", m.clientIdentity)
+		t.Errorf("the node identifies an anonymous client as %v", m.clientIdentity)
 	}
 	if m := connectOnce(t, n2.ConfigToServer("n1"), n1.ConfigFromClients("h2")).requireSuccess(t); m.clientIdentity.Node != "n2" {
 		t.Errorf("the client port takes n2 for %v", m.clientIdentity)
@@ -185,8 +185,8 @@ func TestRejections(t *testing.T) {
 		acceptor error
 		texts    []string
 	}{
-		{"another node answers", n1.ConfigToNode("n3"), n2.ConfigFromNodes(), secure.ErrWrongName, nil, []string{"node n2", "node n3", "advertise"}},
-		{"another CA's node answers", n1.ConfigToNode("n2"), foreign.ConfigFromNodes(), secure.ErrUnknownCA, nil,
+		{"another node responds", n1.ConfigToNode("n3"), n2.ConfigFromNodes(), secure.ErrWrongName, nil, []string{"node n2", "node n3", "advertise"}},
+		{"another CA's node responds", n1.ConfigToNode("n2"), foreign.ConfigFromNodes(), secure.ErrUnknownCA, nil,
 			[]string{"node n2", other.SigningCertificate().Subject.CommonName, a.SigningCertificate().Subject.CommonName, "use the ca.crt", "kvctl cert show"}},
 		{"a user poses as a node", n1.ConfigToNode("n2"), alice.ConfigFromNodes(), secure.ErrWrongName, nil, []string{"user alice is not a node"}},
 		{"a user comes to the peer port", configPosingAsNode(alice), n1.ConfigFromNodes(), nil, secure.ErrWrongName, []string{"user alice is not a node"}},
@@ -195,9 +195,9 @@ func TestRejections(t *testing.T) {
 		{"another CA's node comes as a client", spy.ConfigToServer("n1"), n1.ConfigFromClients("h2"), nil, secure.ErrUnknownCA, []string{"node n2"}},
 		{"a user poses as a server", alice.ConfigToServer("n1"), alice.ConfigFromClients("h2"),
 			secure.ErrWrongName, nil, []string{"user alice responded instead of a node"}},
-		{"another host answers", alice.ConfigToServer("db2.example.com"), host.ConfigFromClients("h2"),
+		{"another host responds", alice.ConfigToServer("db2.example.com"), host.ConfigFromClients("h2"),
 			secure.ErrWrongName, nil, []string{"db1.example.com", "db2.example.com"}},
-		{"no host is asked for", alice.ConfigToServer(""), host.ConfigFromClients("h2"), secure.ErrWrongName, nil, nil},
+		{"no host is requested", alice.ConfigToServer(""), host.ConfigFromClients("h2"), secure.ErrWrongName, nil, nil},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := connectOnce(t, c.from, c.to)
@@ -212,7 +212,7 @@ func TestRejections(t *testing.T) {
 	}
 
 	if m := connectOnce(t, configPosingAsNode(anonymous), n1.ConfigFromNodes()); m.acceptorErr == nil || m.dialerErr == nil {
-		t.Errorf("nobody is let in to the peer port: %v, %v", m.acceptorErr, m.dialerErr)
+		t.Errorf("an anonymous client is admitted to the peer port: %v, %v", m.acceptorErr, m.dialerErr)
 	}
 	m := connectOnce(t, alice.ConfigToServer("n1"), n1.ConfigFromNodes())
 	if m.acceptorErr == nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/proto/secure"
 )
 
-// TestLoopbackPortRejectsOtherSites: a port on loopback accepts only requests for names of its machine and for allowed
+// TestLoopbackPortRejectsOtherSites: a port on loopback accepts only requests for names of its host and for allowed
 // names, and writes only from pages of these names.
 func TestLoopbackPortRejectsOtherSites(t *testing.T) {
 	hostname, err := os.Hostname()

@@ -20,7 +20,7 @@ func TestSamplesFitInMemory(t *testing.T) {
 	}
 }
 
-// valuesOf returns the values of a figure. le is the upper bound of the bucket, or 0.
+// valuesOf returns the values of a metric. le is the upper bound of the bucket, or 0.
 func valuesOf(t *testing.T, r *kvdpb.GetSamplesResponse, figure string, le float64) []float32 {
 	t.Helper()
 	for _, s := range r.Samples {

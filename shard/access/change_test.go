@@ -319,7 +319,7 @@ func TestCorruptRecords(t *testing.T) {
 		corrupted := maps.Clone(valid)
 		corrupt(corrupted)
 		if _, err := load(1, corrupted); err == nil || !strings.Contains(err.Error(), name) {
-			t.Errorf("damaged %s: error %v", name, err)
+			t.Errorf("corrupt %s: error %v", name, err)
 		}
 	}
 

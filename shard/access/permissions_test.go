@@ -102,7 +102,7 @@ func TestCompiledPermissions(t *testing.T) {
 	}
 
 	if allowed < 10_000 || denied < 10_000 {
-		t.Errorf("%d ranges were allowed, and %d refused: too few to compare", allowed, denied)
+		t.Errorf("%d ranges were allowed, and %d rejected: too few to compare", allowed, denied)
 	}
 }
 
@@ -128,7 +128,7 @@ func TestChecksDoNotAllocate(t *testing.T) {
 			denied++
 		}
 	}); n != 0 || denied != 0 {
-		t.Errorf("%v allocations, %d refusals", n, denied)
+		t.Errorf("%v allocations, %d rejections", n, denied)
 	}
 }
 
@@ -142,7 +142,7 @@ func BenchmarkMay(b *testing.B) {
 			b.Run(fmt.Sprintf("%d/%s", n, name), func(b *testing.B) {
 				for i := 0; b.Loop(); i++ {
 					if !mayRead(keys[i&1023]) {
-						b.Fatal("refused")
+						b.Fatal("rejected")
 					}
 				}
 			})

@@ -30,6 +30,6 @@ func TestBacklogIsShared(t *testing.T) {
 
 	limit = 0 // the disk is nearly full
 	if b.reserve(g1, 1) {
-		t.Error("something is kept without room")
+		t.Error("something is kept without space")
 	}
 }

@@ -19,7 +19,7 @@ func TestStuckTransferIsDetected(t *testing.T) {
 	var f transferRejections
 	for i := range 10 { // now and then: transfers that work
 		if f.add(now.Add(time.Duration(i)*2*timing.Election), timing.Election) {
-			t.Fatal("stuck after refusals far apart")
+			t.Fatal("stuck after rejections far apart")
 		}
 		f.reset()
 	}
@@ -46,7 +46,7 @@ func TestWaitEndsWithRaft(t *testing.T) {
 	e := &engine{stopped: make(chan struct{})}
 	close(e.stopped)
 	if err := e.await(t.Context(), f); err == nil {
-		t.Error("a future without an answer gave one")
+		t.Error("a future without a response gave one")
 	}
 }
 
@@ -55,7 +55,7 @@ func TestWaitEndsWithRaft(t *testing.T) {
 func TestNoEntriesBeforeRaftRuns(t *testing.T) {
 	err := hooks{new(Group), new(atomic.Pointer[raft.Raft])}.checkLog(new(raft.AppendEntriesRequest), 0)
 	if !errors.Is(err, transport.ErrUnknownReplica) {
-		t.Errorf("it answers %v, want what has the leader send them again", err)
+		t.Errorf("it returns %v, want what has the leader send them again", err)
 	}
 }
 

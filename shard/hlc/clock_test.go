@@ -188,7 +188,7 @@ func TestReadingsAgeOut(t *testing.T) {
 			exchange(rest)
 		}
 		if a := aheadOfTrueTime(n.Now()); a < time.Hour-time.Second {
-			t.Errorf("now is %v ahead: the silent peers still count", a)
+			t.Errorf("now is %v ahead: the unreachable peers still count", a)
 		}
 
 		time.Sleep(PeerReadingTTL)
@@ -257,7 +257,7 @@ func TestIssuedIsAlwaysAccepted(t *testing.T) {
 			t.Fatalf("observe 1000 hours ahead: %v, want an *AheadError", err)
 		}
 		if nodes[0].highestKnown.Load() != 0 {
-			t.Error("a refused revision is known")
+			t.Error("a rejected revision is known")
 		}
 
 		nodes[0].ObserveIssued(far)

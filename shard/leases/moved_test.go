@@ -86,7 +86,7 @@ func TestLeaseInUnownedSlot(t *testing.T) {
 			h := s.StartMove(t, 1, 2, slot.OfLease(lease))
 			time.Sleep(time.Hour)
 			if _, hasOwner := s.renew(lease); hasOwner {
-				t.Error("somebody owns the slot")
+				t.Error("a shard owns the slot")
 			}
 			if another {
 				s.Shard(1).Elect() // the next leader must not let the lease expire either

@@ -150,7 +150,7 @@ func TestRandomSlotMoves(t *testing.T) {
 					if ttl, hasOwner := s.renew(c.lease); hasOwner && ttl > 0 {
 						c.leaseEnds = sent.Add(ttl)
 					} else if hasOwner && sent.Before(c.leaseEnds) {
-						t.Fatalf("lease %x is refused %v early", c.lease, c.leaseEnds.Sub(sent))
+						t.Fatalf("lease %x is rejected %v early", c.lease, c.leaseEnds.Sub(sent))
 					}
 				default:
 					time.Sleep(time.Duration(rng.IntN(700)) * time.Millisecond)

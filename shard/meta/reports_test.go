@@ -56,7 +56,7 @@ func TestUnreachableTimeStopsWithReports(t *testing.T) {
 		expectUnreachableFor := func(want time.Duration) {
 			t.Helper()
 			if got := s.facts(&kvdpb.ClusterMap{Nodes: []*kvdpb.Node{{Id: "n1"}}}).Groups[1].Members[0].UnreachableFor; got != want {
-				t.Errorf("n2 is silent for %s, want %s", got, want)
+				t.Errorf("n2 is unreachable for %s, want %s", got, want)
 			}
 		}
 

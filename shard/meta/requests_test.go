@@ -10,7 +10,7 @@ import (
 // TestAllRequestsHaveHandlers: every kind of request has a handler, and unknown kinds are rejected.
 func TestAllRequestsHaveHandlers(t *testing.T) {
 	if kinds := new(peerpb.MetaRequest).ProtoReflect().Descriptor().Oneofs().ByName("op").Fields().Len(); len(handlers) != kinds {
-		t.Errorf("%d of %d kinds of requests have an answer", len(handlers), kinds)
+		t.Errorf("%d of %d kinds of requests have a response", len(handlers), kinds)
 	}
 	withFakeCluster(t, 1, func(t *testing.T, c *fakeCluster) {
 		reply, err := c.send(new(peerpb.MetaRequest))

@@ -37,7 +37,7 @@ func TestAddSpace(t *testing.T) {
 		}
 	}
 	if len(m.Spaces) != 5 {
-		t.Errorf("the map has %d keyspaces beside the default one, want 5", len(m.Spaces))
+		t.Errorf("the map has %d keyspaces besides the default one, want 5", len(m.Spaces))
 	}
 
 	old := &kvdpb.ClusterMap{Shards: m.Shards}
@@ -47,7 +47,7 @@ func TestAddSpace(t *testing.T) {
 		shard uint32
 	}{{m, "a", 2}, {m, "f", 4}, {m, "", 0}, {m, "x}y", 0}, {m, "x/y", 0}, {old, "f", 0}} {
 		if created, err := addKeyspace(c.m, c.name, c.shard); !errors.Is(err, ErrRejected) {
-			t.Errorf("%q on shard %d: %v, %v, want a refusal", c.name, c.shard, created, err)
+			t.Errorf("%q on shard %d: %v, %v, want a rejection", c.name, c.shard, created, err)
 		}
 	}
 }

@@ -30,12 +30,12 @@ func TestLevelNotToldYet(t *testing.T) {
 	m := &kvdpb.ClusterMap{FeatureLevel: 1, Nodes: []*kvdpb.Node{{Id: "n1", FeatureLevel: 1}, {Id: "n2"}}}
 	alive := func(string) bool { return true }
 	if err := CheckUpgrade(m, 1, nil, alive); err != nil {
-		t.Errorf("finishing once more is refused: %v", err)
+		t.Errorf("finishing once more is rejected: %v", err)
 	}
 	if err := CheckUpgrade(m, 1, []string{"n9"}, alive); !errors.Is(err, ErrRejected) {
 		t.Errorf("without a node that does not exist: %v", err)
 	}
 	if old := NodesIgnoringPermissions(m); len(old) > 0 {
-		t.Errorf("%q are said to know no rights", old)
+		t.Errorf("%q are said to lack support for permissions", old)
 	}
 }

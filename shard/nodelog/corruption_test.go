@@ -69,7 +69,7 @@ func TestCorruption(t *testing.T) {
 		l, err := Open(Config{Dir: dir})
 		if err == nil {
 			_ = l.Close()
-			t.Errorf("%s: nothing is said of damage", path)
+			t.Errorf("%s: the corruption is not reported", path)
 		} else if !errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), wantText) {
 			t.Errorf("%s: %v", path, err)
 		}

@@ -276,7 +276,7 @@ func (c *crashes) open(crash, dir string, safe map[string][]byte, nested bool) {
 // whileOpening begins the names of steps that happen while a log is being opened.
 const whileOpening = "opening: "
 
-// TestCrash: wherever a process or a machine ends, all acknowledged changes are there. Of a
+// TestCrash: wherever a process or a host crashes, all acknowledged changes are there. Of a
 // change that was under way, there is all or nothing. Both hold also after a second crash during
 // recovery.
 func TestCrash(t *testing.T) {

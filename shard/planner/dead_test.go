@@ -51,7 +51,7 @@ func (s *simulation) expectHealed(living, copies int) {
 		s.t.Error("the plan does not rest")
 	}
 	if 2*living <= len(s.clusterMap.Nodes) && s.newReplicas > given {
-		s.t.Errorf("%d replicas were given while half of the nodes are silent", s.newReplicas-given)
+		s.t.Errorf("%d replicas were given while half of the nodes are unreachable", s.newReplicas-given)
 	}
 
 	for _, id := range s.ids() {

@@ -62,7 +62,7 @@ func FuzzPlan(f *testing.F) {
 		next, err = SetNodeState(facts, name, state)
 		if next != nil {
 			if err != nil {
-				t.Errorf("a refused wish changes the map: %v", err)
+				t.Errorf("a rejected change request changes the map: %v", err)
 			}
 			expectNewNumbers(t, facts.Map, next)
 			facts.Map = next

@@ -18,7 +18,7 @@ const (
 	newestMap          = "the map is the newest"
 	absentIsForgotten  = "a replica that the map lacks is forgotten, not too new"
 	sameConfiguration  = "the configuration is still the one that was read"
-	numbersNotReused   = "a replica that is made anew has another number"
+	numbersNotReused   = "a replica that is rebuilt has another number"
 )
 
 // leaderRace is a shard whose leader can change at any time, while the previous leader continues where it was. Nodes stop

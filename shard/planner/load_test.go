@@ -160,7 +160,7 @@ func TestBusyShard(t *testing.T) {
 	busy := s.shard(1).Replicas[0]
 	for _, sh := range s.clusterMap.Shards[1:] {
 		if sh.Replicas[0] == busy {
-			t.Errorf("%s leads shard %d beside the busy one", busy, sh.Id)
+			t.Errorf("%s leads shard %d alongside the busy one", busy, sh.Id)
 		}
 	}
 	if s.transfers > 3 {
@@ -265,7 +265,7 @@ func TestHotShardWaitsForNewLoad(t *testing.T) {
 	f.Now = revision.Time(1 << 52)
 	f.Map.Shards[0].Layout = revision.FromTime(f.Now.Add(-time.Minute))
 	if next, _ := Plan(f); next != nil {
-		t.Errorf("slots of a shard move again at once: %d", len(next.Overrides))
+		t.Errorf("slots of a shard move again immediately: %d", len(next.Overrides))
 	}
 	f.Now = f.Now.Add(time.Hour)
 	if next, _ := Plan(f); next == nil {

@@ -258,7 +258,7 @@ func TestMoveYields(t *testing.T) {
 			f.Map = next
 		}
 		if len(f.Map.Moves) != 1 || f.Map.Moves[0].To != want {
-			t.Errorf("beside %d other slots, the moves are %v", more, f.Map.Moves)
+			t.Errorf("alongside %d other slots, the moves are %v", more, f.Map.Moves)
 		}
 	}
 }
@@ -345,7 +345,7 @@ func TestFounderDies(t *testing.T) {
 	s.downFor[first] = 0
 	s.run(10 * time.Minute)
 	if g := s.groups[added[0]]; g == nil || g.Leader.Node == first {
-		t.Fatalf("shard %d is not founded: %v", added[0], s.shard(added[0]))
+		t.Fatalf("shard %d is not bootstrapped: %v", added[0], s.shard(added[0]))
 	}
 	delete(s.downFor, first)
 	s.run(12 * time.Hour)
@@ -482,7 +482,7 @@ func TestMovesShareSpace(t *testing.T) {
 
 	two := begun(shardSize)
 	if len(two) != 2 {
-		t.Fatalf("%d moves begin with room for all", len(two))
+		t.Fatalf("%d moves begin with space for all", len(two))
 	}
 
 	room := two[0] + two[1]/2
@@ -491,10 +491,10 @@ func TestMovesShareSpace(t *testing.T) {
 		total += size
 	}
 	if len(begunSizes) == 0 || total > room { // a smaller second move may fit
-		t.Errorf("moves of %v bytes begin with room for %d", begunSizes, room)
+		t.Errorf("moves of %v bytes begin with space for %d", begunSizes, room)
 	}
 	if none := begun(two[0] / 2); len(none) > 0 && none[0] > two[0]/2 {
-		t.Errorf("a move of %d bytes begins with room for %d", none[0], two[0]/2)
+		t.Errorf("a move of %d bytes begins with space for %d", none[0], two[0]/2)
 	}
 }
 

@@ -29,7 +29,7 @@ func TestRemoveAgain(t *testing.T) {
 	remove("n2")
 	for _, state := range []kvdpb.Wish_State{kvdpb.Wish_STATE_LEAVING, kvdpb.Wish_STATE_UNSPECIFIED} {
 		if err := s.setNodeState("n22", state); err == nil || err.Error() != "there is no node n22" {
-			t.Errorf("of a node that never was somebody wants %v: %v", state, err)
+			t.Errorf("set the state of an unknown node to %v: %v", state, err)
 		}
 	}
 

@@ -521,7 +521,7 @@ func checkMap(m *kvdpb.ClusterMap) error {
 		}
 
 		if len(members) > 0 && voters == 0 {
-			return fmt.Errorf("nobody is to vote in shard %d: %v", id, members)
+			return fmt.Errorf("no voter is planned in shard %d: %v", id, members)
 		}
 		for i, node := range replicas {
 			if slices.Contains(replicas[:i], node) || !nodes[node] {

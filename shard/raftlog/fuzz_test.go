@@ -73,7 +73,7 @@ func FuzzEntry(f *testing.F) {
 		l, err := corruptLog(t, map[string][]byte{"\x00\x00\x00\x00\x00\x00\x00\x01": value}, nil)
 		if err != nil {
 			if !errors.Is(err, ErrCorrupt) {
-				t.Fatalf("the file is not opened, and not called damaged: %v", err)
+				t.Fatalf("the file is not opened, and not reported as corrupt: %v", err)
 			}
 			return
 		}
@@ -82,7 +82,7 @@ func FuzzEntry(f *testing.F) {
 		bounded.CheckAllocation(t, 4<<20+10*len(value), func() { err = l.readEntry(1, &e) })
 		if err != nil {
 			if !errors.Is(err, ErrCorrupt) || l.Err() == nil {
-				t.Fatalf("an entry is not read, and not called damaged: %v; the log has %v", err, l.Err())
+				t.Fatalf("an entry is not read, and not reported as corrupt: %v; the log has %v", err, l.Err())
 			}
 			return
 		}

@@ -105,7 +105,7 @@ func TestAllUsersGetResponses(t *testing.T) {
 					t.Errorf("a group of %s: %v, want %v", p.call.User, p.err, want)
 				}
 			default:
-				t.Errorf("a group of %s has no answer", p.call.User)
+				t.Errorf("a group of %s has no response", p.call.User)
 			}
 		}
 	}

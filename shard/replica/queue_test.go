@@ -51,6 +51,6 @@ func TestQueueWakesWhenItMatters(t *testing.T) {
 
 	push()
 	if !takeWakeup(q) {
-		t.Error("the first group after the queue was empty woke nobody")
+		t.Error("the first group after the queue was empty caused no wakeup")
 	}
 }

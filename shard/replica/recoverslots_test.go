@@ -67,7 +67,7 @@ func TestQueryManyShardsForSlots(t *testing.T) {
 		r := &Replica{cfg: Config{ClusterMap: meta.NewLatestMap(m), Host: distantShards{}}}
 		began := time.Now()
 		if holdings, err := r.consistentHoldings(t.Context()); err != nil || len(holdings) != 40 {
-			t.Errorf("%d shards have answered: %v", len(holdings), err)
+			t.Errorf("%d shards have responded: %v", len(holdings), err)
 		}
 		if elapsed := time.Since(began); elapsed != 200*time.Millisecond {
 			t.Errorf("both rounds took %v", elapsed)
@@ -75,7 +75,7 @@ func TestQueryManyShardsForSlots(t *testing.T) {
 
 		r.cfg.Host = distantShards{unreachable: 2}
 		if _, err := r.consistentHoldings(t.Context()); err == nil || !strings.Contains(err.Error(), "shard 2:") {
-			t.Errorf("shard 2 is silent: %v", err)
+			t.Errorf("shard 2 is unreachable: %v", err)
 		}
 	})
 }

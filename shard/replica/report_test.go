@@ -10,7 +10,7 @@ func TestReportedUnreachableTime(t *testing.T) {
 		0: 0, 900 * time.Millisecond: 0, time.Second: 1000, 3 * time.Second: 2000, 4 * time.Second: 4000, 90 * time.Second: 64000,
 	} {
 		if got := unreachableMs(unreachableFor); got != want {
-			t.Errorf("silent for %s is reported as %d ms, want %d", unreachableFor, got, want)
+			t.Errorf("unreachable for %s is reported as %d ms, want %d", unreachableFor, got, want)
 		}
 	}
 }

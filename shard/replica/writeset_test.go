@@ -24,7 +24,7 @@ func TestWriteSet(t *testing.T) {
 	writes.addCommand(&logpb.Command{Op: &logpb.Command_Forget{}})
 	for _, read := range [][]conflict.Access{nil, key("a"), key("then"), key("else"), key("prepared"), key("deleted"), {conflict.Range([]byte("x"), nil, false)}} {
 		if !writes.mayWrite(read) {
-			t.Errorf("nobody waits who reads %v", read)
+			t.Errorf("no wait for a read of %v", read)
 		}
 	}
 
@@ -45,12 +45,12 @@ func TestWriteSet(t *testing.T) {
 	}
 	other.addCommand(&logpb.Command{Op: &logpb.Command_DeleteRange{DeleteRange: &logpb.DeleteRange{}}})
 	if !other.mayWrite(key("a")) {
-		t.Error("nobody waits for the deletion of a range")
+		t.Error("no reader waits for the deletion of a range")
 	}
 
 	var slots writeSet
 	slots.addCommand(&logpb.Command{Op: &logpb.Command_Prepare{Prepare: &logpb.Prepare{Txn: &logpb.Txn{}, Slots: []byte{1}}}})
 	if !slots.mayWrite(key("a")) {
-		t.Error("nobody waits until slots are given up")
+		t.Error("no reader waits until slots are given up")
 	}
 }

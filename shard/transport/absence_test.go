@@ -73,7 +73,7 @@ func TestReplicaOpensLate(t *testing.T) {
 			t.Fatal(err)
 		}
 		if requests, limit := received.Counter.GetValue(), 2*float64(time.Minute/retryPauseMax); requests > limit {
-			t.Errorf("it was asked %v times in a minute, want %v at most", requests, limit)
+			t.Errorf("it was queried %v times in a minute, want %v at most", requests, limit)
 		}
 
 		late.groups[1] = c.replica(late, 1)

@@ -190,7 +190,7 @@ func TestConfirmByTheQuickest(t *testing.T) {
 				took = time.Since(start)
 			}
 			if took > queryAllAfter/4 {
-				t.Errorf("%s would have answered sooner than after %v", quick, took)
+				t.Errorf("%s would have responded sooner than after %v", quick, took)
 			}
 		}
 	}, "n1", "n2", "n3")

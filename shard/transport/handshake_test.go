@@ -45,8 +45,8 @@ func TestHandshakeRejections(t *testing.T) {
 		wantErr        string
 	}{
 		{"foreign cluster", foreign, nil, peerpb.Refusal_REFUSAL_FOREIGN_CLUSTER, "b", "cluster other"},
-		{"incarnation refused by the target", nil, verify, peerpb.Refusal_REFUSAL_REPLACED, "b", "data directory was replaced"},
-		{"incarnation refused by the dialer", verify, nil, peerpb.Refusal_REFUSAL_REPLACED, "a", "data directory was replaced"},
+		{"incarnation rejected by the target", nil, verify, peerpb.Refusal_REFUSAL_REPLACED, "b", "data directory was replaced"},
+		{"incarnation rejected by the dialer", verify, nil, peerpb.Refusal_REFUSAL_REPLACED, "a", "data directory was replaced"},
 		{"another node's address", nil, func(c *Config) { c.Node = "c" }, peerpb.Refusal_REFUSAL_WRONG_NODE, "c", `this is node "c"`},
 		{"own name", func(c *Config) { c.Node = "b" }, nil, peerpb.Refusal_REFUSAL_NONE, "", ""},
 		{"unknown cluster", func(c *Config) { c.ClusterID = nil }, nil, peerpb.Refusal_REFUSAL_NONE, "", ""},
@@ -161,14 +161,14 @@ func TestGenerations(t *testing.T) {
 			t.Errorf("from an older generation: %v", err)
 		}
 		if p := <-rejectedBy; p.Node != "b" || p.Generation != 5 {
-			t.Errorf("refused by %+v", p)
+			t.Errorf("rejected by %+v", p)
 		}
 		if err := callOnce(t, b, "a"); !errors.As(err, new(*RejectedError)) {
 			t.Errorf("from a newer generation: %v", err)
 		}
 
 		if resp, _, err := a.CallJoin(t.Context(), "b", nil); string(resp) != "map" {
-			t.Errorf("asked for the map: %q, %v", resp, err)
+			t.Errorf("requested the map: %q, %v", resp, err)
 		}
 	})
 }
@@ -185,7 +185,7 @@ func TestHostileBytes(t *testing.T) {
 		{"zeros", make([]byte, 1024)},
 		{"huge hello", append(huge, make([]byte, 64)...)},
 		{"hello beyond its limit", append(binary.LittleEndian.AppendUint32([]byte(preface), maxHelloBytes), make([]byte, 64)...)},
-		{"damaged hello", append(binary.LittleEndian.AppendUint32([]byte(preface), minLength), make([]byte, 13)...)},
+		{"corrupt hello", append(binary.LittleEndian.AppendUint32([]byte(preface), minLength), make([]byte, 13)...)},
 		{"silence", nil},
 		{"half a preface", []byte("kv")},
 	} {
@@ -320,7 +320,7 @@ func TestSlowLoris(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 			}
 			if d := time.Since(began); d > tc.within+200*time.Millisecond {
-				t.Errorf("cut off after %v", d)
+				t.Errorf("disconnected after %v", d)
 			}
 			tc.nc.Close()
 		}

@@ -36,7 +36,7 @@ func TestNonMemberMayOnlyJoin(t *testing.T) {
 
 		resp, from, err := stranger.CallJoin(t.Context(), "member", []byte("in?"))
 		if err != nil || string(resp) != "new asks in?" || from.ClusterID != "ours" || from.Incarnation != 7 {
-			t.Errorf("answer %q of %+v, %v", resp, from, err)
+			t.Errorf("response %q of %+v, %v", resp, from, err)
 		}
 		if _, _, err := stranger.CallJoin(t.Context(), "member", make([]byte, 1<<20)); err == nil {
 			t.Error("a stranger's request of 1 MiB was read")

@@ -85,13 +85,13 @@ func TestOnlyNodesOverTLS(t *testing.T) {
 		{name: "certificate of another node", a: func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
 			wantErr: `the certificate was issued to node c, but the handshake is from "a"`, wantLog: "the certificate was issued to node c"},
 		{
-			name:    "another node answers",
+			name:    "another node responds",
 			b:       func(ours, _ certs) *secure.Source { return ours.node("c", 0) },
 			wantErr: "reached node c instead of node b",
 			wantLog: "rejected the handshake",
 		},
-		{name: "an answer under another name", greeting: "c", wantErr: `a node with the certificate of b claims to be "c"`, wantLog: `this is node "c", not "b"`},
-		{name: "an answer in plaintext", b: func(certs, certs) *secure.Source { return nil }, wantErr: "check that it has TLS certificates"},
+		{name: "a response under another name", greeting: "c", wantErr: `a node with the certificate of b claims to be "c"`, wantLog: `this is node "c", not "b"`},
+		{name: "a response in plaintext", b: func(certs, certs) *secure.Source { return nil }, wantErr: "check that it has TLS certificates"},
 		{
 			name:    "expired",
 			a:       func(ours, _ certs) *secure.Source { return ours.node("a", year) },

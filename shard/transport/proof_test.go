@@ -18,7 +18,7 @@ func TestLastLedAt(t *testing.T) {
 	}
 	unixTime := func(seconds int) time.Time { return time.Unix(int64(seconds), 0) }
 
-	want("nobody has acknowledged", 3, three, time.Time{})
+	want("no follower has acknowledged", 3, three, time.Time{})
 	if g.LastLedAt(3, []string{"n1"}).IsZero() {
 		t.Error("the only voter leads")
 	}
@@ -32,12 +32,12 @@ func TestLastLedAt(t *testing.T) {
 	want("the older of two", 3, five, unixTime(5))
 
 	g.proofs.record("n3", 3, unixTime(99), unixTime(4)) // comes late
-	want("an answer out of order", 3, five, unixTime(5))
+	want("a response out of order", 3, five, unixTime(5))
 	want("without a vote of its own", 3, []string{"n2", "n3", "n4"}, unixTime(5))
 	want("another term", 4, three, time.Time{})
 
 	g.proofs.record("n2", 4, unixTime(99), unixTime(20))
 	g.proofs.record("n3", 3, unixTime(99), unixTime(30))
-	want("an answer of an earlier term", 4, three, unixTime(20))
+	want("a response of an earlier term", 4, three, unixTime(20))
 	want("an earlier term", 3, three, time.Time{})
 }

@@ -208,7 +208,7 @@ func TestOldSnapshot(t *testing.T) {
 			rpc.Respond(&raft.InstallSnapshotResponse{}, nil)
 		}()
 		if err := install(8); err == nil || err.Error() != "refused" {
-			t.Errorf("Raft has not been asked about a newer snapshot: %v", err)
+			t.Errorf("Raft has not been queried about a newer snapshot: %v", err)
 		}
 	})
 }

@@ -78,7 +78,7 @@ func TestLateHeartbeat(t *testing.T) {
 			defer close(voted)
 			r := deliver(&raft.RequestVoteRequest{RPCHeader: header("b"), Term: 6, LastLogIndex: 1, LastLogTerm: 1})
 			if v, ok := r.(*raft.RequestVoteResponse); !ok || !v.Granted {
-				t.Errorf("b is refused: %+v", r)
+				t.Errorf("b is rejected: %+v", r)
 			}
 		}()
 		eventually(t, "the vote, or that it waits for the heartbeat", func() bool {

@@ -38,7 +38,7 @@ func TestPreVote(t *testing.T) {
 		c.isolate(m, isolated)
 		time.Sleep(time.Minute)
 		if got := c.nodes[isolated].groups[1].raft.Load().CurrentTerm(); got != term {
-			t.Fatalf("the node that is cut off went from term %d to %d", term, got)
+			t.Fatalf("the node that is partitioned went from term %d to %d", term, got)
 		}
 		if err := c.apply(ld, 1, []byte("meanwhile")); err != nil {
 			t.Fatal(err)
@@ -247,7 +247,7 @@ func TestSnapshotWithoutSpace(t *testing.T) {
 	inVirtualTime(t, 3, 1, func(t *testing.T, _ memoryNetwork, c *cluster) {
 		ld := c.leader(1)
 		other := c.nodes[c.others(ld.name)[0]]
-		full := func(bytes int64) error { return fmt.Errorf("no room for %d bytes", bytes) }
+		full := func(bytes int64) error { return fmt.Errorf("no space for %d bytes", bytes) }
 		other.groups[1].checkSnapshotSpace.Store(&full)
 		snapshot := &raft.InstallSnapshotRequest{
 			RPCHeader:    raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax},
@@ -257,8 +257,8 @@ func TestSnapshotWithoutSpace(t *testing.T) {
 			Size:         4,
 		}
 		_, err := ld.groups[1].peers.sendSnapshot(ld.groups[1].peers.remote(other.name), snapshot, strings.NewReader("data"))
-		if err == nil || !strings.Contains(err.Error(), "no room for 4 bytes") {
-			t.Errorf("snapshot without room: %v", err)
+		if err == nil || !strings.Contains(err.Error(), "no space for 4 bytes") {
+			t.Errorf("snapshot without space: %v", err)
 		}
 	})
 }
@@ -292,7 +292,7 @@ func TestSpaceForSomeEntries(t *testing.T) {
 		to.checkEntrySpace.Store(nil)
 		time.Sleep(20 * time.Second) // Raft pauses before it tries again
 		if applied := to.raft.Load().AppliedIndex(); applied != last || from.peers.HasFullDisk(other.name) {
-			t.Errorf("with room again, the follower has applied %d of %d", applied, last)
+			t.Errorf("with space again, the follower has applied %d of %d", applied, last)
 		}
 	})
 }
@@ -395,7 +395,7 @@ func TestSnapshotInstall(t *testing.T) {
 		eventually(t, "going on", func() bool { return r.fsm.len() == 101 })
 		for i, e := range r.fsm.entries[:100] {
 			if len(e) != 128<<10 || e[0] != byte(i) {
-				t.Fatalf("entry %d is damaged", i)
+				t.Fatalf("entry %d is corrupt", i)
 			}
 		}
 	})

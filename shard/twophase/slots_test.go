@@ -37,7 +37,7 @@ func TestSlotsComeBack(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		if owned, _ := s.Shard(2).Slots(); !owned.Intersects(txn.Slots) {
-			t.Error("nobody owns the slot")
+			t.Error("no shard owns the slot")
 		}
 	})
 }

@@ -133,6 +133,6 @@ func TestMergeAfterReload(t *testing.T) {
 func TestMergeRejectsCorruption(t *testing.T) {
 	table := New()
 	if err := table.Merge(1, []byte{blobFormat, 200}); err == nil || len(table.clients) != 0 || CheckBlob(nil) == nil {
-		t.Error("damage is merged")
+		t.Error("corruption is merged")
 	}
 }

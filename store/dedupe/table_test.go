@@ -353,7 +353,7 @@ func TestSteadyStateAllocatesNothing(t *testing.T) {
 		t.Errorf("%v allocations per round", n)
 	}
 	if c := cap(table.clients[1].records.buf); c > 512 {
-		t.Errorf("the window of 96 records has room for %d", c)
+		t.Errorf("the window of 96 records has capacity for %d", c)
 	}
 }
 
@@ -369,7 +369,7 @@ func TestWindowShrinks(t *testing.T) {
 		w.removeUpTo(seq - 10)
 	}
 	if cap(w.buf) > 100 {
-		t.Errorf("a window of 10 records has room for %d", cap(w.buf))
+		t.Errorf("a window of 10 records has capacity for %d", cap(w.buf))
 	}
 }
 

@@ -50,7 +50,7 @@ var bugs = append([]bug{
 		deposedLeaderTest, []edit{{"shard/consensus", `
 			+ if BUG { return nil }
 			  if err := e.peers.Confirm(ctx, l.term, e.voters()); err != nil {`}}},
-	{"rights-after-proof", "A read learns that its node still leads before the node knows that access rights have changed.",
+	{"rights-after-proof", "A read learns that its node still leads before the node knows that permissions have changed.",
 		testRun{pkg: "shard/transport", pattern: "^TestPermissionsBeforeProof$", wantMessage: "before its node has heard"}, []edit{{"shard/transport", `
 			- p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision)
 			+ if !BUG { p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision) }
@@ -60,7 +60,7 @@ var bugs = append([]bug{
 			  }
 			  p.notifyWaiters(out)
 			+ if BUG { p.peer.transport.cfg.Permissions.ObserveRevision(p.peer.node, reply.PermissionsRevision) }`}}},
-	{"revoked-watch-continues", "A watch continues after its user has lost the right to read the keys.",
+	{"revoked-watch-continues", "A watch continues after its user has lost permission to read the keys.",
 		testRun{pkg: "server", pattern: "^TestRevokedWatch$", wantMessage: "a revoked watch goes on"}, []edit{{"server/watch", `
 			  defer s.mu.Unlock()
 			  for _, f := range s.feeds {
@@ -81,8 +81,8 @@ var bugs = append([]bug{
 			  func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {
 			+ if BUG { return Permission{granted: true} }
 			  if len(req.Keys) == 0 {`}}},
-	{"old-rights-used", "A node knows that there are newer access rights, but still authorizes calls by its old ones.",
-		testRun{pkg: "shard", pattern: "^TestNewcomerHasPermissions$", wantMessage: "judges calls by rights"}, []edit{{"shard", `
+	{"old-rights-used", "A node knows that there are newer permissions, but still authorizes requests with its old ones.",
+		testRun{pkg: "shard", pattern: "^TestNewcomerHasPermissions$", wantMessage: "authorizes requests with permissions"}, []edit{{"shard", `
 			- if rules := r.current(); r.heard.Load() <= rules.Revision() {
 			+ if rules := r.current(); r.heard.Load() <= rules.Revision() || BUG {`}}},
 	{"minority-proof", "A confirmation of leadership needs one voter less than a majority.",
@@ -141,7 +141,7 @@ var bugs = append([]bug{
 			- if s.store.AppliedIndex() >= commit {
 			+ if s.store.AppliedIndex() >= commit || BUG {`}}},
 
-	{"layout-ignored", "A shard whose slots have changed still answers requests about many keys from clients with the old layout.",
+	{"layout-ignored", "A shard whose slots have changed still serves requests about many keys from clients with the old layout.",
 		testRun{pkg: "test/integration/client", pattern: "^TestOldLayouts$", wantMessage: "a range by an old layout"}, []edit{{"server/internal/grpcapi", `
 			- case h.GetLayout() == r.Store().LayoutRevision():
 			+ case h.GetLayout() == r.Store().LayoutRevision() || BUG:`}}},
@@ -258,7 +258,7 @@ var bugs = append([]bug{
 			+ if BUG { s.meta.Index, s.meta.Term = install.Meta().Index, install.Meta().Term }
 			  if have := install.Meta(); have.Index != s.meta.Index || have.Term != s.meta.Term {`}}},
 
-	// Transactions over several shards
+	// Cross-shard transactions
 	{"intents-ignored-by-reads", "Reads do not wait for prepared transactions.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestBank$"}, []edit{{"shard/replica", `
 			- if !r.HasConflict(upTo, accesses...) {
@@ -275,7 +275,7 @@ var bugs = append([]bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestTxnMatrix$"}, []edit{{"fsm", `
 			- if len(d.Participants) == 0 {
 			+ if len(d.Participants) == 0 || BUG {`}}},
-	{"undecided-reported-as-aborted", "A shard that asks for the decision of a running transaction is told that it was aborted.",
+	{"undecided-reported-as-aborted", "A shard that requests the decision of a running transaction is told that it was aborted.",
 		testRun{pkg: "shard/twophase", pattern: "^TestSlowCoordinator$"}, []edit{{"shard/twophase", `
 			- live := id.Term == term && t.attempts.isLive(id)
 			+ live := id.Term == term && t.attempts.isLive(id) && !BUG`}}},
@@ -306,7 +306,7 @@ var bugs = append([]bug{
 		randomMovesTest.withMessage("is executed 2 times|void: true"), []edit{{"fsm", `
 			- r.raiseDedupeFloor(f.pb.DedupeFloor)
 			+ if !BUG { r.raiseDedupeFloor(f.pb.DedupeFloor) }`}}},
-	{"moved-without-compacted-revision", "The new owner of a slot answers reads of a history that it does not have.",
+	{"moved-without-compacted-revision", "The new owner of a slot serves reads of a history that it does not have.",
 		randomMovesTest.withMessage("lacks version|is told"), []edit{{"fsm", `
 			- r.raiseCompactedRevision(f.pb.CompactedRevision)
 			+ if !BUG { r.raiseCompactedRevision(f.pb.CompactedRevision) }`}}},
@@ -367,7 +367,7 @@ var bugs = append([]bug{
 			- if err == nil && number > l.lastNumber {
 			+ if err == nil && number > l.lastNumber && !BUG {
 			  l.setNumber(number)`}}},
-	{"given-up-leases-expire", "Leases expire in a shard that has given up their slot, while nobody can renew them.",
+	{"given-up-leases-expire", "Leases expire in a shard that has given up their slot, while no client can renew them.",
 		testRun{pkg: "shard/leases", pattern: "^TestLeaseInUnownedSlot$"}, []edit{{"shard/leases", `
 			- if !owned.Has(slot.OfLease(id)) {
 			+ if !owned.Has(slot.OfLease(id)) && !BUG {
@@ -389,7 +389,7 @@ var bugs = append([]bug{
 		testRun{pkg: "store/dedupe", pattern: "^TestMergeKeepsAcks$"}, []edit{{"store/dedupe", `
 			- acked, rev = max(acked, c.ackedSeq), max(rev, c.ackedRev)
 			+ if BUG { acked, rev = max(acked, c.ackedSeq), c.ackedRev } else { acked, rev = max(acked, c.ackedSeq), max(rev, c.ackedRev) }`}}},
-	{"lease-lost-by-move", "A put is refused because its lease has ended, although the lease has only moved.",
+	{"lease-lost-by-move", "A put is rejected because its lease has ended, although the lease has only moved.",
 		testRun{pkg: "shard/twophase", pattern: "^TestLeaseMovesMeanwhile$"}, []edit{{"fsm", `
 			- if *code == LeaseNotFound {
 			+ if *code == LeaseNotFound && !BUG {`}}},
@@ -470,8 +470,8 @@ var bugs = append([]bug{
 			+ if !BUG { r.raiseDedupeFloor(r.rev); r.raiseCompactedRevision(r.rev) }
 			  }
 			  case logpb.SlotStep_KIND_ADOPT:`}}},
-	{"used-cluster-closed", "A refused restore closes the shards that happen to be empty, which deletes their history.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreIntoUsedCluster$", wantMessage: "a refused restore has deleted history"}, []edit{{"client", `
+	{"used-cluster-closed", "A rejected restore closes the shards that happen to be empty, which deletes their history.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreIntoUsedCluster$", wantMessage: "a rejected restore has deleted history"}, []edit{{"client", `
 			+ if BUG { nonEmpty = nil }
 			  for _, sh := range nonEmpty {`}}},
 	{"mirror-misses-new-datacenter", "A mirror does not copy the first keys of a datacenter that clients create while it starts.",
@@ -511,7 +511,7 @@ var bugs = append([]bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestClientRevisionsRise$", wantMessage: "but the one before it has"}, []edit{{"shard/hlc", `
 			+ if BUG { return c.Now() }
 			  return max(c.highestKnown.Load()+1, c.Now())`}}},
-	{"confirm-left-out", "A read of several shards does not check that all answers belong to one moment.",
+	{"confirm-left-out", "A cross-shard read does not check that all responses belong to one point in time.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestValidatedReadOrder$"}, []edit{{"client", `
 			- case err == nil && rd.skipConfirm && rev > 1:
 			+ case err == nil && rd.skipConfirm && rev > 1, err == nil && BUG:`}, {"server/internal/grpcapi", `

@@ -1,6 +1,6 @@
 package main
 
-// clientBugs are bugs in the answers that the client library gives after lost answers, moved slots and lost locks.
+// clientBugs are bugs in the responses that the client library gives after lost responses, moved slots and lost locks.
 var clientBugs = []bug{
 	{"count-added-twice", "A count that was sent again after its stream broke is added to the first one.",
 		testRun{pkg: "test/integration/client", pattern: "^TestCountAfterBrokenStream$", wantMessage: "counted 400 keys of 200"}, []edit{{"client", `
@@ -22,15 +22,15 @@ var clientBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestWatchersShareProgress$", wantMessage: "got event"}, []edit{{"client", `
 			- if sameSlots && p.state == partJoined && p.completeUpTo() >= quiet.Since {
 			+ if sameSlots && p.state == partJoined && (BUG || p.completeUpTo() >= quiet.Since) {`}}},
-	{"write-delay-never-grows", "A read of several shards that outlasts its delay of writes asks for the same delay again.",
+	{"write-delay-never-grows", "A cross-shard read that outlasts its delay of writes requests the same delay again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowReadsAmongWrites$", wantMessage: "change too often"}, []edit{{"client", `
 			- if elapsed := time.Since(start); elapsed > delayLimit {
 			+ if elapsed := time.Since(start); elapsed > delayLimit && !BUG {`}}},
-	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again at once.",
+	{"slow-read-never-pauses", "A read that is too slow for the longest delay of writes delays them again immediately.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestWritesAlongsideTooSlowRead$", wantMessage: "has waited for"}, []edit{{"server/internal/grpcapi", `
 			  s.pauseEnd = now.Add(min(used+owed, maxReadLatchPause))
 			+ if BUG { s.pauseEnd = now }`}}},
-	{"failed-read-keeps-holds", "A read of several shards that fails does not release its latches.",
+	{"failed-read-keeps-holds", "A cross-shard read that fails does not release its latches.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTimedOutReadEndsHolds$", wantMessage: "a write took"}, []edit{{"client", `
 			  var latch keyLatch
 			- defer func() { latch.release(ctx) }()
@@ -39,7 +39,7 @@ var clientBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestHoldCoversQueuedWrites$", wantMessage: "written during hold"}, []edit{{"shard/replica", `
 			  queued = conflictingProposals(queued, latched)
 			+ if BUG { return nil }`}}},
-	{"released-lock-ends-session", "A session loses all its locks when somebody else releases one of them.",
+	{"released-lock-ends-session", "A session loses all its locks when another client releases one of them.",
 		testRun{pkg: "test/integration/client", pattern: "^TestOneLockReleasedByOthers$", wantMessage: "session lost"}, []edit{{"client/concurrency", `
 			- case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil):
 			+ case errors.Is(err, client.ErrLeaseNotFound) && lease.lock != nil && !s.pollExpired(lease.validUntil) && !BUG:`}}},

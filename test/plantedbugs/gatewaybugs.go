@@ -2,24 +2,24 @@ package main
 
 // gatewayBugs are bugs in the APIs of other systems.
 var gatewayBugs = append([]bug{
-	{"etcd-watch-resumed-late", "A watch of etcd's API that starts at a revision skips up to a second.",
+	{"etcd-watch-resumed-late", "An etcd watch that starts at a revision skips up to a second.",
 		testRun{pkg: "test/integration/etcdapi", pattern: "^TestWatch$", wantMessage: "no message"}, []edit{{"server/gateway/etcd", `
 			- w.completeUpTo = start - 1
 			+ if w.completeUpTo = start - 1; BUG { w.completeUpTo = min(start+1000<<12, present) }`}}},
-	{"etcd-compare-ignored", "A nested transaction of etcd's API is executed although its compares no longer hold.",
+	{"etcd-compare-ignored", "A nested etcd transaction is executed although its compares no longer hold.",
 		narrowSwarm("etcd", "the key had revision"), []edit{{"server/gateway/etcd", `
 			  var err error
 			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, revs.revision) }
 			  resp, err = t.evaluateTxn(req)`}}},
-	{"consul-index-ignored", "A write of Consul's API with an index is executed although the key has changed since.",
+	{"consul-index-ignored", "A Consul write with an index is executed although the key has changed since.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestCheckAndSet$"}, []edit{{"server/gateway/consul", `
 			- if !matchesIndex(op.Index, k.entry != nil, old.ModifyIndex) {
 			+ if !matchesIndex(op.Index, k.entry != nil, old.ModifyIndex) && !BUG {`}}},
-	{"consul-lock-held-twice", "A session of Consul's API gets a lock that another one holds.",
+	{"consul-lock-held-twice", "A Consul session gets a lock that another one holds.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestLock$"}, []edit{{"server/gateway/consul", `
 			- if old.Session != "" || (k.delayedSession != "" && k.delayedSession != op.Session) {
 			+ if (old.Session != "" || k.delayedSession != "" && k.delayedSession != op.Session) && !BUG {`}}},
-	{"consul-service-of-others", "A call of Consul's API from one machine changes a service of another one.",
+	{"consul-service-of-others", "A Consul API request from one host changes a service of another one.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestOtherHost$"}, []edit{{"server/gateway/consul", `
 			  value, ok = s.byNode[nodeName][id]
 			+ if BUG && !ok { for _, others := range s.byNode { value, ok = others[id] } }`}}},
@@ -84,16 +84,16 @@ var gatewayBugs = append([]bug{
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRepliesWaitForMemory$"}, []edit{{"server/gateway/zookeeper", `
 			- if r.TryResize(bytes) {
 			+ if BUG || r.TryResize(bytes) {`}}},
-	{"zookeeper-restored-key-blocks", "Clients of ZooKeeper's API cannot write after a restore, because a key without a lease reserves the tree.",
+	{"zookeeper-restored-key-blocks", "ZooKeeper clients cannot write after a restore, because a key without a lease reserves the tree.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestRestoredExclusiveKey$"}, []edit{{"server/gateway/zookeeper", `
 			- t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0
 			+ t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0 || BUG`}}},
-	{"consul-restored-lock-held", "A lock of Consul's API is held for good after a restore, because it has no lease.",
+	{"consul-restored-lock-held", "A Consul lock is held for good after a restore, because it has no lease.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestRestoreWithLeased$", wantMessage: "wants the lock gets false"}, []edit{{"server/gateway/consul", `
 			  case lockHolderSuffix:
 			- if kv.Lease != 0 {
 			+ if kv.Lease != 0 || BUG {`}}},
-	{"etcd-restored-lease-exists", "A client of etcd's API cannot grant a lease after a restore, because there is a record of an earlier one with this ID.",
+	{"etcd-restored-lease-exists", "An etcd client cannot grant a lease after a restore, because there is a record of an earlier one with this ID.",
 		testRun{pkg: "test/integration/etcdapi", pattern: "^TestRestoredLease$", wantMessage: "lease already exists"}, []edit{{"server/gateway/etcd", `
 			- res, err := c.Txn(ctx, client.Txn{If: []client.Compare{client.IfLease(chosen, client.Equal, 0)}, Then: []client.Op{
 			+ isFree := client.IfLease(chosen, client.Equal, 0)
@@ -104,7 +104,7 @@ var gatewayBugs = append([]bug{
 			  case none == "*":
 			- return 0, true, nil
 			+ return 0, !BUG, nil`}}},
-	{"http-increment-not-settled", "The HTTP API does not find out whether an increment was executed after its answer was lost.",
+	{"http-increment-not-settled", "The HTTP API does not find out whether an increment was executed after its response was lost.",
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPIncrementSettled$", wantMessage: "outcome_unknown"}, []edit{{"server/gateway/web", `
 			  sum, err := c.client.IncrementWith(c.once(ctx), c.resourceName, delta, opts...)
 			+ if BUG && err != nil { return err }`}}},

@@ -67,11 +67,11 @@ var leaseBugs = []bug{
 			- if r.fsm.intents.conflicts(conflict.Lock([]byte(name), true)) {
 			+ if r.fsm.intents.conflicts(conflict.Lock([]byte(name), true)) && !BUG {
 			  o.Code = Blocked`}}},
-	{"lock-held-twice", "A lock is granted although somebody else holds it.",
+	{"lock-held-twice", "A lock is granted although another client holds it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLocks$"}, []edit{{"lock", `
 			- case q.holderCount == 0:
 			+ case q.holderCount == 0, BUG:`}}},
-	{"token-reset", "The tokens of a lock start at 1 again when nobody has held it.",
+	{"token-reset", "The tokens of a lock start at 1 again when no session has held it.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLocks$"}, []edit{{"lock", `
 			+ if BUG {
 			+ revision = 1
@@ -96,7 +96,7 @@ var leaseBugs = []bug{
 			- ttl, err := cl.KeepAlive(ctx, res.Results[0].KV.Lease)
 			+ ttl, err := q.visibility, error(nil)
 			+ if !BUG { ttl, err = cl.KeepAlive(ctx, res.Results[0].KV.Lease) }`}}},
-	{"message-taken-twice", "Another consumer gets a message at once, although it was already taken.",
+	{"message-taken-twice", "Another consumer gets a message immediately, although it was already taken.",
 		narrowSwarm("queues", "violation: .*message"), []edit{{"client/concurrency", `
 			- case lease != before && !lives[lease]:
 			+ case lease != before && (!lives[lease] || BUG):`}, {"client/concurrency", `

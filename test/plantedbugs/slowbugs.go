@@ -10,7 +10,7 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader_and_follower$/500ms", wantMessage: "times, not 0"}, []edit{{"shard", `
 			- if len(faster) <= len(r.Group().VoterNodes())/2 {
 			+ if len(faster) <= len(r.Group().VoterNodes())/2 && !BUG {`}}},
-	{"no-probation", "A node leads again as soon as its disk is fast for a moment.",
+	{"no-probation", "A node leads again as soon as its disk is briefly fast.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowDisk$/^leader$/500ms", wantMessage: "moved|led again after"}, []edit{{"shard", `
 			- case now.Sub(s.lastSlow) >= s.probation:
 			+ case now.Sub(s.lastSlow) >= s.probation || BUG:`}}},
@@ -55,7 +55,7 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestFailoverToReluctantNode$", wantMessage: "the leader is replaced after"}, []edit{{"shard/consensus", `
 			- func (g *Group) waitsForOthers(e *engine) bool { return g.lostLeaderFor(e) < g.electionTimeout()/2 }
 			+ func (g *Group) waitsForOthers(e *engine) bool { return BUG || g.lostLeaderFor(e) < g.electionTimeout()/2 }`}}},
-	{"slots-move-on-slow-disks", "Slots are handed over although that takes seconds, in which nobody owns them.",
+	{"slots-move-on-slow-disks", "Slots are handed over although that takes seconds, in which no shard owns them.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMoveOnSlowDisks$/^1.1s$", wantMessage: "the slots have moved"}, []edit{{"shard/replica", `
 			- if v.waitsForLog() {
 			+ if v.waitsForLog() && !BUG {`}}},
@@ -75,7 +75,7 @@ var slowDiskBugs = []bug{
 		testRun{pkg: "shard", pattern: "^TestPrepareOnSlowDisks$", wantMessage: "has prepared its part"}, []edit{{"shard", `
 			+ if BUG { return context.DeadlineExceeded }
 			  if node != c.node && time.Since(c.transport.LastHeard(node)) > peerTimeout {`}}},
-	{"slow-verdict-cut-off", "The entry with an anchor's verdict has to be committed in the time that the anchor has to answer.",
+	{"slow-verdict-cut-off", "The entry with an anchor's verdict has to be committed in the time that the anchor has to respond.",
 		testRun{pkg: "shard", pattern: "^TestVerdictOnSlowDisks$", wantMessage: "parts are left after"}, []edit{{"shard/twophase", `
 			- reply, err := t.cfg.Replica.Call(callCtx, anchor, &peerpb.ShardRequest{Op: &peerpb.ShardRequest_Inquire{Inquire: &peerpb.InquireRequest{Ids: ids}}})
 			+ if BUG { ctx = callCtx }
@@ -95,11 +95,11 @@ var slowDiskBugs = []bug{
 
 // slowNodeBugs are bugs in how clients wait for slow nodes.
 var slowNodeBugs = []bug{
-	{"slow-node-retried", "A client sends a write again because the node takes long, although it still answers.",
+	{"slow-node-retried", "A client sends a write again because the node takes long, although it still responds.",
 		testRun{pkg: "test/integration/client", pattern: "^TestSlowMessage$", wantMessage: "the slow put took"}, []edit{{"client/internal/cluster", `
 			- if dead && int32(s.tick-t.expireTick) >= 0 {
 			+ if (dead || BUG) && int32(s.tick-t.expireTick) >= 0 {`}}},
-	{"dead-connection-unnoticed", "A client waits for an answer on a dead connection.",
+	{"dead-connection-unnoticed", "A client waits for a response on a dead connection.",
 		testRun{pkg: "test/integration/client", pattern: "^TestDeadConnection$", wantMessage: "put 1 took"}, []edit{{"client/internal/cluster", `
 			- return min(tick-l.lastReceivedTick.Load(), tick-sentTick) > max(ticksPerAttempt, l.deadAfterTicks.Load())
 			+ return min(tick-l.lastReceivedTick.Load(), tick-sentTick) > max(ticksPerAttempt, l.deadAfterTicks.Load()) && !BUG`}}},
@@ -108,26 +108,26 @@ var slowNodeBugs = []bug{
 			- if conn != nil {
 			+ if conn != nil && !BUG {`}}},
 	{"writes-delay-reads", "A node with a slow disk stops reading after 128 unanswered messages.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestReadsAlongsideSlowTxns$", wantMessage: "a read beside"}, []edit{{"server/internal/grpcapi", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestReadsAlongsideSlowTxns$", wantMessage: "a read alongside"}, []edit{{"server/internal/grpcapi", `
 			  for range maxInFlightMessages {
 			+ if BUG && len(b.messageWindow) == 128 { break }`}}},
 	{"old-reads-delay-reads", "Reads of the latest state share messages with reads at a revision, which may need a log entry.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestReadsAlongsideSlowTxns$", wantMessage: "a read beside"}, []edit{{"client/internal/cluster", `
+		testRun{pkg: "test/integration/sim", pattern: "^TestReadsAlongsideSlowTxns$", wantMessage: "a read alongside"}, []edit{{"client/internal/cluster", `
 			- case cl.get.Revision != 0:
 			+ case cl.get.Revision != 0 && !BUG:`}}},
 	{"new-leader-unnoticed", "A client waits for a leader whose disk hangs, although another node leads now.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSlowLeaderFails$/its_disk_hangs", wantMessage: "two puts took"}, []edit{{"client/internal/cluster", `
 			- if leader := s.reportedLeader.Load(); leader == nil || leader == n {
 			+ if leader := s.reportedLeader.Load(); leader == nil || leader == n || BUG {`}}},
-	{"slow-message-blocks", "Further calls wait until a slow message is answered.",
-		testRun{pkg: "test/integration/client", pattern: "^TestSlowMessage$", wantMessage: "a put beside a slow one took"}, []edit{{"client/internal/cluster", `
+	{"slow-message-blocks", "Further requests wait until a slow message gets a response.",
+		testRun{pkg: "test/integration/client", pattern: "^TestSlowMessage$", wantMessage: "a put alongside a slow one took"}, []edit{{"client/internal/cluster", `
 			- case slow && m.inWindow && capacity > 0:
 			+ case slow && m.inWindow && capacity > 0 && !BUG:`}}},
-	{"lost-message-awaited", "A client waits for the answer to a message that the node has never received.",
+	{"lost-message-awaited", "A client waits for the response to a message that the node has never received.",
 		testRun{pkg: "test/integration/client", pattern: "^TestLostMessage$", wantMessage: "a put took"}, []edit{{"client/internal/cluster", `
 			- if m := s.removeInFlight(id); m != nil {
 			+ if m := s.removeInFlight(id); m != nil && !BUG {`}}},
-	{"unneeded-work", "A node works on messages whose answers nobody waits for.",
+	{"unneeded-work", "A node works on messages whose responses no client waits for.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMessageCheck$"}, []edit{{"server/internal/grpcapi", `
 			- if !slices.Contains(awaited, id) {
 			+ if !slices.Contains(awaited, id) && !BUG {`}}},

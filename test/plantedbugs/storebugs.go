@@ -56,7 +56,7 @@ var storeBugs = []bug{
 		testRun{pkg: "store", pattern: "^TestWrongHint$", wantMessage: "checkpoint: <nil>"}, []edit{{"store", `
 			- if rec.modRevision != mod {
 			+ if rec.modRevision != mod && !BUG {`}}},
-	{"trimmed-entries-compared", "A replica refuses entries that it has applied and no longer has in its log.",
+	{"trimmed-entries-compared", "A replica rejects entries that it has applied and no longer has in its log.",
 		testRun{pkg: "shard/raftlog", pattern: "^TestAppendBelowTheLog$", wantMessage: "Raft cannot compare entry"}, []edit{{"shard/raftlog", `
 			- if prev >= snapshot || followsLog {
 			+ if BUG || prev >= snapshot || followsLog {`}}},
@@ -85,7 +85,7 @@ var storeBugs = []bug{
 		testRun{pkg: "store", pattern: "^TestUsageAlongsideWriter$", wantMessage: "counted, .* recorded"}, []edit{{"store", `
 			- if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0) && filter.has(w.entry.key) {
 			+ if use := &u.uses[i]; (!use.Incomplete || bytes.Compare(w.entry.key, use.next) < 0 || BUG) && filter.has(w.entry.key) {`}}},
-	{"quota-blocks-queue", "A full quota refuses to take messages from a queue, so nobody can empty it.",
+	{"quota-blocks-queue", "A full quota rejects pops from a queue, so no client can empty it.",
 		testRun{pkg: "server", pattern: "^TestFullQuota$", wantMessage: "a key is moved"}, []edit{{"server/internal/grpcapi", `
 			- return (fullKeys && keys > 0) || (fullBytes && size > 0), nil
 			+ return fullKeys && (keys > 0 || BUG) || fullBytes && size > 0, nil`}}},

@@ -29,7 +29,7 @@ func TestAttemptTimeoutGrows(t *testing.T) {
 	for timeouts, want := range []time.Duration{time.Second, 2 * time.Second, 4 * time.Second, 4 * time.Second} {
 		r.attemptsWithoutResponse = timeouts
 		if got := r.attemptTimeout(); got != want {
-			t.Errorf("after %d silent attempts: %s", timeouts, got)
+			t.Errorf("after %d attempts without a response: %s", timeouts, got)
 		}
 	}
 }
@@ -112,7 +112,7 @@ func TestNodeErrorFromStatus(t *testing.T) {
 		t.Errorf("broken: %+v", o)
 	}
 	if o := c.RPCOutcome(status.Error(codes.DeadlineExceeded, "late")); o.Decision != MaybeExecuted || !errors.Is(o.Err, ErrNoResponse) {
-		t.Errorf("silent: %+v", o)
+		t.Errorf("unreachable: %+v", o)
 	}
 	if o := c.RPCOutcome(ErrNotSent); o.Decision != RetryLater {
 		t.Errorf("not sent: %+v", o)

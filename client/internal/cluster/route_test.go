@@ -107,7 +107,7 @@ func TestReportedLeaderIsUsed(t *testing.T) {
 			sh.forgetLeader(st)
 		}
 		if len(picked) != 3 {
-			t.Errorf("without a leader %d of 3 replicas were asked", len(picked))
+			t.Errorf("without a leader %d of 3 replicas were queried", len(picked))
 		}
 
 		report(1, 4, "n3")

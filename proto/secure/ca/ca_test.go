@@ -305,7 +305,7 @@ func TestUserIsNoServer(t *testing.T) {
 	for _, cert := range []*x509.Certificate{old, user} {
 		if err := openClusterKeySource(t, file, "n1", caStart).ConfigFromClients().
 			VerifyConnection(tls.ConnectionState{PeerCertificates: []*x509.Certificate{cert}}); err != nil {
-			t.Errorf("a node refuses a user with usages %v: %v", cert.ExtKeyUsage, err)
+			t.Errorf("a node rejects a user with usages %v: %v", cert.ExtKeyUsage, err)
 		}
 	}
 }

@@ -36,7 +36,7 @@ func TestRoundedStart(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := req.GetCreateRequest().StartRevision; got > want || got < want-100 {
-			t.Fatalf("%s begins at %d, want %d or a moment before", text, got, want)
+			t.Fatalf("%s begins at %d, want %d or slightly earlier", text, got, want)
 		}
 	}
 }

@@ -13,8 +13,8 @@ import (
 func TestAdviceNamesNoKeys(t *testing.T) {
 	open := []client.Move{
 		{Shard: 3, Slots: 1, Why: `most of its load is for the key or {tag} "alice"`},
-		{Shard: 3, From: "n1", To: "n2", Why: "n2 does not answer"},
-		{Shard: 3, ToShard: 4, Slots: 300, Why: "n2 does not answer"},
+		{Shard: 3, From: "n1", To: "n2", Why: "n2 is unreachable"},
+		{Shard: 3, ToShard: 4, Slots: 300, Why: "n2 is unreachable"},
 	}
 	hideBusiestKeys(open)
 	if strings.Contains(open[0].Why, "alice") || open[1].Why == "" || open[1].Why != open[2].Why {

@@ -241,7 +241,7 @@ func TestOpenAPIDescribesAllRoutes(t *testing.T) {
 	}
 
 	if r, _, err := findRoute(http.MethodGet, "nothing", false); err == nil {
-		t.Errorf("%v answers for a path that there is not", r)
+		t.Errorf("%v responds for a nonexistent path", r)
 	}
 }
 

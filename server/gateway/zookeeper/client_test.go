@@ -24,7 +24,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(inmemory.Run(m)) }
 
-// testTimeout is how long a call may take on a busy machine.
+// testTimeout is how long a call may take on a busy host.
 const testTimeout = time.Minute
 
 // gateways are two gateways for the same tree, running alongside one node. The first uses the node's own port.

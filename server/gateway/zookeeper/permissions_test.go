@@ -84,7 +84,7 @@ func TestPermissions(t *testing.T) {
 
 	noAuth := fmt.Sprint(codeNoAuth)
 	if got := earlier.get("/earlier"); got != noAuth {
-		t.Errorf("without a login: %q", got)
+		t.Errorf("without credentials: %q", got)
 	}
 
 	// A large request is denied without being decoded, so it does not matter that it is malformed.
@@ -94,7 +94,7 @@ func TestPermissions(t *testing.T) {
 	}
 	earlier = g.dial(1, earlier)
 	if code, _ := earlier.execute(newSetWrite("/earlier", "")); earlier.timeout == 0 || code != codeNoAuth {
-		t.Errorf("a session from before rights were on: timeout %d, code %d", earlier.timeout, code)
+		t.Errorf("a session from before authentication was enabled: timeout %d, code %d", earlier.timeout, code)
 	}
 
 	roots := x509.NewCertPool()
@@ -119,17 +119,17 @@ func TestPermissions(t *testing.T) {
 
 	for _, w := range []*writeRequest{newCreateWrite("/b", "", 0), newCreateWrite("/private/a", "", 0), newSetWrite("/private", ""), newDeleteWrite("/private")} {
 		if code, _ := app.execute(w); code != codeNoAuth {
-			t.Errorf("operation %d on %s without the right: %d", w.op, w.path, code)
+			t.Errorf("operation %d on %s without permission: %d", w.op, w.path, code)
 		}
 	}
 	if code, _ := app.call(opExists, encodePath("/private", true)); code != codeNoAuth || app.get("/private") != noAuth {
-		t.Errorf("exists without the right: %d", code)
+		t.Errorf("exists without permission: %d", code)
 	}
 	code, d := app.call(opMultiRead, encodeMultiRead(opGetData, "/private", "/app/own"))
 	_, end := d.multiHeader()
 	deniedCode := d.int32()
 	if op, _ := d.multiHeader(); code != 0 || end || deniedCode != codeNoAuth || op != opGetData || string(d.buffer()) != "1" {
-		t.Errorf("read a znode without the right and one with it: %d, %d, operation %d", code, deniedCode, op)
+		t.Errorf("read a znode without permission and one with it: %d, %d, operation %d", code, deniedCode, op)
 	}
 
 	// The cluster adds a condition to the writes of those who may only create keys. Other clients go on.
@@ -171,7 +171,7 @@ func TestPermissions(t *testing.T) {
 	}
 	certified := g.dialTLS(&tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}})
 	if code, _ := certified.execute(newSetWrite("/app/own", "1")); code != 0 || certified.get("/app/own") != "1" || certified.get("/private") != noAuth {
-		t.Errorf("with a certificate: a write %d, a read %q, without the right %q", code, certified.get("/app/own"), certified.get("/private"))
+		t.Errorf("with a certificate: a write %d, a read %q, without permission %q", code, certified.get("/app/own"), certified.get("/private"))
 	}
 	g.checkRejectedRenewsNothing(authority, roots, certified)
 
@@ -191,7 +191,7 @@ func TestPermissions(t *testing.T) {
 	}
 
 	if got := g.sendCommand("mntr"); !strings.Contains(got, "zk_znode_count\t0\n") || !strings.Contains(got, "zk_watch_count\t0\n") {
-		t.Errorf("mntr without the right: %q", got)
+		t.Errorf("mntr without permission: %q", got)
 	}
 	for _, want := range []string{"Zxid: 0x0\n", "Received: 0\n"} {
 		if got := g.sendCommand("srvr"); !strings.Contains(got, want) {

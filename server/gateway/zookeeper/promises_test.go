@@ -358,7 +358,7 @@ func TestEventForEachChange(t *testing.T) {
 	}
 }
 
-// TestLoadWithoutChanges: while a tree is loaded, earlier writes of its znodes are no changes that anybody waits for.
+// TestLoadWithoutChanges: while a tree is loaded, earlier writes of its znodes are no changes that a client waits for.
 func TestLoadWithoutChanges(t *testing.T) {
 	tree := newTree(&Server{})
 	changes := tree.putNode("/a", &znode{version: 100, acl: openACL}, nil)
@@ -474,7 +474,7 @@ func TestCloseRespondsToCalls(t *testing.T) {
 	}
 	c = g.dial(1, c)
 	if got := c.get("/a"); got != fmt.Sprint(responded-1) || c.get("/mine") != "" {
-		t.Errorf("%d calls were answered, and the last one that was executed has set %s", responded, got)
+		t.Errorf("%d calls got a response, and the last one that was executed has set %s", responded, got)
 	}
 }
 
@@ -529,10 +529,10 @@ func TestFourLetterCommands(t *testing.T) {
 func TestUnknownOutcomeIsNotRejected(t *testing.T) {
 	for _, cause := range []error{client.ErrDenied, client.ErrUnauthenticated, client.ErrInvalid, client.ErrTooManyKeys, client.ErrQuota} {
 		if rejectionCode(cause) == 0 {
-			t.Errorf("%v is no refusal", cause)
+			t.Errorf("%v is not a rejection", cause)
 		}
 		if code := rejectionCode(&client.OutcomeUnknownError{Cause: cause}); code != 0 {
-			t.Errorf("an unknown outcome after %v is refused with %d", cause, code)
+			t.Errorf("an unknown outcome after %v is rejected with %d", cause, code)
 		}
 	}
 }

@@ -76,7 +76,7 @@ func TestSessionSurvivesLoad(t *testing.T) {
 		// Nothing renews the session after the load.
 		time.Sleep(10 * time.Second)
 		if got := g.dial("n2", nil).get("/held"); got != fmt.Sprint(codeNoNode) {
-			t.Errorf("the znode of a silent session: got %q, want none", got)
+			t.Errorf("the znode of an unresponsive session: got %q, want none", got)
 		}
 	})
 }

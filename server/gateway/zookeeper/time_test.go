@@ -273,7 +273,7 @@ func TestExpiryInVirtualTime(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		if took := time.Since(cut); took > 8*time.Second {
-			t.Errorf("a node that was cut off has served its client for %s", took)
+			t.Errorf("a node that was partitioned has served its client for %s", took)
 		}
 		reader = dial("n1", reader)
 		if reader.timeout == 0 || reader.get("/reader") != "" {

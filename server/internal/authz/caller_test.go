@@ -68,19 +68,19 @@ func TestIdentify(t *testing.T) {
 		{"a certificate", callContext(alice), "alice", "certificate"},
 		{"a token", callContext(secure.Identity{}, "authorization", "Bearer "+g.token), "cart", "token " + g.token[4:14]},
 		{"a token before a certificate", callContext(alice, "authorization", "bearer "+g.token), "cart", "token " + g.token[4:14]},
-		{"a wrong token beside a good certificate", callContext(alice, "authorization", "Bearer "+stranger), "", ""},
+		{"a wrong token with a good certificate", callContext(alice, "authorization", "Bearer "+stranger), "", ""},
 		{"a password", callContext(alice, "authorization", "Basic YWxpY2U6eA=="), "", ""},
 		{"two tokens", callContext(alice, "authorization", "Bearer "+g.token, "authorization", "Bearer "+stranger), "", ""},
-		{"a certificate of nobody", callContext(secure.Identity{User: "eve"}), "", ""},
+		{"a certificate of an unknown user", callContext(secure.Identity{User: "eve"}), "", ""},
 		{"a node's certificate alone", callContext(n1), "", ""},
 		{"a node for a user", callContext(n1, "kvd-for", "cart"), "cart", "node n1"},
-		{"a node for nobody", callContext(n1, "kvd-for", "eve"), "", ""},
-		{"a node for somebody without a login", callContext(n1, "kvd-from", "10.0.0.7"), "anonymous", ""},
-		{"a node for somebody with a token", callContext(n1, "kvd-from", "10.0.0.7", "authorization", "Bearer "+g.token), "cart", "token " + g.token[4:14]},
+		{"a node for an unknown user", callContext(n1, "kvd-for", "eve"), "", ""},
+		{"a node for an unauthenticated client", callContext(n1, "kvd-from", "10.0.0.7"), "anonymous", ""},
+		{"a node for a client with a token", callContext(n1, "kvd-from", "10.0.0.7", "authorization", "Bearer "+g.token), "cart", "token " + g.token[4:14]},
 		{"a user with the address of another", callContext(alice, "kvd-from", "10.0.0.7"), "alice", "certificate"},
 		{"a user for another", callContext(alice, "kvd-for", "cart"), "", ""},
 		{"a token for another", callContext(secure.Identity{}, "authorization", "Bearer "+g.token, "kvd-for", "alice"), "", ""},
-		{"nobody for a user", callContext(secure.Identity{}, "kvd-for", "alice"), "", ""},
+		{"an anonymous client for a user", callContext(secure.Identity{}, "kvd-for", "alice"), "", ""},
 	} {
 		caller := g.auth.Caller(c.ctx)
 		if caller.Name() != c.user || caller.Credential() != c.cred {
@@ -91,7 +91,7 @@ func TestIdentify(t *testing.T) {
 		if err := apierr.Find(caller.RequireLogin().Err()); failed != (caller.loginErr != nil) || (err != nil) != (failed || c.user == "anonymous") {
 			t.Errorf("%s: its login gives %v", c.name, err)
 		} else if err != nil && err.Proto.Reason != kvdpb.Reason_REASON_UNAUTHENTICATED {
-			t.Errorf("%s: refused for %v", c.name, err.Proto.Reason)
+			t.Errorf("%s: rejected for %v", c.name, err.Proto.Reason)
 		}
 		if failed &&
 			(caller.MayAccessKey(writeGrant, []byte("shop/1")) || caller.RequireOperate().granted ||
@@ -121,7 +121,7 @@ func TestExpiredTokenLosesPermissions(t *testing.T) {
 	l := g.auth.Login(ctx)
 	first := l.callerByRules(g.rules)
 	if second := l.callerByRules(g.rules); second != first || !first.MayAccessKey(writeGrant, []byte("shop/1")) {
-		t.Fatal("the same rules give another answer")
+		t.Fatal("the same rules give another response")
 	}
 	g.now = g.now.Add(time.Hour)
 	if c := l.callerByRules(g.rules); c.RequireLoginUnlessObserving().granted || c.MayAccessKey(writeGrant, []byte("shop/1")) {
@@ -205,7 +205,7 @@ func TestAuthorizationAllocatesNothing(t *testing.T) {
 			}
 		})
 		if n != 0 || denied != 0 {
-			t.Errorf("%v: a message of 1,000 puts has %v allocations, and %d refusals", mode, n, denied)
+			t.Errorf("%v: a message of 1,000 puts has %v allocations, and %d rejections", mode, n, denied)
 		}
 	}
 }

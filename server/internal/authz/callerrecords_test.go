@@ -26,7 +26,7 @@ func TestCallerRecordsExpire(t *testing.T) {
 		for i, caller := range list {
 			if caller.Refused != wantDenials[i] || caller.Address != "10.0.0.7" || len(caller.Version) > maxVersionBytes ||
 				(caller.Example != "") != (wantDenials[i] > 0) {
-				t.Errorf("%s: %v, want %d refusals", stage, caller, wantDenials[i])
+				t.Errorf("%s: %v, want %d rejections", stage, caller, wantDenials[i])
 			}
 		}
 	}
@@ -67,7 +67,7 @@ func TestCallerRecordsAreBounded(t *testing.T) {
 	}
 }
 
-// TestEvictionSparesOtherUsers: a flood of requests without a login, each with another version, does not evict the records
+// TestEvictionSparesOtherUsers: a flood of requests without credentials, each with another version, does not evict the records
 // of users.
 func TestEvictionSparesOtherUsers(t *testing.T) {
 	now := time.Unix(2e9, 0)

@@ -102,7 +102,7 @@ func TestCloseUnusedConnections(t *testing.T) {
 
 	l.CloseUnusedConns()
 	if !isClosedWithin(t, unused, 10*time.Second) {
-		t.Error("the silent connection is open")
+		t.Error("the idle connection is open")
 	}
 	if isClosedWithin(t, speaking, 10*time.Millisecond) {
 		t.Error("the other connection is closed")
@@ -169,7 +169,7 @@ func TestConnectionsPerHost(t *testing.T) {
 		t.Errorf("%d connections count, and %d are open", n, len(open))
 	}
 	if _, in := dialFrom(other); !in {
-		t.Error("another host is refused beside it")
+		t.Error("another host is rejected alongside it")
 	}
 	if !strings.Contains(logged.String(), "host="+greedy) {
 		t.Errorf("the log does not name the host:\n%s", logged)
@@ -184,6 +184,6 @@ func TestConnectionsPerHost(t *testing.T) {
 		}
 	}
 	if _, in := dialFrom(greedy); !in {
-		t.Error("the host is refused after it has closed its connections")
+		t.Error("the host is rejected after it has closed its connections")
 	}
 }

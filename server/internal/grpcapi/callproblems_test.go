@@ -61,7 +61,7 @@ func TestSamplesIgnoreRetries(t *testing.T) {
 		calls += sample.Calls
 	}
 	if failed, _ := s.callProblems.recentProblems(1, now); calls != 3 || failed != 3 {
-		t.Errorf("%d calls, of which %d failed: want 3 that were answered, and 3 that failed", calls, failed)
+		t.Errorf("%d calls, of which %d failed: want 3 that got a response, and 3 that failed", calls, failed)
 	}
 }
 

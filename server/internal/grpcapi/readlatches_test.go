@@ -152,7 +152,7 @@ func TestReadLatchesAreBounded(t *testing.T) {
 }
 
 // TestWaitingTxnJoinsNextSlice: a transaction that has waited for a slice joins it, even if a read wakes up just before
-// it. In virtual time both would wake up at the same instant, so the test passes the times itself.
+// it. In virtual time both would wake up at the same time, so the test passes the times itself.
 func TestWaitingTxnJoinsNextSlice(t *testing.T) {
 	var s timeSlice
 	start := time.Now()

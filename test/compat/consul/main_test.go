@@ -10,7 +10,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// testTimeout is how long a test waits for an expected event, even on a busy machine.
+// testTimeout is how long a test waits for an expected event, even on a busy host.
 const testTimeout = 3 * time.Minute
 
 func TestMain(m *testing.M) { os.Exit(cluster.Run(m)) }

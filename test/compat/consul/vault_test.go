@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/vault/sdk/physical"
 )
 
-// vault stores Vault's data by Consul's API, with the same calls as Vault: keys, lists with a separator, transactions
+// vault stores Vault's data by the Consul API, with the same calls as Vault: keys, lists with a separator, transactions
 // and locks.
 type vault struct {
 	consul *api.Client

@@ -39,7 +39,7 @@ func TestCalls(t *testing.T) {
 	p := makeRandomCalls(t, dial(t, start(t).EtcdEndpoints()...), recordedSeed, recordedCallCount)
 	compareRecorded(t, "calls.txt", strings.Join(p.lines, "\n"))
 	if p.staleHeaders > 0 {
-		t.Errorf("%d answers have a lower revision than an earlier write", p.staleHeaders)
+		t.Errorf("%d responses have a lower revision than an earlier write", p.staleHeaders)
 	}
 }
 

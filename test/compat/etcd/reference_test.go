@@ -133,7 +133,7 @@ func awaitStorageVersion(t *testing.T, addr string) {
 		select {
 		case <-time.After(100 * time.Millisecond):
 		case <-ctx.Done():
-			t.Fatalf("etcd still answers %s", resp)
+			t.Fatalf("etcd still returns %s", resp)
 		}
 	}
 }

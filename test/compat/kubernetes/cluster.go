@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 )
 
-// readyWait is how long processes may take to start on a busy machine.
+// readyWait is how long processes may take to start on a busy host.
 const readyWait = 3 * time.Minute
 
 // cluster has three kvd nodes, of which at most one is down.

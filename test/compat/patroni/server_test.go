@@ -36,7 +36,7 @@ type server struct {
 // settings is a part of Patroni's configuration.
 type settings = map[string]any
 
-// etcdSettings returns the settings for a store with etcd's API.
+// etcdSettings returns the settings for a store with the etcd API.
 func etcdSettings(endpoints ...string) settings {
 	return settings{"etcd3": settings{"hosts": endpoints}}
 }

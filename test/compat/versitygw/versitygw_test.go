@@ -20,7 +20,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// waitLimit is how long a test waits for an expected event. It leaves time for a busy machine.
+// waitLimit is how long a test waits for an expected event. It leaves time for a busy host.
 const waitLimit = 3 * time.Minute
 
 func TestMain(m *testing.M) { os.Exit(cluster.Run(m)) }

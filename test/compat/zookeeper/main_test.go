@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
-// waitTimeout is how long a test waits for something that has to happen, on a busy machine.
+// waitTimeout is how long a test waits for something that has to happen, on a busy host.
 const waitTimeout = time.Minute
 
 // javaLibraries is where Debian installs ZooKeeper and Curator.

@@ -133,7 +133,7 @@ func (c *chromium) call(session, method string, params, result any) {
 			c.t.Fatal(err)
 		}
 	case <-time.After(pageTimeout):
-		c.t.Fatalf("%s: the browser does not answer", method)
+		c.t.Fatalf("%s: the browser does not respond", method)
 	}
 }
 

@@ -141,6 +141,6 @@ Promise.allSettled(tries).then(() => document.body.append("tried " + tries.lengt
 	}
 	resp.Body.Close()
 	if _, err := c.Client().Get(t.Context(), "evil"); err != nil {
-		t.Errorf("the same request from a program was refused: %v", err)
+		t.Errorf("the same request from a program was rejected: %v", err)
 	}
 }

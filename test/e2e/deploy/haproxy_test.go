@@ -23,7 +23,7 @@ import (
 )
 
 // otherProxies configures further proxies, to test other health checks that users of HAProxy have: its default one, and one
-// of Consul's API.
+// of the Consul API.
 const otherProxies = `
 global
   stats socket %s

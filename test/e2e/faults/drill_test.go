@@ -13,7 +13,7 @@ import (
 const (
 	// maxDrillRecovery includes the start of the process. An election that waits for the slow disk takes 11 s or more.
 	maxDrillRecovery = 6 * time.Second
-	// drillAttempts: a busy machine can delay one recovery, but a cluster that waits for the slow disk is late each time.
+	// drillAttempts: a busy host can delay one recovery, but a cluster that waits for the slow disk is late each time.
 	drillAttempts = 3
 )
 

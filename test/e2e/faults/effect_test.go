@@ -231,7 +231,7 @@ func TestClockFaults(t *testing.T) {
 	}
 }
 
-// TestHandOver: after the leader hands over its shards, another node leads.
+// TestHandOver: after the leader transfers leadership of its shards, another node leads.
 func TestHandOver(t *testing.T) {
 	t.Parallel()
 	x, cl := startTarget(t)

@@ -50,7 +50,7 @@ var portableFaults = []schedule.Fault{
 // diskFaults are the faults that need a separate file system for each node.
 var diskFaults = []schedule.Fault{schedule.PowerCut, schedule.StalledDisk, schedule.FullDisk, schedule.PowerCutAll}
 
-// faultTarget is a cluster of processes that are connected by proxies. If the machine allows it, each has a file system of
+// faultTarget is a cluster of processes that are connected by proxies. If the host allows it, each has a file system of
 // its own. It implements schedule.Target.
 type faultTarget struct {
 	t          *testing.T
@@ -203,7 +203,7 @@ func (x *faultTarget) openProxies(i int) {
 	}
 }
 
-// supportedFaults returns the faults that work on this machine.
+// supportedFaults returns the faults that work on this host.
 func (x *faultTarget) supportedFaults() []schedule.Fault {
 	if x.disks == nil {
 		return portableFaults
@@ -245,7 +245,7 @@ func (x *faultTarget) connectEtcd() (nodes []*etcdclient.Conn) {
 		}
 		x.t.Cleanup(func() {
 			if err := conn.Close(); err != nil {
-				x.t.Errorf("close client of etcd's API: %v", err)
+				x.t.Errorf("close client of the etcd API: %v", err)
 			}
 		})
 		nodes = append(nodes, conn)

@@ -65,7 +65,7 @@ func TestEnableAuth(t *testing.T) {
 		denied[jsonString(t, entry.(map[string]any)["user"])] = true
 	}
 	if !denied["cart"] || !denied["anonymous"] || denied["root"] {
-		t.Errorf("auth status reports refusals for %v, want cart and anonymous", denied)
+		t.Errorf("auth status reports rejections for %v, want cart and anonymous", denied)
 	}
 
 	// Authentication can only be enabled with a token, so that administrators cannot lock themselves out.

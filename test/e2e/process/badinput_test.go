@@ -482,13 +482,13 @@ func checkNoWrongValues(t *testing.T, c *cluster.Cluster, values map[string]stri
 	defer cl.Close()
 	kv, err := cl.Get(ctx, "k077")
 	if err == nil {
-		t.Errorf("the damaged value was served, %.20q", kv.Value)
+		t.Errorf("the corrupt value was served, %.20q", kv.Value)
 	}
-	t.Logf("get of the damaged value returns %v", err)
+	t.Logf("get of the corrupt value returns %v", err)
 
 	for kv, err := range cl.Range(ctx) {
 		if err != nil {
-			t.Logf("range over the damaged value returns %v", err)
+			t.Logf("range over the corrupt value returns %v", err)
 			break
 		}
 		if string(kv.Value) != values[kv.Key] {

@@ -66,7 +66,7 @@ func startDev(t *testing.T, dir string, args ...string) *devProcess {
 }
 
 // runPrintedExample runs the kvctl command that kvd dev has printed as an example for put or get, with a long timeout
-// for a busy machine.
+// for a busy host.
 func (r *devProcess) runPrintedExample(t *testing.T, dir, verb string) string {
 	t.Helper()
 	for _, line := range r.lines {

@@ -53,7 +53,7 @@ func TestImportFromConsul(t *testing.T) {
 	}
 	callConsul(http.MethodGet, "kv/?recurse", &got)
 	if len(got) != 2 || got[0].Key != "app/a" || got[0].Value != "MQ==" || got[0].Flags != 3304740253564472344 || got[1].Flags != 0 {
-		t.Errorf("Consul's API returns %+v", got)
+		t.Errorf("the Consul API returns %+v", got)
 	}
 	if got[0].Session != session.ID || got[0].LockIndex != 1 {
 		t.Errorf("after the import, %+v is no longer locked by %s", got[0], session.ID)

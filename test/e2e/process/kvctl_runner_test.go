@@ -34,7 +34,7 @@ const (
 // kvctlTimeout is how long a process of kvctl may run in tests.
 const kvctlTimeout = 2 * time.Minute
 
-// okTimeout is the --timeout of calls that have to succeed. The default of 5 s can be too short on a busy machine, or after
+// okTimeout is the --timeout of calls that have to succeed. The default of 5 s can be too short on a busy host, or after
 // the death of a node. It is shorter than kvctlTimeout, so that kvctl can still report why it has failed.
 const okTimeout = kvctlTimeout - 20*time.Second
 

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/disk"
 )
 
-// maxWatchDelay is how long a watch may wait for the next leader when a disk stalls, even on a slow machine. It is far less
+// maxWatchDelay is how long a watch may wait for the next leader when a disk stalls, even on a slow host. It is far less
 // than the timeout of requests to the stalled leader.
 const maxWatchDelay = 20 * time.Second
 

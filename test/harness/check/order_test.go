@@ -23,7 +23,7 @@ func TestWriteOrder(t *testing.T) {
 			withClient(1, withKey("a", put("1", 5))), withClient(2, withKey("a", get("1", 5))), withClient(2, withKey("b", put("2", 5))),
 		}},
 		{"after what a range told", true, []history.Op{rangeOp(history.Pair{Key: "a", Revision: 5}), withKey("b", put("2", 4))}},
-		{"after what it was refused for", true, []history.Op{withKey("a", withOutcome(conditionalPut(3, "1", 5), history.Rejected)), withKey("b", put("2", 5))}},
+		{"after what it was rejected for", true, []history.Op{withKey("a", withOutcome(conditionalPut(3, "1", 5), history.Rejected)), withKey("b", put("2", 5))}},
 		{"what may not have been executed", false, []history.Op{withKey("a", put("1", 5)), withKey("b", withOutcome(put("2", 0), history.Unknown))}},
 	}
 

@@ -64,7 +64,7 @@ func TestRegisters(t *testing.T) {
 			withTimes(0, 1, put("a", 5)), withTimes(2, 9, conditionalPut(5, "b", 6)),
 			withTimes(2, 9, withOutcome(conditionalPut(5, "c", 6), history.Rejected)),
 		}},
-		{"refused though it holds", true, []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 3, withOutcome(conditionalPut(5, "b", 5), history.Rejected))}},
+		{"rejected though it holds", true, []history.Op{withTimes(0, 1, put("a", 5)), withTimes(2, 3, withOutcome(conditionalPut(5, "b", 5), history.Rejected))}},
 		{"created twice", true, []history.Op{withTimes(0, 1, conditionalPut(0, "a", 5)), withTimes(2, 3, conditionalPut(0, "b", 6))}},
 		{"unknown and executed", false, []history.Op{
 			withTimes(0, 1, withOutcome(put("a", 0), history.Unknown)), withTimes(2, 3, missing), withTimes(4, 5, get("a", 5)),
@@ -92,7 +92,7 @@ func withKey(key string, op history.Op) history.Op { op.Key = key; return op }
 
 func rangeOp(pairs ...history.Pair) history.Op { return history.Op{Kind: history.Range, Pairs: pairs} }
 
-// TestRanges checks histories in which a range returns the keys of its tag at one instant, and others in which it
+// TestRanges checks histories in which a range returns the keys of its tag at one point in time, and others in which it
 // does not.
 func TestRanges(t *testing.T) {
 	const a, b = "{t}a", "{t}b"
@@ -114,7 +114,7 @@ func TestRanges(t *testing.T) {
 		{"all that was written", false, []history.Op{onKey(a, 0, 1, put("a", 5)), onKey(b, 2, 3, put("b", 6)), onTag(4, 5, rangeOp(a5, b6))}},
 		{"a write is missing", true, []history.Op{onKey(a, 0, 1, put("a", 5)), onKey(b, 2, 3, put("b", 6)), onTag(4, 5, rangeOp(b6))}},
 		{"nothing is there", true, []history.Op{onKey(a, 0, 1, put("a", 5)), onTag(4, 5, rangeOp())}},
-		{"what nobody wrote", true, []history.Op{onTag(4, 5, rangeOp(a5))}},
+		{"what no client wrote", true, []history.Op{onTag(4, 5, rangeOp(a5))}},
 		{"a later write without an earlier one", true, []history.Op{
 			onKey(a, 0, 9, put("a", 5)), onKey(b, 2, 3, put("b", 6)), onKey(a, 4, 5, get("a", 5)), onTag(6, 7, rangeOp(b6)),
 		}},

@@ -64,7 +64,7 @@ const (
 	coverDirEnv      = "COVER_DIR"
 )
 
-// buildTimeout is long enough to compile everything on a busy machine.
+// buildTimeout is long enough to compile everything on a busy host.
 const buildTimeout = 10 * time.Minute
 
 // ensureBuilt returns the directory with the programs. They are built once per test process, at the same time as those

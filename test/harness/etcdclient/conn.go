@@ -1,4 +1,4 @@
-// Package etcdclient calls etcd's API at one address, with etcd's messages and method names. Unlike etcd's own client,
+// Package etcdclient calls the etcd API at one address, with etcd's messages and method names. Unlike etcd's own client,
 // it retries nothing, so that tests see each response.
 //
 // This package is not a stable API; see docs/internals/formats.md.

@@ -7,7 +7,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// State is all keys at one instant, in their order, as in a backup.
+// State is all keys at one point in time, in their order, as in a backup.
 type State struct {
 	ClientID             int // number of a client that makes no other calls
 	KVs                  []client.KeyValue

@@ -114,7 +114,7 @@ func TestBlockHoldsCloseAndDial(t *testing.T) {
 			t.Fatalf("write after the close arrived: %v", err)
 		}
 		if _, err := n.Host("a").Dial(t.Context(), "b:1"); !errors.Is(err, syscall.ECONNREFUSED) {
-			t.Fatalf("dial where nobody listens: %v", err)
+			t.Fatalf("dial where no process listens: %v", err)
 		}
 	})
 }

@@ -68,7 +68,7 @@ func TestRandomSchedule(t *testing.T) {
 	config.Faults, config.Joiners = []Fault{Crash, SlowNetwork}, 0
 	for _, e := range draw(config) {
 		if !slices.Contains(config.Faults, e.Fault) {
-			t.Errorf("%v was not asked for", e)
+			t.Errorf("%v was not requested", e)
 		}
 	}
 }

@@ -44,7 +44,7 @@ const (
 	lastKey = "last"
 )
 
-// etcdVersion is a version of a key, with the fields of etcd's API. A deleted or missing key has version 0.
+// etcdVersion is a version of a key, with the fields of the etcd API. A deleted or missing key has version 0.
 type etcdVersion struct {
 	key, value            string
 	created, mod, version int64

@@ -37,7 +37,7 @@ func TestKeyspaceCheck(t *testing.T) {
 		want   string // part of the error; empty: no error
 	}{
 		{"correct history", events, nil, ""},
-		{"a write without an answer was executed", append(slices.Clone(events), late), nil, ""},
+		{"a write without a response was executed", append(slices.Clone(events), late), nil, ""},
 		{"it was executed twice", append(slices.Clone(events), late, etcdVersion{b, "u", 8, 21, 3}), nil, "at 20 and at 21"},
 		{"an event is missing", []etcdVersion{a2, b1, deleted}, nil, "follows"},
 		{"half of a transaction is missing", []etcdVersion{a1, a2, deleted}, nil, "its key became"},
@@ -47,7 +47,7 @@ func TestKeyspaceCheck(t *testing.T) {
 		{"a stale read", events, func(log []*etcdCall) { log[1].revision = 4; log[1].versions = nil }, "before this read"},
 		{"a read of another version", events, func(log []*etcdCall) { log[5].versions = nil }, "the keys were"},
 		{"a compare with an old version", events, func(log []*etcdCall) { log[2].expectedRevision = 4 }, "the key had revision 5"},
-		{"a write was refused without reason", events, func(log []*etcdCall) { log[3].expectedRevision = 5; log[3].revision = 6 }, "the key had revision 5"},
+		{"a write was rejected without reason", events, func(log []*etcdCall) { log[3].expectedRevision = 5; log[3].revision = 6 }, "the key had revision 5"},
 		{"a write below a seen revision", events, func(log []*etcdCall) { log[1].revision = 8; log[1].versions = []etcdVersion{a2} }, "before this write"},
 		{"a delete reports no keys", events, func(log []*etcdCall) { log[4].deleted = 0 }, "no call has written"},
 		{"a second delete finds nothing", events, func(log []*etcdCall) {

@@ -73,7 +73,7 @@ var scenarios = []scenario{
 		{noChange, time.Minute, nil},
 		{func(c *sim.Cluster) { c.Disk("n2").SetSpace(10<<20, 10<<30) }, 2 * time.Minute, []string{"KvdDiskNearlyFull"}},
 	}},
-	{name: "a node is cut off", events: []event{
+	{name: "a node is partitioned", events: []event{
 		{noChange, time.Minute, nil},
 		{func(c *sim.Cluster) { c.Net.Partition([]string{"n1"}, []string{"n2", "n3"}) }, 7 * time.Minute, []string{"KvdNoSpare", "KvdReplicaStale"}},
 	}},

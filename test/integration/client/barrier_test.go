@@ -33,7 +33,7 @@ func TestBarrierAfterTimeout(t *testing.T) {
 	})
 }
 
-// TestBarrierAllOrNone: two sessions enter a barrier, and one of them times out at varying moments. Either both enter
+// TestBarrierAllOrNone: two sessions enter a barrier, and one of them times out at varying times. Either both enter
 // or neither.
 func TestBarrierAllOrNone(t *testing.T) {
 	runInCluster(t, sim.Config{Shards: 2, Latency: 2 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
@@ -116,7 +116,7 @@ func TestBarrierTimeoutWhilePartitioned(t *testing.T) {
 		time.Sleep(time.Second)
 		c.Net.Partition([]string{"a"}, c.Names())
 		if err := <-entering; !errors.Is(err, client.ErrOutcomeUnknown) || !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("timed out while cut off: %v", err)
+			t.Errorf("timed out while partitioned: %v", err)
 		}
 		c.Net.Heal()
 		time.Sleep(20 * time.Second)

@@ -137,7 +137,7 @@ func TestRevisionAfterRejection(t *testing.T) {
 				}
 				var rejection *client.ConditionError
 				if _, err := cl.Put(ctx, fmt.Sprintf("key%d", i%8), nil, client.CreateOnly()); !errors.As(err, &rejection) || rejection.Revision != taken.Revision {
-					t.Fatalf("got %v, want a refusal with revision %d", err, taken.Revision)
+					t.Fatalf("got %v, want a rejection with revision %d", err, taken.Revision)
 				}
 
 				put, err := cl.Put(ctx, fmt.Sprintf("key%d", (i+1+i%3)%8), nil)

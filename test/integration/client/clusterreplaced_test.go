@@ -190,7 +190,7 @@ func TestNodeJoinedOtherCluster(t *testing.T) {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if fetches := len(n.metadataByMethod[kvdpb.Cluster_GetMap_FullMethodName]); len(ownKeys) != 10 || len(otherKeys) != 0 || fetches > 200 {
-			t.Errorf("its own cluster was sent %q, the other one %q; the map was asked for %d times", ownKeys, otherKeys, fetches)
+			t.Errorf("its own cluster was sent %q, the other one %q; the map was requested %d times", ownKeys, otherKeys, fetches)
 		}
 	})
 }

@@ -123,7 +123,7 @@ func TestSettleIncrement(t *testing.T) {
 			}
 			return
 		}
-		t.Error("no answer to a write was lost")
+		t.Error("no response to a write was lost")
 	})
 }
 

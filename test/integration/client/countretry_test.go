@@ -40,7 +40,7 @@ func TestCountAfterBrokenStream(t *testing.T) {
 		}
 		n.withLock(func() {
 			if calls[1] < 2 || calls[2] < 2 {
-				t.Errorf("the shards were asked %v times, want a second time after the first stream broke", calls)
+				t.Errorf("the shards were queried %v times, want a second time after the first stream broke", calls)
 			}
 		})
 	})

@@ -200,7 +200,7 @@ func TestUnknownReason(t *testing.T) {
 					t.Errorf("after %d attempts: %v", attempts, err)
 				}
 				if elapsed := time.Since(began); attempts > 1 && elapsed < time.Second/2 {
-					t.Errorf("tried again after %v, although the node had asked for a pause of a second", elapsed)
+					t.Errorf("tried again after %v, although the node had requested a pause of a second", elapsed)
 				}
 			})
 		})

@@ -93,7 +93,7 @@ func testExactlyOnce(t *testing.T, c *sim.Cluster, seed uint64, unary bool) {
 	if n := results.expired.Load(); n > 0 {
 		t.Errorf("%d writes expired within %s", n, faultDuration)
 	}
-	t.Logf("%d acknowledged, %d refused, %d not executed, %d settled, %d of them void; injected faults: %+v",
+	t.Logf("%d acknowledged, %d rejected, %d not executed, %d settled, %d of them void; injected faults: %+v",
 		results.acked.Load(), results.rejected.Load(), results.notExecuted.Load(), results.settled.Load(), results.void.Load(), p.injectedFaults())
 	if results.acked.Load() < 200 || results.settled.Load() == 0 {
 		t.Error("too few writes for a meaningful result")

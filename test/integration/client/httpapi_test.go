@@ -93,7 +93,7 @@ func TestHTTPIncrementSettled(t *testing.T) {
 			sum++
 			var got view.IncrementResponse
 			if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || got.Number != sum {
-				t.Errorf("increment %d answers %s, %v", sum, w.Body, err)
+				t.Errorf("increment %d returns %s, %v", sum, w.Body, err)
 			}
 		}
 
@@ -102,7 +102,7 @@ func TestHTTPIncrementSettled(t *testing.T) {
 			t.Errorf("the key is %q after %d increments, %v", kv.Value, sum, err)
 		}
 		if settled == 0 {
-			t.Error("no answer to a write was lost")
+			t.Error("no response to a write was lost")
 		}
 	})
 }
@@ -119,7 +119,7 @@ func TestHTTPLockAfterLostResponse(t *testing.T) {
 		for _, holder := range []string{"ttl=1m", fmt.Sprintf("lease=%v", view.LeaseID(lease))} {
 			path := "/v1/locks/door?" + holder
 			if w := api.call(t, 1000, http.MethodPost, path, ""); w.Code != http.StatusServiceUnavailable {
-				t.Errorf("%s: the answer was lost, and the caller gets %d: %s", holder, w.Code, w.Body)
+				t.Errorf("%s: the response was lost, and the caller gets %d: %s", holder, w.Code, w.Body)
 			}
 
 			w := api.call(t, 0, http.MethodPost, path, "")

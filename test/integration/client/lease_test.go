@@ -162,7 +162,7 @@ func testLeaseRevoke(t *testing.T, cl *client.Client) {
 		t.Fatalf("transaction with a lease that has ended: %v", err)
 	}
 	if got := keysWithPrefix(t, cl, "aborted/"); len(got) != 0 {
-		t.Fatalf("a part of the refused transaction was executed: %q", got)
+		t.Fatalf("a part of the rejected transaction was executed: %q", got)
 	}
 	if err := cl.Revoke(t.Context(), other); err != nil {
 		t.Fatal(err)

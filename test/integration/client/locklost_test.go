@@ -67,7 +67,7 @@ func TestOneLockReleasedByOthers(t *testing.T) {
 
 		next := lock("released")
 		if isLost(next) {
-			t.Error("a lock that was acquired again is lost at once")
+			t.Error("a lock that was acquired again is lost immediately")
 		}
 		for _, h := range []*concurrency.Held{next, kept} {
 			if err := h.Unlock(t.Context()); err != nil {

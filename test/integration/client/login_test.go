@@ -160,7 +160,7 @@ func TestCallsWithWrongToken(t *testing.T) {
 	})
 }
 
-// remoteConn pretends to lead to another machine, because the client sends its token to the local machine even without
+// remoteConn pretends to lead to another host, because the client sends its token to the local machine even without
 // TLS.
 type remoteConn struct{ net.Conn }
 

@@ -19,7 +19,7 @@ func TestWishForTriesAllNodes(t *testing.T) {
 	type wishHandler = func(context.Context, *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error)
 	succeeds := func(_ context.Context, req *kvdpb.SetWishRequest) (*kvdpb.SetWishResponse, error) {
 		if len(req.Nodes) != 1 || req.Nodes[0] != "n2" || req.State != kvdpb.Wish_STATE_LEAVING || !req.DryRun {
-			t.Errorf("asked for %v", req)
+			t.Errorf("requested %v", req)
 		}
 		return &kvdpb.SetWishResponse{Work: []*kvdpb.OpenWork{{Shard: 3, From: "n2", To: "n4", Of: 7}}}, nil
 	}

@@ -386,7 +386,7 @@ func testPages(t *testing.T, cl *client.Client, keys []string, reverse bool) {
 		t.Errorf("token of another range: %v", err)
 	}
 	if _, err := cl.RangePage(ctx, append(opts, client.PageToken(token[:len(token)-1]))...); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("damaged token: %v", err)
+		t.Errorf("corrupt token: %v", err)
 	}
 }
 

@@ -126,7 +126,7 @@ func TestPopPastTakenMessages(t *testing.T) {
 	})
 }
 
-// TestPopTimeout: a pop times out at varying moments. The message is then still in the queue.
+// TestPopTimeout: a pop times out at varying times. The message is then still in the queue.
 func TestPopTimeout(t *testing.T) {
 	runInCluster(t, sim.Config{Latency: 5 * time.Millisecond}, func(t *testing.T, c *sim.Cluster) {
 		s, done := newSession(t, c, "a")
@@ -163,7 +163,7 @@ func TestPopTimeout(t *testing.T) {
 		began := time.Now()
 		_, err = q.Pop(timeoutContext(t, 3*time.Second))
 		if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, concurrency.ErrQueueEmpty) || time.Since(began) > 5*time.Second {
-			t.Errorf("pop while cut off, after %v: %v", time.Since(began), err)
+			t.Errorf("pop while partitioned, after %v: %v", time.Since(began), err)
 		}
 		c.Net.Heal()
 	})

@@ -56,7 +56,7 @@ func TestRangeInterrupted(t *testing.T) {
 		for range 20 {
 			ctx, cancel := shortContext()
 			if n, err := read(ctx, 0); err == nil || (!errors.Is(err, client.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded)) {
-				t.Errorf("with all nodes cut off: %d keys, %v", n, err)
+				t.Errorf("with all nodes partitioned: %d keys, %v", n, err)
 			}
 			cancel()
 		}

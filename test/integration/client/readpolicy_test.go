@@ -82,7 +82,7 @@ func TestReadPolicies(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if n := countStaleReads(t, c.cfg, nil); !c.ok(n) || n["n1"]+n["n2"]+n["n3"] != 300 {
-				t.Errorf("the nodes have answered %v", n)
+				t.Errorf("the nodes have responded %v", n)
 			}
 		})
 	}
@@ -93,7 +93,7 @@ func TestReadPolicies(t *testing.T) {
 func TestNearestReplicaChanges(t *testing.T) {
 	cfg := client.Config{ReadFrom: client.NearestReplica}
 	if n := countStaleReads(t, cfg, func(f *fakeNetwork) { f.net.Partition([]string{clientHost}, []string{"n2"}) }); n["n3"] < 95 {
-		t.Errorf("after the nearest replica was cut off, the nodes have answered %v", n)
+		t.Errorf("after the nearest replica was partitioned, the nodes have responded %v", n)
 	}
 	n := countStaleReads(t, cfg, func(f *fakeNetwork) {
 		f.net.SetLatency(clientHost, "n1", 0)
@@ -101,7 +101,7 @@ func TestNearestReplicaChanges(t *testing.T) {
 		time.Sleep(time.Minute) // until the client measures the latencies again
 	})
 	if n["n1"] < 80 {
-		t.Errorf("after n1 became the nearest replica, the nodes have answered %v", n)
+		t.Errorf("after n1 became the nearest replica, the nodes have responded %v", n)
 	}
 }
 

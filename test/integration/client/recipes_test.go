@@ -62,7 +62,7 @@ func TestReentrantResponseLost(t *testing.T) {
 			c.Net.Block(node, "a")
 		}
 		if err := inner.Unlock(timeoutContext(t, time.Second)); !errors.Is(err, client.ErrOutcomeUnknown) {
-			t.Errorf("unlocked without an answer: %v", err)
+			t.Errorf("unlocked without a response: %v", err)
 		}
 		c.Net.Heal()
 		time.Sleep(20 * time.Second)

@@ -242,7 +242,7 @@ func TestLockTimeoutWhilePartitioned(t *testing.T) {
 			t.Errorf("lock after all others have left: %v", err)
 		}
 		if a.Err() != nil {
-			t.Errorf("the session that was cut off: %v", a.Err())
+			t.Errorf("the session that was partitioned: %v", a.Err())
 		}
 	})
 }
@@ -267,7 +267,7 @@ func TestSharedRecipes(t *testing.T) {
 			t.Fatal(err1, err2)
 		}
 		if _, err := rw.TryLock(t.Context()); !errors.Is(err, client.ErrLockHeld) {
-			t.Errorf("write lock beside readers: %v", err)
+			t.Errorf("write lock alongside readers: %v", err)
 		}
 		if err := errors.Join(r1.Unlock(t.Context()), r2.Unlock(t.Context())); err != nil {
 			t.Fatal(err)
@@ -278,7 +278,7 @@ func TestSharedRecipes(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := rw.TryRLock(t.Context()); !errors.Is(err, client.ErrLockHeld) {
-			t.Errorf("read lock beside a writer: %v", err)
+			t.Errorf("read lock alongside a writer: %v", err)
 		}
 		if err := w.Unlock(t.Context()); err != nil {
 			t.Fatal(err)

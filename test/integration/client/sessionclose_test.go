@@ -142,7 +142,7 @@ func raceClose(t *testing.T, cl *client.Client, rnd *rand.Rand, round int) {
 		t.Fatal(err)
 	}
 
-	// Whole milliseconds, so that many events fall on the same instant.
+	// Whole milliseconds, so that many events coincide.
 	upTo := func(ms int) time.Duration { return time.Duration(rnd.IntN(ms)) * time.Millisecond }
 	ctx, sigterm := context.WithCancel(t.Context())
 	defer sigterm()

@@ -90,7 +90,7 @@ func testSettleExecuted(t *testing.T, p *proxies, cl, other *client.Client) {
 	s := mustSettle(t, rejected)
 	var cond *client.ConditionError
 	if !s.Executed || !errors.As(s.Err, &cond) || cond.Revision != kv.ModRevision {
-		t.Errorf("refused put settled as %+v", s)
+		t.Errorf("rejected put settled as %+v", s)
 	}
 
 	del := dropResponses(func(ctx context.Context) error {
@@ -235,7 +235,7 @@ func TestSettleDeleteOverShards(t *testing.T) {
 			var res client.DeleteResult
 			res, err = cl.DeleteRange(ctx, "k", "l")
 			if res.Deleted != 0 {
-				t.Errorf("%d keys are reported as deleted, although no answer has arrived", res.Deleted)
+				t.Errorf("%d keys are reported as deleted, although no response has arrived", res.Deleted)
 			}
 			return err
 		})

@@ -72,7 +72,7 @@ func TestTxnRetriesAfterSlotMove(t *testing.T) {
 					}
 				}
 				if len(attempts) < 3 {
-					t.Errorf("no attempt was refused for its layout: %v", layouts)
+					t.Errorf("no attempt was rejected for its layout: %v", layouts)
 				}
 			})
 		})

@@ -354,7 +354,7 @@ func TestTxnLimits(t *testing.T) {
 			t.Errorf("%d keys, more %v", len(scan.KVs), scan.More)
 		}
 		if err := res.Results[1].Err; !errors.Is(err, client.ErrAnswerLost) || !strings.Contains(err.Error(), fmt.Sprint(res.Revision)) {
-			t.Errorf("a get whose result did not fit into the answer: %v", err)
+			t.Errorf("a get whose result did not fit into the response: %v", err)
 		}
 		if res.Results[2].Count != 9 {
 			t.Errorf("the count is %d, want 9", res.Results[2].Count)

@@ -54,7 +54,7 @@ func TestRangeTxnHomeSlot(t *testing.T) {
 				err := txnWithin(t, cl, 2*time.Second, c.txn)
 				var unknown *client.OutcomeUnknownError
 				if !errors.As(err, &unknown) {
-					t.Fatalf("without an answer: %v", err)
+					t.Fatalf("without a response: %v", err)
 				}
 
 				n.withLock(func() {

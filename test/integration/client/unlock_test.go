@@ -67,7 +67,7 @@ func TestRetryUnlock(t *testing.T) {
 		}
 		c.Net.Partition([]string{"a"}, c.Names())
 		if err := h.Unlock(timeoutContext(t, time.Second)); err == nil {
-			t.Error("unlocked while cut off")
+			t.Error("unlocked while partitioned")
 		}
 		c.Net.Heal()
 		if err := h.Unlock(timeoutContext(t, 20*time.Second)); err != nil {

@@ -77,7 +77,7 @@ func TestSlowMessage(t *testing.T) {
 		for range 10 {
 			start := time.Now()
 			if _, err := cl.Put(timeoutContext(t, 20*time.Second), "quick", nil); err != nil || time.Since(start) > 100*time.Millisecond {
-				t.Errorf("a put beside a slow one took %v: %v", time.Since(start), err)
+				t.Errorf("a put alongside a slow one took %v: %v", time.Since(start), err)
 			}
 		}
 		if err := <-first; err != nil || puts != 11 || time.Since(began) < slow {
@@ -214,7 +214,7 @@ func TestSlowMap(t *testing.T) {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if asked := len(n.metadataByMethod[kvdpb.Cluster_GetMap_FullMethodName]); asked >= 10 {
-			t.Errorf("the map was asked for %d times", asked)
+			t.Errorf("the map was requested %d times", asked)
 		}
 	})
 }

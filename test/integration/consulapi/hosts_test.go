@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// TestOtherHost: a call from one machine changes and shows no service of another one, not even if only the other one
+// TestOtherHost: a call from one host changes and shows no service of another one, not even if only the other one
 // has a service or a check with the ID. So a program can deregister its service twice, or send a late heartbeat.
 func TestOtherHost(t *testing.T) {
 	a := startAgent(t)

@@ -64,7 +64,7 @@ func TestIndexAhead(t *testing.T) {
 			separator = "&"
 		}
 		if got := a.get(t, fmt.Sprintf("%s%swait=20ms&index=%d", path, separator, uint64(ahead))).index(t); got >= ahead {
-			t.Errorf("%s: the answer has the too high index %d", path, got)
+			t.Errorf("%s: the response has the too high index %d", path, got)
 		}
 	}
 
@@ -74,7 +74,7 @@ func TestIndexAhead(t *testing.T) {
 		select {
 		case got, ok := <-pending:
 			if !ok || got.wantStatus(t, http.StatusOK).index(t) >= ahead {
-				t.Error("the read got no answer, or one with a too high index")
+				t.Error("the read got no response, or one with a too high index")
 			}
 			return
 		case <-time.After(5 * time.Millisecond):

@@ -173,6 +173,6 @@ func TestTxn(t *testing.T) {
 		t.Errorf("%+v", resp)
 	}
 	if a.getEntry(t, "new").ModifyIndex != stored.ModifyIndex {
-		t.Error("a refused transaction has written")
+		t.Error("a rejected transaction has written")
 	}
 }

@@ -34,7 +34,7 @@ func (a *agent) startLaggingAgent(t *testing.T) *laggingAgent {
 	return &laggingAgent{&second, n}
 }
 
-// callDuring makes a PUT call from a machine while the copy of the catalog lacks what change does. The copy catches up
+// callDuring makes a PUT call from a host while the copy of the catalog lacks what change does. The copy catches up
 // once the call waits for that. The machine must not have called this agent before.
 func (a *laggingAgent) callDuring(t *testing.T, change func(), host, path, body string) response {
 	t.Helper()

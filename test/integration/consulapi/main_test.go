@@ -1,4 +1,4 @@
-// Package consulapi tests Consul's API on real nodes, with the calls that programs make.
+// Package consulapi tests the Consul API on real nodes, with the calls that programs make.
 package consulapi
 
 import (
@@ -31,7 +31,7 @@ func TestMain(m *testing.M) {
 	os.Exit(inmemory.Run(m))
 }
 
-// callTimeout bounds a call, and is long enough for a busy machine.
+// callTimeout bounds a call, and is long enough for a busy host.
 const callTimeout = time.Minute
 
 // agent is a node with a port for Consul's clients. These call a node of kvd as they would call Consul's agent.
@@ -147,7 +147,7 @@ func (a response) wantStatus(t testing.TB, status int, texts ...string) response
 	t.Helper()
 	for _, text := range texts {
 		if !strings.Contains(a.body, text) {
-			t.Errorf("%s %s: the answer %q lacks %q", a.Request.Method, a.Request.URL, a.body, text)
+			t.Errorf("%s %s: the response %q lacks %q", a.Request.Method, a.Request.URL, a.body, text)
 		}
 	}
 	if a.StatusCode != status {
@@ -226,7 +226,7 @@ func (w pendingRead) awaitResponse(t *testing.T) response {
 	t.Helper()
 	got, ok := <-w
 	if !ok {
-		t.Fatal("a blocking read got no answer")
+		t.Fatal("a blocking read got no response")
 	}
 	return got
 }

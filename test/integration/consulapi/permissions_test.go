@@ -299,7 +299,7 @@ func TestChecksWithAuth(t *testing.T) {
 	wantChecks := registered.Load() + 3
 	poll.Eventually(t, callTimeout, 10*time.Millisecond, poll.True("three more checks", func() bool { return registered.Load() >= wantChecks }))
 	if n := forged.Load(); n != 0 {
-		t.Errorf("the node made %d checks that nobody has registered", n)
+		t.Errorf("the node made %d checks that no client has registered", n)
 	}
 
 	status.Store(http.StatusInternalServerError)

@@ -16,7 +16,7 @@ func TestRestoreWithLeased(t *testing.T) {
 	old := a.createSession(t, "")
 	a.tryLock(t, "a", old)
 	a.put(t, "/agent/service/register", `{"Name":"web","Check":{"TTL":"1h","Status":"passing"}}`)
-	// Consul's API accepts no DeregisterAfter below a minute.
+	// the Consul API accepts no DeregisterAfter below a minute.
 	a.put(t, "/agent/service/register", `{"Name":"dead"}`)
 
 	check := "{consul/dc1}sdead/" + a.Name() + "/dead/dead"

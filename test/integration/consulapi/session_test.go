@@ -71,7 +71,7 @@ func TestConcurrentLocks(t *testing.T) {
 		count[text]++
 	}
 	if count["true\n"] != 1 || count["false\n"] != callers-1 {
-		t.Errorf("the answers are %v", count)
+		t.Errorf("the responses are %v", count)
 	}
 }
 

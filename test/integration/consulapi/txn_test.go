@@ -69,7 +69,7 @@ func TestTxnCatalog(t *testing.T) {
 	a.get(t, "/catalog/node/db1").wantStatus(t, http.StatusOK, `"Services":{}`)
 	a.txn(t, http.StatusOK, `{"Service":{"Verb":"set","Node":"db1","Service":{"Service":"web"}}}`, `{"Node":{"Verb":"delete","Node":{"Node":"db1"}}}`)
 	if got := a.get(t, "/catalog/node/db1"); got.body != "null\n" {
-		t.Errorf("a deleted machine is %s", got.body)
+		t.Errorf("a deleted node is %s", got.body)
 	}
 	a.get(t, "/catalog/service/web").wantStatus(t, http.StatusOK, "[]")
 }

@@ -21,7 +21,7 @@ func TestIndexOfKey(t *testing.T) {
 	a.put(t, "/kv/other", "1")
 	got := a.get(t, "/kv/leader")
 	if index, modified := got.index(t), a.getEntry(t, "leader").ModifyIndex; index != modified {
-		t.Errorf("the answer has the index %d, and the key %d", index, modified)
+		t.Errorf("the response has the index %d, and the key %d", index, modified)
 	}
 	if a.getEntry(t, "other").ModifyIndex >= 1<<53 {
 		t.Error("programs in JavaScript and Lua would round the index")

@@ -37,7 +37,7 @@ func TestAuditedAddress(t *testing.T) {
 	g.awaitAuditLine(t, `"user":"root"`, `"from":"127.0.0.3"`, `"op":"put"`, `"result":"ok"`)
 
 	if err := putAs(t, dialFrom("127.0.0.4", ""), ""); err == nil {
-		t.Error("a put without a login succeeded")
+		t.Error("a put without credentials succeeded")
 	}
 	g.awaitAuditLine(t, `"from":"127.0.0.4"`, `"result":"unauthenticated"`)
 

@@ -193,7 +193,7 @@ func TestTooLargeBody(t *testing.T) {
 	}
 }
 
-// TestForeignPages: web pages of other sites can neither read nor write through etcd's port.
+// TestForeignPages: web pages of other sites can neither read nor write through the etcd port.
 func TestForeignPages(t *testing.T) {
 	url := "http://" + Start(t, Options{}).EtcdAddr
 	for _, c := range []struct {
@@ -242,7 +242,7 @@ func TestJSONLogins(t *testing.T) {
 	login := `{"name":"root","password":"` + g.adminToken + `"}`
 	if code, body := sendHTTPWith(t, anonymous, "POST", url+"/v3/auth/authenticate", login); code != http.StatusBadRequest ||
 		!strings.Contains(body, "authentication is not enabled") {
-		t.Errorf("a login while rights are off: %d %s", code, body)
+		t.Errorf("a login while authentication is disabled: %d %s", code, body)
 	}
 
 	if _, err := g.admin.Admin().SetAccessMode(t.Context(), client.AccessOn); err != nil {
@@ -276,7 +276,7 @@ func TestJSONLogins(t *testing.T) {
 
 	for path, want := range map[string]int{"/version": http.StatusOK, "/health": http.StatusOK, "/metrics": http.StatusUnauthorized} {
 		if code, body := sendHTTPWith(t, anonymous, "GET", url+path, ""); code != want {
-			t.Errorf("%s without a login: %d %.100s, want %d", path, code, body, want)
+			t.Errorf("%s without credentials: %d %.100s, want %d", path, code, body, want)
 		}
 	}
 	if code, _ := sendHTTPWith(t, anonymous, "GET", url+"/metrics", "", "Authorization", "Bearer "+g.adminToken); code != http.StatusOK {

@@ -70,7 +70,7 @@ func TestRandomCallsMatchModel(t *testing.T) {
 
 		clearIDs(got)
 		if !proto.Equal(got, want) {
-			t.Fatalf("call %d: %v\nhas the answer %v\nwant %v\nwith the keys %v", i, req, got, want, m.pastKeys[m.lastRevision])
+			t.Fatalf("call %d: %v\nhas the response %v\nwant %v\nwith the keys %v", i, req, got, want, m.pastKeys[m.lastRevision])
 		}
 		m.pastKeys[m.lastRevision] = maps.Clone(m.currentKeys)
 		m.revisions = append(m.revisions, m.lastRevision)
@@ -100,7 +100,7 @@ type model struct {
 func (m *model) checkedRevision(t *testing.T, h *etcdpb.ResponseHeader) int64 {
 	t.Helper()
 	if h.GetRevision() < m.lastRevision {
-		t.Fatalf("an answer has the revision %d after %d", h.GetRevision(), m.lastRevision)
+		t.Fatalf("a response has the revision %d after %d", h.GetRevision(), m.lastRevision)
 	}
 	m.lastRevision = h.GetRevision()
 	return m.lastRevision

@@ -47,7 +47,7 @@ func keepAlive(t *testing.T, n *Node, id int64) int64 {
 		t.Fatal(err)
 	}
 	if resp.ID != id || resp.Header.GetRevision() <= 0 {
-		t.Errorf("lease %x is answered with %v", id, resp)
+		t.Errorf("lease %x got the response %v", id, resp)
 	}
 	return resp.TTL
 }

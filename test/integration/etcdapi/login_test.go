@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/cluster"
 )
 
-// putAs puts a key with a token, or without a login if the token is empty.
+// putAs puts a key with a token, or without credentials if the token is empty.
 func putAs(t *testing.T, c *Conn, token string) error {
 	t.Helper()
 	ctx := t.Context()
@@ -150,7 +150,7 @@ func TestLogins(t *testing.T) {
 	}
 	for _, c := range []*Conn{anonymous, alice, mallory} {
 		if err := putAs(t, c, ""); err != nil {
-			t.Errorf("a put while rights are off: %v", err)
+			t.Errorf("a put while authentication is disabled: %v", err)
 		}
 	}
 
@@ -177,7 +177,7 @@ func TestLogins(t *testing.T) {
 	wantError(t, "a login with a wrong token", err, codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
 	err = anonymous.Invoke(t.Context(), "/etcdserverpb.Auth/UserAdd", &etcdpb.AuthenticateRequest{Name: "bob"}, new(etcdpb.AuthenticateResponse))
 	if status.Code(err) != codes.Unimplemented || !strings.Contains(err.Error(), "kvctl user") {
-		t.Errorf("a new user by etcd's API: %v", err)
+		t.Errorf("a new user by the etcd API: %v", err)
 	}
 	wantError(t, "a put without a login", putAs(t, anonymous, ""), codes.InvalidArgument, "etcdserver: user name is empty")
 	wantError(t, "a put with a wrong token", putAs(t, anonymous, "x"), codes.Unauthenticated, "etcdserver: invalid auth token")
@@ -208,7 +208,7 @@ func TestLogins(t *testing.T) {
 		t.Fatal(err)
 	}
 	if resp, err := watch.Recv(); err == nil {
-		t.Errorf("a watch continues with %v although its certificate is refused now", resp)
+		t.Errorf("a watch continues with %v although its certificate is rejected now", resp)
 	}
 	g.awaitAuditLine(t, `"user":"alice","cred":"node:n1"`, `"op":"put"`, `"result":"denied"`)
 }

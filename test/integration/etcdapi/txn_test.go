@@ -61,7 +61,7 @@ func TestTxn(t *testing.T) {
 			if first {
 				created = header
 				if put := resp.Responses[0].GetResponsePut(); put == nil || put.Header.Revision != header {
-					t.Errorf("a put has the answer %v in a transaction at %d", put, header)
+					t.Errorf("a put has the response %v in a transaction at %d", put, header)
 				}
 			}
 			got := resp.Responses[1].GetResponseRange()
@@ -118,7 +118,7 @@ func TestTxnReadsOneKey(t *testing.T) {
 	for key, found := range map[string]int64{"k": 1, "none": 0} {
 		resp, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opRange(key, "")}})
 		if err != nil || !resp.Succeeded || len(resp.Responses) != 1 || resp.Header.Revision < put.Header.Revision || resp.Header.ClusterId == 0 {
-			t.Fatalf("a transaction that reads %s has the answer %v, %v", key, resp, err)
+			t.Fatalf("a transaction that reads %s has the response %v, %v", key, resp, err)
 		}
 		got := resp.Responses[0].GetResponseRange()
 		if got.Count != found || int64(len(got.Kvs)) != found || got.Header.Revision != resp.Header.Revision || got.Header.ClusterId != 0 {
@@ -126,7 +126,7 @@ func TestTxnReadsOneKey(t *testing.T) {
 		}
 	}
 	if _, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opRange("", "")}}); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("a read of no key has the answer %v", err)
+		t.Errorf("a read of no key has the response %v", err)
 	}
 }
 

@@ -75,7 +75,7 @@ func (w *watchConn) create(req *etcdpb.WatchCreateRequest) *etcdpb.WatchResponse
 	w.send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: req}})
 	resp := w.next()
 	if !resp.Created {
-		w.t.Fatalf("want the answer to a request for a watch, got %v", resp)
+		w.t.Fatalf("want the response to a request for a watch, got %v", resp)
 	}
 	return resp
 }
@@ -114,7 +114,7 @@ func TestWatch(t *testing.T) {
 	w := openWatches(t.Context(), t, n.Conn)
 	created := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a/"), RangeEnd: []byte("a0"), PrevKv: true})
 	if created.WatchId != 0 || created.Canceled || created.Header.Revision < first {
-		t.Errorf("the first watch is answered with %v; the latest write was at %d", created, first)
+		t.Errorf("the first watch got the response %v; the latest write was at %d", created, first)
 	}
 
 	n.put(t, "a/1", "new")
@@ -125,7 +125,7 @@ func TestWatch(t *testing.T) {
 	}
 
 	if past := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a/1"), StartRevision: first}); past.WatchId != 1 {
-		t.Errorf("the second watch is answered with %v", past)
+		t.Errorf("the second watch got the response %v", past)
 	}
 	if got, want := w.nextEvents(1, 2), []string{"put a/1=old", "put a/1=new"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)

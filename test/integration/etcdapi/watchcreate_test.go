@@ -23,7 +23,7 @@ import (
 func TestWatchRejected(t *testing.T) {
 	w := openWatches(t.Context(), t, Start(t, Options{}).Conn)
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a"), WatchId: 7}); resp.WatchId != 7 || resp.Canceled {
-		t.Fatalf("a watch with the chosen id 7 is answered with %v", resp)
+		t.Fatalf("a watch with the chosen id 7 got the response %v", resp)
 	}
 
 	for name, c := range map[string]struct {
@@ -43,7 +43,7 @@ func TestWatchRejected(t *testing.T) {
 
 	for want := range int64(2) {
 		if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("a")}); resp.WatchId != want || resp.Canceled {
-			t.Errorf("watch %d is answered with %v", want, resp)
+			t.Errorf("watch %d got the response %v", want, resp)
 		}
 	}
 }
@@ -88,7 +88,7 @@ func TestWatchFromFutureRevision(t *testing.T) {
 		resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("k"), StartRevision: start})
 		now = resp.Header.Revision
 		if resp.Canceled || ahead > watchWait {
-			t.Fatalf("a watch that starts at %d is answered with %v", start, resp)
+			t.Fatalf("a watch that starts at %d got the response %v", start, resp)
 		}
 	}
 

@@ -61,7 +61,7 @@ func TestSlowWatch(t *testing.T) {
 		t.Fatal(err)
 	}
 	if resp, err := stream.Recv(); err != nil || !resp.Created {
-		t.Fatalf("the watch is answered with %v, %v", resp, err)
+		t.Fatalf("the watch got the response %v, %v", resp, err)
 	}
 
 	value := bytes.Repeat([]byte{'v'}, size)

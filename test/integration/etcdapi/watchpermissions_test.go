@@ -18,7 +18,7 @@ func TestWatchPermissions(t *testing.T) {
 
 	w := openWatches(t.Context(), t, g.dial(t, "alice"))
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("k")}); resp.Canceled {
-		t.Fatalf("a watch with the right to read was answered with %v", resp)
+		t.Fatalf("a watch with read permission got the response %v", resp)
 	}
 
 	_, err := g.admin.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "app", Revoke: []client.Permission{{Kind: "read", Prefix: "{etcd/default"}}})
@@ -29,7 +29,7 @@ func TestWatchPermissions(t *testing.T) {
 		t.Errorf("after the right was revoked, the watch returned %v", resp)
 	}
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("k")}); resp.WatchId != -1 || !resp.Canceled || resp.CancelReason != want {
-		t.Errorf("without the right, a watch is answered with %v", resp)
+		t.Errorf("without permission, a watch got the response %v", resp)
 	}
 }
 
@@ -59,13 +59,13 @@ func TestPermissionsOnPrefix(t *testing.T) {
 
 	w := openWatches(t.Context(), t, c)
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("app/a"), StartRevision: first}); resp.Canceled {
-		t.Fatalf("a watch from revision %d is answered with %v", first, resp)
+		t.Fatalf("a watch from revision %d got the response %v", first, resp)
 	}
 	if got, want := w.nextEvents(0, 2), []string{"put app/a=1", "put app/a=2"}; !slices.Equal(got, want) {
 		t.Errorf("the watch returned %q, want %q", got, want)
 	}
 	if resp := w.create(&etcdpb.WatchCreateRequest{Key: []byte("b"), StartRevision: first}); resp.WatchId != -1 || !resp.Canceled {
-		t.Errorf("a watch of keys without a right is answered with %v", resp)
+		t.Errorf("a watch of keys without permission got the response %v", resp)
 	}
 	w.send(progressRequest)
 	if resp := w.next(); len(resp.Events) > 0 || resp.Canceled {

@@ -112,7 +112,7 @@ func TestDeletedUserStaysDeleted(t *testing.T) {
 		f.awaitStored(put(t, cl, "c", "1"))
 		time.Sleep(time.Minute)
 		if users, _, err := store.UsersAndRolesAt(t.Context(), m.Cluster, 0); err != nil || strings.Contains(string(users), "leaver") {
-			t.Errorf("the newest rights in the archive are %s, %v", users, err)
+			t.Errorf("the newest permissions in the archive are %s, %v", users, err)
 		}
 	})
 }

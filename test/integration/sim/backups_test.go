@@ -20,7 +20,7 @@ import (
 )
 
 // TestBackups takes backups while clients make calls without a pause, clocks jump, leaderships move, and the history
-// is compacted every second. Each backup must be a read of all keys at one instant.
+// is compacted every second. Each backup must be a read of all keys at one point in time.
 func TestBackups(t *testing.T) {
 	seed, dir := seeded.Seed(t), t.TempDir()
 	var recorder history.Recorder

@@ -221,7 +221,7 @@ func TestCacheWithoutReadRight(t *testing.T) {
 		}
 		for _, caller := range callers.All {
 			if caller.User == "app" && caller.Refused > 60 {
-				t.Errorf("%d refused calls in a minute", caller.Refused)
+				t.Errorf("%d rejected calls in a minute", caller.Refused)
 			}
 		}
 
@@ -233,7 +233,7 @@ func TestCacheWithoutReadRight(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := cache.Sync(timeoutContext(t, recoverTimeout)); !errors.Is(err, client.ErrDenied) {
-			t.Errorf("Sync without the right: %v", err)
+			t.Errorf("Sync without permission: %v", err)
 		}
 
 		change(client.RoleChange{Grant: read})

@@ -68,7 +68,7 @@ type Config struct {
 	Dir     string // holds data and logs; default: a temporary directory
 	// Disks has a disk for the data of each node, by name. If it is nil, the data is in Dir.
 	Disks map[string]*disk.Disk
-	// DiskSizes simulates disks of these sizes, by node. By default, nodes see the free space of this machine.
+	// DiskSizes simulates disks of these sizes, by node. By default, nodes see the free space of this host.
 	DiskSizes map[string]int64
 	PrintLogs bool          // print the nodes' logs, instead of writing them to Dir
 	Latency   time.Duration // applies to all links

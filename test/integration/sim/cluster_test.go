@@ -140,10 +140,10 @@ func TestElectWritePartitionRecover(t *testing.T) {
 			check(rest)
 			// The partitioned node must neither write nor read, although its clients reach it.
 			if err := c.Put(timeoutContext(t, 5*time.Second), []string{cut}, "lost", "x"); err == nil {
-				t.Fatalf("%s, cut off, acknowledged a write", cut)
+				t.Fatalf("%s, partitioned, acknowledged a write", cut)
 			}
 			if got, err := c.Get(timeoutContext(t, 5*time.Second), []string{cut}, "key1"); err == nil {
-				t.Fatalf("%s, cut off, answered a linearizable read with %q", cut, got)
+				t.Fatalf("%s, partitioned, served a linearizable read with %q", cut, got)
 			}
 			c.Net.Heal()
 			t.Logf("%s is back after %s", cut, c.WaitReady(30*time.Second, names...))

@@ -40,7 +40,7 @@ func serveConsul(t *testing.T, c *Cluster, name, token string) consulNode {
 	return consulNode{s, t, token}
 }
 
-// call makes a call from the machine of the node, which must succeed.
+// call makes a call from the host of the node, which must succeed.
 func (n consulNode) call(method, path, body string) string {
 	n.t.Helper()
 	r := httptest.NewRequestWithContext(n.t.Context(), method, "/v1/"+path, strings.NewReader(body))
@@ -68,7 +68,7 @@ func (n consulNode) awaitText(path, text string, present bool) {
 	n.t.Fatalf("%s: %s; want %q there: %t", path, got, text, present)
 }
 
-// TestConsulNodeDies checks that the services on a machine are healthy only while its node runs, as with an agent of
+// TestConsulNodeDies checks that the services on a host are healthy only while its node runs, as with an agent of
 // Consul. When the node is removed from the cluster, its services are removed, too.
 func TestConsulNodeDies(t *testing.T) {
 	for _, authEnabled := range []bool{false, true} {

@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/etcdclient"
 )
 
-// TestEtcdLockAgain: the holder of a lock of etcd's API requests it again, with deadlines that end the call at each of its
+// TestEtcdLockAgain: the holder of a lock of the etcd API requests it again, with deadlines that end the call at each of its
 // steps, and a leader campaigns again. The holder keeps the lock, and the leader its leadership.
 func TestEtcdLockAgain(t *testing.T) {
 	name := []byte("door")
@@ -156,7 +156,7 @@ func TestEtcdLockAfterLostResponse(t *testing.T) {
 
 		c.Net.Block(leader, deaf)
 		if _, err := n.Lock.Lock(timeoutContext(t, time.Second), &etcdpb.LockRequest{Name: []byte("door"), Lease: lease.ID}); err == nil {
-			t.Fatal("the answer was not lost")
+			t.Fatal("the response was not lost")
 		}
 
 		c.Net.Heal()

@@ -114,9 +114,9 @@ func TestLongTxnAmongShort(t *testing.T) {
 		rounds := unlessShort(10, 3)
 		long := c.Connect("long", client.Config{})
 		slowest := slowestCallTime(t, rounds, func(ctx context.Context) error { return incrementAll(ctx, long, 5*time.Millisecond, keys...) })
-		t.Logf("the longest took %v, beside %d short ones", slowest, short.Load())
+		t.Logf("the longest took %v, alongside %d short ones", slowest, short.Load())
 		if n := short.Load(); n < int64(rounds)*10 {
-			t.Errorf("only %d short transactions were done beside %d long ones", n, rounds)
+			t.Errorf("only %d short transactions were done alongside %d long ones", n, rounds)
 		}
 	})
 }

@@ -49,7 +49,7 @@ const (
 	// fullReachTime is the real time from which on the test must reach all feature pairs and rare paths.
 	fullReachTime = time.Hour
 	// checkTimeout limits the check of one tag, in real time. A linearizable history takes a thousandth of it, but
-	// the machine may be busy. A history that is not linearizable could take forever.
+	// the host may be busy. A history that is not linearizable could take forever.
 	checkTimeout = time.Minute
 )
 

@@ -79,7 +79,7 @@ func TestDisksFillUp(t *testing.T) {
 	})
 }
 
-// TestFullDisksOfSomeShards checks that a node with a full disk hands over all shards whose other replicas have free
+// TestFullDisksOfSomeShards checks that a node with a full disk transfers leadership of all shards whose other replicas have free
 // space, even if another shard has no such replicas.
 func TestFullDisksOfSomeShards(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

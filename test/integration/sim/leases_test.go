@@ -421,7 +421,7 @@ func TestLateAcquireResponse(t *testing.T) {
 		c.Net.Block(leader, "late")
 		g, err := late.AcquireLock(ctx, name, client.LockRequest{Lease: lease})
 		if err != nil || g.Granted || g.Token <= held.Token {
-			t.Fatalf("the late answer is %+v, %v", g, err)
+			t.Fatalf("the late response is %+v, %v", g, err)
 		}
 		if err := late.AwaitLock(ctx, name, g.Token); !errors.Is(err, client.ErrNotHeld) {
 			t.Errorf("wait for the lock after the lease has ended: %v", err)

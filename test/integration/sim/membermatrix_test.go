@@ -52,7 +52,7 @@ const maxFailoverTime = 5 * time.Second
 // maxMemberCases is how many random cases of the matrix a run tests.
 const maxMemberCases = 24
 
-// TestMemberMatrix crashes or cuts off a node at each step while another node joins, comes back empty or is removed.
+// TestMemberMatrix crashes or partitions a node at each step while another node joins, comes back empty or is removed.
 // The shards must work without the victim, unless another node has lost its disk. When the victim is back, all
 // replicas must be in their places and equal.
 func TestMemberMatrix(t *testing.T) {

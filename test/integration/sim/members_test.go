@@ -204,7 +204,7 @@ func TestPartitionedPlanner(t *testing.T) {
 					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced: %v, before %v", name, first, second, now, before)
 				}
 				if added := lastReplica() - lastBefore; added > 0 {
-					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced for a moment: %d were added", name, first, second, added)
+					t.Fatalf("%s cannot reach %s and %s, and has a replica replaced briefly: %d were added", name, first, second, added)
 				}
 			}
 		}

@@ -107,7 +107,7 @@ func TestPromoteWithoutLastChange(t *testing.T) {
 		from, to := east.EnableAccessControl(timeoutContext(t, recoverTimeout)), west.EnableAccessControl(timeoutContext(t, recoverTimeout))
 		app := newUser(t, east, from, "app", client.Permission{Kind: "write"})
 		if _, err := mirror.Promote(timeoutContext(t, time.Minute), to, mirror.PromoteOptions{Source: from}); !errors.Is(err, mirror.ErrNotFollowing) {
-			t.Errorf("promote a cluster that follows nobody: %v", err)
+			t.Errorf("promote a cluster that is not a standby: %v", err)
 		}
 
 		m := startMirror(t, from, to, mirror.Options{})

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/client/mirror"
 )
 
-// TestMirrorSpaceTags copies a keyspace of etcd's API that has different tags in the two clusters. Once the target has
+// TestMirrorSpaceTags copies a keyspace of the etcd API that has different tags in the two clusters. Once the target has
 // keys with its tag, a comparison must still find them equal, and a second copy must succeed.
 func TestMirrorSpaceTags(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -38,7 +38,7 @@ const slowMoveDelay = 3 * time.Second
 // maxMoveCases is how many random cases of the matrix a run tests.
 const maxMoveCases = 24
 
-// TestMoveMatrix crashes, cuts off or slows down a node at each step while slots move concurrently to two new shards.
+// TestMoveMatrix crashes, partitions or slows down a node at each step while slots move concurrently to two new shards.
 // Meanwhile, a client increments counters. In the end, all shards must have their share of the slots, and no increment
 // may be lost or executed twice.
 func TestMoveMatrix(t *testing.T) {

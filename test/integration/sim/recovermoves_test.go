@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
-// TestRecoverWhileSlotsMove adds a shard, cuts off one of its replicas while it gets slots, and then loses the other
+// TestRecoverWhileSlotsMove adds a shard, partitions one of its replicas while it gets slots, and then loses the other
 // two forever. Recovery must lose no key at any step of the move, because the old owner of the slots still has all
 // keys.
 func TestRecoverWhileSlotsMove(t *testing.T) {

@@ -132,16 +132,16 @@ func TestRestoreIntoUsedCluster(t *testing.T) {
 		}
 
 		if elapsed := client.TimeOf(put(t, cl, "lonely", "after")).Sub(m.Time); elapsed > 10*time.Second {
-			t.Errorf("refused restores have advanced the cluster's clock by %v", elapsed)
+			t.Errorf("rejected restores have advanced the cluster's clock by %v", elapsed)
 		}
 		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(before)) {
 			if err != nil {
-				t.Fatalf("a refused restore has deleted history: %v", err)
+				t.Fatalf("a rejected restore has deleted history: %v", err)
 			}
 		}
 		for i := range 20 {
 			if _, err := cl.Put(timeoutContext(t, 10*time.Second), fmt.Sprint("key", i), nil); err != nil {
-				t.Fatalf("after a restore that was refused: %v", err)
+				t.Fatalf("after a restore that was rejected: %v", err)
 			}
 		}
 	})
@@ -170,14 +170,14 @@ func TestRestoreRejectedByLease(t *testing.T) {
 		}
 
 		if kv, err := cl.Get(timeoutContext(t, recoverTimeout), "lonely", client.AtRevision(m.Revision)); err != nil {
-			t.Errorf("a refused restore has deleted history: %v, %v", kv, err)
+			t.Errorf("a rejected restore has deleted history: %v, %v", kv, err)
 		}
 		if elapsed := client.TimeOf(put(t, cl, "lonely", "after")).Sub(m.Time); elapsed > 10*time.Second {
-			t.Errorf("a refused restore has advanced the cluster's clock by %v", elapsed)
+			t.Errorf("a rejected restore has advanced the cluster's clock by %v", elapsed)
 		}
 		for i := range 20 {
 			if _, err := cl.Put(timeoutContext(t, 10*time.Second), fmt.Sprint("key", i), nil); err != nil {
-				t.Fatalf("after a restore that was refused: %v", err)
+				t.Fatalf("after a restore that was rejected: %v", err)
 			}
 		}
 	})
@@ -210,7 +210,7 @@ func TestRestoreRejectedDuringMoves(t *testing.T) {
 
 		for _, err := range cl.Range(timeoutContext(t, recoverTimeout), client.AtRevision(m.Revision)) {
 			if err != nil {
-				t.Fatalf("a refused restore has deleted history: %v", err)
+				t.Fatalf("a rejected restore has deleted history: %v", err)
 			}
 		}
 	})

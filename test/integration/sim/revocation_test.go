@@ -149,7 +149,7 @@ func TestRevocation(t *testing.T) {
 				t.Errorf("%s has done nothing", u.name)
 			}
 		}
-		t.Logf("%d calls succeeded, %d of them later on shards that were cut off", served, late)
+		t.Logf("%d calls succeeded, %d of them later on shards that were partitioned", served, late)
 	})
 }
 

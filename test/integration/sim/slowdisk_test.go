@@ -364,7 +364,7 @@ func (s *slowDiskCluster) putContinuously(d time.Duration) (gap time.Duration, c
 // again and again. Each time, it gets its shard back only after a longer time.
 func TestRepeatedOutages(t *testing.T) {
 	for name, outage := range map[string]func(s *slowDiskCluster, node string){
-		"cut off": func(s *slowDiskCluster, node string) {
+		"partitioned": func(s *slowDiskCluster, node string) {
 			s.Net.Partition([]string{node}, s.NamesExcept(node))
 			time.Sleep(2 * time.Second)
 			s.Net.Heal()

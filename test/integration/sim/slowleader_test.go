@@ -51,11 +51,11 @@ func TestSlowLeaderFails(t *testing.T) {
 	const fsync = 950 * time.Millisecond // too short for the other nodes to elect another leader
 	for name, lose := range map[string]func(c *Cluster, leader string){
 		"it crashes": func(c *Cluster, leader string) { c.Crash(leader) },
-		"it is cut off": func(c *Cluster, leader string) {
+		"it is partitioned": func(c *Cluster, leader string) {
 			c.Net.Partition([]string{leader}, append(c.NamesExcept(leader), "app"))
 		},
-		"it is cut off from the others": func(c *Cluster, leader string) { c.Net.Partition([]string{leader}, c.NamesExcept(leader)) },
-		"its disk hangs":                func(c *Cluster, leader string) { c.Disk(leader).SetSyncDelay(20 * time.Second) },
+		"it is partitioned from the others": func(c *Cluster, leader string) { c.Net.Partition([]string{leader}, c.NamesExcept(leader)) },
+		"its disk hangs":                    func(c *Cluster, leader string) { c.Disk(leader).SetSyncDelay(20 * time.Second) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			withOneShardCluster(t, func(t *testing.T, c *Cluster, app *client.Client, leader string) {
@@ -126,7 +126,7 @@ func TestReadsAlongsideSlowTxns(t *testing.T) {
 			time.Sleep(time.Millisecond)
 			began := time.Now()
 			if _, err := app.Get(timeoutContext(t, time.Minute), "k"); err != nil || time.Since(began) > 100*time.Millisecond {
-				t.Errorf("a read beside %d transactions took %v: %v", i+1, time.Since(began), err)
+				t.Errorf("a read alongside %d transactions took %v: %v", i+1, time.Since(began), err)
 			}
 		}
 		running.Wait()
@@ -226,7 +226,7 @@ func TestMessageCheck(t *testing.T) {
 				t.Fatal(err)
 			}
 			if resp.Id != test.response || !slices.Equal(resp.Lost, test.lost) || (test.response == 1 && resp.Error.GetReason() != kvdpb.Reason_REASON_OUTCOME_UNKNOWN) {
-				t.Errorf("%v was answered with %v", test.req, resp)
+				t.Errorf("%v got the response %v", test.req, resp)
 			}
 		}
 

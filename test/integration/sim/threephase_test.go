@@ -99,7 +99,7 @@ func TestThreePhaseCommit(t *testing.T) {
 			}
 		}
 		if !firstResolved.Load() || took > txnSettleLimit {
-			t.Errorf("the coordinator was cut off: %v; all keys could be read after %v", firstResolved.Load(), took)
+			t.Errorf("the coordinator was partitioned: %v; all keys could be read after %v", firstResolved.Load(), took)
 		}
 
 		c.Net.Heal()

@@ -34,14 +34,14 @@ func TestTwoWorlds(t *testing.T) {
 			}
 		}
 		if len(quiet) != len(busy) {
-			t.Fatalf("the watches returned different numbers of events: there are %d answers and events, and %d", len(quiet), len(busy))
+			t.Fatalf("the watches returned different numbers of events: there are %d responses and events, and %d", len(quiet), len(busy))
 		}
 		responses += strings.Join(quiet, "\n")
 	}
 
 	for _, want := range []string{"kv:{key:", "REASON_DENIED", "REASON_LEASE_NOT_FOUND", "succeeded:true", "events:", "prev:", "granted:true", "changed:true"} {
 		if !strings.Contains(responses, want) {
-			t.Errorf("no answer has %s, so the calls do not test enough", want)
+			t.Errorf("no response has %s, so the calls do not test enough", want)
 		}
 	}
 }

@@ -30,7 +30,7 @@ type nodeFault string
 const (
 	faultClientLeaves    nodeFault = "client leaves"
 	faultCrash           nodeFault = "crash"
-	faultPartitioned     nodeFault = "cut off"
+	faultPartitioned     nodeFault = "partitioned"
 	faultReceivesNothing nodeFault = "receives nothing"
 	faultSendsNothing    nodeFault = "sends nothing"
 	faultSlow            nodeFault = "is slow"
@@ -66,7 +66,7 @@ func (c txnCase) String() string {
 	return fmt.Sprintf("%s/%s %s/%s", c.step, c.fault, location, c.via)
 }
 
-// TestTxnMatrix crashes, cuts off or slows down a node, or makes the client disappear, at every step of a transaction
+// TestTxnMatrix crashes, partitions or slows down a node, or makes the client disappear, at every step of a transaction
 // over two shards. The transaction must be executed completely or not at all, in agreement with the client's result.
 // It must be resolved within 3 s, and leave no records.
 func TestTxnMatrix(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 	"github.com/kvd-io/kvd/test/harness/check"
 )
 
-// TestTxnsOfLostShard cuts off a majority of the replicas of the anchor, which is the shard that decides a transaction,
+// TestTxnsOfLostShard partitions a majority of the replicas of the anchor, which is the shard that decides a transaction,
 // while the transaction is prepared. Operators must still get what the other shard knows about the transaction, with an
 // error that names the missing shard. When the majority is back, the transaction must be resolved.
 func TestTxnsOfLostShard(t *testing.T) {

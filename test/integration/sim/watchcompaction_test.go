@@ -61,7 +61,7 @@ func TestIdleWatchOutlivesCompaction(t *testing.T) {
 				cluster.StartNode("n1")
 				put(t, cl, "idle", "1")
 				if err := <-received; err != nil {
-					t.Errorf("the watch of a key that nobody wrote: %v", err)
+					t.Errorf("the watch of a key that no client wrote: %v", err)
 				}
 			})
 		})

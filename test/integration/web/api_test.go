@@ -53,7 +53,7 @@ func TestConditionalWrites(t *testing.T) {
 	}{}
 	call(t, http.MethodDelete, addr, "/v1/keys/a", "", "If-Match", etag).wantStatus(t, http.StatusPreconditionFailed).decodeInto(t, &rejection)
 	if rejection.Error.Reason != "condition_failed" || rejection.Error.Message == "" {
-		t.Errorf("refused with %+v", rejection)
+		t.Errorf("rejected with %+v", rejection)
 	}
 	call(t, http.MethodDelete, addr, "/v1/keys/a", "", "If-Match", second.Header.Get("ETag")).wantStatus(t, http.StatusOK)
 
@@ -250,7 +250,7 @@ func TestSlowBody(t *testing.T) {
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusBadRequest {
-		t.Errorf("a request with half of its body is answered with %s", resp.Status)
+		t.Errorf("a request with half of its body got the response %s", resp.Status)
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 
 func formatUint(n uint64) string { return strconv.FormatUint(n, 10) }
 
-// TestForeignPages: web pages of other sites, or from other ports of this machine, can neither read, write nor start a
+// TestForeignPages: web pages of other sites, or from other ports of this host, can neither read, write nor start a
 // profile. The node recognizes them by the headers in which browsers name the origin of a request.
 func TestForeignPages(t *testing.T) {
 	addr := startNode(t, nil)
@@ -42,7 +42,7 @@ func TestForeignPages(t *testing.T) {
 	}
 }
 
-// publicListener claims to listen on an address that other machines can reach.
+// publicListener claims to listen on an address that other hosts can reach.
 type publicListener struct{ net.Listener }
 
 func (l publicListener) Addr() net.Addr {

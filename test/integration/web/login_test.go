@@ -77,7 +77,7 @@ func TestRejectedCertificate(t *testing.T) {
 		t.Fatal(err)
 	}
 	if e := changes.next(t); e["event"] != "error" {
-		t.Errorf("after the certificate was refused, the watch returned %v", e)
+		t.Errorf("after the certificate was rejected, the watch returned %v", e)
 	}
 }
 

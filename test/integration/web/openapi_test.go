@@ -190,7 +190,7 @@ func (c *caller) checkResponse(method, path string, operation map[string]any, go
 	media, _ := response["content"].(map[string]any)
 	kind, _, _ := strings.Cut(got.Header.Get("Content-Type"), ";")
 	if media[kind] == nil && (kind != "" || len(media) > 0) {
-		c.t.Errorf("%s %s answers with %q, which is not described", method, path, kind)
+		c.t.Errorf("%s %s responds with %q, which is not described", method, path, kind)
 		return
 	}
 	if kind == "" {

@@ -31,7 +31,7 @@ func TestImportAcceptsLongValues(t *testing.T) {
 
 		l.flags.withLeased = true
 		if c.leased && !errors.Is(l.checkSize(entry), client.ErrValueTooLarge) {
-			t.Errorf("%s with %d bytes is refused only when it is written", c.key, c.size)
+			t.Errorf("%s with %d bytes is rejected only when it is written", c.key, c.size)
 		}
 	}
 }

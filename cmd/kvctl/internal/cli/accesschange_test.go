@@ -17,7 +17,7 @@ import (
 func TestChangesNameStaleNodes(t *testing.T) {
 	changed := client.AccessChanged{
 		Nodes: []string{"n1", "n2"}, Notes: []string{"2 locks end in 10 s"},
-		Late: []client.LaggingNode{{Node: "n3", Why: "it does not answer"}, {Node: "n4", Why: "it does not answer", Shards: []uint32{3, 5}}},
+		Late: []client.LaggingNode{{Node: "n3", Why: "it is unreachable"}, {Node: "n4", Why: "it is unreachable", Shards: []uint32{3, 5}}},
 	}
 	printed := func(output string, changed client.AccessChanged) (stdout, stderr string) {
 		t.Helper()
@@ -35,8 +35,8 @@ func TestChangesNameStaleNodes(t *testing.T) {
 		t.Errorf("stdout is %q", stdout)
 	}
 	for _, want := range []string{
-		"n3 is still using the old permissions (it does not answer): it is not serving any shards\n",
-		"n4 is still using the old permissions (it does not answer): until it reconnects, it may serve reads and writes for shards 3, 5 with the old permissions\n",
+		"n3 is still using the old permissions (it is unreachable): it is not serving any shards\n",
+		"n4 is still using the old permissions (it is unreachable): until it reconnects, it may serve reads and writes for shards 3, 5 with the old permissions\n",
 		"2 locks end in 10 s\n",
 	} {
 		if !strings.Contains(stderr, "kvctl: "+want) {
@@ -44,8 +44,8 @@ func TestChangesNameStaleNodes(t *testing.T) {
 		}
 	}
 
-	const asJSON = `{"user":"cart","late":[{"node":"n3","why":"it does not answer","shards":[]},` +
-		`{"node":"n4","why":"it does not answer","shards":[3,5]}],"notes":["2 locks end in 10 s"]}` + "\n"
+	const asJSON = `{"user":"cart","late":[{"node":"n3","why":"it is unreachable","shards":[]},` +
+		`{"node":"n4","why":"it is unreachable","shards":[3,5]}],"notes":["2 locks end in 10 s"]}` + "\n"
 	if stdout, stderr := printed(OutputJSON, changed); stdout != asJSON || stderr != "" {
 		t.Errorf("JSON is %q, and stderr %q", stdout, stderr)
 	}

@@ -38,7 +38,7 @@ func TestReadPlan(t *testing.T) {
 		{"a number for a time", `{"made": 5}`, "a time must be a string such as"},
 		{"a date for a time", `{"made": "today"}`, "a time must be a string such as"},
 		{"a list", "[]", "the JSON value has a list where an object is expected"},
-		{"cut off", plan[:40], "unexpected EOF"},
+		{"truncated", plan[:40], "unexpected EOF"},
 		{"empty", "", "the file is empty"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -202,7 +202,7 @@ func TestCertOfKey(t *testing.T) {
 	if crt, err := os.ReadFile("cluster.crt"); err != nil {
 		t.Error(err)
 	} else if a, err := ca.DeriveFromKey(key); err != nil || !bytes.Equal(crt, a.TrustedPEM()) {
-		t.Errorf("beside the key is another CA's certificate: %v", err)
+		t.Errorf("next to the key is another CA's certificate: %v", err)
 	}
 
 	for _, args := range [][]string{

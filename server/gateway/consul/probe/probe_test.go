@@ -31,7 +31,7 @@ func listen(t *testing.T, host string) net.Listener {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", net.JoinHostPort(host, "0"))
 	if err != nil {
-		t.Skipf("this machine has no address %s: %v", host, err)
+		t.Skipf("this host has no address %s: %v", host, err)
 	}
 	t.Cleanup(func() { l.Close() })
 	return l
@@ -146,7 +146,7 @@ func TestOnlyOwnHost(t *testing.T) {
 	b := netip.MustParseAddr(otherHost).As4()
 	number := binary.BigEndian.Uint32(b[:])
 	if _, output := try(otherHost); !strings.Contains(output, otherHost+": health checks may only connect") || !strings.Contains(output, "--consul-checks") {
-		t.Errorf("the output does not explain the refusal: %s", output)
+		t.Errorf("the output does not explain the rejection: %s", output)
 	}
 	for _, host := range []string{
 		otherHost,
@@ -173,7 +173,7 @@ func TestOnlyOwnHost(t *testing.T) {
 		}
 	}
 	if n := reached.Load(); n != 0 {
-		t.Fatalf("the other machine was called %d times", n)
+		t.Fatalf("the other host was called %d times", n)
 	}
 
 	c.Networks = []netip.Prefix{netip.MustParsePrefix(otherHost + "/32")}
@@ -231,7 +231,7 @@ func TestAllowedAddresses(t *testing.T) {
 			t.Errorf("%s, with everything allowed: got %t", addr, got)
 		}
 		if never := !want.everywhere; never && (&dialer{Caller: &Caller{}}).allows(target, []netip.Addr{canonicalAddr(target)}) {
-			t.Errorf("%s may be called for a machine of that address", addr)
+			t.Errorf("%s may be called for a host of that address", addr)
 		}
 	}
 }

@@ -108,7 +108,7 @@ func serve(ctx context.Context, node *embed.Node, cfg config) error {
 	return nil
 }
 
-// registerMachine registers the machine of the node with the ID and the metadata in the configuration.
+// registerMachine registers the host of the node with the ID and the metadata in the configuration.
 func registerMachine(ctx context.Context, s http.Handler, cfg config) error {
 	meta := map[string]string{"consul-network-segment": "", "consul-version": cfg.Version}
 	maps.Copy(meta, cfg.NodeMeta)

@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// waitTimeout is how long a test waits for something that has to happen, on a busy machine.
+	// waitTimeout is how long a test waits for something that has to happen, on a busy host.
 	waitTimeout    = 3 * time.Minute
 	requestTimeout = 30 * time.Second
 	pollInterval   = 500 * time.Millisecond

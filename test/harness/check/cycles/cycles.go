@@ -30,7 +30,7 @@ const (
 
 // descriptions has the meaning of each name. The most severe anomalies come first.
 var descriptions = []struct{ name, text string }{
-	{GarbageRead, "a read returned an element that nobody appended"},
+	{GarbageRead, "a read returned an element that no transaction appended"},
 	{DuplicateElement, "a read returned an element twice, which was appended once"},
 	{DirtyUpdate, "a committed transaction appended to a list after an element of a failed one"},
 	{AbortedRead, "a read returned an element of a failed transaction"},

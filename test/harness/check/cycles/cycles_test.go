@@ -48,7 +48,7 @@ func TestAnomalies(t *testing.T) {
 		want        []string
 		txns        []history.Txn
 	}{
-		{"read of what nobody appended", GarbageRead, []string{"T0 read x as [7]", "nobody appended 7"}, []history.Txn{
+		{"read of what no transaction appended", GarbageRead, []string{"T0 read x as [7]", "no transaction appended 7"}, []history.Txn{
 			doneTxn(0, 9, readOp("x", 7)),
 		}},
 		{"element twice", DuplicateElement, []string{"T1 read x as [1 1]", "T0 appended once"}, []history.Txn{
@@ -205,7 +205,7 @@ func TestSerializableExamples(t *testing.T) {
 			doneTxn(0, 9, appendOp("x", 1)), doneTxn(1, 2, readOp("x")), doneTxn(3, 4, readOp("x", 1)),
 		},
 		"returned at the instant of the call": {doneTxn(0, 5, appendOp("x", 1)), doneTxn(5, 6, readOp("x"))},
-		"append that nobody read":             {doneTxn(0, 1, appendOp("x", 1)), doneTxn(2, 3, appendOp("x", 2)), doneTxn(2, 3, appendOp("y", 3))},
+		"append that no transaction read":     {doneTxn(0, 1, appendOp("x", 1)), doneTxn(2, 3, appendOp("x", 2)), doneTxn(2, 3, appendOp("y", 3))},
 		"append on what was read, not read":   {doneTxn(0, 1, appendOp("x", 1)), doneTxn(2, 3, readOp("x", 1), appendOp("x", 2))},
 		"appends in any order, not read": {doneTxn(0, 9, readOp("x"), appendOp("x", 1)),
 			doneTxn(0, 9, appendOp("x", 2)), doneTxn(0, 9, appendOp("x", 3)), doneTxn(0, 9, readOp("x"))},

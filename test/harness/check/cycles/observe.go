@@ -176,7 +176,7 @@ func (o *observations) checkElements(t, number int, elements []int, from int) {
 		failed := o.failedAppend(number, elements, i)
 		switch {
 		case a == nil:
-			o.reportAnomaly(GarbageRead, []int{t}, "T%d read %s as %v, but nobody appended %d", t, key, elements, elements[i])
+			o.reportAnomaly(GarbageRead, []int{t}, "T%d read %s as %v, but no transaction appended %d", t, key, elements, elements[i])
 		case failed != nil:
 			o.reportAnomaly(AbortedRead, []int{t, a.txn}, "T%d read %s as %v, but T%d, which appended %d, failed",
 				t, key, elements, a.txn, elements[i])

@@ -18,7 +18,7 @@ const (
 	maxOpsPerTxn     = 5
 )
 
-// store executes each transaction at one instant between its call and its return. So its history is strictly
+// store executes each transaction at one point in time between its call and its return. So its history is strictly
 // serializable, unless shortReadShare is positive.
 type store struct {
 	rng            *rand.Rand

@@ -28,7 +28,7 @@ const (
 	countedVar = "SUITE_COUNTED" // regular expression for the tests that need revisions without gaps
 )
 
-// readyWait is how long a new node may take to start on a busy machine.
+// readyWait is how long a new node may take to start on a busy host.
 const readyWait = time.Minute
 
 // NewTestConfig returns a configuration. The tests change it, but kvd does not use it.
