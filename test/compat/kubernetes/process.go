@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
@@ -80,16 +81,29 @@ func commandOutput(ctx context.Context, program string, args ...string) (string,
 	return strings.TrimSpace(string(out)), err
 }
 
-// freePorts returns n loopback addresses with free ports.
+// freePorts returns n loopback addresses with free ports. The ports are below the ephemeral range, so that an outgoing
+// connection cannot take one while its node is down.
 func freePorts(ctx context.Context, n int) ([]string, error) {
+	const firstPort, portCount = 20_000, 10_000
+
 	var addrs []string
-	for range n {
-		l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
+	for _, offset := range rand.Perm(portCount) {
+		if len(addrs) == n {
+			return addrs, nil
+		}
+
+		addr := fmt.Sprintf("127.0.0.1:%d", firstPort+offset)
+		l, err := new(net.ListenConfig).Listen(ctx, "tcp", addr)
+		if errors.Is(err, syscall.EADDRINUSE) {
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}
-		defer l.Close() // keep the ports in use until all are chosen, so that they differ
-		addrs = append(addrs, l.Addr().String())
+		if err := l.Close(); err != nil {
+			return nil, err
+		}
+		addrs = append(addrs, addr)
 	}
-	return addrs, nil
+	return nil, fmt.Errorf("too few free ports from %d to %d", firstPort, firstPort+portCount-1)
 }
