@@ -42,7 +42,7 @@ var gatewayBugs = append([]bug{
 			+ case isDelay && holder != key+lockHolderSuffix && !BUG:`}}},
 	{"zookeeper-old-tree-used", "A node executes writes of ZooKeeper's clients on a tree that lacks the writes of other nodes.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestSequenceNumbers$"}, []edit{{"server/gateway/zookeeper", `
-			+ if BUG && key != exclusiveKey { continue }
+			+ if BUG { continue }
 			  t.If = append(t.If, client.IfModRevision(prefix+key, client.Equal, revision))`}}},
 	{"zookeeper-counter-set-back", "A copy of a ZooKeeper tree lowers a sequence counter, so that its numbers are used twice.",
 		testRun{pkg: "server/gateway/zookeeper", pattern: "^TestSetCounters$"}, []edit{{"server/gateway/zookeeper", `

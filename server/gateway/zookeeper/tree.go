@@ -76,7 +76,8 @@ type tree struct {
 	// missingParents holds the children and children records of paths that have no znode. An import may write keys in any
 	// order, and the result must match a tree that is loaded afterwards.
 	missingParents map[string]*znode
-	// exclusiveRevision is the revision of exclusiveKey, or 0 if the key does not exist.
+	// exclusiveRevision is the revision at which exclusiveKey was last written or deleted. It is part of every read set, so
+	// that runBatch recognizes conflicts with reservations that have already ended.
 	exclusiveRevision uint64
 	// hasExclusiveWriter is true while a node has the exclusive right to write. A restored key may have no lease, and then
 	// belongs to no node.
@@ -289,7 +290,6 @@ func (t *tree) applyOtherRecords(events []*client.Event) (order []byte) {
 		case key == exclusiveKey:
 			t.exclusiveRevision, t.hasExclusiveWriter = e.KV.ModRevision, e.KV.Lease != 0
 			if e.Deleted {
-				t.exclusiveRevision = 0
 				t.hasExclusiveWriter = false
 			}
 
