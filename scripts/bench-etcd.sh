@@ -14,7 +14,7 @@
 #               compared with 3 and 5 etcd nodes (11, 3)
 #   chart       print an SVG chart of the file that scale-out wrote with --results
 #   grow        growth from 3 to 6 to 12 nodes under load (4)
-#   watch       impact of 100 watches on writes (3, 2)
+#   watch       impact of 100 watches on writes (10, 2)
 #   delay       extra latency of cross-shard watches, with and without clock skew (2)
 #   txn         interactive transactions with and without contention (9, 3)
 #   locks       lease renewal and mass expiration, lock handoff, idle waiters and queues (10, 3)

@@ -152,9 +152,9 @@ func sleep(ctx context.Context, d time.Duration) {
 const occupySyscallTime = 8 * time.Millisecond
 
 // occupyProcessor is like sleep, but keeps one of the runtime's processors in system calls. This saves CPU time under a
-// light write load (see docs/internals/benchmarks.md). After all processors have been idle, the runtime's monitor thread
-// (sysmon) polls every 20 us for a while, whereas with one in a system call it keeps polling every 10 ms. If there is work
-// and no other processor is free, the monitor retakes the occupied one.
+// light write load. After all processors have been idle, the runtime's monitor thread (sysmon) polls every 20 us for a
+// while, whereas with one in a system call it keeps polling every 10 ms. If there is work and no other processor is
+// free, the monitor retakes the occupied one.
 func occupyProcessor(ctx context.Context, d time.Duration) {
 	end := time.Now().Add(d)
 	for ctx.Err() == nil && time.Now().Before(end) {
