@@ -347,6 +347,7 @@ func TestOneWriteReportsAllShards(t *testing.T) {
 			w.createWatch(&kvdpb.WatchCreate{Watch: uint64(id)})
 			w.awaitJoined(uint64(id))
 		}
+		synctest.Wait() // a feed that is still sending Joined does not count as complete
 
 		for range 3 {
 			put, err := kv.Put(testContext(t), putReq("k", "v"))
