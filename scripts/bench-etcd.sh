@@ -18,7 +18,7 @@
 #   delay       extra latency of cross-shard watches, with and without clock skew (2)
 #   txn         interactive transactions with and without contention (9, 3)
 #   locks       lease renewal and mass expiration, lock handoff, idle waiters and queues (10, 3)
-#   compact     put latency and reclaimed space when compacting a million keys (10)
+#   compact     put latency and reclaimed space when compacting a million keys (24)
 #   space       2, 8 and 12 GiB of 8 KiB values through the etcd API; needs 100 GB of disk
 #               (60; 5 with --quick, which uses 1% of the data)
 #   backup      backup and restore of a million keys (10; 1 with --keys 10000 --quick)
