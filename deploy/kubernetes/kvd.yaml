@@ -103,7 +103,7 @@ spec:
           labelSelector: {matchLabels: {app: kvd}}
       containers:
         - name: kvd
-          image: "registry.example.com/kvd:1.1.0"
+          image: "registry.example.com/kvd:1.2.0"
           args:
             - start
             - --name=$(POD)

@@ -3,4 +3,4 @@ package release
 
 // Version is the semantic version of this source tree. The Makefile reads it from this line, and TestVersionsAgree
 // checks the files that repeat it.
-const Version = "1.1.0"
+const Version = "1.2.0"

@@ -127,7 +127,10 @@ const (
 	// SplitRevisions lets a slot move copy one revision in several pages. Earlier releases would request the first one forever.
 	SplitRevisions = 5
 
-	// Newest is the highest level that this binary knows. Levels 1 to 4 were released and must not change: a new feature
-	// that nodes of these releases do not support belongs to level 5.
-	Newest = 5
+	// Repair lets a node replace a corrupt replica, and compare its replicas with those of its peers.
+	Repair = 6
+
+	// Newest is the highest level that this binary knows. Levels 1 to 5 were released and must not change: a new feature
+	// that nodes of these releases do not support belongs to level 6.
+	Newest = 6
 )
