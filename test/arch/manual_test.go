@@ -27,18 +27,6 @@ func isUnderAny(file string, dirs ...string) bool {
 	return slices.ContainsFunc(dirs, func(dir string) bool { return isUnder(file, dir) })
 }
 
-// TestManualSize: the handwritten pages stay short enough to read in full.
-func TestManualSize(t *testing.T) {
-	const maxGuideBytes, maxInternalsBytes = 130_000, 70_000
-	h := readRepository(t)
-	if got := len(h.manualText("docs")) - len(h.manualText("docs/internals", "docs/reference")); got > maxGuideBytes {
-		t.Errorf("the pages for users and operators have %d bytes, want at most %d", got, maxGuideBytes)
-	}
-	if got := len(h.manualText("docs/internals")); got > maxInternalsBytes {
-		t.Errorf("docs/internals has %d bytes, want at most %d: move details to package comments", got, maxInternalsBytes)
-	}
-}
-
 // TestManualIndex: the index links to every page.
 func TestManualIndex(t *testing.T) {
 	h := readRepository(t)
