@@ -1,5 +1,7 @@
 package main
 
+import "slices"
+
 // gatewayBugs are bugs in the APIs of other systems.
 var gatewayBugs = append([]bug{
 	{"etcd-watch-resumed-late", "An etcd watch that starts at a revision skips up to a second.",
@@ -112,4 +114,4 @@ var gatewayBugs = append([]bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostResponse$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `
 			+ if BUG { return err }
 			  return c.withdrawUnknown(err)`}}},
-}, apiBugs...)
+}, slices.Concat(apiBugs, lockBugs)...)

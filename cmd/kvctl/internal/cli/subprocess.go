@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -24,6 +25,10 @@ const (
 	// pipeCloseDelay is how long kvctl keeps reading an exited subprocess's output if a background process still holds the
 	// pipe open.
 	pipeCloseDelay = 100 * time.Millisecond
+	// signalDelay is how much later than its subprocess kvctl may see a signal that was sent to both.
+	signalDelay = 100 * time.Millisecond
+	// waitNoticeDelay is how long kvctl waits silently for the descendants of a subprocess that has exited.
+	waitNoticeDelay = time.Second
 )
 
 // SplitCommand splits args into kvctl's own arguments and the command after "--". It fails if the command cannot be
@@ -65,8 +70,11 @@ type statusError struct{ status int }
 
 func (e *statusError) Error() string { return fmt.Sprintf("exit status %d", e.status) }
 
-// RunWhile runs a subprocess, unless ctx is done, and forwards signals to it. When holding is done, the subprocess
-// receives SIGTERM, and SIGKILL after grace.
+// RunWhile runs a subprocess, unless ctx is done, and forwards signals to it and its descendants. After a signal, it also
+// waits for the descendants, because a shell exits immediately while the program that it has started may still be working.
+// When holding is done, all of them receive SIGTERM, and SIGKILL after grace.
+//
+// The caller must not run other subprocesses meanwhile, because RunWhile reaps every child of this process.
 func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) error {
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, WithoutIgnoredSignals(os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT)...)
@@ -75,31 +83,107 @@ func RunWhile(ctx, holding context.Context, cmd *exec.Cmd, grace time.Duration) 
 		return ctx.Err()
 	}
 
-	// On a terminal, Ctrl-C also signals the subprocess directly.
-	terminal := hasTerminal()
+	j := &job{terminal: hasTerminal(), signals: signals, grace: grace}
+	j.tree = NewProcessTree(cmd, !j.terminal /* ownGroup */)
 	cmd.WaitDelay = pipeCloseDelay
-	tree := NewProcessTree(cmd, !terminal /* ownGroup */)
 	runtime.LockOSThread() // Pdeathsig kills the subprocess when the thread that started it exits
 	defer runtime.UnlockOSThread()
-	if err := cmd.Start(); err != nil {
+	untrack, err := j.tree.start()
+	if err != nil {
 		return &startError{err}
 	}
+	defer untrack()
 
 	exited := make(chan error, 1)
 	go func() { exited <- waitForExit(cmd) }()
 	for {
 		select {
 		case err := <-exited:
+			if j.wasSignaled(err) {
+				j.awaitDescendants(holding, cmd.Stderr)
+			}
 			return toStatusError(err)
 		case s := <-signals:
-			if s != os.Interrupt || !terminal {
-				tree.signal(s.(syscall.Signal))
-			}
+			j.forward(s)
 		case <-holding.Done():
-			tree.terminate(grace)
+			j.terminate()
 			return toStatusError(<-exited)
 		}
 	}
+}
+
+// job is the state of one call of RunWhile.
+type job struct {
+	tree       *ProcessTree
+	terminal   bool
+	signals    <-chan os.Signal
+	lastSignal syscall.Signal // 0 until kvctl has received one
+	grace      time.Duration
+}
+
+// forward passes on a signal that kvctl has received, except for Ctrl-C, which a terminal sends to the job directly.
+func (j *job) forward(s os.Signal) {
+	j.lastSignal = s.(syscall.Signal)
+	if s != os.Interrupt || !j.terminal {
+		j.tree.signal(j.lastSignal)
+	}
+}
+
+// wasSignaled reports whether a signal may have cut the subprocess short, given the result of its exit. Otherwise it has left
+// its remaining descendants in the background on purpose.
+func (j *job) wasSignaled(exitErr error) bool {
+	if _, killed := fatalSignal(exitErr); killed || j.lastSignal != 0 {
+		return true
+	}
+	if len(j.tree.running()) == 0 {
+		return false
+	}
+
+	// A terminal or a service manager signals all processes, and the subprocess can exit before kvctl has seen the signal.
+	select {
+	case s := <-j.signals:
+		j.forward(s)
+		return true
+	case <-time.After(signalDelay):
+		return false
+	}
+}
+
+// awaitDescendants waits for the processes that the subprocess has left behind. If that takes long, it says so on stderr,
+// and from then on SIGINT kills them. An earlier signal may be a duplicate, so it is only forwarded.
+func (j *job) awaitDescendants(holding context.Context, stderr io.Writer) {
+	if j.lastSignal != 0 {
+		j.tree.signalOtherGroups(j.lastSignal)
+	}
+
+	notice := time.After(waitNoticeDelay)
+	interruptKills := false
+	for pids := j.tree.running(); len(pids) > 0; pids = j.tree.running() {
+		select {
+		case <-time.After(ExitCheckInterval):
+		case <-notice:
+			fmt.Fprintf(stderr, "kvctl: waiting for the command's remaining processes %v - press Ctrl-C to kill them\n", pids)
+			interruptKills = true
+		case s := <-j.signals:
+			if s == os.Interrupt && interruptKills {
+				s = syscall.SIGKILL
+			}
+			j.forward(s)
+		case <-holding.Done():
+			j.terminate()
+			return
+		}
+	}
+}
+
+// terminate sends SIGTERM to the job, and SIGKILL to what is left of it after the grace period.
+func (j *job) terminate() {
+	j.tree.signal(syscall.SIGTERM)
+	deadline := time.Now().Add(j.grace)
+	for time.Now().Before(deadline) && len(j.tree.running()) > 0 {
+		time.Sleep(ExitCheckInterval)
+	}
+	j.tree.signal(syscall.SIGKILL)
 }
 
 // waitForExit waits for the subprocess, but not for background processes that hold its pipes open.
@@ -131,20 +215,6 @@ func DelayCancellation(ctx context.Context, grace time.Duration) (context.Contex
 	}
 }
 
-// terminate sends SIGTERM to the process tree, and SIGKILL if it is still running after grace.
-func (f *ProcessTree) terminate(grace time.Duration) {
-	f.signal(syscall.SIGTERM)
-	deadline := time.Now().Add(grace)
-	for time.Now().Before(deadline) {
-		// Signal 0 only checks whether the processes exist.
-		if alive := f.signal(0); !alive {
-			return
-		}
-		time.Sleep(ExitCheckInterval)
-	}
-	f.signal(syscall.SIGKILL)
-}
-
 // hasTerminal reports whether this process has a controlling terminal.
 func hasTerminal() bool {
 	tty, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
@@ -164,9 +234,18 @@ func toStatusError(err error) error {
 	if !errors.As(err, &exit) {
 		return err
 	}
-	status := exit.ExitCode()
-	if ws, ok := exit.Sys().(syscall.WaitStatus); ok && ws.Signaled() {
-		status = signalStatusOffset + int(ws.Signal())
+	if s, killed := fatalSignal(err); killed {
+		return &statusError{signalStatusOffset + int(s)}
 	}
-	return &statusError{status}
+	return &statusError{exit.ExitCode()}
+}
+
+// fatalSignal returns the signal that has killed a subprocess, given the result of its exit.
+func fatalSignal(exitErr error) (s syscall.Signal, killed bool) {
+	exit, ok := errors.AsType[*exec.ExitError](exitErr)
+	if !ok {
+		return 0, false
+	}
+	status, ok := exit.Sys().(syscall.WaitStatus)
+	return status.Signal(), ok && status.Signaled()
 }

@@ -1,4 +1,4 @@
-//go:build !linux
+//go:build !linux && !darwin
 
 package cli
 
@@ -13,5 +13,21 @@ type ProcessTree struct{ cmd *exec.Cmd }
 // NewProcessTree returns the ProcessTree for cmd.
 func NewProcessTree(cmd *exec.Cmd, _ bool) *ProcessTree { return &ProcessTree{cmd} }
 
-// signal sends a signal to the subprocess, and reports whether it is running.
-func (f *ProcessTree) signal(s syscall.Signal) (alive bool) { return f.cmd.Process.Signal(s) == nil }
+// start starts the subprocess.
+func (f *ProcessTree) start() (untrack func(), err error) { return func() {}, f.cmd.Start() }
+
+// running returns the subprocess, unless it has exited.
+func (f *ProcessTree) running() []int {
+	if f.cmd.Process.Signal(syscall.Signal(0)) != nil {
+		return nil
+	}
+	return []int{f.cmd.Process.Pid}
+}
+
+// signal sends a signal to the subprocess.
+func (f *ProcessTree) signal(s syscall.Signal) {
+	_ = f.cmd.Process.Signal(s) // it may have exited
+}
+
+// signalOtherGroups does nothing, because other processes are not tracked.
+func (*ProcessTree) signalOtherGroups(syscall.Signal) {}

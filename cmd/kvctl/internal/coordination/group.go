@@ -45,7 +45,7 @@ var outcomes = []cli.Outcome{
 	},
 	{
 		Matches: cli.MatchesAny(errMessageLost),
-		Advice:  "increase --visibility and run 'kvctl check health'",
+		Advice:  "pop without a command if the job acknowledges its own message; otherwise increase --visibility and run 'kvctl check health'",
 	},
 }
 

@@ -37,6 +37,8 @@ func newLock(a *cli.App) *cobra.Command {
 			"COMMAND runs with KVD_LOCK_NAME and KVD_LOCK_TOKEN set. The lock is lost if it is force-released or cannot be\n" +
 			"renewed within --ttl. In that case, COMMAND receives SIGTERM, followed by SIGKILL after 5% of --ttl, and kvctl exits\n" +
 			"with status 1.\n\n" +
+			"Signals are forwarded to COMMAND and the processes that it has started, and the lock is then held until all of\n" +
+			"them have exited. If kvctl itself is killed with SIGKILL, these processes can outlive the lock.\n\n" +
 			"A stalled COMMAND can wake up and keep writing after another process has acquired the lock. To guard against this,\n" +
 			"pass the fencing token with every write. The following write is rejected once the lock is lost:\n\n" +
 			"  kvctl put KEY VALUE --fence $KVD_LOCK_NAME=$KVD_LOCK_TOKEN\n\n" +

@@ -103,7 +103,10 @@ func newQueuePop(a *cli.App) *cobra.Command {
 			"If COMMAND is given, kvctl runs it to process the message and exits with its exit status. The message stays hidden\n" +
 			"while COMMAND runs, and is acknowledged on success or requeued after --backoff on failure. COMMAND receives the message on stdin,\n" +
 			"with KVD_QUEUE_ID, KVD_QUEUE_ATTEMPTS and KVD_QUEUE_VALUE set in its environment. KVD_QUEUE_VALUE is omitted if the\n" +
-			"message is too large or contains NUL bytes.",
+			"message is too large or contains NUL bytes. After a signal, the message stays hidden until the processes that\n" +
+			"COMMAND has started have exited too.\n\n" +
+			"COMMAND must not acknowledge or requeue the message itself: kvctl treats that as a lost message and terminates\n" +
+			"COMMAND. To acknowledge a message in a transaction, pop it without COMMAND.",
 		Example: "  kvctl queue pop jobs --visibility 5m\n  kvctl queue pop jobs --wait 1h --max-attempts 5 -- ./resize.sh",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.check(cmd, args); err != nil {
@@ -195,8 +198,8 @@ func popMessage(ctx context.Context, q concurrency.PriorityQueue, wait time.Dura
 	return m, err
 }
 
-// errMessageLost is returned if the message could not be kept hidden while the command was running.
-var errMessageLost = errors.New("failed to extend the visibility timeout: the message may have been delivered to another consumer")
+// errMessageLost is returned if the message disappeared while the command was running. kvctl cannot tell why.
+var errMessageLost = errors.New("lost the message: the command has acknowledged or requeued it, or it was redelivered after its visibility timeout")
 
 // runForMessage runs the command for a message. Interrupts are forwarded to the command, which decides when to exit.
 func runForMessage(ctx context.Context, a *cli.App, q concurrency.PriorityQueue, m concurrency.Message, f *popFlags) error {
