@@ -28,6 +28,11 @@ var outcomes = []cli.Outcome{
 	{Matches: cli.IsErrorType[*unfinishedError], Advice: "track progress with %s", AdviceArg: unfinishedHints},
 	{Matches: cli.IsErrorType[*revertedError], Advice: "see '%s'", AdviceArg: revertedCommand},
 	{Matches: cli.MatchesAny(errNoPlan), Status: cli.ExitNotFound, Advice: "see 'kvctl check health'"},
+	{
+		Matches: cli.MatchesAny(errNotUpgraded),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "nothing was changed: restart each node with the new release, then check 'kvctl upgrade status'",
+	},
 	{Matches: cli.MatchesAny(errUnhealthy), Advice: "check 'kvctl status' and the logs of the nodes listed above"},
 	{
 		Matches: cli.MatchesAny(errDifferent),
@@ -44,6 +49,8 @@ var outcomes = []cli.Outcome{
 var (
 	// errNoPlan sets the exit status after an empty result has been printed.
 	errNoPlan = errors.New("nothing to recover")
+	// errNotUpgraded is the result of finalizing before any node has been upgraded.
+	errNotUpgraded = errors.New("the nodes still run an older release")
 	// These errors set the exit status after the findings of a check have been printed.
 	errUnhealthy   = errors.New("check failed")
 	errDifferent   = errors.New("replicas differ")

@@ -156,24 +156,42 @@ func newUpgradeFinish(a *cli.App) *cobra.Command {
 		Long: "Finalize an upgrade by enabling the features that all nodes support. After that, " + noDowngradeNotice + ",\n" +
 			"even for nodes that are currently unreachable. Run 'kvctl upgrade status' to preview the change.\n\n" +
 			"If any node is still running an older release, the command makes no changes and exits with status 3.\n" +
-			"If that node is permanently lost, exclude it with --without, then replace or remove it.",
+			"If that node is permanently lost, exclude it with --without, then replace or remove it. The status is also 3 if\n" +
+			"there is nothing to finalize because all nodes are older than this kvctl.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd, cli.DefaultTimeout, func(ctx context.Context, c *client.Client) error {
-				reached, err := c.Admin().FinishUpgrade(ctx, without...)
-				if err != nil {
-					return err
-				}
-
-				result := struct {
-					Level int `json:"level"`
-				}{reached}
-				text := fmt.Sprintf("the cluster is at feature level %d: %s", reached, noDowngradeNotice)
-				return a.PrintRow(result, []string{"LEVEL"}, []any{reached}, text)
+				return finishUpgrade(ctx, a, c.Admin(), without)
 			})
 		},
 	}
 
 	cmd.Flags().StringSliceVar(&without, "without", nil, "permanently lost nodes to exclude, such as n3,n4")
 	return cmd
+}
+
+func finishUpgrade(ctx context.Context, a *cli.App, admin *client.Admin, without []string) error {
+	before, err := admin.ClusterMap(ctx)
+	if err != nil {
+		return err
+	}
+	reached, err := admin.FinishUpgrade(ctx, without...)
+	if err != nil {
+		return err
+	}
+
+	// Nodes that all run the old release know of no newer one, so they report success.
+	if reached < level.Newest {
+		outdated := fmt.Errorf("%w: they support feature level %d, and this kvctl level %d", errNotUpgraded, reached, level.Newest)
+		if reached <= before.FeatureLevel {
+			return outdated
+		}
+		fmt.Fprintf(a.Stderr, "kvctl: finalized an earlier upgrade; %v\n", outdated)
+	}
+
+	result := struct {
+		Level int `json:"level"`
+	}{reached}
+	text := fmt.Sprintf("the cluster is at feature level %d: %s", reached, noDowngradeNotice)
+	return a.PrintRow(result, []string{"LEVEL"}, []any{reached}, text)
 }

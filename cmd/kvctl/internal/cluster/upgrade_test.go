@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/clitest"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
@@ -60,7 +61,7 @@ func (n *mixedNode) FinishUpgrade(_ context.Context, req *kvdpb.FinishUpgradeReq
 }
 
 // TestFinishWithOldNode: while a node runs an earlier release, 'upgrade finish' fails and changes nothing, whichever node
-// kvctl reaches first.
+// kvctl reaches first. That includes a cluster in which only kvctl has been upgraded.
 func TestFinishWithOldNode(t *testing.T) {
 	for _, c := range []struct {
 		levels    []uint32
@@ -72,6 +73,9 @@ func TestFinishWithOldNode(t *testing.T) {
 		{[]uint32{2, 3, 3}, "", cli.ExitConditionFailed, "install the new release on n1", 1},
 		{[]uint32{3, 2, 3}, "", cli.ExitConditionFailed, "install the new release on n2", 1},
 		{[]uint32{3, 3, 2}, "", cli.ExitConditionFailed, "install the new release on n3", 1},
+		{[]uint32{1, 1, 1}, "", cli.ExitConditionFailed, "the nodes still run an older release", 1},
+		{[]uint32{1, 1, 3}, "--without n3", cli.ExitConditionFailed, "the nodes still run an older release", 1},
+		{[]uint32{3, 3, 3}, "", cli.ExitOK, "finalized an earlier upgrade", 3},
 		{[]uint32{3, 3, 3}, "", cli.ExitOK, "is at feature level 3", 3},
 		{[]uint32{3, 3, 2}, "--without n3", cli.ExitOK, "is at feature level 3", 3},
 		{[]uint32{2, 3, 2}, "--without n2", cli.ExitOK, "is at feature level 2", 2},
@@ -95,6 +99,10 @@ func TestFinishWithOldNode(t *testing.T) {
 				if strings.HasSuffix(c.flags, node.Id) {
 					continue
 				}
+				mixed.mu.Lock()
+				mixed.level = 1
+				mixed.mu.Unlock()
+
 				args := append([]string{"upgrade", "finish", "--timeout", "1m", "--endpoints", node.ClientAddr}, strings.Fields(c.flags)...)
 				status, out, errs := clitest.Run(t, program, args...)
 				if status != c.status || !strings.Contains(out+errs, c.says) {
@@ -108,5 +116,23 @@ func TestFinishWithOldNode(t *testing.T) {
 				t.Errorf("the cluster uses level %d, want %d", mixed.level, c.wantLevel)
 			}
 		})
+	}
+}
+
+// TestFinishTwice: a script may repeat 'upgrade finish' once the nodes run the release of kvctl.
+func TestFinishTwice(t *testing.T) {
+	self := &kvdpb.Node{Id: "n1", FeatureLevel: level.Newest}
+	mixed := &mixedCluster{level: 1, nodes: []*kvdpb.Node{self}}
+	mixed.mu.Lock()
+	self.ClientAddr = clitest.Serve(t, func(s *grpc.Server, _ string) {
+		kvdpb.RegisterClusterServer(s, &mixedNode{cluster: mixed, self: self})
+	})
+	mixed.mu.Unlock()
+
+	for run := range 2 {
+		status, _, stderr := clitest.Run(t, program, "upgrade", "finish", "--timeout", "1m", "--endpoints", self.ClientAddr)
+		if status != cli.ExitOK || stderr != "" {
+			t.Errorf("run %d: got status %d and %q, want success without a warning", run+1, status, stderr)
+		}
 	}
 }
