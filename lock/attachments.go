@@ -133,7 +133,7 @@ func parseAttached(name string, value []byte) (*attachment, error) {
 
 	a := parseAttachment(value)
 	if a == nil {
-		return nil, fmt.Errorf("record %q of attached keys: %w: value %x", name, ErrMalformedRecord, value)
+		return nil, fmt.Errorf("record %q of attached keys: %w: value %q", name, ErrMalformedRecord, value)
 	}
 	return a, nil
 }

@@ -158,6 +158,9 @@ func (n *Node) healthPage(check, warning func() error) http.Handler {
 			// Unlike RequireClusterGrant, this does not count an unauthenticated probe as a denial.
 			mayView = caller.OnlyCountsDenials() || caller.HasClusterGrant(kvdpb.Grant_KIND_VIEW)
 		}
+		if mayView {
+			n.identify(w)
+		}
 
 		switch err := check(); {
 		case err == nil:
@@ -185,8 +188,17 @@ func (n *Node) requireGrant(grant kvdpb.Grant_Kind, page http.Handler) http.Hand
 			http.Error(w, err.Error(), status)
 			return
 		}
+		n.identify(w)
 		page.ServeHTTP(w, r)
 	})
+}
+
+// identify names the node in a response, so that 'kvctl debug zip' notices an address that leads to another node.
+func (n *Node) identify(w http.ResponseWriter) {
+	w.Header().Set("Kvd-Node", n.cfg.Name)
+	if n.dataOpen.Load() {
+		w.Header().Set("Kvd-Cluster", n.shardNode.Map().GetClusterId())
+	}
 }
 
 // checkGrant returns an error and its HTTP status if the caller may not access a page that requires a grant.

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net/http"
 	"regexp"
+	"slices"
 	"sync"
 )
 
@@ -57,10 +58,13 @@ func (r *recentLog) WithGroup(name string) slog.Handler {
 
 var quotedTextRE = regexp.MustCompile(`"(?:[^"\\]|\\.)*"`)
 
-// hideUserData redacts lock names and all quoted text.
+// userDataKeys are the log keys of lock names, and of the Consul services and checks whose names are part of stored keys.
+var userDataKeys = []string{"lock", "service", "id", "check"}
+
+// hideUserData redacts the values of userDataKeys, and all quoted text.
 func hideUserData(_ []string, a slog.Attr) slog.Attr {
 	switch {
-	case a.Key == "lock":
+	case slices.Contains(userDataKeys, a.Key):
 		return slog.String(a.Key, "...")
 	case a.Value.Kind() == slog.KindString, a.Value.Kind() == slog.KindAny && a.Key != slog.LevelKey:
 		return slog.String(a.Key, quotedTextRE.ReplaceAllString(a.Value.String(), `"..."`))

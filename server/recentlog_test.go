@@ -23,7 +23,7 @@ func TestRecentLogHidesKeys(t *testing.T) {
 	r := newRecentLog(slog.NewTextHandler(&out, nil))
 	log := slog.New(r).With("node", "n1")
 	log.Error("store failed", "shard", 3, "error", fmt.Errorf("record of key %q: %w", `se"cret\`, errors.New("checksum does not match")))
-	log.Warn("a lock was released by force", "lock", "secret", "token", 7)
+	log.Warn("a lock was released by force", "lock", "secret", "token", 7, "service", "secret", "id", "secret", "check", "secret")
 	log.Debug("not kept")
 	got := recentLogPage(r)
 	for _, want := range []string{"level=ERROR", "node=n1", "shard=3", "checksum does not match", "lock=... token=7"} {
@@ -34,7 +34,7 @@ func TestRecentLogHidesKeys(t *testing.T) {
 	if strings.Contains(got, "cret") || strings.Count(got, "\n") != 2 {
 		t.Errorf("it tells:\n%s", got)
 	}
-	if strings.Count(out.String(), "cret") != 2 {
+	if strings.Count(out.String(), "cret") != 5 {
 		t.Errorf("the node's own log has\n%s", &out)
 	}
 }

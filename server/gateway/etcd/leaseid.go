@@ -110,7 +110,7 @@ func (s *Server) chosenLeaseID(ctx context.Context, c *client.Client, stored int
 func parseLeaseRecord(record *client.KeyValue) (uint64, error) {
 	id, err := strconv.ParseUint(string(record.Value), 16, 64)
 	if err != nil {
-		return 0, fmt.Errorf("lease record %s: %w", record.Key, err)
+		return 0, fmt.Errorf("lease record %q: %w", record.Key, err)
 	}
 	return id, nil
 }
@@ -154,7 +154,7 @@ func (s *Server) chosenLeases(ctx context.Context, c *client.Client) (leases []*
 
 		id, err := strconv.ParseUint(kv.Key[len(prefix):], 16, 64)
 		if err != nil {
-			return nil, fmt.Errorf("lease record %s: %w", kv.Key, err)
+			return nil, fmt.Errorf("lease record %q: %w", kv.Key, err)
 		}
 		leases = append(leases, &etcdpb.LeaseStatus{ID: int64(id)})
 	}

@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"bytes"
 	"maps"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -228,15 +229,28 @@ func (s *service) allShardMetricsFor(c *authz.Caller) prometheus.Gatherer {
 	for name, load := range s.allShardLoadFor(c) {
 		label := "(others)"
 		if name.shown {
-			label = name.prefix + "*"
+			label = escapeUnprintable(name.prefix) + "*"
 		}
 		for op, n := range load.totalByOp {
 			requests.WithLabelValues(op, label).Add(float64(n))
 		}
-		watches.WithLabelValues(label).Set(float64(load.watches))
+		watches.WithLabelValues(label).Add(float64(load.watches))
 	}
 
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(requests, watches)
 	return reg
+}
+
+// escapeUnprintable writes control characters as Go escapes. The Prometheus text format passes them on to terminals.
+func escapeUnprintable(text string) string {
+	var escaped strings.Builder
+	for _, r := range text {
+		if strconv.IsPrint(r) {
+			escaped.WriteRune(r)
+		} else {
+			escaped.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
+	}
+	return escaped.String()
 }

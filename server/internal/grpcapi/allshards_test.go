@@ -34,3 +34,15 @@ func TestAllShardPrefixesAreBounded(t *testing.T) {
 		t.Errorf("the report has %v, want /registry/pods/", loads)
 	}
 }
+
+// TestEscapeUnprintable: a prefix label has no control characters, and is otherwise the prefix itself.
+func TestEscapeUnprintable(t *testing.T) {
+	for prefix, want := range map[string]string{
+		`{café} "a\b'/`:    `{café} "a\b'/`,
+		"\x1b[2J\n\u202e/": `\x1b[2J\n\u202e/`,
+	} {
+		if got := escapeUnprintable(prefix); got != want {
+			t.Errorf("%q: got %q, want %q", prefix, got, want)
+		}
+	}
+}

@@ -28,6 +28,7 @@ func TestDebugZip(t *testing.T) {
 	releasedHolder.readLine(t)
 	holder.readLine(t)
 	c.Kill(2)
+	k.runOK(t, "range", "--prefix", secret+"/")      // a remaining node puts the prefix in a metric label
 	k.runOK(t, "lock", "release", secret, "--force") // a remaining node logs that
 	releasedHolder.awaitEnd(t)
 
@@ -63,6 +64,9 @@ func TestDebugZip(t *testing.T) {
 	}
 	if logs := files["nodes/n1/log.txt"] + files["nodes/n2/log.txt"]; !strings.Contains(logs, "lock=...") {
 		t.Errorf("no log has the forced release of a lock:\n%s", logs)
+	}
+	if metrics := files["nodes/n1/metrics.txt"] + files["nodes/n2/metrics.txt"]; !strings.Contains(metrics, `prefix="(hidden 1)"`) {
+		t.Error("no node's metrics have the range request")
 	}
 
 	if piped := unzip(t, []byte(k.runOK(t, "debug", "zip", "-"))); len(piped) != len(files) {

@@ -31,9 +31,9 @@ func newDebugZip(a *cli.App) *cobra.Command {
 		Short: "Create a diagnostic archive (excludes keys and values)",
 		Long: "Create a zip archive to attach to a bug report. It contains version information, the cluster map, cluster status and\n" +
 			"pending operations, along with each node's settings, metrics, recent logs, goroutine dump and heap profile. It\n" +
-			"includes node names and addresses, but no keys, values or lock names.\n\n" +
-			"Anything that could not be collected, such as data from an unreachable node, is listed in the archive's README.txt.\n" +
-			"If FILE is -, write to stdout.",
+			"includes node names, addresses, user names and backup locations, but no keys, values or lock names.\n\n" +
+			"A node's files come from its advertised HTTP address, which must lead to that node. Anything that could not be\n" +
+			"collected is listed in the archive's README.txt, with the reason. If FILE is -, write to stdout.",
 		Example: "  kvctl debug zip\n  kvctl debug zip - | ssh desk 'cat > kvd.zip'",
 		Args:    cli.UsageArgs(cobra.MaximumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -74,7 +74,7 @@ func debugZip(ctx context.Context, a *cli.App, name string, m *client.Map) error
 	nodes := fmt.Sprintf("%d of %d", len(m.Nodes)-len(unreachable), len(m.Nodes))
 	text := fmt.Sprintf("wrote %s: %d KiB, %s nodes", name, (size+1023)>>10, nodes)
 	if len(unreachable) > 0 {
-		text += "; unreachable: " + strings.Join(unreachable, " ")
+		text += "; unreachable: " + strings.Join(unreachable, " ") + " (see README.txt in the archive)"
 	}
 
 	result := struct {

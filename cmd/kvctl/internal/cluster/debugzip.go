@@ -4,7 +4,6 @@ import (
 	"archive/zip"
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -12,25 +11,30 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/client/view"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 )
 
-// reportCommands are the kvctl commands whose output goes into the archive. Only plan can print keys: see hideKeys.
+// reportCommands are the kvctl commands whose output goes into the archive.
 var reportCommands = []string{
 	"version", "status", "ring", "check health", "node list", "shard list", "plan", "policy", "upgrade status",
 }
 
 // nodePages are fetched from each node's HTTP port. If the first one fails, the node is considered unreachable.
-var nodePages = []struct{ file, path string }{
-	{"version.json", "/version"},
-	{"live.txt", "/livez"},
-	{"ready.txt", "/readyz"},
-	{"settings.json", "/debug/settings"},
-	{"log.txt", "/debug/log"},
-	{"metrics.txt", "/metrics"},
-	{"goroutines.txt", "/debug/pprof/goroutine?debug=2"},
-	{"heap.pprof", "/debug/pprof/heap"},
+var nodePages = []struct {
+	file, path string
+	// redact removes user data. It is nil for pages that have none.
+	redact func([]byte) []byte
+}{
+	{"version.json", versionPath, nil},
+	{"live.txt", "/livez", hideQuoted},
+	{"ready.txt", "/readyz", hideQuoted},
+	{"settings.json", "/debug/settings", nil},
+	// The node redacts its log.
+	{"log.txt", "/debug/log", nil},
+	{"metrics.txt", "/metrics", hidePrefixLabels},
+	// Profiles have addresses and sizes, but not the contents of memory.
+	{"goroutines.txt", "/debug/pprof/goroutine?debug=2", nil},
+	{"heap.pprof", "/debug/pprof/heap", nil},
 }
 
 const debugReadme = `Diagnostic data for a kvd bug report.
@@ -38,7 +42,7 @@ const debugReadme = `Diagnostic data for a kvd bug report.
 cluster/  output of kvctl commands
 nodes/    each node's settings, logs, metrics and profiles
 
-These files include node names and addresses, but no keys, values or lock names.
+These files include node names, addresses, user names and backup locations, but no keys, values or lock names.
 `
 
 // debugArchive is the zip file that 'kvctl debug zip' writes.
@@ -50,7 +54,7 @@ type debugArchive struct {
 
 // writeDebugZip writes an archive about the cluster and its nodes, and returns the IDs of the unreachable ones.
 func writeDebugZip(ctx context.Context, a *cli.App, w io.Writer, m *client.Map) (unreachable []string, err error) {
-	pages, err := openPages(a)
+	pages, err := openPages(a, m.ClusterID)
 	if err != nil {
 		return nil, err
 	}
@@ -108,7 +112,7 @@ func (z *debugArchive) add(name string, content []byte) error {
 }
 
 func (z *debugArchive) addMissing(item, reason string) {
-	z.missing = append(z.missing, fmt.Sprintf("%s: %s\n", item, cli.OneLine(reason)))
+	z.missing = append(z.missing, fmt.Sprintf("%s: %s\n", item, hideQuoted([]byte(cli.OneLine(reason)))))
 }
 
 // addCommandOutput adds what a kvctl command prints with -o json.
@@ -121,27 +125,7 @@ func addCommandOutput(ctx context.Context, a *cli.App, z *debugArchive, command 
 		z.addMissing(name, stderr.String())
 	}
 
-	content := stdout.Bytes()
-	if command == "plan" {
-		content = hideKeys(content)
-	}
-	return z.add(name, content)
-}
-
-// hideKeys redacts the output of 'kvctl plan', whose explanations of overloaded shards contain keys.
-func hideKeys(plan []byte) []byte {
-	var p view.Plan
-	if json.Unmarshal(plan, &p) != nil {
-		return nil // the command failed
-	}
-
-	for i := range p.Open {
-		if m := &p.Open[i]; m.Slots > 0 && m.ToShard == 0 {
-			m.Why = "a single key or {tag} accounts for most of its load"
-		}
-	}
-	hidden, _ := json.MarshalIndent(p, "", "  ") // cannot fail: p was decoded from JSON
-	return append(hidden, '\n')
+	return z.add(name, hideQuotedInJSON(stdout.Bytes()))
 }
 
 // addNode adds a node's pages, and reports whether the node is reachable.
@@ -158,6 +142,9 @@ func (z *debugArchive) addNode(ctx context.Context, n client.MapNode) (reachable
 			continue
 		}
 
+		if page.redact != nil {
+			content = page.redact(content)
+		}
 		if err := z.add(name, content); err != nil {
 			return true, err
 		}

@@ -1,7 +1,9 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -20,6 +22,8 @@ const (
 	pageTimeout = 10 * time.Second
 	// maxPageBytes bounds how many bytes of a page are read.
 	maxPageBytes = 16 << 20
+	// versionPath is the page on which every release names its node.
+	versionPath = "/version"
 )
 
 var errNoCA = errors.New("the node's HTTP port requires TLS: pass --ca FILE or --tls-dir DIR")
@@ -30,16 +34,18 @@ type pageReader struct {
 	// source is nil if no CA was given, in which case only plaintext ports can be read.
 	source *secure.Source
 	token  string
+	// clusterID is the cluster to which the nodes must belong.
+	clusterID string
 }
 
 // openPages returns a pageReader. The caller must close it.
-func openPages(a *cli.App) (*pageReader, error) {
+func openPages(a *cli.App, clusterID string) (*pageReader, error) {
 	token, err := a.ReadToken()
 	if err != nil {
 		return nil, err
 	}
 
-	p := &pageReader{token: token}
+	p := &pageReader{token: token, clusterID: clusterID}
 	if dir := a.TLSDir + a.CA; dir != "" {
 		p.source, err = secure.Open(secure.Config{Read: secure.DirReader(dir)})
 		if err != nil {
@@ -105,11 +111,38 @@ func (p *pageReader) page(ctx context.Context, n client.MapNode, path string) ([
 
 	switch resp.StatusCode {
 	case http.StatusOK, http.StatusServiceUnavailable:
-		return io.ReadAll(io.LimitReader(resp.Body, maxPageBytes))
+		content, err := io.ReadAll(io.LimitReader(resp.Body, maxPageBytes))
+		if err != nil {
+			return nil, err
+		}
+		return content, p.checkSender(n, path, resp.Header, content)
 	case http.StatusUnauthorized, http.StatusForbidden:
 		reason, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<10))
 		return nil, fmt.Errorf("the node returned %s: %s", resp.Status, reason)
 	default:
 		return nil, fmt.Errorf("the node returned %s", resp.Status)
 	}
+}
+
+// checkSender returns an error if a page came from another node than n. An advertised address can lead elsewhere: with the
+// default --listen-http, all nodes advertise the same loopback address.
+func (p *pageReader) checkSender(n client.MapNode, path string, header http.Header, content []byte) error {
+	// Releases up to 1.1.0 send no headers, and are identified by their version page alone.
+	sender := header.Get("Kvd-Node")
+	if sender == "" && path == versionPath {
+		var version struct{ Node string }
+		if json.Unmarshal(content, &version) != nil || version.Node == "" {
+			return fmt.Errorf("the server at %s did not identify itself as a node: %.100s", n.HTTPAddr, content)
+		}
+		sender = version.Node
+	}
+
+	const advice = "run this command on the node's host, or set its --listen-http and --advertise-http to a reachable address"
+	switch {
+	case cmp.Or(header.Get("Kvd-Cluster"), p.clusterID) != p.clusterID:
+		return fmt.Errorf("its HTTP address %s leads to another cluster: %s", n.HTTPAddr, advice)
+	case cmp.Or(sender, n.ID) != n.ID:
+		return fmt.Errorf("its HTTP address %s leads to node %s: %s", n.HTTPAddr, sender, advice)
+	}
+	return nil
 }
