@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard/planner"
 )
@@ -46,6 +47,7 @@ func (n *Node) warnings() []string {
 		n.otherClusterWarning(),
 		n.certificateWarning(),
 		n.openAccessWarning(),
+		n.initialUsersWarning(),
 		n.auditWarning(),
 		n.zoneWarning(),
 	}
@@ -66,6 +68,17 @@ func (n *Node) warnings() []string {
 		warnings = append(warnings, problem)
 	}
 	return warnings
+}
+
+var errInitialUsersIgnored = errors.New("authentication is not enabled, although this node was started with --initial-users, " +
+	"which applies only to a new cluster: create the users and run 'kvctl auth enable', or remove the flag")
+
+// initialUsersWarning returns a warning if the node was configured for authentication, but its cluster is open.
+func (n *Node) initialUsersWarning() error {
+	if n.cfg.InitialUsers == "" || !n.IsMember() || n.shardNode.KnownAccess().AuthMode() == kvdpb.AccessState_RIGHTS_ON {
+		return nil
+	}
+	return errInitialUsersIgnored
 }
 
 // zoneWarning returns a warning if the loss of this node's zone would stop a shard.

@@ -307,7 +307,15 @@ func (n *Node) monitor(accessChecked bool) {
 	ticker := time.NewTicker(healthInterval)
 	defer ticker.Stop()
 
+	usersIgnored := false
 	for {
+		// The cluster's settings can arrive or change at any time.
+		warning := n.initialUsersWarning()
+		if warning != nil && !usersIgnored {
+			n.log.Warn(warning.Error(), "file", n.cfg.InitialUsers)
+		}
+		usersIgnored = warning != nil
+
 		select {
 		case <-ticker.C:
 			n.setHealth()

@@ -90,8 +90,13 @@ func TestInitialUsers(t *testing.T) {
 		}
 		root := c.Connect("root", client.Config{Token: token})
 		put(t, root, "k", "v")
+		status, err := root.Admin().Status(t.Context())
+		noError(t, err)
+		if got := strings.Join(status.Nodes[0].Warnings, "\n"); strings.Contains(got, "--initial-users") {
+			t.Errorf("warnings = %q, want none about the initial users", got)
+		}
 
-		_, err := root.Admin().RevokeToken(t.Context(), token)
+		_, err = root.Admin().RevokeToken(t.Context(), token)
 		noError(t, err)
 		for _, name := range c.Names() {
 			c.StopNode(name)
@@ -207,5 +212,36 @@ func TestAwaitRestore(t *testing.T) {
 		if files, _ := os.ReadDir(backups); len(files) == 0 {
 			t.Error("the open cluster has no backup")
 		}
+	})
+}
+
+// A node that was given initial users reports a cluster without authentication, in its status and once in its log.
+func TestIgnoredInitialUsersAreReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const warning = "started with --initial-users"
+		c := Start(t, Config{Nodes: 1, Shards: 1})
+		defer c.Close()
+		check := func(cl *client.Client, when string, wantWarning bool, wantLines int) {
+			t.Helper()
+			time.Sleep(10 * time.Second)
+			status, err := cl.Admin().Status(t.Context())
+			noError(t, err)
+			if got := strings.Join(status.Nodes[0].Warnings, "\n"); strings.Contains(got, warning) != wantWarning {
+				t.Errorf("%s: warnings = %q, want %q among them: %t", when, got, warning, wantWarning)
+			}
+			log, err := os.ReadFile(filepath.Join(c.cfg.Dir, "n1.log"))
+			noError(t, err)
+			if got := strings.Count(string(log), warning); got != wantLines {
+				t.Errorf("%s: the log has %d warnings, want %d", when, got, wantLines)
+			}
+		}
+		app := c.Connect("app", client.Config{})
+		check(app, "without the flag", false, 0)
+
+		withInitialUsers(t, &c.cfg, false)
+		c.cfg.ClusterKeyFile = ""
+		c.StopNode("n1")
+		c.StartNode("n1")
+		check(app, "with the flag", true, 1)
 	})
 }
