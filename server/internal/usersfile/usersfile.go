@@ -3,6 +3,7 @@ package usersfile
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -30,9 +31,10 @@ type document struct {
 }
 
 type user struct {
-	Roles        []string `yaml:"roles"`
-	TokenFile    string   `yaml:"token-file"`
-	Certificates []string `yaml:"certificates"`
+	Roles []string `yaml:"roles"`
+	// TokenFile is a node, because a string would not distinguish an empty value from an absent field.
+	TokenFile    yaml.Node `yaml:"token-file"`
+	Certificates []string  `yaml:"certificates"`
 }
 
 // Read returns the users and roles in a file. Token files are relative to its directory.
@@ -79,14 +81,18 @@ func parse(text []byte, readToken func(file string) (string, error)) (changes []
 			AddRoles:        u.Roles,
 			AddCertificates: u.Certificates,
 		}
-		if u.TokenFile != "" {
-			token, err := readToken(u.TokenFile)
+		if !u.TokenFile.IsZero() {
+			var file string
+			if u.TokenFile.Decode(&file) != nil || file == "" {
+				return nil, fmt.Errorf("user %q: token-file on line %d is not a path: name a file, or remove the field", name, u.TokenFile.Line)
+			}
+			token, err := readToken(file)
 			if err != nil {
 				return nil, fmt.Errorf("user %q: %w", name, err)
 			}
 			change.Token, err = access.TokenRecord(token)
 			if err != nil {
-				return nil, fmt.Errorf("user %q: %s: %w", name, u.TokenFile, err)
+				return nil, fmt.Errorf("user %q: %s: %w", name, file, err)
 			}
 			hasSameToken := func(c *kvdpb.AccessChange) bool { return c.GetUser().GetToken().GetId() == change.Token.Id }
 			if slices.ContainsFunc(changes, hasSameToken) {
@@ -114,7 +120,7 @@ func decode(text []byte) (doc document, _ error) {
 		case errors.Is(err, io.EOF):
 			return doc, nil
 		case err != nil:
-			return doc, fmt.Errorf("%w: see docs/operations/security.md#initial-users", err)
+			return doc, fmt.Errorf("%w: see docs/operations/security.md#initial-users", cmp.Or(textfile.PasteError(text), err))
 		case next == nil:
 			// Skip empty documents.
 		case len(doc.Users)+len(doc.Roles) > 0:

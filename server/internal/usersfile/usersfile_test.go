@@ -51,16 +51,21 @@ func rulesOf(t *testing.T, initial access.Initial) *access.Rules {
 // An invalid file is rejected with the cause, and without revealing a token.
 func TestInvalidFiles(t *testing.T) {
 	for text, want := range map[string]string{
-		"":                                            "no administrator",
-		"users: {a: {role: [admin]}}":                 "field role not found",
-		"users: {a: {roles: [shop]}}":                 "no role",
-		"users: {a: {}, a: {}}":                       "already defined",
-		"users: {a: {token-file: absent}}":            "no such file",
-		"users: {a: {token-file: truncated}}":         "token generate",
-		"users: {a: {token-file: " + goodToken + "}}": "file of its own",
-		"users: {a: &u {token-file: good}, b: *u}":    "token of another user",
-		onlyRoot + "roles: {r: {rw: [a/]}}":           "unknown permission",
-		onlyRoot + "---\n" + onlyRoot:                 "second document",
+		"":                                             "no administrator",
+		"users: {a: {role: [admin]}}":                  "field role not found",
+		"users: {a: {roles: [shop]}}":                  "no role",
+		"users: {a: {}, a: {}}":                        "already defined",
+		"users: {a: {token-file: absent}}":             "no such file",
+		"users: {a: {token-file: truncated}}":          "token generate",
+		"users: {a: {token-file: " + goodToken + "}}":  "file of its own",
+		"users: {a: &u {token-file: good}, b: *u}":     "token of another user",
+		onlyRoot + "roles: {r: {rw: [a/]}}":            "unknown permission",
+		"users: {a: {roles: [admin], token-file: }}":   "token-file on line 1 is not a path",
+		"users: {a: {roles: [admin], token-file: ''}}": "token-file on line 1 is not a path",
+		"users: {a: {token-file: [good]}}":             "token-file on line 1 is not a path",
+		"```yaml\n" + onlyRoot + "```\n":               "line 1 is a Markdown code fence",
+		"users:\n\u00a0 root: {roles: [admin]}":        "line 2 contains a no-break space",
+		onlyRoot + "---\n" + onlyRoot:                  "second document",
 	} {
 		_, err := read(t, text)
 		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, goodToken[:40]) {
