@@ -67,7 +67,12 @@ func newExport(a *cli.App) *cobra.Command {
 func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *exportFlags) error {
 	result := exportResult{File: name}
 	if name == "-" {
-		return exportTo(ctx, a, c, a.Stdout, f, &result) // no summary, which would follow the keys on stdout
+		// Print no summary, which would follow the keys on stdout.
+		err := exportTo(ctx, a, c, a.Stdout, f, &result)
+		if err == nil && result.SkippedLeased > 0 {
+			fmt.Fprintf(a.Stderr, "kvctl: skipped %s with a lease or TTL (--with-leased exports them)\n", cli.CountText(result.SkippedLeased, "key"))
+		}
+		return err
 	}
 	_, err := cli.WriteNewFile(name, func(file *os.File) error { return exportTo(ctx, a, c, file, f, &result) })
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode"
@@ -293,19 +294,27 @@ func detectSeparator(t *textReader) (c rune, skipped int) {
 // columnIndexes holds the positions of the key, value and base64 columns, or -1 for a missing column.
 type columnIndexes [3]int
 
+// headerRE matches a line with a cell named key, however it is quoted.
+var headerRE = regexp.MustCompile(`(?im)(^|[,;\t|])[ "]*key[ "]*([,;\t|]|\r?$)`)
+
 // readHeader finds the header row, and returns the positions of the columns and the cells of that row.
 func (f *File) readHeader(r rowReader) (indexes columnIndexes, header []string, err error) {
-	first := ""
+	head, _ := r.text.Peek(4 << 10)
+	first, _, _ := strings.Cut(strings.TrimLeft(string(head), "\r\n"), "\n")
+	mayHaveHeader := headerRE.Match(head)
+
 	for range maxTitleRows {
 		row, err := r.Read()
 		if errors.Is(err, io.EOF) {
 			break
 		}
+		// A file without a header is probably not CSV, and advice on quoting would mislead.
+		isSyntaxError := errors.Is(err, csv.ErrBareQuote) || errors.Is(err, csv.ErrQuote)
+		if isSyntaxError && !mayHaveHeader {
+			break
+		}
 		if err != nil {
 			return columnIndexes{}, nil, err
-		}
-		if first == "" {
-			first = strings.Join(row, string(r.Comma))
 		}
 
 		for i, name := range columns {
@@ -327,7 +336,9 @@ func (f *File) readHeader(r rowReader) (indexes columnIndexes, header []string, 
 		}
 		return indexes, slices.Clone(row), nil
 	}
-	return columnIndexes{}, nil, fmt.Errorf("line 1 is %.60q: expected a header row with key and value columns", first)
+	return columnIndexes{}, nil, fmt.Errorf("line 1 is %.60q: expected a header row with key and value columns; "+
+		"the supported formats are CSV, JSON Lines, Consul exports, etcd snapshots and the output of 'etcdctl get -w json'",
+		strings.TrimSuffix(first, "\r"))
 }
 
 func (p columnIndexes) parseEntry(row []string) (Entry, error) {

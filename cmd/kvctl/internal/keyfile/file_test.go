@@ -18,6 +18,9 @@ import (
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
 
+const noHeader = ": expected a header row with key and value columns; " +
+	"the supported formats are CSV, JSON Lines, Consul exports, etcd snapshots and the output of 'etcdctl get -w json'"
+
 // readKeys returns the keys of a file as "key=value key=value", followed by the notes or the error.
 func readKeys(t *testing.T, data string, o keyfile.Options) string {
 	t.Helper()
@@ -146,7 +149,11 @@ func TestFilesAsPeopleSaveThem(t *testing.T) {
 		{"quotes", "\"Key\",\" VALUE \"\n\"a,b\",\"say \"\"x\"\"\nand y\"\n", keyfile.Options{}, "2:a,b=say \"x\"\nand y"},
 		{"a title, empty rows", "Our keys,\n,\nkey,value\na,1\n,\n\nb,\n", keyfile.Options{}, "4:a=1 7:b="},
 		{"more columns", "note,value,key\nx,1,a\n", keyfile.Options{}, `2:a=1 ignoring column "note"`},
-		{"no header", "a,1\nb,2\n", keyfile.Options{}, `FILE: line 1 is "a,1": expected a header row with key and value columns`},
+		{"no header", "a,1\nb,2\n", keyfile.Options{}, `FILE: line 1 is "a,1"` + noHeader},
+		{"a .env file", "NAME=Shop\r\nAPP_KEY=\r\nFROM=\"a@example.com\"\r\n", keyfile.Options{}, `FILE: line 1 is "NAME=Shop"` + noHeader},
+		{"a warning above JSON", "Warning: old\n{\"kvs\":[{\"key\":\"YQ==\"}]}\n", keyfile.Options{}, `FILE: line 1 is "Warning: old"` + noHeader},
+		{"a quote in the header", "key, \"value\"\na,1\n", keyfile.Options{}, `FILE: line 1, column 6: bare " in non-quoted-field: ` +
+			"remove any spaces before the opening quote, or quote the entire field and double the quotes inside it"},
 		{"a quote too many", "key,value\na,\"1\nb,2\n", keyfile.Options{},
 			`FILE: line 2: a quote is missing or the file is truncated: extraneous or missing " in quoted-field`},
 		{"a key that is missing", "key,value\n,1\n", keyfile.Options{}, "FILE: line 2: the key is empty"},

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -56,13 +57,24 @@ func (w *Writer) Add(l *line.KeyVersion) error {
 	var encoded []string
 	for i, cell := range row[:base64Column] {
 		// Encode cells that CSV readers would alter: they convert \r\n to \n and drop a leading byte-order mark.
-		if !utf8.ValidString(cell) || strings.ContainsAny(cell, "\r\x00\ufeff") {
+		if !utf8.ValidString(cell) || strings.ContainsAny(cell, "\r\x00\ufeff") || isFormula(cell) {
 			row[i] = base64.StdEncoding.EncodeToString([]byte(cell))
 			encoded = append(encoded, columns[i])
 		}
 	}
 	row[base64Column] = strings.Join(encoded, " ")
 	return w.table.Write(row[:])
+}
+
+var (
+	// formulaRE matches a cell that a spreadsheet would evaluate. In many countries, semicolons separate cells too.
+	formulaRE = regexp.MustCompile(`^\s*[=@+-]|[;\t]\s*"?[=@+-]`)
+	numberRE  = regexp.MustCompile(`^[+-]\d+(\.\d+)?([eE][+-]?\d+)?$`)
+)
+
+// isFormula reports whether a spreadsheet might run a cell as a formula. Signed numbers are harmless and stay readable.
+func isFormula(cell string) bool {
+	return strings.ContainsAny(cell, "=@+-") && formulaRE.MatchString(cell) && !numberRE.MatchString(cell)
 }
 
 // Close flushes all data. It does not close the underlying writer.

@@ -1,0 +1,37 @@
+package keyfile_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+)
+
+// TestCSVHasNoFormulas: a cell that a spreadsheet would run is written in base64, and read back unchanged.
+func TestCSVHasNoFormulas(t *testing.T) {
+	for cell, wantPlain := range map[string]bool{
+		"=1+1": false, "@SUM(1)": false, "+A1": false, "-1+A1": false, "\t=1": false, " =1": false, "a;=1": false, "a\t=1": false,
+		"-5": true, "+1.5e3": true, "a=b": true, "a@example.com": true, "a-b;c": true,
+	} {
+		var out strings.Builder
+		w, err := keyfile.NewWriter(&out, "keys.csv", "")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := w.Add(&line.KeyVersion{Key: cell, Value: []byte(cell)}); err != nil {
+			t.Fatal(err)
+		}
+		if err := w.Close(); err != nil {
+			t.Fatal(err)
+		}
+
+		if plain := strings.Contains(out.String(), cell); plain != wantPlain {
+			t.Errorf("%q: wrote %q, want plain text = %t", cell, &out, wantPlain)
+		}
+		if got, want := readKeys(t, out.String(), keyfile.Options{}), fmt.Sprintf("2:%s=%[1]s", cell); got != want {
+			t.Errorf("read %q, want %q", got, want)
+		}
+	}
+}
