@@ -3,7 +3,6 @@ package s3
 import (
 	"cmp"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -22,35 +21,41 @@ const (
 	maxTries = 5
 )
 
-// newClient returns a client for the store that is configured by the environment variables of AWS's own tools.
-func newClient() (*minio.Client, error) {
-	rawURL := cmp.Or(os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), defaultEndpoint)
-	endpoint, err := url.Parse(rawURL)
-	isHTTP := err == nil && (endpoint.Scheme == "https" || endpoint.Scheme == "http")
-	if !isHTTP || endpoint.Host == "" {
-		return nil, errors.New("AWS_ENDPOINT_URL is not a URL: expected https://HOST[:PORT][/PATH]")
+// newClient returns a client for the store that the environment and the AWS profile configure, and the name of the source of
+// its credentials.
+func newClient() (_ *minio.Client, sourceName string, _ error) {
+	p, err := loadProfile()
+	if err != nil {
+		return nil, "", err
+	}
+	endpoint, err := selectEndpoint(p)
+	if err != nil {
+		return nil, "", err
+	}
+	region, _ := p.lookup("region", "AWS_REGION", "AWS_DEFAULT_REGION")
+	source, err := selectCredentials(p, region)
+	if err != nil {
+		return nil, "", err
 	}
 
 	secure := endpoint.Scheme == "https"
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
-		return nil, err
+		return nil, "", err
 	}
-	if file := os.Getenv("AWS_CA_BUNDLE"); file != "" && secure {
+	if file, origin := p.lookup("ca_bundle", "AWS_CA_BUNDLE"); file != "" && secure {
 		transport.TLSClientConfig.RootCAs, err = readCAs(file)
 		if err != nil {
-			return nil, fmt.Errorf("AWS_CA_BUNDLE: %w", err)
+			return nil, "", fmt.Errorf("%s: %w", origin, err)
 		}
 	}
 
 	opts := &minio.Options{
-		Creds: credentials.NewChainCredentials([]credentials.Provider{
-			&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{},
-		}),
+		Creds:      credentials.New(&retriever{source: source, transport: transport}),
 		Secure:     secure,
 		Transport:  transport,
 		MaxRetries: maxTries,
-		Region:     cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")),
+		Region:     region,
 	}
 	if endpoint.Path != "" && endpoint.Path != "/" {
 		opts.Region = cmp.Or(opts.Region, defaultRegion)
@@ -64,7 +69,31 @@ func newClient() (*minio.Client, error) {
 		opts.Creds = credentials.NewStaticV4("", "", "")
 		opts.BucketLookup = minio.BucketLookupPath
 	}
-	return minio.New(endpoint.Host, opts)
+	client, err := minio.New(endpoint.Host, opts)
+	return client, source.name, err
+}
+
+// selectEndpoint returns the URL of the store. It rejects the settings with which AWS's tools would choose another one.
+func selectEndpoint(p profile) (*url.URL, error) {
+	variable, _ := firstVariable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
+	if services, origin := p.lookup("services"); services != "" && variable == "" {
+		return nil, fmt.Errorf("%s is not supported: set AWS_ENDPOINT_URL_S3 to the object store's URL", origin)
+	}
+
+	rawURL, urlOrigin := p.lookup("endpoint_url", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
+	if ignore, origin := p.isEnabled("ignore_configured_endpoint_urls", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"); ignore && rawURL != "" {
+		return nil, fmt.Errorf("%s is not supported: remove either it or %s", origin, urlOrigin)
+	}
+	if fips, origin := p.isEnabled("use_fips_endpoint", "AWS_USE_FIPS_ENDPOINT"); fips && rawURL == "" {
+		return nil, fmt.Errorf("%s is not supported: set AWS_ENDPOINT_URL_S3 to the FIPS endpoint of your region", origin)
+	}
+
+	endpoint, err := url.Parse(cmp.Or(rawURL, defaultEndpoint))
+	isHTTP := err == nil && (endpoint.Scheme == "https" || endpoint.Scheme == "http")
+	if !isHTTP || endpoint.Host == "" {
+		return nil, fmt.Errorf("%s is not a URL: expected https://HOST[:PORT][/PATH]", urlOrigin)
+	}
+	return endpoint, nil
 }
 
 // readCAs returns the certificates in a file. It skips those that Go cannot parse, which occur in the bundles of some
@@ -92,7 +121,7 @@ type pathTransport struct {
 
 // RoundTrip implements http.RoundTripper.
 func (t *pathTransport) RoundTrip(req *http.Request) (*http.Response, error) {
-	creds, err := t.creds.GetWithContext(nil)
+	creds, err := t.creds.GetWithContext(&credentials.CredContext{Context: req.Context()})
 	if err != nil {
 		return nil, err
 	}

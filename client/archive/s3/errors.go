@@ -1,6 +1,7 @@
 package s3
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -23,6 +24,10 @@ func (b *bucket) wrapError(err error) error {
 		return nil
 	}
 
+	if credsErr, ok := errors.AsType[*credentialsError](err); ok {
+		return fmt.Errorf("bucket %s: %w", b.name, credsErr)
+	}
+
 	response := minio.ToErrorResponse(err)
 	switch code := response.Code; code {
 	case "NoSuchKey":
@@ -31,8 +36,9 @@ func (b *bucket) wrapError(err error) error {
 		return fmt.Errorf("bucket %s does not exist: create it first", b.name)
 	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch",
 		"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
-		return fmt.Errorf("bucket %s %w (%s): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_PROFILE",
-			b.name, archive.ErrStoreDenied, code)
+		return fmt.Errorf("bucket %s %w (%s): check %s, and the permissions on the bucket", b.name, archive.ErrStoreDenied, code, b.sourceName)
+	case "AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRegion":
+		return fmt.Errorf("bucket %s: %w: set AWS_REGION to %s", b.name, err, cmp.Or(response.Region, "the bucket's region"))
 	}
 
 	noResponse := response.StatusCode == 0

@@ -30,8 +30,9 @@ func TestRotatedCredentials(t *testing.T) {
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "")
 	t.Setenv("AWS_PROFILE", "default")
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
-	// If the file were ignored, the fallback must not query the host's metadata service.
-	t.Setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", os.Getenv("AWS_ENDPOINT_URL"))
+	if err := os.WriteFile(file, []byte(profile+"old"), 0o600); err != nil {
+		t.Fatal(err)
+	}
 
 	store, err := s3.Open("s3://backups/kvd")
 	if err != nil {

@@ -26,12 +26,8 @@ import (
 // URLPrefix is the prefix of the URLs that Open accepts.
 const URLPrefix = "s3://"
 
-// Open returns the store at s3://BUCKET/PREFIX. It is configured in the same way as AWS's own tools:
-//
-//   - credentials: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, ~/.aws/credentials, or the role of the host
-//   - region: AWS_REGION
-//   - endpoint: AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL
-//   - CA certificates: AWS_CA_BUNDLE
+// Open returns the store at s3://BUCKET/PREFIX. It is configured by AWS's environment variables and shared files, as
+// docs/operations/backup.md describes. It fails if they select an identity or an endpoint that it does not support.
 func Open(location string) (archive.Store, error) {
 	u, err := url.Parse(location)
 	namesBucket := err == nil && u.Scheme+"://" == URLPrefix && u.Host != ""
@@ -46,11 +42,11 @@ func Open(location string) (archive.Store, error) {
 		return nil, fmt.Errorf("invalid bucket name %q: use 3 to 63 lowercase letters, digits, dots and hyphens", u.Host)
 	}
 
-	c, err := newClient()
+	c, sourceName, err := newClient()
 	if err != nil {
 		return nil, err
 	}
-	return &bucket{client: c, name: u.Host, prefix: strings.Trim(u.Path, "/")}, nil
+	return &bucket{client: c, sourceName: sourceName, name: u.Host, prefix: strings.Trim(u.Path, "/")}, nil
 }
 
 // bucket is an archive.Store that keeps its objects under a prefix in an S3 bucket.
@@ -58,6 +54,8 @@ type bucket struct {
 	client *minio.Client
 	name   string
 	prefix string
+	// sourceName says where the credentials come from.
+	sourceName string
 }
 
 // requestTimeout bounds a request. It is long enough for the largest object on a slow connection.

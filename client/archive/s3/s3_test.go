@@ -71,8 +71,7 @@ func startStore(t *testing.T, wrap ...func(http.Handler) http.Handler) {
 func useStore(t *testing.T, url string) {
 	t.Helper()
 	for name, value := range map[string]string{
-		"AWS_ENDPOINT_URL": url, "AWS_ENDPOINT_URL_S3": "", "AWS_ACCESS_KEY_ID": "identity", "AWS_SECRET_ACCESS_KEY": secret, "AWS_REGION": "us-east-1",
-		"AWS_CA_BUNDLE": "",
+		"AWS_ENDPOINT_URL": url, "AWS_ACCESS_KEY_ID": "identity", "AWS_SECRET_ACCESS_KEY": secret, "AWS_REGION": "us-east-1",
 	} {
 		t.Setenv(name, value)
 	}

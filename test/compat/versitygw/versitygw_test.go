@@ -54,7 +54,8 @@ func start(t *testing.T) (*server, archive.Store) {
 
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL": "http://" + s.addr, "AWS_ENDPOINT_URL_S3": "", "AWS_ACCESS_KEY_ID": "identity",
-		"AWS_SECRET_ACCESS_KEY": "a-long-secret", "AWS_REGION": "us-east-1",
+		"AWS_SECRET_ACCESS_KEY": "a-long-secret", "AWS_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true",
+		"AWS_PROFILE": "", "AWS_DEFAULT_PROFILE": "", "AWS_CONFIG_FILE": os.DevNull, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull,
 	} {
 		t.Setenv(name, value)
 	}

@@ -49,7 +49,8 @@ func (n *namespace) try(tool string, args ...string) (string, error) {
 		cmd = exec.Command(os.Getenv(binEnv)+"/kvctl", args...)
 		cmd.Dir = n.dir
 		cmd.Env = []string{"KVCTL_ENDPOINTS=" + n.endpoint(), "KVCTL_CA=cluster.crt", "KVCTL_TOKEN_FILE=admin.token"}
-		cmd.Env = append(cmd.Env, "AWS_ENDPOINT_URL=http://"+s3Addr, "AWS_REGION=test", "AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test")
+		cmd.Env = append(cmd.Env, "AWS_ENDPOINT_URL=http://"+s3Addr, "AWS_REGION=test", "AWS_ACCESS_KEY_ID=test", "AWS_SECRET_ACCESS_KEY=test",
+			"AWS_EC2_METADATA_DISABLED=true")
 	}
 
 	var stderr strings.Builder

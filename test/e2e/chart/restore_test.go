@@ -25,7 +25,8 @@ backup:
   enabled: true
   url: ` + backupURL + `
   encrypted: true
-  extraEnv: [{name: AWS_ENDPOINT_URL, value: "http://` + s3Addr + `"}, {name: AWS_REGION, value: test}]
+  extraEnv: [{name: AWS_ENDPOINT_URL, value: "http://` + s3Addr + `"}, {name: AWS_REGION, value: test},
+    {name: AWS_EC2_METADATA_DISABLED, value: "true"}]
 `
 
 // testInstallAndRestore: one Secret and one installation give a cluster with authentication and a backup, under a quota.

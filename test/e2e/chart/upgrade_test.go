@@ -25,7 +25,7 @@ func testUpgradeFromChart(n *namespace) {
 	n.writeFile("admin.token", n.addUserInPod("admin"))
 	n.run("kvctl", "auth", "enable")
 	n.writeFile("backup.env", "BACKUP=s3://backups/upgrade\nKEEP=1h\nAWS_ACCESS_KEY_ID=test\nAWS_SECRET_ACCESS_KEY=test\nAWS_REGION=test\n"+
-		"AWS_ENDPOINT_URL=http://"+s3Addr+"\nKVCTL_TOKEN="+n.addUserInPod("backup"))
+		"AWS_EC2_METADATA_DISABLED=true\nAWS_ENDPOINT_URL=http://"+s3Addr+"\nKVCTL_TOKEN="+n.addUserInPod("backup"))
 	n.run("kubectl", "create", "secret", "generic", "kvd-backup", "--from-env-file="+n.dir+"/backup.env")
 	load := n.startLoad()
 
