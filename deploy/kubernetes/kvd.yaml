@@ -64,7 +64,8 @@ metadata:
 spec:
   replicas: 3
   serviceName: kvd
-  # Bootstrapping needs all pods running. Updates still roll one pod at a time, provided that all pods are ready.
+  # Bootstrapping needs all pods running. Updates still roll one pod at a time, provided that all pods have been ready
+  # for minReadySeconds.
   podManagementPolicy: Parallel
   minReadySeconds: 30
   # After a scale-down, a volume may hold the last replica of a shard.
@@ -75,8 +76,8 @@ spec:
       labels:
         app: kvd
     spec:
-      # Bounds the preStop hook. Transferring leadership and writing checkpoints takes up to 40 seconds after that.
-      terminationGracePeriodSeconds: 3600
+      # Covers the preStop hook (STOP_WAIT_SECONDS), and then 40 seconds to transfer leadership and write checkpoints.
+      terminationGracePeriodSeconds: 340
       automountServiceAccountToken: false
       securityContext:
         fsGroup: 65532
@@ -124,6 +125,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - {name: STOP_WAIT_SECONDS, value: "300"}
             # Kubernetes 1.35 and later copy this label from the host to the pod. Otherwise the zone is empty.
             # If you have fewer hosts than pods, use {fieldPath: spec.nodeName}
             - name: KVD_ZONE

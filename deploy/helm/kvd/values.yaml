@@ -40,8 +40,9 @@ zones:
 updates:
   # Start an update even if pods are not ready. Set this to roll out a repair.
   allowUnready: false
-  # The termination grace period: how long a pod keeps running after its deletion if a quorum depends on it.
-  gracePeriodSeconds: 3600
+  # The termination grace period. If a quorum depends on a deleted pod, it keeps serving until only the 40 seconds for
+  # its shutdown remain. Kubernetes cannot shorten that wait once it has begun.
+  gracePeriodSeconds: 340
   # Finalize an upgrade once all pods run the new version. You cannot roll back to an earlier version after that.
   finalize: false
 
@@ -88,7 +89,8 @@ tls:
   # Get certificates from cert-manager's CSI driver instead of the cluster key, such as {name: my-ca, kind: Issuer}.
   issuerRef: {}
 
-# Bootstraps a new cluster with authentication enabled. Manage its users with kvctl after that.
+# Bootstraps a new cluster with authentication enabled. Manage its users with kvctl after that. An existing cluster
+# stays open: Helm rejects the change, but under Argo CD only the nodes' logs and "kvctl check health" report it.
 auth:
   # Requires admin.token, operator.token, backup.token and metrics.token in the Secret tls.secretName.
   enabled: false

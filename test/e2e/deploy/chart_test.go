@@ -69,6 +69,12 @@ func testChartValues(t *testing.T) {
 		{"Job/store-pre-upgrade.spec.template.spec.serviceAccountName", "<nil>"},
 		{"Job/store-post-upgrade.spec.template.spec.containers.args", "finalize"},
 		{storePod + "spec.terminationGracePeriodSeconds", "2592000"},
+		{storePod + "spec.containers.env", "name:STOP_WAIT_SECONDS value:2591960]"},
+		{podSpec + "terminationGracePeriodSeconds", "340"},
+		{podSpec + "containers.env", "name:STOP_WAIT_SECONDS value:300]"},
+		// kvctl's podAvailableAfter is the sum of these.
+		{"StatefulSet/db.spec.minReadySeconds", "30"},
+		{podSpec + "containers.readinessProbe", "periodSeconds:5 timeoutSeconds:5]"},
 		{storePod + "spec.containers.args", "--tls-dir=/etc/kvd-tls --initial-users=/etc/kvd/users.yaml --await-restore"},
 		{storePod + "spec.containers.env", "KVD_AUDIT_LOG"},
 		{storePod + "spec.containers.volumeMounts", "/audit"},

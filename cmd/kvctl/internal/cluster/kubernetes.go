@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"net/http"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -17,8 +19,12 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// podHTTPPort is the port of the chart's readiness probe.
-const podHTTPPort = "7402"
+const (
+	// podHTTPPort is the port of the chart's readiness probe.
+	podHTTPPort = "7402"
+	// stopWaitEnv limits await-stop. The chart also runs images of 1.1.0, whose hook would fail on an unknown flag.
+	stopWaitEnv = "STOP_WAIT_SECONDS"
+)
 
 func newKubernetes(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
@@ -117,7 +123,8 @@ func newKubernetesAwaitStop(a *cli.App) *cobra.Command {
 		Short: "Wait until no quorum depends on this pod",
 		Long: "Wait until every shard on the pod has a majority of ready replicas without it. Shards with fewer than three replicas\n" +
 			"are ignored. The wait also ends if the Service is deleted. If no node responds at the start, the command fails.\n" +
-			"The environment variables POD and NAMESPACE identify the pod.",
+			"The environment variables POD and NAMESPACE identify the pod. If " + stopWaitEnv + " is set, the command fails\n" +
+			"after that many seconds, which leaves the rest of the pod's grace period to the node's shutdown.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			// Kubernetes does not expand variables in the arguments of a preStop hook.
@@ -131,11 +138,29 @@ func newKubernetesAwaitStop(a *cli.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			limit, err := stopWaitLimit(a.Env[stopWaitEnv])
+			if err != nil {
+				return err
+			}
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				ctx, cancel := context.WithTimeout(ctx, limit)
+				defer cancel()
 				return set.awaitStop(ctx, a, c.Admin(), pod)
 			})
 		},
 	}
+}
+
+// stopWaitLimit parses the value of stopWaitEnv. Without one, only the kubelet ends the wait.
+func stopWaitLimit(value string) (time.Duration, error) {
+	if value == "" {
+		return math.MaxInt64, nil
+	}
+	seconds, err := strconv.ParseUint(value, 10, 32)
+	if err != nil {
+		return 0, cli.Usagef("%s must be a number of seconds, not %q", stopWaitEnv, value)
+	}
+	return time.Duration(seconds) * time.Second, nil
 }
 
 func (s statefulSet) awaitStop(ctx context.Context, a *cli.App, admin *client.Admin, pod string) error {

@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
@@ -156,6 +158,66 @@ func TestPrepareWithoutCluster(t *testing.T) {
 				t.Errorf("pods %s to %d replicas: got %v, want %s", c.pods, c.replicas, err, c.want)
 			}
 		})
+	}
+}
+
+// TestPrepareAwaitsAvailablePods: the hook passes only once Kubernetes counts the pods as available, because an update
+// deletes unavailable ones together.
+func TestPrepareAwaitsAvailablePods(t *testing.T) {
+	const minReady = 30 * time.Second
+	for _, c := range []struct {
+		name     string
+		isDown   func(elapsed time.Duration) bool
+		lastDown time.Duration
+		wantPass bool
+	}{
+		{"just started", func(time.Duration) bool { return false }, 0, true},
+		{"restarts", func(d time.Duration) bool { return d > 20*time.Second && d < 50*time.Second }, 50 * time.Second, true},
+		{"flaps", func(d time.Duration) bool { return d%minReady > 25*time.Second }, 0, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			start := time.Now()
+			r := fakeRollout("rrr", 3)
+			r.availableAfter = podAvailableAfter
+			r.probe = func(_ context.Context, host string) error {
+				if strings.HasPrefix(host, "kvd-1.") && c.isDown(time.Since(start)) {
+					return errors.New("down")
+				}
+				return nil
+			}
+
+			err := r.prepareWithoutCluster(t.Context(), client.ErrUnauthenticated)
+			if (err == nil) != c.wantPass {
+				t.Errorf("%s: got %v, want success = %t", c.name, err, c.wantPass)
+			}
+			if readyFor := time.Since(start) - c.lastDown; readyFor <= minReady {
+				t.Errorf("%s: the hook returned after %v of readiness, want more than %v", c.name, readyFor, minReady)
+			}
+		})
+	}
+}
+
+// TestAwaitStopHasLimit: the hook ends by itself, before the kubelet's grace period does.
+func TestAwaitStopHasLimit(t *testing.T) {
+	// This node accepts connections, but never responds, so the hook ends before it looks up any name.
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+
+	for limit, wantUsageError := range map[string]bool{"0": false, "1": false, "5m": true} {
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		args := []string{"kubernetes", "await-stop", "--timeout", "1h", "--endpoints", listener.Addr().String()}
+		env := []string{"POD=kvd-0", "NAMESPACE=test", stopWaitEnv + "=" + limit, "KVCTL_CONFIG=" + t.TempDir() + "/none"}
+		status := program.Run(ctx, args, nil, io.Discard, io.Discard, env)
+		if ctx.Err() != nil {
+			t.Errorf("limit %s: the hook was still waiting after 30 seconds", limit)
+		}
+		if status == cli.ExitOK || (status == cli.ExitUsage) != wantUsageError {
+			t.Errorf("limit %s: got status %d, want a failure with usage error = %t", limit, status, wantUsageError)
+		}
+		cancel()
 	}
 }
 

@@ -15,8 +15,12 @@ import (
 )
 
 const (
-	// podReadyWait lets a restarting pod become ready, and is well below Helm's default timeout of five minutes.
+	// podReadyWait lets a restarting pod become ready. Even with podAvailableAfter, it is well below Helm's default
+	// timeout of five minutes.
 	podReadyWait = time.Minute
+	// podAvailableAfter is how long a node must be ready until Kubernetes counts its pod as available: the chart's
+	// minReadySeconds (30), plus the period and the timeout of its readiness probe (5 each).
+	podAvailableAfter = 40 * time.Second
 	// maxPods bounds the requests that a mistyped number causes.
 	maxPods = 1000
 	// defaultReplicationFactor applies if the policy sets none.
@@ -39,10 +43,12 @@ type rollout struct {
 	client       *client.Client
 	replicas     int // pods after the change
 	requireReady bool
+	// availableAfter is podAvailableAfter, except in tests.
+	availableAfter time.Duration
 }
 
 func newKubernetesPrepare(a *cli.App) *cobra.Command {
-	r := rollout{app: a}
+	r := rollout{app: a, availableAfter: podAvailableAfter}
 	cmd := &cobra.Command{
 		Use:   "prepare SERVICE REPLICAS",
 		Short: "Prepare the cluster for a change to its StatefulSet",
@@ -71,7 +77,7 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.Flags().BoolVar(&r.requireReady, "require-ready", false,
-		"fail if a rolling update would stop a pod while another is not ready")
+		"watch the pods for "+podAvailableAfter.String()+", and fail if a rolling update would stop one while another is not ready")
 	return cmd
 }
 
@@ -91,7 +97,12 @@ func (r *rollout) prepare(ctx context.Context) error {
 		}
 
 		staying, surplus := r.classifyMembers(members.Nodes)
-		if err := r.awaitReady(ctx, staying); err != nil {
+		// Only the last pass is followed by the update.
+		readyFor := r.availableAfter
+		if len(surplus) > 0 {
+			readyFor = 0
+		}
+		if err := r.awaitReady(ctx, staying, readyFor); err != nil {
 			return err
 		}
 		if err := r.readmitAllExcept(ctx, staying); err != nil {
@@ -159,24 +170,36 @@ func (r *rollout) prepareWithoutCluster(ctx context.Context, cause error) error 
 	}
 
 	fmt.Fprintf(r.app.Stderr, "kvctl: no running pod is removed, so continuing without the member list: %v\n", cause)
-	return r.awaitReady(ctx, staying)
+	return r.awaitReady(ctx, staying, r.availableAfter)
 }
 
-// awaitReady waits for all pods but the highest-numbered one. Kubernetes replaces that one first and waits for it, so an
-// update can safely repair it, such as by reverting a bad image.
-func (r *rollout) awaitReady(ctx context.Context, ordinals []int) error {
-	if !r.requireReady || len(ordinals) == 0 {
+// awaitReady waits until all pods but the highest-numbered one have been ready for readyFor without a break.
+//
+// An update replaces the highest pod first and waits for it, so it can safely repair that one, such as by reverting a bad
+// image. Any other pod that is unavailable would be down at the same time. Since version 1.37, Kubernetes even deletes all
+// unavailable pods together, including those that are ready but have not been so for minReadySeconds.
+func (r *rollout) awaitReady(ctx context.Context, ordinals []int, readyFor time.Duration) error {
+	if !r.requireReady || len(ordinals) < 2 {
 		return nil
 	}
 	slices.Sort(ordinals)
 
-	ctx, cancel := context.WithTimeout(ctx, podReadyWait)
+	ctx, cancel := context.WithTimeout(ctx, podReadyWait+readyFor)
 	defer cancel()
+	var readySince time.Time
 	err := awaitCondition(ctx, r.app, func(ctx context.Context) error {
 		for _, ordinal := range ordinals[:len(ordinals)-1] {
 			if err := r.probe(ctx, r.pod(ordinal)+"."+r.service); err != nil {
+				readySince = time.Time{}
 				return fmt.Errorf("pod %s is not ready (%s)", r.pod(ordinal), cli.LastCause(err.Error()))
 			}
+		}
+
+		if readySince.IsZero() {
+			readySince = time.Now()
+		}
+		if time.Since(readySince) < readyFor {
+			return fmt.Errorf("a pod may have been ready for less than %v", readyFor)
 		}
 		return nil
 	})

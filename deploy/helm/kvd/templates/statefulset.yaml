@@ -4,6 +4,7 @@
 {{- $auth := (.Values.auth).enabled -}}
 {{- $issuer := .Values.tls.issuerRef -}}
 {{- $hasHooks := include "kvd.hasHooks" . -}}
+{{- $gracePeriod := (.Values.updates).gracePeriodSeconds | default 340 | int -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,7 +13,8 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}
-  # Bootstrapping needs all pods running. Updates still roll one pod at a time, provided that all pods are ready.
+  # Bootstrapping needs all pods running. Updates still roll one pod at a time, provided that all pods have been ready
+  # for minReadySeconds.
   podManagementPolicy: Parallel
   minReadySeconds: 30
   # After a scale-down, a volume may hold the last replica of a shard.
@@ -22,8 +24,8 @@ spec:
     metadata:
       {{- include "kvd.podMetadata" (dict "root" . "app" $name) | nindent 6 }}
     spec:
-      # Bounds the preStop hook. Transferring leadership and writing checkpoints takes up to 40 seconds after that.
-      terminationGracePeriodSeconds: {{ (.Values.updates).gracePeriodSeconds | default 3600 | int }}
+      # Covers the preStop hook (STOP_WAIT_SECONDS), and then 40 seconds to transfer leadership and write checkpoints.
+      terminationGracePeriodSeconds: {{ $gracePeriod }}
       {{- include "kvd.podDefaults" . | nindent 6 }}
       {{- if eq .Values.zones.failureDomain "zone" }}
       # Nodes on the same host would fail together. If you have fewer hosts than pods, see docs/operations/kubernetes.md.
@@ -89,6 +91,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - {name: STOP_WAIT_SECONDS, value: {{ sub $gracePeriod 40 | quote }}}
             {{- if eq .Values.zones.failureDomain "zone" }}
             # Kubernetes 1.35 and later copy this label from the host to the pod. Otherwise the zone is empty.
             # If you have fewer hosts than pods, use {fieldPath: spec.nodeName}
