@@ -541,4 +541,4 @@ var bugs = append([]bug{
 			  return nil
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
-}, slices.Concat(txnBugs, readBugs, roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs)...)
+}, slices.Concat(txnBugs, readBugs, roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs, opsBugs)...)

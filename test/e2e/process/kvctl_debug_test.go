@@ -4,8 +4,10 @@ import (
 	"archive/zip"
 	"bytes"
 	"compress/gzip"
+	"encoding/json"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -98,4 +100,29 @@ func unzip(t *testing.T, data []byte) map[string]string {
 		files[f.Name] = string(content)
 	}
 	return files
+}
+
+// TestPagesNameTheirNode: the pages that go into a debug archive say which node of which cluster sent them.
+func TestPagesNameTheirNode(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 1})
+	var status struct {
+		ClusterID string `json:"cluster_id"`
+		Nodes     []struct {
+			HTTPAddr string `json:"http_addr"`
+		}
+	}
+	if err := json.Unmarshal([]byte(newKvctl(t, c.Endpoints()...).runOK(t, "status", "-o", "json")), &status); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, path := range []string{"/version", "/readyz", "/metrics", "/debug/log"} {
+		resp, err := http.Get("http://" + status.Nodes[0].HTTPAddr + path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		resp.Body.Close()
+		wantEqual(t, path+": node", resp.Header.Get("Kvd-Node"), c.Node(0).Name)
+		wantEqual(t, path+": cluster", resp.Header.Get("Kvd-Cluster"), status.ClusterID)
+	}
 }
