@@ -3,6 +3,7 @@
 package deploy
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -74,7 +75,10 @@ func buildImage(t *testing.T) {
 
 func TestMain(m *testing.M) {
 	status := m.Run()
-	if out, err := exec.Command("podman", "rmi", "--force", image, goImage).CombinedOutput(); err != nil {
+
+	// TestManifests can run alone, on a host without podman.
+	out, err := exec.Command("podman", "rmi", "--force", image, goImage).CombinedOutput()
+	if err != nil && !errors.Is(err, exec.ErrNotFound) {
 		fmt.Fprintf(os.Stderr, "remove images: %v\n%s", err, out)
 		status = max(status, 1)
 	}
