@@ -325,8 +325,7 @@ func (f *FSM) updateDedupeFloor() {
 		return
 	}
 	f.recordsAtLastFloor = size
-	// Aim an eighth below the limit, to leave headroom for new records.
-	f.wantedDedupeFloor.Store(table.FloorForLimit(limit - limit/8))
+	f.wantedDedupeFloor.Store(table.FloorForLimit(f.DedupeRecordsKept()))
 }
 
 // DedupeFloor returns the floor that the leader should put into its next entry, so that old dedupe records are dropped. It

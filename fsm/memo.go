@@ -57,3 +57,15 @@ func (r *applier) settleMemo(op *logpb.Settle, o *Outcome) {
 
 // DedupeIsCrowded reports whether there are so many dedupe records that some may have been dropped early.
 func (f *FSM) DedupeIsCrowded() bool { return f.dedupeRecords.Load() > int64(f.cfg.DedupeRecords/2) }
+
+// DedupeRecordsKept returns how many of the newest dedupe records remain when the table overflows. It is an eighth below the
+// limit, to leave headroom for new records.
+func (f *FSM) DedupeRecordsKept() int { return f.cfg.DedupeRecords - f.cfg.DedupeRecords/8 }
+
+// DedupeRevisions returns the sorted first revisions of the dedupe records, starting at from. No entry is applied meanwhile,
+// which can take tens of milliseconds.
+func (f *FSM) DedupeRevisions(from uint64) []uint64 {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.store.Dedupe().FirstRevisions(from)
+}

@@ -19,6 +19,8 @@ type Leadership struct {
 	Nonce   uint64       // random; unlike the term, it does not repeat after a rollback
 	floor   uint64       // all revisions of this leadership are higher
 	Latches *latch.Table // held by cross-shard transactions and by clients
+
+	recordShares recordShares
 }
 
 // Leadership returns the current leadership, or nil. Raft may have lost it already; see Leads.

@@ -86,11 +86,14 @@ func (r *Replica) HasOutcome(clientID, seq uint64) bool {
 // memos, because it cannot tell them from retries.
 const minMemoRetention = time.Minute
 
+func (r *Replica) memoRetention() time.Duration {
+	return min(minMemoRetention, r.cfg.Retention.Dedupe/2)
+}
+
 // MaxFloorForMemos returns the highest dedupe floor at which a missing memo counts as new.
 func (r *Replica) MaxFloorForMemos() uint64 {
 	now := r.cfg.Clock.Now()
-	retention := min(minMemoRetention, r.cfg.Retention.Dedupe/2)
-	floor := now - min(now, revision.FromDuration(retention))
+	floor := now - min(now, revision.FromDuration(r.memoRetention()))
 
 	// A restore raises the floor without dropping a memo, and compacts the history to exactly that revision. The number of
 	// records alone proves nothing: it falls when slots move or clients acknowledge their writes.

@@ -222,23 +222,29 @@ func (t *Table) FloorForLimit(limit int) uint64 {
 		return t.floor
 	}
 
+	revs := t.FirstRevisions(t.floor)
+	if len(revs) <= limit {
+		return t.floor
+	}
+	return revs[len(revs)-limit-1] + 1
+}
+
+// FirstRevisions returns the sorted first revisions of the unexpired records and acks, starting at from. It reads the whole table.
+func (t *Table) FirstRevisions(from uint64) []uint64 {
+	from = max(from, t.floor)
 	revs := make([]uint64, 0, t.recordCount)
 	for _, c := range t.order {
-		if c.ackedSeq != 0 && c.ackedRev >= t.floor {
+		if c.ackedSeq != 0 && c.ackedRev >= from {
 			revs = append(revs, c.ackedRev)
 		}
 		for i := range c.records.liveRecords() {
-			if rev := c.records.liveRecords()[i].FirstRev; rev >= t.floor {
+			if rev := c.records.liveRecords()[i].FirstRev; rev >= from {
 				revs = append(revs, rev)
 			}
 		}
 	}
-
-	if len(revs) <= limit {
-		return t.floor
-	}
 	slices.Sort(revs)
-	return revs[len(revs)-limit-1] + 1
+	return revs
 }
 
 // Reset empties the table, and sets its floor to 0.

@@ -135,6 +135,9 @@ func (s *leaseService) proposeLease(
 	if err := checkAttempt(a.clientID, attemptPB.GetSeq(), a.revisionAtFirstTry); err != nil {
 		return nil, err
 	}
+	if err := s.admitWriteRecord(ctx, r, a, attemptPB.GetSeq()); err != nil {
+		return nil, err
+	}
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()
@@ -169,6 +172,9 @@ func (s *leaseService) revoke(ctx context.Context, req *kvdpb.LeaseRevokeRequest
 	r, err := s.routeLease(c, req.Header, req.Lease)
 	if err != nil {
 		return nil, err
+	}
+	if err := s.admitWriteRecord(ctx, r, a, req.Attempt.GetSeq()); err != nil {
+		return r, err
 	}
 
 	ctx, cancel := withRequestTimeout(ctx)

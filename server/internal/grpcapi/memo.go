@@ -78,6 +78,11 @@ func (s *kvService) proposeMemo(ctx context.Context, req *kvdpb.MemoRequest) (*s
 		Peek:     len(req.Value) == 0,
 		Memo:     req.Value,
 	}
+	if !memo.Peek {
+		if err := s.admitRecord(ctx, r, memo.ClientId, memo.Seq); err != nil {
+			return r, nil, err
+		}
+	}
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()

@@ -93,6 +93,11 @@ func (s *kvService) proposeSettle(
 	if err != nil {
 		return nil, nil, err
 	}
+	if !req.Peek {
+		if err := s.admitRecord(ctx, r, req.ClientId, req.Seq); err != nil {
+			return r, nil, err
+		}
+	}
 
 	ctx, cancel := withRequestTimeout(ctx)
 	defer cancel()

@@ -77,6 +77,9 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 		return r, resp, err
 	}
 
+	if err := s.admitWriteRecord(ctx, r, a, req.Attempt.GetSeq()); err != nil {
+		return r, nil, err
+	}
 	out, err := s.executeTxn(ctx, caller, r, a.newGroup(), req.Attempt.GetSeq(), t)
 	if err != nil {
 		return r, nil, err

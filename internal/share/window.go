@@ -1,0 +1,65 @@
+package share
+
+import (
+	"sync"
+	"time"
+)
+
+// windowSteps is the resolution of a Window: a unit is returned up to one step late.
+const windowSteps = 12
+
+// Window divides a resource whose units return by themselves, a fixed time after they were taken. The zero value is ready
+// for use, and it is safe for concurrent use.
+type Window struct {
+	mu     sync.Mutex     // guards the fields below
+	steps  []windowStep   // oldest first; at most windowSteps+1
+	byUser map[uint64]int // sums over steps; never zero
+	used   int
+}
+
+// windowStep has the units that were taken during one step.
+type windowStep struct {
+	end    time.Time
+	byUser map[uint64]int
+}
+
+// Allows reports whether a user may take another unit within its fair share of limit, if units are held for length.
+func (w *Window) Allows(user uint64, limit int, length time.Duration) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.expire(length)
+	return WithinFairShare(w.byUser[user]+1, limit-w.used-1)
+}
+
+// Take notes that a user took a unit at the given time, even if that exceeds its share. A unit that is noted out of order is
+// returned together with the newest one.
+func (w *Window) Take(user uint64, at time.Time, length time.Duration) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.expire(length)
+
+	if len(w.steps) == 0 || !at.Before(w.steps[len(w.steps)-1].end) {
+		w.steps = append(w.steps, windowStep{end: at.Add(length / windowSteps), byUser: make(map[uint64]int)})
+	}
+	if w.byUser == nil {
+		w.byUser = make(map[uint64]int)
+	}
+
+	w.steps[len(w.steps)-1].byUser[user]++
+	w.byUser[user]++
+	w.used++
+}
+
+// expire returns the units of the steps that ended at least length ago. mu must be held.
+func (w *Window) expire(length time.Duration) {
+	for len(w.steps) > 0 && time.Since(w.steps[0].end) >= length {
+		for user, n := range w.steps[0].byUser {
+			w.used -= n
+			w.byUser[user] -= n
+			if w.byUser[user] == 0 {
+				delete(w.byUser, user)
+			}
+		}
+		w.steps = w.steps[1:]
+	}
+}
