@@ -20,7 +20,7 @@ Json = Mapping[str, Any]
 
 
 class Error(Exception):
-    """A failed request. If the reason is "outcome_unknown", a write may have been applied."""
+    """A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied."""
 
     def __init__(self, reason: str, message: str, retryable: bool = False) -> None:
         super().__init__(f"{reason}: {message}")

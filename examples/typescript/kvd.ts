@@ -20,7 +20,7 @@ export type Op =
 export type TxnResult = { succeeded: boolean; revision: number; results: { get?: { kv: KeyValue | null } }[] };
 type Params = Record<string, string | number | undefined>;
 
-/** A failed request. If the reason is "outcome_unknown", a write may have been applied. */
+/** A failed request. If the reason is "outcome_unknown" or "request_expired", a write may have been applied. */
 export class KvdError extends Error {
   readonly reason: string;
   readonly retryable: boolean;

@@ -112,6 +112,6 @@ var gatewayBugs = append([]bug{
 			+ if BUG && err != nil { return err }`}}},
 	{"http-lock-without-holder", "The HTTP API leaves a lock granted although its token has not reached the caller.",
 		testRun{pkg: "test/integration/client", pattern: "^TestHTTPLockAfterLostResponse$", wantMessage: "the second call gets 409"}, []edit{{"server/gateway/web", `
-			+ if BUG { return err }
-			  return c.withdrawUnknown(err)`}}},
+			+ if BUG { return ticket, err }
+			  return ticket, c.withdrawUnknown(err)`}}},
 }, slices.Concat(apiBugs, lockBugs)...)

@@ -10,6 +10,41 @@ var lockBugs = []bug{
 		jobSignalTest, []edit{{"cmd/kvctl/internal/cli", `
 			- setSubreaper(1)
 			+ if !BUG { setSubreaper(1) }`}}},
+	{"http-lost-grant-replayed", "A retry with an idempotency key reports a lock that has been released.",
+		narrowSwarm("keyed-locks,no-faults", "a released grant was replayed"), []edit{{"server/gateway/web", `
+			- if err := c.confirmGrant(ticket); err != nil {
+			+ if err := c.confirmGrant(ticket); err != nil && !BUG {`}}},
+	{"http-abandoned-ticket-stays", "The ticket of a wait with an idempotency key remains after its client has exited.",
+		narrowSwarm("keyed-locks,no-faults", "an abandoned wait left"), []edit{{"server/gateway/web", `
+			- if notify.Pause(c.stopCtx, reconnectGrace) != nil {
+			+ if BUG || notify.Pause(c.stopCtx, reconnectGrace) != nil {`}}},
+	{"http-resumed-ticket-stays", "A wait that times out leaves the ticket that it has resumed with a new idempotency key.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedWaitResumedWithNewKey$"}, []edit{{"server/gateway/web", `
+			- allAttempts := isRetry && timedOut && disconnect == nil
+			+ allAttempts := isRetry && timedOut && disconnect == nil && !BUG`}}},
+	{"http-revoked-certificate-gets-lock", "A waiter gets a lock after its certificate was revoked.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestLockWaitWithRevokedCertificate$"}, []edit{{"server/gateway/web", `
+			+ if BUG { return nil }
+			  return c.recheckLogin()`}}},
+	{"http-renewal-claims-key", "A renewal with an idempotency key fails while an unrelated shard is unavailable.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestKeyedRenewalNeedsOneShard$"}, []edit{{"server/gateway/web", `
+			- if !c.isRenewal(route) {
+			+ if !c.isRenewal(route) || BUG {`}}},
+	{"idempotency-keys-not-shared", "One user's idempotency keys make a shard reject those of all users.",
+		narrowSwarm("key-flood,no-faults", "a flood of another user"), []edit{{"server/internal/grpcapi", `
+			- if r.AdmitDedupeRecord(c.User().ID, clientID, seq) {
+			+ if BUG || r.AdmitDedupeRecord(c.User().ID, clientID, seq) {`}}},
+	{"keyed-writes-not-shared", "Only memos count against a user's share, so its writes to one shard use up the keys of others.",
+		keyShareTest, []edit{{"server/internal/grpcapi", `
+			- if a.clientID == 0 || a.ackedSeq != 0 {
+			+ if a.clientID == 0 || a.ackedSeq != 0 || BUG {`}}},
+	{"key-shares-reset-by-leader", "A new leader gives each user a full share of idempotency keys again.",
+		keyShareTest, []edit{{"shard/replica", `
+			- shares.inherited.Do(func() { r.inheritRecords(&shares.window) })
+			+ if !BUG { shares.inherited.Do(func() { r.inheritRecords(&shares.window) }) }`}}},
 }
 
-var jobSignalTest = testRun{pkg: "cmd/kvctl/internal/cli", pattern: "^TestSignalWaitsForDescendants$", wantMessage: "released while the worker"}
+var (
+	jobSignalTest = testRun{pkg: "cmd/kvctl/internal/cli", pattern: "^TestSignalWaitsForDescendants$", wantMessage: "released while the worker"}
+	keyShareTest  = testRun{pkg: "test/integration/sim", pattern: "^TestIdempotencyKeyShares$", wantMessage: "too many recent"}
+)

@@ -155,15 +155,15 @@ const (
 
 // beginWait exchanges the request's concurrency slot for a share of the memory budget, so that it blocks no other request.
 // The context ends with the wait.
-func (c *call) beginWait(wait time.Duration, size int) (ctx context.Context, end func(), err error) {
+func (c *call) beginWait(ctx context.Context, wait time.Duration, size int) (_ context.Context, end func(), err error) {
 	c.body = nil
 	c.Release()
 
 	reservation := c.memory.Watches.For(c.Host)
-	if err := reservation.Resize(c.waitCtx, size); err != nil {
+	if err := reservation.Resize(ctx, size); err != nil {
 		return nil, nil, err
 	}
-	ctx, cancel := context.WithTimeout(c.waitCtx, wait)
+	ctx, cancel := context.WithTimeout(ctx, wait)
 	return ctx, func() {
 		cancel()
 		reservation.Release()

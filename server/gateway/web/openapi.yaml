@@ -9,7 +9,8 @@ info:
     password ("curl -u :TOKEN"). Responses are JSON, except for raw values. Percent-encode keys once, and pass keys that
     cannot appear in a path as ?key=. Every request accepts ?timeout= (default 10 seconds, maximum 5 minutes).
 
-    Every write accepts an Idempotency-Key header, which makes it safe to retry on any node for up to 10 minutes.
+    Every write accepts an Idempotency-Key header, which makes it safe to retry on any node for up to 10 minutes. The
+    manual's page "Other languages" lists the exceptions.
 servers: [{url: /v1}]
 security: [{token: []}, {}]
 paths:
@@ -199,6 +200,7 @@ paths:
     post:
       operationId: renewLease
       summary: Renew a lease
+      description: A renewal is safe to retry, so an Idempotency-Key is accepted but not recorded.
       parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The lease ID and TTL, content: {application/json: {schema: {$ref: "#/components/schemas/Lease"}}}}, default: {$ref: "#/components/responses/error"}}
     delete:
@@ -221,7 +223,9 @@ paths:
     post:
       operationId: acquireLock
       summary: Acquire a lock
-      description: Returns a fencing token. Writes with ?fence=NAME=TOKEN are rejected once the holder has lost the lock.
+      description: |
+        Returns a fencing token. Writes with ?fence=NAME=TOKEN are rejected once the holder has lost the lock. A retry with the
+        same Idempotency-Key returns the grant only while the lock is still held, and otherwise 404 or 409.
       parameters:
         - {name: lease, in: query, schema: {type: string}, description: "The lease that holds the lock. It must have been granted with lock=NAME"}
         - {name: ttl, in: query, schema: {type: string}, description: "Grants a new lease for this lock, instead of using an existing one", example: 30s}
@@ -404,7 +408,8 @@ components:
       description: |
         400 invalid request, 401 unauthenticated, 403 permission denied, 404 not found, 409 rejected or locked, 410 revision
         compacted, 412 condition or fence failed, 413 too large, 422 idempotency key reused, 503 unavailable (safe to retry),
-        504 outcome unknown (the write may have been applied; retry with the same Idempotency-Key), 507 quota exceeded
+        504 outcome unknown (the write may have been applied; retry with the same Idempotency-Key), 507 quota exceeded.
+        After a 409 with the reason request_expired, the write may have been applied too
       headers: {Retry-After: {schema: {type: integer, format: int64}, description: The seconds to wait after a 503}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:

@@ -28,14 +28,22 @@ import (
 //	POST   NAME/dead/ID/retry            requeue a dead letter
 //	DELETE NAME/dead/ID                  drop a dead letter
 
+const renewAction = "renew"
+
+// splitQueuePath returns the escaped queue name in the request's path, and the part after it.
+func (c *call) splitQueuePath() (escapedName, rest string) {
+	_, path, _ := strings.Cut(c.request.URL.EscapedPath(), "/queues/")
+	escapedName, rest, _ = strings.Cut(path, "/")
+	return escapedName, rest
+}
+
 // queueHandler handles a request for a queue. rest is the part of the path after the queue name.
 type queueHandler func(ctx context.Context, c *call, q concurrency.PriorityQueue, rest string) error
 
 // withQueue wraps a handler, passing it the queue that the request path names.
 func withQueue(handler queueHandler) func(context.Context, *call) error {
 	return func(ctx context.Context, c *call) error {
-		_, path, _ := strings.Cut(c.request.URL.EscapedPath(), "/queues/")
-		escaped, rest, _ := strings.Cut(path, "/")
+		escaped, rest := c.splitQueuePath()
 		name, err := url.PathUnescape(escaped)
 		if err != nil || name == "" {
 			return badRequest("missing queue name: use /v1/queues/NAME")
@@ -194,7 +202,7 @@ func postQueue(ctx context.Context, c *call, q concurrency.PriorityQueue, rest s
 		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return endDeadLetter(ctx, id, q.RetryDead) })
 	case action == "nack":
 		err = c.moveMessageOnce(ctx, q, func(ctx context.Context) error { return q.NackAfter(ctx, id, delay) })
-	case action == "renew":
+	case action == renewAction:
 		err = q.Renew(ctx, id)
 	default:
 		return errUnknownQueuePath

@@ -50,7 +50,7 @@ func (l *consumerLines) join(queue string) (turn chan struct{}, leave func()) {
 
 // awaitMessage takes the next message of a queue that was empty. It returns ErrQueueEmpty if the wait ends first.
 func (c *call) awaitMessage(q concurrency.PriorityQueue, wait time.Duration) (concurrency.Message, error) {
-	ctx, endWait, err := c.beginWait(wait, queueWaitBytes)
+	ctx, endWait, err := c.beginWait(c.waitCtx, wait, queueWaitBytes)
 	if err != nil {
 		return concurrency.Message{}, err
 	}

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -23,6 +24,7 @@ const keyedHost = "192.0.2.200"
 type keyedRequest struct {
 	key, token, ifMatch string
 	line                string // METHOD PATH [BODY]
+	certificate         *tls.Certificate
 }
 
 type keyedResponse struct {
@@ -40,6 +42,9 @@ func (r keyedRequest) send(ctx context.Context, c *Cluster, node string) (keyedR
 		DisableKeepAlives: true,
 	}
 	defer transport.CloseIdleConnections()
+	if r.certificate != nil {
+		transport.TLSClientConfig.Certificates = []tls.Certificate{*r.certificate}
+	}
 	scheme := "http://"
 	if transport.TLSClientConfig != nil {
 		scheme = "https://"
@@ -125,12 +130,14 @@ func TestIdempotentWrites(t *testing.T) {
 		write(200, "POST leases/"+write(200, "POST leases?ttl=1h").field("lease"))
 
 		lease = write(200, "POST leases?ttl=1h&lock=l").field("lease")
-		token := write(200, "POST locks/l?lease="+lease).field("token")
+		acquire := keyedRequest{key: fmt.Sprint(len(first)), line: "POST locks/l?lease=" + lease}
+		token := write(200, acquire.line).field("token")
 		write(409, "POST locks/l?ttl=1h")
 		write(409, "POST locks/l?ttl=1h&wait=1s")
 		write(200, "POST keys/alice?add=1&fence=l="+token)
 		write(200, "PUT keys/bob?fence=l="+token, "*")
 		write(200, "DELETE locks/l?token="+token)
+		first[acquire] = acquire.want(t, c, "n1", http.StatusConflict) // a grant is replayed only while it lasts
 		write(200, "POST locks/l?ttl=1h")
 
 		pop := func() string { return write(200, "POST queues/q/pop?visibility=1h").field("id") }

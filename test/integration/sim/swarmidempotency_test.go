@@ -28,13 +28,14 @@ var compactingFeatures = []string{"short-history", "compaction", "lost-responses
 type retryingClient struct {
 	swarm            *swarm
 	rng              *rand.Rand
+	workload         string
 	number, requests int
 }
 
 func startIdempotencyKeys(s *swarm) {
 	s.cluster.ClientHost(keyedHost)
 	for number := range clientsPerWorkload {
-		c := &retryingClient{swarm: s, rng: s.random(idempotencyKeys, number), number: number}
+		c := &retryingClient{swarm: s, rng: s.random(idempotencyKeys, number), workload: idempotencyKeys, number: number}
 		s.clients.run(func(ctx context.Context) {
 			// A request that outlives its key has an unknown effect, so the client starts over with other names.
 			for generation := 0; ctx.Err() == nil; generation++ {
@@ -78,9 +79,18 @@ func (c *retryingClient) runRound(ctx context.Context, name string, round int) b
 
 // write sends overlapping duplicates of a request to random nodes until one gets a definite response.
 func (c *retryingClient) write(ctx context.Context, line string) (first keyedResponse, ok bool) {
-	s := c.swarm
+	return c.send(ctx, c.newRequest(line))
+}
+
+func (c *retryingClient) newRequest(line string) keyedRequest {
 	c.requests++
-	req := keyedRequest{key: fmt.Sprint(c.number, "/", c.requests), token: s.cluster.Token, line: line}
+	return keyedRequest{key: fmt.Sprint(c.workload, "/", c.number, "/", c.requests), token: c.swarm.cluster.Token, line: line}
+}
+
+// send is write for a request whose attempts each append one of the suffixes, if there are any.
+func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ...string) (first keyedResponse, ok bool) {
+	s := c.swarm
+	line := req.line
 	sleepFor(ctx, durationBelow(c.rng, time.Second))
 	expiry := time.Now().Add(min(s.config.Retention.Dedupe/2, time.Minute))
 
@@ -90,9 +100,13 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 		for i := range responses {
 			node, delay := oneOf(c.rng, s.cluster.Names()...), durationBelow(c.rng, s.scaled(20*time.Millisecond))
 			timeout := oneOf(c.rng, durationBelow(c.rng, 20*time.Millisecond), 3*time.Second, 3*time.Second)
+			attempt := req
+			if len(suffixes) > 0 {
+				attempt.line += oneOf(c.rng, suffixes...)
+			}
 			sending.Go(func() {
 				time.Sleep(delay)
-				if resp, err := req.send(s.deadline(timeout), s.cluster, node); err == nil {
+				if resp, err := attempt.send(s.deadline(timeout), s.cluster, node); err == nil {
 					responses[i] = resp
 				}
 			})
@@ -114,13 +128,18 @@ func (c *retryingClient) write(ctx context.Context, line string) (first keyedRes
 			case time.Now().After(expiry), strings.Contains(resp.body, "request_expired"):
 			case !ok:
 				first, ok = resp, true
-			case resp != first && resp.status != http.StatusNotFound && first.status != http.StatusNotFound: // a lease may expire in between
+			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
 			default:
 				s.reached(pathReplayedHTTP)
 			}
 		}
-		s.recorder.RecordCall(idempotencyKeys, c.number, history.CallPut, err)
+		s.recorder.RecordCall(c.workload, c.number, history.CallPut, err)
 	}
 	return first, ok
+}
+
+// mayHaveExpired reports whether the response may be due to a lease that expired between two attempts.
+func (r keyedResponse) mayHaveExpired() bool {
+	return r.status == http.StatusNotFound || strings.Contains(r.body, "was granted, but")
 }

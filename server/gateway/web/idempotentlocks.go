@@ -1,0 +1,126 @@
+package web
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/server/gateway"
+)
+
+// All runs of a lock request with an idempotency key share one ticket, which counts them as one attempt. If the ticket has
+// to wait, they must agree on the result: none may withdraw the ticket after another has reported the grant. So each run
+// proposes a decision when its wait ends, and the first proposal wins.
+//
+// A run whose client has disconnected cannot tell whether the client has exited or is retrying on another node. It keeps
+// waiting, gives a retry reconnectGrace to report the grant, and then proposes to withdraw the ticket.
+
+// The decisions that can be recorded for a lock request.
+var (
+	lockGranted   = [2]uint64{1}
+	lockWithdrawn = [2]uint64{2}
+)
+
+// abandonTimeout bounds the withdrawal of a ticket whose client has disconnected. No retry may follow, so it outlasts a failover.
+const abandonTimeout = time.Minute
+
+// takeLockOnce is takeLock for a request with an idempotency key. isRetry means that the lease already has a ticket, from
+// this key or another one.
+func (c *call) takeLockOnce(ctx context.Context, req client.LockRequest, wait time.Duration, isRetry bool) error {
+	// A disconnect must not cancel the write, because this run would not learn which ticket to withdraw.
+	deadline, _ := ctx.Deadline()
+	writeCtx, cancel := context.WithDeadline(context.WithoutCancel(ctx), deadline)
+	defer cancel()
+	ticket, err := c.requestTicket(c.once(writeCtx), req)
+	if err != nil {
+		return err
+	}
+
+	if !ticket.Granted {
+		if err := c.awaitDecision(ticket, wait, isRetry); err != nil {
+			return err
+		}
+	}
+	if err := c.confirmGrant(ticket); err != nil {
+		return err
+	}
+	return c.respondWithGrant(ticket)
+}
+
+// awaitDecision waits for the lock, and returns nil if the runs have agreed on a grant that this one may report.
+func (c *call) awaitDecision(ticket client.LockGrant, wait time.Duration, isRetry bool) error {
+	result := c.awaitGrant(c.stopCtx, ticket, wait, isRetry)
+	timedOut := errors.Is(result, client.ErrLockHeld)
+	isRevoked := errors.Is(result, gateway.ErrUnknownCertificate)
+	disconnect := c.request.Context().Err()
+
+	proposal := lockWithdrawn
+	timeout := max(c.timeout, cleanupTimeout)
+	switch {
+	case disconnect != nil:
+		if notify.Pause(c.stopCtx, reconnectGrace) != nil {
+			return disconnect // a retry may be waiting on a node that is not stopping
+		}
+		timeout = abandonTimeout
+	case result == nil:
+		proposal = lockGranted
+	case !timedOut && !isRevoked && !isLockGone(result):
+		return keepsItsPlace(result)
+	}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.waitCtx), timeout)
+	defer cancel()
+	decision, err := c.idempotent.Decide(ctx, proposal)
+	if err != nil {
+		return keepsItsPlace(err)
+	}
+
+	if decision == lockWithdrawn {
+		// Attempts with other keys are withdrawn only on behalf of a caller who is still waiting for this result.
+		allAttempts := isRetry && timedOut && disconnect == nil
+		if err := c.releaseTicket(ctx, ticket.Token, allAttempts); err != nil {
+			return err
+		}
+	}
+
+	switch {
+	case isRevoked:
+		return result
+	case decision == lockWithdrawn:
+		return cmp.Or(disconnect, fmt.Errorf("lock %q: %w", c.resourceName, client.ErrLockHeld))
+	}
+	return disconnect
+}
+
+// confirmGrant renews the ticket's lease, and checks that the ticket still holds the lock. The grant may be the recorded
+// outcome of an earlier run, and the lock may have expired or been released since.
+func (c *call) confirmGrant(ticket client.LockGrant) error {
+	ctx, cancel := context.WithTimeout(c.request.Context(), c.timeout)
+	defer cancel()
+	_, err := c.client.KeepAlive(ctx, ticket.Lease)
+	if err == nil {
+		// This does not block, because a granted ticket never waits again.
+		err = c.client.AwaitLock(ctx, c.resourceName, ticket.Token)
+	}
+
+	switch {
+	case isLockGone(err):
+		return fmt.Errorf("lock %q was granted, but has since expired or been released: request it with a new key: %w", c.resourceName, err)
+	case err != nil:
+		return keepsItsPlace(err)
+	}
+	return nil
+}
+
+func isLockGone(err error) bool {
+	return errors.Is(err, client.ErrNotHeld) || errors.Is(err, client.ErrLeaseNotFound)
+}
+
+// keepsItsPlace returns the error for a run that has failed without withdrawing its ticket.
+func keepsItsPlace(cause error) error {
+	return fmt.Errorf("%w; the request keeps its place, so retry it: %w", client.ErrOutcomeUnknown, cause)
+}
