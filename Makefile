@@ -68,6 +68,14 @@ test-heavy: ## run the cluster tests that "make test" skips
 test-all: ## run both "make test" and "make test-heavy"
 	$(GO_TEST) $(HEAVY_PACKAGES) $(COMPONENT_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
 
+.PHONY: test-planted
+test-planted: ## run the tests of the planted bugs that "make test" skips, on the unchanged source
+	@go run ./test/plantedbugs -unmutated -skip '$(SMOKE_TESTS)' $(HEAVY_PACKAGES)
+
+.PHONY: test-upgrade
+test-upgrade: ## upgrade from the latest release under faults
+	$(GO_TEST) -run '^TestReleases$$/^$(lastword $(RELEASES))$$' ./test/e2e/faults $(TEST_ARGS)
+
 .PHONY: cover
 cover: ## print the statement coverage of "make test" and "make test-all" by package
 	@scripts/cover.sh

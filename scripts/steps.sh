@@ -13,12 +13,13 @@ background_step() { # NAME COMMAND...: starts a step at the lowest priority; fin
 	background_names+=("$1") background_pids+=($!) background_logs+=("$log")
 }
 finish() { # fails if any step failed
-	for i in "${!background_pids[@]}"; do
+	local i # the loops count, because bash 3 treats an empty array as unset
+	for ((i = 0; i < ${#background_pids[@]}; i++)); do
 		step "${background_names[i]}" wait "${background_pids[i]}"
 		cat "${background_logs[i]}"
 		rm "${background_logs[i]}"
 	done
 	printf '\n=== done (%ss)\n' "$SECONDS"
-	for name in "${failed[@]}"; do echo "failed: $name"; done
+	for ((i = 0; i < ${#failed[@]}; i++)); do echo "failed: ${failed[i]}"; done
 	[ ${#failed[@]} = 0 ]
 }

@@ -12,7 +12,8 @@ install_go() { # NAME MODULE@VERSION [FLAG...]: once per version
 	[ -e "$stamp" ] && [ -x ".tools/$name" ] && return 0
 	echo "installing $module" >&2
 	mkdir -p .tools
-	GOBIN="$PWD/.tools" GOFLAGS=-mod=mod go install "$@" "$module"
+	# With the Makefile's settings, the standard library is compiled only once.
+	GOBIN="$PWD/.tools" CGO_ENABLED=0 GOFLAGS='-mod=mod -trimpath' GOGC=400 go install -ldflags=-w "$@" "$module"
 	rm -f ".tools/.$name-"*
 	: >"$stamp"
 }

@@ -1,6 +1,9 @@
 // Plantedbugs checks that the tests find bugs. It builds kvd with each of the bugs in *bugs.go and runs the tests that
 // should find it. At the end, it prints "N of N caught", and fails if a bug was not caught. Arguments are names of
 // bugs, and limit the run to these. With -swarm, the swarm test must find them instead of their own tests.
+//
+// With -unmutated, it plants no bug, and runs the bugs' tests in the packages that the arguments name. With -list, it
+// prints each bug's name, package and test pattern.
 package main
 
 import (
@@ -14,8 +17,23 @@ import (
 
 func main() {
 	swarm := flag.Bool("swarm", false, "search with the swarm test; the default bugs are those in swarmbugs.go")
+	unmutated := flag.Bool("unmutated", false, "run the bugs' tests in the given packages on the unchanged source")
+	skip := flag.String("skip", "", "with -unmutated, skip the tests that match this `pattern`")
+	list := flag.Bool("list", false, "print the name, package and test pattern of each bug")
 	flag.Parse()
-	if err := run(flag.Args(), *swarm); err != nil {
+
+	var err error
+	switch {
+	case *list:
+		for _, b := range bugs {
+			fmt.Printf("%s\t%s\t%s\n", b.name, b.foundBy.pkg, b.foundBy.pattern)
+		}
+	case *unmutated:
+		err = runUnmutated(flag.Args(), *skip)
+	default:
+		err = run(flag.Args(), *swarm)
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
