@@ -129,14 +129,20 @@ func (f *archiveSink) storeUsersAndRoles(ctx context.Context) error {
 		f.usersAndRoles.stored = newest
 	}
 
+	// Compare first, because reading the current revision delays the cluster's writers.
+	current, err := f.client.Admin().BackupAccess(ctx)
+	if err != nil || bytes.Equal(current, f.usersAndRoles.stored) {
+		return err
+	}
+
 	// Store them under the current revision. f.storedUpTo may be older than the newest base, whose users and roles would then
-	// count as newer than these.
+	// count as newer than these. They are read again so that they are at least as new as that revision.
 	rev, err := follow.CurrentRevision(ctx, f.client)
 	if err != nil {
 		return err
 	}
-	current, err := f.client.Admin().BackupAccess(ctx)
-	if err != nil || bytes.Equal(current, f.usersAndRoles.stored) {
+	current, err = f.client.Admin().BackupAccess(ctx)
+	if err != nil {
 		return err
 	}
 

@@ -3,6 +3,10 @@ package archive
 import (
 	"errors"
 	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client/follow"
+	"github.com/kvd-io/kvd/proto/revision"
 )
 
 // FuzzLeaseRecord: a record of TTLs is either reported as corrupt, or its TTLs survive being stored and read again.
@@ -45,4 +49,30 @@ func FuzzLeaseRecord(f *testing.F) {
 			}
 		}
 	})
+}
+
+// A lagging follower of 1.1.0 stored leases only before the base that needs them. A restore finds those that are still
+// alive, and does not depend on the other records before its base.
+func TestLeasesBeforeBase(t *testing.T) {
+	ctx, a := t.Context(), New(FolderStore(t.TempDir()))
+	base := &Manifest{Cluster: "c", Revision: revision.FromTime(time.Now())}
+	earlier := base.Revision - revision.FromDuration(time.Hour)
+	stored := follow.Leases{
+		1: {ID: 1, KeyTTL: true, Expires: time.Now().Add(time.Hour)},
+		2: {ID: 2, KeyTTL: true, Expires: time.Now().Add(-time.Minute)},
+	}
+	if _, err := a.putLeases(ctx, base.Cluster, earlier, stored); err != nil {
+		t.Fatal(err)
+	}
+	if err := a.putRecord(ctx, base.Cluster, leaseDir, earlier+1, []byte("corrupt")); err != nil {
+		t.Fatal(err)
+	}
+
+	leases, err := a.Leases(ctx, base, []Segment{{From: earlier, To: base.Revision + 1}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(leases) != 1 || leases[1].ID != 1 {
+		t.Errorf("got the leases %v, want only lease 1", leases)
+	}
 }

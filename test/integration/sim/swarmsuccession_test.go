@@ -226,11 +226,31 @@ func startSwitchover(s *swarm) {
 	})
 }
 
-// startRestore backs up the cluster continuously throughout the faults, and then restores it.
+// slowStore delays each write, so that a follower lags behind its cluster.
+type slowStore struct {
+	archive.Store
+	delay time.Duration
+}
+
+func (s slowStore) Put(ctx context.Context, name string, data []byte) error {
+	time.Sleep(s.delay)
+	return s.Store.Put(ctx, name, data)
+}
+
+// startRestore backs up the cluster continuously throughout the faults, and then restores it. In some runs the follower lags,
+// creates several bases, or is killed without a final flush.
 func startRestore(s *swarm) {
 	const prefix = "archived/"
 	s.changeTTLKeysDuringFaults(prefix)
-	store, source := archive.New(archive.FolderStore(filepath.Join(s.config.Dir, "restore"))), s.cluster.Connect("restore", client.Config{})
+	rng := s.random("restore")
+	store := archive.New(slowStore{archive.FolderStore(filepath.Join(s.config.Dir, "restore")), oneOf(rng, 0, time.Second)})
+	source := s.cluster.Connect("restore", client.Config{})
+	baseEvery := oneOf(rng, archive.DefaultBaseEvery, max(20*time.Second, s.faultTime/10))
+	flushTimeout := oneOf(rng, 0, s.scaled(recoverTimeout))
+	if baseEvery < archive.DefaultBaseEvery {
+		s.abandonsHolds = true // interrupted base backups leave their holds behind
+	}
+
 	var storedUpTo atomic.Uint64
 	var follower routines
 	follower.begin(s.t.Context())
@@ -239,7 +259,8 @@ func startRestore(s *swarm) {
 			Location:     "restore",
 			StoreEvery:   2 * time.Second,
 			HistoryHold:  s.scaled(followerHold),
-			FlushTimeout: s.scaled(recoverTimeout),
+			BaseEvery:    baseEvery,
+			FlushTimeout: flushTimeout,
 			Stored:       storedUpTo.Store,
 		})
 		if !errors.Is(err, context.Canceled) {
@@ -253,6 +274,12 @@ func startRestore(s *swarm) {
 		}
 		identities := nextIdentities(s.t, cl)
 		want := s.observe(ctx, cl, prefix)
+		if flushTimeout == 0 {
+			for storedUpTo.Load() < want.revision && sleepFor(ctx, time.Second) {
+			}
+			time.Sleep(time.Minute) // users and roles are stored within a minute
+			ctx = s.deadline(recoverTimeout)
+		}
 		follower.stop()
 
 		clusterMap, err := cl.Admin().ClusterMap(ctx)
