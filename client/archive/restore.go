@@ -55,6 +55,8 @@ type RestoreOptions struct {
 	Initial bool
 	// Progress is called after each key with the number of keys restored so far.
 	Progress func(keys uint64)
+	// OnGrant is called with each lease that is granted for keys with a TTL. Calls do not overlap.
+	OnGrant func(lease uint64)
 
 	leases follow.Leases // empty with WithLeased
 }
@@ -114,7 +116,7 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 func (a *Archive) prepareRestore(
 	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, closed bool,
 ) (*Manifest, RestoreOptions, error) {
-	interrupted, err := hasKeys(ctx, c)
+	interrupted, err := HasKeys(ctx, c)
 	if err != nil {
 		return m, o, err
 	}
@@ -204,8 +206,8 @@ func (a *Archive) lastSegmentEnd(ctx context.Context, m *Manifest) (last uint64,
 	return last, err
 }
 
-// hasKeys reports whether any replica has keys. Unlike a read it works in a closed cluster, too.
-func hasKeys(ctx context.Context, c *client.Client) (bool, error) {
+// HasKeys reports whether any replica has keys. Unlike a read it works in a closed cluster, too.
+func HasKeys(ctx context.Context, c *client.Client) (bool, error) {
 	st, err := c.Admin().Status(ctx)
 	replicaHasKeys := func(r client.ReplicaStatus) bool { return r.Keys > 0 }
 	shardHasKeys := func(s client.ShardStatus) bool { return s.Slots > 0 && slices.ContainsFunc(s.Replicas, replicaHasKeys) }

@@ -39,6 +39,18 @@ func (a *Archive) restoreTTLs(
 	// grants has one function per unexpired lease, by its ID in the backup. The first key that calls it grants the new lease,
 	// and the others share that one.
 	grants := make(map[uint64]func() (follow.Lease, error))
+	var mu sync.Mutex // serializes o.OnGrant
+	grant := func(lease follow.Lease, key string) (follow.Lease, error) {
+		// A canceled grant could leave a lease of which the caller never learns.
+		granted, err := lease.GrantCopy(context.WithoutCancel(ctx), c, clusterMap.FeatureLevel, key, 0 /* grace */)
+		if err == nil && o.OnGrant != nil {
+			mu.Lock()
+			defer mu.Unlock()
+			o.OnGrant(granted.ID)
+		}
+		return granted, err
+	}
+
 	var batch []*line.KeyVersion
 	size := 0
 	flush := func() error {
@@ -68,9 +80,7 @@ func (a *Archive) restoreTTLs(
 				result.KeyCount--
 				result.SkippedLeased++
 			} else {
-				grants[kv.Lease] = sync.OnceValues(func() (follow.Lease, error) {
-					return lease.GrantCopy(ctx, c, clusterMap.FeatureLevel, key, 0 /* grace */)
-				})
+				grants[kv.Lease] = sync.OnceValues(func() (follow.Lease, error) { return grant(lease, key) })
 			}
 		}
 

@@ -97,6 +97,18 @@ func TestBackupAndRestore(t *testing.T) {
 	drill := k.runJSON(t, "backup", "drill", dir)
 	wantEqual(t, "keys of the drill", drill["keys"], "27")
 
+	// A drill skips the keys that a restore skips.
+	session, err := old.Client().Grant(t.Context(), time.Minute)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := old.Client().Put(t.Context(), "ephemeral", nil, client.WithLease(session)); err != nil {
+		t.Fatal(err)
+	}
+	withSession := t.TempDir()
+	k.runOK(t, "backup", "create", withSession)
+	wantEqual(t, "keys that a drill skips", k.runJSON(t, "backup", "drill", withSession)["left_out"], "1")
+
 	files, err := filepath.Glob(filepath.Join(dir, "*", "base", "*", "00000.zst"))
 	if err != nil || len(files) != 1 {
 		t.Fatalf("%q, %v", files, err)
@@ -178,6 +190,8 @@ func TestBackupFollow(t *testing.T) {
 	wantEqual(t, "status after Ctrl-C", follow.awaitEnd(t).status, statusOK)
 	wantEqual(t, "keys of a drill with all changes", k.runJSON(t, "backup", "drill", dir)["keys"], "6")
 	wantEqual(t, "keys of a drill up to an earlier time", k.runJSON(t, "backup", "drill", dir, "--as-of", between)["keys"], "6")
+	prefixOnly := k.runJSON(t, "backup", "restore", dir, "--prefix", "end", "--dry-run")
+	wantEqual(t, "keys with a prefix that match the latest change", prefixOnly["same"], "1")
 	k.run(t, "backup", "drill", dir, "--as-of", "100h").wantStatus(t, statusConditionFailed, "the closest restore point")
 
 	fresh := cluster.Start(t, cluster.Options{Nodes: 1, Shards: 3})

@@ -45,7 +45,8 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 		Short:   "Test a backup by restoring it into a temporary cluster",
 		Long: "Test that a backup can be restored. The drill verifies the backup against the hashes recorded by the source cluster,\n" +
 			"restores it into a temporary local node, compares the restored keys with the backup, removes the node, and reports\n" +
-			"the restore time. It requires enough disk space for the data, and the kvd binary next to kvctl or in PATH.\n\n" +
+			"the restore time. Like 'kvctl backup restore', it restores TTLs, and skips and counts expired keys and those of sessions.\n" +
+			"It requires enough disk space for the data, and the kvd binary next to kvctl or in PATH.\n\n" +
 			"With --in, the drill uses a dedicated empty cluster instead of a temporary node, and deletes the restored keys\n" +
 			"afterward. Subsequent revisions in that cluster will be higher than any in the backup.\n\n" +
 			"If the source cluster is reachable at --endpoints, its nodes export the time since the last drill as a metric. Run a\n" +
@@ -80,23 +81,15 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 		return err
 	}
 
-	// If this process is killed, 'kvctl backup restore' can finish the restore with any --as-of.
-	opts := archive.RestoreOptions{WithLeased: true, RevisionIsDefault: true}
 	if err := f.parseAsOf(); err != nil {
 		return err
 	}
-	switch {
-	case f.asOf != "":
-		manifest, err = f.planAsOf(cmd.Context(), source, manifest, &opts)
-		if err != nil {
-			return err
-		}
-	case f.revision == 0:
-		opts.Segments, opts.Revision, err = segmentsAfter(cmd.Context(), source, manifest)
-		if err != nil {
-			return err
-		}
+	manifest, opts, err := f.planRestore(cmd.Context(), a, source, manifest)
+	if err != nil {
+		return err
 	}
+	// If this process is killed, 'kvctl backup restore' can finish the restore with any --as-of.
+	opts.RevisionIsDefault = true
 
 	if err := source.VerifyBase(cmd.Context(), manifest, nil /* progress */); err != nil {
 		return err
@@ -105,7 +98,8 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 		return err
 	}
 
-	restore := func(ctx context.Context, c *client.Client) error {
+	restore := func(ctx context.Context, c *client.Client, onGrant func(uint64)) (archive.RestoreResult, error) {
+		opts.OnGrant = onGrant
 		return restoreCluster(ctx, a, c, source, manifest, opts)
 	}
 	if targetContext != "" {
@@ -121,7 +115,11 @@ func runDrill(a *cli.App, cmd *cobra.Command, f *restoreFlags, location, targetC
 	return nil
 }
 
-// verifyLaterRecords reads the TTLs and users as of the restore point. A real restore needs them, but the drill's does not.
+// restoreFunc restores a backup into an empty cluster.
+type restoreFunc func(ctx context.Context, c *client.Client, onGrant func(lease uint64)) (archive.RestoreResult, error)
+
+// verifyLaterRecords reads the TTLs and users as of the restore point, before the drill touches a cluster. The drill does not
+// restore the users, who would gain access to that cluster.
 func verifyLaterRecords(
 	ctx context.Context, source *archive.Archive, m *archive.Manifest, opts archive.RestoreOptions, wantsLatest bool,
 ) error {
@@ -157,8 +155,8 @@ func findKvd() (string, error) {
 	return path, nil
 }
 
-// withTemporaryCluster runs do with a client of a new cluster on this host, and deletes the cluster afterwards.
-func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Context, *client.Client) error) (err error) {
+// withTemporaryCluster runs restore with a client of a new cluster on this host, and deletes the cluster afterwards.
+func withTemporaryCluster(ctx context.Context, a *cli.App, restore restoreFunc) (err error) {
 	binary, err := findKvd()
 	if err != nil {
 		return err
@@ -213,7 +211,9 @@ func withTemporaryCluster(ctx context.Context, a *cli.App, do func(context.Conte
 		return fmt.Errorf("the temporary node did not become ready: %w; last log line: %s", err, lastLine(output))
 	}
 	defer func() { _ = c.Close() }()
-	return do(ctx, c)
+
+	_, err = restore(ctx, c, nil /* onGrant */)
+	return err
 }
 
 // startNode starts a node that also exits if this process is killed. stop terminates it.

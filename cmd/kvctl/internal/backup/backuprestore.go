@@ -21,7 +21,7 @@ import (
 // restore loads one base backup and replays segments on top of it. The flags select both:
 //
 //	flags                    base backup    segments
-//	none                     the latest     all up to the first gap; none with --prefix
+//	none                     the latest     all up to the first gap
 //	--revision R             the one at R   none
 //	--as-of T                chosen for T   up to T
 //	--revision R --as-of T   the one at R   up to T
@@ -54,9 +54,9 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
 			"With --initial, kvctl waits for a cluster started with 'kvd start --await-restore', restores keys and users, and then\n" +
 			"opens it to clients. If the cluster is already open, the command does nothing and succeeds.\n\n" +
-			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the backup are\n" +
-			"overwritten unless you pass --missing, which restores only deleted keys. Use --dry-run to preview the effect on each\n" +
-			"key.\n\n" +
+			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the restore point are\n" +
+			"overwritten unless you pass --missing, which restores only deleted keys. To undo a deletion that 'kvctl backup follow'\n" +
+			"has already saved, set --as-of to an earlier time. Use --dry-run to preview the effect on each key.\n\n" +
 			"With --from-history, no backup is needed: keys are restored from the cluster's MVCC history, which covers the last\n" +
 			"few minutes (see 'kvd start --history').",
 		Example: "  kvctl --endpoints unix:/var/lib/kvd/admin.sock backup restore /backups/kvd --access\n" +
@@ -84,7 +84,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"with --as-of, also replay changes up to that time, even if later backups are corrupt")
 	flags.StringVar(&f.asOf, "as-of", "",
 		"restore to this point in `time`, such as \"2026-12-20 14:03\" (local time) or 5m (five minutes ago); requires changes "+
-			"saved by 'kvctl backup follow' (default: the latest restorable time, or the latest backup with --prefix)")
+			"saved by 'kvctl backup follow' (default: the latest restorable time)")
 	flags.StringVar(&f.fromHistory, "from-history", "",
 		"with --prefix or --missing, restore from the cluster's MVCC history at this `time` (same formats as --as-of)")
 	flags.StringVar(&f.prefix, "prefix", "", "restore only keys with prefix `P` into a live cluster")
@@ -196,37 +196,44 @@ func restoreFromArchive(a *cli.App, cmd *cobra.Command, f *restoreFlags, locatio
 		return restoreAccess(a, cmd, source, manifest.Cluster, cmp.Or(f.asOfRevision, f.revision))
 	}
 
-	opts := archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
-	switch {
-	case f.asOf != "":
-		manifest, err = f.planAsOf(cmd.Context(), source, manifest, &opts)
-		if err != nil {
-			return err
-		}
-	case f.revision == 0 && f.prefix == "":
-		// Replay all later changes. A --prefix restore skips them, since it is meant to undo deletions after the backup.
-		opts.RevisionIsDefault = true
-		opts.Segments, opts.Revision, err = segmentsAfter(cmd.Context(), source, manifest)
-		if err != nil {
-			return err
-		}
-		if err := warnOfMissingChanges(cmd.Context(), a, source, manifest, opts.Revision); err != nil {
-			return err
-		}
+	manifest, opts, err := f.planRestore(cmd.Context(), a, source, manifest)
+	if err != nil {
+		return err
 	}
 
 	if f.initial {
 		cfg := client.Config{Timeout: cmp.Or(a.Timeout, cli.LongTimeout), Restorer: true}
 		return a.Connect(cmd.Context(), cmd, cfg, func(ctx context.Context, c *client.Client) error {
-			return restoreCluster(ctx, a, c, source, manifest, opts)
+			_, err := restoreCluster(ctx, a, c, source, manifest, opts)
+			return err
 		})
 	}
 	return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
 		if f.prefix != "" || f.onlyMissing {
 			return f.restoreLive(ctx, a, c, source, manifest, opts)
 		}
-		return restoreCluster(ctx, a, c, source, manifest, opts)
+		_, err := restoreCluster(ctx, a, c, source, manifest, opts)
+		return err
 	})
+}
+
+// planRestore returns the base backup and the options for the restore point that the flags select. m is the backup that
+// --revision selects, or else the latest one. All restores from an archive use it, including drills.
+func (f *restoreFlags) planRestore(
+	ctx context.Context, a *cli.App, source *archive.Archive, m *archive.Manifest,
+) (_ *archive.Manifest, opts archive.RestoreOptions, err error) {
+	opts = archive.RestoreOptions{WithLeased: f.withLeased, Initial: f.initial}
+	switch {
+	case f.asOf != "":
+		m, err = f.planAsOf(ctx, source, m, &opts)
+	case f.revision == 0:
+		opts.RevisionIsDefault = true
+		opts.Segments, opts.Revision, err = segmentsAfter(ctx, source, m)
+		if err == nil {
+			err = warnOfMissingChanges(ctx, a, source, m, opts.Revision)
+		}
+	}
+	return m, opts, err
 }
 
 // restoreLive restores the selected keys of a backup into a live cluster.
@@ -323,7 +330,7 @@ func warnOfMissingChanges(
 // restoreCluster restores a backup into an empty cluster.
 func restoreCluster(
 	ctx context.Context, a *cli.App, c *client.Client, source *archive.Archive, m *archive.Manifest, opts archive.RestoreOptions,
-) error {
+) (archive.RestoreResult, error) {
 	began := time.Now()
 	bar := cli.NewProgressBar(a.Stderr, "restoring")
 	opts.Progress = func(keys uint64) {
@@ -332,7 +339,7 @@ func restoreCluster(
 	result, err := source.Restore(ctx, c, m, opts)
 	bar.Clear()
 	if err != nil {
-		return err
+		return result, err
 	}
 
 	revision := result.Revision
@@ -359,7 +366,7 @@ func restoreCluster(
 	}{result.KeyCount, result.SkippedLeased, asOf, revision}
 	headers := []string{"KEYS", "SKIPPED", "TIME", "REVISION"}
 	cells := []any{row.Keys, row.LeftOut, row.Time, row.Revision}
-	return a.PrintRow(row, headers, cells, text)
+	return result, a.PrintRow(row, headers, cells, text)
 }
 
 // chooseBackup returns the backup at revision, or the newest if revision is 0. If the backups span several clusters, the
