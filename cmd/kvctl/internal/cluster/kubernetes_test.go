@@ -135,6 +135,30 @@ func TestPrepareAfterKill(t *testing.T) {
 	}
 }
 
+// The hook's reset keeps what an administrator has changed meanwhile: here the replication factor, and the end of a pause.
+func TestPrepareKeepsOtherPolicyChanges(t *testing.T) {
+	f := &fakeCluster{state: &kvdpb.ClusterState{Policy: &kvdpb.Policy{Replicas: 2}}}
+	conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+
+	r := fakeRollout("rrr", 1)
+	r.client = conn
+	before := client.Members{Policy: client.Policy{Paused: true}}
+	before.Nodes = slices.Grow(before.Nodes, 3)[:3]
+	if err := r.startDecommission(t.Context(), before, []string{"kvd-1", "kvd-2"}); err != nil {
+		t.Fatal(err)
+	}
+
+	f.withLock(func() {
+		if reset := f.policies[1].Change; reset.Replicas != nil || reset.Paused != nil {
+			t.Errorf("the reset changes %v, want nothing", reset)
+		}
+	})
+}
+
 func isListSeparator(r rune) bool { return strings.ContainsRune("[ ]", r) }
 
 // TestPrepareWithoutCluster: a hook without credentials allows safe changes only.

@@ -234,19 +234,41 @@ func (r *rollout) startDecommission(ctx context.Context, members client.Members,
 	remaining := len(members.Nodes) - len(nodes)
 	belowDefaultFactor := members.Policy.Replicas == 0 && remaining < defaultReplicationFactor
 	if belowDefaultFactor && remaining >= r.replicas {
+		lower := client.PolicyChange{Replicas: &remaining, Paused: new(true)}
+		_, _, lowerErr := admin.SetPolicy(ctx, lower, false /* dryRun */)
+		if errors.Is(lowerErr, client.ErrRefused) || errors.Is(lowerErr, client.ErrDenied) {
+			return lowerErr // there is nothing to undo
+		}
+
 		defer func() {
-			reset := client.PolicyChange{Replicas: new(0), Paused: &members.Policy.Paused}
-			if _, _, resetErr := admin.SetPolicy(context.WithoutCancel(ctx), reset, false /* dryRun */); resetErr != nil {
+			if resetErr := r.resetPolicy(context.WithoutCancel(ctx), members.Policy, remaining); resetErr != nil {
 				err = errors.Join(err, fmt.Errorf("restore the replication factor (%s): %w", resetPolicyHint, resetErr))
 			}
 		}()
-
-		lower := client.PolicyChange{Replicas: &remaining, Paused: new(true)}
-		if _, _, err := admin.SetPolicy(ctx, lower, false /* dryRun */); err != nil {
-			return err
+		if lowerErr != nil {
+			return lowerErr
 		}
 	}
 
 	_, err = admin.SetNodeState(ctx, client.NodeDecommissioned, false /* dryRun */, nodes...)
+	return err
+}
+
+// resetPolicy undoes what startDecommission has changed in the policy. It keeps a replication factor that an administrator has
+// set since, and never pauses placement.
+func (r *rollout) resetPolicy(ctx context.Context, before client.Policy, lowered int) error {
+	members, err := r.client.Admin().Members(ctx)
+	if err != nil {
+		return err
+	}
+
+	var reset client.PolicyChange
+	if factor := members.Policy.Replicas; factor == lowered || factor == 0 {
+		reset.Replicas = new(0)
+	}
+	if !before.Paused {
+		reset.Paused = new(false)
+	}
+	_, _, err = r.client.Admin().SetPolicy(ctx, reset, false /* dryRun */)
 	return err
 }
