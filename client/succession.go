@@ -63,6 +63,14 @@ func (a *Admin) Demote(ctx context.Context) (AccessChanged, error) {
 	return a.changeAccess(ctx, "demote the cluster", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Demote{Demote: true}})
 }
 
+// ChangeSwitchover takes a step in handing this cluster's role to a standby. It requires feature level 6, and fails with
+// ErrRefused if the step conflicts with another promotion.
+//
+// Experimental: intended for mirrors and restores. It may change or be removed in any release.
+func (a *Admin) ChangeSwitchover(ctx context.Context, change *kvdpb.SwitchoverChange) (AccessChanged, error) {
+	return a.changeAccess(ctx, "switch over", &kvdpb.AccessChange{What: &kvdpb.AccessChange_Switchover{Switchover: change}})
+}
+
 // ReplaceUsers replaces all users, roles and tokens with those in a result of BackupAccess. It fails with ErrRefused if
 // the caller would no longer be an administrator, or if the backup's change count differs from this cluster's.
 //

@@ -65,6 +65,8 @@ type Cursor struct {
 
 	// The remaining fields are valid only under CursorKey. A mirror of an earlier release clears them.
 
+	// Opening is set from a promotion until the target has been made writable, which a promotion does only once.
+	Opening bool `json:"opening,omitempty"`
 	// RolledBack is set once the source has lost changes that the target has. The evidence does not survive a compaction.
 	RolledBack bool `json:"rolled_back,omitempty"`
 	// Versions is true if the keys have the same versions as in the source.

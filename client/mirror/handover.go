@@ -19,12 +19,16 @@ type Promotion struct {
 	Cursor
 	// NotCarried describes the state of the source that the target lacks, apart from changes after Cursor.Revision.
 	NotCarried []string `json:"not_carried,omitempty"`
+	// Warning is set if a cluster other than the target may accept writes.
+	Warning string `json:"warning,omitempty"`
 }
 
 // handover holds the state of one Promote call.
 type handover struct {
 	source, target *client.Client // source is nil if it is lost
+	demotion       *demotion      // nil if the source is lost, or its writers are stopped
 	notCarried     []string
+	warning        string
 }
 
 // notCarriedf adds an entry to Promotion.NotCarried.

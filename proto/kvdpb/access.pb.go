@@ -118,6 +118,61 @@ func (AccessState_TLS) EnumDescriptor() ([]byte, []int) {
 	return file_kvdpb_access_proto_rawDescGZIP(), []int{0, 1}
 }
 
+type SwitchoverChange_Step int32
+
+const (
+	SwitchoverChange_STEP_UNSPECIFIED SwitchoverChange_Step = 0
+	SwitchoverChange_STEP_BEGIN       SwitchoverChange_Step = 1 // Demotes the cluster, or joins the switchover to the same successor.
+	SwitchoverChange_STEP_COMMIT      SwitchoverChange_Step = 2 // Rejected if the cluster has been writable since the attempt began.
+	SwitchoverChange_STEP_ABORT       SwitchoverChange_Step = 3 // Restores the previous mode if this attempt changed it. Rejected after a commit.
+	SwitchoverChange_STEP_CONFIRM     SwitchoverChange_Step = 4 // Commits to a successor that is already promoted. Rejected if the cluster is writable.
+)
+
+// Enum value maps for SwitchoverChange_Step.
+var (
+	SwitchoverChange_Step_name = map[int32]string{
+		0: "STEP_UNSPECIFIED",
+		1: "STEP_BEGIN",
+		2: "STEP_COMMIT",
+		3: "STEP_ABORT",
+		4: "STEP_CONFIRM",
+	}
+	SwitchoverChange_Step_value = map[string]int32{
+		"STEP_UNSPECIFIED": 0,
+		"STEP_BEGIN":       1,
+		"STEP_COMMIT":      2,
+		"STEP_ABORT":       3,
+		"STEP_CONFIRM":     4,
+	}
+)
+
+func (x SwitchoverChange_Step) Enum() *SwitchoverChange_Step {
+	p := new(SwitchoverChange_Step)
+	*p = x
+	return p
+}
+
+func (x SwitchoverChange_Step) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SwitchoverChange_Step) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvdpb_access_proto_enumTypes[2].Descriptor()
+}
+
+func (SwitchoverChange_Step) Type() protoreflect.EnumType {
+	return &file_kvdpb_access_proto_enumTypes[2]
+}
+
+func (x SwitchoverChange_Step) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SwitchoverChange_Step.Descriptor instead.
+func (SwitchoverChange_Step) EnumDescriptor() ([]byte, []int) {
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{2, 0}
+}
+
 type Grant_Kind int32
 
 const (
@@ -172,11 +227,11 @@ func (x Grant_Kind) String() string {
 }
 
 func (Grant_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_kvdpb_access_proto_enumTypes[2].Descriptor()
+	return file_kvdpb_access_proto_enumTypes[3].Descriptor()
 }
 
 func (Grant_Kind) Type() protoreflect.EnumType {
-	return &file_kvdpb_access_proto_enumTypes[2]
+	return &file_kvdpb_access_proto_enumTypes[3]
 }
 
 func (x Grant_Kind) Number() protoreflect.EnumNumber {
@@ -185,7 +240,7 @@ func (x Grant_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Grant_Kind.Descriptor instead.
 func (Grant_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{4, 0}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{6, 0}
 }
 
 // AccessState is stored in the meta shard as "sec/state".
@@ -201,6 +256,7 @@ type AccessState struct {
 	Demoted         bool                   `protobuf:"varint,8,opt,name=demoted,proto3" json:"demoted,omitempty"`                                        // Extends read_only to administrators, except for mirrors. Requires feature level 5.
 	AwaitingRestore bool                   `protobuf:"varint,9,opt,name=awaiting_restore,json=awaitingRestore,proto3" json:"awaiting_restore,omitempty"` // Only a restore can access data. Set at bootstrap. Requires feature level 5.
 	UsersRestored   bool                   `protobuf:"varint,10,opt,name=users_restored,json=usersRestored,proto3" json:"users_restored,omitempty"`      // While awaiting_restore is set, whether the users of the backup have been added.
+	Switchover      *Switchover            `protobuf:"bytes,11,opt,name=switchover,proto3" json:"switchover,omitempty"`                                  // Set until read_only is cleared. Requires feature level 6.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -305,6 +361,151 @@ func (x *AccessState) GetUsersRestored() bool {
 	return false
 }
 
+func (x *AccessState) GetSwitchover() *Switchover {
+	if x != nil {
+		return x.Switchover
+	}
+	return nil
+}
+
+// Switchover records which standby is taking over from this cluster, so that at most one does.
+type Switchover struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Successor     string                 `protobuf:"bytes,1,opt,name=successor,proto3" json:"successor,omitempty"`                           // The standby's cluster ID.
+	Attempts      []uint64               `protobuf:"fixed64,2,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`                    // The promotions that may commit. Only the first can undo the demotion.
+	Committed     bool                   `protobuf:"varint,3,opt,name=committed,proto3" json:"committed,omitempty"`                          // The standby may accept writes, so no promotion can undo the demotion.
+	WasReadOnly   bool                   `protobuf:"varint,4,opt,name=was_read_only,json=wasReadOnly,proto3" json:"was_read_only,omitempty"` // The mode that an abort restores.
+	WasDemoted    bool                   `protobuf:"varint,5,opt,name=was_demoted,json=wasDemoted,proto3" json:"was_demoted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Switchover) Reset() {
+	*x = Switchover{}
+	mi := &file_kvdpb_access_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Switchover) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Switchover) ProtoMessage() {}
+
+func (x *Switchover) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_access_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Switchover.ProtoReflect.Descriptor instead.
+func (*Switchover) Descriptor() ([]byte, []int) {
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Switchover) GetSuccessor() string {
+	if x != nil {
+		return x.Successor
+	}
+	return ""
+}
+
+func (x *Switchover) GetAttempts() []uint64 {
+	if x != nil {
+		return x.Attempts
+	}
+	return nil
+}
+
+func (x *Switchover) GetCommitted() bool {
+	if x != nil {
+		return x.Committed
+	}
+	return false
+}
+
+func (x *Switchover) GetWasReadOnly() bool {
+	if x != nil {
+		return x.WasReadOnly
+	}
+	return false
+}
+
+func (x *Switchover) GetWasDemoted() bool {
+	if x != nil {
+		return x.WasDemoted
+	}
+	return false
+}
+
+// SwitchoverChange is a step of a promotion in its source cluster.
+type SwitchoverChange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Step          SwitchoverChange_Step  `protobuf:"varint,1,opt,name=step,proto3,enum=kvd.v1.SwitchoverChange_Step" json:"step,omitempty"`
+	Successor     string                 `protobuf:"bytes,2,opt,name=successor,proto3" json:"successor,omitempty"`
+	Attempt       uint64                 `protobuf:"fixed64,3,opt,name=attempt,proto3" json:"attempt,omitempty"` // A random ID of the promotion.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SwitchoverChange) Reset() {
+	*x = SwitchoverChange{}
+	mi := &file_kvdpb_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SwitchoverChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SwitchoverChange) ProtoMessage() {}
+
+func (x *SwitchoverChange) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SwitchoverChange.ProtoReflect.Descriptor instead.
+func (*SwitchoverChange) Descriptor() ([]byte, []int) {
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SwitchoverChange) GetStep() SwitchoverChange_Step {
+	if x != nil {
+		return x.Step
+	}
+	return SwitchoverChange_STEP_UNSPECIFIED
+}
+
+func (x *SwitchoverChange) GetSuccessor() string {
+	if x != nil {
+		return x.Successor
+	}
+	return ""
+}
+
+func (x *SwitchoverChange) GetAttempt() uint64 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
 // Quota limits the keys under a prefix. Puts are rejected once the limit is reached.
 type Quota struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -317,7 +518,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_kvdpb_access_proto_msgTypes[1]
+	mi := &file_kvdpb_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -329,7 +530,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[1]
+	mi := &file_kvdpb_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -342,7 +543,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{1}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Quota) GetPrefix() []byte {
@@ -380,7 +581,7 @@ type QuotaUse struct {
 
 func (x *QuotaUse) Reset() {
 	*x = QuotaUse{}
-	mi := &file_kvdpb_access_proto_msgTypes[2]
+	mi := &file_kvdpb_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -392,7 +593,7 @@ func (x *QuotaUse) String() string {
 func (*QuotaUse) ProtoMessage() {}
 
 func (x *QuotaUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[2]
+	mi := &file_kvdpb_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -405,7 +606,7 @@ func (x *QuotaUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaUse.ProtoReflect.Descriptor instead.
 func (*QuotaUse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{2}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *QuotaUse) GetQuota() *Quota {
@@ -455,7 +656,7 @@ type Role struct {
 
 func (x *Role) Reset() {
 	*x = Role{}
-	mi := &file_kvdpb_access_proto_msgTypes[3]
+	mi := &file_kvdpb_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -467,7 +668,7 @@ func (x *Role) String() string {
 func (*Role) ProtoMessage() {}
 
 func (x *Role) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[3]
+	mi := &file_kvdpb_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -480,7 +681,7 @@ func (x *Role) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Role.ProtoReflect.Descriptor instead.
 func (*Role) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{3}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Role) GetName() string {
@@ -508,7 +709,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvdpb_access_proto_msgTypes[4]
+	mi := &file_kvdpb_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -520,7 +721,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[4]
+	mi := &file_kvdpb_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -533,7 +734,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{4}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Grant) GetKind() Grant_Kind {
@@ -575,7 +776,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_kvdpb_access_proto_msgTypes[5]
+	mi := &file_kvdpb_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -587,7 +788,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[5]
+	mi := &file_kvdpb_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -600,7 +801,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{5}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *User) GetName() string {
@@ -661,7 +862,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_kvdpb_access_proto_msgTypes[6]
+	mi := &file_kvdpb_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -673,7 +874,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[6]
+	mi := &file_kvdpb_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -686,7 +887,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{6}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Token) GetId() string {
@@ -757,6 +958,7 @@ type AccessChange struct {
 	//	*AccessChange_Demote
 	//	*AccessChange_Replace
 	//	*AccessChange_CompleteRestore
+	//	*AccessChange_Switchover
 	What isAccessChange_What `protobuf_oneof:"what"`
 	// A random ID, assigned by the receiving node, that deduplicates retries between nodes. If 0, the change is not
 	// deduplicated.
@@ -767,7 +969,7 @@ type AccessChange struct {
 
 func (x *AccessChange) Reset() {
 	*x = AccessChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[7]
+	mi := &file_kvdpb_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -779,7 +981,7 @@ func (x *AccessChange) String() string {
 func (*AccessChange) ProtoMessage() {}
 
 func (x *AccessChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[7]
+	mi := &file_kvdpb_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -792,7 +994,7 @@ func (x *AccessChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessChange.ProtoReflect.Descriptor instead.
 func (*AccessChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{7}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AccessChange) GetWhat() isAccessChange_What {
@@ -928,6 +1130,15 @@ func (x *AccessChange) GetCompleteRestore() bool {
 	return false
 }
 
+func (x *AccessChange) GetSwitchover() *SwitchoverChange {
+	if x != nil {
+		if x, ok := x.What.(*AccessChange_Switchover); ok {
+			return x.Switchover
+		}
+	}
+	return nil
+}
+
 func (x *AccessChange) GetId() uint64 {
 	if x != nil {
 		return x.Id
@@ -997,6 +1208,10 @@ type AccessChange_CompleteRestore struct {
 	CompleteRestore bool `protobuf:"varint,15,opt,name=complete_restore,json=completeRestore,proto3,oneof"` // Clears AccessState.awaiting_restore. Until then, restore adds to the existing users.
 }
 
+type AccessChange_Switchover struct {
+	Switchover *SwitchoverChange `protobuf:"bytes,16,opt,name=switchover,proto3,oneof"` // Requires feature level 6.
+}
+
 func (*AccessChange_Role) isAccessChange_What() {}
 
 func (*AccessChange_DeleteRole) isAccessChange_What() {}
@@ -1025,6 +1240,8 @@ func (*AccessChange_Replace) isAccessChange_What() {}
 
 func (*AccessChange_CompleteRestore) isAccessChange_What() {}
 
+func (*AccessChange_Switchover) isAccessChange_What() {}
+
 // AccessRecords contains all access control records.
 type AccessRecords struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1040,7 +1257,7 @@ type AccessRecords struct {
 
 func (x *AccessRecords) Reset() {
 	*x = AccessRecords{}
-	mi := &file_kvdpb_access_proto_msgTypes[8]
+	mi := &file_kvdpb_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1052,7 +1269,7 @@ func (x *AccessRecords) String() string {
 func (*AccessRecords) ProtoMessage() {}
 
 func (x *AccessRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[8]
+	mi := &file_kvdpb_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1065,7 +1282,7 @@ func (x *AccessRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessRecords.ProtoReflect.Descriptor instead.
 func (*AccessRecords) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{8}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AccessRecords) GetState() *AccessState {
@@ -1119,7 +1336,7 @@ type GetAccessRecordsRequest struct {
 
 func (x *GetAccessRecordsRequest) Reset() {
 	*x = GetAccessRecordsRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[9]
+	mi := &file_kvdpb_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1131,7 +1348,7 @@ func (x *GetAccessRecordsRequest) String() string {
 func (*GetAccessRecordsRequest) ProtoMessage() {}
 
 func (x *GetAccessRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[9]
+	mi := &file_kvdpb_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1144,7 +1361,7 @@ func (x *GetAccessRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRecordsRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{9}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetAccessRecordsRequest) GetHeader() *Header {
@@ -1166,7 +1383,7 @@ type RoleChange struct {
 
 func (x *RoleChange) Reset() {
 	*x = RoleChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[10]
+	mi := &file_kvdpb_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1178,7 +1395,7 @@ func (x *RoleChange) String() string {
 func (*RoleChange) ProtoMessage() {}
 
 func (x *RoleChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[10]
+	mi := &file_kvdpb_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1191,7 +1408,7 @@ func (x *RoleChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoleChange.ProtoReflect.Descriptor instead.
 func (*RoleChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{10}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RoleChange) GetName() string {
@@ -1228,7 +1445,7 @@ type QuotaChange struct {
 
 func (x *QuotaChange) Reset() {
 	*x = QuotaChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[11]
+	mi := &file_kvdpb_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1240,7 +1457,7 @@ func (x *QuotaChange) String() string {
 func (*QuotaChange) ProtoMessage() {}
 
 func (x *QuotaChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[11]
+	mi := &file_kvdpb_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1253,7 +1470,7 @@ func (x *QuotaChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaChange.ProtoReflect.Descriptor instead.
 func (*QuotaChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{11}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *QuotaChange) GetPrefix() []byte {
@@ -1301,7 +1518,7 @@ type UserChange struct {
 
 func (x *UserChange) Reset() {
 	*x = UserChange{}
-	mi := &file_kvdpb_access_proto_msgTypes[12]
+	mi := &file_kvdpb_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1530,7 @@ func (x *UserChange) String() string {
 func (*UserChange) ProtoMessage() {}
 
 func (x *UserChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[12]
+	mi := &file_kvdpb_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1543,7 @@ func (x *UserChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserChange.ProtoReflect.Descriptor instead.
 func (*UserChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{12}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UserChange) GetName() string {
@@ -1401,7 +1618,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[13]
+	mi := &file_kvdpb_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1630,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[13]
+	mi := &file_kvdpb_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1643,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{13}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WhoAmIRequest) GetHeader() *Header {
@@ -1455,7 +1672,7 @@ type WhoAmIResponse struct {
 
 func (x *WhoAmIResponse) Reset() {
 	*x = WhoAmIResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[14]
+	mi := &file_kvdpb_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1467,7 +1684,7 @@ func (x *WhoAmIResponse) String() string {
 func (*WhoAmIResponse) ProtoMessage() {}
 
 func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[14]
+	mi := &file_kvdpb_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1480,7 +1697,7 @@ func (x *WhoAmIResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIResponse.ProtoReflect.Descriptor instead.
 func (*WhoAmIResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{14}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WhoAmIResponse) GetHeader() *ResponseHeader {
@@ -1569,7 +1786,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[15]
+	mi := &file_kvdpb_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1581,7 +1798,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[15]
+	mi := &file_kvdpb_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1594,7 +1811,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{15}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetAccessRequest) GetHeader() *Header {
@@ -1617,7 +1834,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[16]
+	mi := &file_kvdpb_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1846,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[16]
+	mi := &file_kvdpb_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1859,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{16}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetAccessResponse) GetHeader() *ResponseHeader {
@@ -1690,7 +1907,7 @@ type ChangeAccessRequest struct {
 
 func (x *ChangeAccessRequest) Reset() {
 	*x = ChangeAccessRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[17]
+	mi := &file_kvdpb_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1702,7 +1919,7 @@ func (x *ChangeAccessRequest) String() string {
 func (*ChangeAccessRequest) ProtoMessage() {}
 
 func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[17]
+	mi := &file_kvdpb_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1715,7 +1932,7 @@ func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAccessRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{17}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ChangeAccessRequest) GetHeader() *Header {
@@ -1746,7 +1963,7 @@ type ChangeAccessResponse struct {
 
 func (x *ChangeAccessResponse) Reset() {
 	*x = ChangeAccessResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[18]
+	mi := &file_kvdpb_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1975,7 @@ func (x *ChangeAccessResponse) String() string {
 func (*ChangeAccessResponse) ProtoMessage() {}
 
 func (x *ChangeAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[18]
+	mi := &file_kvdpb_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1988,7 @@ func (x *ChangeAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessResponse.ProtoReflect.Descriptor instead.
 func (*ChangeAccessResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{18}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ChangeAccessResponse) GetHeader() *ResponseHeader {
@@ -1829,7 +2046,7 @@ type LateNode struct {
 
 func (x *LateNode) Reset() {
 	*x = LateNode{}
-	mi := &file_kvdpb_access_proto_msgTypes[19]
+	mi := &file_kvdpb_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1841,7 +2058,7 @@ func (x *LateNode) String() string {
 func (*LateNode) ProtoMessage() {}
 
 func (x *LateNode) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[19]
+	mi := &file_kvdpb_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1854,7 +2071,7 @@ func (x *LateNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LateNode.ProtoReflect.Descriptor instead.
 func (*LateNode) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{19}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LateNode) GetNode() string {
@@ -1887,7 +2104,7 @@ type GetCallersRequest struct {
 
 func (x *GetCallersRequest) Reset() {
 	*x = GetCallersRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[20]
+	mi := &file_kvdpb_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1899,7 +2116,7 @@ func (x *GetCallersRequest) String() string {
 func (*GetCallersRequest) ProtoMessage() {}
 
 func (x *GetCallersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[20]
+	mi := &file_kvdpb_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1912,7 +2129,7 @@ func (x *GetCallersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCallersRequest.ProtoReflect.Descriptor instead.
 func (*GetCallersRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{20}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetCallersRequest) GetHeader() *Header {
@@ -1934,7 +2151,7 @@ type GetCallersResponse struct {
 
 func (x *GetCallersResponse) Reset() {
 	*x = GetCallersResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[21]
+	mi := &file_kvdpb_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1946,7 +2163,7 @@ func (x *GetCallersResponse) String() string {
 func (*GetCallersResponse) ProtoMessage() {}
 
 func (x *GetCallersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[21]
+	mi := &file_kvdpb_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1959,7 +2176,7 @@ func (x *GetCallersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCallersResponse.ProtoReflect.Descriptor instead.
 func (*GetCallersResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{21}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetCallersResponse) GetHeader() *ResponseHeader {
@@ -2005,7 +2222,7 @@ type Caller struct {
 
 func (x *Caller) Reset() {
 	*x = Caller{}
-	mi := &file_kvdpb_access_proto_msgTypes[22]
+	mi := &file_kvdpb_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2017,7 +2234,7 @@ func (x *Caller) String() string {
 func (*Caller) ProtoMessage() {}
 
 func (x *Caller) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[22]
+	mi := &file_kvdpb_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2030,7 +2247,7 @@ func (x *Caller) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Caller.ProtoReflect.Descriptor instead.
 func (*Caller) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{22}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Caller) GetUser() string {
@@ -2091,7 +2308,7 @@ type GetQuotasRequest struct {
 
 func (x *GetQuotasRequest) Reset() {
 	*x = GetQuotasRequest{}
-	mi := &file_kvdpb_access_proto_msgTypes[23]
+	mi := &file_kvdpb_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2320,7 @@ func (x *GetQuotasRequest) String() string {
 func (*GetQuotasRequest) ProtoMessage() {}
 
 func (x *GetQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[23]
+	mi := &file_kvdpb_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2333,7 @@ func (x *GetQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQuotasRequest.ProtoReflect.Descriptor instead.
 func (*GetQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{23}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetQuotasRequest) GetHeader() *Header {
@@ -2136,7 +2353,7 @@ type GetQuotasResponse struct {
 
 func (x *GetQuotasResponse) Reset() {
 	*x = GetQuotasResponse{}
-	mi := &file_kvdpb_access_proto_msgTypes[24]
+	mi := &file_kvdpb_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2365,7 @@ func (x *GetQuotasResponse) String() string {
 func (*GetQuotasResponse) ProtoMessage() {}
 
 func (x *GetQuotasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_access_proto_msgTypes[24]
+	mi := &file_kvdpb_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2378,7 @@ func (x *GetQuotasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQuotasResponse.ProtoReflect.Descriptor instead.
 func (*GetQuotasResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_access_proto_rawDescGZIP(), []int{24}
+	return file_kvdpb_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetQuotasResponse) GetHeader() *ResponseHeader {
@@ -2182,7 +2399,7 @@ var File_kvdpb_access_proto protoreflect.FileDescriptor
 
 const file_kvdpb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\xcf\x03\n" +
+	"\x12kvdpb/access.proto\x12\x06kvd.v1\x1a\x0fkvdpb/kvd.proto\"\x83\x04\n" +
 	"\vAccessState\x122\n" +
 	"\x06rights\x18\x01 \x01(\x0e2\x1a.kvd.v1.AccessState.RightsR\x06rights\x12)\n" +
 	"\x03tls\x18\x02 \x01(\x0e2\x17.kvd.v1.AccessState.TLSR\x03tls\x12\x1b\n" +
@@ -2194,7 +2411,10 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\ademoted\x18\b \x01(\bR\ademoted\x12)\n" +
 	"\x10awaiting_restore\x18\t \x01(\bR\x0fawaitingRestore\x12%\n" +
 	"\x0eusers_restored\x18\n" +
-	" \x01(\bR\rusersRestored\";\n" +
+	" \x01(\bR\rusersRestored\x122\n" +
+	"\n" +
+	"switchover\x18\v \x01(\v2\x12.kvd.v1.SwitchoverR\n" +
+	"switchover\";\n" +
 	"\x06Rights\x12\x0e\n" +
 	"\n" +
 	"RIGHTS_OFF\x10\x00\x12\x12\n" +
@@ -2202,7 +2422,27 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\tRIGHTS_ON\x10\x02\"%\n" +
 	"\x03TLS\x12\r\n" +
 	"\tTLS_ALLOW\x10\x00\x12\x0f\n" +
-	"\vTLS_REQUIRE\x10\x01\"I\n" +
+	"\vTLS_REQUIRE\x10\x01\"\xa9\x01\n" +
+	"\n" +
+	"Switchover\x12\x1c\n" +
+	"\tsuccessor\x18\x01 \x01(\tR\tsuccessor\x12\x1a\n" +
+	"\battempts\x18\x02 \x03(\x06R\battempts\x12\x1c\n" +
+	"\tcommitted\x18\x03 \x01(\bR\tcommitted\x12\"\n" +
+	"\rwas_read_only\x18\x04 \x01(\bR\vwasReadOnly\x12\x1f\n" +
+	"\vwas_demoted\x18\x05 \x01(\bR\n" +
+	"wasDemoted\"\xde\x01\n" +
+	"\x10SwitchoverChange\x121\n" +
+	"\x04step\x18\x01 \x01(\x0e2\x1d.kvd.v1.SwitchoverChange.StepR\x04step\x12\x1c\n" +
+	"\tsuccessor\x18\x02 \x01(\tR\tsuccessor\x12\x18\n" +
+	"\aattempt\x18\x03 \x01(\x06R\aattempt\"_\n" +
+	"\x04Step\x12\x14\n" +
+	"\x10STEP_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"STEP_BEGIN\x10\x01\x12\x0f\n" +
+	"\vSTEP_COMMIT\x10\x02\x12\x0e\n" +
+	"\n" +
+	"STEP_ABORT\x10\x03\x12\x10\n" +
+	"\fSTEP_CONFIRM\x10\x04\"I\n" +
 	"\x05Quota\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12\x14\n" +
@@ -2249,7 +2489,7 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\aends_ms\x18\x05 \x01(\x04R\x06endsMs\x12\x12\n" +
 	"\x04note\x18\x06 \x01(\tR\x04note\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xef\x04\n" +
+	"created_ms\x18\a \x01(\x04R\tcreatedMs\"\xab\x05\n" +
 	"\fAccessChange\x12(\n" +
 	"\x04role\x18\x01 \x01(\v2\x12.kvd.v1.RoleChangeH\x00R\x04role\x12!\n" +
 	"\vdelete_role\x18\x02 \x01(\tH\x00R\n" +
@@ -2267,7 +2507,10 @@ const file_kvdpb_access_proto_rawDesc = "" +
 	"\x05quota\x18\f \x01(\v2\x13.kvd.v1.QuotaChangeH\x00R\x05quota\x12\x18\n" +
 	"\x06demote\x18\r \x01(\bH\x00R\x06demote\x121\n" +
 	"\areplace\x18\x0e \x01(\v2\x15.kvd.v1.AccessRecordsH\x00R\areplace\x12+\n" +
-	"\x10complete_restore\x18\x0f \x01(\bH\x00R\x0fcompleteRestore\x12\x0e\n" +
+	"\x10complete_restore\x18\x0f \x01(\bH\x00R\x0fcompleteRestore\x12:\n" +
+	"\n" +
+	"switchover\x18\x10 \x01(\v2\x18.kvd.v1.SwitchoverChangeH\x00R\n" +
+	"switchover\x12\x0e\n" +
 	"\x02id\x18\t \x01(\x06R\x02idB\x06\n" +
 	"\x04what\"\xf8\x01\n" +
 	"\rAccessRecords\x12)\n" +
@@ -2383,104 +2626,110 @@ func file_kvdpb_access_proto_rawDescGZIP() []byte {
 	return file_kvdpb_access_proto_rawDescData
 }
 
-var file_kvdpb_access_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvdpb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_kvdpb_access_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_kvdpb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_kvdpb_access_proto_goTypes = []any{
 	(AccessState_Rights)(0),         // 0: kvd.v1.AccessState.Rights
 	(AccessState_TLS)(0),            // 1: kvd.v1.AccessState.TLS
-	(Grant_Kind)(0),                 // 2: kvd.v1.Grant.Kind
-	(*AccessState)(nil),             // 3: kvd.v1.AccessState
-	(*Quota)(nil),                   // 4: kvd.v1.Quota
-	(*QuotaUse)(nil),                // 5: kvd.v1.QuotaUse
-	(*Role)(nil),                    // 6: kvd.v1.Role
-	(*Grant)(nil),                   // 7: kvd.v1.Grant
-	(*User)(nil),                    // 8: kvd.v1.User
-	(*Token)(nil),                   // 9: kvd.v1.Token
-	(*AccessChange)(nil),            // 10: kvd.v1.AccessChange
-	(*AccessRecords)(nil),           // 11: kvd.v1.AccessRecords
-	(*GetAccessRecordsRequest)(nil), // 12: kvd.v1.GetAccessRecordsRequest
-	(*RoleChange)(nil),              // 13: kvd.v1.RoleChange
-	(*QuotaChange)(nil),             // 14: kvd.v1.QuotaChange
-	(*UserChange)(nil),              // 15: kvd.v1.UserChange
-	(*WhoAmIRequest)(nil),           // 16: kvd.v1.WhoAmIRequest
-	(*WhoAmIResponse)(nil),          // 17: kvd.v1.WhoAmIResponse
-	(*GetAccessRequest)(nil),        // 18: kvd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),       // 19: kvd.v1.GetAccessResponse
-	(*ChangeAccessRequest)(nil),     // 20: kvd.v1.ChangeAccessRequest
-	(*ChangeAccessResponse)(nil),    // 21: kvd.v1.ChangeAccessResponse
-	(*LateNode)(nil),                // 22: kvd.v1.LateNode
-	(*GetCallersRequest)(nil),       // 23: kvd.v1.GetCallersRequest
-	(*GetCallersResponse)(nil),      // 24: kvd.v1.GetCallersResponse
-	(*Caller)(nil),                  // 25: kvd.v1.Caller
-	(*GetQuotasRequest)(nil),        // 26: kvd.v1.GetQuotasRequest
-	(*GetQuotasResponse)(nil),       // 27: kvd.v1.GetQuotasResponse
-	(*Policy)(nil),                  // 28: kvd.v1.Policy
-	(*Space)(nil),                   // 29: kvd.v1.Space
-	(*Header)(nil),                  // 30: kvd.v1.Header
-	(*ResponseHeader)(nil),          // 31: kvd.v1.ResponseHeader
+	(SwitchoverChange_Step)(0),      // 2: kvd.v1.SwitchoverChange.Step
+	(Grant_Kind)(0),                 // 3: kvd.v1.Grant.Kind
+	(*AccessState)(nil),             // 4: kvd.v1.AccessState
+	(*Switchover)(nil),              // 5: kvd.v1.Switchover
+	(*SwitchoverChange)(nil),        // 6: kvd.v1.SwitchoverChange
+	(*Quota)(nil),                   // 7: kvd.v1.Quota
+	(*QuotaUse)(nil),                // 8: kvd.v1.QuotaUse
+	(*Role)(nil),                    // 9: kvd.v1.Role
+	(*Grant)(nil),                   // 10: kvd.v1.Grant
+	(*User)(nil),                    // 11: kvd.v1.User
+	(*Token)(nil),                   // 12: kvd.v1.Token
+	(*AccessChange)(nil),            // 13: kvd.v1.AccessChange
+	(*AccessRecords)(nil),           // 14: kvd.v1.AccessRecords
+	(*GetAccessRecordsRequest)(nil), // 15: kvd.v1.GetAccessRecordsRequest
+	(*RoleChange)(nil),              // 16: kvd.v1.RoleChange
+	(*QuotaChange)(nil),             // 17: kvd.v1.QuotaChange
+	(*UserChange)(nil),              // 18: kvd.v1.UserChange
+	(*WhoAmIRequest)(nil),           // 19: kvd.v1.WhoAmIRequest
+	(*WhoAmIResponse)(nil),          // 20: kvd.v1.WhoAmIResponse
+	(*GetAccessRequest)(nil),        // 21: kvd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),       // 22: kvd.v1.GetAccessResponse
+	(*ChangeAccessRequest)(nil),     // 23: kvd.v1.ChangeAccessRequest
+	(*ChangeAccessResponse)(nil),    // 24: kvd.v1.ChangeAccessResponse
+	(*LateNode)(nil),                // 25: kvd.v1.LateNode
+	(*GetCallersRequest)(nil),       // 26: kvd.v1.GetCallersRequest
+	(*GetCallersResponse)(nil),      // 27: kvd.v1.GetCallersResponse
+	(*Caller)(nil),                  // 28: kvd.v1.Caller
+	(*GetQuotasRequest)(nil),        // 29: kvd.v1.GetQuotasRequest
+	(*GetQuotasResponse)(nil),       // 30: kvd.v1.GetQuotasResponse
+	(*Policy)(nil),                  // 31: kvd.v1.Policy
+	(*Space)(nil),                   // 32: kvd.v1.Space
+	(*Header)(nil),                  // 33: kvd.v1.Header
+	(*ResponseHeader)(nil),          // 34: kvd.v1.ResponseHeader
 }
 var file_kvdpb_access_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.AccessState.rights:type_name -> kvd.v1.AccessState.Rights
 	1,  // 1: kvd.v1.AccessState.tls:type_name -> kvd.v1.AccessState.TLS
-	4,  // 2: kvd.v1.AccessState.quotas:type_name -> kvd.v1.Quota
-	4,  // 3: kvd.v1.QuotaUse.quota:type_name -> kvd.v1.Quota
-	7,  // 4: kvd.v1.Role.grants:type_name -> kvd.v1.Grant
-	2,  // 5: kvd.v1.Grant.kind:type_name -> kvd.v1.Grant.Kind
-	13, // 6: kvd.v1.AccessChange.role:type_name -> kvd.v1.RoleChange
-	15, // 7: kvd.v1.AccessChange.user:type_name -> kvd.v1.UserChange
-	9,  // 8: kvd.v1.AccessChange.add_token:type_name -> kvd.v1.Token
-	0,  // 9: kvd.v1.AccessChange.rights:type_name -> kvd.v1.AccessState.Rights
-	1,  // 10: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
-	11, // 11: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
-	14, // 12: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
-	11, // 13: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
-	3,  // 14: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	6,  // 15: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	8,  // 16: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
-	9,  // 17: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	28, // 18: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
-	29, // 19: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
-	30, // 20: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
-	7,  // 21: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
-	7,  // 22: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
-	9,  // 23: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
-	30, // 24: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
-	31, // 25: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
-	7,  // 26: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
-	0,  // 27: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
-	30, // 28: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
-	31, // 29: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	3,  // 30: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
-	6,  // 31: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
-	8,  // 32: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
-	9,  // 33: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
-	30, // 34: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
-	10, // 35: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
-	31, // 36: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
-	22, // 37: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
-	30, // 38: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
-	31, // 39: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
-	25, // 40: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
-	30, // 41: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
-	31, // 42: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,  // 43: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
-	16, // 44: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
-	18, // 45: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
-	20, // 46: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
-	12, // 47: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
-	23, // 48: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
-	26, // 49: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
-	17, // 50: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
-	19, // 51: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
-	21, // 52: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
-	11, // 53: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
-	24, // 54: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
-	27, // 55: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
-	50, // [50:56] is the sub-list for method output_type
-	44, // [44:50] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	7,  // 2: kvd.v1.AccessState.quotas:type_name -> kvd.v1.Quota
+	5,  // 3: kvd.v1.AccessState.switchover:type_name -> kvd.v1.Switchover
+	2,  // 4: kvd.v1.SwitchoverChange.step:type_name -> kvd.v1.SwitchoverChange.Step
+	7,  // 5: kvd.v1.QuotaUse.quota:type_name -> kvd.v1.Quota
+	10, // 6: kvd.v1.Role.grants:type_name -> kvd.v1.Grant
+	3,  // 7: kvd.v1.Grant.kind:type_name -> kvd.v1.Grant.Kind
+	16, // 8: kvd.v1.AccessChange.role:type_name -> kvd.v1.RoleChange
+	18, // 9: kvd.v1.AccessChange.user:type_name -> kvd.v1.UserChange
+	12, // 10: kvd.v1.AccessChange.add_token:type_name -> kvd.v1.Token
+	0,  // 11: kvd.v1.AccessChange.rights:type_name -> kvd.v1.AccessState.Rights
+	1,  // 12: kvd.v1.AccessChange.tls:type_name -> kvd.v1.AccessState.TLS
+	14, // 13: kvd.v1.AccessChange.restore:type_name -> kvd.v1.AccessRecords
+	17, // 14: kvd.v1.AccessChange.quota:type_name -> kvd.v1.QuotaChange
+	14, // 15: kvd.v1.AccessChange.replace:type_name -> kvd.v1.AccessRecords
+	6,  // 16: kvd.v1.AccessChange.switchover:type_name -> kvd.v1.SwitchoverChange
+	4,  // 17: kvd.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	9,  // 18: kvd.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	11, // 19: kvd.v1.AccessRecords.users:type_name -> kvd.v1.User
+	12, // 20: kvd.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	31, // 21: kvd.v1.AccessRecords.policy:type_name -> kvd.v1.Policy
+	32, // 22: kvd.v1.AccessRecords.spaces:type_name -> kvd.v1.Space
+	33, // 23: kvd.v1.GetAccessRecordsRequest.header:type_name -> kvd.v1.Header
+	10, // 24: kvd.v1.RoleChange.grant:type_name -> kvd.v1.Grant
+	10, // 25: kvd.v1.RoleChange.revoke:type_name -> kvd.v1.Grant
+	12, // 26: kvd.v1.UserChange.token:type_name -> kvd.v1.Token
+	33, // 27: kvd.v1.WhoAmIRequest.header:type_name -> kvd.v1.Header
+	34, // 28: kvd.v1.WhoAmIResponse.header:type_name -> kvd.v1.ResponseHeader
+	10, // 29: kvd.v1.WhoAmIResponse.grants:type_name -> kvd.v1.Grant
+	0,  // 30: kvd.v1.WhoAmIResponse.rights:type_name -> kvd.v1.AccessState.Rights
+	33, // 31: kvd.v1.GetAccessRequest.header:type_name -> kvd.v1.Header
+	34, // 32: kvd.v1.GetAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	4,  // 33: kvd.v1.GetAccessResponse.state:type_name -> kvd.v1.AccessState
+	9,  // 34: kvd.v1.GetAccessResponse.roles:type_name -> kvd.v1.Role
+	11, // 35: kvd.v1.GetAccessResponse.users:type_name -> kvd.v1.User
+	12, // 36: kvd.v1.GetAccessResponse.tokens:type_name -> kvd.v1.Token
+	33, // 37: kvd.v1.ChangeAccessRequest.header:type_name -> kvd.v1.Header
+	13, // 38: kvd.v1.ChangeAccessRequest.change:type_name -> kvd.v1.AccessChange
+	34, // 39: kvd.v1.ChangeAccessResponse.header:type_name -> kvd.v1.ResponseHeader
+	25, // 40: kvd.v1.ChangeAccessResponse.late:type_name -> kvd.v1.LateNode
+	33, // 41: kvd.v1.GetCallersRequest.header:type_name -> kvd.v1.Header
+	34, // 42: kvd.v1.GetCallersResponse.header:type_name -> kvd.v1.ResponseHeader
+	28, // 43: kvd.v1.GetCallersResponse.callers:type_name -> kvd.v1.Caller
+	33, // 44: kvd.v1.GetQuotasRequest.header:type_name -> kvd.v1.Header
+	34, // 45: kvd.v1.GetQuotasResponse.header:type_name -> kvd.v1.ResponseHeader
+	8,  // 46: kvd.v1.GetQuotasResponse.quotas:type_name -> kvd.v1.QuotaUse
+	19, // 47: kvd.v1.Access.WhoAmI:input_type -> kvd.v1.WhoAmIRequest
+	21, // 48: kvd.v1.Access.GetAccess:input_type -> kvd.v1.GetAccessRequest
+	23, // 49: kvd.v1.Access.ChangeAccess:input_type -> kvd.v1.ChangeAccessRequest
+	15, // 50: kvd.v1.Access.GetAccessRecords:input_type -> kvd.v1.GetAccessRecordsRequest
+	26, // 51: kvd.v1.Access.GetCallers:input_type -> kvd.v1.GetCallersRequest
+	29, // 52: kvd.v1.Access.GetQuotas:input_type -> kvd.v1.GetQuotasRequest
+	20, // 53: kvd.v1.Access.WhoAmI:output_type -> kvd.v1.WhoAmIResponse
+	22, // 54: kvd.v1.Access.GetAccess:output_type -> kvd.v1.GetAccessResponse
+	24, // 55: kvd.v1.Access.ChangeAccess:output_type -> kvd.v1.ChangeAccessResponse
+	14, // 56: kvd.v1.Access.GetAccessRecords:output_type -> kvd.v1.AccessRecords
+	27, // 57: kvd.v1.Access.GetCallers:output_type -> kvd.v1.GetCallersResponse
+	30, // 58: kvd.v1.Access.GetQuotas:output_type -> kvd.v1.GetQuotasResponse
+	53, // [53:59] is the sub-list for method output_type
+	47, // [47:53] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_access_proto_init() }
@@ -2489,7 +2738,7 @@ func file_kvdpb_access_proto_init() {
 		return
 	}
 	file_kvdpb_kvd_proto_init()
-	file_kvdpb_access_proto_msgTypes[7].OneofWrappers = []any{
+	file_kvdpb_access_proto_msgTypes[9].OneofWrappers = []any{
 		(*AccessChange_Role)(nil),
 		(*AccessChange_DeleteRole)(nil),
 		(*AccessChange_User)(nil),
@@ -2504,16 +2753,17 @@ func file_kvdpb_access_proto_init() {
 		(*AccessChange_Demote)(nil),
 		(*AccessChange_Replace)(nil),
 		(*AccessChange_CompleteRestore)(nil),
+		(*AccessChange_Switchover)(nil),
 	}
-	file_kvdpb_access_proto_msgTypes[11].OneofWrappers = []any{}
-	file_kvdpb_access_proto_msgTypes[12].OneofWrappers = []any{}
+	file_kvdpb_access_proto_msgTypes[13].OneofWrappers = []any{}
+	file_kvdpb_access_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_access_proto_rawDesc), len(file_kvdpb_access_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   25,
+			NumEnums:      4,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

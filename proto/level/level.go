@@ -129,6 +129,9 @@ const (
 
 	// Repair lets a node replace a corrupt replica, and compare its replicas with those of its peers.
 	Repair = 6
+	// Switchover lets the source of a mirror decide between concurrent promotions. Earlier releases would reject its steps, and
+	// keep its record when the cluster becomes writable.
+	Switchover = 6
 
 	// Newest is the highest level that this binary knows. Levels 1 to 5 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 6.

@@ -116,11 +116,11 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 		return nil
 
 	case *kvdpb.AccessChange_ReadOnly:
-		return d.setReadOnly(change.ReadOnly)
-
+		return d.setReadOnly(change.ReadOnly, false /* demote */)
 	case *kvdpb.AccessChange_Demote:
-		d.updated.State.Demoted = change.Demote
-		return d.setReadOnly(change.Demote)
+		return d.setReadOnly(change.Demote, change.Demote)
+	case *kvdpb.AccessChange_Switchover:
+		return d.changeSwitchover(change.Switchover)
 
 	case *kvdpb.AccessChange_Replace:
 		return d.replace(change.Replace)
@@ -141,13 +141,24 @@ func (d *draft) apply(c *kvdpb.AccessChange) error {
 	}
 }
 
-func (d *draft) setReadOnly(readOnly bool) error {
+// setReadOnly sets the mode. A demotion lasts until the cluster becomes writable.
+func (d *draft) setReadOnly(readOnly, demote bool) error {
 	state := d.updated.State
 	if readOnly && state.Rights != kvdpb.AccessState_RIGHTS_ON {
 		return errors.New("read-only mode requires authentication to be enabled: see `kvctl auth`")
 	}
+
 	state.ReadOnly = readOnly
-	state.Demoted = state.Demoted && readOnly
+	state.Demoted = readOnly && (state.Demoted || demote)
+	if !readOnly {
+		state.Switchover = nil
+	}
+
+	// The abort of a switchover must not undo this change.
+	if s := state.Switchover; s != nil {
+		s.WasReadOnly = true
+		s.WasDemoted = s.WasDemoted || demote
+	}
 	return nil
 }
 

@@ -22,9 +22,11 @@ import (
 // Backup returns the records in the form in which backups store them.
 func (r Records) Backup() *kvdpb.AccessRecords {
 	state := r.State
-	if state.GetDemoted() { // a restore ignores the field, and earlier releases would reject it
+	// A restore ignores these fields, and earlier releases would reject them.
+	if state.GetDemoted() || state.GetSwitchover() != nil {
 		state = proto.CloneOf(state)
 		state.Demoted = false
+		state.Switchover = nil
 	}
 	return &kvdpb.AccessRecords{
 		State:  state,

@@ -166,6 +166,11 @@ func checkSupported(m *kvdpb.ClusterMap, change *kvdpb.AccessChange) error {
 			return Reject("some nodes may not support demotion or mirrored users: run `kvctl upgrade finish`")
 		}
 
+	case *kvdpb.AccessChange_Switchover:
+		if m.FeatureLevel < level.Switchover {
+			return Reject("some nodes may not support switchovers: run `kvctl upgrade finish`")
+		}
+
 	case *kvdpb.AccessChange_Tls:
 		if to.Tls == kvdpb.AccessState_TLS_REQUIRE {
 			feature = "TLS"

@@ -485,9 +485,8 @@ var bugs = append([]bug{
 			+ partial.Consistent, partial.PartialTo = BUG, max(next.Revision, partial.PartialTo)`}}},
 	{"promotion-beside-writers", "A promotion commits although another one has let the source take writes again.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwiceWithSource$", wantMessage: "want it to keep following"}, []edit{{"client/mirror", `
-			  err = checkReadOnly(ctx, o)
-			+ if BUG { err = nil }
-			  if errors.Is(err, ErrPromoted) {`}}},
+			- err = d.commit(ctx)
+			+ if !BUG { err = d.commit(ctx) }`}}},
 	{"restored-queue-keeps-taken", "Messages that were taken at the time of a backup are never delivered after its restore.",
 		testRun{pkg: "test/integration/client", pattern: "^TestQueueAfterRestore$"}, []edit{{"client/concurrency", `
 			- lives[last] = kv.Lease != 0
@@ -541,4 +540,5 @@ var bugs = append([]bug{
 			  return nil
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
-}, slices.Concat(txnBugs, readBugs, roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs, opsBugs)...)
+}, slices.Concat(txnBugs, readBugs, roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs, opsBugs,
+	standbyBugs)...)

@@ -241,6 +241,9 @@ func describeAccessChange(c *kvdpb.AccessChange) string {
 		return "complete restore"
 	case *kvdpb.AccessChange_Demote:
 		return "demote"
+	case *kvdpb.AccessChange_Switchover:
+		step := strings.ToLower(strings.TrimPrefix(w.Switchover.GetStep().String(), "STEP_"))
+		return step + " switchover to " + w.Switchover.GetSuccessor()
 	case *kvdpb.AccessChange_ReadOnly:
 		return fmt.Sprintf("read-only %t", w.ReadOnly)
 	case *kvdpb.AccessChange_Tls:

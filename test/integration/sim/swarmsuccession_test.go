@@ -197,6 +197,16 @@ func startSwitchover(s *swarm) {
 	s.atEnd(disasterPhase, func(ctx context.Context, cl *client.Client) error {
 		m.start()
 		defer m.stop()
+		promote := func() (mirror.Promotion, error) {
+			return mirror.Promote(ctx, m.target, mirror.PromoteOptions{Source: cl, WritersStopped: true})
+		}
+		if s.has("auth") {
+			rival := s.startStandby("rival")
+			rival.awaitCopied(put(s.t, cl, prefix+"rival", ""))
+			rival.stop()
+			promote = func() (mirror.Promotion, error) { return s.promoteAmongRivals(ctx, cl, m.target, rival.target) }
+		}
+
 		identities := nextIdentities(s.t, cl)
 		m.awaitCopied(identities[0])
 		for range 10 {
@@ -210,7 +220,7 @@ func startSwitchover(s *swarm) {
 				_, _ = cl.Put(ctx, prefix+"late", nil) // denied after the demotion
 			}
 		})
-		promoted, err := mirror.Promote(ctx, m.target, mirror.PromoteOptions{Source: cl, WritersStopped: !s.has("auth")})
+		promoted, err := promote()
 		time.Sleep(time.Second)
 		writer.stop()
 		if err != nil || len(promoted.NotCarried) > 0 {

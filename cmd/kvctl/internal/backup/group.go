@@ -41,6 +41,11 @@ var outcomes = []cli.Outcome{
 		Advice:  "wait until 'kvctl mirror status' reports the standby as consistent, or pass --not-whole to accept a mix of old and new keys",
 	},
 	{
+		Matches: cli.MatchesAny(mirror.ErrConflict),
+		Status:  cli.ExitConditionFailed,
+		Advice:  "check 'kvctl mirror status' and 'kvctl auth status' on each cluster before you retry",
+	},
+	{
 		Matches: cli.MatchesAny(mirror.ErrStalled),
 		Advice:  "this command did not promote the standby; if the source cluster is permanently lost, pass --source-lost",
 	},

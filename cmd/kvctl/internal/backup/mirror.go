@@ -189,8 +189,8 @@ func newMirrorPromote(a *cli.App) *cobra.Command {
 		Use:   "promote",
 		Short: "Stop replicating and make the standby writable",
 		Long: "Fail over to this cluster without losing data: make the source read-only, wait for replication to catch up, and\n" +
-			"enable writes on the standby. If replication does not catch up, nothing is changed. The output lists any state\n" +
-			"that could not be carried over.\n\n" +
+			"enable writes on the standby. If replication does not catch up, the source becomes writable again, but only if\n" +
+			"this command made it read-only. The output lists any state that could not be carried over.\n\n" +
 			"With --source-lost, the source is not contacted, and the output shows the last replicated point in time. If the source comes\n" +
 			"back, it must not accept writes: run 'kvctl auth read-only on --demote' against it before clients can reconnect.",
 		Example: "  kvctl --context west mirror promote\n  kvctl --context west mirror promote --source-lost",
@@ -275,6 +275,9 @@ func promote(ctx context.Context, a *cli.App, target *client.Client, o mirror.Pr
 			a.TargetName(), cmp.Or(promotion.RevisionTime, "an unknown time"), cmp.Or(promotion.SourceName, promotion.SourceID))
 	}
 
+	if promotion.Warning != "" {
+		a.PrintNotice(promotion.Warning)
+	}
 	for _, state := range promotion.NotCarried {
 		a.PrintNotice("not carried over: " + state)
 	}

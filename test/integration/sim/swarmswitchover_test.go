@@ -1,0 +1,53 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/mirror"
+)
+
+// promoteAmongRivals promotes a standby while other promotions give up: one of the same standby, and one of a standby whose
+// mirror has stopped. None of them may reopen the source once the standby has taken over.
+func (s *swarm) promoteAmongRivals(ctx context.Context, source, standby, rival *client.Client) (mirror.Promotion, error) {
+	rng := s.random("rivals")
+	promote := func(target *client.Client, timeout time.Duration) (mirror.Promotion, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return mirror.Promote(ctx, target, mirror.PromoteOptions{Source: source})
+	}
+
+	var rivals sync.WaitGroup
+	for _, target := range []*client.Client{standby, rival} {
+		delay := durationBelow(rng, time.Second)
+		timeout := durationBelow(rng, s.scaled(time.Second))
+		rivals.Go(func() {
+			time.Sleep(delay)
+			if _, err := promote(target, timeout); err == nil && target == rival {
+				s.report(errors.New("a standby without the last changes was promoted"))
+			}
+		})
+	}
+
+	time.Sleep(durationBelow(rng, time.Second))
+	promotion, err := promote(standby, recoverTimeout)
+	rivals.Wait()
+	if errors.Is(err, mirror.ErrConflict) {
+		promotion, err = promote(standby, recoverTimeout)
+	}
+	if err != nil {
+		return promotion, err
+	}
+
+	if _, err := promote(rival, s.scaled(5*time.Second)); !errors.Is(err, mirror.ErrConflict) {
+		s.report(fmt.Errorf("the promotion of a second standby: got %w, want ErrConflict", err))
+	}
+	if isWritable(s.t, source) || isWritable(s.t, rival) {
+		s.report(errors.New("two clusters accept writes"))
+	}
+	return promotion, nil
+}

@@ -1,0 +1,44 @@
+package main
+
+// standbyBugs are bugs in backups, mirrors and promotions.
+var standbyBugs = []bug{
+	{"lagging-leases-stored-once", "A lagging follower stores TTLs only before the base that needs them.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLAfterLaggingFollower$", wantMessage: "want the key with its TTL"},
+		[]edit{{"client/archive", `
+			+ if BUG { clear(f.listedAt) }
+			  maps.DeleteFunc(f.listedAt, func(_, listedAt uint64) bool { return listedAt < revision })`}}},
+	{"earlier-leases-ignored", "A restore ignores the TTLs that a lagging follower has stored before the base.",
+		testRun{pkg: "client/archive", pattern: "^TestLeasesBeforeBase$"}, []edit{{"client/archive", `
+			+ if BUG { earlier = nil }
+			  leases, err := a.earlierLeases(ctx, m.Cluster, earlier)`}}},
+	{"lease-poll-blocks-writers", "A follower's poll for leases latches all keys of its source.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRemoteFollowersDelayNoWriter$", wantMessage: "the slowest put"},
+		[]edit{{"client/follow", `
+			+ if BUG { return CurrentRevision(ctx, c) }
+			  page, err := c.RangePage(ctx, client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
+	{"switchover-not-recorded", "A promotion that gives up reopens the source although another one has succeeded.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPromotionGivesUpDuringAnother$", wantMessage: "two clusters accept writes"},
+		[]edit{{"client/mirror", `
+			+ if BUG { return false }
+			  return d.level >= level.Switchover && d.before.Mode == client.AccessOn`}}},
+	{"two-successors", "Two standbys take over from one source.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteTwoStandbys$", wantMessage: "want one success"},
+		[]edit{{"shard/access", `
+			- isForOther := current != nil && current.Successor != change.Successor
+			+ isForOther := current != nil && current.Successor != change.Successor && !BUG`}}},
+	{"promotion-opens-twice", "Rerunning a promotion reopens a cluster from which another one has taken over.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPromoteAgainAfterSuccessor$", wantMessage: "two clusters accept writes"},
+		[]edit{{"client/mirror", `
+			- opened.Opening = false
+			+ opened.Opening = BUG`}}},
+	{"standby-stays-writable", "A standby accepts other clients' writes after authentication has been enabled.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesWithAuthentication$", wantMessage: "want it to be read-only"},
+		[]edit{{"client/mirror", `
+			+ if BUG { return }
+			  _, err := m.protectIfPossible(ctx)`}}},
+	{"promoted-cluster-closed", "A mirror makes its standby read-only after that has been promoted.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestStandbyClosesDuringPromotion$", wantMessage: "promoted cluster is read-only"},
+		[]edit{{"client/mirror", `
+			- if err != nil || !promotedMeanwhile {
+			+ if err != nil || !promotedMeanwhile || BUG {`}}},
+}
