@@ -76,6 +76,15 @@ test-planted: ## run the tests of the planted bugs that "make test" skips, on th
 test-upgrade: ## upgrade from the latest release under faults
 	$(GO_TEST) -run '^TestReleases$$/^$(lastword $(RELEASES))$$' ./test/e2e/faults $(TEST_ARGS)
 
+# These packages have tests that use further loopback addresses, namespaces, Unix sockets, /proc, mounts or resource limits.
+HOST_PACKAGES := ./server ./test/integration/etcdapi ./server/embed ./server/gateway/consul/dns ./server/gateway/consul/probe \
+	./server/internal/connlimit ./cmd/kvctl/internal/cli ./store/vfs ./test/harness/disk ./test/harness/slowdisk ./test/harness/inmemory
+
+.PHONY: test-unprivileged
+test-unprivileged: ## run the tests that depend on the host as an ordinary user, with the limits of macOS (requires root on Linux)
+	@scripts/tools.sh iproute
+	$(GO_TEST) -count=1 -exec '$(CURDIR)/scripts/unprivileged.sh' $(HOST_PACKAGES) $(TEST_ARGS)
+
 .PHONY: cover
 cover: ## print the statement coverage of "make test" and "make test-all" by package
 	@scripts/cover.sh
@@ -290,17 +299,25 @@ manifests: ## regenerate deploy/kubernetes from the Helm chart (installs Helm)
 	@scripts/tools.sh helm
 	scripts/manifests.sh
 
+# A source archive has no git index, so find lists the files.
+GO_FILES = find . \( -name '.?*' -o -name node_modules \) -prune -o -name '*.go' -print
+
 .PHONY: fmt
 fmt: ## format the Go code
-	gofmt -w $$(git ls-files '*.go')
+	$(GO_FILES) | xargs gofmt -w
 
 # golangci-lint includes go vet's checks. The build tags add cmd/kvd/faults.go and whole packages of test/.
 .PHONY: lint
 lint: ## run gofmt, go vet and golangci-lint
-	@files=$$(git ls-files '*.go'); unformatted=$$(gofmt -l $$files); \
+	@unformatted=$$($(GO_FILES) | xargs gofmt -l); \
 	if [ -n "$$unformatted" ]; then echo "not formatted (run 'make fmt'):" >&2; echo "$$unformatted" >&2; exit 1; fi
 	@scripts/tools.sh lint
 	$(TOOLS)/golangci-lint run --allow-parallel-runners --build-tags faults,deploy,browser,patroni,memory,languages ./...
+
+# Nothing runs, so the packages are compiled without optimizations, which saves a third of the time.
+.PHONY: vet-darwin
+vet-darwin: ## run go vet on the code and the tests for macOS
+	GOOS=darwin GOARCH=arm64 go vet -gcflags='all=-N -l -dwarf=false' ./...
 
 .PHONY: lint-workflows
 lint-workflows: ## check the GitHub workflows (installs actionlint)

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 out=$PWD/bin/cover
 rm -rf "$out"
 mkdir -p "$out/test" "$out/test-heavy"
-COVER_PACKAGES=$(go list ./... | grep -v '/kvd/test/\|/proto/[a-z]*pb$' | paste -sd, -)
+COVER_PACKAGES=$(go list ./... | grep -Ev '/kvd/test/|/proto/[a-z]*pb$' | paste -sd, -)
 export COVER_PACKAGES
 
 status=0
@@ -16,7 +16,7 @@ for tier in test test-heavy; do
 	export COVER_DIR=$out/$tier
 	# Go appends the whole package list to each result line, and warns about each package that a tier does not import.
 	make --silent "$tier" TEST_ARGS="-count=1 -coverpkg=$COVER_PACKAGES -args -test.gocoverdir=$COVER_DIR" 2>&1 |
-		sed -e 's/\tcoverage: .*//' -e '/^warning: no packages being tested/d' || status=$?
+		sed -e $'s/\tcoverage: .*//' -e '/^warning: no packages being tested/d' || status=$?
 done
 go tool covdata textfmt -i "$out/test" -o "$out/test.out"
 go tool covdata textfmt -i "$out/test,$out/test-heavy" -o "$out/test-all.out"

@@ -45,10 +45,11 @@ say "4. kill -9 $leader, the leader of the key's shard"
 "$root/scripts/cluster.sh" kill "${leader#n}"
 
 say "5. The key is still there, and writes still succeed"
-began=$(date +%s%N)
-run get greeting | cat; echo
-run put greeting "still here"
-echo "(total time for the get and put, including failover: $((($(date +%s%N) - began) / 1000000)) ms)"
+TIMEFORMAT='(total time for the get and put, including failover: %R s)'
+time {
+	run get greeting | cat; echo
+	run put greeting "still here"
+}
 run get greeting | cat; echo
 
 say "6. Restart $leader and let it catch up"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that a check needs: into .tools, or, for a C compiler, a container
 # engine, a browser, Node.js, Python linters, Patroni and ZooKeeper, from the system's packages.
-# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|languages|patroni|zookeeper|zookeeper-apps
+# usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|iproute|browser|languages|patroni|zookeeper|zookeeper-apps
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -111,12 +111,15 @@ zookeeper-apps)
 haproxy)
 	command -v haproxy >/dev/null || install_packages HAProxy haproxy
 	;;
+iproute)
+	command -v ip >/dev/null || install_packages "iproute2, for network namespaces" iproute2
+	;;
 engine)
 	{ command -v podman && command -v podman-compose && command -v debootstrap; } >/dev/null ||
 		install_packages "podman, podman-compose and debootstrap" podman podman-compose runc netavark aardvark-dns iptables debootstrap
 	;;
 *)
-	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|browser|languages|patroni|zookeeper|zookeeper-apps" >&2
+	echo "usage: scripts/tools.sh proto|lint|promtool|helm|kubectl|kubernetes|actionlint|cc|spin|engine|haproxy|iproute|browser|languages|patroni|zookeeper|zookeeper-apps" >&2
 	exit 2
 	;;
 esac

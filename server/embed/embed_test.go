@@ -14,10 +14,13 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/embed"
+	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/harness/loopback"
 	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/testnode"
 )
+
+func TestMain(m *testing.M) { os.Exit(inmemory.Run(m)) }
 
 func configWithGateways(t *testing.T) server.Config {
 	t.Helper()

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
 // newTestListener returns a listener on loopback, and its log.
@@ -118,6 +120,9 @@ func TestCloseUnusedConnections(t *testing.T) {
 // TestConnectionsPerHost: a host that keeps opening connections is rejected before file descriptors run out. Other hosts
 // are still accepted, and so is this one once it has closed some.
 func TestConnectionsPerHost(t *testing.T) {
+	const greedy, other = "127.0.0.2", "127.0.0.3"
+	loopback.Require(t, greedy, other)
+
 	l, logged := newTestListener(t)
 	go func() {
 		for {
@@ -145,7 +150,6 @@ func TestConnectionsPerHost(t *testing.T) {
 		return conn, err == nil
 	}
 
-	const greedy, other = "127.0.0.2", "127.0.0.3"
 	first, _ := dialFrom(greedy)
 	l.maxFiles.Store(descriptor(first.(*net.TCPConn)) + 100)
 	open := []net.Conn{first}

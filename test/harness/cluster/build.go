@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/test/harness/inmemory"
 	"github.com/kvd-io/kvd/test/harness/parallel"
 )
 
@@ -198,6 +199,7 @@ func (b *build) kvdPath(t testing.TB) string {
 // clusters mostly wait, so two of them run at a time per processor, unless -parallel says otherwise.
 func Run(m *testing.M) int {
 	parallel.SetDefault(2)
+	inmemory.ShortenTempDir() // nodes have a socket in their data directory
 	for _, s := range []os.Signal{os.Interrupt, syscall.SIGHUP} {
 		if signal.Ignored(s) { // after nohup, for example. The programs under test would inherit this, and not end on the signal
 			signal.Notify(make(chan os.Signal, 1), s)

@@ -23,24 +23,40 @@ const minFree = 1 << 30
 // gcPercent makes garbage collection rare. The tests need little memory, and get a quarter faster.
 const gcPercent = 800
 
+// maxTempDirLength leaves room for a test's name and a Unix socket, whose whole path is limited to 103 bytes on macOS.
+// The default directory there has 49.
+const maxTempDirLength = 20
+
 // hasSpace reports whether there is a file system in memory with enough space, and TMPDIR does not name another place.
 func hasSpace() bool {
 	free, _, known := vfs.Space(vfs.OS, dir)
 	return os.Getenv("TMPDIR") == "" && known && free >= minFree
 }
 
-// Run runs the tests of a package with their temporary directories in memory. Call it in TestMain. It changes neither TMPDIR
-// nor GOGC if they are set.
+// Run runs the tests of a package with their temporary directories in memory. Call it in TestMain. It keeps GOGC if it is set,
+// and TMPDIR if it is set and short enough.
 func Run(m *testing.M) int {
 	if hasSpace() {
-		if err := os.Setenv("TMPDIR", dir); err != nil {
-			panic(err) // neither name nor value has a zero byte
-		}
+		setTempDir(dir)
 	}
+	ShortenTempDir()
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
 	return m.Run()
+}
+
+// ShortenTempDir makes the process use /tmp if the path of its temporary directory is too long for Unix sockets.
+func ShortenTempDir() {
+	if len(os.TempDir()) > maxTempDirLength {
+		setTempDir("/tmp")
+	}
+}
+
+func setTempDir(path string) {
+	if err := os.Setenv("TMPDIR", path); err != nil {
+		panic(err) // neither name nor value has a zero byte
+	}
 }
 
 // TempDir returns a temporary directory in memory for a single test. The system may not allow running programs from

@@ -19,6 +19,18 @@ func Host(t testing.TB) string {
 	return host
 }
 
+// Require skips the test unless the system has all the given loopback addresses. macOS has only 127.0.0.1.
+func Require(t testing.TB, hosts ...string) {
+	t.Helper()
+	for _, host := range hosts {
+		l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", net.JoinHostPort(host, "0"))
+		if err != nil {
+			t.Skipf("this host has no address %s: %v", host, err)
+		}
+		l.Close()
+	}
+}
+
 // Free returns n free addresses on a new Host.
 func Free(t testing.TB, n int) (addrs []string) {
 	t.Helper()

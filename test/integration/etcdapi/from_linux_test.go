@@ -11,10 +11,12 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
+	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
 // TestAuditedAddress: the audit log has the client's address, although the node calls kvd's API on its behalf.
 func TestAuditedAddress(t *testing.T) {
+	loopback.Require(t, "127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5")
 	g := startSecureNode(t)
 	if _, err := g.admin.Admin().UpdateUser(t.Context(), client.UserChange{Name: "eve", Create: true}); err != nil {
 		t.Fatal(err)
@@ -23,7 +25,7 @@ func TestAuditedAddress(t *testing.T) {
 		t.Fatal(err)
 	}
 	dialFrom := func(host, user string) *Conn {
-		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(host)}} // all addresses in 127.0.0.0/8 belong to this machine
+		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(host)}}
 		return Dial(t, g.addr, grpc.WithTransportCredentials(credentials.NewTLS(g.tlsConfig(t, user))),
 			grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return dialer.DialContext(ctx, "tcp", addr) }))
 	}

@@ -6,11 +6,14 @@ import (
 	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
+
+	"github.com/kvd-io/kvd/test/harness/loopback"
 )
 
 // TestReplyAddress: a port that is open at all addresses responds from the address that was queried. The client's
-// connected socket receives nothing else. On Linux, all of 127.0.0.0/8 is on loopback.
+// connected socket receives nothing else.
 func TestReplyAddress(t *testing.T) {
+	loopback.Require(t, "127.0.0.2", "127.9.9.9")
 	for _, network := range []string{"udp", "udp4"} {
 		udp, _ := startServer(t, network, nil)
 		hosts := []string{"127.0.0.1", "127.0.0.2", "127.9.9.9"}

@@ -1,0 +1,29 @@
+package inmemory
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestMain(m *testing.M) { os.Exit(Run(m)) }
+
+// TestSocketFitsIntoTempDir: a test with a long name can open a Unix socket, whatever the temporary directory was.
+func TestSocketFitsIntoTempDir(t *testing.T) {
+	long := filepath.Join(t.TempDir(), strings.Repeat("x", 49))
+	if err := os.Mkdir(long, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("TMPDIR", long)
+	ShortenTempDir()
+
+	t.Run(strings.Repeat("name", 20), func(t *testing.T) {
+		l, err := net.Listen("unix", filepath.Join(t.TempDir(), "admin.sock"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.Close()
+	})
+}
