@@ -3,6 +3,7 @@ package sim
 import (
 	"crypto/rand"
 	"fmt"
+	"path"
 	"slices"
 	"sync"
 	"testing"
@@ -15,9 +16,10 @@ import (
 )
 
 // A key that gets its TTL after a base is restored, even if the follower lagged behind that base when it listed the lease, and
-// everything before the base has been pruned.
+// the lease records before the base have been pruned.
 func TestRestoreTTLAfterLaggingFollower(t *testing.T) {
-	store := archive.New(archive.FolderStore(t.TempDir()))
+	files := archive.FolderStore(t.TempDir())
+	store := archive.New(files)
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		east, app, _ := startWithClient(t, Config{Nodes: 1, Shards: 1})
@@ -40,7 +42,15 @@ func TestRestoreTTLAfterLaggingFollower(t *testing.T) {
 		f.start()
 		f.awaitStored(coupon.Revision)
 		f.stop()
-		noError(t, store.Prune(ctx, base.Cluster, time.Nanosecond))
+
+		// Prune never counts ages from beyond this host's clock, which is decades behind the simulated cluster's.
+		records, err := files.List(ctx, path.Join(base.Cluster, "leases"))
+		noError(t, err)
+		for _, record := range records {
+			if record.Name < fmt.Sprintf("%016d", base.Revision) {
+				noError(t, files.Delete(ctx, path.Join(base.Cluster, "leases", record.Name)))
+			}
+		}
 
 		west, restored, _ := startWithClient(t, Config{Nodes: 1, Shards: 1})
 		defer west.Close()
