@@ -8,6 +8,12 @@ import (
 // windowSteps is the resolution of a Window: a unit is returned up to one step late.
 const windowSteps = 12
 
+// UnknownUser holds the units of a Window that any user may have taken.
+const UnknownUser = 0
+
+// smallShareDivisor defines the share, as a fraction of the free units, that a user gets even if it may hold all unknown ones.
+const smallShareDivisor = 4
+
 // Window divides a resource whose units return by themselves, a fixed time after they were taken. The zero value is ready
 // for use, and it is safe for concurrent use.
 type Window struct {
@@ -28,7 +34,11 @@ func (w *Window) Allows(user uint64, limit int, length time.Duration) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.expire(length)
-	return WithinFairShare(w.byUser[user]+1, limit-w.used-1)
+
+	// The unknown units count against every user, or the one who took them would get most of the remainder too.
+	held := w.byUser[user] + 1
+	free := limit - w.used - 1
+	return WithinFairShare(held+w.byUser[UnknownUser], free) || held*smallShareDivisor <= free
 }
 
 // Take notes that a user took a unit at the given time, even if that exceeds its share. A unit that is noted out of order is

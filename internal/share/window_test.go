@@ -7,6 +7,7 @@ import (
 )
 
 // TestWindow: a user gets three quarters of what others have left, and its units return after the window, not earlier.
+// Units of an unknown user leave everyone a small share.
 func TestWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var w Window
@@ -27,5 +28,12 @@ func TestWindow(t *testing.T) {
 		wantShare(2, 75)
 		time.Sleep(6 * time.Second)
 		wantShare(1, 243)
+
+		time.Sleep(2 * time.Minute)
+		for range 300 {
+			w.Take(UnknownUser, time.Now(), time.Minute)
+		}
+		wantShare(1, 20)
+		wantShare(2, 16)
 	})
 }

@@ -11,8 +11,9 @@ import (
 // recordShares counts the dedupe records that each user has added within the memo retention. It is not replicated, and only
 // decides which requests a leader proposes.
 type recordShares struct {
-	inherited sync.Once // see inheritRecords
-	window    share.Window
+	mu     sync.Mutex    // guards the fields below
+	window *share.Window // nil until it is first used
+	layout uint64        // the shard's layout revision when window was created
 }
 
 // AdmitDedupeRecord reports whether a user may add a dedupe record that stays until it expires. The users share the records
@@ -23,24 +24,34 @@ func (r *Replica) AdmitDedupeRecord(user, clientID, seq uint64) bool {
 	if l == nil {
 		return true // the proposal will be redirected
 	}
-	shares := &l.recordShares
-	shares.inherited.Do(func() { r.inheritRecords(&shares.window) })
+	window := r.recordWindow(&l.recordShares)
 
 	// An attempt counts even if it fails later and leaves no record.
-	if !shares.window.Allows(user, r.fsm.DedupeRecordsKept(), r.memoRetention()) {
+	if !window.Allows(user, r.fsm.DedupeRecordsKept(), r.memoRetention()) {
 		return r.HasOutcome(clientID, seq)
 	}
-	shares.window.Take(user, time.Now(), r.memoRetention())
+	window.Take(user, time.Now(), r.memoRetention())
 	return true
 }
 
-// inheritRecords counts the recent records of earlier leaders, or a user would get a second share. Records do not name their
-// users, so they count for the anonymous one, which has no idempotency keys.
+// recordWindow returns the current counts. They start from the table, and again after a slot move, which imports records.
+func (r *Replica) recordWindow(shares *recordShares) *share.Window {
+	shares.mu.Lock()
+	defer shares.mu.Unlock()
+	if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout {
+		shares.window = new(share.Window)
+		shares.layout = layout
+		r.inheritRecords(shares.window)
+	}
+	return shares.window
+}
+
+// inheritRecords counts the recent records that other leaders have admitted, or a user would get a second share. Records do
+// not name their users.
 func (r *Replica) inheritRecords(window *share.Window) {
-	const anonymousUser = 0
 	now := r.cfg.Clock.Now()
 	from := now - min(now, revision.FromDuration(r.memoRetention()))
 	for _, rev := range r.fsm.DedupeRevisions(from) {
-		window.Take(anonymousUser, time.Now().Add(-r.cfg.Clock.Since(rev)), r.memoRetention())
+		window.Take(share.UnknownUser, time.Now().Add(-r.cfg.Clock.Since(rev)), r.memoRetention())
 	}
 }

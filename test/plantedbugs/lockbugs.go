@@ -40,8 +40,12 @@ var lockBugs = []bug{
 			+ if a.clientID == 0 || a.ackedSeq != 0 || BUG {`}}},
 	{"key-shares-reset-by-leader", "A new leader gives each user a full share of idempotency keys again.",
 		keyShareTest, []edit{{"shard/replica", `
-			- shares.inherited.Do(func() { r.inheritRecords(&shares.window) })
-			+ if !BUG { shares.inherited.Do(func() { r.inheritRecords(&shares.window) }) }`}}},
+			- r.inheritRecords(shares.window)
+			+ if !BUG { r.inheritRecords(shares.window) }`}}},
+	{"key-shares-miss-moved-records", "The records that a slot move imports do not count against the shares of idempotency keys.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestIdempotencyKeySharesAfterMove$", wantMessage: "too many recent"}, []edit{{"shard/replica", `
+			- if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout {
+			+ if layout := r.store.LayoutRevision(); shares.window == nil || shares.layout != layout && !BUG {`}}},
 }
 
 var (

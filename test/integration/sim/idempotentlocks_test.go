@@ -242,18 +242,18 @@ func TestKeyedRenewalNeedsOneShard(t *testing.T) {
 
 // TestIdempotencyKeyShares: a user who floods the cluster with keys is throttled, and the keys of other users keep working.
 func TestIdempotencyKeyShares(t *testing.T) {
-	const records = 128
+	const records = 192
 	for name, flood := range map[string]struct {
 		shards   int
 		roles    []string
 		line     string
-		failover bool
+		restarts int
 	}{
 		"denied writes":             {shards: 1, line: "PUT keys/a?timeout=50ms"},
 		"puts to one shard":         {shards: 4, roles: []string{"admin"}, line: "PUT keys/a?timeout=50ms"},
 		"transactions in one shard": {shards: 4, roles: []string{"admin"}, line: `POST txn?timeout=50ms {"then":[{"put":{"key":"a","text":""}}]}`},
 		"leases in one shard":       {shards: 4, roles: []string{"admin"}, line: "POST leases?timeout=50ms&ttl=1m&lock=a"},
-		"new leader":                {shards: 1, roles: []string{"admin"}, line: "PUT keys/a?timeout=50ms", failover: true},
+		"new leaders":               {shards: 1, roles: []string{"admin"}, line: "PUT keys/a?timeout=50ms", restarts: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := Config{Nodes: 1, Shards: flood.shards, Retention: shard.DefaultRetention, ClusterKeyFile: gatewayClusterKey(t)}
@@ -267,7 +267,7 @@ func TestIdempotencyKeyShares(t *testing.T) {
 
 				sendFlood := func(prefix string) {
 					throttled := false
-					for i := range 2 * records {
+					for i := range records {
 						req := keyedRequest{key: fmt.Sprint(prefix, i), token: flooder, line: flood.line}
 						if resp, _ := req.send(t.Context(), c, "n1"); strings.Contains(resp.body, "flooder has used its share") {
 							throttled = true
@@ -278,11 +278,11 @@ func TestIdempotencyKeyShares(t *testing.T) {
 					}
 				}
 				sendFlood("a")
-				if flood.failover {
+				for restart := range flood.restarts {
 					c.Crash("n1")
 					c.StartNode("n1")
 					c.WaitReady(time.Minute, "n1")
-					sendFlood("b")
+					sendFlood(fmt.Sprint(restart, "/"))
 				}
 
 				increment.wantNumber(t, c, "1")
@@ -300,4 +300,30 @@ func TestIdempotencyKeyShares(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestIdempotencyKeySharesAfterMove: a user gets no second share in the shard to which its records have moved.
+func TestIdempotencyKeySharesAfterMove(t *testing.T) {
+	const records = 128
+	cfg := Config{Nodes: 1, Shards: 2, Retention: shard.DefaultRetention, ClusterKeyFile: gatewayClusterKey(t)}
+	cfg.Retention.DedupeRecords = records
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		flooder := addGatewayUser(t, admin, "flooder", "admin").Token
+		app := addGatewayUser(t, admin, "app", "admin").Token
+		key := check.KeyPerShard(m, "key")[1]
+		flood := func(prefix string, count int) {
+			for i := range count {
+				_, err := keyedRequest{key: fmt.Sprint(prefix, i), token: flooder, line: "PUT keys/" + key + "?timeout=50ms"}.send(t.Context(), c, "n1")
+				noError(t, err)
+			}
+		}
+
+		flood("before", records/3)
+		_, _, err := admin.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{1}}, false)
+		noError(t, err)
+		noError(t, check.AwaitShards(timeoutContext(t, moveTimeout), admin, 2))
+		flood("after", records)
+		keyedRequest{key: "k", token: app, line: "POST keys/n?add=1&timeout=1s"}.wantNumber(t, c, "1")
+	})
 }

@@ -27,10 +27,11 @@ var _ = registerFeatures(
 		name:    keyFlood,
 		percent: 5,
 		needs:   []string{"auth"},
-		// The small table has no space for the keys of other workloads, and with a short retention it never fills.
-		excludes:  []string{idempotencyKeys, keyedLocks, "short-dedupe"},
+		// The small table has no space for the keys of other workloads, and with a short retention it never fills. A slot move
+		// can overflow it whatever the shares, by merging the records of two shards.
+		excludes:  []string{idempotencyKeys, keyedLocks, "short-dedupe", "slot-moves"},
 		paths:     []string{pathKeyShare},
-		configure: func(s *swarm) { s.config.Retention.DedupeRecords = 1024 },
+		configure: func(s *swarm) { s.config.Retention.DedupeRecords = 2048 },
 		start:     startKeyFlood,
 	},
 )
@@ -151,7 +152,7 @@ func startKeyFlood(s *swarm) {
 
 	neighbor := connect("neighbor")
 	s.clients.run(func(ctx context.Context) {
-		for i := 0; sleepFor(ctx, time.Second); i++ {
+		for i := 0; sleepFor(ctx, 3*time.Second); i++ {
 			err := write(neighbor, fmt.Sprint("neighbor/", i%8), fmt.Sprint(i))
 			if err != nil && strings.Contains(err.Error(), "idempotency keys") && s.has(noFaults) {
 				s.report(fmt.Errorf("a flood of another user has blocked a keyed write: %w", err))
