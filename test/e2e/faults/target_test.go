@@ -34,6 +34,8 @@ const (
 	// snapshots.
 	memtableBytes = "64Ki"
 	logEntries    = 64
+	// maxMemory gives a seed the same memory budget on every host.
+	maxMemory = "4Gi"
 	// clientHost is the name of the host with all clients.
 	clientHost = "clients"
 )
@@ -104,12 +106,16 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 		}
 	})
 
+	args := []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])}
+	if s.releasedProgram == "" { // early releases do not have this flag
+		args = append(args, "--max-memory", maxMemory)
+	}
 	x.cluster = cluster.New(t, cluster.Options{
 		Nodes:     s.nodes,
 		Joiners:   s.joiners,
 		Shards:    shardCount,
 		Dir:       logs,
-		Args:      []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])},
+		Args:      args,
 		Faults:    &cluster.Faults{LogEntries: logEntries},
 		Etcd:      true,
 		Consul:    s.releasedProgram != "",

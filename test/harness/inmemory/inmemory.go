@@ -23,6 +23,9 @@ const minFree = 1 << 30
 // gcPercent makes garbage collection rare. The tests need little memory, and get a quarter faster.
 const gcPercent = 800
 
+// heapLimit keeps a test process within 4 GiB, although gcPercent lets the heap grow to nine times its live size.
+const heapLimit = 3 << 30
+
 // maxTempDirLength leaves room for a test's name and a Unix socket, whose whole path is limited to 103 bytes on macOS.
 // The default directory there has 49.
 const maxTempDirLength = 20
@@ -33,15 +36,19 @@ func hasSpace() bool {
 	return os.Getenv("TMPDIR") == "" && known && free >= minFree
 }
 
-// Run runs the tests of a package with their temporary directories in memory. Call it in TestMain. It keeps GOGC if it is set,
-// and TMPDIR if it is set and short enough.
+// Run runs the tests of a package with their temporary directories in memory. Call it in TestMain. It keeps GOGC and
+// GOMEMLIMIT if they are set, and TMPDIR if it is set and short enough.
 func Run(m *testing.M) int {
 	if hasSpace() {
 		setTempDir(dir)
 	}
 	ShortenTempDir()
+
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
+	}
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(heapLimit)
 	}
 	return m.Run()
 }

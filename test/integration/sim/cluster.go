@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -90,7 +91,8 @@ type Config struct {
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
-	// MaxMemory is the memory limit of each node. It defaults as in package server.
+	// MaxMemory is the memory limit of each node. It defaults to 4 GiB, whatever the host has, so that a seed always
+	// gets the same memory budget.
 	MaxMemory int64
 	// SlowCall is how long a call may take before the node logs it.
 	SlowCall time.Duration
@@ -269,7 +271,7 @@ func (c *Cluster) StartNode(name string) {
 		Listen:          host.Listen,
 		Dial:            dial,
 		FS:              c.disks[name],
-		MaxMemory:       c.cfg.MaxMemory,
+		MaxMemory:       cmp.Or(c.cfg.MaxMemory, 4<<30),
 		WallClock:       func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
 		Logger:          log,
 		Registry:        c.registries[name],

@@ -96,7 +96,12 @@ func (k *connCounter) connect(c *Cluster, nodes ...string) *client.Client {
 // TestIdleClientsSpread: of 12 nodes, none is connected to more than a quarter of the idle clients, even if all have the
 // same endpoints, and after they have used all shards.
 func TestIdleClientsSpread(t *testing.T) {
-	defer debug.SetGCPercent(debug.SetGCPercent(100)) // the clients take gigabytes, which the setting of TestMain would multiply by nine
+	// The clients take gigabytes, which the setting of TestMain would multiply by nine. Collect them before restoring it,
+	// because the next heap goal is computed from what the last collection found.
+	defer debug.SetGCPercent(debug.SetGCPercent(100))
+	defer debug.FreeOSMemory() // the second collection empties the pools
+	defer debug.FreeOSMemory()
+
 	for _, endpoints := range unlessShort([][]string{{"n1"}, {"n1", "n2", "n3"}}, [][]string{{"n1"}}) {
 		t.Run(fmt.Sprint("endpoints=", len(endpoints)), func(t *testing.T) {
 			count := unlessShort(5000, 96)

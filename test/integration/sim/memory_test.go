@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -13,6 +14,18 @@ import (
 	"github.com/kvd-io/kvd/internal/memory"
 	"github.com/kvd-io/kvd/test/harness/pressure"
 )
+
+// The memory budget of a node does not depend on the memory of the process.
+func TestBudgetIgnoresHost(t *testing.T) {
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(2 << 30))
+	synctest.Test(t, func(t *testing.T) {
+		c := Start(t, Config{Nodes: 1, Shards: 1})
+		defer c.Close()
+		if got, want := c.Node("n1").HeapLimit(), int64(3<<30); got != want {
+			t.Errorf("got a heap limit of %d bytes, want %d", got, want)
+		}
+	})
+}
 
 // Concurrent writers and cross-shard ranges need several times the memory budget. All complete, and no client is
 // disconnected, although each reads only one shard at a time.
