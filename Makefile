@@ -102,24 +102,11 @@ test-alerts: ## check that each fault fires the right alerts (installs promtool)
 	@scripts/tools.sh promtool
 	go test -timeout $(TEST_TIMEOUT) ./test/integration/alerts
 
-# Skips packages without concurrency of their own: the process tests, test/arch, the planner, the checkers and the alerts.
-# Tests in virtual time use one CPU: the timers of a bubble share one race detector context (runtime.timer.unlockAndRun,
-# Go 1.26), and running two concurrently crashes it.
-# The simulator's tests take longest, so HALF splits them between two processes. The BULKY tests write hundreds of MiB and
-# take minutes each, so only SHORT= runs them. GOGC overrides the tests' high setting, because the detector multiplies memory use.
 .PHONY: race
 race: TEST_TIMEOUT = 60m
-race: HALF = ^Test[F-M]
-race: BULKY = $(if $(SHORT),^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$$,^$$)
 race: ## run the short tests with the race detector (installs a C compiler if needed)
 	@scripts/tools.sh cc
-	@all=$$(go list $(HEAVY_PACKAGES) $(COMPONENT_PACKAGES) ./... | grep -v '/\(e2e/process\|test/arch\|plantedbugs\|harness/check\|integration/alerts\|shard/planner\)'); \
-	virtual=$$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' $$all | awk '/testing\/synctest/{print $$1}'); \
-	others=$$(grep -vxF "$$virtual" <<<"$$all"); export CGO_ENABLED=1 GOGC=100; set -x; \
-	go test -race -short -timeout $(TEST_TIMEOUT) $$others; \
-	printf '%s\n' '-run $(HALF) -skip $(BULKY)' '-skip $(HALF)|$(BULKY)' | \
-		xargs -P 2 -L 1 go test -race -short -cpu 1 -timeout $(TEST_TIMEOUT) ./test/integration/sim; \
-	go test -race -short -cpu 1 -timeout $(TEST_TIMEOUT) $$(grep -v '/test/integration/sim$$' <<<"$$virtual")
+	@SHORT='$(SHORT)' TEST_TIMEOUT=$(TEST_TIMEOUT) scripts/race.sh
 
 # How long soak runs with the current nodes, and again with each release. SEED seeds the first round; the default is random.
 DURATION ?= $(if $(SHORT),2m,12m)

@@ -89,7 +89,7 @@ func testUpdateWithPodDown(n *namespace) {
 
 	n.deploy("--set=image.tag=next,updates.allowUnready=true")
 	n.awaitLog("kvd-2", "waiting: without kvd-2")
-	time.Sleep(writeTimeout)
+	time.Sleep(15 * time.Second) // nothing must happen, so there is no condition to wait for
 	n.checkNotRestarted(survivors)
 
 	// The documented repair: a deleted pod returns with the new template, ahead of its turn.
@@ -104,7 +104,8 @@ func testUpdateWithPodDown(n *namespace) {
 	n.hold("kvd-0", true)
 	n.run("kubectl", "delete", "pod", "kvd-0")
 	n.run("helm", "uninstall", "kvd")
-	poll.Eventually(n.t, time.Minute, time.Second, poll.True("all nodes stop", func() bool { return len(n.runningNodes()) == 0 }))
+	const limit = 4 * time.Minute // a node that waits for the missing pod stops after five
+	poll.Eventually(n.t, limit, time.Second, poll.True("all nodes stop", func() bool { return len(n.runningNodes()) == 0 }))
 }
 
 func (n *namespace) checkImage(pod, wantTag string) {

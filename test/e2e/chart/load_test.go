@@ -15,8 +15,8 @@ import (
 const (
 	loadPrefix   = "load/"
 	loadInterval = 200 * time.Millisecond
-	// writeTimeout allows for elections and redirects on a busy host.
-	writeTimeout = 15 * time.Second
+	// writeTimeout ends a write that hangs. Shorter outages show in watchQuorums.
+	writeTimeout = time.Minute
 )
 
 // load writes new keys to all shards. It fails the test if a write fails or a shard loses quorum.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/test/harness/check"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/poll"
 	"github.com/kvd-io/kvd/test/harness/schedule"
@@ -252,13 +253,21 @@ func TestSnapshot(t *testing.T) {
 	t.Parallel()
 	x, cl := startTarget(t)
 	const absent = 2
-	end := x.beginFault(t, schedule.Event{Fault: schedule.LongCrash, Node: absent})
-	for i := range 3 * shardCount * logEntries {
-		put(t, cl, fmt.Sprint("key", i), 2<<10)
-	}
-	end()
-	x.awaitRecovery(t)
-	awaitSuccess(t, func(ctx context.Context) error {
+
+	// Leaders trim their logs in the background. If the node is back before that, it catches up without a snapshot.
+	poll.Eventually(t, 5*effectWait, 0, func() error {
+		end := x.beginFault(t, schedule.Event{Fault: schedule.LongCrash, Node: absent})
+		for i := range 3 * shardCount * logEntries {
+			put(t, cl, fmt.Sprint("key", i), 2<<10)
+		}
+		end()
+		x.awaitRecovery(t)
+
+		ctx, cancel := context.WithTimeout(t.Context(), maxRecoveryTime)
+		defer cancel()
+		if err := check.Replicas(ctx, cl); err != nil { // waits until the node has caught up
+			t.Fatal(err)
+		}
 		n, err := x.metric(ctx, absent, `kvd_peer_received_messages_total{lane="snapshot"}`)
 		if err == nil && n == 0 {
 			err = errors.New("the node has received no snapshot")

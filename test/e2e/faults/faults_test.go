@@ -47,7 +47,7 @@ const durationEnv = "DURATION"
 
 // TestFaults runs clusters of processes while faults of all kinds happen, often several at a time, and clients work on
 // a few keys. The history of the clients must be linearizable. Each node must recover, have the same data as the
-// others, and stop without an error. A round begins with a schedule.Drill, which also checks the recovery time.
+// others, and stop without an error. A round begins with a schedule.Drill.
 //
 // DURATION is the total time, 20 s by default. It is divided into rounds, each with a new cluster and seed. SEED is the
 // seed of the first round.
@@ -249,7 +249,7 @@ func (r *round) runAndCheck(t *testing.T, x *faultTarget) error {
 	}
 
 	if r.drill != nil {
-		err := x.checkRecovery(t, work.BurstOnFaults(x), func() schedule.Drill { return *r.drill })
+		err := x.checkRecovery(t, work.BurstOnFaults(x), *r.drill)
 		if err != nil && !errors.Is(err, schedule.ErrNoEffect) {
 			return fmt.Errorf("%v: %w", r.drill, err)
 		}

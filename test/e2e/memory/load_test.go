@@ -82,17 +82,22 @@ func idleConnections(open step) step {
 	return func(ctx context.Context, n *node) error {
 		const attempts = 5000
 		want := min(1000, 3*n.limitMiB)
-		ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
-		defer cancel()
 
 		var opened atomic.Int64
-		err := inParallel(attempts, 64, func(int) error {
-			err := open(ctx, n)
-			if err == nil {
-				opened.Add(1)
-			}
-			return err
-		})
+		var err error
+		// The timeout ends attempts that the node leaves waiting. On a busy host it may come too early, and another round follows.
+		for timedOut := true; timedOut && opened.Load() < want && ctx.Err() == nil; {
+			roundCtx, cancel := context.WithTimeout(ctx, 30*time.Second)
+			err = inParallel(attempts, 64, func(int) error {
+				err := open(roundCtx, n)
+				if err == nil {
+					opened.Add(1)
+				}
+				return err
+			})
+			timedOut = roundCtx.Err() != nil
+			cancel()
+		}
 
 		n.t.Logf("%d connections are open", opened.Load())
 		if opened.Load() < want {

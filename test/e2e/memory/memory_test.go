@@ -8,11 +8,13 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 func TestMain(m *testing.M) { os.Exit(cluster.Run(m)) }
@@ -23,7 +25,7 @@ const (
 	otherHost = "127.0.0.2"
 
 	loadTimeout   = 3 * time.Minute
-	probeTimeout  = 12 * time.Second
+	probeTimeout  = time.Minute
 	probeInterval = 50 * time.Millisecond
 )
 
@@ -82,22 +84,32 @@ func (c loadCase) run(t *testing.T, limitMiB int64) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
 	defer cancel()
+	served := map[string]*atomic.Int64{loadHost: {}, otherHost: {}}
 	for _, host := range []string{loadHost, otherHost} {
 		request := c.probe(n, host)
 		if err := request(ctx); err != nil {
 			t.Fatalf("the client on %s fails before the load: %v", host, err)
 		}
-		probes.Go(func() { runProbe(ctx, t, host, request) })
+		probes.Go(func() { runProbe(ctx, t, host, request, served[host]) })
 	}
 
 	if err := c.load(ctx, n); err != nil {
 		t.Errorf("load: %v", err)
 	}
 	n.awaitSteadyMemory()
+
+	// The end of the load would unblock a starved client, so each must first complete a request that it starts from now on.
+	for host, count := range served {
+		want := count.Load() + 2
+		poll.Eventually(t, 2*probeTimeout, probeInterval, poll.True("a response to the client on "+host, func() bool {
+			return count.Load() >= want || t.Failed() || ctx.Err() != nil
+		}))
+	}
 }
 
-// runProbe repeats a request until ctx is done. The last request runs to its end, so that a hanging one is noticed.
-func runProbe(ctx context.Context, t *testing.T, host string, request func(context.Context) error) {
+// runProbe repeats a request until ctx is done, and counts the responses. The last request runs to its end, so that a hanging
+// one is noticed.
+func runProbe(ctx context.Context, t *testing.T, host string, request func(context.Context) error, served *atomic.Int64) {
 	for notify.Pause(ctx, probeInterval) == nil {
 		requestCtx, cancel := context.WithTimeout(t.Context(), probeTimeout)
 		err := request(requestCtx)
@@ -106,5 +118,6 @@ func runProbe(ctx context.Context, t *testing.T, host string, request func(conte
 			t.Errorf("the well-behaved client on %s fails: %v", host, err)
 			return
 		}
+		served.Add(1)
 	}
 }

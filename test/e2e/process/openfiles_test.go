@@ -1,11 +1,13 @@
 package process
 
 import (
-	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -14,6 +16,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/test/harness/cluster"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestManyConnections: more clients connect than the node may have open files. It rejects some of them. It still serves
@@ -23,45 +26,72 @@ func TestManyConnections(t *testing.T) {
 	began := time.Now()
 	c := cluster.New(t, cluster.Options{Nodes: 1, Shards: 1})
 	node := limitFiles(c.Command(0), 150)
-	var log bytes.Buffer
-	node.Stderr = &log
+	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer log.Close()
+	node.Stderr = log
 	if err := node.Start(); err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = node.Process.Kill() }() // fails if it has ended
 
 	writer := c.Client()
-	ctx, cancel := context.WithTimeout(t.Context(), 2*startTimeout)
-	defer cancel()
-	if _, err := writer.Put(ctx, "k", nil); err != nil {
-		t.Fatal(err)
-	}
-
-	const clients, enough = 300, 30
-	getCtx, stopGets := context.WithTimeout(ctx, startTimeout)
-	defer stopGets()
-	var gets sync.WaitGroup
-	var served atomic.Int64
-	for range clients {
-		cl := c.Client()
-		gets.Go(func() {
-			if _, err := cl.Get(getCtx, "k"); err == nil && served.Add(1) == enough {
-				stopGets()
-			}
-		})
-	}
-	gets.Wait()
-	if n := served.Load(); n < enough {
-		t.Errorf("with a limit of 150 files, the node has served %d of %d clients", n, clients)
-	}
-
-	value := make([]byte, 1<<20)
-	for range 80 { // a segment has 64 MiB
+	put := func(value []byte) {
+		t.Helper()
+		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+		defer cancel()
 		if _, err := writer.Put(ctx, "k", value); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if status, body := fetchPage(t, c.Node(0).HTTPAddr, "/readyz"); status != http.StatusOK {
+	readLog := func() string {
+		text, err := os.ReadFile(log.Name())
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(text)
+	}
+	put(nil)
+
+	const clients, enough = 300, 30
+	const rejecting = "rejecting connections"
+	getCtx, stopGets := context.WithCancel(t.Context())
+	var gets sync.WaitGroup
+	defer gets.Wait()
+	defer stopGets()
+	var served atomic.Int64
+	for range clients {
+		cl := c.Client()
+		gets.Go(func() {
+			// A request also fails by itself if the client cannot connect for too long.
+			for getCtx.Err() == nil {
+				if _, err := cl.Get(getCtx, "k"); err == nil {
+					served.Add(1)
+					return
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+		})
+	}
+	poll.Eventually(t, 3*startTimeout, 10*time.Millisecond, func() error {
+		if n := served.Load(); n < enough {
+			return fmt.Errorf("with a limit of 150 files, the node has served %d of %d clients, want %d", n, clients, enough)
+		}
+		if !strings.Contains(readLog(), rejecting) {
+			return errors.New("the node has logged no rejected connection")
+		}
+		return nil
+	})
+	stopGets()
+	gets.Wait()
+
+	value := make([]byte, 1<<20)
+	for range 80 { // a segment has 64 MiB
+		put(value)
+	}
+	if status, body := fetchPageWhenReady(t, c.Node(0).HTTPAddr, "/readyz"); status != http.StatusOK {
 		t.Errorf("/readyz: %d, %s", status, body)
 	}
 
@@ -72,8 +102,8 @@ func TestManyConnections(t *testing.T) {
 		t.Errorf("after SIGTERM: %v", err)
 	}
 	maxLines := 1 + int(time.Since(began)/time.Minute) // one line per minute
-	if n := strings.Count(log.String(), "rejecting connections"); n < 1 || n > maxLines {
-		t.Errorf("the log has %d lines about refused connections, want from 1 to %d:\n%s", n, maxLines, log.String())
+	if n := strings.Count(readLog(), rejecting); n > maxLines {
+		t.Errorf("the log has %d lines about refused connections, want at most %d:\n%s", n, maxLines, readLog())
 	}
 }
 

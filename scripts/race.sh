@@ -1,0 +1,33 @@
+#!/usr/bin/env bash
+# Runs the short tests with the race detector, for "make race". A failed part does not stop the others.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/steps.sh
+
+# GOGC overrides the tests' high setting, because the detector multiplies memory use.
+export CGO_ENABLED=1 GOGC=100
+race=(go test -race -short -timeout "${TEST_TIMEOUT:-60m}")
+
+# The first pattern has the packages without concurrency of their own, and the second those that get their own part.
+packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}} {{.TestImports}} {{.XTestImports}}{{end}}' ./... |
+	grep -Ev '^[^ ]*/(e2e/process|test/arch|plantedbugs|harness/check|integration/alerts|shard/planner)' |
+	grep -Ev '^[^ ]*/(e2e/faults|integration/sim) ')
+real_time=$(awk '!/testing\/synctest/ {print $1}' <<<"$packages")
+virtual_time=$(awk '/testing\/synctest/ {print $1}' <<<"$packages")
+
+# The simulator's tests take longest, so two processes share them. The bulky ones write hundreds of MiB and take minutes
+# each, so only SHORT= runs them.
+simulator() {
+	local half='^Test[F-M]' bulky='^$'
+	[ -z "${SHORT:-}" ] || bulky='^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$'
+	printf '%s\n' "-run $half -skip $bulky" "-skip $half|$bulky" | xargs -P 2 -L 1 "${race[@]}" -cpu 1 ./test/integration/sim
+}
+
+step real-time "${race[@]}" $real_time
+# The detector slows the clients of the fault tests, so these run two at a time, and alongside no other package.
+step processes "${race[@]}" -parallel 2 ./test/e2e/faults
+# Tests in virtual time use one CPU: the timers of a bubble share one race detector context (runtime.timer.unlockAndRun,
+# Go 1.26), and running two concurrently crashes it.
+step virtual-time "${race[@]}" -cpu 1 $virtual_time
+step simulator simulator
+finish
