@@ -18,6 +18,7 @@ type bboltFields struct {
 	data     *unsafe.Pointer                            // start of the memory map, where bbolt reads pages
 	datasz   *int                                       // length of the memory map: bbolt remaps a file that becomes longer
 	isFree   func(page uint64) bool                     // reports whether a page is free, or pending release
+	freedBy  func(txid int) []uint64                    // returns the pages that the open write transaction has freed
 }
 
 // errUnsupportedBbolt means that the binary was built with a bbolt version that lacks one of the fields.
@@ -38,7 +39,8 @@ func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {
 	hasWriteAt := hasType[func([]byte, int64) (int, error)](writeAt)
 	hasMmapFields := hasType[[]byte](dataref) && data.Kind() == reflect.Pointer && hasType[int](datasz)
 	isFree := freelistLookup(dbValue.FieldByName("freelist"), (*bbolt.Bucket).Root)
-	if !hasWriteAt || !hasMmapFields || isFree == nil {
+	freedBy := pendingLookup(dbValue.FieldByName("freelist"))
+	if !hasWriteAt || !hasMmapFields || isFree == nil || freedBy == nil {
 		return bboltFields{}, errUnsupportedBbolt
 	}
 
@@ -48,6 +50,7 @@ func bboltFieldsOf(db *bbolt.DB) (bboltFields, error) {
 		data:    (*unsafe.Pointer)(unsafe.Pointer(data.UnsafeAddr())),
 		datasz:  (*int)(unsafe.Pointer(datasz.UnsafeAddr())),
 		isFree:  isFree,
+		freedBy: freedBy,
 	}
 	if pool := dbValue.FieldByName("pagePool"); hasType[sync.Pool](pool) {
 		f.pagePool = (*sync.Pool)(unsafe.Pointer(pool.UnsafeAddr()))
@@ -67,6 +70,30 @@ func freelistLookup[PageID ~uint64](field reflect.Value, _ func(*bbolt.Bucket) P
 		return nil
 	}
 	return func(page uint64) bool { return freelist.Freed(PageID(page)) }
+}
+
+// pendingLookup returns a function that reads pending[txid].ids of the freelist in field, or nil if there is no such map.
+func pendingLookup(field reflect.Value) func(txid int) []uint64 {
+	if field.Kind() != reflect.Interface || field.IsNil() {
+		return nil
+	}
+	pending := reflect.Indirect(field.Elem()).FieldByName("pending")
+	if pending.Kind() != reflect.Map {
+		return nil
+	}
+
+	return func(txid int) []uint64 {
+		entry := pending.MapIndex(reflect.ValueOf(txid).Convert(pending.Type().Key()))
+		if !entry.IsValid() {
+			return nil
+		}
+		ids := entry.Elem().FieldByName("ids")
+		pages := make([]uint64, ids.Len())
+		for i := range pages {
+			pages[i] = ids.Index(i).Uint()
+		}
+		return pages
+	}
 }
 
 // hasType reports whether a field exists and has the type T.

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -18,12 +19,17 @@ type BudgetConfig struct {
 	// FullDiskBytes is the total that is always admitted while a checkpoint waits for disk space. Puts that were already
 	// proposed precede the deletes in the log, and may need more than a limit that was lowered to fit the disk.
 	FullDiskBytes int64
+	// OpenVerifyBytes is the total size of the data files that Open verifies itself. 0 means 64 MiB, which takes about 20 ms
+	// if the files are cached. If it is negative, all files are left to Store.Verify.
+	OpenVerifyBytes int64
 }
 
 // Defaults of BudgetConfig.
 const (
 	DefaultMemtableBytes = 64 << 20
 	DefaultNodeBytes     = 256 << 20
+
+	defaultOpenVerifyBytes = 64 << 20
 )
 
 // MemoryBudget limits the resources shared by a node's stores: memory for writes that are applied but not checkpointed,
@@ -44,6 +50,7 @@ type MemoryBudget struct {
 	rewriteToken    chan struct{} // holds one token, which allows one store to rewrite its file
 	clock           stopwatch
 	readAheadLeft   atomic.Int64  // bytes that stores may still read ahead; see Store.ReadAhead
+	openVerifyLeft  atomic.Int64  // what remains of BudgetConfig.OpenVerifyBytes
 	readSlots       chan struct{} // semaphore for disk reads; see Store.acquireReader
 
 	memoryFreed notify.Signal // some memory was freed, or the limit was raised
@@ -83,7 +90,17 @@ func NewMemoryBudget(c BudgetConfig) *MemoryBudget {
 	b.rewriteToken <- struct{}{}
 	b.limit.Store(c.NodeBytes)
 	b.readAheadLeft.Store(readAheadFactor * c.NodeBytes)
+	b.openVerifyLeft.Store(cmp.Or(c.OpenVerifyBytes, defaultOpenVerifyBytes))
 	return b
+}
+
+// takeOpenVerifyBytes reports whether Open may verify a file of this size, and counts it if so.
+func (b *MemoryBudget) takeOpenVerifyBytes(size int64) bool {
+	if b.openVerifyLeft.Add(-size) < 0 {
+		b.openVerifyLeft.Add(size)
+		return false
+	}
+	return true
 }
 
 // LimitToSpace lowers the memory limit if there is little free disk space, so that all of the memory can still be

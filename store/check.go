@@ -16,15 +16,16 @@ import (
 type CheckResult struct {
 	Records uint64   // number of checked records: live keys, old versions, changes and clients
 	Faults  []string // one line for each fault
+	Corrupt bool     // the file itself is corrupt, and the first fault says why
 }
 
 // maxFaults limits the number of reported faults, because one corrupt page can cause thousands.
 const maxFaults = 100
 
-// Check verifies the last checkpoint: the structure of the bbolt file, all checksums, the order of keys, that each replaced
-// version exists, the counters, the usage for quotas, and that there are no unfinished files. It reads the whole file, and
-// checkpoints cannot reuse the pages that they replace meanwhile. Faults are in the result. An error means that the check
-// could not run.
+// Check verifies the last checkpoint: the structure of the bbolt file, the checksums of all records and pages, the order of
+// keys, that each replaced version exists, the counters, the usage for quotas, and that there are no unfinished files. It
+// reads the whole file, and checkpoints cannot reuse the pages that they replace meanwhile. Faults are in the result, and
+// do not fail the store. An error means that the check could not run.
 func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	release, err := s.pauseCheckpoints(ctx)
 	if err != nil {
@@ -40,49 +41,70 @@ func (s *Store) Check(ctx context.Context) (CheckResult, error) {
 	file.openSnapshots.Add(1)
 	defer file.openSnapshots.Add(-1)
 
-	c := &checker{ctx: ctx, values: valueReader{file: file}, usage: s.newUsageCheck()}
-	leftovers, err := s.leftoverFiles()
+	c := &checker{ctx: ctx, pause: noPause, values: valueReader{file: file}, usage: s.newUsageCheck()}
+	leftovers, err := s.unfinishedFiles()
 	if err != nil {
 		return CheckResult{}, fmt.Errorf("check: %w", err)
 	}
-	s.mu.Lock()
-	leftovers = slices.DeleteFunc(leftovers, func(name string) bool { return slices.Contains(s.installFiles, name) })
-	s.mu.Unlock()
-	for _, name := range leftovers {
-		// An install may have been aborted since the directory was read.
-		if _, err := s.config.FS.Stat(name); !errors.Is(err, fs.ErrNotExist) {
-			c.addFault("unfinished file %s", name)
-		}
-	}
+	disk := s.openDiskReader(file)
+	defer disk.close()
 
 	err = catchFaults(func() error {
-		tx, err := file.beginReadTx()
+		tx, pinned, err := file.pinCommit()
 		if err != nil {
 			return err
 		}
 		defer tx.Rollback() //nolint:errcheck // read-only transaction
-
-		// Read the meta page before resuming checkpoints, so that it matches tx.
-		pages, err := newPageWalker(file.handle)
 		release()
-		if err == nil {
-			err = pages.checkStructure(ctx)
-		}
-		if err != nil {
+
+		if err := newPageWalker(file.handle, pinned.meta).checkStructure(ctx); err != nil {
 			return fmt.Errorf("structure: %w", err) // bbolt may crash when it reads corrupt pages
 		}
-		return c.check(tx)
+		want := file.sumsOf(pinned)
+		if err := c.check(tx); err != nil || want == nil || len(c.result.Faults) > 0 {
+			return err
+		}
+
+		counted, err := sumPages(ctx, disk, pinned.meta, allParts, func([]byte) error { return nil })
+		if err != nil {
+			return err
+		}
+		return want.compare(counted, allParts)
 	})
-	if err != nil {
-		if ctx.Err() != nil {
-			return CheckResult{}, ctx.Err()
-		}
-		if errors.Is(err, ErrClosed) { // the replica was removed meanwhile
-			return CheckResult{}, ErrClosed
-		}
+	switch {
+	case err == nil:
+		c.result.Corrupt = len(c.result.Faults) > 0
+		c.checkUsage()
+	case ctx.Err() != nil:
+		return CheckResult{}, ctx.Err()
+	case errors.Is(err, ErrClosed): // the replica was removed meanwhile
+		return CheckResult{}, ErrClosed
+	default:
+		c.result.Corrupt = len(c.result.Faults) > 0 || errors.Is(err, ErrCorrupt)
 		c.addFault("%v", err)
 	}
+
+	for _, name := range leftovers {
+		c.addFault("unfinished file %s", name)
+	}
 	return c.result, nil
+}
+
+// unfinishedFiles returns the temporary files that nothing uses. The caller has paused checkpoints.
+func (s *Store) unfinishedFiles() ([]string, error) {
+	leftovers, err := s.leftoverFiles()
+	if err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	leftovers = slices.DeleteFunc(leftovers, func(name string) bool { return slices.Contains(s.installFiles, name) })
+	s.mu.Unlock()
+
+	// An install may have been aborted since the directory was read.
+	return slices.DeleteFunc(leftovers, func(name string) bool {
+		_, err := s.config.FS.Stat(name)
+		return errors.Is(err, fs.ErrNotExist)
+	}), nil
 }
 
 // pauseCheckpoints keeps the data file from being written or replaced until release is called. release is idempotent.
@@ -105,6 +127,7 @@ func (s *Store) pauseCheckpoints(ctx context.Context) (release func(), err error
 // checker collects the faults of one file.
 type checker struct {
 	ctx    context.Context //nolint:containedctx // a checker lives for one call of Check
+	pause  func()
 	result CheckResult
 
 	state           *appliedState
@@ -126,6 +149,7 @@ func (c *checker) addFault(format string, args ...any) {
 func (c *checker) countRecord() error {
 	c.result.Records++
 	if c.result.Records%ctxCheckInterval == 0 {
+		c.pause()
 		return c.ctx.Err()
 	}
 	return nil
@@ -153,6 +177,11 @@ func (c *checker) check(tx *bbolt.Tx) error {
 		c.addFault("counters: %d keys of %d bytes counted, %d of %d recorded",
 			c.liveKeyCount, c.liveBytes, state.liveKeyCount, state.liveBytes)
 	}
+	return nil
+}
+
+// checkUsage compares the usage for quotas, which is kept in memory, with the keys that check has counted.
+func (c *checker) checkUsage() {
 	for i, prefix := range c.usage.prefixes {
 		recorded, counted := c.usage.recorded[i], c.usage.counted[i]
 		if !recorded.Incomplete && recorded.PrefixUsage != counted.PrefixUsage {
@@ -160,7 +189,6 @@ func (c *checker) check(tx *bbolt.Tx) error {
 				prefix, counted.Keys, counted.Bytes, recorded.Keys, recorded.Bytes)
 		}
 	}
-	return nil
 }
 
 // checkRecordFields checks the invariants that hold for every version.

@@ -110,6 +110,7 @@ func dropFreelist(t *testing.T, path string) {
 // page is corrupt, the store falls back to the previous checkpoint, and there is nothing to compare with.
 func reportsCorruption(t *testing.T, cfg Config, w *randomWriter, offset int) bool {
 	t.Helper()
+	cfg.Budget = NewMemoryBudget(BudgetConfig{OpenVerifyBytes: -1}) // or Open would find it all
 	s, err := Open(cfg)
 	if err != nil {
 		return true
@@ -171,7 +172,7 @@ func TestFlippedRecord(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		s := mustOpen(t, cfg)
+		s := mustOpenUnverified(t, cfg)
 		if r, err := s.Check(context.Background()); err != nil || len(r.Faults) == 0 {
 			t.Errorf("bit %d: Check found %v, %v", bit, r.Faults, err)
 		}

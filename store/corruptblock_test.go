@@ -69,7 +69,7 @@ func firstBlock(t *testing.T, path, bucket string) (k, v []byte) {
 
 func checkFlippedBlock(t *testing.T, cfg Config, bucket string, bit int, inKey bool) {
 	t.Helper()
-	s := mustOpen(t, cfg)
+	s := mustOpenUnverified(t, cfg)
 	defer s.Close()
 	r, err := s.Check(context.Background())
 	faults := strings.Join(r.Faults, "\n")

@@ -39,7 +39,7 @@ func readWithCorruption(t *testing.T, data, original, replacement []byte, read f
 			t.Fatal(err)
 		}
 
-		s := mustOpen(t, cfg)
+		s := mustOpenUnverified(t, cfg)
 		err := read(s)
 		s.Close()
 		if err != nil && !errors.Is(err, ErrCorrupt) {

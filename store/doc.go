@@ -65,6 +65,11 @@
 // bbolt would wait for all readers before remapping a growing file. The store adds a larger mapping instead, and keeps
 // the old one until the file is closed. Batches and checkpoints prefetch the pages of their keys (leafpages.go).
 //
+// # Corruption
+//
+// Each record has a checksum, which every read verifies. Each commit also has checksums of all its pages (pagesums.go),
+// which detect lost writes and cover bbolt's own structures. verify.go describes when they are checked.
+//
 // # Invariants
 //
 //  1. The file holds exactly the state at its applied index.

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -39,6 +40,7 @@ type file struct {
 	fallback bool // see fileOptions
 	pageSize int64
 	format   atomic.Uint32
+	verified atomic.Bool // see verify.go
 
 	// generation counts the calls of expireReaders, one after each commit. Pooled transactions of an earlier generation
 	// show an older state, and keep old pages from being reused.
@@ -125,15 +127,19 @@ func openFile(path string, opts fileOptions, create bool) (_ *file, err error) {
 		}
 	}()
 
+	m, err := readMeta(f.handle)
+	if err != nil {
+		return f, err
+	}
+	f.writer.lastCommit.Store(&commit{meta: m})
 	if create {
-		f.format.Store(oldestFormat)
-		return f, catchFaults(func() error {
-			initErr := f.db.Update(initFile)
-			return errors.Join(initErr, f.writer.readFileSize(f.db))
-		})
+		return f, catchFaults(func() error { return f.initialize(m) })
+	}
+	if !f.fallback {
+		f.writer.initialSums.Store(m.sums)
 	}
 
-	if err := checkDirectory(f.handle, bucketsReadAtOpen...); err != nil {
+	if err := newPageWalker(f.handle, m).checkDirectory(bucketsReadAtOpen...); err != nil {
 		return f, err
 	}
 	return f, catchFaults(func() error {
@@ -145,6 +151,29 @@ func openFile(path string, opts fileOptions, create bool) (_ *file, err error) {
 			return err
 		})
 	})
+}
+
+// initialize turns the empty database with the meta page m into a data file.
+func (f *file) initialize(m boltMeta) error {
+	f.format.Store(oldestFormat)
+	f.verified.Store(true)
+	if !f.fallback {
+		sums, err := sumPages(context.Background(), f.handle, m, allParts, func([]byte) error { return nil })
+		if err != nil {
+			return err
+		}
+		f.writer.initialSums.Store(&sums)
+	}
+
+	tx, err := f.beginTx(true /* writable */)
+	if err != nil {
+		return err
+	}
+	if err := initFile(tx); err != nil {
+		_ = tx.Rollback()
+		return err
+	}
+	return f.writer.commit(tx)
 }
 
 // syncMetaPages makes the visible content of the file durable. The last process may have died between writing a meta page

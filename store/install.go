@@ -25,7 +25,8 @@ type Install struct {
 	file       *os.File // nil after Finish or Abort
 	diskWaiter diskWaiter
 	meta       SnapshotMeta
-	verified   bool // Finish has succeeded, and the file was neither installed nor aborted
+	sums       *pageSums // of the verified file, which may not contain them
+	verified   bool      // Finish has succeeded, and the file was neither installed nor aborted
 }
 
 // NewInstall creates an empty file next to the data file, to which the snapshot is written.
@@ -74,7 +75,7 @@ func (i *Install) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// Finish makes the file durable, reads every page, and checks that it is a complete data file. If it is not, or if ctx ends
+// Finish makes the file durable, reads every page, and checks that it is an intact data file. If it is not, or if ctx ends
 // first, the install is aborted.
 func (i *Install) Finish(ctx context.Context) error {
 	if i.file == nil {
@@ -88,7 +89,7 @@ func (i *Install) Finish(ctx context.Context) error {
 	i.store.config.onStep("install:synced")
 
 	if err == nil {
-		i.meta, err = i.store.verifySnapshotFile(ctx, i.path)
+		err = i.verify(ctx)
 	}
 	if err != nil {
 		i.removeFile()
@@ -132,18 +133,18 @@ func (i *Install) removeFromList() {
 	s.mu.Unlock()
 }
 
-// verifySnapshotFile opens the data file at path, checks all its pages, closes it, and returns its metadata.
-func (s *Store) verifySnapshotFile(ctx context.Context, path string) (meta SnapshotMeta, err error) {
-	f, err := openFile(path, s.fileOptions(), false /* create */)
+// verify opens the file, verifies it, reads its metadata, and closes it.
+func (i *Install) verify(ctx context.Context) error {
+	f, err := openFile(i.path, i.store.fileOptions(), false /* create */)
 	if err != nil {
-		return meta, err
+		return err
 	}
 
 	err = catchFaults(func() error {
-		// A full check would slow down a restart too much, but is fast compared to the transfer.
-		if err := checkPages(ctx, f.handle); err != nil {
-			return fmt.Errorf("structure: %w", err)
+		if err := f.verifyAll(ctx); err != nil {
+			return err
 		}
+		i.sums = f.writer.initialSums.Load()
 
 		tx, err := f.beginReadTx()
 		if err != nil {
@@ -154,13 +155,13 @@ func (s *Store) verifySnapshotFile(ctx context.Context, path string) (meta Snaps
 		if err != nil {
 			return err
 		}
-		meta = state.meta(tx.Size())
+		i.meta = state.meta(tx.Size())
 		return nil
 	})
 
 	f.retire()
 	<-f.closed
-	return meta, errors.Join(err, f.closeErr)
+	return errors.Join(err, f.closeErr)
 }
 
 // Install replaces the data file and the whole state with a finished install. It must not run while a batch is open, and
@@ -193,6 +194,9 @@ func (s *Store) Install(install *Install, replaceState func(swap func() error) e
 	if err != nil {
 		return fmt.Errorf("open install: %w", err)
 	}
+
+	f.writer.initialSums.Store(install.sums)
+	f.verified.Store(true)
 
 	install.verified = false
 	replaced := s.prepareDiscard(s.view.Load().file, s.config.Path)

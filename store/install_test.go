@@ -30,25 +30,25 @@ func (c *countdownContext) Err() error {
 func TestInstallEndsWithContext(t *testing.T) {
 	source := mustOpen(t, testConfig(t.TempDir()))
 	defer source.Close()
-	w := newRandomWriter(seeded.Seed(t), 500)
-	for range 500 {
-		w.applyEntry(t, source)
-	}
-	mustCheckpoint(t, source)
 	s := mustOpen(t, testConfig(t.TempDir()))
 	defer s.Close()
 
-	const pages = 5
-	if used := source.Stats().FileBytesInUse; used < 4*pages*4096 {
-		t.Fatalf("%d bytes are too few to stop among", used)
+	const stripes = 2
+	w := newRandomWriter(seeded.Seed(t), 500)
+	for source.CheckpointMeta().Size < int64(2*stripes*stripePages*os.Getpagesize()) {
+		for range 500 {
+			w.applyEntry(t, source)
+		}
+		mustCheckpoint(t, source)
 	}
-	ctx := &countdownContext{Context: t.Context(), remaining: pages}
+
+	ctx := &countdownContext{Context: t.Context(), remaining: stripes}
 	i := receiveSnapshot(t, s, source)
 	if err := i.Finish(ctx); !errors.Is(err, context.Canceled) {
 		t.Fatalf("finish: %v", err)
 	}
-	if ctx.checks != pages+1 {
-		t.Errorf("the context was looked at %d times, and ended after %d", ctx.checks, pages)
+	if ctx.checks != stripes+1 {
+		t.Errorf("the context was looked at %d times, and ended after %d", ctx.checks, stripes)
 	}
 
 	if err := s.Install(i, nil); !errors.Is(err, ErrAborted) {

@@ -7,6 +7,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// directIOFlag opens a file whose reads bypass the page cache.
+const directIOFlag = unix.O_DIRECT
+
 // waitForDisk waits until the disk has received the data written to f, and returns its error if there was one. That does
 // not make the data durable. If the kernel or a sandbox does not support the call, waitForDisk returns immediately.
 func waitForDisk(f *os.File) error {

@@ -6,6 +6,8 @@ import "os"
 
 // These optimizations are only implemented on Linux; see kernel_linux.go.
 
+const directIOFlag = 0
+
 func waitForDisk(*os.File) error { return nil }
 
 func dropMappedPages([]byte) {}

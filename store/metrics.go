@@ -12,6 +12,7 @@ type Metrics struct {
 	checkpointSeconds *prometheus.HistogramVec
 	checkpointKeys    *prometheus.CounterVec
 	checkpointBytes   *prometheus.CounterVec
+	scrubbedBytes     *prometheus.CounterVec
 	failures          *prometheus.CounterVec
 	stores            *collector
 }
@@ -32,6 +33,10 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 			Name: "kvd_store_checkpoint_bytes_total",
 			Help: "Bytes written to the data file by checkpoints.",
 		}, []string{"shard"}),
+		scrubbedBytes: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "kvd_store_scrubbed_bytes_total",
+			Help: "Bytes of the data file read by the background scrub.",
+		}, []string{"shard"}),
 		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_store_failures_total",
 			Help: "Stores that stopped because of a disk error or corruption.",
@@ -39,7 +44,7 @@ func NewMetrics(reg prometheus.Registerer) *Metrics {
 		stores: newCollector(),
 	}
 
-	reg.MustRegister(m.checkpointSeconds, m.checkpointKeys, m.checkpointBytes, m.failures, m.stores)
+	reg.MustRegister(m.checkpointSeconds, m.checkpointKeys, m.checkpointBytes, m.scrubbedBytes, m.failures, m.stores)
 	return m
 }
 
@@ -60,6 +65,12 @@ func (m *Metrics) removeStore(s *Store) {
 func (m *Metrics) countFailure(s *Store) {
 	if m != nil {
 		m.failures.WithLabelValues(s.shardLabel()).Inc()
+	}
+}
+
+func (m *Metrics) countScrubbed(s *Store, bytes int64) {
+	if m != nil {
+		m.scrubbedBytes.WithLabelValues(s.shardLabel()).Add(float64(bytes))
 	}
 }
 

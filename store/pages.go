@@ -11,6 +11,7 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+	"syscall"
 
 	"github.com/kvd-io/kvd/store/vfs"
 )
@@ -88,6 +89,9 @@ type boltMeta struct {
 	freelistPage uint64
 	pageCount    uint64 // number of allocated pages, including free ones
 	txid         uint64
+
+	encoded [boltMetaSize]byte // bbolt's part of the page
+	sums    *pageSums          // nil if the page has none
 }
 
 // parseMeta decodes a meta page. ok is false if the page is invalid.
@@ -107,6 +111,8 @@ func parseMeta(page []byte) (m boltMeta, ok bool) {
 		freelistPage: u64(32),
 		pageCount:    u64(40),
 		txid:         u64(48),
+		encoded:      [boltMetaSize]byte(page),
+		sums:         parseSums(page),
 	}
 	return m, m.pageSize >= boltMinPageSize && m.pageSize <= boltMaxPageSize
 }
@@ -121,7 +127,7 @@ func readMeta(h io.ReaderAt) (newest boltMeta, err error) {
 			continue
 		}
 
-		page := make([]byte, boltMetaSize)
+		page := make([]byte, sumsEnd)
 		if _, err := h.ReadAt(page, offset); err != nil && !errors.Is(err, io.EOF) {
 			return newest, fmt.Errorf("read data file: %w", err)
 		}
@@ -183,11 +189,7 @@ func checkBeforeOpen(path string, files vfs.FS) error {
 	if _, err := io.Copy(io.Discard, handle); err != nil {
 		return fmt.Errorf("read data file: %w", err)
 	}
-	w, err := newPageWalker(handle)
-	if err != nil {
-		return err
-	}
-	return w.checkStructure(context.Background())
+	return newPageWalker(handle, m).checkStructure(context.Background())
 }
 
 // pageWalker reads the pages that belong to one meta page, and returns an error for the first page that could make bbolt
@@ -198,25 +200,29 @@ type pageWalker struct {
 	seen   []bool // by page; each page may be used only once
 }
 
-// checkPages checks all pages of a file.
-func checkPages(ctx context.Context, source io.ReaderAt) error {
-	w, err := newPageWalker(source)
-	if err != nil {
-		return err
+// pagesInUse returns for each page whether it belongs to the tree or holds the freelist.
+func (w *pageWalker) pagesInUse(ctx context.Context) ([]bool, error) {
+	if w.meta.freelistPage == boltNoFreelist {
+		return w.seen, w.checkTree(ctx, w.meta.rootPage)
 	}
-	return w.checkPages(ctx)
-}
 
-func (w *pageWalker) checkPages(ctx context.Context) error {
-	if err := w.checkTree(ctx, w.meta.rootPage); err != nil {
-		return err
+	free, err := w.readFreelist()
+	if err != nil {
+		return nil, err
 	}
-	return w.checkFreelist()
+	inUse := slices.Repeat([]bool{true}, int(w.meta.pageCount))
+	for _, id := range free {
+		inUse[id] = false
+	}
+	return inUse, nil
 }
 
 // checkStructure checks all pages, that each is either in use or free, and the order of the keys.
 func (w *pageWalker) checkStructure(ctx context.Context) error {
-	if err := w.checkPages(ctx); err != nil {
+	if err := w.checkTree(ctx, w.meta.rootPage); err != nil {
+		return err
+	}
+	if _, err := w.readFreelist(); err != nil {
 		return err
 	}
 	if i := slices.Index(w.seen[metaPageCount:], false); i >= 0 && w.meta.freelistPage != boltNoFreelist {
@@ -230,12 +236,7 @@ func (w *pageWalker) checkStructure(ctx context.Context) error {
 
 // checkDirectory checks the pages that are read when a file is opened: bbolt's directory of buckets, and the named
 // buckets. bbolt would loop forever if they formed a cycle.
-func checkDirectory(source io.ReaderAt, buckets ...[]byte) error {
-	w, err := newPageWalker(source)
-	if err != nil {
-		return err
-	}
-
+func (w *pageWalker) checkDirectory(buckets ...[]byte) error {
 	pending := []uint64{w.meta.rootPage}
 	var roots []uint64
 	for len(pending) > 0 {
@@ -283,12 +284,16 @@ func appendRoots(dst []uint64, page []byte, buckets [][]byte) []uint64 {
 	return dst
 }
 
-func newPageWalker(source io.ReaderAt) (*pageWalker, error) {
-	m, err := readMeta(source)
-	if err != nil {
-		return nil, err
+func newPageWalker(source io.ReaderAt, m boltMeta) *pageWalker {
+	return &pageWalker{source: source, meta: m, seen: make([]bool, m.pageCount)}
+}
+
+// unreadablePageError describes a failed read. A bad sector and a truncated file count as corruption.
+func unreadablePageError(id uint64, err error) error {
+	if errors.Is(err, syscall.EIO) || errors.Is(err, io.EOF) {
+		err = fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
-	return &pageWalker{source: source, meta: m, seen: make([]bool, m.pageCount)}, nil
+	return fmt.Errorf("read page %d: %w", id, err)
 }
 
 // readPage reads page id with its overflow pages, and checks its header.
@@ -300,7 +305,7 @@ func (w *pageWalker) readPage(id uint64) (page []byte, err error) {
 	page = make([]byte, w.meta.pageSize)
 	offset := int64(id) * w.meta.pageSize
 	if _, err := w.source.ReadAt(page, offset); err != nil {
-		return nil, fmt.Errorf("read page %d: %w", id, err)
+		return nil, unreadablePageError(id, err)
 	}
 
 	overflow := uint64(binary.NativeEndian.Uint32(page[12:]))
@@ -317,7 +322,7 @@ func (w *pageWalker) readPage(id uint64) (page []byte, err error) {
 	if overflow > 0 {
 		page = make([]byte, w.meta.pageSize*int64(1+overflow))
 		if _, err := w.source.ReadAt(page, offset); err != nil {
-			return nil, fmt.Errorf("read page %d: %w", id, err)
+			return nil, unreadablePageError(id, err)
 		}
 	}
 	return page, nil
@@ -345,7 +350,7 @@ func (w *pageWalker) checkTree(ctx context.Context, root uint64) error {
 }
 
 // checkKeyOrder checks that the keys at and below a page are in ascending order, in [lower, upper), and returns the last
-// one. It also checks the buckets inside. All references must have been checked by checkPages.
+// one. It also checks the buckets inside. All references must have been checked by checkTree.
 func (w *pageWalker) checkKeyOrder(ctx context.Context, id uint64, lower, upper []byte) (last []byte, err error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -454,14 +459,14 @@ func appendBucket(dst []uint64, value []byte, allowed bool) ([]uint64, error) {
 	return appendChildren(dst, value[boltBucketSize:], false /* canNest */)
 }
 
-// checkFreelist checks the list of free pages. Call it after checkTree.
-func (w *pageWalker) checkFreelist() error {
+// readFreelist checks and returns the list of free pages. After checkTree, it also finds those that are in use.
+func (w *pageWalker) readFreelist() (free []uint64, err error) {
 	if w.meta.freelistPage == boltNoFreelist {
-		return nil
+		return nil, nil
 	}
 	page, err := w.readPage(w.meta.freelistPage)
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	flags := boltPageFlags(page)
@@ -472,16 +477,18 @@ func (w *pageWalker) checkFreelist() error {
 		ids = ids[8:]
 	}
 	if flags != boltFreelist || count > uint64(len(ids)/8) {
-		return fmt.Errorf("free list: %w: type %#x, %d pages in %d bytes", ErrCorrupt, flags, count, len(ids))
+		return nil, fmt.Errorf("free list: %w: type %#x, %d pages in %d bytes", ErrCorrupt, flags, count, len(ids))
 	}
 
-	for i := range count {
+	free = make([]uint64, count)
+	for i := range free {
 		id := binary.NativeEndian.Uint64(ids[8*i:])
 		outOfRange := id < metaPageCount || id >= w.meta.pageCount
 		if outOfRange || w.seen[id] {
-			return fmt.Errorf("free list: %w: page %d is not free", ErrCorrupt, id)
+			return nil, fmt.Errorf("free list: %w: page %d is not free", ErrCorrupt, id)
 		}
 		w.seen[id] = true
+		free[i] = id
 	}
-	return nil
+	return free, nil
 }

@@ -3,6 +3,7 @@ package store
 import (
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -17,7 +18,8 @@ const (
 	metaPageCount = 2
 )
 
-// pageWriter intercepts bbolt's page writes in order to pace and check them.
+// pageWriter intercepts bbolt's page writes in order to pace and check them, and to maintain their sums (see
+// pagesums.go).
 //
 // bbolt writes all pages in one burst and then syncs. All other syncs, such as the log's, wait until the disk has written
 // them: 25 ms for 2,000 pages. If at most syncStepBytes is pending at a time, they wait for 4 ms, and the commit takes
@@ -35,7 +37,16 @@ type pageWriter struct {
 	maps         *fileMap // the memory maps, which must cover all pages before readers see them
 	fileSize     int64    // size of the file as of the last commit
 
-	lastTxID atomic.Int64 // id of the last commit; the only field that readers may use
+	handle       *os.File
+	pageSize     int64
+	freedBy      func(txid int) []uint64 // see bboltFields
+	sumsChange   pageSums                // as in commit, including the writes of the current commit
+	unsummedTxID int                     // the current commit, until its freed pages are subtracted; otherwise 0
+
+	// Readers may use only these fields.
+	lastTxID    atomic.Int64             // id of the last commit that is durable
+	lastCommit  atomic.Pointer[commit]   // the last commit that is visible; in the fallback, the one at which the file was opened
+	initialSums atomic.Pointer[pageSums] // the sums when the file was opened, or nil while they are unknown
 
 	buffers *sync.Pool // bbolt's own pool, or nil if this version has none
 }
@@ -65,7 +76,10 @@ func (w *pageWriter) attach(db *bbolt.DB, fields bboltFields, handle *os.File, m
 	w.maps = maps
 	w.bboltWriteAt = *fields.writeAt
 	w.isFree = fields.isFree
-	w.dataOffset = metaPageCount * int64(db.Info().PageSize)
+	w.freedBy = fields.freedBy
+	w.handle = handle
+	w.pageSize = int64(db.Info().PageSize)
+	w.dataOffset = metaPageCount * w.pageSize
 	w.diskWaiter.wait = func() error { return waitForDisk(handle) }
 	*fields.writeAt = w.writeAt
 	if fields.pagePool != nil {
@@ -98,6 +112,7 @@ func (w *pageWriter) setPacer(p *pacer) {
 func (w *pageWriter) commit(tx *bbolt.Tx) error {
 	db := tx.DB()
 	id := tx.ID()
+	w.unsummedTxID = id
 	err := tx.Commit()
 	if err == nil {
 		w.lastTxID.Store(int64(id))
@@ -151,27 +166,59 @@ func (w *pageWriter) checkChildren(page []byte) error {
 	return nil
 }
 
-// writeAt replaces bbolt's write function.
-func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
-	if err := w.checkChildren(b); err != nil {
-		return 0, err
+// subtractFreedPages removes the pages that a transaction has freed from the sums. bbolt does not overwrite them before
+// the next transaction.
+func (w *pageWriter) subtractFreedPages(txid int) error {
+	pages := w.freedBy(txid)
+	slices.Sort(pages)
+
+	var freed pageSums
+	buffer := make([]byte, int64(min(len(pages), stripePages))*w.pageSize)
+	for len(pages) > 0 {
+		n := 1
+		for n < min(len(pages), stripePages) && pages[n] == pages[0]+uint64(n) {
+			n++
+		}
+
+		run := buffer[:int64(n)*w.pageSize]
+		if _, err := w.handle.ReadAt(run, int64(pages[0])*w.pageSize); err != nil {
+			return unreadablePageError(pages[0], err)
+		}
+		freed.add(pages[0], run, w.pageSize)
+		pages = pages[n:]
+
+		if w.pacer != nil {
+			w.pacer.maybePause()
+		}
 	}
 
-	if offset < w.dataOffset {
-		// After this page is written, readers use the new size of the file.
-		if m, ok := parseMeta(b); ok {
-			w.fileSize = int64(m.pageCount) * m.pageSize
-			if err := w.maps.grow(w.fileSize); err != nil {
-				return 0, err
-			}
+	w.sumsChange = w.sumsChange.minus(freed)
+	return nil
+}
+
+// writeAt replaces bbolt's write function.
+func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
+	// All pages are freed before the first one is written.
+	if txid := w.unsummedTxID; txid != 0 {
+		w.unsummedTxID = 0
+		if err := w.subtractFreedPages(txid); err != nil {
+			return 0, err
 		}
 	}
 
 	if w.pacer != nil {
 		w.pacer.store.writeProgress.end() // waiting for the disk does not count as being stuck
 	}
+	if offset < w.dataOffset {
+		return w.writeMeta(b, offset)
+	}
+
+	if err := w.checkChildren(b); err != nil {
+		return 0, err
+	}
+	w.sumsChange.add(uint64(offset/w.pageSize), b, w.pageSize)
 	n, err := w.bboltWriteAt(b, offset)
-	if err != nil || offset < w.dataOffset {
+	if err != nil {
 		return n, err
 	}
 
@@ -183,4 +230,25 @@ func (w *pageWriter) writeAt(b []byte, offset int64) (int, error) {
 		w.pacer.maybePause()
 	}
 	return n, nil
+}
+
+// writeMeta adds the sums to a meta page, and writes it. From then on, readers see the commit.
+func (w *pageWriter) writeMeta(page []byte, offset int64) (int, error) {
+	m, ok := parseMeta(page)
+	if !ok {
+		return 0, errUnsupportedBbolt
+	}
+	w.fileSize = int64(m.pageCount) * m.pageSize
+	if err := w.maps.grow(w.fileSize); err != nil {
+		return 0, err
+	}
+
+	if initial := w.initialSums.Load(); initial != nil {
+		initial.plus(w.sumsChange).putInto(page)
+	}
+	n, err := w.bboltWriteAt(page, offset)
+	if err == nil {
+		w.lastCommit.Store(&commit{meta: m, sumsChange: w.sumsChange})
+	}
+	return n, err
 }

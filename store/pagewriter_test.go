@@ -96,10 +96,14 @@ func TestMetaPagesAreNotWaitedFor(t *testing.T) {
 		bboltWriteAt: func(b []byte, _ int64) (int, error) { return len(b), nil },
 		diskWaiter:   diskWaiter{wait: func() error { waits++; return nil }},
 		dataOffset:   8192,
+		pageSize:     4096,
+		maps:         &fileMap{mappings: [][]byte{make([]byte, 1<<20)}},
 	}
+	metaPage := make([]byte, syncStepBytes)
+	copy(metaPage, emptyFileImage(t).Page(0))
 	for offset, want := range map[int64]int{0: 0, 4096: 0, 8192: 1} {
 		waits = 0
-		if _, err := w.writeAt(make([]byte, syncStepBytes), offset); err != nil || waits != want {
+		if _, err := w.writeAt(metaPage, offset); err != nil || waits != want {
 			t.Errorf("a page at %d: waited %d times, %v", offset, waits, err)
 		}
 	}

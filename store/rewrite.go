@@ -2,6 +2,7 @@ package store
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -185,7 +186,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 	}
 	s.config.onStep("rewrite:created")
 
-	used, err := s.copyInto(newFile, old)
+	used, err := s.copyVerified(newFile, old)
 	if err != nil {
 		if errors.Is(err, ErrCorrupt) {
 			newFile.markBroken()
@@ -238,6 +239,34 @@ func (s *Store) removeIfExists(path string) error {
 	return nil
 }
 
+// copyVerified is copyInto for a file that must be intact, because the copy gets new sums, which would hide any
+// corruption. It verifies the file afterwards, and also before unless it is known to have no page cycles.
+func (s *Store) copyVerified(f, old *file) (size int64, err error) {
+	verify := func() error {
+		return s.inspectFile(context.Background(), func(ctx context.Context, _ *file) error {
+			return old.verify(ctx, old.handle, allParts, s.rewritePacer().maybePause)
+		})
+	}
+
+	if !old.verified.Load() {
+		if err := verify(); err != nil {
+			return 0, err
+		}
+	}
+	size, err = s.copyInto(f, old)
+	if err != nil {
+		return 0, err
+	}
+	return size, verify()
+}
+
+// rewritePacer returns a pacer whose pauses end when a checkpoint has to wait, or the data file is lost.
+func (s *Store) rewritePacer() *pacer {
+	return s.newPacer(func() bool {
+		return s.checkpoint.requested.Load() || s.urgentCallers.Load() > 0 || s.pathState.lost.Load()
+	})
+}
+
 // copyInto copies all buckets of old into f and syncs f. It returns the size of f as a snapshot.
 func (s *Store) copyInto(f, old *file) (size int64, err error) {
 	defer s.writeProgress.end()
@@ -248,13 +277,7 @@ func (s *Store) copyInto(f, old *file) (size int64, err error) {
 		}
 		defer src.Rollback() //nolint:errcheck // read-only transaction
 
-		copier := &bucketCopier{
-			store: s,
-			file:  f,
-			pacer: s.newPacer(func() bool {
-				return s.checkpoint.requested.Load() || s.urgentCallers.Load() > 0 || s.pathState.lost.Load()
-			}),
-		}
+		copier := &bucketCopier{store: s, file: f, pacer: s.rewritePacer()}
 		if err := copier.beginTx(); err != nil {
 			return err
 		}

@@ -81,7 +81,8 @@ func newStoreWithCycle(t *testing.T, fill func(s *Store), names ...[]byte) func(
 		if err := os.WriteFile(cfg.Path, corrupt, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		s := mustOpen(t, cfg)
+		s := mustOpenUnverified(t, cfg)
+		s.view.Load().file.verified.Store(true) // as if the cycle had arisen later
 		t.Cleanup(func() { s.Close() })
 		return s
 	}

@@ -335,7 +335,7 @@ func TestOpenReadsNoData(t *testing.T) {
 		t.Fatalf("only %d bytes have been spoilt", corruptBytes)
 	}
 
-	s = mustOpen(t, cfg)
+	s = mustOpenUnverified(t, cfg)
 	defer s.Close()
 	if got := s.State(); got.AppliedIndex != want.AppliedIndex || got.Revision != want.Revision {
 		t.Errorf("opened at %+v, want %+v", got, want)

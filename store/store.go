@@ -85,17 +85,8 @@ func Open(cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	cfg = cfg.withDefaults()
 
-	s := &Store{
-		config:  cfg,
-		log:     cfg.Logger,
-		seed:    maphash.MakeSeed(),
-		dedupe:  dedupe.New(),
-		failed:  make(chan struct{}),
-		stop:    make(chan struct{}),
-		stopped: make(chan struct{}),
-	}
+	s := newStore(cfg)
 	s.countCache.semaphore = make(chan struct{}, 1)
 	s.checkpoint.init()
 	s.batch.store = s
@@ -107,7 +98,11 @@ func Open(cfg Config) (*Store, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open store %s: %w", filepath.Base(cfg.Path), err)
 	}
-	if err := s.load(f); err != nil {
+	err = s.verifyAtOpen(f)
+	if err == nil {
+		err = s.load(f)
+	}
+	if err != nil {
 		f.retire()
 		return nil, fmt.Errorf("open store %s: %w", filepath.Base(cfg.Path), err)
 	}
@@ -121,9 +116,23 @@ func Open(cfg Config) (*Store, error) {
 	}
 
 	s.config.Metrics.addStore(s)
-	cfg.Budget.addStore(s)
+	s.config.Budget.addStore(s)
 	go s.backgroundLoop()
 	return s, nil
+}
+
+// newStore returns a store without a file.
+func newStore(cfg Config) *Store {
+	cfg = cfg.withDefaults()
+	return &Store{
+		config:  cfg,
+		log:     cfg.Logger,
+		seed:    maphash.MakeSeed(),
+		dedupe:  dedupe.New(),
+		failed:  make(chan struct{}),
+		stop:    make(chan struct{}),
+		stopped: make(chan struct{}),
+	}
 }
 
 func (s *Store) openOrCreate() (*file, error) {
@@ -296,6 +305,7 @@ func (s *Store) Close() error {
 	<-s.stopped
 	s.fileWork.Wait()
 	s.hints.close()
+	s.removeUnverifiedMarker()
 
 	s.config.Budget.removeStore(s)
 	s.leaveBudget()

@@ -188,7 +188,7 @@ func TestFlippedValue(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				s := mustOpen(t, cfg)
+				s := mustOpenUnverified(t, cfg)
 				defer s.Close()
 				if r, err := s.Check(context.Background()); err != nil || len(r.Faults) == 0 {
 					t.Errorf("Check found %v, %v", r.Faults, err)
@@ -224,7 +224,7 @@ func TestCheckFindsMissingValuesAndRecords(t *testing.T) {
 			return corrupt(val, bytes.Clone(name))
 		})
 
-		s := mustOpen(t, cfg)
+		s := mustOpenUnverified(t, cfg)
 		if r, err := s.Check(t.Context()); err != nil || !strings.Contains(fmt.Sprint(r.Faults), want) {
 			t.Errorf("Check found %v, %v; want %q", r.Faults, err, want)
 		}
