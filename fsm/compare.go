@@ -54,8 +54,8 @@ func (f *FSM) ReplicaDigest(ctx context.Context, rev uint64, pages PageReader) (
 		return ReplicaDigest{}, fmt.Errorf("%w: it is at %d, not %d", ErrReplicaBehind, complete, rev)
 	}
 
-	index, state := f.unversionedDigest()
-	d := ReplicaDigest{Index: index, StateHash: state.hash()}
+	var d ReplicaDigest
+	d.Index, d.StateHash = f.StateHash()
 
 	var err error
 	d.Keys, d.DataHash, err = DataHash(ctx, pages, rev, nil /* slots */)
@@ -64,6 +64,42 @@ func (f *FSM) ReplicaDigest(ctx context.Context, rev uint64, pages PageReader) (
 		err = &store.CompactedError{OldestRevision: layout}
 	}
 	return d, err
+}
+
+// StateHash returns the fields Index and StateHash of a ReplicaDigest.
+func (f *FSM) StateHash() (index, hash uint64) {
+	index, state := f.unversionedDigest()
+	return index, state.hash()
+}
+
+// RangeHash returns a hash of the versions that the keys in [start, end) had at rev. It is equal on all replicas that
+// return the same layout, which identifies their slots. Call AwaitRevision first.
+func (f *FSM) RangeHash(ctx context.Context, rev uint64, start, end []byte) (layout, hash uint64, err error) {
+	currentLayout := func() uint64 {
+		state := f.store.State()
+		return slotsHash(state.Slots) + state.LayoutRevision
+	}
+
+	layout = currentLayout()
+	_, hash, err = DataHash(ctx, boundedPages{f.store, start, end}, rev, nil /* slots */)
+	if err == nil && (currentLayout() != layout || f.store.LayoutRevision() > rev) {
+		err = &store.CompactedError{OldestRevision: f.store.LayoutRevision()}
+	}
+	return layout, hash, err
+}
+
+// boundedPages is a PageReader for the keys in [start, end).
+type boundedPages struct {
+	store      *store.Store
+	start, end []byte
+}
+
+func (p boundedPages) Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error) {
+	if len(o.Start) == 0 {
+		o.Start = p.start
+	}
+	o.End = p.end
+	return p.store.Range(ctx, o)
 }
 
 // SlotsDigest returns the number of keys in slots at rev, which must be nonzero, and a hash of their versions. The shard

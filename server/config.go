@@ -135,6 +135,12 @@ type Config struct {
 	// Retention limits how much a shard retains: MVCC history, deduplication records, and log entries for lagging
 	// followers.
 	Retention shard.Retention
+	// ScrubInterval is how often the node verifies each of its data files in the background. The replicas of each shard are
+	// compared every 24 intervals. The default is one hour.
+	ScrubInterval time.Duration
+	// VerifyAtStartBytes is the total size of the data files that the node verifies before it opens them. It verifies the
+	// others in the background. The default is 64 MiB, and a negative value means none.
+	VerifyAtStartBytes int64
 	// MaxMemory is the node's memory limit in bytes, from which the budgets for clients, writes and caches are derived;
 	// default: what GOMEMLIMIT, the container and the host allow the process. Set it if the process has several nodes or
 	// other uses for its memory. See also Node.HeapLimit.
@@ -238,6 +244,8 @@ func (c Config) shardConfig() shard.Config {
 		LogStore:                   c.LogStore,
 		Timing:                     c.Timing,
 		Retention:                  c.Retention,
+		ScrubInterval:              c.ScrubInterval,
+		VerifyAtStartBytes:         c.VerifyAtStartBytes,
 		MemtableBytes:              c.MemtableBytes,
 		UncheckpointedBytes:        c.UncheckpointedBytes,
 		DefaultUncheckpointedBytes: c.UncheckpointedDefault,
@@ -311,6 +319,9 @@ func (c Config) validateNode() error {
 	}
 	if c.UncheckpointedBytes < 0 {
 		errs = append(errs, configErrorf("uncheckpointed-bytes", "%d is negative", c.UncheckpointedBytes))
+	}
+	if c.ScrubInterval != 0 && c.ScrubInterval < shard.MinScrubInterval {
+		errs = append(errs, configErrorf("scrub-interval", "%s is too short: the minimum is %s", c.ScrubInterval, shard.MinScrubInterval))
 	}
 	if c.DrainTimeout < 0 {
 		errs = append(errs, configErrorf("drain-timeout", "%s is negative", c.DrainTimeout))

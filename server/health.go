@@ -57,6 +57,7 @@ func (n *Node) warnings() []string {
 		}
 	}
 
+	warnings = append(warnings, n.shardNode.IntegrityWarnings()...)
 	if n.shardNode.KnownAccess().AwaitingRestore() {
 		warnings = append(warnings, authz.ErrAwaitingRestore.Error())
 	}

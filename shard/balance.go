@@ -252,6 +252,9 @@ func (b *balancer) serveLogEnd(_ context.Context, _ string, req []byte) ([]byte,
 	if !ok {
 		return nil, ErrUnknownShard
 	}
+	if !r.Store().Verified() {
+		return nil, errors.New("leadership declined: the data file is not verified yet")
+	}
 	if err := b.checkRepeatedLoss(r.ID()); err != nil {
 		return nil, err
 	}
@@ -281,6 +284,9 @@ func (r *declineReasons) set(reason uint32, active bool) {
 		r.reasons.And(^reason)
 	}
 }
+
+// has reports whether a reason is active.
+func (r *declineReasons) has(reason uint32) bool { return r.reasons.Load()&reason != 0 }
 
 // any reports whether there is a reason.
 func (r *declineReasons) any() bool { return r.reasons.Load() != 0 }

@@ -17,6 +17,7 @@ import (
 
 // collector reports the current state of a node's replicas to Prometheus.
 type collector struct {
+	node       *Node
 	replicas   *replicas
 	clusterMap *mapView
 	controller *meta.Controller
@@ -59,6 +60,12 @@ type collector struct {
 	nodes       *prometheus.Desc
 	fullQuotas  *prometheus.Desc
 
+	// Corruption.
+	corrupt    *prometheus.Desc
+	repairs    *prometheus.Desc
+	differing  *prometheus.Desc
+	unverified *prometheus.Desc
+
 	// Backups and mirrors.
 	archiveAge   *prometheus.Desc
 	drillAge     *prometheus.Desc
@@ -74,6 +81,7 @@ func newCollector(n *Node) *collector {
 	desc := func(name, help string) *prometheus.Desc { return labelled(name, help, "shard") }
 
 	return &collector{
+		node:        n,
 		replicas:    &n.replicas,
 		clusterMap:  n.clusterMap,
 		controller:  n.controller,
@@ -122,6 +130,11 @@ func newCollector(n *Node) *collector {
 			"archive", "by"),
 		history: desc("kvd_history_kept_bytes",
 			"Bytes of overwritten and deleted versions that are still readable, counted since the node started."),
+		corrupt:    labelled("kvd_replicas_corrupt", "Corrupt replicas on this node that are waiting to be repaired."),
+		repairs:    labelled("kvd_replicas_repaired", "Repairs of corrupt replicas on this node in the last 24 hours."),
+		unverified: labelled("kvd_replicas_unverified", "Replicas whose data files have not been verified since the node started."),
+		differing: labelled("kvd_shards_differing",
+			"Shards whose replicas differed without a majority when this node last compared them."),
 		mirrorBehind: labelled("kvd_mirror_behind_seconds",
 			"Age of the latest change replicated to a mirror of this cluster. Reported by nodes with a meta shard replica.",
 			"mirror"),
@@ -138,6 +151,7 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.locks,
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
+		c.corrupt, c.repairs, c.differing, c.unverified,
 	} {
 		ch <- d
 	}
@@ -158,6 +172,11 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		unfinalized = 1
 	}
 	gauge(c.unfinalized, unfinalized)
+
+	gauge(c.corrupt, float64(len(c.node.quarantine.pendingShards())))
+	gauge(c.repairs, float64(len(c.node.quarantine.recentRepairs())))
+	gauge(c.differing, float64(len(c.node.comparer.differingShards())))
+	gauge(c.unverified, float64(len(c.node.unverifiedReplicas())))
 
 	for _, r := range c.replicas.all() {
 		c.collectReplica(r, gauge)

@@ -98,6 +98,11 @@ type Config struct {
 	// LogCacheBytes limits the caches of all Raft logs together; default: only the limit of each log applies.
 	LogCacheBytes int64
 
+	// ScrubInterval is how often each data file is verified while the node runs; default: DefaultScrubInterval.
+	ScrubInterval time.Duration
+	// VerifyAtStartBytes is store.BudgetConfig.OpenVerifyBytes.
+	VerifyAtStartBytes int64
+
 	// foundAsFirstRelease makes the node bootstrap clusters as the first release does. For tests.
 	foundAsFirstRelease bool
 
@@ -165,6 +170,9 @@ func (c Config) WithDefaults() Config {
 	if c.Retention == (Retention{}) {
 		c.Retention = DefaultRetention
 	}
+	if c.ScrubInterval == 0 {
+		c.ScrubInterval = DefaultScrubInterval
+	}
 
 	if c.EndUnauthorized == nil {
 		c.EndUnauthorized = func(context.Context, *access.Rules) {}
@@ -208,6 +216,8 @@ func (c Config) Validate() error {
 		return fmt.Errorf("%w: %d replicas: must be 1 to %d", meta.ErrConfig, c.Replicas, MaxReplicas)
 	case c.canFoundCluster() && c.Replicas > len(c.InitialCluster):
 		return fmt.Errorf("%w: %d replicas on %d nodes", meta.ErrConfig, c.Replicas, len(c.InitialCluster))
+	case c.ScrubInterval < MinScrubInterval:
+		return fmt.Errorf("%w: the scrub interval must be at least %v", meta.ErrConfig, MinScrubInterval)
 	}
 
 	owners := make(map[string]string, len(c.InitialCluster))

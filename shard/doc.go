@@ -8,7 +8,7 @@
 // clock, the node's log and the cluster map. replicamanager.go opens and deletes replicas as the map assigns them.
 // Package meta changes the cluster's records, operate.go sends it the requests of operators, and meta.go brings the
 // records to this node. peerclient.go calls the leaders of other shards. disk.go rejects new data while disks are
-// nearly full.
+// nearly full. integrity.go introduces how corrupt replicas are found and repaired.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package shard

@@ -96,7 +96,7 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 	requests := make(map[string][]*pendingCandidacy) // by node
 	f.expireEndorsements()
 	for _, r := range f.replicas.all() {
-		c, ok := r.Group().Candidacy(f.declineLead.any())
+		c, ok := r.Group().Candidacy(f.isReluctant(r))
 		if !ok || f.lastEndorsement(r.ID()).excludes(f.node) {
 			continue
 		}
@@ -117,6 +117,9 @@ func (f *failover) replaceLostLeaders(ctx context.Context) {
 		f.campaignIfEndorsed(ctx, pending, requests)
 	}
 }
+
+// isReluctant reports whether a replica should leave the leadership to others.
+func (f *failover) isReluctant(r *Replica) bool { return f.declineLead.any() || !r.Store().Verified() }
 
 // campaignIfEndorsed sends each node in requests its candidacies, concurrently, and campaigns for those that a quorum
 // endorses.
@@ -178,7 +181,7 @@ func (f *failover) requestEndorsements(ctx context.Context, node string, pending
 
 // campaign makes a replica stand for election, unless its candidacy is outdated.
 func (f *failover) campaign(p *pendingCandidacy) {
-	current, ok := p.replica.Group().Candidacy(f.declineLead.any())
+	current, ok := p.replica.Group().Candidacy(f.isReluctant(p.replica))
 	if !ok || current != p.candidacy {
 		return
 	}
@@ -216,7 +219,7 @@ func (f *failover) serveEndorse(_ context.Context, from string, req []byte) ([]b
 // endorse reports whether this node endorses a candidacy.
 func (f *failover) endorse(from string, c consensus.Candidacy) bool {
 	r, ok := f.replicas.get(c.Shard)
-	if !ok || !r.Group().Endorses(from, c, f.declineLead.any()) {
+	if !ok || !r.Group().Endorses(from, c, f.isReluctant(r)) {
 		return false
 	}
 	return f.reserveEndorsement(r, from, c.Term)

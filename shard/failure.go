@@ -68,6 +68,7 @@ func (n *Node) watchFiles(ctx context.Context) {
 		for _, r := range n.replicas.all() {
 			r.Store().CheckPath()
 		}
+		n.pruneQuarantine()
 	}
 }
 

@@ -63,7 +63,7 @@ func (f *metaFollower) follow(ctx context.Context) {
 		changed := f.replicas.changed()
 		if r, ok := f.replicas.get(MetaShard); ok && r != last {
 			last = r
-			if err := f.followReplica(ctx, r); err != nil && !errors.Is(err, store.ErrClosed) {
+			if err := f.followReplica(ctx, r); err != nil && !errors.Is(err, store.ErrClosed) && !store.IsCorruption(err) {
 				if ctx.Err() == nil {
 					f.fail(fmt.Errorf("follow the cluster map: %w", err))
 				}

@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/shard/transport"
+	"github.com/kvd-io/kvd/store"
 )
 
 // handOverTimeout limits how long Close waits for other nodes to take over the shards.
@@ -53,6 +54,10 @@ type Node struct {
 	disk           *disk
 	slowDisk       *slowDisk
 	quotas         *quotas
+	quarantine     *quarantine
+	integrity      *integrity
+	repairer       *repairer
+	comparer       *comparer
 
 	stop       context.CancelFunc
 	background sync.WaitGroup
@@ -106,12 +111,19 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	return n, nil
 }
 
-// openReplica opens this node's replica of a shard.
+// openReplica opens this node's replica of a shard, unless it is corrupt. It then stays closed until it is repaired.
 func (n *Node) openReplica(assignment replica.Assignment) error {
+	if n.quarantine.awaitsRepair(assignment.Shard) {
+		return nil
+	}
+
 	n.clock.ObserveIssued(assignment.Recovery.Revision)
 	cfg := n.replicaConfig
 	cfg.Assignment = assignment
 	r, err := replica.Open(cfg)
+	if store.IsCorruption(err) {
+		return n.quarantineFile(assignment.Shard, false /* wasVerified */, err)
+	}
 	if err != nil {
 		return err
 	}
@@ -134,6 +146,20 @@ func (n *Node) closeReplica(ctx context.Context, r *Replica, checkpoint bool) er
 	err := r.Close(ctx, checkpoint)
 	if errors.Is(err, consensus.ErrStuck) {
 		n.stuckReplicas.add(r)
+		return err
+	}
+
+	if cause := r.Corruption(); cause != nil {
+		err = errors.Join(err, n.quarantineFile(r.ID(), r.Store().Verified(), cause))
+	}
+	return err
+}
+
+// quarantineFile moves a closed replica's corrupt data file aside. If that fails, the node fails.
+func (n *Node) quarantineFile(shard uint32, wasVerified bool, cause error) error {
+	err := n.quarantine.add(shard, wasVerified, cause)
+	if err != nil {
+		n.fail(err)
 	}
 	return err
 }
@@ -304,6 +330,9 @@ func (n *Node) IsRemoved() bool { return n.dir.identity.Load().isRemoved() }
 func (n *Node) WasMember(node string) bool {
 	return slices.Contains(n.Map().RemovedIds, node) || n.addressBook.wasInMap(node)
 }
+
+// ID returns the node's name.
+func (n *Node) ID() string { return n.cfg.Node }
 
 // Clock returns the node's clock.
 func (n *Node) Clock() *hlc.Clock { return n.clock }

@@ -40,21 +40,30 @@ type replicaManager struct {
 	problem atomic.Pointer[error] // the last reconciliation error, or nil
 }
 
-// run reconciles the replicas with the cluster map until ctx is done.
+// run reconciles the replicas with the cluster map, and repairs corrupt ones, until ctx is done.
 func (rm *replicaManager) run(ctx context.Context) {
 	rm.node.clusterMap.Follow(ctx, replicaManagerBackoff, func(ctx context.Context, _ *Map) error {
-		err := rm.reconcile(ctx)
-		if ctx.Err() != nil {
-			return err
+		err := rm.reconcileAndReport(ctx)
+		repairErr := rm.node.repairer.repairAll(ctx, func() { err = rm.reconcileAndReport(ctx) })
+		if repairErr != nil && ctx.Err() == nil && rm.node.Err() == nil {
+			rm.node.logger.Warn("cannot repair a corrupt replica yet", "error", repairErr)
 		}
-		if err != nil {
-			rm.problem.Store(&err)
-			rm.node.logger.Warn("failed to open or delete some replicas", "error", err)
-			return err
-		}
-		rm.problem.Store(nil)
-		return nil
+		return errors.Join(err, repairErr)
 	})
+}
+
+// reconcileAndReport is reconcile, and records its result for Node.Ready.
+func (rm *replicaManager) reconcileAndReport(ctx context.Context) error {
+	err := rm.reconcile(ctx)
+	switch {
+	case ctx.Err() != nil:
+	case err != nil:
+		rm.problem.Store(&err)
+		rm.node.logger.Warn("failed to open or delete some replicas", "error", err)
+	default:
+		rm.problem.Store(nil)
+	}
+	return err
 }
 
 // reconcile opens and closes replicas to match the cluster map. A replica that fails to open does not block the others. It
@@ -69,7 +78,7 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 
 	for _, r := range rm.node.replicas.all() {
 		matches := func(w replica.Assignment) bool { return w.Shard == r.ID() && w.Number == r.Member().Number }
-		if !slices.ContainsFunc(want, matches) {
+		if !slices.ContainsFunc(want, matches) || r.Corruption() != nil {
 			err = errors.Join(err, rm.node.closeReplica(ctx, r, false /* checkpoint */))
 		}
 	}
@@ -83,6 +92,12 @@ func (rm *replicaManager) reconcile(ctx context.Context) (err error) {
 	err = errors.Join(err, rm.deleteUnassigned(m, want))
 
 	want, oldMapErr := rm.dropDeleted(want)
+	for _, shard := range rm.node.quarantine.pendingShards() {
+		if !slices.ContainsFunc(want, func(w replica.Assignment) bool { return w.Shard == shard }) {
+			rm.node.quarantine.dropPending(shard)
+		}
+	}
+
 	want, prepareErr := rm.prepare(want)
 	err = errors.Join(err, prepareErr)
 	for _, w := range want {

@@ -79,6 +79,11 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 		return fmt.Errorf("open logs: %w", err)
 	}
 
+	s.quarantine, err = openQuarantine(s.Node)
+	if err != nil {
+		return err
+	}
+
 	s.clusterRecords = meta.NewRecords(s.metaReplica)
 	s.metaFollower = &metaFollower{
 		replicas:    &s.replicas,
@@ -86,13 +91,7 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 		permissions: &s.permissions,
 		fail:        s.fail,
 	}
-	err = s.metaFollower.loadStored(ctx, store.Config{
-		Path:   replica.StorePath(s.cfg.Dir, MetaShard),
-		FS:     s.cfg.FS,
-		Logger: s.logger,
-		Shard:  MetaShard,
-	})
-	if err != nil {
+	if err := s.loadStoredMap(ctx); err != nil {
 		return fmt.Errorf("load the cluster map: %w", err)
 	}
 
@@ -103,6 +102,24 @@ func (s *starter) loadStored(ctx context.Context) (err error) {
 	s.enforcer = &enforcer{node: s.Node}
 	s.enforcer.endUnauthorized(ctx)
 	return nil
+}
+
+// loadStoredMap loads the map and the permissions from the closed replica of the meta shard. If its data file is corrupt, the
+// node continues without them.
+func (s *starter) loadStoredMap(ctx context.Context) error {
+	if s.quarantine.awaitsRepair(MetaShard) {
+		return nil
+	}
+	err := s.metaFollower.loadStored(ctx, store.Config{
+		Path:   replica.StorePath(s.cfg.Dir, MetaShard),
+		FS:     s.cfg.FS,
+		Logger: s.logger,
+		Shard:  MetaShard,
+	})
+	if store.IsCorruption(err) {
+		return s.quarantineFile(MetaShard, false /* wasVerified */, fmt.Errorf("shard %d: %w", MetaShard, err))
+	}
+	return err
 }
 
 // listen starts everything that serves requests of other nodes.
@@ -119,9 +136,10 @@ func (s *starter) listen(context.Context) error {
 	}
 
 	s.budget = store.NewMemoryBudget(store.BudgetConfig{
-		MemtableBytes: n.diskLimits.memtableBytes,
-		NodeBytes:     n.diskLimits.uncheckpointedBytes,
-		FullDiskBytes: n.diskLimits.memoryBytes,
+		MemtableBytes:   n.diskLimits.memtableBytes,
+		NodeBytes:       n.diskLimits.uncheckpointedBytes,
+		FullDiskBytes:   n.diskLimits.memoryBytes,
+		OpenVerifyBytes: n.cfg.VerifyAtStartBytes,
 	})
 	n.disk = newDisk(n, s.budget)
 	n.controller = meta.New(n.clusterRecords, meta.Config{
@@ -144,6 +162,9 @@ func (s *starter) listen(context.Context) error {
 	s.failover = newFailover(n)
 	n.joiner = newJoiner(n)
 	n.slowDisk = newSlowDisk(n)
+	n.integrity = newIntegrity(n)
+	n.repairer = &repairer{node: n, loadStoredMap: s.loadStoredMap}
+	n.comparer = &comparer{node: n, differing: make(map[uint32]bool)}
 
 	handlers := map[uint8]transport.Handler{
 		methodEndorse:      s.failover.serveEndorse,
@@ -155,6 +176,7 @@ func (s *starter) listen(context.Context) error {
 		methodDiskFull:     n.disk.noticeHandler(diskFull),
 		methodDiskLow:      n.disk.noticeHandler(spaceLow),
 		methodAccess:       s.enforcer.serveAccess,
+		methodIntegrity:    n.integrity.serve,
 		methodAccessAwait:  s.enforcer.serveAccessAwait,
 	}
 	for method, serve := range handlers {
@@ -192,7 +214,7 @@ func (s *starter) openReplicas(ctx context.Context) error {
 	if err := n.manager.reconcile(ctx); err != nil && !errors.Is(err, errOldMap) {
 		return err
 	}
-	return nil
+	return n.repairer.checkAtStart()
 }
 
 // runBackgroundWork makes the node eligible for leadership, and starts the goroutines that run until Close.
@@ -244,6 +266,9 @@ func (s *starter) runBackgroundWork(context.Context) error {
 		s.enforcer.run,
 		n.watchStalls,
 		n.watchFiles,
+		n.verifyFiles,
+		n.scrubFiles,
+		n.comparer.run,
 		n.watchFailure,
 		n.isolation.watch,
 		n.monitorPeers,
@@ -358,5 +383,9 @@ func (h host) NewestPermissions() uint64 { return h.node.permissions.newestRevis
 func (h host) UnreachableSinceStart(node string) time.Duration {
 	return h.node.unreachableSinceStart(node)
 }
+func (h host) VerifiedVoter(ctx context.Context, r *Replica) (string, error) {
+	return h.node.integrity.verifiedVoter(ctx, r)
+}
+func (h host) OnCorruption()       { h.node.clusterMap.WakeWaiters() }
 func (h host) Fail(err error)      { h.node.fail(err) }
 func (h host) OnStep(step TxnStep) { h.node.cfg.OnTxnStep(step) }

@@ -56,6 +56,9 @@ func (n *Node) checkReady() error {
 	if reason := n.joiner.waitReason.Load(); reason != nil {
 		return errors.New("the node has not joined a cluster: " + *reason)
 	}
+	if err := n.repairer.problem(); err != nil {
+		return err
+	}
 	if managerErr := n.manager.problem.Load(); managerErr != nil {
 		return *managerErr
 	}

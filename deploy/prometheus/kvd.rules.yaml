@@ -78,6 +78,23 @@ groups:
           description: "Shard {{ $labels.shard }} did not apply its part of a transaction. Its error log has the revision."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdtxntorn
 
+      - alert: KvdReplicaCorrupt
+        expr: kvd_replicas_corrupt > 0 or kvd_shards_differing > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A corrupt replica has not been repaired
+          description: "{{ $labels.instance }} cannot repair a replica, or has found replicas that differ. `kvctl check health` shows why."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreplicacorrupt
+
+      - alert: KvdReplicaRepaired
+        expr: kvd_replicas_repaired > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A corrupt replica was repaired
+          description: "{{ $labels.instance }} has repaired {{ $value }} corrupt replicas in the last 24 hours. Check its disk."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreplicarepaired
+
       - alert: KvdDiskFills
         expr: |
           sum by (cluster, instance) (kvd_store_file_bytes)

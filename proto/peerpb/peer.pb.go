@@ -104,6 +104,58 @@ func (Refusal) EnumDescriptor() ([]byte, []int) {
 	return file_peerpb_peer_proto_rawDescGZIP(), []int{0}
 }
 
+type IntegrityReply_State int32
+
+const (
+	IntegrityReply_STATE_UNSPECIFIED IntegrityReply_State = 0 // the node has no open replica of the shard
+	IntegrityReply_STATE_CORRUPT     IntegrityReply_State = 1
+	IntegrityReply_STATE_UNVERIFIED  IntegrityReply_State = 2
+	IntegrityReply_STATE_VERIFIED    IntegrityReply_State = 3
+)
+
+// Enum value maps for IntegrityReply_State.
+var (
+	IntegrityReply_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "STATE_CORRUPT",
+		2: "STATE_UNVERIFIED",
+		3: "STATE_VERIFIED",
+	}
+	IntegrityReply_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"STATE_CORRUPT":     1,
+		"STATE_UNVERIFIED":  2,
+		"STATE_VERIFIED":    3,
+	}
+)
+
+func (x IntegrityReply_State) Enum() *IntegrityReply_State {
+	p := new(IntegrityReply_State)
+	*p = x
+	return p
+}
+
+func (x IntegrityReply_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (IntegrityReply_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_peerpb_peer_proto_enumTypes[1].Descriptor()
+}
+
+func (IntegrityReply_State) Type() protoreflect.EnumType {
+	return &file_peerpb_peer_proto_enumTypes[1]
+}
+
+func (x IntegrityReply_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use IntegrityReply_State.Descriptor instead.
+func (IntegrityReply_State) EnumDescriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{63, 0}
+}
+
 // Hello is the first message on a connection, from the node that dialed.
 type Hello struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4892,6 +4944,469 @@ func (x *TxnResultsReply) GetExceedsMaxBytes() bool {
 	return false
 }
 
+// IntegrityRequest is sent to another replica of a shard, to compare the two or to repair one. Nodes before 1.2.0 reject
+// its method as unknown. Without an op, it only queries the state of the replica.
+type IntegrityRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Types that are valid to be assigned to Op:
+	//
+	//	*IntegrityRequest_OpenCopy
+	//	*IntegrityRequest_ReadCopy
+	//	*IntegrityRequest_Compare
+	//	*IntegrityRequest_Outvoted
+	Op            isIntegrityRequest_Op `protobuf_oneof:"op"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IntegrityRequest) Reset() {
+	*x = IntegrityRequest{}
+	mi := &file_peerpb_peer_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IntegrityRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IntegrityRequest) ProtoMessage() {}
+
+func (x *IntegrityRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IntegrityRequest.ProtoReflect.Descriptor instead.
+func (*IntegrityRequest) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *IntegrityRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *IntegrityRequest) GetOp() isIntegrityRequest_Op {
+	if x != nil {
+		return x.Op
+	}
+	return nil
+}
+
+func (x *IntegrityRequest) GetOpenCopy() *OpenCopy {
+	if x != nil {
+		if x, ok := x.Op.(*IntegrityRequest_OpenCopy); ok {
+			return x.OpenCopy
+		}
+	}
+	return nil
+}
+
+func (x *IntegrityRequest) GetReadCopy() *ReadCopy {
+	if x != nil {
+		if x, ok := x.Op.(*IntegrityRequest_ReadCopy); ok {
+			return x.ReadCopy
+		}
+	}
+	return nil
+}
+
+func (x *IntegrityRequest) GetCompare() *CompareRequest {
+	if x != nil {
+		if x, ok := x.Op.(*IntegrityRequest_Compare); ok {
+			return x.Compare
+		}
+	}
+	return nil
+}
+
+func (x *IntegrityRequest) GetOutvoted() *Outvoted {
+	if x != nil {
+		if x, ok := x.Op.(*IntegrityRequest_Outvoted); ok {
+			return x.Outvoted
+		}
+	}
+	return nil
+}
+
+type isIntegrityRequest_Op interface {
+	isIntegrityRequest_Op()
+}
+
+type IntegrityRequest_OpenCopy struct {
+	OpenCopy *OpenCopy `protobuf:"bytes,2,opt,name=open_copy,json=openCopy,proto3,oneof"`
+}
+
+type IntegrityRequest_ReadCopy struct {
+	ReadCopy *ReadCopy `protobuf:"bytes,3,opt,name=read_copy,json=readCopy,proto3,oneof"`
+}
+
+type IntegrityRequest_Compare struct {
+	Compare *CompareRequest `protobuf:"bytes,4,opt,name=compare,proto3,oneof"`
+}
+
+type IntegrityRequest_Outvoted struct {
+	Outvoted *Outvoted `protobuf:"bytes,5,opt,name=outvoted,proto3,oneof"`
+}
+
+func (*IntegrityRequest_OpenCopy) isIntegrityRequest_Op() {}
+
+func (*IntegrityRequest_ReadCopy) isIntegrityRequest_Op() {}
+
+func (*IntegrityRequest_Compare) isIntegrityRequest_Op() {}
+
+func (*IntegrityRequest_Outvoted) isIntegrityRequest_Op() {}
+
+// OpenCopy begins a copy of the replica's data file, and ends the sender's previous one.
+type OpenCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	MinIndex      uint64                 `protobuf:"varint,1,opt,name=min_index,json=minIndex,proto3" json:"min_index,omitempty"` // the file must include this log entry
+	Linearizable  bool                   `protobuf:"varint,2,opt,name=linearizable,proto3" json:"linearizable,omitempty"`         // the file must include all committed entries, which only the leader can ensure
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OpenCopy) Reset() {
+	*x = OpenCopy{}
+	mi := &file_peerpb_peer_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OpenCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OpenCopy) ProtoMessage() {}
+
+func (x *OpenCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OpenCopy.ProtoReflect.Descriptor instead.
+func (*OpenCopy) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *OpenCopy) GetMinIndex() uint64 {
+	if x != nil {
+		return x.MinIndex
+	}
+	return 0
+}
+
+func (x *OpenCopy) GetLinearizable() bool {
+	if x != nil {
+		return x.Linearizable
+	}
+	return false
+}
+
+// ReadCopy requests the next bytes of a copy.
+type ReadCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Copy          uint64                 `protobuf:"fixed64,1,opt,name=copy,proto3" json:"copy,omitempty"`
+	Offset        int64                  `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"` // the number of bytes that the sender has received
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadCopy) Reset() {
+	*x = ReadCopy{}
+	mi := &file_peerpb_peer_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadCopy) ProtoMessage() {}
+
+func (x *ReadCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadCopy.ProtoReflect.Descriptor instead.
+func (*ReadCopy) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *ReadCopy) GetCopy() uint64 {
+	if x != nil {
+		return x.Copy
+	}
+	return 0
+}
+
+func (x *ReadCopy) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+// CompareRequest requests a hash of a range of keys at a revision.
+type CompareRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // 0: hash the state that has no versions instead, such as leases and locks
+	Start         []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"` // empty: the end of the key space
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CompareRequest) Reset() {
+	*x = CompareRequest{}
+	mi := &file_peerpb_peer_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CompareRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CompareRequest) ProtoMessage() {}
+
+func (x *CompareRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CompareRequest.ProtoReflect.Descriptor instead.
+func (*CompareRequest) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *CompareRequest) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *CompareRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *CompareRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+// Outvoted informs a replica that it differs from a majority of its shard's voters.
+type Outvoted struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"` // number of the replica
+	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Outvoted) Reset() {
+	*x = Outvoted{}
+	mi := &file_peerpb_peer_proto_msgTypes[62]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Outvoted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Outvoted) ProtoMessage() {}
+
+func (x *Outvoted) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[62]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Outvoted.ProtoReflect.Descriptor instead.
+func (*Outvoted) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{62}
+}
+
+func (x *Outvoted) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *Outvoted) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+type IntegrityReply struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	State     IntegrityReply_State   `protobuf:"varint,1,opt,name=state,proto3,enum=kvd.peer.v1.IntegrityReply_State" json:"state,omitempty"`
+	Number    uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`                        // number of the replica
+	LastIndex uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // the end of its log
+	Stopping  bool                   `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                    // the node is about to be closed
+	// For OpenCopy.
+	Copy                uint64 `protobuf:"fixed64,5,opt,name=copy,proto3" json:"copy,omitempty"`
+	Size                int64  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`
+	PermissionsRevision uint64 `protobuf:"varint,7,opt,name=permissions_revision,json=permissionsRevision,proto3" json:"permissions_revision,omitempty"` // as in Heartbeats
+	// For ReadCopy. It is empty at the end of the file.
+	Data []byte `protobuf:"bytes,8,opt,name=data,proto3" json:"data,omitempty"`
+	// For CompareRequest. Only hashes with the same basis are comparable.
+	Basis         uint64 `protobuf:"fixed64,9,opt,name=basis,proto3" json:"basis,omitempty"`
+	Hash          uint64 `protobuf:"fixed64,10,opt,name=hash,proto3" json:"hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IntegrityReply) Reset() {
+	*x = IntegrityReply{}
+	mi := &file_peerpb_peer_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IntegrityReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IntegrityReply) ProtoMessage() {}
+
+func (x *IntegrityReply) ProtoReflect() protoreflect.Message {
+	mi := &file_peerpb_peer_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IntegrityReply.ProtoReflect.Descriptor instead.
+func (*IntegrityReply) Descriptor() ([]byte, []int) {
+	return file_peerpb_peer_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *IntegrityReply) GetState() IntegrityReply_State {
+	if x != nil {
+		return x.State
+	}
+	return IntegrityReply_STATE_UNSPECIFIED
+}
+
+func (x *IntegrityReply) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetLastIndex() uint64 {
+	if x != nil {
+		return x.LastIndex
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+func (x *IntegrityReply) GetCopy() uint64 {
+	if x != nil {
+		return x.Copy
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetSize() int64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetPermissionsRevision() uint64 {
+	if x != nil {
+		return x.PermissionsRevision
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *IntegrityReply) GetBasis() uint64 {
+	if x != nil {
+		return x.Basis
+	}
+	return 0
+}
+
+func (x *IntegrityReply) GetHash() uint64 {
+	if x != nil {
+		return x.Hash
+	}
+	return 0
+}
+
 var File_peerpb_peer_proto protoreflect.FileDescriptor
 
 const file_peerpb_peer_proto_rawDesc = "" +
@@ -5306,7 +5821,45 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\a_layout\"j\n" +
 	"\x0fTxnResultsReply\x12+\n" +
 	"\aresults\x18\x01 \x03(\v2\x11.kvd.v1.TxnResultR\aresults\x12*\n" +
-	"\x11exceeds_max_bytes\x18\x02 \x01(\bR\x0fexceedsMaxBytes*\x8c\x02\n" +
+	"\x11exceeds_max_bytes\x18\x02 \x01(\bR\x0fexceedsMaxBytes\"\x88\x02\n" +
+	"\x10IntegrityRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x124\n" +
+	"\topen_copy\x18\x02 \x01(\v2\x15.kvd.peer.v1.OpenCopyH\x00R\bopenCopy\x124\n" +
+	"\tread_copy\x18\x03 \x01(\v2\x15.kvd.peer.v1.ReadCopyH\x00R\breadCopy\x127\n" +
+	"\acompare\x18\x04 \x01(\v2\x1b.kvd.peer.v1.CompareRequestH\x00R\acompare\x123\n" +
+	"\boutvoted\x18\x05 \x01(\v2\x15.kvd.peer.v1.OutvotedH\x00R\boutvotedB\x04\n" +
+	"\x02op\"K\n" +
+	"\bOpenCopy\x12\x1b\n" +
+	"\tmin_index\x18\x01 \x01(\x04R\bminIndex\x12\"\n" +
+	"\flinearizable\x18\x02 \x01(\bR\flinearizable\"6\n" +
+	"\bReadCopy\x12\x12\n" +
+	"\x04copy\x18\x01 \x01(\x06R\x04copy\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"T\n" +
+	"\x0eCompareRequest\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\":\n" +
+	"\bOutvoted\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x92\x03\n" +
+	"\x0eIntegrityReply\x127\n" +
+	"\x05state\x18\x01 \x01(\x0e2!.kvd.peer.v1.IntegrityReply.StateR\x05state\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x1d\n" +
+	"\n" +
+	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12\x1a\n" +
+	"\bstopping\x18\x04 \x01(\bR\bstopping\x12\x12\n" +
+	"\x04copy\x18\x05 \x01(\x06R\x04copy\x12\x12\n" +
+	"\x04size\x18\x06 \x01(\x03R\x04size\x121\n" +
+	"\x14permissions_revision\x18\a \x01(\x04R\x13permissionsRevision\x12\x12\n" +
+	"\x04data\x18\b \x01(\fR\x04data\x12\x14\n" +
+	"\x05basis\x18\t \x01(\x06R\x05basis\x12\x12\n" +
+	"\x04hash\x18\n" +
+	" \x01(\x06R\x04hash\"[\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
+	"\rSTATE_CORRUPT\x10\x01\x12\x14\n" +
+	"\x10STATE_UNVERIFIED\x10\x02\x12\x12\n" +
+	"\x0eSTATE_VERIFIED\x10\x03*\x8c\x02\n" +
 	"\aRefusal\x12\x10\n" +
 	"\fREFUSAL_NONE\x10\x00\x12\x13\n" +
 	"\x0fREFUSAL_VERSION\x10\x01\x12\x1b\n" +
@@ -5334,171 +5887,183 @@ func file_peerpb_peer_proto_rawDescGZIP() []byte {
 	return file_peerpb_peer_proto_rawDescData
 }
 
-var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_peerpb_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_peerpb_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
 var file_peerpb_peer_proto_goTypes = []any{
 	(Refusal)(0),                     // 0: kvd.peer.v1.Refusal
-	(*Hello)(nil),                    // 1: kvd.peer.v1.Hello
-	(*HelloReply)(nil),               // 2: kvd.peer.v1.HelloReply
-	(*Failure)(nil),                  // 3: kvd.peer.v1.Failure
-	(*AppendRequest)(nil),            // 4: kvd.peer.v1.AppendRequest
-	(*LogRecord)(nil),                // 5: kvd.peer.v1.LogRecord
-	(*AppendResponse)(nil),           // 6: kvd.peer.v1.AppendResponse
-	(*VoteRequest)(nil),              // 7: kvd.peer.v1.VoteRequest
-	(*VoteResponse)(nil),             // 8: kvd.peer.v1.VoteResponse
-	(*TimeoutNowRequest)(nil),        // 9: kvd.peer.v1.TimeoutNowRequest
-	(*TimeoutNowResponse)(nil),       // 10: kvd.peer.v1.TimeoutNowResponse
-	(*Heartbeats)(nil),               // 11: kvd.peer.v1.Heartbeats
-	(*Heartbeat)(nil),                // 12: kvd.peer.v1.Heartbeat
-	(*HeartbeatsReply)(nil),          // 13: kvd.peer.v1.HeartbeatsReply
-	(*HeartbeatResult)(nil),          // 14: kvd.peer.v1.HeartbeatResult
-	(*CallRequest)(nil),              // 15: kvd.peer.v1.CallRequest
-	(*CallResponse)(nil),             // 16: kvd.peer.v1.CallResponse
-	(*JoinRequest)(nil),              // 17: kvd.peer.v1.JoinRequest
-	(*JoinReply)(nil),                // 18: kvd.peer.v1.JoinReply
-	(*Founder)(nil),                  // 19: kvd.peer.v1.Founder
-	(*BootstrapPlan)(nil),            // 20: kvd.peer.v1.BootstrapPlan
-	(*NodeReport)(nil),               // 21: kvd.peer.v1.NodeReport
-	(*ReplicaReport)(nil),            // 22: kvd.peer.v1.ReplicaReport
-	(*PrefixUsage)(nil),              // 23: kvd.peer.v1.PrefixUsage
-	(*MoveReport)(nil),               // 24: kvd.peer.v1.MoveReport
-	(*SlotLoad)(nil),                 // 25: kvd.peer.v1.SlotLoad
-	(*MemberReport)(nil),             // 26: kvd.peer.v1.MemberReport
-	(*SnapshotBegin)(nil),            // 27: kvd.peer.v1.SnapshotBegin
-	(*SnapshotProgress)(nil),         // 28: kvd.peer.v1.SnapshotProgress
-	(*SnapshotResponse)(nil),         // 29: kvd.peer.v1.SnapshotResponse
-	(*ShardRequest)(nil),             // 30: kvd.peer.v1.ShardRequest
-	(*ShardReply)(nil),               // 31: kvd.peer.v1.ShardReply
-	(*SlotsReply)(nil),               // 32: kvd.peer.v1.SlotsReply
-	(*FormerSlots)(nil),              // 33: kvd.peer.v1.FormerSlots
-	(*CopyRequest)(nil),              // 34: kvd.peer.v1.CopyRequest
-	(*CopyReply)(nil),                // 35: kvd.peer.v1.CopyReply
-	(*MetaRequest)(nil),              // 36: kvd.peer.v1.MetaRequest
-	(*NodeChange)(nil),               // 37: kvd.peer.v1.NodeChange
-	(*ShardChange)(nil),              // 38: kvd.peer.v1.ShardChange
-	(*CreateKeyspace)(nil),           // 39: kvd.peer.v1.CreateKeyspace
-	(*PolicyChange)(nil),             // 40: kvd.peer.v1.PolicyChange
-	(*MetaReply)(nil),                // 41: kvd.peer.v1.MetaReply
-	(*QuotaUsage)(nil),               // 42: kvd.peer.v1.QuotaUsage
-	(*AccessRequest)(nil),            // 43: kvd.peer.v1.AccessRequest
-	(*AccessReply)(nil),              // 44: kvd.peer.v1.AccessReply
-	(*AccessAwait)(nil),              // 45: kvd.peer.v1.AccessAwait
-	(*AccessRecords)(nil),            // 46: kvd.peer.v1.AccessRecords
-	(*LeaseRegisterSlotReply)(nil),   // 47: kvd.peer.v1.LeaseRegisterSlotReply
-	(*LeaseDropReply)(nil),           // 48: kvd.peer.v1.LeaseDropReply
-	(*PrepareReply)(nil),             // 49: kvd.peer.v1.PrepareReply
-	(*ResolveRequest)(nil),           // 50: kvd.peer.v1.ResolveRequest
-	(*ResolveReply)(nil),             // 51: kvd.peer.v1.ResolveReply
-	(*RoundRequest)(nil),             // 52: kvd.peer.v1.RoundRequest
-	(*RoundReply)(nil),               // 53: kvd.peer.v1.RoundReply
-	(*InquireRequest)(nil),           // 54: kvd.peer.v1.InquireRequest
-	(*InquireReply)(nil),             // 55: kvd.peer.v1.InquireReply
-	(*Verdict)(nil),                  // 56: kvd.peer.v1.Verdict
-	(*TxnResultsRequest)(nil),        // 57: kvd.peer.v1.TxnResultsRequest
-	(*TxnResultsReply)(nil),          // 58: kvd.peer.v1.TxnResultsReply
-	(*kvdpb.Node)(nil),               // 59: kvd.v1.Node
-	(*kvdpb.ClusterMap)(nil),         // 60: kvd.v1.ClusterMap
-	(*logpb.Prepare)(nil),            // 61: kvd.log.v1.Prepare
-	(*logpb.LeaseRegisterSlot)(nil),  // 62: kvd.log.v1.LeaseRegisterSlot
-	(*logpb.LeaseDrop)(nil),          // 63: kvd.log.v1.LeaseDrop
-	(*logpb.Version)(nil),            // 64: kvd.log.v1.Version
-	(*logpb.SlotRecord)(nil),         // 65: kvd.log.v1.SlotRecord
-	(*kvdpb.RecoveryPlan)(nil),       // 66: kvd.v1.RecoveryPlan
-	(*kvdpb.NoteArchiveRequest)(nil), // 67: kvd.v1.NoteArchiveRequest
-	(kvdpb.Wish_State)(0),            // 68: kvd.v1.Wish.State
-	(*kvdpb.Policy)(nil),             // 69: kvd.v1.Policy
-	(*kvdpb.Member)(nil),             // 70: kvd.v1.Member
-	(*kvdpb.ClusterState)(nil),       // 71: kvd.v1.ClusterState
-	(*kvdpb.Space)(nil),              // 72: kvd.v1.Space
-	(*kvdpb.ArchiveNote)(nil),        // 73: kvd.v1.ArchiveNote
-	(*kvdpb.QuotaUse)(nil),           // 74: kvd.v1.QuotaUse
-	(*kvdpb.AccessChange)(nil),       // 75: kvd.v1.AccessChange
-	(*kvdpb.AccessState)(nil),        // 76: kvd.v1.AccessState
-	(*kvdpb.Role)(nil),               // 77: kvd.v1.Role
-	(*kvdpb.User)(nil),               // 78: kvd.v1.User
-	(*kvdpb.Token)(nil),              // 79: kvd.v1.Token
-	(*logpb.LeaseSlot)(nil),          // 80: kvd.log.v1.LeaseSlot
-	(*logpb.BranchRejections)(nil),   // 81: kvd.log.v1.BranchRejections
-	(*logpb.Resolve)(nil),            // 82: kvd.log.v1.Resolve
-	(*logpb.TxnID)(nil),              // 83: kvd.log.v1.TxnID
-	(*kvdpb.TxnOp)(nil),              // 84: kvd.v1.TxnOp
-	(*kvdpb.TxnResult)(nil),          // 85: kvd.v1.TxnResult
+	(IntegrityReply_State)(0),        // 1: kvd.peer.v1.IntegrityReply.State
+	(*Hello)(nil),                    // 2: kvd.peer.v1.Hello
+	(*HelloReply)(nil),               // 3: kvd.peer.v1.HelloReply
+	(*Failure)(nil),                  // 4: kvd.peer.v1.Failure
+	(*AppendRequest)(nil),            // 5: kvd.peer.v1.AppendRequest
+	(*LogRecord)(nil),                // 6: kvd.peer.v1.LogRecord
+	(*AppendResponse)(nil),           // 7: kvd.peer.v1.AppendResponse
+	(*VoteRequest)(nil),              // 8: kvd.peer.v1.VoteRequest
+	(*VoteResponse)(nil),             // 9: kvd.peer.v1.VoteResponse
+	(*TimeoutNowRequest)(nil),        // 10: kvd.peer.v1.TimeoutNowRequest
+	(*TimeoutNowResponse)(nil),       // 11: kvd.peer.v1.TimeoutNowResponse
+	(*Heartbeats)(nil),               // 12: kvd.peer.v1.Heartbeats
+	(*Heartbeat)(nil),                // 13: kvd.peer.v1.Heartbeat
+	(*HeartbeatsReply)(nil),          // 14: kvd.peer.v1.HeartbeatsReply
+	(*HeartbeatResult)(nil),          // 15: kvd.peer.v1.HeartbeatResult
+	(*CallRequest)(nil),              // 16: kvd.peer.v1.CallRequest
+	(*CallResponse)(nil),             // 17: kvd.peer.v1.CallResponse
+	(*JoinRequest)(nil),              // 18: kvd.peer.v1.JoinRequest
+	(*JoinReply)(nil),                // 19: kvd.peer.v1.JoinReply
+	(*Founder)(nil),                  // 20: kvd.peer.v1.Founder
+	(*BootstrapPlan)(nil),            // 21: kvd.peer.v1.BootstrapPlan
+	(*NodeReport)(nil),               // 22: kvd.peer.v1.NodeReport
+	(*ReplicaReport)(nil),            // 23: kvd.peer.v1.ReplicaReport
+	(*PrefixUsage)(nil),              // 24: kvd.peer.v1.PrefixUsage
+	(*MoveReport)(nil),               // 25: kvd.peer.v1.MoveReport
+	(*SlotLoad)(nil),                 // 26: kvd.peer.v1.SlotLoad
+	(*MemberReport)(nil),             // 27: kvd.peer.v1.MemberReport
+	(*SnapshotBegin)(nil),            // 28: kvd.peer.v1.SnapshotBegin
+	(*SnapshotProgress)(nil),         // 29: kvd.peer.v1.SnapshotProgress
+	(*SnapshotResponse)(nil),         // 30: kvd.peer.v1.SnapshotResponse
+	(*ShardRequest)(nil),             // 31: kvd.peer.v1.ShardRequest
+	(*ShardReply)(nil),               // 32: kvd.peer.v1.ShardReply
+	(*SlotsReply)(nil),               // 33: kvd.peer.v1.SlotsReply
+	(*FormerSlots)(nil),              // 34: kvd.peer.v1.FormerSlots
+	(*CopyRequest)(nil),              // 35: kvd.peer.v1.CopyRequest
+	(*CopyReply)(nil),                // 36: kvd.peer.v1.CopyReply
+	(*MetaRequest)(nil),              // 37: kvd.peer.v1.MetaRequest
+	(*NodeChange)(nil),               // 38: kvd.peer.v1.NodeChange
+	(*ShardChange)(nil),              // 39: kvd.peer.v1.ShardChange
+	(*CreateKeyspace)(nil),           // 40: kvd.peer.v1.CreateKeyspace
+	(*PolicyChange)(nil),             // 41: kvd.peer.v1.PolicyChange
+	(*MetaReply)(nil),                // 42: kvd.peer.v1.MetaReply
+	(*QuotaUsage)(nil),               // 43: kvd.peer.v1.QuotaUsage
+	(*AccessRequest)(nil),            // 44: kvd.peer.v1.AccessRequest
+	(*AccessReply)(nil),              // 45: kvd.peer.v1.AccessReply
+	(*AccessAwait)(nil),              // 46: kvd.peer.v1.AccessAwait
+	(*AccessRecords)(nil),            // 47: kvd.peer.v1.AccessRecords
+	(*LeaseRegisterSlotReply)(nil),   // 48: kvd.peer.v1.LeaseRegisterSlotReply
+	(*LeaseDropReply)(nil),           // 49: kvd.peer.v1.LeaseDropReply
+	(*PrepareReply)(nil),             // 50: kvd.peer.v1.PrepareReply
+	(*ResolveRequest)(nil),           // 51: kvd.peer.v1.ResolveRequest
+	(*ResolveReply)(nil),             // 52: kvd.peer.v1.ResolveReply
+	(*RoundRequest)(nil),             // 53: kvd.peer.v1.RoundRequest
+	(*RoundReply)(nil),               // 54: kvd.peer.v1.RoundReply
+	(*InquireRequest)(nil),           // 55: kvd.peer.v1.InquireRequest
+	(*InquireReply)(nil),             // 56: kvd.peer.v1.InquireReply
+	(*Verdict)(nil),                  // 57: kvd.peer.v1.Verdict
+	(*TxnResultsRequest)(nil),        // 58: kvd.peer.v1.TxnResultsRequest
+	(*TxnResultsReply)(nil),          // 59: kvd.peer.v1.TxnResultsReply
+	(*IntegrityRequest)(nil),         // 60: kvd.peer.v1.IntegrityRequest
+	(*OpenCopy)(nil),                 // 61: kvd.peer.v1.OpenCopy
+	(*ReadCopy)(nil),                 // 62: kvd.peer.v1.ReadCopy
+	(*CompareRequest)(nil),           // 63: kvd.peer.v1.CompareRequest
+	(*Outvoted)(nil),                 // 64: kvd.peer.v1.Outvoted
+	(*IntegrityReply)(nil),           // 65: kvd.peer.v1.IntegrityReply
+	(*kvdpb.Node)(nil),               // 66: kvd.v1.Node
+	(*kvdpb.ClusterMap)(nil),         // 67: kvd.v1.ClusterMap
+	(*logpb.Prepare)(nil),            // 68: kvd.log.v1.Prepare
+	(*logpb.LeaseRegisterSlot)(nil),  // 69: kvd.log.v1.LeaseRegisterSlot
+	(*logpb.LeaseDrop)(nil),          // 70: kvd.log.v1.LeaseDrop
+	(*logpb.Version)(nil),            // 71: kvd.log.v1.Version
+	(*logpb.SlotRecord)(nil),         // 72: kvd.log.v1.SlotRecord
+	(*kvdpb.RecoveryPlan)(nil),       // 73: kvd.v1.RecoveryPlan
+	(*kvdpb.NoteArchiveRequest)(nil), // 74: kvd.v1.NoteArchiveRequest
+	(kvdpb.Wish_State)(0),            // 75: kvd.v1.Wish.State
+	(*kvdpb.Policy)(nil),             // 76: kvd.v1.Policy
+	(*kvdpb.Member)(nil),             // 77: kvd.v1.Member
+	(*kvdpb.ClusterState)(nil),       // 78: kvd.v1.ClusterState
+	(*kvdpb.Space)(nil),              // 79: kvd.v1.Space
+	(*kvdpb.ArchiveNote)(nil),        // 80: kvd.v1.ArchiveNote
+	(*kvdpb.QuotaUse)(nil),           // 81: kvd.v1.QuotaUse
+	(*kvdpb.AccessChange)(nil),       // 82: kvd.v1.AccessChange
+	(*kvdpb.AccessState)(nil),        // 83: kvd.v1.AccessState
+	(*kvdpb.Role)(nil),               // 84: kvd.v1.Role
+	(*kvdpb.User)(nil),               // 85: kvd.v1.User
+	(*kvdpb.Token)(nil),              // 86: kvd.v1.Token
+	(*logpb.LeaseSlot)(nil),          // 87: kvd.log.v1.LeaseSlot
+	(*logpb.BranchRejections)(nil),   // 88: kvd.log.v1.BranchRejections
+	(*logpb.Resolve)(nil),            // 89: kvd.log.v1.Resolve
+	(*logpb.TxnID)(nil),              // 90: kvd.log.v1.TxnID
+	(*kvdpb.TxnOp)(nil),              // 91: kvd.v1.TxnOp
+	(*kvdpb.TxnResult)(nil),          // 92: kvd.v1.TxnResult
 }
 var file_peerpb_peer_proto_depIdxs = []int32{
 	0,  // 0: kvd.peer.v1.HelloReply.rejection:type_name -> kvd.peer.v1.Refusal
-	5,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
-	12, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
-	14, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
-	59, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
-	20, // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
-	19, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
-	60, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
-	22, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
-	26, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
-	24, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
-	25, // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
-	23, // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
-	61, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
-	50, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	54, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
-	57, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
-	62, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
-	63, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
-	36, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
-	34, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
-	52, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
-	49, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
-	51, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
-	55, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
-	58, // 25: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
-	47, // 26: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
-	48, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
-	41, // 28: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
-	35, // 29: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
-	32, // 30: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
-	53, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
-	33, // 32: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
-	64, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
-	65, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
-	21, // 35: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
-	37, // 36: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
-	40, // 37: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
-	59, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
-	66, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
-	43, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
-	39, // 41: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
-	67, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
-	38, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
-	68, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
-	69, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
-	69, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
-	70, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
-	71, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
-	60, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
-	44, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
-	72, // 51: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
-	73, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
-	42, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
-	74, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
-	75, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
-	76, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
-	77, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
-	78, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
-	79, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
-	80, // 60: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
-	81, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
-	82, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
-	50, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
-	49, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
-	83, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
-	56, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
-	84, // 67: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
-	85, // 68: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
-	69, // [69:69] is the sub-list for method output_type
-	69, // [69:69] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	6,  // 1: kvd.peer.v1.AppendRequest.records:type_name -> kvd.peer.v1.LogRecord
+	13, // 2: kvd.peer.v1.Heartbeats.beats:type_name -> kvd.peer.v1.Heartbeat
+	15, // 3: kvd.peer.v1.HeartbeatsReply.results:type_name -> kvd.peer.v1.HeartbeatResult
+	66, // 4: kvd.peer.v1.JoinRequest.node:type_name -> kvd.v1.Node
+	21, // 5: kvd.peer.v1.JoinReply.bootstrap_plan:type_name -> kvd.peer.v1.BootstrapPlan
+	20, // 6: kvd.peer.v1.JoinReply.founders:type_name -> kvd.peer.v1.Founder
+	67, // 7: kvd.peer.v1.JoinReply.map:type_name -> kvd.v1.ClusterMap
+	23, // 8: kvd.peer.v1.NodeReport.replicas:type_name -> kvd.peer.v1.ReplicaReport
+	27, // 9: kvd.peer.v1.ReplicaReport.members:type_name -> kvd.peer.v1.MemberReport
+	25, // 10: kvd.peer.v1.ReplicaReport.moves:type_name -> kvd.peer.v1.MoveReport
+	26, // 11: kvd.peer.v1.ReplicaReport.hot_slots:type_name -> kvd.peer.v1.SlotLoad
+	24, // 12: kvd.peer.v1.ReplicaReport.quota_usage:type_name -> kvd.peer.v1.PrefixUsage
+	68, // 13: kvd.peer.v1.ShardRequest.prepare:type_name -> kvd.log.v1.Prepare
+	51, // 14: kvd.peer.v1.ShardRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	55, // 15: kvd.peer.v1.ShardRequest.inquire:type_name -> kvd.peer.v1.InquireRequest
+	58, // 16: kvd.peer.v1.ShardRequest.txn_results:type_name -> kvd.peer.v1.TxnResultsRequest
+	69, // 17: kvd.peer.v1.ShardRequest.lease_register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	70, // 18: kvd.peer.v1.ShardRequest.lease_drop:type_name -> kvd.log.v1.LeaseDrop
+	37, // 19: kvd.peer.v1.ShardRequest.meta:type_name -> kvd.peer.v1.MetaRequest
+	35, // 20: kvd.peer.v1.ShardRequest.copy:type_name -> kvd.peer.v1.CopyRequest
+	53, // 21: kvd.peer.v1.ShardRequest.round:type_name -> kvd.peer.v1.RoundRequest
+	50, // 22: kvd.peer.v1.ShardReply.prepare:type_name -> kvd.peer.v1.PrepareReply
+	52, // 23: kvd.peer.v1.ShardReply.resolve:type_name -> kvd.peer.v1.ResolveReply
+	56, // 24: kvd.peer.v1.ShardReply.inquire:type_name -> kvd.peer.v1.InquireReply
+	59, // 25: kvd.peer.v1.ShardReply.txn_results:type_name -> kvd.peer.v1.TxnResultsReply
+	48, // 26: kvd.peer.v1.ShardReply.lease_register_slot:type_name -> kvd.peer.v1.LeaseRegisterSlotReply
+	49, // 27: kvd.peer.v1.ShardReply.lease_drop:type_name -> kvd.peer.v1.LeaseDropReply
+	42, // 28: kvd.peer.v1.ShardReply.meta:type_name -> kvd.peer.v1.MetaReply
+	36, // 29: kvd.peer.v1.ShardReply.copy:type_name -> kvd.peer.v1.CopyReply
+	33, // 30: kvd.peer.v1.ShardReply.slots:type_name -> kvd.peer.v1.SlotsReply
+	54, // 31: kvd.peer.v1.ShardReply.round:type_name -> kvd.peer.v1.RoundReply
+	34, // 32: kvd.peer.v1.SlotsReply.former_slots:type_name -> kvd.peer.v1.FormerSlots
+	71, // 33: kvd.peer.v1.CopyReply.versions:type_name -> kvd.log.v1.Version
+	72, // 34: kvd.peer.v1.CopyReply.records:type_name -> kvd.log.v1.SlotRecord
+	22, // 35: kvd.peer.v1.MetaRequest.report:type_name -> kvd.peer.v1.NodeReport
+	38, // 36: kvd.peer.v1.MetaRequest.node_change:type_name -> kvd.peer.v1.NodeChange
+	41, // 37: kvd.peer.v1.MetaRequest.policy:type_name -> kvd.peer.v1.PolicyChange
+	66, // 38: kvd.peer.v1.MetaRequest.join:type_name -> kvd.v1.Node
+	73, // 39: kvd.peer.v1.MetaRequest.recover:type_name -> kvd.v1.RecoveryPlan
+	44, // 40: kvd.peer.v1.MetaRequest.access:type_name -> kvd.peer.v1.AccessRequest
+	40, // 41: kvd.peer.v1.MetaRequest.create_keyspace:type_name -> kvd.peer.v1.CreateKeyspace
+	74, // 42: kvd.peer.v1.MetaRequest.archive:type_name -> kvd.v1.NoteArchiveRequest
+	39, // 43: kvd.peer.v1.MetaRequest.shards:type_name -> kvd.peer.v1.ShardChange
+	75, // 44: kvd.peer.v1.NodeChange.state:type_name -> kvd.v1.Wish.State
+	76, // 45: kvd.peer.v1.PolicyChange.from:type_name -> kvd.v1.Policy
+	76, // 46: kvd.peer.v1.PolicyChange.to:type_name -> kvd.v1.Policy
+	77, // 47: kvd.peer.v1.MetaReply.members:type_name -> kvd.v1.Member
+	78, // 48: kvd.peer.v1.MetaReply.state:type_name -> kvd.v1.ClusterState
+	67, // 49: kvd.peer.v1.MetaReply.map:type_name -> kvd.v1.ClusterMap
+	45, // 50: kvd.peer.v1.MetaReply.access:type_name -> kvd.peer.v1.AccessReply
+	79, // 51: kvd.peer.v1.MetaReply.keyspace:type_name -> kvd.v1.Space
+	80, // 52: kvd.peer.v1.MetaReply.archives:type_name -> kvd.v1.ArchiveNote
+	43, // 53: kvd.peer.v1.MetaReply.quotas:type_name -> kvd.peer.v1.QuotaUsage
+	81, // 54: kvd.peer.v1.QuotaUsage.quotas:type_name -> kvd.v1.QuotaUse
+	82, // 55: kvd.peer.v1.AccessRequest.change:type_name -> kvd.v1.AccessChange
+	83, // 56: kvd.peer.v1.AccessRecords.state:type_name -> kvd.v1.AccessState
+	84, // 57: kvd.peer.v1.AccessRecords.roles:type_name -> kvd.v1.Role
+	85, // 58: kvd.peer.v1.AccessRecords.users:type_name -> kvd.v1.User
+	86, // 59: kvd.peer.v1.AccessRecords.tokens:type_name -> kvd.v1.Token
+	87, // 60: kvd.peer.v1.LeaseDropReply.remaining:type_name -> kvd.log.v1.LeaseSlot
+	88, // 61: kvd.peer.v1.PrepareReply.rejections:type_name -> kvd.log.v1.BranchRejections
+	89, // 62: kvd.peer.v1.ResolveRequest.resolves:type_name -> kvd.log.v1.Resolve
+	51, // 63: kvd.peer.v1.RoundRequest.resolve:type_name -> kvd.peer.v1.ResolveRequest
+	50, // 64: kvd.peer.v1.RoundReply.prepares:type_name -> kvd.peer.v1.PrepareReply
+	90, // 65: kvd.peer.v1.InquireRequest.ids:type_name -> kvd.log.v1.TxnID
+	57, // 66: kvd.peer.v1.InquireReply.verdicts:type_name -> kvd.peer.v1.Verdict
+	91, // 67: kvd.peer.v1.TxnResultsRequest.ops:type_name -> kvd.v1.TxnOp
+	92, // 68: kvd.peer.v1.TxnResultsReply.results:type_name -> kvd.v1.TxnResult
+	61, // 69: kvd.peer.v1.IntegrityRequest.open_copy:type_name -> kvd.peer.v1.OpenCopy
+	62, // 70: kvd.peer.v1.IntegrityRequest.read_copy:type_name -> kvd.peer.v1.ReadCopy
+	63, // 71: kvd.peer.v1.IntegrityRequest.compare:type_name -> kvd.peer.v1.CompareRequest
+	64, // 72: kvd.peer.v1.IntegrityRequest.outvoted:type_name -> kvd.peer.v1.Outvoted
+	1,  // 73: kvd.peer.v1.IntegrityReply.state:type_name -> kvd.peer.v1.IntegrityReply.State
+	74, // [74:74] is the sub-list for method output_type
+	74, // [74:74] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_peerpb_peer_proto_init() }
@@ -5546,13 +6111,19 @@ func file_peerpb_peer_proto_init() {
 		(*MetaRequest_Shards)(nil),
 	}
 	file_peerpb_peer_proto_msgTypes[56].OneofWrappers = []any{}
+	file_peerpb_peer_proto_msgTypes[58].OneofWrappers = []any{
+		(*IntegrityRequest_OpenCopy)(nil),
+		(*IntegrityRequest_ReadCopy)(nil),
+		(*IntegrityRequest_Compare)(nil),
+		(*IntegrityRequest_Outvoted)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_peerpb_peer_proto_rawDesc), len(file_peerpb_peer_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   58,
+			NumEnums:      2,
+			NumMessages:   64,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

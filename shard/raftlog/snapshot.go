@@ -106,6 +106,19 @@ func (l *Log) SkipTrimmed(a *raft.AppendEntriesRequest) error {
 	return nil
 }
 
+// OldestContinuedIndex returns the index of the oldest snapshot that, together with the log, has every entry that the
+// replica has acknowledged. known is false if the log is empty, so that the replica's data file was the only record of them.
+func (l *Log) OldestContinuedIndex() (index uint64, known bool) {
+	first, last := l.indexRange()
+	if committed := l.committed.Load(); committed > last {
+		index = committed
+	}
+	if first == 0 {
+		return index, false
+	}
+	return max(index, first-1), true
+}
+
 // ResetIfBehind reconciles the log with the store, which has applied all entries up to the given index and term. It is
 // called at startup, before Raft reads the log. If the process crashed just after installing a snapshot, the log may end
 // before index or hold a different entry there. All entries are then deleted, but the term and vote are kept. ErrLost

@@ -86,6 +86,14 @@ func (l *Log) SetUint64(key []byte, value uint64) error {
 	}
 }
 
+// RaiseTerm stores a term, unless the current one is at least as high. Raft must not be running.
+func (l *Log) RaiseTerm(term uint64) error {
+	l.stable.mu.Lock()
+	term = max(term, l.stable.term)
+	l.stable.mu.Unlock()
+	return l.setTerm(term)
+}
+
 func (l *Log) setTerm(term uint64) error {
 	l.stable.mu.Lock()
 	old := l.stable.term

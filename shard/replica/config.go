@@ -76,6 +76,11 @@ type Host interface {
 	UnreachableSinceStart(node string) time.Duration
 	// Fail makes the node stop serving, because its disk can no longer be trusted. It does not wait.
 	Fail(err error)
+	// OnCorruption makes the node close and repair its corrupt replicas. It does not wait.
+	OnCorruption()
+	// VerifiedVoter returns another node that could lead instead of r, and has a verified data file, or "" if there is none.
+	// It fails if too few voters respond to tell.
+	VerifiedVoter(ctx context.Context, r *Replica) (node string, err error)
 	// OnStep is called at each step of a cross-shard transaction, and of a change of replicas. It may block.
 	OnStep(step TxnStep)
 

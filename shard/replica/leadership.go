@@ -48,6 +48,10 @@ func (r *Replica) awaitLeadership(ctx context.Context) (*Leadership, error) {
 // beginLeadership prepares the replica to serve in a new term. proved is a time at which it certainly led. Everything
 // that was acknowledged by then is applied here.
 func (r *Replica) beginLeadership(ctx context.Context, t *consensus.Leadership, proved time.Time) error {
+	if err := r.yieldIfUnverified(ctx); err != nil {
+		return err
+	}
+
 	r.readIndex.setProved(proved)
 	if r.store.State().Slots == nil {
 		if err := r.initSlots(ctx, t); err != nil {

@@ -69,6 +69,9 @@ type Replica struct {
 	checkpointed     chan struct{}                     // signalled after each checkpoint
 	rejectedSnapshot atomic.Pointer[snapshotRejection] // last snapshot that did not fit on the disk
 
+	corruption atomic.Pointer[error] // see Corruption
+	corrupted  chan struct{}         // closed when corruption is set
+
 	stopWaiting chan struct{} // closed when callers must stop waiting
 	stop        context.CancelFunc
 	background  sync.WaitGroup
@@ -84,6 +87,7 @@ func Open(cfg Config) (_ *Replica, err error) {
 		logger:       cfg.Logger.With("shard", cfg.Shard),
 		metrics:      cfg.Metrics.forShard(cfg.Shard),
 		checkpointed: make(chan struct{}, 1),
+		corrupted:    make(chan struct{}),
 		stopWaiting:  make(chan struct{}),
 		drained:      make(chan struct{}),
 	}
@@ -121,11 +125,13 @@ func Open(cfg Config) (_ *Replica, err error) {
 		return nil, errors.Join(err, r.closeFiles())
 	}
 
-	for _, run := range []func(context.Context){r.group.Run, r.proposer.run, r.readIndex.run, r.upgradeStore} {
+	for _, run := range []func(context.Context){r.group.Run, r.proposer.run, r.readIndex.run, r.upgradeStore, r.stopIfCorrupt} {
 		r.background.Go(func() { run(ctx) })
 	}
 
-	leaderTasks := []func(context.Context, uint64){r.txns.RunAsLeader, r.expireHistoryHolds, r.reconcileMembers, r.finishRecovery}
+	leaderTasks := []func(context.Context, uint64){
+		r.txns.RunAsLeader, r.expireHistoryHolds, r.reconcileMembers, r.finishRecovery, r.yieldWhileUnverified,
+	}
 	if r.id == meta.ShardID {
 		leaderTasks = append(leaderTasks, cfg.Controller.RunAsLeader)
 	} else {
@@ -224,6 +230,11 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 	logTrimmed := err == nil && first > 1
 	if logTrimmed && meta.Index == 0 {
 		return errors.Join(missingDataError(path, first), r.log.Close(), r.store.Close())
+	}
+	if logTrimmed && meta.Index+1 < first {
+		err := fmt.Errorf("open store of shard %d: %w: it has lost a checkpoint, and ends at entry %d, but the log begins at %d",
+			r.id, store.ErrCorrupt, meta.Index, first)
+		return errors.Join(err, r.log.Close(), r.store.Close())
 	}
 	if err := r.log.ResetIfBehind(meta.Index, meta.Term); err != nil {
 		return errors.Join(fmt.Errorf("reconcile log of shard %d with its store: %w", r.id, err), r.log.Close(), r.store.Close())
@@ -324,9 +335,6 @@ func (r *Replica) RejectedSnapshot() string {
 	return ""
 }
 
-// onFailure reports a failure of this replica to the node.
-func (r *Replica) onFailure(err error) { r.cfg.Host.Fail(fmt.Errorf("shard %d: %w", r.id, err)) }
-
 func (r *Replica) closeFiles() error {
 	return errors.Join(r.snapshots.Close(), r.log.Close(), r.store.Close())
 }
@@ -401,10 +409,14 @@ func (r *Replica) SlotsDigest(
 	return r.fsm.SlotsDigest(ctx, rev, slots, pages)
 }
 
-// Staleness returns how old the data may be that a read of some keys sees here; ok is false if that is unknown. A
-// prepared transaction that writes these keys may have been acknowledged already, so the data may be as old as its
-// preparation.
+// Staleness returns how old the data may be that a read of some keys sees here; ok is false if that is unknown, as on
+// a follower whose data file is not verified. A prepared transaction that writes these keys may have been acknowledged
+// already, so the data may be as old as its preparation.
 func (r *Replica) Staleness(read ...conflict.Access) (age time.Duration, ok bool) {
+	if !r.store.Verified() && !r.IsLeader() {
+		return 0, false
+	}
+
 	// Read the age first: a transaction that was acknowledged before is then either prepared here, or can be read.
 	age, ok = r.age()
 	intents := r.fsm.Intents().Conflicting(read, 0 /* upTo */)
@@ -453,14 +465,14 @@ func (r *Replica) AwaitLeadership(ctx context.Context) (ended <-chan struct{}, e
 // NotLeader returns why this replica does not serve as the leader.
 func (r *Replica) NotLeader() error { return r.group.NotLeader() }
 
-// retire makes the replica stop serving. cause is ErrStopping, or the node's fatal error.
+// retire makes the replica stop serving. See Fail for cause.
 func (r *Replica) retire(cause error) {
 	r.group.Retire(cause)
 	r.stop()
 }
 
 // Fail makes the replica stop serving, and stops its Raft. The replica stays a member of its group. cause is ErrStopping,
-// or the node's fatal error.
+// the replica's corruption, or the node's fatal error.
 func (r *Replica) Fail(cause error) {
 	r.retire(cause)
 	if err := r.group.Close(); err != nil {
@@ -498,7 +510,7 @@ func (r *Replica) Close(ctx context.Context, checkpoint bool) error {
 		return fmt.Errorf("stop shard %d: %w", r.id, err)
 	}
 
-	if checkpoint {
+	if checkpoint && r.Corruption() == nil {
 		err = r.store.Checkpoint(ctx)
 		if errors.Is(err, store.ErrNoSpace) {
 			r.logger.Warn("the log will be replayed at the next start", "error", err)

@@ -33,17 +33,19 @@ func (testHost) CallMeta(context.Context, *peerpb.MetaRequest) (*peerpb.MetaRepl
 	return nil, errors.New("there is no meta shard")
 }
 
-func (testHost) ReportSoon()                                  {}
-func (testHost) NewestPermissions() uint64                    { return 0 }
-func (testHost) UnreachableSinceStart(string) time.Duration   { return 0 }
-func (h testHost) Fail(err error)                             { h.t.Error(err) }
-func (testHost) OnStep(TxnStep)                               {}
-func (testHost) CheckpointSpace() (bytes int64, known bool)   { return 0, false }
-func (testHost) MustTrimLog(bool) bool                        { return false }
-func (testHost) CountWrite(int, int)                          {}
-func (testHost) AdmitEntry(uint32, []byte, int, uint64) error { return nil }
-func (testHost) CheckSpace(uint32) error                      { return nil }
-func (testHost) CheckSpaceForSlots(uint32) error              { return nil }
+func (testHost) ReportSoon()                                             {}
+func (testHost) NewestPermissions() uint64                               { return 0 }
+func (testHost) UnreachableSinceStart(string) time.Duration              { return 0 }
+func (h testHost) Fail(err error)                                        { h.t.Error(err) }
+func (h testHost) OnCorruption()                                         { h.t.Error("the replica is corrupt") }
+func (testHost) VerifiedVoter(context.Context, *Replica) (string, error) { return "", nil }
+func (testHost) OnStep(TxnStep)                                          {}
+func (testHost) CheckpointSpace() (bytes int64, known bool)              { return 0, false }
+func (testHost) MustTrimLog(bool) bool                                   { return false }
+func (testHost) CountWrite(int, int)                                     {}
+func (testHost) AdmitEntry(uint32, []byte, int, uint64) error            { return nil }
+func (testHost) CheckSpace(uint32) error                                 { return nil }
+func (testHost) CheckSpaceForSlots(uint32) error                         { return nil }
 
 func newPutGroup(key, value []byte) *logpb.Group {
 	return &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Put{Put: &logpb.Put{Key: key, Value: value}}}}}

@@ -46,6 +46,9 @@ func (r *Replica) Status() Status {
 
 // CheckReady returns why the replica cannot serve, or nil if it can.
 func (r *Replica) CheckReady() error {
+	if err := r.Corruption(); err != nil {
+		return err
+	}
 	if r.log.Stalled() {
 		if r.log.WaitsForCPU() {
 			return fmt.Errorf("shard %d: this node is starved of CPU", r.id)

@@ -214,6 +214,12 @@ func (t *Transport) Call(ctx context.Context, node string, method uint8, req []b
 	return t.peer(node).link(classFast).call(ctx, method, req)
 }
 
+// CallBulk is Call for large responses from another node. It uses the connection for snapshots, so that they delay no
+// urgent message.
+func (t *Transport) CallBulk(ctx context.Context, node string, method uint8, req []byte) ([]byte, error) {
+	return t.peer(node).link(classSnapshot).call(ctx, method, req)
+}
+
 // call implements Transport.Call on this link.
 func (k *link) call(ctx context.Context, method uint8, req []byte) ([]byte, error) {
 	timeout := callTimeout

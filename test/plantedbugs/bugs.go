@@ -540,5 +540,7 @@ var bugs = append([]bug{
 			  return nil
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
-}, slices.Concat(txnBugs, readBugs, roundBugs, leaseBugs, storeBugs, slowDiskBugs, slowNodeBugs, gatewayBugs, clientBugs, memoryBugs, opsBugs,
-	standbyBugs)...)
+}, slices.Concat(
+	txnBugs, readBugs, roundBugs, leaseBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
+	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs,
+)...)

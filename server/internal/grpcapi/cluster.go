@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -202,9 +203,16 @@ func (s *clusterService) CheckDisk(req *kvdpb.CheckDiskRequest, stream kvdpb.Clu
 		return s.statusError(err, nil)
 	}
 
+	corrupt := s.shardNode.CorruptShards()
+	for _, id := range slices.Sorted(maps.Keys(corrupt)) {
+		if err := stream.Send(&kvdpb.CheckDiskResponse{Shard: &id, Faults: []string{corrupt[id].Error()}}); err != nil {
+			return err
+		}
+	}
+
 	for _, r := range s.shardNode.Replicas() {
 		resp := &kvdpb.CheckDiskResponse{Shard: new(r.ID())}
-		result, err := r.Store().Check(ctx)
+		result, err := r.CheckDisk(ctx)
 		switch {
 		case ctx.Err() != nil:
 			return s.statusError(ctx.Err(), r)

@@ -69,8 +69,8 @@ func staleness(r *shard.Replica, rev uint64, keys []conflict.Access) (age time.D
 	age, known := r.Staleness(keys...)
 	if !known {
 		return 0, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE,
-			"this replica cannot bound its staleness: it has not caught up with a leader since it started, or an earlier transaction "+
-				"is still in progress")
+			"this replica cannot bound its staleness: it has not caught up with a leader or verified its data file since it started, "+
+				"or an earlier transaction is still in progress")
 	}
 	return age, nil
 }

@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -150,7 +151,8 @@ func (s *service) route(perm authz.Permission, h *kvdpb.Header, key []byte) (*sh
 // noReplicaError returns the error for a shard without a replica on this node.
 func (s *service) noReplicaError(m *shard.Map, id uint32) error {
 	if replicas := m.Replicas(id); len(replicas) > 0 {
-		// The client tries the preferred leader next, which knows the current one.
+		// The client tries the preferred leader next, which knows the current one. That may be this node, during a repair.
+		replicas = slices.DeleteFunc(slices.Clone(replicas), func(node string) bool { return node == s.shardNode.ID() })
 		return &shard.WrongNodeError{Shard: id, Replicas: replicas}
 	}
 	e := apierr.Errorf(kvdpb.Reason_REASON_UNKNOWN_SHARD, "shard %d does not exist", id)

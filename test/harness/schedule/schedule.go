@@ -40,6 +40,8 @@ const (
 	SlowCPU     Fault = "slow-cpu"     // its process is suspended for a part of each second
 	FullDisk    Fault = "full-disk"    // its disk has no free space
 	BadDisk     Fault = "bad-disk"     // every write to its disk fails
+	LostWrite   Fault = "lost-write"   // at the end, it crashes, and a page written during the fault has its former content
+	FlippedBit  Fault = "flipped-bit"  // a bit of a data file flips while it runs
 
 	ClockJump   Fault = "clock"  // its wall clock is off by Amount
 	ClockStrobe Fault = "strobe" // its wall clock jumps back and forth
@@ -216,7 +218,7 @@ func Random(rng *rand.Rand, c Config) Schedule {
 		}
 
 		nodeEvents := d.randomSequence(node, begins, d.MeanNodeGap, clusterEvents, Crash, LongCrash,
-			PowerCut, Restart, Pause, HandOver, StalledDisk, SlowDisk, SlowCPU, FullDisk, BadDisk, Wipe, Leave)
+			PowerCut, Restart, Pause, HandOver, StalledDisk, SlowDisk, SlowCPU, FullDisk, BadDisk, LostWrite, FlippedBit, Wipe, Leave)
 		if node == dies {
 			nodeEvents = d.addDeath(node, nodeEvents, clusterEvents)
 		}

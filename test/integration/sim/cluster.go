@@ -91,6 +91,9 @@ type Config struct {
 	OnTxnStep func(node string, step shard.TxnStep)
 	// MemtableBytes is how much data a shard applies before it writes a checkpoint.
 	MemtableBytes int64
+	// ScrubInterval and VerifyAtStartBytes are passed to server.Config.
+	ScrubInterval      time.Duration
+	VerifyAtStartBytes int64
 	// MaxMemory is the memory limit of each node. It defaults to 4 GiB, whatever the host has, so that a seed always
 	// gets the same memory budget.
 	MaxMemory int64
@@ -130,7 +133,8 @@ type Cluster struct {
 	nodes          map[string]*server.Node
 	embedded       map[string]EmbeddedNode // the same nodes, with their gateways
 	disks          map[string]*faultfs.FS
-	occupiedBytes  map[string]int64 // see Occupy
+	corrupted      []corruptedReplica // by CorruptionFaults
+	occupiedBytes  map[string]int64   // see Occupy
 	registries     map[string]*prometheus.Registry
 
 	operator *operator.Operator // nil: not needed yet
@@ -246,35 +250,37 @@ func (c *Cluster) StartNode(name string) {
 
 	defer disk.PauseForks()() // the node opens files that were just closed, and locks them
 	cfg := server.Config{
-		Name:            name,
-		DataDir:         c.dataDir(name),
-		Zone:            c.cfg.Zones[name],
-		ListenClient:    net.JoinHostPort(name, ClientPort),
-		AdvertiseClient: c.cfg.AdvertiseClient[name],
-		ListenPeer:      c.peers[name],
-		ListenHTTP:      net.JoinHostPort(name, HTTPPort),
-		AdminSocket:     net.JoinHostPort(name, AdminPort),
-		ClusterKeyFile:  c.cfg.ClusterKeyFile,
-		InitialUsers:    c.cfg.InitialUsers,
-		AwaitRestore:    c.cfg.AwaitRestore,
-		ListenEtcd:      gatewayAddr(c.cfg.Etcd, EtcdPort),
-		ListenConsul:    gatewayAddr(c.cfg.Consul, ConsulPort),
-		ListenZooKeeper: gatewayAddr(c.cfg.ZooKeeper, ZooKeeperPort),
-		HTTPKeys:        true,
-		InitialCluster:  initial,
-		Shards:          c.cfg.Shards,
-		Timing:          c.cfg.Timing,
-		Retention:       c.cfg.Retention,
-		MemtableBytes:   c.cfg.MemtableBytes,
-		SlowCall:        c.cfg.SlowCall,
-		LogStore:        c.cfg.LogStore,
-		Listen:          host.Listen,
-		Dial:            dial,
-		FS:              c.disks[name],
-		MaxMemory:       cmp.Or(c.cfg.MaxMemory, 4<<30),
-		WallClock:       func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
-		Logger:          log,
-		Registry:        c.registries[name],
+		Name:               name,
+		DataDir:            c.dataDir(name),
+		Zone:               c.cfg.Zones[name],
+		ListenClient:       net.JoinHostPort(name, ClientPort),
+		AdvertiseClient:    c.cfg.AdvertiseClient[name],
+		ListenPeer:         c.peers[name],
+		ListenHTTP:         net.JoinHostPort(name, HTTPPort),
+		AdminSocket:        net.JoinHostPort(name, AdminPort),
+		ClusterKeyFile:     c.cfg.ClusterKeyFile,
+		InitialUsers:       c.cfg.InitialUsers,
+		AwaitRestore:       c.cfg.AwaitRestore,
+		ListenEtcd:         gatewayAddr(c.cfg.Etcd, EtcdPort),
+		ListenConsul:       gatewayAddr(c.cfg.Consul, ConsulPort),
+		ListenZooKeeper:    gatewayAddr(c.cfg.ZooKeeper, ZooKeeperPort),
+		HTTPKeys:           true,
+		InitialCluster:     initial,
+		Shards:             c.cfg.Shards,
+		Timing:             c.cfg.Timing,
+		Retention:          c.cfg.Retention,
+		MemtableBytes:      c.cfg.MemtableBytes,
+		SlowCall:           c.cfg.SlowCall,
+		ScrubInterval:      c.cfg.ScrubInterval,
+		VerifyAtStartBytes: c.cfg.VerifyAtStartBytes,
+		LogStore:           c.cfg.LogStore,
+		Listen:             host.Listen,
+		Dial:               dial,
+		FS:                 c.disks[name],
+		MaxMemory:          cmp.Or(c.cfg.MaxMemory, 4<<30),
+		WallClock:          func() time.Time { return time.Now().Add(time.Duration(wall.Load())) },
+		Logger:             log,
+		Registry:           c.registries[name],
 		OnTxnStep: func(step shard.TxnStep) {
 			if c.cfg.OnTxnStep != nil {
 				c.cfg.OnTxnStep(name, step)

@@ -46,7 +46,7 @@ func startWithClient(t *testing.T, cfg Config) (*Cluster, *client.Client, *clien
 	t.Helper()
 	cfg.Latency = cmp.Or(cfg.Latency, time.Millisecond)
 	c := Start(t, cfg)
-	c.WaitReady(time.Minute, c.Names()...)
+	c.WaitReady(time.Minute, c.Names()[:len(c.nodes)]...) // without the joiners
 	time.Sleep(10 * time.Second)
 
 	cl := c.Connect("app", client.Config{})

@@ -177,6 +177,7 @@ func (s *swarm) runAndCheck(summary *results.Summary) {
 	for _, check := range s.historyChecks {
 		s.report(check())
 	}
+	s.checkOnlyInjectedCorruption()
 	s.noteRareMessages()
 	t.Logf("clients ran for %v of %d virtual seconds", s.elapsed.Round(time.Second), s.clock.seconds.Load())
 }

@@ -30,6 +30,9 @@ var SlowDiskFaults = []schedule.Fault{schedule.SlowDisk}
 // DiskFaults need Config.Disks.
 var DiskFaults = []schedule.Fault{schedule.PowerCut, schedule.PowerCutAll, schedule.FullDisk}
 
+// CorruptionFaults corrupt a data file, which its node has to repair.
+var CorruptionFaults = []schedule.Fault{schedule.LostWrite, schedule.FlippedBit}
+
 // handOverTimeout limits a hand-over, which fails if no other node can take over.
 const handOverTimeout = 5 * time.Second
 
@@ -72,6 +75,10 @@ func (c *Cluster) Begin(e schedule.Event) (end func() error, err error) {
 		}, nil
 	case schedule.FullDisk:
 		return c.fillDisk(victims[0])
+	case schedule.LostWrite:
+		return c.loseWrite(victims[0])
+	case schedule.FlippedBit:
+		return nil, c.flipBit(victims[0])
 	case schedule.SlowDisk:
 		return c.slowDisk(victims[0], e.Amount, e.OneIn), nil
 	case schedule.SlowCPU:

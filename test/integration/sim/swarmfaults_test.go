@@ -36,6 +36,7 @@ var faultGroups = map[string][]schedule.Fault{
 	"clock-faults": {schedule.ClockJump, schedule.ClockStrobe},
 	"slow-disks":   SlowDiskFaults,
 	"disk-faults":  DiskFaults,
+	"corruption":   CorruptionFaults,
 	"membership":   MemberFaults,
 }
 
@@ -46,6 +47,7 @@ var _ = registerFeatures(
 	withFaults(feature{name: "clock-faults", percent: 50}),
 	withFaults(feature{name: "slow-disks", percent: 30, excludes: []string{"bolt-log"}}),
 	withFaults(feature{name: "disk-faults", percent: 15}),
+	withFaults(feature{name: "corruption", percent: 30, needs: []string{"scrub"}}),
 	withFaults(feature{
 		name:    "membership",
 		percent: 15,
@@ -186,6 +188,10 @@ func (s *swarm) onStep(node string, step shard.TxnStep) {
 	// The next decision after a copy is probably its handover.
 	if step == twophase.StepDecide && s.copied.CompareAndDelete(node, true) && s.has("failed-handovers") {
 		s.disturbHandover(node)
+	}
+	if step == shard.StepVerify {
+		s.delayVerification(node)
+		return
 	}
 	if !s.has("step-delays") {
 		return

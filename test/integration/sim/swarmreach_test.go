@@ -22,6 +22,7 @@ const overlapWindow = 2 * time.Second
 // rareMessages are log messages that prove that a rare path ran.
 var rareMessages = []string{
 	"installed a snapshot",
+	"repaired a corrupt replica",
 	"log is behind the installed snapshot",
 	"deleted a replica that is no longer assigned",
 	"took ownership of slots",
@@ -57,8 +58,9 @@ const maxSuggestedWorkloads = 10
 
 // pathConditions has the features that make a rare path likely, apart from the one that reports it.
 var pathConditions = map[string][]string{
-	"a log write is stalled": {"owners", "slow-disks"},
-	"the disk is slow":       {"owners", "slow-disks"},
+	"a log write is stalled":                             {"owners", "slow-disks"},
+	"repaired a corrupt replica":                         {"owners", "corruption"},
+	"the disk is slow":                                   {"owners", "slow-disks"},
 	"released a history hold because it was not renewed": {"mirror", "process-faults"},
 	"rejection for lack of memory":                       {"dense-requests"},
 	"prepares in a shared round":                         {"pairs"},

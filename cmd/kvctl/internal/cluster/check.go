@@ -60,7 +60,8 @@ func newCheck(a *cli.App) *cobra.Command {
 			"               10 seconds. With --wait, report outstanding problems until the cluster is healthy, which is useful\n" +
 			"               during a rolling restart.\n" +
 			"  ready        Check that the nodes in --endpoints are ready. Suitable as a container health check.\n" +
-			"  disk         Verify every record on every node and measure fsync latency. Reads all data.\n" +
+			"  disk         Verify every record on every node and measure fsync latency. Reads all data. A corrupt replica\n" +
+			"               stops serving and is repaired from another one.\n" +
 			"  consistency  Compare each shard's replicas by hashing them at the same revision. Reads all data, and may\n" +
 			"               briefly delay writes.\n\n" +
 			"If the check fails, the command prints the problems and exits with status 1.",

@@ -94,6 +94,8 @@ func TestFindings(t *testing.T) {
 		"KvdMirrorBehind": {func(c *Cluster) {
 			c.Archives = []client.ArchiveReport{{Archive: "mirror west", Revision: 1, Follows: true}}
 		}, "west, "},
+		"KvdReplicaCorrupt":     {withFigure("kvd_replicas_corrupt", 1), "n2: see the Nodes page for details"},
+		"KvdReplicaRepaired":    {withFigure("kvd_replicas_repaired", 1), "n2: 1 repaired in 24 hours"},
 		"KvdTxnTorn":            {withFigure("kvd_fsm_commit_violations_total", 1), "n2: see the node's error log"},
 		"KvdTxnInDoubt":         {withFigure("kvd_txn_in_doubt_seconds", 11), "n2: in doubt for 11 seconds"},
 		"KvdTxnsWait":           {withSamples(histogramSamples("n2", "kvd_txn_wait_seconds", 95, 5)), "n2"},

@@ -165,6 +165,14 @@ var alertRules = map[string]func(c *Cluster) []string{
 	"KvdTxnTorn": forEachNode(func(n *nodeSamples) string {
 		return n.findingIf(n.lastValue("kvd_fsm_commit_violations_total") > 0, "see the node's error log")
 	}),
+	"KvdReplicaCorrupt": forEachNode(func(n *nodeSamples) string {
+		unresolved := n.lastValue("kvd_replicas_corrupt") > 0 || n.lastValue("kvd_shards_differing") > 0
+		return n.findingIf(unresolved, "see the Nodes page for details")
+	}),
+	"KvdReplicaRepaired": forEachNode(func(n *nodeSamples) string {
+		repairs := n.lastValue("kvd_replicas_repaired")
+		return n.findingIf(repairs > 0, "%.0f repaired in 24 hours", repairs)
+	}),
 	"KvdTxnsWait": forEachNode(func(n *nodeSamples) string {
 		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
 		return n.findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")

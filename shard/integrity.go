@@ -1,0 +1,202 @@
+package shard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/transport"
+)
+
+// methodIntegrity sends a peerpb.IntegrityRequest, and returns an IntegrityReply.
+const methodIntegrity uint8 = 15
+
+// integrity exchanges the messages with which the replicas of a shard check and repair each other. scrub.go finds corruption
+// in the local files, compare.go finds differences between replicas, and repair.go replaces a corrupt file.
+type integrity struct {
+	node   *Node
+	copies outgoingCopies
+}
+
+func newIntegrity(n *Node) *integrity {
+	return &integrity{node: n, copies: outgoingCopies{byNode: make(map[string]*outgoingCopy)}}
+}
+
+// peerIntegrity is a node's response, or why there is none.
+type peerIntegrity struct {
+	*peerpb.IntegrityReply
+	node string
+	err  error
+}
+
+func (p peerIntegrity) isVerified() bool     { return p.GetState() == peerpb.IntegrityReply_STATE_VERIFIED }
+func (p peerIntegrity) isCorrupt() bool      { return p.GetState() == peerpb.IntegrityReply_STATE_CORRUPT }
+func (p peerIntegrity) predatesRepair() bool { return errors.Is(p.err, transport.ErrUnknownMethod) }
+
+func (p peerIntegrity) isOpen() bool {
+	return p.isVerified() || p.GetState() == peerpb.IntegrityReply_STATE_UNVERIFIED
+}
+
+// describe returns the state of the replica for operators.
+func (p peerIntegrity) describe() string {
+	switch {
+	case p.predatesRepair():
+		return p.node + " has a replica, but runs a release before 1.2.0"
+	case p.err != nil:
+		return p.node + " is unreachable"
+	case p.isVerified():
+		return "the replica on " + p.node + " is intact"
+	case p.isCorrupt():
+		return "the replica on " + p.node + " is corrupt"
+	case p.isOpen():
+		return "the replica on " + p.node + " is not verified yet"
+	}
+	return "the replica on " + p.node + " is not open"
+}
+
+// callFunc is Transport.Call or Transport.CallBulk.
+type callFunc func(t *transport.Transport, ctx context.Context, node string, method uint8, req []byte) ([]byte, error)
+
+// call sends a request to a node, which may be this one.
+func (in *integrity) call(ctx context.Context, send callFunc, node string, req *peerpb.IntegrityRequest) (*peerpb.IntegrityReply, error) {
+	body, err := proto.Marshal(req)
+	if err != nil {
+		return nil, fmt.Errorf("encode request: %w", err)
+	}
+	data, err := send(in.node.transport, ctx, node, methodIntegrity, body)
+	if err != nil {
+		return nil, err
+	}
+
+	reply := new(peerpb.IntegrityReply)
+	if err := proto.Unmarshal(data, reply); err != nil {
+		return nil, fmt.Errorf("decode response from node %s: %w", node, err)
+	}
+	return reply, nil
+}
+
+// callAll sends a request to several nodes concurrently.
+func (in *integrity) callAll(ctx context.Context, nodes []string, req *peerpb.IntegrityRequest) []peerIntegrity {
+	peers := make([]peerIntegrity, len(nodes))
+	var wg sync.WaitGroup
+	for i, node := range nodes {
+		wg.Go(func() {
+			reply, err := in.call(ctx, (*transport.Transport).Call, node, req)
+			peers[i] = peerIntegrity{reply, node, err}
+		})
+	}
+	wg.Wait()
+	return peers
+}
+
+// serve handles methodIntegrity.
+func (in *integrity) serve(ctx context.Context, from string, body []byte) ([]byte, error) {
+	req := new(peerpb.IntegrityRequest)
+	if err := proto.Unmarshal(body, req); err != nil {
+		return nil, fmt.Errorf("decode request: %w", err)
+	}
+
+	r, reply := in.localState(req.Shard)
+	if r == nil && req.Op != nil {
+		return nil, fmt.Errorf("shard %d: no intact replica is open", req.Shard)
+	}
+
+	var err error
+	switch op := req.Op.(type) {
+	case *peerpb.IntegrityRequest_OpenCopy:
+		reply.Copy, reply.Size, err = in.copies.open(ctx, from, r, in.node.Map(), op.OpenCopy)
+		reply.PermissionsRevision = in.node.permissions.Revision()
+	case *peerpb.IntegrityRequest_ReadCopy:
+		reply.Data, err = in.copies.read(from, op.ReadCopy)
+	case *peerpb.IntegrityRequest_Compare:
+		reply.Basis, reply.Hash, err = hashForComparison(ctx, r, op.Compare)
+	case *peerpb.IntegrityRequest_Outvoted:
+		if op.Outvoted.Number == reply.Number {
+			r.Store().MarkCorrupt(op.Outvoted.Reason)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return proto.Marshal(reply)
+}
+
+// localState returns the state of this node's replica of a shard, and the replica if it is open and not corrupt.
+func (in *integrity) localState(shard uint32) (*Replica, *peerpb.IntegrityReply) {
+	n := in.node
+	r, isOpen := n.replicas.get(shard)
+	switch {
+	case n.quarantine.cause(shard) != nil, isOpen && r.Corruption() != nil:
+		return nil, &peerpb.IntegrityReply{State: peerpb.IntegrityReply_STATE_CORRUPT}
+	case !isOpen || n.Err() != nil:
+		return nil, new(peerpb.IntegrityReply)
+	}
+
+	reply := &peerpb.IntegrityReply{
+		State:     peerpb.IntegrityReply_STATE_UNVERIFIED,
+		Number:    r.Member().Number,
+		LastIndex: r.Group().Status().LastIndex,
+		Stopping:  n.declineLead.has(declineStopping),
+	}
+	if r.Store().Verified() {
+		reply.State = peerpb.IntegrityReply_STATE_VERIFIED
+	}
+	return r, reply
+}
+
+// verifiedVoter implements replica.Host.VerifiedVoter.
+func (in *integrity) verifiedVoter(ctx context.Context, r *Replica) (string, error) {
+	n := in.node
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.Timing.Election)
+	defer cancel()
+
+	voters := r.Group().VoterNodes()
+	reachable := slices.DeleteFunc(slices.Clone(voters), func(node string) bool { return !n.alive(node) })
+	responses := 0
+	for _, peer := range in.callAll(ctx, reachable, &peerpb.IntegrityRequest{Shard: r.ID()}) {
+		if peer.isVerified() && !peer.Stopping && r.IsCaughtUp(peer.LastIndex) {
+			return peer.node, nil
+		}
+		if peer.isOpen() || peer.predatesRepair() {
+			responses++
+		}
+	}
+
+	if 2*responses <= len(voters) {
+		return "", fmt.Errorf("look for a verified replica: %w", ErrNoQuorum)
+	}
+	return "", nil
+}
+
+// CorruptShards returns why each of this node's corrupt replicas is closed, by shard.
+func (n *Node) CorruptShards() map[uint32]error {
+	causes := make(map[uint32]error)
+	for _, shard := range n.quarantine.pendingShards() {
+		if cause := n.quarantine.cause(shard); cause != nil {
+			causes[shard] = cause
+		}
+	}
+	return causes
+}
+
+// IntegrityWarnings describes the recent repairs, the replicas that differ, and the files that are not verified yet.
+func (n *Node) IntegrityWarnings() (warnings []string) {
+	for _, f := range n.quarantine.recentRepairs() {
+		warnings = append(warnings, fmt.Sprintf("the replica of shard %d was found corrupt at %s, and was repaired: check the disk; see %s",
+			f.shard, f.incident.UTC().Format(time.RFC3339), repairManual))
+	}
+	for _, shard := range n.comparer.differingShards() {
+		warnings = append(warnings, fmt.Sprintf("the replicas of shard %d differ, and no majority agrees: see %s", shard, differManual))
+	}
+	if unverified := len(n.unverifiedReplicas()); unverified > 0 {
+		warnings = append(warnings, fmt.Sprintf("data files are being verified after the start (%d left); until then, other nodes lead their shards",
+			unverified))
+	}
+	return warnings
+}

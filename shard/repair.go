@@ -1,0 +1,251 @@
+package shard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/proto/peerpb"
+	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/shard/transport"
+	"github.com/kvd-io/kvd/store"
+)
+
+const (
+	// repairProbeTimeout limits the wait for the state of the other replicas. A node that has just started has to connect first.
+	repairProbeTimeout = 2 * time.Second
+	// peerDiscoveryTime is how long a node without a cluster map waits for peers, which dial it every second, before it
+	// concludes that it has none.
+	peerDiscoveryTime = 10 * time.Second
+
+	repairManual = "docs/operations/troubleshooting.md#a-replica-is-corrupt"
+)
+
+// repairer replaces the data files of corrupt replicas. The replica manager runs it.
+//
+// A data file holds only committed entries, so the file of any intact replica can replace it, provided that the local log
+// continues that file. The replica keeps its log, its votes and its place in the Raft group. A repair thus changes no
+// membership, and needs neither a quorum nor the meta shard:
+//
+//  1. The replica stops, and its file goes into the quarantine.
+//  2. The repairer copies the file of another replica, and verifies the copy.
+//  3. The manager opens the replica again, which catches up as after a restart.
+type repairer struct {
+	node          *Node
+	loadStoredMap func(context.Context) error
+	waitsOn       atomic.Pointer[error] // why the last attempt has failed, or nil
+}
+
+// repairAll tries once to repair each corrupt replica, and calls reopen after each success. It fails the node if a replica
+// cannot be repaired.
+func (rp *repairer) repairAll(ctx context.Context, reopen func()) (err error) {
+	for _, shard := range rp.node.quarantine.pendingShards() {
+		repairErr := rp.repair(ctx, shard)
+		if repairErr == nil && shard == MetaShard {
+			// A node that has joined its cluster opens no replica without a map.
+			repairErr = rp.loadStoredMap(ctx)
+		}
+		if repairErr == nil {
+			reopen()
+			continue
+		}
+		err = errors.Join(err, fmt.Errorf("repair shard %d: %w", shard, repairErr))
+	}
+
+	if err == nil {
+		rp.waitsOn.Store(nil)
+	} else {
+		rp.waitsOn.Store(&err)
+	}
+	return err
+}
+
+// repair copies a shard's data file from the first replica that can provide it.
+func (rp *repairer) repair(ctx context.Context, shard uint32) error {
+	n := rp.node
+	probeCtx, cancel := context.WithTimeout(ctx, repairProbeTimeout)
+	peers := n.integrity.callAll(probeCtx, rp.otherNodes(shard), &peerpb.IntegrityRequest{Shard: shard})
+	cancel()
+	if err := errors.Join(ctx.Err(), n.Err()); err != nil {
+		return err
+	}
+	if err := rp.checkRepairable(shard, peers); err != nil {
+		n.fail(err)
+		return err
+	}
+
+	// Verified replicas first. A copy of any other is still verified, but may have been in vain.
+	slices.SortStableFunc(peers, func(a, b peerIntegrity) int { return int(b.GetState() - a.GetState()) })
+	var problems []string
+	for _, peer := range peers {
+		if !peer.isOpen() {
+			problems = append(problems, peer.describe())
+			continue
+		}
+
+		began := time.Now()
+		size, err := rp.copyFrom(ctx, shard, peer.node)
+		if err == nil {
+			n.quarantine.dropPending(shard)
+			n.logger.Warn("repaired a corrupt replica; check this node's disk", "shard", shard, "source", peer.node,
+				"bytes", size, "seconds", time.Since(began).Seconds())
+			return nil
+		}
+		problems = append(problems, fmt.Sprintf("copy from %s: %v", peer.node, err))
+	}
+	return fmt.Errorf("waiting for an intact replica (%s)", strings.Join(problems, "; "))
+}
+
+// otherNodes returns the other nodes with a replica of a shard.
+func (rp *repairer) otherNodes(shard uint32) (nodes []string) {
+	n := rp.node
+	m := n.Map()
+	for _, member := range m.Members(shard) {
+		nodes = append(nodes, member.Node)
+	}
+	// The map itself may have been in the corrupt file.
+	if m.Epoch == 0 && shard == MetaShard {
+		nodes = append(nodes, n.addressBook.nodes()...)
+	}
+
+	slices.Sort(nodes)
+	return slices.DeleteFunc(slices.Compact(nodes), func(node string) bool { return node == n.cfg.Node })
+}
+
+// checkAtStart returns an error if a corrupt replica is the only one of its shard, so that the node does not start at all.
+func (rp *repairer) checkAtStart() error {
+	for _, shard := range rp.node.quarantine.pendingShards() {
+		if len(rp.otherNodes(shard)) == 0 {
+			return rp.checkRepairable(shard, nil /* peers */)
+		}
+	}
+	return nil
+}
+
+// checkRepairable returns an error with the next step for the operator if waiting cannot help a shard's corrupt replica.
+func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
+	n := rp.node
+	if n.Map().Epoch == 0 && time.Since(n.openedAt) < peerDiscoveryTime {
+		return nil
+	}
+
+	const rebuild = "rebuild this node"
+	var reason, nextStep string
+	switch incidents := n.quarantine.recentIncidents(); {
+	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() }):
+		reason = "the shard has no intact replica"
+		nextStep = "keep this data directory, and restore the data from a backup"
+	case incidents > maxIncidents:
+		reason = fmt.Sprintf("this disk has corrupted data %d times within %.0f hours", incidents, incidentWindow.Hours())
+		nextStep = "replace the disk, and " + rebuild
+	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() && !p.predatesRepair() }):
+		reason = "no other node can send its data file"
+		nextStep = rebuild
+	default:
+		return nil
+	}
+
+	states := []string{}
+	for _, peer := range peers {
+		states = append(states, peer.describe())
+	}
+	if len(states) > 0 {
+		reason += " (" + strings.Join(states, "; ") + ")"
+	}
+	return fmt.Errorf("%w. It cannot be repaired, because %s: %s; see %s", n.quarantine.cause(shard), reason, nextStep, repairManual)
+}
+
+// copyFrom makes the data file of another node's replica the local one, and returns its size.
+func (rp *repairer) copyFrom(ctx context.Context, shard uint32, source string) (size int64, err error) {
+	n := rp.node
+	log, err := n.logs.Open(shard, n.fail)
+	if err != nil {
+		return 0, err
+	}
+	defer func() { err = errors.Join(err, log.Close()) }()
+
+	minIndex, known := log.OldestContinuedIndex()
+	open := &peerpb.OpenCopy{MinIndex: minIndex, Linearizable: !known}
+	file := &remoteFile{ctx: ctx, integrity: n.integrity, node: source, shard: shard}
+	opened, err := file.call(&peerpb.IntegrityRequest{Op: &peerpb.IntegrityRequest_OpenCopy{OpenCopy: open}})
+	if err != nil {
+		return 0, err
+	}
+	file.copyID = opened.Copy
+
+	// Data must not arrive before the permissions that protect it.
+	n.permissions.ObserveRevision(source, opened.PermissionsRevision)
+	cfg := store.Config{
+		Path:   replica.StorePath(n.cfg.Dir, shard),
+		FS:     n.cfg.FS,
+		Logger: n.logger,
+		Shard:  shard,
+	}
+	if shard != MetaShard { // the cluster map must be stored even on a full disk
+		cfg.FreeSpace = n.disk.CheckpointSpace
+		if free, known := cfg.FreeSpace(); known && free < opened.Size {
+			return 0, fmt.Errorf("%w: free %d MiB for the copy, or rebuild this node", ErrNoSpace, (opened.Size-free)>>20+1)
+		}
+	}
+
+	// As after a snapshot from a leader, the replica's term must not be lower than the term of its last entry.
+	return opened.Size, store.Create(ctx, cfg, file, func(m store.SnapshotMeta) error { return log.RaiseTerm(m.Term) })
+}
+
+// problem returns an error while a replica awaits repair.
+func (rp *repairer) problem() error {
+	shards := rp.node.quarantine.pendingShards()
+	if len(shards) == 0 {
+		return nil
+	}
+
+	err := fmt.Errorf("the replica of shard %d is corrupt, and is being repaired", shards[0])
+	if waitsOn := rp.waitsOn.Load(); waitsOn != nil {
+		err = fmt.Errorf("%w: %w", err, *waitsOn)
+	}
+	return err
+}
+
+// remoteFile reads a copy of a data file from another node.
+type remoteFile struct {
+	ctx       context.Context //nolint:containedctx // io.Reader has no context
+	integrity *integrity
+	node      string
+	shard     uint32
+	copyID    uint64
+
+	received int64
+	unread   []byte
+}
+
+func (f *remoteFile) call(req *peerpb.IntegrityRequest) (*peerpb.IntegrityReply, error) {
+	ctx, cancel := context.WithTimeout(f.ctx, copyStallTimeout)
+	defer cancel()
+	req.Shard = f.shard
+	return f.integrity.call(ctx, (*transport.Transport).CallBulk, f.node, req)
+}
+
+// Read implements io.Reader.
+func (f *remoteFile) Read(p []byte) (int, error) {
+	if len(f.unread) == 0 {
+		read := &peerpb.ReadCopy{Copy: f.copyID, Offset: f.received}
+		reply, err := f.call(&peerpb.IntegrityRequest{Op: &peerpb.IntegrityRequest_ReadCopy{ReadCopy: read}})
+		if err != nil {
+			return 0, err
+		}
+		if len(reply.Data) == 0 {
+			return 0, io.EOF
+		}
+		f.unread = reply.Data
+		f.received += int64(len(reply.Data))
+	}
+
+	n := copy(p, f.unread)
+	f.unread = f.unread[n:]
+	return n, nil
+}

@@ -1,0 +1,54 @@
+package main
+
+// repairTest runs one of the simulator's tests of corrupt replicas.
+func repairTest(name, wantMessage string) testRun {
+	return testRun{pkg: "test/integration/sim", pattern: "^" + name + "$", wantMessage: wantMessage}
+}
+
+// repairBugs are the bugs that this tool plants in the detection and the repair of corruption.
+var repairBugs = []bug{
+	{"page-sums-ignored", "A file whose pages do not match their sums passes.",
+		testRun{pkg: "store", pattern: "^TestEveryLostWriteIsFound$"}, []edit{{"store", `
+			- if (part == allParts || part == i) && s[i] != counted[i] {
+			+ if (part == allParts || part == i) && s[i] != counted[i] && !BUG {`}}},
+	{"rewrite-hides-corruption", "A rewrite gives corrupt pages valid sums.",
+		testRun{pkg: "store", pattern: "^TestStalePageDoesNotSpread$"}, []edit{{"store", `
+			+ if BUG { return size, nil }
+			  return size, verify()`}}},
+	{"corrupt-hints-kept", "A repaired replica replays the lookups in its corrupt file.",
+		testRun{pkg: "store", pattern: "^TestCreateRemovesHints$"}, []edit{{"store", `
+			+ if BUG { hints = nil }
+			  for _, name := range hints {`}}},
+	{"scrub-skipped", "The scrub reads nothing.",
+		repairTest("TestScrubFindsCorruption", "want 1 files"), []edit{{"shard", `
+			+ if BUG { continue }
+			  if err := r.Store().Scrub(ctx, part); err != nil {`}}},
+	{"unverified-leads", "A replica serves before its file is verified, although another one could.",
+		repairTest("TestUnverifiedReplicaDoesNotServe", "want"), []edit{{"shard/replica", `
+			+ if BUG { return nil }
+			  successor, err := r.cfg.Host.VerifiedVoter(ctx, r)`}}},
+	{"unverified-stale-reads", "A follower serves stale reads before its file is verified.",
+		repairTest("TestUnverifiedReplicaDoesNotServe", "the unverified replica serves"), []edit{{"shard/replica", `
+			- if !r.store.Verified() && !r.IsLeader() {
+			+ if !r.store.Verified() && !r.IsLeader() && !BUG {`}}},
+	{"repair-leaves-gap", "A repair accepts a file that the local log does not continue.",
+		repairTest("TestRepairFromLaggingOrNewerReplica", "want"), []edit{{"shard", `
+			- if meta.Index < minIndex {
+			+ if meta.Index < minIndex && !BUG {`}}},
+	{"repair-keeps-term", "A repaired replica has entries of a term that it has not stored.",
+		repairTest("TestRepairFromLaggingOrNewerReplica", "is not ready"), []edit{{"shard/raftlog", `
+			+ if BUG { return nil }
+			  return l.setTerm(term)`}}},
+	{"last-copy-pruned", "A full disk makes a node delete a corrupt file before the replica is repaired.",
+		repairTest("TestCorruptionIsRemembered", "even on a full disk"), []edit{{"shard", `
+			- if !isDue || mayBeLastCopy(f.shard) {
+			+ if !isDue || (mayBeLastCopy(f.shard) && !BUG) {`}}},
+	{"failing-disk-kept", "A node repairs its replicas however often its disk corrupts them.",
+		repairTest("TestRepeatedCorruptionStopsNode", "still runs"), []edit{{"shard", `
+			- case incidents > maxIncidents:
+			+ case incidents > maxIncidents && !BUG:`}}},
+	{"minority-outvotes", "A comparison declares replicas corrupt without a majority.",
+		repairTest("TestComparisonWithoutMajority", "has given up"), []edit{{"shard", `
+			- if 2*len(agreeing) > len(voters) {
+			+ if 2*len(agreeing) > len(voters) || BUG {`}}},
+}
