@@ -76,6 +76,7 @@ var commands = []command{
 	{"etcd-api", "the same comparison with etcd's own benchmark tool; kvd serves it with --listen-etcd", runEtcdAPI},
 	{"load", "load many keys: rate over time, memory, disk, write amplification", runLoad},
 	{"restart", "time to serve again after a stop and after kill -9, by number of keys", runRestart},
+	{"scrub", "the throughput during a scrub, and restarts with 12 GiB per node (--only throughput or restarts)", runScrub},
 	{"many-keys", "overwrites and crash recovery with 5 million keys, compared with 100,000", runManyKeys},
 	{"shards", "1, 4, 16 and 64 shards under the same load, and idle", runShards},
 	{"scale-out", "throughput of 3, 6 and 12 nodes at an equal CPU budget per node, compared with 3 and 5 nodes of etcd", runScaleOut},
@@ -163,7 +164,7 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.keep, "keep", false, "keep data and logs")
 	flags.StringVar(&o.kvdBinary, "kvd", "bin/kvd", "kvd `binary`")
 	flags.StringVar(&o.baselineBinary, "baseline", "",
-		"compare, fleet, etcd-api, txn: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
+		"compare, fleet, etcd-api, txn, scrub: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
 	flags.StringVar(&o.kvdFaultsBinary, "kvd-faults", "bin/kvd-faults", "kvd `binary` built with the tag faults (failover, delay)")
 	flags.StringVar(&o.etcdBinary, "etcd", "bin/etcd", "etcd `binary`")
 	flags.StringVar(&o.etcdBenchmark, "etcd-benchmark", "bin/etcd-benchmark", "`binary` of etcd's tools/benchmark (etcd-api)")
