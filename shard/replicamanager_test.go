@@ -50,8 +50,8 @@ func TestHalfDeletedReplica(t *testing.T) {
 	})
 }
 
-// TestOneReplicaCorrupt: after a restart, one replica of a node has lost its directory or its data. The others open,
-// and this one follows once an operator has restored it.
+// TestOneReplicaCorrupt: after a restart, one replica of a node has lost its directory, or cannot open its data file. The
+// others open, and this one follows once an operator has restored it.
 func TestOneReplicaCorrupt(t *testing.T) {
 	for lost, wantErr := range map[string]string{"": "shard-1 is missing", "data.db": "open store of shard 1"} {
 		inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
@@ -71,7 +71,7 @@ func TestOneReplicaCorrupt(t *testing.T) {
 				t.Fatal(err)
 			}
 			if lost != "" {
-				if err := os.WriteFile(path, []byte("damaged"), 0o600); err != nil {
+				if err := os.Symlink(path, path); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -94,6 +94,37 @@ func TestOneReplicaCorrupt(t *testing.T) {
 				}
 				return n.Ready()
 			})
+		})
+	}
+}
+
+// TestOverwrittenDataFile: a data file that is not even recognizable is replaced like any other corrupt one.
+func TestOverwrittenDataFile(t *testing.T) {
+	for _, content := range []string{"", "overwritten"} {
+		inVirtualTime(t, func(t *testing.T, c *cluster, _ *memnet.Network) {
+			c.start()
+			c.awaitReady()
+			time.Sleep(10 * time.Second) // the cluster map is at rest then
+			n := c.nodes["n1"]
+			r, _ := n.Replica(1)
+			if err := n.closeReplica(t.Context(), r, true); err != nil {
+				t.Fatal(err)
+			}
+
+			if err := os.WriteFile(replica.StorePath(n.cfg.Dir, 1), []byte(content), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			n.clusterMap.WakeWaiters()
+
+			c.waitUntil(time.Minute, func() error {
+				if _, ok := n.Replica(1); !ok {
+					return errors.New("shard 1 stays closed")
+				}
+				return n.Ready()
+			})
+			if repairs := n.quarantine.recentRepairs(); len(repairs) != 1 || repairs[0].shard != 1 {
+				t.Errorf("the node reports the repairs %v", repairs)
+			}
 		})
 	}
 }
