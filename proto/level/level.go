@@ -48,6 +48,13 @@
 // The same holds for logpb.Put.version, logpb.LeaseGrant.copy, logpb.Entry.lease_ids_from_revisions and the access changes
 // demote and replace, and for kvdpb.AccessState.awaiting_restore.
 //
+// # Level 5
+//
+// Nodes ignore the page sums in data files and snapshots. They reject peerpb.IntegrityRequest as an unknown method, so
+// they are neither compared nor the source of a repair.
+//
+// They never receive the access change switchover.
+//
 // This package is not a stable API; see docs/internals/formats.md.
 package level
 
@@ -127,8 +134,6 @@ const (
 	// SplitRevisions lets a slot move copy one revision in several pages. Earlier releases would request the first one forever.
 	SplitRevisions = 5
 
-	// Repair lets a node replace a corrupt replica, and compare its replicas with those of its peers.
-	Repair = 6
 	// Switchover lets the source of a mirror decide between concurrent promotions. Earlier releases would reject its steps, and
 	// keep its record when the cluster becomes writable.
 	Switchover = 6

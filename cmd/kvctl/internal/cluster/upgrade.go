@@ -39,8 +39,7 @@ var levelFeatures = []string{
 		"faster increments; key TTLs in transactions and without leftover leases;\n" +
 		"mirroring of users and key versions; lease IDs that stay unique after a restore or failover;\n" +
 		"the remaining transaction fixes of 1.1.0 (see docs/operations/upgrades.md)",
-	6: "automatic repair of corrupt replicas; regular comparison of replicas;\n" +
-		"protection against concurrent promotions of standby clusters",
+	6: "protection against concurrent promotions of standby clusters",
 }
 
 const noDowngradeNotice = "downgrading is no longer possible"
