@@ -7,10 +7,10 @@ MODULE  := github.com/kvd-io/kvd
 VERSION ?= $(shell sed -n 's/^const Version = "\(.*\)"$$/\1/p' internal/release/release.go)
 LDFLAGS := -X $(MODULE)/server.Version=$(VERSION) -X main.version=$(VERSION)
 TOOLS   := $(CURDIR)/.tools
-# Binaries are static and independent of the build directory. All targets, .ci/run and the released binaries in tests use
-# these settings, so that Go compiles each package once. Only the race detector needs cgo.
+# All targets, .ci/run and the released binaries in tests use the same settings, so that Go compiles each package once.
+# Binaries are static. Only the race detector needs cgo.
 export CGO_ENABLED ?= 0
-export GOFLAGS := $(shell go env GOFLAGS) -trimpath
+export GOFLAGS := $(shell scripts/goflags.sh)
 # Long tests are shortened by default. SHORT= runs them at full length, as a plain "go test" does.
 SHORT ?= -short
 # The time limit of each package's tests: a hang is a failure with a stack dump.
@@ -34,51 +34,54 @@ run: build ## build and run a single-node cluster in ./kvd-data; KVD_CLUSTER_POR
 	./bin/kvd dev --port $${KVD_CLUSTER_PORT:-7400}
 
 # The test tiers, which docs/internals/testing.md describes. In each list, the slowest packages go first, so that no core idles at the end.
+# A test package that imports the server takes about 10 s of CPU time to compile and link, so most of these are heavy.
 HEAVY_PACKAGES := ./test/e2e/process ./test/integration/sim ./test/integration/client ./test/e2e/faults ./shard \
-	./test/integration/alerts ./test/harness/check/cycles ./test/harness/history ./test/harness/disk
-COMPONENT_PACKAGES := ./store ./shard/planner ./server ./test/integration/etcdapi ./test/integration/consulapi ./shard/raftlog \
-	./server/gateway/consul ./server/gateway/zookeeper ./shard/transport ./shard/consensus ./shard/nodelog \
-	./test/integration/web ./test/arch ./test/plantedbugs
-UNIT_PACKAGES = $(filter-out $(HEAVY_PACKAGES) $(COMPONENT_PACKAGES), \
+	./test/integration/alerts ./shard/planner ./test/integration/etcdapi ./test/integration/consulapi ./server/gateway/consul \
+	./server/gateway/zookeeper ./test/integration/web ./cmd/kvctl/internal/backup ./client/archive/s3 ./test/harness/... ./examples/...
+COMPONENT_PACKAGES := ./store ./shard/raftlog ./shard/transport ./shard/consensus ./shard/nodelog ./server ./test/arch ./test/plantedbugs
+UNIT_PACKAGES = $(filter-out $(subst ...,%,$(HEAVY_PACKAGES)) $(COMPONENT_PACKAGES), \
 	$(patsubst $(MODULE)/%,./%,$(shell go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./...)))
+# Go builds and reports packages in the order given. These need little more than the standard library, so they go first.
+FIRST_PACKAGES := ./internal/backoff ./internal/bytesize ./internal/duration ./internal/notify
 SMOKE_PACKAGES = $(sort $(shell awk '/^[a-z]/ {print "./" $$1}' test/smoke.txt))
 SMOKE_TESTS = ^($(shell awk '/^[a-z]/ {for (i = 2; i <= NF; i++) print $$i}' test/smoke.txt | paste -sd'|' -))$$
 
 # Go tests one package per core. On two cores that leaves one idle too often, because many tests wait for timeouts.
 # With three packages, the cores are busy for 96 % of the time instead of 86 %. PARALLEL_PACKAGES= leaves it to Go.
 PARALLEL_PACKAGES ?= $(if $(filter 2,$(shell getconf _NPROCESSORS_ONLN)),-p 3)
-# TEST_ARGS=-v passes further flags to go test.
-GO_TEST = go test $(SHORT) $(if $(SHORT),$(PARALLEL_PACKAGES)) -timeout $(TEST_TIMEOUT)
+# TEST_ARGS=-v passes further flags to go test. Vet is part of "make lint".
+GO_TEST = go test -vet=off $(SHORT) $(if $(SHORT),$(PARALLEL_PACKAGES)) -timeout $(TEST_TIMEOUT)
 
 .PHONY: test-unit
 test-unit: ## run the unit tests
-	$(GO_TEST) $(UNIT_PACKAGES) $(TEST_ARGS)
+	$(GO_TEST) $(FIRST_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test
 test: ## run the unit, component and smoke tests
-	$(GO_TEST) $(COMPONENT_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
+	$(GO_TEST) $(FIRST_PACKAGES) $(COMPONENT_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
 	$(GO_TEST) -run '$(SMOKE_TESTS)' $(SMOKE_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test-heavy
 test-heavy: TEST_TIMEOUT = $(if $(SHORT),30m,60m)
-test-heavy: ## run the cluster tests that "make test" skips
-	$(GO_TEST) -skip '$(SMOKE_TESTS)' $(HEAVY_PACKAGES) $(TEST_ARGS)
+test-heavy: ## run all cluster, gateway and harness tests
+	$(GO_TEST) $(HEAVY_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test-all
 test-all: ## run both "make test" and "make test-heavy"
 	$(GO_TEST) $(HEAVY_PACKAGES) $(COMPONENT_PACKAGES) $(UNIT_PACKAGES) $(TEST_ARGS)
 
 .PHONY: test-planted
-test-planted: ## run the tests of the planted bugs that "make test" skips, on the unchanged source
-	@go run ./test/plantedbugs -unmutated -skip '$(SMOKE_TESTS)' $(HEAVY_PACKAGES)
+test-planted: ## run those tests of "make test-heavy" that detect a planted bug
+	@go run ./test/plantedbugs -unmutated $(HEAVY_PACKAGES)
 
 .PHONY: test-upgrade
 test-upgrade: ## upgrade from the latest release under faults
 	$(GO_TEST) -run '^TestReleases$$/^$(lastword $(RELEASES))$$' ./test/e2e/faults $(TEST_ARGS)
 
 # These packages have tests that use further loopback addresses, namespaces, Unix sockets, /proc, mounts or resource limits.
-HOST_PACKAGES := ./server ./test/integration/etcdapi ./server/embed ./server/gateway/consul/dns ./server/gateway/consul/probe \
-	./server/internal/connlimit ./cmd/kvctl/internal/cli ./store/vfs ./test/harness/disk ./test/harness/slowdisk ./test/harness/inmemory
+HOST_PACKAGES := ./server ./test/integration/etcdapi ./test/integration/consulapi ./server/gateway/zookeeper ./server/embed \
+	./server/gateway/consul/dns ./server/gateway/consul/probe ./server/internal/connlimit ./cmd/kvctl/internal/cli ./store/vfs \
+	./test/harness/disk ./test/harness/slowdisk ./test/harness/inmemory
 
 .PHONY: test-unprivileged
 test-unprivileged: ## run the tests that depend on the host as an ordinary user, with the limits of macOS (requires root on Linux)

@@ -13,7 +13,7 @@ install_go() { # NAME MODULE@VERSION [FLAG...]: once per version
 	echo "installing $module" >&2
 	mkdir -p .tools
 	# With the Makefile's settings, the standard library is compiled only once.
-	GOBIN="$PWD/.tools" CGO_ENABLED=0 GOFLAGS='-mod=mod -trimpath' GOGC=400 go install -ldflags=-w "$@" "$module"
+	GOBIN="$PWD/.tools" CGO_ENABLED=0 GOFLAGS="$(GOFLAGS=-mod=mod scripts/goflags.sh)" go install -ldflags=-w "$@" "$module"
 	rm -f ".tools/.$name-"*
 	: >"$stamp"
 }

@@ -61,14 +61,7 @@ func TestEveryCommitRunsTestsOfPlantedBugs(t *testing.T) {
 		}
 	}
 
-	// "make test" runs only some tests of the packages in a command with -run.
-	packages := strings.Fields(commandOutput(t, "make", "-n", "test-planted"))
-	for command := range strings.Lines(commandOutput(t, "make", "-n", "test")) {
-		if !strings.Contains(command, " -run ") {
-			packages = append(packages, strings.Fields(command)...)
-		}
-	}
-
+	packages := slices.Concat(packagesRunBy(t, "test"), packagesRunBy(t, "test-planted"))
 	declared := declaredTests(t)
 	bugs := strings.TrimSpace(commandOutput(t, "go", "run", "./test/plantedbugs", "-list"))
 	for _, line := range strings.Split(bugs, "\n") {

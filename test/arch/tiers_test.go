@@ -1,7 +1,6 @@
 package arch
 
 import (
-	"go/ast"
 	"os"
 	"regexp"
 	"slices"
@@ -54,36 +53,47 @@ func TestSmokeTestsCoverPromises(t *testing.T) {
 	}
 }
 
-// TestTiersLeaveNoGap: each cluster test runs in exactly one of "make test" and "make test-heavy". Both select tests by
-// name, so a smoke test must be listed for each cluster package that has a test with its name.
-func TestTiersLeaveNoGap(t *testing.T) {
-	list := regexp.MustCompile(`(?m)^HEAVY_PACKAGES := ((?:.*\\\n)*.*)$`).FindStringSubmatch(readFile(t, "Makefile"))
-	if list == nil {
-		t.Fatal("the Makefile has no HEAVY_PACKAGES")
+// TestSmokeTestsExist: "make test" selects the smoke tests by name, and would not notice one that was renamed.
+func TestSmokeTestsExist(t *testing.T) {
+	declared := declaredTests(t)
+	for _, s := range readSmokeTests(t) {
+		if !slices.Contains(declared[s.dir], s.name) {
+			t.Errorf("test/smoke.txt lists %s, which %s does not declare", s.name, s.dir)
+		}
 	}
-	packages := strings.Fields(list[1])
+}
 
-	declaredIn := map[string][]string{}
-	for _, f := range sources(t) {
-		if !f.isTest || !slices.Contains(packages, "./"+f.dir) {
+// TestTiersLeaveNoGap: "make test" or "make test-heavy" runs all tests of each package.
+func TestTiersLeaveNoGap(t *testing.T) {
+	patterns := slices.Concat(packagesRunBy(t, "test"), packagesRunBy(t, "test-heavy"))
+	for dir := range declaredTests(t) {
+		isOtherModule := isUnderAny(dir, "test/compat", "test/bench")
+		if !isOtherModule && !matchesAny(patterns, dir) {
+			t.Errorf("neither \"make test\" nor \"make test-heavy\" runs all tests of %s", dir)
+		}
+	}
+}
+
+// packagesRunBy returns the package patterns in those commands of a make target that do not select tests by name.
+func packagesRunBy(t *testing.T, target string) (patterns []string) {
+	t.Helper()
+	for command := range strings.Lines(commandOutput(t, "make", "-n", target)) {
+		if strings.Contains(command, " -run ") || strings.Contains(command, " -skip ") {
 			continue
 		}
-		for _, decl := range f.ast.Decls {
-			if fn, ok := decl.(*ast.FuncDecl); ok {
-				declaredIn[fn.Name.Name] = append(declaredIn[fn.Name.Name], f.dir)
+		for word := range strings.FieldsSeq(command) {
+			if strings.HasPrefix(word, "./") {
+				patterns = append(patterns, word)
 			}
 		}
 	}
+	return patterns
+}
 
-	listedIn := map[string][]string{}
-	for _, s := range readSmokeTests(t) {
-		listedIn[s.name] = append(listedIn[s.name], s.dir)
-	}
-
-	for name, listed := range listedIn {
-		slices.Sort(listed)
-		if declared := slices.Sorted(slices.Values(declaredIn[name])); !slices.Equal(listed, declared) {
-			t.Errorf("test/smoke.txt lists %s in %v, want the cluster packages that declare it: %v", name, listed, declared)
-		}
-	}
+// matchesAny reports whether a directory matches one of the go command's patterns, such as ./shard or ./examples/....
+func matchesAny(patterns []string, dir string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		tree, isTree := strings.CutSuffix(pattern, "/...")
+		return pattern == "./"+dir || (isTree && isUnder("./"+dir, tree))
+	})
 }

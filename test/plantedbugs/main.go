@@ -18,7 +18,6 @@ import (
 func main() {
 	swarm := flag.Bool("swarm", false, "search with the swarm test; the default bugs are those in swarmbugs.go")
 	unmutated := flag.Bool("unmutated", false, "run the bugs' tests in the given packages on the unchanged source")
-	skip := flag.String("skip", "", "with -unmutated, skip the tests that match this `pattern`")
 	list := flag.Bool("list", false, "print the name, package and test pattern of each bug")
 	flag.Parse()
 
@@ -29,7 +28,7 @@ func main() {
 			fmt.Printf("%s\t%s\t%s\n", b.name, b.foundBy.pkg, b.foundBy.pattern)
 		}
 	case *unmutated:
-		err = runUnmutated(flag.Args(), *skip)
+		err = runUnmutated(flag.Args())
 	default:
 		err = run(flag.Args(), *swarm)
 	}

@@ -43,8 +43,8 @@ func appendNew(list []string, s string) []string {
 	return append(list, s)
 }
 
-// runUnmutated runs the tests of the bugs in the given packages on the unchanged source, except for those that match skip.
-func runUnmutated(packages []string, skip string) error {
+// runUnmutated runs the tests of the bugs in the given packages on the unchanged source.
+func runUnmutated(packages []string) error {
 	batches := batchTests(bugs, packages)
 	if len(batches) == 0 {
 		return fmt.Errorf("no bug has a test in the packages %v: name some, such as ./shard", packages)
@@ -53,7 +53,7 @@ func runUnmutated(packages []string, skip string) error {
 	var errs []error
 	for _, batch := range batches {
 		// Go splits a pattern into alternatives before it splits them into subtests.
-		args := []string{"test", "-short", "-timeout", "20m", "-run", strings.Join(batch.patterns, "|"), "-skip", skip}
+		args := []string{"test", "-short", "-timeout", "20m", "-run", strings.Join(batch.patterns, "|")}
 		cmd := exec.CommandContext(context.Background(), "go", append(args, batch.packages...)...)
 		cmd.Env = append(os.Environ(), batch.env...)
 		cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
