@@ -13,6 +13,7 @@ import (
 // credentialSource is the one place from which a store gets its credentials. If it fails, no other source is tried: minio's
 // chain of providers would discard the error, and continue with the host's role or without a signature.
 type credentialSource struct {
+	// provider is nil if there is no source.
 	provider credentials.Provider
 	// name describes the source in errors.
 	name string
@@ -57,7 +58,7 @@ func selectRole(p profile, region string) (credentialSource, error) {
 	case container != "":
 		return credentialSource{provider: &credentials.IAM{}, name: "the container role at " + container}, nil
 	case strings.EqualFold(os.Getenv("AWS_EC2_METADATA_DISABLED"), "true"):
-		return credentialSource{}, errors.New("no S3 credentials are configured, and AWS_EC2_METADATA_DISABLED is set: " + credentialsAdvice)
+		return credentialSource{}, nil
 	}
 
 	endpoint, _ := p.lookup("ec2_metadata_service_endpoint", "AWS_EC2_METADATA_SERVICE_ENDPOINT")

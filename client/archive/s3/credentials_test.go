@@ -28,6 +28,10 @@ type fakeAWS struct {
 	// The next failures requests for credentials get failStatus and failBody.
 	failures, failStatus int
 	failBody             string
+	// isPublic makes the bucket accept unsigned requests.
+	isPublic bool
+	// region, if set, is the only one for which the bucket accepts signatures.
+	region string
 }
 
 // startAWS starts a fakeAWS. The environment has its instance role, no other credentials, and the given NAME=VALUE pairs.
@@ -69,6 +73,8 @@ func (f *fakeAWS) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	const role = `{"Code":"Success","AccessKeyId":%q,"SecretAccessKey":"s","Expiration":"2999-01-01T00:00:00Z"}`
 
 	switch path := r.URL.Path; {
+	case r.URL.Query().Has("location"):
+		fmt.Fprintf(w, "<LocationConstraint>%s</LocationConstraint>", f.region)
 	case strings.Contains(path, "/backups/"):
 		_, scope, _ := strings.Cut(r.Header.Get("Authorization"), "Credential=")
 		signer := "unsigned"
@@ -76,6 +82,11 @@ func (f *fakeAWS) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			signer = parts[0] + "/" + parts[2]
 		}
 		f.signers = append(f.signers, signer)
+		if signer == "unsigned" && !f.isPublic {
+			http.Error(w, "<Error><Code>AccessDenied</Code></Error>", http.StatusForbidden)
+		} else if f.region != "" && !strings.HasSuffix(signer, "/"+f.region) {
+			http.Error(w, "<Error><Code>AuthorizationHeaderMalformed</Code></Error>", http.StatusBadRequest)
+		}
 	case f.failures > 0:
 		f.failures--
 		w.WriteHeader(f.failStatus)
@@ -176,8 +187,6 @@ func TestBadSettings(t *testing.T) {
 		{"AWS_SECRET_ACCESS_KEY=hushhush", "", "", "AWS_ACCESS_KEY_ID is not"},
 		{"AWS_ROLE_ARN=r", "", "", "without AWS_WEB_IDENTITY_TOKEN_FILE"},
 		{"AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/absent", "", "", "absent: no such file"},
-		{"AWS_EC2_METADATA_DISABLED=true", "", "", "no S3 credentials are configured"},
-		{"AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL/absent", "", "", "no S3 credentials are configured"},
 		{noEndpoint, "[default]\nendpoint_url = host:9000", "", `endpoint_url in the AWS profile "default" is not a URL`},
 		{noEndpoint, "[default]\nservices = s", "", "services in the AWS profile"},
 		{noEndpoint + "AWS_USE_FIPS_ENDPOINT=true", "", "", "AWS_USE_FIPS_ENDPOINT is not supported"},
@@ -279,16 +288,49 @@ func TestProfileBreaks(t *testing.T) {
 	aws.checkSigners(t)
 }
 
-// TestNoMetadataService: on a host outside EC2, missing credentials are not mistaken for an outage.
-func TestNoMetadataService(t *testing.T) {
+// TestNoCredentials: a host without any credentials can use a public bucket. If the bucket is private, the error says what is
+// missing, and is not mistaken for an outage.
+func TestNoCredentials(t *testing.T) {
 	hangUp := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }))
 	defer hangUp.Close()
-	aws := startAWS(t, "AWS_EC2_METADATA_SERVICE_ENDPOINT="+hangUp.URL, "", "")
 
-	if err := openAndPut(t); !errors.Is(err, archive.ErrStoreDenied) || !strings.Contains(err.Error(), "no S3 credentials are configured") {
-		t.Errorf("got %v, want advice to configure credentials", err)
+	for name, env := range map[string]string{
+		"no metadata service":  "AWS_EC2_METADATA_SERVICE_ENDPOINT=" + hangUp.URL,
+		"no role":              "AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL/absent",
+		"disabled":             "AWS_EC2_METADATA_DISABLED=true",
+		"endpoint with a path": "AWS_EC2_METADATA_DISABLED=true AWS_ENDPOINT_URL=$URL/s3",
+	} {
+		t.Run(name, func(t *testing.T) {
+			startAWS(t, env, "", "")
+			if err := openAndPut(t); !errors.Is(err, archive.ErrStoreDenied) || !strings.Contains(err.Error(), "no S3 credentials are configured") {
+				t.Errorf("private bucket: got %v, want advice to configure credentials", err)
+			}
+
+			aws := startAWS(t, env, "", "")
+			aws.isPublic = true
+			if err := openAndPut(t); err != nil {
+				t.Errorf("public bucket: %v", err)
+			}
+			aws.checkSigners(t, "unsigned")
+		})
 	}
-	aws.checkSigners(t)
+}
+
+// TestBucketOutsideProfileRegion: the region of a profile is only a default, so a bucket elsewhere stays usable.
+func TestBucketOutsideProfileRegion(t *testing.T) {
+	aws := startAWS(t, envKeys+"AWS_REGION=", "[default]\nregion = file", "")
+	aws.region = "bucket"
+	store, err := s3.Open("s3://backups")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for range 2 {
+		if err := store.Put(t.Context(), "object", []byte("data")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	aws.checkSigners(t, "ENV/file", "ENV/bucket", "ENV/bucket")
 }
 
 // TestWrongRegion: if the configured region is not the bucket's, the error names the right one.

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"sync/atomic"
 
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
@@ -21,38 +22,73 @@ const (
 	maxTries = 5
 )
 
-// newClient returns a client for the store that the environment and the AWS profile configure, and the name of the source of
-// its credentials.
-func newClient() (_ *minio.Client, sourceName string, _ error) {
+var regionVariables = []string{"AWS_REGION", "AWS_DEFAULT_REGION"}
+
+// connection reaches the store that the environment and the AWS profile configure.
+type connection struct {
+	client      atomic.Pointer[minio.Client]
+	credentials *retriever
+	// regionless is set if the region comes from the profile, where it is only a default. It asks the bucket for its region.
+	regionless *minio.Client
+}
+
+// request calls send, and again with the bucket's own region if the profile has another one.
+func (c *connection) request(send func(*minio.Client) error) error {
+	client := c.client.Load()
+	err := send(client)
+	if c.regionless == nil || client == c.regionless || !isWrongRegion(err) {
+		return err
+	}
+
+	c.client.Store(c.regionless)
+	return send(c.regionless)
+}
+
+func newConnection() (*connection, error) {
 	p, err := loadProfile()
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
 	endpoint, err := selectEndpoint(p)
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
-	region, _ := p.lookup("region", "AWS_REGION", "AWS_DEFAULT_REGION")
+	region, _ := p.lookup("region", regionVariables...)
 	source, err := selectCredentials(p, region)
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
 
 	secure := endpoint.Scheme == "https"
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
 	if file, origin := p.lookup("ca_bundle", "AWS_CA_BUNDLE"); file != "" && secure {
 		transport.TLSClientConfig.RootCAs, err = readCAs(file)
 		if err != nil {
-			return nil, "", fmt.Errorf("%s: %w", origin, err)
+			return nil, fmt.Errorf("%s: %w", origin, err)
 		}
 	}
 
+	c := &connection{credentials: &retriever{source: source, transport: transport}}
+	creds := credentials.New(c.credentials)
+	client, err := newClient(endpoint, transport, creds, region)
+	if err != nil {
+		return nil, err
+	}
+	c.client.Store(client)
+
+	if explicit, _ := firstVariable(regionVariables...); explicit != region {
+		c.regionless, err = newClient(endpoint, transport, creds, "" /* region */)
+	}
+	return c, err
+}
+
+func newClient(endpoint *url.URL, transport http.RoundTripper, creds *credentials.Credentials, region string) (*minio.Client, error) {
 	opts := &minio.Options{
-		Creds:      credentials.New(&retriever{source: source, transport: transport}),
-		Secure:     secure,
+		Creds:      creds,
+		Secure:     endpoint.Scheme == "https",
 		Transport:  transport,
 		MaxRetries: maxTries,
 		Region:     region,
@@ -69,8 +105,7 @@ func newClient() (_ *minio.Client, sourceName string, _ error) {
 		opts.Creds = credentials.NewStaticV4("", "", "")
 		opts.BucketLookup = minio.BucketLookupPath
 	}
-	client, err := minio.New(endpoint.Host, opts)
-	return client, source.name, err
+	return minio.New(endpoint.Host, opts)
 }
 
 // selectEndpoint returns the URL of the store. It rejects the settings with which AWS's tools would choose another one.

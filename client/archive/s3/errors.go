@@ -36,8 +36,13 @@ func (b *bucket) wrapError(err error) error {
 		return fmt.Errorf("bucket %s does not exist: create it first", b.name)
 	case "AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch",
 		"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "Unauthorized":
-		return fmt.Errorf("bucket %s %w (%s): check %s, and the permissions on the bucket", b.name, archive.ErrStoreDenied, code, b.sourceName)
-	case "AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRegion":
+		if why := b.credentials.whyAnonymous.Load(); why != nil {
+			return fmt.Errorf("bucket %s denies anonymous access (%s): %w", b.name, code, why)
+		}
+		return fmt.Errorf("bucket %s %w (%s): check %s, and the permissions on the bucket",
+			b.name, archive.ErrStoreDenied, code, b.credentials.source.name)
+	}
+	if isWrongRegion(err) {
 		return fmt.Errorf("bucket %s: %w: set AWS_REGION to %s", b.name, err, cmp.Or(response.Region, "the bucket's region"))
 	}
 
@@ -53,6 +58,15 @@ func (b *bucket) wrapError(err error) error {
 		return fmt.Errorf("bucket %s: %w: check AWS_ENDPOINT_URL", b.name, err)
 	}
 	return fmt.Errorf("bucket %s: %w", b.name, err)
+}
+
+// isWrongRegion reports whether a request was meant for another region than the bucket's.
+func isWrongRegion(err error) bool {
+	switch minio.ToErrorResponse(err).Code {
+	case "AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRegion", "IllegalLocationConstraintException":
+		return true
+	}
+	return false
 }
 
 // isTemporary reports whether a retry may help after an HTTP status.

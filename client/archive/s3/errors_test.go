@@ -55,7 +55,8 @@ func TestErrStoreUnavailable(t *testing.T) {
 		if minio.ToErrorResponse(err).StatusCode == 0 {
 			err = &url.Error{Op: "Put", URL: "https://store", Err: err}
 		}
-		if got := (&bucket{name: "backups"}).wrapError(err); errors.Is(got, archive.ErrStoreUnavailable) != c.unavailable {
+		b := &bucket{name: "backups", connection: &connection{credentials: new(retriever)}}
+		if got := b.wrapError(err); errors.Is(got, archive.ErrStoreUnavailable) != c.unavailable {
 			t.Errorf("%T %v: %v", c.err, c.err, got)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
@@ -24,6 +25,8 @@ const (
 	retrieveTimeout = 10 * time.Second
 	// retrieveRetryTime is how long transient failures are retried. Package archive retries through longer outages.
 	retrieveRetryTime = 5 * time.Second
+	// roleCheckInterval is how long a host without an instance role is assumed to stay without one.
+	roleCheckInterval = 30 * time.Second
 )
 
 var retrieveBackoff = backoff.Policy{Min: 100 * time.Millisecond, Max: time.Second}
@@ -48,7 +51,7 @@ func (e *credentialsError) Unwrap() error {
 }
 
 // retriever is a credentials.Provider that returns either complete credentials from its source or a *credentialsError.
-// credentials.Credentials serializes the calls.
+// Only a host that has no source gets anonymous access. credentials.Credentials serializes the calls.
 type retriever struct {
 	source    credentialSource
 	transport http.RoundTripper
@@ -56,10 +59,20 @@ type retriever struct {
 	reached bool
 	// failed is set if the last attempt failed. A provider considers even incomplete credentials valid until they expire.
 	failed bool
+	// succeeded is set once the source has provided credentials.
+	succeeded bool
+	// whyAnonymous is set while requests are unsigned, and explains the bucket's denials.
+	whyAnonymous  atomic.Pointer[credentialsError]
+	nextRoleCheck time.Time
 }
 
 // IsExpired implements credentials.Provider.
-func (r *retriever) IsExpired() bool { return r.failed || r.source.provider.IsExpired() }
+func (r *retriever) IsExpired() bool {
+	if r.whyAnonymous.Load() != nil {
+		return time.Now().After(r.nextRoleCheck)
+	}
+	return r.failed || r.source.provider == nil || r.source.provider.IsExpired()
+}
 
 // Retrieve implements credentials.Provider.
 func (r *retriever) Retrieve() (credentials.Value, error) { return r.RetrieveWithCredContext(nil) }
@@ -87,6 +100,10 @@ func (r *retriever) RetrieveWithCredContext(cc *credentials.CredContext) (creden
 }
 
 func (r *retriever) retrieveOnce(ctx context.Context) (credentials.Value, error) {
+	if r.source.provider == nil {
+		return r.useAnonymousAccess("AWS_EC2_METADATA_DISABLED is set"), nil
+	}
+
 	attemptCtx, cancel := context.WithTimeout(ctx, retrieveTimeout)
 	defer cancel()
 
@@ -103,14 +120,22 @@ func (r *retriever) retrieveOnce(ctx context.Context) (credentials.Value, error)
 
 	switch {
 	case err == nil:
+		r.succeeded = true
+		r.whyAnonymous.Store(nil)
 		return value, nil
 	case ctx.Err() != nil:
 		return credentials.Value{}, ctx.Err()
-	case r.source.isLastResort && (!r.reached || observer.status == http.StatusNotFound):
-		message := fmt.Sprintf("no S3 credentials are configured, and this host has no EC2 instance role (%v): %s", err, credentialsAdvice)
-		return credentials.Value{}, &credentialsError{message: message}
+	case r.source.isLastResort && !r.succeeded && (!r.reached || observer.status == http.StatusNotFound):
+		return r.useAnonymousAccess(fmt.Sprintf("this host has no EC2 instance role (%v)", err)), nil
 	}
 	return credentials.Value{}, r.describe(err, observer)
+}
+
+// useAnonymousAccess returns the credentials for unsigned requests, which suffice for a public bucket.
+func (r *retriever) useAnonymousAccess(reason string) credentials.Value {
+	r.whyAnonymous.Store(&credentialsError{message: "no S3 credentials are configured, and " + reason + ": " + credentialsAdvice})
+	r.nextRoleCheck = time.Now().Add(roleCheckInterval)
+	return credentials.Value{SignerType: credentials.SignatureAnonymous}
 }
 
 // describe adds the details that minio's providers leave out of their errors.

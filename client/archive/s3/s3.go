@@ -42,20 +42,18 @@ func Open(location string) (archive.Store, error) {
 		return nil, fmt.Errorf("invalid bucket name %q: use 3 to 63 lowercase letters, digits, dots and hyphens", u.Host)
 	}
 
-	c, sourceName, err := newClient()
+	c, err := newConnection()
 	if err != nil {
 		return nil, err
 	}
-	return &bucket{client: c, sourceName: sourceName, name: u.Host, prefix: strings.Trim(u.Path, "/")}, nil
+	return &bucket{connection: c, name: u.Host, prefix: strings.Trim(u.Path, "/")}, nil
 }
 
 // bucket is an archive.Store that keeps its objects under a prefix in an S3 bucket.
 type bucket struct {
-	client *minio.Client
+	*connection
 	name   string
 	prefix string
-	// sourceName says where the credentials come from.
-	sourceName string
 }
 
 // requestTimeout bounds a request. It is long enough for the largest object on a slow connection.
@@ -71,7 +69,10 @@ func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 	defer cancel()
 
 	o := minio.PutObjectOptions{DisableMultipart: true, SendContentMd5: true} // buckets with Object Lock require a checksum
-	_, err := b.client.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)), o)
+	err := b.request(func(c *minio.Client) error {
+		_, err := c.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)), o)
+		return err
+	})
 	return b.wrapError(err)
 }
 
@@ -80,13 +81,17 @@ func (b *bucket) Get(ctx context.Context, name string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
-	object, err := b.client.GetObject(ctx, b.name, path.Join(b.prefix, name), minio.GetObjectOptions{})
-	if err != nil {
-		return nil, b.wrapError(err)
-	}
-	defer func() { _ = object.Close() }()
+	var data []byte
+	err := b.request(func(c *minio.Client) error {
+		object, err := c.GetObject(ctx, b.name, path.Join(b.prefix, name), minio.GetObjectOptions{})
+		if err != nil {
+			return err
+		}
+		defer func() { _ = object.Close() }()
 
-	data, err := io.ReadAll(io.LimitReader(object, archive.MaxObjectBytes+1))
+		data, err = io.ReadAll(io.LimitReader(object, archive.MaxObjectBytes+1))
+		return err
+	})
 	if err != nil {
 		return nil, b.wrapError(err)
 	}
@@ -107,16 +112,23 @@ func (b *bucket) List(ctx context.Context, dir string) ([]archive.Object, error)
 	}
 
 	var objects []archive.Object
-	for o := range b.client.ListObjects(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
-		if o.Err != nil {
-			return nil, b.wrapError(o.Err)
+	err := b.request(func(c *minio.Client) error {
+		objects = nil
+		for o := range c.ListObjects(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
+			if o.Err != nil {
+				return o.Err
+			}
+			name := strings.TrimPrefix(o.Key, prefix)
+			if plain := strings.TrimSuffix(name, "/"); plain != "" {
+				objects = append(objects, archive.Object{Name: plain, Size: o.Size, IsFolder: plain != name})
+			}
 		}
-		name := strings.TrimPrefix(o.Key, prefix)
-		if plain := strings.TrimSuffix(name, "/"); plain != "" {
-			objects = append(objects, archive.Object{Name: plain, Size: o.Size, IsFolder: plain != name})
-		}
+		return ctx.Err() // between pages, ListObjects stops silently if ctx is done
+	})
+	if err != nil {
+		return nil, b.wrapError(err)
 	}
-	return objects, b.wrapError(ctx.Err()) // between pages, ListObjects stops silently if ctx is done
+	return objects, nil
 }
 
 // Delete implements archive.Store.
@@ -124,5 +136,8 @@ func (b *bucket) Delete(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
-	return b.wrapError(b.client.RemoveObject(ctx, b.name, path.Join(b.prefix, name), minio.RemoveObjectOptions{}))
+	err := b.request(func(c *minio.Client) error {
+		return c.RemoveObject(ctx, b.name, path.Join(b.prefix, name), minio.RemoveObjectOptions{})
+	})
+	return b.wrapError(err)
 }
