@@ -280,7 +280,7 @@ func (c Config) Validate() error {
 }
 
 // readInitialUsers returns the users of a new cluster. The error is a *ConfigError.
-func (c Config) readInitialUsers() (access.Initial, error) {
+func (c Config) readInitialUsers(log *slog.Logger) (access.Initial, error) {
 	switch {
 	case c.InitialUsers == "" && c.AwaitRestore:
 		return access.Initial{}, configErrorf("await-restore", "requires --initial-users, with the administrator who runs the restore")
@@ -288,7 +288,7 @@ func (c Config) readInitialUsers() (access.Initial, error) {
 		return access.Initial{}, nil
 	}
 
-	users, err := usersfile.Read(c.InitialUsers, c.AwaitRestore, c.WallClock())
+	users, err := usersfile.Read(c.InitialUsers, c.AwaitRestore, c.WallClock(), log)
 	if err != nil {
 		return access.Initial{}, configErrorf("initial-users", "%v", err)
 	}

@@ -188,7 +188,7 @@ func (n *Node) warnIfOpenAccess() (checked bool) {
 // openShards opens the data and the peer port.
 func (n *Node) openShards(ctx context.Context) error {
 	cfg := n.cfg
-	users, err := cfg.readInitialUsers()
+	users, err := cfg.readInitialUsers(n.log)
 	if err != nil {
 		return err
 	}

@@ -2,6 +2,7 @@ package usersfile
 
 import (
 	"fmt"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
@@ -27,7 +28,7 @@ func read(t *testing.T, text string) (access.Initial, error) {
 			t.Fatal(err)
 		}
 	}
-	return Read(filepath.Join(dir, "users"), false, time.Now())
+	return Read(filepath.Join(dir, "users"), false, time.Now(), slog.New(slog.DiscardHandler))
 }
 
 // rulesOf returns the rules that a node would load.
@@ -48,24 +49,40 @@ func rulesOf(t *testing.T, initial access.Initial) *access.Rules {
 	return access.NewRules(records)
 }
 
+// An empty token-file is reported, but does not keep a node from starting.
+func TestEmptyTokenFile(t *testing.T) {
+	for field, wantWarning := range map[string]bool{"token-file: ": true, "token-file: ''": true, "certificates: ['cn:a']": false} {
+		path := filepath.Join(t.TempDir(), "users")
+		if err := os.WriteFile(path, []byte("users: {a: {roles: [admin], "+field+"}}"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+
+		var log strings.Builder
+		if _, err := Read(path, false, time.Now(), slog.New(slog.NewTextHandler(&log, nil))); err != nil {
+			t.Errorf("%s: %v", field, err)
+		}
+		if strings.Contains(log.String(), "gets no token") != wantWarning {
+			t.Errorf("%s: logged %q, want a warning: %t", field, log.String(), wantWarning)
+		}
+	}
+}
+
 // An invalid file is rejected with the cause, and without revealing a token.
 func TestInvalidFiles(t *testing.T) {
 	for text, want := range map[string]string{
-		"":                                             "no administrator",
-		"users: {a: {role: [admin]}}":                  "field role not found",
-		"users: {a: {roles: [shop]}}":                  "no role",
-		"users: {a: {}, a: {}}":                        "already defined",
-		"users: {a: {token-file: absent}}":             "no such file",
-		"users: {a: {token-file: truncated}}":          "token generate",
-		"users: {a: {token-file: " + goodToken + "}}":  "file of its own",
-		"users: {a: &u {token-file: good}, b: *u}":     "token of another user",
-		onlyRoot + "roles: {r: {rw: [a/]}}":            "unknown permission",
-		"users: {a: {roles: [admin], token-file: }}":   "token-file on line 1 is not a path",
-		"users: {a: {roles: [admin], token-file: ''}}": "token-file on line 1 is not a path",
-		"users: {a: {token-file: [good]}}":             "token-file on line 1 is not a path",
-		"```yaml\n" + onlyRoot + "```\n":               "line 1 is a Markdown code fence",
-		"users:\n\u00a0 root: {roles: [admin]}":        "line 2 contains a no-break space",
-		onlyRoot + "---\n" + onlyRoot:                  "second document",
+		"":                                            "no administrator",
+		"users: {a: {role: [admin]}}":                 "field role not found",
+		"users: {a: {roles: [shop]}}":                 "no role",
+		"users: {a: {}, a: {}}":                       "already defined",
+		"users: {a: {token-file: absent}}":            "no such file",
+		"users: {a: {token-file: truncated}}":         "token generate",
+		"users: {a: {token-file: " + goodToken + "}}": "file of its own",
+		"users: {a: &u {token-file: good}, b: *u}":    "token of another user",
+		onlyRoot + "roles: {r: {rw: [a/]}}":           "unknown permission",
+		"users: {a: {token-file: [good]}}":            "token-file on line 1 is not a path",
+		"```yaml\n" + onlyRoot + "```\n":              "line 1 is a Markdown code fence",
+		"users:\n\u00a0 root: {roles: [admin]}":       "line 2 contains a no-break space",
+		onlyRoot + "---\n" + onlyRoot:                 "second document",
 	} {
 		_, err := read(t, text)
 		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, goodToken[:40]) {
@@ -116,7 +133,7 @@ func TestRandomGrants(t *testing.T) {
 func FuzzParse(f *testing.F) {
 	f.Add([]byte(onlyRoot + "roles: {r: {read: [a/, =b]}}"))
 	f.Fuzz(func(t *testing.T, text []byte) {
-		changes, err := parse(text, func(string) (string, error) { return secure.NewToken(), nil })
+		changes, err := parse(text, func(string) (string, error) { return secure.NewToken(), nil }, slog.New(slog.DiscardHandler))
 		if err != nil {
 			return
 		}
