@@ -51,7 +51,12 @@ func (r *Replica) recordWindow(shares *recordShares) *share.Window {
 func (r *Replica) inheritRecords(window *share.Window) {
 	now := r.cfg.Clock.Now()
 	from := now - min(now, revision.FromDuration(r.memoRetention()))
-	for _, rev := range r.fsm.DedupeRevisions(from) {
+	revs := r.fsm.DedupeRevisions(from)
+
+	// A slot move can merge more records than all shares together. An eighth stays free, or no new client would be admitted.
+	kept := r.fsm.DedupeRecordsKept()
+	limit := kept - kept/8
+	for _, rev := range revs[max(0, len(revs)-limit):] {
 		window.Take(share.UnknownUser, time.Now().Add(-r.cfg.Clock.Since(rev)), r.memoRetention())
 	}
 }

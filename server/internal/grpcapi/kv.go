@@ -92,6 +92,9 @@ func (s *kvService) executeSingleWrite(
 		waitForTxns:   true,
 		responseLimit: limit,
 	}
+	if err := s.admitWriteRecord(ctx, r, m.attempt, op.Seq); err != nil {
+		return r, nil, err
+	}
 	if err := m.executeWrites(ops[:], results[:]); err != nil {
 		return r, nil, err
 	}

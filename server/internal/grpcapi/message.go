@@ -63,13 +63,6 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 	}
 	m.longReads.countSmallOps(len(ops))
 
-	// A write with an idempotency key is alone in its message.
-	if len(ops) == 1 {
-		if err := m.admitWriteRecord(m.ctx, m.replica, m.attempt, ops[0].Seq); err != nil {
-			return err
-		}
-	}
-
 	groups := m.groupWrites(ops, results)
 	switch len(groups) {
 	case 0:

@@ -10,7 +10,8 @@ import (
 // A shard that has to drop dedupe records from the last minute rejects all new idempotency keys, whoever caused that. So its
 // leader gives each user a fair share of the records that no acknowledgment removes: memos, settled attempts, and the writes
 // of clients that have acknowledged nothing, which include all writes with an idempotency key. Limiting memos alone would not
-// do, because a user's memos are spread over all shards while its writes may go to one.
+// do, because a user's memos are spread over all shards while its writes may go to one. Batches are exempt, because
+// writes with a key are never batched.
 
 // admitWriteRecord applies the caller's share of dedupe records to a write.
 func (s *service) admitWriteRecord(ctx context.Context, r *shard.Replica, a attempt, seq uint64) error {

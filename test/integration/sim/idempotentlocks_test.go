@@ -327,3 +327,34 @@ func TestIdempotencyKeySharesAfterMove(t *testing.T) {
 		keyedRequest{key: "k", token: app, line: "POST keys/n?add=1&timeout=1s"}.wantNumber(t, c, "1")
 	})
 }
+
+// TestNewClientsDuringKeyFlood: a new client's put is admitted even if its user has no share left. Keys that a slot move has
+// merged leave a share for the first lease of another user's client.
+func TestNewClientsDuringKeyFlood(t *testing.T) {
+	const records = 128
+	cfg := Config{Nodes: 1, Shards: 2, Retention: shard.DefaultRetention, ClusterKeyFile: gatewayClusterKey(t)}
+	cfg.Retention.DedupeRecords = records
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
+		admin := c.EnableAccessControl(t.Context())
+		flooder := c.Connect("flooder", client.Config{Token: addGatewayUser(t, admin, "flooder", "admin").Token})
+		neighbor := c.Connect("neighbor", client.Config{Token: addGatewayUser(t, admin, "neighbor", "admin").Token})
+
+		keys := check.KeyPerShard(m, "key")
+		for i := range records {
+			ctx := timeoutContext(t, 50*time.Millisecond)
+			if req, err := flooder.ClaimIdempotencyKey(ctx, fmt.Sprint(i), 0 /* fingerprint */); err == nil {
+				_, _ = flooder.Put(req.Bind(ctx), keys[uint32(1+i%2)], nil) // the last ones are throttled
+			}
+		}
+		if _, err := flooder.Put(timeoutContext(t, time.Second), keys[1], nil); err != nil {
+			t.Errorf("the flooder's put without a key: %v", err)
+		}
+
+		_, _, err := admin.Admin().Reshard(timeoutContext(t, recoverTimeout), client.ShardChange{Remove: []uint32{1}}, false)
+		noError(t, err)
+		noError(t, check.AwaitShards(timeoutContext(t, moveTimeout), admin, 2))
+		if _, err := neighbor.Grant(timeoutContext(t, time.Second), time.Minute); err != nil {
+			t.Errorf("another user's lease after the move: %v", err)
+		}
+	})
+}
