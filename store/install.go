@@ -219,6 +219,7 @@ func (s *Store) Install(install *Install, replaceState func(swap func() error) e
 	}
 
 	s.checkPath()
+	s.removeUnverifiedMarker()
 	s.discard(replaced)
 	s.release(old.active)
 	s.config.onStep("install:swapped")

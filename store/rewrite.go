@@ -226,6 +226,7 @@ func (s *Store) rewriteFile() (size int64, err error) {
 	s.mu.Unlock()
 
 	s.checkPath()
+	s.removeUnverifiedMarker()
 	s.discard(replaced)
 	s.config.onStep("rewrite:swapped")
 	size, _ = newFile.sizeAndFreeBytes()

@@ -338,3 +338,31 @@ func TestCreateRemovesHints(t *testing.T) {
 		t.Errorf("got %v, want only the data file", files)
 	}
 }
+
+// TestReplacedFileIsNotMarkedUnverified: a snapshot or a rewrite replaces an unverified file with a verified one, on which
+// nobody calls Verify. A later crash must not make Open verify it.
+func TestReplacedFileIsNotMarkedUnverified(t *testing.T) {
+	_, image := lastCheckpointImages(t)
+	source := mustOpen(t, configWith(t, image))
+	defer source.Close()
+
+	for name, replace := range map[string]func(*Store) error{
+		"snapshot": func(s *Store) error {
+			i := receiveSnapshot(t, s, source)
+			return errors.Join(i.Finish(t.Context()), s.Install(i, nil))
+		},
+		"rewrite": func(s *Store) error {
+			_, err := s.rewriteFile()
+			return err
+		},
+	} {
+		s := mustOpenUnverified(t, configWith(t, emptyFileImage(t)))
+		if err := replace(s); err != nil || !s.Verified() {
+			t.Fatalf("%s: got %v, want a verified file", name, err)
+		}
+		if _, err := os.Stat(s.config.Path + unverifiedSuffix); err == nil {
+			t.Errorf("%s: the file is still marked as unverified", name)
+		}
+		_ = s.Close()
+	}
+}
