@@ -45,7 +45,7 @@ type repairer struct {
 // cannot be repaired.
 func (rp *repairer) repairAll(ctx context.Context, reopen func()) (err error) {
 	for _, shard := range rp.node.quarantine.pendingShards() {
-		repairErr := rp.repair(ctx, shard)
+		repairErr := rp.repairWhileQuarantining(ctx, shard)
 		if repairErr == nil && shard == MetaShard {
 			// A node that has joined its cluster opens no replica without a map.
 			repairErr = rp.loadStoredMap(ctx)
@@ -63,6 +63,32 @@ func (rp *repairer) repairAll(ctx context.Context, reopen func()) (err error) {
 		rp.waitsOn.Store(&err)
 	}
 	return err
+}
+
+// repairWhileQuarantining is repair, which can take minutes. Meanwhile, it moves the files of other corrupt replicas
+// aside, because a crash would forget them.
+func (rp *repairer) repairWhileQuarantining(ctx context.Context, shard uint32) error {
+	n := rp.node
+	repaired := make(chan error, 1)
+	go func() { repaired <- rp.repair(ctx, shard) }()
+
+	for {
+		_, changed := n.clusterMap.Get() // see host.OnCorruption
+		for _, r := range n.replicas.all() {
+			if r.Corruption() == nil {
+				continue
+			}
+			if err := n.closeReplica(ctx, r, false /* checkpoint */); err != nil {
+				n.logger.Warn("failed to close a corrupt replica", "shard", r.ID(), "error", err)
+			}
+		}
+
+		select {
+		case err := <-repaired:
+			return err
+		case <-changed:
+		}
+	}
 }
 
 // repair copies a shard's data file from the first replica that can provide it.
@@ -140,6 +166,9 @@ func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() }):
 		reason = "the shard has no intact replica"
 		nextStep = "keep this data directory, and restore the data from a backup"
+		if n.Map().Epoch == 0 && len(peers) == 0 { // without its map, the node knows only the peers that have connected
+			nextStep = "start the other nodes, if the cluster has any, and then this one. Otherwise " + nextStep
+		}
 	case incidents > maxIncidents:
 		reason = fmt.Sprintf("this disk has corrupted data %d times within %.0f hours", incidents, incidentWindow.Hours())
 		nextStep = "replace the disk, and " + rebuild

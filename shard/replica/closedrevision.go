@@ -47,7 +47,7 @@ type closedRevisions struct {
 //
 // It fails with a *consensus.NotLeaderError, ErrStopping, or the context's cause.
 func (r *Replica) CloseRevision(ctx context.Context, rev uint64, accesses []conflict.Access) (uint64, error) {
-	if rev != 0 && rev <= r.store.Revision() {
+	if rev != 0 && rev <= r.store.Revision() && r.mayServeReads() {
 		return rev, nil // already closed: revisions rise in the log, so later writes have higher ones
 	}
 	l, err := r.awaitLeadership(ctx)

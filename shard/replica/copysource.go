@@ -49,6 +49,9 @@ const (
 // errRecovering means that slots cannot move until a recovery has found out which shard owns them.
 var errRecovering = errors.New("the shard has lost quorum and is still recovering")
 
+// errCopyUnverified means that slots cannot move yet. Keys that a corrupt file hides would be lost on all replicas.
+var errCopyUnverified = errors.New("the data file of the shard's leader is not verified yet")
+
 // exportedSlots caches the records of slots that this shard has released. It is valid until the layout changes.
 type exportedSlots struct {
 	move              uint64
@@ -88,6 +91,8 @@ func (r *Replica) ServeCopy(ctx context.Context, req *peerpb.CopyRequest) (*peer
 		return reply, nil
 	case held.Code != fsm.OK:
 		return nil, fmt.Errorf("keep history for a move: %s", held.Code)
+	case !r.store.Verified():
+		return nil, fmt.Errorf("copy slots for move %d: %w", req.Move, errCopyUnverified)
 	case req.Changes:
 		err = r.copyChanges(ctx, req, slots, reply)
 	default:

@@ -12,12 +12,15 @@ import (
 
 // A replica whose data file is not verified yet votes and follows as usual, because its log is verified. But it may misread
 // keys, so it serves only if it leads, and leads only while no verified voter could. Raft may still elect it, for example
-// because it has the longest log. It then transfers leadership before it serves.
+// because it has the longest log. It then transfers leadership before it serves. It gives no slots to other shards.
 
 // verifiedVoterInterval is how often a leader with an unverified data file looks for a verified successor.
 const verifiedVoterInterval = 250 * time.Millisecond
 
 var errUnverified = errors.New("its data file is not verified yet, and another replica can lead")
+
+// mayServeReads reports whether this replica may serve the reads that need no leader: stale ones, and those at a revision.
+func (r *Replica) mayServeReads() bool { return r.store.Verified() || r.IsLeader() }
 
 // yieldIfUnverified returns nil if this replica may serve as the leader. If it is not verified but another voter is, it
 // transfers leadership.

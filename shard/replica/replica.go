@@ -413,7 +413,7 @@ func (r *Replica) SlotsDigest(
 // a follower whose data file is not verified. A prepared transaction that writes these keys may have been acknowledged
 // already, so the data may be as old as its preparation.
 func (r *Replica) Staleness(read ...conflict.Access) (age time.Duration, ok bool) {
-	if !r.store.Verified() && !r.IsLeader() {
+	if !r.mayServeReads() {
 		return 0, false
 	}
 

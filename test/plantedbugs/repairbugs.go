@@ -29,8 +29,16 @@ var repairBugs = []bug{
 			  successor, err := r.cfg.Host.VerifiedVoter(ctx, r)`}}},
 	{"unverified-stale-reads", "A follower serves stale reads before its file is verified.",
 		repairTest("TestUnverifiedReplicaDoesNotServe", "the unverified replica serves"), []edit{{"shard/replica", `
-			- if !r.store.Verified() && !r.IsLeader() {
-			+ if !r.store.Verified() && !r.IsLeader() && !BUG {`}}},
+			- if !r.mayServeReads() {
+			+ if !r.mayServeReads() && !BUG {`}}},
+	{"unverified-reads-at-revision", "A follower serves reads at a revision before its file is verified.",
+		repairTest("TestUnverifiedFollowerDoesNotServeRevisions", "the unverified replica serves"), []edit{{"shard/replica", `
+			- if rev != 0 && rev <= r.store.Revision() && r.mayServeReads() {
+			+ if rev != 0 && rev <= r.store.Revision() && (r.mayServeReads() || BUG) {`}}},
+	{"unverified-gives-slots", "Slots move away from a leader before its file is verified.",
+		repairTest("TestUnverifiedLeaderDoesNotGiveSlots", "key not found"), []edit{{"shard/replica", `
+			- case !r.store.Verified():
+			+ case !r.store.Verified() && !BUG:`}}},
 	{"repair-leaves-gap", "A repair accepts a file that the local log does not continue.",
 		repairTest("TestRepairFromLaggingOrNewerReplica", "want"), []edit{{"shard", `
 			- if meta.Index < minIndex {
