@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/kvd-io/kvd/store/vfs"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
@@ -49,7 +51,7 @@ func (f *fullFS) fillDisk(t *testing.T) {
 	}
 	defer full.Close()
 	for _, h := range f.files {
-		if err := syscall.Dup3(int(full.Fd()), int(h.Fd()), 0); err != nil {
+		if err := unix.Dup2(int(full.Fd()), int(h.Fd())); err != nil {
 			t.Fatal(err)
 		}
 	}
