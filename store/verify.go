@@ -20,10 +20,13 @@ import (
 // Scrub then verifies one part at a time, to find later corruption.
 
 const (
-	// unverifiedSuffix names an empty file that exists while the data file is in use but not verified. bbolt overflows the
-	// stack on a page cycle, which ends the process. If Open finds this file, it therefore verifies the data file first,
-	// whatever its size.
+	// unverifiedSuffix names a file that exists while the data file is in use but not verified. Its size is the number of
+	// processes in a row that have not finished the verification.
 	unverifiedSuffix = ".unverified"
+	// maxUnverifiedCrashes is the number of such processes after which Open verifies the data file first, whatever its
+	// size. bbolt overflows the stack on a page cycle, which would otherwise end every process. One crash may be another
+	// power loss, which must not delay the next start.
+	maxUnverifiedCrashes = 2
 
 	// maxPinAttempts limits how often pinCommit starts over because of a concurrent commit.
 	maxPinAttempts = 100
@@ -70,7 +73,7 @@ func (f *file) sumsOf(c commit) *pageSums {
 
 // verify checks a part of the last commit, or allParts, and calls pause after each step. It reads the pages from source.
 //
-// A file without sums is checked as a whole, record by record. That is 20 times slower, and misses a page with older
+// A file without sums is checked as a whole, record by record. That is many times slower, and misses a page with older
 // versions of the same keys. From then on, the file has sums.
 func (f *file) verify(ctx context.Context, source io.ReaderAt, part int, pause func()) error {
 	f.openSnapshots.Add(1)
@@ -144,16 +147,18 @@ func (s *Store) verifyAtOpen(f *file) error {
 	}
 
 	marker := s.config.Path + unverifiedSuffix
-	_, err := s.config.FS.Stat(marker)
-	diedUnverified := err == nil
-	if diedUnverified || s.config.Budget.takeOpenVerifyBytes(f.writer.fileSize) {
+	var crashes int64
+	if info, err := s.config.FS.Stat(marker); err == nil {
+		crashes = info.Size()
+	}
+	if crashes >= maxUnverifiedCrashes || s.config.Budget.takeOpenVerifyBytes(f.writer.fileSize) {
 		defer s.removeUnverifiedMarker()
 		return f.verifyAll(context.Background())
 	}
 
 	// On a full disk, the store has to open without the marker.
 	if h, err := s.config.FS.OpenFile(marker, os.O_CREATE|os.O_WRONLY, 0o600); err == nil {
-		_ = h.Close()
+		_ = errors.Join(h.Truncate(crashes+1), h.Close())
 	}
 	return nil
 }

@@ -263,29 +263,30 @@ func TestFileOfEarlierRelease(t *testing.T) {
 	}
 }
 
-// TestOpenVerifiesAfterDyingUnverified: a page cycle can crash the process before a large file is verified. The next Open
-// must not run into it again, but an orderly stop does not slow down the next start.
+// TestOpenVerifiesAfterDyingUnverified: a page cycle can crash the process before a large file is verified. That must not
+// go on forever, but neither an orderly stop nor a single crash slows down the next start.
 func TestOpenVerifiesAfterDyingUnverified(t *testing.T) {
 	_, image := lastCheckpointImages(t)
 	cfg := configWith(t, image)
-	s := mustOpenUnverified(t, cfg)
-	crashed := testConfig(t.TempDir())
-	if err := os.CopyFS(filepath.Dir(crashed.Path), os.DirFS(filepath.Dir(cfg.Path))); err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Close(); err != nil {
-		t.Fatal(err)
-	}
 
-	for name, c := range map[string]struct {
-		cfg  Config
-		want bool
-	}{"crash": {crashed, true}, "stop": {cfg, false}} {
-		s := mustOpenUnverified(t, c.cfg)
-		if got := s.Verified(); got != c.want {
-			t.Errorf("after a %s: verified is %v, want %v", name, got, c.want)
+	for i, start := range []struct{ wantVerified, crash bool }{
+		{false, false}, {false, true}, {false, false}, {false, true}, {false, true}, {true, true}, {false, false},
+	} {
+		s := mustOpenUnverified(t, cfg)
+		if got := s.Verified(); got != start.wantVerified {
+			t.Errorf("start %d: verified is %v, want %v", i, got, start.wantVerified)
 		}
-		_ = s.Close()
+
+		if start.crash {
+			crashed := testConfig(t.TempDir())
+			if err := os.CopyFS(filepath.Dir(crashed.Path), os.DirFS(filepath.Dir(cfg.Path))); err != nil {
+				t.Fatal(err)
+			}
+			cfg = crashed
+		}
+		if err := s.Close(); err != nil {
+			t.Fatal(err)
+		}
 	}
 }
 
