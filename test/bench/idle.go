@@ -137,7 +137,7 @@ func scrapeSum(ctx context.Context, addr, name string) (sum float64, err error) 
 
 	text, err := io.ReadAll(res.Body)
 	for line := range strings.Lines(string(text)) {
-		if strings.HasPrefix(line, name+"{") {
+		if strings.HasPrefix(line, name+"{") || strings.HasPrefix(line, name+" ") {
 			fields := strings.Fields(line)
 			sum += parseFloat(fields[len(fields)-1])
 		}
