@@ -133,7 +133,7 @@ func (in *integrity) localState(shard uint32) (*Replica, *peerpb.IntegrityReply)
 	r, isOpen := n.replicas.get(shard)
 	switch {
 	case n.quarantine.cause(shard) != nil, isOpen && r.Corruption() != nil:
-		return nil, &peerpb.IntegrityReply{State: peerpb.IntegrityReply_STATE_CORRUPT}
+		return nil, &peerpb.IntegrityReply{State: peerpb.IntegrityReply_STATE_CORRUPT, NeededIndex: n.quarantine.neededIndex(shard)}
 	case !isOpen || n.Err() != nil:
 		return nil, new(peerpb.IntegrityReply)
 	}

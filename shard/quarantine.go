@@ -67,10 +67,11 @@ type quarantine struct {
 
 	changing sync.Mutex // held while files are moved or removed
 
-	mu            sync.Mutex       // guards the fields below; never held during disk access
-	files         []corruptFile    // oldest first
-	pending       map[uint32]error // why each replica awaits repair, by shard
-	startIncident time.Time        // the incident that this process has found in unverified files, or zero
+	mu            sync.Mutex        // guards the fields below; never held during disk access
+	files         []corruptFile     // oldest first
+	pending       map[uint32]error  // why each replica awaits repair, by shard
+	needed        map[uint32]uint64 // for pending shards; see peerpb.IntegrityReply.needed_index
+	startIncident time.Time         // the incident that this process has found in unverified files, or zero
 }
 
 func openQuarantine(n *Node) (*quarantine, error) {
@@ -79,6 +80,7 @@ func openQuarantine(n *Node) (*quarantine, error) {
 		wallClock: n.cfg.WallClock,
 		logger:    n.logger,
 		pending:   make(map[uint32]error),
+		needed:    make(map[uint32]uint64),
 	}
 	entries, err := q.dir.fs.ReadDir(q.dir.path)
 	if err != nil {
@@ -177,6 +179,7 @@ func (q *quarantine) awaitsRepair(shard uint32) bool {
 	switch {
 	case !missing:
 		delete(q.pending, shard)
+		delete(q.needed, shard)
 	case q.pending[shard] == nil:
 		q.pending[shard] = fmt.Errorf("shard %d: its data file is corrupt, and was moved to %s", shard, q.path(*newest))
 	}
@@ -202,6 +205,21 @@ func (q *quarantine) dropPending(shard uint32) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	delete(q.pending, shard)
+	delete(q.needed, shard)
+}
+
+// setNeededIndex records the log entry that a file must include to repair a shard's replica.
+func (q *quarantine) setNeededIndex(shard uint32, index uint64) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.needed[shard] = index
+}
+
+// neededIndex returns the argument of setNeededIndex, or 0.
+func (q *quarantine) neededIndex(shard uint32) uint64 {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.needed[shard]
 }
 
 // recent returns the files of the incidents within incidentWindow, oldest first.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -175,6 +176,9 @@ func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 	case !slices.ContainsFunc(peers, func(p peerIntegrity) bool { return !p.isCorrupt() && !p.predatesRepair() }):
 		reason = "no other node can send its data file"
 		nextStep = rebuild
+	case rp.intactMinorityIsBehind(shard, peers):
+		reason = "most replicas of the shard are corrupt, and the others lack acknowledged writes"
+		nextStep = "keep this data directory, stop the other corrupt replicas' nodes, and run 'kvctl recover' or restore a backup"
 	default:
 		return nil
 	}
@@ -189,6 +193,31 @@ func (rp *repairer) checkRepairable(shard uint32, peers []peerIntegrity) error {
 	return fmt.Errorf("%w. It cannot be repaired, because %s: %s; see %s", n.quarantine.cause(shard), reason, nextStep, repairManual)
 }
 
+// intactMinorityIsBehind reports whether the other replicas of a shard are too far behind to repair any corrupt one, and
+// too few to elect a leader and catch up.
+func (rp *repairer) intactMinorityIsBehind(shard uint32, peers []peerIntegrity) bool {
+	n := rp.node
+	voters := n.Map().Replicas(shard)
+	oldestNeeded := n.quarantine.neededIndex(shard)
+	var newestIntact uint64
+	intactVoters := 0
+
+	for _, peer := range peers {
+		switch {
+		case peer.isCorrupt():
+			oldestNeeded = min(oldestNeeded, peer.NeededIndex)
+		case !peer.isOpen():
+			return false // it may have the entries
+		default:
+			newestIntact = max(newestIntact, peer.LastIndex)
+			if slices.Contains(voters, peer.node) {
+				intactVoters++
+			}
+		}
+	}
+	return len(voters) > 0 && 2*intactVoters <= len(voters) && newestIntact < oldestNeeded
+}
+
 // copyFrom makes the data file of another node's replica the local one, and returns its size.
 func (rp *repairer) copyFrom(ctx context.Context, shard uint32, source string) (size int64, err error) {
 	n := rp.node
@@ -199,6 +228,12 @@ func (rp *repairer) copyFrom(ctx context.Context, shard uint32, source string) (
 	defer func() { err = errors.Join(err, log.Close()) }()
 
 	minIndex, known := log.OldestContinuedIndex()
+	needed := minIndex
+	if !known {
+		needed = math.MaxUint64
+	}
+	n.quarantine.setNeededIndex(shard, needed)
+
 	open := &peerpb.OpenCopy{MinIndex: minIndex, Linearizable: !known}
 	file := &remoteFile{ctx: ctx, integrity: n.integrity, node: source, shard: shard}
 	opened, err := file.call(&peerpb.IntegrityRequest{Op: &peerpb.IntegrityRequest_OpenCopy{OpenCopy: open}})

@@ -5289,11 +5289,12 @@ func (x *Outvoted) GetReason() string {
 }
 
 type IntegrityReply struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	State     IntegrityReply_State   `protobuf:"varint,1,opt,name=state,proto3,enum=kvd.peer.v1.IntegrityReply_State" json:"state,omitempty"`
-	Number    uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`                        // number of the replica
-	LastIndex uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // the end of its log
-	Stopping  bool                   `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                    // the node is about to be closed
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	State       IntegrityReply_State   `protobuf:"varint,1,opt,name=state,proto3,enum=kvd.peer.v1.IntegrityReply_State" json:"state,omitempty"`
+	Number      uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`                               // number of the replica
+	LastIndex   uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`        // the end of its log
+	Stopping    bool                   `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`                           // the node is about to be closed
+	NeededIndex uint64                 `protobuf:"varint,11,opt,name=needed_index,json=neededIndex,proto3" json:"needed_index,omitempty"` // for STATE_CORRUPT: see OpenCopy.min_index; the maximum if it needs a leader, 0 if not known yet
 	// For OpenCopy.
 	Copy                uint64 `protobuf:"fixed64,5,opt,name=copy,proto3" json:"copy,omitempty"`
 	Size                int64  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`
@@ -5363,6 +5364,13 @@ func (x *IntegrityReply) GetStopping() bool {
 		return x.Stopping
 	}
 	return false
+}
+
+func (x *IntegrityReply) GetNeededIndex() uint64 {
+	if x != nil {
+		return x.NeededIndex
+	}
+	return 0
 }
 
 func (x *IntegrityReply) GetCopy() uint64 {
@@ -5841,13 +5849,14 @@ const file_peerpb_peer_proto_rawDesc = "" +
 	"\x03end\x18\x03 \x01(\fR\x03end\":\n" +
 	"\bOutvoted\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x92\x03\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xb5\x03\n" +
 	"\x0eIntegrityReply\x127\n" +
 	"\x05state\x18\x01 \x01(\x0e2!.kvd.peer.v1.IntegrityReply.StateR\x05state\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12\x1a\n" +
-	"\bstopping\x18\x04 \x01(\bR\bstopping\x12\x12\n" +
+	"\bstopping\x18\x04 \x01(\bR\bstopping\x12!\n" +
+	"\fneeded_index\x18\v \x01(\x04R\vneededIndex\x12\x12\n" +
 	"\x04copy\x18\x05 \x01(\x06R\x04copy\x12\x12\n" +
 	"\x04size\x18\x06 \x01(\x03R\x04size\x121\n" +
 	"\x14permissions_revision\x18\a \x01(\x04R\x13permissionsRevision\x12\x12\n" +

@@ -55,6 +55,10 @@ var repairBugs = []bug{
 		repairTest("TestRepeatedCorruptionStopsNode", "still runs"), []edit{{"shard", `
 			- case incidents > maxIncidents:
 			+ case incidents > maxIncidents && !BUG:`}}},
+	{"repair-waits-forever", "Corrupt replicas wait for an intact one that can never catch up.",
+		repairTest("TestIntactReplicaTooFarBehind", "lack acknowledged writes"), []edit{{"shard", `
+			- case rp.intactMinorityIsBehind(shard, peers):
+			+ case rp.intactMinorityIsBehind(shard, peers) && !BUG:`}}},
 	{"minority-outvotes", "A comparison declares replicas corrupt without a majority.",
 		repairTest("TestComparisonWithoutMajority", "has given up"), []edit{{"shard", `
 			- if 2*len(agreeing) > len(voters) {

@@ -458,6 +458,29 @@ func TestNoIntactReplica(t *testing.T) {
 	})
 }
 
+// If the only intact replica lacks entries that the corrupt ones have dropped from their logs, waiting cannot help.
+func TestIntactReplicaTooFarBehind(t *testing.T) {
+	withRepairTest(t, Config{}, func(rt *repairTest) {
+		rt.Crash("n3")
+		rt.writeAll("second")
+		for _, node := range []string{"n1", "n2"} {
+			rt.Crash(node)
+			rt.emptyPage(node)
+		}
+		for _, node := range rt.Names() {
+			rt.StartNode(node)
+		}
+
+		time.Sleep(repairTimeout)
+		failures := errors.Join(rt.Node("n1").Err(), rt.Node("n2").Err())
+		wantTexts(rt.t, fmt.Sprint(failures), "lack acknowledged writes", "on n3 is intact", "kvctl recover")
+		noError(rt.t, rt.Node("n3").Err())
+		for _, node := range rt.Names() {
+			rt.Crash(node)
+		}
+	})
+}
+
 // diverge changes the last record of a bucket in a stopped node's file of shard 1, which then still passes all checks.
 func (rt *repairTest) diverge(node, bucket string) {
 	rt.t.Helper()
