@@ -77,6 +77,7 @@ var settingSamples = map[string]struct {
 	"uncheckpointed-bytes": {"2 KiB", "1G", func(o options) any { return o.UncheckpointedBytes }, [2]any{int64(2048), int64(1 << 30)}},
 	"drain-timeout":        {"1s", "2s", func(o options) any { return o.DrainTimeout.String() }, [2]any{"1s", "2s"}},
 	"slow-call":            {"1s", "100ms", func(o options) any { return o.SlowCall.String() }, [2]any{"1s", "100ms"}},
+	"scrub-interval":       {"1d", "10m", func(o options) any { return o.ScrubInterval }, [2]any{24 * time.Hour, 10 * time.Minute}},
 	"log-level":            {"warn", "debug", func(o options) any { return o.LogLevel }, [2]any{slog.LevelWarn, slog.LevelDebug}},
 	"log-format":           {"json", "text", func(o options) any { return o.LogFormat }, [2]any{"json", "text"}},
 
