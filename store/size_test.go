@@ -142,7 +142,9 @@ func TestRewriteStopsForCheckpoint(t *testing.T) {
 					if c.pressed {
 						s.budgetUsage.dirtyPageBytes.Store(cfg.Budget.pressureThreshold() + 1)
 					}
+					return
 				}
+				time.Sleep(time.Millisecond) // until mustCheckpoint has returned, it would stop the rewrite too
 			}
 
 			s = mustOpen(t, cfg)
@@ -169,7 +171,7 @@ func TestRewriteStopsForCheckpoint(t *testing.T) {
 			for rounds := 0; s.view.Load().file == before && rounds < 10; rounds++ {
 				writeNumberedKeys(t, s, 0, keysPerEntry, 8<<10, func() {})
 				mustCheckpoint(t, s)
-				synctest.Wait()
+				time.Sleep(time.Second)
 			}
 			if s.view.Load().file == before {
 				t.Errorf("%+v: the file is never rewritten", c)
