@@ -100,7 +100,7 @@ func (x *faultTarget) upgrade(t *testing.T) {
 	finish := x.startAPIs(x.releasedLevel)
 	x.switchProgram(t, 0, x.releasedProgram)
 	x.switchProgram(t, 1, "")
-	checkCountersAndTTLs(ctx, t, cl, 1)
+	x.checkCountersAndTTLs(ctx, t, cl, 1)
 	if x.releasedLevel >= level.Layout {
 		if reshard(ctx, t, cl, client.ShardChange{Add: 1}) {
 			t.Fatal("slot 0 has moved, which released nodes can get wrong: choose another shardCount")
@@ -133,7 +133,7 @@ func (x *faultTarget) upgrade(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	checkCountersAndTTLs(ctx, t, cl, 2)
+	x.checkCountersAndTTLs(ctx, t, cl, 2)
 
 	after := readKeys(ctx, t, cl)
 	for key, want := range before {
@@ -145,8 +145,8 @@ func (x *faultTarget) upgrade(t *testing.T) {
 }
 
 // checkCountersAndTTLs increments a counter and writes keys with a TTL on each shard. Released replicas stop at an entry that
-// they do not know, so neither may use the commands of level.KeyTTL before the upgrade is finalized.
-func checkCountersAndTTLs(ctx context.Context, t *testing.T, cl *client.Client, wantSum int64) {
+// they do not know, so neither may use the commands of level.KeyTTL below that level.
+func (x *faultTarget) checkCountersAndTTLs(ctx context.Context, t *testing.T, cl *client.Client, wantSum int64) {
 	t.Helper()
 	m := readMap(ctx, t, cl)
 	finalized := m.FeatureLevel >= level.KeyTTL
@@ -158,7 +158,7 @@ func checkCountersAndTTLs(ctx context.Context, t *testing.T, cl *client.Client, 
 		if err != nil || sum != wantSum {
 			t.Fatalf("%s: got %d and error %v, want %d", counter, sum, err, wantSum)
 		}
-		checkTTL(ctx, t, cl, counter, false) // it keeps the lease from before the upgrade
+		checkTTL(ctx, t, cl, counter, x.releasedLevel >= level.KeyTTL) // it keeps the lease from before the upgrade
 	}
 
 	for _, key := range check.KeyPerShard(m, "upgrade/ttl") {
