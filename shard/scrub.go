@@ -32,7 +32,7 @@ func (n *Node) unverifiedReplicas() []*Replica {
 }
 
 // verifyFiles verifies the data files that were too large to be verified when they were opened, one at a time, until ctx
-// is done. It starts with those of leaders, which already serve.
+// is done. It starts with the leaders' files, which already serve.
 func (n *Node) verifyFiles(ctx context.Context) {
 	for ctx.Err() == nil {
 		changed := n.replicas.changed()

@@ -29,7 +29,7 @@ type demotion struct {
 }
 
 func newDemotion(ctx context.Context, source, target *client.Client, before client.Identity) (*demotion, error) {
-	// A cached map may have an outdated level, whose steps would bypass those of concurrent promotions.
+	// A cached map may have an outdated level, whose steps would bypass the checks for concurrent promotions.
 	sourceMap, err := source.Admin().LatestClusterMap(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("query the source: %w", err)

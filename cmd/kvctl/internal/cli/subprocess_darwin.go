@@ -15,7 +15,7 @@ const (
 	zombieState = 5 // SZOMB in sys/proc.h
 )
 
-// ProcessTree is a subprocess and those of its descendants that stay in the process group of kvctl. macOS has no child
+// ProcessTree is a subprocess and the descendants that stay in the process group of kvctl. macOS has no child
 // subreapers, so an orphan is recognized by its group and its start time.
 type ProcessTree struct {
 	cmd     *exec.Cmd
