@@ -33,7 +33,7 @@ var gatewayBugs = append([]bug{
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestStatusAfterChange$"}, []edit{{"server/gateway/consul", `
 			+ if BUG { t.If[0] = client.IfExists(key) }
 			  switch {
-			  case expires && lease == 0:`}}},
+			  case attachesLease:`}}},
 	{"consul-status-undone", "A registration replaces a newer status of its check by the one that the node knows.",
 		testRun{pkg: "test/integration/consulapi", pattern: "^TestRegisterDuringStatusChanges$"}, []edit{{"server/gateway/consul", `
 			+ if BUG { r.conditions = nil }

@@ -61,12 +61,15 @@ func (c *call) heartbeat(status probe.Status, output string) error {
 		return err
 	}
 
+	var spare spareLease
+	defer spare.revoke(c.ctx, c.client)
+
 	isLatest := false
 	for {
 		stored, ok := d.exactCheck(p)
 		switch {
 		case ok && stored.Type == "ttl":
-			revision, err := setStatus(c.ctx, c.client, c.keyLayout, stored, status, output)
+			revision, err := setStatus(c.ctx, c.client, c.keyLayout, stored, status, output, &spare)
 			c.recordWrite(revision)
 			if !errors.Is(err, errOutdatedRecord) {
 				return err
@@ -88,11 +91,41 @@ func (c *call) heartbeat(status probe.Status, output string) error {
 // errOutdatedRecord is returned if a record has changed since the directory read it.
 var errOutdatedRecord = errors.New("the record was modified concurrently")
 
+// spareLease is a lease that setStatus has granted, but not yet attached to a key. A retry reuses it: with a grant between
+// its read and its write, it would keep losing to registrations, which need none.
+type spareLease struct {
+	id      uint64 // 0 if there is none
+	ttl     time.Duration
+	staleAt time.Time // a later use would shorten the check's TTL by more than a tenth
+}
+
+// prepare grants a lease with a TTL, unless s has a recent one.
+func (s *spareLease) prepare(ctx context.Context, c *client.Client, keys layout, ttl time.Duration) error {
+	if s.id != 0 && s.ttl == ttl && time.Now().Before(s.staleAt) {
+		return nil
+	}
+
+	s.revoke(ctx, c)
+	id, err := c.Grant(ctx, ttl, client.ForLock(string(keys)))
+	if err != nil {
+		return err
+	}
+	*s = spareLease{id: id, ttl: ttl, staleAt: time.Now().Add(ttl / 10)}
+	return nil
+}
+
+func (s *spareLease) revoke(ctx context.Context, c *client.Client) {
+	if s.id != 0 {
+		_ = c.Revoke(ctx, s.id) // if this fails, the lease expires
+		s.id = 0
+	}
+}
+
 // setStatus stores the status of a check. If the status is unchanged, it only renews the check's lease, which writes no
 // key. It returns the revision of its write, or 0 if there was none. With errOutdatedRecord, nothing was written, and it
-// returns a revision at which the conflicting change is visible.
+// returns a revision at which the conflicting change is visible. The caller revokes spare after its last attempt.
 func setStatus(
-	ctx context.Context, c *client.Client, keys layout, stored *directoryCheck, status probe.Status, output string,
+	ctx context.Context, c *client.Client, keys layout, stored *directoryCheck, status probe.Status, output string, spare *spareLease,
 ) (uint64, error) {
 	output = output[:min(len(output), probe.MaxOutput)]
 	expires := stored.needsLease() && status != probe.Critical
@@ -139,14 +172,14 @@ func setStatus(
 		If:   []client.Compare{client.IfModRevision(key, client.Equal, stored.recordRevision)},
 		Then: []client.Op{client.OpPut(key, encodeJSON(record))},
 	}
+	attachesLease := expires && lease == 0
 	switch {
-	case expires && lease == 0:
+	case attachesLease:
 		// A new status gets a new lease. Otherwise a node whose directory still has the old status could renew it.
-		var err error
-		lease, err = c.Grant(ctx, max(stored.TTL, client.MinLeaseTTL), client.ForLock(string(keys)))
-		if err != nil {
+		if err := spare.prepare(ctx, c, keys, max(stored.TTL, client.MinLeaseTTL)); err != nil {
 			return 0, err
 		}
+		lease = spare.id
 		t.Then = append(t.Then, client.OpPut(key+aliveSuffix, nil, client.WithLease(lease)))
 	case !expires && stored.aliveLease != 0:
 		t.Then = append(t.Then, client.OpDelete(key+aliveSuffix))
@@ -157,14 +190,12 @@ func setStatus(
 		err = errOutdatedRecord
 	}
 
-	// Revoke the lease that is no longer needed: the old one after a commit, or the new one after a failure.
-	unused := stored.aliveLease
-	if err != nil {
-		unused = lease
+	mayHaveCommitted := err == nil || errors.Is(err, client.ErrOutcomeUnknown)
+	if attachesLease && mayHaveCommitted {
+		spare.id = 0
 	}
-	hasUnusedLease := unused != 0 && lease != stored.aliveLease
-	if hasUnusedLease && !errors.Is(err, client.ErrOutcomeUnknown) {
-		_ = c.Revoke(ctx, unused) // if this fails, the lease expires
+	if err == nil && hasLease && lease != stored.aliveLease {
+		_ = c.Revoke(ctx, stored.aliveLease) // if this fails, the lease expires
 	}
 	return res.Revision, err
 }

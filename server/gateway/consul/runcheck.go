@@ -124,7 +124,9 @@ func (k *checkRunner) writeStatus(login gateway.Login, chk *directoryCheck, stat
 			return 0, nil
 		}
 
-		revision, err := setStatus(ctx, kvc, k.keyLayout, current, status, output)
+		var spare spareLease
+		defer spare.revoke(ctx, kvc)
+		revision, err := setStatus(ctx, kvc, k.keyLayout, current, status, output, &spare)
 		if errors.Is(err, errOutdatedRecord) {
 			err = nil
 		}
