@@ -9,6 +9,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -219,6 +220,53 @@ func TestPrepareAwaitsAvailablePods(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestPrepareNoticesLateSurplus: after a reverted scale-up, a surplus pod can start and join while the hook waits for the
+// others. The hook must not let Kubernetes delete it with its replicas.
+func TestPrepareNoticesLateSurplus(t *testing.T) {
+	t.Run("with the member list", func(t *testing.T) {
+		f := &fakeCluster{state: &kvdpb.ClusterState{Nodes: []*kvdpb.NodeState{{Node: "kvd-0"}, {Node: "kvd-1"}, {Node: "kvd-2"}}}}
+		f.onPollFunc = func(int) {
+			if len(f.requestedStates) > 0 {
+				f.state.Nodes = f.state.Nodes[:3]
+			}
+		}
+		conn, err := client.New(client.Config{Endpoints: []string{startFakeCluster(t, f).addr}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		r := fakeRollout("rrrr", 3)
+		r.client = conn
+		join := sync.OnceFunc(func() { f.state.Nodes = append(f.state.Nodes, &kvdpb.NodeState{Node: "kvd-3"}) })
+		r.probe = func(context.Context, string) error {
+			f.withLock(join)
+			return nil
+		}
+		if err := r.prepare(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+
+		f.withLock(func() {
+			if got, want := fmt.Sprint(f.requestedStates), "[STATE_LEAVING [kvd-3] false]"; got != want {
+				t.Errorf("requests = %s, want %s", got, want)
+			}
+		})
+	})
+
+	t.Run("without it", func(t *testing.T) {
+		r := fakeRollout("rrrp", 3)
+		r.probe = func(context.Context, string) error {
+			r.lookup = fakeRollout("rrrr", 3).lookup
+			return nil
+		}
+		err := r.prepareWithoutCluster(t.Context(), client.ErrUnauthenticated)
+		if want := "cannot decommission"; !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("got %v, want %s", err, want)
+		}
+	})
 }
 
 // TestAwaitStopHasLimit: the hook ends by itself, before the kubelet's grace period does.

@@ -105,6 +105,9 @@ func (r *rollout) prepare(ctx context.Context) error {
 		if err := r.awaitReady(ctx, staying, readyFor); err != nil {
 			return err
 		}
+		if len(surplus) == 0 && r.mayHaveSurplus(ctx) { // a pod can join during the wait
+			continue
+		}
 		if err := r.readmitAllExcept(ctx, staying); err != nil {
 			return err
 		}
@@ -128,6 +131,13 @@ func (r *rollout) prepare(ctx context.Context) error {
 	}
 }
 
+// mayHaveSurplus reports whether the change deletes the pod of a member, or the members are unknown.
+func (r *rollout) mayHaveSurplus(ctx context.Context) bool {
+	members, err := r.client.Admin().Members(ctx)
+	_, surplus := r.classifyMembers(members.Nodes)
+	return err != nil || len(surplus) > 0
+}
+
 // classifyMembers returns the ordinals of the members that stay, and the IDs of those whose pods the change deletes. Nodes
 // outside the StatefulSet, and wanted pods that are leaving, are in neither list.
 func (r *rollout) classifyMembers(members []client.Member) (staying []int, surplus []string) {
@@ -144,20 +154,34 @@ func (r *rollout) classifyMembers(members []client.Member) (staying []int, surpl
 
 // prepareWithoutCluster allows a change that removes no running pod. The change may repair the cluster, or the release
 // may have no token for its hooks.
-//
-// It relies on DNS alone: an address of the Service that belongs to none of the wanted pods is a pod that would be
-// removed.
 func (r *rollout) prepareWithoutCluster(ctx context.Context, cause error) error {
-	surplus, err := r.lookup(ctx, r.service)
+	staying, err := r.lookupStaying(ctx, cause)
 	if err != nil {
 		return err
 	}
 
-	var staying []int
+	fmt.Fprintf(r.app.Stderr, "kvctl: no running pod is removed, so continuing without the member list: %v\n", cause)
+	if err := r.awaitReady(ctx, staying, r.availableAfter); err != nil {
+		return err
+	}
+
+	// A surplus pod can start during the wait.
+	_, err = r.lookupStaying(ctx, cause)
+	return err
+}
+
+// lookupStaying returns the ordinals of the pods that should be running. It fails with cause if the change removes a
+// running pod, which is an address of the Service that belongs to none of the wanted pods.
+func (r *rollout) lookupStaying(ctx context.Context, cause error) (staying []int, _ error) {
+	surplus, err := r.lookup(ctx, r.service)
+	if err != nil {
+		return nil, err
+	}
+
 	for ordinal := range r.replicas {
 		addrs, err := r.lookup(ctx, r.pod(ordinal)+"."+r.service)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		surplus = slices.DeleteFunc(surplus, func(addr string) bool { return slices.Contains(addrs, addr) })
 		// A running pod implies that all lower ordinals should run too. Pods above the highest running one may not exist yet.
@@ -166,11 +190,9 @@ func (r *rollout) prepareWithoutCluster(ctx context.Context, cause error) error 
 		}
 	}
 	if len(surplus) > 0 {
-		return fmt.Errorf("cannot decommission the pods from %s up: %w", r.pod(r.replicas), cause)
+		return nil, fmt.Errorf("cannot decommission the pods from %s up: %w", r.pod(r.replicas), cause)
 	}
-
-	fmt.Fprintf(r.app.Stderr, "kvctl: no running pod is removed, so continuing without the member list: %v\n", cause)
-	return r.awaitReady(ctx, staying, r.availableAfter)
+	return staying, nil
 }
 
 // awaitReady waits until all pods but the highest-numbered one have been ready for readyFor without a break.
