@@ -45,8 +45,9 @@ func newBackupDrill(a *cli.App, b *backupFlags) *cobra.Command {
 		Short:   "Test a backup by restoring it into a temporary cluster",
 		Long: "Test that a backup can be restored. The drill verifies the backup against the hashes recorded by the source cluster,\n" +
 			"restores it into a temporary local node, compares the restored keys with the backup, removes the node, and reports\n" +
-			"the restore time. Like 'kvctl backup restore', it restores TTLs, and skips and counts expired keys and those of sessions.\n" +
-			"It requires enough disk space for the data, and the kvd binary next to kvctl or in PATH.\n\n" +
+			"the restore time. Like 'kvctl backup restore', it restores TTLs. It skips expired keys and keys that belong to a\n" +
+			"session, and reports their number. It requires enough disk space for the data, and the kvd binary next to kvctl or\n" +
+			"in PATH.\n\n" +
 			"With --in, the drill uses a dedicated empty cluster instead of a temporary node, and deletes the restored keys\n" +
 			"afterward. Subsequent revisions in that cluster will be higher than any in the backup.\n\n" +
 			"If the source cluster is reachable at --endpoints, its nodes export the time since the last drill as a metric. Run a\n" +

@@ -99,7 +99,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.initial, "initial", false,
 		"restore keys and users into a cluster started with --await-restore, and open it")
 	flags.BoolVar(&f.withLeased, "with-leased", false,
-		"restore all leased keys as permanent keys, including expired ones and those of sessions")
+		"restore all leased keys as permanent keys, including expired keys and keys that belong to a session")
 	return cmd
 }
 
