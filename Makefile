@@ -39,8 +39,9 @@ HEAVY_PACKAGES := ./test/e2e/process ./test/integration/sim ./test/integration/c
 	./test/integration/alerts ./shard/planner ./test/integration/etcdapi ./test/integration/consulapi ./server/gateway/consul \
 	./server/gateway/zookeeper ./test/integration/web ./cmd/kvctl/internal/backup ./client/archive/s3 ./test/harness/... ./examples/...
 COMPONENT_PACKAGES := ./store ./shard/raftlog ./shard/transport ./shard/consensus ./shard/nodelog ./server ./test/arch ./test/plantedbugs
+# Make ignores a failure of go list. With -e, a broken package fails its test, instead of emptying the list.
 UNIT_PACKAGES = $(filter-out $(subst ...,%,$(HEAVY_PACKAGES)) $(COMPONENT_PACKAGES), \
-	$(patsubst $(MODULE)/%,./%,$(shell go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./...)))
+	$(patsubst $(MODULE)/%,./%,$(shell go list -e -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./...)))
 # Go builds and reports packages in the order given. These need little more than the standard library, so they go first.
 FIRST_PACKAGES := ./internal/backoff ./internal/bytesize ./internal/duration ./internal/notify
 SMOKE_PACKAGES = $(sort $(shell awk '/^[a-z]/ {print "./" $$1}' test/smoke.txt))
