@@ -36,6 +36,8 @@ const (
 	logEntries    = 64
 	// maxMemory gives a seed the same memory budget on every host.
 	maxMemory = "4Gi"
+	// maxMemoryLevel is the feature level of the first release with --max-memory.
+	maxMemoryLevel = 4
 	// clientHost is the name of the host with all clients.
 	clientHost = "clients"
 )
@@ -107,7 +109,7 @@ func newTarget(t *testing.T, rng *rand.Rand, s targetOptions, keep func(*faultTa
 	})
 
 	args := []string{"--memtable-bytes", memtableBytes, "--log-store", string(raftlog.Kinds[rng.IntN(len(raftlog.Kinds))])}
-	if s.releasedProgram == "" { // early releases do not have this flag
+	if s.releasedProgram == "" || s.releasedLevel >= maxMemoryLevel {
 		args = append(args, "--max-memory", maxMemory)
 	}
 	x.cluster = cluster.New(t, cluster.Options{
