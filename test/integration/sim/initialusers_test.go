@@ -105,6 +105,14 @@ func TestInitialUsers(t *testing.T) {
 		if _, err := root.Get(t.Context(), "k"); !errors.Is(err, client.ErrUnauthenticated) {
 			t.Errorf("revoked initial token: got %v, want ErrUnauthenticated", err)
 		}
+
+		for _, name := range c.Names() {
+			log, err := os.ReadFile(filepath.Join(c.cfg.Dir, name+".log"))
+			noError(t, err)
+			if strings.Contains(string(log), "started with --initial-users") {
+				t.Errorf("%s has logged that authentication is not enabled, want no such warning", name)
+			}
+		}
 	})
 }
 
