@@ -150,9 +150,13 @@ func TestStreamsEndWithToken(t *testing.T) {
 		}
 
 		end()
-		_, err = watch.Recv()
+		// Progress reports may precede the end of the stream.
+		resp, err := watch.Recv()
+		for err == nil && len(resp.Events) == 0 {
+			resp, err = watch.Recv()
+		}
 		if status.Code(err) != codes.Unauthenticated {
-			t.Errorf("after %s of the token, the watch says %v", cause, err)
+			t.Errorf("after %s of the token, the watch says %v, %v", cause, resp, err)
 		}
 		_, err = batch.Recv()
 		if status.Code(err) != codes.Unauthenticated {
