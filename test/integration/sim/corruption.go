@@ -38,9 +38,13 @@ func (c *Cluster) countCorruptions(node string) int {
 	return len(slices.DeleteFunc(slices.Clone(c.corrupted), func(r corruptedReplica) bool { return r.node != node }))
 }
 
-// canRepair reports whether a node could repair its replica of a shard: there are at least three, and no earlier corruption
-// of one of them is still undetected.
+// canRepair reports whether a running node could repair its replica of a shard: there are at least three, and no earlier
+// corruption of one of them is still undetected.
 func (c *Cluster) canRepair(node string, id uint32) bool {
+	if c.nodes[node] == nil {
+		return false
+	}
+
 	undetected := func(r corruptedReplica) bool { return r.shard == id && len(c.corruptFiles(r.node, id)) == 0 }
 	voters := meta.NewMap(c.nodes[node].Map()).Replicas(id)
 	isRedundant := len(voters) >= 3 && slices.Contains(voters, node)
@@ -49,6 +53,10 @@ func (c *Cluster) canRepair(node string, id uint32) bool {
 
 // chooseReplica returns a random replica that its node could repair.
 func (c *Cluster) chooseReplica(node string) (corruptedReplica, error) {
+	if c.nodes[node] == nil {
+		return corruptedReplica{}, schedule.ErrNoEffect
+	}
+
 	ids := []uint32{shard.MetaShard}
 	for _, s := range c.nodes[node].Map().Shards {
 		ids = append(ids, s.Id)
