@@ -148,9 +148,9 @@ func (c *call) createSession() (any, error) {
 }
 
 // revokeLeases revokes the leases granted for a failed request, even if the request was canceled. Any that it cannot
-// revoke within a second are left to expire. It skips IDs that are 0.
+// revoke within closeTimeout are left to expire. It skips IDs that are 0.
 func (c *call) revokeLeases(leases ...uint64) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), time.Second)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), closeTimeout)
 	defer cancel()
 	for _, lease := range leases {
 		if lease != 0 {

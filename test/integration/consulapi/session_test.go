@@ -90,6 +90,7 @@ func TestLockDelay(t *testing.T) {
 
 		index := a.getEntry(t, key).ModifyIndex
 		pending := a.startBlockingRead(t, "/kv/"+key, index)
+		destroyed := time.Now()
 		a.put(t, "/session/destroy/"+s, "")
 		if e := a.getEntry(t, key); e.Session != "" || string(e.Value) != s || e.ModifyIndex != index {
 			t.Errorf("after the end of its session, the key is %+v", e)
@@ -98,7 +99,10 @@ func TestLockDelay(t *testing.T) {
 			t.Errorf("the index was %d, and is %d after the lock has ended", index, got.index(t))
 		}
 
-		if got := a.tryLock(t, key, next); got != c.want {
+		// On a busy host, the shortest delay may really have elapsed.
+		got := a.tryLock(t, key, next)
+		elapsed := c.delay == `"1s"` && time.Since(destroyed) >= time.Second
+		if got != c.want && !elapsed {
 			t.Errorf("with the delay %s, another session gets %s, want %s", c.delay, got, c.want)
 		}
 		if c.delay != `"1s"` {
