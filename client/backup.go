@@ -400,7 +400,8 @@ func (a *Admin) openShards(ctx context.Context) error {
 	return nil
 }
 
-// Import writes keys with their original revisions into a closed cluster, without their leases.
+// Import writes keys with their original revisions into a closed cluster, without their leases. A key with an
+// Expiry expires at that time, which requires feature level 6.
 func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))
 	if err != nil {
@@ -417,6 +418,7 @@ func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 			CreateRevision: kv.CreateRevision,
 			ModRevision:    kv.ModRevision,
 			Version:        kv.Version,
+			Expiry:         kv.Expiry.toProto(),
 		})
 	}
 

@@ -111,6 +111,7 @@ func (r opOptions) applyPut(o *writeOptions) {
 	o.ReturnPrev = r.writeOptions.ReturnPrev
 	o.Lease = r.writeOptions.Lease
 	o.TTL = r.writeOptions.TTL
+	o.KeepTTL = r.writeOptions.KeepTTL
 }
 
 func (r opOptions) applyDelete(o *writeOptions) { o.ReturnPrev = r.writeOptions.ReturnPrev }

@@ -17,6 +17,8 @@ type KeyVersion struct {
 	KeyValue
 	// Deleted is true if the key was deleted at ModRevision, and there is no value.
 	Deleted bool
+	// Expired is true if the key was deleted because its TTL or lease expired.
+	Expired bool
 }
 
 // Time returns when the version was written according to the cluster's clocks, with millisecond precision.
@@ -54,7 +56,7 @@ func (c *Client) forEachVersion(ctx context.Context, key string, yield func(KeyV
 
 		for _, v := range resp.Versions {
 			rev = v.Kv.GetModRevision() - 1
-			if !yield(KeyVersion{KeyValue: newKeyValue(v.Kv, key), Deleted: v.Deleted}) {
+			if !yield(KeyVersion{KeyValue: newKeyValue(v.Kv, key), Deleted: v.Deleted, Expired: v.Expired}) {
 				return nil
 			}
 		}

@@ -27,6 +27,11 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...PutO
 		return PutResult{}, &Error{Op: "put", Key: key, Err: err}
 	}
 
+	if o.KeepTTL {
+		if err := c.requireLevel(ctx, level.StoredTTL, "keeping a TTL"); err != nil {
+			return PutResult{}, &Error{Op: "put", Key: key, Err: err}
+		}
+	}
 	if o.hasTTL {
 		supported, err := c.cluster.HasLevel(ctx, level.KeyTTL)
 		if err != nil {

@@ -19,8 +19,10 @@ type KeyValue struct {
 	ModRevision uint64
 	// Version starts at 1 and is incremented by each write.
 	Version uint64
-	// Lease is the lease that the key is attached to, or 0.
+	// Lease is the lease that the key is attached to, or 0. A key with a TTL also has one.
 	Lease uint64
+	// Expiry is set if the key was written with a TTL. Nodes before 1.2.0 do not report it.
+	Expiry *Expiry
 }
 
 // PutResult is the result of Put.
@@ -94,6 +96,7 @@ func keyValueWith(kv *kvdpb.KeyValue, key string, value []byte) KeyValue {
 		ModRevision:    kv.ModRevision,
 		Version:        kv.Version,
 		Lease:          kv.Lease,
+		Expiry:         newExpiry(kv.Expiry),
 	}
 }
 

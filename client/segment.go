@@ -60,7 +60,7 @@ func (s eventSegment) withoutPrev() eventSegment {
 	}
 	stripped := make([]*Event, len(s.events))
 	for i, e := range s.events {
-		stripped[i] = &Event{KV: e.KV, Deleted: e.Deleted}
+		stripped[i] = &Event{KV: e.KV, Deleted: e.Deleted, Expired: e.Expired}
 	}
 	return newSegment(stripped)
 }

@@ -13,11 +13,20 @@ import (
 
 // OpCopy puts a key with the value, lease and version in kv. If the version is 0, it is an ordinary put.
 //
+// If kv has a version and an expiry, the key gets the remaining time as its TTL instead of the lease, but at least
+// MinLeaseTTL. That requires feature level 6.
+//
 // Experimental: intended for mirrors and restores. It may change or be removed in any release.
 func OpCopy(kv KeyValue) Op {
 	op := OpPut(kv.Key, kv.Value)
-	op.pb.GetPut().Lease = kv.Lease
 	op.pb.Version = kv.Version
+	if kv.Expiry == nil || kv.Version == 0 {
+		op.pb.GetPut().Lease = kv.Lease
+		return op
+	}
+
+	op.pb.GetPut().TtlMs = uint64(max(kv.Expiry.toProto().LeftMs, MinLeaseTTL.Milliseconds()))
+	op.pb.TtlOwner = new(kv.Expiry.Owner)
 	return op
 }
 

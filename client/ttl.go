@@ -11,6 +11,45 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
+// Expiry describes the TTL of a key.
+type Expiry struct {
+	// TTL is the TTL that the key was written with.
+	TTL time.Duration
+	// At is when the TTL elapses, by the local clock. The key is deleted no earlier. For an old version, it may be in the past.
+	At time.Time
+	// Leased is true if KeyValue.Lease determines the expiry, because it was renewed, has other keys or locks, or was granted
+	// below feature level 6. Renewals then postpone the expiry without a watch event.
+	Leased bool
+	// Owner is the user who set the TTL. It is reported only to callers with the backup permission.
+	Owner string
+}
+
+// Left returns the time until the key expires, or 0 if its TTL has elapsed.
+func (e *Expiry) Left() time.Duration { return max(time.Until(e.At), 0) }
+
+// newExpiry converts a TTL that was just received. pb may be nil.
+func newExpiry(pb *kvdpb.Expiry) *Expiry {
+	if pb == nil {
+		return nil
+	}
+	return &Expiry{
+		TTL:    time.Duration(pb.TtlMs) * time.Millisecond,
+		At:     time.Now().Add(time.Duration(pb.LeftMs) * time.Millisecond),
+		Leased: pb.Leased,
+		Owner:  pb.Owner,
+	}
+}
+
+// toProto returns the TTL of a copy that expires at e.At, or as soon as possible afterwards. e may be nil.
+func (e *Expiry) toProto() *kvdpb.Expiry {
+	if e == nil {
+		return nil
+	}
+	left := min(e.Left()+time.Millisecond, MaxLeaseTTL) // round up
+	ttl := min(max(e.TTL, left, MinLeaseTTL), MaxLeaseTTL)
+	return &kvdpb.Expiry{TtlMs: uint64(ttl.Milliseconds()), LeftMs: left.Milliseconds(), Owner: e.Owner}
+}
+
 type ttlOption time.Duration
 
 func (ttl ttlOption) applyPut(o *writeOptions) {
@@ -21,12 +60,78 @@ func (ttl ttlOption) applyPut(o *writeOptions) {
 // WithTTL makes the key expire after ttl, which must be between MinLeaseTTL and MaxLeaseTTL. Another put of the key
 // replaces the TTL, or clears it if it has none. WithTTL cannot be combined with WithLease.
 //
-// The write atomically grants a lease for the key, which is removed when the key is overwritten or deleted. To get the
-// remaining time, pass KeyValue.Lease to LeaseState.
+// Reads report the remaining time in KeyValue.Expiry. The key also gets a lease ID, which works like that of a granted lease.
 //
-// Below feature level 5, the lease takes a separate request and remains until it expires, and transactions with this
-// option fail with ErrRefused.
+// Below feature level 5, the TTL takes a separate request, and transactions with this option fail with ErrRefused.
 func WithTTL(ttl time.Duration) PutOption { return ttlOption(ttl) }
+
+type keepTTLOption struct{}
+
+func (keepTTLOption) applyPut(o *writeOptions) { o.KeepTTL = true }
+
+// KeepTTL makes a put keep the key's TTL or lease, so that the key expires when it would have. A key that does not exist
+// is created without a TTL. KeepTTL cannot be combined with WithTTL or WithLease, and requires feature level 6.
+func KeepTTL() PutOption { return keepTTLOption{} }
+
+// SetTTL makes an existing key expire after ttl, and replaces any TTL or lease that it has. The value is not sent. The key
+// gets a new version, which watches report as a put. Of the options, only IfRevision and WithPrev apply.
+//
+// Errors: ErrNotFound if the key does not exist, ErrRefused below feature level 6, and any error from Put.
+func (c *Client) SetTTL(ctx context.Context, key string, ttl time.Duration, opts ...PutOption) (PutResult, error) {
+	return c.changeTTL(ctx, "set TTL", key, opts, ttlOption(ttl))
+}
+
+// RemoveTTL makes an existing key permanent, by removing its TTL or lease. Otherwise it is like SetTTL.
+func (c *Client) RemoveTTL(ctx context.Context, key string, opts ...PutOption) (PutResult, error) {
+	return c.changeTTL(ctx, "remove TTL", key, opts, leaseOption(0))
+}
+
+// changeTTL writes a new version of a key with its current value and the given expiry.
+func (c *Client) changeTTL(ctx context.Context, op, key string, opts []PutOption, expiry PutOption) (_ PutResult, err error) {
+	defer func() {
+		if err != nil {
+			err = &Error{Op: op, Key: key, Err: err}
+		}
+	}()
+
+	var o writeOptions
+	for _, opt := range opts {
+		opt.applyPut(&o)
+	}
+	if o.hasTTL || o.KeepTTL || o.Lease != 0 || len(o.fences) > 0 {
+		return PutResult{}, &explainedError{Kind: ErrInvalid, Message: "changing a TTL supports only the options IfRevision and WithPrev"}
+	}
+	expiry.applyPut(&o)
+	o.KeepValue = true
+
+	if err := o.checkPut(key, nil /* value */); err != nil {
+		return PutResult{}, err
+	}
+	if err := c.requireLevel(ctx, level.StoredTTL, "changing a TTL"); err != nil {
+		return PutResult{}, err
+	}
+
+	res, err := c.cluster.Put(ctx, key, nil /* value */, &o.WriteOptions)
+	if failed, ok := errors.AsType[*ConditionError](err); ok && failed.Revision == 0 {
+		return PutResult{}, ErrNotFound
+	}
+	if err != nil {
+		return PutResult{}, err
+	}
+	return PutResult{Revision: res.Revision, Prev: newPrevKeyValue(res.KV, key)}, nil
+}
+
+// requireLevel returns an error if the cluster is below the level of a feature.
+func (c *Client) requireLevel(ctx context.Context, featureLevel uint32, feature string) error {
+	supported, err := c.cluster.HasLevel(ctx, featureLevel)
+	if err != nil || supported {
+		return err
+	}
+	return &explainedError{
+		Kind:    ErrRefused,
+		Message: "the cluster's feature level does not support " + feature + ": run `kvctl upgrade finish` first",
+	}
+}
 
 // checkPut returns an error if a put with these options is invalid.
 func (o *writeOptions) checkPut(key string, value []byte) error {
@@ -34,6 +139,8 @@ func (o *writeOptions) checkPut(key string, value []byte) error {
 	switch {
 	case o.hasTTL && o.Lease != 0:
 		return &explainedError{Kind: ErrInvalid, Message: "WithTTL and WithLease are mutually exclusive: a lease has its own TTL"}
+	case o.KeepTTL && (o.hasTTL || o.Lease != 0):
+		return &explainedError{Kind: ErrInvalid, Message: "KeepTTL cannot be combined with WithTTL or WithLease"}
 	case o.hasTTL && ttlOutOfRange:
 		return &explainedError{
 			Kind:    ErrInvalid,
@@ -43,22 +150,19 @@ func (o *writeOptions) checkPut(key string, value []byte) error {
 	return checkKeyValue(key, value)
 }
 
-// checkTTLSupport rejects a transaction with a TTL while nodes of the first release may run, which would ignore the TTL. Later
-// nodes reject it themselves.
+// checkTTLSupport rejects a transaction with TTL options that the cluster does not support. Nodes of the first release would
+// ignore a TTL. Later nodes reject it themselves.
 func (c *Client) checkTTLSupport(ctx context.Context, req *kvdpb.TxnRequest) error {
-	hasTTL := func(op *kvdpb.TxnOp) bool { return op.GetPut().GetTtlMs() != 0 }
-	if !slices.ContainsFunc(req.Then, hasTTL) && !slices.ContainsFunc(req.Otherwise, hasTTL) {
-		return nil
+	anyOp := func(matches func(*kvdpb.TxnOp) bool) bool {
+		return slices.ContainsFunc(req.Then, matches) || slices.ContainsFunc(req.Otherwise, matches)
 	}
-
-	checkedByNodes, err := c.cluster.HasLevel(ctx, level.Replicas)
-	if err != nil || checkedByNodes {
-		return err
+	switch {
+	case anyOp(func(op *kvdpb.TxnOp) bool { return op.GetPut().GetKeepTtl() }):
+		return c.requireLevel(ctx, level.StoredTTL, "keeping a TTL")
+	case anyOp(func(op *kvdpb.TxnOp) bool { return op.GetPut().GetTtlMs() != 0 }):
+		return c.requireLevel(ctx, level.Replicas, "a TTL in a transaction")
 	}
-	return &explainedError{
-		Kind:    ErrRefused,
-		Message: "the cluster's feature level does not support a TTL in a transaction: run `kvctl upgrade finish` first",
-	}
+	return nil
 }
 
 // putWithSeparateLease executes a put with a TTL below level.KeyTTL.

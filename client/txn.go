@@ -178,8 +178,8 @@ func (o *Op) isSingleKey() bool {
 	return true
 }
 
-// OpPut puts a key. Of the options, only WithPrev, WithTTL and WithLease apply. Use Txn.If for conditions, and Txn.Fences for
-// fences.
+// OpPut puts a key. Of the options, only WithPrev, WithTTL, KeepTTL and WithLease apply. Use Txn.If for conditions, and
+// Txn.Fences for fences.
 func OpPut(key string, value []byte, opts ...PutOption) Op {
 	var o writeOptions
 	for _, opt := range opts {
@@ -188,11 +188,12 @@ func OpPut(key string, value []byte, opts ...PutOption) Op {
 
 	k := []byte(key)
 	put := &kvdpb.PutOp{
-		Key:   k,
-		Value: value,
-		Lease: o.Lease,
-		TtlMs: uint64(o.TTL.Milliseconds()),
-		Prev:  o.ReturnPrev,
+		Key:     k,
+		Value:   value,
+		Lease:   o.Lease,
+		TtlMs:   uint64(o.TTL.Milliseconds()),
+		KeepTtl: o.KeepTTL,
+		Prev:    o.ReturnPrev,
 	}
 	return Op{
 		pb:      &kvdpb.TxnOp{Op: &kvdpb.TxnOp_Put{Put: put}},

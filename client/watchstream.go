@@ -298,7 +298,7 @@ func (s *watchStream) splitEvents(resp *kvdpb.WatchResponse) []delivery {
 	// Allocate the events individually, so that one pending event does not keep the others in memory.
 	events := make([]*Event, len(resp.Events))
 	for i, e := range resp.Events {
-		events[i] = &Event{KV: newKeyValue(e.Kv, ""), Deleted: e.Deleted, Prev: newPrevKeyValue(e.Prev, "")}
+		events[i] = &Event{KV: newKeyValue(e.Kv, ""), Deleted: e.Deleted, Expired: e.Expired, Prev: newPrevKeyValue(e.Prev, "")}
 	}
 
 	s.mu.Lock()

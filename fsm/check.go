@@ -96,10 +96,8 @@ func checkCommand(c *logpb.Command) error {
 		op = lockOpMessage(o.Lock)
 
 	case *logpb.Command_Import:
-		for _, v := range o.Import.Versions {
-			if hasUnknownFields(v) {
-				return fmt.Errorf("%w: unknown field in %T", ErrNewerVersion, v)
-			}
+		if err := checkVersions(o.Import.Versions); err != nil {
+			return err
 		}
 		op = o.Import
 
@@ -113,6 +111,8 @@ func checkCommand(c *logpb.Command) error {
 		op = o.PurgeSlots
 	case *logpb.Command_HoldHistory:
 		op = o.HoldHistory
+	case *logpb.Command_ExpireKeys:
+		op = o.ExpireKeys
 
 	case nil:
 		return fmt.Errorf("%w: command without operation", ErrMalformed)
@@ -162,6 +162,8 @@ func leaseOpMessage(op *logpb.LeaseOp) protoreflect.ProtoMessage {
 		return o.Checkpoint
 	case *logpb.LeaseOp_DiscardCheckpoints:
 		return o.DiscardCheckpoints
+	case *logpb.LeaseOp_GrantForKeys:
+		return o.GrantForKeys
 	}
 	return nil
 }
@@ -210,11 +212,19 @@ func checkPrepare(p *logpb.Prepare) error {
 	return checkTxn(p.Txn)
 }
 
-func checkCopy(c *logpb.CopySlots) error {
-	for _, v := range c.Versions {
-		if hasUnknownFields(v) {
+func checkVersions(versions []*logpb.Version) error {
+	for _, v := range versions {
+		unknownInExpiry := v.Expiry != nil && hasUnknownFields(v.Expiry)
+		if hasUnknownFields(v) || unknownInExpiry {
 			return fmt.Errorf("%w: unknown field in %T", ErrNewerVersion, v)
 		}
+	}
+	return nil
+}
+
+func checkCopy(c *logpb.CopySlots) error {
+	if err := checkVersions(c.Versions); err != nil {
+		return err
 	}
 	for _, rec := range c.Records {
 		if hasUnknownFields(rec) || rec.Kind > logpb.SlotRecord_KIND_CLIENT {
@@ -308,6 +318,9 @@ func checkTxn(txn *logpb.Txn) error {
 			}
 			if op == nil {
 				return fmt.Errorf("%w: write without operation", ErrMalformed)
+			}
+			if w.GetPut().GetKeepValue() {
+				return fmt.Errorf("%w: put without a value in a transaction", ErrMalformed)
 			}
 		}
 	}

@@ -110,7 +110,21 @@ func (f *FSM) SlotsDigest(ctx context.Context, rev uint64, slots *slot.Set, page
 	if behind || !f.hasSlotDataAt(slots, rev) {
 		return 0, 0, fmt.Errorf("%w: it is at %d, not %d, or lacks slots", ErrReplicaBehind, complete, rev)
 	}
+	if f.store.State().Slots.Len() == 0 && len(f.UnownedSlots()) == 0 {
+		pages = withoutLeases{pages}
+	}
 	return DataHash(ctx, pages, rev, slots)
+}
+
+// withoutLeases reads the keys of a restore without their lease IDs, which the shard has chosen for their TTLs.
+type withoutLeases struct{ PageReader }
+
+func (p withoutLeases) Range(ctx context.Context, o store.RangeOptions) (store.RangePage, error) {
+	page, err := p.PageReader.Range(ctx, o)
+	for i := range page.Versions {
+		page.Versions[i].Lease = 0
+	}
+	return page, err
 }
 
 // hasSlotDataAt reports whether the shard holds the data of all the given slots as of rev.

@@ -74,15 +74,7 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 			continue
 		}
 		pb.NewestRevision = max(pb.NewestRevision, v.ModRevision)
-		err := r.batch.CopyVersion(store.Version{
-			Key:            v.Key,
-			Value:          v.Value,
-			CreateRevision: v.CreateRevision,
-			ModRevision:    v.ModRevision,
-			Version:        v.Version,
-			Lease:          v.Lease,
-		}, v.Deleted)
-		if err != nil {
+		if err := r.copyVersion(v, v.Lease); err != nil {
 			return err
 		}
 	}
@@ -99,6 +91,22 @@ func (r *applier) copySlots(op *logpb.CopySlots, o *Outcome) error {
 
 	o.Revision = r.rev
 	return unowned.stageRecords(op.Move, op.Piece, op.Records)
+}
+
+// copyVersion writes a version that comes from another shard or from a backup.
+func (r *applier) copyVersion(v *logpb.Version, lease uint64) error {
+	version := store.Version{
+		Key:            v.Key,
+		Value:          v.Value,
+		CreateRevision: v.CreateRevision,
+		ModRevision:    v.ModRevision,
+		Version:        v.Version,
+		Lease:          lease,
+	}
+	if e := v.Expiry; e != nil {
+		version.Expiry = r.newExpiry(e.TtlMs, e.LeftMs, e.Owner)
+	}
+	return r.batch.CopyVersion(store.KeyVersion{Version: version, Deleted: v.Deleted, Expired: v.Expired})
 }
 
 // checkNewMove returns the slots of a new move. If the move cannot begin, the code is not OK.
@@ -147,7 +155,7 @@ func (r *applier) validPiece(op *logpb.CopySlots, slots *slot.Set) bool {
 	for _, v := range op.Versions {
 		validCreate := v.CreateRevision > 0 && v.CreateRevision <= v.ModRevision
 		validPut := validCreate && v.Version > 0
-		wellFormed := v.Deleted || validPut
+		wellFormed := (v.Deleted || validPut) && r.validExpiry(v.Expiry)
 		if !validKey(v.Key) || !slots.Has(slot.Of(v.Key)) || v.ModRevision == 0 || v.ModRevision >= r.rev || !wellFormed {
 			return false
 		}

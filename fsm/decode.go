@@ -84,6 +84,7 @@ const (
 	entryCompactedRevisionTag = 7<<3 | byte(protowire.VarintType)
 	entryGroupsTag            = 9<<3 | byte(protowire.BytesType)
 	entryLeaseIDsTag          = 11<<3 | byte(protowire.VarintType)
+	entryClockTag             = 12<<3 | byte(protowire.VarintType)
 
 	groupClientTag   = 1<<3 | byte(protowire.Fixed64Type)
 	groupAckedTag    = 2<<3 | byte(protowire.VarintType)
@@ -113,6 +114,8 @@ func (d *decoder) readEntry(body []byte) bool {
 			e.CompactedRevision = r.varint()
 		case entryLeaseIDsTag:
 			e.LeaseIdsFromRevisions = r.varint() != 0
+		case entryClockTag:
+			e.ClockMs = r.varint()
 		case entryGroupsTag:
 			g := d.groups.allocate()
 			if !d.readGroup(g, r.bytes()) || len(d.groupList) == maxDecoderCommands {

@@ -90,6 +90,12 @@ func DataHash(ctx context.Context, data PageReader, rev uint64, slots *slot.Set)
 			for _, n := range fields {
 				head = binary.LittleEndian.AppendUint64(head, n)
 			}
+			// Deadlines differ between shards, so only the hash that compares replicas has them.
+			if e := v.Expiry; e != nil && slots == nil {
+				for _, n := range [...]uint64{e.TTLMs, e.DeadlineMs, e.Owner} {
+					head = binary.LittleEndian.AppendUint64(head, n)
+				}
+			}
 			for _, part := range [...][]byte{head, v.Key, v.Value} {
 				_, _ = hasher.Write(part) // a hash never fails
 			}

@@ -14,7 +14,8 @@
 //     command.
 //
 // Single-shard transactions are in txn.go, and cross-shard transactions in twophase.go and intents.go. leases.go applies
-// commands for leases and locks, whose state machines are in package lock. copyslots.go receives slots from other shards, and
+// commands for leases and locks, whose state machines are in package lock, and ttl.go has the TTLs of keys.
+// copyslots.go receives slots from other shards, and
 // unownedslots.go records which slots are being received or have left. snapshot.go and snapshotstore.go let Raft use the
 // store's checkpoints as snapshots.
 //

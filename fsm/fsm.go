@@ -53,12 +53,17 @@ type Config struct {
 	// OnResolved is called when a prepared transaction is resolved and its writes are readable. It must not block. May be
 	// nil.
 	OnResolved func(TxnID)
-	// OnLeaseGranted is called for each lease that is granted, with its TTL in milliseconds. OnLeaseEnd is called for
+	// OnLeaseGranted is called for each lease that is granted. OnLeaseEnd is called for
 	// each lease that has ended, and attached is true if keys are still attached to the lease. OnLockDelay is called for
 	// each lock that is delayed. They must not block. May be nil.
-	OnLeaseGranted func(id, ttl uint64)
+	OnLeaseGranted func(lock.LeaseInfo)
 	OnLeaseEnd     func(id uint64, attached bool)
 	OnLockDelay    func(lock.Delay)
+	// OnLeaseClock is called with the lease clock when an entry has a reading, before its writes become readable, and when a
+	// state is loaded. OnTTLs is called with the number of TTLs that an entry has written and their earliest deadline, once they
+	// are readable. They must not block. May be nil.
+	OnLeaseClock func(ms uint64)
+	OnTTLs       func(count int, deadlineMs uint64)
 	// OnLayoutChange is called when the shard has received or given up slots and readers can see that, or when a loaded
 	// state has slots that were moved. It must not block. May be nil.
 	OnLayoutChange func()
@@ -129,7 +134,13 @@ func New(cfg Config) *FSM {
 		cfg.OnApplied = func(uint64) {}
 	}
 	if cfg.OnLeaseGranted == nil {
-		cfg.OnLeaseGranted = func(uint64, uint64) {}
+		cfg.OnLeaseGranted = func(lock.LeaseInfo) {}
+	}
+	if cfg.OnLeaseClock == nil {
+		cfg.OnLeaseClock = func(uint64) {}
+	}
+	if cfg.OnTTLs == nil {
+		cfg.OnTTLs = func(int, uint64) {}
 	}
 	if cfg.OnLeaseEnd == nil {
 		cfg.OnLeaseEnd = func(uint64, bool) {}
@@ -205,6 +216,7 @@ func (f *FSM) load() {
 	if len(f.historyHolds.holdsByID) > 0 {
 		f.cfg.OnHistoryHold()
 	}
+	f.cfg.OnLeaseClock(f.leases.Clock())
 	f.leases.Publish()
 	f.locks.Publish()
 	f.cfg.OnApplied(state.Revision)

@@ -7,8 +7,9 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// A key lease implements the TTL of one key. It lives in the key's slot, so the two move together, and the command that
-// writes the key can grant and remove it. It expires like any other lease.
+// A key lease is a lease for the TTL of one key. It lives in the key's slot, so the two move together, and the command that
+// overwrites or deletes the key removes it. It expires like any other lease. Below level.StoredTTL, every put with a TTL
+// grants one. From then on, it is granted only when a client uses the key's lease ID (see ttl.go).
 //
 // For example, a put with a TTL grants lease A and attaches the key to it. A second such put grants lease B and moves the key
 // there. A is now unused, so removeUnusedKeyLeases removes it, and the number of leases stays the same.
@@ -57,8 +58,51 @@ func (r *applier) grantKeyLease(rev uint64, key []byte, ttl *logpb.KeyTTL) uint6
 
 	id, _ := r.fsm.leases.Grant(keySlot, lease, r.term)
 	r.fsm.leases.AddAttachment(id, keySlot, ttl.Owner)
-	r.fsm.cfg.OnLeaseGranted(id, ttl.TtlMs)
+	r.onLeaseGranted(id)
 	return id
+}
+
+// grantForKey grants the lease whose ID a key with a TTL reports, unless the lease exists or there is no such key. The lease
+// expires when the key would have. It returns false if the shard has limit leases already.
+func (r *applier) grantForKey(id uint64, limit int) (withinLimit bool, err error) {
+	leases := r.fsm.leases
+	keySlot := slot.OfLease(id)
+	if _, granted := leases.Get(id); granted || !r.ownsSlot(keySlot) {
+		return true, nil
+	}
+	v, found, err := r.batch.FindByLease(id)
+	if !found {
+		return true, err
+	}
+	if leases.Len() >= limit {
+		return false, nil
+	}
+
+	clock := leases.Clock()
+	left := max(LeftMs(v.Expiry, clock), 0)
+	leases.GrantWithID(id, &logpb.Lease{
+		TtlMs:     v.Expiry.TTLMs,
+		Revision:  v.ModRevision,
+		Owner:     v.Expiry.Owner,
+		Slots:     []uint32{uint32(keySlot)},
+		ForKey:    true,
+		ElapsedMs: v.Expiry.TTLMs - uint64(left),
+		ClockMs:   clock,
+	})
+	leases.AddAttachment(id, keySlot, v.Expiry.Owner)
+	leases.AttachKey(id, keySlot, v.Key)
+	r.onLeaseGranted(id)
+	return true, nil
+}
+
+// grantForKeyWithinLimit is grantForKey for a command that uses a lease. It reports whether the command may proceed, and
+// sets the outcome if not.
+func (r *applier) grantForKeyWithinLimit(id uint64, o *Outcome) (bool, error) {
+	withinLimit, err := r.grantForKey(id, lock.MaxLeases)
+	if !withinLimit {
+		o.Code = LimitReached
+	}
+	return withinLimit && err == nil, err
 }
 
 // removeUnusedKeyLeases removes the key leases whose keys the command has detached. It runs after the whole command,

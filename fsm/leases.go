@@ -1,6 +1,9 @@
 package fsm
 
 import (
+	"bytes"
+	"math"
+
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/logpb"
@@ -88,9 +91,25 @@ func (r *applier) applyLeaseOp(op *logpb.LeaseOp, o *Outcome) error {
 			o.Code = AttemptEnded
 			return nil
 		}
+		if revoke, ok := revokeOf(op.End); ok {
+			// No limit applies, because the lease ends immediately.
+			if _, err := r.grantForKey(revoke.Lease, math.MaxInt); err != nil {
+				return err
+			}
+		}
 		r.endLeases(op.End.Leases, expired, o)
 
+	case *logpb.LeaseOp_GrantForKeys:
+		for _, id := range op.GrantForKeys.Leases {
+			if ok, err := r.grantForKeyWithinLimit(id, o); !ok {
+				return err
+			}
+		}
+
 	case *logpb.LeaseOp_RegisterSlot:
+		if ok, err := r.grantForKeyWithinLimit(op.RegisterSlot.Lease, o); !ok {
+			return err
+		}
 		switch {
 		case !r.ownsSlot(slot.OfLease(op.RegisterSlot.Lease)):
 			o.Code = WrongShard
@@ -167,7 +186,12 @@ func (r *applier) grantLease(op *logpb.LeaseGrant, o *Outcome) {
 		return
 	}
 	o.Lease = id
-	r.fsm.cfg.OnLeaseGranted(id, op.TtlMs)
+	r.onLeaseGranted(id)
+}
+
+func (r *applier) onLeaseGranted(id uint64) {
+	info, _ := r.fsm.leases.Get(id)
+	r.fsm.cfg.OnLeaseGranted(info)
 }
 
 // endLeases ends the given leases. It skips any lease holding a lock that fences a prepared transaction, and reports
@@ -194,6 +218,9 @@ func (r *applier) endLeases(leases []uint64, expired bool, o *Outcome) {
 // endLease ends a lease, which must exist.
 func (r *applier) endLease(id uint64, expired bool) {
 	r.fsm.leases.End(id)
+	if expired && r.clockMs != 0 {
+		r.fsm.leases.MarkExpired(id)
+	}
 	for _, d := range r.fsm.locks.EndLease(id, expired, r.rev) {
 		r.fsm.cfg.OnLockDelay(d)
 	}
@@ -252,7 +279,11 @@ func (r *applier) dropLeases(op *logpb.LeaseDrop, o *Outcome) error {
 				more = true
 				continue
 			}
-			if _, _, err := r.deleteKey(r.rev, key); err != nil {
+			deleteKey := r.deleteKey
+			if attachment.Expired {
+				deleteKey = r.expireKey
+			}
+			if _, _, err := deleteKey(r.rev, key); err != nil {
 				return err
 			}
 			o.DeletedCount++
@@ -281,7 +312,7 @@ func (r *applier) checkLeases(writes []*logpb.Write, o *Outcome) (bool, error) {
 
 // checkLease performs the checks of checkLeases for a single put.
 func (r *applier) checkLease(op *logpb.Put, o *Outcome) (bool, error) {
-	if op.Ttl != nil && !isIncrement(op) {
+	if op.Ttl != nil && !isIncrement(op) && r.clockMs == 0 {
 		if ok, err := r.mayGrantKeyLease(op.Key, op.Ttl); !ok {
 			o.Code = LimitReached
 			return false, err
@@ -294,6 +325,20 @@ func (r *applier) checkLease(op *logpb.Put, o *Outcome) (bool, error) {
 
 	keySlot := slot.Of(op.Key)
 	ownsLease := r.ownsSlot(slot.OfLease(op.Lease))
+	if ownsLease && !r.fsm.leases.IsLive(op.Lease) {
+		// The ID may be that of a TTL. A key that keeps its own TTL needs no lease.
+		v, found, err := r.batch.FindByLease(op.Lease)
+		if err != nil {
+			return false, err
+		}
+		if found && r.hasOwnExpiry(&v) && bytes.Equal(v.Key, op.Key) {
+			return true, nil
+		}
+		if ok, err := r.grantForKeyWithinLimit(op.Lease, o); !ok {
+			return false, err
+		}
+	}
+
 	switch {
 	case !r.fsm.leases.PrepareAttach(op.Lease, keySlot, ownsLease):
 		o.Code = LeaseNotFound
@@ -330,10 +375,15 @@ func CheckFences(locks *lock.Locks, fences []*logpb.Fence) Code {
 }
 
 // applyLockOp executes a command on a lock.
-func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
+func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) error {
 	if !validKey(op.Name) {
 		o.Code = Invalid
-		return
+		return nil
+	}
+	if lease := op.GetAcquire().GetLease(); lease != 0 && slot.OfLease(lease) == slot.Of(op.Name) {
+		if ok, err := r.grantForKeyWithinLimit(lease, o); !ok {
+			return err
+		}
 	}
 
 	locks := r.fsm.locks
@@ -347,13 +397,13 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 	case *logpb.LockOp_Release:
 		if r.fsm.intents.conflicts(conflict.Lock([]byte(name), true)) {
 			o.Code = Blocked
-			return
+			return nil
 		}
 		found = r.releaseLock(name, op.Release, o)
 	case *logpb.LockOp_Update:
 		if op.Update.Bounded && !locks.UpdateFits(name, op.Update.Token, op.Update.Value) {
 			o.Code = LimitReached
-			return
+			return nil
 		}
 		found = locks.Update(name, op.Update)
 	case *logpb.LockOp_EndDelay:
@@ -363,6 +413,7 @@ func (r *applier) applyLockOp(op *logpb.LockOp, o *Outcome) {
 	if !found {
 		o.Code = LockNotHeld
 	}
+	return nil
 }
 
 // releaseLock releases a lock, and ends the lease that was granted together with it. A forced release does not end the
@@ -407,7 +458,7 @@ func (r *applier) acquireLock(name string, op *logpb.LockAcquire, o *Outcome) {
 			r.fsm.leases.End(op.Lease)
 		} else {
 			o.Lease = op.Lease
-			r.fsm.cfg.OnLeaseGranted(op.Lease, op.TtlMs)
+			r.onLeaseGranted(op.Lease)
 		}
 	}
 

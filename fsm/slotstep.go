@@ -5,7 +5,6 @@ import (
 
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/slot"
-	"github.com/kvd-io/kvd/store"
 )
 
 // slotStep changes which slots the shard owns, other than by a slot move. Keys are hashed to slots, and the layout is the
@@ -143,21 +142,26 @@ func (r *applier) importVersions(op *logpb.Import, o *Outcome) error {
 		case r.fsm.slots == nil || r.fsm.slots.Has(slot.Of(v.Key)):
 			o.Code = WrongShard
 			return nil
-		case !validKey(v.Key) || !validRevisions || v.Version == 0:
+		case !validKey(v.Key) || !validRevisions || v.Version == 0 || !r.validExpiry(v.Expiry):
 			o.Code = Invalid
 			return nil
 		}
 	}
 
 	for _, v := range op.Versions {
-		version := store.Version{
+		var lease uint64
+		if v.Expiry != nil {
+			lease = r.fsm.leases.NewID(slot.Of(v.Key), r.rev, r.term, false /* isCopy */)
+		}
+		imported := &logpb.Version{
 			Key:            v.Key,
 			Value:          v.Value,
 			CreateRevision: v.CreateRevision,
 			ModRevision:    v.ModRevision,
 			Version:        v.Version,
+			Expiry:         v.Expiry,
 		}
-		if err := r.batch.CopyVersion(version, false /* deleted */); err != nil {
+		if err := r.copyVersion(imported, lease); err != nil {
 			return err
 		}
 	}

@@ -65,6 +65,8 @@ func (f *FSM) install(snapshot *receivedSnapshot) error {
 		// Freeze the intents first, because readers see the new state of the store before load has read it.
 		f.intents.blockReaders()
 		defer f.intents.unblockReaders()
+		// The old clock must not be applied to the new keys either. At 0, they report their full TTLs.
+		f.cfg.OnLeaseClock(0)
 		if err := swap(); err != nil {
 			return err
 		}

@@ -61,6 +61,7 @@ type LeaseInfo struct {
 	GrantRevision uint64
 	ForKey        bool     // see logpb.KeyTTL
 	Ending        bool     // the lease has ended, but may still have attached keys
+	Expired       bool     // it is ending because it has expired
 	Slots         []uint32 // slots that may have attachments; must not be modified
 	Owner         uint64   // id of the user who owns the lease; 0 if it has no owner
 	ElapsedMs     uint64   // elapsed part of the TTL, according to the lease's checkpoint; 0 without a checkpoint
@@ -185,34 +186,45 @@ func (l *Leases) Publish() { l.wakes.wakeAll() }
 func (l *Leases) SetIDsFromRevisions(enabled bool) { l.idsFromRevisions = enabled }
 
 // Grant creates a lease. term is the Raft term of the log entry. It returns false if there are MaxLeases already.
-//
-// A restore, a promotion and a recovery all continue at least a second above the revisions of the predecessor. Numbers that
-// follow revisions are therefore never reused, unless a shard sustains 256,000 grants per second. Copies are granted while
-// the predecessor still runs, so they get the odd numbers and all other leases the even ones.
 func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint64, ok bool) {
 	// For a key lease, fsm checks the limit before the commit.
 	if l.leasesByID.Len() >= MaxLeases && !pb.ForKey {
 		return 0, false
 	}
 
+	id = l.NewID(ownerSlot, pb.Revision, term, pb.Copy)
+	l.GrantWithID(id, pb)
+	return id, true
+}
+
+// GrantWithID creates a lease under an ID that NewID has returned, in any shard. It applies no limit.
+func (l *Leases) GrantWithID(id uint64, pb *logpb.Lease) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	granted := &lease{pb: pb}
+	l.insert(id, granted)
+	l.save(id, granted)
+}
+
+// NewID returns an unused lease ID for a command at a revision.
+//
+// A restore, a promotion and a recovery all continue at least a second above the revisions of the predecessor. Numbers that
+// follow revisions are therefore never reused, unless a shard sustains 256,000 grants per second. Copies are granted while
+// the predecessor still runs, so they get the odd numbers and all other leases the even ones.
+func (l *Leases) NewID(ownerSlot uint16, revision, term uint64, isCopy bool) uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	eraStart := term >> termEraBits << numberEraBits
 	number := max(l.lastNumber, eraStart) + 1
 	if l.idsFromRevisions {
-		number = max(number, pb.Revision>>revisionShift)
-		if isOdd := number%2 == 1; isOdd != pb.Copy {
+		number = max(number, revision>>revisionShift)
+		if isOdd := number%2 == 1; isOdd != isCopy {
 			number++
 		}
 	}
 	l.setNumber(number)
-
-	id = uint64(ownerSlot)<<slot.LeaseSlotShift | l.lastNumber
-	granted := &lease{pb: pb}
-	l.insert(id, granted)
-	l.save(id, granted)
-	return id, true
+	return uint64(ownerSlot)<<slot.LeaseSlotShift | number
 }
 
 // SkipNumbers skips all numbers that may have been assigned to leases before the last recovery. epoch is the cluster map's
@@ -268,6 +280,16 @@ func (l *Leases) End(id uint64) bool {
 	l.ending.Insert(id)
 	l.save(id, lease)
 	return true
+}
+
+// MarkExpired records that an ending lease has expired, so that the deletions of its keys can say so.
+func (l *Leases) MarkExpired(id uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if lease, ok := l.leasesByID.Get(id); ok {
+		lease.pb.Expired = true
+		l.save(id, lease)
+	}
 }
 
 // remove deletes a lease. The next Publish wakes its waiters. The caller holds mu.
@@ -411,6 +433,7 @@ func (l *lease) info(id, clockMs uint64) LeaseInfo {
 		TTLMs:         l.pb.TtlMs,
 		GrantRevision: l.pb.Revision,
 		Ending:        l.pb.Ending,
+		Expired:       l.pb.Expired,
 		Slots:         l.pb.Slots,
 		Owner:         l.pb.Owner,
 		ElapsedMs:     l.elapsedMs(clockMs),

@@ -41,14 +41,15 @@ type collector struct {
 	load        *prometheus.Desc
 
 	// Transactions, leases and locks.
-	prepared *prometheus.Desc
-	decided  *prometheus.Desc
-	latches  *prometheus.Desc
-	waiting  *prometheus.Desc
-	inDoubt  *prometheus.Desc
-	leases   *prometheus.Desc
-	expired  *prometheus.Desc
-	locks    *prometheus.Desc
+	prepared    *prometheus.Desc
+	decided     *prometheus.Desc
+	latches     *prometheus.Desc
+	waiting     *prometheus.Desc
+	inDoubt     *prometheus.Desc
+	leases      *prometheus.Desc
+	expired     *prometheus.Desc
+	expiredKeys *prometheus.Desc
+	locks       *prometheus.Desc
 
 	// The cluster.
 	epoch       *prometheus.Desc
@@ -107,6 +108,8 @@ func newCollector(n *Node) *collector {
 		leases:  desc("kvd_leases", "Leases whose owner slot belongs to the shard."),
 		expired: desc("kvd_leases_expired_total",
 			"Leases and sessions, of any API, that this node expired as the shard's leader."),
+		expiredKeys: desc("kvd_keys_expired_total",
+			"Keys that this node deleted as the shard's leader because their TTL had elapsed."),
 		locks:    desc("kvd_lock_tickets", "Holders and waiters of the shard's locks."),
 		epoch:    labelled("kvd_map_epoch", "Epoch of the cluster map."),
 		shards:   labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
@@ -148,7 +151,7 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		c.leader, c.hasLeader, c.term, c.applied, c.committed, c.revision, c.queueGroups, c.queueBytes, c.staleness,
 		c.epoch, c.shards, c.mapNodes, c.unfinalized,
-		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.locks,
+		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.expiredKeys, c.locks,
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
 		c.corrupt, c.repairs, c.differing, c.unverified,
@@ -182,6 +185,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		c.collectReplica(r, gauge)
 		label := strconv.FormatUint(uint64(r.ID()), 10)
 		ch <- prometheus.MustNewConstMetric(c.expired, prometheus.CounterValue, float64(r.Lessor().Expired()), label)
+		ch <- prometheus.MustNewConstMetric(c.expiredKeys, prometheus.CounterValue, float64(r.Lessor().ExpiredKeys()), label)
 		if r.ID() == MetaShard {
 			c.collectArchives(r, gauge)
 		}

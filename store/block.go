@@ -16,6 +16,7 @@ import (
 const (
 	blockFormat         = 1
 	externalBlockFormat = 2     // a block of `hist` with values that begin in `old`; see values.go
+	expiryBlockFormat   = 3     // a block of `hist` that may also have TTLs and expired keys
 	blockOverhead       = 1 + 4 // format byte and checksum
 )
 

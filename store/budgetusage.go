@@ -64,6 +64,11 @@ func (s *Store) estimateDirtyPageBytes(m *memtable) int64 {
 	state := s.publishedState.Load()
 	livePageBytes := int64(state.liveBytes/3*4 + pageBytesPerKey*state.liveKeyCount)
 	dirtyPages := int64(m.keyCount - m.sharedPageKeys)
+	if m.scatteredExpiries > 0 {
+		// Each has an entry in `due` and one in `ttl`. Together, these are at most as large as the live keys.
+		dirtyPages += 2 * int64(m.scatteredExpiries)
+		livePageBytes *= 2
+	}
 	return min(dirtyPages*s.view.Load().file.pageSize, livePageBytes, s.durableMeta.Load().Size)
 }
 

@@ -16,6 +16,7 @@ import (
 type Change struct {
 	Version     // a deletion sets only Key and ModRevision
 	Deleted     bool
+	Expired     bool    // the key was deleted because its TTL or lease expired
 	PrevVersion Version // the version that was replaced, if ChangesOptions.Select requested it
 }
 
@@ -277,13 +278,13 @@ func (p *changePager) wants(c change) (want, prev bool) {
 	if c.rev > p.page.UpToRevision {
 		return false, false
 	}
-	want, prev = p.options.Select(c.key, c.kind == changeDelete)
+	want, prev = p.options.Select(c.key, c.kind != changePut)
 	return want && p.filter.has(c.key), prev && c.prevRevision != 0
 }
 
 // add adds a change. rec is the version that the change has written.
 func (p *changePager) add(c change, rec record, prev bool) {
-	out := Change{Version: rec.version(c.key), Deleted: c.kind == changeDelete}
+	out := Change{Version: rec.version(c.key), Deleted: c.kind != changePut, Expired: c.kind == changeExpire}
 	if prev {
 		out.PrevVersion.ModRevision = c.prevRevision
 	}

@@ -158,7 +158,7 @@ func TestLateChangesInPages(t *testing.T) {
 	b := s.Begin(1, 1)
 	for i := range uint64(keys) {
 		rev := 1 + i*7919%keys
-		if err := b.CopyVersion(Version{Key: fmt.Appendf(nil, "%04d", i), CreateRevision: rev, ModRevision: rev, Version: 1}, false); err != nil {
+		if err := b.CopyVersion(KeyVersion{Version: Version{Key: fmt.Appendf(nil, "%04d", i), CreateRevision: rev, ModRevision: rev, Version: 1}}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -23,7 +23,7 @@ type CheckResult struct {
 const maxFaults = 100
 
 // Check verifies the last checkpoint: the structure of the bbolt file, the checksums of all records and pages, the order of
-// keys, that each replaced version exists, the counters, the usage for quotas, and that there are no unfinished files. It
+// keys, that each replaced version exists, the index of TTLs, the counters, the usage for quotas, and that there are no unfinished files. It
 // reads the whole file, and checkpoints cannot reuse the pages that they replace meanwhile. Faults are in the result, and
 // do not fail the store. An error means that the check could not run.
 func (s *Store) Check(ctx context.Context) (CheckResult, error) {
@@ -133,6 +133,7 @@ type checker struct {
 	state           *appliedState
 	liveKeyCount    uint64
 	liveBytes       uint64
+	expiries        expirySum // of the live keys
 	crossReferences crossReferences
 	values          valueReader
 	usage           *usageCheck
@@ -166,7 +167,7 @@ func (c *checker) check(tx *bbolt.Tx) error {
 	c.externalValues = make(map[uint32]int)
 	c.crossReferences.init(tx)
 
-	steps := []func(*bbolt.Tx) error{c.checkLiveKeys, c.checkHistory, c.checkChanges, c.checkLargeValues, c.checkRecords}
+	steps := []func(*bbolt.Tx) error{c.checkLiveKeys, c.checkHistory, c.checkChanges, c.checkLargeValues, c.checkRecords, c.checkExpiryIndex}
 	for _, step := range steps {
 		if err := step(tx); err != nil {
 			return err
@@ -238,6 +239,9 @@ func (c *checker) checkLiveKeys(tx *bbolt.Tx) error {
 		c.usage.addKey(k, r.valueLength())
 		if r.tombstone() {
 			c.addFault("cur: key %q: a tombstone", k)
+		}
+		if r.expiry != nil {
+			c.expiries.add(positionOf(&r), k)
 		}
 		c.checkRecordFields("cur", k, r)
 		c.expectChange("cur", k, r.modRevision, changePut)

@@ -127,14 +127,10 @@ func (c *checker) checkVersions(id uint64, block *histBlock) error {
 
 		c.crossReferences.versionCounts[id]++
 		c.checkRecordFields(bucket, key, rec)
-		kind := changePut
-		if rec.tombstone() {
-			kind = changeDelete
-			if segmentOf(rec.modRevision) != id {
-				c.addFault("%s: key %q: tombstone at %d", bucket, key, rec.modRevision)
-			}
+		if rec.tombstone() && segmentOf(rec.modRevision) != id {
+			c.addFault("%s: key %q: tombstone at %d", bucket, key, rec.modRevision)
 		}
-		c.expectChange(bucket, key, rec.modRevision, kind)
+		c.expectChange(bucket, key, rec.modRevision, rec.changeKind())
 	}
 }
 
@@ -194,14 +190,14 @@ func (c *checker) checkChange(id uint64, hist *bbolt.Bucket, ch change) (superse
 	if segmentOf(ch.rev) != id || ch.rev > c.state.Revision {
 		c.addFault("chg/%d: key %q: revision %d", id, ch.key, ch.rev)
 	}
-	if ch.kind == changeDelete {
+	if ch.kind != changePut {
 		superseded++
 		c.expectVersion(hist, id, ch, ch.rev)
 	}
 	if ch.prevRevision != 0 {
 		superseded++
 		c.expectVersion(hist, id, ch, ch.prevRevision)
-	} else if ch.kind == changeDelete {
+	} else if ch.kind != changePut {
 		c.addFault("chg/%d: key %q: deleted at %d, but was not there", id, ch.key, ch.rev)
 	}
 	return superseded

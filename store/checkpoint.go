@@ -425,6 +425,9 @@ func (s *Store) freeze() *frozenState {
 	if len(f.recordChanges[System]) > 0 || slotsMoved {
 		f.format = max(f.format, systemBucketFormat)
 	}
+	if v.active.needsExpiryFormat {
+		f.format = max(f.format, expiryFormat)
+	}
 	if f.format <= v.file.format.Load() {
 		f.format = 0
 	}

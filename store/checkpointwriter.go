@@ -54,6 +54,7 @@ type checkpointWriter struct {
 	hist       histWriter
 	values     valueWriter
 	chg        changeWriter
+	expiries   expiryWriter
 	arena      arena
 	pacer      *pacer
 	moreToDrop bool // see checkpointer
@@ -91,7 +92,9 @@ func newCheckpointWriter(tx *bbolt.Tx, f *frozenState, p *pacer) (*checkpointWri
 }
 
 func (w *checkpointWriter) write() error {
-	steps := []func() error{w.raiseFormat, w.writeKeys, w.writeChanges, w.writeDedupe, w.writeRecords, w.dropOldSegments}
+	steps := []func() error{
+		w.raiseFormat, w.writeKeys, w.writeExpiries, w.writeChanges, w.writeDedupe, w.writeRecords, w.dropOldSegments,
+	}
 	for _, step := range steps {
 		if err := step(); err != nil {
 			return err
@@ -192,9 +195,12 @@ func (w *checkpointWriter) writeReplaced(e *keyEntry) error {
 	}
 
 	old, err := w.replacedRecord(e.key, prev)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+	w.expiries.replace(e.key, &old, &e.newestVersion.Load().record)
+
+	switch {
 	case forgotten:
 		err = w.values.drop(e.key, &old)
 	case prev != 0:

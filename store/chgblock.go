@@ -9,15 +9,27 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// changeKind is the type of a change: a put or a deletion.
+// changeKind is the type of a change: a put, a deletion, or the deletion of an expired key (since format 6).
 type changeKind uint8
 
 const (
 	changePut changeKind = iota
 	changeDelete
+	changeExpire
 
-	changeKindBits = 2 // bits for the kind in an encoded change, so two more kinds are possible
+	changeKindBits = 2 // bits for the kind in an encoded change, so one more kind is possible
 )
+
+// changeKind returns the kind of the change that wrote r.
+func (r *record) changeKind() changeKind {
+	switch {
+	case r.expired:
+		return changeExpire
+	case r.tombstone():
+		return changeDelete
+	}
+	return changePut
+}
 
 // change is an entry of `chg`. Its key points into the data from which it was decoded.
 type change struct {
@@ -144,7 +156,7 @@ func (b *changeBlock) next() (c change, ok bool, err error) {
 
 	invalidPrev := prevDistance != 0 && prevDistance >= c.rev
 	switch {
-	case b.failed, len(c.key) == 0, c.kind > changeDelete, invalidPrev:
+	case b.failed, len(c.key) == 0, c.kind > changeExpire, invalidPrev:
 		return change{}, false, b.corruptError()
 	case b.begun && c.compare(b.last) <= 0:
 		return change{}, false, b.corruptError()

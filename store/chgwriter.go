@@ -53,11 +53,7 @@ func (w *changeWriter) write(slabs [][]version, compactedRevision uint64) error 
 
 // change returns the change that v made.
 func (v *version) change() change {
-	c := change{rev: v.modRevision, key: v.entry.key, prevRevision: v.prevRevision}
-	if v.tombstone() {
-		c.kind = changeDelete
-	}
-	return c
+	return change{rev: v.modRevision, key: v.entry.key, kind: v.changeKind(), prevRevision: v.prevRevision}
 }
 
 // compare orders versions by their changes.

@@ -47,7 +47,8 @@
 // replaced version is in the segment of the revision that replaced it, and a tombstone in the segment of its own revision.
 // Old history is dropped by whole segments.
 //
-// Large values are stored out of line, in `val` and `old` (values.go).
+// Large values are stored out of line, in `val` and `old` (values.go). `due` and `ttl` index the live keys that have a TTL
+// (expiryindex.go).
 //
 // bbolt takes as long for a small value as for a large one. So `hist` and `chg` store blocks of up to 4 KiB: the versions
 // of a key that one checkpoint has replaced, or a run of changes. The formats are described at the types: format.go (the

@@ -8,7 +8,8 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-// The buckets of the data file. Format 4 added `system`, and format 5 added `val` and `old` (values.go).
+// The buckets of the data file. Format 4 added `system`, format 5 added `val` and `old` (values.go), and format 6 added
+// `due` and `ttl` (expiryindex.go).
 var (
 	metaBucket   = []byte("meta")
 	curBucket    = []byte("cur")
@@ -37,10 +38,11 @@ const (
 	oldestFormat       = 3
 	systemBucketFormat = 4 // adds `system`, and fields in the state record
 	largeValuesFormat  = 5 // stores large values out of line
+	expiryFormat       = 6 // stores TTLs with their versions
 )
 
 // NewestFormat is the newest format of data files that this binary reads and writes.
-const NewestFormat = 5
+const NewestFormat = 6
 
 var formatKey = []byte("format")
 
@@ -65,6 +67,9 @@ func addedBuckets(format uint32) (names [][]byte) {
 	}
 	if format >= largeValuesFormat {
 		names = append(names, valBucket, oldBucket)
+	}
+	if format >= expiryFormat {
+		names = append(names, dueBucket, ttlBucket)
 	}
 	return names
 }

@@ -18,7 +18,8 @@ import (
 //	lookup number in the entry (4) | key CRC32C (4) | mod revision (8) | create revision (8) | version (8) |
 //	lease (8) | value length (4) | inline value bytes (4)
 //
-// If the key did not exist, the mod revision is 0.
+// If the key did not exist, the mod revision is 0. If it has a TTL, a second hint with the same lookup number follows, whose
+// first three revisions are the fields of the Expiry.
 const (
 	hintHeaderSize = 4 + 4 + 8 + 8 + 4
 	hintSize       = 4 + 4 + 4*8 + 4 + 4
@@ -33,6 +34,14 @@ type entryID struct {
 
 // appendHint appends the result of a lookup to the hints of an entry.
 func appendHint(dst []byte, lookup uint32, key []byte, v versionMeta) []byte {
+	dst = appendHintFields(dst, lookup, key, v)
+	if e := v.expiry; e != nil {
+		dst = appendHintFields(dst, lookup, key, versionMeta{modRevision: e.TTLMs, createRevision: e.DeadlineMs, versionNumber: e.Owner})
+	}
+	return dst
+}
+
+func appendHintFields(dst []byte, lookup uint32, key []byte, v versionMeta) []byte {
 	dst = binary.LittleEndian.AppendUint32(dst, lookup)
 	dst = binary.LittleEndian.AppendUint32(dst, crc32.Checksum(key, castagnoli))
 	dst = binary.LittleEndian.AppendUint64(dst, v.modRevision)
@@ -43,7 +52,7 @@ func appendHint(dst []byte, lookup uint32, key []byte, v versionMeta) []byte {
 	return binary.LittleEndian.AppendUint32(dst, uint32(v.inlineBytes))
 }
 
-// decodeHint is the inverse of appendHint, for a hint of hintSize bytes.
+// decodeHint is the inverse of appendHintFields, for a hint of hintSize bytes.
 func decodeHint(data []byte) (lookup, keySum uint32, v versionMeta) {
 	lookup = binary.LittleEndian.Uint32(data)
 	keySum = binary.LittleEndian.Uint32(data[4:])
@@ -119,8 +128,21 @@ func (r *hintReader) find(lookup uint32, key []byte) (v versionMeta, found, same
 		}
 		r.hints = r.hints[hintSize:]
 		if recorded == lookup {
+			v.expiry = r.nextExpiry(lookup)
 			return v, true, keySum == crc32.Checksum(key, castagnoli)
 		}
 	}
 	return versionMeta{}, false, true
+}
+
+// nextExpiry returns the expiry that follows the hint of a lookup, or nil.
+func (r *hintReader) nextExpiry(lookup uint32) *Expiry {
+	if len(r.hints) == 0 {
+		return nil
+	}
+	recorded, _, fields := decodeHint(r.hints)
+	if recorded != lookup {
+		return nil
+	}
+	return &Expiry{TTLMs: fields.modRevision, DeadlineMs: fields.createRevision, Owner: fields.versionNumber}
 }

@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
-	"slices"
 )
 
 // histBlock is a block of `hist/<segment>`: versions of one key, newest first, which one checkpoint has moved there. Each
@@ -13,7 +12,8 @@ import (
 //	distance to the oldest revision | version | distance to the create revision | lease | length of value | value
 //
 // in varints. For a tombstone, the version is 0 and nothing follows. In a block of externalBlockFormat, values may
-// begin in the bucket `old` (see values.go), and the lease is followed by the length of that part.
+// begin in the bucket `old` (see values.go), and the lease is followed by the length of that part. In a block of
+// expiryBlockFormat, the Expiry follows that length, and a tombstone ends with 1 if the key has expired, or else 0.
 //
 // The key of the block in bbolt consists of the escaped key and the inverted revision of the oldest version. So the
 // newest block of a key comes first. The blocks of a key never overlap. A search for a key and revision T finds the
@@ -24,7 +24,7 @@ import (
 type histBlock struct {
 	entryReader
 	segment        uint64
-	hasExternal    bool   // values may begin in `old`
+	format         byte
 	escaped        []byte // the escaped key
 	oldestRevision uint64
 	lastRevision   uint64 // revision of the latest result of next
@@ -38,11 +38,11 @@ func openHistBlock(segment uint64, k, v []byte) (b histBlock, err error) {
 	if err != nil {
 		return b, err
 	}
-	b.entryReader, err = openBlock(k, v, externalBlockFormat)
+	b.entryReader, err = openBlock(k, v, expiryBlockFormat)
 	if err != nil {
 		return b, fmt.Errorf("history of %s: %w", b.name(), err)
 	}
-	b.hasExternal = v[0] == externalBlockFormat
+	b.format = v[0]
 	return b, nil
 }
 
@@ -60,7 +60,7 @@ func (b *histBlock) next() (rec record, ok bool, err error) {
 	if rec.versionNumber != 0 {
 		rec.createRevision = rec.modRevision - b.uvarint()
 		rec.lease = b.uvarint()
-		if b.hasExternal {
+		if b.format >= externalBlockFormat {
 			n := b.uvarint()
 			b.failed = b.failed || n > math.MaxUint32
 			rec.externalLength = uint32(n)
@@ -68,7 +68,12 @@ func (b *histBlock) next() (rec record, ok bool, err error) {
 				rec.oldSegmentPlusOne = uint32(b.segment + 1)
 			}
 		}
+		if b.format >= expiryBlockFormat {
+			rec.expiry = b.expiry()
+		}
 		rec.value = b.bytes(b.uvarint())
+	} else if b.format >= expiryBlockFormat {
+		rec.expired = b.uvarint() != 0
 	}
 
 	invalidRevisions := rec.modRevision < b.oldestRevision || rec.createRevision > rec.modRevision
@@ -108,23 +113,30 @@ func (b *histBlock) name() string {
 // encodeHistBlock encodes versions as the block with key k. It appends to buf, which must be empty.
 func encodeHistBlock(buf, k []byte, versions []record) []byte {
 	oldest := versions[len(versions)-1].modRevision
-	hasExternal := anyExternal(versions)
-	dst := append(buf, blockFormat)
-	if hasExternal {
-		dst[0] = externalBlockFormat
-	}
+	format := histFormat(versions)
+	dst := append(buf, format)
 
 	for i := range versions {
 		r := &versions[i]
 		dst = binary.AppendUvarint(dst, r.modRevision-oldest)
 		dst = binary.AppendUvarint(dst, r.versionNumber)
 		if r.tombstone() {
+			switch {
+			case r.expired:
+				dst = append(dst, 1)
+			case format >= expiryBlockFormat:
+				dst = append(dst, 0)
+			}
 			continue
 		}
+
 		dst = binary.AppendUvarint(dst, r.modRevision-r.createRevision)
 		dst = binary.AppendUvarint(dst, r.lease)
-		if hasExternal {
+		if format >= externalBlockFormat {
 			dst = binary.AppendUvarint(dst, uint64(r.externalLength))
+		}
+		if format >= expiryBlockFormat {
+			dst = r.expiry.encode(dst)
 		}
 		dst = binary.AppendUvarint(dst, uint64(len(r.value)))
 		dst = append(dst, r.value...)
@@ -132,17 +144,37 @@ func encodeHistBlock(buf, k []byte, versions []record) []byte {
 	return appendChecksum(k, dst)
 }
 
-func anyExternal(versions []record) bool {
-	return slices.ContainsFunc(versions, func(r record) bool { return r.externalLength > 0 })
+// histFormat returns the oldest block format that can hold the versions.
+func histFormat(versions []record) byte {
+	format := byte(blockFormat)
+	for i := range versions {
+		switch r := &versions[i]; {
+		case r.expiry != nil || r.expired:
+			return expiryBlockFormat
+		case r.externalLength > 0:
+			format = externalBlockFormat
+		}
+	}
+	return format
 }
 
-// histEntrySize returns the encoded size of a version without an external part.
-func histEntrySize(r *record, oldest uint64) int {
+// histEntrySize returns the encoded size of a version in a block of the given format.
+func histEntrySize(r *record, oldest uint64, format byte) int {
 	n := uvarintSize(r.modRevision-oldest) + uvarintSize(r.versionNumber)
 	if r.tombstone() {
+		if format >= expiryBlockFormat {
+			n++
+		}
 		return n
 	}
+
 	n += uvarintSize(r.modRevision-r.createRevision) + uvarintSize(r.lease)
+	if format >= externalBlockFormat {
+		n += uvarintSize(uint64(r.externalLength))
+	}
+	if format >= expiryBlockFormat {
+		n += r.expiry.encodedSize()
+	}
 	return n + uvarintSize(uint64(len(r.value))) + len(r.value)
 }
 
@@ -201,16 +233,11 @@ func (w *histWriter) flush(key []byte) error {
 	}
 
 	// Fill blocks starting from the oldest version, because entries are encoded relative to a block's oldest revision.
-	hasExternal := anyExternal(w.versions)
+	format := histFormat(w.versions)
 	end := len(w.versions)
 	for end > 0 {
 		oldest := w.versions[end-1].modRevision
-		entrySize := func(i int) int {
-			if hasExternal {
-				return histEntrySize(&w.versions[i], oldest) + uvarintSize(uint64(w.versions[i].externalLength))
-			}
-			return histEntrySize(&w.versions[i], oldest)
-		}
+		entrySize := func(i int) int { return histEntrySize(&w.versions[i], oldest, format) }
 
 		w.boltKey = appendHistKey(w.boltKey[:0], key, oldest) // bbolt copies keys
 		start := end - 1

@@ -21,7 +21,7 @@ func TestHistBlockEncoding(t *testing.T) {
 		{modRevision: 0x1122334455667, createRevision: 0x1122334455600, versionNumber: 300, lease: 9, value: []byte("value")},
 		{modRevision: 0x1122334455600, createRevision: 0x1122334455600, versionNumber: 1},
 	}
-	k := appendHistKey(nil, key, versions[2].modRevision)
+	k := appendHistKey(nil, key, versions[2].modRevision, blockFormat)
 	block := encodeHistBlock(nil, k, versions)
 
 	const wantKey, want = "6b00ff0001" + "fffeeddccbbaa9ff",

@@ -14,7 +14,7 @@ import (
 // and rounded up.
 const (
 	entryOverhead   = 128
-	versionOverhead = 112
+	versionOverhead = 128
 )
 
 // slabLength is how many versions or entries are allocated together. Single allocations would take longer than the writes
@@ -84,10 +84,11 @@ type memtable struct {
 	seed maphash.Seed
 	base memtableBase
 	age  stopwatch
-	mu   sync.RWMutex // guards byHash, byKey and the slices of slabs against inserts
+	mu   sync.RWMutex // guards byHash, byKey, expiries and the slices of slabs against inserts
 
-	byHash map[uint64]*keyEntry
-	byKey  keyTree
+	byHash   map[uint64]*keyEntry
+	byKey    keyTree
+	expiries memExpiries
 
 	freeEntries []keyEntry // unused part of the last slab of entries
 	// versions holds all versions in write order, in slabs of slabLength. The first versionCount versions are immutable.
@@ -107,6 +108,9 @@ type memtable struct {
 	lastWriteAddedKey bool // the last write added a key
 	// sharedPageKeys counts deleted keys that probably share a page with another one; see Batch.ReportAdjacentDeletes.
 	sharedPageKeys int
+	// scatteredExpiries counts the TTLs in the file that were replaced before they were due. Their index entries lie far apart.
+	scatteredExpiries int
+	needsExpiryFormat bool // a version has a TTL, or is the tombstone of an expired key
 
 	replacedInFile   replacedBytes // versions in the file that the memtable replaces
 	replacedInMemory replacedBytes // versions in the memtable that it replaces itself
@@ -162,13 +166,15 @@ func (m *memtable) write(e *keyEntry, hash uint64, key []byte, v version, compac
 	if m.lastWriteAddedKey {
 		size += int64(entryOverhead + len(key))
 		e = m.newEntry(key)
-		stored.entry = e
-		e.newestVersion.Store(stored)
+	}
+	stored.entry = e
+	stored.olderVersion = e.newestVersion.Load()
+	e.newestVersion.Store(stored)
+
+	// Index the TTL before a new key hides the key's TTL in the older layers; see Store.DueKeys.
+	size += m.indexExpiry(stored)
+	if m.lastWriteAddedKey {
 		m.insert(hash, e)
-	} else {
-		stored.entry = e
-		stored.olderVersion = e.newestVersion.Load()
-		e.newestVersion.Store(stored)
 	}
 
 	m.versionCount.Store(int64(n + 1))

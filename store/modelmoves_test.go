@@ -175,7 +175,7 @@ func (w *randomWriter) copyVersions(t testing.TB, b *Batch) {
 		e.queue = e.queue[1:]
 		for range 1 + rng.IntN(2) { // sometimes twice
 			if b != nil {
-				if err := b.CopyVersion(v.Version, v.deleted); err != nil {
+				if err := b.CopyVersion(KeyVersion{Version: v.Version, Deleted: v.deleted}); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -40,9 +40,9 @@ func (s *appliedState) oldestChange(requested *slot.Set) uint64 {
 }
 
 // CopyVersion writes a version of a key, or its deletion, in a slot that another shard is about to hand over. The version
-// keeps its revisions and its lease. The versions of a key must come in ascending order. If the key exists, versions that
+// keeps its revisions, its lease and its expiry. The versions of a key must come in ascending order. If the key exists, versions that
 // the store already has are skipped.
-func (b *Batch) CopyVersion(v Version, deleted bool) error {
+func (b *Batch) CopyVersion(v KeyVersion) error {
 	hash := b.hashKey(v.Key)
 	old, existed, entry, err := b.latestVersion(v.Key, hash)
 	if err != nil {
@@ -51,7 +51,7 @@ func (b *Batch) CopyVersion(v Version, deleted bool) error {
 
 	b.nextState.mayHaveUnownedKeys = true
 	alreadyCopied := existed && old.modRevision >= v.ModRevision
-	nothingToDelete := !existed && deleted
+	nothingToDelete := !existed && v.Deleted
 	if alreadyCopied || nothingToDelete {
 		return nil
 	}
@@ -65,16 +65,17 @@ func (b *Batch) CopyVersion(v Version, deleted bool) error {
 		return err
 	}
 
-	if deleted {
-		b.writeTombstone(v.ModRevision, v.Key, hash, old, entry)
+	if v.Deleted {
+		b.writeTombstone(record{modRevision: v.ModRevision, expired: v.Expired}, v.Key, hash, old, entry)
 		return nil
 	}
 	b.writeVersion(v.Key, hash, old, existed, entry, version{
 		record: record{
 			modRevision:    v.ModRevision,
 			createRevision: v.CreateRevision,
-			versionNumber:  v.Version,
+			versionNumber:  v.Version.Version,
 			lease:          v.Lease,
+			expiry:         v.Expiry,
 			value:          v.Value,
 		},
 		entryIndex:   b.nextState.AppliedIndex,

@@ -107,9 +107,9 @@ func TestUnownedKeysAreHidden(t *testing.T) {
 	gone := Version{Key: []byte("{theirs}gone"), ModRevision: revisionAt(4)}
 
 	m.apply(10, func(b *Batch) error {
-		return errors.Join(b.CopyVersion(first, false), b.CopyVersion(second, false),
-			b.CopyVersion(gone, true), // deletes a key that does not exist
-			b.CopyVersion(second, false), b.CopyVersion(first, false))
+		return errors.Join(b.CopyVersion(KeyVersion{Version: first}), b.CopyVersion(KeyVersion{Version: second}),
+			b.CopyVersion(KeyVersion{Version: gone, Deleted: true}), // deletes a key that does not exist
+			b.CopyVersion(KeyVersion{Version: second}), b.CopyVersion(KeyVersion{Version: first}))
 	})
 	m.runInMemoryAndFile(func() {
 		m.wantVisible(nil, "[{mine}=m]", "[{mine}=m]")
@@ -146,7 +146,7 @@ func TestForget(t *testing.T) {
 	}
 	copies := func(b *Batch, versions ...Version) (err error) {
 		for _, v := range versions {
-			err = errors.Join(err, b.CopyVersion(v, false))
+			err = errors.Join(err, b.CopyVersion(KeyVersion{Version: v}))
 		}
 		return err
 	}
@@ -193,7 +193,7 @@ func TestCheckAfterForget(t *testing.T) {
 	copies := func(b *Batch, keys []string) (err error) {
 		for _, key := range keys {
 			v := Version{Key: []byte(key), Value: []byte("v"), CreateRevision: revisionAt(2), ModRevision: revisionAt(2), Version: 1}
-			err = errors.Join(err, b.CopyVersion(v, false))
+			err = errors.Join(err, b.CopyVersion(KeyVersion{Version: v}))
 		}
 		return err
 	}

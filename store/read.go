@@ -26,10 +26,11 @@ import (
 type Version struct {
 	Key            []byte
 	Value          []byte
-	CreateRevision uint64 // revision at which the key was created
-	ModRevision    uint64 // revision of this version
-	Version        uint64 // number of versions since the key was created
-	Lease          uint64 // 0 if the key has no lease
+	CreateRevision uint64  // revision at which the key was created
+	ModRevision    uint64  // revision of this version
+	Version        uint64  // number of versions since the key was created
+	Lease          uint64  // 0 if the key has no lease
+	Expiry         *Expiry // nil if the key has no TTL
 }
 
 // Get returns the version of key at a revision. Revision 0 means the latest state, which includes everything that was
@@ -96,6 +97,7 @@ func (s *Store) findRecord(ctx context.Context, key []byte, rev uint64, inFile f
 type KeyVersion struct {
 	Version
 	Deleted bool // the key was deleted at ModRevision; the other fields except for Key are empty
+	Expired bool // it was deleted because its TTL or lease expired
 }
 
 // History returns the versions of key at or below a revision, newest first, as far back as history is kept. 0 means the
@@ -122,7 +124,7 @@ func (s *Store) History(
 			return versions, false, nil
 		}
 
-		v := KeyVersion{Version: Version{Key: key, ModRevision: rec.modRevision}, Deleted: true}
+		v := KeyVersion{Version: Version{Key: key, ModRevision: rec.modRevision}, Deleted: true, Expired: rec.expired}
 		if !rec.tombstone() {
 			v = KeyVersion{Version: rec.version(key)}
 		}

@@ -17,9 +17,12 @@ import (
 // this in place of the value:
 //
 //	length of the part in `val` | the rest of the value
+//
+// If the key has a TTL, expiryRecordOffset is added to the format, and the Expiry follows the checksum.
 const (
 	recordFormat         = 1
 	externalRecordFormat = 2
+	expiryRecordOffset   = 2
 	crcOffset            = 1 + 4*8
 	recordHeaderSize     = crcOffset + 4
 )
@@ -45,10 +48,12 @@ type record struct {
 	createRevision uint64
 	versionNumber  uint64
 	lease          uint64
+	expiry         *Expiry
 	value          []byte
 	// externalLength is the length of the value's prefix that is stored out of line, in `val` or `old`; see values.go.
 	externalLength    uint32
 	oldSegmentPlusOne uint32 // 1 + the segment of `old` that holds the prefix, or 0 if it is in `val`
+	expired           bool   // in a tombstone: the key's TTL or lease has expired
 }
 
 // valueLength returns the length of the whole value.
@@ -62,6 +67,7 @@ type versionMeta struct {
 	createRevision uint64
 	versionNumber  uint64
 	lease          uint64
+	expiry         *Expiry
 	valueBytes     int // length of the value
 	inlineBytes    int // bytes of the value that are stored with the key rather than in `val`
 }
@@ -72,6 +78,7 @@ func (r record) meta() versionMeta {
 		createRevision: r.createRevision,
 		versionNumber:  r.versionNumber,
 		lease:          r.lease,
+		expiry:         r.expiry,
 		valueBytes:     r.valueLength(),
 		inlineBytes:    len(r.value),
 	}
@@ -85,6 +92,7 @@ func (m versionMeta) version(key []byte) Version {
 		ModRevision:    m.modRevision,
 		Version:        m.versionNumber,
 		Lease:          m.lease,
+		Expiry:         m.expiry,
 	}
 }
 
@@ -97,15 +105,20 @@ func (r record) version(key []byte) Version {
 		ModRevision:    r.modRevision,
 		Version:        r.versionNumber,
 		Lease:          r.lease,
+		Expiry:         r.expiry,
 	}
 }
 
 // encodedSize returns the number of bytes that encode appends.
 func (r record) encodedSize() int {
-	if r.externalLength > 0 {
-		return recordHeaderSize + 4 + len(r.value)
+	size := recordHeaderSize + len(r.value)
+	if r.expiry != nil {
+		size += r.expiry.encodedSize()
 	}
-	return recordHeaderSize + len(r.value)
+	if r.externalLength > 0 {
+		size += 4
+	}
+	return size
 }
 
 // encode appends the record of key to dst. It does not allocate if dst has a free capacity of encodedSize.
@@ -122,6 +135,10 @@ func (r record) encode(dst, key []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, r.lease)
 	dst = append(dst, 0, 0, 0, 0) // placeholder for the checksum
 
+	if r.expiry != nil {
+		dst[start] += expiryRecordOffset
+		dst = r.expiry.encode(dst)
+	}
 	if r.externalLength > 0 {
 		dst = binary.BigEndian.AppendUint32(dst, r.externalLength)
 	}
@@ -138,8 +155,9 @@ func decodeRecord(key, data []byte) (record, error) {
 	if len(data) < recordHeaderSize {
 		return record{}, fmt.Errorf("record of key %q: %w: %d bytes", key, ErrCorrupt, len(data))
 	}
-	if data[0] != recordFormat && data[0] != externalRecordFormat {
-		return record{}, fmt.Errorf("record of key %q: %w: unknown format %d", key, ErrCorrupt, data[0])
+	format := data[0]
+	if format < recordFormat || format > externalRecordFormat+expiryRecordOffset {
+		return record{}, fmt.Errorf("record of key %q: %w: unknown format %d", key, ErrCorrupt, format)
 	}
 
 	value := data[recordHeaderSize:len(data):len(data)]
@@ -154,12 +172,21 @@ func decodeRecord(key, data []byte) (record, error) {
 		lease:          binary.BigEndian.Uint64(data[25:]),
 		value:          value,
 	}
-	if data[0] == externalRecordFormat {
-		if len(value) < 4 || binary.BigEndian.Uint32(value) == 0 {
+	if format > externalRecordFormat {
+		format -= expiryRecordOffset
+		fields := entryReader{rest: r.value}
+		r.expiry = fields.expiry()
+		if r.expiry == nil || fields.failed {
+			return record{}, fmt.Errorf("record of key %q: %w: its TTL is missing", key, ErrCorrupt)
+		}
+		r.value = fields.rest
+	}
+	if format == externalRecordFormat {
+		if len(r.value) < 4 || binary.BigEndian.Uint32(r.value) == 0 {
 			return record{}, fmt.Errorf("record of key %q: %w: the length of its external value is missing", key, ErrCorrupt)
 		}
-		r.externalLength = binary.BigEndian.Uint32(value)
-		r.value = value[4:]
+		r.externalLength = binary.BigEndian.Uint32(r.value)
+		r.value = r.value[4:]
 	}
 
 	return r, nil

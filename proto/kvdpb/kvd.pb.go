@@ -357,7 +357,7 @@ func (x TxnInfo_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TxnInfo_State.Descriptor instead.
 func (TxnInfo_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{39, 0}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{40, 0}
 }
 
 type Wish_State int32
@@ -406,7 +406,7 @@ func (x Wish_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Wish_State.Descriptor instead.
 func (Wish_State) EnumDescriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94, 0}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95, 0}
 }
 
 // Header is included in every request.
@@ -796,8 +796,10 @@ type KeyValue struct {
 	CreateRevision uint64                 `protobuf:"varint,3,opt,name=create_revision,json=createRevision,proto3" json:"create_revision,omitempty"`
 	ModRevision    uint64                 `protobuf:"varint,4,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
 	// Starts at 1 when the key is created and increments with each write.
-	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
-	Lease         uint64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
+	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
+	Lease   uint64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
+	// Set if the key was written with a TTL. Nodes before 1.2.0 never set it.
+	Expiry        *Expiry `protobuf:"bytes,7,opt,name=expiry,proto3" json:"expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -874,6 +876,84 @@ func (x *KeyValue) GetLease() uint64 {
 	return 0
 }
 
+func (x *KeyValue) GetExpiry() *Expiry {
+	if x != nil {
+		return x.Expiry
+	}
+	return nil
+}
+
+type Expiry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	TtlMs uint64                 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	// The time until the key expires. It is negative if the TTL has elapsed.
+	LeftMs int64 `protobuf:"zigzag64,2,opt,name=left_ms,json=leftMs,proto3" json:"left_ms,omitempty"`
+	// The key's lease determines the expiry, and can be renewed without a watch event.
+	Leased bool `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
+	// The user who set the TTL. Only callers with the backup permission get it.
+	Owner         string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Expiry) Reset() {
+	*x = Expiry{}
+	mi := &file_kvdpb_kvd_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Expiry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Expiry) ProtoMessage() {}
+
+func (x *Expiry) ProtoReflect() protoreflect.Message {
+	mi := &file_kvdpb_kvd_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
+func (*Expiry) Descriptor() ([]byte, []int) {
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Expiry) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *Expiry) GetLeftMs() int64 {
+	if x != nil {
+		return x.LeftMs
+	}
+	return 0
+}
+
+func (x *Expiry) GetLeased() bool {
+	if x != nil {
+		return x.Leased
+	}
+	return false
+}
+
+func (x *Expiry) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
 type PutOp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -889,14 +969,19 @@ type PutOp struct {
 	// Instead of writing `value`, add this to the key's decimal integer and keep its lease. A missing key counts as 0.
 	// Excludes `value`, `lease` and `prev`. In a transaction, it must be the first operation of `then`. Requires feature
 	// level 5 and read permission.
-	Add           *int64 `protobuf:"zigzag64,7,opt,name=add,proto3,oneof" json:"add,omitempty"`
+	Add *int64 `protobuf:"zigzag64,7,opt,name=add,proto3,oneof" json:"add,omitempty"`
+	// Instead of `lease` and `ttl_ms`, keep the key's current TTL or lease. Requires feature level 6.
+	KeepTtl bool `protobuf:"varint,8,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
+	// Instead of writing `value`, keep the key's value, and change only its TTL or lease. The condition fails if the key
+	// does not exist. Not supported in a transaction. Requires feature level 6.
+	KeepValue     bool `protobuf:"varint,9,opt,name=keep_value,json=keepValue,proto3" json:"keep_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PutOp) Reset() {
 	*x = PutOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[5]
+	mi := &file_kvdpb_kvd_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +993,7 @@ func (x *PutOp) String() string {
 func (*PutOp) ProtoMessage() {}
 
 func (x *PutOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[5]
+	mi := &file_kvdpb_kvd_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1006,7 @@ func (x *PutOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutOp.ProtoReflect.Descriptor instead.
 func (*PutOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{5}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PutOp) GetKey() []byte {
@@ -973,6 +1058,20 @@ func (x *PutOp) GetAdd() int64 {
 	return 0
 }
 
+func (x *PutOp) GetKeepTtl() bool {
+	if x != nil {
+		return x.KeepTtl
+	}
+	return false
+}
+
+func (x *PutOp) GetKeepValue() bool {
+	if x != nil {
+		return x.KeepValue
+	}
+	return false
+}
+
 type DeleteOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -984,7 +1083,7 @@ type DeleteOp struct {
 
 func (x *DeleteOp) Reset() {
 	*x = DeleteOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[6]
+	mi := &file_kvdpb_kvd_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -996,7 +1095,7 @@ func (x *DeleteOp) String() string {
 func (*DeleteOp) ProtoMessage() {}
 
 func (x *DeleteOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[6]
+	mi := &file_kvdpb_kvd_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1009,7 +1108,7 @@ func (x *DeleteOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteOp.ProtoReflect.Descriptor instead.
 func (*DeleteOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{6}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DeleteOp) GetKey() []byte {
@@ -1049,7 +1148,7 @@ type GetOp struct {
 
 func (x *GetOp) Reset() {
 	*x = GetOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[7]
+	mi := &file_kvdpb_kvd_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1061,7 +1160,7 @@ func (x *GetOp) String() string {
 func (*GetOp) ProtoMessage() {}
 
 func (x *GetOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[7]
+	mi := &file_kvdpb_kvd_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1074,7 +1173,7 @@ func (x *GetOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOp.ProtoReflect.Descriptor instead.
 func (*GetOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{7}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetOp) GetKey() []byte {
@@ -1121,7 +1220,7 @@ type WriteOp struct {
 
 func (x *WriteOp) Reset() {
 	*x = WriteOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[8]
+	mi := &file_kvdpb_kvd_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1133,7 +1232,7 @@ func (x *WriteOp) String() string {
 func (*WriteOp) ProtoMessage() {}
 
 func (x *WriteOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[8]
+	mi := &file_kvdpb_kvd_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1146,7 +1245,7 @@ func (x *WriteOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOp.ProtoReflect.Descriptor instead.
 func (*WriteOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{8}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WriteOp) GetSeq() uint64 {
@@ -1245,7 +1344,7 @@ type WriteResult struct {
 
 func (x *WriteResult) Reset() {
 	*x = WriteResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[9]
+	mi := &file_kvdpb_kvd_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1257,7 +1356,7 @@ func (x *WriteResult) String() string {
 func (*WriteResult) ProtoMessage() {}
 
 func (x *WriteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[9]
+	mi := &file_kvdpb_kvd_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1270,7 +1369,7 @@ func (x *WriteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResult.ProtoReflect.Descriptor instead.
 func (*WriteResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{9}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WriteResult) GetRevision() uint64 {
@@ -1337,7 +1436,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[10]
+	mi := &file_kvdpb_kvd_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +1448,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[10]
+	mi := &file_kvdpb_kvd_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +1461,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{10}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetResult) GetKv() *KeyValue {
@@ -1419,7 +1518,7 @@ type ShardRead struct {
 
 func (x *ShardRead) Reset() {
 	*x = ShardRead{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[11]
+	mi := &file_kvdpb_kvd_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1431,7 +1530,7 @@ func (x *ShardRead) String() string {
 func (*ShardRead) ProtoMessage() {}
 
 func (x *ShardRead) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[11]
+	mi := &file_kvdpb_kvd_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1444,7 +1543,7 @@ func (x *ShardRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRead.ProtoReflect.Descriptor instead.
 func (*ShardRead) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{11}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ShardRead) GetHeader() *Header {
@@ -1555,7 +1654,7 @@ type ShardReadResult struct {
 
 func (x *ShardReadResult) Reset() {
 	*x = ShardReadResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[12]
+	mi := &file_kvdpb_kvd_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1666,7 @@ func (x *ShardReadResult) String() string {
 func (*ShardReadResult) ProtoMessage() {}
 
 func (x *ShardReadResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[12]
+	mi := &file_kvdpb_kvd_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1679,7 @@ func (x *ShardReadResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReadResult.ProtoReflect.Descriptor instead.
 func (*ShardReadResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{12}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShardReadResult) GetError() *Error {
@@ -1679,7 +1778,7 @@ type BatchRequest struct {
 
 func (x *BatchRequest) Reset() {
 	*x = BatchRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[13]
+	mi := &file_kvdpb_kvd_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1691,7 +1790,7 @@ func (x *BatchRequest) String() string {
 func (*BatchRequest) ProtoMessage() {}
 
 func (x *BatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[13]
+	mi := &file_kvdpb_kvd_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1704,7 +1803,7 @@ func (x *BatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchRequest.ProtoReflect.Descriptor instead.
 func (*BatchRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{13}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BatchRequest) GetId() uint64 {
@@ -1823,7 +1922,7 @@ type BatchResponse struct {
 
 func (x *BatchResponse) Reset() {
 	*x = BatchResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[14]
+	mi := &file_kvdpb_kvd_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1835,7 +1934,7 @@ func (x *BatchResponse) String() string {
 func (*BatchResponse) ProtoMessage() {}
 
 func (x *BatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[14]
+	mi := &file_kvdpb_kvd_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1848,7 +1947,7 @@ func (x *BatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchResponse.ProtoReflect.Descriptor instead.
 func (*BatchResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{14}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BatchResponse) GetId() uint64 {
@@ -1918,7 +2017,7 @@ type KeepAliveResult struct {
 
 func (x *KeepAliveResult) Reset() {
 	*x = KeepAliveResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[15]
+	mi := &file_kvdpb_kvd_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1930,7 +2029,7 @@ func (x *KeepAliveResult) String() string {
 func (*KeepAliveResult) ProtoMessage() {}
 
 func (x *KeepAliveResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[15]
+	mi := &file_kvdpb_kvd_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1943,7 +2042,7 @@ func (x *KeepAliveResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepAliveResult.ProtoReflect.Descriptor instead.
 func (*KeepAliveResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{15}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *KeepAliveResult) GetTtlMs() uint64 {
@@ -1977,7 +2076,7 @@ type LockOp struct {
 
 func (x *LockOp) Reset() {
 	*x = LockOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[16]
+	mi := &file_kvdpb_kvd_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1989,7 +2088,7 @@ func (x *LockOp) String() string {
 func (*LockOp) ProtoMessage() {}
 
 func (x *LockOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[16]
+	mi := &file_kvdpb_kvd_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2002,7 +2101,7 @@ func (x *LockOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOp.ProtoReflect.Descriptor instead.
 func (*LockOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{16}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LockOp) GetName() []byte {
@@ -2096,7 +2195,7 @@ type LockAcquire struct {
 
 func (x *LockAcquire) Reset() {
 	*x = LockAcquire{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[17]
+	mi := &file_kvdpb_kvd_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2108,7 +2207,7 @@ func (x *LockAcquire) String() string {
 func (*LockAcquire) ProtoMessage() {}
 
 func (x *LockAcquire) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[17]
+	mi := &file_kvdpb_kvd_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2121,7 +2220,7 @@ func (x *LockAcquire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAcquire.ProtoReflect.Descriptor instead.
 func (*LockAcquire) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{17}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *LockAcquire) GetLease() uint64 {
@@ -2199,7 +2298,7 @@ type LockRelease struct {
 
 func (x *LockRelease) Reset() {
 	*x = LockRelease{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[18]
+	mi := &file_kvdpb_kvd_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2310,7 @@ func (x *LockRelease) String() string {
 func (*LockRelease) ProtoMessage() {}
 
 func (x *LockRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[18]
+	mi := &file_kvdpb_kvd_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2323,7 @@ func (x *LockRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRelease.ProtoReflect.Descriptor instead.
 func (*LockRelease) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{18}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LockRelease) GetToken() uint64 {
@@ -2251,7 +2350,7 @@ type LockUpdate struct {
 
 func (x *LockUpdate) Reset() {
 	*x = LockUpdate{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[19]
+	mi := &file_kvdpb_kvd_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2362,7 @@ func (x *LockUpdate) String() string {
 func (*LockUpdate) ProtoMessage() {}
 
 func (x *LockUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[19]
+	mi := &file_kvdpb_kvd_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2375,7 @@ func (x *LockUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockUpdate.ProtoReflect.Descriptor instead.
 func (*LockUpdate) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{19}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LockUpdate) GetToken() uint64 {
@@ -2309,7 +2408,7 @@ type LockResult struct {
 
 func (x *LockResult) Reset() {
 	*x = LockResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[20]
+	mi := &file_kvdpb_kvd_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2321,7 +2420,7 @@ func (x *LockResult) String() string {
 func (*LockResult) ProtoMessage() {}
 
 func (x *LockResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[20]
+	mi := &file_kvdpb_kvd_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2334,7 +2433,7 @@ func (x *LockResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockResult.ProtoReflect.Descriptor instead.
 func (*LockResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{20}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LockResult) GetToken() uint64 {
@@ -2376,7 +2475,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[21]
+	mi := &file_kvdpb_kvd_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2388,7 +2487,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[21]
+	mi := &file_kvdpb_kvd_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2401,7 +2500,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{21}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PutRequest) GetHeader() *Header {
@@ -2437,7 +2536,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[22]
+	mi := &file_kvdpb_kvd_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2449,7 +2548,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[22]
+	mi := &file_kvdpb_kvd_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2462,7 +2561,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{22}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PutResponse) GetHeader() *ResponseHeader {
@@ -2504,7 +2603,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[23]
+	mi := &file_kvdpb_kvd_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2615,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[23]
+	mi := &file_kvdpb_kvd_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2628,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{23}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetRequest) GetHeader() *Header {
@@ -2564,7 +2663,7 @@ type GetResponse struct {
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[24]
+	mi := &file_kvdpb_kvd_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2576,7 +2675,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[24]
+	mi := &file_kvdpb_kvd_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2589,7 +2688,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{24}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetResponse) GetHeader() *ResponseHeader {
@@ -2624,7 +2723,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[25]
+	mi := &file_kvdpb_kvd_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2636,7 +2735,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[25]
+	mi := &file_kvdpb_kvd_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2649,7 +2748,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{25}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteRequest) GetHeader() *Header {
@@ -2686,7 +2785,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[26]
+	mi := &file_kvdpb_kvd_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2698,7 +2797,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[26]
+	mi := &file_kvdpb_kvd_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2711,7 +2810,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{26}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteResponse) GetHeader() *ResponseHeader {
@@ -2757,7 +2856,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[27]
+	mi := &file_kvdpb_kvd_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2769,7 +2868,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[27]
+	mi := &file_kvdpb_kvd_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2782,7 +2881,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{27}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteRangeRequest) GetHeader() *Header {
@@ -2835,7 +2934,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[28]
+	mi := &file_kvdpb_kvd_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2847,7 +2946,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[28]
+	mi := &file_kvdpb_kvd_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2860,7 +2959,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{28}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DeleteRangeResponse) GetHeader() *ResponseHeader {
@@ -2926,7 +3025,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[29]
+	mi := &file_kvdpb_kvd_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2938,7 +3037,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[29]
+	mi := &file_kvdpb_kvd_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2951,7 +3050,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{29}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *TxnRequest) GetHeader() *Header {
@@ -3034,7 +3133,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[30]
+	mi := &file_kvdpb_kvd_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3046,7 +3145,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[30]
+	mi := &file_kvdpb_kvd_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3059,7 +3158,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{30}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Fence) GetName() []byte {
@@ -3097,7 +3196,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[31]
+	mi := &file_kvdpb_kvd_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3109,7 +3208,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[31]
+	mi := &file_kvdpb_kvd_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3122,7 +3221,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{31}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -3255,7 +3354,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[32]
+	mi := &file_kvdpb_kvd_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3267,7 +3366,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[32]
+	mi := &file_kvdpb_kvd_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3280,7 +3379,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{32}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Unchanged) GetEnd() []byte {
@@ -3316,14 +3415,16 @@ type TxnOp struct {
 	Op isTxnOp_Op `protobuf_oneof:"op"`
 	// If nonzero, a put sets the key's version instead of incrementing it. Intended for mirrors and restores. Requires
 	// the admin permission and feature level 5.
-	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	// With `version`, the user who owns the put's TTL, or "" for none. Requires feature level 6.
+	TtlOwner      *string `protobuf:"bytes,7,opt,name=ttl_owner,json=ttlOwner,proto3,oneof" json:"ttl_owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TxnOp) Reset() {
 	*x = TxnOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[33]
+	mi := &file_kvdpb_kvd_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3335,7 +3436,7 @@ func (x *TxnOp) String() string {
 func (*TxnOp) ProtoMessage() {}
 
 func (x *TxnOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[33]
+	mi := &file_kvdpb_kvd_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3348,7 +3449,7 @@ func (x *TxnOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnOp.ProtoReflect.Descriptor instead.
 func (*TxnOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{33}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TxnOp) GetOp() isTxnOp_Op {
@@ -3410,6 +3511,13 @@ func (x *TxnOp) GetVersion() uint64 {
 	return 0
 }
 
+func (x *TxnOp) GetTtlOwner() string {
+	if x != nil && x.TtlOwner != nil {
+		return *x.TtlOwner
+	}
+	return ""
+}
+
 type isTxnOp_Op interface {
 	isTxnOp_Op()
 }
@@ -3456,7 +3564,7 @@ type DeleteRangeOp struct {
 
 func (x *DeleteRangeOp) Reset() {
 	*x = DeleteRangeOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[34]
+	mi := &file_kvdpb_kvd_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3468,7 +3576,7 @@ func (x *DeleteRangeOp) String() string {
 func (*DeleteRangeOp) ProtoMessage() {}
 
 func (x *DeleteRangeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[34]
+	mi := &file_kvdpb_kvd_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3481,7 +3589,7 @@ func (x *DeleteRangeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeOp.ProtoReflect.Descriptor instead.
 func (*DeleteRangeOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{34}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeleteRangeOp) GetStart() []byte {
@@ -3514,7 +3622,7 @@ type RangeOp struct {
 
 func (x *RangeOp) Reset() {
 	*x = RangeOp{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[35]
+	mi := &file_kvdpb_kvd_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3526,7 +3634,7 @@ func (x *RangeOp) String() string {
 func (*RangeOp) ProtoMessage() {}
 
 func (x *RangeOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[35]
+	mi := &file_kvdpb_kvd_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3539,7 +3647,7 @@ func (x *RangeOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeOp.ProtoReflect.Descriptor instead.
 func (*RangeOp) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{35}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RangeOp) GetStart() []byte {
@@ -3600,7 +3708,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[36]
+	mi := &file_kvdpb_kvd_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3612,7 +3720,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[36]
+	mi := &file_kvdpb_kvd_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3625,7 +3733,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{36}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TxnResponse) GetHeader() *ResponseHeader {
@@ -3672,7 +3780,7 @@ type ListTxnsRequest struct {
 
 func (x *ListTxnsRequest) Reset() {
 	*x = ListTxnsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[37]
+	mi := &file_kvdpb_kvd_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3684,7 +3792,7 @@ func (x *ListTxnsRequest) String() string {
 func (*ListTxnsRequest) ProtoMessage() {}
 
 func (x *ListTxnsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[37]
+	mi := &file_kvdpb_kvd_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3697,7 +3805,7 @@ func (x *ListTxnsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTxnsRequest.ProtoReflect.Descriptor instead.
 func (*ListTxnsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{37}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListTxnsRequest) GetHeader() *Header {
@@ -3717,7 +3825,7 @@ type ListTxnsResponse struct {
 
 func (x *ListTxnsResponse) Reset() {
 	*x = ListTxnsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[38]
+	mi := &file_kvdpb_kvd_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3729,7 +3837,7 @@ func (x *ListTxnsResponse) String() string {
 func (*ListTxnsResponse) ProtoMessage() {}
 
 func (x *ListTxnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[38]
+	mi := &file_kvdpb_kvd_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3742,7 +3850,7 @@ func (x *ListTxnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTxnsResponse.ProtoReflect.Descriptor instead.
 func (*ListTxnsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{38}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListTxnsResponse) GetHeader() *ResponseHeader {
@@ -3775,7 +3883,7 @@ type TxnInfo struct {
 
 func (x *TxnInfo) Reset() {
 	*x = TxnInfo{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[39]
+	mi := &file_kvdpb_kvd_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3895,7 @@ func (x *TxnInfo) String() string {
 func (*TxnInfo) ProtoMessage() {}
 
 func (x *TxnInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[39]
+	mi := &file_kvdpb_kvd_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +3908,7 @@ func (x *TxnInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnInfo.ProtoReflect.Descriptor instead.
 func (*TxnInfo) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{39}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TxnInfo) GetId() string {
@@ -3862,7 +3970,7 @@ type ResolveTxnsRequest struct {
 
 func (x *ResolveTxnsRequest) Reset() {
 	*x = ResolveTxnsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[40]
+	mi := &file_kvdpb_kvd_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3874,7 +3982,7 @@ func (x *ResolveTxnsRequest) String() string {
 func (*ResolveTxnsRequest) ProtoMessage() {}
 
 func (x *ResolveTxnsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[40]
+	mi := &file_kvdpb_kvd_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3887,7 +3995,7 @@ func (x *ResolveTxnsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTxnsRequest.ProtoReflect.Descriptor instead.
 func (*ResolveTxnsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{40}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ResolveTxnsRequest) GetHeader() *Header {
@@ -3914,7 +4022,7 @@ type ResolveTxnsResponse struct {
 
 func (x *ResolveTxnsResponse) Reset() {
 	*x = ResolveTxnsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[41]
+	mi := &file_kvdpb_kvd_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3926,7 +4034,7 @@ func (x *ResolveTxnsResponse) String() string {
 func (*ResolveTxnsResponse) ProtoMessage() {}
 
 func (x *ResolveTxnsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[41]
+	mi := &file_kvdpb_kvd_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3939,7 +4047,7 @@ func (x *ResolveTxnsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveTxnsResponse.ProtoReflect.Descriptor instead.
 func (*ResolveTxnsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{41}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ResolveTxnsResponse) GetHeader() *ResponseHeader {
@@ -3972,7 +4080,7 @@ type ResolvedTxn struct {
 
 func (x *ResolvedTxn) Reset() {
 	*x = ResolvedTxn{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[42]
+	mi := &file_kvdpb_kvd_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3984,7 +4092,7 @@ func (x *ResolvedTxn) String() string {
 func (*ResolvedTxn) ProtoMessage() {}
 
 func (x *ResolvedTxn) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[42]
+	mi := &file_kvdpb_kvd_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3997,7 +4105,7 @@ func (x *ResolvedTxn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolvedTxn.ProtoReflect.Descriptor instead.
 func (*ResolvedTxn) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{42}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ResolvedTxn) GetId() string {
@@ -4052,7 +4160,7 @@ type TxnResult struct {
 
 func (x *TxnResult) Reset() {
 	*x = TxnResult{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[43]
+	mi := &file_kvdpb_kvd_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4064,7 +4172,7 @@ func (x *TxnResult) String() string {
 func (*TxnResult) ProtoMessage() {}
 
 func (x *TxnResult) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[43]
+	mi := &file_kvdpb_kvd_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4077,7 +4185,7 @@ func (x *TxnResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResult.ProtoReflect.Descriptor instead.
 func (*TxnResult) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{43}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *TxnResult) GetKv() *KeyValue {
@@ -4138,7 +4246,7 @@ type RangeRequest struct {
 
 func (x *RangeRequest) Reset() {
 	*x = RangeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[44]
+	mi := &file_kvdpb_kvd_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4150,7 +4258,7 @@ func (x *RangeRequest) String() string {
 func (*RangeRequest) ProtoMessage() {}
 
 func (x *RangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[44]
+	mi := &file_kvdpb_kvd_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4163,7 +4271,7 @@ func (x *RangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRequest.ProtoReflect.Descriptor instead.
 func (*RangeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{44}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RangeRequest) GetHeader() *Header {
@@ -4252,7 +4360,7 @@ type RangeResponse struct {
 
 func (x *RangeResponse) Reset() {
 	*x = RangeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[45]
+	mi := &file_kvdpb_kvd_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4264,7 +4372,7 @@ func (x *RangeResponse) String() string {
 func (*RangeResponse) ProtoMessage() {}
 
 func (x *RangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[45]
+	mi := &file_kvdpb_kvd_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4277,7 +4385,7 @@ func (x *RangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeResponse.ProtoReflect.Descriptor instead.
 func (*RangeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{45}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RangeResponse) GetHeader() *ResponseHeader {
@@ -4329,7 +4437,7 @@ type HistoryRequest struct {
 
 func (x *HistoryRequest) Reset() {
 	*x = HistoryRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[46]
+	mi := &file_kvdpb_kvd_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4341,7 +4449,7 @@ func (x *HistoryRequest) String() string {
 func (*HistoryRequest) ProtoMessage() {}
 
 func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[46]
+	mi := &file_kvdpb_kvd_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4354,7 +4462,7 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
 func (*HistoryRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{46}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *HistoryRequest) GetHeader() *Header {
@@ -4397,7 +4505,7 @@ type HistoryResponse struct {
 
 func (x *HistoryResponse) Reset() {
 	*x = HistoryResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[47]
+	mi := &file_kvdpb_kvd_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4409,7 +4517,7 @@ func (x *HistoryResponse) String() string {
 func (*HistoryResponse) ProtoMessage() {}
 
 func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[47]
+	mi := &file_kvdpb_kvd_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4422,7 +4530,7 @@ func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse.ProtoReflect.Descriptor instead.
 func (*HistoryResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{47}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *HistoryResponse) GetHeader() *ResponseHeader {
@@ -4451,13 +4559,14 @@ type KeyVersion struct {
 	// For a deletion, only the mod revision is set.
 	Kv            *KeyValue `protobuf:"bytes,1,opt,name=kv,proto3" json:"kv,omitempty"`
 	Deleted       bool      `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Expired       bool      `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"` // As in WatchEvent.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyVersion) Reset() {
 	*x = KeyVersion{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[48]
+	mi := &file_kvdpb_kvd_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4469,7 +4578,7 @@ func (x *KeyVersion) String() string {
 func (*KeyVersion) ProtoMessage() {}
 
 func (x *KeyVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[48]
+	mi := &file_kvdpb_kvd_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4482,7 +4591,7 @@ func (x *KeyVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyVersion.ProtoReflect.Descriptor instead.
 func (*KeyVersion) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{48}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *KeyVersion) GetKv() *KeyValue {
@@ -4495,6 +4604,13 @@ func (x *KeyVersion) GetKv() *KeyValue {
 func (x *KeyVersion) GetDeleted() bool {
 	if x != nil {
 		return x.Deleted
+	}
+	return false
+}
+
+func (x *KeyVersion) GetExpired() bool {
+	if x != nil {
+		return x.Expired
 	}
 	return false
 }
@@ -4521,7 +4637,7 @@ type HoldRequest struct {
 
 func (x *HoldRequest) Reset() {
 	*x = HoldRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[49]
+	mi := &file_kvdpb_kvd_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4533,7 +4649,7 @@ func (x *HoldRequest) String() string {
 func (*HoldRequest) ProtoMessage() {}
 
 func (x *HoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[49]
+	mi := &file_kvdpb_kvd_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4546,7 +4662,7 @@ func (x *HoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
 func (*HoldRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{49}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *HoldRequest) GetHeader() *Header {
@@ -4615,7 +4731,7 @@ type KeyRange struct {
 
 func (x *KeyRange) Reset() {
 	*x = KeyRange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[50]
+	mi := &file_kvdpb_kvd_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4627,7 +4743,7 @@ func (x *KeyRange) String() string {
 func (*KeyRange) ProtoMessage() {}
 
 func (x *KeyRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[50]
+	mi := &file_kvdpb_kvd_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4640,7 +4756,7 @@ func (x *KeyRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyRange.ProtoReflect.Descriptor instead.
 func (*KeyRange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{50}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *KeyRange) GetStart() []byte {
@@ -4670,7 +4786,7 @@ type HoldResponse struct {
 
 func (x *HoldResponse) Reset() {
 	*x = HoldResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[51]
+	mi := &file_kvdpb_kvd_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4682,7 +4798,7 @@ func (x *HoldResponse) String() string {
 func (*HoldResponse) ProtoMessage() {}
 
 func (x *HoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[51]
+	mi := &file_kvdpb_kvd_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4695,7 +4811,7 @@ func (x *HoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
 func (*HoldResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{51}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *HoldResponse) GetHeader() *ResponseHeader {
@@ -4738,7 +4854,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[52]
+	mi := &file_kvdpb_kvd_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4750,7 +4866,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[52]
+	mi := &file_kvdpb_kvd_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4763,7 +4879,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{52}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ConfirmRequest) GetHeader() *Header {
@@ -4827,7 +4943,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[53]
+	mi := &file_kvdpb_kvd_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4839,7 +4955,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[53]
+	mi := &file_kvdpb_kvd_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4852,7 +4968,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{53}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ConfirmResponse) GetHeader() *ResponseHeader {
@@ -4891,7 +5007,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[54]
+	mi := &file_kvdpb_kvd_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4903,7 +5019,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[54]
+	mi := &file_kvdpb_kvd_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4916,7 +5032,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{54}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WatchRequest) GetHeader() *Header {
@@ -5009,7 +5125,7 @@ type WatchCreate struct {
 
 func (x *WatchCreate) Reset() {
 	*x = WatchCreate{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[55]
+	mi := &file_kvdpb_kvd_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5021,7 +5137,7 @@ func (x *WatchCreate) String() string {
 func (*WatchCreate) ProtoMessage() {}
 
 func (x *WatchCreate) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[55]
+	mi := &file_kvdpb_kvd_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5034,7 +5150,7 @@ func (x *WatchCreate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchCreate.ProtoReflect.Descriptor instead.
 func (*WatchCreate) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{55}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *WatchCreate) GetWatch() uint64 {
@@ -5109,7 +5225,7 @@ type WatchCancel struct {
 
 func (x *WatchCancel) Reset() {
 	*x = WatchCancel{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[56]
+	mi := &file_kvdpb_kvd_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5121,7 +5237,7 @@ func (x *WatchCancel) String() string {
 func (*WatchCancel) ProtoMessage() {}
 
 func (x *WatchCancel) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[56]
+	mi := &file_kvdpb_kvd_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5134,7 +5250,7 @@ func (x *WatchCancel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchCancel.ProtoReflect.Descriptor instead.
 func (*WatchCancel) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{56}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *WatchCancel) GetWatch() uint64 {
@@ -5159,7 +5275,7 @@ type WatchAdvance struct {
 
 func (x *WatchAdvance) Reset() {
 	*x = WatchAdvance{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[57]
+	mi := &file_kvdpb_kvd_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5171,7 +5287,7 @@ func (x *WatchAdvance) String() string {
 func (*WatchAdvance) ProtoMessage() {}
 
 func (x *WatchAdvance) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[57]
+	mi := &file_kvdpb_kvd_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5184,7 +5300,7 @@ func (x *WatchAdvance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchAdvance.ProtoReflect.Descriptor instead.
 func (*WatchAdvance) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{57}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *WatchAdvance) GetId() uint64 {
@@ -5239,7 +5355,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[58]
+	mi := &file_kvdpb_kvd_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5251,7 +5367,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[58]
+	mi := &file_kvdpb_kvd_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5264,7 +5380,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{58}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *WatchResponse) GetHeader() *ResponseHeader {
@@ -5364,7 +5480,7 @@ type QuietRange struct {
 
 func (x *QuietRange) Reset() {
 	*x = QuietRange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	mi := &file_kvdpb_kvd_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5376,7 +5492,7 @@ func (x *QuietRange) String() string {
 func (*QuietRange) ProtoMessage() {}
 
 func (x *QuietRange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[59]
+	mi := &file_kvdpb_kvd_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5389,7 +5505,7 @@ func (x *QuietRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuietRange.ProtoReflect.Descriptor instead.
 func (*QuietRange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{59}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *QuietRange) GetStart() []byte {
@@ -5431,7 +5547,7 @@ type QuietShard struct {
 
 func (x *QuietShard) Reset() {
 	*x = QuietShard{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	mi := &file_kvdpb_kvd_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5443,7 +5559,7 @@ func (x *QuietShard) String() string {
 func (*QuietShard) ProtoMessage() {}
 
 func (x *QuietShard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[60]
+	mi := &file_kvdpb_kvd_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5456,7 +5572,7 @@ func (x *QuietShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuietShard.ProtoReflect.Descriptor instead.
 func (*QuietShard) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{60}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *QuietShard) GetShard() uint32 {
@@ -5488,14 +5604,16 @@ type WatchEvent struct {
 	Kv      *KeyValue `protobuf:"bytes,2,opt,name=kv,proto3" json:"kv,omitempty"`
 	Deleted bool      `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// The previous version, if requested.
-	Prev          *KeyValue `protobuf:"bytes,4,opt,name=prev,proto3" json:"prev,omitempty"`
+	Prev *KeyValue `protobuf:"bytes,4,opt,name=prev,proto3" json:"prev,omitempty"`
+	// The key was deleted because its TTL or lease expired. It is set from feature level 6 on.
+	Expired       bool `protobuf:"varint,5,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[61]
+	mi := &file_kvdpb_kvd_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5507,7 +5625,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[61]
+	mi := &file_kvdpb_kvd_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5520,7 +5638,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{61}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *WatchEvent) GetWatches() []uint64 {
@@ -5551,6 +5669,13 @@ func (x *WatchEvent) GetPrev() *KeyValue {
 	return nil
 }
 
+func (x *WatchEvent) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
+}
+
 type CompactRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *Header                `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"` // The shard is required.
@@ -5564,7 +5689,7 @@ type CompactRequest struct {
 
 func (x *CompactRequest) Reset() {
 	*x = CompactRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[62]
+	mi := &file_kvdpb_kvd_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5576,7 +5701,7 @@ func (x *CompactRequest) String() string {
 func (*CompactRequest) ProtoMessage() {}
 
 func (x *CompactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[62]
+	mi := &file_kvdpb_kvd_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5589,7 +5714,7 @@ func (x *CompactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactRequest.ProtoReflect.Descriptor instead.
 func (*CompactRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{62}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CompactRequest) GetHeader() *Header {
@@ -5624,7 +5749,7 @@ type CompactResponse struct {
 
 func (x *CompactResponse) Reset() {
 	*x = CompactResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[63]
+	mi := &file_kvdpb_kvd_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5636,7 +5761,7 @@ func (x *CompactResponse) String() string {
 func (*CompactResponse) ProtoMessage() {}
 
 func (x *CompactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[63]
+	mi := &file_kvdpb_kvd_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5649,7 +5774,7 @@ func (x *CompactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactResponse.ProtoReflect.Descriptor instead.
 func (*CompactResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{63}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CompactResponse) GetHeader() *ResponseHeader {
@@ -5682,7 +5807,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[64]
+	mi := &file_kvdpb_kvd_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5694,7 +5819,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[64]
+	mi := &file_kvdpb_kvd_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5707,7 +5832,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{64}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *SettleRequest) GetHeader() *Header {
@@ -5771,7 +5896,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[65]
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5783,7 +5908,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[65]
+	mi := &file_kvdpb_kvd_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5796,7 +5921,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{65}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SettleResponse) GetHeader() *ResponseHeader {
@@ -5854,7 +5979,7 @@ type MemoRequest struct {
 
 func (x *MemoRequest) Reset() {
 	*x = MemoRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5866,7 +5991,7 @@ func (x *MemoRequest) String() string {
 func (*MemoRequest) ProtoMessage() {}
 
 func (x *MemoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[66]
+	mi := &file_kvdpb_kvd_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5879,7 +6004,7 @@ func (x *MemoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoRequest.ProtoReflect.Descriptor instead.
 func (*MemoRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{66}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *MemoRequest) GetHeader() *Header {
@@ -5916,7 +6041,7 @@ type MemoResponse struct {
 
 func (x *MemoResponse) Reset() {
 	*x = MemoResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5928,7 +6053,7 @@ func (x *MemoResponse) String() string {
 func (*MemoResponse) ProtoMessage() {}
 
 func (x *MemoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[67]
+	mi := &file_kvdpb_kvd_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5941,7 +6066,7 @@ func (x *MemoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemoResponse.ProtoReflect.Descriptor instead.
 func (*MemoResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{67}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *MemoResponse) GetHeader() *ResponseHeader {
@@ -5982,7 +6107,7 @@ type LeaseGrantRequest struct {
 
 func (x *LeaseGrantRequest) Reset() {
 	*x = LeaseGrantRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5994,7 +6119,7 @@ func (x *LeaseGrantRequest) String() string {
 func (*LeaseGrantRequest) ProtoMessage() {}
 
 func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[68]
+	mi := &file_kvdpb_kvd_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6007,7 +6132,7 @@ func (x *LeaseGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGrantRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{68}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LeaseGrantRequest) GetHeader() *Header {
@@ -6056,7 +6181,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6068,7 +6193,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[69]
+	mi := &file_kvdpb_kvd_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6081,7 +6206,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{69}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LeaseGrantResponse) GetHeader() *ResponseHeader {
@@ -6109,7 +6234,7 @@ type LeaseRevokeRequest struct {
 
 func (x *LeaseRevokeRequest) Reset() {
 	*x = LeaseRevokeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6121,7 +6246,7 @@ func (x *LeaseRevokeRequest) String() string {
 func (*LeaseRevokeRequest) ProtoMessage() {}
 
 func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[70]
+	mi := &file_kvdpb_kvd_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6134,7 +6259,7 @@ func (x *LeaseRevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{70}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LeaseRevokeRequest) GetHeader() *Header {
@@ -6167,7 +6292,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6179,7 +6304,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[71]
+	mi := &file_kvdpb_kvd_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6192,7 +6317,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{71}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LeaseRevokeResponse) GetHeader() *ResponseHeader {
@@ -6212,7 +6337,7 @@ type LeaseGetRequest struct {
 
 func (x *LeaseGetRequest) Reset() {
 	*x = LeaseGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6224,7 +6349,7 @@ func (x *LeaseGetRequest) String() string {
 func (*LeaseGetRequest) ProtoMessage() {}
 
 func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[72]
+	mi := &file_kvdpb_kvd_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6237,7 +6362,7 @@ func (x *LeaseGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetRequest.ProtoReflect.Descriptor instead.
 func (*LeaseGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{72}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *LeaseGetRequest) GetHeader() *Header {
@@ -6264,7 +6389,7 @@ type LeaseGetResponse struct {
 
 func (x *LeaseGetResponse) Reset() {
 	*x = LeaseGetResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6276,7 +6401,7 @@ func (x *LeaseGetResponse) String() string {
 func (*LeaseGetResponse) ProtoMessage() {}
 
 func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[73]
+	mi := &file_kvdpb_kvd_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6289,7 +6414,7 @@ func (x *LeaseGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGetResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGetResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{73}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *LeaseGetResponse) GetHeader() *ResponseHeader {
@@ -6327,7 +6452,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6339,7 +6464,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[74]
+	mi := &file_kvdpb_kvd_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6352,7 +6477,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{74}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *LeaseInfo) GetLease() uint64 {
@@ -6435,7 +6560,7 @@ type LeaseKeysRequest struct {
 
 func (x *LeaseKeysRequest) Reset() {
 	*x = LeaseKeysRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6447,7 +6572,7 @@ func (x *LeaseKeysRequest) String() string {
 func (*LeaseKeysRequest) ProtoMessage() {}
 
 func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[75]
+	mi := &file_kvdpb_kvd_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6460,7 +6585,7 @@ func (x *LeaseKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysRequest.ProtoReflect.Descriptor instead.
 func (*LeaseKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{75}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *LeaseKeysRequest) GetHeader() *Header {
@@ -6489,7 +6614,7 @@ type LeaseKeysResponse struct {
 
 func (x *LeaseKeysResponse) Reset() {
 	*x = LeaseKeysResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6501,7 +6626,7 @@ func (x *LeaseKeysResponse) String() string {
 func (*LeaseKeysResponse) ProtoMessage() {}
 
 func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[76]
+	mi := &file_kvdpb_kvd_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6514,7 +6639,7 @@ func (x *LeaseKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseKeysResponse.ProtoReflect.Descriptor instead.
 func (*LeaseKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{76}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *LeaseKeysResponse) GetHeader() *ResponseHeader {
@@ -6549,7 +6674,7 @@ type LeaseListRequest struct {
 
 func (x *LeaseListRequest) Reset() {
 	*x = LeaseListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6561,7 +6686,7 @@ func (x *LeaseListRequest) String() string {
 func (*LeaseListRequest) ProtoMessage() {}
 
 func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[77]
+	mi := &file_kvdpb_kvd_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6574,7 +6699,7 @@ func (x *LeaseListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListRequest.ProtoReflect.Descriptor instead.
 func (*LeaseListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{77}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *LeaseListRequest) GetHeader() *Header {
@@ -6609,7 +6734,7 @@ type LeaseListResponse struct {
 
 func (x *LeaseListResponse) Reset() {
 	*x = LeaseListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6621,7 +6746,7 @@ func (x *LeaseListResponse) String() string {
 func (*LeaseListResponse) ProtoMessage() {}
 
 func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[78]
+	mi := &file_kvdpb_kvd_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6634,7 +6759,7 @@ func (x *LeaseListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseListResponse.ProtoReflect.Descriptor instead.
 func (*LeaseListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{78}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *LeaseListResponse) GetHeader() *ResponseHeader {
@@ -6669,7 +6794,7 @@ type LockRequest struct {
 
 func (x *LockRequest) Reset() {
 	*x = LockRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6681,7 +6806,7 @@ func (x *LockRequest) String() string {
 func (*LockRequest) ProtoMessage() {}
 
 func (x *LockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[79]
+	mi := &file_kvdpb_kvd_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6694,7 +6819,7 @@ func (x *LockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRequest.ProtoReflect.Descriptor instead.
 func (*LockRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{79}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *LockRequest) GetHeader() *Header {
@@ -6728,7 +6853,7 @@ type LockResponse struct {
 
 func (x *LockResponse) Reset() {
 	*x = LockResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6740,7 +6865,7 @@ func (x *LockResponse) String() string {
 func (*LockResponse) ProtoMessage() {}
 
 func (x *LockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[80]
+	mi := &file_kvdpb_kvd_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6753,7 +6878,7 @@ func (x *LockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockResponse.ProtoReflect.Descriptor instead.
 func (*LockResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{80}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *LockResponse) GetHeader() *ResponseHeader {
@@ -6783,7 +6908,7 @@ type LockAwaitRequest struct {
 
 func (x *LockAwaitRequest) Reset() {
 	*x = LockAwaitRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6795,7 +6920,7 @@ func (x *LockAwaitRequest) String() string {
 func (*LockAwaitRequest) ProtoMessage() {}
 
 func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[81]
+	mi := &file_kvdpb_kvd_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6808,7 +6933,7 @@ func (x *LockAwaitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitRequest.ProtoReflect.Descriptor instead.
 func (*LockAwaitRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{81}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *LockAwaitRequest) GetHeader() *Header {
@@ -6850,7 +6975,7 @@ type LockAwaitResponse struct {
 
 func (x *LockAwaitResponse) Reset() {
 	*x = LockAwaitResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6862,7 +6987,7 @@ func (x *LockAwaitResponse) String() string {
 func (*LockAwaitResponse) ProtoMessage() {}
 
 func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[82]
+	mi := &file_kvdpb_kvd_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6875,7 +7000,7 @@ func (x *LockAwaitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAwaitResponse.ProtoReflect.Descriptor instead.
 func (*LockAwaitResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{82}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *LockAwaitResponse) GetHeader() *ResponseHeader {
@@ -6902,7 +7027,7 @@ type LockObserveRequest struct {
 
 func (x *LockObserveRequest) Reset() {
 	*x = LockObserveRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6914,7 +7039,7 @@ func (x *LockObserveRequest) String() string {
 func (*LockObserveRequest) ProtoMessage() {}
 
 func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[83]
+	mi := &file_kvdpb_kvd_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6927,7 +7052,7 @@ func (x *LockObserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockObserveRequest.ProtoReflect.Descriptor instead.
 func (*LockObserveRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{83}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *LockObserveRequest) GetHeader() *Header {
@@ -6954,7 +7079,7 @@ type LockGetRequest struct {
 
 func (x *LockGetRequest) Reset() {
 	*x = LockGetRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6966,7 +7091,7 @@ func (x *LockGetRequest) String() string {
 func (*LockGetRequest) ProtoMessage() {}
 
 func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[84]
+	mi := &file_kvdpb_kvd_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6979,7 +7104,7 @@ func (x *LockGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockGetRequest.ProtoReflect.Descriptor instead.
 func (*LockGetRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{84}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *LockGetRequest) GetHeader() *Header {
@@ -7012,7 +7137,7 @@ type LockState struct {
 
 func (x *LockState) Reset() {
 	*x = LockState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7024,7 +7149,7 @@ func (x *LockState) String() string {
 func (*LockState) ProtoMessage() {}
 
 func (x *LockState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[85]
+	mi := &file_kvdpb_kvd_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7037,7 +7162,7 @@ func (x *LockState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockState.ProtoReflect.Descriptor instead.
 func (*LockState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{85}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *LockState) GetHeader() *ResponseHeader {
@@ -7090,7 +7215,7 @@ type LockTicket struct {
 
 func (x *LockTicket) Reset() {
 	*x = LockTicket{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7102,7 +7227,7 @@ func (x *LockTicket) String() string {
 func (*LockTicket) ProtoMessage() {}
 
 func (x *LockTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[86]
+	mi := &file_kvdpb_kvd_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7115,7 +7240,7 @@ func (x *LockTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockTicket.ProtoReflect.Descriptor instead.
 func (*LockTicket) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{86}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *LockTicket) GetToken() uint64 {
@@ -7178,7 +7303,7 @@ type LockListRequest struct {
 
 func (x *LockListRequest) Reset() {
 	*x = LockListRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7190,7 +7315,7 @@ func (x *LockListRequest) String() string {
 func (*LockListRequest) ProtoMessage() {}
 
 func (x *LockListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[87]
+	mi := &file_kvdpb_kvd_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7203,7 +7328,7 @@ func (x *LockListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListRequest.ProtoReflect.Descriptor instead.
 func (*LockListRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{87}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *LockListRequest) GetHeader() *Header {
@@ -7238,7 +7363,7 @@ type LockListResponse struct {
 
 func (x *LockListResponse) Reset() {
 	*x = LockListResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7250,7 +7375,7 @@ func (x *LockListResponse) String() string {
 func (*LockListResponse) ProtoMessage() {}
 
 func (x *LockListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[88]
+	mi := &file_kvdpb_kvd_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7263,7 +7388,7 @@ func (x *LockListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockListResponse.ProtoReflect.Descriptor instead.
 func (*LockListResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{88}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *LockListResponse) GetHeader() *ResponseHeader {
@@ -7313,7 +7438,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7325,7 +7450,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[89]
+	mi := &file_kvdpb_kvd_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7338,7 +7463,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{89}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *Error) GetReason() Reason {
@@ -7460,7 +7585,7 @@ type ClusterMap struct {
 
 func (x *ClusterMap) Reset() {
 	*x = ClusterMap{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7472,7 +7597,7 @@ func (x *ClusterMap) String() string {
 func (*ClusterMap) ProtoMessage() {}
 
 func (x *ClusterMap) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[90]
+	mi := &file_kvdpb_kvd_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7485,7 +7610,7 @@ func (x *ClusterMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMap.ProtoReflect.Descriptor instead.
 func (*ClusterMap) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{90}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *ClusterMap) GetEpoch() uint64 {
@@ -7651,7 +7776,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7663,7 +7788,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[91]
+	mi := &file_kvdpb_kvd_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7676,7 +7801,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{91}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *Node) GetId() string {
@@ -7768,7 +7893,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7780,7 +7905,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[92]
+	mi := &file_kvdpb_kvd_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7793,7 +7918,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{92}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *Shard) GetId() uint32 {
@@ -7860,7 +7985,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7872,7 +7997,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[93]
+	mi := &file_kvdpb_kvd_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7885,7 +8010,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{93}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *Member) GetNode() string {
@@ -7942,7 +8067,7 @@ type Wish struct {
 
 func (x *Wish) Reset() {
 	*x = Wish{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7954,7 +8079,7 @@ func (x *Wish) String() string {
 func (*Wish) ProtoMessage() {}
 
 func (x *Wish) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[94]
+	mi := &file_kvdpb_kvd_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7967,7 +8092,7 @@ func (x *Wish) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wish.ProtoReflect.Descriptor instead.
 func (*Wish) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{94}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *Wish) GetNode() string {
@@ -8013,7 +8138,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8025,7 +8150,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[95]
+	mi := &file_kvdpb_kvd_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8038,7 +8163,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{95}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *Policy) GetReplicas() uint32 {
@@ -8103,7 +8228,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8115,7 +8240,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[96]
+	mi := &file_kvdpb_kvd_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8128,7 +8253,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{96}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *Move) GetId() uint64 {
@@ -8170,7 +8295,7 @@ type Space struct {
 
 func (x *Space) Reset() {
 	*x = Space{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8182,7 +8307,7 @@ func (x *Space) String() string {
 func (*Space) ProtoMessage() {}
 
 func (x *Space) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[97]
+	mi := &file_kvdpb_kvd_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8195,7 +8320,7 @@ func (x *Space) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Space.ProtoReflect.Descriptor instead.
 func (*Space) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{97}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *Space) GetName() string {
@@ -8222,7 +8347,7 @@ type SlotOverride struct {
 
 func (x *SlotOverride) Reset() {
 	*x = SlotOverride{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8234,7 +8359,7 @@ func (x *SlotOverride) String() string {
 func (*SlotOverride) ProtoMessage() {}
 
 func (x *SlotOverride) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[98]
+	mi := &file_kvdpb_kvd_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8247,7 +8372,7 @@ func (x *SlotOverride) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotOverride.ProtoReflect.Descriptor instead.
 func (*SlotOverride) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{98}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *SlotOverride) GetSlot() uint32 {
@@ -8282,7 +8407,7 @@ type GetMapRequest struct {
 
 func (x *GetMapRequest) Reset() {
 	*x = GetMapRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8294,7 +8419,7 @@ func (x *GetMapRequest) String() string {
 func (*GetMapRequest) ProtoMessage() {}
 
 func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[99]
+	mi := &file_kvdpb_kvd_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8307,7 +8432,7 @@ func (x *GetMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapRequest.ProtoReflect.Descriptor instead.
 func (*GetMapRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{99}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *GetMapRequest) GetHeader() *Header {
@@ -8366,7 +8491,7 @@ type GetMapResponse struct {
 
 func (x *GetMapResponse) Reset() {
 	*x = GetMapResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8378,7 +8503,7 @@ func (x *GetMapResponse) String() string {
 func (*GetMapResponse) ProtoMessage() {}
 
 func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[100]
+	mi := &file_kvdpb_kvd_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8391,7 +8516,7 @@ func (x *GetMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMapResponse.ProtoReflect.Descriptor instead.
 func (*GetMapResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{100}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *GetMapResponse) GetHeader() *ResponseHeader {
@@ -8454,7 +8579,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8466,7 +8591,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[101]
+	mi := &file_kvdpb_kvd_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8479,7 +8604,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{101}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ShardLeader) GetShard() uint32 {
@@ -8512,7 +8637,7 @@ type NodeStatusRequest struct {
 
 func (x *NodeStatusRequest) Reset() {
 	*x = NodeStatusRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8524,7 +8649,7 @@ func (x *NodeStatusRequest) String() string {
 func (*NodeStatusRequest) ProtoMessage() {}
 
 func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[102]
+	mi := &file_kvdpb_kvd_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8537,7 +8662,7 @@ func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{102}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *NodeStatusRequest) GetHeader() *Header {
@@ -8573,7 +8698,7 @@ type NodeStatusResponse struct {
 
 func (x *NodeStatusResponse) Reset() {
 	*x = NodeStatusResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8585,7 +8710,7 @@ func (x *NodeStatusResponse) String() string {
 func (*NodeStatusResponse) ProtoMessage() {}
 
 func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[103]
+	mi := &file_kvdpb_kvd_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8598,7 +8723,7 @@ func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusResponse.ProtoReflect.Descriptor instead.
 func (*NodeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{103}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *NodeStatusResponse) GetHeader() *ResponseHeader {
@@ -8707,7 +8832,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8719,7 +8844,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[104]
+	mi := &file_kvdpb_kvd_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8732,7 +8857,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{104}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *ReplicaStatus) GetShard() uint32 {
@@ -8849,7 +8974,7 @@ type GetTopRequest struct {
 
 func (x *GetTopRequest) Reset() {
 	*x = GetTopRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8861,7 +8986,7 @@ func (x *GetTopRequest) String() string {
 func (*GetTopRequest) ProtoMessage() {}
 
 func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[105]
+	mi := &file_kvdpb_kvd_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8874,7 +8999,7 @@ func (x *GetTopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopRequest.ProtoReflect.Descriptor instead.
 func (*GetTopRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{105}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *GetTopRequest) GetHeader() *Header {
@@ -8900,7 +9025,7 @@ type GetTopResponse struct {
 
 func (x *GetTopResponse) Reset() {
 	*x = GetTopResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8912,7 +9037,7 @@ func (x *GetTopResponse) String() string {
 func (*GetTopResponse) ProtoMessage() {}
 
 func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[106]
+	mi := &file_kvdpb_kvd_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8925,7 +9050,7 @@ func (x *GetTopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTopResponse.ProtoReflect.Descriptor instead.
 func (*GetTopResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{106}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *GetTopResponse) GetHeader() *ResponseHeader {
@@ -8984,7 +9109,7 @@ type AllShardLoad struct {
 
 func (x *AllShardLoad) Reset() {
 	*x = AllShardLoad{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8996,7 +9121,7 @@ func (x *AllShardLoad) String() string {
 func (*AllShardLoad) ProtoMessage() {}
 
 func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[107]
+	mi := &file_kvdpb_kvd_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9009,7 +9134,7 @@ func (x *AllShardLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllShardLoad.ProtoReflect.Descriptor instead.
 func (*AllShardLoad) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{107}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *AllShardLoad) GetPrefix() string {
@@ -9057,7 +9182,7 @@ type CallSample struct {
 
 func (x *CallSample) Reset() {
 	*x = CallSample{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9069,7 +9194,7 @@ func (x *CallSample) String() string {
 func (*CallSample) ProtoMessage() {}
 
 func (x *CallSample) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[108]
+	mi := &file_kvdpb_kvd_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9082,7 +9207,7 @@ func (x *CallSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallSample.ProtoReflect.Descriptor instead.
 func (*CallSample) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{108}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *CallSample) GetOp() string {
@@ -9140,7 +9265,7 @@ type CallUnderWay struct {
 
 func (x *CallUnderWay) Reset() {
 	*x = CallUnderWay{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9152,7 +9277,7 @@ func (x *CallUnderWay) String() string {
 func (*CallUnderWay) ProtoMessage() {}
 
 func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[109]
+	mi := &file_kvdpb_kvd_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9165,7 +9290,7 @@ func (x *CallUnderWay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallUnderWay.ProtoReflect.Descriptor instead.
 func (*CallUnderWay) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{109}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *CallUnderWay) GetOp() string {
@@ -9242,7 +9367,7 @@ type GetSamplesRequest struct {
 
 func (x *GetSamplesRequest) Reset() {
 	*x = GetSamplesRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9254,7 +9379,7 @@ func (x *GetSamplesRequest) String() string {
 func (*GetSamplesRequest) ProtoMessage() {}
 
 func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[110]
+	mi := &file_kvdpb_kvd_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9267,7 +9392,7 @@ func (x *GetSamplesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesRequest.ProtoReflect.Descriptor instead.
 func (*GetSamplesRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{110}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *GetSamplesRequest) GetHeader() *Header {
@@ -9300,7 +9425,7 @@ type GetSamplesResponse struct {
 
 func (x *GetSamplesResponse) Reset() {
 	*x = GetSamplesResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9312,7 +9437,7 @@ func (x *GetSamplesResponse) String() string {
 func (*GetSamplesResponse) ProtoMessage() {}
 
 func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[111]
+	mi := &file_kvdpb_kvd_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9325,7 +9450,7 @@ func (x *GetSamplesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSamplesResponse.ProtoReflect.Descriptor instead.
 func (*GetSamplesResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{111}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *GetSamplesResponse) GetHeader() *ResponseHeader {
@@ -9386,7 +9511,7 @@ type Samples struct {
 
 func (x *Samples) Reset() {
 	*x = Samples{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9398,7 +9523,7 @@ func (x *Samples) String() string {
 func (*Samples) ProtoMessage() {}
 
 func (x *Samples) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[112]
+	mi := &file_kvdpb_kvd_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9411,7 +9536,7 @@ func (x *Samples) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Samples.ProtoReflect.Descriptor instead.
 func (*Samples) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{112}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *Samples) GetFigure() string {
@@ -9449,7 +9574,7 @@ type Silence struct {
 
 func (x *Silence) Reset() {
 	*x = Silence{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9461,7 +9586,7 @@ func (x *Silence) String() string {
 func (*Silence) ProtoMessage() {}
 
 func (x *Silence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[113]
+	mi := &file_kvdpb_kvd_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9474,7 +9599,7 @@ func (x *Silence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Silence.ProtoReflect.Descriptor instead.
 func (*Silence) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{113}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *Silence) GetNode() string {
@@ -9507,7 +9632,7 @@ type CheckDiskRequest struct {
 
 func (x *CheckDiskRequest) Reset() {
 	*x = CheckDiskRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9519,7 +9644,7 @@ func (x *CheckDiskRequest) String() string {
 func (*CheckDiskRequest) ProtoMessage() {}
 
 func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[114]
+	mi := &file_kvdpb_kvd_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9532,7 +9657,7 @@ func (x *CheckDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskRequest.ProtoReflect.Descriptor instead.
 func (*CheckDiskRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{114}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *CheckDiskRequest) GetHeader() *Header {
@@ -9559,7 +9684,7 @@ type CheckDiskResponse struct {
 
 func (x *CheckDiskResponse) Reset() {
 	*x = CheckDiskResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9571,7 +9696,7 @@ func (x *CheckDiskResponse) String() string {
 func (*CheckDiskResponse) ProtoMessage() {}
 
 func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[115]
+	mi := &file_kvdpb_kvd_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9584,7 +9709,7 @@ func (x *CheckDiskResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckDiskResponse.ProtoReflect.Descriptor instead.
 func (*CheckDiskResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{115}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *CheckDiskResponse) GetShard() uint32 {
@@ -9640,7 +9765,7 @@ type ShardRevisionRequest struct {
 
 func (x *ShardRevisionRequest) Reset() {
 	*x = ShardRevisionRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9652,7 +9777,7 @@ func (x *ShardRevisionRequest) String() string {
 func (*ShardRevisionRequest) ProtoMessage() {}
 
 func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[116]
+	mi := &file_kvdpb_kvd_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9665,7 +9790,7 @@ func (x *ShardRevisionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionRequest.ProtoReflect.Descriptor instead.
 func (*ShardRevisionRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{116}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *ShardRevisionRequest) GetHeader() *Header {
@@ -9692,7 +9817,7 @@ type ShardRevisionResponse struct {
 
 func (x *ShardRevisionResponse) Reset() {
 	*x = ShardRevisionResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9704,7 +9829,7 @@ func (x *ShardRevisionResponse) String() string {
 func (*ShardRevisionResponse) ProtoMessage() {}
 
 func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[117]
+	mi := &file_kvdpb_kvd_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9717,7 +9842,7 @@ func (x *ShardRevisionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRevisionResponse.ProtoReflect.Descriptor instead.
 func (*ShardRevisionResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{117}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *ShardRevisionResponse) GetHeader() *ResponseHeader {
@@ -9752,7 +9877,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9764,7 +9889,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[118]
+	mi := &file_kvdpb_kvd_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9777,7 +9902,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{118}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *DigestRequest) GetHeader() *Header {
@@ -9835,7 +9960,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9847,7 +9972,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[119]
+	mi := &file_kvdpb_kvd_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9860,7 +9985,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{119}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *DigestResponse) GetHeader() *ResponseHeader {
@@ -9921,7 +10046,7 @@ type GetStateRequest struct {
 
 func (x *GetStateRequest) Reset() {
 	*x = GetStateRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9933,7 +10058,7 @@ func (x *GetStateRequest) String() string {
 func (*GetStateRequest) ProtoMessage() {}
 
 func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[120]
+	mi := &file_kvdpb_kvd_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9946,7 +10071,7 @@ func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateRequest.ProtoReflect.Descriptor instead.
 func (*GetStateRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{120}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *GetStateRequest) GetHeader() *Header {
@@ -9966,7 +10091,7 @@ type GetStateResponse struct {
 
 func (x *GetStateResponse) Reset() {
 	*x = GetStateResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9978,7 +10103,7 @@ func (x *GetStateResponse) String() string {
 func (*GetStateResponse) ProtoMessage() {}
 
 func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[121]
+	mi := &file_kvdpb_kvd_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9991,7 +10116,7 @@ func (x *GetStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateResponse.ProtoReflect.Descriptor instead.
 func (*GetStateResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{121}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *GetStateResponse) GetHeader() *ResponseHeader {
@@ -10023,7 +10148,7 @@ type ClusterState struct {
 
 func (x *ClusterState) Reset() {
 	*x = ClusterState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10035,7 +10160,7 @@ func (x *ClusterState) String() string {
 func (*ClusterState) ProtoMessage() {}
 
 func (x *ClusterState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[122]
+	mi := &file_kvdpb_kvd_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10048,7 +10173,7 @@ func (x *ClusterState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterState.ProtoReflect.Descriptor instead.
 func (*ClusterState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{122}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *ClusterState) GetNodes() []*NodeState {
@@ -10109,7 +10234,7 @@ type NodeState struct {
 
 func (x *NodeState) Reset() {
 	*x = NodeState{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10121,7 +10246,7 @@ func (x *NodeState) String() string {
 func (*NodeState) ProtoMessage() {}
 
 func (x *NodeState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[123]
+	mi := &file_kvdpb_kvd_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10134,7 +10259,7 @@ func (x *NodeState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeState.ProtoReflect.Descriptor instead.
 func (*NodeState) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{123}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *NodeState) GetNode() string {
@@ -10253,7 +10378,7 @@ type OpenWork struct {
 
 func (x *OpenWork) Reset() {
 	*x = OpenWork{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10265,7 +10390,7 @@ func (x *OpenWork) String() string {
 func (*OpenWork) ProtoMessage() {}
 
 func (x *OpenWork) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[124]
+	mi := &file_kvdpb_kvd_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10278,7 +10403,7 @@ func (x *OpenWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenWork.ProtoReflect.Descriptor instead.
 func (*OpenWork) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{124}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *OpenWork) GetShard() uint32 {
@@ -10365,7 +10490,7 @@ type SetWishRequest struct {
 
 func (x *SetWishRequest) Reset() {
 	*x = SetWishRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10377,7 +10502,7 @@ func (x *SetWishRequest) String() string {
 func (*SetWishRequest) ProtoMessage() {}
 
 func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[125]
+	mi := &file_kvdpb_kvd_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10390,7 +10515,7 @@ func (x *SetWishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishRequest.ProtoReflect.Descriptor instead.
 func (*SetWishRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{125}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *SetWishRequest) GetHeader() *Header {
@@ -10432,7 +10557,7 @@ type SetWishResponse struct {
 
 func (x *SetWishResponse) Reset() {
 	*x = SetWishResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10444,7 +10569,7 @@ func (x *SetWishResponse) String() string {
 func (*SetWishResponse) ProtoMessage() {}
 
 func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[126]
+	mi := &file_kvdpb_kvd_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10457,7 +10582,7 @@ func (x *SetWishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWishResponse.ProtoReflect.Descriptor instead.
 func (*SetWishResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{126}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *SetWishResponse) GetHeader() *ResponseHeader {
@@ -10486,7 +10611,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10498,7 +10623,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[127]
+	mi := &file_kvdpb_kvd_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10511,7 +10636,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{127}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *SetPolicyRequest) GetHeader() *Header {
@@ -10550,7 +10675,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10562,7 +10687,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[128]
+	mi := &file_kvdpb_kvd_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10575,7 +10700,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{128}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *PolicyChange) GetReplicas() uint32 {
@@ -10632,7 +10757,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10644,7 +10769,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[129]
+	mi := &file_kvdpb_kvd_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10657,7 +10782,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{129}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *SetPolicyResponse) GetHeader() *ResponseHeader {
@@ -10699,7 +10824,7 @@ type SetShardsRequest struct {
 
 func (x *SetShardsRequest) Reset() {
 	*x = SetShardsRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[130]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10711,7 +10836,7 @@ func (x *SetShardsRequest) String() string {
 func (*SetShardsRequest) ProtoMessage() {}
 
 func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[130]
+	mi := &file_kvdpb_kvd_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10724,7 +10849,7 @@ func (x *SetShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsRequest.ProtoReflect.Descriptor instead.
 func (*SetShardsRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{130}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *SetShardsRequest) GetHeader() *Header {
@@ -10781,7 +10906,7 @@ type SetShardsResponse struct {
 
 func (x *SetShardsResponse) Reset() {
 	*x = SetShardsResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[131]
+	mi := &file_kvdpb_kvd_proto_msgTypes[132]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10793,7 +10918,7 @@ func (x *SetShardsResponse) String() string {
 func (*SetShardsResponse) ProtoMessage() {}
 
 func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[131]
+	mi := &file_kvdpb_kvd_proto_msgTypes[132]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10806,7 +10931,7 @@ func (x *SetShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardsResponse.ProtoReflect.Descriptor instead.
 func (*SetShardsResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{131}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{132}
 }
 
 func (x *SetShardsResponse) GetHeader() *ResponseHeader {
@@ -10841,7 +10966,7 @@ type CreateSpaceRequest struct {
 
 func (x *CreateSpaceRequest) Reset() {
 	*x = CreateSpaceRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[132]
+	mi := &file_kvdpb_kvd_proto_msgTypes[133]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10853,7 +10978,7 @@ func (x *CreateSpaceRequest) String() string {
 func (*CreateSpaceRequest) ProtoMessage() {}
 
 func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[132]
+	mi := &file_kvdpb_kvd_proto_msgTypes[133]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10866,7 +10991,7 @@ func (x *CreateSpaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateSpaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{132}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{133}
 }
 
 func (x *CreateSpaceRequest) GetHeader() *Header {
@@ -10901,7 +11026,7 @@ type CreateSpaceResponse struct {
 
 func (x *CreateSpaceResponse) Reset() {
 	*x = CreateSpaceResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[133]
+	mi := &file_kvdpb_kvd_proto_msgTypes[134]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10913,7 +11038,7 @@ func (x *CreateSpaceResponse) String() string {
 func (*CreateSpaceResponse) ProtoMessage() {}
 
 func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[133]
+	mi := &file_kvdpb_kvd_proto_msgTypes[134]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10926,7 +11051,7 @@ func (x *CreateSpaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSpaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateSpaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{133}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{134}
 }
 
 func (x *CreateSpaceResponse) GetHeader() *ResponseHeader {
@@ -10961,7 +11086,7 @@ type FinishUpgradeRequest struct {
 
 func (x *FinishUpgradeRequest) Reset() {
 	*x = FinishUpgradeRequest{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[134]
+	mi := &file_kvdpb_kvd_proto_msgTypes[135]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10973,7 +11098,7 @@ func (x *FinishUpgradeRequest) String() string {
 func (*FinishUpgradeRequest) ProtoMessage() {}
 
 func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[134]
+	mi := &file_kvdpb_kvd_proto_msgTypes[135]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10986,7 +11111,7 @@ func (x *FinishUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{134}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{135}
 }
 
 func (x *FinishUpgradeRequest) GetHeader() *Header {
@@ -11014,7 +11139,7 @@ type FinishUpgradeResponse struct {
 
 func (x *FinishUpgradeResponse) Reset() {
 	*x = FinishUpgradeResponse{}
-	mi := &file_kvdpb_kvd_proto_msgTypes[135]
+	mi := &file_kvdpb_kvd_proto_msgTypes[136]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -11026,7 +11151,7 @@ func (x *FinishUpgradeResponse) String() string {
 func (*FinishUpgradeResponse) ProtoMessage() {}
 
 func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvdpb_kvd_proto_msgTypes[135]
+	mi := &file_kvdpb_kvd_proto_msgTypes[136]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -11039,7 +11164,7 @@ func (x *FinishUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinishUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{135}
+	return file_kvdpb_kvd_proto_rawDescGZIP(), []int{136}
 }
 
 func (x *FinishUpgradeResponse) GetHeader() *ResponseHeader {
@@ -11092,14 +11217,20 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\tclient_id\x18\x01 \x01(\x06R\bclientId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x14\n" +
 	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x1b\n" +
-	"\tfirst_rev\x18\x04 \x01(\x04R\bfirstRev\"\xae\x01\n" +
+	"\tfirst_rev\x18\x04 \x01(\x04R\bfirstRev\"\xd6\x01\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12'\n" +
 	"\x0fcreate_revision\x18\x03 \x01(\x04R\x0ecreateRevision\x12!\n" +
 	"\fmod_revision\x18\x04 \x01(\x04R\vmodRevision\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05lease\x18\x06 \x01(\x04R\x05lease\"\xc5\x01\n" +
+	"\x05lease\x18\x06 \x01(\x04R\x05lease\x12&\n" +
+	"\x06expiry\x18\a \x01(\v2\x0e.kvd.v1.ExpiryR\x06expiry\"f\n" +
+	"\x06Expiry\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x17\n" +
+	"\aleft_ms\x18\x02 \x01(\x12R\x06leftMs\x12\x16\n" +
+	"\x06leased\x18\x03 \x01(\bR\x06leased\x12\x14\n" +
+	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xff\x01\n" +
 	"\x05PutOp\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
@@ -11108,7 +11239,10 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"ifRevision\x88\x01\x01\x12\x12\n" +
 	"\x04prev\x18\x05 \x01(\bR\x04prev\x12\x15\n" +
 	"\x06ttl_ms\x18\x06 \x01(\x04R\x05ttlMs\x12\x15\n" +
-	"\x03add\x18\a \x01(\x12H\x01R\x03add\x88\x01\x01B\x0e\n" +
+	"\x03add\x18\a \x01(\x12H\x01R\x03add\x88\x01\x01\x12\x19\n" +
+	"\bkeep_ttl\x18\b \x01(\bR\akeepTtl\x12\x1d\n" +
+	"\n" +
+	"keep_value\x18\t \x01(\bR\tkeepValueB\x0e\n" +
 	"\f_if_revisionB\x06\n" +
 	"\x04_add\"f\n" +
 	"\bDeleteOp\x12\x10\n" +
@@ -11297,15 +11431,18 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x03end\x18\x01 \x01(\fR\x03end\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x04R\x05since\x12\x19\n" +
 	"\x05count\x18\x03 \x01(\x04H\x00R\x05count\x88\x01\x01B\b\n" +
-	"\x06_count\"\xfe\x01\n" +
+	"\x06_count\"\xae\x02\n" +
 	"\x05TxnOp\x12!\n" +
 	"\x03put\x18\x01 \x01(\v2\r.kvd.v1.PutOpH\x00R\x03put\x12!\n" +
 	"\x03get\x18\x02 \x01(\v2\r.kvd.v1.GetOpH\x00R\x03get\x12*\n" +
 	"\x06delete\x18\x03 \x01(\v2\x10.kvd.v1.DeleteOpH\x00R\x06delete\x12:\n" +
 	"\fdelete_range\x18\x04 \x01(\v2\x15.kvd.v1.DeleteRangeOpH\x00R\vdeleteRange\x12'\n" +
 	"\x05range\x18\x05 \x01(\v2\x0f.kvd.v1.RangeOpH\x00R\x05range\x12\x18\n" +
-	"\aversion\x18\x06 \x01(\x04R\aversionB\x04\n" +
-	"\x02op\"7\n" +
+	"\aversion\x18\x06 \x01(\x04R\aversion\x12 \n" +
+	"\tttl_owner\x18\a \x01(\tH\x01R\bttlOwner\x88\x01\x01B\x04\n" +
+	"\x02opB\f\n" +
+	"\n" +
+	"_ttl_owner\"7\n" +
 	"\rDeleteRangeOp\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\"\x9d\x01\n" +
@@ -11386,11 +11523,12 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"\x0fHistoryResponse\x12.\n" +
 	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\x12.\n" +
 	"\bversions\x18\x02 \x03(\v2\x12.kvd.v1.KeyVersionR\bversions\x12\x12\n" +
-	"\x04more\x18\x03 \x01(\bR\x04more\"H\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\"b\n" +
 	"\n" +
 	"KeyVersion\x12 \n" +
 	"\x02kv\x18\x01 \x01(\v2\x10.kvd.v1.KeyValueR\x02kv\x12\x18\n" +
-	"\adeleted\x18\x02 \x01(\bR\adeleted\"\xec\x01\n" +
+	"\adeleted\x18\x02 \x01(\bR\adeleted\x12\x18\n" +
+	"\aexpired\x18\x03 \x01(\bR\aexpired\"\xec\x01\n" +
 	"\vHoldRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x12\n" +
 	"\x04hold\x18\x02 \x01(\x06R\x04hold\x12\x12\n" +
@@ -11468,13 +11606,14 @@ const file_kvdpb_kvd_proto_rawDesc = "" +
 	"QuietShard\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06layout\x18\x02 \x01(\x04R\x06layout\x12\x14\n" +
-	"\x05since\x18\x03 \x01(\x04R\x05since\"\x88\x01\n" +
+	"\x05since\x18\x03 \x01(\x04R\x05since\"\xa2\x01\n" +
 	"\n" +
 	"WatchEvent\x12\x18\n" +
 	"\awatches\x18\x01 \x03(\x04R\awatches\x12 \n" +
 	"\x02kv\x18\x02 \x01(\v2\x10.kvd.v1.KeyValueR\x02kv\x12\x18\n" +
 	"\adeleted\x18\x03 \x01(\bR\adeleted\x12$\n" +
-	"\x04prev\x18\x04 \x01(\v2\x10.kvd.v1.KeyValueR\x04prev\"m\n" +
+	"\x04prev\x18\x04 \x01(\v2\x10.kvd.v1.KeyValueR\x04prev\x12\x18\n" +
+	"\aexpired\x18\x05 \x01(\bR\aexpired\"m\n" +
 	"\x0eCompactRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x17\n" +
@@ -12037,7 +12176,7 @@ func file_kvdpb_kvd_proto_rawDescGZIP() []byte {
 }
 
 var file_kvdpb_kvd_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 136)
+var file_kvdpb_kvd_proto_msgTypes = make([]protoimpl.MessageInfo, 137)
 var file_kvdpb_kvd_proto_goTypes = []any{
 	(Relation)(0),                 // 0: kvd.v1.Relation
 	(Reason)(0),                   // 1: kvd.v1.Reason
@@ -12049,405 +12188,407 @@ var file_kvdpb_kvd_proto_goTypes = []any{
 	(*Took)(nil),                  // 7: kvd.v1.Took
 	(*Attempt)(nil),               // 8: kvd.v1.Attempt
 	(*KeyValue)(nil),              // 9: kvd.v1.KeyValue
-	(*PutOp)(nil),                 // 10: kvd.v1.PutOp
-	(*DeleteOp)(nil),              // 11: kvd.v1.DeleteOp
-	(*GetOp)(nil),                 // 12: kvd.v1.GetOp
-	(*WriteOp)(nil),               // 13: kvd.v1.WriteOp
-	(*WriteResult)(nil),           // 14: kvd.v1.WriteResult
-	(*GetResult)(nil),             // 15: kvd.v1.GetResult
-	(*ShardRead)(nil),             // 16: kvd.v1.ShardRead
-	(*ShardReadResult)(nil),       // 17: kvd.v1.ShardReadResult
-	(*BatchRequest)(nil),          // 18: kvd.v1.BatchRequest
-	(*BatchResponse)(nil),         // 19: kvd.v1.BatchResponse
-	(*KeepAliveResult)(nil),       // 20: kvd.v1.KeepAliveResult
-	(*LockOp)(nil),                // 21: kvd.v1.LockOp
-	(*LockAcquire)(nil),           // 22: kvd.v1.LockAcquire
-	(*LockRelease)(nil),           // 23: kvd.v1.LockRelease
-	(*LockUpdate)(nil),            // 24: kvd.v1.LockUpdate
-	(*LockResult)(nil),            // 25: kvd.v1.LockResult
-	(*PutRequest)(nil),            // 26: kvd.v1.PutRequest
-	(*PutResponse)(nil),           // 27: kvd.v1.PutResponse
-	(*GetRequest)(nil),            // 28: kvd.v1.GetRequest
-	(*GetResponse)(nil),           // 29: kvd.v1.GetResponse
-	(*DeleteRequest)(nil),         // 30: kvd.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 31: kvd.v1.DeleteResponse
-	(*DeleteRangeRequest)(nil),    // 32: kvd.v1.DeleteRangeRequest
-	(*DeleteRangeResponse)(nil),   // 33: kvd.v1.DeleteRangeResponse
-	(*TxnRequest)(nil),            // 34: kvd.v1.TxnRequest
-	(*Fence)(nil),                 // 35: kvd.v1.Fence
-	(*Compare)(nil),               // 36: kvd.v1.Compare
-	(*Unchanged)(nil),             // 37: kvd.v1.Unchanged
-	(*TxnOp)(nil),                 // 38: kvd.v1.TxnOp
-	(*DeleteRangeOp)(nil),         // 39: kvd.v1.DeleteRangeOp
-	(*RangeOp)(nil),               // 40: kvd.v1.RangeOp
-	(*TxnResponse)(nil),           // 41: kvd.v1.TxnResponse
-	(*ListTxnsRequest)(nil),       // 42: kvd.v1.ListTxnsRequest
-	(*ListTxnsResponse)(nil),      // 43: kvd.v1.ListTxnsResponse
-	(*TxnInfo)(nil),               // 44: kvd.v1.TxnInfo
-	(*ResolveTxnsRequest)(nil),    // 45: kvd.v1.ResolveTxnsRequest
-	(*ResolveTxnsResponse)(nil),   // 46: kvd.v1.ResolveTxnsResponse
-	(*ResolvedTxn)(nil),           // 47: kvd.v1.ResolvedTxn
-	(*TxnResult)(nil),             // 48: kvd.v1.TxnResult
-	(*RangeRequest)(nil),          // 49: kvd.v1.RangeRequest
-	(*RangeResponse)(nil),         // 50: kvd.v1.RangeResponse
-	(*HistoryRequest)(nil),        // 51: kvd.v1.HistoryRequest
-	(*HistoryResponse)(nil),       // 52: kvd.v1.HistoryResponse
-	(*KeyVersion)(nil),            // 53: kvd.v1.KeyVersion
-	(*HoldRequest)(nil),           // 54: kvd.v1.HoldRequest
-	(*KeyRange)(nil),              // 55: kvd.v1.KeyRange
-	(*HoldResponse)(nil),          // 56: kvd.v1.HoldResponse
-	(*ConfirmRequest)(nil),        // 57: kvd.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),       // 58: kvd.v1.ConfirmResponse
-	(*WatchRequest)(nil),          // 59: kvd.v1.WatchRequest
-	(*WatchCreate)(nil),           // 60: kvd.v1.WatchCreate
-	(*WatchCancel)(nil),           // 61: kvd.v1.WatchCancel
-	(*WatchAdvance)(nil),          // 62: kvd.v1.WatchAdvance
-	(*WatchResponse)(nil),         // 63: kvd.v1.WatchResponse
-	(*QuietRange)(nil),            // 64: kvd.v1.QuietRange
-	(*QuietShard)(nil),            // 65: kvd.v1.QuietShard
-	(*WatchEvent)(nil),            // 66: kvd.v1.WatchEvent
-	(*CompactRequest)(nil),        // 67: kvd.v1.CompactRequest
-	(*CompactResponse)(nil),       // 68: kvd.v1.CompactResponse
-	(*SettleRequest)(nil),         // 69: kvd.v1.SettleRequest
-	(*SettleResponse)(nil),        // 70: kvd.v1.SettleResponse
-	(*MemoRequest)(nil),           // 71: kvd.v1.MemoRequest
-	(*MemoResponse)(nil),          // 72: kvd.v1.MemoResponse
-	(*LeaseGrantRequest)(nil),     // 73: kvd.v1.LeaseGrantRequest
-	(*LeaseGrantResponse)(nil),    // 74: kvd.v1.LeaseGrantResponse
-	(*LeaseRevokeRequest)(nil),    // 75: kvd.v1.LeaseRevokeRequest
-	(*LeaseRevokeResponse)(nil),   // 76: kvd.v1.LeaseRevokeResponse
-	(*LeaseGetRequest)(nil),       // 77: kvd.v1.LeaseGetRequest
-	(*LeaseGetResponse)(nil),      // 78: kvd.v1.LeaseGetResponse
-	(*LeaseInfo)(nil),             // 79: kvd.v1.LeaseInfo
-	(*LeaseKeysRequest)(nil),      // 80: kvd.v1.LeaseKeysRequest
-	(*LeaseKeysResponse)(nil),     // 81: kvd.v1.LeaseKeysResponse
-	(*LeaseListRequest)(nil),      // 82: kvd.v1.LeaseListRequest
-	(*LeaseListResponse)(nil),     // 83: kvd.v1.LeaseListResponse
-	(*LockRequest)(nil),           // 84: kvd.v1.LockRequest
-	(*LockResponse)(nil),          // 85: kvd.v1.LockResponse
-	(*LockAwaitRequest)(nil),      // 86: kvd.v1.LockAwaitRequest
-	(*LockAwaitResponse)(nil),     // 87: kvd.v1.LockAwaitResponse
-	(*LockObserveRequest)(nil),    // 88: kvd.v1.LockObserveRequest
-	(*LockGetRequest)(nil),        // 89: kvd.v1.LockGetRequest
-	(*LockState)(nil),             // 90: kvd.v1.LockState
-	(*LockTicket)(nil),            // 91: kvd.v1.LockTicket
-	(*LockListRequest)(nil),       // 92: kvd.v1.LockListRequest
-	(*LockListResponse)(nil),      // 93: kvd.v1.LockListResponse
-	(*Error)(nil),                 // 94: kvd.v1.Error
-	(*ClusterMap)(nil),            // 95: kvd.v1.ClusterMap
-	(*Node)(nil),                  // 96: kvd.v1.Node
-	(*Shard)(nil),                 // 97: kvd.v1.Shard
-	(*Member)(nil),                // 98: kvd.v1.Member
-	(*Wish)(nil),                  // 99: kvd.v1.Wish
-	(*Policy)(nil),                // 100: kvd.v1.Policy
-	(*Move)(nil),                  // 101: kvd.v1.Move
-	(*Space)(nil),                 // 102: kvd.v1.Space
-	(*SlotOverride)(nil),          // 103: kvd.v1.SlotOverride
-	(*GetMapRequest)(nil),         // 104: kvd.v1.GetMapRequest
-	(*GetMapResponse)(nil),        // 105: kvd.v1.GetMapResponse
-	(*ShardLeader)(nil),           // 106: kvd.v1.ShardLeader
-	(*NodeStatusRequest)(nil),     // 107: kvd.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),    // 108: kvd.v1.NodeStatusResponse
-	(*ReplicaStatus)(nil),         // 109: kvd.v1.ReplicaStatus
-	(*GetTopRequest)(nil),         // 110: kvd.v1.GetTopRequest
-	(*GetTopResponse)(nil),        // 111: kvd.v1.GetTopResponse
-	(*AllShardLoad)(nil),          // 112: kvd.v1.AllShardLoad
-	(*CallSample)(nil),            // 113: kvd.v1.CallSample
-	(*CallUnderWay)(nil),          // 114: kvd.v1.CallUnderWay
-	(*GetSamplesRequest)(nil),     // 115: kvd.v1.GetSamplesRequest
-	(*GetSamplesResponse)(nil),    // 116: kvd.v1.GetSamplesResponse
-	(*Samples)(nil),               // 117: kvd.v1.Samples
-	(*Silence)(nil),               // 118: kvd.v1.Silence
-	(*CheckDiskRequest)(nil),      // 119: kvd.v1.CheckDiskRequest
-	(*CheckDiskResponse)(nil),     // 120: kvd.v1.CheckDiskResponse
-	(*ShardRevisionRequest)(nil),  // 121: kvd.v1.ShardRevisionRequest
-	(*ShardRevisionResponse)(nil), // 122: kvd.v1.ShardRevisionResponse
-	(*DigestRequest)(nil),         // 123: kvd.v1.DigestRequest
-	(*DigestResponse)(nil),        // 124: kvd.v1.DigestResponse
-	(*GetStateRequest)(nil),       // 125: kvd.v1.GetStateRequest
-	(*GetStateResponse)(nil),      // 126: kvd.v1.GetStateResponse
-	(*ClusterState)(nil),          // 127: kvd.v1.ClusterState
-	(*NodeState)(nil),             // 128: kvd.v1.NodeState
-	(*OpenWork)(nil),              // 129: kvd.v1.OpenWork
-	(*SetWishRequest)(nil),        // 130: kvd.v1.SetWishRequest
-	(*SetWishResponse)(nil),       // 131: kvd.v1.SetWishResponse
-	(*SetPolicyRequest)(nil),      // 132: kvd.v1.SetPolicyRequest
-	(*PolicyChange)(nil),          // 133: kvd.v1.PolicyChange
-	(*SetPolicyResponse)(nil),     // 134: kvd.v1.SetPolicyResponse
-	(*SetShardsRequest)(nil),      // 135: kvd.v1.SetShardsRequest
-	(*SetShardsResponse)(nil),     // 136: kvd.v1.SetShardsResponse
-	(*CreateSpaceRequest)(nil),    // 137: kvd.v1.CreateSpaceRequest
-	(*CreateSpaceResponse)(nil),   // 138: kvd.v1.CreateSpaceResponse
-	(*FinishUpgradeRequest)(nil),  // 139: kvd.v1.FinishUpgradeRequest
-	(*FinishUpgradeResponse)(nil), // 140: kvd.v1.FinishUpgradeResponse
+	(*Expiry)(nil),                // 10: kvd.v1.Expiry
+	(*PutOp)(nil),                 // 11: kvd.v1.PutOp
+	(*DeleteOp)(nil),              // 12: kvd.v1.DeleteOp
+	(*GetOp)(nil),                 // 13: kvd.v1.GetOp
+	(*WriteOp)(nil),               // 14: kvd.v1.WriteOp
+	(*WriteResult)(nil),           // 15: kvd.v1.WriteResult
+	(*GetResult)(nil),             // 16: kvd.v1.GetResult
+	(*ShardRead)(nil),             // 17: kvd.v1.ShardRead
+	(*ShardReadResult)(nil),       // 18: kvd.v1.ShardReadResult
+	(*BatchRequest)(nil),          // 19: kvd.v1.BatchRequest
+	(*BatchResponse)(nil),         // 20: kvd.v1.BatchResponse
+	(*KeepAliveResult)(nil),       // 21: kvd.v1.KeepAliveResult
+	(*LockOp)(nil),                // 22: kvd.v1.LockOp
+	(*LockAcquire)(nil),           // 23: kvd.v1.LockAcquire
+	(*LockRelease)(nil),           // 24: kvd.v1.LockRelease
+	(*LockUpdate)(nil),            // 25: kvd.v1.LockUpdate
+	(*LockResult)(nil),            // 26: kvd.v1.LockResult
+	(*PutRequest)(nil),            // 27: kvd.v1.PutRequest
+	(*PutResponse)(nil),           // 28: kvd.v1.PutResponse
+	(*GetRequest)(nil),            // 29: kvd.v1.GetRequest
+	(*GetResponse)(nil),           // 30: kvd.v1.GetResponse
+	(*DeleteRequest)(nil),         // 31: kvd.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 32: kvd.v1.DeleteResponse
+	(*DeleteRangeRequest)(nil),    // 33: kvd.v1.DeleteRangeRequest
+	(*DeleteRangeResponse)(nil),   // 34: kvd.v1.DeleteRangeResponse
+	(*TxnRequest)(nil),            // 35: kvd.v1.TxnRequest
+	(*Fence)(nil),                 // 36: kvd.v1.Fence
+	(*Compare)(nil),               // 37: kvd.v1.Compare
+	(*Unchanged)(nil),             // 38: kvd.v1.Unchanged
+	(*TxnOp)(nil),                 // 39: kvd.v1.TxnOp
+	(*DeleteRangeOp)(nil),         // 40: kvd.v1.DeleteRangeOp
+	(*RangeOp)(nil),               // 41: kvd.v1.RangeOp
+	(*TxnResponse)(nil),           // 42: kvd.v1.TxnResponse
+	(*ListTxnsRequest)(nil),       // 43: kvd.v1.ListTxnsRequest
+	(*ListTxnsResponse)(nil),      // 44: kvd.v1.ListTxnsResponse
+	(*TxnInfo)(nil),               // 45: kvd.v1.TxnInfo
+	(*ResolveTxnsRequest)(nil),    // 46: kvd.v1.ResolveTxnsRequest
+	(*ResolveTxnsResponse)(nil),   // 47: kvd.v1.ResolveTxnsResponse
+	(*ResolvedTxn)(nil),           // 48: kvd.v1.ResolvedTxn
+	(*TxnResult)(nil),             // 49: kvd.v1.TxnResult
+	(*RangeRequest)(nil),          // 50: kvd.v1.RangeRequest
+	(*RangeResponse)(nil),         // 51: kvd.v1.RangeResponse
+	(*HistoryRequest)(nil),        // 52: kvd.v1.HistoryRequest
+	(*HistoryResponse)(nil),       // 53: kvd.v1.HistoryResponse
+	(*KeyVersion)(nil),            // 54: kvd.v1.KeyVersion
+	(*HoldRequest)(nil),           // 55: kvd.v1.HoldRequest
+	(*KeyRange)(nil),              // 56: kvd.v1.KeyRange
+	(*HoldResponse)(nil),          // 57: kvd.v1.HoldResponse
+	(*ConfirmRequest)(nil),        // 58: kvd.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),       // 59: kvd.v1.ConfirmResponse
+	(*WatchRequest)(nil),          // 60: kvd.v1.WatchRequest
+	(*WatchCreate)(nil),           // 61: kvd.v1.WatchCreate
+	(*WatchCancel)(nil),           // 62: kvd.v1.WatchCancel
+	(*WatchAdvance)(nil),          // 63: kvd.v1.WatchAdvance
+	(*WatchResponse)(nil),         // 64: kvd.v1.WatchResponse
+	(*QuietRange)(nil),            // 65: kvd.v1.QuietRange
+	(*QuietShard)(nil),            // 66: kvd.v1.QuietShard
+	(*WatchEvent)(nil),            // 67: kvd.v1.WatchEvent
+	(*CompactRequest)(nil),        // 68: kvd.v1.CompactRequest
+	(*CompactResponse)(nil),       // 69: kvd.v1.CompactResponse
+	(*SettleRequest)(nil),         // 70: kvd.v1.SettleRequest
+	(*SettleResponse)(nil),        // 71: kvd.v1.SettleResponse
+	(*MemoRequest)(nil),           // 72: kvd.v1.MemoRequest
+	(*MemoResponse)(nil),          // 73: kvd.v1.MemoResponse
+	(*LeaseGrantRequest)(nil),     // 74: kvd.v1.LeaseGrantRequest
+	(*LeaseGrantResponse)(nil),    // 75: kvd.v1.LeaseGrantResponse
+	(*LeaseRevokeRequest)(nil),    // 76: kvd.v1.LeaseRevokeRequest
+	(*LeaseRevokeResponse)(nil),   // 77: kvd.v1.LeaseRevokeResponse
+	(*LeaseGetRequest)(nil),       // 78: kvd.v1.LeaseGetRequest
+	(*LeaseGetResponse)(nil),      // 79: kvd.v1.LeaseGetResponse
+	(*LeaseInfo)(nil),             // 80: kvd.v1.LeaseInfo
+	(*LeaseKeysRequest)(nil),      // 81: kvd.v1.LeaseKeysRequest
+	(*LeaseKeysResponse)(nil),     // 82: kvd.v1.LeaseKeysResponse
+	(*LeaseListRequest)(nil),      // 83: kvd.v1.LeaseListRequest
+	(*LeaseListResponse)(nil),     // 84: kvd.v1.LeaseListResponse
+	(*LockRequest)(nil),           // 85: kvd.v1.LockRequest
+	(*LockResponse)(nil),          // 86: kvd.v1.LockResponse
+	(*LockAwaitRequest)(nil),      // 87: kvd.v1.LockAwaitRequest
+	(*LockAwaitResponse)(nil),     // 88: kvd.v1.LockAwaitResponse
+	(*LockObserveRequest)(nil),    // 89: kvd.v1.LockObserveRequest
+	(*LockGetRequest)(nil),        // 90: kvd.v1.LockGetRequest
+	(*LockState)(nil),             // 91: kvd.v1.LockState
+	(*LockTicket)(nil),            // 92: kvd.v1.LockTicket
+	(*LockListRequest)(nil),       // 93: kvd.v1.LockListRequest
+	(*LockListResponse)(nil),      // 94: kvd.v1.LockListResponse
+	(*Error)(nil),                 // 95: kvd.v1.Error
+	(*ClusterMap)(nil),            // 96: kvd.v1.ClusterMap
+	(*Node)(nil),                  // 97: kvd.v1.Node
+	(*Shard)(nil),                 // 98: kvd.v1.Shard
+	(*Member)(nil),                // 99: kvd.v1.Member
+	(*Wish)(nil),                  // 100: kvd.v1.Wish
+	(*Policy)(nil),                // 101: kvd.v1.Policy
+	(*Move)(nil),                  // 102: kvd.v1.Move
+	(*Space)(nil),                 // 103: kvd.v1.Space
+	(*SlotOverride)(nil),          // 104: kvd.v1.SlotOverride
+	(*GetMapRequest)(nil),         // 105: kvd.v1.GetMapRequest
+	(*GetMapResponse)(nil),        // 106: kvd.v1.GetMapResponse
+	(*ShardLeader)(nil),           // 107: kvd.v1.ShardLeader
+	(*NodeStatusRequest)(nil),     // 108: kvd.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),    // 109: kvd.v1.NodeStatusResponse
+	(*ReplicaStatus)(nil),         // 110: kvd.v1.ReplicaStatus
+	(*GetTopRequest)(nil),         // 111: kvd.v1.GetTopRequest
+	(*GetTopResponse)(nil),        // 112: kvd.v1.GetTopResponse
+	(*AllShardLoad)(nil),          // 113: kvd.v1.AllShardLoad
+	(*CallSample)(nil),            // 114: kvd.v1.CallSample
+	(*CallUnderWay)(nil),          // 115: kvd.v1.CallUnderWay
+	(*GetSamplesRequest)(nil),     // 116: kvd.v1.GetSamplesRequest
+	(*GetSamplesResponse)(nil),    // 117: kvd.v1.GetSamplesResponse
+	(*Samples)(nil),               // 118: kvd.v1.Samples
+	(*Silence)(nil),               // 119: kvd.v1.Silence
+	(*CheckDiskRequest)(nil),      // 120: kvd.v1.CheckDiskRequest
+	(*CheckDiskResponse)(nil),     // 121: kvd.v1.CheckDiskResponse
+	(*ShardRevisionRequest)(nil),  // 122: kvd.v1.ShardRevisionRequest
+	(*ShardRevisionResponse)(nil), // 123: kvd.v1.ShardRevisionResponse
+	(*DigestRequest)(nil),         // 124: kvd.v1.DigestRequest
+	(*DigestResponse)(nil),        // 125: kvd.v1.DigestResponse
+	(*GetStateRequest)(nil),       // 126: kvd.v1.GetStateRequest
+	(*GetStateResponse)(nil),      // 127: kvd.v1.GetStateResponse
+	(*ClusterState)(nil),          // 128: kvd.v1.ClusterState
+	(*NodeState)(nil),             // 129: kvd.v1.NodeState
+	(*OpenWork)(nil),              // 130: kvd.v1.OpenWork
+	(*SetWishRequest)(nil),        // 131: kvd.v1.SetWishRequest
+	(*SetWishResponse)(nil),       // 132: kvd.v1.SetWishResponse
+	(*SetPolicyRequest)(nil),      // 133: kvd.v1.SetPolicyRequest
+	(*PolicyChange)(nil),          // 134: kvd.v1.PolicyChange
+	(*SetPolicyResponse)(nil),     // 135: kvd.v1.SetPolicyResponse
+	(*SetShardsRequest)(nil),      // 136: kvd.v1.SetShardsRequest
+	(*SetShardsResponse)(nil),     // 137: kvd.v1.SetShardsResponse
+	(*CreateSpaceRequest)(nil),    // 138: kvd.v1.CreateSpaceRequest
+	(*CreateSpaceResponse)(nil),   // 139: kvd.v1.CreateSpaceResponse
+	(*FinishUpgradeRequest)(nil),  // 140: kvd.v1.FinishUpgradeRequest
+	(*FinishUpgradeResponse)(nil), // 141: kvd.v1.FinishUpgradeResponse
 }
 var file_kvdpb_kvd_proto_depIdxs = []int32{
 	7,   // 0: kvd.v1.ResponseHeader.took:type_name -> kvd.v1.Took
-	10,  // 1: kvd.v1.WriteOp.put:type_name -> kvd.v1.PutOp
-	11,  // 2: kvd.v1.WriteOp.delete:type_name -> kvd.v1.DeleteOp
-	21,  // 3: kvd.v1.WriteOp.lock:type_name -> kvd.v1.LockOp
-	9,   // 4: kvd.v1.WriteResult.prev:type_name -> kvd.v1.KeyValue
-	94,  // 5: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
-	41,  // 6: kvd.v1.WriteResult.txn:type_name -> kvd.v1.TxnResponse
-	25,  // 7: kvd.v1.WriteResult.lock:type_name -> kvd.v1.LockResult
-	9,   // 8: kvd.v1.GetResult.kv:type_name -> kvd.v1.KeyValue
-	94,  // 9: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
-	5,   // 10: kvd.v1.ShardRead.header:type_name -> kvd.v1.Header
-	94,  // 11: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
-	9,   // 12: kvd.v1.ShardReadResult.kvs:type_name -> kvd.v1.KeyValue
-	5,   // 13: kvd.v1.BatchRequest.header:type_name -> kvd.v1.Header
-	13,  // 14: kvd.v1.BatchRequest.writes:type_name -> kvd.v1.WriteOp
-	12,  // 15: kvd.v1.BatchRequest.gets:type_name -> kvd.v1.GetOp
-	16,  // 16: kvd.v1.BatchRequest.reads:type_name -> kvd.v1.ShardRead
-	6,   // 17: kvd.v1.BatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	94,  // 18: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
-	14,  // 19: kvd.v1.BatchResponse.writes:type_name -> kvd.v1.WriteResult
-	15,  // 20: kvd.v1.BatchResponse.gets:type_name -> kvd.v1.GetResult
-	20,  // 21: kvd.v1.BatchResponse.kept:type_name -> kvd.v1.KeepAliveResult
-	17,  // 22: kvd.v1.BatchResponse.reads:type_name -> kvd.v1.ShardReadResult
-	94,  // 23: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
-	22,  // 24: kvd.v1.LockOp.acquire:type_name -> kvd.v1.LockAcquire
-	23,  // 25: kvd.v1.LockOp.release:type_name -> kvd.v1.LockRelease
-	24,  // 26: kvd.v1.LockOp.update:type_name -> kvd.v1.LockUpdate
-	5,   // 27: kvd.v1.PutRequest.header:type_name -> kvd.v1.Header
-	8,   // 28: kvd.v1.PutRequest.attempt:type_name -> kvd.v1.Attempt
-	10,  // 29: kvd.v1.PutRequest.op:type_name -> kvd.v1.PutOp
-	6,   // 30: kvd.v1.PutResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 31: kvd.v1.PutResponse.prev:type_name -> kvd.v1.KeyValue
-	5,   // 32: kvd.v1.GetRequest.header:type_name -> kvd.v1.Header
-	12,  // 33: kvd.v1.GetRequest.op:type_name -> kvd.v1.GetOp
-	6,   // 34: kvd.v1.GetResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 35: kvd.v1.GetResponse.kv:type_name -> kvd.v1.KeyValue
-	5,   // 36: kvd.v1.DeleteRequest.header:type_name -> kvd.v1.Header
-	8,   // 37: kvd.v1.DeleteRequest.attempt:type_name -> kvd.v1.Attempt
-	11,  // 38: kvd.v1.DeleteRequest.op:type_name -> kvd.v1.DeleteOp
-	6,   // 39: kvd.v1.DeleteResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 40: kvd.v1.DeleteResponse.prev:type_name -> kvd.v1.KeyValue
-	5,   // 41: kvd.v1.DeleteRangeRequest.header:type_name -> kvd.v1.Header
-	8,   // 42: kvd.v1.DeleteRangeRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 43: kvd.v1.DeleteRangeResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 44: kvd.v1.TxnRequest.header:type_name -> kvd.v1.Header
-	8,   // 45: kvd.v1.TxnRequest.attempt:type_name -> kvd.v1.Attempt
-	36,  // 46: kvd.v1.TxnRequest.compares:type_name -> kvd.v1.Compare
-	38,  // 47: kvd.v1.TxnRequest.then:type_name -> kvd.v1.TxnOp
-	38,  // 48: kvd.v1.TxnRequest.otherwise:type_name -> kvd.v1.TxnOp
-	35,  // 49: kvd.v1.TxnRequest.fences:type_name -> kvd.v1.Fence
-	0,   // 50: kvd.v1.Compare.relation:type_name -> kvd.v1.Relation
-	37,  // 51: kvd.v1.Compare.unchanged:type_name -> kvd.v1.Unchanged
-	10,  // 52: kvd.v1.TxnOp.put:type_name -> kvd.v1.PutOp
-	12,  // 53: kvd.v1.TxnOp.get:type_name -> kvd.v1.GetOp
-	11,  // 54: kvd.v1.TxnOp.delete:type_name -> kvd.v1.DeleteOp
-	39,  // 55: kvd.v1.TxnOp.delete_range:type_name -> kvd.v1.DeleteRangeOp
-	40,  // 56: kvd.v1.TxnOp.range:type_name -> kvd.v1.RangeOp
-	6,   // 57: kvd.v1.TxnResponse.header:type_name -> kvd.v1.ResponseHeader
-	48,  // 58: kvd.v1.TxnResponse.results:type_name -> kvd.v1.TxnResult
-	5,   // 59: kvd.v1.ListTxnsRequest.header:type_name -> kvd.v1.Header
-	6,   // 60: kvd.v1.ListTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
-	44,  // 61: kvd.v1.ListTxnsResponse.txns:type_name -> kvd.v1.TxnInfo
-	3,   // 62: kvd.v1.TxnInfo.state:type_name -> kvd.v1.TxnInfo.State
-	5,   // 63: kvd.v1.ResolveTxnsRequest.header:type_name -> kvd.v1.Header
-	6,   // 64: kvd.v1.ResolveTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
-	47,  // 65: kvd.v1.ResolveTxnsResponse.txns:type_name -> kvd.v1.ResolvedTxn
-	9,   // 66: kvd.v1.TxnResult.kv:type_name -> kvd.v1.KeyValue
-	9,   // 67: kvd.v1.TxnResult.kvs:type_name -> kvd.v1.KeyValue
-	94,  // 68: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
-	5,   // 69: kvd.v1.RangeRequest.header:type_name -> kvd.v1.Header
-	6,   // 70: kvd.v1.RangeResponse.header:type_name -> kvd.v1.ResponseHeader
-	9,   // 71: kvd.v1.RangeResponse.kvs:type_name -> kvd.v1.KeyValue
-	5,   // 72: kvd.v1.HistoryRequest.header:type_name -> kvd.v1.Header
-	6,   // 73: kvd.v1.HistoryResponse.header:type_name -> kvd.v1.ResponseHeader
-	53,  // 74: kvd.v1.HistoryResponse.versions:type_name -> kvd.v1.KeyVersion
-	9,   // 75: kvd.v1.KeyVersion.kv:type_name -> kvd.v1.KeyValue
-	5,   // 76: kvd.v1.HoldRequest.header:type_name -> kvd.v1.Header
-	55,  // 77: kvd.v1.HoldRequest.ranges:type_name -> kvd.v1.KeyRange
-	6,   // 78: kvd.v1.HoldResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 79: kvd.v1.ConfirmRequest.header:type_name -> kvd.v1.Header
-	6,   // 80: kvd.v1.ConfirmResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 81: kvd.v1.WatchRequest.header:type_name -> kvd.v1.Header
-	60,  // 82: kvd.v1.WatchRequest.create:type_name -> kvd.v1.WatchCreate
-	61,  // 83: kvd.v1.WatchRequest.cancel:type_name -> kvd.v1.WatchCancel
-	62,  // 84: kvd.v1.WatchRequest.advance:type_name -> kvd.v1.WatchAdvance
-	6,   // 85: kvd.v1.WatchResponse.header:type_name -> kvd.v1.ResponseHeader
-	66,  // 86: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
-	94,  // 87: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
-	64,  // 88: kvd.v1.WatchResponse.quiet:type_name -> kvd.v1.QuietRange
-	65,  // 89: kvd.v1.QuietRange.shards:type_name -> kvd.v1.QuietShard
-	9,   // 90: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
-	9,   // 91: kvd.v1.WatchEvent.prev:type_name -> kvd.v1.KeyValue
-	5,   // 92: kvd.v1.CompactRequest.header:type_name -> kvd.v1.Header
-	6,   // 93: kvd.v1.CompactResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 94: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
-	6,   // 95: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
-	14,  // 96: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
-	5,   // 97: kvd.v1.MemoRequest.header:type_name -> kvd.v1.Header
-	6,   // 98: kvd.v1.MemoResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 99: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
-	8,   // 100: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 101: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 102: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
-	8,   // 103: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
-	6,   // 104: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 105: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 106: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
-	79,  // 107: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
-	5,   // 108: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
-	6,   // 109: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 110: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
-	6,   // 111: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
-	79,  // 112: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
-	5,   // 113: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
-	8,   // 114: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
-	21,  // 115: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
-	6,   // 116: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
-	25,  // 117: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
-	5,   // 118: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
-	6,   // 119: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 120: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
-	5,   // 121: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
-	6,   // 122: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
-	91,  // 123: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
-	5,   // 124: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
-	6,   // 125: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
-	90,  // 126: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
-	1,   // 127: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
-	2,   // 128: kvd.v1.Error.course:type_name -> kvd.v1.Course
-	96,  // 129: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
-	97,  // 130: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
-	103, // 131: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
-	101, // 132: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
-	98,  // 133: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
-	100, // 134: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
-	99,  // 135: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
-	102, // 136: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
-	98,  // 137: kvd.v1.Shard.members:type_name -> kvd.v1.Member
-	4,   // 138: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
-	5,   // 139: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
-	6,   // 140: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
-	95,  // 141: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
-	106, // 142: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
-	5,   // 143: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
-	6,   // 144: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
-	109, // 145: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
-	5,   // 146: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
-	6,   // 147: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
-	113, // 148: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
-	114, // 149: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
-	112, // 150: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
-	5,   // 151: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
-	6,   // 152: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
-	117, // 153: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
-	118, // 154: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
-	5,   // 155: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
-	5,   // 156: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
-	6,   // 157: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 158: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
-	6,   // 159: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
-	5,   // 160: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
-	6,   // 161: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
-	127, // 162: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
-	128, // 163: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
-	129, // 164: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
-	100, // 165: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
-	5,   // 166: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
-	4,   // 167: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
-	6,   // 168: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
-	129, // 169: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 170: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
-	133, // 171: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
-	6,   // 172: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
-	100, // 173: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
-	129, // 174: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 175: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
-	6,   // 176: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
-	129, // 177: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
-	5,   // 178: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
-	6,   // 179: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
-	102, // 180: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
-	5,   // 181: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
-	6,   // 182: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
-	18,  // 183: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
-	26,  // 184: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
-	28,  // 185: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
-	30,  // 186: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
-	32,  // 187: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
-	34,  // 188: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
-	49,  // 189: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
-	51,  // 190: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
-	54,  // 191: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
-	57,  // 192: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
-	59,  // 193: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
-	67,  // 194: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
-	42,  // 195: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
-	45,  // 196: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
-	69,  // 197: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
-	71,  // 198: kvd.v1.KV.Memo:input_type -> kvd.v1.MemoRequest
-	104, // 199: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
-	107, // 200: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
-	115, // 201: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
-	110, // 202: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
-	119, // 203: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
-	121, // 204: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
-	123, // 205: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
-	125, // 206: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
-	130, // 207: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
-	132, // 208: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
-	139, // 209: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
-	135, // 210: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
-	137, // 211: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
-	73,  // 212: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
-	75,  // 213: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
-	77,  // 214: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
-	80,  // 215: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
-	82,  // 216: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
-	84,  // 217: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
-	86,  // 218: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
-	88,  // 219: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
-	89,  // 220: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
-	92,  // 221: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
-	19,  // 222: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
-	27,  // 223: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
-	29,  // 224: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
-	31,  // 225: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
-	33,  // 226: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
-	41,  // 227: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
-	50,  // 228: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
-	52,  // 229: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
-	56,  // 230: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
-	58,  // 231: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
-	63,  // 232: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
-	68,  // 233: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
-	43,  // 234: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
-	46,  // 235: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
-	70,  // 236: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
-	72,  // 237: kvd.v1.KV.Memo:output_type -> kvd.v1.MemoResponse
-	105, // 238: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
-	108, // 239: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
-	116, // 240: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
-	111, // 241: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
-	120, // 242: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
-	122, // 243: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
-	124, // 244: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
-	126, // 245: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
-	131, // 246: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
-	134, // 247: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
-	140, // 248: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
-	136, // 249: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
-	138, // 250: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
-	74,  // 251: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
-	76,  // 252: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
-	78,  // 253: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
-	81,  // 254: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
-	83,  // 255: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
-	85,  // 256: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
-	87,  // 257: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
-	90,  // 258: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
-	90,  // 259: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
-	93,  // 260: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
-	222, // [222:261] is the sub-list for method output_type
-	183, // [183:222] is the sub-list for method input_type
-	183, // [183:183] is the sub-list for extension type_name
-	183, // [183:183] is the sub-list for extension extendee
-	0,   // [0:183] is the sub-list for field type_name
+	10,  // 1: kvd.v1.KeyValue.expiry:type_name -> kvd.v1.Expiry
+	11,  // 2: kvd.v1.WriteOp.put:type_name -> kvd.v1.PutOp
+	12,  // 3: kvd.v1.WriteOp.delete:type_name -> kvd.v1.DeleteOp
+	22,  // 4: kvd.v1.WriteOp.lock:type_name -> kvd.v1.LockOp
+	9,   // 5: kvd.v1.WriteResult.prev:type_name -> kvd.v1.KeyValue
+	95,  // 6: kvd.v1.WriteResult.error:type_name -> kvd.v1.Error
+	42,  // 7: kvd.v1.WriteResult.txn:type_name -> kvd.v1.TxnResponse
+	26,  // 8: kvd.v1.WriteResult.lock:type_name -> kvd.v1.LockResult
+	9,   // 9: kvd.v1.GetResult.kv:type_name -> kvd.v1.KeyValue
+	95,  // 10: kvd.v1.GetResult.error:type_name -> kvd.v1.Error
+	5,   // 11: kvd.v1.ShardRead.header:type_name -> kvd.v1.Header
+	95,  // 12: kvd.v1.ShardReadResult.error:type_name -> kvd.v1.Error
+	9,   // 13: kvd.v1.ShardReadResult.kvs:type_name -> kvd.v1.KeyValue
+	5,   // 14: kvd.v1.BatchRequest.header:type_name -> kvd.v1.Header
+	14,  // 15: kvd.v1.BatchRequest.writes:type_name -> kvd.v1.WriteOp
+	13,  // 16: kvd.v1.BatchRequest.gets:type_name -> kvd.v1.GetOp
+	17,  // 17: kvd.v1.BatchRequest.reads:type_name -> kvd.v1.ShardRead
+	6,   // 18: kvd.v1.BatchResponse.header:type_name -> kvd.v1.ResponseHeader
+	95,  // 19: kvd.v1.BatchResponse.error:type_name -> kvd.v1.Error
+	15,  // 20: kvd.v1.BatchResponse.writes:type_name -> kvd.v1.WriteResult
+	16,  // 21: kvd.v1.BatchResponse.gets:type_name -> kvd.v1.GetResult
+	21,  // 22: kvd.v1.BatchResponse.kept:type_name -> kvd.v1.KeepAliveResult
+	18,  // 23: kvd.v1.BatchResponse.reads:type_name -> kvd.v1.ShardReadResult
+	95,  // 24: kvd.v1.KeepAliveResult.error:type_name -> kvd.v1.Error
+	23,  // 25: kvd.v1.LockOp.acquire:type_name -> kvd.v1.LockAcquire
+	24,  // 26: kvd.v1.LockOp.release:type_name -> kvd.v1.LockRelease
+	25,  // 27: kvd.v1.LockOp.update:type_name -> kvd.v1.LockUpdate
+	5,   // 28: kvd.v1.PutRequest.header:type_name -> kvd.v1.Header
+	8,   // 29: kvd.v1.PutRequest.attempt:type_name -> kvd.v1.Attempt
+	11,  // 30: kvd.v1.PutRequest.op:type_name -> kvd.v1.PutOp
+	6,   // 31: kvd.v1.PutResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 32: kvd.v1.PutResponse.prev:type_name -> kvd.v1.KeyValue
+	5,   // 33: kvd.v1.GetRequest.header:type_name -> kvd.v1.Header
+	13,  // 34: kvd.v1.GetRequest.op:type_name -> kvd.v1.GetOp
+	6,   // 35: kvd.v1.GetResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 36: kvd.v1.GetResponse.kv:type_name -> kvd.v1.KeyValue
+	5,   // 37: kvd.v1.DeleteRequest.header:type_name -> kvd.v1.Header
+	8,   // 38: kvd.v1.DeleteRequest.attempt:type_name -> kvd.v1.Attempt
+	12,  // 39: kvd.v1.DeleteRequest.op:type_name -> kvd.v1.DeleteOp
+	6,   // 40: kvd.v1.DeleteResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 41: kvd.v1.DeleteResponse.prev:type_name -> kvd.v1.KeyValue
+	5,   // 42: kvd.v1.DeleteRangeRequest.header:type_name -> kvd.v1.Header
+	8,   // 43: kvd.v1.DeleteRangeRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 44: kvd.v1.DeleteRangeResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 45: kvd.v1.TxnRequest.header:type_name -> kvd.v1.Header
+	8,   // 46: kvd.v1.TxnRequest.attempt:type_name -> kvd.v1.Attempt
+	37,  // 47: kvd.v1.TxnRequest.compares:type_name -> kvd.v1.Compare
+	39,  // 48: kvd.v1.TxnRequest.then:type_name -> kvd.v1.TxnOp
+	39,  // 49: kvd.v1.TxnRequest.otherwise:type_name -> kvd.v1.TxnOp
+	36,  // 50: kvd.v1.TxnRequest.fences:type_name -> kvd.v1.Fence
+	0,   // 51: kvd.v1.Compare.relation:type_name -> kvd.v1.Relation
+	38,  // 52: kvd.v1.Compare.unchanged:type_name -> kvd.v1.Unchanged
+	11,  // 53: kvd.v1.TxnOp.put:type_name -> kvd.v1.PutOp
+	13,  // 54: kvd.v1.TxnOp.get:type_name -> kvd.v1.GetOp
+	12,  // 55: kvd.v1.TxnOp.delete:type_name -> kvd.v1.DeleteOp
+	40,  // 56: kvd.v1.TxnOp.delete_range:type_name -> kvd.v1.DeleteRangeOp
+	41,  // 57: kvd.v1.TxnOp.range:type_name -> kvd.v1.RangeOp
+	6,   // 58: kvd.v1.TxnResponse.header:type_name -> kvd.v1.ResponseHeader
+	49,  // 59: kvd.v1.TxnResponse.results:type_name -> kvd.v1.TxnResult
+	5,   // 60: kvd.v1.ListTxnsRequest.header:type_name -> kvd.v1.Header
+	6,   // 61: kvd.v1.ListTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
+	45,  // 62: kvd.v1.ListTxnsResponse.txns:type_name -> kvd.v1.TxnInfo
+	3,   // 63: kvd.v1.TxnInfo.state:type_name -> kvd.v1.TxnInfo.State
+	5,   // 64: kvd.v1.ResolveTxnsRequest.header:type_name -> kvd.v1.Header
+	6,   // 65: kvd.v1.ResolveTxnsResponse.header:type_name -> kvd.v1.ResponseHeader
+	48,  // 66: kvd.v1.ResolveTxnsResponse.txns:type_name -> kvd.v1.ResolvedTxn
+	9,   // 67: kvd.v1.TxnResult.kv:type_name -> kvd.v1.KeyValue
+	9,   // 68: kvd.v1.TxnResult.kvs:type_name -> kvd.v1.KeyValue
+	95,  // 69: kvd.v1.TxnResult.error:type_name -> kvd.v1.Error
+	5,   // 70: kvd.v1.RangeRequest.header:type_name -> kvd.v1.Header
+	6,   // 71: kvd.v1.RangeResponse.header:type_name -> kvd.v1.ResponseHeader
+	9,   // 72: kvd.v1.RangeResponse.kvs:type_name -> kvd.v1.KeyValue
+	5,   // 73: kvd.v1.HistoryRequest.header:type_name -> kvd.v1.Header
+	6,   // 74: kvd.v1.HistoryResponse.header:type_name -> kvd.v1.ResponseHeader
+	54,  // 75: kvd.v1.HistoryResponse.versions:type_name -> kvd.v1.KeyVersion
+	9,   // 76: kvd.v1.KeyVersion.kv:type_name -> kvd.v1.KeyValue
+	5,   // 77: kvd.v1.HoldRequest.header:type_name -> kvd.v1.Header
+	56,  // 78: kvd.v1.HoldRequest.ranges:type_name -> kvd.v1.KeyRange
+	6,   // 79: kvd.v1.HoldResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 80: kvd.v1.ConfirmRequest.header:type_name -> kvd.v1.Header
+	6,   // 81: kvd.v1.ConfirmResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 82: kvd.v1.WatchRequest.header:type_name -> kvd.v1.Header
+	61,  // 83: kvd.v1.WatchRequest.create:type_name -> kvd.v1.WatchCreate
+	62,  // 84: kvd.v1.WatchRequest.cancel:type_name -> kvd.v1.WatchCancel
+	63,  // 85: kvd.v1.WatchRequest.advance:type_name -> kvd.v1.WatchAdvance
+	6,   // 86: kvd.v1.WatchResponse.header:type_name -> kvd.v1.ResponseHeader
+	67,  // 87: kvd.v1.WatchResponse.events:type_name -> kvd.v1.WatchEvent
+	95,  // 88: kvd.v1.WatchResponse.error:type_name -> kvd.v1.Error
+	65,  // 89: kvd.v1.WatchResponse.quiet:type_name -> kvd.v1.QuietRange
+	66,  // 90: kvd.v1.QuietRange.shards:type_name -> kvd.v1.QuietShard
+	9,   // 91: kvd.v1.WatchEvent.kv:type_name -> kvd.v1.KeyValue
+	9,   // 92: kvd.v1.WatchEvent.prev:type_name -> kvd.v1.KeyValue
+	5,   // 93: kvd.v1.CompactRequest.header:type_name -> kvd.v1.Header
+	6,   // 94: kvd.v1.CompactResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 95: kvd.v1.SettleRequest.header:type_name -> kvd.v1.Header
+	6,   // 96: kvd.v1.SettleResponse.header:type_name -> kvd.v1.ResponseHeader
+	15,  // 97: kvd.v1.SettleResponse.result:type_name -> kvd.v1.WriteResult
+	5,   // 98: kvd.v1.MemoRequest.header:type_name -> kvd.v1.Header
+	6,   // 99: kvd.v1.MemoResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 100: kvd.v1.LeaseGrantRequest.header:type_name -> kvd.v1.Header
+	8,   // 101: kvd.v1.LeaseGrantRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 102: kvd.v1.LeaseGrantResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 103: kvd.v1.LeaseRevokeRequest.header:type_name -> kvd.v1.Header
+	8,   // 104: kvd.v1.LeaseRevokeRequest.attempt:type_name -> kvd.v1.Attempt
+	6,   // 105: kvd.v1.LeaseRevokeResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 106: kvd.v1.LeaseGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 107: kvd.v1.LeaseGetResponse.header:type_name -> kvd.v1.ResponseHeader
+	80,  // 108: kvd.v1.LeaseGetResponse.lease:type_name -> kvd.v1.LeaseInfo
+	5,   // 109: kvd.v1.LeaseKeysRequest.header:type_name -> kvd.v1.Header
+	6,   // 110: kvd.v1.LeaseKeysResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 111: kvd.v1.LeaseListRequest.header:type_name -> kvd.v1.Header
+	6,   // 112: kvd.v1.LeaseListResponse.header:type_name -> kvd.v1.ResponseHeader
+	80,  // 113: kvd.v1.LeaseListResponse.leases:type_name -> kvd.v1.LeaseInfo
+	5,   // 114: kvd.v1.LockRequest.header:type_name -> kvd.v1.Header
+	8,   // 115: kvd.v1.LockRequest.attempt:type_name -> kvd.v1.Attempt
+	22,  // 116: kvd.v1.LockRequest.op:type_name -> kvd.v1.LockOp
+	6,   // 117: kvd.v1.LockResponse.header:type_name -> kvd.v1.ResponseHeader
+	26,  // 118: kvd.v1.LockResponse.result:type_name -> kvd.v1.LockResult
+	5,   // 119: kvd.v1.LockAwaitRequest.header:type_name -> kvd.v1.Header
+	6,   // 120: kvd.v1.LockAwaitResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 121: kvd.v1.LockObserveRequest.header:type_name -> kvd.v1.Header
+	5,   // 122: kvd.v1.LockGetRequest.header:type_name -> kvd.v1.Header
+	6,   // 123: kvd.v1.LockState.header:type_name -> kvd.v1.ResponseHeader
+	92,  // 124: kvd.v1.LockState.tickets:type_name -> kvd.v1.LockTicket
+	5,   // 125: kvd.v1.LockListRequest.header:type_name -> kvd.v1.Header
+	6,   // 126: kvd.v1.LockListResponse.header:type_name -> kvd.v1.ResponseHeader
+	91,  // 127: kvd.v1.LockListResponse.locks:type_name -> kvd.v1.LockState
+	1,   // 128: kvd.v1.Error.reason:type_name -> kvd.v1.Reason
+	2,   // 129: kvd.v1.Error.course:type_name -> kvd.v1.Course
+	97,  // 130: kvd.v1.ClusterMap.nodes:type_name -> kvd.v1.Node
+	98,  // 131: kvd.v1.ClusterMap.shards:type_name -> kvd.v1.Shard
+	104, // 132: kvd.v1.ClusterMap.overrides:type_name -> kvd.v1.SlotOverride
+	102, // 133: kvd.v1.ClusterMap.moves:type_name -> kvd.v1.Move
+	99,  // 134: kvd.v1.ClusterMap.meta_members:type_name -> kvd.v1.Member
+	101, // 135: kvd.v1.ClusterMap.policy:type_name -> kvd.v1.Policy
+	100, // 136: kvd.v1.ClusterMap.wishes:type_name -> kvd.v1.Wish
+	103, // 137: kvd.v1.ClusterMap.spaces:type_name -> kvd.v1.Space
+	99,  // 138: kvd.v1.Shard.members:type_name -> kvd.v1.Member
+	4,   // 139: kvd.v1.Wish.state:type_name -> kvd.v1.Wish.State
+	5,   // 140: kvd.v1.GetMapRequest.header:type_name -> kvd.v1.Header
+	6,   // 141: kvd.v1.GetMapResponse.header:type_name -> kvd.v1.ResponseHeader
+	96,  // 142: kvd.v1.GetMapResponse.map:type_name -> kvd.v1.ClusterMap
+	107, // 143: kvd.v1.GetMapResponse.leaders:type_name -> kvd.v1.ShardLeader
+	5,   // 144: kvd.v1.NodeStatusRequest.header:type_name -> kvd.v1.Header
+	6,   // 145: kvd.v1.NodeStatusResponse.header:type_name -> kvd.v1.ResponseHeader
+	110, // 146: kvd.v1.NodeStatusResponse.replicas:type_name -> kvd.v1.ReplicaStatus
+	5,   // 147: kvd.v1.GetTopRequest.header:type_name -> kvd.v1.Header
+	6,   // 148: kvd.v1.GetTopResponse.header:type_name -> kvd.v1.ResponseHeader
+	114, // 149: kvd.v1.GetTopResponse.samples:type_name -> kvd.v1.CallSample
+	115, // 150: kvd.v1.GetTopResponse.under_way:type_name -> kvd.v1.CallUnderWay
+	113, // 151: kvd.v1.GetTopResponse.all_shards:type_name -> kvd.v1.AllShardLoad
+	5,   // 152: kvd.v1.GetSamplesRequest.header:type_name -> kvd.v1.Header
+	6,   // 153: kvd.v1.GetSamplesResponse.header:type_name -> kvd.v1.ResponseHeader
+	118, // 154: kvd.v1.GetSamplesResponse.samples:type_name -> kvd.v1.Samples
+	119, // 155: kvd.v1.GetSamplesResponse.silences:type_name -> kvd.v1.Silence
+	5,   // 156: kvd.v1.CheckDiskRequest.header:type_name -> kvd.v1.Header
+	5,   // 157: kvd.v1.ShardRevisionRequest.header:type_name -> kvd.v1.Header
+	6,   // 158: kvd.v1.ShardRevisionResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 159: kvd.v1.DigestRequest.header:type_name -> kvd.v1.Header
+	6,   // 160: kvd.v1.DigestResponse.header:type_name -> kvd.v1.ResponseHeader
+	5,   // 161: kvd.v1.GetStateRequest.header:type_name -> kvd.v1.Header
+	6,   // 162: kvd.v1.GetStateResponse.header:type_name -> kvd.v1.ResponseHeader
+	128, // 163: kvd.v1.GetStateResponse.state:type_name -> kvd.v1.ClusterState
+	129, // 164: kvd.v1.ClusterState.nodes:type_name -> kvd.v1.NodeState
+	130, // 165: kvd.v1.ClusterState.open:type_name -> kvd.v1.OpenWork
+	101, // 166: kvd.v1.ClusterState.policy:type_name -> kvd.v1.Policy
+	5,   // 167: kvd.v1.SetWishRequest.header:type_name -> kvd.v1.Header
+	4,   // 168: kvd.v1.SetWishRequest.state:type_name -> kvd.v1.Wish.State
+	6,   // 169: kvd.v1.SetWishResponse.header:type_name -> kvd.v1.ResponseHeader
+	130, // 170: kvd.v1.SetWishResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 171: kvd.v1.SetPolicyRequest.header:type_name -> kvd.v1.Header
+	134, // 172: kvd.v1.SetPolicyRequest.change:type_name -> kvd.v1.PolicyChange
+	6,   // 173: kvd.v1.SetPolicyResponse.header:type_name -> kvd.v1.ResponseHeader
+	101, // 174: kvd.v1.SetPolicyResponse.policy:type_name -> kvd.v1.Policy
+	130, // 175: kvd.v1.SetPolicyResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 176: kvd.v1.SetShardsRequest.header:type_name -> kvd.v1.Header
+	6,   // 177: kvd.v1.SetShardsResponse.header:type_name -> kvd.v1.ResponseHeader
+	130, // 178: kvd.v1.SetShardsResponse.work:type_name -> kvd.v1.OpenWork
+	5,   // 179: kvd.v1.CreateSpaceRequest.header:type_name -> kvd.v1.Header
+	6,   // 180: kvd.v1.CreateSpaceResponse.header:type_name -> kvd.v1.ResponseHeader
+	103, // 181: kvd.v1.CreateSpaceResponse.space:type_name -> kvd.v1.Space
+	5,   // 182: kvd.v1.FinishUpgradeRequest.header:type_name -> kvd.v1.Header
+	6,   // 183: kvd.v1.FinishUpgradeResponse.header:type_name -> kvd.v1.ResponseHeader
+	19,  // 184: kvd.v1.KV.Batch:input_type -> kvd.v1.BatchRequest
+	27,  // 185: kvd.v1.KV.Put:input_type -> kvd.v1.PutRequest
+	29,  // 186: kvd.v1.KV.Get:input_type -> kvd.v1.GetRequest
+	31,  // 187: kvd.v1.KV.Delete:input_type -> kvd.v1.DeleteRequest
+	33,  // 188: kvd.v1.KV.DeleteRange:input_type -> kvd.v1.DeleteRangeRequest
+	35,  // 189: kvd.v1.KV.Txn:input_type -> kvd.v1.TxnRequest
+	50,  // 190: kvd.v1.KV.Range:input_type -> kvd.v1.RangeRequest
+	52,  // 191: kvd.v1.KV.History:input_type -> kvd.v1.HistoryRequest
+	55,  // 192: kvd.v1.KV.Hold:input_type -> kvd.v1.HoldRequest
+	58,  // 193: kvd.v1.KV.Confirm:input_type -> kvd.v1.ConfirmRequest
+	60,  // 194: kvd.v1.KV.Watch:input_type -> kvd.v1.WatchRequest
+	68,  // 195: kvd.v1.KV.Compact:input_type -> kvd.v1.CompactRequest
+	43,  // 196: kvd.v1.KV.ListTxns:input_type -> kvd.v1.ListTxnsRequest
+	46,  // 197: kvd.v1.KV.ResolveTxns:input_type -> kvd.v1.ResolveTxnsRequest
+	70,  // 198: kvd.v1.KV.Settle:input_type -> kvd.v1.SettleRequest
+	72,  // 199: kvd.v1.KV.Memo:input_type -> kvd.v1.MemoRequest
+	105, // 200: kvd.v1.Cluster.GetMap:input_type -> kvd.v1.GetMapRequest
+	108, // 201: kvd.v1.Cluster.NodeStatus:input_type -> kvd.v1.NodeStatusRequest
+	116, // 202: kvd.v1.Cluster.GetSamples:input_type -> kvd.v1.GetSamplesRequest
+	111, // 203: kvd.v1.Cluster.GetTop:input_type -> kvd.v1.GetTopRequest
+	120, // 204: kvd.v1.Cluster.CheckDisk:input_type -> kvd.v1.CheckDiskRequest
+	122, // 205: kvd.v1.Cluster.ShardRevision:input_type -> kvd.v1.ShardRevisionRequest
+	124, // 206: kvd.v1.Cluster.Digest:input_type -> kvd.v1.DigestRequest
+	126, // 207: kvd.v1.Cluster.GetState:input_type -> kvd.v1.GetStateRequest
+	131, // 208: kvd.v1.Cluster.SetWish:input_type -> kvd.v1.SetWishRequest
+	133, // 209: kvd.v1.Cluster.SetPolicy:input_type -> kvd.v1.SetPolicyRequest
+	140, // 210: kvd.v1.Cluster.FinishUpgrade:input_type -> kvd.v1.FinishUpgradeRequest
+	136, // 211: kvd.v1.Cluster.SetShards:input_type -> kvd.v1.SetShardsRequest
+	138, // 212: kvd.v1.Cluster.CreateSpace:input_type -> kvd.v1.CreateSpaceRequest
+	74,  // 213: kvd.v1.Lease.Grant:input_type -> kvd.v1.LeaseGrantRequest
+	76,  // 214: kvd.v1.Lease.Revoke:input_type -> kvd.v1.LeaseRevokeRequest
+	78,  // 215: kvd.v1.Lease.Get:input_type -> kvd.v1.LeaseGetRequest
+	81,  // 216: kvd.v1.Lease.Keys:input_type -> kvd.v1.LeaseKeysRequest
+	83,  // 217: kvd.v1.Lease.List:input_type -> kvd.v1.LeaseListRequest
+	85,  // 218: kvd.v1.Lock.Write:input_type -> kvd.v1.LockRequest
+	87,  // 219: kvd.v1.Lock.Await:input_type -> kvd.v1.LockAwaitRequest
+	89,  // 220: kvd.v1.Lock.Observe:input_type -> kvd.v1.LockObserveRequest
+	90,  // 221: kvd.v1.Lock.Get:input_type -> kvd.v1.LockGetRequest
+	93,  // 222: kvd.v1.Lock.List:input_type -> kvd.v1.LockListRequest
+	20,  // 223: kvd.v1.KV.Batch:output_type -> kvd.v1.BatchResponse
+	28,  // 224: kvd.v1.KV.Put:output_type -> kvd.v1.PutResponse
+	30,  // 225: kvd.v1.KV.Get:output_type -> kvd.v1.GetResponse
+	32,  // 226: kvd.v1.KV.Delete:output_type -> kvd.v1.DeleteResponse
+	34,  // 227: kvd.v1.KV.DeleteRange:output_type -> kvd.v1.DeleteRangeResponse
+	42,  // 228: kvd.v1.KV.Txn:output_type -> kvd.v1.TxnResponse
+	51,  // 229: kvd.v1.KV.Range:output_type -> kvd.v1.RangeResponse
+	53,  // 230: kvd.v1.KV.History:output_type -> kvd.v1.HistoryResponse
+	57,  // 231: kvd.v1.KV.Hold:output_type -> kvd.v1.HoldResponse
+	59,  // 232: kvd.v1.KV.Confirm:output_type -> kvd.v1.ConfirmResponse
+	64,  // 233: kvd.v1.KV.Watch:output_type -> kvd.v1.WatchResponse
+	69,  // 234: kvd.v1.KV.Compact:output_type -> kvd.v1.CompactResponse
+	44,  // 235: kvd.v1.KV.ListTxns:output_type -> kvd.v1.ListTxnsResponse
+	47,  // 236: kvd.v1.KV.ResolveTxns:output_type -> kvd.v1.ResolveTxnsResponse
+	71,  // 237: kvd.v1.KV.Settle:output_type -> kvd.v1.SettleResponse
+	73,  // 238: kvd.v1.KV.Memo:output_type -> kvd.v1.MemoResponse
+	106, // 239: kvd.v1.Cluster.GetMap:output_type -> kvd.v1.GetMapResponse
+	109, // 240: kvd.v1.Cluster.NodeStatus:output_type -> kvd.v1.NodeStatusResponse
+	117, // 241: kvd.v1.Cluster.GetSamples:output_type -> kvd.v1.GetSamplesResponse
+	112, // 242: kvd.v1.Cluster.GetTop:output_type -> kvd.v1.GetTopResponse
+	121, // 243: kvd.v1.Cluster.CheckDisk:output_type -> kvd.v1.CheckDiskResponse
+	123, // 244: kvd.v1.Cluster.ShardRevision:output_type -> kvd.v1.ShardRevisionResponse
+	125, // 245: kvd.v1.Cluster.Digest:output_type -> kvd.v1.DigestResponse
+	127, // 246: kvd.v1.Cluster.GetState:output_type -> kvd.v1.GetStateResponse
+	132, // 247: kvd.v1.Cluster.SetWish:output_type -> kvd.v1.SetWishResponse
+	135, // 248: kvd.v1.Cluster.SetPolicy:output_type -> kvd.v1.SetPolicyResponse
+	141, // 249: kvd.v1.Cluster.FinishUpgrade:output_type -> kvd.v1.FinishUpgradeResponse
+	137, // 250: kvd.v1.Cluster.SetShards:output_type -> kvd.v1.SetShardsResponse
+	139, // 251: kvd.v1.Cluster.CreateSpace:output_type -> kvd.v1.CreateSpaceResponse
+	75,  // 252: kvd.v1.Lease.Grant:output_type -> kvd.v1.LeaseGrantResponse
+	77,  // 253: kvd.v1.Lease.Revoke:output_type -> kvd.v1.LeaseRevokeResponse
+	79,  // 254: kvd.v1.Lease.Get:output_type -> kvd.v1.LeaseGetResponse
+	82,  // 255: kvd.v1.Lease.Keys:output_type -> kvd.v1.LeaseKeysResponse
+	84,  // 256: kvd.v1.Lease.List:output_type -> kvd.v1.LeaseListResponse
+	86,  // 257: kvd.v1.Lock.Write:output_type -> kvd.v1.LockResponse
+	88,  // 258: kvd.v1.Lock.Await:output_type -> kvd.v1.LockAwaitResponse
+	91,  // 259: kvd.v1.Lock.Observe:output_type -> kvd.v1.LockState
+	91,  // 260: kvd.v1.Lock.Get:output_type -> kvd.v1.LockState
+	94,  // 261: kvd.v1.Lock.List:output_type -> kvd.v1.LockListResponse
+	223, // [223:262] is the sub-list for method output_type
+	184, // [184:223] is the sub-list for method input_type
+	184, // [184:184] is the sub-list for extension type_name
+	184, // [184:184] is the sub-list for extension extendee
+	0,   // [0:184] is the sub-list for field type_name
 }
 
 func init() { file_kvdpb_kvd_proto_init() }
@@ -12455,21 +12596,21 @@ func file_kvdpb_kvd_proto_init() {
 	if File_kvdpb_kvd_proto != nil {
 		return
 	}
-	file_kvdpb_kvd_proto_msgTypes[5].OneofWrappers = []any{}
 	file_kvdpb_kvd_proto_msgTypes[6].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[8].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[7].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[9].OneofWrappers = []any{
 		(*WriteOp_Put)(nil),
 		(*WriteOp_Delete)(nil),
 		(*WriteOp_Txn)(nil),
 		(*WriteOp_Lock)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[11].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[16].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[12].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[17].OneofWrappers = []any{
 		(*LockOp_Acquire)(nil),
 		(*LockOp_Release)(nil),
 		(*LockOp_Update)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[31].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[32].OneofWrappers = []any{
 		(*Compare_Value)(nil),
 		(*Compare_Version)(nil),
 		(*Compare_CreateRevision)(nil),
@@ -12477,32 +12618,32 @@ func file_kvdpb_kvd_proto_init() {
 		(*Compare_Lease)(nil),
 		(*Compare_Unchanged)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[32].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[33].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[33].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[34].OneofWrappers = []any{
 		(*TxnOp_Put)(nil),
 		(*TxnOp_Get)(nil),
 		(*TxnOp_Delete)(nil),
 		(*TxnOp_DeleteRange)(nil),
 		(*TxnOp_Range)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[54].OneofWrappers = []any{
+	file_kvdpb_kvd_proto_msgTypes[55].OneofWrappers = []any{
 		(*WatchRequest_Create)(nil),
 		(*WatchRequest_Cancel)(nil),
 		(*WatchRequest_Advance)(nil),
 	}
-	file_kvdpb_kvd_proto_msgTypes[68].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[93].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[104].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[115].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[123].OneofWrappers = []any{}
-	file_kvdpb_kvd_proto_msgTypes[128].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[69].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[94].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[105].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[116].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[124].OneofWrappers = []any{}
+	file_kvdpb_kvd_proto_msgTypes[129].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvdpb_kvd_proto_rawDesc), len(file_kvdpb_kvd_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   136,
+			NumMessages:   137,
 			NumExtensions: 0,
 			NumServices:   4,
 		},

@@ -53,7 +53,8 @@
 // Nodes ignore the page sums in data files and snapshots. They reject peerpb.IntegrityRequest as an unknown method, so
 // they are neither compared nor the source of a repair.
 //
-// They never receive the access change switchover.
+// They never receive the access change switchover; data file format 6; logpb.Entry.clock_ms, logpb.ExpireKeys,
+// logpb.Expiry or logpb.LeaseGrantForKeys; logpb.Put.keep_ttl or logpb.Put.keep_value; or any field named expired.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package level
@@ -137,6 +138,8 @@ const (
 	// Switchover lets the source of a mirror decide between concurrent promotions. Earlier releases would reject its steps, and
 	// keep its record when the cluster becomes writable.
 	Switchover = 6
+	// StoredTTL stores a TTL with the key's version instead of granting a lease, in data file format 6.
+	StoredTTL = 6
 
 	// Newest is the highest level that this binary knows. Levels 1 to 5 were released and must not change: a new feature
 	// that nodes of these releases do not support belongs to level 6.

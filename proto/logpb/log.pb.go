@@ -139,7 +139,7 @@ func (x SlotStep_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotStep_Kind.Descriptor instead.
 func (SlotStep_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{27, 0}
+	return file_logpb_log_proto_rawDescGZIP(), []int{28, 0}
 }
 
 type SlotRecord_Kind int32
@@ -194,7 +194,7 @@ func (x SlotRecord_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SlotRecord_Kind.Descriptor instead.
 func (SlotRecord_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{31, 0}
+	return file_logpb_log_proto_rawDescGZIP(), []int{33, 0}
 }
 
 // Entry is the payload of one Raft log record, after a format byte and a
@@ -219,8 +219,11 @@ type Entry struct {
 	RevisionAges *RevisionAges `protobuf:"bytes,10,opt,name=revision_ages,json=revisionAges,proto3" json:"revision_ages,omitempty"`
 	// From feature level 5 on: the IDs of new leases are derived from their revisions (see lock.Leases.Grant).
 	LeaseIdsFromRevisions bool `protobuf:"varint,11,opt,name=lease_ids_from_revisions,json=leaseIdsFromRevisions,proto3" json:"lease_ids_from_revisions,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// From feature level 6 on: the leader's reading of the shard's lease clock, which is never 0. The TTLs that the entry
+	// writes begin at this reading, and are stored with their keys.
+	ClockMs       uint64 `protobuf:"varint,12,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Entry) Reset() {
@@ -307,6 +310,13 @@ func (x *Entry) GetLeaseIdsFromRevisions() bool {
 		return x.LeaseIdsFromRevisions
 	}
 	return false
+}
+
+func (x *Entry) GetClockMs() uint64 {
+	if x != nil {
+		return x.ClockMs
+	}
+	return 0
 }
 
 // RevisionAges contains the samples by which a leader decides when history and dedupe records are old enough to be dropped.
@@ -497,6 +507,7 @@ type Command struct {
 	//	*Command_HoldHistory
 	//	*Command_CopySlots
 	//	*Command_PurgeSlots
+	//	*Command_ExpireKeys
 	Op            isCommand_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -681,6 +692,15 @@ func (x *Command) GetPurgeSlots() *PurgeSlots {
 	return nil
 }
 
+func (x *Command) GetExpireKeys() *ExpireKeys {
+	if x != nil {
+		if x, ok := x.Op.(*Command_ExpireKeys); ok {
+			return x.ExpireKeys
+		}
+	}
+	return nil
+}
+
 type isCommand_Op interface {
 	isCommand_Op()
 }
@@ -746,6 +766,11 @@ type Command_PurgeSlots struct {
 	PurgeSlots *PurgeSlots `protobuf:"bytes,16,opt,name=purge_slots,json=purgeSlots,proto3,oneof"`
 }
 
+type Command_ExpireKeys struct {
+	// Written from feature level 6 on.
+	ExpireKeys *ExpireKeys `protobuf:"bytes,17,opt,name=expire_keys,json=expireKeys,proto3,oneof"`
+}
+
 func (*Command_Put) isCommand_Op() {}
 
 func (*Command_Delete) isCommand_Op() {}
@@ -776,6 +801,8 @@ func (*Command_CopySlots) isCommand_Op() {}
 
 func (*Command_PurgeSlots) isCommand_Op() {}
 
+func (*Command_ExpireKeys) isCommand_Op() {}
+
 type Put struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -784,13 +811,16 @@ type Put struct {
 	// Apply only if the key's mod revision is this; 0: only if there is no key.
 	IfRevision *uint64 `protobuf:"varint,4,opt,name=if_revision,json=ifRevision,proto3,oneof" json:"if_revision,omitempty"`
 	// The fields below are written from feature level 5 on.
-	// Instead of `lease`: grant a key lease. With `add`, only if the put creates the key.
+	// Instead of `lease`: give the key a TTL. With `add`, only if the put creates the key.
 	Ttl *KeyTTL `protobuf:"bytes,5,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Instead of `value` and `lease`: add this to the key's decimal integer, and keep its lease. In a Txn, only the first
 	// write of `then` may have it. That write belongs to the anchor, so it is never prepared.
 	Add *int64 `protobuf:"zigzag64,6,opt,name=add,proto3,oneof" json:"add,omitempty"`
 	// From feature level 5 on: the version that the key has in another cluster; 0: the next version.
-	Version       uint64 `protobuf:"varint,7,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,7,opt,name=version,proto3" json:"version,omitempty"`
+	// The fields below are written from feature level 6 on.
+	KeepTtl       bool `protobuf:"varint,8,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`       // instead of `lease` and `ttl`: keep the key's TTL or lease
+	KeepValue     bool `protobuf:"varint,9,opt,name=keep_value,json=keepValue,proto3" json:"keep_value,omitempty"` // instead of `value`: the key must exist. Never in a Txn.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -874,12 +904,27 @@ func (x *Put) GetVersion() uint64 {
 	return 0
 }
 
-// KeyTTL describes a key lease: a lease in the slot of one key, which is removed when the key is overwritten or deleted.
+func (x *Put) GetKeepTtl() bool {
+	if x != nil {
+		return x.KeepTtl
+	}
+	return false
+}
+
+func (x *Put) GetKeepValue() bool {
+	if x != nil {
+		return x.KeepValue
+	}
+	return false
+}
+
+// KeyTTL is the TTL of one key. An entry without clock_ms grants a key lease for it: a lease in the key's slot, which is
+// removed when the key is overwritten or deleted.
 type KeyTTL struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	TtlMs uint64                 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	Owner uint64                 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"` // as in LeaseGrant
-	// Reject the put if the owner already has this many leases in the shard.
+	// Reject a key lease if the owner already has this many leases in the shard.
 	OwnerLimit    *uint32 `protobuf:"varint,3,opt,name=owner_limit,json=ownerLimit,proto3,oneof" json:"owner_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -936,6 +981,52 @@ func (x *KeyTTL) GetOwnerLimit() uint32 {
 	return 0
 }
 
+// ExpireKeys deletes those of the keys whose deadline is below the lease clock. Without keys, it only makes the leader
+// log the clock.
+type ExpireKeys struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keys          [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExpireKeys) Reset() {
+	*x = ExpireKeys{}
+	mi := &file_logpb_log_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExpireKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExpireKeys) ProtoMessage() {}
+
+func (x *ExpireKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_logpb_log_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExpireKeys.ProtoReflect.Descriptor instead.
+func (*ExpireKeys) Descriptor() ([]byte, []int) {
+	return file_logpb_log_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ExpireKeys) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 type Delete struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -946,7 +1037,7 @@ type Delete struct {
 
 func (x *Delete) Reset() {
 	*x = Delete{}
-	mi := &file_logpb_log_proto_msgTypes[7]
+	mi := &file_logpb_log_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -958,7 +1049,7 @@ func (x *Delete) String() string {
 func (*Delete) ProtoMessage() {}
 
 func (x *Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[7]
+	mi := &file_logpb_log_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -971,7 +1062,7 @@ func (x *Delete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delete.ProtoReflect.Descriptor instead.
 func (*Delete) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{7}
+	return file_logpb_log_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Delete) GetKey() []byte {
@@ -1003,7 +1094,7 @@ type DeleteRange struct {
 
 func (x *DeleteRange) Reset() {
 	*x = DeleteRange{}
-	mi := &file_logpb_log_proto_msgTypes[8]
+	mi := &file_logpb_log_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1015,7 +1106,7 @@ func (x *DeleteRange) String() string {
 func (*DeleteRange) ProtoMessage() {}
 
 func (x *DeleteRange) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[8]
+	mi := &file_logpb_log_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1028,7 +1119,7 @@ func (x *DeleteRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRange.ProtoReflect.Descriptor instead.
 func (*DeleteRange) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{8}
+	return file_logpb_log_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeleteRange) GetStart() []byte {
@@ -1087,7 +1178,7 @@ type Txn struct {
 
 func (x *Txn) Reset() {
 	*x = Txn{}
-	mi := &file_logpb_log_proto_msgTypes[9]
+	mi := &file_logpb_log_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1099,7 +1190,7 @@ func (x *Txn) String() string {
 func (*Txn) ProtoMessage() {}
 
 func (x *Txn) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[9]
+	mi := &file_logpb_log_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1112,7 +1203,7 @@ func (x *Txn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Txn.ProtoReflect.Descriptor instead.
 func (*Txn) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{9}
+	return file_logpb_log_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Txn) GetCompares() []*Compare {
@@ -1196,7 +1287,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_logpb_log_proto_msgTypes[10]
+	mi := &file_logpb_log_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1208,7 +1299,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[10]
+	mi := &file_logpb_log_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1221,7 +1312,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{10}
+	return file_logpb_log_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Fence) GetName() []byte {
@@ -1249,7 +1340,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_logpb_log_proto_msgTypes[11]
+	mi := &file_logpb_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1352,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[11]
+	mi := &file_logpb_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1365,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{11}
+	return file_logpb_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Read) GetKey() []byte {
@@ -1301,7 +1392,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_logpb_log_proto_msgTypes[12]
+	mi := &file_logpb_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1404,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[12]
+	mi := &file_logpb_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1417,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{12}
+	return file_logpb_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Range) GetStart() []byte {
@@ -1357,7 +1448,7 @@ type TxnID struct {
 
 func (x *TxnID) Reset() {
 	*x = TxnID{}
-	mi := &file_logpb_log_proto_msgTypes[13]
+	mi := &file_logpb_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1369,7 +1460,7 @@ func (x *TxnID) String() string {
 func (*TxnID) ProtoMessage() {}
 
 func (x *TxnID) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[13]
+	mi := &file_logpb_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1382,7 +1473,7 @@ func (x *TxnID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
 func (*TxnID) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{13}
+	return file_logpb_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TxnID) GetSlot() uint32 {
@@ -1426,7 +1517,7 @@ type Age struct {
 
 func (x *Age) Reset() {
 	*x = Age{}
-	mi := &file_logpb_log_proto_msgTypes[14]
+	mi := &file_logpb_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1438,7 +1529,7 @@ func (x *Age) String() string {
 func (*Age) ProtoMessage() {}
 
 func (x *Age) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[14]
+	mi := &file_logpb_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1451,7 +1542,7 @@ func (x *Age) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Age.ProtoReflect.Descriptor instead.
 func (*Age) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{14}
+	return file_logpb_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Age) GetRevision() uint64 {
@@ -1497,7 +1588,7 @@ type Prepare struct {
 
 func (x *Prepare) Reset() {
 	*x = Prepare{}
-	mi := &file_logpb_log_proto_msgTypes[15]
+	mi := &file_logpb_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1509,7 +1600,7 @@ func (x *Prepare) String() string {
 func (*Prepare) ProtoMessage() {}
 
 func (x *Prepare) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[15]
+	mi := &file_logpb_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1522,7 +1613,7 @@ func (x *Prepare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Prepare.ProtoReflect.Descriptor instead.
 func (*Prepare) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{15}
+	return file_logpb_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Prepare) GetId() *TxnID {
@@ -1586,7 +1677,7 @@ type BranchRejections struct {
 
 func (x *BranchRejections) Reset() {
 	*x = BranchRejections{}
-	mi := &file_logpb_log_proto_msgTypes[16]
+	mi := &file_logpb_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1598,7 +1689,7 @@ func (x *BranchRejections) String() string {
 func (*BranchRejections) ProtoMessage() {}
 
 func (x *BranchRejections) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[16]
+	mi := &file_logpb_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1611,7 +1702,7 @@ func (x *BranchRejections) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRejections.ProtoReflect.Descriptor instead.
 func (*BranchRejections) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{16}
+	return file_logpb_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BranchRejections) GetThen() uint32 {
@@ -1641,7 +1732,7 @@ type Decide struct {
 
 func (x *Decide) Reset() {
 	*x = Decide{}
-	mi := &file_logpb_log_proto_msgTypes[17]
+	mi := &file_logpb_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +1744,7 @@ func (x *Decide) String() string {
 func (*Decide) ProtoMessage() {}
 
 func (x *Decide) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[17]
+	mi := &file_logpb_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +1757,7 @@ func (x *Decide) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decide.ProtoReflect.Descriptor instead.
 func (*Decide) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{17}
+	return file_logpb_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Decide) GetId() *TxnID {
@@ -1715,7 +1806,7 @@ type Resolve struct {
 
 func (x *Resolve) Reset() {
 	*x = Resolve{}
-	mi := &file_logpb_log_proto_msgTypes[18]
+	mi := &file_logpb_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1727,7 +1818,7 @@ func (x *Resolve) String() string {
 func (*Resolve) ProtoMessage() {}
 
 func (x *Resolve) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[18]
+	mi := &file_logpb_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1740,7 +1831,7 @@ func (x *Resolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolve.ProtoReflect.Descriptor instead.
 func (*Resolve) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{18}
+	return file_logpb_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Resolve) GetId() *TxnID {
@@ -1795,7 +1886,7 @@ type Forget struct {
 
 func (x *Forget) Reset() {
 	*x = Forget{}
-	mi := &file_logpb_log_proto_msgTypes[19]
+	mi := &file_logpb_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1898,7 @@ func (x *Forget) String() string {
 func (*Forget) ProtoMessage() {}
 
 func (x *Forget) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[19]
+	mi := &file_logpb_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1911,7 @@ func (x *Forget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forget.ProtoReflect.Descriptor instead.
 func (*Forget) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{19}
+	return file_logpb_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Forget) GetIds() []*TxnID {
@@ -1844,7 +1935,7 @@ type Intent struct {
 
 func (x *Intent) Reset() {
 	*x = Intent{}
-	mi := &file_logpb_log_proto_msgTypes[20]
+	mi := &file_logpb_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1856,7 +1947,7 @@ func (x *Intent) String() string {
 func (*Intent) ProtoMessage() {}
 
 func (x *Intent) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[20]
+	mi := &file_logpb_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1869,7 +1960,7 @@ func (x *Intent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intent.ProtoReflect.Descriptor instead.
 func (*Intent) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{20}
+	return file_logpb_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Intent) GetPrepare() *Prepare {
@@ -1921,7 +2012,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_logpb_log_proto_msgTypes[21]
+	mi := &file_logpb_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2024,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[21]
+	mi := &file_logpb_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2037,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{21}
+	return file_logpb_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Decision) GetId() *TxnID {
@@ -1990,7 +2081,7 @@ type Anchor struct {
 
 func (x *Anchor) Reset() {
 	*x = Anchor{}
-	mi := &file_logpb_log_proto_msgTypes[22]
+	mi := &file_logpb_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +2093,7 @@ func (x *Anchor) String() string {
 func (*Anchor) ProtoMessage() {}
 
 func (x *Anchor) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[22]
+	mi := &file_logpb_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +2106,7 @@ func (x *Anchor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Anchor.ProtoReflect.Descriptor instead.
 func (*Anchor) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{22}
+	return file_logpb_log_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Anchor) GetShard() uint32 {
@@ -2060,7 +2151,7 @@ type Write struct {
 
 func (x *Write) Reset() {
 	*x = Write{}
-	mi := &file_logpb_log_proto_msgTypes[23]
+	mi := &file_logpb_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2072,7 +2163,7 @@ func (x *Write) String() string {
 func (*Write) ProtoMessage() {}
 
 func (x *Write) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[23]
+	mi := &file_logpb_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2085,7 +2176,7 @@ func (x *Write) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Write.ProtoReflect.Descriptor instead.
 func (*Write) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{23}
+	return file_logpb_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Write) GetOp() isWrite_Op {
@@ -2165,7 +2256,7 @@ type Compare struct {
 
 func (x *Compare) Reset() {
 	*x = Compare{}
-	mi := &file_logpb_log_proto_msgTypes[24]
+	mi := &file_logpb_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2177,7 +2268,7 @@ func (x *Compare) String() string {
 func (*Compare) ProtoMessage() {}
 
 func (x *Compare) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[24]
+	mi := &file_logpb_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2190,7 +2281,7 @@ func (x *Compare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Compare.ProtoReflect.Descriptor instead.
 func (*Compare) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{24}
+	return file_logpb_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Compare) GetKey() []byte {
@@ -2325,7 +2416,7 @@ type Unchanged struct {
 
 func (x *Unchanged) Reset() {
 	*x = Unchanged{}
-	mi := &file_logpb_log_proto_msgTypes[25]
+	mi := &file_logpb_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2337,7 +2428,7 @@ func (x *Unchanged) String() string {
 func (*Unchanged) ProtoMessage() {}
 
 func (x *Unchanged) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[25]
+	mi := &file_logpb_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2350,7 +2441,7 @@ func (x *Unchanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unchanged.ProtoReflect.Descriptor instead.
 func (*Unchanged) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{25}
+	return file_logpb_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Unchanged) GetEnd() []byte {
@@ -2405,7 +2496,7 @@ type Settle struct {
 
 func (x *Settle) Reset() {
 	*x = Settle{}
-	mi := &file_logpb_log_proto_msgTypes[26]
+	mi := &file_logpb_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2417,7 +2508,7 @@ func (x *Settle) String() string {
 func (*Settle) ProtoMessage() {}
 
 func (x *Settle) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[26]
+	mi := &file_logpb_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2430,7 +2521,7 @@ func (x *Settle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settle.ProtoReflect.Descriptor instead.
 func (*Settle) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{26}
+	return file_logpb_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Settle) GetClientId() uint64 {
@@ -2493,7 +2584,7 @@ type SlotStep struct {
 
 func (x *SlotStep) Reset() {
 	*x = SlotStep{}
-	mi := &file_logpb_log_proto_msgTypes[27]
+	mi := &file_logpb_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2505,7 +2596,7 @@ func (x *SlotStep) String() string {
 func (*SlotStep) ProtoMessage() {}
 
 func (x *SlotStep) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[27]
+	mi := &file_logpb_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2518,7 +2609,7 @@ func (x *SlotStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotStep.ProtoReflect.Descriptor instead.
 func (*SlotStep) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{27}
+	return file_logpb_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SlotStep) GetKind() SlotStep_Kind {
@@ -2559,7 +2650,7 @@ type Import struct {
 
 func (x *Import) Reset() {
 	*x = Import{}
-	mi := &file_logpb_log_proto_msgTypes[28]
+	mi := &file_logpb_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2571,7 +2662,7 @@ func (x *Import) String() string {
 func (*Import) ProtoMessage() {}
 
 func (x *Import) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[28]
+	mi := &file_logpb_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2584,7 +2675,7 @@ func (x *Import) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Import.ProtoReflect.Descriptor instead.
 func (*Import) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{28}
+	return file_logpb_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Import) GetVersions() []*Version {
@@ -2603,15 +2694,18 @@ type Version struct {
 	ModRevision    uint64                 `protobuf:"varint,4,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
 	Version        uint64                 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	// Only in CopySlots:
-	Lease         uint64 `protobuf:"fixed64,6,opt,name=lease,proto3" json:"lease,omitempty"`
-	Deleted       bool   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"` // a tombstone; only key and mod_revision are set
+	Lease   uint64 `protobuf:"fixed64,6,opt,name=lease,proto3" json:"lease,omitempty"`
+	Deleted bool   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"` // a tombstone; only key, mod_revision and `expired` are set
+	// The fields below are written from feature level 6 on.
+	Expired       bool    `protobuf:"varint,8,opt,name=expired,proto3" json:"expired,omitempty"` // the key was deleted because its TTL or lease expired
+	Expiry        *Expiry `protobuf:"bytes,9,opt,name=expiry,proto3" json:"expiry,omitempty"`    // also in an Import, which assigns a new lease ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Version) Reset() {
 	*x = Version{}
-	mi := &file_logpb_log_proto_msgTypes[29]
+	mi := &file_logpb_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2623,7 +2717,7 @@ func (x *Version) String() string {
 func (*Version) ProtoMessage() {}
 
 func (x *Version) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[29]
+	mi := &file_logpb_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2636,7 +2730,7 @@ func (x *Version) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Version.ProtoReflect.Descriptor instead.
 func (*Version) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{29}
+	return file_logpb_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Version) GetKey() []byte {
@@ -2688,6 +2782,81 @@ func (x *Version) GetDeleted() bool {
 	return false
 }
 
+func (x *Version) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
+}
+
+func (x *Version) GetExpiry() *Expiry {
+	if x != nil {
+		return x.Expiry
+	}
+	return nil
+}
+
+// Expiry is the TTL of a version that is copied to another shard. It has no deadline, because each shard has its own clock.
+type Expiry struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TtlMs         uint64                 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	LeftMs        int64                  `protobuf:"zigzag64,2,opt,name=left_ms,json=leftMs,proto3" json:"left_ms,omitempty"` // an upper bound on the remaining time; negative if the TTL has elapsed
+	Owner         uint64                 `protobuf:"varint,3,opt,name=owner,proto3" json:"owner,omitempty"`                   // as in LeaseGrant
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Expiry) Reset() {
+	*x = Expiry{}
+	mi := &file_logpb_log_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Expiry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Expiry) ProtoMessage() {}
+
+func (x *Expiry) ProtoReflect() protoreflect.Message {
+	mi := &file_logpb_log_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Expiry.ProtoReflect.Descriptor instead.
+func (*Expiry) Descriptor() ([]byte, []int) {
+	return file_logpb_log_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *Expiry) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
+}
+
+func (x *Expiry) GetLeftMs() int64 {
+	if x != nil {
+		return x.LeftMs
+	}
+	return 0
+}
+
+func (x *Expiry) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
 // CopySlots writes a piece of the data in slots that another shard is about to hand over (see Move in the cluster map).
 // The shard does not own the slots yet, so the data is invisible. Leases, locks and other records take effect with
 // Txn.take.
@@ -2716,7 +2885,7 @@ type CopySlots struct {
 
 func (x *CopySlots) Reset() {
 	*x = CopySlots{}
-	mi := &file_logpb_log_proto_msgTypes[30]
+	mi := &file_logpb_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2728,7 +2897,7 @@ func (x *CopySlots) String() string {
 func (*CopySlots) ProtoMessage() {}
 
 func (x *CopySlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[30]
+	mi := &file_logpb_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2741,7 +2910,7 @@ func (x *CopySlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopySlots.ProtoReflect.Descriptor instead.
 func (*CopySlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{30}
+	return file_logpb_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CopySlots) GetMove() uint64 {
@@ -2833,7 +3002,7 @@ type SlotRecord struct {
 
 func (x *SlotRecord) Reset() {
 	*x = SlotRecord{}
-	mi := &file_logpb_log_proto_msgTypes[31]
+	mi := &file_logpb_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +3014,7 @@ func (x *SlotRecord) String() string {
 func (*SlotRecord) ProtoMessage() {}
 
 func (x *SlotRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[31]
+	mi := &file_logpb_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +3027,7 @@ func (x *SlotRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotRecord.ProtoReflect.Descriptor instead.
 func (*SlotRecord) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{31}
+	return file_logpb_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SlotRecord) GetKind() SlotRecord_Kind {
@@ -2895,7 +3064,7 @@ type TakeSlots struct {
 
 func (x *TakeSlots) Reset() {
 	*x = TakeSlots{}
-	mi := &file_logpb_log_proto_msgTypes[32]
+	mi := &file_logpb_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2907,7 +3076,7 @@ func (x *TakeSlots) String() string {
 func (*TakeSlots) ProtoMessage() {}
 
 func (x *TakeSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[32]
+	mi := &file_logpb_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2920,7 +3089,7 @@ func (x *TakeSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeSlots.ProtoReflect.Descriptor instead.
 func (*TakeSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{32}
+	return file_logpb_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TakeSlots) GetMove() uint64 {
@@ -2965,7 +3134,7 @@ type ForeignSlots struct {
 
 func (x *ForeignSlots) Reset() {
 	*x = ForeignSlots{}
-	mi := &file_logpb_log_proto_msgTypes[33]
+	mi := &file_logpb_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2977,7 +3146,7 @@ func (x *ForeignSlots) String() string {
 func (*ForeignSlots) ProtoMessage() {}
 
 func (x *ForeignSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[33]
+	mi := &file_logpb_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2990,7 +3159,7 @@ func (x *ForeignSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForeignSlots.ProtoReflect.Descriptor instead.
 func (*ForeignSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{33}
+	return file_logpb_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ForeignSlots) GetSlots() []byte {
@@ -3076,7 +3245,7 @@ type PurgeSlots struct {
 
 func (x *PurgeSlots) Reset() {
 	*x = PurgeSlots{}
-	mi := &file_logpb_log_proto_msgTypes[34]
+	mi := &file_logpb_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3088,7 +3257,7 @@ func (x *PurgeSlots) String() string {
 func (*PurgeSlots) ProtoMessage() {}
 
 func (x *PurgeSlots) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[34]
+	mi := &file_logpb_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3101,7 +3270,7 @@ func (x *PurgeSlots) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeSlots.ProtoReflect.Descriptor instead.
 func (*PurgeSlots) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{34}
+	return file_logpb_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PurgeSlots) GetLimit() uint32 {
@@ -3133,7 +3302,7 @@ type HoldHistory struct {
 
 func (x *HoldHistory) Reset() {
 	*x = HoldHistory{}
-	mi := &file_logpb_log_proto_msgTypes[35]
+	mi := &file_logpb_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3145,7 +3314,7 @@ func (x *HoldHistory) String() string {
 func (*HoldHistory) ProtoMessage() {}
 
 func (x *HoldHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[35]
+	mi := &file_logpb_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3158,7 +3327,7 @@ func (x *HoldHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldHistory.ProtoReflect.Descriptor instead.
 func (*HoldHistory) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{35}
+	return file_logpb_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *HoldHistory) GetId() uint64 {
@@ -3200,7 +3369,7 @@ type HistoryHold struct {
 
 func (x *HistoryHold) Reset() {
 	*x = HistoryHold{}
-	mi := &file_logpb_log_proto_msgTypes[36]
+	mi := &file_logpb_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3212,7 +3381,7 @@ func (x *HistoryHold) String() string {
 func (*HistoryHold) ProtoMessage() {}
 
 func (x *HistoryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[36]
+	mi := &file_logpb_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3225,7 +3394,7 @@ func (x *HistoryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryHold.ProtoReflect.Descriptor instead.
 func (*HistoryHold) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{36}
+	return file_logpb_log_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *HistoryHold) GetSince() uint64 {
@@ -3256,6 +3425,7 @@ type LeaseOp struct {
 	//	*LeaseOp_Forget
 	//	*LeaseOp_Checkpoint
 	//	*LeaseOp_DiscardCheckpoints
+	//	*LeaseOp_GrantForKeys
 	Op            isLeaseOp_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3263,7 +3433,7 @@ type LeaseOp struct {
 
 func (x *LeaseOp) Reset() {
 	*x = LeaseOp{}
-	mi := &file_logpb_log_proto_msgTypes[37]
+	mi := &file_logpb_log_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3275,7 +3445,7 @@ func (x *LeaseOp) String() string {
 func (*LeaseOp) ProtoMessage() {}
 
 func (x *LeaseOp) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[37]
+	mi := &file_logpb_log_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3288,7 +3458,7 @@ func (x *LeaseOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseOp.ProtoReflect.Descriptor instead.
 func (*LeaseOp) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{37}
+	return file_logpb_log_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseOp) GetOp() isLeaseOp_Op {
@@ -3370,6 +3540,15 @@ func (x *LeaseOp) GetDiscardCheckpoints() *LeaseDiscardCheckpoints {
 	return nil
 }
 
+func (x *LeaseOp) GetGrantForKeys() *LeaseGrantForKeys {
+	if x != nil {
+		if x, ok := x.Op.(*LeaseOp_GrantForKeys); ok {
+			return x.GrantForKeys
+		}
+	}
+	return nil
+}
+
 type isLeaseOp_Op interface {
 	isLeaseOp_Op()
 }
@@ -3407,6 +3586,11 @@ type LeaseOp_DiscardCheckpoints struct {
 	DiscardCheckpoints *LeaseDiscardCheckpoints `protobuf:"bytes,8,opt,name=discard_checkpoints,json=discardCheckpoints,proto3,oneof"`
 }
 
+type LeaseOp_GrantForKeys struct {
+	// Written from feature level 6 on.
+	GrantForKeys *LeaseGrantForKeys `protobuf:"bytes,9,opt,name=grant_for_keys,json=grantForKeys,proto3,oneof"`
+}
+
 func (*LeaseOp_Grant) isLeaseOp_Op() {}
 
 func (*LeaseOp_End) isLeaseOp_Op() {}
@@ -3423,6 +3607,8 @@ func (*LeaseOp_Checkpoint) isLeaseOp_Op() {}
 
 func (*LeaseOp_DiscardCheckpoints) isLeaseOp_Op() {}
 
+func (*LeaseOp_GrantForKeys) isLeaseOp_Op() {}
+
 // LeaseGrant grants a lease with the given owner slot.
 type LeaseGrant struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3436,7 +3622,7 @@ type LeaseGrant struct {
 
 func (x *LeaseGrant) Reset() {
 	*x = LeaseGrant{}
-	mi := &file_logpb_log_proto_msgTypes[38]
+	mi := &file_logpb_log_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3448,7 +3634,7 @@ func (x *LeaseGrant) String() string {
 func (*LeaseGrant) ProtoMessage() {}
 
 func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[38]
+	mi := &file_logpb_log_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3461,7 +3647,7 @@ func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrant.ProtoReflect.Descriptor instead.
 func (*LeaseGrant) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{38}
+	return file_logpb_log_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseGrant) GetSlot() uint32 {
@@ -3492,6 +3678,51 @@ func (x *LeaseGrant) GetCopy() bool {
 	return false
 }
 
+// LeaseGrantForKeys grants the leases that keys with a TTL report, so that they can be renewed.
+type LeaseGrantForKeys struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Leases        []uint64               `protobuf:"fixed64,1,rep,packed,name=leases,proto3" json:"leases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseGrantForKeys) Reset() {
+	*x = LeaseGrantForKeys{}
+	mi := &file_logpb_log_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseGrantForKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseGrantForKeys) ProtoMessage() {}
+
+func (x *LeaseGrantForKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_logpb_log_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseGrantForKeys.ProtoReflect.Descriptor instead.
+func (*LeaseGrantForKeys) Descriptor() ([]byte, []int) {
+	return file_logpb_log_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *LeaseGrantForKeys) GetLeases() []uint64 {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
 // LeaseEnd revokes or expires leases. They lose their lock tickets, and no more keys can be attached to them.
 type LeaseEnd struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -3508,7 +3739,7 @@ type LeaseEnd struct {
 
 func (x *LeaseEnd) Reset() {
 	*x = LeaseEnd{}
-	mi := &file_logpb_log_proto_msgTypes[39]
+	mi := &file_logpb_log_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +3751,7 @@ func (x *LeaseEnd) String() string {
 func (*LeaseEnd) ProtoMessage() {}
 
 func (x *LeaseEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[39]
+	mi := &file_logpb_log_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +3764,7 @@ func (x *LeaseEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseEnd.ProtoReflect.Descriptor instead.
 func (*LeaseEnd) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{39}
+	return file_logpb_log_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LeaseEnd) GetLeases() []uint64 {
@@ -3568,7 +3799,7 @@ type LeaseRegisterSlot struct {
 
 func (x *LeaseRegisterSlot) Reset() {
 	*x = LeaseRegisterSlot{}
-	mi := &file_logpb_log_proto_msgTypes[40]
+	mi := &file_logpb_log_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3580,7 +3811,7 @@ func (x *LeaseRegisterSlot) String() string {
 func (*LeaseRegisterSlot) ProtoMessage() {}
 
 func (x *LeaseRegisterSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[40]
+	mi := &file_logpb_log_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3593,7 +3824,7 @@ func (x *LeaseRegisterSlot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRegisterSlot.ProtoReflect.Descriptor instead.
 func (*LeaseRegisterSlot) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{40}
+	return file_logpb_log_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseRegisterSlot) GetLease() uint64 {
@@ -3627,7 +3858,7 @@ type LeaseAttach struct {
 
 func (x *LeaseAttach) Reset() {
 	*x = LeaseAttach{}
-	mi := &file_logpb_log_proto_msgTypes[41]
+	mi := &file_logpb_log_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3639,7 +3870,7 @@ func (x *LeaseAttach) String() string {
 func (*LeaseAttach) ProtoMessage() {}
 
 func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[41]
+	mi := &file_logpb_log_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3652,7 +3883,7 @@ func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttach.ProtoReflect.Descriptor instead.
 func (*LeaseAttach) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{41}
+	return file_logpb_log_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseAttach) GetLease() uint64 {
@@ -3701,7 +3932,7 @@ type LeaseDrop struct {
 
 func (x *LeaseDrop) Reset() {
 	*x = LeaseDrop{}
-	mi := &file_logpb_log_proto_msgTypes[42]
+	mi := &file_logpb_log_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3713,7 +3944,7 @@ func (x *LeaseDrop) String() string {
 func (*LeaseDrop) ProtoMessage() {}
 
 func (x *LeaseDrop) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[42]
+	mi := &file_logpb_log_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3726,7 +3957,7 @@ func (x *LeaseDrop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDrop.ProtoReflect.Descriptor instead.
 func (*LeaseDrop) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{42}
+	return file_logpb_log_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LeaseDrop) GetSlots() []*LeaseSlot {
@@ -3747,13 +3978,14 @@ type LeaseSlot struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Lease         uint64                 `protobuf:"fixed64,1,opt,name=lease,proto3" json:"lease,omitempty"`
 	Slot          uint32                 `protobuf:"varint,2,opt,name=slot,proto3" json:"slot,omitempty"`
+	Expired       bool                   `protobuf:"varint,3,opt,name=expired,proto3" json:"expired,omitempty"` // see Lease.expired
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LeaseSlot) Reset() {
 	*x = LeaseSlot{}
-	mi := &file_logpb_log_proto_msgTypes[43]
+	mi := &file_logpb_log_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3765,7 +3997,7 @@ func (x *LeaseSlot) String() string {
 func (*LeaseSlot) ProtoMessage() {}
 
 func (x *LeaseSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[43]
+	mi := &file_logpb_log_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3778,7 +4010,7 @@ func (x *LeaseSlot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSlot.ProtoReflect.Descriptor instead.
 func (*LeaseSlot) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{43}
+	return file_logpb_log_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *LeaseSlot) GetLease() uint64 {
@@ -3795,6 +4027,13 @@ func (x *LeaseSlot) GetSlot() uint32 {
 	return 0
 }
 
+func (x *LeaseSlot) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
+}
+
 // LeaseForget drops ended leases without any keys or attachments left.
 type LeaseForget struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3805,7 +4044,7 @@ type LeaseForget struct {
 
 func (x *LeaseForget) Reset() {
 	*x = LeaseForget{}
-	mi := &file_logpb_log_proto_msgTypes[44]
+	mi := &file_logpb_log_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3817,7 +4056,7 @@ func (x *LeaseForget) String() string {
 func (*LeaseForget) ProtoMessage() {}
 
 func (x *LeaseForget) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[44]
+	mi := &file_logpb_log_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3830,7 +4069,7 @@ func (x *LeaseForget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseForget.ProtoReflect.Descriptor instead.
 func (*LeaseForget) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{44}
+	return file_logpb_log_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaseForget) GetLeases() []uint64 {
@@ -3855,7 +4094,7 @@ type LeaseCheckpoint struct {
 
 func (x *LeaseCheckpoint) Reset() {
 	*x = LeaseCheckpoint{}
-	mi := &file_logpb_log_proto_msgTypes[45]
+	mi := &file_logpb_log_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3867,7 +4106,7 @@ func (x *LeaseCheckpoint) String() string {
 func (*LeaseCheckpoint) ProtoMessage() {}
 
 func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[45]
+	mi := &file_logpb_log_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3880,7 +4119,7 @@ func (x *LeaseCheckpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseCheckpoint.ProtoReflect.Descriptor instead.
 func (*LeaseCheckpoint) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{45}
+	return file_logpb_log_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaseCheckpoint) GetTerm() uint64 {
@@ -3929,7 +4168,7 @@ type LeaseElapsed struct {
 
 func (x *LeaseElapsed) Reset() {
 	*x = LeaseElapsed{}
-	mi := &file_logpb_log_proto_msgTypes[46]
+	mi := &file_logpb_log_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3941,7 +4180,7 @@ func (x *LeaseElapsed) String() string {
 func (*LeaseElapsed) ProtoMessage() {}
 
 func (x *LeaseElapsed) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[46]
+	mi := &file_logpb_log_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3954,7 +4193,7 @@ func (x *LeaseElapsed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseElapsed.ProtoReflect.Descriptor instead.
 func (*LeaseElapsed) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{46}
+	return file_logpb_log_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *LeaseElapsed) GetLease() uint64 {
@@ -3980,7 +4219,7 @@ type LeaseDiscardCheckpoints struct {
 
 func (x *LeaseDiscardCheckpoints) Reset() {
 	*x = LeaseDiscardCheckpoints{}
-	mi := &file_logpb_log_proto_msgTypes[47]
+	mi := &file_logpb_log_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3992,7 +4231,7 @@ func (x *LeaseDiscardCheckpoints) String() string {
 func (*LeaseDiscardCheckpoints) ProtoMessage() {}
 
 func (x *LeaseDiscardCheckpoints) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[47]
+	mi := &file_logpb_log_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4005,7 +4244,7 @@ func (x *LeaseDiscardCheckpoints) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDiscardCheckpoints.ProtoReflect.Descriptor instead.
 func (*LeaseDiscardCheckpoints) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{47}
+	return file_logpb_log_proto_rawDescGZIP(), []int{50}
 }
 
 // Lease is the record of a lease in its owner slot.
@@ -4022,13 +4261,14 @@ type Lease struct {
 	ClockMs       uint64 `protobuf:"varint,7,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	ForKey        bool   `protobuf:"varint,8,opt,name=for_key,json=forKey,proto3" json:"for_key,omitempty"` // see KeyTTL
 	Copy          bool   `protobuf:"varint,9,opt,name=copy,proto3" json:"copy,omitempty"`                   // as in LeaseGrant
+	Expired       bool   `protobuf:"varint,10,opt,name=expired,proto3" json:"expired,omitempty"`            // from feature level 6 on: it is ending because it has expired
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_logpb_log_proto_msgTypes[48]
+	mi := &file_logpb_log_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4280,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[48]
+	mi := &file_logpb_log_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4293,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{48}
+	return file_logpb_log_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Lease) GetTtlMs() uint64 {
@@ -4119,6 +4359,13 @@ func (x *Lease) GetCopy() bool {
 	return false
 }
 
+func (x *Lease) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
+}
+
 // LockOp acquires, releases or updates a lock, or ends its delay.
 type LockOp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4136,7 +4383,7 @@ type LockOp struct {
 
 func (x *LockOp) Reset() {
 	*x = LockOp{}
-	mi := &file_logpb_log_proto_msgTypes[49]
+	mi := &file_logpb_log_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4148,7 +4395,7 @@ func (x *LockOp) String() string {
 func (*LockOp) ProtoMessage() {}
 
 func (x *LockOp) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[49]
+	mi := &file_logpb_log_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4161,7 +4408,7 @@ func (x *LockOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockOp.ProtoReflect.Descriptor instead.
 func (*LockOp) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{49}
+	return file_logpb_log_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *LockOp) GetName() []byte {
@@ -4266,7 +4513,7 @@ type LockAcquire struct {
 
 func (x *LockAcquire) Reset() {
 	*x = LockAcquire{}
-	mi := &file_logpb_log_proto_msgTypes[50]
+	mi := &file_logpb_log_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4278,7 +4525,7 @@ func (x *LockAcquire) String() string {
 func (*LockAcquire) ProtoMessage() {}
 
 func (x *LockAcquire) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[50]
+	mi := &file_logpb_log_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4291,7 +4538,7 @@ func (x *LockAcquire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockAcquire.ProtoReflect.Descriptor instead.
 func (*LockAcquire) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{50}
+	return file_logpb_log_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LockAcquire) GetLease() uint64 {
@@ -4375,7 +4622,7 @@ type LockRelease struct {
 
 func (x *LockRelease) Reset() {
 	*x = LockRelease{}
-	mi := &file_logpb_log_proto_msgTypes[51]
+	mi := &file_logpb_log_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4387,7 +4634,7 @@ func (x *LockRelease) String() string {
 func (*LockRelease) ProtoMessage() {}
 
 func (x *LockRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[51]
+	mi := &file_logpb_log_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4400,7 +4647,7 @@ func (x *LockRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockRelease.ProtoReflect.Descriptor instead.
 func (*LockRelease) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{51}
+	return file_logpb_log_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *LockRelease) GetToken() uint64 {
@@ -4430,7 +4677,7 @@ type LockUpdate struct {
 
 func (x *LockUpdate) Reset() {
 	*x = LockUpdate{}
-	mi := &file_logpb_log_proto_msgTypes[52]
+	mi := &file_logpb_log_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4442,7 +4689,7 @@ func (x *LockUpdate) String() string {
 func (*LockUpdate) ProtoMessage() {}
 
 func (x *LockUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[52]
+	mi := &file_logpb_log_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4455,7 +4702,7 @@ func (x *LockUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockUpdate.ProtoReflect.Descriptor instead.
 func (*LockUpdate) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{52}
+	return file_logpb_log_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *LockUpdate) GetToken() uint64 {
@@ -4489,7 +4736,7 @@ type LockEndDelay struct {
 
 func (x *LockEndDelay) Reset() {
 	*x = LockEndDelay{}
-	mi := &file_logpb_log_proto_msgTypes[53]
+	mi := &file_logpb_log_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4501,7 +4748,7 @@ func (x *LockEndDelay) String() string {
 func (*LockEndDelay) ProtoMessage() {}
 
 func (x *LockEndDelay) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[53]
+	mi := &file_logpb_log_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4514,7 +4761,7 @@ func (x *LockEndDelay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockEndDelay.ProtoReflect.Descriptor instead.
 func (*LockEndDelay) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{53}
+	return file_logpb_log_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LockEndDelay) GetSince() uint64 {
@@ -4536,7 +4783,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_logpb_log_proto_msgTypes[54]
+	mi := &file_logpb_log_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4548,7 +4795,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_logpb_log_proto_msgTypes[54]
+	mi := &file_logpb_log_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4561,7 +4808,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_logpb_log_proto_rawDescGZIP(), []int{54}
+	return file_logpb_log_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Ticket) GetAcquire() *LockAcquire {
@@ -4590,7 +4837,7 @@ var File_logpb_log_proto protoreflect.FileDescriptor
 const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"\x0flogpb/log.proto\x12\n" +
-	"kvd.log.v1\"\xf7\x02\n" +
+	"kvd.log.v1\"\x92\x03\n" +
 	"\x05Entry\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12#\n" +
 	"\rbase_revision\x18\x02 \x01(\x04R\fbaseRevision\x12.\n" +
@@ -4600,7 +4847,8 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x06groups\x18\t \x03(\v2\x11.kvd.log.v1.GroupR\x06groups\x12=\n" +
 	"\rrevision_ages\x18\n" +
 	" \x01(\v2\x18.kvd.log.v1.RevisionAgesR\frevisionAges\x127\n" +
-	"\x18lease_ids_from_revisions\x18\v \x01(\bR\x15leaseIdsFromRevisionsJ\x04\b\x03\x10\x04J\x04\b\x05\x10\x06J\x04\b\b\x10\t\"A\n" +
+	"\x18lease_ids_from_revisions\x18\v \x01(\bR\x15leaseIdsFromRevisions\x12\x19\n" +
+	"\bclock_ms\x18\f \x01(\x04R\aclockMsJ\x04\b\x03\x10\x04J\x04\b\x05\x10\x06J\x04\b\b\x10\t\"A\n" +
 	"\fRevisionAges\x121\n" +
 	"\asamples\x18\x01 \x03(\v2\x17.kvd.log.v1.RevisionAgeR\asamples\"@\n" +
 	"\vRevisionAge\x12\x1a\n" +
@@ -4610,7 +4858,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\tclient_id\x18\x01 \x01(\x06R\bclientId\x12\x14\n" +
 	"\x05acked\x18\x02 \x01(\x04R\x05acked\x12\x1b\n" +
 	"\tfirst_rev\x18\x03 \x01(\x04R\bfirstRev\x12/\n" +
-	"\bcommands\x18\x04 \x03(\v2\x13.kvd.log.v1.CommandR\bcommands\"\x86\x06\n" +
+	"\bcommands\x18\x04 \x03(\v2\x13.kvd.log.v1.CommandR\bcommands\"\xc1\x06\n" +
 	"\aCommand\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12#\n" +
 	"\x03put\x18\x02 \x01(\v2\x0f.kvd.log.v1.PutH\x00R\x03put\x12,\n" +
@@ -4630,8 +4878,10 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"copy_slots\x18\x0f \x01(\v2\x15.kvd.log.v1.CopySlotsH\x00R\tcopySlots\x129\n" +
 	"\vpurge_slots\x18\x10 \x01(\v2\x16.kvd.log.v1.PurgeSlotsH\x00R\n" +
-	"purgeSlotsB\x04\n" +
-	"\x02opJ\x04\b\x11\x10\x15\"\xd8\x01\n" +
+	"purgeSlots\x129\n" +
+	"\vexpire_keys\x18\x11 \x01(\v2\x16.kvd.log.v1.ExpireKeysH\x00R\n" +
+	"expireKeysB\x04\n" +
+	"\x02opJ\x04\b\x12\x10\x15\"\x92\x02\n" +
 	"\x03Put\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
@@ -4640,7 +4890,10 @@ const file_logpb_log_proto_rawDesc = "" +
 	"ifRevision\x88\x01\x01\x12$\n" +
 	"\x03ttl\x18\x05 \x01(\v2\x12.kvd.log.v1.KeyTTLR\x03ttl\x12\x15\n" +
 	"\x03add\x18\x06 \x01(\x12H\x01R\x03add\x88\x01\x01\x12\x18\n" +
-	"\aversion\x18\a \x01(\x04R\aversionB\x0e\n" +
+	"\aversion\x18\a \x01(\x04R\aversion\x12\x19\n" +
+	"\bkeep_ttl\x18\b \x01(\bR\akeepTtl\x12\x1d\n" +
+	"\n" +
+	"keep_value\x18\t \x01(\bR\tkeepValueB\x0e\n" +
 	"\f_if_revisionB\x06\n" +
 	"\x04_add\"k\n" +
 	"\x06KeyTTL\x12\x15\n" +
@@ -4648,7 +4901,10 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x05owner\x18\x02 \x01(\x04R\x05owner\x12$\n" +
 	"\vowner_limit\x18\x03 \x01(\rH\x00R\n" +
 	"ownerLimit\x88\x01\x01B\x0e\n" +
-	"\f_owner_limit\"P\n" +
+	"\f_owner_limit\" \n" +
+	"\n" +
+	"ExpireKeys\x12\x12\n" +
+	"\x04keys\x18\x01 \x03(\fR\x04keys\"P\n" +
 	"\x06Delete\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12$\n" +
 	"\vif_revision\x18\x02 \x01(\x04H\x00R\n" +
@@ -4784,7 +5040,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"KIND_ADOPT\x10\x04\"9\n" +
 	"\x06Import\x12/\n" +
-	"\bversions\x18\x01 \x03(\v2\x13.kvd.log.v1.VersionR\bversions\"\xc7\x01\n" +
+	"\bversions\x18\x01 \x03(\v2\x13.kvd.log.v1.VersionR\bversions\"\x8d\x02\n" +
 	"\aVersion\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12'\n" +
@@ -4792,7 +5048,13 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\fmod_revision\x18\x04 \x01(\x04R\vmodRevision\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05lease\x18\x06 \x01(\x06R\x05lease\x12\x18\n" +
-	"\adeleted\x18\a \x01(\bR\adeleted\"\xf4\x02\n" +
+	"\adeleted\x18\a \x01(\bR\adeleted\x12\x18\n" +
+	"\aexpired\x18\b \x01(\bR\aexpired\x12*\n" +
+	"\x06expiry\x18\t \x01(\v2\x12.kvd.log.v1.ExpiryR\x06expiry\"N\n" +
+	"\x06Expiry\x12\x15\n" +
+	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x17\n" +
+	"\aleft_ms\x18\x02 \x01(\x12R\x06leftMs\x12\x14\n" +
+	"\x05owner\x18\x03 \x01(\x04R\x05owner\"\xf4\x02\n" +
 	"\tCopySlots\x12\x12\n" +
 	"\x04move\x18\x01 \x01(\x04R\x04move\x12\x14\n" +
 	"\x05piece\x18\x02 \x01(\x04R\x05piece\x12\x14\n" +
@@ -4845,7 +5107,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x04term\x18\x04 \x01(\x04R\x04term\":\n" +
 	"\vHistoryHold\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x04R\x05since\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xd9\x03\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\"\xa0\x04\n" +
 	"\aLeaseOp\x12.\n" +
 	"\x05grant\x18\x01 \x01(\v2\x16.kvd.log.v1.LeaseGrantH\x00R\x05grant\x12(\n" +
 	"\x03end\x18\x02 \x01(\v2\x14.kvd.log.v1.LeaseEndH\x00R\x03end\x12D\n" +
@@ -4856,14 +5118,17 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\n" +
 	"checkpoint\x18\a \x01(\v2\x1b.kvd.log.v1.LeaseCheckpointH\x00R\n" +
 	"checkpoint\x12V\n" +
-	"\x13discard_checkpoints\x18\b \x01(\v2#.kvd.log.v1.LeaseDiscardCheckpointsH\x00R\x12discardCheckpointsB\x04\n" +
+	"\x13discard_checkpoints\x18\b \x01(\v2#.kvd.log.v1.LeaseDiscardCheckpointsH\x00R\x12discardCheckpoints\x12E\n" +
+	"\x0egrant_for_keys\x18\t \x01(\v2\x1d.kvd.log.v1.LeaseGrantForKeysH\x00R\fgrantForKeysB\x04\n" +
 	"\x02op\"a\n" +
 	"\n" +
 	"LeaseGrant\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\x04R\x05owner\x12\x12\n" +
-	"\x04copy\x18\x04 \x01(\bR\x04copy\"N\n" +
+	"\x04copy\x18\x04 \x01(\bR\x04copy\"+\n" +
+	"\x11LeaseGrantForKeys\x12\x16\n" +
+	"\x06leases\x18\x01 \x03(\x06R\x06leases\"N\n" +
 	"\bLeaseEnd\x12\x16\n" +
 	"\x06leases\x18\x01 \x03(\x06R\x06leases\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
@@ -4879,10 +5144,11 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x06layout\x18\x05 \x01(\x04R\x06layout\"N\n" +
 	"\tLeaseDrop\x12+\n" +
 	"\x05slots\x18\x01 \x03(\v2\x15.kvd.log.v1.LeaseSlotR\x05slots\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"5\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"O\n" +
 	"\tLeaseSlot\x12\x14\n" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x12\n" +
-	"\x04slot\x18\x02 \x01(\rR\x04slot\"%\n" +
+	"\x04slot\x18\x02 \x01(\rR\x04slot\x12\x18\n" +
+	"\aexpired\x18\x03 \x01(\bR\aexpired\"%\n" +
 	"\vLeaseForget\x12\x16\n" +
 	"\x06leases\x18\x01 \x03(\x06R\x06leases\"\x9a\x01\n" +
 	"\x0fLeaseCheckpoint\x12\x12\n" +
@@ -4895,7 +5161,7 @@ const file_logpb_log_proto_rawDesc = "" +
 	"\x05lease\x18\x01 \x01(\x06R\x05lease\x12\x1d\n" +
 	"\n" +
 	"elapsed_ms\x18\x02 \x01(\x04R\telapsedMs\"\x19\n" +
-	"\x17LeaseDiscardCheckpoints\"\xe5\x01\n" +
+	"\x17LeaseDiscardCheckpoints\"\xff\x01\n" +
 	"\x05Lease\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
@@ -4906,7 +5172,9 @@ const file_logpb_log_proto_rawDesc = "" +
 	"elapsed_ms\x18\x06 \x01(\x04R\telapsedMs\x12\x19\n" +
 	"\bclock_ms\x18\a \x01(\x04R\aclockMs\x12\x17\n" +
 	"\afor_key\x18\b \x01(\bR\x06forKey\x12\x12\n" +
-	"\x04copy\x18\t \x01(\bR\x04copy\"\xf7\x01\n" +
+	"\x04copy\x18\t \x01(\bR\x04copy\x12\x18\n" +
+	"\aexpired\x18\n" +
+	" \x01(\bR\aexpired\"\xf7\x01\n" +
 	"\x06LockOp\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x123\n" +
 	"\aacquire\x18\x02 \x01(\v2\x17.kvd.log.v1.LockAcquireH\x00R\aacquire\x123\n" +
@@ -4961,7 +5229,7 @@ func file_logpb_log_proto_rawDescGZIP() []byte {
 }
 
 var file_logpb_log_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_logpb_log_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
+var file_logpb_log_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_logpb_log_proto_goTypes = []any{
 	(Relation)(0),                   // 0: kvd.log.v1.Relation
 	(SlotStep_Kind)(0),              // 1: kvd.log.v1.SlotStep.Kind
@@ -4973,54 +5241,57 @@ var file_logpb_log_proto_goTypes = []any{
 	(*Command)(nil),                 // 7: kvd.log.v1.Command
 	(*Put)(nil),                     // 8: kvd.log.v1.Put
 	(*KeyTTL)(nil),                  // 9: kvd.log.v1.KeyTTL
-	(*Delete)(nil),                  // 10: kvd.log.v1.Delete
-	(*DeleteRange)(nil),             // 11: kvd.log.v1.DeleteRange
-	(*Txn)(nil),                     // 12: kvd.log.v1.Txn
-	(*Fence)(nil),                   // 13: kvd.log.v1.Fence
-	(*Read)(nil),                    // 14: kvd.log.v1.Read
-	(*Range)(nil),                   // 15: kvd.log.v1.Range
-	(*TxnID)(nil),                   // 16: kvd.log.v1.TxnID
-	(*Age)(nil),                     // 17: kvd.log.v1.Age
-	(*Prepare)(nil),                 // 18: kvd.log.v1.Prepare
-	(*BranchRejections)(nil),        // 19: kvd.log.v1.BranchRejections
-	(*Decide)(nil),                  // 20: kvd.log.v1.Decide
-	(*Resolve)(nil),                 // 21: kvd.log.v1.Resolve
-	(*Forget)(nil),                  // 22: kvd.log.v1.Forget
-	(*Intent)(nil),                  // 23: kvd.log.v1.Intent
-	(*Decision)(nil),                // 24: kvd.log.v1.Decision
-	(*Anchor)(nil),                  // 25: kvd.log.v1.Anchor
-	(*Write)(nil),                   // 26: kvd.log.v1.Write
-	(*Compare)(nil),                 // 27: kvd.log.v1.Compare
-	(*Unchanged)(nil),               // 28: kvd.log.v1.Unchanged
-	(*Settle)(nil),                  // 29: kvd.log.v1.Settle
-	(*SlotStep)(nil),                // 30: kvd.log.v1.SlotStep
-	(*Import)(nil),                  // 31: kvd.log.v1.Import
-	(*Version)(nil),                 // 32: kvd.log.v1.Version
-	(*CopySlots)(nil),               // 33: kvd.log.v1.CopySlots
-	(*SlotRecord)(nil),              // 34: kvd.log.v1.SlotRecord
-	(*TakeSlots)(nil),               // 35: kvd.log.v1.TakeSlots
-	(*ForeignSlots)(nil),            // 36: kvd.log.v1.ForeignSlots
-	(*PurgeSlots)(nil),              // 37: kvd.log.v1.PurgeSlots
-	(*HoldHistory)(nil),             // 38: kvd.log.v1.HoldHistory
-	(*HistoryHold)(nil),             // 39: kvd.log.v1.HistoryHold
-	(*LeaseOp)(nil),                 // 40: kvd.log.v1.LeaseOp
-	(*LeaseGrant)(nil),              // 41: kvd.log.v1.LeaseGrant
-	(*LeaseEnd)(nil),                // 42: kvd.log.v1.LeaseEnd
-	(*LeaseRegisterSlot)(nil),       // 43: kvd.log.v1.LeaseRegisterSlot
-	(*LeaseAttach)(nil),             // 44: kvd.log.v1.LeaseAttach
-	(*LeaseDrop)(nil),               // 45: kvd.log.v1.LeaseDrop
-	(*LeaseSlot)(nil),               // 46: kvd.log.v1.LeaseSlot
-	(*LeaseForget)(nil),             // 47: kvd.log.v1.LeaseForget
-	(*LeaseCheckpoint)(nil),         // 48: kvd.log.v1.LeaseCheckpoint
-	(*LeaseElapsed)(nil),            // 49: kvd.log.v1.LeaseElapsed
-	(*LeaseDiscardCheckpoints)(nil), // 50: kvd.log.v1.LeaseDiscardCheckpoints
-	(*Lease)(nil),                   // 51: kvd.log.v1.Lease
-	(*LockOp)(nil),                  // 52: kvd.log.v1.LockOp
-	(*LockAcquire)(nil),             // 53: kvd.log.v1.LockAcquire
-	(*LockRelease)(nil),             // 54: kvd.log.v1.LockRelease
-	(*LockUpdate)(nil),              // 55: kvd.log.v1.LockUpdate
-	(*LockEndDelay)(nil),            // 56: kvd.log.v1.LockEndDelay
-	(*Ticket)(nil),                  // 57: kvd.log.v1.Ticket
+	(*ExpireKeys)(nil),              // 10: kvd.log.v1.ExpireKeys
+	(*Delete)(nil),                  // 11: kvd.log.v1.Delete
+	(*DeleteRange)(nil),             // 12: kvd.log.v1.DeleteRange
+	(*Txn)(nil),                     // 13: kvd.log.v1.Txn
+	(*Fence)(nil),                   // 14: kvd.log.v1.Fence
+	(*Read)(nil),                    // 15: kvd.log.v1.Read
+	(*Range)(nil),                   // 16: kvd.log.v1.Range
+	(*TxnID)(nil),                   // 17: kvd.log.v1.TxnID
+	(*Age)(nil),                     // 18: kvd.log.v1.Age
+	(*Prepare)(nil),                 // 19: kvd.log.v1.Prepare
+	(*BranchRejections)(nil),        // 20: kvd.log.v1.BranchRejections
+	(*Decide)(nil),                  // 21: kvd.log.v1.Decide
+	(*Resolve)(nil),                 // 22: kvd.log.v1.Resolve
+	(*Forget)(nil),                  // 23: kvd.log.v1.Forget
+	(*Intent)(nil),                  // 24: kvd.log.v1.Intent
+	(*Decision)(nil),                // 25: kvd.log.v1.Decision
+	(*Anchor)(nil),                  // 26: kvd.log.v1.Anchor
+	(*Write)(nil),                   // 27: kvd.log.v1.Write
+	(*Compare)(nil),                 // 28: kvd.log.v1.Compare
+	(*Unchanged)(nil),               // 29: kvd.log.v1.Unchanged
+	(*Settle)(nil),                  // 30: kvd.log.v1.Settle
+	(*SlotStep)(nil),                // 31: kvd.log.v1.SlotStep
+	(*Import)(nil),                  // 32: kvd.log.v1.Import
+	(*Version)(nil),                 // 33: kvd.log.v1.Version
+	(*Expiry)(nil),                  // 34: kvd.log.v1.Expiry
+	(*CopySlots)(nil),               // 35: kvd.log.v1.CopySlots
+	(*SlotRecord)(nil),              // 36: kvd.log.v1.SlotRecord
+	(*TakeSlots)(nil),               // 37: kvd.log.v1.TakeSlots
+	(*ForeignSlots)(nil),            // 38: kvd.log.v1.ForeignSlots
+	(*PurgeSlots)(nil),              // 39: kvd.log.v1.PurgeSlots
+	(*HoldHistory)(nil),             // 40: kvd.log.v1.HoldHistory
+	(*HistoryHold)(nil),             // 41: kvd.log.v1.HistoryHold
+	(*LeaseOp)(nil),                 // 42: kvd.log.v1.LeaseOp
+	(*LeaseGrant)(nil),              // 43: kvd.log.v1.LeaseGrant
+	(*LeaseGrantForKeys)(nil),       // 44: kvd.log.v1.LeaseGrantForKeys
+	(*LeaseEnd)(nil),                // 45: kvd.log.v1.LeaseEnd
+	(*LeaseRegisterSlot)(nil),       // 46: kvd.log.v1.LeaseRegisterSlot
+	(*LeaseAttach)(nil),             // 47: kvd.log.v1.LeaseAttach
+	(*LeaseDrop)(nil),               // 48: kvd.log.v1.LeaseDrop
+	(*LeaseSlot)(nil),               // 49: kvd.log.v1.LeaseSlot
+	(*LeaseForget)(nil),             // 50: kvd.log.v1.LeaseForget
+	(*LeaseCheckpoint)(nil),         // 51: kvd.log.v1.LeaseCheckpoint
+	(*LeaseElapsed)(nil),            // 52: kvd.log.v1.LeaseElapsed
+	(*LeaseDiscardCheckpoints)(nil), // 53: kvd.log.v1.LeaseDiscardCheckpoints
+	(*Lease)(nil),                   // 54: kvd.log.v1.Lease
+	(*LockOp)(nil),                  // 55: kvd.log.v1.LockOp
+	(*LockAcquire)(nil),             // 56: kvd.log.v1.LockAcquire
+	(*LockRelease)(nil),             // 57: kvd.log.v1.LockRelease
+	(*LockUpdate)(nil),              // 58: kvd.log.v1.LockUpdate
+	(*LockEndDelay)(nil),            // 59: kvd.log.v1.LockEndDelay
+	(*Ticket)(nil),                  // 60: kvd.log.v1.Ticket
 }
 var file_logpb_log_proto_depIdxs = []int32{
 	6,  // 0: kvd.log.v1.Entry.groups:type_name -> kvd.log.v1.Group
@@ -5028,69 +5299,72 @@ var file_logpb_log_proto_depIdxs = []int32{
 	5,  // 2: kvd.log.v1.RevisionAges.samples:type_name -> kvd.log.v1.RevisionAge
 	7,  // 3: kvd.log.v1.Group.commands:type_name -> kvd.log.v1.Command
 	8,  // 4: kvd.log.v1.Command.put:type_name -> kvd.log.v1.Put
-	10, // 5: kvd.log.v1.Command.delete:type_name -> kvd.log.v1.Delete
-	11, // 6: kvd.log.v1.Command.delete_range:type_name -> kvd.log.v1.DeleteRange
-	29, // 7: kvd.log.v1.Command.settle:type_name -> kvd.log.v1.Settle
-	30, // 8: kvd.log.v1.Command.slot_step:type_name -> kvd.log.v1.SlotStep
-	12, // 9: kvd.log.v1.Command.txn:type_name -> kvd.log.v1.Txn
-	18, // 10: kvd.log.v1.Command.prepare:type_name -> kvd.log.v1.Prepare
-	21, // 11: kvd.log.v1.Command.resolve:type_name -> kvd.log.v1.Resolve
-	22, // 12: kvd.log.v1.Command.forget:type_name -> kvd.log.v1.Forget
-	40, // 13: kvd.log.v1.Command.lease:type_name -> kvd.log.v1.LeaseOp
-	52, // 14: kvd.log.v1.Command.lock:type_name -> kvd.log.v1.LockOp
-	31, // 15: kvd.log.v1.Command.import:type_name -> kvd.log.v1.Import
-	38, // 16: kvd.log.v1.Command.hold_history:type_name -> kvd.log.v1.HoldHistory
-	33, // 17: kvd.log.v1.Command.copy_slots:type_name -> kvd.log.v1.CopySlots
-	37, // 18: kvd.log.v1.Command.purge_slots:type_name -> kvd.log.v1.PurgeSlots
-	9,  // 19: kvd.log.v1.Put.ttl:type_name -> kvd.log.v1.KeyTTL
-	27, // 20: kvd.log.v1.Txn.compares:type_name -> kvd.log.v1.Compare
-	26, // 21: kvd.log.v1.Txn.then:type_name -> kvd.log.v1.Write
-	26, // 22: kvd.log.v1.Txn.otherwise:type_name -> kvd.log.v1.Write
-	14, // 23: kvd.log.v1.Txn.reads:type_name -> kvd.log.v1.Read
-	20, // 24: kvd.log.v1.Txn.decide:type_name -> kvd.log.v1.Decide
-	13, // 25: kvd.log.v1.Txn.fences:type_name -> kvd.log.v1.Fence
-	35, // 26: kvd.log.v1.Txn.take:type_name -> kvd.log.v1.TakeSlots
-	15, // 27: kvd.log.v1.Read.range:type_name -> kvd.log.v1.Range
-	16, // 28: kvd.log.v1.Prepare.id:type_name -> kvd.log.v1.TxnID
-	17, // 29: kvd.log.v1.Prepare.age:type_name -> kvd.log.v1.Age
-	12, // 30: kvd.log.v1.Prepare.txn:type_name -> kvd.log.v1.Txn
-	16, // 31: kvd.log.v1.Decide.id:type_name -> kvd.log.v1.TxnID
-	19, // 32: kvd.log.v1.Decide.rejections:type_name -> kvd.log.v1.BranchRejections
-	16, // 33: kvd.log.v1.Resolve.id:type_name -> kvd.log.v1.TxnID
-	16, // 34: kvd.log.v1.Forget.ids:type_name -> kvd.log.v1.TxnID
-	18, // 35: kvd.log.v1.Intent.prepare:type_name -> kvd.log.v1.Prepare
-	19, // 36: kvd.log.v1.Intent.rejections:type_name -> kvd.log.v1.BranchRejections
-	16, // 37: kvd.log.v1.Decision.id:type_name -> kvd.log.v1.TxnID
-	8,  // 38: kvd.log.v1.Write.put:type_name -> kvd.log.v1.Put
-	10, // 39: kvd.log.v1.Write.delete:type_name -> kvd.log.v1.Delete
-	11, // 40: kvd.log.v1.Write.delete_range:type_name -> kvd.log.v1.DeleteRange
-	0,  // 41: kvd.log.v1.Compare.relation:type_name -> kvd.log.v1.Relation
-	28, // 42: kvd.log.v1.Compare.unchanged:type_name -> kvd.log.v1.Unchanged
-	1,  // 43: kvd.log.v1.SlotStep.kind:type_name -> kvd.log.v1.SlotStep.Kind
-	32, // 44: kvd.log.v1.Import.versions:type_name -> kvd.log.v1.Version
-	32, // 45: kvd.log.v1.CopySlots.versions:type_name -> kvd.log.v1.Version
-	34, // 46: kvd.log.v1.CopySlots.records:type_name -> kvd.log.v1.SlotRecord
-	2,  // 47: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
-	41, // 48: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
-	42, // 49: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
-	43, // 50: kvd.log.v1.LeaseOp.register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
-	44, // 51: kvd.log.v1.LeaseOp.attach:type_name -> kvd.log.v1.LeaseAttach
-	45, // 52: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
-	47, // 53: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
-	48, // 54: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
-	50, // 55: kvd.log.v1.LeaseOp.discard_checkpoints:type_name -> kvd.log.v1.LeaseDiscardCheckpoints
-	46, // 56: kvd.log.v1.LeaseDrop.slots:type_name -> kvd.log.v1.LeaseSlot
-	49, // 57: kvd.log.v1.LeaseCheckpoint.set:type_name -> kvd.log.v1.LeaseElapsed
-	53, // 58: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
-	54, // 59: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
-	55, // 60: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
-	56, // 61: kvd.log.v1.LockOp.end_delay:type_name -> kvd.log.v1.LockEndDelay
-	53, // 62: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
-	63, // [63:63] is the sub-list for method output_type
-	63, // [63:63] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	11, // 5: kvd.log.v1.Command.delete:type_name -> kvd.log.v1.Delete
+	12, // 6: kvd.log.v1.Command.delete_range:type_name -> kvd.log.v1.DeleteRange
+	30, // 7: kvd.log.v1.Command.settle:type_name -> kvd.log.v1.Settle
+	31, // 8: kvd.log.v1.Command.slot_step:type_name -> kvd.log.v1.SlotStep
+	13, // 9: kvd.log.v1.Command.txn:type_name -> kvd.log.v1.Txn
+	19, // 10: kvd.log.v1.Command.prepare:type_name -> kvd.log.v1.Prepare
+	22, // 11: kvd.log.v1.Command.resolve:type_name -> kvd.log.v1.Resolve
+	23, // 12: kvd.log.v1.Command.forget:type_name -> kvd.log.v1.Forget
+	42, // 13: kvd.log.v1.Command.lease:type_name -> kvd.log.v1.LeaseOp
+	55, // 14: kvd.log.v1.Command.lock:type_name -> kvd.log.v1.LockOp
+	32, // 15: kvd.log.v1.Command.import:type_name -> kvd.log.v1.Import
+	40, // 16: kvd.log.v1.Command.hold_history:type_name -> kvd.log.v1.HoldHistory
+	35, // 17: kvd.log.v1.Command.copy_slots:type_name -> kvd.log.v1.CopySlots
+	39, // 18: kvd.log.v1.Command.purge_slots:type_name -> kvd.log.v1.PurgeSlots
+	10, // 19: kvd.log.v1.Command.expire_keys:type_name -> kvd.log.v1.ExpireKeys
+	9,  // 20: kvd.log.v1.Put.ttl:type_name -> kvd.log.v1.KeyTTL
+	28, // 21: kvd.log.v1.Txn.compares:type_name -> kvd.log.v1.Compare
+	27, // 22: kvd.log.v1.Txn.then:type_name -> kvd.log.v1.Write
+	27, // 23: kvd.log.v1.Txn.otherwise:type_name -> kvd.log.v1.Write
+	15, // 24: kvd.log.v1.Txn.reads:type_name -> kvd.log.v1.Read
+	21, // 25: kvd.log.v1.Txn.decide:type_name -> kvd.log.v1.Decide
+	14, // 26: kvd.log.v1.Txn.fences:type_name -> kvd.log.v1.Fence
+	37, // 27: kvd.log.v1.Txn.take:type_name -> kvd.log.v1.TakeSlots
+	16, // 28: kvd.log.v1.Read.range:type_name -> kvd.log.v1.Range
+	17, // 29: kvd.log.v1.Prepare.id:type_name -> kvd.log.v1.TxnID
+	18, // 30: kvd.log.v1.Prepare.age:type_name -> kvd.log.v1.Age
+	13, // 31: kvd.log.v1.Prepare.txn:type_name -> kvd.log.v1.Txn
+	17, // 32: kvd.log.v1.Decide.id:type_name -> kvd.log.v1.TxnID
+	20, // 33: kvd.log.v1.Decide.rejections:type_name -> kvd.log.v1.BranchRejections
+	17, // 34: kvd.log.v1.Resolve.id:type_name -> kvd.log.v1.TxnID
+	17, // 35: kvd.log.v1.Forget.ids:type_name -> kvd.log.v1.TxnID
+	19, // 36: kvd.log.v1.Intent.prepare:type_name -> kvd.log.v1.Prepare
+	20, // 37: kvd.log.v1.Intent.rejections:type_name -> kvd.log.v1.BranchRejections
+	17, // 38: kvd.log.v1.Decision.id:type_name -> kvd.log.v1.TxnID
+	8,  // 39: kvd.log.v1.Write.put:type_name -> kvd.log.v1.Put
+	11, // 40: kvd.log.v1.Write.delete:type_name -> kvd.log.v1.Delete
+	12, // 41: kvd.log.v1.Write.delete_range:type_name -> kvd.log.v1.DeleteRange
+	0,  // 42: kvd.log.v1.Compare.relation:type_name -> kvd.log.v1.Relation
+	29, // 43: kvd.log.v1.Compare.unchanged:type_name -> kvd.log.v1.Unchanged
+	1,  // 44: kvd.log.v1.SlotStep.kind:type_name -> kvd.log.v1.SlotStep.Kind
+	33, // 45: kvd.log.v1.Import.versions:type_name -> kvd.log.v1.Version
+	34, // 46: kvd.log.v1.Version.expiry:type_name -> kvd.log.v1.Expiry
+	33, // 47: kvd.log.v1.CopySlots.versions:type_name -> kvd.log.v1.Version
+	36, // 48: kvd.log.v1.CopySlots.records:type_name -> kvd.log.v1.SlotRecord
+	2,  // 49: kvd.log.v1.SlotRecord.kind:type_name -> kvd.log.v1.SlotRecord.Kind
+	43, // 50: kvd.log.v1.LeaseOp.grant:type_name -> kvd.log.v1.LeaseGrant
+	45, // 51: kvd.log.v1.LeaseOp.end:type_name -> kvd.log.v1.LeaseEnd
+	46, // 52: kvd.log.v1.LeaseOp.register_slot:type_name -> kvd.log.v1.LeaseRegisterSlot
+	47, // 53: kvd.log.v1.LeaseOp.attach:type_name -> kvd.log.v1.LeaseAttach
+	48, // 54: kvd.log.v1.LeaseOp.drop:type_name -> kvd.log.v1.LeaseDrop
+	50, // 55: kvd.log.v1.LeaseOp.forget:type_name -> kvd.log.v1.LeaseForget
+	51, // 56: kvd.log.v1.LeaseOp.checkpoint:type_name -> kvd.log.v1.LeaseCheckpoint
+	53, // 57: kvd.log.v1.LeaseOp.discard_checkpoints:type_name -> kvd.log.v1.LeaseDiscardCheckpoints
+	44, // 58: kvd.log.v1.LeaseOp.grant_for_keys:type_name -> kvd.log.v1.LeaseGrantForKeys
+	49, // 59: kvd.log.v1.LeaseDrop.slots:type_name -> kvd.log.v1.LeaseSlot
+	52, // 60: kvd.log.v1.LeaseCheckpoint.set:type_name -> kvd.log.v1.LeaseElapsed
+	56, // 61: kvd.log.v1.LockOp.acquire:type_name -> kvd.log.v1.LockAcquire
+	57, // 62: kvd.log.v1.LockOp.release:type_name -> kvd.log.v1.LockRelease
+	58, // 63: kvd.log.v1.LockOp.update:type_name -> kvd.log.v1.LockUpdate
+	59, // 64: kvd.log.v1.LockOp.end_delay:type_name -> kvd.log.v1.LockEndDelay
+	56, // 65: kvd.log.v1.Ticket.acquire:type_name -> kvd.log.v1.LockAcquire
+	66, // [66:66] is the sub-list for method output_type
+	66, // [66:66] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_logpb_log_proto_init() }
@@ -5114,18 +5388,19 @@ func file_logpb_log_proto_init() {
 		(*Command_HoldHistory)(nil),
 		(*Command_CopySlots)(nil),
 		(*Command_PurgeSlots)(nil),
+		(*Command_ExpireKeys)(nil),
 	}
 	file_logpb_log_proto_msgTypes[5].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[6].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[7].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[8].OneofWrappers = []any{}
 	file_logpb_log_proto_msgTypes[9].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[23].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[10].OneofWrappers = []any{}
+	file_logpb_log_proto_msgTypes[24].OneofWrappers = []any{
 		(*Write_Put)(nil),
 		(*Write_Delete)(nil),
 		(*Write_DeleteRange)(nil),
 	}
-	file_logpb_log_proto_msgTypes[24].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[25].OneofWrappers = []any{
 		(*Compare_Value)(nil),
 		(*Compare_Version)(nil),
 		(*Compare_CreateRevision)(nil),
@@ -5133,8 +5408,8 @@ func file_logpb_log_proto_init() {
 		(*Compare_Lease)(nil),
 		(*Compare_Unchanged)(nil),
 	}
-	file_logpb_log_proto_msgTypes[25].OneofWrappers = []any{}
-	file_logpb_log_proto_msgTypes[37].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[26].OneofWrappers = []any{}
+	file_logpb_log_proto_msgTypes[39].OneofWrappers = []any{
 		(*LeaseOp_Grant)(nil),
 		(*LeaseOp_End)(nil),
 		(*LeaseOp_RegisterSlot)(nil),
@@ -5143,8 +5418,9 @@ func file_logpb_log_proto_init() {
 		(*LeaseOp_Forget)(nil),
 		(*LeaseOp_Checkpoint)(nil),
 		(*LeaseOp_DiscardCheckpoints)(nil),
+		(*LeaseOp_GrantForKeys)(nil),
 	}
-	file_logpb_log_proto_msgTypes[49].OneofWrappers = []any{
+	file_logpb_log_proto_msgTypes[52].OneofWrappers = []any{
 		(*LockOp_Acquire)(nil),
 		(*LockOp_Release)(nil),
 		(*LockOp_Update)(nil),
@@ -5156,7 +5432,7 @@ func file_logpb_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_logpb_log_proto_rawDesc), len(file_logpb_log_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   55,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

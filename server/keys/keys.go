@@ -5,6 +5,7 @@ package keys
 
 import (
 	"bytes"
+	"context"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/slot"
@@ -21,15 +22,24 @@ func IsPrefix(start, end []byte) bool {
 	return bytes.Equal(end, slot.EndOfPrefix(start))
 }
 
+// TTLs describes the TTLs of a shard's keys to one caller.
+type TTLs interface {
+	// Expiry returns the TTL of a version with a lease ID, or nil.
+	Expiry(ctx context.Context, v store.Version) *kvdpb.Expiry
+}
+
 // ToKeyValue converts a stored version to its API form.
-func ToKeyValue(v store.Version) *kvdpb.KeyValue {
+func ToKeyValue[T TTLs](ctx context.Context, ttls T, v store.Version) *kvdpb.KeyValue {
 	kv := new(kvdpb.KeyValue)
-	FillKeyValue(kv, &v)
+	FillKeyValue(ctx, ttls, kv, &v)
 	return kv
 }
 
 // FillKeyValue is like ToKeyValue, but fills in a preallocated message.
-func FillKeyValue(kv *kvdpb.KeyValue, v *store.Version) {
+func FillKeyValue[T TTLs](ctx context.Context, ttls T, kv *kvdpb.KeyValue, v *store.Version) {
+	if v.Lease != 0 {
+		kv.Expiry = ttls.Expiry(ctx, *v)
+	}
 	kv.Key = v.Key
 	kv.Value = v.Value
 	kv.Lease = v.Lease

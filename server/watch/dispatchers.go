@@ -10,6 +10,7 @@ import (
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/keys"
 	"github.com/kvd-io/kvd/store"
 )
 
@@ -17,6 +18,7 @@ import (
 type Shard interface {
 	ID() uint32
 	Store() *store.Store
+	keys.TTLs
 	// AwaitLeadership returns nil once this node leads the shard. The channel is closed when the leadership may have ended.
 	AwaitLeadership(ctx context.Context) (ended <-chan struct{}, err error)
 	// Linearize returns nil once the store has every write that was acknowledged before the call.

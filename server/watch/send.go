@@ -392,9 +392,10 @@ func (s *sender) appendEvents(ctx context.Context, index *watchIndex, changes []
 
 		event.Kv = &kvs[i]
 		event.Deleted = change.Deleted
-		keys.FillKeyValue(event.Kv, &change.Version)
+		event.Expired = change.Expired
+		keys.FillKeyValue(ctx, s.shard, event.Kv, &change.Version)
 		if group.withPrev && change.PrevVersion.ModRevision != 0 {
-			event.Prev = keys.ToKeyValue(change.PrevVersion)
+			event.Prev = keys.ToKeyValue(ctx, s.shard, change.PrevVersion)
 		}
 		size += len(change.Key) + len(change.Value) + len(change.PrevVersion.Value)
 		resp.Events = append(resp.Events, event)

@@ -40,6 +40,7 @@ func newPreparedShard(t *testing.T) *preparedShard {
 }
 
 func (s *preparedShard) Store() *store.Store                                    { return s.store }
+func (*preparedShard) Expiry(context.Context, store.Version) *kvdpb.Expiry      { return nil }
 func (*preparedShard) ID() uint32                                               { return 1 }
 func (*preparedShard) AwaitLeadership(context.Context) (<-chan struct{}, error) { return nil, nil }
 func (*preparedShard) Linearize(context.Context) error                          { return nil }

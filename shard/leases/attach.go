@@ -258,6 +258,8 @@ func (l *Lessor) recordSlot(ctx context.Context, op *logpb.LeaseRegisterSlot) (*
 		return l.localOwner(ctx, op.Lease)
 	case fsm.WrongShard:
 		return nil, fmt.Errorf("record a slot of lease %d: %w", op.Lease, slot.ErrWrongShard)
+	case fsm.LimitReached:
+		return nil, fmt.Errorf("attach a key to the TTL of another key: shard %d has %d leases", l.shard, lock.MaxLeases)
 	}
 	return registerSlotReply(lock.LeaseInfo{}, false /* found */), nil
 }

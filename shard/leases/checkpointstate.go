@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// minCheckpointTTL is the shortest TTL of a long lease. Shorter leases never get a checkpoint, so their renewals never
-	// write to the log.
+	// minCheckpointTTL is the shortest TTL of a long lease. Shorter leases get no checkpoint, so their renewals do not
+	// write to the log. Only one that takes over the TTL of a key begins with one.
 	minCheckpointTTL = timing.MinCheckpointTTL
 	// The clock is logged every fastCheckpointInterval while a lease with a TTL below slowCheckpointTTL has a checkpoint,
 	// and otherwise every slowCheckpointInterval.
@@ -75,6 +75,10 @@ func (l *timer) elapsed(now time.Duration) time.Duration { return now + l.ttl - 
 
 // setAging records whether a long lease has a current checkpoint that ages with the clock.
 func (s *checkpointState) setAging(l *timer, aging bool) {
+	if !l.isLong() {
+		return
+	}
+
 	count := &s.slowCount
 	if l.ttl < slowCheckpointTTL {
 		count = &s.fastCount
@@ -94,9 +98,6 @@ func (s *checkpointState) setAging(l *timer, aging bool) {
 
 // forgetCheckpoint drops the checkpoint state of a timer that is removed. The caller holds mu.
 func (t *timers) forgetCheckpoint(l *timer) {
-	if !l.isLong() {
-		return
-	}
 	t.checkpoints.setAging(l, false /* aging */)
 	delete(t.checkpoints.unlogged, l)
 	if _, waiting := t.checkpoints.outdated[l]; waiting {

@@ -75,7 +75,7 @@ func (c *cleaner) nextRequests(ending []lock.LeaseInfo) map[uint32][]*logpb.Leas
 		for _, s := range info.Slots {
 			shard := c.replica.ShardOf(s)
 			if !c.busyShards[shard] && !c.deleted[attachment{info.ID, s}] {
-				shards[shard] = append(shards[shard], &logpb.LeaseSlot{Lease: info.ID, Slot: s})
+				shards[shard] = append(shards[shard], &logpb.LeaseSlot{Lease: info.ID, Slot: s, Expired: info.Expired})
 			}
 		}
 	}

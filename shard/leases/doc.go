@@ -44,6 +44,11 @@
 //   - A renewal counts only if the timers that received it belong to the term in which leadership is then proved.
 //   - A shard that may have lost entries discards its checkpoints ([Lessor.DiscardCheckpoints]).
 //
+// # TTLs of keys
+//
+// A key's TTL is stored with its version, as a deadline on the lease clock (fsm/ttl.go). The leader reads the keys that are
+// due from the store's index, and deletes them in batches (expirer.go). This shares no queue with the leases.
+//
 // # When a node dies
 //
 //   - If it led the lease's shard, the next leader continues the TTLs from their checkpoints, and gives leases without

@@ -24,9 +24,18 @@ const maxSharedClearWait = 200 * time.Millisecond
 const Unconfirmed time.Duration = -1
 
 // KeepAlive restarts the TTLs of leases, and returns them: 0 for each lease that has ended or does not exist, and
-// possibly Unconfirmed. The caller has to check that the shard owned the leases' slots all the time. It fails with the
-// same errors as Replica.Linearize. After an error, the leases may have been renewed or not.
+// possibly Unconfirmed or LimitReached. The caller has to check that the shard owned the leases' slots all the time. It
+// fails with the same errors as Replica.Linearize. After an error, the leases may have been renewed or not.
 func (l *Lessor) KeepAlive(ctx context.Context, leases []uint64) ([]time.Duration, error) {
+	ttls, err := l.renew(ctx, leases)
+	if err != nil {
+		return nil, err
+	}
+	return ttls, l.renewKeyTTLs(ctx, leases, ttls)
+}
+
+// renew implements KeepAlive for the leases that exist.
+func (l *Lessor) renew(ctx context.Context, leases []uint64) ([]time.Duration, error) {
 	for {
 		// Renew first: the TTLs restart now, but the caller must not rely on that before Linearize has proved that there was no
 		// later leader, which could have ended the leases or written checkpoints.

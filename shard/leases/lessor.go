@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/proto/peerpb"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/shard/consensus"
+	"github.com/kvd-io/kvd/store"
 )
 
 const (
@@ -36,6 +37,7 @@ type Replica interface {
 	// Leases and Locks return the replicated state, as far as this replica has applied it.
 	Leases() *lock.Leases
 	Locks() *lock.Locks
+	Store() *store.Store
 	// ShardOf returns the shard that owns a slot, according to this node's cluster map.
 	ShardOf(slot uint32) (shard uint32)
 	// Slots returns the slots that this shard owns, as far as the replica has applied its log, and the layout: the
@@ -76,6 +78,7 @@ type Lessor struct {
 	logger  *slog.Logger
 	timers  *timers
 	cleaner *cleaner
+	expirer *expirer
 	pending pendingAttachments
 	expired atomic.Uint64
 
@@ -84,18 +87,20 @@ type Lessor struct {
 
 // New returns the lessor of a shard. It does nothing before RunAsLeader is called.
 func New(shard uint32, r Replica, logger *slog.Logger) *Lessor {
+	timers := newTimers(r)
 	return &Lessor{
 		shard:              shard,
 		replica:            r,
 		logger:             logger,
-		timers:             newTimers(r),
+		timers:             timers,
+		expirer:            newExpirer(r, &timers.clock, logger),
 		checkpointRequests: make(chan chan error),
 		cleaner:            &cleaner{replica: r, logger: logger, wake: make(chan struct{}, 1)},
 	}
 }
 
-// RunAsLeader expires leases, deletes the keys that were attached to them, and ends the delays of locks. The replica
-// must lead in the given term until ctx is done.
+// RunAsLeader expires leases and keys, deletes the keys that were attached to leases, and ends the delays of locks. The
+// replica must lead in the given term until ctx is done.
 func (l *Lessor) RunAsLeader(ctx context.Context, term uint64) {
 	l.timers.startAll(term)
 	defer l.timers.stopAll()
@@ -105,12 +110,13 @@ func (l *Lessor) RunAsLeader(ctx context.Context, term uint64) {
 	defer wg.Wait()
 	wg.Go(func() { l.cleaner.run(ctx) })
 	wg.Go(func() { l.endExpired(ctx, term) })
+	wg.Go(func() { l.expirer.run(ctx, term) })
 	wg.Go(func() { l.writeCheckpoints(ctx, term) })
 	l.timers.run(ctx) // separate from endExpired, which waits for log entries
 }
 
 // OnGrant is called after a new lease has been applied to the state.
-func (l *Lessor) OnGrant(id, ttl uint64) { l.timers.onGrant(id, ttl) }
+func (l *Lessor) OnGrant(info lock.LeaseInfo) { l.timers.onGrant(info) }
 
 // OnEnd is called after the end of a lease has been applied. attached says whether keys may still be attached to it.
 func (l *Lessor) OnEnd(id uint64, attached bool) {
@@ -127,6 +133,7 @@ func (l *Lessor) OnLockDelay(d lock.Delay) { l.timers.onDelay(d) }
 // of leases that have arrived with a slot, and stops those that have left.
 func (l *Lessor) OnSlotsMoved() {
 	l.timers.onSlotsMoved()
+	notify.Wake(l.expirer.wake)
 	notify.Wake(l.cleaner.wake) // leases that have arrived may have ended, with keys left to delete
 }
 

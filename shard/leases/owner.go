@@ -56,7 +56,11 @@ func (l *Lessor) localOwner(ctx context.Context, lease uint64) (*peerpb.ShardRep
 	}
 
 	owned, layout := l.replica.Slots()
-	info, found := l.replica.Leases().Get(lease)
+	info, _, found, err := l.Find(ctx, lease)
+	if err != nil {
+		return nil, err
+	}
+
 	// The owner slot may have moved during the lookup, to this shard or away from it.
 	_, currentLayout := l.replica.Slots()
 	if currentLayout != layout || !owned.Has(slot.OfLease(lease)) {

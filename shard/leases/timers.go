@@ -15,18 +15,9 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-const (
-	// tickInterval is the interval at which the clock advances.
-	tickInterval = 100 * time.Millisecond
-	// maxTickDelay is how late a tick may be and still count in full. The clock ignores any further delay, because a
-	// process that was paused for longer may have missed renewals.
-	maxTickDelay = 20 * time.Millisecond
-)
-
 // timers measure the TTLs of leases and the delays of locks while the replica leads.
 //
-// They use a clock of their own, which stops while the process is paused. So a leader that was paused does not expire
-// leases whose renewals it missed. The clock does not tick while there are no timers, so an idle shard uses no CPU.
+// They tick the lease clock while there are any timers, so an idle shard uses no CPU.
 //
 // For example, a lease with a TTL of 10 s is granted at clock time 0 and renewed once:
 //
@@ -41,6 +32,7 @@ const (
 // failed may still be applied, and would end a lease whose renewal was acknowledged.
 type timers struct {
 	state leaseState
+	clock leaseClock
 	wake  chan struct{} // signalled when a stopped clock has to tick again
 	ticks chan struct{} // signalled after each tick, because something may have expired
 	// clearWanted is signaled when a renewal waits for a checkpoint to be cleared, and changed when the timers start or
@@ -48,14 +40,12 @@ type timers struct {
 	clearWanted chan struct{}
 	changed     notify.Signal
 
-	mu       sync.Mutex    // guards the fields below
-	term     uint64        // Raft term in which the timers run; 0 if the replica does not lead
-	clock    time.Duration // lease clock reading at the last tick
-	lastTick time.Time     // wall time of the last tick
-	stopped  bool          // the clock has stopped, because there were no timers
-	leases   map[uint64]*timer
-	due      dueTimers
-	delays   map[string]delayUntil // by lock name
+	mu      sync.Mutex // guards the fields below
+	term    uint64     // Raft term in which the timers run; 0 if the replica does not lead
+	stopped bool       // the clock does not tick, because there were no timers
+	leases  map[uint64]*timer
+	due     dueTimers
+	delays  map[string]delayUntil // by lock name
 	// slots is the set of slots whose leases and locks have timers. layoutRevision is the shard's layout revision for that
 	// set.
 	slots          slot.Set
@@ -123,22 +113,14 @@ func newTimers(s leaseState) *timers {
 		wake:        make(chan struct{}, 1),
 		ticks:       make(chan struct{}, 1),
 		clearWanted: make(chan struct{}, 1),
-		lastTick:    time.Now(),
 	}
 }
 
-// now returns the current lease clock time. The caller holds mu.
-func (t *timers) now() time.Duration {
-	return t.clock + min(time.Since(t.lastTick), tickInterval+maxTickDelay)
-}
+// now returns the current lease clock time.
+func (t *timers) now() time.Duration { return t.clock.now() }
 
 // advanceClock records a tick.
-func (t *timers) advanceClock() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.clock = t.now()
-	t.lastTick = time.Now()
-}
+func (t *timers) advanceClock() { t.clock.tick() }
 
 // startAll starts the timers when the replica becomes leader. The clock continues from its last reading in the log.
 func (t *timers) startAll(term uint64) {
@@ -147,12 +129,12 @@ func (t *timers) startAll(term uint64) {
 
 	t.term = term
 	t.stopped = false
-	t.clock = milliseconds(t.state.Leases().Clock())
-	t.lastTick = time.Now()
+	t.clock.begin(term, t.state.Leases().Clock)
+	t.clock.tick()
 	t.checkpoints = checkpointState{
 		unlogged:      make(map[*timer]struct{}),
 		outdated:      make(map[*timer]struct{}),
-		clockLoggedAt: t.clock,
+		clockLoggedAt: t.now(),
 	}
 	t.leases = make(map[uint64]*timer)
 	t.due = nil
@@ -222,6 +204,7 @@ func (t *timers) stopAll() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.term = 0
+	t.clock.tick() // the clock stops, because nothing can be renewed
 	t.leases = nil
 	t.due = nil
 	t.delays = nil
@@ -255,12 +238,16 @@ func (t *timers) keepTicking() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.stopped = len(t.due)+len(t.delays) == 0
+	if t.stopped {
+		t.clock.runFreely()
+	}
 	return !t.stopped
 }
 
 // restartClock restarts the clock if it has stopped. The caller holds mu.
 func (t *timers) restartClock() {
 	if t.stopped { // do not wake run's goroutine for each short-lived lease
+		t.clock.tick()
 		notify.Wake(t.wake)
 	}
 }
@@ -286,9 +273,7 @@ func (t *timers) add(info lock.LeaseInfo) {
 		mayBeLogged: info.ElapsedMs > 0 || info.Aging,
 	}
 	t.leases[l.id] = l
-	if l.isLong() {
-		t.checkpoints.setAging(l, info.Aging)
-	}
+	t.checkpoints.setAging(l, info.Aging)
 	heap.Push(&t.due, l)
 	t.restartClock()
 }
@@ -305,11 +290,11 @@ func (t *timers) addDelay(d lock.Delay) {
 }
 
 // onGrant starts the timer of a new lease, if the replica leads.
-func (t *timers) onGrant(id, ttl uint64) {
+func (t *timers) onGrant(info lock.LeaseInfo) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.term != 0 {
-		t.add(lock.LeaseInfo{ID: id, TTLMs: ttl})
+		t.add(info)
 	}
 }
 

@@ -39,8 +39,8 @@ func newTestTimers() (k *timers, run func(time.Duration) []uint64) {
 func TestLeaseClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k, run := newTestTimers()
-		k.onGrant(1, 2000)
-		k.onGrant(2, 2000)
+		k.onGrant(lock.LeaseInfo{ID: 1, TTLMs: 2000})
+		k.onGrant(lock.LeaseInfo{ID: 2, TTLMs: 2000})
 		if ended := run(1500 * time.Millisecond); len(ended) > 0 {
 			t.Fatalf("leases %d ended early", ended)
 		}

@@ -125,7 +125,7 @@ func (r *Replica) copyKeys(ctx context.Context, req *peerpb.CopyRequest, slots *
 	}
 
 	for i := range page.Versions {
-		reply.Versions = append(reply.Versions, versionPB(&page.Versions[i]))
+		reply.Versions = append(reply.Versions, r.versionPB(&page.Versions[i]))
 	}
 	if page.More {
 		reply.Next = page.Next
@@ -154,8 +154,9 @@ func (r *Replica) copyChanges(ctx context.Context, req *peerpb.CopyRequest, slot
 
 		for i := range page.Changes {
 			c := &page.Changes[i]
-			v := versionPB(&c.Version)
+			v := r.versionPB(&c.Version)
 			v.Deleted = c.Deleted
+			v.Expired = c.Expired
 			reply.Versions = append(reply.Versions, v)
 		}
 		reply.UpTo = page.UpToRevision
@@ -254,8 +255,8 @@ func recordsAfter(records []*logpb.SlotRecord, last []byte) []*logpb.SlotRecord 
 
 func recordName(rec *logpb.SlotRecord) []byte { return append([]byte{byte(rec.Kind)}, rec.Key...) }
 
-func versionPB(v *store.Version) *logpb.Version {
-	return &logpb.Version{
+func (r *Replica) versionPB(v *store.Version) *logpb.Version {
+	pb := &logpb.Version{
 		Key:            v.Key,
 		Value:          v.Value,
 		CreateRevision: v.CreateRevision,
@@ -263,4 +264,8 @@ func versionPB(v *store.Version) *logpb.Version {
 		Version:        v.Version,
 		Lease:          v.Lease,
 	}
+	if e := v.Expiry; e != nil {
+		pb.Expiry = &logpb.Expiry{TtlMs: e.TTLMs, LeftMs: r.lessor.LeftMs(e), Owner: e.Owner}
+	}
+	return pb
 }

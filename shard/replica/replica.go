@@ -274,6 +274,8 @@ func (r *Replica) openFiles(ctx context.Context) (err error) {
 		OnResolved:     r.onResolved,
 		OnLeaseGranted: r.lessor.OnGrant,
 		OnLeaseEnd:     r.lessor.OnEnd,
+		OnLeaseClock:   r.lessor.OnClock,
+		OnTTLs:         r.lessor.OnTTLs,
 		OnLockDelay:    r.lessor.OnLockDelay,
 		OnLayoutChange: r.lessor.OnSlotsMoved,
 		OnHistoryHold:  func() { notify.Wake(r.holdTimers.wake) },
@@ -358,6 +360,8 @@ func (r *Replica) upgradeStore(ctx context.Context) {
 // dataFormat returns the newest data file format that all nodes can read. 0 means the format that new files start with.
 func dataFormat(m *meta.Map) uint32 {
 	switch {
+	case m.FeatureLevel >= level.StoredTTL:
+		return 6
 	case m.FeatureLevel >= level.DataFile5:
 		return 5
 	case m.FeatureLevel >= level.DataFile4:

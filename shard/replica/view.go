@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/shard/leases"
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/twophase"
+	"github.com/kvd-io/kvd/store"
 )
 
 // Leases returns the shard's leases, as far as this replica has applied its log. Only the methods that are safe for
@@ -61,6 +62,8 @@ func (v view) MayHaveExecuted(attempt *logpb.Settle) (fsm.Outcome, bool) {
 func (v view) Leases() *lock.Leases { return v.replica.fsm.Leases() }
 
 func (v view) Locks() *lock.Locks { return v.replica.fsm.Locks() }
+
+func (v view) Store() *store.Store { return v.replica.store }
 
 func (v view) ShardOf(slot uint32) uint32 {
 	m, _ := v.replica.cfg.ClusterMap.Get()

@@ -53,6 +53,10 @@ func (s *writeSet) addCommand(c *logpb.Command) {
 		s.addKey(op.Put.Key)
 	case *logpb.Command_Delete:
 		s.addKey(op.Delete.Key)
+	case *logpb.Command_ExpireKeys:
+		for _, key := range op.ExpireKeys.Keys {
+			s.addKey(key)
+		}
 	case *logpb.Command_Txn:
 		s.addTxn(op.Txn)
 	case *logpb.Command_Prepare:

@@ -129,8 +129,10 @@ type WriteOptions struct {
 	ReturnPrev  bool   // return the version that the write replaces
 	Lease       uint64 // lease to attach the key to, or 0
 
-	TTL time.Duration // 0 means that the key does not expire
-	Add *int64        // makes a put an increment; must not change afterwards
+	TTL       time.Duration // 0 means that the key does not expire
+	Add       *int64        // makes a put an increment; must not change afterwards
+	KeepTTL   bool          // the key keeps its TTL or lease
+	KeepValue bool          // the put changes only the TTL
 }
 
 // ReadOptions are the options of a get.
@@ -195,6 +197,8 @@ func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 	cl.put.Prev = o.ReturnPrev
 	cl.put.TtlMs = uint64(o.TTL.Milliseconds())
 	cl.put.Add = o.Add
+	cl.put.KeepTtl = o.KeepTTL
+	cl.put.KeepValue = o.KeepValue
 	cl.put.IfRevision = cl.requiredRevision(o)
 
 	// The node may have to query the shard that owns the lease.

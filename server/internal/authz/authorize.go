@@ -2,6 +2,7 @@ package authz
 
 import (
 	"cmp"
+	"context"
 	"math"
 
 	"github.com/kvd-io/kvd/fsm"
@@ -110,11 +111,11 @@ const unusedToken = math.MaxUint64
 //
 // It replaces an unknown lease or token, with the same precondition as LocalLeaseOrUnusedID. It cannot reject these, because
 // only the state machine knows whether an earlier attempt was executed.
-func (c *Caller) AuthorizeLockOwner(op *kvdpb.LockOp, r *shard.Replica) error {
+func (c *Caller) AuthorizeLockOwner(ctx context.Context, op *kvdpb.LockOp, r *shard.Replica) error {
 	var token *uint64
 	switch o := op.Op.(type) {
 	case *kvdpb.LockOp_Acquire:
-		o.Acquire.Lease = c.LocalLeaseOrUnusedID(r.Leases(), o.Acquire.Lease, KeepLeaseRule)
+		o.Acquire.Lease = c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), o.Acquire.Lease, KeepLeaseRule)
 		return nil
 	case *kvdpb.LockOp_Release:
 		token = &o.Release.Token

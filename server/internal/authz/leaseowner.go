@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/leases"
 )
 
 // A lease belongs to the user who was granted it. Lease IDs can be guessed, so in a request with another user's lease the
@@ -102,26 +103,26 @@ func (c *Caller) LeaseOrUnusedID(id, owner uint64, rule LeaseRule) uint64 {
 	return lock.UnusedID(id)
 }
 
-// LocalLeaseOrUnusedID is LeaseOrUnusedID for a lease of this shard. It also returns the unused ID if id is not in leases,
+// LocalLeaseOrUnusedID is LeaseOrUnusedID for a lease of this shard. It also returns the unused ID if id is not in local,
 // because id may be granted to another user before the request takes effect. A lagging replica would thus hide a valid lease:
 // unless the replica knows the lease, it must have linearized since the request arrived.
-func (c *Caller) LocalLeaseOrUnusedID(leases *lock.Leases, id uint64, rule LeaseRule) uint64 {
+func (c *Caller) LocalLeaseOrUnusedID(local leases.Owners, id uint64, rule LeaseRule) uint64 {
 	if c.unrestricted || id == 0 {
 		return id
 	}
-	if owner, ok := leases.Owner(id); ok {
+	if owner, ok := local.Owner(id); ok {
 		return c.LeaseOrUnusedID(id, owner, rule)
 	}
 	return lock.UnusedID(id)
 }
 
 // AuthorizeRenewals is LocalLeaseOrUnusedID for the leases that a message renews.
-func (c *Caller) AuthorizeRenewals(local *lock.Leases, leases []uint64) []uint64 {
+func (c *Caller) AuthorizeRenewals(local leases.Owners, renewed []uint64) []uint64 {
 	if c.unrestricted {
-		return leases
+		return renewed
 	}
-	ids := slices.Clone(leases)
-	for i, id := range leases {
+	ids := slices.Clone(renewed)
+	for i, id := range renewed {
 		ids[i] = c.LocalLeaseOrUnusedID(local, id, KeepLeaseRule)
 	}
 	return ids

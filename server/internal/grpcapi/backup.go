@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -226,6 +227,12 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 			ModRevision:    v.ModRevision,
 			Version:        v.Version,
 		}
+		if v.Expiry != nil {
+			versions[i].Expiry, err = s.importedExpiry(ctx, req.Header, v.Expiry)
+			if err != nil {
+				return nil, s.statusError(apierr.AddContext(err, "%.60q", v.Key), r)
+			}
+		}
 	}
 
 	ctx, cancel := withRequestTimeout(ctx)
@@ -235,6 +242,15 @@ func (s *backupService) Import(ctx context.Context, req *kvdpb.ImportRequest) (*
 		return nil, err
 	}
 	return &kvdpb.ImportResponse{Header: s.responseHeader(r.ID())}, nil
+}
+
+// importedExpiry checks and converts the TTL of an imported key.
+func (s *backupService) importedExpiry(ctx context.Context, h *kvdpb.Header, e *kvdpb.Expiry) (*logpb.Expiry, error) {
+	if err := cmp.Or(checkTTL(e.TtlMs), s.requireLevel(h, level.StoredTTL, "importing a TTL")); err != nil {
+		return nil, err
+	}
+	left := min(max(e.LeftMs, -1), int64(e.TtlMs))
+	return &logpb.Expiry{TtlMs: e.TtlMs, LeftMs: left, Owner: s.ownerOfCopy(ctx, e.Owner)}, nil
 }
 
 // OpenShard implements kvdpb.BackupServer.

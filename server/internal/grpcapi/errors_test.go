@@ -201,7 +201,7 @@ func TestPreviousVersionTooLate(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := previousVersion(ctx, st, key, &fsm.Outcome{Revision: 2, PrevRevision: 1}); apierr.Convert(err).Reason != kvdpb.Reason_REASON_OUTCOME_UNKNOWN {
+	if _, err := previousVersion(ctx, st, shardTTLs{}, key, &fsm.Outcome{Revision: 2, PrevRevision: 1}); apierr.Convert(err).Reason != kvdpb.Reason_REASON_OUTCOME_UNKNOWN {
 		t.Error(err)
 	}
 	if err := st.Close(); err != nil {

@@ -58,7 +58,11 @@ func (s *service) history(ctx context.Context, r *shard.Replica, req *kvdpb.Hist
 
 	resp := &kvdpb.HistoryResponse{Header: s.responseHeader(r.ID()), More: more}
 	for _, v := range versions {
-		resp.Versions = append(resp.Versions, &kvdpb.KeyVersion{Kv: keys.ToKeyValue(v.Version), Deleted: v.Deleted})
+		resp.Versions = append(resp.Versions, &kvdpb.KeyVersion{
+			Kv:      keys.ToKeyValue(ctx, s.ttlsOf(r), v.Version),
+			Deleted: v.Deleted,
+			Expired: v.Expired,
+		})
 	}
 	return resp, nil
 }

@@ -30,6 +30,18 @@ func (s *service) ownerOfNewLease(ctx context.Context) uint64 {
 	return s.shardNode.LeaseOwner(c.User().ID)
 }
 
+// ownerOfCopy returns the owner of a lease or TTL that the named user owns in another cluster. If the user is unknown here,
+// the caller is the owner: without one, any user could renew it.
+func (s *service) ownerOfCopy(ctx context.Context, name string) uint64 {
+	if name == "" {
+		return 0
+	}
+	if user, err := s.shardNode.KnownAccess().UserByName(name); err == nil {
+		return user.ID
+	}
+	return s.ownerOfNewLease(ctx)
+}
+
 // remoteLeaseOrUnusedID is like LeaseOrUnusedID, but may query another shard for the lease's owner.
 func (s *service) remoteLeaseOrUnusedID(
 	ctx context.Context, c *authz.Caller, r *shard.Replica, id uint64, use authz.LeaseRule,
@@ -87,7 +99,7 @@ func (m *message) authorizeLockOwner(op *kvdpb.LockOp) error {
 	}
 
 	// Decide first, then check the slot: the decision is void if slots have moved meanwhile.
-	denial := m.caller.AuthorizeLockOwner(op, r)
+	denial := m.caller.AuthorizeLockOwner(m.ctx, op, r)
 	return cmp.Or(m.checkSlotOwner(r, slot.Of(op.Name), layout), denial)
 }
 

@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -118,12 +119,7 @@ func (s *leaseService) admitAndSetOwner(
 		return errUpgradeUnfinished
 	}
 
-	// If the user is unknown here, the lease goes to the caller: without an owner, any user could renew it.
-	if user, err := s.shardNode.KnownAccess().UserByName(*copyFor); err == nil {
-		grant.Owner = user.ID
-	} else if *copyFor != "" {
-		grant.Owner = s.ownerOfNewLease(ctx)
-	}
+	grant.Owner = s.ownerOfCopy(ctx, *copyFor)
 	return caller.RequireAdmin().Err()
 }
 
@@ -210,9 +206,9 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	}
 
 	layout := r.Store().LayoutRevision()
-	id := c.LocalLeaseOrUnusedID(r.Leases(), req.Lease, authz.ReadLeaseRule)
-	info, ok := r.Leases().Get(id)
-	if err := s.checkSlotOwner(r, slot.OfLease(req.Lease), layout); err != nil {
+	id := c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), req.Lease, authz.ReadLeaseRule)
+	info, key, ok, err := r.Lessor().Find(ctx, id)
+	if err := cmp.Or(err, s.checkSlotOwner(r, slot.OfLease(req.Lease), layout)); err != nil {
 		return nil, s.statusError(err, r)
 	}
 	if !ok {
@@ -220,6 +216,9 @@ func (s *leaseService) Get(ctx context.Context, req *kvdpb.LeaseGetRequest) (*kv
 	}
 
 	pb := s.leaseInfo(r, info)
+	if key != nil {
+		pb.LeftMs = info.TTLMs - info.ElapsedMs
+	}
 	pb.Slots = slices.Clone(info.Slots)
 	for _, name := range r.Locks().NamesOfLease(req.Lease) {
 		pb.Locks = append(pb.Locks, []byte(name))
@@ -259,9 +258,13 @@ func (s *leaseService) Keys(ctx context.Context, req *kvdpb.LeaseKeysRequest) (*
 		return nil, s.statusError(err, r)
 	}
 
-	id := c.LocalLeaseOrUnusedID(r.Leases(), req.Lease, authz.ReadLeaseRule)
-	keys, more := r.Leases().Keys(id, maxLeaseKeys)
-	if err := s.checkLayout(r, req.Header, nil /* start */, nil /* end */); err != nil {
+	id := c.LocalLeaseOrUnusedID(r.Lessor().Owners(ctx), req.Lease, authz.ReadLeaseRule)
+	_, key, _, err := r.Lessor().Find(ctx, id)
+	keys, more := [][]byte{key}, false
+	if key == nil {
+		keys, more = r.Leases().Keys(id, maxLeaseKeys)
+	}
+	if err := cmp.Or(err, s.checkLayout(r, req.Header, nil /* start */, nil /* end */)); err != nil {
 		return nil, s.statusError(err, r)
 	}
 	n := countFitting(keys)
@@ -359,7 +362,7 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 		return nil, err
 	}
 
-	ttls, err := r.Lessor().KeepAlive(m.ctx, m.caller.AuthorizeRenewals(r.Leases(), ids))
+	ttls, err := r.Lessor().KeepAlive(m.ctx, m.caller.AuthorizeRenewals(r.Lessor().Owners(m.ctx), ids))
 	if err != nil {
 		return nil, err
 	}
@@ -375,6 +378,8 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 		switch ttl {
 		case 0:
 			slab[i].Error = authz.ErrLeaseNotFound.Proto
+		case leases.LimitReached:
+			slab[i].Error = m.outcomeError(r, &fsm.Outcome{Code: fsm.LimitReached})
 		case leases.Unconfirmed:
 			slab[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it",
 				ids[i], r.ID()).Proto

@@ -290,7 +290,7 @@ func (m *message) fillPrevious(op *kvdpb.WriteOp, out *fsm.Outcome, res *kvdpb.W
 		return
 	}
 	prev, err := addResult(m.ctx, m.responseLimit, func() (*kvdpb.KeyValue, int, error) {
-		prev, err := previousVersion(m.ctx, m.replica.Store(), key, out)
+		prev, err := previousVersion(m.ctx, m.replica.Store(), m.ttlsOf(m.replica), key, out)
 		return prev, keyValueBytes(prev), err
 	})
 	switch {

@@ -16,6 +16,10 @@ func checkPutOptions(op *kvdpb.PutOp) error {
 	switch {
 	case op.Add != nil && conflictsWithAdd:
 		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "add cannot be combined with value, lease or prev")
+	case op.KeepValue && (len(op.Value) > 0 || op.Add != nil || op.KeepTtl):
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "keep_value cannot be combined with value, add or keep_ttl")
+	case op.KeepTtl && (op.TtlMs != 0 || op.Lease != 0 || op.Add != nil):
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "keep_ttl cannot be combined with ttl_ms, lease or add")
 	case op.TtlMs == 0:
 		return nil
 	case op.Lease != 0:
@@ -26,6 +30,9 @@ func checkPutOptions(op *kvdpb.PutOp) error {
 
 // checkPutLevel rejects a put that some replicas may not understand. op may be nil.
 func (s *service) checkPutLevel(h *kvdpb.Header, op *kvdpb.PutOp) error {
+	if op.GetKeepTtl() || op.GetKeepValue() {
+		return s.requireLevel(h, level.StoredTTL, "keeping or changing a TTL")
+	}
 	if op.GetTtlMs() == 0 && !isIncrement(op) {
 		return nil
 	}
@@ -55,6 +62,9 @@ func (s *service) admitTxnPuts(ctx context.Context, t *txn) error {
 				return apierr.Errorf(kvdpb.Reason_REASON_INVALID,
 					"an increment must be the first operation of the transaction's then branch")
 			}
+			if op.GetPut().GetKeepValue() {
+				return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "keep_value is not supported in a transaction: put the value")
+			}
 			if err := s.checkPutLevel(t.req.Header, op.GetPut()); err != nil {
 				return err
 			}
@@ -65,6 +75,9 @@ func (s *service) admitTxnPuts(ctx context.Context, t *txn) error {
 		for _, w := range writes {
 			s.setKeyLeaseOwner(ctx, w.GetPut().GetTtl())
 		}
+	}
+	for ttl, name := range t.copiedOwners {
+		ttl.Owner = s.ownerOfCopy(ctx, name)
 	}
 	return nil
 }
@@ -90,6 +103,8 @@ func convertPut(put *logpb.Put, op *kvdpb.PutOp) {
 	put.Value = op.Value
 	put.Lease = op.Lease
 	put.Add = op.Add
+	put.KeepTtl = op.KeepTtl
+	put.KeepValue = op.KeepValue
 	if op.TtlMs != 0 {
 		put.Ttl = &logpb.KeyTTL{TtlMs: op.TtlMs}
 	}
@@ -105,6 +120,8 @@ func newPutWrite(op *kvdpb.PutOp) *logpb.Write {
 // sizeAfterPut returns the size of the key and its value after a put. old is nil if the key does not exist.
 func sizeAfterPut(put *logpb.Put, old *kvdpb.KeyValue) int {
 	switch {
+	case put.KeepValue:
+		return len(put.Key) + len(old.GetValue())
 	case put.Add == nil:
 		return len(put.Key) + len(put.Value)
 	case old == nil:

@@ -175,6 +175,6 @@ func updatesState(put *logpb.Put, old *kvdpb.KeyValue) bool {
 	if strings.HasPrefix(tag, kvdpb.ConsulKeyPrefix) && strings.HasPrefix(name, kvdpb.ConsulCatalogPrefix) {
 		return len(put.Value) <= maxCatalogValueBytes
 	}
-	staysLeased := put.Lease != 0 || put.Ttl != nil || put.Add != nil
+	staysLeased := put.Lease != 0 || put.Ttl != nil || put.Add != nil || put.KeepTtl
 	return old.Lease != 0 && staysLeased && len(put.Value) <= maxLeasedValueBytes
 }

@@ -153,7 +153,7 @@ func (p *pager) sendKeys() error {
 			resp := &kvdpb.RangeResponse{
 				Header:   p.header,
 				Revision: page.Revision,
-				Kvs:      keyValues(page.Versions),
+				Kvs:      keyValues(p.ctx, p.ttlsOf(p.replica), page.Versions),
 				More:     last && page.More,
 			}
 			// Send charges the encoded page.
@@ -331,7 +331,7 @@ func nextPageOptions(o store.RangeOptions, page store.RangePage) store.RangeOpti
 }
 
 // keyValues converts the versions of a page, in two allocations.
-func keyValues(versions []store.Version) []*kvdpb.KeyValue {
+func keyValues(ctx context.Context, ttls shardTTLs, versions []store.Version) []*kvdpb.KeyValue {
 	if len(versions) == 0 {
 		return nil
 	}
@@ -339,7 +339,7 @@ func keyValues(versions []store.Version) []*kvdpb.KeyValue {
 	kvs := make([]*kvdpb.KeyValue, len(versions))
 	for i := range versions {
 		kvs[i] = &slab[i]
-		keys.FillKeyValue(kvs[i], &versions[i])
+		keys.FillKeyValue(ctx, ttls, kvs[i], &versions[i])
 	}
 	return kvs
 }

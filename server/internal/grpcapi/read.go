@@ -334,7 +334,7 @@ func (s *service) getAtRevision(
 	if err != nil || !ok {
 		return nil, err
 	}
-	return keys.ToKeyValue(v), nil
+	return keys.ToKeyValue(ctx, s.ttlsOf(r), v), nil
 }
 
 // checkSlotOwner returns an error if another shard owns a slot, or if the shard's layout has changed. Anything read from

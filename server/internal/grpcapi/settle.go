@@ -47,7 +47,7 @@ func (s *kvService) Settle(ctx context.Context, req *kvdpb.SettleRequest) (*kvdp
 		resp.Result.Error = s.outcomeError(r, c.HideRevision(out, key))
 	} else if out.PrevRevision != 0 && len(c.ReadableKeys([][]byte{req.Key})) > 0 {
 		// The request does not say whether the write requested the previous version, so return it if the history still has it.
-		if prev, err := previousVersion(ctx, r.Store(), req.Key, out); err == nil {
+		if prev, err := previousVersion(ctx, r.Store(), s.ttlsOf(r), req.Key, out); err == nil {
 			resp.Result.Prev = prev
 		}
 	}

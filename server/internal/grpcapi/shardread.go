@@ -312,7 +312,7 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 		}
 		return page, pageBytes(page) + len(res.FirstChange), err
 	})
-	res.Kvs = keyValues(page.Versions)
+	res.Kvs = keyValues(ctx, s.ttlsOf(s.replica), page.Versions)
 	res.More = page.More
 
 	// A longer range is counted when its stream begins.

@@ -344,7 +344,7 @@ func (s *kvService) executeReadOnlyTxnAt(
 	}
 
 	resp := &kvdpb.TxnResponse{Succeeded: succeeded, Revision: rev}
-	resp.Results, err = readResults(ctx, st, t.executedBranch(succeeded), rev, rev, maxBytes)
+	resp.Results, err = s.readResults(ctx, r, t.executedBranch(succeeded), rev, rev, maxBytes)
 	return resp, err
 }
 

@@ -199,7 +199,7 @@ func (s *service) readTxnPartResults(
 
 	layout := r.Store().LayoutRevision()
 	maxBytes := min(cmp.Or(req.MaxBytes, MaxTxnBytes), MaxTxnBytes)
-	results, err := readResults(ctx, r.Store(), req.Ops, before, req.Revision, int(maxBytes))
+	results, err := s.readResults(ctx, r, req.Ops, before, req.Revision, int(maxBytes))
 	if errors.Is(err, errExceedsGrant) {
 		return &peerpb.TxnResultsReply{ExceedsMaxBytes: true}, nil
 	}

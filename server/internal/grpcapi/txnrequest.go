@@ -35,15 +35,16 @@ type txn struct {
 	outcomeKey        []byte // its slot records the outcome; nil if there are only ranges
 	sizeBytes         int    // size of keys and values
 	keys              [][]byte
-	rangeCount        int                   // number of ranges in compares and operations
-	rangeSlots        []uint16              // slots of the ranges that lie within one slot
-	hasMultiSlotRange bool                  // a range spans several slots
-	attachesLeases    bool                  // a put attaches its key to a lease
-	singleShardOnly   bool                  // it writes keys that only transactions of a single shard may write
-	fromMirror        bool                  // see authz.Caller.IsMirror
-	featureLevel      uint32                // the cluster's feature level
-	partByShard       map[uint32]*logpb.Txn // set by splitTxn
-	roundParticipant  uint32                // see twophase.Txns.RoundParticipant; set by splitTxn
+	rangeCount        int                      // number of ranges in compares and operations
+	rangeSlots        []uint16                 // slots of the ranges that lie within one slot
+	hasMultiSlotRange bool                     // a range spans several slots
+	attachesLeases    bool                     // a put attaches its key to a lease
+	singleShardOnly   bool                     // it writes keys that only transactions of a single shard may write
+	fromMirror        bool                     // see authz.Caller.IsMirror
+	featureLevel      uint32                   // the cluster's feature level
+	copiedOwners      map[*logpb.KeyTTL]string // see setTTLOwner
+	partByShard       map[uint32]*logpb.Txn    // set by splitTxn
+	roundParticipant  uint32                   // see twophase.Txns.RoundParticipant; set by splitTxn
 }
 
 // newTxn checks and authorizes a transaction, and converts it for the log.
@@ -253,6 +254,9 @@ func (t *txn) convertBranch(name string, ops []*kvdpb.TxnOp) (writes []*logpb.Wr
 		if err == nil && op.Version != 0 {
 			err = t.setVersion(w.GetPut(), op.Version)
 		}
+		if err == nil && op.TtlOwner != nil {
+			err = t.setTTLOwner(w.GetPut(), *op.TtlOwner)
+		}
 		if err != nil {
 			return nil, apierr.AddContext(err, "operation %d of %s", i+1, name)
 		}
@@ -278,6 +282,22 @@ func (t *txn) setVersion(put *logpb.Put, version uint64) error {
 		return errUpgradeUnfinished
 	}
 	put.Version = version
+	return nil
+}
+
+// setTTLOwner makes a put, which must set its version, name the owner of its TTL. put is nil for other operations.
+func (t *txn) setTTLOwner(put *logpb.Put, name string) error {
+	switch {
+	case put.GetTtl() == nil || put.Version == 0:
+		return apierr.Errorf(kvdpb.Reason_REASON_INVALID, "ttl_owner requires a put with a version and a TTL")
+	case t.featureLevel < level.StoredTTL:
+		return errUpgradeUnfinished
+	}
+
+	if t.copiedOwners == nil {
+		t.copiedOwners = make(map[*logpb.KeyTTL]string)
+	}
+	t.copiedOwners[put.Ttl] = name
 	return nil
 }
 

@@ -112,7 +112,7 @@ func (s *service) txnResults(
 	defer end()
 
 	layout := r.Store().LayoutRevision()
-	results, err := readResults(ctx, r.Store(), ops, rev-1, rev, maxBytes)
+	results, err := s.readResults(ctx, r, ops, rev-1, rev, maxBytes)
 	if err == nil && !ownedAllKeys(r.Store(), layout, ops, owners.layoutOf(r.ID())) {
 		err = s.wrongShardError(r) // the retry looks up the new owner
 	}
@@ -122,13 +122,14 @@ func (s *service) txnResults(
 // readResults returns what the operations of a branch have changed and read. `before` and `after` are the revisions
 // just before and just after the transaction. Results are truncated at MaxTxnBytes. If they exceed a lower maxBytes, it
 // returns errExceedsGrant.
-func readResults(
-	ctx context.Context, st *store.Store, ops []*kvdpb.TxnOp, before, after uint64, maxBytes int,
+func (s *service) readResults(
+	ctx context.Context, r *shard.Replica, ops []*kvdpb.TxnOp, before, after uint64, maxBytes int,
 ) ([]*kvdpb.TxnResult, error) {
 	results := make([]*kvdpb.TxnResult, len(ops))
 	reader := resultReader{
+		ttls:           s.ttlsOf(r),
 		ctx:            ctx,
-		store:          st,
+		store:          r.Store(),
 		beforeRevision: before,
 		afterRevision:  after,
 		bytesLeft:      maxBytes,
@@ -160,6 +161,7 @@ func readResults(
 type resultReader struct {
 	ctx            context.Context //nolint:containedctx // scoped to the request
 	store          *store.Store
+	ttls           shardTTLs
 	beforeRevision uint64
 	afterRevision  uint64
 	bytesLeft      int  // space left in the response
@@ -277,16 +279,22 @@ func (r *resultReader) readKey(key []byte, rev uint64, res *kvdpb.TxnResult) err
 			"the transaction was executed, but this result does not fit in the response: read it at revision %d", rev).Proto
 		return nil
 	}
-	res.Kv = keys.ToKeyValue(v)
+	res.Kv = keys.ToKeyValue(r.ctx, r.ttls, v)
 	return nil
 }
 
 // versionOverheadBytes is an upper bound on the encoded size of a version, excluding its key and value.
 const versionOverheadBytes = 64
 
+// expiryBytes is an upper bound on the encoded size of a version's expiry, with the name of its owner.
+const expiryBytes = 128
+
 // reserve reports whether a version fits into the response, and reserves the space.
 func (r *resultReader) reserve(v store.Version) bool {
 	n := versionOverheadBytes + len(v.Key) + len(v.Value)
+	if v.Expiry != nil {
+		n += expiryBytes
+	}
 	if n > r.bytesLeft {
 		r.truncated = true
 		return false
@@ -393,7 +401,7 @@ func (r *resultReader) appendKeyValue(kvs []*kvdpb.KeyValue, v *store.Version) [
 	}
 	kv := &r.freeKeyValues[0]
 	r.freeKeyValues = r.freeKeyValues[1:]
-	keys.FillKeyValue(kv, v)
+	keys.FillKeyValue(r.ctx, r.ttls, kv, v)
 	return append(kvs, kv)
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/server/watch"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/store"
 )
 
 // watchStream connects one client's gRPC stream to a watch.Stream. One goroutine reads requests, and the gRPC handler
@@ -230,6 +231,11 @@ type watchedShard struct {
 }
 
 var _ watch.Shard = watchedShard{}
+
+// Expiry implements watch.Shard.
+func (w watchedShard) Expiry(ctx context.Context, v store.Version) *kvdpb.Expiry {
+	return w.service.ttlsOf(w.Replica).Expiry(ctx, v)
+}
 
 // AdvanceClock implements watch.Shard.
 func (w watchedShard) AdvanceClock(rev uint64) error { return w.service.shardNode.Clock().Observe(rev) }

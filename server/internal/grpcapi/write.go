@@ -67,7 +67,7 @@ func (c *commandSlab) add(op *kvdpb.WriteOp) *logpb.Command {
 
 // previousVersion reads the version that a write has replaced, at the revision just before the write. Outcomes have no
 // values, so that a shard can remember many of them for retries.
-func previousVersion(ctx context.Context, st *store.Store, key []byte, out *fsm.Outcome) (*kvdpb.KeyValue, error) {
+func previousVersion(ctx context.Context, st *store.Store, ttls shardTTLs, key []byte, out *fsm.Outcome) (*kvdpb.KeyValue, error) {
 	v, ok, err := st.Get(ctx, key, out.Revision-1)
 	compacted := errors.Is(err, store.ErrCompacted)
 	if err == nil {
@@ -81,5 +81,5 @@ func previousVersion(ctx context.Context, st *store.Store, key []byte, out *fsm.
 		return nil, fmt.Errorf("%w: the write was executed, but the previous value could not be read: %w",
 			shard.ErrOutcomeUnknown, err)
 	}
-	return keys.ToKeyValue(v), nil
+	return keys.ToKeyValue(ctx, ttls, v), nil
 }

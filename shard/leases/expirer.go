@@ -1,0 +1,250 @@
+package leases
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvd-io/kvd/fsm"
+	"github.com/kvd-io/kvd/fsm/conflict"
+	"github.com/kvd-io/kvd/internal/notify"
+	"github.com/kvd-io/kvd/proto/level"
+	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/store"
+)
+
+const (
+	// One command deletes at most maxExpiredKeys keys of maxExpiredBytes. They share a revision, which a watch cannot split.
+	maxExpiredKeys  = 1000
+	maxExpiredBytes = 128 << 10
+	// A batch gets one command per latencyPerCommand of commit latency, up to maxLatencyCommands. Applying a command takes about
+	// half as long, so a batch delays other writes by less than their own latency.
+	latencyPerCommand  = 8 * time.Millisecond
+	maxLatencyCommands = 16
+
+	// An idle shard logs its clock after 1/clockLogFraction of the time until the next deadline, within these bounds. A crash of
+	// the leader extends the TTLs by at most that interval and the election.
+	clockLogFraction    = 20
+	minClockLogInterval = time.Second
+	maxClockLogInterval = time.Minute
+)
+
+// expirer deletes the keys whose TTL has expired, while the replica leads. It works in passes over the store's index, at most
+// one per tickInterval, and sleeps while nothing is due.
+//
+// A pass does not begin at the start of the index, which lists deleted keys until the next checkpoint. It begins at the
+// reading that was in the log when the previous pass began: every TTL that was written since has a later deadline. The
+// exception are keys that arrive with a slot, so the first pass after a change of slots reads the whole index.
+type expirer struct {
+	replica Replica
+	clock   *leaseClock
+	logger  *slog.Logger
+	expired atomic.Uint64 // number of keys that it has deleted
+
+	wake    chan struct{}
+	nextDue atomic.Uint64 // the earliest deadline that the expirer knows, in milliseconds
+	written atomic.Int64  // number of TTLs that were written since the last batch began
+
+}
+
+func newExpirer(r Replica, clock *leaseClock, logger *slog.Logger) *expirer {
+	return &expirer{replica: r, clock: clock, logger: logger, wake: make(chan struct{}, 1)}
+}
+
+// OnTTLs is called with the number of TTLs that an entry has written, and their earliest deadline.
+func (l *Lessor) OnTTLs(count int, deadlineMs uint64) {
+	l.expirer.written.Add(int64(count))
+	if deadlineMs < l.expirer.nextDue.Load() {
+		notify.Wake(l.expirer.wake)
+	}
+}
+
+// ExpiredKeys returns how many keys with a TTL this replica has expired as the leader.
+func (l *Lessor) ExpiredKeys() uint64 { return l.expirer.expired.Load() }
+
+// expirerRun is the state of the expirer in one term.
+type expirerRun struct {
+	*expirer
+	term   uint64
+	fromMs uint64 // the deadline at which the next pass begins
+	layout uint64 // the shard's layout when the last pass began
+
+	// blocked holds the lease IDs of the keys for which inTurn has a goroutine. The limits of prepared transactions bound them.
+	blocked sync.Map
+	inTurn  sync.WaitGroup
+}
+
+// run expires keys until ctx is done.
+func (e *expirer) run(ctx context.Context, term uint64) {
+	r := &expirerRun{expirer: e, term: term}
+	defer r.inTurn.Wait()
+	defer e.nextDue.Store(0) // a follower needs no wakeups
+
+	for ctx.Err() == nil {
+		e.nextDue.Store(math.MaxUint64) // a write during the pass causes another one
+		next, err := r.pass(ctx)
+		if err == nil && next != math.MaxUint64 {
+			err = r.logClockIfDue(ctx, next)
+		}
+		if err != nil {
+			e.logger.Debug("failed to expire keys; will retry", "error", err)
+			next = 0
+		}
+
+		e.nextDue.Store(next)
+		r.awaitWork(ctx, next)
+	}
+}
+
+// awaitWork waits for at least tickInterval, and then until a key is due or the clock has to be logged.
+func (r *expirerRun) awaitWork(ctx context.Context, nextMs uint64) {
+	_ = notify.Pause(ctx, tickInterval)
+
+	var timeout <-chan time.Time
+	if nextMs != math.MaxUint64 {
+		timeout = time.After(min(milliseconds(nextMs+1), r.clockLogTime(nextMs)) - r.clock.now())
+	}
+	select {
+	case <-timeout:
+	case <-r.wake:
+	case <-ctx.Done():
+	}
+}
+
+// clockLogTime returns the reading at which the clock has to be logged, given the next deadline.
+func (r *expirerRun) clockLogTime(nextMs uint64) time.Duration {
+	logged := milliseconds(r.replica.Leases().Clock())
+	interval := (milliseconds(nextMs) - logged) / clockLogFraction
+	return logged + min(max(interval, minClockLogInterval), maxClockLogInterval)
+}
+
+func (r *expirerRun) logClockIfDue(ctx context.Context, nextMs uint64) error {
+	if r.clock.now() < r.clockLogTime(nextMs) {
+		return nil
+	}
+	_, err := r.replica.Propose(ctx, expireCommands(nil /* keys */), 0 /* above */)
+	return err
+}
+
+// pass deletes the keys that are due now, and returns the next deadline, or math.MaxUint64 if there is none.
+func (r *expirerRun) pass(ctx context.Context) (nextMs uint64, err error) {
+	loggedMs := r.replica.Leases().Clock()
+	owned, layout := r.replica.Slots()
+	if layout != r.layout {
+		r.layout = layout
+		r.fromMs = 0
+	}
+
+	nowMs := uint64(r.clock.now().Milliseconds())
+	from := store.DuePosition{DeadlineMs: r.fromMs}
+	limit := maxExpiredKeys
+	var latency time.Duration // of the first batch, which is small
+
+	for from.DeadlineMs < nowMs {
+		page, err := r.replica.Store().DueKeys(ctx, from, nowMs, limit)
+		if err != nil {
+			return 0, err
+		}
+		from = page.Next
+		keys := slices.DeleteFunc(page.Keys, func(k store.DueKey) bool { return !r.expiresHere(k, owned) })
+		if len(keys) == 0 {
+			continue
+		}
+
+		began := time.Now()
+		r.written.Store(0)
+		if err := r.expire(ctx, keys); err != nil {
+			return 0, err
+		}
+
+		// Delete at least twice as fast as clients write, so that a backlog shrinks at any rate that the shard accepts.
+		latency = cmp.Or(latency, time.Since(began))
+		commands := min(1+int(latency/latencyPerCommand), maxLatencyCommands)
+		limit = max(commands*maxExpiredKeys, 2*int(r.written.Load()))
+	}
+
+	r.fromMs = min(nowMs, loggedMs)
+	return from.DeadlineMs, nil
+}
+
+// expiresHere reports whether the shard owns a key, and no lease has taken over its TTL.
+func (r *expirerRun) expiresHere(k store.DueKey, owned *slot.Set) bool {
+	_, granted := r.replica.Leases().Get(k.Lease)
+	return !granted && owned.Has(slot.OfLease(k.Lease))
+}
+
+// expire deletes a batch of keys. Those that a prepared transaction blocks are deleted in the background.
+func (r *expirerRun) expire(ctx context.Context, keys []store.DueKey) error {
+	if r.replica.FeatureLevel() < level.StoredTTL {
+		return errors.New("this node has not received the cluster's feature level yet") // its entries would lack the clock
+	}
+
+	g := expireCommands(keys)
+	outcomes, err := r.replica.Propose(ctx, g, 0 /* above */)
+	if err != nil {
+		return err
+	}
+
+	for i, out := range outcomes {
+		r.expired.Add(uint64(out.DeletedCount))
+		if out.Code != fsm.Blocked {
+			continue
+		}
+		for _, key := range g.Commands[i].GetExpireKeys().Keys {
+			v, _, err := r.replica.Store().Get(ctx, key, 0 /* rev */)
+			if err != nil {
+				return err
+			}
+			if v.Expiry != nil && v.Expiry.DeadlineMs < r.replica.Leases().Clock() {
+				r.expireInTurn(ctx, v)
+			}
+		}
+	}
+	return nil
+}
+
+// expireInTurn starts to delete a key after the transactions that block it, and ahead of new ones.
+func (r *expirerRun) expireInTurn(ctx context.Context, v store.Version) {
+	if _, running := r.blocked.LoadOrStore(v.Lease, true); running {
+		return
+	}
+
+	g := expireCommands([]store.DueKey{{Key: v.Key}})
+	accesses := []conflict.Access{conflict.Key(v.Key, true /* write */)}
+	r.inTurn.Go(func() {
+		defer r.blocked.Delete(v.Lease)
+		for ctx.Err() == nil {
+			out, err := r.replica.ProposeInTurn(ctx, r.term, g, accesses)
+			if err == nil && out.Code == fsm.OK {
+				r.expired.Add(uint64(out.DeletedCount))
+				return
+			}
+			_ = notify.Pause(ctx, tickInterval)
+		}
+	})
+}
+
+// expireCommands returns the commands that expire the keys. Without keys, there is one empty command.
+func expireCommands(keys []store.DueKey) *logpb.Group {
+	g := new(logpb.Group)
+	for {
+		op := new(logpb.ExpireKeys)
+		g.Commands = append(g.Commands, &logpb.Command{Op: &logpb.Command_ExpireKeys{ExpireKeys: op}})
+		bytes := 0
+		for len(keys) > 0 && len(op.Keys) < maxExpiredKeys && bytes < maxExpiredBytes {
+			op.Keys = append(op.Keys, keys[0].Key)
+			bytes += len(keys[0].Key)
+			keys = keys[1:]
+		}
+		if len(keys) == 0 {
+			return g
+		}
+	}
+}
