@@ -143,6 +143,17 @@ func goldenEntries() map[string]*logpb.Entry {
 	counter := increment("key", -5)
 	counter.GetPut().Ttl = &logpb.KeyTTL{TtlMs: 5000, Owner: 3, OwnerLimit: new(uint32(9))}
 	entries["increment-ttl"] = &logpb.Entry{Groups: []*logpb.Group{group(42, counter)}}
+	keepTTL, keepValue := put("key", "value"), put("key", "")
+	keepTTL.GetPut().KeepTtl = true
+	keepValue.GetPut().KeepValue = true
+	entries["stored-ttl"] = &logpb.Entry{ClockMs: 70_000, Groups: []*logpb.Group{group(0,
+		keepTTL, keepValue, expireCommand("a", "b"), grantForKeysCommand(9<<50|2),
+		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Drop{Drop: &logpb.LeaseDrop{Slots: []*logpb.LeaseSlot{{Lease: 9<<50 | 1, Expired: true}}}}}),
+		&logpb.Command{Op: &logpb.Command_CopySlots{CopySlots: &logpb.CopySlots{Versions: []*logpb.Version{
+			{Key: []byte("key"), Expiry: &logpb.Expiry{TtlMs: 5000, LeftMs: -7, Owner: 3}},
+			{Key: []byte("old"), Deleted: true, Expired: true},
+		}}}},
+	)}}
 	entries["lease-owners"] = &logpb.Entry{Groups: []*logpb.Group{group(42,
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Grant{Grant: &logpb.LeaseGrant{Slot: 9, TtlMs: 5000, Owner: 3}}}),
 		leaseCommand(&logpb.LeaseOp{Op: &logpb.LeaseOp_Attach{Attach: &logpb.LeaseAttach{Lease: 9<<50 | 1, Slot: 70, Term: 7, Owner: 3}}}),

@@ -29,6 +29,7 @@ type machine struct {
 	index        uint64 // index of the last log record
 	term         uint64
 	nextRevision uint64 // base of the next entry
+	clockMs      uint64 // lease clock of the next entry; 0 is a cluster below level.StoredTTL
 }
 
 // newMachine returns a machine that owns all slots.
@@ -104,7 +105,7 @@ func (m *machine) crash() {
 
 // entry returns an entry of the current term with the next base.
 func (m *machine) entry(groups ...*logpb.Group) *logpb.Entry {
-	e := &logpb.Entry{Term: m.term, BaseRevision: m.nextRevision, Groups: groups}
+	e := &logpb.Entry{Term: m.term, BaseRevision: m.nextRevision, ClockMs: m.clockMs, Groups: groups}
 	for _, g := range groups {
 		m.nextRevision += uint64(len(g.Commands))
 	}

@@ -141,6 +141,10 @@ type Config struct {
 	// VerifyAtStartBytes is the total size of the data files that the node verifies before it opens them. It verifies the
 	// others in the background. The default is 64 MiB, and a negative value means none.
 	VerifyAtStartBytes int64
+	// BootstrapLevel, if not nil, limits the feature level of a new cluster until its upgrade is finished.
+	//
+	// Experimental: intended for tests of upgrades. It may change or be removed in any release.
+	BootstrapLevel *uint32
 	// MaxMemory is the node's memory limit in bytes, from which the budgets for clients, writes and caches are derived;
 	// default: what GOMEMLIMIT, the container and the host allow the process. Set it if the process has several nodes or
 	// other uses for its memory. See also Node.HeapLimit.
@@ -246,6 +250,7 @@ func (c Config) shardConfig() shard.Config {
 		Retention:                  c.Retention,
 		ScrubInterval:              c.ScrubInterval,
 		VerifyAtStartBytes:         c.VerifyAtStartBytes,
+		BootstrapLevel:             c.BootstrapLevel,
 		MemtableBytes:              c.MemtableBytes,
 		UncheckpointedBytes:        c.UncheckpointedBytes,
 		DefaultUncheckpointedBytes: c.UncheckpointedDefault,

@@ -11,13 +11,12 @@ import (
 // TestShardConfig: every setting of package shard is either copied from the node's config, or named here.
 func TestShardConfig(t *testing.T) {
 	notCopied := map[string]string{
-		"Listener":            "opened by the server",
-		"HandleQueryLeader":   "a method of the node",
-		"EndUnauthorized":     "ends the streams of the server",
-		"AutoShards":          "on if Shards is zero",
-		"Certificates":        "opened by the server",
-		"InitialUsers":        "read from a file by the server",
-		"foundAsFirstRelease": "for tests",
+		"Listener":          "opened by the server",
+		"HandleQueryLeader": "a method of the node",
+		"EndUnauthorized":   "ends the streams of the server",
+		"AutoShards":        "on if Shards is zero",
+		"Certificates":      "opened by the server",
+		"InitialUsers":      "read from a file by the server",
 	}
 
 	cfg := Config{FS: vfs.OS}

@@ -108,7 +108,7 @@ func (c *cluster) useFeatureLevel0() {
 	inner := c.configure
 	c.configure = func(cfg *Config) {
 		inner(cfg)
-		cfg.foundAsFirstRelease = true
+		cfg.BootstrapLevel = new(uint32(0))
 	}
 }
 

@@ -103,8 +103,8 @@ type Config struct {
 	// VerifyAtStartBytes is store.BudgetConfig.OpenVerifyBytes.
 	VerifyAtStartBytes int64
 
-	// foundAsFirstRelease makes the node bootstrap clusters as the first release does. For tests.
-	foundAsFirstRelease bool
+	// BootstrapLevel, if not nil, makes the node bootstrap clusters as a release of that feature level does. For tests.
+	BootstrapLevel *uint32
 
 	Logger   *slog.Logger          // default: discards
 	Registry prometheus.Registerer // default: none
@@ -191,8 +191,8 @@ func (c Config) WithDefaults() Config {
 
 // featureLevel returns the highest feature level that the node supports when it bootstraps a cluster.
 func (c Config) featureLevel() uint32 {
-	if c.foundAsFirstRelease {
-		return 0
+	if c.BootstrapLevel != nil {
+		return min(*c.BootstrapLevel, FeatureLevel)
 	}
 	return FeatureLevel
 }

@@ -119,7 +119,7 @@ func TestBadBlocks(t *testing.T) {
 		"format":            "\x02\x00\x00\x00",
 		"first has a key":   "\x01\x00\x04k\x00",
 		"first is above":    "\x01\x01\x00\x00",
-		"unknown kind":      "\x01\x00\x02\x00",
+		"unknown kind":      "\x01\x00\x03\x00",
 		"supersedes 0":      "\x01\x00\x00\x07",
 		"supersedes beyond": "\x01\x00\x00\x08",
 		"no order":          "\x01\x00\x00\x00\x00\x04a\x00",

@@ -116,6 +116,20 @@ func makeGoldenFile(t *testing.T) []byte {
 	})
 	entry(4*revisionsPerSegment+6, put("large", strings.Repeat("fedcba9876543210", 512), 0))
 	entry(4*revisionsPerSegment+7, del("empty"))
+	entry(4*revisionsPerSegment+8, func(b *Batch, rev uint64) error {
+		var err error
+		for i, key := range []string{"expired", "ttl", "ttl-large"} {
+			v := Version{Key: []byte(key), Value: make([]byte, i*i*1000), ModRevision: rev, Lease: 5<<50 | uint64(i+1)}
+			v.Expiry = &Expiry{TTLMs: 5000, DeadlineMs: 70_000 - uint64(i), Owner: 3}
+			_, _, putErr := b.PutVersion(v)
+			err = errors.Join(err, putErr)
+		}
+		return err
+	})
+	entry(4*revisionsPerSegment+9, func(b *Batch, rev uint64) error {
+		_, _, err := b.Expire(rev, []byte("expired"))
+		return err
+	})
 
 	mustCheckpoint(t, s)
 	if err := s.Close(); err != nil {
@@ -169,5 +183,22 @@ func dumpStore(t *testing.T, s *Store) string {
 		fmt.Fprintf(&out, "system record %q: %q\n", key, value)
 		return nil
 	})
+
+	for _, key := range []string{"expired", "ttl", "ttl-large"} {
+		versions, _, err := s.History(t.Context(), []byte(key), 0, 10, 1<<20)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, v := range versions {
+			fmt.Fprintf(&out, "%q at %d: %d bytes, expiry %+v, expired %t\n", key, v.ModRevision, len(v.Value), v.Expiry, v.Expired)
+		}
+	}
+	due, err := s.DueKeys(t.Context(), DuePosition{}, 100_000, 10)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, k := range due.Keys {
+		fmt.Fprintf(&out, "%q is due at %d, lease %d\n", k.Key, k.DeadlineMs, k.Lease)
+	}
 	return out.String()
 }

@@ -34,6 +34,9 @@ func applyRandomEntries(t *testing.T, s *Store, upTo uint64, variant uint32) (fo
 				v, _, err = b.Delete(rev, key)
 			case 1:
 				v, _, err = b.GetMeta(key)
+			case 2:
+				expiry := &Expiry{TTLMs: 1 + r.Uint64N(9), DeadlineMs: r.Uint64(), Owner: r.Uint64N(3)}
+				v, _, err = b.PutVersion(Version{Key: key, ModRevision: rev, Lease: rev, Expiry: expiry})
 			default:
 				v, _, err = b.Put(rev, key, make([]byte, r.IntN(300)), r.Uint64N(3))
 			}

@@ -21,7 +21,7 @@ func TestHistBlockEncoding(t *testing.T) {
 		{modRevision: 0x1122334455667, createRevision: 0x1122334455600, versionNumber: 300, lease: 9, value: []byte("value")},
 		{modRevision: 0x1122334455600, createRevision: 0x1122334455600, versionNumber: 1},
 	}
-	k := appendHistKey(nil, key, versions[2].modRevision, blockFormat)
+	k := appendHistKey(nil, key, versions[2].modRevision)
 	block := encodeHistBlock(nil, k, versions)
 
 	const wantKey, want = "6b00ff0001" + "fffeeddccbbaa9ff",
@@ -35,7 +35,7 @@ func TestHistBlockEncoding(t *testing.T) {
 
 	size := blockOverhead
 	for i := range versions {
-		size += histEntrySize(&versions[i], versions[2].modRevision)
+		size += histEntrySize(&versions[i], versions[2].modRevision, blockFormat)
 	}
 	if size != len(block) {
 		t.Errorf("%d bytes, not %d", len(block), size)

@@ -8,6 +8,7 @@ type Event struct {
 	KeyValue
 	Prev    *KeyValue `json:"prev,omitempty"`
 	Initial bool      `json:"initial,omitempty"`
+	Expired bool      `json:"expired,omitempty"` // the key was deleted because its TTL or lease expired
 }
 
 // Progress reports that all events up to a revision were printed.
@@ -27,6 +28,7 @@ func NewEvent(e *client.Event, initial bool) Event {
 		KeyValue: NewKeyValue(e.KV, !e.Deleted /* withValue */),
 		Prev:     OptionalKeyValue(e.Prev),
 		Initial:  initial,
+		Expired:  e.Expired,
 	}
 }
 
@@ -34,7 +36,8 @@ func NewEvent(e *client.Event, initial bool) Event {
 type Version struct {
 	Type string `json:"type"` // "put" or "delete"
 	KeyValue
-	Time string `json:"time"`
+	Time    string `json:"time"`
+	Expired bool   `json:"expired,omitempty"` // as in Event
 }
 
 // TimeFormat is RFC 3339 with milliseconds, the precision of revisions.
@@ -56,5 +59,6 @@ func NewVersion(v client.KeyVersion) Version {
 		Type:     kind,
 		KeyValue: NewKeyValue(v.KeyValue, !v.Deleted /* withValue */),
 		Time:     v.Time().Format(TimeFormat),
+		Expired:  v.Expired,
 	}
 }

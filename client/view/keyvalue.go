@@ -29,6 +29,9 @@ type KeyValue struct {
 	Version        uint64  `json:"version"`
 	// Lease is the ID of the key's lease, or empty.
 	Lease string `json:"lease"`
+	// TTLMS and LeftMS are set if the key has a TTL: its length, and the time until the key expires.
+	TTLMS  *int64 `json:"ttl_ms,omitempty"`
+	LeftMS *int64 `json:"left_ms,omitempty"`
 	// StalenessMS is set in responses to stale reads of a single key.
 	StalenessMS *int64 `json:"staleness_ms,omitempty"`
 }
@@ -40,6 +43,10 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 		ModRevision:    kv.ModRevision,
 		Version:        kv.Version,
 		Lease:          LeaseID(kv.Lease),
+	}
+	if kv.Expiry != nil {
+		out.TTLMS = MillisecondsPtr(kv.Expiry.TTL)
+		out.LeftMS = MillisecondsPtr(kv.Expiry.Left())
 	}
 	if utf8.ValidString(kv.Key) {
 		out.Key = &kv.Key

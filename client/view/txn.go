@@ -8,6 +8,7 @@ import (
 	"io"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/duration"
 	"github.com/kvd-io/kvd/internal/textfile"
 )
 
@@ -74,6 +75,8 @@ type Put struct {
 	Text        *string `json:"text"         yaml:"text"`
 	ValueBase64 *string `json:"value_base64" yaml:"value_base64"`
 	Lease       *string `json:"lease"        yaml:"lease"`
+	TTL         *string `json:"ttl"          yaml:"ttl"`
+	KeepTTL     bool    `json:"keep_ttl"     yaml:"keep_ttl"`
 	Prev        bool    `json:"prev"         yaml:"prev"`
 }
 
@@ -351,12 +354,37 @@ func (p *Put) toClient() (op client.Op, err error) {
 		return op, err
 	}
 
-	lease, err := parseOptionalLease(p.Lease)
-	opts := []client.PutOption{client.WithLease(lease)}
+	expiry, err := p.expiryOption()
+	if err != nil {
+		return op, err
+	}
+	opts := []client.PutOption{expiry}
 	if p.Prev {
 		opts = append(opts, client.WithPrev())
 	}
-	return client.OpPut(key, value, opts...), err
+	return client.OpPut(key, value, opts...), nil
+}
+
+// expiryOption returns the option for the fields lease, ttl and keep_ttl.
+func (p *Put) expiryOption() (client.PutOption, error) {
+	lease, err := parseOptionalLease(p.Lease)
+	hasTTL := p.TTL != nil
+	switch {
+	case err != nil:
+		return nil, err
+	case (lease != 0 && hasTTL) || (p.KeepTTL && (lease != 0 || hasTTL)):
+		return nil, errors.New("lease, ttl and keep_ttl are mutually exclusive")
+	case p.KeepTTL:
+		return client.KeepTTL(), nil
+	case !hasTTL:
+		return client.WithLease(lease), nil
+	}
+
+	ttl, err := duration.Parse(*p.TTL)
+	if err != nil {
+		return nil, fmt.Errorf("ttl %q: %w", *p.TTL, err)
+	}
+	return client.WithTTL(ttl), nil
 }
 
 func (d *Delete) toClient() (op client.Op, err error) {

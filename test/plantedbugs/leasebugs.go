@@ -16,8 +16,8 @@ var leaseBugs = []bug{
 			+ if l := t.leases[id]; l != nil && l.expiring && !BUG {`}}},
 	{"pause-expires-leases", "While a leader is suspended, the time of its leases continues.",
 		testRun{pkg: "shard/leases", pattern: "^TestLeaseClock$"}, []edit{{"shard/leases", `
-			+ if BUG { return t.clock + time.Since(t.lastTick) }
-			  return t.clock + min(time.Since(t.lastTick), tickInterval+maxTickDelay)`}}},
+			- if !c.free {
+			+ if !c.free && !BUG {`}}},
 	{"attached-keys-left", "Keys are not deleted when their lease ends.",
 		narrowSwarm("leases", "violation: "), []edit{{"shard/leases", `
 			+ if BUG { return nil, nil }
@@ -32,6 +32,7 @@ var leaseBugs = []bug{
 			+ if BUG { _ = notify.Pause(ctx, time.Since(began)) }`}}},
 	{"short-ttl-after-failover", "A new leader gives leases only a part of their TTL.",
 		testRun{pkg: "test/integration/client", pattern: "^TestLeaseOverLeaders$"}, []edit{{"shard/leases", `
+			  if !info.Ending {
 			+ if BUG { info.TTLMs /= 4 }
 			  t.add(info)`}}},
 	{"renewal-keeps-checkpoint", "A renewal is acknowledged before the lease's checkpoint is cleared.",

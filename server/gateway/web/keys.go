@@ -2,6 +2,7 @@ package web
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -219,6 +220,59 @@ func (c *call) writeOptions() (opts []client.WriteOption, err error) {
 
 // putKey stores the request body as the key's value.
 func putKey(ctx context.Context, c *call) error {
+	expiry, err := c.expiryOption()
+	if err != nil {
+		return err
+	}
+	return c.put(func(opts ...client.PutOption) (client.PutResult, error) {
+		return c.client.Put(c.once(ctx), c.resourceName, c.body, append(opts, expiry)...)
+	})
+}
+
+// expiryOption returns the option for ?lease=, ?ttl= and ?keep_ttl.
+func (c *call) expiryOption() (client.PutOption, error) {
+	lease, leaseErr := c.leaseParam()
+	ttl, ttlErr := c.ttlParam()
+	keep, keepErr := c.boolParam("keep_ttl")
+	switch err := cmp.Or(leaseErr, ttlErr, keepErr); {
+	case err != nil:
+		return nil, err
+	case ttl > 0 && lease != 0:
+		return nil, badRequest("ttl and lease are mutually exclusive: a lease already has a TTL")
+	case keep && (ttl > 0 || lease != 0):
+		return nil, badRequest("keep_ttl cannot be combined with ttl or lease")
+	case keep:
+		return client.KeepTTL(), nil
+	case ttl > 0:
+		return client.WithTTL(ttl), nil
+	}
+	return client.WithLease(lease), nil
+}
+
+// changeTTL sets or removes the TTL of a key, and keeps its value.
+func changeTTL(ctx context.Context, c *call) error {
+	switch {
+	case !c.hasParam("ttl"):
+		return badRequest("ttl is missing: use a duration such as 30s, or none to remove the TTL")
+	case c.request.Header.Get("If-None-Match") != "":
+		return badRequest("If-None-Match is not supported for changing a TTL")
+	case c.textParam("ttl") == "none":
+		return c.put(func(opts ...client.PutOption) (client.PutResult, error) {
+			return c.client.RemoveTTL(c.once(ctx), c.resourceName, opts...)
+		})
+	}
+
+	ttl, err := c.ttlParam()
+	if err != nil {
+		return err
+	}
+	return c.put(func(opts ...client.PutOption) (client.PutResult, error) {
+		return c.client.SetTTL(c.once(ctx), c.resourceName, ttl, opts...)
+	})
+}
+
+// put calls write with the request's conditions, and responds with the result.
+func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) error {
 	writeOpts, err := c.writeOptions()
 	if err != nil {
 		return err
@@ -228,25 +282,9 @@ func putKey(ctx context.Context, c *call) error {
 		opts = append(opts, o)
 	}
 
-	lease, err := c.leaseParam()
-	if err != nil {
-		return err
-	}
-	ttl, err := c.ttlParam()
-	switch {
-	case err != nil:
-		return err
-	case ttl > 0 && lease != 0:
-		return badRequest("ttl and lease are mutually exclusive: a lease already has a TTL")
-	case ttl > 0:
-		opts = append(opts, client.WithTTL(ttl))
-	case lease != 0:
-		opts = append(opts, client.WithLease(lease))
-	}
-
 	var res client.PutResult
 	put := func(more ...client.PutOption) (err error) {
-		res, err = c.client.Put(c.once(ctx), c.resourceName, c.body, append(opts, more...)...)
+		res, err = write(append(opts, more...)...)
 		return err
 	}
 	if c.request.Header.Get("If-Match") == anyETag {

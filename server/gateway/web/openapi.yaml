@@ -44,6 +44,7 @@ paths:
         exists, or "If-None-Match: *" to require that it does not. A failed condition returns 412.
       parameters:
         - {name: ttl, in: query, schema: {type: string}, description: Deletes the key after this duration, example: 30s}
+        - {name: keep_ttl, in: query, schema: {type: boolean}, description: Keeps the key's current TTL or lease}
         - {name: lease, in: query, schema: {type: string}, description: Attaches the key to this lease}
         - {$ref: "#/components/parameters/fence"}
         - {$ref: "#/components/parameters/prev"}
@@ -51,6 +52,21 @@ paths:
         - {$ref: "#/components/parameters/if-none-match"}
         - {$ref: "#/components/parameters/idempotency-key"}
       requestBody: {content: {application/octet-stream: {schema: {type: string, format: binary}, example: "42"}}}
+      responses:
+        "200":
+          description: The revision of the write
+          headers: {ETag: {schema: {type: string}, description: The revision in quotes}}
+          content: {application/json: {schema: {$ref: "#/components/schemas/Written"}}}
+        default: {$ref: "#/components/responses/error"}
+    patch:
+      operationId: changeTTL
+      summary: Set or remove the TTL of a key
+      description: The key keeps its value and gets a new revision. A missing key returns 404.
+      parameters:
+        - {name: ttl, in: query, required: true, schema: {type: string}, description: 'The new TTL, or "none" to remove it', example: 30s}
+        - {$ref: "#/components/parameters/prev"}
+        - {$ref: "#/components/parameters/if-match"}
+        - {$ref: "#/components/parameters/idempotency-key"}
       responses:
         "200":
           description: The revision of the write
@@ -437,6 +453,8 @@ components:
         mod_revision: {type: integer, format: int64}
         version: {type: integer, format: int64, description: The number of writes since the key was created}
         lease: {type: string, description: Empty if the key has no lease}
+        ttl_ms: {type: integer, format: int64, description: "The key's TTL, if it has one"}
+        left_ms: {type: integer, format: int64, description: "The time until the key expires, if it has a TTL"}
         staleness_ms: {type: integer, format: int64, description: An upper bound on the staleness of a stale read}
     Event:
       anyOf:
@@ -451,6 +469,7 @@ components:
                 type: {type: string, enum: [put, delete]}
                 prev: {$ref: "#/components/schemas/KeyValue"}
                 initial: {type: boolean, description: The key existed when the watch started}
+                expired: {type: boolean, description: The key was deleted because its TTL or lease expired}
     History:
       type: object
       required: [versions, more]
@@ -461,7 +480,7 @@ components:
           items:
             allOf:
               - {$ref: "#/components/schemas/KeyValue"}
-              - {type: object, required: [type, time], properties: {type: {type: string, enum: [put, delete]}, time: {type: string}}}
+              - {type: object, required: [type, time], properties: {type: {type: string, enum: [put, delete]}, time: {type: string}, expired: {type: boolean}}}
     Written:
       type: object
       required: [revision]
@@ -556,6 +575,8 @@ components:
         value_base64: {type: string}
         value: {type: string, description: An alias for text}
         lease: {type: string}
+        ttl: {type: string, description: Deletes the key after this duration, example: 30s}
+        keep_ttl: {type: boolean, description: Keeps the key's current TTL or lease}
         prev: {type: boolean, description: Returns the previous value}
     GetOp:
       type: object

@@ -36,9 +36,17 @@ var routes = []route{
 		path:         "keys",
 		hasName:      true,
 		accessesData: true,
-		params:       []string{"key", "ttl", "lease", "fence", "prev"},
+		params:       []string{"key", "ttl", "keep_ttl", "lease", "fence", "prev"},
 		maxBody:      client.MaxSpaceValueSize,
 		serve:        putKey,
+	},
+	{
+		method:       http.MethodPatch,
+		path:         "keys",
+		hasName:      true,
+		accessesData: true,
+		params:       []string{"key", "ttl", "prev"},
+		serve:        changeTTL,
 	},
 	{
 		method:       http.MethodDelete,

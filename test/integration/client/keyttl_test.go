@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"regexp"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -42,6 +44,15 @@ func requireKeysAndLeases(t *testing.T, cl *client.Client, wantKeys uint64, want
 	return leases
 }
 
+func leaseOfKey(t *testing.T, cl *client.Client, key string) client.LeaseInfo {
+	t.Helper()
+	kv, err := cl.Get(t.Context(), key)
+	requireErrorIs(t, err, nil)
+	lease, err := cl.LeaseState(t.Context(), kv.Lease)
+	requireErrorIs(t, err, nil)
+	return lease
+}
+
 func requireSum(t *testing.T, cl *client.Client, key string, want int64, opts ...client.PutOption) {
 	t.Helper()
 	sum, err := cl.IncrementWith(t.Context(), key, 1, opts...)
@@ -51,9 +62,14 @@ func requireSum(t *testing.T, cl *client.Client, key string, want int64, opts ..
 	}
 }
 
-// TestKeyTTL: each kind of put restarts the TTL, and leaves one lease per key.
+// TestKeyTTL: each kind of put restarts the TTL. It leaves no lease, or one per key below level.StoredTTL.
 func TestKeyTTL(t *testing.T) {
-	runInCluster(t, sim.Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+	testKeyTTL(t, level.KeyTTL, 2)
+	testKeyTTL(t, level.StoredTTL, 0)
+}
+
+func testKeyTTL(t *testing.T, featureLevel uint32, wantLeases int) {
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 2, BootstrapLevel: &featureLevel}, func(t *testing.T, c *sim.Cluster) {
 		cl, done := connect(t, c, client.Config{})
 		defer done()
 		ctx, ttl := t.Context(), client.WithTTL(5*time.Second)
@@ -68,7 +84,8 @@ func TestKeyTTL(t *testing.T) {
 			requireErrorIs(t, err, client.ErrConditionFailed)
 
 			time.Sleep(4900 * time.Millisecond)
-			if lease := requireKeysAndLeases(t, cl, 2, 2)[0]; !lease.ForKey {
+			requireKeysAndLeases(t, cl, 2, wantLeases)
+			if lease := leaseOfKey(t, cl, first); !lease.ForKey {
 				t.Errorf("got %+v, want a key lease", lease)
 			}
 		}
@@ -85,7 +102,7 @@ func TestKeyTTLOfCounter(t *testing.T) {
 	for _, featureLevel := range []uint32{level.Increment - 1, level.Increment} {
 		seed := seeded.Seed(t)
 		t.Run(fmt.Sprint(featureLevel), func(t *testing.T) {
-			runInCluster(t, sim.Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+			runInCluster(t, sim.Config{Nodes: 1, Shards: 2, BootstrapLevel: new(uint32(level.KeyTTL))}, func(t *testing.T, c *sim.Cluster) {
 				direct, closeDirect := connect(t, c, client.Config{})
 				defer closeDirect()
 				p := startProxies(t, c, seed)
@@ -155,18 +172,15 @@ func TestKeyTTLSurvivesMovesAndFailover(t *testing.T) {
 		}
 
 		time.Sleep(119*time.Second - time.Since(began))
-		requireKeysAndLeases(t, cl, counters, counters)
-		time.Sleep(30 * time.Second)
+		requireKeysAndLeases(t, cl, counters, 0)
+		time.Sleep(10 * time.Second)
 		requireKeysAndLeases(t, cl, 0, 0)
 	})
 }
 
-// TestKeyTTLOverHTTP: puts and increments with ?ttl= leave one lease per key, and increments honor ?fence=.
+// TestKeyTTLOverHTTP: puts and increments with ?ttl= expire their keys, and increments honor ?fence=.
 func TestKeyTTLOverHTTP(t *testing.T) {
 	runWithHTTPAPI(t, seeded.Seed(t), func(t *testing.T, api httpAPI, cl *client.Client) {
-		// Let the preferred leader take over first, because a transfer resets short TTLs.
-		time.Sleep(10 * time.Second)
-
 		for range 3 {
 			for _, request := range []struct {
 				method, path string
@@ -183,7 +197,7 @@ func TestKeyTTLOverHTTP(t *testing.T) {
 			}
 		}
 
-		requireKeysAndLeases(t, cl, 2, 2)
+		requireKeysAndLeases(t, cl, 2, 0)
 		time.Sleep(6 * time.Second)
 		requireKeysAndLeases(t, cl, 0, 0)
 	})
@@ -258,7 +272,7 @@ func TestIncrementAdmission(t *testing.T) {
 
 		// The user owns the lease.
 		requireSum(t, cl, "app/rate", 1, client.WithTTL(time.Hour))
-		requireErrorIs(t, cl.Revoke(ctx, requireKeysAndLeases(t, root, 1, 1)[0].ID), nil)
+		requireErrorIs(t, cl.Revoke(ctx, leaseOfKey(t, cl, "app/rate").ID), nil)
 
 		requireSum(t, cl, "app/n", 1)
 		_, err = root.Admin().SetQuota(ctx, client.QuotaChange{Prefix: "app/", Bytes: new(uint64(6))})
@@ -268,6 +282,130 @@ func TestIncrementAdmission(t *testing.T) {
 		for _, growing := range []string{"app/n", "app/new"} {
 			_, err = cl.Increment(ctx, growing, 10)
 			requireErrorIs(t, err, client.ErrQuota)
+		}
+	})
+}
+
+// TestChangeTTL: a TTL can be read, kept, changed and removed, and a watch tells its expiry from a deletion.
+func TestChangeTTL(t *testing.T) {
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 2}, func(t *testing.T, c *sim.Cluster) {
+		cl, done := connect(t, c, client.Config{})
+		defer done()
+		ctx := t.Context()
+		requireKey := func(err error, value string, left time.Duration) {
+			t.Helper()
+			requireErrorIs(t, err, nil)
+			for kv, err := range cl.Range(ctx, client.Prefix("k")) {
+				requireErrorIs(t, err, nil)
+				var got time.Duration
+				if kv.Expiry != nil {
+					got = kv.Expiry.Left().Round(time.Second)
+				}
+				if string(kv.Value) != value || got != left {
+					t.Fatalf("got %q with %v left, want %q with %v", kv.Value, got, value, left)
+				}
+				return
+			}
+			t.Fatal("the key is missing")
+		}
+
+		first, err := cl.Put(ctx, "k", []byte("a"), client.WithTTL(time.Minute))
+		time.Sleep(10 * time.Second)
+		requireKey(err, "a", 50*time.Second)
+		_, err = cl.Put(ctx, "k", []byte("b"), client.KeepTTL())
+		requireKey(err, "b", 50*time.Second)
+		_, err = cl.Transact(ctx, func(tx *client.Tx) error {
+			return errors.Join(tx.Put("k", []byte("c"), client.KeepTTL()), tx.Put(keyOnShard(t, cl, 3-shardOf(t, cl, "k")), nil))
+		})
+		requireKey(err, "c", 50*time.Second)
+		_, err = cl.RemoveTTL(ctx, "k")
+		requireKey(err, "c", 0)
+		_, err = cl.SetTTL(ctx, "k", 2*time.Second)
+		requireKey(err, "c", 2*time.Second)
+
+		_, err = cl.SetTTL(ctx, "k", time.Hour, client.IfRevision(first.Revision))
+		requireErrorIs(t, err, client.ErrConditionFailed)
+		_, err = cl.SetTTL(ctx, "missing", time.Hour)
+		requireErrorIs(t, err, client.ErrNotFound)
+		_, err = cl.SetTTL(ctx, "k", 0)
+		requireErrorIs(t, err, client.ErrInvalid)
+		_, err = cl.Put(ctx, "k", nil, client.KeepTTL(), client.WithTTL(time.Hour))
+		requireErrorIs(t, err, client.ErrInvalid)
+
+		time.Sleep(3 * time.Second)
+		_, err = cl.Put(ctx, "k", nil, client.WithTTL(time.Hour))
+		requireErrorIs(t, err, nil)
+		_, err = cl.Delete(ctx, "k")
+		requireErrorIs(t, err, nil)
+		var expired []bool
+		for update, err := range cl.Watch(ctx, client.Key("k"), client.FromRevision(first.Revision), client.DeletesOnly()) {
+			requireErrorIs(t, err, nil)
+			for _, e := range update.Events {
+				expired = append(expired, e.Expired)
+			}
+			if len(expired) >= 2 {
+				break
+			}
+		}
+		if got := fmt.Sprint(expired); got != "[true false]" {
+			t.Errorf("got deletions with Expired %s, want [true false]", got)
+		}
+	})
+}
+
+// TestChangeTTLBeforeUpgrade: below level.StoredTTL, the new options are rejected and write nothing.
+func TestChangeTTLBeforeUpgrade(t *testing.T) {
+	runInCluster(t, sim.Config{Nodes: 1, Shards: 1, BootstrapLevel: new(uint32(level.KeyTTL))}, func(t *testing.T, c *sim.Cluster) {
+		cl, done := connect(t, c, client.Config{})
+		defer done()
+
+		_, err := cl.Put(t.Context(), "k", nil, client.KeepTTL())
+		requireErrorIs(t, err, client.ErrRefused)
+		_, err = cl.Txn(t.Context(), client.Txn{Then: []client.Op{client.OpPut("k", nil, client.KeepTTL())}})
+		requireErrorIs(t, err, client.ErrRefused)
+		_, err = cl.SetTTL(t.Context(), "k", time.Hour)
+		requireErrorIs(t, err, client.ErrRefused)
+		_, err = c.KV("n1").Put(t.Context(), &kvdpb.PutRequest{Op: &kvdpb.PutOp{Key: []byte("k"), KeepTtl: true}})
+		if !strings.Contains(fmt.Sprint(err), "upgrade finish") {
+			t.Errorf("got %v, want the advice to finish the upgrade", err)
+		}
+		requireKeysAndLeases(t, cl, 0, 0)
+	})
+}
+
+// TestChangeTTLOverHTTP is TestChangeTTL for the HTTP API.
+func TestChangeTTLOverHTTP(t *testing.T) {
+	runWithHTTPAPI(t, seeded.Seed(t), func(t *testing.T, api httpAPI, _ *client.Client) {
+		const txn = `{"then": [{"put": {"key": "k", "text": "c", %s}}]}`
+		for _, step := range []struct {
+			method, path, body string
+			status             int
+			want               string // in the list of keys afterwards
+		}{
+			{http.MethodPatch, "keys/k?ttl=1m", "", http.StatusNotFound, `"kvs":\[\]`},
+			{http.MethodPut, "keys/k?ttl=1m", "a", http.StatusOK, `"text":"a".*"ttl_ms":60000,"left_ms":(59\d\d\d|60000)`},
+			{http.MethodPut, "keys/k?keep_ttl", "b", http.StatusOK, `"text":"b".*"ttl_ms":60000`},
+			{http.MethodPut, "keys/k?keep_ttl&ttl=1s", "x", http.StatusBadRequest, `"text":"b"`},
+			{http.MethodPatch, "keys/k", "", http.StatusBadRequest, `"ttl_ms":60000`},
+			{http.MethodPatch, "keys/k?ttl=0s", "", http.StatusBadRequest, `"ttl_ms":60000`},
+			{http.MethodPatch, "keys/k?ttl=none", "", http.StatusOK, `"text":"b".*"lease":""}`},
+			{http.MethodPatch, "keys/k?ttl=1h", "", http.StatusOK, `"text":"b".*"ttl_ms":3600000`},
+			{http.MethodPost, "txn", fmt.Sprintf(txn, `"keep_ttl": true`), http.StatusOK, `"text":"c".*"ttl_ms":3600000`},
+			{http.MethodPost, "txn", fmt.Sprintf(txn, `"ttl": "1s", "keep_ttl": true`), http.StatusBadRequest, `"ttl_ms":3600000`},
+			{http.MethodPost, "txn", fmt.Sprintf(txn, `"ttl": "1ms"`), http.StatusBadRequest, `"ttl_ms":3600000`},
+			{http.MethodPost, "txn", fmt.Sprintf(txn, `"ttl": "2s"`), http.StatusOK, `"ttl_ms":2000`},
+		} {
+			if w := api.call(t, 0, step.method, "/v1/"+step.path, step.body); w.Code != step.status {
+				t.Errorf("%+v: got %d %s", step, w.Code, w.Body)
+			}
+			if got := api.call(t, 0, http.MethodGet, "/v1/keys", "").Body.String(); !regexp.MustCompile(step.want).MatchString(got) {
+				t.Errorf("%+v: got the keys %s", step, got)
+			}
+		}
+
+		time.Sleep(3 * time.Second)
+		if got := api.call(t, 0, http.MethodGet, "/v1/history/k?limit=1", "").Body.String(); !strings.Contains(got, `"expired":true`) {
+			t.Errorf("got the history %s, want an expiry", got)
 		}
 	})
 }

@@ -94,6 +94,8 @@ type Config struct {
 	// ScrubInterval and VerifyAtStartBytes are passed to server.Config.
 	ScrubInterval      time.Duration
 	VerifyAtStartBytes int64
+	// BootstrapLevel is the cluster's feature level until a client finishes the upgrade. The default is the newest.
+	BootstrapLevel *uint32
 	// MaxMemory is the memory limit of each node. It defaults to 4 GiB, whatever the host has, so that a seed always
 	// gets the same memory budget.
 	MaxMemory int64
@@ -273,6 +275,7 @@ func (c *Cluster) StartNode(name string) {
 		SlowCall:           c.cfg.SlowCall,
 		ScrubInterval:      c.cfg.ScrubInterval,
 		VerifyAtStartBytes: c.cfg.VerifyAtStartBytes,
+		BootstrapLevel:     c.cfg.BootstrapLevel,
 		LogStore:           c.cfg.LogStore,
 		Listen:             host.Listen,
 		Dial:               dial,

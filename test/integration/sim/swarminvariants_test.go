@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/shard"
@@ -126,6 +127,14 @@ func (s *swarm) checkNoLeases() {
 		leases, err := s.admin.Leases(s.deadline(recoverTimeout))
 		if len(leases) > 0 {
 			return fmt.Errorf("leases are left behind: %+v", leases)
+		}
+		for kv, err := range s.admin.Range(s.deadline(recoverTimeout), client.KeysOnly()) {
+			if err != nil {
+				return err
+			}
+			if kv.Expiry != nil {
+				return fmt.Errorf("key %q is left behind with a TTL: %+v", kv.Key, kv.Expiry)
+			}
 		}
 		locks, locksErr := s.admin.Locks(s.deadline(recoverTimeout))
 		if len(locks) > 0 {

@@ -15,7 +15,7 @@ var Group = cli.Group{
 	Commands: func(a *cli.App) []*cobra.Command {
 		return []*cobra.Command{
 			newGet(a), newPut(a), newDel(a), newRange(a), newLs(a), newWatch(a),
-			newTxn(a), newIncr(a), newHistory(a), newCompact(a), newBench(a),
+			newTxn(a), newIncr(a), newTTL(a), newHistory(a), newCompact(a), newBench(a),
 		}
 	},
 	Outcomes:    outcomes,

@@ -37,7 +37,7 @@ func printStaleness(a *cli.App, age time.Duration) {
 }
 
 func keyHeaders(withValue bool) []string {
-	headers := []string{"KEY", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE"}
+	headers := []string{"KEY", "CREATE REVISION", "MOD REVISION", "VERSION", "LEASE", "EXPIRES IN"}
 	if withValue {
 		headers = append(headers, "VALUE")
 	}
@@ -45,9 +45,17 @@ func keyHeaders(withValue bool) []string {
 }
 
 func keyCells(kv client.KeyValue, withValue bool) []any {
-	cells := []any{cli.FormatCell(kv.Key), kv.CreateRevision, kv.ModRevision, kv.Version, view.LeaseID(kv.Lease)}
+	cells := []any{cli.FormatCell(kv.Key), kv.CreateRevision, kv.ModRevision, kv.Version, view.LeaseID(kv.Lease), timeLeft(kv)}
 	if withValue {
 		cells = append(cells, cli.FormatCell(string(kv.Value)))
 	}
 	return cells
+}
+
+// timeLeft returns the time until a key expires, or "" if it has no TTL.
+func timeLeft(kv client.KeyValue) string {
+	if kv.Expiry == nil {
+		return ""
+	}
+	return kv.Expiry.Left().Round(100 * time.Millisecond).String()
 }

@@ -20,6 +20,7 @@ type putFlags struct {
 	prev       bool
 	lease      leaseFlag
 	ttl        time.Duration
+	keepTTL    bool
 	fences     fenceFlags
 }
 
@@ -31,8 +32,8 @@ func newPut(a *cli.App) *cobra.Command {
 		Long: "Set the value of a key and print the resulting revision.\n\n" +
 			"The value is taken from VALUE, from a file (--from-file), or from stdin if VALUE is - or is omitted while stdin is\n" +
 			"redirected. It is stored byte for byte. Use -- before a value that starts with '-'.\n\n" +
-			"With --ttl, the key expires after the given duration. Overwriting a key replaces its TTL, or clears it if --ttl is\n" +
-			"omitted.",
+			"With --ttl, the key expires after the given duration. Overwriting a key replaces its TTL, or clears it unless you\n" +
+			"pass --ttl or --keep-ttl.",
 		Example: "  kvctl put greeting hello\n" +
 			"  kvctl put config --from-file config.yaml\n" +
 			"  kvctl put counter --if-revision 8412345678901 -- -5\n" +
@@ -44,6 +45,9 @@ func newPut(a *cli.App) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.createOnly && cmd.Flags().Changed("if-revision") {
 				return cli.Usagef("--create-only and --if-revision are mutually exclusive")
+			}
+			if f.keepTTL && (cmd.Flags().Changed("ttl") || f.lease != 0) {
+				return cli.Usagef("--keep-ttl cannot be combined with --ttl or --lease")
 			}
 			if cmd.Flags().Changed("ttl") {
 				if f.lease != 0 {
@@ -70,6 +74,7 @@ func newPut(a *cli.App) *cobra.Command {
 	cmd.Flags().Var(&f.lease, "lease",
 		"attach the key to lease `ID`, so it is deleted when the lease expires or is revoked (see 'kvctl lease')")
 	cli.DurationVar(cmd.Flags(), &f.ttl, "ttl", 0, "expire the key after this duration, such as 30s")
+	cmd.Flags().BoolVar(&f.keepTTL, "keep-ttl", false, "keep the key's current TTL or lease")
 	f.fences.addFlags(cmd)
 	a.AddTraceFlag(cmd)
 	return cmd
@@ -90,6 +95,9 @@ func (f *putFlags) options(cmd *cobra.Command) (opts []client.PutOption) {
 	}
 	if f.ttl > 0 {
 		opts = append(opts, client.WithTTL(f.ttl))
+	}
+	if f.keepTTL {
+		opts = append(opts, client.KeepTTL())
 	}
 	for _, fence := range f.fences {
 		opts = append(opts, client.WithFence(fence.Lock, fence.Token))

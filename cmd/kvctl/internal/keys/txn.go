@@ -26,8 +26,9 @@ func newTxn(a *cli.App) *cobra.Command {
 			"  if          Comparisons. Each has key, op (=, !=, < or >; default =), and one of value, version, create_revision,\n" +
 			"              mod_revision or lease. To check that no key in a range has a newer mod revision, use prefix (or start\n" +
 			"              and end) with none_newer; add count to also check the number of keys.\n" +
-			"  then, else  Operations: put (key, value, lease, prev), get (key), delete (key, prev; or prefix; or start, end) and\n" +
-			"              range (prefix or start, end; limit, reverse, keys_only, count_only).\n" +
+			"  then, else  Operations: put (key, value, prev; one of lease, ttl and keep_ttl), get (key),\n" +
+			"              delete (key, prev; or prefix; or start, end) and range (prefix or start, end; limit, reverse, keys_only,\n" +
+			"              count_only).\n" +
 			"  fences      Pairs of lock and token. If any of these locks is not held, neither branch runs and the command exits\n" +
 			"              with status 3.\n\n" +
 			"The operations push (queue, value, priority, delay) and ack (queue, id) act on queues. An ack is only valid in \"then\",\n" +

@@ -3,7 +3,7 @@ import { dataTotals } from "./cluster.js"
 import { directory } from "./directory.js"
 import { addressOf, button, card, fact, h, hint, link, patch, totals } from "./dom.js"
 import { isMetadata, isZnode, keyspaceOf, keyspacesCard, namesakesCard, plainName, znodeData } from "./keyspaces.js"
-import { ago, count, dateTime, timeOf, whole } from "./units.js"
+import { ago, count, dateTime, span, timeOf, whole } from "./units.js"
 import { difference, formatted, maxShown } from "./values.js"
 
 export const titleOf = name => plainName(name).slice(-60) || "Keys"
@@ -44,16 +44,21 @@ async function key(name, signal) {
   const { versions } = await get("history", { key: name, limit: 50 }, signal)
   return [
     card("major", "Value", `modified ${ago(kv.mod_revision)}, version ${whole(kv.version)}, revision ${kv.mod_revision}`,
-      kv.lease && h("p", { class: "soft" }, "Attached to lease ", h("code", {}, link("lease", kv.lease)), ". The key is deleted when the lease expires or is revoked."), value(kv), editor(name, kv)),
+      expiry(kv), value(kv), editor(name, kv)),
     card("minor", "History", "newest first", h("ol", { class: "versions" }, versions.map((v, i) => version(decoded(name, v), kv, i === 0)))),
   ]
+}
+
+function expiry(kv) {
+  if (kv.ttl_ms) return h("p", { class: "soft" }, `Expires in ${span(kv.left_ms)} (TTL ${span(kv.ttl_ms)}).`)
+  return kv.lease && h("p", { class: "soft" }, "Attached to lease ", h("code", {}, link("lease", kv.lease)), ". The key is deleted when the lease expires or is revoked.")
 }
 
 // version shows an earlier version of a key, and its difference from the current one.
 function version(v, now, newest) {
   const at = timeOf(v.mod_revision)
   const when = h("span", { class: "soft" }, `${dateTime(at)}, revision ${v.mod_revision}`)
-  if (v.type === "delete") return h("li", {}, h("i", {}, "deleted"), " ", when)
+  if (v.type === "delete") return h("li", {}, h("i", {}, v.expired ? "expired" : "deleted"), " ", when)
   if (v.text == null) return h("li", {}, h("i", {}, "binary value"), " ", when)
   const begin = v.text.slice(0, 200).replace(/\s+/g, " ")
   const body = h("pre", {})
