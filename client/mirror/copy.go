@@ -114,6 +114,7 @@ func (m *mirror) copyKeys(
 		Access:       m.mirrorsAccess(),
 		Versions:     m.copiesVersions(),
 		RenewalsUpTo: rev,
+		StoredTTLs:   true,
 	}
 
 	// Readers use the first partition's cursor to tell whether the whole target is consistent. So change this cursor first
@@ -148,7 +149,7 @@ func (m *mirror) copyKeys(
 		}
 	}
 
-	m.ttls.complete = true
+	m.leases.complete = true
 	m.opts.reportf("copied %d keys and deleted %d; %d were unchanged", diff.Added+diff.Changed, diff.Deleted, diff.Same)
 	return rev, last, nil
 }

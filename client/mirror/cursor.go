@@ -73,6 +73,8 @@ type Cursor struct {
 	Versions bool `json:"versions,omitempty"`
 	// RenewalsUpTo is the source's revision up to which TTLs include all renewals. If it is 0, TTLs are not mirrored.
 	RenewalsUpTo uint64 `json:"renewals,omitempty"`
+	// StoredTTLs is true if the mirror knows the TTLs of feature level 6. A mirror of 1.1.0 copies them, but may miss renewals.
+	StoredTTLs bool `json:"stored_ttls,omitempty"`
 	// Access is true if users, roles, tokens and quotas are mirrored.
 	Access bool `json:"access,omitempty"`
 	// AccessChanges is the source's count of access changes, so that a lagging node cannot bring back a revoked token.

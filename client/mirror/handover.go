@@ -58,15 +58,41 @@ func (h *handover) prepare(ctx context.Context) error {
 		h.notCarriedf("key versions: they require a mirror of 1.1.0 or later, and a standby at feature level %d", level.Succession)
 	}
 
+	if err := h.checkRenewals(ctx, cursor); err != nil {
+		return err
+	}
 	if err := h.listSessions(ctx, cursor); err != nil {
 		return fmt.Errorf("list sessions: %w", err)
 	}
 	return h.advanceRevision(ctx, cursor, writtenAt)
 }
 
+// checkRenewals records that a mirror of an earlier release may have missed the renewals of stored TTLs.
+func (h *handover) checkRenewals(ctx context.Context, c Cursor) error {
+	if c.StoredTTLs {
+		return nil
+	}
+	if h.source != nil {
+		sourceMap, err := h.source.Admin().LatestClusterMap(ctx)
+		if err != nil {
+			return fmt.Errorf("query the source: %w", err)
+		}
+		if sourceMap.FeatureLevel < level.StoredTTL {
+			return nil
+		}
+	}
+	h.notCarriedf("renewals of keys with TTLs: from a source at feature level %d, they require a mirror of 1.2.0 or later",
+		level.StoredTTL)
+	return nil
+}
+
 // listSessions records the sessions that do not survive the promotion.
 func (h *handover) listSessions(ctx context.Context, c Cursor) error {
 	if c.Lease != "" {
+		// Short granted leases also serve as TTLs, such as that of a delayed message. A full leaseTTL outlasts them.
+		if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {
+			return err
+		}
 		shared, err := h.target.LeaseState(ctx, c.leaseID())
 		switch {
 		case ignoreLeaseNotFound(err) != nil:

@@ -10,7 +10,8 @@ import (
 )
 
 // The keys of the source's sessions all share one lease in the target, which the mirror renews until a promotion. When a
-// session expires in the source, its keys are deleted there, and the mirror copies these deletions. For other leases, see ttl.go.
+// session expires in the source, its keys are deleted there, and the mirror copies these deletions. For other leases, see
+// leasecopies.go.
 
 // errLeaseExpired makes Follow copy the session keys again.
 var errLeaseExpired = errors.New("the mirror's lease in the target has expired, for example after a long pause of this process")

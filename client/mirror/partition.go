@@ -217,7 +217,13 @@ const (
 )
 
 // changeSize estimates a change's size in a transaction, including 64 bytes of overhead.
-func changeSize(e *client.Event) int { return len(e.KV.Key) + len(e.KV.Value) + 64 }
+func changeSize(e *client.Event) int {
+	size := len(e.KV.Key) + len(e.KV.Value) + 64
+	if e.KV.Expiry != nil {
+		size += len(e.KV.Expiry.Owner)
+	}
+	return size
+}
 
 // flushPartition writes the pending changes and advances the cursor to next. If that takes several transactions, the
 // intermediate ones mark the cursor as partial. The caller must call grantLeases first.
@@ -267,7 +273,12 @@ func (p *partition) targetKey(key string) string { return p.targetTag + key[len(
 
 // opForEvent returns the operation that makes a change in the target.
 func (m *mirror) opForEvent(p *partition, e *client.Event) client.Op {
-	kv := client.KeyValue{Key: p.targetKey(e.KV.Key), Value: e.KV.Value, Lease: m.targetLease(&e.KV)}
+	kv := client.KeyValue{
+		Key:    p.targetKey(e.KV.Key),
+		Value:  e.KV.Value,
+		Lease:  m.targetLease(&e.KV),
+		Expiry: m.targetExpiry(&e.KV),
+	}
 	skipped := p.skipLeased && e.KV.Lease != 0
 	if e.Deleted || skipped {
 		return client.OpDelete(kv.Key)

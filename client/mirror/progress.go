@@ -19,9 +19,8 @@ const (
 )
 
 type progressReports struct {
-	sourceFeatureLevel int
-	lastReport         time.Time
-	lastReportFailed   bool
+	lastReport       time.Time
+	lastReportFailed bool
 }
 
 // reportProgress reports the target's progress to the source, at most once per progressInterval, and releases older
@@ -32,7 +31,7 @@ func (m *mirror) reportProgress(ctx context.Context, f *follow.Follower) error {
 	}
 	m.progress.lastReport = time.Now()
 
-	if m.progress.sourceFeatureLevel >= level.Mirrors { // earlier releases would show the mirror as a backup
+	if m.sourceLevel >= level.Mirrors { // earlier releases would show the mirror as a backup
 		ctx, cancel := context.WithTimeout(ctx, progressTimeout)
 		defer cancel()
 		err := m.source.Admin().ReportArchive(ctx, client.ArchiveReport{

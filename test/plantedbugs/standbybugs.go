@@ -16,6 +16,27 @@ var standbyBugs = []bug{
 		[]edit{{"client/follow", `
 			+ if BUG { return CurrentRevision(ctx, c) }
 			  page, err := c.RangePage(ctx, client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
+	{"mirror-drops-ttl", "A mirror makes a key with a TTL permanent.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "empty"},
+		[]edit{{"client/mirror", `
+			+ if BUG { return nil }
+			  return &client.Expiry{At: time.Now().Add(kv.Expiry.Left() + ttlGrace), Owner: kv.Expiry.Owner}`}}},
+	{"mirror-misses-key-lease", "A mirror does not notice that a client renews the TTL of a key that it has copied.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorTTLBecomesLease$", wantMessage: "want the key in both clusters"},
+		[]edit{{"client/mirror", `
+			- if storesTTLs && lease.KeyTTL && previous[id].ID == 0 {
+			+ if storesTTLs && lease.KeyTTL && previous[id].ID == 0 && !BUG {`}}},
+	{"mirror-ignores-moved-deadlines", "After an outage of the source, keys expire earlier in the standby.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorAfterSourceOutage$", wantMessage: "later in the target"},
+		[]edit{{"client/mirror", `
+			- if !exists || !m.hasMetadata(&want, &have) {
+			+ if !exists || (!m.hasMetadata(&want, &have) && !BUG) {`}}},
+	{"promotion-shortens-leases", "After a promotion, a key with a lease of up to a minute expires early.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "has expired early"},
+		[]edit{{"client/mirror", `
+			- if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {
+			+ if BUG {
+			+ } else if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {`}}},
 	{"switchover-not-recorded", "A promotion that gives up reopens the source although another one has succeeded.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPromotionGivesUpDuringAnother$", wantMessage: "two clusters accept writes"},
 		[]edit{{"client/mirror", `

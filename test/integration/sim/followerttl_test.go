@@ -86,6 +86,7 @@ func TestRemoteFollowersDelayNoWriter(t *testing.T) {
 		f := startArchiveFollower(t, remoteUser("follower"), store)
 		defer f.stop()
 		time.Sleep(10 * time.Second)
+		putLeased(t, app, "leased", month)
 		coupon, err := app.Put(t.Context(), "coupon", nil, client.WithTTL(month))
 		noError(t, err)
 		m.awaitCopied(coupon.Revision)

@@ -173,6 +173,7 @@ func startSwitchover(s *swarm) {
 	const prefix = "mirrored/"
 	m, rng := s.startStandby("mirror"), s.random("mirror")
 	s.changeTTLKeysDuringFaults(prefix)
+	s.expireKeysDuringFaults(m)
 	s.duringFaults(func(ctx context.Context) {
 		for sleepFor(ctx, durationBelow(rng, time.Minute)) {
 			m.stop()
@@ -185,10 +186,17 @@ func startSwitchover(s *swarm) {
 	})
 
 	s.atEnd(cleanupPhase, func(ctx context.Context, cl *client.Client) error {
-		want := s.observe(ctx, cl, prefix, client.Prefix(prefix))
-		for m.awaitCopied(want.revision).RenewalsUpTo < want.revision && sleepFor(ctx, time.Second) {
+		compare := func() error {
+			want := s.observe(ctx, cl, prefix, client.Prefix(prefix))
+			for m.awaitCopied(want.revision).RenewalsUpTo < want.revision && sleepFor(ctx, time.Second) {
+			}
+			return want.compareKeys(s.observe(ctx, m.target, prefix, client.Prefix(prefix)), false)
 		}
-		s.report(want.compareKeys(s.observe(ctx, m.target, prefix, client.Prefix(prefix)), false))
+		if compare() != nil { // a leader change moves the source's deadlines, which the mirror finds with its next scan
+			time.Sleep(s.scaled(20 * time.Second))
+			ctx = s.deadline(recoverTimeout)
+			s.report(compare())
+		}
 		m.stop()
 		_, err := cl.DeletePrefix(ctx, prefix)
 		return err
@@ -232,7 +240,7 @@ func startSwitchover(s *swarm) {
 		if s.has("auth") { // prepare for the next disaster
 			_, err = cl.Admin().SetReadOnly(ctx, false)
 		}
-		return errors.Join(err, want.compareKeys(got, false), want.compareAccess(got))
+		return errors.Join(err, want.compareKeys(got, false), want.compareAccess(got), checkNoLingeringTTLs(ctx, cl, m.target))
 	})
 }
 
