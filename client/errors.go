@@ -31,6 +31,10 @@ var (
 	// ErrOverloaded means that the client or the cluster had no capacity for the request before its deadline, or the
 	// client has too many watches. The request had no effect.
 	ErrOverloaded = cluster.ErrOverloaded
+	// ErrLeaseLimit means that the request would exceed a limit on leases, on the keys attached to them, or on locks. The
+	// message names the limit. The request had no effect, and was not retried. Existing leases can still be renewed and
+	// revoked. It wraps ErrOverloaded.
+	ErrLeaseLimit error = leaseLimitError{}
 	// ErrCompacted means that the history at the requested revision is gone. errors.As with *CompactedError returns the
 	// oldest revision that is kept.
 	ErrCompacted = errors.New("revision compacted")
@@ -128,6 +132,12 @@ func (e *Error) Error() string {
 
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
+
+// leaseLimitError is ErrLeaseLimit. Its text omits "overloaded", which suggests that waiting would help.
+type leaseLimitError struct{}
+
+func (leaseLimitError) Error() string { return "lease limit reached" }
+func (leaseLimitError) Unwrap() error { return ErrOverloaded }
 
 // explainedError adds an explanation to a sentinel error such as ErrInvalid.
 type explainedError = cluster.ExplainedError

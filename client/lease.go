@@ -40,7 +40,7 @@ func (name forLockOption) applyGrant(o *grantOptions) {
 func ForLock(name string) GrantOption { return forLockOption(name) }
 
 // Grant creates a lease, whose id is never 0. Unless it is renewed within ttl, the lease expires: the cluster deletes
-// its attached keys (see WithLease) and releases its locks. It returns the same errors as Put.
+// its attached keys (see WithLease) and releases its locks. Errors: ErrLeaseLimit, and any error from Put.
 func (c *Client) Grant(ctx context.Context, ttl time.Duration, opts ...GrantOption) (lease uint64, err error) {
 	var o grantOptions
 	for _, opt := range opts {
@@ -211,8 +211,8 @@ func (c *Client) listLeaseKeys(ctx context.Context, lease uint64, slots []uint32
 	return keys, err
 }
 
-// Leases returns all leases of the cluster sorted by id, without Keys. Errors: ErrUnavailable, ErrClusterReplaced and
-// ErrClosed.
+// Leases returns all leases of the cluster sorted by id, without Keys. If there may be many, use LeasePage. Errors:
+// ErrUnavailable, ErrClusterReplaced and ErrClosed.
 func (c *Client) Leases(ctx context.Context) ([]LeaseInfo, error) {
 	return c.listLeases(ctx, nil /* home */)
 }

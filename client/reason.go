@@ -82,6 +82,9 @@ func classifyNodeError(e *kvdpb.Error) (cluster.Decision, error) {
 		return r.decision, &explainedError{Kind: r.err, Message: msg}
 	}
 
+	if e.LeaseLimit {
+		return cluster.Final, &explainedError{Kind: ErrLeaseLimit, Message: strings.Clone(e.Message)}
+	}
 	switch e.Reason {
 	case kvdpb.Reason_REASON_CONDITION_FAILED:
 		return r.decision, &ConditionError{Revision: e.Revision}

@@ -162,6 +162,7 @@ func New(cfg Config) *FSM {
 		leases:  lock.NewLeases(cfg.Store.Records(store.Leases), cfg.Store.Records(store.AttachedKeys)),
 		locks:   lock.NewLocks(cfg.Store.Records(store.Locks)),
 	}
+	f.locks.ChargeOwnersOf(f.leases)
 
 	f.intents.blockReaders()
 	f.load()

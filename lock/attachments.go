@@ -36,6 +36,7 @@ const attachedOverhead = 150
 // An attachment thus sorts before its keys, and all attachments of a lease are adjacent.
 type attachments struct {
 	records Records
+	ledger  Ledger // includes the leases
 
 	mu                sync.RWMutex                   // guards the fields below
 	attachmentsByName btree.Map[string, *attachment] // keyed by record name
@@ -47,6 +48,7 @@ type attachment struct {
 	keys       btree.Set[string]
 	closed     bool   // the lease has ended, so only transactions that are already prepared may attach keys
 	leaseOwner uint64 // 0 if the lease has no owner
+	heapBytes  int    // charged to the ledger, including the keys
 }
 
 // attachmentIDBytes is the encoded length of an attachmentID: the lease ID followed by the slot.
@@ -110,7 +112,7 @@ func (s *attachments) addRecord(name string, value []byte) error {
 		return err
 	}
 	if parsed != nil {
-		s.attachmentsByName.Set(name, parsed)
+		s.set(name, parsed)
 		return nil
 	}
 
@@ -142,6 +144,7 @@ func parseAttached(name string, value []byte) (*attachment, error) {
 func (s *attachments) insert(a *attachment, name string) {
 	a.keys.Insert(name[attachmentIDBytes:])
 	s.attachedBytes += len(name) + attachedOverhead
+	s.charge(a, KeyHeapBytes(len(name)-attachmentIDBytes))
 }
 
 // get returns an attachment or nil. The caller holds mu.
@@ -180,7 +183,7 @@ func (s *attachments) add(id attachmentID, user uint64) {
 	defer s.mu.Unlock()
 	if s.get(id) == nil {
 		a := &attachment{leaseOwner: user}
-		s.attachmentsByName.Set(id.recordKey(""), a)
+		s.set(id.recordKey(""), a)
 		s.records.Put(id.recordKey(""), a.value())
 	}
 }
@@ -200,6 +203,7 @@ func (s *attachments) drop(id attachmentID) {
 	defer s.mu.Unlock()
 	if a := s.get(id); a != nil && a.keys.Len() == 0 {
 		s.attachmentsByName.Delete(id.recordKey(""))
+		s.charge(a, -a.heapBytes)
 		s.records.Delete(id.recordKey(""))
 	}
 }
@@ -224,6 +228,7 @@ func (s *attachments) detach(id attachmentID, key []byte) {
 		name := id.recordKey(string(key))
 		a.keys.Delete(string(key))
 		s.attachedBytes -= len(name) + attachedOverhead
+		s.charge(a, -KeyHeapBytes(len(key)))
 		s.records.Delete(name)
 	}
 }

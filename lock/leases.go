@@ -109,6 +109,7 @@ func (l *Leases) Load() error {
 	l.lastNumber = 0
 	l.countByUser = make(map[uint64]int)
 	l.clockMs = 0
+	l.Ledger().reset()
 
 	err := l.records.Each(func(key string, value []byte) (err error) {
 		switch key {
@@ -158,6 +159,7 @@ func (l *Leases) insert(id uint64, lease *lease) {
 		l.uncount(old)
 	}
 	l.countByUser[lease.pb.Owner]++
+	l.Ledger().add(lease.pb.Owner, LeaseHeapBytes)
 	if lease.pb.Ending {
 		l.ending.Insert(id)
 	}
@@ -165,6 +167,7 @@ func (l *Leases) insert(id uint64, lease *lease) {
 
 // uncount removes a lease from the count of its user. The caller holds mu.
 func (l *Leases) uncount(lease *lease) {
+	l.Ledger().add(lease.pb.Owner, -LeaseHeapBytes)
 	l.countByUser[lease.pb.Owner]--
 	if l.countByUser[lease.pb.Owner] == 0 {
 		delete(l.countByUser, lease.pb.Owner)

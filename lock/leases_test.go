@@ -129,6 +129,9 @@ func TestLeasesModel(t *testing.T) {
 			if reloaded.attachments.attachedBytes != l.attachments.attachedBytes {
 				t.Fatalf("attached keys have %d bytes, in the records %d", l.attachments.attachedBytes, reloaded.attachments.attachedBytes)
 			}
+			if !maps.Equal(reloaded.Ledger().byUser, l.Ledger().byUser) {
+				t.Fatalf("users are charged %v, for the records %v", l.Ledger().byUser, reloaded.Ledger().byUser)
+			}
 			if reloaded.lastNumber != l.lastNumber {
 				t.Fatalf("the last number is %d, in the records %d", l.lastNumber, reloaded.lastNumber)
 			}

@@ -29,11 +29,20 @@ const ticketOverhead = 200
 type ticket struct {
 	token   uint64
 	pb      *logpb.Ticket
+	user    uint64        // charged in the ledger
 	changed chan struct{} // closed when the ticket is granted or removed; see waitChannel
 }
 
-func (t *ticket) bytes(name string) int {
-	return ticketOverhead + len(name) + len(t.pb.Acquire.Owner) + len(t.pb.Acquire.Value)
+func (t *ticket) dataLen(name string) int {
+	return len(name) + len(t.pb.Acquire.Owner) + len(t.pb.Acquire.Value)
+}
+
+func (t *ticket) bytes(name string) int { return TicketBytes(t.dataLen(name)) }
+
+// countBytes adds the size of a ticket, or removes it if sign is -1. The caller holds mu.
+func (l *Locks) countBytes(name string, t *ticket, sign int) {
+	l.ticketBytes += sign * t.bytes(name)
+	l.ledger.add(t.user, sign*TicketHeapBytes(t.dataLen(name)))
 }
 
 // lockQueue is a lock. Its tickets are granted in order (ARCHITECTURE, invariant 13).
@@ -67,12 +76,14 @@ func (d Delay) value() []byte {
 
 // Locks holds the locks of a shard.
 type Locks struct {
-	records     Records
-	ticketBytes int
-	wakes       pendingWakes
+	records Records
+	leases  *Leases // see ChargeOwnersOf
+	ledger  Ledger
+	wakes   pendingWakes
 
 	mu             sync.RWMutex // guards the fields below and the tickets
 	ticketCount    int
+	ticketBytes    int
 	queuesByName   btree.Map[string, *lockQueue]
 	ticketsByLease map[uint64][]ticketRef
 	observers      map[string]*observers // by name
@@ -144,6 +155,7 @@ func (l *Locks) Load() error {
 	l.ticketsByLease = make(map[uint64][]ticketRef)
 	l.ticketCount = 0
 	l.ticketBytes = 0
+	l.ledger.reset()
 	return l.records.Each(func(record string, value []byte) error {
 		r, err := parseLock(record, value)
 		if err == nil {
@@ -224,7 +236,8 @@ func (l *Locks) add(q *lockQueue, t *ticket) {
 	lease := t.pb.Acquire.Lease
 	l.ticketsByLease[lease] = append(l.ticketsByLease[lease], ticketRef{q.name, t.token})
 	l.ticketCount++
-	l.ticketBytes += t.bytes(q.name)
+	t.user = l.ownerOf(lease)
+	l.countBytes(q.name, t, 1)
 }
 
 // save writes the record of a ticket.
@@ -258,7 +271,7 @@ func (l *Locks) remove(q *lockQueue, i int) {
 	}
 
 	l.ticketCount--
-	l.ticketBytes -= t.bytes(q.name)
+	l.countBytes(q.name, t, -1)
 	l.records.Delete(t.recordKey(q.name))
 	l.wakes.add(&t.changed)
 }
@@ -460,11 +473,11 @@ func (l *Locks) Update(name string, op *logpb.LockUpdate) bool {
 	}
 
 	t := q.tickets[i]
-	l.ticketBytes -= t.bytes(name)
+	l.countBytes(name, t, -1)
 	// Change a copy, because readers may still use the old value.
 	t.pb.Acquire = cloneAcquire(t.pb.Acquire)
 	t.pb.Acquire.Value = bytes.Clone(op.Value)
-	l.ticketBytes += t.bytes(name)
+	l.countBytes(name, t, 1)
 
 	l.save(q, t)
 	l.wakeObservers(name)

@@ -192,6 +192,7 @@ func (s *attachments) dropSlots(slots *slot.Set) {
 
 	for _, name := range names {
 		a, _ := s.attachmentsByName.Delete(name)
+		s.charge(a, -a.heapBytes)
 		s.records.Delete(name)
 		a.keys.Scan(func(key string) bool {
 			s.attachedBytes -= len(name) + len(key) + attachedOverhead

@@ -87,7 +87,7 @@ func TestLocksMove(t *testing.T) {
 
 			importAll(t, l, other.Export(moved))
 			other.DropSlots(moved)
-			if len(otherRecords) > 0 || other.ticketBytes > 0 || len(other.ticketsByLease) > 0 {
+			if len(otherRecords) > 0 || other.ticketBytes > 0 || other.Ledger().Total() != 0 || len(other.ticketsByLease) > 0 {
 				t.Fatalf("records %q are left behind, and %d bytes", otherRecords, other.ticketBytes)
 			}
 			m.requireEqual(t, l, names)
@@ -167,7 +167,7 @@ func TestLeasesMove(t *testing.T) {
 			importAll(t, l, other.Export(moved))
 			other.DropSlots(moved)
 			delete(otherRecords, numberRecordKey)
-			if len(otherRecords)+len(otherAttached) > 0 || other.attachments.attachedBytes > 0 {
+			if len(otherRecords)+len(otherAttached) > 0 || other.attachments.attachedBytes > 0 || other.Ledger().Total() != 0 {
 				t.Fatalf("records %q and %q are left behind, and %d bytes", otherRecords, otherAttached, other.attachments.attachedBytes)
 			}
 

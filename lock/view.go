@@ -30,15 +30,9 @@ func (l *Locks) TicketStatus(name string, token uint64) (held, waits bool) {
 
 // UpdateFits reports whether an update stays within MaxTicketBytes, or at least needs no more memory.
 func (l *Locks) UpdateFits(name string, token uint64, value []byte) bool {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-
-	t := l.ticket(name, token)
-	if t == nil {
-		return true
-	}
-	growth := len(value) - len(t.pb.Acquire.Value)
-	return growth <= 0 || l.ticketBytes+growth <= MaxTicketBytes
+	growth := l.GrowthOfUpdate(name, token, value)
+	_, bytes := l.Usage()
+	return growth == 0 || bytes+growth <= MaxTicketBytes
 }
 
 // ticket returns the ticket with a token or nil. The caller holds mu.

@@ -301,11 +301,12 @@ func (n *Node) serveHTTP() {
 	}
 }
 
-// monitor keeps the health status current, and ends streams whose token has expired. When the node's disk fails, it stops
-// serving, because responses could be wrong from then on.
+// monitor keeps the health status and the memory of leases current, and ends streams whose token has expired. When the node's
+// disk fails, it stops serving, because responses could be wrong from then on.
 func (n *Node) monitor(accessChecked bool) {
 	ticker := time.NewTicker(healthInterval)
 	defer ticker.Stop()
+	defer n.api.ReleaseLeases()
 
 	usersIgnored := false
 	for {
@@ -319,6 +320,7 @@ func (n *Node) monitor(accessChecked bool) {
 		select {
 		case <-ticker.C:
 			n.setHealth()
+			n.api.ChargeLeases()
 			n.auth.EndExpiredRequests()
 			if !accessChecked {
 				accessChecked = n.warnIfOpenAccess()

@@ -50,6 +50,7 @@ var reasonsByError = []struct {
 	{client.ErrConflict, http.StatusConflict, "conflict"},
 	{client.ErrRefused, http.StatusConflict, "refused"},
 	{client.ErrQuota, http.StatusInsufficientStorage, "over_quota"},
+	{client.ErrLeaseLimit, http.StatusInsufficientStorage, "lease_limit"},
 	{client.ErrUnauthenticated, http.StatusUnauthorized, "unauthenticated"},
 	{client.ErrDenied, http.StatusForbidden, "denied"},
 	{client.ErrOverloaded, http.StatusServiceUnavailable, "overloaded"},

@@ -1,6 +1,7 @@
 package view
 
 import (
+	"fmt"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -35,16 +36,37 @@ func NewLeaseState(l *client.LeaseInfo) LeaseState {
 
 // Leases lists a cluster's leases.
 type Leases struct {
-	Leases []LeaseState `json:"leases"`
+	Leases    []LeaseState `json:"leases"`
+	NextToken string       `json:"next_token,omitempty"` // set if more leases follow
 }
 
 // NewLeases converts leases.
 func NewLeases(leases []client.LeaseInfo) Leases {
-	out := Leases{make([]LeaseState, len(leases))}
+	out := Leases{Leases: make([]LeaseState, len(leases))}
 	for i := range leases {
 		out.Leases[i] = NewLeaseState(&leases[i])
 	}
 	return out
+}
+
+// LeasePageToken returns the token for the leases after a page, or "" if it is the last.
+func LeasePageToken(page client.LeasePage) string {
+	if page.Next == 0 {
+		return ""
+	}
+	return LeaseID(page.Next)
+}
+
+// ParseLeasePageToken returns the argument for Client.LeasePage. An empty token selects the first page.
+func ParseLeasePageToken(token string) (after uint64, err error) {
+	if token == "" {
+		return 0, nil
+	}
+	after, err = ParseLease(token)
+	if err != nil {
+		return 0, fmt.Errorf("invalid page token %q: pass the token of the previous page", token)
+	}
+	return after, nil
 }
 
 // LeaseDetails is a lease with its keys and locks.

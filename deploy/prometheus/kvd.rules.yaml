@@ -303,6 +303,16 @@ groups:
           description: "{{ $labels.instance }} is using over 70% of its memory budget or rejecting requests to stay within it. Check kvd_memory_used_bytes for the largest consumer."
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdmemorypressure
 
+      - alert: KvdLeaseLimit
+        expr: |
+          max by (cluster, instance, limit) (kvd_lease_limit_usage_ratio) > 0.8
+            or sum by (cluster, instance, limit) (increase(kvd_lease_limit_rejected_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Lease limit is near or reached
+          description: "{{ $labels.instance }} is using over 80% of the lease limit {{ $labels.limit }}, or has rejected writes because of it. Run `kvctl check health` for the shard or user."
+          runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdleaselimit
+
       - alert: KvdConnectionsRefused
         expr: sum by (cluster, instance) (increase(kvd_connections_refused_total[10m])) > 0
         labels: {severity: warning}

@@ -38,6 +38,9 @@ const (
 	reserveDivisor = 5
 	// Each State consumer is guaranteed 1/guaranteeDivisor of the budget, so that a full cache cannot lock clients out.
 	guaranteeDivisor = 32
+	// Replicated state may use between these parts of the budget: see Consumer.ReplicatedLimit.
+	minReplicatedDivisor = 8
+	maxReplicatedDivisor = 2
 	// minMaxBytes is the lowest Consumer.Max: two copies of the largest message of the native API.
 	minMaxBytes = 32 << 20
 )
@@ -129,6 +132,19 @@ func (c *Consumer) Budget() *Budget { return c.budget }
 // Max returns the size of the largest reservation that can ever be granted.
 func (c *Consumer) Max() int {
 	return max(c.budget.large[c.class].capacityGivenState(0 /* stateBytes */), minMaxBytes)
+}
+
+// ReplicatedLimit returns how much a State consumer should grow to if it cannot reject memory, because it holds replicated
+// state. Such a consumer uses ForceResize, and limits the writes that create the state. It gets what other consumers leave of
+// its class, but at least an eighth and at most half of the budget.
+func (c *Consumer) ReplicatedLimit() int {
+	b := c.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+
+	state := &b.large[State]
+	available := state.capacity() - (state.used - c.usage.Bytes)
+	return min(max(available, b.Limit()/minReplicatedDivisor), b.Limit()/maxReplicatedDivisor)
 }
 
 // Used returns the bytes that are charged to the consumer.

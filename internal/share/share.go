@@ -16,6 +16,9 @@ const maxPerFree = 3
 // three quarters of the total, and two users three sevenths each. Something always remains for the next user.
 func WithinFairShare(held, free int) bool { return held <= maxPerFree*free }
 
+// FairShare returns the most that a user may hold of what the other users leave available.
+func FairShare(available int) int { return available / (maxPerFree + 1) * maxPerFree }
+
 // HostOf returns the host of an address. It identifies unauthenticated users.
 func HostOf(addr string) string {
 	host, _, err := net.SplitHostPort(addr)

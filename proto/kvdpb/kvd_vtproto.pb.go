@@ -3590,6 +3590,16 @@ func (m *Error) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.LeaseLimit {
+		i--
+		if m.LeaseLimit {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x60
+	}
 	if len(m.OwnedSlots) > 0 {
 		i -= len(m.OwnedSlots)
 		copy(dAtA[i:], m.OwnedSlots)
@@ -5181,6 +5191,9 @@ func (m *Error) SizeVT() (n int) {
 	l = len(m.OwnedSlots)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.LeaseLimit {
+		n += 2
 	}
 	n += len(m.unknownFields)
 	return n
@@ -13979,6 +13992,26 @@ func (m *Error) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 			m.OwnedSlots = dAtA[iNdEx:postIndex]
 			iNdEx = postIndex
+		case 12:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field LeaseLimit", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.LeaseLimit = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -99,6 +99,7 @@ var recordedMetrics = []recordedMetric{
 	{name: "memory_responses_bytes", kind: kindSum, series: memoryUsedFor("responses")},
 	{name: "memory_watches_bytes", kind: kindSum, series: memoryUsedFor("watches")},
 	{name: "memory_connections_bytes", kind: kindSum, series: memoryUsedFor("connections", "streams")},
+	{name: "kvd_lease_limit_usage_ratio", kind: kindMaxMagnitude},
 	{name: "kvd_store_file_bytes", kind: kindSum},
 	{name: "kvd_store_memtable_share", kind: kindSum},
 	{name: "kvd_disk_free_bytes", kind: kindSum},

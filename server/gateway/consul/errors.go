@@ -72,6 +72,7 @@ var errorResponses = []struct {
 	{gateway.ErrTooManyRequests, http.StatusInternalServerError, "Node is overloaded"},
 	{client.ErrInvalid, http.StatusBadRequest, ""},
 	{client.ErrQuota, http.StatusInsufficientStorage, ""},
+	{client.ErrLeaseLimit, http.StatusInsufficientStorage, ""},
 	{client.ErrUnavailable, http.StatusInternalServerError, "No cluster leader"},
 }
 

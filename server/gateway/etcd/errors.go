@@ -83,6 +83,10 @@ func toEtcdError(err error) error {
 	if err == nil {
 		return nil
 	}
+	// etcd has no such limit, and "too many requests" would hide which one it is.
+	if errors.Is(err, client.ErrLeaseLimit) && !errors.Is(err, client.ErrOutcomeUnknown) {
+		return status.Errorf(codes.ResourceExhausted, "kvd: %v", err)
+	}
 	for _, e := range errorTable {
 		if errors.Is(err, e.err) {
 			return e.response

@@ -1,18 +1,74 @@
 package web
 
 import (
+	"cmp"
 	"context"
+	"io"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/view"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
+// listedLeaseBytes is the memory for each lease of a page: its message, its LeaseInfo, and a share of the next batches.
+const listedLeaseBytes = 512
+
+// listLeases responds with a page of leases. Without a limit or a token, it streams all pages as one response.
 func listLeases(ctx context.Context, c *call) error {
-	leases, err := c.client.Leases(ctx)
+	limit, err := c.uintParam("limit", maxPageSize)
 	if err != nil {
 		return err
 	}
-	return c.respond(view.NewLeases(leases))
+	after, err := view.ParseLeasePageToken(c.textParam("token"))
+	if err != nil {
+		return badRequest("%v", err)
+	}
+	isPaged := c.hasParam("limit") || c.hasParam("token")
+	pageSize := cmp.Or(int(limit), defaultPageSize)
+
+	if err := c.Response.Set(pageSize * listedLeaseBytes); err != nil {
+		return err
+	}
+	page, err := c.client.LeasePage(ctx, after, pageSize)
+	if err != nil {
+		return err
+	}
+	if isPaged || page.Next == 0 {
+		out := view.NewLeases(page.Leases)
+		out.NextToken = view.LeasePageToken(page)
+		return c.respond(out)
+	}
+	return c.streamLeases(ctx, page)
+}
+
+// streamLeases sends a page and all that follow it as one view.Leases. After an error, the JSON stays incomplete, so that
+// the caller cannot mistake it for the whole list.
+func (c *call) streamLeases(ctx context.Context, page client.LeasePage) (err error) {
+	c.statusSent = true
+	c.Header().Set("Content-Type", "application/json")
+	if _, err := io.WriteString(c, `{"leases":`); err != nil {
+		return err
+	}
+
+	array := gateway.NewJSONArray(c, "" /* indent */, false /* escapeHTML */)
+	for {
+		for i := range page.Leases {
+			if err := array.Add(view.NewLeaseState(&page.Leases[i])); err != nil {
+				return err
+			}
+		}
+		if page.Next == 0 {
+			return array.End("}\n")
+		}
+
+		// The timeout applies to each page, because the time for all of them depends on how fast the caller reads.
+		pageCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.timeout)
+		page, err = c.client.LeasePage(pageCtx, page.Next, defaultPageSize)
+		cancel()
+		if err != nil {
+			return err
+		}
+	}
 }
 
 func grantLease(ctx context.Context, c *call) error {

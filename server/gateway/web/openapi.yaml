@@ -198,7 +198,13 @@ paths:
     get:
       operationId: listLeases
       summary: List leases
-      responses: {"200": {description: All leases, content: {application/json: {schema: {$ref: "#/components/schemas/Leases"}}}}, default: {$ref: "#/components/responses/error"}}
+      description: |
+        Returns a page of leases in ID order. Without limit and token, it streams all leases, and the timeout applies to each
+        1,000 of them. If that fails midway, the JSON is incomplete.
+      parameters:
+        - {name: limit, in: query, schema: {type: integer, format: int64, maximum: 10000}, description: The maximum number of leases in the page. With a token it defaults to 1000}
+        - {name: token, in: query, schema: {type: string}, description: The next_token from the previous page}
+      responses: {"200": {description: The leases, content: {application/json: {schema: {$ref: "#/components/schemas/Leases"}}}}, default: {$ref: "#/components/responses/error"}}
     post:
       operationId: grantLease
       summary: Grant a lease
@@ -424,8 +430,8 @@ components:
       description: |
         400 invalid request, 401 unauthenticated, 403 permission denied, 404 not found, 409 rejected or locked, 410 revision
         compacted, 412 condition or fence failed, 413 too large, 422 idempotency key reused, 503 unavailable (safe to retry),
-        504 outcome unknown (the write may have been applied; retry with the same Idempotency-Key), 507 quota exceeded.
-        After a 409 with the reason request_expired, the write may have been applied too
+        504 outcome unknown (the write may have been applied; retry with the same Idempotency-Key), 507 quota exceeded
+        or lease limit reached. After a 409 with the reason request_expired, the write may have been applied too
       headers: {Retry-After: {schema: {type: integer, format: int64}, description: The seconds to wait after a 503}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:
@@ -653,7 +659,12 @@ components:
         ending: {type: boolean}
         keys: {type: array, items: {type: string}}
         locks: {type: array, items: {type: string}}
-    Leases: {type: object, required: [leases], properties: {leases: {type: array, items: {$ref: "#/components/schemas/LeaseDetails"}}}}
+    Leases:
+      type: object
+      required: [leases]
+      properties:
+        leases: {type: array, items: {$ref: "#/components/schemas/LeaseDetails"}}
+        next_token: {type: string, description: Set if there are more leases}
     Revoked: {type: object, required: [revoked], properties: {revoked: {type: string}}}
     Lock:
       type: object

@@ -99,6 +99,7 @@ var routes = []route{
 		method:       http.MethodGet,
 		path:         "leases",
 		accessesData: true,
+		params:       []string{"limit", "token"},
 		serve:        listLeases,
 	},
 	{

@@ -262,7 +262,7 @@ func rejectionCode(err error) int32 {
 		return codeBadArguments
 	case errors.Is(err, client.ErrDenied), errors.Is(err, client.ErrUnauthenticated):
 		return codeNoAuth
-	case errors.Is(err, client.ErrQuota):
+	case errors.Is(err, client.ErrQuota), errors.Is(err, client.ErrLeaseLimit):
 		return codeQuotaExceeded
 	}
 	return 0

@@ -527,7 +527,7 @@ func TestFourLetterCommands(t *testing.T) {
 // TestUnknownOutcomeIsNotRejected: if the response to a batch was lost and the retry was rejected, the first attempt may
 // have been executed. So the batch does not count as rejected, and is not executed again.
 func TestUnknownOutcomeIsNotRejected(t *testing.T) {
-	for _, cause := range []error{client.ErrDenied, client.ErrUnauthenticated, client.ErrInvalid, client.ErrTooManyKeys, client.ErrQuota} {
+	for _, cause := range []error{client.ErrDenied, client.ErrUnauthenticated, client.ErrInvalid, client.ErrTooManyKeys, client.ErrQuota, client.ErrLeaseLimit} {
 		if rejectionCode(cause) == 0 {
 			t.Errorf("%v is not a rejection", cause)
 		}

@@ -108,6 +108,15 @@ func OverloadedErrorf(format string, args ...any) *Error {
 	return e
 }
 
+// LeaseLimitErrorf returns the error for a write that would exceed a lease limit. Clients before 1.2.0 see an overload, and
+// retry it. Others fail immediately.
+func LeaseLimitErrorf(format string, args ...any) *Error {
+	e := OverloadedErrorf(format, args...)
+	e.Proto.Course = kvdpb.Course_COURSE_FINAL
+	e.Proto.LeaseLimit = true
+	return e
+}
+
 // ErrLocked returns the error for an operation that a prepared transaction blocks. The other operations of its message are
 // executed.
 func ErrLocked() *Error {

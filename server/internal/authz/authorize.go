@@ -60,7 +60,7 @@ func (c *Caller) AuthorizeWrite(op *kvdpb.WriteOp, r *shard.Replica) error {
 		return c.enforce(c.writeDenial(w.Delete.Key, w.Delete.Prev))
 
 	case *kvdpb.WriteOp_Lock:
-		return c.authorizeLock(w.Lock, r)
+		return c.authorizeLock(w.Lock)
 
 	default:
 		return errUnauthorized
@@ -85,22 +85,14 @@ func (c *Caller) mayOnlyCreate(put *kvdpb.PutOp) bool {
 }
 
 // authorizeLock is AuthorizeWrite for an operation on a lock.
-func (c *Caller) authorizeLock(op *kvdpb.LockOp, r *shard.Replica) error {
+func (c *Caller) authorizeLock(op *kvdpb.LockOp) error {
 	switch {
 	case op.GetRelease().GetForce():
 		return c.RequireOperate().Err()
 	case op.GetAcquire() == nil && c.HasClusterGrant(kvdpb.Grant_KIND_OPERATE):
 		return nil
 	}
-	if err := c.RequireLock(op.Name).Err(); err != nil {
-		return err
-	}
-
-	// Only an acquire with a TTL creates a lease.
-	if op.GetAcquire().GetTtlMs() == 0 {
-		return nil
-	}
-	return c.CheckLeaseLimit(r)
+	return c.RequireLock(op.Name).Err()
 }
 
 // unusedToken is above all revisions, so no ticket ever gets it.

@@ -7,7 +7,6 @@ import (
 	"github.com/kvd-io/kvd/lock"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/internal/apierr"
-	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/leases"
 )
 
@@ -25,9 +24,9 @@ func (c *Caller) MayEndLease(owner uint64) bool {
 	return c.loginErr == nil && owner != 0 && owner == c.user.ID
 }
 
-// maxUserLeases is how many leases one user may have in a shard. Ownerless leases, granted by earlier releases, count
+// MaxUserLeases is how many leases one user may have in a shard. Ownerless leases, granted by earlier releases, count
 // against no user.
-const maxUserLeases = lock.MaxLeases / 4
+const MaxUserLeases = lock.MaxLeases / 4
 
 // RequireLeases allows callers who may write or lock something. No other caller has a use for leases.
 func (c *Caller) RequireLeases() Permission {
@@ -61,17 +60,7 @@ func (c *Caller) LeaseLimit() *uint32 {
 	if c.unrestricted || c.onlyCountsDenials {
 		return nil
 	}
-	return new(uint32(maxUserLeases))
-}
-
-// CheckLeaseLimit returns an error if the caller has maxUserLeases in a shard.
-func (c *Caller) CheckLeaseLimit(r *shard.Replica) error {
-	exempt := c.unrestricted || c.onlyCountsDenials
-	if exempt || r.Leases().CountOwnedBy(c.user.ID) < maxUserLeases {
-		return nil
-	}
-	return apierr.OverloadedErrorf("%s has reached the per-user limit of %d leases in shard %d: revoke some, or wait for them to expire",
-		c.Name(), maxUserLeases, r.ID())
+	return new(uint32(MaxUserLeases))
 }
 
 // LeaseRule reports whether a caller may perform an operation on a lease with the given owner.

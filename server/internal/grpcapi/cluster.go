@@ -111,7 +111,7 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *kvdpb.NodeStatusRe
 		AlivePeers:    s.shardNode.AlivePeers(),
 		ClockOffsetMs: s.shardNode.Clock().Offset().Milliseconds(),
 		FeatureLevel:  shard.FeatureLevel,
-		Warnings:      s.cfg.Warnings(),
+		Warnings:      append(s.cfg.Warnings(), s.leaseLimits.warnings()...),
 		Slow:          s.shardNode.SlowDiskProblem(),
 	}
 

@@ -98,7 +98,20 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 	}
 
 	grant := &logpb.LeaseGrant{Slot: req.Slot, TtlMs: req.TtlMs, Copy: req.CopyFor != nil}
-	if err := s.admitAndSetOwner(ctx, caller, r, grant, req.CopyFor); err != nil {
+	if err := s.admitAndSetOwner(ctx, caller, grant, req.CopyFor); err != nil {
+		return r, nil, err
+	}
+
+	var admission leaseAdmission
+	defer s.leaseLimits.release(&admission)
+	write := leaseWrite{
+		attempt:    attemptOf(req.Attempt),
+		seq:        req.Attempt.GetSeq(),
+		recordSlot: uint16(req.Slot),
+		needs:      []leaseNeed{needOfGrant(uint16(req.Slot))},
+		isCopy:     grant.Copy,
+	}
+	if err := s.admitLeases(ctx, caller, r, &admission, write); err != nil {
 		return r, nil, err
 	}
 
@@ -108,12 +121,10 @@ func (s *leaseService) grant(ctx context.Context, req *kvdpb.LeaseGrantRequest) 
 
 // admitAndSetOwner checks that the caller may create a lease, and sets grant.Owner. If the lease is a copy, which only
 // admins may create, copyFor names the owner of the original.
-func (s *leaseService) admitAndSetOwner(
-	ctx context.Context, caller *authz.Caller, r *shard.Replica, grant *logpb.LeaseGrant, copyFor *string,
-) error {
+func (s *leaseService) admitAndSetOwner(ctx context.Context, caller *authz.Caller, grant *logpb.LeaseGrant, copyFor *string) error {
 	if !grant.Copy {
 		grant.Owner = s.ownerOfNewLease(ctx)
-		return caller.CheckLeaseLimit(r)
+		return nil
 	}
 	if s.featureLevel() < level.Succession {
 		return errUpgradeUnfinished

@@ -37,9 +37,10 @@ type message struct {
 	header  *kvdpb.Header
 	attempt attempt // shared by all writes in the message
 	// waitForTxns makes operations wait for a conflicting prepared transaction, instead of failing with "locked".
-	waitForTxns   bool
-	responseLimit *responseLimit
-	linearized    bool // see linearizeIfUnknown
+	waitForTxns    bool
+	responseLimit  *responseLimit
+	linearized     bool // see linearizeIfUnknown
+	leaseAdmission leaseAdmission
 }
 
 // writeGroup is a subset of a message's writes that is proposed as one group in one log entry.
@@ -63,6 +64,7 @@ func (m *message) executeWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResu
 	}
 	m.longReads.countSmallOps(len(ops))
 
+	defer m.leaseLimits.release(&m.leaseAdmission)
 	groups := m.groupWrites(ops, results)
 	switch len(groups) {
 	case 0:
@@ -107,6 +109,9 @@ func (m *message) groupWrites(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult
 		// proposeGroup otherwise.
 		unattached := m.unattachedLease(op)
 		t, size, err := m.admitWrite(op, &deadline)
+		if err == nil {
+			err = m.admitLeasesOfWrite(op, t)
+		}
 		switch {
 		case err != nil:
 			results[i] = &kvdpb.WriteResult{Error: m.apiErrorOf(err, r.ID())}

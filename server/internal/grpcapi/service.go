@@ -31,6 +31,7 @@ type service struct {
 	traffic      traffic
 	allShards    allShardLoad
 	callProblems callProblems
+	leaseLimits  *leaseLimits
 
 	watchDispatchers *watch.Dispatchers
 	watchMemory      *memory.Consumer
@@ -56,6 +57,7 @@ func newService(cfg Config) *service {
 		auth:             cfg.Auth,
 		auditor:          cfg.Auditor,
 		slowCalls:        &slowCalls{threshold: cfg.SlowCall, log: cfg.Logger},
+		leaseLimits:      newLeaseLimits(cfg),
 		longReads:        newLongReads(),
 		memory:           newPortMemory(cfg),
 		rangeSemaphore:   share.NewPool(maxConcurrentRanges),

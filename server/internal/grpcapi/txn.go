@@ -80,6 +80,12 @@ func (s *kvService) executeTxnRequest(ctx context.Context, req *kvdpb.TxnRequest
 	if err := s.admitWriteRecord(ctx, r, a, req.Attempt.GetSeq()); err != nil {
 		return r, nil, err
 	}
+	var admission leaseAdmission
+	defer s.leaseLimits.release(&admission)
+	if err := s.admitLeases(ctx, caller, r, &admission, s.leaseWriteOfTxn(t, a, req.Attempt.GetSeq())); err != nil {
+		return r, nil, err
+	}
+
 	out, err := s.executeTxn(ctx, caller, r, a.newGroup(), req.Attempt.GetSeq(), t)
 	if err != nil {
 		return r, nil, err

@@ -171,6 +171,8 @@ var thresholds = []struct {
 	{"KvdTxnsWait", map[string]string{"kvd_txn_wait_seconds_bucket": "0+1x"}},
 	{"KvdMemoryPressure", map[string]string{"kvd_memory_used_bytes": "1e12+0x"}},
 	{"KvdMemoryPressure", map[string]string{"kvd_memory_rejected_total": "0+1x"}},
+	{"KvdLeaseLimit", map[string]string{`kvd_lease_limit_usage_ratio{limit="memory"}`: "0.81+0x"}},
+	{"KvdLeaseLimit", map[string]string{`kvd_lease_limit_rejected_total{limit="user_leases"}`: "0+1x"}},
 	{"KvdConnectionsRefused", map[string]string{"kvd_connections_refused_total": "0+1x"}},
 	{"KvdLogLinesLost", map[string]string{"kvd_stderr_dropped_lines_total": "0+1x"}},
 	{"KvdAuditLogFails", map[string]string{"kvd_audit_failing": "1+0x"}},

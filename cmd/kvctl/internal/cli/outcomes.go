@@ -84,6 +84,7 @@ var errorOutcomes = []Outcome{
 
 	{Matches: MatchesAny(client.ErrRefused), Status: ExitConditionFailed, Advice: "nothing was changed"},
 	{Matches: MatchesAny(client.ErrQuota), Status: ExitConditionFailed, Advice: "nothing was written"},
+	{Matches: MatchesAny(client.ErrLeaseLimit), Status: ExitConditionFailed, Advice: "nothing was changed: see 'kvctl lease list'"},
 
 	// A key is missing, or a disk is full.
 	{

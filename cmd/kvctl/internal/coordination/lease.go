@@ -177,36 +177,3 @@ func printLease(a *cli.App, l *client.LeaseInfo) error {
 	cells := []any{view.LeaseID(l.ID), l.TTL, l.Left, keysCell, locksCell}
 	return a.PrintRow(details, []string{"LEASE", "TTL", "LEFT", "KEYS", "LOCKS"}, cells, text.String())
 }
-
-func newLeaseList(a *cli.App) *cobra.Command {
-	return &cobra.Command{
-		Use:   "list",
-		Short: "List all leases",
-		Args:  cli.UsageArgs(cobra.NoArgs),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.WithClient(cmd, cli.LongTimeout, func(ctx context.Context, c *client.Client) error {
-				leases, err := c.Leases(ctx)
-				if err != nil {
-					return err
-				}
-				return printLeases(a, leases)
-			})
-		},
-	}
-}
-
-func printLeases(a *cli.App, leases []client.LeaseInfo) error {
-	if a.Output == cli.OutputJSON {
-		return a.PrintJSON(view.NewLeases(leases))
-	}
-	if len(leases) == 0 {
-		_, err := fmt.Fprintln(a.Stdout, "there are no leases")
-		return err
-	}
-
-	t := a.NewTable("LEASE", "TTL", "LEFT")
-	for _, l := range leases {
-		t.AddRow(view.LeaseID(l.ID), l.TTL, l.Left)
-	}
-	return t.Flush()
-}

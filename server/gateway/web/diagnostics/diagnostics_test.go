@@ -87,6 +87,7 @@ func TestFindings(t *testing.T) {
 			"n2"},
 		"KvdMemoryPressure": {withSamples(constantSamples("n2", map[string]float32{memoryBudgetMetric: 100, memoryUsedMetric: 71})),
 			"n2: 71% of the budget used"},
+		"KvdLeaseLimit":      {withFigure("kvd_lease_limit_usage_ratio", 0.81), "n2: 81% of a lease limit used"},
 		"KvdReadsFail":       {withFigure("kvd_shard_read_round_failures_total", 1), "n2: 6 failures"},
 		"KvdClockWrong":      {withFigure("kvd_clock_offset_seconds", -5), "n2: offset of 5 seconds"},
 		"KvdCertificateEnds": {withFigure("kvd_certificate_warning", 1), "n2"},

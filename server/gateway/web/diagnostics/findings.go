@@ -177,6 +177,10 @@ var alertRules = map[string]func(c *Cluster) []string{
 		slowShare := n.overflowShare("kvd_txn_wait_seconds", 10*time.Minute)
 		return n.findingIf(slowShare > 0.01, "p99 contention time is above 800 ms")
 	}),
+	"KvdLeaseLimit": forEachNode(func(n *nodeSamples) string {
+		usage := n.lastValue("kvd_lease_limit_usage_ratio")
+		return n.findingIf(usage > 0.8, "%.0f%% of a lease limit used", 100*usage)
+	}),
 	"KvdMemoryPressure":     forEachNode((*nodeSamples).memoryPressure),
 	"KvdConnectionsRefused": lossRule("kvd_connections_refused_total", "connections rejected"),
 	"KvdLogLinesLost":       lossRule("kvd_stderr_dropped_lines_total", "lines dropped"),

@@ -61,13 +61,13 @@ function matching(columns, items, query) {
  * returns the card, so the user's choices survive a refresh. query presets the filter when the page is opened.
  * @template T
  * @param {{ kind: string, title: string, empty?: string, columns: Column<T>[] }} options
- * @returns {(items: T[], query?: string) => HTMLElement}
+ * @returns {(items: T[], query?: string, footer?: Node) => HTMLElement}
  */
 export function tableCard({ kind, title, empty, columns }) {
   let items = [], page = 0, sortColumn = null, direction = 1
   const filter = h("input", { type: "search", placeholder: "Filter", "aria-label": "Filter " + title.toLowerCase(), spellcheck: "false", oninput: () => show(0) })
-  const body = h("div", {})
-  const card = h("section", { class: "card " + kind, "data-key": "table " + title }, h("header", {}, h("h2", {}, title), filter), body)
+  const body = h("div", {}), foot = h("div", {})
+  const card = h("section", { class: "card " + kind, "data-key": "table " + title }, h("header", {}, h("h2", {}, title), filter), body, foot)
 
   function sortBy(column) {
     const initial = column.kind === "number" ? -1 : 1
@@ -91,8 +91,9 @@ export function tableCard({ kind, title, empty, columns }) {
     patch(body, [render(withValues(columns, items), rows.slice(start, end), header), ...rows.length > pageSize ? [pager] : []])
   }
 
-  return (latest, query = "") => {
+  return (latest, query = "", footer = null) => {
     items = latest
+    patch(foot, footer ? [footer] : [])
     if (!card.isConnected) {
       filter.value = query
       page = 0

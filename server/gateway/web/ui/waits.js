@@ -44,6 +44,27 @@ const leaseTable = tableCard({ kind: "half", title: "Leases", empty: "No active 
   number("TTL", l => l.ttl_s, seconds),
 ] })
 
+// The table sorts and filters one batch of leases at a time. leaseTokens leads from the first batch to the displayed one.
+const leaseBatch = 1000
+let leaseTokens = []
+
+const getLeases = signal => get("leases", { limit: leaseBatch, token: leaseTokens.at(-1) }, signal)
+
+function leaseCard({ leases, next_token: next }) {
+  const go = tokens => () => {
+    leaseTokens = tokens
+    getLeases().then(leaseCard, () => {}) // the next refresh reports an error
+  }
+  const footer = (next || leaseTokens.length > 0) && h("p", { class: "pager" },
+    h("span", { class: "soft" }, `Batch ${leaseTokens.length + 1}, by lease ID`),
+    h("button", { disabled: leaseTokens.length === 0, onclick: go(leaseTokens.slice(0, -1)) }, "Previous " + whole(leaseBatch)),
+    h("button", { disabled: !next, onclick: go([...leaseTokens, next]) }, "Next " + whole(leaseBatch)))
+  return leaseTable(leases.toSorted((a, b) => a.left_s - b.left_s), "", footer)
+}
+
+const leaseCount = ({ leases, next_token: next }) =>
+  (next || leaseTokens.length > 0 ? "≥ " : "") + whole(leaseBatch * leaseTokens.length + leases.length)
+
 const queueTable = queues => queues.length === 0 ? hint("No queued messages.") : table([
   text("Queue", q => q.queue, queue => h("b", { class: "name", title: queue }, link("queue", queue))),
   number("Waiting", q => q.waiting),
@@ -53,15 +74,15 @@ const queueTable = queues => queues.length === 0 ? hint("No queued messages.") :
 ], queues)
 
 export async function draw(query, signal) {
-  const [{ locks }, { leases }, request] = await Promise.all([get("locks", {}, signal), get("leases", {}, signal), cachedGet("queues", 5000)])
+  const [{ locks }, leases, request] = await Promise.all([get("locks", {}, signal), getLeases(signal), cachedGet("queues", 5000)])
   const { queues, more } = request.data ?? {}
   for (const [id, uses] of usesByLease) if (Date.now() - uses.loadedAt > 2 * maxUsesAge) usesByLease.delete(id)
   return [
     totals(fact("Locks", whole(locks.length)), fact("Waiters", whole(sum(locks.map(l => l.waiting)))),
-      fact("Waiting messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", whole(leases.length))),
+      fact("Waiting messages", queues && (more ? "≥ " : "") + whole(sum(queues.map(q => q.waiting)))), fact("Leases", leaseCount(leases))),
     lockTable(locks.toSorted((a, b) => b.waiting - a.waiting), query),
     card("half", "Queues", more && `first ${queues.length} by name`, pending(request) ?? queueTable(queues)),
-    leaseTable(leases.toSorted((a, b) => a.left_s - b.left_s)),
+    leaseCard(leases),
     commandCard("all", {
       "Show holders and waiters": "kvctl lock show NAME",
       "Force-release a lock": "kvctl lock release NAME --force",
