@@ -223,6 +223,10 @@ func AppendAccesses(dst []conflict.Access, c *logpb.Command) []conflict.Access {
 		return append(dst, conflict.Key(op.Delete.Key, true /* write */))
 	case *logpb.Command_DeleteRange:
 		return append(dst, conflict.Range(op.DeleteRange.Start, op.DeleteRange.End, true /* write */))
+	case *logpb.Command_ExpireKeys:
+		for _, key := range op.ExpireKeys.Keys {
+			dst = append(dst, conflict.Key(key, true /* write */))
+		}
 	case *logpb.Command_Txn:
 		return AppendTxnAccesses(dst, op.Txn)
 	case *logpb.Command_Lock:

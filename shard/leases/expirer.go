@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/fsm/conflict"
 	"github.com/kvd-io/kvd/internal/notify"
@@ -29,6 +31,9 @@ const (
 	latencyPerCommand  = 8 * time.Millisecond
 	maxLatencyCommands = 16
 
+	// maxKeysInTurn limits the blocked keys that wait for their turn, because each takes a latch.
+	maxKeysInTurn = 256
+
 	// An idle shard logs its clock after 1/clockLogFraction of the time until the next deadline, within these bounds. A crash of
 	// the leader extends the TTLs by at most that interval and the election.
 	clockLogFraction    = 20
@@ -40,7 +45,7 @@ const (
 // one per tickInterval, and sleeps while nothing is due.
 //
 // A pass does not begin at the start of the index, which lists deleted keys until the next checkpoint. It begins at the
-// reading that was in the log when the previous pass began: every TTL that was written since has a later deadline. The
+// reading that was in the log when the last complete pass began: every TTL that was written since has a later deadline. The
 // exception are keys that arrive with a slot, so the first pass after a change of slots reads the whole index.
 type expirer struct {
 	replica Replica
@@ -72,19 +77,20 @@ func (l *Lessor) ExpiredKeys() uint64 { return l.expirer.expired.Load() }
 // expirerRun is the state of the expirer in one term.
 type expirerRun struct {
 	*expirer
-	term   uint64
-	fromMs uint64 // the deadline at which the next pass begins
-	layout uint64 // the shard's layout when the last pass began
+	term       uint64
+	fromMs     uint64 // the deadline at which the next pass begins
+	layout     uint64 // the shard's layout when the last pass began
+	incomplete bool   // the current pass has left keys that are due
 
-	// blocked holds the lease IDs of the keys for which inTurn has a goroutine. The limits of prepared transactions bound them.
-	blocked sync.Map
-	inTurn  sync.WaitGroup
+	inTurn  errgroup.Group // runs expireInTurn
+	waiting sync.Map       // the lease IDs of its keys
 }
 
 // run expires keys until ctx is done.
 func (e *expirer) run(ctx context.Context, term uint64) {
 	r := &expirerRun{expirer: e, term: term}
-	defer r.inTurn.Wait()
+	r.inTurn.SetLimit(maxKeysInTurn)
+	defer r.inTurn.Wait()    //nolint:errcheck // its functions return nil
 	defer e.nextDue.Store(0) // a follower needs no wakeups
 
 	for ctx.Err() == nil {
@@ -144,6 +150,7 @@ func (r *expirerRun) pass(ctx context.Context) (nextMs uint64, err error) {
 
 	nowMs := uint64(r.clock.now().Milliseconds())
 	from := store.DuePosition{DeadlineMs: r.fromMs}
+	r.incomplete = false
 	limit := maxExpiredKeys
 	var latency time.Duration // of the first batch, which is small
 
@@ -170,6 +177,9 @@ func (r *expirerRun) pass(ctx context.Context) (nextMs uint64, err error) {
 		limit = max(commands*maxExpiredKeys, 2*int(r.written.Load()))
 	}
 
+	if r.incomplete {
+		return nowMs, nil
+	}
 	r.fromMs = min(nowMs, loggedMs)
 	return from.DeadlineMs, nil
 }
@@ -180,55 +190,51 @@ func (r *expirerRun) expiresHere(k store.DueKey, owned *slot.Set) bool {
 	return !granted && owned.Has(slot.OfLease(k.Lease))
 }
 
-// expire deletes a batch of keys. Those that a prepared transaction blocks are deleted in the background.
+// expire deletes a batch of keys. Those that a transaction or a reader blocks are deleted in the background, or by a later pass.
 func (r *expirerRun) expire(ctx context.Context, keys []store.DueKey) error {
 	if r.replica.FeatureLevel() < level.StoredTTL {
 		return errors.New("this node has not received the cluster's feature level yet") // its entries would lack the clock
 	}
 
-	g := expireCommands(keys)
-	outcomes, err := r.replica.Propose(ctx, g, 0 /* above */)
-	if err != nil {
-		return err
+	keys = slices.DeleteFunc(keys, func(k store.DueKey) bool {
+		access := conflict.Key(k.Key, true /* write */)
+		blocked := r.replica.HasConflict(access) || r.replica.HasClientLatch(access)
+		if blocked {
+			r.incomplete = true
+			r.expireInTurn(ctx, k)
+		}
+		return blocked
+	})
+	if len(keys) == 0 {
+		return nil
 	}
 
-	for i, out := range outcomes {
+	outcomes, err := r.replica.Propose(ctx, expireCommands(keys), 0 /* above */)
+	for _, out := range outcomes {
 		r.expired.Add(uint64(out.DeletedCount))
-		if out.Code != fsm.Blocked {
-			continue
-		}
-		for _, key := range g.Commands[i].GetExpireKeys().Keys {
-			v, _, err := r.replica.Store().Get(ctx, key, 0 /* rev */)
-			if err != nil {
-				return err
-			}
-			if v.Expiry != nil && v.Expiry.DeadlineMs < r.replica.Leases().Clock() {
-				r.expireInTurn(ctx, v)
-			}
-		}
+		r.incomplete = r.incomplete || out.Code != fsm.OK
 	}
-	return nil
+	return err
 }
 
-// expireInTurn starts to delete a key after the transactions that block it, and ahead of new ones.
-func (r *expirerRun) expireInTurn(ctx context.Context, v store.Version) {
-	if _, running := r.blocked.LoadOrStore(v.Lease, true); running {
+// expireInTurn starts to wait for what blocks a key, ahead of later transactions and readers, which could otherwise keep it
+// alive. It does nothing if maxKeysInTurn keys wait already.
+func (r *expirerRun) expireInTurn(ctx context.Context, k store.DueKey) {
+	if _, waits := r.waiting.LoadOrStore(k.Lease, true); waits {
 		return
 	}
 
-	g := expireCommands([]store.DueKey{{Key: v.Key}})
-	accesses := []conflict.Access{conflict.Key(v.Key, true /* write */)}
-	r.inTurn.Go(func() {
-		defer r.blocked.Delete(v.Lease)
-		for ctx.Err() == nil {
-			out, err := r.replica.ProposeInTurn(ctx, r.term, g, accesses)
-			if err == nil && out.Code == fsm.OK {
-				r.expired.Add(uint64(out.DeletedCount))
-				return
-			}
-			_ = notify.Pause(ctx, tickInterval)
+	started := r.inTurn.TryGo(func() error {
+		defer r.waiting.Delete(k.Lease)
+		accesses := []conflict.Access{conflict.Key(k.Key, true /* write */)}
+		if out, err := r.replica.ProposeInTurn(ctx, r.term, expireCommands([]store.DueKey{k}), accesses); err == nil {
+			r.expired.Add(uint64(out.DeletedCount))
 		}
+		return nil // the next pass retries
 	})
+	if !started {
+		r.waiting.Delete(k.Lease)
+	}
 }
 
 // expireCommands returns the commands that expire the keys. Without keys, there is one empty command.

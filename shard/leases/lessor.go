@@ -62,6 +62,8 @@ type Replica interface {
 	ProposeToCompletion(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error)
 	// HasConflict reports whether a prepared transaction conflicts with the accesses.
 	HasConflict(accesses ...conflict.Access) bool
+	// HasClientLatch reports whether a client's latch conflicts with the access.
+	HasClientLatch(access conflict.Access) bool
 	// ProposeInTurn waits until nothing conflicts with the accesses, and then proposes. It fails if the term has ended.
 	ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error)
 

@@ -131,6 +131,11 @@ func (v view) HasConflict(accesses ...conflict.Access) bool {
 	return v.replica.HasConflict(0 /* upTo */, accesses...)
 }
 
+func (v view) HasClientLatch(access conflict.Access) bool {
+	l := v.replica.Leadership()
+	return l != nil && l.Latches.ConflictsWithClientLatch(0 /* except */, access)
+}
+
 func (v view) ProposeInTurn(ctx context.Context, term uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
 	l := v.replica.Leadership()
 	if l == nil || l.Term() != term {

@@ -86,6 +86,7 @@ var commands = []command{
 	{"delay", "how much later events arrive at a watch of all shards than at a watch of one shard", runDelays},
 	{"txn", "interactive transactions on one hot key and on several keys, compared with etcd", runTxns},
 	{"locks", "many leases, hand-over of a lock, idle waiters, and a queue", runLocks},
+	{"ttl", "CPU time, memory and expiry of keys with a TTL, compared with etcd (--only cpu, memory, pace or burst)", runTTL},
 	{"compact", "how long puts wait while the history of a million keys is deleted, and the disk space that this frees", runCompact},
 	{"space", "a growing keyspace for etcd clients: 2, 8 and 12 GiB in values of 8 KiB", runSpace},
 	{"backup", "a backup and a restore of a million keys, and puts during backups", runBackup},
@@ -164,12 +165,12 @@ func parseFlags(args []string) (options, error) {
 	flags.BoolVar(&o.keep, "keep", false, "keep data and logs")
 	flags.StringVar(&o.kvdBinary, "kvd", "bin/kvd", "kvd `binary`")
 	flags.StringVar(&o.baselineBinary, "baseline", "",
-		"compare, fleet, etcd-api, txn, scrub: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
+		"compare, fleet, etcd-api, txn, scrub, ttl: also measure this kvd `binary`; scripts/bench-etcd.sh accepts a git revision, too")
 	flags.StringVar(&o.kvdFaultsBinary, "kvd-faults", "bin/kvd-faults", "kvd `binary` built with the tag faults (failover, delay)")
 	flags.StringVar(&o.etcdBinary, "etcd", "bin/etcd", "etcd `binary`")
 	flags.StringVar(&o.etcdBenchmark, "etcd-benchmark", "bin/etcd-benchmark", "`binary` of etcd's tools/benchmark (etcd-api)")
 	flags.StringVar(&nodeArgs, "kvd-args", "", "more `flags` for the kvd nodes, separated by spaces")
-	flags.Int64Var(&o.keys, "keys", 5_000_000, "load, restart, many-keys: keys to load")
+	flags.Int64Var(&o.keys, "keys", 5_000_000, "load, restart, many-keys, ttl: keys to load")
 	flags.IntVar(&o.clients, "clients", loadClients, "load, restart: clients that load")
 	flags.DurationVar(&o.duration, "duration", 0, "fleet: length of each measurement (default 20s, quick 3s)")
 	flags.DurationVar(&o.faultTime, "fault-time", 25*time.Second, "slow-nodes: how long the nodes are slow")

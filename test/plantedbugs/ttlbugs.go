@@ -26,10 +26,14 @@ var ttlBugs = []bug{
 			+ case r.fsm.intents.conflicts(conflict.Key(key, true /* write */)) && !BUG:
 			  o.Code = Blocked
 			  default:`}}},
-	{"blocked-expiry-forgotten", "A key that a transaction blocks when it is due never expires.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestExpiryBetweenTransactions$"}, []edit{{"shard/leases", `
-			- r.expireInTurn(ctx, v)
-			+ if !BUG { r.expireInTurn(ctx, v) }`}}},
+	{"blocked-expiry-forgotten", "A key that a transaction or a reader blocks when it is due never expires.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRangeDuringExpiry$", wantMessage: "have not expired"}, []edit{{"shard/leases", `
+			- if r.incomplete {
+			+ if r.incomplete && !BUG {`}}},
+	{"expiry-ignores-latches", "Keys expire under a reader's latch, so a range with many TTLs cannot be read.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRangeDuringExpiry$"}, []edit{{"shard/leases", `
+			- blocked := r.replica.HasConflict(access) || r.replica.HasClientLatch(access)
+			+ blocked := r.replica.HasConflict(access) || (r.replica.HasClientLatch(access) && !BUG)`}}},
 	{"renewed-ttl-expires", "A key expires at its first deadline although its lease ID was renewed.",
 		testRun{pkg: "fsm", pattern: "^TestLeaseTakesOverTTL$"}, []edit{{"fsm", `
 			- return !granted

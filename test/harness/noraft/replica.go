@@ -123,6 +123,9 @@ func (s *Shard) HasConflict(accesses ...conflict.Access) bool {
 	return len(s.fsm.Intents().Conflicting(accesses, 0)) > 0
 }
 
+// HasClientLatch returns false, because there are no clients.
+func (s *Shard) HasClientLatch(conflict.Access) bool { return false }
+
 // ProposeInTurn waits until no prepared transaction conflicts with the accesses, and then proposes.
 func (s *Shard) ProposeInTurn(ctx context.Context, _ uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
 	if err := s.fsm.Intents().AwaitConflicting(ctx, accesses, 0); err != nil {

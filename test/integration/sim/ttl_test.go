@@ -186,6 +186,27 @@ func TestExpiryBetweenTransactions(t *testing.T) {
 	})
 }
 
+// TestRangeDuringExpiry: a distant client can read a cross-shard range whose keys keep expiring, and they all expire in the end.
+func TestRangeDuringExpiry(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2, Latency: 150 * time.Millisecond}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		for part := range 4 {
+			var txn client.Txn
+			for i := range 8000 {
+				txn.Then = append(txn.Then, client.OpPut(fmt.Sprint("k/", part, i), nil, client.WithTTL(5*time.Second+time.Duration(i)*time.Millisecond)))
+			}
+			_, err := cl.Txn(t.Context(), txn)
+			noError(t, err)
+		}
+
+		time.Sleep(5 * time.Second)
+		if left, err := cl.Count(timeoutContext(t, 4*time.Second), client.Prefix("k/")); err != nil || left.Count == 0 {
+			t.Errorf("got %d keys and error %v, want a count while keys expire", left.Count, err)
+		}
+		time.Sleep(10 * time.Second)
+		awaitExpiry(t, cl, "k/", 0, time.Now(), 0)
+	})
+}
+
 // TestLeaseOfTTLKey: the lease ID of a TTL key works as in earlier releases, also for a key that was written before the upgrade.
 func TestLeaseOfTTLKey(t *testing.T) {
 	const ttl = 10 * time.Second
