@@ -29,6 +29,8 @@ var jsonResponses = []struct {
 		{"put", "", view.PutResponse{}},
 		{"del", "", view.DeleteResponse{}},
 		{"incr", "", view.IncrementResponse{}},
+		{"ttl", "", view.KeyValue{}},
+		{"ttl", "KEY DURATION", view.PutResponse{}},
 		{"range", "", view.Page{}},
 		{"ls", "", view.Folder{}},
 		{"history", "", view.History{}},

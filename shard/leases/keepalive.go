@@ -24,8 +24,8 @@ const maxSharedClearWait = 200 * time.Millisecond
 const Unconfirmed time.Duration = -1
 
 // KeepAlive restarts the TTLs of leases, and returns them: 0 for each lease that has ended or does not exist, and
-// possibly Unconfirmed or LimitReached. The caller has to check that the shard owned the leases' slots all the time. It
-// fails with the same errors as Replica.Linearize. After an error, the leases may have been renewed or not.
+// possibly Unconfirmed. The caller has to check that the shard owned the leases' slots all the time. It fails with the
+// same errors as Replica.Linearize. After an error, the leases may have been renewed or not.
 func (l *Lessor) KeepAlive(ctx context.Context, leases []uint64) ([]time.Duration, error) {
 	ttls, err := l.renew(ctx, leases)
 	if err != nil {

@@ -14,9 +14,6 @@ import (
 // A key with a TTL reports a lease ID, although no such lease exists until a client uses it (see fsm/ttl.go). This file makes
 // the two look alike.
 
-// LimitReached is the result of a renewal that needs a lease for the TTL of a key, while the shard cannot grant any more.
-const LimitReached time.Duration = -2
-
 // KeyTTL is the TTL of a version.
 type KeyTTL struct {
 	TTLMs  uint64
@@ -138,7 +135,7 @@ func (l *Lessor) grantAndRenew(ctx context.Context, ids []uint64) ([]time.Durati
 	ttls, err := l.renew(ctx, ids)
 	for i, ttl := range ttls {
 		if ttl == 0 && outcomes[0].Code == fsm.LimitReached {
-			ttls[i] = LimitReached
+			ttls[i] = Unconfirmed // admission rejects the retry, and names the limit
 		}
 	}
 	return ttls, err

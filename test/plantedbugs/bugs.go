@@ -75,7 +75,7 @@ var bugs = append([]bug{
 		testRun{pkg: "server", pattern: "^TestPermissionsOfAllCalls$", wantMessage: "Batch keep alive as newcomer: <nil>"}, []edit{{"server/internal/authz", `
 			- if c.unrestricted {
 			+ if c.unrestricted || BUG {
-			  return leases`}}},
+			  return renewed`}}},
 	{"confirm-not-authorized", "Any user can find out whether something has changed in a range.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestTwoWorlds$", wantMessage: "reveals a difference"}, []edit{{"server/internal/authz", `
 			  func (c *Caller) AuthorizeConfirm(req *kvdpb.ConfirmRequest) Permission {

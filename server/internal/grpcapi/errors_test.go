@@ -201,7 +201,8 @@ func TestPreviousVersionTooLate(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := previousVersion(ctx, st, shardTTLs{}, key, &fsm.Outcome{Revision: 2, PrevRevision: 1}); apierr.Convert(err).Reason != kvdpb.Reason_REASON_OUTCOME_UNKNOWN {
+	out := &fsm.Outcome{Revision: 2, PrevRevision: 1}
+	if _, err := previousVersion(ctx, st, shardTTLs{}, key, out); apierr.Convert(err).Reason != kvdpb.Reason_REASON_OUTCOME_UNKNOWN {
 		t.Error(err)
 	}
 	if err := st.Close(); err != nil {

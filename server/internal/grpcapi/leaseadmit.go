@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"bytes"
 	"context"
 	"slices"
 
@@ -30,6 +31,7 @@ type leaseNeed struct {
 	// The operation, if the current state may show that it needs less: see actualNeeds.
 	put    *kvdpb.PutOp
 	lockOp *kvdpb.LockOp
+	ttlID  uint64 // the lease ID that needs a lease if it is that of a key's TTL
 }
 
 // needOfGrant returns the need of a new lease without keys or locks.
@@ -45,12 +47,27 @@ func needOfKeyLease(key []byte) leaseNeed {
 	return need
 }
 
+// appendNeedOfLeaseID appends the need of using a lease ID for which the shard has no lease: it may be that of a key's TTL,
+// which then becomes a lease. put is the operation that uses it, if any.
+func (s *service) appendNeedOfLeaseID(needs []leaseNeed, id uint64, put *kvdpb.PutOp) []leaseNeed {
+	if r, local := s.replicaOfSlot(slot.OfLease(id)); id == 0 || !local || r.Leases().IsLive(id) {
+		return needs
+	}
+
+	need := needOfKeyLease(put.GetKey())
+	need.slot = slot.OfLease(id)
+	need.put = put
+	need.ttlID = id
+	return append(needs, need)
+}
+
 // appendNeedOfPut appends the need of a put, if it has one. put may be nil.
 func (s *service) appendNeedOfPut(needs []leaseNeed, put *kvdpb.PutOp) []leaseNeed {
 	switch {
 	case put.GetLease() != 0:
 		bytes := lock.AttachmentHeapBytes + lock.KeyHeapBytes(len(put.Key))
-		return append(needs, leaseNeed{slot: slot.Of(put.Key), heapBytes: bytes, attachesKey: true, put: put})
+		needs = append(needs, leaseNeed{slot: slot.Of(put.Key), heapBytes: bytes, attachesKey: true, put: put})
+		return s.appendNeedOfLeaseID(needs, put.Lease, put)
 	case put.GetTtlMs() != 0 && s.featureLevel() < level.StoredTTL:
 		need := needOfKeyLease(put.Key)
 		need.put = put
@@ -83,7 +100,7 @@ func (s *service) needsOfWrite(op *kvdpb.WriteOp) []leaseNeed {
 	default:
 		return nil
 	}
-	return []leaseNeed{need}
+	return s.appendNeedOfLeaseID([]leaseNeed{need}, lockOp.GetAcquire().GetLease(), nil /* put */)
 }
 
 // leaseWriteOfTxn describes a transaction that splitTxn has split. Both branches count.
@@ -170,6 +187,24 @@ func (m *message) admitLeasesOfWrite(op *kvdpb.WriteOp, t *txn) error {
 	return m.admitLeases(m.ctx, m.caller, m.replica, &m.leaseAdmission, w)
 }
 
+// admitRenewals rejects the renewals that would turn a TTL into a lease beyond a limit. It returns the IDs to renew, in which
+// those are replaced by unused ones, and their errors by index.
+func (m *message) admitRenewals(a *leaseAdmission, ids []uint64) (admitted []uint64, rejected map[int]error) {
+	admitted = ids
+	for i, id := range ids {
+		w := leaseWrite{needs: m.appendNeedOfLeaseID(nil, id, nil /* put */)}
+		if err := m.admitLeases(m.ctx, m.caller, m.replica, a, w); err != nil {
+			if rejected == nil {
+				admitted = slices.Clone(ids)
+				rejected = make(map[int]error)
+			}
+			admitted[i] = lock.UnusedID(id)
+			rejected[i] = err
+		}
+	}
+	return admitted, rejected
+}
+
 // isAnsweredFromRecords reports whether the state machine would not execute a write, but return its recorded outcome, or
 // report that it cannot know it (ARCHITECTURE, invariant 7).
 func isAnsweredFromRecords(r *shard.Replica, w leaseWrite) bool {
@@ -248,6 +283,14 @@ func (s *service) actualNeeds(ctx context.Context, needs []leaseNeed) ([]leaseNe
 		r, local := s.replicaOfSlot(need.slot)
 		switch {
 		case !local:
+		case need.ttlID != 0:
+			_, key, _, err := r.Lessor().Find(ctx, need.ttlID)
+			if err != nil {
+				return nil, err
+			}
+			if key == nil || bytes.Equal(key, need.put.GetKey()) {
+				actual[i] = leaseNeed{}
+			}
 		case need.lockOp != nil:
 			actual[i] = actualNeedOfLockOp(r, need)
 		case need.put != nil:
@@ -283,7 +326,7 @@ func (s *service) actualNeedOfPut(ctx context.Context, r *shard.Replica, need le
 	lease, _ := r.Leases().Get(current.Lease)
 	replacesKeyLease := need.newLease && lease.ForKey && lease.Owner == s.ownerOfNewLease(ctx)
 	switch {
-	case isIncrement(put), replacesKeyLease, isAttached && current.Lease == put.Lease:
+	case isIncrement(put), replacesKeyLease, put.Lease != 0 && current.Lease == put.Lease:
 		return leaseNeed{}, nil
 	case isAttached && !need.newLease:
 		// The key moves to another lease. That takes no memory, but the state machine applies its limit on attached keys.

@@ -373,7 +373,10 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 		return nil, err
 	}
 
-	ttls, err := r.Lessor().KeepAlive(m.ctx, m.caller.AuthorizeRenewals(r.Lessor().Owners(m.ctx), ids))
+	var admission leaseAdmission
+	defer m.leaseLimits.release(&admission)
+	admitted, rejected := m.admitRenewals(&admission, m.caller.AuthorizeRenewals(r.Lessor().Owners(m.ctx), ids))
+	ttls, err := r.Lessor().KeepAlive(m.ctx, admitted)
 	if err != nil {
 		return nil, err
 	}
@@ -382,15 +385,13 @@ func (m *message) keepAlive(ids []uint64) ([]*kvdpb.KeepAliveResult, error) {
 	results := make([]*kvdpb.KeepAliveResult, len(ids))
 	for i, ttl := range ttls {
 		results[i] = &slab[i]
-		if err := m.checkSlotOwner(r, slot.OfLease(ids[i]), layout); err != nil {
+		if err := cmp.Or(m.checkSlotOwner(r, slot.OfLease(ids[i]), layout), rejected[i]); err != nil {
 			slab[i].Error = m.apiErrorOf(err, r.ID())
 			continue
 		}
 		switch ttl {
 		case 0:
 			slab[i].Error = authz.ErrLeaseNotFound.Proto
-		case leases.LimitReached:
-			slab[i].Error = m.outcomeError(r, &fsm.Outcome{Code: fsm.LimitReached})
 		case leases.Unconfirmed:
 			slab[i].Error = apierr.OverloadedErrorf("the renewal of lease %d is waiting for the log of shard %d: retry it",
 				ids[i], r.ID()).Proto

@@ -74,6 +74,10 @@ func TestQueueAndLeasePages(t *testing.T) {
 	noError(t, session.Close(ctx))
 	_, err = c.Client().Put(ctx, "login", nil, client.WithTTL(time.Hour))
 	noError(t, err)
+	login, err := c.Client().Get(ctx, "login")
+	noError(t, err)
+	_, err = c.Client().KeepAlive(ctx, login.Lease) // only then is the TTL listed as a lease
+	noError(t, err)
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/waits")
 	page.click("mail/out")
@@ -90,6 +94,30 @@ func TestQueueAndLeasePages(t *testing.T) {
 	_, err = c.Client().Delete(ctx, "login")
 	noError(t, err)
 	page.awaitText("Lease not found")
+}
+
+// TestKeyWithTTL: the page of a key shows its remaining time, an edit keeps the TTL, and the history marks an expiry.
+func TestKeyWithTTL(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	ctx, cl := t.Context(), c.Client()
+	first, err := cl.Put(ctx, "login", nil, client.WithTTL(time.Second))
+	noError(t, err)
+	for update, err := range cl.Watch(ctx, client.Key("login"), client.FromRevision(first.Revision), client.DeletesOnly()) {
+		noError(t, err)
+		if len(update.Events) > 0 {
+			break
+		}
+	}
+	_, err = cl.Put(ctx, "login", []byte("alice"), client.WithTTL(210*time.Minute))
+	noError(t, err)
+
+	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/login")
+	page.awaitText("Expires in 3 h (TTL 3 h).")
+	page.awaitText("expired")
+	page.eval(`document.querySelector("textarea").value = "bob"; document.querySelector("form button.main").click()`)
+	page.awaitText("version 2")
+	page.awaitText("Expires in 3 h (TTL 3 h).")
 }
 
 // TestLeaseBatches: the page loads 1,000 leases at a time.

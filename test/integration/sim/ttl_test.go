@@ -318,3 +318,32 @@ func TestTTLOfOtherUser(t *testing.T) {
 		}
 	})
 }
+
+// TestTTLKeysAtLeaseLimit: at a lease limit, keys with a TTL can still be written and changed, but cannot become leases.
+func TestTTLKeysAtLeaseLimit(t *testing.T) {
+	withSettledCluster(t, Config{}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		ctx := t.Context()
+		shrinkBudgets(c)
+		grantUntilLimit(t, cl)
+		putWithTTL(t, cl, "k/", 1, time.Hour)
+		_, err := cl.SetTTL(ctx, "k/0", 2*time.Hour)
+		noError(t, err)
+		kv, err := cl.Get(ctx, "k/0")
+		noError(t, err)
+		_, err = cl.Put(ctx, kv.Key, nil, client.WithLease(kv.Lease))
+		noError(t, err)
+
+		const limit = "memory for leases"
+		wantLeaseLimit(t, "renewal", limit, func() error { _, err := cl.KeepAlive(ctx, kv.Lease); return err })
+		wantLeaseLimit(t, "other key", limit, func() error { _, err := cl.Put(ctx, "other", nil, client.WithLease(kv.Lease)); return err })
+		wantLeaseLimit(t, "lock", limit, func() error {
+			_, err := cl.AcquireLock(ctx, kv.Key, client.LockRequest{Lease: kv.Lease})
+			return err
+		})
+
+		noError(t, cl.Revoke(ctx, kv.Lease))
+		if _, err := cl.KeepAlive(ctx, kv.Lease); !errors.Is(err, client.ErrLeaseNotFound) {
+			t.Errorf("got %v, want ErrLeaseNotFound", err)
+		}
+	})
+}
