@@ -16,8 +16,8 @@ var standbyBugs = []bug{
 		[]edit{{"client/follow", `
 			+ if BUG { return CurrentRevision(ctx, c) }
 			  page, err := c.RangePage(ctx, client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
-	{"mirror-drops-ttl", "A mirror makes a key with a TTL permanent.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "empty"},
+	{"mirror-drops-ttl", "A mirror drops the TTL of a key, so that a delayed message comes early.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "the message came"},
 		[]edit{{"client/mirror", `
 			+ if BUG { return nil }
 			  return &client.Expiry{At: time.Now().Add(kv.Expiry.Left() + ttlGrace), Owner: kv.Expiry.Owner}`}}},
