@@ -4,12 +4,12 @@
 // the segments after it restore the keys at any revision up to the end of the last segment. Both are compressed JSON lines
 // (package line), so zstdcat and jq can read them:
 //
-//	CLUSTER/base/REVISION/00000.zst ...    keys in byte order
+//	CLUSTER/base/REVISION/00000.zst ...    keys in byte order; see baseWriter.nextName for longer names
 //	CLUSTER/base/REVISION/access.json      users, roles and hashes of tokens
 //	CLUSTER/base/REVISION/manifest.json    written last: a base without it is incomplete
 //	CLUSTER/changes/FROM-TO-SUM.zst        a segment: all changes after FROM, up to and including TO
 //	CLUSTER/access/REVISION-SUM.json       users and roles that changed between two bases
-//	CLUSTER/leases/REVISION-SUM.json       when the leases of a base or a segment expire
+//	CLUSTER/leases/REVISION-SUM.json       when the granted leases of a base or a segment expire
 //	CLUSTER/gaps/REVISION-SUM.json         why the changes after REVISION are missing
 //
 // CLUSTER is the cluster's follow.HistoryID. A restored cluster has another id, so its history does not mix with the

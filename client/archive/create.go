@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -18,7 +19,7 @@ import (
 // A base is a full backup at one revision (see the package documentation for the layout). Create writes it in these steps:
 //
 //  1. Choose the revision, and hold the cluster's history so that it stays readable (Source.Begin).
-//  2. Write the keys in byte order to numbered objects, and hash them per shard. Then store their leases.
+//  2. Write the keys in byte order to numbered objects, and hash them per shard. Then store their granted leases.
 //  3. Compare the hashes with those of the cluster's replicas.
 //  4. Store the users and roles.
 //  5. Write the manifest. Until then, the base is incomplete and cannot be restored.
@@ -168,7 +169,7 @@ type baseWriter struct {
 	file     File // describes the keys in object
 	progress func(keys uint64, stored int64)
 
-	keyByLease map[uint64]string // one key of each lease
+	keyByLease map[uint64]string // one key of each granted lease
 }
 
 // writeBase writes a base at a revision. Objects that an earlier call has written already are kept.
@@ -180,7 +181,7 @@ func (a *Archive) writeBase(
 		return nil, err
 	}
 	manifest := &Manifest{
-		Format:            manifestFormat,
+		Format:            firstFormat,
 		Cluster:           cluster,
 		Revision:          rev,
 		Time:              revision.Time(rev).UTC(),
@@ -248,8 +249,16 @@ func (a *Archive) writeBase(
 // resume reads the objects that an earlier call has written, and returns the first key that they do not cover. It stops at
 // the first corrupt object, which is then rewritten along with all that follow.
 func (w *baseWriter) resume(ctx context.Context) (start string, err error) {
+	objects, err := w.archive.store.List(ctx, basePath(w.manifest.Cluster, w.manifest.Revision, ""))
+	if err != nil {
+		return "", err
+	}
+
 	for {
-		name := keysObject(len(w.manifest.Files))
+		name, found := w.findNext(objects)
+		if !found {
+			return start, nil
+		}
 		path := basePath(w.manifest.Cluster, w.manifest.Revision, name)
 		data, err := w.archive.store.Get(ctx, path)
 		switch {
@@ -305,6 +314,10 @@ func (w *baseWriter) addToTotals(kv *line.KeyVersion) {
 	m.Bytes += uint64(len(kv.Key) + len(kv.Value))
 	if kv.Lease != 0 {
 		m.LeasedKeys++
+	}
+	if kv.Expiry != nil {
+		m.Format = expiryFormat
+	} else if kv.Lease != 0 {
 		w.keyByLease[kv.Lease] = kv.Key
 	}
 	if kv.ModRevision > m.NewestRevision {
@@ -328,12 +341,45 @@ func (w *baseWriter) putObject(ctx context.Context) error {
 		return err
 	}
 
-	name := keysObject(len(w.manifest.Files))
+	name := w.nextName(data)
 	if err := w.archive.store.Put(ctx, basePath(w.manifest.Cluster, w.manifest.Revision, name), data); err != nil {
 		return fmt.Errorf("write %s: %w", name, err)
 	}
 	w.addToManifest(name, data)
 	return nil
+}
+
+// nextName returns the name of the next object, whose keys are already in the totals.
+//
+// Several processes may write one base. Without TTLs they write the same bytes, and the object's number is its name. But
+// each computes slightly different times of expiry, and may therefore end an object at another key. So from the first TTL on,
+// the name is NUMBER-PREVIOUS-SUM.zst, with the checksums of the previous object and of this one.
+func (w *baseWriter) nextName(data []byte) string {
+	if w.manifest.Format < expiryFormat {
+		return keysObject(len(w.manifest.Files))
+	}
+	return w.nextNamePrefix() + sha256Hex(data)[:sumDigits] + objectSuffix
+}
+
+func (w *baseWriter) nextNamePrefix() string {
+	files := w.manifest.Files
+	previous := strings.Repeat("0", sumDigits)
+	if len(files) > 0 {
+		previous = files[len(files)-1].SHA256[:sumDigits]
+	}
+	return fmt.Sprintf("%05d-%s-", len(files), previous)
+}
+
+// findNext returns the name of a stored object that continues the base.
+func (w *baseWriter) findNext(objects []Object) (name string, found bool) {
+	prefix := w.nextNamePrefix()
+	numbered := keysObject(len(w.manifest.Files))
+	for _, o := range objects {
+		if strings.HasPrefix(o.Name, prefix) || (o.Name == numbered && w.manifest.Format < expiryFormat) {
+			return o.Name, true
+		}
+	}
+	return "", false
 }
 
 // addToManifest adds a stored object to the manifest.

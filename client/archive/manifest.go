@@ -10,8 +10,13 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// manifestFormat is the version of manifests and of the objects that they list.
-const manifestFormat = 1
+// The format of a manifest also applies to the objects that it lists. A base has the oldest format that can describe it.
+const (
+	firstFormat = 1
+	// expiryFormat adds the TTL to the line of a key.
+	expiryFormat = 2
+	newestFormat = expiryFormat
+)
 
 // Manifest describes a base.
 type Manifest struct {
@@ -22,7 +27,7 @@ type Manifest struct {
 	// ClusterClockAhead is how far the cluster's clock was ahead of the clock of the host that wrote the base.
 	ClusterClockAhead time.Duration `json:"ahead_ns"`
 	KeyCount          uint64        `json:"keys"`
-	LeasedKeys        uint64        `json:"leased"`  // number of keys attached to leases
+	LeasedKeys        uint64        `json:"leased"`  // number of keys with a TTL or lease
 	Bytes             uint64        `json:"bytes"`   // size of all keys and values
 	StoredBytes       int64         `json:"stored"`  // size of Files
 	Program           string        `json:"program"` // program that wrote the base, such as "kvctl 1.2"
@@ -33,7 +38,7 @@ type Manifest struct {
 	// NewestKey is the key that was written last, at NewestRevision. Manifests of earlier releases do not have them.
 	NewestKey      []byte `json:"newest_key,omitempty"`
 	NewestRevision uint64 `json:"newest_revision,omitempty"`
-	// LeaseRecords names the records with the TTLs of the keys.
+	// LeaseRecords names the records with the expiry of the leases.
 	LeaseRecords []string `json:"leases,omitempty"`
 }
 
@@ -78,9 +83,9 @@ func parseManifest(data []byte) (*Manifest, error) {
 	}
 
 	switch {
-	case m.Format > manifestFormat:
+	case m.Format > newestFormat:
 		return nil, fmt.Errorf("format %d requires a newer release: upgrade kvctl", m.Format)
-	case m.Format < 1 || m.Revision == 0 || len(m.Owners) != slot.Count:
+	case m.Format < firstFormat || m.Revision == 0 || len(m.Owners) != slot.Count:
 		return nil, errors.New("corrupt: the revision or slot owners are missing")
 	}
 

@@ -58,12 +58,9 @@ func (w *objectWriter) addUpdate(update client.Update, added func(part client.Up
 			start = i
 		}
 
-		kv := &line.KeyVersion{Key: e.KV.Key, ModRevision: e.KV.ModRevision, Deleted: e.Deleted}
+		kv := &line.KeyVersion{Key: e.KV.Key, ModRevision: e.KV.ModRevision, Deleted: true}
 		if !e.Deleted {
-			kv.Value = e.KV.Value
-			kv.CreateRevision = e.KV.CreateRevision
-			kv.Version = e.KV.Version
-			kv.Lease = e.KV.Lease
+			kv = archivedVersion(e.KV)
 		}
 		if err := w.add(kv); err != nil {
 			return err

@@ -9,6 +9,7 @@ import (
 	"iter"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -20,11 +21,13 @@ import (
 // A restore loads a base (a full backup), with the changes of later segments applied, into a new cluster:
 //
 //  1. Admin.BeginRestore closes the shards to other clients. A cluster that is in use rejects it.
-//  2. storeRestoreNote records the revision to restore in the new cluster. This record is called the note.
-//  3. importAll imports the keys without their leases, and verifies the hash of each shard.
+//  2. storeRestoreNote records the revision to restore and the cutoff (see restorettl.go) in the new cluster. This record is
+//     called the note.
+//  3. importAll imports the keys with their TTLs, and verifies the hash of each shard. With RestoreOptions.Initial, it
+//     restores the users first.
 //  4. Admin.FinishRestore opens the shards.
-//  5. runPostImportSteps restores the TTLs and deletes the note. With RestoreOptions.Initial, it also restores the users,
-//     and ends the cluster's wait for a restore with Admin.CompleteRestore.
+//  5. runPostImportSteps grants the leases that some keys need, and deletes the note. With RestoreOptions.Initial, it also
+//     ends the cluster's wait for a restore with Admin.CompleteRestore.
 //
 // The process may be killed at any step, so Restore infers from the cluster how far an earlier run got:
 //
@@ -47,18 +50,20 @@ type RestoreOptions struct {
 	// RevisionIsDefault means that the user has not chosen Revision. Restore may then finish an interrupted restore of an
 	// earlier default instead, because the default changes while the archive grows.
 	RevisionIsDefault bool
-	// WithLeased restores all leased keys as permanent keys. Otherwise keys keep their remaining TTLs, and session keys are
-	// skipped.
+	// WithLeased restores all keys with a TTL or lease as permanent keys. Otherwise keys keep their remaining TTLs, and
+	// expired keys and session keys are skipped.
 	WithLeased bool
 	// Initial is for a cluster that awaits a restore, and requires client.Config.Restorer. Restore then adds the backup's users
 	// to the initial ones, and finally opens the cluster.
 	Initial bool
 	// Progress is called after each key with the number of keys restored so far.
 	Progress func(keys uint64)
-	// OnGrant is called with each lease that is granted for keys with a TTL. Calls do not overlap.
+	// OnGrant is called with each lease that the restore grants. Calls do not overlap.
 	OnGrant func(lease uint64)
 
-	leases follow.Leases // empty with WithLeased
+	leases       follow.Leases // empty with WithLeased
+	featureLevel int           // of the new cluster
+	cutoff       time.Time     // keys that expire earlier are skipped; may be zero, see restorettl.go
 }
 
 // RestoreResult is the result of Restore.
@@ -73,7 +78,7 @@ type RestoreResult struct {
 // Restore populates an empty cluster with the keys of a base, or of a later revision. Reads and writes of other clients
 // block until it has finished. An interrupted restore resumes when Restore is called again.
 //
-// Keys without a TTL keep their revisions. Later revisions, fencing tokens and lease IDs are above the old cluster's.
+// Keys keep their revisions, unless they need a granted lease. Later revisions, fencing tokens and lease IDs are above the old cluster's.
 // Sessions, locks and write deduplication records are not restored.
 func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) (RestoreResult, error) {
 	var result RestoreResult
@@ -101,13 +106,14 @@ func (a *Archive) Restore(ctx context.Context, c *client.Client, m *Manifest, o 
 		return result, err
 	}
 
-	if err := a.importAll(ctx, c, m, o, &result); err != nil {
+	counts, err := a.importAll(ctx, c, m, o, &result)
+	if err != nil {
 		return result, err
 	}
 	if err := c.Admin().FinishRestore(ctx); err != nil {
 		return result, err
 	}
-	err = a.runPostImportSteps(ctx, c, m, o, &result)
+	err = a.runPostImportSteps(ctx, c, m, o, counts, &result)
 	return result, err
 }
 
@@ -120,17 +126,26 @@ func (a *Archive) prepareRestore(
 	if err != nil {
 		return m, o, err
 	}
+	clusterMap, err := c.Admin().ClusterMap(ctx)
+	if err != nil {
+		return m, o, err
+	}
+	o.featureLevel = clusterMap.FeatureLevel
+
 	if interrupted {
 		m, o, err = a.resumeRestore(ctx, c, m, o)
 		if err != nil {
 			return m, o, err
 		}
 	} else if closed {
+		if o.importsTTLs() {
+			o.cutoff = time.Now().Truncate(time.Millisecond) // the note has milliseconds
+		}
 		storeRestoreNote(ctx, c, m, o)
 	}
 
 	if !o.WithLeased {
-		o.leases, err = a.Leases(ctx, m, o.Segments)
+		o.leases, err = a.leasesAt(ctx, m, o.Segments, o.cutoff)
 	}
 	return m, o, err
 }
@@ -142,32 +157,30 @@ func (a *Archive) restoreOpenCluster(
 ) error {
 	result.Unchanged = a.compareAndCountKeys(ctx, c, m, o, result)
 	if result.Unchanged {
-		return a.runPostImportSteps(ctx, c, m, o, result)
+		if err := a.restoreUsers(ctx, c, m, o, result); err != nil {
+			return err
+		}
+		return a.runPostImportSteps(ctx, c, m, o, nil /* counts */, result)
 	}
 
-	// The keys of an unfinished restore must get their TTLs even if clients have written since.
+	// The keys of an unfinished restore must get their leases even if clients have written since.
 	note, err := findRestoreNote(ctx, c, m)
 	unfinished := err == nil && note != nil
 	if unfinished && !o.Initial {
 		discardedResult := *result
-		if err := a.runPostImportSteps(ctx, c, m, o, &discardedResult); err != nil {
+		if err := a.runPostImportSteps(ctx, c, m, o, nil /* counts */, &discardedResult); err != nil {
 			return err
 		}
 	}
 	return rejection
 }
 
-// runPostImportSteps does the work that needs open shards. The order matters: leases need their owners to exist, and a rerun
-// needs the note.
+// runPostImportSteps does the work that needs open shards. It deletes the note last, because a rerun needs it. counts is nil if
+// an earlier run has imported the keys.
 func (a *Archive) runPostImportSteps(
-	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, counts *ttlCounts, result *RestoreResult,
 ) error {
-	if o.Initial {
-		if err := a.restoreUsers(ctx, c, m, o, result); err != nil {
-			return err
-		}
-	}
-	if err := a.restoreTTLs(ctx, c, m, o, result); err != nil {
+	if err := a.restoreLeases(ctx, c, m, o, counts, result); err != nil {
 		return err
 	}
 	if o.Initial {
@@ -179,10 +192,15 @@ func (a *Archive) runPostImportSteps(
 	return nil
 }
 
-// restoreUsers restores the users and roles as of the restore point, or by default the newest ones.
+// restoreUsers restores the users and roles as of the restore point, or by default the newest ones. It does nothing without
+// RestoreOptions.Initial.
 func (a *Archive) restoreUsers(
 	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
 ) error {
+	if !o.Initial {
+		return nil
+	}
+
 	asOf := result.Revision
 	if o.RevisionIsDefault {
 		asOf = 0
@@ -215,17 +233,26 @@ func HasKeys(ctx context.Context, c *client.Client) (bool, error) {
 }
 
 // importAll imports all keys into a closed cluster, and then compares the hashes of its shards.
-func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult) error {
+func (a *Archive) importAll(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
+) (*ttlCounts, error) {
 	target := NewClusterSource(c)
 	_, owners, err := target.HistoryIDAndOwners(ctx)
 	if err != nil {
-		return err
+		return nil, err
 	}
 
+	// TTLs need their owners to exist. Users cannot be restored twice, so wait until the first keys fix the restore point.
+	restoreUsers := sync.OnceValue(func() error { return a.restoreUsers(ctx, c, m, o, result) })
+
+	counts := newTTLCounts()
 	hasher := newShardHasher(owners)
 	var batch []client.KeyValue
 	size := 0
 	flush := func() error {
+		if err := restoreUsers(); err != nil {
+			return err
+		}
 		err := c.Admin().Import(ctx, batch)
 		batch = batch[:0]
 		size = 0
@@ -234,26 +261,32 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 
 	for kv, err := range replaceCursors(a.KeysAt(ctx, m, o.Segments, result.Revision), result.Revision) {
 		if err != nil {
-			return err
+			return nil, err
 		}
 		if o.skipsLeased(kv) {
 			result.SkippedLeased++
 			continue
 		}
 
-		kv.Lease = 0
-		hasher.add(kv)
-		batch = append(batch, client.KeyValue{
+		counts.add(&o, kv)
+		imported := client.KeyValue{
 			Key:            kv.Key,
 			Value:          kv.Value,
 			CreateRevision: kv.CreateRevision,
 			ModRevision:    kv.ModRevision,
 			Version:        kv.Version,
-		})
+		}
+		if o.importsTTLs() {
+			imported.Expiry = o.expiryOf(kv)
+		}
+		batch = append(batch, imported)
+		kv.Lease = 0 // a closed shard hashes no lease IDs
+		hasher.add(kv)
+
 		size += len(kv.Key) + len(kv.Value)
 		if len(batch) == maxImportKeys || size >= maxImportBytes {
 			if err := flush(); err != nil {
-				return err
+				return nil, err
 			}
 		}
 
@@ -266,18 +299,18 @@ func (a *Archive) importAll(ctx context.Context, c *client.Client, m *Manifest, 
 		}
 	}
 	if err := flush(); err != nil {
-		return err
+		return nil, err
 	}
 
 	imported, err := target.Hashes(ctx, 0 /* rev */, owners)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if err := compareShards("the restored cluster", imported, hasher.shardHashes()); err != nil {
-		return fmt.Errorf("the cluster remains closed: %w; if an earlier attempt used a different restore point, specify that one, or "+
+		return nil, fmt.Errorf("the cluster remains closed: %w; if an earlier attempt used a different restore point, specify that one, or "+
 			"start over with a new cluster", err)
 	}
-	return nil
+	return counts, nil
 }
 
 // compareAndCountKeys reports whether a cluster has exactly the keys that a restore would import, and counts them in result.
@@ -300,22 +333,23 @@ func (a *Archive) compareAndCountKeys(
 			continue
 		}
 
-		result.KeyCount++
+		expiry := o.expiryOf(want)
 		found := more && got.Key == want.Key && bytes.Equal(got.Value, want.Value)
-		revisionOK := got.ModRevision == want.ModRevision || o.hasTTL(want) // restoring a TTL rewrites the key
+		revisionOK := got.ModRevision == want.ModRevision || expiry != nil // attaching a lease rewrites the key
 		if readErr != nil {
 			return false
 		}
 		if found && revisionOK {
+			result.KeyCount++
 			got, readErr, more = next()
 			continue
 		}
 
 		// A key may be missing only if its TTL has expired.
-		expired := o.hasTTL(want) && !time.Now().Before(o.leases[want.Lease].Expires)
-		if !expired {
+		if expiry == nil || expiry.Left() > 0 {
 			return false
 		}
+		result.SkippedLeased++
 	}
 	return !more
 }
@@ -329,13 +363,14 @@ func restoreNoteName(m *Manifest, isDefault bool) string {
 	return client.RestoreNote + "a chosen moment of " + m.Cluster
 }
 
-// storeRestoreNote stores the revision in the new cluster, for resumeRestore. Errors are ignored: without the note, the user
-// only has to name the revision after an interruption.
+// storeRestoreNote stores the revision and the cutoff in the new cluster, for resumeRestore. Errors are ignored: without the
+// note, the user only has to name the revision after an interruption.
 func storeRestoreNote(ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions) {
 	deleteRestoreNote(ctx, c, m) // an older note may have a higher revision, which a new one cannot lower
 	_ = c.Admin().ReportArchive(ctx, client.ArchiveReport{
 		Archive:  restoreNoteName(m, o.RevisionIsDefault),
 		Revision: max(o.Revision, m.Revision),
+		Drilled:  o.cutoff, // the only time in a report
 	})
 }
 
@@ -353,9 +388,14 @@ func (a *Archive) resumeRestore(
 	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions,
 ) (*Manifest, RestoreOptions, error) {
 	note, err := findRestoreNote(ctx, c, m)
-	wanted := max(o.Revision, m.Revision)
-	if err != nil || note == nil || note.Revision == wanted {
+	if err != nil || note == nil {
 		return m, o, err
+	}
+
+	o.cutoff = note.Drilled
+	wanted := max(o.Revision, m.Revision)
+	if note.Revision == wanted {
+		return m, o, nil
 	}
 
 	o.Revision = note.Revision

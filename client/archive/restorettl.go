@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
@@ -13,115 +14,222 @@ import (
 	"github.com/kvd-io/kvd/proto/level"
 )
 
-// hasTTL reports whether a key is restored with its remaining TTL.
-func (o *RestoreOptions) hasTTL(l *line.KeyVersion) bool {
-	return l.Lease != 0 && o.leases[l.Lease].IsTTLOf(l.Key)
+// A restore imports each key together with its TTL, and skips the keys that had expired when it began. That time is the
+// cutoff. A rerun takes it from the note, and so imports the same keys and verifies the same hashes. Keys that expire after the
+// cutoff are deleted when the shards open.
+//
+// A closed cluster cannot grant leases, so restoreLeases reads the backup a second time in two cases:
+//
+//   - Keys shared a lease. They get a common one again, so that a client can renew or revoke them together.
+//   - There is no cutoff, so keys may have been imported without their TTLs. That happens below level.StoredTTL, and if an
+//     earlier release or a run with WithLeased began the restore. Expired keys are then imported too, and deleted afterwards.
+
+// importsTTLs reports whether this run imports keys with their TTLs.
+func (o *RestoreOptions) importsTTLs() bool {
+	return !o.WithLeased && o.featureLevel >= level.StoredTTL
 }
 
-// skipsLeased reports whether a key is omitted from the restore because of its lease.
+// expiryOf returns the TTL with which a key is restored, or nil.
+func (o *RestoreOptions) expiryOf(l *line.KeyVersion) *client.Expiry {
+	if o.WithLeased {
+		return nil
+	}
+	return ExpiryOf(l, o.leases)
+}
+
+// skipsLeased reports whether a key is omitted from the restore because it has expired or belongs to a session.
 func (o *RestoreOptions) skipsLeased(l *line.KeyVersion) bool {
-	return l.Lease != 0 && !o.WithLeased && !o.hasTTL(l)
+	if l.Lease == 0 || o.WithLeased {
+		return false
+	}
+	expiry := o.expiryOf(l)
+	return expiry == nil || expiry.At.Before(o.cutoff)
 }
 
-// restoreTTLs attaches the imported keys with TTLs to new leases, or deletes them if they have expired. It runs after the
-// import because a closed cluster cannot grant leases. It skips keys written since the import, so it is idempotent.
-func (a *Archive) restoreTTLs(
-	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, result *RestoreResult,
-) error {
-	if len(o.leases) == 0 {
-		return nil
-	}
-	clusterMap, err := c.Admin().ClusterMap(ctx)
-	if err != nil {
-		return err
-	}
+// ttlCounts counts the keys that are restored with a TTL.
+type ttlCounts struct {
+	keys    uint64
+	byLease map[uint64]int // only for granted leases: no other lease ID is shared
+	shared  bool           // a lease has several keys
+}
 
-	// grants has one function per unexpired lease, by its ID in the backup. The first key that calls it grants the new lease,
-	// and the others share that one.
-	grants := make(map[uint64]func() (follow.Lease, error))
-	var mu sync.Mutex // serializes o.OnGrant
-	grant := func(lease follow.Lease, key string) (follow.Lease, error) {
-		// A canceled grant could leave a lease of which the caller never learns.
-		granted, err := lease.GrantCopy(context.WithoutCancel(ctx), c, clusterMap.FeatureLevel, key, 0 /* grace */)
-		if err == nil && o.OnGrant != nil {
-			mu.Lock()
-			defer mu.Unlock()
-			o.OnGrant(granted.ID)
-		}
-		return granted, err
-	}
+func newTTLCounts() *ttlCounts { return &ttlCounts{byLease: make(map[uint64]int)} }
 
-	var batch []*line.KeyVersion
-	size := 0
-	flush := func() error {
-		err := follow.ForEach(batch, func(_ int, l *line.KeyVersion) error {
-			return restoreTTL(ctx, c, clusterMap.FeatureLevel, l, grants[l.Lease])
-		})
-		batch = batch[:0]
-		size = 0
+func (n *ttlCounts) add(o *RestoreOptions, l *line.KeyVersion) {
+	if o.expiryOf(l) == nil {
+		return
+	}
+	n.keys++
+	if _, granted := o.leases[l.Lease]; granted {
+		n.byLease[l.Lease]++
+		n.shared = n.shared || n.byLease[l.Lease] > 1
+	}
+}
+
+func (a *Archive) countTTLs(ctx context.Context, m *Manifest, o RestoreOptions, revision uint64) (*ttlCounts, error) {
+	counts := newTTLCounts()
+	for kv, err := range a.KeysAt(ctx, m, o.Segments, revision) {
 		if err != nil {
-			return fmt.Errorf("some restored keys have no TTL yet: rerun the restore: %w", err)
+			return nil, err
 		}
+		counts.add(&o, kv)
+	}
+	return counts, nil
+}
+
+// restoreLeases attaches the imported keys that need a lease to a new one, or deletes them if they have expired. It skips
+// keys written since the import, so it is idempotent. counts may be nil.
+func (a *Archive) restoreLeases(
+	ctx context.Context, c *client.Client, m *Manifest, o RestoreOptions, counts *ttlCounts, result *RestoreResult,
+) (err error) {
+	if o.WithLeased {
+		return nil
+	}
+	if counts == nil {
+		counts, err = a.countTTLs(ctx, m, o, result.Revision)
+		if err != nil {
+			return err
+		}
+	}
+	mayLackTTLs := o.cutoff.IsZero()
+	if counts.keys == 0 || (!counts.shared && !mayLackTTLs) {
 		return nil
 	}
 
+	pass := &leasePass{client: c, opts: o, sharedGrants: make(map[uint64]grantFunc)}
 	for kv, err := range a.KeysAt(ctx, m, o.Segments, result.Revision) {
 		if err != nil {
 			return err
 		}
-		if !o.hasTTL(kv) {
+		shared := counts.byLease[kv.Lease] > 1
+		if o.expiryOf(kv) == nil || (!shared && !mayLackTTLs) {
 			continue
 		}
-
-		lease := o.leases[kv.Lease]
-		key := kv.Key
-		if grants[kv.Lease] == nil {
-			if time.Now().After(lease.Expires) {
-				result.KeyCount--
-				result.SkippedLeased++
-			} else {
-				grants[kv.Lease] = sync.OnceValues(func() (follow.Lease, error) { return grant(lease, key) })
-			}
-		}
-
-		batch = append(batch, kv)
-		size += len(kv.Key) + len(kv.Value)
-		if len(batch) == maxImportKeys || size >= maxImportBytes {
-			if err := flush(); err != nil {
-				return err
-			}
+		if err := pass.add(ctx, kv, shared); err != nil {
+			return err
 		}
 	}
-	return flush()
+	if err := pass.flush(ctx); err != nil {
+		return err
+	}
+
+	result.KeyCount -= pass.expired.Load()
+	result.SkippedLeased += pass.expired.Load()
+	return nil
 }
 
-// restoreTTL is restoreTTLs for one key. grant is nil if the key has expired.
-func restoreTTL(
-	ctx context.Context, c *client.Client, featureLevel int, imported *line.KeyVersion, grant func() (follow.Lease, error),
-) error {
-	current, err := c.GetWithInfo(ctx, imported.Key)
-	if err != nil || current.KV.ModRevision != imported.ModRevision {
-		return err
+// grantFunc grants a lease when it is first called.
+type grantFunc func() (follow.Lease, error)
+
+// leasePass is the state of restoreLeases.
+type leasePass struct {
+	client       *client.Client
+	opts         RestoreOptions
+	sharedGrants map[uint64]grantFunc // by the lease's ID in the backup
+	batch        []leasedKey
+	batchBytes   int
+
+	expired atomic.Uint64 // number of keys that it has deleted
+	mu      sync.Mutex    // serializes opts.OnGrant
+}
+
+// leasedKey is an imported key that may need a lease.
+type leasedKey struct {
+	*line.KeyVersion
+	expiry *client.Expiry
+	shared bool
+	grant  grantFunc
+}
+
+// add adds a key with a TTL to the batch, and flushes a full batch.
+func (p *leasePass) add(ctx context.Context, l *line.KeyVersion, shared bool) error {
+	k := leasedKey{KeyVersion: l, expiry: p.opts.expiryOf(l), shared: shared, grant: p.sharedGrants[l.Lease]}
+	if k.grant == nil {
+		k.grant = p.newGrant(ctx, l.Key, k.expiry)
+	}
+	if shared {
+		p.sharedGrants[l.Lease] = k.grant
 	}
 
-	write := func(op client.Op) error {
-		unchanged := client.IfModRevision(imported.Key, client.Equal, imported.ModRevision)
-		_, err := c.Txn(ctx, client.Txn{If: []client.Compare{unchanged}, Then: []client.Op{op}})
+	p.batch = append(p.batch, k)
+	p.batchBytes += len(l.Key) + len(l.Value)
+	if len(p.batch) < maxImportKeys && p.batchBytes < maxImportBytes {
+		return nil
+	}
+	return p.flush(ctx)
+}
+
+// newGrant does not use sync.OnceValues, whose waiting callers would stop the virtual time of tests.
+func (p *leasePass) newGrant(ctx context.Context, key string, expiry *client.Expiry) grantFunc {
+	var started atomic.Bool
+	var granted follow.Lease
+	var err error
+	done := make(chan struct{})
+	return func() (follow.Lease, error) {
+		if started.CompareAndSwap(false, true) {
+			granted, err = p.grant(ctx, key, expiry)
+			close(done)
+		}
+		<-done
+		return granted, err
+	}
+}
+
+func (p *leasePass) grant(ctx context.Context, key string, expiry *client.Expiry) (follow.Lease, error) {
+	// A canceled grant could leave a lease of which the caller never learns.
+	lease := follow.Lease{Expires: expiry.At, Owner: expiry.Owner}
+	granted, err := lease.GrantCopy(context.WithoutCancel(ctx), p.client, p.opts.featureLevel, key, 0 /* grace */)
+	if err == nil && p.opts.OnGrant != nil {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.opts.OnGrant(granted.ID)
+	}
+	return granted, err
+}
+
+func (p *leasePass) flush(ctx context.Context) error {
+	err := follow.ForEach(p.batch, func(_ int, k leasedKey) error { return p.attach(ctx, k) })
+	p.batch = p.batch[:0]
+	p.batchBytes = 0
+	if err != nil {
+		return fmt.Errorf("some restored keys have no lease yet: rerun the restore: %w", err)
+	}
+	return nil
+}
+
+// attach is restoreLeases for one key.
+func (p *leasePass) attach(ctx context.Context, k leasedKey) error {
+	current, err := p.client.GetWithInfo(ctx, k.Key)
+	if err != nil || current.KV.ModRevision != k.ModRevision {
 		return err
 	}
+	// A lease that a client has renewed since the import must not be replaced.
+	if e := current.KV.Expiry; e != nil && (!k.shared || e.Leased) {
+		return nil
+	}
 
-	if grant != nil {
-		lease, err := grant()
+	write := func(op client.Op) (client.TxnResult, error) {
+		unchanged := client.IfModRevision(k.Key, client.Equal, k.ModRevision)
+		return p.client.Txn(ctx, client.Txn{If: []client.Compare{unchanged}, Then: []client.Op{op}})
+	}
+
+	if time.Now().Before(k.expiry.At) {
+		lease, err := k.grant()
 		if err != nil {
 			return err
 		}
-		kv := client.KeyValue{Key: imported.Key, Value: imported.Value, Lease: lease.ID}
-		if featureLevel >= level.Succession {
-			kv.Version = imported.Version
+		kv := client.KeyValue{Key: k.Key, Value: k.Value, Lease: lease.ID}
+		if p.opts.featureLevel >= level.Succession {
+			kv.Version = k.Version
 		}
-		if err := write(client.OpCopy(kv)); !errors.Is(err, client.ErrLeaseNotFound) {
+		if _, err := write(client.OpCopy(kv)); !errors.Is(err, client.ErrLeaseNotFound) {
 			return err
 		}
 	}
-	return write(client.OpDelete(imported.Key))
+
+	deleted, err := write(client.OpDelete(k.Key))
+	if deleted.Succeeded {
+		p.expired.Add(1)
+	}
+	return err
 }

@@ -86,15 +86,7 @@ func (s *clusterSource) Keys(ctx context.Context, start string, rev uint64) iter
 				yield(nil, err)
 				return
 			}
-			version := &line.KeyVersion{
-				Key:            kv.Key,
-				Value:          kv.Value,
-				CreateRevision: kv.CreateRevision,
-				ModRevision:    kv.ModRevision,
-				Version:        kv.Version,
-				Lease:          kv.Lease,
-			}
-			if !yield(version, nil) {
+			if !yield(archivedVersion(kv), nil) {
 				return
 			}
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -16,18 +17,37 @@ import (
 // A delayed message is stored like a taken one (see queue.go), in a bucket of its own:
 //
 //	p/BUCKET/POSITION.0  the message
-//	t/BUCKET             its timer, a key whose lease lasts for the delay
+//	t/BUCKET             its timer, a key whose TTL is the delay
 //
 // Once the timer has expired, a consumer's scan finds the bucket, and enqueueDue moves the message to the end of the queue. To
 // a release without delays, it looks like a message whose visibility timeout has expired. Consumers of all releases therefore
 // deliver it, and none does so early.
+//
+// A timer can also be missing or permanent before its time, for example during or after a restore. restartTimers then sets a
+// new one.
 
 // delayedBuckets is the prefix of such buckets, which sorts after all others. The due time follows, so that a scan can stop
-// early. It comes from the client's clock, and determines only the order.
+// early. It comes from the client's clock, so it can postpone a message, but never makes one due.
 const delayedBuckets = "ffffffffffffffff"
+
+// dueTimeDigits is the length of the due time in a bucket's name.
+const dueTimeDigits = 16
+
+// maxDueAhead is how far ahead of the consumer's clock the due time of an expired timer may be, because of clock skew.
+const maxDueAhead = client.MinLeaseTTL
 
 func delayedBucketPrefix(due time.Time) string {
 	return fmt.Sprintf("%s%016x", delayedBuckets, due.UnixNano())
+}
+
+// timeUntilDue returns the time until a delayed bucket is due by the local clock, or 0 if its name has no due time.
+func timeUntilDue(bucket string) time.Duration {
+	digits := strings.TrimPrefix(bucket, delayedBuckets)
+	nanos, err := strconv.ParseInt(digits[:min(len(digits), dueTimeDigits)], 16, 64)
+	if err != nil {
+		return 0
+	}
+	return time.Until(time.Unix(0, nanos))
 }
 
 // Defaults of Backoff.
@@ -100,6 +120,32 @@ func (q *Queue) delayedPuts(position string, encoded []byte, delay time.Duration
 		{key: q.prefix + takenPart + name + "/" + position + ".0", value: encoded},
 		{key: q.prefix + leasePart + name, opts: []client.PutOption{timer}},
 	}
+}
+
+// restartTimers sets a new timer for each delayed bucket that has ended before its due time, and returns the other buckets.
+func (q *Queue) restartTimers(ctx context.Context, ended []string) (due []string, err error) {
+	for _, bucket := range ended {
+		left := timeUntilDue(bucket)
+		if left <= maxDueAhead {
+			due = append(due, bucket)
+			continue
+		}
+
+		key := q.prefix + leasePart + bucket
+		err := q.withTimer(ctx, min(left, client.MaxLeaseTTL), func(timer client.PutOption) error {
+			_, err := q.session.client.Txn(ctx, client.Txn{
+				If:   []client.Compare{client.IfLease(key, client.Equal, 0)},
+				Then: []client.Op{client.OpPut(key, nil /* value */, timer)},
+			})
+			return err
+		})
+
+		// A full queue must remain consumable. The message stays hidden, and a later scan tries again.
+		if err != nil && !errors.Is(err, client.ErrQuota) {
+			return nil, err
+		}
+	}
+	return due, nil
 }
 
 // enqueueDue moves the messages of delayed buckets that had ended at a revision to the end of the queue, so that they

@@ -210,7 +210,11 @@ func (q *Queue) findExpired(ctx context.Context, limit int) (found []candidate, 
 		}
 
 		firstDelayed, _ := slices.BinarySearch(page.ended, delayedBuckets)
-		if err := q.enqueueDue(ctx, page.ended[firstDelayed:], page.revision); err != nil {
+		due, err := q.restartTimers(ctx, page.ended[firstDelayed:])
+		if err != nil {
+			return nil, 0, err
+		}
+		if err := q.enqueueDue(ctx, due, page.revision); err != nil {
 			return nil, 0, err
 		}
 		for _, lease := range page.ended[:firstDelayed] {

@@ -22,7 +22,7 @@ type PushOption func(*pushRequest)
 func Priority(priority int) PushOption { return func(r *pushRequest) { r.priority = priority } }
 
 // PushDelay hides a message for at least d, after which it joins the end of the queue. The cluster measures the delay with
-// a lease, so a positive delay lasts at least a second. Within a transaction, it requires feature level 5.
+// a TTL, so a positive delay lasts at least a second. Within a transaction, it requires feature level 5.
 func PushDelay(d time.Duration) PushOption { return func(r *pushRequest) { r.delay = d } }
 
 // Push adds a message at the end of the queue. Errors: client.ErrValueTooLarge, ErrSessionLost, ErrSessionClosed, and

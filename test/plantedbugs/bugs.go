@@ -542,5 +542,5 @@ var bugs = append([]bug{
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
 	txnBugs, readBugs, roundBugs, leaseBugs, ttlBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
-	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs,
+	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs,
 )...)

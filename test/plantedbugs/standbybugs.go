@@ -10,7 +10,7 @@ var standbyBugs = []bug{
 	{"earlier-leases-ignored", "A restore ignores the TTLs that a lagging follower has stored before the base.",
 		testRun{pkg: "client/archive", pattern: "^TestLeasesBeforeBase$"}, []edit{{"client/archive", `
 			+ if BUG { earlier = nil }
-			  leases, err := a.earlierLeases(ctx, m.Cluster, earlier)`}}},
+			  leases, err := a.earlierLeases(ctx, m.Cluster, earlier, cutoff)`}}},
 	{"lease-poll-blocks-writers", "A follower's poll for leases latches all keys of its source.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestRemoteFollowersDelayNoWriter$", wantMessage: "the slowest put"},
 		[]edit{{"client/follow", `

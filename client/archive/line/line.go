@@ -2,9 +2,10 @@
 //
 //	{"key":"users/1","text":"ann","create_revision":7,"mod_revision":9,"version":2}
 //	{"key":"users/2","deleted":true,"mod_revision":11}
+//	{"key":"trial/1","text":"on","create_revision":8,"mod_revision":8,"version":1,"ttl_ms":60000,"expires":"2030-01-02T03:04:05.678Z"}
 //
 // The fields have the same names as in the output of kvctl -o json. A key that is not valid UTF-8 is in key_base64, and such
-// a value is in value, both in base64.
+// a value is in value, both in base64. A TTL keeps running in a file, so a line has the time at which it expires.
 //
 // This package is not a stable API; see docs/internals/formats.md.
 package line
@@ -21,6 +22,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/textfile"
 )
 
@@ -32,7 +34,21 @@ type KeyVersion struct {
 	ModRevision    uint64
 	Version        uint64
 	Lease          uint64
-	Deleted        bool // the key was deleted at ModRevision, and has no value
+	Expiry         *client.Expiry // nil without a TTL; Leased is not stored
+	Deleted        bool           // the key was deleted at ModRevision, and has no value
+}
+
+// FromKeyValue returns the line of a key that was read from a cluster.
+func FromKeyValue(kv client.KeyValue) *KeyVersion {
+	return &KeyVersion{
+		Key:            kv.Key,
+		Value:          kv.Value,
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+		Lease:          kv.Lease,
+		Expiry:         kv.Expiry,
+	}
 }
 
 // jsonFields is the JSON object of a line. Decode accepts text, value and value_base64 together, as kvctl -o json writes them.
@@ -47,6 +63,10 @@ type jsonFields struct {
 	ModRevision    uint64  `json:"mod_revision,omitempty"`
 	Version        uint64  `json:"version,omitempty"`
 	Lease          string  `json:"lease,omitempty"` // hexadecimal lease ID
+	TTLMs          *int64  `json:"ttl_ms,omitempty"`
+	Expires        string  `json:"expires,omitempty"`
+	LeftMs         *int64  `json:"left_ms,omitempty"` // written by kvctl -o json instead of Expires
+	Owner          string  `json:"owner,omitempty"`
 }
 
 // Encode returns a line with its newline.
@@ -74,6 +94,9 @@ func Encode(l *KeyVersion) []byte {
 		b = append(b, `,"lease":"`...)
 		b = strconv.AppendUint(b, l.Lease, 16)
 		b = append(b, '"')
+	}
+	if l.Expiry != nil {
+		b = appendExpiry(b, l.Expiry)
 	}
 	return append(b, "}\n"...)
 }
@@ -162,6 +185,14 @@ func Decode(data []byte) (*KeyVersion, error) {
 		}
 		kv.Lease = lease
 	}
+
+	if fields.TTLMs != nil || fields.Expires != "" || fields.LeftMs != nil {
+		expiry, err := fields.expiry()
+		if err != nil {
+			return nil, fmt.Errorf("invalid TTL for %.40q: %w", kv.Key, err)
+		}
+		kv.Expiry = expiry
+	}
 	return kv, nil
 }
 
@@ -182,8 +213,11 @@ func decodeStrict(data []byte, dst any) error {
 			return textfile.ExplainJSONType(err)
 		}
 		want := "a string"
-		if typeErr.Type.Kind() == reflect.Uint64 {
+		switch typeErr.Type.Kind() {
+		case reflect.Uint64:
 			want = "a revision"
+		case reflect.Int64:
+			want = "a number of milliseconds"
 		}
 		return fmt.Errorf("%q is a %s: expected %s", typeErr.Field, typeErr.Value, want)
 	case err != nil:

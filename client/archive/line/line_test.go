@@ -5,7 +5,9 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
 	"github.com/kvd-io/kvd/test/harness/seeded"
 )
@@ -23,6 +25,10 @@ func TestRoundTrip(t *testing.T) {
 		}
 		if rng.IntN(9) == 0 {
 			l.Lease = rng.Uint64()
+		}
+		if rng.IntN(9) == 0 {
+			at := time.UnixMilli(rng.Int64N(1 << 42)).UTC()
+			l.Expiry = &client.Expiry{TTL: time.Duration(rng.IntN(1e6)) * time.Millisecond, At: at, Owner: "ann"[:rng.IntN(4)]}
 		}
 		if rng.IntN(9) == 0 {
 			l.Deleted, l.Value = true, nil
@@ -56,6 +62,10 @@ func TestDecode(t *testing.T) {
 		`{"key":"a","text":"1","value":"MQ==","lease":""}`: "a=1",
 		`{"key":"a","value":"MQ==","value_base64":"MQ=="}`: "a=1",
 		`{"key_base64":"/w==","text":""}`:                  "\xff=",
+		`{"key":"a","text":"1","ttl_ms":5000,"left_ms":0}`: "a=1",
+		`{"key":"a","text":"1","ttl_ms":0}`:                `"ttl_ms" must be between`,
+		`{"key":"a","text":"1","ttl_ms":"5s"}`:             "expected a number of milliseconds",
+		`{"key":"a","text":"1","expires":"soon"}`:          "is not a time",
 		`{"key":"a","text":1}`:                             `"text" is a number: expected a string`,
 		`{"key":"a","value":"%"}`:                          "invalid base64",
 		`{"key":"a"}`:                                      `"a" has no value`,

@@ -109,7 +109,7 @@ func TestBackupAndRestore(t *testing.T) {
 	k.runOK(t, "backup", "create", withSession)
 	wantEqual(t, "keys that a drill skips", k.runJSON(t, "backup", "drill", withSession)["left_out"], "1")
 
-	files, err := filepath.Glob(filepath.Join(dir, "*", "base", "*", "00000.zst"))
+	files, err := filepath.Glob(filepath.Join(dir, "*", "base", "*", "00000*.zst"))
 	if err != nil || len(files) != 1 {
 		t.Fatalf("%q, %v", files, err)
 	}
@@ -121,7 +121,7 @@ func TestBackupAndRestore(t *testing.T) {
 	if err := os.WriteFile(files[0], data, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	k.run(t, "backup", "verify", dir).wantStatus(t, statusFailed, "00000.zst")
+	k.run(t, "backup", "verify", dir).wantStatus(t, statusFailed, filepath.Base(files[0]))
 }
 
 // TestBackupFollow: "backup follow" allows to restore any time, even if it was killed and started again.

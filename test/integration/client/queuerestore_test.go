@@ -47,3 +47,38 @@ func TestQueueAfterRestore(t *testing.T) {
 		}
 	})
 }
+
+// A delayed message is delivered on time even if a restore has lost its timer, or has made it permanent.
+func TestDelayedMessageWithoutTimer(t *testing.T) {
+	runInCluster(t, sim.Config{Nodes: 1}, func(t *testing.T, c *sim.Cluster) {
+		s, done := newSession(t, c, "a")
+		defer done()
+		cl, ctx := s.Client(), t.Context()
+		const delay = 2 * time.Minute
+
+		for name, lose := range map[string]func(key string) client.Op{
+			"missing":   func(key string) client.Op { return client.OpDelete(key) },
+			"permanent": func(key string) client.Op { return client.OpPut(key, nil) },
+		} {
+			pushed := time.Now()
+			if err := s.Queue(name).PushWith(ctx, []byte("later"), concurrency.PushDelay(delay)); err != nil {
+				t.Fatal(err)
+			}
+			_, timers := concurrency.DelayKeys(name)
+			page, err := cl.RangePage(ctx, client.Prefix(timers))
+			if err != nil || len(page.KVs) != 1 {
+				t.Fatalf("got the timers %v and %v, want one", page.KVs, err)
+			}
+			if _, err := cl.Txn(ctx, client.Txn{Then: []client.Op{lose(page.KVs[0].Key)}}); err != nil {
+				t.Fatal(err)
+			}
+
+			if _, err := s.Queue(name).Pop(timeoutContext(t, 2*delay)); err != nil {
+				t.Fatal(err)
+			}
+			if waited := time.Since(pushed); waited < delay || waited > delay+5*time.Second {
+				t.Errorf("with a %s timer, the message came after %v, want %v", name, waited, delay)
+			}
+		}
+	})
+}

@@ -156,6 +156,10 @@ func checkArchiveAtRevision(t *testing.T, cl *client.Client, store *archive.Arch
 		}
 		kv, err, _ := next()
 		want := client.KeyValue{Key: l.Key, Value: l.Value, CreateRevision: l.CreateRevision, ModRevision: l.ModRevision, Version: l.Version, Lease: l.Lease}
+		if (l.Expiry != nil) != (kv.Expiry != nil && !kv.Expiry.Leased) {
+			t.Fatalf("at %d the archive has the TTL %+v for %q, and the cluster %+v", revision, l.Expiry, l.Key, kv.Expiry)
+		}
+		kv.Expiry = nil // each reading differs
 		if fmt.Sprint(kv) != fmt.Sprint(want) {
 			t.Fatalf("at %d the archive has\n%+v, and the cluster\n%+v, %v", revision, want, kv, err)
 		}

@@ -36,6 +36,7 @@ func TestRestoreTTLAfterLaggingFollower(t *testing.T) {
 		}
 		base, err := store.Create(ctx, archive.NewClusterSource(app), archive.CreateOptions{})
 		noError(t, err)
+		putLeased(t, app, "leased", month)
 		coupon, err := app.Put(ctx, "coupon", []byte("1"), client.WithTTL(month))
 		noError(t, err)
 
@@ -58,8 +59,10 @@ func TestRestoreTTLAfterLaggingFollower(t *testing.T) {
 		noError(t, err)
 		_, err = store.Restore(ctx, restored, base, archive.RestoreOptions{Revision: coupon.Revision, Segments: segments})
 		noError(t, err)
-		if kv, err := restored.Get(ctx, "coupon"); err != nil || kv.Lease == 0 {
-			t.Errorf("got the lease %d and %v, want the key with its TTL", kv.Lease, err)
+		for _, key := range []string{"coupon", "leased"} {
+			if kv, err := restored.Get(ctx, key); err != nil || kv.Lease == 0 {
+				t.Errorf("%s: got the lease %d and %v, want the key with its TTL", key, kv.Lease, err)
+			}
 		}
 	})
 }

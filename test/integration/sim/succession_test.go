@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/client/archive"
 	"github.com/kvd-io/kvd/client/mirror"
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 const month = 30 * 24 * time.Hour
@@ -309,16 +310,14 @@ func TestRestoreKeepsTTLs(t *testing.T) {
 	})
 }
 
-// If a restore fails after it has opened the cluster, a rerun still sets the TTLs, except on keys that clients have rewritten.
-// A base whose TTLs are missing fails verification.
+// If a restore below level.StoredTTL fails after it has opened the cluster, a rerun still sets the TTLs, except on keys that
+// clients have rewritten. A base whose TTLs are missing fails verification.
 func TestRestoreResumesTTLs(t *testing.T) {
 	dir := t.TempDir()
 	store := archive.New(archive.FolderStore(dir))
 	synctest.Test(t, func(t *testing.T) {
-		east, west := startTwoClusters(t, 1)
-		defer west.Close()
-		defer east.Close()
-		from, to := east.Connect("app", client.Config{}), west.Connect("app", client.Config{})
+		_, from := startAtLevel(t, level.StoredTTL-1)
+		_, to := startAtLevel(t, level.StoredTTL-1)
 		putLeased(t, from, "coupon", month)
 		putLeased(t, from, "rewritten", month)
 		deadline := time.Now().Add(month)

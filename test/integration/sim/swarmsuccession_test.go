@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"path/filepath"
 	"reflect"
@@ -256,10 +257,11 @@ func (s slowStore) Put(ctx context.Context, name string, data []byte) error {
 }
 
 // startRestore backs up the cluster continuously throughout the faults, and then restores it. In some runs the follower lags,
-// creates several bases, or is killed without a final flush.
+// creates several bases, or is killed without a final flush. Clients read the keys with TTLs during the restore.
 func startRestore(s *swarm) {
 	const prefix = "archived/"
 	s.changeTTLKeysDuringFaults(prefix)
+	revokeSharedLeases := s.shareLeasesDuringFaults(prefix + "shared/")
 	rng := s.random("restore")
 	store := archive.New(slowStore{archive.FolderStore(filepath.Join(s.config.Dir, "restore")), oneOf(rng, 0, time.Second)})
 	source := s.cluster.Connect("restore", client.Config{})
@@ -291,6 +293,9 @@ func startRestore(s *swarm) {
 		for recovered := put(s.t, cl, prefix+"mark", ""); storedUpTo.Load() < recovered && sleepFor(ctx, time.Second); {
 		}
 		identities := nextIdentities(s.t, cl)
+		const expiredKey = "archived-briefly"
+		_, err := cl.Put(ctx, expiredKey, nil, client.WithTTL(2*time.Second))
+		s.report(err)
 		want := s.observe(ctx, cl, prefix)
 		if flushTimeout == 0 {
 			for storedUpTo.Load() < want.revision && sleepFor(ctx, time.Second) {
@@ -308,13 +313,19 @@ func startRestore(s *swarm) {
 		noError(s.t, err)
 		restored, target := s.startSuccessor(ctx, "restore", users)
 		defer restored.Close()
+		time.Sleep(s.scaled(5 * time.Second)) // expiredKey expires in the backup
+
+		ctx = s.deadline(recoverTimeout)
+		stopReading := readDuringRestore(ctx, restored.Connect("reader", client.Config{}), slices.Sorted(maps.Keys(want.expiries)), expiredKey)
 		_, err = store.Restore(ctx, target, base, archive.RestoreOptions{Revision: want.revision, Segments: segments})
+		s.report(stopReading())
 		noError(s.t, err)
 
 		wantNewIdentities(s.t, target, identities)
 		got := s.observe(ctx, target, prefix)
+		revokeSharedLeases(ctx, cl)
 		_, err = cl.DeletePrefix(ctx, prefix)
-		return errors.Join(err, want.compareKeys(got, true), want.compareAccess(got))
+		return errors.Join(err, want.compareKeys(got, true), want.compareGroups(got), want.compareAccess(got))
 	})
 }
 

@@ -70,8 +70,8 @@ func newBackup(a *cli.App) *cobra.Command {
 		Use:   "backup",
 		Short: "Back up and restore the cluster",
 		Long: "Back up a consistent snapshot of the cluster to a directory or an S3-compatible bucket, and restore from it. Backup\n" +
-			"files are compressed JSON Lines, so you can inspect them with zstdcat and jq. Leases, locks and leased keys are not\n" +
-			"restored.\n\n" +
+			"files are compressed JSON Lines, so you can inspect them with zstdcat and jq. Keys keep their TTLs. Sessions,\n" +
+			"their keys and locks are not restored.\n\n" +
 			"For s3://BUCKET/PREFIX, credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, the AWS profile, or the role\n" +
 			"of the pod or host. To use a provider other than AWS, set AWS_ENDPOINT_URL. AWS_REGION sets the region, and\n" +
 			"AWS_CA_BUNDLE the CA bundle. See docs/operations/backup.md for details.",

@@ -20,7 +20,11 @@ func TestDrillReadsRecords(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		time.AfterFunc(10*time.Second, func() {
-			if _, err := c.Put(ctx, "a", nil, client.WithTTL(time.Hour)); err != nil {
+			lease, err := c.Grant(ctx, 2*time.Hour)
+			if err == nil {
+				_, err = c.Put(ctx, "a", nil, client.WithLease(lease))
+			}
+			if err != nil {
 				t.Error(err)
 			}
 		})

@@ -76,7 +76,7 @@ func undoRestore(ctx context.Context, c *client.Client, result archive.RestoreRe
 		return err
 	}
 
-	// Keys with TTLs have new revisions, and are deleted with their leases.
+	// Keys that were attached to leases have new revisions, and are deleted with them.
 	err := follow.ForEach(leases, func(_ int, lease uint64) error {
 		if err := c.Revoke(ctx, lease); !errors.Is(err, client.ErrLeaseNotFound) {
 			return err

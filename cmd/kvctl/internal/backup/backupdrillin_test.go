@@ -40,6 +40,9 @@ func TestUndoRestoreKeepsOtherWrites(t *testing.T) {
 			written(source.Put(ctx, key, nil))
 		}
 		written(source.Put(ctx, "ttl", nil, client.WithTTL(time.Hour)))
+		shared := client.WithLease(must[uint64](t)(source.Grant(ctx, 2*time.Hour)))
+		written(source.Put(ctx, "shared/1", nil, shared))
+		written(source.Put(ctx, "shared/2", nil, shared))
 		base := must[*archive.Manifest](t)(store.Create(ctx, archive.NewClusterSource(source), archive.CreateOptions{}))
 		var granted []uint64
 		opts := archive.RestoreOptions{OnGrant: func(lease uint64) { granted = append(granted, lease) }}

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"iter"
 	"strings"
-	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
@@ -28,7 +27,7 @@ import (
 //	"a"      "b"       write "a", unless --missing is set
 //	absent   "b"       keep the key, unless --delete is set
 //
-// An old key with a TTL gets the time that it has left. Other leased keys are skipped without --with-leased. gatewayState
+// An old key with a TTL gets the time that it has left. Expired keys and session keys are skipped. gatewayState
 // makes exceptions for the bookkeeping of the Consul and ZooKeeper gateways.
 //
 // The restore is not atomic and stores no progress. A rerun for the same point in time finds the remaining differences.
@@ -53,7 +52,7 @@ type prefixResult struct {
 	Deleted       uint64 `json:"deleted"`
 	Newer         uint64 `json:"newer"`    // created after the restore point, and kept
 	Kept          uint64 `json:"kept"`     // modified after the restore point, and kept because of --missing or a concurrent write
-	SkippedLeased uint64 `json:"left_out"` // were attached to leases
+	SkippedLeased uint64 `json:"left_out"` // have expired, or belonged to sessions
 	Time          string `json:"time"`     // the keys are restored as of this time
 
 	Keys []plannedKey `json:"keys,omitzero"` // set only with --dry-run
@@ -93,16 +92,9 @@ func restorePrefix(
 	gateways := gatewayState{prefix: f.into}
 
 	current := c.Range(ctx, client.Prefix(f.into))
-	for pair, err := range mirror.PairKeys(f.withNewPrefix(old), current) {
+	for pair, err := range mirror.PairKeys(f.wantedKeys(ctx, c, old), current) {
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return err
-		}
-		wasLeased := pair.Want != nil && pair.Want.Lease != 0
-		if wasLeased && f.leases == nil {
-			f.leases, err = follow.ListLeases(ctx, c)
-			if err != nil {
-				return err
-			}
 		}
 
 		pair.Want = gateways.matchFlags(f, pair)
@@ -116,11 +108,10 @@ func restorePrefix(
 			pair.Want = gateways.keepLockIndex(pair.Want, pair.Have)
 		}
 
-		ttl := f.remainingTTL(pair.Want)
 		if gateways.mustKeep(pair.Key, pair.Want, pair.Have) {
 			continue
 		}
-		change, needsWrite := result.countKey(f, pair, ttl)
+		change, needsWrite := result.countKey(f, pair)
 		if !needsWrite {
 			continue
 		}
@@ -149,7 +140,11 @@ func restorePrefix(
 		case pair.Want == nil:
 			_, err = c.Delete(ctx, pair.Key)
 		default:
-			err = writer.add(ctx, keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, TTL: ttl, Replaces: pair.Have != nil})
+			entry := keyfile.Entry{Key: pair.Key, Value: pair.Want.Value, Replaces: pair.Have != nil}
+			if pair.Want.Expiry != nil {
+				entry.Expires = pair.Want.Expiry.At
+			}
+			err = writer.add(ctx, entry)
 		}
 		if err != nil {
 			return err
@@ -177,7 +172,7 @@ func restorePrefix(
 }
 
 // countKey decides what happens to a key and counts that outcome. change names the write for the output of a dry run.
-func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair, ttl time.Duration) (change string, needsWrite bool) {
+func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair) (change string, needsWrite bool) {
 	switch {
 	case pair.Want == nil && !f.withDeletes:
 		r.Newer++
@@ -185,7 +180,7 @@ func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair, ttl time.Durat
 	case pair.Want == nil:
 		r.Deleted++
 		return "delete", true
-	case isLeased(pair.Want) && !f.withLeased && ttl == 0:
+	case isLeased(pair.Want) && !f.withLeased && pair.Want.Expiry == nil:
 		r.SkippedLeased++
 		return "", false
 	case pair.Have == nil:
@@ -206,35 +201,36 @@ func (r *prefixResult) countKey(f *prefixFlags, pair mirror.Pair, ttl time.Durat
 // isLeased reports whether a key is attached to a lease or a ZooKeeper session.
 func isLeased(kv *client.KeyValue) bool { return kv.Lease != 0 || internalkeys.IsEphemeral(*kv) }
 
-// isUnchanged reports whether a key needs no write. A key that has gained a lease must be rewritten, or it would expire.
+// isUnchanged reports whether a key needs no write. A key must be rewritten if it has gained a lease, or if its TTL was
+// removed or replaced. Renewals are not undone.
 func isUnchanged(want, have *client.KeyValue) bool {
 	gainedLease := have.Lease != 0 && want.Lease == 0
-	return bytes.Equal(want.Value, have.Value) && !gainedLease
+	changedTTL := want.Expiry != nil && have.Lease != want.Lease && !expiresAt(have, want.Expiry.At)
+	return bytes.Equal(want.Value, have.Value) && !gainedLease && !changedTTL
 }
 
-// remainingTTL returns the TTL with which a key is restored, or 0 if it has none, has expired or belongs to a session.
-func (f *prefixFlags) remainingTTL(kv *client.KeyValue) time.Duration {
-	if kv == nil || f.withLeased {
-		return 0
-	}
-	lease := f.leases[kv.Lease]
-	originalKey := f.prefix + strings.TrimPrefix(kv.Key, f.into)
-	if !lease.IsTTLOf(originalKey) {
-		return 0
-	}
-	return max(time.Until(lease.Expires), 0)
-}
-
-// withNewPrefix yields the keys of a backup with f.into in place of f.prefix.
-func (f *prefixFlags) withNewPrefix(old iter.Seq2[*line.KeyVersion, error]) iter.Seq2[client.KeyValue, error] {
+// wantedKeys yields the old keys with f.into in place of f.prefix. They have an Expiry only if they are restored with a TTL.
+func (f *prefixFlags) wantedKeys(
+	ctx context.Context, c *client.Client, old iter.Seq2[*line.KeyVersion, error],
+) iter.Seq2[client.KeyValue, error] {
 	return func(yield func(client.KeyValue, error) bool) {
+		ttls := ttlFinder{client: c, leases: f.leases}
 		for version, err := range old {
+			var expiry *client.Expiry
+			if err == nil && !f.withLeased {
+				expiry, err = ttls.expiryOf(ctx, version)
+			}
 			if err != nil {
 				yield(client.KeyValue{}, err)
 				return
 			}
+
 			key := f.into + strings.TrimPrefix(version.Key, f.prefix)
-			if !yield(client.KeyValue{Key: key, Value: version.Value, Lease: version.Lease}, nil) {
+			kv := client.KeyValue{Key: key, Value: version.Value, Lease: version.Lease}
+			if expiry != nil && expiry.Left() > 0 {
+				kv.Expiry = expiry
+			}
+			if !yield(kv, nil) {
 				return
 			}
 		}
@@ -256,7 +252,7 @@ func printPrefix(a *cli.App, result *prefixResult, f *prefixFlags, resumeFlag st
 		text += fmt.Sprintf("; kept %d modified keys", result.Kept)
 	}
 	if result.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", result.SkippedLeased)
+		text += skippedText(result.SkippedLeased)
 	}
 	text += fmt.Sprintf("; as of %s (to reuse this restore point, pass %s)", result.Time, resumeFlag)
 
@@ -293,8 +289,7 @@ func holdHistory(ctx context.Context, c *client.Client, since uint64) (release f
 func historicKeys(ctx context.Context, c *client.Client, prefix string, revision uint64) iter.Seq2[*line.KeyVersion, error] {
 	return func(yield func(*line.KeyVersion, error) bool) {
 		for kv, err := range c.Range(ctx, client.Prefix(prefix), client.AtRevision(revision)) {
-			version := &line.KeyVersion{Key: kv.Key, Value: kv.Value, Lease: kv.Lease}
-			if !yield(version, err) || err != nil {
+			if !yield(line.FromKeyValue(kv), err) || err != nil {
 				return
 			}
 		}

@@ -50,8 +50,8 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 			"relative --as-of such as 5m resolves to a different time on the rerun and is rejected; the error shows the time to\n" +
 			"use.\n\n" +
 			"Keys keep their versions and TTLs. New revisions and fencing tokens are higher than any issued by the source cluster.\n" +
-			"Sessions, their keys and locks are not restored, so their owners must recreate them. A new cluster allows\n" +
-			"unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
+			"Expired keys are skipped. Sessions, their keys and locks are not restored, so their owners must recreate them. A new\n" +
+			"cluster allows unauthenticated access; to protect the data, restore users and roles first with --access.\n\n" +
 			"With --initial, kvctl waits for a cluster started with 'kvd start --await-restore', restores keys and users, and then\n" +
 			"opens it to clients. If the cluster is already open, the command does nothing and succeeds.\n\n" +
 			"With --prefix, keys in a live cluster are rolled back using regular writes. Keys modified since the restore point are\n" +
@@ -99,7 +99,7 @@ func newBackupRestore(a *cli.App, b *backupFlags) *cobra.Command {
 	flags.BoolVar(&f.initial, "initial", false,
 		"restore keys and users into a cluster started with --await-restore, and open it")
 	flags.BoolVar(&f.withLeased, "with-leased", false,
-		"restore all leased keys as permanent keys, including expired keys and keys that belong to a session")
+		"restore all keys with a TTL or lease as permanent keys, including expired keys and keys that belong to a session")
 	return cmd
 }
 
@@ -355,7 +355,7 @@ func restoreCluster(
 		text = fmt.Sprintf("nothing to do: the cluster already has the %s as of %s", cli.CountText(result.KeyCount, "key"), asOf)
 	}
 	if result.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d leased keys (use --with-leased to restore them)", result.SkippedLeased)
+		text += skippedText(result.SkippedLeased)
 	}
 
 	row := struct {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/archive/line"
+	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
 )
@@ -32,6 +33,11 @@ type exportResult struct {
 	Revision      uint64 `json:"revision"`
 }
 
+func (r *exportResult) skippedText() string {
+	return fmt.Sprintf("skipped %s with the lease of a session (--with-leased exports all keys as permanent)",
+		cli.CountText(r.SkippedLeased, "key"))
+}
+
 func newExport(a *cli.App) *cobra.Command {
 	var f exportFlags
 	cmd := &cobra.Command{
@@ -39,7 +45,8 @@ func newExport(a *cli.App) *cobra.Command {
 		Short: "Export keys to a JSON Lines or CSV file",
 		Long: "Export a consistent snapshot of all keys to a new file that 'kvctl import' can read. The extension determines the\n" +
 			"format: .jsonl or .csv, optionally followed by .gz or .zst for compression. If FILE is -, write to stdout.\n\n" +
-			"Leased keys are counted but skipped, because they would lose their leases on import and never expire.",
+			"Keys with a TTL are exported with the time at which they expire. Keys that belong to a session are counted but\n" +
+			"skipped, because they would lose their leases on import and never expire.",
 		Example: "  kvctl export users.csv --prefix users/\n" +
 			"  kvctl export before.jsonl.zst --as-of 5m\n" +
 			"  kvctl export - --format jsonl | jq .key",
@@ -60,7 +67,7 @@ func newExport(a *cli.App) *cobra.Command {
 	f.AddFlags(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "export only keys with prefix `P`")
 	cmd.Flags().StringVar(&f.format, "format", "", "file `format`, jsonl or csv, if it cannot be inferred from the extension")
-	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "also export leased keys, without their leases")
+	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "export all keys with a TTL or lease as permanent keys, even those of sessions")
 	return cmd
 }
 
@@ -70,7 +77,7 @@ func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *e
 		// Print no summary, which would follow the keys on stdout.
 		err := exportTo(ctx, a, c, a.Stdout, f, &result)
 		if err == nil && result.SkippedLeased > 0 {
-			fmt.Fprintf(a.Stderr, "kvctl: skipped %s with a lease or TTL (--with-leased exports them)\n", cli.CountText(result.SkippedLeased, "key"))
+			fmt.Fprintf(a.Stderr, "kvctl: %s\n", result.skippedText())
 		}
 		return err
 	}
@@ -81,7 +88,7 @@ func export(ctx context.Context, a *cli.App, c *client.Client, name string, f *e
 
 	text := fmt.Sprintf("wrote %s to %s, as of revision %d", cli.CountText(result.Keys, "key"), name, result.Revision)
 	if result.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased exports them)", result.SkippedLeased)
+		text += "; " + result.skippedText()
 	}
 	headers := []string{"FILE", "KEYS", "SKIPPED", "REVISION"}
 	cells := []any{name, result.Keys, result.SkippedLeased, result.Revision}
@@ -104,6 +111,10 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 		defer release()
 	}
 
+	ttls := &ttlFinder{client: c}
+	if f.Stale {
+		ttls.leases = follow.Leases{} // only leaders list leases
+	}
 	var info client.RangeInfo
 	opts := []client.RangeOption{client.Prefix(f.prefix), client.Info(&info)}
 	for _, o := range f.Options() {
@@ -112,23 +123,40 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 
 	bar := cli.NewProgressBar(a.Stderr, "exporting")
 	defer bar.Clear()
+	if writer.NeedsTTLColumn() && !f.withLeased {
+		found, err := hasTTLs(ctx, c, ttls, opts)
+		switch {
+		case err != nil:
+			return err
+		case found:
+			writer.AddTTLColumn()
+		case !f.Stale:
+			opts = append(opts, client.AtRevision(info.Revision))
+		}
+	}
+
 	for kv, err := range c.Range(ctx, opts...) {
 		if err != nil {
 			return err
 		}
+
+		exported := line.FromKeyValue(kv)
+		var expiry *client.Expiry
 		if kv.Lease != 0 && !f.withLeased {
-			result.SkippedLeased++
-			continue
+			expiry, err = ttls.expiryOf(ctx, exported)
+			if err != nil {
+				return err
+			}
+			if expiry == nil {
+				result.SkippedLeased++
+				continue
+			}
+			expiry.Owner = "" // the user who imports the key owns its TTL
 		}
 
-		err := writer.Add(&line.KeyVersion{
-			Key:            kv.Key,
-			Value:          kv.Value,
-			CreateRevision: kv.CreateRevision,
-			ModRevision:    kv.ModRevision,
-			Version:        kv.Version,
-		})
-		if err != nil {
+		exported.Lease = 0
+		exported.Expiry = expiry
+		if err := writer.Add(exported); err != nil {
 			return err
 		}
 		result.Keys++
@@ -137,4 +165,18 @@ func exportTo(ctx context.Context, a *cli.App, c *client.Client, out io.Writer, 
 
 	result.Revision = info.Revision
 	return writer.Close()
+}
+
+// hasTTLs reports whether a key in a range has a TTL.
+func hasTTLs(ctx context.Context, c *client.Client, ttls *ttlFinder, opts []client.RangeOption) (bool, error) {
+	for kv, err := range c.Range(ctx, append(slices.Clip(opts), client.KeysOnly())...) {
+		if err != nil {
+			return false, err
+		}
+		expiry, err := ttls.expiryOf(ctx, line.FromKeyValue(kv))
+		if expiry != nil || err != nil {
+			return expiry != nil, err
+		}
+	}
+	return false, nil
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -34,7 +35,7 @@ type importResult struct {
 	File          string   `json:"file"`
 	Keys          uint64   `json:"keys"`     // written
 	Existing      uint64   `json:"exist"`    // existed before, and not written because of --create-only or a Consul session
-	SkippedLeased uint64   `json:"left_out"` // skipped, because they are attached to leases
+	SkippedLeased uint64   `json:"left_out"` // skipped, because they have expired or belong to sessions
 	Added         uint64   `json:"added"`    // Added, Changed and Same are set only with --dry-run
 	Changed       uint64   `json:"changed"`
 	Same          uint64   `json:"same"`
@@ -53,7 +54,8 @@ func newImport(a *cli.App) *cobra.Command {
 			"  etcd        an uncompressed snapshot from 'etcdctl snapshot save'\n\n" +
 			"The entire file is validated first, so nothing is written if it contains errors. If FILE is -, keys are instead\n" +
 			"streamed from stdin and written as they arrive. An interrupted import is safe to rerun. If a key appears more than\n" +
-			"once, the last value wins.",
+			"once, the last value wins.\n\n" +
+			"Keys keep the TTLs that the file has. Expired keys, and keys with a lease but no TTL, are counted and skipped.",
 		Example: "  kvctl import users.csv --dry-run\n" +
 			"  kvctl import snapshot.db --into '{etcd/default/1}k'\n" +
 			"  consul kv export | kvctl import -",
@@ -75,7 +77,7 @@ func newImport(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&f.into, "into", "", "prepend prefix `P` to each key")
 	cmd.Flags().BoolVar(&f.createOnly, "create-only", false, "do not overwrite existing keys")
 	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "count the changes without applying them")
-	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "also import leased keys, without their leases")
+	cmd.Flags().BoolVar(&f.withLeased, "with-leased", false, "import all keys with a TTL or lease as permanent keys, even expired ones")
 	return cmd
 }
 
@@ -142,7 +144,7 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 		text += fmt.Sprintf("; kept %d existing keys", result.Existing)
 	}
 	if result.SkippedLeased > 0 {
-		text += fmt.Sprintf("; skipped %d that are attached to leases (--with-leased writes them)", result.SkippedLeased)
+		text += skippedText(result.SkippedLeased)
 	}
 
 	for _, note := range result.Notes {
@@ -154,7 +156,8 @@ func printImported(a *cli.App, result *importResult, f *importFlags) error {
 }
 
 // eachEntry calls do for each entry in the file, with --into prepended to its key, and shows a progress bar. As in a
-// restore, mirror cursors and the records of etcd keyspaces are omitted, and ephemeral znodes count as leased.
+// restore, mirror cursors and the records of etcd keyspaces are omitted, and ephemeral znodes and expired keys count as
+// leased.
 func eachEntry(
 	ctx context.Context, a *cli.App, file *keyfile.File, label string, f *importFlags, do func(keyfile.Entry) error,
 ) error {
@@ -174,7 +177,11 @@ func eachEntry(
 		if internalkeys.IsMirrorCursor(entry.Key) || kvdpb.IsKeyspaceRecord([]byte(entry.Key)) {
 			continue
 		}
-		entry.Leased = entry.Leased || internalkeys.IsEphemeral(client.KeyValue{Key: entry.Key, Value: entry.Value})
+		if f.withLeased {
+			entry.Expires = time.Time{}
+		}
+		expired := !entry.Expires.IsZero() && !time.Now().Before(entry.Expires)
+		entry.Leased = entry.Leased || expired || internalkeys.IsEphemeral(client.KeyValue{Key: entry.Key, Value: entry.Value})
 		if err := do(entry); err != nil {
 			return err
 		}

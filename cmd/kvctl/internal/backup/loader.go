@@ -40,7 +40,7 @@ type loader struct {
 	notReplaced  uint64 // entries in result.Existing that have Replaces set
 }
 
-// skipsLeased reports whether an entry is skipped because it has a lease.
+// skipsLeased reports whether an entry is skipped because it has expired or belongs to a session.
 func (l *loader) skipsLeased(e keyfile.Entry) bool { return e.Leased && !l.flags.withLeased }
 
 // checkSize returns an error for an entry that the cluster would reject as too large.
@@ -195,7 +195,7 @@ func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 		}
 		return err
 
-	case isConsulKV(entry.Key) && entry.TTL == 0 && !l.flags.createOnly:
+	case isConsulKV(entry.Key) && entry.Expires.IsZero() && !l.flags.createOnly:
 		res, err := l.client.Txn(ctx, client.Txn{
 			If:   []client.Compare{client.IfLease(entry.Key, client.Equal, 0)},
 			Then: []client.Op{client.OpPut(entry.Key, entry.Value)},
@@ -207,8 +207,8 @@ func (l *loader) put(ctx context.Context, entry keyfile.Entry) error {
 	}
 
 	var opts []client.PutOption
-	if entry.TTL > 0 {
-		ttl := min(max(entry.TTL, client.MinLeaseTTL), client.MaxLeaseTTL)
+	if !entry.Expires.IsZero() {
+		ttl := min(max(time.Until(entry.Expires), client.MinLeaseTTL), client.MaxLeaseTTL)
 		opts = append(opts, client.WithTTL(ttl))
 	}
 	if l.flags.createOnly {
@@ -232,12 +232,13 @@ func (l *loader) countChanges(ctx context.Context) error {
 	for key, e := range l.batch {
 		old, exists := current.KVs[key]
 		keptForSession := old.Lease != 0 && isConsulKV(key) && !e.HasFlags
+		sameTTL := e.Expires.IsZero() || expiresAt(&old, e.Expires)
 		switch {
 		case !exists:
 			l.result.Added++
 		case l.flags.createOnly, keptForSession:
 			l.result.Existing++
-		case bytes.Equal(old.Value, e.Value):
+		case bytes.Equal(old.Value, e.Value) && sameTTL:
 			l.result.Same++
 		default:
 			l.result.Changed++

@@ -16,7 +16,8 @@ import (
 type Key struct {
 	Name   string
 	Value  []byte
-	Leased bool // the key was attached to a lease
+	Leased bool  // the key was attached to a lease
+	Lease  Lease // only the ID is set if the snapshot lacks the lease
 }
 
 const (
@@ -56,6 +57,11 @@ func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 		return err
 	}
 
+	leases, err := readLeases(db)
+	if err != nil {
+		return err
+	}
+
 	seen := make(map[string]struct{})
 	found, err := db.eachInBucket("key", func(revision, data []byte) error {
 		k, err := parseKeyValue(data)
@@ -69,6 +75,9 @@ func Read(file io.ReaderAt, size int64, yield func(Key) bool) error {
 
 		if isTombstone := len(revision) > revisionBytes; isTombstone {
 			return nil
+		}
+		if lease, ok := leases[k.Lease.ID]; ok {
+			k.Lease = lease
 		}
 		if !yield(k) {
 			return errStopped
@@ -138,9 +147,8 @@ func parseKeyValue(data []byte) (k Key, err error) {
 		case number == fieldValue && kind == protowire.BytesType:
 			k.Value, n = protowire.ConsumeBytes(data)
 		case number == fieldLease && kind == protowire.VarintType:
-			var lease uint64
-			lease, n = protowire.ConsumeVarint(data)
-			k.Leased = lease != 0
+			k.Lease.ID, n = protowire.ConsumeVarint(data)
+			k.Leased = k.Lease.ID != 0
 		default:
 			n = protowire.ConsumeFieldValue(number, kind, data)
 		}

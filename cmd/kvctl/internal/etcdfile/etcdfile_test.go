@@ -131,6 +131,16 @@ func TestRecordedSnapshot(t *testing.T) {
 	if want := "back=\x00\xff,false leased=y,true a=new,false /registry/pods/x=pod,false"; err != nil || got != want {
 		t.Errorf("%q, %v, want %q", got, err, want)
 	}
+
+	err = etcdfile.Read(bytes.NewReader(data), int64(len(data)), func(k etcdfile.Key) bool {
+		if k.Leased && (k.Lease.TTL == 0 || k.Lease.Left != k.Lease.TTL) {
+			t.Errorf("%s has the lease %+v, want all of its TTL left", k.Name, k.Lease)
+		}
+		return true
+	})
+	if err != nil {
+		t.Error(err)
+	}
 }
 
 // TestAnySnapshot: snapshots with any number and length of keys can be read. Truncated and corrupt files are errors, with

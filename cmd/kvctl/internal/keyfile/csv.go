@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"unicode"
+
+	"github.com/kvd-io/kvd/client/archive/line"
 )
 
 // A CSV file has a header and one row per key. In this example, the second value is binary:
@@ -25,14 +27,17 @@ import (
 //   - Without a base64 column, encoded keys would be taken literally (rejectUnmarkedBase64).
 //   - If the example were truncated after "AAEC,", its last value would be read as text (checkLastRow).
 
-// columns names the columns of a CSV file. The base64 column lists which of the other two are base64-encoded.
-var columns = []string{"key", "value", "base64"}
+// columns names the columns of a CSV file. The base64 column lists which of the other two are base64-encoded. The last
+// one exists only if there are TTLs. Its name is unusual, so that no spreadsheet sets TTLs by accident.
+var columns = []string{"key", "value", "base64", "ttl_expires"}
 
 // Indexes into columns and columnIndexes.
 const (
 	keyColumn = iota
 	valueColumn
 	base64Column
+	expiresColumn
+	columnCount
 )
 
 // maxTitleRows is how many rows are searched for the header, which spreadsheets may precede with titles.
@@ -60,7 +65,7 @@ func (f *File) readCSV(t *textReader, yield func(Entry) bool) error {
 		indexes:      indexes,
 		width:        len(header),
 		paddedHeader: isPadded(header[indexes[keyColumn]]) || isPadded(header[indexes[valueColumn]]),
-		exportHeader: slices.Equal(header, columns),
+		exportHeader: slices.Equal(header, columns) || slices.Equal(header, columns[:expiresColumn]),
 	}
 	for {
 		row, err := r.Read()
@@ -210,6 +215,10 @@ func (f *File) checkLastRow(indexes columnIndexes, row []string, width int, unte
 			f.addNote("no newline at end of file: the %s %.40q may be truncated", name, cell)
 		}
 	}
+
+	if indexes[expiresColumn] == completeCells && unterminated && row[completeCells] == "" {
+		return errors.New("the file may be truncated: cannot tell whether the last key has a TTL; if the file is complete, append an empty line")
+	}
 	return nil
 }
 
@@ -243,13 +252,13 @@ func (r rowReader) Read() ([]string, error) {
 // looksExported reports whether Writer could have written the row that was just read. Writer writes all columns, and quotes
 // a cell that begins with a space.
 func (r rowReader) looksExported(row []string) bool {
-	if len(row) != len(columns) {
+	if len(row) != expiresColumn && len(row) != columnCount {
 		return false
 	}
 	for i, cell := range row[:base64Column] {
-		line, start := r.FieldPos(i)
+		thisLine, start := r.FieldPos(i)
 		nextLine, nextStart := r.FieldPos(i + 1)
-		quoted := nextLine > line || nextStart-start > len(cell)+1
+		quoted := nextLine > thisLine || nextStart-start > len(cell)+1
 		if !quoted && cell != strings.TrimLeftFunc(cell, unicode.IsSpace) {
 			return false
 		}
@@ -276,9 +285,9 @@ func detectSeparator(t *textReader) (c rune, skipped int) {
 		return rune(separator[0]), 1
 	}
 
-	for line := range strings.Lines(string(head)) {
+	for row := range strings.Lines(string(head)) {
 		for _, c := range ",;\t|" {
-			unquoted := strings.ReplaceAll(line, `"`, "")
+			unquoted := strings.ReplaceAll(row, `"`, "")
 			names := strings.Split(strings.ToLower(unquoted), string(c))
 			hasKeyColumn := slices.ContainsFunc(names, func(name string) bool {
 				return strings.TrimSpace(name) == columns[keyColumn]
@@ -291,8 +300,8 @@ func detectSeparator(t *textReader) (c rune, skipped int) {
 	return ',', 0
 }
 
-// columnIndexes holds the positions of the key, value and base64 columns, or -1 for a missing column.
-type columnIndexes [3]int
+// columnIndexes holds the positions of the columns, or -1 for a missing column.
+type columnIndexes [columnCount]int
 
 // headerRE matches a line with a cell named key, however it is quoted.
 var headerRE = regexp.MustCompile(`(?im)(^|[,;\t|])[ "]*key[ "]*([,;\t|]|\r?$)`)
@@ -347,7 +356,7 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 		switch {
 		case column >= 0 && column < len(row):
 			cells[i] = row[column]
-		case i != base64Column:
+		case i < base64Column:
 			// Spreadsheets omit trailing empty cells, but the key and value are required.
 			return Entry{}, fmt.Errorf("the row has fewer fields than the header: the %s is missing", columns[i])
 		}
@@ -373,5 +382,14 @@ func (p columnIndexes) parseEntry(row []string) (Entry, error) {
 	if cells[keyColumn] == "" {
 		return Entry{}, errors.New("the key is empty")
 	}
-	return Entry{Key: cells[keyColumn], Value: []byte(cells[valueColumn])}, nil
+
+	entry := Entry{Key: cells[keyColumn], Value: []byte(cells[valueColumn])}
+	if text := strings.TrimSpace(cells[expiresColumn]); text != "" {
+		var err error
+		entry.Expires, err = line.ParseExpiry(text)
+		if err != nil {
+			return Entry{}, fmt.Errorf("invalid %s: %w", columns[expiresColumn], err)
+		}
+	}
+	return entry, nil
 }

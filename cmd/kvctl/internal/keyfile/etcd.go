@@ -3,7 +3,9 @@ package keyfile
 import (
 	"bufio"
 	"os"
+	"time"
 
+	"github.com/kvd-io/kvd/client/follow"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/etcdfile"
 )
 
@@ -21,11 +23,22 @@ func (f *File) readEtcdSnapshot(yield func(Entry) bool) error {
 
 	stopped := false
 	err = etcdfile.Read(file, f.size, func(k etcdfile.Key) bool {
-		stopped = !yield(Entry{Key: k.Name, Value: k.Value, Leased: k.Leased})
+		stopped = !yield(newEtcdEntry(k))
 		return !stopped
 	})
 	if err == nil && stopped {
 		return errStopped
 	}
 	return err
+}
+
+// newEtcdEntry converts a key of a snapshot. Its lease is a TTL or a session by the same rule as in kvd's etcd API. The
+// snapshot has no clock, so the TTL starts now, as it does when etcd restores the snapshot.
+func newEtcdEntry(k etcdfile.Key) Entry {
+	lease := follow.Lease{ID: k.Lease.ID, TTL: k.Lease.TTL}
+	lease.KeyTTL = !lease.IsSession()
+	if lease.IsTTLOf(k.Name) {
+		return Entry{Key: k.Name, Value: k.Value, Expires: time.Now().Add(k.Lease.Left)}
+	}
+	return Entry{Key: k.Name, Value: k.Value, Leased: k.Leased}
 }

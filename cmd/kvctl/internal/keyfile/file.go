@@ -31,12 +31,12 @@ var Formats = []string{JSONLines, CSV, Consul, Etcd}
 type Entry struct {
 	Key      string
 	Value    []byte
-	Flags    uint64        // flags of a Consul key
-	HasFlags bool          // distinguishes zero flags from absent flags
-	Leased   bool          // the key was attached to a lease, which is not in the file
-	TTL      time.Duration // remaining TTL in a backup, or 0 if the key has none
-	Replaces bool          // a restore found the key in the cluster
-	Line     int           // line number, or 0 for binary files
+	Flags    uint64    // flags of a Consul key
+	HasFlags bool      // distinguishes zero flags from absent flags
+	Leased   bool      // the key was attached to a lease that is a session, or whose expiry is not in the file
+	Expires  time.Time // when the key's TTL elapses, or zero if it has none
+	Replaces bool      // a restore found the key in the cluster
+	Line     int       // line number, or 0 for binary files
 }
 
 // Options describe a file whose content is ambiguous.

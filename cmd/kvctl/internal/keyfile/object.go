@@ -65,6 +65,9 @@ func (o *objectReader) parseEntry(raw json.RawMessage) (Entry, error) {
 	case kv.Deleted:
 		return Entry{}, fmt.Errorf("%.40q is a deletion: this file contains incremental backup changes; use 'kvctl backup restore --prefix'", kv.Key)
 	}
+	if kv.Expiry != nil {
+		return Entry{Key: kv.Key, Value: kv.Value, Expires: kv.Expiry.At}, nil
+	}
 	return Entry{Key: kv.Key, Value: kv.Value, Leased: kv.Lease != 0}, nil
 }
 

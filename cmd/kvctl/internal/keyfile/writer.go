@@ -19,6 +19,8 @@ type Writer struct {
 	compress io.WriteCloser
 	out      *bufio.Writer
 	table    *csv.Writer // nil when writing JSON lines
+	header   []string    // columns of table
+	began    bool        // the header is written
 }
 
 // NewWriter returns a Writer for format. If format is empty, it is inferred from the .jsonl or .csv extension of name. A
@@ -39,11 +41,26 @@ func NewWriter(w io.Writer, name, format string) (*Writer, error) {
 	case JSONLines:
 	case CSV:
 		writer.table = csv.NewWriter(writer.out)
-		err = writer.table.Write(columns)
+		writer.header = columns[:expiresColumn]
 	default:
 		err = fmt.Errorf("%s: cannot infer the format: use a .jsonl or .csv extension (plus .gz or .zst to compress), or pass --format", name)
 	}
 	return writer, err
+}
+
+// NeedsTTLColumn reports whether AddTTLColumn must be called before any key with a TTL can be written.
+func (w *Writer) NeedsTTLColumn() bool { return w.table != nil && len(w.header) <= expiresColumn }
+
+// AddTTLColumn adds the CSV column for TTLs, which readers of files without TTLs do not expect. Call it before Add.
+func (w *Writer) AddTTLColumn() { w.header = columns }
+
+// begin writes the CSV header, unless it is written.
+func (w *Writer) begin() error {
+	if w.began {
+		return nil
+	}
+	w.began = true
+	return w.table.Write(w.header)
 }
 
 // Add writes a key.
@@ -53,7 +70,17 @@ func (w *Writer) Add(l *line.KeyVersion) error {
 		return err
 	}
 
-	row := [3]string{l.Key, string(l.Value)}
+	if l.Expiry != nil && w.NeedsTTLColumn() {
+		return fmt.Errorf("%.60q got a TTL after the export began: rerun the export", l.Key)
+	}
+	if err := w.begin(); err != nil {
+		return err
+	}
+
+	row := [columnCount]string{l.Key, string(l.Value)}
+	if l.Expiry != nil {
+		row[expiresColumn] = line.FormatExpiry(l.Expiry.At)
+	}
 	var encoded []string
 	for i, cell := range row[:base64Column] {
 		// Encode cells that CSV readers would alter: they convert \r\n to \n and drop a leading byte-order mark.
@@ -63,7 +90,7 @@ func (w *Writer) Add(l *line.KeyVersion) error {
 		}
 	}
 	row[base64Column] = strings.Join(encoded, " ")
-	return w.table.Write(row[:])
+	return w.table.Write(row[:len(w.header)])
 }
 
 var (
@@ -80,6 +107,9 @@ func isFormula(cell string) bool {
 // Close flushes all data. It does not close the underlying writer.
 func (w *Writer) Close() error {
 	if w.table != nil {
+		if err := w.begin(); err != nil {
+			return err
+		}
 		w.table.Flush()
 		if err := w.table.Error(); err != nil {
 			return err

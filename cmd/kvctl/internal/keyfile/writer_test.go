@@ -35,3 +35,18 @@ func TestCSVHasNoFormulas(t *testing.T) {
 		}
 	}
 }
+
+// A CSV file never makes a key permanent because its TTL is unreadable or was cut off.
+func TestCSVWithBadTTL(t *testing.T) {
+	const header = "key,value,base64,ttl_expires\n"
+	for row, want := range map[string]string{
+		"a,1,,1/2/30\n":  "line 2: invalid ttl_expires",
+		"a,1,,2030-01-0": "line 2: invalid ttl_expires",
+		"a,1,,":          "may be truncated",
+		"a,1,":           "is truncated",
+	} {
+		if got := readKeys(t, header+row, keyfile.Options{}); !strings.Contains(got, want) {
+			t.Errorf("%q: got %q, want %q", row, got, want)
+		}
+	}
+}

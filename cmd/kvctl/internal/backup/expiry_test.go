@@ -1,0 +1,127 @@
+package backup
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/cmd/kvctl/internal/keyfile"
+)
+
+// putExpiringKeys writes a key of each kind. It returns the deadline of "ttl" and "granted", and the last revision.
+func putExpiringKeys(t *testing.T, c *client.Client) (deadline time.Time, revision uint64) {
+	t.Helper()
+	ctx, written, granted := t.Context(), must[client.PutResult](t), must[uint64](t)
+	deadline = time.Now().Add(2 * time.Hour)
+	written(c.Put(ctx, "plain", nil))
+	written(c.Put(ctx, "ttl", nil, client.WithTTL(2*time.Hour)))
+	written(c.Put(ctx, "granted", nil, client.WithLease(granted(c.Grant(ctx, 2*time.Hour)))))
+	written(c.Put(ctx, "session", nil, client.WithLease(granted(c.Grant(ctx, time.Minute)))))
+	return deadline, written(c.Put(ctx, "expired", nil, client.WithTTL(10*time.Second))).Revision
+}
+
+// wantCopiedKeys checks the copies of the keys of putExpiringKeys under a prefix.
+func wantCopiedKeys(t *testing.T, c *client.Client, prefix string, deadline time.Time) {
+	t.Helper()
+	if kv, err := c.Get(t.Context(), prefix+"plain"); err != nil || kv.Expiry != nil {
+		t.Errorf("%splain has the TTL %+v (%v), want none", prefix, kv.Expiry, err)
+	}
+	for _, key := range []string{"ttl", "granted"} {
+		kv, err := c.Get(t.Context(), prefix+key)
+		if err != nil || kv.Expiry == nil || kv.Expiry.At.Before(deadline) || kv.Expiry.At.After(deadline.Add(time.Second)) {
+			t.Errorf("%s has the TTL %+v (%v), want it to expire at %v", prefix+key, kv.Expiry, err, deadline)
+		}
+	}
+	for _, key := range []string{"session", "expired"} {
+		if _, err := c.Get(t.Context(), prefix+key); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("%s: got %v, want ErrNotFound", prefix+key, err)
+		}
+	}
+}
+
+// captureOutput runs a command, and returns what it has printed.
+func captureOutput(t *testing.T, app *cli.App, run func() error) (stdout, stderr string) {
+	t.Helper()
+	var out, errOut bytes.Buffer
+	app.Stdout, app.Stderr = bufio.NewWriter(&out), &errOut
+	if err := errors.Join(run(), app.Stdout.Flush()); err != nil {
+		t.Fatal(err)
+	}
+	return out.String(), errOut.String()
+}
+
+// TTLs keep running in an export of either format, and both commands report what they skip. --with-leased removes all TTLs.
+func TestExportKeepsTTLs(t *testing.T) {
+	for _, format := range []string{keyfile.JSONLines, keyfile.CSV} {
+		withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
+			ctx := t.Context()
+			deadline, _ := putExpiringKeys(t, c)
+			exported, notice := captureOutput(t, app, func() error { return export(ctx, app, c, "-", &exportFlags{format: format}) })
+			if !strings.Contains(notice, "skipped 1 key ") {
+				t.Errorf("the %s export printed %q, want 1 skipped key", format, notice)
+			}
+
+			time.Sleep(20 * time.Second)
+			importWith := func(f importFlags) string {
+				file := must[*keyfile.File](t)(keyfile.Open("-", strings.NewReader(exported), keyfile.Options{}))
+				summary, _ := captureOutput(t, app, func() error { return importFile(ctx, app, c, "-", file, &f) })
+				return summary
+			}
+			if summary := importWith(importFlags{into: "copy/"}); !strings.Contains(summary, "wrote 3 keys; skipped 1 key ") {
+				t.Errorf("the %s import printed %q, want 3 keys and 1 skipped", format, summary)
+			}
+			wantCopiedKeys(t, c, "copy/", deadline)
+
+			importWith(importFlags{into: "permanent/", withLeased: true})
+			if kv, err := c.Get(ctx, "permanent/expired"); err != nil || kv.Lease != 0 {
+				t.Errorf("got %+v and %v with --with-leased, want a permanent key", kv, err)
+			}
+		})
+	}
+}
+
+// A CSV file has a column for TTLs only if it needs one.
+func TestCSVExportWithoutTTLs(t *testing.T) {
+	withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
+		must[client.PutResult](t)(c.Put(t.Context(), "a", []byte("1")))
+		got, _ := captureOutput(t, app, func() error { return export(t.Context(), app, c, "-", &exportFlags{format: keyfile.CSV}) })
+		if want := "key,value,base64\na,1,\n"; got != want {
+			t.Errorf("exported %q, want %q", got, want)
+		}
+	})
+}
+
+// A restore from the history brings back deleted keys with their TTLs, and undoes the removal of a TTL.
+func TestUndeleteKeepsTTLs(t *testing.T) {
+	withCluster(t, func(t *testing.T, app *cli.App, c *client.Client) {
+		ctx := t.Context()
+		deadline, revision := putExpiringKeys(t, c)
+		restore := func(want string) {
+			t.Helper()
+			summary, _ := captureOutput(t, app, func() error {
+				return restorePrefix(ctx, app, c, &prefixFlags{}, revision, "", historicKeys(ctx, c, "", revision))
+			})
+			if !strings.Contains(summary, want) {
+				t.Errorf("got %q, want %q", summary, want)
+			}
+			wantCopiedKeys(t, c, "", deadline)
+		}
+
+		for _, key := range []string{"plain", "ttl", "granted", "session", "expired"} {
+			if _, err := c.Delete(ctx, key); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(20 * time.Second)
+		restore("added 3 keys, changed 0 and deleted 0; 0 unchanged; skipped 2 keys")
+		restore("added 0 keys, changed 0 and deleted 0; 3 unchanged")
+
+		must[client.PutResult](t)(c.RemoveTTL(ctx, "ttl"))
+		restore("added 0 keys, changed 1 ")
+	})
+}

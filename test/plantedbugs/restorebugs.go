@@ -1,0 +1,30 @@
+package main
+
+// restoreBugs lose the TTLs of keys in backups, restores and exports.
+var restoreBugs = []bug{
+	{"ttls-after-opening", "A restore opens the cluster before its keys have their TTLs.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLsBetweenLevels$", wantMessage: "during the restore"},
+		[]edit{{"client/archive", `
+			  o.featureLevel = clusterMap.FeatureLevel
+			+ if BUG { o.featureLevel = min(o.featureLevel, 5) }`}}},
+	{"restore-ignores-renewal", "A restore takes the TTL in a key's line although its lease was renewed.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreTTLsBetweenLevels$", wantMessage: "renewed expires"},
+		[]edit{{"client/archive", `
+			- if e := l.Expiry; e != nil && !lease.Expires.After(e.At) {
+			+ if e := l.Expiry; e != nil && (BUG || !lease.Expires.After(e.At)) {`}}},
+	{"restore-cutoff-moves", "A resumed restore skips expired keys that it has already imported.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestRestoreResumesWhileKeysExpire$", wantMessage: "remains closed"},
+		[]edit{{"client/archive", `
+			  o.cutoff = note.Drilled
+			+ if BUG { o.cutoff = time.Now() }`}}},
+	{"base-objects-collide", "Two writers of a base overwrite each other's objects with other times of expiry.",
+		testRun{pkg: "client/archive", pattern: "^TestBaseWithTTLsHasSeveralWriters$", wantMessage: "corrupted the base"},
+		[]edit{{"client/archive", `
+			- if w.manifest.Format < expiryFormat {
+			+ if w.manifest.Format < expiryFormat || BUG {`}}},
+	{"lost-timer-delivers", "A delayed message is delivered early because its timer is missing.",
+		testRun{pkg: "test/integration/client", pattern: "^TestDelayedMessageWithoutTimer$", wantMessage: "the message came after"},
+		[]edit{{"client/concurrency", `
+			- if left <= maxDueAhead {
+			+ if left <= maxDueAhead || BUG {`}}},
+}
