@@ -72,7 +72,9 @@ func TestQueueAndLeasePages(t *testing.T) {
 	noError(t, queue.Nack(ctx, message.ID))
 	noError(t, queue.Push(ctx, []byte("welcome")))
 	noError(t, session.Close(ctx))
-	_, err = c.Client().Put(ctx, "login", nil, client.WithTTL(time.Hour))
+	lease, err := c.Client().Grant(ctx, time.Hour)
+	noError(t, err)
+	_, err = c.Client().Put(ctx, "login", nil, client.WithLease(lease))
 	noError(t, err)
 	login, err := c.Client().Get(ctx, "login")
 	noError(t, err)
@@ -91,8 +93,7 @@ func TestQueueAndLeasePages(t *testing.T) {
 	page.eval(`[...document.querySelectorAll("[data-head=Lease]")].at(-1).querySelector("a").click()`)
 	page.awaitText("No locks are held or awaited")
 	page.checkFit("lease")
-	_, err = c.Client().Delete(ctx, "login")
-	noError(t, err)
+	noError(t, c.Client().Revoke(ctx, lease))
 	page.awaitText("Lease not found")
 }
 
