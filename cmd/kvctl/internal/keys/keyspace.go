@@ -135,7 +135,7 @@ func (k *keyspace) plainEvents(stored []*client.Event) (events []*client.Event) 
 		if k.isMetadata(e.KV.Key) {
 			continue
 		}
-		event := &client.Event{KV: k.plain(e.KV), Deleted: e.Deleted}
+		event := &client.Event{KV: k.plain(e.KV), Deleted: e.Deleted, Expired: e.Expired}
 		if e.Prev != nil {
 			event.Prev = new(k.plain(*e.Prev))
 		}
