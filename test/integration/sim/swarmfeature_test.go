@@ -166,8 +166,9 @@ func drawWorkloads(seed uint64) (drawn []string) {
 func dealFeatures(runs int) [][]string {
 	hands := make([][]string, runs)
 	hands[runs-1] = []string{noFaults}
+	hands[0] = []string{leaseLimits} // it excludes most workloads, so no hand would accept it later
 	for i, name := range featureNames() {
-		for offset := 0; offset < runs && name != noFaults; offset++ {
+		for offset := 0; offset < runs && name != noFaults && name != leaseLimits; offset++ {
 			hand := &hands[(i+offset)%runs]
 			if extended := slices.Concat(*hand, withNeeds(name)); compatible(extended) {
 				*hand = extended
