@@ -51,7 +51,8 @@ func TestBaseWithTTLsHasSeveralWriters(t *testing.T) {
 	first.failAfter = 900
 	_, err := a.Create(t.Context(), pausingSource{first, 500, func() {
 		var err error
-		if completed, err = a.Create(t.Context(), second, CreateOptions{calledByFollow: true}); err != nil {
+		completed, err = a.Create(t.Context(), second, CreateOptions{calledByFollow: true})
+		if err != nil {
 			t.Fatal(err)
 		}
 	}}, CreateOptions{})
