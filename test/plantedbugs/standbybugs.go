@@ -16,10 +16,10 @@ var standbyBugs = []bug{
 		[]edit{{"client/follow", `
 			+ if BUG { return CurrentRevision(ctx, c) }
 			  page, err := c.RangePage(ctx, client.KeysOnly(), client.Limit(1), client.Snapshot())`}}},
-	{"mirror-drops-ttl", "A mirror drops the TTL of a key, so that a delayed message comes early.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestFailoverKeepsDelays$", wantMessage: "the message came"},
+	{"mirror-shortens-ttl", "A mirror shortens the TTL of a key.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorStoresTTLs$", wantMessage: "later in the target"},
 		[]edit{{"client/mirror", `
-			+ if BUG { return nil }
+			+ if BUG { return &client.Expiry{At: time.Now().Add(kv.Expiry.Left() / 2)} }
 			  return &client.Expiry{At: time.Now().Add(kv.Expiry.Left() + ttlGrace), Owner: kv.Expiry.Owner}`}}},
 	{"mirror-misses-key-lease", "A mirror does not notice that a client renews the TTL of a key that it has copied.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestMirrorTTLBecomesLease$", wantMessage: "want the key in both clusters"},
