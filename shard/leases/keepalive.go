@@ -19,8 +19,8 @@ import (
 // slow log must not cause a client's short leases to expire.
 const maxSharedClearWait = 200 * time.Millisecond
 
-// Unconfirmed is returned by KeepAlive instead of a TTL if the lease's checkpoint is not cleared yet, or its expiry is
-// not committed yet. The client has to retry the renewal.
+// Unconfirmed is returned by KeepAlive instead of a TTL if the lease's checkpoint is not cleared yet, its expiry is not
+// committed yet, or it has appeared during the call. The client has to retry the renewal.
 const Unconfirmed time.Duration = -1
 
 // KeepAlive restarts the TTLs of leases, and returns them: 0 for each lease that has ended or does not exist, and
@@ -39,7 +39,7 @@ func (l *Lessor) renew(ctx context.Context, leases []uint64) ([]time.Duration, e
 	for {
 		// Renew first: the TTLs restart now, but the caller must not rely on that before Linearize has proved that there was no
 		// later leader, which could have ended the leases or written checkpoints.
-		renewedIn, outdated := l.timers.renew(leases)
+		renewedIn, outdated, missing := l.timers.renew(leases)
 		outdated, err := l.awaitCleared(ctx, outdated, len(outdated) < len(leases))
 		if err != nil {
 			return nil, err
@@ -56,7 +56,7 @@ func (l *Lessor) renew(ctx context.Context, leases []uint64) ([]time.Duration, e
 		// Read the TTLs before the final term check, because stopped timers forget which expirations were proposed.
 		ttls := l.timers.ttls(leases)
 		if term == renewedIn && l.timers.runningTerm() == term {
-			markUnconfirmed(ttls, leases, outdated)
+			markUnconfirmed(ttls, leases, outdated, missing)
 			return ttls, nil
 		}
 
@@ -67,11 +67,12 @@ func (l *Lessor) renew(ctx context.Context, leases []uint64) ([]time.Duration, e
 	}
 }
 
-// markUnconfirmed replaces the TTLs of live leases that have an outdated checkpoint by Unconfirmed.
-func markUnconfirmed(ttls []time.Duration, leases []uint64, outdated []*timer) {
-	ids := make([]uint64, len(outdated))
-	for i, l := range outdated {
-		ids[i] = l.id
+// markUnconfirmed replaces the TTLs of live leases by Unconfirmed if they have an outdated checkpoint, or had no timer to
+// restart. The latter may have taken over a key's TTL since, with only its remaining time.
+func markUnconfirmed(ttls []time.Duration, leases []uint64, outdated []*timer, missing []uint64) {
+	ids := slices.Clone(missing)
+	for _, l := range outdated {
+		ids = append(ids, l.id)
 	}
 	slices.Sort(ids)
 	for i, id := range leases {

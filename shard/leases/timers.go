@@ -326,8 +326,8 @@ func (t *timers) onDelay(d lock.Delay) {
 }
 
 // renew restarts the TTLs of leases, except for those whose end was proposed. It returns the term in which the timers
-// run, and the leases whose checkpoints have to be cleared before the renewal is acknowledged.
-func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer) {
+// run, the leases whose checkpoints have to be cleared before the renewal is acknowledged, and the IDs without a timer.
+func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer, missing []uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	// A lease that has just arrived must not start from its checkpoint after this renewal.
@@ -336,6 +336,9 @@ func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer) {
 	now := t.now()
 	for _, id := range ids {
 		l := t.leases[id]
+		if l == nil {
+			missing = append(missing, id)
+		}
 		if l == nil || l.expiring {
 			continue
 		}
@@ -347,7 +350,7 @@ func (t *timers) renew(ids []uint64) (term uint64, outdated []*timer) {
 			outdated = append(outdated, l)
 		}
 	}
-	return t.term, outdated
+	return t.term, outdated, missing
 }
 
 // ttls returns the TTL of each lease, or 0 if it has ended. If its end is only proposed, the result is Unconfirmed,

@@ -48,6 +48,8 @@ type Shard struct {
 	Run func(ctx context.Context, term uint64)
 	// Serve handles requests that other shards send to the leader.
 	Serve func(ctx context.Context, req *peerpb.ShardRequest) (*peerpb.ShardReply, error)
+	// LeaseClock returns the reading for an entry. If it is nil, entries have none, and TTLs are leases.
+	LeaseClock func(term uint64) (ms uint64)
 
 	cluster           *Cluster
 	store             *store.Store
@@ -186,6 +188,9 @@ func (s *Shard) Get(t testing.TB, key []byte) string {
 // apply applies a log entry with one group of commands. The caller holds mu, except in New.
 func (s *Shard) apply(g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
 	entry := &logpb.Entry{Term: s.term, BaseRevision: max(s.lastRevision+1, above+1, s.cluster.clock.Next()), Groups: []*logpb.Group{g}}
+	if s.LeaseClock != nil {
+		entry.ClockMs = s.LeaseClock(s.term)
+	}
 	s.lastRevision = entry.BaseRevision + uint64(len(g.Commands)) - 1
 	data, err := fsm.Encode(entry)
 	if err != nil {
