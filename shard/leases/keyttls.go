@@ -90,13 +90,15 @@ func (l *Lessor) renewKeyTTLs(ctx context.Context, leases []uint64, ttls []time.
 		if ttls[i] != 0 {
 			continue
 		}
-		info, _, found, err := l.Find(ctx, id)
-		if err != nil {
+		info, key, found, err := l.Find(ctx, id)
+		switch {
+		case err != nil:
 			return err
-		}
-		if found && !info.Ending {
+		case key != nil: // only this proves that all replicas know the command
 			ids = append(ids, id)
 			positions = append(positions, i)
+		case found && !info.Ending:
+			ttls[i] = Unconfirmed // it was granted, or has arrived with its slot, since the renewal
 		}
 	}
 	if len(ids) == 0 {

@@ -1,10 +1,14 @@
 package leases
 
 import (
+	"context"
 	"testing"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/logpb"
+	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/store"
 )
 
 // TestRenewalWhileTTLBecomesLease: another request turns a key's TTL into a lease during its first renewal. The key still
@@ -33,6 +37,45 @@ func TestRenewalWhileTTLBecomesLease(t *testing.T) {
 		time.Sleep(ttl - time.Second)
 		if s.Shard(1).Get(t, key) == "" {
 			t.Errorf("the key has expired within %v of its renewal, want at least %v", ttl-time.Second, ttl)
+		}
+	})
+}
+
+// level5Replica rejects the command for the TTLs of keys, which would stop a replica of 1.1.0.
+type level5Replica struct {
+	Replica
+	t           *testing.T
+	beforeStore func() // called once
+}
+
+func (r *level5Replica) Store() *store.Store {
+	if before := r.beforeStore; before != nil {
+		r.beforeStore = nil
+		before()
+	}
+	return r.Replica.Store()
+}
+
+func (r *level5Replica) Propose(ctx context.Context, g *logpb.Group, above uint64) ([]fsm.Outcome, error) {
+	if g.Commands[0].GetLease().GetGrantForKeys() != nil {
+		r.t.Error("got a command of feature level 6, although no key has a stored TTL")
+	}
+	return r.Replica.Propose(ctx, g, above)
+}
+
+// TestRenewalWhileLeaseArrives: a lease that arrives with its slot during a renewal is not mistaken for the TTL of a key.
+func TestRenewalWhileLeaseArrives(t *testing.T) {
+	withShards(t, func(t *testing.T, s *shards) {
+		lease := s.grant(time.Minute)
+		r := &level5Replica{Replica: s.Shard(2), t: t}
+		r.beforeStore = func() { s.StartMove(t, 1, 2, slot.OfLease(lease)).Finish() }
+		s.Shard(2).Depose()
+		s.lessors[2].replica = r
+		s.Shard(2).Elect()
+
+		ttls, err := s.lessors[2].KeepAlive(t.Context(), []uint64{lease})
+		if err != nil || ttls[0] == 0 {
+			t.Errorf("got %v, %v, want a live lease", ttls, err)
 		}
 	})
 }
