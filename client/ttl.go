@@ -15,7 +15,8 @@ import (
 type Expiry struct {
 	// TTL is the TTL that the key was written with.
 	TTL time.Duration
-	// At is when the TTL elapses, by the local clock. The key is deleted no earlier. For an old version, it may be in the past.
+	// At is when the TTL elapses at the latest, by the local clock. The key may be deleted earlier, by the latency of the read
+	// and the lag of the replica. For an old version, At may be in the past.
 	At time.Time
 	// Leased is true if KeyValue.Lease determines the expiry, because it was renewed, has other keys or locks, or was granted
 	// below feature level 6. Renewals then postpone the expiry without a watch event.
