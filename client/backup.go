@@ -401,7 +401,7 @@ func (a *Admin) openShards(ctx context.Context) error {
 }
 
 // Import writes keys with their original revisions into a closed cluster, without their leases. A key with an
-// Expiry expires at that time, which requires feature level 6.
+// Expiry that is not Leased expires at that time, which requires feature level 6.
 func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	t, err := a.client.cluster.WaitForTable(ctx, time.Until(a.client.cluster.Deadline(ctx)))
 	if err != nil {
@@ -412,14 +412,17 @@ func (a *Admin) Import(ctx context.Context, kvs []KeyValue) error {
 	for i := range kvs {
 		kv := &kvs[i]
 		sh := t.ShardBySlot[slot.Of([]byte(kv.Key))]
-		byShard[sh] = append(byShard[sh], &kvdpb.KeyValue{
+		version := &kvdpb.KeyValue{
 			Key:            []byte(kv.Key),
 			Value:          kv.Value,
 			CreateRevision: kv.CreateRevision,
 			ModRevision:    kv.ModRevision,
 			Version:        kv.Version,
-			Expiry:         kv.Expiry.toProto(),
-		})
+		}
+		if kv.Expiry != nil && !kv.Expiry.Leased {
+			version.Expiry = kv.Expiry.toProto()
+		}
+		byShard[sh] = append(byShard[sh], version)
 	}
 
 	var imports errgroup.Group

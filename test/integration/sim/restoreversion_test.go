@@ -4,6 +4,7 @@ import (
 	"errors"
 	"math"
 	"testing"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 )
@@ -27,6 +28,23 @@ func TestImportLimitsVersion(t *testing.T) {
 			if _, err := cl.Get(t.Context(), key); err != nil {
 				t.Errorf("get after a put: got %v, want the key", err)
 			}
+		}
+	})
+}
+
+// A key that was read from a cluster has the expiry of its lease. Import omits that with the lease, at any feature level.
+func TestImportOmitsLease(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		expiry := &client.Expiry{TTL: time.Minute, At: time.Now().Add(time.Minute), Leased: true}
+		kv := client.KeyValue{Key: "k", CreateRevision: 1, ModRevision: 2, Version: 1, Lease: 7, Expiry: expiry}
+
+		noError(t, cl.Admin().BeginRestore(t.Context(), 2))
+		noError(t, cl.Admin().Import(t.Context(), []client.KeyValue{kv}))
+		noError(t, cl.Admin().FinishRestore(t.Context()))
+
+		got, err := cl.Get(t.Context(), "k")
+		if err != nil || got.Expiry != nil {
+			t.Errorf("got %+v, %v, want a permanent key", got, err)
 		}
 	})
 }
