@@ -56,7 +56,6 @@ type expirer struct {
 	wake    chan struct{}
 	nextDue atomic.Uint64 // the earliest deadline that the expirer knows, in milliseconds
 	written atomic.Int64  // number of TTLs that were written since the last batch began
-
 }
 
 func newExpirer(r Replica, clock *leaseClock, logger *slog.Logger) *expirer {
@@ -135,8 +134,19 @@ func (r *expirerRun) logClockIfDue(ctx context.Context, nextMs uint64) error {
 	if r.clock.now() < r.clockLogTime(nextMs) {
 		return nil
 	}
+	if err := r.checkLevel(); err != nil {
+		return err
+	}
 	_, err := r.replica.Propose(ctx, expireCommands(nil /* keys */), 0 /* above */)
 	return err
+}
+
+// checkLevel returns an error if the replica's entries would lack the clock, or older replicas could not apply them.
+func (r *expirerRun) checkLevel() error {
+	if r.replica.FeatureLevel() < level.StoredTTL {
+		return errors.New("this node has not received the cluster's feature level yet")
+	}
+	return nil
 }
 
 // pass deletes the keys that are due now, and returns the next deadline, or math.MaxUint64 if there is none.
@@ -192,8 +202,8 @@ func (r *expirerRun) expiresHere(k store.DueKey, owned *slot.Set) bool {
 
 // expire deletes a batch of keys. Those that a transaction or a reader blocks are deleted in the background, or by a later pass.
 func (r *expirerRun) expire(ctx context.Context, keys []store.DueKey) error {
-	if r.replica.FeatureLevel() < level.StoredTTL {
-		return errors.New("this node has not received the cluster's feature level yet") // its entries would lack the clock
+	if err := r.checkLevel(); err != nil {
+		return err
 	}
 
 	keys = slices.DeleteFunc(keys, func(k store.DueKey) bool {
