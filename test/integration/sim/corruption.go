@@ -38,10 +38,13 @@ func (c *Cluster) countCorruptions(node string) int {
 	return len(slices.DeleteFunc(slices.Clone(c.corrupted), func(r corruptedReplica) bool { return r.node != node }))
 }
 
+// hasMap reports whether a node runs and has received the cluster map.
+func (c *Cluster) hasMap(node string) bool { return c.nodes[node] != nil && c.nodes[node].Map() != nil }
+
 // canRepair reports whether a running node could repair its replica of a shard: there are at least three, and no earlier
 // corruption of one of them is still undetected.
 func (c *Cluster) canRepair(node string, id uint32) bool {
-	if c.nodes[node] == nil {
+	if !c.hasMap(node) {
 		return false
 	}
 
@@ -53,7 +56,7 @@ func (c *Cluster) canRepair(node string, id uint32) bool {
 
 // chooseReplica returns a random replica that its node could repair.
 func (c *Cluster) chooseReplica(node string) (corruptedReplica, error) {
-	if c.nodes[node] == nil {
+	if !c.hasMap(node) {
 		return corruptedReplica{}, schedule.ErrNoEffect
 	}
 
