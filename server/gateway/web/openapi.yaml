@@ -581,7 +581,7 @@ components:
         value_base64: {type: string}
         value: {type: string, description: An alias for text}
         lease: {type: string}
-        ttl: {type: string, description: Deletes the key after this duration, example: 30s}
+        ttl: {type: string, description: "Deletes the key after this duration, such as 30s"}
         keep_ttl: {type: boolean, description: Keeps the key's current TTL or lease}
         prev: {type: boolean, description: Returns the previous value}
     GetOp:

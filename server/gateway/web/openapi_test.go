@@ -23,8 +23,8 @@ type (
 		Servers  []struct{ URL string }
 		Security []map[string][]string
 		Paths    map[string]struct {
-			Parameters             []parameter
-			Get, Put, Post, Delete *operation
+			Parameters                    []parameter
+			Get, Put, Patch, Post, Delete *operation
 		}
 		Components struct {
 			SecuritySchemes map[string]struct{ Type, Scheme string } `yaml:"securitySchemes"`
@@ -91,7 +91,9 @@ func describedAPI(t *testing.T) *document {
 // operations returns the operations of a path, by method.
 func (d *document) operations(path string) map[string]*operation {
 	p := d.Paths[path]
-	byMethod := map[string]*operation{http.MethodGet: p.Get, http.MethodPut: p.Put, http.MethodPost: p.Post, http.MethodDelete: p.Delete}
+	byMethod := map[string]*operation{
+		http.MethodGet: p.Get, http.MethodPut: p.Put, http.MethodPatch: p.Patch, http.MethodPost: p.Post, http.MethodDelete: p.Delete,
+	}
 	maps.DeleteFunc(byMethod, func(_ string, o *operation) bool { return o == nil })
 	return byMethod
 }
