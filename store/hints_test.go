@@ -20,6 +20,8 @@ import (
 func applyRandomEntries(t *testing.T, s *Store, upTo uint64, variant uint32) (found []Version) {
 	t.Helper()
 	for index := s.AppliedIndex() + 1; index <= upTo; index++ {
+		// The operations draw different amounts from r, so the keys need their own generator.
+		keys := rand.New(rand.NewPCG(2, index))
 		r := rand.New(rand.NewPCG(1, index))
 		b := s.Begin(index, 1)
 		b.SetLogEntry(0, variant)
@@ -29,7 +31,7 @@ func applyRandomEntries(t *testing.T, s *Store, upTo uint64, variant uint32) (fo
 			rev++
 			var v Version
 			var err error
-			switch key := numberedKey(r.IntN(2000)); (r.Uint32N(8) + variant) % 8 {
+			switch key := numberedKey(keys.IntN(2000)); (keys.Uint32N(8) + variant) % 8 {
 			case 0:
 				v, _, err = b.Delete(rev, key)
 			case 1:
