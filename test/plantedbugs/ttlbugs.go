@@ -9,9 +9,8 @@ var (
 var ttlBugs = []bug{
 	{"ttl-begins-at-logged-clock", "A TTL begins at the last reading in the log instead of the present, and expires early.",
 		ttlFloodSwarm, []edit{{"fsm", `
-			- r.clockMs = r.fsm.leases.Clock()
-			+ r.clockMs = r.fsm.leases.Clock()
-			+ if BUG { r.clockMs = max(r.clockMs, 501) - 500 }`}}},
+			  deadline := uint64(max(int64(r.clockMs)+leftMs, 1))
+			+ if BUG { deadline = max(deadline, 501) - 500 }`}}},
 	{"expiry-not-rechecked", "A key that got a new TTL after the leader had chosen it is deleted.",
 		expireKeysTest, []edit{{"fsm", `
 			  due := r.hasOwnExpiry(&v) && v.Expiry.DeadlineMs < r.clockMs
