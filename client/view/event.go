@@ -26,7 +26,7 @@ func NewEvent(e *client.Event, initial bool) Event {
 	return Event{
 		Type:     kind,
 		KeyValue: NewKeyValue(e.KV, !e.Deleted /* withValue */),
-		Prev:     OptionalKeyValue(e.Prev),
+		Prev:     PrevKeyValue(e.Prev),
 		Initial:  initial,
 		Expired:  e.Expired,
 	}

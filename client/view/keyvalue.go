@@ -73,6 +73,16 @@ func OptionalKeyValue(kv *client.KeyValue) *KeyValue {
 	return &out
 }
 
+// PrevKeyValue is OptionalKeyValue for a version that a write has replaced. It omits the remaining time, so that a retry of the
+// write has the same response.
+func PrevKeyValue(kv *client.KeyValue) *KeyValue {
+	out := OptionalKeyValue(kv)
+	if out != nil {
+		out.LeftMS = nil
+	}
+	return out
+}
+
 // TextOrNil returns a value as text, or nil if it is not UTF-8.
 func TextOrNil(value []byte) *string {
 	if !utf8.Valid(value) {

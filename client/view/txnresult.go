@@ -62,11 +62,11 @@ func NewTxnResult(res client.TxnResult, ops []Op) TxnResult {
 		case result.Err != nil:
 			converted.Error = result.Err.Error()
 		case op.Put != nil:
-			converted.Put = &PutResult{Prev: OptionalKeyValue(result.KV)}
+			converted.Put = &PutResult{Prev: PrevKeyValue(result.KV)}
 		case op.Get != nil:
 			converted.Get = &GetResult{KV: OptionalKeyValue(result.KV)}
 		case op.Delete != nil:
-			converted.Delete = &DeleteResult{Deleted: result.Count, Prev: OptionalKeyValue(result.KV)}
+			converted.Delete = &DeleteResult{Deleted: result.Count, Prev: PrevKeyValue(result.KV)}
 		case op.Range != nil:
 			converted.Range = &RangeResult{KVs: []KeyValue{}, Count: max(result.Count, uint64(len(result.KVs))), More: result.More}
 			for _, kv := range result.KVs {

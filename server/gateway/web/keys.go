@@ -301,7 +301,7 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 	}
 
 	c.Header().Set("ETag", formatETag(res.Revision))
-	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
+	return c.respond(view.PutResponse{Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
 }
 
 // resolveOutcomeTimeout bounds the attempt to determine the outcome of a write whose response was lost.
@@ -362,7 +362,7 @@ func deleteKey(ctx context.Context, c *call) error {
 		res = client.DeleteResult{Deleted: outcome.Deleted, Revision: outcome.Revision, Prev: outcome.Prev}
 	}
 
-	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.OptionalKeyValue(res.Prev)})
+	return c.respond(view.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: view.PrevKeyValue(res.Prev)})
 }
 
 // addToKey adds a number to a counter.

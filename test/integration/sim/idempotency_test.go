@@ -163,7 +163,16 @@ func TestIdempotentWrites(t *testing.T) {
 			noError(t, err)
 			leases, err := cl.Leases(t.Context())
 			noError(t, err)
-			return fmt.Sprint(page.KVs, len(leases))
+
+			// A TTL that is restarted gets a new revision. Its estimated end differs between reads.
+			for i, kv := range page.KVs {
+				if kv.Expiry != nil {
+					page.KVs[i].Expiry.At = time.Time{}
+				}
+			}
+			encoded, err := json.Marshal(page.KVs)
+			noError(t, err)
+			return fmt.Sprint(string(encoded), len(leases))
 		}
 		before := state()
 
