@@ -2,7 +2,7 @@ package main
 
 var (
 	expireKeysTest = testRun{pkg: "fsm", pattern: "^TestExpireKeys$"}
-	ttlFloodSwarm  = narrowSwarm("ttl-flood,no-faults", "expired .* early")
+	ttlFloodSwarm  = narrowSwarm("ttl-flood,no-faults", "violation: .*(reports the expiry|expired .* early)")
 )
 
 // ttlBugs are bugs in the TTLs of keys.
