@@ -235,6 +235,8 @@ PUT /keys/{key} prev
 GET /keys/{key}
 GET /keys/{key} stale=true
 POST /keys/{key}
+PATCH /keys/{key}
+PATCH /keys/{key} prev
 GET /keys
 GET /keys prefix
 GET /keys limit=1
