@@ -162,6 +162,7 @@ func (w *Backups) archivedState(ctx context.Context, m *archive.Manifest, change
 			ModRevision:    l.ModRevision,
 			Version:        l.Version,
 			Lease:          l.Lease,
+			Expiry:         l.Expiry,
 		})
 	}
 	return s, nil
@@ -255,7 +256,10 @@ func (w *Backups) compare(ctx context.Context, cl *client.Client, cluster string
 
 // firstDifference returns the first difference between the keys of an archive and of the cluster, or "".
 func firstDifference(archived, inCluster []client.KeyValue) string {
-	text := func(kv client.KeyValue) string { return fmt.Sprintf("%+v", kv) }
+	text := func(kv client.KeyValue) string {
+		kv.Expiry = nil // see sameTTL
+		return fmt.Sprintf("%+v", kv)
+	}
 	for i := range max(len(archived), len(inCluster)) {
 		switch {
 		case i >= len(inCluster) || (i < len(archived) && archived[i].Key < inCluster[i].Key):
@@ -264,9 +268,17 @@ func firstDifference(archived, inCluster []client.KeyValue) string {
 			return "only the cluster has " + text(inCluster[i])
 		case text(archived[i]) != text(inCluster[i]):
 			return fmt.Sprintf("the archive has %s, and the cluster %s", text(archived[i]), text(inCluster[i]))
+		case !sameTTL(archived[i].Expiry, inCluster[i].Expiry):
+			return fmt.Sprintf("the archive has the TTL %+v for %q, and the cluster %+v", archived[i].Expiry, archived[i].Key, inCluster[i].Expiry)
 		}
 	}
 	return ""
+}
+
+// sameTTL reports whether the TTL in an archive's line is the cluster's. A line has none if the key had a lease when it was
+// read, which a later read cannot tell. The swarm's restore feature checks the times of expiry.
+func sameTTL(archived, inCluster *client.Expiry) bool {
+	return archived == nil || (inCluster != nil && (inCluster.Leased || archived.TTL == inCluster.TTL))
 }
 
 // reportUnlessGap reports that a revision cannot be restored, unless this can be due to a gap that the follower has
