@@ -61,7 +61,7 @@ func (ttl ttlOption) applyPut(o *writeOptions) {
 // WithTTL makes the key expire after ttl, which must be between MinLeaseTTL and MaxLeaseTTL. Another put of the key
 // replaces the TTL, or clears it if it has none. WithTTL cannot be combined with WithLease.
 //
-// Reads report the remaining time in KeyValue.Expiry. The key also gets a lease ID, which works like that of a granted lease.
+// Reads report the remaining time in KeyValue.Expiry. The key also gets a lease ID, which works like any other lease ID.
 //
 // Below feature level 5, the TTL takes a separate request, and transactions with this option fail with ErrRefused.
 func WithTTL(ttl time.Duration) PutOption { return ttlOption(ttl) }

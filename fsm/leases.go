@@ -326,7 +326,7 @@ func (r *applier) checkLease(op *logpb.Put, o *Outcome) (bool, error) {
 	keySlot := slot.Of(op.Key)
 	ownsLease := r.ownsSlot(slot.OfLease(op.Lease))
 	if ownsLease && !r.fsm.leases.IsLive(op.Lease) {
-		// The ID may be that of a TTL. A key that keeps its own TTL needs no lease.
+		// The ID may belong to a TTL. A key that keeps its own TTL needs no lease.
 		v, found, err := r.batch.FindByLease(op.Lease)
 		if err != nil {
 			return false, err

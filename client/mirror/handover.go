@@ -89,7 +89,7 @@ func (h *handover) checkRenewals(ctx context.Context, c Cursor) error {
 // listSessions records the sessions that do not survive the promotion.
 func (h *handover) listSessions(ctx context.Context, c Cursor) error {
 	if c.Lease != "" {
-		// Short granted leases also serve as TTLs, such as that of a delayed message. A full leaseTTL outlasts them.
+		// Short granted leases also serve as TTLs, for example for delayed messages. A full leaseTTL outlasts them.
 		if _, err := h.target.KeepAlive(ctx, c.leaseID()); ignoreLeaseNotFound(err) != nil {
 			return err
 		}

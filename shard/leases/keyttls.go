@@ -37,7 +37,7 @@ func (l *Lessor) TTLOf(v *store.Version) (ttl KeyTTL, ok bool) {
 // LeftMs returns an upper bound on the time until the deadline of a version that was read from this replica.
 func (l *Lessor) LeftMs(e *store.Expiry) int64 { return fsm.LeftMs(e, l.timers.clock.estimateMs()) }
 
-// Find returns a lease of this shard. If the ID is that of a key's TTL, it describes the TTL as a lease, and returns the key.
+// Find returns a lease of this shard. If the ID belongs to a key's TTL, it describes the TTL as a lease, and returns the key.
 func (l *Lessor) Find(ctx context.Context, id uint64) (info lock.LeaseInfo, key []byte, found bool, err error) {
 	if info, granted := l.replica.Leases().Get(id); granted {
 		return info, nil, true, nil

@@ -31,7 +31,7 @@ type leaseNeed struct {
 	// The operation, if the current state may show that it needs less: see actualNeeds.
 	put    *kvdpb.PutOp
 	lockOp *kvdpb.LockOp
-	ttlID  uint64 // the lease ID that needs a lease if it is that of a key's TTL
+	ttlID  uint64 // the lease ID that needs a lease if it belongs to a key's TTL
 }
 
 // needOfGrant returns the need of a new lease without keys or locks.
@@ -47,7 +47,7 @@ func needOfKeyLease(key []byte) leaseNeed {
 	return need
 }
 
-// appendNeedOfLeaseID appends the need of using a lease ID for which the shard has no lease: it may be that of a key's TTL,
+// appendNeedOfLeaseID appends the need of using a lease ID for which the shard has no lease: it may belong to a key's TTL,
 // which then becomes a lease. put is the operation that uses it, if any.
 func (s *service) appendNeedOfLeaseID(needs []leaseNeed, id uint64, put *kvdpb.PutOp) []leaseNeed {
 	if r, local := s.replicaOfSlot(slot.OfLease(id)); id == 0 || !local || r.Leases().IsLive(id) {
