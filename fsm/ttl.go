@@ -49,7 +49,13 @@ func (r *applier) newExpiry(ttlMs uint64, leftMs int64, owner uint64) *store.Exp
 		r.firstDeadlineMs = deadline
 	}
 	r.ttlCount++
-	return &store.Expiry{TTLMs: max(ttlMs, uint64(max(leftMs, 1))), DeadlineMs: deadline, Owner: owner}
+
+	// The keys of an entry mostly have the same TTL, and can share its memory.
+	e := store.Expiry{TTLMs: max(ttlMs, uint64(max(leftMs, 1))), DeadlineMs: deadline, Owner: owner}
+	if r.lastExpiry == nil || *r.lastExpiry != e {
+		r.lastExpiry = new(e)
+	}
+	return r.lastExpiry
 }
 
 // validExpiry reports whether the entry can write a copied expiry, which may be nil. A leader that does not know the cluster's

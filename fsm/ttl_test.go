@@ -147,3 +147,15 @@ func TestKeptValuesAreBounded(t *testing.T) {
 		wantCode(t, outcomes[i], want)
 	}
 }
+
+// TestTTLIDsAfterRestart: the lease ID of a TTL is not used again, although the log that assigned it is gone.
+func TestTTLIDsAfterRestart(t *testing.T) {
+	m, first := newMachineWithTTL(t, "{a}1")
+	m.checkpoint()
+	m.crash()
+
+	m.wantOutcome(withTTL(put("{a}2", "1")), OK)
+	if second, _ := m.get("{a}2"); second.Lease <= first {
+		t.Errorf("got the lease ID %x after %x, want a higher one", second.Lease, first)
+	}
+}

@@ -76,6 +76,7 @@ type Leases struct {
 	attachments attachments
 
 	idsFromRevisions bool // set by the entry that is being applied
+	numberUnsaved    bool // lastNumber is above its record; see SaveNumber
 
 	mu          sync.RWMutex // guards the fields below and the leases
 	lastNumber  uint64       // sequence number in the id of the last granted lease
@@ -107,6 +108,7 @@ func (l *Leases) Load() error {
 	l.leasesByID = btree.Map[uint64, *lease]{}
 	l.ending = btree.Set[uint64]{}
 	l.lastNumber = 0
+	l.numberUnsaved = false
 	l.countByUser = make(map[uint64]int)
 	l.clockMs = 0
 	l.Ledger().reset()
@@ -196,6 +198,7 @@ func (l *Leases) Grant(ownerSlot uint16, pb *logpb.Lease, term uint64) (id uint6
 	}
 
 	id = l.NewID(ownerSlot, pb.Revision, term, pb.Copy)
+	l.SaveNumber()
 	l.GrantWithID(id, pb)
 	return id, true
 }
@@ -209,7 +212,7 @@ func (l *Leases) GrantWithID(id uint64, pb *logpb.Lease) {
 	l.save(id, granted)
 }
 
-// NewID returns an unused lease ID for a command at a revision.
+// NewID returns an unused lease ID for a command at a revision. The caller must call SaveNumber before the entry commits.
 //
 // A restore, a promotion and a recovery all continue at least a second above the revisions of the predecessor. Numbers that
 // follow revisions are therefore never reused, unless a shard sustains 256,000 grants per second. Copies are granted while
@@ -226,8 +229,18 @@ func (l *Leases) NewID(ownerSlot uint16, revision, term uint64, isCopy bool) uin
 			number++
 		}
 	}
-	l.setNumber(number)
+	l.lastNumber = number
+	l.numberUnsaved = true
 	return uint64(ownerSlot)<<slot.LeaseSlotShift | number
+}
+
+// SaveNumber records which IDs NewID has used. An entry with many TTLs thus writes that record only once.
+func (l *Leases) SaveNumber() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.numberUnsaved {
+		l.setNumber(l.lastNumber)
+	}
 }
 
 // SkipNumbers skips all numbers that may have been assigned to leases before the last recovery. epoch is the cluster map's
@@ -243,6 +256,7 @@ func (l *Leases) SkipNumbers(epoch uint64) {
 // setNumber sets the number of the last lease. The caller holds mu.
 func (l *Leases) setNumber(n uint64) {
 	l.lastNumber = n
+	l.numberUnsaved = false
 	l.records.Put(numberRecordKey, numberValue(n))
 }
 

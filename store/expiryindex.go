@@ -75,10 +75,17 @@ func verifyIndexEntry(k, v []byte) error {
 	return err
 }
 
-// memExpiries indexes the newest versions of a memtable that have a TTL.
+// memExpiries indexes the newest versions of a memtable that have a TTL. Most entries are appended to both trees, which takes
+// less time than an insertion into a large map.
 type memExpiries struct {
-	byDeadline *btree.BTreeG[dueEntry]
-	byLease    map[uint64]*keyEntry
+	byDeadline, byLease *btree.BTreeG[dueEntry]
+}
+
+func newMemExpiries() memExpiries {
+	byDeadline := func(a, b dueEntry) bool { return a.position.compare(b.position) < 0 }
+	byLease := func(a, b dueEntry) bool { return leaseOrder(a.position.Lease) < leaseOrder(b.position.Lease) }
+	options := btree.Options{NoLocks: true}
+	return memExpiries{btree.NewBTreeGOptions(byDeadline, options), btree.NewBTreeGOptions(byLease, options)}
 }
 
 type dueEntry struct {
@@ -99,20 +106,21 @@ func (m *memtable) indexExpiry(v *version) (size int64) {
 	defer m.mu.Unlock()
 	index := &m.expiries
 	if index.byLease == nil {
-		less := func(a, b dueEntry) bool { return a.position.compare(b.position) < 0 }
-		index.byDeadline = btree.NewBTreeGOptions(less, btree.Options{NoLocks: true})
-		index.byLease = make(map[uint64]*keyEntry)
+		*index = newMemExpiries()
 	}
 
 	if hadExpiry {
-		index.byDeadline.Delete(dueEntry{position: positionOf(&old.record)})
-		delete(index.byLease, old.lease)
+		replaced := dueEntry{position: positionOf(&old.record)}
+		index.byDeadline.Delete(replaced)
+		index.byLease.Delete(replaced)
 	}
 	if v.expiry == nil {
 		return 0
 	}
-	index.byDeadline.Load(dueEntry{positionOf(&v.record), v.entry})
-	index.byLease[v.lease] = v.entry
+
+	added := dueEntry{positionOf(&v.record), v.entry}
+	index.byDeadline.Load(added)
+	index.byLease.Load(added)
 	return int64(expiryOverhead + len(v.entry.key))
 }
 
@@ -127,15 +135,18 @@ func (m *memtable) scanDue(from DuePosition, yield func(DuePosition, []byte) boo
 
 // keyOfLease returns the key that a memtable lists under a lease ID, or nil.
 func (v *view) keyOfLease(lease uint64) []byte {
-	for _, m := range []*memtable{v.active, v.frozen} {
-		if m == nil {
-			continue
-		}
-		m.mu.RLock()
-		e := m.expiries.byLease[lease]
-		m.mu.RUnlock()
-		if e != nil {
-			return e.key
+	if key := v.active.keyOfLease(lease); key != nil || v.frozen == nil {
+		return key
+	}
+	return v.frozen.keyOfLease(lease)
+}
+
+func (m *memtable) keyOfLease(lease uint64) []byte {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if index := m.expiries.byLease; index != nil {
+		if e, found := index.Get(dueEntry{position: DuePosition{Lease: lease}}); found {
+			return e.entry.key
 		}
 	}
 	return nil

@@ -7,6 +7,10 @@ var (
 
 // ttlBugs are bugs in the TTLs of keys.
 var ttlBugs = []bug{
+	{"ttl-id-reused", "After a restart, a TTL gets the lease ID of another key.",
+		testRun{pkg: "fsm", pattern: "^TestTTLIDsAfterRestart$"}, []edit{{"lock", `
+			- l.numberUnsaved = true
+			+ l.numberUnsaved = !BUG`}}},
 	{"ttl-begins-at-logged-clock", "A TTL begins at the last reading in the log instead of the present, and expires early.",
 		ttlFloodSwarm, []edit{{"fsm", `
 			  deadline := uint64(max(int64(r.clockMs)+leftMs, 1))
