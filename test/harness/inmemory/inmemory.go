@@ -23,8 +23,8 @@ const minFree = 1 << 30
 // gcPercent makes garbage collection rare. The tests need little memory, and get a quarter faster.
 const gcPercent = 800
 
-// heapLimit keeps a test process within 4 GiB, although gcPercent lets the heap grow to nine times its live size.
-const heapLimit = 3 << 30
+// heapLimit keeps three test processes within 4 GiB together, although gcPercent lets a heap grow to nine times its live size.
+const heapLimit = 1 << 30
 
 // maxTempDirLength leaves room for a test's name and a Unix socket, whose whole path is limited to 103 bytes on macOS.
 // The default directory there has 49.
