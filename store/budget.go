@@ -259,6 +259,24 @@ func (b *MemoryBudget) underPressure() bool {
 	return b.memoryUse() > b.pressureThreshold()
 }
 
+// AdmitsOptionalWrites reports whether the node has memory for writes that can wait, without delaying any others. If not, it
+// requests a checkpoint. A nearly full disk always admits them, because the next checkpoint may depend on deletes.
+func (s *Store) AdmitsOptionalWrites() bool {
+	b := s.config.Budget
+	b.mu.Lock()
+	spare := b.memoryUse() <= b.limit.Load()/2
+	diskFull := b.lowSpace.Load() || slices.ContainsFunc(b.stores, func(s *Store) bool { return s.waitsForSpace.Load() })
+	b.mu.Unlock()
+	if spare || diskFull {
+		return true
+	}
+
+	if !b.hasCheckpointWork() {
+		b.requestLargestCheckpoint()
+	}
+	return false
+}
+
 // hasCheckpointWork reports whether a checkpoint runs, or an urgent one is needed.
 func (b *MemoryBudget) hasCheckpointWork() bool {
 	return len(b.checkpointToken) == 0 || b.urgentCallers.Load() > 0 || b.underPressure()

@@ -133,3 +133,23 @@ func TestIdleStoreFreesMemtable(t *testing.T) {
 		t.Error("the memtable is still reachable after its checkpoint, want it freed")
 	}
 }
+
+// TestOptionalWrites: writes that can wait get only the first half of the memory, unless the disk is nearly full.
+func TestOptionalWrites(t *testing.T) {
+	const node = 256 << 20
+	b := NewMemoryBudget(BudgetConfig{NodeBytes: node})
+	s := &Store{config: Config{Budget: b}}
+
+	b.addUsed(node / 2)
+	if !s.AdmitsOptionalWrites() {
+		t.Error("they are not admitted with half of the memory in use")
+	}
+	b.addUsed(1)
+	if s.AdmitsOptionalWrites() {
+		t.Error("they are admitted with more than half of the memory in use")
+	}
+	b.SetLowSpace(true)
+	if !s.AdmitsOptionalWrites() {
+		t.Error("they are not admitted on a nearly full disk")
+	}
+}

@@ -38,6 +38,7 @@ const (
 //     vote over these tags shows which keys cause the load.
 type slotLoad struct {
 	total     atomic.Uint64
+	commands  atomic.Uint64 // the part of total that is not reads
 	slots     atomic.Pointer[slotCounters]
 	wantedTag atomic.Uint32          // 1 + the slot whose tag should be captured, or 0 for none
 	tag       atomic.Pointer[[]byte] // the tag, once a key of that slot was counted
@@ -74,6 +75,7 @@ func (r *Replica) Load() float64 { return r.load.perSecond() }
 // countCommands counts proposed commands.
 func (l *slotLoad) countCommands(commands []*logpb.Command) {
 	l.total.Add(uint64(len(commands)))
+	l.commands.Add(uint64(len(commands)))
 	counters := l.slots.Load()
 	if counters == nil {
 		return

@@ -236,10 +236,13 @@ func measureExpiryBurst(ctx context.Context, o options, c *contender, t target) 
 	if _, err := measureCleanLoad(ctx, c, expiring, newKeysLoad("burst/", keys)); err != nil {
 		return nil, err
 	}
+
+	// A deadline is later than planned by the latency of its put. The samples must be last in the order of deadlines.
+	last := ttlTarget{t, func() time.Duration { return time.Until(due) + 2*time.Second }}
 	samples := make([]string, expirySamples)
 	for i := range samples {
 		samples[i] = fmt.Sprint("sample/", i)
-		if err := expiring.Put(ctx, samples[i], nil); err != nil {
+		if err := last.Put(ctx, samples[i], nil); err != nil {
 			return nil, err
 		}
 	}

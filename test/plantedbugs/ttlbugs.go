@@ -55,8 +55,12 @@ var ttlBugs = []bug{
 			+ if r.clock.now() < r.clockLogTime(nextMs) || BUG {`}}},
 	{"expiry-batch-fixed", "Expiry falls behind on slow disks, because its batches do not grow.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestExpiryOnSlowDisks$", wantMessage: "last key expired"}, []edit{{"shard/leases", `
-			  limit = max(commands*maxExpiredKeys, 2*int(r.written.Load()))
-			+ if BUG { limit = maxExpiredKeys }`}}},
+			  p.limit = max(size, p.entitlement())
+			+ if BUG { p.limit = maxExpiredKeys }`}}},
+	{"expiry-fills-memory", "Keys that are due at once are deleted until the node throttles all writes.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestExpiryLeavesMemory$", wantMessage: "expiry took"}, []edit{{"store", `
+			- if spare || diskFull {
+			+ if spare || diskFull || BUG {`}}},
 	{"ttl-index-keeps-replaced", "A checkpoint leaves the index entries of replaced TTLs behind.",
 		testRun{pkg: "store", pattern: "^TestExpiryIndex$"}, []edit{{"store", `
 			- w.removed = append(w.removed, DueKey{DuePosition: positionOf(old)})

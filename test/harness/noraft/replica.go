@@ -126,6 +126,9 @@ func (s *Shard) HasConflict(accesses ...conflict.Access) bool {
 // HasClientLatch returns false, because there are no clients.
 func (s *Shard) HasClientLatch(conflict.Access) bool { return false }
 
+// ClientCommands implements leases.Replica.
+func (s *Shard) ClientCommands() uint64 { return 0 }
+
 // ProposeInTurn waits until no prepared transaction conflicts with the accesses, and then proposes.
 func (s *Shard) ProposeInTurn(ctx context.Context, _ uint64, g *logpb.Group, accesses []conflict.Access) (*fsm.Outcome, error) {
 	if err := s.fsm.Intents().AwaitConflicting(ctx, accesses, 0); err != nil {

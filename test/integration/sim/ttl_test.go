@@ -347,3 +347,24 @@ func TestTTLKeysAtLeaseLimit(t *testing.T) {
 		}
 	})
 }
+
+// TestExpiryLeavesMemory: keys that are due at once do not fill the memory for writes, which would throttle all clients.
+func TestExpiryLeavesMemory(t *testing.T) {
+	const keys, ttl = 60_000, time.Minute
+	cfg := Config{Nodes: 1, Shards: 1, MaxMemory: 64 << 20, SyncDelay: time.Millisecond}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		putWithTTL(t, cl, "k/", keys, ttl)
+		time.Sleep(ttl - 10*time.Second)
+
+		var peak float64
+		for deadline := time.Now().Add(ttl); c.Metric("n1", "kvd_store_keys", "") > 100; time.Sleep(5 * time.Millisecond) {
+			if time.Now().After(deadline) {
+				t.Fatal("the keys have not expired")
+			}
+			peak = max(peak, c.Metric("n1", "kvd_store_memtable_share", ""))
+		}
+		if peak > 0.6 {
+			t.Errorf("expiry took %.0f%% of the memory for writes, want about half", 100*peak)
+		}
+	})
+}
