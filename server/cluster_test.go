@@ -97,6 +97,7 @@ func (c *cluster) config(name string) server.Config {
 		InitialCluster: c.peers,
 		Shards:         2,
 		Timing:         timing,
+		MaxMemory:      4 << 30, // the default would follow the heap limit of the tests
 		Version:        "test",
 		Listen:         c.listenOnHeldPort,
 	}
