@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/shard/meta"
 	"github.com/kvd-io/kvd/shard/raftlog"
 	"github.com/kvd-io/kvd/shard/replica"
+	"github.com/kvd-io/kvd/store"
 	"github.com/kvd-io/kvd/store/vfs"
 )
 
@@ -89,7 +90,8 @@ type directory struct {
 	fs              vfs.FS
 	path            string
 	lock            *os.File
-	identityAtStart identity // as of the start; except for ClusterID, the fields up to Plan never change
+	remover         store.Remover // for data files
+	identityAtStart identity      // as of the start; except for ClusterID, the fields up to Plan never change
 
 	mu       sync.Mutex               // guards changes of identity
 	identity atomic.Pointer[identity] // must not be modified
@@ -162,7 +164,10 @@ func explainLockError(path string, err error) error {
 	return fmt.Errorf("lock %s: %w: the file system must support locking: put the data directory on a local disk", path, err)
 }
 
-func (d *directory) close() error { return d.lock.Close() } // this unlocks the directory
+func (d *directory) close() error {
+	d.remover.Close()
+	return d.lock.Close() // this unlocks the directory
+}
 
 // checkForeign rejects a directory with files but no identity. They may belong to another application, and kvd could
 // corrupt them.

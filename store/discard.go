@@ -1,8 +1,14 @@
 package store
 
 import (
+	"errors"
 	"os"
+	"sync"
+	"sync/atomic"
 	"syscall"
+	"time"
+
+	"github.com/kvd-io/kvd/store/vfs"
 )
 
 // discardStepBytes is how much a replaced file is truncated at a time. While a file system frees hundreds of MiB in one
@@ -63,25 +69,73 @@ func (s *Store) discard(discarded discardedFile) {
 		case <-s.stop: // the operating system frees the rest when the handle is closed
 			return
 		}
-		info, err := discarded.handle.Stat()
 		// A broken file may stay mapped, and reading its truncated pages would crash.
-		if err != nil || discarded.file.isBroken() {
+		if discarded.file.isBroken() {
 			return
-		}
-		if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink > 0 {
-			return // the file has another name, such as a hard link in a copy of the directory
 		}
 
 		p := s.newPacer(neverUrgent)
-		size := info.Size()
-		for size > 0 && s.checkUsable() == nil {
-			size = max(0, size-discardStepBytes)
-			if discarded.handle.Truncate(size) != nil {
-				return // closing the handle frees the rest
-			}
+		truncateInSteps(discarded.handle, func() bool {
 			p.maybePause()
-		}
+			return s.checkUsable() == nil
+		})
 	})
+}
+
+// truncateInSteps frees an unlinked file for as long as proceed returns true. Closing the file frees the rest.
+func truncateInSteps(f *os.File, proceed func() bool) {
+	info, err := f.Stat()
+	if err != nil {
+		return
+	}
+	if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink > 0 {
+		return // the file has another name, such as a hard link in a copy of the directory
+	}
+
+	for size := info.Size(); size > 0 && proceed(); {
+		size = max(0, size-discardStepBytes)
+		if f.Truncate(size) != nil {
+			return
+		}
+	}
+}
+
+// Remover removes files that no store uses any more, and frees their space in the background. Its zero value is ready for use.
+type Remover struct {
+	closing atomic.Bool
+	freeing sync.WaitGroup
+}
+
+// removePauseFactor is the pause after a step of a Remover, as a multiple of the step's duration. It is below pauseFactor, because
+// the space may be needed for another replica.
+const removePauseFactor = 3
+
+// Remove is like FS.Remove. It must not be called after Close.
+func (r *Remover) Remove(files vfs.FS, path string) error {
+	f, err := files.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		return files.Remove(path)
+	}
+	if err := files.Remove(path); err != nil {
+		return errors.Join(err, f.Close())
+	}
+
+	r.freeing.Go(func() {
+		defer f.Close()
+		step := startStopwatch()
+		truncateInSteps(f, func() bool {
+			time.Sleep(min(removePauseFactor*step.elapsed(), time.Second))
+			step = startStopwatch()
+			return !r.closing.Load()
+		})
+	})
+	return nil
+}
+
+// Close frees the rest of the files at once.
+func (r *Remover) Close() {
+	r.closing.Store(true)
+	r.freeing.Wait()
 }
 
 // releaseMappedPages removes a file's pages from its memory maps, in steps. The maps stay valid: a reader gets the

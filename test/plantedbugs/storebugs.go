@@ -10,6 +10,14 @@ var storeBugs = []bug{
 		determinismTest, []edit{{"store", `
 			+ if BUG { s.dedupe.Reset() }
 			  s.release(old.active)`}}},
+	{"version-jump-skips", "A read at an old revision jumps over a version whose revision is out of order.",
+		testRun{pkg: "store", pattern: "^TestVisibleVersion$"}, []edit{{"store", `
+			- if older == nil || older.modRevision > v.modRevision {
+			+ if older == nil || older.modRevision > v.modRevision && !BUG {`}}},
+	{"removal-truncates-link", "Deleting a replica empties a hard link to its data file.",
+		testRun{pkg: "store", pattern: "^TestRemover$"}, []edit{{"store", `
+			- if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink > 0 {
+			+ if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink > 0 && !BUG {`}}},
 	{"leftovers-resurrected", "Keys that were deleted after a canceled copy return with the next one.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestCanceledCopyRestarts$", wantMessage: "the backup has"}, []edit{{"fsm", `
 			- if !state.Leftovers {
