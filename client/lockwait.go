@@ -15,12 +15,23 @@ import (
 // lockCall is a long-running RPC to node n, the leader of a lock's shard.
 type lockCall func(ctx context.Context, n *cluster.Node, lock kvdpb.LockClient, h *kvdpb.Header) (done bool, err error)
 
-// callLockLeader makes a long-running call to the leader of a lock's shard. If the leader changes or fails, it retries at
-// the next one, until the call is done or fails permanently.
+// callLockLeader is awaitOnLeader for a lock.
 func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall) error {
 	if err := checkKeyValue(name, nil /* value */); err != nil {
 		return err
 	}
+	return c.awaitOnLeader(ctx, slot.Of([]byte(name)),
+		func(ctx context.Context, n *cluster.Node, conn *grpc.ClientConn, h *kvdpb.Header) (bool, error) {
+			return call(ctx, n, kvdpb.NewLockClient(conn), h)
+		})
+}
+
+// longCall is a long-running RPC to node n, the leader of a shard.
+type longCall func(ctx context.Context, n *cluster.Node, conn *grpc.ClientConn, h *kvdpb.Header) (done bool, err error)
+
+// awaitOnLeader makes a long-running call to the leader of a slot's shard. If the leader changes or fails, it retries at
+// the next one, until the call is done or fails permanently.
+func (c *Client) awaitOnLeader(ctx context.Context, slotID uint16, call longCall) error {
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
@@ -41,14 +52,14 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 			retry.NoConnectTimeout = true
 		}
 		attemptStart = time.Now()
-		sh, rep, err := retry.Route(slot.Of([]byte(name)), nil /* pinned */)
+		sh, rep, err := retry.Route(slotID, nil /* pinned */)
 		if err != nil {
 			return err
 		}
 
 		done := false
 		err = c.waits.Run(ctx, sh, rep, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-			done, err = call(ctx, rep.Node, kvdpb.NewLockClient(conn), c.cluster.Header(sh.ID))
+			done, err = call(ctx, rep.Node, conn, c.cluster.Header(sh.ID))
 			return err
 		})
 		switch {

@@ -64,6 +64,9 @@ type Config struct {
 	// are readable. They must not block. May be nil.
 	OnLeaseClock func(ms uint64)
 	OnTTLs       func(count int, deadlineMs uint64)
+	// OnQueueChanges is called with the writes of an entry that can make messages available, once they are readable. It must not
+	// block. May be nil.
+	OnQueueChanges func([]QueueChange)
 	// OnLayoutChange is called when the shard has received or given up slots and readers can see that, or when a loaded
 	// state has slots that were moved. It must not block. May be nil.
 	OnLayoutChange func()
@@ -141,6 +144,9 @@ func New(cfg Config) *FSM {
 	}
 	if cfg.OnTTLs == nil {
 		cfg.OnTTLs = func(int, uint64) {}
+	}
+	if cfg.OnQueueChanges == nil {
+		cfg.OnQueueChanges = func([]QueueChange) {}
 	}
 	if cfg.OnLeaseEnd == nil {
 		cfg.OnLeaseEnd = func(uint64, bool) {}

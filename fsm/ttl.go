@@ -23,8 +23,8 @@ import (
 // No lease exists for the key's lease ID until a client renews it, revokes it, or attaches something to it. grantForKey then
 // grants that lease without writing the key, and the deadline no longer applies.
 
-// maxKeptValueBytes limits the values that one entry copies because its puts change only a TTL. Such puts are small, so an
-// entry could otherwise exceed any memory limit. The others are blocked, and retried in later entries.
+// maxKeptValueBytes limits the values that one entry copies for takes, and for puts that change only a TTL. These are small,
+// so an entry could otherwise exceed any memory limit. The others are blocked, and retried in later entries.
 const maxKeptValueBytes = 4 << 20
 
 // LeftMs returns the time until a TTL expires, at a reading of the lease clock. It is negative if the TTL has elapsed.
@@ -102,6 +102,7 @@ func (r *applier) expireKeys(op *logpb.ExpireKeys, o *Outcome) error {
 
 // expireKey is like deleteKey, but watches and the history show that the key has expired.
 func (r *applier) expireKey(rev uint64, key []byte) (prev store.Version, existed bool, err error) {
+	r.noteQueueKey(key, false /* exists */, false /* leased */)
 	prev, existed, err = r.batch.Expire(rev, key)
 	r.detachKey(&prev)
 	return prev, existed, err

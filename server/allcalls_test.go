@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/proto/slot"
 	"github.com/kvd-io/kvd/server"
 )
@@ -54,7 +55,7 @@ type testCaller struct {
 }
 
 func shopGrants(kinds ...kvdpb.Grant_Kind) (grants []*kvdpb.Grant) {
-	return grantsOn("shop/", kinds...)
+	return append(grantsOn("shop/", kinds...), grantsOn("queue/{shop}/", kinds...)...)
 }
 
 func grantsOn(prefix string, kinds ...kvdpb.Grant_Kind) (grants []*kvdpb.Grant) {
@@ -171,6 +172,16 @@ func startTestNodeAt(t *testing.T, clock func() time.Time) *testNode {
 	}
 	w.shard, w.lease = put.Header.Shard, w.grantLease()
 	return w
+}
+
+// pushMessage adds a message to the queue "shop", and returns that name.
+func (w *testNode) pushMessage() []byte {
+	w.t.Helper()
+	key := queue.PrefixOf("shop").Key(queue.Waiting, queue.Position(0, uint64(time.Now().UnixMicro()), 0))
+	if _, err := kvdpb.NewKVClient(w.conn).Put(w.loginContext("cart"), putReq(key, string(queue.Encode(0, nil)))); err != nil {
+		w.t.Fatal(err)
+	}
+	return []byte("shop")
 }
 
 // grantLease returns a new lease of cart, in the slot of shop/a.

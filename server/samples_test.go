@@ -205,6 +205,16 @@ var requestSamples = map[string][]sample{
 	kvdpb.Lock_Get_FullMethodName:     {newSample(needLock, "", &kvdpb.LockGetRequest{Name: sampleKey})},
 	kvdpb.Lock_List_FullMethodName:    {newShardSample(needLogin, "", func(h *kvdpb.Header) proto.Message { return &kvdpb.LockListRequest{Header: h} })},
 
+	kvdpb.Queue_Take_FullMethodName: {
+		newSample(needRead, "empty", &kvdpb.QueueTakeRequest{Queue: []byte("{shop}/empty"), Count: 1, HideMs: 60_000}),
+		{needs: needReadWrite, request: func(w *testNode) proto.Message {
+			return &kvdpb.QueueTakeRequest{Queue: w.pushMessage(), Count: 1, HideMs: 60_000}
+		}},
+	},
+	kvdpb.Queue_Await_FullMethodName: {{needs: needRead, request: func(w *testNode) proto.Message {
+		return &kvdpb.QueueAwaitRequest{Queue: w.pushMessage()}
+	}}},
+
 	kvdpb.Recovery_Inspect_FullMethodName: {newSample(needOperate, "", &kvdpb.InspectRequest{})},
 	kvdpb.Recovery_Plan_FullMethodName:    {newSample(needOperate, "", &kvdpb.PlanRequest{}).failsWith(kvdpb.Reason_REASON_REFUSED)},
 	kvdpb.Recovery_Recover_FullMethodName: {newSample(needOperate, "", &kvdpb.RecoverRequest{}).failsWith(kvdpb.Reason_REASON_REFUSED)},

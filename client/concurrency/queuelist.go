@@ -2,13 +2,11 @@ package concurrency
 
 import (
 	"context"
-	"regexp"
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
 )
-
-const queuesPrefix = "queue/"
 
 // maxUnrelated bounds how many keys Queues skips because they begin with queue/, but belong to no queue.
 const maxUnrelated = 100
@@ -16,10 +14,10 @@ const maxUnrelated = 100
 // Queues returns the names of up to limit non-empty queues in order, and whether there are more. Its cost does not depend
 // on the number of messages. It returns the same errors as client.Range.
 func Queues(ctx context.Context, c *client.Client, limit int) (names []string, more bool, err error) {
-	from := queuesPrefix
+	from := queue.Root
 	// Each read finds one queue or one unrelated key. The subtraction avoids overflow with a large limit.
 	for reads := 0; reads-maxUnrelated < limit; reads++ {
-		page, err := c.RangePage(ctx, client.Prefix(queuesPrefix), client.From(from), client.Limit(1), client.KeysOnly())
+		page, err := c.RangePage(ctx, client.Prefix(queue.Root), client.From(from), client.Limit(1), client.KeysOnly())
 		if err != nil || len(page.KVs) == 0 {
 			return names, false, err
 		}
@@ -39,16 +37,13 @@ func Queues(ctx context.Context, c *client.Client, limit int) (names []string, m
 	return names, true, nil
 }
 
-// queueKey matches the keys of queues. The first group is the prefix of the queue, whose name may contain '/'.
-var queueKey = regexp.MustCompile(`(?s)^(queue/.*\}.*/)(?:[rd]/[0-9][0-9a-f]{26}|t/[0-9a-f]+|p/[0-9a-f]+/[0-9][0-9a-f]{26}\.[0-9]+)$`)
-
 // queuePrefixOf returns the prefix of the queue to which a key belongs.
 func queuePrefixOf(key string) (prefix string, ok bool) {
-	parts := queueKey.FindStringSubmatch(key)
-	if parts == nil {
+	p, _, _, ok := queue.Split(key)
+	if !ok {
 		return "", false
 	}
-	return parts[1], true
+	return string(p), true
 }
 
 // QueueOf returns the name of the queue to which a key belongs.
@@ -59,7 +54,7 @@ func QueueOf(key string) (name string, ok bool) {
 
 // queueNameFromPrefix returns the name of the queue with a prefix.
 func queueNameFromPrefix(prefix string) string {
-	name := strings.TrimSuffix(strings.TrimPrefix(prefix, queuesPrefix), "/")
+	name := strings.TrimSuffix(strings.TrimPrefix(prefix, queue.Root), "/")
 	if inner := strings.TrimSuffix(strings.TrimPrefix(name, "{"), "}"); QueuePrefix(inner) == prefix {
 		return inner
 	}

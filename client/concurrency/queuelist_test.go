@@ -1,12 +1,16 @@
 package concurrency
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/kvd-io/kvd/proto/queue"
+)
 
 // TestQueueOf: QueueOf finds the name of the queue from any key, whatever characters the name has.
 func TestQueueOf(t *testing.T) {
 	const place = "90334546b5d20000000000a0001"
 	for _, name := range []string{"jobs", "jobs/resize", "a}b", "a{tag}/b", "größe", "/", "r/", "a}/p/9x", "a}/p/9/x", "{a}/p", "{a}/d/20", "a\nb"} {
-		for _, part := range []string{waitingPart + place, leasePart + "1f", takenPart + "1f/" + place + ".2", deadPart + place} {
+		for _, part := range []string{queue.Waiting + place, queue.Timers + "1f", queue.Taken + "1f/" + place + ".2", queue.Dead + place} {
 			if got, ok := QueueOf(QueuePrefix(name) + part); !ok || got != name {
 				t.Errorf("a key of %q with %s: got %q", name, part, got)
 			}

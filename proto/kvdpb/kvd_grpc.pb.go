@@ -1888,3 +1888,153 @@ var Lock_ServiceDesc = grpc.ServiceDesc{
 	},
 	Metadata: "kvdpb/kvd.proto",
 }
+
+const (
+	Queue_Take_FullMethodName  = "/kvd.v1.Queue/Take"
+	Queue_Await_FullMethodName = "/kvd.v1.Queue/Await"
+)
+
+// QueueClient is the client API for Queue service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Queue delivers the messages of queues. It requires feature level 6. Messages are pushed and acknowledged with
+// KV.Txn, so most clients use the Go package concurrency or the HTTP API instead.
+type QueueClient interface {
+	// Take delivers the next messages, and hides them from other consumers for a while.
+	Take(ctx context.Context, in *QueueTakeRequest, opts ...grpc.CallOption) (*QueueTakeResponse, error)
+	// Await blocks until a Take would probably get a message. Each new message wakes one caller.
+	Await(ctx context.Context, in *QueueAwaitRequest, opts ...grpc.CallOption) (*QueueAwaitResponse, error)
+}
+
+type queueClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewQueueClient(cc grpc.ClientConnInterface) QueueClient {
+	return &queueClient{cc}
+}
+
+func (c *queueClient) Take(ctx context.Context, in *QueueTakeRequest, opts ...grpc.CallOption) (*QueueTakeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(QueueTakeResponse)
+	err := c.cc.Invoke(ctx, Queue_Take_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *queueClient) Await(ctx context.Context, in *QueueAwaitRequest, opts ...grpc.CallOption) (*QueueAwaitResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(QueueAwaitResponse)
+	err := c.cc.Invoke(ctx, Queue_Await_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// QueueServer is the server API for Queue service.
+// All implementations must embed UnimplementedQueueServer
+// for forward compatibility.
+//
+// Queue delivers the messages of queues. It requires feature level 6. Messages are pushed and acknowledged with
+// KV.Txn, so most clients use the Go package concurrency or the HTTP API instead.
+type QueueServer interface {
+	// Take delivers the next messages, and hides them from other consumers for a while.
+	Take(context.Context, *QueueTakeRequest) (*QueueTakeResponse, error)
+	// Await blocks until a Take would probably get a message. Each new message wakes one caller.
+	Await(context.Context, *QueueAwaitRequest) (*QueueAwaitResponse, error)
+	mustEmbedUnimplementedQueueServer()
+}
+
+// UnimplementedQueueServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedQueueServer struct{}
+
+func (UnimplementedQueueServer) Take(context.Context, *QueueTakeRequest) (*QueueTakeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Take not implemented")
+}
+func (UnimplementedQueueServer) Await(context.Context, *QueueAwaitRequest) (*QueueAwaitResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Await not implemented")
+}
+func (UnimplementedQueueServer) mustEmbedUnimplementedQueueServer() {}
+func (UnimplementedQueueServer) testEmbeddedByValue()               {}
+
+// UnsafeQueueServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to QueueServer will
+// result in compilation errors.
+type UnsafeQueueServer interface {
+	mustEmbedUnimplementedQueueServer()
+}
+
+func RegisterQueueServer(s grpc.ServiceRegistrar, srv QueueServer) {
+	// If the following call panics, it indicates UnimplementedQueueServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Queue_ServiceDesc, srv)
+}
+
+func _Queue_Take_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(QueueTakeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServer).Take(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Queue_Take_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServer).Take(ctx, req.(*QueueTakeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Queue_Await_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(QueueAwaitRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServer).Await(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Queue_Await_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServer).Await(ctx, req.(*QueueAwaitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Queue_ServiceDesc is the grpc.ServiceDesc for Queue service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Queue_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "kvd.v1.Queue",
+	HandlerType: (*QueueServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Take",
+			Handler:    _Queue_Take_Handler,
+		},
+		{
+			MethodName: "Await",
+			Handler:    _Queue_Await_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "kvdpb/kvd.proto",
+}

@@ -42,6 +42,8 @@ const (
 	MaxLockOwnerBytes = 1 << 10
 	// MaxLockDelay is the maximum time that a lock can remain unavailable after its holder is lost.
 	MaxLockDelay = time.Hour
+	// MaxQueueNameBytes is the maximum size of a name in requests to the Queue service. It leaves space for the longest key.
+	MaxQueueNameBytes = MaxKeyBytes - 128
 	// MaxTxnFences is the maximum number of fences in a transaction.
 	MaxTxnFences = 256
 	// MaxMessageBytes is the maximum gRPC message size. It accommodates any request within the limits above.

@@ -87,6 +87,8 @@ func (l *slotLoad) countCommands(commands []*logpb.Command) {
 			l.countKey(counters, op.Put.Key)
 		case *logpb.Command_Delete:
 			l.countKey(counters, op.Delete.Key)
+		case *logpb.Command_Take:
+			l.countKey(counters, op.Take.Prefix)
 		case *logpb.Command_Txn:
 			// A transaction is one command, so attribute it to its first put.
 			if i := slices.IndexFunc(op.Txn.Then, func(w *logpb.Write) bool { return w.GetPut() != nil }); i >= 0 {

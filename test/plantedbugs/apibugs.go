@@ -50,9 +50,10 @@ var apiBugs = []bug{
 			+ if BUG { present = s.maxSentRevision }`}}},
 	// The release panics at this point. A panic does not count as a catch, so this bug returns an error.
 	{"queue-backlog-fails", "A priority queue cannot deliver once higher priorities fill the response.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestPriorityQueueBacklog$"}, []edit{{"client/concurrency", `
-			  rev, retry = res.Revision, false
-			+ for _, r := range res.Results { if BUG && r.More && len(r.KVs) == 0 { return nil, 0, client.ErrInternal } }`}}},
+		testRun{pkg: "test/integration/sim", pattern: "^TestPriorityQueueBacklog$"}, []edit{{"shard/queues", `
+			- if waiting.Full {
+			+ if BUG && waiting.Full { return 0, 0, context.Canceled }
+			+ if waiting.Full {`}}},
 	{"barrier-opens-for-one", "A canceled Enter misses a participant that has entered and left.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestCanceledEnterAfterOpening$"}, []edit{{"client/concurrency", `
 			+ if BUG {

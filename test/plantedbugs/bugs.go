@@ -488,9 +488,9 @@ var bugs = append([]bug{
 			- err = d.commit(ctx)
 			+ if !BUG { err = d.commit(ctx) }`}}},
 	{"restored-queue-keeps-taken", "Messages that were taken at the time of a backup are never delivered after its restore.",
-		testRun{pkg: "test/integration/client", pattern: "^TestQueueAfterRestore$"}, []edit{{"client/concurrency", `
-			- lives[last] = kv.Lease != 0
-			+ lives[last] = kv.Lease != 0 || BUG`}}},
+		testRun{pkg: "test/integration/client", pattern: "^TestQueueAfterRestore$"}, []edit{{"proto/queue", `
+			- running[last] = e.Lease != 0
+			+ running[last] = e.Lease != 0 || BUG`}}},
 	{"mirror-forgets-partial-write", "A mirror that was stopped within a transaction reports that its target is complete before that has the rest.",
 		testRun{pkg: "client/mirror", pattern: "^TestStoppedWithinTxn$"}, []edit{{"client/mirror", `
 			- c.Consistent = c.State == StateFollowing && c.PartialTo == 0
@@ -541,6 +541,6 @@ var bugs = append([]bug{
 			  case <-ctx.Done():
 			+ if BUG { return io.EOF }`}}},
 }, slices.Concat(
-	txnBugs, readBugs, roundBugs, leaseBugs, ttlBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
+	txnBugs, readBugs, roundBugs, leaseBugs, ttlBugs, queueBugs, storeBugs, repairBugs, slowDiskBugs, slowNodeBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs,
 )...)

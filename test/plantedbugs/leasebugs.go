@@ -92,15 +92,4 @@ var leaseBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestSessionLost$"}, []edit{{"client/concurrency", `
 			+ if BUG { return sent.Add(4 * s.ttl) }
 			  return sent.Add(s.ttl - s.ttl/marginFraction)`}}},
-	{"message-not-renewed", "A consumer believes that it has renewed its message, but has not.",
-		narrowSwarm("queues", "violation: .*message"), []edit{{"client/concurrency", `
-			- ttl, err := cl.KeepAlive(ctx, res.Results[0].KV.Lease)
-			+ ttl, err := q.visibility, error(nil)
-			+ if !BUG { ttl, err = cl.KeepAlive(ctx, res.Results[0].KV.Lease) }`}}},
-	{"message-taken-twice", "Another consumer gets a message immediately, although it was already taken.",
-		narrowSwarm("queues", "violation: .*message"), []edit{{"client/concurrency", `
-			- case lease != before && !lives[lease]:
-			+ case lease != before && (!lives[lease] || BUG):`}, {"client/concurrency", `
-			- if !ended[c.expiredBucket] {
-			+ if !ended[c.expiredBucket] && !BUG {`}}},
 }

@@ -24,7 +24,7 @@ var restoreBugs = []bug{
 			+ if w.manifest.Format < expiryFormat || BUG {`}}},
 	{"lost-timer-delivers", "A delayed message is delivered early because its timer is missing.",
 		testRun{pkg: "test/integration/client", pattern: "^TestDelayedMessageWithoutTimer$", wantMessage: "the message came after"},
-		[]edit{{"client/concurrency", `
-			- if left <= maxDueAhead {
-			+ if left <= maxDueAhead || BUG {`}}},
+		[]edit{{"proto/queue", `
+			- return left, left > maxDueAhead
+			+ return left, left > maxDueAhead && !BUG`}}},
 }

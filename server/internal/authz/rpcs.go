@@ -72,6 +72,9 @@ var rpcs = map[string]rpc{
 	kvdpb.Lock_Get_FullMethodName:     {audit.LevelAll, onlyReads},
 	kvdpb.Lock_List_FullMethodName:    {audit.LevelAll, onlyReads},
 
+	kvdpb.Queue_Take_FullMethodName:  {audit.LevelWrite, mayChange},
+	kvdpb.Queue_Await_FullMethodName: {audit.LevelAll, onlyReads},
+
 	kvdpb.Recovery_Inspect_FullMethodName: {audit.LevelAdmin, onlyReads},
 	kvdpb.Recovery_Plan_FullMethodName:    {audit.LevelAdmin, onlyReads},
 	kvdpb.Recovery_Recover_FullMethodName: {audit.LevelAdmin, mayChange},

@@ -75,6 +75,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		{kvdpb.Cluster_ServiceDesc, ""},
 		{kvdpb.Lease_ServiceDesc, "Lease."},
 		{kvdpb.Lock_ServiceDesc, "Lock."},
+		{kvdpb.Queue_ServiceDesc, "Queue."},
 		{kvdpb.Recovery_ServiceDesc, "Recovery."},
 		{kvdpb.Access_ServiceDesc, "Access."},
 		{kvdpb.Backup_ServiceDesc, "Backup."},
@@ -89,13 +90,14 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 
 	// These calls have no meaningful duration. Batch streams and watches last as long as their
-	// clients, and a wait for a lock depends on its holder. The messages of Batch are measured
+	// clients, and a wait depends on other clients. The messages of Batch are measured
 	// one by one.
 	for _, name := range []string{
 		kvdpb.KV_Batch_FullMethodName,
 		kvdpb.KV_Watch_FullMethodName,
 		kvdpb.Lock_Await_FullMethodName,
 		kvdpb.Lock_Observe_FullMethodName,
+		kvdpb.Queue_Await_FullMethodName,
 	} {
 		delete(m.histogramsByMethod, name)
 	}

@@ -75,6 +75,7 @@ func New(cfg Config) *Server {
 	kvdpb.RegisterKVServer(registrar, &kvService{service: svc})
 	kvdpb.RegisterLeaseServer(registrar, &leaseService{service: svc})
 	kvdpb.RegisterLockServer(registrar, &lockService{service: svc})
+	kvdpb.RegisterQueueServer(registrar, &queueService{service: svc})
 	kvdpb.RegisterClusterServer(registrar, s.cluster)
 	kvdpb.RegisterBackupServer(registrar, &backupService{service: svc})
 	kvdpb.RegisterRecoveryServer(registrar, &recoveryService{service: svc})

@@ -159,17 +159,18 @@ func sizeOf(message any) int {
 	return 0
 }
 
-// isMeasured reports whether the latency of a method reflects the node's performance. Lock.Await does not, because it
-// depends on the lock's holder.
+// isMeasured reports whether the latency of a method reflects the node's performance. That is not so for a wait, which
+// depends on other clients.
 func isMeasured(method string) bool {
 	services := []string{
 		kvdpb.KV_ServiceDesc.ServiceName,
 		kvdpb.Lease_ServiceDesc.ServiceName,
 		kvdpb.Lock_ServiceDesc.ServiceName,
+		kvdpb.Queue_ServiceDesc.ServiceName,
 	}
 	for _, service := range services {
 		if strings.HasPrefix(method, "/"+service+"/") {
-			return method != kvdpb.Lock_Await_FullMethodName
+			return method != kvdpb.Lock_Await_FullMethodName && method != kvdpb.Queue_Await_FullMethodName
 		}
 	}
 	return false

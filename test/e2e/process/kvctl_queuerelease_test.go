@@ -1,0 +1,41 @@
+package process
+
+import (
+	"fmt"
+	"path/filepath"
+	"testing"
+
+	"github.com/kvd-io/kvd/test/harness/cluster"
+)
+
+// TestQueueSharedWithRelease: consumers of the first release and of this one respect each other's visibility timeouts, redeliver
+// each other's messages, and acknowledge each other's deliveries.
+func TestQueueSharedWithRelease(t *testing.T) {
+	t.Parallel()
+	current := newKvctl(t, cluster.Start(t, cluster.Options{}).Endpoints()...)
+	released := &kvctl{binary: filepath.Join(filepath.Dir(cluster.BuildFirstRelease(t)), "kvctl"), env: current.env}
+	pop := func(k *kvctl, visibility, wantValue string, wantAttempts int) (id string) {
+		t.Helper()
+		m := k.runJSON(t, "queue", "pop", "jobs", "--visibility", visibility, "--wait", "1m")
+		if m["value"] != wantValue || fmt.Sprint(m["attempts"]) != fmt.Sprint(wantAttempts) {
+			t.Fatalf("got %v, want the value %s at attempt %d", m, wantValue, wantAttempts)
+		}
+		return fmt.Sprint(m["id"])
+	}
+
+	const a, b, c = "YQ==", "Yg==", "Yw=="
+	released.runOK(t, "queue", "push", "jobs", "a")
+	current.runOK(t, "queue", "push", "jobs", "b")
+	first, second := pop(current, "1h", a, 1), pop(released, "1h", b, 1)
+	released.runOK(t, "queue", "ack", "jobs", first)
+	current.runOK(t, "queue", "ack", "jobs", second)
+
+	current.runOK(t, "queue", "push", "jobs", "c")
+	pop(current, "4s", c, 1)
+	pop(released, "4s", c, 2)
+	current.runOK(t, "queue", "ack", "jobs", pop(current, "1h", c, 3))
+
+	if depth := current.runJSON(t, "queue", "depth", "jobs"); fmt.Sprint(depth["waiting"]) != "0" || fmt.Sprint(depth["taken"]) != "0" {
+		t.Errorf("got the depth %v, want an empty queue", depth)
+	}
+}
