@@ -17,8 +17,10 @@ const (
 
 	// cpuPauseFactor is the pause after a batch, as a multiple of the time that it has waited for a processor.
 	cpuPauseFactor = 2
-	// memoryPollInterval is how often a pass checks whether a checkpoint has freed enough memory.
-	memoryPollInterval = 10 * time.Millisecond
+	// maxBatchPause limits any pause, so that neither a slow commit nor the writes to other shards can suspend expiry.
+	maxBatchPause = 100 * time.Millisecond
+	// pausePollInterval is how often a pause checks whether it can end.
+	pausePollInterval = 10 * time.Millisecond
 )
 
 // expiryPace sizes and spaces the batches of a pass. Expiry is entitled to as many deletes as clients make writes, and to two
@@ -55,9 +57,16 @@ func (p *expiryPace) awaitNextBatch(ctx context.Context) {
 	p.commitLatency = min(cmp.Or(p.commitLatency, latency), latency)
 	size := min(max(int(p.commitLatency.Milliseconds())*keysPerMillisecond, minBatchKeys), maxBatchKeys)
 
-	pause := cpuPauseFactor * (latency - p.commitLatency)
-	for p.entitlement() < size && notify.Pause(ctx, pause) == nil && !p.expirer.replica.Store().AdmitsOptionalWrites() {
-		pause = memoryPollInterval
+	cpuPause := cpuPauseFactor * (latency - p.commitLatency)
+	for paused := time.Duration(0); paused < maxBatchPause && p.entitlement() < size && ctx.Err() == nil; {
+		step := pausePollInterval
+		if paused < cpuPause {
+			step = min(step, cpuPause-paused)
+		} else if p.expirer.replica.Store().AdmitsOptionalWrites() {
+			break
+		}
+		_ = notify.Pause(ctx, step)
+		paused += step
 	}
 	p.limit = max(size, p.entitlement())
 }
