@@ -30,7 +30,11 @@ func newMachineWithTaken(t *testing.T) (m *machine, bucket, key string) {
 
 func (m *machine) wantTaken(c *logpb.Command, want uint32) {
 	m.t.Helper()
-	if got := m.wantOutcome(c, OK).DeletedCount; got != want {
+	code := OK
+	if want == 0 {
+		code = ElseExecuted
+	}
+	if got := m.wantOutcome(c, code).DeletedCount; got != want {
 		m.t.Errorf("got %d messages, want %d", got, want)
 	}
 }

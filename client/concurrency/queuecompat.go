@@ -3,7 +3,6 @@ package concurrency
 import (
 	"context"
 	"errors"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -132,20 +131,19 @@ func (c *compatConsumer) find(ctx context.Context, count int) ([]queue.Message, 
 
 // scan returns buckets whose visibility timeout has expired, and enqueues the first delayed messages that are due.
 func (c *compatConsumer) scan(ctx context.Context, revision uint64) (expired []string, err error) {
-	ended, err := c.prefix.EndedBuckets(c.reader(ctx), time.Now())
-	if len(ended) > 0 || err != nil {
+	ended, err := c.prefix.EndedBuckets(c.reader(ctx), time.Now(), queue.MaxBatch)
+	if len(ended.Expired)+len(ended.Delayed) > 0 || err != nil {
 		c.forceScan() // there may be more
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	firstDelayed, _ := slices.BinarySearch(ended, queue.Delayed)
-	due, err := c.restartTimers(ctx, ended[firstDelayed:])
+	due, err := c.restartTimers(ctx, ended.Delayed)
 	if err != nil {
 		return nil, err
 	}
-	return ended[:firstDelayed], c.enqueueDue(ctx, due, revision)
+	return ended.Expired, c.enqueueDue(ctx, due, revision)
 }
 
 func (c *compatConsumer) forceScan() {
