@@ -46,6 +46,8 @@ type swarm struct {
 	copying chan string   // offers the name of a node while it copies slots
 	copied  sync.Map      // names of the nodes that have copied slots since their last decision
 
+	ttlElapses sync.Map // by value: when the TTL of a put elapses at the earliest
+
 	// slowWork names the workloads whose requests may be more than quietTime apart.
 	slowWork []string
 	// abandonsHolds is set by features that leave history holds to expire. See checkNoHolds.

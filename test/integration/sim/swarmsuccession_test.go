@@ -37,13 +37,16 @@ type observedState struct {
 	revision uint64
 	keys     map[string]client.KeyValue
 	expiries map[string]time.Time
-	access   client.Access
-	quotas   []client.Quota
+	// elapses has the time before which the TTL of a key has not elapsed, if it was never renewed. The source's countdown stops
+	// during outages, so it may keep the key for longer than a successor does.
+	elapses map[string]time.Time
+	access  client.Access
+	quotas  []client.Quota
 }
 
 // observe reads the state of a cluster. It includes leased keys only under ttlPrefix: others may expire at any time.
 func (s *swarm) observe(ctx context.Context, cl *client.Client, ttlPrefix string, opts ...client.RangeOption) observedState {
-	state := observedState{keys: map[string]client.KeyValue{}, expiries: map[string]time.Time{}}
+	state := observedState{keys: map[string]client.KeyValue{}, expiries: map[string]time.Time{}, elapses: map[string]time.Time{}}
 	hold, err := cl.Admin().HoldHistory(ctx)
 	noError(s.t, err)
 	defer func() { s.report(hold.Close(ctx)) }()
@@ -60,6 +63,9 @@ func (s *swarm) observe(ctx context.Context, cl *client.Client, ttlPrefix string
 			info, err := cl.Admin().LeaseTTL(ctx, kv.Lease)
 			s.report(err)
 			state.expiries[kv.Key] = time.Now().Add(info.Left)
+		}
+		if at, known := s.ttlElapses.Load(string(kv.Value)); known && kv.Expiry != nil && !kv.Expiry.Leased {
+			state.elapses[kv.Key] = at.(time.Time)
 		}
 	}
 
@@ -79,12 +85,14 @@ func (want observedState) compareKeys(got observedState, keepsRevisions bool) er
 	for key, original := range want.keys {
 		kv := got.keys[key]
 		late := got.expiries[key].Sub(want.expiries[key])
+		elapses, known := want.elapses[key]
+		fullTTL := known && !got.expiries[key].Before(elapses)
 		switch {
 		case string(kv.Value) != string(original.Value), kv.Version != original.Version:
 			return fmt.Errorf("the successor has %q=%.40q in version %d, want %.40q in %d", key, kv.Value, kv.Version, original.Value, original.Version)
 		case keepsRevisions && original.Lease == 0 && (kv.ModRevision != original.ModRevision || kv.CreateRevision != original.CreateRevision):
 			return fmt.Errorf("the successor has %q at revision %d, want %d", key, kv.ModRevision, original.ModRevision)
-		case late < -5*time.Second, late > time.Minute:
+		case late < -5*time.Second && !fullTTL, late > time.Minute:
 			return fmt.Errorf("%q expires at %v in the successor, want %v", key, got.expiries[key], want.expiries[key])
 		}
 	}
@@ -118,7 +126,9 @@ func (s *swarm) changeTTLKey(ctx context.Context, cl *client.Client, prefix stri
 			_, _ = cl.KeepAlive(ctx, kv.Lease)
 		}
 	default:
-		_, _ = cl.Put(ctx, key, fmt.Append(nil, rng.Uint32()), client.WithTTL(month+durationBelow(rng, month)))
+		value, ttl := fmt.Sprint(rng.Uint32()), month+durationBelow(rng, month)
+		s.ttlElapses.Store(value, time.Now().Add(ttl).Truncate(time.Millisecond))
+		_, _ = cl.Put(ctx, key, []byte(value), client.WithTTL(ttl))
 	}
 }
 
