@@ -321,7 +321,7 @@ func TestWhatIsNotUnderstoodStopsTheReplica(t *testing.T) {
 		"damaged":                  {corrupt, ErrChecksum},
 		"another format":           {append([]byte{9}, valid[1:]...), ErrFormat},
 		"no message":               {addEntryHeader([]byte{0xff}), ErrFormat},
-		"unknown operation":        {inCommand(message(18, nil)), ErrNewerVersion},
+		"unknown operation":        {inCommand(message(19, nil)), ErrNewerVersion},
 		"unknown field of copy":    {inCommand(message(15, unknownField(99))), ErrNewerVersion},
 		"taken without a decision": {inCommand(message(7, message(10, nil))), ErrMalformed},
 		"no operation":             {inCommand(nil), ErrMalformed},

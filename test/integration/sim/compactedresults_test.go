@@ -7,6 +7,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // withCompactedResult runs a write from the host "worker" on the node n1. It drops the response, and compacts the history
@@ -28,7 +29,14 @@ func withCompactedResult(t *testing.T, c *Cluster, admin *client.Client, write f
 
 // TestQueueResultsCompacted: Ack and DropDead do not report a message as missing if they have deleted it.
 func TestQueueResultsCompacted(t *testing.T) {
-	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+	// Below level.QueueTake, Renew moves the message, so the ack deletes it with a second write, whose result is not lost.
+	testQueueResultsCompacted(t, level.QueueTake-1, nil)
+	testQueueResultsCompacted(t, level.Newest, client.ErrAnswerLost)
+}
+
+func testQueueResultsCompacted(t *testing.T, featureLevel uint32, wantAfterRenew error) {
+	cfg := Config{Nodes: 1, Shards: 1, BootstrapLevel: &featureLevel}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
 		ctx, s := t.Context(), openSession(t, c.Connect("worker", client.Config{}))
 		defer s.Close(ctx)
 		q := s.Queue("jobs", concurrency.MaxAttempts(1))
@@ -47,7 +55,9 @@ func TestQueueResultsCompacted(t *testing.T) {
 
 		id = deliver()
 		noError(t, q.Renew(ctx, id))
-		noError(t, withCompactedResult(t, c, cl, ack))
+		if err := withCompactedResult(t, c, cl, ack); !errors.Is(err, wantAfterRenew) {
+			t.Errorf("Ack after Renew: got %v, want %v", err, wantAfterRenew)
+		}
 
 		noError(t, q.Nack(ctx, deliver()))
 		dead, err := q.Dead(ctx, 1)
