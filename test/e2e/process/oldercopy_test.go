@@ -1,6 +1,7 @@
 package process
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -23,6 +24,10 @@ func TestRestoredDataDir(t *testing.T) {
 		c.WaitHealthy(startTimeout)
 	}
 
+	// Without a deadline, the client's default timeout would apply, which a busy disk can exceed.
+	ctx, cancel := context.WithTimeout(t.Context(), 10*startTimeout)
+	defer cancel()
+
 	const keys = 2000
 	forEachKey := func(do func(key string) error) {
 		t.Helper()
@@ -36,7 +41,7 @@ func TestRestoredDataDir(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	put := func(key string) error { _, err := cl.Put(t.Context(), key, []byte("v")); return err }
+	put := func(key string) error { _, err := cl.Put(ctx, key, []byte("v")); return err }
 
 	forEachKey(put)
 	c.Stop(0)
@@ -73,12 +78,12 @@ func TestRestoredDataDir(t *testing.T) {
 
 	start()
 	cl = c.Client() // the first client has seen revisions that are lost
-	forEachKey(func(key string) error { _, err := cl.Delete(t.Context(), key); return err })
+	forEachKey(func(key string) error { _, err := cl.Delete(ctx, key); return err })
 	forEachKey(put)
 	c.Kill(0)
 	start()
 	forEachKey(func(key string) error {
-		kv, err := cl.Get(t.Context(), key)
+		kv, err := cl.Get(ctx, key)
 		if err == nil && kv.Version != 1 {
 			err = fmt.Errorf("%s has version %d after a deletion and a put", key, kv.Version)
 		}

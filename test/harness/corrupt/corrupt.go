@@ -42,14 +42,26 @@ func Read(path string) (Image, error) {
 	}
 	defer f.Close()
 
+	// A running node may commit meanwhile, and then reuse pages. The image is consistent if its meta pages are still current.
+	var image Image
 	metas := make(Image, 2*os.Getpagesize())
-	if _, err := f.ReadAt(metas, 0); err != nil {
-		return nil, err
+	for {
+		if _, err := f.ReadAt(metas, 0); err != nil {
+			return nil, err
+		}
+		if bytes.HasPrefix(image, metas) && len(image) == metas.size() {
+			return image, nil
+		}
+
+		image = make(Image, metas.size())
+		if _, err := f.ReadAt(image, 0); err != nil {
+			return nil, err
+		}
 	}
-	image := make(Image, metas.metaField(pagesOffset)*metas.pageSize())
-	_, err = f.ReadAt(image, 0)
-	return image, err
 }
+
+// size returns the length of the file according to its meta pages.
+func (m Image) size() int { return m.metaField(pagesOffset) * m.pageSize() }
 
 func (m Image) pageSize() int { return int(binary.NativeEndian.Uint32(m[pageSizeOffset:])) }
 
