@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/test/harness/check"
 )
@@ -152,7 +153,9 @@ func TestIdempotentWrites(t *testing.T) {
 		}
 		write(200, "POST queues/q/"+pop()+"/nack")
 		write(200, "POST queues/q/"+pop()+"/nack?delay=1h")
-		write(200, "POST queues/q/"+pop()+"/renew?visibility=1h")
+		renewed := pop()
+		write(200, "POST queues/q/"+renewed+"/renew?visibility=1h")
+		renewedTimer, _ := queue.PrefixOf("q").OwnTimer(renewed)
 		write(200, "DELETE queues/q/"+pop())
 		write(200, "POST queues/q/dead/"+kill()+"/retry")
 		write(200, "DELETE queues/q/dead/"+kill())
@@ -168,6 +171,9 @@ func TestIdempotentWrites(t *testing.T) {
 			for i, kv := range page.KVs {
 				if kv.Expiry != nil {
 					page.KVs[i].Expiry.At = time.Time{}
+				}
+				if kv.Key == renewedTimer { // a retried renewal is executed again
+					page.KVs[i] = client.KeyValue{Key: kv.Key, CreateRevision: kv.CreateRevision, Expiry: kv.Expiry}
 				}
 			}
 			encoded, err := json.Marshal(page.KVs)
