@@ -29,7 +29,7 @@ const (
 type expiryPace struct {
 	expirer *expirer
 	limit   int // keys in the next batch
-	// commitLatency is that of the fastest batch. Slower ones have waited for a processor, which larger batches would make worse.
+	// commitLatency is the fastest batch's latency. Slower batches have waited for a CPU, which larger ones would make worse.
 	commitLatency time.Duration
 
 	began          time.Time // of the last batch
