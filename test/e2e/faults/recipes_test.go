@@ -55,7 +55,7 @@ func (g *localClients) startBackups(r *round, work *workload.Registers, lists *w
 		Registers:   work,
 		Lists:       lists,
 		Pause:       2 * time.Second,
-		CallTimeout: maxRecoveryTime / 2, // a backup makes many requests in a row, and the host may be busy
+		CallTimeout: 5 * time.Second,
 		FullDisks:   g.x.disks != nil,
 	}
 	g.backups.Bank, g.backups.Rooms = g.work.CheckableAnytime()
