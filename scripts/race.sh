@@ -7,9 +7,6 @@ cd "$(dirname "$0")/.."
 # The detector multiplies memory use. GOGC therefore overrides the tests' high setting, and only two packages run at a time.
 export CGO_ENABLED=1 GOGC=100
 race=(go test -race -p 2 -short -timeout "${TEST_TIMEOUT:-60m}")
-# Tests in virtual time use one CPU: the timers of a bubble share one race detector context (runtime.timer.unlockAndRun,
-# Go 1.26), and running two concurrently crashes it. Parallel tests would then only add to the memory use.
-serial=(-cpu 1 -parallel 1)
 
 # The first pattern has the packages without concurrency of their own, and the second those that get their own part.
 packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}} {{.TestImports}} {{.XTestImports}}{{end}}' ./... |
@@ -23,12 +20,14 @@ virtual_time=$(awk '/testing\/synctest/ {print $1}' <<<"$packages")
 simulator() {
 	local half='^Test[F-M]' bulky='^$'
 	[ -z "${SHORT:-}" ] || bulky='^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$'
-	printf '%s\n' "-run $half -skip $bulky" "-skip $half|$bulky" | xargs -P 2 -L 1 "${race[@]}" "${serial[@]}" ./test/integration/sim
+	printf '%s\n' "-run $half -skip $bulky" "-skip $half|$bulky" | xargs -P 2 -L 1 "${race[@]}" -cpu 1 ./test/integration/sim
 }
 
 step real-time "${race[@]}" $real_time
 # The detector slows the clients of the fault tests, so these run two at a time, and alongside no other package.
 step processes "${race[@]}" -parallel 2 ./test/e2e/faults
-step virtual-time "${race[@]}" "${serial[@]}" $virtual_time
+# Tests in virtual time use one CPU: the timers of a bubble share one race detector context (runtime.timer.unlockAndRun,
+# Go 1.26), and running two concurrently crashes it.
+step virtual-time "${race[@]}" -cpu 1 $virtual_time
 step simulator simulator
 finish
