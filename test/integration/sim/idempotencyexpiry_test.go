@@ -58,27 +58,33 @@ func testKeyDroppedBeforeMove(t *testing.T, compact bool) {
 
 // TestIdempotencyKeyExpiresDuringWait: a wait that outlasts its key ends normally, and leaves no ticket behind.
 func TestIdempotencyKeyExpiresDuringWait(t *testing.T) {
+	// Each request gets its own cluster, because an overflow drops only the oldest keys.
+	t.Run("lock", func(t *testing.T) { testKeyExpiresDuringWait(t, "POST locks/l?ttl=1h&wait=80s", http.StatusConflict) })
+	t.Run("idle queue", func(t *testing.T) { testKeyExpiresDuringWait(t, "POST queues/idle/pop?wait=80s", http.StatusNoContent) })
+	t.Run("busy queue", func(t *testing.T) { testKeyExpiresDuringWait(t, "POST queues/busy/pop?wait=80s", http.StatusNoContent) })
+}
+
+func testKeyExpiresDuringWait(t *testing.T, line string, want int) {
 	withFewDedupeRecords(t, func(t *testing.T, c *Cluster, cl *client.Client, overflow func()) {
 		keyedRequest{line: "POST locks/l?ttl=1h"}.want(t, c, "n1", http.StatusOK)
-		var waits sync.WaitGroup
-		for line, want := range map[string]int{
-			"POST locks/l?ttl=1h&wait=80s":  http.StatusConflict,
-			"POST queues/idle/pop?wait=80s": http.StatusNoContent,
-			"POST queues/busy/pop?wait=80s": http.StatusNoContent,
-		} {
-			waits.Go(func() {
-				got, err := keyedRequest{key: line, line: line}.send(t.Context(), c, "n1")
-				if got.status != want {
-					t.Errorf("%s: got %v (%v), want status %d", line, got, err, want)
-				}
-			})
-		}
+		var wait sync.WaitGroup
+		wait.Go(func() {
+			got, err := keyedRequest{key: "waiter", line: line}.send(t.Context(), c, "n1")
+			if got.status != want {
+				t.Errorf("got %v (%v), want status %d", got, err, want)
+			}
+		})
 
+		// Another request cannot have the key while the shard remembers it.
+		other := keyedRequest{key: "waiter", line: "PUT keys/other?timeout=100ms"}
 		time.Sleep(time.Second)
+		other.want(t, c, "n1", http.StatusUnprocessableEntity)
 		overflow()
 		time.Sleep(70 * time.Second)
+		other.want(t, c, "n1", http.StatusOK)
+
 		keyedRequest{line: "POST queues/busy job"}.want(t, c, "n1", http.StatusOK)
-		waits.Wait()
+		wait.Wait()
 
 		keyedRequest{line: "POST queues/busy/pop"}.want(t, c, "n1", http.StatusOK)
 		state, err := cl.LockState(t.Context(), "l")

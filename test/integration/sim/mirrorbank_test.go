@@ -160,6 +160,8 @@ func TestMirrorLargeTxn(t *testing.T) {
 			m.awaitCopied(res.Revision)
 		}
 
+		cancel()
+		reading.Wait()
 		if seen[true] == 0 || seen[false] == 0 {
 			t.Errorf("reads must find the target complete and incomplete, but found: %v", seen)
 		}

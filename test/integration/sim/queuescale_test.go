@@ -189,7 +189,10 @@ func TestTakeAfterLostResponse(t *testing.T) {
 		q := s.Queue("jobs", concurrency.Visibility(time.Hour))
 		noError(t, q.Push(t.Context(), []byte("job")))
 
-		time.AfterFunc(7*time.Millisecond, func() {
+		var restart sync.WaitGroup
+		defer restart.Wait()
+		restart.Go(func() {
+			time.Sleep(7 * time.Millisecond)
 			c.Net.Block("n1", "worker")
 			c.Crash("n1")
 			c.Net.Heal()
