@@ -15,6 +15,9 @@ packages=$(go list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}} {{.Te
 real_time=$(awk '!/testing\/synctest/ {print $1}' <<<"$packages")
 virtual_time=$(awk '/testing\/synctest/ {print $1}' <<<"$packages")
 
+# The detector needs several GiB for the goroutines of this test and does not return them, so it gets its own process.
+many_goroutines='^TestMoreWaitersThanStreams$'
+
 # The simulator's tests take longest, so two processes share them. The bulky ones write hundreds of MiB and take minutes
 # each, so only SHORT= runs them.
 simulator() {
@@ -28,6 +31,7 @@ step real-time "${race[@]}" $real_time
 step processes "${race[@]}" -parallel 2 ./test/e2e/faults
 # Tests in virtual time use one CPU: the timers of a bubble share one race detector context (runtime.timer.unlockAndRun,
 # Go 1.26), and running two concurrently crashes it.
-step virtual-time "${race[@]}" -cpu 1 $virtual_time
+step virtual-time "${race[@]}" -cpu 1 -skip "$many_goroutines" $virtual_time
+step many-goroutines "${race[@]}" -cpu 1 -run "$many_goroutines" ./test/integration/client
 step simulator simulator
 finish

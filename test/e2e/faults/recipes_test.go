@@ -55,7 +55,7 @@ func (g *localClients) startBackups(r *round, work *workload.Registers, lists *w
 		Registers:   work,
 		Lists:       lists,
 		Pause:       2 * time.Second,
-		CallTimeout: 5 * time.Second,
+		CallTimeout: maxRecoveryTime, // the host may be busy; package sim checks how long a backup takes
 		FullDisks:   g.x.disks != nil,
 	}
 	g.backups.Bank, g.backups.Rooms = g.work.CheckableAnytime()
