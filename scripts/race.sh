@@ -18,12 +18,12 @@ virtual_time=$(awk '/testing\/synctest/ {print $1}' <<<"$packages")
 # The detector needs several GiB for the goroutines of this test and does not return them, so it gets its own process.
 many_goroutines='^TestMoreWaitersThanStreams$'
 
-# The simulator's tests take longest, so two processes share them. The bulky ones write hundreds of MiB and take minutes
-# each, so only SHORT= runs them.
+# The simulator's tests take longest, and the detector's memory grows with each. So two processes share them, one after the
+# other. The bulky ones write hundreds of MiB and take minutes each, so only SHORT= runs them.
 simulator() {
 	local half='^Test[F-M]' bulky='^$'
 	[ -z "${SHORT:-}" ] || bulky='^Test(DeleteTenthOfFullDisk|DeletesOnNearlyFullDisks|LeaderCrashOnNearlyFullDisks)$'
-	printf '%s\n' "-run $half -skip $bulky" "-skip $half|$bulky" | xargs -P 2 -L 1 "${race[@]}" -cpu 1 ./test/integration/sim
+	printf '%s\n' "-run $half -skip $bulky" "-skip $half|$bulky" | xargs -L 1 "${race[@]}" -cpu 1 ./test/integration/sim
 }
 
 step real-time "${race[@]}" $real_time
