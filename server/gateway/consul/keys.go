@@ -121,7 +121,7 @@ func errOrNotFound(err error) error {
 // returns immediately, with ModifyIndex 10, no session, and index 20. The next query has ?index=20, and waits.
 func (c *call) readEntry() (*entry, error) {
 	keys := suffixedKeySpan(c.keyLayout.kvKey(c.pathSuffix))
-	before, err := c.readKeys(keys)
+	before, err := c.readBeforeWait(keys)
 	if err != nil {
 		return nil, err
 	}
@@ -151,9 +151,12 @@ func (c *call) readEntry() (*entry, error) {
 
 	if after.revision == 0 {
 		after, err = c.readKeys(keys)
-		if err != nil {
-			return nil, err
-		}
+	} else {
+		// Charge the shared snapshot now. Otherwise thousands of woken queries each encode a response that they must drop.
+		err = c.responseWriter.Response.Set(after.bytes)
+	}
+	if err != nil {
+		return nil, err
 	}
 	e, index = c.entryAndIndex(after)
 	if !changed {
@@ -161,6 +164,33 @@ func (c *call) readEntry() (*entry, error) {
 	}
 	c.setIndex(index)
 	return e, nil
+}
+
+// readBeforeWait reads the keys of an entry. It omits their values if the query is certain to wait, because thousands of
+// queries may wait for one large value.
+func (c *call) readBeforeWait(keys span) (snapshot, error) {
+	if c.waitIndex == 0 || c.hasUnknownIndex() || c.replaysWait {
+		return c.readKeys(keys)
+	}
+
+	withoutValues := keys
+	withoutValues.keysOnly = true
+	snap, err := c.readKeys(withoutValues)
+	if err != nil {
+		return snapshot{}, err
+	}
+
+	var modified, hasMeta, held bool
+	for _, kv := range snap.kvs {
+		modified = modified || kv.ModRevision > c.waitIndex
+		hasMeta = hasMeta || strings.HasSuffix(kv.Key, metadataSuffix)
+		held = held || (strings.HasSuffix(kv.Key, lockHolderSuffix) && kv.Lease != 0)
+	}
+	mayHaveLostLock := hasMeta && !held
+	if modified || mayHaveLostLock {
+		return c.readKeys(keys)
+	}
+	return snap, nil
 }
 
 func (c *call) entryAndIndex(snap snapshot) (*entry, uint64) {
