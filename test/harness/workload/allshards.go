@@ -31,7 +31,7 @@ func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context
 		var errs error
 		for shard, key := range keys {
 			puts.Go(func() {
-				if _, err := cl.Put(ctx, key, nil); err != nil {
+				if err := putUntilKnown(ctx, cl, key); err != nil {
 					mu.Lock()
 					defer mu.Unlock()
 					errs = errors.Join(errs, fmt.Errorf("shard %d: %w", shard, err))
@@ -41,4 +41,13 @@ func AllShardsWriter(ctx context.Context, cl *client.Client) (write func(context
 		puts.Wait()
 		return errs
 	}, nil
+}
+
+// putUntilKnown repeats a put that has outlasted the shard's dedupe records, which some tests keep for only a few seconds.
+func putUntilKnown(ctx context.Context, cl *client.Client, key string) error {
+	for {
+		if _, err := cl.Put(ctx, key, nil); !errors.Is(err, client.ErrRequestExpired) || ctx.Err() != nil {
+			return err
+		}
+	}
 }
