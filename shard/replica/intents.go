@@ -23,14 +23,16 @@ func (r *Replica) onResolved(id fsm.TxnID) {
 }
 
 // AwaitIntents waits for the conflicting transactions that were prepared before the call, at or below revision upTo (at
-// any revision if upTo is 0). Afterwards their writes can be read. It fails with the context's cause, or with
-// latch.ErrLocked shortly before the deadline, which leaves time to report the error.
+// any revision if upTo is 0). Afterwards their writes can be read. It fails with the context's cause, with NotLeader's
+// error if the replica stops serving, or with latch.ErrLocked shortly before the deadline, which leaves time to report it.
 func (r *Replica) AwaitIntents(ctx context.Context, accesses []conflict.Access, upTo uint64) error {
 	if !r.HasConflict(upTo, accesses...) {
 		return nil
 	}
 
 	defer CallOf(ctx).beginStep(StepAwaitTurn)()
+	ctx, release := r.untilRetired(ctx) // a retired replica resolves no more intents
+	defer release()
 	waitCtx, cancel := latch.WithEarlierDeadline(ctx)
 	defer cancel()
 

@@ -39,6 +39,10 @@ var repairBugs = []bug{
 		repairTest("TestUnverifiedLeaderDoesNotGiveSlots", "key not found"), []edit{{"shard/replica", `
 			- case !r.store.Verified():
 			+ case !r.store.Verified() && !BUG:`}}},
+	{"retired-replica-waits", "A request keeps waiting for an intent of a replica that was found corrupt.",
+		repairTest("TestWaitForIntentEndsWithRepair", "want Unavailable"), []edit{{"shard/replica", `
+			- stop := context.AfterFunc(r.lifetime, func() { cancel(r.NotLeader()) })
+			+ stop := context.AfterFunc(r.lifetime, func() { if !BUG { cancel(r.NotLeader()) } })`}}},
 	{"repair-leaves-gap", "A repair accepts a file that the local log does not continue.",
 		repairTest("TestRepairFromLaggingOrNewerReplica", "want"), []edit{{"shard", `
 			- if meta.Index < minIndex {

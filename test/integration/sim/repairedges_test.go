@@ -2,12 +2,18 @@ package sim
 
 import (
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/shard"
+	"github.com/kvd-io/kvd/shard/twophase"
 	"github.com/kvd-io/kvd/test/harness/check"
 	"github.com/kvd-io/kvd/test/harness/corrupt"
 	"github.com/kvd-io/kvd/test/harness/poll"
@@ -154,5 +160,40 @@ func TestCorruptMetaShardBeforePeersStart(t *testing.T) {
 		}
 		rt.awaitRepair(shard.MetaShard, 1, "n1")
 		rt.awaitRepair(1, 1, "n1")
+	})
+}
+
+// A read that waits for a prepared transaction continues elsewhere when its replica is found corrupt, although the node stays up.
+func TestWaitForIntentEndsWithRepair(t *testing.T) {
+	const undecided = 15 * time.Second // longer than the scrub needs
+	var delayDecision atomic.Bool
+	cfg := Config{ScrubInterval: 10 * time.Second, OnTxnStep: func(_ string, step shard.TxnStep) {
+		if step == twophase.StepDecide && delayDecision.CompareAndSwap(true, false) {
+			time.Sleep(undecided)
+		}
+	}}
+	withRepairTest(t, cfg, func(rt *repairTest) {
+		leader := rt.leaderOfShard(1)
+		var txn sync.WaitGroup
+		defer txn.Wait()
+		delayDecision.Store(true)
+		txn.Go(func() {
+			ops := []client.Op{client.OpPut(rt.tags[2], nil), client.OpPut(rt.tags[1], nil), client.OpDeleteRange(client.Prefix(rt.tags[1] + "/"))}
+			if _, err := rt.client.Txn(timeoutContext(rt.t, 2*time.Minute), client.Txn{Then: ops}); err != nil {
+				rt.t.Errorf("transaction: %v", err)
+			}
+		})
+		time.Sleep(100 * time.Millisecond)
+		if rt.Metric(leader, "kvd_txn_prepared", "1") != 1 {
+			rt.t.Fatal("shard 1 has not prepared the transaction")
+		}
+
+		noError(rt.t, corrupt.FlipUnusedBit(rt.dataFile(leader, 1)))
+		began := time.Now()
+		_, err := rt.KV(leader).Get(timeoutContext(rt.t, 2*time.Minute), &kvdpb.GetRequest{Op: &kvdpb.GetOp{Key: []byte(rt.tags[1])}})
+		if took := time.Since(began); status.Code(err) != codes.Unavailable || took >= undecided {
+			rt.t.Errorf("got %v after %v, want Unavailable once the scrub has run", err, took)
+		}
+		rt.awaitRepair(1, 1, leader)
 	})
 }
