@@ -163,7 +163,7 @@ func TestCorruptMetaShardBeforePeersStart(t *testing.T) {
 	})
 }
 
-// A read that waits for a prepared transaction continues elsewhere when its replica is found corrupt, although the node stays up.
+// A read that waits for a prepared transaction is told to retry when its replica is found corrupt, although the node stays up.
 func TestWaitForIntentEndsWithRepair(t *testing.T) {
 	const undecided = 15 * time.Second // longer than the scrub needs
 	var delayDecision atomic.Bool
